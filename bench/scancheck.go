@@ -54,7 +54,7 @@ func (w *worker) checkScan() error {
 	switch {
 	case w.scanErr != nil || w.interrupted:
 		return w.scanErr
-	case w.seen != w.outcome.entries || count >= 0 && w.seen > count:
+	case w.seen != w.outcome.entries || (count >= 0 && w.seen > count):
 		return &ValueError{w.op.number, fmt.Sprintf(
 			"miscounted: a scan with limit %d returned %d pairs but reported %d",
 			count, w.seen, w.outcome.entries)}

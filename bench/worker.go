@@ -50,7 +50,7 @@ func (w *worker) closed(quota uint64) {
 	for n := uint64(0); quota == 0 || n < quota; n++ {
 		// Check for the end before prepare. A prepared insert has a position in the frontier, which
 		// could not advance if the insert were never executed.
-		if r.stopped.Load() || r.until > 0 && end >= r.until || !w.prepare() {
+		if r.stopped.Load() || (r.until > 0 && end >= r.until) || !w.prepare() {
 			return
 		}
 		begin := r.now()

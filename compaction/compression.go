@@ -20,11 +20,11 @@ func (c Config) Compress(s *Sizes, level int) bool {
 
 // UsesZstd reports whether the compressed tables of the given level use zstd rather than Snappy.
 func (c Config) UsesZstd(level int) bool {
-	return c.Compression == kv.Zstd || c.Compression == kv.ZstdBottom && level >= bottomLevel
+	return c.Compression == kv.Zstd || (c.Compression == kv.ZstdBottom && level >= bottomLevel)
 }
 
 // wouldShrink reports whether rewriting m into the level would compress it better. It is false
 // for a remote table, because the gain does not justify a download.
 func (c Config) wouldShrink(s *Sizes, level int, m *sstable.Meta) bool {
-	return !m.Away() && c.Compress(s, level) && (m.Raw || c.UsesZstd(level) && !m.Zstd)
+	return !m.Away() && c.Compress(s, level) && (m.Raw || (c.UsesZstd(level) && !m.Zstd))
 }

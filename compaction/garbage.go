@@ -33,7 +33,7 @@ func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowe
 // is uploaded, and the tables above it account for what they shadow.
 func hasGarbage(m *sstable.Meta) bool {
 	return m.Expiry.First != 0 ||
-		!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
+		(!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes))
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -123,7 +123,7 @@ func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 // is Meta.Buried, or one entry of average size per tombstone if the writer has not measured it. It
 // also returns the total size of the tables below m.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
-	if m.Tombstones == 0 && m.Buried == 0 || m.Away() {
+	if (m.Tombstones == 0 && m.Buried == 0) || m.Away() {
 		return 0, 0
 	}
 	entries, oldest := uint64(0), m.MinSeq
@@ -184,7 +184,7 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 				continue
 			}
 			j, ok := p.pushDownJob(l, t, level, m, c, o)
-			if !ok || o.expiredBytes(m) > 0 && o.conflicts(&j) {
+			if !ok || (o.expiredBytes(m) > 0 && o.conflicts(&j)) {
 				j, ok = p.inPlaceJob(l, t, level, m, c, o)
 			}
 			if ok && !o.conflicts(&j) {
@@ -231,7 +231,7 @@ func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
 func (s *failedSearch) stillValid(l *Levels, c Credit, o *Limits) bool {
 	for i := range l {
 		was, is := s.levels[i], l[i]
-		if len(was) != len(is) || len(is) > 0 && &was[0] != &is[0] {
+		if len(was) != len(is) || (len(is) > 0 && &was[0] != &is[0]) {
 			return false
 		}
 	}

@@ -87,12 +87,13 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 ) {
 	best := l0Group{}
 	for _, g := range c.l0Groups(l, t, tables, o) {
-		if hi != nil && bytes.Compare(g.lo, hi) > 0 || lo != nil && bytes.Compare(g.hi, lo) < 0 {
+		if (hi != nil && bytes.Compare(g.lo, hi) > 0) ||
+			(lo != nil && bytes.Compare(g.hi, lo) < 0) {
 			continue
 		}
 		if len(g.indexes) > len(best.indexes) ||
-			len(g.indexes) == len(best.indexes) &&
-				slices.Max(g.indexes) > slices.Max(best.indexes) {
+			(len(g.indexes) == len(best.indexes) &&
+				slices.Max(g.indexes) > slices.Max(best.indexes)) {
 			best = g
 		}
 	}
@@ -103,7 +104,7 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 	upper, size := make([]*sstable.Meta, 0, len(best.indexes)), uint64(0)
 	for _, i := range slices.Backward(best.indexes) {
 		size += tables[i].Bytes
-		if n := len(upper); n > 0 && size > maxL0JobFactor*t.Bytes[0] || n == maxL0JobTables {
+		if n := len(upper); (n > 0 && size > maxL0JobFactor*t.Bytes[0]) || n == maxL0JobTables {
 			break
 		}
 		upper = append(upper, tables[i])

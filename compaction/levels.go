@@ -175,8 +175,8 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 		return nil
 	}
 	for len(removed) > 0 || len(added) > 0 {
-		takeOut := len(added) == 0 || len(removed) > 0 &&
-			bytes.Compare(removed[0].Smallest.User, added[0].Smallest.User) <= 0
+		takeOut := len(added) == 0 || (len(removed) > 0 &&
+			bytes.Compare(removed[0].Smallest.User, added[0].Smallest.User) <= 0)
 		next := added
 		if takeOut {
 			next = removed

@@ -55,7 +55,7 @@ type Limits struct {
 
 // unjoinable reports whether l[level][i] must not be joined with adjacent tables.
 func (o *Limits) unjoinable(l *Levels, level, i int) bool {
-	return l[level][i].Away() || o != nil && o.Leaving != nil && o.Leaving(level, i)
+	return l[level][i].Away() || (o != nil && o.Leaving != nil && o.Leaving(level, i))
 }
 
 // anyBusy reports whether any of the tables is unavailable as an input.
@@ -64,7 +64,7 @@ func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 		return false
 	}
 	for _, m := range tables {
-		if o.inUse(m) || o.Corrupt != nil && o.Corrupt(m.Num) {
+		if o.inUse(m) || (o.Corrupt != nil && o.Corrupt(m.Num)) {
 			return true
 		}
 	}
@@ -73,7 +73,7 @@ func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 
 // inUse reports whether m is unavailable even to a job that does not read it.
 func (o *Limits) inUse(m *sstable.Meta) bool {
-	return o.Away && m.Away() || o.Busy != nil && o.Busy(m.Num)
+	return (o.Away && m.Away()) || (o.Busy != nil && o.Busy(m.Num))
 }
 
 // countBusy returns the number and total size of the busy tables.

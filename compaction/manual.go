@@ -139,8 +139,8 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 		more := l.Overlaps(m.level+1, tables[0].Smallest.User, tables[n].Largest.User)
 		within := len(lower) > 0 &&
 			bytes.Compare(tables[n].Smallest.User, lower[len(lower)-1].Largest.User) <= 0
-		if within && size+tablesBytes(lower) >= limit ||
-			!within && size+tables[n].Bytes+tablesBytes(more) > small {
+		if (within && size+tablesBytes(lower) >= limit) ||
+			(!within && size+tables[n].Bytes+tablesBytes(more) > small) {
 			break
 		}
 		size, lower = size+tables[n].Bytes, more
@@ -203,7 +203,7 @@ func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 // needsRewrite reports whether rewriting m into the level may make it smaller, or returns it to the
 // format that versions without ingestion or zstd can read.
 func (c Config) needsRewrite(l *Levels, level int, m *sstable.Meta) bool {
-	if m.Ingested || obsoleteEntries(m) > 0 || m.Zstd && !c.UsesZstd(bottomLevel) {
+	if m.Ingested || obsoleteEntries(m) > 0 || (m.Zstd && !c.UsesZstd(bottomLevel)) {
 		return true
 	}
 	if !m.Raw && m.Zstd == c.UsesZstd(level) {

@@ -37,7 +37,7 @@ func (c *outputSplitter) shouldSplitBefore(user []byte, size uint64) bool {
 		crossed = true
 	}
 	return size >= c.tableBytes || c.reachesCut(user) ||
-		crossed && (size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes)
+		(crossed && (size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes))
 }
 
 // onNewOutput starts an output at user. Grandparents and cuts before user do not count toward it.

@@ -15,7 +15,7 @@ const rangeTombstoneCost = 16 << 10
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
 // entirely, or whose entries have all expired.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 || p.noDrop.stillValid(l, Credit{}, o) {
+	if o == nil || (len(o.Deleted) == 0 && o.Expired == 0) || p.noDrop.stillValid(l, Credit{}, o) {
 		return Job{}, false
 	}
 	j, ok := o.dropJob(l, func(*sstable.Meta) bool { return true })
@@ -28,7 +28,7 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 // dropJob returns a delete-only compaction of fully deleted or expired tables, among those wanted,
 // of the first level that has any. It includes corrupt tables, because it does not read them.
 func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool) {
-	if o == nil || len(o.Deleted) == 0 && o.Expired == 0 {
+	if o == nil || (len(o.Deleted) == 0 && o.Expired == 0) {
 		return Job{}, false
 	}
 	for level, tables := range l {

@@ -80,7 +80,7 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 		}
 	}
 	tolerated := min(max(float64(v.GarbageBudget), minValueGarbage*total), maxValueGarbage*total)
-	if best < 0 || garbage <= tolerated && v.fraction(best) < cheapValueGarbage {
+	if best < 0 || (garbage <= tolerated && v.fraction(best) < cheapValueGarbage) {
 		return nil
 	}
 	return v.withNeighbors(best, o)

@@ -102,7 +102,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	}
 	stripe := r.stripeOf(k.Seq())
 	switch {
-	case c > 0 || c == 0 && k.Trailer > r.trailer:
+	case c > 0 || (c == 0 && k.Trailer > r.trailer):
 		prev := sstable.Key{User: r.user, Trailer: r.trailer}
 		return 0, 0, false, fmt.Errorf("%w: %v after %v", errOrder, k, prev)
 	case c == 0:
@@ -116,7 +116,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		r.trailer, r.stripe, r.started, newKey = k.Trailer, stripe, true, true
 	}
 	over := r.deleted.Over(k.User)
-	if over > 0 && k.Seq() <= over || r.obsolete != nil && r.obsolete(k) {
+	if (over > 0 && k.Seq() <= over) || (r.obsolete != nil && r.obsolete(k)) {
 		return 0, dropped, newKey, nil
 	}
 	if stripe > 0 || r.mayBeBelow(k.User) {

@@ -143,7 +143,7 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 			return err
 		}
 	}
-	if mem.staysWithin(w, s.WriteLimit) || mem.entries == 0 && mem.fits(w) {
+	if mem.staysWithin(w, s.WriteLimit) || (mem.entries == 0 && mem.fits(w)) {
 		return nil
 	}
 	return db.rotate(w.nodeBytes, w.Count)

@@ -148,7 +148,7 @@ func (cp *compactor) pickIdleLocked(l *compaction.Levels, o *compaction.Limits) 
 ) {
 	o.Credit.IsIdle = true
 	job, ok := cp.picker.Pick(l, o)
-	if ok && !cp.db.bulk.isRemainderLocked(&job) || cp.db.bulk.allowance == 0 {
+	if (ok && !cp.db.bulk.isRemainderLocked(&job)) || cp.db.bulk.allowance == 0 {
 		return job, ok
 	}
 	cp.db.bulk.endLocked()

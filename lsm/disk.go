@@ -208,7 +208,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 		signal(d.wake)
 		time.Sleep(measurePause)
 	}
-	if need <= s.Spare || !c.HasPuts && !isPinned && need <= s.Free+s.Ballast {
+	if need <= s.Spare || (!c.HasPuts && !isPinned && need <= s.Free+s.Ballast) {
 		return nil
 	}
 	return d.Refuse(s, need)
@@ -247,7 +247,7 @@ func (d *diskManager) loop() {
 			d.db.trimLog()
 		}
 		if s.Full != nil && (s.Spare < s.WriteLimit ||
-			time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind()) &&
+			(time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind())) &&
 			d.flushDeletes() {
 			flushed = time.Now()
 		}

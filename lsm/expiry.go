@@ -77,7 +77,7 @@ func (r readTime) isAlive(stored []byte) bool {
 		r.now = wallclock.Now()
 	}
 	_, at := kv.SplitExpiry(stored)
-	if at <= r.now || r.valid != nil && at <= r.valid.from {
+	if at <= r.now || (r.valid != nil && at <= r.valid.from) {
 		return false
 	}
 	if r.valid != nil && !r.valid.hasEnded(at) {

@@ -65,7 +65,7 @@ func (db *DB) awaitFlush() bool {
 		if db.closing {
 			return false
 		}
-		if f != nil && f.transient || f == nil && len(db.frozen) > 0 {
+		if (f != nil && f.transient) || (f == nil && len(db.frozen) > 0) {
 			return true
 		}
 		db.work.Wait()
@@ -248,7 +248,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 // result is 0.
 func (db *DB) expectedLevel(it sstable.Iterator) int {
 	levels := &db.state.Load().version.levels
-	if !it.First() || levels.Bottom() == 0 && len(levels[0]) == 0 {
+	if !it.First() || (levels.Bottom() == 0 && len(levels[0]) == 0) {
 		return 0
 	}
 	lo := bytes.Clone(it.Key().User)

@@ -81,7 +81,7 @@ func (d *idleDetector) armLocked() (looks bool) {
 // DB.mu.
 func (d *idleDetector) checkAfterLocked(wait time.Duration) {
 	at := d.db.uptime() + wait
-	if d.db.closing || d.alarm != nil && (d.alarmAt <= at || !d.alarm.Stop()) {
+	if d.db.closing || (d.alarm != nil && (d.alarmAt <= at || !d.alarm.Stop())) {
 		return
 	}
 	d.alarm, d.alarmAt = time.AfterFunc(wait, d.onAlarm), at

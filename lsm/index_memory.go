@@ -75,7 +75,8 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 			samples = residentFactor * (samples + residentSamples)
 		}
 		// A new SSTable has had no time to be read. A corrupt one needs its index for the repair.
-		isExempt := t.remote != nil || t.sawCorruption.Load() || !isPaged && t.since > b.generation
+		isExempt := t.remote != nil || t.sawCorruption.Load() ||
+			(!isPaged && t.since > b.generation)
 		if isExempt && !isPaged {
 			room -= bytes
 		} else if !isExempt && samples > 0 {
@@ -109,7 +110,7 @@ func (b *indexBalancer) runRound(db *DB) {
 			room, limit = room-c.bytes, db.opts.IndexBytes
 		}
 		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
-		if unloads := !fits && !c.isPaged; !loads && !unloads || db.ctx.Err() != nil {
+		if unloads := !fits && !c.isPaged; (!loads && !unloads) || db.ctx.Err() != nil {
 			continue
 		}
 		db.mu.Lock()

@@ -135,7 +135,7 @@ type objectReader struct{ t *table }
 // ReadAt implements io.ReaderAt.
 func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	t := o.t
-	isScan := t.remote.isScanned() || len(p) >= remote.BulkBytes && t.spansBlocks(off, len(p))
+	isScan := t.remote.isScanned() || (len(p) >= remote.BulkBytes && t.spansBlocks(off, len(p)))
 	if !isScan { // a scan reads the data once, which is no reason to move it back
 		t.remote.fetched.Add(uint64(len(p)))
 	}

@@ -339,7 +339,7 @@ func (rs *restorer) mayFetch(t *table, under int64) error {
 	space := rs.db.disk.Measure()
 	leavesSpaceForWrites := under+space.MemtableBytes <= space.Available
 	canFinish := rs.remainingBytes() <= space.Restore
-	if under > space.Room || !leavesSpaceForWrites && !canFinish {
+	if under > space.Room || (!leavesSpaceForWrites && !canFinish) {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil

@@ -119,7 +119,7 @@ func (f *scrubFile) fill(at, want int64) error {
 		f.from = 0
 	}
 	n := min(f.size-f.from, int64(len(f.buffer)))
-	if f.from > 0 && at != after || f.from == 0 && n < f.size {
+	if (f.from > 0 && at != after) || (f.from == 0 && n < f.size) {
 		// The read is not sequential, so do not read ahead.
 		n = min(n, (at+want-f.from+scrubPageBytes-1)/scrubPageBytes*scrubPageBytes)
 	}

@@ -92,7 +92,7 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 
 	t := b.older.newestCandidate(k.User, b.from)
 	// Without a filter, the key of a put may well be new.
-	if t == nil || k.Kind().IsPut() && t.db.opts.FilterBitsPerKey < 0 {
+	if t == nil || (k.Kind().IsPut() && t.db.opts.FilterBitsPerKey < 0) {
 		return
 	}
 	raw, stored := float64(max(t.meta.RawBytes, 1)), float64(t.meta.Bytes)
@@ -117,12 +117,13 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 	if mayRead && old > 0 {
 		s.readBytes += old
 		s.readAverage += average
-		s.isSkewed = s.isSkewed || !k.Kind().IsPut() && average >= shadowTolerance*old+minSkewBytes
+		s.isSkewed = s.isSkewed ||
+			(!k.Kind().IsPut() && average >= shadowTolerance*old+minSkewBytes)
 		if s.assumed > 2*s.replaced && s.correction() < 1 {
 			s.untilRead /= 8 // a few reads must not overrule the assumption
 		}
 	}
-	if s.isSkewed && (!t.hasFilter() || b.withValues && t.meta.ReferencedBytes > 0) {
+	if s.isSkewed && (!t.hasFilter() || (b.withValues && t.meta.ReferencedBytes > 0)) {
 		if s.opaqueEntries == nil {
 			s.opaqueEntries = make(map[uint64]uint64)
 		}
@@ -164,7 +165,7 @@ func (b *shadowEstimator) measure(user []byte, mayRead bool) (size float64, sear
 // storedBytes is sstable.Reader.StoredBytes within the limits of shadowEstimator.measure. It does
 // not count as a use of t for tiering.
 func (t *table) storedBytes(user []byte, mayRead bool) (stored, separated int) {
-	if t.inBackup() || !mayRead && !t.hasFilter() {
+	if t.inBackup() || (!mayRead && !t.hasFilter()) {
 		return 0, 0
 	}
 	r, err := t.openReader()

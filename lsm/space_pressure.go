@@ -64,7 +64,7 @@ func (t *spaceThrottle) updateLocked(db *DB, s *readState, backlog float64) floa
 func (pc *pacer) awaitSpace(ctx context.Context) error {
 	for int64(pc.db.uptime()) < pc.space.stallEnd.Load() && pc.db.failure.Load() == nil {
 		deadline, limited := ctx.Deadline()
-		if ctx.Err() != nil || limited && time.Until(deadline) < pacePoll+paceMargin {
+		if ctx.Err() != nil || (limited && time.Until(deadline) < pacePoll+paceMargin) {
 			return fmt.Errorf("%w: compactions must first free disk space", ErrTooLate)
 		}
 		signal(pc.db.disk.wake)

@@ -244,7 +244,7 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 		// A purge may take the last free space, and must then be the only compaction.
 		needsAllRoom := step == compaction.Ready &&
 			(job.Level != ValueLevel || int64(job.InputBytes()) > cp.roomLocked(db.disk.State()))
-		if db.jobs > 0 && (step == compaction.Blocked || needsAllRoom && len(cp.running) > 0) {
+		if db.jobs > 0 && (step == compaction.Blocked || (needsAllRoom && len(cp.running) > 0)) {
 			db.work.Wait()
 			continue
 		}
@@ -321,7 +321,7 @@ func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e com
 	// Only a purge applies a change of Options.Compression to a value file without garbage.
 	converts := m.Level == ValueLevel && !m.background &&
 		m.Inputs[0][0].Zstd != cp.db.opts.Compaction.UsesZstd(ValueLevel)
-	if err != nil || garbage < max(m.InputBytes()/m.purgeShare, 1) && !converts {
+	if err != nil || (garbage < max(m.InputBytes()/m.purgeShare, 1) && !converts) {
 		return false, err
 	}
 	output := int64(m.InputBytes() - garbage)

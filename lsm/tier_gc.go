@@ -432,7 +432,7 @@ func (tm *tierManager) deleteDroppedObject(
 // also reports true if that cannot be determined.
 func (tm *tierManager) isCheckpointed(table uint64) bool {
 	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
-	return err != nil && !errors.Is(err, fs.ErrNotExist) || err == nil && tail.Links != 1
+	return (err != nil && !errors.Is(err, fs.ErrNotExist)) || (err == nil && tail.Links != 1)
 }
 
 // objectsDroppedBy returns the objects of o.Owner that e makes obsolete.

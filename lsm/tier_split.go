@@ -76,7 +76,7 @@ func (tm *tierManager) bottomTables(r unreadRange) []*table {
 // isLeaving reports whether a bottom-level SSTable is remote, or has been unused for long enough
 // that it is likely to move.
 func (tm *tierManager) isLeaving(t *table, age int64) bool {
-	return t.inStore() || t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t)
+	return t.inStore() || (t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t))
 }
 
 // leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. The last SSTable

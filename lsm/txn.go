@@ -475,7 +475,7 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 		if p := db.blockingPriority(t.sets.writes.Writes(), t.priority); p != nil {
 			db.commit.Unlock()
 			// A series of priorities must not starve it. Update retries, and then joins them.
-			if waits > 0 && t.managed || waits == maxRounds {
+			if (waits > 0 && t.managed) || waits == maxRounds {
 				return ErrConflict
 			}
 			if err := p.Wait(ctx, db.done); err != nil {

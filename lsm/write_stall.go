@@ -203,7 +203,7 @@ func (db *DB) stallWrites() {
 // a memtable has one of its own size, so the limit also applies to their bytes.
 func (db *DB) isFlushBehindLocked() bool {
 	limit := max(maxFrozen*db.opts.MemtableBytes, db.opts.bufferBytes())
-	return len(db.frozen) >= maxFrozen || len(db.frozen) > 0 && db.frozen[0].used >= limit
+	return len(db.frozen) >= maxFrozen || (len(db.frozen) > 0 && db.frozen[0].used >= limit)
 }
 
 // maxUncleaned is the number of flushed memtables at which the next rotation waits for the cleaner.

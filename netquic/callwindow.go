@@ -100,7 +100,7 @@ func (w *callWindow) hasRoom(inFlight int64) bool {
 // calls that they overtake would appear to be queueing.
 func (w *callWindow) isSampled(id uint64, inFlight int64) bool {
 	slot, uses := id%maxSlots, id/maxSlots
-	return w.limit.Load() != 0 || inFlight >= minWindowCalls && (slot+uses)%sampleInterval == 0
+	return w.limit.Load() != 0 || (inFlight >= minWindowCalls && (slot+uses)%sampleInterval == 0)
 }
 
 // observe adjusts the limit after a call. Latency that does not come from a queue must not lower

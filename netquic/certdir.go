@@ -92,7 +92,7 @@ func needsCertificate(dir, name string) bool {
 // does not write to it: it has a tls.crt, or it has a CA and is not writable.
 func IsProvided(dir string) bool {
 	return exists(filepath.Join(dir, secretCertFile)) ||
-		exists(AuthorityPath(dir)) && !isWritable(dir)
+		(exists(AuthorityPath(dir)) && !isWritable(dir))
 }
 
 // LoadCluster reads the identity of the named node from a certificate directory. If the node has no
@@ -291,7 +291,7 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 		}
 		return nil, &IdentityError{path, reason}
 	}
-	if !isHolder(holder, name) || role != want && role != RoleNode {
+	if !isHolder(holder, name) || (role != want && role != RoleNode) {
 		return nil, &IdentityError{path, fmt.Sprintf(
 			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
 	}

@@ -122,7 +122,7 @@ func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	if role == RoleNode && isShared(name) {
 		example = strings.TrimSuffix(name, "*") + "0"
 	}
-	if role != RoleNode && role != RoleClient || role.CheckName(example) != nil ||
+	if (role != RoleNode && role != RoleClient) || role.CheckName(example) != nil ||
 		u.String() != memberURI(role, name).String() {
 		return "", "", false
 	}
@@ -136,7 +136,7 @@ func isShared(holder string) bool { return strings.HasSuffix(holder, "*") }
 // isHolder reports whether the name in a certificate is name, or a pattern that matches it.
 func isHolder(holder, name string) bool {
 	prefix, isPattern := strings.CutSuffix(holder, "*")
-	return holder == name || isPattern && strings.HasPrefix(name, prefix)
+	return holder == name || (isPattern && strings.HasPrefix(name, prefix))
 }
 
 // HolderOf returns the role and the name in the certificate that the remote side has presented, or

@@ -54,8 +54,8 @@ const (
 
 // accepts reports whether the side accepts frames of this kind.
 func (s side) accepts(kind byte) bool {
-	return kind == byte(s) || s == peerSide && kind == kindProbe ||
-		s == serverSide && kind == kindTimed
+	return kind == byte(s) || (s == peerSide && kind == kindProbe) ||
+		(s == serverSide && kind == kindTimed)
 }
 
 // headerBytes returns the size of the smallest frame that the side accepts.

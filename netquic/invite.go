@@ -249,7 +249,7 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 func splitAtKey(text []byte) (parts [3][]byte, blocks int) {
 	at := 0
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		if at == 1 || at == 0 && block.Type != "CERTIFICATE" {
+		if at == 1 || (at == 0 && block.Type != "CERTIFICATE") {
 			at++
 		}
 		parts[at] = append(parts[at], pem.EncodeToMemory(block)...)

@@ -136,7 +136,7 @@ func (a *Authority) listAuthorities(dir string) (list []Member) {
 	for i, c := range a.certs() {
 		isSigner := err == nil && pki.Matches(s.key, c)
 		isListed = isListed || isSigner
-		add(AuthorityPath(dir), c, isSigner || err != nil && i == 0 && canSign(dir))
+		add(AuthorityPath(dir), c, isSigner || (err != nil && i == 0 && canSign(dir)))
 	}
 	if !isListed {
 		add(filepath.Join(dir, secretCertFile), s.chain[0], true)

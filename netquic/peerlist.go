@@ -62,7 +62,7 @@ func checkAddr(addr string) error {
 	if err != nil {
 		return err
 	}
-	if n, err := strconv.Atoi(port); port == "" || err == nil && (n < 0 || n > 65535) {
+	if n, err := strconv.Atoi(port); port == "" || (err == nil && (n < 0 || n > 65535)) {
 		return &net.AddrError{Err: "invalid port", Addr: addr}
 	}
 	return nil

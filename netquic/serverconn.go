@@ -123,8 +123,8 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	}
 	calls, held := c.calls.Add(1), c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
-	if calls == 1 || calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes &&
-		(calls <= maxAnonymousCalls || !c.isAnonymous()) {
+	if calls == 1 || (calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes &&
+		(calls <= maxAnonymousCalls || !c.isAnonymous())) {
 		c.s.enter()
 		c.s.counters.inFlight.Add(1)
 		return true

@@ -257,7 +257,7 @@ func (w *groupWriter) tryTyped(kind byte, msg []byte, limit int, t MessageType, 
 	if len(msg) <= controlBytes {
 		limit += w.controlRoom
 	}
-	if w.state != writerOpen || held > 0 && held+messageBytes+len(msg) > limit {
+	if w.state != writerOpen || (held > 0 && held+messageBytes+len(msg) > limit) {
 		return false
 	}
 	w.memory.Add(messageBytes + len(msg))

@@ -17,7 +17,7 @@ import (
 // isAnyCacheFull is cheap enough to precede every request.
 func (c *Cluster) isAnyCacheFull() bool {
 	until := c.core.FullCaches.AnyUntil()
-	return until != 0 && time.Since(c.born) < until || c.node.isCacheFull()
+	return (until != 0 && time.Since(c.born) < until) || c.node.isCacheFull()
 }
 
 func (c *Cluster) isCacheFullAt(id ring.NodeID) bool {

@@ -134,7 +134,7 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
 	v, token, payload := &c.invocations, e.Token, op.Value
 	handler, size := v.handler.Load(), int64(len(payload))
-	if handler == nil || op.Attempt != nil && !c.core.Env.TracksInvocations() {
+	if handler == nil || (op.Attempt != nil && !c.core.Env.TracksInvocations()) {
 		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
 		return
 	}

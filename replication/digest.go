@@ -48,8 +48,8 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		part, policy := ring.PartitionOf(key), c.replica.Policy(key)
 		move := place.Move(part)
 		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch ||
-			move != nil && move.Moving() ||
-			policy != version.KeepSiblings && policy != version.LastWriterWins {
+			(move != nil && move.Moving()) ||
+			(policy != version.KeepSiblings && policy != version.LastWriterWins) {
 			return digest, false
 		}
 		o, _, done, err := c.replica.TryReadInto(buf[:0], part, key)
@@ -59,7 +59,7 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		if err != nil || len(o.Siblings) != 1 || c.placement().Stamp(part) != place.Stamp(part) {
 			return digest, false
 		}
-		if s := &o.Siblings[0]; s.Tombstone || s.Expires != 0 && len(o.ValuesAt(now)) == 0 {
+		if s := &o.Siblings[0]; s.Tombstone || (s.Expires != 0 && len(o.ValuesAt(now)) == 0) {
 			return digest, false
 		}
 		digest.Add(o.Siblings[0].Value)

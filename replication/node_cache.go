@@ -29,7 +29,7 @@ func (n *Node) DelayCacheWrites(isFull func() bool) { n.cacheFull.Store(&isFull)
 
 func (n *Node) isCacheFull() bool {
 	isFull := n.cacheFull.Load()
-	return n.evictor.IsBehind() || isFull != nil && (*isFull)()
+	return n.evictor.IsBehind() || (isFull != nil && (*isFull)())
 }
 
 // Storage gives access to what a node stores of linearizable buckets, without asking its peers.

@@ -46,7 +46,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	start := time.Now()
 	resp, done, err := n.store.TryAppendGetResponse(dst, r.Key)
 	switch {
-	case !done || err != nil && err != lsm.ErrNotFound:
+	case !done || (err != nil && err != lsm.ErrNotFound):
 		return dst, false
 	case err != nil:
 		resp = wire.AppendError(dst, err, false)
@@ -82,7 +82,7 @@ func (n *Node) tryRead(req, dst []byte) ([]byte, bool) {
 // block (during a write stall, for example) and writes that fail to Call.
 func (n *Node) TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool) {
 	kind, d := peekRequest(req)
-	if !kind.Writes() || d != lsm.Sync && d != lsm.Async {
+	if !kind.Writes() || (d != lsm.Sync && d != lsm.Async) {
 		return dst, 0, false
 	}
 	resp, ok = n.tryWrite(req, dst)
@@ -159,7 +159,7 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 // the write is in doubt.
 func (n *Node) tryApply(r *wire.Request) (done bool, err error) {
 	done, err = n.store.TryWrite(r)
-	if !done || err != nil && !errors.Is(err, lsm.ErrInDoubt) {
+	if !done || (err != nil && !errors.Is(err, lsm.ErrInDoubt)) {
 		return false, nil
 	}
 	n.watch.NoteWrites(r)

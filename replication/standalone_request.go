@@ -232,7 +232,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	isSetting := change.Do == ring.Bucket || change.ChangesOnlyBucketSettings()
 	var result any
 	switch {
-	case err != nil || len(op.Change) > 0 && !isConversion && !isSetting:
+	case err != nil || (len(op.Change) > 0 && !isConversion && !isSetting):
 		return n.serveRequest(ctx, req, dst) // rejects it as malformed
 	case n.draining.Load():
 		err = wire.ErrDraining

@@ -91,6 +91,6 @@ func isValidEntry(kind Kind, value []byte) bool {
 
 // hasValidPayload is separate from isValidEntry, so that the common case is inlined.
 func hasValidPayload(kind Kind, value []byte) bool {
-	return kind == KindExpiring && kv.HasValidExpiry(value) ||
-		kind == KindReference && ReferencedBytes(value) > 0
+	return (kind == KindExpiring && kv.HasValidExpiry(value)) ||
+		(kind == KindReference && ReferencedBytes(value) > 0)
 }

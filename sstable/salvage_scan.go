@@ -55,7 +55,7 @@ func (s *Salvager) nextScanned() bool {
 
 // complete reports whether no data is missing after start, the end of the last valid block.
 func (s *Salvager) complete(start, end int64) bool {
-	if s.entries > 0 && (s.found >= s.entries || s.gaps == 0 && s.gap == nil) {
+	if s.entries > 0 && (s.found >= s.entries || (s.gaps == 0 && s.gap == nil)) {
 		return s.found >= s.entries
 	}
 	if s.dataEnd == 0 || s.dataEnd > s.size || end-start >= lineBytes {

@@ -157,7 +157,7 @@ func (v *verifier) compareProperties() error {
 		return v.r.corrupt(0, "the size of the separated values does not match the data blocks")
 	}
 	if v.expiry.summarize(want.RawBytes) != got.Expiry ||
-		got.ExpiringBytes != 0 && got.ExpiringBytes != want.ExpiringBytes {
+		(got.ExpiringBytes != 0 && got.ExpiringBytes != want.ExpiringBytes) {
 		return v.r.corrupt(0, "the expiry times do not match the data blocks")
 	}
 	return nil

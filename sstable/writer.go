@@ -227,7 +227,7 @@ func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
 	}
 	ordered := k.Trailer < w.trailer
 	if newKey {
-		ordered = common == len(w.last) || common < len(k.User) && w.last[common] < k.User[common]
+		ordered = common == len(w.last) || (common < len(k.User) && w.last[common] < k.User[common])
 	}
 	if !ordered {
 		return fmt.Errorf("%w: %v after %v", ErrOrder, k, Key{w.last, w.trailer})

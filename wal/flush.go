@@ -98,7 +98,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 			w.leadLocked()
 		} else {
 			gen := w.gen
-			if !w.gathering && (p > w.taken || sync && !w.syncing) {
+			if !w.gathering && (p > w.taken || (sync && !w.syncing)) {
 				gen++
 			}
 			w.conds[gen&1].Wait()

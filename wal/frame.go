@@ -89,7 +89,7 @@ func recordBytes(n int) int {
 // payload. ok is false when the payload does not start with a whole record.
 func NextRecord(payload []byte) (rec, rest []byte, ok bool) {
 	n, used := binary.Uvarint(payload)
-	if used <= 0 || used > 1 && payload[used-1] == 0 || n > uint64(len(payload)-used) {
+	if used <= 0 || (used > 1 && payload[used-1] == 0) || n > uint64(len(payload)-used) {
 		return nil, nil, false
 	}
 	end := used + int(n)

@@ -235,7 +235,7 @@ func (c *recovery) checkLoss() error {
 	w := &c.unreplayed
 	// Without a start position, the first frames count as lost if a surviving frame shows that
 	// everything before the lowest surviving frame was synced.
-	if !w.any || c.pos != NoPos && w.durable <= c.pos || c.pos == NoPos && w.durable < w.low {
+	if !w.any || (c.pos != NoPos && w.durable <= c.pos) || (c.pos == NoPos && w.durable < w.low) {
 		return nil
 	}
 	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}

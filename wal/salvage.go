@@ -125,7 +125,7 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 	if f.Pos == s.pos {
 		return g, false
 	}
-	if i == s.at || f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes) {
+	if i == s.at || (f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes)) {
 		if i == s.at {
 			here.Offset = s.stopped
 		}

@@ -135,7 +135,7 @@ func (w *Writer) Append(rec []byte) Pos {
 	w.mu.Lock()
 	buffered := len(w.buf) - frameHeadroom
 	full := buffered+size > targetFrameBytes && (buffered > 0 || size > MaxFrame)
-	if w.err != nil || full && !w.cutLocked(size) {
+	if w.err != nil || (full && !w.cutLocked(size)) {
 		w.mu.Unlock()
 		return NoPos
 	}
@@ -277,7 +277,7 @@ func (w *Writer) Close() error {
 			w.conds[w.gen&1].Wait()
 			continue
 		}
-		if w.err != nil || w.end == Pos(w.durable.Load()) && len(w.parts) == 0 {
+		if w.err != nil || (w.end == Pos(w.durable.Load()) && len(w.parts) == 0) {
 			break
 		}
 		w.leadLocked()

@@ -37,7 +37,7 @@ func Prune(ctx context.Context, s tier.Store, keep int) (r Pruned, err error) {
 // keep is 0, it removes that whole history, provided that another one has an intact backup.
 func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int) (
 	r Pruned, err error) {
-	if keep < 0 || keep == 0 && moment.IsZero() {
+	if keep < 0 || (keep == 0 && moment.IsZero()) {
 		return r, errors.New("at least one backup must be kept")
 	}
 	p := &pruner{store: s, files: map[string]*storedFile{}}

@@ -142,7 +142,7 @@ func retain(all []*candidate, keep int) {
 		})
 		left, hasIntact := keep, false
 		for _, c := range all {
-			c.isKept = c.isKept || left > 0 || c.isIntact && !hasIntact
+			c.isKept = c.isKept || left > 0 || (c.isIntact && !hasIntact)
 			hasIntact = hasIntact || c.isIntact
 			if c.isComplete {
 				left--

@@ -52,7 +52,7 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
 	// A writer starts a WAL segment when it opens the database, and records the end of the WAL when
 	// it closes it. In any other state, the holder of the lock can only be a reader.
-	if isHeld && (err != nil || s.layout.LogSegment != 0 && s.layout.LogEnd == 0) {
+	if isHeld && (err != nil || (s.layout.LogSegment != 0 && s.layout.LogEnd == 0)) {
 		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
 			"checkpoint): %w", dir, lsm.ErrLocked)
 	}

@@ -108,7 +108,7 @@ func (l *Lease) Remove(n int) {
 		return
 	}
 	used, reserved := l.used.Add(-int64(n)), l.reserved.Load()
-	if reserved == 0 || used > 0 && reserved <= reservationFor(used)+maxSlackBytes {
+	if reserved == 0 || (used > 0 && reserved <= reservationFor(used)+maxSlackBytes) {
 		return
 	}
 	l.mu.Lock()

@@ -182,7 +182,7 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 	switch {
 	case newbase == "" || was.dir != nil:
 		return syscall.EEXIST
-	case m.windowsRules && (was.isInUse() || e.dir != nil && e.isInUse()):
+	case m.windowsRules && (was.isInUse() || (e.dir != nil && e.isInUse())):
 		return syscall.EACCES
 	case exists && was == e: // links to the same file: POSIX specifies a no-op
 		return nil

@@ -107,9 +107,9 @@ func (m *Mem) syncDirLocked(d *dirNode) {
 	was := len(m.pending)
 	for i, c := range m.pending {
 		target, source, ok := c.renames()
-		whole := ok && (source.dir == d || target.dir == d && target.to.dir != nil)
+		whole := ok && (source.dir == d || (target.dir == d && target.to.dir != nil))
 		c.edits = slices.DeleteFunc(c.edits, func(e edit) bool {
-			if e.dir != d && !whole || c.lostIn(d) {
+			if (e.dir != d && !whole) || c.lostIn(d) {
 				return false
 			}
 			e.apply(e.dir.durable)

@@ -112,9 +112,9 @@ func (c *Change) checkFields() error {
 		return refuse("unknown change of users %.40q", c.Do)
 	}
 	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable && c.Do != Reset
-	if c.Do != Reset && len(c.Users) > 0 != (c.Do == AddUsers) || c.Name != "" && !needsName ||
+	if (c.Do != Reset && len(c.Users) > 0 != (c.Do == AddUsers)) || (c.Name != "" && !needsName) ||
 		hasRights != (c.Do == GrantRights || c.Do == RevokeRights) ||
-		hasToken != (c.Do == RotateToken) || c.Overlap != 0 && !hasToken {
+		hasToken != (c.Do == RotateToken) || (c.Overlap != 0 && !hasToken) {
 		return refuse("the change %q lacks an argument, or has one that does not apply", c.Do)
 	}
 	if c.Overlap < 0 || c.Overlap > MaxOverlap {
@@ -154,7 +154,7 @@ func (p *Policy) changeUser(c *Change) (err error) {
 		return refuse("user %q does not exist; `kvd user ls` shows the users", c.Name)
 	}
 	old := p.users[i]
-	if isDemoted := c.Do == RemoveUser || c.Do == RevokeRights && c.Admin; isDemoted &&
+	if isDemoted := c.Do == RemoveUser || (c.Do == RevokeRights && c.Admin); isDemoted &&
 		old.isAdmin && p.enabled && p.Admins() == 1 {
 		return refuse("user %q is the last administrator; add another one first, or run "+
 			"`kvd auth disable`", c.Name)

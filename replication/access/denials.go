@@ -16,7 +16,7 @@ type denials struct {
 // calls it where it sends the error. The Allow methods do not count, because servers also use them
 // to decide what to show. The protocol must be one of a fixed set of names.
 func (g *Guard) CountDenied(protocol string, err error) {
-	if g == nil || !errors.Is(err, ErrUnauthenticated) && !errors.Is(err, ErrDenied) {
+	if g == nil || (!errors.Is(err, ErrUnauthenticated) && !errors.Is(err, ErrDenied)) {
 		return
 	}
 	d := &g.denials

@@ -129,7 +129,7 @@ func decodeUser(d *fields.Decoder) *user {
 		g := Grant{Prefix: d.Field(), Rights: Right(d.Byte())}
 		last := len(u.grants) - 1
 		if n > MaxGrants || len(g.Prefix) > MaxPrefixBytes || !g.Rights.isValid() ||
-			last >= 0 && bytes.Compare(u.grants[last].Prefix, g.Prefix) >= 0 {
+			(last >= 0 && bytes.Compare(u.grants[last].Prefix, g.Prefix) >= 0) {
 			d.Fail("invalid grant")
 		}
 		u.grants = append(u.grants, g)

@@ -156,8 +156,8 @@ func CheckName(name string) error {
 	isValid := name != "" && len(name) <= MaxNameBytes
 	for i := 0; isValid && i < len(name); i++ {
 		c := name[i]
-		isValid = 'a' <= c && c <= 'z' || 'A' <= c && c <= 'Z' || '0' <= c && c <= '9' ||
-			i > 0 && strings.IndexByte("._-@", c) >= 0
+		isValid = ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9') ||
+			(i > 0 && strings.IndexByte("._-@", c) >= 0)
 	}
 	if !isValid {
 		return refuse("invalid user name %.80q; use 1 to %d letters, digits and the characters "+

@@ -65,7 +65,7 @@ func (s *Session) identify() *identity {
 	if next.name == "" {
 		next.name = s.credentials.Certificate
 	}
-	if next.user != nil && next.user.isAdmin || !p.enabled {
+	if (next.user != nil && next.user.isAdmin) || !p.enabled {
 		next.allowAll, next.err = true, nil
 	}
 	next.policy = p
@@ -88,7 +88,7 @@ func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 		// The time of this lookup depends only on the hash, which reveals nothing about a token.
 		u := p.tokens[s.token]
 		switch {
-		case u == nil || c.User != "" && c.User != u.name:
+		case u == nil || (c.User != "" && c.User != u.name):
 		case s.token == u.token:
 			return identity{name: u.name, user: u}
 		case now().UnixMilli() < u.previousEnd:

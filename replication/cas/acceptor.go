@@ -89,7 +89,7 @@ func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
 		return NotWhole
-	case round < p.Promised || round == p.Promised && to != p.Holder:
+	case round < p.Promised || (round == p.Promised && to != p.Holder):
 		return Later
 	}
 	p.Promised, p.Holder = round, to
@@ -138,7 +138,7 @@ func (p *Pledge) raise(round uint64) {
 // includes a tombstone: once the key has a record, the generation of a late Accept is not checked.
 func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
-	if !p.Whole || at <= stored || stored == 0 && gen < p.Gen {
+	if !p.Whole || at <= stored || (stored == 0 && gen < p.Gen) {
 		return false
 	}
 	if at.Round() >= p.Promised {

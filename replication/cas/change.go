@@ -84,7 +84,7 @@ func (r *Request) fitsRound(l *Lead) bool {
 	if r.IsFence {
 		return r.Ticket.Round() < l.Round
 	}
-	return r.Ticket == 0 || r.Ticket.Round() == l.Round && r.Ticket < l.nextAt()
+	return r.Ticket == 0 || (r.Ticket.Round() == l.Round && r.Ticket < l.nextAt())
 }
 
 // prepare records the state of the leader with which the request is evaluated.
@@ -186,7 +186,7 @@ func addToCounter(old Record, by int64, canonical bool) (int64, error) {
 	if old.Exists() {
 		var err error
 		have, err = strconv.ParseInt(string(old.Value), 10, 64)
-		if err != nil || canonical && strconv.FormatInt(have, 10) != string(old.Value) {
+		if err != nil || (canonical && strconv.FormatInt(have, 10) != string(old.Value)) {
 			return 0, wire.ErrNoNumber
 		}
 	}

@@ -66,7 +66,7 @@ func (c *committer) requestRecord() { c.isDue, c.isDirty = true, true }
 
 // isClearable reports whether another commit record would release keys.
 func (c *committer) isClearable() bool {
-	return len(c.held) > 0 || len(c.named) > 0 && c.unappliedBytes == 0
+	return len(c.held) > 0 || (len(c.named) > 0 && c.unappliedBytes == 0)
 }
 
 func (c *committer) isBusy() bool {
@@ -156,8 +156,8 @@ func (c *committer) step(l *Lead) {
 	mayWrite := mayPropose && (c.isChosen || l.off.firstHasWrites)
 	hasWriters, size := false, 0
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
-		hasWriters = hasWriters || !r.IsRead && !r.IsGone
-		if !r.IsGone && (!r.IsRead && !mayWrite || !c.isReady(r)) {
+		hasWriters = hasWriters || (!r.IsRead && !r.IsGone)
+		if !r.IsGone && ((!r.IsRead && !mayWrite) || !c.isReady(r)) {
 			return false
 		}
 		if !r.IsGone && !r.IsRead {
@@ -174,7 +174,7 @@ func (c *committer) step(l *Lead) {
 	})
 	// A record with transactions replaces an outstanding one that only omits entries.
 	if mayPropose && (len(c.batch) > 0 ||
-		!c.record.isOutstanding() && (c.isDue || hasWriters && !c.isChosen || c.isAwaited())) {
+		(!c.record.isOutstanding() && (c.isDue || (hasWriters && !c.isChosen) || c.isAwaited()))) {
 		c.propose(l)
 	}
 }
@@ -196,7 +196,7 @@ func (c *committer) evaluate(l *Lead, r *Request) {
 	r.addsData = writes && c.txnAddsData(r)
 	writes = writes && !l.refuses(r)
 	isWritten := func(k *keyLock) bool { return k.isWritten }
-	if r.IsRead || !writes && (!slices.ContainsFunc(t.locks, isWritten) || l.off.dirtyFailure) {
+	if r.IsRead || (!writes && (!slices.ContainsFunc(t.locks, isWritten) || l.off.dirtyFailure)) {
 		if l.off.snapshotAlone {
 			l.Done = append(l.Done, r)
 			return

@@ -124,7 +124,7 @@ func (c *committer) isReady(r *Request) bool {
 		if r.IsRead {
 			rec = &k.rec
 		}
-		if !k.isKnown || !r.IsRead && k.line[0] != r {
+		if !k.isKnown || (!r.IsRead && k.line[0] != r) {
 			return false
 		}
 		if rec.hasExpired(c.now) { // the deletion must be chosen first
@@ -152,8 +152,8 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
 		// Unless a commit record has written it, the record may come from the cache.
-		isReadable := r.IsRead && isCurrent && (!r.IsFresh || k.isNamed && !k.isWritten)
-		if r.spansKeys || !r.IsGone && !isReadable {
+		isReadable := r.IsRead && isCurrent && (!r.IsFresh || (k.isNamed && !k.isWritten))
+		if r.spansKeys || (!r.IsGone && !isReadable) {
 			return false
 		}
 		if !r.IsGone {
@@ -167,7 +167,7 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	for n < len(k.line) && !k.line[n].spansKeys {
 		n++
 	}
-	if !k.isFree() || isCurrent && n == 0 && len(k.line) > 0 {
+	if !k.isFree() || (isCurrent && n == 0 && len(k.line) > 0) {
 		return
 	}
 	if n == len(k.line) {
@@ -228,7 +228,7 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 		wasOver := c.unappliedBytes > maxCarriedBytes
 		k.isApplied = true
 		c.unappliedBytes -= k.entryBytes()
-		if len(k.line) > 0 || wasOver && c.unappliedBytes <= maxCarriedBytes {
+		if len(k.line) > 0 || (wasOver && c.unappliedBytes <= maxCarriedBytes) {
 			c.isDirty = true
 		}
 		if l.off.freeWhenApplied {

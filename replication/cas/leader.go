@@ -285,7 +285,7 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 // IsAsked reports whether a key has pending work.
 func (l *Lead) IsAsked(key []byte) bool {
 	k := l.commits.locks[string(key)]
-	return l.keys[string(key)] != nil || k != nil && len(k.line) > 0
+	return l.keys[string(key)] != nil || (k != nil && len(k.line) > 0)
 }
 
 // Learner returns a request that waits for the record of a key to be learned, or nil.
@@ -356,7 +356,7 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	}
 	switch {
 	case m.Verdict == NotWhole, m.Verdict == Failed && len(m.Key) == 0:
-	case m.Verdict == Later && (m.Last > l.Round || m.Kind == Promised && !l.IsLeading):
+	case m.Verdict == Later && (m.Last > l.Round || (m.Kind == Promised && !l.IsLeading)):
 		l.End()
 	// The acceptor has already learned of this round from a record.
 	case m.Verdict == Later && m.Kind == Promised:

@@ -252,7 +252,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		r.IsSent = true
 		next = made
 	}
-	if next.At != k.rec.At || !isChosen && !l.off.noWriteBack || needsFence {
+	if next.At != k.rec.At || (!isChosen && !l.off.noWriteBack) || needsFence {
 		if next.At == k.rec.At {
 			next = l.reproposal(next)
 		}
@@ -261,7 +261,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		return
 	}
 	for _, r := range queue {
-		if r.precedesLearn || l.off.readAlone || l.off.refuseAlone && r.Err != nil {
+		if r.precedesLearn || l.off.readAlone || (l.off.refuseAlone && r.Err != nil) {
 			l.Done = append(l.Done, r)
 		} else {
 			l.confirm(k.name, r)

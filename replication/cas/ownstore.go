@@ -93,7 +93,7 @@ func (s *ownStore) isCompareDue() bool {
 // combined, because the votes of earlier rounds no longer change.
 func (s *ownStore) noteRoot(l *Lead, from ring.NodeID, m *Message) {
 	p := &s.proof
-	if p.isComplete || m.ID <= p.after && !l.off.earlierCompare {
+	if p.isComplete || (m.ID <= p.after && !l.off.earlierCompare) {
 		return
 	}
 	if p.roots == nil {
@@ -198,7 +198,7 @@ func (k *activeKey) handleLocalResponse(l *Lead, m *Message, now int64) {
 		k.learn(l)
 		return
 	}
-	if m.Verdict != Done || !l.store.isChosen(m) && !l.off.localCopyTrusted {
+	if m.Verdict != Done || (!l.store.isChosen(m) && !l.off.localCopyTrusted) {
 		k.askOthers(l)
 		k.handleResponse(l, l.Self, m, now)
 		return

@@ -77,7 +77,7 @@ func (m *remover) step(l *Lead, now int64) bool {
 	switch r := m.queue[0]; {
 	case m.phase == raising && m.err != nil && !l.off.floorFailureIgnored:
 		l.End()
-	case m.phase == announced || m.err != nil || r.IsGone && m.phase < raising:
+	case m.phase == announced || m.err != nil || (r.IsGone && m.phase < raising):
 		m.finish(l, now)
 	case m.phase == idle:
 		m.begin(l, r.Removal)
@@ -129,14 +129,14 @@ func (m *remover) prepare(l *Lead, now int64) bool {
 // drain proposes the floor as soon as nothing else is in progress.
 func (m *remover) drain(l *Lead, r *Request) bool {
 	c := &l.commits
-	needsRecord := !c.isChosen && !l.off.firstHasFloor || c.isClearable()
+	needsRecord := (!c.isChosen && !l.off.firstHasFloor) || c.isClearable()
 	switch {
 	case c.isDue || c.record.isOutstanding():
 		return false
 	case needsRecord:
 		c.requestRecord()
 		return true
-	case c.isBusy() || len(l.keys) > 0 && !l.off.floorUndrained:
+	case c.isBusy() || (len(l.keys) > 0 && !l.off.floorUndrained):
 		return false
 	}
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}

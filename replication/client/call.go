@@ -150,7 +150,7 @@ func (c *ClusterClient) await(ctx context.Context, r *wire.Ring, op *wire.Op, ca
 		sleep(ctx, next.At-c.now())
 	}
 	switch {
-	case next.Step == sender.Finish || ctx.Err() == nil && c.closing.Err() == nil:
+	case next.Step == sender.Finish || (ctx.Err() == nil && c.closing.Err() == nil):
 		return next
 	case next.Step != sender.SameNode:
 		return call.Abort(nil)

@@ -209,7 +209,7 @@ func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, e
 		return Values{}, err
 	}
 	v := Values{All: a.Values} // one value without an expiry time needs no copy of the list
-	if len(a.Values) > 1 || len(a.Expires) > 0 && a.Expires[0] > 0 {
+	if len(a.Values) > 1 || (len(a.Expires) > 0 && a.Expires[0] > 0) {
 		v = distinct(a.Values, a.Expires)
 	}
 	v.Context, v.Nodes = a.Context, c.names(a.Nodes)

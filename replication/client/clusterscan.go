@@ -84,7 +84,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	queue := firstSpans(r, parts, limit > 0 && c.dense.has(upper))
 	hasLargePages, began := false, time.Now()
 	for running, count := 0, 0; len(queue) > 0; {
-		for i := 0; i == 0 || i < len(queue) && running < window; i++ {
+		for i := 0; i == 0 || (i < len(queue) && running < window); i++ {
 			if queue[i].pages != nil {
 				continue
 			}
@@ -208,7 +208,7 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		}
 		got += count
 		switch {
-		case !hasMore || s.limit > 0 && got >= s.limit || isEmptyRange(op.Lower, op.Upper):
+		case !hasMore || (s.limit > 0 && got >= s.limit) || isEmptyRange(op.Lower, op.Upper):
 			return
 		case count == 0:
 			// Tombstones count toward the limit on a replica, and a range delete leaves many.

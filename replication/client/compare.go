@@ -57,7 +57,7 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 func digestPrefix(pairs []Pair) int {
 	size := 0
 	for i, p := range pairs {
-		if size += len(p.Key) + len(p.Value); i > 0 && size > digestValueBytes ||
+		if size += len(p.Key) + len(p.Value); (i > 0 && size > digestValueBytes) ||
 			i == wire.MaxMultiKeys {
 			return i
 		}

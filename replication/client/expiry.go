@@ -123,7 +123,7 @@ func distinct(values [][]byte, expires []uint64) (v Values) {
 		case same < 0:
 			ends = append(ends, expires[i])
 			some = some || expires[i] > 0
-		case expires[i] == 0 || ends[same] > 0 && expires[i] > ends[same]:
+		case expires[i] == 0 || (ends[same] > 0 && expires[i] > ends[same]):
 			ends[same] = expires[i]
 		}
 	}

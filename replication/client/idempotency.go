@@ -99,7 +99,7 @@ func sumOf(counter KeyState, m wire.Change) ([]byte, error) {
 	if counter.Version > 0 {
 		var err error
 		have, err = strconv.ParseInt(string(counter.Value), 10, 64)
-		if err != nil || m.Canonical && strconv.FormatInt(have, 10) != string(counter.Value) {
+		if err != nil || (m.Canonical && strconv.FormatInt(have, 10) != string(counter.Value)) {
 			return nil, ErrNoNumber
 		}
 	}

@@ -82,7 +82,7 @@ func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 // a lower one is the original of a clone that was started later.
 func isOtherCopy(known, r *wire.Ring) bool {
 	return onlyOneIsRestored(known, r) || r.Incarnation(r.Self) < known.Incarnation(r.Self) ||
-		known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation
+		(known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation)
 }
 
 // onlyOneIsRestored reports whether one ring comes from a restored copy and the other from the

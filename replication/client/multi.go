@@ -150,7 +150,7 @@ func sizeOf(op *wire.Op) int {
 // "" if a multi-key request cannot carry the item. That includes invalid keys, for which the single
 // request returns the error.
 func (m *multiCall) prepare(i int, ring *wire.Ring, op *wire.Op) (addr string) {
-	if !m.items.request(i, op) || ring.Alone && op.CheckAlone() != nil ||
+	if !m.items.request(i, op) || (ring.Alone && op.CheckAlone() != nil) ||
 		m.c.checkFor(ring, op) != nil {
 		return ""
 	}
@@ -245,7 +245,7 @@ func (m *multiCall) complete(r *multiRequest, i int, body []byte, err error,
 	maySplit := keys != nil && !sender.CanRetry(&r.op, err) &&
 		!errors.Is(err, wire.ErrUnauthenticated)
 	switch {
-	case errors.Is(err, wire.ErrInDoubt) || !needsSingle && !maySplit:
+	case errors.Is(err, wire.ErrInDoubt) || (!needsSingle && !maySplit):
 		m.fail(i, err)
 	case keys != nil:
 		group.Go(func() { m.runSplit(i) })

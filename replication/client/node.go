@@ -213,7 +213,7 @@ func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.updateLocked(func(t *routingTable) { t.bad = withEntry(t.bad, addr, true) })
 	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
 	// The probe is still sent, because it makes a node that has restarted reset the connection.
-	if r := c.table().ring; len(key) == 0 || r != nil && r.Alone {
+	if r := c.table().ring; len(key) == 0 || (r != nil && r.Alone) {
 		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)

@@ -74,7 +74,7 @@ func (c *ClusterClient) markStale() {
 // lock otherwise.
 func (c *ClusterClient) markStaleIf(isStale func(r *wire.Ring) bool) {
 	if t := c.table(); !t.stale && t.ring != nil && isStale(t.ring) {
-		c.update(func(t *routingTable) { t.stale = t.stale || t.ring != nil && isStale(t.ring) })
+		c.update(func(t *routingTable) { t.stale = t.stale || (t.ring != nil && isStale(t.ring)) })
 	}
 }
 
@@ -257,7 +257,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 			responses <- ringResponse{addr, r, err}
 		})
 	}
-	for started < len(addrs) && (started == 0 || compare && started < comparedSeeds) {
+	for started < len(addrs) && (started == 0 || (compare && started < comparedSeeds)) {
 		startNext()
 	}
 	errs, final := []error{errNoNode}, len(addrs) > 0

@@ -56,7 +56,7 @@ func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partit
 	t := c.table()
 	policy, _ := t.rules.Of(op.Key)
 	needsLeader := op.Kind == wire.KindChange || op.Kind == wire.KindTransact ||
-		len(op.Key) > 0 && policy == version.Linearizable
+		(len(op.Key) > 0 && policy == version.Linearizable)
 	return max(0, slices.IndexFunc(owners, func(i int) bool {
 		m := &r.Members[i]
 		if needsLeader {

@@ -39,7 +39,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 	}
 	next, count := bytes.Clone(cursor), 0
 	scan := func(parts []ring.Partition, lower []byte) error {
-		if len(parts) == 0 || limit > 0 && count == limit {
+		if len(parts) == 0 || (limit > 0 && count == limit) {
 			return nil
 		}
 		left := limit
@@ -68,7 +68,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 		}
 		parts = parts[at+1:]
 	}
-	if err := scan(parts, lower); err != nil || limit > 0 && count == limit {
+	if err := scan(parts, lower); err != nil || (limit > 0 && count == limit) {
 		return next, err
 	}
 	return nil, nil

@@ -38,7 +38,7 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 				bound = max(bound, member.VersionBound)
 			}
 		}
-		if m.Standalone && bound > 0 || !r.Alone && meetsEveryMajority(r, reported) {
+		if (m.Standalone && bound > 0) || (!r.Alone && meetsEveryMajority(r, reported)) {
 			return bound, nil
 		}
 	}

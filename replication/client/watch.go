@@ -111,7 +111,7 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 
 // endsWatch reports whether repeating a request cannot help.
 func (c *ClusterClient) endsWatch(err error) bool {
-	return errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported) ||
+	return (errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported)) ||
 		sender.IsAccessError(err) || c.closing.Err() != nil
 }
 
@@ -153,11 +153,11 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 		// The empty cursor repeats a reset as well as a saved one does.
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
 		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved ||
-			batch.Cursor.IsCurrent && !at.IsCurrent
+			(batch.Cursor.IsCurrent && !at.IsCurrent)
 		isOver := !time.Now().Before(until) && !(at.IsNew() && batch.HasMore)
 		at = batch.Cursor
 		switch {
-		case hasNews || isOver || batch.Obstacle != nil && pause == lastWatchPause:
+		case hasNews || isOver || (batch.Obstacle != nil && pause == lastWatchPause):
 			return changesOf(w.prefix, &batch, values), batch.Behind, nil
 		case waitErr != nil:
 			return Changes{}, behind, waitErr

@@ -92,7 +92,7 @@ func (cfg Config) Dial(ctx context.Context) (*client.ClusterClient, error) {
 
 	_, err = c.Ring(ctx)
 	isStandalone := errors.Is(err, client.ErrNoCluster)
-	if err == nil || isStandalone && len(seeds) == 1 {
+	if err == nil || (isStandalone && len(seeds) == 1) {
 		return c, nil
 	}
 	if isStandalone {

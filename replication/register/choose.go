@@ -72,7 +72,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		return v
 	}
 	p.isReady, p.err = true, err
-	if err != nil || isSame && bytes.Equal(next.Data, v.Data) {
+	if err != nil || (isSame && bytes.Equal(next.Data, v.Data)) {
 		return v // a rejection or a no-op is valid only once v is chosen
 	}
 	p.isProposed, p.base = true, v.Made

@@ -148,7 +148,7 @@ func (p *Proposal) quorumLists() (all [][]Voter) {
 func (p *Proposal) hasQuorum() bool {
 	for _, list := range p.quorumLists() {
 		n := missing(list, p.responded)
-		if n > 0 && (n*2 >= len(list) || isBootstrap(list) && !p.off.all) {
+		if n > 0 && (n*2 >= len(list) || (isBootstrap(list) && !p.off.all)) {
 			return false
 		}
 	}
@@ -168,7 +168,7 @@ func (p *Proposal) pendingRequests() (out []Message) {
 		m.Kind, m.Value = Accept, p.next
 	}
 	for _, v := range slices.Concat(p.quorumLists()...) {
-		if v.isOneOf(p.contacted) || m.Kind == Accept && v.Disk == 0 {
+		if v.isOneOf(p.contacted) || (m.Kind == Accept && v.Disk == 0) {
 			continue // a voter without a disk ID appears in p.next with its disk ID
 		}
 		p.contacted = append(p.contacted, v)

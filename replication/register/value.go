@@ -98,7 +98,7 @@ func missing(voters, responded []Voter) (n int) {
 // bootstrap list. An empty list is always satisfied.
 func isQuorum(voters, responded []Voter) bool {
 	n := missing(voters, responded)
-	return n == 0 || n*2 < len(voters) && !isBootstrap(voters)
+	return n == 0 || (n*2 < len(voters) && !isBootstrap(voters))
 }
 
 // CanChange reports whether the available voters are a quorum that can choose a successor of v.

@@ -121,7 +121,7 @@ func (a *assignment) admits(part, x, zone int) bool {
 		}
 	}
 	in := a.inZone[part][zone]
-	return in < a.lower[zone] || in < a.upper[zone] && extra < a.extras
+	return in < a.lower[zone] || (in < a.upper[zone] && extra < a.extras)
 }
 
 // surplus returns the number of replicas that a member has beyond its share. A negative surplus is
@@ -195,7 +195,7 @@ func (a *assignment) evict(part int) {
 func (a *assignment) neediest(part, x int) int {
 	best := noMember
 	for y := range a.have {
-		if a.surplus(y) >= 0 || best != noMember && !a.needier(part, y, best) {
+		if a.surplus(y) >= 0 || (best != noMember && !a.needier(part, y, best)) {
 			continue
 		}
 		if a.fits(part, x, y) {
@@ -291,7 +291,7 @@ func (a *assignment) augment(part int, steps steps) bool {
 				continue
 			}
 			unseen[zone] = slices.DeleteFunc(members, func(y int) bool {
-				if a.holds[y].Has(part) || steps == stepsBack && !a.initial[y].Has(part) {
+				if a.holds[y].Has(part) || (steps == stepsBack && !a.initial[y].Has(part)) {
 					return false
 				}
 				came[y] = step{part, x}
@@ -379,8 +379,8 @@ func (a *assignment) takeFirst(y int) bool {
 			}
 			seen[x], came[x] = true, step{part, to}
 			queue = append(queue, x)
-			if a.firstSurplus(x) > 0 || a.weaker(x, a.haveFirst[x], y, a.haveFirst[y]) &&
-				(giver == noMember || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1)) {
+			if a.firstSurplus(x) > 0 || (a.weaker(x, a.haveFirst[x], y, a.haveFirst[y]) &&
+				(giver == noMember || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1))) {
 				giver = x
 			}
 			return a.firstSurplus(x) <= 0

@@ -241,7 +241,7 @@ func (t *Topology) abort(Change) error {
 		}
 		hasLost := slices.ContainsFunc(o.From, t.isLost)
 		anyRestoring = anyRestoring || hasLost
-		if o.Phase != Planned && o.Phase != Copying || hasLost {
+		if (o.Phase != Planned && o.Phase != Copying) || hasLost {
 			continue
 		}
 		for _, id := range o.From {

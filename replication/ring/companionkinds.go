@@ -17,7 +17,8 @@ const (
 // of the hash's owner record. It is empty for that record, and otherwise names a page or a blob.
 func ParseHashPart(key []byte) (id [16]byte, suffix []byte, ok bool) {
 	id, suffix, ok = parseCompanion(key[bytes.IndexByte(key, '/')+1:], hashLetter)
-	isSuffix := len(suffix) == 0 || (suffix[0] == 'p' || suffix[0] == 'v') && isDecimal(suffix[1:])
+	isSuffix := len(suffix) == 0 ||
+		((suffix[0] == 'p' || suffix[0] == 'v') && isDecimal(suffix[1:]))
 	return id, suffix, ok && isSuffix
 }
 

@@ -54,7 +54,7 @@ func (t *Topology) replace(c Change) error {
 		}
 	}
 	by, _ := t.findMember(c.By)
-	if by.State != Joining && by.State != Full || t.holds(c.By) {
+	if (by.State != Joining && by.State != Full) || t.holds(c.By) {
 		return refusef("%s cannot replace %s: the replacement must be a node that stores no data "+
 			"yet", c.By, c.Node)
 	}
@@ -70,7 +70,7 @@ func (t *Topology) replace(c Change) error {
 func (t *Topology) holds(id NodeID) bool {
 	return slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
 		return slices.Contains(o.From, id) || slices.Contains(o.Left, id) ||
-			o.Moving() && slices.Contains(o.To, id)
+			(o.Moving() && slices.Contains(o.To, id))
 	})
 }
 

@@ -92,5 +92,5 @@ func countReplicas(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, boo
 		}
 	}
 	need, err := l.Need(len(owners))
-	return nodes, len(counted) == len(owners) || err == nil && len(counted) >= need
+	return nodes, len(counted) == len(owners) || (err == nil && len(counted) >= need)
 }

@@ -120,7 +120,7 @@ func (s *rebalancer) admitJoiners() {
 		}
 	}
 	isMoving := func(o Ownership) bool { return o.Moving() }
-	if s.next != nil || s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving) {
+	if s.next != nil || (s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving)) {
 		if err := s.mutableNext().replan("", ""); err != nil {
 			s.wait(waitsToSwitch, "cannot assign replicas: %v", err)
 			s.next = nil

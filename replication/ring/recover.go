@@ -79,5 +79,5 @@ func (t *Topology) Follows(o *Topology) bool {
 	if t.Line == o.Line {
 		return t.Turn > o.Turn
 	}
-	return t.Fork.Line == o.Line && t.Fork.Turn >= o.Turn || o.Turn == 1
+	return (t.Fork.Line == o.Line && t.Fork.Turn >= o.Turn) || o.Turn == 1
 }

@@ -114,7 +114,7 @@ func (c *claims) best(seats []int, open func(i int) bool) int {
 		w, h := c.weights[i], uint64(2*n+1)
 		if best >= 0 {
 			left, right := w*halves, weight*h
-			if left < right || left == right && c.hashes[i] < c.hashes[best] {
+			if left < right || (left == right && c.hashes[i] < c.hashes[best]) {
 				continue
 			}
 		}

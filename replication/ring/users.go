@@ -31,7 +31,7 @@ func (r *UsersRef) Decode(d *fields.Decoder) {
 	enabled := d.Byte()
 	r.Enabled = enabled == 1
 	copy(r.Hash[:], d.Take(len(r.Hash)))
-	if enabled > 1 || r.Version == 0 && *r != (UsersRef{}) {
+	if enabled > 1 || (r.Version == 0 && *r != (UsersRef{})) {
 		d.Fail("invalid reference to the users")
 	}
 }

@@ -28,7 +28,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 			continue
 		}
 		full++
-		if slices.Contains(now, m.ID) || owners[m.ID] && alive(m.ID) {
+		if slices.Contains(now, m.ID) || (owners[m.ID] && alive(m.ID)) {
 			candidates = append(candidates, m)
 		}
 	}

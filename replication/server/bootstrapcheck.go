@@ -56,7 +56,7 @@ func (s *settings) checkBootstrap(stored string) error {
 // the directory has files but no CA certificate.
 func (s *settings) isUnused() (bool, error) {
 	entries, err := os.ReadDir(s.TLSDir)
-	if errors.Is(err, fs.ErrNotExist) || err == nil && len(entries) == 0 {
+	if errors.Is(err, fs.ErrNotExist) || (err == nil && len(entries) == 0) {
 		return true, nil
 	}
 	if err != nil {

@@ -129,7 +129,7 @@ func (c *memberStartup) checkNoOriginal(ctx context.Context, own *wire.Ring) err
 	}
 	r := c.ringAt(ctx, recorded)
 	if r == nil || r.Cluster != own.Cluster || r.Self != own.Self || isSameProcess(r, own) ||
-		r.Generation != nil && *r.Generation != *own.Generation {
+		(r.Generation != nil && *r.Generation != *own.Generation) {
 		return nil
 	}
 	return &ConfigError{

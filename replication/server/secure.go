@@ -26,7 +26,7 @@ func (s *settings) applySecure() {
 	}
 	s.TLSDir, s.isImplied = cmp.Or(s.TLSDir, s.ownCertificates()), true
 	_, err := os.Stat(netquic.AuthorityPath(s.TLSDir))
-	if errors.Is(err, fs.ErrNotExist) || !hasDatabase(s.Dir) && !s.hasBootstrapped() {
+	if errors.Is(err, fs.ErrNotExist) || (!hasDatabase(s.Dir) && !s.hasBootstrapped()) {
 		s.becomeStandalone()
 	}
 }

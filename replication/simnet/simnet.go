@@ -120,7 +120,7 @@ type event struct {
 	fn  func()
 }
 
-func (e *event) before(o *event) bool { return e.at < o.at || e.at == o.at && e.seq < o.seq }
+func (e *event) before(o *event) bool { return e.at < o.at || (e.at == o.at && e.seq < o.seq) }
 
 // events is a min-heap, ordered by time and then by seq. Package container/heap would allocate for
 // every event.

@@ -62,7 +62,7 @@ func (s *Sibling) VisibleExpiry() uint64 {
 
 // expired reports whether the value has been purged or has expired at now, in Unix milliseconds.
 func (s *Sibling) expired(now int64) bool {
-	return s.Emptied || s.Expires != 0 && s.Expires <= uint64(max(now, 0))
+	return s.Emptied || (s.Expires != 0 && s.Expires <= uint64(max(now, 0)))
 }
 
 // expires reports whether any sibling has an expiry time.

@@ -126,7 +126,7 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 	}
 	for len(x) > 0 || len(y) > 0 {
 		switch {
-		case len(y) == 0 || len(x) > 0 && compareDots(x[0].Dot, y[0].Dot) < 0:
+		case len(y) == 0 || (len(x) > 0 && compareDots(x[0].Dot, y[0].Dot) < 0):
 			if !b.Clock.Covers(x[0].Dot) {
 				o.Siblings = append(o.Siblings, x[0])
 			}
@@ -430,7 +430,7 @@ func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 	c := ar.newClock(int(n))[:n]
 	for i := range c {
 		c[i] = Dot{Actor(d.Fixed64()), d.Uvarint()}
-		if d.Reason == "" && (c[i].Seq == 0 || i > 0 && c[i].Actor <= c[i-1].Actor) {
+		if d.Reason == "" && (c[i].Seq == 0 || (i > 0 && c[i].Actor <= c[i-1].Actor)) {
 			d.Fail("clock out of order")
 		}
 	}

@@ -83,7 +83,7 @@ func Cause(err error) error {
 	}
 	for _, c := range causes {
 		isInClass := c.class == nil || errors.Is(err, c.class) ||
-			c.class == ErrBadRequest && isChange
+			(c.class == ErrBadRequest && isChange)
 		if isInClass && strings.Contains(text, c.phrase) {
 			return c.cause
 		}

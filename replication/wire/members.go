@@ -86,7 +86,7 @@ func (d *Decoder) members(o *Op) {
 // response is lost.
 func (o *Op) Changes() bool {
 	return o.Kind == KindWrite || o.Kind == KindBatch || o.Kind == KindChange ||
-		o.Kind == KindMultiWrite || o.Kind == KindInvoke && !o.OnlyPlan ||
-		o.Kind == KindTransact && o.Txn != nil && len(o.Txn.Writes) > 0 ||
-		(o.Kind == KindMembers || o.Kind == KindUsers) && len(o.Change) > 0 && !o.OnlyPlan
+		o.Kind == KindMultiWrite || (o.Kind == KindInvoke && !o.OnlyPlan) ||
+		(o.Kind == KindTransact && o.Txn != nil && len(o.Txn.Writes) > 0) ||
+		((o.Kind == KindMembers || o.Kind == KindUsers) && len(o.Change) > 0 && !o.OnlyPlan)
 }

@@ -223,7 +223,8 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
 		o.Synced = flags&opSynced != 0
 		o.IsCapture = flags&opCapture != 0
-		if o.TellDetail && !o.TellExpiry || o.Synced && !o.TellDetail || o.IsCapture && !o.Synced {
+		if (o.TellDetail && !o.TellExpiry) || (o.Synced && !o.TellDetail) ||
+			(o.IsCapture && !o.Synced) {
 			d.Fail(unknownFlags)
 		}
 		o.Level = ring.Level(d.Byte())

@@ -120,7 +120,7 @@ func (q *request) isWithin(scope *access.Scope) bool {
 // does not clearly allow.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
-		if q := &reqs[i]; scope.AllowsAll() && q.server == nil || q.isWithin(&scope) {
+		if q := &reqs[i]; (scope.AllowsAll() && q.server == nil) || q.isWithin(&scope) {
 			continue
 		}
 		if err := s.authorize(&reqs[i]); err != nil {

@@ -207,7 +207,7 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 	if q.writes() && (q.hasWritten || hasSucceeded) && !frontend.IsInDoubt(err) {
 		err = frontend.PartlyApplied(err)
 	}
-	b.hasStoreFailed = b.hasStoreFailed || isLoss(err) && frontend.MayStall(err)
+	b.hasStoreFailed = b.hasStoreFailed || (isLoss(err) && frontend.MayStall(err))
 	switch {
 	case (q.isNoreply || q.returnsLoss) && isLoss(err):
 		b.lost = err

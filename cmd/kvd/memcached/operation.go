@@ -170,7 +170,7 @@ func ttlOf(t frontend.Txn, key []byte) (seconds int64) {
 
 // matches reports whether an existing item passes the CAS comparison, if there is one.
 func (o *operation) matches(h replication.Held) bool {
-	return !o.has(comparesCAS) || h.Version == o.cas && h.Version != uncommitted
+	return !o.has(comparesCAS) || (h.Version == o.cas && h.Version != uncommitted)
 }
 
 // get still returns an item that its touch expires.
@@ -305,8 +305,8 @@ func (r *result) failure() error {
 
 // isNotStored reports whether memcached describes the status of the operation as "not stored".
 func (o *operation) isNotStored(s status) bool {
-	return s == statusPresent || s == statusMissing &&
-		(o.verb == verbAppend || o.verb == verbPrepend || o.verb == verbReplace)
+	return s == statusPresent || (s == statusMissing &&
+		(o.verb == verbAppend || o.verb == verbPrepend || o.verb == verbReplace))
 }
 
 // expiryOf converts an exptime: seconds from now or, beyond 30 days, since 1970. Zero is never, and

@@ -150,7 +150,7 @@ func (r *reader) nextLine(q *request, held []byte) error {
 		r.skipsLine = true
 		return r.Refuse()
 	}
-	if !isWhole || end > maxLineBytes && !r.Expect(end, tcp.MaxWords(held[:end])) {
+	if !isWhole || (end > maxLineBytes && !r.Expect(end, tcp.MaxWords(held[:end]))) {
 		return errMore
 	}
 	line := bytes.TrimSuffix(held[:end], []byte("\r"))
@@ -215,7 +215,7 @@ func (r *reader) take(n int) {
 }
 
 // isOther reports whether c cannot begin a text command. It may begin a TLS handshake, for example.
-func isOther(c byte) bool { return c >= 0x80 || c < ' ' && c != '\r' && c != '\n' }
+func isOther(c byte) bool { return c >= 0x80 || (c < ' ' && c != '\r' && c != '\n') }
 
 // lineLimit returns the maximum length of a command line, which depends on the command.
 func (r *reader) lineLimit(line []byte) int {

@@ -102,7 +102,7 @@ func (p *part) SetResult(encoded []byte) error {
 		size: int(min(d.Uvarint(), math.MaxInt32)), ttl: int64(d.Uvarint()), cas: d.Uvarint()}
 	r.value = d.Rest
 	hasValue := r.status == statusOK && p.has(returnsValue)
-	if d.Reason != "" || r.status >= statusEnd || hasValue && len(r.value) != r.size {
+	if d.Reason != "" || r.status >= statusEnd || (hasValue && len(r.value) != r.size) {
 		return errBadResult
 	}
 	*p.result = r

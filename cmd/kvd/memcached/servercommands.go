@@ -93,7 +93,7 @@ func flushAll(s *session, q *request) (*reply, error) {
 	if !s.server.o.Flush {
 		return nil, errNoFlush
 	}
-	if len(q.words) > 1 || len(q.words) == 1 && q.readExptime(q.words[0]) != nil {
+	if len(q.words) > 1 || (len(q.words) == 1 && q.readExptime(q.words[0]) != nil) {
 		return nil, errExptime
 	}
 	if q.exptime > 0 {

@@ -118,7 +118,7 @@ func (s *session) noteExpectedReplies() {
 		q := &s.Requests[i]
 		s.usesNoop = s.usesNoop || q.server == noopCommand
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
-		expects = expects || !q.isNoreply && !isUnawaited && q.server != quitCommand
+		expects = expects || (!q.isNoreply && !isUnawaited && q.server != quitCommand)
 		if q.server == quitCommand {
 			s.NoteQuit()
 		}
@@ -173,7 +173,7 @@ func (s *session) ExecuteOne(q *request) {
 	s.audit(q, err)
 	switch {
 	case q.isNoreply: // a failure can only be reported by disconnecting
-		s.IsClosing = s.IsClosing || isLoss(err) || err != nil && q.server == flushCommand
+		s.IsClosing = s.IsClosing || isLoss(err) || (err != nil && q.server == flushCommand)
 	case err != nil:
 		s.batch.out = q.appendError(s.batch.out, err)
 	default:

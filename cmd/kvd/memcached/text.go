@@ -76,7 +76,7 @@ func mayHaveValue(name, line []byte) bool {
 		return false
 	}
 	c := lineCommands[string(bytes.ToLower(name))]
-	return c != nil && c.hasValue || bytes.ContainsAny(line, "0123456789")
+	return (c != nil && c.hasValue) || bytes.ContainsAny(line, "0123456789")
 }
 
 // readStore parses "key flags exptime size". It sets size even if another argument is invalid,
@@ -162,7 +162,7 @@ func (q *request) readDelete(words [][]byte) error {
 	switch {
 	case len(words) == 0:
 		return errUnknown
-	case len(words) > 2 || len(words) == 2 && string(words[1]) != "0":
+	case len(words) > 2 || (len(words) == 2 && string(words[1]) != "0"):
 		return errBadDelete
 	}
 	return q.setKeys(words[:1])

@@ -59,7 +59,7 @@ func (b *batch) KeepFirst() bool {
 func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
 func (b *batch) noteFailure(err error) {
-	b.hasStoreFailed = b.hasStoreFailed || isStoreFailure(err) && frontend.MayStall(err)
+	b.hasStoreFailed = b.hasStoreFailed || (isStoreFailure(err) && frontend.MayStall(err))
 }
 
 // needs returns the requirements of the requests for their transaction.
@@ -69,7 +69,7 @@ func (b *batch) needs() frontend.TxnOptions {
 	for i := range b.reqs {
 		r := &b.reqs[i]
 		union |= r.flags
-		needsSnapshot = needsSnapshot || r.keys.last < 0 && len(r.args) > 2 // several keys
+		needsSnapshot = needsSnapshot || (r.keys.last < 0 && len(r.args) > 2) // several keys
 	}
 	isReadOnly := union&(writes|linearizable) == 0 && len(b.watched) == 0
 	atomicity := frontend.AtomicityEachKey

@@ -82,7 +82,7 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	}
 	for _, m := range known.Members {
 		host, _, err := net.SplitHostPort(m.Addr)
-		if err != nil || own.IP.IsLoopback() && !netquic.IsLoopback(m.Addr) {
+		if err != nil || (own.IP.IsLoopback() && !netquic.IsLoopback(m.Addr)) {
 			return nil
 		}
 		n := clusterNode{string(m.ID), host, strconv.Itoa(portOf(m.Addr) + distance)}

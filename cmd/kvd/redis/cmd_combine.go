@@ -345,7 +345,7 @@ func (op operation) combine(inputs []input, aggregate aggregator) []collection.M
 	}
 	kept := result.Members[:0]
 	for at, n := range occurrences {
-		if op == union || op == intersection && n == len(inputs) || op == difference && n == 1 {
+		if op == union || (op == intersection && n == len(inputs)) || (op == difference && n == 1) {
 			kept = append(kept, result.Members[at])
 		}
 	}

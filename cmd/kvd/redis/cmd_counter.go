@@ -59,7 +59,7 @@ func sumOf(s []byte, by int64) (int64, error) {
 			return 0, err
 		}
 	}
-	if by > 0 && n > math.MaxInt64-by || by < 0 && n < math.MinInt64-by {
+	if (by > 0 && n > math.MaxInt64-by) || (by < 0 && n < math.MinInt64-by) {
 		return 0, errOverflow
 	}
 	return n + by, nil

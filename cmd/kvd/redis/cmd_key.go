@@ -134,7 +134,7 @@ func delEx(c *call) error {
 		return del(c)
 	}
 	isEqual := is(c.args[2], "ifeq")
-	if len(c.args) != 4 || !isEqual && !is(c.args[2], "ifne") {
+	if len(c.args) != 4 || (!isEqual && !is(c.args[2], "ifne")) {
 		return errSyntax
 	}
 	err := delWhere(c, func(s []byte) bool { return bytes.Equal(s, c.args[3]) == isEqual })
@@ -260,8 +260,8 @@ func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool,
 		return nil, replyError("ERR GT and LT options at the same time are not compatible")
 	}
 	return func(old int64, next func() int64) bool {
-		return !(nx && old != 0 || xx && old == 0 || gt && (old == 0 || next() <= old) ||
-			lt && old != 0 && next() >= old)
+		return !((nx && old != 0) || (xx && old == 0) || (gt && (old == 0 || next() <= old)) ||
+			(lt && old != 0 && next() >= old))
 	}, nil
 }
 

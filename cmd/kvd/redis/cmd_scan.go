@@ -227,7 +227,7 @@ func flushKeys(s *session, r request) error {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",
 			bytes.ToUpper(r.args[0]))
 	}
-	if len(r.args) > 2 || len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async") {
+	if len(r.args) > 2 || (len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async")) {
 		return errSyntax
 	}
 	part, hasBegun := 1000, false

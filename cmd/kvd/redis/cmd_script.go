@@ -194,7 +194,7 @@ func scriptCommand(s *session, r request) error {
 			s.Int(map[bool]int64{true: 1}[scripts.Find(bytes.ToLower(hash)) != nil])
 		}
 	case is(what, "flush"):
-		if len(args) > 1 || len(args) == 1 && !is(args[0], "sync") && !is(args[0], "async") {
+		if len(args) > 1 || (len(args) == 1 && !is(args[0], "sync") && !is(args[0], "async")) {
 			return replyError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
 		}
 		scripts.Flush()

@@ -43,7 +43,7 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 			return o, errSyntax
 		}
 	}
-	if o.ifAbsent && o.ifPresent || o.ifEqual != nil && (o.ifAbsent || o.ifPresent) {
+	if (o.ifAbsent && o.ifPresent) || (o.ifEqual != nil && (o.ifAbsent || o.ifPresent)) {
 		return o, errSyntax
 	}
 	return o, nil
@@ -68,8 +68,8 @@ func set(c *call) error {
 			return err
 		}
 	}
-	isMet := !(o.ifAbsent && old.Version > 0 || o.ifPresent && old.Version == 0 ||
-		o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual)))
+	isMet := !((o.ifAbsent && old.Version > 0) || (o.ifPresent && old.Version == 0) ||
+		(o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual))))
 	if o.keepTTL {
 		o.expiry.At = old.Expires
 	}

@@ -75,7 +75,7 @@ func getEx(c *call) error {
 	var invalidTime error // as in Redis, it is reported only for a string that exists
 	if !isKept && !(len(c.args) == 3 && is(c.args[2], "persist")) {
 		o, invalidTime = parseSet(c, 2)
-		if invalidTime == errSyntax || invalidTime == nil && o.expiry == (frontend.Expiry{}) ||
+		if invalidTime == errSyntax || (invalidTime == nil && o.expiry == (frontend.Expiry{})) ||
 			o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
 			return errSyntax
 		}

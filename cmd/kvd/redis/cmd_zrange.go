@@ -71,7 +71,7 @@ func (kind rangeKind) isBelow(m collection.Member, l *limit, withEqual bool) boo
 	if kind == byName {
 		order = cmp.Or(-l.infinity, bytes.Compare(m.Name, l.name))
 	}
-	return order < 0 || order == 0 && withEqual
+	return order < 0 || (order == 0 && withEqual)
 }
 
 // rangeFrom returns the members between two ranks, in the order of a traversal from one side.

@@ -128,7 +128,7 @@ func parseAdd(c *call) (o addOptions, members []collection.Member, err error) {
 		err = errSyntax
 	case o.ifAbsent && o.ifPresent:
 		err = replyError("ERR XX and NX options at the same time are not compatible")
-	case o.ifAbsent && (o.ifGreater || o.ifLess) || o.ifGreater && o.ifLess:
+	case (o.ifAbsent && (o.ifGreater || o.ifLess)) || (o.ifGreater && o.ifLess):
 		err = replyError("ERR GT, LT, and/or NX options at the same time are not compatible")
 	case o.isIncrement && len(args) > 2:
 		err = replyError("ERR INCR option supports a single increment-element pair")

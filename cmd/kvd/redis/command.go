@@ -217,7 +217,7 @@ func find(args [][]byte) (*command, error) {
 }
 
 // accepts reports whether the command takes n arguments, including its name.
-func (c *command) accepts(n int) bool { return n == c.arity || c.arity <= 0 && n >= -c.arity }
+func (c *command) accepts(n int) bool { return n == c.arity || (c.arity <= 0 && n >= -c.arity) }
 
 func wrongNumber(name string) error {
 	return refuse("ERR wrong number of arguments for '%s' command", name)

@@ -88,7 +88,7 @@ func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 		return id
 	}
 	c.bytes += p.size()
-	for len(c.entries) >= maxCursors || len(c.entries) > 0 && c.bytes > c.maxBytes {
+	for len(c.entries) >= maxCursors || (len(c.entries) > 0 && c.bytes > c.maxBytes) {
 		c.evict()
 	}
 	if c.entries == nil {

@@ -81,7 +81,7 @@ func (s *session) database() frontend.Database {
 // mayChangeDatabase reports whether r has to be executed before the next command is parsed.
 func (s *session) mayChangeDatabase(r *request) bool {
 	return r.on == nil &&
-		(r.name == "select" || r.name == "reset" || s.multi.hasSelect && r.flags&unqueued != 0)
+		(r.name == "select" || r.name == "reset" || (s.multi.hasSelect && r.flags&unqueued != 0))
 }
 
 // noteSelect records the effect that a queued SELECT will have. The session's own database changes

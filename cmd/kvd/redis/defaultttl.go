@@ -14,12 +14,12 @@ import (
 // live as long as the entry. PERSIST also removes a default TTL that the cache no longer has.
 func (c *call) renewDefaultTTL(store frontend.Txn) {
 	persists := c.name == "persist" ||
-		c.name == "getex" && len(c.args) > 2 && bytes.EqualFold(c.args[2], []byte("persist"))
+		(c.name == "getex" && len(c.args) > 2 && bytes.EqualFold(c.args[2], []byte("persist")))
 	if !persists && c.name != "sadd" && c.name != "zadd" {
 		return
 	}
 	cache, isCached := frontend.CacheOf(store, c.prefix)
-	if !isCached || cache.TTL == 0 && !persists {
+	if !isCached || (cache.TTL == 0 && !persists) {
 		return
 	}
 	const uncommitted = math.MaxUint64

@@ -53,7 +53,7 @@ func matchOne(pattern []byte, p int, b byte) (next int, ok bool) {
 		} else if p+2 < len(pattern) && pattern[p+1] == '-' {
 			to := pattern[p+2]
 			p += 2
-			ok = ok || min(from, to) <= b && b <= max(from, to)
+			ok = ok || (min(from, to) <= b && b <= max(from, to))
 			continue
 		}
 		ok = ok || from == b

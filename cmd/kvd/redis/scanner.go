@@ -123,11 +123,11 @@ func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte
 	if bytes.Compare(from.after, prefix) >= 0 {
 		lower = append(bytes.Clone(from.after), 0)
 	}
-	if !isCluster || from.after == nil && from.part == 0 {
+	if !isCluster || (from.after == nil && from.part == 0) {
 		return s.store.ScanValues(ctx, lower, upper, limit, o, visit)
 	}
 	err := s.store.ScanPartitions(ctx, []ring.Partition{from.part}, lower, upper, limit, o, visit)
-	if err != nil || limit > 0 && remaining() == 0 {
+	if err != nil || (limit > 0 && remaining() == 0) {
 		return err
 	}
 	var rest []ring.Partition

@@ -10,7 +10,7 @@ import (
 // parseScore parses the score of a member of a sorted set, which may be infinite.
 func parseScore(arg []byte) (float64, error) {
 	score, err := parseDouble(arg)
-	if err != nil || score == 0 && !hasZeroMantissa(arg) { // Redis also refuses an underflow
+	if err != nil || (score == 0 && !hasZeroMantissa(arg)) { // Redis also refuses an underflow
 		return 0, errNoFloat
 	}
 	return score, nil
@@ -72,7 +72,7 @@ func appendScore(dst []byte, score float64) []byte {
 	exponent, _ := strconv.Atoi(string(power))
 	_, fraction, _ := bytes.Cut(mantissa, []byte("."))
 	zeros := exponent - len(fraction) // that follow the digits; if negative, the decimal places
-	if zeros >= 0 && zeros <= 7 || zeros < 0 && (zeros > -7 || max(exponent, -exponent) < 4) {
+	if (zeros >= 0 && zeros <= 7) || (zeros < 0 && (zeros > -7 || max(exponent, -exponent) < 4)) {
 		return strconv.AppendFloat(dst, score, 'f', -1, 64)
 	}
 	dst = append(append(dst, mantissa...), 'e', power[0])

@@ -84,7 +84,7 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 		return f, badRequest("the cursor is corrupt; omit it to start again with all keys")
 	}
 	wait := q.Get("wait")
-	if d, err := time.ParseDuration(wait); !q.Has("wait") || err == nil && d == 0 {
+	if d, err := time.ParseDuration(wait); !q.Has("wait") || (err == nil && d == 0) {
 		return f, nil
 	}
 	if f.isStream {

@@ -107,7 +107,8 @@ func matchOf(r *http.Request) (m match, err error) {
 func isListed(r *http.Request, header, tag string) bool {
 	tag = bareTag(tag)
 	return slices.ContainsFunc(listOf(r, header), func(listed string) bool {
-		return listed == "*" || tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag)
+		return listed == "*" ||
+			(tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag))
 	})
 }
 

@@ -17,7 +17,7 @@ func TotalBytes(fsys vfs.FS, dir string) (total uint64, err error) {
 		return 0, err
 	}
 	for _, base := range names {
-		if !OwnsName(base) && !IsRestoreFile(base) && base != DiskName || base == BallastName {
+		if (!OwnsName(base) && !IsRestoreFile(base) && base != DiskName) || base == BallastName {
 			continue
 		}
 		size, err := fsys.Size(filepath.Join(dir, base))

@@ -337,6 +337,7 @@ func (s *Space) Close() {
 	defer s.unlock()
 	st := s.State()
 	isUseful := st.Free < keepBallastBelow || st.Tables >= keepBallastFactor*s.ballast.bytes
-	s.ballast.close(isUseful && s.config.HasBallast || !s.isActive) // a failed Open changes nothing
+	s.ballast.close((isUseful && s.config.HasBallast) ||
+		!s.isActive) // a failed Open changes nothing
 	s.isActive = false
 }

@@ -133,7 +133,7 @@ func (c *Cache) takeSlot() (limit int, evicted bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	for c.slots >= c.limitLocked() {
-		if c.clock.Len() == 0 || c.isContested && c.clock.Len() < c.limit {
+		if c.clock.Len() == 0 || (c.isContested && c.clock.Len() < c.limit) {
 			c.changed.Wait()
 			continue
 		}

@@ -49,9 +49,9 @@ const minRotateBytes = 1 << 20
 // the new number. After an error, MayBeCurrent reports whether e may have taken effect. The next
 // Append resolves that by writing a snapshot to a new manifest.
 func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
-	if m.Log == nil || m.bytes > m.Limit || e.hasObjects() && !m.HasObjects ||
-		e.hasIngested() && !m.HasIngested || e.hasZstd() && !m.HasZstd ||
-		e.hasValues() && !m.HasValues {
+	if m.Log == nil || m.bytes > m.Limit || (e.hasObjects() && !m.HasObjects) ||
+		(e.hasIngested() && !m.HasIngested) || (e.hasZstd() && !m.HasZstd) ||
+		(e.hasValues() && !m.HasValues) {
 		num := draw()
 		return m.rotate(all(), num)
 	}

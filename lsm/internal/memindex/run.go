@@ -285,7 +285,7 @@ func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
 		mid := int(uint(lo+hi) >> 1)
 		it := &items[mid]
 		if it.Head < head ||
-			it.Head == head && sstable.Compare(r.Arena.Key(it.Node), key) < 0 {
+			(it.Head == head && sstable.Compare(r.Arena.Key(it.Node), key) < 0) {
 			lo = mid + 1
 		} else {
 			hi = mid

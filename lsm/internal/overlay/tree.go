@@ -141,7 +141,7 @@ func (x *index) reaches(r *node, key field) bool {
 // after returns the first node whose key is greater than key, or equal to it if orEqual is set.
 func (x *index) after(n *node, key []byte, orEqual bool) (found *node) {
 	for n != nil {
-		if c := bytes.Compare(x.bytes(n.key), key); c > 0 || c == 0 && orEqual {
+		if c := bytes.Compare(x.bytes(n.key), key); c > 0 || (c == 0 && orEqual) {
 			found, n = n, n.left
 		} else {
 			n = n.right
@@ -153,7 +153,7 @@ func (x *index) after(n *node, key []byte, orEqual bool) (found *node) {
 // before is the mirror image of after. An empty key is greater than all keys.
 func (x *index) before(n *node, key []byte, orEqual bool) (found *node) {
 	for n != nil {
-		if c := bytes.Compare(x.bytes(n.key), key); c < 0 || c == 0 && orEqual || len(key) == 0 {
+		if c := bytes.Compare(x.bytes(n.key), key); c < 0 || (c == 0 && orEqual) || len(key) == 0 {
 			found, n = n, n.right
 		} else {
 			n = n.left
@@ -165,7 +165,7 @@ func (x *index) before(n *node, key []byte, orEqual bool) (found *node) {
 // rangeOver returns the deleted range that contains key, or nil.
 func (x *index) rangeOver(key []byte) *node {
 	r := x.before(x.ranges, key, true)
-	if r == nil || r.value.size > 0 && bytes.Compare(key, x.bytes(r.value)) >= 0 {
+	if r == nil || (r.value.size > 0 && bytes.Compare(key, x.bytes(r.value)) >= 0) {
 		return nil
 	}
 	return r

@@ -160,7 +160,7 @@ func overlap(a, b compaction.RangeTombstones) bool {
 
 // Slice returns the tombstones with sequence numbers in (after, upTo]. Both bounds must be cuts.
 func (r Layers) Slice(after, upTo sstable.Seq) (found Layers) {
-	if len(r) == 0 || after < r[0].oldest && r[len(r)-1].newest <= upTo {
+	if len(r) == 0 || (after < r[0].oldest && r[len(r)-1].newest <= upTo) {
 		return r
 	}
 	for _, l := range r {

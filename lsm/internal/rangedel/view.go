@@ -46,7 +46,7 @@ func (v *View) ExtraSearches() int { return v.seeks * max(len(v.layers)-2, 0) }
 
 // Over returns the sequence number of the newest tombstone that covers user, or 0 if there is none.
 func (v *View) Over(user []byte) sstable.Seq {
-	if bytes.Compare(user, v.from) < 0 || v.to != nil && bytes.Compare(user, v.to) >= 0 {
+	if bytes.Compare(user, v.from) < 0 || (v.to != nil && bytes.Compare(user, v.to) >= 0) {
 		v.seek(user)
 	}
 	return v.seq

@@ -74,7 +74,7 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		c.unanswered.CompareAndSwap(0, int64(time.Since(c.epoch)))
 	}
 	isHopeless := func() bool {
-		return p.isStuck() || c.isUnresponsive() && !time.Now().Before(patientUntil)
+		return p.isStuck() || (c.isUnresponsive() && !time.Now().Before(patientUntil))
 	}
 	if err := c.await(p.granted, isHopeless); err != nil {
 		p.release()

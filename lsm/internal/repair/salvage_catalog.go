@@ -162,7 +162,7 @@ func (s *salvage) readCatalog() error {
 func (s *salvage) extractValueFiles() {
 	c := &s.catalog
 	separates := slices.ContainsFunc(c.tables, func(t *salvageTable) bool {
-		return t.isValueFile || t.meta != nil && t.meta.ReferencedBytes > 0
+		return t.isValueFile || (t.meta != nil && t.meta.ReferencedBytes > 0)
 	})
 	for _, t := range c.tables {
 		if separates && t.resemblesValueFile {
@@ -220,7 +220,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 	}
 	line, _ := datadir.ReadSmall(s.fs, current)
 	format, _, _ := strings.Cut(line, " ")
-	s.ranged = err != nil || format != datadir.FormatName && format != datadir.FormatApplication
+	s.ranged = err != nil || (format != datadir.FormatName && format != datadir.FormatApplication)
 	inForce := err == nil
 	if !inForce && len(files.manifests) > 0 {
 		num = files.manifests[len(files.manifests)-1]

@@ -128,7 +128,7 @@ func (c *checker) damage(name string, err error) {
 	}
 	for _, known := range c.v.Damages {
 		e, both := errors.AsType[*kv.CorruptError](known)
-		if both = both && ok; both && e.File == corrupt.File && e.Offset == corrupt.Offset ||
+		if both = both && ok; (both && e.File == corrupt.File && e.Offset == corrupt.Offset) ||
 			known.Error() == err.Error() {
 			return
 		}

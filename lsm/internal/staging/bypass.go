@@ -27,7 +27,7 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	for side, tables := range job.Inputs {
 		for _, m := range tables {
 			meets := func(other *sstable.Meta) bool { return other != m && hasKeys(other, m) }
-			isKept := m.Ingested || side == 1 && m.Bytes >= job.TableBytes/2
+			isKept := m.Ingested || (side == 1 && m.Bytes >= job.TableBytes/2)
 			if !isKept || IsCut(m, job.Cuts) || slices.ContainsFunc(all, meets) {
 				rest.Inputs[side] = append(rest.Inputs[side], m)
 				continue

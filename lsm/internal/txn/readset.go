@@ -118,21 +118,21 @@ func (r *ReadSet) Between(first, last []byte) ([][]byte, []Range) {
 // Contains reports whether key was read.
 func (r *ReadSet) Contains(key []byte) bool {
 	keys, ranges := r.from(key)
-	return len(keys) > 0 && bytes.Equal(keys[0], key) ||
-		len(ranges) > 0 && bytes.Compare(ranges[0].Lower, key) <= 0
+	return (len(keys) > 0 && bytes.Equal(keys[0], key)) ||
+		(len(ranges) > 0 && bytes.Compare(ranges[0].Lower, key) <= 0)
 }
 
 // Overlaps reports whether a key in [lower, upper) was read. An empty bound is unbounded.
 func (r *ReadSet) Overlaps(lower, upper []byte) bool {
 	keys, ranges := r.from(lower)
-	return len(keys) > 0 && below(keys[0], upper) ||
-		len(ranges) > 0 && below(ranges[0].Lower, upper)
+	return (len(keys) > 0 && below(keys[0], upper)) ||
+		(len(ranges) > 0 && below(ranges[0].Lower, upper))
 }
 
 // writtenBy reports whether an encoded batch writes a key that was read.
 func (r *ReadSet) writtenBy(record []byte) bool {
 	for w := kv.WritesOf(record); w.Next(); {
-		if r.Contains(w.Key) || w.Kind == kv.KindDeleteRange && r.Overlaps(w.Key, w.Value) {
+		if r.Contains(w.Key) || (w.Kind == kv.KindDeleteRange && r.Overlaps(w.Key, w.Value)) {
 			return true
 		}
 	}

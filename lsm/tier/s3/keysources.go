@@ -172,7 +172,7 @@ func (e environment) sts() (string, error) {
 // parseEndpoint returns nil unless s is an HTTP or HTTPS URL without a user.
 func parseEndpoint(s string) *url.URL {
 	u, err := url.Parse(s)
-	if err != nil || u.Host == "" || u.User != nil || u.Scheme != "http" && u.Scheme != "https" {
+	if err != nil || u.Host == "" || u.User != nil || (u.Scheme != "http" && u.Scheme != "https") {
 		return nil
 	}
 	return u

@@ -62,7 +62,7 @@ func (o *Options) Check() error {
 // endpoint validates the options that locate the bucket, and returns the endpoint's URL.
 func (o *Options) endpoint() (*url.URL, error) {
 	at, err := url.Parse(cmp.Or(o.Endpoint, amazon))
-	if err != nil || at.Host == "" || at.Scheme != "http" && at.Scheme != "https" ||
+	if err != nil || at.Host == "" || (at.Scheme != "http" && at.Scheme != "https") ||
 		strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "" ||
 		at.Fragment != "" {
 		return nil, errors.New(

@@ -43,7 +43,7 @@ func Contains(root, where string) bool {
 func containsDir(root, dir string) bool {
 	root, dir = filepath.Clean(root), filepath.Clean(dir)
 	realRoot, err := resolve(root)
-	if err != nil || !isBelow(root, dir) && !isBelow(realRoot, dir) {
+	if err != nil || (!isBelow(root, dir) && !isBelow(realRoot, dir)) {
 		return false
 	}
 	realDir, err := resolve(dir)

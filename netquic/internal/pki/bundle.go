@@ -19,7 +19,7 @@ type Bundle struct {
 func NewBundle(certs []*x509.Certificate) (*Bundle, error) {
 	b := &Bundle{Certs: certs, pool: x509.NewCertPool()}
 	for _, c := range certs {
-		if !c.IsCA || c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0 {
+		if !c.IsCA || (c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0) {
 			return nil, errors.New("not a CA certificate")
 		}
 		if IsRoot(c) { // the signature of a root adds no trust, but it reveals a damaged file

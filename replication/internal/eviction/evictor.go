@@ -105,7 +105,7 @@ func New(store Store, memoryBytes int64) *Evictor {
 
 // IsBehind reports whether the writes of cache buckets must wait for eviction.
 func (e *Evictor) IsBehind() bool {
-	return e.isOutrun.Load() || e.canFree.Load() && isDiskCritical(e.store.Disk())
+	return e.isOutrun.Load() || (e.canFree.Load() && isDiskCritical(e.store.Disk()))
 }
 
 // Status is the state of eviction; see replication.EvictionStatus.

@@ -19,7 +19,7 @@ const maxFutilePasses = 4
 // keepSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
 func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	written := e.store.WrittenBytes()
-	if size == 0 || b.isMeasured && b.bound+written <= size {
+	if size == 0 || (b.isMeasured && b.bound+written <= size) {
 		b.size = outcome{}
 		return
 	}
@@ -51,7 +51,7 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	switch {
 	case freed == 0 && err != nil:
 		b.size.problem = fmt.Sprintf("the cache %s: %v", b.name, err)
-	case c.pinned > size || len(c.samples) == 0 && c.bytes > size:
+	case c.pinned > size || (len(c.samples) == 0 && c.bytes > size):
 		b.size.problem = fmt.Sprintf("the cache %s exceeds its size of %d MB with keys that "+
 			"have no TTL", b.name, size/1e6)
 	case b.futilePasses > maxFutilePasses && c.bytes > size:
@@ -122,7 +122,7 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 		clear(e.rooms[:])
 	}
 	isOnlyGarbage := e.diskBound+written <= diskLimit(e.steadyDisk(), e.cacheBytes.Load())
-	if !e.disk.isDue() || isOnlyGarbage && !mustCompact && e.disk.problem == "" {
+	if !e.disk.isDue() || (isOnlyGarbage && !mustCompact && e.disk.problem == "") {
 		return
 	}
 	err = cmp.Or(e.measureDisk(), err)

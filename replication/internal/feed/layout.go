@@ -59,7 +59,7 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 
 // IsAtRest reports whether only the owners have data of a partition, given its Placement.Move.
 func IsAtRest(move *ring.Ownership) bool {
-	return move == nil || !move.Moving() && len(move.Left) == 0
+	return move == nil || (!move.Moving() && len(move.Left) == 0)
 }
 
 func numbers(ids []ring.NodeID) []uint32 {

@@ -89,7 +89,7 @@ func nextBaseline(old *Cursor, response *Response, states diskStates) Cursor {
 		unread: allPartitions()} // a watcher that resumes from it must not skip changes
 	for _, j := range old.journals {
 		state := states[j.Node]
-		if state == diskSilent || state == diskLost && !isRepaired(j.Node, response) {
+		if state == diskSilent || (state == diskLost && !isRepaired(j.Node, response)) {
 			next.journals = append(next.journals, journal{Position: j.Position})
 		}
 	}

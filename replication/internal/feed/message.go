@@ -325,7 +325,7 @@ func (d *decoder) count(limit int) int {
 func (d *decoder) scanKey() ScanKey {
 	k := d.Field()
 	isBadSize := len(k) == 1 || len(k) > 2+kv.MaxKeyBytes
-	if isBadSize || len(k) > 1 && binary.BigEndian.Uint16(k) >= ring.Partitions {
+	if isBadSize || (len(k) > 1 && binary.BigEndian.Uint16(k) >= ring.Partitions) {
 		d.Fail("invalid scan position")
 		return nil
 	}

@@ -191,7 +191,7 @@ func (r *Round) endJournals() (isAtEnd bool) {
 			continue
 		}
 		isAtEnd = false
-		r.batch.HasMore = r.batch.HasMore || !q.isStuck && (n > 0 || len(p.Entries) == 0)
+		r.batch.HasMore = r.batch.HasMore || (!q.isStuck && (n > 0 || len(p.Entries) == 0))
 	}
 	// The markers are noted only now, because the pages of their sources must be requested later.
 	for i, p := range r.response.Pages {

@@ -84,7 +84,7 @@ func (r *Round) scannedUpTo(end ScanKey) (parts []ring.Partition) {
 	last, key := end.Split()
 	entersLast := len(key) > 0 && !bytes.Equal(end, r.cursor.scanFrom)
 	for part := range r.cursor.scanning.All() {
-		if part >= first && (len(end) == 0 || part < last || part == last && entersLast) {
+		if part >= first && (len(end) == 0 || part < last || (part == last && entersLast)) {
 			parts = append(parts, part)
 		}
 	}
@@ -124,7 +124,7 @@ func (r *Round) endScan() {
 		s.isStuck = true
 	}
 	c.scanStuck = s.stuckAfter(n, r.response.Millis)
-	r.batch.HasMore = r.batch.HasMore || !s.isStuck && (n > 0 || len(s.entries) == 0)
+	r.batch.HasMore = r.batch.HasMore || (!s.isStuck && (n > 0 || len(s.entries) == 0))
 	for _, part := range r.scannedUpTo(next) {
 		r.noteMissed(part)
 	}
@@ -191,7 +191,8 @@ func (r *Round) scheduleScan(lacking Set) {
 		isConfirmable, isLacking := r.isConfirmable(part), lacking.Has(part)
 		// This scan cannot repeat at once, because it ends only when a quorum has been listed.
 		restoresQuorum := isConfirmable && isLacking
-		if restoresQuorum || isDue && (isConfirmable || isLacking && r.canListMissedOwner(part)) {
+		if restoresQuorum ||
+			(isDue && (isConfirmable || (isLacking && r.canListMissedOwner(part)))) {
 			c.scanning.Add(part)
 			c.rescanned = stuckSince(r.response.Millis)
 		}

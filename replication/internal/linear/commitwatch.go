@@ -57,7 +57,7 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 	e, w := lm.env, &lm.commits
 	version, isKnown := e.Replica.PendingCommit(part)
 	switch p, accepts := w.pending[part], e.Replica.AcceptCount(part); {
-	case isKnown && version == 0 || !lm.mayLead(part) || e.Replica.StallError() != nil:
+	case (isKnown && version == 0) || !lm.mayLead(part) || e.Replica.StallError() != nil:
 		delete(w.pending, part)
 	case !isKnown:
 		// The acceptor reads the record, and rejects round 0. Nothing waits for the response.

@@ -51,7 +51,7 @@ func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
 // isUsableLeader reports whether a node can serve as a leader. Slow responses alone do not rule it
 // out: a leader waits for the same acceptors as its successor would.
 func isUsableLeader(e *env.Env, id ring.NodeID) bool {
-	return id == e.Self || !e.IsFailing(id) && !e.IsStuck(id)
+	return id == e.Self || (!e.IsFailing(id) && !e.IsStuck(id))
 }
 
 // chooseLeader returns the last known leader, or else the first owner, that is usable and not
@@ -96,7 +96,7 @@ func (lm *Mode) yields(part ring.Partition) bool {
 	// On a bad link, two nodes take each other for slow.
 	hasLostToSlow := l != nil && lm.env.Now.Since < l.yieldUntil &&
 		lm.env.Verdict(lm.leaders[part]) == verdict.Slow
-	return hasLostToSlow || l != nil && l.isCutOffFromWinner(lm.env) ||
+	return hasLostToSlow || (l != nil && l.isCutOffFromWinner(lm.env)) ||
 		!lm.env.HasSteadyQuorum(part)
 }
 
@@ -159,10 +159,10 @@ func isNomination(m *cas.Message) bool {
 // nominated takes over from the given leader, unless that has been replaced already.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
 	e, l := lm.env, lm.leadOf(part)
-	isCurrent := l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node() ||
-		l.lead.Round < e.Replica.PromisedRound(part) &&
-			lm.promisedLeader(part).Number() == leader.Node()
-	if !isCurrent || e.Now.Since < l.nextNomination || e.Now.Since < l.next && !l.hasLostOnce {
+	isCurrent := (l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node()) ||
+		(l.lead.Round < e.Replica.PromisedRound(part) &&
+			lm.promisedLeader(part).Number() == leader.Node())
+	if !isCurrent || e.Now.Since < l.nextNomination || (e.Now.Since < l.next && !l.hasLostOnce) {
 		return
 	}
 	l.next, l.nextNomination = 0, e.Now.Since+nominationInterval

@@ -34,7 +34,7 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 	_, hasFeed := e.Topology.Settings.Feeds()[string(bucket)]
 	// A watcher that is current must have seen every acknowledged flush, but it learns of a floor
 	// only as the replicas sweep.
-	if r.IsFlush && hasFeed || !r.IsFlush && !isCache {
+	if (r.IsFlush && hasFeed) || (!r.IsFlush && !isCache) {
 		return nil, floor.ErrUnsupported
 	}
 	// A commit record with floors cannot be read from its stub, and a change of leader must not

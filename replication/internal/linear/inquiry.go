@@ -96,7 +96,7 @@ func (r *casOp) continueSearch(e *env.Env) {
 // endSearch concludes the inquiry, or continues it with the chain of the commit record.
 func (r *casOp) endSearch(e *env.Env) {
 	s := r.search
-	s.hasGap = s.hasGap || !s.IsNotApplied() || s.At.Version == 0 && s.mayBeRemoved
+	s.hasGap = s.hasGap || !s.IsNotApplied() || (s.At.Version == 0 && s.mayBeRemoved)
 	s.mayBeRemoved = false
 	switch {
 	case s.IsFound && len(s.Response) > 0:

@@ -158,5 +158,5 @@ func (c *Call) isMethodRejected(err error) bool {
 	if c.method == plain || errors.Is(err, wire.ErrInDoubt) {
 		return false
 	}
-	return IsUnsupported(err) || c.method == tracked && errors.Is(err, wire.ErrNotLinearizable)
+	return IsUnsupported(err) || (c.method == tracked && errors.Is(err, wire.ErrNotLinearizable))
 }

@@ -151,8 +151,8 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 		return Action{Step: SameNode, IsRingStale: true}
 	case isCutShort(c.last, err, c.limits.Deadline-now):
 		return c.Abort(nil)
-	case c.isOutage(op, err, now) || !CanRetry(op, err) || c.to.IsStandalone &&
-		(isDiskError(err) || IsUnsupported(err)):
+	case c.isOutage(op, err, now) || !CanRetry(op, err) || (c.to.IsStandalone &&
+		(isDiskError(err) || IsUnsupported(err))):
 		return c.finish(response, err)
 	}
 	c.failures++

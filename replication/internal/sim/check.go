@@ -397,7 +397,7 @@ func (k *Checker) Final() {
 		var left []*issuedWrite
 		for _, sib := range o.Siblings {
 			x := k.byDot[fmt.Sprint(key, sib.Dot)]
-			if x == nil || x.value != string(sib.Value) && !sib.Emptied ||
+			if x == nil || (x.value != string(sib.Value) && !sib.Emptied) ||
 				x.tombstone != sib.Tombstone ||
 				x.expires != sib.Expires {
 				s.Failf("S2: %s stores %v, which was never written", key, sib.Dot)
@@ -433,7 +433,7 @@ func (k *Checker) Trees(n *Node) {
 		if got == replica.UnknownRoot || corrupt[part] {
 			continue
 		}
-		if want := made[part]; want == nil && got != 0 || want != nil && got != want.Root() {
+		if want := made[part]; (want == nil && got != 0) || (want != nil && got != want.Root()) {
 			k.sim.Failf("S6: the Merkle tree of partition %d at %s does not match its objects",
 				part, n.ID)
 		}

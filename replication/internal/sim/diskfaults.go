@@ -14,12 +14,12 @@ import (
 // watchReserve returns a function that checks, after w has been executed, that w has added values
 // only to the space that is meant for them.
 func (n *Node) watchReserve(w *replica.Work) func() {
-	if n.Disk.Space.Limit == 0 || w.Kind == replica.WorkPaxos && w.Question.Request.UsesReserve {
+	if n.Disk.Space.Limit == 0 || (w.Kind == replica.WorkPaxos && w.Question.Request.UsesReserve) {
 		return func() {}
 	}
 	before := n.Disk.Disk()
 	isClients := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
-		w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control
+		(w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control)
 	if !before.IsFull && (isClients || before.AvailableBytes >= simdisk.ReserveBytes/4) {
 		return func() {}
 	}

@@ -102,8 +102,8 @@ func (c *goCall) abandonAt(sent *wire.Op, now time.Duration) time.Duration {
 
 func (c *goCall) perform(next sender.Action) {
 	s := c.sim
-	isKnownUnapplied := next.Step != sender.Finish && !c.call.IsInDoubt() ||
-		next.Err != nil && !errors.Is(next.Err, wire.ErrInDoubt)
+	isKnownUnapplied := (next.Step != sender.Finish && !c.call.IsInDoubt()) ||
+		(next.Err != nil && !errors.Is(next.Err, wire.ErrInDoubt))
 	for _, token := range c.tokens {
 		if isKnownUnapplied && len(s.Checker.Tokens[token]) > 0 {
 			s.Failf("a write of %s was applied, but its sender assumes the opposite", c.op.Key)

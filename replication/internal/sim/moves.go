@@ -212,7 +212,7 @@ func (s *Cluster) toleratesDiskLoss() bool {
 		// A node that is about to become the only voter must not lose its disk.
 		votes, err := replica.LoadVotes(n.Disk, n.Disk.Number)
 		if err != nil || topology.Inspect(c.Topology).IsProposing ||
-			votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
+			(votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3) {
 			return false
 		}
 		for part := range ring.Partition(ring.Partitions) {
@@ -401,7 +401,7 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	part := ring.PartitionOf([]byte(key))
 	var holds []ring.Held
 	for _, n := range k.sim.Nodes {
-		mayHaveHad := n.Lost && k.sim.Setup.Recovers || n.Wiped && n.wipedAt > x.made
+		mayHaveHad := (n.Lost && k.sim.Setup.Recovers) || (n.Wiped && n.wipedAt > x.made)
 		has := func(d *simdisk.Disk) bool {
 			return d != nil && d.Durable.Object(part, []byte(key)).Clock.Covers(x.dot)
 		}

@@ -103,7 +103,7 @@ func (s *Cluster) WantValue(t *testing.T, n *Node, key, want string) {
 	t.Helper()
 	a, err := s.Get(n, key, ring.Quorum)
 	if err != nil || len(a.Values) != min(len(want), 1) ||
-		want != "" && string(a.Values[0]) != want {
+		(want != "" && string(a.Values[0]) != want) {
 		t.Fatalf("%s at %s: %d values, %v", key, n.ID, len(a.Values), err)
 	}
 }

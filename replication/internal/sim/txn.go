@@ -94,7 +94,7 @@ func (b *bank) chooseLagging() {
 
 // loses reports whether a message to n is lost. b may be nil.
 func (b *bank) loses(n *Node, message []byte) bool {
-	isLagging := b != nil && (n == b.lagging || b.backup != nil && n == b.backup.lagging)
+	isLagging := b != nil && (n == b.lagging || (b.backup != nil && n == b.backup.lagging))
 	isPaxos := env.Kind(message[0]) == env.MsgPaxos || env.Kind(message[0]) == env.MsgConfirm
 	return isLagging && isPaxos && b.sim.Net.Rand.IntN(2) == 0
 }
@@ -256,7 +256,7 @@ func (r *bankRequest) decode(
 // observe checks that each version of a key has one value.
 func (t *bankTag) observe(s *Cluster, key int, state wire.KeyState) {
 	at, value := [2]uint64{uint64(key), state.Version}, string(state.Value)
-	if other, isKnown := t.values[at]; isKnown && other != value ||
+	if other, isKnown := t.values[at]; (isKnown && other != value) ||
 		(state.Version == 0) != (value == "") {
 		s.Failf("T1: version %d of %s has the values %q and %q",
 			state.Version, t.keys[key], other, value)

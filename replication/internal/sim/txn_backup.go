@@ -78,7 +78,7 @@ func (b *backup) step(i int) {
 		n = b.members[i%count]
 	}
 	if n == nil || !n.Up || n.Paused || n.Replica.Placement().Epoch != b.place.Epoch ||
-		i >= count && n.Replica != b.replicas[i%count] {
+		(i >= count && n.Replica != b.replicas[i%count]) {
 		for _, r := range b.replicas {
 			r.PauseCommits(false)
 		}

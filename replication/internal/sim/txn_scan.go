@@ -54,10 +54,10 @@ func (t *bankTag) mayBeCurrent(key int, value string, since time.Duration) bool 
 			replaced = max(replaced, o.begin)
 		}
 	}
-	return value == "" && replaced == 0 || slices.ContainsFunc(t.history, func(o *bankOp) bool {
+	return (value == "" && replaced == 0) || slices.ContainsFunc(t.history, func(o *bankOp) bool {
 		wrote := o.intent.wrote[key]
-		matches := wrote == value || value == "" && strings.HasSuffix(wrote, " ttl")
+		matches := wrote == value || (value == "" && strings.HasSuffix(wrote, " ttl"))
 		return matches && o.intent.writes[key] &&
-			(o.end == 0 || o.effect.writes[key] && o.end >= replaced)
+			(o.end == 0 || (o.effect.writes[key] && o.end >= replaced))
 	})
 }

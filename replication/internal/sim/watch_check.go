@@ -87,7 +87,7 @@ func (w *Watcher) isLatest(key string, o version.Object) (isHeld bool) {
 	isLater := func(d version.Dot) bool { return !o.Clock.Covers(d) }
 	for _, n := range w.sim.Nodes {
 		theirs := w.objectIn(n.Disk.Live, key)
-		isHeld = isHeld || len(o.Clock) > 0 && theirs.Digest() == o.Digest()
+		isHeld = isHeld || (len(o.Clock) > 0 && theirs.Digest() == o.Digest())
 		if w.sim.Setup.CAS {
 			if other, _ := cas.RecordOf(theirs); other.At > rec.At {
 				return false
@@ -160,7 +160,7 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	}
 	h, values := w.history[key], lasting(a)
 	if at, isLinearizable := wire.VersionOf(a.Context); isLinearizable {
-		if at != 0 && (at < h.version || at == h.version && h.isGone && len(values) > 0) {
+		if at != 0 && (at < h.version || (at == h.version && h.isGone && len(values) > 0)) {
 			w.sim.Failf("F3: %s has version %d after %d", key, at, h.version)
 		}
 		h.version = max(h.version, at)

@@ -69,8 +69,8 @@ func RecognizeObjects(db *lsm.DB) error {
 		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
 			replica.IsJournalEntry(k, v) || bytes.Equal(k, replica.JournalKey) ||
 			bytes.Equal(k, replica.JournalJumpsKey) ||
-			bytes.Equal(k, replica.UsersKey) && isPolicy(v) ||
-			isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
+			(bytes.Equal(k, replica.UsersKey) && isPolicy(v)) ||
+			(isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v)))
 		if !isPair && !isRecord {
 			break
 		}

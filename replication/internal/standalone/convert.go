@@ -127,7 +127,7 @@ func (g *conversion) record() stateRecord {
 // the other keys for a chunk in progress. The caller holds g.mu.
 func (g *conversion) has(key []byte) bool {
 	has := g.self != "" && (g.phase == allCopied ||
-		len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0)
+		(len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0))
 	if !has && g.chunk != nil {
 		g.chunk.noteWrite(key)
 	}

@@ -156,7 +156,7 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		g.mu.Lock() // the recorded writes are then visible
 		written, isCurrent := c.written, c.isCurrent()
 		c.written, c.writtenBytes = make(map[string]struct{}), 0
-		isCanceled := !isCurrent || round == maxRounds && len(written) > maxLockedKeys
+		isCanceled := !isCurrent || (round == maxRounds && len(written) > maxLockedKeys)
 		c.locked = !isCanceled && (len(written) <= maxPagePairs || round == maxRounds)
 		if !c.locked {
 			g.mu.Unlock()

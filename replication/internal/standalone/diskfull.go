@@ -29,7 +29,7 @@ func (s *Store) applyBatch(ctx context.Context, b *writeBatch) error {
 
 // addsData reports whether b puts an object that may not use the reserve.
 func (s *Store) addsData(b *writeBatch) (adds bool) {
-	mayRewrite := b.isDeletion || b.isConditional && replica.MayRewrite(s.db.Disk())
+	mayRewrite := b.isDeletion || (b.isConditional && replica.MayRewrite(s.db.Disk()))
 	b.b.Each(func(kind lsm.Kind, key, object []byte) bool {
 		switch {
 		case kind != lsm.KindPut || key[0] != objectPrefix:

@@ -197,7 +197,7 @@ func (s *Store) listKeys(r *replica.PageRequest, p *feed.Page) error {
 	for ok, read := it.First(), 0; ok; ok = it.Next() {
 		e := feed.NewChange(0, bytes.Clone(it.Key()[len(objectKeyPrefix):]), nil, nil)
 		isScanned := r.Scanning.Has(ring.PartitionOf(e.Key))
-		if read > replica.MaxListedReadBytes || isScanned && !list.Add(r, &e) {
+		if read > replica.MaxListedReadBytes || (isScanned && !list.Add(r, &e)) {
 			p.ListNext = feed.NewScanKey(0, e.Key)
 			break
 		}

@@ -72,7 +72,7 @@ func (l *layout) upper(key []byte) []byte {
 // isBlind reports whether a stored value consists of blindHead and the user's value. That holds for
 // every value in the plain layout.
 func (l *layout) isBlind(stored []byte) bool {
-	return !l.isObjects || len(stored) > 0 && stored[0] == blindFormat
+	return !l.isObjects || (len(stored) > 0 && stored[0] == blindFormat)
 }
 
 // decode returns the values in a stored value, which they alias. key is used only in errors.

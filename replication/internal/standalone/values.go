@@ -249,7 +249,7 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 			}
 		}
 		if n := len(next.Siblings); n > version.MaxSiblings ||
-			n > 1 && next.SiblingsBytes() > version.ShareBytes(1) {
+			(n > 1 && next.SiblingsBytes() > version.ShareBytes(1)) {
 			return wire.ErrTooManySiblings
 		}
 		b.isDeletion = w.Tombstone

@@ -36,7 +36,7 @@ type stall struct {
 // because an abandoned write could undo a later one.
 func hasCaughtUp(last, previous, average uint64) bool {
 	isAccelerating := last > previous+previous/4
-	return last < minWindowBytes || !isAccelerating && last <= average+average/16
+	return last < minWindowBytes || (!isAccelerating && last <= average+average/16)
 }
 
 // awaitBacklog reads ahead until the connection is closed, or the client proves to be waiting: its
@@ -63,7 +63,7 @@ func (c *Conn) awaitBacklog() {
 		}
 		last, average := s.received-before, c.averageBytes(s.received, round)
 		if s.received >= limit ||
-			s.unread < minWindowBytes && hasCaughtUp(last, previous, average) {
+			(s.unread < minWindowBytes && hasCaughtUp(last, previous, average)) {
 			break
 		}
 		previous = last

@@ -185,7 +185,7 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 		}
 		for _, p := range pairs {
 			if b.pairs() == importBatchPairs ||
-				b.pairs() > 0 && b.bytes+pairBytes(p.Key, p.Value) > importBatchBytes {
+				(b.pairs() > 0 && b.bytes+pairBytes(p.Key, p.Value) > importBatchBytes) {
 				start()
 			}
 			b.addNew(p.Key, p.Value, p.Expires)

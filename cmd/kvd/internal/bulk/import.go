@@ -139,7 +139,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	if err = errors.Join(err, closed); err != nil {
 		did = "import incomplete and not synced to disk: wrote"
 		// Synced batches are durable on a node, and closing an offline database syncs it.
-		if lsm.Durability(o.Durability) == lsm.Sync || o.data != "" && closed == nil {
+		if lsm.Durability(o.Durability) == lsm.Sync || (o.data != "" && closed == nil) {
 			did = "import incomplete: durably wrote"
 		}
 	}

@@ -103,7 +103,7 @@ func checkLeftover(f *os.File, name, begins string) error {
 	start := make([]byte, len(begins))
 	n, err := io.ReadFull(io.NewSectionReader(f, 0, int64(len(begins))), start)
 	ours := opened.Mode().IsRegular() && bytes.HasPrefix([]byte(begins), start[:n])
-	if !ours || err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) {
+	if !ours || (err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF)) {
 		return fmt.Errorf("%s already exists and was not left by an earlier run; rename it, or "+
 			"choose another output file", name)
 	}

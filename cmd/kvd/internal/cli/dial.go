@@ -135,7 +135,7 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 		}
 		_, unknown := errors.AsType[*net.DNSError](err)
 		starting = starting || unknown
-		over := errors.Is(err, netquic.ErrRefused) && !starting || c.Final(err)
+		over := (errors.Is(err, netquic.ErrRefused) && !starting) || c.Final(err)
 		if isUnauthenticated(err) {
 			return nil, errors.Join(err, c.Close())
 		}
@@ -222,7 +222,7 @@ func CheckAddress(flag, addr string) error {
 	if err != nil {
 		return Usagef("%s %q: must be host:port", flag, addr)
 	}
-	if _, err := net.LookupPort("udp", port); err != nil || host == "" && flag == "addr" {
+	if _, err := net.LookupPort("udp", port); err != nil || (host == "" && flag == "addr") {
 		return Usagef("%s %q: must be host:port, with a port from 0 to 65535", flag, addr)
 	}
 	return nil

@@ -39,7 +39,7 @@ func CheckFlagValues(cmd *cobra.Command, args []string) error {
 		}
 		// "--" is an ordinary value, except as an open bound, where it selects almost all keys.
 		value := args[i+1]
-		if isFlag(cmd.Flags(), value) || value == "--" && flag.Name == "from" {
+		if isFlag(cmd.Flags(), value) || (value == "--" && flag.Name == "from") {
 			return &UsageError{
 				Err: fmt.Errorf("%s needs a value, but is followed by %s; nothing was changed",
 					args[i], value),

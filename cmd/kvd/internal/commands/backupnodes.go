@@ -139,7 +139,7 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 // checkBackupComplete checks, after every node has saved its part, that one store has them all.
 func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 	parts []nodebackup.SavedPart) error {
-	if len(parts) == 1 && !parts[0].Listed ||
+	if (len(parts) == 1 && !parts[0].Listed) ||
 		slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool {
 			return x.Listed && len(x.Missing) == 0
 		}) {

@@ -47,7 +47,7 @@ func checkDelArgs(cmd *cobra.Command, args []string) error {
 		return cli.Usagef("--dry-run requires --prefix, --from, --to or --all")
 	case !hasRange && !isAll:
 		return cli.ExactArgs(1, "a key")(cmd, args)
-	case hasRange && isAll || len(args) > 0:
+	case (hasRange && isAll) || len(args) > 0:
 		return cli.Usagef("specify only one of a key, a range of keys and --all")
 	}
 	return nil

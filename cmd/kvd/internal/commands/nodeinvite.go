@@ -86,7 +86,7 @@ type invitationJSON struct {
 func belongsToService(dir, name string) bool {
 	abs, err := filepath.Abs(dir)
 	node, _ := service.ReadNode(service.RuntimeDir) // the service may be stopped
-	if err != nil || abs != node.TLS && !strings.HasPrefix(abs, service.StateDir+"/") {
+	if err != nil || (abs != node.TLS && !strings.HasPrefix(abs, service.StateDir+"/")) {
 		return false
 	}
 	uid, ok := ownerOf(service.StateDir + "/.") // the directory may be a symbolic link

@@ -117,8 +117,8 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 	}
 	for _, name := range target.Buckets() {
 		original, isTarget := strings.CutPrefix(name, prefix)
-		if isNested && name == outer ||
-			!isNested && (isTarget || name == "") && saved.Rule(original) == (ring.Rule{}) {
+		if (isNested && name == outer) ||
+			(!isNested && (isTarget || name == "") && saved.Rule(original) == (ring.Rule{})) {
 			add(name, versions.KeepSiblings, false)
 		}
 	}

@@ -139,7 +139,7 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0
 	}
 	if before.String() != after.String() ||
-		pairs.CanGrow() && slices.ContainsFunc(r.Losses, reachesRecords) {
+		(pairs.CanGrow() && slices.ContainsFunc(r.Losses, reachesRecords)) {
 		r.Notes = append(r.Notes, kv.CorruptError{File: "bucket rules", Offset: -1, Reason: reason})
 	}
 	return err

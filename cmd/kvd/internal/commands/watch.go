@@ -78,7 +78,7 @@ func (w *watcher) run(ctx context.Context, c cli.Client, prefix []byte) error {
 	w.cursor.output = w.env.Stdout
 	err := c.Watch(ctx, prefix, w.cursor.latest, w.apply)
 	// A signal is the normal way to end a watch without --until-current.
-	if err == errCurrent || err == ctx.Err() && !w.untilCurrent {
+	if err == errCurrent || (err == ctx.Err() && !w.untilCurrent) {
 		err = nil
 	}
 	if saveErr := w.cursor.save(); err == nil {

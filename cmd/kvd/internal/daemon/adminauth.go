@@ -145,7 +145,7 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	}
 	switch {
 	case wasEnabled && n.guard.Enabled():
-	case n == nil && (a.isUsersOnly || !a.isOpenToNetwork && !page.IsFromLoopback(r)):
+	case n == nil && (a.isUsersOnly || (!a.isOpenToNetwork && !page.IsFromLoopback(r))):
 		return errStillOpening
 	case a.isUsersOnly:
 		return errUsersOnly

@@ -85,7 +85,7 @@ func (n *servedNode) auth(addr string) frontend.Auth {
 
 // encrypts reports whether a front end that listens on addr uses TLS.
 func (s *serveSettings) encrypts(addr string) bool {
-	return addr != "off" && (s.Secure || s.isMember && !netquic.IsLoopback(addr))
+	return addr != "off" && (s.Secure || (s.isMember && !netquic.IsLoopback(addr)))
 }
 
 // frontEndTLS returns the TLS configuration of a front end. Without users, a client needs the

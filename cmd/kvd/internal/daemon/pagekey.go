@@ -27,7 +27,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 		k.Error = "the node is still opening its database"
 		return k
 	}
-	isOpen := n.guard.Enabled() || n.http != nil && n.http.IsOpen()
+	isOpen := n.guard.Enabled() || (n.http != nil && n.http.IsOpen())
 	if err := access.FromContext(ctx).Allow(access.Read, key); err != nil {
 		k.Error = err.Error()
 		return k

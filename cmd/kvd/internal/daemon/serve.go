@@ -172,8 +172,8 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 func (s *serveSettings) hasInvalidValue() bool {
 	_, levelErr := parseLevel(s.logLevel)
 	return levelErr != nil || s.checkValues() != nil ||
-		s.memory != 0 && s.memory < server.MinMemory ||
-		s.Listen != "" && cli.CheckAddress("listen", s.Listen) != nil
+		(s.memory != 0 && s.memory < server.MinMemory) ||
+		(s.Listen != "" && cli.CheckAddress("listen", s.Listen) != nil)
 }
 
 // checkAll validates the settings and changes nothing. needsTLS reports that the node has no

@@ -259,7 +259,7 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 // peek reads keys on the condition that their guards, the keys of their partition that the command
 // has read, are unchanged.
 func (t *eachKey) peek(keys []*entry) {
-	if len(keys) == 0 || t.dry != nil && t.dry.isPlanning {
+	if len(keys) == 0 || (t.dry != nil && t.dry.isPlanning) {
 		return
 	}
 	part := ring.PartitionOf(keys[0].key)
@@ -455,7 +455,7 @@ func (t *eachKey) isConflict(k *entry, err error) bool {
 // send writes one key. An expiry that the store finds to be in the past makes the write a delete,
 // unless it is the expiry that was read: then the value has expired under the command.
 func (t *eachKey) send(k *entry) (err error) {
-	isBlind := !k.isRead || t.needs.AllowsBlindWrite && !k.isLinearizable
+	isBlind := !k.isRead || (t.needs.AllowsBlindWrite && !k.isLinearizable)
 	var seen []byte
 	if isBlind && k.isRead {
 		seen = k.context

@@ -29,7 +29,7 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
 		// by command, so the limits of a native transaction must not refuse them.
 		isTooLarge := exceedsTxn(err)
-		if x.isAlwaysNative || !isTooLarge && !errors.Is(err, client.ErrNotLinearizable) {
+		if x.isAlwaysNative || (!isTooLarge && !errors.Is(err, client.ErrNotLinearizable)) {
 			b.Fail(err)
 			return width, time.Since(began)
 		}
@@ -55,7 +55,7 @@ func (x *Executor) Prepare(ctx context.Context, b frontend.Batch, width int) fro
 
 // HasNativeTxns implements frontend.Executor.
 func (x *Executor) HasNativeTxns() bool {
-	return x.isAlwaysNative || x.node != nil && x.isLinearizable()
+	return x.isAlwaysNative || (x.node != nil && x.isLinearizable())
 }
 
 // isLinearizable reports whether the rule of the front end's bucket is linearizable now.

@@ -97,7 +97,7 @@ func (t *snapshot) admit(k *entry) {
 // isSameTag applies the rule of wire.Txn.CheckTag.
 func isSameTag(a, b []byte) bool {
 	return bytes.Equal(ring.Tag(a), ring.Tag(b)) ||
-		(ring.IsCompanion(a) || ring.IsCompanion(b)) && ring.PartitionOf(a) == ring.PartitionOf(b)
+		((ring.IsCompanion(a) || ring.IsCompanion(b)) && ring.PartitionOf(a) == ring.PartitionOf(b))
 }
 
 func (t *snapshot) load(k *entry, _ bool) {
@@ -289,7 +289,7 @@ func (t *snapshot) requestWrites() []client.TxnWrite {
 	writes := make([]client.TxnWrite, len(t.writes))
 	for i, k := range t.writes {
 		t.last = k
-		if k.next.Version == 0 || k.ttl == 0 && t.written(k).Version == 0 {
+		if k.next.Version == 0 || (k.ttl == 0 && t.written(k).Version == 0) {
 			writes[i] = client.TxnWrite{Key: k.key, Delete: true}
 			continue
 		}

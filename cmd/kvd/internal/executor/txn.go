@@ -258,7 +258,7 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		all[i] = t.entryOf(key)
 	}
 	t.source.peek(slices.DeleteFunc(slices.Clone(all), func(k *entry) bool {
-		return k.isWritten || k.isChecked || k.isRead && k.readAt >= t.guardsAt
+		return k.isWritten || k.isChecked || (k.isRead && k.readAt >= t.guardsAt)
 	}))
 	states := make([]replication.Held, len(keys))
 	for i, k := range all {
@@ -280,7 +280,7 @@ func (t *txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	}
 	t.source.scan(prefix, func(key []byte) bool {
 		k := t.find(key)
-		return k != nil && k.isWritten || visit(key)
+		return (k != nil && k.isWritten) || visit(key)
 	})
 }
 

@@ -126,7 +126,7 @@ func isJSON(start []byte) bool {
 			return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
 		}
 		rest := bytes.TrimLeft(start[d.InputOffset():], " \r")
-		if value[0] != '[' && value[0] != '{' || len(rest) > 0 && rest[0] != '\n' {
+		if (value[0] != '[' && value[0] != '{') || (len(rest) > 0 && rest[0] != '\n') {
 			return false // a row of a table whose first field looks like JSON
 		}
 	}
@@ -170,7 +170,7 @@ func detectObjectFormat(start []byte) string {
 	if whole {
 		_, err = d.Token()
 	}
-	if key && value || !whole && (key || value) || whole && !errors.Is(err, io.EOF) {
+	if (key && value) || (!whole && (key || value)) || (whole && !errors.Is(err, io.EOF)) {
 		return JSONL
 	}
 	return JSON

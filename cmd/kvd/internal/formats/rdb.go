@@ -26,7 +26,7 @@ import (
 // IsRDB reports whether the input is to be read as an RDB file, the snapshot format of Redis.
 func (o *Options) IsRDB(in *bufio.Reader) bool {
 	start, _ := startOf(in) // the next read repeats any error
-	return o.Format == RDB || *o == Options{} && rdb.HasHeader(start)
+	return o.Format == RDB || (*o == Options{} && rdb.HasHeader(start))
 }
 
 // Dump is an RDB file that has been verified completely, so that a corrupt file causes no partial
@@ -194,7 +194,7 @@ func whyOmitted(r *rdb.Record, now time.Time) (reason string, failed bool) {
 		return "the " + r.Type + " is too large", true
 	case r.DB >= frontend.Databases:
 		return "kvd has only the databases 0 to 31", true
-	case r.DB == 0 && frontend.IsReserved(r.Key) || ring.IsCompanion(r.Key):
+	case (r.DB == 0 && frontend.IsReserved(r.Key)) || ring.IsCompanion(r.Key):
 		return "kvd reserves this key for its own use", true
 	case r.IsEmpty():
 		return "the " + r.Type + " is empty", false

@@ -97,7 +97,7 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 	var fitting []byte
 	for _, separator := range []byte(possible) {
 		sample := newTable(bufio.NewReader(bytes.NewReader(window)), separator, c, o.escapes)
-		if c.numbered && len(possible) == 1 || sample.fits(whole) {
+		if (c.numbered && len(possible) == 1) || sample.fits(whole) {
 			fitting = append(fitting, separator)
 		}
 	}
@@ -154,7 +154,7 @@ func (t *tableReader) fits(whole bool) bool {
 	}
 	for n := 0; n < maxSampleRows; n++ {
 		err := t.rows.next()
-		if _, end := t.rows.text.peek(); end != nil && (n > 0 && !whole || err == io.EOF) {
+		if _, end := t.rows.text.peek(); end != nil && ((n > 0 && !whole) || err == io.EOF) {
 			return n > 0
 		}
 		if fields := len(t.rows.fields); err != nil || t.blank() {
@@ -198,8 +198,8 @@ func (t *tableReader) isHeader() (bool, error) {
 		for j, field := range t.rows.fields {
 			name := strings.ToLower(string(bytes.TrimSpace(field)))
 			encoded := strings.HasSuffix(name, "_b64")
-			if t.names[i] == "" && strings.TrimSuffix(name, "_b64") != usual ||
-				t.names[i] != "" && name != strings.ToLower(t.names[i]) {
+			if (t.names[i] == "" && strings.TrimSuffix(name, "_b64") != usual) ||
+				(t.names[i] != "" && name != strings.ToLower(t.names[i])) {
 				continue
 			}
 			found++
@@ -223,7 +223,7 @@ func (t *tableReader) isHeader() (bool, error) {
 		if t.names[0] == "" && j != t.at[0] && j != t.at[1] {
 			t.note("unused column " + display.Abbreviate(name))
 		}
-		t.rows.trimBefore = t.rows.trimBefore || j > 0 && field[0] == ' '
+		t.rows.trimBefore = t.rows.trimBefore || (j > 0 && field[0] == ' ')
 		t.rows.trimAfter = t.rows.trimAfter || field[len(field)-1] == ' '
 	}
 	return true, nil
@@ -270,7 +270,7 @@ func isLine(row []byte) bool {
 // blank reports whether the current row is empty, like those below the data in a spreadsheet.
 func (t *tableReader) blank() bool {
 	row := t.rows.bytes
-	return len(row) == 0 || len(t.rows.fields) == 1 && len(bytes.TrimSpace(row)) == 0
+	return len(row) == 0 || (len(t.rows.fields) == 1 && len(bytes.TrimSpace(row)) == 0)
 }
 
 // says reports whether the key and value columns of the current row contain these words.

@@ -132,8 +132,8 @@ func (c *Caller) Expects(user, secret string) bool {
 
 // ResemblesSecret reports whether word is the shared secret, or a token, which may be mistyped.
 func (c *Caller) ResemblesSecret(word []byte) bool {
-	return resemblesToken(word) || c.secret != "" && len(word) == len(c.secret) &&
-		subtle.ConstantTimeCompare(word, []byte(c.secret)) == 1
+	return resemblesToken(word) || (c.secret != "" && len(word) == len(c.secret) &&
+		subtle.ConstantTimeCompare(word, []byte(c.secret)) == 1)
 }
 
 // resemblesToken allows a few of the 48 hexadecimal digits to be missing or wrong.
@@ -172,7 +172,7 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 			c.hasSecret = true
 			return 0, nil
 		}
-	case isEnabled || c.isTrusted() && c.Expects(user, secret):
+	case isEnabled || (c.isTrusted() && c.Expects(user, secret)):
 		session, err := guard.Login(c.protocol, c.addr, credentialsOf(user, secret))
 		if refusal, ok := errors.AsType[*access.LoginError](err); ok {
 			return refusal.Delay, err

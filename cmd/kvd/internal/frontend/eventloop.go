@@ -22,7 +22,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	isNative := p.executor.HasNativeTxns()
 	for i := range p.Requests {
 		r := &p.Requests[i]
-		if !p.protocol.IsBatched(r) || !isNative && !p.protocol.IsPlain(r) {
+		if !p.protocol.IsBatched(r) || (!isNative && !p.protocol.IsPlain(r)) {
 			return tcp.Dedicated
 		}
 	}

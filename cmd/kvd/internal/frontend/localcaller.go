@@ -30,7 +30,7 @@ func (l *localCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error)
 
 func isWrite(req []byte) bool {
 	op, err := wire.DecodeOp(req)
-	return err == nil && op.Changes() || wire.Kind(req[0]) == wire.KindMultiWrite
+	return (err == nil && op.Changes()) || wire.Kind(req[0]) == wire.KindMultiWrite
 }
 
 // CallBy implements client.TimedCaller. A read or a small write of one key joins the queue, and
@@ -48,7 +48,7 @@ func (l *localCaller) CallBy(ctx context.Context, deadline time.Time, req, dst [
 // tryCall returns nil if the request has had no effect and needs Call, which can wait.
 func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst []byte) []byte {
 	kind, lease := wire.Kind(req[0]), budget.LeaseOf(ctx)
-	if kind != wire.KindRead && kind != wire.KindWrite || len(req) > budget.FreeBytes {
+	if (kind != wire.KindRead && kind != wire.KindWrite) || len(req) > budget.FreeBytes {
 		return nil
 	}
 	if response, ok := l.Cluster.TryCall(req, dst); ok {

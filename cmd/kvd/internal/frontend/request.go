@@ -51,7 +51,7 @@ func (c *clusterStore) Start(requests []*Request) {
 			a.encoded = append(a.encoded, r.encoded...)
 		}
 		req := a.encoded[at:]
-		if !c.cluster.Starts(req) || r.Op.Ends() && !c.knowsExpiry.Load() {
+		if !c.cluster.Starts(req) || (r.Op.Ends() && !c.knowsExpiry.Load()) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}

@@ -115,7 +115,7 @@ func PrefixEnd(prefix []byte) []byte { return kv.AppendPrefixEnd(nil, prefix) }
 func Bounds(prefix, from, to string) (lower, upper []byte) {
 	lower = []byte(max(prefix, from))
 	upper = PrefixEnd([]byte(prefix))
-	if upper == nil || to != "" && to < string(upper) {
+	if upper == nil || (to != "" && to < string(upper)) {
 		upper = []byte(to)
 	}
 	if len(upper) > 0 && string(lower) > string(upper) {

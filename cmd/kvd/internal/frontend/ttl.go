@@ -15,7 +15,7 @@ func ParseLifetime(s string) (time.Duration, error) {
 	for unit, size := range map[string]time.Duration{"d": 24 * time.Hour, "": time.Second} {
 		n, isNone := strconv.ParseInt(strings.TrimSuffix(s, unit), 10, 64)
 		isTooLarge := errors.Is(isNone, strconv.ErrRange) && n > 0
-		if isNone != nil && !isTooLarge || !strings.HasSuffix(s, unit) {
+		if (isNone != nil && !isTooLarge) || !strings.HasSuffix(s, unit) {
 			continue
 		}
 		if most := math.MaxInt64 / int64(size); n > most {

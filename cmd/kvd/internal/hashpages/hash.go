@@ -63,7 +63,7 @@ func IsLarge(kind Kind, fields []Field) bool {
 	if kind == SortedKind {
 		return sortedBytes(int64(len(fields)), size) > collection.MaxBytes
 	}
-	return size > maxFewFieldsBytes || size > maxSingleBytes && len(fields) > fewFields
+	return size > maxFewFieldsBytes || (size > maxSingleBytes && len(fields) > fewFields)
 }
 
 // Hash is a hash or a set of either format during one command. A key that does not exist is an

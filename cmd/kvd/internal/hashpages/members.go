@@ -82,7 +82,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 	}
 	var edits []edit
 	for i, end := range ranks[:len(removed)] {
-		if end == 0 || i > 0 && end <= ranks[i-1] {
+		if end == 0 || (i > 0 && end <= ranks[i-1]) {
 			return ErrCorrupt // the pages have a member that the tree lacks
 		}
 		edits = append(edits, edit{from: end - 1, to: end})

@@ -34,7 +34,7 @@ func (h *Hash) Each(withValues bool, visit func(fields []Field)) error {
 		visit(h.fields)
 		return nil
 	}
-	if t.pageBytes > maxAllBytes || withValues && t.totalBytes > maxAllBytes {
+	if t.pageBytes > maxAllBytes || (withValues && t.totalBytes > maxAllBytes) {
 		return ErrTooLarge
 	}
 	const step = 128 // pages

@@ -263,7 +263,7 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 	if t := z.tree; t != nil {
 		size := sortedBytes(t.fields, t.totalBytes)
 		if size > collection.MaxBytes ||
-			size > minPagedSortedBytes && frontend.PrefersSortedPages(z.txn) {
+			(size > minPagedSortedBytes && frontend.PrefersSortedPages(z.txn)) {
 			return z.savePages(expiry)
 		}
 		if err := z.leavePages(between(0, z.Len())); err != nil {

@@ -90,7 +90,7 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 // and a revocation that is not in effect on all members.
 func promote(ctx context.Context, target side, name string, force bool) (*record, error) {
 	r, err := loadRecord(ctx, target, name)
-	if err != nil || r.isPromoted() && r.Problem == "" {
+	if err != nil || (r.isPromoted() && r.Problem == "") {
 		return r, err
 	}
 	if r.isPromoted() {

@@ -40,7 +40,7 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 	var added, visible, dropped []*task
 	for _, t := range changed {
 		switch owner := ownerOfPart(t.key); {
-		case owner == "" || before[owner] && after[owner]:
+		case owner == "" || (before[owner] && after[owner]):
 			visible = append(visible, t)
 		case after[owner]:
 			added = append(added, t)
@@ -109,7 +109,7 @@ func decide(tasks []*task, now time.Time) {
 	for _, t := range tasks {
 		t.want = t.wantAt(now)
 		isGone := len(t.want) == 0 && t.target.isAbsentAt(now)
-		t.differs = t.isInDoubt || !isGone && digestOfRead(*t.source) != t.target.digest
+		t.differs = t.isInDoubt || (!isGone && digestOfRead(*t.source) != t.target.digest)
 		if owner := ownerOfPart(t.key); owner != "" && t.differs {
 			hasNewParts[owner] = true
 		}

@@ -70,7 +70,7 @@ func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	err := s.ScanPartitions(ctx, parts, prefix, kv.AppendPrefixEnd(nil, prefix), 0,
 		client.ReadOptions{Strict: true}, func(key []byte, _ client.Values) error {
 			_, _, isPart := ring.ParseHashPart(key)
-			if isPart && !ring.IsCompanion(prefix) || !isListed[ring.PartitionOf(key)] {
+			if (isPart && !ring.IsCompanion(prefix)) || !isListed[ring.PartitionOf(key)] {
 				return nil
 			}
 			tasks = append(tasks, &task{key: bytes.Clone(key)})

@@ -72,7 +72,7 @@ func (s *targetState) clockAt(now time.Time) time.Time {
 }
 
 func (s *targetState) isAbsentAt(now time.Time) bool {
-	return s.digest == 0 || !s.expires.IsZero() && !s.expires.After(s.clockAt(now))
+	return s.digest == 0 || (!s.expires.IsZero() && !s.expires.After(s.clockAt(now)))
 }
 
 func bytesOf(v client.Values) (n int) {

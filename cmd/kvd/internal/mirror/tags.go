@@ -70,7 +70,7 @@ func (c *tagCopier) listNewParts(ctx context.Context, tasks []*task) []*task {
 	roots := filter(tasks, func(t *task) bool {
 		owner, old := ownerOfRoot(t.key, t.source), c.held.byKey[string(t.key)]
 		isListed := old != nil && owner == ownerOfRoot(old.key, old.source)
-		return owner != "" && !c.feed.HasParts || t.addsCollection() && !isListed
+		return (owner != "" && !c.feed.HasParts) || (t.addsCollection() && !isListed)
 	})
 	parts := make([][]*task, len(roots))
 	concurrently(len(roots), concurrentScans, func(i int) {

@@ -228,7 +228,7 @@ func (b *Manager) awaitParts(ctx context.Context) {
 		b.mu.Unlock()
 		waited := time.Since(awaited.saved)
 		if incomplete == nil || !incomplete.Equal(awaited.moment) || waited > Timeout ||
-			time.Now().Before(next) && waited > 2*backupPollMin {
+			(time.Now().Before(next) && waited > 2*backupPollMin) {
 			continue
 		}
 		// After an error the backup is still reported as incomplete, and is listed again.

@@ -120,7 +120,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 		s.waiting, s.backoff = time.Time{}, 0
 		return
 	}
-	if s.waiting.IsZero() || err == nil && action != backupWait {
+	if s.waiting.IsZero() || (err == nil && action != backupWait) {
 		s.waiting = now
 	}
 	if poll := now.Add(pollDelay(now.Sub(s.waiting))); poll.Before(s.due) {

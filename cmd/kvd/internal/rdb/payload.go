@@ -46,7 +46,7 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 	}
 	end := len(payload) - footerBytes
 	version := binary.LittleEndian.Uint16(payload[end:])
-	if version > maxVersion && version != valkeyVersion ||
+	if (version > maxVersion && version != valkeyVersion) ||
 		binary.LittleEndian.Uint64(payload[end+2:]) != checksum(payload[:end+2]) {
 		return Value{}, ErrFooter
 	}

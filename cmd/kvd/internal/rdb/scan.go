@@ -165,7 +165,7 @@ func (s *scanner) readHeader() {
 	}
 	s.isValkey = m[2] != nil
 	s.version, _ = strconv.Atoi(string(m[1]) + string(m[2])) // they are digits
-	if s.isValkey && s.version != valkeyVersion || !s.isValkey && s.version > maxVersion {
+	if (s.isValkey && s.version != valkeyVersion) || (!s.isValkey && s.version > maxVersion) {
 		s.err = fmt.Errorf("RDB version %d is not supported; kvd reads versions up to %d, and "+
 			"version %d of Valkey", s.version, maxVersion, valkeyVersion)
 	}

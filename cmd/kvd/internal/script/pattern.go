@@ -173,13 +173,13 @@ func isInEscape(name, c byte) (is bool) {
 	case 'p':
 		is = c > ' ' && c < 0x7f && !isLetter(c) && !isDigit(c)
 	case 's':
-		is = c == ' ' || c >= '\t' && c <= '\r'
+		is = c == ' ' || (c >= '\t' && c <= '\r')
 	case 'u':
 		is = c >= 'A' && c <= 'Z'
 	case 'w':
 		is = isLetter(c) || isDigit(c)
 	case 'x':
-		is = isDigit(c) || c|0x20 >= 'a' && c|0x20 <= 'f'
+		is = isDigit(c) || (c|0x20 >= 'a' && c|0x20 <= 'f')
 	case 'z':
 		is = c == 0
 	default:

@@ -40,7 +40,7 @@ type Backup struct {
 }
 
 // IsUnused reports whether the node has no schedule and has made no backup.
-func (s *Backup) IsUnused() bool { return s == nil || s.URL == "" && s.Suspended == "" }
+func (s *Backup) IsUnused() bool { return s == nil || (s.URL == "" && s.Suspended == "") }
 
 func (s *Backup) String() string {
 	if s.URL == "" && s.Suspended != "" {
@@ -112,7 +112,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 			suspended = display.Escape(s.Suspended)
 		}
 		if s.Incomplete != nil && (latest == nil || s.Incomplete.After(*latest.Incomplete) ||
-			s.Incomplete.Equal(*latest.Incomplete) && len(s.Missing) < len(latest.Missing)) {
+			(s.Incomplete.Equal(*latest.Incomplete) && len(s.Missing) < len(latest.Missing))) {
 			latest = s
 		}
 	}

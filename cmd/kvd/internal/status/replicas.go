@@ -113,7 +113,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 		h, what := v.Health(m.ID), ""
 		isUnverified := h != nil && h.CatchUp.Unverified > 0
 		switch {
-		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || h != nil && h.CatchUp.Missing > 0:
+		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || (h != nil && h.CatchUp.Missing > 0):
 			continue // reported with its cause
 		case (hints[m.ID] > 0 || isUnverified) && v.lacksRoom(m.ID):
 			all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s has too little disk "+

@@ -250,7 +250,7 @@ func (r *Reader) number(what string, limit, maxValid int, short string) (int, er
 		return n, nil
 	}
 	end := bytes.IndexByte(line, '\r')
-	if end < 0 && len(line) > digits || end > digits {
+	if (end < 0 && len(line) > digits) || end > digits {
 		return 0, &ProtocolError{"too big " + short + " count string"}
 	}
 	if end < 0 || end+1 == len(line) {

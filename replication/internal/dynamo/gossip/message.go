@@ -92,5 +92,5 @@ func HasNoEarlierData(rows []Row, from, other uint32) bool {
 	}
 	its, there := row(from)
 	lives, _ := row(other)
-	return !there || its.Incarnation == 0 && lives.Incarnation == 0
+	return !there || (its.Incarnation == 0 && lives.Incarnation == 0)
 }

@@ -22,7 +22,7 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		return
 	}
 	// A client waits for a read repair, so it is not background work. Anti-entropy has the ID 0.
-	if m.Flags&env.FlagHandoff != 0 || m.Flags&env.FlagRepair != 0 && m.ID == 0 {
+	if m.Flags&env.FlagHandoff != 0 || (m.Flags&env.FlagRepair != 0 && m.ID == 0) {
 		replica.SetRepair(w)
 	}
 	w.Blind = m.Flags&env.FlagCompare != 0

@@ -372,7 +372,7 @@ func (g *getOp) check(e *env.Env) {
 	digest, agree, asking := merged.Digest(), true, false
 	for i := range g.asked {
 		a := &g.asked[i]
-		if a.state != askedResponded || full && a.digest == digest {
+		if a.state != askedResponded || (full && a.digest == digest) {
 			continue
 		}
 		agree = false
@@ -393,7 +393,7 @@ func (g *getOp) check(e *env.Env) {
 		return
 	}
 	g.merged = merged
-	if agree && g.isHeld(e, askedResponded) || e.Off.ReadRepair || g.isReserved() {
+	if (agree && g.isHeld(e, askedResponded)) || e.Off.ReadRepair || g.isReserved() {
 		g.end(e, g.success(e))
 		return
 	}

@@ -63,7 +63,8 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
 	// A fallback replica has no linearizable keys, so it must not take the place of an owner that
 	// is only slow. Without a majority of the owners, only the other buckets can be scanned.
-	if all || some && len(qm.readOrder(nil, op.Part, true)) > len(qm.env.Place.Owners(op.Part))/2 {
+	if all ||
+		(some && len(qm.readOrder(nil, op.Part, true)) > len(qm.env.Place.Owners(op.Part))/2) {
 		s.op.Strict = true
 	}
 	s.begin(qm.env)
@@ -278,7 +279,7 @@ func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 
 // isWaiting reports whether a response of the replica is outstanding.
 func (p *page) isWaiting() bool {
-	return p.state == askedWaiting || p.state == askedResponded && p.awaitsCommit
+	return p.state == askedWaiting || (p.state == askedResponded && p.awaitsCommit)
 }
 
 // havePage reports whether there is a page that a digest can be compared with.

@@ -157,7 +157,7 @@ func (c *scanCommit) page(op *wire.Op) (p page, _ error) {
 	lower, upper := op.Lower, op.Upper
 	writes, err := cas.DecodeCommit(c.latest.Value)
 	writes = slices.DeleteFunc(writes, func(w cas.CommitEntry) bool {
-		return string(w.Key) < string(lower) || len(upper) > 0 && string(w.Key) >= string(upper)
+		return string(w.Key) < string(lower) || (len(upper) > 0 && string(w.Key) >= string(upper))
 	})
 	slices.SortFunc(writes, func(a, b cas.CommitEntry) int {
 		return compareInScan(op, a.Key, b.Key)

@@ -84,7 +84,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 	for {
 		key := s.nextKey()
 		switch {
-		case key == nil || end != nil && compareInScan(&s.op, key, end) > 0:
+		case key == nil || (end != nil && compareInScan(&s.op, key, end) > 0):
 			out.next = s.boundAfter(end)
 			return out, nil, nil
 		case out.count == s.op.Limit && s.op.Reverse:

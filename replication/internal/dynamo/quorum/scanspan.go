@@ -99,7 +99,7 @@ func (qm *Mode) readSpan(from ring.NodeID, m *env.Message, wanted []replica.Span
 		MaxKeys: int(min(m.Limit, maxScanEntries)), MaxBytes: max(share, minSpanBytes)}
 	span.Wanted = slices.DeleteFunc(wanted, func(w replica.SpanItem) bool {
 		return w.Epoch != e.Place.Stamp(w.Part) || !e.Place.Owns(e.Self, w.Part) ||
-			!qm.catchUp.ReadsCount(w.Part) || all && !e.Replica.CanVote(w.Part)
+			!qm.catchUp.ReadsCount(w.Part) || (all && !e.Replica.CanVote(w.Part))
 	})
 	w := replica.NewSpanWork(e.Replica, span, env.ForScan)
 	w.ID, w.From = m.ID, from
@@ -155,7 +155,7 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 	if n < len(span.Wanted) {
 		end = span.Wanted[n].Part
 	}
-	if n == 0 && len(span.Wanted) > 0 || e.Now.Since >= s.until {
+	if (n == 0 && len(span.Wanted) > 0) || e.Now.Since >= s.until {
 		s.finish(e)
 		return
 	}
@@ -187,7 +187,7 @@ func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 	for i := range s.parts {
 		p, part := &s.parts[i], s.op.Part+ring.Partition(i)
 		order = slices.DeleteFunc(s.mode.readOrder(order, part, true), func(id ring.NodeID) bool {
-			return id == e.Self && p.local == nil || e.LacksProtocol(id, env.ScanSpans)
+			return (id == e.Self && p.local == nil) || e.LacksProtocol(id, env.ScanSpans)
 		})
 		need, err := s.op.Level.Need(len(e.Place.Owners(part)))
 		if err != nil || len(order) < need {

@@ -56,7 +56,8 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
 	isTooLate := func(f finding) bool {
 		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.ForwardPatience)
-		return e.Now.Since > p.began+limit && (needsNewDot(f) || p.from.Node != "" && needsRound(f))
+		return e.Now.Since > p.began+limit &&
+			(needsNewDot(f) || (p.from.Node != "" && needsRound(f)))
 	}
 	if !slices.ContainsFunc(p.findings, needsRound) {
 		return
@@ -64,7 +65,7 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	r := p.planSecondRound(slices.ContainsFunc(p.findings, needsNewDot))
 	isLate, stamp := slices.ContainsFunc(p.findings, isTooLate), r.highestStamp()
 	switch {
-	case e.Now.Since >= p.deadline || isLate && p.op.Ceiling == 0:
+	case e.Now.Since >= p.deadline || (isLate && p.op.Ceiling == 0):
 		p.replyInDoubt(e, 0)
 	case isLate || p.exceedsSenderCeiling(stamp): // a sender that is still waiting repeats it
 		p.reply(e, p.refusal(e, stamp))

@@ -214,7 +214,7 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 	return h.kind == replica.RecordHints && (!e.IsLinearizable(hint.Key) ||
 		replica.IsEncodedLegacy(hint.Key, hint.Object) || !h.acceptors[hint.Part].canVote ||
 		!e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part) ||
-		e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale)
+		(e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale))
 }
 
 func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {

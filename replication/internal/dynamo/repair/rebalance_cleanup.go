@@ -79,7 +79,7 @@ func (cl *Cleanup) list() {
 	for part := range ring.Partition(ring.Partitions) {
 		if o := cl.env.Place.Move(part); o != nil && o.Phase == ring.Copying {
 			cl.isSending = cl.isSending ||
-				slices.Contains(o.From, cl.env.Self) && !slices.Contains(o.To, cl.env.Self)
+				(slices.Contains(o.From, cl.env.Self) && !slices.Contains(o.To, cl.env.Self))
 		}
 		switch epoch := cl.env.Place.Stamp(part); {
 		case !cl.env.HasLeft(cl.env.Self, part):

@@ -80,7 +80,7 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 // tick starts streams up to the concurrency limit, of which it leaves half to fills and moves.
 func (rp *Repairs) tick() {
 	for len(rp.todo) > 0 && rp.streams.mayStart(false) &&
-		(rp.running == 0 || rp.pause == 0 && rp.running < rp.streams.limit()/2) {
+		(rp.running == 0 || (rp.pause == 0 && rp.running < rp.streams.limit()/2)) {
 		at := rp.todo[0]
 		rp.todo = rp.todo[1:]
 		rp.start(at, false)

@@ -142,7 +142,7 @@ func (st *Streams) mayStart(isNew bool) bool {
 	if len(st.running)-st.parked >= st.limit() {
 		return false
 	}
-	return !isNew || st.pulls < minPulls+st.more && !st.isQueueFull()
+	return !isNew || (st.pulls < minPulls+st.more && !st.isQueueFull())
 }
 
 // adapt adjusts the number of active streams after p has received the page m. These streams share

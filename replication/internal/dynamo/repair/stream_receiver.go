@@ -336,7 +336,7 @@ func (p *pullOp) stored(e *env.Env, w *replica.Work) {
 	p.size -= env.EntriesBytes(w.Entries)
 	p.progress = e.Now.Since
 	p.isIncomplete = p.isIncomplete || replica.StreamOf(w).IsIncomplete
-	p.outcome.hasWritten = p.outcome.hasWritten || len(w.Entries) > 0 && !w.Result.Changed
+	p.outcome.hasWritten = p.outcome.hasWritten || (len(w.Entries) > 0 && !w.Result.Changed)
 	switch {
 	case p.isStale(e):
 		p.fail(e)

@@ -81,7 +81,7 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		f.side = side
 	}
 	switch isLast := len(m.Upper) == 0; {
-	case isLast && (f.side == 1 || f.side == 0 && f.balance > 0), f.balance == runBound:
+	case isLast && (f.side == 1 || (f.side == 0 && f.balance > 0)), f.balance == runBound:
 		report(f.next)
 	case f.side == 1:
 		report(f.boundary)

@@ -333,7 +333,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		return
 	}
 	hasFailed := m.Ack != env.AckOK || hasHints
-	if hasFailed || wasAsked && len(m.Entries) == 0 {
+	if hasFailed || (wasAsked && len(m.Entries) == 0) {
 		gc.lagging[r.part] = from
 	}
 	if hasFailed || r.epoch != gc.env.Place.Stamp(r.part) {

@@ -110,7 +110,7 @@ func (v *Verification) noteLostContact(id ring.NodeID) {
 func (v *Verification) tick() {
 	now, disk := v.env.Now.Since, v.env.Replica.DiskState()
 	isRefusing := disk == replica.DiskFull || disk == replica.DiskStalled
-	if now-v.lastTick >= minPause || v.wasRefusing && !isRefusing {
+	if now-v.lastTick >= minPause || (v.wasRefusing && !isRefusing) {
 		v.resetAll()
 	}
 	v.lastTick = now

@@ -54,7 +54,8 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 		suspect, s.score, s.partitions = slowest, 0, 0
 	}
 	s.Node, s.Kind = suspect.Name, k
-	if k == Write && hasDistantSuccessor(suspect, nodes) || !s.findReference(suspect, nodes, slow) {
+	if (k == Write && hasDistantSuccessor(suspect, nodes)) ||
+		!s.findReference(suspect, nodes, slow) {
 		s.score--
 		return
 	}
@@ -83,7 +84,7 @@ func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
 	for _, n := range nodes {
 		isMember = isMember || n.IsSelf
 		isDistant = isDistant ||
-			n.Name != suspect.Name && !n.IsSilent && n.RoundTrip > maxLocalRoundTrip
+			(n.Name != suspect.Name && !n.IsSilent && n.RoundTrip > maxLocalRoundTrip)
 	}
 	return isMember && isDistant
 }

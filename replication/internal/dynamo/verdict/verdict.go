@@ -110,8 +110,8 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 			size := n.Samples[k].size()
 			samples, sampled = samples+size, sampled+min(size, 1)
 		}
-		if samples > 0 && samples >= minSamples*sampled ||
-			len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow {
+		if (samples > 0 && samples >= minSamples*sampled) ||
+			(len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow) {
 			d.endWindow(now, k, nodes)
 		}
 	}

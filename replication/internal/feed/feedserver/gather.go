@@ -112,7 +112,7 @@ func (g *gatherOp) Wake(e *env.Env) {
 }
 
 func (g *gatherOp) isOver(now time.Duration) bool {
-	return len(g.awaited) == 0 || now >= g.deadline || now >= g.until && len(g.reading) == 0
+	return len(g.awaited) == 0 || now >= g.deadline || (now >= g.until && len(g.reading) == 0)
 }
 
 func (g *gatherOp) end(e *env.Env) {
@@ -216,7 +216,8 @@ func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 		return parts
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		lacksData := isCatchingUp && !s.catchUp.ReadsCount(part) || needsVote && !r.CanVote(part)
+		lacksData := (isCatchingUp && !s.catchUp.ReadsCount(part)) ||
+			(needsVote && !r.CanVote(part))
 		if lacksData && s.env.Place.Writes(s.env.Self, part) {
 			parts.Add(part)
 		}

@@ -75,7 +75,7 @@ func (s *Service) Start(from env.Origin, op *wire.Op, deadline time.Duration) {
 func (s *Service) checkFeed(op *wire.Op) error {
 	s.upkeep.followTopology()
 	err := feed.CheckFeed(op.Key, s.upkeep.feeds)
-	mayBeOutdated := op.Epoch > s.env.Place.Epoch || s.env.StartedEmpty && s.env.Known.Turn == 1
+	mayBeOutdated := op.Epoch > s.env.Place.Epoch || (s.env.StartedEmpty && s.env.Known.Turn == 1)
 	if err != nil && mayBeOutdated {
 		return &wire.UnavailableError{Need: 1} // a refusal would end the watch
 	}

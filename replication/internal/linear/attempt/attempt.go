@@ -153,7 +153,7 @@ func (t *Table) Merge(tickets []byte) {
 			return
 		}
 		known := t[part].at.Load()
-		if isFirst || known == 0 || ticket.At >= known && !ticket.isGuess() {
+		if isFirst || known == 0 || (ticket.At >= known && !ticket.isGuess()) {
 			t.Set(ring.Partition(part), ticket)
 		} else if ticket.Gen > t[part].gen.Load() {
 			t[part].gen.Store(ticket.Gen)

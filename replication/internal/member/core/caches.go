@@ -45,7 +45,7 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 	}
 	caches := c.Caches()
 	_, isCached := caches.Of(op.Key)
-	if applyDefaultTTL(caches, &op, false) || op.Kind == wire.KindInvoke && isCached {
+	if applyDefaultTTL(caches, &op, false) || (op.Kind == wire.KindInvoke && isCached) {
 		return c.Env.Replica.Placement().Writers(ring.PartitionOf(op.Key))
 	}
 	return nil

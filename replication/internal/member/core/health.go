@@ -195,7 +195,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 				return id != c.Env.Self && !c.Env.IsLost(id)
 			})
 			isHeld := !isOwner && c.Env.Topology.Paused
-			canProgress = canProgress || !isHeld && !slices.ContainsFunc(all, c.isUnavailable)
+			canProgress = canProgress || (!isHeld && !slices.ContainsFunc(all, c.isUnavailable))
 		}
 		canProgress = canProgress || !c.areUnavailable(each)
 		switch {
@@ -205,7 +205,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case c.Repair.Verification.IsPending(part):
 			p.Unverified++
 		}
-		if abstains && needsVotes || isOwner && !c.Repair.CatchUp.ReadsCount(part) {
+		if (abstains && needsVotes) || (isOwner && !c.Repair.CatchUp.ReadsCount(part)) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
@@ -241,7 +241,7 @@ func (c *Core) hasLinearizableBucket() bool {
 // peer that is merely slow to connect can be taken for down, so it is given FreshWait.
 func (c *Core) isUnavailable(id ring.NodeID) bool {
 	return c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() ||
-		c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down
+		(c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down)
 }
 
 func (c *Core) areUnavailable(ids []ring.NodeID) bool {

@@ -151,7 +151,7 @@ func (s *Shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-
 // Such a request succeeds only if the key has a client's value; see replica.IsLegacy.
 func mayAccessLegacyObject(op *wire.Op) bool {
 	return cas.IsCommitKey(op.Key) &&
-		(op.Kind == wire.KindRead || op.Kind == wire.KindWrite && op.Tombstone)
+		(op.Kind == wire.KindRead || (op.Kind == wire.KindWrite && op.Tombstone))
 }
 
 // isMisled reports whether a client has chosen this node by an outdated ring. Any node can serve

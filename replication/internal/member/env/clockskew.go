@@ -143,7 +143,7 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 		m := &k.env.Place.Members[i]
 		switch at, isKnown := k.readAt[m.ID]; {
 		case !k.KeepsTime(m):
-		case m.ID == k.env.Self || isKnown && at >= k.Steady:
+		case m.ID == k.env.Self || (isKnown && at >= k.Steady):
 			balance++
 		default:
 			balance--

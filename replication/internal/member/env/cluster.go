@@ -15,7 +15,7 @@ import (
 // recorded in the topology yet.
 func (e *Env) IsRestored() bool {
 	m, _ := e.Place.Member(e.Self)
-	return m.Disk != e.Config.Disk && (e.Copied || m.Disk != 0 && !e.StartedEmpty)
+	return m.Disk != e.Config.Disk && (e.Copied || (m.Disk != 0 && !e.StartedEmpty))
 }
 
 // OnRecordedDisk reports whether the topology records this node's disk.

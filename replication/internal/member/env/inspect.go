@@ -50,7 +50,7 @@ func UnpublishedLink(e *Env, r RepairState) ring.NodeID {
 	published := e.shared.view.Load().links
 	for _, m := range e.Place.Members {
 		l, p := e.Links[m.ID], published[m.ID]
-		if (l == nil) != (p == nil) || l != nil && *p != e.copyLink(m.ID, l, r) {
+		if (l == nil) != (p == nil) || (l != nil && *p != e.copyLink(m.ID, l, r)) {
 			return m.ID
 		}
 	}

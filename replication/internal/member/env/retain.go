@@ -69,7 +69,7 @@ func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 // It passes the request's reservation to the output, which releases it after the delivery.
 func (e *Env) fitResponse(o Origin, response []byte) []byte {
 	r, size := &e.shared.retention, len(response)
-	if r.memory == nil || size <= SmallBytes && r.count.Load() == 0 {
+	if r.memory == nil || (size <= SmallBytes && r.count.Load() == 0) {
 		return response
 	}
 	if size > SmallBytes && !r.reserve(o, func(held int) int { return size - held }) {

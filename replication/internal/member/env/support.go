@@ -32,7 +32,7 @@ const (
 // peer that has not reported yet is not, and nodes with a fixed placement never report.
 func (e *Env) LacksProtocol(id ring.NodeID, version uint8) bool {
 	l := e.Links[id]
-	return l != nil && e.Topology != nil && (l.Older || l.Level > 0 && l.Protocol < version)
+	return l != nil && e.Topology != nil && (l.Older || (l.Level > 0 && l.Protocol < version))
 }
 
 // TakesAttempts reports whether writes may be sent as attempts, because no member is known to lack
@@ -107,12 +107,12 @@ func (e *Env) MayUse(level uint64) bool {
 // use.
 func (e *Env) IsKnownToLack(level uint64) bool {
 	v := e.shared.view.Load()
-	return v.topology == nil || v.topology.Level < level && v.hasMember(func(id ring.NodeID) bool {
+	return v.topology == nil || (v.topology.Level < level && v.hasMember(func(id ring.NodeID) bool {
 		l, recorded := v.links[id], e.RecordedLevel(id)
 		isAwaited := recorded == 0 && l != nil && !l.Older && !l.IsHeld &&
 			l.State.Liveness != gossip.Down
 		return recorded < level && !isAwaited
-	})
+	}))
 }
 
 // hasMember reports whether a member that has not been declared dead matches.

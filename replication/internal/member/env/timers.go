@@ -94,7 +94,7 @@ func (t *timers) next() time.Duration {
 // timerHeap has the earliest timer first. Package heap would allocate for each one.
 type timerHeap []timer
 
-func (t timer) before(o timer) bool { return t.at < o.at || t.at == o.at && t.id < o.id }
+func (t timer) before(o timer) bool { return t.at < o.at || (t.at == o.at && t.id < o.id) }
 
 func (t *timerHeap) push(n timer) {
 	h := append(*t, n)

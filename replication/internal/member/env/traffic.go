@@ -105,7 +105,7 @@ func (t *traffic) MinRoundTrip() time.Duration {
 func (t *traffic) silent(now time.Duration) bool {
 	limit := SilentAfter + t.slack.get()
 	patience := max(limit, silentRoundTrips*t.MinRoundTrip())
-	return t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience ||
+	return (t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience) ||
 		t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
 }
 

@@ -32,9 +32,9 @@ func (e *Env) NoteWork(w *replica.Work) {
 		e.shared.syncedAt.raise(e.Now.Since)
 		// Only the writes that this node has sent to its peers too are comparable. A slow node has
 		// none, and observes its recovery as a replica.
-		isOwn := w.For == ForPut || w.For == ForPaxos && w.From == e.Self
-		isReplicated := w.For == ForPaxos || w.For == ForPeerWrite && ShardOfID(w.ID) != Control
-		if isOwn || isReplicated && e.IsSuspect(e.Self) {
+		isOwn := w.For == ForPut || (w.For == ForPaxos && w.From == e.Self)
+		isReplicated := w.For == ForPaxos || (w.For == ForPeerWrite && ShardOfID(w.ID) != Control)
+		if isOwn || (isReplicated && e.IsSuspect(e.Self)) {
 			e.NoteLatency(e.Self, verdict.Write, w.Part, took)
 		}
 	// Unlike the digests of the peers, a value may come from an object store.

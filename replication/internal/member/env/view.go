@@ -135,7 +135,7 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 			is = e.copyLink(id, l, r)
 			l.isTouched = false
 		}
-		if was == nil && l == nil || was != nil && *was == is {
+		if (was == nil && l == nil) || (was != nil && *was == is) {
 			continue
 		}
 		if !hasChanged {

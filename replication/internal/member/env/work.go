@@ -17,7 +17,7 @@ func (*Env) NewWork() *replica.Work { return spareWork.Get().(*replica.Work) }
 // Reuse recycles the Work of a request and its replica.Scratch, if its final event has just been
 // handled. The caller must not use w or its Result afterwards. It is safe for concurrent use.
 func (*Env) Reuse(w *replica.Work) {
-	isOver := w.Result.Durable || w.Kind == replica.WorkRead && !w.AwaitsSync()
+	isOver := w.Result.Durable || (w.Kind == replica.WorkRead && !w.AwaitsSync())
 	switch w.For {
 	case ForPut, ForGet, ForPeerWrite, ForPeerRead:
 		if isOver {

@@ -195,7 +195,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	// it only in memory.
 	isGenUnsynced := state.syncedGen.Load() < promise.Gen
 	isUnsynced := isGenUnsynced || state.synced.Load() < m.Round
-	needsSync := isBinding || isUnsynced && m.Kind.ReportsVotes() && response.Verdict == cas.Done
+	needsSync := isBinding || (isUnsynced && m.Kind.ReportsVotes() && response.Verdict == cas.Done)
 	storesPromise := needsSync && (isGenUnsynced || promise != state.promise)
 	if storesPromise || c.object != nil {
 		if err = a.store(w, &c, promise, storesPromise); !IsVisible(err) {

@@ -65,7 +65,7 @@ func HasIndexOnly(s Store) (bool, error) {
 	it := s.Iter(nil, nil)
 	ok := it.Next()
 	for ok && (bytes.Equal(it.Key(), RoundKey) ||
-		it.Key()[0] == ExpiryPrefix && IsExpiryEntry(it.Key(), it.Value())) {
+		(it.Key()[0] == ExpiryPrefix && IsExpiryEntry(it.Key(), it.Value()))) {
 		ok = it.Next()
 	}
 	return !ok, it.Close()
@@ -97,8 +97,8 @@ var noPlacement = make([]byte, 8)
 // each partition. It is idempotent.
 func InvalidatePlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
-	if err == nil && bytes.HasPrefix(have, noPlacement) ||
-		err != nil && !errors.Is(err, lsm.ErrNotFound) {
+	if (err == nil && bytes.HasPrefix(have, noPlacement)) ||
+		(err != nil && !errors.Is(err, lsm.ErrNotFound)) {
 		return err
 	}
 	text := "members that a later version has changed, to " + p.String()

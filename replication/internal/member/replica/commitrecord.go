@@ -34,7 +34,7 @@ func (s *promiseState) noteCommit(r *cas.Record) {
 // isCleared reports whether a commit record has neither writes nor floors that are only proposed.
 func isCleared(r *cas.Record) bool {
 	floors, writes, _ := floor.Cut(r.Value)
-	return r.Deleted || floors.IsChosen && len(writes) == 0
+	return r.Deleted || (floors.IsChosen && len(writes) == 0)
 }
 
 // PendingCommit returns the version of a partition's commit record, or 0 if it is cleared or

@@ -105,7 +105,7 @@ func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 
 // isBackground reports whether w is anything but a client's write to one of the key's replicas.
 func (st *objectStore) isBackground(w *Work) bool {
-	if w.Kind != WorkUpdate && w.Kind != WorkMerge || w.isRepair {
+	if (w.Kind != WorkUpdate && w.Kind != WorkMerge) || w.isRepair {
 		return true
 	}
 	return len(w.Targets) > 0 && !st.placement.Load().Writes(st.self, w.Part)

@@ -263,7 +263,7 @@ func (in *ingestion) areAdjacent(a, b *Work) bool {
 	place := in.objects.placement.Load()
 	for part := a.Part + 1; part < b.Part; part++ {
 		if o := place.Move(part); place.Writes(in.objects.self, part) ||
-			o != nil && slices.Contains(o.To, in.objects.self) {
+			(o != nil && slices.Contains(o.To, in.objects.self)) {
 			return false
 		}
 	}

@@ -120,7 +120,7 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 	}
 	for id, t := range ts.byID {
 		at := t.expires + c.Skew
-		isDue := at <= bound || at <= c.Now && t.deadline <= c.Uptime
+		isDue := at <= bound || (at <= c.Now && t.deadline <= c.Uptime)
 		if isDue {
 			due = append(due, t)
 		}

@@ -34,7 +34,7 @@ type PageList struct {
 // Add adds e, or returns false if the list is full.
 func (l *PageList) Add(r *PageRequest, e *feed.Entry) bool {
 	l.bytes += e.MaxBytes()
-	if len(l.Entries) == r.MaxEntries || l.bytes > r.MaxBytes && len(l.Entries) > 0 {
+	if len(l.Entries) == r.MaxEntries || (l.bytes > r.MaxBytes && len(l.Entries) > 0) {
 		return false
 	}
 	l.Entries = append(l.Entries, *e)
@@ -66,7 +66,7 @@ func (j *Journal) TryPage(r *PageRequest) (p feed.Page, done bool, err error) {
 	if err != nil {
 		return p, true, err
 	}
-	if j.tail.head < j.tail.last() || !p.IsGap && j.tail.lacks(after) {
+	if j.tail.head < j.tail.last() || (!p.IsGap && j.tail.lacks(after)) {
 		return p, false, nil
 	}
 	if !p.IsGap {

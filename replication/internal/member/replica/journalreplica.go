@@ -171,8 +171,8 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 	it := l.objects.store.Iter(dataSpan(part, lower, PrefixEnd(prefix)))
 	for hasObject := it.Next(); hasObject || len(committed) > 0; {
 		var e feed.Entry
-		if !hasObject || len(committed) > 0 &&
-			bytes.Compare(committed[0], it.Key()[DataHeadBytes:]) < 0 {
+		if !hasObject || (len(committed) > 0 &&
+			bytes.Compare(committed[0], it.Key()[DataHeadBytes:]) < 0) {
 			e = feed.NewChange(0, committed[0], nil, nil)
 			committed = committed[1:]
 		} else {
@@ -186,7 +186,7 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 			committed = withoutFirst(committed, key)
 			hasObject = it.Next()
 		}
-		if l.read > MaxListedReadBytes && len(l.list.Entries) > 0 || !l.list.Add(l.request, &e) {
+		if (l.read > MaxListedReadBytes && len(l.list.Entries) > 0) || !l.list.Add(l.request, &e) {
 			return e.Key, it.Close()
 		}
 	}

@@ -44,7 +44,7 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	rules, resume := st.rules.Load(), true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
-		if !rulesOf(rules.Rule(name).Policy).paxos || len(from) > 0 && name < first {
+		if !rulesOf(rules.Rule(name).Policy).paxos || (len(from) > 0 && name < first) {
 			continue
 		}
 		start := from

@@ -142,7 +142,7 @@ func (t *StoredTree) set(leaf int, encoded []byte) bool {
 // IsTreeRecord reports whether a pair is a well-formed tree header or leaf.
 func IsTreeRecord(k, v []byte) bool {
 	isHeader := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
-		len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0)
+		(len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0))
 	isLeaf := len(k) == treeHeadBytes+1 && (len(v) == 0 || len(v) == ring.LeafBytes)
 	return (isHeader || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
 }

@@ -67,8 +67,8 @@ func (st *objectStore) isLeaving() bool {
 func (st *objectStore) retains(part ring.Partition) bool {
 	place := st.placement.Load()
 	move := place.Move(part)
-	return place.Writes(st.self, part) || move != nil && slices.Contains(move.Left, st.self) &&
-		st.parts[part].dropped != move.Since
+	return place.Writes(st.self, part) || (move != nil && slices.Contains(move.Left, st.self) &&
+		st.parts[part].dropped != move.Since)
 }
 
 // lock locks a partition and returns it. The caller unlocks partition.mu.

@@ -80,7 +80,7 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 		if err != nil {
 			return err
 		}
-		if data == nil || w.OnlyDeletions && !HasDeletion(&o) {
+		if data == nil || (w.OnlyDeletions && !HasDeletion(&o)) {
 			continue
 		}
 		if size += len(e.Key) + len(data); size > PageBytes && len(w.Result.Entries) > 0 {

@@ -61,7 +61,7 @@ func (s *Span) Run(store Store) (firstErr error) {
 	_, isEngine := store.(EngineStore) // a simulation must not depend on the real clock
 	began := time.Now()
 	for _, item := range s.Wanted {
-		if s.Keys >= s.MaxKeys || isEngine && time.Since(began) > maxSpanTime {
+		if s.Keys >= s.MaxKeys || (isEngine && time.Since(began) > maxSpanTime) {
 			break
 		}
 		p, err := s.readPage(item, s.MaxKeys-s.Keys)

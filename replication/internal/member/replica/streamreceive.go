@@ -46,7 +46,7 @@ func (r *Replica) receiveEach(w *Work) error {
 func isRefusalOfObject(w *Work, err error) bool {
 	_, isMalformed := errors.AsType[*version.ObjectError](err)
 	return isMalformed || err == wire.ErrTooManySiblings || err == ErrBucketClosed ||
-		err == errLowSpace && w.stream.Flags.Has(OnlyDeletions)
+		(err == errLowSpace && w.stream.Flags.Has(OnlyDeletions))
 }
 
 // receiveEntries passes the Paxos records among the entries to the acceptor, and merges the others.

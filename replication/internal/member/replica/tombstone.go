@@ -175,8 +175,8 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 	read, size := 0, 0
 	w.Lower, err = ti.scan(w, func(part ring.Partition, key, value []byte) bool {
 		if read == maxIndexEntriesPerPage ||
-			len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
-				size+len(key)+MaxEntryOverhead > PageBytes) {
+			(len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
+				size+len(key)+MaxEntryOverhead > PageBytes)) {
 			return false
 		}
 		read++
@@ -294,7 +294,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 				return err
 			}
 			// An expired value has the digest of its tombstone even before it is purged.
-			if o.Deleted() && o.Digest() == e.Digest || !isOwner && len(o.Clock) == 0 {
+			if (o.Deleted() && o.Digest() == e.Digest) || (!isOwner && len(o.Clock) == 0) {
 				w.Result.Entries = append(w.Result.Entries, e)
 			}
 		}

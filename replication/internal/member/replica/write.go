@@ -159,7 +159,7 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 		return errNeedsValues
 	}
 	if n := len(next.Siblings); n > version.MaxSiblings ||
-		n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas) {
+		(n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas)) {
 		return wire.ErrTooManySiblings
 	}
 	// The context of a repeat has one marker, its own. That of a second round has the markers that

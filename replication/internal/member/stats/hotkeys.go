@@ -102,7 +102,7 @@ func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
 	for i := range op.Others {
 		largest = max(largest, len(op.Others[i].Value))
 	}
-	if len(op.Key) == 0 || !isSample && largest < largeBytes {
+	if len(op.Key) == 0 || (!isSample && largest < largeBytes) {
 		return
 	}
 	now := time.Now()
@@ -194,7 +194,7 @@ func (x *watchedWrites) Delete(key []byte) { x.w.Record(key, 0, x.isSample, x.no
 
 // Record is like Note for a caller that has already decided whether the request is sampled.
 func (w *KeyWatch) Record(key []byte, bytes int, isSample bool, now time.Time) {
-	if len(key) > maxKeyBytes || !isSample && bytes < largeBytes {
+	if len(key) > maxKeyBytes || (!isSample && bytes < largeBytes) {
 		return
 	}
 	hash := xxhash.Sum64(key)

@@ -95,8 +95,8 @@ func (rs *Reports) roomOf(id ring.NodeID) (room int64, isKnown bool) {
 func (tm *Manager) checkRoom(change ring.Change) error {
 	e := tm.env
 	movesData := change.Do == ring.Remove || change.Do == ring.Drain || change.Do == ring.Replace ||
-		change.Do == ring.Replicas || change.Weight != 0 && change.Do == ring.Set ||
-		change.Zone != nil && change.Do == ring.Set
+		change.Do == ring.Replicas || (change.Weight != 0 && change.Do == ring.Set) ||
+		(change.Zone != nil && change.Do == ring.Set)
 	// The size of a partition is estimated from the local data.
 	canEstimate := len(e.Place.Owned(e.Self)) > 0 && !e.Replica.HasRemoteTables()
 	if !movesData || change.Dead || !canEstimate {

@@ -66,7 +66,7 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		ic.noteEarlierIncarnation()
 	}
 	mine := ic.env.Replica.Incarnation()
-	later := own > mine || own == mine && !ic.env.Ready
+	later := own > mine || (own == mine && !ic.env.Ready)
 	if later && own < math.MaxUint32 && own >= ic.minIncarnation {
 		ic.env.Counts.LivesForgotten++
 		ic.env.Ready, ic.minIncarnation = false, own+1
@@ -91,7 +91,7 @@ func (ic *Incarnation) checkIncarnationQuery() {
 // assigns no dots until then. The only member of a new cluster is ready from the start, but must
 // confirm too, or its next start would wait for the nodes that have joined since.
 func (ic *Incarnation) confirmIncarnation() {
-	if ic.env.Ready && !ic.env.Config.Fresh || ic.querying || ic.raising {
+	if (ic.env.Ready && !ic.env.Config.Fresh) || ic.querying || ic.raising {
 		return
 	}
 	ic.raising = true

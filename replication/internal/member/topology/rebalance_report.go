@@ -216,7 +216,7 @@ func (rs *Reports) reportOf(id ring.NodeID) *report {
 		return &rs.own
 	}
 	r := rs.of[id]
-	if m, ok := rs.env.Place.Member(id); r == nil || !ok || m.Disk != 0 && m.Disk != r.disk {
+	if m, ok := rs.env.Place.Member(id); r == nil || !ok || (m.Disk != 0 && m.Disk != r.disk) {
 		return nil
 	}
 	return r
@@ -226,7 +226,7 @@ func (rs *Reports) reportOf(id ring.NodeID) *report {
 func (rs *Reports) tick() {
 	rs.transfers.observe(rs.env)
 	if rs.env.Topology == nil || rs.env.Now.Since < rs.next ||
-		!rs.due && rs.env.Now.Since < rs.repeat {
+		(!rs.due && rs.env.Now.Since < rs.repeat) {
 		return
 	}
 	rs.due, rs.next, rs.repeat = false, rs.env.Now.Since+reportPause, env.Never

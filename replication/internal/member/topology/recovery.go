@@ -115,7 +115,7 @@ func (o *recoverOp) next(e *env.Env) {
 		if !o.isDead(m.ID) {
 			late = append(late, m.ID)
 		}
-		isOpen = isOpen || !o.isDead(m.ID) || o.fence == 0 && e.Reachable(m.ID)
+		isOpen = isOpen || !o.isDead(m.ID) || (o.fence == 0 && e.Reachable(m.ID))
 	}
 	switch {
 	case isOpen && e.Now.Since < o.until:

@@ -183,7 +183,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 		// Also within one generation: the sender may know no current member, and accepts no other
 		// message from a node that it does not know.
 		if l.Generation < tm.env.Generation() ||
-			l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn {
+			(l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn) {
 			tm.sendTopologyAcross(from)
 		}
 		tm.positionReceived(from, m.ID, &l)
@@ -194,7 +194,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 	case l.Generation == tm.env.Generation() && l.Fence > l.Generation && l.Fence >= tm.fence:
 		tm.raiseFence(l.Fence, from, m.ID)
 	case l.Generation < tm.env.Generation() ||
-		l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn:
+		(l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn):
 		w := tm.position(RecoveryPosition)
 		w.value = tm.env.Encoded
 		tm.sendRecovery(from, m.ID, &w)

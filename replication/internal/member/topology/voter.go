@@ -63,7 +63,7 @@ func (tm *Manager) vote(from ring.NodeID, id uint64, asked register.Message) {
 
 func (tm *Manager) voted(w *replica.Work) {
 	b := w.Ballot
-	if w.Result.Err != nil || !b.HasResponse || b.NeedsSync() && !w.Result.Durable {
+	if w.Result.Err != nil || !b.HasResponse || (b.NeedsSync() && !w.Result.Durable) {
 		return
 	}
 	if b.Response.Kind == register.Accepted {

@@ -56,7 +56,7 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	}
 	c := &conn{guard: g.Guard, session: session, node: g.Node}
 	c.isUsersOnly = !who.Operator && !who.Node && (g.Unprotected == OperatorOnly ||
-		g.Unprotected == CertificateHolders && who.Certificate == "")
+		(g.Unprotected == CertificateHolders && who.Certificate == ""))
 	if who.Token != "" {
 		c.caller = &access.Caller{Token: access.HashToken(who.Token), UsersOnly: c.isUsersOnly}
 	} else if !who.Operator && !who.Node {

@@ -144,7 +144,7 @@ func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
 	n := strings.Count(log, "msg=audit")
 	isNamed := strings.Contains(log, " user="+c.Name+" address=") &&
 		strings.Contains(log, " result="+result)
-	if n > want || c.May("user") && want == 1 && !isNamed || strings.Contains(log, "kvd_0") {
+	if n > want || (c.May("user") && want == 1 && !isNamed) || strings.Contains(log, "kvd_0") {
 		u.t.Errorf("%s as %s has logged %q", command, c.Name, log)
 	}
 }

@@ -145,7 +145,7 @@ func (b *Buffer) cost(s inputSize) int64 {
 // Trim releases the memory of the commands that have been executed or refused. It invalidates all
 // slices of Buf.
 func (b *Buffer) Trim() {
-	if b.From == 0 && b.Pending() || b.granted == b.freeSize() {
+	if (b.From == 0 && b.Pending()) || b.granted == b.freeSize() {
 		return
 	}
 	previous := b.granted
@@ -204,5 +204,5 @@ func IsHTTP(line []byte) bool {
 	const host, versionAt = "host:", len(" HTTP/1.1")
 	isFirst := len(line) > versionAt &&
 		bytes.HasPrefix(line[len(line)-versionAt:], []byte(" HTTP/"))
-	return isFirst || len(line) >= len(host) && bytes.EqualFold(line[:len(host)], []byte(host))
+	return isFirst || (len(line) >= len(host) && bytes.EqualFold(line[:len(host)], []byte(host)))
 }
