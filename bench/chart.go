@@ -52,7 +52,9 @@ type scale struct {
 func (s scale) at(v float64) float64 {
 	lo, hi := s.lo, s.hi
 	if s.log {
-		v, lo, hi = math.Log10(max(v, lo)), math.Log10(lo), math.Log10(hi)
+		v = math.Log10(max(v, lo))
+		lo = math.Log10(lo)
+		hi = math.Log10(hi)
 	}
 	if hi == lo {
 		return s.from
@@ -155,7 +157,9 @@ func (c *chart) draw(name, class string, dots []dot, area bool) {
 // adds a nine to the percentile (90, 99, 99.9), which makes the tail readable.
 func percentileChart(r *Result) chart {
 	c := newChart("Latency by percentile", r.Loop())
-	lo, hi, nines := math.Inf(1), 0.0, 1.0
+	lo := math.Inf(1)
+	hi := 0.0
+	nines := 1.0
 	for _, o := range r.Operations {
 		for _, p := range o.Curve {
 			lo, hi = min(lo, p.Micros), max(hi, p.Micros)

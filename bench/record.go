@@ -58,8 +58,11 @@ type recorder struct {
 func (r *recorder) reset() {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.kinds, r.series, r.width = [kindCount]tally{}, nil, 1e9
-	r.late, r.first = nil, nil
+	r.kinds = [kindCount]tally{}
+	r.series = nil
+	r.width = 1e9
+	r.late = nil
+	r.first = nil
 }
 
 func (r *recorder) merge(samples []sample) {
@@ -116,12 +119,15 @@ func (r *recorder) halveLocked() {
 		half = append(half, a)
 	}
 	clear(r.series[len(half):])
-	r.series, r.width = half, 2*r.width
+	r.series = half
+	r.width = 2 * r.width
 }
 
 func (v *interval) add(o *interval) {
 	v.took.Merge(o.took)
-	v.ops, v.failed, v.max = v.ops+o.ops, v.failed+o.failed, max(v.max, o.max)
+	v.ops += o.ops
+	v.failed += o.failed
+	v.max = max(v.max, o.max)
 }
 
 // failed counts an operation that returned an error. Its duration is excluded from the latencies.

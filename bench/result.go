@@ -192,7 +192,8 @@ func (r *recorder) fill(out *Result) {
 	last := int64(out.Seconds*1e9) - int64(len(r.series)-1)*r.width
 	if n := len(r.series); n > 1 && last < r.width/2 {
 		r.series[n-2].add(r.series[n-1])
-		r.series, last = r.series[:n-1], last+r.width
+		r.series = r.series[:n-1]
+		last += r.width
 	}
 	for i, v := range r.series {
 		width := r.width
@@ -281,7 +282,8 @@ func (r *runner) warnings(out *Result) []string {
 			pairs = o.Ops - o.Missing
 		}
 		// The tolerance is for the few unrelated pairs that a scan may meet.
-		size, want := float64(o.Bytes)/float64(pairs), float64(out.KeyBytes+out.ValueBytes)
+		size := float64(o.Bytes) / float64(pairs)
+		want := float64(out.KeyBytes + out.ValueBytes)
 		if pairs > 0 && math.Abs(size-want) > want/100 {
 			add("the keys and values that were read have a mean size of %s B per pair, not %s B; "+
 				"run fillrandom to store values of this size", count(size), count(want))

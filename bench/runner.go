@@ -113,7 +113,8 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 		// finish.
 		overwrite, _ := WorkloadByName("overwrite")
 		w := r.newWorker(s.Workers, &overwrite, zipf)
-		w.choose.shard, w.choose.shards = 0, min(1, w.choose.shards)
+		w.choose.shard = 0
+		w.choose.shards = min(1, w.choose.shards)
 		w.background = true
 		r.workers = append(r.workers, w)
 	}
@@ -125,9 +126,12 @@ func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
 		load: load, space: r.space, front: &r.front, sequence: &r.sequence, limit: r.spec.Ops,
 		random: NewRand(r.spec.Seed, uint64(r.spec.Stream)<<32+uint64(i)+1), zipf: zipf,
 	}}
-	w.key, w.value, w.read = NewBuffer(0), NewBuffer(r.values.bytes), NewBuffer(r.values.bytes)
+	w.key = NewBuffer(0)
+	w.value = NewBuffer(r.values.bytes)
+	w.read = NewBuffer(r.values.bytes)
 	if r.spec.Ledger != nil {
-		w.choose.shard, w.choose.shards = uint64(i), uint64(r.spec.Workers)
+		w.choose.shard = uint64(i)
+		w.choose.shards = uint64(r.spec.Workers)
 	}
 	w.pinger, _ = r.target.(Pinger)
 	w.changer, _ = r.target.(Changer)
@@ -140,7 +144,8 @@ func (r *runner) reset() {
 	r.late = 0
 	r.stopped.Store(false)
 	for _, w := range r.workers {
-		w.samples, w.hash = w.samples[:0], 0
+		w.samples = w.samples[:0]
+		w.hash = 0
 	}
 }
 
@@ -150,7 +155,9 @@ func (r *runner) now() int64 { return int64(time.Since(r.base)) }
 // phase runs all workers until d has passed, ops operations are done, or ctx is done. A zero d or
 // ops means no limit.
 func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
-	r.base, r.until, r.planned = time.Now(), int64(d), 0
+	r.base = time.Now()
+	r.until = int64(d)
+	r.planned = 0
 	r.done = make(chan struct{})
 	defer context.AfterFunc(ctx, func() { r.stopped.Store(true) })()
 	var foreground, background sync.WaitGroup

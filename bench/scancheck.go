@@ -10,8 +10,12 @@ import (
 // loaded keys, so the floors do not change (TestNoWorkloadScansWhatItUpdates).
 
 func (w *worker) beginScan() {
-	w.seen, w.last, w.interrupted, w.scanErr = 0, w.last[:0], false, nil
-	w.due, w.sum = firstSlotFrom(w.op.number), 0
+	w.seen = 0
+	w.last = w.last[:0]
+	w.interrupted = false
+	w.scanErr = nil
+	w.due = firstSlotFrom(w.op.number)
+	w.sum = 0
 }
 
 // firstSlotFrom is the slot of the first loaded key at or after n.
@@ -40,7 +44,8 @@ func (w *worker) checkPair(key, value []byte) error {
 		if err := w.checkSkipped(firstSlotFrom(n), "a scan skipped it"); err != nil {
 			return err
 		}
-		w.last, w.due = append(w.last[:0], key...), n.Slot()+1
+		w.last = append(w.last[:0], key...)
+		w.due = n.Slot() + 1
 	} else if floor != 0 {
 		w.sum += mix(n.Slot())
 	}

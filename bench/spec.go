@@ -56,7 +56,8 @@ func (s Spec) resolve() (Spec, Workload, error) {
 		load.Share[Read], load.Share[Update] = s.ReadRatio, 1-s.ReadRatio
 	}
 	if load.ScanMax == 0 {
-		load.ScanMin, load.ScanMax = s.ScanKeys, s.ScanKeys
+		load.ScanMin = s.ScanKeys
+		load.ScanMax = s.ScanKeys
 	}
 	if load.Fill {
 		s.Warmup = 0

@@ -34,7 +34,8 @@ func readUsage() usage {
 	metrics.Read(s)
 	if s[0].Value.Kind() == metrics.KindFloat64Histogram {
 		h := s[0].Value.Float64Histogram()
-		u.waits, u.bounds = h.Counts, h.Buckets
+		u.waits = h.Counts
+		u.bounds = h.Buckets
 	}
 	return u
 }
@@ -66,7 +67,8 @@ func (u usage) wait(q float64) time.Duration {
 		total += n
 	}
 	for i, n := range u.waits {
-		if seen += n; total > 0 && float64(seen) >= q*float64(total) {
+		seen += n
+		if total > 0 && float64(seen) >= q*float64(total) {
 			return bound(u.bounds[i], u.bounds[i+1])
 		}
 	}

@@ -173,7 +173,9 @@ func (w *worker) fold(x uint64) { w.hash = (w.hash ^ x) * 0x9e3779b97f4a7c15 }
 
 // finish verifies and records the operation, outside the timed part.
 func (w *worker) finish(end, took int64) {
-	r, op, o := w.run, &w.op, &w.outcome
+	r := w.run
+	op := &w.op
+	o := &w.outcome
 	if op.kind == Insert && !w.choose.load.Fill {
 		r.front.finish(op.place, o.err == nil)
 	}
@@ -219,7 +221,8 @@ func (w *worker) flush() {
 
 // verify checks what a successful operation read, and acknowledges its write in the ledger.
 func (w *worker) verify() error {
-	l, op := w.run.spec.Ledger, &w.op
+	l := w.run.spec.Ledger
+	op := &w.op
 	var err error
 	switch op.kind {
 	case Scan:

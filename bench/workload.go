@@ -190,7 +190,8 @@ func (c *chooser) kind() Kind {
 		if u < 0 {
 			u = c.random.Float64()
 		}
-		if u -= share; u < 0 {
+		u -= share
+		if u < 0 {
 			return Kind(k)
 		}
 	}

@@ -96,7 +96,8 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 		} else if sstable.Compare(prev, k) >= 0 {
 			return fmt.Errorf("SSTable %d: keys out of order: %v is followed by %v", m.Num, prev, k)
 		}
-		prev.User, prev.Trailer = append(prev.User[:0], k.User...), k.Trailer
+		prev.User = append(prev.User[:0], k.User...)
+		prev.Trailer = k.Trailer
 		got.MinSeq, got.MaxSeq = min(got.MinSeq, k.Seq()), max(got.MaxSeq, k.Seq())
 		got.Entries++
 		if k.Kind() == sstable.KindDelete {

@@ -87,7 +87,8 @@ func (a *Account) BeginIdle(now time.Duration) (wait time.Duration) {
 		return 0 // the period continues
 	}
 	if a.debt > a.Overdraft {
-		if wait = a.writtenAt + min(2*(a.writtenAt-a.idleAt), restAfter) - now; wait > 0 {
+		wait = a.writtenAt + min(2*(a.writtenAt-a.idleAt), restAfter) - now
+		if wait > 0 {
 			return wait
 		}
 		a.debt = 0

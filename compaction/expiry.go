@@ -24,7 +24,8 @@ type expiryStep struct {
 
 // expirySteps returns how the garbage of m grows as its entries expire.
 func expirySteps(m *sstable.Meta) [3]expiryStep {
-	e, grace := m.Expiry, expiryGrace
+	e := m.Expiry
+	grace := expiryGrace
 	if m.Away() && e.Quarter != 0 {
 		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
 	}

@@ -126,7 +126,8 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 	if (m.Tombstones == 0 && m.Buried == 0) || m.Away() {
 		return 0, 0
 	}
-	entries, oldest := uint64(0), m.MinSeq
+	entries := uint64(0)
+	oldest := m.MinSeq
 	for t := range l.below(level, m) {
 		entries += t.Entries
 		below += t.Bytes
@@ -222,7 +223,9 @@ func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch
 func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
 	*s = failedSearch{levels: *l, wasIdle: c.IsIdle, until: o.nextExpiry(l)}
 	if o != nil {
-		s.running, s.released, s.deleted = len(o.Running), o.released(), o.Deleted
+		s.running = len(o.Running)
+		s.released = o.released()
+		s.deleted = o.Deleted
 		s.remoteUnavailable = o.Away
 	}
 }
@@ -307,7 +310,8 @@ func (p *Picker) pushDownJob(
 	if freed == 0 || !c.Pays(m.Bytes+below, freed, 0) {
 		return Job{}, false
 	}
-	upper, lower := []*sstable.Meta{m}, l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
+	upper := []*sstable.Meta{m}
+	lower := l.Overlaps(level+1, m.Smallest.User, m.Largest.User)
 	j := makeJob(l, p.config, t, level, level+1, upper, lower)
 	j.Move = p.isTrivialMove(&j)
 	return j, true

@@ -67,7 +67,9 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 			if (together < apart || was.bytes+g.bytes+together-apart <= small) &&
 				!o.overlapsRunning(0, t.Base, was.lo, g.hi) && !o.anyBusy(lower...) {
 				was.indexes = append(was.indexes, g.indexes...)
-				was.hi, was.bytes, was.lower = g.hi, was.bytes+g.bytes, lower
+				was.hi = g.hi
+				was.bytes += g.bytes
+				was.lower = lower
 				continue
 			}
 		}
@@ -101,7 +103,8 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 		return Job{}, false
 	}
 	slices.Sort(best.indexes)
-	upper, size := make([]*sstable.Meta, 0, len(best.indexes)), uint64(0)
+	upper := make([]*sstable.Meta, 0, len(best.indexes))
+	size := uint64(0)
 	for _, i := range slices.Backward(best.indexes) {
 		size += tables[i].Bytes
 		if n := len(upper); (n > 0 && size > maxL0JobFactor*t.Bytes[0]) || n == maxL0JobTables {

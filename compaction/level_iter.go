@@ -34,7 +34,8 @@ func (s *levelIter) SeekGE(user []byte) bool {
 
 // start moves to the first entry that begin finds in a table.
 func (s *levelIter) start(begin func(sstable.Iterator) bool) bool {
-	if s.err = errors.Join(s.err, s.closeCurrent()); s.err != nil {
+	s.err = errors.Join(s.err, s.closeCurrent())
+	if s.err != nil {
 		return false
 	}
 	s.next = 0
@@ -48,7 +49,8 @@ func (s *levelIter) Next() bool {
 	if s.it.Next() {
 		return true
 	}
-	if s.err = s.it.Err(); s.err != nil {
+	s.err = s.it.Err()
+	if s.err != nil {
 		return false
 	}
 	return s.advance(sstable.Iterator.First)
@@ -57,7 +59,8 @@ func (s *levelIter) Next() bool {
 // advance opens tables until begin finds an entry in one.
 func (s *levelIter) advance(begin func(sstable.Iterator) bool) bool {
 	for s.next < len(s.tables) {
-		if s.err = s.closeCurrent(); s.err != nil {
+		s.err = s.closeCurrent()
+		if s.err != nil {
 			return false
 		}
 		it, err := s.open(s.tables[s.next])
@@ -73,7 +76,8 @@ func (s *levelIter) advance(begin func(sstable.Iterator) bool) bool {
 		if begin(it) {
 			return true
 		}
-		if s.err = it.Err(); s.err != nil {
+		s.err = it.Err()
+		if s.err != nil {
 			return false
 		}
 	}

@@ -96,7 +96,9 @@ func searchLargest(tables []*sstable.Meta, user []byte) int {
 // searchAfter returns the index of the first table that starts after user. It uses exponential
 // search, because the result is nearly always close to the front.
 func searchAfter(tables []*sstable.Meta, user []byte) int {
-	i, j, step := 0, 0, 1
+	i := 0
+	j := 0
+	step := 1
 	for j < len(tables) && bytes.Compare(tables[j].Smallest.User, user) <= 0 {
 		i = j + 1
 		j += step
@@ -196,7 +198,8 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 		if len(tables) == 0 || tables[0].Num != removed[0].Num {
 			return nil, fmt.Errorf("cannot remove SSTable %d: not present", removed[0].Num)
 		}
-		tables, removed = tables[1:], removed[1:]
+		tables = tables[1:]
+		removed = removed[1:]
 	}
 	if err := put(tables...); err != nil {
 		return nil, err

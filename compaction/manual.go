@@ -91,7 +91,10 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 // startLevel records the key range that the level's tables now occupy. Tables added beyond that
 // range are ignored, because otherwise the compaction might never end.
 func (m *Manual) startLevel(l *Levels, level int) {
-	m.level, m.bottom, m.cursor, m.end = level, l.Bottom(), nil, nil
+	m.level = level
+	m.bottom = l.Bottom()
+	m.cursor = nil
+	m.end = nil
 	if level >= NumLevels {
 		return
 	}
@@ -132,8 +135,10 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 	if len(tables) == 0 {
 		return Job{}, Done
 	}
-	limit, small := maxJobTables*c.tableBytes(t, m.level+1), c.maxJoinBytes(t, m.level+1)
-	n, lower := 1, l.Overlaps(m.level+1, tables[0].Smallest.User, tables[0].Largest.User)
+	limit := maxJobTables * c.tableBytes(t, m.level+1)
+	small := c.maxJoinBytes(t, m.level+1)
+	n := 1
+	lower := l.Overlaps(m.level+1, tables[0].Smallest.User, tables[0].Largest.User)
 	size := tables[0].Bytes
 	for ; n < len(tables); n++ {
 		more := l.Overlaps(m.level+1, tables[0].Smallest.User, tables[n].Largest.User)
@@ -143,7 +148,8 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 			(!within && size+tables[n].Bytes+tablesBytes(more) > small) {
 			break
 		}
-		size, lower = size+tables[n].Bytes, more
+		size += tables[n].Bytes
+		lower = more
 	}
 	j := makeJob(l, c, t, m.level, m.level+1, tables[:n:n], lower)
 	if o.isBlocked(&j) {
@@ -158,7 +164,8 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 // table.
 func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	for tables := m.remaining(l); len(tables) > 0; tables = tables[1:] {
-		n, size := 1, tables[0].Bytes
+		n := 1
+		size := tables[0].Bytes
 		at := searchSmallest(l[m.level], tables[0].Smallest.User)
 		for n < len(tables) && size+tables[n].Bytes <= c.maxJoinBytes(t, m.level) &&
 			!o.unjoinable(l, m.level, at) && !o.unjoinable(l, m.level, at+n) {

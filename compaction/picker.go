@@ -44,7 +44,8 @@ func (p *Picker) Configure(c Config) { p.config = c.WithDefaults() }
 // or earned, or if all of them are blocked.
 func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
-	all, zero := sizes, float64(len(l[0]))
+	all := sizes
+	zero := float64(len(l[0]))
 	targets := p.config.Targets(&sizes)
 	scores := p.config.Scores(&sizes, &targets, zero)
 	if o != nil {
@@ -83,7 +84,8 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 						return few, true
 					}
 				}
-				j.Move, j.Reason = p.isTrivialMove(&j), "level 0"
+				j.Move = p.isTrivialMove(&j)
+				j.Reason = "level 0"
 				if o.fits(&j) {
 					return j, true
 				}
@@ -117,7 +119,8 @@ func (p *Picker) pickSmallerL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	for n := len(l[0]) / 2; n > 0; n /= 2 {
 		j, ok := p.config.pickL0(l, t, l[0][len(l[0])-n:], nil, nil, o)
 		if ok && !p.tooExpensive(&j) && o.fits(&j) {
-			j.Move, j.Reason = p.isTrivialMove(&j), "level 0"
+			j.Move = p.isTrivialMove(&j)
+			j.Reason = "level 0"
 			return j, true
 		}
 	}
@@ -179,7 +182,8 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	if !ok || !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {
 		return Job{}, false
 	}
-	j.Move, j.Reason = p.isTrivialMove(&j), "seeks"
+	j.Move = p.isTrivialMove(&j)
+	j.Reason = "seeks"
 	if c.IsIdle {
 		j.Reason = "idle"
 	}
@@ -203,7 +207,8 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 	if p.cursor[level] != nil {
 		start = searchAfter(tables, p.cursor[level])
 	}
-	best, bestCost := -1, 0.0
+	best := -1
+	bestCost := 0.0
 	var bestLower []*sstable.Meta
 	next, at := l[level+1], 0 // at advances with the candidates
 	for n, free := 0, 0; n < len(tables) && free < pickWindow; n++ {
@@ -228,7 +233,9 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 		worth := float64(m.Bytes) * (1 + float64(m.Tombstones)/float64(max(m.Entries, 1)))
 		cost := float64(rewriteCost(lower)) / worth
 		if best < 0 || cost < bestCost {
-			best, bestCost, bestLower = i, cost, slices.Clip(lower)
+			best = i
+			bestCost = cost
+			bestLower = slices.Clip(lower)
 		}
 	}
 	if best < 0 {

@@ -127,7 +127,9 @@ func (d *deletion) add(m *sstable.Meta, t RangeTombstone, count, covered uint64)
 // rangeDeleted estimates what range tombstones delete from m, which is table i of the level. Its
 // cost is logarithmic in their number.
 func (o *Limits) rangeDeleted(level, i int, m *sstable.Meta) (d deletion) {
-	lo, hi, n := m.Smallest.User, m.Largest.User, 0
+	lo := m.Smallest.User
+	hi := m.Largest.User
+	n := 0
 	for _, r := range o.Deleted {
 		n += len(r.overlapping(lo, hi))
 	}
@@ -150,7 +152,8 @@ func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r Ran
 	}
 	half, spanned := len(r)/2, o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
 	if len(r) == 1 || spanned <= m.Bytes/sampledParts {
-		t, count := r[half], uint64(len(r))
+		t := r[half]
+		count := uint64(len(r))
 		d.add(m, t, count, min(count*o.Between(level, i, t.Lower, t.Upper), spanned))
 		return
 	}
@@ -162,7 +165,8 @@ func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r Ran
 // does not show a range within one block, so each tombstone counts as at least one average entry.
 // The sorted runs share that entry by their sizes.
 func (l *Levels) deletedBytes(level, i int, sizes *Sizes, o *Limits) uint64 {
-	m, runBytes := l[level][i], sizes[level]
+	m := l[level][i]
+	runBytes := sizes[level]
 	if level == 0 {
 		runBytes = m.Bytes
 	}

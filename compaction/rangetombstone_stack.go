@@ -59,7 +59,8 @@ func (s RangeTombstoneStack) covers(m *sstable.Meta) bool {
 func (s RangeTombstoneStack) coveredUntil(user []byte, seq sstable.Seq) (upper []byte, ok bool) {
 	for _, r := range s {
 		if i, in := r.Find(user); in && r[i].Seq >= seq && (!ok || before(upper, r[i].Upper)) {
-			upper, ok = r[i].Upper, true
+			upper = r[i].Upper
+			ok = true
 		}
 	}
 	return upper, ok

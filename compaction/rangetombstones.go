@@ -71,7 +71,8 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 			if bytes.Compare(t.Lower, o.Lower) < 0 {
 				left = append(left, RangeTombstone{t.Lower, o.Lower, t.Seq})
 			}
-			t.Lower, gone = o.Upper, !before(o.Upper, t.Upper)
+			t.Lower = o.Upper
+			gone = !before(o.Upper, t.Upper)
 		}
 		if !gone {
 			left = append(left, t)

@@ -127,7 +127,8 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	merging, within := errgroup.WithContext(ctx)
 	for i, p := range parts {
 		r := &subcompaction{job: &j, part: p, env: &e, filter: e.filterFor(&j)}
-		r.splitter.tableBytes, r.splitter.cuts = j.TableBytes, j.Cuts
+		r.splitter.tableBytes = j.TableBytes
+		r.splitter.cuts = j.Cuts
 		if len(j.Below) > 0 {
 			r.splitter.grandparents = j.Below[0]
 		}
@@ -264,7 +265,9 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 
 // copy writes the surviving entries of m to the outputs. It leaves the last output open.
 func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
-	credit, steps, reported := 0, 0, uint64(0)
+	credit := 0
+	steps := 0
+	reported := uint64(0)
 	isFirstKept := true // no version of the current user key has been written
 	var yielder procs.Yielder
 	began := time.Now()
@@ -288,7 +291,8 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			if r.env.Rest != nil {
 				if worked := time.Since(began); worked >= pauseInterval || steps >= pauseSteps {
 					r.env.Rest(worked)
-					began, steps = time.Now(), 0
+					began = time.Now()
+					steps = 0
 				}
 			}
 		}

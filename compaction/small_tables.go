@@ -79,12 +79,16 @@ type joinLimits struct {
 
 // cheapest returns the adjacent tables whose join rewrites the fewest bytes per table eliminated.
 func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.Meta) {
-	tables, next := l[level], []*sstable.Meta(nil)
+	tables := l[level]
+	next := []*sstable.Meta(nil)
 	if level > 0 && level < bottomLevel {
 		next = l[level+1]
 	}
 	// The candidate is tables[from:to], which overlaps next[low:high].
-	from, low, high, bestCost := 0, 0, 0, 0.0
+	from := 0
+	low := 0
+	high := 0
+	bestCost := 0.0
 	var size, under uint64
 	for to := 0; to < len(tables); {
 		m := tables[to]
@@ -109,7 +113,8 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 		}
 		cost := float64(size+r.jobOverhead) / float64(to-from-1)
 		if best == nil || cost < bestCost {
-			best, bestCost = tables[from:to:to], cost
+			best = tables[from:to:to]
+			bestCost = cost
 		}
 	}
 	return best

@@ -104,7 +104,8 @@ const (
 // live values fit in the same output.
 func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 	from, to := at, at+1
-	input, garbage := v.Files[at].Bytes, v.Garbage[at]
+	input := v.Files[at].Bytes
+	garbage := v.Garbage[at]
 	take := func(i int) bool {
 		m := v.Files[i]
 		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) ||
@@ -144,7 +145,8 @@ func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
 				continue
 			}
 			if cost := bytes / uint64(n); cost < bestCost {
-				best, bestCost = slices.Clip(v.Files[from:from+n+1]), cost
+				best = slices.Clip(v.Files[from : from+n+1])
+				bestCost = cost
 			}
 		}
 	}

@@ -113,7 +113,10 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		r.stripe = stripe
 	default:
 		r.user = append(r.user[:0], k.User...)
-		r.trailer, r.stripe, r.started, newKey = k.Trailer, stripe, true, true
+		r.trailer = k.Trailer
+		r.stripe = stripe
+		r.started = true
+		newKey = true
 	}
 	over := r.deleted.Over(k.User)
 	if (over > 0 && k.Seq() <= over) || (r.obsolete != nil && r.obsolete(k)) {

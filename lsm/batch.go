@@ -87,7 +87,8 @@ func (b *IndexedBatch) NewIter(o IterOptions) *Iter {
 // caller has pinned mem, the active memtable at seq. If those writes are not all in mem, or
 // outnumber the batch's own, it clears the gaps instead, and iterators find them again.
 func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
-	gaps, at := b.writes.Gaps(), &b.scanned
+	gaps := b.writes.Gaps()
+	at := &b.scanned
 	gaps.Advance()
 	hadGaps := gaps.Load() != nil
 	// An ingestion takes sequence numbers without adding entries, but makes the memtable full.
@@ -99,7 +100,8 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 	for canScan && at.seq < seq {
 		key := mem.arena.Key(at.offset)
 		gaps.Cut(key.User)
-		at.seq, at.offset = key.Seq(), mem.arena.NextNode(at.offset)
+		at.seq = key.Seq()
+		at.offset = mem.arena.NextNode(at.offset)
 	}
 	if !canScan && hadGaps && b.db.commit.TryAcquire() {
 		*at = b.db.commit.mem.markAt(b.db.commit.lastSeq)

@@ -146,7 +146,8 @@ func (a *fileAudit) findTables() error {
 	for t := range counts.tables {
 		a.tables[t.meta.Num] = true
 	}
-	a.next, a.removingTails = db.fileNum.Load(), db.tiering.removingTails.Load()
+	a.next = db.fileNum.Load()
+	a.removingTails = db.tiering.removingTails.Load()
 	return counts.check()
 }
 

@@ -79,7 +79,8 @@ func OnCheckpointFixed(ctx context.Context, fixed func()) context.Context {
 func (db *DB) checkpoint(
 	ctx context.Context, dir string, s *readState, last sstable.Seq,
 ) (err error) {
-	outside, v := db.baseFS, s.version
+	outside := db.baseFS
+	v := s.version
 	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
 	}

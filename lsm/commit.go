@@ -90,7 +90,8 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
 	}
-	space, c := db.disk.State(), kv.ContentOf(b)
+	space := db.disk.State()
+	c := kv.ContentOf(b)
 	if db.pace.active() || c.Ranges > 0 || c.HasExpiring || !isRoutine(space, c) {
 		return false, nil
 	}
@@ -153,7 +154,8 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 // the WAL and the position to wait for. The caller holds the commit lock, which commitReserved
 // releases before it inserts the entries.
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
-	mem, log := db.commit.mem, db.wal.Load()
+	mem := db.commit.mem
+	log := db.wal.Load()
 	if !mem.index.HasRoom(mem.entries) {
 		db.published.Wait(db.commit.lastSeq) // until all earlier entries are inserted
 		mem.index.Grow(mem.entries)
@@ -212,7 +214,8 @@ func (db *DB) freeze(next *memtable) {
 	db.commit.mem.full.Store(true)
 	db.mu.Lock()
 	db.commit.mem.next = next
-	db.commit.mem.ended, db.commit.mem.end = true, next.start
+	db.commit.mem.ended = true
+	db.commit.mem.end = next.start
 	db.commit.mem.wasQueued = len(db.frozen) > 0
 	db.frozen = append(db.frozen, db.commit.mem)
 	db.commit.mem = next
@@ -308,7 +311,8 @@ const (
 
 func (w *walFlusher) init(db *DB) {
 	w.db = db
-	w.wake, w.full = make(chan struct{}, 1), make(chan struct{}, 1)
+	w.wake = make(chan struct{}, 1)
+	w.full = make(chan struct{}, 1)
 	w.done = make(chan struct{})
 }
 
@@ -337,7 +341,8 @@ func (w *walFlusher) await(log *wal.Writer, pos wal.Pos, d Durability) error {
 func (w *walFlusher) awaitAll(d Durability) error {
 	// Load the WAL before the failure. A WAL that replaces a failed one is empty, and therefore
 	// fully synced, before the earlier writes are durable.
-	log, f := w.db.wal.Load(), w.db.failure.Load()
+	log := w.db.wal.Load()
+	f := w.db.failure.Load()
 	switch {
 	case f == nil && d == NoSync:
 		return nil
@@ -350,7 +355,8 @@ func (w *walFlusher) awaitAll(d Durability) error {
 	case d == NoSync || !f.transient:
 		return f.err
 	}
-	if log = w.intactLog(); log == nil {
+	log = w.intactLog()
+	if log == nil {
 		return f.err
 	}
 	return w.await(log, log.End(), d)

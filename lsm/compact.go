@@ -97,7 +97,8 @@ func (cp *compactor) awaitJob() *compactionRun {
 			return nil
 		}
 		if m := cp.nextJobLocked(); m != nil {
-			m.background, m.mayBypass = true, true
+			m.background = true
+			m.mayBypass = true
 			m.workers = m.Workers(m.maxWorkers)
 			cp.workers += m.workers
 			cp.beginJobLocked(m)
@@ -279,7 +280,8 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		if errors.Is(err, errNoRoom) || cp.db.disk.State().Full != nil {
 			cp.retryPause = compactRetryMin
 		}
-		cp.retryAfter, cp.retryCause = time.Now().Add(cp.retryPause), err
+		cp.retryAfter = time.Now().Add(cp.retryPause)
+		cp.retryCause = err
 		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
 	if err != nil {
@@ -365,7 +367,8 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	cp.db.mu.Unlock()
 	deleted := stable.Lists().Overlapping(job.Range())
 
-	began, mark := time.Now(), cp.db.dirSync.Mark()
+	began := time.Now()
+	mark := cp.db.dirSync.Mark()
 	env := compaction.Env{
 		Workers: m.maxWorkers,
 		Rest:    cp.throttleFor(ctx, m),
@@ -381,7 +384,8 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 			if err != nil {
 				return nil, err
 			}
-			w.shadow.older, w.shadow.from = s.version, level+1
+			w.shadow.older = s.version
+			w.shadow.from = level + 1
 			w.out.written = &m.written
 			w.Clear(deleted.Newest())
 			return w, nil

@@ -55,7 +55,8 @@ func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
 // of the older SSTables. It consults only their filters, so it tends to underestimate.
 func estimateInsertShare(r *memindex.Run, older *version) float64 {
 	const samples = 64
-	inserted, total := 0, 0
+	inserted := 0
+	total := 0
 	for i := 0; i < len(r.Items); i += len(r.Items)/samples + 1 {
 		node := r.Items[i].Node
 		k := r.Arena.Key(node)
@@ -110,8 +111,10 @@ func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 // is suddenly too large. That is not an overload, so until those SSTables have been compacted, the
 // normal limits apply only to newer ones.
 func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress) float64 {
-	l, sizes := &v.levels, v.sizes()
-	space, isAway := b.db.disk.State(), b.db.tiering.isUnavailableLocked()
+	l := &v.levels
+	sizes := v.sizes()
+	space := b.db.disk.State()
+	isAway := b.db.tiering.isUnavailableLocked()
 	normal := l.Pressure(sizes, b.shape(space, false), running, isAway)
 	newer := slices.IndexFunc(l[0], func(m *sstable.Meta) bool { return m.MaxSeq <= b.lastSeq })
 	if newer < 0 {

@@ -32,7 +32,8 @@ func (cp *compactor) compactAtOpen() {
 		credit := compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}
 		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0)
 	}
-	cp.hadGarbage, cp.openSeq = cp.hasExcessGarbageLocked(), cp.db.published.Seq()
+	cp.hadGarbage = cp.hasExcessGarbageLocked()
+	cp.openSeq = cp.db.published.Seq()
 }
 
 // maxReplayBytes is the size of the memtables that Close may leave to the next Open. Each read-only
@@ -58,7 +59,8 @@ func (db *DB) prepareClose() (synced sstable.Seq) {
 // lose a write, and returns the last sequence number that it has synced, or 0.
 func (db *DB) flushAtClose() (synced sstable.Seq) {
 	db.commit.Lock()
-	last, used := db.commit.lastSeq, db.commit.mem.used
+	last := db.commit.lastSeq
+	used := db.commit.mem.used
 	for _, m := range db.state.Load().frozen {
 		used += m.used
 	}
@@ -82,7 +84,8 @@ func (cp *compactor) compactAtClose() {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	db.bulk.endLocked()
-	v, credit := db.state.Load().version, compaction.Credit{IsIdle: true}
+	v := db.state.Load().version
+	credit := compaction.Credit{IsIdle: true}
 	baseBytes := db.disk.State().Compaction.WithDefaults().BaseBytes
 	if len(v.levels[0]) >= maxLeftoverTables {
 		credit.Wasted = maxLeftoverFactor * baseBytes

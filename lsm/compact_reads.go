@@ -24,7 +24,8 @@ func (s *seekCredit) reset() {
 
 // noteSeek counts the blocks that a seek reads from level 0.
 func (c *cursor) noteSeek() {
-	if c.wastedBlocks += c.levelZeroTables; c.wastedBlocks < seekReportBlocks {
+	c.wastedBlocks += c.levelZeroTables
+	if c.wastedBlocks < seekReportBlocks {
 		return
 	}
 	s := &c.db.compactor.seeks
@@ -48,7 +49,8 @@ func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
 		cp.db.opts.ReadOnly {
 		return
 	}
-	levels, deletions := &cp.db.state.Load().version.levels, uint64(0)
+	levels := &cp.db.state.Load().version.levels
+	deletions := uint64(0)
 	for level := range levels {
 		for _, t := range levels.Overlaps(level, lower, upper) {
 			deletions += t.Tombstones

@@ -49,7 +49,8 @@ func (cp *compactor) yieldUnlessUrgent(ctx context.Context, yield pacing.Yield,
 		return
 	}
 	cp.db.pace.refresh()
-	if worked = compaction.Deferrable(worked, cp.urgency()); worked > 0 {
+	worked = compaction.Deferrable(worked, cp.urgency())
+	if worked > 0 {
 		yield(ctx, worked)
 	}
 }
@@ -65,7 +66,8 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 	if !m.background && m.unread == nil && requested == nil {
 		return nil
 	}
-	fixed, charged := cp.fixedThrottleFor(ctx, m), new(atomic.Int64)
+	fixed := cp.fixedThrottleFor(ctx, m)
+	charged := new(atomic.Int64)
 	return func(worked time.Duration) {
 		yield := requested
 		if yield == nil {
@@ -75,7 +77,8 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 			fixed(worked)
 			return
 		}
-		began, written := time.Now(), m.written.Load()
+		began := time.Now()
+		written := m.written.Load()
 		cp.yieldUnlessUrgent(ctx, yield, worked+pacing.DiskTime(written-charged.Swap(written)))
 		m.paused.Add(int64(time.Since(began)))
 	}

@@ -210,7 +210,8 @@ func (db *DB) Close() error {
 		errs = append(errs, broken.err)
 	}
 	db.failure.Store(&failure{err: ErrClosed})
-	last, unproven := db.commit.lastSeq, db.commit.unproven
+	last := db.commit.lastSeq
+	unproven := db.commit.unproven
 	db.commit.Unlock()
 
 	db.published.Wait(last)
@@ -219,7 +220,8 @@ func (db *DB) Close() error {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
 	} else if w := db.wal.Load(); w != nil {
 		if err := w.Close(); err == nil {
-			sealed, extents = w.End(), w.Extents()
+			sealed = w.End()
+			extents = w.Extents()
 		} else if broken == nil {
 			errs = append(errs, fmt.Errorf("close the WAL: %w", err))
 		}
@@ -251,7 +253,8 @@ func (db *DB) sealLog(end wal.Pos) {
 	if end > 0 {
 		e := &manifest.Edit{LogEnd: end}
 		if db.tiering.cache != nil {
-			e.Age, e.Reads = db.age(), db.tiering.tableReads()
+			e.Age = db.age()
+			e.Reads = db.tiering.tableReads()
 		}
 		whole := func() *manifest.Edit { return db.snapshotEdit(db.state.Load().version, e) }
 		if err := db.manifest.Append(e, whole, db.newFileNum); err != nil {
@@ -303,13 +306,15 @@ func (db *DB) closeFiles() (errs []error) {
 	// The last state must not be passed to free, which would delete its SSTables as obsolete. An
 	// iterator that is closed from now on may queue it, but the cleaner has stopped.
 	db.mu.Lock()
-	last, dead := db.state.Swap(nil), db.cleanQueue
+	last := db.state.Swap(nil)
+	dead := db.cleanQueue
 	db.cleanQueue = nil
 	db.mu.Unlock()
 	db.free(dead) // waits for all lookups in progress, including those that use last
 	db.mu.Lock()
 	defer db.mu.Unlock()
-	iterators, open := last.refs.Sum(), make(map[*table]bool)
+	iterators := last.refs.Sum()
+	open := make(map[*table]bool)
 	db.oldStates[last] = struct{}{}
 	for s := range db.oldStates {
 		if s != last {

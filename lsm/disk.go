@@ -94,7 +94,8 @@ func (d *diskManager) init(db *DB) (prewriteBytes int64) {
 		d.SetStall(s)
 		db.events.observe(EventDiskStall, func() error { return s.Err })
 	})
-	d.db, d.wake = db, make(chan struct{}, 1)
+	d.db = db
+	d.wake = make(chan struct{}, 1)
 	d.Space = disk.NewSpace(c, &disk.FS{FS: o.FS, Watchdog: watchdog}, db.dir, db.log, d.observe)
 	d.fs = &disk.FS{FS: o.FS, Watchdog: watchdog, Release: d.Release}
 	o.FS = d.fs
@@ -111,7 +112,8 @@ func (d *diskManager) observe(u *disk.Usage) {
 	db := d.db
 	var end wal.Pos
 	if log := db.wal.Load(); log != nil {
-		end, u.Buffered = log.End(), int64(log.Buffered())
+		end = log.End()
+		u.Buffered = int64(log.Buffered())
 	}
 	db.mu.Lock()
 	s := db.state.Load()
@@ -186,13 +188,15 @@ func (d *diskManager) failed(f *failure) error {
 // SSTable is left, they wait for the sweep. If that does not help, only batches that are sure
 // to free space later are accepted.
 func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
-	db, s := d.db, d.State()
+	db := d.db
+	s := d.State()
 	need := 2 * int64(len(c.Record)) // in the WAL and in an SSTable
 	if need <= s.Spare || c.Ranges == c.Count {
 		return nil
 	}
 	db.mu.Lock()
-	last, isPinned := uint64(db.published.Seq()), db.snapshots.Len() > db.txns.open
+	last := uint64(db.published.Seq())
+	isPinned := db.snapshots.Len() > db.txns.open
 	db.mu.Unlock()
 	if !c.HasPuts {
 		last -= min(last, unsweptDeletes)
@@ -238,7 +242,8 @@ func (d *diskManager) settle() *disk.State {
 func (d *diskManager) loop() {
 	defer d.db.loops.Done()
 	defer d.sleep.end()
-	flushed, probed := time.Time{}, time.Now()
+	flushed := time.Time{}
+	probed := time.Now()
 	for s := d.State(); d.await(s); {
 		s = d.Measure()
 		d.sleep.end()

@@ -127,7 +127,9 @@ func (t *table) size() Size {
 // sizeBetween returns the share of t.size that corresponds to the data blocks of [lower, upper). A
 // nil upper is unbounded. It needs the index only if a bound falls into t.
 func (t *table) sizeBetween(lower, upper []byte) (Size, error) {
-	first, last, whole := t.meta.Smallest.User, t.meta.Largest.User, t.size()
+	first := t.meta.Smallest.User
+	last := t.meta.Largest.User
+	whole := t.size()
 	if bytes.Compare(last, lower) < 0 || !rangedel.Before(first, upper) {
 		return Size{}, nil
 	}

@@ -97,7 +97,8 @@ func (db *DB) flushOldest() error {
 		db.mu.Unlock()
 		return nil
 	}
-	m, began := db.frozen[0], time.Now()
+	m := db.frozen[0]
+	began := time.Now()
 	db.pace.flushBegan = began
 	db.mu.Unlock()
 	if m.isMostlyUnsynced(db.wal.Load().Durable()) {
@@ -285,7 +286,8 @@ func appendedAfter(it sstable.Iterator, l *compaction.Levels, minBytes uint64) (
 	}
 	size := uint64(0)
 	for ok := it.SeekGE(append(slices.Clip(end), 0)); ok; ok = it.Next() {
-		if size += uint64(len(it.Key().User) + len(it.Value())); size >= minBytes {
+		size += uint64(len(it.Key().User) + len(it.Value()))
+		if size >= minBytes {
 			return end
 		}
 	}
@@ -305,12 +307,14 @@ func copyNewest(
 	deleted rangedel.View, older *version, yielder *procs.Yielder,
 ) (read, written uint64, err error) {
 	var user []byte
-	stripe, credit := 0, flushYieldBytes
+	stripe := 0
+	credit := flushYieldBytes
 	for ok, first := it.First(), true; ok; ok = it.Next() {
 		read++
 		k := it.Key()
 		at, _ := slices.BinarySearch(snapshots, k.Seq()) // the number of snapshots older than k
-		if credit -= len(k.User) + 8; credit < 0 {
+		credit -= len(k.User) + 8
+		if credit < 0 {
 			credit = flushYieldBytes
 			yielder.Yield()
 		}
@@ -459,7 +463,8 @@ func (db *DB) replaceLog() error {
 		return err
 	}
 	_ = log.Close() // the WAL has failed, so this only closes its files
-	mem.segment, mem.start = next.Num, log.End()
+	mem.segment = next.Num
+	mem.start = log.End()
 	db.commit.unproven = next.File
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
 	db.freeze(mem)

@@ -61,13 +61,15 @@ func (o *flushOutput) writerFor(user []byte) (_ *tableWriter, err error) {
 	}
 	isAppended := o.treeEnd != nil && bytes.Compare(user, o.treeEnd) > 0
 	if isAppended && !o.hasKeys { // all earlier entries were dropped, so one SSTable will do
-		o.treeEnd, isAppended = nil, false
+		o.treeEnd = nil
+		isAppended = false
 	}
 	if !isAppended {
 		o.hasKeys = true
 		return o.keys, nil
 	}
-	if o.appended, err = o.keys.db.createTable(compaction.NumLevels - 1); err == nil {
+	o.appended, err = o.keys.db.createTable(compaction.NumLevels - 1)
+	if err == nil {
 		o.appended.Clear(o.cleared)
 	}
 	return o.appended, err

@@ -31,7 +31,8 @@ func (g *batchGet) readCached(values [][]byte) {
 
 // probe implements readCached for one group, and returns how many keys it has resolved.
 func (g *batchGet) probe(from, to int) (resolved int) {
-	keys, values := g.keys[from:to], g.cached[from:to]
+	keys := g.keys[from:to]
+	values := g.cached[from:to]
 	cell := g.db.readers.Enter() // protects cached blocks
 	defer cell.Exit()
 

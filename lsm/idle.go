@@ -69,7 +69,8 @@ func (d *idleDetector) armLocked() (looks bool) {
 		return false
 	}
 	if seq := d.db.published.Seq(); seq != d.seen {
-		d.seen, d.seenAt = seq, time.Now()
+		d.seen = seq
+		d.seenAt = time.Now()
 		d.account.NoteWrite(d.db.uptime())
 	}
 	d.timer.Reset(writeIdleAfter)
@@ -84,7 +85,8 @@ func (d *idleDetector) checkAfterLocked(wait time.Duration) {
 	if d.db.closing || (d.alarm != nil && (d.alarmAt <= at || !d.alarm.Stop())) {
 		return
 	}
-	d.alarm, d.alarmAt = time.AfterFunc(wait, d.onAlarm), at
+	d.alarm = time.AfterFunc(wait, d.onAlarm)
+	d.alarmAt = at
 }
 
 func (d *idleDetector) onAlarm() {
@@ -120,7 +122,8 @@ func (d *idleDetector) isQuietFor(period time.Duration) bool {
 // holds DB.mu.
 func (d *idleDetector) snapshotClosedLocked() {
 	if !d.snapshotClosed { // otherwise a series of closes would postpone the timer forever
-		idle, seen := d.idle, d.seen
+		idle := d.idle
+		seen := d.seen
 		d.snapshotClosed = d.armLocked()
 		d.idle = idle && d.seen == seen // the compactor may not have consumed it yet
 	}
@@ -198,8 +201,10 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 		d.noticeWrite()
 		return false
 	}
-	m, last := d.db.commit.mem, d.db.commit.lastSeq
-	used, hasExpiring := m.used, m.hasExpiring
+	m := d.db.commit.mem
+	last := d.db.commit.lastSeq
+	used := m.used
+	hasExpiring := m.hasExpiring
 	d.db.commit.Unlock()
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
@@ -292,7 +297,8 @@ func (t *memoryTrimmer) trim() {
 			return
 		}
 		// This also means not closed, so the arena is mapped.
-		if more = db.failure.Load() == nil; more {
+		more = db.failure.Load() == nil
+		if more {
 			m := db.commit.mem
 			end := int64(len(m.arena.Bytes))
 			m.arena.Memory.Release(max(from, m.used), min(from+step, end))

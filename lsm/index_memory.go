@@ -61,7 +61,8 @@ type indexClaim struct {
 // claims returns the claims of v, strongest first, and the memory for them. It halves the samples,
 // so that the ranks follow the workload.
 func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, room int64) {
-	room, total := limit, int64(0)
+	room = limit
+	total := int64(0)
 	for _, t := range slices.Concat(v.tables[:]...) {
 		r := t.readerIfOpen()
 		if r == nil {
@@ -105,9 +106,11 @@ func (b *indexBalancer) runRound(db *DB) {
 	claims, room := b.claims(s.version, db.opts.IndexBytes)
 	readers := make(map[*table]*sstable.Reader)
 	for _, c := range claims {
-		fits, limit := c.bytes <= room, int64(0)
+		fits := c.bytes <= room
+		limit := int64(0)
 		if fits {
-			room, limit = room-c.bytes, db.opts.IndexBytes
+			room -= c.bytes
+			limit = db.opts.IndexBytes
 		}
 		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
 		if unloads := !fits && !c.isPaged; (!loads && !unloads) || db.ctx.Err() != nil {

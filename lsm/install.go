@@ -49,7 +49,8 @@ func (db *DB) installOpened(
 	e.NextFile = db.fileNum.Load()
 	drops := objectsDroppedBy(e, db.objects, base.byNum, db.age())
 	if len(drops) > 0 {
-		e.DroppedObjects, e.Age = append(e.DroppedObjects, drops...), db.age()
+		e.DroppedObjects = append(e.DroppedObjects, drops...)
+		e.Age = db.age()
 	}
 	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
 		db.newFileNum); err != nil {
@@ -70,7 +71,8 @@ func (db *DB) installOpened(
 	// Update these only once the edit is durable, because the next edit, perhaps from a compaction,
 	// may write them to a new manifest.
 	if e.LogSegment != 0 {
-		db.logSegment, db.logStart = e.LogSegment, e.LogStart
+		db.logSegment = e.LogSegment
+		db.logStart = e.LogStart
 	}
 	db.lastSeq = max(db.lastSeq, e.LastSeq)
 	db.mu.Lock()
@@ -150,7 +152,8 @@ func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
 		Deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.LastSeq)).Without(e.Ended),
 	}
 	if e.LogSegment != 0 {
-		whole.LogSegment, whole.LogStart = e.LogSegment, e.LogStart
+		whole.LogSegment = e.LogSegment
+		whole.LogStart = e.LogStart
 	}
 	db.objects.Apply(e).AddTo(whole)
 	return whole

@@ -25,8 +25,11 @@ type levelIter struct {
 var _ sstable.Iterator = (*levelIter)(nil)
 
 func (l *levelIter) init(tables []*table, seq sstable.Seq, o sstable.IterOptions) {
-	l.tables, l.seq, l.opts = tables, seq, o
-	l.open, l.err = false, nil
+	l.tables = tables
+	l.seq = seq
+	l.opts = o
+	l.open = false
+	l.err = nil
 }
 
 // reaches reports whether there is a table i within the bounds, and no error has occurred.
@@ -56,7 +59,8 @@ func (l *levelIter) enter(i int) bool {
 			opts.ReadaheadBytes = max(opts.ReadaheadBytes, 1)
 		}
 		l.it.Init(r, opts)
-		l.at, l.open = i, true
+		l.at = i
+		l.open = true
 	}
 	return l.err == nil
 }
@@ -193,7 +197,8 @@ func (l *levelIter) skipForward(i int, user []byte) bool {
 		user = l.opts.Lower
 	}
 	for ; l.reaches(i); i++ {
-		m, from := l.tables[i].meta, user
+		m := l.tables[i].meta
+		from := user
 		if bytes.Compare(from, m.Smallest.User) < 0 {
 			from = m.Smallest.User
 		}
@@ -213,7 +218,8 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 		user = l.opts.Upper
 	}
 	for ; l.reaches(i); i-- {
-		m, upper := l.tables[i].meta, user
+		m := l.tables[i].meta
+		upper := user
 		if m.MinSeq > l.seq {
 			continue
 		}

@@ -160,7 +160,8 @@ func (db *DB) Metrics() Metrics {
 		db.commit.Unlock()
 	}
 	db.mu.Lock()
-	m.MemtablesFrozen, m.Snapshots = len(db.frozen), db.snapshots.Len()
+	m.MemtablesFrozen = len(db.frozen)
+	m.Snapshots = db.snapshots.Len()
 	m.CompactionsRunning = db.jobs
 	config := db.bulk.shapeLocked(db.disk.State())
 	m.CompactionDebtBytes = config.Debt(&sizes, float64(len(s.version.levels[0])))
@@ -169,11 +170,14 @@ func (db *DB) Metrics() Metrics {
 	m.DamagedFiles = m.DamagedFiles[:min(len(m.DamagedFiles), damagedFilesMax)]
 	db.mu.Unlock()
 	c := &db.counters
-	m.FlushedBytes, m.Compactions = c.flushed.Load(), c.compactions.Load()
-	m.CompactionMoves, m.IngestedBytes = c.moves.Load(), c.ingested.Load()
+	m.FlushedBytes = c.flushed.Load()
+	m.Compactions = c.compactions.Load()
+	m.CompactionMoves = c.moves.Load()
+	m.IngestedBytes = c.ingested.Load()
 	m.CompactedReadBytes = c.compactedRead.Load()
 	m.CompactedWrittenBytes = c.compactedWritten.Load()
-	m.Stalls, m.StallTime = uint64(c.stalls.Load()), time.Duration(c.stallNanos.Load())
+	m.Stalls = uint64(c.stalls.Load())
+	m.StallTime = time.Duration(c.stallNanos.Load())
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
 	m.Scrub = db.scrub.metrics(s)
@@ -221,7 +225,8 @@ func (sc *scrubber) metrics(s *readState) ScrubMetrics {
 	}
 	sc.db.mu.Lock()
 	pass := sc.pass.Load()
-	m.BytesLeft, m.BytesTotal = sc.bytesLeft, sc.db.state.Load().version.scrubBytes()
+	m.BytesLeft = sc.bytesLeft
+	m.BytesTotal = sc.db.state.Load().version.scrubBytes()
 	sc.db.mu.Unlock()
 	for _, it := range sc.logItems(s) {
 		m.BytesTotal += it.bytes
@@ -265,7 +270,8 @@ func (m Metrics) String() string {
 
 func sizeText(bytes uint64) string {
 	units := []string{"B", "KiB", "MiB", "GiB", "TiB"}
-	v, i := float64(bytes), 0
+	v := float64(bytes)
+	i := 0
 	for v >= 1024 && i < len(units)-1 {
 		v /= 1024
 		i++

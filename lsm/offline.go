@@ -137,7 +137,9 @@ func Salvage(
 	ctx context.Context, fsys vfs.FS, dir, to string, o SalvageOptions,
 ) (*SalvageReport, error) {
 	options := o.New
-	options.FS, options.ReadOnly, options.Tier = fsys, false, Tier{}
+	options.FS = fsys
+	options.ReadOnly = false
+	options.Tier = Tier{}
 	open := func(dir string) (repair.Destination, func() repair.Iterator, error) {
 		db, err := Open(dir, options)
 		if err != nil {

@@ -90,7 +90,8 @@ func Open(dir string, o Options) (*DB, error) {
 		PrewriteBytes: prewriteBytes}
 	db.manifest = manifest.Writer{FS: fsys, Dir: dir, DirSync: db.dirSync,
 		PrewriteBytes: prewriteBytes}
-	db.segments.Remover, db.manifest.Remover = &db.remover, &db.remover
+	db.segments.Remover = &db.remover
+	db.manifest.Remover = &db.remover
 	if err := db.recover(); err != nil {
 		db.abandonOpen()
 		if diskFull(err) {
@@ -127,7 +128,8 @@ func (db *DB) acquireDir() error {
 		take = datadir.OpenToRead
 	}
 	db.baseFS = fsys
-	if db.opts.FS, db.lock, err = take(fsys, db.dir); err != nil {
+	db.opts.FS, db.lock, err = take(fsys, db.dir)
+	if err != nil {
 		return fmt.Errorf("open database: %w", err)
 	}
 	if fsys == vfs.OS {
@@ -195,7 +197,8 @@ func (db *DB) recover() error {
 		return db.startReadOnly(r.full)
 	}
 	db.disk.Adopt()
-	logStart, ranges := db.logStart, db.ranges.live
+	logStart := db.logStart
+	ranges := db.ranges.live
 	r := &replayer{db: db}
 	err = r.replay()
 	if err == nil {
@@ -206,7 +209,8 @@ func (db *DB) recover() error {
 	}
 	// An edit in doubt may have made the WAL obsolete. The next Open finds out.
 	if diskFull(err) && db.failure.Load() == nil {
-		db.logStart, db.ranges.live = logStart, ranges
+		db.logStart = logStart
+		db.ranges.live = ranges
 		err = db.startFull(err)
 	}
 	if err == nil {
@@ -244,8 +248,11 @@ func (db *DB) load(num uint64) error {
 		return err
 	}
 	db.manifest.Application = id
-	db.databaseID, db.lastSeq = m.DatabaseID, m.LastSeq
-	db.logSegment, db.logStart, db.logEnd = m.LogSegment, m.LogStart, m.LogEnd
+	db.databaseID = m.DatabaseID
+	db.lastSeq = m.LastSeq
+	db.logSegment = m.LogSegment
+	db.logStart = m.LogStart
+	db.logEnd = m.LogEnd
 	db.crashed = m.LogEnd == 0
 	db.objects = m.Objects
 	db.tiering.waiting.Store(int64(len(m.Objects.Dropped)))
@@ -323,7 +330,8 @@ func (db *DB) startLog(added []LevelTable) error {
 		db.removeTables(added)
 		return err
 	}
-	mem.segment, mem.start = next.Num, db.logStart
+	mem.segment = next.Num
+	mem.start = db.logStart
 	db.mu.Lock()
 	db.commit.mem = mem
 	db.setStateLocked(mem, nil, db.state.Load().version)
@@ -355,16 +363,20 @@ func (db *DB) startFull(cause error) error {
 	if err := datadir.SyncLogs(db.opts.FS, db.dir); err != nil { // readers must see durable data
 		return err
 	}
-	start, sized := db.logStart, &replayer{db: db, isCounting: true}
+	start := db.logStart
+	sized := &replayer{db: db, isCounting: true}
 	if err := sized.replay(); err != nil {
 		return err
 	}
-	db.logStart, db.commit.lastSeq = start, db.lastSeq
+	db.logStart = start
+	db.commit.lastSeq = db.lastSeq
 	mem, err := db.newMemtable(sized.bytes, sized.entries)
 	if err != nil {
 		return err
 	}
-	mem.segment, mem.start, mem.lastSeq = db.logSegment, start, db.lastSeq
+	mem.segment = db.logSegment
+	mem.start = start
+	mem.lastSeq = db.lastSeq
 	if err := (&replayer{db: db, mem: mem, isSingleMemtable: true}).replay(); err != nil {
 		return err
 	}

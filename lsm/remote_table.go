@@ -237,7 +237,8 @@ func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readT
 func seekVersion(r *sstable.Reader, o sstable.IterOptions, dst, user []byte, at sstable.Seq) (
 	lookup, error,
 ) {
-	found, it := lookup{value: dst}, r.NewIter(o)
+	found := lookup{value: dst}
+	it := r.NewIter(o)
 	for ok := it.SeekGE(user); ok && same(it.Key().User, user); ok = it.Next() {
 		if k := it.Key(); k.Seq() <= at {
 			found = lookup{append(dst, it.Value()...), k.Kind(), k.Seq(), true}
@@ -383,7 +384,8 @@ type yieldingFile struct {
 
 // ReadAt implements io.ReaderAt.
 func (f *yieldingFile) ReadAt(p []byte, off int64) (int, error) {
-	if f.credit -= len(p); f.credit < 0 {
+	f.credit -= len(p)
+	if f.credit < 0 {
 		f.credit = flushYieldBytes
 		f.yielder.Yield()
 	}

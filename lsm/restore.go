@@ -100,7 +100,9 @@ func (db *DB) currentManifest() (num uint64, restoring bool, err error) {
 // open prepares for reads from the backup.
 func (rs *restorer) open() (err error) {
 	rs.db.manifest.Restoring = true
-	rs.source, rs.failed, rs.tried = rs.db.opts.Restore, map[uint64]error{}, map[uint64]bool{}
+	rs.source = rs.db.opts.Restore
+	rs.failed = map[uint64]error{}
+	rs.tried = map[uint64]bool{}
 	rs.cache, err = remote.NewCache(rs.db.ctx, rs.db.opts.FS, rs.db.dir, rs.source,
 		rs.db.opts.Tier.CacheBytes, rs.db.opts.ReadOnly)
 	if err == nil {
@@ -272,7 +274,8 @@ func (rs *restorer) next(all []*table) (wanted *table) {
 			continue
 		}
 		if n := t.remote.fetched.Load(); wanted == nil || n > most {
-			wanted, most = t, n
+			wanted = t
+			most = n
 		}
 	}
 	if wanted != nil {
@@ -304,7 +307,8 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	if err := rs.mayFetch(t, under); err != nil {
 		return err
 	}
-	part, mark := t.name+datadir.RestoringSuffix, rs.db.dirSync.Mark()
+	part := t.name + datadir.RestoringSuffix
+	mark := rs.db.dirSync.Mark()
 	err := rs.fetchTo(part, t)
 	if err == nil {
 		// Resolving the failed edit of an earlier attempt deletes the file, so do it before the

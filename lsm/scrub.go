@@ -156,13 +156,16 @@ func (sc *scrubber) loop() {
 // step reads one file, or serves one request. It returns false when the DB is closing.
 func (r *scrubRun) step() bool {
 	if r.next != nil {
-		r.request, r.next = r.next, nil
+		r.request = r.next
+		r.next = nil
 		r.went = r.db.uptime()
 		r.serve()
 		close(r.request.done)
 		r.request = nil
 		r.went = r.db.uptime()
-		r.counted, r.earned, r.owed = r.went, 0, 0
+		r.counted = r.went
+		r.earned = 0
+		r.owed = 0
 		return true
 	}
 	if r.period < 0 {
@@ -209,7 +212,8 @@ func (r *scrubRun) plan() []scrubItem {
 
 // serve serves r.request: it scrubs one SSTable, or runs a whole pass without a rate limit.
 func (r *scrubRun) serve() {
-	q, s := r.request, &r.db.scrub
+	q := r.request
+	s := &r.db.scrub
 	if t := q.table; t != nil {
 		q.err = r.visit(&scrubItem{table: t, mark: &t.mark, bytes: t.fileBytes()})
 		return
@@ -220,7 +224,8 @@ func (r *scrubRun) serve() {
 	items := r.db.scrub.items()
 	sortScrub(items)
 	for i := range items {
-		if q.err = r.visit(&items[i]); q.err != nil {
+		q.err = r.visit(&items[i])
+		if q.err != nil {
 			break
 		}
 		r.serveRepair()
@@ -296,8 +301,11 @@ func (r *scrubRun) await(bytes int64) error {
 			return ErrClosed
 		}
 		left := scrubplan.Pause(float64(bytes+r.owed)-r.earned, r.rate)
-		if left = max(left, rested-now); left <= 0 {
-			r.went, r.earned, r.owed = now, 0, 0
+		left = max(left, rested-now)
+		if left <= 0 {
+			r.went = now
+			r.earned = 0
+			r.owed = 0
 			return nil
 		}
 		r.timer.Reset(min(left, max(r.period/scrubplan.MinShare, time.Millisecond)))

@@ -57,7 +57,8 @@ func (sc *scrubber) items() []scrubItem {
 	}
 	items = append(items, sc.logItems(s)...)
 	for i, it := range items {
-		items[i].read, items[i].tiebreak = time.Duration(it.mark.read.Load()), it.mark.tiebreak
+		items[i].read = time.Duration(it.mark.read.Load())
+		items[i].tiebreak = it.mark.tiebreak
 	}
 	return items
 }
@@ -141,7 +142,8 @@ func (it *scrubItem) name(db *DB) string {
 // visit scrubs one file and tries to repair any corruption. An error means that the file could not
 // be scrubbed.
 func (r *scrubRun) visit(it *scrubItem) error {
-	r.current, r.done = it.mark, 0
+	r.current = it.mark
+	r.done = 0
 	defer func() { r.current = nil }()
 	var found []Damage
 	var err error

@@ -124,7 +124,8 @@ func (f *scrubFile) fill(at, want int64) error {
 		n = min(n, (at+want-f.from+scrubPageBytes-1)/scrubPageBytes*scrubPageBytes)
 	}
 	if !f.paid {
-		if f.stopped = f.r.await(n); f.stopped != nil {
+		f.stopped = f.r.await(n)
+		if f.stopped != nil {
 			return f.stopped
 		}
 	}
@@ -184,10 +185,12 @@ func (f *scrubFile) damage(err error) Damage {
 	}
 	d := Damage{File: f.name, Offset: -1, Reason: "cannot be read: " + err.Error()}
 	if e, ok := errors.AsType[*scrubReadError](err); ok {
-		d.Offset, d.Reason = e.offset, "cannot be read: "+e.err.Error()
+		d.Offset = e.offset
+		d.Reason = "cannot be read: " + e.err.Error()
 	}
 	if errors.Is(err, fs.ErrNotExist) {
-		d.Offset, d.Reason = -1, "the file is missing"
+		d.Offset = -1
+		d.Reason = "the file is missing"
 	}
 	return d
 }

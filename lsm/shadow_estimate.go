@@ -88,19 +88,23 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 // sample adds an entry to s, along with the following entries for which it stands.
 func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 	stands := 1 + s.seen/shadowSamples
-	s.seen, s.toSkip = s.seen+stands, stands-1
+	s.seen += stands
+	s.toSkip = stands - 1
 
 	t := b.older.newestCandidate(k.User, b.from)
 	// Without a filter, the key of a put may well be new.
 	if t == nil || (k.Kind().IsPut() && t.db.opts.FilterBitsPerKey < 0) {
 		return
 	}
-	raw, stored := float64(max(t.meta.RawBytes, 1)), float64(t.meta.Bytes)
+	raw := float64(max(t.meta.RawBytes, 1))
+	stored := float64(t.meta.Bytes)
 	if b.withValues {
 		raw += float64(t.meta.ReferencedBytes)
 		stored += float64(t.meta.ReferencedBytes)
 	}
-	weight, own, average := float64(stands), float64(len(k.User)+value), 0.0
+	weight := float64(stands)
+	own := float64(len(k.User) + value)
+	average := 0.0
 	if t.hasFilter() || !k.Kind().IsPut() {
 		average = stored / float64(t.meta.Entries)
 		s.assumed += weight * average

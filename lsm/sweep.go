@@ -111,12 +111,15 @@ func (cp *compactor) isSweepBehind() bool {
 
 // pickPurgeLocked returns the next job of the sweep, or nil.
 func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limits) *compactionRun {
-	db, w, s := cp.db, &cp.sweep, cp.db.state.Load()
+	db := cp.db
+	w := &cp.sweep
+	s := cp.db.state.Load()
 	if len(cp.running) > 0 {
 		return nil
 	}
 	if !space.IsLow && !w.isUrgent && len(w.queue) > 0 {
-		w.queue, w.cause.share = nil, 0
+		w.queue = nil
+		w.cause.share = 0
 	}
 	for {
 		for len(w.queue) > 0 {
@@ -146,9 +149,12 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		if cause == w.cause {
 			return nil
 		}
-		w.garbage, w.isUrgent = s.version.garbage(limits.Expired), isUrgent
+		w.garbage = s.version.garbage(limits.Expired)
+		w.isUrgent = isUrgent
 		w.queue = s.version.withValueFiles(s.purgeCandidates(nil, nil, limits.Expired), cause.share)
-		w.cause, w.began, w.freed = cause, time.Now(), false
+		w.cause = cause
+		w.began = time.Now()
+		w.freed = false
 	}
 }
 
@@ -184,7 +190,8 @@ func (w *sweep) end(space *disk.State) {
 	if w.freed && w.cause.share == 0 {
 		w.garbage = 0
 	}
-	w.began, w.resumes = time.Time{}, time.Now().Add(pause)
+	w.began = time.Time{}
+	w.resumes = time.Now().Add(pause)
 	w.isUrgent = false
 	w.swept.Store(uint64(w.cause.flushed))
 }
@@ -192,7 +199,8 @@ func (w *sweep) end(space *disk.State) {
 // purgeCandidates returns the local SSTables in [lo, hi] that may have garbage, oldest first. That
 // includes the entries that have expired by horizon.
 func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstable.Meta) {
-	levels, deleted := &s.version.levels, s.ranges.Lists()
+	levels := &s.version.levels
+	deleted := s.ranges.Lists()
 	for level, tables := range levels {
 		for i, t := range tables {
 			from, to := t.Smallest.User, t.Largest.User
@@ -279,7 +287,8 @@ type purgeFilter struct {
 func (db *DB) newPurgeFilterLocked(v *version, job *compaction.Job, visible sstable.Seq,
 ) *purgeFilter {
 	f := &purgeFilter{db: db, snapshots: append(db.snapshots.Separating(0, visible), visible)}
-	level, at := job.Level, slices.Index(v.levels[job.Level], job.Inputs[0][0])
+	level := job.Level
+	at := slices.Index(v.levels[job.Level], job.Inputs[0][0])
 	copy(f.newer.tables[:level], v.tables[:level])
 	copy(f.older.tables[level+1:], v.tables[level+1:])
 	if level == 0 {

@@ -127,7 +127,8 @@ func (w *tableWriter) Finish() (sstable.Meta, error) {
 		w.db.writers.put(w.Writer)
 	}
 	w.Writer = nil // the pool may now own it
-	if w.reserved = w.db.files.ReserveWriter(); !w.reserved {
+	w.reserved = w.db.files.ReserveWriter()
+	if !w.reserved {
 		return meta, w.Sync()
 	}
 	return meta, nil
@@ -296,7 +297,8 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	p := r.Properties()
 	tracked.dataBytes = int64(p.DataBytes)
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
-	meta.Cleared, meta.ExpiringBytes = p.Cleared, p.ExpiringBytes
+	meta.Cleared = p.Cleared
+	meta.ExpiringBytes = p.ExpiringBytes
 	db.disk.tableBytes.Add(size)
 	return t, nil
 }
@@ -308,12 +310,14 @@ const tablesPerOpener, maxOpeners = 8, 16
 // openTables opens SSTables, roughly in the given order, and returns them by number. On error, it
 // also returns those that it has opened. If rest is not nil, it gets the time that each has taken.
 func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint64]*table, error) {
-	tables, errs := make([]*table, len(added)), make([]error, len(added))
+	tables := make([]*table, len(added))
+	errs := make([]error, len(added))
 	var next atomic.Int64
 	open := func() {
 		for i := next.Add(1) - 1; i < int64(len(added)); i = next.Add(1) - 1 {
 			began := time.Now()
-			if tables[i], errs[i] = db.openTable(added[i].Meta); errs[i] != nil {
+			tables[i], errs[i] = db.openTable(added[i].Meta)
+			if errs[i] != nil {
 				next.Store(int64(len(added)))
 			}
 			if rest != nil {

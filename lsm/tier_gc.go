@@ -384,7 +384,8 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	if s == nil {
 		return ErrClosed
 	}
-	all, marks := slices.Clone(known.Dropped), []manifest.DroppedObject(nil)
+	all := slices.Clone(known.Dropped)
+	marks := []manifest.DroppedObject(nil)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.remote != nil && t.meta.Object.Owner == known.Owner {

@@ -110,7 +110,8 @@ func (k keyRanges) with(lower, upper []byte) keyRanges {
 
 // within returns the ranges that overlap [lo, hi].
 func (k keyRanges) within(lo, hi []byte) keyRanges {
-	if k = k[k.from(lo):]; len(k) > 0 && bytes.Equal(k[0].upper, lo) {
+	k = k[k.from(lo):]
+	if len(k) > 0 && bytes.Equal(k[0].upper, lo) {
 		k = k[1:]
 	}
 	n := 0
@@ -138,7 +139,10 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 	m := &tm.marked
 	tm.db.mu.Lock()
 	round := slices.Clone(m.next)
-	m.round, m.next, m.bytes, m.full = m.next, nil, 0, time.Time{}
+	m.round = m.next
+	m.next = nil
+	m.bytes = 0
+	m.full = time.Time{}
 	tm.db.mu.Unlock()
 	if len(round) == 0 {
 		return

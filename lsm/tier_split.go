@@ -82,7 +82,8 @@ func (tm *tierManager) isLeaving(t *table, age int64) bool {
 // leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. The last SSTable
 // below Tier.Upper counts as leaving, because it could never move once merged with the next.
 func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
-	age, bottom := tm.db.age(), v.levels.Bottom()
+	age := tm.db.age()
+	bottom := v.levels.Bottom()
 	return func(level, i int) bool {
 		tables := v.tables[level]
 		if level == 0 {
@@ -101,7 +102,8 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
-	job, unread = m.Job, m.unread
+	job = m.Job
+	unread = m.unread
 	if tm.db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
 		return job, nil
 	}
@@ -129,10 +131,13 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 	marked []unreadRange) (
 	unread []unreadRange,
 ) {
-	lower, full := job.Inputs[1], job.TableBytes
+	lower := job.Inputs[1]
+	full := job.TableBytes
 	job.Inputs[1] = nil
 	for _, m := range lower {
-		t, meets, brought := tables[m.Num], false, uint64(0)
+		t := tables[m.Num]
+		meets := false
+		brought := uint64(0)
 		for _, above := range job.Inputs[0] {
 			n, has := tables[above.Num].bytesOverlapping(m)
 			meets = meets || has
@@ -233,7 +238,8 @@ func (tm *tierManager) splitTable(
 	tm.db.compactor.beginJobLocked(m)
 	tm.db.mu.Unlock()
 	var err error
-	if m.unread = unread(); m.unread != nil { // it may read the index
+	m.unread = unread()
+	if m.unread != nil { // it may read the index
 		err = tm.db.compactor.runJobContext(ctx, m)
 	}
 	tm.db.compactor.endJob(m, err)

@@ -73,7 +73,8 @@ func (s *stubFile) open(t *table, size int64) error {
 	if err != nil {
 		return errors.Join(err, file.Close())
 	}
-	s.file, s.reader = file, r
+	s.file = file
+	s.reader = r
 	return nil
 }
 
@@ -193,7 +194,8 @@ func (tm *tierManager) writeStubs(ctx context.Context, t *table) (size int64, er
 	if err != nil {
 		return 0, err
 	}
-	out, id := &tableFile{file: file}, stubsID(t.meta)
+	out := &tableFile{file: file}
+	id := stubsID(t.meta)
 	w := sstable.NewWriter(out, sstable.WriterOptions{Num: id.Num, UID: id.UID,
 		BlockBytes: stubBlockBytes, FilterBitsPerKey: -1, Compress: true})
 	if err = tm.addStubs(ctx, w, t); err == nil {

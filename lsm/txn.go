@@ -161,7 +161,9 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 		return end, false, err
 	}
 	defer t.Discard()
-	t.managed, t.priority, t.isRetry = true, p, u.retries.Conflicts > 0
+	t.managed = true
+	t.priority = p
+	t.isRetry = u.retries.Conflicts > 0
 	t.protectsReads = u.retries.Scope() == txn.CurrentKeys
 	if err := u.fn(t); err != nil {
 		return end, false, err
@@ -172,7 +174,8 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	if t.valid.hasEnded(u.db.expiry.now()) {
 		u.expiries++
 	}
-	u.retries.Reads, u.retries.Writes = &t.sets.reads, txn.WritesOf(t.sets.writes.Writes())
+	u.retries.Reads = &t.sets.reads
+	u.retries.Writes = txn.WritesOf(t.sets.writes.Writes())
 	t.sets = nil // other goroutines will read them, so they are not reused
 	var took time.Duration
 	if !began.IsZero() {
@@ -217,7 +220,8 @@ func (db *DB) Begin(writable bool) (*Txn, error) {
 	db.mu.Unlock()
 	if writable {
 		t.snap.time.valid = &t.valid
-		if t.sets, _ = db.txns.sets.Get().(*txnSets); t.sets == nil {
+		t.sets, _ = db.txns.sets.Get().(*txnSets)
+		if t.sets == nil {
 			t.sets = new(txnSets)
 		}
 	}
@@ -381,7 +385,8 @@ func (t *Txn) Discard() {
 			it.err = ErrTxnDone
 		}
 	}
-	db, s := t.snap.db, t.sets
+	db := t.snap.db
+	s := t.sets
 	db.mu.Lock()
 	t.snap.unregisterLocked()
 	db.expiry.unpinLocked(&t.snap)
@@ -395,7 +400,8 @@ func (t *Txn) Discard() {
 		s.reads.Reset()
 		db.txns.sets.Put(s)
 	}
-	t.sets, t.iters = nil, nil
+	t.sets = nil
+	t.iters = nil
 }
 
 // commitEnd is the WAL position after a commit. log is nil if the transaction wrote nothing.
@@ -418,7 +424,8 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	if err := t.checkEnd(); err != nil || t.sets == nil || t.sets.writes.Writes().Len() == 0 {
 		return end, err
 	}
-	db, b := t.snap.db, t.sets.writes.Writes()
+	db := t.snap.db
+	b := t.sets.writes.Writes()
 	t.sets.reads.Sort()
 	limit, err := db.disk.admit(ctx, kv.ContentOf(b))
 	if err != nil {
@@ -527,10 +534,12 @@ func (t *Txn) validateUnlocked(now commitMark, round int) error {
 // validate advances t.checked to now, and returns ErrConflict if a write in between affects the
 // reads. s must contain all writes up to now. If scan is set, now must continue t.checked.
 func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
-	search, from := changeSearch{&t.snap, &t.sets.reads}, t.checked
+	search := changeSearch{&t.snap, &t.sets.reads}
+	from := t.checked
 	after := max(from.seq, t.snap.seq)
 	found := s.rangeWrites != t.rangeWrites && search.inRanges(s, after)
-	t.checked, t.rangeWrites = now, s.rangeWrites
+	t.checked = now
+	t.rangeWrites = s.rangeWrites
 	switch {
 	case found:
 	case scan:

@@ -145,7 +145,9 @@ func (v *valueIters) close() {
 			l.leave()
 		}
 	}
-	v.tables, v.perFile, v.last = nil, nil, 0
+	v.tables = nil
+	v.perFile = nil
+	v.last = 0
 }
 
 // readSeparated returns the value of the reference that c is on, which is valid until the next
@@ -192,7 +194,8 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 			i = find(tables, lower)
 		}
 		for ; i < len(tables) && (level == 0 || tables[i].within(lower, upper)); i++ {
-			t, m := tables[i], tables[i].meta
+			t := tables[i]
+			m := tables[i].meta
 			if !t.within(lower, upper) {
 				continue
 			}

@@ -63,7 +63,8 @@ const (
 
 // startLocked starts a pass if there may be new garbage.
 func (g *garbageEstimator) startLocked() {
-	db, s := g.db, g.db.state.Load()
+	db := g.db
+	s := g.db.state.Load()
 	if g.isRunning || !s.version.hasValueFiles() {
 		return
 	}
@@ -200,7 +201,8 @@ func (s *valueSample) draw(t *table) error {
 	for i := range keys {
 		offset := (uint64(i)*bytes + rand.Uint64N(bytes)) / uint64(len(keys))
 		var err error
-		if keys[i], err = it.Sample(offset); err != nil {
+		keys[i], err = it.Sample(offset)
+		if err != nil {
 			return datadir.WithFile(err, t.name)
 		}
 	}

@@ -113,7 +113,8 @@ type valueSearch struct {
 func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limits) (
 	compaction.Job, bool,
 ) {
-	db, v := cp.db, cp.db.state.Load().version
+	db := cp.db
+	v := cp.db.state.Load().version
 	if !v.hasValueFiles() {
 		cp.noValueJob = valueSearch{} // releases its version
 		return compaction.Job{}, false
@@ -177,7 +178,8 @@ func (cp *compactor) isCompactingValuesLocked() bool {
 // garbage estimates the bytes that compactions can reclaim, except for range deletions in the tree.
 // It includes the entries that have expired by now.
 func (v *version) garbage(now int64) uint64 {
-	sum, sizes := uint64(0), v.sizes()
+	sum := uint64(0)
+	sizes := v.sizes()
 	for level := range v.levels {
 		if v.totals[level].withGarbage > 0 {
 			sum += v.levels.Garbage(level, now)

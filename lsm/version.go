@@ -81,7 +81,10 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 	default:
 		var found lookup
 		found, err = t.getRemote(dst, user, hash, at, wait)
-		value, kind, seq, ok = found.value, found.kind, found.seq, found.ok
+		value = found.value
+		kind = found.kind
+		seq = found.seq
+		ok = found.ok
 	}
 	if err != nil && err != sstable.ErrNotCached {
 		err = t.lookupError(err, at)
@@ -207,7 +210,8 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 		sortByKey(change.Added[level])
 	}
 	var err error
-	if next.levels, err = v.levels.Apply(&change); err != nil {
+	next.levels, err = v.levels.Apply(&change)
+	if err != nil {
 		return nil, err
 	}
 	next.tables[ValueLevel], err = applyToValueFiles(v.tables[ValueLevel], e, tableOf)
@@ -291,7 +295,10 @@ func (v *version) unlinkLocked() (unlisted []*table, unused []retiredReader) {
 		v.older.newer = v.newer
 	}
 	v.newer.older = v.older
-	v.older, v.newer, v.obsolete, v.retired = nil, nil, nil, nil
+	v.older = nil
+	v.newer = nil
+	v.obsolete = nil
+	v.retired = nil
 	return unlisted, unused
 }
 

@@ -20,7 +20,8 @@ func (r *replayer) replay() error {
 	if err != nil {
 		return err
 	}
-	r.last, r.writes.Content = db.lastSeq, new(kv.Content)
+	r.last = db.lastSeq
+	r.writes.Content = new(kv.Content)
 	defer r.close()
 	ok := false
 	defer func() {

@@ -120,7 +120,8 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 
 // refresh calls updateLocked, at most once in paceUpdateInterval.
 func (pc *pacer) refresh() {
-	now, then := int64(time.Since(pc.epoch)), pc.lastUpdate.Load()
+	now := int64(time.Since(pc.epoch))
+	then := pc.lastUpdate.Load()
 	if now-then > int64(paceUpdateInterval) && pc.lastUpdate.CompareAndSwap(then, now) {
 		pc.db.mu.Lock()
 		pc.updateLocked()

@@ -82,7 +82,9 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 		err   error
 	}
 	ctx, cancel := context.WithCancel(ctx)
-	results, started, running := make(chan result), 0, 0
+	results := make(chan result)
+	started := 0
+	running := 0
 	defer func() {
 		cancel()
 		for range running {
@@ -99,7 +101,9 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 				conn, err := h.dialOne(ctx, addrs[i])
 				results <- result{i, conn, err}
 			}()
-			started, running, next = started+1, running+1, time.After(attemptDelay)
+			started++
+			running++
+			next = time.After(attemptDelay)
 		}
 		select {
 		case <-next:

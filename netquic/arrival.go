@@ -22,7 +22,8 @@ func isTimely(f frame, transit time.Duration) bool {
 // is when its batch was read. A clock report precedes every refusal, including that of the
 // greeting, so the client's next attempt has a current reading.
 func (l *serverStream) arrive(f frame, read time.Time) (began time.Time, ok bool) {
-	began, ok = read, f.millis != 0
+	began = read
+	ok = f.millis != 0
 	if !l.c.isTimed {
 		return began, ok
 	}

@@ -148,7 +148,8 @@ func CreateAuthority(dir string) (*Authority, error) {
 	}
 	template.Subject = pkix.Name{CommonName: "kvd authority"}
 	template.NotAfter = noExpiry
-	template.IsCA, template.BasicConstraintsValid = true, true
+	template.IsCA = true
+	template.BasicConstraintsValid = true
 	template.MaxPathLenZero = true // no intermediate CAs
 	template.KeyUsage = x509.KeyUsageCertSign
 	self := &signer{chain: []*x509.Certificate{template}, key: key}

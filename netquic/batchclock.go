@@ -102,7 +102,10 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 		if now.Before(c.deadline) {
 			c.previous = c.sent
 		}
-		c.isAwaiting, c.marker, c.deadline, c.sent = true, c.lastID, now.Add(limit), 0
+		c.isAwaiting = true
+		c.marker = c.lastID
+		c.deadline = now.Add(limit)
+		c.sent = 0
 	}
 	c.sent += c.requests
 	c.requests = 0

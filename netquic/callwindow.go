@@ -66,7 +66,8 @@ func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *at
 	if w.hasRoom(inFlight.Load()) {
 		return nil
 	}
-	timer, woken := time.NewTimer(time.Until(deadline)/2), make(chan struct{}, 1)
+	timer := time.NewTimer(time.Until(deadline) / 2)
+	woken := make(chan struct{}, 1)
 	defer timer.Stop()
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -99,7 +100,8 @@ func (w *callWindow) hasRoom(inFlight int64) bool {
 // each use of a slot: prompt calls keep reusing one slot, and if none of them were timed, the slow
 // calls that they overtake would appear to be queueing.
 func (w *callWindow) isSampled(id uint64, inFlight int64) bool {
-	slot, uses := id%maxSlots, id/maxSlots
+	slot := id % maxSlots
+	uses := id / maxSlots
 	return w.limit.Load() != 0 || (inFlight >= minWindowCalls && (slot+uses)%sampleInterval == 0)
 }
 
@@ -130,7 +132,8 @@ func (w *callWindow) updateBaseLocked(s callSample) {
 	isUnloaded := s.inFlight <= minWindowCalls && s.began.After(w.backlogUntil)
 	switch {
 	case s.took >= s.timeout-s.timeout/16:
-		w.base, w.backlogUntil = 1, s.began.Add(backlogTimeouts*s.timeout)
+		w.base = 1
+		w.backlogUntil = s.began.Add(backlogTimeouts * s.timeout)
 	case w.base == 0 || s.took < w.base || isUnloaded:
 		w.base = max(s.took, 1)
 	}

@@ -170,7 +170,8 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 	if err != nil {
 		return err
 	}
-	path, bundle := filepath.Join(own, AuthorityCertFile), s.authority.certs()
+	path := filepath.Join(own, AuthorityCertFile)
+	bundle := s.authority.certs()
 	if old, _ := os.ReadFile(path); !bytes.Equal(old, pki.EncodeCertificates(bundle...)) {
 		if err := writeFile(path, pki.EncodeCertificates(bundle...), 0o644); err != nil {
 			return err
@@ -296,7 +297,8 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
 	}
 	m := &loadedMember{authority: a, cert: keyPair(chain, key), holder: holder}
-	if m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode); err != nil {
+	m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode)
+	if err != nil {
 		m.issuersExpire = noExpiry // check has accepted it, so it hasWrongExpiry
 	}
 	return m, nil

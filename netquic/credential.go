@@ -117,7 +117,8 @@ func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	}
 	u := *uris[0]
 	u.RawPath = "" // "*" may be escaped or not
-	role, name := Role(u.Host), strings.TrimPrefix(u.Path, "/")
+	role := Role(u.Host)
+	name := strings.TrimPrefix(u.Path, "/")
 	example := name
 	if role == RoleNode && isShared(name) {
 		example = strings.TrimSuffix(name, "*") + "0"
@@ -218,7 +219,8 @@ func (id *ClusterIdentity) Dir() string { return id.dir }
 // Expires returns the expiry time of the node's certificate, or of a CA certificate that it depends
 // on if that is earlier.
 func (id *ClusterIdentity) Expires() time.Time {
-	own, issuers := id.cert.Load().Leaf.NotAfter, *id.issuersExpire.Load()
+	own := id.cert.Load().Leaf.NotAfter
+	issuers := *id.issuersExpire.Load()
 	if issuers.Before(own) {
 		return issuers
 	}

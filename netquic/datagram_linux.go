@@ -111,7 +111,8 @@ func (in *incoming) prepare(ms []ipv4.Message, flags int) {
 		in.names = make([]unix.RawSockaddrInet6, len(ms))
 		in.senders = make([]sender, len(ms))
 	}
-	in.flags, in.ready = flags|unix.MSG_DONTWAIT, false
+	in.flags = flags | unix.MSG_DONTWAIT
+	in.ready = false
 	for i := range ms {
 		h := &in.headers[i].Msghdr
 		setBuffer(h, &in.buffers[i], ms[i].Buffers[0], ms[i].OOB)
@@ -138,7 +139,9 @@ func (in *incoming) receive(fd uintptr) bool {
 			uintptr(unsafe.Pointer(unsafe.SliceData(in.headers))), uintptr(len(in.headers)),
 			uintptr(in.flags), 0, 0)
 		if errno != unix.EINTR {
-			in.n, in.errno, in.ready = int(n), errno, errno != unix.EAGAIN
+			in.n = int(n)
+			in.errno = errno
+			in.ready = errno != unix.EAGAIN
 			return in.ready
 		}
 	}
@@ -147,7 +150,9 @@ func (in *incoming) receive(fd uintptr) bool {
 func (in *incoming) deliver(ms []ipv4.Message) {
 	for i := range ms[:in.n] {
 		h := &in.headers[i]
-		ms[i].N, ms[i].NN, ms[i].Flags = int(h.bytes), int(h.Controllen), int(h.Flags)
+		ms[i].N = int(h.bytes)
+		ms[i].NN = int(h.Controllen)
+		ms[i].Flags = int(h.Flags)
 		if from := &in.senders[i]; from.addr == nil || from.name != in.names[i] {
 			*from = sender{in.names[i], addressOf(&in.names[i])}
 		}
@@ -222,7 +227,9 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 		if ip == nil {
 			return false
 		}
-		o.name.Family, o.name.Addr, port = unix.AF_INET6, [16]byte(ip), &o.name.Port
+		o.name.Family = unix.AF_INET6
+		o.name.Addr = [16]byte(ip)
+		port = &o.name.Port
 		o.header.Namelen = unix.SizeofSockaddrInet6
 	} else {
 		ip := to.IP.To4()
@@ -230,7 +237,9 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 			return false
 		}
 		four := (*unix.RawSockaddrInet4)(unsafe.Pointer(&o.name))
-		four.Family, four.Addr, port = unix.AF_INET, [4]byte(ip), &four.Port
+		four.Family = unix.AF_INET
+		four.Addr = [4]byte(ip)
+		port = &four.Port
 		o.header.Namelen = unix.SizeofSockaddrInet4
 	}
 	*(*[2]byte)(unsafe.Pointer(port)) = [2]byte{byte(to.Port >> 8), byte(to.Port)}
@@ -244,7 +253,8 @@ func (o *outgoing) send(fd uintptr) bool {
 		n, _, errno := syscall.RawSyscall(unix.SYS_SENDMSG, fd,
 			uintptr(unsafe.Pointer(&o.header)), unix.MSG_DONTWAIT|unix.MSG_NOSIGNAL)
 		if errno != unix.EINTR {
-			o.n, o.errno = int(n), errno
+			o.n = int(n)
+			o.errno = errno
 			return errno != unix.EAGAIN
 		}
 	}

@@ -75,7 +75,8 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 			over = ErrTimeout
 		}
 		l.mu.Lock()
-		err, final := l.err, l.final
+		err := l.err
+		final := l.final
 		if l.attempts == before {
 			err, final = nil, false // ignore the result of an attempt that predates this call
 		}
@@ -163,7 +164,9 @@ func (l *link) dialLoop() {
 			l.replaceLocked(s)
 		}
 		l.attempts++
-		l.err, l.final, l.ended = err, isFinal(err), time.Now()
+		l.err = err
+		l.final = isFinal(err)
+		l.ended = time.Now()
 		close(l.changed)
 		l.changed = make(chan struct{})
 		if err == nil || l.final || l.waiters == 0 {

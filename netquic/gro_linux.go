@@ -64,10 +64,13 @@ func (s *groSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 			end = min(end, s.offset+size)
 		}
 		to.N = copy(to.Buffers[0], from.Buffers[0][s.offset:end])
-		to.NN, to.Flags, to.Addr = copy(to.OOB, control), from.Flags, from.Addr
+		to.NN = copy(to.OOB, control)
+		to.Flags = from.Flags
+		to.Addr = from.Addr
 		s.offset = end
 		if end == from.N {
-			s.unread, s.offset = s.unread[1:], 0
+			s.unread = s.unread[1:]
+			s.offset = 0
 		}
 	}
 	return n, nil

@@ -75,10 +75,12 @@ func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 	}
 	cert := id.cert.Load()
 	i := &Invitation{Name: name, Addrs: addrs, authority: id.authority, cert: cert.Leaf}
-	if i.key, err = pki.EncodeKey(cert.PrivateKey); err != nil {
+	i.key, err = pki.EncodeKey(cert.PrivateKey)
+	if err != nil {
 		return err
 	}
-	if i.issuers, err = x509.ParseCertificates(slices.Concat(cert.Certificate[1:]...)); err != nil {
+	i.issuers, err = x509.ParseCertificates(slices.Concat(cert.Certificate[1:]...))
+	if err != nil {
 		return err
 	}
 	return writeFile(file, i.encode(), 0o600)
@@ -225,11 +227,14 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	if err != nil {
 		return fail(err.Error())
 	}
-	if i.authority, err = newAuthority(file, cas); err != nil {
+	i.authority, err = newAuthority(file, cas)
+	if err != nil {
 		return nil, err
 	}
-	i.cert, i.issuers = chain[0], chain[1:]
-	if i.key, err = pki.EncodeKey(key); err != nil || !pki.Matches(key, i.cert) {
+	i.cert = chain[0]
+	i.issuers = chain[1:]
+	i.key, err = pki.EncodeKey(key)
+	if err != nil || !pki.Matches(key, i.cert) {
 		return fail("the key does not match the certificate")
 	}
 	role, name, err := i.authority.check(chain, time.Now())

@@ -62,7 +62,8 @@ func (l *serverStream) isLargeFrameNext() bool {
 // receiveLarge reads the rest of a large request, and leaves its reservation in l.large. If there
 // is no memory in time, it refuses and skips the request. It returns the error of the stream.
 func (l *serverStream) receiveLarge() error {
-	c, f := l.c, l.in.header()
+	c := l.c
+	f := l.in.header()
 	weight := c.weigh(kindOf(f.body), l.in.need)
 	f.body = nil // the buffer will be replaced
 	l.large = largeFrame{account: c.newAccount(), began: time.Now()}
@@ -88,7 +89,8 @@ func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
 		return budget.ErrExhausted
 	}
 	defer l.qs.SetReadDeadline(time.Time{})
-	began, isSlow := time.Now(), false
+	began := time.Now()
+	isSlow := false
 	for l.in.partial() < l.in.need {
 		bufferBytes := min(2*l.in.partial(), l.in.need, weight)
 		if !isSlow {

@@ -164,7 +164,8 @@ func (c *serverConn) login(first frame) error {
 		who.Token, _ = tokenOf(first)
 		who.Role, who.Name = HolderOf(c.qc.ConnectionState().TLS) // verified in the handshake
 		h, err := a.Login(who)
-		c.handlers, c.loginErr = handlersOf(h), err
+		c.handlers = handlersOf(h)
+		c.loginErr = err
 		if c.weigher != nil {
 			c.user = c.weigher.User()
 			c.account.SetUser(c.user)

@@ -152,12 +152,16 @@ func (a *Authority) readMember(name, file, keyFile string) Member {
 		m.Err = err
 		return m
 	}
-	m.cert, m.Pin, m.Expires = chain[0], pinOf(chain[0]), chain[0].NotAfter
+	m.cert = chain[0]
+	m.Pin = pinOf(chain[0])
+	m.Expires = chain[0].NotAfter
 	var holder string
-	if m.Role, holder, m.Err = a.check(chain, time.Now()); m.Err != nil {
+	m.Role, holder, m.Err = a.check(chain, time.Now())
+	if m.Err != nil {
 		return m
 	}
-	if m.Name = cmp.Or(name, holder); !isHolder(holder, m.Name) {
+	m.Name = cmp.Or(name, holder)
+	if !isHolder(holder, m.Name) {
 		m.Err = &CertError{CertWrongName, holder}
 		return m
 	}

@@ -110,7 +110,8 @@ func (s *Server) evictIdle() {
 			at = 0 // it goes first
 		}
 		if at < before && c.memory.IsEmpty() { // no calls and no unsent responses
-			oldest, before = c, at
+			oldest = c
+			before = at
 		}
 	}
 	if oldest != nil {

@@ -64,7 +64,8 @@ func (t *duplicateDetector) forget(name string) {
 // replacedBy is called when next replaces c while c is still registered. It notifies the
 // TwinHandler if that reveals a duplicate name.
 func (c *peerConn) replacedBy(next *peerConn) {
-	old, addr := c.remoteAddr(), next.remoteAddr()
+	old := c.remoteAddr()
+	addr := next.remoteAddr()
 	h, ok := c.p.h.(TwinHandler)
 	if ok && c.p.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
 		h.PeerTwins(c.name, []string{old, addr})

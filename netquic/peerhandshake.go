@@ -79,7 +79,8 @@ func (c *peerConn) establish() error {
 // exchangeHellos opens the streams and lets each node admit the other. The accepting node decides
 // first, so that a dialer always learns that it is rejected.
 func (c *peerConn) exchangeHellos() (err error) {
-	if c.streams, err = peerStreamsOf(c.qc, c.isDialed); err != nil {
+	c.streams, err = peerStreamsOf(c.qc, c.isDialed)
+	if err != nil {
 		return err
 	}
 	stream := c.streams[Bulk] // data on the last stream makes QUIC announce all of them

@@ -130,7 +130,8 @@ func (pr *peer) offer(l *peerLink) error {
 
 func (pr *peer) note(err error) {
 	pr.mu.Lock()
-	pr.since, pr.err = time.Now(), err
+	pr.since = time.Now()
+	pr.err = err
 	pr.mu.Unlock()
 }
 

@@ -76,7 +76,8 @@ func (r *frameReader) header() frame { return parseRequest(r.buf[r.r:r.w]) }
 func (r *frameReader) skipFrame() {
 	buffered := min(r.need, r.partial())
 	r.r += buffered
-	r.skip, r.need = r.need-buffered, 0
+	r.skip = r.need - buffered
+	r.need = 0
 }
 
 // next returns the next whole frame of the buffer; ok is false when more bytes must be read first.

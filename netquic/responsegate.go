@@ -48,7 +48,8 @@ func (q *jobQueue) push(j *job) {
 
 func (q *jobQueue) pop() *job {
 	j := q.first
-	q.first, j.next = j.next, nil
+	q.first = j.next
+	j.next = nil
 	return j
 }
 
@@ -93,7 +94,8 @@ func (g *responseGate) enter(j *job) {
 
 // reserveLocked reserves the expected size of j's response. It returns false if that does not fit.
 func (g *responseGate) reserveLocked(j *job) bool {
-	n, held := g.means[j.kind].Load(), g.held.Load()
+	n := g.means[j.kind].Load()
+	held := g.held.Load()
 	if held > 0 && held+n > g.limit && !g.ended {
 		return false
 	}

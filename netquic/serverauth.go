@@ -36,7 +36,8 @@ func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
 func (id *ClusterIdentity) TLSConfig(protocol string, users Users, clientCert bool) *tls.Config {
 	conf := id.HTTPS(clientCert)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
-		c, hasUsers := id.HTTPS(false), users.Enabled()
+		c := id.HTTPS(false)
+		hasUsers := users.Enabled()
 		if hasUsers || clientCert {
 			c.ClientAuth = tls.RequestClientCert
 			c.VerifyConnection = id.clientVerifier(!hasUsers, users, protocol, hello)

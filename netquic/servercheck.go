@@ -34,7 +34,8 @@ func (s *session) verify(ctx context.Context, deadline time.Time, timed bool, p 
 // request an allocation.
 func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, p persistence,
 	check serverCheck) (retry bool, err error) {
-	timer, silences := time.NewTimer(time.Until(deadline)), s.detector.silences.Load()
+	timer := time.NewTimer(time.Until(deadline))
+	silences := s.detector.silences.Load()
 	defer timer.Stop()
 	select {
 	case s.verifying <- struct{}{}:

@@ -121,7 +121,8 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	if !c.memory.TryAdd(callBytes + weight) {
 		return false
 	}
-	calls, held := c.calls.Add(1), c.bytes.Add(int64(bytes))
+	calls := c.calls.Add(1)
+	held := c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
 	if calls == 1 || (calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes &&
 		(calls <= maxAnonymousCalls || !c.isAnonymous())) {
@@ -173,7 +174,9 @@ func newServerStream(c *serverConn, stream *quic.Stream) *serverStream {
 	l.in.retainBytes = c.s.sizes.bufferBytes
 	l.in.busyBytes = min(readBufferBytes, l.in.retainBytes)
 	l.out = newGroupWriter(stream, &c.calls)
-	l.out.account, l.out.memory, l.out.retainBytes = c.account, c.memory, l.in.retainBytes
+	l.out.account = c.account
+	l.out.memory = c.memory
+	l.out.retainBytes = l.in.retainBytes
 	l.out.limit = c.s.o.FrameTimeout
 	l.out.stall = stoppedTimer(func() { c.close(ReasonSlowReader, "") })
 	l.slow.limit = c.s.o.FrameTimeout
@@ -375,7 +378,8 @@ func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 		return false
 	}
 	w.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
-	w.ids, w.tags = append(w.ids, f.id), append(w.tags, tag)
+	w.ids = append(w.ids, f.id)
+	w.tags = append(w.tags, tag)
 	w.arrived = append(w.arrived, now)
 	l.c.bytes.Add(-int64(len(f.body))) // the request is not retained
 	l.c.memory.Remove(l.weight)
@@ -427,7 +431,8 @@ func (l *serverStream) dispatch(f frame, began time.Time) {
 // deadline. The time that such a request has waited for memory counts toward its timeout.
 func (l *serverStream) handOver(j *job, f frame, began time.Time) time.Time {
 	if l.large.account != nil {
-		j.large, l.large = l.large, largeFrame{}
+		j.large = l.large
+		l.large = largeFrame{}
 		if j.large.began.Before(began) {
 			began = j.large.began
 		}

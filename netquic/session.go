@@ -152,15 +152,21 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	}
 	quota.queued += taken
 	k.id += maxSlots // the next use of this slot
-	k.dst, k.err, k.retry, k.inDoubt = dst, nil, false, false
-	k.batch, k.offset = w.taken, len(w.out)
+	k.dst = dst
+	k.err = nil
+	k.retry = false
+	k.inDoubt = false
+	k.batch = w.taken
+	k.offset = len(w.out)
 	k.isRepeatable.Store(p == untilSilent)
 	k.state.Store(k.id)
 	l.s.waiting.Add(1)
-	k.bytes, k.margin = bytes, 0
+	k.bytes = bytes
+	k.margin = 0
 	var millis uint32
 	if l.s.clock.isKnown.Load() && !deadline.IsZero() {
-		transit, now := time.Duration(l.transit.Load()), time.Now()
+		transit := time.Duration(l.transit.Load())
+		now := time.Now()
 		k.margin = min(max(arrivalMargin(transit, bytes, l.pendingBytes), minMargin), maxTimeout)
 		var t timing
 		millis, t = timeRequest(l.s.clock.at(now), deadline.Sub(now), k.margin)
@@ -210,7 +216,8 @@ func (l *clientStream) slotLocked() *call {
 
 // end returns the slot of k to the free list.
 func (l *clientStream) end(k *call) {
-	k.dst, k.err = nil, nil
+	k.dst = nil
+	k.err = nil
 	k.state.Store(callFree)
 	l.out.mu.Lock()
 	l.pendingBytes -= int64(k.bytes)
@@ -336,7 +343,8 @@ func (l *clientStream) read() {
 	defer l.s.c.wg.Done()
 	for {
 		_, err := l.in.fill()
-		marker, isAnswered := l.out.marker(), false
+		marker := l.out.marker()
+		isAnswered := false
 		for err == nil {
 			var f frame
 			var ok bool

@@ -42,7 +42,9 @@ func (d *deferred) reset() {
 	if cap(d.responses) > retainBufferBytes || cap(d.ids) > retainBufferBytes/responseBytes {
 		*d = deferred{}
 	}
-	d.ids, d.tags, d.arrived = d.ids[:0], d.tags[:0], d.arrived[:0]
+	d.ids = d.ids[:0]
+	d.tags = d.tags[:0]
+	d.arrived = d.arrived[:0]
 	d.responses = d.responses[:0]
 }
 
@@ -194,7 +196,8 @@ func (s *settler) take(group *deferred) bool {
 // awaitLocked waits until the next group has n calls or the stream ends. If n > 1, the timer also
 // ends the wait.
 func (s *settler) awaitLocked(n int) {
-	s.enough, s.late = n, false
+	s.enough = n
+	s.late = false
 	for len(s.next.ids) < n && !s.ended && !(s.late && n > 1) {
 		s.work.Wait()
 	}

@@ -107,7 +107,8 @@ func (s *session) watch() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	stats := s.qc.ConnectionStats()
-	d.packets, d.quiet = stats.PacketsReceived, 0
+	d.packets = stats.PacketsReceived
+	d.quiet = 0
 	d.wasSuspect = false
 	if d.timer == nil {
 		d.timer = stoppedTimer(s.checkSilence)
@@ -124,7 +125,8 @@ func (s *session) checkSilence() {
 	stats := s.qc.ConnectionStats()
 	d.quiet++
 	if stats.PacketsReceived != d.packets {
-		d.packets, d.quiet = stats.PacketsReceived, 0
+		d.packets = stats.PacketsReceived
+		d.quiet = 0
 		d.wasSuspect = d.suspect > 0
 		d.noteRoundTrip(stats.LatestRTT, stats.SmoothedRTT)
 	}
@@ -183,7 +185,8 @@ func (s *session) endRepeatable() {
 			if id == callFree || id == callClaimed || !k.isRepeatable.Load() || !k.claim(id) {
 				continue
 			}
-			k.err, k.inDoubt = errSilent, true
+			k.err = errSilent
+			k.inDoubt = true
 			k.done <- struct{}{}
 		}
 	}

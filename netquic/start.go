@@ -63,14 +63,17 @@ func (l *serverStream) start() {
 	l.c.starter.Start(w.reqs, w.deadlines, w.responders)
 	clear(w.reqs)
 	clear(w.responders)
-	w.reqs, w.deadlines, w.responders = w.reqs[:0], w.deadlines[:0], w.responders[:0]
+	w.reqs = w.reqs[:0]
+	w.deadlines = w.deadlines[:0]
+	w.responders = w.responders[:0]
 }
 
 // respondAsync queues the response to a request that went to Starter.Start. It never blocks: if the
 // stream has no send quota left, a worker waits for the quota instead.
 func (j *job) respondAsync(resp []byte) {
 	l := j.stream
-	j.handled, j.async = true, true
+	j.handled = true
+	j.async = true
 	head := openResponse(j.resp[:0], j.id, statusOK)
 	j.resp = finish(append(head, resp...), 0, j.id, l.c.s.o.MaxFrameBytes)
 	j.responded()

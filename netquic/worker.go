@@ -87,8 +87,13 @@ func newJob(l *serverStream, f frame) *job {
 	if j.respond == nil {
 		j.respond = j.respondAsync
 	}
-	j.stream, j.id, j.kind, j.bytes = l, f.id, kindOf(f.body), len(f.body)
-	j.handled, j.async, j.weight = false, false, l.weight
+	j.stream = l
+	j.id = f.id
+	j.kind = kindOf(f.body)
+	j.bytes = len(f.body)
+	j.handled = false
+	j.async = false
+	j.weight = l.weight
 	return j
 }
 
@@ -121,7 +126,8 @@ func (j *job) responded() {
 
 // sent releases the resources of a call whose response has been queued.
 func (j *job) sent() {
-	c, started := j.stream.c, j.async
+	c := j.stream.c
+	started := j.async
 	c.s.counters.bytesOut.Add(uint64(len(j.resp)))
 	c.gate.leave(int64(len(j.resp)))
 	c.release(j.bytes, j.weight)

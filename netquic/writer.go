@@ -127,7 +127,9 @@ func (w *groupWriter) takeLocked() []byte {
 	batch := w.out
 	w.last = w.sends
 	w.hold.take()
-	w.out, w.spare, w.sends = w.spare[:0], nil, 0
+	w.out = w.spare[:0]
+	w.spare = nil
+	w.sends = 0
 	w.taken++
 	w.writing = len(batch)
 	w.releaseQuotasLocked()
@@ -195,7 +197,8 @@ func (w *groupWriter) write(b []byte) error {
 		}
 		b = b[n:]
 		isLast := len(b) == 0 && await != budget.Await{}
-		if written += n; written%budget.ProgressBytes == 0 || isLast {
+		written += n
+		if written%budget.ProgressBytes == 0 || isLast {
 			w.account.NoteProgress()
 		}
 	}
@@ -338,7 +341,8 @@ func (w *groupWriter) abortLocked() {
 	w.state = writerDead
 	w.isAborted.Store(true)
 	w.memory.Remove(len(w.out))
-	w.out, w.spare = nil, nil
+	w.out = nil
+	w.spare = nil
 	w.wrote.Broadcast()
 	w.work.Signal()
 	w.releaseQuotasLocked()

@@ -94,7 +94,8 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 
 func (n checkpointNode) IsLevelRaised() (bool, error) {
 	n.c.mu.Lock()
-	level, disk := n.c.core.Env.Level(), n.c.core.Env.Config.Disk
+	level := n.c.core.Env.Level()
+	disk := n.c.core.Env.Config.Disk
 	n.c.mu.Unlock()
 	if level >= ring.Transactions {
 		return true, nil

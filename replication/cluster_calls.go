@@ -73,10 +73,13 @@ func (t *callTable) add(dst []uint64, calls []pendingCall) ([]uint64, bool) {
 
 // take removes the call of a token. It returns false if the call has been removed already.
 func (t *callTable) take(token uint64) (call pendingCall, ok bool) {
-	s, at := &t.stripes[token%callStripes], uint32(token)/callStripes
+	s := &t.stripes[token%callStripes]
+	at := uint32(token) / callStripes
 	s.mu.Lock()
 	if slot := &s.slots[at]; slot.token == token && slot.answer != nil {
-		call, slot.pendingCall, ok = slot.pendingCall, pendingCall{}, true
+		call = slot.pendingCall
+		slot.pendingCall = pendingCall{}
+		ok = true
 		s.free = append(s.free, at)
 	}
 	s.mu.Unlock()
@@ -91,7 +94,8 @@ func (t *callTable) close() (calls []pendingCall) {
 		s.isClosed = true
 		for at := range s.slots {
 			if slot := &s.slots[at]; slot.answer != nil {
-				calls, slot.pendingCall = append(calls, slot.pendingCall), pendingCall{}
+				calls = append(calls, slot.pendingCall)
+				slot.pendingCall = pendingCall{}
 			}
 		}
 		s.mu.Unlock()

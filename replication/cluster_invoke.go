@@ -132,8 +132,11 @@ func (c *Cluster) closedFor(ctx context.Context, kind wire.Kind) error {
 // invoke performs an EffectInvoke.
 func (c *Cluster) invoke(s *stepping, e *Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
-	v, token, payload := &c.invocations, e.Token, op.Value
-	handler, size := v.handler.Load(), int64(len(payload))
+	v := &c.invocations
+	token := e.Token
+	payload := op.Value
+	handler := v.handler.Load()
+	size := int64(len(payload))
 	if handler == nil || (op.Attempt != nil && !c.core.Env.TracksInvocations()) {
 		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
 		return

@@ -121,7 +121,8 @@ func (c *Cluster) doWithinBudget(w *Work) {
 			size>>20, m.memory.Limit()/2>>20))
 		return
 	}
-	share, weight := m.large, m.weigh(size)
+	share := m.large
+	weight := m.weigh(size)
 	if w.For == env.ForScan {
 		share = m.scans
 	}

@@ -20,7 +20,8 @@ func parallelism(size, processors, busy int) int {
 // their sends and responses together, so that these still share packets. The control shard must
 // have run already.
 func (c *Cluster) runInParallel(s *stepping, n int) {
-	parts, batches := make([]*stepping, n), make([]*core.Batch, n)
+	parts := make([]*stepping, n)
+	batches := make([]*core.Batch, n)
 	for i := range parts {
 		parts[i] = c.newStepping()
 		batches[i] = &parts[i].Batch

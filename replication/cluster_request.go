@@ -26,7 +26,8 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	if err != nil || op.Level != ring.One || op.Synced || op.Check() != nil {
 		return dst, false
 	}
-	part, place := ring.PartitionOf(op.Key), c.placement()
+	part := ring.PartitionOf(op.Key)
+	place := c.placement()
 	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
 		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
 		return dst, false
@@ -124,7 +125,8 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 // start is Start. areAccepted exempts the requests from the limit on those in flight.
 func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
 	areAccepted bool) {
-	now, reads := time.Now(), c.node.watch.NoteRequests(reqs)
+	now := time.Now()
+	reads := c.node.watch.NoteRequests(reqs)
 	s := c.newStepping()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,

@@ -44,7 +44,8 @@ func (c *Cluster) release(s *stepping) {
 
 // step passes events to the core and performs the resulting effects.
 func (c *Cluster) step(events ...Event) {
-	s, now := c.newStepping(), c.instant()
+	s := c.newStepping()
+	now := c.instant()
 	for i := range events {
 		s.Add(now, &events[i])
 	}
@@ -56,7 +57,8 @@ func (c *Cluster) step(events ...Event) {
 // through their writes, peer messages, acknowledgments and responses, whichever shards they belong
 // to, because packets and system calls dominate their cost.
 func (c *Cluster) drive(s *stepping) {
-	busy, processors := int(c.busy.Add(1)), cmp.Or(int(c.processors.Load()), procs.Now())
+	busy := int(c.busy.Add(1))
+	processors := cmp.Or(int(c.processors.Load()), procs.Now())
 	if n := parallelism(s.Size(), processors, busy); n > 1 {
 		for s.Pending()&(1<<env.Control) != 0 {
 			c.round(s, 1<<env.Control)
@@ -93,7 +95,8 @@ func (c *Cluster) react(s *stepping, shards uint32) {
 		s.Discard()
 		return
 	}
-	now, wakeAt := c.instant(), env.Never
+	now := c.instant()
+	wakeAt := env.Never
 	hasStateless := s.Pending()&shards&(1<<env.Stateless) != 0
 	for s.Pending()&shards != 0 {
 		wakeAt = min(wakeAt, s.Step(s.Next(), now))

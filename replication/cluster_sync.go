@@ -27,7 +27,8 @@ func newSyncer(c *Cluster, d lsm.Durability) *syncer {
 // syncAll passes Work that has become visible to the syncers.
 func (c *Cluster) syncAll(all []*Work) {
 	for len(all) > 0 {
-		d, n := all[0].Durability, 1
+		d := all[0].Durability
+		n := 1
 		for n < len(all) && all[n].Durability == d {
 			n++
 		}

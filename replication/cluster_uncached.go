@@ -66,7 +66,8 @@ func (c *Cluster) readLoop(ctx context.Context) {
 // doUncached executes a batch. Work that would still block, for example for an object store or in a
 // write stall, goes to the workers, so that it does not delay the rest.
 func (c *Cluster) doUncached(batch []*Work) {
-	now, timely := time.Since(c.born), batch[:0]
+	now := time.Since(c.born)
+	timely := batch[:0]
 	for _, w := range batch {
 		if replica.IsPastDeadline(w, now) {
 			c.doUnlessLate(w)

@@ -38,14 +38,16 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 // the client knows.
 func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 	now int64) (wire.Digest, bool) {
-	digest, place := wire.NewDigest(), c.placement()
+	digest := wire.NewDigest()
+	place := c.placement()
 	if c.replica.IsCatchingUp() {
 		return digest, false
 	}
 	buf := readBuffers.Get().(*[readBufferBytes]byte)
 	defer readBuffers.Put(buf)
 	for _, key := range keys {
-		part, policy := ring.PartitionOf(key), c.replica.Policy(key)
+		part := ring.PartitionOf(key)
+		policy := c.replica.Policy(key)
 		move := place.Move(part)
 		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch ||
 			(move != nil && move.Moving()) ||

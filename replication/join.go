@@ -16,7 +16,8 @@ import (
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
 	_, err = db.Get(replica.IncarnationKey)
-	if isEmpty = errors.Is(err, lsm.ErrNotFound); owned && isEmpty {
+	isEmpty = errors.Is(err, lsm.ErrNotFound)
+	if owned && isEmpty {
 		var b lsm.Batch
 		b.Put(replica.IdentityKey, []byte(self))
 		return true, db.Apply(&b, lsm.Sync)

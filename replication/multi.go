@@ -28,7 +28,8 @@ func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write exec
 		n.malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
-	kind, resps := wire.Kind(msg[0]), make([][]byte, len(reqs))
+	kind := wire.Kind(msg[0])
+	resps := make([][]byte, len(reqs))
 	if kind == wire.KindMultiWrite {
 		write(ctx, reqs, resps, nil)
 	} else {
@@ -80,7 +81,8 @@ func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
 		if time.Now().After(halfTime) {
 			return
 		}
-		reqs, resps = reqs[n:], resps[n:]
+		reqs = reqs[n:]
+		resps = resps[n:]
 		left := max(room.Load(), 0)
 		mean := max((before-left)/int64(n), 1)
 		n = min(max(int(left/mean), 1), waveGrowth*n, maxWaveKeys)
@@ -115,7 +117,8 @@ func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte, room *respons
 			}
 			continue
 		}
-		started, deadlines = append(started, req), append(deadlines, deadline)
+		started = append(started, req)
+		deadlines = append(deadlines, deadline)
 		answers = append(answers, func(resp []byte) {
 			if room.take(resp) {
 				resps[i] = bytes.Clone(resp) // it is valid only during this call
@@ -155,11 +158,13 @@ func (n *Node) serveOps(ctx context.Context, reqs, resps [][]byte, room *respons
 func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *responseRoom) {
 	var others [][]byte
 	var otherIndexes, unsynced []int
-	strictest, start := lsm.NoSync, time.Now()
+	strictest := lsm.NoSync
+	start := time.Now()
 	for i, req := range reqs {
 		op, err := wire.DecodeOp(req)
 		if err != nil || op.Kind != wire.KindWrite || op.HasContext || n.store.IsVersioned(op.Key) {
-			others, otherIndexes = append(others, req), append(otherIndexes, i)
+			others = append(others, req)
+			otherIndexes = append(otherIndexes, i)
 			continue
 		}
 		requested := op.Durability
@@ -168,7 +173,8 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *respons
 			resps[i] = wire.AppendOpError(nil, err, false)
 			continue
 		}
-		if resps[i], err = n.runOp(ctx, &op, nil); err != nil || requested == lsm.NoSync {
+		resps[i], err = n.runOp(ctx, &op, nil)
+		if err != nil || requested == lsm.NoSync {
 			n.countOp(wire.KindWrite, start, err)
 			continue
 		}

@@ -80,7 +80,8 @@ func (s evictionStore) Partitions() []ring.Partition {
 
 func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last ring.Partition,
 	visit func(eviction.Record) error) error {
-	headBytes, end := len(s.objectKey(0, nil)), replica.PrefixEnd(s.objectKey(last, prefix))
+	headBytes := len(s.objectKey(0, nil))
+	end := replica.PrefixEnd(s.objectKey(last, prefix))
 	var page []eviction.Record
 	collect := func(k, object []byte) bool {
 		key := bytes.Clone(k[headBytes:])

@@ -67,7 +67,8 @@ func newPageSlots(m *budget.Memory) *semaphore.Weighted {
 
 // page is readPage within the budget.
 func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
-	began, isFull := time.Now(), false
+	began := time.Now()
+	isFull := false
 	out, err := n.inPageSlot(ctx, dst, func() (out []byte, err error) {
 		out, isFull, err = n.readPage(ctx, r, dst, op)
 		return out, err

@@ -81,7 +81,8 @@ func (n *Node) UpdateShared(ctx context.Context, fn func(t *Txn) (callers int, e
 	if err := n.checkTransaction(); err != nil {
 		return err
 	}
-	start, callers := time.Now(), 0
+	start := time.Now()
+	callers := 0
 	err := n.store.Update(ctx, func(t *Txn) (err error) {
 		callers, err = fn(t)
 		return err

@@ -71,7 +71,8 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		return known, nil, nil
 	default:
 		first := ring.Found(o.Placement, clusterID(o.Authority, o.Placement, o.Policies), o.Buckets)
-		first.Level, first.Users = max(first.Level, o.level), o.users
+		first.Level = max(first.Level, o.level)
+		first.Users = o.users
 		first.Settings = o.settings
 		first.Replicas = max(first.Replicas, o.Replicas)
 		if err := replica.CheckLinearizableBuckets(EngineStore{DB: db}, first.Rules()); err != nil {

@@ -48,7 +48,8 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 		resp = wire.UsersResponse{Enabled: p.Enabled(), Version: p.Version(),
 			Caller: new(caller.Identity())}
 		if caller.AllowAdmin() == nil {
-			resp.Count, resp.Admins = p.Len(), p.Admins()
+			resp.Count = p.Len()
+			resp.Admins = p.Admins()
 		}
 	}
 	n.ops[wire.KindUsers].Record(time.Since(start), err == nil)
@@ -116,7 +117,8 @@ func (m memberUsers) policy() (*access.Policy, error) {
 // hold up the control shard.
 func (m memberUsers) change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
 	err error) {
-	c, left := m.c, min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
+	c := m.c
+	left := min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
 	if err := c.closed(); err != nil {
 		return resp, err
 	}
@@ -144,7 +146,8 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 // logStaleUsers logs when the node starts or stops refusing clients for lack of the current users.
 // It returns the argument for the next call.
 func (c *Cluster) logStaleUsers(wasStale bool) (isStale bool) {
-	switch isStale = c.node.Guard().Stale(); {
+	isStale = c.node.Guard().Stale()
+	switch {
 	case isStale && !wasStale:
 		c.options.Logger.Warn("refusing clients until this node has received the current users " +
 			"from another member")

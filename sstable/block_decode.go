@@ -86,9 +86,11 @@ func (b *block) decodeHeader(data []byte, ends *entryEnds) (reason string) {
 		return "block is shorter than its header"
 	}
 
-	width, flags := 2, byte(0)
+	width := 2
+	flags := byte(0)
 	if len(data) > 0xffff {
-		width, flags = 4, offsetsWide
+		width = 4
+		flags = offsetsWide
 	}
 	if data[6] != flags || data[7] != 0 {
 		return "unknown flags in block header"

@@ -28,14 +28,17 @@ type stagedEntry struct {
 }
 
 func (b *blockWriter) reset() {
-	b.staged, b.entries, b.omitted = b.staged[:0], b.entries[:0], 0
+	b.staged = b.staged[:0]
+	b.entries = b.entries[:0]
+	b.omitted = 0
 }
 
 // sizeWith estimates the payload size after adding an entry whose key and value total full bytes,
 // and whose key shares common bytes with the previous key.
 func (b *blockWriter) sizeWith(trailer uint64, full, common int) int64 {
 	seq := trailer >> 8
-	n, prefix := len(b.entries)+1, min(b.prefix, common)
+	n := len(b.entries) + 1
+	prefix := min(b.prefix, common)
 	delta := uvarintLen((max(b.maxSeq, seq) - min(b.minSeq, seq)) << 3)
 	return int64(blockHeaderBytes+prefix+len(b.staged)+full) + b.omitted +
 		int64(n)*int64(3+delta-prefix)
@@ -57,7 +60,9 @@ func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 	seq := k.Trailer >> 8
 	if len(b.entries) == 0 {
 		b.prefix = min(len(k.User), 0xffff)
-		b.minSeq, b.maxSeq, b.run = seq, seq, 0
+		b.minSeq = seq
+		b.maxSeq = seq
+		b.run = 0
 	} else {
 		b.prefix = min(b.prefix, common)
 		b.minSeq, b.maxSeq = min(b.minSeq, seq), max(b.maxSeq, seq)
@@ -89,7 +94,8 @@ func (b *blockWriter) addSuffix(k Key, value []byte) []byte {
 func (b *blockWriter) all(yield func(k Key, value []byte) bool) {
 	rest := b.staged
 	for _, e := range b.entries {
-		key, full := e.key-e.omitted, e.full-e.omitted
+		key := e.key - e.omitted
+		full := e.full - e.omitted
 		b.lastKey = append(append(b.lastKey[:0], b.staged[:e.omitted]...), rest[:key]...)
 		if !yield(Key{b.lastKey, e.trailer}, rest[key:full]) {
 			return
@@ -100,26 +106,34 @@ func (b *blockWriter) all(yield func(k Key, value []byte) bool) {
 
 // append appends the payload of the block: see the package comment.
 func (b *blockWriter) append(p []byte) []byte {
-	le, start := binary.LittleEndian, len(p)
-	n, prefix := len(b.entries), b.prefix
+	le := binary.LittleEndian
+	start := len(p)
+	n := len(b.entries)
+	prefix := b.prefix
 	header := blockHeaderBytes + prefix
-	width, flags, size := 2, byte(0), header+2*n
+	width := 2
+	flags := byte(0)
+	size := header + 2*n
 	at := 0
 	for i := range b.entries {
 		e := &b.entries[i]
 		size += int(e.full) - prefix + b.overhead(e)
 	}
 	if size > 0xffff {
-		width, flags, size = 4, offsetsWide, size+2*n
+		width = 4
+		flags = offsetsWide
+		size += 2 * n
 	}
 	p = grow(p, size)
 	out := p[start:]
 	le.PutUint32(out, uint32(n))
 	le.PutUint16(out[4:], uint16(prefix))
-	out[6], out[7] = flags, 0
+	out[6] = flags
+	out[7] = 0
 	le.PutUint64(out[8:], b.minSeq)
 	copy(out[blockHeaderBytes:], b.staged[:prefix])
-	ends, w := out[header:header+width*n], header+width*n
+	ends := out[header : header+width*n]
+	w := header + width*n
 	for i := range b.entries {
 		e := &b.entries[i]
 		w += binary.PutUvarint(out[w:], uint64(int(e.key)-prefix))

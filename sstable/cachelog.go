@@ -90,13 +90,15 @@ func (l *cacheLog) pendingBytes() int64 { return int64(l.tail - l.free) }
 func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 	for n := uint64(bytes); l.size > 0; {
 		offset = l.head - l.lap
-		limit, behind := l.extent, l.free < l.lap
+		limit := l.extent
+		behind := l.free < l.lap
 		if behind {
 			limit = l.free - l.prevLap
 		}
 		jump := uint64(0)
 		if len(l.pinned) > 0 && l.pinned[0].offset >= offset && l.pinned[0].offset < limit {
-			limit, jump = l.pinned[0].offset, l.pinned[0].size
+			limit = l.pinned[0].offset
+			jump = l.pinned[0].size
 		}
 		switch {
 		case limit-offset >= n:
@@ -113,7 +115,8 @@ func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 			l.extent = min(l.extent+extentStep, l.size)
 		default:
 			l.pad(limit - offset)
-			l.prevLap, l.lap = l.lap, l.head
+			l.prevLap = l.lap
+			l.lap = l.head
 		}
 	}
 	return 0, false

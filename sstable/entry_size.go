@@ -28,7 +28,8 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if i == x.blocks() {
 		return 0, 0
 	}
-	start, length := x.offsets[i], int(x.offsets[i+1]-x.offsets[i])
+	start := x.offsets[i]
+	length := int(x.offsets[i+1] - x.offsets[i])
 	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
 		largeBytes += blockPerSeparator * len(user)
 	}

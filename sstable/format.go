@@ -91,7 +91,8 @@ type footer struct {
 }
 
 func appendFooter(p []byte, f footer) []byte {
-	le, start := binary.LittleEndian, len(p)
+	le := binary.LittleEndian
+	start := len(p)
 	p = le.AppendUint64(p, f.id.UID)
 	p = le.AppendUint64(p, f.id.Num)
 	for _, s := range [...]section{f.filter, f.index, f.properties} {
@@ -128,7 +129,8 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 			return f, "footer refers to a section outside the file"
 		}
 	}
-	f.probes, f.fileBytes = le.Uint32(p[92:]), le.Uint64(p[96:])
+	f.probes = le.Uint32(p[92:])
+	f.fileBytes = le.Uint64(p[96:])
 	f.seq = Seq(le.Uint64(p[104:]))
 	switch {
 	case f.fileBytes != size:

@@ -119,7 +119,8 @@ func Head(p []byte) uint64 {
 
 // lowerBound returns the first i with heads[i] >= h.
 func lowerBound(heads []uint64, h uint64) int {
-	lo, n := 0, len(heads)
+	lo := 0
+	n := len(heads)
 	for n > 0 {
 		half := n >> 1
 		next := lo
@@ -127,7 +128,8 @@ func lowerBound(heads []uint64, h uint64) int {
 			next = lo + half + 1
 			half = n - half - 1
 		}
-		lo, n = next, half
+		lo = next
+		n = half
 	}
 	return lo
 }
@@ -155,7 +157,8 @@ func appendSeparator(p, last, next []byte) []byte {
 
 // CommonPrefix returns the length of the longest common prefix.
 func CommonPrefix(a, b []byte) int {
-	n, i := min(len(a), len(b)), 0
+	n := min(len(a), len(b))
+	i := 0
 	for i+8 <= n && binary.LittleEndian.Uint64(a[i:]) == binary.LittleEndian.Uint64(b[i:]) {
 		i += 8
 	}
@@ -173,7 +176,9 @@ type indexBuilder struct {
 }
 
 func (b *indexBuilder) reset() {
-	b.keys, b.ends, b.lengths = b.keys[:0], b.ends[:0], b.lengths[:0]
+	b.keys = b.keys[:0]
+	b.ends = b.ends[:0]
+	b.lengths = b.lengths[:0]
 }
 
 // add records a block of length stored bytes, trailer included, that ends with user key last; next
@@ -205,7 +210,8 @@ func (b *indexBuilder) tooLarge() bool { return uint64(len(b.keys)) > math.MaxUi
 // append appends the section: u32 blocks, u32 prefix length, prefix, u32 stored length of each
 // block, u32 end of each separator, separators without the prefix.
 func (b *indexBuilder) append(p []byte) []byte {
-	le, n := binary.LittleEndian, len(b.ends)
+	le := binary.LittleEndian
+	n := len(b.ends)
 	first, last := b.keys[:b.ends[0]], b.keys[:b.ends[n-1]]
 	if n > 1 {
 		last = last[b.ends[n-2]:]
@@ -235,19 +241,23 @@ func decodeIndex(p []byte) (x index, reason string) {
 	if len(p) < indexHeaderBytes {
 		return x, "index is shorter than its header"
 	}
-	n, prefix := uint64(le.Uint32(p)), uint64(le.Uint32(p[4:]))
+	n := uint64(le.Uint32(p))
+	prefix := uint64(le.Uint32(p[4:]))
 	p = p[indexHeaderBytes:]
 	if n == 0 || prefix > MaxKeyBytes || prefix+8*n > uint64(len(p)) {
 		return x, "index is shorter than its entries"
 	}
 	x.prefix = bytes.Clone(p[:prefix])
-	lengths, ends := p[prefix:prefix+4*n], p[prefix+4*n:prefix+8*n]
+	lengths := p[prefix : prefix+4*n]
+	ends := p[prefix+4*n : prefix+8*n]
 	x.keys = slices.Clone(p[prefix+8*n:])
-	x.heads, x.ends = make([]uint64, n), make([]uint32, n)
+	x.heads = make([]uint64, n)
+	x.ends = make([]uint32, n)
 	x.offsets = make([]uint64, n+1)
 	var end uint32
 	for i := range x.heads {
-		e, l := le.Uint32(ends[4*i:]), le.Uint32(lengths[4*i:])
+		e := le.Uint32(ends[4*i:])
+		l := le.Uint32(lengths[4*i:])
 		if e < end || uint64(e) > uint64(len(x.keys)) || uint64(e-end)+prefix > MaxKeyBytes {
 			return x, "invalid separator in index"
 		}

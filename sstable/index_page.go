@@ -16,7 +16,9 @@ import (
 // appendIndexPage appends the compact form of an index page with the given number of blocks. stored
 // is the concatenation of its extents.
 func appendIndexPage(p, stored []byte, blocks int, keysStart uint32) []byte {
-	le, ends, keys := binary.LittleEndian, stored[4*blocks:], stored[8*blocks:]
+	le := binary.LittleEndian
+	ends := stored[4*blocks:]
+	keys := stored[8*blocks:]
 	separator := func(i int) []byte {
 		start := keysStart
 		if i > 0 {

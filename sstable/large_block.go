@@ -21,7 +21,8 @@ const (
 // largeHead returns the part of a large block's payload that precedes its value. The format is that
 // of blockWriter.append.
 func (b *blockWriter) largeHead(valueBytes int) (head []byte) {
-	le, e := binary.LittleEndian, &b.entries[0]
+	le := binary.LittleEndian
+	e := &b.entries[0]
 	suffix := b.staged[b.prefix:]
 	head = le.AppendUint32(head, 1)
 	head = le.AppendUint16(head, uint16(b.prefix))
@@ -51,7 +52,8 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 			bodyBytes += len(w.packer.body(piece))
 		}
 		if w.packer.isWorthwhile(size, bodyBytes) {
-			stored, kind = w.compress(stored, size, bodyBytes), w.packer.kind
+			stored = w.compress(stored, size, bodyBytes)
+			kind = w.packer.kind
 		}
 	}
 	var sum xxhash.Digest

@@ -59,7 +59,8 @@ func (it *TableIter) evictValue() (stored, plain []byte) {
 	if len(s.stored) > it.o.ReadaheadBytes { // otherwise it may hold further blocks
 		stored = s.stored
 		s.stored = nil
-		it.windowFrom, it.windowTo = 0, 0
+		it.windowFrom = 0
+		it.windowTo = 0
 	}
 	return stored, plain
 }
@@ -85,6 +86,7 @@ func (it *TableIter) releaseLargeBuffers() {
 	// A buffer that is large because of the readahead is kept.
 	if n := max(cap(s.stored), cap(s.plain)); n > maxScratchBytes && n > 2*it.o.ReadaheadBytes {
 		s.trim()
-		it.windowFrom, it.windowTo = 0, 0
+		it.windowFrom = 0
+		it.windowTo = 0
 	}
 }

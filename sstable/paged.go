@@ -72,7 +72,8 @@ func (d *directory) extents(page int) [3]section {
 	from, to := d.indexPages[page], d.indexPages[page+1]
 	column := 4 * uint64(d.indexPages[len(d.indexPages)-1].firstBlock)
 	start := uint64(indexHeaderBytes + len(d.top.prefix))
-	first, length := 4*uint64(from.firstBlock), 4*uint64(to.firstBlock-from.firstBlock)
+	first := 4 * uint64(from.firstBlock)
+	length := 4 * uint64(to.firstBlock-from.firstBlock)
 	return [3]section{
 		{offset: start + first, length: length},
 		{offset: start + column + first, length: length},
@@ -165,8 +166,10 @@ func pageSum(page []byte) uint32 { return uint32(checksum(page, 0, 0)) }
 
 // divide divides an index into pages.
 func (d *directory) divide(x *index) {
-	top, page := &d.top, indexPage{}
-	top.prefix, top.offsets = x.prefix, []uint64{0}
+	top := &d.top
+	page := indexPage{}
+	top.prefix = x.prefix
+	top.offsets = []uint64{0}
 	d.indexPages = []indexPage{page}
 	for i, end := range x.ends {
 		next := uint32(i + 1)
@@ -299,7 +302,8 @@ func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMod
 func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
-	skipsFilter, matches := r.paged.hitStreak.Load() >= skipFilterStreak, true
+	skipsFilter := r.paged.hitStreak.Load() >= skipFilterStreak
+	matches := true
 	if !skipsFilter {
 		matches, err = r.filterMatches(hash, mode)
 	}
@@ -368,7 +372,8 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 		mode = readNoFill
 	}
 	var d *directory
-	if d, it.err = it.r.directory(mode); it.err != nil {
+	d, it.err = it.r.directory(mode)
+	if it.err != nil {
 		return false
 	}
 	page := min(find(d), d.top.blocks()-1)
@@ -376,7 +381,8 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 		return true
 	}
 	it.unpin()
-	it.windowFrom, it.windowTo = 0, 0
+	it.windowFrom = 0
+	it.windowTo = 0
 	it.x = &it.page
 	it.err = it.r.loadIndexPage(d, page, nil, mode, it.x)
 	return it.err == nil

@@ -133,7 +133,8 @@ func appendNonzero(b []byte, tag, v uint64) []byte {
 // decodeProperties parses a section whose checksum was verified. It copies what it keeps. The
 // reason is empty on success.
 func decodeProperties(b []byte) (p Properties, reason string) {
-	last, known := uint64(0), 0
+	last := uint64(0)
+	known := 0
 	p.Raw = true
 	for len(b) > 0 {
 		tag, n := uvarint(b)

@@ -33,7 +33,8 @@ func (it *TableIter) Sample(offset uint64) (Key, error) {
 	if !it.load(i, false) {
 		return Key{}, it.err
 	}
-	b, start := it.block, it.offsetOf(i)
+	b := it.block
+	start := it.offsetOf(i)
 	position := (offset - start) * uint64(len(b.data)) / (it.offsetOf(i+1) - start)
 	entry := 0
 	for uint32(b.searchWord(entry+1)) <= uint32(position) {

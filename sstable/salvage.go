@@ -85,14 +85,19 @@ func NewSalvager(f io.ReaderAt, size int64, id ID, known *Meta, lost func(Lost))
 
 // setMeta records the table's metadata.
 func (s *Salvager) setMeta(m Meta) {
-	s.meta, s.known = m, true
-	s.entries, s.from, s.to = m.Entries, m.Smallest.User, m.Largest.User
+	s.meta = m
+	s.known = true
+	s.entries = m.Entries
+	s.from = m.Smallest.User
+	s.to = m.Largest.User
 }
 
 // Meta returns the table's metadata. If ok is false, at most Num, UID and Ingested are known.
 func (s *Salvager) Meta() (m Meta, ok bool) {
 	m = s.meta
-	m.Num, m.UID, m.Ingested = s.r.id.Num, s.r.id.UID, s.r.stamp.seq != 0
+	m.Num = s.r.id.Num
+	m.UID = s.r.id.UID
+	m.Ingested = s.r.stamp.seq != 0
 	return m, s.known
 }
 
@@ -188,7 +193,8 @@ func (s *Salvager) withoutFooter(reason string) error {
 // must still match their own checksums.
 func guessFooter(p []byte, end int64) (f footer) {
 	le := binary.LittleEndian
-	f.id, f.seq = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}, Seq(le.Uint64(p[104:]))
+	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}
+	f.seq = Seq(le.Uint64(p[104:]))
 	for i, s := range [...]*section{&f.filter, &f.index, &f.properties} {
 		q := p[16+24*i:]
 		*s = section{le.Uint64(q), le.Uint64(q[8:]), le.Uint64(q[16:])}
@@ -220,7 +226,8 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 	}
 	if p != nil {
 		if x, reason := decodeIndex(p); reason == "" {
-			s.index, s.footerTrusted = &x, true
+			s.index = &x
+			s.footerTrusted = true
 			s.dataEnd = int64(x.offsets[x.blocks()])
 		} else {
 			s.noteHarmless(int64(foot.index.offset), reason)
@@ -300,7 +307,8 @@ func (s *Salvager) Err() error { return s.err }
 func (s *Salvager) set() {
 	suffix, trailer, value := s.block.entry(s.entry)
 	s.key = append(append(s.key[:0], s.block.commonPrefix()...), suffix...)
-	s.trailer, s.value = trailer, value
+	s.trailer = trailer
+	s.value = value
 }
 
 // nextBlock positions the Salvager before the first entry of the next valid block.
@@ -335,7 +343,8 @@ func (s *Salvager) nextBlock() bool {
 func (s *Salvager) nextIndexed() bool {
 	x := s.index
 	for ; s.next < x.blocks(); s.next++ {
-		off, n := int64(x.offsets[s.next]), int64(x.offsets[s.next+1]-x.offsets[s.next])
+		off := int64(x.offsets[s.next])
+		n := int64(x.offsets[s.next+1] - x.offsets[s.next])
 		if off+n > s.size {
 			s.startGap(off, n, "the block extends past the end of the file")
 		} else if reason := s.open(off, n); reason != "" {
@@ -376,7 +385,9 @@ func (s *Salvager) open(off, n int64) (reason string) {
 // ordered reports whether the entries of b ascend and follow the last entry returned. Callers that
 // merge salvaged tables rely on this order.
 func (s *Salvager) ordered(b *block) bool {
-	last, trailer, started := s.key, s.trailer, s.started
+	last := s.key
+	trailer := s.trailer
+	started := s.started
 	for i := range b.entries() {
 		suffix, t, _ := b.entry(i)
 		user := append(append(s.order[i&1][:0], b.commonPrefix()...), suffix...)
@@ -384,7 +395,9 @@ func (s *Salvager) ordered(b *block) bool {
 		if started && Compare(Key{last, trailer}, Key{user, t}) >= 0 {
 			return false
 		}
-		last, trailer, started = user, t, true
+		last = user
+		trailer = t
+		started = true
 	}
 	s.started = true
 	return true
@@ -445,7 +458,8 @@ func (w *window) holds(off int64, n int) bool {
 func (w *window) view(off int64, n int) ([]byte, error) {
 	if !w.holds(off, n) {
 		size := int(min(int64(max(n, w.step)), w.size-off))
-		w.buf, w.off = resize(w.buf, size), off
+		w.buf = resize(w.buf, size)
+		w.off = off
 		if err := readFull(w.f, w.buf, w.num, off); err != nil {
 			w.buf = w.buf[:0]
 			return nil, err

@@ -128,7 +128,9 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 // not a plausible block header.
 func lastEndAt(p []byte) (at int64, width int) {
 	le := binary.LittleEndian
-	n, prefix, flags := int64(le.Uint32(p)), int64(le.Uint16(p[4:])), p[6]
+	n := int64(le.Uint32(p))
+	prefix := int64(le.Uint16(p[4:]))
+	flags := p[6]
 	if n == 0 || n > MaxBlockBytes/4 || flags > offsetsWide || p[7] != 0 || p[15] != 0 {
 		return 0, 0
 	}
@@ -175,7 +177,8 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		}
 	}
 	limit := min(end-off, int64(snappy.MaxEncodedLen(int(size)))+trailerBytes)
-	at, made := int64(used), int64(0)
+	at := int64(used)
+	made := int64(0)
 	for made < int64(size) {
 		if at+5+trailerBytes > limit && at+trailerBytes >= limit {
 			return 0
@@ -190,7 +193,8 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		if stored == 0 || back > made || produced > int64(size)-made {
 			return 0
 		}
-		at, made = at+stored, made+produced
+		at += stored
+		made += produced
 		if at+trailerBytes > limit {
 			return 0
 		}
@@ -229,17 +233,23 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		if len(p) < 2 {
 			return 0, 0, 0
 		}
-		stored, made, back = 2, 4+int64(p[0]>>2&7), int64(p[0]>>5)<<8|int64(p[1])
+		stored = 2
+		made = 4 + int64(p[0]>>2&7)
+		back = int64(p[0]>>5)<<8 | int64(p[1])
 	case 2:
 		if len(p) < 3 {
 			return 0, 0, 0
 		}
-		stored, made, back = 3, 1+int64(p[0]>>2), int64(le.Uint16(p[1:]))
+		stored = 3
+		made = 1 + int64(p[0]>>2)
+		back = int64(le.Uint16(p[1:]))
 	default:
 		if len(p) < 5 {
 			return 0, 0, 0
 		}
-		stored, made, back = 5, 1+int64(p[0]>>2), int64(le.Uint32(p[1:]))
+		stored = 5
+		made = 1 + int64(p[0]>>2)
+		back = int64(le.Uint32(p[1:]))
 	}
 	if back == 0 {
 		return 0, 0, 0

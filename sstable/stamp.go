@@ -88,9 +88,12 @@ func (e *External) Stamp(f io.WriterAt, num uint64, seq Seq) (Meta, error) {
 	if seq == 0 || seq > SeqMax {
 		return Meta{}, fmt.Errorf("stamp SSTable %d: invalid sequence number %d", num, seq)
 	}
-	foot, m := e.foot, e.meta
-	foot.id, foot.seq = ID{num, e.foot.id.UID ^ stampMask(num, seq)}, seq
-	m.Num, m.UID = foot.id.Num, foot.id.UID
+	foot := e.foot
+	m := e.meta
+	foot.id = ID{num, e.foot.id.UID ^ stampMask(num, seq)}
+	foot.seq = seq
+	m.Num = foot.id.Num
+	m.UID = foot.id.UID
 	stampOf(foot.id, seq).apply(&m)
 	return m, writeFooter(f, foot)
 }

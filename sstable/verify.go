@@ -120,7 +120,8 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 			return "key is missing from the bloom filter"
 		}
 	}
-	v.last, v.follows = key, true
+	v.last = key
+	v.follows = true
 	p.Entries++
 	p.RawBytes += uint64(len(key.User) + len(value))
 	p.MinSeq, p.MaxSeq = min(p.MinSeq, key.Seq()), max(p.MaxSeq, key.Seq())
@@ -138,11 +139,14 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 
 // compareProperties checks the table's properties against those of its blocks.
 func (v *verifier) compareProperties() error {
-	want, got := v.p, v.r.props
+	want := v.p
+	got := v.r.props
 	if v.r.filter.lines == 0 {
 		want.FilterKeys = got.FilterKeys
 	}
-	want.Num, want.UID, want.Bytes = got.Num, got.UID, got.Bytes
+	want.Num = got.Num
+	want.UID = got.UID
+	want.Bytes = got.Bytes
 	want.Largest = v.last
 	for i := uint64(1); i < propEnd; i++ {
 		if k := want.keyField(i); k != nil {

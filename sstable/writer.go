@@ -88,11 +88,16 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 		o.FilterBitsPerKey = defaultFilterBitsPerKey
 	}
 	o.FilterBitsPerKey = min(o.FilterBitsPerKey, maxFilterBitsPerKey)
-	w.w, w.o, w.err = to, o, nil
+	w.w = to
+	w.o = o
+	w.err = nil
 	w.block.reset()
 	w.index.reset()
-	w.hashes, w.out, w.offset = w.hashes[:0], w.out[:0], 0
-	w.last, w.trailer = nil, 0
+	w.hashes = w.hashes[:0]
+	w.out = w.out[:0]
+	w.offset = 0
+	w.last = nil
+	w.trailer = 0
 	w.largeLength = 0
 	w.expiry = w.expiry[:0]
 	w.props = Properties{Meta: Meta{Num: o.Num, UID: o.UID, Raw: !o.Compress}}
@@ -126,9 +131,12 @@ func (w *Writer) Add(k Key, value []byte) error {
 			return w.err
 		}
 	}
-	p, seq := &w.props, k.Seq()
+	p := &w.props
+	seq := k.Seq()
 	if p.Entries == 0 {
-		p.Smallest, p.MinSeq, newKey = k.Clone(), seq, true
+		p.Smallest = k.Clone()
+		p.MinSeq = seq
+		newKey = true
 	}
 	if !newKey {
 		p.Shadowed++

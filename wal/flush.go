@@ -115,7 +115,8 @@ func (w *Writer) wait(p Pos, sync bool) error {
 // Only one flush runs at a time, because overlapping syncs gain nothing. Two concurrent syncs, on
 // one descriptor or two, took 175 us each, compared with 95 us for a single one.
 func (w *Writer) leadLocked() {
-	w.flushing, w.gathering = true, true
+	w.flushing = true
+	w.gathering = true
 	w.gen++
 	gen := w.gen
 	w.gatherLocked()
@@ -212,8 +213,11 @@ func (w *Writer) takeLocked() group {
 		trim:     w.trim,
 	}
 	w.trim = nil
-	w.parts, w.spareParts = w.spareParts[:0], nil
-	w.gathering, w.taken, w.syncing = false, g.end, g.sync
+	w.parts = w.spareParts[:0]
+	w.spareParts = nil
+	w.gathering = false
+	w.taken = g.end
+	w.syncing = g.sync
 	return g
 }
 
@@ -344,7 +348,8 @@ func (s *segment) sync(g *group) error {
 	if err := s.file.Sync(); err != nil {
 		return fmt.Errorf("sync log segment %d: %w", s.Segment, err)
 	}
-	s.dirty, s.hasSynced = false, true
+	s.dirty = false
+	s.hasSynced = true
 	g.syncs++
 	return nil
 }

@@ -234,7 +234,8 @@ func (r *Reader) Resync() bool {
 	if r.ended || r.err != nil {
 		return false
 	}
-	low, start := r.pos, r.off
+	low := r.pos
+	start := r.off
 	if low == NoPos {
 		low = r.floor
 	}
@@ -256,7 +257,8 @@ func (r *Reader) Resync() bool {
 		if h == (frameHeader{}) || !r.fits(h, off) {
 			continue
 		}
-		if budget -= h.payload; budget < 0 && h.payload > resyncSmallBytes {
+		budget -= h.payload
+		if budget < 0 && h.payload > resyncSmallBytes {
 			continue
 		}
 		if r.accept(h, off) {

@@ -145,7 +145,8 @@ func (c *recovery) replay(i int) error {
 		}
 		c.pos = f.End()
 	}
-	c.stopped, c.ended = c.r.Offset(), c.r.ended
+	c.stopped = c.r.Offset()
+	c.ended = c.r.ended
 	return c.r.Err()
 }
 
@@ -159,7 +160,8 @@ func (c *recovery) checkTail() error {
 	}
 	c.res.End = c.pos
 	if len(c.segs) > 0 {
-		c.res.Segment, c.res.Offset = c.segs[max(c.at, 0)].Number, c.stopped
+		c.res.Segment = c.segs[max(c.at, 0)].Number
+		c.res.Offset = c.stopped
 	}
 	if c.pos == NoPos {
 		c.res.End = c.unreplayed.high // never reuse a position
@@ -177,7 +179,9 @@ func (c *recovery) scanUnreplayed(i int) error {
 		r.floor = c.pos
 	}
 	if i == c.at {
-		r.off, r.pos, r.ended = c.stopped, c.pos, c.ended
+		r.off = c.stopped
+		r.pos = c.pos
+		r.ended = c.ended
 	}
 	if err := c.countTornFrame(); err != nil {
 		return err
@@ -221,12 +225,16 @@ func (c *recovery) recordFrame(f Frame) {
 	}
 	w := &c.unreplayed
 	if !w.any || f.Pos < w.low {
-		w.low, w.lowest, w.below = f.Pos, c.r.seg.Number, f.Offset-HeaderBytes
+		w.low = f.Pos
+		w.lowest = c.r.seg.Number
+		w.below = f.Offset - HeaderBytes
 	}
 	w.any = true
 	w.high = max(w.high, f.End())
 	if f.Durable > w.durable {
-		w.durable, w.segment, w.offset = f.Durable, c.r.seg.Number, f.Offset
+		w.durable = f.Durable
+		w.segment = c.r.seg.Number
+		w.offset = f.Offset
 	}
 }
 
@@ -241,7 +249,8 @@ func (c *recovery) checkLoss() error {
 	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}
 	if w.lowest != e.Segment && c.pos != NoPos && w.low-c.pos < Pos(w.below) {
 		// The lost data was at the start of a later segment.
-		e.Segment, e.Offset = w.lowest, HeaderBytes
+		e.Segment = w.lowest
+		e.Offset = HeaderBytes
 	}
 	place := "the start of the log is missing"
 	if c.pos != NoPos {

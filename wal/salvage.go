@@ -63,7 +63,8 @@ type salvage struct {
 
 // limits returns, for each segment, the position from which a later segment or end supersedes it.
 func (s *salvage) limits(end Pos) ([]Pos, error) {
-	limits, low := make([]Pos, len(s.segs)), end
+	limits := make([]Pos, len(s.segs))
+	low := end
 	for i := len(s.segs) - 1; i >= 0; i-- {
 		limits[i] = low
 		if err := s.open(i); err != nil {
@@ -108,7 +109,9 @@ func (s *salvage) segment(i int, limit Pos) error {
 			}
 		}
 		s.durable = max(s.durable, f.Durable)
-		s.pos, s.at, s.stopped = f.End(), i, s.r.Offset()
+		s.pos = f.End()
+		s.at = i
+		s.stopped = s.r.Offset()
 		if err := s.fn(s.segs[i].Number, f); err != nil {
 			return err
 		}
@@ -131,7 +134,8 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 		}
 		return here, true // the missing data fits within this segment
 	}
-	here.Segment, here.Offset = s.segs[s.at].Number, s.stopped
+	here.Segment = s.segs[s.at].Number
+	here.Offset = s.stopped
 	return here, true
 }
 

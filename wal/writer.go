@@ -121,7 +121,8 @@ func NewWriter(f File, h Header, start Pos) *Writer {
 // stands for a recovered log that cannot be continued yet.
 func NewFailedWriter(end Pos, err error) *Writer {
 	w := NewWriter(nil, Header{}, end)
-	w.err, w.closed = err, true
+	w.err = err
+	w.closed = true
 	return w
 }
 
@@ -292,7 +293,8 @@ func (w *Writer) Close() error {
 			files = append(files, p.seg)
 		}
 	}
-	seg, at := w.seg, w.end
+	seg := w.seg
+	at := w.end
 	w.mu.Unlock()
 	if closed {
 		return err

@@ -161,9 +161,11 @@ func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 		rates = append(rates, rate)
 	}
 	for i, engine := range engines {
-		color, weight := "#9aa4af", "normal"
+		color := "#9aa4af"
+		weight := "normal"
 		if engine == "kvd" {
-			color, weight = "#0969da", "bold"
+			color = "#0969da"
+			weight = "bold"
 		}
 		y := top + i*rowHeight
 		width := int(math.Round(barWidth * rates[i] / cmp.Or(slices.Max(rates), 1)))

@@ -114,7 +114,8 @@ func (r Run) Measure(e Engine) (Result, error) {
 }
 
 func (w *runner) phase() (r Result, err error) {
-	batches, before := float64(int(w.Share*float64(w.loaded))/w.batch), w.engine.Stats()
+	batches := float64(int(w.Share*float64(w.loaded)) / w.batch)
+	before := w.engine.Stats()
 	for i := 0; i < int(batches) && err == nil; i++ {
 		for range w.batch {
 			err = errors.Join(err, w.write())
@@ -187,7 +188,8 @@ func (w *runner) churnKey(n int) []byte {
 
 // reloadTenant writes the next key of a tenant. Before the first one, it deletes all of them.
 func (w *runner) reloadTenant() (err error) {
-	i, size := w.step%w.loaded, w.loaded/tenants
+	i := w.step % w.loaded
+	size := w.loaded / tenants
 	if i%size == 0 {
 		err = w.engine.DeleteRange(key(i, 0), key(i+size, 0))
 		w.live -= size

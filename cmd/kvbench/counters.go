@@ -24,7 +24,8 @@ func (c *counters) since(now lsm.Metrics) []bench.Stat {
 		list = append(list, bench.Stat{Name: name, Value: fmt.Sprintf(format, args...)})
 	}
 	if records := now.Log.Records - was.Log.Records; records > 0 {
-		frames, syncs := now.Log.Frames-was.Log.Frames, now.Log.Syncs-was.Log.Syncs
+		frames := now.Log.Frames - was.Log.Frames
+		syncs := now.Log.Syncs - was.Log.Syncs
 		add("log", "%d records, %d writes, %d syncs", records, frames, syncs)
 		if syncs > 0 {
 			add("records per sync", "%.1f", float64(records)/float64(syncs))

@@ -61,7 +61,8 @@ func dialNode(ctx context.Context, addr string, d lsm.Durability,
 		return nil, err
 	}
 	n := &node{ctx: ctx, client: c, durability: d, counters: &counters{}}
-	if n.counters.last, err = n.metrics(); err != nil {
+	n.counters.last, err = n.metrics()
+	if err != nil {
 		return nil, errors.Join(err, n.Close())
 	}
 	return n, nil

@@ -121,7 +121,8 @@ func (m *session) workload(ctx context.Context, name string) error {
 
 func (m *session) spec(name string) bench.Spec {
 	// In a Spec, 0 selects the default, and a negative number means zero.
-	ratio, valueBytes := cmp.Or(m.readRatio, -1), cmp.Or(m.valueBytes, -1)
+	ratio := cmp.Or(m.readRatio, -1)
+	valueBytes := cmp.Or(m.valueBytes, -1)
 	spec := bench.Spec{
 		Workload: name, Keys: uint64(m.keys), KeyBytes: m.keyBytes, ValueBytes: valueBytes,
 		Workers: m.workers, Duration: m.duration, Ops: uint64(m.ops), Rate: m.rate,
@@ -133,7 +134,8 @@ func (m *session) spec(name string) bench.Spec {
 	}
 	if w, _ := bench.WorkloadByName(name); w.Changes() {
 		// A linearizable write is always synced, and these workloads read nothing.
-		spec.Durability, spec.Ledger = durabilityNames[lsm.Sync], nil
+		spec.Durability = durabilityNames[lsm.Sync]
+		spec.Ledger = nil
 	}
 	return spec
 }
@@ -152,7 +154,10 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
 		"(--no-load skips this)\n", spec.Workload, m.keys.String())
 	name := spec.Workload
-	spec.Workload, spec.Ops, spec.Duration, spec.Rate = "fillrandom", 0, 0, 0
+	spec.Workload = "fillrandom"
+	spec.Ops = 0
+	spec.Duration = 0
+	spec.Rate = 0
 	spec.Workers = max(spec.Workers, 16)
 	if spec.Ledger != nil {
 		spec.Workers = min(spec.Workers, int(min(spec.Keys, 1<<14)))

@@ -45,7 +45,10 @@ type settings struct {
 }
 
 func (s *settings) addTo(f *pflag.FlagSet) {
-	s.keys, s.keyBytes, s.valueBytes, s.flags = 1_000_000, 16, 100, f
+	s.keys = 1_000_000
+	s.keyBytes = 16
+	s.valueBytes = 100
+	s.flags = f
 	f.SortFlags = false
 	f.StringVar(&s.target, "target", defaultTarget(),
 		"kvd://HOST[:PORT][,...][?OPTIONS] (the URL of the Go client; flags override its "+
@@ -161,7 +164,8 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 	var hasFill, hasOther, hasChanges, hasReads bool
 	for _, name := range names {
 		w, _ := bench.WorkloadByName(name)
-		hasFill, hasOther = hasFill || w.Fill, hasOther || !w.Fill
+		hasFill = hasFill || w.Fill
+		hasOther = hasOther || !w.Fill
 		hasChanges = hasChanges || w.Changes()
 		hasReads = hasReads || w.Share[bench.Read]+w.Share[bench.Scan] > 0
 	}
@@ -221,10 +225,12 @@ func (b *sizeFlag) Type() string   { return "size" }
 type countFlag uint64
 
 func (c *countFlag) Set(s string) error {
-	number, factor := s, 1.0
+	number := s
+	factor := 1.0
 	for suffix, f := range map[string]float64{"k": 1e3, "K": 1e3, "M": 1e6, "G": 1e9} {
 		if cut, ok := strings.CutSuffix(s, suffix); ok {
-			number, factor = cut, f
+			number = cut
+			factor = f
 		}
 	}
 	v, err := strconv.ParseFloat(number, 64)

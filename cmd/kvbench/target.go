@@ -28,9 +28,11 @@ func (s *settings) parseTarget() error {
 	}
 	scheme, hosts, hasScheme := strings.Cut(target, "://")
 	if !hasScheme {
-		scheme, hosts = "kvd", target
+		scheme = "kvd"
+		hosts = target
 	}
-	s.target, s.scheme = target, strings.ToLower(scheme)
+	s.target = target
+	s.scheme = strings.ToLower(scheme)
 	for addr := range strings.SplitSeq(strings.TrimSuffix(hosts, "/"), ",") {
 		addr = strings.TrimSpace(addr)
 		if s.scheme == "kvd" && (!strings.Contains(addr, ":") || strings.HasSuffix(addr, "]")) {

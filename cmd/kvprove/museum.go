@@ -143,7 +143,8 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 	if c.seed != "" {
 		cmd.Args = append(cmd.Args, "-sim.seed", c.seed)
 	}
-	cmd.Dir, cmd.Env = moduleFile(c.pkg), longFormEnv()
+	cmd.Dir = moduleFile(c.pkg)
+	cmd.Env = longFormEnv()
 	// The system tests build kvd themselves, and that binary must have the bug too.
 	cmd.Env = append(cmd.Env, "GOFLAGS="+os.Getenv("GOFLAGS")+" '-overlay="+overlayFile+"'")
 	cmd.WaitDelay = 5 * time.Second

@@ -161,7 +161,8 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 		cmd.Args = append(cmd.Args, "-budget", (budget / time.Duration(p.tests)).String())
 	}
 	seed := fmt.Sprint("KVD_TEST_SEED=", rand.Uint64N(1<<32)+1)
-	cmd.Dir, cmd.Env = moduleFile(p.pkg), append(longFormEnv(), seed)
+	cmd.Dir = moduleFile(p.pkg)
+	cmd.Env = append(longFormEnv(), seed)
 	// The logs of the nodes can follow a failed check, so the end of the output is not enough.
 	log, err := os.CreateTemp("", "kvprove-"+p.name+"-*.log")
 	if err != nil {
@@ -169,7 +170,8 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 	}
 	out := &scanner{counters: counters{}}
 	both := io.MultiWriter(out, log)
-	cmd.Stdout, cmd.Stderr = both, both
+	cmd.Stdout = both
+	cmd.Stderr = both
 	if err = errors.Join(cmd.Run(), log.Close()); err == nil || ctx.Err() != nil {
 		_ = os.Remove(log.Name()) // it is in the temporary directory
 	}
@@ -247,7 +249,8 @@ func (s *scanner) line(line string) {
 	if passLine.MatchString(line) {
 		s.passed++
 	}
-	if s.last = append(s.last, line); len(s.last) > tailLines {
+	s.last = append(s.last, line)
+	if len(s.last) > tailLines {
 		s.last = s.last[1:]
 	}
 }

@@ -129,7 +129,8 @@ func (x *seededBug) overlay(ctx context.Context, dir string) (string, error) {
 	}
 	// Requiring only one line of context keeps patches applicable for longer.
 	cmd := exec.CommandContext(ctx, "git", "apply", "-C1", "-")
-	cmd.Dir, cmd.Stdin = dir, strings.NewReader(string(x.patch))
+	cmd.Dir = dir
+	cmd.Stdin = strings.NewReader(string(x.patch))
 	// If dir is inside a repository, git would otherwise resolve the paths against its root.
 	cmd.Env = append(slices.Clone(os.Environ()), "GIT_CEILING_DIRECTORIES="+filepath.Dir(dir))
 	if out, err := cmd.CombinedOutput(); err != nil {

@@ -16,7 +16,8 @@ import (
 // A database into which the keys of a backup were written has a history of its own, because nothing
 // tells a successor from a copy.
 func Histories(all []Backup) (histories [][]Backup) {
-	sets, position := linkBackups(all), map[int]int{}
+	sets := linkBackups(all)
+	position := map[int]int{}
 	for i, b := range all {
 		first := sets.first(i)
 		if first == i {
@@ -38,7 +39,8 @@ func linkBackups(all []Backup) disjointSets {
 			firstComplete[sets.first(i)] = &all[i]
 		}
 	}
-	latest, hasReadable := map[string]int{}, false
+	latest := map[string]int{}
+	hasReadable := false
 	for i := range all {
 		b := &all[i]
 		isReadable := slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.Damaged })
@@ -59,7 +61,8 @@ func linkBackups(all []Backup) disjointSets {
 
 // linkByDatabase returns the sets of backups that are connected by the IDs of their databases.
 func linkByDatabase(all []Backup) disjointSets {
-	sets, latest := make(disjointSets, len(all)), map[string]int{}
+	sets := make(disjointSets, len(all))
+	latest := map[string]int{}
 	for i := range all {
 		sets[i] = i
 		// Two clusters with the same schedule can save parts under one timestamp. Such a backup

@@ -25,7 +25,9 @@ type Backup struct {
 // Missing returns the cluster members whose part is missing or corrupt, or does not belong to the
 // set that has the most parts; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
-	has, sizes, largest := map[string]bool{}, map[uint64]int{}, uint64(0)
+	has := map[string]bool{}
+	sizes := map[uint64]int{}
+	largest := uint64(0)
 	parts := b.ownParts()
 	for _, p := range parts {
 		if !p.Damaged {
@@ -139,7 +141,8 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 			all = append(all, Backup{Moment: moment})
 		}
 		b := &all[len(all)-1]
-		b.Parts, b.objects = append(b.Parts, p), append(b.objects, o)
+		b.Parts = append(b.Parts, p)
+		b.objects = append(b.objects, o)
 	}
 	slices.SortFunc(all, func(a, b Backup) int { return compareAge(&a, &b, byMoment) })
 	return all, nil

@@ -178,7 +178,8 @@ func (m *partFS) fetchLocked(f *File, at int64) *chunk {
 		return c
 	}
 	c := &chunk{done: make(chan struct{})}
-	m.chunks[key], m.lru = c, append(m.lru, key)
+	m.chunks[key] = c
+	m.lru = append(m.lru, key)
 	m.pending++
 	go m.fetch(key, c)
 	return c
@@ -228,7 +229,8 @@ func (f *partFile) ReadAt(p []byte, off int64) (n int, err error) {
 			return n, err
 		}
 		done := copy(p[n:], data[off%f.m.chunkBytes:])
-		n, off = n+done, off+int64(done)
+		n += done
+		off += int64(done)
 	}
 	return n, nil
 }

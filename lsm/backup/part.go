@@ -133,7 +133,9 @@ func parsePartName(name string) (moment time.Time, node string, ok bool) {
 func (p *Part) encode() ([]byte, error) {
 	var files bytes.Buffer
 	e := json.NewEncoder(&files)
-	p.Format, p.Count, p.Bytes = format, len(p.Files), 0
+	p.Format = format
+	p.Count = len(p.Files)
+	p.Bytes = 0
 	for i := range p.Files {
 		p.Bytes += p.Files[i].Bytes
 		if err := e.Encode(&p.Files[i]); err != nil {
@@ -189,7 +191,8 @@ func decode(data []byte) (p Part, err error) {
 func loadPart(ctx context.Context, s tier.Store, moment time.Time, node string) (
 	p Part, err error) {
 	o := tier.Object{Name: partName(moment, node)}
-	if o.Size, err = sizeOf(ctx, s, o.Name); err != nil {
+	o.Size, err = sizeOf(ctx, s, o.Name)
+	if err != nil {
 		return p, fmt.Errorf("read backup file list %s: %w", o.Name, err)
 	}
 	return readListedPart(ctx, s, o, true)

@@ -139,7 +139,8 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 		return nil, err
 	}
 	defer func() { _ = p.store.Delete(ctx, probe) }() // on failure, a later Prune deletes it
-	if p.marks, err = listPruneMarks(ctx, p.store); err != nil {
+	p.marks, err = listPruneMarks(ctx, p.store)
+	if err != nil {
 		return nil, err
 	}
 	index, err := listObjects(ctx, p.store, indexPrefix)
@@ -148,7 +149,8 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 	}
 	for range 2 {
 		var listed []tier.Object
-		if listed, p.now, err = listWithProbe(ctx, p.store, partsPrefix, probe); err != nil {
+		listed, p.now, err = listWithProbe(ctx, p.store, partsPrefix, probe)
+		if err != nil {
 			return nil, err
 		}
 		parts = append(parts, listed...)
@@ -205,7 +207,9 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 		case errors.Is(err, tier.ErrNotFound):
 			err = p.checkVanished(o)
 		case isUnreadable(err):
-			p.unreadable, c.isComplete, err = err, false, nil
+			p.unreadable = err
+			c.isComplete = false
+			err = nil
 		}
 		if err != nil {
 			return err
@@ -346,6 +350,7 @@ func (p *pruner) delete(ctx context.Context, name string) (isGone bool, err erro
 	if err == nil || errors.Is(err, tier.ErrAway) || ctx.Err() != nil {
 		return err == nil, err
 	}
-	p.refusals, p.refusal = p.refusals+1, err
+	p.refusals++
+	p.refusal = err
 	return false, nil
 }

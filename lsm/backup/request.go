@@ -134,7 +134,8 @@ func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 			return fmt.Errorf("%w: incomplete listing: it omits %s, which was just written",
 				tier.ErrAway, probe)
 		}
-		if now = o.Written; now.IsZero() {
+		now = o.Written
+		if now.IsZero() {
 			return errors.New("the object store lists objects without their modification times")
 		}
 		return nil

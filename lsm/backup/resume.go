@@ -200,7 +200,8 @@ func (t *restoreSource) AwaitReaders(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
-		total, idle = total+poll, idle+poll
+		total += poll
+		idle += poll
 		if t.inFlight.Load() > 0 || t.reads.Load() != before {
 			idle = 0
 		}

@@ -140,7 +140,8 @@ func retain(all []*candidate, keep int) {
 		slices.SortFunc(all, func(a, b *candidate) int {
 			return compareAge(b.Backup, a.Backup, estimate) // newest first
 		})
-		left, hasIntact := keep, false
+		left := keep
+		hasIntact := false
 		for _, c := range all {
 			c.isKept = c.isKept || left > 0 || (c.isIntact && !hasIntact)
 			hasIntact = hasIntact || c.isIntact

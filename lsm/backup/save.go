@@ -89,7 +89,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 		return nil, err
 	}
 	defer src.close()
-	p.Database, p.Whose = fmt.Sprintf("%016x", src.layout.DatabaseID), uint64(src.layout.Whose)
+	p.Database = fmt.Sprintf("%016x", src.layout.DatabaseID)
+	p.Whose = uint64(src.layout.Whose)
 	marks, err := listPruneMarks(ctx, s)
 	if err != nil {
 		return nil, err
@@ -112,7 +113,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	if err := u.scanStore(ctx, p, all); err != nil {
 		return nil, err
 	}
-	if p.Files, err = u.saveFiles(ctx); err != nil {
+	p.Files, err = u.saveFiles(ctx)
+	if err != nil {
 		return nil, err
 	}
 	if err := src.checkUnchanged(); err != nil {

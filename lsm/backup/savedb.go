@@ -75,7 +75,8 @@ func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 	defer os.RemoveAll(from.Dir) // if this fails, the next call reports it
 	err := db.CheckpointContext(ctx, from.Dir)
 	if datadir.IsDiskFull(err) && db.Disk().IsFull {
-		if from.Dir, err = newTempDir(db); err != nil {
+		from.Dir, err = newTempDir(db)
+		if err != nil {
 			return nil, err
 		}
 		defer os.RemoveAll(from.Dir)

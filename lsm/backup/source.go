@@ -139,7 +139,8 @@ func (s *source) localize() error {
 			"Source.Tier to that store", s.dir)
 	}
 	const dir = "saved"
-	s.savedFS, s.remote = vfs.NewMem(), map[string]lsm.Elsewhere{}
+	s.savedFS = vfs.NewMem()
+	s.remote = map[string]lsm.Elsewhere{}
 	err := s.savedFS.MkdirAll(dir)
 	for _, name := range []string{filepath.Base(s.layout.Manifest), currentName} {
 		if err == nil {
@@ -184,7 +185,8 @@ func (s *source) files() (all []File, err error) {
 	for _, name := range slices.Concat(s.layout.Logs, []string{s.saved.Manifest, currentName}) {
 		f := File{Name: filepath.Base(name)}
 		fsys, name := s.locate(f.Name)
-		if f.Bytes, err = fsys.Size(name); err != nil {
+		f.Bytes, err = fsys.Size(name)
+		if err != nil {
 			return nil, err
 		}
 		all = append(all, f)

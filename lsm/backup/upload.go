@@ -57,7 +57,8 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 	}
 	p.Started = nextStart(now, p.Moment, all)
 	files, err := listObjects(ctx, u.store, u.prefix)
-	u.existing, u.leftovers = map[string]int64{}, map[content]string{}
+	u.existing = map[string]int64{}
+	u.leftovers = map[content]string{}
 	for _, o := range files {
 		if damaged[o.Name] || o.Archived {
 			continue
@@ -183,7 +184,8 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	if err != nil || size != f.Bytes {
 		return false, err
 	}
-	f.Sum, f.Object = old.Sum, old.Object
+	f.Sum = old.Sum
+	f.Object = old.Object
 	u.progress.Done.Add(f.Bytes)
 	return true, nil
 }
@@ -191,7 +193,8 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 // reuseLeftover reuses a recent object with the same hash and size. It reads the whole object,
 // because the Save that uploaded it may have stopped before the upload was verified.
 func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error) {
-	if f.Object = u.leftovers[content{f.Sum, f.Bytes}]; f.Object == "" {
+	f.Object = u.leftovers[content{f.Sum, f.Bytes}]
+	if f.Object == "" {
 		return false, nil
 	}
 	err = fetch(ctx, u.store, f, io.Discard, new(Progress))
@@ -219,8 +222,10 @@ func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 		f.Damaged = u.source.checkTable(ctx, f.Name, file)
 		paced = u.reread
 	}
-	hash, all := sha256.New(), io.NewSectionReader(paced(ctx, file), 0, math.MaxInt64)
-	if f.Bytes, err = io.Copy(hash, all); err == nil {
+	hash := sha256.New()
+	all := io.NewSectionReader(paced(ctx, file), 0, math.MaxInt64)
+	f.Bytes, err = io.Copy(hash, all)
+	if err == nil {
 		f.Sum = hex.EncodeToString(hash.Sum(nil))
 	}
 	return err

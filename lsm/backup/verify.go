@@ -74,7 +74,8 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 		}
 		o, ok := findObject(listed, f.Object)
 		if !ok || o.Archived {
-			if o.Size, err = sizeOf(ctx, s, f.Object); err != nil {
+			o.Size, err = sizeOf(ctx, s, f.Object)
+			if err != nil {
 				return asDamage(f, err)
 			}
 		}
@@ -91,7 +92,8 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 		return fetch(ctx, s, f, io.Discard, progress)
 	})
 	if damage, ok := errors.AsType[*damageError](err); ok {
-		d.Reason, err = damage.reason, nil
+		d.Reason = damage.reason
+		err = nil
 		if d.Reason == reasonChecksum { // Save detects missing and truncated objects itself
 			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
 				d.Reason += "; cannot mark it as corrupt, so later backups will reuse it: " +
@@ -137,7 +139,8 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	if err != nil {
 		return err
 	}
-	d.IsReadable, d.LostEntries = true, f.Entries-min(r.Found(), f.Entries)
+	d.IsReadable = true
+	d.LostEntries = f.Entries - min(r.Found(), f.Entries)
 	return nil
 }
 

@@ -60,7 +60,8 @@ func (m *Memory) NewLoan(recall func()) *Account {
 	}
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	m.loan, m.recall = m.NewPriorityAccount(), recall
+	m.loan = m.NewPriorityAccount()
+	m.recall = recall
 	return m.loan
 }
 

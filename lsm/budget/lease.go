@@ -87,7 +87,8 @@ func (l *Lease) Add(n int) {
 
 // missingLocked returns the bytes to reserve next.
 func (l *Lease) missingLocked() int64 {
-	used, reserved := l.used.Load(), l.reserved.Load()
+	used := l.used.Load()
+	reserved := l.reserved.Load()
 	if used <= FreeBytes+reserved {
 		return 0
 	}
@@ -107,7 +108,8 @@ func (l *Lease) Remove(n int) {
 	if l == nil {
 		return
 	}
-	used, reserved := l.used.Add(-int64(n)), l.reserved.Load()
+	used := l.used.Add(-int64(n))
+	reserved := l.reserved.Load()
 	if reserved == 0 || (used > 0 && reserved <= reservationFor(used)+maxSlackBytes) {
 		return
 	}

@@ -152,7 +152,8 @@ func (b *Builder) endTable() error {
 		return err
 	}
 	previous := b.syncing
-	b.syncing, b.current = b.current, nil
+	b.syncing = b.current
+	b.current = nil
 	b.syncing.end(true)
 	return previous.wait()
 }

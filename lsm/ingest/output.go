@@ -59,7 +59,8 @@ func (o *output) run(file vfs.File) {
 				o.err = err
 				close(o.failed)
 			}
-			if offset += int64(len(chunk)); offset-started >= writebackBytes {
+			offset += int64(len(chunk))
+			if offset-started >= writebackBytes {
 				vfs.StartWriting(file, started, offset-started)
 				started = offset
 			}

@@ -245,7 +245,8 @@ func (w *Writes) Next() bool {
 	if len(w.rest) == 0 || w.Err != nil {
 		return false
 	}
-	w.Kind, w.rest = Kind(w.rest[0]), w.rest[1:]
+	w.Kind = Kind(w.rest[0])
+	w.rest = w.rest[1:]
 	w.Value = nil
 	ok := w.Kind <= KindExpiring
 	if ok {

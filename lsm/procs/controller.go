@@ -49,21 +49,25 @@ func (f *controller) decide(used float64, over time.Duration, announced bool) in
 	isReduced := f.current < f.all
 	switch {
 	case announced, used > saturatedLoad*float64(f.current), isReduced && over > lateSample:
-		f.elapsed, f.maxWanted = 0, 0
+		f.elapsed = 0
+		f.maxWanted = 0
 		return f.all
 	case used < idleLoad:
 		want = f.all
 	}
 	if want == f.current {
-		f.elapsed, f.maxWanted = 0, 0
+		f.elapsed = 0
+		f.maxWanted = 0
 		return f.current
 	}
-	f.elapsed, f.maxWanted = f.elapsed+over, max(f.maxWanted, want)
+	f.elapsed += over
+	f.maxWanted = max(f.maxWanted, want)
 	if f.elapsed < settleDelay {
 		return f.current
 	}
 	want = f.maxWanted
-	f.elapsed, f.maxWanted = 0, 0
+	f.elapsed = 0
+	f.maxWanted = 0
 	return want
 }
 

@@ -54,12 +54,14 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 		// A line is "0::/path" in cgroup v2, and "4:cpu,cpuacct:/path" in cgroup v1.
 		_, rest, _ := strings.Cut(strings.TrimSpace(line), ":")
 		controllers, path, _ := strings.Cut(rest, ":")
-		mount, read := filepath.Join(root, "sys/fs/cgroup"), version2
+		mount := filepath.Join(root, "sys/fs/cgroup")
+		read := version2
 		if controllers != "" {
 			if !strings.Contains(","+controllers+",", ","+controller+",") {
 				continue
 			}
-			mount, read = filepath.Join(mount, controllers), version1
+			mount = filepath.Join(mount, controllers)
+			read = version1
 		}
 		for at := filepath.Clean("/" + path); ; at = filepath.Dir(at) {
 			least = min(least, read(filepath.Join(mount, at)))

@@ -112,9 +112,12 @@ func follow(ctx context.Context, sys system) {
 	var f controller
 	timer := time.NewTimer(0)
 	defer timer.Stop()
-	at, limitAt, limited := time.Now(), time.Time{}, false
+	at := time.Now()
+	limitAt := time.Time{}
+	limited := false
 	for {
-		f.all, f.current = All(), Now()
+		f.all = All()
+		f.current = Now()
 		timer.Reset(f.interval())
 		select {
 		case <-ctx.Done():
@@ -138,7 +141,8 @@ func follow(ctx context.Context, sys system) {
 			n = f.decide(float64(usedNow.cpu-used.cpu)/float64(over), over,
 				ioBound || jobs.Load() > 0)
 		}
-		at, used = at.Add(over), usedNow
+		at = at.Add(over)
+		used = usedNow
 		if n != f.current {
 			set(n)
 			at = time.Now() // set may have waited for a garbage collection

@@ -75,7 +75,8 @@ func (y *Yielder) resume(began, ended time.Time, otherSlices time.Duration) {
 	if took < longYield {
 		return
 	}
-	if y.starved = min(y.starved+took, maxStarved); y.starved >= minStarved {
+	y.starved = min(y.starved+took, maxStarved)
+	if y.starved >= minStarved {
 		y.slice = took
 	}
 }

@@ -97,7 +97,8 @@ const writebackBytes = 256 << 10
 // Write implements io.Writer.
 func (s *writebackWriter) Write(p []byte) (int, error) {
 	n, err := s.f.Write(p)
-	if s.off += int64(n); err != nil || s.off-s.started < writebackBytes {
+	s.off += int64(n)
+	if err != nil || s.off-s.started < writebackBytes {
 		return n, err
 	}
 	err = errors.Join(startWriteback(s.f, s.started, s.off-s.started),

@@ -233,7 +233,8 @@ func (c *crash) rebuildDir(old *dirNode) *dirNode {
 			e.file = c.rebuildFile(e.file)
 			e.file.links++
 		}
-		f.live[name], f.durable[name] = e, e
+		f.live[name] = e
+		f.durable[name] = e
 	}
 	return f
 }

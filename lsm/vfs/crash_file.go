@@ -21,7 +21,9 @@ func (c *crash) rebuildContent(old *inode) *inode {
 	}
 	for i := range n.pages {
 		g := &n.pages[i]
-		g.durable, g.dirty, g.owned = g.live, 0, false
+		g.durable = g.live
+		g.dirty = 0
+		g.owned = false
 	}
 	n.durableSize = n.size
 	n.trim()
@@ -32,7 +34,8 @@ func (d dirtyPage) compare(e dirtyPage) int { return cmp.Compare(d.index, e.inde
 
 // size chooses the size that a file has after the crash.
 func (c *crash) size(old *inode) int64 {
-	durable, live := old.durableSize, old.size
+	durable := old.durableSize
+	live := old.size
 	switch c.mode {
 	case Random, Torn, Garbage:
 	case KeepNone, LoseFiles, LoseSizes:
@@ -152,7 +155,9 @@ type tear struct {
 func (t *tear) offer(r *rand.Rand, page, from, to int, was []byte) {
 	t.seen++
 	if r.IntN(t.seen) == 0 {
-		t.page, t.from, t.to = page, from, to
+		t.page = page
+		t.from = from
+		t.to = to
 		t.was = slices.Clone(was[:to-from])
 	}
 }
@@ -165,7 +170,8 @@ func (t *tear) apply(r *rand.Rand, pages []page) {
 
 // trim discards the contents beyond n.size.
 func (n *inode) trim() {
-	first, at := int(n.size/pageBytes), int(n.size%pageBytes)
+	first := int(n.size / pageBytes)
+	at := int(n.size % pageBytes)
 	if first >= len(n.pages) {
 		return
 	}
@@ -173,7 +179,8 @@ func (n *inode) trim() {
 		if g.live != nil {
 			b := *g.live
 			clear(b[at:])
-			g.live, g.durable = &b, &b
+			g.live = &b
+			g.durable = &b
 		}
 		first++
 	}

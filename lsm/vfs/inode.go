@@ -64,14 +64,16 @@ func (n *inode) readLocked(p []byte, off int64) int {
 	}
 	p = p[:min(int64(len(p)), n.size-off)]
 	for rest := p; len(rest) > 0; {
-		i, at := int(off/pageBytes), int(off%pageBytes)
+		i := int(off / pageBytes)
+		at := int(off % pageBytes)
 		part := rest[:min(len(rest), pageBytes-at)]
 		if i < len(n.pages) && n.pages[i].live != nil {
 			copy(part, n.pages[i].live[at:])
 		} else {
 			clear(part)
 		}
-		rest, off = rest[len(part):], off+int64(len(part))
+		rest = rest[len(part):]
+		off += int64(len(part))
 	}
 	return len(p)
 }
@@ -82,28 +84,34 @@ func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 	if len(p) == 0 {
 		return
 	}
-	n.written, n.sizeLost = now, false
+	n.written = now
+	n.sizeLost = false
 	n.size = max(n.size, off+int64(len(p)))
 	for len(p) > 0 {
-		i, at := int(off/pageBytes), int(off%pageBytes)
+		i := int(off / pageBytes)
+		at := int(off % pageBytes)
 		w := min(len(p), pageBytes-at)
 		if w == pageBytes && bytes.Equal(p[:w], zeroBlock[:]) {
 			// The WAL is preallocated by writing zeros. Store them as a hole to save memory.
 			n.punchHoleLocked(i, now)
-			p, off = p[w:], off+int64(w)
+			p = p[w:]
+			off += int64(w)
 			continue
 		}
 		copy(n.ownLocked(i, at, at+w, now)[at:], p[:w])
-		p, off = p[w:], off+int64(w)
+		p = p[w:]
+		off += int64(w)
 	}
 }
 
 // truncateLocked sets the size. It zeroes the truncated bytes, which is an unsynced change like any
 // other write. The caller holds n.mu.
 func (n *inode) truncateLocked(size int64, now uint64) {
-	n.written, n.sizeLost = now, false
+	n.written = now
+	n.sizeLost = false
 	if size < n.size {
-		first, at := int(size/pageBytes), int(size%pageBytes)
+		first := int(size / pageBytes)
+		at := int(size % pageBytes)
 		for i := first; i < len(n.pages); i, at = i+1, 0 {
 			if n.pages[i].live == nil {
 				continue
@@ -122,7 +130,8 @@ func (n *inode) truncateLocked(size int64, now uint64) {
 func (n *inode) punchHoleLocked(i int, now uint64) {
 	n.growPagesLocked(i)
 	n.markLocked(i, 0, pageBytes, now)
-	n.pages[i].live, n.pages[i].owned = nil, false
+	n.pages[i].live = nil
+	n.pages[i].owned = false
 }
 
 // growPagesLocked extends the page table to include page i.
@@ -143,7 +152,8 @@ func (n *inode) ownLocked(i, from, to int, now uint64) *block {
 		if g.live != nil {
 			*b = *g.live
 		}
-		g.live, g.owned = b, true
+		g.live = b
+		g.owned = true
 	}
 	return g.live
 }
@@ -175,7 +185,9 @@ func (n *inode) syncLocked() bool {
 			g.dirty = int32(len(lost))
 			continue
 		}
-		g.durable, g.dirty, g.owned = g.live, 0, false
+		g.durable = g.live
+		g.dirty = 0
+		g.owned = false
 	}
 	n.dirty = lost
 	if !n.sizeLost {

@@ -78,7 +78,9 @@ func (n *inode) loseLocked(evict bool) {
 		// durable contents would break the invariant that live bytes past the size are zero.
 		whole := n.size >= n.durableSize || int64(d.index+1)*pageBytes <= n.size
 		if evict && whole {
-			g.live, g.dirty, g.owned = g.durable, 0, false
+			g.live = g.durable
+			g.dirty = 0
+			g.owned = false
 			continue
 		}
 		d.lost = true
@@ -115,7 +117,8 @@ func (m *Mem) loseLocked(d *dirNode, evict bool) {
 
 // revertLocked resets the live entry of a name to its durable entry, unless that is a directory.
 func (m *Mem) revertLocked(d *dirNode, name string) {
-	is, was := d.live[name], d.durable[name]
+	is := d.live[name]
+	was := d.durable[name]
 	if is == was || was.dir != nil {
 		return
 	}

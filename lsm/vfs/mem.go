@@ -295,7 +295,8 @@ func (l *memLock) Close() error {
 	if l.closed {
 		return &fs.PathError{Op: "unlock", Path: l.name, Err: os.ErrClosed}
 	}
-	l.closed, l.n.locked = true, false
+	l.closed = true
+	l.n.locked = false
 	l.m.closeLocked(l.n)
 	return nil
 }

@@ -155,7 +155,8 @@ func (m *Mem) locateLocked(name string) (*dirNode, string, error) {
 		case e.dir == nil:
 			return nil, "", syscall.ENOTDIR
 		}
-		d, rest = e.dir, below
+		d = e.dir
+		rest = below
 	}
 }
 

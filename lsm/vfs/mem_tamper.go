@@ -25,7 +25,8 @@ func (m *Mem) FlipByte(name string, off int64, xor byte) error {
 	if err != nil {
 		return &fs.PathError{Op: "flip", Path: name, Err: err}
 	}
-	i, at := int(off/pageBytes), int(off%pageBytes)
+	i := int(off / pageBytes)
+	at := int(off % pageBytes)
 	n.written = m.tick()
 	n.ownLocked(i, at, at+1, n.written)[at] ^= xor
 	var durable block

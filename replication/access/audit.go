@@ -16,7 +16,9 @@ func (s *Session) Audit(command string, result error, attrs ...any) {
 	if s == nil {
 		return
 	}
-	g, name, outcome := s.guard, s.Name(), "ok"
+	g := s.guard
+	name := s.Name()
+	outcome := "ok"
 	if name == "" {
 		name = "(anonymous)"
 	}

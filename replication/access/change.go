@@ -105,7 +105,8 @@ func Lost(version uint64, enabled bool) *Policy {
 
 // checkFields rejects arguments that the action would ignore.
 func (c *Change) checkFields() error {
-	hasRights, hasToken := len(c.Grants) > 0 || c.Admin, !c.Token.IsZero()
+	hasRights := len(c.Grants) > 0 || c.Admin
+	hasToken := !c.Token.IsZero()
 	switch c.Do {
 	case AddUsers, RemoveUser, GrantRights, RevokeRights, RotateToken, Enable, Disable, Reset:
 	default:
@@ -189,9 +190,11 @@ func (u *user) rotate(c *Change) error {
 	case u.previous: // a late repetition of an earlier rotation must not undo the last one
 		return refuse("the token for user %q has already been replaced; generate a new one", u.name)
 	}
-	u.previous, u.previousEnd = TokenHash{}, 0
+	u.previous = TokenHash{}
+	u.previousEnd = 0
 	if c.Overlap > 0 && !u.token.IsZero() {
-		u.previous, u.previousEnd = u.token, max(c.Now.Add(c.Overlap).UnixMilli(), 1)
+		u.previous = u.token
+		u.previousEnd = max(c.Now.Add(c.Overlap).UnixMilli(), 1)
 	}
 	u.token = c.Token
 	return nil

@@ -49,14 +49,16 @@ type logLimit struct {
 // admit reports whether a line may be logged, and how many were suppressed since the last one.
 func (l *logLimit) admit(now time.Time) (suppressed uint64, ok bool) {
 	if now.Sub(l.start) >= logWindow {
-		l.start, l.logged = now, 0
+		l.start = now
+		l.logged = 0
 	}
 	if l.logged == logBurst {
 		l.suppressed++
 		return 0, false
 	}
 	l.logged++
-	suppressed, l.suppressed = l.suppressed, 0
+	suppressed = l.suppressed
+	l.suppressed = 0
 	return suppressed, true
 }
 
@@ -74,7 +76,8 @@ func sourceOf(addr string) string {
 	} else if err != nil {
 		return addr
 	}
-	if ip = ip.Unmap(); ip.Is6() {
+	ip = ip.Unmap()
+	if ip.Is6() {
 		return netip.PrefixFrom(ip, 64).Masked().String()
 	}
 	return ip.String()
@@ -94,7 +97,8 @@ func (g *Guard) loginFailed(protocol, addr, user string, reason error) time.Dura
 	f, now, from := &g.failures, g.now(), sourceOf(addr)
 	f.mu.Lock()
 	if f.sources == nil {
-		f.counts, f.seed = map[string]uint64{}, maphash.MakeSeed()
+		f.counts = map[string]uint64{}
+		f.seed = maphash.MakeSeed()
 		f.sources = new([sourceSlots]source)
 	}
 	f.counts[protocol]++
@@ -103,7 +107,8 @@ func (g *Guard) loginFailed(protocol, addr, user string, reason error) time.Dura
 		s.delay = 0
 	}
 	delay := min(max(2*s.delay, firstDelay), maxDelay)
-	s.last, s.delay = now, delay
+	s.last = now
+	s.delay = delay
 	suppressed, ok := f.logins.admit(now)
 	f.mu.Unlock()
 	if !ok {

@@ -52,7 +52,8 @@ type grants []Grant
 func (gs grants) allow(r Right, key []byte) bool {
 	for i := range gs {
 		if g := &gs[i]; g.Rights&r != 0 && bytes.HasPrefix(key, g.Prefix) {
-			if r &^= g.Rights; r == 0 {
+			r &^= g.Rights
+			if r == 0 {
 				return true
 			}
 		}
@@ -135,7 +136,8 @@ func (gs grants) without(user string, fewer []Grant) (grants, error) {
 			return nil, refuse("user %q has no %s grant on exactly the prefix %.80q; "+
 				"`kvd user ls` shows the grants", user, g.Rights, g.Prefix)
 		}
-		if gs[i].Rights &^= g.Rights; gs[i].Rights == 0 {
+		gs[i].Rights &^= g.Rights
+		if gs[i].Rights == 0 {
 			gs = slices.Delete(gs, i, i+1)
 		}
 	}

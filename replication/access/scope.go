@@ -35,7 +35,9 @@ func (s *Session) Scope(prefix []byte) Scope {
 	case id.err != nil:
 		return Scope{}
 	}
-	scope, gs, first := Scope{id: id, skip: len(prefix)}, id.user.grants, 0
+	scope := Scope{id: id, skip: len(prefix)}
+	gs := id.user.grants
+	first := 0
 	for i := range gs {
 		switch {
 		case bytes.HasPrefix(prefix, gs[i].Prefix):
@@ -69,7 +71,8 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 		return r != 0
 	}
 	// A grant that contains the key does not sort after it, and is usually the last such grant.
-	gs, end := s.grants, len(s.grants)
+	gs := s.grants
+	end := len(s.grants)
 	for start := 1; start < end; {
 		if middle := (start + end) / 2; bytes.Compare(gs[middle].Prefix[s.skip:], suffix) <= 0 {
 			start = middle + 1
@@ -85,7 +88,8 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 		if found.Prefix == nil { // the first match is the longest, so the others contain it
 			found.Prefix = prefix
 		}
-		if found.Rights |= gs[i].Rights; r&^found.Rights == 0 {
+		found.Rights |= gs[i].Rights
+		if r&^found.Rights == 0 {
 			s.recent = found
 			return true
 		}

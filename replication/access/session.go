@@ -45,7 +45,8 @@ func newSession(g *Guard, protocol, addr string, c Credentials) *Session {
 	s := &Session{guard: g, protocol: protocol, addr: addr, credentials: c}
 	if c.Token != "" {
 		s.credentials.Token = ""
-		if s.isMalformed = CheckToken(c.Token) != nil; !s.isMalformed {
+		s.isMalformed = CheckToken(c.Token) != nil
+		if !s.isMalformed {
 			s.token = HashToken(c.Token)
 		}
 	}
@@ -54,7 +55,8 @@ func newSession(g *Guard, protocol, addr string, c Credentials) *Session {
 
 // identify returns the caller's identity under the current Policy.
 func (s *Session) identify() *identity {
-	id, p := s.last.Load(), s.guard.policy.Load()
+	id := s.last.Load()
+	p := s.guard.policy.Load()
 	if id != nil && id.policy == p && (id.end == 0 || s.guard.now().UnixMilli() < id.end) {
 		return id
 	}
@@ -66,7 +68,8 @@ func (s *Session) identify() *identity {
 		next.name = s.credentials.Certificate
 	}
 	if (next.user != nil && next.user.isAdmin) || !p.enabled {
-		next.allowAll, next.err = true, nil
+		next.allowAll = true
+		next.err = nil
 	}
 	next.policy = p
 	s.last.Store(&next)
@@ -74,7 +77,8 @@ func (s *Session) identify() *identity {
 }
 
 func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
-	c, hasToken := &s.credentials, s.isMalformed || !s.token.IsZero()
+	c := &s.credentials
+	hasToken := s.isMalformed || !s.token.IsZero()
 	switch {
 	case c.Operator && !hasToken:
 		return identity{name: "(operator)", allowAll: true}
@@ -201,7 +205,8 @@ func (s *Session) Identity() Identity {
 	id := s.authenticate(s.guard.policy.Load(), s.guard.now)
 	out := Identity{Name: s.Name(), Authenticated: id.err == nil, Admin: id.allowAll}
 	if id.user != nil {
-		out.Admin, out.Grants = id.user.isAdmin, id.user.grants.export()
+		out.Admin = id.user.isAdmin
+		out.Grants = id.user.grants.export()
 	}
 	return out
 }

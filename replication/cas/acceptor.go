@@ -57,17 +57,20 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 	switch m.Kind {
 	case Promise:
 		resp.Verdict = p.promise(m.Round, m.Holder)
-		resp.IsVote, needsSync = p.Whole, true
+		resp.IsVote = p.Whole
+		needsSync = true
 		// The leader needs to know only that there is a commit record.
 		resp.Record = Record{At: stored.At, Version: stored.Version, Deleted: stored.At != 0}
 	case Learn:
-		if resp.Verdict = p.checkRound(m.Round); resp.Verdict == Done {
+		resp.Verdict = p.checkRound(m.Round)
+		if resp.Verdict == Done {
 			p.Gen = max(p.Gen, m.Gen) // the leader counts only responses of the same generation
 			resp.Record = stored
 			resp.IsVote = stored.At == 0 || stored.At.Round() > p.Copied
 		}
 	case Accept:
-		if resp.Verdict = p.accept(m, stored.At); resp.Verdict == Done && m.Record.At > stored.At {
+		resp.Verdict = p.accept(m, stored.At)
+		if resp.Verdict == Done && m.Record.At > stored.At {
 			next = m.Record
 		}
 		needsSync = true
@@ -77,7 +80,9 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 		resp.Verdict = p.checkRound(m.Round)
 		resp.Copied = p.Copied
 	}
-	resp.Gen, resp.Last, resp.Holder = p.Gen, p.Promised, p.Holder
+	resp.Gen = p.Gen
+	resp.Last = p.Promised
+	resp.Holder = p.Holder
 	return resp, next, needsSync && resp.Verdict == Done
 }
 
@@ -92,7 +97,8 @@ func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 	case round < p.Promised || (round == p.Promised && to != p.Holder):
 		return Later
 	}
-	p.Promised, p.Holder = round, to
+	p.Promised = round
+	p.Holder = to
 	return Done
 }
 
@@ -125,7 +131,8 @@ func (p *Pledge) accept(m *Message, stored At) Verdict {
 // second proposer.
 func (p *Pledge) raise(round uint64) {
 	if round > p.Promised {
-		p.Promised, p.Holder = round, 0
+		p.Promised = round
+		p.Holder = 0
 	}
 }
 
@@ -162,7 +169,8 @@ func (p *Pledge) Cover(o Pledge, last At) {
 // from its sources after they closed round. None of those records counts as a vote.
 func (p *Pledge) Complete(round uint64) {
 	p.raise(round)
-	p.Copied, p.Whole = max(p.Copied, round), true
+	p.Copied = max(p.Copied, round)
+	p.Whole = true
 }
 
 // Encoding of a Pledge. Numbers are uvarints, and holder is 8 bytes little-endian:

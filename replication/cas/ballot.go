@@ -44,7 +44,8 @@ func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
 			return learned
 		}
 	case m.Kind == Accepted && b.state == accepting:
-		if b.responded = appendUnique(b.responded, from); l.Enough(b.responded) {
+		b.responded = appendUnique(b.responded, from)
+		if l.Enough(b.responded) {
 			b.state = known
 			return chosen
 		}

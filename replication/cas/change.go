@@ -110,7 +110,9 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	if r.Txn != nil {
 		return r.applyTxn(old, at, round)
 	}
-	r.Err, r.Outcome, r.Revision = nil, wire.Outcome{}, old.Revision(r.Generation)
+	r.Err = nil
+	r.Outcome = wire.Outcome{}
+	r.Revision = old.Revision(r.Generation)
 	if old.Exists() {
 		r.Outcome.Version = uint64(old.Version)
 	}
@@ -158,7 +160,8 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 func (r *Request) reportValue(rec Record) {
 	if rec.Exists() {
 		r.Outcome.Version = uint64(rec.Version)
-		r.Outcome.HasValue, r.Outcome.Value = true, rec.Value
+		r.Outcome.HasValue = true
+		r.Outcome.Value = rec.Value
 		r.Outcome.Expires = rec.VisibleExpiry(r.ShowsExpiry)
 	}
 }

@@ -83,7 +83,9 @@ func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
 		e := CommitEntry{Key: d.Field()}
 		e.Version = At(d.Uvarint())
 		deleted := d.Byte()
-		if e.At, e.Deleted = e.Version, deleted == 1; !e.Deleted {
+		e.At = e.Version
+		e.Deleted = deleted == 1
+		if !e.Deleted {
 			e.Expires, e.HidesExpiry = d.Expiry()
 			e.Value = d.Field()
 		}

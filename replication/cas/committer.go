@@ -77,7 +77,8 @@ func (c *committer) isBusy() bool {
 func (c *committer) add(name []byte, r *Request) bool {
 	r.spansKeys = r.Txn != nil && (r.Txn.UsesCommitRecord || SpansKeys(r.Txn.Txn))
 	if r.spansKeys {
-		c.arrivals, c.isDirty = append(c.arrivals, r), true
+		c.arrivals = append(c.arrivals, r)
+		c.isDirty = true
 		return true
 	}
 	if k := c.locks[string(name)]; k != nil {
@@ -124,7 +125,8 @@ func (c *committer) advance(l *Lead, now int64) {
 		case !c.isRecovering:
 			c.step(l)
 		case !c.record.isOutstanding() && l.IsBusy():
-			c.isDue, c.record.name = false, string(CommitKey(l.Partition))
+			c.isDue = false
+			c.record.name = string(CommitKey(l.Partition))
 			c.record.learn(l)
 		}
 	}
@@ -154,7 +156,8 @@ func (c *committer) step(l *Lead) {
 	// The first commit record of a partition has no writes. Once it is chosen, every later leader
 	// finds a commit record in the promises, whether or not it knows the cluster's feature level.
 	mayWrite := mayPropose && (c.isChosen || l.off.firstHasWrites)
-	hasWriters, size := false, 0
+	hasWriters := false
+	size := 0
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
 		hasWriters = hasWriters || (!r.IsRead && !r.IsGone)
 		if !r.IsGone && ((!r.IsRead && !mayWrite) || !c.isReady(r)) {
@@ -162,7 +165,8 @@ func (c *committer) step(l *Lead) {
 		}
 		if !r.IsGone && !r.IsRead {
 			size += int(r.Txn.Size()) + len(r.Txn.Writes)*entryOverhead
-			if mayWrite = len(c.batch) == 0 || size <= maxBatchBytes; !mayWrite {
+			mayWrite = len(c.batch) == 0 || size <= maxBatchBytes
+			if !mayWrite {
 				return false
 			}
 		}
@@ -206,7 +210,8 @@ func (c *committer) evaluate(l *Lead, r *Request) {
 	}
 	for i := 0; writes && i < len(t.Writes); i++ {
 		k := c.locks[string(t.Writes[i].Key)]
-		k.next, k.isWritten = t.write(i, l.nextAt()), true
+		k.next = t.write(i, l.nextAt())
+		k.isWritten = true
 		l.count++
 	}
 	for _, k := range t.locks {
@@ -227,15 +232,18 @@ func (c *committer) isAwaited() bool {
 // previous record that are neither applied nor replaced.
 func (c *committer) propose(l *Lead) {
 	var value, notes []byte
-	c.entries, c.isDue = emptied(c.entries), false
+	c.entries = emptied(c.entries)
+	c.isDue = false
 	for _, k := range c.named {
 		if !k.isApplied && !k.isWritten && !l.off.notCarried {
-			value, c.entries = appendCommitEntry(value, k.name, &k.rec), append(c.entries, k)
+			value = appendCommitEntry(value, k.name, &k.rec)
+			c.entries = append(c.entries, k)
 		}
 	}
 	for _, k := range c.held {
 		if k.isWritten {
-			value, c.entries = appendCommitEntry(value, k.name, &k.next), append(c.entries, k)
+			value = appendCommitEntry(value, k.name, &k.next)
+			c.entries = append(c.entries, k)
 			notes = l.note(notes, k.next.Version, l.stateOf(&k.rec), nil)
 		}
 	}
@@ -290,7 +298,9 @@ func (c *committer) committed(l *Lead) {
 	}
 	for _, k := range c.held {
 		if k.isWritten {
-			k.rec, k.isWritten, k.isApplied = k.next, false, false
+			k.rec = k.next
+			k.isWritten = false
+			k.isApplied = false
 			l.reportChosen(k.name, &k.rec)
 			c.startApply(l, k)
 		}
@@ -306,7 +316,9 @@ func (c *committer) committed(l *Lead) {
 	}
 	l.Done = append(l.Done, c.batch...)
 	c.version = c.record.next.Version
-	c.isChosen, c.batch, c.held = true, emptied(c.batch), emptied(c.held)
+	c.isChosen = true
+	c.batch = emptied(c.batch)
+	c.held = emptied(c.held)
 	l.removals.committed(l)
 }
 
@@ -321,7 +333,8 @@ func (c *committer) failRecord(l *Lead) {
 	c.batch = nil
 	l.removals.commitFailed(why)
 	for _, k := range c.held {
-		k.isWritten, k.next = false, Record{}
+		k.isWritten = false
+		k.next = Record{}
 	}
 	for _, k := range slices.Concat(c.held, c.named) {
 		c.failLine(l, k, why)
@@ -348,7 +361,8 @@ func (c *committer) recovered(l *Lead) {
 		c.failRecovery(l, err)
 		return
 	}
-	c.isRecovering, c.isChosen = false, true
+	c.isRecovering = false
+	c.isChosen = true
 	c.version = rec.Version
 	floors, _, _ := floor.Cut(rec.Value) // DecodeCommit has decoded them
 	l.removals.adopt(floors)
@@ -357,10 +371,14 @@ func (c *committer) recovered(l *Lead) {
 	}
 	for _, e := range entries {
 		k := c.lockOf(e.Key)
-		k.rec, k.isKnown, k.isNamed = e.Record, true, true
-		c.named, c.unappliedBytes = append(c.named, k), c.unappliedBytes+k.entryBytes()
+		k.rec = e.Record
+		k.isKnown = true
+		k.isNamed = true
+		c.named = append(c.named, k)
+		c.unappliedBytes += k.entryBytes()
 		if active := l.keys[k.name]; active != nil {
-			k.line, active.queue = active.queue, nil
+			k.line = active.queue
+			active.queue = nil
 			l.releaseIfIdle(active)
 		}
 		c.startApply(l, k)

@@ -72,7 +72,8 @@ func (e *eviction) begin(l *Lead) bool {
 		return false
 	case e.compares < maxCompares:
 		l.lastID++
-		e.compare, e.compared = l.lastID, nil
+		e.compare = l.lastID
+		e.compared = nil
 		e.compares++
 		l.send(Send{Message: Message{Kind: Compare, ID: e.compare}})
 		return false
@@ -80,7 +81,8 @@ func (e *eviction) begin(l *Lead) bool {
 		e.usesFloor = false
 	}
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
-	s.At, s.Removed = s.UpTo, s.UpTo
+	s.At = s.UpTo
+	s.Removed = s.UpTo
 	if !l.off.floorInEarlierRound {
 		s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	}

@@ -95,7 +95,9 @@ func (c *committer) touch(k *keyLock) {
 // admit puts a transaction in the lines of its keys.
 func (c *committer) admit(r *Request) {
 	t := r.Txn
-	t.locks, t.blocker, t.fetchedBytes = nil, 0, 0
+	t.locks = nil
+	t.blocker = 0
+	t.fetchedBytes = 0
 	for key := range t.Keys() {
 		if k := c.lockOf(key); len(k.line) == 0 || k.line[len(k.line)-1] != r {
 			k.line, t.locks = append(k.line, r), append(t.locks, k)
@@ -181,11 +183,15 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	}
 	active := l.activate([]byte(k.name))
 	if k.isKnown {
-		active.state, active.rec, active.borrowsValue, k.isKnown = known, k.rec, true, false
+		active.state = known
+		active.rec = k.rec
+		active.borrowsValue = true
+		k.isKnown = false
 	}
 	active.queue = append(active.queue, k.line[:n]...)
 	k.line = slices.Delete(k.line, 0, n)
-	if active.isWanted = len(k.line) > 0; !active.isWanted {
+	active.isWanted = len(k.line) > 0
+	if !active.isWanted {
 		delete(c.locks, k.name)
 	}
 	l.start(active, c.now)
@@ -197,7 +203,9 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 func (c *committer) fetched(active *activeKey, err error) {
 	active.isWanted = false
 	if k := c.locks[active.name]; k != nil {
-		k.rec, k.isKnown, k.err = active.rec, err == nil, err
+		k.rec = active.rec
+		k.isKnown = err == nil
+		k.err = err
 		c.fetches.leave(&k.fetchSlot)
 		if len(k.line) > 0 && k.line[0].spansKeys {
 			k.line[0].Txn.fetchedBytes += len(k.rec.Value)

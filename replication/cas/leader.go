@@ -151,10 +151,14 @@ func (l *Lead) Begin(promised uint64) {
 // queued again. The writes of a proposal that was not seen chosen fail with ErrRoundEnded.
 func (l *Lead) End() {
 	hadRound := l.Round != 0
-	l.Round, l.IsLeading, l.promised, l.count = 0, false, nil, 0
+	l.Round = 0
+	l.IsLeading = false
+	l.promised = nil
+	l.count = 0
 	l.lagging = nil
 	if !l.off.staleKnown {
-		l.cache, l.cacheBytes = nil, 0
+		l.cache = nil
+		l.cacheBytes = 0
 	}
 	if !l.off.staleStore {
 		l.store = ownStore{}
@@ -185,7 +189,8 @@ func (l *Lead) End() {
 // has locked keep their records, but only until the commit record is cleared.
 func (l *Lead) NotePromise(promised uint64) {
 	if promised > l.Round {
-		l.cache, l.cacheBytes = nil, 0
+		l.cache = nil
+		l.cacheBytes = 0
 	}
 }
 
@@ -260,7 +265,8 @@ func (l *Lead) Unsent() (requests []*Request) {
 		k.queue = nil
 		l.releaseIfIdle(k)
 	}
-	requests, l.commits.arrivals = append(requests, l.commits.arrivals...), nil
+	requests = append(requests, l.commits.arrivals...)
+	l.commits.arrivals = nil
 	return append(requests, l.removals.takeWaiting()...)
 }
 
@@ -274,7 +280,8 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 	l.commits.drop(l, isDropped, why)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		if k := l.keys[name]; isDropped(name) {
-			k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
+			k.queue = append(k.inFlight, k.queue...)
+			k.inFlight = nil
 			k.reject(l, why)
 		}
 	}
@@ -378,7 +385,8 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	default:
 		if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
 			swept := *m // the response of an acceptor that has deleted the record
-			swept.Record, swept.IsVote = Record{}, true
+			swept.Record = Record{}
+			swept.IsVote = true
 			m = &swept
 		}
 		if m.Kind == Accepted && m.Verdict == Done && from == l.Self {
@@ -431,10 +439,12 @@ func (l *Lead) caughtUp(acceptor ring.NodeID) {
 func (l *Lead) confirm(name string, r *Request) {
 	c := &l.confirms
 	if l.off.earlierConfirm && c.id != 0 {
-		c.sent, c.sentKeys = append(c.sent, r), append(c.sentKeys, name)
+		c.sent = append(c.sent, r)
+		c.sentKeys = append(c.sentKeys, name)
 		return
 	}
-	c.next, c.nextKeys = append(c.next, r), append(c.nextKeys, name)
+	c.next = append(c.next, r)
+	c.nextKeys = append(c.nextKeys, name)
 	l.sendConfirm()
 }
 
@@ -444,7 +454,9 @@ func (l *Lead) sendConfirm() {
 		return
 	}
 	l.lastID++
-	c.id, c.justSent, c.responded = l.lastID, true, c.responded[:0]
+	c.id = l.lastID
+	c.justSent = true
+	c.responded = c.responded[:0]
 	c.sent, c.next, c.sentKeys, c.nextKeys = c.next, c.sent, c.nextKeys, c.sentKeys
 	c.isHedged = false
 	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, NeedsHedge: true})
@@ -459,11 +471,15 @@ func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 	if m.ID != c.id || c.id == 0 {
 		return
 	}
-	if c.responded = appendUnique(c.responded, from); !l.Enough(c.responded) {
+	c.responded = appendUnique(c.responded, from)
+	if !l.Enough(c.responded) {
 		return
 	}
 	l.Done = append(l.Done, c.sent...)
-	c.id, c.justSent, c.sent, c.sentKeys = 0, false, emptied(c.sent), emptied(c.sentKeys)
+	c.id = 0
+	c.justSent = false
+	c.sent = emptied(c.sent)
+	c.sentKeys = emptied(c.sentKeys)
 	l.sendConfirm()
 }
 
@@ -477,7 +493,8 @@ func (l *Lead) fail(r *Request, why error) {
 }
 
 func (l *Lead) send(s Send) {
-	s.Round, s.Gen = l.Round, l.gen
+	s.Round = l.Round
+	s.Gen = l.gen
 	s.But = append([]ring.NodeID(nil), s.But...) // the lists of acceptors are reused
 	l.Sends = append(l.Sends, s)
 }
@@ -502,12 +519,15 @@ func (l *Lead) activate(name []byte) *activeKey {
 		return k
 	}
 	if last := len(l.spare) - 1; last >= 0 {
-		k, l.spare = l.spare[last], l.spare[:last]
+		k = l.spare[last]
+		l.spare = l.spare[:last]
 	} else {
 		k = new(activeKey)
 	}
 	if c, ok := l.uncache(name); ok {
-		k.name, k.state, k.rec = c.name, known, c.rec
+		k.name = c.name
+		k.state = known
+		k.rec = c.rec
 	} else {
 		k.name = string(name)
 	}
@@ -558,7 +578,8 @@ func (l *Lead) cacheRecord(k *activeKey) {
 	l.cacheBytes += size
 	isOverLimit := l.CacheLimit > 0 && l.cacheBytes+len(l.cache)*cacheEntryOverhead > l.CacheLimit
 	if l.cacheBytes > maxCacheBytes || isOverLimit || l.cache == nil {
-		l.cache, l.cacheBytes = make(map[string]cachedKey), size
+		l.cache = make(map[string]cachedKey)
+		l.cacheBytes = size
 	}
 	rec := k.rec
 	if k.borrowsValue {

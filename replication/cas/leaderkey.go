@@ -52,7 +52,8 @@ const (
 // endRound invalidates the state of the key, because another leader may now change it.
 func (k *activeKey) endRound(l *Lead) {
 	k.queue = append(l.abandon(k.inFlight), k.queue...)
-	k.inFlight, k.isWanted = nil, false
+	k.inFlight = nil
+	k.isWanted = false
 	if k.state != known || !l.off.staleKnown {
 		k.state = unknown
 	}
@@ -93,8 +94,14 @@ func (k *activeKey) learn(l *Lead) {
 
 func (k *activeKey) beginLearn(l *Lead) {
 	l.lastID++
-	k.state, k.id, k.gen, k.rec = learning, l.lastID, l.gen, Record{}
-	k.responded, k.votes, k.failed, k.justSent = k.responded[:0], k.votes[:0], nil, true
+	k.state = learning
+	k.id = l.lastID
+	k.gen = l.gen
+	k.rec = Record{}
+	k.responded = k.responded[:0]
+	k.votes = k.votes[:0]
+	k.failed = nil
+	k.justSent = true
 }
 
 // sendRequest sends the outstanding Learn or Accept to the acceptors that have not responded.
@@ -105,7 +112,8 @@ func (k *activeKey) sendRequest(l *Lead) {
 		m.Kind = Learn
 		k.isLocal = false
 	case accepting:
-		m.Kind, m.Record = Accept, k.next
+		m.Kind = Accept
+		m.Record = k.next
 		m.UsesReserve = k.usesReserve
 	default:
 		return
@@ -140,9 +148,12 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 			k.decide(l, l.Enough(k.votes), now)
 		}
 	case m.Kind == Accepted && k.state == accepting:
-		if k.responded = appendUnique(k.responded, from); l.Enough(k.responded) {
+		k.responded = appendUnique(k.responded, from)
+		if l.Enough(k.responded) {
 			l.store.noteChosen(l, k)
-			k.rec, k.state, k.borrowsValue = k.next, known, true
+			k.rec = k.next
+			k.state = known
+			k.borrowsValue = true
 			l.reportChosen(k.name, &k.rec)
 			l.Done = append(l.Done, k.inFlight...)
 			if k.queue == nil {
@@ -194,11 +205,15 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 		for _, earlier := range k.responded {
 			k.repeatLearn(l, earlier)
 		}
-		k.gen, k.responded, k.votes, k.rec = m.Gen, nil, nil, Record{}
+		k.gen = m.Gen
+		k.responded = nil
+		k.votes = nil
+		k.rec = Record{}
 	}
 	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {
-		k.rec, k.votes = m.Record, k.votes[:0]
+		k.rec = m.Record
+		k.votes = k.votes[:0]
 		k.rec.Value = bytes.Clone(m.Record.Value)
 	}
 	if m.Record.At == k.rec.At && m.IsVote {
@@ -230,7 +245,8 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 	needsFence := false
 	for _, r := range queue {
 		if r.IsFence {
-			r.Fenced, r.FencedCommit = l.stateOf(&k.rec), l.commits.version
+			r.Fenced = l.stateOf(&k.rec)
+			r.FencedCommit = l.commits.version
 			r.MayBeRemoved = At(l.removals.floors.LastRemoved([]byte(k.name))) > r.Ticket
 			needsFence = k.rec.At.Round() != l.Round
 			continue
@@ -280,7 +296,8 @@ func (l *Lead) reproposal(r Record) Record {
 	r.At = l.nextAt()
 	l.count++
 	if isAbsent { // the absence of a record is proposed as a tombstone
-		r.Version, r.Deleted = r.At, true
+		r.Version = r.At
+		r.Deleted = true
 	}
 	return r
 }
@@ -288,8 +305,14 @@ func (l *Lead) reproposal(r Record) Record {
 // propose sends an Accept for next. The requests are done once next is chosen.
 func (k *activeKey) propose(l *Lead, next Record, requests []*Request) {
 	l.lastID++
-	k.state, k.id, k.next, k.inFlight = accepting, l.lastID, next, requests
-	k.responded, k.failed, k.justSent, k.resent = k.responded[:0], nil, true, false
+	k.state = accepting
+	k.id = l.lastID
+	k.next = next
+	k.inFlight = requests
+	k.responded = k.responded[:0]
+	k.failed = nil
+	k.justSent = true
+	k.resent = false
 	k.mayUseReserve = !next.Deleted && !anyAddsData(requests)
 	k.usesReserve = false
 	k.sendRequest(l)
@@ -324,7 +347,8 @@ func (k *activeKey) fail(l *Lead) {
 			r.IsSent = false
 		}
 	}
-	k.queue, k.inFlight = append(k.inFlight, k.queue...), nil
+	k.queue = append(k.inFlight, k.queue...)
+	k.inFlight = nil
 	k.reject(l, why)
 }
 
@@ -340,6 +364,7 @@ func (k *activeKey) reject(l *Lead, why error) {
 	if k.isWanted {
 		l.commits.fetched(k, why)
 	}
-	k.queue, k.state = nil, unknown
+	k.queue = nil
+	k.state = unknown
 	l.releaseIfIdle(k)
 }

@@ -102,7 +102,8 @@ func DecodeMessage(b []byte) (m Message, err error) {
 		var memory version.Arena
 		o, err := memory.DecodeObject(object)
 		ok := false
-		if m.Record, ok = RecordOf(o); err != nil || !ok {
+		m.Record, ok = RecordOf(o)
+		if err != nil || !ok {
 			d.Fail("no record")
 		}
 	}

@@ -46,14 +46,17 @@ func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
 func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring.NodeID) bool) (
 	from []ring.NodeID, keepsOwn, ok bool,
 ) {
-	voting, closed, remaining := 0, 0, 0
+	voting := 0
+	closed := 0
+	remaining := 0
 	for _, id := range owners {
 		if id == self || isLost(id) {
 			continue
 		}
 		remaining++
 		if c.Has(id) {
-			closed, voting = closed+1, voting+1
+			closed++
+			voting++
 		} else if slices.Contains(c.nonVoting, id) {
 			closed++
 		}

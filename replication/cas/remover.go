@@ -180,7 +180,8 @@ func (m *remover) committed(l *Lead) {
 		m.phase = raised
 		m.adopt(m.proposed)
 		if !l.off.floorKeepsCache {
-			l.cache, l.cacheBytes = nil, 0
+			l.cache = nil
+			l.cacheBytes = 0
 		}
 	case announcing:
 		m.phase = announced
@@ -233,7 +234,8 @@ func (m *remover) endRound(l *Lead) {
 // takeWaiting removes and returns the removals that have not begun.
 func (m *remover) takeWaiting() (waiting []*Request) {
 	if m.phase == idle {
-		waiting, m.queue = m.queue, nil
+		waiting = m.queue
+		m.queue = nil
 	}
 	return waiting
 }

@@ -53,9 +53,12 @@ var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes;
 // checkTxn evaluates the reads and the checks of a transaction, and reports whether its writes may
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
-	t, size := r.Txn, int64(0)
+	t := r.Txn
+	size := int64(0)
 	// Discard the result of an evaluation in an earlier round.
-	r.Err, t.Result.Reads, t.Result.Writes = nil, nil, nil
+	r.Err = nil
+	t.Result.Reads = nil
+	t.Result.Writes = nil
 	for _, key := range t.Reads {
 		rec := recordOf(key)
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation, r.ShowsExpiry))
@@ -100,7 +103,9 @@ func (t *Txn) write(i int, at At) Record {
 func (r *Record) state(generation uint64, showsExpiry bool) wire.KeyState {
 	s := wire.KeyState{Revision: r.Revision(generation)}
 	if r.Exists() {
-		s.Value, s.Version, s.Expires = r.Value, uint64(r.Version), r.VisibleExpiry(showsExpiry)
+		s.Value = r.Value
+		s.Version = uint64(r.Version)
+		s.Expires = r.VisibleExpiry(showsExpiry)
 	}
 	return s
 }

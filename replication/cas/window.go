@@ -19,9 +19,11 @@ func (w *window) enter(k *keyLock, s *windowSlot) bool {
 	switch {
 	case s.isOpen:
 	case w.open < maxWindow:
-		w.open, s.isOpen = w.open+1, true
+		w.open++
+		s.isOpen = true
 	case !s.isWaiting:
-		w.waiting, s.isWaiting = append(w.waiting, k), true
+		w.waiting = append(w.waiting, k)
+		s.isWaiting = true
 	}
 	return s.isOpen
 }
@@ -29,7 +31,8 @@ func (w *window) enter(k *keyLock, s *windowSlot) bool {
 // leave frees the place of a key, if it has one.
 func (w *window) leave(s *windowSlot) {
 	if s.isOpen {
-		w.open, s.isOpen = w.open-1, false
+		w.open--
+		s.isOpen = false
 	}
 }
 
@@ -39,7 +42,8 @@ func (w *window) next() (k *keyLock) {
 	if w.open >= maxWindow || len(w.waiting) == 0 {
 		return nil
 	}
-	k, w.waiting[0] = w.waiting[0], nil
+	k = w.waiting[0]
+	w.waiting[0] = nil
 	w.waiting = w.waiting[1:]
 	return k
 }

@@ -42,7 +42,8 @@ func (c *ClusterClient) limits(ctx context.Context, deadline time.Time) sender.L
 		Unavailable: c.UnavailableTimeout, IsLocal: c.IsLocal}
 	if c.IsLocal {
 		if began, ok := ctx.Value(firstAttemptKey{}).(time.Time); ok {
-			l.Began, l.Failures = began.Sub(c.born), 1
+			l.Began = began.Sub(c.born)
+			l.Failures = 1
 		}
 	}
 	return l

@@ -109,14 +109,16 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 		op := wire.Op{Key: key, Expires: old.Expires,
 			Make: wire.Change{If: wire.IfVersion, At: old.Version, Value: next}}
 		if next == nil {
-			op.Make.Do, op.Expires = wire.DoDelete, 0
+			op.Make.Do = wire.DoDelete
+			op.Expires = 0
 		}
 		var done wire.Outcome
 		if done, err = c.change(ctx, &op, WriteOptions{}); err == nil {
 			return c.written(done), nil
 		}
 		if refused, ok := errors.AsType[*wire.ConditionError](err); ok {
-			old, err = refused.Outcome, nil
+			old = refused.Outcome
+			err = nil
 		} else if old.Expires > 0 && errors.Is(err, wire.ErrBadRequest) { // it has expired
 			old, err = c.outcome(ctx, key)
 		}
@@ -131,7 +133,8 @@ func (c *ClusterClient) outcome(ctx context.Context, key []byte) (o wire.Outcome
 		return o, err
 	}
 	var ok bool
-	if o.Version, ok = wire.VersionOf(v.Context); !ok {
+	o.Version, ok = wire.VersionOf(v.Context)
+	if !ok {
 		return o, c.notLinearizable()
 	}
 	if len(v.All) > 0 {

@@ -212,7 +212,8 @@ func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, e
 	if len(a.Values) > 1 || (len(a.Expires) > 0 && a.Expires[0] > 0) {
 		v = distinct(a.Values, a.Expires)
 	}
-	v.Context, v.Nodes = a.Context, c.names(a.Nodes)
+	v.Context = a.Context
+	v.Nodes = c.names(a.Nodes)
 	v.Version = c.versionOf(key, &a)
 	v.isAtRest = a.IsAtRest
 	if o.Detail || o.Synced {
@@ -287,8 +288,11 @@ func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) 
 
 // fill validates the options and copies them to the write op.
 func (o *WriteOptions) fill(op *wire.Op) error {
-	op.Level, op.Strict, op.Durability = o.Level, o.Strict, o.Durability
-	op.HasContext, op.Context = o.Context != nil, o.Context
+	op.Level = o.Level
+	op.Strict = o.Strict
+	op.Durability = o.Durability
+	op.HasContext = o.Context != nil
+	op.Context = o.Context
 	return o.expiry(op)
 }
 

@@ -82,7 +82,8 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	// scans per second.
 	window := 1
 	queue := firstSpans(r, parts, limit > 0 && c.dense.has(upper))
-	hasLargePages, began := false, time.Now()
+	hasLargePages := false
+	began := time.Now()
 	for running, count := 0, 0; len(queue) > 0; {
 		for i := 0; i == 0 || (i < len(queue) && running < window); i++ {
 			if queue[i].pages != nil {
@@ -148,7 +149,8 @@ func isEmptyRange(lower, upper []byte) bool {
 
 // scanPartitions lists the partitions that may hold keys of a range.
 func scanPartitions(lower, upper []byte) []ring.Partition {
-	open, end := bytes.IndexByte(lower, '{'), -1
+	open := bytes.IndexByte(lower, '{')
+	end := -1
 	if open >= 0 {
 		end = bytes.IndexByte(lower[open:], '}')
 	}
@@ -187,7 +189,8 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 	for got, parts := 0, s.parts; ; parts = nil {
 		op.Limit = pageLimit(ctx, s.began, op.Limit)
 		body, rest, err := s.c.callSpan(ctx, &op, parts)
-		count, hasMore := 0, false
+		count := 0
+		hasMore := false
 		if err == nil {
 			count, hasMore, err = wire.AdvancePage(&op, body)
 		}

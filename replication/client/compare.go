@@ -27,7 +27,8 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 	for first := 0; first < len(pairs); {
 		n := digestPrefix(pairs[first:])
 		for _, i := range c.unconfirmed(ctx, pairs[first:first+n]) {
-			keys, indexes = append(keys, pairs[first+i].Key), append(indexes, first+i)
+			keys = append(keys, pairs[first+i].Key)
+			indexes = append(indexes, first+i)
 		}
 		first += n
 		if len(keys) < wire.MaxMultiKeys && first < len(pairs) {
@@ -48,7 +49,8 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 				differing = append(differing, i)
 			}
 		}
-		keys, indexes = keys[:0], indexes[:0]
+		keys = keys[:0]
+		indexes = indexes[:0]
 	}
 	return differing, nil
 }
@@ -57,7 +59,8 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 func digestPrefix(pairs []Pair) int {
 	size := 0
 	for i, p := range pairs {
-		if size += len(p.Key) + len(p.Value); (i > 0 && size > digestValueBytes) ||
+		size += len(p.Key) + len(p.Value)
+		if (i > 0 && size > digestValueBytes) ||
 			i == wire.MaxMultiKeys {
 			return i
 		}
@@ -116,7 +119,8 @@ func (t *routingTable) digestQuorum(dst []int, key []byte) []int {
 	// The first replica has coordinated the write, so the others are the better evidence.
 	for _, m := range slices.Backward(owners) {
 		if addr := t.ring.Members[m].Addr; addr != "" && !t.isAvoided(addr) {
-			if dst = append(dst, m); len(dst) > len(owners)/2 {
+			dst = append(dst, m)
+			if len(dst) > len(owners)/2 {
 				return dst
 			}
 		}
@@ -134,7 +138,8 @@ func (t *routingTable) isOrdinary(key []byte) bool {
 // hasDigest reports whether the node at addr has exactly the values of a subset of pairs.
 func (c *ClusterClient) hasDigest(ctx context.Context, r *wire.Ring, addr string, pairs []Pair,
 	subset []int) bool {
-	keys, want := make([][]byte, len(subset)), wire.NewDigest()
+	keys := make([][]byte, len(subset))
+	want := wire.NewDigest()
 	for j, i := range subset {
 		keys[j] = pairs[i].Key
 		want.Add(pairs[i].Value)

@@ -77,7 +77,8 @@ func (c *ClusterClient) addOnce(ctx context.Context, t Txn, m wire.Change) (wire
 	compute := func(reads []KeyState) []TxnWrite {
 		next := write
 		var err error
-		if next.Value, err = sumOf(reads[0], m); err != nil {
+		next.Value, err = sumOf(reads[0], m)
+		if err != nil {
 			return nil
 		}
 		if next.TTL == 0 && next.Expires.IsZero() {

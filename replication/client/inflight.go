@@ -70,7 +70,10 @@ func (f *inFlight) begin(a *exchange, key []byte) time.Time {
 	now := time.Now()
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	a.key, a.slowAt, a.isListed, a.prev = key, now.Add(slowAfter), true, f.newest
+	a.key = key
+	a.slowAt = now.Add(slowAfter)
+	a.isListed = true
+	a.prev = f.newest
 	if f.newest == nil {
 		f.oldest = a
 	} else {
@@ -108,7 +111,10 @@ func (f *inFlight) removeLocked(a *exchange) {
 	} else {
 		a.next.prev = a.prev
 	}
-	a.key, a.isListed, a.prev, a.next = nil, false, nil, nil
+	a.key = nil
+	a.isListed = false
+	a.prev = nil
+	a.next = nil
 }
 
 // expire removes the slow attempts, reports the oldest of them, and sets the timer for the next.
@@ -124,7 +130,8 @@ func (f *inFlight) expire() {
 	for hasSlow() {
 		f.removeLocked(f.oldest)
 	}
-	if f.isArmed = f.oldest != nil; f.isArmed {
+	f.isArmed = f.oldest != nil
+	if f.isArmed {
 		f.timer.Reset(f.oldest.slowAt.Sub(now))
 	}
 	f.mu.Unlock()

@@ -35,7 +35,8 @@ func (c *ClusterClient) MembersOrSelf(ctx context.Context, change *ring.Change,
 func (c *ClusterClient) callMembers(ctx context.Context, op wire.Op,
 	change *ring.Change) (m wire.ClusterMembers, err error) {
 	if change != nil {
-		if op.Change, err = json.Marshal(change); err != nil {
+		op.Change, err = json.Marshal(change)
+		if err != nil {
 			return m, err
 		}
 		op.Patient = change.Do == ring.Recover
@@ -72,7 +73,8 @@ func (c *Client) StopGrowing(ctx context.Context, onlyPlan bool) error {
 func (c *Client) changeStandalone(ctx context.Context, change ring.Change,
 	onlyPlan bool) (g wire.Growth, err error) {
 	op := wire.Op{Kind: wire.KindMembers, OnlyPlan: onlyPlan}
-	if op.Change, err = json.Marshal(change); err != nil {
+	op.Change, err = json.Marshal(change)
+	if err != nil {
 		return g, err
 	}
 	resp, err := c.call(ctx, op.AppendTo(nil), nil)

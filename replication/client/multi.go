@@ -171,7 +171,8 @@ func (m *multiCall) start(r *multiRequest) {
 
 // send sends r and completes each of its items.
 func (m *multiCall) send(r *multiRequest) {
-	release, err := func(time.Duration) {}, error(nil)
+	release := func(time.Duration) {}
+	err := error(nil)
 	if r.op.Changes() && m.c.sendsAttempts(r.ring) {
 		if release, err = m.c.link.acquire(m.ctx, int64(r.bytes)); err != nil {
 			for _, i := range r.items {
@@ -185,7 +186,8 @@ func (m *multiCall) send(r *multiRequest) {
 		return
 	}
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
-	calls, began := make([]sender.Call, len(r.items)), m.c.now()
+	calls := make([]sender.Call, len(r.items))
+	began := m.c.now()
 	responses, err := m.exchange(r, deadline, calls)
 	now := m.c.now()
 	if err != nil {
@@ -268,7 +270,9 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender
 	}
 	var op wire.Op
 	var encoded []byte
-	request, mayAbandon, now := r.op, true, m.c.now()
+	request := r.op
+	mayAbandon := true
+	now := m.c.now()
 	request.Value = make([]byte, 0, r.bytes+r.keys*keyOverheadBytes)
 	for j, i := range r.items {
 		m.items.request(i, &op)

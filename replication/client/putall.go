@@ -55,9 +55,11 @@ const maxGroupBytes = 32 << 10
 func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]int) {
 	const alone = ring.Partitions // sorts after all partitions
 	mayGroup = mayGroup && t.ring != nil && !t.ring.Alone
-	parts, order := make([]ring.Partition, len(pairs)), make([]int, len(pairs))
+	parts := make([]ring.Partition, len(pairs))
+	order := make([]int, len(pairs))
 	for i, p := range pairs {
-		parts[i], order[i] = alone, i
+		parts[i] = alone
+		order[i] = i
 		if mayGroup && t.isOrdinary(p.Key) {
 			parts[i] = ring.PartitionOf(p.Key)
 		}
@@ -70,15 +72,18 @@ func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]
 	})
 	for len(order) > 0 {
 		first := order[0]
-		n, size := 1, len(pairs[first].Key)+len(pairs[first].Value)
+		n := 1
+		size := len(pairs[first].Key) + len(pairs[first].Value)
 		for ; n < min(len(order), multiKeyLimit) && parts[first] != alone; n++ {
 			p := &pairs[order[n]]
-			if size += len(p.Key) + len(p.Value); size > maxGroupBytes ||
+			size += len(p.Key) + len(p.Value)
+			if size > maxGroupBytes ||
 				parts[order[n]] != parts[first] || !p.Expires.Equal(pairs[first].Expires) {
 				break
 			}
 		}
-		groups, order = append(groups, order[:n:n]), order[n:]
+		groups = append(groups, order[:n:n])
+		order = order[n:]
 	}
 	return groups
 }
@@ -96,7 +101,8 @@ func (*partitionWrites) kind() wire.Kind { return wire.KindMultiWrite }
 func (p *partitionWrites) write(i int) Write {
 	w := Write{Key: p.pairs[i].Key, Value: p.pairs[i].Value, Options: p.options}
 	if end := p.pairs[i].Expires; !end.IsZero() {
-		w.Options.TTL, w.Options.Expires = 0, end
+		w.Options.TTL = 0
+		w.Options.Expires = end
 	}
 	return w
 }
@@ -109,9 +115,11 @@ func (p *partitionWrites) request(g int, op *wire.Op) bool {
 	for _, i := range p.groups[g][1:] {
 		others = append(others, wire.Write{Key: p.pairs[i].Key, Value: p.pairs[i].Value})
 	}
-	op.AwaitReplicas, op.Others = true, others
+	op.AwaitReplicas = true
+	op.Others = others
 	if len(others) > 0 {
-		op.Kind, op.Independent = wire.KindBatch, true
+		op.Kind = wire.KindBatch
+		op.Independent = true
 	}
 	return true
 }

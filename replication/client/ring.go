@@ -140,7 +140,8 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	}
 	fetch := &ringFetch{began: time.Now(), done: make(chan struct{})}
 	c.fetching = fetch
-	addrs, isFirst := c.addresses(), c.table().ring == nil
+	addrs := c.addresses()
+	isFirst := c.table().ring == nil
 	c.probes.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
@@ -180,7 +181,8 @@ func (c *ClusterClient) refreshLaterLocked() {
 // closeDepartedLocked closes the connections to addresses that were absent from two consecutive
 // rings. Waiting for the second ring lets the requests in flight on them finish.
 func (c *ClusterClient) closeDepartedLocked() {
-	members, before := c.addresses(), c.departed
+	members := c.addresses()
+	before := c.departed
 	c.departed = make(map[string]bool)
 	for addr, conn := range c.table().conns {
 		switch {
@@ -189,7 +191,8 @@ func (c *ClusterClient) closeDepartedLocked() {
 			c.departed[addr] = true
 		default:
 			c.updateLocked(func(t *routingTable) {
-				t.conns, t.bad = withoutEntry(t.conns, addr), withoutEntry(t.bad, addr)
+				t.conns = withoutEntry(t.conns, addr)
+				t.bad = withoutEntry(t.bad, addr)
 				if t.feedAddr == addr {
 					t.feedAddr = ""
 				}
@@ -202,7 +205,8 @@ func (c *ClusterClient) closeDepartedLocked() {
 // addresses returns the addresses of all seeds and members, without duplicates. Addresses that are
 // slow or marked as failed come last.
 func (c *ClusterClient) addresses() (addrs []string) {
-	t, all := c.table(), slices.Clone(c.seeds)
+	t := c.table()
+	all := slices.Clone(c.seeds)
 	if t.ring != nil {
 		for i := range t.ring.Members {
 			all = append(all, t.ring.Members[i].Addr)
@@ -248,7 +252,8 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	responses, started := make(chan ringResponse, len(addrs)), 0
+	responses := make(chan ringResponse, len(addrs))
+	started := 0
 	startNext := func() {
 		addr := addrs[started]
 		started++
@@ -260,9 +265,11 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	for started < len(addrs) && (started == 0 || (compare && started < comparedSeeds)) {
 		startNext()
 	}
-	errs, final := []error{errNoNode}, len(addrs) > 0
+	errs := []error{errNoNode}
+	final := len(addrs) > 0
 	var refusal error // of the client's credentials
-	hedge, began := time.NewTimer(ringHedge), time.Now()
+	hedge := time.NewTimer(ringHedge)
+	began := time.Now()
 	defer hedge.Stop()
 	for len(errs) <= len(addrs) {
 		select {
@@ -274,7 +281,8 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 			if a.err == nil {
 				return a.ring, a.addr, nil
 			}
-			errs, final = append(errs, a.err), final && c.isFinal(a.addr, a.err)
+			errs = append(errs, a.err)
+			final = final && c.isFinal(a.addr, a.err)
 			if sender.IsAccessError(a.err) {
 				refusal = a.err
 			}
@@ -293,7 +301,8 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 		return &wire.Ring{Alone: true, Level: expiryLevel}, addrs[0], nil
 	}
 	if refusal != nil { // the nodes that are down would refuse them too
-		err, final = refusal, true
+		err = refusal
+		final = true
 	}
 	if final {
 		err = &finalError{err}

@@ -80,7 +80,8 @@ func (w *route) next() string {
 			w.last = ""
 			return ""
 		case end:
-			w.pass, w.pos = w.pass+1, 0
+			w.pass++
+			w.pos = 0
 		case addr != "" && t.verdict(addr) <= w.pass && !slices.Contains(w.tried, addr):
 			w.last = addr
 			return addr
@@ -99,7 +100,8 @@ func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false
 	}
-	if i -= len(w.owners); i == 0 {
+	i -= len(w.owners)
+	if i == 0 {
 		return t.spare, false
 	}
 	i--
@@ -109,7 +111,8 @@ func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 		}
 		return w.ring.Members[(w.begin+i)%len(w.ring.Members)].Addr, false
 	}
-	if i -= len(w.ring.Members); i < len(w.c.seeds) {
+	i -= len(w.ring.Members)
+	if i < len(w.c.seeds) {
 		return w.c.seeds[i], false
 	}
 	return "", true

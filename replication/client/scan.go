@@ -109,7 +109,8 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 		}
 		r.Entries = pageLimit(ctx, began, uint64(left))
 		resp, err := c.roundTrip(ctx, &r, buf[:0])
-		count, following := 0, []byte(nil)
+		count := 0
+		following := []byte(nil)
 		if err == nil {
 			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
@@ -129,11 +130,13 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 			return
 		}
 		if limit > 0 {
-			if left -= count; left <= 0 {
+			left -= count
+			if left <= 0 {
 				return
 			}
 		}
-		if r.Lower = skipRecords(following, false); isEmptyRange(r.Lower, r.Upper) {
+		r.Lower = skipRecords(following, false)
+		if isEmptyRange(r.Lower, r.Upper) {
 			return
 		}
 	}

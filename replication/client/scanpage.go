@@ -30,14 +30,17 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 	if err != nil {
 		return cursor, err
 	}
-	order, parts := byte(inPartitionOrder), scanPartitions(lower, upper)
+	order := byte(inPartitionOrder)
+	parts := scanPartitions(lower, upper)
 	if r.Alone {
-		order, parts = inKeyOrder, []ring.Partition{wire.AllKeys}
+		order = inKeyOrder
+		parts = []ring.Partition{wire.AllKeys}
 	}
 	if o.Reverse {
 		order = inReverseOrder
 	}
-	next, count := bytes.Clone(cursor), 0
+	next = bytes.Clone(cursor)
+	count := 0
 	scan := func(parts []ring.Partition, lower []byte) error {
 		if len(parts) == 0 || (limit > 0 && count == limit) {
 			return nil
@@ -49,7 +52,8 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 		return c.scanParts(ctx, r, parts, lower, upper, left, o, func(key []byte, v Values) error {
 			err := fn(key, v)
 			if err == nil {
-				next, count = append(append(next[:0], order), key...), count+1
+				next = append(append(next[:0], order), key...)
+				count++
 			}
 			return err
 		})

@@ -89,7 +89,8 @@ func (c *ClusterClient) callSpan(ctx context.Context, op *wire.Op, parts []ring.
 		return nil, nil, &wire.MessageError{Kind: op.Kind, Reason: "page ends outside its span"}
 	}
 	budget.LeaseOf(ctx).Remove(len(body) - len(d.Rest))
-	op.Part, op.TellExpiry = last, wide.TellExpiry
+	op.Part = last
+	op.TellExpiry = wide.TellExpiry
 	covered := int(last-wide.Part) + 1
 	return d.Rest, splitSpans(parts[covered:], widthAfter(covered, len(body))), nil
 }

@@ -61,7 +61,10 @@ func (c *ClusterClient) updateLocked(change func(t *routingTable)) {
 
 // setRing installs a ring that the node at addr has sent.
 func (t *routingTable) setRing(r *wire.Ring, addr string, now time.Duration) {
-	t.ring, t.ringAt, t.stale, t.spare = r, now, false, addr
+	t.ring = r
+	t.ringAt = now
+	t.stale = false
+	t.spare = addr
 	// Ignore a parse error: a program that embeds the nodes may have its own rules.
 	t.rules, _ = ring.ParseRules(r.Buckets)
 	t.ids = make(map[uint32]ring.NodeID, len(r.Members))

@@ -139,7 +139,8 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 	if err != nil {
 		return Changes{}, behind, err
 	}
-	until, isNew := time.Now().Add(wait), at.IsNew()
+	until := time.Now().Add(wait)
+	isNew := at.IsNew()
 	for pause := time.Duration(0); ; {
 		budget.LeaseOf(ctx).Release() // the responses of earlier rounds have been discarded
 		var waitErr error
@@ -213,7 +214,8 @@ func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Curso
 	options := feed.Options{Patience: watchPatience, IsHidden: w.omits}
 	maxBytes := maxBatchBytes
 	if w.isLarge {
-		options.MaxKeys, maxBytes = feed.MaxLargeKeys, maxLargeBatchBytes
+		options.MaxKeys = feed.MaxLargeKeys
+		maxBytes = maxLargeBatchBytes
 	}
 	round := feed.NewRound(at, response, options)
 	reads := roundReads{c: c, round: round, maxBytes: maxBytes, values: make(map[string]Values)}

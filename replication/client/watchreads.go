@@ -50,7 +50,8 @@ type roundReads struct {
 
 // run reads keys until the batch is full. The next round reads the others.
 func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
-	first, growth := keys[0], waveGrowth
+	first := keys[0]
+	growth := waveGrowth
 	if budget.LeaseOf(ctx) != nil {
 		growth = waveGrowthInNode
 	}

@@ -51,7 +51,8 @@ func parseURL(s string) (cfg Config, err error) {
 			return Config{}, err
 		}
 	}
-	if cfg.Addrs, err = cfg.validate(); err != nil {
+	cfg.Addrs, err = cfg.validate()
+	if err != nil {
 		return Config{}, err
 	}
 	return cfg, nil
@@ -74,7 +75,8 @@ func (cfg *Config) setOption(name string, values []string) (err error) {
 	case "zone":
 		cfg.Zone = value
 	case "timeout":
-		if cfg.Timeout, err = time.ParseDuration(value); err != nil || cfg.Timeout <= 0 {
+		cfg.Timeout, err = time.ParseDuration(value)
+		if err != nil || cfg.Timeout <= 0 {
 			return fmt.Errorf("timeout %q: must be a positive duration, such as 10s", value)
 		}
 	default:

@@ -23,9 +23,12 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 	case m.Kind == Ask:
 		resp.Kind = Open
 	case m.Ballot.Compare(r.Promised) < 0:
-		resp.Kind, resp.Last = Refused, r.Promised
+		resp.Kind = Refused
+		resp.Last = r.Promised
 	case m.Kind == Prepare:
-		resp.Kind, resp.Last, resp.Value = Promised, r.Accepted, r.Value
+		resp.Kind = Promised
+		resp.Last = r.Accepted
+		resp.Value = r.Value
 		r.Promised = m.Ballot
 	default:
 		resp.Kind = Accepted

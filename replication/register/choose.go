@@ -28,14 +28,17 @@ type outcome struct {
 // cleared only if this proposal has itself seen the found value chosen. Otherwise the new voters
 // could decide alone while a majority of the old voters is still unaware of them.
 func (p *Proposal) choose() Value {
-	v, isChosen := p.found, p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
+	v := p.found
+	isChosen := p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
 	p.isReady = false
 	switch {
 	case isBootstrap(v.Voters):
-		v.Turn, v.Voters = v.Turn+1, withDisks(v.Voters, p.responded)
+		v.Turn++
+		v.Voters = withDisks(v.Voters, p.responded)
 		return v
 	case len(v.Before) > 0 && (isChosen || p.off.confirm):
-		v.Turn, v.Before = v.Turn+1, nil
+		v.Turn++
+		v.Before = nil
 		return v
 	case p.isDecided:
 		return v
@@ -53,10 +56,12 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	})
 	switch {
 	case isMade && !p.off.made:
-		p.isReady, p.err = true, nil
+		p.isReady = true
+		p.err = nil
 		return v
 	case p.isProposed && !v.remembersSince(p.base):
-		p.isReady, p.err = true, ErrInDoubt
+		p.isReady = true
+		p.err = ErrInDoubt
 		return v
 	}
 	next, err := p.change(v)
@@ -71,12 +76,15 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		p.newVoters = next.Voters
 		return v
 	}
-	p.isReady, p.err = true, err
+	p.isReady = true
+	p.err = err
 	if err != nil || (isSame && bytes.Equal(next.Data, v.Data)) {
 		return v // a rejection or a no-op is valid only once v is chosen
 	}
-	p.isProposed, p.base = true, v.Made
-	next.Turn, next.Before = v.Turn+1, v.Before
+	p.isProposed = true
+	p.base = v.Made
+	next.Turn = v.Turn + 1
+	next.Before = v.Before
 	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
 	if !isSame && !p.off.before {
 		next.Before = v.Voters
@@ -86,7 +94,9 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 
 // handleChosen records that a quorum has accepted the value of this round.
 func (p *Proposal) handleChosen() {
-	p.known, p.chosenAt, p.tries = p.next, p.ballot, 0
+	p.known = p.next
+	p.chosenAt = p.ballot
+	p.tries = 0
 	p.isDecided = p.isDecided || p.isReady
 	p.isDone = p.isDecided && len(p.known.Before) == 0
 }

@@ -73,7 +73,9 @@ func (p *Proposal) Next() []Message {
 func (p *Proposal) startRound() []Message {
 	p.highestRound = max(p.highestRound, p.ballot.Round) + 1
 	p.ballot.Round = p.highestRound
-	p.found, p.foundAt, p.newVoters = p.known, Ballot{}, nil
+	p.found = p.known
+	p.foundAt = Ballot{}
+	p.newVoters = nil
 	return p.startPhase(Promised)
 }
 
@@ -104,7 +106,8 @@ func (p *Proposal) Answer(m *Message) []Message {
 		p.responded = append(p.responded, m.Voter)
 	}
 	if m.Kind == Promised && m.Last.Compare(p.foundAt) > 0 {
-		p.found, p.foundAt = m.Value, m.Last
+		p.found = m.Value
+		p.foundAt = m.Last
 	}
 	switch {
 	case !p.hasQuorum():
@@ -156,7 +159,9 @@ func (p *Proposal) hasQuorum() bool {
 }
 
 func (p *Proposal) startPhase(k Kind) []Message {
-	p.expected, p.responded, p.contacted = k, nil, nil
+	p.expected = k
+	p.responded = nil
+	p.contacted = nil
 	return p.pendingRequests()
 }
 
@@ -165,7 +170,8 @@ func (p *Proposal) startPhase(k Kind) []Message {
 func (p *Proposal) pendingRequests() (out []Message) {
 	m := Message{Kind: Prepare, Key: p.key, Ballot: p.ballot}
 	if p.expected == Accepted {
-		m.Kind, m.Value = Accept, p.next
+		m.Kind = Accept
+		m.Value = p.next
 	}
 	for _, v := range slices.Concat(p.quorumLists()...) {
 		if v.isOneOf(p.contacted) || (m.Kind == Accept && v.Disk == 0) {

@@ -58,12 +58,14 @@ func (s *PartitionSet) each(f func(part int) bool) {
 func newAssignment(members []Member, n int) *assignment {
 	a := &assignment{shares: computeShares(members, n), n: n}
 	a.holds = make([]PartitionSet, len(members))
-	a.have, a.haveFirst = make([]int, len(members)), make([]int, len(members))
+	a.have = make([]int, len(members))
+	a.haveFirst = make([]int, len(members))
 	zones := len(a.lower)
 	a.zoneHave = make([]int, zones)
 	counts := make([]int, Partitions*zones)
 	for part := range Partitions {
-		a.inZone[part], counts = counts[:zones:zones], counts[zones:]
+		a.inZone[part] = counts[:zones:zones]
+		counts = counts[zones:]
 		a.first[part] = noMember
 	}
 	return a
@@ -209,13 +211,15 @@ func (a *assignment) neediest(part, x int) int {
 // criteria are, in order: a zone below its lower bound, the deficit of the zone, the deficit of the
 // member, and the rendezvous hash.
 func (a *assignment) needier(part, y, than int) bool {
-	zy, zt := a.zoneOf[y], a.zoneOf[than]
+	zy := a.zoneOf[y]
+	zt := a.zoneOf[than]
 	if zy != zt {
 		must := a.inZone[part][zy] < a.lower[zy]
 		if must != (a.inZone[part][zt] < a.lower[zt]) {
 			return must
 		}
-		lackY, lackT := a.zoneReplicas[zy]-a.zoneHave[zy], a.zoneReplicas[zt]-a.zoneHave[zt]
+		lackY := a.zoneReplicas[zy] - a.zoneHave[zy]
+		lackT := a.zoneReplicas[zt] - a.zoneHave[zt]
 		if lackY != lackT {
 			return lackY > lackT
 		}
@@ -377,7 +381,8 @@ func (a *assignment) takeFirst(y int) bool {
 			if seen[x] {
 				return true
 			}
-			seen[x], came[x] = true, step{part, to}
+			seen[x] = true
+			came[x] = step{part, to}
 			queue = append(queue, x)
 			if a.firstSurplus(x) > 0 || (a.weaker(x, a.haveFirst[x], y, a.haveFirst[y]) &&
 				(giver == noMember || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1))) {

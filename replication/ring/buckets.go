@@ -68,7 +68,8 @@ func (t *Topology) setRules(c Change) error {
 	if err != nil {
 		return err
 	}
-	items, have := []string{c.Buckets}, t.Rules()
+	items := []string{c.Buckets}
+	have := t.Rules()
 	for _, name := range have.Buckets() {
 		if r := have.Rule(name); involvesLinearizable(r) && want.Rule(name) != r {
 			if _, isNamed := want.Of([]byte(name + "/")); isNamed {

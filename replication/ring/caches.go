@@ -72,7 +72,8 @@ func (all CacheBuckets) Of(key []byte) (c Cache, isCached bool) {
 	if len(all) == 0 {
 		return Cache{}, false
 	}
-	if c, isCached = all[string(BucketOf(key))]; !isCached || IsCompanion(key) {
+	c, isCached = all[string(BucketOf(key))]
+	if !isCached || IsCompanion(key) {
 		return Cache{}, false
 	}
 	return c, true

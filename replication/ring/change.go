@@ -125,7 +125,8 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		return nil, err
 	}
 	same := *next
-	same.Epoch, same.Paused = t.Epoch, t.Paused
+	same.Epoch = t.Epoch
+	same.Paused = t.Paused
 	if !bytes.Equal(same.AppendTo(nil), t.AppendTo(nil)) {
 		return next, nil
 	}
@@ -233,7 +234,9 @@ func (t *Topology) pause(c Change) error {
 // cluster.
 func (t *Topology) abort(Change) error {
 	stays := map[NodeID]bool{}
-	anyCancelled, anySwitching, anyRestoring := false, false, false
+	anyCancelled := false
+	anySwitching := false
+	anyRestoring := false
 	for part := range t.Parts {
 		o := &t.Parts[part]
 		if o.Phase == Switching {

@@ -33,7 +33,8 @@ func Companion(bucketPrefix, key, suffix []byte) []byte {
 	}
 	// The brace in the prefix makes more than N part of the tag, so the table does not apply.
 	for n := uint32(0); ; n++ {
-		if out = build(n); PartitionOf(out) == part {
+		out = build(n)
+		if PartitionOf(out) == part {
 			return out
 		}
 		out = out[:0]
@@ -51,7 +52,8 @@ var companionNumbers = sync.OnceValue(func() *[Partitions]uint32 {
 	for n, missing := uint32(0), Partitions; missing > 0; n++ {
 		digits = strconv.AppendUint(digits[:0], uint64(n), 10)
 		if p := PartitionOf(digits); !isFound[p] {
-			numbers[p], isFound[p] = n, true
+			numbers[p] = n
+			isFound[p] = true
 			missing--
 		}
 	}

@@ -59,7 +59,8 @@ func (t *Topology) replace(c Change) error {
 			"yet", c.By, c.Node)
 	}
 	old, _ = t.findMember(c.Node) // join may have inserted a member, which invalidates the pointer
-	by.State, by.Weight = Full, old.Weight
+	by.State = Full
+	by.Weight = old.Weight
 	if c.Dead || old.State == Lost {
 		return t.decommission(old, Lost, c.AcceptLoss, c.By)
 	}

@@ -7,7 +7,8 @@ package ring
 // Nodes reject disks that they do not know, so the epoch advances to distribute the change. The
 // exception is a cluster that is still in its bootstrap epoch, 1.
 func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
-	next, isNew := t.next(), false
+	next := t.next()
+	isNew := false
 	if t.Epoch == 1 {
 		next.Epoch = 1
 	}

@@ -197,7 +197,8 @@ func DecodeLeaves(b []byte) ([]LeafSum, error) {
 	if len(b) < Leaves/8 {
 		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
-	present, b := b[:Leaves/8], b[Leaves/8:]
+	present := b[:Leaves/8]
+	b = b[Leaves/8:]
 	leaves := make([]LeafSum, Leaves)
 	for i := range leaves {
 		if present[i/8]&(1<<(i%8)) == 0 {
@@ -208,7 +209,8 @@ func DecodeLeaves(b []byte) ([]LeafSum, error) {
 			e.Leaf = i
 			return nil, e
 		}
-		leaves[i], b = l, b[LeafBytes:]
+		leaves[i] = l
+		b = b[LeafBytes:]
 	}
 	if len(b) > 0 {
 		return nil, &LeavesError{Leaf: -1, Reason: "trailing bytes"}

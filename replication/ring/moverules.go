@@ -28,7 +28,8 @@ func (d *Duty) IsDone(covered func(whom NodeID) bool) bool {
 // QUORUM. Dead owners are skipped. If the others are not a majority, the receiver covers all of
 // them.
 func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
-	outgoing, incoming := without(o.From, o.To), without(o.To, o.From)
+	outgoing := without(o.From, o.To)
+	incoming := without(o.To, o.From)
 	receivers := incoming
 	if len(incoming) < len(outgoing) {
 		receivers = o.To

@@ -327,7 +327,8 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 		score  uint64
 		member int
 	}
-	owners, zones := p.Writers(part), map[string]bool{}
+	owners := p.Writers(part)
+	zones := map[string]bool{}
 	all := make([]candidate, 0, len(p.Members))
 	for i, m := range p.Members {
 		if slices.Contains(owners, m.ID) {
@@ -339,7 +340,8 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 	slices.SortFunc(all, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.member, b.member))
 	})
-	list, rest := make([]NodeID, 0, len(all)), make([]NodeID, 0, len(all))
+	list := make([]NodeID, 0, len(all))
+	rest := make([]NodeID, 0, len(all))
 	for _, c := range all {
 		if m := &p.Members[c.member]; zones[m.Zone] {
 			rest = append(rest, m.ID)

@@ -62,10 +62,12 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	if from, to := voterCount(before.fullMembers()), voterCount(after.fullMembers()); to < from {
 		p.FewerVoters = &Reduction{From: from, To: to}
 	}
-	usedZones, usesZones := !before.ignoresZones(), !after.ignoresZones()
+	usedZones := !before.ignoresZones()
+	usesZones := !after.ignoresZones()
 	for part := range Partition(Partitions) {
 		o := &after.Parts[part]
-		was, will := before.Parts[part].target(), o.target()
+		was := before.Parts[part].target()
+		will := o.target()
 		p.FewerReplicas = p.FewerReplicas.add(len(was), len(will))
 		if usedZones {
 			p.FewerZones = p.FewerZones.add(before.zonesOf(was), after.zonesOf(will))
@@ -78,7 +80,8 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		}
 		p.Partitions++
 		size := max(0, bytes(part))
-		incoming, outgoing := without(o.To, o.From), without(o.From, o.To)
+		incoming := without(o.To, o.From)
+		outgoing := without(o.From, o.To)
 		p.Copies += len(incoming)
 		p.Bytes += size * int64(len(incoming))
 		for _, id := range incoming {
@@ -101,10 +104,12 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 
 // withJoinersAdmitted returns t as it will be once all joining members have been seen alive.
 func (t *Topology) withJoinersAdmitted() *Topology {
-	next, isAny := t.next(), false
+	next := t.next()
+	isAny := false
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State == Joining {
-			m.State, isAny = Full, true
+			m.State = Full
+			isAny = true
 		}
 	}
 	if !isAny || next.replan("", "") != nil {

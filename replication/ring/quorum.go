@@ -12,10 +12,12 @@ func (t *Topology) Placement() (*Placement, error) {
 	if err != nil {
 		return nil, err
 	}
-	p.stamps, p.moves = new([Partitions]uint64), make(map[Partition]*Ownership)
+	p.stamps = new([Partitions]uint64)
+	p.moves = make(map[Partition]*Ownership)
 	for part := range t.Parts {
 		o := &t.Parts[part]
-		p.owners[part], p.stamps[part] = o.Readers(), o.Since
+		p.owners[part] = o.Readers()
+		p.stamps[part] = o.Since
 		if o.Phase != Rest || len(o.Left) > 0 {
 			p.moves[Partition(part)] = o
 		}

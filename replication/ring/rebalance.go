@@ -41,7 +41,8 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 	if t.Paused {
 		resumed := *t
 		resumed.Paused = false
-		if next, why = Steer(&resumed, v); next != nil || why != "" {
+		next, why = Steer(&resumed, v)
+		if next != nil || why != "" {
 			why = "rebalancing is paused"
 		}
 		return nil, why
@@ -175,7 +176,8 @@ func (s *rebalancer) startMoves(planned []Partition) {
 				part)
 		default:
 			next := &s.mutableNext().Parts[part]
-			next.Phase, next.Since = Copying, s.next.Epoch
+			next.Phase = Copying
+			next.Since = s.next.Epoch
 		}
 	}
 }
@@ -246,7 +248,8 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 	switch o.Phase {
 	case Copying:
 		if s.isBlocked(o) { // suspend the move to keep writes available; it restarts later
-			next.Phase, next.Left = Planned, without(o.To, o.From)
+			next.Phase = Planned
+			next.Left = without(o.To, o.From)
 			return next, true
 		}
 		for _, d := range o.Duties(s.t.isLost) {
@@ -342,7 +345,8 @@ func (s *rebalancer) removeDeparted() {
 			next.Members = slices.Delete(next.Members, at, at+1)
 			for part := range next.Parts {
 				if o := &next.Parts[part]; slices.Contains(o.Left, m.ID) {
-					o.Left, o.Since = without(o.Left, []NodeID{m.ID}), next.Epoch
+					o.Left = without(o.Left, []NodeID{m.ID})
+					o.Since = next.Epoch
 				}
 			}
 		}

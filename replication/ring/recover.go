@@ -28,7 +28,8 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
 	}
-	next, lost := t.next(), t.countMajorityLost()
+	next := t.next()
+	lost := t.countMajorityLost()
 	next.Line, next.Fork = r.Line, Fork{t.Line, t.Turn}
 	var names []string
 	for _, id := range r.Dead {

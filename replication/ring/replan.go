@@ -32,7 +32,8 @@ func (t *Topology) replan(old, by NodeID) error {
 	}
 	t.Replan = false
 	for part := range t.Parts {
-		o, owners := &t.Parts[part], place.owners[part]
+		o := &t.Parts[part]
+		owners := place.owners[part]
 		switch {
 		case o.Moving():
 			t.Replan = t.Replan || !slices.Equal(o.To, owners)

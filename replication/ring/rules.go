@@ -55,7 +55,8 @@ const reasonSyntax = "must be NAME=lww, NAME=siblings or NAME=linearizable"
 func ParseRules(spec string) (Rules, error) {
 	r := Rules{make(map[string]Rule)}
 	for item := range strings.SplitSeq(spec, ",") {
-		if item = strings.TrimSpace(item); item == "" {
+		item = strings.TrimSpace(item)
+		if item == "" {
 			continue
 		}
 		name, rule, _ := strings.Cut(item, "=")

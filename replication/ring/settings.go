@@ -133,7 +133,8 @@ func (s Settings) with(changes Settings) Settings {
 func (t *Topology) configure(c Change) error {
 	next := t.Settings.with(c.Settings)
 	for _, name := range slices.Sorted(maps.Keys(c.Settings)) {
-		check, value := settingChecks[name], c.Settings[name]
+		check := settingChecks[name]
+		value := c.Settings[name]
 		if bucket, isFeed := strings.CutPrefix(name, feedPrefix); isFeed {
 			check = func(value string) error { return checkFeed(bucket, value) }
 		}

@@ -22,7 +22,8 @@ type shares struct {
 // order.
 func computeShares(members []Member, n int) *shares {
 	s := &shares{claims: newClaims(members)}
-	s.replicas, s.firsts = make([]int, len(members)), make([]int, len(members))
+	s.replicas = make([]int, len(members))
+	s.firsts = make([]int, len(members))
 	s.divideZones(members, n)
 
 	// The constraints form a polymatroid. Once the lower bounds are met, it is therefore optimal to
@@ -111,7 +112,8 @@ func (c *claims) best(seats []int, open func(i int) bool) int {
 	best := -1
 	var weight, halves uint64
 	for i, n := range seats {
-		w, h := c.weights[i], uint64(2*n+1)
+		w := c.weights[i]
+		h := uint64(2*n + 1)
 		if best >= 0 {
 			left, right := w*halves, weight*h
 			if left < right || (left == right && c.hashes[i] < c.hashes[best]) {
@@ -119,7 +121,9 @@ func (c *claims) best(seats []int, open func(i int) bool) int {
 			}
 		}
 		if open(i) {
-			best, weight, halves = i, w, h
+			best = i
+			weight = w
+			halves = h
 		}
 	}
 	return best

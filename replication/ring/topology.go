@@ -57,7 +57,8 @@ func Found(p *Placement, birth uint64, buckets string) *Topology {
 	t := &Topology{Turn: 1, Epoch: 1, Birth: birth, Replicas: p.N, Buckets: buckets,
 		Members: slices.Clone(p.Members)}
 	for i := range t.Members { // a member list specifies neither state nor disk
-		t.Members[i].State, t.Members[i].Disk = Full, 0
+		t.Members[i].State = Full
+		t.Members[i].Disk = 0
 	}
 	for part := range t.Parts {
 		t.Parts[part] = Ownership{Since: 1, From: p.owners[part]}
@@ -75,7 +76,8 @@ func Found(p *Placement, birth uint64, buckets string) *Topology {
 func (t *Topology) next() *Topology {
 	next := *t
 	next.Turn++
-	next.Epoch, next.Members = next.Turn, slices.Clone(t.Members)
+	next.Epoch = next.Turn
+	next.Members = slices.Clone(t.Members)
 	return &next
 }
 

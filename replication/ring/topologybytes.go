@@ -189,13 +189,16 @@ func (d *topologyDecoder) boundedInt(limit int) int {
 
 // settings reads the settings; nil if there are none.
 func (d *topologyDecoder) settings() Settings {
-	s, previous := Settings{}, ""
+	s := Settings{}
+	previous := ""
 	for n := d.boundedInt(maxSettings); n > 0 && d.Reason == ""; n-- {
-		name, value := string(d.Field()), string(d.Field())
+		name := string(d.Field())
+		value := string(d.Field())
 		if name <= previous || value == "" {
 			d.Fail("settings are empty or out of order")
 		}
-		s[name], previous = value, name
+		s[name] = value
+		previous = name
 	}
 	return s.with(nil)
 }

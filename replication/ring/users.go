@@ -47,6 +47,7 @@ func (t *Topology) WithUsers(r UsersRef, nowMillis int64) *Topology {
 	if t.Level >= Users {
 		next.Epoch = t.Epoch
 	}
-	next.Level, next.Users = max(t.Level, Users), r
+	next.Level = max(t.Level, Users)
+	next.Users = r
 	return next
 }

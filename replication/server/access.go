@@ -66,7 +66,8 @@ func (s *settings) newGate(n *servedNode, operatorToken string) *gate.Gate {
 	g := &gate.Gate{Guard: s.guard, Node: n.node, OperatorToken: operatorToken,
 		Unprotected: gate.OperatorOnly}
 	if n.cluster != nil {
-		g.Node, g.Unprotected = n.cluster, gate.CertificateHolders
+		g.Node = n.cluster
+		g.Unprotected = gate.CertificateHolders
 	}
 	if s.InsecureAnyClient || netquic.IsLoopback(s.Listen) {
 		g.Unprotected = gate.Everyone

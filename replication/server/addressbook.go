@@ -36,7 +36,8 @@ func newAddressBook(recorded func([]ring.Member) map[string]string, log *slog.Lo
 func (b *addressBook) start(update func(map[string]string) error, members []ring.Member) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.update, b.members = update, members
+	b.update = update
+	b.members = members
 }
 
 func (b *addressBook) setMembers(members []ring.Member) {

@@ -79,7 +79,8 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	if err := c.listen(ctx); err != nil {
 		return err
 	}
-	server, watcher := c.server, callWatcher{make(chan string, 1)}
+	server := c.server
+	watcher := callWatcher{make(chan string, 1)}
 	c.server = nil
 	c.log.Info("checking that no running cluster has this node as a member", "wait",
 		formerClusterWait.String())

@@ -48,7 +48,8 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 // becomeMember completes a conversion: it makes the database that of the cluster's first member,
 // and changes s to the settings of that member.
 func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
-	id, tls := alone.node.GrowsInto(), cmp.Or(s.secureDir, s.ownCertificates())
+	id := alone.node.GrowsInto()
+	tls := cmp.Or(s.secureDir, s.ownCertificates())
 	identity, err := alone.certify(string(id))
 	if err != nil {
 		return err
@@ -67,7 +68,8 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	if err != nil {
 		return err
 	}
-	s.ID, s.TLSDir = string(id), tls
+	s.ID = string(id)
+	s.TLSDir = tls
 	_, port, err := net.SplitHostPort(alone.server.Addr().String())
 	host, _, _ := net.SplitHostPort(s.Listen) // validated by Config.Check
 	s.Listen = net.JoinHostPort(host, port)

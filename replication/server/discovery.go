@@ -43,11 +43,13 @@ func (s *settings) splitInitial() {
 	if s.Cluster == "" || s.Join == "" {
 		return
 	}
-	s.initial, s.Cluster = s.Cluster, ""
+	s.initial = s.Cluster
+	s.Cluster = ""
 	listed, _ := parseMembers(s.initial)
 	if at := indexOfMember(listed, s.ID); at >= 0 {
 		s.Advertise = cmp.Or(s.Advertise, listed[at].Addr)
-		s.Zone, s.Weight = cmp.Or(s.Zone, listed[at].Zone), cmp.Or(s.Weight, listed[at].Weight)
+		s.Zone = cmp.Or(s.Zone, listed[at].Zone)
+		s.Weight = cmp.Or(s.Weight, listed[at].Weight)
 	}
 }
 
@@ -167,11 +169,13 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 		c.seeds = append([]string{addr}, c.seeds...)
 		return nil
 	}
-	if c.first, err = firstTopologyOf(r, &m); err != nil {
+	c.first, err = firstTopologyOf(r, &m)
+	if err != nil {
 		return err
 	}
 	c.log.Info("starting as an initial member of a new cluster", "cluster", r.Cluster)
-	c.seeds, c.s.Advertise = nil, cmp.Or(c.s.Advertise, m.Members[at].Addr)
+	c.seeds = nil
+	c.s.Advertise = cmp.Or(c.s.Advertise, m.Members[at].Addr)
 	return nil
 }
 

@@ -64,7 +64,8 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 	}
 	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)},
 		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
-	if s.Listen = cmp.Or(s.Listen, s.Advertise); s.Listen == "" {
+	s.Listen = cmp.Or(s.Listen, s.Advertise)
+	if s.Listen == "" {
 		return session, nil // the node chooses its port when it joins, so no other node polls it
 	}
 	if err := awaitHostName(ctx, s.Listen, c.log); err != nil {

@@ -23,7 +23,8 @@ func parseMembers(list string) (members []replication.Member, err error) {
 		}
 		m := replication.Member{ID: replication.NodeID(id)}
 		if before, weight, ok := strings.Cut(rest, "*"); ok {
-			if m.Weight, err = strconv.Atoi(weight); err != nil || m.Weight < 1 {
+			m.Weight, err = strconv.Atoi(weight)
+			if err != nil || m.Weight < 1 {
 				return nil, configErrorf("cluster %q: the weight must be an integer of at least 1",
 					item)
 			}

@@ -53,7 +53,8 @@ func (s *settings) openStandalone(db *lsm.DB) (*servedNode, error) {
 		return nil, err
 	}
 	transport.Memory = s.requests
-	if n.server, err = netquic.Listen(s.Listen, transport); err != nil {
+	n.server, err = netquic.Listen(s.Listen, transport)
+	if err != nil {
 		return nil, err
 	}
 	o := s.nodeOptions(n)

@@ -24,7 +24,8 @@ func (s *settings) applySecure() {
 	if !s.Secure || s.ID != "" || s.Join != "" || s.Cluster != "" {
 		return
 	}
-	s.TLSDir, s.isImplied = cmp.Or(s.TLSDir, s.ownCertificates()), true
+	s.TLSDir = cmp.Or(s.TLSDir, s.ownCertificates())
+	s.isImplied = true
 	_, err := os.Stat(netquic.AuthorityPath(s.TLSDir))
 	if errors.Is(err, fs.ErrNotExist) || (!hasDatabase(s.Dir) && !s.hasBootstrapped()) {
 		s.becomeStandalone()
@@ -36,7 +37,9 @@ func (s *settings) becomeStandalone() {
 	if s.Secure {
 		s.secureDir = s.TLSDir
 	}
-	s.TLSDir, s.isImplied, s.Listen = "", false, cmp.Or(s.Listen, DefaultListen)
+	s.TLSDir = ""
+	s.isImplied = false
+	s.Listen = cmp.Or(s.Listen, DefaultListen)
 }
 
 // hasBootstrapped reports whether the CA may belong to a cluster. A node that has lost the data of
@@ -76,7 +79,8 @@ func (s *settings) hasOwnAuthority() bool {
 // key and certificates. It creates those that are missing.
 func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err error) {
 	// A secure node needs these files too, because they mark the directory as a standalone one.
-	if o.Identity, err = netquic.EnsureIdentity(s.ownCertificates()); err != nil {
+	o.Identity, err = netquic.EnsureIdentity(s.ownCertificates())
+	if err != nil {
 		return o, err
 	}
 	n.pin, n.certify = o.Identity.Pin(), s.certifyStandalone
@@ -84,7 +88,8 @@ func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err er
 	if err != nil || !s.Secure {
 		return o, err
 	}
-	if n.identity, err = n.certify(standaloneName); err != nil {
+	n.identity, err = n.certify(standaloneName)
+	if err != nil {
 		return o, err
 	}
 	s.coverHosts(n.identity, "")

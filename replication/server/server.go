@@ -58,7 +58,8 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	s.settings.requests = budget.NewMemory(s.settings.applyMemory())
 	start := time.Now()
 	var err error
-	if s.db, err = s.settings.openDatabase(ctx); err != nil {
+	s.db, err = s.settings.openDatabase(ctx)
+	if err != nil {
 		return nil, fmt.Errorf("open %s: %w", c.Dir, err)
 	}
 	s.openedIn = time.Since(start)
@@ -118,7 +119,8 @@ func (s *Server) Run(ctx context.Context) error {
 		s.mu.Unlock()
 		return ErrClosed
 	}
-	s.used, s.stop = true, stop
+	s.used = true
+	s.stop = stop
 	s.running.Add(1)
 	s.mu.Unlock()
 	defer s.running.Done()

@@ -16,7 +16,8 @@ type Arena struct {
 func (a *Arena) Reset() {
 	clear(a.siblings[:a.usedSiblings])
 	clear(a.dots[:a.usedDots])
-	a.usedSiblings, a.usedDots = 0, 0
+	a.usedSiblings = 0
+	a.usedDots = 0
 }
 
 // newClock returns an empty clock with capacity n, whose memory is zero.

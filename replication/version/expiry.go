@@ -106,7 +106,9 @@ func (o Object) Emptied(until int64) Object {
 func (s *Sibling) purged() Sibling {
 	e := *s
 	if !e.Emptied {
-		e.Emptied, e.Sum, e.Value = true, xxhash.Sum64(e.Value), nil
+		e.Emptied = true
+		e.Sum = xxhash.Sum64(e.Value)
+		e.Value = nil
 	}
 	return e
 }
@@ -152,9 +154,11 @@ func (o *Object) digestExpiring() uint64 {
 func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	size := d.Uvarint()
 	kind := size & 3
-	s.Tombstone, s.Emptied = kind == kindTombstone, kind == kindPurged
+	s.Tombstone = kind == kindTombstone
+	s.Emptied = kind == kindPurged
 	if kind >= kindExpiring {
-		if s.Expires, s.HidesExpiry = d.Expiry(); s.Expires == 0 {
+		s.Expires, s.HidesExpiry = d.Expiry()
+		if s.Expires == 0 {
 			d.Fail("expiring value without an expiry time")
 		}
 	}

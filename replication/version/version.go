@@ -56,17 +56,21 @@ func (c Clock) Covers(d Dot) bool {
 
 // Compare returns the causal relation of c to o.
 func (c Clock) Compare(o Clock) Order {
-	less, more := false, false
+	less := false
+	more := false
 	for len(c) > 0 && len(o) > 0 {
 		switch {
 		case c[0].Actor < o[0].Actor:
-			more, c = true, c[1:]
+			more = true
+			c = c[1:]
 		case c[0].Actor > o[0].Actor:
-			less, o = true, o[1:]
+			less = true
+			o = o[1:]
 		default:
 			less = less || c[0].Seq < o[0].Seq
 			more = more || c[0].Seq > o[0].Seq
-			c, o = c[1:], o[1:]
+			c = c[1:]
+			o = o[1:]
 		}
 	}
 	less = less || len(o) > 0
@@ -96,12 +100,15 @@ func (a *Arena) mergeClocks(c, o Clock) Clock {
 	for len(c) > 0 && len(o) > 0 {
 		switch {
 		case c[0].Actor < o[0].Actor:
-			all, c = append(all, c[0]), c[1:]
+			all = append(all, c[0])
+			c = c[1:]
 		case c[0].Actor > o[0].Actor:
-			all, o = append(all, o[0]), o[1:]
+			all = append(all, o[0])
+			o = o[1:]
 		default:
 			all = append(all, Dot{c[0].Actor, max(c[0].Seq, o[0].Seq)})
-			c, o = c[1:], o[1:]
+			c = c[1:]
+			o = o[1:]
 		}
 	}
 	return append(append(all, c...), o...)

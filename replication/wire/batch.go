@@ -76,7 +76,9 @@ func (r *Request) Batch() *Op {
 func (o *Op) add(w Write) {
 	switch {
 	case o.Key == nil:
-		o.Key, o.Value, o.Tombstone = w.Key, w.Value, w.Tombstone
+		o.Key = w.Key
+		o.Value = w.Value
+		o.Tombstone = w.Tombstone
 	case len(o.Others) < MaxBatchWrites:
 		o.Others = append(o.Others, w)
 	}
@@ -132,7 +134,8 @@ func (d *Decoder) writes(o *Op) {
 func (d *Decoder) write() (w Write) {
 	switch d.Byte() {
 	case opDelete:
-		w.Key, w.Tombstone = d.Field(), true
+		w.Key = d.Field()
+		w.Tombstone = true
 	case opPut:
 		w.Key, w.Value = d.Field(), d.Field()
 	default:
@@ -156,14 +159,16 @@ func (d Decoder) countWrites() (n int) {
 // checkBatch enforces the limits of a batch in a cluster: its size, one hash tag or partition, and
 // no duplicate keys.
 func (o *Op) checkBatch() error {
-	n, size := 1+len(o.Others), 0
+	n := 1 + len(o.Others)
+	size := 0
 	switch {
 	case o.Key == nil:
 		return &BatchError{"it has no writes"}
 	case n > MaxBatchWrites:
 		return &BatchError{fmt.Sprintf("it has more than %d writes", MaxBatchWrites)}
 	}
-	keys, part := make([][]byte, 0, n), ring.PartitionOf(o.Key)
+	keys := make([][]byte, 0, n)
+	part := ring.PartitionOf(o.Key)
 	for i := range n {
 		w := Write{Key: o.Key, Value: o.Value}
 		if i > 0 {

@@ -141,7 +141,8 @@ func (d *Decoder) change(o *Op) {
 	m := &o.Make
 	flags := d.opFlags(o, opExpires|opTTL|opCanonical)
 	m.Canonical = flags&opCanonical != 0
-	m.Do, m.If = Do(d.Byte()), If(d.Byte())
+	m.Do = Do(d.Byte())
+	m.If = If(d.Byte())
 	if m.Do > DoAdd || m.If > IfRevision {
 		d.Fail("unknown change")
 	}
@@ -180,12 +181,14 @@ func (o *Outcome) appendTo(dst []byte) []byte {
 }
 
 func (d *Decoder) outcome() (o Outcome) {
-	o.Version, o.Node = d.Uvarint(), d.Fixed32()
+	o.Version = d.Uvarint()
+	o.Node = d.Fixed32()
 	switch d.Byte() {
 	case 0:
 	case 1:
 		o.HasValue = true
-		o.Value, o.Expires = d.Field(), d.Uvarint()
+		o.Value = d.Field()
+		o.Expires = d.Uvarint()
 	default:
 		d.Fail("invalid value marker")
 	}

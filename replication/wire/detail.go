@@ -29,7 +29,8 @@ const atRestByte = 1
 func AppendAtRest(response []byte) []byte { return append(response, atRestByte) }
 
 func (d *Decoder) detail() Detail {
-	revision, now := d.Uvarint(), d.Uvarint()
+	revision := d.Uvarint()
+	now := d.Uvarint()
 	if now > MaxExpires {
 		d.Fail("time out of range")
 	}

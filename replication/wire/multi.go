@@ -77,9 +77,11 @@ func (d *Decoder) fieldList() [][]byte {
 // one element per request, which is empty for a read that was not executed. To bound the size, it
 // omits the reads that do not fit, and reports the writes that do not fit as in doubt.
 func AppendMultiAnswer(dst []byte, kind Kind, responses [][]byte) []byte {
-	room, substitute := MaxMultiBytes, []byte(nil)
+	room := MaxMultiBytes
+	substitute := []byte(nil)
 	if kind == KindMultiWrite {
-		room, substitute = maxMultiWriteBytes, AppendText(nil, StatusInDoubt, errResponseTooLarge)
+		room = maxMultiWriteBytes
+		substitute = AppendText(nil, StatusInDoubt, errResponseTooLarge)
 	}
 	dst = append(dst, byte(StatusOK))
 	for _, resp := range responses {
@@ -97,7 +99,8 @@ func AppendMultiAnswer(dst []byte, kind Kind, responses [][]byte) []byte {
 // argument for [DecodeAnswer], or empty if the node has omitted the read. The results alias body.
 func DecodeMultiAnswer(body []byte, kind Kind, n int) (responses [][]byte, err error) {
 	d := Decode(body)
-	if responses = d.fieldList(); len(responses) != n {
+	responses = d.fieldList()
+	if len(responses) != n {
 		d.Fail(fmt.Sprintf("%d responses to %d requests", len(responses), n))
 	}
 	for _, resp := range responses {

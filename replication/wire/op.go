@@ -201,9 +201,11 @@ const maxCeiling = 1 << 47
 func (d *Decoder) writeHeader(o *Op, allowed byte) (flags byte) {
 	flags = d.opFlags(o, allowed|opAwait|opBounds)
 	o.AwaitReplicas = flags&opAwait != 0
-	o.Level, o.Durability = ring.Level(d.Byte()), d.Durability()
+	o.Level = ring.Level(d.Byte())
+	o.Durability = d.Durability()
 	if flags&opBounds != 0 {
-		o.Floor, o.Ceiling = d.Uvarint(), d.Uvarint()
+		o.Floor = d.Uvarint()
+		o.Ceiling = d.Uvarint()
 		if o.Floor >= o.Ceiling || o.Ceiling > maxCeiling {
 			d.Fail("invalid ceiling")
 		}
@@ -220,7 +222,8 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	switch o.Kind {
 	case KindRead:
 		flags := d.opFlags(&o, opStrict|opWithExpiry|opDetail|opSynced|opCapture)
-		o.TellExpiry, o.TellDetail = flags&opWithExpiry != 0, flags&opDetail != 0
+		o.TellExpiry = flags&opWithExpiry != 0
+		o.TellDetail = flags&opDetail != 0
 		o.Synced = flags&opSynced != 0
 		o.IsCapture = flags&opCapture != 0
 		if (o.TellDetail && !o.TellExpiry) || (o.Synced && !o.TellDetail) ||
@@ -294,7 +297,8 @@ func (d *Decoder) page(o *Op) {
 	o.Lower, o.Upper = d.Field(), d.Field()
 	o.Limit = d.Uvarint()
 	if flags&opSpan != 0 {
-		if o.LastPart = d.Partition(); o.LastPart <= o.Part || o.Reverse {
+		o.LastPart = d.Partition()
+		if o.LastPart <= o.Part || o.Reverse {
 			d.Fail("invalid span of partitions")
 		}
 	}

@@ -137,7 +137,9 @@ func ReadClusterPage(body []byte, tellExpiry bool) ClusterPage {
 // Next advances to the next key. It returns false at the end of the page or on malformed data;
 // validate the page with MeasureClusterPage first.
 func (p *ClusterPage) Next() bool {
-	p.Key, p.Values, p.Expires = p.d.Field(), p.Values[:0], p.Expires[:0]
+	p.Key = p.d.Field()
+	p.Values = p.Values[:0]
+	p.Expires = p.Expires[:0]
 	if p.d.Reason != "" {
 		return false
 	}

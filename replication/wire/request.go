@@ -200,11 +200,13 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	case KindCompact:
 		r.Lower, r.Upper = d.Field(), d.Field()
 	case KindCheckpoint:
-		if r.Dir = d.Field(); len(r.Dir) > MaxPathBytes {
+		r.Dir = d.Field()
+		if len(r.Dir) > MaxPathBytes {
 			d.Fail("path too long")
 		}
 	case KindBackup:
-		if r.URL = d.Field(); len(r.URL) > MaxPathBytes {
+		r.URL = d.Field()
+		if len(r.URL) > MaxPathBytes {
 			d.Fail("URL too long")
 		}
 		r.Moment = d.Uvarint()

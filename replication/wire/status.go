@@ -211,7 +211,9 @@ func (d *Decoder) failure(s Status) error {
 	case StatusBatchSize:
 		return &kv.BatchSizeError{Bytes: d.size()}
 	case StatusCorrupt:
-		file, offset, reason := d.Field(), d.varint(), d.Field()
+		file := d.Field()
+		offset := d.varint()
+		reason := d.Field()
 		return &kv.CorruptError{File: string(file), Offset: offset, Reason: string(reason)}
 	case StatusUnavailable:
 		return &UnavailableError{Need: d.size(), Got: d.size()}

@@ -60,9 +60,11 @@ func (t *Txn) appendTo(dst []byte) []byte {
 }
 
 func (w *TxnWrite) appendTo(dst []byte) []byte {
-	flags, end := flagIf(w.Expires > 0, opExpires), w.Expires
+	flags := flagIf(w.Expires > 0, opExpires)
+	end := w.Expires
 	if w.TTL > 0 {
-		flags, end = opTTL, w.TTL
+		flags = opTTL
+		end = w.TTL
 	}
 	dst = fields.AppendField(append(dst, flags|flagIf(w.Delete, opTombstone)), w.Key)
 	if !w.Delete {
@@ -135,7 +137,8 @@ func (d *Decoder) txnWrite() TxnWrite {
 		w.Value = d.Field()
 	}
 	d.expiry(&o, flags)
-	w.TTL, w.Expires = o.TTL, o.Expires
+	w.TTL = o.TTL
+	w.Expires = o.Expires
 	return w
 }
 
@@ -179,7 +182,8 @@ func DecodeTxnResult(body []byte) (TxnResult, error) {
 }
 
 func (d *Decoder) txnResult() TxnResult {
-	node, now := d.Fixed32(), d.Uvarint()
+	node := d.Fixed32()
+	now := d.Uvarint()
 	if now > MaxExpires {
 		d.Fail("time out of range")
 	}
@@ -190,7 +194,10 @@ func (d *Decoder) keyStates() []KeyState {
 	states := txnList[KeyState](d)
 	for i := range states {
 		s := &states[i]
-		s.Version, s.Revision, s.Expires, s.Value = d.Uvarint(), d.Uvarint(), d.Uvarint(), d.Field()
+		s.Version = d.Uvarint()
+		s.Revision = d.Uvarint()
+		s.Expires = d.Uvarint()
+		s.Value = d.Field()
 		if s.Version == 0 && len(s.Value) == 0 {
 			s.Value = nil
 		}

@@ -135,7 +135,8 @@ func (c *cluster) bootstrap(l layout) error {
 
 func (c *cluster) startStandalone(l layout) (err error) {
 	x := c.addNode()
-	if x.process, err = c.start(x.id, c.serveCommand(x)); err != nil {
+	x.process, err = c.start(x.id, c.serveCommand(x))
+	if err != nil {
 		return err
 	}
 	tls := filepath.Join(c.dir, x.id, "tls")

@@ -24,7 +24,8 @@ func readCounters(s store) (n counters, err error) {
 	if !ok || c.config.Basic {
 		return n, nil
 	}
-	if n.syncs, err = c.metric(walSyncs, c.nodes...); err != nil {
+	n.syncs, err = c.metric(walSyncs, c.nodes...)
+	if err != nil {
 		return n, err
 	}
 	n.hedges, err = c.metric("kvd_sloppy_writes_total", c.nodes...)

@@ -165,7 +165,8 @@ type serverUsage struct {
 
 func (s *redisService) usage() (u serverUsage, err error) {
 	if s.metric != nil {
-		if u.messages, err = s.metric("kvd_peer_messages_received_total"); err != nil {
+		u.messages, err = s.metric("kvd_peer_messages_received_total")
+		if err != nil {
 			return u, err
 		}
 		u.allocations, err = s.metric("go_memstats_mallocs_total")

@@ -113,11 +113,13 @@ func newGenerator(c *cluster, keys int, deadline time.Duration) (*generator, err
 		}
 		return clients, nil
 	}
-	if g.clients, err = dial(overloadConnections); err != nil {
+	g.clients, err = dial(overloadConnections)
+	if err != nil {
 		return nil, err
 	}
 	if len(c.nodes) > 1 {
-		if g.probes, err = dial(1); err != nil {
+		g.probes, err = dial(1)
+		if err != nil {
 			return nil, err
 		}
 	}

@@ -32,7 +32,8 @@ func Version() string {
 }
 
 func versionOf(info *debug.BuildInfo) string {
-	commit, changes := packagedCommit, ""
+	commit := packagedCommit
+	changes := ""
 	// When kvd is built as a tool of another module (go get -tool kvd/cmd/kvd), the commit is known
 	// only as the end of the pseudo-version of the replacement URL.
 	if m := info.Main.Replace; m != nil {

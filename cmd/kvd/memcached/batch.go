@@ -129,7 +129,8 @@ func (b *batch) work(t frontend.Txn) {
 	clear(b.results)
 	// The store keeps pointers into results, so they are allocated in advance.
 	b.results = slices.Grow(b.results[:0], min(keys, maxResults))
-	b.keyBuf, b.awaitsCAS = b.keyBuf[:0], false
+	b.keyBuf = b.keyBuf[:0]
+	b.awaitsCAS = false
 	b.meter.Begin()
 	b.txn = frontend.Metered{Txn: t, Meter: &b.meter}
 	valueBytes := 0
@@ -146,7 +147,8 @@ func (b *batch) work(t frontend.Txn) {
 				*r = result{}
 				return
 			}
-			b.results, b.awaitsCAS = b.results[:n+1], b.awaitsCAS || r.awaitsCAS
+			b.results = b.results[:n+1]
+			b.awaitsCAS = b.awaitsCAS || r.awaitsCAS
 			valueBytes += len(r.value)
 			if j < len(q.keys)-1 && r.failure() != nil {
 				return // the other keys of the command get no results
@@ -157,7 +159,8 @@ func (b *batch) work(t frontend.Txn) {
 
 // format replaces the replies of the batch with those of its results.
 func (b *batch) format() {
-	b.out, b.progress = b.out[:b.start], progress{}
+	b.out = b.out[:b.start]
+	b.progress = progress{}
 	for rest := b.results; len(rest) > 0; {
 		q := &b.reqs[b.done]
 		results := rest[:min(len(rest), len(q.keys))]
@@ -173,7 +176,8 @@ func (b *batch) format() {
 				}
 				continue
 			}
-			b.out, hasSucceeded = q.appendResult(b.out, q.keys[i], r), true
+			b.out = q.appendResult(b.out, q.keys[i], r)
+			hasSucceeded = true
 			if q.verb == verbGet {
 				b.lookups++
 				if r.status == statusOK {
@@ -215,7 +219,8 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 	case q.isQuiet && q.verb == verbGet:
 		// Clients build a multi-key read from quiet gets, and some take any reply without a key for
 		// its end. They would match the remaining replies with their next commands.
-		b.out, b.lost = q.appendError(b.out, err), err
+		b.out = q.appendError(b.out, err)
+		b.lost = err
 		return false
 	default:
 		b.out = q.appendError(b.out, err)
@@ -237,7 +242,8 @@ func (b *batch) Fail(err error) {
 	if b.part > 0 || n == 0 {
 		n++
 	}
-	b.out, b.progress = b.out[:b.start], progress{}
+	b.out = b.out[:b.start]
+	b.progress = progress{}
 	for b.done < n && b.finish(&b.reqs[b.done], err, false) {
 	}
 }

@@ -102,8 +102,10 @@ type packetSizes struct {
 
 // readHeader sets the fields of q that a response needs.
 func (q *request) readHeader(header []byte) packetSizes {
-	q.protocol, q.opcode = binaryProtocol, header[1]
-	q.opaque, q.cas = binary.BigEndian.Uint32(header[12:]), binary.BigEndian.Uint64(header[16:])
+	q.protocol = binaryProtocol
+	q.opcode = header[1]
+	q.opaque = binary.BigEndian.Uint32(header[12:])
+	q.cas = binary.BigEndian.Uint64(header[16:])
 	sizes := packetSizes{extras: int(header[4]), key: int(binary.BigEndian.Uint16(header[2:]))}
 	sizes.value = int64(binary.BigEndian.Uint32(header[8:])) - int64(sizes.extras+sizes.key)
 	return sizes
@@ -122,8 +124,11 @@ func (q *request) readCommand(sizes packetSizes) error {
 		sizes.value > 0 && !c.hasValue:
 		return errBadPacket
 	}
-	q.server, q.verb, q.options = c.server, c.verb, c.options
-	q.isQuiet, q.returnsKey = c.isQuiet, c.returnsKey
+	q.server = c.server
+	q.verb = c.verb
+	q.options = c.options
+	q.isQuiet = c.isQuiet
+	q.returnsKey = c.returnsKey
 	q.size = int(min(sizes.value, math.MaxInt32))
 	if c.verb != verbDelete && (!c.isQuiet || c.verb == verbGet) {
 		q.options |= returnsCAS
@@ -146,9 +151,11 @@ func (q *request) readArguments(extras []byte, key [][]byte) error {
 	case storageExtras:
 		q.flags = binary.BigEndian.Uint32(extras)
 	case counterExtras:
-		q.delta, q.initial = binary.BigEndian.Uint64(extras), binary.BigEndian.Uint64(extras[8:])
+		q.delta = binary.BigEndian.Uint64(extras)
+		q.initial = binary.BigEndian.Uint64(extras[8:])
 		if q.exptime != math.MaxUint32 {
-			q.options, q.createExptime = q.options|creates, q.exptime
+			q.options |= creates
+			q.createExptime = q.exptime
 		}
 	}
 	if q.server != nil {
@@ -210,9 +217,11 @@ func (q *request) appendBinaryError(out []byte, err error) []byte {
 	status := uint16(binaryTemporary)
 	switch replyError(line) {
 	case errUnknown:
-		status, message = binaryUnknownCommand, "Unknown command"
+		status = binaryUnknownCommand
+		message = "Unknown command"
 		if q.server == statsCommand {
-			status, message = binaryNotFound, "Not found"
+			status = binaryNotFound
+			message = "Not found"
 		}
 	case errNoNumber:
 		status = binaryNotNumber

@@ -23,7 +23,8 @@ var largeSetCommand = &serverCommand{needs: frontend.Write, do: setLarge}
 func setLarge(s *session, q *request) (*reply, error) {
 	if len(q.value) == q.size { // otherwise the reader has discarded the value
 		set := *q
-		set.server, set.returnsLoss = nil, true
+		set.server = nil
+		set.returnsLoss = true
 		err := s.ExecuteBatches([]request{set})
 		if _, isTooLarge := errors.AsType[*kv.ValueSizeError](err); !isTooLarge {
 			return nil, err

@@ -36,7 +36,8 @@ func (q *request) readMeta(words [][]byte) (f metaFlags, err error) {
 	if len(words) == 0 {
 		return f, errUnknown
 	}
-	q.protocol, q.words = metaProtocol, words
+	q.protocol = metaProtocol
+	q.words = words
 	for _, word := range words[1:] {
 		if f.has(word[0]) {
 			return f, errDuplicateFlag
@@ -141,9 +142,11 @@ func (q *request) readMetaSet(words [][]byte) error {
 			q.verb = verbReplace
 		}
 	case 'A':
-		q.verb, q.options = verbAppend, q.options|f.option('N', creates)|comparesUnlessZero(q.cas)
+		q.verb = verbAppend
+		q.options = q.options | f.option('N', creates) | comparesUnlessZero(q.cas)
 	case 'P':
-		q.verb, q.options = verbPrepend, q.options|f.option('N', creates)|comparesUnlessZero(q.cas)
+		q.verb = verbPrepend
+		q.options = q.options | f.option('N', creates) | comparesUnlessZero(q.cas)
 	default:
 		return errBadMode
 	}
@@ -191,7 +194,8 @@ func (q *request) readMetaArithmetic(words [][]byte) error {
 
 func (q *request) readMetaDebug(words [][]byte) error {
 	_, err := q.readMeta(words)
-	q.isDebug, q.isQuiet = true, false
+	q.isDebug = true
+	q.isQuiet = false
 	return err
 }
 

@@ -151,7 +151,8 @@ func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 		r.ttl = ttlOf(t, key)
 	}
 	if r.status == statusOK && o.has(returnsCAS) && r.cas == uncommitted {
-		r.cas, r.awaitsCAS = obsoleteCAS, true
+		r.cas = obsoleteCAS
+		r.awaitsCAS = true
 		t.ReportVersion(key, &r.cas)
 	}
 	if len(r.value) > 0 && !t.Writes { // otherwise the copies for the write make room
@@ -183,7 +184,9 @@ func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 	if kind != frontend.TextType && o.verb == verbGet {
 		return statusNotText
 	}
-	r.flags, r.size, r.cas = flags, len(s), h.Version
+	r.flags = flags
+	r.size = len(s)
+	r.cas = h.Version
 	if o.has(returnsValue) {
 		r.value = s
 	}
@@ -212,7 +215,8 @@ func (o *operation) store(t frontend.Txn, key []byte, r *result) status {
 		}
 	}
 	expiryOf(o.exptime).Put(t, key, frontend.Text(o.value, o.flags))
-	r.size, r.cas = len(o.value), uncommitted
+	r.size = len(o.value)
+	r.cas = uncommitted
 	return statusOK
 }
 
@@ -250,10 +254,13 @@ func (o *operation) update(t frontend.Txn, key []byte, r *result, initial []byte
 	next func(s []byte) ([]byte, status)) status {
 	h := t.Get(key)
 	kind, flags, s := frontend.TypeOf(h.Value)
-	expiry, outcome := frontend.Expiry{At: h.Expires}, statusOK
+	expiry := frontend.Expiry{At: h.Expires}
+	outcome := statusOK
 	switch {
 	case h.Version == 0 && o.has(creates):
-		s, flags, expiry = initial, o.flags, expiryOf(o.createExptime)
+		s = initial
+		flags = o.flags
+		expiry = expiryOf(o.createExptime)
 	case h.Version == 0:
 		return statusMissing
 	case kind != frontend.TextType:
@@ -261,7 +268,8 @@ func (o *operation) update(t frontend.Txn, key []byte, r *result, initial []byte
 	case !o.matches(h):
 		return statusModified
 	default:
-		if s, outcome = next(s); outcome != statusOK {
+		s, outcome = next(s)
+		if outcome != statusOK {
 			return outcome
 		}
 		if o.has(setsExpiry) {
@@ -269,7 +277,8 @@ func (o *operation) update(t frontend.Txn, key []byte, r *result, initial []byte
 		}
 	}
 	expiry.Put(t, key, frontend.Text(s, flags))
-	r.size, r.cas = len(s), uncommitted
+	r.size = len(s)
+	r.cas = uncommitted
 	if o.has(returnsValue) {
 		r.value = s
 	}

@@ -42,10 +42,12 @@ func (b *batch) Command(i int) frontend.Command {
 	}
 	ps.n = i + 1
 	b.results = b.results[:i+1]
-	q, key := &b.reqs[0], i
+	q := &b.reqs[0]
+	key := i
 	isMultiKey := len(q.keys) > 1
 	if !isMultiKey {
-		q, key = &b.reqs[i], 0
+		q = &b.reqs[i]
+		key = 0
 	}
 	p := ps.all[i]
 	p.operation = &q.operation

@@ -50,7 +50,8 @@ func (r *reader) fill() error {
 // forget invalidates the commands that next has returned.
 func (r *reader) forget() {
 	clear(r.words)
-	if r.words = r.words[:0]; cap(r.words) > r.FreeArgs() {
+	r.words = r.words[:0]
+	if cap(r.words) > r.FreeArgs() {
 		r.words = nil
 	}
 }
@@ -70,7 +71,8 @@ func (r *reader) next(q *request) error {
 		return errMore
 	}
 	if !r.hasProtocol {
-		r.hasProtocol, r.isBinary = true, held[0] == requestMagic
+		r.hasProtocol = true
+		r.isBinary = held[0] == requestMagic
 	}
 	switch {
 	case r.isBinary && held[0] == requestMagic:
@@ -141,7 +143,8 @@ func (r *reader) nextLine(q *request, held []byte) error {
 	isWhole := end >= 0
 	end += r.At - r.From
 	if !isWhole {
-		end, r.At = len(held), len(r.Buf)
+		end = len(held)
+		r.At = len(r.Buf)
 	}
 	if end > r.lineLimit(held) {
 		return errLongLine
@@ -198,7 +201,8 @@ func (r *reader) discard() error {
 	}
 	n := min(r.skip-int64(len(end)), int64(len(r.Buf)-r.From))
 	r.take(int(n))
-	if r.skip -= n; int64(len(r.Buf)-r.From) < r.skip {
+	r.skip -= n
+	if int64(len(r.Buf)-r.From) < r.skip {
 		return errMore
 	}
 	if !bytes.HasPrefix(r.Buf[r.From:], []byte(end)) {
@@ -211,7 +215,8 @@ func (r *reader) discard() error {
 
 func (r *reader) take(n int) {
 	r.From += n
-	r.At, r.need = r.From, 0
+	r.At = r.From
+	r.need = 0
 }
 
 // isOther reports whether c cannot begin a text command. It may begin a TLS handshake, for example.
@@ -232,7 +237,8 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	first := len(r.words)
 	for rest := line; len(rest) > 0 && len(r.words)-first <= maxWords; {
 		var word []byte
-		if word, rest, _ = bytes.Cut(rest, []byte(" ")); len(word) > 0 {
+		word, rest, _ = bytes.Cut(rest, []byte(" "))
+		if len(word) > 0 {
 			r.words = append(r.words, word)
 		}
 	}

@@ -42,7 +42,8 @@ func serverStats(s *session, q *request) (*reply, error) {
 	d := s.server
 	number := func(n uint64) string { return strconv.FormatUint(n, 10) }
 	connections := strconv.Itoa(d.Limit())
-	gets, hits := d.stats.gets.Load(), d.stats.hits.Load()
+	gets := d.stats.gets.Load()
+	hits := d.stats.hits.Load()
 	cache := d.o.Cache()
 	stats := [][2]string{
 		{"pid", strconv.Itoa(os.Getpid())},
@@ -124,7 +125,8 @@ func flushAll(s *session, q *request) (*reply, error) {
 		if hashpages.IsPart(key) {
 			return nil
 		}
-		if keys = append(keys, bytes.Clone(key[len(d.prefix):])); len(keys) < part {
+		keys = append(keys, bytes.Clone(key[len(d.prefix):]))
+		if len(keys) < part {
 			return nil
 		}
 		return wipe()

@@ -95,9 +95,11 @@ func (s *session) take() error {
 		case isLargeSet(q, err):
 			q.server = largeSetCommand
 		case isRefused, errors.Is(err, budget.ErrExhausted):
-			q.server, q.keys = refused(err), nil
+			q.server = refused(err)
+			q.keys = nil
 		case err != nil:
-			*q, s.Requests = request{}, s.Requests[:len(s.Requests)-1]
+			*q = request{}
+			s.Requests = s.Requests[:len(s.Requests)-1]
 			return err
 		}
 		if s.in.IsAuthenticated {
@@ -132,9 +134,11 @@ func (s *session) divertLogin(q *request) {
 	case !s.isLogin(q):
 		s.hasBegun = s.hasBegun || len(q.keys) > 0
 	case s.hasBegun:
-		q.server, q.keys = lateLoginCommand, nil
+		q.server = lateLoginCommand
+		q.keys = nil
 	default:
-		q.server, q.keys = loginCommand, nil
+		q.server = loginCommand
+		q.keys = nil
 	}
 }
 
@@ -152,7 +156,8 @@ func (s *session) ReportReadError(err error) {
 		s.server.Warn("a client sent HTTP, TLS or another unsupported protocol to the memcached "+
 			"port", "client", s.RemoteAddr().String())
 	case s.IsTimeout(err):
-		cause, hasReply = errTimeout, true
+		cause = errTimeout
+		hasReply = true
 	}
 	if q, ok := s.in.unfinished(); hasReply && ok {
 		s.batch.out = q.appendError(s.batch.out, cause.error)
@@ -198,14 +203,17 @@ func (s *session) Deny(reqs []request, refusal error) error {
 
 // EndBatch removes the keys that have been processed from a command that is not complete.
 func (s *session) EndBatch() (done int, err error) {
-	b, d := &s.batch, s.server
+	b := &s.batch
+	d := s.server
 	d.stats.gets.Add(uint64(b.lookups))
 	d.stats.hits.Add(uint64(b.hits))
 	d.stats.commands.Add(uint64(b.done))
-	done, err = b.done, b.lost
+	done = b.done
+	err = b.lost
 	if b.part > 0 {
 		q := &b.reqs[done]
-		q.keys, q.hasWritten = q.keys[b.part:], q.writes()
+		q.keys = q.keys[b.part:]
+		q.hasWritten = q.writes()
 	}
 	b.end()
 	return done, err

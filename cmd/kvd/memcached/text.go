@@ -61,9 +61,12 @@ func (c *lineCommand) parse(q *request, words [][]byte) error {
 	last := len(words) - 1
 	isKey := c.server == nil && last == 0
 	if c.acceptsNoreply && last >= 0 && !isKey && string(words[last]) == "noreply" {
-		words, q.isNoreply = words[:last], true
+		words = words[:last]
+		q.isNoreply = true
 	}
-	q.server, q.verb, q.options = c.server, c.verb, c.options
+	q.server = c.server
+	q.verb = c.verb
+	q.options = c.options
 	return c.read(q, words)
 }
 
@@ -118,7 +121,8 @@ func (q *request) readCas(words [][]byte) (err error) {
 	if err = q.readStore(words[:last]); err != nil {
 		return err
 	}
-	if q.cas, err = strconv.ParseUint(string(words[last]), 10, 64); err != nil {
+	q.cas, err = strconv.ParseUint(string(words[last]), 10, 64)
+	if err != nil {
 		return errBadLine
 	}
 	return nil
@@ -129,7 +133,8 @@ func (q *request) readDelta(words [][]byte) (err error) {
 	if len(words) != 2 {
 		return errUnknown
 	}
-	if q.delta, err = strconv.ParseUint(string(words[1]), 10, 64); err != nil {
+	q.delta, err = strconv.ParseUint(string(words[1]), 10, 64)
+	if err != nil {
 		return errNoDelta
 	}
 	return q.setKeys(words[:1])
@@ -193,7 +198,8 @@ func (q *request) readWords(words [][]byte) error {
 }
 
 func (q *request) readExptime(word []byte) (err error) {
-	if q.exptime, err = strconv.ParseInt(string(word), 10, 64); err != nil {
+	q.exptime, err = strconv.ParseInt(string(word), 10, 64)
+	if err != nil {
 		return errExptime
 	}
 	return nil

@@ -48,7 +48,8 @@ func (h *History) Add(now time.Time, c Counts) {
 	}
 	seconds := now.Sub(h.at).Seconds()
 	isFirst := h.at.IsZero()
-	h.at, h.last = now, c
+	h.at = now
+	h.last = c
 	if isFirst || seconds <= 0 {
 		return
 	}
@@ -71,7 +72,8 @@ func (h *History) hour(now time.Time) (points []point, failed uint64) {
 	for i := range h.points {
 		at := (h.next + i) % hour
 		if p := h.points[at]; !p.at.IsZero() && now.Sub(p.at) <= time.Hour {
-			points, failed = append(points, p), failed+h.failed[at]
+			points = append(points, p)
+			failed += h.failed[at]
 		}
 	}
 	return points, failed

@@ -101,7 +101,8 @@ func (p *Page) currentState() status.Node {
 	if time.Since(p.refreshed) >= p.pause/2 {
 		ctx, cancel := context.WithTimeout(p.ctx, stateTimeout)
 		defer cancel()
-		p.state, p.refreshed = p.o.Status(ctx), time.Now()
+		p.state = p.o.Status(ctx)
+		p.refreshed = time.Now()
 	}
 	return p.state
 }
@@ -115,7 +116,8 @@ func (p *Page) view(r *http.Request) *view {
 	}
 	v := makeView(&s, p.o.History, time.Now())
 	if viewer.MayRead != nil {
-		v.Keys, v.Key = noteKeys(s.Keys, viewer.MayRead), new(keyView)
+		v.Keys = noteKeys(s.Keys, viewer.MayRead)
+		v.Key = new(keyView)
 	}
 	if viewer.IsRedacted {
 		v.redact()

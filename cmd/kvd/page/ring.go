@@ -36,7 +36,8 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 	for i := range r.Members {
 		total += r.Members[i].Partitions
 	}
-	states, offset := map[string]int{}, 0.0
+	states := map[string]int{}
+	offset := 0.0
 	for i := range r.Members {
 		x := &r.Members[i]
 		states[x.State]++

@@ -39,7 +39,8 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 	v := &view{Address: s.Local.Address, Version: s.Version, At: now.UTC().Format("15:04:05 UTC"),
 		Up: span(s.Uptime())}
 	if s.Cluster != nil {
-		v.Name, v.Ring = string(s.Cluster.Self), makeRing(s.Cluster, s.Local.Members)
+		v.Name = string(s.Cluster.Self)
+		v.Ring = makeRing(s.Cluster, s.Local.Members)
 	}
 	v.Title = cmp.Or(v.Name, v.Address, "kvd")
 	switch {
@@ -51,7 +52,8 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 		return v
 	}
 	report := s.Report(now)
-	v.Issues, v.Notices = report.Issues, report.Notices
+	v.Issues = report.Issues
+	v.Notices = report.Notices
 	if m := s.Local.Members; m != nil {
 		v.Moves = status.DescribeMoves(m, status.MoveRate{})
 	}
@@ -73,7 +75,8 @@ func (v *view) redact() {
 			Do: "run kvd health, or log in as an administrator"}}
 	}
 	v.Notices = nil // they also describe weaknesses in the security settings
-	v.Backup, v.BackupErr = "shown only to administrators", ""
+	v.Backup = "shown only to administrators"
+	v.BackupErr = ""
 }
 
 // keyNote describes why a key is notable. Typed is what Options.Key takes.
@@ -137,9 +140,11 @@ func makeTraffic(h *History, now time.Time) trafficView {
 		return t
 	}
 	last := points[len(points)-1]
-	t.Rate, t.FailureRate = count(last.rate), count(last.failures)
+	t.Rate = count(last.rate)
+	t.FailureRate = count(last.failures)
 	if last.p99 > 0 {
-		t.P50, t.P99 = span(last.p50), span(last.p99)
+		t.P50 = span(last.p50)
+		t.P99 = span(last.p99)
 	}
 	return t
 }

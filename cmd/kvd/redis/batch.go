@@ -149,8 +149,11 @@ func (b *batch) work(t frontend.Txn) error {
 	b.meter.Owner = b
 	b.call.Metered = frontend.Metered{Txn: t, Meter: b.meter}
 	b.call.Writer = b.w
-	b.call.keyBuf, b.call.hits, b.call.misses = b.call.keyBuf[:0], 0, 0
-	b.call.scriptUsage, b.call.workBytes = script.Usage{}, 0
+	b.call.keyBuf = b.call.keyBuf[:0]
+	b.call.hits = 0
+	b.call.misses = 0
+	b.call.scriptUsage = script.Usage{}
+	b.call.workBytes = 0
 	defer func() { b.call.opened = openedSet{} }()
 	for b.done = 0; b.done < len(b.reqs); {
 		// What is saved here is a step of its own, which a refusal of the request does not undo.
@@ -160,12 +163,16 @@ func (b *batch) work(t frontend.Txn) error {
 				return err
 			}
 		}
-		before, hits, misses := len(b.w.Out), b.call.hits, b.call.misses
+		before := len(b.w.Out)
+		hits := b.call.hits
+		misses := b.call.misses
 		err := b.step(t, &b.reqs[b.done])
 		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
 		if err == replication.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
 			exceedsTxn {
-			b.w.Out, b.call.hits, b.call.misses = b.w.Out[:before], hits, misses
+			b.w.Out = b.w.Out[:before]
+			b.call.hits = hits
+			b.call.misses = misses
 			if err != replication.ErrWouldBlock && (b.done == 0 || b.isTransaction) {
 				return err
 			}
@@ -193,7 +200,9 @@ func (b *batch) work(t frontend.Txn) error {
 // and returns the error.
 func (b *batch) step(t frontend.Txn, r *request) error {
 	start := len(b.w.Out)
-	b.call.request, b.call.authorized, b.call.nextKey = *r, r, 0
+	b.call.request = *r
+	b.call.authorized = r
+	b.call.nextKey = 0
 	b.call.Metered.Writes = r.flags&writes != 0
 	err := r.on(&b.call)
 	if b.isTransaction {

@@ -205,9 +205,11 @@ func (s *session) shards(c *cluster) {
 
 // info returns the reply to CLUSTER INFO.
 func (c *cluster) info() string {
-	state, failed := "ok", 0
+	state := "ok"
+	failed := 0
 	if c.isDown {
-		state, failed = "fail", slots
+		state = "fail"
+		failed = slots
 	}
 	return fmt.Sprintf("cluster_state:%s\r\ncluster_slots_assigned:%d\r\n"+
 		"cluster_slots_ok:%d\r\ncluster_slots_pfail:0\r\ncluster_slots_fail:%d\r\n"+
@@ -219,9 +221,11 @@ func (c *cluster) info() string {
 func (c *cluster) lines() []string {
 	lines := make([]string, len(c.nodes))
 	for i, n := range c.nodes {
-		role, owned := "slave "+c.nodes[0].redisID(), ""
+		role := "slave " + c.nodes[0].redisID()
+		owned := ""
 		if i == 0 {
-			role, owned = "myself,master -", fmt.Sprintf(" 0-%d", slots-1)
+			role = "myself,master -"
+			owned = fmt.Sprintf(" 0-%d", slots-1)
 		}
 		lines[i] = fmt.Sprintf("%s %s@%s %s 0 0 1 connected%s", n.redisID(),
 			net.JoinHostPort(n.host, n.port), n.port, role, owned)

@@ -73,7 +73,8 @@ func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, erro
 	sets := make([]hashpages.Hash, len(keys))
 	for i, key := range keys {
 		var err error
-		if sets[i], err = c.set(key); err != nil {
+		sets[i], err = c.set(key)
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -200,7 +201,8 @@ type input struct {
 // sortedSets implements commands such as ZUNION numkeys key ... [options], and those that store
 // their result; see keys.hasTarget for their arguments.
 func (op operation) sortedSets(c *call) error {
-	first, isStored := 2, c.keys.hasTarget
+	first := 2
+	isStored := c.keys.hasTarget
 	if isStored {
 		first++
 	}
@@ -231,11 +233,13 @@ func (op operation) sortedSets(c *call) error {
 }
 
 func (c *call) readInputs(keys [][]byte) ([]input, error) {
-	sets, sorted := make([]hashpages.Hash, len(keys)), make([]container, len(keys))
+	sets := make([]hashpages.Hash, len(keys))
+	sorted := make([]container, len(keys))
 	var w workload
 	for i, key := range keys {
 		var err error
-		if sorted[i], err = c.openContainer(key, frontend.SortedSetType); err == errType {
+		sorted[i], err = c.openContainer(key, frontend.SortedSetType)
+		if err == errType {
 			sets[i], err = c.set(key)
 		}
 		if err != nil {
@@ -297,19 +301,23 @@ func (op operation) parseOptions(options [][]byte, inputs []input, isStored bool
 	aggregate aggregator, withScores bool, err error) {
 	aggregate = aggregators["sum"]
 	for len(options) > 0 {
-		name, rest := options[0], options[1:]
+		name := options[0]
+		rest := options[1:]
 		switch {
 		case is(name, "withscores") && !isStored:
-			withScores, options = true, rest
+			withScores = true
+			options = rest
 		case op != difference && is(name, "weights") && len(rest) >= len(inputs):
 			for i := range inputs {
-				if inputs[i].weight, err = parseScore(rest[i]); err != nil {
+				inputs[i].weight, err = parseScore(rest[i])
+				if err != nil {
 					return nil, false, replyError("ERR weight value is not a float")
 				}
 			}
 			options = rest[len(inputs):]
 		case op != difference && is(name, "aggregate") && len(rest) > 0:
-			if aggregate = aggregators[string(bytes.ToLower(rest[0]))]; aggregate == nil {
+			aggregate = aggregators[string(bytes.ToLower(rest[0]))]
+			if aggregate == nil {
 				return nil, false, errSyntax
 			}
 			options = rest[1:]

@@ -26,7 +26,8 @@ var connectionCommands = []command{
 const serverVersion = "7.2.0"
 
 func hello(s *session, r request) error {
-	isV3, options := s.V3, r.args[1:]
+	isV3 := s.V3
+	options := r.args[1:]
 	if len(options) > 0 {
 		switch string(options[0]) {
 		case "2":
@@ -53,7 +54,8 @@ func hello(s *session, r request) error {
 			if !isName(options[1]) {
 				return errClientName
 			}
-			name, options = bytes.Clone(options[1]), options[2:]
+			name = bytes.Clone(options[1])
+			options = options[2:]
 		default:
 			return refuse("ERR Syntax error in HELLO option '%s'", options[0])
 		}
@@ -94,7 +96,10 @@ func quit(s *session, _ request) error {
 }
 
 func reset(s *session, _ request) error {
-	s.multi, s.name, s.V3, s.db = multi{}, nil, false, 0
+	s.multi = multi{}
+	s.name = nil
+	s.V3 = false
+	s.db = 0
 	s.caller.LogOut()
 	s.Status("RESET")
 	return nil

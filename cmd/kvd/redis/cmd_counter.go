@@ -99,7 +99,8 @@ func floatSumOf(s []byte, by *big.Float) (string, error) {
 		return "", errNotFinite
 	}
 	sum := strings.TrimRight(n.Add(n, by).Text('f', 17), "0")
-	if sum = strings.TrimSuffix(sum, "."); sum == "-0" {
+	sum = strings.TrimSuffix(sum, ".")
+	if sum == "-0" {
 		sum = "0"
 	}
 	return sum, nil

@@ -99,7 +99,8 @@ func (u unit) expiry(n int64) (e frontend.Expiry, ok bool) {
 	if n > math.MaxInt64/u.size || n < math.MinInt64/u.size {
 		return e, false
 	}
-	switch n *= u.size; {
+	n *= u.size
+	switch {
 	case n <= 0:
 		e.TTL = -1
 	case u.isTime:

@@ -118,14 +118,16 @@ func (l *decodedList) replace(from, to int, elements ...[]byte) error {
 		}
 	}
 	l.elements = slices.Replace(l.elements, from, to, elements...)
-	l.bytes, l.isChanged = size, true
+	l.bytes = size
+	l.isChanged = true
 	return nil
 }
 
 // trim keeps the elements from one index to before another.
 func (l *decodedList) trim(from, to int) {
 	l.bytes -= collection.ElementBytes(l.elements[:from]) + collection.ElementBytes(l.elements[to:])
-	l.elements, l.isChanged = l.elements[from:to], true
+	l.elements = l.elements[from:to]
+	l.isChanged = true
 }
 
 // push adds elements one after the other.
@@ -319,7 +321,8 @@ func lrem(c *call) error {
 	kept := slices.DeleteFunc(l.elements[first:last+1],
 		func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
 	l.elements = slices.Delete(l.elements, first+len(kept), last+1)
-	l.bytes, l.isChanged = collection.ElementBytes(l.elements), true
+	l.bytes = collection.ElementBytes(l.elements)
+	l.isChanged = true
 	return nil
 }
 
@@ -366,7 +369,8 @@ func parsePosition(options [][]byte) (o positionOptions, err error) {
 		case len(option) < 2:
 			err = errSyntax
 		case is(option[0], "rank"):
-			if o.rank, o.from, err = parseDirected(option[1]); err == nil && o.rank == 0 {
+			o.rank, o.from, err = parseDirected(option[1])
+			if err == nil && o.rank == 0 {
 				err = replyError("ERR RANK can't be zero: use 1 to start from the first match, 2 " +
 					"from the second ... or use negative to start from the end of the list")
 			}

@@ -178,7 +178,8 @@ func exec(s *session, _ request) error {
 		return nil
 	}
 	b := s.newBatch(reqs)
-	b.isTransaction, b.watched = true, m.watched
+	b.isTransaction = true
+	b.watched = m.watched
 	s.run(&b)
 	if b.err != nil {
 		return b.err
@@ -195,7 +196,8 @@ func exec(s *session, _ request) error {
 // keyed returns a copy of reqs in which a placeholder replaces each command without an on function.
 // When it runs, placeholder i records in at[i] the offset at which fillIn must insert the reply.
 func keyed(reqs []request) (on []request, at []int) {
-	on, at = slices.Clone(reqs), make([]int, len(reqs))
+	on = slices.Clone(reqs)
+	at = make([]int, len(reqs))
 	for i, r := range reqs {
 		if r.on == nil {
 			on[i].command = placeholder(func(offset int) { at[i] = offset })
@@ -220,7 +222,8 @@ func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
 		return
 	}
-	replies, from := s.Out, 0
+	replies := s.Out
+	from := 0
 	s.Out = make([]byte, 0, len(replies))
 	inserted := memory.Meter{Reservation: s.Pipeline.Memory}
 	for i, r := range reqs {
@@ -312,7 +315,8 @@ func refusedWatch(err error) *command {
 }
 
 func unwatch(s *session, _ request) error {
-	s.multi.watched, s.multi.hasFailedWatch = nil, false
+	s.multi.watched = nil
+	s.multi.hasFailedWatch = false
 	s.multi.watchedBytes = 0
 	s.Status("OK")
 	return nil

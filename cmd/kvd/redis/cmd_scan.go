@@ -30,7 +30,8 @@ func (o *scanOptions) matches(b []byte) bool { return o.pattern == nil || matche
 
 // parseScan parses the arguments of the command with the given name.
 func parseScan(name string, cursor []byte, options [][]byte) (o scanOptions, err error) {
-	if o.cursor, err = strconv.ParseUint(string(cursor), 10, 64); err != nil {
+	o.cursor, err = strconv.ParseUint(string(cursor), 10, 64)
+	if err != nil {
 		return o, replyError("ERR invalid cursor")
 	}
 	o.count = 10
@@ -143,7 +144,8 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 	next *scanPosition, err error) {
 	ctx, cancel := context.WithTimeout(s.Context, scanTimeout)
 	defer cancel()
-	d, bytesRead := s.server, 0
+	d := s.server
+	bytesRead := 0
 	next, err = d.scanner.scan(ctx, from, s.prefixOf(o), limit, func(key, value []byte) {
 		key = key[len(d.prefix):]
 		if !o.allDatabases {
@@ -230,7 +232,8 @@ func flushKeys(s *session, r request) error {
 	if len(r.args) > 2 || (len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async")) {
 		return errSyntax
 	}
-	part, hasBegun := 1000, false
+	part := 1000
+	hasBegun := false
 	o := scanOptions{allDatabases: r.name == "flushall"}
 	mayUseFloors := s.server.o.Cluster != nil
 	for at := (&scanPosition{}); at != nil; {
@@ -263,7 +266,8 @@ func flushKeys(s *session, r request) error {
 			err = s.authorize(&r)
 		}
 		if err == nil && len(args) > 1 {
-			hasBegun, err = true, s.deleteSilently(args)
+			hasBegun = true
+			err = s.deleteSilently(args)
 		}
 		if err != nil && hasBegun { // the cause alone might read as "not executed"
 			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",

@@ -43,7 +43,8 @@ func resolveHash(name string) func(r *request) {
 	return func(r *request) {
 		if s := scripts.Find(bytes.ToLower(r.args[1])); s != nil {
 			args := slices.Clone(r.args)
-			args[0], args[1] = []byte(name), s.Text
+			args[0] = []byte(name)
+			args[1] = s.Text
 			*r = request{commands[name], args}
 		}
 	}
@@ -80,7 +81,8 @@ func eval(c *call) error {
 	if err == nil {
 		err = host.finish()
 	}
-	c.hits, c.misses = c.hits+host.inner.hits, c.misses+host.inner.misses
+	c.hits += host.inner.hits
+	c.misses += host.inner.misses
 	c.workBytes = host.inner.workBytes
 	return scriptError(err)
 }
@@ -103,7 +105,8 @@ func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err err
 	if len(all) < 4 || len(last) != 1 || last[0] >= frontend.Databases {
 		return 0, nil, nil, errNoDatabase
 	}
-	db, args = frontend.Database(last[0]), all[3:len(all)-1]
+	db = frontend.Database(last[0])
+	args = all[3 : len(all)-1]
 	n, err := parseInt(all[2])
 	switch {
 	case err != nil:

@@ -109,7 +109,9 @@ func (s *session) describe(c *command) {
 	s.Int(int64(c.arity))
 	keys := c.keys
 	if keys.isCounted { // clients ask COMMAND GETKEYS
-		keys.first, keys.last, keys.step = 0, 0, 0
+		keys.first = 0
+		keys.last = 0
+		keys.step = 0
 		s.Set(2)
 		s.Status("movablekeys")
 	} else {

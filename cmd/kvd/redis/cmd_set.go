@@ -36,7 +36,8 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 		case unit.size > 0 && hasNext && (timed.size == 0 || timed == unit) && !o.keepTTL:
 			i++
 			timed = unit
-			if o.expiry, err = unit.parseExpiry(c, c.args[i]); err != nil {
+			o.expiry, err = unit.parseExpiry(c, c.args[i])
+			if err != nil {
 				return o, err
 			}
 		default:

@@ -150,7 +150,8 @@ func within(from, to, size int64) (first, end int64) {
 	if to < 0 {
 		to = max(to+size, 0)
 	}
-	if to = min(to, size-1); from > to {
+	to = min(to, size-1)
+	if from > to {
 		return 0, 0
 	}
 	return from, to + 1
@@ -164,7 +165,8 @@ func setRange(c *call) error {
 	case at < 0:
 		return replyError("ERR offset is out of range")
 	}
-	key, part := c.key(c.args[1]), c.args[3]
+	key := c.key(c.args[1])
+	part := c.args[3]
 	h := c.Get(key)
 	s, err := textOf(h)
 	if err != nil {

@@ -50,7 +50,8 @@ func (kind rangeKind) parseLimit(arg []byte) (l limit, err error) {
 	switch {
 	case kind == byScore:
 		var ok bool
-		if l.score, ok = parseScoreLimit(rest); !ok {
+		l.score, ok = parseScoreLimit(rest)
+		if !ok {
 			err = replyError("ERR min or max is not a float")
 		}
 	case string(arg) == "-":

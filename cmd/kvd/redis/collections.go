@@ -65,7 +65,8 @@ const maxWorkBytes = 128 << 20
 
 // addWork accounts for collections that the command is about to decode.
 func (c *call) addWork(bytes int64) error {
-	if c.workBytes += bytes; c.workBytes > maxWorkBytes {
+	c.workBytes += bytes
+	if c.workBytes > maxWorkBytes {
 		return errTooLarge
 	}
 	return nil
@@ -101,7 +102,9 @@ func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
 	case actual != kind:
 		return s, errType
 	}
-	s.expires, s.value, s.content = h.Expires, h.Value, content
+	s.expires = h.Expires
+	s.value = h.Value
+	s.content = content
 	if kind == frontend.SortedSetType {
 		s.len, err = hashpages.SortedLen(h.Value)
 	} else {

@@ -44,7 +44,8 @@ func (c *call) isAuthorized(k []byte) bool {
 		if bytes.Equal(r.args[first+c.nextKey], k) {
 			return true
 		}
-		if c.nextKey += r.keys.step; first+c.nextKey > last {
+		c.nextKey += r.keys.step
+		if first+c.nextKey > last {
 			c.nextKey = 0
 		}
 	}

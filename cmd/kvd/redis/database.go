@@ -91,6 +91,7 @@ func (m *multi) noteSelect(r *request) {
 		return
 	}
 	if db, err := parseDatabase(r.args[1]); err == nil {
-		m.db, m.hasSelect = db, true
+		m.db = db
+		m.hasSelect = true
 	}
 }

@@ -16,7 +16,8 @@ import (
 
 // TryServe implements tcp.Shared.
 func (s *session) TryServe() tcp.Next {
-	if s.ReadErr = s.in.Fill(); s.ReadErr == tcp.ErrIdle {
+	s.ReadErr = s.in.Fill()
+	if s.ReadErr == tcp.ErrIdle {
 		return tcp.Replied
 	}
 	for s.ReadErr == nil && s.in.IsFull() && s.in.Fill() == nil {
@@ -116,7 +117,8 @@ func (d *Server) executeShared(all []tcp.Session) int {
 	err := d.executor.UpdateShared(d.Context, &done, func(t frontend.Txn) (err error) {
 		defer func() {
 			if recover() != nil {
-				done, err = 0, errFault
+				done = 0
+				err = errFault
 			}
 		}()
 		for done = 0; done < len(all) && t.Bytes() < maxSharedBytes; done++ {

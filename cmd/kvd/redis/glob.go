@@ -4,17 +4,21 @@ package redis
 // [^a-c] one byte inside or outside a set, and \ escapes the next byte. It backtracks only to the
 // last *, so it takes O(len(pattern) * len(s)) time.
 func matches(pattern, s []byte) bool {
-	p, i := 0, 0
-	star, mark := -1, 0
+	p := 0
+	i := 0
+	star := -1
+	mark := 0
 	for i < len(s) {
 		if p < len(pattern) && pattern[p] == '*' {
-			star, mark = p, i
+			star = p
+			mark = i
 			p++
 			continue
 		}
 		if p < len(pattern) {
 			if next, ok := matchOne(pattern, p, s[i]); ok {
-				p, i = next, i+1
+				p = next
+				i++
 				continue
 			}
 		}
@@ -22,7 +26,8 @@ func matches(pattern, s []byte) bool {
 			return false
 		}
 		mark++
-		p, i = star+1, mark
+		p = star + 1
+		i = mark
 	}
 	for p < len(pattern) && pattern[p] == '*' {
 		p++

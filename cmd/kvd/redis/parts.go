@@ -132,7 +132,8 @@ func (b *batch) Complete(errs []error) (replyBytes int) {
 		return len(b.w.Out) - b.start
 	}
 	b.done = len(errs)
-	b.call.hits, b.call.misses = 0, 0
+	b.call.hits = 0
+	b.call.misses = 0
 	for i, err := range errs {
 		p := b.parts.all[i]
 		if err != nil {

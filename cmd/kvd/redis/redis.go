@@ -102,7 +102,8 @@ type Server struct {
 func New(o Options) *Server {
 	d := &Server{o: o, executor: executor.New(&o), prefix: o.Prefix(), started: time.Now(),
 		scanner: scanner{store: o.Store, memory: o.Memory}}
-	d.keyCounter.store, d.keyCounter.prefix = o.Store, d.prefix
+	d.keyCounter.store = o.Store
+	d.keyCounter.prefix = d.prefix
 	d.cursors.maxBytes = cacheBytes(o.Memory.Limit()) / 4
 	options := o.TCP("Redis", d.executor, d.executeShared, d.executor.Submit)
 	options.TooMany = "-" + string(errManyClients) + "\r\n"

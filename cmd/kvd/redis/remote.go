@@ -81,11 +81,13 @@ type remoteBatch struct {
 
 // Decode implements frontend.Decoder.
 func Decode(encoded []byte, g *access.Guard) (frontend.Job, error) {
-	d, b := fields.Decoder{Rest: encoded}, new(remoteBatch)
+	d := fields.Decoder{Rest: encoded}
+	b := new(remoteBatch)
 	d.Byte()
 	options := d.Byte()
-	b.w, b.writer.V3, b.isTransaction = &b.writer, options&remoteV3 != 0,
-		options&remoteTransaction != 0
+	b.w = &b.writer
+	b.writer.V3 = options&remoteV3 != 0
+	b.isTransaction = options&remoteTransaction != 0
 	b.meter = &b.memory
 	b.writer.Memory = b.meter
 	b.call.prefix = d.Field()
@@ -120,7 +122,8 @@ func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
 		}
 		r.args = append(r.args, arg[:len(arg):len(arg)])
 	}
-	if r.command = commands[string(name)]; r.command == nil || r.on == nil ||
+	r.command = commands[string(name)]
+	if r.command == nil || r.on == nil ||
 		!r.accepts(len(r.args)) {
 		d.Fail(fmt.Sprintf("unknown command %.32q, or wrong number of arguments", name))
 	}
@@ -155,7 +158,8 @@ func (b *remoteBatch) encodeResult() []byte {
 	for _, offset := range b.offsets {
 		dst = appendCount(dst, offset)
 	}
-	b.result, b.w.Out = append(dst, b.w.Out...), nil
+	b.result = append(dst, b.w.Out...)
+	b.w.Out = nil
 	return b.result
 }
 
@@ -172,7 +176,8 @@ func (b *batch) SetResult(result []byte) error {
 	var offsets []uint64
 	for i := range b.reqs {
 		if b.reqs[i].isPlaceholder() {
-			placeholders, offsets = append(placeholders, &b.reqs[i]), append(offsets, d.Uvarint())
+			placeholders = append(placeholders, &b.reqs[i])
+			offsets = append(offsets, d.Uvarint())
 		}
 	}
 	if d.Reason != "" {
@@ -183,7 +188,8 @@ func (b *batch) SetResult(result []byte) error {
 		if offset < from || offset > uint64(len(d.Rest)) {
 			return errMalformedResult
 		}
-		b.w.Out, from = append(b.w.Out, d.Rest[from:offset]...), offset
+		b.w.Out = append(b.w.Out, d.Rest[from:offset]...)
+		from = offset
 		_ = placeholders[i].on(&call{Writer: b.w}) // it only records the position
 	}
 	b.w.Out = append(b.w.Out, d.Rest[from:]...)

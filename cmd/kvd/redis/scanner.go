@@ -91,7 +91,8 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCauseFunc,
 	visited *atomic.Int64) {
 	for {
-		before, refused := visited.Load(), s.memory.Metrics().Refused
+		before := visited.Load()
+		refused := s.memory.Metrics().Refused
 		select {
 		case <-ctx.Done():
 			return
@@ -119,7 +120,9 @@ func lastCompanion(part []byte) []byte {
 func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte, isCluster bool,
 	remaining func() int, visit func(key []byte, v client.Values) error) error {
 	limit := remaining()
-	lower, upper, o := prefix, frontend.PrefixEnd(prefix), client.ReadOptions{}
+	lower := prefix
+	upper := frontend.PrefixEnd(prefix)
+	o := client.ReadOptions{}
 	if bytes.Compare(from.after, prefix) >= 0 {
 		lower = append(bytes.Clone(from.after), 0)
 	}

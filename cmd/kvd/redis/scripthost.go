@@ -98,7 +98,9 @@ func (t *scriptTxn) Delete(key []byte) {
 // among the errors here: it fails the step, whatever the script makes of the missing value.
 func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]byte, error) {
 	h.reply = resp.Writer{Out: h.reply.Out[:0], V3: isResp3, Memory: h}
-	h.txn.hasWritten, h.txn.failure, h.txn.memory = false, nil, memory
+	h.txn.hasWritten = false
+	h.txn.failure = nil
+	h.txn.memory = memory
 	meter := h.outer.Meter
 	data := meter.Data
 	before := h.txn.Bytes() + len(h.inner.keyBuf)
@@ -163,7 +165,9 @@ func (h *scriptHost) execute(args [][]byte) error {
 	if err := h.authorize(&r); err != nil {
 		return err
 	}
-	h.inner.request, h.inner.authorized, h.inner.nextKey = r, &r, 0
+	h.inner.request = r
+	h.inner.authorized = &r
+	h.inner.nextKey = 0
 	h.inner.Metered.Writes = r.flags&writes != 0
 	if err = r.on(&h.inner); err == nil {
 		h.inner.renewDefaultTTL(h.outer.Txn)
@@ -173,7 +177,8 @@ func (h *scriptHost) execute(args [][]byte) error {
 
 // finish writes the collections that the script has changed, after it has ended.
 func (h *scriptHost) finish() error {
-	h.txn.failure, h.txn.memory = nil, nil
+	h.txn.failure = nil
+	h.txn.memory = nil
 	err := h.inner.opened.saveAll()
 	return cmp.Or(h.txn.failure, err)
 }

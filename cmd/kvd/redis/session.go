@@ -75,7 +75,8 @@ func (s *session) take() error {
 		}
 		r := request{args: args}
 		s.Arrived()
-		if r.command, err = find(args); err == nil {
+		r.command, err = find(args)
+		if err == nil {
 			r.qualify(s.database())
 		}
 		switch {
@@ -186,7 +187,8 @@ func (s *session) run(b *batch) {
 
 // release counts the commands of a finished batch, and keeps its key buffer unless that is large.
 func (s *session) release(b *batch) {
-	if s.keyBuf = b.call.keyBuf; cap(s.keyBuf) > frontend.MaxKeptKeyBytes {
+	s.keyBuf = b.call.keyBuf
+	if cap(s.keyBuf) > frontend.MaxKeptKeyBytes {
 		s.keyBuf = nil
 	}
 	s.server.commands.Add(uint64(b.done))

@@ -72,7 +72,8 @@ type feedQuery struct {
 
 func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	f.prefix = []byte(q.Get("prefix"))
-	if f.isStream, err = switchOf(q, "stream"); err != nil {
+	f.isStream, err = switchOf(q, "stream")
+	if err != nil {
 		return f, err
 	}
 	if !q.Has("stream") {
@@ -80,7 +81,8 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	}
 	// An EventSource reconnects to its original URL, so the header is the later position.
 	cursor := cmp.Or(header.Get("Last-Event-ID"), q.Get("cursor"))
-	if f.cursor, err = formats.ParseCursor(cursor); err != nil {
+	f.cursor, err = formats.ParseCursor(cursor)
+	if err != nil {
 		return f, badRequest("the cursor is corrupt; omit it to start again with all keys")
 	}
 	wait := q.Get("wait")
@@ -90,7 +92,8 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	if f.isStream {
 		return f, badRequest("wait does not apply to an event stream, which has no end")
 	}
-	if f.wait, err = frontend.ParseLifetime(wait); err != nil || f.wait > maxWait {
+	f.wait, err = frontend.ParseLifetime(wait)
+	if err != nil || f.wait > maxWait {
 		return f, badRequest("wait=%s: must be a duration from 0s to %.0fs", wait,
 			maxWait.Seconds())
 	}

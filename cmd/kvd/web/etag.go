@@ -66,7 +66,8 @@ func (m match) apply(idempotencyKey string,
 
 // matchOf reads If-Match and If-None-Match.
 func matchOf(r *http.Request) (m match, err error) {
-	is, isNot := r.Header["If-Match"], r.Header["If-None-Match"]
+	is := r.Header["If-Match"]
+	isNot := r.Header["If-None-Match"]
 	switch {
 	case len(is) > 0 && len(isNot) > 0:
 		return m, badRequest("If-Match and If-None-Match cannot be combined in a write")
@@ -89,7 +90,8 @@ func matchOf(r *http.Request) (m match, err error) {
 	if len(m.versions) > 0 { // other tags cannot match a versioned key
 		slices.Sort(m.versions)
 		m.versions = slices.Compact(m.versions)
-		m.when, m.isCondition = client.IfVersion(m.versions[0]), true
+		m.when = client.IfVersion(m.versions[0])
+		m.isCondition = true
 		return m, nil
 	}
 	if len(tags) == 1 {

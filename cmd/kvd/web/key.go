@@ -71,7 +71,8 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 			}
 			return written(w)(m.apply(idempotencyKey, putIf))
 		}
-		o.Context, o.IdempotencyKey = m.context, idempotencyKey
+		o.Context = m.context
+		o.IdempotencyKey = idempotencyKey
 		return h.writtenWithContext(ctx, w, m, value)(h.store.put(ctx, h.key, value, o))
 	})
 }
@@ -103,7 +104,8 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 			}
 			return written(w)(m.apply(idempotencyKey, deleteIf))
 		}
-		o.Context, o.IdempotencyKey = m.context, idempotencyKey
+		o.Context = m.context
+		o.IdempotencyKey = idempotencyKey
 		return h.writtenWithContext(ctx, w, m)(h.store.delete(ctx, h.key, o))
 	})
 }

@@ -75,7 +75,8 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error),
 	number := 0
 	for line := range bytes.Lines(body) {
 		number++
-		if line = bytes.TrimSpace(line); len(line) == 0 {
+		line = bytes.TrimSpace(line)
+		if len(line) == 0 {
 			continue
 		}
 		if !utf8.Valid(line) {

@@ -43,17 +43,21 @@ func listingOf(q url.Values) (l listing, err error) {
 	l.prefix = q.Get("prefix")
 	l.lower, l.upper = boundsOf(q)
 	if q.Has("limit") {
-		if l.limit, err = strconv.Atoi(q.Get("limit")); err != nil || l.limit < 1 {
+		l.limit, err = strconv.Atoi(q.Get("limit"))
+		if err != nil || l.limit < 1 {
 			return l, badRequest("limit=%s: must be a positive integer", q.Get("limit"))
 		}
 	}
-	if l.keysOnly, err = switchOf(q, "keys_only"); err != nil {
+	l.keysOnly, err = switchOf(q, "keys_only")
+	if err != nil {
 		return l, err
 	}
-	if l.options.Reverse, err = switchOf(q, "reverse"); err != nil {
+	l.options.Reverse, err = switchOf(q, "reverse")
+	if err != nil {
 		return l, err
 	}
-	if l.cursor, err = base64.RawURLEncoding.DecodeString(q.Get("cursor")); err != nil {
+	l.cursor, err = base64.RawURLEncoding.DecodeString(q.Get("cursor"))
+	if err != nil {
 		return l, badRequest("cursor: must be empty, or the Next-Cursor of the previous page")
 	}
 	l.options.Level, l.options.Strict, err = quorumOf(q, "r")

@@ -38,7 +38,8 @@ func (h handler) parameters(r *http.Request) (url.Values, error) {
 // listOf returns the elements of a header that is a comma-separated list, from all of its lines.
 func listOf(r *http.Request, name string) (elements []string) {
 	for element := range strings.SplitSeq(strings.Join(r.Header.Values(name), ","), ",") {
-		if element = strings.TrimSpace(element); element != "" {
+		element = strings.TrimSpace(element)
+		if element != "" {
 			elements = append(elements, element)
 		}
 	}
@@ -79,11 +80,13 @@ func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error
 		return o, err
 	}
 	if q.Has("ttl") {
-		if o.TTL, err = frontend.ParseLifetime(q.Get("ttl")); err != nil {
+		o.TTL, err = frontend.ParseLifetime(q.Get("ttl"))
+		if err != nil {
 			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)
 		}
 	}
-	if o.Level, o.Strict, err = quorumOf(q, "w"); err != nil {
+	o.Level, o.Strict, err = quorumOf(q, "w")
+	if err != nil {
 		return o, err
 	}
 	// Ignoring these headers would silently drop a precondition, or replace a whole value with a

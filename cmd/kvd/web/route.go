@@ -76,12 +76,14 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 		if key == "" {
 			return badRequest("the path has no key: use /v1/kv/KEY, or /v1/kv to list all keys")
 		}
-		path, h.key = pathOfKey, []byte(key)
+		path = pathOfKey
+		h.key = []byte(key)
 	} else if key, isKey := strings.CutPrefix(path, pathOfCounter); isKey {
 		if key == "" {
 			return badRequest("the path has no key: use /v1/counter/KEY")
 		}
-		path, h.key = pathOfCounter, []byte(key)
+		path = pathOfCounter
+		h.key = []byte(key)
 	}
 	for _, route := range routes {
 		if route.path != path || !slices.Contains(route.methods, r.Method) {

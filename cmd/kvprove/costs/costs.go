@@ -98,7 +98,8 @@ func readTable(path string) (table, error) {
 		row, counts, _ := strings.Cut(line, ":")
 		all[row] = Counts{}
 		for pair := range slices.Chunk(strings.Fields(counts), 2) {
-			if all[row][pair[0]], err = strconv.ParseFloat(pair[len(pair)-1], 64); err != nil {
+			all[row][pair[0]], err = strconv.ParseFloat(pair[len(pair)-1], 64)
+			if err != nil {
 				return nil, fmt.Errorf("%s, row %q: %w", path, row, err)
 			}
 		}

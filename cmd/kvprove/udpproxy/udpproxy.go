@@ -122,7 +122,8 @@ func (p *Proxy) forward(sender netip.AddrPort, k packet) {
 	case delay == 0:
 		k.send()
 	default:
-		kept, due := k.clone(), time.Now().Add(delay)
+		kept := k.clone()
+		due := time.Now().Add(delay)
 		select {
 		case p.delayed <- func() { time.Sleep(time.Until(due)); kept.send() }:
 		default: // a full queue drops the packet

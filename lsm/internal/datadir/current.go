@@ -49,7 +49,9 @@ func CurrentText(manifest uint64, format string) string {
 // ReplaceFile atomically and durably replaces the contents of a small file. After an error, tried
 // reports whether the rename was attempted, in which case the new contents may be in place.
 func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
-	fs, dir, mark := names.FS, names.Dir, names.Mark()
+	fs := names.FS
+	dir := names.Dir
+	mark := names.Mark()
 	temp := filepath.Join(dir, base+TempSuffix)
 	// Do not overwrite temp: a crash during an earlier rename can have left the live file under
 	// both names.

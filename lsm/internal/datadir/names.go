@@ -114,15 +114,20 @@ func ParseName(base string) (kind FileKind, num uint64) {
 	digits := ""
 	switch {
 	case strings.HasPrefix(base, ManifestPrefix):
-		kind, digits = FileManifest, strings.TrimPrefix(base, ManifestPrefix)
+		kind = FileManifest
+		digits = strings.TrimPrefix(base, ManifestPrefix)
 	case strings.HasSuffix(base, TableSuffix):
-		kind, digits = FileTable, strings.TrimSuffix(base, TableSuffix)
+		kind = FileTable
+		digits = strings.TrimSuffix(base, TableSuffix)
 	case strings.HasSuffix(base, tailSuffix):
-		kind, digits = FileTail, strings.TrimSuffix(base, tailSuffix)
+		kind = FileTail
+		digits = strings.TrimSuffix(base, tailSuffix)
 	case strings.HasSuffix(base, stubsSuffix):
-		kind, digits = FileStubs, strings.TrimSuffix(base, stubsSuffix)
+		kind = FileStubs
+		digits = strings.TrimSuffix(base, stubsSuffix)
 	case strings.HasSuffix(base, LogSuffix):
-		kind, digits = FileLog, strings.TrimSuffix(base, LogSuffix)
+		kind = FileLog
+		digits = strings.TrimSuffix(base, LogSuffix)
 	}
 	num, err := strconv.ParseUint(digits, 10, 64)
 	if err != nil || digits != fmt.Sprintf("%06d", num) {

@@ -85,5 +85,7 @@ func (b *ballast) close(keep bool) {
 	if !keep {
 		_ = vfs.RemoveFile(b.fs, b.name)
 	}
-	b.file, b.bytes, b.owed = nil, 0, 0
+	b.file = nil
+	b.bytes = 0
+	b.owed = 0
 }

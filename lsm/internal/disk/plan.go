@@ -99,7 +99,8 @@ func (c Config) Plan(u Usage) Plan {
 	// still fit. Compactions give up first, while up to two memtables of unreserved space remain.
 	// A memtable may be written and flushed between their last check and the deletion of their
 	// inputs, and it then occupies both the WAL and an SSTable.
-	free, oneMemtable := u.Free-u.Buffered, memtables/3
+	free := u.Free - u.Buffered
+	oneMemtable := memtables / 3
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
 	p.Available = min(unreserved, free-flush+oneMemtable)
 	p.Restore = free + u.Outputs - flush

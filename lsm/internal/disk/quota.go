@@ -24,7 +24,8 @@ const quotaProbeInterval = time.Second
 // learn is called when the file system has returned EDQUOT.
 func (q *quota) learn() {
 	if used, err := q.usedBytes(); err == nil {
-		q.bytes, q.probed = used, time.Now()
+		q.bytes = used
+		q.probed = time.Now()
 	}
 }
 
@@ -63,7 +64,8 @@ func (q *quota) probe(b *ballast) {
 	}
 	const largeShare, smallShare = 8, 512
 	for share := int64(largeShare); share <= smallShare; share *= 4 {
-		size, larger := b.bytes, max(q.bytes, used)+q.bytes/share
+		size := b.bytes
+		larger := max(q.bytes, used) + q.bytes/share
 		if b.grow(size+larger-used) != nil {
 			continue
 		}

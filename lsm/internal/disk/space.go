@@ -207,7 +207,8 @@ func (s *Space) measureLocked() *State {
 		return old // a write that lacks space reports that itself
 	}
 	if capacity < 0 || capacity > maxCapacity {
-		used, capacity = 0, 0
+		used = 0
+		capacity = 0
 	}
 	u := Usage{Capacity: capacity, Free: max(capacity-used, 0), Ballast: s.ballast.bytes}
 	if capacity > 0 {
@@ -226,9 +227,11 @@ func (s *Space) measureLocked() *State {
 	limit := min(p.MemtableBytes, s.granted)
 	switch {
 	case capacity == 0:
-		s.wanted, limit = 0, unlimited
+		s.wanted = 0
+		limit = unlimited
 	case p.Available < needed || s.ballast.owed > 0:
-		full, limit = errFull, min(limit, max(p.Spare/2, minUnitBytes))
+		full = errFull
+		limit = min(limit, max(p.Spare/2, minUnitBytes))
 	default:
 		s.wanted = 0
 	}
@@ -275,7 +278,8 @@ func (s *Space) ballastTarget(u Usage, p Plan) int64 {
 // adjustBallast grows the ballast to its target, and updates u. A released ballast must regain its
 // size: under an unknown quota, that is the only sign that there is space again.
 func (s *Space) adjustBallast(u *Usage) {
-	b, p := &s.ballast, s.config.Plan(*u)
+	b := &s.ballast
+	p := s.config.Plan(*u)
 	target := min(s.ballastTarget(*u, p), p.MaxBallast)
 	if s.quota.bytes == 0 {
 		target = max(target, min(b.owed, u.Capacity/ballastShare))
@@ -293,7 +297,8 @@ func (s *Space) adjustBallast(u *Usage) {
 			s.log.Debug("cannot allocate the ballast", "error", err)
 			return
 		}
-		u.Free, u.Ballast = u.Free-growth, b.bytes
+		u.Free -= growth
+		u.Ballast = b.bytes
 	}
 	if b.unsupported || b.bytes >= target-target/8 {
 		b.owed = 0

@@ -129,7 +129,8 @@ func (w *Watchdog) check() {
 	w.isArmed.Store(false) // before reading the slots, or a new operation could be missed
 	var oldest sighting
 	for i := range w.slots {
-		now, was := sighting{op: w.slots[i].op.Load(), uses: w.slots[i].uses.Load()}, w.seen[i]
+		now := sighting{op: w.slots[i].op.Load(), uses: w.slots[i].uses.Load()}
+		was := w.seen[i]
 		if now.op != nil && now.op == was.op && now.uses == was.uses {
 			now.pending = was.pending + watchInterval
 		}

@@ -214,7 +214,8 @@ func (c *Cache) insert(f *File, file vfs.File) *descriptor {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.isContested { // keep the descriptor that it has regained
-		c.isContested, c.reduced = false, max(c.reduced, c.slots)
+		c.isContested = false
+		c.reduced = max(c.reduced, c.slots)
 	}
 	if f.last != nil {
 		c.reopens++

@@ -208,7 +208,8 @@ func appendKey(dst []byte, k sstable.Key) []byte {
 
 // DecodeEdit decodes one record of a manifest. The result does not alias data.
 func DecodeEdit(data []byte) (*Edit, error) {
-	e, r := new(Edit), editReader{data: data}
+	e := new(Edit)
+	r := editReader{data: data}
 	for len(r.data) > 0 && r.err == nil {
 		switch tag := r.uint(); tag {
 		case tagDatabaseID:
@@ -341,10 +342,14 @@ func (r *editReader) table() LevelTable {
 	t := LevelTable{Level: r.level(), Meta: new(sstable.Meta)}
 	m := t.Meta
 	m.IsValueFile = t.Level == compaction.ValueLevel
-	m.Num, m.UID, m.Bytes = r.uint(), r.uint(), r.uint()
+	m.Num = r.uint()
+	m.UID = r.uint()
+	m.Bytes = r.uint()
 	m.Smallest, m.Largest = r.key(), r.key()
 	m.MinSeq, m.MaxSeq = sstable.Seq(r.uint()), sstable.Seq(r.uint())
-	m.Entries, m.Tombstones, m.RawBytes = r.uint(), r.uint(), r.uint()
+	m.Entries = r.uint()
+	m.Tombstones = r.uint()
+	m.RawBytes = r.uint()
 	if r.err == nil && sstable.Compare(m.Smallest, m.Largest) > 0 {
 		r.fail("SSTable bounds out of order")
 	}
@@ -366,7 +371,8 @@ type RemovedTable struct {
 // Canonical encodes the snapshot e so that equal states give equal bytes. It modifies e: it sorts
 // the SSTables and clears LogEnd and NextFile, which grows without an edit.
 func Canonical(e *Edit) []byte {
-	e.NextFile, e.LogEnd = 0, 0
+	e.NextFile = 0
+	e.LogEnd = 0
 	slices.SortFunc(e.Added, func(a, b LevelTable) int {
 		return cmp.Compare(a.Meta.Num, b.Meta.Num)
 	})

@@ -69,8 +69,12 @@ func (o Objects) Apply(e *Edit) Objects {
 
 // AddTo copies o into e, which is a snapshot of the whole state.
 func (o Objects) AddTo(e *Edit) {
-	e.Owner, e.Inode, e.DroppedObjects, e.DeletedObjects = o.Owner, o.Inode, o.Dropped, nil
-	e.Age, e.Reads = o.Age, o.Reads
+	e.Owner = o.Owner
+	e.Inode = o.Inode
+	e.DroppedObjects = o.Dropped
+	e.DeletedObjects = nil
+	e.Age = o.Age
+	e.Reads = o.Reads
 }
 
 // IsPending reports whether an object of the given SSTable awaits deletion.

@@ -26,7 +26,8 @@ func (s *State) Apply(e *Edit) (err error) {
 		s.DatabaseID = e.DatabaseID
 	}
 	if e.LogSegment != 0 {
-		s.LogSegment, s.LogStart = e.LogSegment, e.LogStart
+		s.LogSegment = e.LogSegment
+		s.LogStart = e.LogStart
 	}
 	s.LogEnd = e.LogEnd // valid only in the last edit: any later edit means that the WAL continued
 	s.LastSeq = max(s.LastSeq, e.LastSeq)

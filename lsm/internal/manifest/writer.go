@@ -131,7 +131,8 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 	old := m.Num
 	m.Abandon()
 	m.MayBeCurrent = false
-	name, mark := datadir.ManifestName(m.Dir, num), m.DirSync.Mark()
+	name := datadir.ManifestName(m.Dir, num)
+	mark := m.DirSync.Mark()
 	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: uint64(m.Application),
 		PrewriteBytes: max(m.PrewriteBytes, wal.HeaderBytes)}
 	w, err := create(m.FS, name, h)
@@ -139,7 +140,8 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		_ = m.Remover.Remove(name)
 		return err
 	}
-	m.HasRanges, m.HasObjects = m.HasRanges || len(all.Deleted) > 0, all.hasObjects()
+	m.HasRanges = m.HasRanges || len(all.Deleted) > 0
+	m.HasObjects = all.hasObjects()
 	m.HasIngested = all.hasIngested()
 	m.HasZstd = all.hasZstd()
 	m.HasValues = all.hasValues()
@@ -160,9 +162,11 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		}
 		return err
 	}
-	m.Num, m.Log = num, w
+	m.Num = num
+	m.Log = w
 	m.written.Store(int32(datadir.FormatNumber(m.format())))
-	m.bytes, m.Limit = 0, max(minRotateBytes, 2*int64(len(data)))
+	m.bytes = 0
+	m.Limit = max(minRotateBytes, 2*int64(len(data)))
 	if old != 0 {
 		m.stale = append(m.stale, old)
 	}

@@ -110,7 +110,8 @@ type SortStep struct {
 }
 
 func (s *SortStep) looked(nodes int) {
-	if s.nodes += nodes; s.nodes >= NodesPerStep {
+	s.nodes += nodes
+	if s.nodes >= NodesPerStep {
 		s.end()
 	}
 }
@@ -135,7 +136,8 @@ func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
 		if m, err := offheap.Alloc(bytes, mapped); err == nil {
 			r.Memory = m
 			both := unsafe.Slice((*runItem)(unsafe.Pointer(unsafe.SliceData(m.Words))), 2*n)
-			r.Items, spare = both[:0:n], both[n:]
+			r.Items = both[:0:n]
+			spare = both[n:]
 			return spare
 		}
 	}
@@ -175,7 +177,8 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 		slices.SortFunc(items, func(a, b runItem) int { return cmp.Compare(a.Head, b.Head) })
 		return
 	}
-	all, spare := items, spare[:len(items)]
+	all := items
+	spare = spare[:len(items)]
 	var differ uint64
 	for i := range items {
 		differ |= items[i].Head ^ items[0].Head
@@ -219,7 +222,8 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 		})
 		return
 	}
-	head, first := items[0].Head, r.Arena.Key(items[0].Node).User
+	head := items[0].Head
+	first := r.Arena.Key(items[0].Node).User
 	same, areSame := len(first), true // common prefix length; whether all keys are equal
 	for _, it := range items[1:] {
 		user := r.Arena.Key(it.Node).User
@@ -276,7 +280,9 @@ const (
 
 // find returns the index of the first of some items at or after key, whose head is given.
 func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
-	lo, hi, prefetched := 0, len(items), false
+	lo := 0
+	hi := len(items)
+	prefetched := false
 	for lo < hi {
 		if !prefetched && hi-lo <= prefetchedItems {
 			prefetch.Slice(items[lo:hi])

@@ -45,7 +45,8 @@ func HeightOf(seed uint64, i uint32) int {
 	x := seed + uint64(i)*0x9e3779b97f4a7c15
 	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9 // the finalizer of splitmix64
 	x = (x ^ x>>27) * 0x94d049bb133111eb
-	r, h := uint32(x>>32), 1
+	r := uint32(x >> 32)
+	h := 1
 	for h < maxHeight && r < heightLimits[h-1] {
 		h++
 	}
@@ -59,7 +60,8 @@ type splice struct {
 
 // Init makes l an empty list in a that abbreviates keys after prefix.
 func (l *Skiplist) Init(a *Arena, prefix []byte) {
-	l.Arena, l.prefix = a, prefix
+	l.Arena = a
+	l.prefix = prefix
 	clear(a.Words[:FirstOffset])
 	l.finger.Store(nil)
 }
@@ -98,7 +100,8 @@ func (l *Skiplist) before(link uint64, code uint32, key sstable.Key) bool {
 
 // seekGE returns the first node at or after key, 0 when there is none.
 func (l *Skiplist) seekGE(key sstable.Key) uint32 {
-	code, node := l.code(key.User), uint32(headNode)
+	code := l.code(key.User)
+	node := uint32(headNode)
 	var next uint64
 	for level := maxHeight - 1; level >= 0; level-- {
 		for {
@@ -126,7 +129,8 @@ func (p *path) node() uint32 {
 
 // seekLT moves p to the last node before key and returns it, or 0 if there is none.
 func (l *Skiplist) seekLT(p *path, key sstable.Key) uint32 {
-	code, node := l.code(key.User), uint32(headNode)
+	code := l.code(key.User)
+	node := uint32(headNode)
 	for level := maxHeight - 1; level >= 0; level-- {
 		for {
 			next := l.link(node, level)
@@ -156,7 +160,8 @@ const maxPathSteps = 32
 // stepBack moves p to the previous node and returns it, or 0 if there is none. It searches only the
 // levels of the current node, and compares no keys, so a scan takes constant time for each step.
 func (l *Skiplist) stepBack(p *path) uint32 {
-	current, height := p[0], 1
+	current := p[0]
+	height := 1
 	for height < maxHeight && p[height] == current {
 		height++
 	}
@@ -186,7 +191,8 @@ func (l *Skiplist) Next(node uint32) uint32 { return uint32(l.link(node, 0)) }
 // Insert links a node that has been written, of the given height. Keys never repeat: every entry
 // has its own sequence number.
 func (l *Skiplist) Insert(at uint32, height int) {
-	words, key := l.Arena.Words, l.Arena.Key(at)
+	words := l.Arena.Words
+	key := l.Arena.Key(at)
 	code := l.code(key.User)
 	s := l.finger.Swap(nil)
 	if s == nil {
@@ -239,7 +245,8 @@ func (l *Skiplist) findLevel(s *splice, level int, code uint32, key sstable.Key)
 	for {
 		next := l.link(node, level)
 		if next == linkEnd || !l.before(next, code, key) {
-			s.prev[level], s.next[level] = node, uint32(next)
+			s.prev[level] = node
+			s.next[level] = uint32(next)
 			return
 		}
 		node = uint32(next)

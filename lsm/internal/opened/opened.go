@@ -33,13 +33,16 @@ var databases sync.Map // *lsm.DB to *Database
 // and then releases the lock. A directory that cannot be examined is not recorded.
 func Register(db any, d *Database, lock io.Closer) io.Closer {
 	var err error
-	if d.Dir, err = filepath.Abs(d.Dir); err != nil {
+	d.Dir, err = filepath.Abs(d.Dir)
+	if err != nil {
 		return lock
 	}
-	if d.dir, err = os.Stat(d.Dir); err != nil {
+	d.dir, err = os.Stat(d.Dir)
+	if err != nil {
 		return lock
 	}
-	d.key, d.lock = db, lock
+	d.key = db
+	d.lock = lock
 	databases.Store(db, d)
 	return d
 }
@@ -67,7 +70,8 @@ func Find(db any) *Database {
 func IsReadOnly(dir string) (is bool) {
 	for _, value := range databases.Range {
 		if d := value.(*Database); d.IsAt(dir) {
-			if is = d.ReadOnly; !is {
+			is = d.ReadOnly
+			if !is {
 				break
 			}
 		}

@@ -49,7 +49,8 @@ func (b *Batch) DeleteRange(lower, upper []byte) error {
 // takeError returns and clears the error of the last write, which has added nothing if it failed.
 func (b *Batch) takeError() (err error) {
 	c := kv.ContentOf(&b.writes)
-	err, c.Err = c.Err, nil
+	err = c.Err
+	c.Err = nil
 	return err
 }
 
@@ -96,7 +97,8 @@ func (b *Batch) Expiry(key []byte) (at int64, isWritten bool) {
 
 // indexed adds the writes since its last call to the index, and returns the index.
 func (b *Batch) indexed() *index {
-	x, record := &b.index, kv.ContentOf(&b.writes).Record
+	x := &b.index
+	record := kv.ContentOf(&b.writes).Record
 	at := max(len(x.record), kv.BatchHeaderBytes)
 	if len(record) <= at {
 		return x

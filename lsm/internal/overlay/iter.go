@@ -49,7 +49,8 @@ func (b *Batch) NewIter(base Base, lower, upper []byte) *Iter {
 	it := &Iter{index: *b.indexed(), base: base, lower: lower, upper: upper}
 	if b.writes.Len() > 0 {
 		b.index.generation++
-		it.gaps, it.version = &b.gaps, b.gaps.version
+		it.gaps = &b.gaps
+		it.version = b.gaps.version
 	}
 	return it
 }
@@ -148,7 +149,8 @@ func (it *Iter) passGap(g *spans.Span) {
 	case g.Upper != nil:
 		it.seekGE(g.Upper)
 	default:
-		it.inBase, it.point = false, nil
+		it.inBase = false
+		it.point = nil
 	}
 }
 

@@ -88,7 +88,8 @@ func (x *index) insert(n, add *node) *node {
 	n = x.mutable(n)
 	switch c := bytes.Compare(x.bytes(add.key), x.bytes(n.key)); {
 	case c == 0:
-		n.value, n.deleted = add.value, add.deleted
+		n.value = add.value
+		n.deleted = add.deleted
 		n.isExpiring = add.isExpiring
 	case c < 0:
 		child := x.insert(n.left, add) // mutable, like every result of insert
@@ -142,7 +143,8 @@ func (x *index) reaches(r *node, key field) bool {
 func (x *index) after(n *node, key []byte, orEqual bool) (found *node) {
 	for n != nil {
 		if c := bytes.Compare(x.bytes(n.key), key); c > 0 || (c == 0 && orEqual) {
-			found, n = n, n.left
+			found = n
+			n = n.left
 		} else {
 			n = n.right
 		}
@@ -154,7 +156,8 @@ func (x *index) after(n *node, key []byte, orEqual bool) (found *node) {
 func (x *index) before(n *node, key []byte, orEqual bool) (found *node) {
 	for n != nil {
 		if c := bytes.Compare(x.bytes(n.key), key); c < 0 || (c == 0 && orEqual) || len(key) == 0 {
-			found, n = n, n.right
+			found = n
+			n = n.right
 		} else {
 			n = n.left
 		}

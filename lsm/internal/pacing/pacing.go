@@ -65,7 +65,8 @@ type reader struct {
 // ReadAt implements io.ReaderAt.
 func (r *reader) ReadAt(p []byte, off int64) (n int, err error) {
 	for n < len(p) && err == nil {
-		began, got := time.Now(), 0
+		began := time.Now()
+		got := 0
 		got, err = r.from.ReadAt(p[n:min(n+StepBytes, len(p))], off+int64(n))
 		n += got
 		used := r.used.Add(int64(time.Since(began) + r.perByte*time.Duration(got)))

@@ -45,7 +45,9 @@ func newLayer(list compaction.RangeTombstones, oldest, newest sstable.Seq) *laye
 // withParts returns a copy of l with other parts.
 func (l *layer) withParts(older, newer *layer) *layer {
 	next := *l
-	next.older, next.newer, next.weight = older, newer, len(l.list)
+	next.older = older
+	next.newer = newer
+	next.weight = len(l.list)
 	if older != nil {
 		next.weight = older.weight + newer.weight
 	}
@@ -117,7 +119,8 @@ func (r Layers) Without(ended compaction.RangeTombstones) (left Layers) {
 		return r
 	}
 	for _, l := range r {
-		if l = l.without(ended); l != nil {
+		l = l.without(ended)
+		if l != nil {
 			left = append(left, l)
 		}
 	}

@@ -48,7 +48,8 @@ func (x *indexedList) runIndex() runIndex {
 
 func (x *indexedList) abbreviate() {
 	last := x.list[len(x.list)-1]
-	first, end := x.list[0].Lower, last.Upper
+	first := x.list[0].Lower
+	end := last.Upper
 	if end == nil {
 		end = last.Lower
 	}

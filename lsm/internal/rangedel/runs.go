@@ -45,7 +45,8 @@ func (x runIndex) last(i int, least sstable.Seq) int {
 		node >>= bits.TrailingZeros(uint(node)) // the largest subtree that starts here
 	}
 	for node < leaves {
-		if node *= 2; x[node] >= least {
+		node *= 2
+		if x[node] >= least {
 			node++
 		}
 	}
@@ -64,7 +65,8 @@ func (x runIndex) first(i int, least sstable.Seq) int {
 		node >>= bits.TrailingZeros(^uint(node)) // the largest subtree that ends here
 	}
 	for node < leaves {
-		if node = 2*node + 1; x[node] >= least {
+		node = 2*node + 1
+		if x[node] >= least {
 			node--
 		}
 	}

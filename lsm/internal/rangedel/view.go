@@ -24,7 +24,8 @@ func (r Layers) View() View { return View{layers: r, to: []byte{}} }
 
 // ViewAt returns a View for a reader at seq, or nil if no tombstone is visible.
 func (r Layers) ViewAt(seq sstable.Seq) *View {
-	if r = r.Slice(0, seq); len(r) == 0 {
+	r = r.Slice(0, seq)
+	if len(r) == 0 {
 		return nil
 	}
 	return new(r.View())
@@ -77,14 +78,18 @@ func (v *View) seek(user []byte) {
 	if user == nil {
 		user = []byte{} // Find would take nil for the end of the key space
 	}
-	v.seq, v.from, v.to = 0, nil, nil
+	v.seq = 0
+	v.from = nil
+	v.to = nil
 	v.seeks++
 	for layer, l := range slices.Backward(v.layers) {
 		i, in := v.find(layer, user)
 		var from, to []byte
 		switch {
 		case in:
-			from, to, v.seq = l.list[i].Lower, l.list[i].Upper, l.list[i].Seq
+			from = l.list[i].Lower
+			to = l.list[i].Upper
+			v.seq = l.list[i].Seq
 		case i < len(l.list):
 			to = l.list[i].Lower
 		}
@@ -117,7 +122,8 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 		}
 		for layer, l := range v.layers {
 			if i, in := v.find(layer, end); in && l.list[i].Seq >= least {
-				if end = l.list[l.runIndex().last(i, least)].Upper; end == nil {
+				end = l.list[l.runIndex().last(i, least)].Upper
+				if end == nil {
 					return nil, false
 				}
 			}
@@ -143,7 +149,8 @@ func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byt
 			}
 			if i < len(l.list) && l.list[i].Seq >= least &&
 				bytes.Compare(l.list[i].Lower, upper) < 0 {
-				upper, moved = l.list[l.runIndex().first(i, least)].Lower, true
+				upper = l.list[l.runIndex().first(i, least)].Lower
+				moved = true
 			}
 		}
 	}

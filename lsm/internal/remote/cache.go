@@ -118,7 +118,8 @@ func NewCache(
 		_ = file.Close()
 		return nil, err
 	}
-	c.file, c.disk.slots = file, make([]*chunk, size/ChunkBytes)
+	c.file = file
+	c.disk.slots = make([]*chunk, size/ChunkBytes)
 	return c, nil
 }
 
@@ -152,7 +153,8 @@ func (c *Cache) ReadAt(
 		if err != nil {
 			return err
 		}
-		p, off = p[n:], off+int64(n)
+		p = p[n:]
+		off += int64(n)
 	}
 	return nil
 }
@@ -207,7 +209,8 @@ func (c *Cache) readSome(
 func (c *Cache) claimLocked(
 	id sstable.ObjectID, size, off int64, n int, isScan bool,
 ) (claimed []*chunk) {
-	first, chunks := off/ChunkBytes, (size+ChunkBytes-1)/ChunkBytes
+	first := off / ChunkBytes
+	chunks := (size + ChunkBytes - 1) / ChunkBytes
 	// run counts the consecutive chunks from start on that are present, or that are missing.
 	run := func(start, step, most int64, isPresent bool) (count int64) {
 		for i := start; count < most && i >= 0 && i < chunks; i += step {
@@ -230,7 +233,8 @@ func (c *Cache) claimLocked(
 		} else {
 			after := run(first+count, 1, 2*most-1, true)
 			back := run(first-1, -1, after/2+1-count, false)
-			first, count = first-back, count+back
+			first -= back
+			count += back
 		}
 	}
 	for i := range count {
@@ -277,7 +281,8 @@ func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 	defer c.mu.Unlock()
 	if c.placeLocked(&c.disk, k) {
 		if c.writeLocked(k.slot, data) {
-			c.chunks[k.id], k.pins = k, 0
+			c.chunks[k.id] = k
+			k.pins = 0
 			return
 		}
 		c.disk.slots[k.slot] = nil
@@ -287,7 +292,8 @@ func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 		return
 	}
 	k.data = bytes.Clone(data) // data may be part of a larger buffer
-	c.chunks[k.id], k.pins = k, 0
+	c.chunks[k.id] = k
+	k.pins = 0
 }
 
 // writeLocked writes a slot of the file, and reports whether it could. It releases mu meanwhile.
@@ -356,7 +362,8 @@ func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 				continue
 			}
 			delete(c.chunks, k.id)
-			k.used, dropped = false, true
+			k.used = false
+			dropped = true
 			if k.pins == 0 { // otherwise eviction frees the slot after the read
 				slots[i] = nil
 			}

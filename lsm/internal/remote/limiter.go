@@ -72,7 +72,8 @@ func (l *limiter) claimProbe(n int64) bool {
 func (l *limiter) writeOff() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.held, l.abandoned = l.held-l.abandoned, 0
+	l.held -= l.abandoned
+	l.abandoned = 0
 	l.writeOffs++
 	l.grantLocked()
 }
@@ -84,7 +85,8 @@ func (l *limiter) grantLocked() {
 			return
 		}
 		l.queue.Remove(p.queued)
-		l.held, p.queued = l.held+p.bytes, nil
+		l.held += p.bytes
+		p.queued = nil
 		close(p.granted)
 	}
 }
@@ -120,7 +122,8 @@ func (p *permit) abandon() {
 	if p.limiter.abandoned == 0 {
 		p.limiter.probes = 0
 	}
-	p.isAbandoned, p.writeOffs = true, p.limiter.writeOffs
+	p.isAbandoned = true
+	p.writeOffs = p.limiter.writeOffs
 	p.limiter.abandoned += p.bytes
 }
 

@@ -145,12 +145,14 @@ func (c *Cache) read(r request) (data []byte, running <-chan error, err error) {
 	defer cancel()
 	c.Requests.Add(1)
 	c.Fetched.Add(uint64(r.size))
-	buffer, done := make([]byte, r.size), make(chan error, 1)
+	buffer := make([]byte, r.size)
+	done := make(chan error, 1)
 	go func() { done <- c.store.ReadAt(ctx, r.name, buffer, r.off) }()
 	select {
 	case err = <-done:
 	case <-ctx.Done():
-		running, err = done, ctx.Err()
+		running = done
+		err = ctx.Err()
 	}
 	err = AsUnavailable(err)
 	c.recordOutcome(began, err, ctx.Err() != nil)
@@ -191,7 +193,8 @@ func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
 
 // isUnresponsive reports whether requests should fail fast; see Cache.unanswered.
 func (c *Cache) isUnresponsive() bool {
-	since, now := c.unanswered.Load(), int64(time.Since(c.epoch))
+	since := c.unanswered.Load()
+	now := int64(time.Since(c.epoch))
 	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
 		c.unanswered.CompareAndSwap(since, 0) // the next request will show whether it has recovered
 		return false

@@ -39,7 +39,8 @@ func NewUsage(size, age int64) *Usage {
 // read from disk, which is 0 for a block cache hit.
 func (u *Usage) RecordRead(off, n, size, age int64) {
 	for chunk := off / ChunkBytes; chunk*ChunkBytes < off+max(n, 1); chunk++ {
-		word, bit := &u.read[chunk/64], uint64(1)<<(chunk%64)
+		word := &u.read[chunk/64]
+		bit := uint64(1) << (chunk % 64)
 		if word.Load()&bit == 0 && word.Or(bit)&bit == 0 {
 			u.Count.Add(1)
 		}
@@ -59,7 +60,8 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 	}
 	u.times++
 	if int64(chunks)*ChunkBytes > size/2 {
-		u.since, u.times = age, 0
+		u.since = age
+		u.times = 0
 		clear(u.everRead)
 	}
 }
@@ -90,10 +92,12 @@ func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	if u.times < MinUsesForSplit || u.since >= before {
 		return nil, 0
 	}
-	from, sum := int64(0), int64(0)
+	from := int64(0)
+	sum := int64(0)
 	end := func(to int64) {
 		if to-from >= max(MinSpanBytes, size/minSpanFraction) {
-			all, sum = append(all, Span{from, to}), sum+to-from
+			all = append(all, Span{from, to})
+			sum = sum + to - from
 		}
 	}
 	for chunk := int64(0); chunk*ChunkBytes < size; chunk++ {

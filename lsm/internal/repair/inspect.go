@@ -84,7 +84,8 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 		DatabaseID: s.DatabaseID, LogSegment: s.LogSegment, LogStart: s.LogStart, LogEnd: s.LogEnd,
 		LastSeq: s.LastSeq, NextFile: s.NextFile, Tables: all.Added, Deleted: all.Deleted,
 		objects: s.Objects}
-	if l.Whose, err = manifest.ReadApplicationID(fsys, dir, num); err != nil {
+	l.Whose, err = manifest.ReadApplicationID(fsys, dir, num)
+	if err != nil {
 		return nil, err
 	}
 	slices.SortFunc(l.Tables, func(a, b manifest.LevelTable) int {
@@ -175,12 +176,14 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 			info.FirstPos = frame.Pos
 		}
 		info.Frames++
-		info.End, info.Durable = frame.End(), frame.Durable
+		info.End = frame.End()
+		info.Durable = frame.Durable
 		if err := info.frame(name, frame, fn); err != nil {
 			return info, err
 		}
 	}
-	info.StopOffset, info.Stop = r.Offset(), r.Stop()
+	info.StopOffset = r.Offset()
+	info.Stop = r.Stop()
 	if r.Err() != nil {
 		return info, r.Err()
 	}

@@ -258,7 +258,8 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 // write builds the new database. It writes the SSTables first and then the WAL, whose records are
 // newer.
 func (s *salvage) write(partial string) (err error) {
-	if s.db, s.newIter, err = s.open(partial); err != nil {
+	s.db, s.newIter, err = s.open(partial)
+	if err != nil {
 		return err
 	}
 	defer func() {

@@ -61,7 +61,8 @@ func (c *catalog) edit(e *manifest.Edit, whole bool) error {
 		for num := range c.state.Tables {
 			c.dead[num] = true
 		}
-		c.state.Tables, c.state.Ranges = nil, nil
+		c.state.Tables = nil
+		c.state.Ranges = nil
 	}
 	for _, a := range e.Added {
 		delete(c.dead, a.Meta.Num) // moved to another level
@@ -96,7 +97,8 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 	for _, base := range names {
 		switch kind, num := datadir.ParseName(base); kind {
 		case datadir.FileTable:
-			f.tables, f.on[num] = append(f.tables, num), true
+			f.tables = append(f.tables, num)
+			f.on[num] = true
 		case datadir.FileTail:
 			f.tails = append(f.tails, num)
 		case datadir.FileLog:
@@ -323,7 +325,8 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 			if e, err := manifest.DecodeEdit(rec); err == nil {
 				_ = s.catalog.edit(e, whole) // contradictions are expected after a lost edit
 			}
-			p, whole = rest, false
+			p = rest
+			whole = false
 		}
 	}
 	return r.Err()
@@ -350,17 +353,20 @@ func (s *salvage) behind(files dirFiles) bool {
 // renamed, by the ID in the footer.
 func (s *salvage) findTables(files dirFiles) error {
 	c := &s.catalog
-	named, byID := make(map[uint64]sstable.ID), make(map[sstable.ID]uint64)
+	named := make(map[uint64]sstable.ID)
+	byID := make(map[sstable.ID]uint64)
 	for _, num := range files.tables {
 		id, err := s.readID(num)
 		if err != nil {
 			return err
 		}
 		if id != (sstable.ID{}) {
-			named[num], byID[id] = id, num
+			named[num] = id
+			byID[id] = num
 		}
 	}
-	used, known := make(map[uint64]bool), make(map[uint64]bool)
+	used := make(map[uint64]bool)
+	known := make(map[uint64]bool)
 	for _, a := range c.state.Tables {
 		t := &salvageTable{id: sstable.ID{Num: a.Meta.Num, UID: a.Meta.UID}, meta: a.Meta,
 			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User,
@@ -380,7 +386,8 @@ func (s *salvage) findTables(files dirFiles) error {
 				num = other
 			}
 		}
-		t.name, used[num] = datadir.TableName(s.dir, num), true
+		t.name = datadir.TableName(s.dir, num)
+		used[num] = true
 		if !files.on[num] {
 			t.gone = "the file is missing"
 		}
@@ -457,7 +464,8 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	m, ok := r.Meta()
 	t.ingested = m.Ingested
 	if ok {
-		t.id, t.meta = sstable.ID{Num: m.Num, UID: m.UID}, &m
+		t.id = sstable.ID{Num: m.Num, UID: m.UID}
+		t.meta = &m
 		t.from, t.to = m.Smallest.User, m.Largest.User
 	}
 	if t.ingested {

@@ -133,7 +133,8 @@ func (l *salvageLog) dropForeign() {
 
 // openSegment opens the file that is named as segment num.
 func (l *salvageLog) openSegment(num uint64) error {
-	name, need := datadir.LogName(l.s.dir, num), l.s.catalog.state.LogSegment
+	name := datadir.LogName(l.s.dir, num)
+	need := l.s.catalog.state.LogSegment
 	f, reason, err := openSource(l.s.fs, name)
 	if err != nil {
 		return err
@@ -211,7 +212,9 @@ func (l *salvageLog) gap(g wal.Gap) error {
 	}
 	for i := range l.absent {
 		if a := &l.absent[i]; !a.told && a.num >= g.Segment {
-			loss.File, loss.Offset, a.told = a.name, -1, true
+			loss.File = a.name
+			loss.Offset = -1
+			a.told = true
 			loss.Reason = a.reason + "; " + loss.Reason
 			break
 		}
@@ -230,7 +233,8 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 		}
 		p = rest
 		ops, base, count, err := walfile.OpenBatch(rec)
-		n, check := uint32(0), ops
+		n := uint32(0)
+		check := ops
 		for err == nil && check.Next() {
 			n++
 		}
@@ -270,7 +274,8 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 			l.s.note(loss.File, loss.Offset, loss.Reason+"; its writes are already in SSTables")
 			continue
 		}
-		loss.FirstSeq, loss.LastSeq = l.last+1, base-1
+		loss.FirstSeq = l.last + 1
+		loss.LastSeq = base - 1
 		if loss.MayBeOld != allKeys { // otherwise the start of the lost region is unknown
 			loss.Entries = uint64(base - 1 - l.last)
 			loss.MayBeOld = loss.Entries
@@ -332,7 +337,8 @@ func (l *salvageLog) finish(x wal.Pos) {
 		}
 	}
 	for _, loss := range l.pending {
-		loss.FirstSeq, loss.MayBeOld = l.last+1, allKeys
+		loss.FirstSeq = l.last + 1
+		loss.MayBeOld = allKeys
 		l.s.lose(*loss)
 	}
 	l.pending = nil

@@ -114,7 +114,8 @@ func (r *salvageRun) open(t *salvageTable) (err error) {
 			r.m.lost(t, l)
 		})
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
-			reason, err = e.Reason, nil
+			reason = e.Reason
+			err = nil
 		}
 		if reason != "" || err != nil {
 			r.close()
@@ -130,7 +131,8 @@ func (r *salvageRun) close() {
 	if r.file != nil {
 		r.file.Close()
 	}
-	r.file, r.r = nil, nil
+	r.file = nil
+	r.r = nil
 }
 
 // endTable adds the results for a completely read SSTable to the report.
@@ -187,7 +189,8 @@ func (m *salvageMerge) Pop() any {
 
 func (m *salvageMerge) Less(i, j int) bool {
 	a, b := m.runs[i], m.runs[j]
-	ka, kb := a.r.Key(), b.r.Key()
+	ka := a.r.Key()
+	kb := b.r.Key()
 	return cmp.Or(bytes.Compare(ka.User, kb.User), cmp.Compare(kb.Seq(), ka.Seq()),
 		cmp.Compare(b.tables[0].id.Num, a.tables[0].id.Num)) < 0
 }
@@ -204,7 +207,8 @@ func (m *salvageMerge) run() error {
 			m.s.newest = max(m.s.newest, k.Seq())
 		}
 		if !started || !bytes.Equal(k.User, m.user) {
-			m.user, started = append(m.user[:0], k.User...), true
+			m.user = append(m.user[:0], k.User...)
+			started = true
 			if k.Kind().IsPut() && k.Seq() >= m.deleted.Over(k.User) {
 				m.weigh(k, r.tables[0])
 				if err := m.put(k, r); err != nil {
@@ -258,7 +262,9 @@ func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
 	loss := &tableLoss{table: t, upTo: sstable.SeqMax}
 	loss.Loss = Loss{File: t.name, Offset: l.Offset, Reason: l.Reason, From: l.From, To: l.To}
 	if t.meta != nil {
-		loss.FirstSeq, loss.LastSeq, loss.upTo = t.meta.MinSeq, t.meta.MaxSeq, t.meta.MaxSeq
+		loss.FirstSeq = t.meta.MinSeq
+		loss.LastSeq = t.meta.MaxSeq
+		loss.upTo = t.meta.MaxSeq
 	}
 	m.all = append(m.all, loss)
 	m.active = append(m.active, loss)

@@ -77,7 +77,8 @@ func (v *salvageValues) resolve() error {
 			v.lose(ref)
 		}
 	}
-	v.pending, v.pendingBytes = nil, 0
+	v.pending = nil
+	v.pendingBytes = 0
 	return nil
 }
 
@@ -137,12 +138,14 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 
 // lose reports a lost value. Its key is omitted, so it cannot be stale. Calls are in key order.
 func (v *salvageValues) lose(ref *reference) {
-	t, reason := ref.table, "no readable value file has the value to which this SSTable refers"
+	t := ref.table
+	reason := "no readable value file has the value to which this SSTable refers"
 	if ref.file != nil {
 		t = ref.file
 		reason = "the separated value is lost: " + cmp.Or(t.gone, "no valid block contains it")
 	}
-	report, seq := &v.s.report, ref.key.Seq()
+	report := &v.s.report
+	seq := ref.key.Seq()
 	report.LostEntries++
 	v.losses[t]++
 	if v.losses[t] <= lossesPerTable {
@@ -155,5 +158,6 @@ func (v *salvageValues) lose(ref *reference) {
 	last.Reason = "too many lost values to list separately; cause of the last: " + reason
 	last.To = ref.key.User
 	last.Entries++
-	last.FirstSeq, last.LastSeq = min(last.FirstSeq, seq), max(last.LastSeq, seq)
+	last.FirstSeq = min(last.FirstSeq, seq)
+	last.LastSeq = max(last.LastSeq, seq)
 }

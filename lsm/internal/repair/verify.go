@@ -53,7 +53,8 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 	if seen == nil {
 		c.seen = func(string) {}
 	}
-	if c.names, err = fsys.List(dir); err != nil {
+	c.names, err = fsys.List(dir)
+	if err != nil {
 		return c.v, err
 	}
 	l, err := c.layout()
@@ -128,7 +129,8 @@ func (c *checker) damage(name string, err error) {
 	}
 	for _, known := range c.v.Damages {
 		e, both := errors.AsType[*kv.CorruptError](known)
-		if both = both && ok; (both && e.File == corrupt.File && e.Offset == corrupt.Offset) ||
+		both = both && ok
+		if (both && e.File == corrupt.File && e.Offset == corrupt.Offset) ||
 			known.Error() == err.Error() {
 			return
 		}

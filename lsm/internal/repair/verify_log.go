@@ -55,7 +55,8 @@ func (c *checker) log(l *Layout) {
 		files = append(files, f)
 		c.damage(name, wal.VerifyHeader(f.segment))
 	}
-	c.v.Segments, c.v.LastSeq = len(files), l.LastSeq
+	c.v.Segments = len(files)
+	c.v.LastSeq = l.LastSeq
 	if len(files) == 0 {
 		return
 	}
@@ -104,7 +105,8 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	g := &gapFinder{c: c, batches: batches, end: wal.NoPos}
 	if l != nil {
-		g.end, g.vouched = l.LogStart, l.LogEnd
+		g.end = l.LogStart
+		g.vouched = l.LogEnd
 	}
 	for _, f := range files {
 		g.file(f)
@@ -148,7 +150,9 @@ func (g *gapFinder) file(f logFile) {
 		return
 	}
 	for found := 0; found < damagesMax; {
-		at, more, jumped := r.Offset(), r.Next(), false
+		at := r.Offset()
+		more := r.Next()
+		jumped := false
 		if !more && r.Err() == nil {
 			more = r.Resync()
 			jumped = more
@@ -174,7 +178,8 @@ func (g *gapFinder) file(f logFile) {
 		}
 		g.follows = g.follows && !jumped && frame.Pos == pos
 		g.tail = nil
-		g.end, g.vouched = frame.End(), max(g.vouched, frame.Durable)
+		g.end = frame.End()
+		g.vouched = max(g.vouched, frame.Durable)
 		if err := g.frame(frame); err != nil {
 			g.c.damage(f.name, datadir.CorruptAt(f.name, frame.Offset, err.Error()))
 			g.follows = false
@@ -187,7 +192,9 @@ func (g *gapFinder) file(f logFile) {
 // that seem to be missing later may be in f.
 func (g *gapFinder) unreadable(f logFile, err error) {
 	g.c.damage(f.name, err)
-	g.end, g.tail, g.follows = wal.NoPos, nil, false
+	g.end = wal.NoPos
+	g.tail = nil
+	g.follows = false
 }
 
 // frame decodes the records of a valid frame.
@@ -201,7 +208,8 @@ func (g *gapFinder) frame(f wal.Frame) error {
 		if err != nil {
 			return err
 		}
-		g.last, g.follows = last, true
+		g.last = last
+		g.follows = true
 		p = rest
 	}
 	return nil

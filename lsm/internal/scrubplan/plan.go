@@ -21,7 +21,8 @@ type File struct {
 // deleted. more is added to the bytes to read. It is negative if part of the first file has been
 // read.
 func Rate(files []File, more int64, now, period time.Duration) float64 {
-	rate, sum := 0.0, more
+	rate := 0.0
+	sum := more
 	for _, f := range files {
 		sum += f.Bytes
 		left := max(f.Read+period-now, period/MinShare, 1)

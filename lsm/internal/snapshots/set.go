@@ -78,7 +78,8 @@ func (s *Set) skipClosed(i int) int {
 	}
 	for i != found {
 		e := &s.entries[i]
-		i, e.next = e.next, found
+		i = e.next
+		e.next = found
 	}
 	return found
 }

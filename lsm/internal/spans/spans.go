@@ -151,15 +151,19 @@ func (g *Set) Cut(key []byte) {
 	if !in {
 		return
 	}
-	old, others := l.spans[i], len(l.spans)-1
+	old := l.spans[i]
+	others := len(l.spans) - 1
 	next := append(make([]*Span, 0, len(l.spans)+1), l.spans[:i]...)
-	if *old.credit -= 1 + len(l.spans)/spansCopiedPerStep; *old.credit > 0 {
+	*old.credit -= 1 + len(l.spans)/spansCopiedPerStep
+	if *old.credit > 0 {
 		behind := append(bytes.Clone(key), 0)
 		left, right := *old, *old
-		left.Upper, right.Lower = behind[:len(key)], behind
+		left.Upper = behind[:len(key)]
+		right.Lower = behind
 		for _, part := range []*Span{&left, &right} {
 			if rangedel.Before(part.Lower, part.Upper) && others < maxSpans {
-				next, others = append(next, part), others+1
+				next = append(next, part)
+				others++
 			}
 		}
 	}
@@ -252,7 +256,8 @@ func (l *List) with(
 		w := &Span{Lower: lower, Upper: upTo, Expired: expired, since: sstable.SeqMax,
 			credit: &worth}
 		if isLast {
-			w.since, w.empty = seq, true
+			w.since = seq
+			w.empty = true
 		} else {
 			watched = append(watched, w)
 		}
@@ -266,7 +271,9 @@ func (l *List) with(
 		watch(g.Lower)
 		if !g.empty && g.since <= seq {
 			part := *g
-			part.Lower, part.empty, part.since = lower, true, seq
+			part.Lower = lower
+			part.empty = true
+			part.since = seq
 			part.Expired = expired
 			if rangedel.Before(upper, g.Upper) {
 				part.Upper = upper

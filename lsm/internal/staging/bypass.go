@@ -23,7 +23,8 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	}
 	all := slices.Concat(job.Inputs[0], job.Inputs[1])
 	rest = job
-	rest.Inputs, rest.Cuts = [2][]*sstable.Meta{}, slices.Clone(job.Cuts)
+	rest.Inputs = [2][]*sstable.Meta{}
+	rest.Cuts = slices.Clone(job.Cuts)
 	for side, tables := range job.Inputs {
 		for _, m := range tables {
 			meets := func(other *sstable.Meta) bool { return other != m && hasKeys(other, m) }
@@ -40,7 +41,8 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	}
 	slices.SortFunc(rest.Cuts, bytes.Compare)
 	if rest.InputBytes() == 0 { // a job needs an input
-		rest.Inputs[0], rest.Move = moved[:1], true
+		rest.Inputs[0] = moved[:1]
+		rest.Move = true
 		moved = moved[1:]
 	}
 	return rest, moved

@@ -91,7 +91,8 @@ func (s *Set) Open(paths []string) error {
 		if err != nil {
 			return fileError(err, path)
 		}
-		f.table, f.meta = table, table.Meta()
+		f.table = table
+		f.meta = table.Meta()
 		f.pause()
 	}
 	slices.SortFunc(s.files, func(a, b *file) int {
@@ -267,7 +268,8 @@ func (s *Set) openReader(f *file) error {
 func (f *file) closeReader() {
 	if f.reader != nil {
 		_, _ = f.reader.Close(), f.opened.Close() // opened only for reading
-		f.reader, f.opened = nil, nil
+		f.reader = nil
+		f.opened = nil
 	}
 }
 
@@ -394,7 +396,8 @@ func (s *Set) Consume() error {
 	var errs []error
 	for _, f := range s.files {
 		// From here on, detached marks only the names whose removal is not durable yet.
-		if f.detached = !f.built && !f.detached && f.source.isAtPath(); f.detached {
+		f.detached = !f.built && !f.detached && f.source.isAtPath()
+		if f.detached {
 			errs = append(errs, s.Outside.Remove(f.source.path))
 		}
 	}

@@ -58,11 +58,13 @@ func (c *source) open() (*sstable.External, error) {
 		return nil, err
 	}
 	c.lock = lock
-	if c.inode, err = vfs.StatInode(c.fs, c.path); err != nil {
+	c.inode, err = vfs.StatInode(c.fs, c.path)
+	if err != nil {
 		return nil, err
 	}
 	if owned, ok := handle.(ownedFile); ok {
-		if c.info, err = owned.Stat(); err != nil {
+		c.info, err = owned.Stat()
+		if err != nil {
 			return nil, err
 		}
 	}
@@ -109,7 +111,8 @@ func (c *source) reopen() error {
 	uid := c.uid
 	_, err := c.open()
 	if err == nil && c.uid != uid {
-		c.uid, err = uid, errors.New("the file was replaced during the ingestion")
+		c.uid = uid
+		err = errors.New("the file was replaced during the ingestion")
 	}
 	return err
 }
@@ -121,7 +124,8 @@ func (c *source) close() {
 	if c.handle != nil {
 		_ = c.handle.Close() // all writes through it were synced
 	}
-	c.lock, c.handle = nil, nil
+	c.lock = nil
+	c.handle = nil
 }
 
 // unwrap returns the file that f observes, which may have more methods, or else f.

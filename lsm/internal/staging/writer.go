@@ -40,7 +40,8 @@ type output struct {
 
 func (o *output) Write(p []byte) (int, error) {
 	n, err := o.file.WriteAt(p, o.bytes)
-	if o.bytes += int64(n); o.bytes-o.started >= writebackBytes {
+	o.bytes += int64(n)
+	if o.bytes-o.started >= writebackBytes {
 		vfs.StartWriting(o.file, o.started, o.bytes-o.started)
 		o.started = o.bytes
 	}
@@ -107,7 +108,8 @@ func (w *Writer) startTable() error {
 		return err
 	}
 	w.set.files = append(w.set.files, f)
-	w.out, w.options.UID = output{file: out}, datadir.RandomID()
+	w.out = output{file: out}
+	w.options.UID = datadir.RandomID()
 	w.table.Reset(&w.out, w.options)
 	return nil
 }
@@ -117,13 +119,16 @@ func (w *Writer) EndTable() error {
 	if w.failed() || w.out.file == nil {
 		return w.err
 	}
-	f, out := w.set.files[len(w.set.files)-1], w.out.file
-	if f.meta, w.err = w.table.Finish(); w.err == nil {
+	f := w.set.files[len(w.set.files)-1]
+	out := w.out.file
+	f.meta, w.err = w.table.Finish()
+	if w.err == nil {
 		f.table, w.err = sstable.ReadExternal(out, int64(f.meta.Bytes))
 	}
 	if w.err == nil {
 		w.err = out.Sync() // here, because writers may be blocked when Stamp syncs the file
 	}
-	w.err, w.out = errors.Join(w.err, out.Close()), output{}
+	w.err = errors.Join(w.err, out.Close())
+	w.out = output{}
 	return w.err
 }

@@ -57,7 +57,8 @@ func (t *Tracker) forward(ok bool) bool {
 // backward extends the range to the bound if there is no current key.
 func (t *Tracker) backward(ok bool) bool {
 	if !ok {
-		t.hasSeen, t.seen.Lower = true, append(t.seen.Lower[:0], t.bounds.Lower...)
+		t.hasSeen = true
+		t.seen.Lower = append(t.seen.Lower[:0], t.bounds.Lower...)
 	}
 	return ok
 }

@@ -42,8 +42,10 @@ func (s *Pool) Shrink(needed uint64, extents []wal.Extent) error {
 	defer s.Files.Unlock()
 	errs := s.removeSpares()
 	s.mu.Lock()
-	ready, taken := s.ready, s.taken
-	s.ready, s.taken = nil, nil
+	ready := s.ready
+	taken := s.taken
+	s.ready = nil
+	s.taken = nil
 	s.mu.Unlock()
 	for _, r := range ready {
 		errs = append(errs, r.File.Close(), s.Remover.Remove(datadir.LogName(s.Dir, r.Num)))

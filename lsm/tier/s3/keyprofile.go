@@ -208,7 +208,8 @@ func (e environment) resolveProfile(name string, users []string) (*source, error
 
 // roleSource returns the source for a profile with role_arn. The profile's name is last in chain.
 func (e environment) roleSource(p profile, chain []string) (*source, error) {
-	role, name := p.get("role_arn"), chain[len(chain)-1]
+	role := p.get("role_arn")
+	name := chain[len(chain)-1]
 	e.region = cmp.Or(e.region, p.get("region"))
 	endpoint, err := e.sts()
 	if err != nil {

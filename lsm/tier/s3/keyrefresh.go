@@ -63,7 +63,8 @@ func (r *refresher) RetrieveWithCredContext(cc *credentials.CredContext) (
 	now := time.Now()
 	if r.isCurrent(now) && now.Sub(r.finished) >= fetchPause {
 		// Only Credentials.Expire leads here: the store has rejected the credentials as expired.
-		r.usableUntil, r.due = now, now
+		r.usableUntil = now
+		r.due = now
 	}
 	if r.running == nil && !now.Before(r.due) {
 		r.running = make(chan struct{})
@@ -103,14 +104,18 @@ func (r *refresher) attempt() {
 	defer r.mu.Unlock()
 	now := time.Now()
 	close(r.running)
-	r.running, r.finished, r.err = nil, now, err
+	r.running = nil
+	r.finished = now
+	r.err = err
 	if err != nil {
 		r.due = now.Add(min(max(r.usableUntil.Sub(now), fetchPause), earlyRetryPause))
 		return
 	}
 	refreshAfter, usableFor := lifetimes(v.Expiration, now)
-	r.value, r.isDelivered = v, false
-	r.due, r.usableUntil = now.Add(refreshAfter), now.Add(usableFor)
+	r.value = v
+	r.isDelivered = false
+	r.due = now.Add(refreshAfter)
+	r.usableUntil = now.Add(usableFor)
 }
 
 // lifetimes returns when new credentials should be refreshed, and how long they may be used.

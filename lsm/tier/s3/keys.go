@@ -166,7 +166,9 @@ func (c *keyCache) get(e environment, s *source) *credentials.Credentials {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.keys == nil || c.env != e || c.name != s.name {
-		c.env, c.name, c.keys = e, s.name, credentials.New(&refresher{source: s})
+		c.env = e
+		c.name = s.name
+		c.keys = credentials.New(&refresher{source: s})
 	}
 	return c.keys
 }

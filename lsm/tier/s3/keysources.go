@@ -73,7 +73,8 @@ func (e environment) webIdentitySource() (*source, error) {
 		return nil, errors.New("AWS_WEB_IDENTITY_TOKEN_FILE is set, so set AWS_ROLE_ARN too")
 	}
 	iam := credentials.IAM{Endpoint: endpoint}
-	iam.EKSIdentity.TokenFile, iam.EKSIdentity.RoleARN = e.tokenFile, e.role
+	iam.EKSIdentity.TokenFile = e.tokenFile
+	iam.EKSIdentity.RoleARN = e.role
 	return &source{name: "web identity", fetch: e.askIAM(iam, viaProxy),
 		hint: "check AWS_WEB_IDENTITY_TOKEN_FILE, AWS_ROLE_ARN and the role's trust policy"}, nil
 }

@@ -77,12 +77,15 @@ func open(o Options, conns transport) (*Store, error) {
 	if s.prefix != "" {
 		s.prefix += "/"
 	}
-	if s.put, err = o.putOptions(); err != nil {
+	s.put, err = o.putOptions()
+	if err != nil {
 		return nil, err
 	}
-	region, isGuess := o.Region, false
+	region := o.Region
+	isGuess := false
 	if region == "" && s3utils.GetRegionFromURL(*at) == "" { // otherwise minio-go uses the host's
-		region, isGuess = o.DefaultRegion, o.DefaultRegion != ""
+		region = o.DefaultRegion
+		isGuess = o.DefaultRegion != ""
 	}
 	return s, s.useRegion(region, isGuess)
 }

@@ -41,7 +41,8 @@ func Contains(root, where string) bool {
 // a link that leads into root from outside, because the link's owner could redirect it after the
 // check.
 func containsDir(root, dir string) bool {
-	root, dir = filepath.Clean(root), filepath.Clean(dir)
+	root = filepath.Clean(root)
+	dir = filepath.Clean(dir)
 	realRoot, err := resolve(root)
 	if err != nil || (!isBelow(root, dir) && !isBelow(realRoot, dir)) {
 		return false

@@ -125,7 +125,8 @@ func (e *Evictor) Status() Status {
 // collection that may have lost its root.
 func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
 	reclaim func(ctx context.Context, ownerKey []byte) error) {
-	e.log, e.reclaim = log, reclaim
+	e.log = log
+	e.reclaim = reclaim
 	var ticking sync.WaitGroup
 	ticking.Go(func() { e.repeat(ctx, e.tick) }) // also during a pass
 	e.repeat(ctx, func() { e.check(ctx) })
@@ -158,7 +159,8 @@ func (e *Evictor) noteLeaders() {
 
 // check runs the passes that are due.
 func (e *Evictor) check(ctx context.Context) {
-	caches, problem := e.store.Caches(), ""
+	caches := e.store.Caches()
+	problem := ""
 	e.canFree.Store(len(caches) > 0 && e.disk.problem != tooFewKeys)
 	maps.DeleteFunc(e.buckets, func(name string, _ *bucket) bool {
 		_, isCache := caches[name]
@@ -177,7 +179,8 @@ func (e *Evictor) check(ctx context.Context) {
 		problem = cmp.Or(problem, e.buckets[name].size.problem)
 	}
 	e.keepDisk(ctx)
-	if problem = cmp.Or(e.disk.problem, problem); problem == *e.problem.Load() || ctx.Err() != nil {
+	problem = cmp.Or(e.disk.problem, problem)
+	if problem == *e.problem.Load() || ctx.Err() != nil {
 		return
 	}
 	e.problem.Store(new(problem))

@@ -35,12 +35,14 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	b.isMeasured = err == nil
 	// Tombstones do not count toward the size. A floor still removes older ones.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
-	share, p := shareForSize(c.bytes, c.pinned, size), new(pass)
+	share := shareForSize(c.bytes, c.pinned, size)
+	p := new(pass)
 	if err == nil {
 		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
 	freed := p.freed.Load()
-	b.bound, b.size = c.bytes-freed-written, outcome{}
+	b.bound = c.bytes - freed - written
+	b.size = outcome{}
 	if p.isDeferred.Load() {
 		b.bound = min(b.bound, beforeRetry(size)-written)
 	}
@@ -109,7 +111,8 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	if time.Since(e.measured) >= measureInterval {
 		err = e.measureDisk()
 	}
-	disk, began := e.store.Disk(), time.Now()
+	disk := e.store.Disk()
+	began := time.Now()
 	if !isDiskCritical(disk) {
 		e.relieved = began
 	}
@@ -117,7 +120,8 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 		e.disk = outcome{}
 		return
 	}
-	written, mustCompact := e.store.WrittenBytes(), began.Sub(e.relieved) >= reclaimWait
+	written := e.store.WrittenBytes()
+	mustCompact := began.Sub(e.relieved) >= reclaimWait
 	if mustCompact || disk.IsFull { // the loss of space is not temporary
 		clear(e.rooms[:])
 	}
@@ -133,7 +137,8 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	// A compaction without an eviction has corrected the estimate on which the next pass relies.
 	isFutile := mustCompact && share > 0 &&
 		isPassFutile(before, e.cacheBytes.Load(), e.store.WrittenBytes()-written)
-	switch e.disk = (outcome{}); {
+	e.disk = (outcome{})
+	switch {
 	case !isDiskLow(e.store.Disk(), e.cacheBytes.Load()):
 		return
 	case err != nil:
@@ -149,7 +154,8 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 func (e *Evictor) measureDisk() (err error) {
 	var sum int64
 	for _, b := range e.buckets {
-		if b.diskBytes, err = e.store.DiskBytes(b.prefix); err != nil {
+		b.diskBytes, err = e.store.DiskBytes(b.prefix)
+		if err != nil {
 			return err
 		}
 		sum += b.diskBytes
@@ -176,7 +182,9 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	procs.Begin()
 	defer procs.End()
 	defer e.delayWritersOnce(e.IsBehind)()
-	disk, keys, liveBytes := e.steadyDisk(), 0, int64(0)
+	disk := e.steadyDisk()
+	keys := 0
+	liveBytes := int64(0)
 	censuses := map[*bucket]*census{}
 	for _, b := range e.buckets {
 		c, err := e.takeCensus(ctx, b)

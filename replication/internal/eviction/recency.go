@@ -154,10 +154,12 @@ func (h history) with(m *mark) history {
 	if len(h) <= maxMarks {
 		return h
 	}
-	drop, smallest := 1, math.Inf(1)
+	drop := 1
+	smallest := math.Inf(1)
 	for i := 1; i < len(h)-1; i++ {
 		if gap := float64(h[i+1].time-h[i-1].time) / float64(m.time-h[i].time); gap < smallest {
-			drop, smallest = i, gap
+			drop = i
+			smallest = gap
 		}
 	}
 	return slices.Delete(h, drop, drop+1)

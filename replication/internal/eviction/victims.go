@@ -56,7 +56,8 @@ func (e *Evictor) evict(ctx context.Context, b *bucket, c *census, share float64
 // deferIfLeaderIsNew deselects the keys of a partition whose leader cannot tell yet which of them
 // are in constant use. In a full cache those have the oldest writes, and would be evicted first.
 func (p *pass) deferIfLeaderIsNew(ctx context.Context, part ring.Partition) (err error) {
-	store, t := p.evictor.store, p.evictor.tenures[part]
+	store := p.evictor.store
+	t := p.evictor.tenures[part]
 	isNew := max(t.since, p.bucket.since) >= p.warmUpStart
 	if !isNew {
 		err = store.ConfirmLeader(ctx, p.bucket.name, part)
@@ -97,7 +98,8 @@ func (p *pass) hasVictims(part ring.Partition) bool {
 }
 
 func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
-	e, b := p.evictor, p.bucket
+	e := p.evictor
+	b := p.bucket
 	if !p.hasVictims(part) {
 		return nil
 	}
@@ -128,13 +130,15 @@ func (p *pass) deleteKeys(ctx context.Context, part ring.Partition,
 	floor := store.Floor(p.bucket.name, part)
 	err := store.Records(ctx, p.bucket.prefix, part, part, func(r Record) error {
 		if r.At > floor && (r.hasExpired(now) || isChosen(&r)) {
-			batch, size = append(batch, r), size+r.Bytes
+			batch = append(batch, r)
+			size += r.Bytes
 		}
 		if len(batch) < batchKeys && size < batchBytes {
 			return nil
 		}
 		err := p.deleteUnchanged(ctx, batch)
-		batch, size = batch[:0], 0
+		batch = batch[:0]
+		size = 0
 		return err
 	})
 	return cmp.Or(err, p.deleteUnchanged(ctx, batch))
@@ -170,7 +174,8 @@ func deletionOf(batch []Record, now time.Time) (txn *wire.Txn, liveKeys uint64, 
 	for _, r := range batch {
 		check := wire.Check{Key: r.Key, If: wire.IfAbsent}
 		if !r.hasExpired(now) {
-			check.If, check.At = wire.IfVersion, uint64(r.Version)
+			check.If = wire.IfVersion
+			check.At = uint64(r.Version)
 			liveKeys++
 		}
 		txn.Checks = append(txn.Checks, check)

@@ -43,7 +43,8 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 		}
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		r, move := &l.parts[part], p.Move(part)
+		r := &l.parts[part]
+		move := p.Move(part)
 		r.owners = numbers(p.Owners(part))
 		r.isAtRest = IsAtRest(move)
 		switch {

@@ -178,7 +178,8 @@ func (r *Round) endJournals() (isAtEnd bool) {
 	isAtEnd = true
 	passed := make([][]Entry, len(r.response.Pages))
 	for i, p := range r.response.Pages {
-		j, q := r.cursor.find(p.Node), r.queues[i]
+		j := r.cursor.find(p.Node)
+		q := r.queues[i]
 		n := r.pass(q)
 		passed[i] = p.Entries[:n]
 		j.stuck = q.stuckAfter(n, r.response.Millis)
@@ -212,7 +213,8 @@ func (r *Round) endJournals() (isAtEnd bool) {
 
 // noteMarker records a marker in the journal of the member receiver.
 func (r *Round) noteMarker(receiver *journal, e *Entry) {
-	c, parts := &r.cursor, e.partitions()
+	c := &r.cursor
+	parts := e.partitions()
 	receiver.missed = receiver.missed.union(parts.intersect(c.unconfirmed.union(c.scanning)))
 	source := c.find(e.Source.Node)
 	if source != nil && source.Disk == 0 {

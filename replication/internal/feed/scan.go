@@ -115,7 +115,8 @@ func (r *Round) endAtMissingQuorum(s *scanStep) {
 
 // endScan advances the scan past the settled keys.
 func (r *Round) endScan() {
-	c, s := &r.cursor, r.scan
+	c := &r.cursor
+	s := r.scan
 	n := r.pass(s.queue)
 	next := s.end
 	if n < len(s.entries) {
@@ -188,7 +189,8 @@ func (r *Round) scheduleScan(lacking Set) {
 	}
 	isDue := c.rescanned == 0 || r.isImpatient(c.rescanned)
 	for part := range c.unconfirmed.without(c.unread).All() {
-		isConfirmable, isLacking := r.isConfirmable(part), lacking.Has(part)
+		isConfirmable := r.isConfirmable(part)
+		isLacking := lacking.Has(part)
 		// This scan cannot repeat at once, because it ends only when a quorum has been listed.
 		restoresQuorum := isConfirmable && isLacking
 		if restoresQuorum ||

@@ -20,7 +20,9 @@ func (lm *Mode) recordChosen(key string, rec *cas.Record) {
 	}
 	w := capture.Write{Key: []byte(key)}
 	if rec.Exists() {
-		w.Value, w.Version, w.Expires = rec.Value, uint64(rec.Version), rec.Expires
+		w.Value = rec.Value
+		w.Version = uint64(rec.Version)
+		w.Expires = rec.Expires
 	}
 	lm.captures.Record(w, lm.env.Now.Since)
 }

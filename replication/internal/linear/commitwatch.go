@@ -37,7 +37,8 @@ const (
 
 // watchCommits returns when it must be called again.
 func (lm *Mode) watchCommits() time.Duration {
-	e, w := lm.env, &lm.commits
+	e := lm.env
+	w := &lm.commits
 	if e.Level() < ring.Transactions {
 		return env.Never
 	}
@@ -54,7 +55,8 @@ func (lm *Mode) watchCommits() time.Duration {
 }
 
 func (lm *Mode) watchCommit(part ring.Partition) {
-	e, w := lm.env, &lm.commits
+	e := lm.env
+	w := &lm.commits
 	version, isKnown := e.Replica.PendingCommit(part)
 	switch p, accepts := w.pending[part], e.Replica.AcceptCount(part); {
 	case (isKnown && version == 0) || !lm.mayLead(part) || e.Replica.StallError() != nil:

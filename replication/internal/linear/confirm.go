@@ -81,7 +81,9 @@ func (l *leadOp) takeConfirmation(e *env.Env, from ring.NodeID, c *env.Confirm) 
 func (lm *Mode) SendConfirms() {
 	e := lm.env
 	for len(e.Confirms) > 0 {
-		to, body, others := e.Confirms[0].To, lm.body[:0], e.Confirms[:0]
+		to := e.Confirms[0].To
+		body := lm.body[:0]
+		others := e.Confirms[:0]
 		for _, c := range e.Confirms {
 			if c.To == to {
 				body = c.AppendTo(body)

@@ -39,7 +39,8 @@ func (lm *Mode) copiesTaken(w *replica.Work) {
 
 // keepObjects copies entries out of a message.
 func keepObjects(entries []replica.Entry) []replica.Entry {
-	mem, all := replica.Arena{}, slices.Clone(entries)
+	mem := replica.Arena{}
+	all := slices.Clone(entries)
 	for i := range all {
 		all[i].Key, all[i].Object = mem.Copy(all[i].Key), mem.Copy(all[i].Object)
 	}

@@ -57,7 +57,8 @@ func isUsableLeader(e *env.Env, id ring.NodeID) bool {
 // chooseLeader returns the last known leader, or else the first owner, that is usable and not
 // avoided.
 func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bool) ring.NodeID {
-	e, known := lm.env, lm.leaders[part]
+	e := lm.env
+	known := lm.leaders[part]
 	isEligible := func(id ring.NodeID) bool { return isUsableLeader(e, id) && !isAvoided(id) }
 	switch {
 	case known == e.Self && lm.mayLead(part): // another node has redirected here
@@ -158,14 +159,16 @@ func isNomination(m *cas.Message) bool {
 
 // nominated takes over from the given leader, unless that has been replaced already.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
-	e, l := lm.env, lm.leadOf(part)
+	e := lm.env
+	l := lm.leadOf(part)
 	isCurrent := (l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node()) ||
 		(l.lead.Round < e.Replica.PromisedRound(part) &&
 			lm.promisedLeader(part).Number() == leader.Node())
 	if !isCurrent || e.Now.Since < l.nextNomination || (e.Now.Since < l.next && !l.hasLostOnce) {
 		return
 	}
-	l.next, l.nextNomination = 0, e.Now.Since+nominationInterval
+	l.next = 0
+	l.nextNomination = e.Now.Since + nominationInterval
 	l.beginRound(e)
 	l.advance(e)
 }

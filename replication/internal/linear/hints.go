@@ -98,8 +98,10 @@ func (ma *missedAccepts) Wake(e *env.Env) {
 // connection has failed. It also removes the acknowledged ones.
 func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 	var hints hintBatch
-	accepts, keys := ma.accepts, ma.keys
-	ma.accepts, ma.keys = accepts[:0], keys[:0]
+	accepts := ma.accepts
+	keys := ma.keys
+	ma.accepts = accepts[:0]
+	ma.keys = keys[:0]
 	for _, a := range accepts {
 		key := keys[:a.keyBytes]
 		keys = keys[a.keyBytes:]

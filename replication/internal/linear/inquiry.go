@@ -105,7 +105,8 @@ func (r *casOp) endSearch(e *env.Env) {
 		e.Counts.InDoubt++
 		r.conclude(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
 	case s.commit != 0:
-		s.At, s.commit = attempt.State{Version: s.commit}, 0
+		s.At = attempt.State{Version: s.commit}
+		s.commit = 0
 		r.advanceSearch(e)
 	case s.hasGap:
 		r.fail(e)
@@ -139,7 +140,8 @@ func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
 		s.Search = theirs
 		r.advanceSearch(e)
 	default:
-		if s.asked = env.Without(s.asked, from); len(s.asked) == 0 {
+		s.asked = env.Without(s.asked, from)
+		if len(s.asked) == 0 {
 			r.endSearch(e)
 		}
 	}

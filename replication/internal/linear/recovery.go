@@ -81,7 +81,8 @@ func (lm *Mode) tickAcceptorRecovery() {
 		return
 	}
 	if len(v.todo) == 0 || v.epoch != lm.env.Place.Epoch {
-		v.epoch, v.todo = lm.env.Place.Epoch, nil
+		v.epoch = lm.env.Place.Epoch
+		v.todo = nil
 		for part := range ring.Partition(ring.Partitions) {
 			if lm.env.Place.Writes(lm.env.Self, part) && !lm.env.Replica.CanVote(part) {
 				v.todo = append(v.todo, part)
@@ -120,7 +121,8 @@ func (o *acceptorRecoveryOp) owners(e *env.Env) []ring.NodeID {
 // begin asks the other acceptors to close a round, so that no leader can use it any more.
 func (o *acceptorRecoveryOp) begin(e *env.Env) {
 	if epoch := e.Place.Stamp(o.part); epoch != o.epoch {
-		o.epoch, o.isClean = epoch, false
+		o.epoch = epoch
+		o.isClean = false
 	}
 	round := max(o.heard, e.Replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
@@ -176,7 +178,8 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 // purge must not be mixed with later ones.
 func (o *acceptorRecoveryOp) noteGeneration(gen uint64) {
 	if gen > o.gen {
-		o.gen, o.isClean = gen, false
+		o.gen = gen
+		o.isClean = false
 	}
 }
 
@@ -230,7 +233,8 @@ func (o *acceptorRecoveryOp) fetched(hasAll bool, gen uint64) {
 	}
 	o.noteGeneration(gen)
 	o.heard = max(o.heard, o.cover.Round)
-	o.hasSources, o.cover.Round = false, 0
+	o.hasSources = false
+	o.cover.Round = 0
 	o.alarm = 0 // that of ask may still be set, and would end the pause
 	o.alarm.Set(e, o.id, e.Now.Since+recoveryRetry<<min(o.failures, maxRecoveryBackoff))
 	o.failures++

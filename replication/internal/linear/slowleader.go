@@ -22,12 +22,14 @@ type slowLeader struct {
 
 // followVerdict acts on a change of the slow node. It returns when it must be called again.
 func (lm *Mode) followVerdict() time.Duration {
-	e, s := lm.env, &lm.slow
+	e := lm.env
+	s := &lm.slow
 	if slow := ring.NodeID(e.Slow().Node); slow != s.current {
 		if s.current != "" {
 			// The shards take turns, so that the new rounds do not queue ahead of requests.
 			turn := returnDelay / 2 * time.Duration(e.Shard) / env.DataShards
-			s.recovered, s.returnAt = s.current, e.Now.Since+returnDelay+turn
+			s.recovered = s.current
+			s.returnAt = e.Now.Since + returnDelay + turn
 		}
 		s.current = slow
 		if slow == e.Self {

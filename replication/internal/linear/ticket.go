@@ -37,7 +37,8 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 		r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: e.Tickets().Get(r.part)}
 	}
 	sent := r.attempt
-	sent.IsInquiry, sent.WantsAll = r.isInDoubt, e.Link(to).Sender.Tickets.IsDue(e.Now.Since)
+	sent.IsInquiry = r.isInDoubt
+	sent.WantsAll = e.Link(to).Sender.Tickets.IsDue(e.Now.Since)
 	raw = sent.AppendTo(append(r.mode.body[:0], r.raw...))
 	r.mode.reuseBody(raw)
 	return raw, true
@@ -116,7 +117,9 @@ func (r *casOp) conclude(e *env.Env, response []byte) {
 	case len(response) > 0:
 		r.respond(e, response)
 	default:
-		r.request, r.search, r.isInDoubt = nil, nil, false
+		r.request = nil
+		r.search = nil
+		r.isInDoubt = false
 		r.hops++
 		if r.hops > maxPromptHops {
 			r.wakeIn(e, casPause)
@@ -132,7 +135,8 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 	e := lm.env
 	self := version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
 	for part := range ring.Partition(ring.Partitions) {
-		t, promised := e.Tickets().Get(part), e.Replica.PromisedRound(part)
+		t := e.Tickets().Get(part)
+		promised := e.Replica.PromisedRound(part)
 		switch owners := e.Place.Owners(part); {
 		case e.Replica.PromisedTo(part) == self && cas.At(t.At).Round() == promised:
 			// The leader itself learns of a purge only with the next request for the partition.

@@ -38,7 +38,8 @@ func newTxn(e *env.Env, t *wire.Txn, a *attempt.Attempt) (txn *cas.Txn, err erro
 	}
 	txn.Expiries = make([]uint64, len(t.Writes))
 	for i := range t.Writes {
-		if txn.Expiries[i], err = t.Writes[i].EndsAt(e.Clocks.ExpiryTime()); err != nil {
+		txn.Expiries[i], err = t.Writes[i].EndsAt(e.Clocks.ExpiryTime())
+		if err != nil {
 			return nil, err
 		}
 	}

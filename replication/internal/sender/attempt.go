@@ -62,13 +62,17 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 	if c.omitsEpoch {
 		sent.Epoch = 0
 	}
-	c.to, c.sent, c.hasEpoch = to, now, sent.Epoch != 0
-	switch c.method = c.chooseMethod(op); c.method {
+	c.to = to
+	c.sent = now
+	c.hasEpoch = sent.Epoch != 0
+	c.method = c.chooseMethod(op)
+	switch c.method {
 	case bounded:
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
 	case tracked:
 		if a := &c.attempt; !a.IsInquiry {
-			a.ID, a.Ticket = c.random.Uint64()|1, to.Tickets.Get(ring.PartitionOf(op.Key))
+			a.ID = c.random.Uint64() | 1
+			a.Ticket = to.Tickets.Get(ring.PartitionOf(op.Key))
 		}
 		c.attempt.WantsAll = to.Peer.Tickets.IsDue(now)
 		sent.Attempt = c.attempt.AppendTo(make([]byte, 0, attempt.MaxBytes))
@@ -98,13 +102,15 @@ func (c *Call) abandon() {
 
 // Responded handles the response to the last attempt. The result aliases it.
 func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action {
-	isFinal, isOutcome := true, false
+	isFinal := true
+	isOutcome := false
 	switch c.method {
 	case bounded:
 		response, isFinal = c.write.Handle(response, &c.to.Peer.Clock, now)
 	case tracked:
 		var tickets []byte
-		if tickets, response, isOutcome = attempt.Unwrap(response); isOutcome {
+		tickets, response, isOutcome = attempt.Unwrap(response)
+		if isOutcome {
 			c.to.Tickets.Merge(tickets)
 			c.attempt.IsInquiry = false
 			isFinal = len(response) > 0

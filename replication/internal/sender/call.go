@@ -137,7 +137,8 @@ func (c *Call) Failed(op *wire.Op, err error, now time.Duration) Action {
 
 // fail decides about an attempt that has ended with err. response is nil unless err comes from it.
 func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) Action {
-	isBroken, isStale := has[*ConnError](err), has[*wire.EpochError](err)
+	isBroken := has[*ConnError](err)
+	isStale := has[*wire.EpochError](err)
 	switch {
 	case c.limits.IsRelay && !isBroken:
 		// After a long wait, the client may have given up and written newer values.
@@ -172,7 +173,8 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 		next = c.RouteEnded(op, now)
 		next.IsRingStale = isStale
 	case isRedirected:
-		next.Step, next.Leader = NewRoute, leader
+		next.Step = NewRoute
+		next.Leader = leader
 	}
 	return next
 }
@@ -209,7 +211,8 @@ func (c *Call) RouteEnded(op *wire.Op, now time.Duration) Action {
 	}
 	next.IsRingStale = c.rejections == 0 // no node has responded, so the addresses may have changed
 	c.round++
-	c.rejections, c.omitsEpoch = 0, false
+	c.rejections = 0
+	c.omitsEpoch = false
 	return next
 }
 
@@ -234,7 +237,8 @@ func (c *Call) finish(response []byte, err error) Action {
 	end := Action{Step: Finish, At: min(c.write.Pause(0), c.limits.Deadline)}
 	switch lost, isLost := errors.AsType[*lostResponse](err); {
 	case !c.IsInDoubt() || errors.Is(err, wire.ErrInDoubt):
-		end.Response, end.Err = response, err
+		end.Response = response
+		end.Err = err
 	case isLost:
 		end.Err = lost.err
 	default: // the cause is not wrapped, because it would say that nothing was changed

@@ -37,9 +37,11 @@ type Write struct {
 func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Duration) {
 	size := ValueBytes(op) + sharedBytes
 	w.isShared = sharedBytes > 0
-	w.sent, w.margin = now, baseMargin<<w.doublings+time.Duration(size)*marginPerByte
+	w.sent = now
+	w.margin = baseMargin<<w.doublings + time.Duration(size)*marginPerByte
 	w.ceiling = max(clock.at(now), w.floor, w.needed) + uint64(w.margin.Milliseconds())
-	op.Floor, op.Ceiling = w.floor, w.ceiling
+	op.Floor = w.floor
+	op.Ceiling = w.ceiling
 }
 
 // ValueBytes returns the size of the values that op writes.
@@ -162,12 +164,14 @@ func (c *Clock) at(now time.Duration) uint64 {
 // multi-key request would defeat that, so they only correct an estimate that is certainly wrong.
 func (c *Clock) observe(wallMillis uint64, sent, now time.Duration, isShared bool) {
 	old := c.offset.Load()
-	lowest, highest := int64(wallMillis)-now.Milliseconds(), int64(wallMillis)-sent.Milliseconds()
+	lowest := int64(wallMillis) - now.Milliseconds()
+	highest := int64(wallMillis) - sent.Milliseconds()
 	next := old
 	if !isShared {
 		next += (highest - old) / 8
 	}
-	if next = min(max(next, lowest), highest); next != old {
+	next = min(max(next, lowest), highest)
+	if next != old {
 		c.offset.Store(next)
 	}
 }

@@ -40,15 +40,30 @@ type application struct {
 // covers: all but lost disks for strict quorums, and only delays and wrong clocks for sloppy ones.
 func DrawApplications(s *Setup) {
 	choice := s.Faults.Delay.Microseconds()
-	s.Bootstraps, s.Moves, s.IsNew = true, true, true
-	s.WriteLevel, s.ReadLevel, s.Wipes = ring.Quorum, ring.Quorum, false
+	s.Bootstraps = true
+	s.Moves = true
+	s.IsNew = true
+	s.WriteLevel = ring.Quorum
+	s.ReadLevel = ring.Quorum
+	s.Wipes = false
 	s.Nodes = max(s.Replicas, 3+s.Nodes%3)
-	s.Denser, s.Length = 2, s.Length/2
-	s.CAS, s.LWW = choice%5 == 0, choice%5 > 2
-	s.Strict, s.Pauses = true, true
+	s.Denser = 2
+	s.Length = s.Length / 2
+	s.CAS = choice%5 == 0
+	s.LWW = choice%5 > 2
+	s.Strict = true
+	s.Pauses = true
 	if !s.CAS && choice%4 == 0 {
-		s.Strict, s.Pauses, s.Crashes, s.Cuts, s.OneWay = false, false, false, false, false
-		s.Slow, s.FullDisks, s.Exhausts, s.Cold, s.Faults.Loss = false, false, false, false, 0
+		s.Strict = false
+		s.Pauses = false
+		s.Crashes = false
+		s.Cuts = false
+		s.OneWay = false
+		s.Slow = false
+		s.FullDisks = false
+		s.Exhausts = false
+		s.Cold = false
+		s.Faults.Loss = 0
 		s.FailedDisks = false
 	}
 }
@@ -90,7 +105,8 @@ func (a *application) next() {
 		Tombstone: first.Tombstone, Level: ring.Quorum, Strict: a.sim.Setup.Strict,
 		Durability: lsm.Sync}
 	if !a.sim.Setup.CAS && key == a.keys[0] && a.rng.IntN(2) == 0 {
-		op.Kind, op.Others = wire.KindBatch, []wire.Write{a.drawWrite(a.keys[1])}
+		op.Kind = wire.KindBatch
+		op.Others = []wire.Write{a.drawWrite(a.keys[1])}
 	}
 	a.write(op, false)
 }
@@ -110,7 +126,8 @@ func (a *application) drawWrite(key string) wire.Write {
 
 // call sends a request to any node. It calls done once, with ErrNoResponse after the timeout.
 func (a *application) call(op *wire.Op, done func(token uint64, body []byte, err error)) {
-	s, isOver := a.sim, false
+	s := a.sim
+	isOver := false
 	end := func(token uint64, response []byte) {
 		if isOver {
 			return
@@ -153,7 +170,8 @@ func (a *application) write(op *wire.Op, wasUnknown bool) {
 		if err == nil {
 			a.sim.Counters["writes acknowledged"]++
 			for _, x := range a.sim.Checker.Tokens[token] {
-				x.Acked, x.followsUnknownCall = true, wasUnknown
+				x.Acked = true
+				x.followsUnknownCall = wasUnknown
 			}
 			a.proceed()
 		} else if !a.sim.Ending {

@@ -52,7 +52,9 @@ var casModel = (&porcupine.NondeterministicModel{
 	Init: func() []any { return []any{casValue{}} },
 	Step: func(state, input, output any) []any {
 		var next []any
-		v, in, out := state.(casValue), input.(casInput), output.(casOutput)
+		v := state.(casValue)
+		in := input.(casInput)
+		out := output.(casOutput)
 		if !out.isKnown {
 			next = append(next, v)
 		}
@@ -132,19 +134,23 @@ func (c *client) atomic(node *Node) {
 	}
 	c.writes++
 	op := &wire.Op{Kind: wire.KindChange, Key: []byte(key)}
-	in, last := casInput{}, s.atomics.last[key]
+	in := casInput{}
+	last := s.atomics.last[key]
 	in.make.Value = strconv.AppendInt(nil, int64(c.number*100000+c.writes*10), 10)
 	switch k := c.rng.IntN(20); {
 	case k < 6:
-		in.isRead, op.Kind = true, wire.KindRead
+		in.isRead = true
+		op.Kind = wire.KindRead
 	case k < 11:
 		in.make = wire.Change{Do: wire.DoAdd, By: 1}
 	case k < 13:
 		in.make = wire.Change{Do: wire.DoDelete}
 	case k < 15:
-		in.make.If, in.make.Have = wire.IfValue, last.Value
+		in.make.If = wire.IfValue
+		in.make.Have = last.Value
 	case k < 17:
-		in.make.If, in.make.At = wire.IfVersion, last.Version
+		in.make.If = wire.IfVersion
+		in.make.At = last.Version
 	case k < 18:
 		in.make.If = wire.IfAbsent
 	}
@@ -192,7 +198,8 @@ func (s *Cluster) decodeAtomicResponse(
 		return out, true
 	}
 	if !in.isRead {
-		if out.Outcome, err = wire.DecodeOutcome(body); err != nil {
+		out.Outcome, err = wire.DecodeOutcome(body)
+		if err != nil {
 			s.Failf("decoding the response to a change: %v", err)
 		}
 		return out, true
@@ -205,7 +212,8 @@ func (s *Cluster) decodeAtomicResponse(
 	}
 	out.Version = at
 	if len(a.Values) == 1 {
-		out.HasValue, out.Value = true, a.Values[0]
+		out.HasValue = true
+		out.Value = a.Values[0]
 	}
 	return out, true
 }
@@ -258,7 +266,8 @@ func (a *atomicHistory) check(s *Cluster) {
 		}
 		for _, x := range h {
 			for _, y := range h {
-				before, after := x.Output.(casOutput), y.Output.(casOutput)
+				before := x.Output.(casOutput)
+				after := y.Output.(casOutput)
 				if x.Return < y.Call && after.Version > 0 && after.Version < before.Version {
 					s.Failf("R2: %s has version %d after %d", key, after.Version, before.Version)
 				}

@@ -11,7 +11,8 @@ import (
 // batch turns op into a batch of several puts and deletes. Half of the batches use keys that are
 // never written again, so that a later write cannot hide a lost one.
 func (c *client) batch(op *wire.Op) {
-	op.Kind, op.Independent = wire.KindBatch, c.sim.Setup.Bulk
+	op.Kind = wire.KindBatch
+	op.Independent = c.sim.Setup.Bulk
 	suffix := ""
 	if c.rng.IntN(2) == 0 {
 		suffix = fmt.Sprintf(" of c%d-%d", c.number, c.writes)

@@ -207,7 +207,8 @@ func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Ans
 }
 
 func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
-	s, key := k.sim, x.key
+	s := k.sim
+	key := x.key
 	x.Acked = true
 	if s.Setup.Moves {
 		k.checkDurableQuorum(key, op, x)
@@ -292,7 +293,8 @@ func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
 // which may have been purged, and all writes that one of these supersedes. Under last-writer-wins,
 // a write supersedes every older write. A repeated write stands for its earlier attempts.
 func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bool {
-	queue, all := slices.Clone(left), make(map[*issuedWrite]bool)
+	queue := slices.Clone(left)
+	all := make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
 		if (x.tombstone || x.purgedEarly || k.sim.hasPassed(x.expires)) &&
 			!slices.Contains(left, x) {

@@ -65,7 +65,8 @@ func (c *client) next() {
 // responseCheck returns a function that must be called for each response to a request that is sent
 // to n now. It checks that the request completes only once, and in time.
 func (s *Cluster) responseCheck(n *Node, deadline time.Duration) func() {
-	began, hasEnded := s.Net.Now(), false
+	began := s.Net.Now()
+	hasEnded := false
 	return func() {
 		if hasEnded {
 			s.Failf("a request received two responses")
@@ -97,7 +98,9 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 func (c *client) read(node *Node, key string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: c.sim.Setup.ReadLevel,
 		Strict: c.sim.Setup.Strict}
-	process, clock, began := node.Process, node.Clock, node.Instant().WallMillis
+	process := node.Process
+	clock := node.Clock
+	began := node.Instant().WallMillis
 	lag := node.clockLag()
 	c.call(node, op, func(_ uint64, response []byte) {
 		if response == nil {
@@ -137,7 +140,8 @@ func (c *client) write(node *Node, key string) {
 	if c.sim.Setup.Batches && c.rng.IntN(2) == 0 {
 		c.batch(op)
 	} else if seen, ok := c.contexts[key]; ok && c.rng.IntN(3) > 0 {
-		op.HasContext, op.Context = true, seen
+		op.HasContext = true
+		op.Context = seen
 	}
 	c.sim.Counters["writes"]++
 	key = string(op.Key)

@@ -86,7 +86,8 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	if s.Setup.Bootstraps {
 		t := ring.Found(s.Place, ClusterID, "")
 		if s.Setup.CAS {
-			t.Buckets, t.Level = "atomic=linearizable", ring.Linearizable
+			t.Buckets = "atomic=linearizable"
+			t.Level = ring.Linearizable
 		}
 		if s.Setup.Transactions {
 			s.bank = newBank(s)
@@ -102,7 +103,8 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		if s.Setup.Caches {
 			settings := ring.Settings{ring.CacheSetting(ring.Atomic): ring.Cache{}.String()}
 			maps.Copy(settings, t.Settings)
-			t.Settings, t.Level = settings, ring.LRUCaches
+			t.Settings = settings
+			t.Level = ring.LRUCaches
 		}
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {

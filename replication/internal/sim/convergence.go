@@ -83,7 +83,8 @@ func isAboutTopology(k env.Kind) bool {
 
 // checkTraffic checks the bytes in the messages of the selected kinds.
 func (c *Convergence) checkTraffic(what string, selects func(env.Kind) bool, limit int64) {
-	total, byKind := int64(0), map[env.Kind]int64{}
+	total := int64(0)
+	byKind := map[env.Kind]int64{}
 	for kind, before := range c.sent {
 		if sent := c.sim.SentByKind[kind] - before; sent > 0 && selects(env.Kind(kind)) {
 			byKind[env.Kind(kind)] = sent

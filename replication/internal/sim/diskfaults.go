@@ -56,7 +56,8 @@ func (n *Node) isRefusedAsStalled(w *replica.Work) bool {
 
 // Hang keeps the disk from completing anything until the returned function is called.
 func (n *Node) Hang() (resume func()) {
-	s, isOver := &n.Disk.Space, false
+	s := &n.Disk.Space
+	isOver := false
 	s.Hangs++
 	n.Cluster.Net.After(simdisk.StallAfter, func() { s.IsStalled = s.IsStalled || !isOver })
 	return func() {
@@ -82,7 +83,8 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 			return
 		}
 		defer s.exhaustDisks(rng, until)
-		one, kind := s.Nodes[rng.IntN(len(s.Nodes))], rng.IntN(3)
+		one := s.Nodes[rng.IntN(len(s.Nodes))]
+		kind := rng.IntN(3)
 		if kind == 0 && one.Up {
 			s.Counters["stalled disks"]++
 			s.Net.After(length, one.Hang())

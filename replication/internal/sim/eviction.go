@@ -34,7 +34,8 @@ func (s *Cluster) keepEvicting(rng *rand.Rand) {
 	}
 	pause := s.Setup.scaled(time.Duration(50+rng.IntN(600)) * time.Millisecond)
 	s.Net.After(pause, func() { s.keepEvicting(rng) })
-	n, keys := s.AnyMember(), slices.Sorted(maps.Keys(s.atomics.byKey))
+	n := s.AnyMember()
+	keys := slices.Sorted(maps.Keys(s.atomics.byKey))
 	if !n.Up || len(keys) == 0 {
 		return
 	}

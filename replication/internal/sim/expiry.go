@@ -42,7 +42,8 @@ func (n *Node) hasCorrectClock() bool { return n.Clock == 0 && n.drift == 0 }
 // hasCorrectReference reports whether a majority of the members that keep time for n have correct
 // clocks. Membership changes can leave a node with a bad clock as the only such member.
 func (n *Node) hasCorrectReference() bool {
-	correct, members := 0, 0
+	correct := 0
+	members := 0
 	for _, m := range n.Core.Env.Place.Members {
 		if n.Core.Env.Clocks.KeepsTime(&m) {
 			members++
@@ -170,7 +171,8 @@ func (s *Cluster) correctClocks() {
 		return n.Up && !n.hasCorrectReference()
 	})
 	for _, n := range s.Nodes {
-		n.Clock, n.drift = 0, 0
+		n.Clock = 0
+		n.drift = 0
 	}
 	if wasReferenceWrong { // the nodes follow the wrong reference until they query it again
 		s.RunFor(env.ClockEvery + env.ClockDelay)

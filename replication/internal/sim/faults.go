@@ -96,10 +96,13 @@ func (s *Cluster) CrashFor(n *Node, down time.Duration, wipe bool) {
 	}
 	if wipe {
 		s.Counters["wiped disks"]++
-		n.Disk, n.Wiped, n.wipedAt = s.NewDisk(), true, s.Net.Now()
+		n.Disk = s.NewDisk()
+		n.Wiped = true
+		n.wipedAt = s.Net.Now()
 		// A node cannot choose a new incarnation if it loses its disk, its clock goes back to
 		// before its last start, and no peer responds. Exclude that case.
-		n.Clock, down = max(n.Clock, 0)+2*time.Minute, down+2*time.Second
+		n.Clock = max(n.Clock, 0) + 2*time.Minute
+		down += 2 * time.Second
 	}
 	s.Net.After(down, func() {
 		if !n.Up && !n.IsSpare() && !n.Lost {
@@ -183,9 +186,11 @@ func (s *Cluster) HealNetwork() {
 // Heal ends all faults.
 func (s *Cluster) Heal() {
 	s.HealNetwork()
-	s.Net.Faults.Loss, s.Net.Faults.Double = 0, 0
+	s.Net.Faults.Loss = 0
+	s.Net.Faults.Double = 0
 	for _, n := range s.Nodes {
-		n.Slow, n.Disk.Full = 0, false
+		n.Slow = 0
+		n.Disk.Full = false
 		n.Degrade(Slowness{})
 		n.Disk.Cold.Restore()
 		switch {

@@ -55,14 +55,17 @@ func (g *goClient) send(first *Node, op *wire.Op, timeout time.Duration,
 }
 
 func (c *goCall) attempt() {
-	s, id, now := c.sim, c.node.ID, c.sim.Net.Now()
+	s := c.sim
+	id := c.node.ID
+	now := c.sim.Net.Now()
 	if c.peers[id] == nil {
 		c.peers[id] = new(sender.Peer)
 		c.peers[id].Clock.Assume(fixture.WallMillis, 0)
 	}
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
-	sent, isOver := c.call.Prepare(&c.op, to, now), false
+	sent := c.call.Prepare(&c.op, to, now)
+	isOver := false
 	check := s.responseCheck(c.node, c.deadline)
 	c.token = s.sendUntil(c.node, &sent, func() time.Duration { return c.deadline },
 		func(response []byte) {
@@ -119,13 +122,15 @@ func (c *goCall) perform(next sender.Action) {
 	case sender.SameNode:
 		s.Counters["attempts refused"]++
 	case sender.NewRoute:
-		c.node, c.left = s.AnyMember(), routeLength-1
+		c.node = s.AnyMember()
+		c.left = routeLength - 1
 	case sender.NextNode:
 		if c.left == 0 {
 			c.perform(c.call.RouteEnded(&c.op, s.Net.Now()))
 			return
 		}
-		c.node, c.left = s.AnyMember(), c.left-1
+		c.node = s.AnyMember()
+		c.left--
 	}
 	s.Net.After(max(next.At-s.Net.Now(), 0), c.attempt)
 }

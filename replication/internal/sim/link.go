@@ -11,8 +11,10 @@ import (
 // SetLinks gives all links between nodes an exact round trip, without jitter, and a bandwidth in
 // each direction. A bandwidth of 0 is unlimited. Clients stay next to the node that they call.
 func (s *Cluster) SetLinks(roundTrip time.Duration, bytesPerSecond int64) {
-	s.Net.Faults.Delay, s.Net.Faults.Jitter = roundTrip/2, 0
-	s.Setup.Faults, s.Setup.Bandwidth = s.Net.Faults, bytesPerSecond
+	s.Net.Faults.Delay = roundTrip / 2
+	s.Net.Faults.Jitter = 0
+	s.Setup.Faults = s.Net.Faults
+	s.Setup.Bandwidth = bytesPerSecond
 }
 
 // DrawLinks returns a round trip from 0.2 to 80 ms, and a bandwidth from 10 Mbit/s to 1 Gbit/s.
@@ -30,7 +32,8 @@ func withLinks(seed uint64, change func(*Setup)) func(*Setup) {
 		}
 		if rng := rand.New(rand.NewPCG(seed, 16)); rng.IntN(2) == 0 {
 			roundTrip, bandwidth := DrawLinks(rng)
-			c.Faults.Delay, c.Bandwidth = roundTrip/2, bandwidth
+			c.Faults.Delay = roundTrip / 2
+			c.Bandwidth = bandwidth
 		}
 	}
 }
@@ -68,7 +71,9 @@ func (l *link) enqueue(now, took time.Duration, class env.Class) time.Duration {
 
 // transmit counts a message for m, and passes it to the network once the bandwidth allows.
 func (n *Node) transmit(m *Node, class env.Class, message []byte, deliver func([]byte)) {
-	s, l, size := n.Cluster, n.linkTo(m), int64(len(message))
+	s := n.Cluster
+	l := n.linkTo(m)
+	size := int64(len(message))
 	l.sent += size
 	s.Sent += size
 	s.SentByKind[message[0]] += size

@@ -46,7 +46,10 @@ func (n *Node) IsSpare() bool { return n.spare }
 func (n *Node) Leave() {
 	n.Cluster.Counters["nodes left"]++
 	n.Crash()
-	n.formerDisk, n.Disk, n.spare, n.Lost = n.Disk, n.Cluster.NewDisk(), true, false
+	n.formerDisk = n.Disk
+	n.Disk = n.Cluster.NewDisk()
+	n.spare = true
+	n.Lost = false
 }
 
 // AnyMember returns a random member, which may be down.
@@ -124,7 +127,8 @@ func (s *Cluster) AnyUp() *Node {
 
 // drawChange proposes a random membership change at a random member.
 func (s *Cluster) drawChange() {
-	at, n := s.AnyMember(), s.AnyMember()
+	at := s.AnyMember()
+	n := s.AnyMember()
 	if !at.Up || at.Paused {
 		return
 	}
@@ -150,9 +154,11 @@ func (s *Cluster) drawChange() {
 	case k < 13:
 		change.Do = ring.Remove
 	case k < 15:
-		change.Do, change.Weight = ring.Set, 1+s.Rand.IntN(3)
+		change.Do = ring.Set
+		change.Weight = 1 + s.Rand.IntN(3)
 	case k < 17:
-		change.Do, change.Replicas = ring.Replicas, 1+s.Rand.IntN(5)
+		change.Do = ring.Replicas
+		change.Replicas = 1 + s.Rand.IntN(5)
 	case k < 18:
 		change.Do = ring.Pause
 	case k < 19:
@@ -173,12 +179,17 @@ func (s *Cluster) declareDead(n, at *Node, spares []*Node) {
 		return
 	}
 	s.Counters["nodes given up"]++
-	n.Wiped, n.wipedAt, n.Lost = true, s.Net.Now(), true
+	n.Wiped = true
+	n.wipedAt = s.Net.Now()
+	n.Lost = true
 	n.Crash()
 	change := ring.Change{Do: ring.Remove, Node: n.ID, Dead: true}
 	if len(spares) > 0 && s.Rand.IntN(2) == 0 {
 		change = spares[0].Joining()
-		change.Do, change.By, change.Node, change.Dead = ring.Replace, spares[0].ID, n.ID, true
+		change.Do = ring.Replace
+		change.By = spares[0].ID
+		change.Node = n.ID
+		change.Dead = true
 	}
 	s.RetryChange(change)
 	if s.Rand.IntN(2) == 0 {

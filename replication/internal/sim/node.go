@@ -59,8 +59,11 @@ type Core = core.Core
 // Start starts a new process of the node from the contents of its disk.
 func (n *Node) Start() {
 	n.Process++
-	n.Up, n.Paused, n.Held = true, false, nil
-	n.startedAt, n.nextTick = n.Cluster.Net.Now(), env.Never
+	n.Up = true
+	n.Paused = false
+	n.Held = nil
+	n.startedAt = n.Cluster.Net.Now()
+	n.nextTick = env.Never
 	n.tokens = map[uint64]func([]byte){}
 	last, err := replica.ClaimStore(n.Disk, n.ID)
 	if err != nil {
@@ -71,7 +74,8 @@ func (n *Node) Start() {
 		panic(err)
 	}
 	n.Disk.DurableTo(n.Disk.Mark())
-	known, place := n.Known(), n.Cluster.Place
+	known := n.Known()
+	place := n.Cluster.Place
 	topology, err := replica.DecodeTopology(known)
 	if err == nil {
 		if place, err = topology.Placement(); err != nil {
@@ -132,7 +136,8 @@ func (n *Node) Known() register.Value {
 
 // linkSoon connects n to m after a delay, unless either restarts or the link is cut by then.
 func (n *Node) linkSoon(m *Node) {
-	process, theirs := n.Process, m.Process
+	process := n.Process
+	theirs := m.Process
 	n.Cluster.Net.After(10*time.Millisecond, func() {
 		if n.Process == process && m.Process == theirs && n.Up && m.Up &&
 			!n.Cluster.Net.IsCut(n.Name, m.Name) {
@@ -187,7 +192,10 @@ func (n *Node) Crash() {
 		n.tokens[token](nil) // the client's connection breaks
 	}
 	n.tokens = nil
-	n.Core, n.shards, n.Replica, n.Held = nil, nil, nil, nil
+	n.Core = nil
+	n.shards = nil
+	n.Replica = nil
+	n.Held = nil
 	for _, m := range n.Cluster.Nodes {
 		if m != n {
 			m.LinkBreaks(n)
@@ -214,7 +222,8 @@ func (n *Node) arrives(fn func()) {
 
 // Resume continues a paused node, which then receives the events that it has missed.
 func (n *Node) Resume() {
-	n.Paused, n.resumed = false, n.Cluster.Net.Now()
+	n.Paused = false
+	n.resumed = n.Cluster.Net.Now()
 	held := n.Held
 	n.Held = nil
 	for i, fn := range held {
@@ -311,7 +320,9 @@ func (n *Node) schedule(at time.Duration) {
 }
 
 func (n *Node) send(f env.Effect) {
-	s, m, from := n.Cluster, n.Cluster.ByID[f.To], n.ID
+	s := n.Cluster
+	m := n.Cluster.ByID[f.To]
+	from := n.ID
 	if s.OnSend != nil {
 		s.OnSend(m, f.Message)
 	}
@@ -338,7 +349,8 @@ func (n *Node) send(f env.Effect) {
 
 // work executes w after a simulated disk delay, and makes it durable after a further delay.
 func (n *Node) work(w *replica.Work) {
-	process, rng := n.Process, n.Cluster.Net.Rand
+	process := n.Process
+	rng := n.Cluster.Net.Rand
 	delay := time.Duration(rng.IntN(100))*time.Microsecond + n.Slow + n.slowness.Reads
 	if w.Kind == replica.WorkMerge || w.Kind == replica.WorkApplyTopology {
 		delay += n.Stalled

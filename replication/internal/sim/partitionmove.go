@@ -26,7 +26,9 @@ func NewPartitionMove(t *testing.T, keys, valueBytes int) *PartitionMove {
 	m := NewScriptedCluster(t, 4, env.Switches{})
 	e := &PartitionMove{ScriptedCluster: m, T: t, Part: ring.PartitionOf([]byte("{hot}"))}
 	owners, others := m.Owners("{hot}")
-	e.OtherOwners, e.OldOwner, e.NewOwner = owners[:2], owners[2], others[0]
+	e.OtherOwners = owners[:2]
+	e.OldOwner = owners[2]
+	e.NewOwner = others[0]
 	for i := range keys {
 		value := make([]byte, valueBytes)
 		for at := range value {

@@ -50,9 +50,11 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 		if i := slices.Index(from.members, old); i >= 0 {
 			n.Disk.Live = slices.Clone(from.disks[i])
 			n.Disk.Durable = slices.Clone(from.disks[i])
-			n.spare, n.joinTopology = false, old.joinTopology
+			n.spare = false
+			n.joinTopology = old.joinTopology
 		}
-		r.Nodes, r.ByID[n.ID] = append(r.Nodes, n), n
+		r.Nodes = append(r.Nodes, n)
+		r.ByID[n.ID] = n
 	}
 	for _, m := range from.place.Members {
 		if m.State != ring.Lost {

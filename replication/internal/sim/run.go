@@ -55,7 +55,8 @@ func (s *Cluster) Run() {
 	s.Net.Run(s.Setup.Length)
 	s.Ending = true
 	s.Heal()
-	convergence, missing := s.BeginConvergence(), s.maxMissingBytes()
+	convergence := s.BeginConvergence()
+	missing := s.maxMissingBytes()
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
 	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
@@ -161,7 +162,8 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 		}
 		return
 	}
-	began, first := time.Now(), uint64(1)
+	began := time.Now()
+	first := uint64(1)
 	if isRace() {
 		seeds = min(seeds, 2) // two workers are enough to expose shared state
 	}
@@ -169,7 +171,9 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 		seeds = *seedCount
 	}
 	if *Budget > 0 {
-		first, seeds, repeatEvery = uint64(began.UnixNano()), 1<<62, 64
+		first = uint64(began.UnixNano())
+		seeds = 1 << 62
+		repeatEvery = 64
 	}
 	var mu sync.Mutex
 	var started atomic.Uint64
@@ -232,7 +236,8 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[str
 // RepeatCommand returns the command that runs one seed of a test from the root of the module. It
 // includes the build tags, because the number of partitions changes what a seed does.
 func RepeatCommand(t testing.TB, seed uint64) string {
-	tags, dir := "", "replication/internal/member/core"
+	tags := ""
+	dir := "replication/internal/member/core"
 	if info, ok := debug.ReadBuildInfo(); ok {
 		dir = strings.TrimSuffix(strings.TrimPrefix(info.Path, "kvd/"), ".test")
 	}

@@ -22,7 +22,8 @@ func NewScriptedCluster(t testing.TB, nodes int, off env.Switches) *ScriptedClus
 	m.Topology = ring.Found(m.Place, ClusterID, "")
 	m.Known = m.Value()
 	for _, n := range m.Nodes {
-		n.Core.Env.Topology, n.Core.Env.Known = m.Topology, m.Known
+		n.Core.Env.Topology = m.Topology
+		n.Core.Env.Known = m.Known
 		for _, l := range n.Core.Env.Links {
 			l.NoteRelease(false) // their earlier gossip was that of nodes without a topology
 		}
@@ -55,7 +56,8 @@ func (m *ScriptedCluster) Decide(
 	if err != nil {
 		t.Fatal(err)
 	}
-	m.Topology, m.Place = &next, place
+	m.Topology = &next
+	m.Place = place
 }
 
 // Change creates the next topology and sends it to the nodes one by one within 100 ms.

@@ -90,7 +90,8 @@ func drawSetup(rng *rand.Rand) Setup {
 		s.Faults.Double = rng.Float64() * 0.1
 	}
 	levels := []ring.Level{ring.Quorum, ring.Quorum, ring.Quorum, ring.One, ring.All}
-	s.WriteLevel, s.ReadLevel = levels[rng.IntN(5)], levels[rng.IntN(5)]
+	s.WriteLevel = levels[rng.IntN(5)]
+	s.ReadLevel = levels[rng.IntN(5)]
 	if s.Wipes && (s.WriteLevel == ring.One || s.Replicas < 3) {
 		s.Wipes = false // the only copy of a write could be lost, which no guarantee covers
 	}
@@ -99,7 +100,9 @@ func drawSetup(rng *rand.Rand) Setup {
 
 // DrawBatches adapts a random setup to clients that write batches.
 func DrawBatches(s *Setup) {
-	s.Bootstraps, s.Moves, s.Batches = true, true, true
+	s.Bootstraps = true
+	s.Moves = true
+	s.Batches = true
 	s.Keys = 2 + s.Keys%5
 	if s.Nodes%2 == 0 {
 		DrawMoves(s)
@@ -141,17 +144,23 @@ func DrawWatching(s *Setup) {
 	}
 	s.Watches = true
 	if !s.Transactions { // the same faults in less time
-		s.Denser, s.Length = 3, s.Length/3
+		s.Denser = 3
+		s.Length = s.Length / 3
 	}
 }
 
 // DrawAtomic adapts a random setup to clients of a linearizable bucket.
 func DrawAtomic(s *Setup) {
-	s.Bootstraps, s.Moves, s.CAS = true, true, true
+	s.Bootstraps = true
+	s.Moves = true
+	s.CAS = true
 	s.Nodes = 1 + s.Nodes%5
 	s.Replicas = min(s.Replicas, s.Nodes)
-	s.Clients, s.Keys = 2+s.Clients, 1+s.Keys%3
-	s.WriteLevel, s.Spares, s.Deletes = ring.Quorum, s.Clients%3, true
+	s.Clients = 2 + s.Clients
+	s.Keys = 1 + s.Keys%3
+	s.WriteLevel = ring.Quorum
+	s.Spares = s.Clients % 3
+	s.Deletes = true
 	s.Wipes = s.Replicas >= 3
 }
 
@@ -163,14 +172,20 @@ func DrawCaches(s *Setup) {
 		DrawTransactions(s)
 	} else {
 		DrawAtomic(s)
-		s.Denser, s.Length = 3, s.Length/3
+		s.Denser = 3
+		s.Length = s.Length / 3
 	}
-	s.Caches, s.Watches, s.Late = true, choice%4 == 0, 500*time.Millisecond
+	s.Caches = true
+	s.Watches = choice%4 == 0
+	s.Late = 500 * time.Millisecond
 }
 
 // DrawExpiring adapts a random setup to values with a TTL.
 func DrawExpiring(s *Setup) {
-	s.Bootstraps, s.Moves, s.Expires, s.Clocks = true, true, true, true
+	s.Bootstraps = true
+	s.Moves = true
+	s.Expires = true
+	s.Clocks = true
 	s.Length += time.Minute
 	if s.Nodes%2 == 0 {
 		DrawMoves(s)
@@ -181,7 +196,9 @@ func DrawExpiring(s *Setup) {
 
 // DrawMoves adapts a random setup to membership changes.
 func DrawMoves(s *Setup) {
-	s.Bootstraps, s.Moves, s.Spares = true, true, 1+s.Nodes%3
+	s.Bootstraps = true
+	s.Moves = true
+	s.Spares = 1 + s.Nodes%3
 	s.Nodes = 1 + s.Nodes%5
 	s.Replicas = min(s.Replicas, s.Nodes)
 	s.Wipes = s.WriteLevel != ring.One && s.Replicas >= 3
@@ -191,7 +208,9 @@ func DrawMoves(s *Setup) {
 // DrawTransactions makes the runs short and dense, so that many seeds fit in a budget.
 func DrawTransactions(s *Setup) {
 	DrawAtomic(s)
-	s.Transactions, s.Denser, s.Keys = true, 8, 1+s.Keys/3
+	s.Transactions = true
+	s.Denser = 8
+	s.Keys = 1 + s.Keys/3
 	s.Length = time.Second + s.Length/20
 	s.Faults.Jitter /= 2
 	s.Expires = s.Zones%2 == 0

@@ -71,7 +71,8 @@ func (sh *interleaver) runSoon() {
 // runSome runs most of the shards that have inputs, and then performs their effects together.
 func (sh *interleaver) runSome() {
 	sh.isScheduled = false
-	b, counters := &sh.batch, sh.node.Cluster.Counters
+	b := &sh.batch
+	counters := sh.node.Cluster.Counters
 	first := uint8(sh.rng.IntN(env.Shards))
 	for i := range uint8(env.Shards) {
 		number := (first + i) % env.Shards
@@ -102,7 +103,8 @@ func (sh *interleaver) hasNewTopology() bool {
 
 // beginControl runs a step of the control shard. It often delays the second half of the step.
 func (sh *interleaver) beginControl() {
-	b, out := &sh.batch, &env.Output{Recycles: true}
+	b := &sh.batch
+	out := &env.Output{Recycles: true}
 	mayChangeTopology := b.HasMessage(env.Control, env.MsgTopology) ||
 		b.HasMessage(env.Control, env.MsgRegister)
 	if sh.rng.IntN(8) > 0 && !mayChangeTopology {

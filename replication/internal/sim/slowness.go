@@ -37,7 +37,8 @@ func (n *Node) Degrade(to Slowness) {
 
 // extraDelay returns how much longer than usual a message from n to m takes.
 func (n *Node) extraDelay(m *Node) time.Duration {
-	delay, loss := (n.Distance - m.Distance).Abs(), n.slowness.Loss+m.slowness.Loss
+	delay := (n.Distance - m.Distance).Abs()
+	loss := n.slowness.Loss + m.slowness.Loss
 	if loss > 0 && n.Cluster.Net.Rand.Float64() < loss {
 		delay += retransmitTime
 	}

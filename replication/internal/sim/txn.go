@@ -110,7 +110,8 @@ type bankRequest struct {
 }
 
 func (r *bankRequest) read(key int) {
-	r.txn.Reads, r.keys = append(r.txn.Reads, r.tag.keys[key]), append(r.keys, key)
+	r.txn.Reads = append(r.txn.Reads, r.tag.keys[key])
+	r.keys = append(r.keys, key)
 }
 
 // check makes the request conditional on the last known state of a key.
@@ -119,33 +120,44 @@ func (r *bankRequest) check(key int) {
 	c := wire.Check{Key: r.tag.keys[key], If: wire.IfVersion, At: last.Version}
 	switch k := r.client.rng.IntN(4); {
 	case k == 0 && last.Revision != 0:
-		c.If, c.At = wire.IfRevision, last.Revision
+		c.If = wire.IfRevision
+		c.At = last.Revision
 	case k == 1 && last.Version == 0:
-		c.If, c.At = wire.IfAbsent, 0
+		c.If = wire.IfAbsent
+		c.At = 0
 	case k == 1:
-		c.If, c.At, c.Have = wire.IfValue, 0, last.Value
+		c.If = wire.IfValue
+		c.At = 0
+		c.Have = last.Value
 	}
 	r.txn.Checks = append(r.txn.Checks, c)
-	r.intent.reads[key], r.intent.saw[key] = true, string(last.Value)
+	r.intent.reads[key] = true
+	r.intent.saw[key] = string(last.Value)
 	r.read(key)
 }
 
 // write sets the balance of a key. If that is 0, it may delete the key or give it a TTL.
 func (r *bankRequest) write(key, balance int) {
-	b, w := r.client.sim.bank, wire.TxnWrite{Key: r.tag.keys[key]}
+	b := r.client.sim.bank
+	w := wire.TxnWrite{Key: r.tag.keys[key]}
 	b.serial++
 	w.Value = fmt.Appendf(nil, "%d %d", balance, b.serial)
 	switch k := r.client.rng.IntN(4); {
 	case balance != 0 || !r.intent.reads[key]:
 	case k < 2:
-		w.Delete, w.Value = true, nil
+		w.Delete = true
+		w.Value = nil
 	case k == 3 && b.sim.Setup.Caches:
-		w.Value, w.TTL = append(w.Value, " ttl"...), cacheTTL
+		w.Value = append(w.Value, " ttl"...)
+		w.TTL = cacheTTL
 	case k == 2 && b.sim.Setup.Expires:
-		w.Value, w.TTL = append(w.Value, " ttl"...), uint64(1+r.client.rng.IntN(300))
+		w.Value = append(w.Value, " ttl"...)
+		w.TTL = uint64(1 + r.client.rng.IntN(300))
 	}
-	r.txn.Writes, r.writes = append(r.txn.Writes, w), append(r.writes, key)
-	r.intent.writes[key], r.intent.wrote[key] = true, string(w.Value)
+	r.txn.Writes = append(r.txn.Writes, w)
+	r.writes = append(r.writes, key)
+	r.intent.writes[key] = true
+	r.intent.wrote[key] = string(w.Value)
 }
 
 func (r *bankRequest) balance(key int) int { return balanceOf(string(r.tag.last[key].Value)) }
@@ -161,10 +173,13 @@ func (r *bankRequest) transfer(from, to, amount int) {
 // as a transaction begins with "plain".
 func (r *bankRequest) draw() string {
 	rng := r.client.rng
-	accounts, anyKey := rng.Perm(bankAccounts), rng.IntN(bankKeys)
+	accounts := rng.Perm(bankAccounts)
+	anyKey := rng.IntN(bankKeys)
 	switch k := rng.IntN(20); {
 	case k < 8:
-		from, to, amount := accounts[0], accounts[1], 1+rng.IntN(3)
+		from := accounts[0]
+		to := accounts[1]
+		amount := 1 + rng.IntN(3)
 		if rng.IntN(2) == 0 {
 			amount = r.balance(from) // empties the account
 		}
@@ -213,7 +228,9 @@ func (r *bankRequest) plain() *wire.Op {
 		op.Make.Do = wire.DoDelete
 	}
 	for _, c := range r.txn.Checks {
-		op.Make.If, op.Make.At, op.Make.Have = c.If, c.At, c.Have
+		op.Make.If = c.If
+		op.Make.At = c.At
+		op.Make.Have = c.Have
 	}
 	return op
 }
@@ -255,13 +272,15 @@ func (r *bankRequest) decode(
 
 // observe checks that each version of a key has one value.
 func (t *bankTag) observe(s *Cluster, key int, state wire.KeyState) {
-	at, value := [2]uint64{uint64(key), state.Version}, string(state.Value)
+	at := [2]uint64{uint64(key), state.Version}
+	value := string(state.Value)
 	if other, isKnown := t.values[at]; (isKnown && other != value) ||
 		(state.Version == 0) != (value == "") {
 		s.Failf("T1: version %d of %s has the values %q and %q",
 			state.Version, t.keys[key], other, value)
 	}
-	t.values[at], t.last[key] = value, state
+	t.values[at] = value
+	t.last[key] = state
 }
 
 // end fills in the outcome of o from a response.
@@ -298,7 +317,8 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		if o.effect.reads[key] && o.effect.saw[key] != string(state.Value) {
 			s.Failf("T1: the check of %s passed, although the key has changed", r.tag.keys[key])
 		}
-		o.effect.reads[key], o.effect.saw[key] = true, string(state.Value)
+		o.effect.reads[key] = true
+		o.effect.saw[key] = string(state.Value)
 		r.tag.observe(s, key, state)
 	}
 	for i, state := range result.Writes {
@@ -312,7 +332,8 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 
 // bankRequest sends a random request for the keys of a random tag.
 func (c *client) bankRequest(node *Node) {
-	s, b := c.sim, c.sim.bank
+	s := c.sim
+	b := c.sim.bank
 	if !node.Up { // the connection is refused
 		s.Net.After(20*time.Millisecond, c.next)
 		return
@@ -356,7 +377,8 @@ func (t *bankTag) audit(s *Cluster) *bankOp {
 		if body, err = s.CallRaw(n, wire.NewTransact(&wire.Txn{Reads: t.keys[:]})); err != nil {
 			for _, n := range s.Nodes {
 				if s.bank != nil { // a leader with a wrong clock refuses to read an expired key
-					n.Clock, n.drift = 0, 0
+					n.Clock = 0
+					n.drift = 0
 				}
 			}
 			continue

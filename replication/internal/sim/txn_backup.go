@@ -38,7 +38,9 @@ func newBackup(s *Cluster) *backup {
 
 func (b *backup) begin() {
 	s := b.sim
-	b.members, b.replicas, b.checkpoints = nil, nil, nil
+	b.members = nil
+	b.replicas = nil
+	b.checkpoints = nil
 	if n := s.Nodes[b.rng.IntN(len(s.Nodes))]; n.Up {
 		b.place = n.Replica.Placement()
 		b.members = b.membersIn(s)
@@ -68,8 +70,10 @@ func (b *backup) membersIn(s *Cluster) (members []*Node) {
 // step performs step number i of the attempt. Each of the three phases has one step for each
 // member.
 func (b *backup) step(i int) {
-	s, count := b.sim, len(b.members)
-	if b.isComplete = count > 0 && i == 3*count; b.isComplete {
+	s := b.sim
+	count := len(b.members)
+	b.isComplete = count > 0 && i == 3*count
+	if b.isComplete {
 		b.lagging = nil
 		return
 	}

@@ -106,7 +106,8 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 		return first == len(x.known)
 	}
 	x.visited[at] = true
-	firstEnd, last := x.known[first].end, first
+	firstEnd := x.known[first].end
+	last := first
 	for ; last < len(x.known) && x.known[last].begin <= firstEnd; last++ {
 		if x.done[last] == 0 {
 			firstEnd = min(firstEnd, x.known[last].end)

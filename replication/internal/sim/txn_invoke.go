@@ -24,9 +24,10 @@ type bankCommand struct {
 
 // sendCommand sends a bankCommand to a node, which routes it to the leader.
 func (c *client) sendCommand(node *Node, tag *bankTag) {
-	s, b := c.sim, c.sim.bank
-	command, number := &bankCommand{client: c, tag: tag},
-		binary.AppendUvarint(nil, uint64(len(b.commands)))
+	s := c.sim
+	b := c.sim.bank
+	command := &bankCommand{client: c, tag: tag}
+	number := binary.AppendUvarint(nil, uint64(len(b.commands)))
 	b.commands = append(b.commands, command)
 	b.pending++
 	c.call(node, &wire.Op{Kind: wire.KindInvoke, Key: tag.keys[0], Value: number},
@@ -51,7 +52,8 @@ func (c *client) sendCommand(node *Node, tag *bankTag) {
 func (b *bank) invoke(n *Node, f env.Effect) {
 	op, _ := wire.DecodeOp(f.Message)
 	number, _ := binary.Uvarint(op.Value)
-	command, process := b.commands[number], n.Process
+	command := b.commands[number]
+	process := n.Process
 	if command.hasRun || command.isRefused {
 		b.sim.Failf("T6: %s runs a command that has run before, or was refused", n.ID)
 	}
@@ -60,7 +62,8 @@ func (b *bank) invoke(n *Node, f env.Effect) {
 	command.run(n, n.startedAt+f.Deadline, func() {
 		b.sim.Net.After(0, func() {
 			n.arrivesInProcess(process, func() {
-				shard, core := env.ShardOfID(f.Token), n.Core
+				shard := env.ShardOfID(f.Token)
+				core := n.Core
 				invoked := func() { linear.Invoked(core.Shards[shard].Env, f.Token, response) }
 				core.AddTasks([]env.Task{{Shard: shard, Run: invoked}})
 				n.Step(env.Event{Kind: env.EventTick})
@@ -71,7 +74,8 @@ func (b *bank) invoke(n *Node, f env.Effect) {
 
 // run executes the transfer through n, until it has no conflict or the deadline has passed.
 func (c *bankCommand) run(n *Node, deadline time.Duration, done func()) {
-	s, process := c.client.sim, n.Process
+	s := c.client.sim
+	process := n.Process
 	send := func(r *bankRequest, name string, next func(o *bankOp)) {
 		if n.Process != process || s.Ending || s.Net.Now() >= deadline {
 			done()

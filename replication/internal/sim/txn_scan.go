@@ -17,7 +17,8 @@ func AtomicPage(key []byte) *wire.Op {
 
 // scanTag scans the keys of a tag. It must see every write that was acknowledged before it (T5).
 func (c *client) scanTag(node *Node, tag *bankTag) {
-	s, began := c.sim, c.sim.Net.Now()
+	s := c.sim
+	began := c.sim.Net.Now()
 	op := AtomicPage(tag.keys[0])
 	op.Reverse = s.Counters["scans"]%2 == 1
 	if s.Counters["scans"]%4 == 2 && op.Part < ring.Partitions-1 {

@@ -169,7 +169,8 @@ func (w *Watcher) next() {
 const watcherWait = 3 * time.Second
 
 func (w *Watcher) beginRound(at *feed.Cursor) {
-	began, acknowledged := w.sim.Net.Now(), w.sampleAcknowledged()
+	began := w.sim.Net.Now()
+	acknowledged := w.sampleAcknowledged()
 	request := at.Request(w.layout)
 	op := &wire.Op{Kind: wire.KindJournal, Key: w.prefix, Value: request.Encode()}
 	w.call(op, Timeout, func(body []byte, err error) {

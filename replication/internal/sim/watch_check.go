@@ -158,7 +158,8 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	if w.history[key] == nil {
 		w.history[key] = new(keyHistory)
 	}
-	h, values := w.history[key], lasting(a)
+	h := w.history[key]
+	values := lasting(a)
 	if at, isLinearizable := wire.VersionOf(a.Context); isLinearizable {
 		if at != 0 && (at < h.version || (at == h.version && h.isGone && len(values) > 0)) {
 			w.sim.Failf("F3: %s has version %d after %d", key, at, h.version)
@@ -237,7 +238,8 @@ func (w *Watcher) difference() string {
 	s.Unsettled() // updates Place
 	for _, key := range w.keys() {
 		owner := s.ByID[s.Place.Owners(ring.PartitionOf([]byte(key)))[0]]
-		o, got := w.objectIn(owner.Disk.Live, key), w.copy[key]
+		o := w.objectIn(owner.Disk.Live, key)
+		got := w.copy[key]
 		s.Counters["keys compared in the watcher's copy"]++
 		hasTTL := slices.ContainsFunc(o.Siblings, func(x version.Sibling) bool {
 			return x.Expires != 0 && !x.Emptied
@@ -275,9 +277,11 @@ func (s *Cluster) checkRestoredWatcher() {
 	if r == nil {
 		return
 	}
-	r.Checker.writes, r.atomics = s.Checker.writes, s.atomics
+	r.Checker.writes = s.Checker.writes
+	r.atomics = s.atomics
 	w := r.Watch(s.Setup.watchBucket())
-	w.cursor, w.copy = s.watcher.cursor, s.watcher.copy
+	w.cursor = s.watcher.cursor
+	w.copy = s.watcher.copy
 	r.BeginConvergence().Await(r.maxMissingBytes(), afterRandomFaults, r.Checker.Converged)
 	w.CheckCopy()
 	s.Counters["watchers of a restored cluster"]++

@@ -23,7 +23,9 @@ const absencesPerGeneration = 64 << 10
 func (a *absences) of(key []byte) uint64 {
 	if a.recent == nil {
 		// A random start keeps the numbers from repeating after a restart.
-		a.seed, a.last, a.recent = maphash.MakeSeed(), rand.Uint64N(1<<61), map[uint64]uint64{}
+		a.seed = maphash.MakeSeed()
+		a.last = rand.Uint64N(1 << 61)
+		a.recent = map[uint64]uint64{}
 	}
 	hash := maphash.Bytes(a.seed, key)
 	if n, ok := a.recent[hash]; ok {
@@ -35,7 +37,8 @@ func (a *absences) of(key []byte) uint64 {
 		n = a.last
 	}
 	if len(a.recent) == absencesPerGeneration {
-		a.older, a.recent = a.recent, map[uint64]uint64{}
+		a.older = a.recent
+		a.recent = map[uint64]uint64{}
 	}
 	a.recent[hash] = n
 	return n

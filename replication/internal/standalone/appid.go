@@ -61,7 +61,8 @@ func RecognizeObjects(db *lsm.DB) error {
 		return db.SetApplicationID(memberID)
 	}
 	it := db.NewIter(lsm.IterOptions{})
-	ok, found := it.First(), false
+	ok := it.First()
+	found := false
 	for ; ok; ok = it.Next() {
 		k, v := it.Key(), it.Value()
 		_, err := decodeValues(v, nil)
@@ -155,7 +156,8 @@ func ClaimAlone(db *lsm.DB) error {
 // ClaimForCluster marks db as the database of the cluster member self. It returns the node's last
 // incarnation, as replica.ClaimStore does.
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
-	isOurs, id := false, memberID
+	isOurs := false
+	id := memberID
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
 	case plainID:
 		isOurs = IsEmpty(db)
@@ -165,7 +167,8 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		}
 	case guardedID: // joining would discard its users
 	case memberID:
-		isOurs, id = true, db.ApplicationID()
+		isOurs = true
+		id = db.ApplicationID()
 	case 0:
 		isOurs = HasOnlyClusterRecords(db)
 	default:

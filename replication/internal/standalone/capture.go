@@ -46,7 +46,9 @@ func (c *captureState) recordBatch(b *lsm.Batch) {
 		if kind == lsm.KindPut {
 			o, _ := decodeValues(object, w.Key) // this process has encoded it
 			rec := recordAt(&o, 0)
-			w.Value, w.Version, w.Expires = rec.Value, uint64(rec.Version), rec.Expires
+			w.Value = rec.Value
+			w.Version = uint64(rec.Version)
+			w.Expires = rec.Expires
 		}
 		c.Record(w, now)
 		return true

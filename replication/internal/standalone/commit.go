@@ -60,7 +60,8 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 	if level == ordered {
 		s.versions.mu.Lock()
 		defer s.versions.mu.Unlock()
-		b.last, b.absences = s.versions.last, &s.versions.absences
+		b.last = s.versions.last
+		b.absences = &s.versions.absences
 	}
 	if level == exclusive {
 		s.conversion.mu.Lock()
@@ -131,7 +132,8 @@ var batchPool = sync.Pool{New: func() any {
 
 func (s *Store) newBatch() *writeBatch {
 	b := batchPool.Get().(*writeBatch)
-	b.store, b.g = s, &s.conversion
+	b.store = s
+	b.g = &s.conversion
 	return b
 }
 
@@ -139,8 +141,13 @@ func (s *Store) newBatch() *writeBatch {
 func (b *writeBatch) release() {
 	if b.b.Bytes() <= 2*replica.MaxInlineBytes {
 		b.b.Reset()
-		b.store, b.g, b.err, b.absences = nil, nil, nil, nil
-		b.isConditional, b.isDeletion, b.addsToCache = false, false, false
+		b.store = nil
+		b.g = nil
+		b.err = nil
+		b.absences = nil
+		b.isConditional = false
+		b.isDeletion = false
+		b.addsToCache = false
 		batchPool.Put(b)
 	}
 }

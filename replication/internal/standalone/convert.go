@@ -90,7 +90,9 @@ func (g *conversion) load(db *lsm.DB) {
 	if r := g.read(db); r.self != "" {
 		g.begin(r.self)
 		g.isResumed = true
-		g.phase, g.cursor, g.enforceLimits = r.phase, r.cursor, r.phase != rollingBack
+		g.phase = r.phase
+		g.cursor = r.cursor
+		g.enforceLimits = r.phase != rollingBack
 	}
 }
 
@@ -176,7 +178,8 @@ func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibli
 	actor := version.MakeActor(g.self.Number(), FirstIncarnation)
 	o := version.Object{}
 	for i, v := range values { // the most recent value first
-		v.Dot, v.Stamp = version.Dot{Actor: actor, Seq: uint64(i + 1)}, version.Stamp(len(values)-i)
+		v.Dot = version.Dot{Actor: actor, Seq: uint64(i + 1)}
+		v.Stamp = version.Stamp(len(values) - i)
 		o = o.Update(nil, v, version.KeepSiblings)
 	}
 	kv.PutUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil,
@@ -227,7 +230,9 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 	g.starting.Lock()
 	defer g.starting.Unlock()
 	g.mu.Lock()
-	has, isCopying, unreadable := g.self, g.enforceLimits, cmp.Or(g.err, s.versions.err)
+	has := g.self
+	isCopying := g.enforceLimits
+	unreadable := cmp.Or(g.err, s.versions.err)
 	if has == "" || has == self {
 		g.enforceLimits = true
 	}
@@ -253,7 +258,8 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 // setPhase durably changes the phase, and keeps the cursor. The caller holds conversion.mu.
 func (s *Store) setPhase(self ring.NodeID, to phase) error {
 	g := &s.conversion
-	wasSelf, was := g.self, g.phase
+	wasSelf := g.self
+	was := g.phase
 	g.begin(self)
 	g.phase = to
 	var b lsm.Batch
@@ -345,7 +351,8 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	g.record().saveTo(&b)
 	g.moved.Add(int64(b.Bytes()))
 	if err = s.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil && !errors.Is(err, lsm.ErrInDoubt) {
-		g.cursor, g.phase = was, copying
+		g.cursor = was
+		g.phase = copying
 	}
 	return pairs, err
 }

@@ -90,7 +90,8 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	case err != nil && !errors.Is(err, lsm.ErrInDoubt):
 		g.cursor = was
 	case isDone:
-		g.self, g.phase = "", copying
+		g.self = ""
+		g.phase = copying
 	}
 	return -pairs, err
 }

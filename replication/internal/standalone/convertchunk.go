@@ -63,7 +63,8 @@ func (c *chunk) noteWrite(key []byte) {
 		return
 	}
 	c.written[string(key)] = struct{}{}
-	if c.writtenBytes += len(key) + writtenKeyOverhead; c.writtenBytes > maxWrittenBytes {
+	c.writtenBytes += len(key) + writtenKeyOverhead
+	if c.writtenBytes > maxWrittenBytes {
 		c.written = nil
 	}
 }
@@ -75,7 +76,9 @@ func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs
 	g := &s.conversion
 	c := &chunk{store: s, yield: yield, written: make(map[string]struct{})}
 	g.mu.Lock()
-	g.chunk, c.cursor, c.last = c, g.cursor, g.cursor
+	g.chunk = c
+	c.cursor = g.cursor
+	c.last = g.cursor
 	g.mu.Unlock()
 	defer func() {
 		if !c.locked {
@@ -119,15 +122,21 @@ func (c *chunk) readPage() (more bool, err error) {
 	if err := c.store.checkDiskSpace(0); err != nil {
 		return false, err
 	}
-	it, last := c.store.iterAfter(c.last), bytes.Clone(c.last)
-	pairs, size := 0, 0
+	it := c.store.iterAfter(c.last)
+	last := bytes.Clone(c.last)
+	pairs := 0
+	size := 0
 	for pairs < maxPagePairs && size < maxPageBytes && it.Next() {
 		b := &c.parts[ring.PartitionOf(it.Key())]
 		before := b.Bytes()
 		g.copyCurrent(b, it)
-		pairs, size, last = pairs+1, size+b.Bytes()-before, append(last[:0], it.Key()...)
+		pairs++
+		size = size + b.Bytes() - before
+		last = append(last[:0], it.Key()...)
 	}
-	c.pairs, c.bytes, c.last = c.pairs+pairs, c.bytes+size, last
+	c.pairs += pairs
+	c.bytes += size
+	c.last = last
 	c.store.throttle.ChargeTransfer(0, size)
 	return pairs > 0, it.Close()
 }
@@ -154,8 +163,10 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 	g := &c.store.conversion
 	for round := 1; !c.locked; round++ {
 		g.mu.Lock() // the recorded writes are then visible
-		written, isCurrent := c.written, c.isCurrent()
-		c.written, c.writtenBytes = make(map[string]struct{}), 0
+		written := c.written
+		isCurrent := c.isCurrent()
+		c.written = make(map[string]struct{})
+		c.writtenBytes = 0
 		isCanceled := !isCurrent || (round == maxRounds && len(written) > maxLockedKeys)
 		c.locked = !isCanceled && (len(written) <= maxPagePairs || round == maxRounds)
 		if !c.locked {

@@ -44,7 +44,8 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return wire.Explanation{}, err
 	}
-	policy, winner := s.Policy(key), s.Resolve(key, o)
+	policy := s.Policy(key)
+	winner := s.Resolve(key, o)
 	live := winner.ValuesAt(now)
 	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Answer: "object"}
 	for _, v := range o.Siblings {
@@ -60,7 +61,8 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	why := "a read returns the most recent value"
 	switch {
 	case len(o.Siblings) == 0:
-		has.Answer, why = "nothing", "the node does not have the key"
+		has.Answer = "nothing"
+		why = "the node does not have the key"
 	case len(live) == 0:
 		why = "the value has expired"
 	case len(live) > 1:

@@ -69,7 +69,8 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 		}
 		b.isDeletion = true
 		for i, entry := range entries {
-			head, key := entry[:replica.ExpiryHeadBytes], entry[replica.ExpiryHeadBytes:]
+			head := entry[:replica.ExpiryHeadBytes]
+			key := entry[replica.ExpiryHeadBytes:]
 			if i > 0 && bytes.Equal(key, entries[i-1][len(head):]) {
 				kv.DeleteUnder(b.b, head, key) // the key was rewritten, so it has two entries
 				continue

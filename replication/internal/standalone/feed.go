@@ -54,7 +54,8 @@ func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
 	if !j.IsOn() {
 		return replica.Staged{}
 	}
-	entries, now := make([]feed.Entry, 0, 1), time.Now().UnixMilli()
+	entries := make([]feed.Entry, 0, 1)
+	now := time.Now().UnixMilli()
 	b.Each(func(_ lsm.Kind, key, _ []byte) bool {
 		if key[0] == objectPrefix && j.Covers(key[1:]) {
 			entries = append(entries, feed.NewChange(now, key[1:], nil, nil))
@@ -70,7 +71,8 @@ func (s *Store) configureJournal() (err error) {
 	if f.isConfigured {
 		return nil
 	}
-	if f.disk, err = s.db.DiskNumber(); err != nil {
+	f.disk, err = s.db.DiskNumber()
+	if err != nil {
 		return err
 	}
 	buckets := slices.Sorted(maps.Keys(s.Settings().Feeds()))

@@ -83,14 +83,17 @@ func (i *PairIter) step() bool {
 func (i *PairIter) hasValue() bool {
 	object := i.it.Value()
 	if i.s.isBlind(object) {
-		i.value, i.values = object[len(i.s.blindHead):], nil
+		i.value = object[len(i.s.blindHead):]
+		i.values = nil
 		return true
 	}
 	o, err := decodeValues(object, i.Key())
 	if i.now != 0 {
 		o = i.s.Resolve(i.Key(), o)
 	}
-	if i.values, i.err = o.ValuesAt(i.now), err; len(i.values) == 0 {
+	i.values = o.ValuesAt(i.now)
+	i.err = err
+	if len(i.values) == 0 {
 		return false
 	}
 	i.value = i.values[0].Value

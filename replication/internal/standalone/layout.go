@@ -47,7 +47,8 @@ var (
 var objectLayout = layout{true, objectKeyPrefix, []byte{objectPrefix + 1}, blindHead}
 
 func layoutOf(id lsm.ApplicationID) layout {
-	if id &^= lsm.ApplicationOnly; id == objectsID || id == guardedID {
+	id &^= lsm.ApplicationOnly
+	if id == objectsID || id == guardedID {
 		return objectLayout
 	}
 	return layout{}

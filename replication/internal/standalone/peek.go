@@ -21,7 +21,8 @@ func (t *Txn) IsAtomic() bool { return true }
 // A read-only transaction takes no lock, so Peek reads the guard again. If it has changed, the step
 // fails, and View repeats the transaction on a snapshot.
 func (t *Txn) Peek(keys ...[]byte) []Held {
-	states, guard := make([]Held, len(keys)), t.lastRead
+	states := make([]Held, len(keys))
+	guard := t.lastRead
 	if t.noWait && len(keys) > maxNoWaitPeekKeys {
 		t.Fail(ErrWouldBlock)
 		return states

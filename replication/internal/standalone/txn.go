@@ -138,7 +138,8 @@ func (t *Txn) Step() error {
 		}
 		if len(t.writes) > t.step {
 			clear(t.writes[t.step:])
-			t.writes, t.last = t.writes[:t.step], nil
+			t.writes = t.writes[:t.step]
+			t.last = nil
 		}
 	}
 	t.dropReplaced()
@@ -171,7 +172,8 @@ func (t *Txn) read(key []byte) storedState {
 	}
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
-	tierErr, err := t.unreachable[string(key)], error(nil)
+	tierErr := t.unreachable[string(key)]
+	err := error(nil)
 	t.buf = withKey
 	if t.snapshot != nil {
 		var object []byte
@@ -190,7 +192,8 @@ func (t *Txn) read(key []byte) storedState {
 		t.buf, done, err = t.s.db.TryGetAtMost(withKey, storageKey, limit)
 		switch {
 		case t.noWait && !done:
-			t.err, t.buf = ErrWouldBlock, t.buf[:at]
+			t.err = ErrWouldBlock
+			t.buf = t.buf[:at]
 			return storedState{}
 		case !done && tierErr == nil:
 			t.uncached = append(t.uncached, key)
@@ -321,7 +324,8 @@ func (t *Txn) write(w txnWrite) {
 		t.err = &kv.ValueSizeError{Bytes: len(w.Value)}
 		return
 	}
-	if t.size += w.size(); t.size > MaxTxnBytes {
+	t.size += w.size()
+	if t.size > MaxTxnBytes {
 		t.size -= w.size()
 		t.err = &kv.BatchSizeError{Bytes: t.size + w.size()}
 		return
@@ -468,7 +472,9 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 		err := s.apply(ctx, ordered, func(to *writeBatch) error {
 			to.mayDelay = to.mayDelay && !noWait // its puts fail with ErrWouldBlock instead
 			t.begin(s, time.Now(), try > maxPrefetchTries)
-			t.unreachable, t.noWait, t.ordered = unreachable, noWait, true
+			t.unreachable = unreachable
+			t.noWait = noWait
+			t.ordered = true
 			t.isDiskFull = s.db.Disk().IsFull
 			err := do(t)
 			if len(t.uncached) > 0 {

@@ -31,7 +31,8 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	t.readUnsynced = true // an absent key may be a deletion that is not durable yet
 	it := t.s.IterAt(prefix, replica.PrefixEnd(prefix), t.now)
 	for size := 0; it.Next(); {
-		if size += len(it.Key()) + it.ValueBytes(); size > MaxTxnBytes {
+		size += len(it.Key()) + it.ValueBytes()
+		if size > MaxTxnBytes {
 			t.Fail(&kv.BatchSizeError{Bytes: size})
 			break
 		}

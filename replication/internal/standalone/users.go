@@ -151,7 +151,8 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 	if err := u.db.Apply(&b, lsm.Sync); err != nil {
 		return nil, errors.Join(doubt(err), setGuarded(u.db, before.Enabled()))
 	}
-	u.policy, u.err = p, nil
+	u.policy = p
+	u.err = nil
 	u.guard.SetPolicy(p)
 	if err := setGuarded(u.db, p.Enabled()); err != nil {
 		return nil, fmt.Errorf("%w: authentication is enabled, but older versions could still "+

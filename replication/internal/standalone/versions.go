@@ -63,7 +63,8 @@ type versionState struct {
 func (o *versionState) load(db *lsm.DB) {
 	b, err := db.Get(replica.RoundKey)
 	if errors.Is(err, lsm.ErrNotFound) {
-		b, err = []byte{0}, nil
+		b = []byte{0}
+		err = nil
 	}
 	d := fields.Decoder{Rest: b}
 	o.last = cas.EndOf(d.Uvarint())
@@ -287,7 +288,8 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 			r.Generation = to.absences.of(key)
 		}
 		var next cas.Record
-		if next, isChanged = r.Change(rec, to.last+1); !isChanged {
+		next, isChanged = r.Change(rec, to.last+1)
+		if !isChanged {
 			return nil
 		}
 		var values version.Object

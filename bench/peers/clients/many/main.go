@@ -29,7 +29,8 @@ func main() {
 	conns, before := make([]*client, idle), 0.0
 	for i := range conns {
 		var err error
-		if conns[i], err = dial(); err != nil {
+		conns[i], err = dial()
+		if err != nil {
 			clients.Check(fmt.Sprint("connects ", idle, " times"), false, i, " ", err)
 			clients.Finish()
 			return

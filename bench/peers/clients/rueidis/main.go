@@ -50,7 +50,8 @@ func main() {
 		for _, k := range page.Elements {
 			seen[k] = true
 		}
-		if at = page.Cursor; at == 0 || err != nil {
+		at = page.Cursor
+		if at == 0 || err != nil {
 			break
 		}
 	}
@@ -97,7 +98,8 @@ func checkCluster(ctx context.Context) {
 		Scan: func() (keys []string, err error) {
 			for at := uint64(0); ; {
 				page, err := c.Do(ctx, c.B().Scan().Cursor(at).Build()).AsScanEntry()
-				if keys, at = append(keys, page.Elements...), page.Cursor; at == 0 || err != nil {
+				keys, at = append(keys, page.Elements...), page.Cursor
+				if at == 0 || err != nil {
 					return keys, err
 				}
 			}

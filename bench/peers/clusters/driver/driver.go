@@ -115,7 +115,8 @@ func serve(in io.Reader, out io.Writer) error {
 			defer close(done)
 			var reply Reply
 			var err error
-			if reply.Result, err = t.run(ctx, job); err != nil {
+			reply.Result, err = t.run(ctx, job)
+			if err != nil {
 				reply.Error = err.Error()
 			}
 			_ = replies.Encode(reply) // fails only if the parent has exited, which closes stdin

@@ -46,10 +46,12 @@ func (c *Conn) awaitBacklog() {
 	c.awaiting.Lock()
 	defer c.awaiting.Unlock()
 	s := inspect(c.Conn)
-	limit, round := s.received+maxBacklogBytes, s.roundTrip+roundMargin
+	limit := s.received + maxBacklogBytes
+	round := s.roundTrip + roundMargin
 	var previous uint64
 	for range maxRounds {
-		before, end := s.received, time.Now().Add(round)
+		before := s.received
+		end := time.Now().Add(round)
 		for isOver := false; !isOver && s.received < limit; s = inspect(c.Conn) {
 			if _, hasBacklog := c.examine(0); !hasBacklog {
 				return
@@ -57,11 +59,13 @@ func (c *Conn) awaitBacklog() {
 			if c.ReadAhead(c.account.TrySpare) {
 				continue
 			}
-			if isOver = time.Now().After(end); !isOver {
+			isOver = time.Now().After(end)
+			if !isOver {
 				time.Sleep(pollInterval)
 			}
 		}
-		last, average := s.received-before, c.averageBytes(s.received, round)
+		last := s.received - before
+		average := c.averageBytes(s.received, round)
 		if s.received >= limit ||
 			(s.unread < minWindowBytes && hasCaughtUp(last, previous, average)) {
 			break

@@ -55,7 +55,8 @@ type keyAt struct {
 
 func (c *groupedChunk) add(key, value []byte, end time.Time) {
 	part := &c.parts[ring.PartitionOf(key)]
-	before, millis := len(*part), uint64(0)
+	before := len(*part)
+	millis := uint64(0)
 	if !end.IsZero() {
 		millis = uint64(end.UnixMilli()) // positive, because the pair has not expired
 	}
@@ -89,7 +90,8 @@ func (c *groupedChunk) appendLatest(dst []latestPair, part int) []latestPair {
 			replaced = append(replaced, p.Value)
 			continue
 		}
-		dst, replaced = append(dst, latestPair{p, replaced}), nil
+		dst = append(dst, latestPair{p, replaced})
+		replaced = nil
 	}
 	return dst
 }

@@ -83,7 +83,8 @@ func (l *hashLoader) joined(it formats.Pair) formats.Pair {
 	if h := l.hashes[id]; err == nil && h != nil && h.parts != nil {
 		_, limit := limits(l.im.Store)
 		if value, ok := hashpages.Join(it.Key, it.Value, h.parts, limit); ok {
-			it.Value, it.Size = value, int64(len(value))
+			it.Value = value
+			it.Size = int64(len(value))
 		}
 		h.parts = nil
 	}
@@ -158,7 +159,8 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 	_, limit := limits(l.im.Store)
 	if h.parts != nil {
 		h.parts[string(suffix)] = it.Value
-		if h.bytes += len(it.Value); h.bytes > 2*limit { // it cannot fit into a single value
+		h.bytes += len(it.Value)
+		if h.bytes > 2*limit { // it cannot fit into a single value
 			h.parts = nil
 		}
 	}
@@ -171,7 +173,8 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 	h.input.Wrote(l.storedKey(it.Key), it.Value)
 	l.im.Progress.Add(len(it.Value))
 	l.parts = append(l.parts, client.Pair{Key: h.PartKey(suffix), Value: it.Value})
-	if l.bytes += len(it.Value); l.bytes < importBatchBytes && len(l.parts) < importBatchPairs {
+	l.bytes += len(it.Value)
+	if l.bytes < importBatchBytes && len(l.parts) < importBatchPairs {
 		return nil
 	}
 	return l.flush(ctx)
@@ -196,7 +199,8 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 		}
 		l.refusals[bucket] = refusal
 	}
-	if h.err = l.refusals[bucket]; h.err != nil {
+	h.err = l.refusals[bucket]
+	if h.err != nil {
 		h.parts = map[string][]byte{}
 	} else {
 		h.isUnsettled = true
@@ -246,7 +250,9 @@ func (l *hashLoader) flush(ctx context.Context) error {
 			}
 		}
 	}
-	l.records, l.parts, l.bytes = nil, nil, 0
+	l.records = nil
+	l.parts = nil
+	l.bytes = 0
 	return nil
 }
 

@@ -91,7 +91,8 @@ func (o *ImportOptions) from(args []string, jsonl string) error {
 		if o.read.Format != "" {
 			return cli.Usagef("--jsonl and --form cannot be used together")
 		}
-		args, o.read.Format = append(args, jsonl), formats.JSONL
+		args = append(args, jsonl)
+		o.read.Format = formats.JSONL
 	}
 	if len(args) > 1 {
 		return cli.Usagef("takes one file, got %d", len(args))
@@ -135,7 +136,8 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 		err = &cli.PartialError{Err: err}
 	}
 	closed := s.Close()
-	did, what := "imported", "files"
+	did := "imported"
+	what := "files"
 	if err = errors.Join(err, closed); err != nil {
 		did = "import incomplete and not synced to disk: wrote"
 		// Synced batches are durable on a node, and closing an offline database syncs it.
@@ -167,7 +169,8 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		return openDirectory(ctx, env, o)
 	}
 	reading, stopReading := context.WithCancel(ctx)
-	in, name := io.NopCloser(cli.NewInput(reading, env.Stdin)), "stdin"
+	in := io.NopCloser(cli.NewInput(reading, env.Stdin))
+	name := "stdin"
 	if o.file != "-" {
 		if in, err = cli.OpenInput(reading, o.file); err != nil {
 			stopReading()

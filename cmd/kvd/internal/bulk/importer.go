@@ -170,12 +170,14 @@ var errExpired = errors.New("the value has already expired")
 
 // skip reports a pair that was not written.
 func (im *Importer) skip(it formats.Pair, err error, failure bool) {
-	name, reason := it.File, err.Error()
+	name := it.File
+	reason := err.Error()
 	if it.Line > 0 {
-		name, reason = formats.Position(im.file, it.Line, it.Column),
-			display.Abbreviate(it.Key)+": "+reason
+		name = formats.Position(im.file, it.Line, it.Column)
+		reason = display.Abbreviate(it.Key) + ": " + reason
 	} else if name == "" && im.file != "" { // an RDB file has no lines
-		name, reason = im.file, display.Abbreviate(it.Key)+": "+reason
+		name = im.file
+		reason = display.Abbreviate(it.Key) + ": " + reason
 	}
 	im.Report.skip(name, reason, failure)
 }
@@ -280,11 +282,15 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 			im.count(b, i, im.Report.Found)
 			continue
 		}
-		b.keys[kept], b.values[kept], b.ends[kept] = key, b.values[i], b.ends[i]
+		b.keys[kept] = key
+		b.values[kept] = b.values[i]
+		b.ends[kept] = b.ends[i]
 		kept++
 	}
 	clear(b.values[kept:])
-	b.keys, b.values, b.ends = b.keys[:kept], b.values[:kept], b.ends[:kept]
+	b.keys = b.keys[:kept]
+	b.values = b.values[:kept]
+	b.ends = b.ends[:kept]
 	return nil
 }
 
@@ -302,7 +308,8 @@ func (im *Importer) compare(ctx context.Context, b *importBatch) (equal []bool, 
 	}
 	pairs := make([]client.Pair, b.pairs())
 	for i, key := range b.keys {
-		pairs[i], equal[i] = client.Pair{Key: key, Value: b.values[i]}, true
+		pairs[i] = client.Pair{Key: key, Value: b.values[i]}
+		equal[i] = true
 	}
 	differing, err := im.Store.(Remote).CompareAll(ctx, pairs)
 	for _, i := range differing {
@@ -336,7 +343,8 @@ func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) (*importBat
 // unscanned returns the pairs of a sorted batch that a scan does not confirm. The scan is limited,
 // because the store may have any number of other keys in the range.
 func (im *Importer) unscanned(ctx context.Context, b *importBatch) *importBatch {
-	n, upper := 0, append(bytes.Clone(b.keys[b.pairs()-1]), 0)
+	n := 0
+	upper := append(bytes.Clone(b.keys[b.pairs()-1]), 0)
 	see := func(key []byte, v client.Values) error {
 		if n < b.pairs() && bytes.Equal(key, b.keys[n]) &&
 			len(v.All) == 1 && bytes.Equal(v.All[0], b.values[n]) {
@@ -411,7 +419,8 @@ func (b *importBatch) add(key, value []byte, end time.Time) {
 	}
 	if i, ok := b.place[string(key)]; ok {
 		b.bytes += pairBytes(key, value)
-		b.values[i], b.ends[i] = value, end
+		b.values[i] = value
+		b.ends[i] = end
 		return
 	}
 	b.place[string(key)] = len(b.keys)
@@ -421,12 +430,14 @@ func (b *importBatch) add(key, value []byte, end time.Time) {
 // addNew adds a pair whose key is not in the batch.
 func (b *importBatch) addNew(key, value []byte, end time.Time) {
 	if b.keys == nil {
-		b.keys, b.values = make([][]byte, 0, importBatchPairs), make([][]byte, 0, importBatchPairs)
+		b.keys = make([][]byte, 0, importBatchPairs)
+		b.values = make([][]byte, 0, importBatchPairs)
 		b.ends = make([]time.Time, 0, importBatchPairs)
 	}
 	b.bytes += pairBytes(key, value)
 	b.keys = append(b.keys, key)
-	b.values, b.ends = append(b.values, value), append(b.ends, end)
+	b.values = append(b.values, value)
+	b.ends = append(b.ends, end)
 }
 
 // setReplaced records the values that the pair of key has replaced.
@@ -443,7 +454,10 @@ func (b *importBatch) setReplaced(key []byte, values [][]byte) {
 func (b *importBatch) reset() {
 	clear(b.replaced)
 	clear(b.values) // release the memory
-	b.keys, b.values, b.ends, b.bytes = b.keys[:0], b.values[:0], b.ends[:0], 0
+	b.keys = b.keys[:0]
+	b.values = b.values[:0]
+	b.ends = b.ends[:0]
+	b.bytes = 0
 	clear(b.place)
 }
 
@@ -452,7 +466,8 @@ func (b *importBatch) reset() {
 func putUnexpired(ctx context.Context, s Store, pairs []client.Pair, d lsm.Durability) error {
 	isOver := func(pair client.Pair) bool { return hasExpired(pair.Expires) }
 	for {
-		if pairs = slices.DeleteFunc(pairs, isOver); len(pairs) == 0 {
+		pairs = slices.DeleteFunc(pairs, isOver)
+		if len(pairs) == 0 {
 			return nil
 		}
 		err := s.PutPairs(ctx, pairs, d)

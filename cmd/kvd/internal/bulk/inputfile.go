@@ -36,7 +36,8 @@ func (f *inputFile) open(ctx context.Context) (walkFunc, error) {
 	if err != nil {
 		return nil, err
 	}
-	if f.dump, err = formats.OpenDump(ctx, f.name, f.in, content); err != nil {
+	f.dump, err = formats.OpenDump(ctx, f.name, f.in, content)
+	if err != nil {
 		return nil, err
 	}
 	if omitted := f.dump.Omitted(); omitted != "" {

@@ -47,7 +47,8 @@ type sortedLoader struct {
 func newSortedLoader(im *Importer) *sortedLoader {
 	l := &sortedLoader{im: im, chunk: new(importBatch)}
 	if store, ok := im.Store.(Offline); ok && im.Options.data != "" {
-		l.store, l.scratch = store, filepath.Join(im.Options.data, scratchName)
+		l.store = store
+		l.scratch = filepath.Join(im.Options.data, scratchName)
 		// Only a file of pairs has its values in memory, and --resume must look up every key.
 		l.active = im.file != "" && !im.Options.Resume
 	}
@@ -68,9 +69,11 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		return false, nil
 	}
 	c := l.chunk
-	c.keys, c.values = append(c.keys, it.Key), append(c.values, it.Value)
+	c.keys = append(c.keys, it.Key)
+	c.values = append(c.values, it.Value)
 	c.ends = append(c.ends, time.Time{})
-	if c.bytes += len(it.Key) + len(it.Value) + sortedPairBytes; c.bytes < sortedChunkBytes {
+	c.bytes += len(it.Key) + len(it.Value) + sortedPairBytes
+	if c.bytes < sortedChunkBytes {
 		return true, nil
 	}
 	if err := l.wait(); err != nil {
@@ -81,7 +84,8 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		return true, l.stop(ctx)
 	}
 	done := make(chan error, 1)
-	l.chunk, l.loading = new(importBatch), done
+	l.chunk = new(importBatch)
+	l.loading = done
 	go func() { done <- l.load(ctx, c) }()
 	return true, nil
 }
@@ -132,7 +136,8 @@ func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
 	} else {
 		switch err := l.store.Pairs.Ingest(ctx, l.scratch, c.keys, c.values); err {
 		case nil:
-			l.refused, c.sorted = 0, true
+			l.refused = 0
+			c.sorted = true
 			return l.im.confirm(ctx, c)
 		case errors.ErrUnsupported:
 			l.refused++

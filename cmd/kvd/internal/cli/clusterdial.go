@@ -56,7 +56,8 @@ func AddConsistencyFlags(cmd *cobra.Command, c *Consistency, read, write bool) {
 			`causal context from the output of "kvd get -o json"; the write affects only the `+
 				"values in that output")
 	}
-	c.names, c.given = names, f.Changed
+	c.names = names
+	c.given = f.Changed
 }
 
 // used returns the name of the first flag that was set, or "" if none was.
@@ -87,7 +88,8 @@ func (c *Consistency) Write(d DurabilityFlag) (o client.WriteOptions, err error)
 	o = client.WriteOptions{Level: c.level("w", c.w), Strict: !c.sloppy,
 		Durability: lsm.Durability(d)}
 	if c.context != "" {
-		if o.Context, err = base64.RawURLEncoding.DecodeString(c.context); err != nil {
+		o.Context, err = base64.RawURLEncoding.DecodeString(c.context)
+		if err != nil {
 			return o, Usagef("invalid --context: %v", err)
 		}
 	}

@@ -179,11 +179,13 @@ func parseConfig(path, text string, known []string) (map[string]string, error) {
 
 // didYouMean returns a suggestion for a misspelt name, or nothing.
 func didYouMean(name string, known []string) string {
-	best, distance := "", 1+len(name)/3
+	best := ""
+	distance := 1 + len(name)/3
 	for _, k := range known {
 		d := editDistance(strings.ToLower(strings.ReplaceAll(name, "_", "-")), k)
 		if d <= distance {
-			best, distance = k, d-1
+			best = k
+			distance = d - 1
 		}
 	}
 	if best == "" {

@@ -84,7 +84,8 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	addrs := env.Client.Addrs()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // stops the other attempts
-	attempts, over := make(chan attempt), make(chan struct{})
+	attempts := make(chan attempt)
+	over := make(chan struct{})
 	defer close(over)
 	next := time.NewTimer(0)
 	defer next.Stop()
@@ -128,7 +129,8 @@ func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error
 	n := &Connection{Addr: addr, Conn: conn, InCluster: true}
 	_, err = n.Client().Ring(ctx)
 	if errors.Is(err, client.ErrNoCluster) {
-		n.InCluster, err = false, nil
+		n.InCluster = false
+		err = nil
 		if len(env.Client.Addrs()) > 1 {
 			err = Usagef("addr %q: the node at %s is standalone; a list of addresses requires a "+
 				"cluster", env.Client.Addr, addr)

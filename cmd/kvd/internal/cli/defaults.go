@@ -125,7 +125,8 @@ func (env *Env) useProfile(cmd *cobra.Command, path string) error {
 	}
 	for name := range values {
 		if f := cmd.Flags().Lookup(name); f != nil && !env.isSet(name) {
-			if env.Origins[name], err = Resolve(f, values, path); err != nil {
+			env.Origins[name], err = Resolve(f, values, path)
+			if err != nil {
 				return &UsageError{Err: err}
 			}
 		}
@@ -152,7 +153,8 @@ func (env *Env) UseNode(node service.Node, runtimeDir string) error {
 			s.TLS = node.TLS
 			_, err = os.Stat(node.TLS)
 		case node.IsMember():
-			s.TLS, s.Name = node.TLS, node.ID
+			s.TLS = node.TLS
+			s.Name = node.ID
 			_, err = netquic.LoadClient(s.TLS, s.Name)
 		case env.hasCredentials():
 			s.pin = node.Pin

@@ -159,7 +159,8 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 	case err != nil:
 		return nil, err
 	}
-	if o.Token, err = s.token(); err != nil {
+	o.Token, err = s.token()
+	if err != nil {
 		return nil, err
 	}
 	if s.HasToken() {

@@ -73,7 +73,8 @@ func isFlag(flags *pflag.FlagSet, arg string) bool {
 	if len(arg) <= 2 {
 		return false
 	}
-	short, value := lookupFlag(flags, arg[:2]), arg[2:]
+	short := lookupFlag(flags, arg[:2])
+	value := arg[2:]
 	if short == nil {
 		return false
 	}

@@ -52,7 +52,8 @@ type lazyFile struct {
 
 func (l *lazyFile) Read(b []byte) (n int, err error) {
 	if l.file == nil {
-		if l.file, err = os.Open(l.name); err != nil {
+		l.file, err = os.Open(l.name)
+		if err != nil {
 			return 0, err
 		}
 	}

@@ -35,7 +35,8 @@ func (env *Env) StartCounting(doing string, keys int64) *Progress {
 }
 
 func (env *Env) show(doing string, total int64, g *Progress) *Progress {
-	g.quit, g.ended = make(chan struct{}), make(chan struct{})
+	g.quit = make(chan struct{})
+	g.ended = make(chan struct{})
 	if IsTerminal(env.Stderr) {
 		close(g.ended)
 		g.bar = progressbar.NewOptions64(total,
@@ -76,7 +77,8 @@ func (g *Progress) lines(w io.Writer, doing string) {
 	for {
 		select {
 		case <-tick.C:
-			n, pairs := g.bytes.Load(), ""
+			n := g.bytes.Load()
+			pairs := ""
 			if g.keys > 0 {
 				fmt.Fprintf(w, "%s: %s of %s keys\n", doing, display.Count(n),
 					display.Count(g.keys))

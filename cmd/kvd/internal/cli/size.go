@@ -28,9 +28,11 @@ func (s *ByteSize) Set(text string) error {
 
 // String is exact, so that Set accepts the result as the same size.
 func (s *ByteSize) String() string {
-	n, units := int64(*s), []string{"", "KiB", "MiB", "GiB", "TiB"}
+	n := int64(*s)
+	units := []string{"", "KiB", "MiB", "GiB", "TiB"}
 	for n != 0 && n%1024 == 0 && len(units) > 1 {
-		n, units = n/1024, units[1:]
+		n = n / 1024
+		units = units[1:]
 	}
 	return strconv.FormatInt(n, 10) + units[0]
 }

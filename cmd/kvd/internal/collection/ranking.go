@@ -56,7 +56,8 @@ func (r *Ranking) Remove(from, to int) {
 // Replace removes existing members, and then adds members with new names. Both must be in order.
 // Each of the two steps moves a member at most once.
 func (r *Ranking) Replace(removed, added []Member) {
-	kept, rest := r.Members[:0], Ranking{Members: r.Members}
+	kept := r.Members[:0]
+	rest := Ranking{Members: r.Members}
 	for _, m := range removed {
 		at := rest.Rank(m)
 		kept = append(kept, rest.Members[:at]...)

@@ -54,7 +54,8 @@ func DecodeSortedSet(content []byte) ([]Member, error) {
 		if size == 0 || math.IsNaN(m.Score) || !isInOrder {
 			return nil, ErrCorrupt
 		}
-		members[i], rest = m, rest[size:]
+		members[i] = m
+		rest = rest[size:]
 	}
 	if len(rest) > 0 {
 		return nil, ErrCorrupt

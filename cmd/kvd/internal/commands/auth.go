@@ -55,7 +55,8 @@ func withAuthState(ctx context.Context, env *cli.Env,
 	}
 	c := env.ClusterClient(n)
 	s := &authState{users: c.Users()}
-	if s.UsersResponse, err = s.users.WhoAmI(ctx); err == nil && (s.Caller.Admin || !s.Enabled) {
+	s.UsersResponse, err = s.users.WhoAmI(ctx)
+	if err == nil && (s.Caller.Admin || !s.Enabled) {
 		s.exposures, err = status.FetchExposures(ctx, env, n)
 	}
 	if err == nil {
@@ -122,7 +123,9 @@ func authSwitchCommand(env *cli.Env, cmd *cobra.Command, action access.Action) *
 					return err
 				}
 				defer adviseOfPending(env, &resp)
-				out.Enabled, out.Changed, out.Pending = enable, enable != s.Enabled, resp.Pending
+				out.Enabled = enable
+				out.Changed = enable != s.Enabled
+				out.Pending = resp.Pending
 			}
 			return printAuthSwitch(env, &out, enable)
 		})
@@ -300,10 +303,13 @@ Administrators also see the number of users and any notices about unprotected li
 func printAuthStatus(env *cli.Env, s *authState) error {
 	caller := s.Caller
 	out := authStatusJSON{Enabled: s.Enabled, Notices: s.exposures.Notices()}
-	out.Caller.Name, out.Caller.Authenticated = caller.Name, caller.Authenticated
-	out.Caller.Admin, out.Caller.Grants = caller.Admin, makeGrantsJSON(caller.Grants)
+	out.Caller.Name = caller.Name
+	out.Caller.Authenticated = caller.Authenticated
+	out.Caller.Admin = caller.Admin
+	out.Caller.Grants = makeGrantsJSON(caller.Grants)
 	if caller.Admin || !s.Enabled {
-		out.Users, out.Admins = &s.Count, &s.Admins
+		out.Users = &s.Count
+		out.Admins = &s.Admins
 	}
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(out)

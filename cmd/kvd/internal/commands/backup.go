@@ -98,10 +98,12 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 		return err
 	}
 	defer s.Close()
-	if from.Moment, err = backup.StoreTime(ctx, s); err != nil { // this clock may be wrong
+	from.Moment, err = backup.StoreTime(ctx, s)
+	if err != nil { // this clock may be wrong
 		return err
 	}
-	start, show := time.Now(), new(backup.Progress)
+	start := time.Now()
+	show := new(backup.Progress)
 	var part *backup.Part
 	err = withProgress(env, "backup", show, func() error {
 		part, err = backup.Save(ctx, s, from, show)
@@ -128,7 +130,8 @@ func withProgress(env *cli.Env, what string, show *backup.Progress, do func() er
 
 // follow polls figure, which must not decrease, and adds its growth to g until stop is called.
 func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
-	quit, ended := make(chan struct{}), make(chan struct{})
+	quit := make(chan struct{})
+	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
 		tick := time.NewTicker(500 * time.Millisecond)

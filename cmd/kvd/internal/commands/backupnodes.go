@@ -60,10 +60,12 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	}
 	g := env.StartProgress("backup", -1)
 	var wg sync.WaitGroup
-	parts, errs := make([]nodebackup.SavedPart, len(targets)), make([]error, len(targets))
+	parts := make([]nodebackup.SavedPart, len(targets))
+	errs := make([]error, len(targets))
 	for i, t := range targets {
 		wg.Go(func() {
-			if parts[i], errs[i] = backupNode(ctx, env, t, url, moment, g); errs[i] != nil {
+			parts[i], errs[i] = backupNode(ctx, env, t, url, moment, g)
+			if errs[i] != nil {
 				errs[i] = fmt.Errorf("%s was not backed up: %w", t.name, errs[i])
 			}
 		})
@@ -116,7 +118,8 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	if err != nil {
 		return nil, moment, err
 	}
-	if moment = s.Time; moment.IsZero() { // older versions do not report their time
+	moment = s.Time
+	if moment.IsZero() { // older versions do not report their time
 		moment = time.Now()
 	}
 	if s.Cluster == nil {
@@ -147,7 +150,8 @@ func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 	}
 	byMissing := func(a, b nodebackup.SavedPart) int { return len(a.Missing) - len(b.Missing) }
 	best := slices.MinFunc(parts, byMissing)
-	viewer, missing := best.Node, best.Missing
+	viewer := best.Node
+	missing := best.Missing
 	if slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool { return !x.Listed }) {
 		// The last node to finish may be too old to list the backup, so the client lists it.
 		b, err := findBackup(ctx, url, best.Moment)
@@ -157,7 +161,9 @@ func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 				"read the backup (%v). Run kvd backup verify on a machine that can read it\n", err)
 			return nil
 		}
-		if viewer, missing = "this machine", b.Missing(); len(missing) == 0 {
+		viewer = "this machine"
+		missing = b.Missing()
+		if len(missing) == 0 {
 			return nil
 		}
 	}

@@ -52,7 +52,8 @@ of several databases, each backup is marked with the number of its history. See
 		if err != nil {
 			return err
 		}
-		histories, numbers := backup.Histories(all), map[time.Time]int{}
+		histories := backup.Histories(all)
+		numbers := map[time.Time]int{}
 		for i, history := range histories {
 			for _, b := range history {
 				numbers[b.Moment] = i + 1
@@ -71,7 +72,8 @@ of several databases, each backup is marked with the number of its history. See
 			if len(histories) > 1 {
 				notes = append(notes, fmt.Sprint("history ", row.History))
 			}
-			if row.Complete = len(row.Missing) == 0; !row.Complete {
+			row.Complete = len(row.Missing) == 0
+			if !row.Complete {
 				notes = append(notes, "incomplete: missing "+strings.Join(row.Missing, ", "))
 			}
 			t.Add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
@@ -239,7 +241,8 @@ type backupDamage struct {
 }
 
 func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup) error {
-	damages, again := 0, ""
+	damages := 0
+	again := ""
 	show := new(backup.Progress)
 	for _, x := range b.Parts {
 		part, err := b.Load(ctx, s, x.Node)

@@ -100,9 +100,11 @@ func printCache(env *cli.Env, name string, m *wire.ClusterMembers) error {
 	if err != nil {
 		return err
 	}
-	j, text := bucketJSON{Bucket: name, Rule: rules.Rule(name).Policy.String()}, "not a cache"
+	j := bucketJSON{Bucket: name, Rule: rules.Rule(name).Policy.String()}
+	text := "not a cache"
 	if c, isCache := m.Settings.Caches()[name]; isCache {
-		j.Cache, text = cacheJSONOf(c), describeCache(c)
+		j.Cache = cacheJSONOf(c)
+		text = describeCache(c)
 	}
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(j)
@@ -112,7 +114,8 @@ func printCache(env *cli.Env, name string, m *wire.ClusterMembers) error {
 }
 
 func describeCache(c ring.Cache) string {
-	ttl, limit := "no default TTL", "limited by the disk"
+	ttl := "no default TTL"
+	limit := "limited by the disk"
 	if c.TTL > 0 {
 		ttl = "a default TTL of " + shortDuration(c.TTL)
 	}

@@ -29,7 +29,8 @@ type feedJSON struct {
 }
 
 func bucketFeedCommand(env *cli.Env) *cobra.Command {
-	keep, isOff := cli.Lifetime(24*time.Hour), false
+	keep := cli.Lifetime(24 * time.Hour)
+	isOff := false
 	cmd := &cobra.Command{
 		Use:     "feed NAME",
 		Short:   "Turn the change feed of a bucket on or off",

@@ -206,10 +206,12 @@ func listMembers(env *cli.Env, dir string) error {
 	if err != nil {
 		return err
 	}
-	bad, issued := 0, 0
+	bad := 0
+	issued := 0
 	t := env.NewTable("NAME", "ROLE", "EXPIRES", "KEY", "PIN", "HOSTS", "PROBLEM")
 	for _, m := range list {
-		key, expires := "present", m.Expires.Format(time.DateOnly)
+		key := "present"
+		expires := m.Expires.Format(time.DateOnly)
 		if !m.HasKey {
 			key = "absent"
 		}

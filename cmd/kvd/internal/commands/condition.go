@@ -150,7 +150,8 @@ Concurrent increments are never lost.`,
 	e.addFlags(cmd)
 	once.addFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		key, by := []byte(args[0]), int64(1)
+		key := []byte(args[0])
+		by := int64(1)
 		if len(args) == 2 {
 			var err error
 			if by, err = strconv.ParseInt(args[1], 10, 64); err != nil {

@@ -54,9 +54,11 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 		case at.Offset < 0:
 			where = "manifest"
 		case at.Old:
-			e.Offset, where = &at.Offset, fmt.Sprintf("old WAL @%d", at.Offset)
+			e.Offset = &at.Offset
+			where = fmt.Sprintf("old WAL @%d", at.Offset)
 		default:
-			e.Offset, where = &at.Offset, fmt.Sprintf("WAL @%d", at.Offset)
+			e.Offset = &at.Offset
+			where = fmt.Sprintf("WAL @%d", at.Offset)
 		}
 		t.Add(e, fmt.Sprint(at.Seq), at.Kind.String(), where, at.File,
 			valueColumn(at.Kind, at.Value))

@@ -33,7 +33,8 @@ func (r *rangeDelete) addFlags(cmd *cobra.Command) {
 
 // checkDelArgs requires exactly one of a key, a range and --all.
 func checkDelArgs(cmd *cobra.Command, args []string) error {
-	f, hasRange := cmd.Flags(), false
+	f := cmd.Flags()
+	hasRange := false
 	for _, name := range []string{"prefix", "from", "to"} {
 		// An unset variable in a script must not widen the range.
 		if f.Changed(name) && f.Lookup(name).Value.String() == "" {

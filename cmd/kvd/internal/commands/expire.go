@@ -27,7 +27,8 @@ func (e *expiry) isGiven() bool { return e.ttl != 0 || !time.Time(e.expires).IsZ
 
 // apply returns o with the expiry that the flags specify.
 func (e *expiry) apply(o client.WriteOptions) client.WriteOptions {
-	o.TTL, o.Expires = time.Duration(e.ttl), time.Time(e.expires)
+	o.TTL = time.Duration(e.ttl)
+	o.Expires = time.Time(e.expires)
 	return o
 }
 

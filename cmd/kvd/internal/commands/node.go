@@ -83,7 +83,8 @@ only those nodes are lost. Such a change is rejected unless you add
 		Example: "  kvd node remove n4\n  kvd node remove n4 --dead",
 		Args:    cli.ExactArgs(1, "a node"),
 	}, func(args []string) (ring.Change, error) {
-		change.Do, change.Node = ring.Remove, ring.NodeID(args[0])
+		change.Do = ring.Remove
+		change.Node = ring.NodeID(args[0])
 		return change, nil
 	})
 	addLossFlags(cmd, &change)
@@ -106,7 +107,9 @@ To replace NODE with a node that is not a member yet, start the new node with
 			"  kvd --join 10.0.0.1:7400 --tls tls --data n4 --replace n3",
 		Args: cli.ExactArgs(2, "a node and its replacement"),
 	}, func(args []string) (ring.Change, error) {
-		change.Do, change.Node, change.By = ring.Replace, ring.NodeID(args[0]), ring.NodeID(args[1])
+		change.Do = ring.Replace
+		change.Node = ring.NodeID(args[0])
+		change.By = ring.NodeID(args[1])
 		return change, nil
 	})
 	addLossFlags(cmd, &change)

@@ -62,7 +62,8 @@ See docs/operations.md. For nodes that are installed from a package, see kvd set
 			if err != nil {
 				return &cli.UsageError{Err: err}
 			}
-			if env.Client.TLS, err = env.ConvertToCluster(cmd.Context(), agreed); err != nil {
+			env.Client.TLS, err = env.ConvertToCluster(cmd.Context(), agreed)
+			if err != nil {
 				return err
 			}
 		}

@@ -97,14 +97,16 @@ func explainWait(v *status.Cluster) string {
 }
 
 func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
-	m, catchingUp := v.Members, v.CatchingUp()
+	m := v.Members
+	catchingUp := v.CatchingUp()
 	columns := []string{"NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "DATA", "VOTER"}
 	if len(catchingUp) > 0 {
 		columns = append(columns, "NOTE") // last, so that the other columns keep their positions
 	}
 	t := env.NewTable(columns...)
 	for _, x := range m.Members {
-		zone, votes := x.Zone, "-"
+		zone := x.Zone
+		votes := "-"
 		if zone == "" {
 			zone = "-"
 		}
@@ -299,7 +301,8 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 		if !isDone && time.Since(*told) < cli.ProgressInterval {
 			return nil
 		}
-		*told, text = time.Now(), text+"\n"
+		*told = time.Now()
+		text += "\n"
 	}
 	_, err := fmt.Fprint(env.Stdout, text)
 	return err

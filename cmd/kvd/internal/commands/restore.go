@@ -99,7 +99,8 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 		if o.running {
 			return restoreRunning(cmd.Context(), env, s, b, o)
 		}
-		if o.url, err = nodebackup.StoreURL(args[0]); err != nil {
+		o.url, err = nodebackup.StoreURL(args[0])
+		if err != nil {
 			return err
 		}
 		return restore(cmd.Context(), env, s, b, o)

@@ -145,7 +145,8 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 	}
 	r, err := ringOf(ctx, to)
 	if to.Standalone != nil && errors.Is(err, client.ErrNoCluster) {
-		r.Buckets, o.keepRules = fixedRules.String(), true
+		r.Buckets = fixedRules.String()
+		o.keepRules = true
 	} else if err != nil {
 		return err
 	}

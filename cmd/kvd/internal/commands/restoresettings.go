@@ -53,9 +53,11 @@ func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 		}
 		r.pending = append(r.pending, s)
 	}
-	caches, feeds := saved.Caches(), saved.Feeds()
+	caches := saved.Caches()
+	feeds := saved.Feeds()
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
-		bucket, c := r.options.prefix+name, caches[name]
+		bucket := r.options.prefix + name
+		c := caches[name]
 		plan(bucketSetting{bucket, ring.CacheSetting(bucket), c.String(), describeCache(c)},
 			func() error { return r.createCache(ctx, bucket) })
 	}
@@ -83,7 +85,8 @@ func (r *settingsRestorer) checkUnset(name string) error {
 
 // createCache makes a bucket a cache if it is empty. A restore must not remove the target's keys.
 func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error {
-	name, unlimited := ring.CacheSetting(bucket), ring.Cache{}.String()
+	name := ring.CacheSetting(bucket)
+	unlimited := ring.Cache{}.String()
 	if r.options.resume && r.target[name] == unlimited { // by the interrupted restore
 		return nil
 	}

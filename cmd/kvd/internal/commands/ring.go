@@ -124,7 +124,8 @@ func holdings(r *wire.Ring, member int) string {
 	marks := []rune(" ▁▂▃▄▅▆▇█")
 	var line strings.Builder
 	for from := 0; from < len(r.Owners); from += each {
-		n, group := 0, r.Owners[from:min(from+each, len(r.Owners))]
+		n := 0
+		group := r.Owners[from:min(from+each, len(r.Owners))]
 		for _, owners := range group {
 			for _, o := range owners {
 				if o == member {

@@ -80,7 +80,8 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 	out := bufio.NewWriterSize(env.Stdout, 64<<10)
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
-	several, first := 0, ""
+	several := 0
+	first := ""
 	print := func(key []byte, v client.Values) error {
 		value := v.All[0]
 		if len(v.All) > 1 && !keysOnly && env.Output != cli.OutputJSON {

@@ -46,7 +46,8 @@ func scrub(ctx context.Context, env *cli.Env, c *client.Client) error {
 		return err
 	}
 	show := env.StartProgress("scrub", before.BytesTotal)
-	ended, watched := make(chan struct{}), make(chan struct{})
+	ended := make(chan struct{})
+	watched := make(chan struct{})
 	go func() {
 		defer close(watched)
 		watchScrub(ctx, c, before.Bytes, show, ended)

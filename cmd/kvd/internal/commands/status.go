@@ -107,7 +107,8 @@ func addKeyRows(f *replication.KeyFigures, add func(name, format string, args ..
 }
 
 func addClusterRows(r *wire.Ring, add func(name, format string, args ...any)) {
-	states, hints := map[string]int{}, ""
+	states := map[string]int{}
+	hints := ""
 	equal := 0
 	for _, m := range r.Members {
 		states[m.State]++
@@ -195,7 +196,8 @@ func medianGroup(m *wal.Metrics) string {
 	}
 	below := uint64(0)
 	for i, n := range m.Groups {
-		if below += n; total > 0 && 2*below >= total {
+		below += n
+		if total > 0 && 2*below >= total {
 			if i < 2 {
 				return fmt.Sprint(i)
 			}

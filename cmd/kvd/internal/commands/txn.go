@@ -184,10 +184,12 @@ func (t *txnFlags) add(cmd *cobra.Command) {
 
 // transaction returns the transaction that the flags describe, or the one in the file args[0].
 func (t *txnFlags) transaction(env *cli.Env, args []string) (client.Txn, error) {
-	hasFlags, hasPut := len(t.txn.Checks)+len(t.txn.Reads)+len(t.txn.Writes) > 0, false
+	hasFlags := len(t.txn.Checks)+len(t.txn.Reads)+len(t.txn.Writes) > 0
+	hasPut := false
 	for i := range t.txn.Writes {
 		if w := &t.txn.Writes[i]; !w.Delete {
-			w.TTL, w.Expires = time.Duration(t.expiry.ttl), time.Time(t.expiry.expires)
+			w.TTL = time.Duration(t.expiry.ttl)
+			w.Expires = time.Time(t.expiry.expires)
 			hasPut = true
 		}
 	}

@@ -114,7 +114,8 @@ only their hashes. The output of -o json is valid input for kvd user add --from.
 func printUsers(env *cli.Env, users ...access.User) error {
 	t := env.NewTable("USER", "RIGHTS", "TOKEN")
 	for _, u := range users {
-		j, token := makeUserJSON(&u), "yes"
+		j := makeUserJSON(&u)
+		token := "yes"
 		switch {
 		case !u.HasToken:
 			token = "no (certificate only)"

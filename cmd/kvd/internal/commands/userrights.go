@@ -105,7 +105,8 @@ func makeGrantsJSON(grants []access.Grant) []grantJSON {
 	for _, g := range grants {
 		j := grantJSON{Binary: g.Prefix, Rights: g.Rights}
 		if utf8.Valid(g.Prefix) {
-			j.Prefix, j.Binary = new(string(g.Prefix)), nil
+			j.Prefix = new(string(g.Prefix))
+			j.Binary = nil
 		}
 		all = append(all, j)
 	}
@@ -135,7 +136,8 @@ func readUsers(r io.Reader) (users []access.User, err error) {
 			}
 			u.Grants = append(u.Grants, access.Grant{Prefix: g.Binary, Rights: g.Rights})
 		}
-		if users = append(users, u); len(users) > access.MaxUsers {
+		users = append(users, u)
+		if len(users) > access.MaxUsers {
 			return nil, fmt.Errorf("more users than the limit of %d", access.MaxUsers)
 		}
 	}

@@ -193,7 +193,8 @@ func (t *newTokens) readInput() (err error) {
 	case access.CheckToken(t.inputFile) == nil: // the error of the read would print the token
 		return cli.Usagef("--token-in takes the name of a file, not a token")
 	}
-	if t.input, err = netquic.ReadToken(t.inputFile); err == nil {
+	t.input, err = netquic.ReadToken(t.inputFile)
+	if err == nil {
 		err = access.CheckToken(t.input)
 	}
 	if err != nil {
@@ -209,7 +210,8 @@ func (t *newTokens) generate(user string) access.TokenHash {
 		return access.HashToken(t.input)
 	}
 	token := access.NewToken()
-	t.all, t.generated = append(t.all, newToken{Name: user, Token: token}), t.generated+1
+	t.all = append(t.all, newToken{Name: user, Token: token})
+	t.generated++
 	return access.HashToken(token)
 }
 
@@ -298,7 +300,9 @@ func (t *newTokens) print(env *cli.Env) error {
 		} else if x.Token == "" {
 			text = "none; issue a certificate with: kvd cert client " + x.Name
 		} else if t.file != "" {
-			x.Token, x.File, text = "", t.file, "written to "+display.Escape(t.file)
+			x.Token = ""
+			x.File = t.file
+			text = "written to " + display.Escape(t.file)
 		}
 		if env.Output != cli.OutputRaw {
 			table.Add(x, x.Name, text)

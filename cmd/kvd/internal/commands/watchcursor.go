@@ -37,7 +37,8 @@ func (f *cursorFile) load() error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	if f.saved, err = formats.ParseCursor(string(text)); err != nil {
+	f.saved, err = formats.ParseCursor(string(text))
+	if err != nil {
 		return f.invalid(fmt.Errorf("%s does not contain a cursor", f.name))
 	}
 	f.latest = f.saved

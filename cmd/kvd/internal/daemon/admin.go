@@ -140,9 +140,11 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []status.Check) 
 			failed = append(failed, c.Name+": "+c.Why)
 		}
 	}
-	code, word := http.StatusOK, "ok"
+	code := http.StatusOK
+	word := "ok"
 	if len(failed) > 0 {
-		code, word = http.StatusServiceUnavailable, "not ready"
+		code = http.StatusServiceUnavailable
+		word = "not ready"
 	}
 	_, verbose := r.URL.Query()["verbose"]
 	w.Header().Set("Cache-Control", "no-store")

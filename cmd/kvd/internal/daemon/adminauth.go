@@ -111,7 +111,8 @@ func (a *admin) login(r *http.Request) (*access.Session, error) {
 	var c access.Credentials
 	if r.TLS != nil {
 		role, name := netquic.HolderOf(*r.TLS)
-		c.Certificate, c.Node = name, role == netquic.RoleNode
+		c.Certificate = name
+		c.Node = role == netquic.RoleNode
 	}
 	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
 	if strings.EqualFold(scheme, "Bearer") {

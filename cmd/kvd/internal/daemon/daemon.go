@@ -36,12 +36,14 @@ type nodeDaemon struct {
 func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger) (err error) {
 	s.Memory = ownedMemory(s.Config)
 	d := &nodeDaemon{env: env, s: &s, log: log}
-	if d.resources, err = newResources(s.Config, log); err != nil {
+	d.resources, err = newResources(s.Config, log)
+	if err != nil {
 		return err
 	}
 	d.admin = newAdmin(&d.monitor, log)
 	d.admin.connections = d.resources.connections
-	d.admin.isOpenToNetwork, d.admin.isUsersOnly = s.anyAdmin, s.Secure
+	d.admin.isOpenToNetwork = s.anyAdmin
+	d.admin.isUsersOnly = s.Secure
 	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {
@@ -155,7 +157,8 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
 	wasMember := s.isMember
-	s.Config, s.isMember = c.Config, c.Cluster != nil
+	s.Config = c.Config
+	s.isMember = c.Cluster != nil
 	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates
 		if err := s.checkExposure(); err != nil {
 			return fmt.Errorf("open %s: %w", s.Dir, err)

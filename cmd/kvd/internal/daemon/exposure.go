@@ -26,7 +26,8 @@ func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 		l.Encrypted = s.encrypts(addr) && (flag != s.memcached.name || !s.memcached.isPlaintext)
 		switch {
 		case secret != "":
-			l.Admits, l.SecretFlag = status.SharedSecret, secretFlag
+			l.Admits = status.SharedSecret
+			l.SecretFlag = secretFlag
 		case l.Network && !l.Encrypted: // no client can present a certificate
 			l.Admits = status.OnlyOperator
 		case l.Network:
@@ -66,7 +67,8 @@ func (m *monitor) exposure() *status.Exposure {
 		return nil
 	}
 	e := n.exposure
-	e.AuthEnabled, e.LacksUsers = n.guard.Enabled(), n.guard.Stale()
+	e.AuthEnabled = n.guard.Enabled()
+	e.LacksUsers = n.guard.Stale()
 	return &e
 }
 

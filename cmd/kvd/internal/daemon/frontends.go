@@ -33,7 +33,8 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 	}
 	n.window = frontend.NewWindow(n.requests, n.cluster)
 	var err error
-	if n.redis, err = s.redis.open(ctx, n, log, makeRedis); err == nil {
+	n.redis, err = s.redis.open(ctx, n, log, makeRedis)
+	if err == nil {
 		n.memcached, err = s.memcached.open(ctx, n, log, makeMemcached)
 	}
 	if err != nil {

@@ -97,7 +97,8 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	if encrypted {
 		o.TLS = n.frontEndTLS("http", o.Token)
 	}
-	o.Store, o.Auth = n.store(), n.auth(addr)
+	o.Store = n.store()
+	o.Auth = n.auth(addr)
 	d := web.New(o)
 	err := server.RetryInUse(ctx, func() error { return d.Listen(addr) })
 	if err != nil && !s.http.isSet {
@@ -132,7 +133,8 @@ func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool)
 	}
 	_, port, _ := net.SplitHostPort(listen)
 	n, _ := strconv.Atoi(port) // the address of a bound socket is valid
-	if n += HTTPPortOffset; n >= 1<<16 {
+	n += HTTPPortOffset
+	if n >= 1<<16 {
 		n = 0 // any free port
 	}
 	return net.JoinHostPort("127.0.0.1", strconv.Itoa(n)), s.Secure

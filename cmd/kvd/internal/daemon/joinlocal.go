@@ -31,7 +31,8 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 	if err := CheckJoiner(s.Dir); err != nil {
 		return err
 	}
-	env.Client.Addr, env.Client.Timeout = s.Join, 3*time.Second
+	env.Client.Addr = s.Join
+	env.Client.Timeout = 3 * time.Second
 	tls, err := env.ConvertToCluster(ctx, true)
 	if err != nil {
 		return err

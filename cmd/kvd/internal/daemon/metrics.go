@@ -20,7 +20,8 @@ func (m *monitor) Describe(chan<- *prometheus.Desc) {}
 // names, so a test pins them.
 func (m *monitor) Collect(out chan<- prometheus.Metric) {
 	n := m.node.Load()
-	e, s := emitter{out}, n.status()
+	e := emitter{out}
+	s := n.status()
 	if s.Local.Phase == status.Opening {
 		return
 	}
@@ -55,7 +56,8 @@ var descriptors sync.Map
 func (e emitter) emit(kind prometheus.ValueType, name, help string, v float64, labels ...string) {
 	var names, values []string
 	for i := 0; i < len(labels); i += 2 {
-		names, values = append(names, labels[i]), append(values, labels[i+1])
+		names = append(names, labels[i])
+		values = append(values, labels[i+1])
 	}
 	d, ok := descriptors.Load(name)
 	if !ok {
@@ -86,7 +88,8 @@ func (e emitter) requests(m replication.Metrics) {
 }
 
 func (e emitter) durations(op string, h *replication.DurationHistogram) {
-	buckets, below := map[float64]uint64{}, uint64(0)
+	buckets := map[float64]uint64{}
+	below := uint64(0)
 	for i := range replication.DurationBuckets - 1 {
 		below += h.Buckets[i]
 		buckets[replication.BucketBound(i).Seconds()] = below

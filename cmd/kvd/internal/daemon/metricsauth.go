@@ -8,7 +8,8 @@ import (
 
 // auth emits the metrics of authentication. Anonymous callers read them, so they name no user.
 func (e emitter) auth(g *access.Guard) {
-	policy, enabled := g.Policy(), 0.0
+	policy := g.Policy()
+	enabled := 0.0
 	if policy.Enabled() {
 		enabled = 1
 	}

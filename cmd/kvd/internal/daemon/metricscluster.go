@@ -9,7 +9,8 @@ import (
 // cluster emits the membership and replication metrics of a cluster member.
 func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 	states := map[string]int{"alive": 0, "suspect": 0, "down": 0}
-	duplicates, refusing := 0.0, 0.0
+	duplicates := 0.0
+	refusing := 0.0
 	for _, m := range r.Members {
 		states[m.State]++
 		if len(m.Twins) > 0 {
@@ -109,7 +110,8 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 
 // health emits the state of a member as a replica and as a voter.
 func (e emitter) health(h *replication.NodeHealth) {
-	stuck, voteLost := 0, 0.0
+	stuck := 0
+	voteLost := 0.0
 	for _, s := range h.StuckMoves {
 		stuck = max(stuck, s.Partitions) // one partition can wait for several nodes
 	}

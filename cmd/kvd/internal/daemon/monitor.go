@@ -31,7 +31,8 @@ type monitor struct {
 // status returns the status of n, which is nil while the database is being opened.
 func (n *servedNode) status() (s status.Node) {
 	if n == nil {
-		s.Version, s.Local.Phase = release.Version(), status.Opening
+		s.Version = release.Version()
+		s.Local.Phase = status.Opening
 		return s
 	}
 	s.Status = n.node.Status()

@@ -23,7 +23,8 @@ type syncGate struct{ isConnected, passed atomic.Bool }
 
 // checks returns the readiness checks that r asks for.
 func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
-	checks, query := s.Readiness(), r.URL.Query()
+	checks := s.Readiness()
+	query := r.URL.Query()
 	// Replicas fill together. If all were unready, nothing could reach them to delete data.
 	isFull := query.Has("allow-full") && s.EngineState() == status.DiskFull
 	if isFull {

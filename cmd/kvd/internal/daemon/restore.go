@@ -23,7 +23,8 @@ func openRestoring(dir string, log *slog.Logger) (r restoring, err error) {
 	if u == nil {
 		return r, err
 	}
-	if r.store, err = nodebackup.OpenStore(u.Store); err != nil {
+	r.store, err = nodebackup.OpenStore(u.Store)
+	if err != nil {
 		return r, fmt.Errorf("open the backup for the on-demand restore: %w", err)
 	}
 	log.Info("on-demand restore: downloading data in the background", "moment", u.Part.Moment,

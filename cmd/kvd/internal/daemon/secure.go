@@ -29,7 +29,8 @@ func (s *serveSettings) checkSecure() error {
 
 // printSecureReady prints how to use a secure node, or how to create its first user.
 func (n *servedNode) printSecureReady() error {
-	env, dir := n.daemon.env, n.identity.Dir()
+	env := n.daemon.env
+	dir := n.identity.Dir()
 	flags := fmt.Sprintf("--tls %s --cert %s", dir, n.identity.Name())
 	addr := n.addr
 	if host, port, _ := net.SplitHostPort(addr); net.ParseIP(host).IsUnspecified() {

@@ -345,7 +345,9 @@ func newLogger(env *cli.Env, level string) (*slog.Logger, error) {
 
 // printReady prints that the node is ready, with some commands to try.
 func (n *servedNode) printReady() error {
-	env, s, admin := n.daemon.env, n.daemon.s, n.daemon.admin.addr()
+	env := n.daemon.env
+	s := n.daemon.s
+	admin := n.daemon.admin.addr()
 	listen := n.addr
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(cli.ReadyLine{Ready: true, Listen: listen, Admin: admin,

@@ -68,7 +68,9 @@ func (n *servedNode) setPhase(p status.Phase) { n.phase.Store(int32(p)) }
 
 // start starts the front ends and announces that the node is ready.
 func (n *servedNode) start() {
-	d, s, listen := n.daemon, n.daemon.s, n.addr
+	d := n.daemon
+	s := n.daemon.s
+	listen := n.addr
 	n.startFrontEnds()
 	n.setPhase(status.Serving)
 	n.publish()

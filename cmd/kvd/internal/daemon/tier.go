@@ -25,7 +25,9 @@ type TierSettings struct {
 }
 
 func (t *TierSettings) addFlags(f *pflag.FlagSet) {
-	t.after, t.disk, t.cache = cli.Lifetime(30*24*time.Hour), 100, 256<<20
+	t.after = cli.Lifetime(30 * 24 * time.Hour)
+	t.disk = 100
+	t.cache = 256 << 20
 	f.StringVar(&t.URL, "tier", "off",
 		"object store for rarely read SSTables: s3://BUCKET/PREFIX, file:///DIR or off")
 	f.Var(&t.after, "tier-after",
@@ -42,7 +44,8 @@ func (t *TierSettings) Open() (err error) {
 	if t.URL == "off" {
 		return nil
 	}
-	if t.Store, err = tierurl.Open(t.URL); err != nil {
+	t.Store, err = tierurl.Open(t.URL)
+	if err != nil {
 		return cli.Usagef("--tier: %v", err)
 	}
 	return nil

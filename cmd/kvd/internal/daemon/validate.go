@@ -26,7 +26,8 @@ import (
 // ConfiguresNode reports whether values, by setting name, include one that only a node uses.
 func ConfiguresNode(values map[string]string) bool {
 	env := cli.NewEnv(io.Discard, io.Discard)
-	node, client := Command(env), &cobra.Command{}
+	node := Command(env)
+	client := &cobra.Command{}
 	env.AddClientFlags(client)
 	for name := range values {
 		if node.Flags().Lookup(name) != nil && client.Flags().Lookup(name) == nil {

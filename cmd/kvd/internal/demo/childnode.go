@@ -36,7 +36,8 @@ func startChildNode(flags ...string) (*childNode, error) {
 		"--admin", "127.0.0.1:0", "--http", "off", "--log-level", "warn"}, flags...)...)
 	c.cmd.Env = WithoutSettings(os.Environ())
 	c.cmd.Stderr = c.log
-	if c.stdin, err = c.cmd.StdinPipe(); err != nil {
+	c.stdin, err = c.cmd.StdinPipe()
+	if err != nil {
 		return nil, err
 	}
 	stdout, err := c.cmd.StdoutPipe()

@@ -111,11 +111,13 @@ type demo struct {
 
 func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 	d := &demo{env: env, options: o, start: time.Now()}
-	if d.source, err = demoSource(ctx, o.source); err != nil {
+	d.source, err = demoSource(ctx, o.source)
+	if err != nil {
 		return err
 	}
 	env.CleansUp.Store(true) // users often press Ctrl-C twice, and the cleanup is short
-	if d.temp, err = os.MkdirTemp("", "kvd-demo-"); err != nil {
+	d.temp, err = os.MkdirTemp("", "kvd-demo-")
+	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, d.clean()) }()
@@ -215,7 +217,9 @@ func (d *demo) load(ctx context.Context) error {
 		return err
 	}
 	defer root.Close()
-	large, other, limit := 0, 0, d.options.maxFileBytes()
+	large := 0
+	other := 0
+	limit := d.options.maxFileBytes()
 	err = bulk.WalkFiles(ctx, root, func(name string, e fs.DirEntry) error {
 		info, err := e.Info()
 		switch {

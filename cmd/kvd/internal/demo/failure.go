@@ -128,7 +128,8 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 		return nil, nil, err
 	}
 	defer root.Close()
-	before, after = new(demoLoad), new(demoLoad)
+	before = new(demoLoad)
+	after = new(demoLoad)
 	refusedIncrements := d.counter.refused.Load()
 	var current atomic.Pointer[demoLoad]
 	current.Store(before)

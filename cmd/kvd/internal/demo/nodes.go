@@ -87,7 +87,8 @@ func (d *demo) startNodesOnce() error {
 	if err != nil {
 		return err
 	}
-	d.nodes, d.members = nil, nil
+	d.nodes = nil
+	d.members = nil
 	for i, addr := range addrs {
 		n := &demoNode{id: fmt.Sprintf("n%d", i+1), addr: addr}
 		n.data = filepath.Join(d.temp, n.id)
@@ -143,7 +144,8 @@ func (n *demoNode) forget() {
 	if direct := n.direct.Swap(nil); direct != nil {
 		_ = direct.Close() // this also fails its requests in flight
 	}
-	n.child, n.asker = nil, nil
+	n.child = nil
+	n.asker = nil
 }
 
 // FreePorts returns n unused UDP addresses on loopback. They are below the ephemeral range, so that

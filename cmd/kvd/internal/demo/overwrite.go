@@ -34,7 +34,8 @@ func (d *demo) overwrite(ctx context.Context) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
-	took, checked := time.Since(start), 0
+	took := time.Since(start)
+	checked := 0
 	d.deleted = map[string]bool{}
 	for i, ok := range isDeleted {
 		d.deleted[name(i)] = ok
@@ -53,7 +54,8 @@ func (d *demo) overwrite(ctx context.Context) error {
 // overwriteKey runs put, put, get, delete, get on a new key. It uses strict quorums, because a busy
 // machine can make a replica unresponsive, and a sloppy quorum may then miss the previous write.
 func overwriteKey(ctx context.Context, nodes *rotation, key string) error {
-	write, read := client.WriteOptions{Strict: true}, client.ReadOptions{Strict: true}
+	write := client.WriteOptions{Strict: true}
+	read := client.ReadOptions{Strict: true}
 	for _, value := range []string{"first", "second"} {
 		if _, err := nodes.next().Put(ctx, []byte(key), []byte(value), write); err != nil {
 			return fmt.Errorf("cannot write %s: %w", key, err)

@@ -19,7 +19,8 @@ import (
 // restartAndRepair restarts the killed nodes, one of them with an empty disk, and waits until they
 // have caught up.
 func (d *demo) restartAndRepair(ctx context.Context) error {
-	survivor, empty := d.nodes[1], d.nodes[3]
+	survivor := d.nodes[1]
+	empty := d.nodes[3]
 	if err := os.RemoveAll(empty.data); err != nil {
 		return err
 	}
@@ -72,7 +73,8 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 // awaitKeys waits until these nodes hold as many keys as they should, and returns those numbers.
 func (d *demo) awaitKeys(ctx context.Context, doing string,
 	nodes ...*demoNode) (map[*demoNode]int, error) {
-	due, all := map[*demoNode]int{}, 0
+	due := map[*demoNode]int{}
+	all := 0
 	for _, n := range nodes {
 		due[n] = d.keysOf(n)
 		all += due[n]
@@ -134,13 +136,15 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 	const maxWait = time.Minute
 	show := d.env.StartCounting(doing, int64(all))
 	defer show.Stop()
-	best, grown := 0, time.Now()
+	best := 0
+	grown := time.Now()
 	for {
 		// A node that has just started may not respond yet.
 		n, err := count()
 		if err == nil && n > best {
 			show.AddKeys(int64(n - best))
-			best, grown = n, time.Now()
+			best = n
+			grown = time.Now()
 		}
 		switch {
 		case err == nil && n >= all:
@@ -228,7 +232,8 @@ func AddCounters(ctx context.Context, admin string, wanted map[string]*int64) er
 		return err
 	}
 	defer resp.Body.Close()
-	lines, found := bufio.NewScanner(resp.Body), 0
+	lines := bufio.NewScanner(resp.Body)
+	found := 0
 	for lines.Scan() {
 		name, value, _ := strings.Cut(lines.Text(), " ")
 		if to := wanted[name]; to != nil {

@@ -21,7 +21,8 @@ func (d *demo) grow(ctx context.Context) error {
 	// add keys that have to move too.
 	const pause = 50 * time.Millisecond
 	_, during, err := d.runLoad(ctx, load{length: time.Second, pause: pause}, func() {
-		if joined, failed = d.join(ctx, "n6"); failed != nil {
+		joined, failed = d.join(ctx, "n6")
+		if failed != nil {
 			return
 		}
 		lost := d.nodes[2]
@@ -44,7 +45,8 @@ func (d *demo) grow(ctx context.Context) error {
 		display.Count(int64(d.keysOf(newcomers[0]))), display.Duration(joined),
 		display.Duration(replaced), during)
 	facts := during.facts()
-	facts["join_seconds"], facts["replace_seconds"] = joined.Seconds(), replaced.Seconds()
+	facts["join_seconds"] = joined.Seconds()
+	facts["replace_seconds"] = replaced.Seconds()
 	return d.figure("grow", facts)
 }
 

@@ -82,7 +82,8 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 	for i := range d.written {
 		c.pending[d.written[i].key] = &d.written[i]
 	}
-	if c.root, err = os.OpenRoot(d.source); err != nil {
+	c.root, err = os.OpenRoot(d.source)
+	if err != nil {
 		return nil, err
 	}
 	defer c.root.Close()
@@ -120,7 +121,8 @@ func (c *diskComparison) next() (more bool, err error) {
 	var key []byte
 	for _, x := range c.disks {
 		if x.more && (!more || bytes.Compare(x.it.Key(), key) < 0) {
-			key, more = x.it.Key(), true
+			key = x.it.Key()
+			more = true
 		}
 	}
 	if !more {

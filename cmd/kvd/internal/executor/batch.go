@@ -148,7 +148,8 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 		r.renewal.stop()
 		r.renewal = nil
 	}
-	batch, rest := jobs[:n], jobs[n:]
+	batch := jobs[:n]
+	rest = jobs[n:]
 	if err == nil && (!r.noteResults(batch) || !claim(batch)) {
 		return jobs
 	}
@@ -185,12 +186,15 @@ func (r *runner) choose(jobs []*job) []*job {
 // runJobs runs at least one job, and returns how many are part of the batch. An error concerns all
 // of those.
 func (r *runner) runJobs(jobs []*job) (n int, err error) {
-	began, results, noted := time.Now(), 0, 0
+	began := time.Now()
+	results := 0
+	noted := 0
 	for i, j := range jobs {
 		if i > 0 && j.state.Load() == abandonedJob { // during this batch; the next one drops it
 			return i, nil
 		}
-		checked, before := len(r.checked), time.Now()
+		checked := len(r.checked)
+		before := time.Now()
 		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster, r.holdsLevel)}
 		size := r.runJob(j)
 		if i == 0 && !r.isStandalone && r.needsSingleValues() {
@@ -219,7 +223,8 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 		if j.hasWritten && size <= maxNotedResult {
 			noted += size
 		}
-		if results += size; results > maxBatchResults || noted > maxNotedResults ||
+		results += size
+		if results > maxBatchResults || noted > maxNotedResults ||
 			time.Since(began) > maxBatchTime {
 			return i + 1, nil
 		}
@@ -229,7 +234,9 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 
 // runJob runs a job on the snapshot, and returns the size of its result.
 func (r *runner) runJob(j *job) (size int) {
-	r.bytes, r.last, r.maySpanKeys = 0, nil, r.isAtomic || j.mode&insists != 0
+	r.bytes = 0
+	r.last = nil
+	r.maySpanKeys = r.isAtomic || j.mode&insists != 0
 	r.isNoted = j.mode&isWriter != 0
 	if r.home == nil && len(j.keys) > 0 {
 		r.home = r.entryOf(j.keys[0])

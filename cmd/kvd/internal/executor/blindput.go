@@ -11,7 +11,8 @@ func (k *entry) isBlindPut() bool { return !k.isRead && k.next.Version > 0 }
 // putTogether sends blind puts as multi-key requests, and returns their errors as classified by
 // writeError.
 func (t *eachKey) putTogether(all []*entry) []error {
-	writes, errs := make([]client.Write, len(all)), make([]error, len(all))
+	writes := make([]client.Write, len(all))
+	errs := make([]error, len(all))
 	for i, k := range all {
 		writes[i] = client.Write{Key: k.key, Value: k.next.Value, Options: k.options()}
 	}

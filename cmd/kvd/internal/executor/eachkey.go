@@ -55,7 +55,8 @@ func (x *Executor) newEachKey(ctx context.Context, needs frontend.TxnOptions) *e
 func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptions) {
 	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, window: x.window, isOffline: true,
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
-	t.source, t.store = t, x.store
+	t.source = t
+	t.store = x.store
 }
 
 // connect allows reads, and starts the timeout. The caller must call close.
@@ -145,7 +146,8 @@ func (t *eachKey) reserveCommit() error {
 	if meter == nil || t.dry != nil {
 		return nil
 	}
-	computed, largest := 0, 0
+	computed := 0
+	largest := 0
 	for _, k := range t.writes {
 		if k.isRead {
 			computed += len(k.next.Value)
@@ -198,13 +200,15 @@ func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
 			k := t.entryOf(keys[i])
 			t.rememberValues(k, &all[i])
 			if t.readOptions.Detail {
-				k.hasRevision, k.revision = true, all[i].Revision
+				k.hasRevision = true
+				k.revision = all[i].Revision
 			}
 			for _, value := range all[i].All {
 				size += len(value)
 			}
 		}
-		keys, width = keys[len(all):], frontend.WidthAfter(size)
+		keys = keys[len(all):]
+		width = frontend.WidthAfter(size)
 		t.progressed()
 	}
 }
@@ -252,7 +256,8 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 		t.rememberValues(k, &v)
 	}
 	if withDetail && (len(v.All) == 0) == (k.was.Version == 0) {
-		k.hasRevision, k.revision = true, v.Revision
+		k.hasRevision = true
+		k.revision = v.Revision
 	}
 }
 
@@ -294,7 +299,8 @@ func (t *eachKey) peek(keys []*entry) {
 			for i, k := range keys[:n] {
 				t.remember(k, &r.Reads[i])
 			}
-			keys, t.hasPeeked = keys[n:], true
+			keys = keys[n:]
+			t.hasPeeked = true
 		}
 		if t.dry != nil {
 			t.progressed() // a dry run has no retries that the timeout would have to end
@@ -338,7 +344,9 @@ func clockOf(v *client.Values) int64 {
 
 func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	t.bytes -= len(k.was.Value)
-	k.isRead, k.context, k.was = true, v.Context, replication.Held{}
+	k.isRead = true
+	k.context = v.Context
+	k.was = replication.Held{}
 	_, k.isLinearizable = wire.VersionOf(v.Context)
 	if len(v.All) == 0 {
 		return
@@ -368,7 +376,8 @@ func (t *eachKey) commit() (err error) {
 			switch {
 			case k.isDone:
 			case errs[i] == nil:
-				k.isDone, t.hasWritten = true, true
+				k.isDone = true
+				t.hasWritten = true
 				t.progressed()
 			case t.isConflict(k, errs[i]):
 				conflict = errConflict

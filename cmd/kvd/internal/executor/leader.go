@@ -165,7 +165,8 @@ func (l *leader) take(name queueName, q *queue, jobs []*job) []*job {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	jobs = append(jobs, q.arrived...)
-	q.arrived, q.taken = nil, len(jobs)
+	q.arrived = nil
+	q.taken = len(jobs)
 	if len(jobs) == 0 {
 		delete(l.queues, name)
 	}

@@ -99,7 +99,9 @@ func decodeRequest(payload []byte) (r request, err error) {
 		for uint64(len(r.keys)) < count && d.Reason == "" {
 			r.keys = append(r.keys, d.Field())
 		}
-		if r.reads, r.command = int(reads), d.Rest; count == 0 || reads > count ||
+		r.reads = int(reads)
+		r.command = d.Rest
+		if count == 0 || reads > count ||
 			len(r.command) == 0 {
 			d.Fail("no key or no command")
 		}
@@ -150,7 +152,8 @@ func decodeResponse(response []byte) (id uint64, chunk []byte, err error) {
 	d := fields.Decoder{Rest: response}
 	switch d.Byte() {
 	case chunkResponse:
-		if id = d.Uvarint(); d.Reason == "" && (id == 0 || len(d.Rest) > 0) {
+		id = d.Uvarint()
+		if d.Reason == "" && (id == 0 || len(d.Rest) > 0) {
 			return id, d.Rest, nil
 		}
 	case sentinelResponse:

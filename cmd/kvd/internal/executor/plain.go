@@ -54,7 +54,9 @@ func (p *plainCommand) reset() {
 
 // prepare builds the request. It returns false unless it is a valid read, or a small blind put.
 func (p *plainCommand) prepare(index int) bool {
-	g, t, r := p.group, &p.txn, &p.request
+	g := p.group
+	t := &p.txn
+	r := &p.request
 	c := &g.commands[index]
 	p.index = index
 	p.key.key = c.Keys[0]
@@ -83,7 +85,8 @@ func (p *plainCommand) prepare(index int) bool {
 // receive records the response. It runs on a goroutine of the node, so it leaves the reply to the
 // connection.
 func (p *plainCommand) receive(h replication.Held, err error) {
-	g, isRead := p.group, p.txn.needs.IsReadOnly
+	g := p.group
+	isRead := p.txn.needs.IsReadOnly
 	if !isRead {
 		err = writeError(err)
 	}
@@ -132,7 +135,8 @@ func (p *plainCommand) tryFinish() bool {
 // have waited long for the other requests of its group. A read still gets another attempt then, but
 // a write does not, because its client may have given up.
 func (p *plainCommand) finish() error {
-	g, t := p.group, &p.txn
+	g := p.group
+	t := &p.txn
 	elapsed := time.Since(g.began)
 	left := frontend.StoreTimeout - elapsed
 	if t.needs.IsReadOnly {

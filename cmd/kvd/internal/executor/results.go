@@ -53,7 +53,8 @@ func (l *largeResults) fetch(id, offset uint64) []byte {
 	if offset >= uint64(len(data)) {
 		return appendFailure(nil, errResultLost)
 	}
-	if data = data[offset:]; len(data) > chunkBytes {
+	data = data[offset:]
+	if len(data) > chunkBytes {
 		return appendChunk(nil, id, data[:chunkBytes])
 	}
 	l.drop(id)

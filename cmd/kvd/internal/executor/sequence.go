@@ -31,7 +31,8 @@ type sequence struct {
 func (s *sequence) do(t frontend.Txn) error {
 	s.meter.Begin()
 	s.done = 0
-	began, replyBytes := time.Now(), 0
+	began := time.Now()
+	replyBytes := 0
 	for _, c := range s.commands {
 		c.Meter.Reservation = s.meter.Reservation
 		if err := c.Do(t); err != nil {
@@ -112,7 +113,8 @@ func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 	var request []byte
 	for _, i := range indexes {
 		c := &g.commands[i]
-		if keys = appendKeys(keys, c.Keys); len(keys) > maxKeys {
+		keys = appendKeys(keys, c.Keys)
+		if len(keys) > maxKeys {
 			break
 		}
 		request = c.Remote.AppendRequest(request[:0])

@@ -61,7 +61,11 @@ func newSnapshot(s frontend.Store, isStandalone bool) *snapshot {
 // beginBatch starts an attempt.
 func (t *snapshot) beginBatch(ctx context.Context, isAtomic bool, upcoming [][]byte) {
 	t.begin()
-	t.ctx, t.isAtomic, t.upcoming, t.width, t.home = ctx, isAtomic, upcoming, maxReadWidth, nil
+	t.ctx = ctx
+	t.isAtomic = isAtomic
+	t.upcoming = upcoming
+	t.width = maxReadWidth
+	t.home = nil
 	t.requests++ // nothing has been confirmed since the commands arrived
 	t.firstRequest = t.requests
 	if t.clock != 0 {
@@ -130,7 +134,8 @@ func (t *snapshot) withUpcoming(k *entry) []*entry {
 	seen := map[*entry]bool{k: true}
 	for _, key := range t.upcoming[:min(len(t.upcoming), t.width)] {
 		if next := t.entryOf(key); len(keys) < t.width && !next.isRead && !seen[next] {
-			keys, seen[next] = append(keys, next), true
+			keys = append(keys, next)
+			seen[next] = true
 		}
 	}
 	return keys
@@ -163,7 +168,8 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 	size := 0
 	err := t.store.ScanValues(t.ctx, prefix, frontend.PrefixEnd(prefix), 0, client.ReadOptions{},
 		func(key []byte, v client.Values) error {
-			if size += len(key) + len(v.All[0]); size > maxReadBytes {
+			size += len(key) + len(v.All[0])
+			if size > maxReadBytes {
 				return frontend.ErrTooLarge
 			}
 			if !visit(key) {
@@ -210,7 +216,8 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	for i, k := range keys {
 		t.remember(k, &r.Reads[i])
 		t.keptBytes += len(k.was.Value)
-		k.readAt, k.seenAt = t.requests, t.requests
+		k.readAt = t.requests
+		k.seenAt = t.requests
 	}
 	if hold {
 		t.held = append(t.held, keys...)
@@ -221,7 +228,8 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 // setClock also advances the clock of the batch. A value that was written after the batch began
 // would otherwise seem to have a longer TTL than it was given.
 func (t *snapshot) setClock(now time.Time) {
-	t.clock, t.clockTime = now.UnixMilli(), time.Now()
+	t.clock = now.UnixMilli()
+	t.clockTime = time.Now()
 	t.now = max(t.now, t.clock)
 }
 
@@ -268,7 +276,8 @@ func (t *snapshot) commit() error {
 			k.readAt = t.requests
 		}
 	}
-	t.held, t.isContended = nil, false
+	t.held = nil
+	t.isContended = false
 	return nil
 }
 

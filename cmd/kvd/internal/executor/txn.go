@@ -117,7 +117,9 @@ func (t *txn) begin() {
 		k.pending = pending{}
 	}
 	t.uncheck(0)
-	t.now, t.writes, t.last = 0, t.writes[:0], nil
+	t.now = 0
+	t.writes = t.writes[:0]
+	t.last = nil
 }
 
 // emptied returns a new transaction that takes over the buffers of t.
@@ -139,7 +141,8 @@ func (t *txn) uncheck(n int) {
 // run executes one command. If the command fails, its writes are discarded. A failed read is the
 // error, whatever do has made of the missing value.
 func (t *txn) run(do func(t frontend.Txn) error) error {
-	t.readErr, t.stepErr = nil, nil
+	t.readErr = nil
+	t.stepErr = nil
 	t.mark(stepStart)
 	t.mark(commandStart)
 	err := do(t)
@@ -228,13 +231,18 @@ func (t *txn) remember(k *entry, s *client.KeyState) {
 	if !s.Expires.IsZero() {
 		k.was.Expires = s.Expires.UnixMilli()
 	}
-	k.isRead, k.isLinearizable, k.hasRevision, k.revision = true, true, true, s.Revision
+	k.isRead = true
+	k.isLinearizable = true
+	k.hasRevision = true
+	k.revision = s.Revision
 }
 
 // forget makes the next access read the key again.
 func (t *txn) forget(k *entry) {
 	t.bytes -= len(k.was.Value)
-	k.isRead, k.hasRevision, k.was = false, false, replication.Held{}
+	k.isRead = false
+	k.hasRevision = false
+	k.was = replication.Held{}
 }
 
 func (t *txn) Get(key []byte) replication.Held {

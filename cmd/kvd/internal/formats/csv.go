@@ -53,13 +53,17 @@ func (r *rowReader) next() error {
 		return err
 	}
 	r.line = r.text.line
-	r.fields, r.quoted, r.wrong = r.fields[:0], r.quoted[:0], nil
-	r.bytes, r.ends = r.bytes[:0], r.ends[:0]
+	r.fields = r.fields[:0]
+	r.quoted = r.quoted[:0]
+	r.wrong = nil
+	r.bytes = r.bytes[:0]
+	r.ends = r.ends[:0]
 	isTooWide := false
 	for last := false; !last; {
 		if len(r.ends) == maxRowFields { // read on to the end of the row, reusing the last field
 			isTooWide = true
-			r.quoted, r.ends = r.quoted[:maxRowFields-1], r.ends[:maxRowFields-1]
+			r.quoted = r.quoted[:maxRowFields-1]
+			r.ends = r.ends[:maxRowFields-1]
 			r.bytes = r.bytes[:r.ends[len(r.ends)-1]]
 		}
 		r.quoted = append(r.quoted, false)
@@ -116,7 +120,8 @@ func (r *rowReader) field() (last bool, err error) {
 
 // inQuotes reads the rest of a field after its opening quote.
 func (r *rowReader) inQuotes() (last bool, err error) {
-	line, column := r.text.line, r.text.column-1
+	line := r.text.line
+	column := r.text.column - 1
 	for {
 		r.add(r.text.until(&quotedStops)...)
 		b, err := r.text.read()
@@ -169,7 +174,8 @@ func (r *rowReader) end(b byte, err error) (last bool, _ error) {
 
 // backslash handles a backslash that was just read, and the escape sequence that it may start.
 func (r *rowReader) backslash() {
-	line, column := r.text.line, r.text.column-1
+	line := r.text.line
+	column := r.text.column - 1
 	next, err := r.text.peek()
 	if r.escapes != "true" || err != nil {
 		if r.escapes == "" && err == nil && strings.IndexByte(`\"ntrN`, next) >= 0 {

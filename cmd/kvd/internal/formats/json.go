@@ -37,7 +37,8 @@ func (j *jsonReader) next() (Pair, error) {
 		case j.within == 0 && b != '{' && b != '[':
 			return Pair{}, j.broken("expected an object or an array")
 		case j.within == 0:
-			j.within, j.begun = b, false
+			j.within = b
+			j.begun = false
 			_, err = j.text.read()
 		case b == end:
 			j.within = 0
@@ -87,7 +88,8 @@ func (j *jsonReader) pair() (it Pair, err error) {
 			return it, err
 		}
 		if wrong == nil {
-			if it.Value, wrong = parseText(raw); wrong != nil {
+			it.Value, wrong = parseText(raw)
+			if wrong != nil {
 				wrong = fmt.Errorf("%s: %w", display.Abbreviate(it.Key), wrong)
 			}
 		}
@@ -151,7 +153,9 @@ func checkJSON(raw []byte) error {
 // the next call.
 func (j *jsonReader) value() ([]byte, error) {
 	j.raw = j.raw[:0]
-	depth, quoted, escaped := 0, false, false
+	depth := 0
+	quoted := false
+	escaped := false
 	for {
 		if quoted && !escaped {
 			j.add(j.text.until(&quotedStops)...)

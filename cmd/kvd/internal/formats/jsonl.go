@@ -17,7 +17,8 @@ func (j *jsonlReader) next() (Pair, error) {
 		return Pair{}, err
 	}
 	it := Pair{Line: j.lines.number}
-	if it.Key, it.Value, it.Expires, err = ParsePair(bytes.TrimSpace(line)); err != nil {
+	it.Key, it.Value, it.Expires, err = ParsePair(bytes.TrimSpace(line))
+	if err != nil {
 		return Pair{}, &pairError{line: it.Line, reason: err.Error()}
 	}
 	return it, nil

@@ -73,7 +73,8 @@ func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	var p pairFields
 	for rest := line[1:]; ; {
 		var name, raw []byte
-		if name, raw, rest = nextMember(rest); name == nil {
+		name, raw, rest = nextMember(rest)
+		if name == nil {
 			if key, value, err = p.pair(); err == nil {
 				end, err = p.end()
 			}
@@ -111,7 +112,8 @@ func nextMember(b []byte) (name, value, rest []byte) {
 		return nil, nil, nil
 	}
 	n := stringBytes(b)
-	name, b = b[:n], bytes.TrimLeft(b[n:], " \t\r\n:")
+	name = b[:n]
+	b = bytes.TrimLeft(b[n:], " \t\r\n:")
 	n = len(b)
 	if b[0] == '"' {
 		n = stringBytes(b)
@@ -218,7 +220,8 @@ func (p *pairFields) pair() (key, value []byte, err error) {
 	default:
 		key = p[fieldKey]
 	}
-	if value = p[fieldValue]; value == nil {
+	value = p[fieldValue]
+	if value == nil {
 		value = p[fieldValueBase64]
 	}
 	return key, value, nil

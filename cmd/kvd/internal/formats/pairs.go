@@ -58,7 +58,8 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 	if err != nil {
 		return nil, "", err
 	}
-	if form = o.Format; form == "" {
+	form = o.Format
+	if form == "" {
 		if form, err = detectFormat(name, r, o.table != (tableOptions{})); err != nil {
 			return nil, "", err
 		}
@@ -182,7 +183,8 @@ func detectObjectFormat(start []byte) string {
 func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) error,
 	skip func(place, reason string, failed bool)) error {
 	var before []*pairError // errors before the first pair
-	failures, found := 0, false
+	failures := 0
+	found := false
 	leaveOut := func(e *pairError) {
 		skip(Position(name, e.line, e.column), e.reason, !e.harmless)
 	}

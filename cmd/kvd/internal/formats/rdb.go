@@ -50,7 +50,8 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 		return nil, err
 	}
 	// The checksum comes first, because a corrupt length can make a record of the whole file.
-	if d.summary, err = rdb.Scan(ctx, in, nil); err == nil {
+	d.summary, err = rdb.Scan(ctx, in, nil)
+	if err == nil {
 		err = d.scan(ctx, func(r *rdb.Record) error {
 			if !r.IsSupported() {
 				d.omitted[r.Type]++
@@ -75,7 +76,8 @@ func (d *Dump) copyWhileReading(in io.Reader) (*bufio.Reader, error) {
 	if err != nil {
 		return nil, fmt.Errorf("copy %s to a temporary file: %w", d.name, err)
 	}
-	d.file, d.spool = spool, spool
+	d.file = spool
+	d.spool = spool
 	return bufio.NewReaderSize(io.TeeReader(in, spool), windowBytes), nil
 }
 

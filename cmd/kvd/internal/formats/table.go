@@ -82,9 +82,12 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
-	whole, possible, firstLine := err != nil, separators, 1
+	whole := err != nil
+	possible := separators
+	firstLine := 1
 	if said := separatorDirective.FindSubmatch(window); said != nil {
-		possible, firstLine = string(said[1]), 2
+		possible = string(said[1])
+		firstLine = 2
 		window = window[len(said[0]):]
 		_, _ = r.Discard(len(said[0])) // cannot fail after Peek
 	}
@@ -203,7 +206,9 @@ func (t *tableReader) isHeader() (bool, error) {
 				continue
 			}
 			found++
-			t.at[i], t.base64[i], t.header[i] = j, encoded, string(field)
+			t.at[i] = j
+			t.base64[i] = encoded
+			t.header[i] = string(field)
 		}
 		if found == 0 {
 			return false, nil

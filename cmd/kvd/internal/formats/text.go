@@ -179,7 +179,8 @@ func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, e
 	_, start, _ := d.Decoder.Transform(dst[:i], src, atEOF)
 	nDst, nSrc, _ = d.Decoder.Transform(dst[:i+len(replacement)], src, atEOF)
 	if string(src[start:nSrc]) != d.literal {
-		dst[i], nDst = 0xff, i+1
+		dst[i] = 0xff
+		nDst = i + 1
 	}
 	return nDst, nSrc, transform.ErrShortDst // the caller continues after this character
 }

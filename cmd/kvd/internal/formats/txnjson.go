@@ -126,7 +126,8 @@ func (e *txnEntry) set(d *json.Decoder, name string) error {
 // either returns the field at index text, or its base64 form, which follows it. It is nil if
 // neither is set.
 func (e *txnEntry) either(text int) ([]byte, error) {
-	plain, encoded := e.pairFields[text], e.pairFields[text+1]
+	plain := e.pairFields[text]
+	encoded := e.pairFields[text+1]
 	if plain != nil && encoded != nil {
 		return nil, fmt.Errorf("%s and %s cannot both be set", fieldNames[text], fieldNames[text+1])
 	}
@@ -153,7 +154,8 @@ func (e *txnEntry) flag(name string) (bool, error) {
 }
 
 func (e *txnEntry) check() (c client.Check, err error) {
-	if c.Key, err = e.key(); err != nil {
+	c.Key, err = e.key()
+	if err != nil {
 		return c, err
 	}
 	value, err := e.either(fieldValue)
@@ -190,24 +192,29 @@ func (e *txnEntry) check() (c client.Check, err error) {
 }
 
 func (e *txnEntry) write() (w client.TxnWrite, err error) {
-	if w.Key, err = e.key(); err != nil {
+	w.Key, err = e.key()
+	if err != nil {
 		return w, err
 	}
-	if w.Value, err = e.either(fieldValue); err != nil {
+	w.Value, err = e.either(fieldValue)
+	if err != nil {
 		return w, err
 	}
-	if w.Delete, err = e.flag("delete"); err != nil {
+	w.Delete, err = e.flag("delete")
+	if err != nil {
 		return w, err
 	}
 	if w.Delete == (w.Value != nil) {
 		return w, errors.New(`a write needs exactly one of value, value_b64 and "delete": true`)
 	}
 	if text, isSet := e.scalars["ttl"]; isSet {
-		if w.TTL, err = frontend.ParseLifetime(text); err != nil {
+		w.TTL, err = frontend.ParseLifetime(text)
+		if err != nil {
 			return w, fmt.Errorf("ttl %w", err)
 		}
 	}
-	if w.Expires, err = e.end(); err == nil && w.Expires.IsZero() &&
+	w.Expires, err = e.end()
+	if err == nil && w.Expires.IsZero() &&
 		e.pairFields[fieldExpires] != nil { // the zero time would mean never
 		err = errors.New("expires must be in the future")
 	}
@@ -235,11 +242,14 @@ type KeyStateJSON struct {
 // check that was not met.
 func MakeTxnResultJSON(t client.Txn, r client.TxnResult, err error) (j TxnResultJSON, ok bool) {
 	if unmet, isUnmet := errors.AsType[*client.CheckError](err); isUnmet {
-		j.Error, j.FailedCheck, r = unmet.Error(), &unmet.Index, unmet.TxnResult
+		j.Error = unmet.Error()
+		j.FailedCheck = &unmet.Index
+		r = unmet.TxnResult
 	} else if err != nil {
 		return j, false
 	}
-	j.Reads, j.Writes = []KeyStateJSON{}, []KeyStateJSON{}
+	j.Reads = []KeyStateJSON{}
+	j.Writes = []KeyStateJSON{}
 	for i, s := range r.Reads {
 		j.Reads = append(j.Reads, keyStateJSON(t.Reads[i], s, s.Version > 0))
 	}

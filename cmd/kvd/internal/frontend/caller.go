@@ -100,16 +100,19 @@ func (c *Caller) open(addr string, state *tls.ConnectionState) {
 
 // LogOut forgets the token or the shared secret. A certificate remains valid.
 func (c *Caller) LogOut() {
-	c.hasSecret, c.wasAuthenticated = false, false
+	c.hasSecret = false
+	c.wasAuthenticated = false
 	c.useCertificate()
 }
 
 func (c *Caller) useCertificate() {
-	guard, credentials := c.auth.Guard, c.certificate
+	guard := c.auth.Guard
+	credentials := c.certificate
 	c.hasUnknownCertificate = false
 	if credentials.Certificate != "" && !credentials.Node && guard.Enabled() {
 		if _, isUser := guard.Policy().User(credentials.Certificate); !isUser {
-			c.hasUnknownCertificate, credentials = true, access.Credentials{}
+			c.hasUnknownCertificate = true
+			credentials = access.Credentials{}
 		}
 	}
 	c.session, _ = guard.Login(c.protocol, c.addr, credentials) // a failed session refuses all
@@ -167,7 +170,8 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 	switch isEnabled := guard.Enabled(); {
 	case secret == "": // the Guard would take it for an anonymous login
 	case !isEnabled && c.secret != "":
-		want, got := sha256.Sum256([]byte(c.secret)), sha256.Sum256([]byte(secret))
+		want := sha256.Sum256([]byte(c.secret))
+		got := sha256.Sum256([]byte(secret))
 		if subtle.ConstantTimeCompare(want[:], got[:]) == 1 && (user == "" || user == DefaultUser) {
 			c.hasSecret = true
 			return 0, nil
@@ -177,7 +181,8 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 		if refusal, ok := errors.AsType[*access.LoginError](err); ok {
 			return refusal.Delay, err
 		}
-		c.session, c.hasUnknownCertificate = session, false
+		c.session = session
+		c.hasUnknownCertificate = false
 		c.account.SetUser(c.Name())
 		return 0, nil
 	}

@@ -59,7 +59,10 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	}
 	c := queuedCalls.Get().(*queuedCall)
 	defer c.recycle()
-	c.encoded, c.Deadline, c.Lease, c.dst = req, deadline, lease, dst
+	c.encoded = req
+	c.Deadline = deadline
+	c.Lease = lease
+	c.dst = dst
 	if kind == wire.KindWrite {
 		c.Writer = abandon.ConnOf(ctx)
 	}
@@ -103,6 +106,10 @@ func (c *queuedCall) keep(response []byte) {
 }
 
 func (c *queuedCall) recycle() {
-	c.encoded, c.Lease, c.Writer, c.dst, c.response = nil, nil, nil, nil, nil
+	c.encoded = nil
+	c.Lease = nil
+	c.Writer = nil
+	c.dst = nil
+	c.response = nil
 	queuedCalls.Put(c)
 }

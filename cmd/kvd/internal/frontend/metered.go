@@ -34,7 +34,8 @@ func (t *Metered) Get(key []byte) replication.Held {
 // Peek implements Txn.
 func (t *Metered) Peek(keys ...[]byte) []replication.Held {
 	states := t.Txn.Peek(keys...)
-	size, hasGrown := 0, t.hasGrown()
+	size := 0
+	hasGrown := t.hasGrown()
 	for i := range states {
 		size += t.cost(keys[i], states[i].Value, hasGrown)
 	}

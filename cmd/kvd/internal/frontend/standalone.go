@@ -44,7 +44,8 @@ func (a standaloneStore) Start(requests []*Request) {
 		}
 		var isDone bool
 		req = r.Op.AppendTo(req[:0])
-		if resp, isDone = a.node.TryCall(req, resp[:0]); isDone {
+		resp, isDone = a.node.TryCall(req, resp[:0])
+		if isDone {
 			r.receive(resp)
 		} else {
 			r.Done(replication.Held{}, client.ErrOverloaded)

@@ -21,7 +21,8 @@ func ParseLifetime(s string) (time.Duration, error) {
 		if most := math.MaxInt64 / int64(size); n > most {
 			return 0, fmt.Errorf("must be at most %d%s", most, unit)
 		}
-		d, err = time.Duration(max(n, 0))*size, nil
+		d = time.Duration(max(n, 0)) * size
+		err = nil
 	}
 	switch {
 	case err != nil:

@@ -34,7 +34,8 @@ func TypeOf(value []byte) (kind byte, flags uint32, content []byte) {
 	if len(value) <= len(typeMagic) || !bytes.HasPrefix(value, typeMagic) {
 		return TextType, 0, value
 	}
-	kind, content = value[len(typeMagic)], value[len(typeMagic)+1:]
+	kind = value[len(typeMagic)]
+	content = value[len(typeMagic)+1:]
 	if kind == flaggedType && len(content) >= flagsBytes {
 		return TextType, binary.BigEndian.Uint32(content), content[flagsBytes:]
 	}

@@ -89,7 +89,8 @@ func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
 // Take takes a part of the window for a step.
 func (w *Window) Take(part int) {
 	used := w.used.Add(int64(part))
-	isBusy, wasBusy := used >= burstPart, used-int64(part) >= burstPart
+	isBusy := used >= burstPart
+	wasBusy := used-int64(part) >= burstPart
 	switch {
 	case wasBusy && !isBusy:
 		w.burstEnd.Store(int64(time.Since(w.created) + burstGap))
@@ -115,7 +116,8 @@ func (w *Window) Release(part int, took time.Duration) {
 // growth fades as the steps approach slowStep, so that it does not overshoot. A lost update only
 // delays the change.
 func (w *Window) adapt(part int, took time.Duration) {
-	n, withheld := int64(part), w.withheld.Load()
+	n := int64(part)
+	withheld := w.withheld.Load()
 	switch {
 	case took >= slowStep && w.used.Load() >= w.size()*7/8:
 		w.withheld.Store(min(withheld+n, maxWithheld))

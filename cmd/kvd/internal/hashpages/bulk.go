@@ -112,7 +112,8 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 	f := fetcher{fetch: fetch}
 	var current root
 	for cursor, attempt := uint64(0), 0; ; {
-		if held = f.Peek(key)[0]; f.err != nil || !IsRoot(held.Value) {
+		held = f.Peek(key)[0]
+		if f.err != nil || !IsRoot(held.Value) {
 			return nil, held, f.err
 		}
 		r, err := decodeRoot(held.Value)
@@ -120,7 +121,9 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 			return nil, held, err
 		}
 		if r.id != current.id {
-			current, fields, cursor = r, nil, 0
+			current = r
+			fields = nil
+			cursor = 0
 		}
 		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
 		attempt++
@@ -131,7 +134,8 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 		if err != nil || next == 0 {
 			return fields, held, err
 		}
-		cursor, attempt = next, 0
+		cursor = next
+		attempt = 0
 	}
 }
 
@@ -215,7 +219,8 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 	if err != nil {
 		return err
 	}
-	f, held := fetcher{fetch: fetch}, replication.Held{Value: rootValue, Version: 1}
+	f := fetcher{fetch: fetch}
+	held := replication.Held{Value: rootValue, Version: 1}
 	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {
 		t := openTree(openTable(&f, c.Key, r)) // a new one, which has no nodes in memory
 		if _, err := t.collect(between(from, from+bulkCount)); err != nil {
@@ -229,7 +234,8 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 		}
 		r.fields -= int64(len(found))
 		r.totalBytes -= singleBytes(found)
-		if cursor = next; cursor == 0 {
+		cursor = next
+		if cursor == 0 {
 			break
 		}
 	}

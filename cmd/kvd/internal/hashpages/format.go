@@ -95,10 +95,12 @@ func decodeSingle(b []byte) (fields []Field, err error) {
 	for len(b) > 0 {
 		var f Field
 		var ok bool
-		if f.Name, b, ok = cutField(b); !ok {
+		f.Name, b, ok = cutField(b)
+		if !ok {
 			return nil, ErrCorrupt
 		}
-		if f.Value, b, ok = cutField(b); !ok {
+		f.Value, b, ok = cutField(b)
+		if !ok {
 			return nil, ErrCorrupt
 		}
 		fields = append(fields, f)
@@ -184,9 +186,12 @@ func decodeRoot(value []byte) (r root, err error) {
 	if err != nil || len(b) != rootBodyBytes || b[0] != formatVersion {
 		return root{}, ErrCorrupt
 	}
-	r.id, r.seed, r.pages = ID(b[1:]), [16]byte(b[17:]), binary.BigEndian.Uint32(b[33:])
+	r.id = ID(b[1:])
+	r.seed = [16]byte(b[17:])
+	r.pages = binary.BigEndian.Uint32(b[33:])
 	for i, n := range [...]*int64{&r.fields, &r.pageBytes, &r.totalBytes, &r.lastBlob} {
-		if *n = int64(binary.BigEndian.Uint64(b[37+8*i:])); *n < 0 || *n > math.MaxInt64/4 {
+		*n = int64(binary.BigEndian.Uint64(b[37+8*i:]))
+		if *n < 0 || *n > math.MaxInt64/4 {
 			return root{}, ErrCorrupt
 		}
 	}
@@ -278,14 +283,17 @@ func cutItem(b []byte) (it item, rest []byte, ok bool) {
 	if n <= 0 || size > math.MaxInt32 {
 		return item{}, nil, false
 	}
-	it.size, b = int(size), b[n:]
+	it.size = int(size)
+	b = b[n:]
 	end := it.size
 	if it.size > maxInlineBytes {
 		blob, n := binary.Uvarint(b)
 		if n <= 0 || blob == 0 || blob > math.MaxInt64 {
 			return item{}, nil, false
 		}
-		it.blob, b, end = int64(blob), b[n:], len(digest{})
+		it.blob = int64(blob)
+		b = b[n:]
+		end = len(digest{})
 	}
 	if end > len(b) {
 		return item{}, nil, false
@@ -341,10 +349,12 @@ func decodeEntries(dst []entry, b []byte) ([]entry, error) {
 	for len(b) > 0 {
 		var e entry
 		var ok bool
-		if e.name, b, ok = cutItem(b); !ok {
+		e.name, b, ok = cutItem(b)
+		if !ok {
 			return nil, ErrCorrupt
 		}
-		if e.value, b, ok = cutItem(b); !ok {
+		e.value, b, ok = cutItem(b)
+		if !ok {
 			return nil, ErrCorrupt
 		}
 		dst = append(dst, e)

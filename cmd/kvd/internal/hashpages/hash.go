@@ -85,13 +85,16 @@ func Open(t frontend.Txn, kind Kind, key []byte) (Hash, error) {
 }
 
 func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, err error) {
-	h.kind, h.key, h.expiry.At = kind, key, held.Expires
+	h.kind = kind
+	h.key = key
+	h.expiry.At = held.Expires
 	switch content, hasKind := bytes.CutPrefix(held.Value, headers[kind]); {
 	case held.Version == 0:
 	case !hasKind:
 		err = ErrType
 	case !IsRoot(held.Value):
-		if h.fields, err = decodeSingle(content); err == nil {
+		h.fields, err = decodeSingle(content)
+		if err == nil {
 			err = reserve(from, cap(h.fields)*fieldBytes)
 		}
 	default:
@@ -148,7 +151,8 @@ func (h *Hash) finder(lookups int) (find func(name []byte) int, index map[string
 
 // Values returns the values of fields, with nil for those that do not exist.
 func (h *Hash) Values(names [][]byte) ([][]byte, error) {
-	values, t := make([][]byte, len(names)), h.table
+	values := make([][]byte, len(names))
+	t := h.table
 	if t == nil {
 		find, _ := h.finder(len(names))
 		for i, name := range names {
@@ -166,7 +170,8 @@ func (h *Hash) Values(names [][]byte) ([][]byte, error) {
 	var places []int
 	for i, n := range loaded {
 		if p, at := t.find(n); at >= 0 {
-			items, places = append(items, &p.entries[at].value), append(places, i)
+			items = append(items, &p.entries[at].value)
+			places = append(places, i)
 		}
 	}
 	if err := t.loadBlobs(slices.Clone(items)); err != nil {

@@ -100,7 +100,8 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 			n++
 		}
 		edits = append(edits, edit{ranks[0], ranks[0], links[:n]})
-		ranks, links = ranks[n:], links[n:]
+		ranks = ranks[n:]
+		links = links[n:]
 	}
 	return t.apply(edits...)
 }
@@ -117,10 +118,12 @@ func (t *tree) removeRange(from, to int) error {
 	}
 	below, above := math.NaN(), math.NaN() // the scores of the neighbors that remain
 	if from > 0 {
-		below, links = links[0].score, links[1:]
+		below = links[0].score
+		links = links[1:]
 	}
 	if n := to - from; len(links) > n {
-		above, links = links[n].score, links[:n]
+		above = links[n].score
+		links = links[:n]
 	}
 	var tied, covered []*link // a range tombstone cannot separate members with equal scores
 	for _, l := range links {

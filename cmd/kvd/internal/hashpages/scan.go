@@ -178,7 +178,8 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 		return int64(e.name.size)
 	}
 	var entries []*entry
-	size, end := int64(0), from
+	size := int64(0)
+	end := from
 	for _, number := range numbers {
 		found := t.cache[number].appendTo(nil)
 		start, pageEnd := t.rangeOf(number)
@@ -190,7 +191,9 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 			pageSize += sizeOf(e)
 		}
 		if size+pageSize <= maxScanBytes {
-			entries, size, end = append(entries, found...), size+pageSize, pageEnd
+			entries = append(entries, found...)
+			size += pageSize
+			end = pageEnd
 			continue
 		}
 		slices.SortFunc(found, func(a, b *entry) int {
@@ -249,7 +252,8 @@ func (t *table) sample(n int, isDistinct bool) (picked []*entry, err error) {
 		for _, number := range numbers {
 			if entries := t.cache[number].entries; len(entries) > 0 {
 				if e := &entries[rand.IntN(len(entries))]; !isPicked[e] {
-					picked, isPicked[e] = append(picked, e), isDistinct
+					picked = append(picked, e)
+					isPicked[e] = isDistinct
 				}
 			}
 		}

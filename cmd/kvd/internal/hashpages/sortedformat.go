@@ -17,7 +17,8 @@ func scoreOf(b []byte) float64 { return math.Float64frombits(binary.LittleEndian
 
 // ScoreFields returns members as the fields of a hash of SortedKind.
 func ScoreFields(members []collection.Member) []Field {
-	all, scores := make([]Field, len(members)), make([]byte, 0, scoreBytes*len(members))
+	all := make([]Field, len(members))
+	scores := make([]byte, 0, scoreBytes*len(members))
 	for i, m := range members {
 		scores = collection.AppendScore(scores, m.Score)
 		all[i] = Field{m.Name, scores[i*scoreBytes:]}
@@ -94,7 +95,8 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 		if child == topNode || child > uint64(r.lastBlob) || count == 0 || count > math.MaxInt32 {
 			return nil, ErrCorrupt
 		}
-		n.links[i].child, n.links[i].count = int64(child), int(count)
+		n.links[i].child = int64(child)
+		n.links[i].count = int(count)
 	}
 	if len(d.Rest) > 0 {
 		return nil, ErrCorrupt

@@ -223,7 +223,8 @@ func (z *SortedSet) Apply(changes []collection.Change) error {
 	case z.tree == nil:
 		z.single.Replace(removed, added)
 	case len(gone) == z.Len():
-		z.tree, z.single.Members = nil, added
+		z.tree = nil
+		z.single.Members = added
 	default:
 		z.failure = z.tree.replaceMembers(removed, added, gone)
 	}

@@ -227,7 +227,8 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 		if err != nil {
 			return false, err
 		}
-		o.keepUntil, hasMore = sweeping, len(parts) == sweepBatch
+		o.keepUntil = sweeping
+		hasMore = len(parts) == sweepBatch
 	}
 	isLast := o.keepUntil == sweeping && !hasMore
 	txn.Writes = []client.TxnWrite{{Key: key, Delete: isLast}}

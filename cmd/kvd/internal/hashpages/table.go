@@ -260,7 +260,8 @@ func (t *table) loadNames(data [][]byte, others []uint32) ([]name, error) {
 
 // find returns the page of a name, which must be loaded, and its index there or -1.
 func (t *table) find(n name) (*page, int) {
-	p, stored := t.cache[t.pageAt(n.digest.position())], n.data
+	p := t.cache[t.pageAt(n.digest.position())]
+	stored := n.data
 	if len(n.data) > maxInlineBytes {
 		stored = n.digest[:]
 	}
@@ -286,7 +287,8 @@ func (t *table) replace(it *item, data []byte) {
 		it.blob = t.lastBlob
 	}
 	sum := t.digestOf(data)
-	it.data, it.size = sum[:], len(data)
+	it.data = sum[:]
+	it.size = len(data)
 	t.writeBlob(it.blob, data)
 }
 
@@ -307,7 +309,8 @@ func (t *table) put(n name, value []byte) {
 	if i >= 0 {
 		t.account(&p.entries[i], -1)
 	} else {
-		i, p.entries = len(p.entries), append(p.entries, entry{})
+		i = len(p.entries)
+		p.entries = append(p.entries, entry{})
 		t.replace(&p.entries[i].name, n.data)
 	}
 	t.replace(&p.entries[i].value, value)
@@ -324,7 +327,8 @@ func (t *table) remove(n name) {
 	t.account(e, -1)
 	t.replace(&e.name, nil)
 	t.replace(&e.value, nil)
-	p.entries, p.isDirty = slices.Delete(p.entries, i, i+1), true
+	p.entries = slices.Delete(p.entries, i, i+1)
+	p.isDirty = true
 }
 
 // removeNames removes the fields that exist among names.
@@ -390,7 +394,8 @@ func (t *table) neededFor(pages uint32) (numbers []uint32) {
 func (t *table) resize(pages uint32) {
 	for t.pages < pages {
 		number := t.pages
-		parent, child := t.cache[parentOf(number)], &page{isDirty: true}
+		parent := t.cache[parentOf(number)]
+		child := &page{isDirty: true}
 		t.pages++
 		parent.entries = slices.DeleteFunc(parent.entries, func(e entry) bool {
 			moves := t.pageAt(t.positionOf(&e)) == number
@@ -399,12 +404,14 @@ func (t *table) resize(pages uint32) {
 			}
 			return moves
 		})
-		t.cache[number], parent.isDirty = child, true
+		t.cache[number] = child
+		parent.isDirty = true
 	}
 	for t.pages > pages {
 		t.pages--
 		parent := t.cache[parentOf(t.pages)]
-		parent.entries, parent.isDirty = append(parent.entries, t.cache[t.pages].entries...), true
+		parent.entries = append(parent.entries, t.cache[t.pages].entries...)
+		parent.isDirty = true
 		delete(t.cache, t.pages)
 	}
 }
@@ -431,7 +438,8 @@ func (t *table) flush(write func(key, value []byte)) {
 	for _, number := range slices.Compact(t.dirtyBlobs) {
 		write(partKey(t.ownerKey, blobLetter, number), t.blobs[number])
 	}
-	t.storedPages, t.dirtyBlobs = t.pages, nil
+	t.storedPages = t.pages
+	t.dirtyBlobs = nil
 }
 
 // flushTo is flush for a transaction.
@@ -454,6 +462,7 @@ func (t *table) dissolve() ([]Field, error) {
 	for _, number := range slices.Collect(maps.Keys(t.blobs)) {
 		t.writeBlob(number, nil)
 	}
-	t.pages, t.cache = 0, nil
+	t.pages = 0
+	t.cache = nil
 	return fields, nil
 }

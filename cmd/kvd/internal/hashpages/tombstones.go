@@ -76,7 +76,8 @@ func (t *table) addTombstone(members []*link) {
 // purge continues the current round. Splits and merges cannot make it miss an entry, because they
 // rewrite both of their pages.
 func (t *table) purge() error {
-	s, pages := &t.removed, uint32(purgedPages)
+	s := &t.removed
+	pages := uint32(purgedPages)
 	if len(s.ranges) == 0 {
 		return nil
 	}
@@ -84,7 +85,8 @@ func (t *table) purge() error {
 		pages = minTombstoneMembers
 	}
 	if s.purging == 0 {
-		s.purging, s.pagesLeft = uint64(len(s.ranges)), uint64(t.pages)
+		s.purging = uint64(len(s.ranges))
+		s.pagesLeft = uint64(t.pages)
 	}
 	end := uint32(min(s.pagesLeft, uint64(t.pages)))
 	first := end - min(pages, end)

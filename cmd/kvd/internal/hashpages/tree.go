@@ -105,7 +105,8 @@ func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) (
 				err = cmp.Or(err, failure)
 				return !isBefore
 			})
-			if height = parent.height; height == 0 {
+			height = parent.height
+			if height == 0 {
 				ranks = append(ranks, level[i].first+at)
 				continue
 			}
@@ -136,7 +137,8 @@ func (t *tree) collect(isWanted selection) (found []*link, err error) {
 		}
 		var next []branch
 		for _, b := range level {
-			n, rank := t.nodes[b.number], b.first
+			n := t.nodes[b.number]
+			rank := b.first
 			height = n.height
 			for i := range n.links {
 				l := &n.links[i]
@@ -189,7 +191,8 @@ func (t *tree) apply(edits ...edit) error {
 
 // splice changes leaves and counts, but not the shape of the tree. The ranks are relative to n.
 func (t *tree) splice(n *node, e edit) {
-	n.isDirty, n.needsBalance = true, true
+	n.isDirty = true
+	n.needsBalance = true
 	if n.height == 0 {
 		n.links = slices.Replace(n.links, e.from, e.to, e.inserted...)
 		return

@@ -16,10 +16,14 @@ func NewMemoryCgroup(t testing.TB, bytes int64) (string, error) {
 	if err != nil {
 		return "", err
 	}
-	root, limit, swap := "/sys/fs/cgroup/memory", "memory.limit_in_bytes", "memory.swappiness"
+	root := "/sys/fs/cgroup/memory"
+	limit := "memory.limit_in_bytes"
+	swap := "memory.swappiness"
 	path := regexp.MustCompile(`(?m)^\d+:memory:(.*)$`).FindSubmatch(own)
 	if path == nil {
-		root, limit, swap = "/sys/fs/cgroup", "memory.max", "memory.swap.max"
+		root = "/sys/fs/cgroup"
+		limit = "memory.max"
+		swap = "memory.swap.max"
 		path = regexp.MustCompile(`(?m)^0::(.*)$`).FindSubmatch(own)
 	}
 	if path == nil {

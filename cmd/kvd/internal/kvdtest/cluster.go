@@ -56,7 +56,8 @@ func NewCluster(t testing.TB) *Cluster {
 	t.Helper()
 	c := NewStandalone(t)
 	var err error
-	if c.Authority, err = netquic.CreateAuthority(c.TLS()); err != nil {
+	c.Authority, err = netquic.CreateAuthority(c.TLS())
+	if err != nil {
 		t.Fatal(err)
 	}
 	return c
@@ -120,7 +121,10 @@ func (c *Cluster) Start(m *Member, flags ...string) error {
 		return fmt.Errorf("%s: %w", m.ID, err)
 	}
 	exited := make(chan struct{})
-	m.Ready, m.PID, m.Exited, m.process = n.Ready, n.Cmd.Process.Pid, exited, n.Cmd.Process
+	m.Ready = n.Ready
+	m.PID = n.Cmd.Process.Pid
+	m.Exited = exited
+	m.process = n.Cmd.Process
 	go func() {
 		m.Exit = n.Cmd.Wait()
 		close(exited)

@@ -143,7 +143,8 @@ func scriptStopNode(ts *testscript.TestScript, neg bool, args []string) {
 	n := nodes.get(ts.Getenv("WORK"))
 	if len(args) > 0 {
 		if m := nodes.get(ts.Getenv("WORK") + "/" + args[0]); m != nil {
-			n, args = m, args[1:]
+			n = m
+			args = args[1:]
 		}
 	}
 	signal := syscall.SIGTERM

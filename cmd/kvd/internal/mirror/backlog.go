@@ -85,11 +85,13 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 	e.tag = t.tag
 	e.isInDoubt = e.isInDoubt || t.isInDoubt || errors.Is(t.err, client.ErrInDoubt)
 	if errors.Is(t.err, postponed{}) {
-		e.retryAt, e.err = now, nil
+		e.retryAt = now
+		e.err = nil
 		return
 	}
 	e.pause = min(max(2*e.pause, firstRetryPause), lastRetryPause)
-	e.retryAt, e.err = now.Add(e.pause), t.err
+	e.retryAt = now.Add(e.pause)
+	e.err = t.err
 }
 
 func (b *backlog) needsRetry(t *task) bool { return b.retries[string(t.key)] != nil }
@@ -145,7 +147,8 @@ func (b *backlog) limit(applied *position) *position {
 
 // problem describes the failures, with the error of the first key in sort order, or returns nil.
 func (b *backlog) problem() error {
-	first, failed := "", 0
+	first := ""
+	failed := 0
 	for key, e := range b.entries {
 		if e.err == nil {
 			continue

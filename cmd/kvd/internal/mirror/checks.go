@@ -30,7 +30,8 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	}
 	r, err := loadRecord(ctx, m.target, m.name)
 	if errors.Is(err, errNoRecord) {
-		r, err = fresh, m.checkTargetIsEmpty(ctx)
+		r = fresh
+		err = m.checkTargetIsEmpty(ctx)
 	}
 	if err != nil {
 		return nil, err
@@ -61,11 +62,15 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 		return nil, err
 	}
 	if r.Source != fresh.Source || r.Target != fresh.Target {
-		r.Source, r.Target = fresh.Source, fresh.Target
-		r.SourceCursor, r.TargetCursor = nil, nil
-		r.CompleteAt, r.IsCopying = time.Time{}, true
+		r.Source = fresh.Source
+		r.Target = fresh.Target
+		r.SourceCursor = nil
+		r.TargetCursor = nil
+		r.CompleteAt = time.Time{}
+		r.IsCopying = true
 	}
-	r.Problem, r.IsStopped = "", false
+	r.Problem = ""
+	r.IsStopped = false
 	m.metrics.setRecord(r)
 	return r, r.save(ctx, m.target)
 }
@@ -73,10 +78,12 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 // checkSides checks that the sides can be compared, and returns the record of a new mirror.
 func (m *mirror) checkSides(ctx context.Context) (r *record, err error) {
 	r = &record{Format: recordFormat, Name: m.name, Prefix: m.prefix, IsCopying: true}
-	if r.Source, err = m.source.identify(ctx, m.prefix); err != nil {
+	r.Source, err = m.source.identify(ctx, m.prefix)
+	if err != nil {
 		return nil, err
 	}
-	if r.Target, err = m.target.identify(ctx, m.prefix); err != nil {
+	r.Target, err = m.target.identify(ctx, m.prefix)
+	if err != nil {
 		return nil, err
 	}
 	if r.Source == r.Target {

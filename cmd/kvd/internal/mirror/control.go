@@ -45,7 +45,8 @@ func (r *record) noteFullDisks(ctx context.Context, target side) {
 func (r *record) validate(ctx context.Context, target side) error {
 	identity, err := target.identify(ctx, r.Prefix)
 	if identity != r.Target {
-		r.CompleteAt, r.IsCopying = time.Time{}, true
+		r.CompleteAt = time.Time{}
+		r.IsCopying = true
 	}
 	return err
 }
@@ -94,7 +95,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		return r, err
 	}
 	if r.isPromoted() {
-		if r.Problem, err = raiseVersions(ctx, target, r); err != nil && !force {
+		r.Problem, err = raiseVersions(ctx, target, r)
+		if err != nil && !force {
 			return nil, err
 		}
 		return r, r.save(ctx, target)
@@ -139,7 +141,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		_ = last.validate(ctx, target) // a failure leaves the time unknown
 	}
 	r = last
-	r.PromotedAt, r.Problem = time.Now(), problem
+	r.PromotedAt = time.Now()
+	r.Problem = problem
 	if err := r.save(ctx, target); err != nil {
 		return nil, fmt.Errorf("%w; only this step of the promotion remains, so correct the cause "+
 			"and repeat the command", err)

@@ -72,7 +72,8 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 		case b.unknown.errorFor(e.Key) != nil: // the task must read the key again
 			c.cache.forget(e.Key)
 		case b.from == c.source:
-			t.source, t.eventAt = &e.Values, b.requestedAt
+			t.source = &e.Values
+			t.eventAt = b.requestedAt
 			c.remember(t)
 		}
 		tasks = append(tasks, t)
@@ -101,7 +102,8 @@ func (c *copier) run(ctx context.Context, tasks []*task) {
 	c.read(ctx, tasks)
 	for _, t := range filter(tasks, func(t *task) bool { return t.source != nil }) {
 		if want, isEqual := compare(*t.source, t.target); !isEqual {
-			t.want, t.differs = want, true
+			t.want = want
+			t.differs = true
 		}
 	}
 	c.writeKeys(ctx, differing(tasks))

@@ -63,7 +63,8 @@ func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
 	case err != nil:
 		return nil, fmt.Errorf("read the change feed of the source: %w", err)
 	case !began.Before(g.checkedAt):
-		g.baseline, g.checkedAt = next, began
+		g.baseline = next
+		g.checkedAt = began
 	}
 	return unknown, g.err
 }

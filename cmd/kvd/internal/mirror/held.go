@@ -118,7 +118,8 @@ func (h *heldTags) add(t *task) {
 	h.bytes += t.heldBytes()
 	if old := h.byKey[string(t.key)]; old != nil {
 		h.bytes -= old.heldBytes()
-		old.source, old.target = t.source, t.target
+		old.source = t.source
+		old.target = t.target
 		old.isInDoubt = old.isInDoubt || t.isInDoubt
 		h.touch(old.tag)
 		return

@@ -54,7 +54,8 @@ func (t *task) addsCollection() bool {
 // target's sweeper removes such parts once they have no root.
 func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 	if c.roots == nil || c.bytes > cacheBytes {
-		c.roots, c.bytes = map[string][]byte{}, 0
+		c.roots = map[string][]byte{}
+		c.bytes = 0
 	}
 	c.learn(tasks)
 	unknown := map[string]*task{}

@@ -28,11 +28,13 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 		return nil, true
 	}
 	// The checks of equal keys detect a second process that has changed only those.
-	if txns = divide(tasks); len(txns) == 1 {
+	txns = divide(tasks)
+	if len(txns) == 1 {
 		return txns, true
 	}
 	// Clients reach a part only through its root.
-	before, after := map[string]bool{}, map[string]bool{}
+	before := map[string]bool{}
+	after := map[string]bool{}
 	for _, t := range tasks {
 		before[t.target.owner] = true
 		after[ownerOfRoot(t.key, t.source)] = true
@@ -62,7 +64,9 @@ func divide(tasks []*task) (txns [][]*task) {
 		return cmp.Or(cmp.Compare(rankOf(a), rankOf(b)), bytes.Compare(a.key, b.key))
 	})
 	for len(tasks) > 0 {
-		n, size, replaced := 0, 0, 0
+		n := 0
+		size := 0
+		replaced := 0
 		for ; n < min(len(tasks), wire.MaxTxnKeys); n++ {
 			size += tasks[n].txnBytes()
 			replaced += tasks[n].target.bytes

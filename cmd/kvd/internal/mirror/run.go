@@ -61,7 +61,8 @@ func (m *mirror) run(ctx context.Context) error {
 			return nil
 		case errors.Is(err, errFullReset):
 			m.log.Warn("comparing all keys", "reason", err)
-			r.SourceCursor, r.TargetCursor = nil, nil
+			r.SourceCursor = nil
+			r.TargetCursor = nil
 			continue
 		}
 		r.stop(err)
@@ -148,7 +149,8 @@ func (s *session) follow(ctx context.Context) error {
 	if s.copier.isLinearizable {
 		running.Go(func() { s.bound.poll(ctx, s.source) })
 	}
-	sourceFeed, targetFeed := s.source.feed(s.prefix, hasParts), s.target.feed(s.prefix, hasParts)
+	sourceFeed := s.source.feed(s.prefix, hasParts)
+	targetFeed := s.target.feed(s.prefix, hasParts)
 	running.Go(func() { sourceFeed.run(ctx, start.source.cursor, s.guard, source) })
 	running.Go(func() { targetFeed.run(ctx, start.target.cursor, nil, target) })
 	ticker := time.NewTicker(tickInterval)
@@ -218,16 +220,19 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	}
 	next := *s.applied
 	next.batches++
-	at, other := &next.source, s.target
+	at := &next.source
+	other := s.target
 	if b.from == s.target {
-		at, other = &next.target, s.source
+		at = &next.target
+		other = s.source
 	}
 	if b.from == s.target && b.Source != s.record.Target {
 		check := func() error { return s.checkNewTarget(ctx, s.record.Target, b.Source) }
 		if err := s.retry(ctx, s.target.name, check); err != nil {
 			return err
 		}
-		s.record.Target, s.record.CompleteAt = b.Source, time.Time{}
+		s.record.Target = b.Source
+		s.record.CompleteAt = time.Time{}
 		return fmt.Errorf("%w: the target has been restored or recovered", errFullReset)
 	}
 	if len(b.Reset) == ring.Partitions && !b.isFirst {
@@ -291,7 +296,8 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 			return err
 		}
 		result := <-b.checked
-		b.unknown, b.checked = result.unknown, nil
+		b.unknown = result.unknown
+		b.checked = nil
 		return result.err
 	})
 	if len(b.unknown) > 0 {
@@ -384,13 +390,16 @@ func (s *session) save(ctx context.Context) error {
 }
 
 func (s *session) updateRecord() {
-	r, at := s.record, s.backlog.limit(s.applied)
-	r.SourceCursor, r.TargetCursor = at.source.cursor, at.target.cursor
+	r := s.record
+	at := s.backlog.limit(s.applied)
+	r.SourceCursor = at.source.cursor
+	r.TargetCursor = at.target.cursor
 	if completeAt := at.completeAt(); !completeAt.IsZero() {
 		if r.IsCopying {
 			s.log.Info("all keys have been compared, and the target is current")
 		}
-		r.CompleteAt, r.IsCopying = completeAt, false
+		r.CompleteAt = completeAt
+		r.IsCopying = false
 	}
 	s.bound.copyTo(r)
 	r.Baseline, _ = s.guard.state()

@@ -68,7 +68,8 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 // listNewParts returns tasks for the parts of the collections that tasks would add to the target.
 func (c *tagCopier) listNewParts(ctx context.Context, tasks []*task) []*task {
 	roots := filter(tasks, func(t *task) bool {
-		owner, old := ownerOfRoot(t.key, t.source), c.held.byKey[string(t.key)]
+		owner := ownerOfRoot(t.key, t.source)
+		old := c.held.byKey[string(t.key)]
 		isListed := old != nil && owner == ownerOfRoot(old.key, old.source)
 		return (owner != "" && !c.feed.HasParts) || (t.addsCollection() && !isListed)
 	})

@@ -46,7 +46,8 @@ func (a *AllowList) Check(own Schedule, dataDir string) (err error) {
 	if a.flag == "" {
 		return nil
 	}
-	if a.data, err = filepath.Abs(dataDir); err != nil {
+	a.data, err = filepath.Abs(dataDir)
+	if err != nil {
 		return err
 	}
 	if a.flag != allowNone {

@@ -61,7 +61,8 @@ func withAnnounced(seen []backupState, announced []announcement, members []strin
 		}
 		i := slices.IndexFunc(seen, func(s backupState) bool { return s.moment.Equal(a.moment) })
 		if i < 0 {
-			i, seen = len(seen), append(seen, backupState{moment: a.moment, missing: members})
+			i = len(seen)
+			seen = append(seen, backupState{moment: a.moment, missing: members})
 		}
 		seen[i].isSaving = seen[i].isSaving || slices.Contains(seen[i].missing, a.node)
 	}

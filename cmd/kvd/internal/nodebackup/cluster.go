@@ -99,7 +99,8 @@ func (b *Manager) settings() ring.Settings {
 }
 
 func (b *Manager) schedule(flags Schedule) Schedule {
-	s, settings := flags, ring.Settings(nil)
+	s := flags
+	settings := ring.Settings(nil)
 	if b.cluster != nil {
 		settings = b.settings()
 		s = flags.inCluster(settings)
@@ -108,15 +109,19 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 	defer b.mu.Unlock()
 	if s.url != b.scheduled { // the status must not describe another location
 		if b.scheduled != "" || b.status.URL != s.url {
-			b.status, b.failedAt = status.Backup{}, time.Time{}
+			b.status = status.Backup{}
+			b.failedAt = time.Time{}
 		}
 		b.scheduled = s.url
 	}
 	if s.url == "" {
-		b.every, b.listErr, b.status.Suspended = 0, "", settings[ring.BackupSuspended]
+		b.every = 0
+		b.listErr = ""
+		b.status.Suspended = settings[ring.BackupSuspended]
 		return s
 	}
-	b.every, b.status.Suspended = s.every, ""
+	b.every = s.every
+	b.status.Suspended = ""
 	if b.moves.isCopy {
 		b.status.Suspended = s.url
 	} else if b.status.URL == "" {
@@ -136,13 +141,15 @@ func (b *Manager) facts() backupFacts {
 	if b.cluster == nil {
 		return backupFacts{}
 	}
-	r, members := b.cluster.Ring(), DataHolders(b.cluster.Members())
+	r := b.cluster.Ring()
+	members := DataHolders(b.cluster.Members())
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.moves.epoch != 0 && b.moves.epoch != r.Epoch {
 		b.moves.at = time.Now()
 	}
-	b.moves.epoch, b.moves.isCopy = r.Epoch, r.Restored
+	b.moves.epoch = r.Epoch
+	b.moves.isCopy = r.Restored
 	return backupFacts{members: members, isCopy: r.Restored, movedAt: b.moves.at,
 		started: b.started.Truncate(time.Second)}
 }
@@ -224,7 +231,8 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 func (b *Manager) awaitParts(ctx context.Context) {
 	for next := time.Now(); cli.Sleep(ctx, backupPollMin); {
 		b.mu.Lock()
-		awaited, incomplete := b.awaited, b.status.Incomplete
+		awaited := b.awaited
+		incomplete := b.status.Incomplete
 		b.mu.Unlock()
 		waited := time.Since(awaited.saved)
 		if incomplete == nil || !incomplete.Equal(awaited.moment) || waited > Timeout ||
@@ -242,8 +250,11 @@ func (b *Manager) awaitParts(ctx context.Context) {
 // there is a reason: a new member, backups that stay incomplete, or other settings in use.
 func (b *Manager) publish(ctx context.Context, flags Schedule) {
 	const timeout = 10 * time.Second
-	cluster, wanted := b.cluster, flags.asSettings()
-	first, completeAt, refusal := cluster.Members(), time.Now(), ""
+	cluster := b.cluster
+	wanted := flags.asSettings()
+	first := cluster.Members()
+	completeAt := time.Now()
+	refusal := ""
 	isNew := func(m ring.Member) bool {
 		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })
 	}
@@ -251,7 +262,8 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 		b.log.Warn("cluster-wide settings override the --backup flags; see kvd node settings")
 	}
 	for cli.Sleep(ctx, backupPollMin) {
-		settings, merged := b.settings(), ring.Settings{}
+		settings := b.settings()
+		merged := ring.Settings{}
 		maps.Copy(merged, settings)
 		maps.Copy(merged, wanted)
 		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {

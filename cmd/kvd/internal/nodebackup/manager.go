@@ -191,7 +191,8 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 		return r, errBackingUp
 	}
 	defer b.saving.Unlock()
-	progress, start := new(backup.Progress), time.Now()
+	progress := new(backup.Progress)
+	start := time.Now()
 	b.begin(url, progress)
 	defer func() { b.end(moment, &r, err) }()
 	s, err := b.open(url)
@@ -215,7 +216,8 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 	if at < 0 || !seen[at].hasOwn {
 		return r, errors.New("the backup was uploaded, but the backup location does not list it")
 	}
-	r.Listed, r.Missing = true, seen[at].missing
+	r.Listed = true
+	r.Missing = seen[at].missing
 	return r, nil
 }
 
@@ -224,7 +226,8 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 	from := backup.Source{Moment: moment, Version: release.Version(), Tier: b.tier}
 	from.Node, from.Members = b.names()
 	if b.cluster != nil {
-		from.Cluster, from.Joined = b.cluster.Ring().Cluster, b.hasJoined
+		from.Cluster = b.cluster.Ring().Cluster
+		from.Joined = b.hasJoined
 	}
 	from.OnList = func(all []backup.Backup) {
 		b.mu.Lock()
@@ -232,7 +235,8 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		b.listed = saveListing{moment.Truncate(time.Second), all}
 	}
 	err = b.withCheckpoint(ctx, moment, isScheduled, func(dir string, set uint64) (err error) {
-		if from.Dir, err = filepath.Abs(dir); err != nil {
+		from.Dir, err = filepath.Abs(dir)
+		if err != nil {
 			return err
 		}
 		layout, err := lsm.InspectLayout(vfs.OS, from.Dir)
@@ -299,7 +303,8 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
 		}
 		if len(x.missing) == 0 && x.moment.Equal(b.listed.moment) {
-			b.status.Histories, b.listed = b.listed.countHistories(all[i]), saveListing{}
+			b.status.Histories = b.listed.countHistories(all[i])
+			b.listed = saveListing{}
 		}
 		seen = append(seen, x)
 	}
@@ -342,9 +347,11 @@ func (b *Manager) begin(url string, progress *backup.Progress) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if url != b.status.URL {
-		b.status.Histories, b.status.PruneError = 0, ""
+		b.status.Histories = 0
+		b.status.PruneError = ""
 	}
-	b.progress, b.status.URL = progress, url
+	b.progress = progress
+	b.status.URL = url
 }
 
 // end records the outcome of saving a part.
@@ -352,7 +359,9 @@ func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	takeProgress(&b.status, b.progress)
-	b.progress, b.status.Error, b.failedAt = nil, "", time.Time{}
+	b.progress = nil
+	b.status.Error = ""
+	b.failedAt = time.Time{}
 	switch {
 	case err != nil:
 		b.failed++
@@ -375,7 +384,9 @@ func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 }
 
 func takeProgress(s *status.Backup, progress *backup.Progress) {
-	s.Total, s.Done, s.Sent = progress.Total.Load(), progress.Done.Load(), progress.Sent.Load()
+	s.Total = progress.Total.Load()
+	s.Done = progress.Done.Load()
+	s.Sent = progress.Sent.Load()
 }
 
 // Snapshot returns the current state of the node's backups.
@@ -383,9 +394,13 @@ func (b *Manager) Snapshot() status.Backup {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	s := b.status
-	s.Made, s.Failed, s.Every = b.made, b.failed, b.every
-	s.Verified, s.Error = true, cmp.Or(s.Error, b.listErr)
-	if s.Running = b.progress != nil; s.Running {
+	s.Made = b.made
+	s.Failed = b.failed
+	s.Every = b.every
+	s.Verified = true
+	s.Error = cmp.Or(s.Error, b.listErr)
+	s.Running = b.progress != nil
+	if s.Running {
 		takeProgress(&s, b.progress)
 	}
 	return s

@@ -146,10 +146,12 @@ func observe(s *status.Backup, seen []backupState, now time.Time) {
 		case len(b.missing) == 0:
 			s.Last = &b.moment
 			if s.Incomplete != nil && !b.moment.Before(*s.Incomplete) {
-				s.Incomplete, s.Missing = nil, nil
+				s.Incomplete = nil
+				s.Missing = nil
 			}
 		case s.Incomplete == nil || !b.moment.Before(*s.Incomplete):
-			s.Incomplete, s.Missing = &b.moment, b.missing
+			s.Incomplete = &b.moment
+			s.Missing = b.missing
 		}
 	}
 }

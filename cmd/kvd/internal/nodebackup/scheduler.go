@@ -108,16 +108,19 @@ func (s *backupScheduler) run(ctx context.Context) {
 
 // step looks at the store, saves a part if one is needed, and sets the time of the next step.
 func (s *backupScheduler) step(ctx context.Context) {
-	every, facts := s.current.every, s.node.facts()
+	every := s.current.every
+	facts := s.node.facts()
 	period := time.Now().Truncate(every)
-	action, err := backupWait, error(nil)
+	action := backupWait
+	err := error(nil)
 	if !facts.isCopy {
 		action, err = s.attempt(ctx, &facts)
 	}
 	now := time.Now()
 	s.due = period.Add(every)
 	if err == nil && action == backupDone {
-		s.waiting, s.backoff = time.Time{}, 0
+		s.waiting = time.Time{}
+		s.backoff = 0
 		return
 	}
 	if s.waiting.IsZero() || (err == nil && action != backupWait) {

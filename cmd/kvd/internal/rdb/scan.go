@@ -203,7 +203,8 @@ func (s *scanner) readRecord(r *Record, code byte, keep bool) {
 		r.Key = key[0]
 	}
 	var err error
-	if r.Value, err = s.readValue(code, hasKey); err != nil {
+	r.Value, err = s.readValue(code, hasKey)
+	if err != nil {
 		s.fail("the %s %s cannot be decoded: %v", r.Type, display.Abbreviate(r.Key), err)
 	}
 }

@@ -83,13 +83,16 @@ func (c *Cache) Add(text []byte) (*Script, error) {
 		return nil, err
 	}
 	if c.byHash == nil {
-		c.byHash, c.byText = map[string]*Script{}, map[string]*Script{}
+		c.byHash = map[string]*Script{}
+		c.byText = map[string]*Script{}
 	}
 	s := &Script{Hash: Hash(text), Text: []byte(source), Flags: flags}
 	if collision := c.byHash[s.Hash]; collision != nil {
 		c.remove(collision)
 	}
-	c.byHash[s.Hash], c.byText[source], s.element = s, s, c.order.PushFront(s)
+	c.byHash[s.Hash] = s
+	c.byText[source] = s
+	s.element = c.order.PushFront(s)
 	const overhead = 512
 	c.grow(s, int64(2*len(text)+overhead))
 	return s, nil
@@ -107,7 +110,8 @@ func (c *Cache) remove(s *Script) {
 	delete(c.byHash, s.Hash)
 	delete(c.byText, string(s.Text))
 	c.order.Remove(s.element)
-	c.size, s.element = c.size-s.size, nil
+	c.size -= s.size
+	s.element = nil
 }
 
 // compile compiles a script, and removes it from the cache if it is invalid.

@@ -36,7 +36,8 @@ func compile(source, name string) (proto *lua.FunctionProto, size int64, err err
 	chunk, err := parse.Parse(strings.NewReader(source), name)
 	if e, ok := errors.AsType[*parse.Error](err); ok {
 		if e.Pos.Line == parse.EOF {
-			e.Pos.Line, e.Token = strings.Count(source, "\n")+1, "<eof>"
+			e.Pos.Line = strings.Count(source, "\n") + 1
+			e.Token = "<eof>"
 		}
 		err = fmt.Errorf("%s:%d: %s near '%s'", name, e.Pos.Line, e.Message, abridge(e.Token))
 	}
@@ -64,8 +65,10 @@ func finish(p *lua.FunctionProto) int64 {
 	if len(p.DbgUpvalues) > maxUpvalues {
 		panic(fmt.Sprintf("%d: a function has more than %d upvalues", p.LineDefined, maxUpvalues))
 	}
-	p.Code, p.DbgSourcePositions = divert(p.Code), slices.Clone(p.DbgSourcePositions)
-	p.DbgCalls, p.Constants = slices.Clone(p.DbgCalls), slices.Clone(p.Constants)
+	p.Code = divert(p.Code)
+	p.DbgSourcePositions = slices.Clone(p.DbgSourcePositions)
+	p.DbgCalls = slices.Clone(p.DbgCalls)
+	p.Constants = slices.Clone(p.Constants)
 	size := int64(1536 + 8*len(p.Code) + 64*(len(p.Constants)+len(p.DbgCalls)+len(p.DbgLocals)))
 	for _, child := range p.FunctionPrototypes {
 		size += finish(child)

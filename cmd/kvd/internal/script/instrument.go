@@ -401,7 +401,8 @@ func (r *instrumenter) table(e *ast.TableExpr) {
 }
 
 func (r *instrumenter) function(f *ast.FunctionExpr) {
-	outer, usesOfArg := r.functionState, r.usesOfArg
+	outer := r.functionState
+	usesOfArg := r.usesOfArg
 	r.functions++
 	r.functionState = functionState{firstLocal: len(r.scope), constants: map[string]bool{}}
 	r.scope = append(r.scope, f.ParList.Names...)

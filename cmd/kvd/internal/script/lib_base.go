@@ -85,7 +85,8 @@ func baseGetMetatable(m *machine) int {
 }
 
 func baseSetMetatable(m *machine) int {
-	t, meta := m.writableArg(1), m.anyArg(2)
+	t := m.writableArg(1)
+	meta := m.anyArg(2)
 	if meta != lua.LNil && meta.Type() != lua.LTTable {
 		m.badArgument(2, "nil or table expected")
 	}

@@ -111,13 +111,15 @@ func (e *jsonEncoder) encodeString(s string) {
 
 // arrayLength returns the length of the JSON array for a table, or 0 if the table is an object.
 func (e *jsonEncoder) arrayLength(t *lua.LTable) int {
-	length, count := 0.0, 0.0
+	length := 0.0
+	count := 0.0
 	for key := range e.m.pairs(t) {
 		n, ok := key.(lua.LNumber)
 		if !ok || n < 1 || float64(n) != math.Floor(float64(n)) {
 			return 0
 		}
-		length, count = max(length, float64(n)), count+1
+		length = max(length, float64(n))
+		count++
 	}
 	if length <= max(2*count, 10) {
 		return int(length)
@@ -201,7 +203,8 @@ func (d *jsonDecoder) accept(token string) bool {
 }
 
 func (d *jsonDecoder) decode(depth int) lua.LValue {
-	switch d.m.step(4); {
+	d.m.step(4)
+	switch {
 	case d.accept(`"`):
 		return d.decodeString()
 	case d.accept("{"):
@@ -273,7 +276,8 @@ func (d *jsonDecoder) decodeString() lua.LValue {
 		}
 		r := d.decodeCodeUnit()
 		if utf16.IsSurrogate(r) {
-			if r = utf16.DecodeRune(r, d.decodeCodeUnit()); r <= math.MaxUint16 {
+			r = utf16.DecodeRune(r, d.decodeCodeUnit())
+			if r <= math.MaxUint16 {
 				d.expected("a surrogate pair")
 			}
 		}

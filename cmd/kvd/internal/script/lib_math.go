@@ -93,7 +93,9 @@ func mathRandom(m *machine) int {
 		// Only the writes of a script are replicated, so two executions need not agree.
 		m.random = rand48{state: rand.Uint64(), isSeeded: true}
 	}
-	r, low, args := m.random.next(), 1.0, m.l.GetTop()
+	r := m.random.next()
+	low := 1.0
+	args := m.l.GetTop()
 	switch {
 	case args == 0:
 		return m.push(lua.LNumber(r))
@@ -150,12 +152,14 @@ func bitShift(fn func(a uint32, n int) uint32) builtin {
 }
 
 func bitToHex(m *machine) int {
-	format, digits := "%08x", int64(8)
+	format := "%08x"
+	digits := int64(8)
 	if m.l.GetTop() > 1 {
 		digits = int64(int32(m.bitsArg(2)))
 	}
 	if digits < 0 {
-		format, digits = "%08X", -digits
+		format = "%08X"
+		digits = -digits
 	}
 	return m.push(m.newString(fmt.Sprintf(format, m.bitsArg(1))[8-min(digits, 8):]))
 }

@@ -43,7 +43,8 @@ func (p *packer) header(kind byte, n uint64, size int) {
 // consecutive.
 func (p *packer) sized(kind byte, n uint64, size int) {
 	for size < 8 && n>>(8*size) != 0 {
-		kind, size = kind+1, 2*size
+		kind++
+		size = 2 * size
 	}
 	p.header(kind, n, size)
 }
@@ -89,9 +90,11 @@ func (p *packer) packNumber(f float64) {
 	case n > 0:
 		p.sized(0xcc, uint64(n), 1)
 	default:
-		kind, size := byte(0xd0), 1
+		kind := byte(0xd0)
+		size := 1
 		for size < 8 && n < -1<<(8*size-1) {
-			kind, size = kind+1, 2*size
+			kind++
+			size = 2 * size
 		}
 		p.header(kind, uint64(n), size)
 	}
@@ -102,7 +105,9 @@ func (p *packer) packTable(t *lua.LTable, depth int) {
 		p.writeByte(0xc0)
 		return
 	}
-	count, largest, isIndexed := 0, 0, true
+	count := 0
+	largest := 0
+	isIndexed := true
 	for key := range p.m.pairs(t) {
 		count++
 		largest = max(largest, arrayIndex(key))
@@ -151,7 +156,8 @@ func (u *unpacker) take(n uint64) (taken string) {
 	if n > uint64(len(u.rest)) {
 		u.m.raise("Missing bytes in input.")
 	}
-	taken, u.rest = u.rest[:n], u.rest[n:]
+	taken = u.rest[:n]
+	u.rest = u.rest[n:]
 	return taken
 }
 

@@ -58,7 +58,8 @@ func (m *machine) command() lua.LValue {
 	var memory Memory
 	var began time.Time
 	if !m.IsLocked || m.MayBlock {
-		memory, began = m, time.Now()
+		memory = m
+		began = time.Now()
 	}
 	reply, err := m.Host.Call(args, m.isResp3, memory)
 	if err != nil || m.fatal != nil {

@@ -82,7 +82,8 @@ func stringChar(m *machine) int {
 }
 
 func stringRep(m *machine) int {
-	s, n := m.stringArg(1), max(m.intArg(2), 0)
+	s := m.stringArg(1)
+	n := max(m.intArg(2), 0)
 	m.charge(stringBytes + int64(len(s))*int64(n))
 	if len(s) == 0 {
 		n = 0
@@ -101,10 +102,12 @@ type directive struct {
 // two digits, which bounds the size of the result.
 func parseDirective(s string) (d directive, rest string, ok bool) {
 	rest = strings.TrimLeft(s, "-+ #0")
-	d.flags, d.precision = s[:len(s)-len(rest)], -1
+	d.flags = s[:len(s)-len(rest)]
+	d.precision = -1
 	number := func() (n int) {
 		for i := 0; i < 2 && rest != "" && isDigit(rest[0]); i++ {
-			n, rest = 10*n+int(rest[0]-'0'), rest[1:]
+			n = 10*n + int(rest[0]-'0')
+			rest = rest[1:]
 		}
 		return n
 	}
@@ -142,7 +145,8 @@ func (d directive) writePadded(out *buffer, s string) {
 }
 
 func stringFormat(m *machine) int {
-	format, out := m.stringArg(1), buffer{m: m}
+	format := m.stringArg(1)
+	out := buffer{m: m}
 	for arg := 2; ; {
 		m.step(1)
 		literal, rest, hasDirective := strings.Cut(format, "%")
@@ -160,7 +164,8 @@ func stringFormat(m *machine) int {
 			m.raise("invalid format (width or precision too long)")
 		}
 		m.writeFormatted(&out, d, arg)
-		format, arg = rest, arg+1
+		format = rest
+		arg++
 	}
 }
 
@@ -217,7 +222,8 @@ func writeQuoted(out *buffer, s string) {
 
 // find implements string.find, which returns positions before the captures, and string.match.
 func (m *machine) find(withPositions bool) int {
-	s, pattern := m.stringArg(1), m.stringArg(2)
+	s := m.stringArg(1)
+	pattern := m.stringArg(2)
 	from := min(max(absolute(m.optionalInt(3, 1), s)-1, 0), len(s))
 	m.scan(pattern)
 	if withPositions && (m.l.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
@@ -248,7 +254,9 @@ func (m *machine) find(withPositions bool) int {
 
 // stringGmatch keeps the strings in upvalues of the iterator, where a measurement finds them.
 func stringGmatch(m *machine) int {
-	s, pattern, from := m.stringArg(1), m.stringArg(2), 0
+	s := m.stringArg(1)
+	pattern := m.stringArg(2)
+	from := 0
 	m.charge(functionBytes + 2*upvalueBytes)
 	return m.push(m.l.NewClosure(func(*lua.LState) int {
 		p := matcher{m: m, subject: s, pattern: pattern}
@@ -263,14 +271,18 @@ func stringGmatch(m *machine) int {
 }
 
 func stringGsub(m *machine) int {
-	s, replacement, out := m.stringArg(1), m.l.Get(3), buffer{m: m}
+	s := m.stringArg(1)
+	replacement := m.l.Get(3)
+	out := buffer{m: m}
 	pattern, isAnchored := strings.CutPrefix(m.stringArg(2), "^")
 	if t := replacement.Type(); !lua.LVCanConvToString(replacement) && t != lua.LTTable &&
 		t != lua.LTFunction {
 		m.badArgument(3, "string/function/table expected")
 	}
 	p := matcher{m: m, subject: s, pattern: pattern}
-	limit, count, at := m.optionalInt(4, len(s)+1), 0, 0
+	limit := m.optionalInt(4, len(s)+1)
+	count := 0
+	at := 0
 	for count < limit {
 		end := p.matchAt(at)
 		if end >= 0 {

@@ -66,7 +66,8 @@ var fieldSizes = map[byte]int{'b': 1, 'B': 1, 'h': 2, 'H': 2, 'l': 8, 'L': 8, 'T
 func (l *layout) next() bool {
 	for l.rest != "" {
 		l.m.step(1)
-		l.kind, l.rest = l.rest[0], l.rest[1:]
+		l.kind = l.rest[0]
+		l.rest = l.rest[1:]
 		switch size, isFixed := fieldSizes[l.kind]; {
 		case isFixed:
 			l.size = size
@@ -75,12 +76,14 @@ func (l *layout) next() bool {
 			l.size = l.number(1)
 			return true
 		case l.kind == 'i' || l.kind == 'I':
-			if l.size = l.number(4); l.size < 1 || l.size > 8 {
+			l.size = l.number(4)
+			if l.size < 1 || l.size > 8 {
 				l.m.raise("integral size %d is not between 1 and 8", l.size)
 			}
 			return true
 		case l.kind == '!':
-			if l.alignment = l.number(8); l.alignment == 0 || l.alignment&(l.alignment-1) != 0 {
+			l.alignment = l.number(8)
+			if l.alignment == 0 || l.alignment&(l.alignment-1) != 0 {
 				l.m.raise("alignment %d is not a power of 2", l.alignment)
 			}
 		case l.kind == '<' || l.kind == '>':
@@ -101,7 +104,8 @@ func (l *layout) padding(offset int) int {
 }
 
 func structPack(m *machine) int {
-	l, out := m.layoutArg(), buffer{m: m}
+	l := m.layoutArg()
+	out := buffer{m: m}
 	for arg := 2; l.next(); arg++ {
 		out.writeUint(0, l.padding(len(out.data)), false)
 		switch l.kind {
@@ -131,7 +135,9 @@ func structPack(m *machine) int {
 }
 
 func structUnpack(m *machine) int {
-	l, data, at := m.layoutArg(), m.stringArg(2), m.optionalInt(3, 1)-1
+	l := m.layoutArg()
+	data := m.stringArg(2)
+	at := m.optionalInt(3, 1) - 1
 	if at < 0 {
 		m.badArgument(3, "offset must be 1 or greater")
 	}
@@ -149,7 +155,8 @@ func structUnpack(m *machine) int {
 			m.badArgument(2, "data string too short")
 		}
 		if l.kind == 's' {
-			if l.size = strings.IndexByte(data[at:], 0) + 1; l.size == 0 {
+			l.size = strings.IndexByte(data[at:], 0) + 1
+			if l.size == 0 {
 				m.raise("unfinished string in data")
 			}
 		}

@@ -9,7 +9,9 @@ var tableLibrary = library{
 }
 
 func tableConcat(m *machine) int {
-	t, separator, out := m.tableArg(1), m.optionalString(2, ""), buffer{m: m}
+	t := m.tableArg(1)
+	separator := m.optionalString(2, "")
+	out := buffer{m: m}
 	for i, last := m.optionalInt(3, 1), m.optionalInt(4, length(t)); i <= last; i++ {
 		m.step(1)
 		s, ok := asString(element(t, i))
@@ -26,7 +28,8 @@ func tableConcat(m *machine) int {
 }
 
 func tableInsert(m *machine) int {
-	t, args := m.writableArg(1), m.l.GetTop()
+	t := m.writableArg(1)
+	args := m.l.GetTop()
 	n := length(t)
 	position := n + 1
 	if args == 3 {
@@ -74,7 +77,8 @@ func (m *machine) move(t *lua.LTable, to, from, n int) {
 // tableSort sorts a copy, because the comparison function may change the table. The copy is on the
 // stack, where a measurement finds it.
 func tableSort(m *machine) int {
-	t, less := m.writableArg(1), m.l.Get(2)
+	t := m.writableArg(1)
+	less := m.l.Get(2)
 	if less != lua.LNil && less.Type() != lua.LTFunction {
 		m.wrongType(2, "function")
 	}
@@ -107,7 +111,8 @@ func quicksort(v []lua.LValue, less func(a, b lua.LValue) bool) {
 		return wereSwapped
 	}
 	for len(v) > 1 {
-		middle, last := (len(v)-1)/2, len(v)-1
+		middle := (len(v) - 1) / 2
+		last := len(v) - 1
 		order(0, last)
 		if len(v) > 2 && !order(0, middle) {
 			order(middle, last)
@@ -117,7 +122,8 @@ func quicksort(v []lua.LValue, less func(a, b lua.LValue) bool) {
 		}
 		v[middle], v[last-1] = v[last-1], v[middle]
 		p := 1 + partition(v[1:last], less)
-		smaller, larger := v[:p], v[p+1:]
+		smaller := v[:p]
+		larger := v[p+1:]
 		if len(smaller) >= len(larger) {
 			smaller, larger = larger, smaller
 		}

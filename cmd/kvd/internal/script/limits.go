@@ -66,7 +66,8 @@ func (h *instructionHook) Done() <-chan struct{} {
 
 // step accounts for work, and aborts the script if it has run for too long.
 func (m *machine) step(n int) {
-	if m.fuel -= int64(n); m.fuel < 0 {
+	m.fuel -= int64(n)
+	if m.fuel < 0 {
 		m.check()
 	}
 }
@@ -75,7 +76,8 @@ func (m *machine) check() {
 	m.steps += checkInterval - m.fuel
 	m.fuel = checkInterval
 	used := Usage{m.steps, time.Since(m.began) - m.inHost}
-	earlier, limit := *m.Usage, m.engine.limits.Time
+	earlier := *m.Usage
+	limit := m.engine.limits.Time
 	if m.IsLocked {
 		used = Usage{used.steps + earlier.steps, used.time + earlier.time}
 	}
@@ -107,7 +109,9 @@ func (m *machine) tryPromote(c class) error {
 	}
 	if m.class == quick { // the time limit begins here
 		c = medium // even if the process has been stalled for longer than mediumTime
-		m.kills, m.began, m.inHost = m.engine.kills.Load(), time.Now(), 0
+		m.kills = m.engine.kills.Load()
+		m.began = time.Now()
+		m.inHost = 0
 	}
 	m.engine.admission.leave(m.admitted)
 	m.admitted = quick
@@ -115,7 +119,8 @@ func (m *machine) tryPromote(c class) error {
 	if !m.engine.admission.enter(c) {
 		return ErrBusy
 	}
-	m.class, m.admitted = c, c
+	m.class = c
+	m.admitted = c
 	m.began = m.began.Add(time.Since(queued))
 	return nil
 }

@@ -63,9 +63,11 @@ func newMachine(e *Engine) *machine {
 	l.SetContext(&instructionHook{context.Background(), m})
 	m.guard, m.main = m.wrap((*machine).guardedCall), m.wrap((*machine).runScript)
 	m.probe = m.wrap(func(*machine) int { return 0 })
-	m.next, m.nextItem = m.wrap(baseNext), m.wrap(baseNextItem)
+	m.next = m.wrap(baseNext)
+	m.nextItem = m.wrap(baseNextItem)
 
-	text, redis := m.open(stringLibrary, nil), m.open(redisLibrary, redisConstants)
+	text := m.open(stringLibrary, nil)
+	redis := m.open(redisLibrary, redisConstants)
 	m.fill(m.globals, baseLibrary, map[string]lua.LValue{
 		"_G": m.globals, "_VERSION": lua.LString("Lua 5.1"), "next": m.next,
 		"string": text, "redis": redis, "server": redis,
@@ -100,7 +102,8 @@ func (m *machine) wrap(fn builtin) *lua.LFunction {
 func (m *machine) open(functions library, constants map[string]lua.LValue) *lua.LTable {
 	t := m.l.CreateTable(0, len(functions)+len(constants))
 	m.fill(t, functions, constants)
-	t.Metatable, m.readOnly[t] = m.noMeta, true
+	t.Metatable = m.noMeta
+	m.readOnly[t] = true
 	return t
 }
 

@@ -34,10 +34,12 @@ func concat(m *machine) int {
 			m.l.Replace(top, m.concatByMetamethod(m.l.Get(top), m.l.Get(top+1)))
 			continue
 		}
-		parts, size := few[:0], int64(stringBytes)
+		parts := few[:0]
+		size := int64(stringBytes)
 		for i := first; i <= top; i++ {
 			s, _ := asString(m.l.Get(i))
-			parts, size = append(parts, s), size+int64(len(s))
+			parts = append(parts, s)
+			size += int64(len(s))
 		}
 		m.charge(size)
 		top = first
@@ -93,7 +95,8 @@ func (m *machine) assign(object, key, value lua.LValue) {
 		case m.isReadOnly(t):
 			modifyReadOnly(m)
 		}
-		if object = m.l.GetMetaField(t, "__newindex"); object == lua.LNil ||
+		object = m.l.GetMetaField(t, "__newindex")
+		if object == lua.LNil ||
 			lookup(t, key) != lua.LNil {
 			m.store(t, key, value)
 			return

@@ -58,11 +58,13 @@ func (p *matcher) matchItems(s, i int) int {
 		case rest == "$":
 			return -1
 		case strings.HasPrefix(rest, "%b"):
-			s, i = p.balanced(s, i+2), i+4
+			s = p.balanced(s, i+2)
+			i += 4
 		case strings.HasPrefix(rest, "%f"):
 			s, i = p.frontier(s, i+2)
 		case len(rest) > 1 && rest[0] == '%' && isDigit(rest[1]):
-			s, i = p.backReference(s, int(rest[1])-'1'), i+2
+			s = p.backReference(s, int(rest[1])-'1')
+			i += 2
 		default:
 			class := p.classAt(i)
 			i += len(class)
@@ -86,7 +88,8 @@ func (p *matcher) repeat(s int, class string, quantifier byte, i int) int {
 			}
 		}
 	}
-	longest, shortest := s, s
+	longest := s
+	shortest := s
 	for p.accepts(class, longest) && (quantifier != '?' || longest == s) {
 		longest++
 	}
@@ -142,11 +145,14 @@ func isInClass(class string, c byte) bool {
 	}
 	set, isNegated := strings.CutPrefix(class[1:len(class)-1], "^")
 	for len(set) > 0 {
-		isMember, size := set[0] == c, 1
+		isMember := set[0] == c
+		size := 1
 		if set[0] == '%' && len(set) > 1 {
-			isMember, size = isInEscape(set[1], c), 2
+			isMember = isInEscape(set[1], c)
+			size = 2
 		} else if len(set) > 2 && set[1] == '-' {
-			isMember, size = set[0] <= c && c <= set[2], 3
+			isMember = set[0] <= c && c <= set[2]
+			size = 3
 		}
 		if isMember {
 			return !isNegated
@@ -192,13 +198,15 @@ func (p *matcher) balanced(s, i int) int {
 	if i+2 > len(p.pattern) {
 		p.m.raise("unbalanced pattern")
 	}
-	opening, closing := p.pattern[i], p.pattern[i+1]
+	opening := p.pattern[i]
+	closing := p.pattern[i+1]
 	if s == len(p.subject) || p.subject[s] != opening {
 		return -1
 	}
 	for depth := 1; s+1 < len(p.subject); {
 		p.m.step(1)
-		switch s++; p.subject[s] {
+		s++
+		switch p.subject[s] {
 		case closing:
 			depth--
 			if depth == 0 {

@@ -19,7 +19,8 @@ func (m *machine) readReply(data []byte, depth int) (lua.LValue, []byte) {
 	if !ok || len(line) == 0 || depth > maxReplyDepth {
 		m.abort(errBadReply)
 	}
-	kind, text := line[0], line[1:]
+	kind := line[0]
+	text := line[1:]
 	switch kind {
 	case '+':
 		return m.record("ok", m.newBytes(text)), rest

@@ -49,12 +49,15 @@ func element(t *lua.LTable, i int) lua.LValue { return lookup(t, lua.LNumber(i))
 // length returns the result of the operator #. If the table has holes, that is the element before a
 // hole at which the binary search of Lua 5.1 arrives.
 func length(t *lua.LTable) int {
-	present, absent := 0, len(*tableArray.of(t))
+	present := 0
+	absent := len(*tableArray.of(t))
 	if absent == 0 || element(t, absent) != lua.LNil {
-		present, absent = absent, absent+1
+		present = absent
+		absent++
 	}
 	for element(t, absent) != lua.LNil && absent <= math.MaxInt32/2 {
-		present, absent = absent, 2*absent
+		present = absent
+		absent = 2 * absent
 	}
 	for absent-present > 1 {
 		if middle := (present + absent) / 2; element(t, middle) == lua.LNil {
@@ -146,11 +149,14 @@ func (m *machine) rehash(t *lua.LTable, newKey lua.LValue) {
 		}
 	}
 	m.step(len(*tableArray.of(t)) / bytesPerStep)
-	arraySize, inArray, sum := 0, 0, 0
+	arraySize := 0
+	inArray := 0
+	sum := 0
 	for b, n := range counts {
 		sum += n
 		if sum > 1<<b/2 {
-			arraySize, inArray = 1<<b, sum
+			arraySize = 1 << b
+			inArray = sum
 		}
 	}
 	m.resize(t, arraySize, total-inArray)
@@ -178,8 +184,10 @@ func (m *machine) resize(t *lua.LTable, arraySize, n int) {
 }
 
 func (m *machine) resizeHash(t *lua.LTable, size int) {
-	keys, positions := tableKeys.of(t), tablePositions.of(t)
-	oldKeys, oldSize := *keys, hashSize(t)
+	keys := tableKeys.of(t)
+	positions := tablePositions.of(t)
+	oldKeys := *keys
+	oldSize := hashSize(t)
 	if oldKeys == nil {
 		m.charge(hashBytes)
 		*positions = map[lua.LValue]int{}
@@ -212,7 +220,8 @@ func compact[K comparable, V any](m *map[K]V) { *m = maps.Collect(maps.All(*m)) 
 // following returns the entry after a key: first those of the array part, and then the others in
 // the order of insertion. The key before the first entry and after the last is nil.
 func (m *machine) following(t *lua.LTable, key lua.LValue) (next, value lua.LValue) {
-	array, keys := *tableArray.of(t), *tableKeys.of(t)
+	array := *tableArray.of(t)
+	keys := *tableKeys.of(t)
 	start := arrayIndex(key)
 	if key != lua.LNil && arraySlot(t, key) == nil {
 		position, ok := (*tablePositions.of(t))[key]

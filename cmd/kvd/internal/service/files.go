@@ -62,7 +62,8 @@ func UpdateConfig(path string, settings map[string]string) error {
 // WithSettings returns the TOML text with the given keys set. It edits lines, in order to keep the
 // comments, and then verifies with the parser that only those keys have changed.
 func WithSettings(text string, settings map[string]string) (string, error) {
-	want, got := map[string]any{}, map[string]any{}
+	want := map[string]any{}
+	got := map[string]any{}
 	if _, err := toml.Decode(text, &want); err != nil {
 		return "", err
 	}
@@ -105,7 +106,8 @@ func parseEnvironment(text string) map[string]string {
 	variables := map[string]string{}
 	for line := range strings.Lines(text) {
 		name, value, ok := strings.Cut(line, "=")
-		name, value = strings.TrimSpace(name), strings.TrimSpace(value)
+		name = strings.TrimSpace(name)
+		value = strings.TrimSpace(value)
 		if !ok || name == "" || name[0] == '#' || name[0] == ';' {
 			continue
 		}

@@ -14,7 +14,8 @@ func BelongsToRoot(file fs.FileInfo) bool { return file.Sys().(*syscall.Stat_t).
 // ThreadAsOwner is like AsOwner for the owner of a file, but affects only the goroutine that runs
 // fn. The process must run as root.
 func ThreadAsOwner(file fs.FileInfo, fn func() error) error {
-	owner, result := file.Sys().(*syscall.Stat_t), make(chan error)
+	owner := file.Sys().(*syscall.Stat_t)
+	result := make(chan error)
 	go func() {
 		runtime.LockOSThread() // never unlocked, so the thread and its IDs end with the goroutine
 		// If these calls fail, fn runs as root.

@@ -25,7 +25,8 @@ func AsOwner(dir string, fn func() error) (err error) {
 		return err
 	}
 	owner := info.Sys().(*syscall.Stat_t)
-	uid, gid := int(owner.Uid), int(owner.Gid)
+	uid := int(owner.Uid)
+	gid := int(owner.Gid)
 	if uid == 0 {
 		return fn()
 	}

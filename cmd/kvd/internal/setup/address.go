@@ -79,7 +79,8 @@ func (n network) isLocal(ip netip.Addr) bool { return slices.Contains(n.local, i
 func (n network) parse(flag string, port uint16) (netip.AddrPort, error) {
 	addr, err := netip.ParseAddrPort(flag)
 	if ip, ipErr := netip.ParseAddr(flag); ipErr == nil {
-		addr, err = netip.AddrPortFrom(ip, port), nil
+		addr = netip.AddrPortFrom(ip, port)
+		err = nil
 	}
 	if err != nil || addr.Port() == 0 {
 		return addr, cli.Usagef("address %q: must be an IP address, optionally with a port", flag)

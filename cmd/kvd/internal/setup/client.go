@@ -55,7 +55,8 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	}
 	cluster := newClientEnv(env, timeout)
 	cluster.Client.Addr = strings.Join(c.Addrs, ",")
-	cluster.Client.TLS, cluster.Client.Name = staging, c.Name
+	cluster.Client.TLS = staging
+	cluster.Client.Name = c.Name
 	addrs, err := discover(ctx, cluster)
 	if err != nil {
 		return err

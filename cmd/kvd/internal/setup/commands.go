@@ -59,7 +59,8 @@ restarts the service, and enables it at boot.
 	f.StringSliceVar(&clients, "client", nil, clientUsage)
 	f.BoolVar(&o.agreed, "yes", false, "convert a node that has data without asking")
 	cmd.RunE = func(cmd *cobra.Command, args []string) (err error) {
-		if o.invitees, err = parseInvitees(args, clients); err != nil {
+		o.invitees, err = parseInvitees(args, clients)
+		if err != nil {
 			return err
 		}
 		return withMachine(env, cmd, func(m *machine) error {

@@ -108,7 +108,8 @@ func (m *machine) checkInit(o initOptions) error {
 // list is empty for a standalone node.
 func (m *machine) firstSettings(o initOptions, node service.Node,
 	list wire.ClusterMembers) (addr string, settings map[string]string, err error) {
-	addr, settings = findMember(list, node.ID).Addr, map[string]string{}
+	addr = findMember(list, node.ID).Addr
+	settings = map[string]string{}
 	if o.address != "" || addr == "" || netquic.IsLoopback(addr) {
 		var peers []string
 		for _, x := range o.invitees {
@@ -131,7 +132,8 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 			if err := checkPort(chosen, node); err != nil {
 				return "", nil, err
 			}
-			addr, settings = chosen.String(), m.addressSettings(chosen)
+			addr = chosen.String()
+			settings = m.addressSettings(chosen)
 			if !netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
 				settings["advertise"] = addr // listen alone replaces only a loopback address
 			}

@@ -72,7 +72,8 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 	}
 	cluster := newClientEnv(m.env, o.timeout)
 	cluster.Client.Addr = strings.Join(invitation.Addrs, ",")
-	cluster.Client.TLS, cluster.Client.Name = staging, invitation.Name
+	cluster.Client.TLS = staging
+	cluster.Client.Name = invitation.Name
 	list, err := members(ctx, cluster)
 	if err != nil {
 		return unreachable(err, cluster.Client.Addr)

@@ -47,7 +47,8 @@ func withMachine(env *cli.Env, cmd *cobra.Command, fn func(m *machine) error) (e
 		return refusef("run the command with sudo", "only root can configure the kvd service")
 	}
 	m := &machine{env: env}
-	if m.manager, err = service.FindManager(); err != nil {
+	m.manager, err = service.FindManager()
+	if err != nil {
 		return refusef("start nodes yourself as docs/tutorial.md describes", "%w", err)
 	}
 	lock, err := os.Open(service.ConfigDir)
@@ -59,13 +60,16 @@ func withMachine(env *cli.Env, cmd *cobra.Command, fn func(m *machine) error) (e
 		return refusef("wait for it to finish", "another kvd setup command is running: %w", err)
 	}
 	env.ConfigFile = service.ConfigFile
-	if _, m.config, err = env.ReadConfig(cmd); err != nil {
+	_, m.config, err = env.ReadConfig(cmd)
+	if err != nil {
 		return err
 	}
-	if m.variables, err = service.ReadEnvironment(service.EnvironmentFile); err != nil {
+	m.variables, err = service.ReadEnvironment(service.EnvironmentFile)
+	if err != nil {
 		return err
 	}
-	if m.network, err = localNetwork(); err != nil {
+	m.network, err = localNetwork()
+	if err != nil {
 		return err
 	}
 	return fn(m)
@@ -183,7 +187,8 @@ func (m *machine) connect(node service.Node) (*cli.Env, error) {
 // newClientEnv returns an environment with the streams of env and none of the user's credentials.
 func newClientEnv(env *cli.Env, timeout time.Duration) *cli.Env {
 	e := cli.NewEnv(env.Stdout, env.Stderr)
-	e.Stdin, e.Client = env.Stdin, cli.ClientSettings{Timeout: timeout, IgnoresToken: true}
+	e.Stdin = env.Stdin
+	e.Client = cli.ClientSettings{Timeout: timeout, IgnoresToken: true}
 	return e
 }
 

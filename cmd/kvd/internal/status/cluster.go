@@ -72,7 +72,8 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 		v.Probes = probeNodes(probeCtx, conns)
 		for _, err := range v.Probes {
 			if errors.Is(err, client.ErrDenied) { // the node's health is not the cause
-				v.Probes, v.isProbeDenied = nil, true
+				v.Probes = nil
+				v.isProbeDenied = true
 			}
 		}
 	}
@@ -83,7 +84,8 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 // those that responded. It reuses the connection of n, which may be nil.
 func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 	n *cli.Connection) map[ring.NodeID]*netquic.Client {
-	v.Nodes, v.Errs = map[ring.NodeID]*Node{}, map[ring.NodeID]error{}
+	v.Nodes = map[ring.NodeID]*Node{}
+	v.Errs = map[ring.NodeID]error{}
 	v.Clocks = map[ring.NodeID]ClockReading{}
 	conns := map[ring.NodeID]*netquic.Client{}
 	var mu sync.Mutex
@@ -116,7 +118,8 @@ func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 				CloseConnections(map[ring.NodeID]*netquic.Client{m.ID: conn}, n)
 				return
 			}
-			v.Nodes[m.ID], conns[m.ID] = &s, conn
+			v.Nodes[m.ID] = &s
+			conns[m.ID] = conn
 			if !s.Time.IsZero() {
 				v.Clocks[m.ID] = clock
 			}

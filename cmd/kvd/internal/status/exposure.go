@@ -186,7 +186,8 @@ func (x Exposures) Notices() (all []Notice) {
 		for _, n := range x[id].Notices() {
 			i := slices.IndexFunc(all, func(o Notice) bool { return o.What == n.What })
 			if i < 0 {
-				i, all = len(all), append(all, n)
+				i = len(all)
+				all = append(all, n)
 			}
 			if id != "" {
 				all[i].Nodes = append(all[i].Nodes, string(id))

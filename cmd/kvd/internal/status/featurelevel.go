@@ -77,7 +77,8 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 		}
 	}
 	oldest := oldestRelease(v.Ring, newest)
-	f.OldestVersion, f.oldest = oldest.commit, oldest.number
+	f.OldestVersion = oldest.commit
+	f.oldest = oldest.number
 	return f
 }
 

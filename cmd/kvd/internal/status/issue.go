@@ -49,7 +49,9 @@ func (s *Node) Issues(now time.Time) []Issue {
 // only warnings, because other replicas can serve its data. Corruption on a member depends on the
 // state of the other nodes, and is reported by Cluster.corruptionIssues.
 func (s *Node) localIssues(now time.Time) (all []Issue) {
-	name, worst, m := s.name(), Critical, &s.Engine
+	name := s.name()
+	worst := Critical
+	m := &s.Engine
 	if s.Cluster != nil {
 		worst = Warning
 	}

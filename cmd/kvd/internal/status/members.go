@@ -74,7 +74,8 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 	if len(v.voterIssues()) > 0 {
 		return nil
 	}
-	isChanging, haveAllReported := false, true
+	isChanging := false
+	haveAllReported := true
 	for _, m := range v.Ring.Members {
 		h := v.Health(m.ID)
 		if h == nil {
@@ -115,20 +116,26 @@ func (v *Cluster) stuckIssues() (all []Issue) {
 
 // StuckIssue describes a stuck move, with the engine state of the blocking node if that is known.
 func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
-	why, do := "is down", fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
+	why := "is down"
+	do := fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
 		"remove %s --dead", s.Node)
 	switch s.Cause {
 	case replication.StuckStoreFails:
-		why, do = "cannot read or write the data", "check its log and kvd status"
+		why = "cannot read or write the data"
+		do = "check its log and kvd status"
 	case replication.StuckTopologyLags:
-		why, do = "has not stored the new topology", "check its log and kvd status"
+		why = "has not stored the new topology"
+		do = "check its log and kvd status"
 	}
 	if n := v.Nodes[s.Node]; n != nil && n.EngineState() != Writable {
-		why, do = fmt.Sprintf("%s (%s)", why, n.EngineText()), n.EngineState().advice()
+		why = fmt.Sprintf("%s (%s)", why, n.EngineText())
+		do = n.EngineState().advice()
 	} else if v.lacksRoom(s.Node) {
-		why, do = "has too little disk space", "delete data, enlarge its disk, or add a node"
+		why = "has too little disk space"
+		do = "delete data, enlarge its disk, or add a node"
 	} else if peers := v.cutOffFrom(s.Node); len(peers) > 0 {
-		why, do = "cannot be reached from "+joinNodes(peers), checkNetwork
+		why = "cannot be reached from " + joinNodes(peers)
+		do = checkNetwork
 	}
 	return Issue{Warning, string(s.Node), fmt.Sprintf("the move of %s is stuck because %s %s",
 		display.Plural(s.Partitions, "partition"), s.Node, why), do}
@@ -150,7 +157,8 @@ func (v *Cluster) moveIssues() (all []Issue) {
 		}
 		return all
 	}
-	left, all := v.Members.Progress, v.stuckIssues()
+	left := v.Members.Progress
+	all = v.stuckIssues()
 	changing := slices.IndexFunc(v.Members.Members, func(m wire.MemberState) bool {
 		return m.State == "joining" || m.State == "leaving"
 	})

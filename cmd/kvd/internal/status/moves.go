@@ -92,7 +92,8 @@ func AwaitedNode(m *wire.ClusterMembers) string {
 // StandbyNotice explains why the second node of a two-node cluster holds no partitions. It returns
 // "" for any other cluster.
 func StandbyNotice(m *wire.ClusterMembers) string {
-	full, idle := 0, ring.NodeID("")
+	full := 0
+	idle := ring.NodeID("")
 	for _, x := range m.Members {
 		if x.State != "full" && x.State != "joining" {
 			continue

@@ -88,7 +88,8 @@ func (v *Cluster) reachesQuorum() replicaTest {
 		}
 	}
 	return func(id ring.NodeID, part ring.Partition) bool {
-		reached, owners := 0, v.Ring.Owners[part]
+		reached := 0
+		owners := v.Ring.Owners[part]
 		for _, i := range owners {
 			if other := v.Ring.Members[i].ID; v.IsUp(other) && !broken[link{id, other}] {
 				reached++

@@ -110,7 +110,8 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 		}
 	}
 	for _, m := range v.Ring.Members {
-		h, what := v.Health(m.ID), ""
+		h := v.Health(m.ID)
+		what := ""
 		isUnverified := h != nil && h.CatchUp.Unverified > 0
 		switch {
 		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || (h != nil && h.CatchUp.Missing > 0):

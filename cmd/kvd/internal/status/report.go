@@ -78,7 +78,8 @@ func (s *Node) Report(now time.Time) *Report {
 		return clusterFromGossip(s, now).Report()
 	}
 	h := NewReport(1, 1, s.localIssues(now))
-	h.Verified, h.Notices = h.Health != Critical, s.Exposure.Notices()
+	h.Verified = h.Health != Critical
+	h.Notices = s.Exposure.Notices()
 	h.Notices = append(h.Notices, s.Backup.notices()...)
 	return h
 }

@@ -91,7 +91,8 @@ func (s *Node) Usages(size func(bytes int64) string) (all []Usage) {
 		add("memory", r.MemoryUsedBytes, r.MemoryLimitBytes, "%s of %s",
 			size(r.MemoryUsedBytes), size(r.MemoryLimitBytes))
 	}
-	m, c := &r.RequestMemory, &r.Connections
+	m := &r.RequestMemory
+	c := &r.Connections
 	add("request memory", m.UsedBytes, m.LimitBytes, "%s of %s; %s refused, %s disconnected",
 		size(m.UsedBytes), size(m.LimitBytes),
 		display.Plural(m.Refused, "request"), display.Plural(m.Evicted, "slow client"))
@@ -153,7 +154,8 @@ func (s *Node) fullInText() string {
 // lowDisk returns the space for new data, and whether it is running out. A forecast counts only
 // once the data takes more than is left, so that a burst of writes to a large disk is no issue.
 func (s *Node) lowDisk() (available int64, isLow bool) {
-	used, disk := s.LocalBytes(), &s.Engine.Disk
+	used := s.LocalBytes()
+	disk := &s.Engine.Disk
 	if disk.CapacityBytes == 0 { // an older release, or a file system without a size
 		if s.DiskFreeBytes == nil {
 			return 0, false

@@ -62,7 +62,8 @@ func (v *Cluster) slowness(id ring.NodeID) (latest *wire.Slowness, observer ring
 			case isSevere(m.Slow):
 				return m.Slow, o.ID
 			case latest == nil || m.Slow.AgoSeconds < latest.AgoSeconds:
-				latest, observer = m.Slow, o.ID
+				latest = m.Slow
+				observer = o.ID
 			}
 		}
 	}

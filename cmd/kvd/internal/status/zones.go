@@ -55,7 +55,8 @@ func (v *Cluster) zoneIssues() []Issue {
 	if len(names) < 2 {
 		return nil
 	}
-	partitions, zones := 0, []string(nil)
+	partitions := 0
+	zones := []string(nil)
 	for _, owners := range v.Ring.Owners {
 		if len(owners) < 2 || v.Ring.Members[owners[0]].Zone == "" {
 			continue
@@ -91,7 +92,8 @@ func (v *Cluster) smallZoneNotices() (all []Notice) {
 			held[i]++
 		}
 	}
-	total, zones := size{}, map[string]size{}
+	total := size{}
+	zones := map[string]size{}
 	for i, m := range v.Ring.Members {
 		if z := zones[m.Zone]; held[i] > 0 {
 			zones[m.Zone] = size{z.replicas + held[i], z.members + 1, z.weight + m.Weight}

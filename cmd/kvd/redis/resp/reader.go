@@ -134,7 +134,9 @@ func (r *Reader) Next() ([][]byte, error) {
 		if err != nil {
 			return nil, err
 		}
-		r.args, r.left, r.bulk = r.args[:0], n, -1
+		r.args = r.args[:0]
+		r.left = n
+		r.bulk = -1
 		if n > r.Limits.Args {
 			return nil, r.refuse("the command has %d arguments; the limit is %d", n, r.Limits.Args)
 		}
@@ -211,7 +213,9 @@ func (r *Reader) drop(reason *LimitError) error {
 		name = name[r.args[0].from:r.args[0].to]
 	}
 	reason.Name = string(name[:min(len(name), maxName)])
-	r.isRefused, r.args, r.From = true, r.args[:0], r.At
+	r.isRefused = true
+	r.args = r.args[:0]
+	r.From = r.At
 	return reason
 }
 
@@ -236,7 +240,9 @@ func (r *Reader) discard() error {
 		if err := r.bulkLength(); err != nil {
 			return err
 		}
-		r.skip, r.left, r.bulk = r.bulk+2, r.left-1, -1
+		r.skip = r.bulk + 2
+		r.left--
+		r.bulk = -1
 	}
 }
 

@@ -131,11 +131,13 @@ func (m *Membership) Changes() (all []Change) {
 // reports, which are keyed by table index. This node keeps its own row even if it is not in ids,
 // because it continues to gossip until it stops.
 func (m *Membership) SetMembers(now time.Duration, ids []ring.NodeID) {
-	old, self := m.table, m.table[m.self].id
+	old := m.table
+	self := m.table[m.self].id
 	if !slices.Contains(ids, self) {
 		ids = append(slices.Clone(ids), self)
 	}
-	m.table, m.numbers = nil, make(map[uint32]int)
+	m.table = nil
+	m.numbers = make(map[uint32]int)
 	for i, id := range slices.Sorted(slices.Values(ids)) {
 		at, there := slices.BinarySearchFunc(old, id, byID)
 		x := member{id: id, number: id.Number(), detector: detector{mean: m.interval}}
@@ -228,7 +230,8 @@ func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
 		}
 		silent := x.detector.phi(now, m.interval) > phiSuspect*m.timeoutScale
 		if silent && x.verdict == Alive {
-			x.verdict, fresh = Suspect, true
+			x.verdict = Suspect
+			fresh = true
 		}
 		if !silent {
 			x.verdict = Alive
@@ -284,7 +287,8 @@ func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	i, member := m.numbers[number]
 	if member && i != m.self && incarnation > m.table[i].incarnation {
-		m.table[i].incarnation, m.table[i].heartbeat = incarnation, 0
+		m.table[i].incarnation = incarnation
+		m.table[i].heartbeat = 0
 	}
 }
 
@@ -307,7 +311,8 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 		x := &m.table[i]
 		if cmp.Or(cmp.Compare(r.Incarnation, x.incarnation),
 			cmp.Compare(r.Heartbeat, x.heartbeat)) > 0 {
-			x.incarnation, x.heartbeat = r.Incarnation, r.Heartbeat
+			x.incarnation = r.Incarnation
+			x.heartbeat = r.Heartbeat
 			x.detector.beat(now, m.interval)
 			x.verdict = Alive
 		}

@@ -55,7 +55,8 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	if order == version.Before || order == version.Equal || len(write.Siblings) == 0 {
 		return f
 	}
-	own, hasLater := Value(write), false
+	own := Value(write)
+	hasLater := false
 	for _, s := range stored.Siblings {
 		switch {
 		case write.Clock.Covers(s.Dot):
@@ -72,7 +73,8 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 		f.Earlier = nil
 	}
 	if hasLater && !isReplaced(own.Dot, stored) {
-		f.All, f.Newest = stored.Clock, stored.MaxStamp()
+		f.All = stored.Clock
+		f.Newest = stored.MaxStamp()
 	}
 	return f
 }

@@ -32,8 +32,11 @@ func (qm *Mode) checkBatch(op *wire.Op) error {
 func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
 	w.Others = slices.Grow(w.Others, len(p.others))
 	for i := range p.others {
-		o, x := &p.others[i], e.NewWork()
-		x.Key, x.Value, x.Tombstone = o.Key, o.Value, o.Tombstone
+		o := &p.others[i]
+		x := e.NewWork()
+		x.Key = o.Key
+		x.Value = o.Value
+		x.Tombstone = o.Tombstone
 		if !o.Tombstone {
 			x.Expires = w.Expires
 		}

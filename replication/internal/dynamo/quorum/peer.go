@@ -86,7 +86,8 @@ func (qm *Mode) peerHasRead(w *replica.Work) {
 	if w.Result.Err == nil {
 		m.Digest = w.Result.Digest
 		if !w.OnlyDigest {
-			m.Flags, m.Object = env.FlagFound, w.Result.Encoded
+			m.Flags = env.FlagFound
+			m.Object = w.Result.Encoded
 		}
 	}
 	qm.env.Send(w.From, env.ClassRequest, &m)

@@ -131,7 +131,9 @@ var errSyncedRead = fmt.Errorf("%w: synced reads need a cluster that has had a c
 // startSharedRead queries the replicas once for all waiters.
 func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
 	g := qm.newGet(waiters)
-	g.flight, g.op, g.part = f, *op, ring.PartitionOf(op.Key)
+	g.flight = f
+	g.op = *op
+	g.part = ring.PartitionOf(op.Key)
 	if err := g.choose(qm.env); err != nil {
 		for _, w := range waiters {
 			qm.env.Reject(w.from, err)
@@ -144,7 +146,8 @@ func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
 
 // choose orders the replicas to query under the current placement.
 func (g *getOp) choose(e *env.Env) (err error) {
-	if g.need, err = g.op.Level.Need(len(e.Place.Owners(g.part))); err != nil {
+	g.need, err = g.op.Level.Need(len(e.Place.Owners(g.part)))
+	if err != nil {
 		return err
 	}
 	g.left = g.mode.readOrder(g.leftSpace[:0], g.part, isStrict(e, &g.op))
@@ -162,7 +165,9 @@ func (g *getOp) restartIfStale(e *env.Env) bool {
 		return false
 	}
 	g.cancel(e)
-	g.asked, g.merging, g.merged = nil, false, version.Object{}
+	g.asked = nil
+	g.merging = false
+	g.merged = version.Object{}
 	if err := g.choose(e); err != nil {
 		g.end(e, wire.AppendOpError(nil, err, false))
 	} else {
@@ -173,9 +178,11 @@ func (g *getOp) restartIfStale(e *env.Env) bool {
 
 // begin queries the first R replicas.
 func (g *getOp) begin(e *env.Env) {
-	g.id, g.epoch = e.NewID(), e.Place.Stamp(g.part)
+	g.id = e.NewID()
+	g.epoch = e.Place.Stamp(g.part)
 	e.Begin(g.id, g)
-	g.asked, g.hasTimers = g.askedSpace[:0], false
+	g.asked = g.askedSpace[:0]
+	g.hasTimers = false
 	for i, node := range g.left[:g.need] {
 		g.asked = append(g.asked, asked{node: node})
 		g.query(e, &g.asked[i], i == 0)
@@ -220,7 +227,10 @@ func (g *getOp) askFor(e *env.Env, a *asked, full bool) {
 }
 
 func (g *getOp) query(e *env.Env, a *asked, full bool) {
-	a.state, a.full, a.sent, a.hedged = askedWaiting, full, e.Now.Since, false
+	a.state = askedWaiting
+	a.full = full
+	a.sent = e.Now.Since
+	a.hedged = false
 	a.slowAt = a.sent + e.HedgeDelay(a.node)
 	if a.node == e.Self {
 		a.full = true // a local object costs no more than its digest
@@ -261,7 +271,9 @@ func (g *getOp) localRead(e *env.Env, w *replica.Work) {
 	if !g.retain(e, len(w.Result.Encoded)) {
 		return
 	}
-	a.state, a.object, a.digest = askedResponded, w.Result.Object, w.Result.Digest
+	a.state = askedResponded
+	a.object = w.Result.Object
+	a.digest = w.Result.Digest
 	g.scratch = replica.RetainScratch(w)
 	g.check(e)
 }
@@ -292,7 +304,8 @@ func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
 		g.failed(e, a)
 		return
 	}
-	a.state, a.digest = askedResponded, m.Digest
+	a.state = askedResponded
+	a.digest = m.Digest
 	if !g.retain(e, len(m.Object)) {
 		return
 	}
@@ -346,7 +359,9 @@ func (g *getOp) check(e *env.Env) {
 	if g.isUndecided() || g.endIfUnanimous(e) {
 		return
 	}
-	responses, possible, full := g.countedResponses(e), len(g.left), false
+	responses := g.countedResponses(e)
+	possible := len(g.left)
+	full := false
 	var merged version.Object
 	for i := range g.asked {
 		switch a := &g.asked[i]; a.state {
@@ -369,7 +384,9 @@ func (g *getOp) check(e *env.Env) {
 	if responses < g.need {
 		return
 	}
-	digest, agree, asking := merged.Digest(), true, false
+	digest := merged.Digest()
+	agree := true
+	asking := false
 	for i := range g.asked {
 		a := &g.asked[i]
 		if a.state != askedResponded || (full && a.digest == digest) {
@@ -431,7 +448,9 @@ func (g *getOp) isUndecided() bool {
 // in place of an unavailable owner, but not of one that is merely slow: it has only the writes made
 // during an outage, and its "not found" would always arrive first.
 func (g *getOp) countedResponses(e *env.Env) int {
-	owners, fallbacks, unavailable := 0, 0, 0
+	owners := 0
+	fallbacks := 0
+	unavailable := 0
 	for i := range g.asked {
 		if s := g.asked[i].state; s != askedResponded && s != askedCurrent {
 			continue

@@ -13,7 +13,8 @@ import (
 // each missing owner. This node loses its place if its reads are slow.
 // It reuses the memory of buf.
 func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) []ring.NodeID {
-	owners, order := qm.env.Place.Owners(part), buf[:0]
+	owners := qm.env.Place.Owners(part)
+	order := buf[:0]
 	for _, id := range owners {
 		if qm.env.Reachable(id) && (id != qm.env.Self || qm.catchUp.ReadsCount(part)) {
 			order = append(order, id)

@@ -36,7 +36,8 @@ func (p *putOp) recycleIfOver() {
 // newGet returns a read that is zero except for its mode and a copy of waiters.
 func (qm *Mode) newGet(waiters []waiter) *getOp {
 	g := spareGets.Get().(*getOp)
-	g.mode, g.waiters = qm, append(g.waiterSpace[:0], waiters...)
+	g.mode = qm
+	g.waiters = append(g.waiterSpace[:0], waiters...)
 	return g
 }
 

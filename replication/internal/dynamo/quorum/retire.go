@@ -39,7 +39,8 @@ const (
 
 // retireMarkers starts a retireOp if a written object has markers that are older than any message.
 func (qm *Mode) retireMarkers(key []byte, o version.Object) {
-	e, markers := qm.env, o.Clock.Markers()
+	e := qm.env
+	markers := o.Clock.Markers()
 	if len(markers) == 0 || e.Now.Since < qm.nextRetire {
 		return
 	}
@@ -67,7 +68,9 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 	if slices.ContainsFunc(r.unread, cannotTakePart) {
 		return
 	}
-	r.id, r.key, r.epoch = e.NewID(), bytes.Clone(key), e.Place.Stamp(r.part)
+	r.id = e.NewID()
+	r.key = bytes.Clone(key)
+	r.epoch = e.Place.Stamp(r.part)
 	r.merged = mustDecode(o.AppendTo(nil)) // o is in memory that will be reused
 	e.Begin(r.id, r)
 	e.WakeAt(r.id, e.Now.Since+retireTimeout)

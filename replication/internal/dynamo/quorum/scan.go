@@ -73,11 +73,14 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 // begin queries the current replicas.
 func (s *scanOp) begin(e *env.Env) {
 	var err error
-	if s.need, err = s.op.Level.Need(len(e.Place.Owners(s.op.Part))); err != nil {
+	s.need, err = s.op.Level.Need(len(e.Place.Owners(s.op.Part)))
+	if err != nil {
 		e.Reject(s.from, err)
 		return
 	}
-	s.id, s.epoch, s.pages = e.NewID(), e.Place.Stamp(s.op.Part), nil
+	s.id = e.NewID()
+	s.epoch = e.Place.Stamp(s.op.Part)
+	s.pages = nil
 	s.left = s.mode.readOrder(nil, s.op.Part, isStrict(e, &s.op))
 	if s.mode.mayLackRecords(s.op.Part, s.op.Lower, s.op.Upper) {
 		s.left = env.Without(s.left, e.Self)
@@ -141,7 +144,8 @@ func (s *scanOp) ask(e *env.Env, full bool) bool {
 }
 
 func (s *scanOp) askFor(e *env.Env, p *page, full bool) {
-	p.state, p.full = askedWaiting, full
+	p.state = askedWaiting
+	p.full = full
 	p.slow = e.Now.Since + scanHedgeFactor*e.HedgeDelay(p.node)
 	if p.node == e.Self {
 		p.full = true // a local page costs no more than its digest
@@ -237,7 +241,10 @@ func (s *scanOp) responded(e *env.Env, got page, a env.Ack) {
 		return // unsolicited, a duplicate, or a superseded digest
 	}
 	if s.admit(e, p, a, env.EntriesBytes(got.entries)) {
-		p.state, p.digest, p.entries, p.more = askedResponded, got.digest, got.entries, got.more
+		p.state = askedResponded
+		p.digest = got.digest
+		p.entries = got.entries
+		p.more = got.more
 		s.check(e)
 	}
 }
@@ -292,7 +299,9 @@ func (s *scanOp) havePage() bool {
 // check evaluates the responses. Once there are enough, it fetches the pages that differ, or
 // responds. It fails the scan when enough responses are no longer possible.
 func (s *scanOp) check(e *env.Env) {
-	responses, waiting, hasOwner := 0, 0, false
+	responses := 0
+	waiting := 0
+	hasOwner := false
 	for _, p := range s.pages {
 		switch {
 		case p.isWaiting():
@@ -335,7 +344,8 @@ func (s *scanOp) fetchOthers(e *env.Env) (asking bool) {
 		}
 		if !slices.Contains(here, p.digest) {
 			s.askFor(e, p, true)
-			here, asking = append(here, p.digest), true
+			here = append(here, p.digest)
+			asking = true
 		}
 	}
 	return asking

@@ -116,7 +116,8 @@ const firstFloorPause = 5 * time.Millisecond
 // awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause.
 func (s *scanOp) awaitFloor(e *env.Env) {
 	e.End(s.id)
-	s.id, s.pages = e.NewID(), nil
+	s.id = e.NewID()
+	s.pages = nil
 	s.commit.isWanted = true
 	e.Begin(s.id, s)
 	e.WakeAt(s.id, min(e.Now.Since+firstFloorPause<<s.commit.waits, s.deadline))
@@ -165,7 +166,8 @@ func (c *scanCommit) page(op *wire.Op) (p page, _ error) {
 	size := 0
 	for _, w := range writes {
 		size += len(w.Key) + len(w.Value) + replica.MaxEntryOverhead
-		if p.more = size > replica.PageBytes && len(p.entries) > 0; p.more {
+		p.more = size > replica.PageBytes && len(p.entries) > 0
+		if p.more {
 			break
 		}
 		o := w.Object()

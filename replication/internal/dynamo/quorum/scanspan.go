@@ -66,7 +66,10 @@ func (qm *Mode) startPage(from env.Origin, op wire.Op, deadline time.Duration) {
 
 // begin starts a round with the local read.
 func (s *spanOp) begin(e *env.Env) {
-	s.id, s.epoch, s.parts, s.awaited = e.NewID(), e.Place.Epoch, nil, nil
+	s.id = e.NewID()
+	s.epoch = e.Place.Epoch
+	s.parts = nil
+	s.awaited = nil
 	e.Begin(s.id, s)
 	s.startWait(e)
 	wanted := make([]replica.SpanItem, 0, s.op.LastPart-s.op.Part+1)
@@ -102,7 +105,8 @@ func (qm *Mode) readSpan(from ring.NodeID, m *env.Message, wanted []replica.Span
 			!qm.catchUp.ReadsCount(w.Part) || (all && !e.Replica.CanVote(w.Part))
 	})
 	w := replica.NewSpanWork(e.Replica, span, env.ForScan)
-	w.ID, w.From = m.ID, from
+	w.ID = m.ID
+	w.From = from
 	e.Do(w)
 }
 
@@ -151,7 +155,8 @@ func partitionsToFill(sample *replica.Span) int {
 // localRead shortens the span to what the local replica has covered and the page needs, and queries
 // the others.
 func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
-	end, n := s.op.LastPart+1, len(span.Pages)
+	end := s.op.LastPart + 1
+	n := len(span.Pages)
 	if n < len(span.Wanted) {
 		end = span.Wanted[n].Part
 	}
@@ -185,7 +190,8 @@ func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 	wanted := map[ring.NodeID][]replica.SpanItem{}
 	var order []ring.NodeID
 	for i := range s.parts {
-		p, part := &s.parts[i], s.op.Part+ring.Partition(i)
+		p := &s.parts[i]
+		part := s.op.Part + ring.Partition(i)
 		order = slices.DeleteFunc(s.mode.readOrder(order, part, true), func(id ring.NodeID) bool {
 			return (id == e.Self && p.local == nil) || e.LacksProtocol(id, env.ScanSpans)
 		})
@@ -269,7 +275,8 @@ func (s *spanOp) finish(e *env.Env) {
 	s.parts = s.complete(e)
 	if s.commits == nil {
 		var isAgreed bool
-		if s.commits, isAgreed = latestCommits(s.parts); !isAgreed {
+		s.commits, isAgreed = latestCommits(s.parts)
+		if !isAgreed {
 			s.begin(e)
 			return
 		}
@@ -284,7 +291,8 @@ func (s *spanOp) finish(e *env.Env) {
 // latestCommits returns the latest commit record of each partition, and whether all its pages came
 // with that record.
 func latestCommits(parts []spanPart) (latest []cas.Record, isAgreed bool) {
-	latest, isAgreed = make([]cas.Record, len(parts)), true
+	latest = make([]cas.Record, len(parts))
+	isAgreed = true
 	for i, part := range parts {
 		for _, p := range part.pages {
 			isAgreed = isAgreed && p.Commit.At == part.pages[0].Commit.At
@@ -302,7 +310,8 @@ func (s *spanOp) merge(e *env.Env) []byte {
 	var all mergedPage
 	covered := 0
 	for i := range min(len(s.parts), len(s.commits)) {
-		one.pages, one.commit.latest = one.pages[:0], s.commits[i]
+		one.pages = one.pages[:0]
+		one.commit.latest = s.commits[i]
 		if one.commit.hasProposedFloor() {
 			break
 		}
@@ -313,7 +322,8 @@ func (s *spanOp) merge(e *env.Env) []byte {
 		if corrupt != nil || err != nil {
 			break
 		}
-		all, covered = longer, i+1
+		all = longer
+		covered = i + 1
 		if all.next != nil || all.count == s.op.Limit || len(all.pairs) >= replica.PageBytes {
 			break
 		}

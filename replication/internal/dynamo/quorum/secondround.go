@@ -63,7 +63,8 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 		return
 	}
 	r := p.planSecondRound(slices.ContainsFunc(p.findings, needsNewDot))
-	isLate, stamp := slices.ContainsFunc(p.findings, isTooLate), r.highestStamp()
+	isLate := slices.ContainsFunc(p.findings, isTooLate)
+	stamp := r.highestStamp()
 	switch {
 	case e.Now.Since >= p.deadline || (isLate && p.op.Ceiling == 0):
 		p.replyInDoubt(e, 0)
@@ -97,12 +98,18 @@ func (r *secondRound) highestStamp() (highest version.Stamp) {
 
 func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 	q := p.mode.newPut()
-	q.from, q.op, q.part, q.deadline, q.need = p.from, p.op, p.part, p.deadline, p.need
-	q.second, q.onlyDeletes = r, p.onlyDeletes
+	q.from = p.from
+	q.op = p.op
+	q.part = p.part
+	q.deadline = p.deadline
+	q.need = p.need
+	q.second = r
+	q.onlyDeletes = p.onlyDeletes
 	for _, o := range p.others {
 		q.others = append(q.others, otherWrite{Write: wire.Write{Key: o.Key}})
 	}
-	p.replied, p.repliedAt = true, e.Now.Since
+	p.replied = true
+	p.repliedAt = e.Now.Since
 	e.Counts.Looked++
 	q.begin(e)
 }
@@ -121,8 +128,11 @@ func (r *secondRound) fill(w *replica.Work) {
 		}
 		own := overwrite.Value(first)
 		seen, stamp := overwrite.Repeat(first, r.findings[i])
-		x.Value, x.Tombstone, x.Expires = own.Value, own.Tombstone, own.Expires
-		x.Seen, x.Newest = seen, stamp-1
+		x.Value = own.Value
+		x.Tombstone = own.Tombstone
+		x.Expires = own.Expires
+		x.Seen = seen
+		x.Newest = stamp - 1
 		// A value that has arrived here meanwhile may have seen the first round.
 		replica.SetCeiling(x, stamp)
 	}

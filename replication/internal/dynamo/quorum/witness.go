@@ -89,7 +89,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 // judge records what the object of a node has beyond the write.
 func (p *putOp) judge(e *env.Env, node ring.NodeID, i int, stored version.Object) {
 	key, encoded := p.keyAt(i)
-	write, policy := mustDecode(encoded), e.Config.Policy(key)
+	write := mustDecode(encoded)
+	policy := e.Config.Policy(key)
 	if f := overwrite.Compare(write, stored, policy); !f.IsEmpty() {
 		p.findings = append(p.findings, finding{f, node, i})
 	}
@@ -224,7 +225,8 @@ func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 		m.Ack = env.AckApplied
 	}
 	if w.Blind && env.EntriesBytes(w.Result.Entries) <= version.MaxBytes {
-		m.Digest, m.Entries = env.WriteCompared, w.Result.Entries
+		m.Digest = env.WriteCompared
+		m.Entries = w.Result.Entries
 		if !qm.isConclusiveWitness(w.Part) {
 			m.Digest = env.WriteComparedWhileCatchingUp
 		}

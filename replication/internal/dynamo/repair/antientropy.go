@@ -91,7 +91,8 @@ func (ae *AntiEntropy) tick() {
 	ae.next = ae.env.Now.Since + ae.env.Jitter(ae.env.Config.SyncInterval)
 	if len(ae.corrupt) > 0 && !ae.isBuilding && ae.env.Now.Since >= ae.retry {
 		ae.retry = ae.env.Now.Since + corruptRetry
-		ae.unbuilt, ae.corrupt = append(ae.unbuilt, ae.corrupt...), nil
+		ae.unbuilt = append(ae.unbuilt, ae.corrupt...)
+		ae.corrupt = nil
 	}
 	if len(ae.unbuilt) > 0 {
 		// Build a few trees at a time, so that reading all data after a start does not delay
@@ -215,7 +216,8 @@ func (ae *AntiEntropy) compareSummary(from ring.NodeID, m *env.Message) {
 		return // an older release ignores the flags; it will start another round
 	case m.Digest == ae.summary(from):
 		ae.foundAllEqual(from)
-		response.Kind, response.Digest = env.MsgSummary, m.Digest
+		response.Kind = env.MsgSummary
+		response.Digest = m.Digest
 	default:
 		response.Body = ae.roots(from)
 	}

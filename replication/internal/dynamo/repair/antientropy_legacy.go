@@ -48,7 +48,8 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 	for _, leaf := range ring.Diff(ours, theirs) {
 		switch {
 		case theirs[leaf].Count == 0:
-			send[leaf], some = true, true
+			send[leaf] = true
+			some = true
 		case ours[leaf].Count == 0:
 			give[leaf] = true
 		default:

@@ -62,7 +62,8 @@ func (bo *Backoff) isActive(id ring.NodeID) bool {
 		}
 		r.stop(bo.env.Now.Since)
 	}
-	r.waiting, r.bytes = 0, 0
+	r.waiting = 0
+	r.bytes = 0
 	return r.pause > 0 && r.credit == 0 && bo.env.Now.Since < r.until && !bo.onlyDeletions(id)
 }
 
@@ -70,7 +71,8 @@ func (bo *Backoff) isActive(id ring.NodeID) bool {
 func (r *repairBackoff) stop(now time.Duration) {
 	if r.pause == 0 || r.credit > 0 {
 		r.pause = max(r.pause, minBackoff)
-		r.until, r.credit = now+r.pause, 0
+		r.until = now + r.pause
+		r.credit = 0
 	}
 }
 
@@ -81,7 +83,8 @@ func (bo *Backoff) repairCredit(id ring.NodeID) int {
 		return math.MaxInt
 	}
 	if r.credit == 0 && bo.env.Now.Since >= r.until {
-		r.credit, r.until = 1, bo.env.Now.Since+r.pause
+		r.credit = 1
+		r.until = bo.env.Now.Since + r.pause
 		r.pause = min(2*r.pause, maxBackoff)
 	}
 	return r.credit
@@ -129,14 +132,16 @@ func (bo *Backoff) NoteWriteAck(id ring.NodeID, m *env.Message) {
 	r := bo.of[id]
 	if r != nil && m.ID == 0 {
 		r.bytes -= r.bytes / max(r.waiting, 1)
-		r.waiting, r.heard = max(r.waiting-1, 0), bo.env.Now.Since
+		r.waiting = max(r.waiting-1, 0)
+		r.heard = bo.env.Now.Since
 	}
 	switch {
 	case m.Ack != env.AckOK && m.ID == 0:
 		bo.noteRepairRejected(id, m.Ack)
 	case m.Ack == env.AckOK && r != nil:
 		r.failures = 0
-		if r.credit += 2; r.credit >= backoffEndCredit {
+		r.credit += 2
+		if r.credit >= backoffEndCredit {
 			r.pause = 0
 		}
 		if r.pause == 0 && r.waiting == 0 {

@@ -92,7 +92,8 @@ func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is [
 // start determines the replicas that this node must catch up with.
 func (cu *CatchUp) start() {
 	cu.awaitedSet = nil
-	cu.awaited, cu.unreceived = awaitedReplicas{}, cu.allSharedReplicas()
+	cu.awaited = awaitedReplicas{}
+	cu.unreceived = cu.allSharedReplicas()
 	cu.peerKeys = map[ring.Partition]int{}
 	if cu.env.StartedEmpty {
 		cu.awaited = cu.allSharedReplicas()
@@ -250,7 +251,8 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 		if !isKnown && len(cu.awaited[part]) > 0 {
 			theirs = sum / len(peerKeys)
 		}
-		keys, expected = keys+own, expected+max(own, theirs)
+		keys += own
+		expected += max(own, theirs)
 	}
 	return keys, expected
 }

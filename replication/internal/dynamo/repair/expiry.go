@@ -69,7 +69,8 @@ func (ex *Expiry) Tick() {
 		ex.due = replica.NewExpiryCursor(until, false)
 	}
 	ex.due.Observe(until)
-	ex.busy, ex.began = true, ex.env.Now.Since
+	ex.busy = true
+	ex.began = ex.env.Now.Since
 	ex.env.Do(&replica.Work{Kind: replica.WorkPurgeExpired, For: env.ForExpiry, Due: ex.due,
 		Limit: MaxSweepEntries})
 }

@@ -143,7 +143,8 @@ func (h *targetHandoff) tick(e *env.Env) {
 		h.acceptors = appendAcceptors(h.acceptors[:0], e.Replica)
 	}
 	w := h.newWork(replica.WorkHintScan)
-	w.After, w.Limit = h.page, window
+	w.After = h.page
+	w.Limit = window
 	e.Do(w)
 }
 
@@ -163,7 +164,8 @@ func appendAcceptors(dst []acceptorState, r *replica.Replica) []acceptorState {
 
 func (h *targetHandoff) newWork(kind replica.WorkKind) *replica.Work {
 	w := h.kind.NewWork(kind, h.number)
-	w.For, w.From = env.ForHandoff, h.node
+	w.For = env.ForHandoff
+	w.From = h.node
 	return w
 }
 
@@ -186,7 +188,9 @@ func (hh *Handoff) workDone(w *replica.Work) {
 		h.windowDone(hh.env)
 		return
 	}
-	h.began, h.more, h.failed = hh.env.Now.Since, w.Result.More, false
+	h.began = hh.env.Now.Since
+	h.more = w.Result.More
+	h.failed = false
 	h.sendTime = 0
 	for _, e := range w.Result.Entries {
 		h.page = h.kind.Key(h.number, e.Part, e.Key)
@@ -261,7 +265,8 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	if len(h.finished) > 0 {
 		w := h.newWork(replica.WorkHintDone)
 		w.Entries = h.finished
-		h.finished, h.deleting = nil, true
+		h.finished = nil
+		h.deleting = true
 		e.Do(w)
 		return
 	}
@@ -278,7 +283,8 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 		h.window = min(2*h.window, handoffWindowMax)
 	}
 	if !h.more {
-		h.page, h.fastest = nil, 0
+		h.page = nil
+		h.fastest = 0
 		h.nextPass = e.Now.Since + max(handoffPause, 4*(e.Now.Since-h.passBegan))
 		h.next = max(h.next, e.Now.Since+handoffPause/10)
 	}

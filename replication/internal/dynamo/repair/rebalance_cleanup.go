@@ -72,7 +72,9 @@ func (cl *Cleanup) tick() {
 // list lists the partitions that this node has left and not dropped yet.
 func (cl *Cleanup) list() {
 	before := cl.dropping
-	cl.epoch, cl.parts, cl.next = cl.env.Place.Epoch, nil, env.Never
+	cl.epoch = cl.env.Place.Epoch
+	cl.parts = nil
+	cl.next = env.Never
 	cl.dropping = make(map[ring.Partition]uint64)
 	wasSending := cl.isSending
 	cl.isSending = false
@@ -86,7 +88,8 @@ func (cl *Cleanup) list() {
 		case before[part] == epoch:
 			cl.dropping[part] = epoch
 		default:
-			cl.parts, cl.next = append(cl.parts, part), cl.env.Now.Since
+			cl.parts = append(cl.parts, part)
+			cl.next = cl.env.Now.Since
 		}
 	}
 	if !wasSending {
@@ -111,7 +114,8 @@ func (cl *Cleanup) pageDeleted(w *replica.Work) {
 	case w.Result.Err != nil:
 		cl.reports.NoteFailed(w.Part, cl.env.Self) // so that the removal of this node need not wait
 		delete(cl.dropping, w.Part)
-		cl.parts, cl.next = append(cl.parts, w.Part), cl.env.Now.Since+leaveRetry
+		cl.parts = append(cl.parts, w.Part)
+		cl.next = cl.env.Now.Since + leaveRetry
 		return
 	case w.Result.More:
 		cl.deletePage(w.Part, w.After)

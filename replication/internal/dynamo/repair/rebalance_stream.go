@@ -47,7 +47,9 @@ func (in *Incoming) tick() {
 		in.list()
 	}
 	if in.env.Now.Since >= in.next {
-		in.todo, in.waiting, in.next = append(in.todo, in.waiting...), nil, env.Never
+		in.todo = append(in.todo, in.waiting...)
+		in.waiting = nil
+		in.next = env.Never
 	}
 	// A member reports once it has connected to this node. Until then its pages would be lost, and
 	// this node could not tell whether it may ingest.
@@ -88,13 +90,16 @@ func (in *Incoming) lacksVote(part ring.Partition) bool {
 func (in *Incoming) list() {
 	in.streams.cancelStale()
 	if in.pulls == nil {
-		in.pulls, in.failed = make(map[ring.Partition]bool),
-			make(map[peerPartition]time.Duration)
+		in.pulls = make(map[ring.Partition]bool)
+		in.failed = make(map[peerPartition]time.Duration)
 	}
 	maps.DeleteFunc(in.failed, func(_ peerPartition, until time.Duration) bool {
 		return until < in.env.Now.Since
 	})
-	in.epoch, in.todo, in.waiting, in.next = in.env.Place.Epoch, nil, nil, env.Never
+	in.epoch = in.env.Place.Epoch
+	in.todo = nil
+	in.waiting = nil
+	in.next = env.Never
 	for part := range ring.Partition(ring.Partitions) {
 		if in.env.Place.Move(part) != nil && in.env.Place.Writes(in.env.Self, part) &&
 			!in.pulls[part] {
@@ -134,7 +139,8 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 		return !in.reports.HasStreamed(part, id) &&
 			!in.env.IsLost(id)
 	}
-	must, others := []ring.NodeID(nil), []ring.NodeID(nil)
+	must := []ring.NodeID(nil)
+	others := []ring.NodeID(nil)
 	switch o := in.env.Place.Move(part); {
 	case o == nil:
 	case o.Phase == ring.Copying:
@@ -143,14 +149,16 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 				continue
 			}
 			must = env.Pick(d.Whom, isLeft)
-			if others = env.Pick(d.Others, isLeft); len(d.Others)-len(others) >= d.Least {
+			others = env.Pick(d.Others, isLeft)
+			if len(d.Others)-len(others) >= d.Least {
 				others = nil
 			}
 		}
 	case !o.Moving() && slices.Contains(o.From, in.env.Self):
 		must = env.Pick(o.Left, isLeft)
 	}
-	if from = in.fastest(part, must); from == "" {
+	from = in.fastest(part, must)
+	if from == "" {
 		from = in.fastest(part, others)
 	}
 	return from, len(must)+len(others) == 0

@@ -35,7 +35,8 @@ func (rc *Recoveries) tick() {
 			continue
 		}
 		t := transfer{peer: f.Peer, part: f.Part, isNew: f.IsFirst, isRecovery: true}
-		t.Flags, t.Gen = replica.NoObjects|replica.WithRecords, f.Gen
+		t.Flags = replica.NoObjects | replica.WithRecords
+		t.Gen = f.Gen
 		if f.LacksQuorum {
 			t.Flags |= replica.Urgent
 		}

@@ -113,7 +113,9 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 
 // Routes returns the messages and the Work results that the subsystems handle.
 func (s *Services) Routes() env.Routes {
-	ae, gc, st := &s.AntiEntropy, &s.TombstoneGC, &s.Streams
+	ae := &s.AntiEntropy
+	gc := &s.TombstoneGC
+	st := &s.Streams
 	return env.Routes{
 		Messages: env.MessageHandlers{
 			env.MsgSummary: ae.message, env.MsgRoots: ae.message,

@@ -126,7 +126,8 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 }
 
 func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
-	at, now := peerPartition{t.peer, t.part}, rp.env.Now.Since
+	at := peerPartition{t.peer, t.part}
+	now := rp.env.Now.Since
 	delete(rp.pending, at.part)
 	if !t.isNew {
 		rp.running--

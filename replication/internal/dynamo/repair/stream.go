@@ -179,7 +179,8 @@ func (st *Streams) share() int {
 // node are spaced by the time that one request takes. Otherwise both nodes would read, send and
 // write for all streams at once, and client requests would wait behind that burst.
 func (st *Streams) nextPullSlot(p *pullOp) time.Duration {
-	l, now := st.env.Link(p.peer), st.env.Now.Since
+	l := st.env.Link(p.peer)
+	now := st.env.Now.Since
 	if p.Flags.Has(replica.Urgent) {
 		return now
 	}

@@ -39,7 +39,8 @@ type ingestQueue struct {
 // noteWrites records the current value of Replica.LiveWrites.
 func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
 	if liveWrites != q.liveWrites {
-		q.liveWrites, q.busyUntil = liveWrites, now+busyMemory
+		q.liveWrites = liveWrites
+		q.busyUntil = now + busyMemory
 	}
 }
 
@@ -87,12 +88,14 @@ func (st *Streams) restartQueue() {
 
 // enqueue adds a page of p to the queue.
 func (st *Streams) enqueue(p *pullOp, page *replica.Work) {
-	q, size := &st.queue, env.EntriesBytes(page.Entries)
+	q := &st.queue
+	size := env.EntriesBytes(page.Entries)
 	if len(q.pages) == 0 {
 		st.restartQueue()
 	}
 	page.Stamp = p.epoch
-	q.pages, q.bytes = append(q.pages, queuedPage{page, size}), q.bytes+size
+	q.pages = append(q.pages, queuedPage{page, size})
+	q.bytes += size
 	p.queued++
 }
 
@@ -156,9 +159,11 @@ func (st *Streams) firstIncomplete() (first *pullOp) {
 // not overlap, it prefers to keep the partitions from the first incomplete one on. If that would
 // keep most pages, it takes them all, or none if it may wait for a page that is on its way.
 func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.Work, size int) {
-	first, isAwaited := ring.Partition(ring.Partitions), false
+	first := ring.Partition(ring.Partitions)
+	isAwaited := false
 	if incomplete != nil {
-		first, isAwaited = incomplete.part, incomplete.awaits
+		first = incomplete.part
+		isAwaited = incomplete.awaits
 	}
 	for _, page := range q.pages {
 		if page.Part < first {
@@ -169,7 +174,8 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 		if mayWait && isAwaited {
 			return nil, 0
 		}
-		first, size = ring.Partitions, q.bytes
+		first = ring.Partitions
+		size = q.bytes
 	}
 	q.bytes -= size
 	q.pages = slices.DeleteFunc(q.pages, func(page queuedPage) bool {

@@ -18,7 +18,8 @@ func (p *pullOp) splitLegacy() {
 	if !p.Flags.Has(replica.WithRecords) || p.Flags.Has(replica.NoObjects) {
 		return
 	}
-	records, ended := p.transfer, p.ended
+	records := p.transfer
+	ended := p.ended
 	records.Flags |= replica.NoObjects
 	records.isNew = false
 	p.Flags &^= replica.WithRecords

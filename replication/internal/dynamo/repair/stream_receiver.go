@@ -97,7 +97,8 @@ func (p *pullOp) fail(e *env.Env) {
 // blame is fail for the storage error of a node.
 func (p *pullOp) blame(e *env.Env, faulty ring.NodeID, cause env.Ack) {
 	if cause != env.AckStale {
-		p.outcome.faulty, p.outcome.cause = faulty, cause
+		p.outcome.faulty = faulty
+		p.outcome.cause = cause
 	}
 	p.fail(e)
 }
@@ -125,18 +126,23 @@ func (p *pullOp) newWork(kind replica.WorkKind) *replica.Work {
 
 // askIn schedules the next request.
 func (p *pullOp) askIn(e *env.Env, d time.Duration) {
-	p.askAt, p.hasSlot = e.Now.Since+d, false
+	p.askAt = e.Now.Since + d
+	p.hasSlot = false
 	p.alarm.Set(e, p.id, p.askAt)
 }
 
 // ask begins the next request. One for pages first hashes the local objects from p.next on.
 func (p *pullOp) ask(e *env.Env) {
 	if at := p.streams.nextPullSlot(p); at > e.Now.Since {
-		p.askAt, p.hasSlot, p.progress = at, true, max(p.progress, at)
+		p.askAt = at
+		p.hasSlot = true
+		p.progress = max(p.progress, at)
 		p.alarm.Set(e, p.id, at)
 		return
 	}
-	p.awaits, p.askAt, p.hasSlot = true, 0, false
+	p.awaits = true
+	p.askAt = 0
+	p.hasSlot = false
 	if p.Flags.Has(replica.ForRepair) {
 		p.Gen = e.Replica.PurgeGeneration(p.part)
 	}
@@ -194,7 +200,10 @@ func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 
 // request completes and sends a MsgPull.
 func (p *pullOp) request(e *env.Env, extra replica.StreamFlags, m *env.Message) {
-	m.Kind, m.ID, m.Part, m.Digest = env.MsgPull, p.id, p.part, p.root(e)
+	m.Kind = env.MsgPull
+	m.ID = p.id
+	m.Part = p.part
+	m.Digest = p.root(e)
 	if !p.isLegacy {
 		s := p.Selection
 		s.Flags |= extra
@@ -224,7 +233,8 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	case m.Ack == env.AckOverloaded: // the sender is still reading for an earlier request
 		p.waits++
 		if p.waits < maxWaits {
-			p.progress, p.silent = e.Now.Since, 0
+			p.progress = e.Now.Since
+			p.silent = 0
 		}
 	case m.Ack != env.AckOK:
 		p.blame(e, p.peer, m.Ack)
@@ -251,7 +261,8 @@ func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
 	if p.comparisons == 0 || p.askAt > 0 {
 		return // a duplicate
 	}
-	p.progress, p.silent = e.Now.Since, 0
+	p.progress = e.Now.Since
+	p.silent = 0
 	p.comparisons--
 	current, _ := e.Replica.Tree(p.part)
 	switch left := completeLeaves(&p.Complete, h.Leaves, p.compared, current); {
@@ -280,12 +291,15 @@ func completeLeaves(complete *replica.LeafSet, theirs []ring.LeafSum, ours ...*r
 }
 
 func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) {
-	p.progress, p.silent, p.waits = e.Now.Since, 0, 0
+	p.progress = e.Now.Since
+	p.silent = 0
+	p.waits = 0
 	p.isIncomplete = p.isIncomplete || h.Omitted > 0
 	p.came[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
 	for end, came := p.came[string(p.next)]; came && !p.atEnd; end, came = p.came[string(p.next)] {
 		delete(p.came, string(p.next))
-		p.next, p.awaits = end.next, end.more
+		p.next = end.next
+		p.awaits = end.more
 		if len(end.next) == 0 {
 			p.stopReceiving()
 		}

@@ -29,7 +29,8 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 	step := replica.StreamStep{Root: m.Digest, OmitHeader: len(m.Notes) == 0}
 	if !step.OmitHeader {
 		var err error
-		if step.Selection, err = replica.DecodeSelection(m.Notes); err != nil {
+		step.Selection, err = replica.DecodeSelection(m.Notes)
+		if err != nil {
 			ss.env.Counts.Malformed++
 			return
 		}
@@ -44,7 +45,8 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 		m.Digest == ss.env.Replica.Root(m.Part) && m.Digest != replica.UnknownRoot:
 		// Without records, equal roots need no promise, and so no storage work.
 		if !step.OmitHeader {
-			response.Flags, response.Notes = env.FlagStreams, step.Header.AppendTo(nil)
+			response.Flags = env.FlagStreams
+			response.Notes = step.Header.AppendTo(nil)
 		}
 	default:
 		ss.read(step, &replica.Work{From: from, ID: m.ID, Part: m.Part, Lower: bytes.Clone(m.Key),
@@ -57,7 +59,8 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 
 func (ss *streamSender) read(step replica.StreamStep, w *replica.Work) {
 	ss.reading[streamID{w.From, w.ID}] = true
-	w.Kind, w.For = replica.WorkReadMissing, purposeOf(step.Flags)
+	w.Kind = replica.WorkReadMissing
+	w.For = purposeOf(step.Flags)
 	step.Header = replica.PageHeader{}
 	*replica.StreamOf(w) = step
 	ss.env.Do(w)
@@ -66,7 +69,8 @@ func (ss *streamSender) read(step replica.StreamStep, w *replica.Work) {
 // sendPage sends the result of a WorkReadMissing, and reads the next page if the request's limit
 // allows.
 func (ss *streamSender) sendPage(w *replica.Work) {
-	e, step := ss.env, replica.StreamOf(w)
+	e := ss.env
+	step := replica.StreamOf(w)
 	delete(ss.reading, streamID{w.From, w.ID})
 	m := env.Message{Kind: env.MsgPulled, ID: w.ID, Part: w.Part, Key: w.Lower, Upper: w.After,
 		Ack: env.AckOf(w.Result.Err), Entries: w.Result.Entries}
@@ -76,10 +80,12 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 	if m.Ack != env.AckOK {
 		m.Entries = nil
 	} else if ss.flagsRemote(w) {
-		m.Kind, m.Body = env.MsgPulledCold, coldBits(m.Entries)
+		m.Kind = env.MsgPulledCold
+		m.Body = coldBits(m.Entries)
 	}
 	if !step.OmitHeader {
-		m.Flags, m.Notes = env.FlagStreams, step.Header.AppendTo(nil)
+		m.Flags = env.FlagStreams
+		m.Notes = step.Header.AppendTo(nil)
 	}
 	class := env.ClassBulk
 	if step.IsEqual || step.Flags.Has(replica.OnlyLeaves) {

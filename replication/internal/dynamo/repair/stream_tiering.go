@@ -55,13 +55,16 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
 			runs = append(runs, replica.RemoteRange{Lower: f.from, Upper: upper, Bytes: f.bytes})
 		}
-		f.from, f.bytes = upper, 0
+		f.from = upper
+		f.bytes = 0
 	}
 	for i := range m.Entries {
 		e := &m.Entries[i]
-		size, side := len(e.Key)+len(e.Object), -1
+		size := len(e.Key) + len(e.Object)
+		side := -1
 		if m.Body[i/8]>>(i%8)&1 != 0 {
-			side, f.bytes = 1, f.bytes+size
+			side = 1
+			f.bytes += size
 		}
 		if f.balance == f.side*runBound && side == -f.side {
 			f.boundary = bytes.Clone(e.Key)

@@ -86,7 +86,8 @@ func (gc *TombstoneGC) start() {
 	gc.next = gc.env.Jitter(gc.env.Config.CollectInterval)
 	gc.page = MaxCollectPage
 	if gc.env.Off.Collect {
-		gc.next, gc.nextCheck = env.Never, env.Never
+		gc.next = env.Never
+		gc.nextCheck = env.Never
 	}
 }
 
@@ -108,7 +109,8 @@ func (gc *TombstoneGC) tick() {
 		return
 	}
 	caches := gc.caches()
-	interval, shortestGrace := gc.env.Config.CollectInterval, gc.env.Config.CollectGrace
+	interval := gc.env.Config.CollectInterval
+	shortestGrace := gc.env.Config.CollectGrace
 	if len(caches) > 0 {
 		interval /= cacheSpeedup
 		shortestGrace /= cacheSpeedup
@@ -225,7 +227,8 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 // startCollectRound sends a page of tombstones to the owners. Other members that can hold the keys
 // are first asked only whether they have hints for the partition.
 func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
-	gc.busy, gc.from = false, w.Lower
+	gc.busy = false
+	gc.from = w.Lower
 	if w.Result.Err != nil || len(w.Result.Entries) == 0 {
 		gc.endCollectRound()
 		return
@@ -242,7 +245,8 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
 		epoch: gc.env.Place.Stamp(w.Part), asked: slices.Clone(gc.env.Place.Owners(w.Part)),
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
-	gc.round, gc.began = r, gc.env.Now.Since
+	gc.round = r
+	gc.began = gc.env.Now.Since
 	delete(gc.lagging, r.part)
 	for _, id := range nodes {
 		gc.query(r, id)
@@ -326,7 +330,8 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	if r == nil || r.id != m.ID || !r.waiting[from] {
 		return
 	}
-	wasAsked, hasHints := slices.Contains(r.asked, from), m.Flags&env.FlagAny != 0
+	wasAsked := slices.Contains(r.asked, from)
+	hasHints := m.Flags&env.FlagAny != 0
 	if hasHints && !wasAsked {
 		r.asked = append(r.asked, from)
 		gc.query(r, from)

@@ -44,7 +44,8 @@ type tombstoneCounter struct {
 
 func (c *tombstoneCounter) tick(e *env.Env) {
 	if e.Now.Since >= c.next {
-		c.next, c.began = env.Never, e.Now.Since
+		c.next = env.Never
+		c.began = e.Now.Since
 		e.Do(e.Replica.NewTombstoneCount(env.ForCollect))
 	}
 }
@@ -65,7 +66,8 @@ func (c *tombstoneCounter) hasTombstones() bool {
 // Report returns the last count of the tombstones, and what they wait for now.
 func (gc *TombstoneGC) Report() (t Tombstones) {
 	down := gc.membersWhere(func(id ring.NodeID) bool { return !gc.env.Reachable(id) })
-	unreachable, lagging := map[ring.NodeID]bool{}, map[ring.NodeID]bool{}
+	unreachable := map[ring.NodeID]bool{}
+	lagging := map[ring.NodeID]bool{}
 	for _, n := range gc.counter.counts {
 		if gc.env.Place.Owners(n.Part)[0] != gc.env.Self {
 			continue
@@ -79,13 +81,16 @@ func (gc *TombstoneGC) Report() (t Tombstones) {
 		blocked := 0
 		for _, id := range down {
 			if gc.env.Place.Owns(id, n.Part) {
-				blocked, unreachable[id] = n.Tombstones, true
+				blocked = n.Tombstones
+				unreachable[id] = true
 			} else if n.Sloppy > 0 {
-				blocked, unreachable[id] = max(blocked, n.Sloppy), true
+				blocked = max(blocked, n.Sloppy)
+				unreachable[id] = true
 			}
 		}
 		if gc.hasDataOnNonOwners(n.Part) {
-			blocked, t.Moving = n.Tombstones, true
+			blocked = n.Tombstones
+			t.Moving = true
 		}
 		if id := gc.lagging[n.Part]; blocked == 0 && gc.env.Reachable(id) {
 			lagging[id] = true

@@ -108,7 +108,8 @@ func (v *Verification) noteLostContact(id ring.NodeID) {
 
 // tick detects the end of an outage.
 func (v *Verification) tick() {
-	now, disk := v.env.Now.Since, v.env.Replica.DiskState()
+	now := v.env.Now.Since
+	disk := v.env.Replica.DiskState()
 	isRefusing := disk == replica.DiskFull || disk == replica.DiskStalled
 	if now-v.lastTick >= minPause || (v.wasRefusing && !isRefusing) {
 		v.resetAll()

@@ -64,7 +64,8 @@ func (h *histogram) size() int {
 func (h *histogram) p95() time.Duration {
 	above := h.size() / 20
 	for i := buckets - 1; i >= 0; i-- {
-		if above -= int(h[i].count.Load()); above < 0 {
+		above -= int(h[i].count.Load())
+		if above < 0 {
 			return (bounds[i] + bounds[i+1]) / 2
 		}
 	}

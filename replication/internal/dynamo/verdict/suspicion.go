@@ -51,15 +51,19 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 		}
 	}
 	if suspect == nil || s.score <= 0 {
-		suspect, s.score, s.partitions = slowest, 0, 0
+		suspect = slowest
+		s.score = 0
+		s.partitions = 0
 	}
-	s.Node, s.Kind = suspect.Name, k
+	s.Node = suspect.Name
+	s.Kind = k
 	if (k == Write && hasDistantSuccessor(suspect, nodes)) ||
 		!s.findReference(suspect, nodes, slow) {
 		s.score--
 		return
 	}
-	h, limit := &suspect.Samples[k], slowFactor*(s.reference+suspect.RoundTrip)+slowMargin
+	h := &suspect.Samples[k]
+	limit := slowFactor*(s.reference+suspect.RoundTrip) + slowMargin
 	allowed := usualLate
 	for _, n := range nodes {
 		if late, _ := n.Samples[k].atLeast(limit); late > 0 && n.Name != s.Node {
@@ -68,7 +72,8 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 	}
 	late, partitions := h.atLeast(limit)
 	if late > 0 {
-		s.Latency, s.Others = h.p95(), s.reference
+		s.Latency = h.p95()
+		s.Others = s.reference
 	} else if slowest.Samples[k].p95() > slowFactor*h.p95()+slowMargin && h.size() > 0 {
 		s.score -= maxGain // the delays affect the other nodes too
 	}
@@ -80,7 +85,8 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 // hasDistantSuccessor reports whether a member's verdict could move the work of suspect to another
 // region. Slow writes of a replica do not justify that, because a quorum hides slow syncs.
 func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
-	isMember, isDistant := false, false
+	isMember := false
+	isDistant := false
 	for _, n := range nodes {
 		isMember = isMember || n.IsSelf
 		isDistant = isDistant ||
@@ -91,7 +97,8 @@ func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
 
 // findReference reports whether it is known how long the other nodes take.
 func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bool {
-	others, samples := time.Duration(0), 0
+	others := time.Duration(0)
+	samples := 0
 	for _, n := range nodes {
 		if n.Name == suspect.Name {
 			continue

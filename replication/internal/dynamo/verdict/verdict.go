@@ -99,16 +99,19 @@ func (d *Detector) ClaimUpdate(now time.Duration) bool {
 // Update evaluates the windows that have ended, and removes their samples.
 func (d *Detector) Update(now time.Duration, nodes []Node) {
 	if now >= d.until+forgetAfter {
-		d.latest, d.relapses = Evidence{}, 0
+		d.latest = Evidence{}
+		d.relapses = 0
 	}
 	for k := range kinds {
-		samples, sampled := 0, 0
+		samples := 0
+		sampled := 0
 		for _, n := range nodes {
 			if n.IsSilent {
 				n.Samples[k].reset()
 			}
 			size := n.Samples[k].size()
-			samples, sampled = samples+size, sampled+min(size, 1)
+			samples += size
+			sampled += min(size, 1)
 		}
 		if (samples > 0 && samples >= minSamples*sampled) ||
 			(len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow) {
@@ -136,7 +139,8 @@ func isIndispensable(peer string, nodes []Node) bool {
 }
 
 func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
-	s, slow := &d.suspicions[k], d.Slow(now)
+	s := &d.suspicions[k]
+	slow := d.Slow(now)
 	s.add(k, nodes, slow)
 	s.began = now
 	for _, n := range nodes {
@@ -146,7 +150,8 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 	case !s.isConclusive() || now < d.suspendedUntil:
 	case slow.Node != "" && slow.Node != s.Node:
 		// The load may have moved there, and would move again. No node is slow for a while.
-		d.suspendedUntil, d.until = d.until, now
+		d.suspendedUntil = d.until
+		d.until = now
 	default:
 		d.Declare(now, s.Evidence)
 		s.score = 0
@@ -157,14 +162,16 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 func (d *Detector) Declare(now time.Duration, e Evidence) {
 	e.First, e.Last = now, now
 	if e.Node == d.Slow(now).Node {
-		e.First, e.ReadLatency = d.latest.First, d.latest.ReadLatency
+		e.First = d.latest.First
+		e.ReadLatency = d.latest.ReadLatency
 	} else if d.latest.Node != "" {
 		d.relapses = min(d.relapses+1, maxRelapses)
 	}
 	if e.Kind == Read {
 		e.ReadLatency = e.Latency
 	}
-	d.latest, d.until = e, now+RecoveryTime<<d.relapses
+	d.latest = e
+	d.until = now + RecoveryTime<<d.relapses
 }
 
 // HasSuspect reports whether there is more evidence against a node than a single stall leaves.

@@ -149,10 +149,12 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		s.sendPage(to, nil, replica.ErrJournalNotReady)
 		return
 	}
-	layout, incomplete := s.layoutID(), s.incomplete(r.Prefix)
+	layout := s.layoutID()
+	incomplete := s.incomplete(r.Prefix)
 	if r.Scanning.IsEmpty() {
 		if page, done, err := s.journal.TryPage(r); done {
-			page.Layout, page.Incomplete = layout, incomplete
+			page.Layout = layout
+			page.Incomplete = incomplete
 			s.sendPage(to, &page, err)
 			return
 		}
@@ -162,7 +164,8 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 			Body: []byte(readingNotice)})
 	}
 	var page feed.Page
-	journal, store := s.journal, s.env.Replica
+	journal := s.journal
+	store := s.env.Replica
 	read := func() (err error) {
 		page, err = journal.Page(r)
 		page.Incomplete = incomplete

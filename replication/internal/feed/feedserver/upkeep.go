@@ -138,7 +138,8 @@ func (u *upkeep) configure() {
 }
 
 func (u *upkeep) trim() {
-	now, retention := u.env.Now.WallMillis, replica.Retention(u.feeds)
+	now := u.env.Now.WallMillis
+	retention := replica.Retention(u.feeds)
 	u.isBusy = true
 	do(u.env, func() error { return u.journal.Trim(now, retention) }, func(error) {
 		u.isBusy = false // the next one repeats what has failed
@@ -151,7 +152,8 @@ func (u *upkeep) recordExpiries() {
 	// Two clocks that agree with a majority can differ by twice the tolerance.
 	clock := replica.ExpiryClock{Uptime: e.Now.Since.Milliseconds(), Now: e.Clocks.ExpiryTime(),
 		Passed: e.Clocks.Passed(), Skew: 2 * env.ClockOff.Milliseconds()}
-	store, hasMore := e.Replica, false
+	store := e.Replica
+	hasMore := false
 	step := func() (err error) {
 		hasMore, err = replica.RecordExpiries(store, clock)
 		return err

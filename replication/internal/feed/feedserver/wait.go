@@ -125,7 +125,8 @@ func (s *Service) awaitMessage(from ring.NodeID, m *env.Message) {
 		}
 		return
 	}
-	id, r := requestID{from, m.ID}, s.decode(m)
+	id := requestID{from, m.ID}
+	r := s.decode(m)
 	if h := s.waits.held[id]; h != nil {
 		h.end()
 	}

@@ -115,7 +115,9 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 		if !ok {
 			return
 		}
-		search.At, search.IsFound, search.Response = l.base, l.hasID, bytes.Clone(l.response)
+		search.At = l.base
+		search.IsFound = l.hasID
+		search.Response = bytes.Clone(l.response)
 	}
 }
 
@@ -123,10 +125,12 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 func addLinks(links map[uint64]link, notes []byte, search *Search) {
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0; {
 		note := decodeNote(&d)
-		version, l := note.Version, link{base: note.Base}
+		version := note.Version
+		l := link{base: note.Base}
 		for n := note.Writes; n > 0 && d.Reason == ""; n-- {
 			if id, response := d.Fixed64(), d.Field(); id == search.ID {
-				l.hasID, l.response = true, response
+				l.hasID = true
+				l.response = response
 			}
 		}
 		if d.Reason != "" || l.base.Version >= version {

@@ -53,7 +53,8 @@ func DecodeSearch(b []byte) (Search, error) {
 	s := Search{ID: d.Fixed64(), Ticket: Ticket{d.Uvarint(), d.Uvarint()},
 		At: State{d.Uvarint(), d.Uvarint()}, From: d.Uvarint()}
 	isFound := d.Byte()
-	s.IsFound, s.Response = isFound == 1, bytes.Clone(d.Field())
+	s.IsFound = isFound == 1
+	s.Response = bytes.Clone(d.Field())
 	if d.Reason != "" || len(d.Rest) > 0 || isFound > 1 {
 		return Search{}, errors.New("malformed search for an attempt")
 	}

@@ -25,7 +25,8 @@ const templateID = 0 // no attempt has it
 // versions as uvarints. The transaction must run in the round of the ticket.
 func AppendInvocation(dst []byte, id uint64, t Ticket,
 	response func(versionOf func(write int) uint64) []byte) []byte {
-	round, hasVersions := t.At&^sequenceMask, false
+	round := t.At &^ sequenceMask
+	hasVersions := false
 	plain := response(func(int) uint64 { hasVersions = true; return round })
 	if !hasVersions || len(plain) > MaxResponseBytes {
 		return AppendWrite(dst, id, plain)
@@ -67,7 +68,8 @@ func CompleteInvocations(dst, invocations []byte, results []wire.KeyState) []byt
 		case id == templateID:
 			template = response
 		case template != nil:
-			dst, template = AppendWrite(dst, id, fillTemplate(template, results)), nil
+			dst = AppendWrite(dst, id, fillTemplate(template, results))
+			template = nil
 		default:
 			dst = AppendWrite(dst, id, response)
 		}

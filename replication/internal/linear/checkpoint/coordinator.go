@@ -79,7 +79,9 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 	var retryAt time.Time
 	for tries := 0; ; {
 		s.mu.Lock()
-		a, isReserved, reserve := s.kept, s.reserved != nil, stepReserve
+		a := s.kept
+		isReserved := s.reserved != nil
+		reserve := stepReserve
 		if slices.Contains(s.moments, moment) {
 			reserve = stepReserveAgain
 		}
@@ -209,7 +211,8 @@ func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
 	if to == s.self {
 		return s.serve(m)
 	}
-	c, response := call{to, m.set, m.step}, make(chan message, 1)
+	c := call{to, m.set, m.step}
+	response := make(chan message, 1)
 	s.mu.Lock()
 	s.calls[c] = response
 	s.mu.Unlock()

@@ -26,7 +26,8 @@ type Peers struct {
 func (s *Service) MayHaveTransactions(ctx context.Context) bool {
 	// The retries are for a member that has just started, and is still connecting.
 	for end := time.Now().Add(stepTimeout); ; {
-		peers, denials := s.node.Peers(), 0
+		peers := s.node.Peers()
+		denials := 0
 		m := message{step: stepInquire, set: max(rand.Uint64(), 1)}
 		for _, r := range s.askAll(ctx, peers.Supporting, m, stepTimeout) {
 			if r.verdict == levelRaised {

@@ -94,7 +94,8 @@ func (s *Service) Handle(from ring.NodeID, b []byte) error {
 // serve executes a step, and returns the response.
 func (s *Service) serve(m message) message {
 	var err error
-	switch m.verdict, err = s.execute(&m); {
+	m.verdict, err = s.execute(&m)
+	switch {
 	case err != nil:
 		m.reason = err.Error()
 	case m.verdict == busy:
@@ -147,7 +148,8 @@ func (s *Service) execute(m *message) (verdict, error) {
 	case stepKeep:
 		s.keep(a)
 	}
-	switch a.step = m.step; {
+	a.step = m.step
+	switch {
 	case a.ctx.Err() != nil:
 		return interrupt, errLeaseEnded
 	case err != nil:
@@ -203,7 +205,8 @@ func (s *Service) keep(a *attempt) {
 		s.discard(old)
 	}
 	a.lease.Reset(keepFor)
-	s.reserved, s.kept = nil, a
+	s.reserved = nil
+	s.kept = a
 	s.moments = append(s.moments[max(len(s.moments)-maxMoments+1, 0):], a.moment)
 }
 

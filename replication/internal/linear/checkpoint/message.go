@@ -70,7 +70,8 @@ func decodeMessage(b []byte) (m message, err error) {
 	m = message{step: step(d.Byte()), verdict: verdict(d.Byte()), set: d.Uvarint(),
 		moment: int64(d.Uvarint()), epoch: d.Uvarint()}
 	millis := d.Uvarint()
-	m.lease, m.reason = time.Duration(millis)*time.Millisecond, string(d.Field())
+	m.lease = time.Duration(millis) * time.Millisecond
+	m.reason = string(d.Field())
 	if m.step < stepReserve || m.step > stepInquire || m.verdict >= noResponse ||
 		m.set == 0 || millis > uint64(maxLease.Milliseconds()) || len(d.Rest) > 0 {
 		d.Fail("invalid field")

@@ -141,10 +141,13 @@ func (c controller) next(s *sample) (controller, limits) {
 		c.quietFor = 0
 	}
 	if c.share == 0 || c.quietFor >= jobEndsAfter {
-		c.share, c.busy = initialShare, stats.RequestTimes{}
+		c.share = initialShare
+		c.busy = stats.RequestTimes{}
 	}
 	if c.requestRate < idleRate {
-		c.share, c.deficit, c.isPaused = 0, 0, false
+		c.share = 0
+		c.deficit = 0
+		c.isPaused = false
 		return c, limits{}
 	}
 	hasBaseline := c.followLatency(used)
@@ -160,7 +163,8 @@ func (c controller) next(s *sample) (controller, limits) {
 func (c *controller) trackTransfers(s *sample, seconds float64) {
 	bytes := max(float64(s.transfers.Bytes), float64(s.transfers.Scanned)/scanFactor)
 	if bytes == 0 && !c.isActive[Transfer] {
-		c.deficit, c.cost = 0, 0
+		c.deficit = 0
+		c.cost = 0
 		return
 	}
 	due := rateMargin * s.transfers.MinRate * min(seconds, 2*interval.Seconds())
@@ -173,7 +177,8 @@ func (c *controller) trackTransfers(s *sample, seconds float64) {
 // followLatency adjusts the share once enough requests have run beside background work. used is the
 // share that the work took. It reports whether the baseline is known.
 func (c *controller) followLatency(used float64) (hasBaseline bool) {
-	latest, longer := c.baseline(baselineRequests), c.baseline(3*baselineRequests)
+	latest := c.baseline(baselineRequests)
+	longer := c.baseline(3 * baselineRequests)
 	if count(&latest) < minRequests {
 		return false
 	}
@@ -223,7 +228,8 @@ func (c *controller) divide(minRate, most float64) limits {
 				sharers++
 			}
 		}
-		l.share[class], l.guaranteed[class] = c.share/sharers, minShare/sharers
+		l.share[class] = c.share / sharers
+		l.guaranteed[class] = minShare / sharers
 	}
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
 	l.guaranteed[Repair], l.guaranteed[Handoff] = repairShare, repairShare

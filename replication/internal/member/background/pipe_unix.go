@@ -21,7 +21,8 @@ func openPipe() *pipe {
 		return nil
 	}
 	p := &pipe{r: r, w: w}
-	if p.raw, err = r.SyscallConn(); err != nil {
+	p.raw, err = r.SyscallConn()
+	if err != nil {
 		p.close()
 		return nil
 	}

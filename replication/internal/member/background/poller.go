@@ -43,5 +43,6 @@ func (p *poller) close() {
 	if p.pipe != nil {
 		p.pipe.close()
 	}
-	p.pipe, p.isClosed = nil, true
+	p.pipe = nil
+	p.isClosed = true
 }

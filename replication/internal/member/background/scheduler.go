@@ -141,7 +141,8 @@ func (s *Scheduler) Observe() {
 
 // begin starts a sample, which ends with the current interval of the wall clock.
 func (s *Scheduler) begin(now time.Time) {
-	s.began, s.worked = now, [classes]time.Duration{}
+	s.began = now
+	s.worked = [classes]time.Duration{}
 	s.ends = now.Add(now.Truncate(interval).Add(interval).Sub(now)) // keeps the monotonic clock
 }
 
@@ -150,7 +151,8 @@ func (s *Scheduler) decideLocked(now time.Time) {
 	if now.Before(s.ends) {
 		return
 	}
-	requests, transfers := s.sources.Requests(), s.sources.Transfers()
+	requests := s.sources.Requests()
+	transfers := s.sources.Transfers()
 	s.controller, s.limits = s.controller.next(&sample{
 		elapsed:    now.Sub(s.began),
 		number:     now.UnixMilli() / interval.Milliseconds(),
@@ -159,7 +161,8 @@ func (s *Scheduler) decideLocked(now time.Time) {
 		worked:     s.worked,
 		transfers:  transfers.Since(s.transfers),
 	})
-	s.requests, s.transfers = requests, transfers
+	s.requests = requests
+	s.transfers = transfers
 	s.begin(now)
 }
 

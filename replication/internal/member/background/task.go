@@ -126,9 +126,11 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // another task, so tasks would otherwise keep earning long slices from each other.
 func sliceAfter(polled time.Duration, guaranteed float64) time.Duration {
 	const maxRatio = 0.9
-	normal, ratio := slice, min(2*guaranteed, maxRatio)
+	normal := slice
+	ratio := min(2*guaranteed, maxRatio)
 	if guaranteed == 0 {
-		normal, ratio = idleSlice, maxRatio
+		normal = idleSlice
+		ratio = maxRatio
 	}
 	if polled < starvedPoll {
 		return normal

@@ -26,7 +26,8 @@ const controlInterval = 20 * time.Millisecond
 // Step runs one shard on its inputs, and appends the effects and tasks to b.Out. It returns the
 // earliest time at which a shard that it has affected needs a tick.
 func (b *Batch) Step(number uint8, now env.Instant) (wakeAt time.Duration) {
-	c, inputs := b.core, b.inputs[number]
+	c := b.core
+	inputs := b.inputs[number]
 	wakeAt = now.Since + controlInterval
 	switch number {
 	case env.Control:

@@ -72,7 +72,8 @@ func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (adds
 	case op.Kind == wire.KindWrite && !op.Tombstone,
 		op.Kind == wire.KindChange && op.Make.Do != wire.DoDelete:
 		var c ring.Cache
-		if c, addsToCache = caches.Of(op.Key); addsToCache && !op.Ends() {
+		c, addsToCache = caches.Of(op.Key)
+		if addsToCache && !op.Ends() {
 			op.TTL = uint64(c.TTL.Milliseconds())
 			op.HasDefaultTTL = true
 			op.HidesExpiry = isHidden && c.TTL > 0

@@ -57,8 +57,11 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c := &Core{Topology: new(topology.Services), Repair: new(repair.Services),
 		duplicates: make(map[ring.NodeID]duplicateID), modes: allModes(o.Modes)}
 	e := env.New(cfg, r, &c.Counts, o.Off)
-	c.core, c.Env, e.Copied = c, e, o.Copied
-	gate, catchUp := c.Topology.Manager.Gate(e), &c.Repair.CatchUp
+	c.core = c
+	c.Env = e
+	e.Copied = o.Copied
+	gate := c.Topology.Manager.Gate(e)
+	catchUp := &c.Repair.CatchUp
 	c.addModes(env.Guards{Gate: gate, CatchUp: catchUp, Backoff: &c.Repair.Backoff})
 	c.Topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveAgain},
 		catchUp, c.Linear)
@@ -263,6 +266,7 @@ func (l linearShards) IsExpiring(part ring.Partition, key []byte) (isExpiring bo
 
 // inShardOf runs a step of a data shard within a step of the control shard.
 func (l linearShards) inShardOf(part ring.Partition, run func(*linear.Mode)) {
-	s, control := l.core.Shards[env.ShardOf(part)], l.core.Env
+	s := l.core.Shards[env.ShardOf(part)]
+	control := l.core.Env
 	s.stepData(control.Now, []input{{task: func() { run(s.Linear) }}}, &control.Output)
 }

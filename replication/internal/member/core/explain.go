@@ -104,7 +104,8 @@ func (s *Shard) explained(siblings []version.Sibling) (all []wire.ExplainedItem)
 			Written: time.UnixMilli(int64(x.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
 			Bytes:   len(x.Value)}
 		if x.Dot.Actor == cas.Actor {
-			item.Written, item.Version = "", uint64(x.Stamp)
+			item.Written = ""
+			item.Version = uint64(x.Stamp)
 		}
 		if x.Expires > 0 {
 			item.Expires = time.UnixMilli(int64(x.Expires)).UTC().Format(time.RFC3339Nano)
@@ -179,7 +180,8 @@ func why(objects []version.Object, merged *version.Object, p version.Policy, now
 
 // ReadAcked records a peer's object.
 func (ex *explainOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
-	o, err := version.Object{}, error(nil)
+	o := version.Object{}
+	err := error(nil)
 	if len(m.Object) > 0 {
 		o, err = version.DecodeObject(append([]byte(nil), m.Object...))
 	}

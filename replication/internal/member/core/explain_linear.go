@@ -43,7 +43,8 @@ func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	}
 	leader, isKnown := e.Place.ByNumber(m.Holder.Node())
 	if m.Last == r.Round && isKnown {
-		r.Holder, r.Votes = leader.ID, append(r.Votes, from)
+		r.Holder = leader.ID
+		r.Votes = append(r.Votes, from)
 	}
 	ex.waiting--
 	if ex.waiting == 0 {

@@ -185,7 +185,8 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		p.Partitions++
 		// Ordinary keys are received from each replica separately. Moves and the recovery of a
 		// linearizable vote may need all replicas at once.
-		each, all := c.Repair.CatchUp.Awaited(part), []ring.NodeID(nil)
+		each := c.Repair.CatchUp.Awaited(part)
+		all := []ring.NodeID(nil)
 		if c.health.isCopy {
 			each = c.Repair.CatchUp.Unreceived(part)
 		}

@@ -61,7 +61,8 @@ func (in *inbox) Add(now env.Instant, e *env.Event) {
 	case env.EventWork:
 		in.AddWork(e.Work)
 	case env.EventLink:
-		from, up := e.From, e.Up
+		from := e.From
+		up := e.Up
 		in.put(env.Control, input{task: func() { in.core.LinkChanged(from, up) }})
 	}
 }
@@ -104,7 +105,8 @@ func (in *inbox) AddMessage(from ring.NodeID, msg []byte) {
 	in.messages = append(in.messages, env.Message{})
 	m := &in.messages[len(in.messages)-1]
 	var err error
-	if *m, err = env.DecodeMessage(msg); err != nil {
+	*m, err = env.DecodeMessage(msg)
+	if err != nil {
 		in.put(env.Control, input{task: func() { in.core.Counts.Malformed++ }})
 		return
 	}
@@ -157,10 +159,13 @@ func (in *inbox) Next() uint8 { return uint8(bits.TrailingZeros32(in.pending)) }
 func (in *inbox) done(shard uint8) {
 	clear(in.inputs[shard])
 	in.inputs[shard] = in.inputs[shard][:0]
-	if in.pending &^= 1 << shard; in.pending == 0 {
+	in.pending &^= 1 << shard
+	if in.pending == 0 {
 		clear(in.messages)
 		clear(in.requests)
-		in.messages, in.requests, in.size = in.messages[:0], in.requests[:0], 0
+		in.messages = in.messages[:0]
+		in.requests = in.requests[:0]
+		in.size = 0
 	}
 }
 

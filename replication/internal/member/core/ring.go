@@ -21,8 +21,9 @@ func (c *Core) Ring() wire.Ring {
 		Replicas: c.Env.Place.N, Self: c.Env.Self, Objects: c.Env.Replica.ObjectCount(),
 		Level: c.Env.Level(), MaxLevel: c.Topology.Manager.MaxLevel()}
 	if c.Env.Topology != nil {
-		r.Buckets, r.Generation, r.Restored = c.Env.Topology.Buckets, new(c.Env.Generation()),
-			c.Env.IsRestored()
+		r.Buckets = c.Env.Topology.Buckets
+		r.Generation = new(c.Env.Generation())
+		r.Restored = c.Env.IsRestored()
 	}
 	r.TakesAttempts = c.Env.TakesAttempts()
 	r.TakesSpans = true
@@ -41,7 +42,8 @@ func (c *Core) Ring() wire.Ring {
 				AgoSeconds: (c.Env.Now.Since - s.Last).Seconds()}
 		}
 		if l := c.Env.Links[m.ID]; l != nil {
-			rm.Connected, rm.Refuses = l.Up, l.Standing == env.Rejecting
+			rm.Connected = l.Up
+			rm.Refuses = l.Standing == env.Rejecting
 			rm.Silent = c.Env.IsSilent(m.ID) && !l.HasJustReplied(c.Env.Now.Since-reportedSilence)
 			rm.TooOld = l.IsTooOld
 			if l.EqualAt > 0 {

@@ -90,7 +90,8 @@ func (s *Shard) begin(now env.Instant, out *env.Output) {
 }
 
 func (s *Shard) end(inputs []input, out *env.Output) {
-	*out, s.Env.Output = s.Env.Output, env.Output{}
+	*out = s.Env.Output
+	s.Env.Output = env.Output{}
 	for i := 0; out.Recycles && i < len(inputs); i++ {
 		if w := inputs[i].work; w != nil {
 			s.Env.Reuse(w)
@@ -101,7 +102,8 @@ func (s *Shard) end(inputs []input, out *env.Output) {
 // followView adopts the latest view, and notifies the modes of the changes that concern them.
 func (s *Shard) followView() {
 	e := s.Env
-	place, topology := e.Place, e.Topology
+	place := e.Place
+	topology := e.Topology
 	if !e.Refresh() {
 		return
 	}
@@ -147,7 +149,8 @@ func (s *Shard) dispatch(inputs []input) {
 // message validates and dispatches a peer message. It drops messages from other clusters, from
 // non-members, for other partition epochs, and from members that do not enforce authentication yet.
 func (s *Shard) message(from ring.NodeID, m *env.Message) {
-	e, handle := s.Env, s.router.messages[m.Kind]
+	e := s.Env
+	handle := s.router.messages[m.Kind]
 	if m.Kind >= env.FirstModeKind && handle == nil {
 		e.Counts.Malformed++
 		return
@@ -217,7 +220,8 @@ func (s *Shard) workDone(w *replica.Work) {
 	s.Env.NoteWork(w)
 	if w.AwaitsSync() && w.Kind == replica.WorkUpdate { // deliver the withheld first event
 		result := w.Result
-		w.Result.Err, w.Result.Durable = nil, false
+		w.Result.Err = nil
+		w.Result.Durable = false
 		s.deliver(w)
 		w.Result = result
 	}

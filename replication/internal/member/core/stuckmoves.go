@@ -33,7 +33,9 @@ const storeGrace = 3 * time.Second
 
 func (a *epochAge) observe(now time.Duration, epoch uint64) {
 	if now >= a.next {
-		a.old, a.recent, a.next = a.recent, epoch, now+storeGrace
+		a.old = a.recent
+		a.recent = epoch
+		a.next = now + storeGrace
 	}
 }
 
@@ -55,7 +57,8 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 				return o.Node == s.Node && o.Cause == s.Cause
 			})
 			if at < 0 {
-				at, all = len(all), append(all, s)
+				at = len(all)
+				all = append(all, s)
 			}
 			all[at].Partitions++
 		}

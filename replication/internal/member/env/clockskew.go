@@ -62,10 +62,12 @@ const (
 func (k *Clocks) Observe(now Instant) {
 	own := now.WallMillis - now.Since.Milliseconds()
 	if jump := own - k.own; max(jump, -jump) > ClockJump.Milliseconds() {
-		k.Steady, k.isConfirmed = now.Since, false
+		k.Steady = now.Since
+		k.isConfirmed = false
 		// If the machine was suspended, its monotonic clock has stood still and the readings are
 		// behind, so they are renewed at once.
-		k.next, k.round = now.Since, now.Since
+		k.next = now.Since
+		k.round = now.Since
 	}
 	k.own = own
 }
@@ -81,7 +83,8 @@ func (k *Clocks) Tick() {
 	}
 	isRound := k.env.Now.Since >= k.round
 	if isRound {
-		k.round, k.isConfirmed = k.env.Now.Since+ClockEvery, false
+		k.round = k.env.Now.Since + ClockEvery
+		k.isConfirmed = false
 	}
 	k.next = k.round
 	for _, m := range k.env.Place.Members {
@@ -137,7 +140,8 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 	}
 	k.readAt[from] = k.env.Now.Since
 	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
-	k.isConfirmed, k.hasNewReading = false, true
+	k.isConfirmed = false
+	k.hasNewReading = true
 	balance := 0
 	for i := range k.env.Place.Members {
 		m := &k.env.Place.Members[i]
@@ -205,7 +209,8 @@ func (k *Clocks) ExpiryTime() int64 {
 	}
 	v, _ := k.Assess()
 	readings, _ := k.reference(new(readingSpace))
-	if k.isConfirmed = v == ClockOK; k.isConfirmed || len(readings) == 0 {
+	k.isConfirmed = v == ClockOK
+	if k.isConfirmed || len(readings) == 0 {
 		return k.env.Now.WallMillis
 	}
 	return median(readings) + k.env.Now.Since.Milliseconds()
@@ -235,7 +240,8 @@ const (
 // ahead of the median of the other reference clocks that are known.
 func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	readings, silent := k.reference(new(readingSpace))
-	members, same := len(readings)+silent, countAgreeing(readings, k.own)
+	members := len(readings) + silent
+	same := countAgreeing(readings, k.own)
 	if i := slices.Index(readings, k.own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
 		readings = slices.Delete(readings, i, i+1)
 	}
@@ -324,7 +330,8 @@ func (k *Clocks) Passed() int64 {
 // the wrong one, so it delays purges only for ClockHold. It may also be the only correct one, so
 // its last reading counts for ClockGrace while the member is unreachable, as during a restart.
 func (k *Clocks) limitByMinority(passed int64) int64 {
-	since, earliest := k.env.Now.Since, passed
+	since := k.env.Now.Since
+	earliest := passed
 	for id, theirs := range k.of {
 		if k.env.Reachable(id) || since < k.readAt[id]+k.env.Config.ClockGrace {
 			earliest = min(earliest, theirs+since.Milliseconds())

@@ -122,7 +122,9 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
 		e.SendTopology(to)
 	}
-	m.Cluster, m.Epoch, m.EnforcesAuth = e.Mark, epoch, e.enforcesAuth(m.Kind)
+	m.Cluster = e.Mark
+	m.Epoch = epoch
+	m.EnforcesAuth = e.enforcesAuth(m.Kind)
 	if m.Kind == MsgRecovery {
 		m.Cluster = e.Config.Cluster
 	}
@@ -132,7 +134,9 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 
 // Do emits a storage operation. Its result goes to the handler of w.For; see Routes.
 func (e *Env) Do(w *replica.Work) {
-	w.WallMillis, w.Stamp, w.Shard = e.Now.WallMillis, e.Place.Stamp(w.Part), e.Shard
+	w.WallMillis = e.Now.WallMillis
+	w.Stamp = e.Place.Stamp(w.Part)
+	w.Shard = e.Shard
 	e.Effects = append(e.Effects, Effect{Kind: EffectWork, Work: w})
 }
 

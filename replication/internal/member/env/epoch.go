@@ -16,7 +16,8 @@ const askPause = 50 * time.Millisecond
 // epochOf returns the epoch for a message's header: the partition epoch if the message concerns one
 // partition, and otherwise this node's topology epoch.
 func (e *Env) epochOf(m *Message) (epoch uint64, part ring.Partition, isAbout bool) {
-	if part, isAbout = m.about(); isAbout {
+	part, isAbout = m.about()
+	if isAbout {
 		return e.Place.Stamp(part), part, true
 	}
 	return e.Place.Epoch, 0, false

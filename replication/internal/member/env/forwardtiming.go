@@ -86,7 +86,8 @@ func (c *peerClock) observe(t Timing, now time.Duration) {
 	defer c.mu.Unlock()
 	offset := t.Clock - lessDrift(now)
 	if t.IsLate || t.Incarnation != c.incarnation || offset > c.offset {
-		c.incarnation, c.offset = t.Incarnation, offset
+		c.incarnation = t.Incarnation
+		c.offset = offset
 		c.readAt.set(now)
 	}
 }
@@ -107,7 +108,8 @@ func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 // of either node, or a broken link, delays only one of the two. The client may then have written
 // newer values through other nodes, and only it knows whether the write is still wanted.
 func (t Transit) MayRepeat(refusal Timing, now time.Duration) bool {
-	oneWay, roundTrip := refusal.Clock-t.peerClock, now-t.Sent
+	oneWay := refusal.Clock - t.peerClock
+	roundTrip := now - t.Sent
 	isPathSlow := roundTrip < probeTimeout && oneWay > roundTrip/4 && oneWay < roundTrip*3/4
 	return !t.IsOver(now) || isPathSlow
 }

@@ -49,7 +49,8 @@ func Outstanding(l *Link) int { return int(l.outstanding.Load()) }
 func UnpublishedLink(e *Env, r RepairState) ring.NodeID {
 	published := e.shared.view.Load().links
 	for _, m := range e.Place.Members {
-		l, p := e.Links[m.ID], published[m.ID]
+		l := e.Links[m.ID]
+		p := published[m.ID]
 		if (l == nil) != (p == nil) || (l != nil && *p != e.copyLink(m.ID, l, r)) {
 			return m.ID
 		}

@@ -88,8 +88,9 @@ func (e *Env) UpdateLinks(before *ring.Placement) (removed []ring.NodeID, anyAdd
 		}
 		ids = append(ids, m.ID)
 		if m.ID != e.Self && e.Links[m.ID] == nil {
-			e.Links[m.ID], anyAdded = &Link{traffic: new(traffic), Since: e.Now.Since,
-				ReleaseStale: true}, true
+			e.Links[m.ID] = &Link{traffic: new(traffic), Since: e.Now.Since,
+				ReleaseStale: true}
+			anyAdded = true
 		}
 	}
 	for _, m := range before.Members {
@@ -151,7 +152,8 @@ func (e *Env) SetLinkUp(id ring.NodeID, up bool) bool {
 		return false
 	}
 	e.touch(id, l)
-	l.Up, l.Since = up, e.Now.Since
+	l.Up = up
+	l.Since = e.Now.Since
 	l.outstanding.Store(0) // messages in flight are lost
 	l.ForgetVersion()
 	l.isStopping.Store(false)

@@ -344,9 +344,11 @@ func (m *Message) appendPulled(dst []byte) []byte {
 }
 
 func (d *decoder) pulled(m *Message) {
-	m.Flags, m.Ack = d.flags(), d.ack()
+	m.Flags = d.flags()
+	m.Ack = d.ack()
 	m.Part = d.Partition()
-	m.Key, m.Upper = d.Field(), d.Field()
+	m.Key = d.Field()
+	m.Upper = d.Field()
 	m.Millis = d.Uvarint()
 	if m.Flags&FlagStreams != 0 {
 		m.Notes = d.Field()
@@ -393,12 +395,16 @@ func (m *Message) appendCas(dst []byte) []byte {
 }
 
 func (d *decoder) cas(m *Message) {
-	m.Flags, m.Part, m.Body = d.flags(), d.Partition(), d.Field()
+	m.Flags = d.flags()
+	m.Part = d.Partition()
+	m.Body = d.Field()
 	if m.Kind == MsgPaxos || m.Kind == MsgSearch {
 		m.Notes = d.notes()
 		return
 	}
-	m.Key, m.Upper, m.Digest = d.Field(), d.Field(), d.Uvarint()
+	m.Key = d.Field()
+	m.Upper = d.Field()
+	m.Digest = d.Uvarint()
 	m.Entries = d.entries(m.Kind, m.Part)
 }
 
@@ -408,7 +414,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	m.Kind = Kind(d.Byte())
 	m.Cluster = d.Fixed64()
 	epoch := d.Uvarint()
-	m.Epoch, m.EnforcesAuth = epoch&^enforcesAuthBit, epoch&enforcesAuthBit != 0
+	m.Epoch = epoch &^ enforcesAuthBit
+	m.EnforcesAuth = epoch&enforcesAuthBit != 0
 	m.ID = d.Uvarint()
 	switch m.Kind {
 	case MsgWrite:
@@ -506,7 +513,8 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 		if kind.hasObjects() {
 			e.Object = d.Field()
 		} else {
-			e.Digest, e.Stamp = d.Fixed64(), version.Stamp(d.Fixed64())
+			e.Digest = d.Fixed64()
+			e.Stamp = version.Stamp(d.Fixed64())
 		}
 		if kind == MsgWrite && ring.PartitionOf(e.Key) != part {
 			d.Fail("batch spans several partitions")

@@ -30,7 +30,8 @@ type retained struct {
 
 // UseMemory sets the budget of all shards. It must be called before the first step.
 func (e *Env) UseMemory(m *budget.Memory) {
-	e.shared.retention.memory, e.shared.retention.held = m, map[Origin]*retained{}
+	e.shared.retention.memory = m
+	e.shared.retention.held = map[Origin]*retained{}
 }
 
 // Retain reserves n more bytes until the response to a request has been delivered. The request must
@@ -68,7 +69,8 @@ func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 // fitResponse returns the response to a request if there is memory for it, and an error otherwise.
 // It passes the request's reservation to the output, which releases it after the delivery.
 func (e *Env) fitResponse(o Origin, response []byte) []byte {
-	r, size := &e.shared.retention, len(response)
+	r := &e.shared.retention
+	size := len(response)
 	if r.memory == nil || (size <= SmallBytes && r.count.Load() == 0) {
 		return response
 	}

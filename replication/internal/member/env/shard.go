@@ -121,7 +121,9 @@ func (o *Output) Reset() {
 	o.accounts = nil
 	clear(o.Effects)
 	clear(o.Tasks)
-	o.Effects, o.Tasks, o.buffer = o.Effects[:0], o.Tasks[:0], o.buffer[:0]
+	o.Effects = o.Effects[:0]
+	o.Tasks = o.Tasks[:0]
+	o.buffer = o.buffer[:0]
 }
 
 const (

@@ -108,7 +108,8 @@ func (e *Env) MayUse(level uint64) bool {
 func (e *Env) IsKnownToLack(level uint64) bool {
 	v := e.shared.view.Load()
 	return v.topology == nil || (v.topology.Level < level && v.hasMember(func(id ring.NodeID) bool {
-		l, recorded := v.links[id], e.RecordedLevel(id)
+		l := v.links[id]
+		recorded := e.RecordedLevel(id)
 		isAwaited := recorded == 0 && l != nil && !l.Older && !l.IsHeld &&
 			l.State.Liveness != gossip.Down
 		return recorded < level && !isAwaited

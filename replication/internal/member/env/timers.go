@@ -41,7 +41,8 @@ func (t *timers) add(n timer) {
 	if !found {
 		p := periodTimers{period: period}
 		if last := len(t.spare) - 1; last >= 0 {
-			p.all, t.spare = t.spare[last], t.spare[:last]
+			p.all = t.spare[last]
+			t.spare = t.spare[:last]
 		}
 		t.far = slices.Insert(t.far, i, p)
 	}

@@ -54,7 +54,8 @@ func (t *latency) NoteResponse(now, took time.Duration) {
 		return
 	}
 	t.sampledAt.set(now)
-	mean, deviation := t.mean.get(), t.deviation.get()
+	mean := t.mean.get()
+	deviation := t.deviation.get()
 	if mean == 0 {
 		t.deviation.set(took / 2)
 		t.mean.set(took)
@@ -151,7 +152,8 @@ func (t *traffic) Cost(now time.Duration) time.Duration {
 // RequestSent records an outstanding request to a peer. Each call needs a matching call of
 // RequestDone.
 func (e *Env) RequestSent(to ring.NodeID) {
-	l, now := e.Links[to], e.Now.Since
+	l := e.Links[to]
+	now := e.Now.Since
 	if l == nil {
 		return
 	}

@@ -110,7 +110,8 @@ func (e *Env) Touch(id ring.NodeID) {
 
 func (e *Env) touch(id ring.NodeID, l *Link) {
 	if l != nil && !l.isTouched {
-		l.isTouched, e.touched.ids = true, append(e.touched.ids, id)
+		l.isTouched = true
+		e.touched.ids = append(e.touched.ids, id)
 	}
 }
 
@@ -129,7 +130,8 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 	}
 	links = old
 	for _, id := range e.touched.ids {
-		l, was := e.Links[id], old[id]
+		l := e.Links[id]
+		was := old[id]
 		var is Link
 		if l != nil {
 			is = e.copyLink(id, l, r)
@@ -139,7 +141,8 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 			continue
 		}
 		if !hasChanged {
-			links, hasChanged = make(map[ring.NodeID]*Link, len(e.Links)), true
+			links = make(map[ring.NodeID]*Link, len(e.Links))
+			hasChanged = true
 			maps.Copy(links, old)
 		}
 		if l == nil {
@@ -167,10 +170,19 @@ func (e *Env) Refresh() bool {
 	if v == e.view {
 		return false
 	}
-	e.view, e.slow = v, v.slow
-	e.Known, e.Topology, e.Encoded, e.Place = v.known, v.topology, v.encoded, v.place
-	e.Stored, e.Mark, e.Ready, e.Links = v.stored, v.mark, v.ready, v.links
-	e.Clocks.of, e.Clocks.compared, e.Clocks.isConfirmed = v.clocks, v.compared, false
+	e.view = v
+	e.slow = v.slow
+	e.Known = v.known
+	e.Topology = v.topology
+	e.Encoded = v.encoded
+	e.Place = v.place
+	e.Stored = v.stored
+	e.Mark = v.mark
+	e.Ready = v.ready
+	e.Links = v.links
+	e.Clocks.of = v.clocks
+	e.Clocks.compared = v.compared
+	e.Clocks.isConfirmed = false
 	return true
 }
 

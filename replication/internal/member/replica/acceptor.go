@@ -149,12 +149,14 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	defer p.mu.Unlock()
 	UseScratch(w)
 	defer ReleaseScratch(w)
-	q, m := w.Question, &w.Question.Request
+	q := w.Question
+	m := &w.Question.Request
 	state := &a.parts[w.Part]
 	if m.Kind == cas.Accept && m.Round >= state.promise.Promised {
 		state.accepts.Add(1)
 	}
-	if q.IsDeferred = a.defers(m); q.IsDeferred {
+	q.IsDeferred = a.defers(m)
+	if q.IsDeferred {
 		return false, nil
 	}
 	c := change{key: w.Key}
@@ -187,7 +189,8 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		// Decoding places the object in the Scratch; next.Object() would escape to the heap.
 		object := next.Object()
 		c.object = object.AppendTo(w.scratch.alloc(object.BytesMost()))
-		if c.next, err = w.scratch.arena().DecodeObject(c.object); err != nil {
+		c.next, err = w.scratch.arena().DecodeObject(c.object)
+		if err != nil {
 			return false, err
 		}
 	}

@@ -39,7 +39,8 @@ func (in *incarnation) lastIncomplete(p *partition) uint32 {
 // nextDot returns the dot for a write to a key with the given clock. counter numbers the writes to
 // the partition since the start. The caller holds partition.mu.
 func (wr *writer) nextDot(p *partition, clock version.Clock, counter uint64) version.Dot {
-	node, current := wr.objects.self.Number(), wr.incarnation.current.Load()
+	node := wr.objects.self.Number()
+	current := wr.incarnation.current.Load()
 	for _, d := range slices.Backward(clock) {
 		n := d.Actor.Incarnation()
 		if d.Actor.Node() == node && n <= current && n > wr.incarnation.lastIncomplete(p) {

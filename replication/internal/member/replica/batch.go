@@ -39,7 +39,8 @@ func (u *unsyncedKeys) add(w *Work, n int) {
 	}
 	for i := range w.NumKeys() {
 		key := string(w.KeyAt(i).Key)
-		if u.keys[key] += n; u.keys[key] == 0 {
+		u.keys[key] += n
+		if u.keys[key] == 0 {
 			delete(u.keys, key)
 		}
 	}

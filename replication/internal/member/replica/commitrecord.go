@@ -86,7 +86,9 @@ func (st *objectStore) readClearedCommit(w *Work) bool {
 	if st.readStub(w.Part, &c) != nil || c.stub == nil || !c.old.Deleted() {
 		return false
 	}
-	w.Result.Object, w.Result.Encoded, w.Result.Digest = c.old, c.old.AppendTo(nil), c.stub.Digest
+	w.Result.Object = c.old
+	w.Result.Encoded = c.old.AppendTo(nil)
+	w.Result.Digest = c.stub.Digest
 	return true
 }
 

@@ -115,9 +115,11 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 		it := r.objects.store.Iter([]byte(max(string(head), string(w.Lower))), end)
 		for it.Next() {
 			key := bytes.Clone(it.Key())
-			if read += len(it.Value()); len(w.Entries) == maxDroppedKeys ||
+			read += len(it.Value())
+			if len(w.Entries) == maxDroppedKeys ||
 				read > maxDroppedReadBytes {
-				w.After, w.Result.More = key, true
+				w.After = key
+				w.Result.More = true
 				return it.Close()
 			}
 			w.Entries = append(w.Entries, Entry{Key: key})

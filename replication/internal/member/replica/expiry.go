@@ -128,7 +128,8 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 	}
 	err := it.Close()
 	if n := len(entries); err != nil && n > 0 { // return what precedes the corruption first
-		next, err = append(bytes.Clone(entries[n-1]), 0), nil
+		next = append(bytes.Clone(entries[n-1]), 0)
+		err = nil
 	}
 	if err != nil {
 		return err
@@ -143,7 +144,8 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
 	}
-	c.entries, c.next = entries, next
+	c.entries = entries
+	c.next = next
 	return nil
 }
 
@@ -169,7 +171,8 @@ func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 func (st *objectStore) purgeExpired(w *Work) error {
 	entries, err := w.Due.NextEntries(st.store, w.Limit, w.yield)
 	for err == nil && len(entries) > 0 {
-		n, head := 1, entries[0][:ExpiryHeadBytes]
+		n := 1
+		head := entries[0][:ExpiryHeadBytes]
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {
 			n++
 		}
@@ -194,7 +197,8 @@ func (st *objectStore) purgeExpired(w *Work) error {
 // maxStepBytes, and returns the remaining entries.
 func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, error) {
 	head := entries[0][:ExpiryHeadBytes]
-	minute, part := binary.BigEndian.Uint32(head[1:]), DecodePartition(head[ExpiryHeadBytes-2:])
+	minute := binary.BigEndian.Uint32(head[1:])
+	part := DecodePartition(head[ExpiryHeadBytes-2:])
 	p := st.lock(part)
 	defer p.mu.Unlock()
 	var b lsm.Batch

@@ -131,7 +131,8 @@ func (s *Sweep) NextWork(purpose Purpose) *Work {
 
 // Run implements Operation.
 func (s *Sweep) Run(Store) (err error) {
-	objects, index := &s.replica.objects, bits.TrailingZeros64(s.left)
+	objects := &s.replica.objects
+	index := bits.TrailingZeros64(s.left)
 	var keys Arena
 	list := func(r floor.Record) bool {
 		if s.state.Covers(r.Key, r.At) {
@@ -155,7 +156,8 @@ func (s *Sweep) Run(Store) (err error) {
 // their hints, which would otherwise fill the disk while a member is down.
 func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
 	r := s.replica
-	floors, targets := r.objects.floorsOf(s.part), r.recordHints.counts.Targets()
+	floors := r.objects.floorsOf(s.part)
+	targets := r.recordHints.counts.Targets()
 	changes := make([]change, 0, len(entries))
 	var hinted []uint32
 	for _, e := range entries {

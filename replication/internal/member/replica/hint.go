@@ -73,7 +73,8 @@ func (h *HintCounts) Add(nodes []uint32, n int) {
 			h.hasNewTargets.Store(true)
 		}
 		h.total.Add(int64(n))
-		if h.count[node] += n; h.count[node] == 0 {
+		h.count[node] += n
+		if h.count[node] == 0 {
 			delete(h.count, node)
 		}
 	}
@@ -207,7 +208,9 @@ func (hs *hintStore) removeAllDelivered(w *Work) (err error) {
 		return hs.removeDelivered(w)
 	}
 	for _, e := range w.Entries {
-		w.Part, w.Key, w.Digest = e.Part, e.Key, e.Digest
+		w.Part = e.Part
+		w.Key = e.Key
+		w.Digest = e.Digest
 		err = cmp.Or(err, hs.removeDelivered(w))
 		w.yield()
 	}

@@ -52,14 +52,18 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	if last == 0 {
 		b.Put(freshKey, nil)
 		b.Put(catchingUpKey, nil)
-		start.Fresh, start.Empty, start.CatchingUp = true, true, true
+		start.Fresh = true
+		start.Empty = true
+		start.CatchingUp = true
 		return start, ApplySynced(s, &b)
 	}
 	b.Delete(legacyTreesKey)
-	if start.Fresh, err = HasKey(s, freshKey); err != nil {
+	start.Fresh, err = HasKey(s, freshKey)
+	if err != nil {
 		return start, err
 	}
-	if start.CatchingUp, err = HasKey(s, catchingUpKey); err != nil {
+	start.CatchingUp, err = HasKey(s, catchingUpKey)
+	if err != nil {
 		return start, err
 	}
 	return start, ApplySynced(s, &b)
@@ -159,7 +163,8 @@ func (p *peerIncarnations) of(node uint32) uint32 { return (*p.known.Load())[nod
 // passes the result to peerIncarnations.learn after b has been applied.
 func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (actors []version.Actor) {
 	for _, d := range c.Writes() {
-		node, n := d.Actor.Node(), d.Actor.Incarnation()
+		node := d.Actor.Node()
+		n := d.Actor.Incarnation()
 		if n > wr.peers.of(node) && node != wr.objects.self.Number() {
 			key := binary.BigEndian.AppendUint32(bytes.Clone(peerIncarnationPrefix), node)
 			b.Put(binary.BigEndian.AppendUint32(key, n), nil)

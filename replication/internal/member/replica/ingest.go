@@ -114,12 +114,14 @@ func (in *ingestion) add(page *Work) {
 	if in.objects.isStale(page) || !in.isSparse(page, size) {
 		return
 	}
-	part, previous := &ingestedPart{part: page.Part}, []byte(nil)
+	part := &ingestedPart{part: page.Part}
+	previous := []byte(nil)
 	isKnown := len(in.parts) > 0 && in.parts[len(in.parts)-1].part == page.Part
 	if isKnown {
 		previous = in.pages[len(in.pages)-1].lastKey()
 	}
-	expiry, dots := map[uint32][]*Entry{}, in.dots
+	expiry := map[uint32][]*Entry{}
+	dots := in.dots
 	last := cas.At(0)
 	for i := range page.Entries {
 		in.work.yield()
@@ -154,7 +156,8 @@ func (in *ingestion) add(page *Work) {
 			}
 		}
 	}
-	in.pages, in.dots = append(in.pages, ingestedPage{page, size, last}), dots
+	in.pages = append(in.pages, ingestedPage{page, size, last})
+	in.dots = dots
 	for minute, entries := range expiry {
 		in.expiry[minute] = append(in.expiry[minute], entries...)
 	}
@@ -196,7 +199,8 @@ func (in *ingestion) localObjects(page *Work) StoreIter {
 
 // isSparse reports whether the store has little data in the key range of a page of size bytes.
 func (in *ingestion) isSparse(page *Work, size int) bool {
-	it, left := in.localObjects(page), max(minLocalBytes, size/localShare)
+	it := in.localObjects(page)
+	left := max(minLocalBytes, size/localShare)
 	for left >= 0 && it.Next() {
 		left -= len(it.Key()) + len(it.Value()) + MaxEntryOverhead
 	}
@@ -234,7 +238,9 @@ func (in *ingestion) writeTables(t TableWriter) (err error) {
 // node has or will receive other objects, because tables that overlap are compacted. If there are
 // too many gaps, small tables are combined.
 func (in *ingestion) tableEnds() []bool {
-	ends, tables, total := make([]bool, len(in.pages)), 0, 0
+	ends := make([]bool, len(in.pages))
+	tables := 0
+	total := 0
 	for i, page := range in.pages {
 		ends[i] = i == len(in.pages)-1 || !in.areAdjacent(page.Work, in.pages[i+1].Work)
 		total += page.bytes
@@ -248,7 +254,8 @@ func (in *ingestion) tableEnds() []bool {
 	size := 0
 	for i, page := range in.pages[:len(in.pages)-1] {
 		size += page.bytes
-		if ends[i] = ends[i] && size >= total/maxTables; ends[i] {
+		ends[i] = ends[i] && size >= total/maxTables
+		if ends[i] {
 			size = 0
 		}
 	}
@@ -373,7 +380,8 @@ func (in *ingestion) commit() {
 		}
 		s := &in.trees.parts[p.part]
 		s.mu.Lock()
-		s.changedAt, s.rootValid = in.work.WallMillis, false
+		s.changedAt = in.work.WallMillis
+		s.rootValid = false
 		s.isUnused = false
 		if s.tracked {
 			s.tree = cmp.Or(s.tree, new(ring.Tree))

@@ -16,8 +16,10 @@ func Inspect(r *Replica) Inspector { return Inspector{r} }
 
 // SetStore replaces the store, and sets whether it has remote SSTables.
 func (i Inspector) SetStore(s Store, hasRemoteTables bool) {
-	i.r.objects.store, i.r.objects.hasRemote = s, hasRemoteTables
-	i.r.voter.store, i.r.incarnation.store = s, s
+	i.r.objects.store = s
+	i.r.objects.hasRemote = hasRemoteTables
+	i.r.voter.store = s
+	i.r.incarnation.store = s
 }
 
 // PartitionLock returns the mutex that serializes the writes of a partition.

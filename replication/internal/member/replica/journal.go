@@ -336,7 +336,8 @@ func (s journalState) configured(c *JournalConfig, last uint64, isComplete bool)
 // firstAfter returns the first stored entry after a position.
 func (j *Journal) firstAfter(position uint64) (e feed.Entry, found bool, err error) {
 	it := j.store.Iter(entryKey(nil, position+1), []byte{JournalPrefix + 1})
-	if found = it.Next(); found {
+	found = it.Next()
+	if found {
 		e, err = decodeJournalEntry(it.Key(), bytes.Clone(it.Value()))
 	}
 	return e, found, errors.Join(err, it.Close())

@@ -107,7 +107,9 @@ func (ts *expiryTimers) add(t expiryTimer) {
 func (ts *expiryTimers) clear() {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
-	ts.byID, ts.bytes, ts.horizon = nil, 0, 0
+	ts.byID = nil
+	ts.bytes = 0
+	ts.horizon = 0
 }
 
 // takeDue removes and returns the timers that are due, and schedules the new ones.

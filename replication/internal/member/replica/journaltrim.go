@@ -35,7 +35,9 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	j.maintaining.Lock()
 	defer j.maintaining.Unlock()
 	j.mu.Lock()
-	next, head, isServing := j.state, j.tail.head, j.isServing
+	next := j.state
+	head := j.tail.head
+	isServing := j.isServing
 	j.mu.Unlock()
 	if !isServing || !j.IsOn() {
 		return nil

@@ -14,11 +14,14 @@ import (
 // the start of the next page, if there is one.
 func (a *acceptor) recordPage(w *Work) error {
 	w.Copies.Promise = a.promiseInGeneration(w.Part, w.Copies.Gen)
-	size, mem := 0, Arena{}
+	size := 0
+	mem := Arena{}
 	return a.objects.eachRecord(w.Part, w.Lower, func(key, object []byte) (more bool, err error) {
 		n := len(key) + len(object) + MaxEntryOverhead
-		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
-			w.After, w.Result.More = bytes.Clone(key), true
+		size += n
+		if size > PageBytes && len(w.Result.Entries) > 0 {
+			w.After = bytes.Clone(key)
+			w.Result.More = true
 			return false, nil
 		}
 		w.Result.Entries = append(w.Result.Entries,
@@ -41,7 +44,8 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 			return err
 		}
 	}
-	rules, resume := st.rules.Load(), true
+	rules := st.rules.Load()
+	resume := true
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
 		if !rulesOf(rules.Rule(name).Policy).paxos || (len(from) > 0 && name < first) {

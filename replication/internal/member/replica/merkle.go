@@ -74,7 +74,11 @@ func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 func (s *merkleState) discard() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.tree, s.tracked, s.built, s.persisted, s.rootValid = nil, false, false, false, false
+	s.tree = nil
+	s.tracked = false
+	s.built = false
+	s.persisted = false
+	s.rootValid = false
 	s.discards++
 }
 
@@ -97,14 +101,16 @@ func (s *merkleState) finishBuild(discards int, sum *ring.Tree, err error) {
 	case s.discards != discards: // the partition was dropped meanwhile
 		return
 	case err != nil:
-		s.tree, s.tracked = nil, false
+		s.tree = nil
+		s.tracked = false
 		return
 	case s.tree == nil:
 		s.tree = sum
 	case sum != nil:
 		s.tree.Join(sum)
 	}
-	s.built, s.rootValid = true, false
+	s.built = true
+	s.rootValid = false
 }
 
 // Tree returns a copy of a partition's Merkle tree, or nil if it is not built, and the result of
@@ -150,7 +156,8 @@ func (s *merkleState) currentRoot() uint64 {
 		return 0
 	}
 	if !s.rootValid {
-		s.root, s.rootValid = s.tree.Root(), true
+		s.root = s.tree.Root()
+		s.rootValid = true
 	}
 	return s.root
 }

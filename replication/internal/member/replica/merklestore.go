@@ -91,7 +91,8 @@ func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 	wellFormed := true
 	for wellFormed && it.Next() {
 		k, v := it.Key(), it.Value()
-		if wellFormed = IsTreeRecord(k, v); !wellFormed {
+		wellFormed = IsTreeRecord(k, v)
+		if !wellFormed {
 			break
 		}
 		part := DecodePartition(k[1:])
@@ -154,14 +155,18 @@ func TreeKey(part ring.Partition) []byte {
 
 // RestoreTrees installs the trees of the previous incarnation. It must be called before any write.
 func (r *Replica) RestoreTrees(start *Startup) {
-	r.trees.since, r.incarnation.treeState = start.treeState.since, start.treeState
+	r.trees.since = start.treeState.since
+	r.incarnation.treeState = start.treeState
 	for part := range r.trees.parts {
 		r.trees.parts[part].isUnused = start.Empty
 	}
 	for _, t := range start.Trees {
 		s := &r.trees.parts[t.Part]
 		s.mu.Lock()
-		s.tree, s.tracked, s.built, s.persisted = t.Tree, true, true, true
+		s.tree = t.Tree
+		s.tracked = true
+		s.built = true
+		s.persisted = true
 		s.mu.Unlock()
 	}
 }
@@ -221,7 +226,8 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 	s := &ts.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.changedAt, s.rootValid = wallMillis, false
+	s.changedAt = wallMillis
+	s.rootValid = false
 	s.isUnused = false
 	if !s.tracked {
 		return

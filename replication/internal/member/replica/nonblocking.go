@@ -102,7 +102,8 @@ func ReadBytes(w *Work) (size int, isRead bool) {
 // SetReserved records how many bytes the program that executes w has reserved for it, and returns
 // the previous number.
 func SetReserved(w *Work, n int) (previous int) {
-	previous, w.reserved = w.reserved, n
+	previous = w.reserved
+	w.reserved = n
 	return previous
 }
 

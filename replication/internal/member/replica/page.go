@@ -52,7 +52,8 @@ func (w *Work) KeepPage(entries []Entry, size int) {
 	w.page = newPageBuffer(size)
 	for i := range entries {
 		e := &entries[i]
-		e.Key, e.Object = w.page.keep(e.Key), w.page.keep(e.Object)
+		e.Key = w.page.keep(e.Key)
+		e.Object = w.page.keep(e.Object)
 	}
 }
 
@@ -60,8 +61,11 @@ func (w *Work) KeepPage(entries []Entry, size int) {
 func (w *Work) ReleasePage() {
 	if p := w.page; p != nil {
 		clear(p.entries)
-		p.data, p.entries = p.data[:0], p.entries[:0]
-		w.page, w.Entries, w.Result.Entries = nil, nil, nil
+		p.data = p.data[:0]
+		p.entries = p.entries[:0]
+		w.page = nil
+		w.Entries = nil
+		w.Result.Entries = nil
 		pageBuffers[pageClass(cap(p.data))].Put(p)
 	}
 }

@@ -37,7 +37,9 @@ type Replica struct {
 func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	policy func(key []byte) version.Policy) (*Replica, error) {
 	r := new(Replica)
-	objects, trees, in := &r.objects, &r.trees, &r.incarnation
+	objects := &r.objects
+	trees := &r.trees
+	in := &r.incarnation
 	*r = Replica{
 		objects:     objectStore{self: self, store: store, defaultPolicy: policy},
 		incarnation: incarnation{store: store, first: number},

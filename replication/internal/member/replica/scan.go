@@ -62,7 +62,8 @@ func (st *objectStore) leafPage(w *Work) error {
 			e.Object = append([]byte(nil), it.Value()...)
 		}
 		n := len(e.Key) + len(e.Object) + MaxEntryOverhead
-		if size += n; size > PageBytes && len(w.Result.Entries) > 0 {
+		size += n
+		if size > PageBytes && len(w.Result.Entries) > 0 {
 			w.Result.More = true
 			break
 		}
@@ -83,7 +84,8 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 		if data == nil || (w.OnlyDeletions && !HasDeletion(&o)) {
 			continue
 		}
-		if size += len(e.Key) + len(data); size > PageBytes && len(w.Result.Entries) > 0 {
+		size += len(e.Key) + len(data)
+		if size > PageBytes && len(w.Result.Entries) > 0 {
 			w.Result.More = true
 			break
 		}
@@ -103,7 +105,10 @@ func (st *objectStore) scan(w *Work) error {
 	if err != nil {
 		return err
 	}
-	size, count, mem, sum := 0, 0, Arena{}, NewPageDigest()
+	size := 0
+	count := 0
+	mem := Arena{}
+	sum := NewPageDigest()
 	for it.Next() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		if cas.IsCommitKey(key) && !IsEncodedLegacy(key, object) {

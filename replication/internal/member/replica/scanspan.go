@@ -102,7 +102,8 @@ func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
 		}
 	}
 	err = s.objects.checkRead(&w, s.objects.scan(&w))
-	p.Entries, p.More = w.Result.Entries, w.Result.More
+	p.Entries = w.Result.Entries
+	p.More = w.Result.More
 	return p, err
 }
 

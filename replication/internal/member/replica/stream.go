@@ -42,7 +42,8 @@ func (r *Replica) hashObjects(w *Work) error {
 // hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
 // end of the hashed range, which is nil at the end of the partition.
 func (st *objectStore) hashObjects(w *Work) error {
-	if w.Result.Later = st.isTieringBacklogged(); w.Result.Later {
+	w.Result.Later = st.isTieringBacklogged()
+	if w.Result.Later {
 		return nil
 	}
 	s := StreamOf(w)
@@ -156,12 +157,15 @@ func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
 func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
 	s, it := StreamOf(w), st.streamIter(w)
-	size, mem := 0, newPageBuffer(PageBytes)
-	w.page, w.Result.Entries = mem, mem.entries
+	size := 0
+	mem := newPageBuffer(PageBytes)
+	w.page = mem
+	w.Result.Entries = mem.entries
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		if w.Result.Read > maxHashReadBytes { // a short page shows progress to the receiver
-			w.After, w.Result.More = append([]byte(nil), key...), true
+			w.After = append([]byte(nil), key...)
+			w.Result.More = true
 			break
 		}
 		w.Result.Read += len(object)
@@ -173,8 +177,10 @@ func (st *objectStore) missingPage(w *Work) error {
 			continue
 		}
 		n := len(key) + len(object) + MaxEntryOverhead
-		if size += n; size > min(PageBytes, w.Limit) && len(w.Result.Entries) > 0 {
-			w.After, w.Result.More = append([]byte(nil), key...), true
+		size += n
+		if size > min(PageBytes, w.Limit) && len(w.Result.Entries) > 0 {
+			w.After = append([]byte(nil), key...)
+			w.Result.More = true
 			break
 		}
 		w.Result.Entries = append(w.Result.Entries,

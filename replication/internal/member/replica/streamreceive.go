@@ -79,7 +79,8 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 	if wr.objects.isStale(w) {
 		return 0, ErrStale
 	}
-	size, changes := 0, make([]change, 0, lockedObjects)
+	size := 0
+	changes := make([]change, 0, lockedObjects)
 	for ; taken < len(entries) && size < PageBytes; taken++ {
 		e := entries[taken]
 		if wr.objects.isRecord(e.Key, e.Object) {

@@ -104,7 +104,8 @@ func (st *objectStore) readStub(part ring.Partition, c *change) error {
 	if err != nil {
 		return errNeedsValues // another version's stub format
 	}
-	c.old, c.stub = stub.Object, &stub
+	c.old = stub.Object
+	c.stub = &stub
 	return nil
 }
 

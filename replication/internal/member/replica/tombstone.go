@@ -129,12 +129,15 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 	visit func(key, object []byte) (isTombstone bool, err error)) (err error) {
 	var keys [][]byte
 	for ; err == nil && it.Next(); w.yield() {
-		key, isTombstone := it.Key()[DataHeadBytes:], false
+		key := it.Key()[DataHeadBytes:]
+		isTombstone := false
 		if isTombstone, err = visit(key, it.Value()); !isTombstone {
 			continue
 		}
-		if keys = append(keys, bytes.Clone(key)); len(keys) == lockedObjects {
-			err, keys = ti.reindexKeys(part, keys...), nil
+		keys = append(keys, bytes.Clone(key))
+		if len(keys) == lockedObjects {
+			err = ti.reindexKeys(part, keys...)
+			keys = nil
 		}
 	}
 	return errors.Join(err, it.Close(), ti.reindexKeys(part, keys...))
@@ -172,7 +175,8 @@ func (ti *tombstoneIndex) page(w *Work) error {
 // dueEntries returns the index entries for a page, each with its agreed digest, and advances
 // w.Lower.
 func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
-	read, size := 0, 0
+	read := 0
+	size := 0
 	w.Lower, err = ti.scan(w, func(part ring.Partition, key, value []byte) bool {
 		if read == maxIndexEntriesPerPage ||
 			(len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
@@ -211,14 +215,16 @@ func (ti *tombstoneIndex) canHold(members []uint32, part ring.Partition, key []b
 // replaced on the disk, and the disk of a cache has no room for them.
 func (ti *tombstoneIndex) scan(w *Work,
 	visit func(part ring.Partition, key, value []byte) bool) (next []byte, err error) {
-	if next = w.Lower; next == nil {
+	next = w.Lower
+	if next == nil {
 		next = []byte{TombstonePrefix}
 	}
 	for wantsMore := true; wantsMore && next != nil; w.yield() {
 		it := ti.objects.store.Iter(next, []byte{TombstonePrefix + 1})
 		next = nil
 		for read := 1; next == nil && it.Next(); read++ {
-			k, isLast := it.Key(), read == indexEntriesPerStep
+			k := it.Key()
+			isLast := read == indexEntriesPerStep
 			if !isLast {
 				wantsMore = visit(DecodePartition(k[1:]), k[DataHeadBytes:], it.Value())
 			}
@@ -311,7 +317,8 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		var deleted []Entry
 		var changes []change
 		state := &ti.acceptor.parts[w.Part]
-		promise, hasRecords := state.promise, false
+		promise := state.promise
+		hasRecords := false
 		for _, e := range entries {
 			hasRecords = hasRecords || ti.objects.isPaxos(e.Key)
 			old, _, err := ti.objects.read(w.Part, e.Key)
@@ -323,7 +330,8 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 			}
 			b.Delete(DataKey(w.Part, e.Key))
 			ti.objects.updateIndexes(b, w.Part, e.Key, &old, &version.Object{})
-			deleted, changes = append(deleted, e), append(changes, change{key: e.Key, old: old})
+			deleted = append(deleted, e)
+			changes = append(changes, change{key: e.Key, old: old})
 		}
 		// The purge generation advances even if nothing was deleted, because other owners may
 		// purge keys that were overwritten here.

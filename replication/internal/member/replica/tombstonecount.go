@@ -38,7 +38,8 @@ func (c *TombstoneCount) Run(Store) error {
 			// This is an estimate: it lacks the entries that were omitted before a restart.
 			overflow := &ti.objects.parts[part].overflow
 			revisited := overflow.revisited.Load()
-			all[part], hasMarker[part] = int(overflow.omitted.Load()-revisited), true
+			all[part] = int(overflow.omitted.Load() - revisited)
+			hasMarker[part] = true
 			return true
 		}
 		correction += indexEntryBytes(key)

@@ -36,7 +36,8 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 		r.objects.waitForWriters() // finish fallback writes in progress
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		p, epoch := &r.objects.parts[part], a.Placement.Stamp(part)
+		p := &r.objects.parts[part]
+		epoch := a.Placement.Stamp(part)
 		// A lower fence means that the replicas changed in this topology, or in an earlier one
 		// that was never stored.
 		if p.fence.Load() >= epoch {

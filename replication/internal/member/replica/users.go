@@ -46,7 +46,8 @@ func isUsersKey(k []byte) bool {
 
 // LoadUsers sets r.Data to the stored policy that r.Ref names, or to nil if there is none.
 func LoadUsers(s Store, r *UsersRecord) (err error) {
-	if r.Data, err = s.Get(nil, r.Key()); err != nil || !r.IsValid() {
+	r.Data, err = s.Get(nil, r.Key())
+	if err != nil || !r.IsValid() {
 		r.Data = nil
 	}
 	if errors.Is(err, lsm.ErrNotFound) {

@@ -143,7 +143,8 @@ func (v *voter) storeTopology(a *TopologyUpdate) error {
 		err = InvalidatePlacement(v.store, a.Placement)
 	}
 	if err == nil {
-		v.version, v.generation = a.Version, a.Generation
+		v.version = a.Version
+		v.generation = a.Generation
 		growReserve(v.store, len(a.Value))
 	}
 	return err

@@ -58,15 +58,18 @@ func (wr *writer) update(w *Work) error {
 	if err != nil {
 		return err
 	}
-	newest, isAtomic := version.Stamp(0), isAtomicBatch(w)
+	newest := version.Stamp(0)
+	isAtomic := isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
 	// All keys of an atomic batch share one timestamp, so that under last-write-wins the same batch
 	// wins for every key.
-	timestamp, size := wr.nextTimestamp(w.WallMillis, newest), 0
+	timestamp := wr.nextTimestamp(w.WallMillis, newest)
+	size := 0
 	for i := range changes {
-		x, c := w.KeyAt(i), &changes[i]
+		x := w.KeyAt(i)
+		c := &changes[i]
 		if i > 0 && !isAtomic {
 			newest = max(c.old.MaxStamp(), x.Newest)
 			timestamp = wr.nextTimestamp(w.WallMillis, newest)
@@ -164,7 +167,8 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 	}
 	// The context of a repeat has one marker, its own. That of a second round has the markers that
 	// other replicas have accepted, which must not be refused, as in a merge.
-	isRepeat, markers := len(w.Seen.Markers()) == 1, len(next.Clock.Markers())
+	isRepeat := len(w.Seen.Markers()) == 1
+	markers := len(next.Clock.Markers())
 	if isRepeat && markers > version.MaxMarkers && markers > len(c.old.Clock.Markers()) {
 		return ErrTooManyMarkers
 	}
@@ -181,7 +185,9 @@ func (c *change) setResult(next version.Object, w *Work) error {
 	if c.object == nil {
 		c.object = next.AppendTo(c.scratch.alloc(next.BytesMost()))
 	}
-	w.Result.Object, w.Result.Encoded, w.Result.Changed = c.next, c.object, true
+	w.Result.Object = c.next
+	w.Result.Encoded = c.object
+	w.Result.Changed = true
 	return nil
 }
 
@@ -200,7 +206,8 @@ func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 		}
 		scratch := cmp.Or(w.KeyAt(i).scratch, w.scratch)
 		changes = append(changes, change{key: key, policy: policy, scratch: scratch})
-		c, err := &changes[len(changes)-1], error(nil)
+		c := &changes[len(changes)-1]
+		err := error(nil)
 		if w.useStubs {
 			err = wr.objects.readStub(w.Part, c)
 		} else {
@@ -229,7 +236,8 @@ func (wr *writer) merge(w *Work) error {
 	changes := all[:0]
 	w.Result.Entries = nil // of an attempt with stubs
 	for i := range all {
-		x, c := w.KeyAt(i), &all[i]
+		x := w.KeyAt(i)
+		c := &all[i]
 		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
 			continue // an error would make the peer send it forever
 		}
@@ -244,7 +252,8 @@ func (wr *writer) merge(w *Work) error {
 		}
 		x.Result.Object = next
 		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
-			next, c.object = x.Object, x.encoded
+			next = x.Object
+			c.object = x.encoded
 		}
 		c.digests = [2]uint64{c.oldDigest(), digestOf(&next, c.object)}
 		if c.digests[0] == c.digests[1] {

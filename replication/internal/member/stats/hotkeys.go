@@ -256,13 +256,16 @@ func (h *hotCount) add(hash uint64, key []byte) {
 		h.counts[i]++
 		return
 	}
-	if i = h.used; i < hotTracked {
+	i = h.used
+	if i < hotTracked {
 		h.counts[i] = 0
 		h.used++
 	} else {
 		i = h.rarest()
 	}
-	h.hashes[i], h.excess[i], h.keys[i] = hash, h.counts[i], append(h.keys[i][:0], key...)
+	h.hashes[i] = hash
+	h.excess[i] = h.counts[i]
+	h.keys[i] = append(h.keys[i][:0], key...)
 	h.counts[i]++
 }
 
@@ -290,7 +293,8 @@ func hottest(last, now *hotCount, at time.Time) (hot []HotKey) {
 	if last.total > 0 {
 		began = last.began
 	}
-	total, seconds := float64(last.total+now.total), max(at.Sub(began).Seconds(), 1)
+	total := float64(last.total + now.total)
+	seconds := max(at.Sub(began).Seconds(), 1)
 	for _, h := range []*hotCount{now, last} {
 		for i, hash := range h.hashes[:h.used] {
 			if h == last && slices.Contains(now.hashes[:now.used], hash) {

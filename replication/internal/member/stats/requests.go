@@ -126,7 +126,8 @@ func (t *RequestTimes) Slowest(part float64) float64 {
 	for i := len(t) - 1; i >= 0; i-- {
 		here := float64(t[i])
 		if here > left {
-			bucket, part := i/bucketParts, i%bucketParts
+			bucket := i / bucketParts
+			part := i % bucketParts
 			bound := float64(time.Microsecond) * math.Exp2(float64(bucket-1)) // the lower one
 			return bound * (1 + (float64(part+1)-left/here)/bucketParts)
 		}

@@ -24,7 +24,9 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	if v.Turn <= tm.env.Known.Turn {
 		return nil
 	}
-	before, t, next := tm.env.Place, tm.env.Topology, tm.env.Place
+	before := tm.env.Place
+	t := tm.env.Topology
+	next := tm.env.Place
 	if t != nil {
 		var err error
 		if t, err = replica.DecodeTopology(v); err != nil {
@@ -40,7 +42,8 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	if t != nil && t.Level > tm.env.Level() {
 		tm.rises = append(tm.rises, Rise{From: tm.env.Level(), To: t.Level, Cause: causeOfRise(t)})
 	}
-	generation, previousTurn := tm.env.Generation(), tm.env.Known.Turn
+	generation := tm.env.Generation()
+	previousTurn := tm.env.Known.Turn
 	tm.env.Known, tm.env.Topology, tm.env.Encoded = v, t, v.AppendTo(nil)
 	tm.env.Place = next
 	tm.env.Replica.SetPlacement(next)
@@ -100,11 +103,13 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 	switch a := *w.Adopt; {
 	// the fences are raised; use the reserve and retry later
 	case w.Result.Err != nil && !a.ToReserve:
-		tm.storeNext, a.ToReserve = tm.env.Now.Since+StorePause, true
+		tm.storeNext = tm.env.Now.Since + StorePause
+		a.ToReserve = true
 		tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology, Adopt: &a})
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
 		tm.env.Stored = max(tm.env.Stored, w.Adopt.Epoch)
-		tm.reports.due, tm.rebalancer.due = true, true
+		tm.reports.due = true
+		tm.rebalancer.due = true
 		tm.users.topologyStored(w.Adopt.Users)
 	}
 }

@@ -62,7 +62,8 @@ func (tm *Manager) openBucket(name string) {
 // begin queries all members. Rebalancing pauses meanwhile, because each of its steps would change
 // the topology.
 func (b *bucketOp) begin(e *env.Env) {
-	b.asked, b.responses = make(map[ring.NodeID]time.Duration), make(map[ring.NodeID]wire.Holding)
+	b.asked = make(map[ring.NodeID]time.Duration)
+	b.responses = make(map[ring.NodeID]wire.Holding)
 	b.manager.rebalancer.bucket = true
 	e.Begin(b.id, b)
 	b.Wake(e)
@@ -102,7 +103,8 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 		return
 	}
 	id := e.NewID()
-	b.asked[node], b.asking = e.Now.Since, append(b.asking, id)
+	b.asked[node] = e.Now.Since
+	b.asking = append(b.asking, id)
 	e.Begin(id, b)
 	if node == e.Self {
 		e.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: id,
@@ -143,7 +145,8 @@ func (b *bucketOp) evaluate(e *env.Env) {
 	for _, id := range append(b.asking, b.id) {
 		e.End(id)
 	}
-	b.asking, b.manager.rebalancer.bucket = nil, false
+	b.asking = nil
+	b.manager.rebalancer.bucket = false
 	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
 	switch {
 	case b.closed != nil:
@@ -157,7 +160,8 @@ func (b *bucketOp) evaluate(e *env.Env) {
 					b.done(before, after, err)
 					return
 				}
-				b.closed, b.deadline = after, e.Now.Since+bucketTime
+				b.closed = after
+				b.deadline = e.Now.Since + bucketTime
 				b.begin(e)
 			})
 	}
@@ -190,7 +194,8 @@ func (b *bucketOp) fault(e *env.Env) error {
 
 // open reopens the bucket: with the new policy if fault is nil, and otherwise with the old one.
 func (b *bucketOp) open(e *env.Env, fault error) {
-	name, base := b.change.Bucket, b.closed
+	name := b.change.Bucket
+	base := b.closed
 	make := func(v register.Value) (register.Value, error) {
 		t, err := replica.DecodeTopology(v)
 		if err == nil && fault == nil && v.Turn != base.Turn {
@@ -207,7 +212,8 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 		case faulty != nil:
 			err = faulty
 		case err == errMoved && after.Rules().Rule(name).Changes():
-			b.closed, b.deadline = after, e.Now.Since+bucketTime
+			b.closed = after
+			b.deadline = e.Now.Since + bucketTime
 			b.begin(e)
 			return
 		case err == nil || err == errMoved: // or another node has opened it

@@ -53,7 +53,8 @@ type diskReporter struct {
 }
 
 func (dr *diskReporter) tick() {
-	e, sent := dr.env, &dr.reports.own.space
+	e := dr.env
+	sent := &dr.reports.own.space
 	if e.Now.Since < dr.nextCheck {
 		return
 	}

@@ -24,7 +24,8 @@ func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.D
 		return true
 	}
 	// An invalid write must not raise the level. Once it is raised, the clocks are compared first.
-	isRaised, isCompared := g.env.Level() >= need, knowsClocks(g.env, &op)
+	isRaised := g.env.Level() >= need
+	isCompared := knowsClocks(g.env, &op)
 	if _, err := op.EndsAt(g.env.Clocks.ExpiryTime()); err != nil && (isCompared || !isRaised) {
 		g.env.Reject(from, err)
 		return false

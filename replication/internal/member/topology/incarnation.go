@@ -69,7 +69,8 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 	later := own > mine || (own == mine && !ic.env.Ready)
 	if later && own < math.MaxUint32 && own >= ic.minIncarnation {
 		ic.env.Counts.LivesForgotten++
-		ic.env.Ready, ic.minIncarnation = false, own+1
+		ic.env.Ready = false
+		ic.minIncarnation = own + 1
 	}
 	if ic.querying && !wantReply { // a response to this node's gossip
 		ic.responded[from] = true
@@ -104,7 +105,8 @@ func (ic *Incarnation) incarnationRaised(w *replica.Work) {
 	if w.Result.Err != nil {
 		return // the next gossip tries again
 	}
-	ic.env.Ready, ic.env.Config.Fresh = w.Number >= ic.minIncarnation, false
+	ic.env.Ready = w.Number >= ic.minIncarnation
+	ic.env.Config.Fresh = false
 	if ic.env.Ready {
 		ic.env.Members.SetUndecided(false)
 	}

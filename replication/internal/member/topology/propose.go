@@ -130,7 +130,8 @@ func announce(e *env.Env, before *ring.Placement) {
 
 // finish ends the proposal, whatever its outcome, and starts the next one.
 func (p *proposeOp) finish(e *env.Env) {
-	v, err := e.Known, register.ErrNoMajority
+	v := e.Known
+	err := register.ErrNoMajority
 	if p.proposal != nil {
 		v, err = p.proposal.Result()
 		before := e.Place

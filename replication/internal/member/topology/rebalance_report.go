@@ -156,13 +156,15 @@ func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
 // progress at about the same time.
 func (rs *Reports) noteProgress() {
 	rs.transfers.at = rs.env.Now.Since
-	rs.due, rs.next = true, max(rs.next, min(rs.env.Now.Since+reportQuiet, rs.sent+reportDelay))
+	rs.due = true
+	rs.next = max(rs.next, min(rs.env.Now.Since+reportQuiet, rs.sent+reportDelay))
 }
 
 // NoteFailed records the node whose storage error has ended a stream. It ignores "".
 func (rs *Reports) NoteFailed(part ring.Partition, faulty ring.NodeID) {
 	if faulty != "" {
-		rs.own.at(part, rs.env.Place.Stamp(part)).faulty, rs.due = faulty.Number(), true
+		rs.own.at(part, rs.env.Place.Stamp(part)).faulty = faulty.Number()
+		rs.due = true
 	}
 }
 
@@ -229,7 +231,9 @@ func (rs *Reports) tick() {
 		(!rs.due && rs.env.Now.Since < rs.repeat) {
 		return
 	}
-	rs.due, rs.next, rs.repeat = false, rs.env.Now.Since+reportPause, env.Never
+	rs.due = false
+	rs.next = rs.env.Now.Since + reportPause
+	rs.repeat = env.Never
 	rs.sent = rs.env.Now.Since
 	for part, p := range rs.own.parts {
 		if p.epoch != rs.env.Place.Stamp(part) {
@@ -258,7 +262,8 @@ func (rs *Reports) Send(to ring.NodeID) {
 		return
 	}
 	r := &rs.own
-	r.disk, r.stored = rs.env.Config.Disk, rs.env.Stored
+	r.disk = rs.env.Config.Disk
+	r.stored = rs.env.Stored
 	r.flags = uint8(rs.env.OwnLevel() << reportsLevel)
 	if rs.env.OwnLevel() < ring.Features {
 		r.flags |= reportsHeld

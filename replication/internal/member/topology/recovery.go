@@ -156,7 +156,8 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 	case err != nil || o.onlyPlan:
 		o.end(e, err)
 	case o.fence == 0:
-		o.fence, o.positions = generation, make(map[ring.NodeID]*RecoveryMessage)
+		o.fence = generation
+		o.positions = make(map[ring.NodeID]*RecoveryMessage)
 		o.until = e.Now.Since + (o.deadline-e.Now.Since)/2
 		o.ask(e)
 	default:
@@ -177,7 +178,9 @@ func (o *recoverOp) begin(e *env.Env) {
 		o.end(e, err)
 		return
 	}
-	o.hasBegun, o.until, o.positions = true, o.deadline, make(map[ring.NodeID]*RecoveryMessage)
+	o.hasBegun = true
+	o.until = o.deadline
+	o.positions = make(map[ring.NodeID]*RecoveryMessage)
 	for _, m := range e.Place.Members {
 		if m.ID != e.Self && m.State != ring.Lost {
 			o.manager.sendTopologyAcross(m.ID)
@@ -235,7 +238,8 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 		}
 	}
 	members := env.Pick(o.change.Lost, func(id ring.NodeID) bool { return !e.IsLost(id) })
-	there, all := len(o.responders(e)), len(e.Place.Members)
+	there := len(o.responders(e))
+	all := len(e.Place.Members)
 	switch {
 	case len(living) > 0:
 		return refusef("a node that responds cannot be declared dead; stop %s first",

@@ -50,7 +50,8 @@ func (tm *Manager) initGeneration() {
 	tm.env.Mark = generationMark(tm.env.Config.Cluster, tm.env.Generation())
 	tm.env.Replica.InitGeneration(tm.env.Generation())
 	if p := tm.env.Replica.RecoveryFence(); p > tm.env.Generation() {
-		tm.fence, tm.fenceExpires = p, FenceTimeout
+		tm.fence = p
+		tm.fenceExpires = FenceTimeout
 	}
 	// An unreadable record is reported when the node has to vote.
 	if votes, err := replica.LoadVotes(tm.env.Replica.Store(), tm.env.Config.Disk); err == nil {
@@ -66,8 +67,8 @@ func (tm *Manager) mayFollow(t *ring.Topology) bool {
 
 // generationChanged resets the state that belongs to the previous generation.
 func (tm *Manager) generationChanged() {
-	tm.env.Mark, tm.graceEnds = generationMark(tm.env.Config.Cluster, tm.env.Generation()),
-		tm.env.Now.Since+followTime
+	tm.env.Mark = generationMark(tm.env.Config.Cluster, tm.env.Generation())
+	tm.graceEnds = tm.env.Now.Since + followTime
 	tm.fence = 0
 	// A stored fence is harmless, because it is not above this generation.
 	tm.env.Replica.SetRecoveryFence(0)
@@ -88,7 +89,8 @@ func (tm *Manager) endProposals() {
 // still be chosen without its knowledge, so they end in doubt.
 func (tm *Manager) raiseFence(generation uint64, from ring.NodeID, id uint64) {
 	tm.endProposals()
-	tm.fence, tm.fenceExpires = generation, tm.env.Now.Since+FenceTimeout
+	tm.fence = generation
+	tm.fenceExpires = tm.env.Now.Since + FenceTimeout
 	tm.env.Replica.SetRecoveryFence(generation)
 	tm.env.Do(&replica.Work{Kind: replica.WorkStoreFence, For: env.ForFence, From: from, ID: id,
 		Durability: lsm.Sync})

@@ -65,7 +65,10 @@ func pauseAfter(attempts, bytes int) time.Duration {
 
 // Start loads the stored policy into guard, before the node serves its first request.
 func (u *Users) Start(guard *access.Guard) {
-	u.guard, u.next, u.graceEnds, u.resumeAt = guard, env.Never, env.Never, env.Never
+	u.guard = guard
+	u.next = env.Never
+	u.graceEnds = env.Never
+	u.resumeAt = env.Never
 	if u.env.Topology != nil {
 		u.wanted = u.env.Topology.Users
 	}
@@ -81,7 +84,9 @@ func (u *Users) Start(guard *access.Guard) {
 		u.withdraw()
 		return
 	}
-	u.held, u.isStored, u.durable = r, true, r.Ref
+	u.held = r
+	u.isStored = true
+	u.durable = r.Ref
 	guard.SetPolicy(u.policy)
 }
 
@@ -124,11 +129,14 @@ func (u *Users) topologyChanged() {
 			u.resumeAt = until
 		}
 	}
-	u.wanted, u.fetches, u.source = u.env.Topology.Users, 0, ""
+	u.wanted = u.env.Topology.Users
+	u.fetches = 0
+	u.source = ""
 	if u.adopt(u.staged) {
 		return
 	}
-	u.next, u.graceEnds = u.env.Now.Since, min(u.graceEnds, u.env.Now.Since+UsersGrace)
+	u.next = u.env.Now.Since
+	u.graceEnds = min(u.graceEnds, u.env.Now.Since+UsersGrace)
 	if u.wanted.Enabled && !u.guard.Enabled() {
 		u.withdraw()
 	}
@@ -144,8 +152,11 @@ func (u *Users) adopt(r replica.UsersRecord) bool {
 		u.env.Counts.Malformed++ // no correct node proposes such a policy
 		return false
 	}
-	u.held, u.policy, u.isStored = r, p, false
-	u.next, u.graceEnds = u.env.Now.Since, env.Never
+	u.held = r
+	u.policy = p
+	u.isStored = false
+	u.next = u.env.Now.Since
+	u.graceEnds = env.Never
 	u.enforce()
 	u.wakeChanges()
 	return true
@@ -195,7 +206,8 @@ func (u *Users) workDone(w *replica.Work) {
 	if isStore && w.Result.Err == nil && !w.Result.Durable {
 		return
 	}
-	u.isWorking, u.next = false, u.env.Now.Since
+	u.isWorking = false
+	u.next = u.env.Now.Since
 	switch {
 	case isStore && w.Result.Err != nil:
 		u.next += StorePause

@@ -140,7 +140,9 @@ func (o *usersOp) prepare(e *env.Env) {
 	if !u.IsCurrent() {
 		before = access.Lost(u.wanted.Version, u.wanted.Enabled)
 	}
-	o.base, o.epoch, o.holders = u.wanted, e.Place.Epoch, nil
+	o.base = u.wanted
+	o.epoch = e.Place.Epoch
+	o.holders = nil
 	o.result, o.refusal = before.Apply(o.change)
 	if o.refusal != nil || o.result == before {
 		o.record = replica.UsersRecord{Ref: o.base}
@@ -193,7 +195,8 @@ func (o *usersOp) stage(e *env.Env) {
 
 // stagedOn records that a proposed policy is durable on a disk.
 func (u *Users) stagedOn(node ring.NodeID, disk uint64, ref ring.UsersRef) {
-	o, holder := u.active(), register.Voter{Node: node, Disk: disk}
+	o := u.active()
+	holder := register.Voter{Node: node, Disk: disk}
 	if o != nil && o.phase == usersStaging && o.record.Ref == ref &&
 		!slices.Contains(o.holders, holder) {
 		o.holders = append(o.holders, holder)
@@ -224,7 +227,8 @@ func (o *usersOp) replace(v register.Value) (register.Value, error) {
 }
 
 func (o *usersOp) proposed(_ register.Value, err error) {
-	u, e := o.users, o.users.env
+	u := o.users
+	e := o.users.env
 	switch {
 	case errors.Is(err, errMoved): // the proposal has brought the topology up to date
 		o.enter(usersQueued)

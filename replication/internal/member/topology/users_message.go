@@ -45,7 +45,8 @@ func decodeUsersMessage(b []byte) (m usersMessage, err error) {
 	d := fields.Decoder{Rest: b}
 	m.step = usersStep(d.Byte())
 	m.Ref.Decode(&d)
-	m.disk, m.Data = d.Fixed64(), bytes.Clone(d.Rest)
+	m.disk = d.Fixed64()
+	m.Data = bytes.Clone(d.Rest)
 	switch {
 	case m.step < usersStage || m.step > usersApplied:
 		d.Fail("unknown step")

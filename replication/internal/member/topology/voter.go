@@ -67,7 +67,8 @@ func (tm *Manager) voted(w *replica.Work) {
 		return
 	}
 	if b.Response.Kind == register.Accepted {
-		tm.rebalancer.voted, tm.rebalancer.votedAt = b.Request.Value.Turn, tm.env.Now.Since
+		tm.rebalancer.voted = b.Request.Value.Turn
+		tm.rebalancer.votedAt = tm.env.Now.Since
 	}
 	if w.From == tm.env.Self {
 		tm.voteReceived(w.ID, &b.Response)

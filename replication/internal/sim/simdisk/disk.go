@@ -205,7 +205,8 @@ func (d *Disk) IngestLimits(isBusy bool) replica.IngestLimits {
 	l := replica.IngestLimits{Least: int(d.Number%3) * 40, Enough: 100 << (d.Number % 4),
 		Wait: time.Second}
 	if d.IngestBytes > 0 {
-		l.Least, l.Enough = d.IngestBytes/8, d.IngestBytes
+		l.Least = d.IngestBytes / 8
+		l.Enough = d.IngestBytes
 	} else if isBusy {
 		l.Enough *= 2
 	}

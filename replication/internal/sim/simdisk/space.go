@@ -60,10 +60,12 @@ func (d *Disk) checkSpace(b *lsm.Batch) error {
 	if d.Space.Limit == 0 {
 		return nil
 	}
-	m, content := d.Disk(), kv.ContentOf(b)
+	m := d.Disk()
+	content := kv.ContentOf(b)
 	switch size := int64(b.Bytes()); {
 	case content.IsNewData() && size > m.AvailableBytes:
-		d.Space.isFull, d.Space.fullAt = true, d.usedBytes()
+		d.Space.isFull = true
+		d.Space.fullAt = d.usedBytes()
 		return lsm.ErrDiskFull
 	case content.HasPuts && size > m.FreeBytes:
 		return lsm.ErrDiskFull

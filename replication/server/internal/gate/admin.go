@@ -76,7 +76,8 @@ func (c *conn) audit(cmd command, result error) {
 		c.session.Audit(cmd.name, result, cmd.args...)
 		return
 	}
-	id, parts := rand.Text(), len(cmd.continued)+1
+	id := rand.Text()
+	parts := len(cmd.continued) + 1
 	c.session.Audit(cmd.name, result, append(cmd.args, "id", id, "part", 1, "parts", parts)...)
 	for i, a := range cmd.continued {
 		c.session.Audit(cmd.name, result, a.name, a.value, "id", id, "part", i+2, "parts", parts)

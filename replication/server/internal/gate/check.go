@@ -88,7 +88,8 @@ func checkTxn(s *access.Session, req []byte) error {
 	if op.Txn.Hold {
 		read |= access.Write
 	}
-	i, firstWrite := 0, len(op.Txn.Checks)+len(op.Txn.Reads)
+	i := 0
+	firstWrite := len(op.Txn.Checks) + len(op.Txn.Reads)
 	for key := range op.Txn.Keys() {
 		rights := read
 		if i >= firstWrite {

@@ -19,14 +19,17 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 	if err != nil {
 		return refuse(dst, err), nil
 	}
-	kind, responses := wire.Kind(req[0]), make([][]byte, len(elements))
-	allowed, indexes := []byte{byte(kind)}, []int(nil)
+	kind := wire.Kind(req[0])
+	responses := make([][]byte, len(elements))
+	allowed := []byte{byte(kind)}
+	indexes := []int(nil)
 	for i, element := range elements {
 		if err := c.allow(checkElement, element); err != nil {
 			responses[i] = c.deny(nil, err)
 			continue
 		}
-		allowed, indexes = fields.AppendField(allowed, element), append(indexes, i)
+		allowed = fields.AppendField(allowed, element)
+		indexes = append(indexes, i)
 	}
 	if len(indexes) == 0 {
 		return wire.AppendMultiAnswer(dst, kind, responses), nil

@@ -147,6 +147,8 @@ func withoutSecrets(location string) (clean string, hadSecret bool) {
 	if !hadSecret {
 		return location, false
 	}
-	u.User, u.Fragment, u.RawQuery = nil, "", options.Encode()
+	u.User = nil
+	u.Fragment = ""
+	u.RawQuery = options.Encode()
 	return u.String(), true
 }

@@ -226,7 +226,8 @@ func (m *Meter) Keep(n int) {
 // await reserves what the last attempt has wanted. The Meter holds nothing meanwhile, so that
 // commands rarely wait for each other. Responses of the store stay reserved until Reservation.Set.
 func (m *Meter) await(ctx context.Context) error {
-	r, wanted := m.Reservation, m.wanted
+	r := m.Reservation
+	wanted := m.wanted
 	if m.Owner != nil {
 		m.Owner.DropAttempt()
 	}

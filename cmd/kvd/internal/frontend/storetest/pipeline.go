@@ -54,7 +54,8 @@ func Pipeline(t testing.TB, addr string, isTLS bool, n int, request, reply, tail
 // RoundTrips is the loop of a benchmark. Each iteration sends a request depth times and checks the
 // replies. The loop does not allocate, so the reported allocations are those of the server.
 func RoundTrips(b *testing.B, c *Terminal, depth int, request, reply string) {
-	requests, want := []byte(strings.Repeat(request, depth)), strings.Repeat(reply, depth)
+	requests := []byte(strings.Repeat(request, depth))
+	want := strings.Repeat(reply, depth)
 	got := make([]byte, len(want))
 	b.ReportAllocs()
 	for b.Loop() {

@@ -134,7 +134,9 @@ func (u *Users) TakeLog() string {
 // otherwise. The lines of unauthenticated callers are rate-limited, so they may be missing.
 func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
 	u.t.Helper()
-	log, result, want := u.TakeLog(), "denied", 0
+	log := u.TakeLog()
+	result := "denied"
+	want := 0
 	if c.May("admin") {
 		result = "ok"
 	}
@@ -247,7 +249,8 @@ func Seed(t testing.TB, s frontend.Store) (isUnchanged func() bool) {
 	_, err := s.Delete(t.Context(), keys[0], client.WriteOptions{})
 	for _, key := range seeded {
 		_, putErr := s.Put(t.Context(), []byte(key), []byte(Secret), client.WriteOptions{})
-		keys, err = append(keys, []byte(key)), errors.Join(err, putErr)
+		keys = append(keys, []byte(key))
+		err = errors.Join(err, putErr)
 	}
 	if err != nil {
 		t.Fatal(err)

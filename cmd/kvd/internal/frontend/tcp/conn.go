@@ -128,7 +128,8 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	switch {
 	case isPartial && c.hasNewCommand && isAuthenticated,
 		!c.hasDeadline && (isPartial || !isAuthenticated):
-		c.hasDeadline, c.hasNewCommand = true, false
+		c.hasDeadline = true
+		c.hasNewCommand = false
 		_ = c.SetReadDeadline(time.Now().Add(CommandTimeout))
 	case c.hasDeadline && !isPartial && isAuthenticated:
 		c.hasDeadline = false

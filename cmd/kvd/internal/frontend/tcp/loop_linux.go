@@ -70,7 +70,8 @@ func newLoop(s *Server) (*loop, error) {
 	_ = unix.SetNonblock(fd, true) // required for registration with the Go poller
 	l := &loop{server: s, fd: fd, sockets: make(map[int]*socket),
 		poll: os.NewFile(uintptr(fd), "epoll")}
-	if l.waker, err = unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK); err != nil {
+	l.waker, err = unix.Eventfd(0, unix.EFD_CLOEXEC|unix.EFD_NONBLOCK)
+	if err != nil {
 		return nil, errors.Join(os.NewSyscallError("eventfd", err), l.poll.Close())
 	}
 	err = unix.EpollCtl(fd, unix.EPOLL_CTL_ADD, l.waker,
@@ -86,19 +87,22 @@ func newLoop(s *Server) (*loop, error) {
 
 func (l *loop) run() {
 	var ready, replied, group []*Conn
-	n, hasWaited := 0, true
+	n := 0
+	hasWaited := true
 	var began, yielded time.Time
 	limit := maxBusyTime
 	hasEvents := func(uintptr) bool {
 		if hasWaited {
-			began, limit = time.Now(), maxBusyTime
+			began = time.Now()
+			limit = maxBusyTime
 			if !yielded.IsZero() {
 				limit = min(max(limit, began.Sub(yielded)), 10*maxBusyTime)
 				yielded = time.Time{}
 			}
 		} else if now := time.Now(); now.Sub(began) > limit {
 			l.wake()
-			hasWaited, yielded = true, now
+			hasWaited = true
+			yielded = now
 			return false
 		}
 		n = l.pollEvents()
@@ -107,7 +111,9 @@ func (l *loop) run() {
 	}
 	defer func() { _ = unix.Close(l.waker) }()
 	for l.raw.Read(hasEvents) == nil { // fails once the loop is closed
-		ready, replied, group = l.take(ready[:0], n), replied[:0], group[:0]
+		ready = l.take(ready[:0], n)
+		replied = replied[:0]
+		group = group[:0]
 		for _, c := range ready {
 			if !c.slot.TryActivate() {
 				l.server.running.Go(func() { l.activate(c) })
@@ -184,7 +190,8 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 			_ = l.watch(s, 0)
 			s.wake()
 		default:
-			s.isTaken, s.conn.isNonBlocking = true, true
+			s.isTaken = true
+			s.conn.isNonBlocking = true
 			ready = append(ready, s.conn)
 		}
 	}

@@ -94,7 +94,8 @@ func (o *outbox) enqueue(p []byte) error {
 		switch {
 		case last >= 0 && len(o.queue[last]) < cap(o.queue[last]):
 			n := min(len(p), cap(o.queue[last])-len(o.queue[last]))
-			o.queue[last], p = append(o.queue[last], p[:n]...), p[n:]
+			o.queue[last] = append(o.queue[last], p[:n]...)
+			p = p[n:]
 		case o.chunks > 0 && (o.isMinimal || o.chunks >= o.maxChunks):
 			o.changed.Wait()
 		case !o.isMinimal && o.account.TrySpare(chunkBytes):
@@ -131,7 +132,8 @@ func (o *outbox) drain() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	// A release postpones the eviction of the client, so it must be earned like NoteProgress.
-	sent, reserved := 0, int64(0)
+	sent := 0
+	reserved := int64(0)
 	for o.chunks > 0 {
 		chunk := o.queue[0]
 		o.queue[0], o.queue = nil, o.queue[1:]
@@ -149,7 +151,8 @@ func (o *outbox) drain() {
 		sent += len(chunk)
 		if o.chunks == 0 || sent >= budget.ProgressBytes {
 			o.account.Release(reserved)
-			sent, reserved = 0, 0
+			sent = 0
+			reserved = 0
 		}
 		o.changed.Broadcast()
 	}

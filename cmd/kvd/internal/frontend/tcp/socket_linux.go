@@ -47,7 +47,8 @@ func (s *Server) share(c *Conn) {
 	k := &socket{fd: fd, loop: l, conn: c, local: conn.LocalAddr(), remote: conn.RemoteAddr(),
 		isTaken: true}
 	_ = conn.Close() // removes the connection from the Go poller
-	c.Conn, c.loop = k, l
+	c.Conn = k
+	c.loop = l
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sockets[fd] = k
@@ -82,7 +83,8 @@ func (s *socket) Write(p []byte) (done int, err error) {
 			return done, os.ErrDeadlineExceeded
 		}
 		n, err := s.try(unix.SYS_WRITE, p[done:])
-		if done += max(n, 0); done == len(p) {
+		done += max(n, 0)
+		if done == len(p) {
 			return done, nil
 		}
 		if err != nil && err != unix.EAGAIN {
@@ -191,7 +193,8 @@ func (s *socket) SetWriteDeadline(t time.Time) error {
 // idleTimes returns for how long conn has sent no data and received none. Data counts as being sent
 // until the client has acknowledged it. If the kernel does not tell, both results are quietTime.
 func idleTimes(conn net.Conn) (sinceReply, sinceInput time.Duration) {
-	sinceReply, sinceInput = quietTime, quietTime
+	sinceReply = quietTime
+	sinceInput = quietTime
 	query := func(fd uintptr) {
 		info, err := unix.GetsockoptTCPInfo(int(fd), unix.SOL_TCP, unix.TCP_INFO)
 		if err != nil {

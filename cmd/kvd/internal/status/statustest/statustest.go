@@ -24,9 +24,11 @@ func HealthyCluster() *status.Cluster {
 	}
 	for _, m := range v.Ring.Members {
 		seen := *v.Ring
-		seen.Self, seen.Members = m.ID, append([]wire.RingMember{}, v.Ring.Members...)
+		seen.Self = m.ID
+		seen.Members = append([]wire.RingMember{}, v.Ring.Members...)
 		s := &status.Node{}
-		s.Engine.State, s.Cluster = "healthy", &seen
+		s.Engine.State = "healthy"
+		s.Cluster = &seen
 		v.Nodes[m.ID] = s
 	}
 	return v
@@ -44,7 +46,8 @@ func Kill(v *status.Cluster, ids ...ring.NodeID) {
 	for _, r := range rings {
 		for i := range r.Members {
 			if m := &r.Members[i]; v.Nodes[m.ID] == nil {
-				m.State, m.Connected = "down", false
+				m.State = "down"
+				m.Connected = false
 			}
 		}
 	}
@@ -62,11 +65,12 @@ func FailQuery(v *status.Cluster, id ring.NodeID, err error) {
 // ReportingCluster is HealthyCluster with nodes that report their health and have served a read.
 func ReportingCluster() *status.Cluster {
 	v := HealthyCluster()
-	v.Probes, v.Clocks = map[ring.NodeID]error{},
-		map[ring.NodeID]status.ClockReading{}
+	v.Probes = map[ring.NodeID]error{}
+	v.Clocks = map[ring.NodeID]status.ClockReading{}
 	for id, s := range v.Nodes {
 		s.Health = &replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 3}}
-		v.Probes[id], v.Clocks[id] = nil, status.ClockReading{Offset: time.Hour,
+		v.Probes[id] = nil
+		v.Clocks[id] = status.ClockReading{Offset: time.Hour,
 			Uncertainty: time.Millisecond}
 	}
 	return v
