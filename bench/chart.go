@@ -70,12 +70,14 @@ func logScale(lo, hi, from, to float64) (scale, []tick) {
 	if math.Log10(hi/lo) > 3 {
 		steps = []float64{1}
 	}
+
 	var marks []float64
 	for decade := math.Floor(math.Log10(lo)); decade <= math.Ceil(math.Log10(hi)); decade++ {
 		for _, step := range steps {
 			marks = append(marks, step*math.Pow(10, decade))
 		}
 	}
+
 	first, last := 0, len(marks)-1
 	for first+1 < last && marks[first+1] <= lo {
 		first++
@@ -83,6 +85,7 @@ func logScale(lo, hi, from, to float64) (scale, []tick) {
 	for last-1 > first && marks[last-1] >= hi {
 		last--
 	}
+
 	s := scale{marks[first], marks[last], from, to, true}
 	var ticks []tick
 	for _, m := range marks[first : last+1] {
@@ -143,6 +146,7 @@ func (c *chart) draw(name, class string, dots []dot, area bool) {
 		}
 		fmt.Fprintf(&path, "%s%g %g", verb, d.X, d.Y)
 	}
+
 	l := line{Name: name, Class: class, Path: path.String()}
 	if n := len(dots); area && n > 1 {
 		l.Area = fmt.Sprintf("%sL%g %gL%g %gZ", l.Path, dots[n-1].X, c.Bottom, dots[0].X, c.Bottom)
@@ -166,14 +170,17 @@ func percentileChart(r *Result) chart {
 			nines = max(nines, -math.Log10(1-p.Quantile))
 		}
 	}
+
 	if hi == 0 {
 		c.Empty = "no operation succeeded"
 		return c
 	}
+
 	x := scale{0, math.Ceil(nines), c.Left, c.Right, false}
 	for n := 0.0; n <= x.hi; n++ {
 		c.XTicks = append(c.XTicks, tick{x.at(n), percent(1 - math.Pow(10, -n))})
 	}
+
 	y, ticks := logScale(lo, hi, c.Bottom, c.Top)
 	c.YTicks = ticks
 	for _, o := range r.Operations {
@@ -231,11 +238,13 @@ func throughputChart(r *Result) chart {
 		c.Empty = "the run was too short for a series"
 		return c
 	}
+
 	x := timeAxis(&c, r)
 	top := 0.0
 	for _, v := range r.Series {
 		top = max(top, v.OpsPerSecond)
 	}
+
 	y, ticks := evenScale(top, c.Bottom, c.Top, 5)
 	c.YTicks = ticks
 	var dots []dot
@@ -255,10 +264,12 @@ func latencyChart(r *Result) chart {
 			lo, hi = min(lo, v.P50Micros), max(hi, v.MaxMicros)
 		}
 	}
+
 	if len(r.Series) < 2 || hi == 0 {
 		c.Empty = "the run was too short for a series"
 		return c
 	}
+
 	x := timeAxis(&c, r)
 	y, ticks := logScale(lo, hi, c.Bottom, c.Top)
 	c.YTicks = ticks
@@ -280,5 +291,6 @@ func latencyChart(r *Result) chart {
 		}
 		c.draw(l.name, l.class, dots, false)
 	}
+
 	return c
 }

@@ -44,6 +44,7 @@ func (p *Report) WriteHTML(w io.Writer) error {
 			top = max(top, r.Operations[i].OpsPerSecond)
 		}
 	}
+
 	data := pageData{Report: p, Facts: p.Machine.facts()}
 	for i, r := range p.Results {
 		run := pageRun{Result: r, ID: fmt.Sprintf("run-%d", i+1), Facts: r.facts(),
@@ -65,6 +66,7 @@ func (m *Machine) facts() []Stat {
 		{"System", strings.TrimSpace(m.OS + " " + m.Kernel)},
 		{"Go", m.Go + " " + m.Arch},
 	}
+
 	if m.MemoryBytes > 0 {
 		size := fmt.Sprintf("%.1f GiB", float64(m.MemoryBytes)/(1<<30))
 		facts = append(facts, Stat{"Memory", size})
@@ -89,14 +91,17 @@ func (r *Result) facts() []Stat {
 		{"Measured", duration(1e6 * r.Seconds)},
 		{"Seed", fmt.Sprint(r.Seed)},
 	}
+
 	add := func(name, value string, when bool) {
 		if when {
 			facts = append(facts, Stat{name, value})
 		}
 	}
+
 	if r.Cluster != nil {
 		add("Cluster", r.Cluster.String(), true)
 	}
+
 	add("Durability", r.Durability, r.Durability != "")
 	add("Warm-up", duration(1e6*r.WarmupSecs), r.WarmupSecs > 0)
 	add("Verified", "every read", r.Verified)

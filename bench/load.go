@@ -12,10 +12,12 @@ func Loaded(t Target, s Spec) (bool, error) {
 	if err != nil {
 		return false, err
 	}
+
 	space, err := NewKeyspace(s.Keys, s.KeyBytes, s.Seed)
 	if err != nil {
 		return false, err
 	}
+
 	var key, value []byte
 	newest := uint64(0)
 	for i := range uint64(loadProbes) {
@@ -26,6 +28,7 @@ func Loaded(t Target, s Spec) (bool, error) {
 		if i == 0 {
 			at = 0
 		}
+
 		key = space.AppendKey(key[:0], space.Loaded(at))
 		var found bool
 		if value, found, err = t.Get(value[:0], key); err != nil {
@@ -37,10 +40,12 @@ func Loaded(t Target, s Spec) (bool, error) {
 		if !found {
 			return false, nil
 		}
+
 		if version, err := CheckValue(space.Loaded(at), value); err == nil {
 			newest = max(newest, version) // a corrupt value is left for the run to report
 		}
 	}
+
 	if s.Ledger != nil {
 		s.Ledger.present(newest)
 	}

@@ -39,6 +39,7 @@ func ReadMachine() Machine {
 		Go:       runtime.Version(),
 		Arch:     runtime.GOARCH,
 	}
+
 	kb, _, _ := strings.Cut(readLine("/proc/meminfo", "MemTotal"), " ")
 	if n, err := strconv.ParseInt(kb, 10, 64); err == nil {
 		m.MemoryBytes = n << 10
@@ -63,6 +64,7 @@ func (m *Machine) addBuild(settings []debug.BuildSetting) {
 			m.Arch += " " + s.Value
 		}
 	}
+
 	if changed && m.Commit != "" {
 		m.Commit += "+"
 	}

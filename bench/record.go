@@ -68,6 +68,7 @@ func (r *recorder) reset() {
 func (r *recorder) merge(samples []sample) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	for i := range samples {
 		s := &samples[i]
 		took := min(max(s.took, 1), maxLatency)
@@ -80,6 +81,7 @@ func (r *recorder) merge(samples []sample) {
 		if s.missing {
 			k.missing++
 		}
+
 		_ = k.took.RecordValue(took) // cannot fail here or below: took is clamped
 		v := r.intervalLocked(s.end)
 		v.ops++

@@ -28,6 +28,7 @@ func (p *Report) WriteText(w io.Writer) error {
 			last = s
 		}
 	}
+
 	b.WriteByte('\n')
 	writeTable(&b, p.rows())
 	for _, r := range p.Results {
@@ -48,6 +49,7 @@ func (r *Result) setting() string {
 	if r.Durability != "" {
 		add("%s", r.Durability)
 	}
+
 	add("%s keys of %d B, values of %d B", count(float64(r.Keys)), r.KeyBytes, r.ValueBytes)
 	add("%d %s", r.Workers, plural(r.Workers, "worker"))
 	add("%s", r.Loop())
@@ -101,6 +103,7 @@ func writeTable(b *strings.Builder, rows [][]string) {
 			width[i] = max(width[i], len([]rune(cell)))
 		}
 	}
+
 	for _, row := range rows {
 		var line strings.Builder
 		for i, cell := range row {
@@ -129,6 +132,7 @@ func (r *Result) writeNotes(b *strings.Builder) {
 			note("%s pairs read, %s/s", count(float64(o.Entries)), count(o.EntriesPerSec))
 		}
 	}
+
 	if r.SettledSecs >= minSettledSecs {
 		note("background work continued for %s after the last write", duration(1e6*r.SettledSecs))
 	}
@@ -141,6 +145,7 @@ func (r *Result) writeNotes(b *strings.Builder) {
 	for _, s := range r.TargetStats {
 		note("%s %s", s.Name, s.Value)
 	}
+
 	if r.FirstError != "" {
 		note("first error: %s", r.FirstError)
 	}

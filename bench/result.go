@@ -159,9 +159,11 @@ func (r *runner) result() *Result {
 		SettledSecs: r.settled.Seconds(), Unstarted: r.late,
 		ClientBusy: r.usage.busy(), ClientLag: micros(int64(r.usage.wait(0.99))),
 	}
+
 	if _, ok := r.failure().(*ValueError); ok {
 		out.Offence = r.failure().Error()
 	}
+
 	r.rec.fill(out)
 	if ops := out.Ops(); ops > 0 {
 		out.AllocsPerOp = float64(r.usage.mallocs) / float64(ops)
@@ -179,14 +181,17 @@ func (r *runner) result() *Result {
 func (r *recorder) fill(out *Result) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.first != nil {
 		out.FirstError = r.first.Error()
 	}
+
 	for k := range r.kinds {
 		if t := &r.kinds[k]; t.took != nil {
 			out.Operations = append(out.Operations, t.summary(Kind(k), out.Seconds))
 		}
 	}
+
 	// The last interval is usually partial. If it is less than half as wide, it is merged into the
 	// previous one.
 	last := int64(out.Seconds*1e9) - int64(len(r.series)-1)*r.width
@@ -195,6 +200,7 @@ func (r *recorder) fill(out *Result) {
 		r.series = r.series[:n-1]
 		last += r.width
 	}
+
 	for i, v := range r.series {
 		width := r.width
 		if i == len(r.series)-1 {
@@ -202,6 +208,7 @@ func (r *recorder) fill(out *Result) {
 		}
 		out.Series = append(out.Series, v.summary(int64(i)*r.width, width))
 	}
+
 	if r.late != nil {
 		out.ClientLag = max(out.ClientLag, micros(r.late.ValueAtQuantile(99)))
 	}
@@ -215,6 +222,7 @@ func (t *tally) summary(k Kind, seconds float64) Operation {
 	if t.ops == 0 {
 		return o
 	}
+
 	at := func(q float64) float64 { return micros(min(t.took.ValueAtQuantile(q*100), t.max)) }
 	o.MeanMicros = micros(t.sum / int64(t.ops))
 	o.P50Micros, o.P90Micros, o.P99Micros, o.P999Micros = at(.5), at(.9), at(.99), at(.999)
@@ -222,6 +230,7 @@ func (t *tally) summary(k Kind, seconds float64) Operation {
 		o.OpsPerSecond = float64(t.ops) / seconds
 		o.EntriesPerSec = float64(t.entries) / seconds
 	}
+
 	// Take eight points per decade of the tail, for as long as the tail has at least one operation.
 	for step := 0; ; step++ {
 		rest := math.Pow(10, -float64(step)/8)
@@ -246,6 +255,7 @@ func (r *runner) warnings(out *Result) []string {
 	if ReadMachine().Race {
 		add("built with the race detector: these results are not comparable")
 	}
+
 	if out.ClientLag > maxLagMicros {
 		format := "processors saturated: p99 scheduling delay is %s"
 		if r.spec.Remote {
@@ -253,6 +263,7 @@ func (r *runner) warnings(out *Result) []string {
 		}
 		add(format, duration(out.ClientLag))
 	}
+
 	if r.spec.Remote && out.ClientBusy > maxClientBusy {
 		add("client saturated: it kept %.0f%% of its processors busy", 100*out.ClientBusy)
 	}
@@ -263,11 +274,13 @@ func (r *runner) warnings(out *Result) []string {
 	if n := out.Errors(); n > 0 {
 		add("%s operations failed; latencies exclude them", count(float64(n)))
 	}
+
 	isTimeUp := r.spec.Duration > 0 && r.elapsed >= r.spec.Duration
 	if r.load.Fill && isTimeUp && out.Ops()+out.Errors() < r.spec.Ops {
 		add("--duration ended the fill after %s of %s keys; omit it to complete the fill",
 			count(float64(out.Ops())), count(float64(r.spec.Ops)))
 	}
+
 	read := out.Operation(Read)
 	if read != nil && read.Missing > 0 && r.load.Order != Absent {
 		add("%s reads found no value", count(float64(read.Missing)))
@@ -276,6 +289,7 @@ func (r *runner) warnings(out *Result) []string {
 		add("%s reads found a value for a key that is never written",
 			count(float64(read.Ops-read.Missing)))
 	}
+
 	for _, o := range out.Operations {
 		pairs := o.Entries
 		if o.Kind == Read.String() {
@@ -289,6 +303,7 @@ func (r *runner) warnings(out *Result) []string {
 				"run fillrandom to store values of this size", count(size), count(want))
 		}
 	}
+
 	if scan := out.Operation(Scan); scan != nil && scan.Ops > 0 && scan.Entries == 0 {
 		add("the scans found no pairs")
 	}

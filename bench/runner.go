@@ -33,13 +33,16 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 	if _, ok := t.(Changer); load.Changes() && !ok {
 		return nil, fmt.Errorf("%s does not support conditional writes", s.Target)
 	}
+
 	r, err := newRunner(t, s, load, sleep)
 	if err != nil {
 		return nil, err
 	}
+
 	if s.Warmup > 0 {
 		r.phase(ctx, s.Warmup, 0)
 	}
+
 	if r.failure() == nil && ctx.Err() == nil {
 		r.reset()
 		if t, ok := t.(Reporter); ok {
@@ -54,6 +57,7 @@ func run(ctx context.Context, t Target, s Spec, sleep func(time.Duration)) (*Res
 		}
 		r.settled = time.Since(settling)
 	}
+
 	return r.result(), errors.Join(r.failure(), ctx.Err())
 }
 
@@ -99,15 +103,18 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 	if err != nil {
 		return nil, err
 	}
+
 	r := &runner{target: t, spec: s, load: load, space: space, sleep: sleep,
 		values: NewValues(s.ValueBytes, s.Seed)}
 	r.front.start(s.Keys)
 	r.hashing = s.Workers == 1 && s.Ops > 0 && s.Duration == 0 && s.Warmup == 0 && s.Rate == 0 &&
 		!load.Writer
+
 	zipf := NewZipf(s.Keys, ZipfTheta)
 	for i := range s.Workers {
 		r.workers = append(r.workers, r.newWorker(i, &r.load, zipf))
 	}
+
 	if load.Writer {
 		// The extra writer ignores the rate and the operation limit. It runs until the readers
 		// finish.
@@ -160,6 +167,7 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 	r.planned = 0
 	r.done = make(chan struct{})
 	defer context.AfterFunc(ctx, func() { r.stopped.Store(true) })()
+
 	var foreground, background sync.WaitGroup
 	if r.spec.Rate > 0 {
 		r.tickets = make(chan int64, len(r.workers))
@@ -168,6 +176,7 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 	if r.spec.Progress != nil {
 		background.Go(func() { r.report() })
 	}
+
 	for i, w := range r.workers {
 		quota := share(ops, uint64(i), uint64(r.spec.Workers))
 		switch {
@@ -181,11 +190,13 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 			foreground.Go(func() { w.closed(quota) })
 		}
 	}
+
 	foreground.Wait()
 	r.elapsed = time.Since(r.base)
 	r.stopped.Store(true)
 	close(r.done)
 	background.Wait()
+
 	// The last operation of an open loop has a whole interval too, or the rate would be overstated.
 	r.elapsed = max(r.elapsed, time.Duration(r.planned))
 	for _, w := range r.workers {
@@ -217,6 +228,7 @@ func (r *runner) dispatch(ctx context.Context, ops uint64) {
 			r.planned = due
 			return
 		}
+
 		now := r.now()
 		if now < due {
 			if !r.wait(ctx, time.Duration(due-now)) {
@@ -224,10 +236,12 @@ func (r *runner) dispatch(ctx context.Context, ops uint64) {
 			}
 			r.rec.lag(r.now() - due)
 		}
+
 		if r.until > 0 && now >= r.until {
 			r.late = uint64(float64(r.until-due) / gap)
 			return
 		}
+
 		select {
 		case r.tickets <- due:
 		case <-r.done:
@@ -256,6 +270,7 @@ func (r *runner) wait(ctx context.Context, d time.Duration) bool {
 		}
 		d -= time.Since(begin)
 	}
+
 	if d > 0 {
 		r.sleep(d)
 	}

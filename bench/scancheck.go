@@ -36,10 +36,12 @@ func (w *worker) checkPair(key, value []byte) error {
 	if bytes.Compare(key, w.key) < 0 || bytes.Compare(key, w.last) <= 0 {
 		return &ValueError{n, fmt.Sprintf("out of order in a scan: after %q", w.last)}
 	}
+
 	floor := uint64(0)
 	if n.layer() == layerLoaded {
 		floor = w.run.spec.Ledger.floor(n.Slot())
 	}
+
 	if !w.run.spec.Unordered {
 		if err := w.checkSkipped(firstSlotFrom(n), "a scan skipped it"); err != nil {
 			return err

@@ -44,6 +44,7 @@ func (s Spec) resolve() (Spec, Workload, error) {
 		return s, load, fmt.Errorf("unknown workload %q; choose from: %s",
 			s.Workload, WorkloadNames())
 	}
+
 	s.KeyBytes = orDefault(s.KeyBytes, DefaultKeyBytes)
 	s.ValueBytes = max(0, orDefault(s.ValueBytes, 100))
 	s.Workers = orDefault(s.Workers, 1)
@@ -52,6 +53,7 @@ func (s Spec) resolve() (Spec, Workload, error) {
 	if err := s.check(); err != nil {
 		return s, load, err
 	}
+
 	if load.Name == "mixed" {
 		load.Share[Read], load.Share[Update] = s.ReadRatio, 1-s.ReadRatio
 	}
@@ -63,6 +65,7 @@ func (s Spec) resolve() (Spec, Workload, error) {
 		s.Warmup = 0
 		s.Ops = min(orDefault(s.Ops, s.Keys), s.Keys)
 	}
+
 	if s.Ops == 0 && s.Duration == 0 {
 		if load.ScanMax < 0 {
 			s.Ops = uint64(s.Workers)
@@ -105,5 +108,6 @@ func (s *Spec) check() error {
 		return fmt.Errorf("cannot verify %d keys with %d workers: too few keys",
 			s.Keys, s.Workers)
 	}
+
 	return nil
 }

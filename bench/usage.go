@@ -27,6 +27,7 @@ func readUsage() usage {
 	if syscall.Getrusage(syscall.RUSAGE_SELF, &r) == nil {
 		u.cpu = time.Duration(r.Utime.Nano()+r.Stime.Nano()) - procs.PolledSoFar()
 	}
+
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	u.mallocs = m.Mallocs

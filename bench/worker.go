@@ -78,10 +78,12 @@ func (w *worker) prepare() bool {
 	if !w.choose.next(op) {
 		return false
 	}
+
 	w.outcome = outcome{}
 	if op.kind == Ping {
 		return true
 	}
+
 	w.key = w.run.space.AppendKey(w.key[:0], op.number)
 	w.floor = 0
 	if w.tracked() {
@@ -114,9 +116,11 @@ func (w *worker) do() {
 	switch w.op.kind {
 	case Read:
 		w.get()
+
 	case Update, Insert:
 		o.err = w.run.target.Put(w.key, w.value)
 		o.bytes = len(w.key) + len(w.value)
+
 	case ReadModifyWrite:
 		w.get()
 		if o.err == nil {
@@ -124,15 +128,19 @@ func (w *worker) do() {
 			o.err = w.run.target.Put(w.key, w.value)
 			o.bytes += len(w.key) + len(w.value)
 		}
+
 	case Scan:
 		w.beginScan()
 		o.entries, o.err = w.run.target.Scan(w.key, w.op.count, w.visit)
+
 	case Swap:
 		o.err = w.changer.Swap(w.key, w.value)
 		o.bytes = len(w.key) + len(w.value)
+
 	case Add:
 		o.err = w.changer.Add(w.key)
 		o.bytes = len(w.key)
+
 	case Ping:
 		o.err = w.pinger.Ping()
 	}
@@ -179,6 +187,7 @@ func (w *worker) finish(end, took int64) {
 	if op.kind == Insert && !w.choose.load.Fill {
 		r.front.finish(op.place, o.err == nil)
 	}
+
 	if o.err != nil {
 		r.rec.failed(op.kind, end, o.err)
 		w.consecutiveErrors++
@@ -188,6 +197,7 @@ func (w *worker) finish(end, took int64) {
 		}
 		return
 	}
+
 	w.consecutiveErrors = 0
 	if r.hashing {
 		w.fold(uint64(op.kind))
@@ -196,6 +206,7 @@ func (w *worker) finish(end, took int64) {
 	if r.spec.Ledger != nil {
 		r.fail(w.verify())
 	}
+
 	w.samples = append(w.samples, sample{
 		end: end, took: took, entries: o.entries, bytes: o.bytes, kind: op.kind, missing: o.missing,
 	})

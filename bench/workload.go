@@ -159,6 +159,7 @@ func (c *chooser) next(op *operation) bool {
 			op.count += c.random.IntN(spread + 1)
 		}
 	}
+
 	switch c.load.Order {
 	case Sequential: // of scans: from the first key
 		op.number = 0
@@ -172,6 +173,7 @@ func (c *chooser) next(op *operation) bool {
 	default:
 		op.number = c.space.Loaded(c.random.Uint64N(c.space.keys))
 	}
+
 	if c.shards != 0 && (op.kind == Update || op.kind == ReadModifyWrite) {
 		op.number = c.nearestOwned(op.number)
 	}
@@ -195,6 +197,7 @@ func (c *chooser) kind() Kind {
 			return Kind(k)
 		}
 	}
+
 	// The shares summed to slightly less than 1 because of rounding.
 	for k := kindCount - 1; ; k-- {
 		if c.load.Share[k] > 0 {

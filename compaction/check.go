@@ -25,9 +25,11 @@ func (l *Levels) Check() error {
 			seen[m.Num] = i
 		}
 	}
+
 	if err := checkL0Order(l[0]); err != nil {
 		return fmt.Errorf("level 0: %w", err)
 	}
+
 	for i := 1; i < NumLevels; i++ {
 		for n := 1; n < len(l[i]); n++ {
 			if err := checkNeighbours(l[i][n-1], l[i][n]); err != nil {
@@ -57,6 +59,7 @@ func checkL0Order(tables []*sstable.Meta) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -96,6 +99,7 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 		} else if sstable.Compare(prev, k) >= 0 {
 			return fmt.Errorf("SSTable %d: keys out of order: %v is followed by %v", m.Num, prev, k)
 		}
+
 		prev.User = append(prev.User[:0], k.User...)
 		prev.Trailer = k.Trailer
 		got.MinSeq, got.MaxSeq = min(got.MinSeq, k.Seq()), max(got.MaxSeq, k.Seq())
@@ -105,9 +109,11 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 		}
 		got.RawBytes += uint64(len(k.User)) + uint64(len(it.Value()))
 	}
+
 	if err := it.Err(); err != nil {
 		return err
 	}
+
 	got.Largest = prev
 	if !sameMeta(m, &got) {
 		return fmt.Errorf("SSTable %d has metadata %+v but contains %+v", m.Num, *m, got)

@@ -19,6 +19,7 @@ func (c Config) Debt(s *Sizes, zeroTables float64) uint64 {
 		carried = float64(s[0]) * (1 - 1/scores[0])
 		debt = carried + float64(s[t.Base])*(1-1/scores[0])
 	}
+
 	for i := t.Base; i < bottomLevel; i++ {
 		size := float64(s[i]) + carried
 		carried = max(size-float64(t.Bytes[i]), 0)
@@ -92,6 +93,7 @@ func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailab
 		n := l.subtractBlockedByRemote(&t, &s)
 		zero -= float64(n)
 	}
+
 	for _, p := range running {
 		if p.Job.Level == ValueLevel {
 			continue
@@ -104,5 +106,6 @@ func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailab
 			zero = max(zero-share*float64(len(p.Job.Inputs[0])), 0)
 		}
 	}
+
 	return c.Pressure(&s, zero)
 }

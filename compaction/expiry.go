@@ -29,12 +29,14 @@ func expirySteps(m *sstable.Meta) [3]expiryStep {
 	if m.Away() && e.Quarter != 0 {
 		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
 	}
+
 	after := func(at int64) int64 {
 		if at == 0 {
 			return 0
 		}
 		return at + min(grace, e.Last-at)
 	}
+
 	return [3]expiryStep{
 		{after(e.Tenth), m.Bytes/10 + 1},
 		{after(e.Quarter), m.Bytes/4 + 1},
@@ -61,6 +63,7 @@ func (o *Limits) nextExpiry(l *Levels) int64 {
 	if o == nil || o.Expired == 0 {
 		return next
 	}
+
 	for _, tables := range l {
 		for _, m := range tables {
 			if m.Expiry.Last <= o.Expired {
@@ -73,6 +76,7 @@ func (o *Limits) nextExpiry(l *Levels) int64 {
 			}
 		}
 	}
+
 	return next
 }
 

@@ -101,6 +101,7 @@ func (l *Levels) below(level int, m *sstable.Meta) iter.Seq[*sstable.Meta] {
 				}
 			}
 		}
+
 		for i := level + 1; i < NumLevels; i++ {
 			for _, t := range l.Overlaps(i, lo, hi) {
 				if !yield(t) {
@@ -172,14 +173,17 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 	if p.noGarbage.stillValid(l, c, o) {
 		return Job{}, false
 	}
+
 	p.sizes.update(l)
 	if j, ok := p.levelZeroGarbageJob(l, t, c, o); ok {
 		return j, true
 	}
+
 	for level := range l {
 		if p.sizes.withGarbage[level] == 0 {
 			continue
 		}
+
 		for _, m := range l[level] {
 			if !hasGarbage(m) || o.anyBusy(m) {
 				continue
@@ -194,6 +198,7 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 			}
 		}
 	}
+
 	if j, ok := p.pickDeleted(l, t, c, o); ok {
 		return j, true
 	}
@@ -274,11 +279,13 @@ func (l *Levels) paysTogether(j *Job, sizes *Sizes, c Credit, o *Limits) bool {
 			}
 		}
 	}
+
 	cost := j.InputBytes()
 	lo, hi := j.Range()
 	for level := j.Target + 1; level < NumLevels; level++ {
 		cost += tablesBytes(l.Overlaps(level, lo, hi))
 	}
+
 	// The upper tables must earn this step, or a few deletes could repeat it after every flush.
 	return Credit{IsIdle: true}.Pays(j.InputBytes(), garbage[0], 0) &&
 		c.Pays(cost, garbage[0]+garbage[1], 0)

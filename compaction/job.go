@@ -150,6 +150,7 @@ func (j *Job) Check(l *Levels) error {
 	if j.Drop {
 		return nil // no data changes level
 	}
+
 	if j.Target == 0 {
 		at := slices.Index(l[0], j.Inputs[0][0])
 		if at < 0 || !slices.Equal(l[0][at:min(at+len(j.Inputs[0]), len(l[0]))], j.Inputs[0]) {
@@ -157,20 +158,24 @@ func (j *Job) Check(l *Levels) error {
 		}
 		return nil
 	}
+
 	if j.Move && (len(j.Inputs[0]) != 1 || len(j.Inputs[1]) > 0) {
 		return fmt.Errorf("compaction %v moves more than one SSTable", j)
 	}
 	if j.omitsTable(l.Overlaps(j.Level, upLo, upHi)) {
 		return fmt.Errorf("compaction %v omits overlapping SSTables in level %d", j, j.Level)
 	}
+
 	for i := j.Level + 1; i < j.Target; i++ {
 		if len(l.Overlaps(i, lo, hi)) > 0 {
 			return fmt.Errorf("compaction %v skips over older SSTables in level %d", j, i)
 		}
 	}
+
 	if j.Target != j.Level && !slices.Equal(l.Overlaps(j.Target, lo, hi), j.Inputs[1]) {
 		return fmt.Errorf("compaction %v omits overlapping SSTables in its target level", j)
 	}
+
 	for i, run := range j.Below {
 		if !slices.Equal(l.Overlaps(j.Target+1+i, lo, hi), run) {
 			return fmt.Errorf("compaction %v has an incorrect list of SSTables in level %d",
@@ -186,6 +191,7 @@ func (j *Job) omitsTable(tables []*sstable.Meta) bool {
 	if j.Level > 0 {
 		return !slices.Equal(tables, j.Inputs[0])
 	}
+
 	taken := j.Inputs[0] // in level order, like tables
 	for _, m := range tables {
 		if len(taken) > 0 && taken[0] == m {

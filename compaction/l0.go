@@ -33,6 +33,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 	for i := range order {
 		order[i] = i
 	}
+
 	slices.SortFunc(order, func(a, b int) int {
 		return bytes.Compare(tables[a].Smallest.User, tables[b].Smallest.User)
 	})
@@ -51,6 +52,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 			g.hi = m.Largest.User
 		}
 	}
+
 	free := groups[:0]
 	small := c.maxJoinBytes(t, t.Base)
 	for _, g := range groups {
@@ -59,6 +61,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 			slices.ContainsFunc(g.indexes, func(i int) bool { return o.anyBusy(tables[i]) }) {
 			continue
 		}
+
 		if n := len(free); n > 0 {
 			was := &free[n-1]
 			lower := l.Overlaps(t.Base, was.lo, g.hi)
@@ -75,6 +78,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 		}
 		free = append(free, g)
 	}
+
 	return free
 }
 
@@ -99,9 +103,11 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 			best = g
 		}
 	}
+
 	if len(best.indexes) == 0 {
 		return Job{}, false
 	}
+
 	slices.Sort(best.indexes)
 	upper := make([]*sstable.Meta, 0, len(best.indexes))
 	size := uint64(0)
@@ -112,6 +118,7 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 		}
 		upper = append(upper, tables[i])
 	}
+
 	slices.Reverse(upper)
 	if len(upper) < len(best.indexes) {
 		lo, hi := span(upper)

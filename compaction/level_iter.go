@@ -63,24 +63,29 @@ func (s *levelIter) advance(begin func(sstable.Iterator) bool) bool {
 		if s.err != nil {
 			return false
 		}
+
 		it, err := s.open(s.tables[s.next])
 		if err != nil {
 			s.err = err
 			return false
 		}
+
 		s.it = it
 		if direct, ok := it.(TableInput); ok {
 			s.merge.SetTable(s.input, direct.Table())
 		}
+
 		s.next++
 		if begin(it) {
 			return true
 		}
+
 		s.err = it.Err()
 		if s.err != nil {
 			return false
 		}
 	}
+
 	return false
 }
 

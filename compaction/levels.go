@@ -69,6 +69,7 @@ func (l *Levels) Overlaps(level int, lo, hi []byte) []*sstable.Meta {
 		}
 		return found
 	}
+
 	from, to := 0, len(tables)
 	if lo != nil {
 		from = searchLargest(tables, lo)
@@ -104,6 +105,7 @@ func searchAfter(tables []*sstable.Meta, user []byte) int {
 		j += step
 		step *= 2
 	}
+
 	j = min(j, len(tables))
 	for i < j {
 		h := int(uint(i+j) >> 1)
@@ -140,6 +142,7 @@ func (l *Levels) Apply(c *Change) (Levels, error) {
 			return *l, fmt.Errorf("apply change to level %d: %w", i, err)
 		}
 	}
+
 	return next, nil
 }
 
@@ -150,14 +153,17 @@ func spliceL0(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	for _, m := range removed {
 		gone[m.Num] = true
 	}
+
 	for _, m := range tables {
 		if !gone[m.Num] {
 			out = append(out, m)
 		}
 	}
+
 	if n := len(tables) - len(out); n != len(removed) {
 		return nil, fmt.Errorf("cannot remove %d SSTables: only %d are present", len(removed), n)
 	}
+
 	out = append(out, added...)
 	sortL0(out)
 	return out, nil
@@ -176,6 +182,7 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 		out = append(out, stretch...)
 		return nil
 	}
+
 	for len(removed) > 0 || len(added) > 0 {
 		takeOut := len(added) == 0 || (len(removed) > 0 &&
 			bytes.Compare(removed[0].Smallest.User, added[0].Smallest.User) <= 0)
@@ -183,10 +190,12 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 		if takeOut {
 			next = removed
 		}
+
 		at := searchSmallest(tables, next[0].Smallest.User)
 		if err := put(tables[:at]...); err != nil {
 			return nil, err
 		}
+
 		tables = tables[at:]
 		if !takeOut {
 			if err := put(added[0]); err != nil {
@@ -195,12 +204,14 @@ func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, erro
 			added = added[1:]
 			continue
 		}
+
 		if len(tables) == 0 || tables[0].Num != removed[0].Num {
 			return nil, fmt.Errorf("cannot remove SSTable %d: not present", removed[0].Num)
 		}
 		tables = tables[1:]
 		removed = removed[1:]
 	}
+
 	if err := put(tables...); err != nil {
 		return nil, err
 	}

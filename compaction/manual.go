@@ -61,6 +61,7 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 	if j, ok := o.dropJob(l, inRange); ok {
 		return j, Ready
 	}
+
 	c = c.WithDefaults()
 	sizes := l.Sizes()
 	t := c.Targets(&sizes)
@@ -70,15 +71,18 @@ func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 		}
 		m.startLevel(l, t.Base)
 	}
+
 	bottom := l.Bottom()
 	if bottom > m.bottom {
 		m.startLevel(l, m.level) // an automatic job created a deeper level, so restart this one
 	}
+
 	for ; m.level < bottom; m.startLevel(l, m.level+1) {
 		if j, step := m.nextLevelJob(l, c, &t, o); step != Done {
 			return j, step
 		}
 	}
+
 	if m.level == bottom && bottom > 0 {
 		if j, step := m.nextBottomJob(l, c, &t, o); step != Done {
 			return j, step
@@ -117,9 +121,11 @@ func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 			inRange = inRange || table.Overlaps(m.lo, m.hi)
 		}
 	}
+
 	if !inRange {
 		return Job{}, Done
 	}
+
 	j, ok := c.pickL0(l, t, tables, m.lo, m.hi, o)
 	if !ok {
 		return Job{}, Blocked
@@ -135,6 +141,7 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 	if len(tables) == 0 {
 		return Job{}, Done
 	}
+
 	limit := maxJobTables * c.tableBytes(t, m.level+1)
 	small := c.maxJoinBytes(t, m.level+1)
 	n := 1
@@ -151,6 +158,7 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 		size += tables[n].Bytes
 		lower = more
 	}
+
 	j := makeJob(l, c, t, m.level, m.level+1, tables[:n:n], lower)
 	if o.isBlocked(&j) {
 		return Job{}, Blocked
@@ -172,10 +180,12 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 			size += tables[n].Bytes
 			n++
 		}
+
 		if n == 1 && !c.needsRewrite(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) &&
 			!o.hasExpired(tables[0]) {
 			continue
 		}
+
 		j := makeJob(l, c, t, m.level, m.level, tables[:n:n], nil)
 		if o.isBlocked(&j) {
 			return Job{}, Blocked
@@ -183,6 +193,7 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 		m.cursor = bytes.Clone(tables[n-1].Largest.User)
 		return m.finishJob(l, c, j), Ready
 	}
+
 	return Job{}, Done
 }
 

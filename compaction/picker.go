@@ -62,6 +62,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 		}
 		scores = p.config.Scores(&sizes, &targets, zero)
 	}
+
 	reserved := -1
 	for {
 		level := 0
@@ -70,12 +71,14 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 				level = i
 			}
 		}
+
 		if scores[level] < 1 {
 			if j, ok := p.pickJoin(l, &targets, &all, o); ok {
 				return j, true
 			}
 			return p.pickEarned(l, &targets, o)
 		}
+
 		scores[level] = 0
 		if level == 0 {
 			if j, ok := p.config.pickL0(l, &targets, l[0], nil, nil, o); ok {
@@ -84,6 +87,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 						return few, true
 					}
 				}
+
 				j.Move = p.isTrivialMove(&j)
 				j.Reason = "level 0"
 				if o.fits(&j) {
@@ -94,16 +98,19 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 				}
 				continue // compacting the base level makes the job smaller
 			}
+
 			if o != nil && o.Away { // the outage may be long, so limit read amplification
 				if few, ok := p.pickIntraL0(l, &targets, o); ok {
 					return few, true
 				}
 			}
+
 			// L0 is waiting for tables of the base level. Start no other job there, or a succession
 			// of such jobs could starve L0.
 			reserved = targets.Base
 			continue
 		}
+
 		if level == reserved {
 			continue
 		}
@@ -172,6 +179,7 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	if c.Wasted == 0 && !c.IsIdle {
 		return Job{}, false
 	}
+
 	j, ok := p.config.pickL0(l, t, l[0], nil, nil, o)
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).Away) {
 		c.Wasted = 0 // local reads do not pay for downloads
@@ -182,6 +190,7 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	if !ok || !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {
 		return Job{}, false
 	}
+
 	j.Move = p.isTrivialMove(&j)
 	j.Reason = "seeks"
 	if c.IsIdle {
@@ -207,6 +216,7 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 	if p.cursor[level] != nil {
 		start = searchAfter(tables, p.cursor[level])
 	}
+
 	best := -1
 	bestCost := 0.0
 	var bestLower []*sstable.Meta
@@ -216,6 +226,7 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 		if i >= len(tables) {
 			i -= len(tables)
 		}
+
 		m := tables[i]
 		if n == 0 || i == 0 {
 			at = searchLargest(next, m.Smallest.User)
@@ -223,12 +234,14 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 		for at < len(next) && bytes.Compare(next[at].Largest.User, m.Smallest.User) < 0 {
 			at++
 		}
+
 		lower := next[at:]
 		lower = lower[:searchAfter(lower, m.Largest.User)]
 		candidate := Job{Level: level, Target: level + 1, Inputs: [2][]*sstable.Meta{{m}, lower}}
 		if o.conflicts(&candidate) {
 			continue
 		}
+
 		free++
 		worth := float64(m.Bytes) * (1 + float64(m.Tombstones)/float64(max(m.Entries, 1)))
 		cost := float64(rewriteCost(lower)) / worth
@@ -238,15 +251,18 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 			bestLower = slices.Clip(lower)
 		}
 	}
+
 	if best < 0 {
 		return Job{}, false
 	}
+
 	limit := maxJobTables * p.config.tableBytes(t, level+1)
 	upper := expandInputs(tables, best, bestLower, next, limit, o)
 	j := makeJob(l, p.config, t, level, level+1, upper, bestLower)
 	if len(upper) > 1 && o.conflicts(&j) {
 		j = makeJob(l, p.config, t, level, level+1, tables[best:best+1:best+1], bestLower)
 	}
+
 	j.Move = p.isTrivialMove(&j)
 	j.Reason = "size"
 	if level < t.Drain {
@@ -279,6 +295,7 @@ func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, l
 	if len(lower) == 0 {
 		return tables[from:to:to]
 	}
+
 	lo, hi := lower[0].Smallest.User, lower[len(lower)-1].Largest.User
 	first := searchLargest(next, lo)
 	after := first + len(lower)
@@ -296,6 +313,7 @@ func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, l
 		size += m.Bytes
 		return true
 	}
+
 	for to < len(tables) && fits(tables[to]) {
 		to++
 	}
@@ -338,18 +356,21 @@ func (s *sizeCache) update(l *Levels) Sizes {
 		if len(was) == len(is) && (len(is) == 0 || &was[0] == &is[0]) {
 			continue
 		}
+
 		for len(was) > 0 && len(is) > 0 && was[0] == is[0] {
 			was, is = was[1:], is[1:]
 		}
 		for len(was) > 0 && len(is) > 0 && was[len(was)-1] == is[len(is)-1] {
 			was, is = was[:len(was)-1], is[:len(is)-1]
 		}
+
 		s.sizes[i] += tablesBytes(is) - tablesBytes(was)
 		for _, m := range is {
 			if hasGarbage(m) {
 				s.withGarbage[i]++
 			}
 		}
+
 		for _, m := range was {
 			if hasGarbage(m) {
 				s.withGarbage[i]--
@@ -357,5 +378,6 @@ func (s *sizeCache) update(l *Levels) Sizes {
 		}
 		s.levels[i] = l[i]
 	}
+
 	return s.sizes
 }

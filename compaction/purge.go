@@ -40,6 +40,7 @@ func MeasureGarbage(ctx context.Context, j Job, e Env) (bytes uint64, err error)
 		return 0, err
 	}
 	defer func() { err = errors.Join(err, it.Close()) }()
+
 	filter := e.filterFor(&j)
 	var garbage, total uint64
 	for ok := it.First(); ok && ctx.Err() == nil; ok = it.Next() {
@@ -56,6 +57,7 @@ func MeasureGarbage(ctx context.Context, j Job, e Env) (bytes uint64, err error)
 			garbage += uint64(len(it.Value()) - len(value))
 		}
 	}
+
 	if err := errors.Join(it.Err(), ctx.Err()); err != nil || garbage == 0 {
 		return 0, err
 	}

@@ -31,6 +31,7 @@ func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool)
 	if o == nil || (len(o.Deleted) == 0 && o.Expired == 0) {
 		return Job{}, false
 	}
+
 	for level, tables := range l {
 		var gone []*sstable.Meta
 		for _, m := range tables {
@@ -44,6 +45,7 @@ func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool)
 			return j, true
 		}
 	}
+
 	return Job{}, false
 }
 
@@ -76,6 +78,7 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Li
 	if !o.hasDeleted() {
 		return Job{}, false
 	}
+
 	for i, m := range l[level] {
 		if o.anyBusy(m) {
 			continue
@@ -90,6 +93,7 @@ func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Li
 			return j, true
 		}
 	}
+
 	return Job{}, false
 }
 
@@ -133,6 +137,7 @@ func (o *Limits) rangeDeleted(level, i int, m *sstable.Meta) (d deletion) {
 	for _, r := range o.Deleted {
 		n += len(r.overlapping(lo, hi))
 	}
+
 	if n > exactTombstones {
 		for _, r := range o.Deleted { // keys that several lists delete are counted repeatedly
 			o.sampleDeleted(&d, level, i, m, r.overlapping(lo, hi))

@@ -57,11 +57,13 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 	if len(r) == 0 || len(others) == 0 {
 		return r
 	}
+
 	var left RangeTombstones
 	for _, t := range r {
 		for len(others) > 0 && !before(t.Lower, others[0].Upper) {
 			others = others[1:]
 		}
+
 		gone := false
 		for i := 0; i < len(others) && before(others[i].Lower, t.Upper) && !gone; i++ {
 			o := others[i]
@@ -74,10 +76,12 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 			t.Lower = o.Upper
 			gone = !before(o.Upper, t.Upper)
 		}
+
 		if !gone {
 			left = append(left, t)
 		}
 	}
+
 	return left
 }
 
@@ -89,6 +93,7 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 	if len(r) == 0 {
 		return older
 	}
+
 	all := make(RangeTombstones, 0, len(older)+len(r))
 	lower := older[0].Lower // of the part of older[0] that is left
 	advance := func() {
@@ -97,11 +102,13 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 			lower = older[0].Lower
 		}
 	}
+
 	for _, t := range r {
 		for len(older) > 0 && !before(t.Lower, older[0].Upper) {
 			all = append(all, RangeTombstone{lower, older[0].Upper, older[0].Seq})
 			advance()
 		}
+
 		for len(older) > 0 && before(lower, t.Upper) {
 			if bytes.Compare(lower, t.Lower) < 0 {
 				all = append(all, RangeTombstone{lower, t.Lower, older[0].Seq})
@@ -114,6 +121,7 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 		}
 		all = append(all, t)
 	}
+
 	if len(older) > 0 {
 		all = append(all, RangeTombstone{lower, older[0].Upper, older[0].Seq})
 		all = append(all, older[1:]...)

@@ -118,9 +118,11 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	if j.Drop {
 		return Result{}, nil
 	}
+
 	if j.TableBytes == 0 {
 		j.TableBytes = c.WithDefaults().TableBytes
 	}
+
 	j = j.withoutCovered(e.Deleted)
 	parts := j.split(e.Workers)
 	subs := make([]*subcompaction, len(parts))
@@ -135,11 +137,13 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 		subs[i] = r
 		merging.Go(func() error { return r.merge(within) })
 	}
+
 	err := merging.Wait()
 	var all Result
 	if err == nil {
 		all, err = collectResults(&j, subs)
 	}
+
 	if err == nil {
 		syncing, within := errgroup.WithContext(ctx)
 		for _, r := range subs {
@@ -147,6 +151,7 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 		}
 		err = syncing.Wait()
 	}
+
 	if err != nil {
 		for _, r := range subs {
 			for _, out := range r.outputs {
@@ -172,11 +177,13 @@ func collectResults(j *Job, subs []*subcompaction) (all Result, err error) {
 			all.Added = append(all.Added, m)
 			all.Stats.BytesWritten += m.Bytes
 		}
+
 		all.Stats.EntriesIn += r.stats.EntriesIn
 		all.Stats.EntriesOut += r.stats.EntriesOut
 		all.Stats.Shadowed += r.stats.Shadowed
 		all.Stats.Dropped += r.stats.Dropped
 	}
+
 	return all, all.Stats.check(j)
 }
 
@@ -218,6 +225,7 @@ func (r *subcompaction) newMerge() *sstable.Merge {
 			inputs = append(inputs, sstable.MergeInput{Iterator: run})
 		}
 	}
+
 	upper := r.job.Inputs[0]
 	if isSortedRun(r.job.Level) {
 		add(r.part.overlapping(upper))
@@ -226,6 +234,7 @@ func (r *subcompaction) newMerge() *sstable.Merge {
 			add(r.part.overlapping(run))
 		}
 	}
+
 	add(r.part.overlapping(r.job.Inputs[1]))
 	merge.Init(inputs)
 	return merge
@@ -276,15 +285,18 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 		if !r.part.belowUpper(k.User) {
 			break
 		}
+
 		credit -= len(k.User) + 8
 		if credit < 0 {
 			if err := ctx.Err(); err != nil {
 				return err
 			}
+
 			if r.env.Read != nil {
 				r.env.Read.Add(r.stats.EntriesIn - reported)
 				reported = r.stats.EntriesIn
 			}
+
 			yielder.Yield()
 			credit += yieldBytes
 			steps++
@@ -296,15 +308,18 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 				}
 			}
 		}
+
 		r.stats.EntriesIn++
 		value := m.Value()
 		if k.Kind() == sstable.KindExpiring {
 			k, value = sstable.Expire(k, value, r.env.Expired)
 		}
+
 		trailer, v, newKey, err := r.filter.step(k)
 		if err != nil {
 			return err
 		}
+
 		isFirstKept = isFirstKept || newKey
 		switch v {
 		case shadowed:
@@ -314,11 +329,13 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			r.stats.Dropped++
 			continue
 		}
+
 		// Zeroing the sequence number would change the block, and save only a few bytes.
 		isCopyable := len(value) >= minCopyBytes && m.Table() != nil && m.Table().IsCopyable()
 		if !isCopyable {
 			k.Trailer = trailer
 		}
+
 		credit -= len(value)
 		if isFirstKept {
 			if err := r.ensureOutput(k); err != nil {
@@ -326,17 +343,20 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			}
 			isFirstKept = false
 		}
+
 		if isCopyable && r.copier != nil {
 			err = r.copier.CopyEntry(m.Table())
 		} else {
 			err = r.out.Add(k, value)
 		}
+
 		if err != nil {
 			return err
 		}
 		r.written++
 		r.stats.EntriesOut++
 	}
+
 	return m.Err()
 }
 
@@ -350,10 +370,12 @@ func (r *subcompaction) ensureOutput(k sstable.Key) error {
 			return err
 		}
 	}
+
 	out, err := r.env.Create(r.job.Target)
 	if err != nil {
 		return err
 	}
+
 	r.out = out
 	r.copier, _ = out.(Copier)
 	r.outputs = append(r.outputs, out)
@@ -368,6 +390,7 @@ func (r *subcompaction) finish() error {
 	if r.out == nil {
 		return nil
 	}
+
 	m, err := r.out.Finish()
 	r.out = nil
 	if err != nil {

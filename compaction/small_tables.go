@@ -36,22 +36,26 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 		if !p.config.tooManyTables(t, level, len(l[level]), sizes[level]) {
 			continue
 		}
+
 		size := p.config.tableBytes(t, level)
 		r := joinLimits{
 			maxBytes:    p.config.maxJoinBytes(t, level),
 			maxOverlap:  maxGrandparentTables / 2 * size,
 			jobOverhead: size / 64,
 		}
+
 		tables := r.cheapest(l, level, o)
 		if len(tables) < 2 {
 			continue
 		}
+
 		j := makeJob(l, p.config, t, level, level, tables, nil)
 		j.Reason = "small tables"
 		if !o.conflicts(&j) {
 			return j, true
 		}
 	}
+
 	return Job{}, false
 }
 
@@ -84,6 +88,7 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 	if level > 0 && level < bottomLevel {
 		next = l[level+1]
 	}
+
 	// The candidate is tables[from:to], which overlaps next[low:high].
 	from := 0
 	low := 0
@@ -98,6 +103,7 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 			under += next[high].Bytes
 			high++
 		}
+
 		busy := o.unjoinable(l, level, to-1) || o.anyBusy(m)
 		for from < to && (busy || size > r.maxBytes || under > r.maxOverlap) {
 			size -= tables[from].Bytes
@@ -108,14 +114,17 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 				low++
 			}
 		}
+
 		if to-from < 2 {
 			continue
 		}
+
 		cost := float64(size+r.jobOverhead) / float64(to-from-1)
 		if best == nil || cost < bestCost {
 			best = tables[from:to:to]
 			bestCost = cost
 		}
 	}
+
 	return best
 }

@@ -34,6 +34,7 @@ func (j *Job) split(n int) []part {
 	} else {
 		n = min(n, maxParts, int(total/(minPartTables*j.TableBytes)))
 	}
+
 	parts := make([]part, 1, max(n, 1))
 	var passed uint64
 	for _, m := range lower {

@@ -111,11 +111,13 @@ func (c Config) Targets(s *Sizes) Targets {
 	if total-s[0] < min(c.BulkBytes, directFactor*t.Bytes[0]) {
 		t.Base = bottomLevel // unless a level above it has data
 	}
+
 	for i := 1; i < t.Base; i++ {
 		if s[i] > 0 {
 			t.Base = i
 		}
 	}
+
 	t.skippedLevels = max(t.Base-normalBase, 0)
 	size := bottom
 	for i := bottomLevel; i >= t.Base; i-- {

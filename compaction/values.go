@@ -79,6 +79,7 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 			best = i
 		}
 	}
+
 	tolerated := min(max(float64(v.GarbageBudget), minValueGarbage*total), maxValueGarbage*total)
 	if best < 0 || (garbage <= tolerated && v.fraction(best) < cheapValueGarbage) {
 		return nil
@@ -116,6 +117,7 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 		garbage += v.Garbage[i]
 		return true
 	}
+
 	for to < len(v.Files) && take(to) {
 		to++
 	}
@@ -133,6 +135,7 @@ func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
 	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/maxBytes+smallValueFiles {
 		return nil
 	}
+
 	bestCost := uint64(math.MaxUint64)
 	for from := range v.Files {
 		bytes := uint64(0)
@@ -150,6 +153,7 @@ func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
 			}
 		}
 	}
+
 	return best
 }
 

@@ -100,17 +100,20 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	if r.started {
 		c = bytes.Compare(r.user, k.User)
 	}
+
 	stripe := r.stripeOf(k.Seq())
 	switch {
 	case c > 0 || (c == 0 && k.Trailer > r.trailer):
 		prev := sstable.Key{User: r.user, Trailer: r.trailer}
 		return 0, 0, false, fmt.Errorf("%w: %v after %v", errOrder, k, prev)
+
 	case c == 0:
 		r.trailer = k.Trailer
 		if stripe == r.stripe {
 			return 0, shadowed, false, nil
 		}
 		r.stripe = stripe
+
 	default:
 		r.user = append(r.user[:0], k.User...)
 		r.trailer = k.Trailer
@@ -118,6 +121,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		r.started = true
 		newKey = true
 	}
+
 	over := r.deleted.Over(k.User)
 	if (over > 0 && k.Seq() <= over) || (r.obsolete != nil && r.obsolete(k)) {
 		return 0, dropped, newKey, nil
@@ -131,6 +135,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	if k.Kind() == sstable.KindReference {
 		return k.Trailer, keep, newKey, nil
 	}
+
 	if over > 0 {
 		return k.Trailer, keep, newKey, nil // zeroing would expose it to a range tombstone
 	}

@@ -91,11 +91,13 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 	at := &b.scanned
 	gaps.Advance()
 	hadGaps := gaps.Load() != nil
+
 	// An ingestion takes sequence numbers without adding entries, but makes the memtable full.
 	canScan := at.mem == mem && !mem.full.Load() && seq <= at.seq+sstable.Seq(b.Len())
 	if !canScan || at.seq > b.viewed {
 		gaps.Clear()
 	}
+
 	b.viewed = seq
 	for canScan && at.seq < seq {
 		key := mem.arena.Key(at.offset)
@@ -103,6 +105,7 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 		at.seq = key.Seq()
 		at.offset = mem.arena.NextNode(at.offset)
 	}
+
 	if !canScan && hadGaps && b.db.commit.TryAcquire() {
 		*at = b.db.commit.mem.markAt(b.db.commit.lastSeq)
 		b.db.commit.Unlock()
@@ -123,16 +126,19 @@ func overlayIter(db *DB, base *Iter, o IterOptions, writes *overlay.Batch,
 	if base.Err() != nil {
 		return base
 	}
+
 	it := db.newIter(o, &beforeAllWrites)
 	c := it.c
 	if c == nil { // db was closed
 		_ = base.Close()
 		return it
 	}
+
 	var pairs sstable.Iterator = writes.NewIter(base, c.lower, c.upper)
 	if reads != nil {
 		pairs = txn.NewTracker(pairs, reads, txn.Range{Lower: c.lower, Upper: c.upper})
 	}
+
 	_ = c.merge.Close() // its inputs have read nothing, so they have no errors
 	c.merge.Init([]sstable.MergeInput{{Iterator: pairs}})
 	return it

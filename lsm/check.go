@@ -27,11 +27,14 @@ func (db *DB) Check() error {
 		return err
 	}
 	defer db.endCall()
+
 	s := db.acquireState()
 	defer db.releaseState(s)
+
 	if err := s.version.levels.Check(); err != nil {
 		return err
 	}
+
 	errs := []error{db.checkFiles(s.version)}
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
@@ -52,10 +55,12 @@ func (t *table) check() error {
 	if err := r.Verify(); err != nil {
 		return datadir.WithFile(err, t.name)
 	}
+
 	it, err := t.newIter()
 	if err != nil {
 		return err
 	}
+
 	err = compaction.CheckTable(t.meta, it)
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
@@ -71,23 +76,28 @@ func (t *table) check() error {
 func (db *DB) checkFiles(v *version) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
+
 	audit := &fileAudit{db: db, tables: make(map[uint64]bool)}
 	if err := audit.findTables(); err != nil {
 		return err
 	}
+
 	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
 	var needed, taken []uint64
 	var resume func()
 	audit.segments, taken, resume = db.segments.Pause(func() { needed = audit.neededSegments() })
 	defer resume()
+
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
 		return err
 	}
+
 	on := make(map[string]bool)
 	for _, base := range names {
 		on[base] = true
 	}
+
 	for _, level := range v.tables {
 		for _, t := range level {
 			if !on[filepath.Base(t.name)] && !t.inBackup() {
@@ -95,6 +105,7 @@ func (db *DB) checkFiles(v *version) error {
 			}
 		}
 	}
+
 	if db.opts.ReadOnly || db.isRecovering.Load() {
 		return nil // only a complete recovery removes the leftovers of a crash
 	}
@@ -122,6 +133,7 @@ func (a *fileAudit) findTables() error {
 	db := a.db
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	for db.cleaning || db.releasingLocked() {
 		db.installing.Unlock()
 		for db.cleaning || db.releasingLocked() {
@@ -131,11 +143,13 @@ func (a *fileAudit) findTables() error {
 		db.installing.Lock() // always before mu
 		db.mu.Lock()
 	}
+
 	counts := stateCounts{
 		versions: make(map[*version]int32),
 		tables:   make(map[*table]*version),
 		mems:     make(map[*memtable]int32),
 	}
+
 	counts.add(db.state.Load())
 	for s := range db.oldStates {
 		counts.add(s)
@@ -146,6 +160,7 @@ func (a *fileAudit) findTables() error {
 	for t := range counts.tables {
 		a.tables[t.meta.Num] = true
 	}
+
 	a.next = db.fileNum.Load()
 	a.removingTails = db.tiering.removingTails.Load()
 	return counts.check()
@@ -213,11 +228,13 @@ func (c *stateCounts) check() error {
 			isObsolete[t] = true
 		}
 	}
+
 	for t, v := range c.tables {
 		if v.byNum[t.meta.Num] != t && !isObsolete[t] {
 			return fmt.Errorf("%s is neither current nor due for removal", t.name)
 		}
 	}
+
 	for m, n := range c.mems {
 		if got := m.refs.Load(); got != n {
 			return fmt.Errorf("memtable has reference count %d, but %d read states refer to it",
@@ -276,10 +293,12 @@ func (a *fileAudit) checkOrphans(names []string) error {
 		case datadir.FileTemp:
 			forgotten = settled || base != db.manifest.CurrentName()+datadir.TempSuffix
 		}
+
 		if _, ok := left[name]; forgotten && !ok {
 			errs = append(errs, fmt.Errorf("%s is obsolete but was not removed", name))
 		}
 	}
+
 	if settled &&
 		!slices.Contains(names, filepath.Base(datadir.ManifestName(db.dir, db.manifest.Num))) {
 		errs = append(errs, fmt.Errorf("manifest %d is missing", db.manifest.Num))

@@ -44,19 +44,23 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		return err
 	}
 	defer db.endCall()
+
 	// Without space for the flush, the checkpoint gets its own SSTables of the memtables.
 	s, last, _ := db.acquireView()
 	defer db.releaseState(s)
+
 	if flushErr == nil {
 		last = s.flushed()
 	}
 	if fixed, ok := ctx.Value(checkpointFixedKey{}).(func()); ok {
 		fixed()
 	}
+
 	err := s.checkRestored()
 	if err == nil {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
+
 	// dir may be on the disk of the database.
 	if diskFull(err) && db.disk.Measure().Room < 0 && db.disk.Release(err) {
 		err = db.checkpoint(ctx, dir, s, last)
@@ -84,6 +88,7 @@ func (db *DB) checkpoint(
 	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
 	}
+
 	err = checkEmpty(outside, dir)
 	isNew := errors.Is(err, fs.ErrNotExist)
 	if err != nil && !isNew {
@@ -92,15 +97,18 @@ func (db *DB) checkpoint(
 	if err := datadir.MakeDir(outside, dir, db.opts.FS); err != nil {
 		return err
 	}
+
 	// Take the lock, because another checkpoint may be writing to the same directory.
 	fsys, held, err := datadir.OpenToWrite(outside, dir)
 	if err != nil {
 		return err
 	}
 	defer held.Close()
+
 	if err := checkEmpty(fsys, dir); err != nil {
 		return err
 	}
+
 	files := checkpointFiles{from: db.opts.FS, to: fsys, dir: dir, closing: db.ctx}
 	m := manifest.Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
 		Remover: &datadir.Remover{FS: fsys}, Application: db.ApplicationID()}
@@ -116,9 +124,11 @@ func (db *DB) checkpoint(
 			}
 		}
 	}()
+
 	if err := files.addAll(ctx, slices.Concat(v.tables[:]...)); err != nil {
 		return err
 	}
+
 	added := v.all()
 	for _, mem := range append([]*memtable{s.mem}, s.frozen...) {
 		if mem.base >= last {
@@ -132,11 +142,13 @@ func (db *DB) checkpoint(
 			added = append(added, LevelTable{Meta: meta})
 		}
 	}
+
 	// The upper bound of the sequence numbers in all SSTables comes from the manifest, because
 	// compactions zero the sequence numbers in the bottom level.
 	db.installing.Lock()
 	lastSeq := db.lastSeq
 	db.installing.Unlock()
+
 	whole := func() *manifest.Edit {
 		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
 			Added: added, LastSeq: max(lastSeq, last), Deleted: s.ranges.Within(0, last)}
@@ -169,6 +181,7 @@ func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 			local = append(local, t)
 		}
 	}
+
 	c.remaining = c.total
 	for _, t := range append(remote, local...) {
 		if err := c.add(ctx, t); err != nil {
@@ -191,6 +204,7 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 	if !ok {
 		return nil, nil
 	}
+
 	num := db.newFileNum()
 	c.created = append(c.created, datadir.TableName(c.dir, num))
 	file, err := c.to.Create(datadir.TableName(c.dir, num))
@@ -198,6 +212,7 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
+
 	w := sstable.NewWriter(&tableFile{file: file}, db.tableOptions(num, 0))
 	for ; ok && err == nil; ok = it.Next() {
 		switch k := it.Key(); {
@@ -208,6 +223,7 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 			err = w.Add(k, it.Value())
 		}
 	}
+
 	meta, err := w.Finish() // also returns the error of Add
 	if err != nil {
 		return nil, err
@@ -228,6 +244,7 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 	if err := c.interrupted(ctx); err != nil {
 		return err
 	}
+
 	name := datadir.LocalName(c.dir, t.meta)
 	err := vfs.Link(c.from, t.name, c.to, name)
 	if err == nil {
@@ -241,6 +258,7 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 			"being deleted; use a directory on the same mount as the database, on a file system "+
 			"that allows hard links: %w", err)
 	}
+
 	if err := c.checkSpace(); err != nil {
 		return err
 	}
@@ -273,11 +291,13 @@ func (c *checkpointFiles) copy(ctx context.Context, from, to string) error {
 		return err
 	}
 	defer src.Close()
+
 	c.created = append(c.created, to)
 	dst, err := c.to.Create(to)
 	if err != nil {
 		return err
 	}
+
 	for off := int64(0); off < size && err == nil; off += checkpointCopyBytes {
 		n := min(size-off, checkpointCopyBytes)
 		c.buffer = slices.Grow(c.buffer[:0], int(n))[:n]
@@ -288,6 +308,7 @@ func (c *checkpointFiles) copy(ctx context.Context, from, to string) error {
 			_, err = dst.WriteAt(c.buffer, off)
 		}
 	}
+
 	if err == nil {
 		err = dst.Sync()
 	}

@@ -38,21 +38,25 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	if b.Len() == 0 {
 		return db.walFlusher.awaitAll(d)
 	}
+
 	limit, err := db.disk.admit(ctx, kv.ContentOf(b))
 	if err != nil {
 		return err
 	}
+
 	if db.pace.delays(b) {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return err
 		}
 	}
+
 	w := prepareBatch(b)
 	if w.Ranges > 0 || w.HasExpiring {
 		if err := db.enableFormats(&w); err != nil {
 			return err
 		}
 	}
+
 	db.commit.Acquire()
 	if !db.txns.arbiter.IsIdle() {
 		switch err := db.yieldToPriority(ctx, txn.WritesOf(b)); {
@@ -62,10 +66,12 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 			return fmt.Errorf("%w: a transaction has priority: %w", ErrTooLate, err)
 		}
 	}
+
 	if f := db.failure.Load(); f != nil {
 		db.commit.Unlock()
 		return db.disk.failed(f)
 	}
+
 	log, pos, err := db.commitLocked(&w, limit)
 	if err != nil {
 		return err
@@ -90,11 +96,13 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 	if b.Err() != nil || b.Len() == 0 {
 		return true, db.Apply(b, NoSync)
 	}
+
 	space := db.disk.State()
 	c := kv.ContentOf(b)
 	if db.pace.active() || c.Ranges > 0 || c.HasExpiring || !isRoutine(space, c) {
 		return false, nil
 	}
+
 	w := prepareBatch(b)
 	if !db.commit.TryAcquire() {
 		return false, nil
@@ -108,6 +116,7 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		db.commit.Unlock()
 		return false, nil
 	}
+
 	at, links, ok := db.commit.mem.reserve(&w)
 	if !ok {
 		db.commit.Unlock()
@@ -193,15 +202,18 @@ func (db *DB) rotate(nodeBytes int64, entries uint32) error {
 	if f := db.failure.Load(); f != nil {
 		return f.err
 	}
+
 	next, err := db.segments.Take()
 	if err != nil {
 		return db.failTransient("create a WAL segment", err)
 	}
+
 	mem, err := db.newMemtable(nodeBytes, uint64(entries))
 	if err != nil {
 		db.segments.PutBack(next)
 		return db.failTransient("allocate a memtable", err)
 	}
+
 	mem.segment = next.Num
 	mem.start = db.wal.Load().Rotate(next.File, next.Header)
 	db.freeze(mem)
@@ -266,6 +278,7 @@ func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 	if errors.Is(err, ErrClosed) {
 		return err
 	}
+
 	f := &failure{transient: transient}
 	kind := ErrReadOnly
 	switch {
@@ -275,6 +288,7 @@ func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 	case transient:
 		kind = ErrSuspended
 	}
+
 	f.err = fmt.Errorf("%w: cannot %s: %w", kind, doing, err)
 	for {
 		old := db.failure.Load()
@@ -285,6 +299,7 @@ func (db *DB) rejectWrites(doing string, err error, transient bool) error {
 			break
 		}
 	}
+
 	db.log.Error("rejecting writes", "error", f.err, "for_now", f.transient)
 	db.observeRejections()
 	db.mu.Lock()
@@ -331,6 +346,7 @@ func (w *walFlusher) await(log *wal.Writer, pos wal.Pos, d Durability) error {
 			w.notice(buffered)
 		}
 	}
+
 	if err != nil {
 		return fmt.Errorf("%w: %w", ErrInDoubt, w.db.fail("write the WAL", err))
 	}
@@ -355,6 +371,7 @@ func (w *walFlusher) awaitAll(d Durability) error {
 	case d == NoSync || !f.transient:
 		return f.err
 	}
+
 	log = w.intactLog()
 	if log == nil {
 		return f.err
@@ -403,6 +420,7 @@ func (w *walFlusher) loop() {
 			return
 		case <-w.wake:
 		}
+
 		timer.Reset(walFlushDelay)
 		select {
 		case <-w.done:
@@ -410,6 +428,7 @@ func (w *walFlusher) loop() {
 		case <-timer.C:
 		case <-w.full:
 		}
+
 		log := w.db.wal.Load()
 		if err := log.Write(log.End()); err != nil {
 			_ = w.db.fail("write the WAL", err) // writers get the error from db.failure

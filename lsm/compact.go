@@ -92,6 +92,7 @@ func (cp *compactor) loop() {
 func (cp *compactor) awaitJob() *compactionRun {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
+
 	for {
 		if cp.db.closing {
 			return nil
@@ -126,6 +127,7 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	if workers <= 0 {
 		return cp.pickExtraLocked()
 	}
+
 	levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
 	space := cp.db.disk.State()
 	cp.db.valueGarbage.startLocked()
@@ -133,6 +135,7 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	if !ok {
 		cp.scheduleExpiryLocked()
 	}
+
 	// Value files have priority for one worker. If that cannot keep up, the tree falls behind,
 	// which adds workers and then throttles writes.
 	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 &&
@@ -142,11 +145,13 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	if !ok && space.Full != nil {
 		job, ok = cp.picker.PickReclaim(levels, limits)
 	}
+
 	if !ok && cp.isSweepUrgentLocked(space) {
 		if m := cp.pickPurgeLocked(space, limits); m != nil || len(cp.running) > 0 {
 			return m
 		}
 	}
+
 	if !ok {
 		job, ok = cp.picker.Pick(levels, limits)
 	}
@@ -160,10 +165,12 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	if !ok {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
+
 	cp.lacksRoom = cp.lacksRoom || limits.LacksRoom
 	if !ok {
 		return cp.pickPurgeLocked(space, limits)
 	}
+
 	if job.Level == 0 { // the other workers become free long before this job ends
 		workers = max(workers, cp.maxWorkers/2)
 	}
@@ -199,10 +206,12 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 		Expired:   cp.db.expiry.horizonLocked(),
 		Away:      cp.db.tiering.isUnavailableLocked(),
 	}
+
 	limits.Credit.IsAtRest = cp.db.writeIdle.account.IsAtRest(cp.db.uptime())
 	if cp.db.ingester.placing {
 		limits.Busy = func(uint64) bool { return true }
 	}
+
 	s := cp.db.state.Load()
 	if len(s.ranges) > 0 {
 		limits.Deleted = cp.db.ranges.stableLocked(s.flushed()).Lists()
@@ -240,6 +249,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		cp.db.events.emit(Event{Kind: EventCompaction, Err: err,
 			FromLevel: job.Level, ToLevel: job.Target})
 	}
+
 	switch {
 	case len(damaged) > 0:
 		cp.db.counters.corruptions.Add(1)
@@ -254,21 +264,26 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	case err != nil && !ended:
 		cp.db.log.Error("compaction failed; retrying", "job", job.String(), "error", err)
 	}
+
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
+
 	cp.db.jobs--
 	delete(cp.running, m)
 	if m.background {
 		cp.workers -= m.workers
 	}
+
 	for _, tables := range job.Inputs {
 		for _, m := range tables {
 			delete(cp.db.busy, m.Num)
 		}
 	}
+
 	for _, num := range damaged {
 		cp.db.quarantined[num] = datadir.TableName(cp.db.dir, num)
 	}
+
 	switch {
 	case err == nil:
 		cp.retryPause = 0
@@ -284,6 +299,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		cp.retryCause = err
 		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
+
 	if err != nil {
 		cp.requested = nil
 		cp.idleSeq = 0
@@ -303,6 +319,7 @@ func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
 	if _, isCount := errors.AsType[*compaction.CountError](err); !isCorrupt && !isCount {
 		return nil
 	}
+
 	for _, tables := range job.Inputs {
 		for _, m := range tables {
 			if isCorrupt && corrupt.File == datadir.LocalName(filepath.Dir(corrupt.File), m) {
@@ -311,6 +328,7 @@ func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
 			nums = append(nums, m.Num)
 		}
 	}
+
 	if isCorrupt {
 		return nil
 	}
@@ -454,6 +472,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 	if m.fitted.Move {
 		c.moves.Add(1)
 	}
+
 	cp.db.mu.Lock()
 	cp.sweep.freed = cp.sweep.freed || m.purgeShare != 0
 	cp.db.writeIdle.account.NoteOutput(r.Stats.BytesWritten, m.Idle)
@@ -464,6 +483,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 		worked := took*time.Duration(m.workers) - time.Duration(m.paused.Load())
 		cp.db.pace.drain.Observe(&m.fitted, worked)
 	}
+
 	delete(cp.running, m) // its inputs are gone
 	cp.db.pace.updateLocked()
 	cp.db.mu.Unlock()
@@ -496,11 +516,14 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 ) error {
 	stop := context.AfterFunc(ctx, cp.db.wake)
 	defer stop()
+
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
+
 	if cp.db.closing {
 		return ErrClosed
 	}
+
 	plan := newPlan(&cp.db.state.Load().version.levels, lo, hi)
 	for {
 		if err := ctx.Err(); err != nil {
@@ -509,6 +532,7 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 		if cp.db.closing {
 			return ErrClosed
 		}
+
 		levels := &cp.db.state.Load().version.levels
 		job, step := plan.Next(levels, cp.db.disk.State().Compaction, cp.limitsLocked())
 		switch step {
@@ -524,6 +548,7 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 			cp.db.work.Wait()
 			continue
 		}
+
 		m := &compactionRun{Job: job, maxWorkers: 1, workers: 1}
 		if err := cp.runManualLocked(ctx, m); err != nil {
 			return err

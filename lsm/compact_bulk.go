@@ -120,6 +120,7 @@ func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress)
 	if newer < 0 {
 		return normal
 	}
+
 	bulk := l.Pressure(sizes, b.shape(space, true), running, isAway)
 	rest := *l
 	rest[0] = l[0][:newer]

@@ -83,6 +83,7 @@ func (cp *compactor) compactAtClose() {
 	db := cp.db
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	db.bulk.endLocked()
 	v := db.state.Load().version
 	credit := compaction.Credit{IsIdle: true}
@@ -90,11 +91,13 @@ func (cp *compactor) compactAtClose() {
 	if len(v.levels[0]) >= maxLeftoverTables {
 		credit.Wasted = maxLeftoverFactor * baseBytes
 	}
+
 	written := min(db.counters.flushed.Load(), v.sizes()[0])
 	cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, written)
 	if !cp.hadGarbage || db.published.Seq() == cp.openSeq {
 		return
 	}
+
 	cp.catchUpLocked(func() bool {
 		return db.counters.compactedRead.Load() < baseBytes && cp.hasExcessGarbageLocked()
 	}, compaction.Credit{Wasted: maxLeftoverFactor * baseBytes}, 0)
@@ -121,6 +124,7 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 		if db.closing || !isBehind() {
 			return
 		}
+
 		cost := db.counters.compactedRead.Load() - before
 		for _, job := range limits.Running {
 			cost += job.InputBytes()
@@ -129,6 +133,7 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 			db.work.Wait()
 			continue
 		}
+
 		job, ok := cp.picker.Pick(levels, limits)
 		if !ok || !credit.Pays(cost+job.InputBytes(), 0, written) || !cp.runNowLocked(job) {
 			return

@@ -45,10 +45,12 @@ func (c *cursor) noteSeek() {
 func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
+
 	if cp.requested != nil || cp.db.snapshots.Len() > cp.db.txns.open || cp.db.closing ||
 		cp.db.opts.ReadOnly {
 		return
 	}
+
 	levels := &cp.db.state.Load().version.levels
 	deletions := uint64(0)
 	for level := range levels {
@@ -56,6 +58,7 @@ func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
 			deletions += t.Tombstones
 		}
 	}
+
 	if deletions > 0 {
 		cp.skipped.Wasted += uint64(tombstones) * compaction.TombstoneCredit
 		cp.requested = compaction.NewManual(levels, lower, upper)
@@ -68,12 +71,14 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 	if cp.requested == nil {
 		return job, false
 	}
+
 	levels := &cp.db.state.Load().version.levels
 	job, step := cp.requested.Next(levels, cp.db.disk.State().Compaction, limits)
 	cost := job.InputBytes()
 	if job.Move || job.Drop {
 		cost = 0
 	}
+
 	fits := cost <= limits.Room && cp.skipped.Pays(cost, 0, 0)
 	if step == compaction.Done || !fits {
 		cp.requested = nil

@@ -66,6 +66,7 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 	if !m.background && m.unread == nil && requested == nil {
 		return nil
 	}
+
 	fixed := cp.fixedThrottleFor(ctx, m)
 	charged := new(atomic.Int64)
 	return func(worked time.Duration) {
@@ -92,6 +93,7 @@ func (cp *compactor) fixedThrottleFor(ctx context.Context, m *compactionRun) fun
 	if m.unread == nil && !m.Idle && m.Reason != compaction.Garbage {
 		return func(time.Duration) {}
 	}
+
 	requests := newActivity(cp.db)
 	return func(worked time.Duration) {
 		if m.Idle && m.unread == nil && !requests.isRecent() {

@@ -250,6 +250,7 @@ func (db *DB) Close() error {
 func (db *DB) sealLog(end wal.Pos) {
 	db.installing.Lock()
 	defer db.installing.Unlock()
+
 	if end > 0 {
 		e := &manifest.Edit{LogEnd: end}
 		if db.tiering.cache != nil {
@@ -261,6 +262,7 @@ func (db *DB) sealLog(end wal.Pos) {
 			db.log.Warn("cannot record the end of the WAL in the manifest", "error", err)
 		}
 	}
+
 	if err := db.manifest.Close(); err != nil {
 		db.log.Warn("cannot release unused manifest space", "error", err)
 	}
@@ -303,6 +305,7 @@ func (db *DB) endCall() {
 func (db *DB) closeFiles() (errs []error) {
 	db.multiGets.Lock()
 	defer db.multiGets.Unlock()
+
 	// The last state must not be passed to free, which would delete its SSTables as obsolete. An
 	// iterator that is closed from now on may queue it, but the cleaner has stopped.
 	db.mu.Lock()
@@ -310,9 +313,11 @@ func (db *DB) closeFiles() (errs []error) {
 	dead := db.cleanQueue
 	db.cleanQueue = nil
 	db.mu.Unlock()
+
 	db.free(dead) // waits for all lookups in progress, including those that use last
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	iterators := last.refs.Sum()
 	open := make(map[*table]bool)
 	db.oldStates[last] = struct{}{}
@@ -326,10 +331,12 @@ func (db *DB) closeFiles() (errs []error) {
 			}
 		}
 	}
+
 	if n := db.snapshots.Len() - db.txns.open; iterators > 0 || n > 0 {
 		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",
 			iterators, n))
 	}
+
 	for t := range open {
 		if iterators > 0 {
 			errs = append(errs, t.closeFile())
@@ -337,9 +344,11 @@ func (db *DB) closeFiles() (errs []error) {
 			errs = append(errs, t.close())
 		}
 	}
+
 	if iterators > 0 {
 		return errs // leak the memory, because freeing it could crash the open iterators
 	}
+
 	for s := range db.oldStates { // may include a state that is being released concurrently
 		closeRetired(s.version.retired)
 		for _, m := range s.heldMemtables() {
@@ -349,6 +358,7 @@ func (db *DB) closeFiles() (errs []error) {
 			}
 		}
 	}
+
 	db.arenas.ReleaseSpare()
 	db.cache.Close()
 	return errs

@@ -47,9 +47,11 @@ func (db *DB) Disk() DiskMetrics {
 		Refused: db.disk.Refused(), GrowthBytesPerSecond: s.Growth,
 		Stalled: s.Stall.Duration, StalledOp: s.Stall.Op, Stalls: db.disk.fs.Watchdog.Stalls(),
 	}
+
 	if f := db.failure.Load(); f != nil && errors.Is(f.err, ErrDiskFull) {
 		m.IsFull = true
 	}
+
 	if m.IsFull {
 		m.AvailableBytes = 0
 	} else if s.Capacity == 0 {
@@ -115,15 +117,18 @@ func (d *diskManager) observe(u *disk.Usage) {
 		end = log.End()
 		u.Buffered = int64(log.Buffered())
 	}
+
 	db.mu.Lock()
 	s := db.state.Load()
 	if s == nil {
 		db.mu.Unlock()
 		return
 	}
+
 	for m := range db.compactor.running {
 		u.Outputs += m.written.Load()
 	}
+
 	open := d.tableBytes.Load()
 	db.mu.Unlock()
 	for _, m := range slices.Concat([]*memtable{s.mem}, s.frozen) { // newest first
@@ -132,6 +137,7 @@ func (d *diskManager) observe(u *disk.Usage) {
 		u.Unflushed += bytes
 		u.LargestMemtable = max(u.LargestMemtable, bytes)
 	}
+
 	for _, level := range s.version.totals {
 		if level.largest != nil {
 			u.Tables += level.localBytes
@@ -161,6 +167,7 @@ func (d *diskManager) admit(ctx context.Context, c *kv.Content) (limit int64, er
 	if isRoutine(s, c) {
 		return s.WriteLimit, nil
 	}
+
 	switch f := d.db.failure.Load(); {
 	case f != nil:
 		return 0, d.failed(f)
@@ -194,13 +201,16 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	if need <= s.Spare || c.Ranges == c.Count {
 		return nil
 	}
+
 	db.mu.Lock()
 	last := uint64(db.published.Seq())
 	isPinned := db.snapshots.Len() > db.txns.open
 	db.mu.Unlock()
+
 	if !c.HasPuts {
 		last -= min(last, unsweptDeletes)
 	}
+
 	for began := time.Now(); s.Full != nil && need > s.Spare; s = d.State() {
 		if ctx.Err() != nil {
 			return fmt.Errorf("%w: request ended while it waited for disk space", ErrTooLate)
@@ -212,6 +222,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 		signal(d.wake)
 		time.Sleep(measurePause)
 	}
+
 	if need <= s.Spare || (!c.HasPuts && !isPinned && need <= s.Free+s.Ballast) {
 		return nil
 	}
@@ -242,6 +253,7 @@ func (d *diskManager) settle() *disk.State {
 func (d *diskManager) loop() {
 	defer d.db.loops.Done()
 	defer d.sleep.end()
+
 	flushed := time.Time{}
 	probed := time.Now()
 	for s := d.State(); d.await(s); {
@@ -251,11 +263,13 @@ func (d *diskManager) loop() {
 		if s.IsLow {
 			d.db.trimLog()
 		}
+
 		if s.Full != nil && (s.Spare < s.WriteLimit ||
 			(time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind())) &&
 			d.flushDeletes() {
 			flushed = time.Now()
 		}
+
 		d.db.pace.noticeSpace()
 		d.db.compactor.noticeSpace(s)
 		d.db.tiering.noticeSpace(s)
@@ -272,11 +286,13 @@ func (d *diskManager) await(s *disk.State) bool {
 	if s.Capacity > 0 {
 		tick = time.After(measureInterval)
 	}
+
 	select {
 	case <-d.db.done:
 		return false
 	case <-time.After(measurePause):
 	}
+
 	select {
 	case <-d.db.done:
 		return false

@@ -36,11 +36,13 @@ func (d *diskManager) sleepIfIdle() bool {
 	seq := db.published.Seq()
 	isBusy := seq != d.sleep.seq || db.jobs > 0 || db.compactor.lacksRoom
 	db.mu.Unlock()
+
 	d.sleep.seq = seq
 	if isBusy || d.State().IsLow || db.failure.Load() != nil || db.opts.RejectWhenStalled ||
 		db.opts.OnEvent != nil {
 		return true
 	}
+
 	ended := make(chan struct{})
 	d.sleep.ended.Store(&ended)
 	select {

@@ -20,12 +20,15 @@ func (db *DB) EstimateKeys(prefix []byte) uint64 {
 		return 0
 	}
 	defer db.endCall()
+
 	s := db.acquireState()
 	defer db.releaseState(s)
+
 	n := s.mem.index.EstimateKeys(prefix)
 	for _, m := range s.frozen {
 		n += m.index.EstimateKeys(prefix)
 	}
+
 	for _, tables := range s.version.levels {
 		for _, t := range tables {
 			first := t.Smallest.User
@@ -89,14 +92,17 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 		return Size{}, err
 	}
 	defer db.endCall()
+
 	s := db.acquireState()
 	defer db.releaseState(s)
+
 	var sum Size
 	for level, tables := range s.version.tables {
 		isSorted := level > 0 && level != ValueLevel
 		if isSorted {
 			tables = tables[find(tables, lower):]
 		}
+
 		for _, t := range tables {
 			if isSorted && !rangedel.Before(t.meta.Smallest.User, upper) {
 				break
@@ -109,6 +115,7 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 			sum.Remote += part.Remote
 		}
 	}
+
 	return sum, nil
 }
 
@@ -133,12 +140,14 @@ func (t *table) sizeBetween(lower, upper []byte) (Size, error) {
 	if bytes.Compare(last, lower) < 0 || !rangedel.Before(first, upper) {
 		return Size{}, nil
 	}
+
 	if rangedel.Before(last, upper) {
 		if bytes.Compare(lower, first) <= 0 {
 			return whole, nil
 		}
 		upper = nil // includes the last block
 	}
+
 	r, err := t.openReader()
 	if err != nil {
 		return Size{}, err

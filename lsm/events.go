@@ -101,8 +101,10 @@ func (q *eventQueue) observe(kind EventKind, cause func() error) {
 	if q.callback == nil {
 		return
 	}
+
 	q.mu.Lock()
 	defer q.mu.Unlock()
+
 	was, held := q.current[kind]
 	err := cause()
 	isPermanent := errors.Is(err, ErrReadOnly)

@@ -41,10 +41,12 @@ func (db *DB) flushLoop() {
 		} else {
 			err = db.flushAndPrepare()
 		}
+
 		if err == nil {
 			pause = retryMin
 			continue
 		}
+
 		// Lost entries are a permanent failure, because a retry cannot find them. The WAL still has
 		// them.
 		_ = db.rejectWrites("flush a memtable", err, !errors.Is(err, errEntriesLost))
@@ -198,9 +200,11 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	ranges := db.ranges.live
 	isBriefRun := !db.valueGarbage.hasKeptUpLocked()
 	db.mu.Unlock()
+
 	if m.entries == 0 {
 		return nil, nil
 	}
+
 	var yielder procs.Yielder
 	it := m.walk(db.sortMemtable(m, m.lastSeq, &yielder))
 	mark := db.dirSync.Mark()
@@ -208,11 +212,13 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	w.shadow.older = cmp.Or(older, db.state.Load().version) // no compaction runs during WAL replay
 	w.shadow.isFlush = older != nil
 	if isBriefRun && w.shadow.older.hasValueFiles() {
 		w.shadow.separated = &separatedCount{older: w.shadow.older}
 	}
+
 	w.Clear(deleted.Newest())
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
@@ -221,6 +227,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if older != nil && db.opts.Tier.Store == nil { // tiering chooses its own boundaries
 		out.treeEnd = appendedAfter(it, &older.levels, uint64(db.opts.MemtableBytes)/appendShare)
 	}
+
 	read, written, err := copyNewest(out, it, snapshots, expired, deleted, older, &yielder)
 	if err == nil && read != m.entries {
 		err = fmt.Errorf("%w: found %d of %d", errEntriesLost, read, m.entries)
@@ -232,6 +239,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 		out.abort()
 		return nil, err
 	}
+
 	added, err := out.finish()
 	if err == nil {
 		err = db.dirSync.Sync(mark)
@@ -281,9 +289,11 @@ func appendedAfter(it sstable.Iterator, l *compaction.Levels, minBytes uint64) (
 			}
 		}
 	}
+
 	if end == nil || !it.First() || bytes.Compare(it.Key().User, end) > 0 {
 		return nil
 	}
+
 	size := uint64(0)
 	for ok := it.SeekGE(append(slices.Clip(end), 0)); ok; ok = it.Next() {
 		size += uint64(len(it.Key().User) + len(it.Value()))
@@ -321,14 +331,17 @@ func copyNewest(
 		if !first && at == stripe && bytes.Equal(k.User, user) {
 			continue
 		}
+
 		user, stripe, first = k.User, at, false // no copy is needed: the arena outlives the loop
 		if k.Seq() <= deleted.Over(k.User) {
 			continue
 		}
+
 		value := it.Value()
 		if k.Kind() == sstable.KindExpiring {
 			k, value = sstable.Expire(k, value, horizon)
 		}
+
 		if k.Kind() == sstable.KindDelete {
 			value = nil // for a range tombstone, the value was its upper bound
 			if at == 0 && older != nil {
@@ -338,12 +351,14 @@ func copyNewest(
 				}
 			}
 		}
+
 		if err := w.add(k, value); err != nil {
 			return read, written, err
 		}
 		written++
 		credit -= len(value)
 	}
+
 	return read, written, nil
 }
 
@@ -406,6 +421,7 @@ func (db *DB) resumeWrites() error {
 		return err
 	}
 	db.commit.Unlock()
+
 	for {
 		db.mu.Lock()
 		n := len(db.frozen)
@@ -417,6 +433,7 @@ func (db *DB) resumeWrites() error {
 			return err
 		}
 	}
+
 	db.removeLeftovers()
 	// If a failed edit of an ingestion took effect, recovery expects the WAL to continue after the
 	// sequence numbers of its tables, so the edit must be revoked before the next write.
@@ -426,12 +443,15 @@ func (db *DB) resumeWrites() error {
 		}
 		db.ingester.unrevoked.Store(false)
 	}
+
 	if err := db.segments.Prepare(walfile.ReadyTarget); err != nil {
 		return err // still no disk space: the next memtables would have no WAL segment
 	}
+
 	db.commit.Lock()
 	db.commit.unproven = nil
 	db.commit.Unlock()
+
 	db.disk.Measure() // the space may suffice only for deletes
 	old := db.failure.Load()
 	if old != nil && old.transient && db.failure.CompareAndSwap(old, nil) {
@@ -453,15 +473,18 @@ func (db *DB) replaceLog() error {
 	if log.Err() == nil {
 		return nil
 	}
+
 	next, err := db.segments.Take()
 	if err != nil {
 		return err
 	}
+
 	mem, err := db.newMemtable(0, 0)
 	if err != nil {
 		db.segments.PutBack(next)
 		return err
 	}
+
 	_ = log.Close() // the WAL has failed, so this only closes its files
 	mem.segment = next.Num
 	mem.start = log.End()

@@ -59,6 +59,7 @@ func (o *flushOutput) writerFor(user []byte) (_ *tableWriter, err error) {
 	if o.appended != nil {
 		return o.appended, nil
 	}
+
 	isAppended := o.treeEnd != nil && bytes.Compare(user, o.treeEnd) > 0
 	if isAppended && !o.hasKeys { // all earlier entries were dropped, so one SSTable will do
 		o.treeEnd = nil
@@ -68,6 +69,7 @@ func (o *flushOutput) writerFor(user []byte) (_ *tableWriter, err error) {
 		o.hasKeys = true
 		return o.keys, nil
 	}
+
 	o.appended, err = o.keys.db.createTable(compaction.NumLevels - 1)
 	if err == nil {
 		o.appended.Clear(o.cleared)
@@ -85,6 +87,7 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 		}
 		o.valueFiles = append(o.valueFiles, w)
 	}
+
 	added := make([]LevelTable, 1+len(ranges))
 	var group errgroup.Group
 	for i, w := range o.valueFiles {
@@ -94,18 +97,22 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 			return err
 		})
 	}
+
 	// The values come first, because salvage takes a complete SSTable as proof of its flush.
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}
+
 	keys, err := o.keys.Finish()
 	if err != nil {
 		return nil, err
 	}
+
 	added[0] = LevelTable{Level: 0, Meta: &keys}
 	if o.appended == nil {
 		return added, o.keys.Sync()
 	}
+
 	appended, err := o.appended.Finish()
 	if err != nil {
 		return nil, err
@@ -155,6 +162,7 @@ func (o *flushOutput) writeValues(w *tableWriter, r seqRange) (sstable.Meta, err
 			yielder.Yield()
 		}
 	}
+
 	meta, err := w.Finish()
 	if err != nil {
 		return sstable.Meta{}, err

@@ -67,12 +67,15 @@ func (db *DB) DiskNumber() (uint64, error) {
 		return 0, err
 	}
 	defer db.endCall()
+
 	db.installing.Lock() // serializes concurrent first calls
 	defer db.installing.Unlock()
+
 	number, isCorrupt, err := datadir.ReadDiskNumber(db.opts.FS, db.dir, db.databaseID)
 	if err != nil || number != 0 {
 		return number, err
 	}
+
 	if isCorrupt {
 		db.log.Warn("disk number file is corrupt; assigning a new number",
 			"file", filepath.Join(db.dir, datadir.DiskName))

@@ -63,11 +63,13 @@ func (d *idleDetector) armLocked() (looks bool) {
 	if d.timer == nil || d.db.closing {
 		return false
 	}
+
 	s := d.db.state.Load()
 	if !d.written.Load() && len(s.ranges) == 0 && !s.version.hasValueFiles() &&
 		d.db.compactor.picker.Clean(&s.version.levels) {
 		return false
 	}
+
 	if seq := d.db.published.Seq(); seq != d.seen {
 		d.seen = seq
 		d.seenAt = time.Now()
@@ -158,13 +160,16 @@ func (d *idleDetector) onTimer() {
 func (d *idleDetector) poll() (of uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
+
 	if d.db.closing {
 		return 0
 	}
+
 	if d.snapshotClosed {
 		d.snapshotClosed = false
 		d.db.work.Broadcast()
 	}
+
 	d.db.bulk.pollLocked()
 	was := d.written.Swap(false) // before reading the sequence number, or a commit could be missed
 	if d.seen != d.db.published.Seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
@@ -178,6 +183,7 @@ func (d *idleDetector) poll() (of uint64) {
 		d.lastEstimate = time.Now()
 		return busyFlushShare
 	}
+
 	d.idle = false
 	if d.db.compactor.retryPause != 0 || d.db.failure.Load() != nil {
 		return 0
@@ -186,6 +192,7 @@ func (d *idleDetector) poll() (of uint64) {
 		d.checkAfterLocked(wait)
 		return busyFlushShare
 	}
+
 	d.idle = true
 	d.db.work.Broadcast()
 	return math.MaxUint64
@@ -196,16 +203,19 @@ func (d *idleDetector) poll() (of uint64) {
 func (d *idleDetector) flushReclaims(of uint64) bool {
 	s := d.db.acquireState() // not nil, because the caller is between beginCall and endCall
 	defer d.db.releaseState(s)
+
 	if !d.db.commit.TryAcquire() {
 		// The holder need not be a writer, and then nothing else would cause another check.
 		d.noticeWrite()
 		return false
 	}
+
 	m := d.db.commit.mem
 	last := d.db.commit.lastSeq
 	used := m.used
 	hasExpiring := m.hasExpiring
 	d.db.commit.Unlock()
+
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
 	}
@@ -213,10 +223,12 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 		d.isQuietFor(expiringFlushAfter) {
 		return true
 	}
+
 	total := uint64(0)
 	for _, level := range s.version.totals[:ValueLevel] {
 		total += uint64(level.bytes + level.valueBytes)
 	}
+
 	least := max(minIdleFlushBytes, uint64(used), total/of)
 	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {
 		return true
@@ -224,6 +236,7 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if total < least {
 		return false
 	}
+
 	d.db.published.Wait(last)
 	d.estimating.Lock()
 	defer d.estimating.Unlock()
@@ -288,6 +301,7 @@ func (t *memoryTrimmer) trim() {
 		db.trimLog()
 		db.endCall()
 	}
+
 	db.arenas.ReleaseSpare()
 	db.writers.empty()
 	const step = 64 << 20 // bytes released per acquisition of the commit lock

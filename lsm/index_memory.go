@@ -68,6 +68,7 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 		if r == nil {
 			continue
 		}
+
 		bytes, isPaged := r.IndexBytes()
 		total += bytes
 		samples := t.samples.Load()
@@ -75,6 +76,7 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 		if !isPaged {
 			samples = residentFactor * (samples + residentSamples)
 		}
+
 		// A new SSTable has had no time to be read. A corrupt one needs its index for the repair.
 		isExempt := t.remote != nil || t.sawCorruption.Load() ||
 			(!isPaged && t.since > b.generation)
@@ -85,9 +87,11 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 			claims = append(claims, indexClaim{t, bytes, isPaged, rank})
 		}
 	}
+
 	if total > limit {
 		room -= limit/indexHeadroom + total/pagedFraction
 	}
+
 	b.generation = v.generation
 	slices.SortFunc(claims, func(a, b indexClaim) int { return cmp.Compare(b.rank, a.rank) })
 	return claims, room
@@ -100,9 +104,11 @@ func (b *indexBalancer) runRound(db *DB) {
 		return
 	}
 	defer db.endCall()
+
 	s := db.acquireTables()
 	defer db.releaseState(s)
 	defer b.pagedReads.Store(-int64(len(slices.Concat(s.version.tables[:]...))))
+
 	claims, room := b.claims(s.version, db.opts.IndexBytes)
 	readers := make(map[*table]*sstable.Reader)
 	for _, c := range claims {
@@ -112,21 +118,26 @@ func (b *indexBalancer) runRound(db *DB) {
 			room -= c.bytes
 			limit = db.opts.IndexBytes
 		}
+
 		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
 		if unloads := !fits && !c.isPaged; (!loads && !unloads) || db.ctx.Err() != nil {
 			continue
 		}
+
 		db.mu.Lock()
 		isBusy := db.busy[c.table.meta.Num]
 		db.mu.Unlock()
+
 		if isBusy {
 			continue // replaceReaders would discard the new reader
 		}
+
 		// After an error, the old reader stays. A lookup or the scrubber reports the cause.
 		if r, err := c.table.reader.Load().Reopen(limit); err == nil {
 			readers[c.table] = r
 		}
 	}
+
 	if len(readers) > 0 {
 		db.replaceReaders(readers)
 	}
@@ -137,8 +148,10 @@ func (b *indexBalancer) runRound(db *DB) {
 func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
 	db.installing.Lock()
 	defer db.installing.Unlock()
+
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	s := db.state.Load()
 	base := s.version
 	for t, r := range readers {
@@ -148,6 +161,7 @@ func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
 		}
 		base.retired = append(base.retired, retiredReader{r, t.since})
 	}
+
 	next := &version{levels: base.levels, tables: base.tables, totals: base.totals,
 		generation: base.generation + 1}
 	next.succeedLocked(base, &manifest.Edit{}, nil)

@@ -97,12 +97,14 @@ func (db *DB) Ingest(ctx context.Context, paths []string, o IngestOptions) error
 		return err
 	}
 	defer db.endCall()
+
 	if f := db.failure.Load(); f != nil {
 		return db.disk.failed(f)
 	}
 	if err := db.disk.admitData(0); err != nil {
 		return fmt.Errorf("ingest tables: %w", err)
 	}
+
 	in := &ingestion{db: db}
 	in.set = staging.Set{Outside: db.baseFS, FS: db.opts.FS, Dir: db.dir, NewNum: in.newTable,
 		Admit: db.disk.admitData, Interrupted: func() error { return db.interrupted(ctx) }}
@@ -186,6 +188,7 @@ func (in *ingestion) run(ctx context.Context, paths []string, o IngestOptions) e
 			in.db.log.Error("ingestion failed", "error", in.finish(errIngestPanic))
 		}
 	}()
+
 	mark := in.db.dirSync.Mark()
 	err := in.db.dirSync.Explain(in.prepare(ctx, paths, o), mark)
 	isPrepared = true
@@ -213,6 +216,7 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 	if err := in.set.Bring(!o.SkipChecksums); err != nil {
 		return err
 	}
+
 	if o.Build != nil {
 		table := db.writers.get()
 		err := in.set.Build(table, format, func(w *staging.Writer) error {
@@ -223,11 +227,13 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 			return err
 		}
 	}
+
 	if db.pace.active() { // tables that enter level 0 add to the compaction debt, like writes
 		if err := db.pace.wait(ctx, int(min(in.set.Bytes(), MaxBatchBytes))); err != nil {
 			return err
 		}
 	}
+
 	if o.Overlay != nil {
 		if err := in.flushBacklog(); err != nil { // before Overlay blocks any writers
 			return err
@@ -240,6 +246,7 @@ func (in *ingestion) prepare(ctx context.Context, paths []string, o IngestOption
 			return err
 		}
 	}
+
 	return in.set.Detach()
 }
 
@@ -260,18 +267,22 @@ func (in *ingestion) commit(ctx context.Context) error {
 	db := in.db
 	db.ingester.committing.Lock()
 	defer db.ingester.committing.Unlock()
+
 	for gap := sstable.Seq(ingestSeqGap); ; gap *= 16 {
 		db.commit.Lock()
 		first := db.commit.lastSeq + gap
 		db.commit.Unlock()
+
 		metas, err := in.set.Stamp(first)
 		if err != nil {
 			return err
 		}
+
 		added := make([]LevelTable, len(metas))
 		for i, m := range metas {
 			added[i].Meta = m
 		}
+
 		opened, err := db.openTables(added, nil)
 		if err == nil {
 			err = in.blockWriters(ctx, metas)
@@ -297,6 +308,7 @@ func (in *ingestion) blockWriters(ctx context.Context, metas []*sstable.Meta) er
 		if err := db.interrupted(ctx); err != nil {
 			return err
 		}
+
 		db.commit.Lock()
 		// This comes first, because the memtables fill during the wait.
 		if err := db.yieldToPriority(ctx, txn.WritesOfTables(metas)); err != nil {
@@ -306,10 +318,12 @@ func (in *ingestion) blockWriters(ctx context.Context, metas []*sstable.Meta) er
 			break
 		}
 		db.commit.Unlock()
+
 		if err := db.Flush(); err != nil {
 			return err
 		}
 	}
+
 	last, err := db.freezeForFlush(false)
 	if err == nil {
 		err = db.awaitFlushed(last)
@@ -415,6 +429,7 @@ func (in *ingestion) finish(err error) error {
 		}
 		return err
 	}
+
 	for _, num := range in.set.Spares() {
 		in.db.removePending(num)
 	}

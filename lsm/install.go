@@ -30,21 +30,25 @@ func (db *DB) installOpened(
 ) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
+
 	if f := db.failure.Load(); f != nil && !f.transient {
 		db.closeUnlisted(added)
 		return f.err // the manifest's contents are unknown, so no file may be deleted
 	}
+
 	base := db.state.Load().version // changed only by holders of installing
 	var next *version
 	if err == nil {
 		next, err = base.with(e, added)
 	}
+
 	if err != nil {
 		db.closeUnlisted(added)
 		db.removeTables(missingFrom(base.byNum, e.Added))
 		return fmt.Errorf("apply a manifest edit of %d SSTables: %w",
 			len(e.Added)+len(e.Removed), err)
 	}
+
 	db.ranges.end(e, next, base.byNum)
 	e.NextFile = db.fileNum.Load()
 	drops := objectsDroppedBy(e, db.objects, base.byNum, db.age())
@@ -52,6 +56,7 @@ func (db *DB) installOpened(
 		e.DroppedObjects = append(e.DroppedObjects, drops...)
 		e.Age = db.age()
 	}
+
 	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
 		db.newFileNum); err != nil {
 		db.closeUnlisted(added)
@@ -63,34 +68,41 @@ func (db *DB) installOpened(
 		db.inDoubt = append(db.inDoubt, missingFrom(base.byNum, e.Added)...)
 		return db.fail("write the manifest", err)
 	}
+
 	// The first edit after a failure is a snapshot. It may add an SSTable of the failed one again.
 	db.removeTables(missingFrom(added, db.inDoubt))
 	db.inDoubt = nil
 	db.objects = db.objects.Apply(e)
 	db.tiering.waiting.Store(int64(len(db.objects.Dropped)))
+
 	// Update these only once the edit is durable, because the next edit, perhaps from a compaction,
 	// may write them to a new manifest.
 	if e.LogSegment != 0 {
 		db.logSegment = e.LogSegment
 		db.logStart = e.LogStart
 	}
+
 	db.lastSeq = max(db.lastSeq, e.LastSeq)
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	if flushed != nil {
 		db.frozen = db.frozen[1:]
 		db.uncleaned++
 	}
+
 	for _, a := range e.Added {
 		delete(db.pendingTables, a.Meta.Num)
 		if a.Level == ValueLevel {
 			db.valueGarbage.isStale = true
 		}
 	}
+
 	db.ranges.live = db.ranges.live.Without(e.Ended)
 	for _, d := range drops {
 		db.tiering.held[d.Table] = struct{}{}
 	}
+
 	next.succeedLocked(base, e, added)
 	for _, t := range added {
 		db.scrub.bytesLeft += db.scrub.bytesDue(t)
@@ -151,6 +163,7 @@ func (db *DB) snapshotEdit(v *version, e *manifest.Edit) *manifest.Edit {
 		Added:      v.all(),
 		Deleted:    db.state.Load().ranges.Within(0, max(db.lastSeq, e.LastSeq)).Without(e.Ended),
 	}
+
 	if e.LogSegment != 0 {
 		whole.LogSegment = e.LogSegment
 		whole.LogStart = e.LogStart

@@ -43,25 +43,30 @@ func (l *levelIter) enter(i int) bool {
 	if !l.reaches(i) {
 		return false
 	}
+
 	l.tables[i].noteRead()
 	if !l.open || l.at != i {
 		l.leave()
 		if t := l.tables[i]; t.remote != nil && t.stubsExclude(l.opts, &l.it) {
 			return false // t encloses the bounds, so no other SSTable of the level is within them
 		}
+
 		r, err := l.tables[i].openReader()
 		if err != nil {
 			l.err = err
 			return false
 		}
+
 		opts := l.opts
 		if l.tables[i].remote != nil { // the cache of the object store has its own readahead
 			opts.ReadaheadBytes = max(opts.ReadaheadBytes, 1)
 		}
+
 		l.it.Init(r, opts)
 		l.at = i
 		l.open = true
 	}
+
 	return l.err == nil
 }
 
@@ -196,6 +201,7 @@ func (l *levelIter) skipForward(i int, user []byte) bool {
 	if bytes.Compare(user, l.opts.Lower) < 0 {
 		user = l.opts.Lower
 	}
+
 	for ; l.reaches(i); i++ {
 		m := l.tables[i].meta
 		from := user
@@ -209,6 +215,7 @@ func (l *levelIter) skipForward(i int, user []byte) bool {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -217,12 +224,14 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 	if len(user) == 0 {
 		user = l.opts.Upper
 	}
+
 	for ; l.reaches(i); i-- {
 		m := l.tables[i].meta
 		upper := user
 		if m.MinSeq > l.seq {
 			continue
 		}
+
 		if len(upper) == 0 || bytes.Compare(m.Largest.User, upper) < 0 {
 			upper = m.Largest.User
 			if !l.ranges.Hides(upper, l.newest(i)) {
@@ -232,12 +241,14 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 				continue
 			}
 		}
+
 		upper, ok := l.ranges.SkipBackward(upper, m.Smallest.User, l.newest(i))
 		ok = ok && bytes.Compare(l.opts.Lower, upper) < 0
 		if ok && l.enter(i) && l.landed(l.it.SeekLT(upper)) {
 			return true
 		}
 	}
+
 	return false
 }
 

@@ -130,6 +130,7 @@ func (db *DB) Metrics() Metrics {
 	} else {
 		m.WriteError = db.disk.writeError(db.disk.State())
 	}
+
 	if m.WriteError != nil {
 		m.State = m.WriteError.Error()
 	}
@@ -137,12 +138,15 @@ func (db *DB) Metrics() Metrics {
 		return m
 	}
 	defer db.endCall()
+
 	s := db.acquireState()
 	defer db.releaseState(s)
+
 	sizes := s.version.sizes()
 	for level := range m.Levels {
 		m.Levels[level] = s.version.levelMetrics(level)
 	}
+
 	m.ValueFiles = s.version.levelMetrics(ValueLevel)
 	m.Format = requiredFormat(db.manifest.WrittenFormat(), &db.opts)
 	m.GarbageBytes = s.version.garbage(db.expiry.now()) + s.deletedBytes(0)
@@ -153,12 +157,14 @@ func (db *DB) Metrics() Metrics {
 	if db.cache != nil {
 		m.Cache = db.cache.Metrics()
 	}
+
 	m.OpenFiles, m.FileReopens = db.files.Stats()
 	m.MemtableBytes = int64(len(s.mem.arena.Bytes))
 	if db.commit.TryLock() { // the holder may be in a write stall; report the memtable as full
 		m.MemtableBytes = db.commit.mem.used
 		db.commit.Unlock()
 	}
+
 	db.mu.Lock()
 	m.MemtablesFrozen = len(db.frozen)
 	m.Snapshots = db.snapshots.Len()
@@ -169,6 +175,7 @@ func (db *DB) Metrics() Metrics {
 	m.DamagedFiles = slices.Sorted(maps.Values(db.quarantined))
 	m.DamagedFiles = m.DamagedFiles[:min(len(m.DamagedFiles), damagedFilesMax)]
 	db.mu.Unlock()
+
 	c := &db.counters
 	m.FlushedBytes = c.flushed.Load()
 	m.Compactions = c.compactions.Load()
@@ -181,6 +188,7 @@ func (db *DB) Metrics() Metrics {
 	m.PaceTime = time.Duration(db.pace.waited.Load())
 	m.Corruptions = c.corruptions.Load()
 	m.Scrub = db.scrub.metrics(s)
+
 	if db.tiering.cache != nil {
 		m.Tier = db.tiering.metrics(s.version)
 	}
@@ -220,14 +228,17 @@ func (sc *scrubber) metrics(s *readState) ScrubMetrics {
 		Damages:  sc.damages.Load(),
 		Healed:   sc.healed.Load(),
 	}
+
 	if sc.db.opts.ReadOnly {
 		return m
 	}
+
 	sc.db.mu.Lock()
 	pass := sc.pass.Load()
 	m.BytesLeft = sc.bytesLeft
 	m.BytesTotal = sc.db.state.Load().version.scrubBytes()
 	sc.db.mu.Unlock()
+
 	for _, it := range sc.logItems(s) {
 		m.BytesTotal += it.bytes
 		if it.mark.pass.Load() < pass {
@@ -257,9 +268,11 @@ func (m Metrics) String() string {
 				level, l.Tables, sizeText(l.Bytes), l.Entries)
 		}
 	}
+
 	if l := m.ValueFiles; l.Tables > 0 {
 		fmt.Fprintf(&b, "values %6d  %9s  %10d\n", l.Tables, sizeText(l.Bytes), l.Entries)
 	}
+
 	fmt.Fprintf(&b,
 		"memtable %s, %d immutable; write amplification %.1f, compaction debt %s, garbage %s\n",
 		sizeText(uint64(m.MemtableBytes)), m.MemtablesFrozen, m.WriteAmplification(),

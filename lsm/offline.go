@@ -147,6 +147,7 @@ func Salvage(
 		}
 		return db, func() repair.Iterator { return db.NewIter(IterOptions{}) }, nil
 	}
+
 	return repair.Salvage(ctx, fsys, dir, to, repair.SalvageConfig{
 		Open: open, Store: o.New.Tier.Store, Wrote: o.Wrote,
 	})

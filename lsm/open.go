@@ -123,15 +123,18 @@ func (db *DB) acquireDir() error {
 			return fmt.Errorf("create the data directory: %w", err)
 		}
 	}
+
 	take := datadir.OpenToWrite
 	if db.opts.ReadOnly {
 		take = datadir.OpenToRead
 	}
+
 	db.baseFS = fsys
 	db.opts.FS, db.lock, err = take(fsys, db.dir)
 	if err != nil {
 		return fmt.Errorf("open database: %w", err)
 	}
+
 	if fsys == vfs.OS {
 		db.lock = opened.Register(db, &opened.Database{Dir: db.dir, ReadOnly: db.opts.ReadOnly,
 			Tier: db.opts.Tier.Store}, db.lock)
@@ -151,9 +154,11 @@ func (db *DB) abandonOpen() {
 			}
 		}
 	}
+
 	if m := db.commit.mem; m != nil {
 		m.arena.Free() // there are no readers
 	}
+
 	db.arenas.ReleaseSpare()
 	db.cache.Close()
 	_ = db.closeTier()
@@ -168,26 +173,32 @@ func (db *DB) recover() error {
 	if err != nil {
 		return err
 	}
+
 	for _, base := range names {
 		// Files left by a crash may have numbers that the manifest does not know.
 		_, num := datadir.ParseName(base)
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
+
 	if err := db.tiering.open(); err != nil {
 		return err
 	}
+
 	num, restoring, err := db.currentManifest()
 	if restoring && err == nil {
 		err = db.restore.open()
 	}
+
 	if errors.Is(err, fs.ErrNotExist) {
 		err = db.create(names)
 	} else if err == nil {
 		err = db.load(num)
 	}
+
 	if err != nil {
 		return err
 	}
+
 	db.segments.LogID = db.databaseID
 	if db.opts.ReadOnly {
 		r := &replayer{db: db}
@@ -196,6 +207,7 @@ func (db *DB) recover() error {
 		}
 		return db.startReadOnly(r.full)
 	}
+
 	db.disk.Adopt()
 	logStart := db.logStart
 	ranges := db.ranges.live
@@ -207,12 +219,14 @@ func (db *DB) recover() error {
 	if err == nil {
 		err = db.startLog(r.added)
 	}
+
 	// An edit in doubt may have made the WAL obsolete. The next Open finds out.
 	if diskFull(err) && db.failure.Load() == nil {
 		db.logStart = logStart
 		db.ranges.live = ranges
 		err = db.startFull(err)
 	}
+
 	if err == nil {
 		db.start()
 	}
@@ -243,10 +257,12 @@ func (db *DB) load(num uint64) error {
 	if err := manifest.Read(db.opts.FS, db.dir, num, m.Apply); err != nil {
 		return err
 	}
+
 	id, err := manifest.ReadApplicationID(db.opts.FS, db.dir, num)
 	if err != nil {
 		return err
 	}
+
 	db.manifest.Application = id
 	db.databaseID = m.DatabaseID
 	db.lastSeq = m.LastSeq
@@ -258,9 +274,11 @@ func (db *DB) load(num uint64) error {
 	db.tiering.waiting.Store(int64(len(m.Objects.Dropped)))
 	db.agedAtOpen.Store(m.Objects.Age)
 	db.fileNum.Store(max(db.fileNum.Load(), m.NextFile))
+
 	for num := range m.Tables {
 		db.fileNum.Store(max(db.fileNum.Load(), num+1))
 	}
+
 	all := m.Snapshot()
 	db.ranges.live = db.ranges.live.With(all.Deleted, nil)
 	all = &manifest.Edit{Added: all.Added}
@@ -288,14 +306,17 @@ func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 			err = &CorruptError{File: manifestPath, Offset: -1, Reason: err.Error()}
 		}
 	}
+
 	if err != nil {
 		db.closeUnlisted(opened)
 		return err
 	}
+
 	if v.hasValueFiles() && db.opts.Tier.Store != nil {
 		db.log.Warn("separated values, and the SSTables that refer to them, cannot be tiered; " +
 			"write those values again to move them into the LSM tree")
 	}
+
 	v.byNum = opened
 	db.setVersion(v)
 	return nil
@@ -324,27 +345,32 @@ func (db *DB) startLog(added []LevelTable) error {
 		db.removeTables(added)
 		return err
 	}
+
 	mem, err := db.newMemtable(db.opts.MemtableBytes-memindex.FirstOffset*8, 0)
 	if err != nil {
 		_ = next.File.Close() // nothing was written
 		db.removeTables(added)
 		return err
 	}
+
 	mem.segment = next.Num
 	mem.start = db.logStart
 	db.mu.Lock()
 	db.commit.mem = mem
 	db.setStateLocked(mem, nil, db.state.Load().version)
 	db.mu.Unlock()
+
 	e := &manifest.Edit{
 		LogSegment: mem.segment, LogStart: mem.start, LastSeq: db.commit.lastSeq, Added: added,
 		Deleted: db.ranges.live.Within(0, db.commit.lastSeq),
 		Owner:   db.objects.Owner, Inode: db.objects.Inode,
 	}
+
 	if err := db.install(e, nil); err != nil {
 		_ = next.File.Close() // nothing was written
 		return err
 	}
+
 	// Create the writer only after the edit. Closing a writer seals its WAL, which would claim that
 	// all earlier records are durable.
 	db.wal.Store(wal.NewWriter(next.File, next.Header, mem.start))
@@ -363,23 +389,27 @@ func (db *DB) startFull(cause error) error {
 	if err := datadir.SyncLogs(db.opts.FS, db.dir); err != nil { // readers must see durable data
 		return err
 	}
+
 	start := db.logStart
 	sized := &replayer{db: db, isCounting: true}
 	if err := sized.replay(); err != nil {
 		return err
 	}
+
 	db.logStart = start
 	db.commit.lastSeq = db.lastSeq
 	mem, err := db.newMemtable(sized.bytes, sized.entries)
 	if err != nil {
 		return err
 	}
+
 	mem.segment = db.logSegment
 	mem.start = start
 	mem.lastSeq = db.lastSeq
 	if err := (&replayer{db: db, mem: mem, isSingleMemtable: true}).replay(); err != nil {
 		return err
 	}
+
 	db.wal.Store(wal.NewFailedWriter(db.logStart, cause))
 	db.logStart = start // the manifest must keep pointing at the records until they are flushed
 	mem.full.Store(true)
@@ -401,11 +431,13 @@ func (db *DB) start() {
 	db.disk.Activate()
 	db.scrub.beginPass()
 	db.trimmer.start(db)
+
 	db.mu.Lock()
 	db.writeIdle.account.Overdraft = uint64(db.opts.MemtableBytes)
 	db.writeIdle.timer = time.AfterFunc(writeIdleAfter, db.writeIdle.onTimer)
 	db.pace.updateLocked()
 	db.mu.Unlock()
+
 	compactors := compaction.WorkersMax(procs.All())
 	db.loops.Add(5 + compactors)
 	go db.cleanLoop() // first, because a compaction that lacks space waits for it
@@ -417,6 +449,7 @@ func (db *DB) start() {
 	if db.opts.Tier.Store != nil {
 		db.tiering.start()
 	}
+
 	if db.manifest.Restoring {
 		db.loops.Add(1)
 		go db.restore.loop()
@@ -450,12 +483,14 @@ func (db *DB) obsoleteFiles(logSegment uint64) (obsolete []string) {
 		db.log.Warn("cannot list the data directory", "error", err)
 		return nil
 	}
+
 	live := make(map[string]bool)
 	for _, tables := range db.state.Load().version.tables {
 		for _, t := range tables {
 			live[t.name] = true
 		}
 	}
+
 	for _, base := range names {
 		kind, num := datadir.ParseName(base)
 		switch {
@@ -472,6 +507,7 @@ func (db *DB) obsoleteFiles(logSegment uint64) (obsolete []string) {
 			obsolete = append(obsolete, base)
 		}
 	}
+
 	return obsolete
 }
 

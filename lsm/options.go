@@ -179,6 +179,7 @@ func (o Options) withDefaults() Options {
 	if o.Logger == nil {
 		o.Logger = slog.New(slog.NewTextHandler(io.Discard, nil))
 	}
+
 	o.MemtableBytes = cmp.Or(o.MemtableBytes, 64<<20)
 	o.MemtableBytes = min(max(o.MemtableBytes, memtableBytesMin), memtableBytesMax)
 	o.CacheBytes = cmp.Or(o.CacheBytes, 64<<20)
@@ -186,6 +187,7 @@ func (o Options) withDefaults() Options {
 	if o.MaxOpenFiles == 0 {
 		o.MaxOpenFiles = filecache.DefaultLimit()
 	}
+
 	o.NoMappedReads = o.NoMappedReads || o.RejectWhenStalled
 	o.BlockBytes = cmp.Or(o.BlockBytes, 4096)
 	o.FilterBitsPerKey = cmp.Or(o.FilterBitsPerKey, 10)

@@ -139,6 +139,7 @@ func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	if !isScan { // a scan reads the data once, which is no reason to move it back
 		t.remote.fetched.Add(uint64(len(p)))
 	}
+
 	err := t.db.tiering.cache.ReadAt(t.meta.Object, t.remote.object, int64(t.meta.Bytes), p, off,
 		isScan)
 	switch {
@@ -168,11 +169,13 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 		return dst, err
 	}
 	defer db.endCall()
+
 	s, at, when := db.acquireView()
 	if s == nil {
 		return dst, ErrClosed
 	}
 	defer db.releaseState(s)
+
 	if snap != nil {
 		at = snap.seq
 		if snap.closed.Load() { // after the state; see Snapshot.Get
@@ -180,6 +183,7 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 		}
 		when = snap.time
 	}
+
 	when.valid = valid
 	if limit != existenceOnly { // sizes are not limited here; see GetAtMost
 		limit = sstable.NoLimit
@@ -220,11 +224,14 @@ func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readT
 	if err != nil {
 		return lookup{value: dst}, err
 	}
+
 	t.remote.lookups.Add(1)
 	defer t.remote.lookups.Add(-1)
+
 	if matches, err := r.CheckFilter(hash); !matches {
 		return lookup{value: dst}, datadir.WithFile(err, t.name)
 	}
+
 	if wait == readStubOrRemote {
 		if found, isKnown := t.getStub(dst, user, at); isKnown {
 			return found, nil

@@ -75,23 +75,28 @@ func (r Reserve) Write(record []byte) error {
 	if r.db.opts.ReadOnly {
 		return ErrReadOnly
 	}
+
 	disk, err := r.db.DiskNumber()
 	if err != nil {
 		return err
 	}
+
 	last, err := r.latest()
 	if err != nil {
 		return err
 	}
+
 	b := binary.LittleEndian.AppendUint64(nil, last.sequence+1)
 	b = binary.LittleEndian.AppendUint64(b, disk)
 	b = append(binary.LittleEndian.AppendUint32(b, uint32(len(record))), record...)
 	b = binary.LittleEndian.AppendUint32(b, crc32.Checksum(b, datadir.CRCTable))
 	mark := r.db.dirSync.Mark()
+
 	f, err := r.db.opts.FS.OpenReadWrite(r.path(1 - last.slot))
 	if err != nil {
 		return err
 	}
+
 	if _, err = f.WriteAt(b, 0); err == nil {
 		err = f.Sync()
 	}

@@ -153,6 +153,7 @@ func (rs *restorer) loop() {
 	if s, ok := rs.source.(interface{ AwaitReaders(context.Context) }); ok {
 		s.AwaitReaders(rs.db.ctx)
 	}
+
 	for {
 		err := rs.fetchTables()
 		left := rs.tablesInBackup()
@@ -161,18 +162,22 @@ func (rs *restorer) loop() {
 				return
 			}
 		}
+
 		if rs.db.ctx.Err() != nil {
 			return
 		}
+
 		rs.mu.Lock()
 		if err != nil && rs.err == nil {
 			rs.db.log.Warn("cannot fetch SSTables from the backup; retrying", "error", err)
 		}
+
 		rs.err = err
 		isStuck := err == nil && !slices.ContainsFunc(left, func(t *table) bool {
 			return rs.failed[t.meta.Num] == nil
 		})
 		rs.mu.Unlock()
+
 		switch {
 		case isStuck:
 			pause = corruptRetryPause
@@ -181,11 +186,13 @@ func (rs *restorer) loop() {
 		default:
 			pause = min(2*pause, fetchPauseMax)
 		}
+
 		select {
 		case <-rs.db.done:
 			return
 		case <-time.After(pause):
 		}
+
 		if isStuck {
 			rs.mu.Lock()
 			clear(rs.failed)
@@ -218,6 +225,7 @@ func (rs *restorer) fetchTables() error {
 				if t == nil {
 					return
 				}
+
 				err := rs.fetchTable(t, level)
 				if _, ok := errors.AsType[*CorruptError](err); ok {
 					err = rs.fetchTable(t, level) // a single response may have been corrupt
@@ -226,15 +234,18 @@ func (rs *restorer) fetchTables() error {
 					rs.markCorrupt(t, damage)
 					err = nil
 				}
+
 				free()
 				rs.mu.Lock()
 				if err == nil {
 					rs.err = nil // the backup can be reached again
 				}
+
 				first = cmp.Or(first, err)
 				isOver := errors.Is(first, ErrTierAway) || diskFull(first) ||
 					rs.db.failure.Load() != nil
 				rs.mu.Unlock()
+
 				if isOver {
 					return
 				}
@@ -268,6 +279,7 @@ func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
 func (rs *restorer) next(all []*table) (wanted *table) {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
+
 	most := uint64(0)
 	for _, t := range all {
 		if rs.tried[t.meta.Num] || rs.failed[t.meta.Num] != nil {
@@ -278,6 +290,7 @@ func (rs *restorer) next(all []*table) (wanted *table) {
 			most = n
 		}
 	}
+
 	if wanted != nil {
 		rs.tried[wanted.meta.Num] = true
 	}
@@ -304,9 +317,11 @@ func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
 func (rs *restorer) fetchTable(t *table, level int) error {
 	under := rs.inFlightBytes.Add(int64(t.meta.Bytes))
 	defer rs.inFlightBytes.Add(-int64(t.meta.Bytes))
+
 	if err := rs.mayFetch(t, under); err != nil {
 		return err
 	}
+
 	part := t.name + datadir.RestoringSuffix
 	mark := rs.db.dirSync.Mark()
 	err := rs.fetchTo(part, t)
@@ -315,6 +330,7 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 		// rename.
 		err = rs.db.resolveFailedEdits()
 	}
+
 	if err == nil {
 		err = rs.db.opts.FS.Rename(part, t.name)
 	}
@@ -325,6 +341,7 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 		_ = rs.db.remover.Remove(part) // the next Open retries
 		return err
 	}
+
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{}
 	return rs.db.install(&manifest.Edit{
@@ -357,6 +374,7 @@ func (rs *restorer) fetchTo(name string, t *table) error {
 		return err
 	}
 	defer f.Close() // by then the file is synced or abandoned
+
 	done := make(chan error, 1)
 	go func() {
 		done <- rs.source.Fetch(rs.db.ctx, filepath.Base(t.name), &tableFile{file: f})
@@ -366,9 +384,11 @@ func (rs *restorer) fetchTo(name string, t *table) error {
 	case <-rs.db.ctx.Done(): // the backup may hang, like a directory on a dead file server
 		return ErrClosed
 	}
+
 	if err != nil {
 		return err
 	}
+
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	r, err := sstable.NewReader(f, int64(t.meta.Bytes), id, nil)
 	if err != nil {
@@ -399,6 +419,7 @@ func (rs *restorer) finish() error {
 func (rs *restorer) metrics(v *version) (m RestoreMetrics) {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
+
 	for _, tables := range v.tables {
 		for _, t := range tables {
 			if !t.inBackup() {
@@ -411,9 +432,11 @@ func (rs *restorer) metrics(v *version) (m RestoreMetrics) {
 			}
 		}
 	}
+
 	if m.Tables == 0 {
 		return m
 	}
+
 	m.Total = uint64(rs.source.Bytes())
 	if rs.err != nil {
 		m.Error = rs.err.Error()

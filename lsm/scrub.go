@@ -168,6 +168,7 @@ func (r *scrubRun) step() bool {
 		r.owed = 0
 		return true
 	}
+
 	if r.period < 0 {
 		select {
 		case <-r.db.done:
@@ -176,14 +177,17 @@ func (r *scrubRun) step() bool {
 			return true
 		}
 	}
+
 	items := r.plan()
 	if items == nil {
 		return false
 	}
+
 	err := r.visit(&items[0])
 	if errors.Is(err, ErrClosed) {
 		return false
 	}
+
 	if err != nil && !errors.Is(err, errScrubPreempted) {
 		r.db.log.Warn("scrub cannot read a file; will retry",
 			"file", items[0].name(r.db), "error", err)
@@ -218,11 +222,13 @@ func (r *scrubRun) serve() {
 		q.err = r.visit(&scrubItem{table: t, mark: &t.mark, bytes: t.fileBytes()})
 		return
 	}
+
 	began := r.db.uptime()
 	s.began.Store(int64(began))
 	s.beginPass()
 	items := r.db.scrub.items()
 	sortScrub(items)
+
 	for i := range items {
 		q.err = r.visit(&items[i])
 		if q.err != nil {
@@ -258,9 +264,11 @@ func (r *scrubRun) endPass() {
 			return
 		}
 	}
+
 	if items == nil {
 		return // closed
 	}
+
 	now := int64(r.db.uptime())
 	s.lastPass.Store(now - s.began.Load())
 	s.began.Store(now)
@@ -287,12 +295,14 @@ func (r *scrubRun) await(bytes int64) error {
 			return nil
 		}
 	}
+
 	rested := db.uptime()
 	if db.compactor.serverYield() != nil {
 		db.compactor.yieldToServer(db.ctx, rested-r.went+pacing.DiskTime(bytes))
 	} else {
 		rested += procs.ScrubShare.Pause(rested - r.went)
 	}
+
 	for {
 		now := db.uptime()
 		r.earned += r.rate * (now - r.counted).Seconds()
@@ -300,6 +310,7 @@ func (r *scrubRun) await(bytes int64) error {
 		if now >= r.planned+r.period/scrubplan.MinShare && r.plan() == nil {
 			return ErrClosed
 		}
+
 		left := scrubplan.Pause(float64(bytes+r.owed)-r.earned, r.rate)
 		left = max(left, rested-now)
 		if left <= 0 {
@@ -308,6 +319,7 @@ func (r *scrubRun) await(bytes int64) error {
 			r.owed = 0
 			return nil
 		}
+
 		r.timer.Reset(min(left, max(r.period/scrubplan.MinShare, time.Millisecond)))
 		select {
 		case <-db.done:

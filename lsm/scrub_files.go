@@ -42,6 +42,7 @@ func (sc *scrubber) items() []scrubItem {
 		return nil
 	}
 	defer sc.db.releaseState(s)
+
 	var items []scrubItem
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
@@ -55,6 +56,7 @@ func (sc *scrubber) items() []scrubItem {
 			items = append(items, scrubItem{table: t, mark: &t.mark, bytes: bytes})
 		}
 	}
+
 	items = append(items, sc.logItems(s)...)
 	for i, it := range items {
 		items[i].read = time.Duration(it.mark.read.Load())
@@ -145,6 +147,7 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	r.current = it.mark
 	r.done = 0
 	defer func() { r.current = nil }()
+
 	var found []Damage
 	var err error
 	switch {
@@ -155,27 +158,33 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	default:
 		found, err = r.readManifest()
 	}
+
 	if errors.Is(err, errScrubGone) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
+
 	if r.request != nil {
 		r.request.report.Files++
 	}
+
 	if len(found) > 0 {
 		r.repair(it, found)
 	} else if it.table != nil {
 		r.db.scrub.unquarantine(it.table)
 	}
+
 	r.owed = max(it.bytes-r.done, 0)
 	s := &r.db.scrub
 	it.mark.read.Store(int64(r.db.uptime()))
+
 	s.db.mu.Lock()
 	if t := it.table; t != nil && s.db.state.Load().version.byNum[t.meta.Num] == t {
 		s.bytesLeft -= s.bytesDue(t)
 	}
+
 	it.mark.pass.Store(s.pass.Load())
 	s.db.mu.Unlock()
 	return nil
@@ -190,10 +199,12 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 			return nil, err
 		}
 	}
+
 	err := f.open(t.fileBytes())
 	if err == nil && f.size != t.fileBytes() {
 		err = datadir.CorruptAt(t.name, f.size, "size differs from the manifest")
 	}
+
 	var failed []error
 	if err == nil && t.remote != nil {
 		failed, err = t.verifyRemote(f)
@@ -205,15 +216,18 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 			_ = fresh.Close() // it only frees memory
 		}
 	}
+
 	if errors.Is(err, ErrTierAway) {
 		return nil, err
 	}
 	if f.stopped != nil {
 		return nil, f.stopped
 	}
+
 	if err != nil {
 		failed = append(failed, err)
 	}
+
 	var found []Damage
 	for _, err := range failed {
 		found = append(found, f.damage(err))
@@ -244,9 +258,11 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	if f.stopped != nil {
 		return nil, f.stopped
 	}
+
 	if err == nil {
 		return nil, nil
 	}
+
 	// Rule out two harmless causes. The segment may have been recycled, but only if its memtable
 	// has left the read state. Or a WAL write has failed, in which case the segment is obsolete by
 	// the time writes resume.
@@ -280,17 +296,20 @@ func (f *scrubFile) readRecords(
 	if err != nil {
 		return err
 	}
+
 	for pos := start; pos < end; {
 		if !r.Next() {
 			reason := fmt.Sprintf("the records from position %d to %d are missing: %s", pos, end,
 				r.Stop())
 			return cmp.Or(r.Err(), error(datadir.CorruptAt(f.name, r.Offset(), reason)))
 		}
+
 		frame := r.Frame()
 		if frame.Pos != pos {
 			reason := fmt.Sprintf("frame has position %d, expected %d", frame.Pos, pos)
 			return datadir.CorruptAt(f.name, frame.Offset, reason)
 		}
+
 		for p := frame.Payload; fn != nil && len(p) > 0; {
 			rec, rest, ok := wal.NextRecord(p)
 			if !ok {
@@ -303,6 +322,7 @@ func (f *scrubFile) readRecords(
 		}
 		pos = frame.End()
 	}
+
 	return nil
 }
 
@@ -336,6 +356,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if err := r.await(scrubPageBytes); err != nil {
 		return nil, err
 	}
+
 	s, ok := db.scrub.expectedManifest()
 	if !ok && db.failure.Load() == nil {
 		return nil, db.rotateManifest() // an earlier rotation failed; the old file may be corrupt
@@ -343,6 +364,7 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if !ok {
 		return nil, nil
 	}
+
 	db.scrub.manifestBytes.Store(scrubPageBytes + logBytes(0, s.end))
 	always := func(*readState) bool { return true }
 	f := &scrubFile{r: r, name: datadir.ManifestName(db.dir, s.manifest), needed: always}
@@ -356,16 +378,20 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	if err != nil && f.hasShrunk() {
 		return r.readManifest() // a full disk has made an append truncate its prewritten zeros
 	}
+
 	var found []Damage
 	db.installing.Lock()
 	defer db.installing.Unlock()
+
 	now, ok := db.scrub.expectedManifestLocked()
 	if !ok {
 		return nil, nil
 	}
+
 	if err != nil && now.manifest == s.manifest {
 		found = append(found, f.damage(err))
 	}
+
 	c := &scrubFile{r: r, name: filepath.Join(db.dir, db.manifest.CurrentName()), needed: always,
 		paid: true}
 	text := db.manifest.CurrentText(now.manifest)
@@ -385,6 +411,7 @@ func (f *scrubFile) compareText(text string) error {
 	if err != nil {
 		return err
 	}
+
 	got := make([]byte, min(f.size, int64(len(text))))
 	if _, err := f.ReadAt(got, 0); err != nil {
 		return err

@@ -72,10 +72,12 @@ func (f *scrubFile) hold(do func(vfs.FS) error) error {
 		return ErrClosed
 	}
 	defer db.releaseState(s)
+
 	if !f.needed(s) {
 		f.stopped = errScrubGone
 		return errScrubGone
 	}
+
 	err := do(db.opts.FS)
 	if isProcessLimit(err) {
 		f.stopped = err
@@ -114,27 +116,32 @@ func (f *scrubFile) fill(at, want int64) error {
 	if at >= f.size {
 		return io.EOF
 	}
+
 	f.from = at / scrubPageBytes * scrubPageBytes
 	if f.size <= int64(len(f.buffer)) {
 		f.from = 0
 	}
+
 	n := min(f.size-f.from, int64(len(f.buffer)))
 	if (f.from > 0 && at != after) || (f.from == 0 && n < f.size) {
 		// The read is not sequential, so do not read ahead.
 		n = min(n, (at+want-f.from+scrubPageBytes-1)/scrubPageBytes*scrubPageBytes)
 	}
+
 	if !f.paid {
 		f.stopped = f.r.await(n)
 		if f.stopped != nil {
 			return f.stopped
 		}
 	}
+
 	f.paid = false
 	err := f.load(n)
 	if err != nil && f.stopped == nil { // retry narrowly: a bad sector must not hide its neighbors
 		f.from = at / scrubPageBytes * scrubPageBytes
 		err = f.load(min(at+want-f.from, f.size-f.from, int64(len(f.buffer))))
 	}
+
 	switch {
 	case f.stopped != nil:
 		return f.stopped
@@ -152,6 +159,7 @@ func (f *scrubFile) load(n int64) error {
 		if err != nil {
 			return err
 		}
+
 		got, err := file.ReadAt(f.buffer[:whole], f.from)
 		if closeErr := file.Close(); got < int(n) && (err == nil || err == io.EOF) {
 			err = io.ErrUnexpectedEOF
@@ -159,6 +167,7 @@ func (f *scrubFile) load(n int64) error {
 				err = closeErr
 			}
 		}
+
 		f.r.count(int64(got))
 		if got < int(n) {
 			return err

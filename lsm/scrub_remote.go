@@ -34,6 +34,7 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 		return nil, datadir.WithFile(err, t.name)
 	}
 	defer fresh.Close()
+
 	if t.sawCorruption.Load() {
 		if err := t.findObject(); err != nil { // the cached data may still be intact
 			failed = append(failed, err)
@@ -45,6 +46,7 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 		}
 		failed = append(failed, found...)
 	}
+
 	for _, err := range failed {
 		if errors.Is(err, ErrTierAway) {
 			return nil, err
@@ -57,6 +59,7 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 func (t *table) findObject() error {
 	ctx, cancel := context.WithTimeout(t.db.ctx, remote.RequestTimeout)
 	defer cancel()
+
 	t.db.tiering.cache.Requests.Add(1)
 	size, err := t.db.opts.Tier.Store.Size(ctx, t.remote.object)
 	switch {
@@ -84,6 +87,7 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 		return ErrClosed
 	}
 	defer sc.db.releaseState(s)
+
 	err := sc.db.tiering.fetchTail(t)
 	if err == nil {
 		err = t.verifyRemoteNow()
@@ -91,8 +95,10 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 	if err != nil && !errors.Is(err, ErrTierAway) {
 		return sc.rewriteTable(ctx, t)
 	}
+
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
+
 	sc.db.compactor.picker.Forget()
 	delete(sc.db.quarantined, t.meta.Num)
 	if err != nil {

@@ -29,10 +29,12 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 		db.events.emit(Event{Kind: EventCorruption,
 			Err: &CorruptError{File: d.File, Offset: d.Offset, Reason: d.Reason}})
 	}
+
 	ctx := db.ctx
 	if r.request != nil {
 		ctx = r.request.ctx
 	}
+
 	var err error
 	switch {
 	case it.table != nil && it.table.remote != nil:
@@ -45,6 +47,7 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 	default:
 		err = db.rotateManifest()
 	}
+
 	db.scrub.damages.Add(uint64(len(found)))
 	if err == nil {
 		db.scrub.healed.Add(uint64(len(found)))
@@ -56,9 +59,11 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 		db.log.Error("cannot repair corruption; reads of the corrupt data will fail",
 			"file", found[0].File, "places", len(found), "error", err)
 	}
+
 	if r.request == nil {
 		return
 	}
+
 	report := &r.request.report
 	report.Found += len(found)
 	for _, d := range found {
@@ -136,16 +141,19 @@ func (db *DB) copyTable(t *table, level int) error {
 	if err != nil {
 		return err
 	}
+
 	it, err := t.newIter()
 	if err != nil {
 		w.Abort()
 		return err
 	}
+
 	for ok := it.First(); ok && err == nil; ok = it.Next() {
 		if err = w.Add(it.Key(), it.Value()); err == nil {
 			err = db.ctx.Err()
 		}
 	}
+
 	if readErr := datadir.WithFile(it.Close(), t.name); readErr != nil {
 		err = readErr
 	}
@@ -153,6 +161,7 @@ func (db *DB) copyTable(t *table, level int) error {
 		w.Abort()
 		return err
 	}
+
 	w.Bury(t.meta.Buried)
 	w.Clear(t.meta.Cleared)
 	meta, err := w.Finish()
@@ -166,10 +175,12 @@ func (db *DB) copyTable(t *table, level int) error {
 	if err == nil {
 		err = db.dirSync.Sync(mark)
 	}
+
 	if err != nil {
 		w.Abort()
 		return fmt.Errorf("rewrite %s: %w", t.name, err)
 	}
+
 	return db.install(&manifest.Edit{
 		Added:   []LevelTable{{Level: level, Meta: &meta}},
 		Removed: []RemovedTable{{Level: level, Num: t.meta.Num}},

@@ -149,6 +149,7 @@ func (b *shadowEstimator) measure(user []byte, mayRead bool) (size float64, sear
 			tables = tables[find(tables, user):]
 			tables = tables[:min(len(tables), 1)]
 		}
+
 		for _, t := range tables {
 			if !t.covers(user) || !t.mayContain(hash) {
 				continue
@@ -163,6 +164,7 @@ func (b *shadowEstimator) measure(user []byte, mayRead bool) (size float64, sear
 			}
 		}
 	}
+
 	return 0, searched
 }
 

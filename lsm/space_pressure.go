@@ -35,10 +35,12 @@ func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	if pressure == 0 || space.Full != nil {
 		return 0
 	}
+
 	isSwept := len(s.frozen) == 0 && db.compactor.sweep.swept.Load() >= uint64(s.flushed())
 	if isSwept && len(db.compactor.running) == 0 {
 		return 0
 	}
+
 	// The estimate of garbage omits overwrites of equal size.
 	if t.overwriteShare < minOverwriteShare &&
 		s.version.garbage(db.expiry.horizonLocked()) < uint64(space.MemtableBytes) {

@@ -117,10 +117,12 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 	if len(cp.running) > 0 {
 		return nil
 	}
+
 	if !space.IsLow && !w.isUrgent && len(w.queue) > 0 {
 		w.queue = nil
 		w.cause.share = 0
 	}
+
 	for {
 		for len(w.queue) > 0 {
 			t := w.queue[0]
@@ -133,13 +135,16 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 				w.cause.share = 0 // t is busy or has been replaced, so sweep again
 			}
 		}
+
 		if !w.began.IsZero() {
 			w.end(space)
 		}
+
 		isUrgent := cp.hasNewGarbageLocked(space)
 		if !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
 			return nil
 		}
+
 		cause := sweepCause{s.flushed(), min(s.flushed(), db.snapshots.Oldest()),
 			db.snapshots.Len() - db.txns.open, purgeShare(space), bits.Len64(uint64(space.Last)),
 			s.version.expiredUntil(w.cause.expired, limits.Expired), db.valueGarbage.passes}
@@ -149,6 +154,7 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		if cause == w.cause {
 			return nil
 		}
+
 		w.garbage = s.version.garbage(limits.Expired)
 		w.isUrgent = isUrgent
 		w.queue = s.version.withValueFiles(s.purgeCandidates(nil, nil, limits.Expired), cause.share)
@@ -216,6 +222,7 @@ func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstabl
 			for above := 1; above < level; above++ {
 				mayHave = mayHave || len(levels.Overlaps(above, from, to)) > 0
 			}
+
 			if mayHave && !t.Away() && t.Overlaps(lo, hi) {
 				all = append(all, t)
 			}
@@ -237,8 +244,10 @@ func (cp *compactor) purgeRange(ctx context.Context, lo, hi []byte) error {
 func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstable.Meta) error {
 	db := cp.db
 	defer context.AfterFunc(ctx, db.wake)()
+
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	queue := choose(db.state.Load())
 	var whyKept error
 	for len(queue) > 0 {
@@ -248,6 +257,7 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		job, step := cp.purgeJobLocked(queue[0], cp.limitsLocked())
 		// A purge may take the last free space, and must then be the only compaction.
 		needsAllRoom := step == compaction.Ready &&
@@ -256,16 +266,19 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 			db.work.Wait()
 			continue
 		}
+
 		queue = queue[1:]
 		if step != compaction.Ready {
 			continue
 		}
+
 		m := &compactionRun{Job: job, maxWorkers: 1, workers: 1, purgeShare: purgeAll}
 		if err := cp.runManualLocked(ctx, m); err != nil {
 			return err
 		}
 		whyKept = cmp.Or(whyKept, m.whyKept)
 	}
+
 	if whyKept != nil {
 		return fmt.Errorf("compact value files: %w", whyKept)
 	}
@@ -333,6 +346,7 @@ func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e com
 	if err != nil || (garbage < max(m.InputBytes()/m.purgeShare, 1) && !converts) {
 		return false, err
 	}
+
 	output := int64(m.InputBytes() - garbage)
 	fits := output == 0 || output <= cp.db.disk.Measure().Last ||
 		output <= cp.db.disk.settle().Last
@@ -373,10 +387,12 @@ func (cp *compactor) compactOrPurge(ctx context.Context, lo, hi []byte) error {
 		return err
 	}
 	defer cp.db.endCall()
+
 	if pacing.From(ctx) != nil {
 		cp.pacedCalls.Add(1)
 		defer cp.pacedCalls.Add(-1)
 	}
+
 	err := cp.compactTables(ctx, lo, hi, compaction.NewManual)
 	if errors.Is(err, errNoRoom) {
 		err = cp.purgeRange(ctx, lo, hi)

@@ -232,10 +232,12 @@ func (db *DB) removeInSteps(name string, size int64) error {
 	if db.compactor.serverYield() == nil || size <= freeStepBytes {
 		return db.remover.Remove(name)
 	}
+
 	f, err := db.opts.FS.OpenReadWrite(name)
 	if err != nil {
 		return db.remover.Remove(name)
 	}
+
 	err = db.remover.Remove(name)
 	began := time.Now()
 	if err == nil && vfs.IsLastReference(f) {
@@ -244,6 +246,7 @@ func (db *DB) removeInSteps(name string, size int64) error {
 			began = time.Now()
 		}
 	}
+
 	_ = f.Close() // frees the rest; the contents no longer matter
 	db.compactor.yieldToServer(db.ctx, time.Since(began))
 	return err
@@ -263,6 +266,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		meta.ExpiringBytes = t.remoteExpiringBytes()
 		return t, nil
 	}
+
 	cached, err := db.files.Open(t.name)
 	if errors.Is(err, fs.ErrNotExist) && db.manifest.Restoring {
 		db.restore.initInBackup(t)
@@ -271,12 +275,14 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	if err != nil {
 		return nil, datadir.MissingFile(t.name, err)
 	}
+
 	t.file = cached
 	tracked := &trackedFile{File: cached, t: t}
 	size, err := t.file.Size()
 	if err == nil && size != int64(meta.Bytes) {
 		err = &CorruptError{File: t.name, Offset: size, Reason: "size differs from the manifest"}
 	}
+
 	var r *sstable.Reader
 	if err == nil {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}
@@ -286,14 +292,17 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		}
 		r, err = sstable.NewReaderWithin(file, size, id, db.cache, db.opts.IndexBytes)
 	}
+
 	if err != nil {
 		_ = t.file.Close() // report the first error
 		return nil, datadir.WithFile(err, t.name)
 	}
+
 	t.reader.Store(r)
 	if _, isPaged := r.IndexBytes(); isPaged && db.opts.IndexBytes > 0 {
 		db.indexes.isShort.Store(true)
 	}
+
 	p := r.Properties()
 	tracked.dataBytes = int64(p.DataBytes)
 	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
@@ -325,10 +334,12 @@ func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint
 			}
 		}
 	}
+
 	var others sync.WaitGroup
 	for range min(len(added)/tablesPerOpener, maxOpeners-1) {
 		others.Go(open)
 	}
+
 	open()
 	others.Wait()
 	opened := make(map[uint64]*table, len(tables))

@@ -142,6 +142,7 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 			archived++
 		}
 	}
+
 	if archived > 0 {
 		tm.cache.RecordFailure()
 		tm.db.log.Error("remote SSTables are archived and cannot be read; remove the bucket's "+
@@ -163,6 +164,7 @@ func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded 
 		if there[name] {
 			continue
 		}
+
 		if t != nil {
 			err := t.findObject()
 			if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
@@ -174,16 +176,19 @@ func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded 
 			}
 			continue
 		}
+
 		// A refusal proves nothing, and only postpones deletions: some stores refuse every request
 		// for a key that does not exist.
 		exists, err := tm.objectExists(ctx, name)
 		if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 			return "", cmp.Or(err, ctx.Err())
 		}
+
 		if exists || err != nil {
 			omitted = name
 		}
 	}
+
 	return omitted, nil
 }
 
@@ -275,6 +280,7 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 		if d.Table != markerTable && tm.isCheckpointed(d.Table) {
 			continue
 		}
+
 		owner := tm.owner.Load()
 		if failed := tm.deleteDroppedObject(ctx, owner, d); failed != nil {
 			if err = failed; errors.Is(err, ErrTierAway) || ctx.Err() != nil {
@@ -285,18 +291,23 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 		tm.cache.Drop(sstable.ObjectID{Owner: owner, Number: d.Object})
 		gone = append(gone, d)
 	}
+
 	if len(gone) == 0 {
 		return err
 	}
+
 	e := &manifest.Edit{}
 	for _, d := range gone {
 		e.DeletedObjects = append(e.DeletedObjects, d.Object)
 	}
+
 	tm.removingTails.Store(true)
 	defer tm.removingTails.Store(false)
+
 	if installErr := tm.db.install(e, nil); installErr != nil {
 		return errors.Join(err, installErr)
 	}
+
 	for _, d := range gone {
 		if d.Table != markerTable {
 			tm.removeTail(d.Table)
@@ -314,6 +325,7 @@ func (tm *tierManager) removeTail(num uint64) {
 		return
 	}
 	defer tm.db.releaseState(s)
+
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.name == name {
@@ -321,6 +333,7 @@ func (tm *tierManager) removeTail(num uint64) {
 			}
 		}
 	}
+
 	if err := tm.db.remover.Remove(name); err != nil {
 		tm.db.log.Warn("cannot remove the tail file of a remote SSTable", "file", name, "error",
 			err)
@@ -365,6 +378,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	if tm.db.opts.Tier.Store == nil {
 		return nil
 	}
+
 	tm.stopped.Store(true) // moveTables stops after its current SSTable
 	select {
 	case tm.token <- struct{}{}:
@@ -372,18 +386,22 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 		return ctx.Err()
 	}
 	defer func() { <-tm.token }()
+
 	// If a clone uses the same owner ID, this changes the ID, so no shared object is deleted below.
 	if err := tm.reconcile(ctx, tm.db.age()); err != nil {
 		return err
 	}
+
 	tm.db.mu.Lock()
 	// Compactions must not read deleted objects.
 	tm.unavailableUntil = time.Now().Add(24 * time.Hour)
 	tm.db.mu.Unlock()
+
 	known, s := tm.acquireObjects()
 	if s == nil {
 		return ErrClosed
 	}
+
 	all := slices.Clone(known.Dropped)
 	marks := []manifest.DroppedObject(nil)
 	for _, tables := range s.version.tables {
@@ -394,6 +412,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			}
 		}
 	}
+
 	tm.db.releaseState(s)
 	isNeeded := false
 	for _, d := range all {
@@ -409,11 +428,13 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			return err
 		}
 	}
+
 	if isNeeded {
 		tm.db.log.Info("keeping objects in the object store because a checkpoint needs them",
 			"prefix", manifest.ObjectPrefix(known.Owner))
 		return nil
 	}
+
 	for _, d := range marks { // last, so that checkSameStore succeeds until now
 		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err

@@ -28,14 +28,17 @@ func (db *DB) MarkCold(lower, upper []byte, size int) {
 	if db.opts.Tier.Store == nil || db.opts.ReadOnly || bytes.Compare(lower, upper) >= 0 {
 		return
 	}
+
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	m := &db.tiering.marked
 	m.next = m.next.with(bytes.Clone(lower), bytes.Clone(upper))
 	m.bytes += uint64(max(size, 0))
 	if m.timer == nil {
 		m.timer = time.AfterFunc(markPause, m.wake)
 	}
+
 	m.timer.Reset(markPause)
 	if m.bytes >= db.opts.Compaction.WithDefaults().BaseBytes && m.full.IsZero() {
 		m.full = time.Now()
@@ -144,9 +147,11 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 	m.bytes = 0
 	m.full = time.Time{}
 	tm.db.mu.Unlock()
+
 	if len(round) == 0 {
 		return
 	}
+
 	failed := tm.db.Flush()
 	for i := range round {
 		round[i].since = tm.coldCutoff()
@@ -154,10 +159,12 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 			failed = err // corruption in one range must not hold up the others
 		}
 	}
+
 	tm.backdateUnread(round) // last, or the compactions' reads would count as use
 	tm.db.mu.Lock()
 	m.round = nil
 	tm.db.mu.Unlock()
+
 	if failed != nil && ctx.Err() == nil {
 		tm.db.log.Warn("cannot move keys marked as cold; they remain on the local disk",
 			"error", failed)
@@ -169,10 +176,12 @@ func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) er
 		return err
 	}
 	defer tm.db.endCall()
+
 	if err := tm.db.compactor.compactTables(ctx, r.lower, r.upper,
 		compaction.NewManualBefore); err != nil {
 		return err
 	}
+
 	only := func() []unreadRange { return []unreadRange{r} }
 	for _, t := range tm.bottomTables(r) { // SSTables that predate the mark
 		if t.remote != nil || r.holds(t.meta) || tm.mustStayLocal(t) {

@@ -45,11 +45,13 @@ func (tm *tierManager) watchStore(probed chan<- struct{}) {
 			case <-tm.cache.Failed:
 			}
 		}
+
 		select {
 		case <-tm.db.done:
 			return
 		case <-time.After(storeProbeInterval):
 		}
+
 		select {
 		case <-tm.cache.Failed: // this probe also covers the failures during the pause
 		default:
@@ -66,14 +68,17 @@ func (tm *tierManager) probeStore() {
 	if t != nil {
 		probe = t.findObject
 	}
+
 	result := make(chan error, 1)
 	go func() { result <- probe() }()
 	for overdue := time.After(remote.RequestTimeout); ; {
 		select {
 		case <-tm.db.done:
 			return
+
 		case <-overdue:
 			tm.setAway(remote.AsUnavailable(context.DeadlineExceeded))
+
 		case err := <-result:
 			if tm.stopped.Load() { // RemoveObjects may have deleted the object
 				return

@@ -107,6 +107,7 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 	if tm.db.opts.Tier.Store == nil || job.Drop || job.Target == 0 {
 		return job, nil
 	}
+
 	if job.Level != job.Target { // splitting a same-level merge would make the picker repeat it
 		unread = tm.markedWithin(job.Range())
 		if job.Target == v.levels.Bottom() {
@@ -116,9 +117,11 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 			job.Cuts = append(job.Cuts, upper)
 		}
 	}
+
 	for _, r := range unread {
 		job.Cuts = append(job.Cuts, r.lower, r.upper)
 	}
+
 	slices.SortFunc(job.Cuts, bytes.Compare)
 	job.Move = job.Move && !staging.IsCut(job.Inputs[0][0], job.Cuts)
 	return job, unread
@@ -145,19 +148,23 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 				brought += n
 			}
 		}
+
 		isLeaving := tm.isLeaving(t, tm.db.age())
 		if !meets && (isLeaving || t.remote != nil || m.Bytes >= remote.MinSpanBytes) {
 			job.Cuts = append(job.Cuts, m.Smallest.User)
 			continue
 		}
+
 		job.Inputs[1] = append(job.Inputs[1], m)
 		if !isLeaving || brought*remote.UsedFraction > m.Bytes {
 			continue
 		}
+
 		since := t.usage.LastUsed.Load()
 		if t.inStore() {
 			since = tm.coldCutoff()
 		}
+
 		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.usage})
 		// Raise the size limit, or each compaction would split a tiny SSTable off a full one, and
 		// those are never merged.
@@ -165,6 +172,7 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 			job.TableBytes = max(job.TableBytes, room)
 		}
 	}
+
 	return unread
 }
 
@@ -198,6 +206,7 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 		if tm.shouldYield(began) {
 			break
 		}
+
 		err := tm.splitTable(ctx, t, func() (unread []unreadRange) {
 			for _, s := range stretches {
 				r := t.reader.Load()
@@ -212,10 +221,12 @@ func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 			}
 			return unread
 		})
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -232,11 +243,13 @@ func (tm *tierManager) splitTable(
 		tm.db.mu.Unlock()
 		return nil
 	}
+
 	m := &compactionRun{maxWorkers: 1, workers: 1, Job: compaction.Job{
 		Level: level, Target: level, Inputs: [2][]*sstable.Meta{{t.meta}},
 		TableBytes: 2 * t.meta.Bytes, Idle: true, Reason: "unread"}}
 	tm.db.compactor.beginJobLocked(m)
 	tm.db.mu.Unlock()
+
 	var err error
 	m.unread = unread()
 	if m.unread != nil { // it may read the index

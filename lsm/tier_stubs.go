@@ -60,19 +60,23 @@ type stubFile struct {
 func (s *stubFile) open(t *table, size int64) error {
 	s.opening.Lock()
 	defer s.opening.Unlock()
+
 	if s.reader != nil {
 		return nil
 	}
+
 	name := datadir.StubsName(t.db.dir, t.meta.Num)
 	file, err := t.db.files.Open(name)
 	if err != nil {
 		return datadir.MissingFile(name, err)
 	}
+
 	r, err := sstable.NewReaderWithin(file, size, stubsID(t.meta), t.db.cache,
 		t.db.remoteIndexBytes())
 	if err != nil {
 		return errors.Join(err, file.Close())
 	}
+
 	s.file = file
 	s.reader = r
 	return nil
@@ -94,14 +98,17 @@ func (t *table) useStubs(read func(*sstable.Reader) error) bool {
 		s.inUse.RUnlock()
 		return false
 	}
+
 	err := s.open(t, size)
 	if err == nil {
 		err = read(s.reader)
 	}
 	s.inUse.RUnlock()
+
 	if err == nil {
 		return true
 	}
+
 	err = datadir.WithFile(err, datadir.StubsName(t.db.dir, t.meta.Num))
 	if _, isDamage := errors.AsType[*CorruptError](err); isDamage {
 		t.loseStubs(size, err)
@@ -157,6 +164,7 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	if size == 0 {
 		return nil
 	}
+
 	f := &scrubFile{r: r, name: datadir.StubsName(r.db.dir, t.meta.Num), needed: needed}
 	err := f.open(size)
 	var stubs *sstable.Reader
@@ -194,6 +202,7 @@ func (tm *tierManager) writeStubs(ctx context.Context, t *table) (size int64, er
 	if err != nil {
 		return 0, err
 	}
+
 	out := &tableFile{file: file}
 	id := stubsID(t.meta)
 	w := sstable.NewWriter(out, sstable.WriterOptions{Num: id.Num, UID: id.UID,
@@ -216,6 +225,7 @@ func (tm *tierManager) addStubs(ctx context.Context, w *sstable.Writer, t *table
 	if err != nil {
 		return err
 	}
+
 	var stub []byte
 	for ok := it.First(); ok && err == nil; ok = it.Next() {
 		k := it.Key()
@@ -245,10 +255,12 @@ func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 		if tm.shouldYield(began) {
 			break
 		}
+
 		_, free := tm.db.claim(t)
 		if free == nil {
 			continue
 		}
+
 		size, err := tm.writeStubs(ctx, t)
 		t.remote.stubBytes.Store(size)
 		t.reportError(err)
@@ -258,6 +270,7 @@ func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 		}
 		failed = cmp.Or(failed, err) // continue with the other SSTables
 	}
+
 	return failed
 }
 

@@ -144,6 +144,7 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	if err := u.ctx.Err(); err != nil {
 		return end, false, err
 	}
+
 	var p *txn.Priority
 	if u.retries.Scope() != txn.NoKeys {
 		if p, err = u.db.txns.arbiter.Acquire(u.ctx, u.db.done, &u.retries); err != nil {
@@ -152,15 +153,18 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 		defer p.Release()
 		u.db.awaitCommits() // those that did not see the priority must be in the snapshot
 	}
+
 	var began time.Time
 	if u.retries.Conflicts > 0 { // reading the clock is a noticeable part of a short transaction
 		began = time.Now()
 	}
+
 	t, err := u.db.Begin(true)
 	if err != nil {
 		return end, false, err
 	}
 	defer t.Discard()
+
 	t.managed = true
 	t.priority = p
 	t.isRetry = u.retries.Conflicts > 0
@@ -171,9 +175,11 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	if end, err = t.commit(u.ctx); err != ErrConflict {
 		return end, false, err
 	}
+
 	if t.valid.hasEnded(u.db.expiry.now()) {
 		u.expiries++
 	}
+
 	u.retries.Reads = &t.sets.reads
 	u.retries.Writes = txn.WritesOf(t.sets.writes.Writes())
 	t.sets = nil // other goroutines will read them, so they are not reused
@@ -207,17 +213,20 @@ func (db *DB) Begin(writable bool) (*Txn, error) {
 	if writable && db.opts.ReadOnly {
 		return nil, db.failure.Load().err
 	}
+
 	t := &Txn{snap: Snapshot{db: db}}
 	db.mu.Lock()
 	if db.closing {
 		db.mu.Unlock()
 		return nil, ErrClosed
 	}
+
 	db.expiry.pinLocked(&t.snap)
 	t.snap.registerLocked(db.published.Seq())
 	t.checked = db.txns.recent
 	db.txns.open++
 	db.mu.Unlock()
+
 	if writable {
 		t.snap.time.valid = &t.valid
 		t.sets, _ = db.txns.sets.Get().(*txnSets)
@@ -296,6 +305,7 @@ func (t *Txn) get(dst, key []byte, limit int) ([]byte, error) {
 	if err := t.checkOpen(); err != nil {
 		return dst, err
 	}
+
 	if t.sets != nil {
 		if value, deleted, written := t.sets.writes.Get(key); deleted {
 			return dst, ErrNotFound
@@ -309,6 +319,7 @@ func (t *Txn) get(dst, key []byte, limit int) ([]byte, error) {
 			t.protect(key, append(slices.Clip(key), 0))
 		}
 	}
+
 	return t.snap.getTo(dst, key, limit)
 }
 
@@ -322,11 +333,13 @@ func (t *Txn) NewIter(o IterOptions) *Iter {
 	if err := t.checkOpen(); err != nil {
 		return &Iter{err: err}
 	}
+
 	if t.protectsReads {
 		bounds := cursor{lower: slices.Clone(o.Lower), upper: slices.Clone(o.Upper)}
 		bounds.keepTo(o.Prefix)
 		t.protect(bounds.lower, bounds.upper)
 	}
+
 	it := t.snap.NewIter(o)
 	if t.sets != nil {
 		it = overlayIter(t.snap.db, it, o, &t.sets.writes, &t.sets.reads)
@@ -380,11 +393,13 @@ func (t *Txn) Discard() {
 	if t.snap.closed.Swap(true) {
 		return
 	}
+
 	for _, it := range t.iters {
 		if it.isOpen() && it.Close() == nil {
 			it.err = ErrTxnDone
 		}
 	}
+
 	db := t.snap.db
 	s := t.sets
 	db.mu.Lock()
@@ -395,6 +410,7 @@ func (t *Txn) Discard() {
 		db.txns.recent = t.checked
 	}
 	db.mu.Unlock()
+
 	if s != nil && s.writes.Writes().Bytes()+s.reads.Size() <= batchKeepBytes {
 		s.writes.Reset()
 		s.reads.Reset()
@@ -424,6 +440,7 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	if err := t.checkEnd(); err != nil || t.sets == nil || t.sets.writes.Writes().Len() == 0 {
 		return end, err
 	}
+
 	db := t.snap.db
 	b := t.sets.writes.Writes()
 	t.sets.reads.Sort()
@@ -431,17 +448,20 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	if err != nil {
 		return end, err
 	}
+
 	if db.pace.delays(b) && !t.isRetry {
 		if err := db.pace.wait(ctx, b.Bytes()); err != nil {
 			return end, err
 		}
 	}
+
 	w := prepareBatch(b)
 	if w.Ranges > 0 || w.HasExpiring {
 		if err := db.enableFormats(&w); err != nil {
 			return end, err
 		}
 	}
+
 	if err := t.lockValidated(ctx); err != nil {
 		return end, err
 	}
@@ -479,6 +499,7 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 			db.commit.Unlock()
 			return db.disk.failed(f)
 		}
+
 		if p := db.blockingPriority(t.sets.writes.Writes(), t.priority); p != nil {
 			db.commit.Unlock()
 			// A series of priorities must not starve it. Update retries, and then joins them.
@@ -491,6 +512,7 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 			waits++
 			continue
 		}
+
 		now := db.commit.mem.markAt(db.commit.lastSeq)
 		switch {
 		case t.sets.reads.Empty():
@@ -508,11 +530,13 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 			return err
 		}
 		db.commit.Unlock()
+
 		if err := t.validateUnlocked(now, round); err != nil {
 			return err
 		}
 		round++
 	}
+
 	return ErrConflict
 }
 
@@ -540,6 +564,7 @@ func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	found := s.rangeWrites != t.rangeWrites && search.inRanges(s, after)
 	t.checked = now
 	t.rangeWrites = s.rangeWrites
+
 	switch {
 	case found:
 	case scan:
@@ -547,6 +572,7 @@ func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	default:
 		found, err = search.inEntries(s, after, now.seq)
 	}
+
 	if found {
 		return ErrConflict
 	}

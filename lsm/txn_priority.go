@@ -50,13 +50,16 @@ func (t *Txn) protect(lower, upper []byte) {
 	db := t.snap.db
 	t.priority.Protect(lower, upper)
 	db.awaitCommits()
+
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	now := db.expiry.now()
 	if t.valid.hasEnded(now) {
 		t.protectsReads = false
 		return
 	}
+
 	seq := db.published.Seq() // first, so that the priority has held at least until seq
 	if seq != t.snap.seq && t.priority.Holds() {
 		t.snap.unregisterLocked()

@@ -42,20 +42,24 @@ func applyToValueFiles(files []*table, e *manifest.Edit, tableOf func(num uint64
 			added = append(added, tableOf(a.Meta.Num))
 		}
 	}
+
 	removed := make(map[uint64]bool)
 	for _, r := range e.Removed {
 		if r.Level == ValueLevel {
 			removed[r.Num] = true
 		}
 	}
+
 	if len(added)+len(removed) == 0 {
 		return files, nil
 	}
+
 	isRemoved := func(t *table) bool { return removed[t.meta.Num] }
 	files = append(slices.DeleteFunc(slices.Clone(files), isRemoved), added...)
 	slices.SortFunc(files, func(a, b *table) int {
 		return cmp.Compare(a.meta.MinSeq, b.meta.MinSeq)
 	})
+
 	for i := 1; i < len(files); i++ {
 		if a, b := files[i-1].meta, files[i].meta; a.MaxSeq >= b.MinSeq {
 			return nil, fmt.Errorf("%w: the sequence numbers of value files %d and %d overlap",
@@ -117,10 +121,12 @@ func (v *valueIters) of(file int) *levelIter {
 	if !v.opts.NoFill || file >= len(v.tables) {
 		return &v.levelIter
 	}
+
 	t := v.tables[file]
 	if t.meta.RawBytes > t.meta.Entries*uint64(valueIterBytes/4) { // its values share no blocks
 		return &v.levelIter
 	}
+
 	if v.perFile == nil {
 		limit := int(t.db.opts.bufferBytes() / 4 / valueIterBytes)
 		v.perFile = make([]*levelIter, min(len(v.tables), limit))
@@ -129,6 +135,7 @@ func (v *valueIters) of(file int) *levelIter {
 		l.leave()
 		v.perFile[v.last] = nil
 	}
+
 	v.last = file % len(v.perFile)
 	if v.perFile[v.last] == nil {
 		v.perFile[v.last] = new(levelIter)
@@ -157,6 +164,7 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 	if c.place == placeForward {
 		seq = c.merge.Key().Seq()
 	}
+
 	file := findValueFile(c.separated.tables, seq)
 	l := c.separated.of(file)
 	ok = l.enter(file) && l.it.SeekGE(c.key)
@@ -165,6 +173,7 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 			return l.it.Value(), true
 		}
 	}
+
 	c.place = placeNone
 	c.err = l.Err()
 	c.state.version.reportError(c.err)
@@ -193,6 +202,7 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 		if level > 0 {
 			i = find(tables, lower)
 		}
+
 		for ; i < len(tables) && (level == 0 || tables[i].within(lower, upper)); i++ {
 			t := tables[i]
 			m := tables[i].meta
@@ -205,6 +215,7 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 			bytes += uint64(share * float64(m.ReferencedBytes))
 		}
 	}
+
 	return bytes
 }
 

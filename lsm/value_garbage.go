@@ -68,12 +68,14 @@ func (g *garbageEstimator) startLocked() {
 	if g.isRunning || !s.version.hasValueFiles() {
 		return
 	}
+
 	flushed := min(s.flushed(), db.published.Seq()) // an ingestion advances both
 	isClosed := func(seq sstable.Seq) bool { return !db.snapshots.AnyIn(seq, seq+1) }
 	if flushed == g.flushed && !g.isStale && len(db.quarantined) == g.quarantined &&
 		!slices.ContainsFunc(g.snapshots, isClosed) {
 		return
 	}
+
 	g.flushed = flushed
 	g.isStale = false
 	g.quarantined = len(db.quarantined)
@@ -95,6 +97,7 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 		if _, isCorrupt := errors.AsType[*CorruptError](err); err != nil && !isCorrupt {
 			mustRetry = true
 		}
+
 		seq = end + 1
 		worked += time.Since(began)
 		yielder.Yield()
@@ -107,11 +110,14 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 			worked = 0
 		}
 	}
+
 	if mustRetry {
 		g.pause(maxEstimatePause)
 	}
+
 	db.mu.Lock()
 	defer db.mu.Unlock()
+
 	g.isStale = g.isStale || mustRetry
 	g.isRunning = false
 	g.passes++
@@ -145,16 +151,19 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	db := g.db
 	s := db.acquireState() // not nil, because Close waits for DB.loops
 	defer db.releaseState(s)
+
 	files := s.version.tables[ValueLevel]
 	i := findValueFile(files, seq)
 	if i == len(files) {
 		return sstable.SeqMax, nil
 	}
+
 	t := files[i]
 	db.mu.Lock()
 	filter := db.newValueFilterLocked(s, db.published.Seq())
 	isCorrupt := db.quarantined[t.meta.Num] != ""
 	db.mu.Unlock()
+
 	switch {
 	case t.sample.isObsolete.Load():
 	case isCorrupt: // it cannot be rewritten, only dropped

@@ -119,20 +119,24 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 		cp.noValueJob = valueSearch{} // releases its version
 		return compaction.Job{}, false
 	}
+
 	search := valueSearch{version: v, space: space, estimates: db.valueGarbage.updates,
 		jobs: db.jobs, quarantined: len(db.quarantined),
 		isIdle: cp.idleSeq == db.published.Seq(), isPlacing: db.ingester.placing}
 	if search == cp.noValueJob {
 		return compaction.Job{}, false
 	}
+
 	files := compaction.ValueFiles{
 		Files:     make([]*sstable.Meta, len(v.tables[ValueLevel])),
 		Garbage:   make([]uint64, len(v.tables[ValueLevel])),
 		FileBytes: uint64(min(db.opts.MemtableBytes, space.MemtableBytes)),
 	}
+
 	if !search.isIdle {
 		files.GarbageBudget = uint64(space.Bulk)
 	}
+
 	for i, t := range v.tables[ValueLevel] {
 		files.Files[i] = t.meta
 		files.Garbage[i] = t.sample.garbage.Load()
@@ -140,6 +144,7 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 			files.Obsolete = append(files.Obsolete, t.meta)
 		}
 	}
+
 	job, ok := files.Pick(limits)
 	job.Idle = search.isIdle
 	cp.noValueJob = valueSearch{}
@@ -202,6 +207,7 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 		}
 		hi = append(slices.Clip(hi), 0)
 	}
+
 	for _, t := range v.tables[ValueLevel] {
 		if t.remote != nil {
 			continue
@@ -275,11 +281,13 @@ func (cp *compactor) checkSkippedValueFiles(lo, hi []byte) error {
 		return ErrClosed
 	}
 	defer db.releaseState(s)
+
 	files := s.version.valueFilesIn(lo, hi)
 	db.mu.Lock()
 	filter := db.newValueFilterLocked(s, db.published.Seq())
 	corrupt := maps.Clone(db.quarantined)
 	db.mu.Unlock()
+
 	for _, m := range files {
 		if name := corrupt[m.Num]; name != "" && !filter.isFileObsolete(m, math.MaxUint64) {
 			return fmt.Errorf("compact value file %s: %w", name, errQuarantined)

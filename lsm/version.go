@@ -86,6 +86,7 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 		seq = found.seq
 		ok = found.ok
 	}
+
 	if err != nil && err != sstable.ErrNotCached {
 		err = t.lookupError(err, at)
 	}
@@ -195,6 +196,7 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 			change.Removed[r.Level] = append(change.Removed[r.Level], t.meta)
 		}
 	}
+
 	for _, a := range e.Added {
 		t := tableOf(a.Meta.Num)
 		if t == nil {
@@ -205,19 +207,23 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 			change.Added[a.Level] = append(change.Added[a.Level], a.Meta)
 		}
 	}
+
 	for level := 1; level < compaction.NumLevels; level++ {
 		sortByKey(change.Removed[level])
 		sortByKey(change.Added[level])
 	}
+
 	var err error
 	next.levels, err = v.levels.Apply(&change)
 	if err != nil {
 		return nil, err
 	}
+
 	next.tables[ValueLevel], err = applyToValueFiles(v.tables[ValueLevel], e, tableOf)
 	if err != nil {
 		return nil, err
 	}
+
 	for level, metas := range next.levels {
 		if changed := slices.Concat(change.Removed[level], change.Added[level]); len(changed) > 0 {
 			head, tail := v.around(level, changed)
@@ -228,6 +234,7 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 			next.tables[level] = slices.Concat(head, middle, tail)
 		}
 	}
+
 	for level, tables := range next.tables {
 		if lostLargest[level] { // the more SSTables a level has, the rarer this is
 			next.totals[level] = levelTotals{}
@@ -284,6 +291,7 @@ func (v *version) unlinkLocked() (unlisted []*table, unused []retiredReader) {
 			unused = append(unused, r)
 		}
 	}
+
 	for _, t := range v.obsolete {
 		if v.older != nil && v.older.generation >= t.since {
 			v.older.obsolete = append(v.older.obsolete, t)
@@ -291,9 +299,11 @@ func (v *version) unlinkLocked() (unlisted []*table, unused []retiredReader) {
 			unlisted = append(unlisted, t)
 		}
 	}
+
 	if v.older != nil {
 		v.older.newer = v.newer
 	}
+
 	v.newer.older = v.older
 	v.older = nil
 	v.newer = nil
@@ -335,6 +345,7 @@ func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait 
 			return value, kind, seq, ok, err
 		}
 	}
+
 	for level := 1; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
 		if i := find(tables, user); i < len(tables) && tables[i].covers(user) &&

@@ -20,15 +20,18 @@ func (r *replayer) replay() error {
 	if err != nil {
 		return err
 	}
+
 	r.last = db.lastSeq
 	r.writes.Content = new(kv.Content)
 	defer r.close()
+
 	ok := false
 	defer func() {
 		if !ok {
 			r.free()
 		}
 	}()
+
 	for _, num := range nums {
 		if num < db.logSegment {
 			continue
@@ -37,10 +40,12 @@ func (r *replayer) replay() error {
 			return err
 		}
 	}
+
 	if db.logSegment != 0 && (len(r.segments) == 0 || r.segments[0].Number != db.logSegment) {
 		return datadir.CorruptAt(datadir.LogName(db.dir, db.logSegment), -1,
 			"the file is missing, but the manifest needs it")
 	}
+
 	result, err := wal.Recover(r.segments, db.logStart, r.apply)
 	if err == nil && result.End < db.logEnd {
 		err = walfile.TruncatedError(db.dir, result, db.logEnd)
@@ -51,10 +56,12 @@ func (r *replayer) replay() error {
 	if err != nil {
 		return r.name(err)
 	}
+
 	if result.Torn {
 		db.log.Warn("discarded a torn, unsynced write at the end of the WAL",
 			"position", result.End, "bytes", result.Dropped)
 	}
+
 	db.logStart = result.End
 	db.commit.lastSeq = r.last
 	db.published.Init(r.last)
@@ -125,6 +132,7 @@ func (r *replayer) apply(record []byte) error {
 	if err != nil {
 		return r.damaged(err)
 	}
+
 	w := &r.writes
 	*w.Content = kv.Content{Record: record}
 	for ops.Next() {
@@ -136,12 +144,14 @@ func (r *replayer) apply(record []byte) error {
 			r.db.expiry.noticeRecovered()
 		}
 	}
+
 	if ops.Err == nil && w.Count != count {
 		ops.Err = fmt.Errorf("batch has %d writes, but its header records %d", w.Count, count)
 	}
 	if ops.Err != nil {
 		return r.damaged(ops.Err)
 	}
+
 	w.nodeBytes = nodeBytesOf(w.Content) // there are no towers, because replay builds no skip list
 	if r.isCounting {
 		r.bytes += w.nodeBytes
@@ -149,11 +159,13 @@ func (r *replayer) apply(record []byte) error {
 		r.last += sstable.Seq(count)
 		return nil
 	}
+
 	if r.mem == nil || !r.mem.fits(w) {
 		if err := r.renew(); err != nil {
 			return err
 		}
 	}
+
 	at, links, _ := r.mem.reserve(w) // cannot fail after fits or renew
 	r.last = base + sstable.Seq(count) - 1
 	r.mem.lastSeq = r.last
@@ -201,11 +213,13 @@ func (r *replayer) finish() error {
 	if m == nil || r.isSingleMemtable {
 		return nil
 	}
+
 	r.mem = nil
 	if r.db.opts.ReadOnly {
 		r.full = append(r.full, m)
 		return nil
 	}
+
 	r.db.published.Init(r.last) // for this flush only; there are no readers yet
 	// Keep tombstones: the version lacks the SSTables of this replay.
 	added, err := r.db.writeMemtable(m, nil)
@@ -213,6 +227,7 @@ func (r *replayer) finish() error {
 		m.arena.Free()
 		return err
 	}
+
 	r.added = append(r.added, added...)
 	r.db.arenas.Put(m.arena)
 	return nil

@@ -83,6 +83,7 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	if err := pc.awaitSpace(ctx); err != nil {
 		return err
 	}
+
 	pc.refresh()
 	now := int64(time.Since(pc.epoch))
 	rate := math.Float64frombits(pc.nanosPerByte.Load())
@@ -100,9 +101,11 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 			break
 		}
 	}
+
 	if d < paceQuantum {
 		return nil
 	}
+
 	turn := time.Now().Add(d)
 	for left := d; left > 0 && pc.active() && pc.db.failure.Load() == nil; left = time.Until(turn) {
 		if ctx.Err() != nil {
@@ -136,11 +139,13 @@ func (pc *pacer) updateLocked() {
 	if s == nil {
 		return
 	}
+
 	const sample = 1 << 20
 	running := make([]compaction.Progress, 0, 8)
 	for m := range pc.db.compactor.running {
 		running = append(running, compaction.Progress{Job: &m.Job, Read: m.read.Load()})
 	}
+
 	backlog := pc.db.bulk.pressureLocked(s.version, running)
 	pressure := pc.space.updateLocked(pc.db, s, backlog)
 	pc.pressure = pressure
@@ -149,6 +154,7 @@ func (pc *pacer) updateLocked() {
 		pc.db.compactor.maxWorkers = workers
 		pc.db.work.Broadcast()
 	}
+
 	// This assumes that every worker is busy. With many processors it overestimates the rate, and a
 	// sustained overload settles at a higher pressure.
 	drain := pc.drain.Rate() * float64(pc.db.compactor.maxWorkers)
@@ -162,6 +168,7 @@ func (pc *pacer) updateLocked() {
 		waiting := float64(len(pc.db.frozen)) / maxFrozen
 		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))
 	}
+
 	pc.nanosPerByte.Store(math.Float64bits(float64(d) / sample))
 	if d == 0 {
 		// New commits must not wait behind those that queued for the old delay.

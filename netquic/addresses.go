@@ -44,6 +44,7 @@ func alternateFamilies(ips []net.IPAddr, port int) []*net.UDPAddr {
 			v6 = append(v6, a)
 		}
 	}
+
 	for i := range max(len(v4), len(v6)) {
 		if i < len(v4) {
 			all = append(all, v4[i])
@@ -81,6 +82,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 		conn  *quic.Conn
 		err   error
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	results := make(chan result)
 	started := 0
@@ -93,6 +95,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 			}
 		}
 	}()
+
 	var firstErr error
 	for started < len(addrs) || running > 0 {
 		var next <-chan time.Time
@@ -105,6 +108,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 			running++
 			next = time.After(attemptDelay)
 		}
+
 		select {
 		case <-next:
 		case r := <-results:
@@ -117,6 +121,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 			}
 		}
 	}
+
 	return nil, firstErr
 }
 
@@ -150,6 +155,7 @@ func probe(addr *net.UDPAddr, refused func()) (stop func()) {
 	if err != nil {
 		return func() {}
 	}
+
 	ended := make(chan struct{})
 	go func() {
 		defer close(ended)
@@ -160,6 +166,7 @@ func probe(addr *net.UDPAddr, refused func()) (stop func()) {
 			}
 		}
 	}()
+
 	return func() {
 		conn.Close()
 		<-ended

@@ -27,6 +27,7 @@ func (l *serverStream) arrive(f frame, read time.Time) (began time.Time, ok bool
 	if !l.c.isTimed {
 		return began, ok
 	}
+
 	// Earlier requests of the batch may have taken any time, so each one reads the clock.
 	r := clockReport{reading: time.Since(l.c.epoch)}
 	if f.isTimed {
@@ -34,6 +35,7 @@ func (l *serverStream) arrive(f frame, read time.Time) (began time.Time, ok bool
 		began = l.c.epoch.Add(min(f.sent, r.reading))
 		ok = ok && isTimely(f, r.transit)
 	}
+
 	if !ok || (r.transit-time.Duration(l.transit.Load())).Abs() > reportStep {
 		l.transit.Store(int64(max(r.transit, 0)))
 		l.responses = appendClockReport(l.responses, r)

@@ -97,10 +97,12 @@ func LoadAuthority(path string) (*Authority, error) {
 	if err != nil {
 		return nil, fmt.Errorf("read CA certificate: %w", err)
 	}
+
 	certs, err := parseChain(path, b)
 	if err != nil {
 		return nil, err
 	}
+
 	if filepath.Base(path) == secretCertFile {
 		if !certs[0].IsCA {
 			return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +
@@ -129,29 +131,35 @@ func CreateAuthority(dir string) (*Authority, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create CA directory: %w", err)
 	}
+
 	unlock, err := lockDir(dir)
 	if err != nil {
 		return nil, fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
+
 	path := AuthorityPath(dir)
 	if err := refuseExisting(path); err != nil {
 		return nil, err
 	}
+
 	key, err := ensureKey(filepath.Join(dir, authorityKeyFile), path)
 	if err != nil {
 		return nil, err
 	}
+
 	template, err := newTemplate(authorityName)
 	if err != nil {
 		return nil, err
 	}
+
 	template.Subject = pkix.Name{CommonName: "kvd authority"}
 	template.NotAfter = noExpiry
 	template.IsCA = true
 	template.BasicConstraintsValid = true
 	template.MaxPathLenZero = true // no intermediate CAs
 	template.KeyUsage = x509.KeyUsageCertSign
+
 	self := &signer{chain: []*x509.Certificate{template}, key: key}
 	if err := self.write(path, template, key.Public()); err != nil {
 		return nil, err
@@ -218,6 +226,7 @@ func (r request) template() (*x509.Certificate, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	template.NotAfter = r.notAfter
 	template.URIs = []*url.URL{memberURI(r.role, r.name)}
 	template.KeyUsage = x509.KeyUsageDigitalSignature
@@ -225,11 +234,13 @@ func (r request) template() (*x509.Certificate, error) {
 	if r.role != RoleNode {
 		return template, nil
 	}
+
 	template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
 	pki.AddHosts(template, r.hosts...)
 	if CheckHost(r.name) == nil && net.ParseIP(r.name) == nil {
 		pki.AddHosts(template, r.name)
 	}
+
 	pki.AddHosts(template, plainServerName, "localhost", "127.0.0.1", "::1")
 	if r.isAutomatic {
 		template.Subject.OrganizationalUnit = []string{automaticUnit}
@@ -262,20 +273,24 @@ func loadSigner(dir string) (*signer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	certPath, keyPath := signerFiles(dir)
 	key, err := readKey(keyPath)
 	if err != nil {
 		return nil, err
 	}
+
 	certs, err := readChain(certPath)
 	if err != nil {
 		return nil, err
 	}
+
 	i := slices.IndexFunc(certs, func(c *x509.Certificate) bool { return pki.Matches(key, c) })
 	if i < 0 {
 		return nil, &IdentityError{keyPath, "the private key does not match " +
 			filepath.Base(certPath)}
 	}
+
 	if certPath == AuthorityPath(dir) { // the other certificates are trusted CAs, not its issuers
 		certs = certs[:i+1]
 	}
@@ -294,6 +309,7 @@ func (s *signer) issue(dir string, r request, replace bool) error {
 		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
+
 	path := filepath.Join(dir, r.name+".pem")
 	if strings.EqualFold(r.name+".key", secretKeyFile) &&
 		exists(filepath.Join(dir, secretCertFile)) {
@@ -303,10 +319,12 @@ func (s *signer) issue(dir string, r request, replace bool) error {
 	if err := refuseExisting(path); err != nil && !replace {
 		return err
 	}
+
 	key, err := ensureKey(filepath.Join(dir, r.name+".key"), path)
 	if err != nil {
 		return err
 	}
+
 	template, err := r.template()
 	if err != nil {
 		return err

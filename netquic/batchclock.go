@@ -97,6 +97,7 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 	if c.isAwaiting && !now.Before(c.deadline) {
 		c.endRoundTrip(now)
 	}
+
 	if !c.isAwaiting && c.requests > 0 && limit > 0 {
 		c.previous = 0
 		if now.Before(c.deadline) {
@@ -107,6 +108,7 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 		c.deadline = now.Add(limit)
 		c.sent = 0
 	}
+
 	c.sent += c.requests
 	c.requests = 0
 	c.isUrgent = false

@@ -63,6 +63,7 @@ func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 		defer k.timer.Stop()
 		expired = k.timer.C
 	}
+
 	var err error
 	select {
 	case <-k.done:
@@ -72,6 +73,7 @@ func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 	case <-expired:
 		err = ErrTimeout
 	}
+
 	if k.abandon() {
 		return err
 	}

@@ -66,11 +66,14 @@ func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *at
 	if w.hasRoom(inFlight.Load()) {
 		return nil
 	}
+
 	timer := time.NewTimer(time.Until(deadline) / 2)
 	woken := make(chan struct{}, 1)
 	defer timer.Stop()
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	var err error
 	for err == nil && !w.hasRoom(inFlight.Load()) {
 		position := w.waiters.PushBack(woken)
@@ -85,6 +88,7 @@ func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *at
 		w.mu.Lock()
 		w.waiters.Remove(position) // unless wakeLocked has
 	}
+
 	if len(woken) > 0 { // pass on the turn that this call will not use
 		w.wakeLocked(1)
 	}

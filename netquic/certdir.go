@@ -101,24 +101,29 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
 	}
+
 	if needsCertificate(dir, name) {
 		// Another process may issue the certificate concurrently.
 		if err := IssueNode(dir, name); err != nil && !errors.Is(err, fs.ErrExist) {
 			return nil, err
 		}
 	}
+
 	m, err := loadMember(dir, name, RoleNode)
 	if err != nil {
 		return nil, err
 	}
+
 	secret, err := m.connectionSecret(name)
 	if err != nil {
 		return nil, fmt.Errorf("encode private key: %w", err)
 	}
+
 	base, err := newIdentity(secret, m.cert)
 	if err != nil {
 		return nil, err
 	}
+
 	id := &ClusterIdentity{Identity: *base, authority: m.authority, dir: dir, name: name,
 		renewing: new(sync.Mutex), issuersExpire: new(atomic.Pointer[time.Time])}
 	id.issuersExpire.Store(&m.issuersExpire)
@@ -135,6 +140,7 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 	if !IsProvided(dir) || !needsCertificate(dir, name) {
 		return LoadCluster(dir, name)
 	}
+
 	// The CA of own is replaced, unless it is the only copy of a CA that can still issue.
 	var current *Authority
 	if canSign(own) {
@@ -143,6 +149,7 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 	if err := issueOwn(dir, own, name, current); err != nil {
 		return nil, err
 	}
+
 	id, err := LoadCluster(own, name)
 	if err == nil {
 		id.issuer = dir
@@ -170,6 +177,7 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 	if err != nil {
 		return err
 	}
+
 	path := filepath.Join(own, AuthorityCertFile)
 	bundle := s.authority.certs()
 	if old, _ := os.ReadFile(path); !bytes.Equal(old, pki.EncodeCertificates(bundle...)) {
@@ -177,6 +185,7 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 			return err
 		}
 	}
+
 	now := time.Now()
 	r := request{name: name, role: RoleNode, isAutomatic: true, notAfter: certificateExpiry(now)}
 	if chain, err := readChain(filepath.Join(own, name+".pem")); err == nil {
@@ -217,15 +226,18 @@ func signInMemory(dir, name string) (*ClientIdentity, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	key, _, err := generateKey()
 	if err != nil {
 		return nil, err
 	}
+
 	leaf, err := request{name: name, role: RoleNode, notAfter: certificateExpiry(time.Now())}.
 		template()
 	if err != nil {
 		return nil, err
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, leaf, s.chain[0], key.Public(), s.key)
 	if err == nil {
 		leaf, err = x509.ParseCertificate(der)
@@ -270,11 +282,13 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	path, keyPath := memberFiles(dir, name)
 	chain, err := readChain(path)
 	if err != nil {
 		return nil, err
 	}
+
 	key, err := readKey(keyPath)
 	if err != nil {
 		return nil, err
@@ -282,6 +296,7 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	if !pki.Matches(key, chain[0]) {
 		return nil, &IdentityError{path, "the certificate does not match " + filepath.Base(keyPath)}
 	}
+
 	now := time.Now()
 	role, holder, err := a.check(chain, now)
 	if fault, ok := errors.AsType[*CertError](err); ok {
@@ -292,10 +307,12 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 		}
 		return nil, &IdentityError{path, reason}
 	}
+
 	if !isHolder(holder, name) || (role != want && role != RoleNode) {
 		return nil, &IdentityError{path, fmt.Sprintf(
 			"the certificate was issued to %s %s, not to %s %s", role, holder, want, name)}
 	}
+
 	m := &loadedMember{authority: a, cert: keyPair(chain, key), holder: holder}
 	m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode)
 	if err != nil {
@@ -314,6 +331,7 @@ func FoundCluster(dir, name string) (*ClusterIdentity, error) {
 	if _, err := CreateAuthority(dir); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err
 	}
+
 	path := filepath.Join(dir, name+".key")
 	if _, err := os.Stat(path); errors.Is(err, fs.ErrNotExist) {
 		key, err := ReadPrivate(filepath.Join(dir, keyFile))

@@ -43,17 +43,20 @@ func NewClient(addr string, o Options) (*Client, error) {
 		}
 		o.Authority = o.ClientCert.authority
 	}
+
 	if _, _, err := net.SplitHostPort(addr); err != nil {
 		return nil, fmt.Errorf("invalid server address: %w", err)
 	}
 	if err := CheckToken(o.Token); err != nil {
 		return nil, fmt.Errorf("invalid token: %w", err)
 	}
+
 	o = o.withDefaults(15 * time.Second)
 	transport, err := o.clientTransport()
 	if err != nil {
 		return nil, err
 	}
+
 	c := &Client{
 		addr:      addr,
 		o:         o,
@@ -61,6 +64,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 		verifier: &verifier{addr: addr, pin: o.Pin, authority: o.Authority,
 			file: o.KnownServers},
 	}
+
 	c.credentials.Store(&clientCredentials{authority: o.Authority, cert: o.ClientCert,
 		token: o.Token})
 	c.ctx, c.cancel = context.WithCancel(context.Background())
@@ -126,23 +130,28 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 	if err := ctx.Err(); err != nil {
 		return dst, &CallError{Addr: c.addr, Err: err}
 	}
+
 	l := c.links[0]
 	if len(c.links) > 1 {
 		l = c.links[c.next.Add(1)%uint32(len(c.links))]
 	}
+
 	for {
 		if p != untilDeadline && !c.Connected() {
 			return dst, &CallError{Addr: c.addr, Err: errNotConnected}
 		}
+
 		s, err := l.acquire(ctx, deadline)
 		if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
+
 		if retry, err := s.verify(ctx, deadline, timed, p); retry {
 			continue
 		} else if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
+
 		resp, retry, err := s.nextStream().call(ctx, deadline, timed, req, dst, p)
 		if !retry {
 			return resp, err

@@ -84,6 +84,7 @@ func (a *Authority) check(chain []*x509.Certificate, now time.Time) (Role, strin
 	if hasWrongExpiry(leaf) {
 		now = leaf.NotAfter
 	}
+
 	// A CA or a profile that is limited to client certificates must not be able to issue a node's.
 	role, name, ok := memberOf(leaf)
 	_, err := a.bundle.Load().Verify(chain, now, role == RoleNode)
@@ -98,6 +99,7 @@ func (a *Authority) check(chain []*x509.Certificate, now time.Time) (Role, strin
 	if err != nil {
 		return "", "", &CertError{CertOtherAuthority, err.Error()}
 	}
+
 	if !ok {
 		return "", "", &CertError{CertMalformed, "it must not be a CA, and needs exactly one " +
 			"URI SAN of the form kvd://node/NAME or kvd://client/NAME"}
@@ -115,6 +117,7 @@ func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	if leaf.IsCA || len(uris) != 1 {
 		return "", "", false
 	}
+
 	u := *uris[0]
 	u.RawPath = "" // "*" may be escaped or not
 	role := Role(u.Host)
@@ -250,11 +253,13 @@ func (id *ClusterIdentity) isShared() bool {
 func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	id.renewing.Lock()
 	defer id.renewing.Unlock()
+
 	if id.issuer != "" {
 		if err := issueOwn(id.issuer, id.dir, id.name, id.authority); err != nil {
 			return false, err
 		}
 	}
+
 	m, err := loadMember(id.dir, id.name, RoleNode)
 	if err != nil {
 		return false, err
@@ -262,11 +267,13 @@ func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	if err := checkSuccessor(id.authority, m.authority, id.dir); err != nil {
 		return false, err
 	}
+
 	bundle := m.authority.bundle.Load()
 	if bundle.Equal(id.authority.bundle.Load()) &&
 		slices.EqualFunc(m.cert.Certificate, id.cert.Load().Certificate, slices.Equal) {
 		return false, nil
 	}
+
 	id.authority.bundle.Store(bundle)
 	id.issuersExpire.Store(&m.issuersExpire)
 	id.cert.Store(&m.cert)
@@ -293,11 +300,13 @@ func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err err
 		IsProvided(id.dir) {
 		return missing, nil
 	}
+
 	r := request{name: id.name, role: RoleNode, hosts: hosts, isAutomatic: true,
 		notAfter: certificateExpiry(time.Now())}
 	if err := r.check(); err != nil {
 		return missing, err
 	}
+
 	s, err := loadSigner(from)
 	if err == nil {
 		err = s.issue(id.dir, r, true)

@@ -35,6 +35,7 @@ func newDatagramSocket(c *net.UDPConn) (*datagramSocket, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &datagramSocket{UDPConn: c, raw: raw}
 	s.in.try = s.in.receive
 	s.out.New = func() any {
@@ -42,6 +43,7 @@ func newDatagramSocket(c *net.UDPConn) (*datagramSocket, error) {
 		o.try = o.send
 		return o
 	}
+
 	domain := 0
 	controlErr := raw.Control(func(fd uintptr) {
 		domain, err = unix.GetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_DOMAIN)
@@ -192,9 +194,11 @@ func (s *datagramSocket) WriteMsgUDP(b, control []byte, to *net.UDPAddr) (
 ) {
 	o := s.out.Get().(*outgoing)
 	defer s.out.Put(o)
+
 	if !o.address(to, s.ipv6) {
 		return s.UDPConn.WriteMsgUDP(b, control, to)
 	}
+
 	setBuffer(&o.header, &o.buffer, b, control)
 	err = s.raw.Write(o.try)
 	o.buffer.Base, o.header.Control = nil, nil // do not retain the caller's buffers
@@ -213,6 +217,7 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 	if to == nil {
 		return false
 	}
+
 	o.name.Scope_id = 0
 	if to.Zone != "" {
 		zone, err := strconv.ParseUint(to.Zone, 10, 32)
@@ -221,6 +226,7 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 		}
 		o.name.Scope_id = uint32(zone)
 	}
+
 	var port *uint16
 	if ipv6 {
 		ip := to.IP.To16()
@@ -242,6 +248,7 @@ func (o *outgoing) address(to *net.UDPAddr, ipv6 bool) bool {
 		port = &four.Port
 		o.header.Namelen = unix.SizeofSockaddrInet4
 	}
+
 	*(*[2]byte)(unsafe.Pointer(port)) = [2]byte{byte(to.Port >> 8), byte(to.Port)}
 	o.header.Name = (*byte)(unsafe.Pointer(&o.name))
 	return true

@@ -42,8 +42,10 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 	if s := l.current.Load(); s != nil && !s.retired.Load() {
 		return s, nil
 	}
+
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
+
 	l.mu.Lock()
 	l.waiters++
 	before := l.attempts
@@ -52,6 +54,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		l.waiters--
 		l.mu.Unlock()
 	}()
+
 	for {
 		if s := l.current.Load(); s != nil && !s.retired.Load() {
 			l.mu.Unlock()
@@ -61,9 +64,11 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 			l.mu.Unlock()
 			return nil, err
 		}
+
 		l.dialLocked()
 		changed := l.changed
 		l.mu.Unlock()
+
 		var over error
 		select {
 		case <-changed:
@@ -74,6 +79,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		case <-timer.C:
 			over = ErrTimeout
 		}
+
 		l.mu.Lock()
 		err := l.err
 		final := l.final
@@ -110,9 +116,11 @@ func (l *link) connect(ctx context.Context) error {
 		l.mu.Unlock()
 		return err
 	}
+
 	l.dialLocked()
 	changed := l.changed
 	l.mu.Unlock()
+
 	select {
 	case <-changed:
 	case <-l.c.ctx.Done():
@@ -120,6 +128,7 @@ func (l *link) connect(ctx context.Context) error {
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return l.err
@@ -153,6 +162,7 @@ func (l *link) dialLoop() {
 				pause.Stop()
 			}
 		}
+
 		l.backoff = min(max(2*l.backoff, minBackoff), maxBackoff)
 		s, err := l.c.dial()
 		l.mu.Lock()
@@ -163,6 +173,7 @@ func (l *link) dialLoop() {
 		if err == nil {
 			l.replaceLocked(s)
 		}
+
 		l.attempts++
 		l.err = err
 		l.final = isFinal(err)
@@ -260,11 +271,13 @@ func (c *Client) tryDial(transport *quic.Transport) (*session, error) {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
 		return nil, err
 	}
+
 	s, err := newSession(c, qc, credentials.token)
 	if err != nil {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
 		return nil, fmt.Errorf("open stream: %w", err)
 	}
+
 	if err := s.greet(c.ctx); err != nil {
 		if !s.retired.Load() { // a retired session is already closed, with the server's reason
 			s.close(ReasonDone, "", err)

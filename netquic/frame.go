@@ -112,6 +112,7 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 	if len(b) < lengthBytes {
 		return f, 0, min(head, prefixBytes), nil
 	}
+
 	length := int64(binary.LittleEndian.Uint32(b))
 	if s == serverSide && (len(b) == lengthBytes || b[lengthBytes] == kindTimed) {
 		maxBytes = max(maxBytes, maxBytes+timingBytes) // unless that overflows
@@ -123,9 +124,11 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		return f, 0, 0, &FrameError{ReasonFrameTooLong,
 			fmt.Sprintf("%d bytes declared, limit %d", length+lengthBytes, maxBytes)}
 	}
+
 	if len(b) > lengthBytes && !s.accepts(b[lengthBytes]) {
 		return f, 0, 0, &FrameError{ReasonUnknownKind, fmt.Sprintf("kind %d", b[lengthBytes])}
 	}
+
 	need = lengthBytes + int(length)
 	if need < head {
 		return f, 0, 0, &FrameError{ReasonMalformed, fmt.Sprintf("frame of %d bytes", need)}
@@ -133,6 +136,7 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 	if len(b) < need {
 		return f, 0, need, nil
 	}
+
 	f.body = b[head:need:need]
 	switch s {
 	case serverSide:
@@ -147,6 +151,7 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		}
 		return f, need, need, nil
 	}
+
 	f.id = binary.LittleEndian.Uint64(b[messageBytes:])
 	f.status = b[prefixBytes]
 	if reason := checkStatus(f.status, len(f.body)); reason != "" {

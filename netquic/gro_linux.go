@@ -55,6 +55,7 @@ func (s *groSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 		}
 		s.unread = s.buffers[:n]
 	}
+
 	n := 0
 	for ; n < len(ms) && len(s.unread) > 0; n++ {
 		from, to := &s.unread[0], &ms[n]
@@ -63,6 +64,7 @@ func (s *groSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 		if size := segmentBytes(control); size > 0 {
 			end = min(end, s.offset+size)
 		}
+
 		to.N = copy(to.Buffers[0], from.Buffers[0][s.offset:end])
 		to.NN = copy(to.OOB, control)
 		to.Flags = from.Flags
@@ -73,6 +75,7 @@ func (s *groSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 			s.offset = 0
 		}
 	}
+
 	return n, nil
 }
 

@@ -62,19 +62,23 @@ func EnsureIdentity(dir string) (*Identity, error) {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return nil, fmt.Errorf("create identity directory: %w", err)
 	}
+
 	secret, err := ensureSecret(filepath.Join(dir, secretFile))
 	if err != nil {
 		return nil, err
 	}
+
 	certPath := filepath.Join(dir, CertFile)
 	key, err := ensureKey(filepath.Join(dir, keyFile), certPath)
 	if err != nil {
 		return nil, err
 	}
+
 	der, err := ensureCert(certPath, key)
 	if err != nil {
 		return nil, err
 	}
+
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
 		return nil, fmt.Errorf("parse certificate: %w", err)
@@ -166,9 +170,11 @@ func ensureCert(path string, key crypto.Signer) ([]byte, error) {
 		b := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 		return der, writeFile(path, b, 0o644)
 	}
+
 	if err != nil {
 		return nil, fmt.Errorf("read certificate: %w", err)
 	}
+
 	leaf, err := parseCert(path, b)
 	if err != nil {
 		return nil, err
@@ -276,6 +282,7 @@ func writeFile(path string, b []byte, perm fs.FileMode) error {
 		return fmt.Errorf("write identity file: %w", err)
 	}
 	defer os.Remove(f.Name()) // fails once renamed
+
 	_, err = f.Write(b)
 	err = errors.Join(err, f.Chmod(perm), f.Sync(), f.Close())
 	if err == nil {

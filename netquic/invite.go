@@ -59,6 +59,7 @@ func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 	if err := addHosts(dir, name, hosts); err != nil {
 		return err
 	}
+
 	id, err := LoadCluster(dir, name)
 	if err != nil {
 		return err
@@ -67,18 +68,21 @@ func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 		return &IdentityError{dir, "the nodes share one certificate, so " + name + " needs no " +
 			"invitation; start it with a copy of this directory, --id and --join"}
 	}
+
 	old, err := ReadInvitation(file)
 	if err != nil || old.Name != name || old.authority.ID() != id.ID() {
 		if err := refuseExisting(file); err != nil {
 			return err
 		}
 	}
+
 	cert := id.cert.Load()
 	i := &Invitation{Name: name, Addrs: addrs, authority: id.authority, cert: cert.Leaf}
 	i.key, err = pki.EncodeKey(cert.PrivateKey)
 	if err != nil {
 		return err
 	}
+
 	i.issuers, err = x509.ParseCertificates(slices.Concat(cert.Certificate[1:]...))
 	if err != nil {
 		return err
@@ -93,6 +97,7 @@ func addHosts(dir, name string, hosts []string) error {
 	if err := r.check(); err != nil || len(hosts) == 0 {
 		return err
 	}
+
 	m, err := loadMember(dir, name, RoleNode)
 	switch {
 	case needsCertificate(dir, name):
@@ -100,6 +105,7 @@ func addHosts(dir, name string, hosts []string) error {
 	case err != nil || len(pki.Missing(m.cert.Leaf, hosts)) == 0:
 		return err
 	}
+
 	s, err := loadSigner(dir)
 	if err != nil {
 		return err
@@ -179,6 +185,7 @@ func ReadInvitation(file string) (*Invitation, error) {
 		return nil, fmt.Errorf("read invitation: %w", err)
 	}
 	defer f.Close()
+
 	info, err := f.Stat()
 	if err != nil {
 		return nil, fmt.Errorf("read invitation: %w", err)
@@ -186,6 +193,7 @@ func ReadInvitation(file string) (*Invitation, error) {
 	if info.IsDir() {
 		return nil, &IdentityError{file, "is a directory, not an invitation file"}
 	}
+
 	b, err := io.ReadAll(io.LimitReader(f, invitationBytes+1))
 	if err != nil {
 		return nil, fmt.Errorf("read invitation: %w", err)
@@ -212,14 +220,17 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 			break
 		}
 	}
+
 	if err := checkInvitationAddrs(i.Addrs); err != nil {
 		return fail(err.Error())
 	}
+
 	parts, blocks := splitAtKey(b)
 	if blocks < 3 {
 		return fail(fmt.Sprintf("found %d PEM blocks, expected 3 (two certificates and a key)",
 			blocks))
 	}
+
 	cas, caErr := pki.ParseCertificates(parts[0])
 	key, keyErr := pki.ParseKey(parts[1])
 	chain, chainErr := pki.ParseCertificates(parts[2])
@@ -227,16 +238,19 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	if err != nil {
 		return fail(err.Error())
 	}
+
 	i.authority, err = newAuthority(file, cas)
 	if err != nil {
 		return nil, err
 	}
+
 	i.cert = chain[0]
 	i.issuers = chain[1:]
 	i.key, err = pki.EncodeKey(key)
 	if err != nil || !pki.Matches(key, i.cert) {
 		return fail("the key does not match the certificate")
 	}
+
 	role, name, err := i.authority.check(chain, time.Now())
 	if fault, ok := errors.AsType[*CertError](err); ok {
 		return nil, &IdentityError{file, "invalid certificate in the invitation: " + fault.reason()}
@@ -270,11 +284,13 @@ func (i *Invitation) Unpack(dir string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return fmt.Errorf("create certificate directory: %w", err)
 	}
+
 	unlock, err := lockDir(dir)
 	if err != nil {
 		return fmt.Errorf("lock certificate directory: %w", err)
 	}
 	defer unlock()
+
 	var missing []invitedFile
 	for _, f := range i.files() {
 		path := filepath.Join(dir, f.name)
@@ -291,6 +307,7 @@ func (i *Invitation) Unpack(dir string) error {
 				"; refusing to overwrite it"}
 		}
 	}
+
 	for _, f := range missing {
 		path := filepath.Join(dir, f.name)
 		if err := writeFile(path, f.text, f.perm); err != nil {

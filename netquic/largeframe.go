@@ -70,10 +70,12 @@ func (l *serverStream) receiveLarge() error {
 	l.large.account.SetUser(c.user)
 	ctx, cancel := context.WithDeadline(c.ctx, deadlineOf(f, l.large.began))
 	defer cancel()
+
 	err := l.fillLarge(ctx, weight)
 	if err != budget.ErrExhausted {
 		return err
 	}
+
 	l.large.release()
 	l.in.skipFrame()
 	c.admission.isDiscarding.Store(l.in.skip > 0)
@@ -89,6 +91,7 @@ func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
 		return budget.ErrExhausted
 	}
 	defer l.qs.SetReadDeadline(time.Time{})
+
 	began := time.Now()
 	isSlow := false
 	for l.in.partial() < l.in.need {
@@ -99,6 +102,7 @@ func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
 		} else if !l.large.cover(ctx, bufferBytes) {
 			return budget.ErrExhausted
 		}
+
 		l.slow.update(l.in.partial())
 		await := l.large.account.AwaitClient()
 		n, err := l.in.fill()
@@ -108,6 +112,7 @@ func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
 		if l.in.partial()%budget.ProgressBytes < n {
 			l.large.account.NoteProgress()
 		}
+
 		if errors.Is(err, os.ErrDeadlineExceeded) && !isSlow {
 			isSlow = true
 			l.qs.SetReadDeadline(time.Time{})
@@ -116,6 +121,7 @@ func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
 			return err
 		}
 	}
+
 	l.slow.stop()
 	if !l.large.cover(ctx, weight) {
 		return budget.ErrExhausted

@@ -160,6 +160,7 @@ func (c *serverConn) login(first frame) error {
 			c.handlers = c.s.handlers
 			return
 		}
+
 		who := Credentials{Addr: c.qc.RemoteAddr().String()}
 		who.Token, _ = tokenOf(first)
 		who.Role, who.Name = HolderOf(c.qc.ConnectionState().TLS) // verified in the handshake
@@ -172,6 +173,7 @@ func (c *serverConn) login(first frame) error {
 		}
 		c.hasLogin.Store(err == nil)
 	})
+
 	return c.loginErr
 }
 

@@ -49,10 +49,12 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 	if err != nil {
 		return nil, nil, err
 	}
+
 	entries, err := os.ReadDir(dir)
 	if err != nil {
 		return nil, nil, fmt.Errorf("list certificates: %w", err)
 	}
+
 	list := a.listAuthorities(dir)
 	for _, e := range entries {
 		name, ok := strings.CutSuffix(e.Name(), ".pem")
@@ -61,6 +63,7 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 				filepath.Join(dir, name+".key")))
 		}
 	}
+
 	if hasSecretLeaf(dir) {
 		list = append(list, a.readMember("", filepath.Join(dir, secretCertFile),
 			filepath.Join(dir, secretKeyFile)))
@@ -75,6 +78,7 @@ func NodeNames(dir string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var names, bad []string
 	for _, m := range list {
 		switch {
@@ -85,6 +89,7 @@ func NodeNames(dir string) ([]string, error) {
 			names = append(names, m.Name)
 		}
 	}
+
 	if len(names) == 0 && len(bad) > 0 {
 		_, err = LoadCluster(dir, bad[0])
 	}
@@ -152,6 +157,7 @@ func (a *Authority) readMember(name, file, keyFile string) Member {
 		m.Err = err
 		return m
 	}
+
 	m.cert = chain[0]
 	m.Pin = pinOf(chain[0])
 	m.Expires = chain[0].NotAfter
@@ -160,11 +166,13 @@ func (a *Authority) readMember(name, file, keyFile string) Member {
 	if m.Err != nil {
 		return m
 	}
+
 	m.Name = cmp.Or(name, holder)
 	if !isHolder(holder, m.Name) {
 		m.Err = &CertError{CertWrongName, holder}
 		return m
 	}
+
 	key, err := readKey(keyFile)
 	switch {
 	case !m.HasKey:

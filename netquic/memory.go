@@ -102,6 +102,7 @@ func (s *Server) evictIdle() {
 	if s.o.Memory == nil {
 		return
 	}
+
 	var oldest *serverConn
 	before := time.Now().Add(-budget.EvictAfter).UnixNano()
 	for _, c := range s.connections() {
@@ -114,6 +115,7 @@ func (s *Server) evictIdle() {
 			before = at
 		}
 	}
+
 	if oldest != nil {
 		go oldest.close(ReasonEvicted, "idle while the server has too many connections")
 	}

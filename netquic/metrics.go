@@ -110,6 +110,7 @@ func (s *Server) Metrics() Metrics {
 		CertsRefused:     make(map[string]uint64, certFaultCount),
 		Closed:           c.closed.byName(),
 	}
+
 	for i := range c.certs {
 		m.CertsRefused[CertFault(i).String()] = c.certs[i].Load()
 	}

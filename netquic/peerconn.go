@@ -65,6 +65,7 @@ func (c *peerConn) run() {
 		for _, stream := range c.streams {
 			wg.Go(newPeerStream(c, stream).read)
 		}
+
 		for n := len(c.streams); ; n++ {
 			stream, err := c.qc.AcceptStream(context.Background())
 			if err != nil {
@@ -77,6 +78,7 @@ func (c *peerConn) run() {
 			wg.Go(newPeerStream(c, stream).read)
 		}
 	}
+
 	<-c.qc.Context().Done()
 	wg.Wait()
 	c.p.counters.closed.count(context.Cause(c.qc.Context()))
@@ -115,6 +117,7 @@ func (c *peerConn) readDatagrams() {
 		if err != nil {
 			return
 		}
+
 		c.p.counters.bytesIn.Add(uint64(len(b)))
 		f, n, _, err := parseFrame(b, peerSide, c.p.s.o.MaxFrameBytes)
 		if err == nil && (n == 0 || n != len(b)) {
@@ -127,6 +130,7 @@ func (c *peerConn) readDatagrams() {
 		if f.probe {
 			continue
 		}
+
 		c.p.counters.datagramsIn.Add(1)
 		c.p.counters.received.Add(1)
 		c.p.h.HandlePeer(c.name, [][]byte{f.body})
@@ -178,12 +182,14 @@ func (s *peerStream) deliver() error {
 			s.batch = append(s.batch, f.body)
 		}
 	}
+
 	if len(s.batch) > 0 {
 		s.c.p.h.HandlePeer(s.c.name, s.batch)
 		s.c.p.noteResponses(s.c.name, s.batch)
 		s.c.p.counters.received.Add(uint64(len(s.batch)))
 		clear(s.batch) // it may be the last reference to a large buffer
 	}
+
 	if err == nil {
 		s.slow.update(s.in.partial())
 	}

@@ -56,19 +56,23 @@ func isTwoWay(qc *quic.Conn) bool {
 func (c *peerConn) establish() error {
 	ctx, cancel := context.WithTimeout(c.p.ctx, peerWelcomeTimeout)
 	defer cancel()
+
 	stop := context.AfterFunc(ctx, func() { c.close(ReasonDone, "the handshake did not complete") })
 	defer stop()
+
 	if c.pr != nil {
 		if latest := c.pr.latest.Load(); latest != nil && latest.ctx.Err() != nil {
 			c.succeeds = latest
 		}
 	}
+
 	if err := c.exchangeHellos(); err != nil {
 		return err
 	}
 	if err := c.agree(); err != nil {
 		return err
 	}
+
 	stop()
 	if old := c.pr.current.Load(); old != nil && old.receiver == nil {
 		old.close(ReasonDone, "the peer has been upgraded")
@@ -83,6 +87,7 @@ func (c *peerConn) exchangeHellos() (err error) {
 	if err != nil {
 		return err
 	}
+
 	stream := c.streams[Bulk] // data on the last stream makes QUIC announce all of them
 	own := peerHello{c.p.process, c.p.claim()}.encode()
 	if c.isDialed {
@@ -90,10 +95,12 @@ func (c *peerConn) exchangeHellos() (err error) {
 			return err
 		}
 	}
+
 	hello, err := readHello(stream)
 	if err != nil {
 		return err
 	}
+
 	c.process = hello.process
 	if err := c.admit(hello.claim); err != nil || c.isDialed {
 		return err
@@ -126,6 +133,7 @@ func (c *peerConn) agree() error {
 			return err
 		}
 	}
+
 	var b [1]byte
 	if _, err := io.ReadFull(stream, b[:]); err != nil {
 		return err
@@ -178,6 +186,7 @@ func (c *peerConn) rival() string {
 	if old == nil || c.leadsTo(old.process) || old.remoteAddr() == c.remoteAddr() {
 		return ""
 	}
+
 	if old.isDialed {
 		// Behind NAT, a restarted peer calls from another address than the one that was dialed.
 		// It is not its own rival, so give it time to reset the connection that admit has probed.
@@ -186,6 +195,7 @@ func (c *peerConn) rival() string {
 		case <-time.After(roundtrip.SilenceLimit(old.qc.ConnectionStats().MinRTT)):
 		}
 	}
+
 	if old.qc.Context().Err() != nil {
 		return ""
 	}

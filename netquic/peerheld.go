@@ -30,14 +30,17 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 	if class == Bulk || pr.p.incomingFrom(pr.name) == nil {
 		return false
 	}
+
 	pr.mu.Lock()
 	defer pr.mu.Unlock()
+
 	if pr.ctx.Err() != nil {
 		return false
 	}
 	if l := pr.current.Load(); l != nil { // the connection has just opened
 		return l.send(class, msg)
 	}
+
 	h := &pr.held
 	if len(h.messages) == 0 || time.Since(h.since) > maxHoldTime {
 		pr.p.counters.lost.Add(uint64(len(h.messages)))
@@ -46,6 +49,7 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 	if h.bytes > 0 && h.bytes+messageBytes+len(msg) > pr.p.o.RequestBytes {
 		return false
 	}
+
 	h.bytes += messageBytes + len(msg)
 	h.messages = append(h.messages, heldMessage{class, bytes.Clone(msg)})
 	return true

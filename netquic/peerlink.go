@@ -65,9 +65,11 @@ func (pr *peer) run() {
 	defer pr.p.s.wg.Done()
 	defer pr.p.ended(pr)
 	defer pr.dropHeld()
+
 	if pr.after != nil {
 		<-pr.after
 	}
+
 	var pause time.Duration
 	for backoff := minPeerBackoff; ; backoff = min(2*backoff, maxPeerBackoff) {
 		l, err := pr.connect(pause)
@@ -96,9 +98,11 @@ func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
 	case <-pr.woken:
 	case <-pr.ctx.Done():
 	}
+
 	if pr.ctx.Err() != nil || pr.p.s.isClosed() { // a stopping node must not appear to be back
 		return nil, ErrClosed
 	}
+
 	pr.p.counters.dials.Add(1)
 	failed := make(chan error, 1)
 	pr.p.s.wg.Go(func() {
@@ -106,6 +110,7 @@ func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
 			failed <- pr.dialError(err)
 		}
 	})
+
 	select {
 	case l := <-pr.links:
 		return l, nil
@@ -143,12 +148,14 @@ func (pr *peer) use(l *peerLink) error {
 	case <-pr.woken: // discard a wake-up that predates this connection
 	default:
 	}
+
 	pr.open(l)
 	pr.up.Store(l)
 	pr.p.h.PeerUp(pr.name)
 	if l.receiver != nil { // only now, so that every message can be answered
 		pr.p.s.wg.Go(l.receiver.run)
 	}
+
 	stop := context.AfterFunc(pr.ctx, func() {
 		why := context.Cause(pr.ctx).(*CloseError)
 		l.close(why.Reason, why.Detail)
@@ -189,12 +196,14 @@ func (pr *peer) dial() error {
 	if err != nil {
 		return err
 	}
+
 	c := &peerConn{p: pr.p, pr: pr, qc: qc, name: pr.name, isDialed: true}
 	if isTwoWay(qc) {
 		err = c.establish()
 	} else {
 		err = pr.establishOneWay(qc)
 	}
+
 	if err != nil {
 		c.abandon(err)
 	}
@@ -240,11 +249,13 @@ func (pr *peer) dialError(err error) error {
 func readWelcome(ctx context.Context, qc *quic.Conn) error {
 	ctx, cancel := context.WithTimeout(ctx, peerWelcomeTimeout)
 	defer cancel()
+
 	stream, err := qc.AcceptUniStream(ctx)
 	if err != nil {
 		return err
 	}
 	defer context.AfterFunc(ctx, func() { stream.SetReadDeadline(time.Now()) })()
+
 	r := newFrameReader(stream, dialerSide, messageBytes)
 	for {
 		if _, err := r.fill(); err != nil {
@@ -283,6 +294,7 @@ func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peer
 		l.streams[i].limit = pr.p.s.o.FrameTimeout
 		l.streams[i].stall = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
 	}
+
 	l.streams[Request].enableHolding(queueingDelay(qc))
 	if qc.ConnectionState().SupportsDatagrams.Remote {
 		l.gossip = make(chan []byte, gossipQueue)
@@ -354,6 +366,7 @@ func (l *peerLink) run() error {
 			}
 		})
 	}
+
 	wg.Go(l.sendGossip)
 	<-l.qc.Context().Done()
 	for _, w := range l.streams {
@@ -361,6 +374,7 @@ func (l *peerLink) run() error {
 		w.abortLocked()
 		w.mu.Unlock()
 	}
+
 	wg.Wait()
 	for _, w := range l.streams {
 		l.pr.p.counters.lost.Add(uint64(w.sends))

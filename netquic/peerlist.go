@@ -76,6 +76,7 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 	next := &peerList{slices.Sorted(maps.Keys(addrs)), make(map[string]*peer, len(addrs))}
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	for name, pr := range old {
 		addr, stays := addrs[name]
 		switch {
@@ -92,6 +93,7 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 			next.byName[name] = pr
 		}
 	}
+
 	var begun []*peer
 	for name, addr := range addrs {
 		if next.byName[name] == nil {
@@ -100,6 +102,7 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 			begun = append(begun, pr)
 		}
 	}
+
 	p.list.Store(next)
 	for _, pr := range begun {
 		p.s.wg.Add(1)

@@ -50,15 +50,18 @@ func (p *Peers) Metrics() PeerMetrics {
 		DatagramsOut: c.datagramsOut.Load(),
 		Closed:       c.closed.byName(),
 	}
+
 	for i := range classCount {
 		m.Sent[Class(i).String()] = c.sent[i].Load()
 		m.Dropped[Class(i).String()] = c.dropped[i].Load()
 	}
+
 	for _, pr := range p.list.Load().byName {
 		if pr.current.Load() != nil {
 			m.Connected++
 		}
 	}
+
 	p.mu.Lock()
 	m.Incoming = len(p.incoming)
 	p.mu.Unlock()
@@ -85,6 +88,7 @@ func (p *Peers) Status() []PeerStatus {
 		pr.mu.Lock()
 		st := PeerStatus{Name: name, Addr: pr.addr, Since: pr.since, Err: pr.err}
 		pr.mu.Unlock()
+
 		if l := pr.current.Load(); l != nil {
 			st.Connected = true
 			if c := l.receiver; c != nil && !c.isDialed {
@@ -97,5 +101,6 @@ func (p *Peers) Status() []PeerStatus {
 		}
 		all = append(all, st)
 	}
+
 	return all
 }

@@ -103,26 +103,31 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 	if s.o.Cluster == nil {
 		return nil, errors.New("cannot start peers: Options.Cluster is not set")
 	}
+
 	orDefault(&o.RequestBytes, s.sizes.queueBytes)
 	orDefault(&o.BulkBytes, s.sizes.queueBytes)
 	orDefault(&o.IdleTimeout, 5*time.Second)
 	if o.Classify == nil {
 		o.Classify = func([]byte) (MessageType, uint64) { return OneWayMessage, 0 }
 	}
+
 	p := &Peers{s: s, o: o, h: h, incoming: map[string]*peerConn{},
 		ending: map[string]<-chan struct{}{}}
 	rand.Read(p.process[:])
 	if err := p.check(o.Peers); err != nil {
 		return nil, err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.closed || s.draining.Load() {
 		return nil, ErrClosed
 	}
 	if s.peers.Load() != nil {
 		return nil, errors.New("cannot start peers: StartPeers was already called")
 	}
+
 	p.ctx, p.cancel = context.WithCancelCause(context.Background())
 	p.list.Store(&peerList{})
 	p.changeLocked(o.Peers)
@@ -161,10 +166,12 @@ func (p *Peers) noteResponses(from string, msgs [][]byte) {
 	if pr == nil {
 		return
 	}
+
 	l := pr.current.Load()
 	if l == nil {
 		return
 	}
+
 	w := l.streams[Request]
 	marker := w.marker()
 	for _, msg := range slices.Backward(msgs) { // the marker was the last request of its batch
@@ -234,6 +241,7 @@ func (p *Peers) removeConn(c *peerConn) {
 func (p *Peers) close(ctx context.Context) {
 	linger, cancel := context.WithTimeout(ctx, lingerTimeout)
 	defer cancel()
+
 	var links []*peerLink
 	for _, pr := range p.list.Load().byName {
 		if l := pr.current.Load(); l != nil {
@@ -241,15 +249,18 @@ func (p *Peers) close(ctx context.Context) {
 			links = append(links, l)
 		}
 	}
+
 	for _, l := range links {
 		select {
 		case <-l.qc.Context().Done():
 		case <-linger.Done():
 		}
 	}
+
 	p.s.mu.Lock() // after this, no connection is registered and no peer is started
 	p.cancel(&CloseError{Reason: ReasonShutdown})
 	p.s.mu.Unlock()
+
 	p.mu.Lock()
 	for _, c := range p.incoming {
 		c.close(ReasonShutdown, "")

@@ -108,6 +108,7 @@ func (v *verifier) verify(cs tls.ConnectionState) error {
 	if len(cs.PeerCertificates) == 0 {
 		return errors.New("the server presented no certificate")
 	}
+
 	got := pinOf(cs.PeerCertificates[0])
 	if v.pin != (Pin{}) {
 		if got != v.pin {
@@ -115,10 +116,12 @@ func (v *verifier) verify(cs tls.ConnectionState) error {
 		}
 		return nil
 	}
+
 	if v.authority != nil {
 		_, err := v.authority.verifyNode(cs)
 		return err
 	}
+
 	want, known, err := v.lookup()
 	switch {
 	case err != nil:
@@ -137,8 +140,10 @@ func (v *verifier) remember(cs tls.ConnectionState) error {
 	if v.pin != (Pin{}) || v.authority != nil {
 		return nil
 	}
+
 	knownServers.Lock()
 	defer knownServers.Unlock()
+
 	got := pinOf(cs.PeerCertificates[0])
 	want, known, err := v.lookup()
 	switch {
@@ -166,6 +171,7 @@ func rememberLocked(file, addr string, p Pin) error {
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("read known nodes file: %w", err)
 	}
+
 	var kept []byte
 	for line := range bytes.Lines(text) {
 		if fields := bytes.Fields(line); len(fields) > 0 && string(fields[0]) == addr {
@@ -173,9 +179,11 @@ func rememberLocked(file, addr string, p Pin) error {
 		}
 		kept = append(kept, line...)
 	}
+
 	if len(kept) > 0 && kept[len(kept)-1] != '\n' {
 		kept = append(kept, '\n')
 	}
+
 	kept = fmt.Appendf(kept, "%s %s\n", addr, p)
 	if bytes.Equal(kept, text) {
 		return nil
@@ -215,6 +223,7 @@ func findPin(text []byte, addr, file string) (Pin, bool, error) {
 		}
 		return pin, true, nil
 	}
+
 	if err := lines.Err(); err != nil {
 		return Pin{}, false, fmt.Errorf("read known nodes file %s: %w", file, err)
 	}

@@ -41,6 +41,7 @@ func (r *frameReader) fill() (int, error) {
 		r.w = copy(r.buf, r.buf[r.r:r.w])
 		r.r = 0
 	}
+
 	switch {
 	case r.isBufferSpent():
 		r.buf = make([]byte, r.busyBytes)
@@ -49,6 +50,7 @@ func (r *frameReader) fill() (int, error) {
 	case r.w == len(r.buf):
 		r.resize(min(2*len(r.buf), max(r.need, r.busyBytes)))
 	}
+
 	n, err := r.src.Read(r.buf[r.w:])
 	r.w += n
 	skipped := min(r.skip, n)

@@ -42,12 +42,14 @@ func (r *sendQuota) acquire(ctx context.Context, deadline time.Time, n int) (
 	if ok {
 		return taken, nil
 	}
+
 	until := ctx
 	if own, has := ctx.Deadline(); !deadline.IsZero() && (!has || deadline.Before(own)) {
 		var cancel context.CancelFunc
 		until, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
+
 	if r.free.Acquire(until, taken) == nil {
 		return taken, nil
 	}

@@ -84,11 +84,13 @@ func Listen(addr string, o Options) (*Server, error) {
 	if o.RequireClientCert && o.Cluster == nil {
 		return nil, errors.New("cannot listen: Options.RequireClientCert needs Options.Cluster")
 	}
+
 	o = o.withDefaults(30 * time.Second)
 	socket, err := o.listenSocket(addr)
 	if err != nil {
 		return nil, fmt.Errorf("listen %s: %w", addr, err)
 	}
+
 	s := &Server{
 		o:       o,
 		sizes:   sizesFor(o.Memory.Limit()),
@@ -98,6 +100,7 @@ func Listen(addr string, o Options) (*Server, error) {
 		stopped: make(chan struct{}),
 		conns:   make(map[*serverConn]struct{}),
 	}
+
 	s.workers.jobs = make(chan *job)
 	s.transport = &quic.Transport{
 		Conn:               socket,
@@ -109,11 +112,13 @@ func Listen(addr string, o Options) (*Server, error) {
 		},
 		ConnContext: s.admit,
 	}
+
 	conf := o.quicConfig()
 	s.limitWindows(conf)
 	conf.MaxIncomingStreams = maxStreams
 	conf.RequireStreamCreditRelease = true // never released, so maxStreams is a lifetime limit
 	conf.EnableDatagrams = o.Cluster != nil
+
 	s.listener, err = s.transport.Listen(s.tlsConfig(), conf)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("listen %s: %w", addr, err), socket.Close())
@@ -221,6 +226,7 @@ func (s *Server) accept() error {
 			go s.Shutdown(context.Background())
 			return fmt.Errorf("accept connection: %w", err)
 		}
+
 		isPeer := isTwoWay(qc) || qc.ConnectionState().TLS.NegotiatedProtocol == PeerProtocol
 		a := admissionOf(qc)
 		a.accepted()
@@ -229,6 +235,7 @@ func (s *Server) accept() error {
 			s.wg.Go(func() { s.peers.Load().accept(qc) })
 			continue
 		}
+
 		c := newServerConn(s, qc)
 		s.mu.Lock()
 		if s.draining.Load() { // checked under mu, so that drain sees every registered connection
@@ -237,6 +244,7 @@ func (s *Server) accept() error {
 			s.counters.closed[ReasonUnstarted].Add(1)
 			continue
 		}
+
 		s.conns[c] = struct{}{}
 		s.wg.Add(1)
 		s.mu.Unlock()
@@ -312,14 +320,17 @@ func (s *Server) drain(ctx context.Context) error {
 			return ctx.Err()
 		}
 	}
+
 	conns := s.connections()
 	for _, c := range conns {
 		if !c.endStreams() {
 			c.close(ReasonUnstarted, "")
 		}
 	}
+
 	linger, cancel := context.WithTimeout(ctx, lingerTimeout)
 	defer cancel()
+
 	for _, c := range conns {
 		select {
 		case <-c.ctx.Done():

@@ -105,6 +105,7 @@ func (s *Server) tlsConfig() *tls.Config {
 		}
 		return err
 	})
+
 	conf := s.o.Identity.baseConfig(Protocol)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		switch {
@@ -123,8 +124,10 @@ func (s *Server) tlsConfig() *tls.Config {
 			s.evictIdle()
 			return nil, errors.New("too many connections") // the remainder is reserved for peers
 		}
+
 		return s.clientConfig(hello), nil // crypto/tls fails the handshake if the protocol is wrong
 	}
+
 	return conf
 }
 

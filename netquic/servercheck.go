@@ -37,6 +37,7 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, 
 	timer := time.NewTimer(time.Until(deadline))
 	silences := s.detector.silences.Load()
 	defer timer.Stop()
+
 	select {
 	case s.verifying <- struct{}{}:
 		defer func() { <-s.verifying }()
@@ -45,13 +46,16 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, 
 	case <-timer.C:
 		return false, ErrTimeout
 	}
+
 	if s.verified.Load() {
 		return false, nil
 	}
+
 	// The calls that have waited for an unanswered check do not each wait for another one.
 	if p == untilSilent && s.detector.silences.Load() != silences {
 		return false, errSilent
 	}
+
 	final, err := check(func(req []byte) (resp []byte, err error) {
 		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil, p)
 		if e, ok := err.(*CallError); ok {

@@ -66,27 +66,33 @@ func (c *serverConn) run() {
 		c.reports.Reset(reportInterval)
 		defer c.reports.Stop()
 	}
+
 	for n := 0; ; n++ {
 		stream, err := c.qc.AcceptStream(context.Background())
 		if err != nil {
 			break
 		}
+
 		if n > 0 {
 			c.s.account.Charge(streamBytes)
 			defer c.s.account.Release(streamBytes)
 		}
+
 		l := newServerStream(c, stream)
 		c.mu.Lock()
 		c.streams = append(c.streams, l)
 		ended := c.ended
 		c.mu.Unlock()
+
 		if ended {
 			l.out.close()
 		}
+
 		c.s.wg.Add(2)
 		go l.read()
 		go l.write()
 	}
+
 	<-c.ctx.Done()
 	c.gate.end()
 	c.account.Close()
@@ -121,6 +127,7 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	if !c.memory.TryAdd(callBytes + weight) {
 		return false
 	}
+
 	calls := c.calls.Add(1)
 	held := c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
@@ -130,6 +137,7 @@ func (c *serverConn) admit(bytes, weight int) bool {
 		c.s.counters.inFlight.Add(1)
 		return true
 	}
+
 	c.calls.Add(-1)
 	c.bytes.Add(-int64(bytes))
 	c.memory.Remove(callBytes + weight)
@@ -208,6 +216,7 @@ func (l *serverStream) read() {
 		}
 	}()
 	defer l.large.release()
+
 	for {
 		wasSkipping := l.in.skip > 0
 		var n int
@@ -217,10 +226,12 @@ func (l *serverStream) read() {
 		} else {
 			n, err = l.in.fill()
 		}
+
 		if err != nil {
 			l.ended(err)
 			return
 		}
+
 		l.c.s.counters.bytesIn.Add(uint64(n))
 		now := time.Now()
 		l.c.lastActive.Store(now.UnixNano())
@@ -234,6 +245,7 @@ func (l *serverStream) read() {
 			l.out.abort()
 			return
 		}
+
 		if l.in.skip > 0 {
 			l.paceDiscard(n)
 		} else if wasSkipping {
@@ -265,6 +277,7 @@ func (l *serverStream) batch(now time.Time) error {
 	s := l.c.s
 	s.enter()
 	defer s.leave()
+
 	draining := s.draining.Load()
 	var calls, inline uint64
 	for frames := 1; ; frames++ {
@@ -277,18 +290,22 @@ func (l *serverStream) batch(now time.Time) error {
 		if !ok {
 			break
 		}
+
 		l.slow.stop()
 		if err := l.login(f); err != nil {
 			return err
 		}
+
 		l.count++
 		began, isTimely := l.arrive(f, now)
 		switch {
 		case draining:
 			s.counters.drained.Add(1)
 			l.responses = appendStatus(l.responses, f.id, statusDraining)
+
 		case !isTimely:
 			l.expire(f)
+
 		default:
 			calls++
 			switch {
@@ -308,10 +325,12 @@ func (l *serverStream) batch(now time.Time) error {
 				l.count--
 			}
 		}
+
 		l.large.release()
 		if len(l.responses) >= l.in.busyBytes {
 			l.flush()
 		}
+
 		// The rest of the batch may be slow. Read the clock only at every 16th frame.
 		if frames%16 == 0 && len(l.deferred.ids)+len(l.starting.reqs) > 0 &&
 			time.Since(now) > maxBatchDelay {
@@ -319,6 +338,7 @@ func (l *serverStream) batch(now time.Time) error {
 			l.settle()
 		}
 	}
+
 	l.flush()
 	l.start()
 	l.settle()
@@ -369,6 +389,7 @@ func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 	if d == nil {
 		return false
 	}
+
 	w := &l.deferred
 	start := len(w.responses)
 	head := openResponse(w.responses, f.id, statusOK)
@@ -377,6 +398,7 @@ func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 		w.responses = head[:start]
 		return false
 	}
+
 	w.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
 	w.ids = append(w.ids, f.id)
 	w.tags = append(w.tags, tag)

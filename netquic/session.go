@@ -48,6 +48,7 @@ func newSession(c *Client, qc *quic.Conn, token string) (*session, error) {
 		l.slots.Store(new([]*call))
 		s.streams = append(s.streams, l)
 	}
+
 	for _, l := range s.streams {
 		c.wg.Add(2)
 		go l.read()
@@ -139,17 +140,21 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	if err != nil {
 		return nil, err
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.state != writerOpen || l.s.retired.Load() { // it may have retired while this call waited
 		quota.free.Release(taken)
 		return nil, errDraining
 	}
+
 	k := l.slotLocked()
 	if k == nil {
 		quota.free.Release(taken)
 		return nil, ErrOverloaded
 	}
+
 	quota.queued += taken
 	k.id += maxSlots // the next use of this slot
 	k.dst = dst
@@ -163,6 +168,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 	l.s.waiting.Add(1)
 	k.bytes = bytes
 	k.margin = 0
+
 	var millis uint32
 	if l.s.clock.isKnown.Load() && !deadline.IsZero() {
 		transit := time.Duration(l.transit.Load())
@@ -175,6 +181,7 @@ func (l *clientStream) begin(ctx context.Context, deadline time.Time, minMargin 
 		millis = millisLeft(deadline)
 		w.out = appendRequest(w.out, k.id, millis, req)
 	}
+
 	l.pendingBytes += int64(bytes)
 	w.queuedLocked(requestType(millis), k.id)
 	return k, nil
@@ -196,11 +203,13 @@ func (l *clientStream) slotLocked() *call {
 		l.free = l.free[:n-1]
 		return k
 	}
+
 	old := *l.slots.Load()
 	n := len(old)
 	if n == maxSlots {
 		return nil
 	}
+
 	k := &call{id: uint64(n), done: make(chan struct{}, 1)}
 	if n < cap(old) {
 		grown := append(old, k) // readers of the old header do not look beyond its length
@@ -237,6 +246,7 @@ func (l *clientStream) call(ctx context.Context, deadline time.Time, timed bool,
 	if err := l.s.window.await(ctx, deadline, &l.s.waiting); err != nil {
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
+
 	for minMargin := time.Duration(0); ; {
 		resp, retry, err = l.attempt(ctx, deadline, timed, minMargin, req, dst, p)
 		late, isLate := err.(lateError)
@@ -273,9 +283,11 @@ func (l *clientStream) attempt(ctx context.Context, deadline time.Time, timed bo
 		return dst, false, &CallError{Addr: l.s.c.addr, Err: err}
 	}
 	defer l.end(k)
+
 	if p != untilDeadline {
 		l.s.watch()
 	}
+
 	if isIdle {
 		defer l.s.setAside()()
 	} else if inFlight := l.s.waiting.Load(); window.isSampled(k.id, inFlight) {
@@ -284,15 +296,18 @@ func (l *clientStream) attempt(ctx context.Context, deadline time.Time, timed bo
 			window.observe(callSample{inFlight, began, time.Since(began), deadline.Sub(began)})
 		}()
 	}
+
 	if err := k.wait(ctx, deadline, timed); err != nil {
 		return dst, false, &CallError{Addr: l.s.c.addr, InDoubt: !l.withdraw(k), Err: err}
 	}
+
 	if k.err != nil {
 		if k.retry {
 			return dst, true, k.err
 		}
 		return dst, false, &CallError{Addr: l.s.c.addr, InDoubt: k.inDoubt, Err: k.err}
 	}
+
 	switch k.status {
 	case statusOK:
 		return k.dst, false, nil
@@ -360,6 +375,7 @@ func (l *clientStream) read() {
 			}
 			isAnswered = isAnswered || f.id == marker
 		}
+
 		if isAnswered {
 			l.out.answered(marker)
 		}

@@ -175,6 +175,7 @@ func (s *settler) take(group *deferred) bool {
 	group.reset()
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.awaitLocked(1)
 	if s.skips > 0 {
 		s.skips--

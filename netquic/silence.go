@@ -104,8 +104,10 @@ func (s *session) watch() {
 	if d.isArmed.Load() || d.isArmed.Swap(true) {
 		return
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	stats := s.qc.ConnectionStats()
 	d.packets = stats.PacketsReceived
 	d.quiet = 0
@@ -122,6 +124,7 @@ func (s *session) checkSilence() {
 	d := &s.detector
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	stats := s.qc.ConnectionStats()
 	d.quiet++
 	if stats.PacketsReceived != d.packets {
@@ -130,10 +133,12 @@ func (s *session) checkSilence() {
 		d.wasSuspect = d.suspect > 0
 		d.noteRoundTrip(stats.LatestRTT, stats.SmoothedRTT)
 	}
+
 	checks := 1 // that pass until the next call of this method
 	if d.quiet == 0 && d.suspect > 1+idleChecks && s.waiting.Load() == 0 {
 		checks += idleChecks
 	}
+
 	d.suspect = max(d.suspect-checks, 0)
 	d.wasSuspect = d.wasSuspect && d.suspect > 0
 	// Calls that began while the server was silent end after a further period.
@@ -147,6 +152,7 @@ func (s *session) checkSilence() {
 		}
 		d.hasGivenUp = d.hasGivenUp || d.quiet >= limit+redialChecks
 	}
+
 	if d.hasGivenUp {
 		d.suspect = suspectChecks // keeps the checks running
 		s.retired.Store(true)
@@ -154,9 +160,11 @@ func (s *session) checkSilence() {
 			s.close(ReasonDone, "", errSilent)
 		}
 	}
+
 	if s.ended() {
 		d.suspect = 0
 	}
+
 	d.isSuspect.Store(d.suspect > 0)
 	if d.suspect == 0 {
 		// A call that begins now either finds the detector disarmed, or is seen below.
@@ -165,6 +173,7 @@ func (s *session) checkSilence() {
 			return
 		}
 	}
+
 	// One ping in each period is enough, because QUIC retransmits it.
 	if d.quiet%limit == 1+int(minRTT/roundtrip.CheckInterval) {
 		// Every release responds to a request with a zero timeout, and does not execute it.

@@ -38,11 +38,13 @@ func (l *serverStream) tryStart(f frame, began time.Time) bool {
 	if s == nil || !s.Starts(f.body) {
 		return false
 	}
+
 	j := newJob(l, f)
 	if !l.c.gate.tryEnter(j) {
 		j.recycle()
 		return false
 	}
+
 	l.c.s.wg.Add(1)
 	w := &l.starting
 	w.reqs = append(w.reqs, f.body)

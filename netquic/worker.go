@@ -161,6 +161,7 @@ func (j *job) callHandler() []byte {
 		s.counters.expired.Add(1)
 		return appendStatus(head[:0], j.id, statusExpired)
 	}
+
 	resp, err := j.stream.c.handler.Call(j.ctx, j.req, head)
 	j.handled = err == nil
 	if err == nil {
@@ -169,10 +170,12 @@ func (j *job) callHandler() []byte {
 	if j.stream.c.isTimed && j.ctx.Err() == context.DeadlineExceeded {
 		return appendStatus(head[:0], j.id, statusTimedOut)
 	}
+
 	var remote *RemoteError
 	if !errors.As(err, &remote) {
 		remote = &RemoteError{Message: err.Error()}
 	}
+
 	message := remote.Message
 	if room := s.o.MaxFrameBytes - responseBytes - errorBytes; len(message) > room {
 		message = message[:room]

@@ -155,6 +155,7 @@ func (w *groupWriter) gatherLocked() {
 		w.noYield--
 		return
 	}
+
 	for range gatherYields {
 		if w.sends <= 1 && !w.expectMoreLocked() {
 			return
@@ -186,15 +187,18 @@ func (w *groupWriter) write(b []byte) error {
 		if w.stall != nil {
 			w.stall.Reset(w.limit)
 		}
+
 		await := w.account.AwaitClient()
 		_, err := w.dst.Write(b[:n])
 		await.Resume()
 		if err != nil {
 			return err
 		}
+
 		if w.stall != nil {
 			w.stall.Stop()
 		}
+
 		b = b[n:]
 		isLast := len(b) == 0 && await != budget.Await{}
 		written += n
@@ -202,6 +206,7 @@ func (w *groupWriter) write(b []byte) error {
 			w.account.NoteProgress()
 		}
 	}
+
 	return nil
 }
 
@@ -298,21 +303,25 @@ func (w *groupWriter) sendSwap(b []byte, n int) []byte {
 	taken, _ := w.small.acquire(context.Background(), time.Time{}, len(b))
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.state != writerOpen {
 		w.small.free.Release(taken)
 		return b[:0]
 	}
+
 	w.small.queued += taken
 	w.sends += n
 	fits := w.memory.TryAdd(len(b))
 	if !fits {
 		w.memory.Add(len(b))
 	}
+
 	if len(w.out) == 0 {
 		w.out, b = b, w.out
 	} else {
 		w.out = append(w.out, b...)
 	}
+
 	w.work.Signal()
 	for batch := w.taken; !fits && w.written <= batch && w.state != writerDead; {
 		w.wrote.Wait()

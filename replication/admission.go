@@ -105,6 +105,7 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 			return rejectReplaced
 		}
 	}
+
 	// A copy of all files has the disk number of the original. The process that is connected
 	// already keeps the name, unless the caller is at the member's recorded address.
 	if c.hasRival && c.addr != m.Addr {

@@ -60,6 +60,7 @@ const exclusionPause = 2 * time.Second
 func (c *Cluster) updateRejection() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	was, is := c.outside.Load(), c.core.Env.IsRejected()
 	x := &c.exclusion
 	switch {
@@ -72,6 +73,7 @@ func (c *Cluster) updateRejection() {
 	case !is && was != nil && x.isLogged:
 		c.options.Logger.Info("serving client requests again: the other members accept this node")
 	}
+
 	switch {
 	case is && (was == nil || len(was.by) != c.core.Env.Standings[env.Rejecting]):
 		c.outside.Store(&rejectedError{c.core.Env.RejectedBy()})

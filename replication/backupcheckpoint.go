@@ -74,12 +74,14 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 func (n checkpointNode) Peers() checkpoint.Peers {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
+
 	e := n.c.core.Env
 	p := checkpoint.Peers{Supporting: []ring.NodeID{e.Self},
 		IsLevelFixed: e.Topology == nil || e.IsRestored()}
 	for _, v := range e.Known.Voters {
 		p.Voters = append(p.Voters, v.Node)
 	}
+
 	for _, m := range e.Place.Members {
 		switch l := e.Links[m.ID]; {
 		case l == nil || !l.Up || m.ID == e.Self || m.State == ring.Lost:

@@ -70,5 +70,6 @@ func backgroundClass(w *Work) (class background.Class, isBackground bool) {
 	case env.ForCollect:
 		return background.Reclaim, true
 	}
+
 	return 0, false
 }

@@ -53,9 +53,11 @@ func (t *callTable) add(dst []uint64, calls []pendingCall) ([]uint64, bool) {
 	s := &t.stripes[number]
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.isClosed {
 		return dst, false
 	}
+
 	for i := range calls {
 		if len(s.free) == 0 {
 			at := uint32(len(s.slots))
@@ -68,6 +70,7 @@ func (t *callTable) add(dst []uint64, calls []pendingCall) ([]uint64, bool) {
 		slot.pendingCall = calls[i]
 		dst = append(dst, slot.token)
 	}
+
 	return dst, true
 }
 

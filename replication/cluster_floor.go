@@ -23,14 +23,17 @@ func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	if err := errors.Join(ctx.Err(), c.closed()); err != nil {
 		return floor.Count{}, err
 	}
+
 	response := make(chan []byte, 1)
 	c.Start([][]byte{r.Request(cas.CommitKey(part)).Encode()},
 		[]time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){func(b []byte) { response <- b }})
+
 	body, err := wire.DecodeAnswer(<-response)
 	if err == nil {
 		return floor.DecodeCount(body)
 	}
+
 	if !c.core.Env.HasLevel(ring.LRUCaches) && !errors.Is(err, wire.ErrInDoubt) {
 		err = fmt.Errorf("%w below feature level %d", floor.ErrUnsupported, ring.LRUCaches)
 	}
@@ -104,6 +107,7 @@ func (c *Cluster) FlushKeys(ctx context.Context, prefix, except []byte) error {
 			}
 		})
 	}
+
 	workers.Wait()
 	var worst error
 	for _, err := range failures {

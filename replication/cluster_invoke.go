@@ -92,12 +92,14 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	if err := c.closed(); err != nil {
 		return nil, err
 	}
+
 	// Handlers send requests to their own node. They could make no progress if the invocations that
 	// wait for them took all of its requests in flight.
 	defer c.invocations.callers.Add(-1)
 	if c.invocations.callers.Add(1) > int64(c.core.Env.Config.MaxPending+1)/2 {
 		return nil, wire.ErrOverloaded
 	}
+
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
 	body, err := wire.DecodeAnswer(c.ask(ctx, op.AppendTo(nil)))
 	_, isMalformed := errors.AsType[*wire.MessageError](err)
@@ -141,6 +143,7 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 		c.invoked(s, token, []byte{byte(wire.StatusOK), invokeNoHandler})
 		return
 	}
+
 	release := func() { v.count.Add(-1); v.bytes.Add(-size) }
 	if count, bytes := v.count.Add(1), v.bytes.Add(size); count > maxInvocations ||
 		bytes > maxInvocationBytes {
@@ -148,6 +151,7 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 		c.invoked(s, token, wire.AppendError(nil, wire.ErrOverloaded, false))
 		return
 	}
+
 	deadline := c.born.Add(e.Deadline)
 	go func() {
 		ctx, tracked := withAttempt(v.ctx, op.Key, op.Attempt)

@@ -44,8 +44,10 @@ func (c *Cluster) follow() {
 	case c.isReplaced():
 		c.end(ErrReplaced)
 	}
+
 	c.followed.mu.Lock()
 	defer c.followed.mu.Unlock()
+
 	present := c.Members()
 	gone := notAmong(c.followed.members, present)
 	if len(gone) > 0 {

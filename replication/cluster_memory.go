@@ -110,22 +110,26 @@ func (c *Cluster) doWithinBudget(w *Work) {
 		c.complete(w, c.replica.Do(w))
 		return
 	}
+
 	sync, size := replica.DoSmall(c.replica, w)
 	if size == 0 {
 		c.complete(w, sync)
 		return
 	}
+
 	if w.For == env.ForPut && len(w.Others) > 0 && int64(size) > m.memory.Limit()/2 {
 		c.refuse(w, fmt.Errorf("%w: the batch replaces %d MiB of values, but at most %d MiB are "+
 			"available for one; write fewer keys at once, or raise --memory", wire.ErrTxnTooLarge,
 			size>>20, m.memory.Limit()/2>>20))
 		return
 	}
+
 	share := m.large
 	weight := m.weigh(size)
 	if w.For == env.ForScan {
 		share = m.scans
 	}
+
 	run := func() {
 		defer share.Release(weight)
 		if replica.IsPastDeadline(w, time.Since(c.born)) {
@@ -134,10 +138,12 @@ func (c *Cluster) doWithinBudget(w *Work) {
 		}
 		c.complete(w, c.replica.Do(w))
 	}
+
 	if share.TryAcquire(weight) {
 		run()
 		return
 	}
+
 	go func() {
 		ctx, cancel := context.WithTimeout(c.invocations.ctx, budget.MaxWait)
 		defer cancel()

@@ -26,12 +26,14 @@ func (c *Cluster) runInParallel(s *stepping, n int) {
 		parts[i] = c.newStepping()
 		batches[i] = &parts[i].Batch
 	}
+
 	s.Divide(batches)
 	c.busy.Add(int32(n - 1))
 	var wg sync.WaitGroup
 	for _, part := range parts[1:] {
 		wg.Go(func() { c.runWithoutSending(part) })
 	}
+
 	c.runWithoutSending(parts[0])
 	wg.Wait()
 	c.busy.Add(int32(1 - n))
@@ -39,6 +41,7 @@ func (c *Cluster) runInParallel(s *stepping, n int) {
 	for _, part := range parts {
 		c.respondAndSend(part)
 	}
+
 	for _, part := range parts {
 		part.Out.Reset()
 		s.Out.Confirms = append(s.Out.Confirms, part.Out.Confirms...)

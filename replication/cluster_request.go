@@ -22,23 +22,28 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.closed() != nil {
 		return dst, false
 	}
+
 	op, err := wire.DecodeOp(req)
 	if err != nil || op.Level != ring.One || op.Synced || op.Check() != nil {
 		return dst, false
 	}
+
 	part := ring.PartitionOf(op.Key)
 	place := c.placement()
 	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
 		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
 		return dst, false
 	}
+
 	start := time.Now()
 	buf := readBuffers.Get().(*[readBufferBytes]byte)
 	defer readBuffers.Put(buf)
+
 	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // Call may read from disk, or use another replica
 	}
+
 	c.node.ops[wire.KindRead].Record(time.Since(start), true)
 	resp := wire.AppendReadAnswer(dst, &op, &o, c.expiryTime(start), c.id,
 		[]ring.NodeID{c.options.Self})
@@ -51,6 +56,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) == 0 {
 		return c.node.Call(ctx, req, dst)
 	}
+
 	kind := wire.Kind(req[0])
 	switch kind {
 	case wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply:
@@ -68,6 +74,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	default:
 		return c.node.Call(ctx, req, dst)
 	}
+
 	if err := c.closedFor(ctx, kind); err != nil {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false), nil
@@ -81,6 +88,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if kind == wire.KindTransact {
 		return append(dst, c.transact(ctx, req)...), nil
 	}
+
 	began := time.Now()
 	resp := c.ask(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
@@ -135,10 +143,12 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			s.calls[i].read = reads[i]
 		}
 	}
+
 	var isOpen bool
 	s.tokens, isOpen = c.calls.add(s.tokens[:0], s.calls)
 	clear(s.calls)
 	s.calls = s.calls[:0]
+
 	for i, req := range reqs {
 		switch left := deadlines[i].Sub(now); {
 		case !isOpen:
@@ -164,6 +174,7 @@ func (c *Cluster) plain(ctx context.Context, req, dst []byte) []byte {
 		c.node.malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
+
 	op := &wire.Op{Kind: wire.KindRead, Key: r.Key}
 	switch r.Kind {
 	case wire.KindPut, wire.KindDelete:
@@ -172,6 +183,7 @@ func (c *Cluster) plain(ctx context.Context, req, dst []byte) []byte {
 	case wire.KindApply:
 		op = r.Batch()
 	}
+
 	answer, _ := c.Call(ctx, op.AppendTo(nil), nil)
 	body, err := wire.DecodeAnswer(answer)
 	if err != nil {
@@ -180,6 +192,7 @@ func (c *Cluster) plain(ctx context.Context, req, dst []byte) []byte {
 	if r.Kind != wire.KindGet {
 		return append(dst, byte(wire.StatusOK))
 	}
+
 	a, err := wire.DecodeOpAnswer(body, true)
 	if err != nil {
 		return wire.AppendError(dst, err, false)

@@ -65,14 +65,17 @@ func (c *Cluster) drive(s *stepping) {
 		}
 		c.runInParallel(s, n)
 	}
+
 	for s.Pending() != 0 {
 		c.round(s, allShards)
 	}
+
 	if len(s.Out.Confirms) > 0 {
 		s.SendConfirms(c.instant())
 		c.respondAndSend(s)
 		s.Out.Reset()
 	}
+
 	c.busy.Add(-1)
 	// Sync last: the core has seen all writes, and the peers work on theirs in parallel.
 	c.syncAll(s.unsynced)
@@ -128,6 +131,7 @@ func (c *Cluster) respondAndSend(s *stepping) {
 			e.Answer = nil // so that answer drops the last reference
 		}
 	}
+
 	c.answer(s.answered)
 	clear(s.answered)
 	s.answered = s.answered[:0]
@@ -148,6 +152,7 @@ func (c *Cluster) answer(all []answeredCall) {
 	if len(all) == 0 {
 		return
 	}
+
 	now := time.Now()
 	for i := range all {
 		a := &all[i]
@@ -182,6 +187,7 @@ func (c *Cluster) execute(s *stepping, effects []Effect) {
 			}
 		}
 	}
+
 	if len(s.uncached) > 0 {
 		c.enqueueUncached(s.uncached)
 		clear(s.uncached)
@@ -199,10 +205,12 @@ func (c *Cluster) enqueue(w *Work) {
 		c.refuse(w, budget.ErrExhausted)
 		return
 	}
+
 	queue := c.work
 	if w.IsBulk() {
 		queue = c.bulk
 	}
+
 	select {
 	case queue <- w:
 	default:

@@ -71,6 +71,7 @@ func (s *syncer) loop(ctx context.Context) {
 		case <-ctx.Done():
 			return
 		}
+
 		group = s.take(group)
 		err := s.c.replica.Store().Sync(s.durability)
 		events = events[:0]
@@ -83,6 +84,7 @@ func (s *syncer) loop(ctx context.Context) {
 				events = append(events, event)
 			}
 		}
+
 		s.c.step(events...)
 		clear(events) // otherwise the Work stays in memory until a later group overwrites it
 		clear(group)

@@ -107,16 +107,19 @@ func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 	if results == nil {
 		return c.ask(ctx, req)
 	}
+
 	op, err := wire.DecodeOp(req)
 	if err != nil || !op.Changes() {
 		return c.ask(ctx, req)
 	}
+
 	if a, ok := results.commitAttempt(op.Key); ok {
 		_, response, _ := attempt.Unwrap(c.ask(ctx, a.AppendTo(slices.Clip(req))))
 		if len(response) > 0 && !isAttemptRejected(response) {
 			return response
 		}
 	}
+
 	for r := results; r != nil; r = r.next {
 		r.isVoid.Store(true)
 	}

@@ -41,6 +41,7 @@ func (c *Cluster) enqueueUncached(all []*Work) {
 				c.refuse(w, budget.ErrExhausted)
 			}
 		}
+
 		select {
 		case c.uncached <- batch:
 		default:
@@ -75,6 +76,7 @@ func (c *Cluster) doUncached(batch []*Work) {
 			timely = append(timely, w)
 		}
 	}
+
 	replica.Prefetch(c.node.db, timely)
 	s := c.newStepping()
 	for _, w := range timely {

@@ -24,6 +24,7 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
+
 	start := time.Now()
 	dst = append(dst, byte(wire.StatusOK))
 	if digest, ok := c.digestOf(ctx, epoch, keys, c.expiryTime(start)); ok {
@@ -43,8 +44,10 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 	if c.replica.IsCatchingUp() {
 		return digest, false
 	}
+
 	buf := readBuffers.Get().(*[readBufferBytes]byte)
 	defer readBuffers.Put(buf)
+
 	for _, key := range keys {
 		part := ring.PartitionOf(key)
 		policy := c.replica.Policy(key)
@@ -54,6 +57,7 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 			(policy != version.KeepSiblings && policy != version.LastWriterWins) {
 			return digest, false
 		}
+
 		o, _, done, err := c.replica.TryReadInto(buf[:0], part, key)
 		if !done {
 			o, err = c.readForDigest(ctx, part, key)
@@ -66,6 +70,7 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		}
 		digest.Add(o.Siblings[0].Value)
 	}
+
 	return digest, true
 }
 
@@ -76,11 +81,13 @@ func (c *Cluster) readForDigest(ctx context.Context, part ring.Partition,
 	if err := ctx.Err(); err != nil {
 		return version.Object{}, err
 	}
+
 	o, err := replica.ReadSmall(c.replica, part, key)
 	large, isLarge := errors.AsType[*lsm.LimitError](err)
 	if !isLarge {
 		return o, err
 	}
+
 	m := &c.workMemory
 	weight := m.weigh(large.Bytes)
 	if err := m.large.Acquire(ctx, weight); err != nil {

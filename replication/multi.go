@@ -117,6 +117,7 @@ func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte, room *respons
 			}
 			continue
 		}
+
 		started = append(started, req)
 		deadlines = append(deadlines, deadline)
 		answers = append(answers, func(resp []byte) {
@@ -126,6 +127,7 @@ func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte, room *respons
 			pending.Done()
 		})
 	}
+
 	if len(started) > 0 {
 		pending.Add(len(started))
 		c.Start(started, deadlines, answers)
@@ -167,27 +169,32 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *respons
 			otherIndexes = append(otherIndexes, i)
 			continue
 		}
+
 		requested := op.Durability
 		op.Durability = lsm.NoSync
 		if err = n.admitOp(&op); err != nil {
 			resps[i] = wire.AppendOpError(nil, err, false)
 			continue
 		}
+
 		resps[i], err = n.runOp(ctx, &op, nil)
 		if err != nil || requested == lsm.NoSync {
 			n.countOp(wire.KindWrite, start, err)
 			continue
 		}
+
 		unsynced = append(unsynced, i)
 		if requested == lsm.Sync || strictest == lsm.NoSync {
 			strictest = requested
 		}
 	}
+
 	otherResps := make([][]byte, len(others))
 	n.serveOps(ctx, others, otherResps, nil)
 	for j, i := range otherIndexes {
 		resps[i] = otherResps[j]
 	}
+
 	err := standalone.Sync(n.db, strictest)
 	for _, i := range unsynced {
 		n.countOp(wire.KindWrite, start, err)

@@ -112,6 +112,7 @@ func newNode(db *lsm.DB, o NodeOptions) *Node {
 	if o.Guard == nil {
 		o.Guard = access.NewGuard(nil)
 	}
+
 	n := &Node{db: db, options: o, started: time.Now(), conversionWake: make(chan struct{}, 1),
 		pageSlots: newPageSlots(o.Memory)}
 	n.drained, n.endWaits = context.WithCancel(context.Background())
@@ -141,6 +142,7 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if len(req) > 0 && wire.Kind(req[0]) == wire.KindUsers {
 		return n.serveUsers(ctx, req, dst), nil
 	}
+
 	if len(req) > 0 && n.cluster == nil {
 		switch wire.Kind(req[0]) {
 		case wire.KindMembers, wire.KindExplain:
@@ -159,6 +161,7 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 			return wire.AppendError(dst, err, false), nil
 		}
 	}
+
 	return n.serveRequest(ctx, req, dst), nil
 }
 
@@ -189,6 +192,7 @@ func (n *Node) serveRequest(ctx context.Context, msg, dst []byte) []byte {
 		n.refused.Add(1)
 		return wire.AppendError(dst, wire.ErrDraining, false)
 	}
+
 	start := time.Now()
 	out, err := n.execute(ctx, &r, dst)
 	n.ops[r.Kind].Record(time.Since(start), err == nil || errors.Is(err, lsm.ErrNotFound))
@@ -207,6 +211,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		n.watch.Note(r.Key, len(out)-len(dst))
 		return n.keep(budget.LeaseOf(ctx), r.Kind, dst, out, replica.MaxInlineBytes), err
 	}
+
 	dst = append(dst, byte(wire.StatusOK))
 	switch r.Kind {
 	case wire.KindPut, wire.KindDelete, wire.KindApply:
@@ -248,6 +253,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		text, err := json.Marshal(report)
 		return append(dst, text...), err
 	}
+
 	return dst, nil
 }
 
@@ -273,15 +279,18 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 	if r.Entries > 0 {
 		entries = min(entries, r.Entries)
 	}
+
 	room := wire.MaxPageBytes
 	if r.Bytes > 0 && r.Bytes < wire.MaxPageBytes {
 		room = int(r.Bytes)
 	}
+
 	isReverse := op != nil && op.Reverse
 	newIter := n.store.Iter
 	if isReverse {
 		newIter = n.store.ReverseIter
 	}
+
 	it := newIter(bound(r.Lower), bound(r.Upper))
 	var next []byte
 	start := len(dst)
@@ -290,6 +299,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		if !r.KeysOnly {
 			size += it.ValueBytes()
 		}
+
 		used := len(dst) - start
 		if entries == 0 || (used > 0 && used+size > room) {
 			next = it.Key()
@@ -298,6 +308,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		if ctx.Err() != nil {
 			return dst, false, errors.Join(ctx.Err(), it.Close())
 		}
+
 		switch {
 		case op != nil:
 			dst = op.AppendPair(dst, it.Key(), it.Values())
@@ -308,6 +319,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		}
 		entries--
 	}
+
 	if isReverse && next != nil {
 		next = append(slices.Clip(next), 0) // an upper bound is exclusive
 	}
@@ -378,6 +390,7 @@ func (n *Node) Status() Status {
 		DiskFreeBytes: n.DiskFreeBytes(),
 		Keys:          n.watch.Report(time.Now()),
 	}
+
 	if n.store != nil {
 		s.Engine.Disk.Refused += n.store.DiskRefusals()
 	}
@@ -385,11 +398,13 @@ func (n *Node) Status() Status {
 		// Released commands match the state, including this prefix, to choose their advice.
 		s.Engine.State = "lsm: " + s.Engine.State // wire value
 	}
+
 	for _, op := range n.Metrics().Ops {
 		if total := op.OK + op.Failed; total > 0 {
 			s.Requests[op.Kind.String()] = total
 		}
 	}
+
 	if n.options.Transport != nil {
 		s.Transport = n.options.Transport()
 	}
@@ -402,6 +417,7 @@ func (n *Node) Status() Status {
 	if n.options.Backups != nil {
 		s.Backup = n.options.Backups.Status()
 	}
+
 	if n.cluster != nil {
 		r := n.cluster()
 		r.Owners = nil

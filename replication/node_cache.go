@@ -174,6 +174,7 @@ func (s Storage) ScanExpiring(ctx context.Context, prefix []byte,
 			}
 		}
 	}
+
 	return err
 }
 
@@ -194,6 +195,7 @@ func (s Storage) readPage(ctx context.Context, from, end []byte, headBytes int, 
 		if steps%stepsPerYield == 0 {
 			yielder.Yield()
 		}
+
 		k := it.Key()
 		head := k[:min(headBytes, len(k))]
 		switch rest := k[len(head):]; {
@@ -208,5 +210,6 @@ func (s Storage) readPage(ctx context.Context, from, end []byte, headBytes int, 
 			ok = it.SeekGE(replica.PrefixEnd(head))
 		}
 	}
+
 	return next, errors.Join(it.Close(), ctx.Err())
 }

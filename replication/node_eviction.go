@@ -98,6 +98,7 @@ func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last r
 		page = append(page, record)
 		return true
 	}
+
 	var err error
 	for from := s.objectKey(first, prefix); from != nil && err == nil; page = page[:0] {
 		from, err = s.readPage(ctx, from, end, headBytes, prefix, collect)

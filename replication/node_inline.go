@@ -43,6 +43,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	if err != nil || n.draining.Load() {
 		return dst, false
 	}
+
 	start := time.Now()
 	resp, done, err := n.store.TryAppendGetResponse(dst, r.Key)
 	switch {
@@ -51,6 +52,7 @@ func (n *Node) tryGet(req, dst []byte) ([]byte, bool) {
 	case err != nil:
 		resp = wire.AppendError(dst, err, false)
 	}
+
 	n.ops[wire.KindGet].Record(time.Since(start), true)
 	n.evictor.Touch(r.Key)
 	n.watch.Note(r.Key, len(resp)-len(dst))
@@ -63,14 +65,17 @@ func (n *Node) tryRead(req, dst []byte) ([]byte, bool) {
 	if err != nil || n.cluster != nil || n.checkOp(&op) != nil || op.Synced {
 		return dst, false
 	}
+
 	start := time.Now()
 	buf := readBuffers.Get().(*[readBufferBytes]byte)
 	defer readBuffers.Put(buf)
+
 	var one [1]version.Sibling
 	values, done := n.store.TryRead(one[:0], buf[:0], op.Key, start.UnixMilli())
 	if !done {
 		return dst, false
 	}
+
 	resp := n.appendValues(dst, &op, values, start.UnixMilli())
 	n.ops[wire.KindGet].Record(time.Since(start), true)
 	n.watch.Note(op.Key, len(resp)-len(dst))
@@ -141,10 +146,12 @@ func (n *Node) tryWrite(req, dst []byte) ([]byte, bool) {
 	if wire.Kind(req[0]) == wire.KindWrite {
 		return n.tryWriteOp(req, dst)
 	}
+
 	r, err := wire.DecodeRequest(req)
 	if err != nil {
 		return dst, false
 	}
+
 	done, err := n.tryApply(&r)
 	switch {
 	case !done:
@@ -177,6 +184,7 @@ func (n *Node) Settle(tags []byte, arrived []time.Time) (instead []byte) {
 			break
 		}
 	}
+
 	err := standalone.Sync(n.db, d)
 	now := time.Now()
 	for i, tag := range tags {

@@ -31,6 +31,7 @@ func (n *Node) keep(l *budget.Lease, kind wire.Kind, dst, out []byte, reservedAb
 	default:
 		isKept = l.TryAdd(size)
 	}
+
 	if !isKept {
 		n.options.Memory.CountRefusal()
 		return wire.AppendError(dst, budget.ErrExhausted, false)
@@ -85,6 +86,7 @@ func (n *Node) inPageSlot(ctx context.Context, dst []byte, read func() ([]byte, 
 	if n.pageSlots == nil {
 		return read()
 	}
+
 	if !n.pageSlots.TryAcquire(1) {
 		brief, cancel := context.WithTimeout(ctx, budget.MaxWait)
 		defer cancel()
@@ -94,6 +96,7 @@ func (n *Node) inPageSlot(ctx context.Context, dst []byte, read func() ([]byte, 
 		}
 	}
 	defer n.pageSlots.Release(1)
+
 	out, err := read()
 	if err == nil && !budget.LeaseOf(ctx).TryAdd(len(out)) {
 		n.options.Memory.CountRefusal()

@@ -34,9 +34,11 @@ func (n *Node) changeConversion(ctx context.Context, change ring.Change,
 			n.wakeConversion()
 		}
 	}
+
 	if large, ok := errors.AsType[*TooLargeError](err); ok {
 		err = &ring.ChangeError{Reason: describeTooLarge(large)}
 	}
+
 	_, isOther := errors.AsType[*IdentityError](err)
 	_, isFull := errors.AsType[*RoomError](err)
 	if isOther || isFull || err == standalone.ErrNotConverting || err == standalone.ErrAllCopied {
@@ -86,6 +88,7 @@ func (n *Node) Grow(ctx context.Context) error {
 	if n.store.MemberID() != "" { // begun before a restart, or by an earlier call
 		n.wakeConversion()
 	}
+
 	for {
 		select {
 		case <-n.conversionWake:
@@ -131,14 +134,17 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 	if err != nil {
 		return err
 	}
+
 	hasCompanions, err := hasCompanions(p)
 	if err != nil {
 		return err
 	}
+
 	collectionLevel, err := p.CollectionLevel()
 	if err != nil {
 		return err
 	}
+
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
 		o.users = users
@@ -151,11 +157,13 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 		} else if expiry {
 			o.level = ring.Expiry
 		}
+
 		o.settings = p.Settings()
 		o.level = max(o.level, o.settings.Level(), p.Level())
 		initial := min(env.LevelWithin(o.MaxFeatureLevel), env.InitialLevel)
 		o.level = max(o.level, initial) // the cluster is new
 		o.Buckets = ring.WithAtomic(o.Buckets)
+
 		known, _, err := o.firstTopology(db)
 		if err != nil {
 			return nil, err

@@ -16,10 +16,12 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	if !n.store.HasObjectLayout() {
 		return
 	}
+
 	clock := standaloneClock{started: n.started}
 	passed := func() int64 { return clock.read().Passed }
 	var tasks sync.WaitGroup
 	defer tasks.Wait()
+
 	tasks.Go(func() { n.trimJournal(ctx) })
 	tasks.Go(func() { n.store.RecordExpiries(ctx, clock.read) })
 	for done := int64(0); ; { // the last minute that has been swept

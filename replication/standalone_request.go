@@ -90,6 +90,7 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 		}
 		return out, nil
 	}
+
 	out, err := n.executeOp(ctx, op, dst, time.Now().UnixMilli())
 	for err == standalone.ErrRuleChanged {
 		out, err = n.executeOp(ctx, op, dst, time.Now().UnixMilli())
@@ -100,6 +101,7 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	if op.Kind == wire.KindRead && !op.Synced { // watchers and maintenance are not uses of a key
 		n.evictor.Touch(op.Key)
 	}
+
 	n.watch.NoteOp(op, len(out)-len(dst))
 	if err != nil {
 		return wire.AppendOpError(dst, err, op.Changes()), err
@@ -137,9 +139,11 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		n.store.IsVersioned(op.Key) {
 		return n.executeVersioned(ctx, op, dst, now)
 	}
+
 	switch op.Kind {
 	case wire.KindChange:
 		return dst, n.store.NotLinearizable()
+
 	case wire.KindRead:
 		o, err := n.store.Read(ctx, op.Key)
 		if err != nil {
@@ -149,6 +153,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 			return dst, standalone.ErrRuleChanged
 		}
 		return n.appendValues(dst, op, n.store.Resolve(op.Key, o).ValuesAt(now), now), nil
+
 	case wire.KindPage:
 		if op.Part != wire.AllKeys {
 			return dst, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"}
@@ -156,21 +161,25 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		r := wire.Request{Lower: op.Lower, Upper: op.Upper, Entries: op.Limit}
 		return n.page(ctx, &r, append(dst, byte(wire.StatusOK)), op)
 	}
+
 	end, err := op.EndsAt(now)
 	if err != nil {
 		return dst, err
 	}
+
 	first := wire.Write{Key: op.Key, Value: op.Value, Tombstone: op.Tombstone}
 	writes := []standalone.ExpiringWrite{{Write: first, Expires: end}}
 	for _, w := range op.Others {
 		writes = append(writes, standalone.ExpiringWrite{Write: w, Expires: end})
 	}
+
 	has := writes[0].Values()
 	if op.HasContext {
 		has, err = n.store.Replace(ctx, writes[0], op.Context, now, op.Durability)
 	} else {
 		err = n.store.WriteAll(ctx, writes, op.Durability)
 	}
+
 	if op.Kind == wire.KindBatch {
 		return wire.AppendBatchAnswer(dst, nil), tooLate(err)
 	}
@@ -202,6 +211,7 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 	if err = cmp.Or(err, wrong); err != nil {
 		return dst, err
 	}
+
 	r := cas.Request{IsRead: op.Kind == wire.KindRead, Make: change, Ends: end,
 		ShowsExpiry: op.SeesDefaultTTL(n.store.Caches())}
 	err = n.store.Change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
@@ -211,6 +221,7 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 		}
 		return dst, tooLate(err)
 	}
+
 	switch op.Kind {
 	case wire.KindRead:
 		dst = wire.AppendReadOutcome(dst, op, &r.Outcome)
@@ -228,6 +239,7 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	if err == nil && len(op.Change) > 0 {
 		err = json.Unmarshal(op.Change, &change)
 	}
+
 	isConversion := change.Do == ring.Grow || change.Do == ring.Abort
 	isSetting := change.Do == ring.Bucket || change.ChangesOnlyBucketSettings()
 	var result any
@@ -254,9 +266,11 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 	default:
 		result, err = n.store.Members(op.OnlyPlan && len(op.Change) == 0)
 	}
+
 	if err != nil {
 		return wire.AppendOpError(dst, err, false)
 	}
+
 	text, err := json.Marshal(result)
 	if err != nil {
 		panic(err) // all fields can be encoded
@@ -284,6 +298,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	if err := checkLevel(o.Level); err != nil {
 		return err
 	}
+
 	start := time.Now()
 	err := n.store.PutAll(ctx, pairs, o)
 	n.ops[wire.KindApply].Record(time.Since(start), err == nil)

@@ -59,16 +59,20 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 	switch {
 	case err != nil:
 		return known, nil, err
+
 	case known.Turn > 0:
 	case o.Topology != nil:
 		if known, err = register.DecodeValue(o.Topology); err != nil {
 			return known, nil, err
 		}
+
 	case o.Placement == nil:
 		return known, nil, errors.New("the database belongs to no cluster, and the options " +
 			"contain neither a placement nor a topology")
+
 	case o.Placement.Epoch != 1:
 		return known, nil, nil
+
 	default:
 		first := ring.Found(o.Placement, clusterID(o.Authority, o.Placement, o.Policies), o.Buckets)
 		first.Level = max(first.Level, o.level)

@@ -36,6 +36,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 		n.refused.Add(1)
 		return wire.AppendError(dst, wire.ErrDraining, false)
 	}
+
 	start := time.Now()
 	var resp wire.UsersResponse
 	switch {
@@ -52,6 +53,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 			resp.Admins = p.Admins()
 		}
 	}
+
 	n.ops[wire.KindUsers].Record(time.Since(start), err == nil)
 	if err != nil {
 		return wire.AppendUsersError(dst, err, false)
@@ -75,6 +77,7 @@ func (n *Node) listUsers(r *wire.UsersRequest) (wire.UsersResponse, error) {
 		}
 		return resp, err
 	}
+
 	resp.Users = p.Users(r.After, usersPerPage+1)
 	grants := 0
 	for i, u := range resp.Users {
@@ -122,6 +125,7 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 	if err := c.closed(); err != nil {
 		return resp, err
 	}
+
 	type outcome struct {
 		resp wire.UsersResponse
 		err  error
@@ -132,6 +136,7 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 		c.core.Topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
 			func(resp wire.UsersResponse, err error) { done <- outcome{resp, err} })
 	})
+
 	c.drive(s)
 	select {
 	case o := <-done:

@@ -72,6 +72,7 @@ func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 			return b.addSuffix(k, value)
 		}
 	}
+
 	start := len(b.staged)
 	b.staged = append(append(b.staged, k.User...), value...)
 	b.entries = append(b.entries, stagedEntry{
@@ -119,11 +120,13 @@ func (b *blockWriter) append(p []byte) []byte {
 		e := &b.entries[i]
 		size += int(e.full) - prefix + b.overhead(e)
 	}
+
 	if size > 0xffff {
 		width = 4
 		flags = offsetsWide
 		size += 2 * n
 	}
+
 	p = grow(p, size)
 	out := p[start:]
 	le.PutUint32(out, uint32(n))
@@ -143,6 +146,7 @@ func (b *blockWriter) append(p []byte) []byte {
 			w += copy(out[w:], b.staged[prefix:e.omitted])
 			from = at
 		}
+
 		at += int(e.full - e.omitted)
 		w += copy(out[w:], b.staged[from:at])
 		if width == 2 {
@@ -151,6 +155,7 @@ func (b *blockWriter) append(p []byte) []byte {
 			le.PutUint32(ends[4*i:], uint32(w))
 		}
 	}
+
 	return p
 }
 

@@ -95,11 +95,13 @@ func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 		if behind {
 			limit = l.free - l.prevLap
 		}
+
 		jump := uint64(0)
 		if len(l.pinned) > 0 && l.pinned[0].offset >= offset && l.pinned[0].offset < limit {
 			limit = l.pinned[0].offset
 			jump = l.pinned[0].size
 		}
+
 		switch {
 		case limit-offset >= n:
 			l.head += n
@@ -119,6 +121,7 @@ func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 			l.lap = l.head
 		}
 	}
+
 	return 0, false
 }
 

@@ -82,10 +82,12 @@ func (c *Cache) decompress(dst []byte, kind byte, payload []byte) []byte {
 		plain, _ := snappy.Decode(dst, payload) // nil after an error
 		return plain
 	}
+
 	header, body := parseZstdHeader(payload)
 	if header+body != len(payload) {
 		return nil
 	}
+
 	decoder, ok := c.decoders.Get().(*zstd.Decoder)
 	if !ok {
 		// Only invalid options cause an error. Without a stream, a decoder needs no Close.
@@ -93,6 +95,7 @@ func (c *Cache) decompress(dst []byte, kind byte, payload []byte) []byte {
 			zstd.WithDecoderMaxMemory(MaxBlockBytes), zstd.WithDecodeAllCapLimit(true))
 	}
 	defer c.decoders.Put(decoder)
+
 	plain, err := decoder.DecodeAll(payload[header:], dst[:0])
 	if err != nil || len(plain) != len(dst) {
 		return nil

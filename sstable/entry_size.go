@@ -15,6 +15,7 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if !r.MayContain(hash) {
 		return 0, 0
 	}
+
 	x := &r.index
 	if r.paged != nil {
 		var it TableIter
@@ -24,15 +25,18 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 		}
 		x = it.x
 	}
+
 	i := x.find(user)
 	if i == x.blocks() {
 		return 0, 0
 	}
+
 	start := x.offsets[i]
 	length := int(x.offsets[i+1] - x.offsets[i])
 	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
 		largeBytes += blockPerSeparator * len(user)
 	}
+
 	// If all blocks are large despite several entries, the table has a larger block size.
 	if length > largeBytes && (r.props.Entries < 2*r.props.Blocks || length > 2*x.smallBlock()) {
 		return length, 0
@@ -40,18 +44,22 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if data == nil {
 		return 0, 0
 	}
+
 	s := r.cache.scratch.Get().(*scratch)
 	defer r.release(s)
+
 	s.stored = resize(s.stored, length)
 	if readFull(data, s.stored, r.id.Num, int64(start)) != nil ||
 		unpackedBytes(s.stored) > largeBytes+blockSlackBytes ||
 		r.decode(start, s.stored, s) != nil {
 		return 0, 0
 	}
+
 	j, found := s.block.find(user, ^uint64(0))
 	if !found {
 		return 0, 0
 	}
+
 	suffix, trailer, value := s.block.entry(j)
 	if Kind(trailer) == KindReference {
 		separated = ReferencedBytes(value)

@@ -121,6 +121,7 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 		return f, fmt.Sprintf("unsupported format version %d; this build reads version %d",
 			v, formatVersion)
 	}
+
 	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}
 	for i, s := range [...]*section{&f.filter, &f.index, &f.properties} {
 		q := p[16+24*i:]
@@ -129,6 +130,7 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 			return f, "footer refers to a section outside the file"
 		}
 	}
+
 	f.probes = le.Uint32(p[92:])
 	f.fileBytes = le.Uint64(p[96:])
 	f.seq = Seq(le.Uint64(p[104:]))
@@ -148,6 +150,7 @@ func decodeFooter(p []byte, size uint64) (f footer, reason string) {
 	case max(f.filter.length, f.index.length) > math.MaxInt:
 		return f, "filter or index is too long for a 32-bit platform"
 	}
+
 	return f, ""
 }
 

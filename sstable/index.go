@@ -81,11 +81,13 @@ func (x *index) find(user []byte) int {
 		}
 		return len(x.heads)
 	}
+
 	h := Head(rest)
 	lo := lowerBound(x.heads, h)
 	if lo == len(x.heads) || x.heads[lo] != h {
 		return lo
 	}
+
 	hi := lo + 1
 	if hi < len(x.heads) && x.heads[hi] == h {
 		hi = len(x.heads)
@@ -93,6 +95,7 @@ func (x *index) find(user []byte) int {
 			hi = lo + lowerBound(x.heads[lo:], h+1)
 		}
 	}
+
 	for lo < hi {
 		mid := int(uint(lo+hi) >> 1)
 		if bytes.Compare(x.suffix(mid), rest) < 0 {
@@ -147,6 +150,7 @@ func appendSeparator(p, last, next []byte) []byte {
 	if len(next) > c+1 {
 		return append(p, next[:c+1]...)
 	}
+
 	for i := c + 1; i < len(last); i++ {
 		if last[i] != 0xff {
 			return append(append(p, last[:i]...), last[i]+1)
@@ -216,6 +220,7 @@ func (b *indexBuilder) append(p []byte) []byte {
 	if n > 1 {
 		last = last[b.ends[n-2]:]
 	}
+
 	prefix := CommonPrefix(first, last)
 	p = le.AppendUint32(p, uint32(n))
 	p = le.AppendUint32(p, uint32(prefix))
@@ -226,6 +231,7 @@ func (b *indexBuilder) append(p []byte) []byte {
 	for i, e := range b.ends {
 		p = le.AppendUint32(p, uint32(e-(i+1)*prefix))
 	}
+
 	start := 0
 	for _, e := range b.ends {
 		p = append(p, b.keys[start+prefix:e]...)
@@ -241,12 +247,14 @@ func decodeIndex(p []byte) (x index, reason string) {
 	if len(p) < indexHeaderBytes {
 		return x, "index is shorter than its header"
 	}
+
 	n := uint64(le.Uint32(p))
 	prefix := uint64(le.Uint32(p[4:]))
 	p = p[indexHeaderBytes:]
 	if n == 0 || prefix > MaxKeyBytes || prefix+8*n > uint64(len(p)) {
 		return x, "index is shorter than its entries"
 	}
+
 	x.prefix = bytes.Clone(p[:prefix])
 	lengths := p[prefix : prefix+4*n]
 	ends := p[prefix+4*n : prefix+8*n]
@@ -254,6 +262,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 	x.heads = make([]uint64, n)
 	x.ends = make([]uint32, n)
 	x.offsets = make([]uint64, n+1)
+
 	var end uint32
 	for i := range x.heads {
 		e := le.Uint32(ends[4*i:])
@@ -264,6 +273,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 		if l <= blockHeaderBytes/2 || l > MaxBlockBytes+trailerBytes {
 			return x, "invalid block length in index"
 		}
+
 		x.ends[i] = e
 		x.heads[i] = Head(x.keys[end:e])
 		x.offsets[i+1] = x.offsets[i] + uint64(l)
@@ -272,6 +282,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 		}
 		end = e
 	}
+
 	if int(end) != len(x.keys) {
 		return x, "trailing bytes in index"
 	}

@@ -26,6 +26,7 @@ func appendIndexPage(p, stored []byte, blocks int, keysStart uint32) []byte {
 		}
 		return keys[start-keysStart : le.Uint32(ends[4*i:])-keysStart]
 	}
+
 	common := CommonPrefix(separator(0), separator(blocks-1))
 	p = appendString(p, keys[:common])
 	for i := range blocks {
@@ -53,6 +54,7 @@ func (d *directory) decodePage(x *index, page int, p, user []byte) {
 		prefix: append(append(x.prefix[:0], d.top.prefix...), common...),
 		heads:  x.heads[:0], ends: x.ends[:0], keys: x.keys[:0],
 		offsets: append(x.offsets[:0], d.top.offsets[page])}
+
 	rest, hasPrefix := bytes.CutPrefix(user, x.prefix)
 	for len(p) > 0 {
 		length, n := binary.Uvarint(p)
@@ -63,6 +65,7 @@ func (d *directory) decodePage(x *index, page int, p, user []byte) {
 			x.offsets[0] += length
 			continue
 		}
+
 		x.offsets = append(x.offsets, x.offsets[x.blocks()]+length)
 		x.keys = append(x.keys, separator...)
 		x.ends = append(x.ends, uint32(len(x.keys)))

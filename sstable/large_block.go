@@ -46,6 +46,7 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 			slices.Chunk(value, pieceBytes)(yield)
 		}
 	}
+
 	if w.o.Compress {
 		bodyBytes := 0
 		for piece := range stored {
@@ -56,6 +57,7 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 			kind = w.packer.kind
 		}
 	}
+
 	var sum xxhash.Digest
 	sum.ResetWithSeed(checksumSeed(w.o.UID, w.offset))
 	length := 0
@@ -67,6 +69,7 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 			return 0
 		}
 	}
+
 	sum.Write([]byte{kind})
 	w.out = append(w.out, kind)
 	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(sum.Sum64()))

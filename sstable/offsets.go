@@ -33,15 +33,18 @@ func (r *Reader) offsetOf(user []byte, mode readMode) uint64 {
 	case bytes.Compare(user, last) > 0:
 		return r.props.DataBytes
 	}
+
 	d, err := r.directory(mode)
 	if err != nil {
 		return uint64(interpolate(user, first, last) * float64(r.props.DataBytes))
 	}
+
 	page := min(d.top.find(user), d.top.blocks()-1)
 	var x index
 	if r.loadIndexPage(d, page, nil, mode, &x) == nil {
 		return x.offsets[x.find(user)]
 	}
+
 	if page > 0 {
 		first = d.top.separator(page - 1)
 	}

@@ -97,15 +97,19 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 	if mode == readNever || mode.onlyStarts() {
 		return nil, ErrNotCached
 	}
+
 	r.paged.building.Lock()
 	defer r.paged.building.Unlock()
+
 	if v := p.Load(); v != nil {
 		return v, nil
 	}
+
 	builders := r.cache.builders
 	if r.try == nil {
 		builders = r.cache.remoteBuilders
 	}
+
 	builders <- struct{}{}
 	v, size, err := build(mode)
 	<-builders
@@ -142,6 +146,7 @@ func (r *Reader) buildDirectory(mode readMode) (*directory, int, error) {
 	if err != nil {
 		return nil, 0, err
 	}
+
 	d := new(directory)
 	d.divide(&x)
 	var page []byte
@@ -159,6 +164,7 @@ func (r *Reader) buildDirectory(mode readMode) (*directory, int, error) {
 			preloads = r.cache.preload(r, q.number, &compact)
 		}
 	}
+
 	return d, d.top.memoryBytes() + 12*len(d.indexPages), nil
 }
 
@@ -171,6 +177,7 @@ func (d *directory) divide(x *index) {
 	top.prefix = x.prefix
 	top.offsets = []uint64{0}
 	d.indexPages = []indexPage{page}
+
 	for i, end := range x.ends {
 		next := uint32(i + 1)
 		if i+1 < x.blocks() && next-page.firstBlock < indexPageBlocks &&
@@ -207,6 +214,7 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 		b.markReferenced()
 		use(b.data)
 	}
+
 	cell.Exit()
 	if b != nil {
 		return nil
@@ -214,8 +222,10 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 	if mode == readNever {
 		return ErrNotCached
 	}
+
 	s := r.cache.scratch.Get().(*scratch)
 	defer r.release(s)
+
 	s.stored = resize(s.stored, int(q.extents[0].length+q.extents[1].length+q.extents[2].length))
 	if err := r.readExtents(q, s.stored, mode); err != nil {
 		return err
@@ -223,6 +233,7 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 	if pageSum(s.stored) != q.sum {
 		return r.corrupt(q.start+q.extents[0].offset, q.name+" checksum mismatch")
 	}
+
 	s.block.data = s.stored
 	if q.blocks > 0 {
 		s.plain = appendIndexPage(s.plain[:0], s.stored, q.blocks, q.keysStart)
@@ -244,6 +255,7 @@ func (r *Reader) readExtents(q *pageRequest, p []byte, mode readMode) error {
 		}
 		p = p[e.length:]
 	}
+
 	for i, e := range q.extents {
 		if missing[i] == nil {
 			continue
@@ -269,10 +281,12 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	if foot.filter.length == 0 {
 		return true, nil
 	}
+
 	sums, err := buildOnce(r, &r.paged.filterSums, mode, r.buildFilterSums)
 	if err != nil {
 		return false, err
 	}
+
 	at := lineOf(hash, foot.filter.length/lineBytes) * lineBytes
 	page := at / filterPageBytes
 	q := pageRequest{number: r.blocks + int(page), name: "filter",
@@ -346,8 +360,10 @@ func (r *Reader) searchPages(dst, user []byte, at Seq, mode readMode, limit int)
 	if err != nil {
 		return dst, 0, 0, false, err
 	}
+
 	x := r.cache.indexPages.Get().(*index)
 	defer r.cache.indexPages.Put(x)
+
 	for page := d.top.find(user); page < d.top.blocks(); page++ {
 		if err = r.loadIndexPage(d, page, user, mode, x); err != nil {
 			break
@@ -367,19 +383,23 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	if it.err != nil {
 		return false
 	}
+
 	mode := readWait
 	if it.o.NoFill {
 		mode = readNoFill
 	}
+
 	var d *directory
 	d, it.err = it.r.directory(mode)
 	if it.err != nil {
 		return false
 	}
+
 	page := min(find(d), d.top.blocks()-1)
 	if it.x.has(int(d.indexPages[page].firstBlock)) {
 		return true
 	}
+
 	it.unpin()
 	it.windowFrom = 0
 	it.windowTo = 0

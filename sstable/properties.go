@@ -87,6 +87,7 @@ func (p *Properties) numberField(i uint64) *uint64 {
 	case propFilterKeys:
 		return &p.FilterKeys
 	}
+
 	return nil
 }
 
@@ -104,14 +105,17 @@ func appendProperties(b []byte, p *Properties) []byte {
 		b = binary.AppendUvarint(b, uint64(uvarintLen(v)))
 		b = binary.AppendUvarint(b, v)
 	}
+
 	if !p.Raw {
 		b = append(binary.AppendUvarint(b, propCompress<<1), 0)
 	}
+
 	b = appendNonzero(b, propBuried<<1, p.Buried)
 	b = appendNonzero(b, propCleared<<1, uint64(p.Cleared))
 	if p.Zstd {
 		b = append(binary.AppendUvarint(b, propZstd<<1|1), 0)
 	}
+
 	b = appendExpiry(b, p.Expiry)
 	b = appendNonzero(b, propReferenced<<1|1, p.ReferencedBytes)
 	if p.IsValueFile {
@@ -142,6 +146,7 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 		if n == 0 || m == 0 || length > uint64(len(b)-n-m) || tag>>1 <= last {
 			return p, "malformed properties"
 		}
+
 		value := b[n+m:][:length]
 		b = b[n+m:][length:]
 		last = tag >> 1
@@ -151,19 +156,23 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 			}
 			continue
 		}
+
 		known++
 		if reason := p.set(last, value); reason != "" {
 			return p, reason
 		}
 	}
+
 	if known != propEnd-1 {
 		return p, "missing properties"
 	}
+
 	switch {
 	case p.Entries == 0, p.Tombstones > p.Entries, p.MinSeq > p.MaxSeq, p.MaxSeq > SeqMax,
 		Compare(p.Smallest, p.Largest) > 0, p.FilterKeys > p.Entries, p.Blocks > p.Entries:
 		return p, "invalid properties"
 	}
+
 	if p.FilterKeys > 0 {
 		p.Shadowed = p.Entries - p.FilterKeys
 	}
@@ -213,5 +222,6 @@ func (p *Properties) setExtension(i uint64, value []byte) bool {
 	default:
 		return false
 	}
+
 	return true
 }

@@ -29,10 +29,12 @@ func (it *TableIter) Sample(offset uint64) (Key, error) {
 	if !it.locateOffset(offset) {
 		return Key{}, it.err
 	}
+
 	i := it.x.first + it.x.blockAt(offset)
 	if !it.load(i, false) {
 		return Key{}, it.err
 	}
+
 	b := it.block
 	start := it.offsetOf(i)
 	position := (offset - start) * uint64(len(b.data)) / (it.offsetOf(i+1) - start)

@@ -126,10 +126,12 @@ func (s *Salvager) readMetadata(known *Meta) error {
 	if end < footerBytes {
 		return s.withoutFooter("the file is too short to contain a footer")
 	}
+
 	p, err := s.view(end-footerBytes, footerBytes)
 	if err != nil {
 		return err
 	}
+
 	foot, reason := decodeFooter(p, uint64(end))
 	switch {
 	case reason == "" && id.UID == 0:
@@ -146,6 +148,7 @@ func (s *Salvager) readMetadata(known *Meta) error {
 			return err
 		}
 	}
+
 	s.footerTrusted = reason == ""
 	if s.footerTrusted {
 		s.r.stamp = stampOf(*id, foot.seq)
@@ -164,6 +167,7 @@ func (s *Salvager) guessStamp(foot footer) error {
 	if foot.seq == 0 || foot.seq > SeqMax {
 		return nil
 	}
+
 	guess := stampOf(s.r.id, foot.seq)
 	for _, sec := range [...]section{foot.properties, foot.index} {
 		p := make([]byte, sec.length)
@@ -220,10 +224,12 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 			s.dataEnd = int64(props.DataBytes)
 		}
 	}
+
 	p, err := s.readSection(foot.index, "index")
 	if err != nil {
 		return err
 	}
+
 	if p != nil {
 		if x, reason := decodeIndex(p); reason == "" {
 			s.index = &x
@@ -233,6 +239,7 @@ func (s *Salvager) readSections(foot footer, end int64) error {
 			s.noteHarmless(int64(foot.index.offset), reason)
 		}
 	}
+
 	if s.footerTrusted && s.dataEnd == 0 {
 		s.dataEnd = int64(foot.filter.offset)
 	}
@@ -317,12 +324,14 @@ func (s *Salvager) nextBlock() bool {
 	if s.finished {
 		return false
 	}
+
 	var ok bool
 	if s.index != nil {
 		ok = s.nextIndexed()
 	} else {
 		ok = s.nextScanned()
 	}
+
 	if s.err != nil {
 		return false
 	}
@@ -331,6 +340,7 @@ func (s *Salvager) nextBlock() bool {
 		s.endGap(nil)
 		return false
 	}
+
 	s.entry = 0
 	s.set()
 	s.endGap(s.key)
@@ -353,12 +363,14 @@ func (s *Salvager) nextIndexed() bool {
 			s.next++
 			return true
 		}
+
 		if s.err != nil {
 			return false
 		}
 		// No key of the block is after its separator.
 		s.gap.To = append(bytes.Clone(x.prefix), x.suffix(s.next)...)
 	}
+
 	return false
 }
 
@@ -369,12 +381,14 @@ func (s *Salvager) open(off, n int64) (reason string) {
 		s.err = err
 		return "read error"
 	}
+
 	if err := s.r.decode(uint64(off), stored, &s.scratch); err != nil {
 		if e, ok := errors.AsType[*CorruptError](err); ok {
 			return e.Reason
 		}
 		return err.Error()
 	}
+
 	if !s.ordered(&s.scratch.block) {
 		return "entries out of order"
 	}

@@ -27,15 +27,18 @@ func (s *Salvager) nextScanned() bool {
 	if s.dataEnd > 0 {
 		end = min(end, s.dataEnd)
 	}
+
 	start := s.at
 	for off := start; off+blockHeaderBytes/2+trailerBytes < end; off++ {
 		if s.entries > 0 && s.found >= s.entries {
 			return false // all entries have been found
 		}
+
 		n, ok := s.tryBlock(off, end)
 		if s.err != nil {
 			return false
 		}
+
 		if ok {
 			if off > start {
 				s.startGap(start, off-start, "no valid block")
@@ -43,10 +46,12 @@ func (s *Salvager) nextScanned() bool {
 			s.at = off + n
 			return true
 		}
+
 		if s.scanWork > scanBytes+scanFactor*s.size {
 			break
 		}
 	}
+
 	if !s.complete(start, end) {
 		s.startGap(start, max(end-start, 0), "no valid block up to the end of the data")
 	}
@@ -101,11 +106,13 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 	if end-off < blockHeaderBytes+trailerBytes {
 		return 0
 	}
+
 	p, err := s.view(off, blockHeaderBytes)
 	if err != nil {
 		s.err = err
 		return 0
 	}
+
 	last, width := lastEndAt(p)
 	if last == 0 || last+int64(width) > end-off {
 		return 0
@@ -114,6 +121,7 @@ func (s *Salvager) rawLength(off, end int64) int64 {
 		s.err = err
 		return 0
 	}
+
 	n := int64(binary.LittleEndian.Uint16(p))
 	if width == 4 {
 		n = int64(binary.LittleEndian.Uint32(p))
@@ -165,17 +173,20 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		s.err = err
 		return 0
 	}
+
 	size, used := uvarint(p)
 	if used == 0 || size < blockHeaderBytes || size > MaxBlockBytes || used == len(p) ||
 		p[used]&3 != 0 {
 		return 0 // a stream must start with a literal
 	}
+
 	if literal, lead := snappyLiteral(p[used:]); literal >= 8 {
 		q := p[used+lead:]
 		if len(q) < 8 || q[3] != 0 || q[6] > offsetsWide || q[7] != 0 {
 			return 0 // not a plausible block header
 		}
 	}
+
 	limit := min(end-off, int64(snappy.MaxEncodedLen(int(size)))+trailerBytes)
 	at := int64(used)
 	made := int64(0)
@@ -183,22 +194,26 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		if at+5+trailerBytes > limit && at+trailerBytes >= limit {
 			return 0
 		}
+
 		s.scanWork++
 		p, err := s.peek(off+at, int(min(5, limit-at)))
 		if err != nil {
 			s.err = err
 			return 0
 		}
+
 		stored, produced, back := snappyElement(p)
 		if stored == 0 || back > made || produced > int64(size)-made {
 			return 0
 		}
+
 		at += stored
 		made += produced
 		if at+trailerBytes > limit {
 			return 0
 		}
 	}
+
 	return at + trailerBytes
 }
 
@@ -229,6 +244,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 			return 0, 0, 0
 		}
 		return int64(lead) + n, n, 0
+
 	case 1:
 		if len(p) < 2 {
 			return 0, 0, 0
@@ -236,6 +252,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		stored = 2
 		made = 4 + int64(p[0]>>2&7)
 		back = int64(p[0]>>5)<<8 | int64(p[1])
+
 	case 2:
 		if len(p) < 3 {
 			return 0, 0, 0
@@ -243,6 +260,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		stored = 3
 		made = 1 + int64(p[0]>>2)
 		back = int64(le.Uint16(p[1:]))
+
 	default:
 		if len(p) < 5 {
 			return 0, 0, 0
@@ -251,6 +269,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		made = 1 + int64(p[0]>>2)
 		back = int64(le.Uint32(p[1:]))
 	}
+
 	if back == 0 {
 		return 0, 0, 0
 	}

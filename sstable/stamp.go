@@ -67,10 +67,12 @@ func ReadExternal(f io.ReaderAt, size int64) (*External, error) {
 	if foot.id.Num != 0 || foot.seq != 0 {
 		return nil, ErrNotExternal
 	}
+
 	r, err := NewReader(f, size, foot.id, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	m := r.props.Meta
 	if m.MaxSeq != 0 || m.Shadowed+m.Buried != 0 || m.Cleared != 0 || len(m.Smallest.User) == 0 ||
 		m.Expiry.First != 0 || m.ReferencedBytes != 0 || m.IsValueFile {
@@ -112,6 +114,7 @@ func (r *Reader) VerifyChecksums() error {
 	if r.paged != nil {
 		return r.Verify()
 	}
+
 	offsets := r.index.offsets[:r.index.blocks()+1]
 	w := window{f: r.f, size: int64(offsets[len(offsets)-1]), num: r.id.Num, step: windowBytes}
 	for i, offset := range offsets[:len(offsets)-1] {

@@ -27,6 +27,7 @@ func (r *Reader) Failures(limit int) (failed []error) {
 		defer whole.Close()
 		r = whole
 	}
+
 	v := verifier{r: r, p: Properties{Meta: Meta{MinSeq: SeqMax}}}
 	for i := range r.blocks {
 		if len(failed) == limit {
@@ -37,11 +38,13 @@ func (r *Reader) Failures(limit int) (failed []error) {
 			v.follows = false
 		}
 	}
+
 	if len(failed) == 0 { // otherwise the totals are incomplete
 		if err := v.compareProperties(); err != nil {
 			failed = append(failed, err)
 		}
 	}
+
 	if err := r.verifyPadding(); err != nil && len(failed) < limit {
 		failed = append(failed, err)
 	}
@@ -80,10 +83,12 @@ func (v *verifier) verifyBlock(i int) error {
 	if err := r.decode(offset, v.s.stored, &v.s); err != nil {
 		return err
 	}
+
 	b := &v.s.block
 	v.p.Blocks++
 	v.p.DataBytes += uint64(len(v.s.stored))
 	v.p.BlockBytes += uint64(len(b.data))
+
 	for j := range b.entries() {
 		suffix, trailer, value := b.entry(j)
 		if reason := v.add(b.commonPrefix(), suffix, trailer, value); reason != "" {
@@ -93,6 +98,7 @@ func (v *verifier) verifyBlock(i int) error {
 			return r.corrupt(offset, "first key is before the separator of the previous block")
 		}
 	}
+
 	if r.compareSeparator(i, v.last.User) > 0 {
 		return r.corrupt(offset, "last key is after the separator of the block")
 	}
@@ -111,20 +117,24 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 	if v.follows && Compare(v.last, key) >= 0 {
 		return "key out of order"
 	}
+
 	if p.Entries == 0 {
 		p.Smallest = key
 	}
+
 	if !v.follows || !bytes.Equal(v.last.User, key.User) {
 		p.FilterKeys++
 		if !v.r.filter.mayContain(Hash(key.User)) {
 			return "key is missing from the bloom filter"
 		}
 	}
+
 	v.last = key
 	v.follows = true
 	p.Entries++
 	p.RawBytes += uint64(len(key.User) + len(value))
 	p.MinSeq, p.MaxSeq = min(p.MinSeq, key.Seq()), max(p.MaxSeq, key.Seq())
+
 	switch key.Kind() {
 	case KindDelete:
 		p.Tombstones++
@@ -144,10 +154,12 @@ func (v *verifier) compareProperties() error {
 	if v.r.filter.lines == 0 {
 		want.FilterKeys = got.FilterKeys
 	}
+
 	want.Num = got.Num
 	want.UID = got.UID
 	want.Bytes = got.Bytes
 	want.Largest = v.last
+
 	for i := uint64(1); i < propEnd; i++ {
 		if k := want.keyField(i); k != nil {
 			if !bytes.Equal(*k, *got.keyField(i)) {
@@ -157,6 +169,7 @@ func (v *verifier) compareProperties() error {
 			return v.r.corrupt(0, fmt.Sprintf("property %d does not match the data blocks", i))
 		}
 	}
+
 	if want.ReferencedBytes != got.ReferencedBytes {
 		return v.r.corrupt(0, "the size of the separated values does not match the data blocks")
 	}

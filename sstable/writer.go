@@ -83,10 +83,12 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	if o.BlockBytes <= 0 {
 		o.BlockBytes = defaultBlockBytes
 	}
+
 	o.BlockBytes = min(o.BlockBytes, maxTargetBytes)
 	if o.FilterBitsPerKey == 0 {
 		o.FilterBitsPerKey = defaultFilterBitsPerKey
 	}
+
 	o.FilterBitsPerKey = min(o.FilterBitsPerKey, maxFilterBitsPerKey)
 	w.w = to
 	w.o = o
@@ -103,6 +105,7 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	w.props = Properties{Meta: Meta{Num: o.Num, UID: o.UID, Raw: !o.Compress}}
 	w.props.IsValueFile = o.IsValueFile
 	w.packer.kind = blockSnappy
+
 	if o.Compress && o.Zstd {
 		w.packer.kind = blockZstd
 		w.props.Zstd = true
@@ -115,6 +118,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 	if w.err != nil {
 		return w.err
 	}
+
 	common := CommonPrefix(w.last, k.User)
 	newKey := common != len(k.User) || common != len(w.last)
 	if err := w.check(k, value, common, newKey); err != nil {
@@ -124,6 +128,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 	if w.largeLength > 0 && w.finishBlock(k.User) != nil {
 		return w.err
 	}
+
 	full := len(k.User) + len(value)
 	if len(w.block.entries) > 0 &&
 		w.block.sizeWith(k.Trailer, full, common) > int64(w.o.BlockBytes) {
@@ -131,6 +136,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 			return w.err
 		}
 	}
+
 	p := &w.props
 	seq := k.Seq()
 	if p.Entries == 0 {
@@ -138,9 +144,11 @@ func (w *Writer) Add(k Key, value []byte) error {
 		p.MinSeq = seq
 		newKey = true
 	}
+
 	if !newKey {
 		p.Shadowed++
 	}
+
 	if newKey && w.o.FilterBitsPerKey > 0 {
 		// Double, because append's 25% growth allocates five times the final size.
 		if len(w.hashes) == cap(w.hashes) {
@@ -148,6 +156,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 		}
 		w.hashes = append(w.hashes, Hash(k.User))
 	}
+
 	switch isFirst := len(w.block.entries) == 0; {
 	case isFirst && len(value) >= largeBlockBytes:
 		w.last = w.block.add(k, nil, common)
@@ -158,10 +167,12 @@ func (w *Writer) Add(k Key, value []byte) error {
 	default:
 		w.last = w.block.add(k, value, common)
 	}
+
 	w.trailer = k.Trailer
 	p.Entries++
 	p.RawBytes += uint64(full)
 	p.MinSeq, p.MaxSeq = min(p.MinSeq, seq), max(p.MaxSeq, seq)
+
 	switch k.Kind() {
 	case KindDelete:
 		p.Tombstones++
@@ -233,6 +244,7 @@ func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
 	if w.props.Entries == 0 {
 		return nil
 	}
+
 	ordered := k.Trailer < w.trailer
 	if newKey {
 		ordered = common == len(w.last) || (common < len(k.User) && w.last[common] < k.User[common])
@@ -253,6 +265,7 @@ func (w *Writer) finishBlock(next []byte) error {
 	if w.err != nil {
 		return w.err
 	}
+
 	w.offset += uint64(length)
 	w.props.DataBytes += uint64(length)
 	w.props.Blocks++
@@ -272,6 +285,7 @@ func (w *Writer) appendBlock() int {
 	w.out = w.block.append(w.out)
 	payload := w.out[start:]
 	w.props.BlockBytes += uint64(len(payload))
+
 	kind := blockRaw
 	if w.o.Compress {
 		body := w.packer.body(payload)
@@ -281,6 +295,7 @@ func (w *Writer) appendBlock() int {
 			kind = w.packer.kind
 		}
 	}
+
 	w.out = append(w.out, kind)
 	sum := checksum(w.out[start:], w.o.UID, w.offset)
 	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(sum))
@@ -326,10 +341,12 @@ func (w *Writer) Finish() (Meta, error) {
 		w.err = fmt.Errorf("%w: index over 4 GiB", ErrTooLarge)
 		return Meta{}, w.err
 	}
+
 	w.props.Largest = Key{bytes.Clone(w.last), w.trailer}
 	if w.props.Largest.User == nil {
 		w.props.Largest.User = []byte{}
 	}
+
 	w.props.FilterKeys = w.props.Entries - w.props.Shadowed
 	w.props.Expiry = w.expiry.summarize(w.props.RawBytes)
 	f := footer{id: ID{w.o.Num, w.o.UID}}
@@ -345,9 +362,11 @@ func (w *Writer) Finish() (Meta, error) {
 	f.properties = w.endSection(start)
 	f.fileBytes = w.offset + footerBytes
 	w.out = appendFooter(w.out, f)
+
 	if w.flush() != nil {
 		return Meta{}, w.err
 	}
+
 	w.props.Bytes = f.fileBytes
 	w.err = ErrClosed
 	return w.props.Meta, nil

@@ -78,6 +78,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 	if sync {
 		watermark = &w.durable
 	}
+
 	w.mu.Lock()
 	if w.err == nil {
 		p = min(p, w.end)
@@ -85,6 +86,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 			w.syncTarget = max(w.syncTarget, p)
 		}
 	}
+
 	for {
 		if Pos(watermark.Load()) >= p {
 			w.mu.Unlock()
@@ -94,6 +96,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 			w.mu.Unlock()
 			return err
 		}
+
 		if !w.flushing {
 			w.leadLocked()
 		} else {
@@ -103,6 +106,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 			}
 			w.conds[gen&1].Wait()
 		}
+
 		if Pos(watermark.Load()) >= p {
 			return nil
 		}
@@ -174,6 +178,7 @@ func (w *Writer) gatherLocked() {
 	if w.gatherCredit == 0 && w.gen%gatherProbeInterval != 0 {
 		return
 	}
+
 	w.gatherCredit = max(w.gatherCredit-1, 0)
 	for range maxGatherYields {
 		end := w.end
@@ -203,6 +208,7 @@ func (w *Writer) takeLocked() group {
 		w.parts = append(w.parts, part{seg: w.seg, buf: w.buf, end: w.end})
 		w.buf = w.bufferLocked()
 	}
+
 	g := group{
 		parts:    w.parts,
 		seg:      w.seg,
@@ -212,6 +218,7 @@ func (w *Writer) takeLocked() group {
 		records:  w.records,
 		trim:     w.trim,
 	}
+
 	w.trim = nil
 	w.parts = w.spareParts[:0]
 	w.spareParts = nil
@@ -269,9 +276,11 @@ func (w *Writer) flush(g *group) error {
 			w.unsynced = append(w.unsynced, p.seg)
 		}
 	}
+
 	if err != nil {
 		return err
 	}
+
 	w.written.Store(uint64(g.end))
 	if err := w.closeRotated(g); err != nil || !g.sync {
 		return err
@@ -295,9 +304,11 @@ func (w *Writer) writePart(g *group, p *part) error {
 		p.buf = append(p.buf, zeros[:s.initialized-next]...)
 		g.padding += uint64(s.initialized - next)
 	}
+
 	if err := s.writeFrame(g, p.buf[contextBytes:]); err != nil {
 		return fmt.Errorf("write log segment %d: %w", s.Segment, err)
 	}
+
 	s.off = next
 	g.frames++
 	g.bytes += uint64(frame)
@@ -312,10 +323,12 @@ func (s *segment) prewrite(g *group) error {
 	if s.initialized <= s.prewritten {
 		return nil
 	}
+
 	s.prewritten = s.prewriteEnd()
 	if s.prewritten == s.initialized {
 		return nil
 	}
+
 	n, err := s.file.WriteAt(zeros[:s.prewritten-s.initialized], s.initialized)
 	g.padding += uint64(n)
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
@@ -327,6 +340,7 @@ func (s *segment) prewrite(g *group) error {
 		}
 		return nil
 	}
+
 	if err != nil {
 		return fmt.Errorf("extend log segment %d: %w", s.Segment, err)
 	}
@@ -368,6 +382,7 @@ func (w *Writer) closeRotated(g *group) error {
 				return err
 			}
 		}
+
 		w.durable.Store(max(w.durable.Load(), uint64(s.end)))
 		w.unsynced = append(w.unsynced[:0], w.unsynced[1:]...)
 		w.extents = slices.DeleteFunc(append(w.extents, s.extent()),
@@ -377,6 +392,7 @@ func (w *Writer) closeRotated(g *group) error {
 			return fmt.Errorf("close log segment %d: %w", s.Segment, err)
 		}
 	}
+
 	return nil
 }
 

@@ -106,11 +106,13 @@ func parseHeader(page []byte, s Segment) (Header, error) {
 		if v := binary.LittleEndian.Uint32(p[8:]); v != headerVersion {
 			return Header{}, fmt.Errorf("log segment %d: %w %d", s.Number, ErrVersion, v)
 		}
+
 		h := Header{
 			Segment: binary.LittleEndian.Uint64(p[16:]),
 			Nonce:   binary.LittleEndian.Uint64(p[24:]),
 			Log:     binary.LittleEndian.Uint64(p[32:]),
 		}
+
 		if h.Segment != s.Number {
 			return Header{}, &CorruptError{s.Number, int64(at),
 				fmt.Sprintf("the header belongs to segment %d", h.Segment)}
@@ -121,6 +123,7 @@ func parseHeader(page []byte, s Segment) (Header, error) {
 		}
 		return h, nil
 	}
+
 	return Header{}, &CorruptError{s.Number, 0, "both header copies are corrupt or missing"}
 }
 

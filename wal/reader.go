@@ -114,11 +114,13 @@ func (r *Reader) Next() bool {
 		r.stop = "end of file"
 		return false
 	}
+
 	p, err := r.view(r.off, frameHeaderBytes)
 	if err != nil {
 		r.err = err
 		return false
 	}
+
 	h := parseFrameHeader(p)
 	switch {
 	case h == frameHeader{}:
@@ -155,6 +157,7 @@ func (r *Reader) accept(h frameHeader, off int64) bool {
 		r.stop = "checksum mismatch"
 		return false
 	}
+
 	r.off = off + h.bytes()
 	r.pos = r.frame.End()
 	r.ended = h.payload == 0
@@ -172,12 +175,14 @@ func (r *Reader) verify(h frameHeader, off int64) (bool, error) {
 	putFrameHeader(head[:], r.head.Nonce, off, h)
 	r.digest.Reset()
 	_, _ = r.digest.Write(head[:]) // never fails
+
 	for at, end := off+frameHeaderBytes, off+h.bytes(); at < end; {
 		n := min(end-at, readBytes)
 		p, err := r.view(at, n)
 		if err != nil {
 			return false, err
 		}
+
 		_, _ = r.digest.Write(p)
 		at += n
 		if at == end {
@@ -188,6 +193,7 @@ func (r *Reader) verify(h frameHeader, off int64) (bool, error) {
 			}
 		}
 	}
+
 	return uint32(r.digest.Sum64()) == sum, nil
 }
 
@@ -234,11 +240,13 @@ func (r *Reader) Resync() bool {
 	if r.ended || r.err != nil {
 		return false
 	}
+
 	low := r.pos
 	start := r.off
 	if low == NoPos {
 		low = r.floor
 	}
+
 	budget := resyncBytes + resyncFactor*max(r.seg.Size-start, 0)
 	for off := start + frameAlign; off+frameHeaderBytes <= r.seg.Size; off += frameAlign {
 		p, err := r.view(off, frameHeaderBytes)
@@ -246,6 +254,7 @@ func (r *Reader) Resync() bool {
 			r.err = err
 			return false
 		}
+
 		span := Pos(off - start)
 		if r.pos == NoPos {
 			span = resyncSpan
@@ -253,10 +262,12 @@ func (r *Reader) Resync() bool {
 		if Pos(binary.LittleEndian.Uint64(p[8:]))-low > span {
 			continue // this check rejects most offsets
 		}
+
 		h := parseFrameHeader(p)
 		if h == (frameHeader{}) || !r.fits(h, off) {
 			continue
 		}
+
 		budget -= h.payload
 		if budget < 0 && h.payload > resyncSmallBytes {
 			continue

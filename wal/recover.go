@@ -43,6 +43,7 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 			return c.res, err
 		}
 	}
+
 	for {
 		more, err := c.replayNextSegment()
 		if err != nil {
@@ -145,6 +146,7 @@ func (c *recovery) replay(i int) error {
 		}
 		c.pos = f.End()
 	}
+
 	c.stopped = c.r.Offset()
 	c.ended = c.r.ended
 	return c.r.Err()
@@ -175,17 +177,21 @@ func (c *recovery) scanUnreplayed(i int) error {
 	if err := r.reset(c.segs[i]); err != nil {
 		return err
 	}
+
 	if c.pos != NoPos {
 		r.floor = c.pos
 	}
+
 	if i == c.at {
 		r.off = c.stopped
 		r.pos = c.pos
 		r.ended = c.ended
 	}
+
 	if err := c.countTornFrame(); err != nil {
 		return err
 	}
+
 	for r.Next() || r.Resync() {
 		f := r.Frame()
 		if c.at >= 0 && i > c.at && f.Offset == HeaderBytes && f.Pos < c.pos {
@@ -223,12 +229,14 @@ func (c *recovery) recordFrame(f Frame) {
 		c.res.Torn = true
 		c.res.Dropped += int64(len(f.Payload))
 	}
+
 	w := &c.unreplayed
 	if !w.any || f.Pos < w.low {
 		w.low = f.Pos
 		w.lowest = c.r.seg.Number
 		w.below = f.Offset - HeaderBytes
 	}
+
 	w.any = true
 	w.high = max(w.high, f.End())
 	if f.Durable > w.durable {
@@ -246,16 +254,19 @@ func (c *recovery) checkLoss() error {
 	if !w.any || (c.pos != NoPos && w.durable <= c.pos) || (c.pos == NoPos && w.durable < w.low) {
 		return nil
 	}
+
 	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}
 	if w.lowest != e.Segment && c.pos != NoPos && w.low-c.pos < Pos(w.below) {
 		// The lost data was at the start of a later segment.
 		e.Segment = w.lowest
 		e.Offset = HeaderBytes
 	}
+
 	place := "the start of the log is missing"
 	if c.pos != NoPos {
 		place = fmt.Sprintf("the log ends here at position %d", c.pos)
 	}
+
 	e.Reason = fmt.Sprintf("%s, but the frame at offset %d of segment %d shows that the log was "+
 		"synced up to %d", place, w.offset, w.segment, w.durable)
 	return e

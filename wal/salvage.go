@@ -36,11 +36,13 @@ func Salvage(
 	if err != nil {
 		return s.pos, err
 	}
+
 	for i, limit := range limits {
 		if err := s.segment(i, limit); err != nil {
 			return s.pos, err
 		}
 	}
+
 	if end == NoPos && s.pos != NoPos && s.durable > s.pos {
 		at := s.segs[s.at].Number // s.durable was set by a frame, so s.at is valid
 		return s.pos, lost(Gap{Segment: at, Offset: s.stopped, From: s.pos, To: s.durable})
@@ -95,6 +97,7 @@ func (s *salvage) segment(i int, limit Pos) error {
 	if err := s.open(i); err != nil {
 		return err
 	}
+
 	for s.r.Next() || s.r.Resync() {
 		f := s.r.Frame()
 		if f.Pos >= limit && (len(f.Payload) > 0 || f.Pos > limit) {
@@ -103,11 +106,13 @@ func (s *salvage) segment(i int, limit Pos) error {
 		if s.pos != NoPos && f.Pos < s.pos {
 			continue
 		}
+
 		if g, ok := s.gap(i, f); ok {
 			if err := s.lost(g); err != nil {
 				return err
 			}
 		}
+
 		s.durable = max(s.durable, f.Durable)
 		s.pos = f.End()
 		s.at = i
@@ -116,6 +121,7 @@ func (s *salvage) segment(i int, limit Pos) error {
 			return err
 		}
 	}
+
 	return s.r.Err()
 }
 
@@ -128,12 +134,14 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 	if f.Pos == s.pos {
 		return g, false
 	}
+
 	if i == s.at || (f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes)) {
 		if i == s.at {
 			here.Offset = s.stopped
 		}
 		return here, true // the missing data fits within this segment
 	}
+
 	here.Segment = s.segs[s.at].Number
 	here.Offset = s.stopped
 	return here, true

@@ -14,6 +14,7 @@ func VerifyHeader(s Segment) error {
 	if err != nil {
 		return err
 	}
+
 	h, err := parseHeader(page, s)
 	if err != nil {
 		return err
@@ -21,6 +22,7 @@ func VerifyHeader(s Segment) error {
 	if len(page) < HeaderBytes {
 		return &CorruptError{s.Number, s.Size, "the header page is truncated"}
 	}
+
 	want := headerPage(h)
 	for at := 0; at < HeaderBytes; at += secondHeaderAt {
 		if !bytes.Equal(page[at:at+headerCopyBytes], want[at:at+headerCopyBytes]) {
@@ -28,6 +30,7 @@ func VerifyHeader(s Segment) error {
 				"this header copy is corrupt; the copy at offset %d is intact", secondHeaderAt-at)}
 		}
 	}
+
 	for at, b := range page {
 		if b != want[at] {
 			return &CorruptError{s.Number, int64(at), "nonzero padding in the header page"}

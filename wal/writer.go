@@ -140,15 +140,18 @@ func (w *Writer) Append(rec []byte) Pos {
 		w.mu.Unlock()
 		return NoPos
 	}
+
 	if need := len(w.buf) + size; need > cap(w.buf) && need <= frameHeadroom+targetFrameBytes {
 		// The extra page holds the padding that writePart appends.
 		w.buf = append(make([]byte, 0, frameHeadroom+targetFrameBytes+pageBytes), w.buf...)
 	}
+
 	if len(rec) < 0x80 {
 		w.buf = append(w.buf, byte(len(rec)))
 	} else {
 		w.buf = binary.AppendUvarint(w.buf, uint64(len(rec)))
 	}
+
 	w.buf = append(w.buf, rec...)
 	w.end += Pos(size)
 	p := w.end
@@ -203,6 +206,7 @@ func (w *Writer) Release(number uint64) error {
 		return fmt.Errorf("cannot release log segment %d while segment %d is current",
 			number, current)
 	}
+
 	w.released = max(w.released, number+1)
 	for w.oldest <= number && w.err == nil {
 		if w.flushing {
@@ -214,6 +218,7 @@ func (w *Writer) Release(number uint64) error {
 		}
 		w.mu.Lock()
 	}
+
 	err := w.err
 	if w.oldest > number {
 		err = nil
@@ -283,26 +288,32 @@ func (w *Writer) Close() error {
 		}
 		w.leadLocked()
 	}
+
 	err := w.err
 	w.failLocked(ErrClosed)
 	closed := w.closed
 	w.closed = true
+
 	files := append([]*segment(nil), w.unsynced...)
 	for _, p := range w.parts {
 		if p.seals {
 			files = append(files, p.seg)
 		}
 	}
+
 	seg := w.seg
 	at := w.end
 	w.mu.Unlock()
+
 	if closed {
 		return err
 	}
+
 	// No flush starts once w.err is set, so the leader's state is safe to use here.
 	if err == nil {
 		err = w.writeEnd(seg, at)
 	}
+
 	for _, s := range append(files, seg) {
 		if cerr := s.file.Close(); err == nil && cerr != nil {
 			err = fmt.Errorf("close log segment %d: %w", s.Segment, cerr)

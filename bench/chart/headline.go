@@ -34,10 +34,12 @@ func withHeadline(readme, page string) (string, error) {
 	if err := errors.Join(readErr, writeErr, diskReadErr, diskWriteErr); err != nil {
 		return "", err
 	}
+
 	before, rest, found := strings.Cut(readme, marker)
 	if !found {
 		return "", fmt.Errorf("%s lacks the line %q", readmePath, strings.TrimSpace(marker))
 	}
+
 	_, after, _ := strings.Cut(rest, "\n\n")
 	headline := fmt.Sprintf("A three-node cluster that shares two cores with %s clients serves %s "+
 		"quorum reads or %s synced quorum writes\nper second with 2 MB of 100-byte values, which "+

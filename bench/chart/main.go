@@ -82,6 +82,7 @@ func run() error {
 	if err := errors.Join(pageErr, readmeErr); err != nil {
 		return err
 	}
+
 	files := map[string]string{}
 	var err error
 	files[readmePath], err = withHeadline(string(readme), string(page))
@@ -91,6 +92,7 @@ func run() error {
 	if err != nil {
 		return fmt.Errorf("cannot generate the figures from %s: %w", pagePath, err)
 	}
+
 	for path, content := range files {
 		err = errors.Join(err, os.WriteFile(path, []byte(content), 0o644))
 	}
@@ -126,6 +128,7 @@ func (c *chart) draw(page string) (string, error) {
 		}
 		rows[cells[0]] = cells[1:]
 	}
+
 	stores := rows[c.corner]
 	panelHeight := top + (len(stores)+1)*rowHeight
 	bottom := len(c.panels) / panelsPerRow * panelHeight
@@ -135,6 +138,7 @@ font-family="sans-serif" font-size="13" fill="#1f2328">
 <title>%s</title>
 <rect width="100%%" height="100%%" fill="#fff"/>
 `, panelsPerRow*panelWidth+10, bottom+len(c.notes)*rowHeight-10, c.title)
+
 	for i, panel := range c.panels {
 		x, y := 10+i%panelsPerRow*panelWidth, top+i/panelsPerRow*panelHeight
 		drawText(&svg, x, y-16, "bold", cmp.Or(panel.title, panel.row))
@@ -142,6 +146,7 @@ font-family="sans-serif" font-size="13" fill="#1f2328">
 			return "", fmt.Errorf("row %q: %w", panel.row, err)
 		}
 	}
+
 	for i, note := range c.notes {
 		drawText(&svg, 10, bottom+i*rowHeight, "normal", note)
 	}
@@ -152,6 +157,7 @@ func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 	if len(cells) == 0 || len(cells) != len(engines) {
 		return fmt.Errorf("found %d results for %d engines", len(cells), len(engines))
 	}
+
 	var rates []float64
 	for _, cell := range cells {
 		rate, err := parseRate(cell)
@@ -160,6 +166,7 @@ func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 		}
 		rates = append(rates, rate)
 	}
+
 	for i, engine := range engines {
 		color := "#9aa4af"
 		weight := "normal"
@@ -174,6 +181,7 @@ func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 			x+labelWidth, y, width, color)
 		drawText(svg, x+labelWidth+width+5, y+13, weight, cells[i])
 	}
+
 	return nil
 }
 

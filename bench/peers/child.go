@@ -46,6 +46,7 @@ func runChild(encoded []byte, out io.Writer) error {
 	if err := json.Unmarshal(encoded, &c); err != nil {
 		return err
 	}
+
 	if c.Pretouch > 0 {
 		touched, err := pretouch(c.Pretouch)
 		if err != nil {
@@ -54,10 +55,12 @@ func runChild(encoded []byte, out io.Writer) error {
 		r := record{Name: "touched MiB", Value: float64(touched >> 20)}
 		return json.NewEncoder(out).Encode(r)
 	}
+
 	s, err := newSession(c)
 	if err != nil {
 		return err
 	}
+
 	lines := json.NewEncoder(out)
 	say := func(r record) {
 		if err := lines.Encode(r); err != nil {
@@ -97,6 +100,7 @@ func runSession(ctx context.Context, c config, progress func(record),
 	if err != nil {
 		return m, err
 	}
+
 	cmd := exec.CommandContext(ctx, program)
 	explain := func(err error) error { return err }
 	if c.Limit > 0 && c.Pretouch == 0 {
@@ -107,26 +111,31 @@ func runSession(ctx context.Context, c config, progress func(record),
 		defer func() { fail = errors.Join(fail, group.remove()) }()
 		cmd, explain = group.command(ctx, program), group.explain
 	}
+
 	killable(cmd)
 	encoded, err := json.Marshal(c)
 	if err != nil {
 		return m, err
 	}
+
 	cmd.Env = append(os.Environ(), childVariable+"="+string(encoded))
 	cmd.Stderr = os.Stderr
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		return m, err
 	}
+
 	start, busy := time.Now(), busyTime()
 	if err := cmd.Start(); err != nil {
 		return m, err
 	}
+
 	readErr := m.collect(out, progress)
 	err = cmd.Wait()
 	if err == nil {
 		err = readErr
 	}
+
 	own := cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
 	foreign := max(0, busyTime()-busy-own)
 	m.Cells[factForeign] = 100 * foreign.Seconds() / time.Since(start).Seconds()
@@ -143,6 +152,7 @@ func runSession(ctx context.Context, c config, progress func(record),
 func (m *measured) collect(out io.Reader, progress func(record)) error {
 	var watch hiccups
 	defer watch.stop()
+
 	lines := bufio.NewScanner(out)
 	for lines.Scan() {
 		var r record
@@ -152,6 +162,7 @@ func (m *measured) collect(out io.Reader, progress func(record)) error {
 		if watch.hear(r, m.Cells) {
 			continue
 		}
+
 		if r.Note != "" {
 			m.Notes = append(m.Notes, r.Note)
 		} else {
@@ -162,5 +173,6 @@ func (m *measured) collect(out io.Reader, progress func(record)) error {
 		}
 		progress(r)
 	}
+
 	return lines.Err()
 }

@@ -80,6 +80,7 @@ func (s *session) showSettled(name, dir string, before writeCost, o outcome) {
 		s.note("%s: wrote another %.0f MB after the timing had ended", name, n/1e6)
 		s.settleLarge(dir)
 	}
+
 	now := writeCostNow(dir)
 	ops := float64(max(o.ops, 1))
 	bytes := ops * float64(bench.DefaultKeyBytes+s.ValueBytes)

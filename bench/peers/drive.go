@@ -110,6 +110,7 @@ func (d *data) write(t store, writers int, o order, version uint64,
 			}
 			done++
 		}
+
 		return done, nil
 	})
 }
@@ -203,6 +204,7 @@ func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint6
 			rs[i].draw()
 		}
 	}
+
 	return parallel(readers, func(w int, start time.Time) (uint64, error) {
 		r := rs[w]
 		for ; ; r.count++ {
@@ -299,6 +301,7 @@ func seekTen(r *reader) error {
 		seen++
 		return true
 	})
+
 	if err != nil {
 		return err
 	}
@@ -411,6 +414,7 @@ func (d *data) beside(t store, limit time.Duration, low, version uint64, pace fl
 		}
 		writes.took = time.Since(start)
 	})
+
 	timed := func(r *reader) error {
 		n := r.space.Loaded(r.random.Uint64N(r.keys))
 		before := time.Now()
@@ -418,6 +422,7 @@ func (d *data) beside(t store, limit time.Duration, low, version uint64, pace fl
 		_ = latency.RecordValue(int64(time.Since(before))) // bounded by the minute
 		return err
 	}
+
 	reads, err = d.readFor(t, 1, limit, low, version, false, timed)
 	stop.Store(true)
 	wrote.Wait()
@@ -436,6 +441,7 @@ func parallel(n int, fn func(w int, start time.Time) (uint64, error)) (outcome, 
 	for w := range n {
 		all.Go(func() { done[w], errs[w] = fn(w, start) })
 	}
+
 	all.Wait()
 	o := outcome{took: time.Since(start), used: usedNow().minus(used)}
 	for w := range n {

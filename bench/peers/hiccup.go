@@ -57,6 +57,7 @@ func (h *hiccups) run(cpu int, least time.Duration, done chan struct{}) {
 	var only unix.CPUSet
 	only.Set(cpu)
 	_ = unix.SchedSetaffinity(0, &only) // on failure, the thread runs unpinned
+
 	sleep := unix.NsecToTimespec(int64(nap))
 	for {
 		select {

@@ -55,11 +55,13 @@ func (s *session) stagePaged(open opener) error {
 	if err := evictFiles(dir); err != nil {
 		return err
 	}
+
 	debug.FreeOSMemory()
 	t, err := open(dir, s.base)
 	if err != nil {
 		return fmt.Errorf("open: %w", err)
 	}
+
 	s.settleLarge(dir)
 	err = s.readLarge(t, dir)
 	s.fact(factRSS, residentMegabytes())
@@ -141,15 +143,18 @@ func (s *session) readLarge(t store, dir string) error {
 	if !s.wants(rowLargeRead1, rowLargeRead16, rowLargeRead64, rowLargeMultiGet) {
 		return nil
 	}
+
 	written := writtenBytes()
 	defer func() {
 		if n := writtenBytes() - written; n > 1<<20 {
 			s.note("wrote %.0f MB during the reads, so the load had not finished", n/1e6)
 		}
 	}()
+
 	if _, err := s.readFor(t, 16, s.Cell, 1, 1, false, readUniform); err != nil {
 		return err
 	}
+
 	for _, c := range largeReads {
 		if !s.wants(c.row) {
 			continue
@@ -164,6 +169,7 @@ func (s *session) readLarge(t store, dir string) error {
 			s.showReadCost(dir, before, float64(o.ops))
 		}
 	}
+
 	return s.multiGetLarge(t)
 }
 
@@ -181,6 +187,7 @@ func (s *session) multiGetLarge(t store) error {
 	if !s.wants(rowLargeMultiGet) {
 		return nil
 	}
+
 	numbers, keys := make([]bench.Number, multiGetKeys), make([][]byte, multiGetKeys)
 	o, err := s.readFor(t, 1, s.Cell, 1, 1, false, func(r *reader) error {
 		for i := range keys {
@@ -197,9 +204,11 @@ func (s *session) multiGetLarge(t store) error {
 		i := r.count % multiGetKeys
 		return r.check(numbers[i], values[i])
 	})
+
 	if err != nil {
 		return fmt.Errorf("%s: %w", rowLargeMultiGet, err)
 	}
+
 	o.ops *= multiGetKeys
 	s.showRate(rowLargeMultiGet, o)
 	return nil

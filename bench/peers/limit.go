@@ -30,10 +30,12 @@ func newMemoryGroup(bytes int64) (*memoryGroup, error) {
 		root, swap = filepath.Dir(root), "memory.swap.max"
 		g.Knob = "memory.max"
 	}
+
 	dir, err := os.MkdirTemp(root, "peers")
 	if err != nil {
 		return nil, fmt.Errorf("peers: a memory limit needs a writable memory cgroup: %w", err)
 	}
+
 	g.Dir = dir
 	if err := g.write(g.Knob, bytes); err != nil {
 		return nil, errors.Join(fmt.Errorf("limiting memory: %w", err), g.remove())

@@ -35,10 +35,12 @@ func describe(d *data) machine {
 		GOMAXPROCS: runtime.GOMAXPROCS(0),
 		Versions:   map[string]string{},
 	}
+
 	total := firstField(field("/proc/meminfo", "MemTotal"))
 	if kb, err := strconv.ParseFloat(total, 64); err == nil {
 		m.MemoryGB = kb / 1e6
 	}
+
 	m.Kernel = strings.TrimSpace(contents("/proc/sys/kernel/osrelease"))
 	m.Load = strings.Join(strings.Fields(contents("/proc/loadavg"))[:1], " ")
 	if info, ok := debug.ReadBuildInfo(); ok {
@@ -48,6 +50,7 @@ func describe(d *data) machine {
 				build = append(build, s.Key+"="+s.Value)
 			}
 		}
+
 		m.Build = strings.Join(build, " ")
 		for _, e := range engines() {
 			for _, dep := range info.Deps {
@@ -88,6 +91,7 @@ func pretouch(bytes int64) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	bytes = min(bytes, kb<<10/2)
 	const chunk = 256 << 20
 	var held [][]byte
@@ -96,6 +100,7 @@ func pretouch(bytes int64) (int64, error) {
 			_ = syscall.Munmap(m)
 		}
 	}()
+
 	touched := int64(0)
 	for ; touched < bytes; touched += chunk {
 		m, err := syscall.Mmap(-1, 0, chunk, syscall.PROT_READ|syscall.PROT_WRITE,

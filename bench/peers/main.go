@@ -28,6 +28,7 @@ func main() {
 	if childMain() {
 		return
 	}
+
 	p, err := parse(os.Args[1:])
 	switch {
 	case errors.Is(err, flag.ErrHelp):
@@ -36,8 +37,10 @@ func main() {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		os.Exit(2)
 	}
+
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
 	defer stop()
+
 	if err := run(ctx, p); err != nil {
 		fmt.Fprintln(os.Stderr, "peers:", err)
 		stop()
@@ -79,20 +82,24 @@ func parse(args []string) (plan, error) {
 	f.StringVar(&p.RocksDBOptions, "rocksdb-options", "", "overrides, as name=value;name=value")
 	f.Float64Var(&p.Pace, "pace", 100_000, "writes per second beside the reader of paced rows")
 	f.Uint64Var(&p.Seed, "seed", 1, "random seed for keys, values and their order")
+
 	if err := f.Parse(args); err != nil {
 		return p, err
 	}
 	if f.NArg() > 0 {
 		return p, fmt.Errorf("unexpected argument %q", f.Arg(0))
 	}
+
 	if p.Defaults {
 		if err := checkFlagsOfDefaults(f); err != nil {
 			return p, err
 		}
 	}
+
 	if quick {
 		p.Keys, p.Cell = min(p.Keys, 100_000), min(p.Cell, 500*time.Millisecond)
 	}
+
 	p.CacheBytes, p.MemtableBytes, p.Pretouch = cacheMB<<20, memtableMB<<20, pretouchGB<<30
 	p.Limit = limitMB << 20
 	p.DataBytes = dataMB << 20
@@ -100,12 +107,14 @@ func parse(args []string) (plan, error) {
 	if p.Large || p.Limit > 0 {
 		p.Pretouch = 0 // the page cache would reclaim the touched memory anyway
 	}
+
 	if p.Cap == 0 {
 		p.Cap = 10 * time.Second
 		if p.Large {
 			p.Cap = 24 * time.Hour
 		}
 	}
+
 	p.Rows = split(rows)
 	p.engines = split(names)
 	if p.engines == nil {
@@ -150,6 +159,7 @@ func (p *plan) check() error {
 	case p.Limit < 0:
 		return errors.New("the limit cannot be negative")
 	}
+
 	for _, n := range p.engines {
 		if _, err := engineNamed(n); err != nil {
 			return err
@@ -158,6 +168,7 @@ func (p *plan) check() error {
 			return errors.New("--paged needs --engines with only kvd, rocksdb or both")
 		}
 	}
+
 	known := false
 	for _, r := range p.rows() {
 		known = known || p.Rows.has(r.name)
@@ -186,15 +197,18 @@ func run(ctx context.Context, p plan) error {
 		defer os.RemoveAll(dir)
 		p.Dir = dir
 	}
+
 	d, err := newData(p.config)
 	if err != nil {
 		return err
 	}
+
 	if p.Paged {
 		if err := p.loadOnce(ctx); err != nil {
 			return err
 		}
 	}
+
 	r := report{Machine: describe(d), Config: p.config, Rounds: p.rounds, Engines: p.engines}
 	failures := p.rotate(ctx, &r)
 	fmt.Print(r.text())
@@ -217,17 +231,20 @@ func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 			if ctx.Err() != nil {
 				return append(failures, ctx.Err())
 			}
+
 			c := p.config
 			c.Round = round + 1
 			c.Engine = p.engines[(i+round*max(1, len(p.engines)/2))%len(p.engines)]
 			c.Dir = filepath.Join(p.Dir, c.Engine)
 			syscall.Sync() // flush the previous engine's dirty pages
+
 			if c.Pretouch > 0 {
 				if _, err := runSession(ctx, c, func(record) {}); err != nil {
 					return append(failures, err)
 				}
 				c.Pretouch = 0
 			}
+
 			m, err := runSession(ctx, c, func(rec record) {
 				if rec.Note != "" {
 					progressf("%-10s %s", c.Engine, rec.Note)
@@ -236,17 +253,20 @@ func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 				progressf("[%4.0fs] round %d %-10s %-24s %14.1f", time.Since(start).Seconds(),
 					c.Round, c.Engine, rec.Name, rec.Value)
 			})
+
 			if err != nil {
 				err = fmt.Errorf("%s, round %d: %w", c.Engine, c.Round, err)
 				progressf("%v", err)
 				failures = append(failures, err)
 			}
+
 			r.Measured = append(r.Measured, m)
 			if !p.Paged || c.Round == p.rounds {
 				failures = append(failures, os.RemoveAll(c.Dir))
 			}
 		}
 	}
+
 	return failures
 }
 

@@ -26,10 +26,12 @@ func (s *session) stageRaftLog(open opener) error {
 	if !s.wants(rowNames(raftLines())...) {
 		return nil
 	}
+
 	s, err := s.withValueSize(raftValueBytes)
 	if err != nil {
 		return err
 	}
+
 	s.base.Class = synced
 	return s.fresh(open, s.base, rowRaftLog, func(t store, dir string) error {
 		var head uint64
@@ -66,12 +68,14 @@ func (d *data) appendLog(log raftLog, dir string) (head uint64, peak int64, err 
 		if next-head < 2*retained {
 			continue
 		}
+
 		peak = max(peak, diskBytes(dir))
 		if err := log.DeleteRange(key(head), key(next-retained)); err != nil {
 			return 0, 0, err
 		}
 		head = next - retained
 	}
+
 	return head, peak, nil
 }
 

@@ -38,9 +38,11 @@ func (r *report) over(engine string, of func(measured) (float64, bool)) (spread,
 			all = append(all, v)
 		}
 	}
+
 	if len(all) == 0 {
 		return spread{}, false
 	}
+
 	slices.Sort(all)
 	mid := len(all) / 2
 	median := all[mid]
@@ -72,11 +74,13 @@ func (r *report) ratiosOf(line row) ratios {
 	if !ok || own.median == 0 {
 		return out
 	}
+
 	for _, e := range r.Engines {
 		peer, ok := r.spreadOf(e, line.name)
 		if !ok || strings.HasPrefix(e, ours) || peer.median == 0 {
 			continue
 		}
+
 		ratio := own.median / peer.median
 		if line.cost {
 			ratio = 1 / ratio
@@ -88,6 +92,7 @@ func (r *report) ratiosOf(line row) ratios {
 			out.best, out.bestName = ratio, e
 		}
 	}
+
 	return out
 }
 
@@ -172,6 +177,7 @@ func (r *report) spreads() table {
 		}
 		t = append(t, cells)
 	}
+
 	return t
 }
 
@@ -195,6 +201,7 @@ func (r *report) costs() table {
 			t = append(t, append(cells, ratio(q)))
 		}
 	}
+
 	return t
 }
 
@@ -278,6 +285,7 @@ func (r *report) header() []string {
 		fmt.Sprintf("inside every clock: %.0f ns to make a pair, %.0f ns to make a key",
 			m.WriteNanos, m.ReadNanos),
 	}
+
 	if slices.ContainsFunc(rowNames(r.measuredRows()), usesDataSize) {
 		lines = append(lines, fmt.Sprintf("data of sustained and raftlog: --data %d --passes %d",
 			c.DataBytes>>20, c.Passes))
@@ -285,6 +293,7 @@ func (r *report) header() []string {
 	if c.RocksDBOptions != "" {
 		lines = append(lines, "additional RocksDB options: "+c.RocksDBOptions)
 	}
+
 	for _, name := range r.Engines {
 		e, err := engineNamed(name)
 		if err != nil {
@@ -299,6 +308,7 @@ func (r *report) header() []string {
 		version := m.Versions[name]
 		lines = append(lines, strings.TrimSpace(name+" "+version)+": "+strings.Join(acks, "; "))
 	}
+
 	return lines
 }
 
@@ -328,6 +338,7 @@ func (r *report) notes() []string {
 		out = append(out, "left = as the load left it, background work over; "+
 			"compacted = after a full compaction")
 	}
+
 	seen := map[string]bool{}
 	add := func(s string) {
 		if !seen[s] {
@@ -335,6 +346,7 @@ func (r *report) notes() []string {
 			out = append(out, s)
 		}
 	}
+
 	for _, name := range r.Engines {
 		for _, m := range r.Measured {
 			if m.Engine != name {
@@ -351,6 +363,7 @@ func (r *report) notes() []string {
 					"the figures are unsafe", name, m.Round, f))
 			}
 		}
+
 		if e, err := engineNamed(name); err == nil {
 			for _, line := range r.Config.rows() {
 				if why, ok := e.skip[line.name]; ok && r.Config.Rows.has(line.name) {
@@ -359,6 +372,7 @@ func (r *report) notes() []string {
 			}
 		}
 	}
+
 	return out
 }
 
@@ -376,6 +390,7 @@ func (r *report) text() string {
 	for _, l := range r.header() {
 		fmt.Fprintln(&b, l)
 	}
+
 	for _, t := range r.tables() {
 		fmt.Fprintln(&b)
 		w := tabwriter.NewWriter(&b, 0, 0, 2, ' ', 0)
@@ -384,6 +399,7 @@ func (r *report) text() string {
 		}
 		_ = w.Flush() // a strings.Builder does not fail
 	}
+
 	fmt.Fprintln(&b)
 	for _, n := range r.notes() {
 		fmt.Fprintln(&b, n)
@@ -399,6 +415,7 @@ func (r *report) markdownText() string {
 		}
 		fmt.Fprintln(&b)
 	}
+
 	bullets(r.header())
 	for _, t := range r.tables() {
 		for i, cells := range t {

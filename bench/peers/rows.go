@@ -75,6 +75,7 @@ func (c *config) rows() []row {
 	if c.Defaults {
 		return bulkLines()
 	}
+
 	if c.Large {
 		lines := []row{
 			{rowLargeRead1, "large: readrandom, 1 reader", false},
@@ -88,6 +89,7 @@ func (c *config) rows() []row {
 		load := settledLines(rowLargeLoad, "large: fillrandom")
 		return slices.Concat(load, lines, overwriteLines())
 	}
+
 	lines := []row{
 		{rowFillSeq, "fillseq, 1 writer", false},
 		{rowFillRandom, "fillrandom, 1 writer", false},
@@ -122,6 +124,7 @@ func (c *config) rows() []row {
 		{rowPacedLatency, "1 reader beside 1 paced writer: p99", true},
 		{rowPacedTail, "1 reader beside 1 paced writer: p99.9", true},
 	}
+
 	lines = append(lines, bulkLines()...)
 	for _, r := range sustainedRows {
 		lines = append(lines, settledLines(r.name, r.title)...)

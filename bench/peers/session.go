@@ -51,10 +51,12 @@ func newSession(c config) (*session, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	d, err := newData(c)
 	if err != nil {
 		return nil, err
 	}
+
 	s := &session{config: c, data: d, engine: e}
 	s.base = settings{
 		Class: e.loadClass(), CacheBytes: c.CacheBytes, MemtableBytes: c.MemtableBytes, Writers: 1,
@@ -122,6 +124,7 @@ func runStore(s *session, open opener) error {
 	if s.Paged {
 		stages = []func(opener) error{s.stagePaged}
 	}
+
 	for _, stage := range stages {
 		debug.FreeOSMemory() // do not charge this stage for earlier ones
 		if err := stage(open); err != nil {
@@ -141,6 +144,7 @@ func (s *session) fresh(open opener, o settings, name string,
 		return err
 	}
 	defer os.RemoveAll(dir)
+
 	t, err := open(dir, o)
 	if err != nil {
 		return fmt.Errorf("open: %w", err)
@@ -192,6 +196,7 @@ func (s *session) stageWriters(open opener) error {
 	if !s.wants(rowManyWriters) {
 		return nil
 	}
+
 	o := s.base
 	o.Writers = 16
 	return s.fresh(open, o, "writers", func(t store, _ string) error {
@@ -227,6 +232,7 @@ func (s *session) stageSynced(open opener) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -241,6 +247,7 @@ func (s *session) stageTree(open opener) error {
 		if err := s.readTree(t, leftRows); err != nil {
 			return err
 		}
+
 		if s.wants(compactedRows.all()...) {
 			if err := s.compact(t, dir, quietMax); err != nil {
 				return err
@@ -249,21 +256,26 @@ func (s *session) stageTree(open opener) error {
 				return err
 			}
 		}
+
 		s.fact(factRSS, residentMegabytes())
 		var err error
 		low, top, err = s.changeTree(t)
 		return err
 	}
+
 	if !s.wants(slices.Concat(leftRows.all(), compactedRows.all(), besideNames(),
 		[]string{rowFillRandom, rowFillQuiet, rowOverwrite})...) {
 		return nil
 	}
+
 	// The directory is opened twice, the second time to verify it after a restart.
 	dir := filepath.Join(s.Dir, "tree")
 	defer os.RemoveAll(dir)
+
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
+
 	for _, fn := range []func(t store, dir string) error{fn, func(t store, _ string) error {
 		return s.verify(t, s.shuffled(), s.keys, low, top)
 	}} {
@@ -279,6 +291,7 @@ func (s *session) stageTree(open opener) error {
 			return fmt.Errorf("tree: close: %w", err)
 		}
 	}
+
 	return nil
 }
 
@@ -287,21 +300,25 @@ func (s *session) load(t store, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	s.showRate(rowFillRandom, o)
 	if s.base.Class == system {
 		s.showRate(rowFillSystem, o)
 	}
+
 	if o.ops < s.keys {
 		s.note("fillrandom was cut off after %v, the rest was loaded in bulk", s.Cap)
 		if err := s.rest(t, s.shuffled(), 1, o.ops); err != nil {
 			return err
 		}
 	}
+
 	used := usedNow()
 	took, ok := settle(dir, quietMax)
 	if !ok {
 		s.note("still busy %v after the load", took)
 	}
+
 	s.fact(factSettle, took.Seconds())
 	if o.ops == s.keys {
 		s.showRate(rowFillQuiet, outcome{
@@ -435,26 +452,31 @@ func (s *session) changeTree(t store) (low, top uint64, err error) {
 			low = 2
 		}
 	}
+
 	for _, b := range besides(s.Pace) {
 		if !s.wants(b.all()...) {
 			continue
 		}
+
 		if err := t.Settle(); err != nil {
 			s.note("before %s: %v", b.reads, err)
 		}
 		if _, err := s.readFor(t, 1, s.Cell/4, low, top, false, readUniform); err != nil {
 			return 0, 0, err
 		}
+
 		top++
 		reads, writes, latency, err := s.beside(t, 2*s.Cell, low, top, b.pace)
 		if err != nil {
 			return 0, 0, fmt.Errorf("%s: %w", b.reads, err)
 		}
+
 		s.show(b.reads, reads.rate())
 		s.show(b.writes, writes.rate())
 		s.show(b.latency, float64(latency.ValueAtQuantile(99))/1e3)
 		s.show(b.tail, float64(latency.ValueAtQuantile(99.9))/1e3)
 	}
+
 	return low, top, nil
 }
 

@@ -38,6 +38,7 @@ func settle(dir string, longest time.Duration) (time.Duration, bool) {
 		} else {
 			quiet = 0
 		}
+
 		files = nowFiles
 		took := time.Since(start)
 		if quiet == quietWindows {

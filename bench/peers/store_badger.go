@@ -45,9 +45,11 @@ func openBadger(dir string, o settings) (store, error) {
 		WithBlockSize(4096).
 		WithNumCompactors(2).
 		WithNumVersionsToKeep(1)
+
 	if o.Defaults {
 		opts = badger.DefaultOptions(dir).WithLogger(nil)
 	}
+
 	db, err := badger.Open(opts)
 	if err != nil {
 		return nil, err
@@ -132,6 +134,7 @@ func (s *badgerStore) scan(dir direction, start []byte, n int, fn func(key, valu
 		o.Reverse = dir == reverse
 		it := txn.NewIterator(o)
 		defer it.Close()
+
 		more := true
 		for it.Seek(start); more && it.Valid() && count != n; it.Next() {
 			item := it.Item()
@@ -146,6 +149,7 @@ func (s *badgerStore) scan(dir direction, start []byte, n int, fn func(key, valu
 		}
 		return nil
 	})
+
 	return count, err
 }
 

@@ -107,10 +107,12 @@ func (s *bboltStore) load(n int, pair pairSource, fillPercent float64) error {
 			}
 			return nil
 		})
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 

@@ -147,6 +147,7 @@ func setCacheAndFilter(options *C.rocksdb_options_t, o settings) {
 func openRocksDB(dir string, o settings) (store, error) {
 	base := C.rocksdb_options_create()
 	defer C.rocksdb_options_destroy(base)
+
 	setCacheAndFilter(base, o)
 	options := C.rocksdb_options_create()
 	var failure *C.char
@@ -155,11 +156,13 @@ func openRocksDB(dir string, o settings) (store, error) {
 		C.rocksdb_options_destroy(options)
 		return nil, takeError(failure)
 	}
+
 	db := C.rocksdb_open(options, cString(dir), &failure)
 	if failure != nil {
 		C.rocksdb_options_destroy(options)
 		return nil, takeError(failure)
 	}
+
 	s := &rocksdbStore{
 		quiet:      quiet(dir),
 		db:         db,
@@ -171,6 +174,7 @@ func openRocksDB(dir string, o settings) (store, error) {
 		valueBytes: o.ValueBytes,
 		procs:      addProcessors(o),
 	}
+
 	if o.Class == synced {
 		C.rocksdb_writeoptions_set_sync(s.write, 1)
 	}

@@ -63,6 +63,7 @@ func (d *data) overwriteFor(t store, version uint64, limit time.Duration) (stead
 			if err := t.Put(key, value); err != nil {
 				return done, err
 			}
+
 			after := time.Now()
 			done++
 			took := after.Sub(before)
@@ -76,8 +77,10 @@ func (d *data) overwriteFor(t store, version uint64, limit time.Duration) (stead
 				out.windows[at] += 1 / window.Seconds()
 			}
 		}
+
 		return done, nil
 	})
+
 	out.longest = micros(longest)
 	out.tail = min(float64(latency.ValueAtQuantile(99.9))/1e3, out.longest) // buckets round up
 	return out, err
@@ -116,11 +119,13 @@ func (s *session) stageSustained(open opener) error {
 		if !s.wants(rowNames(settledLines(r.name, r.title))...) {
 			continue
 		}
+
 		debug.FreeOSMemory() // the previous row must not count toward the memory limit
 		sized, err := s.withValueSize(r.valueBytes)
 		if err != nil {
 			return err
 		}
+
 		err = s.fresh(open, sized.base, r.name, func(t store, dir string) error {
 			return sized.loadAndOverwrite(t, dir, r.name)
 		})
@@ -128,6 +133,7 @@ func (s *session) stageSustained(open opener) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -137,6 +143,7 @@ func (s *session) loadAndOverwrite(t store, dir, row string) error {
 	if err := s.finishLoad(t, dir, 0); err != nil {
 		return err
 	}
+
 	random := s.random(5000)
 	draw := func(uint64) bench.Number { return s.space.Loaded(random.Uint64N(s.keys)) }
 	before := writeCostNow(dir)
@@ -153,9 +160,11 @@ func (s *session) loadAndOverwrite(t store, dir, row string) error {
 		}
 		return writes, nil
 	})
+
 	if err != nil {
 		return err
 	}
+
 	s.showSettled(row, dir, before, o)
 	random = s.random(5000) // draw now repeats the keys that were overwritten
 	return s.verify(t, draw, s.keys, 2, 2)

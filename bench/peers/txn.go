@@ -55,17 +55,21 @@ func (s *session) stageTransactions(open opener) error {
 	if !s.wants(rowTxnOne, rowTxnSixteen, rowTxnSyncOne, rowTxnSyncSixteen) {
 		return nil
 	}
+
 	c := s.config
 	c.Keys = min(c.Keys, txnKeys)
 	d, err := newData(c)
 	if err != nil {
 		return err
 	}
+
 	dir := filepath.Join(s.Dir, "transactions")
 	defer os.RemoveAll(dir)
+
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return err
 	}
+
 	with := func(o settings, fn func(store) error) error {
 		t, err := open(dir, o)
 		if err != nil {
@@ -73,15 +77,18 @@ func (s *session) stageTransactions(open opener) error {
 		}
 		return errors.Join(fn(t), t.Close())
 	}
+
 	err = with(s.base, func(t store) error { return d.rest(t, d.ascending(), 1, 0) })
 	if err != nil {
 		return fmt.Errorf("load for transactions: %w", err)
 	}
+
 	committed := uint64(0)
 	for _, r := range txnRows {
 		if !s.wants(r.name) {
 			continue
 		}
+
 		o := s.base
 		o.Class, o.Writers, o.Transactions = r.class, r.writers, true
 		err := with(o, func(t store) error {
@@ -98,10 +105,12 @@ func (s *session) stageTransactions(open opener) error {
 			}
 			return err
 		})
+
 		if err != nil {
 			return fmt.Errorf("%s: %w", r.name, err)
 		}
 	}
+
 	return nil
 }
 
@@ -116,6 +125,7 @@ func (d *data) incrementFor(t transactor, writers int, limit time.Duration) (out
 			value = d.values.Append(value[:0], n, version+1)
 			return value, err
 		}
+
 		for ; done == 0 || time.Since(start) < limit; done++ {
 			n = d.space.Loaded(random.Uint64N(d.keys))
 			key = d.space.AppendKey(key[:0], n)
@@ -144,6 +154,7 @@ func (d *data) checkIncrements(t store, want uint64) error {
 		}
 		sum += version - 1
 	}
+
 	if sum != want {
 		return fmt.Errorf("peers: %d transactions committed, but the keys show %d", want, sum)
 	}
@@ -180,6 +191,7 @@ func (s *badgerStore) Modify(key, _ []byte, change func([]byte) ([]byte, error))
 			}
 			return txn.Set(key, value)
 		})
+
 		if err != badger.ErrConflict {
 			return err
 		}

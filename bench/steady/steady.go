@@ -93,6 +93,7 @@ func (r Run) Measure(e Engine) (Result, error) {
 		batch: 64 << 20 / r.Scale / pairBytes / batchesPerMemtable}
 	w.random = rand.New(w.source)
 	w.zipf = rand.NewZipf(w.random, 1.01, 1, uint64(n-1))
+
 	for i := range n {
 		if err := w.put(w.loadedKey(i), 0); err != nil {
 			return Result{}, err
@@ -104,10 +105,12 @@ func (r Run) Measure(e Engine) (Result, error) {
 			w.settle(0)
 		}
 	}
+
 	w.settle(r.Rest)
 	if _, err := w.phase(); err != nil {
 		return Result{}, err
 	}
+
 	result, err := w.phase()
 	result.RestingSpace = w.settle(r.Rest).Stored / float64(w.live*pairBytes)
 	return result, err
@@ -121,15 +124,18 @@ func (w *runner) phase() (r Result, err error) {
 			err = errors.Join(err, w.write())
 			w.step++
 		}
+
 		if w.Reopen == nil && w.step%(batchesPerFlush*w.batch) == 0 {
 			err = errors.Join(err, w.engine.Flush())
 		} else if w.Reopen != nil && w.step%(batchesPerRun*w.batch) == 0 {
 			err = errors.Join(err, w.Reopen())
 		}
+
 		settled := w.settle(w.Pause)
 		for range getsPerBatch {
 			err = errors.Join(err, w.engine.Get(w.existingKey()))
 		}
+
 		afterGets := w.engine.Stats().Blocks
 		err = errors.Join(err, w.engine.SeekGE(w.existingKey()))
 		r.BlocksPerSeek += (w.engine.Stats().Blocks - afterGets) / batches
@@ -177,6 +183,7 @@ func (w *runner) write() error {
 	case "tenants":
 		return w.reloadTenant()
 	}
+
 	return errors.New("unknown workload " + w.Workload)
 }
 

@@ -46,24 +46,29 @@ func dialCluster(ctx context.Context, s *settings) (store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	dial := func(addr string) (client.Caller, error) { return netquic.NewClient(addr, o) }
 	c := client.NewClusterClient(s.addrs, dial, netquic.ErrInDoubt)
 	c.Timeout = s.network.timeout
 	c.Zone = s.zone
+
 	r, err := c.Ring(ctx)
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("cannot reach %s: %w", s.target, err), c.Close())
 	}
+
 	addr := s.addrs[0]
 	for _, m := range r.Members {
 		if len(s.addrs) > 1 && m.ID == r.Self {
 			addr = m.Addr // the first node of the list may be down
 		}
 	}
+
 	seed, err := connectTo(ctx, addr, o)
 	if err != nil {
 		return nil, errors.Join(err, c.Close())
 	}
+
 	return &cluster{ctx: ctx, client: c, seed: seed, ring: &r,
 		read: client.ReadOptions{Level: ring.Level(s.r)},
 		write: client.WriteOptions{Level: ring.Level(s.w),
@@ -145,6 +150,7 @@ func (c *cluster) Swap(key, value []byte) error {
 		if v, ok := c.seen.Load(string(key)); ok {
 			version = v.(uint64)
 		}
+
 		when := client.IfVersion(version)
 		w, err := c.client.PutIf(c.ctx, key, value, when, client.WriteOptions{})
 		current, conflict := errors.AsType[*client.ConditionError](err)
@@ -154,6 +160,7 @@ func (c *cluster) Swap(key, value []byte) error {
 		} else if err != nil {
 			return err
 		}
+
 		c.seen.Store(string(key), w.Version)
 		if !conflict {
 			return nil

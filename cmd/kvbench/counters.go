@@ -31,15 +31,18 @@ func (c *counters) since(now lsm.Metrics) []bench.Stat {
 			add("records per sync", "%.1f", float64(records)/float64(syncs))
 		}
 	}
+
 	hits := now.Cache.Hits - was.Cache.Hits
 	if reads := hits + now.Cache.Misses - was.Cache.Misses; reads > 0 {
 		add("block cache", "%.1f%% hits in %d lookups", 100*float64(hits)/float64(reads), reads)
 	}
+
 	if flushed := now.FlushedBytes - was.FlushedBytes; flushed > 0 {
 		written := now.CompactedWrittenBytes - was.CompactedWrittenBytes
 		add("tables written", "%s by flushes, %s by %d compactions", mebibytes(flushed),
 			mebibytes(written), now.Compactions-was.Compactions)
 	}
+
 	if stalls := now.Stalls - was.Stalls; stalls > 0 {
 		add("write stalls", "%d, %v", stalls,
 			(now.StallTime - was.StallTime).Round(time.Microsecond))

@@ -47,6 +47,7 @@ func checkDirectory(dir string) error {
 	if err != nil {
 		return fmt.Errorf("embedded target: %w", err)
 	}
+
 	foreign := ""
 	for _, f := range files {
 		name := f.Name()
@@ -62,6 +63,7 @@ func checkDirectory(dir string) error {
 			foreign = name
 		}
 	}
+
 	if foreign != "" {
 		return usagef("--target embedded:%s: the directory is not a database and contains "+
 			"files such as %s; specify an empty or new directory", dir, foreign)
@@ -112,6 +114,7 @@ func settle(ctx context.Context, flush func() error, poll func() (lsm.Metrics, e
 	if err := flush(); err != nil {
 		return err
 	}
+
 	for idle := 0; idle < idlePolls; idle++ {
 		m, err := poll()
 		if err != nil {
@@ -126,5 +129,6 @@ func settle(ctx context.Context, flush func() error, poll func() (lsm.Metrics, e
 			return ctx.Err()
 		}
 	}
+
 	return nil
 }

@@ -69,16 +69,19 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 			return measure(cmd.Context(), s, args, stdout, stderr)
 		},
 	}
+
 	root.SetFlagErrorFunc(func(_ *cobra.Command, err error) error { return &usageError{err} })
 	root.CompletionOptions.HiddenDefaultCmd = true
 	s.addTo(root.Flags())
 	root.SetArgs(args)
 	root.SetOut(stdout)
 	root.SetErr(stderr)
+
 	err := root.ExecuteContext(ctx)
 	if err == nil {
 		return exitDone
 	}
+
 	fmt.Fprintf(stderr, "kvbench: %s\n", strings.TrimSpace(err.Error()))
 	if _, ok := errors.AsType[*usageError](err); ok {
 		fmt.Fprintln(stderr, "  see: kvbench --help")

@@ -87,17 +87,20 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 	if s.cert != "" && s.tls == "" {
 		return o, usagef("--cert %s requires --tls, the certificate directory", s.cert)
 	}
+
 	token := strings.TrimSpace(os.Getenv("KVD_TOKEN"))
 	if s.tokenFile != "" {
 		if token, err = netquic.ReadToken(s.tokenFile); err != nil {
 			return o, &usageError{err}
 		}
 	}
+
 	cfg := connect.Config{TLSDir: s.tls, Cert: s.cert, Pin: s.pin, KnownNodes: s.knownNodes}
 	o, err = cfg.TLSOptions()
 	if err != nil && s.tls == "" && s.pin != "" {
 		return o, &usageError{err}
 	}
+
 	o.Token = token
 	o.Reload.Token = s.tokenFile
 	o.CallTimeout = s.timeout

@@ -63,6 +63,7 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 	if s.verify && s.valueBytes < bench.ValueHeaderBytes {
 		return usagef("--verify requires values of at least %d bytes", bench.ValueHeaderBytes)
 	}
+
 	st, err := open(ctx, s)
 	if err != nil {
 		return err
@@ -70,23 +71,28 @@ func measure(ctx context.Context, s *settings, names []string, stdout, stderr io
 	if err := s.checkSupport(names); err != nil {
 		return errors.Join(err, st.Close())
 	}
+
 	if st.remote() {
 		go procs.Follow(ctx) // as in kvd; both ends of a connection benefit from it
 	}
+
 	m := &session{settings: s, store: st, progress: newProgress(stderr), stderr: stderr,
 		report: bench.Report{Machine: bench.ReadMachine(), Results: []*bench.Result{}}}
 	if s.verify {
 		m.ledger = bench.NewLedger(uint64(s.keys), uint32(time.Now().Unix()))
 	}
+
 	m.warnings = append(st.warnings(), s.ignoredFlags(names)...)
 	for _, warning := range m.warnings {
 		fmt.Fprintf(stderr, "kvbench: warning: %s\n", warning)
 	}
+
 	for _, name := range names {
 		if err = m.workload(ctx, name); err != nil {
 			break
 		}
 	}
+
 	err = errors.Join(err, st.Close())
 	if len(m.report.Results) == 0 {
 		return err
@@ -103,6 +109,7 @@ func (m *session) workload(ctx context.Context, name string) error {
 			return err
 		}
 	}
+
 	m.progress.begin(name)
 	result, err := bench.Run(ctx, m.store, spec)
 	m.progress.end()
@@ -113,6 +120,7 @@ func (m *session) workload(ctx context.Context, name string) error {
 		result.Warnings = append(result.Warnings, m.warnings...)
 		m.report.Results = append(m.report.Results, result)
 	}
+
 	if err != nil {
 		return fmt.Errorf("%s: %w", name, err)
 	}
@@ -132,6 +140,7 @@ func (m *session) spec(name string) bench.Spec {
 		// A workload that repeated the choices of an earlier one would find its keys in the cache.
 		Stream: uint32(len(m.report.Results)),
 	}
+
 	if w, _ := bench.WorkloadByName(name); w.Changes() {
 		// A linearizable write is always synced, and these workloads read nothing.
 		spec.Durability = durabilityNames[lsm.Sync]
@@ -151,6 +160,7 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	if loaded {
 		return nil
 	}
+
 	fmt.Fprintf(m.stderr, "%s needs existing keys: loading %s keys first "+
 		"(--no-load skips this)\n", spec.Workload, m.keys.String())
 	name := spec.Workload
@@ -162,6 +172,7 @@ func (m *session) load(ctx context.Context, spec bench.Spec) error {
 	if spec.Ledger != nil {
 		spec.Workers = min(spec.Workers, int(min(spec.Keys, 1<<14)))
 	}
+
 	m.progress.begin("loading")
 	result, err := bench.Run(ctx, m.store.withDurability(lsm.Async), spec)
 	m.progress.end()

@@ -128,6 +128,7 @@ func (s *settings) check(workloads []string) error {
 	case s.cacheMB < 0 || s.cacheMB > 1<<20:
 		return usagef("--cache %d: must be 0 to %d MiB", s.cacheMB, 1<<20)
 	}
+
 	if err := s.parseTarget(); err != nil {
 		return err
 	}
@@ -161,6 +162,7 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 			}
 		}
 	}
+
 	var hasFill, hasOther, hasChanges, hasReads bool
 	for _, name := range names {
 		w, _ := bench.WorkloadByName(name)
@@ -169,6 +171,7 @@ func (s *settings) ignoredFlags(names []string) (warnings []string) {
 		hasChanges = hasChanges || w.Changes()
 		hasReads = hasReads || w.Share[bench.Read]+w.Share[bench.Scan] > 0
 	}
+
 	isEmbedded := s.scheme == "embedded"
 	ignored(!s.isCluster(), "--r --w --zone", "has no effect without --target cluster://HOST:PORT")
 	ignored(!isEmbedded, "--cache", "has no effect without --target embedded:DIR")

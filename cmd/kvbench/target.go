@@ -22,15 +22,18 @@ func (s *settings) parseTarget() error {
 		}
 		return nil
 	}
+
 	target, query, _ := strings.Cut(strings.TrimSpace(s.target), "?")
 	if strings.Contains(target, "@") {
 		return usagef("--target cannot contain a user name or password; use --token-file or --cert")
 	}
+
 	scheme, hosts, hasScheme := strings.Cut(target, "://")
 	if !hasScheme {
 		scheme = "kvd"
 		hosts = target
 	}
+
 	s.target = target
 	s.scheme = strings.ToLower(scheme)
 	for addr := range strings.SplitSeq(strings.TrimSuffix(hosts, "/"), ",") {
@@ -46,12 +49,14 @@ func (s *settings) parseTarget() error {
 		}
 		s.addrs = append(s.addrs, addr)
 	}
+
 	options, err := url.ParseQuery(query)
 	isKnown := s.scheme == "kvd" || s.scheme == "cluster" ||
 		(s.scheme == "quic" && len(s.addrs) == 1)
 	if err != nil || !isKnown || strings.Contains(query, "#") {
 		return invalid
 	}
+
 	for name, values := range options {
 		if !slices.Contains(urlOptions, name) || len(values) > 1 || values[0] == "" {
 			return usagef("--target has an unknown, repeated or empty option; the options are %s",

@@ -22,6 +22,7 @@ func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, er
 	if err != nil {
 		return result{}, err
 	}
+
 	began := time.Now()
 	r := result{suite: name, counters: counters{"fuzz targets": int64(len(targets))}}
 	each := max(budget/time.Duration(len(targets)), time.Second).Round(time.Second)
@@ -31,10 +32,12 @@ func fuzzAll(ctx context.Context, name string, budget time.Duration) (result, er
 		if ctx.Err() != nil {
 			return r, ctx.Err()
 		}
+
 		n := int64(0)
 		if m := fuzzExecs.FindAllStringSubmatch(string(out), -1); m != nil {
 			n, _ = strconv.ParseInt(m[len(m)-1][1], 10, 64) // the pattern matches only digits
 		}
+
 		fmt.Printf("%24s %s %s\n", humanize.Comma(n), t.pkg, t.name)
 		r.counters["fuzz executions"] += n
 		if err != nil {
@@ -51,6 +54,7 @@ func fuzzTargets(ctx context.Context) ([]fuzzTarget, error) {
 	if err != nil {
 		return nil, fmt.Errorf("list fuzz targets: %w\n%s", err, out)
 	}
+
 	var targets []fuzzTarget
 	var names []string
 	lines(out, func(line string) {
@@ -65,6 +69,7 @@ func fuzzTargets(ctx context.Context) ([]fuzzTarget, error) {
 			names = nil
 		}
 	})
+
 	if len(targets) == 0 {
 		return nil, fmt.Errorf("there are no fuzz targets:\n%s", out)
 	}

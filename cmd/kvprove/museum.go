@@ -34,6 +34,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 	if err != nil {
 		return err
 	}
+
 	var names []string
 	for _, x := range all {
 		names = append(names, x.name)
@@ -44,6 +45,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 	if s.record && s.only != "" {
 		return errors.New("-record requires all seeded bugs; remove -only")
 	}
+
 	var results []bugResult
 	var missed, stale []string
 	caught := 0
@@ -55,6 +57,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 			fmt.Printf("%-34s %s\n", x.name, x.summary(ctx, filepath.Join(temp, x.name)))
 			continue
 		}
+
 		c, err := x.buildAndTest(ctx, temp)
 		switch {
 		case ctx.Err() != nil:
@@ -68,6 +71,7 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 			fmt.Printf("%-34s %v\n", x.name, err)
 			continue
 		}
+
 		verdict := "caught by " + c.by
 		if c.caught {
 			caught++
@@ -78,19 +82,23 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 		fmt.Printf("%-34s %5.1f s  %s\n", x.name, c.took.Seconds(), verdict)
 		results = append(results, c)
 	}
+
 	if s.list {
 		return nil
 	}
+
 	fmt.Printf("%d caught, %d not caught\n", caught, len(missed))
 	if len(stale) > 0 {
 		fmt.Printf("%d no longer apply: %s\n", len(stale), strings.Join(stale, ", "))
 	}
+
 	if s.record {
 		page := renderMuseum(results, stale)
 		if err := saveResult("museum.md", os.O_TRUNC, page); err != nil {
 			return err
 		}
 	}
+
 	if len(missed) > 0 {
 		return fmt.Errorf("bugs that the tests missed: %s", strings.Join(missed, ", "))
 	}
@@ -113,10 +121,12 @@ func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, e
 		return c, err
 	}
 	defer os.RemoveAll(dir)
+
 	overlayFile, err := x.overlay(ctx, dir)
 	if err != nil {
 		return c, err
 	}
+
 	binary := filepath.Join(dir, "with.test")
 	out, err := goCommand(ctx, "test", stripped, "-overlay", overlayFile, "-tags", x.tags, "-c",
 		"-o", binary, x.pkg)
@@ -125,6 +135,7 @@ func (x *seededBug) buildAndTest(ctx context.Context, temp string) (bugResult, e
 		out, err = goCommand(ctx, "build", stripped, "-overlay", overlayFile, "-o", dir,
 			"./cmd/kvd")
 	}
+
 	if err != nil {
 		return c, fmt.Errorf("does not compile: %w\n%s", err, out)
 	}
@@ -137,12 +148,15 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 	if c.hangs {
 		limit = hangTimeout
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, limit)
 	defer cancel()
+
 	cmd := exec.CommandContext(ctx, binary, "-test.run", c.run, "-test.failfast", "-test.v")
 	if c.seed != "" {
 		cmd.Args = append(cmd.Args, "-sim.seed", c.seed)
 	}
+
 	cmd.Dir = moduleFile(c.pkg)
 	cmd.Env = longFormEnv()
 	// The system tests build kvd themselves, and that binary must have the bug too.
@@ -155,15 +169,18 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 		!errors.Is(err, exec.ErrWaitDelay) {
 		return err
 	}
+
 	if ctx.Err() != nil && !c.hangs {
 		return nil
 	}
+
 	if err == nil {
 		if !bytes.Contains(out, []byte("--- PASS")) {
 			return fmt.Errorf("no test matches %s", c.run)
 		}
 		return nil
 	}
+
 	c.caught = true
 	c.by = failedTest(out, ctx.Err() != nil)
 	return nil
@@ -202,6 +219,7 @@ func renderMuseum(results []bugResult, stale []string) []byte {
 		"A bug that is not caught fails the run. " +
 		"The times are of one run on two cores,\nwithout compiling.\n\n" +
 		"| bug | what it does | caught by | after |\n|---|---|---|---:|\n")
+
 	caught := 0
 	for _, c := range results {
 		by := "**not caught**"
@@ -211,6 +229,7 @@ func renderMuseum(results []bugResult, stale []string) []byte {
 		}
 		fmt.Fprintf(&b, "| %s | %s | %s | %.1f s |\n", c.name, c.description, by, c.took.Seconds())
 	}
+
 	fmt.Fprintf(&b, "\n%d of %d are caught.\n", caught, len(results))
 	if len(stale) > 0 {
 		fmt.Fprintf(&b, "\nOmitted because their patches no longer apply: %s.\n",

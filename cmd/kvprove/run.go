@@ -49,18 +49,21 @@ func runSuites(ctx context.Context, s settings, temp string) error {
 			total += p.share
 		}
 	}
+
 	if err := s.checkOnly(names); err != nil {
 		return err
 	}
 	if s.list {
 		return listSuites()
 	}
+
 	began := time.Now()
 	var results []result
 	for _, p := range suites {
 		if !s.wanted(p.name) {
 			continue
 		}
+
 		budget := s.budget * time.Duration(p.share) / time.Duration(total)
 		fmt.Printf("%s  %-12s %v: %s\n", time.Now().Format("15:04:05"), p.name,
 			budget.Round(time.Second), p.description)
@@ -74,6 +77,7 @@ func runSuites(ctx context.Context, s settings, temp string) error {
 		results = append(results, r)
 		r.print(os.Stdout)
 	}
+
 	return reportTotals(s, results, time.Since(began))
 }
 
@@ -93,6 +97,7 @@ func reportTotals(s settings, results []result, took time.Duration) error {
 		Seconds:  int64(took.Seconds()),
 		Counters: counters{},
 	}
+
 	for _, r := range results {
 		e.Suites = append(e.Suites, r.suite)
 		e.Counters.add(r.counters)
@@ -100,6 +105,7 @@ func reportTotals(s settings, results []result, took time.Duration) error {
 			e.Failed = append(e.Failed, r.suite)
 		}
 	}
+
 	fmt.Printf("\nAll suites, %v at %s\n", took.Round(time.Second), e.Commit)
 	printCounters(os.Stdout, e.Counters)
 	if s.record {
@@ -107,6 +113,7 @@ func reportTotals(s settings, results []result, took time.Duration) error {
 			return err
 		}
 	}
+
 	if len(e.Failed) > 0 {
 		return fmt.Errorf("failed: %s", strings.Join(e.Failed, ", "))
 	}
@@ -160,14 +167,17 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 	if p.tests != repeated {
 		cmd.Args = append(cmd.Args, "-budget", (budget / time.Duration(p.tests)).String())
 	}
+
 	seed := fmt.Sprint("KVD_TEST_SEED=", rand.Uint64N(1<<32)+1)
 	cmd.Dir = moduleFile(p.pkg)
 	cmd.Env = append(longFormEnv(), seed)
+
 	// The logs of the nodes can follow a failed check, so the end of the output is not enough.
 	log, err := os.CreateTemp("", "kvprove-"+p.name+"-*.log")
 	if err != nil {
 		return result{suite: p.name, failure: err.Error()}
 	}
+
 	out := &scanner{counters: counters{}}
 	both := io.MultiWriter(out, log)
 	cmd.Stdout = both
@@ -175,6 +185,7 @@ func (p *suite) runBinary(ctx context.Context, binary string, budget time.Durati
 	if err = errors.Join(cmd.Run(), log.Close()); err == nil || ctx.Err() != nil {
 		_ = os.Remove(log.Name()) // it is in the temporary directory
 	}
+
 	r := result{suite: p.name, counters: out.counters}
 	switch {
 	case err != nil:

@@ -50,6 +50,7 @@ func readSeededBugs() ([]seededBug, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var all []seededBug
 	for _, name := range names {
 		text, err := os.ReadFile(name)
@@ -72,6 +73,7 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 	head, _, _ := strings.Cut(string(text), "\n--- a/")
 	description, settings, _ := strings.Cut(head, "\n")
 	x.description = description
+
 	for line := range strings.SplitSeq(settings, "\n") {
 		what, value, _ := strings.Cut(line, ": ")
 		var err error
@@ -89,10 +91,12 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 		default:
 			err = fmt.Errorf("unknown line %q", line)
 		}
+
 		if err != nil {
 			return x, err
 		}
 	}
+
 	for _, m := range changedFile.FindAllSubmatch(text, -1) {
 		x.files = append(x.files, string(m[1]))
 	}
@@ -114,10 +118,12 @@ func (x *seededBug) overlay(ctx context.Context, dir string) (string, error) {
 		if err != nil {
 			return "", err
 		}
+
 		text, err := os.ReadFile(full)
 		if errors.Is(err, os.ErrNotExist) {
 			return "", fmt.Errorf("%w: no %s", errStale, name)
 		}
+
 		to := filepath.Join(dir, moduleFile(name))
 		if err = errors.Join(err, os.MkdirAll(filepath.Dir(to), 0o755)); err != nil {
 			return "", err
@@ -127,10 +133,12 @@ func (x *seededBug) overlay(ctx context.Context, dir string) (string, error) {
 		}
 		replace[full] = to
 	}
+
 	// Requiring only one line of context keeps patches applicable for longer.
 	cmd := exec.CommandContext(ctx, "git", "apply", "-C1", "-")
 	cmd.Dir = dir
 	cmd.Stdin = strings.NewReader(string(x.patch))
+
 	// If dir is inside a repository, git would otherwise resolve the paths against its root.
 	cmd.Env = append(slices.Clone(os.Environ()), "GIT_CEILING_DIRECTORIES="+filepath.Dir(dir))
 	if out, err := cmd.CombinedOutput(); err != nil {
@@ -139,6 +147,7 @@ func (x *seededBug) overlay(ctx context.Context, dir string) (string, error) {
 		}
 		return "", err
 	}
+
 	data, err := json.Marshal(map[string]any{"Replace": replace})
 	if err != nil {
 		return "", err

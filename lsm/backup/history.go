@@ -39,6 +39,7 @@ func linkBackups(all []Backup) disjointSets {
 			firstComplete[sets.first(i)] = &all[i]
 		}
 	}
+
 	latest := map[string]int{}
 	hasReadable := false
 	for i := range all {
@@ -56,6 +57,7 @@ func linkBackups(all []Backup) disjointSets {
 			latest[ids[0]] = i
 		}
 	}
+
 	return sets
 }
 
@@ -77,6 +79,7 @@ func linkByDatabase(all []Backup) disjointSets {
 			latest[p.Database] = i
 		}
 	}
+
 	return sets
 }
 

@@ -37,12 +37,14 @@ func (b *Backup) Missing() (nodes []string) {
 			}
 		}
 	}
+
 	for _, p := range parts {
 		has[p.Node] = true
 		if p.Damaged || p.Set != largest {
 			nodes = append(nodes, p.Node)
 		}
 	}
+
 	for _, p := range parts {
 		for _, m := range p.Members {
 			if !has[m] {
@@ -125,6 +127,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 		if !ok {
 			continue
 		}
+
 		p, err := readListedPart(ctx, s, o, false)
 		switch {
 		case errors.Is(err, tier.ErrNotFound):
@@ -137,9 +140,11 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 		case err != nil:
 			return nil, err
 		}
+
 		if n := len(all); n == 0 || !all[n-1].Moment.Equal(moment) {
 			all = append(all, Backup{Moment: moment})
 		}
+
 		b := &all[len(all)-1]
 		b.Parts = append(b.Parts, p)
 		b.objects = append(b.objects, o)

@@ -77,6 +77,7 @@ func maxOverlap(files []File) (peak int) {
 			from, to = append(from, f.From), append(to, f.To)
 		}
 	}
+
 	slices.SortFunc(from, bytes.Compare)
 	slices.SortFunc(to, bytes.Compare)
 	ended := 0
@@ -198,8 +199,10 @@ func (m *partFS) fetch(key chunkKey, c *chunk) {
 	case <-m.ctx.Done():
 		c.err = m.ctx.Err()
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	m.pending--
 	c.isFetched = true
 	evict := -1
@@ -208,6 +211,7 @@ func (m *partFS) fetch(key chunkKey, c *chunk) {
 	} else if len(m.lru)-m.pending > m.maxChunks {
 		evict = slices.IndexFunc(m.lru, func(k chunkKey) bool { return m.chunks[k].isFetched })
 	}
+
 	if evict >= 0 {
 		delete(m.chunks, m.lru[evict])
 		m.lru = slices.Delete(m.lru, evict, evict+1)

@@ -173,6 +173,7 @@ func decode(data []byte) (p Part, err error) {
 	if sumOf(lines) != p.Sum {
 		return p, errDamaged
 	}
+
 	d := json.NewDecoder(bufio.NewReader(bytes.NewReader(lines)))
 	for d.More() {
 		var f File
@@ -181,6 +182,7 @@ func decode(data []byte) (p Part, err error) {
 		}
 		p.Files = append(p.Files, f)
 	}
+
 	if len(p.Files) == 0 { // every database has files; an empty list would always verify
 		return p, errDamaged
 	}
@@ -215,6 +217,7 @@ func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p P
 	} else if o.Size > math.MaxInt {
 		return p, fmt.Errorf("backup file list %s is too large for a 32-bit platform", o.Name)
 	}
+
 	data := make([]byte, o.Size)
 	if err = s.ReadAt(ctx, o.Name, data, 0); err == nil {
 		if whole {
@@ -223,6 +226,7 @@ func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p P
 			p, _, err = decodeHeader(data)
 		}
 	}
+
 	if err != nil {
 		return p, fmt.Errorf("read backup file list %s: %w", o.Name, err)
 	}

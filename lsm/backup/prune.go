@@ -40,10 +40,12 @@ func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int)
 	if keep < 0 || (keep == 0 && moment.IsZero()) {
 		return r, errors.New("at least one backup must be kept")
 	}
+
 	p := &pruner{store: s, files: map[string]*storedFile{}}
 	if err := p.read(ctx); err != nil {
 		return r, fmt.Errorf("nothing was deleted, because the backups could not be read: %w", err)
 	}
+
 	err = p.mark(ctx, moment, keep)
 	if err == nil {
 		err = p.dropExpired(ctx)
@@ -96,6 +98,7 @@ func (p *pruner) read(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	parts = slices.DeleteFunc(parts, func(o tier.Object) bool {
 		moment, _, ok := parsePartName(o.Name)
 		isExpired := ok && p.isOld(p.marks[momentName(moment)])
@@ -106,21 +109,26 @@ func (p *pruner) read(ctx context.Context) error {
 		}
 		return isExpired
 	})
+
 	all, err := readBackups(ctx, p.store, parts, p.checkVanished)
 	if err != nil {
 		return err
 	}
+
 	damaged, err := listDamagedFiles(ctx, p.store, filesPrefix)
 	if err != nil {
 		return err
 	}
+
 	files, err := listObjects(ctx, p.store, filesPrefix)
 	if err != nil {
 		return err
 	}
+
 	for _, o := range files {
 		p.files[o.Name] = &storedFile{Object: o, isDamaged: damaged[o.Name]}
 	}
+
 	p.references = map[*Backup][]*storedFile{}
 	for i := range all {
 		if err := p.readReferences(ctx, &all[i]); err != nil {
@@ -139,14 +147,17 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 		return nil, err
 	}
 	defer func() { _ = p.store.Delete(ctx, probe) }() // on failure, a later Prune deletes it
+
 	p.marks, err = listPruneMarks(ctx, p.store)
 	if err != nil {
 		return nil, err
 	}
+
 	index, err := listObjects(ctx, p.store, indexPrefix)
 	if err != nil {
 		return nil, err
 	}
+
 	for range 2 {
 		var listed []tier.Object
 		listed, p.now, err = listWithProbe(ctx, p.store, partsPrefix, probe)
@@ -155,6 +166,7 @@ func (p *pruner) listParts(ctx context.Context) (parts []tier.Object, err error)
 		}
 		parts = append(parts, listed...)
 	}
+
 	slices.SortFunc(parts, byName)
 	parts = slices.CompactFunc(parts, func(a, b tier.Object) bool { return a.Name == b.Name })
 	omitted, err := p.findOmitted(ctx, index, parts)
@@ -180,6 +192,7 @@ func (p *pruner) findOmitted(ctx context.Context, index, parts []tier.Object) (
 		}
 		omitted = append(omitted, tier.Object{Name: name, Size: size, Written: entry.Written})
 	}
+
 	return omitted, nil
 }
 
@@ -211,9 +224,11 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 			c.isComplete = false
 			err = nil
 		}
+
 		if err != nil {
 			return err
 		}
+
 		for _, f := range part.Files {
 			stored := p.files[f.Object]
 			if stored == nil {
@@ -229,6 +244,7 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 			p.references[b] = append(p.references[b], stored)
 		}
 	}
+
 	if _, isMarked := p.marks[momentName(b.Moment)]; !isMarked {
 		c.isIntact = c.isComplete && isSound
 		p.candidates = append(p.candidates, c)
@@ -257,6 +273,7 @@ func (p *pruner) mark(ctx context.Context, moment time.Time, keep int) error {
 	if err := retainHistory(p.candidates, moment, keep); err != nil {
 		return err
 	}
+
 	for _, c := range p.candidates {
 		if c.isKept {
 			p.result.Kept++
@@ -270,6 +287,7 @@ func (p *pruner) mark(ctx context.Context, moment time.Time, keep int) error {
 		}
 		p.result.GivenUp++
 	}
+
 	return nil
 }
 
@@ -288,17 +306,20 @@ func (p *pruner) dropExpired(ctx context.Context) error {
 			remaining[momentName(moment)] = true
 			continue
 		}
+
 		p.result.Deleted++
 		p.result.Freed += o.Size
 		if _, err := p.delete(ctx, indexName(moment, node)); err != nil {
 			return err
 		}
 	}
+
 	for moment, at := range p.marks {
 		if !remaining[moment] {
 			p.stale = append(p.stale, tier.Object{Name: prunedPrefix + moment, Written: at})
 		}
 	}
+
 	for _, o := range p.stale {
 		if !p.isOld(o.Written) {
 			continue
@@ -316,30 +337,36 @@ func (p *pruner) sweep(ctx context.Context) error {
 		return fmt.Errorf("%w; the files of that backup are unknown, so no data is deleted until "+
 			"a week after that backup is pruned", p.unreadable)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(p.files)) {
 		f := p.files[name]
 		if f.isKept {
 			continue
 		}
+
 		// Prune never removes the last backup, so a store with files and no backup is suspect.
 		if f.isReferenced || !p.isOld(f.Written) || p.result.Kept == 0 {
 			p.result.Waiting += f.Size
 			continue
 		}
+
 		if f.isDamaged { // delete the mark first, because it is found only through its file
 			if _, err := p.delete(ctx, damageMark(name)); err != nil {
 				return err
 			}
 		}
+
 		isGone, err := p.delete(ctx, name)
 		if err != nil {
 			return err
 		}
+
 		if isGone {
 			p.result.Deleted++
 			p.result.Freed += f.Size
 		}
 	}
+
 	return nil
 }
 

@@ -140,6 +140,7 @@ func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 		}
 		return nil
 	})
+
 	return all, now, err
 }
 

@@ -37,11 +37,13 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 	if err != nil {
 		return err
 	}
+
 	unlock, err := beginRestore(ctx, s, p, dir, progress)
 	if err != nil {
 		return err
 	}
 	defer unlock.Close()
+
 	err = p.forEachFile(ctx, progress, func(f *File) bool { return f.Name != currentName },
 		func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, progress) })
 	if err == nil {
@@ -50,6 +52,7 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 	if err != nil {
 		return err
 	}
+
 	name := filepath.Join(dir, currentName)
 	if err := vfs.OS.Rename(name+restoringSuffix, name); err != nil {
 		return err
@@ -57,6 +60,7 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 	if err := syncDir(dir); err != nil {
 		return err
 	}
+
 	err = os.Remove(filepath.Join(dir, restoreName)) // obsolete once CURRENT exists
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -75,17 +79,21 @@ func beginRestore(ctx context.Context, s tier.Store, p *Part, dir string, progre
 	if err := checkTarget(p, dir); err != nil { // avoid leaving LOCK in an unrelated directory
 		return nil, err
 	}
+
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
 	if i < 0 {
 		return nil, errors.New("the backup has no " + currentName)
 	}
+
 	lock, err := vfs.OS.Lock(filepath.Join(dir, lockName))
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
+
 	if err = checkTarget(p, dir); err == nil {
 		err = markRestoring(dir)
 	}
+
 	if err == nil {
 		err = retryOnDamage(progress, func(progress *Progress) error {
 			return replaceFile(filepath.Join(dir, lsm.RestoringName), func(w io.Writer) error {
@@ -93,6 +101,7 @@ func beginRestore(ctx context.Context, s tier.Store, p *Part, dir string, progre
 			})
 		})
 	}
+
 	if err != nil {
 		_ = lock.Close()
 		return nil, err
@@ -140,11 +149,13 @@ func checkTarget(p *Part, dir string) error {
 	if err := checkUnfinished(p, dir); err != nil {
 		return err
 	}
+
 	ours := map[string]bool{"tls": true, "lost+found": true, lockName: true, restoreName: true,
 		restoreName + tempSuffix: true, lsm.RestoringName + tempSuffix: true}
 	for _, f := range p.Files {
 		ours[f.Name], ours[f.Name+restoringSuffix] = true, true
 	}
+
 	isBegun := slices.ContainsFunc(entries, func(e os.DirEntry) bool {
 		return e.Name() == lsm.RestoringName
 	})
@@ -286,6 +297,7 @@ func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Pr
 	if f.Object == "" {
 		return &damageError{f, "the file was unreadable when the backup was taken"}
 	}
+
 	hash := sha256.New()
 	buf := make([]byte, min(f.Bytes, chunkBytes))
 	for off := int64(0); off < f.Bytes; off += int64(len(buf)) {
@@ -299,6 +311,7 @@ func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Pr
 		}
 		progress.Done.Add(int64(len(buf)))
 	}
+
 	if hex.EncodeToString(hash.Sum(nil)) != f.Sum {
 		return &damageError{f, reasonChecksum}
 	}

@@ -46,14 +46,17 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 	if err != nil {
 		return err
 	}
+
 	unlock, err := beginRestore(ctx, s, p, dir, progress)
 	if err != nil {
 		return err
 	}
 	defer unlock.Close()
+
 	if err := p.checkObjects(ctx, s); err != nil { // fail before the node accepts any writes
 		return err
 	}
+
 	smallest := p.smallestTable()
 	err = p.forEachFile(ctx, progress, func(f *File) bool {
 		return f.Name != currentName && (f.UID == "" || f == smallest)
@@ -64,14 +67,17 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 	if err != nil {
 		return err
 	}
+
 	head, err := json.Marshal(restoreHeader{format, where})
 	if err != nil {
 		return err
 	}
+
 	list, err := p.encode()
 	if err != nil {
 		return err
 	}
+
 	err = replaceFile(filepath.Join(dir, restoreName), func(w io.Writer) error {
 		_, err := w.Write(append(append(head, '\n'), list...))
 		return err
@@ -120,6 +126,7 @@ func Resume(dir string) (*Unfinished, error) {
 	if _, err := os.Stat(filepath.Join(dir, currentName)); err == nil {
 		return nil, os.Remove(name) // the restore finished, but the node stopped before Done
 	}
+
 	var head restoreHeader
 	line, list, _ := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(line, &head); err != nil || head.Format < 1 {
@@ -128,6 +135,7 @@ func Resume(dir string) (*Unfinished, error) {
 	if head.Format > format {
 		return nil, fmt.Errorf("%s: %w", name, ErrFormat)
 	}
+
 	p, err := decode(list)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", name, err)
@@ -229,6 +237,7 @@ func (t *restoreSource) translateError(ctx context.Context, f *File, err error) 
 	if !ok {
 		return err
 	}
+
 	moment := t.Part.Moment.Format(time.RFC3339)
 	if damage.reason == reasonMissing {
 		_, err := t.store.Size(ctx, partName(t.Part.Moment, t.Part.Node))

@@ -77,6 +77,7 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 			return fmt.Errorf("no backup has the timestamp %s", moment.UTC().Format(time.RFC3339))
 		}
 	}
+
 	sets := linkCandidates(all)
 	var history []*candidate
 	for i, c := range all {
@@ -86,6 +87,7 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 			c.isKept = true
 		}
 	}
+
 	if keep > 0 {
 		retain(history, keep)
 		if len(history) < len(all) {
@@ -114,11 +116,13 @@ func keepHistoriesApart(all []*candidate, histories disjointSets) {
 	for i, c := range all {
 		historyOf[c] = histories.first(i)
 	}
+
 	remaining := all
 	for _, c := range all {
 		if c.isKept {
 			continue
 		}
+
 		others := slices.DeleteFunc(slices.Clone(remaining),
 			func(other *candidate) bool { return other == c })
 		sets := linkCandidates(others)
@@ -127,6 +131,7 @@ func keepHistoriesApart(all []*candidate, histories disjointSets) {
 				c.isKept = true
 			}
 		}
+
 		if !c.isKept {
 			remaining = others
 		}

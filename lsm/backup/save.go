@@ -72,6 +72,7 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	if from.Moment.IsZero() {
 		from.Moment = start
 	}
+
 	p := &Part{Moment: from.Moment.UTC().Truncate(time.Second), Members: from.Members,
 		Node: cmp.Or(from.Node, defaultNode), Kvd: from.Version, Set: from.Set,
 		Cluster: from.Cluster, Joined: from.Joined, RestoredFrom: from.RestoredFrom,
@@ -84,11 +85,13 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	case p.Moment.Year() < 1 || p.Moment.Year() > 9999:
 		return nil, fmt.Errorf("invalid backup source: Source.Moment %v is out of range", p.Moment)
 	}
+
 	src, err := openSource(from.Dir, from.Tier)
 	if err != nil {
 		return nil, err
 	}
 	defer src.close()
+
 	p.Database = fmt.Sprintf("%016x", src.layout.DatabaseID)
 	p.Whose = uint64(src.layout.Whose)
 	marks, err := listPruneMarks(ctx, s)
@@ -101,18 +104,22 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	if made, err := findPart(ctx, s, p, from.Again); made != nil || err != nil {
 		return made, err
 	}
+
 	all, err := listUnmarked(ctx, s, marks, time.Time{})
 	if err != nil {
 		return nil, err
 	}
+
 	if from.OnList != nil {
 		from.OnList(all)
 	}
+
 	u := &upload{store: s, source: src, prefix: nodePrefix(p.Node),
 		progress: cmp.Or(progress, new(Progress)), diskSlot: make(chan struct{}, 1)}
 	if err := u.scanStore(ctx, p, all); err != nil {
 		return nil, err
 	}
+
 	p.Files, err = u.saveFiles(ctx)
 	if err != nil {
 		return nil, err
@@ -133,8 +140,10 @@ func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, er
 	switch _, err := sizeOf(ctx, s, partName(p.Moment, p.Node)); {
 	case errors.Is(err, tier.ErrNotFound):
 		return nil, nil
+
 	case err != nil:
 		return nil, err
+
 	case again:
 		made, err := loadPart(ctx, s, p.Moment, p.Node)
 		if err != nil {
@@ -147,6 +156,7 @@ func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, er
 			return &made, nil
 		}
 	}
+
 	return nil, fmt.Errorf("%w: %s", errMomentTaken, p.Moment)
 }
 

@@ -41,6 +41,7 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, progress *Progress) (
 		return nil, errors.New("another backup of the database is in progress")
 	}
 	defer d.Backup.Unlock()
+
 	p, err := saveOpen(ctx, s, db, d, progress)
 	if errors.Is(err, errMomentTaken) { // timestamps have a resolution of one second
 		select {
@@ -50,9 +51,11 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, progress *Progress) (
 		}
 		p, err = saveOpen(ctx, s, db, d, progress)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	for _, f := range p.Files {
 		if f.Damaged != "" {
 			err = errors.Join(err, fmt.Errorf("backed-up file %s is corrupt: %s",
@@ -68,11 +71,13 @@ func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 	if d.ReadOnly {
 		return Save(ctx, s, from, progress)
 	}
+
 	from.Dir = filepath.Join(d.Dir, checkpointName)
 	if err := os.RemoveAll(from.Dir); err != nil {
 		return nil, err
 	}
 	defer os.RemoveAll(from.Dir) // if this fails, the next call reports it
+
 	err := db.CheckpointContext(ctx, from.Dir)
 	if datadir.IsDiskFull(err) && db.Disk().IsFull {
 		from.Dir, err = newTempDir(db)
@@ -82,6 +87,7 @@ func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 		defer os.RemoveAll(from.Dir)
 		err = db.CheckpointContext(ctx, from.Dir)
 	}
+
 	if err != nil {
 		return nil, err
 	}

@@ -41,12 +41,14 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	if dir, err = filepath.Abs(dir); err != nil {
 		return nil, err
 	}
+
 	s := &source{dir: dir, tier: objects, savedFS: vfs.OS}
 	defer func() {
 		if err != nil {
 			s.close()
 		}
 	}()
+
 	isReader := opened.IsReadOnly(dir)
 	isHeld := s.lock() && !isReader
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
@@ -56,6 +58,7 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
 			"checkpoint): %w", dir, lsm.ErrLocked)
 	}
+
 	if err == nil {
 		err = s.localize()
 	}
@@ -138,6 +141,7 @@ func (s *source) localize() error {
 		return fmt.Errorf("cannot back up %s: it has SSTables in an object store; set "+
 			"Source.Tier to that store", s.dir)
 	}
+
 	const dir = "saved"
 	s.savedFS = vfs.NewMem()
 	s.remote = map[string]lsm.Elsewhere{}
@@ -147,13 +151,16 @@ func (s *source) localize() error {
 			err = copyFile(filepath.Join(s.dir, name), s.savedFS, filepath.Join(dir, name))
 		}
 	}
+
 	if err != nil {
 		return err
 	}
+
 	tables, err := lsm.Localize(s.savedFS, dir)
 	if err != nil {
 		return err
 	}
+
 	for _, t := range tables {
 		s.remote[t.File] = t
 	}
@@ -182,6 +189,7 @@ func (s *source) files() (all []File, err error) {
 			UID: fmt.Sprintf("%016x", m.UID), From: m.Smallest.User, To: m.Largest.User,
 			Entries: m.Entries})
 	}
+
 	for _, name := range slices.Concat(s.layout.Logs, []string{s.saved.Manifest, currentName}) {
 		f := File{Name: filepath.Base(name)}
 		fsys, name := s.locate(f.Name)
@@ -256,15 +264,18 @@ func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) 
 			}
 			return err
 		})
+
 		if err == nil {
 			fetched := pacing.Reader(ctx, bytes.NewReader(buf))
 			_, err = io.Copy(io.NewOffsetWriter(to, off),
 				io.NewSectionReader(fetched, 0, int64(len(buf))))
 		}
+
 		if err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -298,6 +309,7 @@ func (s *source) checkTable(ctx context.Context, name string, file vfs.File) str
 	if err == nil && size != int64(m.Bytes) {
 		return fmt.Sprintf("the file has %d bytes, but the manifest records %d", size, m.Bytes)
 	}
+
 	var r *sstable.Reader
 	if err == nil {
 		id := sstable.ID{Num: m.Num, UID: m.UID}

@@ -47,18 +47,22 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 	if err := u.readLast(ctx, p, all); err != nil {
 		return err
 	}
+
 	damaged, err := listDamagedFiles(ctx, u.store, u.prefix)
 	if err != nil {
 		return err
 	}
+
 	now, err := StoreTime(ctx, u.store)
 	if err != nil {
 		return err
 	}
+
 	p.Started = nextStart(now, p.Moment, all)
 	files, err := listObjects(ctx, u.store, u.prefix)
 	u.existing = map[string]int64{}
 	u.leftovers = map[content]string{}
+
 	for _, o := range files {
 		if damaged[o.Name] || o.Archived {
 			continue
@@ -93,10 +97,12 @@ func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 		if i < 0 {
 			continue
 		}
+
 		last, err := readListedPart(ctx, u.store, b.objects[i], true)
 		if isUnreadable(err) {
 			continue
 		}
+
 		for _, f := range last.Files {
 			if f.UID != "" && f.Damaged == "" {
 				u.last[f.UID] = f
@@ -104,6 +110,7 @@ func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 		}
 		return err
 	}
+
 	return nil
 }
 
@@ -130,6 +137,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	if ok, err := u.reuseLast(ctx, f); ok || err != nil {
 		return err
 	}
+
 	file, err := u.source.open(ctx, f.Name)
 	if lost, ok := errors.AsType[*lostTableError](err); ok {
 		f.Damaged = lost.Error()
@@ -139,15 +147,18 @@ func (u *upload) save(ctx context.Context, f *File) error {
 		return err
 	}
 	defer file.Close()
+
 	if err := u.examine(ctx, f, file); err != nil {
 		if f.Damaged == "" || ctx.Err() != nil {
 			return err
 		}
 		return nil // an unreadable SSTable must not prevent saving the other files
 	}
+
 	if ok, err := u.reuseLeftover(ctx, f); ok || err != nil {
 		return err
 	}
+
 	// Each attempt uses a new name. An object left by a failed attempt is either verified by
 	// reuseLeftover before a backup references it, or deleted by Prune.
 	err = withRetry(ctx, func() error {
@@ -213,15 +224,18 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 	u.diskSlot <- struct{}{}
 	defer func() { <-u.diskSlot }()
+
 	err := ctx.Err()
 	if err != nil { // do not read the remaining files after cancellation
 		return err
 	}
+
 	paced := pacing.Reader
 	if f.UID != "" {
 		f.Damaged = u.source.checkTable(ctx, f.Name, file)
 		paced = u.reread
 	}
+
 	hash := sha256.New()
 	all := io.NewSectionReader(paced(ctx, file), 0, math.MaxInt64)
 	f.Bytes, err = io.Copy(hash, all)

@@ -46,6 +46,7 @@ func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]D
 	default:
 		return nil, err
 	}
+
 	progress = cmp.Or(progress, new(Progress))
 	var mu sync.Mutex
 	err := p.forEachFile(ctx, progress, anyFile, func(ctx context.Context, f *File) error {
@@ -67,11 +68,13 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 	if err != nil {
 		return err
 	}
+
 	for i := range p.Files {
 		f := &p.Files[i]
 		if f.Object == "" {
 			continue // the file was unreadable during the backup
 		}
+
 		o, ok := findObject(listed, f.Object)
 		if !ok || o.Archived {
 			o.Size, err = sizeOf(ctx, s, f.Object)
@@ -79,10 +82,12 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 				return asDamage(f, err)
 			}
 		}
+
 		if o.Size != f.Bytes {
 			return &damageError{f, "the object has the wrong size"}
 		}
 	}
+
 	return nil
 }
 
@@ -103,6 +108,7 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 	} else if err == nil && f.Damaged != "" {
 		d.Reason = "the file was already corrupt when the backup was taken: " + f.Damaged
 	}
+
 	if err == nil && d.Reason != "" {
 		err = d.findLostRanges(ctx, s)
 	}
@@ -118,6 +124,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	if f.Object == "" {
 		return nil
 	}
+
 	size, err := sizeOf(ctx, s, f.Object)
 	if errors.Is(err, tier.ErrNotFound) || numErr != nil || uidErr != nil {
 		return nil // the whole file is lost, or it is not an SSTable
@@ -125,6 +132,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	if err != nil {
 		return err
 	}
+
 	r, err := sstable.NewSalvager(objectReader{ctx, s, f.Object}, size,
 		sstable.ID{Num: num, UID: uid}, nil, d.addLostRange)
 	if err == nil {
@@ -132,6 +140,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 		}
 		err = r.Err()
 	}
+
 	if _, isDamage := errors.AsType[*sstable.CorruptError](err); isDamage {
 		d.Lost = nil
 		return nil
@@ -139,6 +148,7 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	if err != nil {
 		return err
 	}
+
 	d.IsReadable = true
 	d.LostEntries = f.Entries - min(r.Found(), f.Entries)
 	return nil

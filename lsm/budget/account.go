@@ -165,6 +165,7 @@ func (m *Memory) await(ctx context.Context, w *waiter) bool {
 	const checks = 4
 	ticker := time.NewTicker(MaxWait / checks)
 	defer ticker.Stop()
+
 	for range checks {
 		select {
 		case <-w.granted:
@@ -177,6 +178,7 @@ func (m *Memory) await(ctx context.Context, w *waiter) bool {
 			m.mu.Unlock()
 		}
 	}
+
 	return false
 }
 

@@ -169,10 +169,12 @@ func (m *Memory) addLocked(a *Account, n int64) {
 			delete(m.byUser, a.user)
 		}
 	}
+
 	isLarge := a.held > keptBytes
 	if isLarge == wasLarge {
 		return
 	}
+
 	a.isLarge.Store(isLarge)
 	if isLarge {
 		m.large[a] = struct{}{}
@@ -208,14 +210,17 @@ func (m *Memory) evictLocked(needy *Account, n int64) {
 	if level := m.levelLocked(needy, n); needy.held+n > level || needy.isClosed {
 		return
 	}
+
 	now := time.Now()
 	if now.Sub(m.scanned) < EvictAfter/50 {
 		return
 	}
+
 	m.scanned = now
 	if m.loan != nil && m.loan.held > 0 {
 		go m.recall()
 	}
+
 	for a := range m.large {
 		if a.evict != nil && a.awaited > 0 && a.delayLocked(now) >= EvictAfter {
 			go a.evict() // it may take locks that are held while memory is released

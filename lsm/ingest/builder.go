@@ -100,12 +100,14 @@ func (b *Builder) add(key []byte, kind kv.Kind, value []byte) error {
 	case bytes.Compare(key, b.last) <= 0:
 		return b.fail(fmt.Errorf("%w: %.100q after %.100q", ErrOrder, key, b.last))
 	}
+
 	b.last = append(b.last[:0], key...)
 	if b.current == nil {
 		if err := b.startTable(); err != nil {
 			return b.fail(err)
 		}
 	}
+
 	err := b.table.Add(sstable.MakeKey(key, 0, kind), value)
 	if err == nil && b.isFull() {
 		err = b.endTable()
@@ -128,16 +130,19 @@ func (b *Builder) startTable() error {
 	uid := datadir.RandomID()
 	path := filepath.Join(b.dir, fmt.Sprintf("external-%016x.sst", uid))
 	b.paths = append(b.paths, path) // a failed Create may leave the file
+
 	// A file system that is bound to the directory gives files the permissions of database files.
 	fsys, dir, err := vfs.OpenDir(b.o.FS, b.dir)
 	if err != nil {
 		return err
 	}
 	defer dir.Close()
+
 	file, err := fsys.Create(path)
 	if err != nil {
 		return err
 	}
+
 	b.current = startOutput(file, b.buffers)
 	b.table.Reset(b.current, sstable.WriterOptions{UID: uid,
 		Compress:   b.o.Compression != kv.NoCompression,
@@ -164,6 +169,7 @@ func (b *Builder) Finish() (paths []string, err error) {
 	if b.err != nil {
 		return nil, b.err
 	}
+
 	if b.current != nil {
 		err = b.endTable()
 	}

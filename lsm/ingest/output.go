@@ -67,6 +67,7 @@ func (o *output) run(file vfs.File) {
 		}
 		o.free <- chunk[:0]
 	}
+
 	if o.err == nil && o.keep {
 		o.err = file.Sync()
 	}

@@ -135,12 +135,14 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 	if len(lower) == 0 {
 		lower = minKey
 	}
+
 	for _, bound := range [][]byte{lower, upper} {
 		if len(bound) > maxBoundBytes {
 			b.fail(&KeySizeError{Bytes: len(bound), Max: maxBoundBytes})
 			return
 		}
 	}
+
 	if len(upper) > 0 {
 		if c := bytes.Compare(lower, upper); c > 0 {
 			b.fail(&RangeError{Lower: bytes.Clone(lower), Upper: bytes.Clone(upper)})
@@ -149,6 +151,7 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 			return
 		}
 	}
+
 	if c := &b.content; b.add(KindDeleteRange, nil, lower, len(upper)) {
 		c.Record = binary.AppendUvarint(c.Record, uint64(len(upper)))
 		c.Record = append(c.Record, upper...)
@@ -245,6 +248,7 @@ func (w *Writes) Next() bool {
 	if len(w.rest) == 0 || w.Err != nil {
 		return false
 	}
+
 	w.Kind = Kind(w.rest[0])
 	w.rest = w.rest[1:]
 	w.Value = nil
@@ -253,6 +257,7 @@ func (w *Writes) Next() bool {
 		w.Key, ok = w.field(MaxKeyBytes + KeyRoom)
 		ok = ok && len(w.Key) > 0
 	}
+
 	switch {
 	case ok && w.Kind == KindPut:
 		w.Value, ok = w.field(MaxValueBytes + ValueRoom)
@@ -263,6 +268,7 @@ func (w *Writes) Next() bool {
 		w.Value, ok = w.field(MaxKeyBytes + KeyRoom)
 		ok = ok && (len(w.Value) == 0 || bytes.Compare(w.Key, w.Value) < 0)
 	}
+
 	if !ok {
 		w.Err = fmt.Errorf("batch is malformed %d bytes before its end", len(w.rest))
 	}

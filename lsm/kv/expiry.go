@@ -22,10 +22,12 @@ func (b *Batch) PutExpiring(key, value []byte, expires time.Time) {
 		b.fail(&ValueSizeError{Bytes: len(value)})
 		return
 	}
+
 	at := int64(1)
 	if expires.Unix() > 0 {
 		at = expires.UnixNano()
 	}
+
 	bytes := len(value) + ExpiryBytes
 	if c := &b.content; b.start(KindExpiring, nil, key, bytes) {
 		c.Record = binary.AppendUvarint(c.Record, uint64(bytes))

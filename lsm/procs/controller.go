@@ -55,16 +55,19 @@ func (f *controller) decide(used float64, over time.Duration, announced bool) in
 	case used < idleLoad:
 		want = f.all
 	}
+
 	if want == f.current {
 		f.elapsed = 0
 		f.maxWanted = 0
 		return f.current
 	}
+
 	f.elapsed += over
 	f.maxWanted = max(f.maxWanted, want)
 	if f.elapsed < settleDelay {
 		return f.current
 	}
+
 	want = f.maxWanted
 	f.elapsed = 0
 	f.maxWanted = 0

@@ -49,6 +49,7 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 	if err != nil {
 		return math.Inf(1)
 	}
+
 	least := math.Inf(1)
 	for line := range strings.Lines(string(groups)) {
 		// A line is "0::/path" in cgroup v2, and "4:cpu,cpuacct:/path" in cgroup v1.
@@ -63,6 +64,7 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 			mount = filepath.Join(mount, controllers)
 			read = version1
 		}
+
 		for at := filepath.Clean("/" + path); ; at = filepath.Dir(at) {
 			least = min(least, read(filepath.Join(mount, at)))
 			if at == "/" {
@@ -70,6 +72,7 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 			}
 		}
 	}
+
 	return least
 }
 

@@ -104,14 +104,17 @@ func follow(ctx context.Context, sys system) {
 	if n, err := strconv.Atoi(os.Getenv("GOMAXPROCS")); err == nil && n > 0 {
 		return
 	}
+
 	used, ok := sys.measure()
 	if !ok || !start(sys.reset) {
 		return
 	}
 	defer stop()
+
 	var f controller
 	timer := time.NewTimer(0)
 	defer timer.Stop()
+
 	at := time.Now()
 	limitAt := time.Time{}
 	limited := false
@@ -124,16 +127,19 @@ func follow(ctx context.Context, sys system) {
 			return
 		case <-timer.C:
 		}
+
 		usedNow, ok := sys.measure()
 		if !ok {
 			return
 		}
+
 		over := time.Since(at)
 		if at.Add(over).Sub(limitAt) > limitCheckInterval {
 			limitAt = at.Add(over)
 			limited = sys.limit() < 2
 			refresh()
 		}
+
 		f.all, f.current = All(), Now() // Begin may have changed them
 		n := f.all
 		if f.all > 1 && !limited {
@@ -141,6 +147,7 @@ func follow(ctx context.Context, sys system) {
 			n = f.decide(float64(usedNow.cpu-used.cpu)/float64(over), over,
 				ioBound || jobs.Load() > 0)
 		}
+
 		at = at.Add(over)
 		used = usedNow
 		if n != f.current {

@@ -52,19 +52,23 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 	if err != nil {
 		return err
 	}
+
 	select {
 	case d.putSlot <- struct{}{}: // concurrent writes would not be faster
 		defer func() { <-d.putSlot }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
+
 	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
 		return d.translateError(err)
 	}
+
 	f, err := os.CreateTemp(filepath.Dir(to), filepath.Base(to)+partInfix)
 	if err != nil {
 		return d.translateError(err)
 	}
+
 	n, err := io.Copy(&writebackWriter{f: f}, &contextReader{ctx, io.NewSectionReader(r, 0, size)})
 	if err == nil && n != size {
 		err = fmt.Errorf("upload %s: read only %d of %d bytes from the source: %w",
@@ -77,6 +81,7 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 	if err = errors.Join(err, f.Close()); err == nil {
 		err = vfs.OS.Rename(f.Name(), to)
 	}
+
 	if err != nil {
 		_ = os.Remove(f.Name()) // on failure, the file appears in List for its owner to delete
 		return d.translateError(err)
@@ -139,14 +144,17 @@ func (d *Dir) ReadAt(_ context.Context, name string, p []byte, off int64) error 
 	if len(p) == 0 {
 		return nil
 	}
+
 	at, err := d.path(name)
 	if err != nil {
 		return err
 	}
+
 	f, err := vfs.OS.Open(at) // unlike os.Open, it permits a concurrent Delete on Windows
 	if err != nil {
 		return d.translateError(err)
 	}
+
 	n, err := f.ReadAt(p, off)
 	if n == len(p) {
 		err = nil
@@ -184,6 +192,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 		yield(Object{}, err)
 		return false
 	}
+
 	entries, err := os.ReadDir(filepath.Join(d.root, filepath.FromSlash(dir)))
 	if err != nil {
 		if dir != "" && errors.Is(err, fs.ErrNotExist) {
@@ -192,6 +201,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 		yield(Object{}, d.translateError(err))
 		return false
 	}
+
 	// Sort each directory with its trailing slash, so that objects are yielded in the order of
 	// their full names.
 	full := func(e fs.DirEntry) string {
@@ -200,6 +210,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 		}
 		return path.Join(dir, e.Name())
 	}
+
 	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return cmp.Compare(full(a), full(b)) })
 	for _, e := range entries {
 		name := full(e)
@@ -210,9 +221,11 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 			}
 			continue
 		}
+
 		if !strings.HasPrefix(name, prefix) || !e.Type().IsRegular() {
 			continue
 		}
+
 		info, err := e.Info()
 		if errors.Is(err, fs.ErrNotExist) {
 			continue // removed concurrently
@@ -225,6 +238,7 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 			return false
 		}
 	}
+
 	return true
 }
 

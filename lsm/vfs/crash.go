@@ -79,6 +79,7 @@ func (c CrashMode) Draws() bool {
 func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	c := crash{
 		r:     r,
 		mode:  mode,
@@ -86,15 +87,18 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 		files: map[*inode]*inode{},
 		disk:  NewMem(),
 	}
+
 	switch mode {
 	case LoseNewest, LoseEarly, LoseLate, LoseOne, KeepOne:
 		c.choosePivot(m)
 	}
+
 	for _, p := range m.pending {
 		for _, e := range c.survivors(p) {
 			e.apply(c.namesOf(e.dir))
 		}
 	}
+
 	c.disk.windowsRules = m.windowsRules
 	c.disk.root = c.rebuildDir(m.root)
 	m.space.mu.Lock()
@@ -125,6 +129,7 @@ func (c *crash) choosePivot(m *Mem) {
 			e.to.collect(files)
 		}
 	}
+
 	entry{dir: m.root}.collect(files)
 	for n := range files {
 		n.mu.RLock()
@@ -141,6 +146,7 @@ func (c *crash) choosePivot(m *Mem) {
 		}
 		n.mu.RUnlock()
 	}
+
 	if c.mode == LoseNewest || len(times) == 0 {
 		return
 	}
@@ -195,6 +201,7 @@ func (c *crash) survivors(p *change) []edit {
 		}
 		return nil
 	}
+
 	switch c.r.IntN(3) {
 	case 0:
 		return nil
@@ -236,6 +243,7 @@ func (c *crash) rebuildDir(old *dirNode) *dirNode {
 		f.live[name] = e
 		f.durable[name] = e
 	}
+
 	return f
 }
 

@@ -10,6 +10,7 @@ import (
 func (c *crash) rebuildContent(old *inode) *inode {
 	old.mu.RLock()
 	defer old.mu.RUnlock()
+
 	n := &inode{id: old.id, pages: slices.Clone(old.pages), size: c.size(old)}
 	torn := tear{}
 	for _, d := range slices.SortedFunc(slices.Values(old.dirty), dirtyPage.compare) {
@@ -19,12 +20,14 @@ func (c *crash) rebuildContent(old *inode) *inode {
 	if torn.seen > 0 {
 		torn.apply(c.r, n.pages)
 	}
+
 	for i := range n.pages {
 		g := &n.pages[i]
 		g.durable = g.live
 		g.dirty = 0
 		g.owned = false
 	}
+
 	n.durableSize = n.size
 	n.trim()
 	return n
@@ -51,9 +54,11 @@ func (c *crash) size(old *inode) int64 {
 		}
 		return durable
 	}
+
 	if durable == live {
 		return live
 	}
+
 	switch c.r.IntN(3) {
 	case 0:
 		return durable
@@ -77,6 +82,7 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 	if c.mode == KeepAll {
 		return &live
 	}
+
 	left := durable
 	for at := 0; at < pageBytes; at += sectorBytes {
 		was, is := durable[at:at+sectorBytes], live[at:at+sectorBytes]
@@ -86,6 +92,7 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 		if from == to || int64(d.index)*pageBytes+int64(at) >= old.size {
 			continue
 		}
+
 		switch c.fate(d.written[at/sectorBytes], old) {
 		case fateLost:
 		case fateGarbage:
@@ -99,6 +106,7 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 			}
 		}
 	}
+
 	return &left
 }
 
@@ -126,6 +134,7 @@ func (c *crash) fate(written uint64, old *inode) fate {
 	case LoseNewest:
 		kept = old.written != c.pivot
 	}
+
 	if kept {
 		return fateKept
 	}
@@ -175,6 +184,7 @@ func (n *inode) trim() {
 	if first >= len(n.pages) {
 		return
 	}
+
 	if g := &n.pages[first]; at > 0 {
 		if g.live != nil {
 			b := *g.live

@@ -46,9 +46,11 @@ func (h *diskHash) file(n *inode) {
 		h.number(number)
 		return
 	}
+
 	h.files[n] = uint64(len(h.files) + 1)
 	n.mu.RLock()
 	defer n.mu.RUnlock()
+
 	h.number(0) // marks the first visit of a file
 	h.number(uint64(n.size))
 	for i := range int((n.size + pageBytes - 1) / pageBytes) {

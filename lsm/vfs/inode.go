@@ -62,6 +62,7 @@ func (n *inode) readLocked(p []byte, off int64) int {
 	if off >= n.size {
 		return 0
 	}
+
 	p = p[:min(int64(len(p)), n.size-off)]
 	for rest := p; len(rest) > 0; {
 		i := int(off / pageBytes)
@@ -75,6 +76,7 @@ func (n *inode) readLocked(p []byte, off int64) int {
 		rest = rest[len(part):]
 		off += int64(len(part))
 	}
+
 	return len(p)
 }
 
@@ -84,6 +86,7 @@ func (n *inode) writeLocked(p []byte, off int64, now uint64) {
 	if len(p) == 0 {
 		return
 	}
+
 	n.written = now
 	n.sizeLost = false
 	n.size = max(n.size, off+int64(len(p)))
@@ -177,6 +180,7 @@ func (n *inode) syncLocked() bool {
 	if n.written == 0 {
 		return false
 	}
+
 	lost := n.dirty[:0]
 	for i := range n.dirty {
 		g := &n.pages[n.dirty[i].index]
@@ -189,6 +193,7 @@ func (n *inode) syncLocked() bool {
 		g.dirty = 0
 		g.owned = false
 	}
+
 	n.dirty = lost
 	if !n.sizeLost {
 		n.durableSize = n.size

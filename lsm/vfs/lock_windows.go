@@ -21,6 +21,7 @@ func (s osFS) Lock(name string) (io.Closer, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	l := &lock{file: f}
 	err = l.add(f)
 	if err == nil && s.in != nil && l.add(s.in.file) == ErrLocked {

@@ -100,9 +100,11 @@ func (m *Mem) loseLocked(d *dirNode, evict bool) {
 			m.lost = true
 		}
 	}
+
 	if !evict {
 		return
 	}
+
 	for _, c := range m.pending {
 		c.edits = slices.DeleteFunc(c.edits, func(e edit) bool {
 			if e.dir != d || e.to.dir != nil || d.live[e.name].dir != nil {
@@ -122,6 +124,7 @@ func (m *Mem) revertLocked(d *dirNode, name string) {
 	if is == was || was.dir != nil {
 		return
 	}
+
 	edit{d, name, was}.apply(d.live)
 	if n := was.file; n != nil {
 		if n.links == 0 && n.handles == 0 {
@@ -131,6 +134,7 @@ func (m *Mem) revertLocked(d *dirNode, name string) {
 		}
 		n.links++
 	}
+
 	if is.file != nil {
 		is.file.links--
 		m.releaseLocked(is.file)

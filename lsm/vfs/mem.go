@@ -167,10 +167,12 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 	if err != nil {
 		return err
 	}
+
 	to, newbase, err := m.locateLocked(newname)
 	if err != nil {
 		return err
 	}
+
 	e, ok := from.live[oldbase]
 	switch {
 	case oldbase == "":
@@ -178,6 +180,7 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 	case !ok:
 		return syscall.ENOENT
 	}
+
 	was, exists := to.live[newbase]
 	switch {
 	case newbase == "" || was.dir != nil:
@@ -210,6 +213,7 @@ func (m *Mem) linkLocked(oldname, newname string) error {
 	if err != nil {
 		return err
 	}
+
 	d, base, err := m.locateLocked(newname)
 	if err != nil {
 		return err
@@ -231,6 +235,7 @@ func (m *Mem) linkLocked(oldname, newname string) error {
 func (m *Mem) Remove(name string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	d, base, err := m.locateLocked(name)
 	if err == nil {
 		e, ok := d.live[base]
@@ -243,6 +248,7 @@ func (m *Mem) Remove(name string) error {
 			err = syscall.ENOTEMPTY
 		}
 	}
+
 	if err != nil {
 		return &fs.PathError{Op: "remove", Path: name, Err: err}
 	}

@@ -12,10 +12,12 @@ import (
 func (m *Mem) MkdirAll(dir string) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	fail := func(err error) error { return &fs.PathError{Op: "mkdir", Path: dir, Err: err} }
 	if dir == "" {
 		return fail(syscall.ENOENT)
 	}
+
 	d := m.root
 	for part := range strings.SplitSeq(path.Clean("/" + filepath.ToSlash(dir))[1:], "/") {
 		if part == "" { // the root
@@ -31,6 +33,7 @@ func (m *Mem) MkdirAll(dir string) error {
 		}
 		d = e.dir
 	}
+
 	return nil
 }
 

@@ -119,6 +119,7 @@ func (m *Mem) syncDirLocked(d *dirNode) {
 			return true
 		})
 	}
+
 	if was > 0 {
 		m.tick() // may be spurious, if no pending change concerned d
 		m.pending = slices.DeleteFunc(m.pending, func(c *change) bool { return len(c.edits) == 0 })
@@ -141,6 +142,7 @@ func (m *Mem) locateLocked(name string) (*dirNode, string, error) {
 	if name == "" {
 		return nil, "", syscall.ENOENT
 	}
+
 	d := m.root
 	rest := path.Clean("/" + filepath.ToSlash(name))[1:]
 	for {

@@ -43,8 +43,10 @@ func (f *memFile) ReadAt(p []byte, off int64) (int, error) {
 func (f *memFile) WriteAt(p []byte, off int64) (int, error) {
 	f.m.mu.RLock()
 	defer f.m.mu.RUnlock()
+
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
+
 	switch {
 	case off < 0:
 		return 0, f.fail("writeat", errNegativeOffset)
@@ -57,6 +59,7 @@ func (f *memFile) WriteAt(p []byte, off int64) (int, error) {
 	case off > maxFileBytes-int64(len(p)):
 		return 0, f.fail("write", syscall.EFBIG)
 	}
+
 	fits := f.m.space.grow(f.n.size, off, off+int64(len(p)))
 	f.n.writeLocked(p[:fits], off, f.m.tick())
 	if fits < len(p) {
@@ -77,8 +80,10 @@ func (f *memFile) Size() (int64, error) {
 func (f *memFile) Truncate(size int64) error {
 	f.m.mu.RLock()
 	defer f.m.mu.RUnlock()
+
 	f.n.mu.Lock()
 	defer f.n.mu.Unlock()
+
 	switch {
 	case f.closed:
 		return f.fail("truncate", os.ErrClosed)
@@ -87,6 +92,7 @@ func (f *memFile) Truncate(size int64) error {
 	case size > maxFileBytes:
 		return f.fail("truncate", syscall.EFBIG)
 	}
+
 	if !f.m.space.resize(f.n.size, size) {
 		return f.fail("truncate", syscall.ENOSPC)
 	}

@@ -14,6 +14,7 @@ import (
 func (m *Mem) FlipByte(name string, off int64, xor byte) error {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	n, err := m.fileLocked(name)
 	if err == nil {
 		n.mu.Lock()
@@ -22,17 +23,21 @@ func (m *Mem) FlipByte(name string, off int64, xor byte) error {
 			err = syscall.EINVAL
 		}
 	}
+
 	if err != nil {
 		return &fs.PathError{Op: "flip", Path: name, Err: err}
 	}
+
 	i := int(off / pageBytes)
 	at := int(off % pageBytes)
 	n.written = m.tick()
 	n.ownLocked(i, at, at+1, n.written)[at] ^= xor
+
 	var durable block
 	if d := n.pages[i].durable; d != nil {
 		durable = *d
 	}
+
 	durable[at] ^= xor
 	n.pages[i].durable = &durable
 	return nil

@@ -145,6 +145,7 @@ func (s osFS) StatInode(name string) (Inode, error) {
 	if err != nil {
 		return Inode{}, asPathError("stat", name, err)
 	}
+
 	in := Inode{Links: int(info.Nlink)}
 	if info.Mask&unix.STATX_BTIME != 0 && info.Btime.Sec > 0 {
 		born := uint64(info.Btime.Sec)*1e9 + uint64(info.Btime.Nsec)

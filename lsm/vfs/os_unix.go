@@ -69,6 +69,7 @@ func (s osFS) Lock(name string) (io.Closer, error) {
 	if f == nil {
 		return nil, denied
 	}
+
 	err := f.flock(unix.LOCK_EX | unix.LOCK_NB)
 	if err == nil && s.in != nil && s.in.flock(unix.LOCK_EX|unix.LOCK_NB) == unix.EWOULDBLOCK {
 		err = unix.EWOULDBLOCK
@@ -76,6 +77,7 @@ func (s osFS) Lock(name string) (io.Closer, error) {
 	if err == nil {
 		return lock{f, s.in}, nil
 	}
+
 	_ = f.file.Close()
 	if err == unix.EWOULDBLOCK {
 		err = ErrLocked

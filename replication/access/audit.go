@@ -16,24 +16,28 @@ func (s *Session) Audit(command string, result error, attrs ...any) {
 	if s == nil {
 		return
 	}
+
 	g := s.guard
 	name := s.Name()
 	outcome := "ok"
 	if name == "" {
 		name = "(anonymous)"
 	}
+
 	switch {
 	case errors.Is(result, ErrUnauthenticated), errors.Is(result, ErrDenied):
 		outcome = "denied"
 	case result != nil:
 		outcome = "failed"
 	}
+
 	r := slog.NewRecord(g.now(), slog.LevelInfo, "audit", 0)
 	r.Add("user", name, "address", s.addr, "protocol", s.protocol, "command", command,
 		"result", outcome)
 	if result != nil {
 		r.Add("error", result.Error())
 	}
+
 	r.Add(attrs...)
 	if errors.Is(result, ErrUnauthenticated) || errors.Is(result, ErrStale) {
 		suppressed, ok := g.failures.admitRefusal(r.Time)
@@ -44,6 +48,7 @@ func (s *Session) Audit(command string, result error, attrs ...any) {
 			r.Add("suppressed", suppressed)
 		}
 	}
+
 	// Calling the handler directly bypasses its level. There is no other place to report a failure
 	// of the log.
 	_ = g.log.Handler().Handle(context.Background(), r)

@@ -68,6 +68,7 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	if err := c.checkFields(); err != nil {
 		return nil, err
 	}
+
 	next := &Policy{version: p.Version() + 1, enabled: p.Enabled(), users: slices.Clone(p.all())}
 	var err error
 	switch c.Do {
@@ -81,6 +82,7 @@ func (p *Policy) Apply(c Change) (*Policy, error) {
 	default:
 		err = next.changeUser(&c)
 	}
+
 	if err != nil {
 		return nil, err
 	}
@@ -112,6 +114,7 @@ func (c *Change) checkFields() error {
 	default:
 		return refuse("unknown change of users %.40q", c.Do)
 	}
+
 	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable && c.Do != Reset
 	if (c.Do != Reset && len(c.Users) > 0 != (c.Do == AddUsers)) || (c.Name != "" && !needsName) ||
 		hasRights != (c.Do == GrantRights || c.Do == RevokeRights) ||
@@ -132,10 +135,12 @@ func (p *Policy) add(before *Policy, users []NewUser) error {
 		if err := CheckName(n.Name); err != nil {
 			return err
 		}
+
 		gs, err := grants(nil).with(n.Grants)
 		if err != nil {
 			return refuse("user %q: %v", n.Name, err)
 		}
+
 		if u := before.named(n.Name); u == nil {
 			p.users = append(p.users,
 				&user{name: n.Name, isAdmin: n.Admin, grants: gs, token: n.Token})
@@ -154,12 +159,14 @@ func (p *Policy) changeUser(c *Change) (err error) {
 	if !found {
 		return refuse("user %q does not exist; `kvd user ls` shows the users", c.Name)
 	}
+
 	old := p.users[i]
 	if isDemoted := c.Do == RemoveUser || (c.Do == RevokeRights && c.Admin); isDemoted &&
 		old.isAdmin && p.enabled && p.Admins() == 1 {
 		return refuse("user %q is the last administrator; add another one first, or run "+
 			"`kvd auth disable`", c.Name)
 	}
+
 	u := *old
 	switch c.Do {
 	case RemoveUser:
@@ -177,6 +184,7 @@ func (p *Policy) changeUser(c *Change) (err error) {
 	case RotateToken:
 		err = u.rotate(c)
 	}
+
 	if u.isAdmin != old.isAdmin || u.token != old.token || !u.grants.equal(old.grants) {
 		p.users[i] = &u
 	}
@@ -215,16 +223,19 @@ func (c Change) String() string {
 			fmt.Fprintf(&b, " %s:%.*q", g.Rights, MaxPrefixBytes, g.Prefix)
 		}
 	}
+
 	fmt.Fprintf(&b, "%.20s", c.Do)
 	if c.Name != "" {
 		describe(c.Name, c.Admin, c.Grants)
 	}
+
 	for i, u := range c.Users {
 		if i > 0 {
 			b.WriteByte(',')
 		}
 		describe(u.Name, u.Admin, u.Grants)
 	}
+
 	if c.Do == RotateToken {
 		fmt.Fprintf(&b, " with overlap %s", c.Overlap)
 	}

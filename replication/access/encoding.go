@@ -77,10 +77,12 @@ func DecodePolicy(b []byte) (*Policy, error) {
 	if len(b) > MaxPolicyBytes {
 		return nil, fmt.Errorf("invalid user policy: %d bytes exceed the limit", len(b))
 	}
+
 	d := fields.Decoder{Rest: bytes.Clone(b)}
 	if d.Byte() != policyFormat {
 		d.Fail("unknown format")
 	}
+
 	p := &Policy{version: d.Uvarint()}
 	enabled, n := d.Byte(), d.Uvarint()
 	p.enabled = enabled == 1
@@ -93,11 +95,13 @@ func DecodePolicy(b []byte) (*Policy, error) {
 	if len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
+
 	if d.Reason == "" {
 		if err := p.index(); err != nil {
 			d.Fail(err.Error())
 		}
 	}
+
 	if d.Reason != "" {
 		return nil, fmt.Errorf("invalid user policy: %s", d.Reason)
 	}
@@ -110,6 +114,7 @@ func decodeUser(d *fields.Decoder) *user {
 	if CheckName(u.name) != nil || flags&^(flagAdmin|flagToken|flagPrevious) != 0 {
 		d.Fail("invalid user")
 	}
+
 	u.isAdmin = flags&flagAdmin != 0
 	if flags&flagToken != 0 {
 		copy(u.token[:], d.Take(len(u.token)))
@@ -117,6 +122,7 @@ func decodeUser(d *fields.Decoder) *user {
 			d.Fail("empty token hash")
 		}
 	}
+
 	if flags&flagPrevious != 0 {
 		copy(u.previous[:], d.Take(len(u.previous)))
 		end := d.Uvarint()
@@ -125,6 +131,7 @@ func decodeUser(d *fields.Decoder) *user {
 			d.Fail("invalid previous token")
 		}
 	}
+
 	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
 		g := Grant{Prefix: d.Field(), Rights: Right(d.Byte())}
 		last := len(u.grants) - 1

@@ -101,19 +101,23 @@ func (g *Guard) loginFailed(protocol, addr, user string, reason error) time.Dura
 		f.seed = maphash.MakeSeed()
 		f.sources = new([sourceSlots]source)
 	}
+
 	f.counts[protocol]++
 	s := &f.sources[maphash.String(f.seed, from)%sourceSlots]
 	if now.Sub(s.last) >= forgetAfter {
 		s.delay = 0
 	}
+
 	delay := min(max(2*s.delay, firstDelay), maxDelay)
 	s.last = now
 	s.delay = delay
 	suppressed, ok := f.logins.admit(now)
 	f.mu.Unlock()
+
 	if !ok {
 		return delay
 	}
+
 	attrs := []any{"protocol", protocol, "address", addr}
 	if user != "" {
 		attrs = append(attrs, "user", user[:min(len(user), MaxNameBytes)])

@@ -79,6 +79,7 @@ func (gs grants) cover(r Right, lower, upper []byte) bool {
 		if g.Rights&r == 0 || !bytes.HasPrefix(lower, g.Prefix) {
 			continue
 		}
+
 		n := len(g.Prefix)
 		for n > 0 && g.Prefix[n-1] == 0xff {
 			n--
@@ -86,12 +87,14 @@ func (gs grants) cover(r Right, lower, upper []byte) bool {
 		if n == 0 {
 			return true // no key follows those of the grant
 		}
+
 		lower = buffer[:copy(buffer[:], g.Prefix[:n])]
 		lower[n-1]++
 		if len(upper) > 0 && bytes.Compare(lower, upper) >= 0 {
 			return true
 		}
 	}
+
 	return false
 }
 
@@ -111,6 +114,7 @@ func (gs grants) with(more []Grant) (grants, error) {
 			return nil, refuse("a prefix of %d bytes exceeds the limit of %d bytes",
 				len(g.Prefix), MaxPrefixBytes)
 		}
+
 		if i, found := gs.find(g.Prefix); found {
 			gs[i].Rights |= g.Rights
 		} else if len(gs) == MaxGrants {
@@ -120,6 +124,7 @@ func (gs grants) with(more []Grant) (grants, error) {
 			gs = slices.Insert(gs, i, Grant{bytes.Clone(g.Prefix), g.Rights})
 		}
 	}
+
 	return gs, nil
 }
 
@@ -141,6 +146,7 @@ func (gs grants) without(user string, fewer []Grant) (grants, error) {
 			gs = slices.Delete(gs, i, i+1)
 		}
 	}
+
 	return gs, nil
 }
 

@@ -115,6 +115,7 @@ func (g *Guard) Login(protocol, addr string, c Credentials) (*Session, error) {
 	if g == nil {
 		return nil, nil
 	}
+
 	s := newSession(g, protocol, addr, c)
 	id := s.identify()
 	switch {
@@ -123,6 +124,7 @@ func (g *Guard) Login(protocol, addr string, c Credentials) (*Session, error) {
 	case id.err == ErrStale:
 		return s, &LoginError{Err: ErrStale}
 	}
+
 	// A claimed name is logged only if it is a user's, because it could be a misplaced secret.
 	name := c.Certificate
 	if id.policy.named(c.User) != nil {

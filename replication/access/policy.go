@@ -129,6 +129,7 @@ func (p *Policy) index() error {
 		return refuse("authentication needs at least one administrator; add one with " +
 			"`kvd user add NAME --admin` first")
 	}
+
 	p.tokens = make(map[TokenHash]*user, len(p.users))
 	for i, u := range p.users {
 		if i > 0 && p.users[i-1].name >= u.name {
@@ -145,6 +146,7 @@ func (p *Policy) index() error {
 			p.tokens[hash] = u
 		}
 	}
+
 	return nil
 }
 

@@ -29,12 +29,14 @@ func (s *Session) Scope(prefix []byte) Scope {
 	if s != nil {
 		id = s.identify()
 	}
+
 	switch {
 	case id.allowAll:
 		return Scope{id: id, allowsAll: true, onAllKeys: Read | Write}
 	case id.err != nil:
 		return Scope{}
 	}
+
 	scope := Scope{id: id, skip: len(prefix)}
 	gs := id.user.grants
 	first := 0
@@ -70,6 +72,7 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 		s.recent = found
 		return r != 0
 	}
+
 	// A grant that contains the key does not sort after it, and is usually the last such grant.
 	gs := s.grants
 	end := len(s.grants)
@@ -80,6 +83,7 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 			end = middle
 		}
 	}
+
 	for i := end - 1; i >= 0; i-- {
 		prefix := gs[i].Prefix[s.skip:]
 		if !bytes.HasPrefix(suffix, prefix) {
@@ -94,6 +98,7 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 			return true
 		}
 	}
+
 	return false
 }
 

@@ -60,6 +60,7 @@ func (s *Session) identify() *identity {
 	if id != nil && id.policy == p && (id.end == 0 || s.guard.now().UnixMilli() < id.end) {
 		return id
 	}
+
 	next := s.authenticate(p, s.guard.now)
 	if next.name == "" && id != nil {
 		next.name = id.name // the audit log still names a user who has been removed
@@ -71,6 +72,7 @@ func (s *Session) identify() *identity {
 		next.allowAll = true
 		next.err = nil
 	}
+
 	next.policy = p
 	s.last.Store(&next)
 	return &next
@@ -104,6 +106,7 @@ func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 	case c.Certificate == "":
 		return identity{err: errNoCredentials}
 	}
+
 	if u := p.named(c.Certificate); u != nil {
 		return identity{name: u.name, user: u}
 	}

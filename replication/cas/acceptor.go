@@ -80,6 +80,7 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 		resp.Verdict = p.checkRound(m.Round)
 		resp.Copied = p.Copied
 	}
+
 	resp.Gen = p.Gen
 	resp.Last = p.Promised
 	resp.Holder = p.Holder

@@ -50,6 +50,7 @@ func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
 			return chosen
 		}
 	}
+
 	return undecided
 }
 

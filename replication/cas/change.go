@@ -110,6 +110,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	if r.Txn != nil {
 		return r.applyTxn(old, at, round)
 	}
+
 	r.Err = nil
 	r.Outcome = wire.Outcome{}
 	r.Revision = old.Revision(r.Generation)
@@ -124,11 +125,13 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		r.Err = wire.ErrFuture
 		return old
 	}
+
 	if !r.conditionHolds(&old) {
 		r.reportValue(old)
 		r.Err = &wire.ConditionError{Outcome: r.Outcome}
 		return old
 	}
+
 	next := Record{At: at, Version: at, Expires: r.Ends, HidesExpiry: r.HidesExpiry}
 	switch r.Make.Do {
 	case wire.DoDelete:
@@ -138,9 +141,11 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		next.Deleted = true
 		r.Outcome.Version = 0
 		return next
+
 	case wire.DoPut:
 		next.Value = r.Make.Value
 		r.Outcome.Version = uint64(at)
+
 	case wire.DoAdd:
 		sum, err := addToCounter(old, r.Make.By, r.Make.Canonical)
 		if err != nil {
@@ -154,6 +159,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		}
 		r.reportValue(next)
 	}
+
 	return next
 }
 

@@ -75,10 +75,12 @@ func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
 	if len(value) == 0 {
 		return nil, err
 	}
+
 	d := fields.Decoder{Rest: value}
 	if d.Byte() != commitFormat {
 		d.Fail("unknown format")
 	}
+
 	for d.Reason == "" && len(d.Rest) > 0 {
 		e := CommitEntry{Key: d.Field()}
 		e.Version = At(d.Uvarint())
@@ -94,6 +96,7 @@ func DecodeCommit(value []byte) (entries []CommitEntry, err error) {
 		}
 		entries = append(entries, e)
 	}
+
 	if d.Reason != "" {
 		return nil, errors.New("cannot decode the commit record of the partition: " + d.Reason)
 	}

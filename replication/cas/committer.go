@@ -189,6 +189,7 @@ func (c *committer) evaluate(l *Lead, r *Request) {
 	if l.refusesTicket(r) {
 		return
 	}
+
 	t := r.Txn
 	r.prepare(l, c.now)
 	writes := r.checkTxn(func(key []byte) Record {
@@ -197,6 +198,7 @@ func (c *committer) evaluate(l *Lead, r *Request) {
 		}
 		return *c.locks[string(key)].latest()
 	}, l.Round) && !r.IsRead
+
 	r.addsData = writes && c.txnAddsData(r)
 	writes = writes && !l.refuses(r)
 	isWritten := func(k *keyLock) bool { return k.isWritten }
@@ -208,12 +210,14 @@ func (c *committer) evaluate(l *Lead, r *Request) {
 		l.confirm("", r)
 		return
 	}
+
 	for i := 0; writes && i < len(t.Writes); i++ {
 		k := c.locks[string(t.Writes[i].Key)]
 		k.next = t.write(i, l.nextAt())
 		k.isWritten = true
 		l.count++
 	}
+
 	for _, k := range t.locks {
 		if !k.isHeld && (k.isWritten || !l.off.readsUnlocked) {
 			k.isHeld, c.held = true, append(c.held, k)
@@ -240,6 +244,7 @@ func (c *committer) propose(l *Lead) {
 			c.entries = append(c.entries, k)
 		}
 	}
+
 	for _, k := range c.held {
 		if k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.next)
@@ -247,9 +252,11 @@ func (c *committer) propose(l *Lead) {
 			notes = l.note(notes, k.next.Version, l.stateOf(&k.rec), nil)
 		}
 	}
+
 	if c.record.name == "" {
 		c.record.name = string(CommitKey(l.Partition))
 	}
+
 	c.record.notes = l.note(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
 	value = l.removals.commitValue(value)
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
@@ -296,6 +303,7 @@ func (c *committer) committed(l *Lead) {
 		k.isNamed = false
 		c.touch(k)
 	}
+
 	for _, k := range c.held {
 		if k.isWritten {
 			k.rec = k.next
@@ -307,6 +315,7 @@ func (c *committer) committed(l *Lead) {
 		k.isHeld = false
 		c.touch(k)
 	}
+
 	c.named, c.entries, c.unappliedBytes = c.entries, emptied(c.named), 0
 	for _, k := range c.named {
 		k.isNamed = true
@@ -314,6 +323,7 @@ func (c *committer) committed(l *Lead) {
 			c.unappliedBytes += k.entryBytes()
 		}
 	}
+
 	l.Done = append(l.Done, c.batch...)
 	c.version = c.record.next.Version
 	c.isChosen = true
@@ -330,6 +340,7 @@ func (c *committer) failRecord(l *Lead) {
 		r.IsSent = r.IsSent && !isRefused
 		l.fail(r, why)
 	}
+
 	c.batch = nil
 	l.removals.commitFailed(why)
 	for _, k := range c.held {
@@ -342,6 +353,7 @@ func (c *committer) failRecord(l *Lead) {
 	if !c.isChosen {
 		c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
 	}
+
 	if l.off.freeWhenFailed {
 		for _, k := range c.held {
 			k.isHeld = false
@@ -361,6 +373,7 @@ func (c *committer) recovered(l *Lead) {
 		c.failRecovery(l, err)
 		return
 	}
+
 	c.isRecovering = false
 	c.isChosen = true
 	c.version = rec.Version
@@ -369,6 +382,7 @@ func (c *committer) recovered(l *Lead) {
 	if floors.Changes > 0 && !floors.IsChosen {
 		c.requestRecord()
 	}
+
 	for _, e := range entries {
 		k := c.lockOf(e.Key)
 		k.rec = e.Record
@@ -384,6 +398,7 @@ func (c *committer) recovered(l *Lead) {
 		c.startApply(l, k)
 		c.touch(k)
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.start(l.keys[name], c.now)
 	}
@@ -407,6 +422,7 @@ func (c *committer) again(l *Lead) {
 	if !c.isBusy() {
 		return
 	}
+
 	c.ticks++
 	c.finishRecord(l, c.record.again(l))
 	for _, k := range c.named {
@@ -416,6 +432,7 @@ func (c *committer) again(l *Lead) {
 			c.finishApply(l, k, k.apply.again(l))
 		}
 	}
+
 	if !c.record.isOutstanding() && c.isClearable() {
 		c.isDue = true
 	}

@@ -61,6 +61,7 @@ func (e *eviction) step(l *Lead, now int64) bool {
 	default:
 		e.isDone = true
 	}
+
 	return true
 }
 
@@ -80,12 +81,14 @@ func (e *eviction) begin(l *Lead) bool {
 	default:
 		e.usesFloor = false
 	}
+
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
 	s.At = s.UpTo
 	s.Removed = s.UpTo
 	if !l.off.floorInEarlierRound {
 		s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	}
+
 	// The store may lack the latest records of these keys, so they count as survivors.
 	for _, name := range slices.Concat(slices.Sorted(maps.Keys(l.keys)),
 		slices.Sorted(maps.Keys(l.commits.locks)), slices.Sorted(maps.Keys(l.store.outdated))) {

@@ -129,6 +129,7 @@ func (c *committer) isReady(r *Request) bool {
 		if !k.isKnown || (!r.IsRead && k.line[0] != r) {
 			return false
 		}
+
 		if rec.hasExpired(c.now) { // the deletion must be chosen first
 			if k.isFree() && !k.fetchSlot.isWaiting {
 				c.touch(k)
@@ -137,6 +138,7 @@ func (c *committer) isReady(r *Request) bool {
 		}
 		t.blocker = (t.blocker + 1) % len(t.locks)
 	}
+
 	return true
 }
 
@@ -151,6 +153,7 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 		first := k.line[0]
 		c.failTxns(l, errValuesTooLarge, func(r *Request) bool { return r == first })
 	}
+
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
 		// Unless a commit record has written it, the record may come from the cache.
@@ -165,6 +168,7 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 		}
 		return true
 	})
+
 	n := 0
 	for n < len(k.line) && !k.line[n].spansKeys {
 		n++
@@ -172,15 +176,18 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 	if !k.isFree() || (isCurrent && n == 0 && len(k.line) > 0) {
 		return
 	}
+
 	if n == len(k.line) {
 		c.fetches.leave(&k.fetchSlot)
 	} else if !c.fetches.enter(k, &k.fetchSlot) && n == 0 {
 		return
 	}
+
 	if slices.ContainsFunc(k.line[:n], func(r *Request) bool { return r.IsFresh }) {
 		l.uncache([]byte(k.name))
 		k.isKnown = false
 	}
+
 	active := l.activate([]byte(k.name))
 	if k.isKnown {
 		active.state = known
@@ -188,6 +195,7 @@ func (c *committer) advanceLock(l *Lead, k *keyLock) {
 		active.borrowsValue = true
 		k.isKnown = false
 	}
+
 	active.queue = append(active.queue, k.line[:n]...)
 	k.line = slices.Delete(k.line, 0, n)
 	active.isWanted = len(k.line) > 0
@@ -229,6 +237,7 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 	if result == undecided {
 		return
 	}
+
 	c.applies.leave(&k.applySlot)
 	switch result {
 	case chosen:
@@ -244,6 +253,7 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 			k.isNamed = false
 			c.touch(k)
 		}
+
 	case failed: // committer.again repeats it
 		why := k.apply.failure(l)
 		c.failLine(l, k, why)
@@ -251,6 +261,7 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 			c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
 		}
 	}
+
 	for next := c.applies.next(); next != nil; next = c.applies.next() {
 		next.applySlot.isWaiting = false
 		if !next.isApplied && !next.applySlot.isOpen {

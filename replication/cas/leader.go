@@ -163,6 +163,7 @@ func (l *Lead) End() {
 	if !l.off.staleStore {
 		l.store = ownStore{}
 	}
+
 	c := l.confirms
 	l.confirms = confirmBatch{}
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
@@ -170,6 +171,7 @@ func (l *Lead) End() {
 		k.endRound(l)
 		l.releaseIfIdle(k)
 	}
+
 	l.commits.endRound(l, hadRound)
 	all := slices.Concat(c.sent, c.next)
 	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
@@ -326,12 +328,14 @@ func (l *Lead) Again() {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 		l.releaseIfIdle(k)
 	}
+
 	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals,
 		func(r *Request) bool { return r.IsGone })
 	if l.Round != 0 && !l.IsLeading {
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, But: l.promised})
 		return
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		switch k := l.keys[name]; {
 		case k.retryWithReserve(l):
@@ -344,6 +348,7 @@ func (l *Lead) Again() {
 			k.sendRequest(l)
 		}
 	}
+
 	if c := &l.confirms; c.justSent {
 		c.justSent = false
 	} else if c.id != 0 {
@@ -361,6 +366,7 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	if m.Round != l.Round || l.Round == 0 {
 		return
 	}
+
 	switch {
 	case m.Verdict == NotWhole, m.Verdict == Failed && len(m.Key) == 0:
 	case m.Verdict == Later && (m.Last > l.Round || (m.Kind == Promised && !l.IsLeading)):
@@ -389,9 +395,11 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 			swept.IsVote = true
 			m = &swept
 		}
+
 		if m.Kind == Accepted && m.Verdict == Done && from == l.Self {
 			l.store.noteStored(m)
 		}
+
 		if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
 			k.handleResponse(l, from, m, now)
 		} else {
@@ -518,12 +526,14 @@ func (l *Lead) activate(name []byte) *activeKey {
 	if k != nil {
 		return k
 	}
+
 	if last := len(l.spare) - 1; last >= 0 {
 		k = l.spare[last]
 		l.spare = l.spare[:last]
 	} else {
 		k = new(activeKey)
 	}
+
 	if c, ok := l.uncache(name); ok {
 		k.name = c.name
 		k.state = known
@@ -531,6 +541,7 @@ func (l *Lead) activate(name []byte) *activeKey {
 	} else {
 		k.name = string(name)
 	}
+
 	if l.keys == nil {
 		l.keys = make(map[string]*activeKey)
 	}
@@ -554,10 +565,12 @@ func (l *Lead) releaseIfIdle(k *activeKey) {
 	if isBusy || len(k.queue) > 0 || l.keys[k.name] != k {
 		return
 	}
+
 	delete(l.keys, k.name)
 	if k.state == known {
 		l.cacheRecord(k)
 	}
+
 	if len(l.spare) < maxSpareKeys {
 		*k = activeKey{queue: emptied(k.queue), responded: k.responded[:0], votes: k.votes[:0],
 			notes: k.notes[:0]}

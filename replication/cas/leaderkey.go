@@ -118,6 +118,7 @@ func (k *activeKey) sendRequest(l *Lead) {
 	default:
 		return
 	}
+
 	s := Send{Message: m, But: k.responded}
 	if k.state == accepting {
 		s.Notes = k.notes
@@ -137,16 +138,19 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 	switch {
 	case k.isLearningLocally():
 		k.handleLocalResponse(l, m, now)
+
 	case m.Verdict != Done:
 		if k.handleRejection(l, from, m) {
 			k.fail(l)
 		}
+
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
 		if l.Enough(k.responded) {
 			l.store.gen = max(l.store.gen, k.gen)
 			k.decide(l, l.Enough(k.votes), now)
 		}
+
 	case m.Kind == Accepted && k.state == accepting:
 		k.responded = appendUnique(k.responded, from)
 		if l.Enough(k.responded) {
@@ -210,12 +214,14 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 		k.votes = nil
 		k.rec = Record{}
 	}
+
 	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {
 		k.rec = m.Record
 		k.votes = k.votes[:0]
 		k.rec.Value = bytes.Clone(m.Record.Value)
 	}
+
 	if m.Record.At == k.rec.At && m.IsVote {
 		k.votes = appendUnique(k.votes, from)
 	}
@@ -238,10 +244,12 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		next = Record{At: l.nextAt(), Version: l.nextAt(), Deleted: true}
 		l.count++
 	}
+
 	queue := slices.DeleteFunc(k.queue, func(r *Request) bool {
 		return r.IsGone || l.refusesTicket(r)
 	})
 	k.queue = nil
+
 	needsFence := false
 	for _, r := range queue {
 		if r.IsFence {
@@ -251,23 +259,28 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 			needsFence = k.rec.At.Round() != l.Round
 			continue
 		}
+
 		if r.step != nil {
 			next = r.step.apply(l, next)
 			continue
 		}
+
 		r.prepare(l, now)
 		made := r.apply(next, l.nextAt(), l.Round)
 		if made.At == next.At {
 			continue
 		}
+
 		r.addsData = !made.Deleted && addsData(&next, made.Value, r.isConditional())
 		if l.refuses(r) {
 			continue
 		}
+
 		l.count++
 		r.IsSent = true
 		next = made
 	}
+
 	if next.At != k.rec.At || (!isChosen && !l.off.noWriteBack) || needsFence {
 		if next.At == k.rec.At {
 			next = l.reproposal(next)
@@ -276,6 +289,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 		k.propose(l, next, queue)
 		return
 	}
+
 	for _, r := range queue {
 		if r.precedesLearn || l.off.readAlone || (l.off.refuseAlone && r.Err != nil) {
 			l.Done = append(l.Done, r)
@@ -283,6 +297,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 			l.confirm(k.name, r)
 		}
 	}
+
 	k.queue = emptied(queue)
 	if k.isWanted {
 		l.commits.fetched(k, nil)

@@ -66,6 +66,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	if m.IsVote || m.UsesReserve {
 		vote = 1
 	}
+
 	dst = append(dst, byte(m.Kind), byte(m.Verdict), vote)
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, m.Round), m.ID)
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(m.Holder))
@@ -73,10 +74,12 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	if m.Kind == Compared {
 		dst = binary.AppendUvarint(binary.AppendUvarint(dst, m.Root), m.Copied)
 	}
+
 	dst = fields.AppendField(dst, m.Key)
 	if m.Record.At == 0 {
 		return fields.AppendField(dst, nil)
 	}
+
 	// Encode the object in place and then insert its length, which avoids a temporary buffer.
 	at := len(dst)
 	dst = m.Record.Object().AppendTo(dst)
@@ -97,6 +100,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	if m.Kind == Compared {
 		m.Root, m.Copied = d.Uvarint(), d.Uvarint()
 	}
+
 	m.Key = d.Field()
 	if object := d.Field(); len(object) > 0 {
 		var memory version.Arena
@@ -107,6 +111,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 			d.Fail("no record")
 		}
 	}
+
 	switch {
 	case m.Kind < Promise || m.Kind > Compared || m.Verdict > Failed || vote > 1:
 		d.Fail("unknown kind")
@@ -115,6 +120,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	case m.Kind == Accept && (m.Record.At.Round() != m.Round || m.Round == 0):
 		d.Fail("record belongs to a different round")
 	}
+
 	if d.Reason != "" {
 		return Message{}, errors.New("malformed Paxos message: " + d.Reason)
 	}

@@ -96,20 +96,24 @@ func (s *ownStore) noteRoot(l *Lead, from ring.NodeID, m *Message) {
 	if p.isComplete || (m.ID <= p.after && !l.off.earlierCompare) {
 		return
 	}
+
 	if p.roots == nil {
 		p.roots = make(map[ring.NodeID]storeRoot)
 	}
+
 	p.roots[from] = storeRoot{m.Root, m.Copied}
 	own, hasOwn := p.roots[l.Self]
 	if !hasOwn {
 		return
 	}
+
 	for id, root := range p.roots {
 		if root.hash == own.hash || l.off.rootsIgnored {
 			p.equal = appendUnique(p.equal, id)
 			s.copied = max(s.copied, root.copied)
 		}
 	}
+
 	if l.Enough(p.equal) {
 		*p = storeProof{isComplete: true}
 	}
@@ -142,12 +146,14 @@ func (s *ownStore) markOutdated(l *Lead, name string, id uint64) {
 	if s.isAbandoned {
 		return
 	}
+
 	if s.outdated == nil {
 		s.outdated = make(map[string]uint64)
 	}
 	if _, isOutdated := s.outdated[name]; !isOutdated {
 		s.outdatedBytes += len(name) + outdatedEntryOverhead
 	}
+
 	s.outdated[name] = id
 	if s.outdatedBytes > maxOutdatedBytes {
 		s.forgetChosen(l)
@@ -203,6 +209,7 @@ func (k *activeKey) handleLocalResponse(l *Lead, m *Message, now int64) {
 		k.handleResponse(l, l.Self, m, now)
 		return
 	}
+
 	k.handleLearned(l, l.Self, m)
 	if !l.off.localReadAlone {
 		for _, r := range k.queue {
@@ -231,6 +238,7 @@ func (l *Lead) Hedge(upTo uint64) (later uint64) {
 			later = max(later, k.id)
 		}
 	}
+
 	switch c := &l.confirms; {
 	case c.id == 0 || c.isHedged:
 	case c.id <= upTo:

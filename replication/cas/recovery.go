@@ -61,6 +61,7 @@ func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring
 			closed++
 		}
 	}
+
 	switch {
 	case voting > 0 && voting >= min(len(owners)-len(owners)/2, remaining):
 		return c.voting, false, true

@@ -92,6 +92,7 @@ func (m *remover) step(l *Lead, now int64) bool {
 	default:
 		return false
 	}
+
 	return true
 }
 
@@ -139,6 +140,7 @@ func (m *remover) drain(l *Lead, r *Request) bool {
 	case c.isBusy() || (len(l.keys) > 0 && !l.off.floorUndrained):
 		return false
 	}
+
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
 	next.Removed = next.At
 	if !next.IsFlush {
@@ -148,6 +150,7 @@ func (m *remover) drain(l *Lead, r *Request) bool {
 		}
 		next = m.eviction.survey.Floor
 	}
+
 	m.phase = raising
 	m.proposed = m.floors.With(next)
 	r.IsSent = true

@@ -64,10 +64,12 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation, r.ShowsExpiry))
 		size += int64(len(rec.Value))
 	}
+
 	if size > maxReadBytes {
 		r.Err = errReadsTooLarge
 		return false
 	}
+
 	for i, c := range t.Checks {
 		if c.If == wire.IfVersion && At(c.At).Round() > round {
 			r.Err = wire.ErrFuture
@@ -82,6 +84,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 			return false
 		}
 	}
+
 	return true
 }
 

@@ -71,9 +71,11 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 			adapt(op, r)
 			order = c.route(r, op)
 		}
+
 		if next.Step != sender.SameNode {
 			addr = order.next()
 		}
+
 		if addr == "" {
 			next = call.RouteEnded(op, c.now())
 		} else {
@@ -81,9 +83,11 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 		}
 		next = c.await(ctx, r, op, call, next)
 	}
+
 	if next.Err != nil {
 		return nil, c.explainStandalone(ctx, deadline, r, next.Err)
 	}
+
 	if call.HasFailed() {
 		c.setSpare(addr)
 	}
@@ -147,9 +151,11 @@ func (c *ClusterClient) await(ctx context.Context, r *wire.Ring, op *wire.Op, ca
 	case next.IsRingStale:
 		c.markStale()
 	}
+
 	if next.At > 0 && next.At > c.now() {
 		sleep(ctx, next.At-c.now())
 	}
+
 	switch {
 	case next.Step == sender.Finish || (ctx.Err() == nil && c.closing.Err() == nil):
 		return next

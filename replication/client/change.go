@@ -100,22 +100,26 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 	change func(old []byte) ([]byte, error)) (Written, error) {
 	ctx, cancel := context.WithDeadline(ctx, wire.DeadlineOf(ctx, c.Timeout))
 	defer cancel()
+
 	old, err := c.outcome(ctx, key)
 	for err == nil {
 		next, changeErr := change(old.Value)
 		if changeErr != nil {
 			return Written{}, changeErr
 		}
+
 		op := wire.Op{Key: key, Expires: old.Expires,
 			Make: wire.Change{If: wire.IfVersion, At: old.Version, Value: next}}
 		if next == nil {
 			op.Make.Do = wire.DoDelete
 			op.Expires = 0
 		}
+
 		var done wire.Outcome
 		if done, err = c.change(ctx, &op, WriteOptions{}); err == nil {
 			return c.written(done), nil
 		}
+
 		if refused, ok := errors.AsType[*wire.ConditionError](err); ok {
 			old = refused.Outcome
 			err = nil
@@ -123,6 +127,7 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 			old, err = c.outcome(ctx, key)
 		}
 	}
+
 	return Written{}, err
 }
 
@@ -132,11 +137,13 @@ func (c *ClusterClient) outcome(ctx context.Context, key []byte) (o wire.Outcome
 	if err != nil {
 		return o, err
 	}
+
 	var ok bool
 	o.Version, ok = wire.VersionOf(v.Context)
 	if !ok {
 		return o, c.notLinearizable()
 	}
+
 	if len(v.All) > 0 {
 		o.Value = v.All[0]
 		if v.Expires != nil && !v.Expires[0].IsZero() {
@@ -166,14 +173,17 @@ func (c *ClusterClient) change(ctx context.Context, op *wire.Op, o WriteOptions)
 	if o.IdempotencyKey != "" {
 		return c.changeOnce(ctx, op.Key, op.Make, o)
 	}
+
 	op.Kind = wire.KindChange
 	if err := o.expiry(op); err != nil {
 		return wire.Outcome{}, err
 	}
+
 	body, err := c.call(ctx, op)
 	if err != nil {
 		return wire.Outcome{}, explainChange(err)
 	}
+
 	done, err := wire.DecodeOutcome(body)
 	if err != nil {
 		return done, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)

@@ -179,17 +179,21 @@ func (c *Client) Status(ctx context.Context) (json.RawMessage, error) {
 func (c *Client) write(ctx context.Context, r *wire.Request) error {
 	buf := c.buffer.Get().(*[]byte)
 	defer c.recycle(buf)
+
 	*buf = r.AppendTo((*buf)[:0])
 	if err := ctx.Err(); err != nil {
 		return err // nothing was sent
 	}
+
 	reply := c.buffer.Get().(*[]byte)
 	defer c.recycle(reply)
+
 	out, err := c.call(ctx, *buf, (*reply)[:0])
 	*reply = out
 	if err != nil {
 		return c.callError(err)
 	}
+
 	_, err = wire.DecodeAnswer(out)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed {
 		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable

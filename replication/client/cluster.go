@@ -208,10 +208,12 @@ func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, e
 	if err != nil {
 		return Values{}, err
 	}
+
 	v := Values{All: a.Values} // one value without an expiry time needs no copy of the list
 	if len(a.Values) > 1 || (len(a.Expires) > 0 && a.Expires[0] > 0) {
 		v = distinct(a.Values, a.Expires)
 	}
+
 	v.Context = a.Context
 	v.Nodes = c.names(a.Nodes)
 	v.Version = c.versionOf(key, &a)
@@ -279,6 +281,7 @@ func (c *ClusterClient) write(ctx context.Context, op *wire.Op, o WriteOptions) 
 	if err := o.fill(op); err != nil {
 		return Written{}, err
 	}
+
 	body, err := c.call(ctx, op)
 	if err != nil {
 		return Written{}, explainUnsupported(op, err)

@@ -71,12 +71,16 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	if o.Reverse && len(parts) > 1 {
 		return errUnorderedRange
 	}
+
 	var wg sync.WaitGroup
 	defer wg.Wait()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	c.scans.Add(1)
 	defer c.scans.Add(-1)
+
 	// The prefetch window starts at one span and doubles, because most scans with a limit end
 	// in the first. A fixed window of 16 reduced 64 concurrent scanners of 50 pairs from 800 to 55
 	// scans per second.
@@ -98,10 +102,12 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 				s.run(ctx, pages)
 			})
 		}
+
 		for page := range queue[0].pages {
 			if page.err != nil {
 				return cmp.Or(ctx.Err(), page.err)
 			}
+
 			queue = slices.Insert(queue, 1, page.rest...)
 			p := wire.ReadClusterPage(page.resp, page.hasExpiry)
 			for p.Next() {
@@ -119,15 +125,18 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 					return nil
 				}
 			}
+
 			budget.LeaseOf(ctx).Remove(1 + len(page.resp)) // with its status
 			if page.consumed != nil {
 				close(page.consumed)
 				hasLargePages = true
 			}
 		}
+
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		c.dense.forget(upper)
 		queue = queue[1:]
 		running--
@@ -137,6 +146,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 			window = 1
 		}
 	}
+
 	return nil
 }
 
@@ -154,6 +164,7 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 	if open >= 0 {
 		end = bytes.IndexByte(lower[open:], '}')
 	}
+
 	if end > 1 && upper != nil && bytes.HasPrefix(upper, lower[:open+end]) {
 		tagged := lower[:open+end+1]
 		// Every key in [tagged, afterTag) begins with tagged, and so has the same hash tag.
@@ -162,6 +173,7 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 			return []ring.Partition{ring.PartitionOf(tagged)}
 		}
 	}
+
 	all := make([]ring.Partition, ring.Partitions)
 	for i := range all {
 		all[i] = ring.Partition(i)
@@ -197,18 +209,22 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		if hasMore && s.limit > 0 {
 			count -= countRecords(body, op.TellExpiry)
 		}
+
 		if hasMore && op.Reverse {
 			op.Upper = skipRecords(op.Upper, true)
 		} else if hasMore {
 			op.Lower = skipRecords(op.Lower, false)
 		}
+
 		if err != nil && op.Part != wire.AllKeys {
 			err = fmt.Errorf("partition %d: %w", op.Part, err)
 		}
+
 		page := fetched{resp: body, err: err, hasExpiry: op.TellExpiry, rest: rest}
 		if !deliver(ctx, pages, page) {
 			return
 		}
+
 		got += count
 		switch {
 		case !hasMore || (s.limit > 0 && got >= s.limit) || isEmptyRange(op.Lower, op.Upper):
@@ -248,14 +264,17 @@ func deliver(ctx context.Context, pages chan<- fetched, page fetched) bool {
 	if len(page.resp) > 2*wire.MaxPageBytes && budget.LeaseOf(ctx) != nil {
 		page.consumed = make(chan struct{})
 	}
+
 	select {
 	case pages <- page:
 	case <-ctx.Done():
 		return false
 	}
+
 	if page.consumed == nil {
 		return true
 	}
+
 	select {
 	case <-page.consumed:
 		return true

@@ -30,10 +30,12 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 			keys = append(keys, pairs[first+i].Key)
 			indexes = append(indexes, first+i)
 		}
+
 		first += n
 		if len(keys) < wire.MaxMultiKeys && first < len(pairs) {
 			continue
 		}
+
 		var failures errorSet
 		isEqual := make([]bool, len(keys))
 		report := func(j int, v Values, err error) {
@@ -44,6 +46,7 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 		if failures.err != nil {
 			return nil, failures.err
 		}
+
 		for j, i := range indexes {
 			if !isEqual[j] {
 				differing = append(differing, i)
@@ -52,6 +55,7 @@ func (c *ClusterClient) CompareAll(ctx context.Context, pairs []Pair) (differing
 		keys = keys[:0]
 		indexes = indexes[:0]
 	}
+
 	return differing, nil
 }
 
@@ -75,6 +79,7 @@ func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes 
 		_, _ = c.currentRing(ctx, wire.DeadlineOf(ctx, c.Timeout)) // the reads report an error
 		t = c.table()
 	}
+
 	asked := map[int][]int{} // indexes of pairs, by member
 	isConfirmed := make([]bool, len(pairs))
 	var space [8]int
@@ -85,6 +90,7 @@ func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes 
 			asked[m] = append(asked[m], i)
 		}
 	}
+
 	var mu sync.Mutex
 	var running sync.WaitGroup
 	for m, subset := range asked {
@@ -99,6 +105,7 @@ func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes 
 			}
 		})
 	}
+
 	running.Wait()
 	for i := range pairs {
 		if !isConfirmed[i] {
@@ -144,12 +151,14 @@ func (c *ClusterClient) hasDigest(ctx context.Context, r *wire.Ring, addr string
 		keys[j] = pairs[i].Key
 		want.Add(pairs[i].Value)
 	}
+
 	op := wire.Op{Kind: wire.KindDigest, Key: keys[0],
 		Value: wire.AppendDigestRequest(nil, r.Epoch, keys)}
 	conn, err := c.conn(addr)
 	if err != nil {
 		return false
 	}
+
 	body, err := c.callIfSupported(ctx, wire.DeadlineOf(ctx, c.Timeout), conn, &op,
 		sender.ReadTimeout, true)
 	return err == nil && bytes.Equal(body, want.AppendTo(nil))

@@ -40,6 +40,7 @@ func (c *ClusterClient) DeleteRangeFunc(ctx context.Context, lower, upper []byte
 	case isEmptyRange(lower, upper):
 		return 0, nil
 	}
+
 	d := &rangeDelete{c: c, read: ReadOptions{Level: o.Level, Strict: o.Strict}, write: o,
 		before: before}
 	err = d.run(ctx, lower, upper)
@@ -84,6 +85,7 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	if err := d.checkAccess(ctx, lower, upper); err != nil {
 		return err
 	}
+
 	var group [][]byte
 	size := 0
 	err := d.c.Scan(ctx, lower, upper, 0, d.read, func(key []byte, values [][]byte) error {
@@ -92,6 +94,7 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 		if _, _, isPart := ring.ParseHashPart(key); isPart {
 			return nil
 		}
+
 		group = append(group, bytes.Clone(key))
 		size += len(key)
 		for _, value := range values {
@@ -100,11 +103,13 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 		if len(group) < deleteGroupKeys && size < deleteGroupBytes {
 			return nil
 		}
+
 		err := d.deleteGroup(ctx, group)
 		group = nil
 		size = 0
 		return err
 	})
+
 	if err != nil || len(group) == 0 {
 		return err
 	}
@@ -133,22 +138,27 @@ func (d *rangeDelete) deleteGroup(ctx context.Context, keys [][]byte) error {
 	if err := d.before(keys); err != nil {
 		return err
 	}
+
 	lease := budget.LeaseOf(ctx).Fork()
 	defer lease.Release()
+
 	ctx = budget.WithLease(ctx, lease)
 	writes := make([]Write, len(keys))
 	for i, key := range keys {
 		writes[i] = Write{Key: key, Options: d.write}
 	}
+
 	deleted, err := d.deleteAll(ctx, writes)
 	d.deleted += deleted
 	if err != nil {
 		return err
 	}
+
 	values, err := d.c.GetAll(ctx, keys, d.read)
 	if err != nil {
 		return err
 	}
+
 	var remaining []Write
 	for i, v := range values {
 		if len(v.All) > 0 {

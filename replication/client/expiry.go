@@ -28,6 +28,7 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 	if o.IdempotencyKey != "" {
 		return Written{}, refuseIdempotencyKey("a change of the expiry time")
 	}
+
 	v, err := c.Get(ctx, key, ReadOptions{Level: o.Level, Strict: o.Strict})
 	switch {
 	case err != nil:
@@ -37,9 +38,11 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 	case len(v.All) > 1:
 		return Written{}, &SeveralError{len(v.All)}
 	}
+
 	if o.Context != nil {
 		return c.Put(ctx, key, v.All[0], o)
 	}
+
 	seen := o
 	seen.Context = v.Context
 	w, err := c.Put(ctx, key, v.All[0], seen)
@@ -76,6 +79,7 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 		return &wire.ExpiryError{Reason: fmt.Sprintf("a value cannot expire at %s, which is past",
 			o.Expires.Format(time.RFC3339))}
 	}
+
 	op.Expires = uint64(min(o.Expires.Unix(), wire.MaxExpires/1000+1)) * 1000
 	op.Expires += uint64(o.Expires.Nanosecond() / int(time.Millisecond))
 	return nil
@@ -115,9 +119,11 @@ func distinct(values [][]byte, expires []uint64) (v Values) {
 				same = j
 			}
 		}
+
 		if same < 0 {
 			v.All = append(v.All, values[i])
 		}
+
 		switch {
 		case expires == nil:
 		case same < 0:
@@ -127,6 +133,7 @@ func distinct(values [][]byte, expires []uint64) (v Values) {
 			ends[same] = expires[i]
 		}
 	}
+
 	if some {
 		for _, end := range ends {
 			at := time.Time{}

@@ -50,18 +50,22 @@ func (c *ClusterClient) changeOnce(ctx context.Context, key []byte, m wire.Chang
 	if m.Do == wire.DoAdd {
 		return c.addOnce(ctx, r.txn, m)
 	}
+
 	if m.If != wire.Always {
 		r.txn.Checks = []Check{{key, Condition{m}}}
 		r.failureReads = [][]byte{key}
 	}
+
 	o, err := c.executeOnce(ctx, r)
 	if err != nil {
 		return wire.Outcome{}, err
 	}
+
 	leader, _ := c.leaders.get(ring.PartitionOf(key))
 	if o.failedCheck < 0 {
 		return wire.Outcome{Version: o.Writes[0].Version, Node: leader}, nil
 	}
+
 	found := o.Reads[0]
 	return wire.Outcome{}, &ConditionError{Outcome: wire.Outcome{Version: found.Version,
 		Node: leader, HasValue: found.Value != nil, Value: found.Value,
@@ -86,6 +90,7 @@ func (c *ClusterClient) addOnce(ctx context.Context, t Txn, m wire.Change) (wire
 		}
 		return []TxnWrite{next}
 	}
+
 	o, err := c.executeOnce(ctx, idempotentRequest{kind: 'a', txn: t, compute: compute})
 	if err != nil {
 		return wire.Outcome{}, err
@@ -126,9 +131,11 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 	if err != nil {
 		return outcome{}, err
 	}
+
 	w := idempotentWrite{c: c, idempotentRequest: r, record: newRecord(&r, op)}
 	lease := budget.LeaseOf(ctx).Fork()
 	defer lease.Release()
+
 	ctx = budget.WithLease(ctx, lease)
 	var doubt error // of the last attempt that may still commit
 	for round, limit := 0, firstAttemptLimit; ; round++ {
@@ -149,10 +156,12 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		case !isCutShort:
 			return o, afterDoubt(doubt, err)
 		}
+
 		pause := sender.BackOff(round, rand.Uint64())
 		if time.Until(deadline) < pause {
 			return o, afterDoubt(doubt, err)
 		}
+
 		sleep(ctx, pause)
 		if ctx.Err() != nil {
 			return o, afterDoubt(doubt, err)
@@ -202,6 +211,7 @@ type idempotentWrite struct {
 func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, error) {
 	ctx, cancel := context.WithDeadline(ctx, end)
 	defer cancel()
+
 	n := len(w.txn.Reads)
 	// A hold needs write permission on the reads, which only the caller of Add is sure to have.
 	seen, err := w.c.Transact(ctx, Txn{Reads: append(w.txn.Reads[:n:n], w.record.key),
@@ -215,6 +225,7 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 	if stored := seen.Reads[n]; stored.Version > 0 {
 		return w.record.open(stored, &w.idempotentRequest)
 	}
+
 	o := outcome{failedCheck: -1}
 	t := Txn{Checks: slices.Clone(w.txn.Checks), Reads: w.failureReads, Writes: w.txn.Writes,
 		Hold: w.txn.Hold}
@@ -225,6 +236,7 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 	if w.compute != nil {
 		t.Writes = w.compute(o.Reads)
 	}
+
 	o, err = w.commit(ctx, t, o)
 	if failed, ok := errors.AsType[*CheckError](err); ok && failed.Index < len(w.txn.Checks) {
 		o, err = w.commit(ctx, Txn{}, outcome{failed.Index, failed.TxnResult})
@@ -261,12 +273,14 @@ func (w *idempotentWrite) commit(ctx context.Context, t Txn, o outcome) (outcome
 	if err != nil {
 		return outcome{}, err
 	}
+
 	t.Checks = append(t.Checks, Check{w.record.key, IfAbsent})
 	t.Writes = append(t.Writes[:n:n], TxnWrite{Key: w.record.key, Value: value, TTL: recordTTL})
 	result, err := w.c.Transact(ctx, t)
 	if err != nil {
 		return outcome{}, err
 	}
+
 	o.Time = commitTimeOf(result.Writes[n])
 	if n > 0 {
 		o.Writes = result.Writes[:n]

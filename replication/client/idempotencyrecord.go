@@ -73,6 +73,7 @@ func (r record) seal(o outcome, hasWrites bool) ([]byte, error) {
 		return nil, fmt.Errorf("%w: with an idempotency key, it can read at most %d bytes; read "+
 			"fewer keys", ErrTxnTooLarge, maxRecordedBytes)
 	}
+
 	plain := binary.AppendUvarint(nil, uint64(o.failedCheck+1))
 	for _, s := range o.Reads {
 		plain = binary.AppendUvarint(plain, s.Version)
@@ -143,6 +144,7 @@ func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
 				Expires: millisecondsOf(w.Expires)}
 		}
 	}
+
 	return statesOf(states)
 }
 

@@ -45,10 +45,12 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 		// Only requests for the ring are sent so far. A sole seed defines the cluster.
 		return len(slices.Compact(slices.Clone(c.seeds))) == 1, nil
 	}
+
 	resp, err := call((&wire.Op{Kind: wire.KindRing}).AppendTo(nil))
 	if err != nil {
 		return false, err
 	}
+
 	r, err := decodeRing(resp)
 	if sender.IsAccessError(err) {
 		return false, err // the request that waits for this check would be refused too

@@ -70,6 +70,7 @@ func (f *inFlight) begin(a *exchange, key []byte) time.Time {
 	now := time.Now()
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	a.key = key
 	a.slowAt = now.Add(slowAfter)
 	a.isListed = true
@@ -79,6 +80,7 @@ func (f *inFlight) begin(a *exchange, key []byte) time.Time {
 	} else {
 		f.newest.next = a
 	}
+
 	f.newest = a
 	switch {
 	case f.isArmed:
@@ -130,11 +132,13 @@ func (f *inFlight) expire() {
 	for hasSlow() {
 		f.removeLocked(f.oldest)
 	}
+
 	f.isArmed = f.oldest != nil
 	if f.isArmed {
 		f.timer.Reset(f.oldest.slowAt.Sub(now))
 	}
 	f.mu.Unlock()
+
 	if isSlow {
 		f.onSlow(key)
 	}

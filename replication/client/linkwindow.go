@@ -48,6 +48,7 @@ func (w *linkWindow) acquire(ctx context.Context, size int64) (
 	case <-ctx.Done():
 		return nil, ctx.Err()
 	}
+
 	for n := w.inFlight.Load(); n > 0 && n+size > w.bytes.Load(); n = w.inFlight.Load() {
 		select {
 		case <-w.released:
@@ -55,6 +56,7 @@ func (w *linkWindow) acquire(ctx context.Context, size int64) (
 			return nil, ctx.Err()
 		}
 	}
+
 	isFull := 2*w.inFlight.Add(size) > w.bytes.Load()
 	stalled := time.AfterFunc(stalledAfter, func() { w.release(size, -size) })
 	return func(delay time.Duration) {

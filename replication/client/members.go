@@ -41,10 +41,12 @@ func (c *ClusterClient) callMembers(ctx context.Context, op wire.Op,
 		}
 		op.Patient = change.Do == ring.Recover
 	}
+
 	body, err := c.call(ctx, &op)
 	if err != nil {
 		return m, changeError(err)
 	}
+
 	if err = json.Unmarshal(body, &m); err == nil {
 		c.markStaleBefore(m.Epoch)
 	}

@@ -66,6 +66,7 @@ func (f MirrorFeed) Capture(ctx context.Context, tag, key []byte) (
 	if err != nil {
 		return nil, err
 	}
+
 	return func(ctx context.Context) (changes []Change, err error) {
 		ended, err := f.callCapture(ctx, tag, key, begun.ID)
 		for _, w := range ended.Writes {
@@ -91,6 +92,7 @@ func (f MirrorFeed) callCapture(ctx context.Context, tag, key []byte, id capture
 	if err != nil {
 		return capture.Response{}, err
 	}
+
 	switch r, err := capture.DecodeResponse(body); {
 	case err != nil:
 		return capture.Response{}, err

@@ -100,6 +100,7 @@ func (c *ClusterClient) callMulti(ctx context.Context, n int, items multiItems,
 func (m *multiCall) run(n int) {
 	m.window = semaphore.NewWeighted(multiWindowBytes)
 	defer m.running.Wait()
+
 	filling := map[string]*multiRequest{} // by address
 	var ring *wire.Ring
 	var op wire.Op
@@ -111,6 +112,7 @@ func (m *multiCall) run(n int) {
 				break
 			}
 		}
+
 		addr := m.prepare(i, ring, &op)
 		if addr == "" {
 			if !m.runSplit(i) {
@@ -118,21 +120,25 @@ func (m *multiCall) run(n int) {
 			}
 			continue
 		}
+
 		r, keys, size := filling[addr], 1+len(op.Others), sizeOf(&op)
 		if r != nil && (r.keys+keys > multiKeyLimit || r.bytes+size > multiByteLimit) {
 			m.start(r)
 			r = nil
 		}
+
 		if r == nil {
 			// Key and AwaitReplicas are not sent, but exchange needs them to detect a failed node.
 			r = &multiRequest{addr: addr, ring: ring,
 				op: wire.Op{Kind: m.items.kind(), Key: op.Key, AwaitReplicas: op.AwaitReplicas}}
 			filling[addr] = r
 		}
+
 		r.items = append(r.items, i)
 		r.keys += keys
 		r.bytes += size
 	}
+
 	for _, r := range filling {
 		m.start(r)
 	}
@@ -181,10 +187,12 @@ func (m *multiCall) send(r *multiRequest) {
 			return
 		}
 	}
+
 	if m.isStopped.Load() {
 		release(promptDelay)
 		return
 	}
+
 	deadline := wire.DeadlineOf(m.ctx, m.c.Timeout)
 	calls := make([]sender.Call, len(r.items))
 	began := m.c.now()
@@ -195,8 +203,10 @@ func (m *multiCall) send(r *multiRequest) {
 	} else {
 		release(m.c.link.delayOf(&calls[0], responses[0], now-began))
 	}
+
 	var retries sync.WaitGroup
 	defer retries.Wait()
+
 	for j, i := range r.items {
 		next := sender.Action{Step: sender.Finish, Err: errNotAttempted}
 		if err == nil && len(responses[j]) > 0 {
@@ -221,6 +231,7 @@ func (m *multiCall) resume(r *multiRequest, i int, deadline time.Time, call *sen
 		<-m.singles
 		return
 	}
+
 	group.Go(func() {
 		var op wire.Op
 		m.items.request(i, &op)
@@ -241,6 +252,7 @@ func (m *multiCall) complete(r *multiRequest, i int, body []byte, err error,
 		m.note(m.items.decode(i, body))
 		return
 	}
+
 	keys, _ := m.items.split(i)
 	needsSingle := err == errNotAttempted || sender.IsUnsupported(err)
 	// A permanent error of several keys may concern only one of them, or only their grouping.
@@ -264,16 +276,19 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender
 	for j := range calls {
 		calls[j] = sender.New(limits, rand.Uint64())
 	}
+
 	conn, err := m.c.conn(r.addr)
 	if err != nil {
 		return nil, &sender.ConnError{Addr: r.addr, Err: err}
 	}
+
 	var op wire.Op
 	var encoded []byte
 	request := r.op
 	mayAbandon := true
 	now := m.c.now()
 	request.Value = make([]byte, 0, r.bytes+r.keys*keyOverheadBytes)
+
 	for j, i := range r.items {
 		m.items.request(i, &op)
 		adapt(&op, r.ring)
@@ -284,6 +299,7 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender
 		encoded = sent.AppendTo(encoded[:0])
 		request.Value = fields.AppendField(request.Value, encoded)
 	}
+
 	body, err := m.c.callIfSupported(m.ctx, deadline, conn, &request, calls[0].Timeout(&request),
 		mayAbandon)
 	if err != nil {
@@ -307,10 +323,12 @@ func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time,
 		}
 		c.withoutMulti.Delete(conn.addr)
 	}
+
 	response, err := c.exchange(ctx, deadline, conn, op, limit, mayAbandon)
 	if err != nil {
 		return nil, err
 	}
+
 	body, err := sender.Decode(op, response)
 	if sender.IsUnsupported(err) && !errors.Is(err, wire.ErrInDoubt) {
 		c.withoutMulti.Store(conn.addr, time.Now().Add(upgradeCheckInterval))

@@ -96,6 +96,7 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	if err := c.connect(ctx, deadline, addr, conn.Caller); err != nil {
 		return nil, c.connFailure(ctx, addr, op.Key, err)
 	}
+
 	a := exchanges.Get().(*exchange)
 	a.request = op.AppendTo(a.request[:0])
 	// If the node is slow, later requests try other nodes first. This request keeps waiting,
@@ -107,9 +108,11 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	} else {
 		now = conn.inFlight.begin(a, op.Key)
 	}
+
 	if limit > 0 && now.Add(limit).Before(deadline) {
 		deadline = now.Add(limit)
 	}
+
 	var resp []byte
 	var err error
 	switch r := c.table().ring; {
@@ -120,6 +123,7 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	default:
 		resp, err = callBy(ctx, deadline, conn.Caller, a.request)
 	}
+
 	conn.inFlight.end(a)
 	a.recycle()
 	if err != nil {
@@ -181,16 +185,20 @@ func (c *ClusterClient) conn(addr string) (*nodeConn, error) {
 	if conn := c.table().conns[addr]; conn != nil {
 		return conn, nil
 	}
+
 	caller, err := c.dial(addr)
 	if err != nil {
 		c.markFailed(addr, nil)
 		return nil, err
 	}
+
 	conn := &nodeConn{Caller: caller, addr: addr}
 	conn.failover, _ = caller.(failoverCaller)
 	conn.inFlight.onSlow = func(key []byte) { c.markFailed(addr, key) }
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closing.Err() != nil { // Close may have run already, and would miss conn
 		return nil, errors.Join(errClientClosed, conn.Close())
 	}
@@ -229,13 +237,16 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		case <-c.closing.Done():
 			return
 		}
+
 		if !c.table().bad[addr] {
 			return // closeDepartedLocked has removed the address
 		}
+
 		conn, err := c.conn(addr)
 		if err != nil {
 			continue
 		}
+
 		ctx, cancel := context.WithTimeout(c.closing, probeTimeout)
 		resp, err := conn.Call(ctx, request, nil)
 		cancel()

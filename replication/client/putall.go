@@ -64,12 +64,14 @@ func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]
 			parts[i] = ring.PartitionOf(p.Key)
 		}
 	}
+
 	slices.SortFunc(order, func(a, b int) int {
 		if parts[a] != parts[b] {
 			return int(parts[a]) - int(parts[b])
 		}
 		return a - b
 	})
+
 	for len(order) > 0 {
 		first := order[0]
 		n := 1
@@ -85,6 +87,7 @@ func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]
 		groups = append(groups, order[:n:n])
 		order = order[n:]
 	}
+
 	return groups
 }
 

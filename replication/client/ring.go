@@ -51,6 +51,7 @@ func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*w
 	if !t.stale {
 		return t.ring, nil
 	}
+
 	if fetch := c.startRingFetch(); fetch != nil {
 		select {
 		case <-fetch.done:
@@ -97,12 +98,14 @@ func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry
 	error) {
 	timer := time.NewTimer(time.Until(deadline))
 	defer timer.Stop()
+
 	last := errNoNode
 	for pause := firstRingPause; ; pause = min(2*pause, lastRingPause) {
 		fetch := c.startRingFetch()
 		if fetch == nil {
 			return nil, errClientClosed
 		}
+
 		select {
 		case <-fetch.done:
 			if fetch.err == nil {
@@ -114,9 +117,11 @@ func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry
 		case <-timer.C:
 			return nil, errors.Join(last, context.DeadlineExceeded)
 		}
+
 		if _, final := errors.AsType[*finalError](last); final || !retry {
 			return nil, last
 		}
+
 		select {
 		case <-time.After(pause/2 + rand.N(pause)):
 		case <-ctx.Done():
@@ -132,12 +137,14 @@ func (c *ClusterClient) awaitRing(ctx context.Context, deadline time.Time, retry
 func (c *ClusterClient) startRingFetch() *ringFetch {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closing.Err() != nil {
 		return nil
 	}
 	if c.fetching != nil {
 		return c.fetching
 	}
+
 	fetch := &ringFetch{began: time.Now(), done: make(chan struct{})}
 	c.fetching = fetch
 	addrs := c.addresses()
@@ -145,10 +152,12 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	c.probes.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
+
 		addr := ""
 		fetch.ring, addr, fetch.err = c.fetchRing(ctx, addrs, isFirst)
 		c.mu.Lock()
 		c.fetching = nil
+
 		if fetch.err == nil {
 			now := time.Since(c.born)
 			c.updateLocked(func(t *routingTable) {
@@ -157,10 +166,12 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 			})
 			c.closeDepartedLocked()
 		}
+
 		c.refreshLaterLocked()
 		c.mu.Unlock()
 		close(fetch.done)
 	})
+
 	return fetch
 }
 
@@ -212,6 +223,7 @@ func (c *ClusterClient) addresses() (addrs []string) {
 			all = append(all, t.ring.Members[i].Addr)
 		}
 	}
+
 	seen := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
@@ -252,6 +264,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	string, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
+
 	responses := make(chan ringResponse, len(addrs))
 	started := 0
 	startNext := func() {
@@ -262,15 +275,18 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 			responses <- ringResponse{addr, r, err}
 		})
 	}
+
 	for started < len(addrs) && (started == 0 || (compare && started < comparedSeeds)) {
 		startNext()
 	}
+
 	errs := []error{errNoNode}
 	final := len(addrs) > 0
 	var refusal error // of the client's credentials
 	hedge := time.NewTimer(ringHedge)
 	began := time.Now()
 	defer hedge.Stop()
+
 	for len(errs) <= len(addrs) {
 		select {
 		case a := <-responses:
@@ -287,19 +303,23 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 				refusal = a.err
 			}
 			hedge.Reset(0)
+
 		case <-hedge.C:
 			if started < len(addrs) {
 				startNext()
 				hedge.Reset(ringHedge)
 			}
+
 		case <-ctx.Done():
 			return nil, "", errors.Join(append(errs, ctx.Err())...)
 		}
 	}
+
 	err := errors.Join(errs...)
 	if len(addrs) == 1 && errors.Is(err, ErrNoCluster) {
 		return &wire.Ring{Alone: true, Level: expiryLevel}, addrs[0], nil
 	}
+
 	if refusal != nil { // the nodes that are down would refuse them too
 		err = refusal
 		final = true
@@ -315,6 +335,7 @@ func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int
 	until time.Time) error {
 	timeout := time.NewTimer(time.Until(until))
 	defer timeout.Stop()
+
 	for range pending {
 		select {
 		case a := <-responses:
@@ -328,6 +349,7 @@ func compareSeeds(first ringResponse, responses <-chan ringResponse, pending int
 			return nil
 		}
 	}
+
 	return nil
 }
 
@@ -337,9 +359,11 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 	if err != nil {
 		return nil, &sender.ConnError{Addr: addr, Err: err}
 	}
+
 	if to, ok := conn.Caller.(Connector); ok && !to.Connected() {
 		err = to.Connect(ctx)
 	}
+
 	var resp []byte
 	if err == nil {
 		resp, err = conn.Call(ctx, (&wire.Op{Kind: wire.KindRing}).AppendTo(nil), nil)
@@ -347,6 +371,7 @@ func (c *ClusterClient) ringOf(ctx context.Context, addr string) (*wire.Ring, er
 	if err != nil {
 		return nil, c.connFailure(ctx, addr, nil, err)
 	}
+
 	r, err := decodeRing(resp)
 	if err != nil {
 		return nil, err

@@ -49,10 +49,12 @@ func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partit
 		sentRing := func(i int) bool { return r.Members[i].ID == r.Self }
 		return max(0, slices.IndexFunc(owners, sentRing))
 	}
+
 	leader, isKnown := c.leaders.get(part)
 	if !isKnown && c.Zone == "" {
 		return 0
 	}
+
 	t := c.table()
 	policy, _ := t.rules.Of(op.Key)
 	needsLeader := op.Kind == wire.KindChange || op.Kind == wire.KindTransact ||
@@ -71,6 +73,7 @@ func (w *route) next() string {
 	if w.last != "" {
 		w.tried = append(w.tried, w.last)
 	}
+
 	t := w.c.table()
 	for {
 		addr, end := w.at(w.pos, t)
@@ -97,13 +100,16 @@ func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 			return t.feedAddr, false
 		}
 	}
+
 	if i < len(w.owners) {
 		return w.ring.Members[w.owners[(w.first+i)%len(w.owners)]].Addr, false
 	}
+
 	i -= len(w.owners)
 	if i == 0 {
 		return t.spare, false
 	}
+
 	i--
 	if i < len(w.ring.Members) {
 		if i == 0 {
@@ -111,6 +117,7 @@ func (w *route) at(i int, t *routingTable) (addr string, end bool) {
 		}
 		return w.ring.Members[(w.begin+i)%len(w.ring.Members)].Addr, false
 	}
+
 	i -= len(w.ring.Members)
 	if i < len(w.c.seeds) {
 		return w.c.seeds[i], false

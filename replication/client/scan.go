@@ -47,11 +47,13 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 	if limit < 0 {
 		return errNegativeLimit
 	}
+
 	for _, b := range [][]byte{r.Lower, r.Upper} {
 		if len(b) > kv.MaxKeyBytes+1 {
 			return &kv.KeySizeError{Bytes: len(b)}
 		}
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	pages := make(chan fetched)
 	spare := make(chan []byte, 2) // two buffers: one being read, one being filled
@@ -66,10 +68,12 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 		for range pages { // wait for fetchPages to return
 		}
 	}()
+
 	for page := range pages {
 		if page.err != nil {
 			return cmp.Or(ctx.Err(), page.err) // a remote error may not match ctx.Err()
 		}
+
 		p := wire.ReadPage(page.resp[1:], r.KeysOnly)
 		for p.Next() {
 			if ring.IsIdempotencyRecord(p.Key) {
@@ -79,11 +83,13 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 				return err
 			}
 		}
+
 		if err := p.Err(); err != nil {
 			return err
 		}
 		spare <- page.resp
 	}
+
 	return ctx.Err()
 }
 
@@ -107,6 +113,7 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 		case <-ctx.Done():
 			return
 		}
+
 		r.Entries = pageLimit(ctx, began, uint64(left))
 		resp, err := c.roundTrip(ctx, &r, buf[:0])
 		count := 0
@@ -114,6 +121,7 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 		if err == nil {
 			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
+
 		if limit > 0 && len(following) > 0 {
 			for p := wire.ReadPage(resp[1:], r.KeysOnly); p.Next(); {
 				if ring.IsIdempotencyRecord(p.Key) {
@@ -121,20 +129,24 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 				}
 			}
 		}
+
 		select {
 		case pages <- fetched{resp: resp, err: err}:
 		case <-ctx.Done():
 			return
 		}
+
 		if err != nil || len(following) == 0 {
 			return
 		}
+
 		if limit > 0 {
 			left -= count
 			if left <= 0 {
 				return
 			}
 		}
+
 		r.Lower = skipRecords(following, false)
 		if isEmptyRange(r.Lower, r.Upper) {
 			return

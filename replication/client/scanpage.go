@@ -30,6 +30,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 	if err != nil {
 		return cursor, err
 	}
+
 	order := byte(inPartitionOrder)
 	parts := scanPartitions(lower, upper)
 	if r.Alone {
@@ -39,16 +40,19 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 	if o.Reverse {
 		order = inReverseOrder
 	}
+
 	next = bytes.Clone(cursor)
 	count := 0
 	scan := func(parts []ring.Partition, lower []byte) error {
 		if len(parts) == 0 || (limit > 0 && count == limit) {
 			return nil
 		}
+
 		left := limit
 		if limit > 0 {
 			left -= count
 		}
+
 		return c.scanParts(ctx, r, parts, lower, upper, left, o, func(key []byte, v Values) error {
 			err := fn(key, v)
 			if err == nil {
@@ -58,11 +62,13 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 			return err
 		})
 	}
+
 	if len(cursor) > 0 {
 		if err := checkCursor(cursor, order, lower, upper); err != nil {
 			return cursor, err
 		}
 	}
+
 	if len(cursor) > 0 && o.Reverse {
 		upper = cursor[1:]
 	} else if len(cursor) > 0 {
@@ -72,6 +78,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 		}
 		parts = parts[at+1:]
 	}
+
 	if err := scan(parts, lower); err != nil || (limit > 0 && count == limit) {
 		return next, err
 	}

@@ -73,6 +73,7 @@ func (c *ClusterClient) callSpan(ctx context.Context, op *wire.Op, parts []ring.
 		body, err = c.callPage(ctx, op)
 		return body, nil, err
 	}
+
 	wide := *op
 	wide.LastPart = parts[len(parts)-1]
 	body, err = c.callPage(ctx, &wide)
@@ -83,11 +84,13 @@ func (c *ClusterClient) callSpan(ctx context.Context, op *wire.Op, parts []ring.
 	if err != nil {
 		return nil, nil, err
 	}
+
 	d := wire.Decode(body)
 	last := d.Partition()
 	if d.Reason != "" || last < wide.Part || last > wide.LastPart {
 		return nil, nil, &wire.MessageError{Kind: op.Kind, Reason: "page ends outside its span"}
 	}
+
 	budget.LeaseOf(ctx).Remove(len(body) - len(d.Rest))
 	op.Part = last
 	op.TellExpiry = wide.TellExpiry

@@ -39,6 +39,7 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 	default:
 		return
 	}
+
 	conn.samples.Add(kind, ring.PartitionOf(op.Key), now-sent)
 	if c.detector.ClaimUpdate(now) && c.updateVerdicts(now) {
 		c.startRingFetch()
@@ -49,6 +50,7 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldAsk bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	t := c.table()
 	nodes := make([]verdict.Node, 0, len(t.conns))
 	for addr, conn := range t.conns {
@@ -58,6 +60,7 @@ func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldAsk bool) {
 		}
 		nodes = append(nodes, n)
 	}
+
 	c.detector.Update(now, nodes)
 	if slow := c.detector.Slow(now); slow.Node != t.slow.Node {
 		c.updateLocked(func(t *routingTable) { t.slow = slow })

@@ -82,10 +82,12 @@ func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) 
 	if t.IdempotencyKey != "" && len(t.Writes) > 0 {
 		return c.transactOnce(ctx, t)
 	}
+
 	txn, err := t.toWire()
 	if err != nil {
 		return TxnResult{}, err
 	}
+
 	op := wire.NewTransact(txn)
 	body, err := c.call(ctx, op)
 	if failed, ok := errors.AsType[*wire.CheckError](err); ok {
@@ -96,12 +98,14 @@ func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) 
 		return TxnResult{}, &CheckError{Index: failed.Index, Key: t.Checks[failed.Index].Key,
 			TxnResult: resultOf(&failed.TxnResult)}
 	}
+
 	if sender.IsUnsupported(err) {
 		return TxnResult{}, wire.ErrTxnUnsupported
 	}
 	if err != nil {
 		return TxnResult{}, err
 	}
+
 	r, err := wire.DecodeTxnResult(body)
 	if err == nil && (len(r.Reads) != len(t.Reads) || len(r.Writes) != len(t.Writes)) {
 		err = errTxnMismatch
@@ -112,6 +116,7 @@ func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) 
 	if err != nil {
 		return TxnResult{}, err
 	}
+
 	c.noteLeader(op.Key, r.Node)
 	c.noteExpiry(op)
 	return resultOf(&r), nil

@@ -51,6 +51,7 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 		return resp, &access.ChangeError{Reason: fmt.Sprintf("the change takes %d bytes, and the "+
 			"limit is %d; add fewer users at a time", len(msg), wire.MaxMessageBytes)}
 	}
+
 	body, err := u.call(ctx, &wire.Op{Kind: wire.KindUsers, Change: msg[1:],
 		OnlyPlan: r.Change == nil})
 	if e, ok := errors.AsType[*wire.RemoteError](err); ok && errors.Is(e, wire.ErrBadRequest) {
@@ -59,9 +60,11 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 		}
 		return resp, &access.ChangeError{Reason: e.Text}
 	}
+
 	if err != nil {
 		return resp, err
 	}
+
 	if err = json.Unmarshal(body, &resp); err != nil && r.Change != nil {
 		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	}

@@ -20,15 +20,18 @@ var errNoVersionBound = errors.New("too few members have reported their key vers
 func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
+
 	r, err := c.currentRing(ctx, time.Now().Add(c.Timeout))
 	if err != nil {
 		return 0, err
 	}
+
 	addrs := c.addresses()
 	responses := make(chan wire.ClusterMembers, len(addrs))
 	for _, addr := range addrs {
 		go func() { responses <- c.membersAt(ctx, addr) }()
 	}
+
 	reported := map[ring.NodeID]bool{}
 	for range addrs {
 		m := <-responses
@@ -42,6 +45,7 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 			return bound, nil
 		}
 	}
+
 	return bound, errNoVersionBound
 }
 

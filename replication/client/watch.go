@@ -89,11 +89,13 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 		case err != nil:
 			batch = Changes{Cursor: cursor, Obstacle: err}
 		}
+
 		recent.dropRepeats(&batch)
 		cursor = slices.Clone(batch.Cursor)
 		if err := fn(batch); err != nil {
 			return err
 		}
+
 		if _, isCutOff := errors.AsType[*cutOffError](batch.Obstacle); !isCutOff {
 			cutOffAt = time.Time{}
 		} else if cutOffAt.IsZero() {
@@ -101,6 +103,7 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 		} else if c.IsLocal && time.Since(cutOffAt) >= cutOffPatience {
 			return batch.Obstacle
 		}
+
 		if err != nil {
 			sleep(ctx, watchRetryPause)
 			// The next round must report that the watcher is current again.
@@ -139,6 +142,7 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 	if err != nil {
 		return Changes{}, behind, err
 	}
+
 	until := time.Now().Add(wait)
 	isNew := at.IsNew()
 	for pause := time.Duration(0); ; {
@@ -147,16 +151,19 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 		if left := time.Until(until); left > 0 && at.MayWait() {
 			waitErr = c.awaitJournals(ctx, w.scope, &at, min(left, feed.MaxWait))
 		}
+
 		batch, values, err := c.watchRound(ctx, w, &at)
 		if err != nil {
 			return Changes{}, behind, err
 		}
+
 		// The empty cursor repeats a reset as well as a saved one does.
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
 		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved ||
 			(batch.Cursor.IsCurrent && !at.IsCurrent)
 		isOver := !time.Now().Before(until) && !(at.IsNew() && batch.HasMore)
 		at = batch.Cursor
+
 		switch {
 		case hasNews || isOver || (batch.Obstacle != nil && pause == lastWatchPause):
 			return changesOf(w.prefix, &batch, values), batch.Behind, nil
@@ -211,12 +218,14 @@ func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Curso
 	if err != nil {
 		return feed.Batch{}, nil, err
 	}
+
 	options := feed.Options{Patience: watchPatience, IsHidden: w.omits}
 	maxBytes := maxBatchBytes
 	if w.isLarge {
 		options.MaxKeys = feed.MaxLargeKeys
 		maxBytes = maxLargeBatchBytes
 	}
+
 	round := feed.NewRound(at, response, options)
 	reads := roundReads{c: c, round: round, maxBytes: maxBytes, values: make(map[string]Values)}
 	for keys, level := round.NextReads(); len(keys) > 0; keys, level = round.NextReads() {
@@ -225,6 +234,7 @@ func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Curso
 	if err := errors.Join(ctx.Err(), reads.fatal); err != nil {
 		return feed.Batch{}, nil, err
 	}
+
 	batch := round.End()
 	if reached, members := response.Reach(); batch.Obstacle != nil && reached <= members/2 {
 		batch.Obstacle = &cutOffError{reached, members, batch.Obstacle}
@@ -262,15 +272,18 @@ func (c *ClusterClient) readJournals(ctx context.Context, w *watch, at *feed.Cur
 	*feed.Response, error) {
 	ctx, cancel := context.WithTimeout(ctx, c.Timeout)
 	defer cancel()
+
 	known := c.feedLayout.Load()
 	request := at.Request(known)
 	if w.isLarge {
 		request.SetLarge()
 	}
+
 	body, err := c.callFeed(ctx, wire.KindJournal, w.scope, &request)
 	if err != nil {
 		return nil, err
 	}
+
 	response, err := feed.DecodeResponse(body, known)
 	if err != nil {
 		return nil, err

@@ -24,12 +24,14 @@ func (c *ClusterClient) CheckLoss(ctx context.Context, prefix, baseline []byte) 
 	if err != nil {
 		return nil, nil, err
 	}
+
 	// The check needs no entries, so it asks for a part of the prefix that has no keys.
 	w := watch{scope: slices.Concat(prefix, []byte("\x00kvd-loss"))}
 	response, err := c.readJournals(ctx, &w, &at)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	at, parts, err := feed.CheckLoss(&at, response)
 	if err != nil {
 		return nil, nil, err

@@ -55,6 +55,7 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 	if budget.LeaseOf(ctx) != nil {
 		growth = waveGrowthInNode
 	}
+
 	var roundTrip time.Duration // of the first wave
 	for n := firstWaveKeys; len(keys) > 0; {
 		wave := keys[:min(n, len(keys))]
@@ -74,12 +75,14 @@ func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Lev
 	lanes int) {
 	ctx, cancel := context.WithTimeout(ctx, r.c.Timeout)
 	defer cancel()
+
 	read := func(keys [][]byte) {
 		o := ReadOptions{Level: level, Strict: true, Synced: true}
 		r.c.GetEach(ctx, keys, o, func(i int, v Values, err error) {
 			r.record(keys[i], v, err, slices.Equal(keys[i], first))
 		})
 	}
+
 	var running sync.WaitGroup
 	for n := max(len(wave)/lanes+1, feed.MaxKeys); len(wave) > n; wave = wave[n:] {
 		keys := wave[:n]
@@ -93,6 +96,7 @@ func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Lev
 func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	switch {
 	case sender.IsAccessError(err):
 		r.fatal = err
@@ -124,6 +128,7 @@ func (r *recentEvents) dropRepeats(batch *Changes) {
 		r.previous = r.current
 		r.current = make(map[uint64]uint64)
 	}
+
 	batch.Keys = slices.DeleteFunc(batch.Keys, func(c Change) bool {
 		key, state := xxhash.Sum64(c.Key), c.hash()
 		last, isKnown := r.current[key]

@@ -111,6 +111,7 @@ func (cfg Config) validate() (seeds []string, err error) {
 			seeds = append(seeds, addr)
 		}
 	}
+
 	switch {
 	case len(seeds) == 0:
 		return nil, errors.New("no address is specified")
@@ -126,6 +127,7 @@ func (cfg Config) validate() (seeds []string, err error) {
 	case cfg.Pin != "" && len(seeds) > 1:
 		return nil, errors.New("pin identifies a single node; use tls with a list of addresses")
 	}
+
 	return seeds, nil
 }
 
@@ -155,6 +157,7 @@ func (cfg Config) TLSOptions() (o netquic.Options, err error) {
 		}
 		o.KnownServers = filepath.Join(dir, "kvd", "known_nodes")
 	}
+
 	return o, err
 }
 
@@ -172,6 +175,7 @@ func (cfg Config) transportOptions() (netquic.Options, error) {
 		return o, fmt.Errorf("known-nodes file %s: ~ is not expanded; use an absolute path",
 			o.KnownServers)
 	}
+
 	o.CallTimeout = cmp.Or(cfg.Timeout, wire.DefaultTimeout)
 	o.KnownServers = absolute(o.KnownServers)
 	o.Reload.Dir = absolute(cfg.TLSDir)

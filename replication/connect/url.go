@@ -25,12 +25,14 @@ func parseURL(s string) (cfg Config, err error) {
 		return Config{}, errors.New("user names and passwords are not supported; use a token " +
 			"(token-file=FILE) or a client certificate (tls=DIR&cert=NAME)")
 	}
+
 	if scheme, rest, ok := strings.Cut(hosts, "://"); ok {
 		if !strings.EqualFold(scheme, "kvd") {
 			return Config{}, fmt.Errorf("scheme %q: must be kvd", scheme)
 		}
 		hosts = rest
 	}
+
 	hosts, path, _ := strings.Cut(hosts, "/")
 	switch {
 	case path != "":
@@ -42,15 +44,18 @@ func parseURL(s string) (cfg Config, err error) {
 	case hosts != "":
 		cfg.Addrs = strings.Split(hosts, ",")
 	}
+
 	options, err := url.ParseQuery(query)
 	if err != nil {
 		return Config{}, err
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(options)) {
 		if err := cfg.setOption(name, options[name]); err != nil {
 			return Config{}, err
 		}
 	}
+
 	cfg.Addrs, err = cfg.validate()
 	if err != nil {
 		return Config{}, err
@@ -83,6 +88,7 @@ func (cfg *Config) setOption(name string, values []string) (err error) {
 		return fmt.Errorf("unknown option %q; the options are tls, cert, pin, known-nodes, "+
 			"token-file, timeout and zone", name)
 	}
+
 	switch {
 	case len(values) > 1:
 		return fmt.Errorf("option %s is repeated", name)

@@ -18,6 +18,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 	if !r.isAddressee(self, m) {
 		return r, Message{}, false
 	}
+
 	resp = Message{Key: m.Key, Ballot: m.Ballot, Voter: self}
 	switch {
 	case m.Kind == Ask:
@@ -34,6 +35,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 		resp.Kind = Accepted
 		r = Record{Promised: m.Ballot, Accepted: m.Ballot, Value: m.Value}
 	}
+
 	return r, resp, true
 }
 

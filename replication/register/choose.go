@@ -43,6 +43,7 @@ func (p *Proposal) choose() Value {
 	case p.isDecided:
 		return v
 	}
+
 	return p.apply(v, isChosen)
 }
 
@@ -64,10 +65,12 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		p.err = ErrInDoubt
 		return v
 	}
+
 	next, err := p.change(v)
 	if err == nil {
 		err = checkVoters(next.Voters)
 	}
+
 	isSame := slices.Equal(next.Voters, v.Voters)
 	if err == nil && !isSame && !isChosen {
 		return v // get v chosen first: the voters change only on a chosen value
@@ -76,11 +79,13 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		p.newVoters = next.Voters
 		return v
 	}
+
 	p.isReady = true
 	p.err = err
 	if err != nil || (isSame && bytes.Equal(next.Data, v.Data)) {
 		return v // a rejection or a no-op is valid only once v is chosen
 	}
+
 	p.isProposed = true
 	p.base = v.Made
 	next.Turn = v.Turn + 1

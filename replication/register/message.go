@@ -84,6 +84,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	if m.Kind < Prepare || m.Kind > Open {
 		d.Fail("unknown kind")
 	}
+
 	m.Key = string(d.Field())
 	m.Ballot, m.Voter = d.ballot(), d.voter()
 	if m.Kind == Promised || m.Kind == Refused {
@@ -95,6 +96,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isBootstrap(m.Value.Voters)) {
 		d.Fail("value has no voters")
 	}
+
 	if m.Kind != Prepare && m.Kind != Ask && m.Voter.Disk == 0 {
 		d.Fail("voter has no disk ID")
 	}

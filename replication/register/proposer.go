@@ -99,9 +99,11 @@ func (p *Proposal) Answer(m *Message) []Message {
 			return p.startRound()
 		}
 	}
+
 	if p.isDone || m.Ballot != p.ballot || m.Kind != p.expected {
 		return nil // stale response
 	}
+
 	if !m.Voter.isOneOf(p.responded) {
 		p.responded = append(p.responded, m.Voter)
 	}
@@ -109,6 +111,7 @@ func (p *Proposal) Answer(m *Message) []Message {
 		p.found = m.Value
 		p.foundAt = m.Last
 	}
+
 	switch {
 	case !p.hasQuorum():
 		return p.pendingRequests() // the found value may name additional voters

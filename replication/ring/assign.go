@@ -148,6 +148,7 @@ func (a *assignment) solve() {
 	}
 	for a.augment(noMember, stepsBack) {
 	}
+
 	for a.transferSurplus() {
 	}
 	for a.augment(noMember, stepsFree) {
@@ -185,6 +186,7 @@ func (a *assignment) evict(part int) {
 		}
 		return out != noMember
 	}
+
 	in := a.inZone[part]
 	for evictFrom(func(zone int) bool { return in[zone] > a.upper[zone] }) {
 	}
@@ -224,6 +226,7 @@ func (a *assignment) needier(part, y, than int) bool {
 			return lackY > lackT
 		}
 	}
+
 	if sy, st := a.surplus(y), a.surplus(than); sy != st {
 		return sy < st
 	}
@@ -242,10 +245,12 @@ func (a *assignment) transferSurplus() bool {
 				givers = append(givers, x)
 			}
 		}
+
 		slices.SortFunc(givers, func(x, y int) int {
 			return cmp.Or(cmp.Compare(a.surplus(y), a.surplus(x)),
 				cmp.Compare(rendezvous(part, a.hashes[x]), rendezvous(part, a.hashes[y])))
 		})
+
 		for _, x := range givers {
 			if y := a.neediest(part, x); y != noMember {
 				a.replace(part, x, y)
@@ -253,6 +258,7 @@ func (a *assignment) transferSurplus() bool {
 			}
 		}
 	}
+
 	return any
 }
 
@@ -288,12 +294,14 @@ func (a *assignment) augment(part int, steps steps) bool {
 			unseen[zone] = append(unseen[zone], x)
 		}
 	}
+
 	end := noMember
 	visit := func(part, x int) bool {
 		for zone, members := range unseen {
 			if len(members) == 0 || !a.admits(part, x, zone) {
 				continue
 			}
+
 			unseen[zone] = slices.DeleteFunc(members, func(y int) bool {
 				if a.holds[y].Has(part) || (steps == stepsBack && !a.initial[y].Has(part)) {
 					return false
@@ -306,11 +314,14 @@ func (a *assignment) augment(part int, steps steps) bool {
 				return true
 			})
 		}
+
 		return end == noMember
 	}
+
 	if part != noMember {
 		visit(part, noMember)
 	}
+
 	for at := 0; at < len(queue) && end == noMember; at++ {
 		x := queue[at]
 		parts := a.holds[x]
@@ -319,9 +330,11 @@ func (a *assignment) augment(part int, steps steps) bool {
 		}
 		parts.each(func(part int) bool { return visit(part, x) })
 	}
+
 	if end == noMember {
 		return false
 	}
+
 	for y := end; y != noMember && came[y].part != noMember; y = came[y].from {
 		a.replace(came[y].part, came[y].from, y)
 	}
@@ -338,6 +351,7 @@ func (a *assignment) balanceFirsts() {
 			a.haveFirst[i]++
 		}
 	}
+
 	for part := range a.first {
 		if a.first[part] == noMember {
 			i := slices.MinFunc(a.owners[part], func(x, y int) int {
@@ -348,6 +362,7 @@ func (a *assignment) balanceFirsts() {
 			a.haveFirst[i]++
 		}
 	}
+
 	for again := true; again; {
 		again = false
 		for y := range a.have {
@@ -391,9 +406,11 @@ func (a *assignment) takeFirst(y int) bool {
 			return a.firstSurplus(x) <= 0
 		})
 	}
+
 	if giver == noMember {
 		return false
 	}
+
 	a.haveFirst[y]++
 	a.haveFirst[giver]--
 	for x := giver; x != y; x = came[x].to {
@@ -430,6 +447,7 @@ func (a *assignment) validate() string {
 			}
 		}
 	}
+
 	for i := range a.have {
 		if a.surplus(i) != 0 {
 			return fmt.Sprintf("a member has %d replicas, not %d", a.have[i], a.replicas[i])

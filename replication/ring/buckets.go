@@ -68,6 +68,7 @@ func (t *Topology) setRules(c Change) error {
 	if err != nil {
 		return err
 	}
+
 	items := []string{c.Buckets}
 	have := t.Rules()
 	for _, name := range have.Buckets() {
@@ -78,6 +79,7 @@ func (t *Topology) setRules(c Change) error {
 			items = append(items, name+"="+r.String())
 		}
 	}
+
 	for _, name := range want.Buckets() {
 		if r := want.Rule(name); involvesLinearizable(r) && have.Rule(name) != r {
 			return refuseRule(name, r)
@@ -104,6 +106,7 @@ func (t *Topology) setRule(c Change) error {
 	if err := CheckBucket(c.Bucket); err != nil {
 		return refusef("%v", err)
 	}
+
 	next, ok := version.ParsePolicy(c.Rule)
 	if !ok {
 		return refusef("invalid bucket rule %q: must be siblings, lww or linearizable", c.Rule)
@@ -112,6 +115,7 @@ func (t *Topology) setRule(c Change) error {
 		return refusef("a cache bucket must be linearizable; first run: kvd bucket cache %s --off",
 			c.Bucket)
 	}
+
 	b, err := ParseRules(t.Buckets)
 	r := b.Rule(c.Bucket)
 	switch {
@@ -126,6 +130,7 @@ func (t *Topology) setRule(c Change) error {
 	case r.Policy == next:
 		return nil
 	}
+
 	r.Next = next
 	if !involvesLinearizable(r) {
 		r = Steady(next)

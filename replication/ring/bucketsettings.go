@@ -51,5 +51,6 @@ func ofBuckets[T any](s Settings, prefix string, parse func(string) (T, error)) 
 		}
 		all[bucket] = value
 	}
+
 	return all
 }

@@ -101,6 +101,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	if err := t.checkBasis(c.Basis); err != nil {
 		return nil, err
 	}
+
 	verbs := map[Verb]func(*Topology, Change) error{
 		Join: (*Topology).join, Drain: (*Topology).drain, Remove: (*Topology).remove,
 		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).setReplicas,
@@ -108,11 +109,13 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		Buckets: (*Topology).setRules, Bucket: (*Topology).setRule, Raise: (*Topology).raiseLevel,
 		Configure: (*Topology).configure,
 	}
+
 	do := verbs[c.Do]
 	if do == nil {
 		// Released clients match `no change "NAME"`; see wire.Cause.
 		return nil, refusef("this version supports no change %q", c.Do)
 	}
+
 	next := t.next()
 	err := do(next, c)
 	if err == nil {
@@ -124,6 +127,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	same := *next
 	same.Epoch = t.Epoch
 	same.Paused = t.Paused
@@ -187,15 +191,18 @@ func (t *Topology) set(c Change) error {
 	if err := t.relocate(m, c); err != nil {
 		return err
 	}
+
 	if c.Zone != nil {
 		m.Zone = *c.Zone
 	}
+
 	if c.Weight != 0 {
 		m.Weight = c.Weight
 		if m.State == Draining || m.State == Leaving {
 			m.State = Full
 		}
 	}
+
 	switch {
 	case c.Zone != nil || c.Weight != 0:
 		return t.replan("", "")
@@ -242,17 +249,20 @@ func (t *Topology) abort(Change) error {
 		if o.Phase == Switching {
 			anySwitching = true
 		}
+
 		hasLost := slices.ContainsFunc(o.From, t.isLost)
 		anyRestoring = anyRestoring || hasLost
 		if (o.Phase != Planned && o.Phase != Copying) || hasLost {
 			continue
 		}
+
 		for _, id := range o.From {
 			stays[id] = true
 		}
 		anyCancelled = true
 		t.cancelMove(o)
 	}
+
 	switch {
 	case !anyCancelled && anySwitching:
 		return refusef("the partition moves in progress are almost complete and can no longer be " +
@@ -260,6 +270,7 @@ func (t *Topology) abort(Change) error {
 	case !anyCancelled:
 		return refusef("nothing to abort: no partition move is planned or in progress")
 	}
+
 	for i := range t.Members {
 		if m := &t.Members[i]; stays[m.ID] && m.State != Lost {
 			m.State = Full

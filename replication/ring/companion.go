@@ -31,6 +31,7 @@ func Companion(bucketPrefix, key, suffix []byte) []byte {
 	case len(Tag(bucketPrefix)) < len(bucketPrefix): // the tag in the prefix selects the partition
 		return build(0)
 	}
+
 	// The brace in the prefix makes more than N part of the tag, so the table does not apply.
 	for n := uint32(0); ; n++ {
 		out = build(n)

@@ -43,6 +43,7 @@ func (t *Topology) replace(c Change) error {
 		return refusef("%s stores no data, so there is nothing to replace; remove it instead",
 			c.Node)
 	}
+
 	if _, isMember := t.member(c.By); !isMember {
 		if c.Dead && c.Addr == old.Addr {
 			old.Addr = "" // the successor takes over the address
@@ -53,11 +54,13 @@ func (t *Topology) replace(c Change) error {
 			return err
 		}
 	}
+
 	by, _ := t.findMember(c.By)
 	if (by.State != Joining && by.State != Full) || t.holds(c.By) {
 		return refusef("%s cannot replace %s: the replacement must be a node that stores no data "+
 			"yet", c.By, c.Node)
 	}
+
 	old, _ = t.findMember(c.Node) // join may have inserted a member, which invalidates the pointer
 	by.State = Full
 	by.Weight = old.Weight
@@ -83,10 +86,12 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 		t.Members = slices.DeleteFunc(t.Members, func(m Member) bool { return m.ID == id })
 		return nil
 	}
+
 	now := func(part Partition) []NodeID { return t.Parts[part].committedOwners() }
 	_, copies := t.dataMembers(now)
 	lost := t.countMajorityLost()
 	m.State = state
+
 	left, fewer := t.dataMembers(now)
 	switch {
 	case len(left) == 0:

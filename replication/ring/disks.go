@@ -12,6 +12,7 @@ func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
 	if t.Epoch == 1 {
 		next.Epoch = 1
 	}
+
 	for i := range next.Members {
 		m := &next.Members[i]
 		if disk := number(m.ID); disk != 0 && disk != m.Disk && m.State != Lost {
@@ -19,6 +20,7 @@ func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
 			isNew = true
 		}
 	}
+
 	if !isNew {
 		return t
 	}

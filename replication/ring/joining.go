@@ -20,12 +20,14 @@ func (t *Topology) join(c Change) error {
 	case c.Disk == 0:
 		return refusef("%s did not report its disk ID", c.Node)
 	}
+
 	at, isMember := t.member(c.Node)
 	if !isMember {
 		if !c.Empty {
 			return refusef("%s is not a member, and its disk holds data that the cluster may "+
 				"have deleted since; empty its data directory before it joins", c.Node)
 		}
+
 		m := Member{ID: c.Node, Weight: max(1, c.Weight), State: Joining, Disk: c.Disk}
 		if c.Zone != nil {
 			m.Zone = *c.Zone
@@ -39,6 +41,7 @@ func (t *Topology) join(c Change) error {
 		t.Members = slices.Insert(t.Members, at, m)
 		return t.checkDisk(c.Node, c.Disk)
 	}
+
 	m := &t.Members[at]
 	switch isOther := m.Disk != 0 && m.Disk != c.Disk; {
 	case m.State == Lost:
@@ -52,6 +55,7 @@ func (t *Topology) join(c Change) error {
 			"continue as %[1]s with an empty disk, first run: kvd node set %[1]s --advertise %[3]s",
 			c.Node, m.Addr, c.Addr)
 	}
+
 	t.setDisk(m, c.Disk)
 	if err := m.setAddresses(c); err != nil {
 		return err

@@ -63,6 +63,7 @@ func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
 		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}
 	}
+
 	l := LeafSum{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint32(b[8:])}
 	reason := ""
 	switch {
@@ -197,6 +198,7 @@ func DecodeLeaves(b []byte) ([]LeafSum, error) {
 	if len(b) < Leaves/8 {
 		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
+
 	present := b[:Leaves/8]
 	b = b[Leaves/8:]
 	leaves := make([]LeafSum, Leaves)
@@ -212,6 +214,7 @@ func DecodeLeaves(b []byte) ([]LeafSum, error) {
 		leaves[i] = l
 		b = b[LeafBytes:]
 	}
+
 	if len(b) > 0 {
 		return nil, &LeavesError{Leaf: -1, Reason: "trailing bytes"}
 	}

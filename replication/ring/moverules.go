@@ -34,6 +34,7 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 	if len(incoming) < len(outgoing) {
 		receivers = o.To
 	}
+
 	var duties []Duty
 	for _, id := range receivers {
 		d := Duty{Who: id, Whom: slices.DeleteFunc(slices.Clone(outgoing), lost)}
@@ -48,6 +49,7 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 		d.Least = max(0, min(need, len(d.Others)))
 		duties = append(duties, d)
 	}
+
 	return duties
 }
 

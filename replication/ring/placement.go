@@ -103,6 +103,7 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 		return nil, 0, &PlacementError{
 			Reason: fmt.Sprintf("epoch %d does not follow %d", epoch, p.Epoch)}
 	}
+
 	next, err := newUnassigned(epoch, members, n)
 	if err == nil {
 		err = checkReplicas(n, len(members))
@@ -113,6 +114,7 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 	if err := next.assignFrom(p.Owners); err != nil {
 		return nil, 0, err
 	}
+
 	moved := 0
 	for part := range Partition(Partitions) {
 		for _, id := range next.Owners(part) {
@@ -162,6 +164,7 @@ func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 		return nil, &PlacementError{Reason: fmt.Sprintf("%d members exceed the limit of %d",
 			len(members), MaxMembers)}
 	}
+
 	slices.SortFunc(p.Members, func(a, b Member) int { return cmp.Compare(a.ID, b.ID) })
 	p.index = make(map[NodeID]int, len(members))
 	p.byNumber = make(map[uint32]int, len(members))
@@ -179,12 +182,14 @@ func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 			return nil, &PlacementError{Member: m.ID, Reason: fmt.Sprintf(
 				"its ID has the same hash as %q; choose another ID", p.Members[other].ID)}
 		}
+
 		if other, twice := addrs[m.Addr]; twice && m.Addr != "" {
 			return nil, &PlacementError{Member: m.ID,
 				Reason: fmt.Sprintf("has the same address as %q", other)}
 		}
 		p.index[m.ID], p.byNumber[m.ID.Number()], addrs[m.Addr] = i, i, m.ID
 	}
+
 	return p, nil
 }
 
@@ -323,6 +328,7 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 	if made := p.fallbacks[part].Load(); made != nil {
 		return *made
 	}
+
 	type candidate struct {
 		score  uint64
 		member int
@@ -337,6 +343,7 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 			all = append(all, candidate{rendezvous(int(part), nameHash(m.ID)), i})
 		}
 	}
+
 	slices.SortFunc(all, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.member, b.member))
 	})
@@ -350,6 +357,7 @@ func (p *Placement) Fallbacks(part Partition) []NodeID {
 			list = append(list, m.ID)
 		}
 	}
+
 	list = append(list, rest...)
 	p.fallbacks[part].Store(&list) // concurrent callers store equal lists
 	return list

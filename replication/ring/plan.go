@@ -62,6 +62,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	if from, to := voterCount(before.fullMembers()), voterCount(after.fullMembers()); to < from {
 		p.FewerVoters = &Reduction{From: from, To: to}
 	}
+
 	usedZones := !before.ignoresZones()
 	usesZones := !after.ignoresZones()
 	for part := range Partition(Partitions) {
@@ -78,6 +79,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		if o.Phase == Rest || o.Since == before.Parts[part].Since {
 			continue
 		}
+
 		p.Partitions++
 		size := max(0, bytes(part))
 		incoming := without(o.To, o.From)
@@ -92,6 +94,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 			f := p.Nodes[id]
 			p.Nodes[id] = Flow{f.In, f.Out + 1, f.BytesIn, f.BytesOut + size}
 		}
+
 		if after.isFragile(o) {
 			p.Fragile++
 		}
@@ -99,6 +102,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 			p.Lost++
 		}
 	}
+
 	return p
 }
 

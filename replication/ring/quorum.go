@@ -12,6 +12,7 @@ func (t *Topology) Placement() (*Placement, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	p.stamps = new([Partitions]uint64)
 	p.moves = make(map[Partition]*Ownership)
 	for part := range t.Parts {

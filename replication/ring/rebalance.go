@@ -47,6 +47,7 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 		}
 		return nil, why
 	}
+
 	s := &rebalancer{View: v, t: t, in: map[NodeID]load{}, out: map[NodeID]load{},
 		restoring: map[NodeID]bool{}}
 	s.admitJoiners()
@@ -57,6 +58,7 @@ func Steer(t *Topology, v View) (next *Topology, why string) {
 	if s.next != nil {
 		return s.next, ""
 	}
+
 	for _, why := range s.waits {
 		if why != "" {
 			return nil, why
@@ -138,10 +140,12 @@ func (s *rebalancer) advanceMoves() {
 		if o.Phase == Rest && len(o.Left) == 0 {
 			continue
 		}
+
 		if o.Phase == Copying {
 			s.reserve(part, o, true)
 			s.noteRestore(o)
 		}
+
 		if o.Phase == Planned && len(o.Left) == 0 {
 			wait = append(wait, part)
 		} else if next, isDue := s.step(part, o); isDue {
@@ -167,6 +171,7 @@ func (s *rebalancer) startMoves(planned []Partition) {
 				s.absenceOf(down))
 			continue
 		}
+
 		s.noteRestore(o)
 		switch {
 		case missing(part) == 0 && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring):
@@ -213,6 +218,7 @@ func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 	if size < 0 {
 		size = maxConcurrentBytes
 	}
+
 	hasCapacity := func(l load) bool {
 		return l.moves < maxConcurrentMoves || l.bytes+size <= maxConcurrentBytes
 	}
@@ -222,6 +228,7 @@ func (s *rebalancer) reserve(part Partition, o *Ownership, force bool) bool {
 	if !force && (slices.ContainsFunc(from, cannotSend) || slices.ContainsFunc(to, cannotReceive)) {
 		return false
 	}
+
 	for _, id := range from {
 		s.out[id] = load{s.out[id].moves + 1, s.out[id].bytes + size}
 	}
@@ -259,6 +266,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 			}
 		}
 		next.Phase = Switching
+
 	case Switching:
 		stored := func(id NodeID) bool { return s.Stored(id) >= o.Since }
 		if !o.Sealed(stored, s.t.isLost) {
@@ -268,6 +276,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 			return next, false
 		}
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
+
 	default:
 		next.Left = filter(s.t.notLost(o.Left), func(id NodeID) bool {
 			return !s.Dropped(part, id)
@@ -280,6 +289,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 			return next, false
 		}
 	}
+
 	return next, true
 }
 
@@ -334,11 +344,14 @@ func (s *rebalancer) removeDeparted() {
 		case cmp.Or(s.next, s.t).holds(m.ID) && (m.State == Lost || !s.cannotDrop(m.ID)):
 		case s.Votes(m.ID):
 			s.wait(waitsToLeave, "%s cannot leave until another node replaces it as a voter", m.ID)
+
 		case m.State == Leaving && s.Stored(m.ID) < s.t.Epoch:
 			s.wait(waitsToLeave, "%s has yet to store the topology that decommissions it%s",
 				m.ID, s.downSuffix(m.ID))
+
 		case m.State == Leaving && s.KeepsHints(m.ID):
 			s.wait(waitsToLeave, "%s has yet to deliver its pending hints", m.ID)
+
 		default:
 			next := s.mutableNext()
 			at, _ := next.member(m.ID)
@@ -361,6 +374,7 @@ func (s *rebalancer) cannotDrop(id NodeID) bool {
 	if s.next != nil {
 		return false // the reports refer to the partition epochs in s.t
 	}
+
 	fails := false
 	for part := range Partition(Partitions) {
 		o := &s.t.Parts[part]
@@ -375,5 +389,6 @@ func (s *rebalancer) cannotDrop(id NodeID) bool {
 		}
 		fails = fails || s.Faulty(part, id) == id
 	}
+
 	return fails
 }

@@ -28,6 +28,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
 	}
+
 	next := t.next()
 	lost := t.countMajorityLost()
 	next.Line, next.Fork = r.Line, Fork{t.Line, t.Turn}
@@ -40,10 +41,12 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		m.State = Lost
 		names = append(names, string(id))
 	}
+
 	next.Members = slices.DeleteFunc(next.Members, func(m Member) bool {
 		at, _ := t.member(m.ID)
 		return m.State == Lost && t.Members[at].State == Joining // it never held data
 	})
+
 	isCopy := true // no member still has the disk that the topology names
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State != Lost {
@@ -51,12 +54,14 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 			m.Disk = r.Disk(m.ID)
 		}
 	}
+
 	if isCopy {
 		next.Settings = t.Settings.Restored()
 	}
 	if len(r.Dead) == 0 {
 		return next, nil
 	}
+
 	left, _ := next.dataMembers(func(part Partition) []NodeID {
 		return next.Parts[part].committedOwners()
 	})

@@ -17,12 +17,14 @@ func (t *Topology) replan(old, by NodeID) error {
 		}
 		return owners
 	}
+
 	members, n := t.dataMembers(before)
 	if t.ignoresZones() {
 		for i := range members {
 			members[i].Zone = ""
 		}
 	}
+
 	place, err := newUnassigned(t.Epoch, members, n)
 	if err == nil {
 		err = place.assignFrom(before)
@@ -30,6 +32,7 @@ func (t *Topology) replan(old, by NodeID) error {
 	if err != nil {
 		return err
 	}
+
 	t.Replan = false
 	for part := range t.Parts {
 		o := &t.Parts[part]
@@ -45,6 +48,7 @@ func (t *Topology) replan(old, by NodeID) error {
 			*o = Ownership{Since: t.Epoch, From: o.From, To: owners, Phase: Planned, Left: o.Left}
 		}
 	}
+
 	return nil
 }
 
@@ -81,9 +85,11 @@ func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Membe
 			members = append(members, m)
 		}
 	}
+
 	if len(members) >= t.Replicas {
 		return members, t.Replicas
 	}
+
 	n = (len(members) - 1) | 1
 	holds := map[NodeID]bool{}
 	for part := range Partition(Partitions) {
@@ -96,6 +102,7 @@ func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Membe
 		}
 		n = max(n, copies)
 	}
+
 	if n == 1 && len(holds) > 0 {
 		members = slices.DeleteFunc(members, func(m Member) bool { return !holds[m.ID] })
 	}

@@ -59,14 +59,17 @@ func ParseRules(spec string) (Rules, error) {
 		if item == "" {
 			continue
 		}
+
 		name, rule, _ := strings.Cut(item, "=")
 		if strings.Contains(name, "/") {
 			return Rules{}, &RulesError{item, reasonSlash}
 		}
+
 		is, next, changes := strings.Cut(rule, ">")
 		if !changes {
 			next = is
 		}
+
 		from, isOne := version.ParsePolicy(is)
 		to, isOther := version.ParsePolicy(next)
 		if !isOne || !isOther {
@@ -74,6 +77,7 @@ func ParseRules(spec string) (Rules, error) {
 		}
 		r.of[name] = Rule{from, to}
 	}
+
 	return r, nil
 }
 

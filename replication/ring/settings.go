@@ -141,6 +141,7 @@ func (t *Topology) configure(c Change) error {
 		if bucket, isCache := strings.CutPrefix(name, cachePrefix); isCache {
 			check = func(value string) error { return t.checkCache(bucket, value) }
 		}
+
 		switch {
 		case check == nil:
 			return refusef("unknown setting %q", name) // wire value
@@ -151,10 +152,12 @@ func (t *Topology) configure(c Change) error {
 				return refusef("%.300s %q: %v", name, value, err)
 			}
 		}
+
 		if name == BackupURL {
 			next = next.with(Settings{BackupSuspended: ""})
 		}
 	}
+
 	next = t.raiseVersions(next)
 	switch low, high := next.rate(MoveRateMin), next.rate(MoveRateMax); {
 	case high > 0 && low > high:
@@ -167,6 +170,7 @@ func (t *Topology) configure(c Change) error {
 	case len(next) > maxSettings:
 		return refusef("a cluster has at most %d settings", maxSettings) // wire value
 	}
+
 	t.Settings = next
 	t.Level = max(t.Level, next.Level())
 	return t.raiseLevel(c)

@@ -71,6 +71,7 @@ func (s *shares) divideZones(members []Member, n int) {
 		sizes[zone]++
 		s.zoneOf[i] = zone
 	}
+
 	s.lower, s.upper = make([]int, len(sizes)), make([]int, len(sizes))
 	for room := 0; room < n; {
 		s.extras = n - room
@@ -126,5 +127,6 @@ func (c *claims) best(seats []int, open func(i int) bool) int {
 			halves = h
 		}
 	}
+
 	return best
 }

@@ -59,19 +59,23 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 	if t.Replan {
 		flags |= flagReplan
 	}
+
 	format := byte(topologyFormat)
 	if t.Level > 0 {
 		format = leveledFormat
 	}
+
 	dst = binary.LittleEndian.AppendUint64(append(dst, format, flags), t.Line)
 	if t.Line != 0 {
 		dst = binary.LittleEndian.AppendUint64(dst, t.Fork.Line)
 		dst = binary.AppendUvarint(dst, t.Fork.Turn)
 	}
+
 	dst = binary.LittleEndian.AppendUint64(dst, t.Birth)
 	for _, n := range []uint64{t.Epoch, t.Level, uint64(t.Replicas)} {
 		dst = binary.AppendUvarint(dst, n)
 	}
+
 	dst = fields.AppendField(dst, []byte(t.Buckets))
 	if t.Level >= ClusterSettings {
 		dst = t.Settings.appendTo(dst)
@@ -79,6 +83,7 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 	if t.Level >= Users {
 		dst = binary.LittleEndian.AppendUint64(t.Users.AppendTo(dst), uint64(t.AuthSince))
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(t.Members)))
 	places := make(map[NodeID]uint64, len(t.Members))
 	for i, m := range t.Members {
@@ -90,6 +95,7 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 		dst = append(binary.AppendUvarint(dst, uint64(m.Weight)), byte(m.State))
 		dst = binary.LittleEndian.AppendUint64(dst, m.Disk)
 	}
+
 	for part := range t.Parts {
 		o := &t.Parts[part]
 		dst = append(binary.AppendUvarint(dst, o.Since), byte(o.Phase))
@@ -118,6 +124,7 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	if whole < 0 || binary.LittleEndian.Uint64(b[whole:]) != xxhash.Sum64(b[:whole]) {
 		return nil, &TopologyError{"corrupt or truncated"}
 	}
+
 	d := topologyDecoder{Decoder: fields.Decoder{Rest: b[:whole]}}
 	format := d.Byte()
 	if format != topologyFormat && format != leveledFormat {
@@ -125,14 +132,17 @@ func DecodeTopology(b []byte) (*Topology, error) {
 			"formats %d and %d", format,
 			topologyFormat, leveledFormat)}
 	}
+
 	flags := d.Byte()
 	if flags > flagPaused|flagReplan {
 		d.Fail("unknown flags")
 	}
+
 	t := &Topology{Paused: flags&flagPaused != 0, Replan: flags&flagReplan != 0, Line: d.Fixed64()}
 	if t.Line != 0 {
 		t.Fork = Fork{Line: d.Fixed64(), Turn: d.Uvarint()}
 	}
+
 	t.Birth, t.Epoch, t.Level = d.Fixed64(), d.Uvarint(), d.Uvarint()
 	switch {
 	case t.Level > Features:
@@ -140,6 +150,7 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	case (t.Level > 0) != (format == leveledFormat):
 		d.Fail("the feature level does not match the format")
 	}
+
 	t.Replicas, t.Buckets = d.boundedInt(MaxReplicas), string(d.Field())
 	if t.Level >= ClusterSettings {
 		t.Settings = d.settings()
@@ -148,12 +159,14 @@ func DecodeTopology(b []byte) (*Topology, error) {
 		t.Users.Decode(&d.Decoder)
 		t.AuthSince = int64(d.Fixed64())
 	}
+
 	d.members = make([]Member, 0, min(MaxMembers, len(d.Rest)))
 	for n := d.boundedInt(MaxMembers); n > 0 && d.Reason == ""; n-- {
 		d.members = append(d.members, Member{ID: NodeID(d.Field()), Addr: string(d.Field()),
 			ClientAddr: string(d.Field()), Zone: string(d.Field()), Weight: d.boundedInt(MaxWeight),
 			State: MemberState(d.Byte()), Disk: d.Fixed64()})
 	}
+
 	t.Members = slices.Clip(d.members)
 	for part := range t.Parts {
 		t.Parts[part] = Ownership{Since: d.Uvarint(), Phase: Phase(d.Byte()), From: d.list(),
@@ -165,6 +178,7 @@ func DecodeTopology(b []byte) (*Topology, error) {
 	if d.Reason == "" {
 		d.Reason = t.validate()
 	}
+
 	if d.Reason != "" {
 		return nil, &TopologyError{d.Reason}
 	}
@@ -209,9 +223,11 @@ func (d *topologyDecoder) list() []NodeID {
 	if n == 0 {
 		return nil
 	}
+
 	if len(d.ids) < n {
 		d.ids = make([]NodeID, Partitions+MaxReplicas)
 	}
+
 	list := d.ids[:n:n]
 	d.ids = d.ids[n:]
 	for i := range list {

@@ -11,10 +11,12 @@ func (t *Topology) validate() string {
 	if t.Replicas < 1 || t.Replicas > MaxReplicas {
 		return fmt.Sprintf("invalid replication factor %d", t.Replicas)
 	}
+
 	known, err := newUnassigned(t.Epoch, t.Members, t.Replicas)
 	if err != nil {
 		return err.Error()
 	}
+
 	for i, m := range t.Members {
 		switch {
 		case m.ID != known.Members[i].ID:
@@ -25,6 +27,7 @@ func (t *Topology) validate() string {
 			return fmt.Sprintf("member %q has an unknown state", m.ID)
 		}
 	}
+
 	for part := range t.Parts {
 		if reason := t.Parts[part].validate(t.Epoch, known); reason != "" {
 			return fmt.Sprintf("partition %d %s", part, reason)
@@ -38,6 +41,7 @@ func (o *Ownership) validate(epoch uint64, members *Placement) string {
 		if len(list) > MaxReplicas {
 			return fmt.Sprintf("is on %d nodes", len(list))
 		}
+
 		for i, id := range list {
 			m, isKnown := members.Member(id)
 			switch {
@@ -50,11 +54,13 @@ func (o *Ownership) validate(epoch uint64, members *Placement) string {
 			}
 		}
 	}
+
 	for _, id := range o.To {
 		if m, _ := members.Member(id); o.Phase != Switching && m.State != Full {
 			return fmt.Sprintf("is moving to %q, which must not receive data", id)
 		}
 	}
+
 	switch {
 	case o.Since == 0 || o.Since > epoch:
 		return fmt.Sprintf("was changed in epoch %d, but the topology has epoch %d", o.Since, epoch)
@@ -69,5 +75,6 @@ func (o *Ownership) validate(epoch uint64, members *Placement) string {
 	case slices.ContainsFunc(o.Left, func(id NodeID) bool { return slices.Contains(o.From, id) }):
 		return "lists a node as both current and previous owner"
 	}
+
 	return ""
 }

@@ -21,6 +21,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 			owners[id] = true
 		}
 	}
+
 	full := 0
 	var candidates []Member
 	for _, m := range t.Members {
@@ -32,14 +33,17 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 			candidates = append(candidates, m)
 		}
 	}
+
 	if len(candidates) == 0 {
 		return now
 	}
+
 	want := voterCount(full)
 	feasible := (len(candidates) - 1) | 1
 	if feasible < min(want, len(now)) {
 		return now // keep a departing voter until it can be replaced, to preserve fault tolerance
 	}
+
 	want = min(want, feasible)
 	var voters []NodeID
 	voting := map[string]int{} // by zone
@@ -49,6 +53,7 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 		}
 		return 1
 	}
+
 	for len(voters) < want && len(candidates) > 0 {
 		best := slices.MinFunc(candidates, func(a, b Member) int {
 			return cmp.Or(

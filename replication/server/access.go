@@ -29,6 +29,7 @@ func (s *settings) operatorToken(isStandalone bool) string {
 	if err == nil {
 		return token
 	}
+
 	if !errors.Is(err, fs.ErrNotExist) {
 		s.Logger.Warn("the operator token is unusable and is no longer accepted", "file", path,
 			"error", err)
@@ -36,6 +37,7 @@ func (s *settings) operatorToken(isStandalone bool) string {
 	if !isStandalone {
 		return ""
 	}
+
 	token = access.NewToken()
 	if err := replaceSecret(path, token+"\n"); err != nil { // a node must start on a full disk
 		s.Logger.Warn("cannot store the operator token; restart the node when this error is "+

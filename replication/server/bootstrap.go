@@ -50,6 +50,7 @@ func (c *memberStartup) prepareBootstrap(stored ring.NodeID) error {
 	if _, err := ring.CheckRules(s.Buckets); err != nil {
 		return err
 	}
+
 	if err := s.checkBootstrap(string(stored)); err != nil {
 		return err
 	}
@@ -79,6 +80,7 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	if err := c.listen(ctx); err != nil {
 		return err
 	}
+
 	server := c.server
 	watcher := callWatcher{make(chan string, 1)}
 	c.server = nil
@@ -86,6 +88,7 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 		formerClusterWait.String())
 	wait, cancel := context.WithTimeout(ctx, formerClusterWait)
 	defer cancel()
+
 	_, err := server.StartPeers(netquic.PeerOptions{}, watcher)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(wait, watcher) }()
@@ -94,10 +97,12 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 		c.seeds = []string{addr}
 	case <-wait.Done():
 	}
+
 	cancel()
 	if err = errors.Join(err, <-served, ctx.Err()); err != nil || c.seeds == nil {
 		return err
 	}
+
 	c.log.Warn("this node is a member of a running cluster and has lost its data; it rejoins "+
 		"that cluster instead of bootstrapping a new one", "address", c.seeds[0])
 	if err := vfs.ReplaceFile(vfs.OS, c.s.rejoinMarker(), []byte(c.seeds[0])); err != nil {

@@ -30,12 +30,14 @@ func (s *settings) checkBootstrap(stored string) error {
 		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
 			"this node's address with --advertise HOST:PORT", s.Listen)
 	}
+
 	mark := filepath.Join(s.TLSDir, bootstrapMarker)
 	text, err := os.ReadFile(mark)
 	firstNode, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
 	if firstNode == s.ID { // the recorded address is this node's own
 		addr = "HOST:PORT"
 	}
+
 	switch {
 	case err == nil && firstNode != stored:
 		return &ConfigError{
@@ -46,6 +48,7 @@ func (s *settings) checkBootstrap(stored string) error {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
+
 	if _, err := s.isUnused(); err != nil {
 		return err
 	}
@@ -97,26 +100,32 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	var others []string
 	for _, m := range place.Members {
 		if string(m.ID) != c.s.ID {
 			others = append(others, m.Addr)
 		}
 	}
+
 	if len(others) == 0 {
 		return nil
 	}
+
 	cluster, err := c.client(others)
 	if err != nil {
 		return err
 	}
 	defer cluster.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
+
 	m, err := cluster.Members(ctx, nil, false)
 	if err != nil {
 		return nil // no other node is up yet, or none has bootstrapped
 	}
+
 	for _, x := range m.Members {
 		if x.ID != ring.NodeID(c.s.ID) {
 			continue
@@ -127,6 +136,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 		}
 		return err
 	}
+
 	return &ConfigError{
 		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
 		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],

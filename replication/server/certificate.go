@@ -68,6 +68,7 @@ func (s *settings) coverHosts(id *netquic.ClusterIdentity, advertised string) {
 			named = append(named, host)
 		}
 	}
+
 	hostname, _ := os.Hostname() // an empty name is dropped
 	missing, err := id.CoverHosts(certificateHosts(named, hostname, s.interfaceAddresses))
 	if err != nil {
@@ -75,6 +76,7 @@ func (s *settings) coverHosts(id *netquic.ClusterIdentity, advertised string) {
 			strings.Join(missing, ","), "error", err)
 		return
 	}
+
 	missing = slices.DeleteFunc(missing, func(host string) bool {
 		return !slices.Contains(named, host) || netquic.IsLoopback(net.JoinHostPort(host, "0"))
 	})

@@ -15,6 +15,7 @@ func classify(msg []byte) (netquic.MessageType, uint64) {
 	kind := env.Kind(d.Byte())
 	d.Fixed64() // cluster
 	d.Uvarint() // epoch
+
 	id := d.Uvarint()
 	switch kind {
 	case env.MsgWrite, env.MsgRead, env.MsgForward:
@@ -32,6 +33,7 @@ func classify(msg []byte) (netquic.MessageType, uint64) {
 		t, id := classifyPaxos(d.Field())
 		return t, id<<16 | uint64(part) // each partition's leader numbers its own requests
 	}
+
 	return netquic.OneWayMessage, 0
 }
 

@@ -29,6 +29,7 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 		if err == nil { // create the CA now, so that a failure leaves the node serving
 			_, err = n.certify(string(n.node.GrowsInto()))
 		}
+
 		switch {
 		case err == nil:
 			n.converted <- struct{}{}
@@ -36,6 +37,7 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 		case ctx.Err() != nil:
 			return
 		}
+
 		n.log.Error("conversion to a cluster failed and will be retried", "error", err)
 		select {
 		case <-ctx.Done():
@@ -54,20 +56,24 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	if err != nil {
 		return err
 	}
+
 	addr, err := addressOf(s.Listen, alone.server.Addr())
 	if err != nil {
 		return err
 	}
+
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: id, Addr: addr}}, 1)
 	if err != nil {
 		return err
 	}
+
 	err = alone.node.BecomeMember(replication.ClusterOptions{Self: id, Placement: place,
 		Replicas: defaultReplicas, Authority: uniqueAuthority(identity.ID()),
 		MaxFeatureLevel: s.MaxFeatureLevel})
 	if err != nil {
 		return err
 	}
+
 	s.ID = string(id)
 	s.TLSDir = tls
 	_, port, err := net.SplitHostPort(alone.server.Addr().String())

@@ -25,12 +25,14 @@ func CheckDataDir(dir string) error {
 		}
 		return nil
 	}
+
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
 	if hasDatabase(dir) {
 		return nil // lsm.Open validates the directory
 	}
+
 	// Next to engine files, "disk" is the engine's disk number, and lsm.Open reports what is
 	// missing.
 	hasNumber := slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
@@ -83,6 +85,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o.RejectWhenStalled = true // clients go to another node
 	o.NoMappedReads = true     // a node must respond while its disk hangs
 	o.Ballast = true
+
 	wasMember := s.inCluster()
 	if wasMember {
 		// Only objects move to the object store. Their stubs and the node's other records stay on
@@ -90,6 +93,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 		_, o.Tier.Upper = replication.ObjectKeys()
 		o.Tier.Stub = replication.ObjectStub
 	}
+
 	err = RetryInUse(ctx, func() (err error) {
 		db, err = lsm.Open(s.Dir, o)
 		return err
@@ -100,6 +104,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	if err := s.claimDatabase(db); err != nil {
 		return nil, errors.Join(err, db.Close())
 	}
+
 	if wasMember && !s.inCluster() && o.Tier.Store != nil { // the tier options were a member's
 		if err := db.Close(); err != nil {
 			return nil, err

@@ -23,6 +23,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 	for _, m := range t.Members {
 		members[m.ID] = m
 	}
+
 	var listed []replication.Member
 	if s.Cluster != "" {
 		listed, _ = parseMembers(s.Cluster) // validated by Config.Check
@@ -36,6 +37,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 		}
 		listed = []replication.Member{self}
 	}
+
 	for _, want := range listed {
 		m, isMember := members[want.ID]
 		delete(members, want.ID)
@@ -51,10 +53,12 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 				"%s has weight %d, not %d", m.ID, m.Weight, want.Weight)
 		}
 	}
+
 	if s.Replicas != 0 && s.Replicas != t.Replicas {
 		add(fmt.Sprintf("kvd node replicas %d", s.Replicas),
 			"the replication factor of the cluster is %d, not %d", t.Replicas, s.Replicas)
 	}
+
 	next, err := t.With(ring.Change{Do: ring.Buckets, Buckets: s.Buckets})
 	switch {
 	case s.Buckets == "":

@@ -68,6 +68,7 @@ func (s *settings) checkInitial() error {
 		return configErrorf("--cluster cannot be combined with --replace or an invitation; omit " +
 			"--cluster")
 	}
+
 	listed, err := parseMembers(s.initial)
 	if err != nil {
 		return err
@@ -75,6 +76,7 @@ func (s *settings) checkInitial() error {
 	if _, err := s.newTopology(listed); err != nil {
 		return &ConfigError{Err: err}
 	}
+
 	if !hasDatabase(s.Dir) {
 		_, err = ring.CheckRules(s.Buckets)
 	}
@@ -128,6 +130,7 @@ func (c *memberStartup) discover(ctx context.Context) error {
 			fmt.Errorf("%s belongs to a cluster whose bootstrap is incomplete", c.s.Dir),
 			"start all nodes with --cluster alone until kvd health passes, and then add --join"}
 	}
+
 	c.log.Info("this node has no data; looking for its cluster", "cluster", c.s.initial, "join",
 		c.s.Join)
 	for {
@@ -142,6 +145,7 @@ func (c *memberStartup) discover(ctx context.Context) error {
 		if err = c.enterThrough(ctx, addr); err == nil {
 			return nil
 		}
+
 		c.log.Warn("cannot fetch the topology from a member; retrying", "address", addr, "error",
 			err)
 		if err := pauseDiscovery(ctx, lastPollPause); err != nil {
@@ -157,10 +161,12 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	if r == nil {
 		return errors.New("it does not respond")
 	}
+
 	m, err := c.membersAt(ctx, addr)
 	if err != nil {
 		return err
 	}
+
 	at := slices.IndexFunc(m.Members, func(x wire.MemberState) bool {
 		return string(x.ID) == c.s.ID
 	})
@@ -169,10 +175,12 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 		c.seeds = append([]string{addr}, c.seeds...)
 		return nil
 	}
+
 	c.first, err = firstTopologyOf(r, &m)
 	if err != nil {
 		return err
 	}
+
 	c.log.Info("starting as an initial member of a new cluster", "cluster", r.Cluster)
 	c.seeds = nil
 	c.s.Advertise = cmp.Or(c.s.Advertise, m.Members[at].Addr)
@@ -189,6 +197,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 		return "", err
 	}
 	defer func() { err = errors.Join(err, session.end()) }()
+
 	began := time.Now()
 	warned := began.Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
@@ -199,6 +208,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 		if member != "" {
 			return member, nil
 		}
+
 		empty, reason := confirmEmpty(results)
 		switch {
 		case reason != nil:
@@ -210,6 +220,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 			c.first, err = c.s.newTopology(initialMembers(listed, empty))
 			return "", err
 		}
+
 		previous = empty
 		if reason != nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
@@ -217,6 +228,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 				"bootstrapped only when all nodes have confirmed that they have no data", "reason",
 				reason)
 		}
+
 		if err := pauseDiscovery(ctx, pause); err != nil {
 			return "", err
 		}
@@ -252,6 +264,7 @@ func confirmEmpty(results []pollResult) (map[ring.NodeID]emptyNode, error) {
 		}
 		empty[r.node.ID] = r.node
 	}
+
 	return empty, nil
 }
 

@@ -62,6 +62,7 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 	if err != nil {
 		return nil, err
 	}
+
 	session := &emptySession{callWatcher: callWatcher{make(chan string, 1)},
 		response: append([]byte{byte(wire.StatusOK)}, body...), end: func() error { return nil }}
 	s.Listen = cmp.Or(s.Listen, s.Advertise)
@@ -74,6 +75,7 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 	if err := c.acquire(ctx); err != nil {
 		return nil, err
 	}
+
 	server := c.server
 	c.server = nil
 	if watches {
@@ -82,6 +84,7 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 			return nil, err
 		}
 	}
+
 	ctx, cancel := context.WithCancel(ctx)
 	served := make(chan error, 1)
 	go func() { served <- server.Serve(ctx, session) }()
@@ -128,6 +131,7 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 	seeds []string) (member string, results []pollResult) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+
 	var mu sync.Mutex
 	queries := map[string]func() (emptyNode, error){} // so that each IP address is queried once
 	query := func(addr string) (emptyNode, error) {
@@ -141,6 +145,7 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 		mu.Unlock()
 		return once()
 	}
+
 	record := func(r pollResult, addr string) {
 		mu.Lock()
 		defer mu.Unlock()
@@ -150,10 +155,12 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 			cancel()
 		}
 	}
+
 	targets := slices.Clone(listed)
 	for _, addr := range seeds {
 		targets = append(targets, ring.Member{Addr: addr})
 	}
+
 	var tasks sync.WaitGroup
 	for _, target := range targets {
 		tasks.Go(func() {
@@ -171,6 +178,7 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 			}
 		})
 	}
+
 	tasks.Wait()
 	slices.SortFunc(results, func(a, b pollResult) int { return cmp.Compare(a.name, b.name) })
 	return member, results
@@ -184,18 +192,22 @@ func (c *memberStartup) queryEmpty(ctx context.Context, addr string) (n emptyNod
 	if err != nil {
 		return n, err
 	}
+
 	conn, err := netquic.NewClient(addr, netquic.Options{ClientCert: cert})
 	if err != nil {
 		return n, err
 	}
 	defer conn.Close()
+
 	if err := conn.Connect(ctx); err != nil {
 		return n, err
 	}
+
 	_, err = client.NewClient(conn, netquic.ErrInDoubt).Ring(ctx)
 	if !errors.Is(err, wire.ErrDraining) {
 		return n, cmp.Or(err, errIsMember)
 	}
+
 	response, err := conn.Call(ctx, emptyQuery, nil)
 	if err != nil {
 		return n, err
@@ -212,6 +224,7 @@ func resolveOneFamily(ctx context.Context, addr string) ([]string, error) {
 	if err == nil && len(ips) == 0 {
 		err = &net.AddrError{Err: "no address", Addr: host}
 	}
+
 	var v4, all []string
 	for _, ip := range ips {
 		all = append(all, net.JoinHostPort(ip.String(), port))
@@ -219,6 +232,7 @@ func resolveOneFamily(ctx context.Context, addr string) ([]string, error) {
 			v4 = append(v4, all[len(all)-1])
 		}
 	}
+
 	if v4 != nil {
 		return v4, err
 	}

@@ -39,6 +39,7 @@ func awaitHostName(ctx context.Context, addr string, log *slog.Logger) error {
 	if host == "" {
 		return nil
 	}
+
 	const pause, reminder = 200 * time.Millisecond, time.Minute
 	var loggedAt time.Time
 	for {

@@ -21,6 +21,7 @@ func parseMembers(list string) (members []replication.Member, err error) {
 		if !ok {
 			return nil, configErrorf("cluster %q: must be id=host:port[@zone][*weight]", item)
 		}
+
 		m := replication.Member{ID: replication.NodeID(id)}
 		if before, weight, ok := strings.Cut(rest, "*"); ok {
 			m.Weight, err = strconv.Atoi(weight)
@@ -30,12 +31,14 @@ func parseMembers(list string) (members []replication.Member, err error) {
 			}
 			rest = before
 		}
+
 		m.Addr, m.Zone, _ = strings.Cut(rest, "@")
 		if host, _, err := net.SplitHostPort(m.Addr); err != nil || host == "" {
 			return nil, configErrorf("cluster %q: %q must be host:port", item, m.Addr)
 		}
 		members = append(members, m)
 	}
+
 	return members, nil
 }
 
@@ -57,14 +60,17 @@ func (s *settings) placement() (*replication.Placement, replication.Member, erro
 	if err != nil {
 		return nil, self, err
 	}
+
 	n := s.Replicas
 	if n == 0 {
 		n = min(defaultReplicas, len(members))
 	}
+
 	p, err := replication.NewPlacement(1, members, n)
 	if err != nil {
 		return nil, self, &ConfigError{Err: err}
 	}
+
 	self, ok := p.Member(replication.NodeID(s.ID))
 	if !ok {
 		return nil, self, configErrorf("--id %q is not listed in --cluster", s.ID)

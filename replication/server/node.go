@@ -86,9 +86,11 @@ func (n *servedNode) serve(ctx context.Context) error {
 	} else {
 		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
 	}
+
 	for _, task := range n.background {
 		tasks.Go(func() { task(ctx) })
 	}
+
 	err := n.server.Serve(ctx, n.gate)
 	stop()
 	tasks.Wait()
@@ -113,10 +115,12 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 	served := make(chan error, 1)
 	requests, abort := context.WithCancel(context.WithoutCancel(ctx))
 	defer abort()
+
 	go func() { served <- n.serve(requests) }()
 	if s.Hooks.Serving != nil {
 		s.Hooks.Serving()
 	}
+
 	select {
 	case err := <-served:
 		return err // the transport has failed
@@ -135,6 +139,7 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 		return errors.Join(why, s.drain(n, served, abort))
 	case <-ctx.Done():
 	}
+
 	return s.drain(n, served, abort)
 }
 
@@ -146,14 +151,17 @@ func (s *settings) drain(n *servedNode, served <-chan error, abort func()) error
 	s.Logger.Info("shutting down; new requests are rejected", "timeout", timeout.String())
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+
 	if s.Hooks.Draining != nil {
 		s.Hooks.Draining(ctx) // first, because the requests that it waits for need the node
 	}
+
 	n.node.Drain()
 	if n.cluster != nil {
 		n.cluster.HandOver(ctx)
 	}
 	defer context.AfterFunc(ctx, abort)()
+
 	if err := n.server.Shutdown(ctx); err != nil {
 		s.Logger.Warn("some requests were aborted at shutdown", "error", err)
 	}

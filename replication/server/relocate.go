@@ -34,6 +34,7 @@ func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 	if invitation != nil {
 		seeds = nil // its addresses are no newer than the recorded ones
 	}
+
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
 		select {
 		case <-ctx.Done():
@@ -42,9 +43,11 @@ func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 			pause = firstRelocatePause
 		case <-time.After(pause):
 		}
+
 		if !c.book.isAnyMissing() {
 			continue
 		}
+
 		candidates := append(resolveAll(ctx, seeds), c.book.unansweredCallers()...)
 		if found := c.membersAmong(ctx, n.cluster.Ring(), candidates); ctx.Err() == nil {
 			c.book.setFound(found)
@@ -76,6 +79,7 @@ func (c *memberStartup) membersAmong(ctx context.Context, own wire.Ring,
 	for i, addr := range addrs {
 		queries.Go(func() { rings[i] = c.ringAt(ctx, addr) })
 	}
+
 	queries.Wait()
 	found := map[string]string{}
 	for i, r := range rings {
@@ -101,6 +105,7 @@ func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
 			return
 		case <-time.After(pause):
 		}
+
 		err := errRestored
 		if own := n.cluster.Ring(); !own.Restored {
 			if clone := c.checkNoOriginal(ctx, &own); clone != nil {
@@ -109,10 +114,12 @@ func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
 			}
 			err = c.recordAddress(ctx, n, &own)
 		}
+
 		if err == nil {
 			c.log.Info("the cluster has recorded this node's new address", "address", c.addr)
 			return
 		}
+
 		if ctx.Err() == nil && time.Since(warned) > joinReminder {
 			warned = time.Now()
 			c.log.Warn("the cluster has not recorded this node's new address yet", "error", err)
@@ -154,6 +161,7 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	if err != nil {
 		return err
 	}
+
 	change := ring.Change{Do: ring.Set, Node: own.Self, Disk: disk}
 	if c.s.Cluster == "" {
 		change.Addr = c.addr
@@ -161,12 +169,14 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	if c.s.AdvertiseClients != "" {
 		change.ClientAddr = &c.s.AdvertiseClients
 	}
+
 	if slices.ContainsFunc(n.cluster.Members(), func(m ring.Member) bool {
 		return m.ID != own.Self && m.Addr == change.Addr
 	}) { // a mistyped --advertise must not take the address of a running member
 		r := c.ringAt(ctx, c.addr)
 		change.Swap = r != nil && isSameProcess(r, own)
 	}
+
 	var via *client.ClusterClient
 	// The recorded address of a member that has dialed this node may be that of its original.
 	peers := slices.DeleteFunc(n.peers.Status(), func(p netquic.PeerStatus) bool {
@@ -179,10 +189,12 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 			return replication.LocalCaller{Cluster: n.cluster}, nil
 		}, nil)
 	}
+
 	if err != nil {
 		return err
 	}
 	defer via.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
 	_, err = via.Members(ctx, &change, false)

@@ -109,6 +109,7 @@ func awaitRemoval(ctx context.Context, refused <-chan struct{}, refusedBy func()
 		case <-ctx.Done():
 			return false
 		}
+
 		for by := refusedBy(); len(by) > 0; by = refusedBy() {
 			if isRemoved(by) {
 				return true

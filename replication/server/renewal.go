@@ -48,6 +48,7 @@ func (r *renewal) poll() {
 	case err == nil:
 		r.lastError = ""
 	}
+
 	if changed {
 		r.log.Info("loaded a new certificate", "expires", r.id.Expires(), "pin",
 			r.id.Pin().String())

@@ -83,15 +83,18 @@ func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err er
 	if err != nil {
 		return o, err
 	}
+
 	n.pin, n.certify = o.Identity.Pin(), s.certifyStandalone
 	n.certificates, err = filepath.Abs(cmp.Or(s.secureDir, s.ownCertificates()))
 	if err != nil || !s.Secure {
 		return o, err
 	}
+
 	n.identity, err = n.certify(standaloneName)
 	if err != nil {
 		return o, err
 	}
+
 	s.coverHosts(n.identity, "")
 	n.pin = n.identity.Pin()
 	n.background = append(n.background, s.certificateWatcher(n.identity))

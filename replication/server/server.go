@@ -50,10 +50,12 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	if err := checkPlatform(); err != nil {
 		return nil, err
 	}
+
 	s := &Server{settings: newSettings(c)}
 	if err := s.settings.check(); err != nil {
 		return nil, err
 	}
+
 	s.settings.guard = access.NewGuard(s.settings.Logger)
 	s.settings.requests = budget.NewMemory(s.settings.applyMemory())
 	start := time.Now()
@@ -62,10 +64,12 @@ func Open(ctx context.Context, c Config) (*Server, error) {
 	if err != nil {
 		return nil, fmt.Errorf("open %s: %w", c.Dir, err)
 	}
+
 	s.openedIn = time.Since(start)
 	if err := s.openNode(ctx); err != nil {
 		return nil, errors.Join(err, s.closeDatabase())
 	}
+
 	s.client = client.NewClusterClient([]string{localAddress(s.Addr())}, s.dial, netquic.ErrInDoubt)
 	s.close = sync.OnceValue(s.shutDown)
 	return s, nil
@@ -77,9 +81,11 @@ func (s *Server) openNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	if s.operator == "" {
 		s.operator = s.settings.operatorToken(n.cluster == nil)
 	}
+
 	n.gate = s.settings.newGate(n, s.operator)
 	c := Components{Config: s.settings.Config, Addr: n.server.Addr().String(), Pin: n.pin,
 		DatabaseID: s.db.ID(), OpenedIn: s.openedIn, Node: n.node, Cluster: n.cluster,
@@ -88,6 +94,7 @@ func (s *Server) openNode(ctx context.Context) error {
 	if n.peers != nil {
 		c.PeerMetrics = n.peers.Metrics
 	}
+
 	hooks := &s.settings.Hooks
 	if hooks.Opened != nil {
 		if err := hooks.Opened(ctx, c); err != nil {
@@ -95,12 +102,14 @@ func (s *Server) openNode(ctx context.Context) error {
 			return err
 		}
 	}
+
 	n.background = append(n.background, func(ctx context.Context) {
 		n.node.Evict(ctx, c.Config.Logger, hooks.ReclaimPages)
 	})
 	if hooks.Background != nil {
 		n.background = append(n.background, hooks.Background)
 	}
+
 	s.node = n
 	s.current.Store(&c)
 	return nil

@@ -82,11 +82,13 @@ func (n *Net) Send(from, to string, msg []byte, deliver func([]byte)) {
 	if times == 0 {
 		n.Lost++
 	}
+
 	for range times {
 		d := n.Faults.Delay
 		if n.Faults.Jitter > 0 {
 			d += time.Duration(n.Rand.Int64N(int64(n.Faults.Jitter)))
 		}
+
 		n.After(d, func() {
 			if n.IsCut(from, to) {
 				n.Lost++
@@ -149,6 +151,7 @@ func (q *events) pop() event {
 		}
 		h[i] = h[child]
 	}
+
 	h[i] = last
 	h[n], *q = event{}, h[:n]
 	return first

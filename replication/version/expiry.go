@@ -123,6 +123,7 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 		if forDigest && s.Expires != 0 {
 			s = s.purged()
 		}
+
 		dst = o.appendHeader(dst, &s)
 		kind := uint64(kindValue)
 		switch {
@@ -133,6 +134,7 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 		case s.Expires != 0:
 			kind = kindExpiring
 		}
+
 		dst = binary.AppendUvarint(dst, uint64(len(s.Value))<<2|kind)
 		if s.Expires != 0 {
 			dst = fields.AppendExpiry(dst, s.Expires, s.HidesExpiry)
@@ -142,6 +144,7 @@ func (o *Object) appendExpiring(dst []byte, forDigest bool) []byte {
 		}
 		dst = append(dst, s.Value...)
 	}
+
 	return dst
 }
 
@@ -156,12 +159,14 @@ func (s *Sibling) decodeExpiring(d *fields.Decoder) {
 	kind := size & 3
 	s.Tombstone = kind == kindTombstone
 	s.Emptied = kind == kindPurged
+
 	if kind >= kindExpiring {
 		s.Expires, s.HidesExpiry = d.Expiry()
 		if s.Expires == 0 {
 			d.Fail("expiring value without an expiry time")
 		}
 	}
+
 	if s.Emptied {
 		s.Sum = d.Fixed64()
 		if size>>2 != 0 {

@@ -119,11 +119,13 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 	case len(b.Clock) == 0:
 		return a
 	}
+
 	o := Object{Clock: ar.mergeClocks(a.Clock, b.Clock)}
 	x, y := a.Siblings, b.Siblings
 	if ar != nil {
 		o.Siblings = ar.newSiblings(max(len(x), len(y)))
 	}
+
 	for len(x) > 0 || len(y) > 0 {
 		switch {
 		case len(y) == 0 || (len(x) > 0 && compareDots(x[0].Dot, y[0].Dot) < 0):
@@ -131,11 +133,13 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 				o.Siblings = append(o.Siblings, x[0])
 			}
 			x = x[1:]
+
 		case len(x) == 0 || compareDots(y[0].Dot, x[0].Dot) < 0:
 			if !a.Clock.Covers(y[0].Dot) {
 				o.Siblings = append(o.Siblings, y[0])
 			}
 			y = y[1:]
+
 		default:
 			both := x[0]
 			if y[0].Emptied { // a merge must not restore purged bytes
@@ -145,6 +149,7 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 			x, y = x[1:], y[1:]
 		}
 	}
+
 	o.applyMarkers()
 	o.applyPolicy(p)
 	return o
@@ -306,6 +311,7 @@ func (o Object) Digest() uint64 {
 	case o.expires():
 		return o.digestExpiring()
 	}
+
 	var d xxhash.Digest
 	d.Reset()
 	var space [128]byte
@@ -357,6 +363,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 	if format != objectFormat && format != expiringFormat {
 		d.Fail("unknown format")
 	}
+
 	var o Object
 	o.Clock = ar.decodeClock(&d)
 	n := d.Uvarint()
@@ -367,6 +374,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 	if n > 0 {
 		o.Siblings = ar.newSiblings(int(n))[:n]
 	}
+
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
 		at := d.Uvarint()
@@ -378,6 +386,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 			s.Tombstone = size&1 != 0
 			s.decodeValue(&d, size>>1)
 		}
+
 		if d.Reason != "" {
 			break
 		}
@@ -385,6 +394,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 			d.Fail("sibling of an unknown actor")
 			break
 		}
+
 		s.Dot.Actor = o.Clock[at].Actor
 		switch {
 		case s.Dot.Seq == 0 || s.Dot.Seq > o.Clock[at].Seq:
@@ -395,6 +405,7 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 			d.Fail("tombstone with a value")
 		}
 	}
+
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
@@ -427,6 +438,7 @@ func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 	if n == 0 {
 		return nil
 	}
+
 	c := ar.newClock(int(n))[:n]
 	for i := range c {
 		c[i] = Dot{Actor(d.Fixed64()), d.Uvarint()}
@@ -491,15 +503,18 @@ func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp,
 	if len(b) < 11 {
 		return nil, 0, &ContextError{fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
+
 	body := b[:len(b)-8]
 	if binary.LittleEndian.Uint64(b[len(body):]) != contextSum(body, cluster, key) {
 		return nil, 0, &ContextError{"checksum mismatch; the context is truncated, was modified, " +
 			"or belongs to another key or cluster"}
 	}
+
 	d := fields.Decoder{Rest: body}
 	if d.Byte() != contextFormat {
 		d.Fail("unknown format")
 	}
+
 	c, newest = (*Arena)(nil).decodeClock(&d), Stamp(d.Uvarint())
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")

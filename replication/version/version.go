@@ -73,6 +73,7 @@ func (c Clock) Compare(o Clock) Order {
 			o = o[1:]
 		}
 	}
+
 	less = less || len(o) > 0
 	more = more || len(c) > 0
 	switch {
@@ -96,6 +97,7 @@ func (a *Arena) mergeClocks(c, o Clock) Clock {
 	case Before:
 		return o
 	}
+
 	all := a.newClock(len(c) + len(o))
 	for len(c) > 0 && len(o) > 0 {
 		switch {
@@ -111,6 +113,7 @@ func (a *Arena) mergeClocks(c, o Clock) Clock {
 			o = o[1:]
 		}
 	}
+
 	return append(append(all, c...), o...)
 }
 

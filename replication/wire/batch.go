@@ -167,6 +167,7 @@ func (o *Op) checkBatch() error {
 	case n > MaxBatchWrites:
 		return &BatchError{fmt.Sprintf("it has more than %d writes", MaxBatchWrites)}
 	}
+
 	keys := make([][]byte, 0, n)
 	part := ring.PartitionOf(o.Key)
 	for i := range n {
@@ -181,6 +182,7 @@ func (o *Op) checkBatch() error {
 			return &BatchError{fmt.Sprintf("%s and %s are in different partitions", quote(o.Key),
 				quote(w.Key))}
 		}
+
 		if !o.Independent && !bytes.Equal(ring.Tag(w.Key), ring.Tag(o.Key)) {
 			return &BatchError{fmt.Sprintf("all keys of a batch must have the same {hash tag}, "+
 				"but %s and %s do not; use keys such as {x}a and {x}b, or write them separately",
@@ -189,10 +191,12 @@ func (o *Op) checkBatch() error {
 		size += len(w.Key) + len(w.Value)
 		keys = append(keys, w.Key)
 	}
+
 	if size > MaxBatchBytes {
 		return &BatchError{fmt.Sprintf("it has %d bytes of keys and values, more than %d", size,
 			MaxBatchBytes)}
 	}
+
 	slices.SortFunc(keys, bytes.Compare)
 	for i := range keys[1:] {
 		if bytes.Equal(keys[i], keys[i+1]) {

@@ -71,16 +71,19 @@ func Cause(err error) error {
 	if !isRemote && !isBadRequest && !errors.Is(err, kv.ErrSuspended) {
 		return nil
 	}
+
 	if isRemote && isBadRequest {
 		if cause := invalidInput(remote.Text); cause != nil {
 			return cause
 		}
 	}
+
 	text := err.Error()
 	// A caller may delete the key for this cause, so a key that the text quotes must not match.
 	if isBadRequest && strings.HasSuffix(text, whichIsPast) {
 		return ErrExpiryPassed
 	}
+
 	for _, c := range causes {
 		isInClass := c.class == nil || errors.Is(err, c.class) ||
 			(c.class == ErrBadRequest && isChange)
@@ -105,6 +108,7 @@ func invalidInput(text string) error {
 		}
 		return malformed
 	}
+
 	text = strings.TrimPrefix(text, "replication: ") // wire value
 	if reason, ok := strings.CutPrefix(text, "context: "); ok {
 		return &version.ContextError{Reason: reason}

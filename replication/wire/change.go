@@ -117,6 +117,7 @@ func (o *Op) appendChange(dst []byte, flags byte) []byte {
 	if m.Canonical {
 		flags |= opCanonical
 	}
+
 	dst = append(dst, flags, byte(m.Do), byte(m.If))
 	dst = fields.AppendField(dst, o.Key)
 	switch m.If {
@@ -125,12 +126,14 @@ func (o *Op) appendChange(dst []byte, flags byte) []byte {
 	case IfVersion, IfRevision:
 		dst = binary.AppendUvarint(dst, m.At)
 	}
+
 	switch m.Do {
 	case DoPut:
 		dst = fields.AppendField(dst, m.Value)
 	case DoAdd:
 		dst = binary.AppendVarint(dst, m.By)
 	}
+
 	if end := max(o.TTL, o.Expires); end > 0 {
 		dst = binary.AppendUvarint(dst, end)
 	}
@@ -146,6 +149,7 @@ func (d *Decoder) change(o *Op) {
 	if m.Do > DoAdd || m.If > IfRevision {
 		d.Fail("unknown change")
 	}
+
 	o.Key = d.Field()
 	switch m.If {
 	case IfValue:
@@ -153,6 +157,7 @@ func (d *Decoder) change(o *Op) {
 	case IfVersion, IfRevision:
 		m.At = d.Uvarint()
 	}
+
 	switch m.Do {
 	case DoPut:
 		m.Value = d.Field()

@@ -71,6 +71,7 @@ func AppendOpError(dst []byte, err error, write bool) []byte {
 	if e, ok := errors.AsType[*EpochError](err); ok {
 		return two(StatusEpoch, e.Have, e.Want)
 	}
+
 	if e, ok := errors.AsType[*ConditionError](err); ok {
 		return e.appendTo(append(dst, byte(StatusCondition)))
 	}
@@ -80,6 +81,7 @@ func AppendOpError(dst []byte, err error, write bool) []byte {
 	if e, ok := errors.AsType[*HolderError](err); ok {
 		return binary.LittleEndian.AppendUint32(append(dst, byte(StatusHolder)), e.Node)
 	}
+
 	_, level := errors.AsType[*ring.LevelError](err)
 	_, context := errors.AsType[*version.ContextError](err)
 	_, change := errors.AsType[*ring.ChangeError](err)

@@ -81,6 +81,7 @@ func (d *Decoder) expiry(o *Op, flags byte) {
 	default:
 		d.Fail("both a TTL and an expiry time")
 	}
+
 	if !o.Ends() {
 		d.Fail("TTL or expiry time of 0")
 	}

@@ -23,12 +23,14 @@ func (h Holding) String() string {
 	if h.Fault != "" {
 		return "cannot count its keys: " + h.Fault
 	}
+
 	var has []string
 	add := func(n int, what, such string) {
 		if n > 0 {
 			has = append(has, fmt.Sprintf("%d %s%s", n, what, such))
 		}
 	}
+
 	add(h.Keys, "with a value", fmt.Sprintf(", such as %q", h.Such))
 	add(h.Deletions, "deleted", " (tombstones are purged a few minutes after all replicas have "+
 		"received them)")
@@ -36,6 +38,7 @@ func (h Holding) String() string {
 	if len(has) == 0 {
 		return "has no keys"
 	}
+
 	text := "has keys: " + strings.Join(has, "; ")
 	if h.Keys+h.Deletions >= HoldingMost {
 		text += "; and possibly more"

@@ -20,6 +20,7 @@ func EachKey(msg []byte, visit func(key []byte) error) error {
 	default:
 		d.Fail(unknownKind)
 	}
+
 	for len(d.Rest) > 0 {
 		var key []byte
 		if kind == KindDigest {
@@ -34,6 +35,7 @@ func EachKey(msg []byte, visit func(key []byte) error) error {
 			return err
 		}
 	}
+
 	return d.errorOf(kind)
 }
 

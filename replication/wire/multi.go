@@ -83,6 +83,7 @@ func AppendMultiAnswer(dst []byte, kind Kind, responses [][]byte) []byte {
 		room = maxMultiWriteBytes
 		substitute = AppendText(nil, StatusInDoubt, errResponseTooLarge)
 	}
+
 	dst = append(dst, byte(StatusOK))
 	for _, resp := range responses {
 		if len(resp) > room {

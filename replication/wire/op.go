@@ -127,6 +127,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	if o.Kind == KindUsers { // Change is a UsersRequest, and OnlyPlan marks one that only reads
 		return append(dst, o.Change...)
 	}
+
 	dst = binary.AppendUvarint(dst, o.Epoch)
 	flags := flagIf(o.Strict, opStrict) | flagIf(o.Tombstone, opTombstone) |
 		flagIf(o.HasContext, opContext) | flagIf(o.TellExpiry || o.Expires > 0, opExpires) |
@@ -182,6 +183,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		dst = fields.AppendField(dst, o.Key)
 		dst = fields.AppendField(dst, o.Value)
 	}
+
 	return append(dst, o.Attempt...)
 }
 
@@ -230,6 +232,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 			(o.IsCapture && !o.Synced) {
 			d.Fail(unknownFlags)
 		}
+
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
 		if o.IsCapture {
@@ -269,6 +272,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	default:
 		d.Fail(unknownKind)
 	}
+
 	mayHaveAttempt := o.Kind == KindWrite || o.Kind == KindChange || o.Kind == KindTransact ||
 		o.Kind == KindInvoke
 	if mayHaveAttempt && len(d.Rest) > 0 && d.Rest[0] == AttemptMarker {
@@ -377,6 +381,7 @@ func (o *Op) check(maxKey, maxValue int) error {
 			return &kv.KeySizeError{Bytes: len(o.Key), Max: maxKey}
 		}
 	}
+
 	for _, value := range [][]byte{o.Value, o.Make.Value, o.Make.Have} {
 		if len(value) > maxValue {
 			return &kv.ValueSizeError{Bytes: len(value), Max: maxValue}
@@ -498,6 +503,7 @@ func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	if read {
 		a.Values = d.values(nil)
 	}
+
 	a.Context = d.Field()
 	n := d.Uvarint()
 	if n > uint64(len(d.Rest)/nodeBytes) {
@@ -510,6 +516,7 @@ func DecodeOpAnswer(body []byte, read bool) (a Answer, err error) {
 	if len(d.Rest) > 0 && read {
 		a.Expires = d.expiries(nil, len(a.Values))
 	}
+
 	if len(d.Rest) > 0 && read {
 		a.Detail = d.detail()
 		d.Rest, a.IsAtRest = bytes.CutPrefix(d.Rest, []byte{atRestByte})

@@ -143,6 +143,7 @@ func (p *ClusterPage) Next() bool {
 	if p.d.Reason != "" {
 		return false
 	}
+
 	if len(p.Key) == 0 {
 		p.following = p.d.Field()
 		if p.d.Reason == "" && len(p.d.Rest) > 0 {
@@ -150,6 +151,7 @@ func (p *ClusterPage) Next() bool {
 		}
 		return false
 	}
+
 	p.Values = p.d.values(p.Values)
 	if p.hasExpiry {
 		p.Expires = p.d.expiries(p.Expires, len(p.Values))

@@ -164,6 +164,7 @@ func (r *Request) AppendTo(dst []byte) []byte {
 		dst = fields.AppendField(dst, r.URL)
 		dst = binary.AppendUvarint(dst, r.Moment)
 	}
+
 	return dst
 }
 
@@ -173,6 +174,7 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	if len(msg) == 0 {
 		return r, &MessageError{Reason: "empty"}
 	}
+
 	r.Kind = Kind(msg[0])
 	d := Decode(msg[1:])
 	switch r.Kind {
@@ -213,6 +215,7 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	default:
 		d.Fail(unknownKind)
 	}
+
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
@@ -291,6 +294,7 @@ func (d *Decoder) operations() []byte {
 	if len(all) > MaxApplyBytes {
 		d.Fail("operations exceed the size limit")
 	}
+
 	for len(d.Rest) > 0 {
 		switch d.Byte() {
 		case opDelete:

@@ -144,23 +144,27 @@ func AppendError(dst []byte, err error, write bool) []byte {
 	if e, ok := errors.AsType[*kv.ValueSizeError](err); ok {
 		return appendSize(dst, StatusValueSize, e.Bytes)
 	}
+
 	if e, ok := errors.AsType[*kv.BatchSizeError](err); ok {
 		return appendSize(dst, StatusBatchSize, e.Bytes)
 	}
 	if write && (errors.Is(err, kv.ErrInDoubt) || errors.Is(err, context.DeadlineExceeded)) {
 		return AppendText(dst, StatusInDoubt, err)
 	}
+
 	for _, t := range textStatuses {
 		if errors.Is(err, t.sentinel) {
 			return AppendText(dst, t.status, err)
 		}
 	}
+
 	if e, ok := errors.AsType[*kv.CorruptError](err); ok {
 		dst = append(dst, byte(StatusCorrupt))
 		dst = fields.AppendField(dst, []byte(e.File))
 		dst = binary.AppendVarint(dst, e.Offset)
 		return fields.AppendField(dst, []byte(e.Reason))
 	}
+
 	if _, ok := errors.AsType[*MessageError](err); ok {
 		return AppendText(dst, StatusBadRequest, err)
 	}
@@ -187,6 +191,7 @@ func DecodeAnswer(msg []byte) (body []byte, err error) {
 	if Status(msg[0]) == StatusOK {
 		return msg[1:], nil
 	}
+
 	d := Decode(msg[1:])
 	err = d.failure(Status(msg[0]))
 	if d.Reason == "" && len(d.Rest) > 0 {
@@ -230,6 +235,7 @@ func (d *Decoder) failure(s Status) error {
 	case StatusFailed:
 		return failedError(string(d.Field()))
 	}
+
 	for _, t := range textStatuses {
 		if s == t.status {
 			return &RemoteError{Text: string(d.Field()), Sentinel: t.sentinel}

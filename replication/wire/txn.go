@@ -129,11 +129,13 @@ func (t *Txn) Keys() iter.Seq[[]byte] {
 				return
 			}
 		}
+
 		for _, key := range t.Reads {
 			if !yield(key) {
 				return
 			}
 		}
+
 		for i := range t.Writes {
 			if !yield(t.Writes[i].Key) {
 				return
@@ -218,19 +220,23 @@ func (t *Txn) check(maxKey, maxValue, maxKeys int, maxSize int64) error {
 		return fmt.Errorf("%w: it has %d checks, %d reads and %d writes, and the limit for each "+
 			"is %d", ErrTxnTooLarge, len(t.Checks), len(t.Reads), len(t.Writes), maxKeys)
 	}
+
 	for key := range t.Keys() {
 		if len(key) == 0 || len(key) > maxKey {
 			return &kv.KeySizeError{Bytes: len(key), Max: maxKey}
 		}
 	}
+
 	for i := range t.Checks {
 		if n := len(t.Checks[i].Have); n > maxValue {
 			return &kv.ValueSizeError{Bytes: n, Max: maxValue}
 		}
 	}
+
 	if err := t.checkWrites(maxValue); err != nil {
 		return err
 	}
+
 	maxSize = min(maxSize, t.messageSpace())
 	if size := t.Size(); size > maxSize {
 		return fmt.Errorf("%w: it has %d bytes of keys and values, and the limit is %d",
@@ -255,6 +261,7 @@ func (t *Txn) checkWrites(maxValue int) error {
 		}
 		keys = append(keys, w.Key)
 	}
+
 	slices.SortFunc(keys, bytes.Compare)
 	for i := 1; i < len(keys); i++ {
 		if bytes.Equal(keys[i-1], keys[i]) {

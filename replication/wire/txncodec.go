@@ -48,10 +48,12 @@ func (t *Txn) appendTo(dst []byte) []byte {
 			dst = binary.AppendUvarint(dst, c.At)
 		}
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(t.Reads)))
 	for _, key := range t.Reads {
 		dst = fields.AppendField(dst, key)
 	}
+
 	dst = binary.AppendUvarint(dst, uint64(len(t.Writes)))
 	for i := range t.Writes {
 		dst = t.Writes[i].appendTo(dst)

@@ -70,16 +70,19 @@ func DecodeUsersRequest(msg []byte) (r UsersRequest, err error) {
 	if len(msg) == 0 || Kind(msg[0]) != KindUsers {
 		return fail("wrong kind")
 	}
+
 	// Each element costs far more memory than its shortest encoding, so count them first.
 	if bytes.Count(msg, []byte(",")) > maxUsersElements {
 		return fail("too many elements; split the change")
 	}
+
 	d := json.NewDecoder(bytes.NewReader(msg[1:]))
 	d.DisallowUnknownFields()
 	if err := d.Decode(&r); err != nil {
 		reason := err.Error()
 		return fail(reason[:min(len(reason), 200)])
 	}
+
 	switch {
 	case d.InputOffset() != int64(len(msg)-1):
 		return fail("trailing bytes")

@@ -33,15 +33,18 @@ func Alloc(bytes, mappedMin int64) (Memory, error) {
 	if bytes > math.MaxInt-7 { // the conversion to int would map fewer bytes than the slices cover
 		return Memory{}, fmt.Errorf("%d bytes exceed the address space: %w", bytes, syscall.ENOMEM)
 	}
+
 	n := (bytes + 7) / 8
 	if n*8 < mappedMin {
 		words := make([]uint64, max(n, 64)) // the runtime aligns 512 bytes and more to 64
 		return view(words[:n:n]), nil
 	}
+
 	mem, err := mapPages(int(n * 8))
 	if err != nil {
 		return Memory{}, fmt.Errorf("map %d bytes of memory: %w", n*8, err)
 	}
+
 	adviseHuge(mem, true)
 	m := view(unsafe.Slice((*uint64)(unsafe.Pointer(unsafe.SliceData(mem))), n))
 	m.mapped = mem

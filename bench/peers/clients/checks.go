@@ -61,11 +61,13 @@ func (k Keyspace) Check(name string) {
 		want[i] = fmt.Sprintf("all:%03d", i)
 		err = errors.Join(err, k.Set(want[i], "v"))
 	}
+
 	for command, list := range map[string]func() ([]string, error){"SCAN": k.Scan, "KEYS": k.Keys} {
 		got, listErr := list()
 		slices.Sort(got)
 		Check(name+", "+command, slices.Equal(got, want), len(got), err, listErr)
 	}
+
 	size, err := k.Size()
 	Check(name+", DBSIZE", size == int64(len(want)), size, err)
 	err = k.Flush()
@@ -89,6 +91,7 @@ func DiesAt(addr string, set func(k, v string) error, get func(k string) (string
 		Check("there is a node to kill", false, err)
 		return
 	}
+
 	const before, after = 200, 500
 	var kept []string
 	late, end := 0, time.Now().Add(30*time.Second)
@@ -106,6 +109,7 @@ func DiesAt(addr string, set func(k, v string) error, get func(k string) (string
 			late++
 		}
 	}
+
 	Check("goes on when a node dies", late == after, late)
 	lost := 0
 	for _, k := range kept {

@@ -40,27 +40,33 @@ func buildSource(ctx context.Context, source, cache string, grace time.Duration)
 		}
 		cache = filepath.Join(user, "kvd-clusters")
 	}
+
 	cache, err := filepath.Abs(cache)
 	if err != nil {
 		return nil, err
 	}
+
 	tree, err := sourceTree(ctx, source, cache)
 	if err != nil {
 		return nil, err
 	}
+
 	bin := filepath.Join(cache, fmt.Sprintf("bin-%.8x-%v", sha256.Sum256([]byte(tree)), grace))
 	if err := os.MkdirAll(bin, 0o755); err != nil {
 		return nil, err
 	}
+
 	temp, err := os.MkdirTemp("", "clusters-driver")
 	if err != nil {
 		return nil, err
 	}
 	defer os.RemoveAll(temp)
+
 	overlay, err := writeOverlay(temp, tree, grace)
 	if err != nil {
 		return nil, err
 	}
+
 	_, err = output(ctx, tree, "go", "build", "-trimpath", "-buildvcs=false", "-overlay", overlay,
 		"-o", bin, "./cmd/kvd", "./bench/driver/kvdriver")
 	return &build{filepath.Join(bin, "kvd"), filepath.Join(bin, "kvdriver")}, err
@@ -71,15 +77,18 @@ func sourceTree(ctx context.Context, source, cache string) (string, error) {
 	if _, err := os.Stat(filepath.Join(source, "cmd", "kvd")); err == nil && source != "" {
 		return filepath.Abs(source)
 	}
+
 	root, err := output(ctx, "", "git", "rev-parse", "--show-toplevel")
 	if err != nil || source == "" {
 		return root, err
 	}
+
 	commit, err := output(ctx, root, "git", "rev-parse", "--verify", "--end-of-options",
 		source+"^{commit}")
 	if err != nil {
 		return "", fmt.Errorf("neither a source directory nor a commit: %w", err)
 	}
+
 	tree := filepath.Join(cache, commit)
 	if _, err := os.Stat(tree); err == nil {
 		return tree, nil
@@ -87,11 +96,13 @@ func sourceTree(ctx context.Context, source, cache string) (string, error) {
 	if err := os.MkdirAll(cache, 0o755); err != nil {
 		return "", err
 	}
+
 	temp, err := os.MkdirTemp(cache, "partial")
 	if err != nil {
 		return "", err
 	}
 	defer os.RemoveAll(temp)
+
 	archive := filepath.Join(temp, "source.tar")
 	if _, err := output(ctx, root, "git", "archive", "--prefix=tree/", "-o", archive,
 		commit); err != nil {
@@ -109,10 +120,12 @@ func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 	if err := os.CopyFS(dir, driverSource); err != nil {
 		return "", err
 	}
+
 	names, err := fs.Glob(driverSource, "driver/*.go")
 	if err != nil {
 		return "", err
 	}
+
 	main := filepath.Join(dir, "main.go")
 	files := map[string]string{filepath.Join(tree, "bench/driver/kvdriver/main.go"): main}
 	for _, name := range names {
@@ -121,6 +134,7 @@ func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 	if err := os.WriteFile(main, []byte(driverMain), 0o644); err != nil {
 		return "", err
 	}
+
 	if grace > 0 {
 		patched := filepath.Join(dir, "grace.go")
 		original, err := setClockGrace(tree, patched, grace)
@@ -129,6 +143,7 @@ func writeOverlay(dir, tree string, grace time.Duration) (string, error) {
 		}
 		files[original] = patched
 	}
+
 	text, err := json.Marshal(map[string]any{"Replace": files})
 	if err != nil {
 		return "", err

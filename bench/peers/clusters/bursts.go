@@ -32,6 +32,7 @@ func (s *session) alternate(ctx context.Context, m measurement, subjects []subje
 		defer stop()
 		turns = append(turns, resume)
 	}
+
 	for len(turns) > 0 && err == nil {
 		if _, isRunning := turns[0](); isRunning {
 			turns = append(turns, turns[0])
@@ -62,10 +63,12 @@ func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst)
 	if t.yield != nil {
 		count = max(1, int(t.window/t.burstLength))
 	}
+
 	// Wait until the others have warmed up too.
 	if err := t.awaitTurn(); err != nil {
 		return 0, err
 	}
+
 	total, first := 0.0, serverCPU()
 	for range count {
 		before := serverCPU()
@@ -73,6 +76,7 @@ func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst)
 		if err != nil {
 			return 0, err
 		}
+
 		time.Sleep(drainTime)
 		total += requests
 		cpu := figure{"µs of server CPU per request", microsEach(serverCPU()-before, requests)}
@@ -83,6 +87,7 @@ func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst)
 			return 0, err
 		}
 	}
+
 	if count > 1 {
 		// A median omits work that is rare or that follows the bursts, such as compactions.
 		t.record(what, figure{"µs of server CPU per request, with pauses",

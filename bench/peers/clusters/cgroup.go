@@ -40,11 +40,13 @@ func (g *group) limitDisk(p *process, megabytes int) error {
 	if err := unix.Stat(g.dir, &dir); err != nil || megabytes == 0 {
 		return err
 	}
+
 	device := fmt.Sprintf("%d:%d", unix.Major(dir.Dev), unix.Minor(dir.Dev))
 	if _, err := os.Stat("/sys/dev/block/" + device + "/partition"); err == nil {
 		whole, _ := os.ReadFile("/sys/dev/block/" + device + "/../dev") // only disks have limits
 		device = strings.TrimSpace(string(whole))
 	}
+
 	bytes, iops := fmt.Sprint(megabytes*1e6), "3000"
 	members, err := g.newCgroup(&node{process: p}, "blkio", controls{
 		{"blkio.throttle.read_bps_device", device + " " + bytes},
@@ -53,6 +55,7 @@ func (g *group) limitDisk(p *process, megabytes int) error {
 		{"blkio.throttle.write_iops_device", device + " " + iops},
 	}, controls{{"io.max",
 		fmt.Sprintf("%s rbps=%s wbps=%[2]s riops=%s wiops=%[3]s", device, bytes, iops)}})
+
 	if err != nil {
 		return fmt.Errorf("a disk limit needs a block device and a writable I/O cgroup: %w", err)
 	}
@@ -79,6 +82,7 @@ func (g *group) newCgroup(x *node, controller string, v1, v2 controls) (string, 
 	if err != nil {
 		return "", err
 	}
+
 	root, files := "/sys/fs/cgroup/"+controller, v1
 	path := regexp.MustCompile(`(?m)^\d+:` + controller + `(?:,\w+)?:(.*)$`).FindSubmatch(own)
 	if path == nil {
@@ -88,16 +92,19 @@ func (g *group) newCgroup(x *node, controller string, v1, v2 controls) (string, 
 	if path == nil {
 		return "", fmt.Errorf("this process is in no %s cgroup", controller)
 	}
+
 	dir, err := os.MkdirTemp(filepath.Join(root, string(path[1])), "clusters")
 	if err != nil {
 		return "", err
 	}
+
 	g.cleanups = append(g.cleanups, func() {
 		if x.process != nil {
 			x.kill()
 		}
 		_ = os.Remove(dir)
 	})
+
 	for _, file := range files {
 		if err := os.WriteFile(filepath.Join(dir, file[0]), []byte(file[1]), 0); err != nil {
 			return "", err

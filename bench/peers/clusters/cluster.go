@@ -74,6 +74,7 @@ func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) err
 		return err
 	}
 	defer g.close()
+
 	g.core = l.core
 	c := &cluster{group: g, build: t.build, syncDelay: l.syncDelay, memoryMiB: l.memoryMiB}
 	if l.standalone {
@@ -81,6 +82,7 @@ func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) err
 	} else {
 		err = c.bootstrap(l)
 	}
+
 	if err == nil {
 		t.logf("  the cluster is up; n1 has pid %d and http://%s", c.nodes[0].Pid, c.nodes[0].admin)
 		err = use(c)
@@ -93,6 +95,7 @@ func (c *cluster) bootstrap(l layout) error {
 	if _, err := netquic.CreateAuthority(tls); err != nil {
 		return err
 	}
+
 	c.trust = []string{"--tls", tls}
 	c.config = driver.Config{Authority: filepath.Join(tls, netquic.AuthorityCertFile),
 		Direct: map[string]string{}}
@@ -112,11 +115,13 @@ func (c *cluster) bootstrap(l layout) error {
 		c.config.Addrs = append(c.config.Addrs, x.advertise)
 		c.config.Direct[x.advertise] = x.listen
 	}
+
 	if l.hasSmallDisk {
 		if err := c.mountSmallDisk(c.nodes[l.nodes-1]); err != nil {
 			return err
 		}
 	}
+
 	for i, x := range c.nodes {
 		args := []string{"--cluster", strings.Join(members, ","),
 			"--buckets", "atomic=linearizable"}
@@ -127,6 +132,7 @@ func (c *cluster) bootstrap(l layout) error {
 			return err
 		}
 	}
+
 	if err := retry(c.ctx, c.checkHealth); err != nil {
 		return err
 	}
@@ -139,6 +145,7 @@ func (c *cluster) startStandalone(l layout) (err error) {
 	if err != nil {
 		return err
 	}
+
 	tls := filepath.Join(c.dir, x.id, "tls")
 	err = retry(c.ctx, func() error {
 		pin, err := netquic.ReadPin(filepath.Join(tls, netquic.CertFile))
@@ -150,6 +157,7 @@ func (c *cluster) startStandalone(l layout) (err error) {
 			Authority: filepath.Join(tls, netquic.AuthorityCertFile)}
 		return c.checkHealth()
 	})
+
 	if err != nil {
 		return err
 	}
@@ -263,6 +271,7 @@ func (c *cluster) metric(name string, nodes ...*node) (sum float64, _ error) {
 		}
 		sum += v
 	}
+
 	return sum, nil
 }
 
@@ -280,6 +289,7 @@ func sumMetric(text io.Reader, name string) (sum float64, _ error) {
 			sum, found = sum+v, true
 		}
 	}
+
 	if lines.Err() == nil && !found {
 		return 0, fmt.Errorf("%s is missing", name)
 	}

@@ -41,6 +41,7 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 		what := fmt.Sprintf("%s, %d MB", step.title, keys/(1e6/bulkValueBytes))
 		t.logf("  %s", what)
 		before := c.serverCPU()
+
 		r, err := c.run(step.Job)
 		if err != nil {
 			return fmt.Errorf("%s: %w", what, err)
@@ -48,10 +49,12 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 		if err := t.awaitIdle(c); err != nil {
 			return err
 		}
+
 		t.checkResult(what, r)
 		cpu, ops := c.serverCPU()-before, float64(r.Ops())
 		t.record(what, append(latencies(r), figure{"kops/s", ops / r.Seconds / 1000},
 			figure{"µs of CPU per request", float64(cpu.Microseconds()) / ops})...)
 	}
+
 	return nil
 }

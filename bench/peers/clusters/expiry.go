@@ -15,15 +15,18 @@ func measureExpiry(ctx context.Context, t *turn) error {
 		if err := t.loadKeys(c, true); err != nil {
 			return err
 		}
+
 		expires, err := t.chooseExpiry(c)
 		if err != nil {
 			return err
 		}
+
 		err = t.fill(c, driver.Fill{Name: "expiring", Pairs: t.pairs, ValueBytes: 100,
 			Expires: expires})
 		if err != nil {
 			return err
 		}
+
 		idle, err := t.idleLatency(c)
 		if err != nil {
 			return err
@@ -31,10 +34,12 @@ func measureExpiry(ctx context.Context, t *turn) error {
 		if time.Now().After(expires) {
 			return errors.New("the values expired during the set-up; is the machine busy?")
 		}
+
 		t.logf("  the values expire in %.0f s", time.Until(expires).Seconds())
 		if err := sleep(c.ctx, time.Until(expires)); err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("expiry of %d values", t.pairs)
 		busy, err := t.beside(c, func() error { return t.awaitPurge(c, what, expires) })
 		if err == nil {
@@ -50,6 +55,7 @@ func (t *turn) chooseExpiry(c *cluster) (time.Time, error) {
 	const fraction = 25
 	probe := driver.Fill{Name: "probe", Pairs: 2000, ValueBytes: 100,
 		Expires: time.Now().Add(24 * time.Hour)}
+
 	// Nodes refuse an expiry until they have compared their clocks, and the first write with one
 	// raises the cluster's feature level. The extrapolation must not include these delays.
 	err := retry(c.ctx, func() error {
@@ -59,6 +65,7 @@ func (t *turn) chooseExpiry(c *cluster) (time.Time, error) {
 	if err != nil {
 		return time.Time{}, err
 	}
+
 	began := time.Now()
 	probe.Pairs = t.pairs / fraction
 	err = t.fill(c, probe)

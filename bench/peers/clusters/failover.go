@@ -123,12 +123,14 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 	if err := retry(f.ctx, f.store.checkHealth); err != nil {
 		return err
 	}
+
 	var (
 		mu           sync.Mutex
 		sent, failed int
 		waits        []time.Duration // in the order of the responses
 		all          sync.WaitGroup
 	)
+
 	running, stop := context.WithCancel(f.ctx)
 	all.Go(func() {
 		for began := time.Now(); running.Err() == nil; sent++ {
@@ -137,6 +139,7 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 			if sent%2 == 1 {
 				request = f.store.get
 			}
+
 			time.Sleep(time.Until(due))
 			all.Go(func() {
 				ctx, cancel := context.WithDeadline(f.ctx, due.Add(failoverDeadline))
@@ -151,6 +154,7 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 			})
 		}
 	})
+
 	err := cmp.Or(sleep(f.ctx, time.Second), inject())
 	stop()
 	all.Wait()

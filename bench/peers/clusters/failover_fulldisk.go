@@ -22,6 +22,7 @@ func (t *turn) measureFullDisk(ctx context.Context) error {
 		t.logf("  skipping the full disk, which needs root")
 		return nil
 	}
+
 	l := layout{nodes: 5, hasSmallDisk: true,
 		frontEnds: [][]string{{"--http", testaddr.Free()}, {"--http", testaddr.Free()}}}
 	return t.withCluster(ctx, l, func(c *cluster) error {
@@ -30,6 +31,7 @@ func (t *turn) measureFullDisk(ctx context.Context) error {
 			store.entries = append(store.entries,
 				newHTTPTarget(c.group, "http://"+flags[1]+"/v1/kv/%s"))
 		}
+
 		f := &failoverTest{t, c.group, store}
 		return f.measure("full disk, five nodes", func() error {
 			other := filepath.Join(c.dir, c.nodes[l.nodes-1].id, "other")

@@ -32,10 +32,12 @@ func measureFrontEnd(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return withRedisCluster(ctx, t.redisCommands)
 	}
+
 	l := layout{nodes: peerNodes}
 	for range peerNodes {
 		l.frontEnds = append(l.frontEnds, []string{"--redis", testaddr.Free()})
 	}
+
 	return t.withCluster(ctx, l, func(c *cluster) error {
 		var entries []*redis
 		for _, flags := range l.frontEnds {
@@ -66,11 +68,13 @@ func (t *turn) redisCommands(s *redisService) error {
 		key := redisKey(uint64(i))
 		job.loaded[s.primaryOf(key)] = append(job.loaded[s.primaryOf(key)], key)
 	}
+
 	for i, keys := range job.loaded {
 		if err := s.load(i, keys); err != nil {
 			return err
 		}
 	}
+
 	for _, command := range []string{"GET", "SET"} {
 		job.isWrite = command == "SET"
 		for _, job.callers = range t.callers {
@@ -83,6 +87,7 @@ func (t *turn) redisCommands(s *redisService) error {
 			}
 		}
 	}
+
 	job.callers, job.depth = 1000, 64
 	t.redisBurst(s, job)
 	return nil
@@ -105,6 +110,7 @@ func (t *turn) redisBurst(s *redisService, job redisJob) {
 			}
 		})
 	}
+
 	callers.Wait()
 	done := float64((job.callers - int(failed.Load())) * job.depth)
 	t.record(fmt.Sprintf("SET, burst of %d pipelines of %d", job.callers, job.depth),
@@ -135,6 +141,7 @@ func (t *turn) redisLoop(s *redisService, what string, job redisJob) error {
 	if _, err := s.run(job, t.window/4); err != nil {
 		return err
 	}
+
 	// The nodes allocate to serve their metrics. Two consecutive readings measure that overhead.
 	first, firstErr := s.usage()
 	before, beforeErr := s.usage()
@@ -143,11 +150,13 @@ func (t *turn) redisLoop(s *redisService, what string, job redisJob) error {
 		n, err := s.run(job, d)
 		return n, []figure{{"kops/s", n / time.Since(began).Seconds() / 1000}}, err
 	}
+
 	commands, err := t.runBursts(what, s.serverCPU, run)
 	after, afterErr := s.usage()
 	if err = cmp.Or(err, firstErr, beforeErr, afterErr); err != nil {
 		return err
 	}
+
 	if s.metric != nil {
 		overhead := before.allocations - first.allocations
 		allocations := after.allocations - before.allocations - overhead

@@ -63,11 +63,13 @@ func (h httpTarget) do(method string, key, body []byte) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	response, err := h.transport.RoundTrip(request)
 	if err != nil {
 		return nil, err
 	}
 	defer response.Body.Close()
+
 	body, err = io.ReadAll(response.Body)
 	if response.StatusCode == http.StatusNotFound {
 		return nil, errHTTPNotFound

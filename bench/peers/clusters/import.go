@@ -19,11 +19,13 @@ func measureImport(ctx context.Context, t *turn) error {
 		if err := writePairs(file, t.pairs); err != nil {
 			return err
 		}
+
 		began, cpu := time.Now(), c.cpu()
 		importer, err := c.kvd(nil, "import", file)
 		if err != nil {
 			return err
 		}
+
 		seconds := time.Since(began).Seconds()
 		cpu = c.cpu() - cpu + importer.UserTime() + importer.SystemTime()
 		pairs := float64(t.pairs)

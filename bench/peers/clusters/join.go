@@ -33,24 +33,29 @@ func measureBusyJoin(ctx context.Context, t *turn) error {
 		if err := t.fill(c, t.bulk()); err != nil {
 			return err
 		}
+
 		idle, err := t.idleLatency(c)
 		if err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("join beside %d requests/s, %d MB", t.rate, t.megabytes)
 		before, err := c.topologyVersion()
 		if err != nil {
 			return err
 		}
+
 		busy, err := t.beside(c, func() error { return t.join(c, what, 1, t.limit) })
 		if err != nil {
 			return err
 		}
+
 		t.recordSlowdown(what, idle, busy)
 		after, err := c.topologyVersion()
 		if err != nil {
 			return err
 		}
+
 		t.record(what, figure{"topologies", after - before},
 			figure{"failed requests", float64(busy.Errors())})
 		return nil
@@ -75,12 +80,14 @@ func (c *cluster) topologyVersion() (version float64, err error) {
 func (t *turn) join(c *cluster, what string, n int, limit time.Duration) error {
 	admin := driver.NewClient(c.config)
 	defer admin.Close()
+
 	began, cpu, old := time.Now(), c.cpu(), len(c.nodes)
 	for range n {
 		if err := c.startNode(c.addNode(), "--join", c.nodes[0].listen); err != nil {
 			return err
 		}
 	}
+
 	done, err := t.poll(c.ctx, 100*time.Millisecond, limit, func() (bool, string, error) {
 		m, err := admin.Members(c.ctx, nil, false)
 		if err != nil {
@@ -89,17 +96,21 @@ func (t *turn) join(c *cluster, what string, n int, limit time.Duration) error {
 		return isBalanced(&m, len(c.nodes)), fmt.Sprintf("%d members; %d partitions are moving",
 			len(m.Members), m.Progress.Partitions), nil
 	})
+
 	if err != nil {
 		return err
 	}
+
 	seconds, cpu := time.Since(began).Seconds(), c.cpu()-cpu
 	bytes, err := c.metric("kvd_pulled_bytes_total", c.nodes[old:]...)
 	if err != nil {
 		return err
 	}
+
 	if !done {
 		t.warnf("%s: not complete after %v; the figures cover that time", what, limit)
 	}
+
 	mb := bytes / 1e6
 	t.record(what, figure{"MB/s", mb / seconds}, figure{"MB streamed", mb}, figure{"s", seconds},
 		figure{"ms of all CPU time per MB", cpu.Seconds() * 1000 / mb})

@@ -36,10 +36,12 @@ func measureLatency(ctx context.Context, t *turn) error {
 			}
 			return err
 		})
+
 		if err != nil {
 			return fmt.Errorf("%s: %w", title, err)
 		}
 	}
+
 	return nil
 }
 
@@ -51,16 +53,19 @@ func (t *turn) openLoops(c *cluster, title string) error {
 	if err := t.loadKeys(c, false); err != nil {
 		return err
 	}
+
 	job := driver.Job{Workload: "mixed", Keys: uint64(t.keys), Callers: slices.Max(t.callers),
 		Duration: t.window}
 	if err := t.warmUp(c, job); err != nil {
 		return err
 	}
+
 	// Every build measures its peak, so that all have served the same workloads before.
 	r, err := c.run(job)
 	if err != nil {
 		return err
 	}
+
 	what := fmt.Sprintf("%s, peak with %d callers", title, job.Callers)
 	t.checkResult(what, r)
 	peak := float64(r.Ops()) / r.Seconds
@@ -68,6 +73,7 @@ func (t *turn) openLoops(c *cluster, title string) error {
 	if _, ok := t.peaks[title]; !ok {
 		t.peaks[title] = peak
 	}
+
 	for _, percent := range t.loads {
 		job.Callers, job.Rate = openLoopCallers, t.peaks[title]*float64(percent)/100
 		if err := t.awaitIdle(c); err != nil {
@@ -76,14 +82,17 @@ func (t *turn) openLoops(c *cluster, title string) error {
 		if err := t.warmUp(c, job); err != nil {
 			return err
 		}
+
 		r, err := c.run(job)
 		if err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("%s, %d%% (%.0f/s)", title, percent, job.Rate)
 		t.checkResult(what, r)
 		t.record(what, append(latencies(r),
 			figure{"ms p99 scheduling delay of the client", r.ClientLag / 1000})...)
 	}
+
 	return nil
 }

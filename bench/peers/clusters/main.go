@@ -93,6 +93,7 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 	flags := s.settings.flags()
 	flags.SetOutput(stderr)
 	flags.Usage = func() { usage(flags) }
+
 	i := slices.IndexFunc(measurements, func(m measurement) bool {
 		return len(args) > 0 && m.name == args[0]
 	})
@@ -100,18 +101,21 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 		flags.Usage()
 		return errors.New("the first argument must be a measurement")
 	}
+
 	m := measurements[i]
 	if err := flags.Parse(slices.Concat(m.defaults, args[1:])); errors.Is(err, flag.ErrHelp) {
 		return nil
 	} else if err != nil {
 		return err
 	}
+
 	if flags.NArg() > 0 {
 		return fmt.Errorf("unexpected argument %q", flags.Arg(0))
 	}
 	if s.control && len(s.against) == 0 {
 		return errors.New("-control requires -against")
 	}
+
 	s.usesBursts = len(s.against) > 0 && slices.Contains(measuredInBursts, m.name)
 	for _, name := range s.peers {
 		if supported := peersOf[m.name]; len(supported) == 0 {
@@ -120,9 +124,11 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) error {
 			return fmt.Errorf("%s compares kvd only with %s", m.name, strings.Join(supported, ", "))
 		}
 	}
+
 	if err := s.prepare(ctx); err != nil || m.run == nil {
 		return err
 	}
+
 	err := s.measure(ctx, m)
 	s.table.print(stdout) // after an error, the results so far
 	return err

@@ -33,12 +33,14 @@ func (t *turn) overload(c *cluster) error {
 	if err != nil {
 		return err
 	}
+
 	g.closedLoop(slices.Max(t.callers), time.Second) // writes the keys
 	for _, x := range c.nodes {
 		if err := c.limitCPU(x, t.cpuPercent); err != nil {
 			return fmt.Errorf("cannot limit the CPU time of a node; run as root: %w", err)
 		}
 	}
+
 	title := fmt.Sprintf("nodes: %d, %d%% of a core each", len(c.nodes), t.cpuPercent)
 	peak := 0.0
 	for _, callers := range t.callers {
@@ -48,11 +50,13 @@ func (t *turn) overload(c *cluster) error {
 	if peak == 0 {
 		return errors.New("no request succeeded in the closed loop")
 	}
+
 	t.record(title+", peak", figure{"requests/s", peak})
 	for _, percent := range t.loads {
 		if err := sleep(c.ctx, 2*t.deadline); err != nil {
 			return err
 		}
+
 		what := fmt.Sprintf("%s, %d%% of the peak", title, percent)
 		n := g.openLoop(peak*float64(percent)/100, t.window)
 		share := func(count *atomic.Int64) float64 {
@@ -66,6 +70,7 @@ func (t *turn) overload(c *cluster) error {
 			figure{"% of the peak with other errors", share(&n.failed)},
 			figure{"reports of a member that is down", float64(n.downReports.Load())},
 			figure{"failed probes", float64(n.failedProbes.Load())})
+
 		if share(&n.offered) < 0.9*float64(percent) {
 			t.warnf("%s: the generator fell behind; lower -cpu", what)
 		}
@@ -73,6 +78,7 @@ func (t *turn) overload(c *cluster) error {
 			t.warnf("%s: first other error: %v", what, *err)
 		}
 	}
+
 	return nil
 }
 
@@ -98,9 +104,11 @@ func newGenerator(c *cluster, keys int, deadline time.Duration) (*generator, err
 	} else {
 		o.Authority, err = netquic.LoadAuthority(c.config.Authority)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	dial := func(connections int) (clients []*netquic.Client, _ error) {
 		o.Connections = connections
 		for _, x := range c.nodes {
@@ -113,16 +121,19 @@ func newGenerator(c *cluster, keys int, deadline time.Duration) (*generator, err
 		}
 		return clients, nil
 	}
+
 	g.clients, err = dial(overloadConnections)
 	if err != nil {
 		return nil, err
 	}
+
 	if len(c.nodes) > 1 {
 		g.probes, err = dial(1)
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	for i := range keys {
 		key := fmt.Appendf(nil, "%016d", i)
 		read := wire.Op{Kind: wire.KindRead, Key: key}
@@ -145,12 +156,14 @@ func (g *generator) send(due time.Time, n *outcomes) {
 	if time.Until(deadline) < g.deadline/2 {
 		return // the generator has fallen behind, so the request does not count as offered
 	}
+
 	n.offered.Add(1)
 	k := g.clients[rand.IntN(len(g.clients))]
 	response, err := k.CallBy(g.ctx, deadline, g.requests[rand.IntN(len(g.requests))], nil)
 	if err == nil {
 		_, err = wire.DecodeAnswer(response)
 	}
+
 	switch {
 	case errors.Is(err, netquic.ErrOverloaded), errors.Is(err, client.ErrOverloaded):
 		n.refused.Add(1)
@@ -179,6 +192,7 @@ func (g *generator) measure(window time.Duration, load func(current func() *outc
 		}
 		return measured
 	}
+
 	var probes sync.WaitGroup
 	for _, k := range g.probes {
 		probes.Go(func() {
@@ -187,6 +201,7 @@ func (g *generator) measure(window time.Duration, load func(current func() *outc
 			}
 		})
 	}
+
 	load(current)
 	probes.Wait()
 	return measured

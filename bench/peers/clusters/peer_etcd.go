@@ -34,6 +34,7 @@ func startEtcd(g *group) (bench.Target, error) {
 		members = append(members, fmt.Sprintf("e%d=http://%s", i+1, testaddr.Free()))
 		urls = append(urls, "http://"+testaddr.Free())
 	}
+
 	for i, member := range members {
 		name, url, _ := strings.Cut(member, "=")
 		_, err := g.start(name, g.command("etcd", "--name", name, "--data-dir", name,
@@ -44,6 +45,7 @@ func startEtcd(g *group) (bench.Target, error) {
 			return nil, err
 		}
 	}
+
 	e := &etcd{ctx: g.ctx}
 	for range etcdConnections {
 		c, err := clientv3.New(clientv3.Config{Endpoints: urls, DialTimeout: 20 * time.Second,

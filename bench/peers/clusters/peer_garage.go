@@ -47,22 +47,26 @@ func startGarage(g *group, syncs bool) (bench.Target, error) {
 	}
 	secret, api := randomHex(32), testaddr.Free()
 	keys := aws.Credentials{AccessKeyID: "GK" + randomHex(12), SecretAccessKey: randomHex(32)}
+
 	var setUp [][]string
 	for i, node := range []string{"g1", "g2", "g3"} {
 		addr := api
 		if i > 0 {
 			addr = testaddr.Free()
 		}
+
 		config := fmt.Sprintf(garageConfig, node, syncs, secret, testaddr.Free(), addr)
 		err := os.WriteFile(filepath.Join(g.dir, node+".toml"), []byte(config), 0o600)
 		if err != nil {
 			return nil, err
 		}
+
 		cmd := g.command("garage", "-c", node+".toml", "server")
 		cmd.Env = append(cmd.Env, "RUST_LOG=error") // by default it logs every request
 		if _, err := g.start(node, cmd); err != nil {
 			return nil, err
 		}
+
 		var name string
 		err = retry(g.ctx, func() (err error) {
 			_, err = garage(node, "status")
@@ -70,15 +74,18 @@ func startGarage(g *group, syncs bool) (bench.Target, error) {
 			name, idErr = garage(node, "node", "id", "--quiet")
 			return cmp.Or(err, idErr)
 		})
+
 		if err != nil {
 			return nil, err
 		}
+
 		id, _, _ := strings.Cut(name, "@")
 		if i > 0 {
 			setUp = append(setUp, []string{"node", "connect", name})
 		}
 		setUp = append(setUp, []string{"layout", "assign", "-z", node, "-c", "1G", id})
 	}
+
 	for _, args := range append(setUp,
 		[]string{"layout", "apply", "--version", "1"},
 		[]string{"bucket", "create", "bench"},
@@ -90,6 +97,7 @@ func startGarage(g *group, syncs bool) (bench.Target, error) {
 			return nil, err
 		}
 	}
+
 	target, signer := newHTTPTarget(g, "http://"+api+"/bench/%s?sort_key=v"), v4.NewSigner()
 	target.sign = func(r *http.Request) error {
 		const payload = "UNSIGNED-PAYLOAD"

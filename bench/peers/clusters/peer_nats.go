@@ -50,10 +50,12 @@ func startNATS(g *group) (bench.Target, error) {
 			return nil, err
 		}
 	}
+
 	js, err := connectNATS(g, addrs["s1"])
 	if err != nil {
 		return nil, err
 	}
+
 	var leader string
 	err = retry(g.ctx, func() (err error) {
 		leader, err = createNATSBucket(g.ctx, js)
@@ -62,14 +64,17 @@ func startNATS(g *group) (bench.Target, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	addr, ok := addrs[leader]
 	if !ok {
 		return nil, fmt.Errorf("the bucket has the unknown leader %q", leader)
 	}
+
 	// Any other server would have to forward each write to the leader.
 	if js, err = connectNATS(g, addr); err != nil {
 		return nil, err
 	}
+
 	bucket, err := js.KeyValue(g.ctx, natsBucket)
 	if err != nil {
 		return nil, err
@@ -96,15 +101,18 @@ func createNATSBucket(ctx context.Context, js jetstream.JetStream) (string, erro
 	// A request that precedes the first election may receive no response.
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Second)
 	defer cancel()
+
 	_, err := js.CreateKeyValue(ctx, jetstream.KeyValueConfig{Bucket: natsBucket,
 		Replicas: replicas, Storage: jetstream.FileStorage})
 	if err != nil {
 		return "", err
 	}
+
 	stream, err := js.Stream(ctx, "KV_"+natsBucket)
 	if err != nil {
 		return "", err
 	}
+
 	info := stream.CachedInfo().Cluster
 	if info == nil || info.Leader == "" {
 		return "", errors.New("the bucket has no leader")

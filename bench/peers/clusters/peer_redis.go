@@ -81,6 +81,7 @@ func (r *redis) with(use func(*redisConn) error) error {
 		c, r.idle = r.idle[n-1], r.idle[:n-1]
 	}
 	r.mu.Unlock()
+
 	if c == nil {
 		conn, err := net.Dial("tcp", r.addr)
 		if err != nil {
@@ -88,9 +89,11 @@ func (r *redis) with(use func(*redisConn) error) error {
 		}
 		c = &redisConn{Conn: conn, in: bufio.NewReader(conn)}
 	}
+
 	if err := use(c); err != nil {
 		return errors.Join(err, c.Close())
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.idle = append(r.idle, c)
@@ -111,6 +114,7 @@ func (r *redis) setAll(keys [][]byte, value []byte, awaitsReplica bool) error {
 		if awaitsReplica {
 			c.request = appendCommand(c.request, []byte("WAIT"), []byte("1"), []byte("1000"))
 		}
+
 		_, err := c.Write(c.request)
 		for i := 0; i < len(keys) && err == nil; i++ {
 			_, err = c.readLine('+')
@@ -118,6 +122,7 @@ func (r *redis) setAll(keys [][]byte, value []byte, awaitsReplica bool) error {
 		if err != nil || !awaitsReplica {
 			return err
 		}
+
 		replicas, err := c.readLine(':')
 		if err == nil && replicas == "0" {
 			err = errors.New("the replica has not acknowledged the write")

@@ -36,10 +36,12 @@ func startRedisCluster(g *group) (*redisService, error) {
 		}
 		addrs = append(addrs, addr)
 	}
+
 	s := &redisService{group: g, primaryOf: redisPrimaryOf, awaitsReplica: true}
 	for _, addr := range addrs[:peerNodes] {
 		s.primaries = append(s.primaries, newRedisClient(g, addr))
 	}
+
 	create := slices.Concat([]string{"--cluster", "create"}, addrs,
 		[]string{"--cluster-replicas", "1", "--cluster-yes"})
 	return s, retry(g.ctx, func() error {

@@ -83,6 +83,7 @@ func (g *group) launch(p *process, cmd *exec.Cmd) error {
 		return err
 	}
 	defer log.Close()
+
 	cmd.Stderr = log
 	if cmd.Stdout == nil {
 		cmd.Stdout = log
@@ -90,6 +91,7 @@ func (g *group) launch(p *process, cmd *exec.Cmd) error {
 	if err := cmd.Start(); err != nil {
 		return err
 	}
+
 	p.Process, p.expected, p.exited = cmd.Process, make(chan struct{}), make(chan struct{})
 	go func() {
 		defer close(p.exited)

@@ -71,10 +71,12 @@ func (t *turn) restartFirst(c *cluster, what string) error {
 	if err != nil {
 		return err
 	}
+
 	p, began, cpu := c.nodes[0].process, time.Now(), c.cpu()
 	if err := c.launch(p, c.command(p.args[0], p.args[1:]...)); err != nil {
 		return err
 	}
+
 	done, err := t.poll(c.ctx, 200*time.Millisecond, t.limit, func() (bool, string, error) {
 		err := c.checkHealth()
 		return err == nil, fmt.Sprint(err), nil
@@ -82,9 +84,11 @@ func (t *turn) restartFirst(c *cluster, what string) error {
 	if err != nil {
 		return err
 	}
+
 	if !done {
 		t.warnf("%s: not complete after %v; the figures cover that time", what, t.limit)
 	}
+
 	after, err := c.metric(sentBytes, c.nodes...)
 	t.record(what, figure{"s", time.Since(began).Seconds()},
 		figure{"CPU s", (c.cpu() - cpu).Seconds()}, figure{"MB sent", (after - before) / 1e6})

@@ -45,6 +45,7 @@ func measureRequests(ctx context.Context, t *turn) error {
 			return t.closedLoops(p, peerNodes, requests)
 		})
 	}
+
 	for _, n := range t.nodes {
 		err := t.withCluster(ctx, layout{nodes: n}, func(c *cluster) error {
 			return t.closedLoops(c, n, t.requests)
@@ -78,6 +79,7 @@ func (t *turn) closedLoops(s store, nodes int, requests []string) error {
 	if err := t.loadKeys(s, false); err != nil {
 		return err
 	}
+
 	for _, name := range requests {
 		request := requestTypes[name]
 		job := driver.Job{Workload: request.workload, ReadOne: request.readOne,
@@ -90,6 +92,7 @@ func (t *turn) closedLoops(s store, nodes int, requests []string) error {
 				return err
 			}
 		}
+
 		for _, job.Callers = range t.callers {
 			what := fmt.Sprintf("%s, nodes: %d, callers: %d", request.title, nodes, job.Callers)
 			if err := t.closedLoop(s, what, job); err != nil {
@@ -97,6 +100,7 @@ func (t *turn) closedLoops(s store, nodes int, requests []string) error {
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -111,10 +115,12 @@ func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 	if err := t.warmUp(s, job); err != nil {
 		return err
 	}
+
 	before, err := readCounters(s)
 	if err != nil {
 		return err
 	}
+
 	writes := 0.0
 	ops, err := t.runBursts(what, s.serverCPU, func(d time.Duration) (float64, []figure, error) {
 		job.Duration = d
@@ -127,13 +133,16 @@ func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 		writes += quorumWrites(r)
 		return float64(r.Ops()), figures, nil
 	})
+
 	after, afterErr := readCounters(s)
 	if err = cmp.Or(err, afterErr); err != nil {
 		return err
 	}
+
 	if after.syncs > before.syncs && job.Workload != "readrandom" {
 		t.record(what, figure{"syncs per request", (after.syncs - before.syncs) / ops})
 	}
+
 	// Only a node that is not a replica of the key can be a fallback.
 	if c, ok := s.(*cluster); ok && writes > 0 && len(c.nodes) > replicas {
 		t.record(what, figure{"% of writes hedged", 100 * (after.hedges - before.hedges) / writes})
@@ -147,10 +156,12 @@ func measureJob(s store, job driver.Job) (*bench.Result, []figure, error) {
 	cpu := s.cpu()
 	r, err := s.run(job)
 	cpu = s.cpu() - cpu
+
 	after, afterErr := udpSends()
 	if err = cmp.Or(err, beforeErr, afterErr); err != nil {
 		return nil, nil, err
 	}
+
 	ops := float64(r.Ops())
 	figures := append([]figure{{"kops/s", ops / r.Seconds / 1000}}, latencies(r)...)
 	if _, ok := s.(*standaloneRedis); !ok { // the time of redis-benchmark is not measured

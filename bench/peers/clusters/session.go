@@ -64,6 +64,7 @@ func (s *session) prepare(ctx context.Context) error {
 		}
 		s.subjects = append(s.subjects, subject{name, b})
 	}
+
 	if s.control || s.usesBursts {
 		control := subject{controlName, s.subjects[0].build}
 		s.subjects = slices.Insert(s.subjects, len(s.against), control)
@@ -71,6 +72,7 @@ func (s *session) prepare(ctx context.Context) error {
 	for _, name := range s.peers {
 		s.subjects = slices.Insert(s.subjects, len(s.subjects)-1, subject{name: name})
 	}
+
 	for _, subject := range s.subjects {
 		if slices.Contains(s.table.columns, subject.name) {
 			return fmt.Errorf("%s is listed twice", subject.name)

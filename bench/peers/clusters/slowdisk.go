@@ -51,10 +51,12 @@ func reportSyncs() (int, error) {
 		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_ALLOW},
 		{Code: unix.BPF_RET | unix.BPF_K, K: unix.SECCOMP_RET_USER_NOTIF},
 	}
+
 	program := unix.SockFprog{Len: uint16(len(filter)), Filter: &filter[0]}
 	if err := unix.Prctl(unix.PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0); err != nil {
 		return 0, fmt.Errorf("prctl: %w", err)
 	}
+
 	fd, _, errno := unix.Syscall(unix.SYS_SECCOMP, unix.SECCOMP_SET_MODE_FILTER,
 		unix.SECCOMP_FILTER_FLAG_NEW_LISTENER, uintptr(unsafe.Pointer(&program)))
 	if errno != 0 {
@@ -81,15 +83,18 @@ type (
 func delaySyncs(listener int, delay time.Duration, count *atomic.Int64, exited chan struct{}) {
 	var pending sync.WaitGroup
 	defer pending.Wait()
+
 	for !isClosed(exited) {
 		fds := []unix.PollFd{{Fd: int32(listener), Events: unix.POLLIN}}
 		if n, _ := unix.Poll(fds, 100); n < 1 {
 			continue
 		}
+
 		var call syncCall
 		if !ioctl(listener, unix.SECCOMP_IOCTL_NOTIF_RECV, unsafe.Pointer(&call)) {
 			continue
 		}
+
 		count.Add(1)
 		pending.Go(func() {
 			time.Sleep(delay)

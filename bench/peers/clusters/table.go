@@ -51,12 +51,14 @@ func (t *table) ratio(r row, numerator, denominator string) string {
 	if !slices.Contains(t.paired, denominator) || len(a) != len(b) {
 		return formatValue(median(a) / median(b))
 	}
+
 	var ratios []float64
 	for i := range a {
 		if ratio := a[i] / b[i]; !math.IsNaN(ratio) {
 			ratios = append(ratios, ratio)
 		}
 	}
+
 	slices.Sort(ratios)
 	// The number of ratios below the true median is binomial, with a standard deviation of √n/2.
 	n := len(ratios)
@@ -80,6 +82,7 @@ func (t *table) print(w io.Writer) {
 	if len(t.rows) == 0 {
 		return
 	}
+
 	line := func(cells []string) { fmt.Fprintf(w, "| %s |\n", strings.Join(cells, " | ")) }
 	others := t.columns[:len(t.columns)-1]
 	head := append([]string{"measurement", "figure"}, t.columns...)
@@ -87,6 +90,7 @@ func (t *table) print(w io.Writer) {
 		numerator, denominator := t.comparison(other)
 		head = append(head, numerator+" / "+denominator)
 	}
+
 	line(head)
 	fmt.Fprintf(w, "|---|---|%s\n", strings.Repeat("---:|", len(head)-2))
 	for _, r := range t.rows {
@@ -100,6 +104,7 @@ func (t *table) print(w io.Writer) {
 		}
 		line(cells)
 	}
+
 	for _, text := range t.warnings {
 		fmt.Fprintf(w, "\nWarning: %s\n", text)
 	}

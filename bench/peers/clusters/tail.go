@@ -42,15 +42,18 @@ func reserveCore(ctx context.Context) (core string, restore func(), _ error) {
 	if err := unix.SchedGetaffinity(0, &set); err != nil {
 		return "", nil, err
 	}
+
 	var cores []string
 	for i := 0; len(cores) < set.Count(); i++ {
 		if set.IsSet(i) {
 			cores = append(cores, strconv.Itoa(i))
 		}
 	}
+
 	if len(cores) < 2 {
 		return "", nil, errors.New("this measurement needs at least two cores")
 	}
+
 	moveTo := func(cores []string) error {
 		_, err := output(ctx, "", "taskset", "--all-tasks", "--pid", "--cpu-list",
 			strings.Join(cores, ","), strconv.Itoa(os.Getpid()))
@@ -66,10 +69,12 @@ func (t *turn) nodeTail(c *cluster) error {
 	if err := t.loadKeys(c, true); err != nil {
 		return err
 	}
+
 	idle, err := t.idleLatency(c)
 	if err != nil {
 		return err
 	}
+
 	t.recordTail("at rest", idle, idle)
 	megabytes, err := t.duringCompaction(c, idle)
 	if err != nil {
@@ -78,6 +83,7 @@ func (t *turn) nodeTail(c *cluster) error {
 	if err := t.awaitIdle(c); err != nil {
 		return err
 	}
+
 	return t.whileRepeating(c, idle, megabytes, func() error {
 		dir := filepath.Join(c.dir, "backup") // empty, so that the backup is a full one
 		_, err := c.kvd(io.Discard, "backup", dir)
@@ -104,6 +110,7 @@ func (t *turn) duringCompaction(c *cluster, idle *bench.Result) (megabytes int, 
 			return 0, err
 		}
 	}
+
 	busy, err := t.beside(c, func() error {
 		_, err := t.poll(c.ctx, 250*time.Millisecond, t.window, func() (bool, string, error) {
 			isRunning, err := isCompacting()
@@ -111,6 +118,7 @@ func (t *turn) duringCompaction(c *cluster, idle *bench.Result) (megabytes int, 
 		})
 		return err
 	})
+
 	if err == nil {
 		t.recordTail(what, idle, busy)
 		t.record(what, figure{"seconds", busy.Seconds})
@@ -124,6 +132,7 @@ func (t *turn) redisTail(ctx context.Context, core string) error {
 		return err
 	}
 	defer g.close()
+
 	g.core = core
 	r := newRedisClient(g, testaddr.Free())
 	p := &peer{g, r}
@@ -136,13 +145,16 @@ func (t *turn) redisTail(ctx context.Context, core string) error {
 	if err := retry(g.ctx, func() error { return r.Put([]byte("ready"), nil) }); err != nil {
 		return err
 	}
+
 	if err := t.loadKeys(p, true); err != nil {
 		return err
 	}
+
 	idle, err := p.run(t.steadyLoad())
 	if err != nil {
 		return err
 	}
+
 	t.recordTail("at rest", idle, idle)
 	keys, value := make([][]byte, 1000), make([]byte, bulkValueBytes)
 	for batch := range t.bulk().Pairs / len(keys) {
@@ -164,6 +176,7 @@ func (r *redis) rewriteLog(ctx context.Context) error {
 		if err == nil {
 			_, err = c.readLine('+')
 		}
+
 		for err == nil {
 			var info []byte
 			_, err = io.WriteString(c, "INFO persistence\r\n")
@@ -192,11 +205,13 @@ func (t *turn) whileRepeating(s store, idle *bench.Result, megabytes int,
 		}
 		ended <- err
 	}()
+
 	busy, err := s.run(t.steadyLoad())
 	close(stop)
 	if err = cmp.Or(err, <-ended); err != nil {
 		return err
 	}
+
 	t.recordTail(what, idle, busy)
 	t.record(what, figure{"MB/s", copies * float64(megabytes) / time.Since(began).Seconds()})
 	return nil

@@ -41,6 +41,7 @@ func measureWatch(ctx context.Context, t *turn) error {
 			return w.measureWatchers(peak)
 		})
 	}
+
 	// Each peak has a new cluster, because a write gets more expensive as the memtables fill.
 	var peak, cpuWithout float64
 	err := t.withWatchTest(ctx, func(w *watchTest, _ *watchedCluster) (err error) {
@@ -50,6 +51,7 @@ func measureWatch(ctx context.Context, t *turn) error {
 	if err != nil {
 		return err
 	}
+
 	return t.withWatchTest(ctx, func(w *watchTest, c *watchedCluster) error {
 		if err := c.turnFeedOn(); err != nil {
 			return err
@@ -93,6 +95,7 @@ func (w *watchTest) measurePeak(what string) (rate, cpuMicros float64, _ error) 
 	if _, err := bench.Run(w.ctx, target, job.Spec()); err != nil {
 		return 0, 0, err
 	}
+
 	job.Workload = "overwrite"
 	job.Duration = w.window
 	_, before := w.serverCPU()
@@ -100,6 +103,7 @@ func (w *watchTest) measurePeak(what string) (rate, cpuMicros float64, _ error) 
 	if err != nil {
 		return 0, 0, err
 	}
+
 	_, after := w.serverCPU()
 	w.checkResult(what, r)
 	rate = float64(r.Ops()) / r.Seconds
@@ -149,21 +153,25 @@ func (w *watchTest) startWatcher(ctx context.Context, cancel context.CancelCause
 func (w *watchTest) measureDelay(what, name string, rate float64) error {
 	ctx, cancel := context.WithCancelCause(w.ctx)
 	defer cancel(nil)
+
 	writes := &timedWrites{Target: w.store, prefix: watchedBucket + "/" + name + "/"}
 	if err := w.startWatcher(ctx, cancel, writes.prefix, writes.changed); err != nil {
 		return err
 	}
+
 	job := driver.Job{Workload: "overwrite", Keys: uint64(w.keys), Callers: 256, Rate: rate,
 		Duration: w.window}
 	r, err := bench.Run(ctx, writes, job.Spec())
 	if err != nil {
 		return cmp.Or(context.Cause(ctx), err)
 	}
+
 	w.checkResult(what, r)
 	var delays []float64
 	if err := retry(ctx, func() error { delays, err = writes.delays(); return err }); err != nil {
 		return err
 	}
+
 	w.record(what, figure{"kops/s", float64(r.Ops()) / r.Seconds / 1000},
 		figure{"ms p50 to the event", delays[len(delays)/2]},
 		figure{"ms p99 to the event", delays[len(delays)*99/100]})
@@ -209,6 +217,7 @@ func (t *timedWrites) changed(key []byte) {
 func (t *timedWrites) delays() (all []float64, _ error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for n, w := range t.writes {
 		if w.acknowledged.IsZero() {
 			continue
@@ -218,6 +227,7 @@ func (t *timedWrites) delays() (all []float64, _ error) {
 		}
 		all = append(all, 1000*max(w.seen.Sub(w.acknowledged), 0).Seconds())
 	}
+
 	if len(all) == 0 {
 		return nil, fmt.Errorf("none of %d writes has succeeded", len(t.writes))
 	}

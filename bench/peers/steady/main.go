@@ -20,6 +20,7 @@ func main() {
 	flag.Parse()
 	fmt.Println("| workload | bytes written per byte | peak space | resting space | sorted runs |")
 	fmt.Println("|---|---:|---:|---:|---:|")
+
 	for _, workload := range steady.Workloads {
 		if workload == "expiring" {
 			continue // Pebble has no expiry

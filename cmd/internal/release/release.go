@@ -39,6 +39,7 @@ func versionOf(info *debug.BuildInfo) string {
 	if m := info.Main.Replace; m != nil {
 		commit = regexp.MustCompile(`\b[0-9a-f]{12}$`).FindString(m.Version)
 	}
+
 	for _, s := range info.Settings {
 		switch {
 		case s.Key == "vcs.revision":
@@ -47,6 +48,7 @@ func versionOf(info *debug.BuildInfo) string {
 			changes = ".changes"
 		}
 	}
+
 	if commit == "" {
 		return Number
 	}

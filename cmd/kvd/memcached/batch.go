@@ -126,6 +126,7 @@ func (b *batch) work(t frontend.Txn) {
 	for i := range b.reqs {
 		keys += len(b.reqs[i].keys)
 	}
+
 	clear(b.results)
 	// The store keeps pointers into results, so they are allocated in advance.
 	b.results = slices.Grow(b.results[:0], min(keys, maxResults))
@@ -133,6 +134,7 @@ func (b *batch) work(t frontend.Txn) {
 	b.awaitsCAS = false
 	b.meter.Begin()
 	b.txn = frontend.Metered{Txn: t, Meter: &b.meter}
+
 	valueBytes := 0
 	for i := range b.reqs {
 		q := &b.reqs[i]
@@ -141,12 +143,14 @@ func (b *batch) work(t frontend.Txn) {
 			if n == maxResults || max(t.Bytes(), valueBytes) > frontend.MaxBatchBytes {
 				return
 			}
+
 			r := &b.results[:n+1][n]
 			q.apply(&b.txn, b.storedKey(key), r)
 			if r.err == memory.ErrShort {
 				*r = result{}
 				return
 			}
+
 			b.results = b.results[:n+1]
 			b.awaitsCAS = b.awaitsCAS || r.awaitsCAS
 			valueBytes += len(r.value)
@@ -176,6 +180,7 @@ func (b *batch) format() {
 				}
 				continue
 			}
+
 			b.out = q.appendResult(b.out, q.keys[i], r)
 			hasSucceeded = true
 			if q.verb == verbGet {
@@ -185,10 +190,12 @@ func (b *batch) format() {
 				}
 			}
 		}
+
 		if err == nil && len(results) < len(q.keys) {
 			b.part = len(results)
 			return
 		}
+
 		if err != nil {
 			b.out = b.out[:start]
 		}
@@ -208,9 +215,11 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 		}
 		return true
 	}
+
 	if q.writes() && (q.hasWritten || hasSucceeded) && !frontend.IsInDoubt(err) {
 		err = frontend.PartlyApplied(err)
 	}
+
 	b.hasStoreFailed = b.hasStoreFailed || (isLoss(err) && frontend.MayStall(err))
 	switch {
 	case (q.isNoreply || q.returnsLoss) && isLoss(err):
@@ -225,6 +234,7 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 	default:
 		b.out = q.appendError(b.out, err)
 	}
+
 	return true
 }
 

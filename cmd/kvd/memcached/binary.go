@@ -117,6 +117,7 @@ func (q *request) readCommand(sizes packetSizes) error {
 	if c == nil {
 		return errUnknown
 	}
+
 	acceptsKey := c.server == nil || c.server == statsCommand || c.server == saslAuthCommand
 	switch {
 	case sizes.extras != c.extras && (c.server != flushCommand || sizes.extras != 0),
@@ -124,6 +125,7 @@ func (q *request) readCommand(sizes packetSizes) error {
 		sizes.value > 0 && !c.hasValue:
 		return errBadPacket
 	}
+
 	q.server = c.server
 	q.verb = c.verb
 	q.options = c.options
@@ -133,6 +135,7 @@ func (q *request) readCommand(sizes packetSizes) error {
 	if c.verb != verbDelete && (!c.isQuiet || c.verb == verbGet) {
 		q.options |= returnsCAS
 	}
+
 	if q.cas != 0 && c.verb != verbGet && c.verb != verbTouch {
 		q.options |= comparesCAS
 		if c.verb == verbAdd || c.verb == verbReplace {
@@ -147,6 +150,7 @@ func (q *request) readArguments(extras []byte, key [][]byte) error {
 	if len(extras) > 0 {
 		q.exptime = int64(binary.BigEndian.Uint32(extras[len(extras)-exptimeExtras:]))
 	}
+
 	switch len(extras) {
 	case storageExtras:
 		q.flags = binary.BigEndian.Uint32(extras)
@@ -158,6 +162,7 @@ func (q *request) readArguments(extras []byte, key [][]byte) error {
 			q.createExptime = q.exptime
 		}
 	}
+
 	if q.server != nil {
 		q.words = key
 		return nil
@@ -183,6 +188,7 @@ func (q *request) appendBinaryResult(out, key []byte, r *result) []byte {
 	if !q.returnsKey {
 		key = nil
 	}
+
 	switch {
 	case r.status == statusMissing && q.returnsKey:
 		return q.appendPacket(out, binaryNotFound, string(key), "")
@@ -200,6 +206,7 @@ func (q *request) appendBinaryResult(out, key []byte, r *result) []byte {
 		out = q.appendHeader(out, binaryOK, r.cas, packetSizes{value: 8})
 		return binary.BigEndian.AppendUint64(out, n)
 	}
+
 	return q.appendHeader(out, binaryOK, r.cas, packetSizes{})
 }
 
@@ -241,5 +248,6 @@ func (q *request) appendBinaryError(out []byte, err error) []byte {
 			status = binaryNotSupported
 		}
 	}
+
 	return q.appendPacket(out, status, "", message)
 }

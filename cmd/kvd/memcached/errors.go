@@ -70,6 +70,7 @@ func formatError(err error) string {
 	if e, ok := errors.AsType[replyError](err); ok {
 		return string(e)
 	}
+
 	_, isLarge := errors.AsType[*kv.ValueSizeError](err)
 	switch {
 	case frontend.IsInDoubt(err):
@@ -89,5 +90,6 @@ func formatError(err error) string {
 	case errors.Is(err, context.DeadlineExceeded):
 		return "SERVER_ERROR timed out"
 	}
+
 	return "SERVER_ERROR " + oneLine.Replace(frontend.ErrorText(err))
 }

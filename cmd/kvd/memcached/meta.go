@@ -36,6 +36,7 @@ func (q *request) readMeta(words [][]byte) (f metaFlags, err error) {
 	if len(words) == 0 {
 		return f, errUnknown
 	}
+
 	q.protocol = metaProtocol
 	q.words = words
 	for _, word := range words[1:] {
@@ -47,10 +48,12 @@ func (q *request) readMeta(words [][]byte) (f metaFlags, err error) {
 		}
 		f.seen |= bitOf(word[0])
 	}
+
 	q.isQuiet = f.has('q')
 	if !f.has('b') || len(words[0]) > maxKeyBytes {
 		return f, q.setKeys(words[:1])
 	}
+
 	key, err := base64.StdEncoding.AppendDecode(nil, words[0])
 	if err != nil {
 		return f, errKeyEncoding
@@ -95,6 +98,7 @@ func (q *request) readFlag(f *metaFlags, flag byte, token []byte) (err error) {
 	default:
 		return errInvalidFlag
 	}
+
 	if err != nil {
 		return errBadToken
 	}
@@ -125,11 +129,13 @@ func (q *request) readMetaSet(words [][]byte) error {
 	if err := q.readSize(words[1]); err != nil {
 		return err
 	}
+
 	words[1] = words[0]
 	f, err := q.readMeta(words[1:])
 	if err != nil {
 		return err
 	}
+
 	q.options = f.option('c', returnsCAS)
 	switch f.mode {
 	case 0, 'S':
@@ -150,6 +156,7 @@ func (q *request) readMetaSet(words [][]byte) error {
 	default:
 		return errBadMode
 	}
+
 	return nil
 }
 
@@ -175,6 +182,7 @@ func (q *request) readMetaArithmetic(words [][]byte) error {
 	if err != nil {
 		return err
 	}
+
 	switch f.mode {
 	case 0, 'I', '+':
 	case 'D', '-':
@@ -182,6 +190,7 @@ func (q *request) readMetaArithmetic(words [][]byte) error {
 	default:
 		return errBadMode
 	}
+
 	q.flags = 0
 	q.options |= f.option('v', returnsValue) | f.option('c', returnsCAS) |
 		f.option('t', returnsTTL) | f.option('T', setsExpiry) | f.option('N', creates) |
@@ -213,6 +222,7 @@ func (q *request) appendMetaResult(out []byte, r *result) []byte {
 	if q.isDebug {
 		return q.appendMetaDebug(out, r)
 	}
+
 	// The flag C of mg omits a value that the client already has. In a bucket that is not
 	// linearizable, every value has the CAS value 1.
 	isCached := q.verb == verbGet && q.cas == r.cas && q.cas > 1 && q.cas < obsoleteCAS
@@ -231,6 +241,7 @@ func (q *request) appendMetaResult(out []byte, r *result) []byte {
 	default:
 		out = append(out, "EX"...)
 	}
+
 	for _, word := range q.words[1:] {
 		out = q.appendFlag(out, word, r)
 	}
@@ -261,6 +272,7 @@ func (q *request) appendFlag(out, word []byte, r *result) []byte {
 	case flag == 'f' && q.verb == verbGet:
 		return strconv.AppendUint(append(out, " f"...), uint64(r.flags), 10)
 	}
+
 	return out
 }
 

@@ -135,6 +135,7 @@ func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 	if o.has(returnsTTL) { // first, because in a cluster this read also fetches the value
 		r.ttl = ttlOf(t, key)
 	}
+
 	switch o.verb {
 	case verbGet, verbTouch:
 		r.status = o.get(t, key, r)
@@ -147,14 +148,17 @@ func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 	case verbDelete, verbClear:
 		r.status = o.remove(t, key)
 	}
+
 	if r.status == statusOK && o.writes() && o.has(returnsTTL) && !o.has(returnsOldTTL) {
 		r.ttl = ttlOf(t, key)
 	}
+
 	if r.status == statusOK && o.has(returnsCAS) && r.cas == uncommitted {
 		r.cas = obsoleteCAS
 		r.awaitsCAS = true
 		t.ReportVersion(key, &r.cas)
 	}
+
 	if len(r.value) > 0 && !t.Writes { // otherwise the copies for the write make room
 		t.Reserve(len(key) + len(r.value)) // for the reply
 	}
@@ -180,16 +184,19 @@ func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 	if h.Version == 0 {
 		return statusMissing
 	}
+
 	kind, flags, s := frontend.TypeOf(h.Value)
 	if kind != frontend.TextType && o.verb == verbGet {
 		return statusNotText
 	}
+
 	r.flags = flags
 	r.size = len(s)
 	r.cas = h.Version
 	if o.has(returnsValue) {
 		r.value = s
 	}
+
 	if o.has(setsExpiry) {
 		cache, _ := frontend.CacheOf(t, key)
 		e := expiryOf(o.exptime)
@@ -276,6 +283,7 @@ func (o *operation) update(t frontend.Txn, key []byte, r *result, initial []byte
 			expiry = expiryOf(o.exptime)
 		}
 	}
+
 	expiry.Put(t, key, frontend.Text(s, flags))
 	r.size = len(s)
 	r.cas = uncommitted

@@ -36,10 +36,12 @@ func (b *batch) Command(i int) frontend.Command {
 		clear(b.results)
 		b.results = slices.Grow(b.results[:0], b.Len()) // the parts keep pointers into it
 	}
+
 	ps := b.parts
 	if i == len(ps.all) {
 		ps.all = append(ps.all, new(part))
 	}
+
 	ps.n = i + 1
 	b.results = b.results[:i+1]
 	q := &b.reqs[0]
@@ -49,6 +51,7 @@ func (b *batch) Command(i int) frontend.Command {
 		q = &b.reqs[i]
 		key = 0
 	}
+
 	p := ps.all[i]
 	p.operation = &q.operation
 	p.key = append(append(p.key, b.server.prefix...), q.keys[key]...)

@@ -66,14 +66,17 @@ func (r *reader) next(q *request) error {
 	if err := r.discard(); err != nil {
 		return err
 	}
+
 	held := r.Buf[r.From:]
 	if r.Refusal == nil && (!r.Expect(r.need, 0) || len(held) < max(r.need, 1)) {
 		return errMore
 	}
+
 	if !r.hasProtocol {
 		r.hasProtocol = true
 		r.isBinary = held[0] == requestMagic
 	}
+
 	switch {
 	case r.isBinary && held[0] == requestMagic:
 		return r.nextPacket(q, held)
@@ -100,10 +103,12 @@ func (r *reader) nextPacket(q *request, held []byte) error {
 	if len(held) < headerBytes {
 		return errMore
 	}
+
 	sizes := q.readHeader(held)
 	if sizes.value < 0 {
 		return fatalError{errBadPacket}
 	}
+
 	keyAt := headerBytes + sizes.extras
 	valueAt := keyAt + sizes.key
 	if err := q.readCommand(sizes); err != nil {
@@ -111,10 +116,12 @@ func (r *reader) nextPacket(q *request, held []byte) error {
 		r.take(headerBytes)
 		return err
 	}
+
 	refusal := r.Refuse()
 	if q.size > r.valueLimit() {
 		refusal = errTooLarge
 	}
+
 	r.need = valueAt
 	if refusal == nil {
 		r.need += q.size
@@ -123,10 +130,12 @@ func (r *reader) nextPacket(q *request, held []byte) error {
 		r.Expect(r.need, 0)
 		return errMore
 	}
+
 	first := len(r.words)
 	if sizes.key > 0 {
 		r.words = append(r.words, held[keyAt:valueAt])
 	}
+
 	err := q.readArguments(held[headerBytes:keyAt], r.words[first:len(r.words):len(r.words)])
 	q.value = held[valueAt:r.need]
 	r.take(r.need)
@@ -153,13 +162,16 @@ func (r *reader) nextLine(q *request, held []byte) error {
 		r.skipsLine = true
 		return r.Refuse()
 	}
+
 	if !isWhole || (end > maxLineBytes && !r.Expect(end, tcp.MaxWords(held[:end]))) {
 		return errMore
 	}
+
 	line := bytes.TrimSuffix(held[:end], []byte("\r"))
 	if tcp.IsHTTP(line) {
 		return errOther
 	}
+
 	size, err := r.parse(line, q)
 	if size < 0 {
 		r.take(end + 1)
@@ -170,16 +182,19 @@ func (r *reader) nextLine(q *request, held []byte) error {
 		r.take(end + 1)
 		return err
 	}
+
 	whole := end + 1 + size + len(newline)
 	r.need = whole
 	if len(held) < whole {
 		r.Expect(whole, 0)
 		return errMore
 	}
+
 	value, isEnded := bytes.CutSuffix(held[end+1:whole], []byte(newline))
 	if !isEnded {
 		return errBadChunk
 	}
+
 	q.value = value
 	r.take(whole)
 	return nil
@@ -191,14 +206,17 @@ func (r *reader) discard() error {
 	if r.skipsLine && !r.SkipLine() {
 		return errMore
 	}
+
 	r.skipsLine = false
 	if r.skip == 0 {
 		return nil
 	}
+
 	end := newline
 	if r.isBinary {
 		end = ""
 	}
+
 	n := min(r.skip-int64(len(end)), int64(len(r.Buf)-r.From))
 	r.take(int(n))
 	r.skip -= n
@@ -208,6 +226,7 @@ func (r *reader) discard() error {
 	if !bytes.HasPrefix(r.Buf[r.From:], []byte(end)) {
 		return errBadChunk
 	}
+
 	r.take(len(end))
 	r.skip = 0
 	return nil
@@ -242,10 +261,12 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 			r.words = append(r.words, word)
 		}
 	}
+
 	words := r.words[first:len(r.words):len(r.words)]
 	if len(words) == 0 {
 		return -1, errUnknown
 	}
+
 	c := lineCommands[string(words[0])]
 	switch {
 	case c == nil && mayHaveValue(words[0], line):
@@ -255,6 +276,7 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 	case len(words) > maxWords:
 		return -1, errManyKeys
 	}
+
 	q.size = -1
 	switch err = c.parse(q, words[1:]); {
 	case c.hasValue && q.size < 0: // the data block cannot be told apart from commands

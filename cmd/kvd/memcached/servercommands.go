@@ -62,6 +62,7 @@ func serverStats(s *session, q *request) (*reply, error) {
 		{"evictions", number(cache.Evicted)},
 		{"limit_maxbytes", number(uint64(cache.Bytes))},
 	}
+
 	if len(q.words) > 0 {
 		switch string(q.words[0]) {
 		case "settings":
@@ -82,6 +83,7 @@ func serverStats(s *session, q *request) (*reply, error) {
 			return nil, errUnknown
 		}
 	}
+
 	return &reply{stats: stats, word: "END"}, nil
 }
 
@@ -100,10 +102,12 @@ func flushAll(s *session, q *request) (*reply, error) {
 	if q.exptime > 0 {
 		return nil, errFlushDelay
 	}
+
 	const scanTime, part = 10 * time.Minute, 1000
 	d := s.server
 	ctx, cancel := context.WithTimeout(d.Context, scanTime)
 	defer cancel()
+
 	var keys [][]byte
 	hasBegun := false
 	mayUseFloors := d.o.Cluster != nil
@@ -121,6 +125,7 @@ func flushAll(s *session, q *request) (*reply, error) {
 		keys = nil
 		return s.ExecuteBatches(reqs)
 	}
+
 	collect := func(key []byte, _ client.Values) error {
 		if hashpages.IsPart(key) {
 			return nil
@@ -131,6 +136,7 @@ func flushAll(s *session, q *request) (*reply, error) {
 		}
 		return wipe()
 	}
+
 	err := errScanAgain
 	for errors.Is(err, errScanAgain) {
 		err = d.o.Store.ScanValues(ctx, d.prefix, frontend.PrefixEnd(d.prefix), 0,

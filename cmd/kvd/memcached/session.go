@@ -47,6 +47,7 @@ func (s *session) Gather() error {
 		if len(s.Requests) > 0 {
 			return nil
 		}
+
 		s.in.Trim()
 		if err = s.Await(s.in.isPartial(), s.in.IsAuthenticated); err == nil {
 			err = s.in.fill()
@@ -64,6 +65,7 @@ func (s *session) TryServe() tcp.Next {
 	if s.ReadErr == tcp.ErrIdle {
 		return tcp.Replied
 	}
+
 	for s.ReadErr == nil && s.in.IsFull() && s.in.fill() == nil {
 	} // the next fill returns any error again
 	if s.ReadErr == nil {
@@ -102,14 +104,17 @@ func (s *session) take() error {
 			s.Requests = s.Requests[:len(s.Requests)-1]
 			return err
 		}
+
 		if s.in.IsAuthenticated {
 			s.divertLogin(q)
 		}
+
 		s.Arrived()
 		if !s.in.IsAuthenticated { // this command may authenticate, which changes the limits
 			return nil
 		}
 	}
+
 	return nil
 }
 
@@ -174,6 +179,7 @@ func (s *session) ExecuteOne(q *request) {
 	} else if err = s.authorize(q); err == nil {
 		r, err = q.server.do(s, q)
 	}
+
 	s.caller.CountDenied(err)
 	s.audit(q, err)
 	switch {

@@ -92,9 +92,11 @@ func (q *request) readStore(words [][]byte) error {
 	case len(words) > all:
 		return errBadLine
 	}
+
 	if err := q.readSize(words[sizeAt]); err != nil {
 		return err
 	}
+
 	flags, err := strconv.ParseUint(string(words[flagsAt]), 10, 32)
 	if err != nil || q.readExptime(words[lifetimeAt]) != nil {
 		return errBadLine
@@ -237,6 +239,7 @@ func (q *request) appendTextResult(out, key []byte, r *result) []byte {
 	case q.verb == verbDelete:
 		return appendLine(out, "DELETED")
 	}
+
 	return appendLine(out, "STORED")
 }
 

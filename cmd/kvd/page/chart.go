@@ -88,6 +88,7 @@ func rateChart(points []point) *chart {
 	for _, p := range points {
 		maxRate = max(maxRate, p.rate)
 	}
+
 	top := roundUp(maxRate)
 	c := newChart(points)
 	c.label(count(top)+"/s", count(top/2)+"/s", "0")
@@ -122,15 +123,18 @@ func timeChart(points []point) *chart {
 			high = max(high, math.Ceil(math.Log10(float64(p.p99))))
 		}
 	}
+
 	if low > high {
 		low, high = 5, 7 // 0.1 to 10 ms
 	}
+
 	high = max(high, low+1)
 	c := newChart(points)
 	var labels []string
 	for n := high; n >= low; n-- {
 		labels = append(labels, round(span(time.Duration(math.Pow(10, n)))))
 	}
+
 	c.label(labels...)
 	for _, line := range []struct {
 		class string
@@ -146,5 +150,6 @@ func timeChart(points []point) *chart {
 			return (math.Log10(float64(line.of(p))) - low) / (high - low)
 		})
 	}
+
 	return c
 }

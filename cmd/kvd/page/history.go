@@ -42,10 +42,12 @@ type History struct {
 func (h *History) Add(now time.Time, c Counts) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	before := h.last
 	if c.Requests < before.Requests || c.Failed < before.Failed {
 		before = Counts{}
 	}
+
 	seconds := now.Sub(h.at).Seconds()
 	isFirst := h.at.IsZero()
 	h.at = now
@@ -53,6 +55,7 @@ func (h *History) Add(now time.Time, c Counts) {
 	if isFirst || seconds <= 0 {
 		return
 	}
+
 	times := c.Times.Since(&before.Times)
 	h.points[h.next] = point{at: now,
 		requests: c.Requests - before.Requests,

@@ -70,6 +70,7 @@ func (p *Page) explain(ctx context.Context, typed string) *keyView {
 		}
 		v.Values = append(v.Values, w)
 	}
+
 	return v
 }
 
@@ -86,6 +87,7 @@ func preview(value []byte) (text string, left int) {
 			shown = value[:maxShownBytes]
 		}
 	}
+
 	text = string(shown)
 	isUnprintable := func(r rune) bool { return r != '\n' && r != '\t' && !unicode.IsPrint(r) }
 	if !utf8.ValidString(text) || strings.ContainsFunc(text, isUnprintable) {

@@ -132,9 +132,11 @@ func (p *Page) serve(w http.ResponseWriter, r *http.Request) {
 		http.Error(w, "your access has changed; reload the page", http.StatusForbidden)
 		return
 	}
+
 	if typed := r.URL.Query().Get("key"); typed != "" && v.Key != nil {
 		v.Key = p.explain(r.Context(), typed)
 	}
+
 	if err := templates.ExecuteTemplate(&out, "page.html", v); err != nil {
 		p.o.Logger.Error("cannot render the web page", "error", err)
 		http.Error(w, "cannot render the page; see the node's log", http.StatusInternalServerError)
@@ -157,6 +159,7 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 			http.StatusServiceUnavailable)
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/event-stream")
 	out := http.NewResponseController(w)
 	var sent []byte
@@ -170,12 +173,14 @@ func (p *Page) serveLive(w http.ResponseWriter, r *http.Request) {
 			p.o.Logger.Error("cannot render the web page", "error", err)
 			return
 		}
+
 		if polls%keepAlivePolls == 0 || !bytes.Equal(main.Bytes(), sent) {
 			sent = main.Bytes()
 			if writeEvent(w, string(sent)) != nil || out.Flush() != nil {
 				return // the browser has disconnected
 			}
 		}
+
 		select {
 		case <-r.Context().Done():
 			return

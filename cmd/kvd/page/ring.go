@@ -36,6 +36,7 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 	for i := range r.Members {
 		total += r.Members[i].Partitions
 	}
+
 	states := map[string]int{}
 	offset := 0.0
 	for i := range r.Members {
@@ -48,6 +49,7 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 			Data: dataOf(x.ID, m), Hints: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
 		offset += part
 	}
+
 	v.Summary = "all alive"
 	if down := states["down"]; down > 0 {
 		v.Summary = fmt.Sprintf("%d down", down)
@@ -128,18 +130,21 @@ func arc(from, to float64) string {
 	if to-from > 1-gap {
 		return "M50 8A42 42 0 1 1 49.99 8"
 	}
+
 	if to-from > 2*gap {
 		from, to = from+gap, to-gap
 	}
 	if to <= from {
 		return ""
 	}
+
 	at := func(offset float64) (x, y float64) {
 		sin, cos := math.Sincos(2 * math.Pi * offset)
 		return middle + radius*sin, middle - radius*cos
 	}
 	x0, y0 := at(from)
 	x1, y1 := at(to)
+
 	isLarge := 0
 	if to-from > 0.5 {
 		isLarge = 1

@@ -42,6 +42,7 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 		v.Name = string(s.Cluster.Self)
 		v.Ring = makeRing(s.Cluster, s.Local.Members)
 	}
+
 	v.Title = cmp.Or(v.Name, v.Address, "kvd")
 	switch {
 	case s.Local.Phase == status.Opening:
@@ -51,12 +52,14 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 		v.Waits = "The node is shutting down and waits for requests in flight to finish."
 		return v
 	}
+
 	report := s.Report(now)
 	v.Issues = report.Issues
 	v.Notices = report.Notices
 	if m := s.Local.Members; m != nil {
 		v.Moves = status.DescribeMoves(m, status.MoveRate{})
 	}
+
 	v.Traffic = makeTraffic(h, now)
 	v.KeyCount = makeKeyCount(s)
 	v.Engine = makeEngine(&s.Engine)
@@ -88,11 +91,13 @@ func noteKeys(f *replication.KeyFigures, mayRead func(key []byte) bool) (all []k
 	if f == nil {
 		return nil
 	}
+
 	add := func(key []byte, why string) {
 		if mayRead(key) {
 			all = append(all, keyNote{display.Abbreviate(key), display.Printable(key), why})
 		}
 	}
+
 	for _, k := range f.Hot[:min(len(f.Hot), maxKeys)] {
 		add(k.Key(), fmt.Sprintf("hot key: %.0f%% of requests", 100*k.Share))
 	}
@@ -132,6 +137,7 @@ func makeTraffic(h *History, now time.Time) trafficView {
 	for _, p := range points {
 		total += p.requests
 	}
+
 	t := trafficView{Rate: "–", FailureRate: "–", P50: "–", P99: "–",
 		Tick: period(Tick), Window: period(window(points)),
 		Total: counted(total, "request"), Failed: count(float64(failed)),
@@ -139,6 +145,7 @@ func makeTraffic(h *History, now time.Time) trafficView {
 	if len(points) == 0 {
 		return t
 	}
+
 	last := points[len(points)-1]
 	t.Rate = count(last.rate)
 	t.FailureRate = count(last.failures)
@@ -167,6 +174,7 @@ func makeEngine(m *lsm.Metrics) engineView {
 	for _, l := range m.Levels {
 		largest = max(largest, l.Bytes)
 	}
+
 	add := func(name string, bytes uint64) {
 		v.Levels = append(v.Levels, levelView{name, size(float64(bytes)),
 			barWidth(float64(bytes), float64(largest))})
@@ -177,13 +185,16 @@ func makeEngine(m *lsm.Metrics) engineView {
 			add(fmt.Sprintf("Level %d", i), l.Bytes)
 		}
 	}
+
 	if m.ValueFiles.Tables > 0 {
 		add("Value files", m.ValueFiles.Bytes)
 	}
+
 	v.Debt = "none"
 	if m.CompactionDebtBytes > 0 {
 		v.Debt = size(float64(m.CompactionDebtBytes))
 	}
+
 	v.Waited = "none"
 	if wait := m.StallTime + m.PaceTime; wait > 0 {
 		v.Waited = span(wait) + " in total"

@@ -71,6 +71,7 @@ func (b *batch) needs() frontend.TxnOptions {
 		union |= r.flags
 		needsSnapshot = needsSnapshot || (r.keys.last < 0 && len(r.args) > 2) // several keys
 	}
+
 	isReadOnly := union&(writes|linearizable) == 0 && len(b.watched) == 0
 	atomicity := frontend.AtomicityEachKey
 	switch {
@@ -81,6 +82,7 @@ func (b *batch) needs() frontend.TxnOptions {
 	case isReadOnly && !needsSnapshot:
 		atomicity = frontend.AtomicityNone
 	}
+
 	isSingle := len(b.reqs) == 1 && !b.isTransaction
 	isPlainRead := isReadOnly && union&(scripted|timed) == 0
 	return frontend.TxnOptions{
@@ -155,6 +157,7 @@ func (b *batch) work(t frontend.Txn) error {
 	b.call.scriptUsage = script.Usage{}
 	b.call.workBytes = 0
 	defer func() { b.call.opened = openedSet{} }()
+
 	for b.done = 0; b.done < len(b.reqs); {
 		// What is saved here is a step of its own, which a refusal of the request does not undo.
 		hasOpened := len(b.call.opened.byKey) > 0
@@ -163,6 +166,7 @@ func (b *batch) work(t frontend.Txn) error {
 				return err
 			}
 		}
+
 		before := len(b.w.Out)
 		hits := b.call.hits
 		misses := b.call.misses
@@ -178,6 +182,7 @@ func (b *batch) work(t frontend.Txn) error {
 			}
 			return nil
 		}
+
 		b.done++
 		_, isRefusal := errors.AsType[replyError](err)
 		size := max(t.Bytes(), len(b.w.Out)-b.start, int(b.call.workBytes))
@@ -204,6 +209,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 	b.call.authorized = r
 	b.call.nextKey = 0
 	b.call.Metered.Writes = r.flags&writes != 0
+
 	err := r.on(&b.call)
 	if b.isTransaction {
 		err = cmp.Or(b.call.opened.settle(r, t), err)
@@ -211,6 +217,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 		err = cmp.Or(err, collectionError(b.call.opened.saveAll()))
 		clear(b.call.opened.byKey)
 	}
+
 	if err == nil {
 		b.call.renewDefaultTTL(t)
 	}
@@ -218,11 +225,13 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 		b.w.Full = false
 		err = memory.ErrShort
 	}
+
 	t.Fail(err)
 	if b.w.Full && !b.isTransaction {
 		b.w.Full = false
 		t.Fail(errTooLarge)
 	}
+
 	err = t.Step()
 	if err != nil {
 		b.w.Out = b.w.Out[:start]

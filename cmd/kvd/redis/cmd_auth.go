@@ -44,6 +44,7 @@ func auth(s *session, r request) error {
 	default:
 		return errSyntax
 	}
+
 	secret := string(r.args[len(r.args)-1])
 	if !s.caller.Expects(user, secret) {
 		return replyError("ERR AUTH <password> called without any password configured for the " +

@@ -30,10 +30,12 @@ func setBit(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	isSet := string(c.args[3]) == "1"
 	if !isSet && string(c.args[3]) != "0" {
 		return replyError("ERR bit is not an integer or out of range")
 	}
+
 	key := c.key(c.args[1])
 	h := c.Get(key)
 	s, err := textOf(h)
@@ -43,6 +45,7 @@ func setBit(c *call) error {
 	if !c.reserveGrowth(s, at+1) {
 		return memory.ErrShort
 	}
+
 	next := make([]byte, max(len(s), at+1))
 	copy(next, s)
 	c.count(next[at]&bit != 0)
@@ -77,10 +80,12 @@ func countBits(c *call) error {
 	case len(c.args) != 4 && !(len(c.args) == 5 && is(c.args[4], "byte")):
 		return errSyntax
 	}
+
 	s, from, to, err := textAndRange(c)
 	if err != nil {
 		return err
 	}
+
 	from, to = within(from, to, int64(len(s))*8/unit)
 	from, to = from*unit, to*unit // the half-open range in bits
 	n := 0

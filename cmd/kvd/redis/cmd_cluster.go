@@ -74,12 +74,14 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	if self < 0 || !isTCP {
 		return nil
 	}
+
 	distance := own.Port - portOf(known.Members[self].Addr)
 	c := &cluster{nodes: make([]clusterNode, 1)}
 	if reached, all := frontend.ReachedMembers(known); 2*reached < all {
 		rules, _ := ring.ParseRules(known.Buckets) // the node has validated them
 		c.isDown = rules.Rule(cmp.Or(d.o.Bucket, ring.Atomic)).Next == version.Linearizable
 	}
+
 	for _, m := range known.Members {
 		host, _, err := net.SplitHostPort(m.Addr)
 		if err != nil || (own.IP.IsLoopback() && !netquic.IsLoopback(m.Addr)) {
@@ -128,6 +130,7 @@ func clusterCommand(s *session, r request) error {
 	if c == nil {
 		return replyError("ERR This instance has cluster support disabled")
 	}
+
 	switch what := string(bytes.ToLower(r.args[1])); {
 	case c.isDown && (what == "slots" || what == "shards" || what == "nodes"):
 		return errMinority
@@ -156,6 +159,7 @@ func clusterCommand(s *session, r request) error {
 		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
 			"Try CLUSTER HELP.", r.args[1])
 	}
+
 	return nil
 }
 
@@ -177,6 +181,7 @@ func (s *session) shards(c *cluster) {
 	if s.server.o.TLS != nil {
 		port = "tls-port"
 	}
+
 	s.Array(1)
 	s.Map(2)
 	s.Text("slots")
@@ -185,17 +190,20 @@ func (s *session) shards(c *cluster) {
 	s.Int(slots - 1)
 	s.Text("nodes")
 	s.Array(len(c.nodes))
+
 	for i, n := range c.nodes {
 		role := "replica"
 		if i == 0 {
 			role = "master"
 		}
+
 		s.Map(7)
 		for _, pair := range [][2]string{{"id", n.redisID()}, {"ip", n.host}, {"endpoint", n.host},
 			{"role", role}, {"health", "online"}} {
 			s.Text(pair[0])
 			s.Text(pair[1])
 		}
+
 		s.Text(port)
 		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port))))
 		s.Text("replication-offset")

@@ -78,6 +78,7 @@ func (op operation) combineSets(c *call, keys [][]byte) ([]hashpages.Field, erro
 			return nil, err
 		}
 	}
+
 	if op == intersection {
 		bySize := func(a, b hashpages.Hash) int { return cmp.Compare(a.Len(), b.Len()) }
 		slices.SortFunc(sets, bySize)
@@ -140,6 +141,7 @@ func filter(first hashpages.Hash, others []hashpages.Hash, isInAll bool) ([]hash
 		}
 		members = kept
 	}
+
 	return members, err
 }
 
@@ -155,6 +157,7 @@ func (op operation) storeSets(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	size := 0
 	for _, m := range members {
 		size += len(m.Name)
@@ -162,6 +165,7 @@ func (op operation) storeSets(c *call) error {
 	if !c.Reserve(memory.WriteCopies * size) {
 		return memory.ErrShort
 	}
+
 	if key := c.key(c.args[1]); len(members) > 0 || c.Has(key).Version > 0 {
 		hashpages.Create(&c.Metered, hashpages.SetKind, key, members, frontend.Expiry{})
 	}
@@ -178,6 +182,7 @@ func sinterCard(c *call) error {
 	case n > int64(len(c.args)-2):
 		return replyError("ERR Number of keys can't be greater than number of args")
 	}
+
 	limit := int64(0)
 	for option := range slices.Chunk(c.args[2+n:], 2) {
 		if len(option) < 2 || !is(option[0], "limit") {
@@ -187,6 +192,7 @@ func sinterCard(c *call) error {
 			return err
 		}
 	}
+
 	members, err := intersection.combineSets(c, c.args[2:2+n])
 	c.Int(min(int64(len(members)), cmp.Or(limit, math.MaxInt64)))
 	return err
@@ -206,6 +212,7 @@ func (op operation) sortedSets(c *call) error {
 	if isStored {
 		first++
 	}
+
 	n, err := parseInt(c.args[1])
 	switch {
 	case err != nil:
@@ -215,18 +222,22 @@ func (op operation) sortedSets(c *call) error {
 	case n > int64(len(c.args)-first):
 		return errSyntax
 	}
+
 	inputs, err := c.readInputs(c.args[first:][:n])
 	if err != nil {
 		return err
 	}
+
 	aggregate, withScores, err := op.parseOptions(c.args[first:][n:], inputs, isStored)
 	if err != nil {
 		return err
 	}
+
 	members := op.combine(inputs, aggregate)
 	if isStored {
 		return c.storeMembers(c.args[2], members)
 	}
+
 	collection.Sort(members)
 	c.memberArray(members, withScores)
 	return nil
@@ -248,9 +259,11 @@ func (c *call) readInputs(keys [][]byte) ([]input, error) {
 		w.members += int64(sorted[i].len) + sets[i].Len()
 		w.bytes += hashpages.StoredBytes(sorted[i].value) + sets[i].Bytes()
 	}
+
 	if err := w.admit(c); err != nil {
 		return nil, err
 	}
+
 	inputs := make([]input, len(keys))
 	for i := range inputs {
 		members, err := allMembers(sorted[i])
@@ -266,6 +279,7 @@ func (c *call) readInputs(keys [][]byte) ([]input, error) {
 		}
 		inputs[i] = input{members, 1}
 	}
+
 	return inputs, nil
 }
 
@@ -325,6 +339,7 @@ func (op operation) parseOptions(options [][]byte, inputs []input, isStored bool
 			return nil, false, errSyntax
 		}
 	}
+
 	return aggregate, withScores, nil
 }
 
@@ -334,6 +349,7 @@ func (op operation) combine(inputs []input, aggregate aggregator) []collection.M
 		bySize := func(a, b input) int { return len(a.members) - len(b.members) }
 		slices.SortStableFunc(inputs, bySize)
 	}
+
 	var result collection.Index
 	var occurrences []int // for each member of result
 	for i, in := range inputs {
@@ -351,6 +367,7 @@ func (op operation) combine(inputs []input, aggregate aggregator) []collection.M
 			}
 		}
 	}
+
 	kept := result.Members[:0]
 	for at, n := range occurrences {
 		if op == union || (op == intersection && n == len(inputs)) || (op == difference && n == 1) {

@@ -42,6 +42,7 @@ func hello(s *session, r request) error {
 		}
 		options = options[1:]
 	}
+
 	var name []byte
 	for len(options) > 0 {
 		switch {
@@ -60,6 +61,7 @@ func hello(s *session, r request) error {
 			return refuse("ERR Syntax error in HELLO option '%s'", options[0])
 		}
 	}
+
 	if err := s.caller.Allow(frontend.User); errors.Is(err, access.ErrStale) {
 		return err
 	} else if err != nil {
@@ -67,10 +69,12 @@ func hello(s *session, r request) error {
 			"otherwise the HELLO <proto> AUTH <user> <pass> option can be used to authenticate " +
 			"the client and select the RESP protocol version at the same time")
 	}
+
 	s.V3 = isV3
 	if name != nil {
 		s.name = name
 	}
+
 	s.Map(7)
 	s.Text("server")
 	s.Text("redis")
@@ -152,10 +156,12 @@ func clientCommand(s *session, r request) error {
 	case len(r.args) != want:
 		return wrongNumber("client|" + what)
 	}
+
 	switch what {
 	case "id":
 		s.Int(s.ID)
 		return nil
+
 	case "getname":
 		if s.name == nil {
 			s.Null()
@@ -163,11 +169,13 @@ func clientCommand(s *session, r request) error {
 		}
 		s.Bulk(s.name)
 		return nil
+
 	case "info":
 		s.Text("id=" + strconv.FormatInt(s.ID, 10) + " addr=" + s.RemoteAddr().String() +
 			" laddr=" + s.LocalAddr().String() + " name=" + string(s.name) +
 			" db=" + strconv.Itoa(int(s.db)) + " user=" + s.userName() + "\n")
 		return nil
+
 	case "setname":
 		if !isName(r.args[2]) {
 			return errClientName

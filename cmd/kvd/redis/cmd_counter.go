@@ -35,16 +35,19 @@ func add(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	key := c.key(c.args[1])
 	h := c.Get(key)
 	s, err := textOf(h)
 	if err != nil {
 		return err
 	}
+
 	sum, err := sumOf(s, by)
 	if err != nil {
 		return err
 	}
+
 	c.Put(key, changed(h, strconv.AppendInt(nil, sum, 10)), h.Expires)
 	c.Int(sum)
 	return nil
@@ -72,14 +75,17 @@ func incrByFloat(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	by, err := parseFloat(c.args[2])
 	if err != nil {
 		return err
 	}
+
 	sum, err := floatSumOf(s, by)
 	if err != nil {
 		return err
 	}
+
 	c.Put(key, changed(h, []byte(sum)), h.Expires)
 	c.Text(sum)
 	return nil
@@ -95,9 +101,11 @@ func floatSumOf(s []byte, by *big.Float) (string, error) {
 			return "", err
 		}
 	}
+
 	if n.IsInf() || by.IsInf() {
 		return "", errNotFinite
 	}
+
 	sum := strings.TrimRight(n.Add(n, by).Text('f', 17), "0")
 	sum = strings.TrimSuffix(sum, ".")
 	if sum == "-0" {

@@ -36,15 +36,18 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 	if err := c.reserveFor(int64(len(content)), growth); err != nil {
 		return nil, err
 	}
+
 	switch kind {
 	case frontend.TextType:
 		return rdb.DumpString(content), nil
+
 	case frontend.ListType:
 		l, err := c.list(c.args[1])
 		if err != nil {
 			return nil, err
 		}
 		return rdb.DumpList(l.elements), nil
+
 	case frontend.SortedSetType:
 		members, err := allMembers(container{c: c, key: key, value: h.Value})
 		if err == nil {
@@ -55,10 +58,12 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 		}
 		return rdb.DumpSortedSet(members), nil
 	}
+
 	hash, err := hashpages.Open(&c.Metered, hashpages.KindOf(h.Value), key)
 	if err != nil {
 		return nil, err
 	}
+
 	fields, err := hash.All(true)
 	if err == nil {
 		err = c.reserveFor(hash.Bytes(), growth)
@@ -88,6 +93,7 @@ func parseRestore(options [][]byte) (replaces, isAbsolute bool, err error) {
 			err = errSyntax
 		}
 	}
+
 	return replaces, isAbsolute, err
 }
 
@@ -109,10 +115,12 @@ func restore(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	key := c.key(c.args[1])
 	if !replaces && c.Has(key).Version > 0 {
 		return replyError("BUSYKEY Target key name already exists.")
 	}
+
 	ttl, err := parseInt(c.args[2])
 	switch {
 	case err != nil:
@@ -120,6 +128,7 @@ func restore(c *call) error {
 	case ttl < 0:
 		return replyError("ERR Invalid TTL value, must be >= 0")
 	}
+
 	var expiry frontend.Expiry
 	if ttl > 0 {
 		var ok bool
@@ -127,10 +136,12 @@ func restore(c *call) error {
 			return invalidExpiry(c)
 		}
 	}
+
 	v, err := c.decodePayload(c.args[3])
 	if err != nil {
 		return err
 	}
+
 	if v.Fields == nil {
 		expiry.Put(c, key, v.Stored)
 	} else {

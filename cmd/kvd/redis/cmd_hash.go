@@ -42,14 +42,17 @@ func hset(c *call) error {
 	if len(c.args)%2 != 0 {
 		return wrongNumber(string(bytes.ToLower(c.args[0])))
 	}
+
 	h, err := c.hash()
 	if err != nil {
 		return err
 	}
+
 	fields := make([]hashpages.Field, len(c.args)/2-1)
 	for i := range fields {
 		fields[i] = hashpages.Field{Name: c.args[2+2*i], Value: c.args[3+2*i]}
 	}
+
 	added, err := h.Set(fields...)
 	switch {
 	case err != nil:
@@ -135,6 +138,7 @@ func (c *call) allFields(withNames, withValues bool) error {
 	if err != nil {
 		return err
 	}
+
 	size := int64(0) // of the reply, if it is known
 	if withNames && withValues {
 		const framing = 2 * len("$0\r\n\r\n") // of a typical field, beyond what Bytes counts
@@ -143,6 +147,7 @@ func (c *call) allFields(withNames, withValues bool) error {
 	} else {
 		c.Array(int(h.Len()))
 	}
+
 	return h.Each(withValues, func(fields []hashpages.Field) {
 		c.Grow(int(size)) // only now, because an event loop cannot read many pages
 		size = 0
@@ -223,6 +228,7 @@ func hincrBy(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	var sum int64
 	err = c.updateField(func(old []byte) (_ []byte, err error) {
 		sum, err = sumOf(old, by)
@@ -245,6 +251,7 @@ func hincrByFloat(c *call) error {
 	case by.IsInf():
 		return replyError("ERR value is NaN or Infinity")
 	}
+
 	var sum string
 	err = c.updateField(func(old []byte) (_ []byte, err error) {
 		sum, err = floatSumOf(old, by)
@@ -266,10 +273,12 @@ func scanFields(kind hashpages.Kind) func(c *call) error {
 		if err != nil {
 			return err
 		}
+
 		h, err := c.open(kind, c.args[1])
 		if err != nil {
 			return err
 		}
+
 		withValues := kind == hashpages.HashKind && !o.noValues
 		fields, next, err := h.Scan(o.cursor, o.count, withValues)
 		fields = slices.DeleteFunc(fields,
@@ -287,14 +296,17 @@ func hrandField(c *call) error {
 	if len(c.args) > 3 && !withValues {
 		return errSyntax
 	}
+
 	h, err := c.hash()
 	if err != nil {
 		return err
 	}
+
 	n, isDistinct, err := c.randomCount()
 	if err != nil {
 		return err
 	}
+
 	fields, err := h.Random(n, isDistinct, withValues)
 	switch {
 	case err != nil:
@@ -310,5 +322,6 @@ func hrandField(c *call) error {
 	default:
 		c.fieldArray(fields, withValues)
 	}
+
 	return err
 }

@@ -216,14 +216,17 @@ func expire(u unit) func(c *call) error {
 		if err != nil {
 			return err
 		}
+
 		end, ok := u.expiry(n)
 		if !ok {
 			return invalidExpiry(c)
 		}
+
 		isMet, err := expiryCondition(c.args[3:])
 		if err != nil {
 			return err
 		}
+
 		key := c.key(c.args[1])
 		h := c.Get(key)
 		does := h.Version > 0 && isMet(h.Expires, func() int64 { return end.Time(c) })
@@ -253,6 +256,7 @@ func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool,
 			return nil, refuse("ERR Unsupported option %s", o)
 		}
 	}
+
 	if nx && (xx || gt || lt) {
 		return nil, replyError(
 			"ERR NX and XX, GT or LT options at the same time are not compatible")
@@ -260,6 +264,7 @@ func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool,
 	if gt && lt {
 		return nil, replyError("ERR GT and LT options at the same time are not compatible")
 	}
+
 	return func(old int64, next func() int64) bool {
 		return !((nx && old != 0) || (xx && old == 0) || (gt && (old == 0 || next() <= old)) ||
 			(lt && old != 0 && next() >= old))

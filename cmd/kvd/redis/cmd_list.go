@@ -112,11 +112,13 @@ func (l *decodedList) replace(from, to int, elements ...[]byte) error {
 	if err := l.c.reserveFor(1, added+len(elements)*decodedBytes/2); err != nil {
 		return err
 	}
+
 	if len(elements) != to-from { // the rest of the list moves
 		if err := l.addWork(l.Len() - to); err != nil {
 			return err
 		}
 	}
+
 	l.elements = slices.Replace(l.elements, from, to, elements...)
 	l.bytes = size
 	l.isChanged = true
@@ -208,14 +210,17 @@ func pop(from side) func(c *call) error {
 		if len(c.args) > 3 {
 			return wrongNumber(c.name)
 		}
+
 		n, hasCount, err := c.popCount()
 		if err != nil {
 			return err
 		}
+
 		l, err := c.list(c.args[1])
 		if err != nil {
 			return err
 		}
+
 		switch {
 		case l.Len() == 0 && hasCount:
 			c.NullArray()
@@ -254,6 +259,7 @@ func lset(c *call) error {
 	case l.Len() == 0:
 		return errNoSuchKey
 	}
+
 	at, err := l.position(c.args[2])
 	switch {
 	case err != nil:
@@ -271,10 +277,12 @@ func linsert(c *call) error {
 	if !isAfter && !is(c.args[2], "before") {
 		return errSyntax
 	}
+
 	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
+
 	at := slices.IndexFunc(l.elements, func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
 	switch {
 	case l.Len() == 0:
@@ -305,18 +313,22 @@ func lrem(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
+
 	found := l.matches(c.args[3], from, math.MaxInt64)
 	if n > 0 {
 		found = found[:min(n, int64(len(found)))]
 	}
+
 	c.Int(int64(len(found)))
 	if len(found) == 0 {
 		return nil
 	}
+
 	first, last := slices.Min(found), slices.Max(found)
 	kept := slices.DeleteFunc(l.elements[first:last+1],
 		func(e []byte) bool { return bytes.Equal(e, c.args[3]) })
@@ -382,10 +394,12 @@ func parsePosition(options [][]byte) (o positionOptions, err error) {
 		default:
 			err = errSyntax
 		}
+
 		if err != nil {
 			break
 		}
 	}
+
 	return o, err
 }
 
@@ -395,10 +409,12 @@ func lpos(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	l, err := c.searchedList()
 	if err != nil {
 		return err
 	}
+
 	found := l.matches(c.args[2], o.from, cmp.Or(o.maxLen, math.MaxInt64))
 	found = found[min(o.rank-1, int64(len(found))):]
 	found = found[:min(cmp.Or(o.count, math.MaxInt64), int64(len(found)))]
@@ -435,15 +451,18 @@ func (c *call) moveElement(from, to side) error {
 		c.Null()
 		return nil
 	}
+
 	moved := source.elements[0]
 	if from == right {
 		moved = source.elements[source.Len()-1]
 	}
+
 	c.Bulk(moved)
 	if bytes.Equal(c.args[1], c.args[2]) {
 		source.pop(from, 1)
 		return source.push(to, moved)
 	}
+
 	target, err := c.list(c.args[2])
 	if err != nil {
 		return err

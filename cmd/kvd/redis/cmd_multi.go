@@ -97,10 +97,12 @@ func (s *session) queue(r request) error {
 		s.Status("QUEUED")
 		return nil
 	}
+
 	args := make([][]byte, len(r.args)) // the input buffer will be overwritten
 	for i, a := range r.args {
 		args[i] = bytes.Clone(a)
 	}
+
 	s.multi.reqs = append(s.multi.reqs, request{r.command, args})
 	s.Status("QUEUED")
 	return nil
@@ -116,6 +118,7 @@ func (s *session) checkQueued(r request) error {
 	if s.multi.isBroken {
 		return nil
 	}
+
 	size, cost := queuedSize(r)
 	if s.multi.bytes+size > limits.Bytes {
 		return refuse("ERR the queued commands of the transaction exceed the limit of %d bytes",
@@ -124,6 +127,7 @@ func (s *session) checkQueued(r request) error {
 	if err := s.keep(s.multi.size(cost)); err != nil {
 		return err
 	}
+
 	s.multi.bytes += size
 	s.multi.cost += cost
 	return nil
@@ -159,6 +163,7 @@ func exec(s *session, _ request) error {
 	if !m.isOpen {
 		return replyError("ERR EXEC without MULTI")
 	}
+
 	s.multi = multi{}
 	if m.isBroken {
 		return errAborted
@@ -171,12 +176,14 @@ func exec(s *session, _ request) error {
 		s.NullArray()
 		return nil
 	}
+
 	start := len(s.Out)
 	reqs, at := keyed(m.reqs)
 	s.Array(len(m.reqs))
 	if len(m.reqs)+len(m.watched) == 0 {
 		return nil
 	}
+
 	b := s.newBatch(reqs)
 	b.isTransaction = true
 	b.watched = m.watched
@@ -222,6 +229,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
 		return
 	}
+
 	replies := s.Out
 	from := 0
 	s.Out = make([]byte, 0, len(replies))
@@ -239,6 +247,7 @@ func (s *session) fillIn(reqs []request, at []int) {
 				s.Error(withoutRetry(formatError(budget.ErrExhausted)))
 				continue
 			}
+
 			start := len(s.Out)
 			s.executeOne(&reqs[i])
 			s.forbidRetry(start)
@@ -269,11 +278,13 @@ func watch(s *session, r request) error {
 	if s.multi.isOpen {
 		return replyError("ERR WATCH inside MULTI is not allowed")
 	}
+
 	const limit = 1000
 	if len(s.multi.watched)+len(r.args) > limit {
 		s.multi.hasFailedWatch = true
 		return refuse("ERR too many watched keys: the limit is %d", limit-1)
 	}
+
 	size := 0
 	for _, k := range r.args[1:] {
 		const overhead = 64
@@ -283,6 +294,7 @@ func watch(s *session, r request) error {
 		s.multi.hasFailedWatch = true
 		return err
 	}
+
 	var now []watched
 	read := command{keys: all, flags: linearizable, on: func(c *call) error {
 		now = now[:0] // it runs again after a read that has to wait for the disk
@@ -293,6 +305,7 @@ func watch(s *session, r request) error {
 		c.Status("OK")
 		return nil
 	}}
+
 	start := len(s.Out)
 	s.run(new(s.newBatch([]request{{&read, r.args}})))
 	switch reply := s.Out[start:]; {

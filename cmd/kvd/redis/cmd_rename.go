@@ -66,9 +66,11 @@ func copyValue(c *call) error {
 			return errSyntax
 		}
 	}
+
 	if bytes.Equal(c.args[1], c.args[2]) {
 		return replyError("ERR source and destination objects are the same")
 	}
+
 	h := c.Get(c.key(c.args[1]))
 	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
 	if does && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
@@ -77,6 +79,7 @@ func copyValue(c *call) error {
 			return err
 		}
 	}
+
 	if does {
 		if err := hashpages.Copy(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h); err != nil {
 			return collectionError(err)

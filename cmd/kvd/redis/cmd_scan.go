@@ -34,6 +34,7 @@ func parseScan(name string, cursor []byte, options [][]byte) (o scanOptions, err
 	if err != nil {
 		return o, replyError("ERR invalid cursor")
 	}
+
 	o.count = 10
 	for i := 0; i < len(options); i++ {
 		hasNext := i+1 < len(options)
@@ -60,6 +61,7 @@ func parseScan(name string, cursor []byte, options [][]byte) (o scanOptions, err
 			return o, errSyntax
 		}
 	}
+
 	return o, nil
 }
 
@@ -73,25 +75,31 @@ func scan(s *session, r request) error {
 	if err != nil {
 		return err
 	}
+
 	d := s.server
 	ctx, cancel := context.WithTimeout(s.Context, scanTimeout)
 	defer cancel()
+
 	isCluster, err := d.scanner.isPartitioned(ctx)
 	if err != nil {
 		return err
 	}
+
 	from, err := s.resume(ctx, &o)
 	if err != nil {
 		return err
 	}
+
 	found, next, err := s.scan(from, &o, o.count)
 	if err != nil {
 		return err
 	}
+
 	var id cursor
 	if next != nil {
 		id = d.cursors.issue(next, isCluster)
 	}
+
 	s.Array(2)
 	s.Text(strconv.FormatUint(uint64(id), 10))
 	s.keyArray(found)
@@ -144,6 +152,7 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 	next *scanPosition, err error) {
 	ctx, cancel := context.WithTimeout(s.Context, scanTimeout)
 	defer cancel()
+
 	d := s.server
 	bytesRead := 0
 	next, err = d.scanner.scan(ctx, from, s.prefixOf(o), limit, func(key, value []byte) {
@@ -154,6 +163,7 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 			}
 			key = s.db.ClientKey(key)
 		}
+
 		isWanted := o.matches(key) &&
 			(o.kind == "" || o.kind == nameOfType(replication.Held{Value: value, Version: 1}))
 		if isWanted && bytesRead <= maxListBytes {
@@ -163,9 +173,11 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 			}
 		}
 	})
+
 	if denied := s.authorizeListing(o.pattern); denied != nil { // revoked during the scan
 		return nil, nil, denied
 	}
+
 	if err == nil && bytesRead > maxListBytes {
 		err = errTooLarge
 	}
@@ -232,6 +244,7 @@ func flushKeys(s *session, r request) error {
 	if len(r.args) > 2 || (len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async")) {
 		return errSyntax
 	}
+
 	part := 1000
 	hasBegun := false
 	o := scanOptions{allDatabases: r.name == "flushall"}
@@ -244,6 +257,7 @@ func flushKeys(s *session, r request) error {
 			part /= 10
 			continue
 		}
+
 		if err == nil && next != nil && mayUseFloors {
 			mayUseFloors = false
 			if err = s.authorize(&r); err == nil {
@@ -254,6 +268,7 @@ func flushKeys(s *session, r request) error {
 				continue // with the keys that remain
 			}
 		}
+
 		at = next
 		args := [][]byte{[]byte("del")}
 		for _, key := range keys {
@@ -262,6 +277,7 @@ func flushKeys(s *session, r request) error {
 			}
 			args = append(args, key)
 		}
+
 		if err == nil {
 			err = s.authorize(&r)
 		}
@@ -273,6 +289,7 @@ func flushKeys(s *session, r request) error {
 			return refuse("ERR outcome unknown: %s may have deleted only some keys, repeat it: %s",
 				bytes.ToUpper(r.args[0]), formatError(err))
 		}
+
 		if err != nil {
 			return err
 		}

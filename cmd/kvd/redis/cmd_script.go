@@ -65,6 +65,7 @@ func eval(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	s, err := scripts.Add(c.args[1])
 	switch {
 	case err != nil:
@@ -72,6 +73,7 @@ func eval(c *call) error {
 	case s.HasShebang && !s.NoWrites && c.flags&writes == 0:
 		return replyError("ERR Can not execute a script with write flag using *_ro command.")
 	}
+
 	c.Meter.Data -= prepaidBytes(args)
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
 	isLocked := frontend.IsNative(c.Txn)
@@ -81,6 +83,7 @@ func eval(c *call) error {
 	if err == nil {
 		err = host.finish()
 	}
+
 	c.hits += host.inner.hits
 	c.misses += host.inner.misses
 	c.workBytes = host.inner.workBytes
@@ -105,6 +108,7 @@ func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err err
 	if len(all) < 4 || len(last) != 1 || last[0] >= frontend.Databases {
 		return 0, nil, nil, errNoDatabase
 	}
+
 	db = frontend.Database(last[0])
 	args = all[3 : len(all)-1]
 	n, err := parseInt(all[2])
@@ -116,6 +120,7 @@ func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err err
 	case n > int64(len(args)):
 		return 0, nil, nil, replyError("ERR Number of keys can't be greater than number of args")
 	}
+
 	keys = make([][]byte, n)
 	for i := range keys {
 		if db != 0 && !db.Contains(args[i]) {
@@ -148,6 +153,7 @@ func (b *batch) finishSlowScript() error {
 	if !b.isTransaction {
 		b.reqs = b.reqs[:1]
 	}
+
 	unlocked := b.needs()
 	unlocked.IsSlow = true
 	hasRun := false
@@ -159,9 +165,11 @@ func (b *batch) finishSlowScript() error {
 		hasRun = b.meter.Err() == nil // or it is repeated with more memory
 		return err
 	})
+
 	if err != errScriptConflict {
 		return err
 	}
+
 	b.call.scriptMayBlock = true
 	err = b.server.executor.Transact(b.ctx, b.needs(), b.attempt)
 	b.call.scriptMayBlock = false
@@ -191,31 +199,37 @@ func scriptCommand(s *session, r request) error {
 			return scriptError(err)
 		}
 		s.Text(loaded.Hash)
+
 	case is(what, "exists") && len(args) > 0:
 		s.Array(len(args))
 		for _, hash := range args {
 			s.Int(map[bool]int64{true: 1}[scripts.Find(bytes.ToLower(hash)) != nil])
 		}
+
 	case is(what, "flush"):
 		if len(args) > 1 || (len(args) == 1 && !is(args[0], "sync") && !is(args[0], "async")) {
 			return replyError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
 		}
 		scripts.Flush()
 		s.Status("OK")
+
 	case is(what, "kill") && len(args) == 0:
 		if !scripts.Kill() {
 			return replyError("NOTBUSY No scripts in execution right now.")
 		}
 		s.Status("OK")
+
 	case is(what, "help") && len(args) == 0:
 		s.Array(len(scriptHelp))
 		for _, line := range scriptHelp {
 			s.Status(line)
 		}
+
 	default:
 		return refuse("ERR unknown subcommand or wrong number of arguments for '%.128s'. "+
 			"Try SCRIPT HELP.", what)
 	}
+
 	return nil
 }
 

@@ -34,6 +34,7 @@ func config(s *session, r request) error {
 	if len(r.args) < 3 {
 		return wrongNumber("config|get")
 	}
+
 	var found [][2]string
 	for _, setting := range s.server.settings() {
 		if slices.ContainsFunc(r.args[2:], func(pattern []byte) bool {
@@ -42,6 +43,7 @@ func config(s *session, r request) error {
 			found = append(found, setting)
 		}
 	}
+
 	s.Map(len(found))
 	for _, setting := range found {
 		s.Text(setting[0])
@@ -59,21 +61,26 @@ func describeCommands(s *session, r request) error {
 		}
 		return nil
 	}
+
 	switch {
 	case is(r.args[1], "count") && len(r.args) == 2:
 		s.Int(int64(len(names)))
+
 	case is(r.args[1], "docs"):
 		s.Map(0)
+
 	case is(r.args[1], "list") && len(r.args) == 2:
 		s.Array(len(names))
 		for _, name := range names {
 			s.Text(name)
 		}
+
 	case is(r.args[1], "info"):
 		s.Array(len(r.args) - 2)
 		for _, name := range r.args[2:] {
 			s.describe(commands[string(bytes.ToLower(name))])
 		}
+
 	case is(r.args[1], "getkeys") && len(r.args) > 2:
 		c, err := find(r.args[2:])
 		if err != nil {
@@ -88,9 +95,11 @@ func describeCommands(s *session, r request) error {
 		for _, k := range keys {
 			s.Bulk(k)
 		}
+
 	default:
 		return refuse("ERR unknown subcommand '%.128s'. Try COMMAND HELP.", r.args[1])
 	}
+
 	return nil
 }
 
@@ -100,10 +109,12 @@ func (s *session) describe(c *command) {
 		s.NullArray()
 		return
 	}
+
 	kind := "readonly"
 	if c.flags&writes != 0 {
 		kind = "write"
 	}
+
 	s.Array(6)
 	s.Text(c.name)
 	s.Int(int64(c.arity))
@@ -117,6 +128,7 @@ func (s *session) describe(c *command) {
 	} else {
 		s.Set(1)
 	}
+
 	s.Status(kind)
 	s.Int(int64(keys.first))
 	s.Int(int64(keys.last))

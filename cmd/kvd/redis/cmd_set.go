@@ -44,6 +44,7 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 			return o, errSyntax
 		}
 	}
+
 	if (o.ifAbsent && o.ifPresent) || (o.ifEqual != nil && (o.ifAbsent || o.ifPresent)) {
 		return o, errSyntax
 	}
@@ -57,6 +58,7 @@ func set(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	key := c.key(c.args[1])
 	var old replication.Held
 	var text []byte
@@ -64,11 +66,13 @@ func set(c *call) error {
 	if hasCondition || o.isGet || o.keepTTL {
 		old = c.Get(key)
 	}
+
 	if o.isGet || o.ifEqual != nil {
 		if text, err = textOf(old); err != nil {
 			return err
 		}
 	}
+
 	isMet := !((o.ifAbsent && old.Version > 0) || (o.ifPresent && old.Version == 0) ||
 		(o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual))))
 	if o.keepTTL {
@@ -77,6 +81,7 @@ func set(c *call) error {
 	if isMet {
 		o.expiry.Put(c, key, stored(c.args[2]))
 	}
+
 	switch {
 	case o.isGet:
 		c.bulkOrNull(text)
@@ -153,6 +158,7 @@ func msetEx(c *call) error {
 	if err != nil || n < 1 || n > int64(len(c.args)-2)/2 {
 		return replyError("ERR invalid numkeys value")
 	}
+
 	end := 2 + 2*int(n)
 	o, err := parseSet(c, end)
 	switch {
@@ -161,12 +167,14 @@ func msetEx(c *call) error {
 	case o.isGet || o.ifEqual != nil:
 		return errSyntax
 	}
+
 	for i := 2; i < end && (o.ifAbsent || o.ifPresent); i += 2 {
 		if isAbsent := c.Get(c.key(c.args[i])).Version == 0; isAbsent != o.ifAbsent {
 			c.Int(0)
 			return nil
 		}
 	}
+
 	for i := 2; i < end; i += 2 {
 		key := c.key(c.args[i])
 		if o.keepTTL {

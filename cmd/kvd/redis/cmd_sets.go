@@ -131,14 +131,17 @@ func spop(c *call) error {
 	if len(c.args) > 3 {
 		return errSyntax
 	}
+
 	n, _, err := c.popCount()
 	if err != nil {
 		return err
 	}
+
 	s, err := c.set(c.args[1])
 	if err != nil {
 		return err
 	}
+
 	members, err := c.randomMembers(&s, n, true, c.Set)
 	if err == nil {
 		_, err = s.Delete(namesOf(members))
@@ -153,15 +156,18 @@ func smove(c *call) error {
 		c.Int(0)
 		return err
 	}
+
 	value, err := source.Value(c.args[3])
 	if err != nil {
 		return err
 	}
+
 	target, err := c.set(c.args[2])
 	c.count(value != nil)
 	if err != nil || value == nil || bytes.Equal(c.args[1], c.args[2]) {
 		return err
 	}
+
 	if _, err = addMembers(&target, c.args[3:]); err == nil {
 		_, err = source.Delete(c.args[3:])
 	}

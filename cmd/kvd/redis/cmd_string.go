@@ -80,6 +80,7 @@ func getEx(c *call) error {
 			return errSyntax
 		}
 	}
+
 	key := c.key(c.args[1])
 	h := c.Get(key)
 	s, err := textOf(h)
@@ -89,6 +90,7 @@ func getEx(c *call) error {
 	if s != nil && invalidTime != nil {
 		return invalidTime
 	}
+
 	if s != nil && !isKept && (o.expiry != frontend.Expiry{} || h.Expires > 0) {
 		o.expiry.Put(c, key, h.Value)
 	}
@@ -165,6 +167,7 @@ func setRange(c *call) error {
 	case at < 0:
 		return replyError("ERR offset is out of range")
 	}
+
 	key := c.key(c.args[1])
 	part := c.args[3]
 	h := c.Get(key)
@@ -176,12 +179,14 @@ func setRange(c *call) error {
 		c.Int(int64(len(s)))
 		return nil
 	}
+
 	if at > kv.MaxValueBytes || at+int64(len(part)) > kv.MaxValueBytes {
 		return replyError("ERR string exceeds maximum allowed size (proto-max-bulk-len)")
 	}
 	if !c.reserveGrowth(s, int(at)+len(part)) {
 		return memory.ErrShort
 	}
+
 	next := make([]byte, max(len(s), int(at)+len(part)))
 	copy(next, s)
 	copy(next[at:], part)

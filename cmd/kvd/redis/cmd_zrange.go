@@ -63,6 +63,7 @@ func (kind rangeKind) parseLimit(arg []byte) (l limit, err error) {
 	default:
 		err = replyError("ERR min or max not valid string range item")
 	}
+
 	return l, err
 }
 
@@ -102,9 +103,11 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *has
 		}
 		return z, from, to, err
 	}
+
 	if start == right {
 		first, last = last, first
 	}
+
 	low, lowErr := kind.parseLimit(first)
 	high, highErr := kind.parseLimit(last)
 	if err = cmp.Or(lowErr, highErr); err == nil {
@@ -113,12 +116,14 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *has
 	if err != nil {
 		return nil, 0, 0, err
 	}
+
 	ends, err := z.Search(2, kind == byName, func(m collection.Member, end int) bool {
 		if end == 0 {
 			return kind.isBelow(m, &low, low.isExclusive)
 		}
 		return kind.isBelow(m, &high, !high.isExclusive)
 	})
+
 	if err != nil {
 		return nil, 0, 0, err
 	}
@@ -170,6 +175,7 @@ func (q *rangeQuery) parse(options [][]byte) (err error) {
 			err = errSyntax
 		}
 	}
+
 	switch {
 	case err != nil:
 	case q.kind == byRank && q.count != -1:
@@ -185,20 +191,24 @@ func (q *rangeQuery) members(c *call, args [][]byte) ([]collection.Member, error
 	if err := q.parse(args[3:]); err != nil {
 		return nil, err
 	}
+
 	z, from, to, err := q.kind.find(c, args[0], args[1], args[2], q.start)
 	if err != nil {
 		return nil, err
 	}
+
 	switch {
 	case q.kind == byRank:
 		return rangeFrom(z, from, to, q.start)
 	case q.offset < 0 || q.offset > int64(to-from):
 		return nil, nil
 	}
+
 	n := to - from - int(q.offset)
 	if q.count >= 0 {
 		n = int(min(q.count, int64(n)))
 	}
+
 	if q.start == right {
 		from = to - int(q.offset) - n
 	} else {

@@ -123,6 +123,7 @@ func parseAdd(c *call) (o addOptions, members []collection.Member, err error) {
 	for len(args) > 0 && o.set(args[0]) {
 		args = args[1:]
 	}
+
 	switch {
 	case len(args) == 0 || len(args)%2 != 0:
 		err = errSyntax
@@ -133,6 +134,7 @@ func parseAdd(c *call) (o addOptions, members []collection.Member, err error) {
 	case o.isIncrement && len(args) > 2:
 		err = replyError("ERR INCR option supports a single increment-element pair")
 	}
+
 	members = make([]collection.Member, len(args)/2)
 	for i := 0; i < len(members) && err == nil; i++ {
 		members[i].Name = args[2*i+1]
@@ -159,6 +161,7 @@ func (o *addOptions) set(arg []byte) bool {
 	default:
 		return false
 	}
+
 	return true
 }
 
@@ -168,10 +171,12 @@ func zadd(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	z, stored, err := c.scoresOf(collection.NamesOf(members))
 	if err != nil {
 		return err
 	}
+
 	changes := changeSet{places: map[string]int{}}
 	var added, updated int64
 	var last *collection.Member // the last member that has met the conditions
@@ -187,9 +192,11 @@ func zadd(c *call) error {
 			last = m
 			continue
 		}
+
 		if o.isIncrement {
 			m.Score += old
 		}
+
 		switch {
 		case math.IsNaN(m.Score):
 			return replyError("ERR resulting score is not a number (NaN)")
@@ -201,6 +208,7 @@ func zadd(c *call) error {
 		}
 		last = m
 	}
+
 	switch {
 	case o.isIncrement && last == nil:
 		c.Null()
@@ -234,23 +242,28 @@ func zpop(from side) func(c *call) error {
 		if len(c.args) > 3 {
 			return errSyntax
 		}
+
 		limit, hasCount, err := c.popCount()
 		if err != nil {
 			return err
 		}
+
 		z, err := c.sortedSet(c.args[1])
 		if err != nil {
 			return err
 		}
+
 		n := int(min(limit, int64(z.Len())))
 		start := 0
 		if from == right {
 			start = z.Len() - n
 		}
+
 		removed, err := rangeFrom(z, start, start+n, from)
 		if err != nil {
 			return err
 		}
+
 		if hasCount || n == 0 {
 			c.memberArray(removed, true)
 		} else {
@@ -291,6 +304,7 @@ func zrank(from side) func(c *call) error {
 		case withScore && !is(c.args[3], "withscore"):
 			return errSyntax
 		}
+
 		z, scores, err := c.scoresOf(c.args[2:3])
 		at := -1
 		if err == nil && !math.IsNaN(scores[0]) {
@@ -299,10 +313,12 @@ func zrank(from side) func(c *call) error {
 		if err != nil {
 			return err
 		}
+
 		rank := int64(at)
 		if from == right {
 			rank = int64(z.Len() - 1 - at)
 		}
+
 		switch {
 		case at < 0 && withScore:
 			c.NullArray()
@@ -315,6 +331,7 @@ func zrank(from side) func(c *call) error {
 		default:
 			c.Int(rank)
 		}
+
 		return nil
 	}
 }
@@ -329,16 +346,19 @@ func zrandMember(c *call) error {
 	case len(c.args) > 3 && !withScores:
 		return errSyntax
 	}
+
 	z, err := c.sortedSet(c.args[1])
 	if err != nil {
 		return err
 	}
+
 	if isDistinct || z.Len() == 0 {
 		n = min(n, int64(z.Len()))
 	}
 	if err := c.reserveFor(n, decodedBytes); err != nil {
 		return err
 	}
+
 	switch members, err := z.Random(int(n), isDistinct); {
 	case err != nil:
 		return err
@@ -358,18 +378,22 @@ func zscan(c *call) error {
 	if err != nil {
 		return err
 	}
+
 	z, err := c.sortedSet(c.args[1])
 	if err != nil {
 		return err
 	}
+
 	found, next, err := z.Scan(o.cursor, o.count)
 	if err != nil {
 		return err
 	}
+
 	found = slices.DeleteFunc(found, func(m collection.Member) bool { return !o.matches(m.Name) })
 	c.Array(2)
 	c.Text(strconv.FormatUint(next, 10))
 	c.Array(2 * len(found))
+
 	var text []byte
 	for _, m := range found {
 		text = appendScore(text[:0], m.Score)

@@ -102,6 +102,7 @@ func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
 	case actual != kind:
 		return s, errType
 	}
+
 	s.expires = h.Expires
 	s.value = h.Value
 	s.content = content

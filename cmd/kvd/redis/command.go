@@ -207,6 +207,7 @@ func find(args [][]byte) (*command, error) {
 			name = append(name, c)
 		}
 	}
+
 	c := commands[string(name)]
 	switch {
 	case c == nil:

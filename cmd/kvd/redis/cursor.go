@@ -78,6 +78,7 @@ func (p *scanPosition) size() int64 {
 func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	id := cursorOf(p, isCluster)
 	for c.entries[id] != nil && !bytes.Equal(c.entry(id).position.after, p.after) {
 		// Two keys have one hash. Take another number of the same kind and partition.
@@ -87,6 +88,7 @@ func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 		c.hold(id, +1)
 		return id
 	}
+
 	c.bytes += p.size()
 	for len(c.entries) >= maxCursors || (len(c.entries) > 0 && c.bytes > c.maxBytes) {
 		c.evict()

@@ -90,11 +90,13 @@ func codeOf(err error) string {
 	if errors.Is(wire.Cause(err), lsm.ErrDiskStalled) { // also matches ErrSuspended in codes
 		return codeTryAgain
 	}
+
 	for _, c := range codes {
 		if errors.Is(err, c.err) {
 			return c.code
 		}
 	}
+
 	_, isUnavailable := errors.AsType[*client.UnavailableError](err)
 	_, isMoving := errors.AsType[*client.EpochError](err)
 	_, hasNewLeader := errors.AsType[*wire.HolderError](err)

@@ -20,6 +20,7 @@ func (s *session) TryServe() tcp.Next {
 	if s.ReadErr == tcp.ErrIdle {
 		return tcp.Replied
 	}
+
 	for s.ReadErr == nil && s.in.IsFull() && s.in.Fill() == nil {
 	} // the next Fill returns any error again
 	if s.ReadErr == nil {
@@ -33,6 +34,7 @@ func (s *session) TryServe() tcp.Next {
 		s.dedicatedRuns--
 		return tcp.Dedicated
 	}
+
 	if s.in.Pending() {
 		return tcp.Dedicated
 	}
@@ -126,6 +128,7 @@ func (d *Server) executeShared(all []tcp.Session) int {
 		}
 		return nil
 	})
+
 	if err == errFault {
 		done = len(all)
 	}

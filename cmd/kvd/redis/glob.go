@@ -15,6 +15,7 @@ func matches(pattern, s []byte) bool {
 			p++
 			continue
 		}
+
 		if p < len(pattern) {
 			if next, ok := matchOne(pattern, p, s[i]); ok {
 				p = next
@@ -22,13 +23,16 @@ func matches(pattern, s []byte) bool {
 				continue
 			}
 		}
+
 		if star < 0 {
 			return false
 		}
+
 		mark++
 		p = star + 1
 		i = mark
 	}
+
 	for p < len(pattern) && pattern[p] == '*' {
 		p++
 	}
@@ -45,11 +49,13 @@ func matchOne(pattern []byte, p int, b byte) (next int, ok bool) {
 	case c != '[':
 		return p + 1, c == b
 	}
+
 	p++
 	isNot := p < len(pattern) && pattern[p] == '^'
 	if isNot {
 		p++
 	}
+
 	for ; p < len(pattern) && pattern[p] != ']'; p++ {
 		from := pattern[p]
 		if from == '\\' && p+1 < len(pattern) {
@@ -63,6 +69,7 @@ func matchOne(pattern []byte, p int, b byte) (next int, ok bool) {
 		}
 		ok = ok || from == b
 	}
+
 	return min(p+1, len(pattern)), ok != isNot
 }
 
@@ -77,15 +84,18 @@ func shortened(pattern []byte) []byte {
 				short = append(short, '?')
 			}
 		}
+
 		if isOpen {
 			short = append(short, '*')
 		}
+
 		if p < len(pattern) {
 			next, _ := matchOne(pattern, p, 0)
 			short = append(short, pattern[p:next]...)
 			p = next
 		}
 	}
+
 	return short
 }
 

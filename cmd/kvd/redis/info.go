@@ -115,11 +115,13 @@ func memoryInfo(s *session, w *infoWriter, _ bool) {
 		metrics.Read(samples)
 		used = samples[0].Value.Uint64() - samples[1].Value.Uint64()
 	}
+
 	w.field("used_memory", used)
 	w.field("used_memory_human", fmt.Sprintf("%.2fM", float64(used)/(1<<20)))
 	if peak, ok := statusBytes(string(status), "VmHWM"); ok {
 		w.field("used_memory_peak", peak)
 	}
+
 	w.field("number_of_cached_scripts", scripts.Len())
 	cache := s.server.o.Cache()
 	w.field("maxmemory", cache.Bytes)
@@ -158,19 +160,23 @@ func keyspaceInfo(s *session, w *infoWriter, isNamed bool) {
 			allowed = append(allowed, db)
 		}
 	}
+
 	if len(allowed) == 0 {
 		return
 	}
+
 	count := s.server.keyCounter.get(s.server.Context, isNamed)
 	if count == nil {
 		return
 	}
+
 	for _, db := range allowed {
 		if n := count.databases[db]; n.keys > 0 {
 			fmt.Fprintf(w, "db%d:keys=%d,expires=%d,avg_ttl=%.0f\r\n", db, n.keys, n.expiring,
 				n.totalTTL/float64(max(n.expiring, 1)))
 		}
 	}
+
 	// Clients expect only databases in the section Keyspace.
 	w.WriteString("\r\n# Kvd\r\n")
 	w.field("kvd_keyspace_age_seconds", int64(time.Since(count.started)/time.Second))

@@ -55,6 +55,7 @@ var errCountLimit = errors.New("the bucket is too large for a limited scan")
 func (c *keyCounter) get(ctx context.Context, isFull bool) *keyCount {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	next := c.nextLimited
 	if isFull {
 		next = c.nextFull
@@ -62,6 +63,7 @@ func (c *keyCounter) get(ctx context.Context, isFull bool) *keyCount {
 	if c.running != nil || time.Now().Before(next) {
 		return c.last
 	}
+
 	done := make(chan struct{})
 	c.running = done
 	go c.refresh(ctx, isFull)
@@ -81,9 +83,11 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 	err := c.scan(ctx, count, isFull)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err == nil { // otherwise INFO keeps reporting the previous count, with its age
 		c.last = count
 	}
+
 	pause := minCountInterval
 	// A failed scan has mostly waited for a timeout, so a shorter pause follows it.
 	if took := time.Since(count.started); err == nil || errors.Is(err, errCountLimit) {
@@ -91,6 +95,7 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 	} else {
 		pause = max(pause, countPause/10*took)
 	}
+
 	c.nextLimited = time.Now().Add(pause)
 	if !errors.Is(err, errCountLimit) {
 		c.nextFull = c.nextLimited
@@ -111,6 +116,7 @@ func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) err
 			if hashpages.IsPart(key) {
 				return nil
 			}
+
 			n := &count.databases[frontend.DatabaseOf(key[len(c.prefix):])]
 			n.keys++
 			if len(v.Expires) > 0 && !v.Expires[0].IsZero() {

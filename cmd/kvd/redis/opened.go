@@ -64,10 +64,12 @@ func openDecoded[T decoded](c *call, arg []byte, kind byte,
 		o.isWritable = o.isWritable || c.Writes
 		return o.decoded.(T), nil
 	}
+
 	s, err := c.openContainer(arg, kind)
 	if err = cmp.Or(err, c.addWork(int64(len(s.content)))); err != nil {
 		return none, err
 	}
+
 	d, err := decode(s)
 	if err == nil && c.flags&buffered != 0 {
 		if c.opened.byKey == nil {
@@ -102,6 +104,7 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 	if len(s.byKey) == 0 {
 		return nil
 	}
+
 	for _, key := range r.keys.of(r.args) {
 		switch o := s.byKey[string(key)]; {
 		case o == nil:
@@ -117,6 +120,7 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 			o.isKept = true
 		}
 	}
+
 	return err
 }
 

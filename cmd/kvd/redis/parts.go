@@ -53,6 +53,7 @@ func (p *part) command() frontend.Command {
 	} else {
 		c.Keys = p.storeKeys()
 	}
+
 	if !c.Options.IsLinearizable { // WATCH records its result in the session
 		c.Remote = &p.batch
 	}
@@ -107,13 +108,16 @@ func (b *batch) Command(i int) frontend.Command {
 	if b.isTransaction {
 		return b.multiCommand()
 	}
+
 	if b.parts == nil {
 		b.parts = partsPool.Get().(*parts)
 	}
+
 	ps := b.parts
 	if i == len(ps.all) {
 		ps.all = append(ps.all, newPart())
 	}
+
 	ps.n = i + 1
 	p := ps.all[i]
 	p.assign(b, i)
@@ -131,6 +135,7 @@ func (b *batch) Complete(errs []error) (replyBytes int) {
 		b.completeMulti(errs[0])
 		return len(b.w.Out) - b.start
 	}
+
 	b.done = len(errs)
 	b.call.hits = 0
 	b.call.misses = 0

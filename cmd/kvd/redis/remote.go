@@ -46,11 +46,13 @@ func (b *batch) AppendRequest(dst []byte) []byte {
 	if slices.ContainsFunc(b.reqs, request.usesOnePartition) {
 		options |= remoteOnePartition
 	}
+
 	dst = fields.AppendField(append(dst, frontend.Redis, options), b.call.prefix)
 	dst = appendCount(b.call.user.AppendTo(dst), len(b.watched))
 	for _, w := range b.watched {
 		dst = binary.AppendUvarint(fields.AppendField(dst, w.key), w.revision)
 	}
+
 	dst = appendCount(dst, len(b.reqs))
 	for _, r := range b.reqs {
 		if len(dst) > wire.MaxInvokeBytes {
@@ -65,6 +67,7 @@ func (b *batch) AppendRequest(dst []byte) []byte {
 			dst = fields.AppendField(dst, arg)
 		}
 	}
+
 	return dst
 }
 
@@ -92,6 +95,7 @@ func Decode(encoded []byte, g *access.Guard) (frontend.Job, error) {
 	b.writer.Memory = b.meter
 	b.call.prefix = d.Field()
 	b.call.user = frontend.DecodePrincipal(&d, g)
+
 	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
 		b.watched = append(b.watched, watched{key: d.Field(), revision: d.Uvarint()})
 	}
@@ -114,6 +118,7 @@ func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
 		b.offsets = append(b.offsets, 0)
 		return request{command: placeholder(func(offset int) { b.offsets[i] = offset })}
 	}
+
 	n := d.Uvarint()
 	for r.args = make([][]byte, 0, min(n, 16)); n > 0 && d.Reason == ""; n-- {
 		arg := d.Field()
@@ -122,6 +127,7 @@ func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
 		}
 		r.args = append(r.args, arg[:len(arg):len(arg)])
 	}
+
 	r.command = commands[string(name)]
 	if r.command == nil || r.on == nil ||
 		!r.accepts(len(r.args)) {
@@ -180,9 +186,11 @@ func (b *batch) SetResult(result []byte) error {
 			offsets = append(offsets, d.Uvarint())
 		}
 	}
+
 	if d.Reason != "" {
 		return errMalformedResult
 	}
+
 	from := uint64(0)
 	for i, offset := range offsets {
 		if offset < from || offset > uint64(len(d.Rest)) {

@@ -112,6 +112,7 @@ func (s *session) authorize(r *request) error {
 		return denial(err, replyError("NOPERM User "+s.userName()+
 			" has no permissions to run the '"+r.name+"' command"))
 	}
+
 	if r.rule.pattern != nil {
 		pattern, err := r.rule.pattern(r.args)
 		if err != nil {
@@ -119,6 +120,7 @@ func (s *session) authorize(r *request) error {
 		}
 		return s.authorizeListing(pattern)
 	}
+
 	first, last := r.keys.span(r.args)
 	for i := first; i <= last; i += r.keys.step {
 		if err := s.caller.AllowKey(need, r.args[i]); err != nil {
@@ -173,6 +175,7 @@ func (s *session) authorizeTransaction(m *multi) error {
 			return denial(err, errNoKeyPermission)
 		}
 	}
+
 	// A listing is checked against the database that the commands before it will have selected.
 	defer func() { s.multi.hasSelect = false }()
 	scope := s.caller.Scope()

@@ -51,16 +51,20 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 	if len(prefix) > kv.MaxKeyBytes { // a cluster would send it to every partition in vain
 		return nil, nil
 	}
+
 	isCluster, err := s.isPartitioned(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	var visited atomic.Int64
 	if s.memory != nil {
 		go s.cancelIfStarved(ctx, cancel, &visited)
 	}
+
 	count := 0
 	visit := func(key []byte, v client.Values) error {
 		visited.Add(1)
@@ -76,6 +80,7 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 		fn(key, v.All[0])
 		return nil
 	}
+
 	remaining := func() int { return max(limit-count, 0) }
 	for err = errCompanions; errors.Is(err, errCompanions); {
 		err = s.scanFrom(ctx, *from, prefix, isCluster, remaining, visit)
@@ -129,10 +134,12 @@ func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte
 	if !isCluster || (from.after == nil && from.part == 0) {
 		return s.store.ScanValues(ctx, lower, upper, limit, o, visit)
 	}
+
 	err := s.store.ScanPartitions(ctx, []ring.Partition{from.part}, lower, upper, limit, o, visit)
 	if err != nil || (limit > 0 && remaining() == 0) {
 		return err
 	}
+
 	var rest []ring.Partition
 	for part := int(from.part) + 1; part < ring.Partitions; part++ {
 		rest = append(rest, ring.Partition(part))
@@ -161,6 +168,7 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	if !c.isValid(isCluster) {
 		return nil, 0, errUnknownCursor
 	}
+
 	at = &scanPosition{part: c.partition()}
 	errFound := errors.New("found")
 	err = s.store.ScanPartitions(ctx, []ring.Partition{at.part}, prefix, frontend.PrefixEnd(prefix),
@@ -172,6 +180,7 @@ func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 			at.after = bytes.Clone(key)
 			return errFound
 		})
+
 	if err != nil && !errors.Is(err, errFound) {
 		return nil, 0, err
 	}

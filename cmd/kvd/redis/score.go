@@ -66,6 +66,7 @@ func appendScore(dst []byte, score float64) []byte {
 	case score == math.Trunc(score) && math.Abs(score) <= 1<<62:
 		return strconv.AppendInt(dst, int64(score), 10)
 	}
+
 	var buf [32]byte
 	scientific := strconv.AppendFloat(buf[:0], score, 'e', -1, 64)
 	mantissa, power, _ := bytes.Cut(scientific, []byte("e"))

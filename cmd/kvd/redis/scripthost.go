@@ -109,6 +109,7 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]
 		meter.Data = data // from here on they count as memory of the script
 		memory.Hold(h.txn.Bytes() + len(h.inner.keyBuf) - before)
 	}
+
 	err = cmp.Or(meter.Err(), h.txn.failure, err)
 	switch _, isRefusal := errors.AsType[replyError](err); {
 	case h.reply.Full:
@@ -139,6 +140,7 @@ func (h *scriptHost) execute(args [][]byte) error {
 		err = h.inner.opened.prepare(&r, h.outer.Meter)
 		h.txn.hasWritten = false // those were the writes of earlier commands
 	}
+
 	switch {
 	case err != nil:
 		return err
@@ -162,9 +164,11 @@ func (h *scriptHost) execute(args [][]byte) error {
 	case r.flags&writes != 0 && !h.mayWrite:
 		return errScriptWrites
 	}
+
 	if err := h.authorize(&r); err != nil {
 		return err
 	}
+
 	h.inner.request = r
 	h.inner.authorized = &r
 	h.inner.nextKey = 0

@@ -34,6 +34,7 @@ func (h *scriptHost) listKeys(r *request) error {
 	if !h.db.IsOnePartition() {
 		return errScriptListing
 	}
+
 	// A listing may read from disk, so a standalone node first tries it without the lock.
 	if frontend.IsNative(h.outer.Txn) && !h.outer.scriptMayBlock {
 		return script.ErrSlow
@@ -43,14 +44,17 @@ func (h *scriptHost) listKeys(r *request) error {
 		h.inner.bulkArray(keys)
 		return err
 	}
+
 	o, err := parseScan(r.name, r.args[1], r.args[2:])
 	if err != nil {
 		return err
 	}
+
 	keys, err := h.matchingKeys(&o)
 	if err != nil {
 		return err
 	}
+
 	keys, next := scanStep(keys, cursor(o.cursor), max(o.count, minScriptScan))
 	keys = slices.DeleteFunc(keys, func(key []byte) bool {
 		return o.kind != "" && o.kind != nameOfType(h.inner.Metered.Get(h.storedKey(key)))
@@ -72,6 +76,7 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 	if err := h.outer.user.AllowKey(frontend.Read, prefix); err != nil {
 		return nil, denial(err, errNoListPermission)
 	}
+
 	examined := 0
 	h.txn.Keys(prefix, func(key []byte) bool {
 		examined++
@@ -83,6 +88,7 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 		}
 		return err == nil
 	})
+
 	if err != nil {
 		return nil, err
 	}
@@ -97,6 +103,7 @@ func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor
 		position cursor
 		key      []byte
 	}
+
 	var rest []placed
 	for _, key := range keys {
 		position := cursor(xxhash.Sum64(key)) % standaloneCursors
@@ -104,6 +111,7 @@ func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor
 			rest = append(rest, placed{position, key})
 		}
 	}
+
 	slices.SortFunc(rest, func(a, b placed) int { return cmp.Compare(a.position, b.position) })
 	for i, p := range rest {
 		if i >= count && p.position != rest[i-1].position {

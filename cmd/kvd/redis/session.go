@@ -53,11 +53,13 @@ func (s *session) take() error {
 	if s.in.HasManyArgs() {
 		s.in.Trim()
 	}
+
 	isAuthenticated := s.IsAuthenticated()
 	s.in.Limits = limits
 	if !isAuthenticated {
 		s.in.Limits = resp.BeforeAuth
 	}
+
 	for len(s.Requests) < frontend.MaxPipeline && !s.in.HasManyArgs() {
 		args, err := s.in.Next()
 		if limit, ok := err.(*resp.LimitError); ok {
@@ -65,6 +67,7 @@ func (s *session) take() error {
 			s.Requests = append(s.Requests, request{command: overLimit(limit)})
 			continue
 		}
+
 		switch {
 		case err == resp.ErrMore && len(s.Requests) > 0:
 			return nil
@@ -73,12 +76,14 @@ func (s *session) take() error {
 		case len(args) == 0:
 			continue
 		}
+
 		r := request{args: args}
 		s.Arrived()
 		r.command, err = find(args)
 		if err == nil {
 			r.qualify(s.database())
 		}
+
 		switch {
 		case err != nil && r.command != nil && r.name == "watch":
 			r.command = refusedWatch(err)
@@ -87,12 +92,14 @@ func (s *session) take() error {
 		case r.name == "quit":
 			s.NoteQuit()
 		}
+
 		s.Requests = append(s.Requests, r)
 		// This command may change how the next one is parsed: its limits, or its database.
 		if !isAuthenticated || s.mayChangeDatabase(&r) {
 			return nil
 		}
 	}
+
 	return nil
 }
 
@@ -218,6 +225,7 @@ func (s *session) executeOne(r *request) {
 		err = r.do(s, *r)
 		s.audit(r, err)
 	}
+
 	if s.Full {
 		s.Full = false
 		if s.meter.Err() != nil {
@@ -225,6 +233,7 @@ func (s *session) executeOne(r *request) {
 		}
 		err = cmp.Or(s.meter.Refusal(), error(errTooLarge))
 	}
+
 	if err != nil {
 		s.Out = s.Out[:start]
 		s.Error(formatError(err))

@@ -76,15 +76,18 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	if err != nil {
 		return f, err
 	}
+
 	if !q.Has("stream") {
 		f.isStream = strings.Contains(header.Get("Accept"), eventsType)
 	}
+
 	// An EventSource reconnects to its original URL, so the header is the later position.
 	cursor := cmp.Or(header.Get("Last-Event-ID"), q.Get("cursor"))
 	f.cursor, err = formats.ParseCursor(cursor)
 	if err != nil {
 		return f, badRequest("the cursor is corrupt; omit it to start again with all keys")
 	}
+
 	wait := q.Get("wait")
 	if d, err := time.ParseDuration(wait); !q.Has("wait") || (err == nil && d == 0) {
 		return f, nil
@@ -92,6 +95,7 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	if f.isStream {
 		return f, badRequest("wait does not apply to an event stream, which has no end")
 	}
+
 	f.wait, err = frontend.ParseLifetime(wait)
 	if err != nil || f.wait > maxWait {
 		return f, badRequest("wait=%s: must be a duration from 0s to %.0fs", wait,
@@ -106,6 +110,7 @@ func (h handler) changes(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	f, err := feedQueryOf(q, r.Header)
 	switch {
 	case err != nil:
@@ -115,6 +120,7 @@ func (h handler) changes(w http.ResponseWriter, r *http.Request) error {
 	case f.wait == 0:
 		return h.sendBatch(r.Context(), w, f)
 	}
+
 	return h.watchers.run(r.Context(), func(ctx context.Context) error {
 		return h.sendBatch(ctx, w, f)
 	})
@@ -128,6 +134,7 @@ func (h handler) sendBatch(ctx context.Context, w http.ResponseWriter, f feedQue
 	if err := h.account.Reserve(ctx, streamBytes); err != nil {
 		return err
 	}
+
 	end := formats.MakeBatchEndJSON(&batch)
 	end.Reset = batch.Reset
 	respondStream(w, http.StatusOK, linesType, nil, func(out *formats.JSONWriter) error {
@@ -145,15 +152,18 @@ func (h handler) streamChanges(w http.ResponseWriter, r *http.Request, f feedQue
 		to: listWriter{w: w, control: http.NewResponseController(w)}}
 	_, s.disconnect = connlimit.SlotOf(r)
 	s.out = bufio.NewWriterSize(&s.to, eventBufferBytes)
+
 	err := h.watchers.run(r.Context(), func(ctx context.Context) error {
 		return h.store.watch(ctx, f, func(batch client.Changes) error {
 			defer budget.LeaseOf(ctx).Release() // a stream holds no memory while it waits
 			return s.send(&batch)
 		})
 	})
+
 	if !s.to.begun {
 		return err
 	}
+
 	h.store.caller.CountDenied(err)
 	s.fail(err)
 	return nil
@@ -179,6 +189,7 @@ func (s *eventStream) send(batch *client.Changes) error {
 	if s.disconnect != nil { // a client that does not read must not delay a shutdown
 		defer context.AfterFunc(s.draining, s.disconnect)()
 	}
+
 	lines := formats.NewJSONWriter(s.out)
 	if len(batch.Reset) > 0 {
 		s.event(func() error { return lines.Object(formats.ResetJSON{Reset: batch.Reset}) })
@@ -186,6 +197,7 @@ func (s *eventStream) send(batch *client.Changes) error {
 	for i := range batch.Keys {
 		s.event(func() error { return lines.Change(&batch.Keys[i]) })
 	}
+
 	end := formats.MakeBatchEndJSON(batch)
 	_, _ = io.WriteString(s.out, "id: "+end.Cursor+"\n")
 	s.event(func() error { return lines.Object(end) })
@@ -193,6 +205,7 @@ func (s *eventStream) send(batch *client.Changes) error {
 		return err
 	}
 	defer s.account.AwaitClient().Resume()
+
 	if err := s.to.control.Flush(); err != nil {
 		return err
 	}

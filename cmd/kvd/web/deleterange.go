@@ -30,6 +30,7 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	for _, name := range []string{"prefix", "from", "to"} {
 		if q.Has(name) && q.Get(name) == "" { // an unset variable must not widen the range
 			return badRequest("%s is empty; nothing was deleted", name)
@@ -38,9 +39,11 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 			return badRequest("%s must be a whole key, which begins with the prefix", name)
 		}
 	}
+
 	if strings.Contains(r.URL.RawQuery, "+") { // a wrong guess would delete other keys
 		return badRequest("+ is ambiguous: write %%2B for a plus sign or %%20 for a space")
 	}
+
 	lower, upper := boundsOf(q)
 	if len(lower) == 0 && len(upper) == 0 {
 		return badRequest("no keys are selected: use /v1/kv/KEY, or add prefix, from or to")
@@ -48,18 +51,22 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	if r.Header.Get("If-Match")+r.Header.Get("If-None-Match") != "" {
 		return badRequest("If-Match and If-None-Match apply to a single key: use DELETE /v1/kv/KEY")
 	}
+
 	isDryRun, err := switchOf(q, "dry_run")
 	if err != nil {
 		return err
 	}
+
 	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
 	}
+
 	o.Strict = true // a scan of a fallback replica could miss keys
 	if err := h.account.Reserve(r.Context(), rangeDeleteBytes); err != nil {
 		return err
 	}
+
 	// The scan of earlier tombstones has no time limit, and must not cost the client its response.
 	control := http.NewResponseController(w)
 	_ = control.SetWriteDeadline(time.Time{})
@@ -69,6 +76,7 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	} else {
 		result, err = h.store.deleteRange(r.Context(), lower, upper, o)
 	}
+
 	_ = control.SetWriteDeadline(time.Now().Add(listTimeout))
 	if err == nil {
 		respondJSON(w, http.StatusOK, result)

@@ -75,9 +75,11 @@ func statusOf(err error) int {
 	if _, ok := errors.AsType[*client.ValueSizeError](err); ok {
 		return http.StatusRequestEntityTooLarge
 	}
+
 	if _, ok := errors.AsType[*client.UnavailableError](err); ok {
 		return http.StatusServiceUnavailable
 	}
+
 	for _, s := range statuses {
 		if errors.Is(err, s.err) {
 			return s.status

@@ -78,15 +78,18 @@ func matchOf(r *http.Request) (m match, err error) {
 	case len(is) == 0:
 		return m, nil
 	}
+
 	tags := listOf(r, "If-Match")
 	if len(tags) == 1 && bareTag(tags[0]) == "*" {
 		return match{when: client.IfPresent, isCondition: true}, nil
 	}
+
 	for _, tag := range tags {
 		if version, err := strconv.ParseUint(originalTag(tag), 10, 64); err == nil {
 			m.versions = append(m.versions, version)
 		}
 	}
+
 	if len(m.versions) > 0 { // other tags cannot match a versioned key
 		slices.Sort(m.versions)
 		m.versions = slices.Compact(m.versions)
@@ -94,9 +97,11 @@ func matchOf(r *http.Request) (m match, err error) {
 		m.isCondition = true
 		return m, nil
 	}
+
 	if len(tags) == 1 {
 		m.context, err = base64.RawURLEncoding.DecodeString(originalTag(tags[0]))
 	}
+
 	if err != nil || len(m.context) == 0 {
 		return m, badRequest(
 			"If-Match: must be the ETag of a response for the same key, a list of " +

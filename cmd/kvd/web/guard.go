@@ -15,6 +15,7 @@ func (d *Server) admit(r *http.Request) error {
 	if r.URL.Path == pathOfPage {
 		return nil // the usage page reveals no data
 	}
+
 	// A reverse proxy may replace Host, so the browser's statement takes precedence over Origin.
 	// Without authentication it does not: behind such a proxy, only Origin reveals DNS rebinding.
 	if !d.IsOpen() && r.Header.Get("Sec-Fetch-Site") == "same-origin" {

@@ -48,6 +48,7 @@ func refusalOfKey(r *http.Request, err error) string {
 	case errors.Is(err, client.ErrDiskFull) && r.Method == http.MethodDelete:
 		return "the disk is full"
 	}
+
 	return ""
 }
 

@@ -18,14 +18,17 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	level, isStrict, err := quorumOf(q, "r")
 	if err != nil {
 		return err
 	}
+
 	v, err := h.store.get(r.Context(), h.key, client.ReadOptions{Level: level, Strict: isStrict})
 	if err != nil {
 		return err
 	}
+
 	tag := tagOf(v.Context, v.Version)
 	setETag(w, tag)
 	switch {
@@ -41,6 +44,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		respondStream(w, http.StatusMultipleChoices, jsonType, nil,
 			func(out *formats.JSONWriter) error { return out.Values(h.key, v) })
 	}
+
 	return nil
 }
 
@@ -49,6 +53,7 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	m, err := matchOf(r)
 	if err != nil {
 		return err
@@ -57,12 +62,15 @@ func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusUnsupportedMediaType, "multipart forms are not supported: send "+
 			"the value as the request body (with curl, use -T FILE instead of -F)")
 	}
+
 	value, err := h.readBody(w, r, kv.MaxValueBytes)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := writeContext(r, m)
 	defer cancel()
+
 	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
 		if m.isCondition {
 			putIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {
@@ -91,12 +99,15 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	m, err := matchOf(r)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := writeContext(r, m)
 	defer cancel()
+
 	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
 		if m.isCondition {
 			deleteIf := func(when client.Condition, idempotencyKey string) (client.Written, error) {

@@ -26,6 +26,7 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusUnsupportedMediaType, "the body must be JSON Lines with a JSON "+
 			"content type (with curl, use -H 'Content-Type: %s' --data-binary @FILE)", linesType)
 	}
+
 	o, err := h.writeOptions(r)
 	if err != nil {
 		return err
@@ -33,6 +34,7 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if r.Header.Get("If-Match")+r.Header.Get("If-None-Match") != "" {
 		return badRequest("If-Match and If-None-Match apply to a single key: use PUT /v1/kv/KEY")
 	}
+
 	body, err := h.readBody(w, r, kv.MaxValueBytes) // which fits one batch
 	if err != nil {
 		return err
@@ -40,18 +42,22 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 	if err := h.reserveParsed(r, body, maxLines(body), parsedLineBytes); err != nil {
 		return err
 	}
+
 	pairs, err := parseLines(body, h.lines.Parse, h.store.unchecked.Now())
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), bulkTimeout)
 	defer cancel()
+
 	switch err := h.store.putAll(ctx, pairs, o); {
 	case isDenial(err):
 		return err
 	case err != nil:
 		return fmt.Errorf("some or all pairs may not have been written: %w", err)
 	}
+
 	respondJSON(w, http.StatusOK, struct {
 		Written int `json:"written"`
 	}{len(pairs)})
@@ -83,6 +89,7 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error),
 			return nil, badRequest("line %d is not valid UTF-8: put binary data in "+
 				"key_b64 and value_b64; nothing was written", number)
 		}
+
 		pair, err := parse(line)
 		if err != nil {
 			return nil, badRequest("line %d: %v; nothing was written", number, err)
@@ -98,5 +105,6 @@ func parseLines(body []byte, parse func([]byte) (client.Pair, error),
 		places[string(pair.Key)] = len(pairs)
 		pairs = append(pairs, pair)
 	}
+
 	return pairs, nil
 }

@@ -48,14 +48,17 @@ func listingOf(q url.Values) (l listing, err error) {
 			return l, badRequest("limit=%s: must be a positive integer", q.Get("limit"))
 		}
 	}
+
 	l.keysOnly, err = switchOf(q, "keys_only")
 	if err != nil {
 		return l, err
 	}
+
 	l.options.Reverse, err = switchOf(q, "reverse")
 	if err != nil {
 		return l, err
 	}
+
 	l.cursor, err = base64.RawURLEncoding.DecodeString(q.Get("cursor"))
 	if err != nil {
 		return l, badRequest("cursor: must be empty, or the Next-Cursor of the previous page")
@@ -70,6 +73,7 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	l, err := listingOf(q)
 	if err != nil {
 		return err
@@ -80,6 +84,7 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	if err := h.account.Reserve(r.Context(), streamBytes); err != nil {
 		return err
 	}
+
 	w.Header().Set("Content-Type", linesType)
 	to := &listWriter{w: w, control: http.NewResponseController(w)}
 	out := bufio.NewWriterSize(to, streamBytes)
@@ -90,6 +95,7 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	if err != nil && !to.begun {
 		return err
 	}
+
 	if err != nil {
 		// Status 200 has been sent. Abort the response, so that the client cannot mistake the
 		// partial list for a complete one.
@@ -105,6 +111,7 @@ func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) err
 	l.limit = cmp.Or(l.limit, defaultPageKeys)
 	page := reservedBuffer{ctx: r.Context(), account: h.account, cost: ownCost, limit: math.MaxInt}
 	lines := formats.NewJSONWriter(&page)
+
 	// Values that fill a page are kept as they are, because their line can be much larger.
 	var lastKey []byte
 	var last client.Values
@@ -116,9 +123,11 @@ func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) err
 		case l.keysOnly || size < maxPageBytes:
 			return l.writeLine(lines, key, v)
 		}
+
 		if err := h.account.Reserve(r.Context(), int64(size)); err != nil {
 			return err
 		}
+
 		lastKey = bytes.Clone(key)
 		last.Expires = slices.Clone(v.Expires)
 		for _, value := range v.All {
@@ -126,12 +135,15 @@ func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) err
 		}
 		return nil
 	})
+
 	if err != nil {
 		return err
 	}
+
 	if next != nil {
 		w.Header().Set("Next-Cursor", base64.RawURLEncoding.EncodeToString(next))
 	}
+
 	respondStream(w, http.StatusOK, linesType, page.bytes, func(out *formats.JSONWriter) error {
 		if lastKey == nil {
 			return nil

@@ -41,19 +41,23 @@ func (d *Server) authenticate(w http.ResponseWriter, r *http.Request) (*frontend
 			return &l.caller, nil
 		}
 	}
+
 	l := &login{header, d.o.Auth.NewCaller("http", d.o.Token, r.RemoteAddr, r.TLS)}
 	if r.URL.Path == pathOfPage || r.URL.Path == pathOfOpenAPI {
 		return &l.caller, nil
 	}
+
 	if user, secret, ok := credentialsOf(r); ok && l.caller.Expects(user, secret) {
 		if delay, err := l.caller.LogIn(user, secret); err != nil {
 			d.delayRefusal(w, r, delay)
 			return nil, err
 		}
 	}
+
 	if err := l.caller.Allow(frontend.User); err != nil {
 		return nil, err
 	}
+
 	if last != nil {
 		last.Store(l)
 	}

@@ -106,12 +106,14 @@ func (h handler) readBody(w http.ResponseWriter, r *http.Request, limit int64) (
 				"bytes; nothing was written", coding)
 		}
 	}
+
 	tooLarge := func() error {
 		return refuse(http.StatusRequestEntityTooLarge, "the body exceeds %d bytes", limit)
 	}
 	if r.ContentLength > limit {
 		return nil, tooLarge()
 	}
+
 	from := http.MaxBytesReader(w, r.Body, limit)
 	body, err := h.readAll(r, from, int(limit))
 	if errors.Is(err, budget.ErrExhausted) {
@@ -122,6 +124,7 @@ func (h handler) readBody(w http.ResponseWriter, r *http.Request, limit int64) (
 		}
 		return nil, err
 	}
+
 	if _, ok := errors.AsType[*http.MaxBytesError](err); ok {
 		return nil, tooLarge()
 	}
@@ -141,6 +144,7 @@ func (h handler) readAll(r *http.Request, from io.Reader, limit int) ([]byte, er
 		if err := b.grow(needed); err != nil {
 			return nil, err
 		}
+
 		wait := h.account.AwaitClient()
 		n, err := from.Read(b.bytes[len(b.bytes):cap(b.bytes)])
 		wait.Resume()

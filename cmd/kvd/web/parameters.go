@@ -18,11 +18,13 @@ func (h handler) parameters(r *http.Request) (url.Values, error) {
 	if r.URL.RawQuery == "" {
 		return nil, nil
 	}
+
 	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {
 		return nil, badRequest("%v", err)
 	}
+
 	for name, values := range q {
 		if !slices.Contains(h.allowed, name) {
 			return nil, badRequest("unknown parameter %q; valid parameters: %s", name,
@@ -79,16 +81,19 @@ func (h handler) writeOptions(r *http.Request) (o client.WriteOptions, err error
 	if err != nil {
 		return o, err
 	}
+
 	if q.Has("ttl") {
 		o.TTL, err = frontend.ParseLifetime(q.Get("ttl"))
 		if err != nil {
 			return o, badRequest("ttl=%s: %v", q.Get("ttl"), err)
 		}
 	}
+
 	o.Level, o.Strict, err = quorumOf(q, "w")
 	if err != nil {
 		return o, err
 	}
+
 	// Ignoring these headers would silently drop a precondition, or replace a whole value with a
 	// part.
 	for _, name := range []string{"If-Unmodified-Since", "Content-Range"} {

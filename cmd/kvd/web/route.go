@@ -85,6 +85,7 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 		path = pathOfCounter
 		h.key = []byte(key)
 	}
+
 	for _, route := range routes {
 		if route.path != path || !slices.Contains(route.methods, r.Method) {
 			continue
@@ -99,6 +100,7 @@ func (d *Server) route(w http.ResponseWriter, r *http.Request, caller *frontend.
 		h.allowed = route.parameters
 		return route.serve(h, w, r)
 	}
+
 	return noRoute(w, path)
 }
 

@@ -91,6 +91,7 @@ func (s checkedStore) deleteRange(ctx context.Context, lower, upper []byte,
 	if err := s.caller.AllowRange(frontend.ReadWrite, lower, upper); err != nil {
 		return rangeDeleted{}, err
 	}
+
 	var end time.Time
 	deleted, err := s.unchecked.DeleteRangeFunc(ctx, lower, upper, o, func([][]byte) error {
 		if end.IsZero() { // after the tombstones of earlier requests, so that each makes progress
@@ -100,6 +101,7 @@ func (s checkedStore) deleteRange(ctx context.Context, lower, upper []byte,
 		}
 		return s.caller.AllowRange(frontend.ReadWrite, lower, upper)
 	})
+
 	if errors.Is(err, errTimeIsUp) {
 		return rangeDeleted{Deleted: deleted, More: true}, nil
 	}
@@ -112,6 +114,7 @@ func (s checkedStore) selectRange(ctx context.Context, lower, upper []byte,
 	if err := s.caller.AllowRange(frontend.ReadWrite, lower, upper); err != nil {
 		return result, err
 	}
+
 	keys := listing{lower: lower, upper: upper,
 		options: client.ReadOptions{Level: o.Level, Strict: o.Strict}}
 	var end time.Time
@@ -173,6 +176,7 @@ func (s checkedStore) scan(ctx context.Context, l listing,
 	if err := s.caller.AllowRange(frontend.Read, l.lower, l.upper); err != nil {
 		return nil, err
 	}
+
 	count := 0
 	visit := func(key []byte, v client.Values) error {
 		switch {
@@ -187,6 +191,7 @@ func (s checkedStore) scan(ctx context.Context, l listing,
 		count++
 		return fn(key, v)
 	}
+
 	next, err = s.unchecked.ScanPage(ctx, l.lower, l.upper, l.cursor, l.limit, l.options, visit)
 	if err == nil && next != nil && count < l.limit { // companion keys have used up the limit
 		next, err = s.unchecked.ScanPage(ctx, l.lower, l.upper, next, 0, l.options, visit)

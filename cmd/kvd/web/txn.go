@@ -21,24 +21,29 @@ func (h handler) transact(w http.ResponseWriter, r *http.Request) error {
 	if err := h.reserveParsed(r, body, maxObjects(body), parsedEntryBytes); err != nil {
 		return err
 	}
+
 	txn, err := formats.ParseTxn(body)
 	if err != nil {
 		return badRequest("invalid transaction: %v; nothing was written", err)
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
+
 	var result client.TxnResult
 	err = withIdempotencyKey(w, r, func(idempotencyKey string) (err error) {
 		txn.IdempotencyKey = idempotencyKey
 		result, err = h.store.transact(ctx, txn)
 		return err
 	})
+
 	status := http.StatusOK
 	if _, isUnmet := errors.AsType[*client.CheckError](err); isUnmet {
 		status = http.StatusPreconditionFailed
 	} else if err != nil {
 		return err
 	}
+
 	respondStream(w, status, jsonType, nil,
 		func(out *formats.JSONWriter) error { return out.TxnResult(txn, result, err) })
 	return nil
@@ -51,12 +56,15 @@ func (h handler) add(w http.ResponseWriter, r *http.Request) error {
 	if err != nil {
 		return err
 	}
+
 	by, err := strconv.ParseInt(string(bytes.TrimSpace(body)), 10, 64)
 	if err != nil {
 		return badRequest("the body must be the signed 64-bit integer to add, such as 1 or -3")
 	}
+
 	ctx, cancel := context.WithTimeout(r.Context(), storeTimeout)
 	defer cancel()
+
 	return withIdempotencyKey(w, r, func(idempotencyKey string) error {
 		o.IdempotencyKey = idempotencyKey
 		sum, err := h.store.add(ctx, h.key, by, o)

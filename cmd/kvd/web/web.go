@@ -191,6 +191,7 @@ func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
 	if err := d.admit(r); err != nil {
 		return err
 	}
+
 	caller, err := d.authenticate(w, r)
 	if err != nil {
 		return err
@@ -199,6 +200,7 @@ func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
 		return client.ErrClosed
 	}
 	defer d.running.RUnlock()
+
 	slot, evict := connlimit.SlotOf(r)
 	if caller.IsAuthenticated() {
 		if !slot.Set(connlimit.InUse) {
@@ -206,8 +208,10 @@ func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
 		}
 		defer slot.Set(connlimit.KeepAlive)
 	}
+
 	account := d.o.Memory.NewAccount(evict)
 	defer account.Close()
+
 	account.SetUser(caller.Name())
 	r = r.WithContext(budget.WithLease(r.Context(), account.NewLease()))
 	return d.route(&evictableWriter{ResponseWriter: w, account: account}, r, caller, account)

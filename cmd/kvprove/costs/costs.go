@@ -43,11 +43,13 @@ func Check(t testing.TB, row string, got Counts) {
 	t.Logf("%s:%s", row, got)
 	fileMu.Lock()
 	defer fileMu.Unlock()
+
 	path := findTable()
 	accepted, err := readTable(path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	risen := got.above(accepted[row])
 	if os.Getenv("KVD_UPDATE_COSTS") == "" {
 		for _, name := range risen {
@@ -56,12 +58,14 @@ func Check(t testing.TB, row string, got Counts) {
 		}
 		return
 	}
+
 	updated := maps.Clone(got)
 	for name := range got {
 		if !slices.Contains(risen, name) {
 			updated[name] = min(got[name], accepted[row][name])
 		}
 	}
+
 	accepted[row] = updated
 	if err := os.WriteFile(path, []byte(accepted.String()), 0o666); err != nil {
 		t.Fatal(err)
@@ -93,6 +97,7 @@ func readTable(path string) (table, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := table{}
 	for line := range strings.Lines(string(text)) {
 		row, counts, _ := strings.Cut(line, ":")

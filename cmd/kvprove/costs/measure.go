@@ -22,6 +22,7 @@ func Measure(requests int, totals func() Counts, round func()) Counts {
 		counts["allocations"] = float64(memory.Mallocs)
 		return counts
 	}
+
 	samples := map[string][]float64{}
 	for range rounds {
 		before := read()
@@ -30,6 +31,7 @@ func Measure(requests int, totals func() Counts, round func()) Counts {
 			samples[name] = append(samples[name], (after-before[name])/float64(requests))
 		}
 	}
+
 	means := Counts{}
 	for name, all := range samples {
 		slices.Sort(all)

@@ -38,10 +38,12 @@ func Free() string {
 	r := &reservations
 	r.Lock()
 	defer r.Unlock()
+
 	if len(r.sockets) == maxReservations {
 		_ = r.sockets[0].Close()
 		r.sockets = r.sockets[1:]
 	}
+
 	for range portBlocks {
 		r.block = (r.block + 1) % portBlocks
 		port := firstPort + r.block*blockPorts

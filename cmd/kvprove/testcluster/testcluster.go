@@ -70,10 +70,12 @@ func Open(t testing.TB, engine lsm.Options, o replication.ClusterOptions) *Membe
 	if o.Send == nil {
 		o.Send = func(ring.NodeID, replication.Class, []byte) bool { return false }
 	}
+
 	db, err := lsm.Open("/db", engine)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c, err := replication.NewCluster(db, o)
 	if err != nil {
 		_ = db.Close()

@@ -48,10 +48,12 @@ func New(target string) (*Proxy, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	front, err := listen()
 	if err != nil {
 		return nil, err
 	}
+
 	p := &Proxy{front: front, target: to, delayed: make(chan func(), queuePackets)}
 	go p.serve()
 	go func() {
@@ -96,6 +98,7 @@ func (p *Proxy) serve() {
 		}
 		p.forward(sender, packet{data, sockets[sender], p.target})
 	})
+
 	for _, socket := range sockets {
 		_ = socket.Close()
 	}
@@ -139,10 +142,12 @@ func (p *Proxy) forwardForPeer(link *Link, k packet) {
 	if cut.Load() || rand.Int64N(100) < p.PeerLossPercent.Load()+link.LossPercent.Load() {
 		return
 	}
+
 	copies := 1
 	if rand.Int64N(100) < p.PeerDuplicatePercent.Load() {
 		copies = 2
 	}
+
 	for range copies {
 		if delay := time.Duration(p.PeerDelay.Load()); delay > 0 {
 			time.AfterFunc(delay/2+rand.N(delay), k.clone().send)

@@ -58,10 +58,12 @@ func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 	if err := vfs.RemoveFile(fs, temp); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return false, err
 	}
+
 	f, err := fs.Create(temp)
 	if err != nil {
 		return false, err
 	}
+
 	_, err = f.WriteAt([]byte(text), 0)
 	if err == nil {
 		err = f.Sync()
@@ -73,6 +75,7 @@ func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 		_ = fs.Remove(temp) // a retried checkpoint must find its directory empty
 		return false, err
 	}
+
 	err = fs.Rename(temp, filepath.Join(dir, base))
 	if err == nil {
 		err = names.Sync(mark)
@@ -125,10 +128,12 @@ func parseCurrent(name, line string) (manifest uint64, err error) {
 	if !strings.HasPrefix(line, FormatFamily) {
 		return 0, fmt.Errorf("%w: %s", ErrForeign, name)
 	}
+
 	fields := strings.Fields(line)
 	if len(fields) != 3 || line != strings.Join(fields, " ")+"\n" {
 		return 0, &kv.CorruptError{File: name, Reason: "expected one line with three fields"}
 	}
+
 	sum := fmt.Sprintf("%08x", crc32.Checksum([]byte(fields[0]+" "+fields[1]), CRCTable))
 	if sum != fields[2] {
 		return 0, &kv.CorruptError{File: name, Reason: "checksum mismatch"}
@@ -137,6 +142,7 @@ func parseCurrent(name, line string) (manifest uint64, err error) {
 		return 0, fmt.Errorf("%w: %s has format %q, but this version supports %q",
 			ErrFormat, name, fields[0], formats)
 	}
+
 	kind, num := ParseName(fields[1])
 	if kind != FileManifest {
 		return 0, &kv.CorruptError{File: name, Reason: "the file does not name a manifest"}

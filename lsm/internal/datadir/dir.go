@@ -27,6 +27,7 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 			break // on Windows, even the root is missing if there is no such drive
 		}
 	}
+
 	// Create one level at a time and record only the successes. A name that cannot be created may
 	// exist already, for example as a dangling symbolic link.
 	err := error(nil)
@@ -45,6 +46,7 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 		}
 		err = nil // another process created it concurrently
 	}
+
 	if len(lacks) == 0 {
 		err = fsys.MkdirAll(dir)
 	}

@@ -32,6 +32,7 @@ func ReadDiskNumber(fsys vfs.FS, dir string, databaseID uint64) (
 		return 0, false, fmt.Errorf("%w: %s is corrupt or belongs to another program; move it "+
 			"out of the data directory", ErrFormat, name)
 	}
+
 	var owner uint64
 	_, err = fmt.Sscanf(text, diskFormat+" %x %x", &number, &owner)
 	if err != nil || text != diskText(number, owner) {

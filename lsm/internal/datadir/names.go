@@ -111,6 +111,7 @@ func ParseName(base string) (kind FileKind, num uint64) {
 		}
 		return FileOther, 0
 	}
+
 	digits := ""
 	switch {
 	case strings.HasPrefix(base, ManifestPrefix):
@@ -129,6 +130,7 @@ func ParseName(base string) (kind FileKind, num uint64) {
 		kind = FileLog
 		digits = strings.TrimSuffix(base, LogSuffix)
 	}
+
 	num, err := strconv.ParseUint(digits, 10, 64)
 	if err != nil || digits != fmt.Sprintf("%06d", num) {
 		return FileOther, 0 // each number has exactly one valid spelling

@@ -16,6 +16,7 @@ func TotalBytes(fsys vfs.FS, dir string) (total uint64, err error) {
 	if err != nil {
 		return 0, err
 	}
+
 	for _, base := range names {
 		if (!OwnsName(base) && !IsRestoreFile(base) && base != DiskName) || base == BallastName {
 			continue

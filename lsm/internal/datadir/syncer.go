@@ -78,6 +78,7 @@ func SyncLogs(fsys vfs.FS, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, base := range names {
 		if kind, _ := ParseName(base); kind != FileLog && kind != FileManifest {
 			continue
@@ -90,5 +91,6 @@ func SyncLogs(fsys vfs.FS, dir string) error {
 			return err
 		}
 	}
+
 	return fsys.SyncDir(dir)
 }

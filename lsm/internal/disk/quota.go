@@ -57,11 +57,13 @@ func (q *quota) probe(b *ballast) {
 	if q.bytes == 0 || time.Since(q.probed) < quotaProbeInterval {
 		return
 	}
+
 	q.probed = time.Now()
 	used, err := q.usedBytes()
 	if err != nil {
 		return
 	}
+
 	const largeShare, smallShare = 8, 512
 	for share := int64(largeShare); share <= smallShare; share *= 4 {
 		size := b.bytes

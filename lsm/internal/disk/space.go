@@ -206,23 +206,28 @@ func (s *Space) measureLocked() *State {
 	if err != nil {
 		return old // a write that lacks space reports that itself
 	}
+
 	if capacity < 0 || capacity > maxCapacity {
 		used = 0
 		capacity = 0
 	}
+
 	u := Usage{Capacity: capacity, Free: max(capacity-used, 0), Ballast: s.ballast.bytes}
 	if capacity > 0 {
 		u = s.observeConsistently(u)
 		s.adjustBallast(&u)
 	}
+
 	p := s.config.Plan(u)
 	if s.ballast.owed > 0 { // under a quota, the free space says nothing
 		p.Room = min(p.Room, s.ballast.owed)
 	}
+
 	needed := max(s.wanted, 1)
 	if old.Full != nil { // hysteresis
 		needed = max(needed, p.MemtableBytes)
 	}
+
 	var full error
 	limit := min(p.MemtableBytes, s.granted)
 	switch {
@@ -235,6 +240,7 @@ func (s *Space) measureLocked() *State {
 	default:
 		s.wanted = 0
 	}
+
 	refused := s.refused.Load()
 	isLow := full != nil || refused != s.seen || p.Available/lowMemtables < p.MemtableBytes
 	s.seen = refused
@@ -244,6 +250,7 @@ func (s *Space) measureLocked() *State {
 	} else if full == nil && old.Full != nil {
 		s.log.Info("disk space is available; accepting new data", "free", u.Free)
 	}
+
 	return s.update(func(st *State) {
 		*st = State{Usage: u, Plan: p, Full: full, Stall: st.Stall, IsLow: isLow && capacity > 0,
 			WriteLimit: limit, Growth: growth}
@@ -284,6 +291,7 @@ func (s *Space) adjustBallast(u *Usage) {
 	if s.quota.bytes == 0 {
 		target = max(target, min(b.owed, u.Capacity/ballastShare))
 	}
+
 	room := p.Room - u.Outputs
 	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
 		room = u.Free - min(p.Margin, u.Free/8)
@@ -291,6 +299,7 @@ func (s *Space) adjustBallast(u *Usage) {
 	if b.owed == 0 && p.Available > 0 { // its growth must not be what fills the disk
 		room = min(room, (p.Available-b.bytes)/2)
 	}
+
 	growth := min(target-b.bytes, room)
 	if s.isActive && s.config.HasBallast && !b.unsupported && growth > b.bytes/8 {
 		if err := b.grow(b.bytes + growth); err != nil {
@@ -300,6 +309,7 @@ func (s *Space) adjustBallast(u *Usage) {
 		u.Free -= growth
 		u.Ballast = b.bytes
 	}
+
 	if b.unsupported || b.bytes >= target-target/8 {
 		b.owed = 0
 	}

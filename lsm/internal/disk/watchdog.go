@@ -126,6 +126,7 @@ func (w *Watchdog) armLocked() {
 func (w *Watchdog) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.isArmed.Store(false) // before reading the slots, or a new operation could be missed
 	var oldest sighting
 	for i := range w.slots {
@@ -134,10 +135,12 @@ func (w *Watchdog) check() {
 		if now.op != nil && now.op == was.op && now.uses == was.uses {
 			now.pending = was.pending + watchInterval
 		}
+
 		w.seen[i] = now
 		if now.op == nil {
 			continue
 		}
+
 		w.armLocked()
 		limit := StallAfter + time.Duration(now.op.grace.Load())
 		if now.pending >= limit && now.pending > oldest.pending {
@@ -159,9 +162,11 @@ func (w *Watchdog) reportLocked(oldest sighting) {
 	default:
 		return
 	}
+
 	if was.Err == nil {
 		w.stalls.Add(1)
 	}
+
 	w.report(w.stall) // before logging, because the log may be on the same disk
 	if was.Err == nil {
 		go w.log.Error("disk stalled; check the volume", "operation", w.stall.Op)

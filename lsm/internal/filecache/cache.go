@@ -132,18 +132,22 @@ func (c *Cache) attach(f *File) (*descriptor, error) {
 func (c *Cache) takeSlot() (limit int, evicted bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for c.slots >= c.limitLocked() {
 		if c.clock.Len() == 0 || (c.isContested && c.clock.Len() < c.limit) {
 			c.changed.Wait()
 			continue
 		}
+
 		c.evicting.Store(true)
 		victim := c.victimLocked()
 		d := c.detachLocked(victim)
 		c.mu.Unlock()
+
 		victim.mapping.create(d.file)
 		d.release()
 		<-d.closed // a close error cannot lose data, because the file was only read
+
 		c.mu.Lock()
 		c.slots--
 		evicted = true
@@ -176,6 +180,7 @@ func (c *Cache) limitLocked() int {
 func (c *Cache) reduce(f *File, failed int, evicted bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
 	case c.limitLocked() < failed: // a concurrent open has reduced it
 		return true
@@ -211,8 +216,10 @@ func (c *Cache) insert(f *File, file vfs.File) *descriptor {
 	d := &descriptor{file: file, closed: make(chan struct{})}
 	d.try, _ = file.(TryReaderAt)
 	d.refs.Store(2) // the cache and the caller
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.isContested { // keep the descriptor that it has regained
 		c.isContested = false
 		c.reduced = max(c.reduced, c.slots)
@@ -220,6 +227,7 @@ func (c *Cache) insert(f *File, file vfs.File) *descriptor {
 	if f.last != nil {
 		c.reopens++
 	}
+
 	f.last, f.place = d, c.clock.PushBack(f)
 	f.open.Store(d)
 	c.changed.Broadcast()

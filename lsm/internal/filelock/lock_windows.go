@@ -44,6 +44,7 @@ func lockDir(dir *os.File, isExclusive bool) (unlock func(), err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	eventName := func(isExclusive bool) *uint16 {
 		name := fmt.Sprintf(`Global\kvd-%x-%t`, sha256.Sum256([]byte(path)), isExclusive)
 		return windows.StringToUTF16Ptr(name)
@@ -52,6 +53,7 @@ func lockDir(dir *os.File, isExclusive bool) (unlock func(), err error) {
 	if own == 0 {
 		return nil, err
 	}
+
 	unlock = func() { _ = windows.CloseHandle(own) }
 	isHeld := isExclusive && err == windows.ERROR_ALREADY_EXISTS
 	other, err := windows.OpenEvent(windows.SYNCHRONIZE, false, eventName(!isExclusive))

@@ -42,6 +42,7 @@ func FindForeign(fsys vfs.FS, dir string) string {
 	if err != nil || !slices.ContainsFunc(names, isForeign) {
 		return ""
 	}
+
 	for _, base := range names {
 		if kind, num := datadir.ParseName(base); kind == datadir.FileManifest {
 			if _, err := ReadApplicationID(fsys, dir, num); err != nil {

@@ -106,6 +106,7 @@ func (e *Edit) encode(dst []byte) []byte {
 	if e.NextFile != 0 {
 		dst = u(u(dst, tagNextFile), e.NextFile)
 	}
+
 	for _, a := range e.Added {
 		m := a.Meta
 		dst = u(u(u(u(u(dst, tagAdd), uint64(a.Level)), m.Num), m.UID), m.Bytes)
@@ -118,6 +119,7 @@ func (e *Edit) encode(dst []byte) []byte {
 		if m.Zstd {
 			dst = u(dst, tagZstd)
 		}
+
 		if x := m.Expiry; x != (sstable.Expiry{}) {
 			dst = u(u(u(dst, tagExpiry), uint64(x.First)), uint64(x.Last))
 			dst = u(u(dst, uint64(x.Tenth)), uint64(x.Quarter))
@@ -125,6 +127,7 @@ func (e *Edit) encode(dst []byte) []byte {
 		if m.ReferencedBytes > 0 {
 			dst = u(u(dst, tagReferenced), m.ReferencedBytes)
 		}
+
 		if datadir.InTier(m) {
 			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
 			if m.Cleared > 0 { // a local SSTable has this in its properties
@@ -132,6 +135,7 @@ func (e *Edit) encode(dst []byte) []byte {
 			}
 		}
 	}
+
 	for _, r := range e.Removed {
 		dst = u(u(u(dst, tagRemove), uint64(r.Level)), r.Num)
 	}
@@ -144,6 +148,7 @@ func (e *Edit) encode(dst []byte) []byte {
 	for _, t := range e.Ended {
 		dst = appendRange(u(dst, tagEnded), t)
 	}
+
 	if e.Owner != 0 {
 		dst = u(u(u(dst, tagOwner), e.Owner), e.Inode)
 	}
@@ -156,6 +161,7 @@ func (e *Edit) encode(dst []byte) []byte {
 	if e.Age != 0 {
 		dst = u(u(dst, tagAge), uint64(e.Age))
 	}
+
 	for _, r := range e.Reads {
 		dst = u(u(u(dst, tagRead), r.Table), uint64(r.At))
 	}
@@ -274,6 +280,7 @@ func DecodeEdit(data []byte) (*Edit, error) {
 			return nil, fmt.Errorf("%w: unknown tag %d", ErrMalformed, tag)
 		}
 	}
+
 	return e, r.err
 }
 

@@ -23,10 +23,12 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var s State
 	if err := Read(fsys, dir, num, s.Apply); err != nil {
 		return nil, err
 	}
+
 	whole := s.Snapshot()
 	for _, a := range whole.Added {
 		if m := a.Meta; m.Away() {
@@ -35,19 +37,23 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 			m.Object = sstable.ObjectID{}
 		}
 	}
+
 	if away == nil {
 		return nil, nil
 	}
+
 	Objects{}.AddTo(whole)
 	id, err := ReadApplicationID(fsys, dir, num)
 	if err != nil {
 		return nil, err
 	}
+
 	next := whole.NextFile
 	whole.NextFile++
 	m := Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
 		Remover: &datadir.Remover{FS: fsys}, Application: id, Num: num}
 	defer m.Abandon()
+
 	if err := m.rotate(whole, next); err != nil {
 		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)
 	}

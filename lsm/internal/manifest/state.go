@@ -29,16 +29,19 @@ func (s *State) Apply(e *Edit) (err error) {
 		s.LogSegment = e.LogSegment
 		s.LogStart = e.LogStart
 	}
+
 	s.LogEnd = e.LogEnd // valid only in the last edit: any later edit means that the WAL continued
 	s.LastSeq = max(s.LastSeq, e.LastSeq)
 	s.NextFile = max(s.NextFile, e.NextFile)
 	s.Objects = s.Objects.Apply(e)
+
 	for _, r := range e.Removed {
 		if t, ok := s.Tables[r.Num]; !ok || t.Level != r.Level {
 			err = cmp.Or(err, fmt.Errorf("%w: removes unknown SSTable %d", ErrMalformed, r.Num))
 		}
 		delete(s.Tables, r.Num)
 	}
+
 	for _, a := range e.Added {
 		if _, ok := s.Tables[a.Meta.Num]; ok {
 			err = cmp.Or(err, fmt.Errorf("%w: adds SSTable %d twice", ErrMalformed, a.Meta.Num))

@@ -91,6 +91,7 @@ func (m *Writer) format() string {
 	case m.Application&ApplicationOnly != 0:
 		format = datadir.FormatApplication
 	}
+
 	return format
 }
 
@@ -140,12 +141,14 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		_ = m.Remover.Remove(name)
 		return err
 	}
+
 	m.HasRanges = m.HasRanges || len(all.Deleted) > 0
 	m.HasObjects = all.hasObjects()
 	m.HasIngested = all.hasIngested()
 	m.HasZstd = all.hasZstd()
 	m.HasValues = all.hasValues()
 	m.HasExpiry = m.HasExpiry || all.HasExpiry()
+
 	data := all.encode(nil)
 	if err = w.Sync(w.Append(data)); err == nil {
 		err = m.DirSync.Sync(mark)
@@ -153,6 +156,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 	if err == nil {
 		m.MayBeCurrent, err = datadir.ReplaceFile(m.DirSync, m.CurrentName(), m.CurrentText(num))
 	}
+
 	if err != nil {
 		_ = w.Close()
 		if !m.MayBeCurrent {
@@ -162,6 +166,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		}
 		return err
 	}
+
 	m.Num = num
 	m.Log = w
 	m.written.Store(int32(datadir.FormatNumber(m.format())))
@@ -201,6 +206,7 @@ func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 		return err
 	}
 	defer f.Close()
+
 	edits := 0
 	segment := wal.Segment{Number: num, R: f, Size: size}
 	_, err = wal.Recover([]wal.Segment{segment}, 0, func(rec []byte) error {
@@ -215,6 +221,7 @@ func Read(fsys vfs.FS, dir string, num uint64, fn func(*Edit) error) error {
 		}
 		return err
 	})
+
 	if err == nil && edits == 0 {
 		// The first edit is durable before CURRENT names the file, so this is not a torn write.
 		err = &kv.CorruptError{File: name, Offset: -1, Reason: "the manifest contains no edits"}

@@ -65,14 +65,17 @@ func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
 		}
 		return NewArena(max(bytes, p.ArenaBytes), entries)
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if n := len(p.Spare); n > 0 {
 		a := p.Spare[n-1]
 		p.Spare = p.Spare[:n-1]
 		p.out++
 		return a, nil
 	}
+
 	a, err := NewArena(p.ArenaBytes, 0)
 	if err == nil {
 		p.out++

@@ -45,10 +45,12 @@ func (r *Run) Extend(to uint32, n int, lasts bool, step *SortStep) (next *Run, w
 	if lasts || fresh > len(r.Items)/mergeFraction {
 		return NewRun(r.Arena, r.Start, to, n, lasts, step), n
 	}
+
 	few := NewRun(r.Arena, r.End, to, fresh, false, step)
 	if len(few.Items) > 0 && !bytes.HasPrefix(few.Prefix, r.Prefix) {
 		return NewRun(r.Arena, r.Start, to, n, lasts, step), n
 	}
+
 	all := &Run{Arena: r.Arena, Prefix: r.Prefix, Start: r.Start, End: to}
 	all.alloc(n, false)
 	left := r.Items

@@ -76,6 +76,7 @@ func NewRun(a *Arena, from, to uint32, n int, lasts bool, step *SortStep) *Run {
 		r.Items = append(r.Items, runItem{Node: node})
 		step.looked(1)
 	}
+
 	for i := range r.Items {
 		r.Items[i].Head = sstable.Head(a.Key(r.Items[i].Node).User[len(r.Prefix):])
 		step.looked(1)
@@ -177,16 +178,19 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 		slices.SortFunc(items, func(a, b runItem) int { return cmp.Compare(a.Head, b.Head) })
 		return
 	}
+
 	all := items
 	spare = spare[:len(items)]
 	var differ uint64
 	for i := range items {
 		differ |= items[i].Head ^ items[0].Head
 	}
+
 	for shift := 0; shift < 64; shift += 8 {
 		if differ>>shift&0xff == 0 {
 			continue
 		}
+
 		var starts [256]int
 		for some := range slices.Chunk(items, ItemsPerStep) {
 			for i := range some {
@@ -194,11 +198,13 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 			}
 			step.moved(len(some))
 		}
+
 		at := 0
 		for b, n := range starts {
 			starts[b] = at
 			at += n
 		}
+
 		for some := range slices.Chunk(items, ItemsPerStep) {
 			for i := range some {
 				b := some[i].Head >> shift & 0xff
@@ -222,6 +228,7 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 		})
 		return
 	}
+
 	head := items[0].Head
 	first := r.Arena.Key(items[0].Node).User
 	same, areSame := len(first), true // common prefix length; whether all keys are equal
@@ -231,6 +238,7 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 		areSame = areSame && same == len(first) && same == len(user)
 		step.looked(1)
 	}
+
 	for i := range items {
 		key := r.Arena.Key(items[i].Node)
 		items[i].Head = ^key.Trailer
@@ -239,11 +247,13 @@ func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) 
 		}
 		step.looked(1)
 	}
+
 	if areSame {
 		sortHeads(items, spare, step)
 	} else {
 		r.sort(items, spare, depth, step)
 	}
+
 	for i := range items {
 		items[i].Head = head
 	}
@@ -297,6 +307,7 @@ func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
 			hi = mid
 		}
 	}
+
 	return lo
 }
 

@@ -165,10 +165,12 @@ func (l *Skiplist) stepBack(p *path) uint32 {
 	for height < maxHeight && p[height] == current {
 		height++
 	}
+
 	node := uint32(headNode)
 	if height < maxHeight {
 		node = p[height]
 	}
+
 	for level := height - 1; level >= 0; level-- {
 		for steps := 0; ; steps++ {
 			next := uint32(l.link(node, level))
@@ -182,6 +184,7 @@ func (l *Skiplist) stepBack(p *path) uint32 {
 		}
 		p[level] = node
 	}
+
 	return p.node()
 }
 
@@ -201,6 +204,7 @@ func (l *Skiplist) Insert(at uint32, height int) {
 	} else if !l.between(s, code, key) {
 		l.findSplice(s, maxHeight-1, headNode, code, key)
 	}
+
 	link := uint64(code)<<32 | uint64(at)
 	for level := 0; level < height; level++ {
 		for {

@@ -103,12 +103,14 @@ func (b *Batch) indexed() *index {
 	if len(record) <= at {
 		return x
 	}
+
 	x.record = record
 	added := record[at-kv.BatchHeaderBytes:] // its readers skip a header
 	if x.generation > 0 {                    // only iterators use the gaps
 		b.gaps.Advance()
 		b.gaps.Put(added, b.gaps.version)
 	}
+
 	next := func(content []byte) field { // each field follows its length, a uvarint
 		at += (bits.Len(uint(len(content))|1)+6)/7 + len(content)
 		return field{uint32(at - len(content)), uint32(len(content))}
@@ -129,5 +131,6 @@ func (b *Batch) indexed() *index {
 			x.deleteRange(key, next(w.Value))
 		}
 	}
+
 	return x
 }

@@ -165,9 +165,11 @@ func (it *Iter) settle() bool {
 			it.key, it.spare = append(it.spare[:0], key...), it.key
 			return key != nil
 		}
+
 		if steps == 0 {
 			it.spare = append(it.spare[:0], key...)
 		}
+
 		switch g := it.gaps.Load().Over(key, it.version); {
 		case g != nil:
 			it.passGap(g)
@@ -177,6 +179,7 @@ func (it *Iter) settle() bool {
 			it.passRange(deletion)
 		}
 	}
+
 	return false
 }
 

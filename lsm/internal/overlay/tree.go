@@ -85,12 +85,14 @@ func (x *index) insert(n, add *node) *node {
 	if n == nil {
 		return add
 	}
+
 	n = x.mutable(n)
 	switch c := bytes.Compare(x.bytes(add.key), x.bytes(n.key)); {
 	case c == 0:
 		n.value = add.value
 		n.deleted = add.deleted
 		n.isExpiring = add.isExpiring
+
 	case c < 0:
 		child := x.insert(n.left, add) // mutable, like every result of insert
 		n.left = child
@@ -98,6 +100,7 @@ func (x *index) insert(n, add *node) *node {
 			n.left, child.right = child.right, n
 			return child
 		}
+
 	default:
 		child := x.insert(n.right, add)
 		n.right = child
@@ -106,6 +109,7 @@ func (x *index) insert(n, add *node) *node {
 			return child
 		}
 	}
+
 	return n
 }
 

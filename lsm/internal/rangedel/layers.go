@@ -132,14 +132,17 @@ func (l *layer) without(ended compaction.RangeTombstones) *layer {
 	if !overlap(l.list, ended) {
 		return l
 	}
+
 	list := l.list.Without(ended)
 	if len(list) == 0 {
 		return nil
 	}
+
 	left := newLayer(list, l.oldest, l.newest)
 	if l.older == nil {
 		return left
 	}
+
 	older, newer := l.older.without(ended), l.newer.without(ended)
 	switch {
 	case older == nil:
@@ -213,6 +216,7 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 	if seq < l.oldest {
 		return 0
 	}
+
 	i, in := l.find(user)
 	switch {
 	case !in:
@@ -222,6 +226,7 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 	case l.older == nil:
 		return 0
 	}
+
 	if over := l.newer.over(user, seq); over > 0 {
 		return over
 	}

@@ -53,10 +53,12 @@ func (x *indexedList) abbreviate() {
 	if end == nil {
 		end = last.Lower
 	}
+
 	n := 0
 	for n < min(len(first), len(end)) && first[n] == end[n] {
 		n++
 	}
+
 	x.prefix = first[:n]
 	x.abbreviated = make([]uint64, 0, 2*len(x.list))
 	for _, t := range x.list {
@@ -79,16 +81,19 @@ func (x *indexedList) find(user []byte) (i int, in bool) {
 	if x.indexes == nil {
 		return x.list.Find(user)
 	}
+
 	x.abbreviateOnce.Do(x.abbreviate)
 	rest, hasPrefix := bytes.CutPrefix(user, x.prefix)
 	if !hasPrefix {
 		return x.list.Find(user)
 	}
+
 	sought := abbreviation(rest)
 	below, isTied := slices.BinarySearch(x.abbreviated, sought)
 	if !isTied {
 		return below / 2, below%2 == 1
 	}
+
 	ties := 1
 	for below+ties < len(x.abbreviated) && x.abbreviated[below+ties] == sought {
 		ties *= 2

@@ -38,12 +38,14 @@ func (x runIndex) last(i int, least sstable.Seq) int {
 	if x == nil {
 		return i
 	}
+
 	leaves := len(x) / 2
 	node := leaves + i + 1
 	for x[node] >= least {
 		node++
 		node >>= bits.TrailingZeros(uint(node)) // the largest subtree that starts here
 	}
+
 	for node < leaves {
 		node *= 2
 		if x[node] >= least {
@@ -58,12 +60,14 @@ func (x runIndex) first(i int, least sstable.Seq) int {
 	if x == nil {
 		return i
 	}
+
 	leaves := len(x) / 2
 	node := leaves + i
 	for x[node] >= least {
 		node--
 		node >>= bits.TrailingZeros(^uint(node)) // the largest subtree that ends here
 	}
+
 	for node < leaves {
 		node = 2*node + 1
 		if x[node] >= least {

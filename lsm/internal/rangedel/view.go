@@ -78,10 +78,12 @@ func (v *View) seek(user []byte) {
 	if user == nil {
 		user = []byte{} // Find would take nil for the end of the key space
 	}
+
 	v.seq = 0
 	v.from = nil
 	v.to = nil
 	v.seeks++
+
 	for layer, l := range slices.Backward(v.layers) {
 		i, in := v.find(layer, user)
 		var from, to []byte
@@ -93,6 +95,7 @@ func (v *View) seek(user []byte) {
 		case i < len(l.list):
 			to = l.list[i].Lower
 		}
+
 		if !in && i > 0 {
 			from = l.list[i-1].Upper
 		}
@@ -116,10 +119,12 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 		if v.Over(user) < least {
 			return user, true
 		}
+
 		end := v.to
 		if end == nil || bytes.Compare(last, end) < 0 {
 			break
 		}
+
 		for layer, l := range v.layers {
 			if i, in := v.find(layer, end); in && l.list[i].Seq >= least {
 				end = l.list[l.runIndex().last(i, least)].Upper
@@ -130,6 +135,7 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 		}
 		user = end
 	}
+
 	return nil, false
 }
 
@@ -141,6 +147,7 @@ func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byt
 		if !moved {
 			return upper, true
 		}
+
 		moved = false
 		for layer, l := range v.layers {
 			i, _ := v.find(layer, upper)
@@ -154,5 +161,6 @@ func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byt
 			}
 		}
 	}
+
 	return nil, false
 }

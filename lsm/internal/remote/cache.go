@@ -102,10 +102,12 @@ func NewCache(
 		bulkLimit:  limiter{unit: BulkBytes, capacity: maxBulkInFlight * BulkBytes},
 		Failed:     make(chan struct{}, 1),
 		epoch:      time.Now().Add(-1)}
+
 	c.memory.slots = make([]*chunk, min(size, maxMemoryBytes)/ChunkBytes)
 	if readOnly {
 		return c, nil
 	}
+
 	name := filepath.Join(dir, datadir.CacheFileName)
 	file, err := fsys.Create(name)
 	if datadir.IsDiskFull(err) {
@@ -118,6 +120,7 @@ func NewCache(
 		_ = file.Close()
 		return nil, err
 	}
+
 	c.file = file
 	c.disk.slots = make([]*chunk, size/ChunkBytes)
 	return c, nil
@@ -139,6 +142,7 @@ func (c *Cache) ReadAt(
 	if off+int64(len(p)) > size {
 		return io.ErrUnexpectedEOF
 	}
+
 	if isScan && len(p) >= BulkBytes {
 		// A request to a hung file server keeps its buffer allocated, so probe with one byte first.
 		if c.isUnresponsive() {
@@ -148,6 +152,7 @@ func (c *Cache) ReadAt(
 		}
 		return c.Request(name, p, off, true)
 	}
+
 	for len(p) > 0 {
 		n, err := c.readSome(id, name, size, p, off, isScan)
 		if err != nil {
@@ -171,6 +176,7 @@ func (c *Cache) readSome(
 		claimed := c.claimLocked(id, size, off, len(p), isScan)
 		c.mu.Unlock()
 		return c.fetch(claimed, name, size, p, off, isScan)
+
 	case k.done != nil:
 		c.mu.Unlock()
 		if err := c.await(k.done, c.isUnresponsive); err != nil {
@@ -180,19 +186,23 @@ func (c *Cache) readSome(
 			return 0, k.err
 		}
 		return copy(p, k.data[off%ChunkBytes:]), nil
+
 	case k.data != nil:
 		k.used = true
 		c.mu.Unlock()
 		return copy(p, k.data[off%ChunkBytes:]), nil
 	}
+
 	k.pins++
 	k.used = true
 	c.mu.Unlock()
+
 	n = min(len(p), int(ChunkBytes-off%ChunkBytes))
 	_, err = c.file.ReadAt(p[:n], int64(k.slot)*ChunkBytes+off%ChunkBytes)
 	c.mu.Lock()
 	k.pins--
 	c.mu.Unlock()
+
 	if err != nil && err != io.EOF { // the local disk failed, so read from the store instead
 		c.Drop(id)
 		return n, c.Request(name, p[:n], off, false)
@@ -221,11 +231,13 @@ func (c *Cache) claimLocked(
 		}
 		return count
 	}
+
 	needed := (off+int64(n)-1)/ChunkBytes + 1 - first // a block may span several chunks
 	most := min(maxRequestChunks, int64(max(len(c.disk.slots), len(c.memory.slots))/4))
 	if c.isUnresponsive() {
 		needed, most = min(needed, 2), 0 // keep the probe small
 	}
+
 	count := run(first, 1, min(needed, maxRequestChunks), false)
 	if isScan && count < most && !c.chunkLimit.isBusy() {
 		if before := run(first-1, -1, 2*most-1, true); before > 0 {
@@ -237,6 +249,7 @@ func (c *Cache) claimLocked(
 			count += back
 		}
 	}
+
 	for i := range count {
 		k := &chunk{id: chunkID{id, first + i}, done: make(chan struct{})}
 		c.chunks[k.id] = k
@@ -259,6 +272,7 @@ func (c *Cache) fetch(
 			c.insert(k, data[i*ChunkBytes:min((i+1)*ChunkBytes, len(data))], isScan)
 		}
 	})
+
 	if err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
@@ -276,9 +290,11 @@ func (c *Cache) fetch(
 func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 	claimed.data = data
 	defer close(claimed.done)
+
 	k := &chunk{id: claimed.id, used: used, pins: 1}
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.placeLocked(&c.disk, k) {
 		if c.writeLocked(k.slot, data) {
 			c.chunks[k.id] = k
@@ -287,10 +303,12 @@ func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 		}
 		c.disk.slots[k.slot] = nil
 	}
+
 	if !c.placeLocked(&c.memory, k) {
 		delete(c.chunks, k.id)
 		return
 	}
+
 	k.data = bytes.Clone(data) // data may be part of a larger buffer
 	c.chunks[k.id] = k
 	k.pins = 0
@@ -356,6 +374,7 @@ func (c *Cache) DropCorrupt(
 func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	for _, slots := range [][]*chunk{c.disk.slots, c.memory.slots} {
 		for i, k := range slots {
 			if k == nil || c.chunks[k.id] != k || !is(k.id) {
@@ -369,6 +388,7 @@ func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
 			}
 		}
 	}
+
 	return dropped
 }
 
@@ -381,6 +401,7 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 		if _, err := file.ReadAt(data, off); err != nil {
 			return // the chunk can be fetched from the object
 		}
+
 		k := &chunk{id: chunkID{id, index}, done: make(chan struct{})}
 		c.mu.Lock()
 		isNew := c.chunks[k.id] == nil
@@ -388,6 +409,7 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 			c.chunks[k.id] = k
 		}
 		c.mu.Unlock()
+
 		if isNew {
 			c.insert(k, data, false)
 		}

@@ -61,18 +61,21 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		}
 		limit.writeOff()
 	}
+
 	// A burst on a slow link can delay the first response beyond unresponsiveAfter. The requests of
 	// that burst get as much time in the queue as they would have had in flight.
 	patientUntil := time.Now()
 	if !c.isUnresponsive() {
 		patientUntil = patientUntil.Add(RequestTimeout)
 	}
+
 	p := limit.enqueue(r.size)
 	// Long requests may hold all permits, and then nothing else would reveal a hung store. A queue
 	// of bulk requests reveals nothing, because it also moves slowly on a healthy store.
 	if p.wasQueued && limit == &c.chunkLimit {
 		c.unanswered.CompareAndSwap(0, int64(time.Since(c.epoch)))
 	}
+
 	isHopeless := func() bool {
 		return p.isStuck() || (c.isUnresponsive() && !time.Now().Before(patientUntil))
 	}
@@ -84,6 +87,7 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		p.release()
 		return errSkipped
 	}
+
 	data, running, err := c.read(r)
 	if running != nil {
 		p.abandon()
@@ -94,6 +98,7 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		return err
 	}
 	defer p.release()
+
 	if err == nil {
 		consume(data)
 	}
@@ -109,12 +114,14 @@ func (c *Cache) await(ready <-chan struct{}, isHopeless func() bool) error {
 			return nil
 		default:
 		}
+
 		if c.ctx.Err() != nil {
 			return kv.ErrClosed
 		}
 		if isHopeless() {
 			return errSkipped
 		}
+
 		select {
 		case <-ready:
 		case <-c.ctx.Done():
@@ -140,25 +147,30 @@ func (c *Cache) read(r request) (data []byte, running <-chan error, err error) {
 	default:
 		c.unanswered.CompareAndSwap(0, began)
 	}
+
 	most := RequestTimeout + time.Duration(r.size/MinTransferRate)*time.Second
 	ctx, cancel := context.WithTimeout(c.ctx, most)
 	defer cancel()
+
 	c.Requests.Add(1)
 	c.Fetched.Add(uint64(r.size))
 	buffer := make([]byte, r.size)
 	done := make(chan error, 1)
 	go func() { done <- c.store.ReadAt(ctx, r.name, buffer, r.off) }()
+
 	select {
 	case err = <-done:
 	case <-ctx.Done():
 		running = done
 		err = ctx.Err()
 	}
+
 	err = AsUnavailable(err)
 	c.recordOutcome(began, err, ctx.Err() != nil)
 	if err == nil {
 		return buffer, nil, nil
 	}
+
 	c.RecordFailure()
 	if c.ctx.Err() != nil {
 		err = kv.ErrClosed

@@ -45,19 +45,24 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 			u.Count.Add(1)
 		}
 	}
+
 	if u.Bytes.Add(n) < size/2 && u.Count.Load()*UsedFraction*ChunkBytes <= size {
 		return
 	}
+
 	u.LastUsed.Store(age)
 	u.Bytes.Store(0)
 	u.Count.Store(0) // concurrent reads may go uncounted
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	chunks := 0
 	for i := range u.read {
 		u.everRead[i] |= u.read[i].Swap(0)
 		chunks += bits.OnesCount64(u.everRead[i])
 	}
+
 	u.times++
 	if int64(chunks)*ChunkBytes > size/2 {
 		u.since = age
@@ -89,9 +94,11 @@ type Span struct{ From, To int64 }
 func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if u.times < MinUsesForSplit || u.since >= before {
 		return nil, 0
 	}
+
 	from := int64(0)
 	sum := int64(0)
 	end := func(to int64) {
@@ -100,12 +107,14 @@ func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 			sum = sum + to - from
 		}
 	}
+
 	for chunk := int64(0); chunk*ChunkBytes < size; chunk++ {
 		if (u.everRead[chunk/64]|u.read[chunk/64].Load())&(1<<(chunk%64)) != 0 {
 			end(chunk*ChunkBytes - spanMargin)
 			from = (chunk+1)*ChunkBytes + spanMargin
 		}
 	}
+
 	end(size)
 	if sum < size/2 {
 		return nil, 0

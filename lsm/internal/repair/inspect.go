@@ -79,6 +79,7 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	all := s.Snapshot()
 	l := &Layout{Dir: dir, Manifest: datadir.ManifestName(dir, num), Edits: edits,
 		DatabaseID: s.DatabaseID, LogSegment: s.LogSegment, LogStart: s.LogStart, LogEnd: s.LogEnd,
@@ -88,6 +89,7 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	slices.SortFunc(l.Tables, func(a, b manifest.LevelTable) int {
 		return cmp.Or(cmp.Compare(a.Level, b.Level), cmp.Compare(a.Meta.Num, b.Meta.Num))
 	})
@@ -108,6 +110,7 @@ func InspectManifest(fsys vfs.FS, name string, fn func(ManifestEdit) error) erro
 	if kind != datadir.FileManifest {
 		return fmt.Errorf("%s is not a manifest file name", name)
 	}
+
 	number := 0
 	return manifest.Read(fsys, filepath.Dir(name), num, func(e *manifest.Edit) error {
 		number++
@@ -160,15 +163,18 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 	if kind != datadir.FileLog {
 		return info, fmt.Errorf("%s is not a WAL segment file name", name)
 	}
+
 	f, size, err := datadir.OpenSized(fsys, name)
 	if err != nil {
 		return info, err
 	}
 	defer f.Close()
+
 	r, err := wal.NewReader(wal.Segment{Number: num, R: f, Size: size})
 	if err != nil {
 		return info, datadir.WithFile(err, name)
 	}
+
 	info.Header = r.Header()
 	for r.Next() {
 		frame := r.Frame()
@@ -182,11 +188,13 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 			return info, err
 		}
 	}
+
 	info.StopOffset = r.Offset()
 	info.Stop = r.Stop()
 	if r.Err() != nil {
 		return info, r.Err()
 	}
+
 	for r.Next() || r.Resync() {
 		info.Beyond++
 	}
@@ -200,6 +208,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 		if !ok {
 			return datadir.CorruptAt(name, f.Offset, "malformed record in a valid frame")
 		}
+
 		p = rest
 		info.Records++
 		ops, seq, _, err := walfile.OpenBatch(rec)
@@ -214,6 +223,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 			}
 			seq++
 		}
+
 		if err == nil {
 			err = ops.Err
 		}
@@ -221,6 +231,7 @@ func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) er
 			return datadir.CorruptAt(name, f.Offset, err.Error())
 		}
 	}
+
 	return nil
 }
 
@@ -248,11 +259,13 @@ func (l *Layout) InspectTable(
 		return datadir.MissingFile(name, err)
 	}
 	defer f.Close()
+
 	if size != int64(t.Meta.Bytes) && !t.Meta.Away() {
 		return datadir.CorruptAt(name, size,
 			fmt.Sprintf("wrong file size: the manifest records %d bytes",
 				t.Meta.Bytes))
 	}
+
 	r, err := remote.OpenLocal(f, size, t.Meta)
 	if err == nil {
 		defer r.Close()
@@ -282,6 +295,7 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 		if !t.Meta.Overlaps(key, key) {
 			continue
 		}
+
 		err := l.InspectTable(fsys, t, func(r *sstable.Reader) error {
 			if !r.MayContain(sstable.Hash(key)) {
 				return nil
@@ -298,11 +312,13 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 		})
 		errs = append(errs, err)
 	}
+
 	if i, in := l.Deleted.Find(key); in {
 		t := l.Deleted[i]
 		errs = append(errs, fn(Place{l.Manifest, -1, -1, t.Seq, kv.KindDeleteRange, t.Upper,
 			false}))
 	}
+
 	for i, name := range slices.Concat(l.OldLogs, l.Logs) {
 		_, err := InspectLog(fsys, name, func(w LogWrite) error {
 			isOver := w.Kind == kv.KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&

@@ -94,6 +94,7 @@ func Salvage(
 	if s.wrote == nil {
 		s.wrote = func(int) {}
 	}
+
 	err := s.run(filepath.Clean(to))
 	for i := range s.report.Losses {
 		l := &s.report.Losses[i]
@@ -139,19 +140,23 @@ func (s *salvage) run(to string) error {
 	if err != nil {
 		return err
 	}
+
 	partial, exists, err := s.checkTarget(to)
 	if err != nil {
 		return err
 	}
+
 	fsys, held, err := datadir.OpenToRead(s.outside, s.dir)
 	if err != nil {
 		return err
 	}
 	defer held.Close()
+
 	s.fs = fsys
 	if err := s.readCatalog(); err != nil {
 		return err
 	}
+
 	like := s.fs
 	if exists {
 		target, held, err := vfs.OpenDir(s.outside, to)
@@ -161,18 +166,22 @@ func (s *salvage) run(to string) error {
 		defer held.Close()
 		like = target
 	}
+
 	if err = datadir.MakeDir(s.outside, partial, like); err != nil {
 		return err
 	}
+
 	err = s.write(partial)
 	if err == nil {
 		err = s.verify(partial)
 	}
+
 	if err == nil && exists {
 		err = s.moveUp(partial, to)
 	} else if err == nil {
 		err = s.outside.Rename(partial, to)
 	}
+
 	if errors.Is(err, vfs.ErrLocked) { // the directory belongs to a concurrent salvage
 		return err
 	}
@@ -193,19 +202,23 @@ func (s *salvage) moveUp(partial, to string) error {
 			err = s.outside.Rename(filepath.Join(partial, base), filepath.Join(to, base))
 		}
 	}
+
 	for _, base := range names {
 		if kind, _ := datadir.ParseName(base); kind != datadir.FileOther {
 			move(base)
 		}
 	}
+
 	if err == nil {
 		err = s.outside.SyncDir(to)
 	}
+
 	move(datadir.CurrentName)
 	if err != nil {
 		s.removeFiles(to)
 		return err
 	}
+
 	s.removeFiles(partial) // the lock file
 	_ = s.outside.Remove(partial)
 	return s.outside.SyncDir(to)
@@ -235,6 +248,7 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 		return "", false, fmt.Errorf("%w: the destination is inside the source directory",
 			fs.ErrInvalid)
 	}
+
 	names, err := s.outside.List(to)
 	exists = err == nil
 	partial = to + partialSuffix
@@ -243,6 +257,7 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 	} else if errors.Is(err, fs.ErrNotExist) {
 		_, err = s.outside.List(partial)
 	}
+
 	switch {
 	case exists && len(names) == 1 && names[0] == partialName, !exists && err == nil:
 		err = fmt.Errorf("%w: %s was left by an interrupted salvage; remove it",
@@ -267,6 +282,7 @@ func (s *salvage) write(partial string) (err error) {
 			err = closeErr
 		}
 	}()
+
 	if err := s.db.SetApplicationID(s.application); err != nil {
 		return err
 	}
@@ -279,6 +295,7 @@ func (s *salvage) write(partial string) (err error) {
 	if err := s.flush(); err != nil {
 		return err
 	}
+
 	if s.report.Tables+s.report.Segments == 0 && !s.catalog.sound {
 		return ErrNothingSalvaged
 	}

@@ -57,6 +57,7 @@ func (c *catalog) edit(e *manifest.Edit, whole bool) error {
 	for _, r := range e.Removed {
 		c.dead[r.Num] = true
 	}
+
 	if whole {
 		for num := range c.state.Tables {
 			c.dead[num] = true
@@ -64,6 +65,7 @@ func (c *catalog) edit(e *manifest.Edit, whole bool) error {
 		c.state.Tables = nil
 		c.state.Ranges = nil
 	}
+
 	for _, a := range e.Added {
 		delete(c.dead, a.Meta.Num) // moved to another level
 	}
@@ -92,6 +94,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 	if err != nil {
 		return f, err
 	}
+
 	f.on = make(map[uint64]bool)
 	current := false
 	for _, base := range names {
@@ -117,6 +120,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 			}
 		}
 	}
+
 	for _, nums := range [][]uint64{f.tables, f.tails, f.logs, f.manifests} {
 		slices.Sort(nums)
 	}
@@ -138,6 +142,7 @@ func (s *salvage) readCatalog() error {
 	if err := s.readApplicationID(files); err != nil {
 		return err
 	}
+
 	c := &s.catalog
 	if c.sound && s.behind(files) {
 		// The manifest's last edits are missing, which looks like an unsynced tail.
@@ -145,9 +150,11 @@ func (s *salvage) readCatalog() error {
 		s.doubt(s.report.Manifest, "the manifest lists a missing file and omits existing "+
 			"SSTables, so its last edits may be lost")
 	}
+
 	if err := s.findTables(files); err != nil {
 		return err
 	}
+
 	s.extractValueFiles()
 	s.newest = c.state.LastSeq
 	for _, t := range c.tables {
@@ -220,6 +227,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 	if err != nil && !damaging(err) {
 		return err
 	}
+
 	line, _ := datadir.ReadSmall(s.fs, current)
 	format, _, _ := strings.Cut(line, " ")
 	s.ranged = err != nil || (format != datadir.FormatName && format != datadir.FormatApplication)
@@ -228,6 +236,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 		num = files.manifests[len(files.manifests)-1]
 		s.note(current, -1, "cannot be read ("+reasonOf(err)+"); using the newest manifest")
 	}
+
 	if inForce || len(files.manifests) > 0 {
 		if err = s.readSound(num); err == nil {
 			return nil
@@ -236,6 +245,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 			return err
 		}
 	}
+
 	reason := reasonOf(err)
 	if !inForce && len(files.manifests) == 0 {
 		reason = "there is no manifest, and CURRENT cannot be read (" + reason + ")"
@@ -243,6 +253,7 @@ func (s *salvage) readManifests(files dirFiles) error {
 	if err := s.readPieces(files); err != nil {
 		return err
 	}
+
 	name := current
 	if inForce || len(files.manifests) > 0 {
 		name = datadir.ManifestName(s.dir, num)
@@ -303,6 +314,7 @@ func (s *salvage) readPieces(files dirFiles) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -314,6 +326,7 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 	if err != nil {
 		return err
 	}
+
 	for r.Next() || r.Resync() {
 		frame := r.Frame()
 		whole := frame.Pos == 0
@@ -329,6 +342,7 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 			whole = false
 		}
 	}
+
 	return r.Err()
 }
 
@@ -365,6 +379,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			byID[id] = num
 		}
 	}
+
 	used := make(map[uint64]bool)
 	known := make(map[uint64]bool)
 	for _, a := range c.state.Tables {
@@ -377,6 +392,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			known[a.Meta.Num] = true
 			continue
 		}
+
 		num := a.Meta.Num
 		if named[num] != t.id { // also if the footer is unreadable
 			if other, ok := byID[t.id]; ok {
@@ -386,12 +402,14 @@ func (s *salvage) findTables(files dirFiles) error {
 				num = other
 			}
 		}
+
 		t.name = datadir.TableName(s.dir, num)
 		used[num] = true
 		if !files.on[num] {
 			t.gone = "the file is missing"
 		}
 	}
+
 	for _, num := range files.tails {
 		if !known[num] && !c.sound && !c.dead[num] {
 			c.tables = append(c.tables, &salvageTable{id: sstable.ID{Num: num}, level: -1,
@@ -400,10 +418,12 @@ func (s *salvage) findTables(files dirFiles) error {
 					"holds this SSTable's data"})
 		}
 	}
+
 	for _, num := range files.tables {
 		if used[num] {
 			continue
 		}
+
 		dead := c.sound || c.dead[num]
 		if id, ok := named[num]; ok && !dead {
 			dead = c.dead[id.Num]
@@ -416,10 +436,12 @@ func (s *salvage) findTables(files dirFiles) error {
 			s.note(datadir.TableName(s.dir, num), -1, "left by an interrupted ingestion; skipped")
 			continue
 		}
+
 		if err := s.addUnlisted(num, named[num]); err != nil {
 			return err
 		}
 	}
+
 	slices.SortFunc(c.tables, func(a, b *salvageTable) int {
 		return bytes.Compare(a.from, b.from) // nil is first
 	})
@@ -446,6 +468,7 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	if id.Num == 0 {
 		t.id.Num = num
 	}
+
 	s.catalog.tables = append(s.catalog.tables, t)
 	f, reason, err := openSource(s.fs, t.name)
 	if err != nil || reason != "" {
@@ -453,6 +476,7 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 		return err
 	}
 	defer f.Close()
+
 	r, err := sstable.NewSalvager(f, f.size, t.id, nil, func(sstable.Lost) {})
 	if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
 		t.gone = e.Reason
@@ -461,6 +485,7 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	if err != nil {
 		return err
 	}
+
 	m, ok := r.Meta()
 	t.ingested = m.Ingested
 	if ok {
@@ -468,11 +493,13 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 		t.meta = &m
 		t.from, t.to = m.Smallest.User, m.Largest.User
 	}
+
 	if t.ingested {
 		s.lose(Loss{File: t.name, Offset: -1, From: t.from, To: t.to, MayBeOld: allKeys,
 			Reason: "no readable manifest lists this ingested SSTable; salvage used it, but its " +
 				"ingestion may have failed or been interrupted"})
 	}
+
 	t.isValueFile = m.IsValueFile
 	t.resemblesValueFile = !ok && !t.ingested && mayBeValueFile(r)
 	return r.Err()

@@ -39,14 +39,17 @@ func (s *salvage) writeLog() error {
 	l := &salvageLog{s: s, files: make(map[uint64]*source), used: make(map[uint64]bool),
 		last: s.newest}
 	defer l.close()
+
 	if err := l.open(); err != nil {
 		return err
 	}
+
 	c := &s.catalog
 	start := c.state.LogStart
 	if c.state.LogSegment == 0 && !c.sound {
 		start = wal.NoPos
 	}
+
 	end := wal.NoPos
 	var suffix seqRun
 	result, err := wal.Recover(l.segments, start, suffix.extend)
@@ -62,16 +65,19 @@ func (s *salvage) writeLog() error {
 			s.note(l.tail(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
 				"unsynced bytes, as normal recovery does", end, result.Dropped))
 		}
+
 	case err == nil:
 	default:
 		if _, ok := errors.AsType[*wal.CorruptError](err); !ok {
 			return err
 		}
 	}
+
 	x, err := wal.Salvage(l.segments, start, end, l.frame, l.gap)
 	if err != nil {
 		return err
 	}
+
 	l.finish(x)
 	s.report.Segments = len(l.used)
 	return nil
@@ -99,6 +105,7 @@ func (l *salvageLog) open() error {
 			return err
 		}
 	}
+
 	slices.SortFunc(l.segments, func(a, b wal.Segment) int {
 		return cmp.Compare(a.Number, b.Number)
 	})
@@ -139,6 +146,7 @@ func (l *salvageLog) openSegment(num uint64) error {
 	if err != nil {
 		return err
 	}
+
 	var h wal.Header
 	if reason == "" {
 		h, err = wal.ReadHeader(f, f.size)
@@ -151,6 +159,7 @@ func (l *salvageLog) openSegment(num uint64) error {
 			reason = headerReason(err)
 		}
 	}
+
 	switch {
 	case reason != "" && num < need:
 		l.s.note(name, -1, "obsolete WAL segment; skipped")
@@ -171,6 +180,7 @@ func (l *salvageLog) openSegment(num uint64) error {
 		})
 		return nil
 	}
+
 	if f != nil {
 		f.Close()
 	}
@@ -210,6 +220,7 @@ func (l *salvageLog) gap(g wal.Gap) error {
 	if f := l.files[g.Segment]; f != nil {
 		loss.File = f.name
 	}
+
 	for i := range l.absent {
 		if a := &l.absent[i]; !a.told && a.num >= g.Segment {
 			loss.File = a.name
@@ -231,6 +242,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 			l.broken(segment, f, "malformed record in a valid frame")
 			return nil
 		}
+
 		p = rest
 		ops, base, count, err := walfile.OpenBatch(rec)
 		n := uint32(0)
@@ -242,11 +254,13 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 			l.broken(segment, f, "malformed batch in a valid frame")
 			continue
 		}
+
 		l.settle(base, Loss{File: l.files[segment].name, Offset: f.Offset})
 		last := base + sstable.Seq(count) - 1
 		if last <= l.last {
 			continue // already in SSTables
 		}
+
 		l.last = last
 		if err := l.apply(rec, ops); err != nil {
 			return err
@@ -254,6 +268,7 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 		l.used[segment] = true
 		l.s.report.Records++
 	}
+
 	return nil
 }
 
@@ -269,11 +284,13 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 		at.Reason = "gap in the sequence numbers of the WAL"
 		l.pending = append(l.pending, &at)
 	}
+
 	for _, loss := range l.pending {
 		if base <= l.last+1 {
 			l.s.note(loss.File, loss.Offset, loss.Reason+"; its writes are already in SSTables")
 			continue
 		}
+
 		loss.FirstSeq = l.last + 1
 		loss.LastSeq = base - 1
 		if loss.MayBeOld != allKeys { // otherwise the start of the lost region is unknown
@@ -296,6 +313,7 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 			return err
 		}
 	}
+
 	for ops.Next() {
 		switch ops.Kind {
 		case kv.KindPut, kv.KindExpiring:
@@ -320,6 +338,7 @@ func (l *salvageLog) finish(x wal.Pos) {
 		}
 		l.pending = append(l.pending, &loss)
 	}
+
 	for i := range l.absent {
 		a := &l.absent[i]
 		switch {
@@ -330,12 +349,14 @@ func (l *salvageLog) finish(x wal.Pos) {
 			l.pending = append(l.pending, &Loss{File: a.name, Offset: -1, Reason: a.reason})
 		}
 	}
+
 	for _, f := range l.files {
 		if f.bad >= 0 {
 			l.pending = append(l.pending, &Loss{File: f.name, Offset: f.bad,
 				Reason: "disk read error at this offset"})
 		}
 	}
+
 	for _, loss := range l.pending {
 		loss.FirstSeq = l.last + 1
 		loss.MayBeOld = allKeys

@@ -53,6 +53,7 @@ func (f *source) ReadAt(p []byte, off int64) (int, error) {
 	if err == nil || !mediaError(err) {
 		return n, err
 	}
+
 	for at := 0; at < len(p); {
 		end := min(len(p), at+sourcePageBytes-int(off+int64(at))%sourcePageBytes)
 		n, err := f.file.ReadAt(p[at:end], off+int64(at))
@@ -68,6 +69,7 @@ func (f *source) ReadAt(p []byte, off int64) (int, error) {
 		}
 		at = end
 	}
+
 	return len(p), nil
 }
 

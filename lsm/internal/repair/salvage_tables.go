@@ -23,6 +23,7 @@ func (s *salvage) writeTables() error {
 	if s.catalog.sound {
 		m.deleted = s.catalog.state.Ranges.Within(0, math.MaxUint64)
 	}
+
 	for _, tables := range runsOf(s.catalog.tables) {
 		r := &salvageRun{m: m, tables: tables}
 		ok, err := r.next()
@@ -34,6 +35,7 @@ func (s *salvage) writeTables() error {
 			m.runs = append(m.runs, r)
 		}
 	}
+
 	heap.Init(m)
 	err := m.run()
 	m.close()
@@ -81,6 +83,7 @@ func (r *salvageRun) next() (bool, error) {
 				return false, err
 			}
 		}
+
 		if r.r != nil {
 			if r.r.Next() {
 				return true, nil
@@ -96,6 +99,7 @@ func (r *salvageRun) next() (bool, error) {
 		r.m.endLosses(t)
 		r.tables = r.tables[1:]
 	}
+
 	return false, nil
 }
 
@@ -109,6 +113,7 @@ func (r *salvageRun) open(t *salvageTable) (err error) {
 	default:
 		r.file, reason, err = openSource(r.m.s.fs, t.name)
 	}
+
 	if err == nil && reason == "" {
 		r.r, err = sstable.NewSalvager(r.file, r.file.size, t.id, t.meta, func(l sstable.Lost) {
 			r.m.lost(t, l)
@@ -121,6 +126,7 @@ func (r *salvageRun) open(t *salvageTable) (err error) {
 			r.close()
 		}
 	}
+
 	if err == nil && reason != "" {
 		r.m.lost(t, sstable.Lost{Offset: -1, From: t.from, To: t.to, Reason: reason})
 	}
@@ -201,11 +207,13 @@ func (m *salvageMerge) run() error {
 		if n%1024 == 0 && m.s.ctx.Err() != nil {
 			return m.s.ctx.Err()
 		}
+
 		r := m.runs[0]
 		k := r.r.Key()
 		if r.tables[0].provesFlush() {
 			m.s.newest = max(m.s.newest, k.Seq())
 		}
+
 		if !started || !bytes.Equal(k.User, m.user) {
 			m.user = append(m.user[:0], k.User...)
 			started = true
@@ -216,16 +224,19 @@ func (m *salvageMerge) run() error {
 				}
 			}
 		}
+
 		ok, err := r.next()
 		if err != nil {
 			return err
 		}
+
 		if ok {
 			heap.Fix(m, 0)
 		} else {
 			heap.Pop(m)
 		}
 	}
+
 	return nil
 }
 
@@ -259,6 +270,7 @@ func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
 		}
 		return
 	}
+
 	loss := &tableLoss{table: t, upTo: sstable.SeqMax}
 	loss.Loss = Loss{File: t.name, Offset: l.Offset, Reason: l.Reason, From: l.From, To: l.To}
 	if t.meta != nil {

@@ -72,11 +72,13 @@ func (v *salvageValues) resolve() error {
 			return err
 		}
 	}
+
 	for _, ref := range v.pending {
 		if !ref.isResolved {
 			v.lose(ref)
 		}
 	}
+
 	v.pending = nil
 	v.pendingBytes = 0
 	return nil
@@ -101,15 +103,18 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 			ref.file = t
 		}
 	}
+
 	if len(refs) == 0 || t.gone != "" {
 		return v.s.ctx.Err()
 	}
+
 	f, reason, err := openSource(v.s.fs, t.name)
 	if err != nil || reason != "" {
 		t.gone = reason
 		return err
 	}
 	defer f.Close()
+
 	// A corrupt block is a loss only if a reference needs it.
 	r, err := sstable.NewSalvager(f, f.size, t.id, t.meta, func(sstable.Lost) {})
 	if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
@@ -119,6 +124,7 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 	if err != nil {
 		return err
 	}
+
 	for _, ref := range refs {
 		if !r.SkipTo(ref.key) || sstable.Compare(r.Key(), ref.key) != 0 {
 			continue
@@ -133,6 +139,7 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 		}
 		t.found++
 	}
+
 	return r.Err()
 }
 
@@ -144,16 +151,19 @@ func (v *salvageValues) lose(ref *reference) {
 		t = ref.file
 		reason = "the separated value is lost: " + cmp.Or(t.gone, "no valid block contains it")
 	}
+
 	report := &v.s.report
 	seq := ref.key.Seq()
 	report.LostEntries++
 	v.losses[t]++
+
 	if v.losses[t] <= lossesPerTable {
 		v.lastLoss[t] = len(report.Losses)
 		v.s.lose(Loss{File: t.name, Offset: -1, Reason: reason, From: ref.key.User,
 			To: ref.key.User, Entries: 1, FirstSeq: seq, LastSeq: seq})
 		return
 	}
+
 	last := &report.Losses[v.lastLoss[t]]
 	last.Reason = "too many lost values to list separately; cause of the last: " + reason
 	last.To = ref.key.User

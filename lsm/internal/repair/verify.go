@@ -49,14 +49,17 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 		return c.v, fmt.Errorf("verify database: %w", err)
 	}
 	defer held.Close()
+
 	c.fs = fsys
 	if seen == nil {
 		c.seen = func(string) {}
 	}
+
 	c.names, err = fsys.List(dir)
 	if err != nil {
 		return c.v, err
 	}
+
 	l, err := c.layout()
 	if err != nil {
 		return c.v, err
@@ -65,6 +68,7 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 		c.filesAlone()
 		return c.v, nil
 	}
+
 	c.leftovers(l)
 	var levels compaction.Levels
 	var valueFiles []*sstable.Meta
@@ -76,6 +80,7 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 			levels[t.Level] = append(levels[t.Level], t.Meta)
 		}
 	}
+
 	levels.Sort()
 	if err := cmp.Or(levels.Check(), checkValueFiles(valueFiles)); err != nil {
 		c.damage(l.Manifest, datadir.CorruptAt(l.Manifest, -1, err.Error()))
@@ -122,11 +127,13 @@ func (c *checker) damage(name string, err error) {
 	if err == nil {
 		return
 	}
+
 	err = datadir.WithFile(err, name)
 	corrupt, ok := errors.AsType[*kv.CorruptError](err)
 	if !ok && !strings.Contains(err.Error(), name) {
 		err = fmt.Errorf("%s: %w", name, err)
 	}
+
 	for _, known := range c.v.Damages {
 		e, both := errors.AsType[*kv.CorruptError](known)
 		both = both && ok
@@ -156,6 +163,7 @@ func (c *checker) layout() (*Layout, error) {
 	case errors.Is(err, datadir.ErrFormat), errors.Is(err, datadir.ErrRestoring):
 		return nil, err
 	}
+
 	c.damage(current, err)
 	// Without CURRENT, the newest readable manifest is most likely the current one.
 	nums := c.numbers(datadir.FileManifest)
@@ -190,6 +198,7 @@ func (c *checker) manifest(num uint64) *Layout {
 		return nil
 	}
 	defer f.close()
+
 	c.damage(name, wal.VerifyHeader(f.segment))
 	if err != nil {
 		c.gaps([]logFile{f}, &Layout{}, false) // a manifest starts at position 0
@@ -219,6 +228,7 @@ func (c *checker) filesAlone() {
 	for _, num := range c.numbers(datadir.FileTable) {
 		c.table(num, nil)
 	}
+
 	for _, num := range c.numbers(datadir.FileLog) {
 		name := datadir.LogName(c.dir, num)
 		c.seen(name)
@@ -240,6 +250,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	if m != nil {
 		name = datadir.LocalName(c.dir, m)
 	}
+
 	c.seen(name)
 	f, err := c.fs.Open(name)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -250,16 +261,19 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 		return
 	}
 	defer f.Close()
+
 	r, err := openVerified(f, name, num, m)
 	if err != nil {
 		c.damage(name, err)
 		return
 	}
 	defer r.Close()
+
 	if m != nil && m.Away() {
 		c.v.Away++
 		return
 	}
+
 	failed := r.Failures(damagesMax)
 	if len(failed) == 0 && m != nil {
 		it := r.NewIter(sstable.IterOptions{NoFill: true, ReadaheadBytes: 256 << 10})
@@ -274,9 +288,11 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 			failed = append(failed, err)
 		}
 	}
+
 	for _, err := range failed {
 		c.damage(name, err)
 	}
+
 	if len(failed) == 0 {
 		p := r.Properties()
 		c.v.Tables++
@@ -291,10 +307,12 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 	if err != nil {
 		return nil, err
 	}
+
 	var id sstable.ID
 	if m != nil && m.Away() {
 		return remote.OpenLocal(f, size, m)
 	}
+
 	if m != nil {
 		id = sstable.ID{Num: m.Num, UID: m.UID}
 		if size != int64(m.Bytes) {
@@ -310,5 +328,6 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 				"the file contains a different SSTable, number %d", id.Num))
 		}
 	}
+
 	return sstable.NewReader(f, size, id, nil)
 }

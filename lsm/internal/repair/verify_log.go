@@ -40,6 +40,7 @@ func (c *checker) log(l *Layout) {
 			"the file is missing, but the manifest needs it"))
 		whole = false
 	}
+
 	var files []logFile
 	for _, name := range l.Logs {
 		c.seen(name)
@@ -55,11 +56,13 @@ func (c *checker) log(l *Layout) {
 		files = append(files, f)
 		c.damage(name, wal.VerifyHeader(f.segment))
 	}
+
 	c.v.Segments = len(files)
 	c.v.LastSeq = l.LastSeq
 	if len(files) == 0 {
 		return
 	}
+
 	told := len(c.v.Damages)
 	var err error
 	if whole {
@@ -67,6 +70,7 @@ func (c *checker) log(l *Layout) {
 			return
 		}
 	}
+
 	c.gaps(files, l, true)
 	if _, ok := errors.AsType[*kv.CorruptError](err); !ok && len(c.v.Damages) == told {
 		c.damage(files[0].name, err)
@@ -79,6 +83,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	for _, f := range files {
 		segments = append(segments, f.segment)
 	}
+
 	result, err := wal.Recover(segments, l.LogStart, func(rec []byte) error {
 		last, err := walfile.CheckBatch(rec, c.v.LastSeq, true)
 		if err == nil {
@@ -86,6 +91,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 		}
 		return err
 	})
+
 	c.v.Records = result.Records
 	c.v.TornBytes = result.Dropped
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
@@ -114,6 +120,7 @@ func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 	if g.tail != nil {
 		g.gaps = append(g.gaps, *g.tail)
 	}
+
 	for _, at := range g.gaps {
 		if at.pos < g.vouched {
 			c.damage(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
@@ -149,6 +156,7 @@ func (g *gapFinder) file(f logFile) {
 		g.unreadable(f, err)
 		return
 	}
+
 	for found := 0; found < damagesMax; {
 		at := r.Offset()
 		more := r.Next()
@@ -161,21 +169,25 @@ func (g *gapFinder) file(f logFile) {
 			g.unreadable(f, err)
 			return
 		}
+
 		if !more {
 			g.tail = &gap{f.name, at, g.end}
 			return
 		}
+
 		frame := r.Frame()
 		pos := g.end
 		if pos == wal.NoPos {
 			pos = max(frame.Pos, 1) - 1
 		}
+
 		if jumped {
 			g.gaps = append(g.gaps, gap{f.name, at, pos})
 			found++
 		} else if g.tail != nil && frame.Pos > pos {
 			g.gaps = append(g.gaps, *g.tail)
 		}
+
 		g.follows = g.follows && !jumped && frame.Pos == pos
 		g.tail = nil
 		g.end = frame.End()

@@ -50,6 +50,7 @@ func (p *Publisher) Publish(first, last sstable.Seq) {
 			return
 		}
 	}
+
 	p.mu.Lock()
 	p.waiting.Add(1)
 	p.parked[uint64(first)] = uint64(last)

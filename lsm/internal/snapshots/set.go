@@ -51,9 +51,11 @@ func (s *Set) Remove(seq sstable.Seq) {
 	if e.count > 0 {
 		return
 	}
+
 	if e.reported {
 		s.released++
 	}
+
 	e.next = i + 1
 	s.closed++
 	if 2*s.closed > len(s.entries) {

@@ -143,18 +143,22 @@ func (g *Set) cutAll(l *List, record []byte, last sstable.Seq) {
 func (g *Set) Cut(key []byte) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	l := g.list.Load()
 	if l == nil {
 		return
 	}
+
 	i, in := l.find(key)
 	if !in {
 		return
 	}
+
 	old := l.spans[i]
 	others := len(l.spans) - 1
 	next := append(make([]*Span, 0, len(l.spans)+1), l.spans[:i]...)
 	*old.credit -= 1 + len(l.spans)/spansCopiedPerStep
+
 	if *old.credit > 0 {
 		behind := append(bytes.Clone(key), 0)
 		left, right := *old, *old
@@ -179,6 +183,7 @@ func (g *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock)
 	if l := g.list.Load(); l != nil && len(l.spans) >= maxDeletedSpans {
 		return
 	}
+
 	deleted := make([]Span, 0, maxDeletedPerCommit)
 	for ops := kv.WritesOf(record); ops.Next(); {
 		switch {
@@ -190,6 +195,7 @@ func (g *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock)
 			})
 		}
 	}
+
 	for _, d := range deleted {
 		g.Record(d.Lower, d.Upper, last, 0, deletedCredit, commits)
 	}
@@ -212,10 +218,12 @@ func (g *Set) Record(
 			return
 		}
 	}
+
 	if !rangedel.Before(lower, upper) || !g.mu.TryLock() {
 		return
 	}
 	defer g.mu.Unlock()
+
 	lower, upper = bytes.Clone(lower), bytes.Clone(upper)
 	for isLast := true; ; isLast = false { // first assume that there was no commit after seq
 		next, watched := g.list.Load().with(lower, upper, seq, expired, isLast, met)
@@ -227,9 +235,11 @@ func (g *Set) Record(
 			commits.Unlock()
 			continue
 		}
+
 		for _, w := range watched {
 			w.since = last
 		}
+
 		next.until = last + spanLifetimeWrites
 		g.list.Store(next) // all later commits see the new list
 		commits.Unlock()
@@ -247,6 +257,7 @@ func (l *List) with(
 	if l == nil {
 		l = new(List)
 	}
+
 	next = &List{spans: make([]*Span, 0, len(l.spans)+2)}
 	worth := min(met, maxSpanCredit)
 	watch := func(upTo []byte) {
@@ -264,6 +275,7 @@ func (l *List) with(
 		next.add(w)
 		lower = upTo
 	}
+
 	i, _ := l.find(lower)
 	next.spans = append(next.spans, l.spans[:i]...)
 	for ; i < len(l.spans) && rangedel.Before(l.spans[i].Lower, upper); i++ {
@@ -283,11 +295,13 @@ func (l *List) with(
 		next.add(g)
 		lower = g.Upper
 	}
+
 	watch(upper)
 	if i < len(l.spans) {
 		next.add(l.spans[i])
 		next.spans = append(next.spans, l.spans[i+1:]...)
 	}
+
 	for len(next.spans) > maxSpans {
 		oldest := slices.MinFunc(next.spans, func(a, b *Span) int {
 			return cmp.Compare(a.since, b.since)

@@ -21,10 +21,12 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	if job.Move || job.Drop || job.Level == job.Target {
 		return job, nil
 	}
+
 	all := slices.Concat(job.Inputs[0], job.Inputs[1])
 	rest = job
 	rest.Inputs = [2][]*sstable.Meta{}
 	rest.Cuts = slices.Clone(job.Cuts)
+
 	for side, tables := range job.Inputs {
 		for _, m := range tables {
 			meets := func(other *sstable.Meta) bool { return other != m && hasKeys(other, m) }
@@ -39,6 +41,7 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 			}
 		}
 	}
+
 	slices.SortFunc(rest.Cuts, bytes.Compare)
 	if rest.InputBytes() == 0 { // a job needs an input
 		rest.Inputs[0] = moved[:1]

@@ -20,6 +20,7 @@ func (s *Set) Get(key []byte) ([]byte, error) {
 	if i == len(s.files) {
 		return nil, kv.ErrNotFound
 	}
+
 	f := s.files[i]
 	if f.reader == nil {
 		s.readers = append(s.readers, f)
@@ -31,6 +32,7 @@ func (s *Set) Get(key []byte) ([]byte, error) {
 	if err := s.openReader(f); err != nil {
 		return nil, fileError(err, f.source.path)
 	}
+
 	// The reader caches nothing, so it needs no read section.
 	value, kind, _, ok, err := f.reader.Get([]byte{}, key, sstable.Hash(key), sstable.SeqMax)
 	switch {
@@ -53,11 +55,13 @@ func (s *Set) AddOverlay(b *kv.Batch, o sstable.WriterOptions) error {
 	case kv.ContentOf(b).HasExpiring:
 		return errors.New("the overlay of an ingestion must not contain an expiring write")
 	}
+
 	f := &file{num: s.NewNum()}
 	out, err := s.FS.Create(s.name(f))
 	if err != nil {
 		return err
 	}
+
 	o.UID = datadir.RandomID()
 	f.meta, err = writeSorted(sstable.NewWriter(io.NewOffsetWriter(out, 0), o), b)
 	if err == nil {
@@ -84,6 +88,7 @@ func writeSorted(w *sstable.Writer, b *kv.Batch) (sstable.Meta, error) {
 	slices.SortStableFunc(writes, func(x, y write) int {
 		return bytes.Compare(x.key.User, y.key.User)
 	})
+
 	for i, x := range writes {
 		if i+1 < len(writes) && bytes.Equal(x.key.User, writes[i+1].key.User) {
 			continue

@@ -26,6 +26,7 @@ func Place(levels *compaction.Levels, running []*compaction.Job,
 				limit = min(limit, older.Level)
 			}
 		}
+
 		best := 0
 		for level := 0; level < limit && len(levels.Overlaps(level, lo, hi)) == 0; level++ {
 			if !slices.ContainsFunc(running, func(j *compaction.Job) bool {
@@ -36,5 +37,6 @@ func Place(levels *compaction.Levels, running []*compaction.Job,
 		}
 		placed = append(placed, manifest.LevelTable{Level: best, Meta: m})
 	}
+
 	return placed
 }

@@ -95,6 +95,7 @@ func (s *Set) Open(paths []string) error {
 		f.meta = table.Meta()
 		f.pause()
 	}
+
 	slices.SortFunc(s.files, func(a, b *file) int {
 		return bytes.Compare(a.meta.Smallest.User, b.meta.Smallest.User)
 	})
@@ -149,6 +150,7 @@ func (s *Set) Bring(verify bool) error {
 		if err := s.Interrupted(); err != nil {
 			return err
 		}
+
 		f.num = s.NewNum()
 		err := f.source.reopen()
 		if err == nil {
@@ -157,6 +159,7 @@ func (s *Set) Bring(verify bool) error {
 		if err == nil && !f.linked {
 			err = s.copy(f, f.source.handle)
 		}
+
 		// A failed sync can drop unsynced data. After this one, that can only be a stamp, which
 		// Restore overwrites.
 		if err == nil && f.linked {
@@ -164,6 +167,7 @@ func (s *Set) Bring(verify bool) error {
 				return fmt.Errorf("%s must be built again: %w", f.source.path, err)
 			}
 		}
+
 		f.pause()
 		if err == nil && verify {
 			if err = s.openReader(f); err == nil {
@@ -171,10 +175,12 @@ func (s *Set) Bring(verify bool) error {
 			}
 			f.closeReader()
 		}
+
 		if err != nil {
 			return fileError(err, f.source.path)
 		}
 	}
+
 	return nil
 }
 
@@ -185,6 +191,7 @@ func (s *Set) link(f *file) error {
 	if !c.writable || c.inode.Links > 1 || !c.isAtPath() {
 		return nil
 	}
+
 	if c.info != nil {
 		if err := s.probe(s.name(f)); err != nil {
 			return err
@@ -193,6 +200,7 @@ func (s *Set) link(f *file) error {
 			return nil
 		}
 	}
+
 	err := vfs.Link(s.Outside, c.path, s.FS, s.name(f))
 	f.linked = err == nil
 	if datadir.IsRefused(err) {
@@ -293,20 +301,24 @@ func (s *Set) detach(f *file) error {
 	if err := s.FS.Link(s.name(f), datadir.TableName(s.Dir, f.spare)); err != nil {
 		return err
 	}
+
 	f.detached = c.isAtPath() && s.Outside.Remove(c.path) == nil
 	inode, err := vfs.StatInode(s.FS, s.name(f))
 	if err != nil {
 		return err
 	}
+
 	isUsable := f.detached && inode.Links <= 2 // otherwise an outside name may remain
 	if isUsable && c.info != nil && c.info.Mode() != s.newFile.Mode() {
 		err = s.chmod(f, s.newFile.Mode())
 		isUsable = !datadir.IsRefused(err)
 		f.chmodded = isUsable
 	}
+
 	if isUsable {
 		return err
 	}
+
 	f.closeReader()
 	if err := s.FS.Remove(s.name(f)); err != nil {
 		return err
@@ -376,6 +388,7 @@ func (s *Set) stampGroup(files []*file, first sstable.Seq, metas []*sstable.Meta
 			errs[i] = err
 			break
 		}
+
 		f.stamped = true
 		m, err := f.table.Stamp(out, f.num, first+sstable.Seq(i))
 		if err != nil {

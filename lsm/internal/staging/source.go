@@ -40,6 +40,7 @@ func (c *source) open() (*sstable.External, error) {
 			return nil, errors.New("not a regular file")
 		}
 	}
+
 	handle, err := c.fs.OpenReadWrite(c.path) // first, because Lock creates missing files
 	c.writable = err == nil
 	if errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
@@ -48,30 +49,36 @@ func (c *source) open() (*sstable.External, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c.handle = handle
 	lock, err := c.fs.Lock(c.path)
 	if errors.Is(err, vfs.ErrLocked) {
 		return nil, fmt.Errorf("listed twice, or in use by another ingestion: %w", vfs.ErrLocked)
 	}
+
 	// The lock only detects misuse, and the file may be on a file system that has no locks.
 	if err != nil && !errors.Is(err, errors.ErrUnsupported) && !errors.Is(err, syscall.ENOLCK) {
 		return nil, err
 	}
+
 	c.lock = lock
 	c.inode, err = vfs.StatInode(c.fs, c.path)
 	if err != nil {
 		return nil, err
 	}
+
 	if owned, ok := handle.(ownedFile); ok {
 		c.info, err = owned.Stat()
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	size, err := handle.Size()
 	if err != nil {
 		return nil, err
 	}
+
 	table, err := sstable.ReadExternal(handle, size)
 	if err == nil {
 		c.uid = table.Meta().UID
@@ -90,11 +97,13 @@ func (c *source) isAtPath() bool {
 		now, err := vfs.StatInode(c.fs, c.path)
 		return err == nil && now.ID == c.inode.ID
 	}
+
 	in, err := c.fs.Open(c.path) // the inode of a closed file may have been reused
 	if err != nil {
 		return false
 	}
 	defer in.Close()
+
 	size, err := in.Size()
 	if err != nil {
 		return false

@@ -89,9 +89,11 @@ func (w *Writer) Put(key, value []byte) error {
 	case w.out.file == nil:
 		w.err = w.startTable()
 	}
+
 	if w.err != nil {
 		return w.err
 	}
+
 	w.last = append(w.last[:0], key...)
 	w.err = w.table.Add(sstable.MakeKey(key, 0, kv.KindPut), value)
 	if w.out.bytes >= maxTableBytes {

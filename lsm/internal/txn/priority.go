@@ -204,10 +204,12 @@ func (p *Priority) Protect(lower, upper []byte) {
 		p.breached.Store(true)
 		return
 	}
+
 	added := new(ReadSet)
 	added.addRange(lower, upper)
 	p.arbiter.mu.Lock()
 	defer p.arbiter.mu.Unlock()
+
 	// Merging sets of similar size keeps their number logarithmic. The first is not p's to change.
 	for n := len(p.reads); n > 1 && p.reads[n-1].size <= 2*added.size; n-- {
 		added.Ranges = append(added.Ranges, p.reads[n-1].Ranges...)

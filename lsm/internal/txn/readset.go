@@ -84,6 +84,7 @@ func (r *ReadSet) Sort() {
 	if len(r.Ranges) < 2 {
 		return
 	}
+
 	slices.SortFunc(r.Ranges, func(a, b Range) int { return bytes.Compare(a.Lower, b.Lower) })
 	united := r.Ranges[:1]
 	for _, next := range r.Ranges[1:] {

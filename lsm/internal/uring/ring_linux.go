@@ -93,6 +93,7 @@ func TryWriteDurably(fd int, p []byte, off int64) (done bool, err error) {
 		return false, nil
 	}
 	defer shared.Unlock()
+
 	if !shared.isOpened {
 		shared.isOpened = true
 		shared.ring, _ = open() // old kernels and most containers reject it
@@ -100,9 +101,11 @@ func TryWriteDurably(fd int, p []byte, off int64) (done bool, err error) {
 	if shared.ring == nil {
 		return false, nil
 	}
+
 	var pin runtime.Pinner // also keeps p off the stack, which may move
 	pin.Pin(&p[0])
 	defer pin.Unpin()
+
 	if !shared.ring.submit(submission{op: opWrite, flags: flagAsync, fd: int32(fd),
 		off: uint64(off), addr: uint64(uintptr(unsafe.Pointer(&p[0]))), size: uint32(len(p)),
 		rwFlags: unix.RWF_DSYNC}) {
@@ -132,6 +135,7 @@ func open() (*ring, error) {
 	if errno != 0 {
 		return nil, errno
 	}
+
 	flagErr := unix.SetNonblock(int(fd), true) // makes NewFile add it to the poller
 	file := os.NewFile(fd, "io_uring")
 	conn, connErr := file.SyscallConn()
@@ -144,6 +148,7 @@ func open() (*ring, error) {
 	if err := errors.Join(flagErr, connErr, queuesErr, entryErr, pollErr); err != nil {
 		return nil, errors.Join(err, unix.Munmap(queues), unix.Munmap(entry), file.Close())
 	}
+
 	word := func(at uint32) *atomic.Uint32 { return (*atomic.Uint32)(unsafe.Pointer(&queues[at])) }
 	r := &ring{fd: fd, conn: conn, sqHead: word(p.sq.head), sqTail: word(p.sq.tail),
 		cqHead: word(p.cq.head), cqTail: word(p.cq.tail),

@@ -58,6 +58,7 @@ const (
 func (s *Pool) Prepare(n int) error {
 	s.Files.Lock()
 	defer s.Files.Unlock()
+
 	for {
 		s.mu.Lock()
 		enough := len(s.ready) >= n
@@ -80,15 +81,19 @@ func (s *Pool) Take() (*Segment, error) {
 	if next := s.takeReady(); next != nil {
 		return next, nil
 	}
+
 	s.Files.Lock()
 	defer s.Files.Unlock()
+
 	if next := s.takeReady(); next != nil { // created while waiting for the lock
 		return next, nil
 	}
+
 	next, err := s.create()
 	if err != nil {
 		return nil, err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.taken = append(s.taken, next.Num)
@@ -152,10 +157,12 @@ func (s *Pool) create() (*Segment, error) {
 	} else {
 		f, err = s.FS.Create(temp)
 	}
+
 	if err != nil {
 		_ = s.Remover.Remove(temp)
 		return nil, err
 	}
+
 	err = wal.WriteHeader(f, h)
 	if err == nil {
 		err = s.FS.Rename(temp, name)
@@ -163,6 +170,7 @@ func (s *Pool) create() (*Segment, error) {
 	if err == nil {
 		err = s.DirSync.Sync(mark)
 	}
+
 	if err != nil {
 		_ = f.Close() // report the first error
 		_ = s.Remover.Remove(temp)

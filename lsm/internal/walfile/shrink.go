@@ -17,17 +17,20 @@ import (
 func (s *Pool) Trim() error {
 	s.Files.Lock()
 	defer s.Files.Unlock()
+
 	errs := s.removeSpares()
 	s.mu.Lock()
 	ready := s.ready
 	s.ready = nil
 	s.mu.Unlock()
+
 	for _, r := range ready {
 		if r.Header.Prewritten > wal.HeaderBytes {
 			r.Header.Prewritten = 0
 			errs = append(errs, r.File.Truncate(wal.HeaderBytes))
 		}
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ready = append(s.ready, ready...) // a segment that was put back meanwhile is older
@@ -40,6 +43,7 @@ func (s *Pool) Trim() error {
 func (s *Pool) Shrink(needed uint64, extents []wal.Extent) error {
 	s.Files.Lock()
 	defer s.Files.Unlock()
+
 	errs := s.removeSpares()
 	s.mu.Lock()
 	ready := s.ready
@@ -47,14 +51,17 @@ func (s *Pool) Shrink(needed uint64, extents []wal.Extent) error {
 	s.ready = nil
 	s.taken = nil
 	s.mu.Unlock()
+
 	for _, r := range ready {
 		errs = append(errs, r.File.Close(), s.Remover.Remove(datadir.LogName(s.Dir, r.Num)))
 	}
+
 	for _, num := range taken {
 		if num < needed { // its flush ended after the WAL was closed
 			errs = append(errs, s.Remover.Remove(datadir.LogName(s.Dir, num)))
 		}
 	}
+
 	for _, e := range extents {
 		if e.Segment >= needed {
 			name := datadir.LogName(s.Dir, e.Segment)

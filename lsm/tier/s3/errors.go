@@ -66,6 +66,7 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 	if err == nil {
 		return nil
 	}
+
 	at := s.where
 	if name != "" {
 		at += ": " + s.prefix + name
@@ -73,14 +74,17 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 	if errors.Is(ctx.Err(), context.Canceled) {
 		return fmt.Errorf("%s: %w", at, context.Canceled)
 	}
+
 	response, isResponse := errors.AsType[minio.ErrorResponse](err)
 	if !isResponse {
 		return fmt.Errorf("%s: %w", at, transportError(err))
 	}
+
 	busy := response.StatusCode >= http.StatusInternalServerError ||
 		response.StatusCode == http.StatusTooManyRequests ||
 		response.StatusCode == http.StatusRequestTimeout ||
 		response.Code == "RequestTimeout" // Amazon sends it with status 400
+
 	reason, known := reasons[response.Code]
 	switch {
 	case response.Code == minio.NoSuchKey:
@@ -105,6 +109,7 @@ func (s *Store) translate(ctx context.Context, name string, err error) error {
 	case busy:
 		return fmt.Errorf("%s: %w: %s", at, tier.ErrAway, response.Code)
 	}
+
 	return fmt.Errorf("%s: the object store rejected the request: %s (%s)",
 		at, response.Message, response.Code)
 }
@@ -126,6 +131,7 @@ func transportError(err error) error {
 	if request, ok := errors.AsType[*url.Error](err); ok {
 		err = request.Err // drop the URL, which is long
 	}
+
 	_, untrusted := errors.AsType[*tls.CertificateVerificationError](err)
 	_, unknownCA := errors.AsType[x509.UnknownAuthorityError](err)
 	switch {
@@ -141,5 +147,6 @@ func transportError(err error) error {
 		// Not wrapped: to callers that error means that the object is too short.
 		return fmt.Errorf("%w: the response was truncated", tier.ErrAway)
 	}
+
 	return fmt.Errorf("%w: %w", tier.ErrAway, err)
 }

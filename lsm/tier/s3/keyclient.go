@@ -66,14 +66,17 @@ func (o onlySuccess) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	response.Body = http.MaxBytesReader(nil, response.Body, maxProviderBytes)
 	if response.StatusCode == http.StatusOK {
 		return response, nil
 	}
 	defer response.Body.Close()
+
 	if lacksSessionTokens(r, response.StatusCode) { // an empty token makes minio-go use IMDSv1
 		return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}, nil
 	}
+
 	var body struct {
 		Code string `xml:"Error>Code"`
 	}
@@ -114,6 +117,7 @@ func describe(err error) string {
 	if e, ok := errors.AsType[*net.OpError](err); ok {
 		return e.Error()
 	}
+
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return e.Error()
 	}

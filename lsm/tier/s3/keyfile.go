@@ -25,6 +25,7 @@ func (f *keyFile) RetrieveWithCredContext(
 	if err := checkPrivate(f.path); err != nil {
 		return v, err
 	}
+
 	p, err := readProfile(f.path, f.profile)
 	v = p.inheritedKeys()
 	if err == nil && v.AccessKeyID == "" {
@@ -33,6 +34,7 @@ func (f *keyFile) RetrieveWithCredContext(
 		provider := credentials.FileAWSCredentials{Filename: f.path, Profile: f.profile}
 		v, err = provider.RetrieveWithCredContext(cc)
 	}
+
 	if err != nil || v.AccessKeyID == "" || v.SecretAccessKey == "" {
 		// Omit err, because it may quote secrets from the file.
 		return v, noAccessKey(f.path, f.profile)

@@ -110,6 +110,7 @@ func readProfile(path, name string) (profile, error) {
 	if path == "" {
 		return profile{}, nil
 	}
+
 	text, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return profile{path: path}, nil
@@ -117,11 +118,13 @@ func readProfile(path, name string) (profile, error) {
 	if err != nil {
 		return profile{}, err
 	}
+
 	file, err := ini.LoadSources(
 		ini.LoadOptions{IgnoreInlineComment: true, PreserveSurroundedQuote: true}, text)
 	if err != nil { // omit err, because it quotes a line of the file
 		return profile{}, safef("cannot parse %s as an INI file", path)
 	}
+
 	section, err := file.GetSection(name)
 	if err != nil {
 		section, _ = file.GetSection("profile " + name) // nil if there is none
@@ -152,8 +155,10 @@ func (e environment) profileSource() (*source, error) {
 	switch {
 	case err != nil:
 		return nil, err
+
 	case isInCredentialsFile && p.suitsKeyFile() && !p.assumesRole():
 		return &source{local: &keyFile{path: p.path, profile: name}}, nil
+
 	case p.hasCredentials() || p.get("role_arn") != "":
 		if _, err := e.resolveProfile(name, nil); err != nil {
 			return nil, err
@@ -168,6 +173,7 @@ func (e environment) profileSource() (*source, error) {
 		}
 		return &source{name: fmt.Sprintf("profile %q", name), fetch: fetch}, nil
 	}
+
 	missing := noAccessKey(cmp.Or(p.path, "~/.aws/credentials"), name)
 	if e.profile != "" && p.section == nil { // a misspelled name must not select another identity
 		return nil, missing
@@ -202,6 +208,7 @@ func (e environment) resolveProfile(name string, users []string) (*source, error
 				return e.ask(ctx, sso, viaProxy)
 			}}, nil
 	}
+
 	return &source{name: "credential_process", hint: "run the command yourself to see its output",
 		fetch: processFetch(p.verbatim("credential_process"))}, nil
 }
@@ -215,6 +222,7 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	seconds, err := strconv.Atoi(cmp.Or(p.get("duration_seconds"), "3600"))
 	switch {
 	case err != nil:
@@ -222,6 +230,7 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 	case p.get("mfa_serial") != "":
 		return nil, fmt.Errorf("profile %q has mfa_serial, which is not supported", name)
 	}
+
 	s := &source{name: "the role " + role, hint: "check the role's trust policy"}
 	if file := p.get("web_identity_token_file"); file != "" {
 		web := &credentials.STSWebIdentity{STSEndpoint: endpoint, RoleARN: role,
@@ -235,10 +244,12 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 		}
 		return s, nil
 	}
+
 	caller, err := e.callerSource(p, chain)
 	if err != nil {
 		return nil, err
 	}
+
 	s.fetch = func(ctx context.Context) (credentials.Value, error) {
 		v, err := caller.retrieve(ctx)
 		if err != nil {
@@ -251,6 +262,7 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 				RoleSessionName: cmp.Or(p.get("role_session_name"), "kvd"),
 				ExternalID:      p.get("external_id")}}, viaProxy)
 	}
+
 	return s, nil
 }
 
@@ -269,6 +281,7 @@ func (e environment) callerSource(p profile, chain []string) (*source, error) {
 			"web_identity_token_file and credential_source (Environment, EcsContainer or "+
 			"Ec2InstanceMetadata)", name)
 	}
+
 	s, err := find()
 	if err != nil { // not wrapped: the profile is configured, even if its source is not
 		return nil, fmt.Errorf("credential_source of profile %q: %v", name, err)
@@ -286,14 +299,17 @@ func processFetch(command string) fetchFunc {
 		if err != nil {
 			return credentials.Value{}, cmp.Or(ctx.Err(), err)
 		}
+
 		var r struct {
 			Version                                    int
 			AccessKeyID, SecretAccessKey, SessionToken string
 			Expiration                                 time.Time
 		}
+
 		if json.Unmarshal(out, &r) != nil || r.Version != 1 {
 			return credentials.Value{}, safef("the output is not a JSON object with Version 1")
 		}
+
 		return credentials.Value{AccessKeyID: r.AccessKeyID, SecretAccessKey: r.SecretAccessKey,
 			SessionToken: r.SessionToken, Expiration: r.Expiration,
 			SignerType: credentials.SignatureV4}, nil

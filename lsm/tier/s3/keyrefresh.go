@@ -58,18 +58,22 @@ func (r *refresher) RetrieveWithCredContext(cc *credentials.CredContext) (
 	if cc != nil && cc.Context != nil {
 		ctx = cc.Context
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	now := time.Now()
 	if r.isCurrent(now) && now.Sub(r.finished) >= fetchPause {
 		// Only Credentials.Expire leads here: the store has rejected the credentials as expired.
 		r.usableUntil = now
 		r.due = now
 	}
+
 	if r.running == nil && !now.Before(r.due) {
 		r.running = make(chan struct{})
 		go r.attempt()
 	}
+
 	if !now.Before(r.usableUntil) {
 		if err := r.await(ctx); err != nil {
 			return credentials.Value{}, err
@@ -99,9 +103,11 @@ func (r *refresher) await(ctx context.Context) error {
 func (r *refresher) attempt() {
 	ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
 	defer cancel()
+
 	v, err := r.source.retrieve(ctx)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	now := time.Now()
 	close(r.running)
 	r.running = nil
@@ -111,6 +117,7 @@ func (r *refresher) attempt() {
 		r.due = now.Add(min(max(r.usableUntil.Sub(now), fetchPause), earlyRetryPause))
 		return
 	}
+
 	refreshAfter, usableFor := lifetimes(v.Expiration, now)
 	r.value = v
 	r.isDelivered = false

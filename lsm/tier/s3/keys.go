@@ -116,15 +116,18 @@ func (e environment) selectSource() (*source, error) {
 	if e.isAutomatic() {
 		return e.firstSource()
 	}
+
 	find := map[string]func() (*source, error){
 		"environment": e.environmentSource, "profile": e.profileSource,
 		"web-identity": e.webIdentitySource, "container": e.containerSource,
 		"instance": e.instanceSource,
 	}[e.selected]
+
 	if find == nil { // the value is not quoted, because it may be a misplaced secret
 		return nil, errors.New("KVD_AWS_CREDENTIALS must be auto, environment, profile, " +
 			"web-identity, container or instance")
 	}
+
 	s, err := find()
 	if err != nil {
 		return nil, fmt.Errorf("KVD_AWS_CREDENTIALS=%s: %w", e.selected, err)

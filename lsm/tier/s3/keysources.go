@@ -87,6 +87,7 @@ func (e environment) containerSource() (*source, error) {
 	if e.tokenFile != "" {
 		return nil, errors.New("to use the container role, unset AWS_WEB_IDENTITY_TOKEN_FILE")
 	}
+
 	iam := credentials.IAM{Endpoint: endpoint}
 	iam.Container.CredentialsFullURI = endpoint
 	fetch := func(ctx context.Context) (credentials.Value, error) {
@@ -141,6 +142,7 @@ func (e environment) containerEndpoint() (string, error) {
 		return "", unconfigured("set AWS_CONTAINER_CREDENTIALS_RELATIVE_URI or " +
 			"AWS_CONTAINER_CREDENTIALS_FULL_URI")
 	}
+
 	if u := parseEndpoint(e.containerURL); u != nil {
 		host := u.Hostname()
 		ip, _ := netip.ParseAddr(host) // a name gives the zero address, which is not loopback

@@ -98,6 +98,7 @@ func (o *Options) putOptions() (put minio.PutObjectOptions, err error) {
 		err = errors.New("server-side encryption must be AES256 or aws:kms, and only aws:kms " +
 			"takes a key ID")
 	}
+
 	return put, err
 }
 

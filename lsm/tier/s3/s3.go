@@ -72,15 +72,18 @@ func open(o Options, conns transport) (*Store, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Store{options: o, endpoint: at, conns: conns, prefix: strings.Trim(o.Prefix, "/"),
 		where: "s3://" + o.Bucket + " at " + at.Host}
 	if s.prefix != "" {
 		s.prefix += "/"
 	}
+
 	s.put, err = o.putOptions()
 	if err != nil {
 		return nil, err
 	}
+
 	region := o.Region
 	isGuess := false
 	if region == "" && s3utils.GetRegionFromURL(*at) == "" { // otherwise minio-go uses the host's
@@ -150,10 +153,12 @@ func (s *Store) verifyUpload(ctx context.Context, name string, r io.ReaderAt, si
 			"%s: upload verification failed: the store has %d bytes of %s, expected %d",
 			s.where, stored, name, size)
 	}
+
 	sent := make([]byte, min(size, tailBytes))
 	if n, err := r.ReadAt(sent, size-int64(len(sent))); n < len(sent) {
 		return err
 	}
+
 	kept := make([]byte, len(sent))
 	if err := s.ReadAt(ctx, name, kept, size-int64(len(kept))); err != nil {
 		return err
@@ -210,6 +215,7 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	if err := o.SetRange(off, off+size-1); err != nil {
 		return nil, byteRange{}, err
 	}
+
 	var body io.ReadCloser
 	var info minio.ObjectInfo
 	var header http.Header
@@ -220,10 +226,12 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	if err != nil {
 		return nil, byteRange{}, s.translate(ctx, name, err)
 	}
+
 	got, ok := parseRange(header.Get("Content-Range"))
 	if !ok && off == 0 && info.Size >= 0 {
 		got, ok = byteRange{total: info.Size}, true // the store sent the whole object
 	}
+
 	if !ok || got.from != off {
 		_ = body.Close()
 		return nil, byteRange{}, fmt.Errorf(
@@ -262,6 +270,7 @@ func (s *Store) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, 
 			}
 			return ctx.Err() // minio-go ends a cancelled listing without an error
 		})
+
 		if err != nil {
 			yield(tier.Object{}, s.translate(ctx, prefix, err))
 		}

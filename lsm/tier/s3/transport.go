@@ -29,20 +29,24 @@ func newTransport(caFile string) (*http.Transport, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	t.DialContext = dial
 	if caFile == "" {
 		return t, nil
 	}
+
 	certificates, err := os.ReadFile(caFile)
 	if err != nil {
 		return nil, fmt.Errorf("read the CA bundle of the object store: %w", err)
 	}
+
 	roots := t.TLSClientConfig.RootCAs // non-nil if SSL_CERT_FILE is set
 	if roots == nil {
 		if roots, err = x509.SystemCertPool(); err != nil {
 			roots = x509.NewCertPool()
 		}
 	}
+
 	if !roots.AppendCertsFromPEM(certificates) {
 		return nil, fmt.Errorf("the CA bundle %s contains no PEM certificate", caFile)
 	}
@@ -64,10 +68,12 @@ func (v validating) RoundTrip(r *http.Request) (*http.Response, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	isListing := response.StatusCode == http.StatusOK && r.URL.Query().Has("list-type")
 	if !isListing && response.StatusCode != http.StatusNotFound {
 		return response, nil
 	}
+
 	body := response.Body
 	start, err := io.ReadAll(io.LimitReader(body, peekBytes))
 	switch {
@@ -77,10 +83,12 @@ func (v validating) RoundTrip(r *http.Request) (*http.Response, error) {
 	case !isListing && !isS3Error(start):
 		err = errors.New("HTTP 404 without an S3 error code" + checkProxy)
 	}
+
 	if err != nil {
 		_ = body.Close() // it was only read
 		return nil, err
 	}
+
 	response.Body = struct {
 		io.Reader
 		io.Closer

@@ -103,13 +103,16 @@ func containsPrefix(root, prefix string) bool {
 	if prefix == root {
 		return true
 	}
+
 	if root != "" {
 		root += "/"
 	}
+
 	rest, ok := strings.CutPrefix(prefix, root)
 	if !ok {
 		return false
 	}
+
 	for segment := range strings.SplitSeq(rest, "/") {
 		if !isPlainSegment(segment) {
 			return false

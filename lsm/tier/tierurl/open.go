@@ -34,10 +34,12 @@ func Open(where string) (tier.Store, error) {
 	if p.dir != "" {
 		return tier.OpenDir(p.dir)
 	}
+
 	keys, err := s3.Keys()
 	if err != nil {
 		return nil, err
 	}
+
 	p.s3.Keys = keys
 	env := os.Getenv
 	p.s3.Endpoint = endpointOf(p.s3)
@@ -78,6 +80,7 @@ func parse(where string) (p location, err error) {
 	if !strings.Contains(where, "://") {
 		return p, errors.New("the object store URL " + forms)
 	}
+
 	u, err := url.Parse(where)
 	switch {
 	case err != nil:
@@ -99,10 +102,12 @@ func parse(where string) (p location, err error) {
 	case u.Host == "":
 		return p, errors.New("the object store URL has no bucket; use s3://BUCKET/PREFIX")
 	}
+
 	query, err := url.ParseQuery(u.RawQuery)
 	if err != nil {
 		return p, errors.New("cannot parse the query string of the object store URL")
 	}
+
 	p.s3 = s3.Options{Bucket: u.Host, Prefix: strings.Trim(u.Path, "/")}
 	for name, values := range query {
 		p.hasRepeats = p.hasRepeats || len(values) > 1
@@ -127,5 +132,6 @@ func parse(where string) (p location, err error) {
 				"endpoint=, region=, addressing=, sse=, sse-kms-key-id= and storage-class=", name)
 		}
 	}
+
 	return p, nil
 }

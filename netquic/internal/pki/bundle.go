@@ -76,6 +76,7 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 	for _, c := range chain[1:] {
 		o.Intermediates.AddCert(c)
 	}
+
 	paths, err := chain[0].Verify(o)
 	if err != nil {
 		for _, c := range b.signedPath(chain) {
@@ -85,6 +86,7 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 		}
 		return until, err
 	}
+
 	if isServer { // VerifyOptions.KeyUsages is satisfied by any one of its entries
 		paths = slices.DeleteFunc(paths, func(path []*x509.Certificate) bool {
 			return slices.ContainsFunc(path, excludesServers)
@@ -94,6 +96,7 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 				Reason: x509.IncompatibleUsage}
 		}
 	}
+
 	for _, path := range paths {
 		end := path[len(path)-1].NotAfter
 		for _, c := range path[1:] {

@@ -69,9 +69,11 @@ func parseKeyBlock(block *pem.Block) (crypto.Signer, error) {
 	default:
 		key, err = x509.ParsePKCS8PrivateKey(block.Bytes)
 	}
+
 	if err != nil {
 		return nil, err
 	}
+
 	signer, ok := key.(crypto.Signer)
 	if !ok {
 		return nil, fmt.Errorf("a %T cannot sign; use an RSA, ECDSA or Ed25519 key", key)

@@ -48,6 +48,7 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 	for part := range c.floors {
 		c.floors[part] = e.store.Floor(b.name, ring.Partition(part))
 	}
+
 	sampleOf := func(r *Record) sample {
 		return sample{part: r.Partition, at: r.At, bytes: r.Bytes, read: e.lastRead(r.Key),
 			hasExpired: r.hasExpired(began), isTombstone: r.IsTombstone}
@@ -65,9 +66,11 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 		}
 		return nil
 	})
+
 	for i := range c.samples {
 		c.samples[i].bytes = c.samples[i].bytes * int64(c.candidates) / int64(len(c.samples))
 	}
+
 	for _, large := range c.collections {
 		if large.root == nil {
 			continue
@@ -80,6 +83,7 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 			c.samples = append(c.samples, sampleOf(large.root))
 		}
 	}
+
 	now := e.now()
 	for i := range c.samples {
 		s := &c.samples[i]
@@ -173,6 +177,7 @@ func choose(samples []sample, share float64) *selection {
 		counts[s.part]++
 		wanted += share * s.weight()
 	}
+
 	// Among keys of the same age, as after a restart, each partition loses its oldest.
 	slices.SortFunc(samples, func(a, b sample) int { return cmp.Compare(a.at, b.at) })
 	for i := range samples {
@@ -180,6 +185,7 @@ func choose(samples []sample, share float64) *selection {
 		seen[s.part]++
 		s.rank = seen[s.part] / counts[s.part]
 	}
+
 	slices.SortFunc(samples, func(a, b sample) int {
 		return cmp.Or(cmp.Compare(a.lastUse(), b.lastUse()), cmp.Compare(a.rank, b.rank))
 	})
@@ -196,5 +202,6 @@ func choose(samples []sample, share float64) *selection {
 		chosen.upTo[s.part] = max(chosen.upTo[s.part], s.at)
 		chosen.cutoff = s.lastUse()
 	}
+
 	return chosen
 }

@@ -46,9 +46,11 @@ func (all collections) add(r Record) bool {
 	if r.IsTombstone || id == (CollectionID{}) {
 		return false
 	}
+
 	if all[id] == nil {
 		all[id] = new(collection)
 	}
+
 	switch c := all[id]; {
 	case isPage:
 		c.pages++
@@ -61,6 +63,7 @@ func (all collections) add(r Record) bool {
 	default: // a client has copied the root to another key
 		return false
 	}
+
 	return true
 }
 

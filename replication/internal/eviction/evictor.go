@@ -169,6 +169,7 @@ func (e *Evictor) check(ctx context.Context) {
 	if len(caches) > 0 {
 		e.noteLeaders()
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
 		if e.buckets[name] == nil {
 			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/"), since: e.now(),
@@ -178,11 +179,13 @@ func (e *Evictor) check(ctx context.Context) {
 		e.keepSize(ctx, e.buckets[name], caches[name].Bytes)
 		problem = cmp.Or(problem, e.buckets[name].size.problem)
 	}
+
 	e.keepDisk(ctx)
 	problem = cmp.Or(e.disk.problem, problem)
 	if problem == *e.problem.Load() || ctx.Err() != nil {
 		return
 	}
+
 	e.problem.Store(new(problem))
 	if problem != "" {
 		e.log.Warn("cannot evict enough keys", "reason", problem)

@@ -26,13 +26,17 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	if !b.size.isDue() {
 		return
 	}
+
 	procs.Begin()
 	defer procs.End()
+
 	allowed := written + int64(sizeSlack*float64(size))
 	defer e.delayWritersOnce(func() bool { return e.store.WrittenBytes() >= allowed })()
+
 	began := time.Now()
 	c, err := e.takeCensus(ctx, b)
 	b.isMeasured = err == nil
+
 	// Tombstones do not count toward the size. A floor still removes older ones.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
 	share := shareForSize(c.bytes, c.pinned, size)
@@ -40,16 +44,19 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	if err == nil {
 		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
+
 	freed := p.freed.Load()
 	b.bound = c.bytes - freed - written
 	b.size = outcome{}
 	if p.isDeferred.Load() {
 		b.bound = min(b.bound, beforeRetry(size)-written)
 	}
+
 	b.futilePasses++
 	if share == 0 || freed > 0 || p.isDeferred.Load() {
 		b.futilePasses = 0
 	}
+
 	switch {
 	case freed == 0 && err != nil:
 		b.size.problem = fmt.Sprintf("the cache %s: %v", b.name, err)
@@ -60,6 +67,7 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 		b.size.problem = fmt.Sprintf("the cache %s remains above its size of %d MB", b.name,
 			size/1e6)
 	}
+
 	if b.size.problem != "" || b.futilePasses > maxFutilePasses {
 		b.size.postpone(began)
 	}
@@ -83,6 +91,7 @@ func (e *Evictor) delayWritersOnce(areAhead func() bool) (stop func()) {
 		}
 		e.isOutrun.Store(true)
 	})
+
 	return func() {
 		close(done)
 		watching.Wait()
@@ -107,10 +116,12 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 		e.cacheBytes.Store(0)
 		return
 	}
+
 	var err error
 	if time.Since(e.measured) >= measureInterval {
 		err = e.measureDisk()
 	}
+
 	disk := e.store.Disk()
 	began := time.Now()
 	if !isDiskCritical(disk) {
@@ -120,20 +131,24 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 		e.disk = outcome{}
 		return
 	}
+
 	written := e.store.WrittenBytes()
 	mustCompact := began.Sub(e.relieved) >= reclaimWait
 	if mustCompact || disk.IsFull { // the loss of space is not temporary
 		clear(e.rooms[:])
 	}
+
 	isOnlyGarbage := e.diskBound+written <= diskLimit(e.steadyDisk(), e.cacheBytes.Load())
 	if !e.disk.isDue() || (isOnlyGarbage && !mustCompact && e.disk.problem == "") {
 		return
 	}
+
 	err = cmp.Or(e.measureDisk(), err)
 	before := e.cacheBytes.Load()
 	share, passErr := e.freeDisk(ctx, written, mustCompact)
 	err = cmp.Or(passErr, e.measureDisk(), err)
 	e.relieved = time.Now()
+
 	// A compaction without an eviction has corrected the estimate on which the next pass relies.
 	isFutile := mustCompact && share > 0 &&
 		isPassFutile(before, e.cacheBytes.Load(), e.store.WrittenBytes()-written)
@@ -182,6 +197,7 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	procs.Begin()
 	defer procs.End()
 	defer e.delayWritersOnce(e.IsBehind)()
+
 	disk := e.steadyDisk()
 	keys := 0
 	liveBytes := int64(0)
@@ -195,10 +211,12 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 		keys += c.candidates
 		liveBytes += b.liveBytes(c, disk.ReserveBytes)
 	}
+
 	share = shareForDisk(disk, e.cacheBytes.Load(), liveBytes)
 	if keys == 0 {
 		share = 1
 	}
+
 	remaining := int64((1 - share) * float64(liveBytes))
 	for _, b := range e.buckets {
 		p, evictErr := e.evict(ctx, b, censuses[b], share, share == 1 || isDiskCritical(disk))
@@ -209,6 +227,7 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 			remaining = liveBytes
 		}
 	}
+
 	// This is needed in any case, because other members may have evicted keys.
 	err = cmp.Or(err, e.store.FlushDeletes(ctx))
 	// While writers wait, one compaction costs less than the engine's repeated sweeps would.

@@ -106,10 +106,12 @@ func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
 	if !p.isCache() {
 		return errNoCache
 	}
+
 	keys, bytes, err := e.store.RaiseFloor(ctx, b.name, part, p.upTo[part], p.idle(e.now()))
 	if err != nil {
 		return err
 	}
+
 	b.requested[part] = p.upTo[part]
 	e.evicted.Add(uint64(keys))
 	p.freed.Add(bytes)
@@ -141,6 +143,7 @@ func (p *pass) deleteKeys(ctx context.Context, part ring.Partition,
 		size = 0
 		return err
 	})
+
 	return cmp.Or(err, p.deleteUnchanged(ctx, batch))
 }
 
@@ -154,18 +157,21 @@ func (p *pass) deleteUnchanged(ctx context.Context, batch []Record) error {
 		if !p.isCache() {
 			return errNoCache
 		}
+
 		txn, liveKeys, bytes := deletionOf(batch, p.evictor.store.Now())
 		err := p.evictor.store.Transact(ctx, txn)
 		if err == nil {
 			p.evictor.evicted.Add(liveKeys)
 			p.freed.Add(bytes)
 		}
+
 		failed, isConflict := errors.AsType[*wire.CheckError](err)
 		if !isConflict || failed.Index >= len(batch) {
 			return err
 		}
 		batch = slices.Delete(batch, failed.Index, failed.Index+1)
 	}
+
 	return nil
 }
 
@@ -203,6 +209,7 @@ func forEach[T any](ctx context.Context, items []T, workers int,
 			}
 		}
 	}
+
 	var running sync.WaitGroup
 	for range min(len(items), workers) {
 		running.Go(work)

@@ -107,9 +107,11 @@ func (c *Cursor) Encode(prefix []byte) []byte {
 		b = appendSet(b, j.missed)
 		b = binary.AppendUvarint(b, uint64(j.stuck))
 	}
+
 	for _, s := range []Set{c.unread, c.unconfirmed, c.scanning} {
 		b = appendSet(b, s)
 	}
+
 	b = fields.AppendField(b, c.scanFrom)
 	b = binary.AppendUvarint(b, uint64(c.scanStuck))
 	b = binary.AppendUvarint(b, uint64(c.rescanned))
@@ -139,14 +141,17 @@ func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
 	if len(b) == 0 {
 		return c, nil
 	}
+
 	body := b[:max(len(b)-checksumBytes, 0)]
 	if len(body) == 0 || binary.LittleEndian.Uint64(b[len(body):]) != checksum(prefix, body) {
 		return c, badCursor("it is corrupt, or belongs to another prefix")
 	}
+
 	d := decode(body)
 	if d.Byte() != cursorFormat {
 		d.Fail("it was written by a later version")
 	}
+
 	c.History = d.history()
 	c.IsCurrent = d.bool()
 	c.epoch = d.Uvarint()
@@ -154,6 +159,7 @@ func DecodeCursor(prefix, b []byte) (c Cursor, err error) {
 		c.journals = append(c.journals, journal{Position: d.position(), streamed: d.set(),
 			missed: d.set(), stuck: stuckSince(d.Uvarint())})
 	}
+
 	c.unread = d.set()
 	c.unconfirmed = d.set()
 	c.scanning = d.set()

@@ -15,10 +15,12 @@ func (r *Round) needsReset(p Page) bool {
 	if !p.IsGap {
 		return false
 	}
+
 	j := r.cursor.find(p.Node)
 	if j == nil || j.Disk != 0 || j.missed.IsEmpty() {
 		return true
 	}
+
 	// No stream may depend on the skipped entries, so all markers must be known.
 	mayHaveMarker := func(p Page) bool {
 		return p.Layout != r.layout.ID || p.End != p.Head ||
@@ -28,6 +30,7 @@ func (r *Round) needsReset(p Page) bool {
 		slices.ContainsFunc(r.response.Pages, mayHaveMarker) {
 		return true
 	}
+
 	disks := compareDisks(&r.cursor, r.response)
 	return disks.withMajority(r.layout, diskIntact) != allPartitions() ||
 		slices.ContainsFunc(r.layout.parts[:], func(x replicas) bool { return !x.isAtRest })

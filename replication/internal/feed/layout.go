@@ -42,6 +42,7 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 			l.members = append(l.members, m.ID.Number())
 		}
 	}
+
 	for part := range ring.Partition(ring.Partitions) {
 		r := &l.parts[part]
 		move := p.Move(part)
@@ -55,6 +56,7 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 			r.others = numbers(move.From)
 		}
 	}
+
 	return l
 }
 

@@ -31,6 +31,7 @@ func compareDisks(c *Cursor, response *Response) diskStates {
 			states[j.Node] = diskLost
 		}
 	}
+
 	for _, p := range response.Pages {
 		switch j := c.find(p.Node); {
 		case j == nil || j.Disk == 0:
@@ -61,16 +62,19 @@ func CheckLoss(baseline *Cursor, response *Response) (next Cursor, unknown Set, 
 	if !baseline.IsNew() && baseline.Identity() != response.Identity() {
 		return next, unknown, badCursor("the data has been restored or replaced")
 	}
+
 	states := compareDisks(baseline, response)
 	for part := range states.withMajority(response.Layout, diskLost).All() {
 		return next, unknown, fmt.Errorf("%w: a majority of the disks of partition %d has been "+
 			"lost, or reverted to a snapshot", ErrDataLost, part)
 	}
+
 	hasDisk := func(state diskState) bool {
 		return slices.ContainsFunc(baseline.journals, func(j journal) bool {
 			return states[j.Node] == state
 		})
 	}
+
 	// Added members are trusted only beside an intact one. A rebuilt cluster can have the same ID.
 	switch {
 	case len(baseline.journals) == 0 || hasDisk(diskIntact):

@@ -199,12 +199,14 @@ func (d *decoder) page() (p Page) {
 	p.Layout = d.Fixed64()
 	p.Incomplete = d.set()
 	p.IsGap = d.bool()
+
 	for range d.count(MaxLargeKeys) {
 		position := p.End - d.Uvarint()
 		e := d.entry()
 		e.Position = position
 		p.Entries = append(p.Entries, e)
 	}
+
 	for range d.count(MaxLargeKeys) {
 		e := d.entry()
 		if e.IsMarker() {

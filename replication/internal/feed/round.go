@@ -56,11 +56,13 @@ func NewRound(c *Cursor, response *Response, o Options) *Round {
 		p := &response.Pages[i]
 		r.pages[p.Node] = p
 	}
+
 	hasGap := slices.ContainsFunc(response.Pages, r.needsReset)
 	if hasGap || c.History != response.History {
 		r.startOver()
 		return r
 	}
+
 	r.beginScan()
 	r.followMembers()
 	r.skipGaps()
@@ -102,15 +104,18 @@ func (r *Round) followMembers() {
 		}
 		return isGone
 	})
+
 	add := func(node uint32) *journal {
 		if c.find(node) == nil {
 			c.journals = append(c.journals, journal{Position: Position{Source: Source{Node: node}}})
 		}
 		return c.find(node)
 	}
+
 	for _, node := range r.layout.members {
 		add(node)
 	}
+
 	for _, p := range r.response.Pages {
 		j := add(p.Node)
 		if j.Disk == p.Disk {
@@ -138,6 +143,7 @@ func (r *Round) queueJournals() {
 		}
 		until = min(until, latest)
 	}
+
 	for _, p := range r.response.Pages {
 		entries := p.Entries
 		if n := slices.IndexFunc(entries, func(e Entry) bool { return e.Millis > until }); n >= 0 {
@@ -155,6 +161,7 @@ func (r *Round) End() Batch {
 	if r.scan != nil {
 		r.endScan()
 	}
+
 	// The journals must be read after a scan, which can miss the writes of a transaction that are
 	// being applied.
 	lacking := r.withoutQuorum()
@@ -162,6 +169,7 @@ func (r *Round) End() Batch {
 	if !isAtEnd {
 		r.batch.Behind = allPartitions()
 	}
+
 	c.IsCurrent = r.batch.Behind.IsEmpty()
 	r.noteLacking(lacking)
 	r.scheduleScan(lacking)
@@ -175,6 +183,7 @@ func (r *Round) endJournals() (isAtEnd bool) {
 	if len(r.queues) == 0 {
 		return false
 	}
+
 	isAtEnd = true
 	passed := make([][]Entry, len(r.response.Pages))
 	for i, p := range r.response.Pages {
@@ -194,6 +203,7 @@ func (r *Round) endJournals() (isAtEnd bool) {
 		isAtEnd = false
 		r.batch.HasMore = r.batch.HasMore || (!q.isStuck && (n > 0 || len(p.Entries) == 0))
 	}
+
 	// The markers are noted only now, because the pages of their sources must be requested later.
 	for i, p := range r.response.Pages {
 		for _, e := range passed[i] {
@@ -202,6 +212,7 @@ func (r *Round) endJournals() (isAtEnd bool) {
 			}
 		}
 	}
+
 	for i := range r.cursor.journals {
 		if j := &r.cursor.journals[i]; r.pages[j.Node] == nil && !j.streamed.IsEmpty() {
 			r.awaitSource(j)
@@ -304,12 +315,14 @@ func (r *Round) withoutQuorum() (lacking Set) {
 		node   uint32
 		except Set
 	}
+
 	var voters []voter
 	for _, p := range r.response.Pages {
 		if p.Layout == r.layout.ID {
 			voters = append(voters, voter{p.Node, p.Incomplete.union(r.cursor.find(p.Node).missed)})
 		}
 	}
+
 	for part := range ring.Partition(ring.Partitions) {
 		counts := func(node uint32) bool {
 			for i := range voters {
@@ -324,5 +337,6 @@ func (r *Round) withoutQuorum() (lacking Set) {
 			lacking.Add(part)
 		}
 	}
+
 	return lacking
 }

@@ -98,12 +98,14 @@ func (r *Round) endAtMissingQuorum(s *scanStep) {
 		if r.isReadable(part) {
 			continue
 		}
+
 		r.noteObstacle(errNoQuorum(part))
 		if s.isImpatient {
 			s.hasGivenUp = true
 			r.cursor.unread.Add(part)
 			continue
 		}
+
 		s.isBlocked = true
 		s.end = NewScanKey(part, nil)
 		if bytes.Compare(s.end, r.cursor.scanFrom) < 0 {
@@ -124,15 +126,18 @@ func (r *Round) endScan() {
 	} else if s.isBlocked {
 		s.isStuck = true
 	}
+
 	c.scanStuck = s.stuckAfter(n, r.response.Millis)
 	r.batch.HasMore = r.batch.HasMore || (!s.isStuck && (n > 0 || len(s.entries) == 0))
 	for _, part := range r.scannedUpTo(next) {
 		r.noteMissed(part)
 	}
+
 	c.scanFrom = bytes.Clone(next)
 	if len(next) > 0 {
 		return
 	}
+
 	c.scanning = Set{}
 	c.scanStuck = 0
 	if c.unconfirmed.IsEmpty() {
@@ -140,6 +145,7 @@ func (r *Round) endScan() {
 	} else if c.rescanned != 0 {
 		c.rescanned = stuckSince(r.response.Millis)
 	}
+
 	for i := range c.journals {
 		c.journals[i].missed = c.journals[i].missed.intersect(c.unconfirmed)
 	}
@@ -171,22 +177,26 @@ func (r *Round) scheduleScan(lacking Set) {
 	if !c.scanning.IsEmpty() {
 		return
 	}
+
 	// The entries that remain may mark the same partitions again, although a scan would cover them.
 	// They pass quickly, because those of unread partitions need no reads.
 	if !c.unread.IsEmpty() && r.hasBacklog() && !r.isImpatient(c.scanStuck) {
 		c.scanStuck = c.scanStuck.continued(r.response.Millis)
 		return
 	}
+
 	c.scanStuck = 0
 	for part := range c.unread.All() {
 		if r.isReadable(part) {
 			c.scanning.Add(part)
 		}
 	}
+
 	// A scan that has failed to confirm a partition is likely to fail again.
 	if c.rescanned != 0 {
 		c.rescanned = c.rescanned.continued(r.response.Millis)
 	}
+
 	isDue := c.rescanned == 0 || r.isImpatient(c.rescanned)
 	for part := range c.unconfirmed.without(c.unread).All() {
 		isConfirmable := r.isConfirmable(part)

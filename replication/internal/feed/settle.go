@@ -167,6 +167,7 @@ func (r *Round) pass(q *queue) (n int) {
 		if !r.needsRead(e) {
 			continue
 		}
+
 		k := r.reads.byKey[string(e.Key)]
 		switch {
 		case k != nil && k.settles(e):
@@ -183,6 +184,7 @@ func (r *Round) pass(q *queue) (n int) {
 			return i
 		}
 	}
+
 	return len(q.entries)
 }
 

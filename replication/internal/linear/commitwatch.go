@@ -61,18 +61,22 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 	switch p, accepts := w.pending[part], e.Replica.AcceptCount(part); {
 	case (isKnown && version == 0) || !lm.mayLead(part) || e.Replica.StallError() != nil:
 		delete(w.pending, part)
+
 	case !isKnown:
 		// The acceptor reads the record, and rejects round 0. Nothing waits for the response.
 		lm.AskAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
+
 	case p.version != version:
 		if w.pending == nil {
 			w.pending = make(map[ring.Partition]pendingCommit)
 		}
 		w.pending[part] = pendingCommit{version: version, accepts: accepts, since: e.Now.Since}
+
 	// A leader that sends Accepts knows the record, and completes it as soon as it can. A takeover
 	// would only restart that work.
 	case p.accepts != accepts:
 		w.pending[part] = pendingCommit{version, accepts, e.Now.Since, p.tries}
+
 	case e.Now.Since >= p.since+lm.commitWait(part)<<min(p.tries, maxCommitBackoff):
 		w.pending[part] = pendingCommit{version, accepts, e.Now.Since, p.tries + 1}
 		l := lm.leadOf(part)

@@ -27,6 +27,7 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 	if !l.mode.isPromised(&c) {
 		return false
 	}
+
 	peers := make([]ring.NodeID, 0, ring.MaxReplicas) // on the stack
 	for _, id := range e.Place.Writers(l.part) {
 		switch {
@@ -37,6 +38,7 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 			peers = append(peers, id)
 		}
 	}
+
 	slices.SortFunc(peers, func(a, b ring.NodeID) int {
 		return cmp.Or(cmp.Compare(e.Verdict(a), e.Verdict(b)),
 			cmp.Compare(e.Link(a).Confirms.Mean(), e.Link(b).Confirms.Mean()))
@@ -56,6 +58,7 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 		}
 		e.Confirms = append(e.Confirms, env.QueuedConfirm{Confirm: c, To: id})
 	}
+
 	if l.isQuorum(quorum) { // otherwise all peers have been asked
 		l.hedge.delay = hedgeDelay
 		l.scheduleHedge(e, c.ID)
@@ -91,6 +94,7 @@ func (lm *Mode) SendConfirms() {
 				others = append(others, c)
 			}
 		}
+
 		e.Confirms = others
 		e.Send(to, env.ClassRequest,
 			&env.Message{Kind: env.MsgConfirm, ID: uint64(e.Now.Since), Body: body})
@@ -108,11 +112,13 @@ func (lm *Mode) confirmMessage(from ring.NodeID, m *env.Message) {
 		}
 		return
 	}
+
 	body := lm.body[:0]
 	for c := range env.Confirms(m.Body) {
 		c.IsConfirmed = lm.isPromised(&c)
 		body = c.AppendTo(body)
 	}
+
 	e.Send(from, env.ClassRequest,
 		&env.Message{Kind: env.MsgConfirm, ID: m.ID, Flags: env.FlagReply, Body: body})
 	lm.reuseBody(body)
@@ -125,13 +131,16 @@ func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 		if env.ShardOf(c.Part) != e.Shard { // every shard of an entry receives the whole message
 			continue
 		}
+
 		l := lm.leads.get(c.Part)
 		if l == nil || c.Round != l.lead.Round || c.Epoch != e.Place.Stamp(c.Part) {
 			continue
 		}
+
 		if from == l.rejecter {
 			l.rejecter = ""
 		}
+
 		if c.IsConfirmed {
 			l.takeConfirmation(e, from, &c)
 		} else {

@@ -24,6 +24,7 @@ func (lm *Mode) copiesTaken(w *replica.Work) {
 	} else if w.Result.Err == nil {
 		lm.env.Counts.RepairsReceived += uint64(len(w.Entries))
 	}
+
 	ack := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
 	if w.Result.Gen > 0 && w.ID != 0 {
 		ack.Ack = env.AckStale // the sender keeps its hint

@@ -66,6 +66,7 @@ func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bo
 	case known != e.Self && e.Place.Writes(known, part) && isEligible(known):
 		return known
 	}
+
 	isCandidate := lm.mayLead(part) && !lm.yields(part)
 	for _, id := range e.Place.Owners(part) {
 		if isEligible(id) && (id != e.Self || isCandidate) {

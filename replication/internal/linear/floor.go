@@ -30,6 +30,7 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 	if !ok || len(bucket) == 0 || !bytes.Equal(bucket, ring.BucketOf(op.Key)) {
 		return nil, floor.ErrUnsupported
 	}
+
 	_, isCache := e.Topology.Settings.Caches()[string(bucket)]
 	_, hasFeed := e.Topology.Settings.Feeds()[string(bucket)]
 	// A watcher that is current must have seen every acknowledged flush, but it learns of a floor
@@ -37,6 +38,7 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 	if (r.IsFlush && hasFeed) || (!r.IsFlush && !isCache) {
 		return nil, floor.ErrUnsupported
 	}
+
 	// A commit record with floors cannot be read from its stub, and a change of leader must not
 	// depend on the object store.
 	r.NeedsTombstones = e.Replica.HasRemoteTables()

@@ -102,6 +102,7 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 	keys := ma.keys
 	ma.accepts = accepts[:0]
 	ma.keys = keys[:0]
+
 	for _, a := range accepts {
 		key := keys[:a.keyBytes]
 		keys = keys[a.keyBytes:]
@@ -121,6 +122,7 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 			}
 		}
 	}
+
 	for _, w := range hints.work {
 		e.Do(w)
 	}

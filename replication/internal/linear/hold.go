@@ -54,6 +54,7 @@ func (t *holdTable) place(e *env.Env, txn *wire.Txn) {
 	if t.keys == nil {
 		t.keys = make(map[string]*keyHold)
 	}
+
 	isRenewal := len(txn.Reads)+len(txn.Writes) == 0
 	for key := range txn.Keys() {
 		if h := t.keys[string(key)]; h == nil || h.until <= now {

@@ -49,6 +49,7 @@ func (r *casOp) fenced(e *env.Env, q *cas.Request) {
 		r.fail(e)
 		return
 	}
+
 	r.search = &search{Search: attempt.Search{ID: r.attempt.ID, Ticket: r.attempt.Ticket,
 		At: stateOf(q.Fenced)}, mayBeRemoved: q.MayBeRemoved}
 	switch {
@@ -123,6 +124,7 @@ func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
 		e.Counts.Malformed++
 		return
 	}
+
 	if m.Flags&env.FlagReply == 0 {
 		e.FollowNotes(m.Part, &theirs)
 		response := env.Message{Kind: env.MsgSearch, ID: m.ID, Part: m.Part, Flags: env.FlagReply,
@@ -130,10 +132,12 @@ func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
 		e.Send(from, env.ClassRequest, &response)
 		return
 	}
+
 	r, ok := e.Ops[m.ID].(*casOp)
 	if !ok || r.search == nil || r.search.ID != theirs.ID {
 		return
 	}
+
 	switch s := r.search; {
 	case theirs.From != s.At.Version: // it responds to an earlier state of the search
 	case s.IsBehind(&theirs):

@@ -32,10 +32,12 @@ func (r *casOp) invoke(e *env.Env) {
 		}
 		request = r.attempt.AppendTo(slices.Clip(request))
 	}
+
 	e.End(r.id)
 	o := &invokeOp{id: e.NewID(), request: r}
 	e.Begin(o.id, o)
 	e.WakeAt(o.id, r.deadline)
+
 	// The handler gives up first, because it knows whether it has written.
 	early := min(max(r.deadline-e.Now.Since, 0)/4, casEarly)
 	e.Effects = append(e.Effects, env.Effect{Kind: env.EffectInvoke, Token: o.id,

@@ -80,6 +80,7 @@ func (lm *Mode) tickAcceptorRecovery() {
 	if lm.env.Now.Since < lm.nextAcceptorRecovery() {
 		return
 	}
+
 	if len(v.todo) == 0 || v.epoch != lm.env.Place.Epoch {
 		v.epoch = lm.env.Place.Epoch
 		v.todo = nil
@@ -89,6 +90,7 @@ func (lm *Mode) tickAcceptorRecovery() {
 			}
 		}
 	}
+
 	v.next = lm.env.Now.Since + recoveryScanInterval
 	for len(v.todo) > 0 {
 		if len(v.ops)-v.fetching >= maxRecoveries {
@@ -189,14 +191,17 @@ func (o *acceptorRecoveryOp) check(e *env.Env) {
 	if !ok || o.hasSources {
 		return
 	}
+
 	o.hasSources = true
 	o.isEmpty = !keepsOwn && !o.isClean
 	o.isClean = !keepsOwn
 	o.from = env.Without(from, e.Self)
+
 	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
 	if o.gen == 0 && !slices.ContainsFunc(o.from, mayHaveRecords) {
 		o.from = nil
 	}
+
 	if o.isEmpty {
 		e.Do(&replica.Work{Kind: replica.WorkDropRecords, For: env.ForAcceptorRecovery, ID: o.id,
 			Part: o.part})

@@ -36,6 +36,7 @@ func (lm *Mode) followVerdict() time.Duration {
 			lm.moveLeaders(func(from, _ ring.NodeID) bool { return from == e.Self })
 		}
 	}
+
 	switch {
 	case s.recovered == "" || e.IsLost(s.recovered):
 		return env.Never

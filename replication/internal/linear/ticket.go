@@ -28,14 +28,17 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	if isOwn {
 		r.attempt = attempt.Attempt{}
 	}
+
 	isUntracked := r.op.Kind == wire.KindInvoke && isOwn &&
 		(r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions)
 	if !r.op.Changes() || isUntracked || !e.HasProtocol(to, env.Failover) {
 		return r.raw, isOwn
 	}
+
 	if isOwn {
 		r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: e.Tickets().Get(r.part)}
 	}
+
 	sent := r.attempt
 	sent.IsInquiry = r.isInDoubt
 	sent.WantsAll = e.Link(to).Sender.Tickets.IsDue(e.Now.Since)
@@ -65,16 +68,19 @@ func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas
 			note.Writes += 1 + attempt.CountInvocations(q.Of.(*casOp).attempt.Invocations)
 		}
 	}
+
 	dst = note.AppendTo(dst)
 	for _, q := range all {
 		if !q.IsSent {
 			continue
 		}
+
 		r := q.Of.(*casOp)
 		if !r.isFromSender {
 			r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: l.ticket()}
 			r.attempt.At = uint64(at) - 1
 		}
+
 		response := r.appendResponse(e, l.mode.response[:0], q)
 		dst = attempt.AppendWrite(dst, r.attempt.ID, response)
 		dst = attempt.CompleteInvocations(dst, r.attempt.Invocations, writesOf(q))
@@ -82,6 +88,7 @@ func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas
 			l.mode.response = response
 		}
 	}
+
 	return dst
 }
 
@@ -106,6 +113,7 @@ func (r *casOp) conclude(e *env.Env, response []byte) {
 			response = r.appendResponse(e, nil, &r.local)
 		}
 	}
+
 	switch {
 	case r.isFromSender:
 		var space [32]byte
@@ -114,8 +122,10 @@ func (r *casOp) conclude(e *env.Env, response []byte) {
 			tickets = r.mode.appendAllTickets(tickets)
 		}
 		r.respond(e, attempt.Wrap(tickets, response))
+
 	case len(response) > 0:
 		r.respond(e, response)
+
 	default:
 		r.request = nil
 		r.search = nil
@@ -148,5 +158,6 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 			dst = attempt.AppendTicket(dst, part, t)
 		}
 	}
+
 	return dst
 }

@@ -17,6 +17,7 @@ func checkKeys(e *env.Env, op *wire.Op) error {
 		}
 		return nil
 	}
+
 	for key := range op.Txn.Keys() {
 		switch policy := e.Config.Policy(key); {
 		case cas.IsCommitKey(key):

@@ -62,10 +62,12 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 	if c.omitsEpoch {
 		sent.Epoch = 0
 	}
+
 	c.to = to
 	c.sent = now
 	c.hasEpoch = sent.Epoch != 0
 	c.method = c.chooseMethod(op)
+
 	switch c.method {
 	case bounded:
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
@@ -116,9 +118,11 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 			isFinal = len(response) > 0
 		}
 	}
+
 	if !isFinal {
 		return c.refused(op, now)
 	}
+
 	body, err := Decode(op, response)
 	switch {
 	case err == nil:

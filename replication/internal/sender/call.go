@@ -156,15 +156,18 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 		(isDiskError(err) || IsUnsupported(err))):
 		return c.finish(response, err)
 	}
+
 	c.failures++
 	c.refusals = 0
 	if !isBroken {
 		c.rejections++
 	}
+
 	c.last = mostInformative(c.last, err)
 	if errors.Is(err, context.Canceled) && isBroken {
 		c.last = err // the caller must be able to recognize its own cancellation
 	}
+
 	next := Action{Step: NextNode, At: now + c.write.Pause(now)}
 	switch leader, isRedirected := errors.AsType[*wire.HolderError](err); {
 	case next.At >= c.limits.Deadline:

@@ -53,6 +53,7 @@ func CanRetry(op *wire.Op, err error) bool {
 	case errors.Is(err, context.DeadlineExceeded):
 		return true // a write that the node had started would be ErrInDoubt
 	}
+
 	return has[*wire.UnavailableError](err) || isRedirect(err) || isDiskError(err) ||
 		errors.Is(err, wire.ErrOverloaded) || errors.Is(err, wire.ErrClock) ||
 		errors.Is(err, wire.ErrDraining)

@@ -53,6 +53,7 @@ func DrawApplications(s *Setup) {
 	s.LWW = choice%5 > 2
 	s.Strict = true
 	s.Pauses = true
+
 	if !s.CAS && choice%4 == 0 {
 		s.Strict = false
 		s.Pauses = false
@@ -75,6 +76,7 @@ func startApplication(s *Cluster, number int) *application {
 	if number%2 == 1 {
 		a.sender = newGoClient(s, a.rng)
 	}
+
 	for i := range 2 {
 		key := fmt.Sprintf("{%s}%d", a.name, i)
 		if s.Setup.CAS {
@@ -92,14 +94,17 @@ func (a *application) next() {
 	if a.sim.Ending {
 		return
 	}
+
 	if a.rng.IntN(20) == 0 { // a replica that the quorums do not wait for
 		a.sim.AnyMember().Stalled = time.Duration(a.rng.IntN(2)*a.rng.IntN(100)) * time.Millisecond
 	}
+
 	key := a.keys[a.rng.IntN(len(a.keys))]
 	if a.rng.IntN(3) == 0 {
 		a.read(key, a.proceed)
 		return
 	}
+
 	first := a.drawWrite(key)
 	op := &wire.Op{Kind: wire.KindWrite, Key: first.Key, Value: first.Value,
 		Tombstone: first.Tombstone, Level: ring.Quorum, Strict: a.sim.Setup.Strict,
@@ -140,10 +145,12 @@ func (a *application) call(op *wire.Op, done func(token uint64, body []byte, err
 		body, err := wire.DecodeAnswer(response)
 		done(token, body, err)
 	}
+
 	if a.sender != nil {
 		a.sender.send(s.AnyMember(), op, a.timeout, end)
 		return
 	}
+
 	deadline := s.Net.Now() + a.timeout
 	var token uint64
 	token = s.sendUntil(s.AnyMember(), op, func() time.Duration { return deadline },
@@ -164,9 +171,11 @@ func (a *application) write(op *wire.Op, wasUnknown bool) {
 				k.Unknown(string(w.Value))
 			}
 		}
+
 		if isUnknown {
 			a.sim.Counters["unknown outcomes"]++
 		}
+
 		if err == nil {
 			a.sim.Counters["writes acknowledged"]++
 			for _, x := range a.sim.Checker.Tokens[token] {

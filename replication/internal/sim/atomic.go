@@ -95,6 +95,7 @@ func (v casValue) meets(in *casInput) []bool {
 			return []bool{true, false}
 		}
 	}
+
 	return []bool{is}
 }
 
@@ -128,15 +129,18 @@ func (c *client) atomic(node *Node) {
 		s.Net.After(20*time.Millisecond, c.next)
 		return
 	}
+
 	key := fmt.Sprintf("atomic/%d", c.rng.IntN(min(s.Setup.Keys, 3)))
 	if s.Setup.Caches { // in one partition, so that evictions have both victims and survivors
 		key = "atomic/{c}" + key[len("atomic/"):]
 	}
+
 	c.writes++
 	op := &wire.Op{Kind: wire.KindChange, Key: []byte(key)}
 	in := casInput{}
 	last := s.atomics.last[key]
 	in.make.Value = strconv.AppendInt(nil, int64(c.number*100000+c.writes*10), 10)
+
 	switch k := c.rng.IntN(20); {
 	case k < 6:
 		in.isRead = true
@@ -154,10 +158,12 @@ func (c *client) atomic(node *Node) {
 	case k < 18:
 		in.make.If = wire.IfAbsent
 	}
+
 	op.Make = in.make
 	if s.Setup.Caches {
 		op = c.adaptToCache(op, &in)
 	}
+
 	began := s.Net.Now()
 	c.call(node, op, func(_ uint64, response []byte) {
 		out, isDefinite := s.decodeAtomicResponse(&in, response)
@@ -186,6 +192,7 @@ func (s *Cluster) decodeAtomicResponse(
 	if response == nil {
 		return out, false
 	}
+
 	body, err := wire.DecodeAnswer(response)
 	if unmet, ok := errors.AsType[*wire.ConditionError](err); ok {
 		return casOutput{isKnown: true, Outcome: unmet.Outcome}, true
@@ -193,10 +200,12 @@ func (s *Cluster) decodeAtomicResponse(
 	if err != nil {
 		return out, !errors.Is(err, wire.ErrInDoubt)
 	}
+
 	out = casOutput{isKnown: true, isMet: true}
 	if in.isFlush {
 		return out, true
 	}
+
 	if !in.isRead {
 		out.Outcome, err = wire.DecodeOutcome(body)
 		if err != nil {
@@ -204,12 +213,14 @@ func (s *Cluster) decodeAtomicResponse(
 		}
 		return out, true
 	}
+
 	a, err := wire.DecodeOpAnswer(body, true)
 	at, ok := wire.VersionOf(a.Context)
 	if err != nil || !ok || len(a.Values) > 1 {
 		s.Failf("decoding the response to a read: %+v, %v", a, err)
 		return out, true
 	}
+
 	out.Version = at
 	if len(a.Values) == 1 {
 		out.HasValue = true
@@ -254,6 +265,7 @@ func (a *atomicHistory) check(s *Cluster) {
 		if r == porcupine.Unknown {
 			s.Counters["histories that take too long to judge"]++
 		}
+
 		if r == porcupine.Illegal {
 			s.Failf("R1: the history of %s is not linearizable", key)
 			if *tracesEvents || *Seed != 0 {
@@ -264,6 +276,7 @@ func (a *atomicHistory) check(s *Cluster) {
 				}
 			}
 		}
+
 		for _, x := range h {
 			for _, y := range h {
 				before := x.Output.(casOutput)
@@ -297,5 +310,6 @@ func (a *atomicHistory) divergence(s *Cluster) string {
 			}
 		}
 	}
+
 	return ""
 }

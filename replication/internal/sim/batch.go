@@ -18,6 +18,7 @@ func (c *client) batch(op *wire.Op) {
 		suffix = fmt.Sprintf(" of c%d-%d", c.number, c.writes)
 		op.Key = append(op.Key, suffix...)
 	}
+
 	for i := range c.sim.Setup.Keys {
 		key := c.sim.Setup.tagged(fmt.Sprintf("k%d%s", i, suffix))
 		if key == string(op.Key) || c.rng.IntN(3) == 0 {
@@ -47,6 +48,7 @@ func (k *Checker) checkBatchAtomicity() {
 		}
 		accounted[key] = k.accounted(key, there[key])
 	}
+
 	for _, batch := range k.batches {
 		var left, lost *issuedWrite
 		for _, x := range batch {
@@ -59,6 +61,7 @@ func (k *Checker) checkBatchAtomicity() {
 				lost = x
 			}
 		}
+
 		switch {
 		case left != nil && lost == nil:
 			s.Counters["batches left"]++

@@ -100,6 +100,7 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 		k.checkPurged(n, w)
 		return
 	}
+
 	var all []*issuedWrite
 	for i := range old {
 		if w.Kind == replica.WorkMerge && w.For == env.ForPut {
@@ -111,20 +112,24 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 		if len(w.Targets) == 0 {
 			continue
 		}
+
 		for _, x := range k.writes[string(w.KeyAt(i).Key)] {
 			if w.KeyAt(i).Result.Object.Clock.Covers(x.dot) {
 				x.hintTargets[n.ID] = append(x.hintTargets[n.ID], w.Targets...)
 			}
 		}
 	}
+
 	if token, ok := k.requestOf(n, w.ID); ok && len(all) > 0 {
 		k.Tokens[token] = all
 	}
+
 	if origin, isWrite := quorum.WriteOrigin(n.operation(w.ID)); isWrite && origin.Node == "" {
 		for _, x := range all {
 			x.replier = n.Core.Shards[w.Shard].Env
 		}
 	}
+
 	if len(all) > 1 && !k.sim.Setup.Bulk {
 		k.batches = append(k.batches, all)
 	}
@@ -141,23 +146,28 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 			x.dot = d
 		}
 	}
+
 	if x.dot.Seq == 0 {
 		k.sim.Failf("S4: %s issued a dot that the clock of %s already covered", n.ID, key)
 	}
+
 	name := fmt.Sprint(key, x.dot)
 	if other := k.byDot[name]; other != nil && !other.fromDeadNode {
 		k.sim.Failf("S4: dot %v of %s was issued twice", x.dot, key)
 		return x
 	}
+
 	seen := one.Seen
 	if w.Blind {
 		seen = old.Clock.Merge(seen)
 	}
+
 	for _, before := range k.writes[key] {
 		if seen.Covers(before.dot) {
 			x.supersedes = append(x.supersedes, before)
 		}
 	}
+
 	k.writes[key] = append(k.writes[key], x)
 	k.byDot[name] = x
 	// Of the attempts of a write, the one that expires last limits what a read may return.
@@ -214,12 +224,14 @@ func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
 		k.checkDurableQuorum(key, op, x)
 		return
 	}
+
 	part := ring.PartitionOf([]byte(key))
 	need, _ := op.Level.Need(s.Setup.Replicas)
 	slices.Sort(a.Nodes)
 	if len(slices.Compact(a.Nodes)) < need {
 		s.Failf("S5: %v of %s at %v names %d nodes", x.dot, key, op.Level, len(a.Nodes))
 	}
+
 	k.checkFallbacksCount(key, x, a.Nodes)
 	for _, number := range a.Nodes {
 		m, ok := s.Place.ByNumber(number)
@@ -301,6 +313,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 			queue = append(queue, x)
 		}
 	}
+
 	var newest *issuedWrite
 	for len(queue) > 0 {
 		x := queue[len(queue)-1]
@@ -308,6 +321,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 		if all[x] {
 			continue
 		}
+
 		all[x] = true
 		queue = append(queue, x.supersedes...)
 		for _, y := range k.writes[key] {
@@ -315,6 +329,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 				queue = append(queue, y)
 			}
 		}
+
 		if k.sim.Setup.LWW && (newest == nil || newest.older(x)) {
 			newest = x
 			for _, y := range k.writes[key] {
@@ -324,6 +339,7 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 			}
 		}
 	}
+
 	return all
 }
 
@@ -337,6 +353,7 @@ func (k *Checker) Converged() string {
 	if left := s.atomics.divergence(s); left != "" {
 		return left
 	}
+
 	for key := range k.writes {
 		part := ring.PartitionOf([]byte(key))
 		owners := s.Place.Owners(part)
@@ -349,6 +366,7 @@ func (k *Checker) Converged() string {
 			}
 		}
 	}
+
 	for _, n := range s.Nodes {
 		if n.IsSpare() || n.Lost {
 			continue
@@ -364,6 +382,7 @@ func (k *Checker) Converged() string {
 			}
 		}
 	}
+
 	return ""
 }
 
@@ -392,6 +411,7 @@ func (k *Checker) Final() {
 	for key := range k.writes {
 		keys = append(keys, key)
 	}
+
 	slices.Sort(keys)
 	for _, key := range keys {
 		part := ring.PartitionOf([]byte(key))
@@ -407,16 +427,19 @@ func (k *Checker) Final() {
 			}
 			left = append(left, x)
 		}
+
 		accounted := k.accounted(key, left)
 		for _, x := range k.writes[key] {
 			if !x.Acked {
 				continue
 			}
+
 			k.checkAttempts(x, left)
 			if !accounted[x] {
 				s.Failf("S1: the acknowledged %v of %s (%q, deleted %v) is lost: "+
 					"the replicas have %s", x.dot, key, x.value, x.tombstone, DescribeObject(o))
 			}
+
 			for _, y := range left {
 				if y != x && !s.Setup.LWW && slices.Contains(x.supersedes, y) {
 					s.Failf("S3: %v of %s is resurrected, although the acknowledged %v "+
@@ -456,16 +479,19 @@ func (k *Checker) Idle() {
 	for end := k.sim.Net.Now() + 10*time.Second; k.isStreaming() && k.sim.Net.Now() < end; {
 		k.sim.RunFor(time.Second)
 	}
+
 	var probes []env.Operation
 	for _, n := range k.sim.Nodes {
 		if !n.Up {
 			continue
 		}
+
 		k.Trees(n)
 		if n.Core.Env.Pending() != 0 || len(n.tokens) != 0 {
 			k.sim.Failf("S13: %s has %d requests in flight, %d without a response",
 				n.ID, n.Core.Env.Pending(), len(n.tokens))
 		}
+
 		for _, op := range n.Operations() {
 			if fmt.Sprintf("%T", op) == "*env.probeOp" {
 				probes = append(probes, op)
@@ -474,6 +500,7 @@ func (k *Checker) Idle() {
 			}
 		}
 	}
+
 	if len(probes) > 0 {
 		k.probesEnd(probes)
 	}

@@ -37,12 +37,14 @@ func (c *client) next() {
 	if c.sim.Ending {
 		return
 	}
+
 	key := fmt.Sprintf("k%d", c.rng.IntN(c.sim.Setup.Keys))
 	if c.sim.Setup.Batches {
 		key = c.sim.Setup.tagged(key)
 	} else {
 		key = c.sim.Setup.inBucket(key)
 	}
+
 	node := c.sim.Nodes[c.rng.IntN(len(c.sim.Nodes))]
 	if node.IsSpare() {
 		node = c.sim.AnyMember()
@@ -55,6 +57,7 @@ func (c *client) next() {
 		c.atomic(node)
 		return
 	}
+
 	if c.rng.IntN(100) < 40 {
 		c.read(node, key)
 		return
@@ -106,16 +109,19 @@ func (c *client) read(node *Node, key string) {
 		if response == nil {
 			return
 		}
+
 		body, err := wire.DecodeAnswer(response)
 		if err != nil {
 			c.sim.Counters["reads failed"]++
 			return
 		}
+
 		a, err := wire.DecodeOpAnswer(body, true)
 		if err != nil {
 			c.sim.Failf("read %s: %v", key, err)
 			return
 		}
+
 		c.sim.Counters["reads"]++
 		c.contexts[key] = a.Context
 		c.sim.Checker.read(key, a)
@@ -134,21 +140,25 @@ func (c *client) write(node *Node, key string) {
 	} else {
 		op.Value = fmt.Appendf(nil, "c%d-%d", c.number, c.writes)
 	}
+
 	if c.sim.Setup.Expires && !op.Tombstone && c.rng.IntN(2) == 0 {
 		op.TTL = c.ttl()
 	}
+
 	if c.sim.Setup.Batches && c.rng.IntN(2) == 0 {
 		c.batch(op)
 	} else if seen, ok := c.contexts[key]; ok && c.rng.IntN(3) > 0 {
 		op.HasContext = true
 		op.Context = seen
 	}
+
 	c.sim.Counters["writes"]++
 	key = string(op.Key)
 	c.call(node, op, func(token uint64, response []byte) {
 		if response == nil {
 			return
 		}
+
 		body, err := wire.DecodeAnswer(response)
 		if err != nil {
 			c.sim.Counters["writes failed"]++
@@ -157,11 +167,13 @@ func (c *client) write(node *Node, key string) {
 			}
 			return
 		}
+
 		a, err := wire.DecodeOpAnswer(body, false)
 		if err != nil {
 			c.sim.Failf("write %s: %v", key, err)
 			return
 		}
+
 		c.sim.Counters["writes acknowledged"]++
 		if op.Kind == wire.KindWrite {
 			c.contexts[key] = a.Context

@@ -68,6 +68,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	if _, isConcurrent := t.(concurrentTest); !isConcurrent && isRace() {
 		t.Skip("a simulation has one goroutine; it runs without the race detector")
 	}
+
 	rng := rand.New(rand.NewPCG(seed, 1))
 	s := &Cluster{seed: seed, Setup: drawSetup(rng), Rand: rng,
 		stops: rand.New(rand.NewPCG(seed, 2)), Net: simnet.New(seed),
@@ -79,44 +80,52 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	if change != nil {
 		change(&s.Setup)
 	}
+
 	s.Setup.Off.InitialLevel = !s.Setup.IsNew
 	s.Setup.Off.LeaderCache = s.Setup.Off.LeaderCache || seed%2 == 0
 	s.Net.Faults = s.Setup.Faults
 	s.Place = fixture.Placement(s.Setup.Nodes, s.Setup.Replicas, s.Setup.Zones)
+
 	if s.Setup.Bootstraps {
 		t := ring.Found(s.Place, ClusterID, "")
 		if s.Setup.CAS {
 			t.Buckets = "atomic=linearizable"
 			t.Level = ring.Linearizable
 		}
+
 		if s.Setup.Transactions {
 			s.bank = newBank(s)
 			if seed%8 != 0 { // the first transaction of the other seeds raises the level
 				t.Level = ring.Transactions
 			}
 		}
+
 		if s.Setup.Watches {
 			retention := []string{"1h", "1h", "2s"}[seed%3]
 			t.Settings = ring.Settings{ring.FeedSetting(s.Setup.watchBucket()): retention}
 			t.Level = ring.ChangeFeeds
 		}
+
 		if s.Setup.Caches {
 			settings := ring.Settings{ring.CacheSetting(ring.Atomic): ring.Cache{}.String()}
 			maps.Copy(settings, t.Settings)
 			t.Settings = settings
 			t.Level = ring.LRUCaches
 		}
+
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {
 			s.Known.Data = nil
 		}
 	}
+
 	s.Checker = newChecker(s)
 	for _, m := range s.Place.Members {
 		n := &Node{Cluster: s, ID: m.ID, Name: string(m.ID), Disk: s.NewDisk()}
 		s.Nodes = append(s.Nodes, n)
 		s.ByID[m.ID] = n
 	}
+
 	for i, n := range s.Nodes {
 		if s.Setup.Spread == 0 {
 			n.Start()
@@ -124,14 +133,17 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 			s.Net.After(time.Duration(i)*s.Setup.Spread, n.Start)
 		}
 	}
+
 	for _, n := range s.Nodes {
 		if s.Setup.Expires && n.mayHaveBadClock() {
 			n.drift = (rng.Float64() - 0.5) / 25
 		}
 	}
+
 	for i := range s.Setup.Spares {
 		s.AddSpare(fmt.Sprintf("s%d", i+1))
 	}
+
 	for i := range s.Setup.Clients {
 		if s.Setup.NewHistory != nil {
 			s.apps = append(s.apps, startApplication(s, i))
@@ -139,6 +151,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 			startClient(s, i)
 		}
 	}
+
 	if s.Setup.Watches {
 		s.startWatcher()
 	}
@@ -191,6 +204,7 @@ func (s *Cluster) sendUntil(n *Node, op *wire.Op, deadline func() time.Duration,
 				Deadline: deadline() - n.startedAt})
 		})
 	})
+
 	return token
 }
 

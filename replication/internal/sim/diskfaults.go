@@ -17,12 +17,14 @@ func (n *Node) watchReserve(w *replica.Work) func() {
 	if n.Disk.Space.Limit == 0 || (w.Kind == replica.WorkPaxos && w.Question.Request.UsesReserve) {
 		return func() {}
 	}
+
 	before := n.Disk.Disk()
 	isClients := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
 		(w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control)
 	if !before.IsFull && (isClients || before.AvailableBytes >= simdisk.ReserveBytes/4) {
 		return func() {}
 	}
+
 	values := n.Disk.ValueBytes() // decodes the whole disk
 	return func() {
 		// A deletion may replace a sibling of its own size with one that the replica has missed.
@@ -83,6 +85,7 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 			return
 		}
 		defer s.exhaustDisks(rng, until)
+
 		one := s.Nodes[rng.IntN(len(s.Nodes))]
 		kind := rng.IntN(3)
 		if kind == 0 && one.Up {
@@ -90,6 +93,7 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 			s.Net.After(length, one.Hang())
 			return
 		}
+
 		s.Counters["disks of limited size"]++
 		for _, n := range s.Nodes {
 			if d := n.Disk; n.Up && (n == one || kind == 1) {

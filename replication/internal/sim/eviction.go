@@ -32,6 +32,7 @@ func (s *Cluster) keepEvicting(rng *rand.Rand) {
 	if s.Ending {
 		return
 	}
+
 	pause := s.Setup.scaled(time.Duration(50+rng.IntN(600)) * time.Millisecond)
 	s.Net.After(pause, func() { s.keepEvicting(rng) })
 	n := s.AnyMember()
@@ -39,6 +40,7 @@ func (s *Cluster) keepEvicting(rng *rand.Rand) {
 	if !n.Up || len(keys) == 0 {
 		return
 	}
+
 	key := keys[rng.IntN(len(keys))]
 	rec, _ := cas.RecordOf(n.Disk.Live.Object(ring.PartitionOf([]byte(key)), []byte(key)))
 	s.Send(n, Eviction(key, rec.At+cas.At(rng.IntN(8))), Timeout, func(response []byte) {

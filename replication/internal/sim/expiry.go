@@ -95,6 +95,7 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 	if !n.hasCorrectReference() {
 		return
 	}
+
 	ttl := time.Duration(int64(x.expires)-fixture.WallMillis)*time.Millisecond - k.sim.Net.Now()
 	const slack = env.ClockOff + env.ClockDelay + time.Second // a write may wait for the disk
 	isLate := ttl < -slack && !k.wasPaused(n, k.sim.Net.Now()-Timeout)
@@ -149,6 +150,7 @@ func (s *Cluster) checkUnexpiredReadable() {
 				want = append(want, s.Checker.byDot[fmt.Sprint(key, sib.Dot)].value)
 			}
 		}
+
 		s.Counters["values that lived on"] += int64(len(want))
 		for _, n := range s.Nodes {
 			if len(want) == 0 || n.Lost || n.IsSpare() {
@@ -186,6 +188,7 @@ func (s *Cluster) expire() {
 	isCatchingUp := func(n *Node) bool { return n.Up && !n.Lost && n.Replica.IsCatchingUp() }
 	s.RunAtMost(2*time.Minute, func() bool { return !slices.ContainsFunc(s.Nodes, isCatchingUp) })
 	s.checkUnexpiredReadable()
+
 	end := s.Net.Now() + 10*time.Minute
 	for s.Failure == "" {
 		indexed, _, _ := s.CountStored()
@@ -197,6 +200,7 @@ func (s *Cluster) expire() {
 		}
 		s.RunFor(5 * time.Second)
 	}
+
 	if s.Failure == "" {
 		s.collect()
 	}

@@ -27,6 +27,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 	if s.Rand.IntN(6) == 0 {
 		length += 10 * time.Second // long enough to be marked down
 	}
+
 	end := min(s.Net.Now()+s.Setup.scaled(length), until) - s.Net.Now()
 	c := &s.Setup
 	var can []func()
@@ -35,6 +36,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 			can = append(can, fn)
 		}
 	}
+
 	add(c.Crashes && n.Up, func() { s.CrashFor(n, end, false) })
 	add(c.Wipes && n.Up && !s.AnyWiped() && s.allUp() && s.toleratesDiskLoss(), func() {
 		s.CrashFor(n, end, true)
@@ -42,6 +44,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 	add(c.Pauses && n.Up && !n.Paused, func() { s.PauseFor(n, end) })
 	add(c.Cuts, func() { s.doCut(end, false) })
 	add(c.OneWay, func() { s.doCut(end, true) })
+
 	// Moves cost the most time.
 	add(c.Moves && !c.Recovers && (!c.Transactions || s.seed%3 != 0), s.drawChange)
 	add(c.Recovers, func() { s.loseMajority() })
@@ -54,12 +57,14 @@ func (s *Cluster) injectFault(until time.Duration) {
 		n.Slow = time.Duration(s.Rand.IntN(300)) * time.Millisecond
 		s.Net.After(end, func() { n.Slow = 0 })
 	})
+
 	add(c.Slow, func() { s.degradeFor(n, end) })
 	add(c.FullDisks && n.Up, func() {
 		s.Counters["full disks"]++
 		n.Disk.Full = true
 		s.Net.After(end, func() { n.Disk.Full = false })
 	})
+
 	add(c.Cold, func() { s.failObjectStores(n, end) })
 	if len(can) > 0 {
 		can[s.Rand.IntN(len(can))]()
@@ -94,6 +99,7 @@ func (s *Cluster) CrashFor(n *Node, down time.Duration, wipe bool) {
 	} else {
 		n.Crash()
 	}
+
 	if wipe {
 		s.Counters["wiped disks"]++
 		n.Disk = s.NewDisk()
@@ -104,6 +110,7 @@ func (s *Cluster) CrashFor(n *Node, down time.Duration, wipe bool) {
 		n.Clock = max(n.Clock, 0) + 2*time.Minute
 		down += 2 * time.Second
 	}
+
 	s.Net.After(down, func() {
 		if !n.Up && !n.IsSpare() && !n.Lost {
 			n.maybeCrashDuringStart()
@@ -157,9 +164,11 @@ func (s *Cluster) doCut(length time.Duration, oneWay bool) {
 			}
 		}
 	}
+
 	for _, p := range pairs {
 		s.Net.Cut(p[0].Name, p[1].Name)
 	}
+
 	// An idle connection is closed after five seconds.
 	s.Net.After(5*time.Second, func() {
 		for _, p := range pairs {

@@ -62,6 +62,7 @@ func (c *goCall) attempt() {
 		c.peers[id] = new(sender.Peer)
 		c.peers[id].Clock.Assume(fixture.WallMillis, 0)
 	}
+
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
 	sent := c.call.Prepare(&c.op, to, now)
@@ -75,6 +76,7 @@ func (c *goCall) attempt() {
 				c.perform(c.call.Responded(&c.op, response, s.Net.Now()))
 			}
 		})
+
 	c.tokens = append(c.tokens, c.token)
 	s.Net.After(min(c.abandonAt(&sent, now), c.deadline)-now, func() {
 		if isOver {
@@ -112,6 +114,7 @@ func (c *goCall) perform(next sender.Action) {
 			s.Failf("a write of %s was applied, but its sender assumes the opposite", c.op.Key)
 		}
 	}
+
 	switch next.Step {
 	case sender.Finish:
 		if next.Response == nil {

@@ -81,10 +81,12 @@ func (n *Node) transmit(m *Node, class env.Class, message []byte, deliver func([
 		s.Net.Send(n.Name, m.Name, message, deliver)
 		return
 	}
+
 	processes := [2]int{n.Process, m.Process}
 	if l.processes != processes {
 		*l = link{sent: l.sent, processes: processes}
 	}
+
 	took := time.Duration(size * int64(time.Second) / s.Setup.Bandwidth)
 	s.Net.After(l.enqueue(s.Net.Now(), took, class), func() {
 		if processes == [2]int{n.Process, m.Process} {

@@ -100,6 +100,7 @@ func (s *Cluster) Settle(most time.Duration) (time.Duration, error) {
 				last = max(last, n.Core.Env.Known.Turn)
 			}
 		}
+
 		for _, n := range s.Nodes {
 			if !n.Up {
 				continue
@@ -111,10 +112,12 @@ func (s *Cluster) Settle(most time.Duration) (time.Duration, error) {
 				isMoving = isMoving || m.State == ring.Joining || m.State == ring.Leaving
 			}
 		}
+
 		if !isMoving {
 			return s.Net.Now() - began, nil
 		}
 	}
+
 	n := s.ByID[s.AnyUp().Core.Topology.Rebalancer.Coordinator()]
 	return 0, fmt.Errorf("partitions still move after %v: %s",
 		most, topology.Inspect(n.Core.Topology).WaitFor)
@@ -132,6 +135,7 @@ func (s *Cluster) drawChange() {
 	if !at.Up || at.Paused {
 		return
 	}
+
 	change := ring.Change{Node: n.ID}
 	var spares []*Node
 	for _, o := range s.Nodes {
@@ -139,6 +143,7 @@ func (s *Cluster) drawChange() {
 			spares = append(spares, o)
 		}
 	}
+
 	k := s.Rand.IntN(25)
 	if k >= 20 {
 		s.declareDead(n, at, spares)
@@ -148,6 +153,7 @@ func (s *Cluster) drawChange() {
 		s.JoinSoon(spares[s.Rand.IntN(len(spares))])
 		return
 	}
+
 	switch {
 	case k < 11:
 		change.Do = ring.Drain
@@ -166,6 +172,7 @@ func (s *Cluster) drawChange() {
 	default:
 		change.Do = ring.Abort
 	}
+
 	at.Do(func(c *Core) {
 		c.Topology.Manager.ChangeMembers(change, c.Env.Now.Since+3*time.Second,
 			func(_, _ *ring.Topology, err error) { s.changed(change, err) })
@@ -178,11 +185,13 @@ func (s *Cluster) declareDead(n, at *Node, spares []*Node) {
 	if n == at || !n.Up || s.AnyWiped() || !s.allUp() || !s.toleratesDiskLoss() {
 		return
 	}
+
 	s.Counters["nodes given up"]++
 	n.Wiped = true
 	n.wipedAt = s.Net.Now()
 	n.Lost = true
 	n.Crash()
+
 	change := ring.Change{Do: ring.Remove, Node: n.ID, Dead: true}
 	if len(spares) > 0 && s.Rand.IntN(2) == 0 {
 		change = spares[0].Joining()
@@ -191,6 +200,7 @@ func (s *Cluster) declareDead(n, at *Node, spares []*Node) {
 		change.Node = n.ID
 		change.Dead = true
 	}
+
 	s.RetryChange(change)
 	if s.Rand.IntN(2) == 0 {
 		s.Net.After(time.Duration(s.Rand.IntN(20000))*time.Millisecond, func() {
@@ -211,21 +221,25 @@ func (s *Cluster) toleratesDiskLoss() bool {
 	if s.Checker.hasSingleCopyHint() {
 		return false
 	}
+
 	for _, n := range s.Nodes {
 		if !n.Up {
 			continue
 		}
+
 		c := n.Core
 		if c.Env.Known.Turn == 1 || len(c.Env.Known.Voters) < 3 || c.Env.Place.IsMoving() ||
 			s.Setup.WriteLevel == ring.One {
 			return false
 		}
+
 		// A node that is about to become the only voter must not lose its disk.
 		votes, err := replica.LoadVotes(n.Disk, n.Disk.Number)
 		if err != nil || topology.Inspect(c.Topology).IsProposing ||
 			(votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3) {
 			return false
 		}
+
 		for part := range ring.Partition(ring.Partitions) {
 			if len(c.Env.Place.Owners(part)) < 3 {
 				return false
@@ -235,6 +249,7 @@ func (s *Cluster) toleratesDiskLoss() bool {
 			}
 		}
 	}
+
 	return true
 }
 
@@ -259,6 +274,7 @@ func (k *Checker) hasSingleCopyHint() bool {
 			}
 		}
 	}
+
 	return false
 }
 
@@ -270,6 +286,7 @@ func (s *Cluster) RetryChange(change ring.Change) {
 		again()
 		return
 	}
+
 	responded := false
 	at.Do(func(c *Core) {
 		c.Topology.Manager.ChangeMembers(change, c.Env.Now.Since+3*time.Second,
@@ -281,6 +298,7 @@ func (s *Cluster) RetryChange(change ring.Change) {
 				if joined && (!isMember || old.State == ring.Lost) {
 					err = nil // an earlier attempt succeeded, but its response was lost
 				}
+
 				_, isRefused := errors.AsType[*ring.ChangeError](err)
 				switch {
 				case isRefused && after == nil:
@@ -321,6 +339,7 @@ func (s *Cluster) JoinSoon(n *Node) {
 		again()
 		return
 	}
+
 	responded := false
 	at.Do(func(c *Core) {
 		c.Topology.Manager.ChangeMembers(n.Joining(), c.Env.Now.Since+3*time.Second,
@@ -366,12 +385,14 @@ func (s *Cluster) Unsettled() string {
 	if s.Setup.Recovers && !s.loseMajority() {
 		return "E5: the cluster is not recovered"
 	}
+
 	var last *Core
 	for _, n := range s.Nodes {
 		if n.Up && (last == nil || n.Core.Env.Known.Turn > last.Env.Known.Turn) {
 			last = n.Core
 		}
 	}
+
 	t := last.Env.Topology
 	if t.Paused {
 		s.ByID[last.Env.Self].Do(func(c *Core) {
@@ -380,6 +401,7 @@ func (s *Cluster) Unsettled() string {
 		})
 		return "E5: moves are paused"
 	}
+
 	for _, n := range s.Nodes {
 		if n.isJoining {
 			return fmt.Sprintf("E5: %s still asks to join", n.ID)
@@ -392,12 +414,14 @@ func (s *Cluster) Unsettled() string {
 				n.ID, n.Core.Env.Known.Turn, last.Env.Known.Turn)
 		}
 	}
+
 	coordinator := s.ByID[last.Topology.Rebalancer.Coordinator()].Core
 	if topology.Inspect(coordinator.Topology).IsStepping ||
 		topology.Inspect(coordinator.Topology).WaitFor != "" ||
 		last.Env.Place.IsMoving() {
 		return "E5: " + topology.Inspect(coordinator.Topology).WaitFor
 	}
+
 	s.Place = last.Env.Place
 	for _, n := range s.Nodes {
 		s.Counters["pairs ingested"] += int64(n.Disk.Ingested)
@@ -421,20 +445,24 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 		}
 		holds = append(holds, ring.Held{Node: n.ID, Owner: n.ID})
 	}
+
 	if !op.Strict && len(holds) > 0 {
 		return // a sloppy quorum may consist of fallback replicas
 	}
+
 	// The placement may have changed while the response was in flight. A shard that responds
 	// directly still has the one that it has used, which may be neither its first nor the latest.
 	places := []*ring.Placement{x.place}
 	if x.replier != nil {
 		places[0] = x.replier.Place
 	}
+
 	for _, n := range k.sim.Nodes {
 		if n.Up {
 			places = append(places, n.Core.Env.Place)
 		}
 	}
+
 	for _, place := range places {
 		if _, enough := place.Enough(part, op.Level, holds); enough {
 			return

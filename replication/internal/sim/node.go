@@ -65,14 +65,17 @@ func (n *Node) Start() {
 	n.startedAt = n.Cluster.Net.Now()
 	n.nextTick = env.Never
 	n.tokens = map[uint64]func([]byte){}
+
 	last, err := replica.ClaimStore(n.Disk, n.ID)
 	if err != nil {
 		panic(err)
 	}
+
 	started, err := replica.BeginIncarnation(n.Disk, last, n.Disk.Number, n.Instant().WallMillis)
 	if err != nil {
 		panic(err)
 	}
+
 	n.Disk.DurableTo(n.Disk.Mark())
 	known := n.Known()
 	place := n.Cluster.Place
@@ -82,19 +85,23 @@ func (n *Node) Start() {
 			panic(err)
 		}
 	}
+
 	n.Replica, err = replica.Open(n.ID, n.Disk, place, started.Incarnation, n.Cluster.policy)
 	if err != nil {
 		panic(err)
 	}
+
 	replica.Inspect(n.Replica).SetStore(n.Disk, n.Cluster.Setup.Cold)
 	if n.Cluster.Setup.Cold && n.Disk.Cold == nil {
 		n.Disk.Cold = &simdisk.Tier{Local: map[string]bool{}, Counters: n.Cluster.Counters}
 	}
+
 	n.Replica.RestoreTrees(&started)
 	n.Replica.RestoreActors(&started, n.Disk.Number)
 	if len(started.Trees) > 0 {
 		n.Cluster.Counters["starts with kept trees"]++
 	}
+
 	n.Cluster.Checker.Trees(n)
 	n.Core = core.New(env.Config{
 		Self: n.ID, Placement: place, Cluster: ClusterID, Incarnation: started.Incarnation,
@@ -106,9 +113,11 @@ func (n *Node) Start() {
 		FreshWait:  3 * time.Second,
 		ClockGrace: 20 * time.Second, MaxFeatureLevel: n.MaxLevel,
 	}, n.Replica, core.Options{Off: n.Cluster.Setup.Off, Modes: n.Cluster.Setup.Modes})
+
 	if n.Cluster.Setup.interleaves {
 		n.shards = newInterleaver(n)
 	}
+
 	for _, m := range n.Cluster.Nodes {
 		if m != n && m.Up {
 			n.linkSoon(m)
@@ -191,6 +200,7 @@ func (n *Node) Crash() {
 	for _, token := range sortedTokens(n.tokens) {
 		n.tokens[token](nil) // the client's connection breaks
 	}
+
 	n.tokens = nil
 	n.Core = nil
 	n.shards = nil
@@ -294,6 +304,7 @@ func (n *Node) perform(effects []env.Effect) {
 			}
 		}
 	}
+
 	if n.Core == core {
 		n.schedule(core.NextWake())
 	}
@@ -304,6 +315,7 @@ func (n *Node) schedule(at time.Duration) {
 	if at >= n.nextTick || at == env.Never {
 		return
 	}
+
 	n.nextTick = at
 	process := n.Process
 	n.Cluster.Net.After(n.startedAt+at-n.Cluster.Net.Now(), func() {
@@ -329,6 +341,7 @@ func (n *Node) send(f env.Effect) {
 	if s.bank.loses(m, f.Message) {
 		return
 	}
+
 	n.transmit(m, f.Class, f.Message, func(msg []byte) {
 		arrive := func() {
 			m.arrives(func() {
@@ -337,6 +350,7 @@ func (n *Node) send(f env.Effect) {
 				}
 			})
 		}
+
 		if s.Setup.Late > 0 && !s.Ending && s.Net.Rand.IntN(50) == 0 {
 			s.Net.After(time.Duration(s.Net.Rand.Int64N(int64(s.Setup.Late))), arrive)
 		} else if delay := n.extraDelay(m); delay > 0 {
@@ -358,6 +372,7 @@ func (n *Node) work(w *replica.Work) {
 	if n.BeforeWork != nil {
 		delay += n.BeforeWork(w)
 	}
+
 	if n.isRefusedAsStalled(w) {
 		n.Cluster.Net.After(0, func() {
 			n.arrivesInProcess(process, func() {
@@ -366,6 +381,7 @@ func (n *Node) work(w *replica.Work) {
 		})
 		return
 	}
+
 	n.Cluster.Net.After(delay, func() {
 		n.arrivesFromDisk(process, func() {
 			checkReserve := n.watchReserve(w)
@@ -373,10 +389,12 @@ func (n *Node) work(w *replica.Work) {
 			for i := range before {
 				before[i] = n.Cluster.Checker.beforeWork(n, w, w.KeyAt(i).Key)
 			}
+
 			durable, done := n.Replica.TryDo(w)
 			if !done {
 				durable = n.Replica.Do(w)
 			}
+
 			checkReserve()
 			n.noteFailedBuild(w)
 			n.Cluster.Checker.afterWork(n, w, before)

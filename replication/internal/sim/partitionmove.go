@@ -29,6 +29,7 @@ func NewPartitionMove(t *testing.T, keys, valueBytes int) *PartitionMove {
 	e.OtherOwners = owners[:2]
 	e.OldOwner = owners[2]
 	e.NewOwner = others[0]
+
 	for i := range keys {
 		value := make([]byte, valueBytes)
 		for at := range value {

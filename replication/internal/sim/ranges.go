@@ -23,11 +23,13 @@ func (s *Cluster) CheckRanges() {
 	if s.Failure != "" {
 		return
 	}
+
 	r := &rangeCheck{sim: s, rng: rand.New(rand.NewPCG(s.seed, 0x72616e6765)),
 		prefixes: []string{rangeTag}, values: map[string]string{}, isUnknown: map[string]bool{}}
 	if s.Setup.CAS {
 		r.prefixes = append(r.prefixes, "atomic/"+rangeTag)
 	}
+
 	owners, _ := s.Owners(rangeTag)
 	r.rng.Shuffle(len(owners), func(i, j int) { owners[i], owners[j] = owners[j], owners[i] })
 	moveAt := r.rng.IntN(4)
@@ -45,6 +47,7 @@ func (s *Cluster) CheckRanges() {
 			step(prefix)
 		}
 	}
+
 	s.Heal()
 	for _, prefix := range r.prefixes {
 		r.compare("R1", keyRange{prefix, prefixEnd(prefix)})
@@ -123,6 +126,7 @@ func (r *rangeCheck) replace(key, value string) {
 		r.isUnknown[key] = true
 		return
 	}
+
 	op = &wire.Op{Kind: wire.KindWrite, Key: op.Key, Value: []byte(value), Tombstone: value == "",
 		Strict: true, Durability: lsm.Sync, HasContext: true, Context: seen.Context}
 	if version, isLinearizable := wire.VersionOf(seen.Context); isLinearizable {
@@ -132,6 +136,7 @@ func (r *rangeCheck) replace(key, value string) {
 			op.Make.Do = wire.DoDelete
 		}
 	}
+
 	if _, err := r.sim.CallRaw(r.coordinator(), op); err != nil {
 		r.isUnknown[key] = true
 	}
@@ -176,17 +181,20 @@ func (r *rangeCheck) scan(bounds keyRange, isReverse bool) (pairs [][2]string, o
 		if body == nil {
 			return nil, false
 		}
+
 		var err error
 		if _, hasMore, err = wire.AdvancePage(op, body); err != nil {
 			r.sim.Failf("R1: %v", err)
 			return nil, false
 		}
+
 		for p := wire.ReadClusterPage(body, false); p.Next(); {
 			for _, value := range p.Values {
 				pairs = append(pairs, [2]string{string(p.Key), string(value)})
 			}
 		}
 	}
+
 	return slices.DeleteFunc(pairs, func(pair [2]string) bool { return r.isUnknown[pair[0]] }), true
 }
 

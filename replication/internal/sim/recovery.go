@@ -44,6 +44,7 @@ func (s *Cluster) LoseVoters(lost int, comeBack bool) (dead []ring.NodeID, left 
 			left = append(left, n)
 		}
 	}
+
 	return dead, left
 }
 
@@ -60,9 +61,11 @@ func (s *Cluster) loseMajority() bool {
 			up = append(up, n)
 		}
 	}
+
 	if len(up) == 0 {
 		return false
 	}
+
 	at := up[s.Rand.IntN(len(up))]
 	switch {
 	case len(dead) > 0 && at.Core.Env.Generation() != 0:
@@ -78,5 +81,6 @@ func (s *Cluster) loseMajority() bool {
 	case s.allUp() && at.Core.Env.Known.Turn > 1:
 		s.LoseVoters(3, false)
 	}
+
 	return false
 }

@@ -44,6 +44,7 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 		Counters: s.Counters}
 	r.Setup.Late, r.Setup.Cold, r.Checker = 0, false, newChecker(r)
 	r.Net.Faults = simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
+
 	for _, old := range s.Nodes {
 		n := &Node{Cluster: r, ID: old.ID, Name: old.Name, Disk: r.NewDisk(), Clock: 24 * time.Hour,
 			spare: true}
@@ -56,11 +57,13 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 		r.Nodes = append(r.Nodes, n)
 		r.ByID[n.ID] = n
 	}
+
 	for _, m := range from.place.Members {
 		if m.State != ring.Lost {
 			r.ByID[m.ID].Start()
 		}
 	}
+
 	r.Net.Run(time.Second)
 	// A member that was being removed may finish leaving, and stop, before it has responded.
 	staying := slices.IndexFunc(from.place.Members, func(m ring.Member) bool {

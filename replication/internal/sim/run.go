@@ -52,6 +52,7 @@ func (s *Cluster) Run() {
 	if s.Setup.Caches {
 		s.keepEvicting(rand.New(rand.NewPCG(s.seed, 17)))
 	}
+
 	s.Net.Run(s.Setup.Length)
 	s.Ending = true
 	s.Heal()
@@ -61,27 +62,32 @@ func (s *Cluster) Run() {
 	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
 	}
+
 	convergence.Await(missing, afterRandomFaults,
 		func() string { return cmp.Or(s.Checker.Converged(), s.unreadableReplica()) })
 	if s.Failure != "" {
 		return
 	}
+
 	s.Checker.Final()
 	for _, a := range s.apps {
 		a.finish()
 	}
+
 	s.atomics.check(s)
 	if s.bank != nil {
 		s.finishWatching()
 		s.bank.finish()
 		return
 	}
+
 	if s.seed%4 == 0 && s.Setup.Deletes && !s.Setup.Off.Collect {
 		s.collect()
 	}
 	if s.Setup.Expires && s.Failure == "" {
 		s.expire()
 	}
+
 	s.finishWatching()
 	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
@@ -120,11 +126,13 @@ func (n *Node) trace(e env.Event) {
 			fmt.Printf("%s <- %s %v id=%x part=%d key=%q ack=%d flags=%x\n",
 				at, e.From, m.Kind, m.ID, m.Part, m.Key, m.Ack, m.Flags)
 		}
+
 	case env.EventWork:
 		if w := e.Work; w.Kind != replica.WorkBuild && w.Kind != replica.WorkScanTombstones {
 			fmt.Printf("%s work %d for %d part=%d key=%q durable=%v err=%v %s\n", at, w.Kind, w.For,
 				w.Part, w.Key, w.Result.Durable, w.Result.Err, DescribeObject(w.Result.Object))
 		}
+
 	case env.EventLink:
 		fmt.Printf("%s link to %s up=%v\n", at, e.From, e.Up)
 	}
@@ -162,6 +170,7 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 		}
 		return
 	}
+
 	began := time.Now()
 	first := uint64(1)
 	if isRace() {
@@ -170,11 +179,13 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 	if *seedCount > 0 {
 		seeds = *seedCount
 	}
+
 	if *Budget > 0 {
 		first = uint64(began.UnixNano())
 		seeds = 1 << 62
 		repeatEvery = 64
 	}
+
 	var mu sync.Mutex
 	var started atomic.Uint64
 	var workers sync.WaitGroup
@@ -195,10 +206,12 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 			}
 		})
 	}
+
 	workers.Wait()
 	if t.Failed() {
 		t.FailNow()
 	}
+
 	// Only quorum writes read stubs.
 	lacksStubs := total["stubs read"] == 0 && total["atomic requests"]+total["transfers"] == 0
 	if total["seeds"] >= LongSeeds && (lacksStubs || total["object stores away"] == 0) {
@@ -221,12 +234,14 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[str
 		t.Errorf("seed %d: %s\nrepeat: %s\n%v", seed, s.Failure, RepeatCommand(t, seed), s)
 		return nil
 	}
+
 	if twice {
 		if again := Simulate(Concurrent(t), seed, change); again.Net.Hash() != s.Net.Hash() {
 			t.Errorf("seed %d is not deterministic: the second run has a different trace", seed)
 		}
 		s.Counters["seeds run twice"]++
 	}
+
 	s.Counters["seeds"]++
 	s.Counters["virtual seconds"] += int64(s.Net.Now().Seconds())
 	s.Counters["messages"] += int64(s.Net.Delivered)

@@ -122,6 +122,7 @@ func (s *Cluster) CountStored() (indexed, full, all int) {
 		if n.Lost {
 			continue
 		}
+
 		for _, w := range n.Disk.Live {
 			switch w.Key[0] {
 			case replica.ExpiryPrefix:
@@ -134,6 +135,7 @@ func (s *Cluster) CountStored() (indexed, full, all int) {
 			}
 		}
 	}
+
 	return indexed, full, all
 }
 
@@ -209,10 +211,12 @@ func (s *Cluster) Scan(n *Node, key string, r ring.Level, limit int, strict bool
 		if err != nil {
 			return nil, err
 		}
+
 		_, following, err := wire.MeasureClusterPage(body, op.Lower, false)
 		if err != nil {
 			return nil, err
 		}
+
 		p := wire.ReadClusterPage(body, false)
 		for p.Next() {
 			k := string(p.Key)
@@ -223,6 +227,7 @@ func (s *Cluster) Scan(n *Node, key string, r ring.Level, limit int, strict bool
 				all[k] = append(all[k], string(v))
 			}
 		}
+
 		if len(following) == 0 {
 			return all, nil
 		}

@@ -44,6 +44,7 @@ func (m *ScriptedCluster) Decide(
 	next := *m.Topology
 	next.Turn++
 	next.Epoch = next.Turn
+
 	for part := range next.Parts {
 		o := &next.Parts[part]
 		before := *o
@@ -52,6 +53,7 @@ func (m *ScriptedCluster) Decide(
 			o.Since = next.Epoch
 		}
 	}
+
 	place, err := next.Placement()
 	if err != nil {
 		t.Fatal(err)
@@ -73,6 +75,7 @@ func (m *ScriptedCluster) Change(
 			}
 		})
 	}
+
 	m.RunFor(200 * time.Millisecond)
 	for _, n := range m.Nodes {
 		if n.Up && n.Core.Env.Place.Epoch != m.Topology.Epoch {

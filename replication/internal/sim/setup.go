@@ -81,6 +81,7 @@ func drawSetup(rng *rand.Rand) Setup {
 		Deletes: flip(0.6),
 		Length:  time.Duration(5+rng.IntN(20)) * time.Second,
 	}
+
 	s.Replicas = min(s.Nodes, 1+rng.IntN(5))
 	if flip(0.6) {
 		s.Replicas = 3
@@ -89,6 +90,7 @@ func drawSetup(rng *rand.Rand) Setup {
 		s.Faults.Loss = rng.Float64() * 0.1
 		s.Faults.Double = rng.Float64() * 0.1
 	}
+
 	levels := []ring.Level{ring.Quorum, ring.Quorum, ring.Quorum, ring.One, ring.All}
 	s.WriteLevel = levels[rng.IntN(5)]
 	s.ReadLevel = levels[rng.IntN(5)]
@@ -142,6 +144,7 @@ func DrawWatching(s *Setup) {
 	default:
 		DrawMoves(s)
 	}
+
 	s.Watches = true
 	if !s.Transactions { // the same faults in less time
 		s.Denser = 3

@@ -80,12 +80,14 @@ func (sh *interleaver) runSome() {
 			sh.rng.IntN(8) == 0 {
 			continue
 		}
+
 		if b.Len(number) > 1 {
 			counters["steps with several events"]++
 		}
 		if sh.control != nil && sh.hasNewTopology() {
 			counters["steps before a new topology is published"]++
 		}
+
 		if number == env.Control {
 			sh.beginControl()
 		} else {

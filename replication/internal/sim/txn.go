@@ -70,6 +70,7 @@ func newBank(s *Cluster) *bank {
 		s.atomics.byKey[string(cas.CommitKey(ring.PartitionOf(tag.keys[0])))] = nil
 		b.tags = append(b.tags, tag)
 	}
+
 	if s.seed%3 != 2 {
 		s.Net.After(0, b.chooseLagging)
 	}
@@ -130,6 +131,7 @@ func (r *bankRequest) check(key int) {
 		c.At = 0
 		c.Have = last.Value
 	}
+
 	r.txn.Checks = append(r.txn.Checks, c)
 	r.intent.reads[key] = true
 	r.intent.saw[key] = string(last.Value)
@@ -142,6 +144,7 @@ func (r *bankRequest) write(key, balance int) {
 	w := wire.TxnWrite{Key: r.tag.keys[key]}
 	b.serial++
 	w.Value = fmt.Appendf(nil, "%d %d", balance, b.serial)
+
 	switch k := r.client.rng.IntN(4); {
 	case balance != 0 || !r.intent.reads[key]:
 	case k < 2:
@@ -154,6 +157,7 @@ func (r *bankRequest) write(key, balance int) {
 		w.Value = append(w.Value, " ttl"...)
 		w.TTL = uint64(1 + r.client.rng.IntN(300))
 	}
+
 	r.txn.Writes = append(r.txn.Writes, w)
 	r.writes = append(r.writes, key)
 	r.intent.writes[key] = true
@@ -183,6 +187,7 @@ func (r *bankRequest) draw() string {
 		if rng.IntN(2) == 0 {
 			amount = r.balance(from) // empties the account
 		}
+
 		r.transfer(from, to, amount)
 		if k == 0 {
 			r.check(bankNote)
@@ -191,24 +196,29 @@ func (r *bankRequest) draw() string {
 		}
 		r.txn.Hold = rng.IntN(20) == 0
 		return "transfers"
+
 	case k < 10: // write skew is possible if the checked key is not locked
 		keys := rng.Perm(bankKeys)
 		r.check(keys[0])
 		r.check(keys[1])
 		r.write(keys[1], r.balance(keys[1]))
 		return "writes that depend on another key"
+
 	case k < 13:
 		for key := range bankKeys {
 			r.read(key)
 		}
 		return "audits"
+
 	case k < 15:
 		r.read(anyKey)
 		return "plain reads"
+
 	case k < 16:
 		r.write(bankNote, 0)
 		return "plain writes"
 	}
+
 	r.check(anyKey)
 	r.write(anyKey, r.balance(anyKey))
 	if rng.IntN(4) == 0 {
@@ -243,6 +253,7 @@ func (r *bankRequest) decode(
 	if response == nil {
 		return result, -1, wire.ErrInDoubt
 	}
+
 	body, err := wire.DecodeAnswer(response)
 	if e, ok := errors.AsType[*wire.CheckError](err); ok {
 		return e.TxnResult, e.Index, nil
@@ -253,6 +264,7 @@ func (r *bankRequest) decode(
 	if err != nil {
 		return result, -1, err
 	}
+
 	switch kind {
 	case wire.KindTransact:
 		result, err = wire.DecodeTxnResult(body)
@@ -264,6 +276,7 @@ func (r *bankRequest) decode(
 		out, _ := r.client.sim.decodeAtomicResponse(&casInput{isRead: true}, response)
 		result.Reads = []wire.KeyState{{Value: out.Value, Version: out.Version}}
 	}
+
 	if err != nil {
 		r.client.sim.Failf("decoding a response: %v", err)
 	}
@@ -296,11 +309,13 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		!r.txn.Ends():
 		s.Failf("a valid request was refused: %v", err)
 	}
+
 	o.end = s.Net.Now()
 	if err != nil {
 		s.Counters["requests that failed"]++
 		return
 	}
+
 	if failed < 0 {
 		o.effect = r.intent
 		s.Counters[o.name]++
@@ -312,6 +327,7 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 			s.Failf("T1: the check of %s failed, although the key is unchanged", r.tag.keys[key])
 		}
 	}
+
 	for i, state := range result.Reads {
 		key := r.keys[i]
 		if o.effect.reads[key] && o.effect.saw[key] != string(state.Value) {
@@ -321,6 +337,7 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		o.effect.saw[key] = string(state.Value)
 		r.tag.observe(s, key, state)
 	}
+
 	for i, state := range result.Writes {
 		state.Value = r.txn.Writes[i].Value
 		r.tag.observe(s, r.writes[i], state)
@@ -338,6 +355,7 @@ func (c *client) bankRequest(node *Node) {
 		s.Net.After(20*time.Millisecond, c.next)
 		return
 	}
+
 	r := &bankRequest{client: c, tag: b.tags[c.rng.IntN(len(b.tags))]}
 	switch c.rng.IntN(8) {
 	case 0:
@@ -347,6 +365,7 @@ func (c *client) bankRequest(node *Node) {
 		c.sendCommand(node, r.tag)
 		return
 	}
+
 	o := r.begin(r.draw())
 	op := wire.NewTransact(&r.txn)
 	if strings.HasPrefix(o.name, "plain") {
@@ -373,6 +392,7 @@ func (t *bankTag) audit(s *Cluster) *bankOp {
 		if !n.Up || n.Lost {
 			continue
 		}
+
 		var body []byte
 		if body, err = s.CallRaw(n, wire.NewTransact(&wire.Txn{Reads: t.keys[:]})); err != nil {
 			for _, n := range s.Nodes {
@@ -383,6 +403,7 @@ func (t *bankTag) audit(s *Cluster) *bankOp {
 			}
 			continue
 		}
+
 		result, _ := wire.DecodeTxnResult(body)
 		var state bankState
 		for key, read := range result.Reads {
@@ -409,9 +430,11 @@ func (b *bank) finish() {
 	if b.backup != nil && s.Failure == "" {
 		b.backup.check()
 	}
+
 	if s.seed%16 != 0 { // the remaining checks take many virtual seconds
 		return
 	}
+
 	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
 	for _, t := range b.tags {

@@ -41,6 +41,7 @@ func (b *backup) begin() {
 	b.members = nil
 	b.replicas = nil
 	b.checkpoints = nil
+
 	if n := s.Nodes[b.rng.IntN(len(s.Nodes))]; n.Up {
 		b.place = n.Replica.Placement()
 		b.members = b.membersIn(s)
@@ -77,10 +78,12 @@ func (b *backup) step(i int) {
 		b.lagging = nil
 		return
 	}
+
 	var n *Node
 	if count > 0 {
 		n = b.members[i%count]
 	}
+
 	if n == nil || !n.Up || n.Paused || n.Replica.Placement().Epoch != b.place.Epoch ||
 		(i >= count && n.Replica != b.replicas[i%count]) {
 		for _, r := range b.replicas {
@@ -92,6 +95,7 @@ func (b *backup) step(i int) {
 		}
 		return
 	}
+
 	delay := time.Millisecond
 	switch i / count {
 	case 0:
@@ -133,11 +137,13 @@ func (b *backup) check() {
 		s.Counters["backups that never completed"]++
 		return
 	}
+
 	var sources []*offlinemerge.Source
 	for i, n := range b.members {
 		sources = append(sources, &offlinemerge.Source{Self: n.ID, Place: b.place,
 			Store: &simdisk.Disk{Live: b.checkpoints[i]}})
 	}
+
 	states := make([]bankState, len(s.bank.tags))
 	err := offlinemerge.Each(sources, fixture.WallMillis,
 		func(key []byte, values []version.Sibling) error {
@@ -151,6 +157,7 @@ func (b *backup) check() {
 			s.Failf("T4: the merged backup has %d values for the key %q", len(values), key)
 			return nil
 		})
+
 	s.Counters["backups merged"]++
 	if err != nil {
 		s.Failf("T4: merging the backup: %v", err)

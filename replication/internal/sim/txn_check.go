@@ -73,6 +73,7 @@ func newSerialSearch(history []*bankOp) *serialSearch {
 			isSeen[value], isSeen[o.intent.saw[key]] = true, true
 		}
 	}
+
 	// A write in doubt can be left out if no request has seen any of its values, and none can lead
 	// to an absent key. That keeps the search small.
 	isNeeded := func(e *bankEffect) bool {
@@ -83,6 +84,7 @@ func newSerialSearch(history []*bankOp) *serialSearch {
 		}
 		return false
 	}
+
 	for _, o := range history {
 		if o.end != 0 && o.effect != (bankEffect{}) {
 			x.known = append(x.known, o)
@@ -100,11 +102,13 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 	for first < len(x.known) && x.done[first] == 1 {
 		first++
 	}
+
 	x.furthest = max(x.furthest, first)
 	at := serialPosition{string(x.done), state}
 	if first == len(x.known) || x.visited[at] || len(x.visited) >= maxSerialPositions {
 		return first == len(x.known)
 	}
+
 	x.visited[at] = true
 	firstEnd := x.known[first].end
 	last := first
@@ -113,6 +117,7 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 			firstEnd = min(firstEnd, x.known[last].end)
 		}
 	}
+
 	try := func(i int, o *bankOp, e *bankEffect) bool {
 		if x.done[i] == 1 || o.begin > firstEnd {
 			return false
@@ -123,6 +128,7 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 		x.done[i] = 0
 		return ok
 	}
+
 	// A read that changes nothing can always be ordered as soon as it fits.
 	for i, o := range x.known[first:last] {
 		if next, ok := o.effect.applyTo(state); ok && next == state &&
@@ -131,11 +137,13 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 			return try(first+i, o, &o.effect)
 		}
 	}
+
 	for i, o := range x.known[first:last] {
 		if try(first+i, o, &o.effect) {
 			return true
 		}
 	}
+
 	for i, o := range x.inDoubt {
 		if try(len(x.known)+i, o, &o.intent) {
 			return true
@@ -149,6 +157,7 @@ func (t *bankTag) check(s *Cluster, what string, history []*bankOp, last *bankOp
 	if s.Failure != "" {
 		return
 	}
+
 	history = append(slices.Clone(history), last)
 	x := newSerialSearch(history)
 	switch {
@@ -166,6 +175,7 @@ func (t *bankTag) check(s *Cluster, what string, history []*bankOp, last *bankOp
 			"no order includes the request at %v (%s), which read %q",
 			what, t.keys[0], o.begin, o.name, o.effect.saw)
 	}
+
 	for i := 0; *Seed != 0 && i < len(history); i++ {
 		o := history[i]
 		fmt.Printf("%v..%v %s: meant %q -> %q, did %q -> %q\n",

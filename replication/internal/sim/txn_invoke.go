@@ -57,6 +57,7 @@ func (b *bank) invoke(n *Node, f env.Effect) {
 	if command.hasRun || command.isRefused {
 		b.sim.Failf("T6: %s runs a command that has run before, or was refused", n.ID)
 	}
+
 	command.hasRun = true
 	response := append([]byte{byte(wire.StatusOK)}, op.Value...)
 	command.run(n, n.startedAt+f.Deadline, func() {
@@ -87,6 +88,7 @@ func (c *bankCommand) run(n *Node, deadline time.Duration, done func()) {
 			next(o)
 		})
 	}
+
 	accounts := c.client.rng.Perm(bankAccounts)
 	read := &bankRequest{client: c.client, tag: c.tag, txn: wire.Txn{Hold: true}}
 	read.read(accounts[0])
@@ -96,6 +98,7 @@ func (c *bankCommand) run(n *Node, deadline time.Duration, done func()) {
 			done()
 			return
 		}
+
 		commit := &bankRequest{client: c.client, tag: c.tag}
 		commit.transfer(accounts[0], accounts[1], 1)
 		send(commit, "commits of commands", func(o *bankOp) {

@@ -24,18 +24,22 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 	if s.Counters["scans"]%4 == 2 && op.Part < ring.Partitions-1 {
 		op.LastPart = op.Part + 1
 	}
+
 	c.call(node, op, func(_ uint64, response []byte) {
 		body, err := wire.DecodeAnswer(response)
 		if response == nil || err != nil {
 			return
 		}
+
 		if op.LastPart != 0 {
 			body = body[2:] // the partition in which the page ends
 		}
+
 		values := map[string]string{}
 		for p := wire.ReadClusterPage(body, false); p.Next(); {
 			values[string(p.Key)] = string(p.Values[0])
 		}
+
 		for key, name := range tag.keys {
 			if !tag.mayBeCurrent(key, values[string(name)], began) {
 				s.Failf("T5: a scan at %s that began at %v returns %q for %s", node.ID, began,

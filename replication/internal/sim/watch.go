@@ -76,6 +76,7 @@ func (s *Cluster) startWatcher() {
 	if w.rng.IntN(2) == 0 {
 		w.options.Patience = time.Second
 	}
+
 	at := func() time.Duration { return time.Duration(w.rng.Int64N(int64(s.Setup.Length))) }
 	switch w.rng.IntN(4) {
 	case 0:
@@ -84,9 +85,11 @@ func (s *Cluster) startWatcher() {
 		w.IsAsleep = true
 		s.Net.After(at(), func() { w.IsAsleep = false })
 	}
+
 	if w.rng.IntN(6) == 0 {
 		s.Net.After(at(), func() { s.snapshot = s.takeSnapshot() })
 	}
+
 	if w.rng.IntN(6) == 0 {
 		off := at()
 		s.Net.After(off, func() { w.setFeed("") })
@@ -150,16 +153,19 @@ func (w *Watcher) next() {
 		w.after(500 * time.Millisecond)
 		return
 	}
+
 	at, err := feed.DecodeCursor(w.prefix, w.cursor)
 	if err != nil {
 		w.sim.Failf("decoding the cursor: %v", err)
 		return
 	}
+
 	w.isBusy = true
 	if !at.MayWait() {
 		w.beginRound(&at)
 		return
 	}
+
 	request := at.Request(nil)
 	request.Wait = watcherWait
 	op := &wire.Op{Kind: wire.KindAwait, Key: w.prefix, Value: request.Encode()}
@@ -178,11 +184,13 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 			w.after(200 * time.Millisecond)
 			return
 		}
+
 		response, err := feed.DecodeResponse(body, w.layout)
 		if err != nil {
 			w.sim.Failf("beginning a round of the watcher: %v", err)
 			return
 		}
+
 		round := feed.NewRound(at, response, w.options)
 		w.layout = response.Layout
 		w.checkReverts(response)
@@ -209,9 +217,11 @@ func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done fu
 		done()
 		return
 	}
+
 	if w.isErratic && w.rng.IntN(8) == 0 { // as if the batch were full
 		keys = keys[:1+w.rng.IntN(len(keys))]
 	}
+
 	left := len(keys)
 	for _, key := range keys {
 		op := &wire.Op{Kind: wire.KindRead, Key: key, Level: level, Strict: true, Synced: true}
@@ -220,12 +230,14 @@ func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done fu
 			if err == nil {
 				a, err = wire.DecodeOpAnswer(body, true)
 			}
+
 			if err != nil {
 				round.Failed(key, err)
 			} else {
 				events[string(key)] = a
 				round.Succeeded(key, a.Context, a.IsAtRest)
 			}
+
 			left--
 			if left == 0 {
 				w.read(round, events, done)
@@ -248,6 +260,7 @@ func (w *Watcher) apply(batch *feed.Batch, events map[string]wire.Answer) {
 			return batch.Reset.Has(ring.PartitionOf([]byte(key)))
 		})
 	}
+
 	for _, key := range batch.Keys {
 		counters["watcher events"]++
 		w.checkOrder(string(key), events[string(key)])
@@ -265,6 +278,7 @@ func (w *Watcher) endRound(batch *feed.Batch) {
 		w.cursor = w.saved
 		w.currentSince = -1
 	}
+
 	switch {
 	case w.isErratic && w.rng.IntN(32) == 0:
 		w.after(w.sim.Setup.scaled(5 * time.Second))

@@ -61,6 +61,7 @@ func (w *Watcher) sampleAcknowledged() map[string]version.Object {
 			place = n.Core.Env.Place
 		}
 	}
+
 	states := map[string]version.Object{}
 	keys := w.keys()
 	for i := 0; place != nil && i < min(len(keys), 4); i++ {
@@ -78,6 +79,7 @@ func (w *Watcher) sampleAcknowledged() map[string]version.Object {
 			states[key] = o
 		}
 	}
+
 	return states
 }
 
@@ -158,6 +160,7 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	if w.history[key] == nil {
 		w.history[key] = new(keyHistory)
 	}
+
 	h := w.history[key]
 	values := lasting(a)
 	if at, isLinearizable := wire.VersionOf(a.Context); isLinearizable {
@@ -168,6 +171,7 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 		h.isGone = at == 0
 		return
 	}
+
 	clock, _, _ := version.DecodeContext(a.Context, ClusterID, []byte(key))
 	// A write that was repeated has a dot for each attempt.
 	hasAttempt := func(value string, matches func(version.Dot) bool) bool {
@@ -175,6 +179,7 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 			return x.value == value && matches(x.dot)
 		})
 	}
+
 	isNew := func(d version.Dot) bool { return clock.Covers(d) && !h.clock.Covers(d) }
 	isKept := func(d version.Dot) bool { return clock.Covers(d) && h.clock.Covers(d) }
 	for _, v := range values {
@@ -182,6 +187,7 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 			w.sim.Failf("F3: the replaced value %q of %s is back", v, key)
 		}
 	}
+
 	for _, v := range h.values {
 		if hasAttempt(v, h.clock.Covers) && !hasAttempt(v, isKept) && w.isStored(key, v) {
 			w.sim.Failf("F3: an event for %s precedes the value %q of an earlier one", key, v)
@@ -250,6 +256,7 @@ func (w *Watcher) difference() string {
 				key, DescribeObject(o))
 		}
 	}
+
 	return ""
 }
 
@@ -272,11 +279,13 @@ func (s *Cluster) checkRestoredWatcher() {
 	if s.watcher == nil || s.snapshot == nil || s.Failure != "" {
 		return
 	}
+
 	rng := rand.New(rand.NewPCG(s.seed, 7))
 	r := s.restore(s.snapshot, rng)
 	if r == nil {
 		return
 	}
+
 	r.Checker.writes = s.Checker.writes
 	r.atomics = s.atomics
 	w := r.Watch(s.Setup.watchBucket())

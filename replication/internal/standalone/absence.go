@@ -27,10 +27,12 @@ func (a *absences) of(key []byte) uint64 {
 		a.last = rand.Uint64N(1 << 61)
 		a.recent = map[uint64]uint64{}
 	}
+
 	hash := maphash.Bytes(a.seed, key)
 	if n, ok := a.recent[hash]; ok {
 		return n
 	}
+
 	n, ok := a.older[hash]
 	if !ok {
 		a.last++

@@ -60,6 +60,7 @@ func RecognizeObjects(db *lsm.DB) error {
 	if hasMemberMetadata(db) && (isGrowing || hasUnconvertedObjects(db)) {
 		return db.SetApplicationID(memberID)
 	}
+
 	it := db.NewIter(lsm.IterOptions{})
 	ok := it.First()
 	found := false
@@ -77,6 +78,7 @@ func RecognizeObjects(db *lsm.DB) error {
 		}
 		found = found || isPair || isGrowing || bytes.Equal(k, replica.UsersKey)
 	}
+
 	if err := errors.Join(it.Err(), it.Close()); err != nil || ok || !found {
 		return err
 	}
@@ -126,9 +128,11 @@ func CheckUnowned(db *lsm.DB) error {
 	default:
 		return ErrOtherProgram
 	}
+
 	if !isMember {
 		return nil
 	}
+
 	id, err := db.Get(replica.IdentityKey)
 	if err != nil {
 		id = []byte("?") // the record was lost
@@ -174,6 +178,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	default:
 		return 0, ErrOtherProgram
 	}
+
 	if !isOurs {
 		return 0, &replica.IdentityError{What: "a standalone", Have: "node",
 			Want: "node " + string(self)}
@@ -228,6 +233,7 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 		}
 		from = upper
 	}
+
 	return !hasKeys(db, from, nil)
 }
 

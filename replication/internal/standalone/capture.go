@@ -37,6 +37,7 @@ func (c *captureState) recordBatch(b *lsm.Batch) {
 	if !c.IsActive() {
 		return
 	}
+
 	now := time.Since(c.began)
 	b.Each(func(kind lsm.Kind, key, object []byte) bool {
 		if key[0] != objectPrefix {

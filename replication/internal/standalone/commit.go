@@ -56,6 +56,7 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 	mayDelay bool) error {
 	b := s.newBatch()
 	defer b.release()
+
 	b.mayDelay = mayDelay
 	if level == ordered {
 		s.versions.mu.Lock()
@@ -63,6 +64,7 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 		b.last = s.versions.last
 		b.absences = &s.versions.absences
 	}
+
 	if level == exclusive {
 		s.conversion.mu.Lock()
 		defer s.conversion.mu.Unlock()
@@ -82,6 +84,7 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	case s.conversion.err != nil:
 		return s.conversion.err
 	}
+
 	switch err := fill(b); {
 	case err != nil:
 		return err
@@ -94,17 +97,20 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	case level != ordered:
 		return s.applyBatch(ctx, b)
 	}
+
 	v.begun.Store(uint64(b.last))
 	err := s.applyBatch(ctx, b)
 	if replica.IsVisible(err) {
 		s.feed.captures.recordBatch(b.b)
 	}
+
 	switch {
 	case err == nil:
 		v.last = b.last
 	case errors.Is(err, lsm.ErrInDoubt): // the round's record is in doubt too, so start a new round
 		v.last = cas.EndOf(b.last.Round())
 	}
+
 	v.begun.Store(uint64(v.last))
 	v.applied.Store(uint64(v.last))
 	return err

@@ -175,6 +175,7 @@ func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibli
 		copyVersioned(b, key, values)
 		return
 	}
+
 	actor := version.MakeActor(g.self.Number(), FirstIncarnation)
 	o := version.Object{}
 	for i, v := range values { // the most recent value first
@@ -227,8 +228,10 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 	if !s.isObjects {
 		return errors.New("cannot convert to a cluster: the database has the legacy layout")
 	}
+
 	g.starting.Lock()
 	defer g.starting.Unlock()
+
 	g.mu.Lock()
 	has := g.self
 	isCopying := g.enforceLimits
@@ -237,6 +240,7 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 		g.enforceLimits = true
 	}
 	g.mu.Unlock()
+
 	switch {
 	case unreadable != nil:
 		return unreadable
@@ -245,9 +249,11 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 	case isCopying:
 		return nil
 	}
+
 	err := s.CheckConversion(ctx)
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if err == nil {
 		err = s.users.commitAs(caller, func() error { return s.setPhase(self, copying) })
 	}
@@ -285,16 +291,19 @@ func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
 		} else {
 			n, err = s.convertChunk(ctx, chunkBytes, task.Yield)
 		}
+
 		if errors.Is(err, errChunkCanceled) {
 			pagedBytes = chunkBytes
 			continue
 		}
+
 		switch {
 		case err != nil || ctx.Err() != nil:
 			return false, errors.Join(err, ctx.Err())
 		case n == 0:
 			return s.isCopied(), s.db.Apply(barrier, lsm.Sync)
 		}
+
 		s.conversion.copied.Add(int64(n))
 		moved := int(s.conversion.moved.Swap(0))
 		s.throttle.ChargeTransfer(0, moved)
@@ -322,6 +331,7 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	g := &s.conversion
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	switch {
 	case g.err != nil:
 		return 0, g.err
@@ -330,9 +340,11 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	case g.phase == rollingBack:
 		return s.rollBackPage(ctx)
 	}
+
 	if err := s.checkDiskSpace(0); err != nil {
 		return 0, err
 	}
+
 	var b lsm.Batch
 	was := g.cursor
 	it := s.iterAfter(g.cursor)
@@ -341,13 +353,16 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 		g.cursor = append(g.cursor[:0:0], it.Key()...)
 		pairs++
 	}
+
 	if err := it.Close(); err != nil {
 		g.cursor = was
 		return 0, err
 	}
+
 	if pairs == 0 {
 		g.phase = allCopied
 	}
+
 	g.record().saveTo(&b)
 	g.moved.Add(int64(b.Bytes()))
 	if err = s.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil && !errors.Is(err, lsm.ErrInDoubt) {
@@ -369,6 +384,7 @@ func (s *Store) CollectionLevel() (uint64, error) {
 	if !g.isResumed {
 		return level, nil
 	}
+
 	for _, name := range cmp.Or(g.rules.Load(), &DefaultRules).Buckets() {
 		prefix := []byte(name + "/")
 		if !g.isVersioned(prefix) {
@@ -382,6 +398,7 @@ func (s *Store) CollectionLevel() (uint64, error) {
 			return 0, err
 		}
 	}
+
 	return level, nil
 }
 
@@ -401,19 +418,23 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	if g := &s.conversion; !s.isCopied() || g.self != self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", self)
 	}
+
 	expiry := hasKeys(s.db, []byte{replica.ExpiryPrefix}, []byte{replica.ExpiryPrefix + 1})
 	if err := cmp.Or(s.versions.err, s.recopyVersioned()); err != nil {
 		return err
 	}
+
 	policy, err := LoadUsers(s.db)
 	if err != nil {
 		return err
 	}
+
 	users := replica.NewUsersRecord(policy)
 	topology, err := bootstrap(s.db, expiry, users.Ref)
 	if err != nil {
 		return err
 	}
+
 	store := replica.EngineStore{DB: s.db}
 	if err := replica.ClaimPlacement(store, placement); err != nil {
 		return err
@@ -421,10 +442,12 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	if err := replica.SaveTopology(store, topology, false); err != nil {
 		return err
 	}
+
 	var b lsm.Batch
 	b.Put(replica.IdentityKey, []byte(self))
 	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, FirstIncarnation))
 	s.promiseRounds(&b)
+
 	id := memberID
 	if users.Data != nil {
 		b.Put(users.Key(), users.Data)

@@ -69,6 +69,7 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 		kv.DeleteUnder(&b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 		pairs++
 	}
+
 	g.cursor = nil
 	if ok {
 		g.cursor = bytes.Clone(it.Key()[len(objectKeyPrefix):])
@@ -77,12 +78,14 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 		g.cursor = was
 		return 0, err
 	}
+
 	isDone := g.cursor == nil
 	if isDone {
 		stateRecord{rules: g.rules.Load(), settings: g.settings, level: g.level.Load()}.saveTo(&b)
 	} else {
 		g.record().saveTo(&b)
 	}
+
 	g.moved.Add(int64(b.Bytes()))
 	b.AllowWhenFull()
 	err = s.db.ApplyContext(ctx, &b, lsm.NoSync)

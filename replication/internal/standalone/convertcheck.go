@@ -49,20 +49,24 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 			time.Sleep(slice)
 			began = time.Now()
 		}
+
 		isLarge := checkPair(it.Key(), it.Value()) != nil
 		for i := range it.values {
 			isLarge = isLarge || checkPair(it.Key(), it.values[i].Value) != nil
 		}
+
 		if isLarge {
 			large.Pairs++
 			if large.Pairs <= maxNamedKeys {
 				large.Keys = append(large.Keys, bytes.Clone(it.Key()))
 			}
 		}
+
 		if ctx.Err() != nil {
 			break
 		}
 	}
+
 	if err := errors.Join(ctx.Err(), it.Close()); err != nil || large.Pairs == 0 {
 		return err
 	}

@@ -87,14 +87,17 @@ func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs
 		g.chunk = nil
 		g.mu.Unlock()
 	}()
+
 	for more := true; more && c.bytes < size; yield() {
 		if more, err = c.readPage(); err != nil || ctx.Err() != nil {
 			return 0, errors.Join(err, ctx.Err())
 		}
 	}
+
 	if c.pairs == 0 || c.bytes < size/minChunkShare {
 		return 0, errChunkCanceled
 	}
+
 	err = s.db.Ingest(ctx, nil, lsm.IngestOptions{Build: c.writeTables, Overlay: c.writeOverlay})
 	if err != nil {
 		return 0, err
@@ -116,12 +119,14 @@ func (c *chunk) readPage() (more bool, err error) {
 	g := &c.store.conversion
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if !c.isCurrent() {
 		return false, errChunkCanceled
 	}
 	if err := c.store.checkDiskSpace(0); err != nil {
 		return false, err
 	}
+
 	it := c.store.iterAfter(c.last)
 	last := bytes.Clone(c.last)
 	pairs := 0
@@ -134,6 +139,7 @@ func (c *chunk) readPage() (more bool, err error) {
 		size = size + b.Bytes() - before
 		last = append(last[:0], it.Key()...)
 	}
+
 	c.pairs += pairs
 	c.bytes += size
 	c.last = last
@@ -175,15 +181,18 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		if isCanceled {
 			return errChunkCanceled
 		}
+
 		for key := range written {
 			if err := c.copyAgain(b, []byte(key)); err != nil {
 				return err
 			}
 		}
+
 		if !c.locked {
 			c.yield()
 		}
 	}
+
 	record := g.record()
 	record.cursor = c.last
 	record.saveTo(b)

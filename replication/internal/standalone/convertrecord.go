@@ -78,6 +78,7 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 	r.self = ring.NodeID(d.Field())
 	r.phase = phase(d.Byte())
 	r.cursor = bytes.Clone(d.Field())
+
 	if len(d.Rest) > 0 {
 		rules, err := ring.CheckRules(string(d.Field()))
 		if err == nil && rules.Rule(ring.Atomic).Policy == version.Linearizable {
@@ -86,12 +87,14 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 			d.Fail("invalid rules")
 		}
 	}
+
 	if len(d.Rest) > 0 && d.Reason == "" {
 		r.settings, r.level = decodeSettings(&d)
 		if r.rules.String() == DefaultRules.String() {
 			r.rules = nil
 		}
 	}
+
 	if d.Reason != "" || r.isEmpty() || r.phase >= numPhases {
 		err = fmt.Errorf("cannot decode the record of the bucket rules and of the conversion to a "+
 			"cluster: %x", b)

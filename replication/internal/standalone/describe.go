@@ -44,6 +44,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return wire.Explanation{}, err
 	}
+
 	policy := s.Policy(key)
 	winner := s.Resolve(key, o)
 	live := winner.ValuesAt(now)
@@ -58,6 +59,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 		}
 		has.Siblings = append(has.Siblings, item)
 	}
+
 	why := "a read returns the most recent value"
 	switch {
 	case len(o.Siblings) == 0:
@@ -69,6 +71,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 		why = fmt.Sprintf("%d writes were concurrent: all are kept as siblings until a write "+
 			"replaces them", len(live))
 	}
+
 	x := wire.Explanation{Key: string(key), Partition: wire.AllKeys, Bucket: policy.String(),
 		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has},
 		Winner: has.Siblings[:len(winner.Siblings)], WinnerWhy: why,

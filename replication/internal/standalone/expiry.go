@@ -56,6 +56,7 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 	if err != nil {
 		return err
 	}
+
 	// Read the objects into the cache first, so that no write waits for the disk. Objects in an
 	// unreachable object store stay in the index.
 	entries = slices.DeleteFunc(entries, func(entry []byte) bool {
@@ -67,6 +68,7 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 		if passed() < d.Until { // new values may expire before d.Until
 			return errClockBack
 		}
+
 		b.isDeletion = true
 		for i, entry := range entries {
 			head := entry[:replica.ExpiryHeadBytes]
@@ -75,10 +77,12 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 				kv.DeleteUnder(b.b, head, key) // the key was rewritten, so it has two entries
 				continue
 			}
+
 			old, err := s.Object(key)
 			if err != nil {
 				continue // a corrupt object must not block the others
 			}
+
 			kv.DeleteUnder(b.b, head, key)
 			left := version.Object{Siblings: s.Resolve(key, old).ValuesAt(d.Until)}
 			if len(left.Siblings) < len(old.Siblings) {
@@ -86,8 +90,10 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 				purged++
 			}
 		}
+
 		return nil
 	})
+
 	if err == nil {
 		s.expired.Add(purged)
 	}

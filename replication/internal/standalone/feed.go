@@ -71,10 +71,12 @@ func (s *Store) configureJournal() (err error) {
 	if f.isConfigured {
 		return nil
 	}
+
 	f.disk, err = s.db.DiskNumber()
 	if err != nil {
 		return err
 	}
+
 	buckets := slices.Sorted(maps.Keys(s.Settings().Feeds()))
 	err = f.journal.Configure(replica.JournalConfig{Buckets: buckets, Disk: f.disk})
 	f.isConfigured = err == nil
@@ -131,6 +133,7 @@ func (s *Store) RecordExpiries(ctx context.Context, clock func() replica.ExpiryC
 		}
 		return o
 	}
+
 	for ctx.Err() == nil {
 		var next <-chan time.Time
 		if j := &s.feed.journal; j.IsOn() {
@@ -169,6 +172,7 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 	if err != nil {
 		return dst, err
 	}
+
 	page, err := s.feed.journal.Page(r)
 	if err == nil && !r.Scanning.IsEmpty() {
 		err = s.listKeys(r, &page)
@@ -176,11 +180,13 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 	if err != nil {
 		return dst, err
 	}
+
 	// A power failure must neither undo the position of the page, which would look like a revert,
 	// nor bring back a deleted key that the scan has not listed.
 	if err := s.SyncReads(); err != nil {
 		return dst, err
 	}
+
 	page.Layout = feed.StandaloneLayout.ID
 	history := feed.History{Cluster: s.db.ID(), IsStandalone: true, Generation: disk,
 		Policy: s.Policy(prefix)}

@@ -18,12 +18,15 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 	if len(keys) != len(values) {
 		return fmt.Errorf("ingest pairs: %d keys, but %d values", len(keys), len(values))
 	}
+
 	g := &s.conversion
 	g.mu.RLock() // as for a blind write: the rules and the phase must not change
 	defer g.mu.RUnlock()
+
 	if g.err != nil || g.self != "" || g.enforceLimits || g.watched != nil {
 		return errors.ErrUnsupported
 	}
+
 	for i, key := range keys {
 		if len(key) == 0 {
 			return &lsm.KeySizeError{}
@@ -34,10 +37,12 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 			return errors.ErrUnsupported
 		}
 	}
+
 	paths, err := s.buildTables(scratch, keys, values)
 	if err != nil {
 		return err
 	}
+
 	if err = s.db.Ingest(ctx, paths, lsm.IngestOptions{SkipChecksums: true}); err != nil {
 		for _, path := range paths {
 			_ = os.Remove(path) // report the first error

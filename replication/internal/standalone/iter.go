@@ -87,10 +87,12 @@ func (i *PairIter) hasValue() bool {
 		i.values = nil
 		return true
 	}
+
 	o, err := decodeValues(object, i.Key())
 	if i.now != 0 {
 		o = i.s.Resolve(i.Key(), o)
 	}
+
 	i.values = o.ValuesAt(i.now)
 	i.err = err
 	if len(i.values) == 0 {

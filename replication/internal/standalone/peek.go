@@ -27,6 +27,7 @@ func (t *Txn) Peek(keys ...[]byte) []Held {
 		t.Fail(ErrWouldBlock)
 		return states
 	}
+
 	if len(keys) > maxNoWaitPeekKeys || len(t.buf) > maxGrownBytes {
 		// The values get a buffer of their own, which is freed when the caller drops them. They do
 		// not count toward MaxTxnBytes.
@@ -34,9 +35,11 @@ func (t *Txn) Peek(keys ...[]byte) []Held {
 		defer func(kept []byte) { t.buf = kept }(t.buf)
 		t.buf = make([]byte, 0, len(keys)*typicalBytes)
 	}
+
 	for i, key := range keys {
 		states[i] = t.Get(key)
 	}
+
 	if !t.ordered && t.snapshot == nil && guard.key != nil &&
 		t.Has(guard.key).Version != guard.version {
 		t.isTorn = true

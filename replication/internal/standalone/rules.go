@@ -105,17 +105,21 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 	g := &s.conversion
 	g.changing.Lock()
 	defer g.changing.Unlock()
+
 	w := &bucketWatch{bucket: change.Bucket}
 	g.watch(w)
 	defer g.watch(nil)
+
 	rules, err := s.Rules()
 	if err != nil {
 		return err
 	}
+
 	next, err := s.nextRules(rules, change)
 	if err != nil || onlyPlan {
 		return err
 	}
+
 	if next.String() != rules.String() {
 		if rules.Rule(w.bucket).Policy != version.Linearizable &&
 			next.Rule(w.bucket).Policy != version.Linearizable {
@@ -134,15 +138,19 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	g := &s.conversion
 	s.versions.mu.Lock()
 	defer s.versions.mu.Unlock()
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	if w.isWritten.Load() {
 		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
 	}
+
 	// Once a bucket is no longer linearizable, its readers do not wait for its last deletion.
 	if err := s.syncVersioned(); err != nil {
 		return causeOf(err)
 	}
+
 	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
 	r := g.record()
 	r.rules = &rules
@@ -177,15 +185,18 @@ func (s *Store) recoverRules(buckets map[string]bool) error {
 	if len(buckets) == 0 || err != nil { // an unreadable record stops all writes, and must remain
 		return nil
 	}
+
 	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
 		if it.Values()[0].Stamp == 0 {
 			delete(buckets, string(ring.BucketOf(it.Key())))
 		}
 	}
+
 	for bucket := range buckets {
 		rules = rules.With(bucket, ring.Steady(version.Linearizable))
 	}
+
 	_, err = ring.CheckRules(rules.String())
 	if err = errors.Join(err, it.Close()); err != nil {
 		return err
@@ -200,6 +211,7 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 		return nil, &ring.ChangeError{Reason: "the data directory has the legacy layout, which " +
 			"does not support " + feature + "; migrate it with kvd adopt"}
 	}
+
 	switch topology, err := replica.LoadTopology(replica.EngineStore{DB: s.db}); {
 	case err != nil:
 		return nil, err
@@ -207,10 +219,12 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 		return nil, &ring.ChangeError{Reason: "the node is becoming the first member of its " +
 			"cluster; retry when the conversion has finished"}
 	}
+
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: Name, Addr: "localhost:1"}}, 1)
 	if err != nil {
 		return nil, err
 	}
+
 	t := ring.Found(place, 0, rules.String())
 	t.Settings = s.Settings()
 	t.Level = ring.Features // With compares encodings, and that of a low level has no settings
@@ -245,6 +259,7 @@ func (s *Store) checkEmpty(bucket string) error {
 		lower = []byte(bucket + "/")
 		upper = replica.PrefixEnd(lower)
 	}
+
 	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})
 	var refusal error
 	for ok := it.First(); ok; {
@@ -261,5 +276,6 @@ func (s *Store) checkEmpty(bucket string) error {
 		refusal = &ring.ChangeError{Reason: reason}
 		break
 	}
+
 	return cmp.Or(errors.Join(it.Err(), it.Close()), refusal)
 }

@@ -34,12 +34,15 @@ func (g *conversion) adoptSettings(r stateRecord) {
 func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool) error {
 	s.conversion.changing.Lock() // the bucket of a cache must stay linearizable
 	defer s.conversion.changing.Unlock()
+
 	s.feed.mu.Lock()
 	defer s.feed.mu.Unlock()
+
 	rules, err := s.Rules()
 	if err != nil {
 		return err
 	}
+
 	t, err := s.asTopology(rules, "change feeds and caches")
 	if err != nil {
 		return err
@@ -47,12 +50,14 @@ func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool
 	if t, err = t.With(change); err != nil || onlyPlan {
 		return err
 	}
+
 	if above := t.Settings.VersionsAbove(); above > 0 {
 		if err := s.skipVersions(ctx, cas.At(above), change.Caller); err != nil {
 			return err
 		}
 		delete(t.Settings, ring.VersionsAbove) // the record of the last round takes its place
 	}
+
 	s.feed.isConfigured = false
 	if err := s.saveSettings(ctx, t.Settings, &change); err != nil {
 		return err

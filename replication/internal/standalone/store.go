@@ -69,11 +69,13 @@ func Open(db *lsm.DB, o Options) *Store {
 	if s.isCacheFull == nil {
 		s.isCacheFull = func() bool { return false }
 	}
+
 	s.background = background.New(
 		background.Sources{Requests: o.Requests, Transfers: s.throttle.Transfers})
 	if o.Requests != nil {
 		db.SetCompactionYield(s.background.YieldCompaction)
 	}
+
 	if s.isObjects {
 		s.conversion.load(db)
 		s.versions.load(db)
@@ -91,6 +93,7 @@ const keyBufferBytes = 128
 func (s *Store) AppendGetResponse(ctx context.Context, dst, key []byte) ([]byte, error) {
 	var m readMemory
 	defer m.release()
+
 	if !s.isObjects {
 		resp, err := s.get(ctx, &m, append(dst, byte(wire.StatusOK)), key)
 		if err != nil {
@@ -98,6 +101,7 @@ func (s *Store) AppendGetResponse(ctx context.Context, dst, key []byte) ([]byte,
 		}
 		return resp, nil
 	}
+
 	var buf [keyBufferBytes]byte
 	resp, err := s.get(ctx, &m, dst, append(append(buf[:0], objectPrefix), key...))
 	isRead := err == nil || errors.Is(err, lsm.ErrNotFound)
@@ -148,6 +152,7 @@ func (s *Store) TryRead(dst []version.Sibling, buf, key []byte,
 	case s.isBlind(stored):
 		return append(dst, version.Sibling{Value: stored[len(s.blindHead):]}), true
 	}
+
 	o, err := decodeValues(stored, key)
 	if err != nil {
 		return dst, false
@@ -199,6 +204,7 @@ func (s *Store) Apply(b *lsm.Batch, d lsm.Durability) error {
 func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 	b := s.newBatch()
 	defer b.release()
+
 	if !s.isObjects {
 		r.Fill(b.b)
 		return s.db.TryApply(b.b)
@@ -207,13 +213,16 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 		return false, nil
 	}
 	defer s.conversion.mu.RUnlock()
+
 	if s.hasVersionedKey(userWrites{request: r}) {
 		return false, nil
 	}
+
 	r.Fill(&b.convertingBatch)
 	if s.conversion.err != nil || b.err != nil {
 		return false, nil
 	}
+
 	staged := s.stageJournal(b.b)
 	done, err = s.db.TryApply(b.b)
 	s.feed.journal.Finish(staged, done && replica.IsVisible(err))
@@ -312,6 +321,7 @@ func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteO
 		}
 		writes[i] = ExpiringWrite{Write: wire.Write{Key: pair.Key, Value: pair.Value}, Expires: end}
 	}
+
 	return s.WriteAll(ctx, writes, o.Durability)
 }
 

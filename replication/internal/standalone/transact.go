@@ -18,21 +18,26 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 	if err := s.checkVersioned(txn); err != nil {
 		return wire.TxnResult{}, err
 	}
+
 	var m readMemory
 	defer m.release()
+
 	if err := s.prefetch(ctx, &m, txn); err != nil {
 		return wire.TxnResult{}, err
 	}
+
 	x := transaction{s: s, txn: txn, unmet: -1}
 	if err := s.apply(ctx, ordered, x.run); err != nil {
 		return wire.TxnResult{}, err
 	}
+
 	if err := s.syncVersioned(); err != nil {
 		if len(x.result.Writes) == 0 {
 			err = causeOf(err)
 		}
 		return wire.TxnResult{}, err
 	}
+
 	if x.unmet >= 0 {
 		return wire.TxnResult{}, &wire.CheckError{Index: x.unmet, TxnResult: x.result}
 	}
@@ -49,12 +54,14 @@ func (s *Store) prefetch(ctx context.Context, m *readMemory, txn *wire.Txn) erro
 	for i := range txn.Writes {
 		m.countWrite(txn.Writes[i].Value)
 	}
+
 	size := 0
 	for key := range txn.Keys() {
 		o, err := s.fetch(ctx, m, key)
 		if err != nil {
 			return err
 		}
+
 		for i := range o.Siblings {
 			size += len(o.Siblings[i].Value)
 		}
@@ -66,6 +73,7 @@ func (s *Store) prefetch(ctx context.Context, m *readMemory, txn *wire.Txn) erro
 			return fmt.Errorf("%w: %s", wire.ErrOverloaded, err.Error())
 		}
 	}
+
 	if len(txn.Reads) == 0 || size <= budget.FreeBytes {
 		return nil
 	}
@@ -93,12 +101,14 @@ func (x *transaction) run(to *writeBatch) error {
 	if err := x.s.checkVersioned(x.txn); err != nil { // a rule can change until the locks are held
 		return err
 	}
+
 	x.result.Now = time.Now().UnixMilli()
 	for i := range x.txn.Writes { // before the first write, which changes a revision
 		if _, err := x.txn.Writes[i].EndsAt(x.result.Now); err != nil {
 			return err
 		}
 	}
+
 	if err := x.read(to); err != nil {
 		return err
 	}
@@ -137,10 +147,12 @@ func (x *transaction) check(to *writeBatch) error {
 		if err != nil {
 			return err
 		}
+
 		r := cas.Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At}}
 		if c.If == wire.IfRevision && !rec.Exists() {
 			r.Generation = to.absences.of(c.Key)
 		}
+
 		r.Change(rec, to.last+1)
 		if errors.Is(r.Err, wire.ErrCondition) {
 			x.unmet = i
@@ -149,6 +161,7 @@ func (x *transaction) check(to *writeBatch) error {
 			return r.Err
 		}
 	}
+
 	return nil
 }
 
@@ -161,16 +174,19 @@ func (x *transaction) write(to *writeBatch) error {
 		if err != nil {
 			return err
 		}
+
 		var next version.Object
 		if !w.Delete {
 			end, _ := w.EndsAt(x.result.Now) // run has checked it
 			next.Siblings = []version.Sibling{{Value: w.Value, Expires: end}}
 		}
+
 		to.write(w.Key, &old, &next) // sets the version in next
 		rec := recordAt(&next, x.result.Now)
 		rec.Value = nil
 		x.result.Writes[i] = x.stateOf(&rec, w.Key, to.absences)
 	}
+
 	return nil
 }
 

@@ -142,6 +142,7 @@ func (t *Txn) Step() error {
 			t.last = nil
 		}
 	}
+
 	t.dropReplaced()
 	t.step = len(t.writes)
 	t.hasRead = false
@@ -165,16 +166,19 @@ func (t *Txn) read(key []byte) storedState {
 	if t.err == ErrWouldBlock {
 		return storedState{} // the caller will repeat the step
 	}
+
 	at := len(t.buf)
 	if at > MaxTxnBytes {
 		t.err = cmp.Or(t.err, error(&kv.BatchSizeError{Bytes: at}))
 		return storedState{}
 	}
+
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
 	tierErr := t.unreachable[string(key)]
 	err := error(nil)
 	t.buf = withKey
+
 	if t.snapshot != nil {
 		var object []byte
 		object, err = t.snapshot.Get(storageKey)
@@ -189,6 +193,7 @@ func (t *Txn) read(key []byte) storedState {
 		if t.noWait || !t.ordered {
 			limit = maxNoWaitValueBytes
 		}
+
 		t.buf, done, err = t.s.db.TryGetAtMost(withKey, storageKey, limit)
 		switch {
 		case t.noWait && !done:
@@ -203,6 +208,7 @@ func (t *Txn) read(key []byte) storedState {
 			return storedState{}
 		}
 	}
+
 	object := t.buf[len(withKey):]
 	if !t.s.versions.isDurableObject(object) {
 		t.readUnsynced = true
@@ -210,6 +216,7 @@ func (t *Txn) read(key []byte) storedState {
 	if errors.Is(err, lsm.ErrNotFound) {
 		return storedState{}
 	}
+
 	var h storedState
 	if err == nil {
 		h, err = heldOf(object, key, t.now)
@@ -217,6 +224,7 @@ func (t *Txn) read(key []byte) storedState {
 	if err != nil && t.err == nil {
 		t.err = err
 	}
+
 	t.lastRead = lastRead{key, h.Expires, h.Version}
 	t.keys.Add(key, len(h.Value))
 	t.s.recency.Touch(key)
@@ -258,6 +266,7 @@ func heldOf(object, key []byte, now int64) (storedState, error) {
 		rec := recordAt(&o, now)
 		return storedState{Held: Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}}, err
 	}
+
 	d := fields.Decoder{Rest: object[1:]}
 	at := d.Uvarint()
 	expires, isHidden := d.Expiry()
@@ -324,6 +333,7 @@ func (t *Txn) write(w txnWrite) {
 		t.err = &kv.ValueSizeError{Bytes: len(w.Value)}
 		return
 	}
+
 	t.size += w.size()
 	if t.size > MaxTxnBytes {
 		t.size -= w.size()
@@ -333,6 +343,7 @@ func (t *Txn) write(w txnWrite) {
 	if t.replace(&w) {
 		return
 	}
+
 	t.writes = append(t.writes, w)
 	if t.last != nil {
 		t.last[string(w.key)] = len(t.writes) - 1
@@ -374,12 +385,14 @@ func (t *Txn) indexOf(key []byte) int {
 		}
 		return -1
 	}
+
 	if t.last == nil {
 		t.last = make(map[string]int)
 		for i := range t.writes {
 			t.last[string(t.writes[i].key)] = i
 		}
 	}
+
 	if i, ok := t.last[string(key)]; ok {
 		return i
 	}
@@ -467,6 +480,7 @@ var errUncached = errors.New("the keys must first be read from disk")
 func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
+
 	var unreachable map[string]error
 	for try := 0; ; try++ {
 		err := s.apply(ctx, ordered, func(to *writeBatch) error {
@@ -483,10 +497,12 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 			if err != nil {
 				return err
 			}
+
 			to.isConditional = t.isDiskFull // checkRoom has admitted every put
 			t.fill(to)
 			return nil
 		})
+
 		switch {
 		case err == errUncached:
 			t.prefetch()
@@ -531,6 +547,7 @@ func (t *Txn) fill(to *writeBatch) {
 			w.report(to.last)
 			continue
 		}
+
 		var old, next version.Object
 		if w.oldExpires > 0 {
 			old.Siblings = []version.Sibling{{Expires: uint64(w.oldExpires)}}

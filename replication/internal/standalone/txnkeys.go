@@ -18,9 +18,11 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	case !t.ordered:
 		t.Fail(errors.New("keys cannot be listed in a read-only transaction"))
 	}
+
 	if t.err != nil || len(t.uncached) > 0 {
 		return
 	}
+
 	for i := range t.writes {
 		w := &t.writes[i]
 		isListed := w.Version > 0 && bytes.HasPrefix(w.key, prefix) && t.indexOf(w.key) == i
@@ -28,6 +30,7 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 			return
 		}
 	}
+
 	t.readUnsynced = true // an absent key may be a deletion that is not durable yet
 	it := t.s.IterAt(prefix, replica.PrefixEnd(prefix), t.now)
 	for size := 0; it.Next(); {

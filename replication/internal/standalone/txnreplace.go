@@ -16,6 +16,7 @@ func (t *Txn) replace(w *txnWrite) bool {
 	if !t.hasRead || len(w.Value) < minReplacedBytes || t.dropped > maxDroppedBytes {
 		return false
 	}
+
 	i := t.indexOf(w.key)
 	if i < 0 || t.writes[i].Version == 0 || len(t.writes[i].reports) > 0 {
 		return false
@@ -24,6 +25,7 @@ func (t *Txn) replace(w *txnWrite) bool {
 		w.replaces = i + 1
 		return false
 	}
+
 	old := &t.writes[i]
 	t.dropped += len(old.Value)
 	t.size -= old.size()

@@ -54,6 +54,7 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	if !hasObjects(db) {
 		return nil, nil // any key may be a user's
 	}
+
 	data, err := db.Get(replica.UsersKey)
 	switch {
 	case err == nil:
@@ -61,11 +62,13 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	case errors.Is(err, lsm.ErrNotFound):
 		err = nil
 	}
+
 	if err == nil && isGuarded(db) {
 		if p, err = p.Apply(access.Change{Do: access.Enable}); err != nil {
 			err = errors.New("the record is missing or outdated")
 		}
 	}
+
 	if err != nil { // it is not wrapped, because clients must not take it for their own error
 		return nil, fmt.Errorf("cannot read the stored users: %v; restore a backup, or replace "+
 			"the users with `kvd auth reset`", err)
@@ -122,11 +125,14 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 		return nil, &access.ChangeError{Reason: "the data directory has the legacy layout, which " +
 			"cannot store users; migrate it with kvd adopt"}
 	}
+
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if u.err != nil {
 		u.load()
 	}
+
 	before := u.policy
 	if u.err != nil {
 		if c.Do != access.Reset {
@@ -134,23 +140,27 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 		}
 		before = access.Lost(0, isGuarded(u.db))
 	}
+
 	c.Now = time.Now()
 	p, err := before.Apply(c)
 	if err != nil || p.Version() == 0 {
 		return p, err
 	}
+
 	// A change without effect is stored too, because an earlier one may have ended in doubt.
 	if !p.Enabled() {
 		if err := setGuarded(u.db, false); err != nil {
 			return nil, err
 		}
 	}
+
 	var b lsm.Batch
 	b.Put(replica.UsersKey, p.Encode())
 	b.AllowWhenFull()
 	if err := u.db.Apply(&b, lsm.Sync); err != nil {
 		return nil, errors.Join(doubt(err), setGuarded(u.db, before.Enabled()))
 	}
+
 	u.policy = p
 	u.err = nil
 	u.guard.SetPolicy(p)

@@ -69,11 +69,13 @@ func decodeValues(object, key []byte) (o version.Object, err error) {
 	case format != valuesFormat:
 		d.Fail("unknown format")
 	}
+
 	for first := true; d.Reason == "" && (first || len(d.Rest) > 0); first = false {
 		v := version.Sibling{Expires: d.Uvarint()}
 		v.Value = d.Field()
 		o.Siblings = append(o.Siblings, v)
 	}
+
 	if d.Reason != "" {
 		err := &version.ObjectError{Reason: d.Reason}
 		return version.Object{}, fmt.Errorf("%w: key %q", err, key)
@@ -114,6 +116,7 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 			b.g.copyValues(b.b, key, values)
 		}
 	}
+
 	part := ring.PartitionOf(key)
 	was, is := replica.ExpiryMinute(old.NextExpiry()), replica.ExpiryMinute(next.NextExpiry())
 	if was > 0 && was != is {
@@ -148,6 +151,7 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 	if !s.isObjects {
 		return s.writeAllPlain(ctx, writes, d)
 	}
+
 	var m readMemory
 	for i := range writes {
 		w := &writes[i]
@@ -163,6 +167,7 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 			dropValues(&w.old)
 		}
 	}
+
 	m.release()
 	level := blind
 	fill := func(b *writeBatch) error {
@@ -175,6 +180,7 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 		}
 		return nil
 	}
+
 	if err := s.commit(ctx, level, d, fill); err != errVersioned {
 		return err
 	}
@@ -217,13 +223,16 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 	if !s.isObjects {
 		return version.Object{}, errPlainLayout
 	}
+
 	seen, err := version.DecodeSeen(context, w.Key)
 	if err != nil {
 		return version.Object{}, err
 	}
+
 	// Read the key into the cache first, so that other writes do not wait for the disk.
 	var m readMemory
 	defer m.release()
+
 	if s.Policy(w.Key) != version.LastWriterWins {
 		m.countWrite(w.Value)
 		_, err := s.fetch(ctx, &m, w.Key)
@@ -231,15 +240,18 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 			return version.Object{}, err
 		}
 	}
+
 	var next version.Object
 	err = s.commit(ctx, exclusive, d, func(b *writeBatch) error {
 		if s.IsVersioned(w.Key) {
 			return ErrRuleChanged
 		}
+
 		old, err := s.possibleSiblings(w.Key)
 		if err != nil {
 			return err
 		}
+
 		next = w.Values()
 		// A retried write does not become its own sibling.
 		seen = append(seen, version.SeenAll(next.Siblings)...)
@@ -248,13 +260,16 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 				next.Siblings = append(next.Siblings, v)
 			}
 		}
+
 		if n := len(next.Siblings); n > version.MaxSiblings ||
 			(n > 1 && next.SiblingsBytes() > version.ShareBytes(1)) {
 			return wire.ErrTooManySiblings
 		}
+
 		b.isDeletion = w.Tombstone
 		b.putValues(w.Key, &old, &next)
 		return nil
 	})
+
 	return next, err
 }

@@ -85,6 +85,7 @@ func RaiseVersions(db *lsm.DB) error {
 	if !s.isObjects || s.versions.err != nil {
 		return s.versions.err
 	}
+
 	last := s.versions.last
 	withoutRule := map[string]bool{}
 	it := s.IterAt(nil, nil, 0)
@@ -95,6 +96,7 @@ func RaiseVersions(db *lsm.DB) error {
 			withoutRule[string(ring.BucketOf(it.Key()))] = true
 		}
 	}
+
 	// Lost or deleted keys may have had later versions. Each start uses one round, so skip many.
 	const skippedRounds = 1 << 16
 	return errors.Join(it.Close(), s.recoverRules(withoutRule),
@@ -106,11 +108,14 @@ func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.C
 	v := &s.versions
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
 	s.conversion.mu.RLock()
 	defer s.conversion.mu.RUnlock()
+
 	if err := cmp.Or(v.err, s.conversion.err); err != nil || above <= v.last {
 		return err
 	}
+
 	var b lsm.Batch
 	b.Put(replica.RoundKey, binary.AppendUvarint(nil, above.Round()))
 	b.AllowWhenFull()
@@ -118,6 +123,7 @@ func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.C
 	if err != nil {
 		return err
 	}
+
 	v.last = cas.EndOf(above.Round())
 	v.begun.Store(uint64(v.last))
 	v.applied.Store(uint64(v.last))
@@ -258,6 +264,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	needsRevision bool) error {
 	var m readMemory
 	defer m.release()
+
 	m.countWrite(r.Make.Value)
 	old, err := s.fetch(ctx, &m, key) // warms the cache before the lock is taken
 	if err != nil {
@@ -266,6 +273,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	if !s.IsVersioned(key) {
 		return ErrRuleChanged
 	}
+
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
 		if rec.At > 0 && uint64(rec.At) <= s.versions.durable.Load() {
@@ -273,36 +281,44 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 		}
 		return causeOf(s.syncVersioned())
 	}
+
 	isChanged := false
 	err = s.apply(ctx, ordered, func(to *writeBatch) error {
 		if !s.IsVersioned(key) {
 			return ErrRuleChanged
 		}
+
 		old, err := s.Object(key)
 		if err != nil {
 			return err
 		}
+
 		now := max(now, time.Now().UnixMilli()) // others may already have seen it expired
 		rec := recordAt(&old, now)
 		if needsRevision && !rec.Exists() {
 			r.Generation = to.absences.of(key)
 		}
+
 		var next cas.Record
 		next, isChanged = r.Change(rec, to.last+1)
 		if !isChanged {
 			return nil
 		}
+
 		var values version.Object
 		if next.Exists() {
 			values.Siblings = []version.Sibling{{Value: next.Value, Expires: next.Expires}}
 		}
+
 		to.isConditional = r.Make.If != wire.Always
 		to.write(key, &old, &values)
 		return nil
 	})
+
 	if err != nil {
 		return err
 	}
+
 	err = s.syncVersioned()
 	if !isChanged {
 		err = causeOf(err)

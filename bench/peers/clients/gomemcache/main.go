@@ -79,6 +79,7 @@ func many(c *memcache.Client) {
 			}
 		})
 	}
+
 	wg.Wait()
 	err := errors.Join(errs...)
 	clients.Check("2000 keys by 50 callers", err == nil, err)
@@ -110,6 +111,7 @@ func cas(c *memcache.Client) {
 			}
 		})
 	}
+
 	wg.Wait()
 	seen, err := c.Get("a")
 	clients.Check("50 callers add by cas", err == nil && string(seen.Value) == "92", seen, err)

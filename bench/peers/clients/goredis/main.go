@@ -96,6 +96,7 @@ func keyspace(ctx context.Context, c redis.Cmdable, each func(nodeFunc) error) c
 		})
 		return all, err
 	}
+
 	return clients.Keyspace{
 		Set:  func(k, v string) error { return c.Set(ctx, k, v, 0).Err() },
 		Get:  func(k string) (string, error) { return c.Get(ctx, k).Result() },

@@ -86,6 +86,7 @@ func checkCluster(ctx context.Context) {
 		clients.Check("cluster mode", false, err)
 		return
 	}
+
 	clients.Check("cluster mode", len(c.Nodes()) == len(clients.Cluster()), len(c.Nodes()))
 	// rueidis sends keyless commands to any node, so a scan changes nodes between its steps.
 	k := clients.Keyspace{

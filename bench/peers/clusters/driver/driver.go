@@ -90,11 +90,13 @@ func serve(in io.Reader, out io.Writer) error {
 	if err := messages.Decode(&config); err != nil {
 		return err
 	}
+
 	t, err := newRunner(config)
 	if err != nil {
 		return err
 	}
 	defer t.Close()
+
 	finish := func() {}
 	for {
 		var job Job
@@ -105,9 +107,11 @@ func serve(in io.Reader, out io.Writer) error {
 		} else if err != nil {
 			return err
 		}
+
 		if job.Workload == "" && job.Fill == nil {
 			continue
 		}
+
 		ctx, cancel := context.WithCancel(context.Background())
 		done := make(chan struct{})
 		finish = func() { cancel(); <-done }

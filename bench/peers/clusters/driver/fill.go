@@ -33,6 +33,7 @@ const (
 func (f *Fill) write(ctx context.Context, c *client.ClusterClient) error {
 	ctx, fail := context.WithCancelCause(ctx)
 	defer fail(nil)
+
 	var next atomic.Int64
 	var writers sync.WaitGroup
 	for writer := range fillWriters {

@@ -80,10 +80,12 @@ func (t *target) run(ctx context.Context, job Job) (*bench.Result, error) {
 	if job.Fill != nil {
 		return nil, job.Fill.write(ctx, t.client)
 	}
+
 	t.read = client.ReadOptions{}
 	if job.ReadOne {
 		t.read.Level = ring.Level(1)
 	}
+
 	spec := job.Spec()
 	if job.Verify {
 		if t.ledger == nil {
@@ -91,6 +93,7 @@ func (t *target) run(ctx context.Context, job Job) (*bench.Result, error) {
 		}
 		spec.Ledger = t.ledger
 	}
+
 	result, err := bench.Run(ctx, t, spec)
 	if ctx.Err() != nil && err != nil && err.Error() == ctx.Err().Error() {
 		err = nil // canceled, and no other error was joined to that

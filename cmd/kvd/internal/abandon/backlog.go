@@ -45,6 +45,7 @@ func hasCaughtUp(last, previous, average uint64) bool {
 func (c *Conn) awaitBacklog() {
 	c.awaiting.Lock()
 	defer c.awaiting.Unlock()
+
 	s := inspect(c.Conn)
 	limit := s.received + maxBacklogBytes
 	round := s.roundTrip + roundMargin
@@ -64,6 +65,7 @@ func (c *Conn) awaitBacklog() {
 				time.Sleep(pollInterval)
 			}
 		}
+
 		last := s.received - before
 		average := c.averageBytes(s.received, round)
 		if s.received >= limit ||
@@ -72,8 +74,10 @@ func (c *Conn) awaitBacklog() {
 		}
 		previous = last
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if !s.isClosed {
 		c.horizon = time.Since(c.detector.started)
 	}
@@ -94,10 +98,12 @@ func (c *Conn) ReadAhead(reserve func(bytes int64) bool) bool {
 		return false // Read is emptying the socket
 	}
 	defer c.reading.Unlock()
+
 	size := min(inspect(c.Conn).unread, chunkBytes)
 	if size == 0 || !reserve(int64(size)) {
 		return false
 	}
+
 	chunk := make([]byte, size)
 	n, _ := c.Conn.Read(chunk) // the next Read fails too
 	c.account.Release(int64(size - n))

@@ -22,6 +22,7 @@ func inspect(conn net.Conn) (s socketState) {
 			s.unread = int(unread)
 		}
 	}
+
 	switch c := conn.(type) {
 	case interface{ Fd() uintptr }: // a connection of an event loop
 		query(c.Fd())

@@ -118,24 +118,29 @@ func OpenOffline(dir string, readOnly bool) (*lsm.DB, error) {
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return nil, err
 	}
+
 	if !readOnly {
 		if err := server.CheckDataDir(dir); err != nil {
 			return nil, err
 		}
 	}
+
 	db, err := lsm.Open(dir, lsm.Options{ReadOnly: readOnly})
 	if errors.Is(err, lsm.ErrNoTier) {
 		return nil, fmt.Errorf("open %s: %w; start the node with --tier, then run this command "+
 			"against the node", dir, err)
 	}
+
 	if err == nil && !readOnly {
 		err = replication.FoundAlone(db)
 	}
+
 	if err == nil {
 		if err = claimOffline(db); err != nil {
 			err = errors.Join(err, db.Close())
 		}
 	}
+
 	if err != nil {
 		return nil, fmt.Errorf("open %s: %w", dir, err)
 	}
@@ -189,6 +194,7 @@ func (o Offline) ScanValues(ctx context.Context, lower, upper []byte, limit int,
 			return errors.Join(err, it.Close())
 		}
 	}
+
 	return it.Close()
 }
 
@@ -341,8 +347,10 @@ func (r *Report) Print(env *cli.Env, did string) error {
 		_, err := fmt.Fprintf(env.Stdout, "%s; checksum %016x\n", line, r.Sum)
 		return err
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	return env.PrintJSON(struct {
 		Pairs    int64  `json:"pairs"`
 		Bytes    int64  `json:"bytes"`

@@ -58,6 +58,7 @@ func ExportCommand(env *cli.Env) *cobra.Command {
 		Example: exportExample,
 		Args:    cli.NoArgs,
 	}
+
 	env.AddClientFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.dir, "dir", "", "write one file per key to this new or empty directory")
@@ -87,15 +88,18 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	if err != nil {
 		return err
 	}
+
 	report := new(Report)
 	s, err := openStore(ctx, env, o.data, true)
 	if err != nil {
 		return err
 	}
+
 	to, err := openSink(env, o, report)
 	if err != nil {
 		return errors.Join(err, s.Close())
 	}
+
 	to = hashSink{to, fetchFrom(ctx, s), report, o.dir != "", map[hashpages.ID]bool{}}
 	show := env.StartProgress("export", -1)
 	write := func(key []byte, v client.Values) error {
@@ -107,6 +111,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 		show.Add(len(v.All[0]))
 		return to.write(key, v.All[0], cli.ExpiryOf(v, 0))
 	}
+
 	hadQuorum, err := scanForExport(ctx, s, lower, upper, write)
 	show.Stop()
 	err = errors.Join(err, to.finish(err == nil), s.Close())
@@ -119,6 +124,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 		}
 		err = report.Conclude(env, "kvd export", did, err)
 	}
+
 	if err != nil {
 		return err
 	}

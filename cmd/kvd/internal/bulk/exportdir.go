@@ -36,19 +36,23 @@ func newDirectorySink(dir string, resume bool, report *Report) (*directorySink, 
 	if err := os.MkdirAll(dir, 0o755); err != nil {
 		return nil, err
 	}
+
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return nil, err
 	}
+
 	lock, err := root.Open(".")
 	if err != nil {
 		return nil, errors.Join(err, root.Close())
 	}
+
 	if servesData(root, ".") { // a running node also holds the directory lock
 		err = fmt.Errorf("%s is the data directory of a running kvd; choose another one", dir)
 	} else {
 		err = lockOutput(lock, dir)
 	}
+
 	if err == nil && !resume {
 		err = mustBeEmpty(dir)
 	}
@@ -89,6 +93,7 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 		s.report.skip(name, reason, true)
 		return nil
 	}
+
 	if first, _, _ := strings.Cut(name, "/"); strings.EqualFold(first, s.temp) {
 		s.temp = tempName()
 	}
@@ -96,6 +101,7 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 		s.report.Found(key, value)
 		return nil
 	}
+
 	err := s.writeFile(name, value)
 	switch {
 	case err == nil:
@@ -109,6 +115,7 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 	default:
 		s.report.skip(name, err.Error(), true)
 	}
+
 	return nil
 }
 
@@ -148,6 +155,7 @@ func (s *directorySink) writeFile(name string, value []byte) error {
 			return fs.ErrExist
 		}
 	}
+
 	if dir := path.Dir(name); dir != "." && !s.made[dir] {
 		if err := s.root.MkdirAll(dir, 0o755); err != nil {
 			return err
@@ -157,10 +165,12 @@ func (s *directorySink) writeFile(name string, value []byte) error {
 		}
 		s.made[dir] = true
 	}
+
 	f, err := s.createTemp()
 	if err != nil {
 		return err
 	}
+
 	_, err = f.Write(value)
 	if err = errors.Join(err, f.Close()); err == nil {
 		err = s.root.Rename(s.temp, name)

@@ -38,10 +38,12 @@ func scanStrictFirst(scan func(client.ReadOptions, cli.ScanFunc) error,
 		fnErr = fn(key, v)
 		return fnErr
 	})
+
 	_, isUnavailable := errors.AsType[*client.UnavailableError](err)
 	if !isUnavailable || fnErr != nil {
 		return true, err
 	}
+
 	return false, scan(client.ReadOptions{}, func(key []byte, v client.Values) error {
 		if last != nil && compareInScanOrder(key, last) <= 0 {
 			return nil

@@ -80,6 +80,7 @@ func (c *groupedChunk) appendLatest(dst []latestPair, part int) []latestPair {
 		c.order = append(c.order, keyAt{offset: len(encoded) - len(d.Rest)})
 		c.order[len(c.order)-1].key, _ = d.Field(), d.Field()
 	}
+
 	slices.SortFunc(c.order, func(a, b keyAt) int {
 		return cmp.Or(bytes.Compare(a.key, b.key), a.offset-b.offset)
 	})
@@ -179,6 +180,7 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 		group.Go(func() error { return l.im.write(running, full) })
 		b = new(importBatch)
 	}
+
 	var pairs []latestPair
 	for part := 0; part < len(c.parts) && running.Err() == nil; part++ {
 		pairs = c.appendLatest(pairs[:0], part)
@@ -194,6 +196,7 @@ func (l *groupedLoader) load(ctx context.Context, c *groupedChunk) error {
 			b.setReplaced(p.Key, p.replaced)
 		}
 	}
+
 	start()
 	if err := group.Wait(); err != nil {
 		return err
@@ -211,12 +214,14 @@ func (im *Importer) runGrouped(ctx context.Context, walk walkFunc) error {
 		stopReading()
 		written <- err
 	}()
+
 	var key []byte
 	readErr := walk(reading, func(it formats.Pair) error {
 		key = append(append(key[:0], im.Options.Prefix...), it.Key...)
 		it.Key = key
 		return l.add(it)
 	}, im.Report)
+
 	l.finish() // the pairs before an unreadable part of the input are still written
 	writeErr := <-written
 	if errors.Is(readErr, writeErr) || errors.Is(readErr, context.Canceled) {

@@ -32,6 +32,7 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 		s.hasOwner[id] = true
 		return nil
 	}
+
 	// The owner record is written first and deleted last. The key is read again after it, because
 	// both may have been deleted during the export.
 	owner := key[:len(key)-len(suffix)]
@@ -40,6 +41,7 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 		s.hasOwner[id] = true
 		return nil
 	}
+
 	if err == nil || errors.Is(err, client.ErrDenied) {
 		held, err = s.fetch([][]byte{key})
 	}
@@ -58,11 +60,13 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 	case !hashpages.IsRoot(value):
 		return s.sink.write(key, value, end)
 	}
+
 	fields, held, err := hashpages.Read(s.fetch, key)
 	// Only the scan reports an expiry time that comes from the default TTL of a cache.
 	if held.Expires != 0 || !hashpages.IsRoot(held.Value) {
 		end = TimeOf(uint64(held.Expires))
 	}
+
 	switch {
 	case errors.Is(err, hashpages.ErrCorrupt), errors.Is(err, client.ErrDenied):
 		s.report.skip(string(key), "cannot read the pages of the hash: "+err.Error(), true)
@@ -74,6 +78,7 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 	case len(fields) == 0: // deleted during the export
 		return nil
 	}
+
 	// Every version of kvd can import a single value.
 	kind := hashpages.KindOf(held.Value)
 	if single, ok := hashpages.Single(kind, fields, lsm.MaxValueBytes); ok {
@@ -83,6 +88,7 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 		s.report.skip(string(key), "the hash is too large for a file; use --jsonl", true)
 		return nil
 	}
+
 	return hashpages.Pairs(kind, key, fields, func(key, value []byte) error {
 		if hashpages.IsPart(key) {
 			return s.sink.write(key, value, time.Time{})
@@ -104,6 +110,7 @@ func fetchFrom(ctx context.Context, s Store) hashpages.Fetch {
 				states[i].Expires = end.UnixMilli()
 			}
 		}
+
 		if r, ok := s.(Remote); ok {
 			all, err := r.GetAll(ctx, keys, client.ReadOptions{})
 			for i, v := range all {
@@ -111,6 +118,7 @@ func fetchFrom(ctx context.Context, s Store) hashpages.Fetch {
 			}
 			return states, err
 		}
+
 		for i, key := range keys {
 			upper := append(key[:len(key):len(key)], 0)
 			err := s.ScanValues(ctx, key, upper, 1, func(_ []byte, v client.Values) error {

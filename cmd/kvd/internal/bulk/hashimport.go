@@ -63,6 +63,7 @@ func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 			return emit(it)
 		}, r)
 	})
+
 	if err != nil || len(l.hashes)+len(l.roots) == 0 {
 		return err
 	}
@@ -113,11 +114,13 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 	if l.refusals[string(ring.BucketOf(l.storedKey(it.Key)))] != nil {
 		return false, nil
 	}
+
 	fields, ok := hashpages.FieldsOf(it.Value)
 	kind := hashpages.KindOf(it.Value)
 	if !ok || !hashpages.IsLarge(kind, fields) {
 		return false, nil
 	}
+
 	var h *importedHash
 	err = hashpages.Pairs(kind, it.Key, fields, func(key, value []byte) error {
 		part := it
@@ -131,12 +134,14 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 		}
 		return h.err
 	})
+
 	if err != nil {
 		if h != nil && err == h.err {
 			err = nil
 		}
 		return false, err
 	}
+
 	// The report counts the pair of the input in place of the parts and the root.
 	root := l.roots[string(it.Key)]
 	key := l.storedKey(it.Key)
@@ -150,12 +155,14 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 	if len(suffix) == 0 {
 		return l.addOwner(ctx, id, it)
 	}
+
 	h := l.hashes[id]
 	if h == nil {
 		it.Key = bytes.Clone(it.Key)
 		l.early[id] = append(l.early[id], it)
 		return nil
 	}
+
 	_, limit := limits(l.im.Store)
 	if h.parts != nil {
 		h.parts[string(suffix)] = it.Value
@@ -164,12 +171,14 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 			h.parts = nil
 		}
 	}
+
 	if len(it.Value) > limit {
 		h.err = &lsm.ValueSizeError{Bytes: len(it.Value), Max: limit}
 	}
 	if h.err != nil {
 		return nil
 	}
+
 	h.input.Wrote(l.storedKey(it.Key), it.Value)
 	l.im.Progress.Add(len(it.Value))
 	l.parts = append(l.parts, client.Pair{Key: h.PartKey(suffix), Value: it.Value})
@@ -191,6 +200,7 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 		h.err = &lsm.KeySizeError{Bytes: len(h.Key), Max: limit}
 		return nil
 	}
+
 	bucket := string(ring.BucketOf(h.Key))
 	if _, isKnown := l.refusals[bucket]; !isKnown {
 		refusal, err := l.probe(ctx, h.Claim)
@@ -199,6 +209,7 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 		}
 		l.refusals[bucket] = refusal
 	}
+
 	h.err = l.refusals[bucket]
 	if h.err != nil {
 		h.parts = map[string][]byte{}
@@ -207,6 +218,7 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 		h.input.Wrote(l.storedKey(it.Key), it.Value)
 		l.records = append(l.records, client.Pair{Key: h.OwnerKey, Value: h.Pending})
 	}
+
 	early := l.early[id]
 	delete(l.early, id)
 	for _, part := range early {
@@ -225,6 +237,7 @@ func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, er
 		if policy, _ := rules.Of(c.Key); err != nil || policy == version.Linearizable {
 			return nil, err
 		}
+
 	case Remote:
 		_, err := s.Transact(ctx, client.Txn{Reads: [][]byte{c.Key},
 			Writes: []client.TxnWrite{{Key: c.OwnerKey, Value: c.Pending}}})
@@ -236,6 +249,7 @@ func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, er
 			return nil, err
 		}
 	}
+
 	return hashpages.ErrNoPages, nil
 }
 
@@ -261,6 +275,7 @@ func (l *hashLoader) finish(ctx context.Context) error {
 	if err := l.flush(ctx); err != nil {
 		return err
 	}
+
 	group, running := errgroup.WithContext(ctx)
 	group.SetLimit(importWorkers)
 	for _, root := range l.roots {
@@ -269,6 +284,7 @@ func (l *hashLoader) finish(ctx context.Context) error {
 	if err := group.Wait(); err != nil {
 		return err
 	}
+
 	for _, h := range l.hashes {
 		if h.isUnsettled {
 			l.records = append(l.records, client.Pair{Key: h.OwnerKey, Value: h.Settled()})
@@ -298,6 +314,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	case h.err != nil:
 		return skip(h.err)
 	}
+
 	root, err := h.Root(it.Value)
 	if err == nil {
 		err = h.Check(fetchFrom(ctx, l.im.Store), root)
@@ -305,6 +322,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	if err == nil {
 		err = l.writeRoot(ctx, h.Claim, root, it.Expires)
 	}
+
 	switch {
 	case errors.Is(err, hashpages.ErrCorrupt):
 		return skip(errIncompleteHash)
@@ -315,6 +333,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	case err != nil:
 		return fmt.Errorf("%s: %w", display.Abbreviate(it.Key), err)
 	}
+
 	h.isUnsettled = false
 	h.input.Wrote(h.Key, it.Value)
 	l.im.Report.add(&h.input)

@@ -61,6 +61,7 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 		Long:    importHelp,
 		Example: importExample,
 	}
+
 	env.AddClientFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.Dir, "dir", "", "import every regular file under this directory")
@@ -94,12 +95,14 @@ func (o *ImportOptions) from(args []string, jsonl string) error {
 		args = append(args, jsonl)
 		o.read.Format = formats.JSONL
 	}
+
 	if len(args) > 1 {
 		return cli.Usagef("takes one file, got %d", len(args))
 	}
 	if (o.Dir == "") == (len(args) == 0) {
 		return cli.Usagef("specify exactly one of FILE, --dir and --jsonl")
 	}
+
 	if len(args) == 1 {
 		o.file = args[0]
 	}
@@ -113,11 +116,13 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 		return err
 	}
 	defer source.close()
+
 	report := new(Report)
 	s, err := openStore(ctx, env, o.data, false)
 	if err != nil {
 		return err
 	}
+
 	if isCluster(s) {
 		if o.chosen && lsm.Durability(o.Durability) != lsm.Sync {
 			return errors.Join(cli.Usagef("--durability %v requires a standalone node; a cluster "+
@@ -125,16 +130,19 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 		}
 		o.Durability = cli.DurabilityFlag(lsm.Sync)
 	}
+
 	show := env.StartProgress("import", total)
 	im := Importer{Store: s, Options: o, Report: report, Progress: show, Load: source.load,
 		file: source.file}
 	err = im.Run(ctx, source.walk)
 	show.Stop()
+
 	// Batches are written concurrently, so a refusal does not mean that nothing has changed.
 	if im.hasSent.Load() &&
 		(errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrUnauthenticated)) {
 		err = &cli.PartialError{Err: err}
 	}
+
 	closed := s.Close()
 	did := "imported"
 	what := "files"
@@ -145,9 +153,11 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 			did = "import incomplete: durably wrote"
 		}
 	}
+
 	if err = report.Conclude(env, "kvd import", did, err); err != nil {
 		return err
 	}
+
 	if o.file != "" {
 		what = "pairs"
 	}
@@ -168,6 +178,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 	if o.Dir != "" {
 		return openDirectory(ctx, env, o)
 	}
+
 	reading, stopReading := context.WithCancel(ctx)
 	in := io.NopCloser(cli.NewInput(reading, env.Stdin))
 	name := "stdin"
@@ -178,6 +189,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		}
 		name = o.file
 	}
+
 	file := &inputFile{name: name, in: in, options: o, notices: env.Stderr}
 	open := sync.OnceValues(func() (walkFunc, error) { return file.open(reading) })
 	if o.file != "-" { // fail before a data directory is created
@@ -186,6 +198,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 			return s, 0, errors.Join(err, in.Close())
 		}
 	}
+
 	s.file = name
 	s.close = func() {
 		stopReading()
@@ -210,6 +223,7 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 	if err != nil {
 		return s, 0, err
 	}
+
 	total = -1
 	if cli.IsTerminal(env.Stderr) {
 		total = 0
@@ -221,6 +235,7 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 			return nil
 		}, func(string, string, bool) {})
 	}
+
 	s.close = func() { _ = root.Close() } // opened read-only
 	s.load = func(it formats.Pair) ([]byte, error) { return root.ReadFile(it.File) }
 	s.walk = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
@@ -260,6 +275,7 @@ func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.D
 			skip(name, kindOfFile(d.Type()), false)
 			return nil
 		}
+
 		return file(name, d)
 	})
 }

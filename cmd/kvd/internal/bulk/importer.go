@@ -60,6 +60,7 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 	if isCluster(im.Store) && im.Options.Dir == "" {
 		return im.runGrouped(ctx, walk) // a cluster has synced every write
 	}
+
 	group, running := errgroup.WithContext(ctx)
 	queues := make([]chan formats.Pair, importWorkers)
 	waiting := semaphore.NewWeighted(importQueueBytes)
@@ -67,12 +68,14 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 		queues[i] = make(chan formats.Pair, 2*importBatchPairs)
 		group.Go(func() error { return im.work(running, queues[i], waiting) })
 	}
+
 	group.Go(func() error {
 		defer func() {
 			for _, queue := range queues {
 				close(queue)
 			}
 		}()
+
 		sorted := newSortedLoader(im)
 		return sorted.finish(running, walk(running, func(it formats.Pair) error {
 			if im.Options.Dir == "" {
@@ -84,6 +87,7 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 			if err := waiting.Acquire(running, queued(it)); err != nil {
 				return err
 			}
+
 			select {
 			case queues[xxhash.Sum64(it.Key)%importWorkers] <- it:
 				return nil
@@ -92,6 +96,7 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 			}
 		}, im.Report))
 	})
+
 	if err := group.Wait(); err != nil {
 		return err
 	}
@@ -118,11 +123,13 @@ func (im *Importer) work(ctx context.Context, queue <-chan formats.Pair,
 		if !ok {
 			continue
 		}
+
 		if b.pairs() > 0 && b.bytes+pairBytes(it.Key, value) > importBatchBytes {
 			if err := im.write(ctx, &b); err != nil {
 				return err
 			}
 		}
+
 		b.add(it.Key, value, it.Expires)
 		if b.pairs() >= importBatchPairs {
 			if err := im.write(ctx, &b); err != nil {
@@ -130,6 +137,7 @@ func (im *Importer) work(ctx context.Context, queue <-chan formats.Pair,
 			}
 		}
 	}
+
 	if ctx.Err() != nil {
 		return ctx.Err()
 	}
@@ -214,6 +222,7 @@ func (im *Importer) confirm(ctx context.Context, b *importBatch) error {
 			return err
 		}
 	}
+
 	counted := 0
 	for i := range b.keys {
 		counted += im.count(b, i, im.Report.Wrote)
@@ -251,6 +260,7 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 		defer im.window.Release(weight)
 		pairs = make([]client.Pair, 0, b.pairs())
 	}
+
 	b.batch.Reset()
 	for i, key := range b.keys {
 		if takesBatches && b.ends[i].IsZero() {
@@ -260,6 +270,7 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 				client.Pair{Key: key, Value: b.values[i], Expires: b.ends[i]})
 		}
 	}
+
 	if b.batch.Len() > 0 {
 		if err := im.Store.Apply(ctx, &b.batch, d); err != nil {
 			return err
@@ -276,6 +287,7 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	if err != nil {
 		return err
 	}
+
 	kept := 0
 	for i, key := range b.keys {
 		if equal[i] && b.ends[i].IsZero() {
@@ -287,6 +299,7 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 		b.ends[kept] = b.ends[i]
 		kept++
 	}
+
 	clear(b.values[kept:])
 	b.keys = b.keys[:kept]
 	b.values = b.values[:kept]
@@ -306,11 +319,13 @@ func (im *Importer) compare(ctx context.Context, b *importBatch) (equal []bool, 
 			return err
 		})
 	}
+
 	pairs := make([]client.Pair, b.pairs())
 	for i, key := range b.keys {
 		pairs[i] = client.Pair{Key: key, Value: b.values[i]}
 		equal[i] = true
 	}
+
 	differing, err := im.Store.(Remote).CompareAll(ctx, pairs)
 	for _, i := range differing {
 		equal[i] = false
@@ -327,10 +342,12 @@ func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) (*importBat
 	if !isCluster(im.Store) {
 		return b, nil
 	}
+
 	equal, err := im.compare(ctx, b)
 	if err != nil {
 		return nil, fmt.Errorf("verify batch: %w (continue with --resume)", err)
 	}
+
 	rest := new(importBatch)
 	for i, key := range b.keys {
 		if !equal[i] {
@@ -392,6 +409,7 @@ func (im *Importer) readAll(ctx context.Context, b *importBatch,
 			return nil
 		})
 	}
+
 	return group.Wait()
 }
 

@@ -26,20 +26,24 @@ func (f *inputFile) open(ctx context.Context) (walkFunc, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if !f.options.read.IsRDB(content) {
 		pairs, form, err := formats.Open(f.name, content, f.options.read)
 		return func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
 			return formats.Read(ctx, f.name, form, pairs, emit, report.skip)
 		}, err
 	}
+
 	prefix, err := defaultBucket(f.options.Prefix)
 	if err != nil {
 		return nil, err
 	}
+
 	f.dump, err = formats.OpenDump(ctx, f.name, f.in, content)
 	if err != nil {
 		return nil, err
 	}
+
 	if omitted := f.dump.Omitted(); omitted != "" {
 		fmt.Fprintf(f.notices, "kvd import: types that are not imported: %s\n", omitted)
 	}
@@ -47,6 +51,7 @@ func (f *inputFile) open(ctx context.Context) (walkFunc, error) {
 		fmt.Fprintf(f.notices, "kvd import: warning: %s is only part of a data set: %s\n", f.name,
 			reason)
 	}
+
 	return func(ctx context.Context, emit func(formats.Pair) error, report *Report) error {
 		return f.dump.Read(ctx, prefix, emit, report.skip)
 	}, nil

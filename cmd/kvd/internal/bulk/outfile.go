@@ -28,11 +28,13 @@ func createOutput(name, begins string) (*outputFile, error) {
 	if err := MustBeNew(name); err != nil {
 		return nil, err
 	}
+
 	partial := name + ".partial"
 	f, err := os.OpenFile(partial, os.O_RDWR|os.O_CREATE, 0o666)
 	if err != nil {
 		return nil, err
 	}
+
 	err = lockOutput(f, name)
 	if err == nil { // the previous holder of the lock may have completed the file
 		err = MustBeNew(name)
@@ -93,6 +95,7 @@ func checkLeftover(f *os.File, name, begins string) error {
 	if err != nil {
 		return err
 	}
+
 	named, err := os.Lstat(name)
 	if err == nil && !os.SameFile(opened, named) {
 		err = fmt.Errorf("%s was replaced while it was being opened; try again", name)
@@ -100,6 +103,7 @@ func checkLeftover(f *os.File, name, begins string) error {
 	if err != nil {
 		return err
 	}
+
 	start := make([]byte, len(begins))
 	n, err := io.ReadFull(io.NewSectionReader(f, 0, int64(len(begins))), start)
 	ours := opened.Mode().IsRegular() && bytes.HasPrefix([]byte(begins), start[:n])
@@ -121,12 +125,14 @@ func (o *outputFile) finish(complete bool) error {
 	if err == nil && complete {
 		err = MustBeNew(o.name)
 	}
+
 	if err == nil && complete {
 		if err = vfs.OS.Rename(o.partial, o.name); err == nil {
 			SyncDir(filepath.Dir(o.name))
 			return closeOnce()
 		}
 	}
+
 	if err = errors.Join(err, closeOnce()); err != nil {
 		return fmt.Errorf("the output so far is in %s: %w", o.partial, err)
 	}

@@ -63,11 +63,13 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 	if bytes.Compare(it.Key, l.last) <= 0 {
 		return false, l.stop(ctx)
 	}
+
 	l.last = it.Key
 	if !it.Expires.IsZero() || len(it.Key) >= lsm.MaxKeyBytes ||
 		max(it.Size, int64(len(it.Value))) >= lsm.MaxValueBytes {
 		return false, nil
 	}
+
 	c := l.chunk
 	c.keys = append(c.keys, it.Key)
 	c.values = append(c.values, it.Value)
@@ -80,9 +82,11 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		l.active = false
 		return true, err
 	}
+
 	if l.refused > 1 { // not just a few versioned keys, and the workers write batches faster
 		return true, l.stop(ctx)
 	}
+
 	done := make(chan error, 1)
 	l.chunk = new(importBatch)
 	l.loading = done
@@ -145,6 +149,7 @@ func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
 			return fmt.Errorf("write batch: %w (continue with --resume)", err)
 		}
 	}
+
 	var b importBatch
 	for i, key := range c.keys {
 		b.add(key, c.values[i], time.Time{})

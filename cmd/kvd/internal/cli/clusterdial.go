@@ -48,6 +48,7 @@ func AddConsistencyFlags(cmd *cobra.Command, c *Consistency, read, write bool) {
 		f.VarP(&c.r, "r", "r",
 			"read consistency level, or a number of replicas; overrides --consistency")
 	}
+
 	if write {
 		names = append(names, "w")
 		f.VarP(&c.w, "w", "w",

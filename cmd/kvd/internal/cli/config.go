@@ -49,6 +49,7 @@ func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	if err != nil {
 		return &InvalidSettingError{err}
 	}
+
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		if err == nil && f.Annotations[SettingAnnotation] != nil {
 			env.Origins[f.Name], err = Resolve(f, values, path)
@@ -56,6 +57,7 @@ func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 			err = expandFlag(f)
 		}
 	})
+
 	if err == nil {
 		err = expandArguments(cmd, args)
 	}
@@ -97,6 +99,7 @@ func find(f *pflag.Flag, values map[string]string, path string) (origin string, 
 	if f.Changed {
 		return OriginFlag, nil
 	}
+
 	if v := os.Getenv(EnvironmentName(f.Name)); v != "" {
 		origin = "environment " + EnvironmentName(f.Name)
 		err = f.Value.Set(v)
@@ -105,6 +108,7 @@ func find(f *pflag.Flag, values map[string]string, path string) (origin string, 
 		}
 		return origin, err
 	}
+
 	if v, ok := values[f.Name]; ok {
 		if err = f.Value.Set(v); err != nil {
 			err = fmt.Errorf("%s: %s = %q: %w", path, f.Name, v, err)
@@ -139,6 +143,7 @@ func readConfig(path string, known []string) (map[string]string, error) {
 	if path == "" {
 		return nil, nil
 	}
+
 	info, err := os.Stat(path)
 	if err != nil {
 		return nil, fmt.Errorf("config file: %w", err)
@@ -147,6 +152,7 @@ func readConfig(path string, known []string) (map[string]string, error) {
 		return nil, fmt.Errorf("config file %s: size of %d bytes exceeds the limit of %d", path,
 			info.Size(), maxConfigBytes)
 	}
+
 	text, err := os.ReadFile(path)
 	if err != nil {
 		return nil, fmt.Errorf("config file: %w", err)
@@ -160,6 +166,7 @@ func parseConfig(path, text string, known []string) (map[string]string, error) {
 	if _, err := toml.Decode(text, &raw); err != nil {
 		return nil, fmt.Errorf("config file %s: %w", path, err)
 	}
+
 	values := make(map[string]string, len(raw))
 	for key, v := range raw {
 		if !slices.Contains(known, key) {
@@ -174,6 +181,7 @@ func parseConfig(path, text string, known []string) (map[string]string, error) {
 				path, key)
 		}
 	}
+
 	return values, nil
 }
 
@@ -221,6 +229,7 @@ func editDistance(a, b string) int {
 	for j := range row {
 		row[j] = j
 	}
+
 	for i := range len(a) {
 		diagonal := row[0]
 		row[0] = i + 1
@@ -233,6 +242,7 @@ func editDistance(a, b string) int {
 			row[j+1] = min(cost, row[j+1]+1, row[j]+1)
 		}
 	}
+
 	return row[len(b)]
 }
 

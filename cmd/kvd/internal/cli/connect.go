@@ -34,6 +34,7 @@ func timeoutUsage(command string) string {
 	case "checkpoint", "compact", "scrub", "backup":
 		return "time limit for connecting; does not limit the operation itself"
 	}
+
 	return "time limit for the whole command, including connecting and retries"
 }
 
@@ -77,6 +78,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	if err := env.checkClient(); err != nil {
 		return nil, err
 	}
+
 	type attempt struct {
 		n   *Connection
 		err error
@@ -84,11 +86,14 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	addrs := env.Client.Addrs()
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // stops the other attempts
+
 	attempts := make(chan attempt)
 	over := make(chan struct{})
 	defer close(over)
+
 	next := time.NewTimer(0)
 	defer next.Stop()
+
 	var errs []error
 	for tried := 0; len(errs) < len(addrs); {
 		select {
@@ -98,10 +103,12 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 			}
 			errs = append(errs, a.err)
 			next.Reset(0)
+
 		case <-next.C:
 			if tried == len(addrs) {
 				continue
 			}
+
 			addr := addrs[tried]
 			go func() {
 				n, err := env.connectOne(ctx, addr)
@@ -117,6 +124,7 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 			next.Reset(dialHedge)
 		}
 	}
+
 	return nil, errors.Join(errs...)
 }
 
@@ -126,6 +134,7 @@ func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error
 	if err != nil {
 		return nil, err
 	}
+
 	n := &Connection{Addr: addr, Conn: conn, InCluster: true}
 	_, err = n.Client().Ring(ctx)
 	if errors.Is(err, client.ErrNoCluster) {
@@ -136,6 +145,7 @@ func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error
 				"cluster", env.Client.Addr, addr)
 		}
 	}
+
 	if err != nil { // for example, the node is shutting down
 		return nil, errors.Join(err, conn.Close())
 	}

@@ -19,14 +19,17 @@ const FirstNode = "n1"
 func (env *Env) ConvertToCluster(ctx context.Context, agreed bool) (tls string, err error) {
 	env.Client.step = CompactTimeout // the node checks all its pairs before it responds
 	defer func() { env.Client.step = 0 }()
+
 	n, err := env.Connect(ctx)
 	if err != nil {
 		return "", err
 	}
 	defer func() { err = errors.Join(err, n.Conn.Close()) }()
+
 	if n.InCluster {
 		return "", nil
 	}
+
 	if !agreed {
 		if _, err := n.Client().Grow(ctx, FirstNode, true); err != nil {
 			return "", conversionError(n.Addr, err)
@@ -39,6 +42,7 @@ func (env *Env) ConvertToCluster(ctx context.Context, agreed bool) (tls string, 
 			return "", err
 		}
 	}
+
 	g, err := n.Client().Grow(ctx, FirstNode, false)
 	if err != nil {
 		return "", conversionError(n.Addr, err)
@@ -80,12 +84,14 @@ func (env *Env) awaitConversion(ctx context.Context, n *Connection) error {
 		if err == nil {
 			return nil
 		}
+
 		if time.Since(told) > ProgressInterval {
 			told = time.Now()
 			if err := env.reportConversion(ctx, n); err != nil {
 				return err
 			}
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()

@@ -59,6 +59,7 @@ func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources)
 	if cmd.Flags().Lookup("addr") == nil {
 		return nil
 	}
+
 	_, err := os.Stat(from.profile)
 	hasProfile := err == nil
 	if env.isSet("addr", "tls", "pin", "known-nodes") {
@@ -68,9 +69,11 @@ func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources)
 		}
 		return nil
 	}
+
 	if hasProfile {
 		return env.useProfile(cmd, from.profile)
 	}
+
 	node, err := service.ReadNode(from.runtimeDir)
 	if errors.Is(err, fs.ErrNotExist) {
 		if _, err := os.Stat(from.serviceConfig); err == nil {
@@ -80,9 +83,11 @@ func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources)
 		}
 		return nil
 	}
+
 	if err == nil {
 		err = env.UseNode(node, from.runtimeDir)
 	}
+
 	if errors.Is(err, fs.ErrPermission) && os.Geteuid() != 0 {
 		// The built-in defaults still work with a node that is open to local users.
 		env.connectHint = "only root and the service user can use the credentials of the kvd " +
@@ -119,10 +124,12 @@ func (env *Env) useProfile(cmd *cobra.Command, path string) error {
 	if err != nil {
 		return err
 	}
+
 	if env.hasCredentials() {
 		delete(values, "cert")
 		delete(values, "token-file")
 	}
+
 	for name := range values {
 		if f := cmd.Flags().Lookup(name); f != nil && !env.isSet(name) {
 			env.Origins[name], err = Resolve(f, values, path)
@@ -131,9 +138,11 @@ func (env *Env) useProfile(cmd *cobra.Command, path string) error {
 			}
 		}
 	}
+
 	if cmd.CommandPath() == "kvd status" { // it reports on a single node
 		env.Client.Addr = env.Client.Addrs()[0]
 	}
+
 	env.connectHint = "are the nodes running, and is their UDP port open? The addresses are " +
 		"from " + path
 	return nil
@@ -165,11 +174,14 @@ func (env *Env) UseNode(node service.Node, runtimeDir string) error {
 				return nil // the node could not create it, for example on a full disk
 			}
 		}
+
 		return err
 	})
+
 	if err != nil {
 		return fmt.Errorf("read the credentials of the kvd service: %w", err)
 	}
+
 	env.Client = s
 	env.connectHint = "the kvd service on this machine does not respond; see: systemctl status kvd"
 	return nil

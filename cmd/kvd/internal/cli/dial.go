@@ -88,11 +88,13 @@ func (env *Env) checkClient() error {
 				"node is verified against the cluster's certificate authority")
 		}
 	})
+
 	for _, addr := range s.Addrs() {
 		if err := CheckAddress("addr", addr); err != nil {
 			return err
 		}
 	}
+
 	if s.Timeout <= 0 {
 		return Usagef("timeout %v: must be greater than zero", s.Timeout)
 	}
@@ -121,8 +123,10 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 	if err != nil {
 		return nil, err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, env.Client.Timeout)
 	defer cancel()
+
 	var last error
 	starting := false
 	for {
@@ -130,9 +134,11 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 		if err == nil {
 			return c, nil
 		}
+
 		if last == nil || ctx.Err() == nil {
 			last = err
 		}
+
 		_, unknown := errors.AsType[*net.DNSError](err)
 		starting = starting || unknown
 		over := (errors.Is(err, netquic.ErrRefused) && !starting) || c.Final(err)
@@ -159,10 +165,12 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 	case err != nil:
 		return nil, err
 	}
+
 	o.Token, err = s.token()
 	if err != nil {
 		return nil, err
 	}
+
 	if s.HasToken() {
 		o.Reload.Token = s.TokenFile
 	}
@@ -184,6 +192,7 @@ func (s *ClientSettings) token() (token string, err error) {
 	if !s.HasToken() {
 		return s.operatorToken, nil
 	}
+
 	source := tokenVariable
 	if s.TokenFile != "" {
 		source = "--token-file"
@@ -192,6 +201,7 @@ func (s *ClientSettings) token() (token string, err error) {
 		token = strings.TrimSpace(os.Getenv(tokenVariable))
 		err = netquic.CheckToken(token)
 	}
+
 	if err != nil {
 		return "", &UsageError{Err: fmt.Errorf("%s: %w", source, err),
 			Hint: "it must contain only the token that kvd user add or kvd user rotate generated"}

@@ -82,6 +82,7 @@ func (env *Env) Interruptible() (context.Context, context.CancelFunc) {
 	if !signal.Ignored(syscall.SIGHUP) { // nohup ignores it
 		signal.Notify(signals, syscall.SIGHUP)
 	}
+
 	go func() {
 		if <-signals == os.Interrupt {
 			cancel(ErrInterrupted)
@@ -97,6 +98,7 @@ func (env *Env) Interruptible() (context.Context, context.CancelFunc) {
 			os.Exit(ExitFailed)
 		}
 	}()
+
 	return ctx, func() { cancel(nil) }
 }
 

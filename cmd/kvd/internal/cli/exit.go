@@ -140,6 +140,7 @@ func exitCode(err error) int {
 	if errors.Is(err, client.ErrCondition) {
 		return exitNotMet
 	}
+
 	if e, ok := errors.AsType[exitCoder](err); ok {
 		return e.CommandExitCode()
 	}
@@ -152,6 +153,7 @@ func exitCode(err error) int {
 	if _, ok := errors.AsType[*ring.ChangeError](err); ok {
 		return exitUsage
 	}
+
 	if _, ok := errors.AsType[*lsm.KeySizeError](err); ok {
 		return exitUsage
 	}
@@ -312,6 +314,7 @@ func typedHint(err error, command string) string {
 	if e, ok := errors.AsType[*netquic.IdentityError](err); ok {
 		return secretHint(e)
 	}
+
 	e, ok := errors.AsType[*netquic.CertError](err)
 	if ok && e.Fault == netquic.CertOtherAuthority {
 		return "the node is standalone, or belongs to a different cluster than the certificates " +
@@ -361,11 +364,13 @@ func (env *Env) hint(err error, command string) string {
 		!errors.Is(err, client.ErrDenied) {
 		return "" // the other hints name connection flags, which these commands do not have
 	}
+
 	h := cmp.Or(env.defaultsHint(err), typedHint(err, command), listenHint(err),
 		env.accessHint(err))
 	if h != "" {
 		return h
 	}
+
 	unknown, isLookup := errors.AsType[*net.DNSError](err)
 	switch {
 	case errors.Is(err, context.Canceled):
@@ -413,6 +418,7 @@ func (env *Env) hint(err error, command string) string {
 		return "the current user cannot read and write this path; change its owner, or choose " +
 			"another path"
 	}
+
 	return dataHint(err, command)
 }
 
@@ -423,6 +429,7 @@ func dataHint(err error, command string) string {
 			return h
 		}
 	}
+
 	if errors.Is(err, fs.ErrNotExist) {
 		return missingHint(command)
 	}
@@ -436,6 +443,7 @@ func dataHint(err error, command string) string {
 	if e, ok := errors.AsType[*wire.UnavailableError](err); ok {
 		return unavailableHint(e)
 	}
+
 	if e, ok := errors.AsType[*lsm.CorruptError](err); ok {
 		return "no corrupt data was served; restore " + e.File + " or the whole directory from a " +
 			"checkpoint, or copy the intact data to a new directory with: kvd debug salvage"

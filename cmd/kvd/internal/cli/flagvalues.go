@@ -31,12 +31,14 @@ func CheckFlagValues(cmd *cobra.Command, args []string) error {
 	if !isWriting(cmd) {
 		return nil
 	}
+
 	cmd.InitDefaultHelpFlag() // also adds the inherited flags
 	for i := 0; i+1 < len(args) && args[i] != "--"; i++ {
 		flag := lookupFlag(cmd.Flags(), args[i])
 		if flag == nil || flag.NoOptDefVal != "" { // it does not consume the next argument
 			continue
 		}
+
 		// "--" is an ordinary value, except as an open bound, where it selects almost all keys.
 		value := args[i+1]
 		if isFlag(cmd.Flags(), value) || (value == "--" && flag.Name == "from") {
@@ -48,6 +50,7 @@ func CheckFlagValues(cmd *cobra.Command, args []string) error {
 		}
 		i++ // a value of "--" does not end the flags
 	}
+
 	return nil
 }
 
@@ -69,10 +72,12 @@ func isFlag(flags *pflag.FlagSet, arg string) bool {
 	if lookupFlag(flags, name) != nil {
 		return true
 	}
+
 	// A short flag can be joined to its value, as in "-ojson" and "-w2".
 	if len(arg) <= 2 {
 		return false
 	}
+
 	short := lookupFlag(flags, arg[:2])
 	value := arg[2:]
 	if short == nil {

@@ -21,11 +21,13 @@ func ExpandHome(path string) (string, error) {
 		return "", fmt.Errorf("the path is ambiguous because it also exists in the current "+
 			"directory; use ./%s for that one, or the full path of your home directory", path)
 	}
+
 	user, below, _ := strings.Cut(path[1:], "/")
 	if user != "" {
 		return "", fmt.Errorf("cannot expand the home directory of user %s; use the full path, or "+
 			"./%s for a name in the current directory", user, path)
 	}
+
 	home, err := os.UserHomeDir()
 	if err != nil {
 		return "", fmt.Errorf("cannot find your home directory (%w); use the full path", err)

@@ -74,6 +74,7 @@ func (g *Progress) lines(w io.Writer, doing string) {
 	start := time.Now()
 	tick := time.NewTicker(ProgressInterval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-tick.C:
@@ -89,6 +90,7 @@ func (g *Progress) lines(w io.Writer, doing string) {
 			}
 			fmt.Fprintf(w, "%s: %s%s, %s\n", doing, pairs, display.Bytes(n),
 				display.Rate(n, time.Since(start)))
+
 		case <-g.quit:
 			return
 		}

@@ -32,6 +32,7 @@ func UnknownVariables(root *cobra.Command, variables map[string]string) (warning
 	for _, name := range SettingNames(root) {
 		known = append(known, EnvironmentName(name))
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(variables)) {
 		upper := strings.ToUpper(name)
 		isForTests := strings.HasPrefix(name, "KVD_TEST_")
@@ -47,5 +48,6 @@ func UnknownVariables(root *cobra.Command, variables map[string]string) (warning
 			fmt.Sprintf("the environment variable %s is not a setting and is ignored; %s", name,
 				advice))
 	}
+
 	return warnings
 }

@@ -64,6 +64,7 @@ func (r *Ranking) Replace(removed, added []Member) {
 		rest.Members = rest.Members[at+1:]
 		delete(r.scores, string(m.Name))
 	}
+
 	rest.Members = append(kept, rest.Members...)
 	r.Members = append(rest.Members, added...)
 	for i, m := range slices.Backward(added) {

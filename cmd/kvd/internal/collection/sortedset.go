@@ -46,6 +46,7 @@ func DecodeSortedSet(content []byte) ([]Member, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	members := make([]Member, n, n+1) // most writes add one member
 	for i := range members {
 		m, size := firstMember(rest)
@@ -57,6 +58,7 @@ func DecodeSortedSet(content []byte) ([]Member, error) {
 		members[i] = m
 		rest = rest[size:]
 	}
+
 	if len(rest) > 0 {
 		return nil, ErrCorrupt
 	}

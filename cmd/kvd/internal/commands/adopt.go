@@ -51,31 +51,37 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	if err := bulk.MustBeNew(to); err != nil {
 		return err
 	}
+
 	old, err := bulk.OpenOffline(data, true)
 	if err != nil {
 		return err
 	}
 	defer old.Close() // it was only read
+
 	from := replication.PairsOf(old)
 	if from.CanGrow() {
 		return cli.Usagef("%s needs no migration; to convert its node to a cluster, run kvd node "+
 			"invite", data)
 	}
+
 	partial := to + ".partial"
 	db, err := bulk.OpenOffline(partial, false)
 	if err != nil {
 		return err
 	}
+
 	report := &bulk.Report{}
 	err = errors.Join(copyPairs(ctx, env, from, replication.PairsOf(db), report), db.Close())
 	if err == nil {
 		err = copyKeys(filepath.Join(data, "tls"), filepath.Join(partial, "tls"))
 	}
+
 	if err == nil {
 		bulk.SyncDir(partial)
 		err = os.Rename(partial, to)
 		bulk.SyncDir(filepath.Dir(to)) // who has read that it is there may remove the other one
 	}
+
 	if err != nil {
 		return fmt.Errorf("%w\n  %s is unchanged; the partial copy is in %s", err, data, partial)
 	}
@@ -88,10 +94,12 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 	all *bulk.Report) error {
 	show := env.StartProgress("adopt", -1)
 	defer show.Stop()
+
 	last, err := to.Last()
 	if err != nil {
 		return err
 	}
+
 	var b lsm.Batch
 	it := from.Iter(nil, nil)
 	for err == nil && it.Next() {
@@ -106,12 +114,14 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 			b.Reset()
 		}
 	}
+
 	if err = errors.Join(err, it.Close()); err == nil {
 		err = to.Apply(&b, lsm.Sync)
 	}
 	if err != nil {
 		return err
 	}
+
 	copied := &bulk.Report{}
 	for it = to.Iter(nil, nil); it.Next() && ctx.Err() == nil; {
 		copied.Wrote(it.Key(), it.Value())
@@ -119,6 +129,7 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 	if err := errors.Join(it.Close(), ctx.Err()); err != nil {
 		return err
 	}
+
 	all.Verify(int(copied.Pairs))
 	if copied.Pairs != all.Pairs || copied.Sum != all.Sum {
 		return fmt.Errorf("verification failed: the copy has %d pairs with checksum %016x, but "+
@@ -137,9 +148,11 @@ func copyKeys(from, to string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
 	}
+
 	if err == nil {
 		err = os.MkdirAll(to, 0o700)
 	}
+
 	for _, e := range entries {
 		if err != nil || !e.Type().IsRegular() {
 			continue

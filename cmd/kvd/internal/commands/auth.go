@@ -49,10 +49,12 @@ func withAuthState(ctx context.Context, env *cli.Env,
 	do func(context.Context, *authState) error) error {
 	ctx, cancel := env.WithTimeout(ctx)
 	defer cancel()
+
 	n, err := env.Connect(ctx)
 	if err != nil {
 		return err
 	}
+
 	c := env.ClusterClient(n)
 	s := &authState{users: c.Users()}
 	s.UsersResponse, err = s.users.WhoAmI(ctx)
@@ -114,9 +116,11 @@ func authSwitchCommand(env *cli.Env, cmd *cobra.Command, action access.Action) *
 					return err
 				}
 			}
+
 			if enable != s.Enabled {
 				out.Effects = switchEffects(s.exposures, enable)
 			}
+
 			if !*isDryRun { // also if there seems to be nothing to do, because a node can lag
 				resp, err := s.users.Change(ctx, access.Change{Do: action})
 				if err != nil {
@@ -130,6 +134,7 @@ func authSwitchCommand(env *cli.Env, cmd *cobra.Command, action access.Action) *
 			return printAuthSwitch(env, &out, enable)
 		})
 	}
+
 	return cmd
 }
 
@@ -150,6 +155,7 @@ func (s *authState) checkNoLockout() error {
 		return &cli.UsageError{Hint: useToken,
 			Err: fmt.Errorf("user %q is not an administrator"+nothing, s.Caller.Name)}
 	}
+
 	return nil
 }
 
@@ -171,6 +177,7 @@ func switchEffects(exposures status.Exposures, enable bool) (lines []string) {
 			nodes[effect] = append(nodes[effect], string(id))
 		}
 	}
+
 	for i, effect := range lines {
 		if names := strings.Join(nodes[effect], ", "); names != "" {
 			lines[i] += " (" + names + ")"
@@ -195,6 +202,7 @@ func switchEffect(l status.Listener, enable bool) string {
 	case l.Admits == status.OnlyOperator:
 		return "starts to accept users"
 	}
+
 	return "clients without credentials are refused"
 }
 
@@ -202,6 +210,7 @@ func printAuthSwitch(env *cli.Env, out *authSwitchJSON, enable bool) error {
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(out)
 	}
+
 	var text string
 	switch state := enabledText(enable); {
 	case out.Changed:
@@ -211,6 +220,7 @@ func printAuthSwitch(env *cli.Env, out *authSwitchJSON, enable bool) error {
 	default:
 		text = "nothing was changed; once authentication is " + state + ", the effects are:"
 	}
+
 	for _, effect := range out.Effects {
 		text += "\n  " + display.Escape(effect)
 	}
@@ -314,6 +324,7 @@ func printAuthStatus(env *cli.Env, s *authState) error {
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(out)
 	}
+
 	t := env.NewTable("NODE", env.Client.Addr)
 	t.Add(nil, "authentication", enabledText(s.Enabled))
 	if caller.Authenticated {
@@ -323,6 +334,7 @@ func printAuthStatus(env *cli.Env, s *authState) error {
 		t.Add(nil, "caller", display.Escape(cmp.Or(caller.Name, "anonymous"))+
 			" (no valid token or certificate of a user)")
 	}
+
 	if out.Users != nil {
 		t.Add(nil, "users", fmt.Sprintf("%s, including %s", display.Count(int64(s.Count)),
 			display.Plural(s.Admins, "administrator")))

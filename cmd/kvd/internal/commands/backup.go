@@ -82,26 +82,31 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 		return err
 	}
 	defer db.Close()
+
 	from := backup.Source{Dir: dir, Node: nodebackup.StandaloneName, Version: release.Version()}
 	id, known, err := replication.StoredCluster(db)
 	if err != nil {
 		return err
 	}
+
 	if id != "" {
 		from.Node = string(id)
 	}
 	if known != nil {
 		from.Members = nodebackup.DataHolders(known.Members)
 	}
+
 	s, err := nodebackup.CreateStore(url, from.Dir)
 	if err != nil {
 		return err
 	}
 	defer s.Close()
+
 	from.Moment, err = backup.StoreTime(ctx, s)
 	if err != nil { // this clock may be wrong
 		return err
 	}
+
 	start := time.Now()
 	show := new(backup.Progress)
 	var part *backup.Part
@@ -112,6 +117,7 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	if err != nil {
 		return err
 	}
+
 	if len(from.Members) > 1 {
 		fmt.Fprintf(env.Stderr, "kvd backup: this backup contains only %s, so it is an incomplete "+
 			"backup of the cluster (%s)\n", from.Node, strings.Join(from.Members, ", "))
@@ -136,6 +142,7 @@ func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 		defer close(ended)
 		tick := time.NewTicker(500 * time.Millisecond)
 		defer tick.Stop()
+
 		for shown := int64(0); ; {
 			select {
 			case <-quit:
@@ -148,6 +155,7 @@ func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 			}
 		}
 	}()
+
 	return func() {
 		close(quit)
 		<-ended
@@ -167,6 +175,7 @@ func printBackup(env *cli.Env, all []nodebackup.Report) error {
 				r.Node, display.Escape(what))
 		}
 	}
+
 	if err := t.Flush(); err != nil {
 		return err
 	}
@@ -211,6 +220,7 @@ func lostKeys(part *backup.Part, d *backup.Damage) string {
 	if len(d.Lost) == 0 {
 		return "all entries of the file are still readable"
 	}
+
 	const most = 10
 	var lost []string
 	for _, r := range d.Lost[:min(len(d.Lost), most)] {
@@ -218,6 +228,7 @@ func lostKeys(part *backup.Part, d *backup.Damage) string {
 		f.From, f.To = r.From, r.To
 		lost = append(lost, keysIn(part, &f))
 	}
+
 	if n := len(d.Lost) - most; n > 0 {
 		lost = append(lost, fmt.Sprintf("and %d more ranges", n))
 	}

@@ -58,6 +58,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	if err != nil {
 		return err
 	}
+
 	g := env.StartProgress("backup", -1)
 	var wg sync.WaitGroup
 	parts := make([]nodebackup.SavedPart, len(targets))
@@ -70,6 +71,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 			}
 		})
 	}
+
 	wg.Wait()
 	g.Stop()
 	var done []nodebackup.Report
@@ -78,6 +80,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 			done = append(done, parts[i].Report)
 		}
 	}
+
 	switch {
 	case len(done) == 0:
 		return noPartSaved(targets, errs)
@@ -87,6 +90,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	default:
 		errs = append(errs, checkBackupComplete(ctx, env, url, parts))
 	}
+
 	if err := errors.Join(append(errs, printBackup(env, done))...); err != nil {
 		// Some parts were saved, so one node's refusal must not mean that nothing was done.
 		return &cli.PartialError{Err: err}
@@ -114,10 +118,12 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 		return nil, moment, err
 	}
 	defer n.Conn.Close()
+
 	s, err := status.Fetch(ctx, n.Client())
 	if err != nil {
 		return nil, moment, err
 	}
+
 	moment = s.Time
 	if moment.IsZero() { // older versions do not report their time
 		moment = time.Now()
@@ -125,8 +131,10 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	if s.Cluster == nil {
 		return []backupTarget{{name: "the node", addr: n.Addr}}, moment, nil
 	}
+
 	client := env.ClusterClient(n)
 	defer client.Close()
+
 	// If the member states are unavailable, all members are asked.
 	states, _ := client.Members(ctx, nil, false)
 	for _, m := range s.Cluster.Members {
@@ -148,6 +156,7 @@ func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 		}) {
 		return nil
 	}
+
 	byMissing := func(a, b nodebackup.SavedPart) int { return len(a.Missing) - len(b.Missing) }
 	best := slices.MinFunc(parts, byMissing)
 	viewer := best.Node
@@ -167,6 +176,7 @@ func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 			return nil
 		}
 	}
+
 	return fmt.Errorf("the backup is incomplete: %s finds no data from %s in %s. All nodes must "+
 		"write to the same object store, or to a directory that all machines share. If a node "+
 		"has just joined, run the backup again", viewer, strings.Join(missing, ", "), url)
@@ -198,10 +208,13 @@ func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, m
 	if err != nil {
 		return r, err
 	}
+
 	c := client.NewClient(conn, netquic.ErrInDoubt)
 	defer c.Close()
+
 	ctx, cancel := context.WithTimeout(ctx, nodebackup.Timeout)
 	defer cancel()
+
 	stop := follow(env, g, func() int64 {
 		s, err := status.Fetch(ctx, c)
 		if err != nil || s.Backup == nil || !s.Backup.Running {
@@ -210,6 +223,7 @@ func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, m
 		return s.Backup.Done
 	})
 	defer stop()
+
 	raw, err := c.Backup(ctx, url, moment)
 	if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 		return r, errors.New("the node runs an older version that does not support backups")

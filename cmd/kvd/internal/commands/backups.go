@@ -42,16 +42,19 @@ of several databases, each backup is marked with the number of its history. See
 		Example: "  kvd backup ls s3://backups/kvd",
 		Args:    cli.ExactArgs(1, "a URL"),
 	}
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		s, err := nodebackup.OpenStore(args[0])
 		if err != nil {
 			return err
 		}
 		defer s.Close()
+
 		all, err := backup.List(cmd.Context(), s)
 		if err != nil {
 			return err
 		}
+
 		histories := backup.Histories(all)
 		numbers := map[time.Time]int{}
 		for i, history := range histories {
@@ -59,6 +62,7 @@ of several databases, each backup is marked with the number of its history. See
 				numbers[b.Moment] = i + 1
 			}
 		}
+
 		t := env.NewTable("TIMESTAMP", "NODES", "SIZE", "")
 		for _, b := range all {
 			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes(),
@@ -68,10 +72,12 @@ of several databases, each backup is marked with the number of its history. See
 					row.Nodes = append(row.Nodes, part.Node)
 				}
 			}
+
 			var notes []string
 			if len(histories) > 1 {
 				notes = append(notes, fmt.Sprint("history ", row.History))
 			}
+
 			row.Complete = len(row.Missing) == 0
 			if !row.Complete {
 				notes = append(notes, "incomplete: missing "+strings.Join(row.Missing, ", "))
@@ -79,8 +85,10 @@ of several databases, each backup is marked with the number of its history. See
 			t.Add(row, row.Moment.Format(time.RFC3339), strings.Join(row.Nodes, ","),
 				display.Bytes(row.Bytes), strings.Join(notes, "; "))
 		}
+
 		return t.Flush()
 	}
+
 	return cmd
 }
 
@@ -104,19 +112,23 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at s
 			return nil, nil, cli.Usagef("at %q: must be a time such as 2026-12-24T06:00:00Z", at)
 		}
 	}
+
 	all, err := backup.List(ctx, s)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	if err := checkOneHistory(all, until, command); err != nil {
 		if isStrict {
 			return nil, nil, err
 		}
 		fmt.Fprintf(env.Stderr, "warning: %v\n", err)
 	}
+
 	if at != "" {
 		slices.SortFunc(all, func(a, b backup.Backup) int { return a.Moment.Compare(b.Moment) })
 	}
+
 	b, newer = lastBackup(all, until)
 	switch {
 	case len(all) == 0:
@@ -131,6 +143,7 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at s
 			"backup, from %s (to use the incomplete backup, add --at %s)\n", moment,
 			strings.Join(newer.Missing(), ", "), b.Moment.Format(time.RFC3339), moment)
 	}
+
 	return b, newer, nil
 }
 
@@ -140,6 +153,7 @@ func checkOneHistory(all []backup.Backup, until time.Time, command string) error
 	if slices.ContainsFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(until) }) {
 		return nil
 	}
+
 	var lines []string
 	for i, history := range backup.Histories(all) {
 		if b, _ := lastBackup(history, until); b != nil {
@@ -152,6 +166,7 @@ func checkOneHistory(all []backup.Backup, until time.Time, command string) error
 				strings.Join(nodes, ", "), display.Bytes(b.Bytes()), command, at))
 		}
 	}
+
 	if len(lines) < 2 {
 		return nil
 	}
@@ -249,6 +264,7 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 		if err != nil {
 			return err
 		}
+
 		var found []backup.Damage
 		err = withProgress(env, "verify", show, func() error {
 			found, err = backup.Verify(ctx, s, &part, show)
@@ -257,11 +273,13 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 		if err != nil {
 			return err
 		}
+
 		damages += len(found)
 		for _, d := range found {
 			if d.File.Damaged == "" {
 				again = "; the next backup uploads these files again if the nodes still have them"
 			}
+
 			row := backupDamage{part.Node, d.File.Name, d.File.Object, d.Reason,
 				lostKeys(&part, &d)}
 			if env.Output == cli.OutputJSON {
@@ -270,11 +288,13 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 				_, err = fmt.Fprintf(env.Stdout, "corrupt: %s of %s: %s (%s)\n  %s\n",
 					row.File, row.Node, row.Reason, row.Object, row.Keys)
 			}
+
 			if err != nil {
 				return err
 			}
 		}
 	}
+
 	if missing := b.Missing(); len(missing) > 0 {
 		return fmt.Errorf("the backup from %s is incomplete: it is missing %s",
 			b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
@@ -286,6 +306,7 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"moment": b.Moment, "bytes": b.Bytes(), "damages": 0})
 	}
+
 	_,
 		err := fmt.Fprintf(env.Stdout, "ok: backup from %s, %s\n", b.Moment.Format(time.RFC3339),
 		display.Bytes(b.Bytes()))

@@ -55,10 +55,12 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 		Short: "List the bucket rules and, for an administrator, the change feeds and caches",
 		Args:  cli.NoArgs,
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
@@ -72,6 +74,7 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 			return listBuckets(env, rules, m.Settings, m.LegacyLayout)
 		})
 	}
+
 	return cmd
 }
 
@@ -92,12 +95,14 @@ func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegac
 			j.FeedSeconds = retention.Seconds()
 			meaning += "; " + describeFeed(retention)
 		}
+
 		if c, isCache := caches[name]; isCache {
 			j.Cache = cacheJSONOf(c)
 			meaning += "; " + describeCache(c)
 		}
 		t.Add(j, bucketName(name), j.Rule, meaning)
 	}
+
 	switch {
 	case env.Output != cli.OutputTable:
 	case isLegacy:

@@ -46,6 +46,7 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 			"  kvd bucket cache atomic --ttl never\n  kvd bucket cache pages --off",
 		Args: cli.ExactArgs(1, "a bucket name"),
 	}
+
 	env.AddClientFlags(cmd)
 	f := cmd.Flags()
 	f.Var(&ttl, "ttl", "TTL of the writes that have none, or never")
@@ -61,26 +62,32 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 		if isOff && (f.Changed("ttl") || f.Changed("size")) {
 			return cli.Usagef("--off cannot be used with --ttl or --size")
 		}
+
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
 				return err
 			}
+
 			cache, isCache := m.Settings.Caches()[name]
 			if f.Changed("ttl") {
 				cache.TTL = time.Duration(ttl)
 			} else if !isCache && !isOff {
 				return cli.Usagef("a new cache needs --ttl, such as --ttl 24h or --ttl never")
 			}
+
 			if f.Changed("size") {
 				cache.Bytes = int64(size)
 			}
+
 			value := cache.String()
 			if isOff {
 				value = ""
 			}
+
 			m, err = c.Members(ctx, &ring.Change{Do: ring.Configure,
 				Settings: ring.Settings{ring.CacheSetting(name): value}}, false)
 			if isSettingUnknown(err) {
@@ -92,6 +99,7 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 			return printCache(env, name, &m)
 		})
 	}
+
 	return cmd
 }
 

@@ -38,6 +38,7 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 		Example: "  kvd bucket feed cfg --keep 7d\n  kvd bucket feed cfg --off",
 		Args:    cli.ExactArgs(1, "a bucket name"),
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.Flags().Var(&keep, "keep", "how long the nodes retain changes, from 1m to 30d")
 	cmd.Flags().BoolVar(&isOff, "off", false, "turn the feed off, which ends its watchers")
@@ -49,14 +50,17 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 		if isOff && cmd.Flags().Changed("keep") {
 			return cli.Usagef("--keep and --off cannot be used together")
 		}
+
 		value := keep.String()
 		if isOff {
 			value = ""
 		}
+
 		change := ring.Change{Do: ring.Configure,
 			Settings: ring.Settings{ring.FeedSetting(name): value}}
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			if !isOff && !cmd.Flags().Changed("keep") { // an existing feed keeps its retention
 				m, err := c.Members(ctx, nil, false)
@@ -66,6 +70,7 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 				setting := ring.FeedSetting(name)
 				change.Settings[setting] = cmp.Or(m.Settings[setting], value)
 			}
+
 			m, err := c.Members(ctx, &change, false)
 			if isSettingUnknown(err) {
 				return errors.New("a node runs an older version without change feeds; " +
@@ -77,6 +82,7 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 			return printFeed(env, name, &m)
 		})
 	}
+
 	return cmd
 }
 

@@ -90,11 +90,13 @@ func certInitCommand(env *cli.Env) *cobra.Command {
 directory. An existing CA is never overwritten.`,
 		Args: cli.NoArgs,
 	}
+
 	cli.AddTLSFlag(cmd, &dir)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if err := checkTLS(dir); err != nil {
 			return err
 		}
+
 		a, err := netquic.CreateAuthority(dir)
 		if err != nil {
 			return err
@@ -102,11 +104,13 @@ directory. An existing CA is never overwritten.`,
 		if env.Output == cli.OutputJSON {
 			return showMember(env, dir, "ca")
 		}
+
 		_, err = fmt.Fprintf(env.Stdout, "created %s, the certificate of the new CA %s; "+
 			"keep its private key, ca.key, on this machine\n",
 			filepath.Join(dir, netquic.AuthorityCertFile), clusterName(a))
 		return err
 	}
+
 	return cmd
 }
 
@@ -191,6 +195,7 @@ the DNS names and IP addresses for which a certificate is valid. If a certificat
 is unusable, the PROBLEM column gives the reason and the exit code is 1.`,
 		Args: cli.NoArgs,
 	}
+
 	cli.AddTLSFlag(cmd, &dir)
 	cmd.RunE = func(*cobra.Command, []string) error {
 		if err := checkTLS(dir); err != nil {
@@ -206,6 +211,7 @@ func listMembers(env *cli.Env, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	bad := 0
 	issued := 0
 	t := env.NewTable("NAME", "ROLE", "EXPIRES", "KEY", "PIN", "HOSTS", "PROBLEM")
@@ -221,20 +227,25 @@ func listMembers(env *cli.Env, dir string) error {
 		if m.Role != netquic.RoleAuthority {
 			issued++
 		}
+
 		if m.Err != nil {
 			bad++
 		}
+
 		role := string(m.Role)
 		if role == "" {
 			role = "?"
 		}
+
 		t.Add(makeMemberJSON(a, m), display.Printable([]byte(m.Name)), role, expires, key,
 			m.Pin.String(), display.Escape(cmp.Or(strings.Join(m.Hosts(), ","), "-")),
 			display.Escape(problem(m)))
 	}
+
 	if err := t.Flush(); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(env.Stderr, "cluster %s: %d certificates\n", clusterName(a), issued)
 	if bad > 0 {
 		return fmt.Errorf("%d of the certificates in %s cannot be used", bad, dir)

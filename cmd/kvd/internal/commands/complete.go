@@ -28,6 +28,7 @@ func completeValues(cmd *cobra.Command) {
 			}
 		})
 	}
+
 	switch cli.ArgumentOf(cmd) {
 	case "FILE":
 	case "DIR":
@@ -35,6 +36,7 @@ func completeValues(cmd *cobra.Command) {
 	default:
 		cmd.ValidArgsFunction = cobra.NoFileCompletions
 	}
+
 	for _, c := range cmd.Commands() {
 		completeValues(c)
 	}
@@ -45,6 +47,7 @@ func valuesOf(f *pflag.Flag) []string {
 	if f.Value.Type() == "bool" {
 		return []string{"true", "false"}
 	}
+
 	switch f.Name {
 	case "output":
 		return []string{cli.OutputTable, cli.OutputJSON, cli.OutputRaw}
@@ -64,5 +67,6 @@ func valuesOf(f *pflag.Flag) []string {
 	case "http":
 		return []string{daemon.DefaultHTTP, "off"}
 	}
+
 	return nil
 }

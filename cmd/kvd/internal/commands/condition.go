@@ -87,6 +87,7 @@ func notMet(env *cli.Env, key []byte, err error) error {
 	if !ok {
 		return err
 	}
+
 	if env.Output == cli.OutputJSON {
 		there := versionedJSON{formats.KeyJSON(key), e.Version}
 		if e.HasValue {
@@ -100,6 +101,7 @@ func notMet(env *cli.Env, key []byte, err error) error {
 			return err
 		}
 	}
+
 	return &notMetError{key, e}
 }
 

@@ -116,16 +116,19 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 				rows[f.Name] = configRow{f.Name, f.Value.String(), origin}
 			}
 		}
+
 		c.Flags().VisitAll(show)
 		c.PersistentFlags().VisitAll(show)
 		for _, sub := range c.Commands() {
 			visit(sub)
 		}
 	}
+
 	visit(cmd.Root())
 	if err != nil {
 		return &cli.UsageError{Err: err}
 	}
+
 	derived := daemon.DerivedDefaults(withVariables(cmd.Root(), values))
 	table := env.NewTable("SETTING", "VALUE", "SOURCE")
 	for _, name := range cli.SettingNames(cmd.Root()) {
@@ -138,6 +141,7 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 		}
 		table.Add(row, row.Name, row.Value, row.Origin)
 	}
+
 	if profile, err := cli.ProfilePath(); err == nil && rows["addr"].Origin == cli.OriginDefault {
 		if _, err := os.Stat(profile); err == nil {
 			fmt.Fprintf(env.Stderr, "client commands take their defaults from %s\n", profile)

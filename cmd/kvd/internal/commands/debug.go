@@ -76,10 +76,12 @@ func makeEntryJSON(file string, seq sstable.Seq, kind sstable.Kind, key, value [
 		value, at = kv.SplitExpiry(value)
 		e.ExpiresAt = time.Unix(0, at).UTC()
 	}
+
 	e.Bytes = len(value)
 	if kind == lsm.KindReference {
 		e.Bytes = sstable.ReferencedBytes(value)
 	}
+
 	if kind == sstable.KindDelete || kind == lsm.KindReference {
 		e.PairJSON = formats.KeyJSON(key)
 	} else {
@@ -112,6 +114,7 @@ func valueColumn(kind sstable.Kind, value []byte) string {
 	case kind == lsm.KindDeleteRange:
 		return "up to " + display.Printable(value)
 	}
+
 	if len(value) > most {
 		return display.Printable(value[:most]) + fmt.Sprintf("... (%d bytes)", len(value))
 	}
@@ -135,6 +138,7 @@ func debugWal(env *cli.Env, name string) error {
 	if layout, err := lsm.InspectLayout(vfs.OS, filepath.Dir(name)); err == nil {
 		whose = layout.Whose // else the writes are shown as they are
 	}
+
 	info, err := lsm.InspectLog(vfs.OS, name, func(w lsm.LogWrite) error {
 		w.Key, w.Value = replication.UserPair(whose, w.Key, w.Value)
 		e := makeEntryJSON(name, w.Seq, w.Kind, w.Key, w.Value)
@@ -143,9 +147,11 @@ func debugWal(env *cli.Env, name string) error {
 			valueColumn(w.Kind, w.Value))
 		return nil
 	})
+
 	if err := errors.Join(t.Flush(), err); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(env.Stderr, "%s: segment %d: %d frames, %d records, %d writes, sequence %d to %d, "+
 		"positions %d to %d, synced to %d\n", name, info.Header.Segment, info.Frames, info.Records,
 		info.Writes, info.FirstSeq, info.LastSeq, info.FirstPos, info.End, info.Durable)
@@ -176,15 +182,18 @@ func debugTable(env *cli.Env, name string, entries bool) error {
 	if _, err := os.Stat(name); err != nil {
 		return err
 	}
+
 	layout, err := lsm.InspectLayout(vfs.OS, filepath.Dir(name))
 	if err != nil {
 		return err
 	}
+
 	table := layout.Table(name)
 	if table == nil {
 		return fmt.Errorf("%s does not list this SSTable: the file is obsolete or unfinished",
 			layout.Manifest)
 	}
+
 	return layout.InspectTable(vfs.OS, *table, func(r *sstable.Reader) error {
 		if err := printTable(env, name, table.Level, r.Properties()); err != nil {
 			return err
@@ -212,6 +221,7 @@ func printTable(env *cli.Env, name string, level int, m sstable.Properties) erro
 			"value_file": m.IsValueFile, "referenced_bytes": m.ReferencedBytes})
 		return t.Flush()
 	}
+
 	row := func(name, format string, args ...any) { t.Add(nil, name, fmt.Sprintf(format, args...)) }
 	row("number", "%d, UID %016x, %s", m.Num, m.UID, levelName(level))
 	row("size", "%d bytes in %d data blocks, %d bytes uncompressed, %d bytes of keys and values",
@@ -221,6 +231,7 @@ func printTable(env *cli.Env, name string, level int, m sstable.Properties) erro
 	if m.ReferencedBytes > 0 {
 		row("references", "%d bytes in value files", m.ReferencedBytes)
 	}
+
 	row("keys", "%v to %v", m.Smallest, m.Largest)
 	row("sequence", "%d to %d", m.MinSeq, m.MaxSeq)
 	return t.Flush()
@@ -260,6 +271,7 @@ func debugManifest(env *cli.Env, name string) error {
 			t.Add(map[string]any{"file": name, "edit": e.Number, "what": what},
 				fmt.Sprint(e.Number), what)
 		}
+
 		if e.DatabaseID != 0 {
 			add("database %016x", e.DatabaseID)
 		}
@@ -272,6 +284,7 @@ func debugManifest(env *cli.Env, name string) error {
 		if e.NextFile != 0 {
 			add("next file %d", e.NextFile)
 		}
+
 		for _, r := range e.Removed {
 			add("remove table %06d from %s", r.Num, levelName(r.Level))
 		}
@@ -287,5 +300,6 @@ func debugManifest(env *cli.Env, name string) error {
 		}
 		return nil
 	})
+
 	return errors.Join(t.Flush(), err)
 }

@@ -22,6 +22,7 @@ func debugFindCommand(env *cli.Env) *cobra.Command {
 overwritten values and tombstones. The exit code is 3 if no version is found.`,
 		Args: cli.ExactArgs(1, "a key"),
 	}
+
 	cmd.Flags().StringVar(&data, "data", "", "data directory or checkpoint to search")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if data == "" {
@@ -37,6 +38,7 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 	if err != nil {
 		return err
 	}
+
 	t := env.NewTable("SEQ", "KIND", "WHERE", "FILE", "VALUE")
 	found := 0
 	stored := replication.EngineKey(layout.Whose, key)
@@ -45,6 +47,7 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 		if at.Kind != lsm.KindReference {
 			_, at.Value = replication.UserPair(layout.Whose, stored, at.Value)
 		}
+
 		e := makeEntryJSON(at.File, at.Seq, at.Kind, key, at.Value)
 		e.Old = at.Old
 		where := levelName(at.Level)
@@ -60,10 +63,12 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 			e.Offset = &at.Offset
 			where = fmt.Sprintf("WAL @%d", at.Offset)
 		}
+
 		t.Add(e, fmt.Sprint(at.Seq), at.Kind.String(), where, at.File,
 			valueColumn(at.Kind, at.Value))
 		return nil
 	})
+
 	if err := errors.Join(t.Flush(), err); err != nil {
 		return err
 	}
@@ -105,6 +110,7 @@ func debugVerify(env *cli.Env, dir string) error {
 	if err != nil {
 		return err
 	}
+
 	for _, d := range v.Damages {
 		if env.Output != cli.OutputJSON {
 			fmt.Fprintf(env.Stdout, "error: %v\n", d)
@@ -118,6 +124,7 @@ func debugVerify(env *cli.Env, dir string) error {
 			return err
 		}
 	}
+
 	for _, name := range v.Leftovers {
 		if env.Output != cli.OutputJSON {
 			fmt.Fprintf(env.Stdout, "unused file: %s\n", name)
@@ -125,6 +132,7 @@ func debugVerify(env *cli.Env, dir string) error {
 			return err
 		}
 	}
+
 	if err := printVerified(env, v); err != nil {
 		return err
 	}
@@ -143,6 +151,7 @@ func printVerified(env *cli.Env, v lsm.Verification) error {
 			"tables_away": v.Away, "last_seq": v.LastSeq, "torn_bytes": v.TornBytes,
 			"damages": len(v.Damages)})
 	}
+
 	var err error
 	if len(v.Damages) == 0 {
 		_, err = fmt.Fprintf(env.Stdout, "ok: %s (%s, %s), %s in %s; last sequence %d\n",
@@ -150,6 +159,7 @@ func printVerified(env *cli.Env, v lsm.Verification) error {
 			display.Plural(v.Entries, "entry"), display.Plural(v.Records, "record"),
 			display.Plural(v.Segments, "WAL segment"), v.LastSeq)
 	}
+
 	if v.Away > 0 && err == nil {
 		_, err = fmt.Fprintf(env.Stdout, "not checked: %s in an object "+
 			"store\n", display.Plural(v.Away, "SSTable"))

@@ -42,6 +42,7 @@ func checkDelArgs(cmd *cobra.Command, args []string) error {
 		}
 		hasRange = hasRange || f.Changed(name)
 	}
+
 	isAll, _ := f.GetBool("all")
 	switch {
 	case !hasRange && !isAll && f.Changed("dry-run"):
@@ -60,13 +61,16 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 	if err != nil {
 		return err
 	}
+
 	if len(lower) == 0 && len(upper) == 0 { // --all
 		lower = []byte{0}
 	}
+
 	o, err := flags.Write(durability)
 	if err != nil {
 		return err
 	}
+
 	o.Strict = o.Strict || !cmd.Flags().Changed("sloppy") // a fallback replica lacks most keys
 	ctx := cmd.Context()
 	return env.WithAnyNode(ctx, flags, func(c cli.Client) error {
@@ -80,12 +84,14 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 		if selected.Keys == 0 {
 			return reportDeleted(env, 0)
 		}
+
 		if !r.isConfirmed {
 			fmt.Fprintf(env.Stderr, "This will delete %s.\n", describeSelection(selected))
 			if err := env.Confirm(); err != nil {
 				return err
 			}
 		}
+
 		progress := env.StartCounting("deleting", int64(selected.Keys))
 		deleted, err := c.DeleteRangeFunc(ctx, lower, upper, o, func(keys [][]byte) error {
 			progress.AddKeys(int64(len(keys)))
@@ -128,6 +134,7 @@ func describeSelection(s frontend.Selection) string {
 		}
 		names = append(names, name)
 	}
+
 	text := display.Plural(s.Keys, "key")
 	if len(names) > 0 {
 		text += " in " + strings.Join(names, ", ")

@@ -78,11 +78,13 @@ func writeValues(env *cli.Env, key []byte, v client.Values) error {
 	if err := writeValue(env, v.All[0]); err != nil || len(v.All) == 1 {
 		return err
 	}
+
 	fmt.Fprintf(env.Stderr, "kvd get: the key also has %s from concurrent writes:\n",
 		display.Plural(len(v.All)-1, "sibling value"))
 	for _, other := range v.All[1:] {
 		fmt.Fprintf(env.Stderr, "  %s\n", display.Printable(other))
 	}
+
 	fmt.Fprintf(env.Stderr,
 		"to replace all of them with one value: kvd put %s VALUE --context %s\n",
 		display.Printable(key), context)

@@ -80,6 +80,7 @@ func healthLines(h *status.Report) (lines []string) {
 		add("no problem was found, but only %d of %s could be queried; use --tls to query all "+
 			"nodes", h.Responded, display.Plural(h.Nodes, "node"))
 	}
+
 	for _, n := range h.Notices {
 		add("notice: %s", display.Escape(n.String()))
 	}

@@ -141,6 +141,7 @@ plan shows how many.`,
 		}
 		return c, nil
 	})
+
 	f := cmd.Flags()
 	f.IntVar(&weight, "weight", 0, "the node's share of the data, relative to the other nodes")
 	f.StringVar(&zone, "zone", "", "failure domain (rack or availability zone) of the node")
@@ -242,6 +243,7 @@ func changeCommand(env *cli.Env, cmd *cobra.Command,
 			return env.NotInCluster()
 		})
 	}
+
 	return cmd
 }
 
@@ -257,19 +259,23 @@ func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient
 	if onlyPlan && env.Output == cli.OutputJSON {
 		return env.PrintJSON(before.Plan)
 	}
+
 	if env.Output != cli.OutputJSON {
 		if err := showPlan(env, &c, &before, rateOf(ctx, env, client, &before)); err != nil {
 			return err
 		}
 	}
+
 	if onlyPlan {
 		return nil
 	}
+
 	if !agreed && !isReversible(c.Do) {
 		if err := env.Confirm(); err != nil {
 			return err
 		}
 	}
+
 	c.Basis = before.Plan.Basis
 	after, err := client.Members(ctx, &c, false)
 	if err != nil {

@@ -52,13 +52,16 @@ func decommission(ctx context.Context, env *cli.Env, c *client.ClusterClient, no
 			return err
 		}
 	}
+
 	if err := watch(ctx, env, c); err != nil {
 		return err
 	}
+
 	m, err := c.Members(ctx, nil, false)
 	if err != nil {
 		return err
 	}
+
 	for _, node := range nodes {
 		if hasMember(&m, node) {
 			return fmt.Errorf("%s is still a member, because its removal was aborted or it has "+

@@ -122,11 +122,13 @@ func writeInvitation(file, dir, name string, addrs, hosts []string) error {
 	if !belongsToService(dir, name) {
 		return netquic.WriteInvitationFor(file, dir, name, addrs, hosts)
 	}
+
 	err := service.AsOwner(service.StateDir, func() error {
 		draft := filepath.Join(dir, name+".draft")
 		defer os.Remove(draft)
 		return netquic.WriteInvitationFor(draft, dir, name, addrs, hosts)
 	})
+
 	if err == nil {
 		err = netquic.WriteInvitation(file, dir, name, addrs)
 	}

@@ -18,6 +18,7 @@ func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.Mov
 	if isReversible(c.Do) {
 		return nil
 	}
+
 	if plan.Partitions == 0 {
 		fmt.Fprintln(env.Stdout, "No partitions will move.")
 	} else {
@@ -25,6 +26,7 @@ func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.Mov
 			plan.Partitions, ring.Partitions, status.Copies(plan.Copies, plan.Bytes),
 			r.Time(plan.Copies, plan.Bytes))
 	}
+
 	if len(plan.Nodes) > 0 {
 		fmt.Fprintln(env.Stdout)
 		t := env.NewTable("NODE", "GAINS", "LOSES")
@@ -37,6 +39,7 @@ func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.Mov
 		}
 		fmt.Fprintln(env.Stdout)
 	}
+
 	for _, text := range planWarnings(c, m) {
 		fmt.Fprintln(env.Stdout, text)
 	}
@@ -61,6 +64,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 			"nodes. Writes that reached only those nodes are lost.",
 			display.Plural(plan.Lost, "partition")))
 	}
+
 	all = append(all, redundancyWarnings(plan)...)
 	if plan.Fragile > 0 {
 		all = append(all, fmt.Sprintf("If another node fails during rebalancing, %s will reject "+
@@ -70,6 +74,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 		all = append(all, fmt.Sprintf("%s will have two replicas in one zone, because the other "+
 			"zones have too few nodes.", display.Plural(plan.Crowded, "partition")))
 	}
+
 	for _, x := range m.Members {
 		if x.ID == c.Node && x.Alive == "down" && !c.Dead && (c.Do == ring.Drain ||
 			c.Do == ring.Remove || c.Do == ring.Replace) {
@@ -77,6 +82,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 				"is back. If it is permanently lost, run: kvd node remove %[1]s --dead", x.ID))
 		}
 	}
+
 	if m.Paused && plan.Partitions > 0 {
 		all = append(all, "Rebalancing is paused. To resume it, run: kvd node resume")
 	}
@@ -94,10 +100,12 @@ func redundancyWarnings(plan *ring.Plan) (all []string) {
 		all = append(all, fmt.Sprintf("LESS REDUNDANCY: %s will have fewer replicas, %d instead "+
 			"of %d. %s", display.Plural(r.Partitions, "partition"), r.To, r.From, effect))
 	}
+
 	if r := plan.FewerZones; r != nil {
 		all = append(all, fmt.Sprintf("LESS REDUNDANCY: the replicas of %s will be in fewer "+
 			"zones, %d instead of %d.", display.Plural(r.Partitions, "partition"), r.To, r.From))
 	}
+
 	if r := plan.FewerVoters; r != nil {
 		all = append(all, fmt.Sprintf("LESS REDUNDANCY: the cluster will have fewer voters, %d "+
 			"instead of %d. Membership changes will tolerate %s among them.", r.To, r.From,
@@ -112,6 +120,7 @@ func outcomeOf(c *ring.Change, m *wire.ClusterMembers) string {
 	if m.Progress.Partitions > 0 {
 		follow = "; to follow rebalancing, run: kvd node watch"
 	}
+
 	switch c.Do {
 	case ring.Drain:
 		return fmt.Sprintf("draining %s%s", c.Node, follow)
@@ -134,5 +143,6 @@ func outcomeOf(c *ring.Change, m *wire.ClusterMembers) string {
 	case ring.Resume:
 		return "resumed rebalancing" + follow
 	}
+
 	return "canceled the unfinished partition moves" + follow
 }

@@ -67,6 +67,7 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 	if err != nil {
 		return err
 	}
+
 	isNeeded := m.Plan != nil
 	if isNeeded && env.Output != cli.OutputJSON {
 		fmt.Fprintf(env.Stdout, "Voters after recovery: %s.\n", voting(&m))
@@ -74,6 +75,7 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 			return err
 		}
 	}
+
 	if isNeeded && !onlyPlan {
 		if !agreed {
 			if err := env.Confirm(); err != nil {
@@ -85,6 +87,7 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 			return err
 		}
 	}
+
 	switch {
 	case env.Output == cli.OutputJSON:
 		m.Topology = nil
@@ -97,6 +100,7 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 	default:
 		_, err = fmt.Fprintf(env.Stdout, "no recovery is needed; voters: %s\n", voting(&m))
 	}
+
 	return err
 }
 

@@ -121,6 +121,7 @@ func parseSettings(args []string) (ring.Settings, error) {
 	for _, s := range clusterSettings {
 		names = append(names, s.name)
 	}
+
 	changes := ring.Settings{}
 	for _, arg := range args {
 		name, value, hasValue := strings.Cut(arg, "=")
@@ -143,6 +144,7 @@ func parseSettings(args []string) (ring.Settings, error) {
 		}
 		changes[name] = value
 	}
+
 	return changes, nil
 }
 
@@ -177,11 +179,13 @@ func printSettings(env *cli.Env, settings ring.Settings) error {
 			low, _ := settings.MoveRates()
 			row.Value = strconv.FormatInt(low, 10)
 		}
+
 		if s.format != nil {
 			row.Value = s.format(row.Value)
 		}
 		t.Add(row, row.Name, display.Escape(row.Value), row.Origin)
 	}
+
 	if url := settings[ring.BackupSuspended]; url != "" {
 		row := configRow{ring.BackupSuspended, url, "restore"}
 		t.Add(row, row.Name, display.Escape(row.Value), row.Origin)

@@ -103,6 +103,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	if len(catchingUp) > 0 {
 		columns = append(columns, "NOTE") // last, so that the other columns keep their positions
 	}
+
 	t := env.NewTable(columns...)
 	for _, x := range m.Members {
 		zone := x.Zone
@@ -113,10 +114,12 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 		if x.Voter {
 			votes = "yes"
 		}
+
 		addr := x.Addr
 		if x.ClientAddr != "" {
 			addr += " (clients: " + x.ClientAddr + ")"
 		}
+
 		note := "-"
 		if progress, is := catchingUp[x.ID]; is {
 			note = fmt.Sprintf("catching up (%d%%)", status.CatchUpPercent(&progress))
@@ -124,12 +127,14 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 		t.Add(x, []string{string(x.ID), addr, zone, fmt.Sprint(x.Weight), memberState(&x),
 			fmt.Sprint(x.Partitions), display.Bytes(x.Bytes), votes, note}[:len(columns)]...)
 	}
+
 	if err := t.Flush(); err != nil {
 		return err
 	}
 	if err := printMoves(env, m, r); err != nil || env.Output != cli.OutputTable {
 		return err
 	}
+
 	troubles := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
 		// otherwise printMoves has reported it
@@ -137,6 +142,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 			troubles = append(troubles, v.StuckIssue(s))
 		}
 	}
+
 	for i, t := range troubles {
 		gap := ""
 		if i == 0 {
@@ -238,9 +244,11 @@ func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
 		if err != nil {
 			return err
 		}
+
 		if len(looks) > 0 && looks[len(looks)-1].left.Copies < m.Progress.Copies {
 			looks = nil // more moves were planned
 		}
+
 		looks = append(looks, look{time.Now(), m.Progress})
 		looks = looks[max(0, len(looks)-rateSamples):]
 		r := status.RateBetween(looks[0].left, m.Progress, time.Since(looks[0].at))
@@ -248,6 +256,7 @@ func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
 		if !status.IsSettled(&m) {
 			quiet = 0
 		}
+
 		// Completed moves may be followed by others that are planned a moment later.
 		isDone := quiet == 2
 		if err := showMoves(env, &m, r, isDone, &told); err != nil || isDone {
@@ -256,10 +265,12 @@ func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
 		if m.Paused && quiet == 0 {
 			return errors.New("rebalancing is paused; to resume it, run: kvd node resume")
 		}
+
 		pause := PollInterval
 		if quiet > 0 {
 			pause = quietPause
 		}
+
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
@@ -277,6 +288,7 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 		return env.PrintJSON(movesJSON{left, int64(r.Bytes),
 			int64(r.Left(left.Copies, left.Bytes).Seconds()), m.Waits, isDone})
 	}
+
 	text := status.DescribeMoves(m, r)
 	switch {
 	case isDone:
@@ -291,6 +303,7 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 			return nil
 		}
 	}
+
 	if cli.IsTerminal(env.Stdout) {
 		const clearLine = "\r\x1b[K"
 		text = clearLine + text

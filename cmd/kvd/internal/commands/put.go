@@ -49,6 +49,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 		Example:    putExample,
 		Args:       cli.ExactArgs(2, "a key and a value"),
 	}
+
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)
 	cli.AddConsistencyFlags(cmd, &o, false, true)
@@ -63,22 +64,27 @@ func putCommand(env *cli.Env) *cobra.Command {
 				return err
 			}
 		}
+
 		when, isConditional, err := only.when()
 		if err != nil {
 			return err
 		}
+
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+
 		return once.explain(env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			key := []byte(args[0])
 			if isConditional {
 				return putIf(ctx, env, c, key, value, when,
 					once.apply(e.apply(client.WriteOptions{})))
 			}
+
 			options, err := o.Write(durability)
 			if err != nil {
 				return err
 			}
+
 			w, err := c.Write(ctx, key, value, false, once.apply(e.apply(options)))
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:
@@ -90,6 +96,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 			return env.PrintJSON(makeWrittenJSON(key, w))
 		}))
 	}
+
 	return cmd
 }
 

@@ -62,6 +62,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 			"  kvd restore s3://backups/kvd --running --prefix yesterday/",
 		Args: cli.ExactArgs(1, "a URL"),
 	}
+
 	env.AddClientFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.data, "data", "", "data directory to create")
@@ -87,11 +88,13 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 		if o.running && o.onDemand {
 			return cli.Usagef("--on-demand requires --data")
 		}
+
 		s, err := nodebackup.OpenStore(args[0])
 		if err != nil {
 			return err
 		}
 		defer s.Close()
+
 		b, _, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), o.at, true)
 		if err != nil {
 			return err
@@ -99,12 +102,14 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 		if o.running {
 			return restoreRunning(cmd.Context(), env, s, b, o)
 		}
+
 		o.url, err = nodebackup.StoreURL(args[0])
 		if err != nil {
 			return err
 		}
 		return restore(cmd.Context(), env, s, b, o)
 	}
+
 	return cmd
 }
 
@@ -131,11 +136,13 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 	if err != nil {
 		return err
 	}
+
 	if missing := b.Missing(); len(missing) > 0 {
 		fmt.Fprintf(env.Stderr, "kvd restore: the backup from %s is missing %s; writes that were "+
 			"stored only there cannot be restored\n", b.Moment.Format(time.RFC3339),
 			strings.Join(missing, ", "))
 	}
+
 	show := new(backup.Progress)
 	err = withProgress(env, "restore", show, func() error {
 		if o.onDemand {
@@ -143,14 +150,17 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		}
 		return backup.Restore(ctx, s, &part, o.data, show)
 	})
+
 	if err != nil {
 		return err
 	}
+
 	if !o.onDemand {
 		if _, err := lsm.InspectLayout(vfs.OS, o.data); err != nil {
 			return err
 		}
 	}
+
 	damaged := 0
 	for _, f := range part.Files {
 		if f.Damaged != "" {
@@ -160,6 +170,7 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 				keysOf(&part, &f), display.Escape(f.Damaged))
 		}
 	}
+
 	if damaged > 0 {
 		return fmt.Errorf("%s was restored, but it contains %s; an earlier backup may be intact "+
 			"(select it with --at TIME)", o.data, display.Plural(damaged, "corrupt SSTable"))
@@ -168,6 +179,7 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		return env.PrintJSON(map[string]any{"data": o.data, "moment": part.Moment,
 			"node": part.Node, "bytes": part.Bytes})
 	}
+
 	moment := part.Moment.Format("2006-01-02T15:04:05Z07:00")
 	if o.onDemand {
 		_, err = fmt.Fprintf(env.Stdout, "prepared %s from the backup of %s at %s; a node started "+
@@ -175,6 +187,7 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 			moment, display.Bytes(part.Bytes))
 		return err
 	}
+
 	_,
 		err = fmt.Fprintf(env.Stdout, "restored %s from the backup of %s at %s (%s)\n", o.data,
 		part.Node, moment, display.Bytes(part.Bytes))

@@ -105,6 +105,7 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 			others = append(others, d)
 		}
 	}
+
 	for _, name := range saved.Buckets() {
 		switch policy := saved.Rule(name).Policy; {
 		case isNested: // all keys go into one bucket, whatever theirs was
@@ -115,6 +116,7 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 			add(prefix+name, policy, true)
 		}
 	}
+
 	for _, name := range target.Buckets() {
 		original, isTarget := strings.CutPrefix(name, prefix)
 		if (isNested && name == outer) ||
@@ -143,6 +145,7 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 			"the rules of the target with kvd bucket ls")
 		return nil
 	}
+
 	r, err := ringOf(ctx, to)
 	if to.Standalone != nil && errors.Is(err, client.ErrNoCluster) {
 		r.Buckets = fixedRules.String()
@@ -150,15 +153,18 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 	} else if err != nil {
 		return err
 	}
+
 	target, err := ring.ParseRules(r.Buckets)
 	if err != nil {
 		o.keepRules = true // an embedding program has custom rules
 	}
+
 	for _, d := range ruleDifferences(saved, target, o.prefix) {
 		if !d.isRestored || o.keepRules {
 			fmt.Fprintf(env.Stderr, "kvd restore: %v; the rule is not changed\n", d)
 			continue
 		}
+
 		change := ring.Change{Do: ring.Bucket, Bucket: d.bucket, Rule: d.saved.String()}
 		_, err := to.Members(ctx, &change, false)
 		// A restore into a standalone node must succeed wherever it does in released versions.
@@ -173,5 +179,6 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 		fmt.Fprintf(env.Stderr, "kvd restore: bucket %s is now %v, as in the backup\n",
 			display.Escape(bucketName(d.bucket)), d.saved)
 	}
+
 	return nil
 }

@@ -30,12 +30,14 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err != nil {
 		return err
 	}
+
 	var dbs []*lsm.DB
 	defer func() {
 		for _, db := range dbs {
 			_ = db.Close() // opened read-only
 		}
 	}()
+
 	for _, name := range names {
 		part, err := b.Load(ctx, s, name)
 		if err != nil {
@@ -47,6 +49,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		}
 		dbs = append(dbs, db)
 	}
+
 	env.UseBulkTimeout()
 	to, err := env.Dial(ctx)
 	if err != nil {
@@ -55,6 +58,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if err := restoreRules(ctx, env, to, dbs, o); err != nil {
 		return errors.Join(err, to.Close())
 	}
+
 	settings := settingsRestorer{env: env, to: to, options: o}
 	settings.begin(ctx, savedSettings(dbs))
 	inCluster := to.Standalone == nil
@@ -62,18 +66,21 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	if inCluster {
 		durability = lsm.Sync
 	}
+
 	report := new(bulk.Report)
 	r := restorer{to: to, prefix: o.prefix, report: report}
 	// An older node may not report its settings. All keys then keep their expiry times.
 	if m, err := to.Members(ctx, nil, false); err == nil {
 		r.caches = m.Settings.Caches()
 	}
+
 	show := env.StartProgress("restore", -1)
 	im := bulk.Importer{Store: bulk.Remote{Client: to}, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
 			Verify:     !inCluster, // a quorum has synced it; --resume compares
 			Durability: cli.DurabilityFlag(durability)},
 		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
+
 	err = im.Run(ctx, func(ctx context.Context, emit func(formats.Pair) error,
 		_ *bulk.Report) error {
 		return eachPair(dbs, func(key []byte, values []version.Sibling) error {
@@ -88,10 +95,12 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 				Expires: cli.ExpiryOf(v, 0), Size: int64(len(v.All[0]))})
 		})
 	})
+
 	show.Stop()
 	if err == nil {
 		settings.finish(ctx)
 	}
+
 	did := "restored"
 	if err = errors.Join(err, to.Close()); err != nil {
 		did = "stopped early (continue with --resume): wrote"
@@ -108,6 +117,7 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 	if list != "" {
 		return strings.Split(list, ","), nil
 	}
+
 	isMember := func(p backup.Part) bool { return len(p.Members) > 0 }
 	isOfCluster := slices.ContainsFunc(b.Parts, isMember)
 	for _, part := range b.Parts {
@@ -115,6 +125,7 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 			names = append(names, part.Node)
 		}
 	}
+
 	if missing := b.Missing(); len(missing) > 0 {
 		return nil, cli.Usagef("the backup is missing %s, so writes that were stored only there "+
 			"cannot be restored; to restore the rest, add --node %s", strings.Join(missing, ", "),
@@ -180,6 +191,7 @@ func (r *restorer) putSiblings(ctx context.Context, key []byte, v client.Values)
 		r.report.Found(key, v.All[0])
 		return nil
 	}
+
 	if err == nil && len(there.All) > 0 {
 		// On a standalone node a context identifies values by their bytes, so it would also cover
 		// the equal values that are written here. Delete the old values first.
@@ -188,9 +200,11 @@ func (r *restorer) putSiblings(ctx context.Context, key []byte, v client.Values)
 			there, err = to.Get(ctx, key, client.ReadOptions{})
 		}
 	}
+
 	if err != nil {
 		return err
 	}
+
 	for i, value := range slices.Backward(v.All) { // write the most recent value last
 		o := client.WriteOptions{Context: there.Context, Expires: cli.ExpiryOf(v, i)}
 		if _, err := to.Put(ctx, key, value, o); err != nil {

@@ -47,12 +47,14 @@ func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 		default:
 			err = prepare()
 		}
+
 		if err != nil {
 			r.report(s, err)
 			return
 		}
 		r.pending = append(r.pending, s)
 	}
+
 	caches := saved.Caches()
 	feeds := saved.Feeds()
 	for _, name := range slices.Sorted(maps.Keys(caches)) {
@@ -61,6 +63,7 @@ func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 		plan(bucketSetting{bucket, ring.CacheSetting(bucket), c.String(), describeCache(c)},
 			func() error { return r.createCache(ctx, bucket) })
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(feeds)) {
 		bucket := r.options.prefix + name
 		s := bucketSetting{bucket, ring.FeedSetting(bucket), saved[ring.FeedSetting(name)],
@@ -93,6 +96,7 @@ func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error
 	if err := r.checkUnset(name); err != nil {
 		return err
 	}
+
 	err := r.to.ScanValues(ctx, []byte(bucket+"/"), []byte(bucket+"0"), 1, client.ReadOptions{},
 		func([]byte, client.Values) error {
 			return errors.New("the bucket already has keys, which a cache could evict")

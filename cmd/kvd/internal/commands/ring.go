@@ -88,6 +88,7 @@ func printRing(env *cli.Env, r *wire.Ring) error {
 	if r.Alone {
 		title = "standalone node, 1 partition, 1 replica of each key"
 	}
+
 	fmt.Fprintf(env.Stdout, "%s\n\n", title)
 	t := env.NewTable("NODE", "ADDRESS", "ZONE", "WEIGHT", "STATE", "PARTITIONS", "PRIMARY",
 		"HINTS", "RING")
@@ -100,6 +101,7 @@ func printRing(env *cli.Env, r *wire.Ring) error {
 			fmt.Sprint(m.Partitions), fmt.Sprint(m.Primaries), display.Count(int64(m.Hints)),
 			holdings(r, i))
 	}
+
 	err := t.Flush()
 	for _, t := range status.IdentityIssues(r) {
 		fmt.Fprintf(env.Stdout, "\n%s\n", t)
@@ -135,6 +137,7 @@ func holdings(r *wire.Ring, member int) string {
 		}
 		line.WriteRune(marks[(n*(len(marks)-1)+len(group)-1)/len(group)])
 	}
+
 	return line.String()
 }
 
@@ -149,6 +152,7 @@ partition leader. A standalone node is the only replica of all its keys.`,
 		Example: "  kvd explain sessions/alice",
 		Args:    cli.ExactArgs(1, "a key"),
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
@@ -164,6 +168,7 @@ partition leader. A standalone node is the only replica of all its keys.`,
 			return explain(env, &x)
 		})
 	}
+
 	return cmd
 }
 
@@ -173,6 +178,7 @@ func explain(env *cli.Env, x *wire.Explanation) error {
 	if x.Standalone {
 		where = fmt.Sprintf("on a standalone node (rule %s)", x.Bucket)
 	}
+
 	fmt.Fprintf(env.Stdout, "%s is %s\n\n", display.Printable([]byte(x.Key)), where)
 	t := env.NewTable("NODE", "ROLE", "STATE", "RESPONSE", "DIGEST", "WRITES")
 	for i, r := range x.Replicas {
@@ -180,6 +186,7 @@ func explain(env *cli.Env, x *wire.Explanation) error {
 		if r.Owner {
 			role = fmt.Sprintf("replica %d", i+1)
 		}
+
 		var writes []string
 		for _, s := range r.Siblings {
 			what := display.Bytes(int64(s.Bytes))
@@ -199,9 +206,11 @@ func explain(env *cli.Env, x *wire.Explanation) error {
 		t.Add(r, string(r.Node), role, r.State, r.Answer, cmp.Or(r.Digest, "-"),
 			strings.Join(writes, " "))
 	}
+
 	if err := t.Flush(); err != nil {
 		return err
 	}
+
 	fmt.Fprintf(env.Stdout, "\nresult: %s\n", x.WinnerWhy)
 	if r := x.Round; r != nil && r.Holder != "" {
 		fmt.Fprintf(env.Stdout, "%s is the partition leader: %s promised Paxos round %d\n",

@@ -22,6 +22,7 @@ func Run(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 	env := cli.NewEnv(stdout, stderr)
 	ctx, stop := env.Interruptible()
 	defer stop()
+
 	env.Stdin = cli.NewInput(ctx, stdin)
 	root := RootCommand(env)
 	root.SetArgs(args)
@@ -33,6 +34,7 @@ func Run(args []string, stdin io.Reader, stdout, stderr io.Writer) int {
 			return env.ReportError(cmd, err)
 		}
 	}
+
 	cmd, err := root.ExecuteContextC(ctx)
 	code := env.ReportError(cmd, err)
 	if err != nil && errors.Is(context.Cause(ctx), cli.ErrInterrupted) {

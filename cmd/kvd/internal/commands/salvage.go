@@ -69,10 +69,12 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 	if err != nil {
 		return err
 	}
+
 	target, err := filepath.Abs(to)
 	if err != nil {
 		return err
 	}
+
 	show := env.StartProgress("salvage", -1)
 	o := lsm.SalvageOptions{New: lsm.Options{Tier: lsm.Tier{Store: cold}}, Wrote: show.Add}
 	r, err := lsm.Salvage(ctx, vfs.OS, dir, target, o)
@@ -80,6 +82,7 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 	if r == nil {
 		return err
 	}
+
 	if err == nil {
 		err = translateSalvage(r, dir, target)
 	}
@@ -100,15 +103,18 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	if err != nil {
 		return err
 	}
+
 	// Plain pairs can look like objects. CURRENT, if it exists, has a different format for them.
 	current, _ := os.ReadFile(filepath.Join(from, "CURRENT"))
 	if r.Manifest == "" && !strings.HasPrefix(string(current), "kvd-1 ") {
 		err = replication.RecognizeObjects(db)
 	}
+
 	err = errors.Join(err, replication.ClaimAlone(db))
 	if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
 		return db.Close()
 	}
+
 	err = errors.Join(err, recoverRecords(r, db))
 	id := db.ApplicationID()
 	for i := range r.Losses {
@@ -133,6 +139,7 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 				"versions", display.Escape(bucketName(name)))
 		}
 	}
+
 	// The internal records sort after all user keys.
 	userKeysEnd := kv.AppendPrefixEnd(nil, replication.EngineKey(db.ApplicationID(), nil))
 	reachesRecords := func(l lsm.Loss) bool {
@@ -151,6 +158,7 @@ func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) err
 			return err
 		}
 	}
+
 	for _, n := range r.Notes {
 		var err error
 		if env.Output == cli.OutputJSON {
@@ -163,6 +171,7 @@ func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) err
 			return err
 		}
 	}
+
 	if !wrote {
 		return nil
 	}
@@ -171,10 +180,12 @@ func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) err
 			"tables": r.Tables, "entries": r.Entries, "log_segments": r.Segments,
 			"log_records": r.Records, "losses": len(r.Losses), "lost_entries": r.LostEntries})
 	}
+
 	result := "no data lost"
 	if len(r.Losses) > 0 {
 		result = display.Plural(len(r.Losses), "loss")
 	}
+
 	_, err := fmt.Fprintf(env.Stdout, "salvaged: %s from %s and %s; %s\n",
 		display.Plural(r.Keys, "key"),
 		display.Plural(r.Tables, "SSTable"), display.Plural(r.Records, "WAL record"), result)
@@ -212,6 +223,7 @@ func printLoss(env *cli.Env, l *lsm.Loss) error {
 		row.To, row.ToBase64 = boundJSON(l.To)
 		return env.PrintJSON(row)
 	}
+
 	keys := "any key"
 	switch {
 	case l.From != nil && l.To != nil:
@@ -221,6 +233,7 @@ func printLoss(env *cli.Env, l *lsm.Loss) error {
 	case l.To != nil:
 		keys = "keys up to " + display.Printable(l.To)
 	}
+
 	entries := ""
 	if l.Entries > 0 {
 		entries = display.Plural(l.Entries, "write") + " to "
@@ -232,6 +245,7 @@ func printLoss(env *cli.Env, l *lsm.Loss) error {
 		keys += fmt.Sprintf("; up to %s may be stale, because a later write or delete was lost",
 			display.Plural(l.MayBeOld, "key"))
 	}
+
 	_, err := fmt.Fprintf(env.Stdout, "lost: %s: %s: %s%s\n", place(l.File, l.Offset), l.Reason,
 		entries, keys)
 	return err

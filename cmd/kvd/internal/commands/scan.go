@@ -41,6 +41,7 @@ func scanCommand(env *cli.Env) *cobra.Command {
 		Example:    scanExample,
 		Args:       cli.NoArgs,
 	}
+
 	env.AddClientFlags(cmd)
 	keys.AddFlags(cmd)
 	cli.AddConsistencyFlags(cmd, &o, true, false)
@@ -56,6 +57,7 @@ func scanCommand(env *cli.Env) *cobra.Command {
 		if limit < 0 {
 			return cli.Usagef("limit %d: must not be negative", limit)
 		}
+
 		ctx := cmd.Context()
 		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			return scan(env, keysOnly, func(print cli.ScanFunc) error {
@@ -71,6 +73,7 @@ func scanCommand(env *cli.Env) *cobra.Command {
 			})
 		})
 	}
+
 	return cmd
 }
 
@@ -90,6 +93,7 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 				first = display.Printable(key)
 			}
 		}
+
 		switch {
 		case env.Output == cli.OutputJSON && keysOnly:
 			return encoder.Encode(formats.KeyJSON(key))
@@ -98,6 +102,7 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 		case env.Output == cli.OutputTable:
 			key, value = []byte(display.Printable(key)), []byte(display.Printable(value))
 		}
+
 		// bufio.Writer errors are sticky, so the last write reports them.
 		_, _ = out.Write(key)
 		if !keysOnly {
@@ -106,6 +111,7 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 		}
 		return out.WriteByte('\n')
 	}
+
 	err := walk(print)
 	if flush := out.Flush(); !errors.Is(err, flush) {
 		err = errors.Join(err, flush)

@@ -45,6 +45,7 @@ func scrub(ctx context.Context, env *cli.Env, c *client.Client) error {
 	if err != nil {
 		return err
 	}
+
 	show := env.StartProgress("scrub", before.BytesTotal)
 	ended := make(chan struct{})
 	watched := make(chan struct{})
@@ -56,6 +57,7 @@ func scrub(ctx context.Context, env *cli.Env, c *client.Client) error {
 	close(ended)
 	<-watched
 	show.Stop()
+
 	if err != nil {
 		return err
 	}
@@ -115,14 +117,17 @@ func printScrub(env *cli.Env, r *lsm.ScrubReport) error {
 		fmt.Fprintf(env.Stdout, "%s: %s: %s\n", outcome, place(d.File, d.Offset),
 			display.Escape(d.Reason))
 	}
+
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"files": r.Files, "bytes": r.Bytes,
 			"seconds": r.Took.Seconds(), "damages": r.Found, "healed": r.Healed})
 	}
+
 	word := "ok"
 	if r.Found > 0 {
 		word = "checked"
 	}
+
 	_, err := fmt.Fprintf(env.Stdout, "%s: %s, %s in %s\n", word, display.Plural(r.Files, "file"),
 		display.Bytes(r.Bytes), display.Duration(r.Took))
 	return err

@@ -28,6 +28,7 @@ issues that this node knows about. Counts are totals since the node started. To 
 a whole cluster, use kvd health.`,
 		Args: cli.NoArgs,
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		ctx, cancel := env.WithTimeout(cmd.Context())
@@ -47,10 +48,12 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 		}
 		return env.PrintJSON(raw)
 	}
+
 	s, err := status.Fetch(ctx, c)
 	if err != nil {
 		return err
 	}
+
 	t := env.NewTable("NODE", env.Client.Addr)
 	add := func(name, format string, args ...any) {
 		t.Add(nil, name, fmt.Sprintf(format, args...))
@@ -58,10 +61,12 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 	add("version", "%s", s.Version)
 	add("uptime", "%v", s.Uptime().Round(time.Second))
 	add("engine", "%s", s.EngineText())
+
 	requests := uint64(0)
 	for _, n := range s.Requests {
 		requests += n
 	}
+
 	kinds := []string{"get", "put", "delete", "apply", "scan"}
 	if s.Cluster != nil {
 		kinds = []string{"read", "write", "page"}
@@ -69,6 +74,7 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 	for i, kind := range kinds {
 		kinds[i] = kind + " " + display.Count(int64(s.Requests[kind]))
 	}
+
 	add("requests", "%s in total (%s)", display.Count(int64(requests)), strings.Join(kinds, ", "))
 	if s.Keys != nil {
 		addKeyRows(s.Keys, add)
@@ -82,9 +88,11 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 	for _, issue := range s.Issues(time.Now()) {
 		add("issue", "%s", issue)
 	}
+
 	for _, u := range s.Usages(display.Bytes) {
 		add(u.Name, "%s", u.Text)
 	}
+
 	add("QUIC connections", "%d open, %s in flight", s.Transport.Connections,
 		display.Plural(int64(s.Transport.InFlight), "request"))
 	addEngineRows(&s.Engine, add)
@@ -120,6 +128,7 @@ func addClusterRows(r *wire.Ring, add func(name, format string, args ...any)) {
 			equal++
 		}
 	}
+
 	add("cluster", "%s (%d alive, %d suspect, %d down); this node is %s and stores %s %s "+
 		"including tombstones%s",
 		display.Plural(len(r.Members), "node"), states["alive"], states["suspect"], states["down"],
@@ -140,15 +149,18 @@ func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 				display.Noun(l.Entries, "entry"))
 		}
 	}
+
 	if l := m.ValueFiles; l.Tables > 0 {
 		add("values", "%s, %s, %s %s", display.Plural(l.Tables, "value file"),
 			display.Bytes(int64(l.Bytes)), display.Count(int64(l.Entries)),
 			display.Noun(l.Entries, "value"))
 	}
+
 	hits := "no lookups yet"
 	if lookups := m.Cache.Hits + m.Cache.Misses; lookups > 0 {
 		hits = fmt.Sprintf("%.1f%% hit rate", 100*float64(m.Cache.Hits)/float64(lookups))
 	}
+
 	add("cache", "%s of %s used, %s; %s of pinned filters and indexes",
 		display.Bytes(m.Cache.UsedBytes), display.Bytes(m.Cache.BudgetBytes), hits,
 		display.Bytes(m.Cache.PinnedBytes))
@@ -157,24 +169,29 @@ func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 		display.Bytes(int64(m.Log.Bytes)), display.Count(int64(m.Log.Syncs)),
 		display.Noun(m.Log.Syncs, "sync"),
 		medianGroup(&m.Log))
+
 	add("compaction", "%d running, %s pending, write amplification %.1f",
 		m.CompactionsRunning, display.Bytes(int64(m.CompactionDebtBytes)), m.WriteAmplification())
 	add("write stalls", "%d, lasting %s in total; writers throttled for %s in total", m.Stalls,
 		display.Duration(m.StallTime), display.Duration(m.PaceTime))
+
 	if t := &m.Tier; t.Requests > 0 || t.Tables > 0 {
 		add("object store", "%s, %s under the prefix %s, %s of local metadata; %s %s, %d failed",
 			display.Plural(t.Tables, "remote SSTable"), display.Bytes(int64(t.Bytes)), t.Prefix,
 			display.Bytes(int64(t.LocalBytes)), display.Count(int64(t.Requests)),
 			display.Noun(t.Requests, "request"), t.Errors)
 	}
+
 	if m.Restore.Tables > 0 {
 		add("restore", "%s", restoreStatus(&m.Restore))
 	}
+
 	s := &m.Scrub
 	passes := display.Plural(s.Passes, "pass")
 	if s.Passes > 0 {
 		passes += fmt.Sprintf(" (the last took %s)", display.Duration(s.LastPass))
 	}
+
 	add("scrub", "%s; %s of %s left in the current pass; %s found, %d repaired", passes,
 		display.Bytes(s.BytesLeft), display.Bytes(s.BytesTotal), display.Plural(s.Damages,
 			"corruption"), s.Healed)

@@ -53,6 +53,7 @@ func txnCommand(env *cli.Env) *cobra.Command {
 			return nil
 		},
 	}
+
 	env.AddClientFlags(cmd)
 	flags.add(cmd)
 	once.addFlag(cmd)
@@ -61,9 +62,11 @@ func txnCommand(env *cli.Env) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		txn.IdempotencyKey = string(once)
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			result, err := c.Transact(ctx, txn)
 			if errors.Is(err, client.ErrInDoubt) {
@@ -72,6 +75,7 @@ func txnCommand(env *cli.Env) *cobra.Command {
 			return errors.Join(err, printTxn(env, txn, result, err))
 		})
 	}
+
 	return cmd
 }
 
@@ -94,9 +98,11 @@ func printTxn(env *cli.Env, txn client.Txn, result client.TxnResult, failure err
 	case !ok || len(txn.Reads) == 0:
 		return nil
 	}
+
 	if unmet, ok := errors.AsType[*client.CheckError](failure); ok {
 		result = unmet.TxnResult
 	}
+
 	table := env.NewTable("KEY", "VERSION", "VALUE")
 	for i, s := range result.Reads {
 		key, value := string(txn.Reads[i]), string(s.Value)
@@ -155,6 +161,7 @@ func (t *txnFlags) add(cmd *cobra.Command) {
 			return check(key, when(n))
 		}
 	}
+
 	write := func(w client.TxnWrite) error {
 		t.txn.Writes = append(t.txn.Writes, w)
 		return nil
@@ -193,6 +200,7 @@ func (t *txnFlags) transaction(env *cli.Env, args []string) (client.Txn, error) 
 			hasPut = true
 		}
 	}
+
 	switch {
 	case t.expiry.isGiven() && !hasPut:
 		return t.txn, cli.Usagef("--ttl and --expires apply only to --put")
@@ -205,6 +213,7 @@ func (t *txnFlags) transaction(env *cli.Env, args []string) (client.Txn, error) 
 		return t.txn, cli.Usagef("the transaction is empty; use flags such as --put and --get, " +
 			"or name a file")
 	}
+
 	return t.txn, nil
 }
 
@@ -221,6 +230,7 @@ func readTxn(env *cli.Env, path string) (client.Txn, error) {
 		defer f.Close()
 		in = f
 	}
+
 	text, err := io.ReadAll(io.LimitReader(in, maxTxnFileBytes+1))
 	if err != nil {
 		return client.Txn{}, fmt.Errorf("read the transaction: %w", err)
@@ -228,6 +238,7 @@ func readTxn(env *cli.Env, path string) (client.Txn, error) {
 	if len(text) > maxTxnFileBytes {
 		return client.Txn{}, cli.Usagef("the transaction exceeds %d bytes", maxTxnFileBytes)
 	}
+
 	txn, err := formats.ParseTxn(text)
 	if err != nil {
 		return txn, cli.Usagef("invalid transaction: %v", err)

@@ -86,6 +86,7 @@ only their hashes. The output of -o json is valid input for kvd user add --from.
 			return cli.ExactArgs(min(len(args), 1), "at most one user name")(cmd, args)
 		},
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return withUsers(cmd.Context(), env, func(ctx context.Context, users client.Users) error {
@@ -97,6 +98,7 @@ only their hashes. The output of -o json is valid input for kvd user add --from.
 				defer adviseOfChange(env, &resp)
 				return printUsers(env, resp.Users...)
 			}
+
 			u, err := users.Get(ctx, args[0])
 			if errors.Is(err, lsm.ErrNotFound) {
 				return &cli.UsageError{Err: fmt.Errorf("user %q does not exist", args[0]),
@@ -108,6 +110,7 @@ only their hashes. The output of -o json is valid input for kvd user add --from.
 			return printUsers(env, u)
 		})
 	}
+
 	return cmd
 }
 
@@ -158,6 +161,7 @@ func userRightsCommand(env *cli.Env, action access.Action, cmd *cobra.Command) *
 		if rights.isEmpty() {
 			return cli.Usagef("name the rights with --read, --write, --read-write or --admin")
 		}
+
 		return withUsers(cmd.Context(), env, func(ctx context.Context, users client.Users) error {
 			resp, err := users.Change(ctx, access.Change{Do: action, Name: args[0],
 				Admin: rights.isAdmin, Grants: rights.grants})
@@ -173,6 +177,7 @@ func userRightsCommand(env *cli.Env, action access.Action, cmd *cobra.Command) *
 			return printUsers(env, u)
 		})
 	}
+
 	return cmd
 }
 

@@ -125,6 +125,7 @@ func readUsers(r io.Reader) (users []access.User, err error) {
 		} else if err != nil {
 			return nil, fmt.Errorf("entry %d: %w", len(users)+1, err)
 		}
+
 		u := access.User{Name: j.Name, Admin: j.Admin, HasToken: j.HasToken}
 		for _, g := range j.Grants {
 			if (g.Prefix != nil) == (len(g.Binary) > 0) || g.Rights == 0 {
@@ -136,6 +137,7 @@ func readUsers(r io.Reader) (users []access.User, err error) {
 			}
 			u.Grants = append(u.Grants, access.Grant{Prefix: g.Binary, Rights: g.Rights})
 		}
+
 		users = append(users, u)
 		if len(users) > access.MaxUsers {
 			return nil, fmt.Errorf("more users than the limit of %d", access.MaxUsers)

@@ -94,6 +94,7 @@ func addUsers(ctx context.Context, env *cli.Env, users []access.User, tokens *ne
 	if err := tokens.readInput(); err != nil {
 		return err
 	}
+
 	change := access.Change{Do: access.AddUsers}
 	for _, u := range users {
 		added := access.NewUser{Name: u.Name, Admin: u.Admin, Grants: u.Grants}
@@ -104,13 +105,16 @@ func addUsers(ctx context.Context, env *cli.Env, users []access.User, tokens *ne
 		}
 		change.Users = append(change.Users, added)
 	}
+
 	if _, err := new(access.Policy).Apply(change); err != nil { // fail before a file is created
 		return asUsageError(err)
 	}
+
 	resp, err := tokens.commit(ctx, env, change)
 	if err != nil {
 		return err
 	}
+
 	if u := users[0]; len(users) == 1 && !u.Admin && len(u.Grants) == 0 {
 		advise(env, "The user has no rights on keys. Add them with: kvd user grant %s "+
 			"--read-write PREFIX", u.Name)
@@ -193,6 +197,7 @@ func (t *newTokens) readInput() (err error) {
 	case access.CheckToken(t.inputFile) == nil: // the error of the read would print the token
 		return cli.Usagef("--token-in takes the name of a file, not a token")
 	}
+
 	t.input, err = netquic.ReadToken(t.inputFile)
 	if err == nil {
 		err = access.CheckToken(t.input)
@@ -243,10 +248,12 @@ func (t *newTokens) deliver(env *cli.Env, change *access.Change, err error) erro
 		}
 		return err
 	}
+
 	if printErr := t.print(env); printErr != nil {
 		return errors.Join(err, fmt.Errorf("cannot print the result (%w); replace a lost token "+
 			"with kvd user rotate", printErr))
 	}
+
 	switch {
 	case err != nil && change.Overlap > 0:
 		advise(env, "The token may have been replaced, so keep the new one. When the nodes "+
@@ -259,6 +266,7 @@ func (t *newTokens) deliver(env *cli.Env, change *access.Change, err error) erro
 		advise(env, "Store each token now; it cannot be shown again. Clients pass it with "+
 			"--token-file or KVD_TOKEN.")
 	}
+
 	return err
 }
 
@@ -269,6 +277,7 @@ func (t *newTokens) writeFile() error {
 	if t.generated == 0 {
 		return cli.Usagef("--token-out: no token is generated for a certificate-only user")
 	}
+
 	var text strings.Builder
 	for _, x := range t.all {
 		if len(t.all) == 1 {
@@ -277,12 +286,14 @@ func (t *newTokens) writeFile() error {
 			fmt.Fprintln(&text, x.Name, x.Token)
 		}
 	}
+
 	f, err := os.OpenFile(t.file, os.O_WRONLY|os.O_CREATE|os.O_EXCL, 0o600)
 	if errors.Is(err, fs.ErrExist) {
 		return cli.Usagef("--token-out: %s already exists; choose another name", t.file)
 	} else if err != nil {
 		return fmt.Errorf("--token-out: %w", err)
 	}
+
 	_, err = io.WriteString(f, text.String())
 	if err = errors.Join(err, f.Sync(), f.Close()); err != nil {
 		return fmt.Errorf("--token-out: %w", errors.Join(err, os.Remove(t.file)))
@@ -304,11 +315,13 @@ func (t *newTokens) print(env *cli.Env) error {
 			x.File = t.file
 			text = "written to " + display.Escape(t.file)
 		}
+
 		if env.Output != cli.OutputRaw {
 			table.Add(x, x.Name, text)
 		} else if x.Token != "" {
 			table.Add(x, x.Token)
 		}
 	}
+
 	return table.Flush()
 }

@@ -48,6 +48,7 @@ func watchCommand(env *cli.Env) *cobra.Command {
 		Example: watchExample,
 		Args:    cli.ExactArgs(1, "a prefix, such as cfg/"),
 	}
+
 	env.AddClientFlags(cmd)
 	cmd.Flags().StringVar(&w.cursor.name, "cursor-file", "",
 		"file in which to save the position in the feed, and from which to resume")
@@ -95,17 +96,20 @@ func (w *watcher) apply(batch client.Changes) error {
 			return err
 		}
 	}
+
 	if w.env.Output == cli.OutputJSON {
 		printBatchJSON(w.out, &batch)
 	} else {
 		w.printBatch(&batch)
 	}
+
 	if err := w.out.Flush(); err != nil { // it also returns the error of an earlier write
 		return err
 	}
 	if err := w.cursor.advance(batch.Cursor); err != nil {
 		return err
 	}
+
 	if message := w.obstacles.observe(&batch, time.Now()); message != "" {
 		fmt.Fprintln(w.env.Stderr, "kvd watch:", display.Escape(message))
 	}
@@ -136,6 +140,7 @@ func (w *watcher) printBatch(batch *client.Changes) {
 		fmt.Fprintf(w.out, "reset\tthe keys of %s follow again\n",
 			display.Plural(len(batch.Reset), "partition"))
 	}
+
 	for _, c := range batch.Keys {
 		verb := "put"
 		if len(c.Values.All) == 0 {

@@ -119,6 +119,7 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 	if p == nil {
 		return nil, true
 	}
+
 	p.mu.Lock()
 	victims := p.releaseIdleLocked(Anonymous, func() bool { return p.roomLocked() > 0 })
 	if p.roomLocked() > 0 {
@@ -128,6 +129,7 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 		s.enterLocked(Anonymous)
 	}
 	p.mu.Unlock()
+
 	for _, victim := range victims {
 		victim.evict()
 	}
@@ -183,6 +185,7 @@ func (p *Pool) Refuse(conn net.Conn, config *tls.Config, message string) {
 		_ = conn.Close()
 		return
 	}
+
 	go func() {
 		defer func() { <-p.refusing }()
 		defer conn.Close()

@@ -42,6 +42,7 @@ func (l *HTTPListener) Accept() (net.Conn, error) {
 	if l.IsAdmin {
 		admit = l.Pool.AdmitAdmin
 	}
+
 	for {
 		conn, err := l.Listener.Accept()
 		if err != nil {
@@ -152,6 +153,7 @@ func ConfigureHTTP(s *http.Server, logger *slog.Logger) {
 		}
 		return context.WithValue(ctx, connKey{}, unwrap(conn))
 	}
+
 	s.ConnState = func(conn net.Conn, state http.ConnState) {
 		c := unwrap(conn)
 		if c == nil {

@@ -54,6 +54,7 @@ func newAdmin(m *monitor, log *slog.Logger) *admin {
 		ConstLabels: prometheus.Labels{"version": release.Version(),
 			"goversion": runtime.Version()},
 	})
+
 	build.Set(1)
 	a.registry.MustRegister(m, build, collectors.NewGoCollector(),
 		collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
@@ -65,6 +66,7 @@ func newAdmin(m *monitor, log *slog.Logger) *admin {
 		IdleTimeout:       time.Minute,
 		MaxHeaderBytes:    16 << 10,
 	}
+
 	connlimit.ConfigureHTTP(a.server, log)
 	a.server.RegisterOnShutdown(a.page.Close)
 	return a
@@ -75,6 +77,7 @@ func (a *admin) listen(ctx context.Context, addr string) error {
 	if addr == "off" {
 		return nil
 	}
+
 	err := server.RetryInUse(ctx, func() (err error) {
 		a.listener, err = net.Listen("tcp", addr)
 		return err
@@ -82,6 +85,7 @@ func (a *admin) listen(ctx context.Context, addr string) error {
 	if err != nil {
 		return fmt.Errorf("start the admin listener (--admin): %w", err)
 	}
+
 	a.listener = &connlimit.HTTPListener{Listener: a.listener, Pool: a.connections, IsAdmin: true,
 		Memory: budget.NewMemory(adminHeaderMemory)}
 	a.listener = newDualListener(a.listener,
@@ -140,12 +144,14 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []status.Check) 
 			failed = append(failed, c.Name+": "+c.Why)
 		}
 	}
+
 	code := http.StatusOK
 	word := "ok"
 	if len(failed) > 0 {
 		code = http.StatusServiceUnavailable
 		word = "not ready"
 	}
+
 	_, verbose := r.URL.Query()["verbose"]
 	w.Header().Set("Cache-Control", "no-store")
 	if verbose {
@@ -154,6 +160,7 @@ func writeChecks(w http.ResponseWriter, r *http.Request, checks []status.Check) 
 		_ = json.NewEncoder(w).Encode(map[string]any{"status": word, "checks": checks})
 		return
 	}
+
 	w.Header().Set("Content-Type", "text/plain; charset=utf-8")
 	w.WriteHeader(code)
 	fmt.Fprintln(w, word)

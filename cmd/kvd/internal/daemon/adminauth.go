@@ -39,6 +39,7 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 			route.serve(w, r)
 		}
 	}
+
 	// The origin is checked first, so that another website cannot cause a login prompt.
 	return page.Guard(func(w http.ResponseWriter, r *http.Request) {
 		session, err := a.login(r)
@@ -46,10 +47,12 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 		if err == nil {
 			err = a.authorize(route.rule, r)
 		}
+
 		isRefused := errors.Is(err, access.ErrDenied) || errors.Is(err, access.ErrUnauthenticated)
 		if route.rule == forAdministrators && (err == nil || isRefused) {
 			a.auditProfile(session, r, err)
 		}
+
 		if err != nil {
 			if isRefused { // only an open node refuses a session
 				a.monitor.node.Load().guard.CountDenied(adminProtocol, err)
@@ -57,11 +60,13 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 			refuse(w, r, err)
 			return
 		}
+
 		if session == nil && route.rule == forAdministrators {
 			ctx, cancel := a.untilAuthEnabled(r.Context())
 			defer cancel()
 			r = r.WithContext(ctx)
 		}
+
 		slot, _ := connlimit.SlotOf(r)
 		slot.Set(connlimit.InUse)
 		defer slot.Set(connlimit.KeepAlive)
@@ -108,12 +113,14 @@ func (a *admin) login(r *http.Request) (*access.Session, error) {
 	if n.guard.Enabled() && r.TLS == nil && !page.IsFromLoopback(r) && n.adminTLS() != nil {
 		return nil, errAdminNeedsTLS // a login prompt would make browsers send a token unencrypted
 	}
+
 	var c access.Credentials
 	if r.TLS != nil {
 		role, name := netquic.HolderOf(*r.TLS)
 		c.Certificate = name
 		c.Node = role == netquic.RoleNode
 	}
+
 	scheme, token, _ := strings.Cut(r.Header.Get("Authorization"), " ")
 	if strings.EqualFold(scheme, "Bearer") {
 		c.Token = strings.TrimSpace(token)
@@ -144,6 +151,7 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	default:
 		err = session.AllowAdmin()
 	}
+
 	switch {
 	case wasEnabled && n.guard.Enabled():
 	case n == nil && (a.isUsersOnly || (!a.isOpenToNetwork && !page.IsFromLoopback(r))):

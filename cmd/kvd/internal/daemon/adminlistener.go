@@ -49,6 +49,7 @@ func newDualListener(inner net.Listener, config func() *tls.Config) *dualListene
 			}()
 		}
 	}()
+
 	return l
 }
 

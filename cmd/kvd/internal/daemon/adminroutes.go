@@ -47,6 +47,7 @@ func (a *admin) routes() []adminRoute {
 		{"/debug/pprof/symbol", forAdministrators, pprof.Symbol},
 		{"/debug/pprof/trace", forAdministrators, pprof.Trace},
 	}
+
 	for pattern, serve := range a.page.Routes() {
 		all = append(all, adminRoute{pattern, forUsers, serve})
 	}

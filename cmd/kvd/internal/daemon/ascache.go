@@ -86,6 +86,7 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 	if !n.daemon.s.asCache.isSet || n.cluster == nil {
 		return
 	}
+
 	for logged := time.Now(); ; {
 		err := n.makeCaches(ctx)
 		if needsOperator(err) { // the member has other duties, so it keeps running
@@ -96,6 +97,7 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 			n.startTCPFrontEnds()
 			return
 		}
+
 		if time.Since(logged) >= logInterval {
 			n.daemon.log.Warn("cannot apply --as-cache yet; retrying", "error", err)
 			logged = time.Now()
@@ -119,19 +121,23 @@ var errUnsuitable = errors.New("--as-cache needs an empty, linearizable bucket")
 func (n *servedNode) makeCaches(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Minute) // it may scan all partitions
 	defer cancel()
+
 	c := n.client()
 	defer c.Close()
+
 	for _, bucket := range n.daemon.s.frontEndBuckets() {
 		m, err := c.MembersOrSelf(ctx, nil, false)
 		if err != nil {
 			return err
 		}
+
 		have, isCache := m.Settings.Caches()[bucket]
 		want := n.daemon.s.asCache.Cache
 		want.Bytes = cmp.Or(want.Bytes, have.Bytes)
 		if isCache && want == have {
 			continue
 		}
+
 		if !isCache {
 			err = checkSuitable(ctx, c, bucket, m.Buckets)
 		}
@@ -144,6 +150,7 @@ func (n *servedNode) makeCaches(ctx context.Context) error {
 		}
 		n.daemon.log.Info("the bucket is a cache", "bucket", bucket, "settings", want.String())
 	}
+
 	return nil
 }
 

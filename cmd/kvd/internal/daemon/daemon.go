@@ -126,10 +126,12 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 	if err := d.listenDefaultAdmin(ctx, addr); err != nil {
 		return err
 	}
+
 	addrs := map[string]string{"Redis": d.s.redis.addr, "memcached": d.s.memcached.addr}
 	if d.s.http.isSet { // otherwise openHTTP falls back to a free port
 		addrs["HTTP"] = d.s.http.addr
 	}
+
 	for protocol, at := range addrs {
 		if at == "off" {
 			continue
@@ -144,6 +146,7 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 		}
 		defer probe.Close()
 	}
+
 	return nil
 }
 
@@ -164,6 +167,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 			return fmt.Errorf("open %s: %w", s.Dir, err)
 		}
 	}
+
 	n.notice = s.startupNotice(c, d.log)
 	if err := d.listenDefaultAdmin(ctx, n.addr); err != nil {
 		return err
@@ -174,6 +178,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	if err := s.openFrontEnds(ctx, n, d.log); err != nil {
 		return err
 	}
+
 	n.exposure = d.describeExposure(n)
 	d.monitor.node.Store(n)
 	d.monitor.logNotices(d.log)
@@ -190,6 +195,7 @@ func (s *serveSettings) startupNotice(c server.Components, log *slog.Logger) (no
 	if c.Joined != nil {
 		notice = status.StandbyNotice(c.Joined)
 	}
+
 	var buckets string
 	if c.Cluster != nil {
 		buckets = c.Cluster.Buckets()
@@ -198,6 +204,7 @@ func (s *serveSettings) startupNotice(c server.Components, log *slog.Logger) (no
 	} else {
 		return "" // the legacy layout has no rules, and unreadable rules cannot be changed
 	}
+
 	for _, w := range s.unsuitableBuckets(buckets) {
 		log.Warn(w.text, "to_change_it", w.command)
 		notice = strings.TrimSpace(fmt.Sprintf("%s\n%s: %s", notice, w.text, w.command))

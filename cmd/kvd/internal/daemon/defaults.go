@@ -14,6 +14,7 @@ func DerivedDefaults(values map[string]string) map[string]string {
 	for name, value := range values {
 		_ = setFlag(cmd, cmd.Flags().Lookup(name), value) // CheckSettings reports invalid values
 	}
+
 	s.applyDefaults(func(name string) bool { _, isSet := values[name]; return !isSet })
 	s.Memory = ownedMemory(s.Config)
 	p := s.MemoryPlan()
@@ -23,6 +24,7 @@ func DerivedDefaults(values map[string]string) map[string]string {
 	if s.admin == "" {
 		defaults["admin"] = "auto"
 	}
+
 	if s.Listen == "" {
 		defaults["listen"] = "auto"
 	} else if !strings.HasSuffix(s.Listen, ":0") {

@@ -17,11 +17,13 @@ func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 	if s.requiresClientCert() {
 		native.Admits = status.AnyCertificate
 	}
+
 	all := []status.Listener{native}
 	addFrontEnd := func(flag, addr, secretFlag, secret string) {
 		if addr == "off" {
 			return
 		}
+
 		l := status.Listener{Flag: flag, Addr: addr, Network: !netquic.IsLoopback(addr)}
 		l.Encrypted = s.encrypts(addr) && (flag != s.memcached.name || !s.memcached.isPlaintext)
 		switch {
@@ -37,9 +39,11 @@ func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 		}
 		all = append(all, l)
 	}
+
 	if _, addr, ok := strings.Cut(n.httpURL(), "://"); ok {
 		addFrontEnd("http", addr, "http-token", s.http.token)
 	}
+
 	addFrontEnd("redis", addrOf(n.redis), "redis-password", s.redis.password)
 	addFrontEnd("memcached", addrOf(n.memcached), "memcached-password", s.memcached.password)
 	if addr := d.admin.addr(); addr != "off" {
@@ -51,6 +55,7 @@ func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 		}
 		all = append(all, l)
 	}
+
 	if s.Secure {
 		for i := range all {
 			all[i].Admits = status.OnlyOperator

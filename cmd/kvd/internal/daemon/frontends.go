@@ -31,6 +31,7 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 		n.pauses.Stop()
 		return err
 	}
+
 	n.window = frontend.NewWindow(n.requests, n.cluster)
 	var err error
 	n.redis, err = s.redis.open(ctx, n, log, makeRedis)
@@ -119,6 +120,7 @@ func (n *servedNode) startTCPFrontEnds() {
 func (n *servedNode) drainFrontEnds(ctx context.Context, log *slog.Logger) {
 	ctx, cancel := cli.HalfDeadline(ctx)
 	defer cancel()
+
 	n.tcpStarted.Do(func() {}) // those that still wait for their caches must not start now
 	var all sync.WaitGroup
 	drain := func(protocol string, shutdown func(ctx context.Context) error) {
@@ -129,6 +131,7 @@ func (n *servedNode) drainFrontEnds(ctx context.Context, log *slog.Logger) {
 			}
 		})
 	}
+
 	if n.http != nil {
 		drain("HTTP", n.http.Shutdown)
 	}

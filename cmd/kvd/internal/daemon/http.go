@@ -54,10 +54,12 @@ func (h *httpSettings) check(hasCA bool) error {
 	if err := cli.CheckAddress("http", h.addr); err != nil {
 		return err
 	}
+
 	token, err := readSecret("http-token", h.tokenFile)
 	if err != nil {
 		return err
 	}
+
 	h.token = token
 	if h.token == "" && !hasCA && !netquic.IsLoopback(h.addr) {
 		return cli.Usagef("--http %s would give other machines unauthenticated access to all "+
@@ -92,11 +94,13 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	if addr == "off" {
 		return nil
 	}
+
 	o := web.Options{Token: s.http.token, Logger: log, Lines: web.Lines{Parse: parseLine},
 		Memory: n.requests, Connections: n.daemon.resources.connections, Pauses: n.pauses}
 	if encrypted {
 		o.TLS = n.frontEndTLS("http", o.Token)
 	}
+
 	o.Store = n.store()
 	o.Auth = n.auth(addr)
 	d := web.New(o)
@@ -108,6 +112,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 		n.http = d
 		return nil
 	}
+
 	err = errors.Join(err, d.Close())
 	if !s.http.isSet {
 		log.Warn("cannot start the HTTP front end; continuing without it", "error", err)

@@ -31,12 +31,14 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 	if err := CheckJoiner(s.Dir); err != nil {
 		return err
 	}
+
 	env.Client.Addr = s.Join
 	env.Client.Timeout = 3 * time.Second
 	tls, err := env.ConvertToCluster(ctx, true)
 	if err != nil {
 		return err
 	}
+
 	if tls == "" {
 		return &cli.UsageError{
 			Err: fmt.Errorf("--tls is required, because the node at %s is a cluster member",
@@ -52,6 +54,7 @@ func CheckJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
 	}
+
 	db, err := bulk.OpenOffline(data, true)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil // there is no database; one that lacks files is reported as corrupt
@@ -59,6 +62,7 @@ func CheckJoiner(data string) error {
 	if err != nil {
 		return err
 	}
+
 	last, err := replication.PairsOf(db).Last()
 	// On a read-only database, the claim fails either way, but only a refusal has this type.
 	_, claimErr := replication.ClaimJoiner(db, cli.FirstNode)
@@ -83,15 +87,19 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 		}
 		s.ID = name
 	}
+
 	s.TLSDir = filepath.Join(s.Dir, "tls")
 	if err := os.MkdirAll(s.TLSDir, 0o700); err != nil {
 		return err
 	}
+
 	file := filepath.Join(s.TLSDir, s.ID+".invite")
 	defer os.Remove(file) // it contains the node's private key
+
 	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
 		return err
 	}
+
 	invitation, err := netquic.ReadInvitation(file)
 	if err != nil {
 		return err

@@ -25,6 +25,7 @@ func (m *monitor) Collect(out chan<- prometheus.Metric) {
 	if s.Local.Phase == status.Opening {
 		return
 	}
+
 	e.requests(s.Local.Requests)
 	e.engine(&s)
 	e.transport(s.Transport)
@@ -35,6 +36,7 @@ func (m *monitor) Collect(out chan<- prometheus.Metric) {
 		e.counter(expiredTotal, expiredHelp, s.Local.Requests.Expired)
 		return
 	}
+
 	e.cluster(*s.Cluster, s.Local.Counts)
 	e.health(s.Health)
 	e.peers(s.Local.Peers)
@@ -112,6 +114,7 @@ func (e emitter) engine(s *status.Node) {
 			"Entries in the SSTables of each level, including tombstones and old versions.",
 			float64(l.Entries), "level", label)
 	}
+
 	e.gauge("kvd_engine_value_files", "Value files, which hold separated values.",
 		float64(m.ValueFiles.Tables))
 	e.gauge("kvd_engine_value_file_bytes", "Total size of the value files, including garbage.",
@@ -119,10 +122,12 @@ func (e emitter) engine(s *status.Node) {
 	e.gauge("kvd_engine_local_bytes", "Size of all SSTables on the local disk. Excludes data in "+
 		"an object store and data that a restore has not downloaded yet.",
 		float64(s.LocalBytes()))
+
 	healthy := 0.0
 	if s.EngineState() == status.Writable {
 		healthy = 1
 	}
+
 	e.gauge("kvd_engine_healthy", "1 if the storage engine accepts writes, otherwise 0.", healthy)
 	e.gauge("kvd_engine_memtable_bytes", "Size of the active memtable.", float64(m.MemtableBytes))
 	e.gauge("kvd_engine_memtables_frozen", "Immutable memtables waiting to be flushed.",
@@ -158,9 +163,11 @@ func (e emitter) engine(s *status.Node) {
 		m.Corruptions)
 	e.gauge("kvd_engine_damaged_tables", "Corrupt SSTables, which are excluded from compaction.",
 		float64(m.Damaged))
+
 	if m.Tier != (lsm.TierMetrics{}) {
 		e.tier(m.Tier)
 	}
+
 	e.gauge("kvd_restore_left_bytes",
 		"Bytes that a restore has not downloaded from the backup yet.", float64(m.Restore.Bytes))
 	e.scrub(m.Scrub)
@@ -260,14 +267,17 @@ func (e emitter) transport(m netquic.Metrics) {
 		m.HandshakesFailed-min(m.WrongProtocol, m.HandshakesFailed), "reason", "other")
 	e.counter("kvd_quic_handshake_failures_total", "Failed QUIC handshakes, by reason.",
 		m.WrongProtocol, "reason", "protocol")
+
 	for reason, n := range m.CertsRefused {
 		e.counter("kvd_quic_certificates_refused_total",
 			"Certificates of clients and peers that this node rejected, by reason.",
 			n, "reason", reason)
 	}
+
 	if !m.CertExpires.IsZero() {
 		e.certificate(m.CertExpires)
 	}
+
 	e.counter("kvd_quic_calls_total", "Requests served over QUIC.", m.Calls)
 	e.counter("kvd_quic_calls_inline_total",
 		"Requests over QUIC that were executed directly on the goroutine that read them.", m.Inline)

@@ -19,16 +19,19 @@ func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 		if m.Refuses {
 			refusing++
 		}
+
 		if s := m.Slow; s != nil {
 			e.gauge("kvd_slow_member_latency_seconds", "Last observed 95th percentile latency of "+
 				"the member that this node considers slow, by kind of work (reads, writes or "+
 				"linearizable requests). Absent if no member is slow.",
 				s.LatencySeconds, "member", string(m.ID), "work", s.Work)
 		}
+
 		if m.ID != r.Self {
 			e.gauge("kvd_hints_pending", "Hints that this node stores for each peer, one per key.",
 				float64(m.Hints), "peer", string(m.ID))
 		}
+
 		if m.ID == r.Self {
 			e.gauge("kvd_partitions", "Partitions of which this node is a replica.",
 				float64(m.Partitions))
@@ -37,11 +40,13 @@ func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 				float64(m.Incarnation))
 		}
 	}
+
 	for state, n := range states {
 		e.gauge("kvd_gossip_members",
 			"Cluster members, by the state that this node's failure detector gives them.",
 			float64(n), "state", state)
 	}
+
 	e.gauge("kvd_duplicate_ids", "Node IDs that are used by more than one running node.",
 		duplicates)
 	e.gauge("kvd_refusing_peers", "Peers that reject this node as a member of their cluster.",
@@ -99,6 +104,7 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 	} {
 		e.counter(x.name, x.help, x.n)
 	}
+
 	const refused = "kvd_peer_messages_refused_total"
 	const help = "Messages from peers that this node rejected, by reason."
 	e.counter(refused, help, c.Malformed, "reason", "malformed")
@@ -118,6 +124,7 @@ func (e emitter) health(h *replication.NodeHealth) {
 	if h.VoteLost {
 		voteLost = 1
 	}
+
 	e.gauge("kvd_catchup_missing_partitions", "Partitions on which this node is still catching "+
 		"up. The node has caught up on a partition when it has all of the partition's data and "+
 		"can take part in Paxos for the partition's linearizable keys.",
@@ -157,12 +164,14 @@ func (e emitter) peers(m netquic.PeerMetrics) {
 			"Messages sent to peers, by traffic class (request, bulk or gossip).",
 			n, "class", class)
 	}
+
 	for class, n := range m.Dropped {
 		e.counter("kvd_peer_messages_dropped_total", "Messages to peers that were dropped "+
 			"because there was no connection or the send queue was full, by traffic class "+
 			"(request, bulk or gossip).",
 			n, "class", class)
 	}
+
 	e.counter("kvd_peer_messages_received_total", "Messages received from peers.", m.Received)
 	e.counter("kvd_peer_received_bytes_total", "Bytes received from peers.", m.BytesIn)
 	e.counter("kvd_peer_sent_bytes_total", "Bytes sent to peers.", m.BytesOut)

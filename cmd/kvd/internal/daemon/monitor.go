@@ -35,6 +35,7 @@ func (n *servedNode) status() (s status.Node) {
 		s.Local.Phase = status.Opening
 		return s
 	}
+
 	s.Status = n.node.Status()
 	s.Transport, _ = s.Status.Transport.(netquic.Metrics) // the server always reports this type
 	s.Exposure, _ = s.Status.Exposure.(*status.Exposure)

@@ -27,22 +27,28 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 		k.Error = "the node is still opening its database"
 		return k
 	}
+
 	isOpen := n.guard.Enabled() || (n.http != nil && n.http.IsOpen())
 	if err := access.FromContext(ctx).Allow(access.Read, key); err != nil {
 		k.Error = err.Error()
 		return k
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
+
 	account := n.requests.NewAccount(nil)
 	defer account.Close()
+
 	ctx = budget.WithLease(ctx, account.NewLease())
 	store := n.store()
 	defer store.Close()
+
 	v, err := store.Get(ctx, key, client.ReadOptions{})
 	if err != nil {
 		k.Error = err.Error()
 	}
+
 	for i, data := range v.All {
 		x := page.Value{Bytes: len(data)}
 		if isOpen {
@@ -53,6 +59,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 		}
 		k.Values = append(k.Values, x)
 	}
+
 	k.IsHidden = !isOpen
 	if n.cluster != nil {
 		n.explainOn(ctx, key, &k)
@@ -64,11 +71,13 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 	c := n.client()
 	defer c.Close()
+
 	x, err := c.Explain(ctx, key)
 	if err != nil {
 		k.Error = err.Error()
 		return
 	}
+
 	k.Where = fmt.Sprintf("Partition %d, bucket policy %s. Reason for this result: %s.",
 		x.Partition, x.Bucket, x.WinnerWhy)
 	for i := range x.Replicas {

@@ -34,6 +34,7 @@ func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 	if s.Health == nil || s.Cluster == nil {
 		return checks
 	}
+
 	add := func(name, why string) {
 		checks = append(checks, status.Check{Name: name, OK: why == "", Why: why})
 	}

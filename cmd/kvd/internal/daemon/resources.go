@@ -33,19 +33,23 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 			"raise the limit of its container or service, or override it with --memory",
 			available>>20, server.MinMemory>>20)
 	}
+
 	if c.Memory > available {
 		log.Warn("--memory exceeds the memory that the process may use, so the node can be killed",
 			"memory_bytes", c.Memory, "available_bytes", available)
 	}
+
 	r := &resources{memory: c.MemoryPlan(), files: platform.MaxOpenFiles()}
 	r.connections = connlimit.NewPool(connectionLimit(r.files), connectionMemory(r.memory.Total))
 	r.limitHeap(0)
+
 	// Above its limit, the garbage collector may take half of the processor time.
 	if limit := debug.SetMemoryLimit(-1); limit < r.memory.Requests {
 		log.Warn("GOMEMLIMIT is below the memory for requests, so a heavy load would slow the "+
 			"node down; unset it, and limit the node with --memory", "limit_bytes", limit,
 			"request_memory_bytes", r.memory.Requests)
 	}
+
 	log.Info("resource limits", "memory_bytes", r.memory.Total, "memtable_bytes",
 		r.memory.Memtable, "cache_bytes", r.memory.Cache, "request_memory_bytes",
 		r.memory.Requests, "open_files", r.files, "tcp_connections", r.connections.Metrics().Limit)

@@ -39,12 +39,14 @@ func (n *servedNode) printSecureReady() error {
 	if addr != cli.DefaultListen {
 		flags += " --addr " + addr
 	}
+
 	next := fmt.Sprintf("To check the node, run on this machine:\n\n  kvd status %s", flags)
 	if !n.guard.Enabled() {
 		next = fmt.Sprintf("It refuses all clients until you run these commands on this "+
 			"machine:\n\n  kvd user add ops --admin --token-out ops.token %s\n"+
 			"  kvd auth enable %[1]s", flags)
 	}
+
 	_, err := fmt.Fprintf(env.Stdout, "kvd is serving %s at %s (HTTP: %s).\n%s\n\n"+
 		"Clients need a token and the CA certificate, %s.\n", n.daemon.s.Dir, n.addr, n.httpURL(),
 		next, netquic.AuthorityPath(dir))

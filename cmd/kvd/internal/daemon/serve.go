@@ -86,6 +86,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 			return &cli.UsageError{Err: err}
 		},
 	}
+
 	f := cmd.Flags()
 	f.StringVar(&s.Dir, "data", "./kvd-data", "data directory")
 	f.StringVar(&s.Listen, "listen", cli.DefaultListen,
@@ -154,10 +155,12 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 	if err != nil {
 		return err
 	}
+
 	// This comes first, because a misspelled variable may be the reason why a check fails.
 	for _, warning := range environmentWarnings(cmd.Root()) {
 		log.Warn(warning)
 	}
+
 	needsTLS, err := s.checkAll()
 	if err == nil && needsTLS {
 		err = convertLocalSeed(cmd.Context(), env, s)
@@ -202,6 +205,7 @@ func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 	if !isDefault("cache") {
 		s.Engine.CacheBytes = cacheOption(s.cache)
 	}
+
 	s.isMember, s.http.isSet = s.IsMember(), !isDefault("http")
 	if s.isMember && isDefault("listen") {
 		s.Listen = ""
@@ -241,6 +245,7 @@ func (s *serveSettings) checkValues() error {
 			return err
 		}
 	}
+
 	const memtableMin, memtableMax, cacheMin = 64 << 10, 4 << 30, 64 << 10
 	if s.memtable < memtableMin || s.memtable > memtableMax {
 		return cli.Usagef("memtable %v: must be 64KiB to 4GiB", &s.memtable)
@@ -255,6 +260,7 @@ func (s *serveSettings) checkValues() error {
 		return cli.Usagef("--separate-values cannot be combined with --tier, because value files " +
 			"cannot be moved to an object store")
 	}
+
 	if s.asCache.isSet && len(s.frontEndBuckets()) == 0 {
 		return cli.Usagef(`--as-cache needs --redis or --memcached; for other clients, use ` +
 			`"kvd bucket cache"`)

@@ -75,11 +75,13 @@ func (n *servedNode) start() {
 	n.setPhase(status.Serving)
 	n.publish()
 	defer notifyReady(d.log)
+
 	if n.isConverted {
 		d.log.Info("converted to the first member of a cluster", "id", s.ID, "listen", listen,
 			"certificates", s.TLSDir)
 		return
 	}
+
 	d.log.Info("serving", "version", release.Version(), "data", s.Dir, "listen", listen,
 		"admin", d.admin.addr(), "http", n.httpURL(), "redis", addrOf(n.redis),
 		"memcached", addrOf(n.memcached), "pin", n.pin.String(), "opened_in", n.openedIn.String())
@@ -120,6 +122,7 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 		f.StringVar(x.to, x.name, "", x.usage)
 		cli.MarkSettings(f, x.name)
 	}
+
 	f.IntVar(&s.Weight, "weight", 0,
 		"this node's share of the data relative to other nodes, set when it joins (default 1)")
 	f.IntVar(&s.Replicas, "replicas", 0, "replication factor of a new cluster. A cluster "+

@@ -20,6 +20,7 @@ func (n *servedNode) publish() {
 	if !isService() {
 		return
 	}
+
 	s := n.daemon.s
 	node := service.Node{Addr: localAddress(n.addr), Pin: n.pin.String()}
 	var dataErr, tlsErr error
@@ -28,6 +29,7 @@ func (n *servedNode) publish() {
 		node.ID = s.ID
 		node.TLS, tlsErr = filepath.Abs(s.TLSDir)
 	}
+
 	err := errors.Join(dataErr, tlsErr)
 	if err == nil {
 		err = node.Publish(service.RuntimeDir)

@@ -55,10 +55,12 @@ func (s *tcpSettings) check(hasCA bool) error {
 	if _, err := ring.CheckRules(s.bucket + "=lww"); err != nil || s.bucket == "" {
 		return cli.Usagef("--%s-bucket %q: not a valid bucket name", s.name, s.bucket)
 	}
+
 	password, err := readSecret(s.name+"-password", s.passwordFile)
 	if err != nil {
 		return err
 	}
+
 	s.password = password
 	if password == "" && !hasCA && !netquic.IsLoopback(s.addr) {
 		return cli.Usagef("--%s %s would give other machines unauthenticated access to the data; "+
@@ -83,17 +85,20 @@ func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 	if s.addr == "off" {
 		return nil, nil
 	}
+
 	o := frontend.Options{Store: n.store(), Bucket: s.bucket, Password: s.password, Flush: s.flush,
 		Cluster: n.cluster, Auth: n.auth(s.addr), Version: release.Version(), Logger: log,
 		Memory: n.requests, Connections: n.daemon.resources.connections, Window: n.window,
 		Evictor: cacheReporter{n.node},
 		Pauses:  n.pauses, MaxFeatureLevel: n.daemon.s.MaxFeatureLevel}
+
 	if n.cluster == nil {
 		o.Node = n.node
 	}
 	if n.daemon.s.encrypts(s.addr) && !s.isPlaintext {
 		o.TLS = n.frontEndTLS(s.name, o.Password)
 	}
+
 	d := make(o)
 	if err := server.RetryInUse(ctx, func() error { return d.Listen(s.addr) }); err != nil {
 		return nil, errors.Join(err, d.Close())

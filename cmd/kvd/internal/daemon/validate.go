@@ -54,12 +54,14 @@ func CheckService(values map[string]string) error {
 	if err != nil {
 		return err
 	}
+
 	merged := maps.Clone(values)
 	for _, name := range cli.SettingNames(Command(cli.NewEnv(io.Discard, io.Discard))) {
 		if value := variables[cli.EnvironmentName(name)]; value != "" {
 			merged[name] = value
 		}
 	}
+
 	return service.AsOwner(service.StateDir, func() error {
 		s, err := checkSettings(merged)
 		if err != nil {
@@ -87,18 +89,22 @@ func checkSettings(values map[string]string) (*serveSettings, error) {
 			return nil, fmt.Errorf("%s = %q: %w", name, values[name], err)
 		}
 	}
+
 	if _, err := parseLevel(s.logLevel); err != nil {
 		return nil, err
 	}
+
 	if s.tier.URL != "off" {
 		if err := tierurl.Check(s.tier.URL); err != nil {
 			return nil, cli.Usagef("--tier: %v", err)
 		}
 	}
+
 	// The remaining checks would take an inaccessible directory for a new standalone node.
 	if err := checkWritable(s.Dir); err != nil {
 		return nil, err
 	}
+
 	s.applyDefaults(func(name string) bool { _, isSet := values[name]; return !isSet })
 	if _, err := s.checkAll(); err != nil {
 		return nil, err
@@ -166,6 +172,7 @@ func (s *serveSettings) checkHosts() error {
 			_ = probe.Close()
 		}
 	}
+
 	return nil
 }
 

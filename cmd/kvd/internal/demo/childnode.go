@@ -31,15 +31,18 @@ func startChildNode(flags ...string) (*childNode, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	c := &childNode{log: new(tailBuffer), done: make(chan struct{})}
 	c.cmd = exec.Command(self, append([]string{"serve", "-o", "json", "--with-stdin",
 		"--admin", "127.0.0.1:0", "--http", "off", "--log-level", "warn"}, flags...)...)
 	c.cmd.Env = WithoutSettings(os.Environ())
 	c.cmd.Stderr = c.log
+
 	c.stdin, err = c.cmd.StdinPipe()
 	if err != nil {
 		return nil, err
 	}
+
 	stdout, err := c.cmd.StdoutPipe()
 	if err != nil {
 		return nil, err
@@ -47,10 +50,12 @@ func startChildNode(flags ...string) (*childNode, error) {
 	if err := c.cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	line, err := bufio.NewReader(stdout).ReadBytes('\n')
 	if err == nil {
 		err = json.Unmarshal(line, &c.ready)
 	}
+
 	go func() {
 		c.ended = c.cmd.Wait()
 		close(c.done)

@@ -115,12 +115,14 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 	if err != nil {
 		return err
 	}
+
 	env.CleansUp.Store(true) // users often press Ctrl-C twice, and the cleanup is short
 	d.temp, err = os.MkdirTemp("", "kvd-demo-")
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, d.clean()) }()
+
 	env.Client = cli.ClientSettings{TLS: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
 	for _, phase := range []func(context.Context) error{
 		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.grow,
@@ -134,6 +136,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 			return err
 		}
 	}
+
 	if o.keep {
 		d.say("\n%s", conclusion(d.rejected, time.Since(d.start)))
 		if err := d.keep(ctx); err != nil && ctx.Err() == nil {
@@ -141,6 +144,7 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 		}
 		return nil // Ctrl-C is the normal way to end --keep
 	}
+
 	d.say("\n%s The nodes were stopped and their files deleted. Next steps:\n\n%s"+
 		"  kvd                          start a node on ./kvd-data\n"+
 		"  kvd put greeting 'hello'     write a key (in another terminal)\n"+
@@ -190,11 +194,13 @@ func demoSource(ctx context.Context, dir string) (string, error) {
 		}
 		dir = filepath.Join(strings.TrimSpace(string(out)), "src")
 	}
+
 	root, err := os.OpenRoot(dir)
 	if err != nil {
 		return "", err
 	}
 	defer root.Close()
+
 	found := false
 	err = bulk.WalkFiles(ctx, root, func(_ string, e fs.DirEntry) error {
 		info, err := e.Info()
@@ -204,6 +210,7 @@ func demoSource(ctx context.Context, dir string) (string, error) {
 		found = true
 		return fs.SkipAll
 	}, func(string, string, bool) {})
+
 	if err == nil && !found {
 		err = fmt.Errorf("%s contains no file that can be imported", dir)
 	}
@@ -217,6 +224,7 @@ func (d *demo) load(ctx context.Context) error {
 		return err
 	}
 	defer root.Close()
+
 	large := 0
 	other := 0
 	limit := d.options.maxFileBytes()
@@ -233,9 +241,11 @@ func (d *demo) load(ctx context.Context) error {
 		}
 		return nil
 	}, func(string, string, bool) { other++ })
+
 	if err != nil {
 		return err
 	}
+
 	slices.Sort(d.files) // key order differs from the order of the walk
 	show := d.env.StartProgress("import", d.bytes)
 	report := new(bulk.Report)
@@ -252,6 +262,7 @@ func (d *demo) load(ctx context.Context) error {
 		}
 		return nil
 	})
+
 	took := time.Since(start)
 	show.Stop()
 	if err != nil {
@@ -261,6 +272,7 @@ func (d *demo) load(ctx context.Context) error {
 		return fmt.Errorf("cannot read %d files in %s: %v", report.Failed, d.source,
 			report.Notes[0])
 	}
+
 	d.say("Imported %s files from %s at W=QUORUM (synced on two nodes): %s in %s, %s.%s",
 		display.Count(report.Pairs), d.source,
 		display.Bytes(report.Bytes), display.Duration(took), display.Rate(report.Bytes, took),
@@ -288,11 +300,13 @@ func (d *demo) readBack(ctx context.Context) error {
 		return err
 	}
 	defer root.Close()
+
 	show := d.env.StartProgress("read", d.bytes)
 	group, ctx := errgroup.WithContext(ctx)
 	var next atomic.Int64
 	times := make([][]time.Duration, readers)
 	start := time.Now()
+
 	for r := range readers {
 		nodes := d.newRotation(r)
 		group.Go(func() error {
@@ -301,12 +315,14 @@ func (d *demo) readBack(ctx context.Context) error {
 				if i >= len(d.files) {
 					return nil
 				}
+
 				name := d.files[i]
 				asked := time.Now()
 				v, err := nodes.get(ctx, name, client.ReadOptions{})
 				if err != nil {
 					return fmt.Errorf("%s: %w", name, err)
 				}
+
 				times[r] = append(times[r], time.Since(asked))
 				want, err := root.ReadFile(name)
 				if err != nil {
@@ -319,18 +335,21 @@ func (d *demo) readBack(ctx context.Context) error {
 			}
 		})
 	}
+
 	err = group.Wait()
 	took := time.Since(start)
 	show.Stop()
 	if err != nil {
 		return err
 	}
+
 	all := slices.Concat(times...)
 	d.say("Read all files back at R=QUORUM and compared every byte: %s, %s reads per second, "+
 		"p50 %s, p99 %s.", display.Rate(d.bytes, took),
 		display.Count(int64(float64(len(all))/took.Seconds())),
 		display.Duration(Percentile(all, 50)),
 		display.Duration(Percentile(all, 99)))
+
 	return d.figure("read", map[string]any{"files": len(all), "bytes": d.bytes,
 		"seconds": took.Seconds(), "p50_seconds": Percentile(all, 50).Seconds(),
 		"p99_seconds": Percentile(all, 99).Seconds()})

@@ -43,15 +43,18 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	if _, err := d.awaitKeys(ctx, "replicas", d.nodes...); err != nil {
 		return err
 	}
+
 	d.watcher.start(ctx, d.env.ClusterClient(nil))
 	if err := d.killOneNode(ctx); err != nil {
 		return err
 	}
+
 	_, during, err := d.runLoad(ctx, load{length: d.options.writing / 2, hasTwoFailures: true},
 		d.nodes[3].kill)
 	if err != nil {
 		return err
 	}
+
 	d.say("\nKilled n4 too. Each request now goes to the next running node, as behind a load "+
 		"balancer.\n%s\n  Sloppy quorum: %s writes were stored on a fallback replica.", during,
 		display.Count(int64(during.fallbackWrites)))
@@ -65,6 +68,7 @@ func (d *demo) killOneNode(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	d.say("\nEight clients read and write at QUORUM, two increment a counter, and a watcher "+
 		"copies the writes from the change feed.\n%s", before)
 	failed := during.refused + during.inDoubt +
@@ -73,10 +77,12 @@ func (d *demo) killOneNode(ctx context.Context) error {
 	if failed > 0 {
 		outcome = fmt.Sprintf("%d requests failed", failed)
 	}
+
 	d.say("\nKilled n2 with SIGKILL while the clients continued. %s.\n%s", outcome, during)
 	if err := d.figure("load", before.facts()); err != nil {
 		return err
 	}
+
 	facts := during.facts()
 	facts["failed"] = failed
 	return d.figure("failover", facts)
@@ -128,6 +134,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 		return nil, nil, err
 	}
 	defer root.Close()
+
 	before = new(demoLoad)
 	after = new(demoLoad)
 	refusedIncrements := d.counter.refused.Load()
@@ -135,21 +142,25 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	current.Store(before)
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
+
 	group, ctx := errgroup.WithContext(ctx)
 	for c := range clients {
 		nodes := d.newRotation(c)
 		nodes.fixed = l.through
 		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l.pause, root, &current) })
 	}
+
 	for c := range demoCounting {
 		nodes := d.newRotation(c)
 		nodes.fixed = l.through
 		group.Go(func() error { return d.countLoop(ctx, nodes, l.pause) })
 	}
+
 	select {
 	case <-time.After(l.length / 3):
 	case <-ctx.Done():
 	}
+
 	current.Store(after)
 	strike()
 	after.await(ctx, 2*l.length/3)
@@ -157,6 +168,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	if err := group.Wait(); err != nil {
 		return nil, nil, err
 	}
+
 	d.written = slices.Concat(d.written, before.written, after.written)
 	d.rejected += before.refused
 	if !l.hasTwoFailures {
@@ -230,6 +242,7 @@ func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
 	took time.Duration, owns func(ring.NodeID, ring.Partition) bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	w.acknowledged = err == nil
 	l.written = append(l.written, w)
 	l.longest = max(l.longest, took)
@@ -242,6 +255,7 @@ func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
 		}
 		return
 	}
+
 	l.puts = append(l.puts, took)
 	part := ring.PartitionOf([]byte(w.key))
 	if slices.ContainsFunc(done.Nodes, func(id ring.NodeID) bool {

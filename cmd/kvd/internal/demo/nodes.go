@@ -41,6 +41,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	if _, err = netquic.CreateAuthority(d.env.Client.TLS); err != nil {
 		return err
 	}
+
 	// Another process may take a free port before the node binds it.
 	for tries := 3; ; tries-- {
 		err := d.startNodesOnce()
@@ -54,19 +55,23 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 			n.kill()
 		}
 	}
+
 	if err := d.awaitConnected(ctx); err != nil {
 		return err
 	}
+
 	d.env.Client.Addr = d.nodes[0].addr
 	d.client = d.env.ClusterClient(nil)
 	var addrs []string
 	for _, n := range d.nodes {
 		addrs = append(addrs, n.addr)
 	}
+
 	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange), d.learnOwners(ctx))
 	if err != nil {
 		return err
 	}
+
 	d.say("Started five nodes at %s. Each key has three replicas.", strings.Join(addrs, ", "))
 	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoReplicas,
 		"seconds": time.Since(start).Seconds()})
@@ -87,6 +92,7 @@ func (d *demo) startNodesOnce() error {
 	if err != nil {
 		return err
 	}
+
 	d.nodes = nil
 	d.members = nil
 	for i, addr := range addrs {
@@ -95,6 +101,7 @@ func (d *demo) startNodesOnce() error {
 		d.nodes = append(d.nodes, n)
 		d.members = append(d.members, n.id+"="+addr)
 	}
+
 	for _, n := range d.nodes {
 		if err := d.startFounder(n); err != nil {
 			return fmt.Errorf("%s: %w", n.id, err)
@@ -222,6 +229,7 @@ func (d *demo) await(ctx context.Context, ok func(r *wire.Ring, at time.Time) bo
 				all = false
 			}
 		}
+
 		switch {
 		case all:
 			return nil
@@ -253,6 +261,7 @@ func (d *demo) stopNodes(ctx context.Context) error {
 			return fmt.Errorf("%s: %w", n.id, err)
 		}
 	}
+
 	late := time.After(time.Minute)
 	for _, n := range d.nodes {
 		select {
@@ -267,6 +276,7 @@ func (d *demo) stopNodes(ctx context.Context) error {
 		}
 		n.forget()
 	}
+
 	return nil
 }
 
@@ -278,14 +288,17 @@ func (d *demo) keep(ctx context.Context) error {
 	if err := d.awaitConnected(ctx); err != nil {
 		return err
 	}
+
 	self, err := os.Executable()
 	if err != nil {
 		return err
 	}
+
 	var pids []string
 	for _, n := range d.nodes {
 		pids = append(pids, fmt.Sprintf("%s %d", n.id, n.child.cmd.Process.Pid))
 	}
+
 	d.say("\nThe nodes are running again (process IDs: %s). Try this in another terminal:\n\n"+
 		"  alias kvd=%s\n"+
 		"  export KVD_ADDR=%s KVD_TLS=%s\n"+
@@ -295,10 +308,12 @@ func (d *demo) keep(ctx context.Context) error {
 		"  kill -9 %-22d take a node down for %s; reads and writes still work\n\n"+
 		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "), self,
 		d.nodes[0].addr, d.env.Client.TLS, d.nodes[4].child.cmd.Process.Pid, keptDown)
+
 	if err := d.figure("keep", map[string]any{"addr": d.nodes[0].addr, "tls": d.env.Client.TLS,
 		"process": d.nodes[4].child.cmd.Process.Pid}); err != nil {
 		return err
 	}
+
 	var wg sync.WaitGroup
 	for _, n := range d.nodes {
 		wg.Go(func() { d.keepUp(ctx, n) })
@@ -319,20 +334,24 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 			return false
 		}
 	}
+
 	for {
 		select {
 		case <-n.child.done:
 		case <-ctx.Done():
 			return
 		}
+
 		// Ctrl-C at a terminal also reaches the nodes. Wait for ctx, so as not to report that.
 		if !pause(200 * time.Millisecond) {
 			return
 		}
+
 		d.say("%s has stopped. Restarting it in %s.", n.id, keptDown)
 		if !pause(keptDown) {
 			return
 		}
+
 		n.forget()
 		if err := d.startNode(n); err != nil {
 			d.say("Cannot restart %s: %v", n.id, err)

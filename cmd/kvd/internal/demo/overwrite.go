@@ -21,6 +21,7 @@ func (d *demo) overwrite(ctx context.Context) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(clients)
 	start := time.Now()
+
 	for i := range keys {
 		group.Go(func() error {
 			err := overwriteKey(ctx, d.newRotation(i), name(i))
@@ -31,9 +32,11 @@ func (d *demo) overwrite(ctx context.Context) error {
 			return err
 		})
 	}
+
 	if err := group.Wait(); err != nil {
 		return err
 	}
+
 	took := time.Since(start)
 	checked := 0
 	d.deleted = map[string]bool{}
@@ -43,9 +46,11 @@ func (d *demo) overwrite(ctx context.Context) error {
 			checked++
 		}
 	}
+
 	if checked == 0 {
 		return errors.New("no delete was acknowledged")
 	}
+
 	d.say("\nRan put, put, get, delete, get on %d keys in %s, each request through another node.\n"+
 		"  No read returned a sibling or a deleted value.", checked, display.Duration(took))
 	return d.figure("overwrite", map[string]any{"keys": checked, "seconds": took.Seconds()})
@@ -61,14 +66,17 @@ func overwriteKey(ctx context.Context, nodes *rotation, key string) error {
 			return fmt.Errorf("cannot write %s: %w", key, err)
 		}
 	}
+
 	if v, err := nodes.get(ctx, key, read); err != nil {
 		return fmt.Errorf("cannot read %s: %w", key, err)
 	} else if len(v.All) != 1 || string(v.All[0]) != "second" {
 		return fmt.Errorf("%s was overwritten with \"second\", but has the values %q", key, v.All)
 	}
+
 	if _, err := nodes.next().Delete(ctx, []byte(key), write); err != nil {
 		return fmt.Errorf("cannot delete %s: %w", key, err)
 	}
+
 	if v, err := nodes.get(ctx, key, read); err != nil {
 		return fmt.Errorf("cannot read %s: %w", key, err)
 	} else if len(v.All) > 0 {

@@ -24,20 +24,24 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 	if err := os.RemoveAll(empty.data); err != nil {
 		return err
 	}
+
 	pendingHints, err := d.pendingHints(ctx)
 	if err != nil {
 		return err
 	}
+
 	before, err := d.antiEntropyTraffic(ctx)
 	if err != nil {
 		return err
 	}
+
 	start := time.Now()
 	for _, n := range []*demoNode{survivor, empty} {
 		if err := d.startFounder(n); err != nil {
 			return err
 		}
 	}
+
 	d.say("\nRestarted n2, and restarted n4 with an empty disk.")
 	if err := d.follow(ctx, "hints", pendingHints, func() (int, error) {
 		left, err := d.pendingHints(ctx)
@@ -45,6 +49,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 	}); err != nil {
 		return err
 	}
+
 	hinted := time.Since(start)
 	due, err := d.awaitKeys(ctx, "repair", survivor, empty)
 	if err != nil {
@@ -53,17 +58,20 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 	if err := d.awaitCaughtUp(ctx); err != nil {
 		return err
 	}
+
 	took := time.Since(start)
 	after, err := d.antiEntropyTraffic(ctx)
 	if err != nil {
 		return err
 	}
+
 	d.say("  Hinted handoff delivered %s hints in %s.\n"+
 		"  Anti-entropy compared Merkle trees and sent %s missing objects (%s).\n"+
 		"  n4 had recovered all of its %s keys after %s.", display.Count(int64(pendingHints)),
 		display.Duration(hinted), display.Count(after.objects-before.objects),
 		display.Bytes(after.bytes-before.bytes),
 		display.Count(int64(due[empty])), display.Duration(took))
+
 	return d.figure("repair", map[string]any{"hints": pendingHints,
 		"hints_seconds": hinted.Seconds(), "sent_by_trees": after.objects - before.objects,
 		"sent_by_trees_bytes": after.bytes - before.bytes,
@@ -79,6 +87,7 @@ func (d *demo) awaitKeys(ctx context.Context, doing string,
 		due[n] = d.keysOf(n)
 		all += due[n]
 	}
+
 	return due, d.follow(ctx, doing, all, func() (has int, err error) {
 		for n, want := range due {
 			r, err := d.ring(ctx, n)
@@ -136,6 +145,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 	const maxWait = time.Minute
 	show := d.env.StartCounting(doing, int64(all))
 	defer show.Stop()
+
 	best := 0
 	grown := time.Now()
 	for {
@@ -146,6 +156,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 			best = n
 			grown = time.Now()
 		}
+
 		switch {
 		case err == nil && n >= all:
 			return nil
@@ -155,6 +166,7 @@ func (d *demo) follow(ctx context.Context, doing string, all int,
 			return fmt.Errorf("%s: stalled at %d of %d keys for %s", doing, best, all,
 				maxWait)
 		}
+
 		select {
 		case <-time.After(200 * time.Millisecond):
 		case <-ctx.Done():
@@ -222,16 +234,19 @@ func (d *demo) antiEntropyTraffic(ctx context.Context) (sum treeTraffic, err err
 func AddCounters(ctx context.Context, admin string, wanted map[string]*int64) error {
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
+
 	req, err := http.NewRequestWithContext(ctx, http.MethodGet,
 		"http://"+admin+"/metrics", nil)
 	if err != nil {
 		return err
 	}
+
 	resp, err := http.DefaultClient.Do(req)
 	if err != nil {
 		return err
 	}
 	defer resp.Body.Close()
+
 	lines := bufio.NewScanner(resp.Body)
 	found := 0
 	for lines.Scan() {
@@ -245,6 +260,7 @@ func AddCounters(ctx context.Context, admin string, wanted map[string]*int64) er
 			found++
 		}
 	}
+
 	if err := lines.Err(); err != nil {
 		return err
 	}

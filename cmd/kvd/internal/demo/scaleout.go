@@ -30,6 +30,7 @@ func (d *demo) grow(ctx context.Context) error {
 		d.nodes = slices.Delete(d.nodes, 2, 3)
 		replaced, failed = d.join(ctx, "n7", "--replace", lost.id)
 	})
+
 	if err == nil {
 		err = failed
 	}
@@ -39,6 +40,7 @@ func (d *demo) grow(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	newcomers := d.nodes[len(d.nodes)-2:]
 	d.say("\nAdded n6, which received its share of %s keys in %s. Then killed n3 permanently and "+
 		"replaced it with n7 in %s. The clients continued throughout.\n%s",
@@ -57,11 +59,13 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 	if err != nil {
 		return 0, err
 	}
+
 	n := &demoNode{id: id, addr: addrs[0], data: filepath.Join(d.temp, id)}
 	d.nodes = append(d.nodes, n)
 	if err := d.startNode(n, append(flags, "--id", id, "--join", d.nodes[0].addr)...); err != nil {
 		return 0, fmt.Errorf("%s: %w", id, err)
 	}
+
 	const maxWait = 2 * time.Minute
 	for {
 		m, err := d.client.Members(ctx, nil, false)

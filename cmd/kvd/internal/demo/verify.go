@@ -30,11 +30,13 @@ func (d *demo) prove(ctx context.Context) error {
 	if err := d.stopNodes(ctx); err != nil {
 		return err
 	}
+
 	start := time.Now()
 	c, err := d.compareDisks(ctx)
 	if err != nil {
 		return err
 	}
+
 	d.say("\nStopped all six nodes and compared their disks in %s.\n"+
 		"  Each of the %s keys is stored on exactly three nodes, byte for byte identical.\n"+
 		"  All %s files and all %s acknowledged writes are present, with the correct values.\n"+
@@ -44,6 +46,7 @@ func (d *demo) prove(ctx context.Context) error {
 		display.Duration(time.Since(start)), display.Count(c.keys),
 		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.doubtful, c.came,
 		&d.counter, display.Count(c.watched))
+
 	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoReplicas),
 		"files": c.files, "acknowledged": c.acknowledged, "lost": 0, "different": 0,
 		"in_doubt": c.doubtful, "in_doubt_came": c.came, "counter": d.counter.sum,
@@ -82,6 +85,7 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 	for i := range d.written {
 		c.pending[d.written[i].key] = &d.written[i]
 	}
+
 	c.root, err = os.OpenRoot(d.source)
 	if err != nil {
 		return nil, err
@@ -92,6 +96,7 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 			err = errors.Join(err, x.it.Close(), x.db.Close())
 		}
 	}()
+
 	lower, upper := replication.ObjectKeys()
 	for _, n := range d.nodes {
 		db, err := lsm.Open(n.data, lsm.Options{ReadOnly: true, CacheBytes: 4 << 20})
@@ -102,6 +107,7 @@ func (d *demo) compareDisks(ctx context.Context) (_ *diskComparison, err error) 
 		x.more = x.it.First()
 		c.disks = append(c.disks, x)
 	}
+
 	for {
 		more, err := c.next()
 		if err == nil {
@@ -125,17 +131,20 @@ func (c *diskComparison) next() (more bool, err error) {
 			more = true
 		}
 	}
+
 	if !more {
 		for _, x := range c.disks {
 			err = errors.Join(err, x.it.Err())
 		}
 		return false, err
 	}
+
 	key = slices.Clone(key) // the iterators are about to move
 	part, user, ok := replication.ObjectKey(key)
 	if !ok {
 		return false, fmt.Errorf("%x is not an object key", key)
 	}
+
 	var first *disk
 	for _, x := range c.disks {
 		has := x.more && bytes.Equal(x.it.Key(), key)
@@ -154,9 +163,11 @@ func (c *diskComparison) next() (more bool, err error) {
 				x.node.id, display.Printable(user))
 		}
 	}
+
 	if err := c.check(string(user), first.it.Value()); err != nil {
 		return false, err
 	}
+
 	c.keys++
 	for _, x := range c.disks {
 		if x.more && bytes.Equal(x.it.Key(), key) {
@@ -175,12 +186,14 @@ func (c *diskComparison) check(key string, data []byte) error {
 	if live := o.Values(); key == demoCounterKey && len(live) == 1 {
 		return c.d.counter.check(live[0].Value)
 	}
+
 	if isAcknowledged, ok := c.d.deleted[key]; ok {
 		if isAcknowledged && len(o.Values()) > 0 {
 			return fmt.Errorf("%s was deleted but still has a value on disk", key)
 		}
 		return nil
 	}
+
 	var want []byte
 	if c.expected[key] {
 		delete(c.expected, key)
@@ -200,6 +213,7 @@ func (c *diskComparison) check(key string, data []byte) error {
 	} else {
 		return fmt.Errorf("%s is on disk but was never written", display.Printable([]byte(key)))
 	}
+
 	if live := o.Values(); len(live) != 1 || !bytes.Equal(live[0].Value, want) {
 		return fmt.Errorf("%s does not have the value that was written",
 			display.Printable([]byte(key)))

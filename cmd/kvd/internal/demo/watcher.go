@@ -47,6 +47,7 @@ func (w *demoWatcher) start(ctx context.Context, c *client.ClusterClient) {
 		<-done
 		return failure
 	}
+
 	go func() {
 		defer close(done)
 		err := c.Watch(ctx, []byte(demoKeys), nil, func(batch client.Changes) error {
@@ -82,8 +83,10 @@ func (w *demoWatcher) finish(ctx context.Context) error {
 	if err := w.stop(); err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
+
 	errCurrent := errors.New("current")
 	err := w.client.Watch(ctx, []byte(demoKeys), w.cursor, func(batch client.Changes) error {
 		w.apply(&batch)
@@ -92,6 +95,7 @@ func (w *demoWatcher) finish(ctx context.Context) error {
 		}
 		return nil
 	})
+
 	if err != errCurrent {
 		return fmt.Errorf("the watcher did not catch up: %w", err)
 	}

@@ -127,32 +127,39 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 	if len(jobs) == 0 {
 		return nil
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
 	defer cancel()
+
 	candidates := r.choose(jobs)
 	var upcoming [][]byte
 	for _, j := range candidates {
 		upcoming = append(upcoming, j.keys...)
 	}
+
 	if candidates[0].slowConflicts > 0 && !r.isStandalone { // it reads and holds all its keys
 		r.forgetAll()
 		r.isContended = true
 		r.renewal = renewHolds(ctx, r.store)
 	}
+
 	if r.member != nil {
 		r.caches = r.member.Caches()
 	}
+
 	r.beginBatch(ctx, r.isSupported(), upcoming)
 	n, err := r.runJobs(candidates)
 	if r.renewal != nil {
 		r.renewal.stop()
 		r.renewal = nil
 	}
+
 	batch := jobs[:n]
 	rest = jobs[n:]
 	if err == nil && (!r.noteResults(batch) || !claim(batch)) {
 		return jobs
 	}
+
 	if err == nil {
 		err = r.commit()
 		for _, j := range batch {
@@ -193,6 +200,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 		if i > 0 && j.state.Load() == abandonedJob { // during this batch; the next one drops it
 			return i, nil
 		}
+
 		checked := len(r.checked)
 		before := time.Now()
 		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster, r.holdsLevel)}
@@ -202,6 +210,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			r.pages = sortedPages{}
 			size = r.runJob(j)
 		}
+
 		j.isSlow = time.Since(before) > slowTime
 		r.wasSlow = r.wasSlow || j.isSlow
 		switch {
@@ -220,15 +229,18 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			// The refusal reveals nothing of the keys, and confirming them would need more memory.
 			r.uncheck(checked)
 		}
+
 		if j.hasWritten && size <= maxNotedResult {
 			noted += size
 		}
+
 		results += size
 		if results > maxBatchResults || noted > maxNotedResults ||
 			time.Since(began) > maxBatchTime {
 			return i + 1, nil
 		}
 	}
+
 	return len(jobs), nil
 }
 
@@ -241,6 +253,7 @@ func (r *runner) runJob(j *job) (size int) {
 	if r.home == nil && len(j.keys) > 0 {
 		r.home = r.entryOf(j.keys[0])
 	}
+
 	j.outcome = r.run(func(t frontend.Txn) (err error) {
 		defer func() {
 			if fault := recover(); fault != nil {
@@ -254,6 +267,7 @@ func (r *runner) runJob(j *job) (size int) {
 		}
 		return err
 	})
+
 	j.hasWritten = j.outcome == nil && r.hasCommandWritten()
 	j.reported = nil
 	for _, u := range r.marks[commandStart].undo {
@@ -276,6 +290,7 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	if j.meter == nil {
 		return size, nil
 	}
+
 	written := 0
 	for _, u := range r.marks[commandStart].undo {
 		written += len(u.k.next.Value)
@@ -345,10 +360,12 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 		}
 		return rest
 	}
+
 	r.forgetAll()
 	if err == errConflict {
 		r.isContended = true
 	}
+
 	var again, last []*job
 	for _, j := range batch {
 		switch isInDoubt := frontend.IsInDoubt(err); {
@@ -367,6 +384,7 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 			j.runsAlone, again = true, append(again, j)
 		}
 	}
+
 	return slices.Concat(again, rest, last)
 }
 

@@ -16,12 +16,14 @@ func (t *eachKey) putTogether(all []*entry) []error {
 	for i, k := range all {
 		writes[i] = client.Write{Key: k.key, Value: k.next.Value, Options: k.options()}
 	}
+
 	t.store.PutEach(t.ctx, writes, func(i int, w client.Written, err error) {
 		errs[i] = err
 		if err == nil {
 			all[i].report(w.Version)
 		}
 	})
+
 	var past []int // their expiry time has passed, which makes them deletes
 	for i, err := range errs {
 		errs[i] = writeError(err)
@@ -29,6 +31,7 @@ func (t *eachKey) putTogether(all []*entry) []error {
 			past = append(past, i)
 		}
 	}
+
 	frontend.Concurrently(len(past), func(j int) {
 		errs[past[j]] = writeError(t.send(all[past[j]]))
 	})

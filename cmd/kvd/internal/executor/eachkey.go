@@ -118,6 +118,7 @@ func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
 	if err := t.run(do); err != nil {
 		return err
 	}
+
 	isLinearizable := !slices.ContainsFunc(t.checked, func(k *entry) bool {
 		return !k.isLinearizable
 	})
@@ -128,6 +129,7 @@ func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
 		slices.ContainsFunc(t.writes, func(k *entry) bool { return k.isChecked }):
 		return frontend.ErrSeveralKeys
 	}
+
 	if err := t.checkSizes(); err != nil {
 		return err
 	}
@@ -195,6 +197,7 @@ func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
 		if err != nil {
 			return
 		}
+
 		size := 0
 		for i := range all {
 			k := t.entryOf(keys[i])
@@ -207,6 +210,7 @@ func (t *eachKey) fetch(keys [][]byte, maxBytes int) {
 				size += len(value)
 			}
 		}
+
 		keys = keys[len(all):]
 		width = frontend.WidthAfter(size)
 		t.progressed()
@@ -241,20 +245,24 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 	if t.dry != nil && t.dry.defers(k.key) {
 		return
 	}
+
 	withDetail = withDetail && t.dry == nil
 	if k.isRead && (k.hasRevision || !withDetail) {
 		return
 	}
+
 	v, ok := t.read(k.key, client.ReadOptions{Detail: withDetail})
 	if !ok {
 		return
 	}
+
 	if !k.isRead {
 		if k.context == nil {
 			t.progressed() // a repeated read after a conflict is no progress
 		}
 		t.rememberValues(k, &v)
 	}
+
 	if withDetail && (len(v.All) == 0) == (k.was.Version == 0) {
 		k.hasRevision = true
 		k.revision = v.Revision
@@ -267,6 +275,7 @@ func (t *eachKey) peek(keys []*entry) {
 	if len(keys) == 0 || (t.dry != nil && t.dry.isPlanning) {
 		return
 	}
+
 	part := ring.PartitionOf(keys[0].key)
 	var guards []*entry
 	for _, k := range t.checked {
@@ -274,6 +283,7 @@ func (t *eachKey) peek(keys []*entry) {
 			guards = append(guards, k)
 		}
 	}
+
 	// Keys with different hash tags cannot share a request, and the guard has been accessed last.
 	if !t.isAtomic && slices.Contains(guards, t.last) {
 		guards = []*entry{t.last}
@@ -281,6 +291,7 @@ func (t *eachKey) peek(keys []*entry) {
 	if slices.ContainsFunc(guards, func(k *entry) bool { return k.was.Version == uncommitted }) {
 		t.failRead(errConflict) // the guard exists only in a dry run
 	}
+
 	for width := maxReadWidth; len(keys) > 0 && t.mayRead(); {
 		n := min(len(keys), width)
 		r, err := t.store.Transact(t.ctx, client.Txn{Checks: checksOf(guards),
@@ -302,6 +313,7 @@ func (t *eachKey) peek(keys []*entry) {
 			keys = keys[n:]
 			t.hasPeeked = true
 		}
+
 		if t.dry != nil {
 			t.progressed() // a dry run has no retries that the timeout would have to end
 		}
@@ -351,6 +363,7 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	if len(v.All) == 0 {
 		return
 	}
+
 	k.was = replication.Held{Value: v.All[0], Version: max(v.Version, 1)}
 	if v.Expires != nil && !v.Expires[0].IsZero() {
 		k.was.Expires = v.Expires[0].UnixMilli()
@@ -385,10 +398,12 @@ func (t *eachKey) commit() (err error) {
 				err = errs[i]
 			}
 		}
+
 		if err != nil {
 			return err
 		}
 	}
+
 	if conflict != nil && t.hasPeeked {
 		t.forgetAll()
 	}
@@ -469,6 +484,7 @@ func (t *eachKey) send(k *entry) (err error) {
 	if isBlind && k.isRead {
 		seen = k.context
 	}
+
 	if k.next.Version > 0 {
 		var w client.Written
 		o := k.options()
@@ -478,6 +494,7 @@ func (t *eachKey) send(k *entry) (err error) {
 		} else {
 			w, err = t.store.PutIf(t.ctx, k.key, k.next.Value, k.condition(), o)
 		}
+
 		if err == nil {
 			k.report(w.Version)
 		}
@@ -485,6 +502,7 @@ func (t *eachKey) send(k *entry) (err error) {
 			return err
 		}
 	}
+
 	if isBlind {
 		_, err = t.store.Delete(t.ctx, k.key, client.WriteOptions{Context: seen})
 		return err

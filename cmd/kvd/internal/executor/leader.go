@@ -72,6 +72,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 			}
 		}
 	}()
+
 	r, err := decodeRequest(payload)
 	if err == nil && r.isFetch {
 		return l.results.fetch(r.resultID, r.offset)
@@ -79,6 +80,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	if !time.Now().Before(deadline) {
 		return appendFailure(nil, context.DeadlineExceeded)
 	}
+
 	var command frontend.Job
 	if err == nil {
 		command, err = l.decode(r.command)
@@ -86,6 +88,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	if err != nil {
 		return appendFailure(nil, fmt.Errorf("%w: %w", errNotUnderstood, err))
 	}
+
 	account := l.memory.NewAccount(nil)
 	meter := cmp.Or(command.Meter, new(memory.Meter))
 	meter.Reservation = memory.NewReservation(account)
@@ -95,6 +98,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 		}
 		meter.Reservation.Set(0)
 	}()
+
 	mayHaveRun = true
 	err = meter.Retry(ctx, func() error {
 		j := &job{do: command.Do, keys: r.keys[:r.reads], mode: r.mode, meter: meter,
@@ -108,6 +112,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 		}
 		return err
 	})
+
 	if err != nil {
 		return appendFailure(nil, err)
 	}

@@ -93,6 +93,7 @@ func decodeRequest(payload []byte) (r request, err error) {
 	switch d.Byte() {
 	case fetchRequest:
 		r = request{isFetch: true, resultID: d.Uvarint(), offset: d.Uvarint()}
+
 	case executeRequest:
 		r.mode = jobMode(d.Byte())
 		reads, count := d.Uvarint(), d.Uvarint()
@@ -105,9 +106,11 @@ func decodeRequest(payload []byte) (r request, err error) {
 			len(r.command) == 0 {
 			d.Fail("no key or no command")
 		}
+
 	default:
 		d.Fail("unknown kind of request")
 	}
+
 	if d.Reason != "" {
 		return request{}, errors.New(d.Reason)
 	}
@@ -169,5 +172,6 @@ func decodeResponse(response []byte) (id uint64, chunk []byte, err error) {
 			return 0, nil, withLimit(err)
 		}
 	}
+
 	return 0, nil, fmt.Errorf("%w (%d bytes)", errMalformed, len(response))
 }

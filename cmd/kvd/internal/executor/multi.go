@@ -128,6 +128,7 @@ func (m *multi) runConcurrently(steps []step) {
 		}
 		clear(queues)
 	}
+
 	hasLeaders := m.x.hasLeaders()
 	for _, s := range steps {
 		c := &m.plan[s.from]

@@ -62,21 +62,25 @@ func (p *plainCommand) prepare(index int) bool {
 	p.key.key = c.Keys[0]
 	t.init(g.ctx, g.x, c.Options)
 	t.declared = &p.key
+
 	if c.Options.IsReadOnly {
 		r.Op = wire.Op{Kind: wire.KindRead, Key: p.key.key}
 		r.Deadline = g.began.Add(firstReadTimeout)
 		r.Lease = budget.LeaseOf(g.ctx)
 		return r.Op.Check() == nil
 	}
+
 	if t.run(c.Do) != nil || len(t.writes) != 1 || !p.key.isBlindPut() {
 		return false
 	}
+
 	o := p.key.options()
 	r.Op = wire.Op{Kind: wire.KindWrite, Key: p.key.key, Value: p.key.next.Value,
 		TTL: uint64(o.TTL.Milliseconds())}
 	if !o.Expires.IsZero() {
 		r.Op.Expires = uint64(o.Expires.UnixMilli())
 	}
+
 	r.Deadline = g.began.Add(frontend.StoreTimeout)
 	r.Writer = abandon.ConnOf(g.ctx)
 	return len(r.Op.Value) <= maxPlainBytes && r.Op.Check() == nil
@@ -90,6 +94,7 @@ func (p *plainCommand) receive(h replication.Held, err error) {
 	if !isRead {
 		err = writeError(err)
 	}
+
 	p.err = err
 	switch {
 	case err != nil:
@@ -101,6 +106,7 @@ func (p *plainCommand) receive(h replication.Held, err error) {
 		p.key.report(h.Version)
 		p.isFinished = true
 	}
+
 	if err == nil { // a request that is repeated keeps its part
 		g.releasePart(g.x.window.Plain)
 	}
@@ -144,16 +150,20 @@ func (p *plainCommand) finish() error {
 	} else if !mayRepeat(p.err, false, elapsed) {
 		return p.err
 	}
+
 	ctx, cancel := context.WithTimeout(client.AfterAttempt(g.ctx, g.began), left)
 	defer cancel()
+
 	if ctx.Err() != nil {
 		return p.err
 	}
+
 	t.ctx = ctx
 	t.isOffline = false
 	if !t.needs.IsReadOnly {
 		return writeError(t.send(&p.key))
 	}
+
 	c := &g.commands[p.index]
 	err := t.needs.Meter.Retry(t.parent, func() error { return t.attempt(c.Do) })
 	if err == errConflict { // a large hash has changed while its pages were read

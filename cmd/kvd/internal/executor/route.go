@@ -26,6 +26,7 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 		if err == nil {
 			return width, time.Since(began)
 		}
+
 		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
 		// by command, so the limits of a native transaction must not refuse them.
 		isTooLarge := exceedsTxn(err)
@@ -33,10 +34,12 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 			b.Fail(err)
 			return width, time.Since(began)
 		}
+
 		if isTooLarge {
 			b.KeepFirst() // the next command may need a native transaction
 		}
 	}
+
 	return x.newGroup(ctx, b, width).Finish()
 }
 

@@ -38,11 +38,13 @@ func (s *sequence) do(t frontend.Txn) error {
 		if err := c.Do(t); err != nil {
 			return err
 		}
+
 		size := c.Meter.Total()
 		if c.Result != nil {
 			size = len(c.Result())
 			c.Meter.Keep(size)
 		}
+
 		s.done++
 		replyBytes += size
 		s.bytes = max(replyBytes, t.Bytes())
@@ -55,6 +57,7 @@ func (s *sequence) do(t frontend.Txn) error {
 			break
 		}
 	}
+
 	return nil
 }
 
@@ -79,6 +82,7 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 	if len(ch.indexes) == 1 {
 		return 0, nil
 	}
+
 	s := g.encodeSequence(ch.indexes)
 	for n := len(s.ends); n > 1; n /= sequenceShrink {
 		c := s.shorten(n)
@@ -96,6 +100,7 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 		ch.bytes = s.bytes
 		return n, err
 	}
+
 	return 0, nil
 }
 
@@ -109,6 +114,7 @@ func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 	if !g.x.cluster.HasTransactionLevel() { // a shared commit must not raise the feature level
 		maxKeys = 1
 	}
+
 	var keys [][]byte
 	var request []byte
 	for _, i := range indexes {
@@ -126,6 +132,7 @@ func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 		s.commands = append(s.commands, frontend.Job{Do: c.Do, Meter: c.Options.Meter})
 		s.sources = append(s.sources, *c)
 	}
+
 	return s
 }
 

@@ -164,6 +164,7 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 	if t.readErr != nil {
 		return
 	}
+
 	t.requests++ // the conditions must be confirmed after the scan
 	size := 0
 	err := t.store.ScanValues(t.ctx, prefix, frontend.PrefixEnd(prefix), 0, client.ReadOptions{},
@@ -177,6 +178,7 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 			}
 			return nil
 		})
+
 	if !errors.Is(err, errScanEnded) {
 		t.failRead(err)
 	}
@@ -197,9 +199,11 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	if t.bytes > maxReadBytes {
 		return frontend.ErrTooLarge
 	}
+
 	if hold && t.renewal != nil {
 		t.renewal.add(keys)
 	}
+
 	r, err := t.store.Transact(t.ctx, client.Txn{Checks: checksOf(guards), Reads: keysOf(keys),
 		Hold: hold})
 	if errors.Is(err, client.ErrCondition) {
@@ -208,17 +212,20 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	if err != nil {
 		return err
 	}
+
 	t.requests++
 	t.setClock(r.Time)
 	for _, k := range guards {
 		k.seenAt = t.requests
 	}
+
 	for i, k := range keys {
 		t.remember(k, &r.Reads[i])
 		t.keptBytes += len(k.was.Value)
 		k.readAt = t.requests
 		k.seenAt = t.requests
 	}
+
 	if hold {
 		t.held = append(t.held, keys...)
 	}
@@ -245,10 +252,12 @@ func (t *snapshot) commit() error {
 		t.isContended = false
 		return nil
 	}
+
 	request := client.Txn{Writes: t.requestWrites()}
 	if t.readErr != nil { // the clock was needed
 		return t.readErr
 	}
+
 	request.Checks = checksOf(t.conditions())
 	r, err := t.store.Transact(t.ctx, request)
 	switch {
@@ -263,6 +272,7 @@ func (t *snapshot) commit() error {
 	case err != nil:
 		return err
 	}
+
 	t.setClock(r.Time)
 	for i, k := range t.writes {
 		state := r.Writes[i]
@@ -276,6 +286,7 @@ func (t *snapshot) commit() error {
 			k.readAt = t.requests
 		}
 	}
+
 	t.held = nil
 	t.isContended = false
 	return nil

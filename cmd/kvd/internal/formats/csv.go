@@ -52,12 +52,14 @@ func (r *rowReader) next() error {
 	if err != nil {
 		return err
 	}
+
 	r.line = r.text.line
 	r.fields = r.fields[:0]
 	r.quoted = r.quoted[:0]
 	r.wrong = nil
 	r.bytes = r.bytes[:0]
 	r.ends = r.ends[:0]
+
 	isTooWide := false
 	for last := false; !last; {
 		if len(r.ends) == maxRowFields { // read on to the end of the row, reusing the last field
@@ -72,11 +74,13 @@ func (r *rowReader) next() error {
 		}
 		r.ends = append(r.ends, len(r.bytes))
 	}
+
 	from := 0
 	for _, end := range r.ends {
 		r.fields = append(r.fields, r.bytes[from:end])
 		from = end
 	}
+
 	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // concatenated files
 	switch {
 	case isTooWide:
@@ -90,6 +94,7 @@ func (r *rowReader) next() error {
 		r.fail(r.line, 0, "row contains a NUL byte; if the file is UTF-16, use --encoding "+
 			"utf-16le or utf-16be")
 	}
+
 	if r.wrong != nil {
 		return r.wrong
 	}
@@ -135,6 +140,7 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 			r.backslash()
 			continue
 		}
+
 		if b == '"' {
 			if next, err := r.text.peek(); err != nil || next != '"' {
 				return r.afterQuote()
@@ -185,6 +191,7 @@ func (r *rowReader) backslash() {
 		r.add('\\')
 		return
 	}
+
 	_, _ = r.text.read() // cannot fail after peek
 	switch i := strings.IndexByte("ntrb0", next); {
 	case i >= 0:

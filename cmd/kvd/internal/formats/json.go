@@ -32,6 +32,7 @@ func (j *jsonReader) next() (Pair, error) {
 		if err != nil {
 			return Pair{}, err
 		}
+
 		end := j.within + 2 // } and ] in ASCII
 		switch {
 		case j.within == 0 && b != '{' && b != '[':
@@ -57,6 +58,7 @@ func (j *jsonReader) next() (Pair, error) {
 			}
 			j.begun = false // the comma is consumed, as before the first pair
 		}
+
 		if err != nil && !errors.Is(err, io.EOF) {
 			return Pair{}, err
 		}
@@ -70,6 +72,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 	if err != nil {
 		return it, err
 	}
+
 	var wrong error
 	if j.within == '[' {
 		it.Key, it.Value, it.Expires, wrong = parseElement(raw)
@@ -78,6 +81,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 		if b, err := j.space(); err == nil && b != ':' {
 			return it, j.broken("expected a colon and a value")
 		}
+
 		if _, err = j.text.read(); err == nil {
 			_, err = j.space()
 		}
@@ -87,6 +91,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 		if err != nil {
 			return it, err
 		}
+
 		if wrong == nil {
 			it.Value, wrong = parseText(raw)
 			if wrong != nil {
@@ -94,6 +99,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 			}
 		}
 	}
+
 	if wrong != nil {
 		return it, &pairError{line: it.Line, column: it.Column, reason: wrong.Error()}
 	}
@@ -108,6 +114,7 @@ func parseElement(raw []byte) (key, value []byte, end time.Time, err error) {
 	if raw[0] != '[' {
 		return ParsePair(raw)
 	}
+
 	var both []json.RawMessage
 	if err := json.Unmarshal(raw, &both); err != nil {
 		return nil, nil, end, err
@@ -116,6 +123,7 @@ func parseElement(raw []byte) (key, value []byte, end time.Time, err error) {
 		return nil, nil, end, fmt.Errorf("expected [key, value], found an array with %s",
 			display.Plural(len(both), "element"))
 	}
+
 	if key, err = parseText(both[0]); err == nil {
 		value, err = parseText(both[1])
 	}
@@ -160,6 +168,7 @@ func (j *jsonReader) value() ([]byte, error) {
 		if quoted && !escaped {
 			j.add(j.text.until(&quotedStops)...)
 		}
+
 		if depth == 0 && !quoted { // a literal or number ends only at the following byte
 			b, err := j.text.peek()
 			ends := err == nil && strings.IndexByte(" \t\r\n,:]}", b) >= 0
@@ -170,6 +179,7 @@ func (j *jsonReader) value() ([]byte, error) {
 				return j.raw, nil
 			}
 		}
+
 		b, err := j.text.read()
 		if errors.Is(err, io.EOF) {
 			return nil, j.broken("the file ends in the middle of " + kindOfJSON(j.within))
@@ -177,6 +187,7 @@ func (j *jsonReader) value() ([]byte, error) {
 		if err != nil {
 			return nil, err
 		}
+
 		j.add(b)
 		switch {
 		case escaped:
@@ -191,6 +202,7 @@ func (j *jsonReader) value() ([]byte, error) {
 		case b == '}', b == ']':
 			depth--
 		}
+
 		if depth == 0 && !quoted && strings.IndexByte(`"}]`, b) >= 0 {
 			return j.raw, nil
 		}

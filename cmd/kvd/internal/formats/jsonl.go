@@ -71,6 +71,7 @@ func (l *lineReader) read() ([]byte, error) {
 			l.long = append(l.long, part...)
 			part = l.long
 		}
+
 		return part, nil
 	}
 }

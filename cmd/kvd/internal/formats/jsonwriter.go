@@ -85,10 +85,12 @@ func (w *JSONWriter) TxnResult(t client.Txn, r client.TxnResult, failure error) 
 		w.field(`"error`, bytes.ToValidUTF8([]byte(unmet.Error()), []byte("\ufffd")))
 		w.text(`,"failed_check":` + strconv.Itoa(unmet.Index) + ",")
 	}
+
 	w.text(`"reads":[`)
 	for i, s := range r.Reads {
 		w.keyState(i, t.Reads[i], s, s.Version > 0)
 	}
+
 	w.text(`],"writes":[`)
 	for i, s := range r.Writes {
 		w.keyState(i, t.Writes[i].Key, s, false)
@@ -132,6 +134,7 @@ func (w *JSONWriter) field(start string, data []byte) {
 	if !isText {
 		w.text("_b64")
 	}
+
 	w.text(`":"`)
 	for len(data) > 0 && w.err == nil {
 		n := min(len(data), jsonChunkBytes)

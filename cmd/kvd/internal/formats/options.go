@@ -91,5 +91,6 @@ func (o *Options) Check(noFile bool) error {
 			"--columns, --separator and --escapes apply only to csv and tsv, not to %s",
 			o.Format)
 	}
+
 	return nil
 }

@@ -67,9 +67,11 @@ func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	case !json.Valid(line):
 		err = notJSON(line)
 	}
+
 	if err != nil {
 		return nil, nil, end, err
 	}
+
 	var p pairFields
 	for rest := line[1:]; ; {
 		var name, raw []byte
@@ -154,6 +156,7 @@ func (p *pairFields) set(name, raw []byte) error {
 	if err != nil {
 		return err
 	}
+
 	i := slices.IndexFunc(fieldNames[:], func(field string) bool {
 		return strings.EqualFold(field, string(text))
 	})
@@ -170,6 +173,7 @@ func (p *pairFields) set(name, raw []byte) error {
 		return fmt.Errorf("%s is %s but must be a string; convert it with jq -c '.%s |= tostring'",
 			name, kindOfJSON(raw[0]), text)
 	}
+
 	if i == fieldKeyBase64 || i == fieldValueBase64 {
 		p[i] = []byte{}
 		if err = json.Unmarshal(raw, &p[i]); err != nil {
@@ -272,6 +276,7 @@ func loneSurrogate(line []byte) string {
 		if line[i] != '\\' {
 			continue
 		}
+
 		first := escaped(line[i:])
 		switch {
 		case first < 0:
@@ -284,6 +289,7 @@ func loneSurrogate(line []byte) string {
 			i += 2*escapeBytes - 1
 		}
 	}
+
 	return ""
 }
 

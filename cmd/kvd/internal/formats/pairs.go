@@ -58,12 +58,14 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 	if err != nil {
 		return nil, "", err
 	}
+
 	form = o.Format
 	if form == "" {
 		if form, err = detectFormat(name, r, o.table != (tableOptions{})); err != nil {
 			return nil, "", err
 		}
 	}
+
 	switch form {
 	case CSV, TSV:
 		pairs, err = openTable(name, r, form, o.table)
@@ -79,6 +81,7 @@ func Open(name string, in io.Reader, o Options) (pairs Reader, form string,
 				"pass it as FILE, without --jsonl or --form"}
 		}
 	}
+
 	return pairs, form, err
 }
 
@@ -89,6 +92,7 @@ func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 	if err != nil && !errors.Is(err, io.EOF) {
 		return "", fmt.Errorf("%s: %w", name, err)
 	}
+
 	start := bytes.TrimSpace(window)
 	base := strings.TrimSuffix(strings.ToLower(name), ".gz")
 	switch ext := filepath.Ext(base); {
@@ -113,6 +117,7 @@ func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 	case ext == ".json", ext == ".redis":
 		return ext[1:], nil
 	}
+
 	return CSV, nil
 }
 
@@ -147,23 +152,27 @@ func detectObjectFormat(start []byte) string {
 	if _, err := d.Token(); err != nil {
 		return JSONL
 	}
+
 	var fields [len(fieldNames)]bool
 	for d.More() {
 		name, err := d.Token()
 		if err != nil {
 			break
 		}
+
 		i := slices.IndexFunc(fieldNames[:], func(field string) bool {
 			return strings.EqualFold(field, fmt.Sprint(name))
 		})
 		if i >= 0 {
 			fields[i] = true
 		}
+
 		var value json.RawMessage
 		if d.Decode(&value) != nil {
 			break
 		}
 	}
+
 	key := fields[fieldKey] || fields[fieldKeyBase64]
 	value := fields[fieldValue] || fields[fieldValueBase64]
 	_, err := d.Token() // the end of the object
@@ -193,6 +202,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 		if errors.Is(err, io.EOF) {
 			break
 		}
+
 		wrong, isPair := errors.AsType[*pairError](err)
 		switch {
 		case isPair && wrong.last && !found:
@@ -213,12 +223,14 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 		case err != nil:
 			return fmt.Errorf("%s: %w", name, err)
 		}
+
 		if !found {
 			found = true
 			for _, e := range before {
 				leaveOut(e)
 			}
 		}
+
 		it.Size = int64(len(it.Value))
 		if err := emit(it); err != nil {
 			return err
@@ -227,6 +239,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 			return ctx.Err()
 		}
 	}
+
 	if !found && failures > 0 {
 		return noPairs(name, form, before, failures)
 	}

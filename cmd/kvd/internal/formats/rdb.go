@@ -49,6 +49,7 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 	} else if in, err = d.copyWhileReading(in); err != nil {
 		return nil, err
 	}
+
 	// The checksum comes first, because a corrupt length can make a record of the whole file.
 	d.summary, err = rdb.Scan(ctx, in, nil)
 	if err == nil {
@@ -60,9 +61,11 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 			return nil
 		})
 	}
+
 	if err == nil {
 		return d, nil
 	}
+
 	d.Close()
 	if _, ok := errors.AsType[*rdb.CorruptError](err); ok {
 		return nil, &fileError{fmt.Sprintf("%s is truncated or corrupt: %v", name, err),
@@ -143,9 +146,11 @@ func (s *slotSet) suggestsShard() bool {
 			used = append(used, slot)
 		}
 	}
+
 	if len(used) < minUsed {
 		return false
 	}
+
 	previous := used[len(used)-1] - len(s) // the range may wrap around
 	for _, slot := range used {
 		if slot-previous >= len(s)/2 {
@@ -169,6 +174,7 @@ func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 			skip(d.name, place+": "+reason, failed)
 			return nil
 		}
+
 		stored := frontend.Database(r.DB).StoredKey(r.Key)
 		root := append([]byte(prefix), stored...)
 		put := func(key, value []byte) error {
@@ -178,6 +184,7 @@ func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 			}
 			return emit(it)
 		}
+
 		if r.Fields != nil {
 			return hashpages.Pairs(r.Kind(), root, r.Fields, put)
 		}

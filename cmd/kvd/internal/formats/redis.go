@@ -34,10 +34,12 @@ func parseSet(line []byte, now time.Time) (it Pair, err error) {
 	if !utf8.Valid(line) {
 		return it, errors.New(notText + `; write binary data as "\xff"`)
 	}
+
 	words, err := resp.SplitWords(line)
 	if err != nil {
 		return it, err
 	}
+
 	command := strings.ToUpper(string(words[0]))
 	option, hasTime := map[string]string{"SETEX": "EX", "PSETEX": "PX"}[command]
 	switch {
@@ -56,6 +58,7 @@ func parseSet(line []byte, now time.Time) (it Pair, err error) {
 	case len(words) < 3:
 		return it, errors.New("SET requires a key and a value")
 	}
+
 	it.Key, it.Value = words[1], words[2]
 	switch options := words[3:]; len(options) {
 	case 0:
@@ -66,6 +69,7 @@ func parseSet(line []byte, now time.Time) (it Pair, err error) {
 			return it, nil
 		}
 	}
+
 	behind := display.Abbreviate(bytes.Join(words[3:], []byte(" ")))
 	return it, fmt.Errorf("unexpected %s after the value; only EX, PX, EXAT or PXAT with a "+
 		"positive integer may follow, and a value with spaces must be quoted", behind)

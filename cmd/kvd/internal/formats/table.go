@@ -52,6 +52,7 @@ func parseColumns(s string) (c columns, err error) {
 	if s == "" {
 		return c, nil
 	}
+
 	names, err := csv.NewReader(strings.NewReader(s)).Read()
 	numbers := 0
 	for i := range min(len(names), len(c.names)) {
@@ -61,6 +62,7 @@ func parseColumns(s string) (c columns, err error) {
 			numbers++
 		}
 	}
+
 	c.numbered = numbers == len(c.names)
 	if err != nil || len(names) != len(c.names) || numbers == 1 || c.names[0] == c.names[1] {
 		return c, cli.Usagef("columns %q: must be the key column and the value column, as two "+
@@ -78,10 +80,12 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 	if err != nil {
 		return nil, err
 	}
+
 	window, err := r.Peek(windowBytes)
 	if err != nil && !errors.Is(err, io.EOF) {
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
+
 	whole := err != nil
 	possible := separators
 	firstLine := 1
@@ -91,12 +95,14 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 		window = window[len(said[0]):]
 		_, _ = r.Discard(len(said[0])) // cannot fail after Peek
 	}
+
 	switch {
 	case o.separator != "":
 		possible = strings.ReplaceAll(o.separator, `\t`, "\t")
 	case form == TSV && c.numbered:
 		possible = "\t"
 	}
+
 	var fitting []byte
 	for _, separator := range []byte(possible) {
 		sample := newTable(bufio.NewReader(bytes.NewReader(window)), separator, c, o.escapes)
@@ -104,14 +110,17 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 			fitting = append(fitting, separator)
 		}
 	}
+
 	if len(fitting) != 1 {
 		return nil, noTable(Position(name, firstLine, 0), window, fitting, c)
 	}
+
 	t := newTable(r, fitting[0], c, o.escapes)
 	t.rows.text.line = firstLine
 	if t.numbered {
 		return t, nil
 	}
+
 	err = t.readHeader()
 	if wrong, ok := errors.AsType[*pairError](err); ok {
 		err = wrong.in(name, form)
@@ -129,16 +138,19 @@ func noTable(place string, window, fitting []byte, c columns) error {
 		return &fileError{fmt.Sprintf("%s: ambiguous separator: %q or %q", place, fitting[0],
 			fitting[1]), fmt.Sprintf("choose one, for example: --separator %q", fitting[0])}
 	}
+
 	end := bytes.IndexAny(window, "\r\n")
 	if end < 0 {
 		end = len(window)
 	}
+
 	first := display.Abbreviate(window[:end])
 	if c.numbered {
 		return &fileError{fmt.Sprintf("%s: cannot detect a separator that yields rows of equal "+
 			"length with columns %s and %s; the first line is: %s", place, c.names[0], c.names[1],
 			first), "specify the separator, for example: --separator ';'"}
 	}
+
 	key, value := cmp.Or(c.names[0], "key"), cmp.Or(c.names[1], "value")
 	hint := "select the columns with --columns id,name (or 1,2 without a header); if the file " +
 		"is not CSV, specify --form"
@@ -155,11 +167,13 @@ func (t *tableReader) fits(whole bool) bool {
 	if !t.numbered {
 		return !errors.Is(t.readHeader(), errNoHeader)
 	}
+
 	for n := 0; n < maxSampleRows; n++ {
 		err := t.rows.next()
 		if _, end := t.rows.text.peek(); end != nil && ((n > 0 && !whole) || err == io.EOF) {
 			return n > 0
 		}
+
 		if fields := len(t.rows.fields); err != nil || t.blank() {
 			continue
 		} else if t.width == 0 {
@@ -167,10 +181,12 @@ func (t *tableReader) fits(whole bool) bool {
 		} else if fields != t.width {
 			return false
 		}
+
 		if max(t.at[0], t.at[1]) >= t.width {
 			return false
 		}
 	}
+
 	return true
 }
 
@@ -210,6 +226,7 @@ func (t *tableReader) isHeader() (bool, error) {
 			t.base64[i] = encoded
 			t.header[i] = string(field)
 		}
+
 		if found == 0 {
 			return false, nil
 		}
@@ -219,6 +236,7 @@ func (t *tableReader) isHeader() (bool, error) {
 				t.header[i])}
 		}
 	}
+
 	for j, field := range t.rows.fields {
 		name := bytes.Trim(field, " ")
 		if len(name) == 0 {
@@ -231,6 +249,7 @@ func (t *tableReader) isHeader() (bool, error) {
 		t.rows.trimBefore = t.rows.trimBefore || (j > 0 && field[0] == ' ')
 		t.rows.trimAfter = t.rows.trimAfter || field[len(field)-1] == ' '
 	}
+
 	return true, nil
 }
 
@@ -251,6 +270,7 @@ func (t *tableReader) next() (Pair, error) {
 		if t.blank() {
 			continue
 		}
+
 		first := !t.begun
 		t.begun = true
 		switch {
@@ -291,11 +311,13 @@ func (t *tableReader) pair() (Pair, error) {
 	if t.width == 0 {
 		t.width = len(fields)
 	}
+
 	wrong := &pairError{line: t.rows.line}
 	if least := max(t.at[0], t.at[1]) + 1; len(fields) < least {
 		wrong.reason = fmt.Sprintf("expected %d fields, found %d", least, len(fields))
 		return Pair{}, wrong
 	}
+
 	for i := t.width; i < len(fields); i++ {
 		if len(fields[i]) > 0 {
 			wrong.reason = fmt.Sprintf("expected %d fields, found %d; a field that contains %q "+
@@ -303,11 +325,13 @@ func (t *tableReader) pair() (Pair, error) {
 			return Pair{}, wrong
 		}
 	}
+
 	if key := fields[t.at[0]]; !t.rows.quoted[t.at[0]] && len(bytes.Trim(key, " ")) < len(key) {
 		wrong.reason = fmt.Sprintf("key %q starts or ends with a space; quote the key if the "+
 			"space is intended", key)
 		return Pair{}, wrong
 	}
+
 	var pair [2][]byte
 	for i, at := range t.at {
 		pair[i] = bytes.Clone(fields[at])

@@ -44,10 +44,12 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 	if err != nil {
 		return nil, err
 	}
+
 	start, _ := startOf(r) // Decompress has read it
 	if err := refuseBinary(name, start); err != nil {
 		return nil, err
 	}
+
 	found := detectEncoding(start)
 	if encoding == "" {
 		encoding = found
@@ -55,6 +57,7 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 		return nil, &fileError{fmt.Sprintf("%s has the byte order mark of %s, not of %s", name,
 			found, encoding), "omit --encoding"}
 	}
+
 	if e := Encodings[encoding]; e != nil {
 		r = bufio.NewReaderSize(decode(r, e), windowBytes)
 	}
@@ -256,6 +259,7 @@ func (l *newlines) Read(p []byte) (int, error) {
 		if !l.afterReturn && bytes.IndexByte(p[:n], '\r') < 0 {
 			return n, err
 		}
+
 		kept := 0
 		for _, b := range p[:n] {
 			after := l.afterReturn
@@ -269,6 +273,7 @@ func (l *newlines) Read(p []byte) (int, error) {
 			p[kept] = b
 			kept++
 		}
+
 		if kept > 0 || err != nil || n == 0 {
 			return kept, err
 		}

@@ -29,6 +29,7 @@ func ParseTxn(text []byte) (t client.Txn, err error) {
 	if err := json.Unmarshal(text, new(json.RawMessage)); err != nil {
 		return t, fmt.Errorf("invalid JSON: %w", err)
 	}
+
 	d := json.NewDecoder(bytes.NewReader(text))
 	err = eachField(d, []string{"checks", "reads", "writes"}, func(list string) (err error) {
 		switch list {
@@ -57,6 +58,7 @@ func eachField(d *json.Decoder, allowed []string, fn func(name string) error) er
 		return errors.New("expected a JSON object with fields such as " +
 			strings.Join(allowed, ", "))
 	}
+
 	var seen []string
 	for d.More() {
 		token, _ := d.Token() // the text is valid JSON
@@ -86,6 +88,7 @@ func parseList[T any](d *json.Decoder, name string, fields []string,
 	case token != json.Delim('['):
 		return nil, fmt.Errorf("%s must be an array", name)
 	}
+
 	for d.More() {
 		var e txnEntry
 		var item T
@@ -158,6 +161,7 @@ func (e *txnEntry) check() (c client.Check, err error) {
 	if err != nil {
 		return c, err
 	}
+
 	value, err := e.either(fieldValue)
 	if err != nil {
 		return c, err
@@ -170,6 +174,7 @@ func (e *txnEntry) check() (c client.Check, err error) {
 		return c, errors.New("a check needs exactly one of exists, value, value_b64, version " +
 			"and revision")
 	}
+
 	for name, text := range e.scalars {
 		if name == "exists" {
 			exists, err := e.flag(name)
@@ -179,15 +184,18 @@ func (e *txnEntry) check() (c client.Check, err error) {
 			}
 			return c, err
 		}
+
 		at, err := strconv.ParseUint(text, 10, 64)
 		if err != nil {
 			return c, fmt.Errorf("%s must be the %[1]s of the key in an earlier result", name)
 		}
+
 		c.If = client.IfVersion(at)
 		if name == "revision" {
 			c.If = client.IfRevision(at)
 		}
 	}
+
 	return c, nil
 }
 
@@ -196,10 +204,12 @@ func (e *txnEntry) write() (w client.TxnWrite, err error) {
 	if err != nil {
 		return w, err
 	}
+
 	w.Value, err = e.either(fieldValue)
 	if err != nil {
 		return w, err
 	}
+
 	w.Delete, err = e.flag("delete")
 	if err != nil {
 		return w, err
@@ -207,12 +217,14 @@ func (e *txnEntry) write() (w client.TxnWrite, err error) {
 	if w.Delete == (w.Value != nil) {
 		return w, errors.New(`a write needs exactly one of value, value_b64 and "delete": true`)
 	}
+
 	if text, isSet := e.scalars["ttl"]; isSet {
 		w.TTL, err = frontend.ParseLifetime(text)
 		if err != nil {
 			return w, fmt.Errorf("ttl %w", err)
 		}
 	}
+
 	w.Expires, err = e.end()
 	if err == nil && w.Expires.IsZero() &&
 		e.pairFields[fieldExpires] != nil { // the zero time would mean never
@@ -248,6 +260,7 @@ func MakeTxnResultJSON(t client.Txn, r client.TxnResult, err error) (j TxnResult
 	} else if err != nil {
 		return j, false
 	}
+
 	j.Reads = []KeyStateJSON{}
 	j.Writes = []KeyStateJSON{}
 	for i, s := range r.Reads {

@@ -176,6 +176,7 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 			c.hasSecret = true
 			return 0, nil
 		}
+
 	case isEnabled || (c.isTrusted() && c.Expects(user, secret)):
 		session, err := guard.Login(c.protocol, c.addr, credentialsOf(user, secret))
 		if refusal, ok := errors.AsType[*access.LoginError](err); ok {
@@ -186,6 +187,7 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 		c.account.SetUser(c.Name())
 		return 0, nil
 	}
+
 	// The user name is not logged, because it could be a misplaced secret.
 	return guard.LoginFailed(c.protocol, c.addr, ""), access.ErrUnauthenticated
 }
@@ -270,6 +272,7 @@ func (c *Caller) Allow(need Need) error {
 	case need == 0:
 		return access.ErrDenied
 	}
+
 	return nil
 }
 

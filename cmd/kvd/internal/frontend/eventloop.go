@@ -19,6 +19,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() {
 		return tcp.Dedicated
 	}
+
 	isNative := p.executor.HasNativeTxns()
 	for i := range p.Requests {
 		r := &p.Requests[i]
@@ -26,18 +27,21 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 			return tcp.Dedicated
 		}
 	}
+
 	if _, refusal := p.protocol.CountAuthorized(p.Requests, p.caller.Scope()); refusal != nil {
 		return tcp.Dedicated
 	}
 	if isNative {
 		return tryNative()
 	}
+
 	b := p.protocol.BeginBatch(p.Requests)
 	group := p.executor.Prepare(p.Context, b, p.width)
 	if group == nil {
 		_, _ = p.protocol.EndBatch() // nothing has been executed
 		return tcp.Dedicated
 	}
+
 	p.started = started{batch: b, group: group}
 	group.Start(p.Conn) // from here on, another goroutine may own the session
 	return tcp.Started

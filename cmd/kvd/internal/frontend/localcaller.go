@@ -51,14 +51,17 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	if (kind != wire.KindRead && kind != wire.KindWrite) || len(req) > budget.FreeBytes {
 		return nil
 	}
+
 	if response, ok := l.Cluster.TryCall(req, dst); ok {
 		if !lease.TryAdd(len(response) - len(dst)) {
 			return nil
 		}
 		return response
 	}
+
 	c := queuedCalls.Get().(*queuedCall)
 	defer c.recycle()
+
 	c.encoded = req
 	c.Deadline = deadline
 	c.Lease = lease
@@ -66,9 +69,11 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	if kind == wire.KindWrite {
 		c.Writer = abandon.ConnOf(ctx)
 	}
+
 	c.ended.Add(1)
 	isAlone := l.inFlight.Add(1) == 1
 	defer l.inFlight.Add(-1)
+
 	switch isFirst := l.queue.Add(&c.Request); {
 	case isFirst && isAlone: // a yield would only delay it
 		l.queue.Submit(l.store)

@@ -141,10 +141,12 @@ func (p *Pipeline[R]) executeAll() {
 	if p.started.batch != nil {
 		p.finishStarted()
 	}
+
 	_ = p.sendIfLarge() // it sets IsClosing
 	if len(p.Requests) > 0 && !p.Admit() {
 		p.IsClosing = true
 	}
+
 	for reqs := p.Requests; len(reqs) > 0 && !p.IsClosing; {
 		n := 0
 		for n < len(reqs) && p.protocol.IsBatched(&reqs[n]) {
@@ -159,6 +161,7 @@ func (p *Pipeline[R]) executeAll() {
 		}
 		reqs = reqs[max(n, 1):]
 	}
+
 	if len(p.Requests) > 0 { // one of them may have authenticated the client
 		p.Admit()
 	}
@@ -197,6 +200,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			authorized, refusal = p.protocol.CountAuthorized(reqs, scope)
 			checked = scope
 		}
+
 		done := 1
 		if authorized > 0 {
 			p.Run(p.protocol.BeginBatch(reqs[:authorized]))
@@ -206,6 +210,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 			p.caller.CountDenied(refusal)
 			err = p.protocol.Deny(reqs, refusal)
 		}
+
 		if err == nil {
 			err = p.sendIfLarge()
 		}
@@ -214,6 +219,7 @@ func (p *Pipeline[R]) ExecuteBatches(reqs []R) error {
 		}
 		reqs = reqs[done:]
 	}
+
 	return nil
 }
 

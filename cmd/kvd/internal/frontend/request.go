@@ -44,27 +44,33 @@ func (c *clusterStore) Start(requests []*Request) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
+
 		at := len(a.encoded)
 		if r.encoded == nil {
 			a.encoded = r.Op.AppendTo(a.encoded)
 		} else { // a node that stops may respond before it has read the request
 			a.encoded = append(a.encoded, r.encoded...)
 		}
+
 		req := a.encoded[at:]
 		if !c.cluster.Starts(req) || (r.Op.Ends() && !c.knowsExpiry.Load()) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
+
 		if r.answer == nil {
 			r.answer = r.receive
 		}
+
 		a.reqs = append(a.reqs, req)
 		a.deadlines = append(a.deadlines, r.Deadline)
 		a.answers = append(a.answers, r.answer)
 	}
+
 	if len(a.reqs) > 0 {
 		c.cluster.Start(a.reqs, a.deadlines, a.answers)
 	}
+
 	if cap(a.encoded) <= MaxBatchBytes {
 		clear(a.reqs)
 		clear(a.answers)
@@ -93,16 +99,19 @@ func decodeResponse(resp []byte, kind wire.Kind) (h replication.Held, err error)
 	if err != nil {
 		return h, err
 	}
+
 	d := wire.Decode(body)
 	var values uint64
 	if kind == wire.KindRead {
 		values = d.Uvarint()
 	}
+
 	for i := uint64(0); i < values && d.Reason == ""; i++ {
 		if value := d.Field(); i == 0 {
 			h.Value = value
 		}
 	}
+
 	version, _ := wire.VersionOf(d.Field())
 	switch {
 	case d.Reason != "":

@@ -47,6 +47,7 @@ func readAfterWrite(ctx context.Context, s Store, key []byte, w client.Written,
 	own [][]byte) (values [][]byte, mayHaveSiblings bool) {
 	ctx, cancel := context.WithTimeout(ctx, 2*UnavailableTimeout)
 	defer cancel()
+
 	hasWrite := func(id ring.NodeID) bool { return slices.Contains(w.Nodes, id) }
 	for _, level := range []ring.Level{ring.One, ring.Quorum, ring.All} {
 		v, err := s.Get(ctx, key, client.ReadOptions{Level: level})
@@ -61,5 +62,6 @@ func readAfterWrite(ctx context.Context, s Store, key []byte, w client.Written,
 		}
 		values = v.All
 	}
+
 	return values, true
 }

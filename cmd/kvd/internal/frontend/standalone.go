@@ -51,6 +51,7 @@ func (a standaloneStore) Start(requests []*Request) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 		}
 	}
+
 	if len(puts) > 0 {
 		go a.put(puts)
 	}

@@ -24,6 +24,7 @@ func ParseLifetime(s string) (time.Duration, error) {
 		d = time.Duration(max(n, 0)) * size
 		err = nil
 	}
+
 	switch {
 	case err != nil:
 		return 0, errors.New("must be a duration such as 90s, 12h or 7d")

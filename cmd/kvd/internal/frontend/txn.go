@@ -86,6 +86,7 @@ func Concurrently(n int, do func(i int)) {
 		do(0)
 		return
 	}
+
 	var wg sync.WaitGroup
 	var panics atomic.Pointer[any]
 	for i := range n {
@@ -99,6 +100,7 @@ func Concurrently(n int, do func(i int)) {
 			do(i)
 		})
 	}
+
 	wg.Wait()
 	if fault := panics.Load(); fault != nil {
 		panic(*fault)

@@ -22,6 +22,7 @@ func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) e
 	if !IsLarge(kind, fields) {
 		return emit(key, encodeSingle(kind, fields))
 	}
+
 	content := sha256.New()
 	var buf []byte
 	add := func(b []byte) {
@@ -33,6 +34,7 @@ func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) e
 		add(f.Name)
 		add(f.Value)
 	}
+
 	sum := content.Sum(nil)
 	t := buildTable(kind, key, ID(sum), [16]byte(sum[16:]), fields)
 	err := emit(t.ownerKey, t.ownerRecord(key))
@@ -41,6 +43,7 @@ func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) e
 			err = emit(key, value)
 		}
 	})
+
 	if err != nil {
 		return err
 	}
@@ -116,20 +119,24 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 		if f.err != nil || !IsRoot(held.Value) {
 			return nil, held, f.err
 		}
+
 		r, err := decodeRoot(held.Value)
 		if err != nil {
 			return nil, held, err
 		}
+
 		if r.id != current.id {
 			current = r
 			fields = nil
 			cursor = 0
 		}
+
 		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
 		attempt++
 		if errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
 			continue
 		}
+
 		fields = append(fields, found...)
 		if err != nil || next == 0 {
 			return fields, held, err
@@ -156,6 +163,7 @@ func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value [
 		}
 		return states, nil
 	}, key)
+
 	if err != nil {
 		return nil, false
 	}
@@ -219,6 +227,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 	if err != nil {
 		return err
 	}
+
 	f := fetcher{fetch: fetch}
 	held := replication.Held{Value: rootValue, Version: 1}
 	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {
@@ -227,6 +236,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 			return cmp.Or(f.err, err)
 		}
 	}
+
 	for cursor := uint64(0); ; {
 		found, next, err := f.scan(c.Key, held, cursor, bulkCount)
 		if err != nil {
@@ -239,6 +249,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 			break
 		}
 	}
+
 	if r.fields != 0 || r.totalBytes != 0 {
 		return ErrCorrupt
 	}

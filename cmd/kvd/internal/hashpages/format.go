@@ -177,6 +177,7 @@ func decodeRoot(value []byte) (r root, err error) {
 	if !IsRoot(value) {
 		return root{}, ErrCorrupt
 	}
+
 	b := value[headerBytes+len(rootMark):]
 	r.kind = KindOf(value)
 	if r.kind == SortedKind && len(b) >= rootBodyBytes {
@@ -186,6 +187,7 @@ func decodeRoot(value []byte) (r root, err error) {
 	if err != nil || len(b) != rootBodyBytes || b[0] != formatVersion {
 		return root{}, ErrCorrupt
 	}
+
 	r.id = ID(b[1:])
 	r.seed = [16]byte(b[17:])
 	r.pages = binary.BigEndian.Uint32(b[33:])
@@ -195,6 +197,7 @@ func decodeRoot(value []byte) (r root, err error) {
 			return root{}, ErrCorrupt
 		}
 	}
+
 	// Every write leaves the number of pages in this range. Checking it bounds the number of splits
 	// and merges that the next write makes. A sorted set shrinks gradually; see maxMergedPages.
 	maxPages := maxPagesFor(r.pageBytes)
@@ -283,6 +286,7 @@ func cutItem(b []byte) (it item, rest []byte, ok bool) {
 	if n <= 0 || size > math.MaxInt32 {
 		return item{}, nil, false
 	}
+
 	it.size = int(size)
 	b = b[n:]
 	end := it.size
@@ -295,6 +299,7 @@ func cutItem(b []byte) (it item, rest []byte, ok bool) {
 		b = b[n:]
 		end = len(digest{})
 	}
+
 	if end > len(b) {
 		return item{}, nil, false
 	}

@@ -103,6 +103,7 @@ func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, 
 			h.table = openTable(from, key, r)
 		}
 	}
+
 	return h, err
 }
 
@@ -137,10 +138,12 @@ func (h *Hash) finder(lookups int) (find func(name []byte) int, index map[string
 			return slices.IndexFunc(h.fields, isNamed)
 		}, nil
 	}
+
 	index = make(map[string]int, len(h.fields))
 	for i, f := range h.fields {
 		index[string(f.Name)] = i
 	}
+
 	return func(name []byte) int {
 		if i, ok := index[string(name)]; ok {
 			return i
@@ -162,10 +165,12 @@ func (h *Hash) Values(names [][]byte) ([][]byte, error) {
 		}
 		return values, nil
 	}
+
 	loaded, err := t.loadNames(names, nil)
 	if err != nil {
 		return nil, err
 	}
+
 	var items []*item
 	var places []int
 	for i, n := range loaded {
@@ -174,9 +179,11 @@ func (h *Hash) Values(names [][]byte) ([][]byte, error) {
 			places = append(places, i)
 		}
 	}
+
 	if err := t.loadBlobs(slices.Clone(items)); err != nil {
 		return nil, err
 	}
+
 	for i, it := range items {
 		values[places[i]] = t.dataOf(it)
 	}
@@ -217,6 +224,7 @@ func (h *Hash) Set(fields ...Field) (added int64, err error) {
 		}
 		return h.Len() - had, h.saveTable()
 	}
+
 	find, index := h.finder(len(fields))
 	for _, f := range fields {
 		if at := find(f.Name); at >= 0 {
@@ -247,6 +255,7 @@ func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
 		}
 		return had - h.Len(), nil
 	}
+
 	if err := h.table.removeNames(names); err != nil || h.Len() == had {
 		return 0, err
 	}
@@ -283,6 +292,7 @@ func (h *Hash) saveTable() error {
 	if !frontend.IsAtomic(h.txn) {
 		return ErrNoPages
 	}
+
 	if t.totalBytes <= wire.MaxObjectValueBytes && t.maxWrites() > maxTxnWrites {
 		// A cluster must accept every command whose result would fit in a single value. A new hash
 		// of that size fits in one transaction, and the sweeper deletes the old parts.
@@ -292,6 +302,7 @@ func (h *Hash) saveTable() error {
 		}
 		return err
 	}
+
 	if t.fields > 0 && t.totalBytes > minPagedBytes {
 		h.expiry.Put(h.txn, h.key, t.root.encode())
 	} else {
@@ -313,6 +324,7 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 		t.Put(to, held.Value, held.Expires)
 		return nil
 	}
+
 	h, err := Open(t, KindOf(held.Value), from)
 	if err != nil {
 		return err
@@ -323,6 +335,7 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 	if !frontend.IsAtomic(t) && headerBytes+h.table.totalBytes > wire.MaxObjectValueBytes {
 		return ErrTooLarge
 	}
+
 	fields, err := h.All(true)
 	if err == nil {
 		Create(t, h.kind, to, fields, h.expiry)
@@ -349,6 +362,7 @@ func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
 	if IsRoot(held.Value) && !frontend.IsAtomic(t) {
 		return frontend.ErrSeveralKeys
 	}
+
 	if IsRoot(held.Value) && ring.PartitionOf(from) == ring.PartitionOf(to) {
 		h, err := Open(t, KindOf(held.Value), from)
 		if err == nil {

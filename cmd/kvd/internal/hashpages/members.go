@@ -80,6 +80,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 	if err != nil {
 		return err
 	}
+
 	var edits []edit
 	for i, end := range ranks[:len(removed)] {
 		if end == 0 || (i > 0 && end <= ranks[i-1]) {
@@ -87,12 +88,14 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 		}
 		edits = append(edits, edit{from: end - 1, to: end})
 	}
+
 	if err := t.removeNames(gone); err != nil {
 		return err
 	}
 	if err := t.set(ScoreFields(added)); err != nil {
 		return err
 	}
+
 	ranks = ranks[len(removed):]
 	for links := t.linksTo(added); len(links) > 0; {
 		n := 1
@@ -112,10 +115,12 @@ func (t *tree) removeRange(from, to int) error {
 	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {
 		return err
 	}
+
 	links, err := t.collect(between(from-1, to+1))
 	if err != nil {
 		return err
 	}
+
 	below, above := math.NaN(), math.NaN() // the scores of the neighbors that remain
 	if from > 0 {
 		below = links[0].score
@@ -125,6 +130,7 @@ func (t *tree) removeRange(from, to int) error {
 		above = links[n].score
 		links = links[:n]
 	}
+
 	var tied, covered []*link // a range tombstone cannot separate members with equal scores
 	for _, l := range links {
 		if l.score == below || l.score == above {
@@ -133,10 +139,12 @@ func (t *tree) removeRange(from, to int) error {
 			covered = append(covered, l)
 		}
 	}
+
 	if len(covered) >= minTombstoneMembers && len(t.removed.ranges) < maxTombstones {
 		t.addTombstone(covered)
 		links = tied
 	}
+
 	members, err := t.readMembers(links)
 	if err != nil {
 		return err

@@ -37,6 +37,7 @@ func (h *Hash) Each(withValues bool, visit func(fields []Field)) error {
 	if t.pageBytes > maxAllBytes || (withValues && t.totalBytes > maxAllBytes) {
 		return ErrTooLarge
 	}
+
 	const step = 128 // pages
 	visited := int64(0)
 	var entries []*entry
@@ -45,20 +46,24 @@ func (h *Hash) Each(withValues bool, visit func(fields []Field)) error {
 		if err := t.load(pageNumbers(first, end)); err != nil {
 			return err
 		}
+
 		entries = entries[:0]
 		for number := first; number < end; number++ {
 			entries = t.cache[number].appendTo(entries)
 		}
+
 		fields, err := t.fieldsOf(entries, withValues)
 		if err != nil {
 			return err
 		}
+
 		visit(fields)
 		visited += int64(len(fields))
 		clear(t.cache)
 		clear(t.blobs)
 		t.cached = 0
 	}
+
 	if visited != t.fields {
 		return ErrCorrupt
 	}
@@ -119,9 +124,11 @@ func (t *table) fieldsOf(entries []*entry, withValues bool) ([]Field, error) {
 			long = append(long, &e.value)
 		}
 	}
+
 	if err := t.loadBlobs(long); err != nil {
 		return nil, err
 	}
+
 	fields := make([]Field, len(entries))
 	for i, e := range entries {
 		fields[i] = Field{t.dataOf(&e.name), t.dataOf(&e.value)}
@@ -145,14 +152,17 @@ func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, 
 	if t == nil {
 		return h.fields, 0, nil
 	}
+
 	from := position(cursor % (1 << maxDepth))
 	if cursor-uint64(from) != t.cursorTag() {
 		from = 0
 	}
+
 	entries, end, err := t.scan(from, count, withValues)
 	if err != nil {
 		return nil, 0, err
 	}
+
 	if end < 1<<maxDepth {
 		next = t.cursorTag() | uint64(end)
 	}
@@ -171,12 +181,14 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 	if err := t.load(slices.Clone(numbers)); err != nil {
 		return nil, 0, err
 	}
+
 	sizeOf := func(e *entry) int64 {
 		if withValues {
 			return int64(e.name.size) + int64(e.value.size)
 		}
 		return int64(e.name.size)
 	}
+
 	var entries []*entry
 	size := int64(0)
 	end := from
@@ -186,16 +198,19 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 		if start < from { // after a merge, or after a step that ended within the page
 			found = slices.DeleteFunc(found, func(e *entry) bool { return t.positionOf(e) < from })
 		}
+
 		pageSize := int64(0)
 		for _, e := range found {
 			pageSize += sizeOf(e)
 		}
+
 		if size+pageSize <= maxScanBytes {
 			entries = append(entries, found...)
 			size += pageSize
 			end = pageEnd
 			continue
 		}
+
 		slices.SortFunc(found, func(a, b *entry) int {
 			return cmp.Compare(t.positionOf(a), t.positionOf(b))
 		})
@@ -208,6 +223,7 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 		}
 		break
 	}
+
 	return entries, end, nil
 }
 
@@ -223,12 +239,14 @@ func (h *Hash) Random(n int64, isDistinct, withValues bool) ([]Field, error) {
 	case n > maxAllBytes:
 		return nil, ErrTooLarge
 	}
+
 	if err := reserve(h.txn, int(n)*(fieldBytes+8)); err != nil {
 		return nil, err
 	}
 	if t == nil {
 		return collection.Pick(h.fields, int(n), isDistinct), nil
 	}
+
 	entries, err := t.sample(int(n), isDistinct)
 	if err != nil {
 		return nil, err
@@ -249,6 +267,7 @@ func (t *table) sample(n int, isDistinct bool) (picked []*entry, err error) {
 		if err := t.load(slices.Clone(numbers)); err != nil {
 			return nil, err
 		}
+
 		for _, number := range numbers {
 			if entries := t.cache[number].entries; len(entries) > 0 {
 				if e := &entries[rand.IntN(len(entries))]; !isPicked[e] {
@@ -257,10 +276,12 @@ func (t *table) sample(n int, isDistinct bool) (picked []*entry, err error) {
 				}
 			}
 		}
+
 		if len(picked) == n {
 			return picked, nil
 		}
 	}
+
 	all, err := t.allEntries()
 	if err != nil {
 		return nil, err

@@ -75,22 +75,26 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 		binary.BigEndian.Uint64(b) != r.nodeChecksum(number, b[checksumBytes:]) {
 		return nil, ErrCorrupt
 	}
+
 	d := fields.Decoder{Rest: b[checksumBytes:]}
 	height, links := d.Byte(), d.Uvarint()
 	if links == 0 || links > uint64(len(b)/scoreBytes) {
 		return nil, ErrCorrupt
 	}
+
 	n := &node{height: height, links: make([]link, links, links+1)}
 	for i := range n.links {
 		name, rest, ok := cutItem(d.Rest[min(scoreBytes, len(d.Rest)):])
 		if !ok || math.IsNaN(scoreOf(d.Rest)) {
 			return nil, ErrCorrupt
 		}
+
 		n.links[i] = link{score: scoreOf(d.Rest), name: name, count: 1}
 		d.Rest = rest
 		if height == 0 {
 			continue
 		}
+
 		child, count := d.Uvarint(), d.Uvarint()
 		if child == topNode || child > uint64(r.lastBlob) || count == 0 || count > math.MaxInt32 {
 			return nil, ErrCorrupt
@@ -98,6 +102,7 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 		n.links[i].child = int64(child)
 		n.links[i].count = int(count)
 	}
+
 	if len(d.Rest) > 0 {
 		return nil, ErrCorrupt
 	}

@@ -92,6 +92,7 @@ func (z *SortedSet) Scores(names [][]byte) ([]float64, error) {
 		}
 		return scores, err
 	}
+
 	for i, name := range names {
 		z.lookups++
 		if z.lookups == collection.SearchedLookups+1 {
@@ -130,6 +131,7 @@ func (z *SortedSet) Search(n int, withNames bool,
 			return precedes(m, limit), err
 		})
 	}
+
 	counts := make([]int, n)
 	for limit := range counts {
 		counts[limit] = sort.Search(z.Len(),
@@ -176,6 +178,7 @@ func (z *SortedSet) Random(n int, isDistinct bool) ([]collection.Member, error) 
 		}
 		return collection.Pick(all, n, isDistinct), nil
 	}
+
 	var ranks []int
 	for isTaken := map[int]bool{}; len(ranks) < n; {
 		if rank := rand.IntN(z.Len()); !isTaken[rank] {
@@ -183,6 +186,7 @@ func (z *SortedSet) Random(n int, isDistinct bool) ([]collection.Member, error) 
 			isTaken[rank] = isDistinct
 		}
 	}
+
 	sorted := slices.Compact(slices.Sorted(slices.Values(ranks)))
 	found, err := z.tree.selectMembers(func(from, to int) bool {
 		return sort.SearchInts(sorted, from) < sort.SearchInts(sorted, to)
@@ -190,6 +194,7 @@ func (z *SortedSet) Random(n int, isDistinct bool) ([]collection.Member, error) 
 	if err != nil {
 		return nil, err
 	}
+
 	picked := make([]collection.Member, n)
 	for i, rank := range ranks {
 		picked[i] = found[sort.SearchInts(sorted, rank)]
@@ -213,9 +218,11 @@ func (z *SortedSet) Apply(changes []collection.Change) error {
 		added = append(added, collection.Member{Score: collection.StoredScore(c.New), Name: c.Name})
 		size += 2*memberBytes + len(c.Name)
 	}
+
 	if err := reserve(z.txn, size); err != nil || len(changes) == 0 {
 		return err
 	}
+
 	collection.Sort(removed)
 	collection.Sort(added)
 	z.isChanged = true
@@ -261,6 +268,7 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 	if !z.isChanged || z.failure != nil {
 		return z.failure
 	}
+
 	if t := z.tree; t != nil {
 		size := sortedBytes(t.fields, t.totalBytes)
 		if size > collection.MaxBytes ||
@@ -271,6 +279,7 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 			return err
 		}
 	}
+
 	size := collection.SortedSetBytes(z.single.Members)
 	return z.saveWhole(expiry, size, size > maxSingleSortedBytes &&
 		z.Len() <= maxConvertedMembers && z.txn.Bytes() < maxConvertingTxnBytes &&
@@ -296,6 +305,7 @@ func (z *SortedSet) saveWhole(expiry frontend.Expiry, size int, prefersPages boo
 	if hasPages {
 		size *= 2 // the pages and the tree
 	}
+
 	t, isMetered := z.txn.(*frontend.Metered)
 	switch {
 	case z.Len() == 0:
@@ -312,6 +322,7 @@ func (z *SortedSet) saveWhole(expiry frontend.Expiry, size int, prefersPages boo
 		}
 		createPages(z.txn, SortedKind, z.key, ScoreFields(z.single.Members), expiry)
 	}
+
 	return nil
 }
 

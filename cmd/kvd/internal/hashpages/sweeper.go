@@ -72,6 +72,7 @@ func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err err
 	if err != nil {
 		return 0, err
 	}
+
 	p := pass{store: s.Store, began: time.Now(), start: now}
 	for _, bucket := range buckets {
 		if s.Caches != nil {
@@ -85,6 +86,7 @@ func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err err
 			}
 		}
 	}
+
 	return p.deleted, p.err
 }
 
@@ -174,12 +176,14 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 		if err != nil || len(keys) == 0 {
 			return err
 		}
+
 		key := keys[0]
 		id, suffix, ok := ParsePart(key)
 		if !ok {
 			lower = append(key, 0)
 			continue
 		}
+
 		lower = frontend.PrefixEnd(key[:len(key)-len(suffix)])
 		for hasMore := len(suffix) == 0; hasMore && err == nil; {
 			err = p.step(ctx, func(ctx context.Context) (err error) {
@@ -187,6 +191,7 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 				return err
 			})
 		}
+
 		if err != nil && !errors.Is(err, client.ErrCondition) {
 			p.err = cmp.Or(p.err, fmt.Errorf("%q: %w", key, err))
 		}
@@ -199,14 +204,17 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	if err != nil || len(record.All) == 0 || record.Version == 0 { // 0: not linearizable
 		return false, err
 	}
+
 	o, err := decodeOwner(record.All[0])
 	if err != nil || !bytes.Equal(ownerKey(o.key, id), key) {
 		return false, errors.New("the owner record of a hash is invalid")
 	}
+
 	hasRoot, rootVersion, err := p.hasRoot(ctx, o.key, id)
 	if err != nil {
 		return false, err
 	}
+
 	txn := client.Txn{Checks: []client.Check{{Key: key, If: client.IfVersion(record.Version)}}}
 	var parts [][]byte
 	switch {
@@ -230,19 +238,23 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 		o.keepUntil = sweeping
 		hasMore = len(parts) == sweepBatch
 	}
+
 	isLast := o.keepUntil == sweeping && !hasMore
 	txn.Writes = []client.TxnWrite{{Key: key, Delete: isLast}}
 	if !isLast {
 		txn.Writes[0].Value = o.encode()
 	}
+
 	for _, part := range parts {
 		if !bytes.Equal(part, key) {
 			txn.Writes = append(txn.Writes, client.TxnWrite{Key: part, Delete: true})
 		}
 	}
+
 	if _, err := p.store.Transact(ctx, txn); err != nil {
 		return false, err
 	}
+
 	p.deleted += len(txn.Writes) - 1
 	if isLast {
 		p.deleted++

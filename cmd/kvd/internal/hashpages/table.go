@@ -148,6 +148,7 @@ func (t *table) load(numbers []uint32) error {
 	if t.kind == SortedKind {
 		decode = t.removed.decodeLive
 	}
+
 	numbers = slices.DeleteFunc(numbers, func(n uint32) bool { return t.cache[n] != nil })
 	slices.Sort(numbers)
 	for chunk := range slices.Chunk(slices.Compact(numbers), maxPeekKeys) {
@@ -155,10 +156,12 @@ func (t *table) load(numbers []uint32) error {
 		for i, number := range chunk {
 			keys[i] = partKey(t.ownerKey, pageLetter, int64(number))
 		}
+
 		states, err := t.peek(keys)
 		if err != nil {
 			return err
 		}
+
 		for i, number := range chunk {
 			b, err := t.checkPage(number, states[i].Value)
 			if err != nil {
@@ -175,6 +178,7 @@ func (t *table) load(numbers []uint32) error {
 			t.cache[number] = &page{entries: entries}
 		}
 	}
+
 	return nil
 }
 
@@ -204,9 +208,11 @@ func (t *table) loadBlobs(items []*item) error {
 			wanted = append(wanted, it)
 			keys = append(keys, partKey(t.ownerKey, blobLetter, it.blob))
 		}
+
 		if len(keys) == 0 {
 			break
 		}
+
 		for i, state := range t.from.Peek(keys...) {
 			it := wanted[i]
 			if len(state.Value) != it.size || t.digestOf(state.Value) != digest(it.data) {
@@ -215,6 +221,7 @@ func (t *table) loadBlobs(items []*item) error {
 			t.cacheBlob(it.blob, state.Value)
 		}
 	}
+
 	return nil
 }
 
@@ -407,6 +414,7 @@ func (t *table) resize(pages uint32) {
 		t.cache[number] = child
 		parent.isDirty = true
 	}
+
 	for t.pages > pages {
 		t.pages--
 		parent := t.cache[parentOf(t.pages)]

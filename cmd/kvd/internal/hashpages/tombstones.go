@@ -81,6 +81,7 @@ func (t *table) purge() error {
 	if len(s.ranges) == 0 {
 		return nil
 	}
+
 	if t.hasNewTombstone {
 		pages = minTombstoneMembers
 	}
@@ -88,14 +89,17 @@ func (t *table) purge() error {
 		s.purging = uint64(len(s.ranges))
 		s.pagesLeft = uint64(t.pages)
 	}
+
 	end := uint32(min(s.pagesLeft, uint64(t.pages)))
 	first := end - min(pages, end)
 	if err := t.load(pageNumbers(first, end)); err != nil {
 		return err
 	}
+
 	for number := first; number < end; number++ {
 		t.cache[number].isDirty = true
 	}
+
 	s.pagesLeft = uint64(first)
 	if first == 0 {
 		s.ranges = s.ranges[s.purging:]

@@ -62,16 +62,19 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 			missing = append(missing, b)
 		}
 	}
+
 	slices.SortFunc(missing, func(a, b branch) int { return cmp.Compare(a.number, b.number) })
 	for chunk := range slices.Chunk(slices.Compact(missing), maxPeekKeys) {
 		keys := make([][]byte, len(chunk))
 		for i, b := range chunk {
 			keys[i] = partKey(t.ownerKey, blobLetter, b.number)
 		}
+
 		states, err := t.peek(keys)
 		if err != nil {
 			return err
 		}
+
 		for i, b := range chunk {
 			n, err := t.decodeNode(b.number, states[i].Value)
 			if err != nil || countOf(n.links) != b.count {
@@ -83,6 +86,7 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 			t.nodes[b.number] = n
 		}
 	}
+
 	for _, b := range branches {
 		if b.number != topNode && t.nodes[b.number].height != height {
 			return ErrCorrupt
@@ -105,19 +109,23 @@ func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) (
 				err = cmp.Or(err, failure)
 				return !isBefore
 			})
+
 			height = parent.height
 			if height == 0 {
 				ranks = append(ranks, level[i].first+at)
 				continue
 			}
+
 			at = max(at-1, 0)
 			l := &parent.links[at]
 			level[i] = branch{l.child, level[i].first + countOf(parent.links[:at]), l.count}
 		}
+
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	return ranks, nil
 }
 
@@ -135,6 +143,7 @@ func (t *tree) collect(isWanted selection) (found []*link, err error) {
 		if err := t.loadNodes(level, height); err != nil {
 			return nil, err
 		}
+
 		var next []branch
 		for _, b := range level {
 			n := t.nodes[b.number]
@@ -154,6 +163,7 @@ func (t *tree) collect(isWanted selection) (found []*link, err error) {
 		}
 		level = next
 	}
+
 	return found, nil
 }
 
@@ -174,10 +184,12 @@ func (t *tree) apply(edits ...edit) error {
 	if err := t.balance(top); err != nil {
 		return err
 	}
+
 	for top.isOverfull() {
 		top.links = t.appendSplit(nil, t.addNode(top.height, top.links))
 		top.height++
 	}
+
 	for top.height > 0 && len(top.links) == 1 {
 		only := top.links[0]
 		if err := t.loadNodes([]branch{{only.child, 0, only.count}}, top.height-1); err != nil {
@@ -197,6 +209,7 @@ func (t *tree) splice(n *node, e edit) {
 		n.links = slices.Replace(n.links, e.from, e.to, e.inserted...)
 		return
 	}
+
 	for i := range n.links {
 		l := &n.links[i]
 		part := edit{max(e.from, 0), min(e.to, l.count), e.inserted}
@@ -218,6 +231,7 @@ func (t *tree) balance(n *node) error {
 	if n.height == 0 {
 		return nil
 	}
+
 	var underfull []int // indexes in n.links, in ascending order
 	for i := 0; i < len(n.links); {
 		number := n.links[i].child
@@ -229,13 +243,16 @@ func (t *tree) balance(n *node) error {
 		if err := t.balance(child); err != nil {
 			return err
 		}
+
 		if len(child.links) > 0 && child.storedBytes() < minNodeBytes {
 			underfull = append(underfull, i)
 		}
+
 		pieces := t.appendSplit(nil, number)
 		n.links = slices.Replace(n.links, i, i+1, pieces...)
 		i += len(pieces)
 	}
+
 	return t.merge(n, underfull)
 }
 
@@ -250,6 +267,7 @@ func (t *tree) merge(n *node, children []int) error {
 	if err := t.loadNodes(siblings, n.height-1); err != nil {
 		return err
 	}
+
 	for _, i := range slices.Backward(children) {
 		number := n.links[i-1].child
 		left := t.nodes[number]

@@ -16,6 +16,7 @@ func NewMemoryCgroup(t testing.TB, bytes int64) (string, error) {
 	if err != nil {
 		return "", err
 	}
+
 	root := "/sys/fs/cgroup/memory"
 	limit := "memory.limit_in_bytes"
 	swap := "memory.swappiness"
@@ -26,19 +27,23 @@ func NewMemoryCgroup(t testing.TB, bytes int64) (string, error) {
 		swap = "memory.swap.max"
 		path = regexp.MustCompile(`(?m)^0::(.*)$`).FindSubmatch(own)
 	}
+
 	if path == nil {
 		return "", fmt.Errorf("the test is in no memory cgroup: %q", own)
 	}
+
 	dir, err := os.MkdirTemp(filepath.Join(root, string(path[1])), "kvd-test-")
 	if err != nil {
 		return "", err
 	}
+
 	t.Cleanup(func() {
 		// A cgroup stays busy for a moment after its last process has exited.
 		if err := Retry(10*time.Second, func() error { return os.Remove(dir) }); err != nil {
 			t.Error(err)
 		}
 	})
+
 	if _, err := os.Stat(filepath.Join(dir, limit)); err != nil {
 		return "", err
 	}

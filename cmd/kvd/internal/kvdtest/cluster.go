@@ -112,6 +112,7 @@ func (c *Cluster) Start(m *Member, flags ...string) error {
 	if c.Authority != nil {
 		args = append(args, "--id", m.ID, "--tls", c.TLS())
 	}
+
 	program := append(slices.Clone(m.Launcher), m.Binary)
 	n, err := startNode(program, slices.Concat(args, c.Flags, flags), m.Log, c.StartTimeout)
 	if errors.Is(err, errHung) {
@@ -120,6 +121,7 @@ func (c *Cluster) Start(m *Member, flags ...string) error {
 	if err != nil {
 		return fmt.Errorf("%s: %w", m.ID, err)
 	}
+
 	exited := make(chan struct{})
 	m.Ready = n.Ready
 	m.PID = n.Cmd.Process.Pid

@@ -30,6 +30,7 @@ func Configure() {
 	if err := os.Setenv("GORACE", "atexit_sleep_ms=0"); err != nil {
 		panic(err)
 	}
+
 	// Once the processors are saturated, more parallel tests only make requests miss deadlines.
 	parallel := runtime.GOMAXPROCS(0)
 	switch {
@@ -39,6 +40,7 @@ func Configure() {
 	default: // single nodes and commands wait for each other most of the time
 		parallel += 4
 	}
+
 	if err := flag.Set("test.parallel", strconv.Itoa(parallel)); err != nil {
 		panic(err)
 	}
@@ -72,12 +74,14 @@ func startNode(program, args []string, logName string, timeout time.Duration) (*
 	if _, err := n.Cmd.StdinPipe(); err != nil {
 		return nil, err
 	}
+
 	n.Cmd.Env = demo.WithoutSettings(os.Environ())
 	log, err := os.OpenFile(logName, os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o644)
 	if err != nil {
 		return nil, err
 	}
 	defer log.Close()
+
 	n.Cmd.Stderr = log
 	stdout, err := n.Cmd.StdoutPipe()
 	if err != nil {
@@ -86,10 +90,12 @@ func startNode(program, args []string, logName string, timeout time.Duration) (*
 	if err := n.Cmd.Start(); err != nil {
 		return nil, err
 	}
+
 	var watchdog *time.Timer
 	if timeout > 0 {
 		watchdog = time.AfterFunc(timeout, func() { _ = n.Cmd.Process.Kill() })
 	}
+
 	line, err := bufio.NewReader(stdout).ReadBytes('\n')
 	if watchdog != nil && !watchdog.Stop() {
 		err = errHung
@@ -97,6 +103,7 @@ func startNode(program, args []string, logName string, timeout time.Duration) (*
 	if err == nil {
 		err = json.Unmarshal(line, &n.Ready)
 	}
+
 	if err != nil {
 		_ = n.Cmd.Process.Kill()
 		exit := n.Cmd.Wait()

@@ -31,6 +31,7 @@ func RunScripts(t *testing.T, dir string) {
 			if err := makeReadable(e.WorkDir); err != nil {
 				return err
 			}
+
 			e.Setenv("KVD_KNOWN_NODES", e.WorkDir+"/known_nodes")
 			e.Setenv("GORACE", "atexit_sleep_ms=0")
 			e.Setenv("KVD_TIMEOUT", "1m") // allows for a busy machine
@@ -39,6 +40,7 @@ func RunScripts(t *testing.T, dir string) {
 			if !hasSecondFileSystem() {
 				return nil
 			}
+
 			dir, err := os.MkdirTemp(sharedMemory, "kvd-test-")
 			e.Defer(func() { _ = os.RemoveAll(dir) })
 			e.Setenv("ELSEWHERE", dir)
@@ -147,6 +149,7 @@ func scriptStopNode(ts *testscript.TestScript, neg bool, args []string) {
 			args = args[1:]
 		}
 	}
+
 	signal := syscall.SIGTERM
 	if len(args) == 1 && args[0] == "KILL" {
 		signal = syscall.SIGKILL
@@ -154,6 +157,7 @@ func scriptStopNode(ts *testscript.TestScript, neg bool, args []string) {
 	if len(args) == 1 && args[0] == "INT" {
 		signal = syscall.SIGINT
 	}
+
 	ts.Check(n.Cmd.Process.Signal(signal))
 	err := n.Cmd.Wait()
 	if signal != syscall.SIGKILL {

@@ -72,6 +72,7 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 		delete(b.entries, key)
 		return
 	}
+
 	e := b.entries[key]
 	if e == nil {
 		e = &backlogEntry{since: at}
@@ -80,6 +81,7 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 	if t.err == errHeld {
 		return
 	}
+
 	b.retries[key] = e
 	b.bytes += len(key) + backlogEntryBytes
 	e.tag = t.tag
@@ -89,6 +91,7 @@ func (b *backlog) update(t *task, at *position, now time.Time) {
 		e.err = nil
 		return
 	}
+
 	e.pause = min(max(2*e.pause, firstRetryPause), lastRetryPause)
 	e.retryAt = now.Add(e.pause)
 	e.err = t.err
@@ -158,6 +161,7 @@ func (b *backlog) problem() error {
 		}
 		failed++
 	}
+
 	if failed == 0 {
 		return nil
 	}

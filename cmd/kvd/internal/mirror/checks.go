@@ -28,6 +28,7 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	r, err := loadRecord(ctx, m.target, m.name)
 	if errors.Is(err, errNoRecord) {
 		r = fresh
@@ -39,9 +40,11 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err := m.checkRecord(r); err != nil {
 		return nil, err
 	}
+
 	if err := m.checkSource(ctx, r, fresh.Source); err != nil {
 		return nil, err
 	}
+
 	user, err := m.checkUser(ctx)
 	if err != nil {
 		return nil, err
@@ -50,10 +53,12 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 		return nil, refuse("promote revokes the rights of that user only; use its token",
 			"the mirror %s belongs to the user %s, not to %s", m.name, r.User, user)
 	}
+
 	r.User = user
 	if err := m.checkOtherMirrors(ctx, user); err != nil {
 		return nil, err
 	}
+
 	// A process can have saved its record in another node before it noticed the replacement.
 	if err = m.checkNewTarget(ctx, r.Target, fresh.Target); errors.Is(err, errTargetReplaced) {
 		err = m.checkTargetIsEmpty(ctx)
@@ -61,6 +66,7 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	if r.Source != fresh.Source || r.Target != fresh.Target {
 		r.Source = fresh.Source
 		r.Target = fresh.Target
@@ -69,6 +75,7 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 		r.CompleteAt = time.Time{}
 		r.IsCopying = true
 	}
+
 	r.Problem = ""
 	r.IsStopped = false
 	m.metrics.setRecord(r)
@@ -171,6 +178,7 @@ func (m *mirror) checkUser(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("identify the user in the target: %w", err)
 	}
+
 	hint := fmt.Sprintf("on the target, run: kvd user add mirror-%s --read-write %q --read-write "+
 		"%s --token-out FILE; then add token-file=FILE to --to", m.name, m.prefix, recordBucket)
 	mayWrite := slices.ContainsFunc(who.Caller.Grants, func(g access.Grant) bool {
@@ -198,6 +206,7 @@ func (m *mirror) checkOtherMirrors(ctx context.Context, user string) error {
 		if err != nil {
 			return err
 		}
+
 		for name, r := range records {
 			switch {
 			case s == m.target && name == m.name:
@@ -211,6 +220,7 @@ func (m *mirror) checkOtherMirrors(ctx context.Context, user string) error {
 			}
 		}
 	}
+
 	return nil
 }
 

@@ -55,11 +55,13 @@ func withTarget(cmd *cobra.Command, check func() error,
 			return cli.Usagef("the name of a mirror must have 1 to 64 letters, digits, dots, " +
 				"hyphens or underscores, and begin with a letter or a digit")
 		}
+
 		if check != nil {
 			if err := check(); err != nil {
 				return err
 			}
 		}
+
 		target, err := dial(cmd.Context(), "target", "--to", *url)
 		if err != nil {
 			return err
@@ -67,6 +69,7 @@ func withTarget(cmd *cobra.Command, check func() error,
 		defer target.Close()
 		return do(cmd.Context(), target, args[0])
 	}
+
 	return cmd
 }
 
@@ -177,6 +180,7 @@ func waitCommand(env *cli.Env) *cobra.Command {
 quorum or in a linearizable bucket, before this command started. The wait has no time limit. The
 command reports every few seconds what delays it.`,
 	}
+
 	return withTarget(cmd, nil, func(ctx context.Context, target side, name string) error {
 		reportedAt := time.Now()
 		r, err := await(ctx, target, name, func(r *record) {

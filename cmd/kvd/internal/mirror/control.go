@@ -68,16 +68,19 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 		if r.isPromoted() {
 			return nil, fmt.Errorf("%w, so it receives no more writes", errPromoted)
 		}
+
 		if seen < 3 && !r.SavedAt.Equal(lastSave) {
 			seen++
 			lastSave = r.SavedAt
 		}
+
 		settledAt := r.CompleteAt.Add(-maxEventAge)
 		if seen == 3 && settledAt.After(lastSave) && settledAt.After(goal) {
 			if err := r.validate(ctx, target); err != nil || !r.CompleteAt.IsZero() {
 				return r, err
 			}
 		}
+
 		progress(r)
 		if !cli.Sleep(ctx, tickInterval) {
 			return nil, ctx.Err()
@@ -94,6 +97,7 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 	if err != nil || (r.isPromoted() && r.Problem == "") {
 		return r, err
 	}
+
 	if r.isPromoted() {
 		r.Problem, err = raiseVersions(ctx, target, r)
 		if err != nil && !force {
@@ -101,6 +105,7 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		}
 		return r, r.save(ctx, target)
 	}
+
 	if err := r.validate(ctx, target); err != nil && !force {
 		return nil, fmt.Errorf("%w; repeat the command, or add --force to promote without knowing "+
 			"which writes the target has", err)
@@ -110,15 +115,18 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 			joinClauses("the target may lack keys, because the mirror has not finished comparing "+
 				"them", statusOf(r, time.Now()).inconsistency()))
 	}
+
 	change, err := revocation(ctx, target, r)
 	if _, isRefusal := errors.AsType[*cli.UsageError](err); err != nil && !(isRefusal && force) {
 		return nil, err
 	}
+
 	// A member that confirms the revocation has also received this earlier change.
 	problem, err := raiseVersions(ctx, target, r)
 	if err != nil && !force {
 		return nil, err
 	}
+
 	var pending []string
 	if change != nil {
 		response, err := target.Users().Change(ctx, *change)
@@ -127,19 +135,23 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		}
 		pending = response.Pending
 	}
+
 	if len(pending) > 0 && !force {
 		return nil, fmt.Errorf("the rights of %s are revoked, but these members have not "+
 			"confirmed it and may still accept its writes: %s; repeat the command when they are "+
 			"connected, or add --force if they are down", r.User, strings.Join(pending, ", "))
 	}
+
 	// The mirror may have advanced until the revocation.
 	last, err := loadRecord(ctx, target, name)
 	if err != nil {
 		return nil, err
 	}
+
 	if last.Target != r.Target || r.CompleteAt.IsZero() {
 		_ = last.validate(ctx, target) // a failure leaves the time unknown
 	}
+
 	r = last
 	r.PromotedAt = time.Now()
 	r.Problem = problem
@@ -157,11 +169,13 @@ func revocation(ctx context.Context, target side, r *record) (*access.Change, er
 	if err != nil {
 		return nil, fmt.Errorf("read the users of the target: %w", err)
 	}
+
 	const hint = "or stop the mirror and add --force"
 	if !users.Enabled {
 		return nil, refuse("run kvd auth enable, "+hint,
 			"authentication is disabled in the target, so the mirror cannot be locked out")
 	}
+
 	change := access.Change{Do: access.RevokeRights, Name: r.User}
 	for _, u := range users.Users {
 		if u.Name != r.User {
@@ -178,6 +192,7 @@ func revocation(ctx context.Context, target side, r *record) (*access.Change, er
 			}
 		}
 	}
+
 	if len(change.Grants) == 0 {
 		// An earlier attempt has revoked them. A change without an effect still reports the members
 		// that lack the current users.

@@ -67,6 +67,7 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 		if !isNeeded && c.isCached(e.Key, digestOfRead(e.Values), e.Values.Version) {
 			continue
 		}
+
 		t := &task{key: e.Key}
 		switch {
 		case b.unknown.errorFor(e.Key) != nil: // the task must read the key again
@@ -78,6 +79,7 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 		}
 		tasks = append(tasks, t)
 	}
+
 	return tasks
 }
 
@@ -165,6 +167,7 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 			anyDiffers.Store(true)
 		}
 	}
+
 	// Judging by the values so far, each wave fits, so that few values cross the link in vain.
 	read := 0
 	for n := firstWaveKeys; read < len(tasks) && n > 0; {
@@ -174,14 +177,17 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 		mean := max(kept.Load()/int64(read), 1)
 		n = int((maxSourceBytes - kept.Load()) / mean)
 	}
+
 	for _, t := range tasks[read:] {
 		t.err = postponed{}
 	}
+
 	var unknown unknownPartitions
 	var err error
 	if anyDiffers.Load() && c.guard != nil {
 		unknown, err = c.guard.check(ctx)
 	}
+
 	for _, t := range filter(tasks, func(*task) bool { return true }) {
 		t.err = cmp.Or(err, unknown.errorFor(t.key))
 		if t.err == nil {
@@ -194,6 +200,7 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 func (c *copier) writeKeys(ctx context.Context, tasks []*task) {
 	ctx, cancel := context.WithTimeout(ctx, c.target.Timeout)
 	defer cancel()
+
 	puts := filter(tasks, func(t *task) bool { return len(t.want) > 0 })
 	deletes := filter(tasks, func(t *task) bool { return len(t.want) == 0 })
 	concurrently(len(deletes), concurrentWrites, func(i int) {
@@ -201,6 +208,7 @@ func (c *copier) writeKeys(ctx context.Context, tasks []*task) {
 			client.WriteOptions{Strict: true, Context: deletes[i].target.context})
 		deletes[i].noteWrite(err)
 	})
+
 	// All siblings of a key have the same context, which keeps them concurrent. They are written in
 	// turn, so that the newest is the same on both sides.
 	for sibling := 0; len(puts) > 0; sibling++ {

@@ -29,10 +29,12 @@ func (m *mirror) listDifferences(ctx context.Context,
 	if _, err := m.checkSides(ctx); err != nil {
 		return err
 	}
+
 	isLinearizable, err := m.checkRules(ctx)
 	if err != nil {
 		return err
 	}
+
 	// A key that both scans find is reported by the first.
 	for _, s := range []side{m.source, m.target} {
 		err := s.scan(ctx, m.prefix, allPartitions(), func(tasks []*task) error {
@@ -48,6 +50,7 @@ func (m *mirror) listDifferences(ctx context.Context,
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -73,6 +76,7 @@ func (c *copier) findDifferences(ctx context.Context, tasks []*task,
 		}
 		tasks = again
 	}
+
 	return nil
 }
 
@@ -107,10 +111,12 @@ func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, e
 	if !hashpages.IsRoot(root.Value) { // it has been replaced or deleted since the first read
 		return false, postponed{}
 	}
+
 	have, old, err := readHash(ctx, c.target, key)
 	if err != nil && !errors.Is(err, hashpages.ErrCorrupt) {
 		return false, fmt.Errorf("read the collection in the target: %w", err)
 	}
+
 	return err != nil || root.Expires != old.Expires ||
 		hashpages.KindOf(root.Value) != hashpages.KindOf(old.Value) ||
 		!slices.EqualFunc(want, have, func(a, b hashpages.Field) bool {
@@ -135,6 +141,7 @@ func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, re
 		}
 		return states, err
 	}, key)
+
 	if single, ok := hashpages.FieldsOf(held.Value); ok {
 		fields = single
 	}

@@ -65,15 +65,18 @@ func (s side) feed(prefix []byte, hasParts bool) feed {
 func (f feed) run(ctx context.Context, cursor []byte, g *guard, out chan<- batch) {
 	var checks sync.WaitGroup
 	defer checks.Wait()
+
 	for prompt := 0; ; prompt-- {
 		wait := pollWait
 		if prompt > 0 {
 			wait = 0
 		}
+
 		b := f.next(ctx, cursor, wait)
 		if len(b.Keys) > 0 {
 			prompt = promptRounds + 1
 		}
+
 		if g != nil && b.err == nil {
 			b.checked = make(chan checkResult, 1)
 			checks.Go(func() {
@@ -81,15 +84,18 @@ func (f feed) run(ctx context.Context, cursor []byte, g *guard, out chan<- batch
 				b.checked <- checkResult{unknown, err}
 			})
 		}
+
 		select {
 		case out <- b:
 		case <-ctx.Done():
 			return
 		}
+
 		if b.err != nil {
 			cli.Sleep(ctx, failurePause)
 			continue
 		}
+
 		cursor = b.Cursor
 		if b.IsCurrent {
 			cli.Sleep(ctx, roundPause)

@@ -52,8 +52,10 @@ func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
 	began := time.Now()
 	baseline, _ := g.state()
 	next, unknown, err := g.source.CheckLoss(ctx, g.prefix, baseline)
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	switch {
 	case g.err != nil:
 	case errors.Is(err, client.ErrDataLost):
@@ -66,6 +68,7 @@ func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
 		g.baseline = next
 		g.checkedAt = began
 	}
+
 	return unknown, g.err
 }
 

@@ -115,6 +115,7 @@ func (h *heldTags) add(t *task) {
 		// The target's sweeper must not overtake the source's, or the parts would be copied again.
 		t.source.All[i] = hashpages.WithoutDeadline(t.key, data)
 	}
+
 	h.bytes += t.heldBytes()
 	if old := h.byKey[string(t.key)]; old != nil {
 		h.bytes -= old.heldBytes()
@@ -124,6 +125,7 @@ func (h *heldTags) add(t *task) {
 		h.touch(old.tag)
 		return
 	}
+
 	h.byKey[string(t.key)] = t
 	g := h.touch(t.tag)
 	g.tasks = append(g.tasks, t)
@@ -152,9 +154,11 @@ func (h *heldTags) release(tags []*heldTag) {
 			inconsistent = append(inconsistent, g.name)
 		}
 	}
+
 	if len(inconsistent) == 0 {
 		return
 	}
+
 	named, _ := h.inconsistent()
 	for i, name := range inconsistent {
 		if len(named)+i < maxNamedTags && len(name) <= maxNamedBytes {

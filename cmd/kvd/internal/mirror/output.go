@@ -41,6 +41,7 @@ func statusOf(r *record, now time.Time) status {
 	for _, tag := range r.Inconsistent {
 		s.Inconsistent = append(s.Inconsistent, display.Printable(tag))
 	}
+
 	switch {
 	case r.isPromoted():
 		s.State = "promoted"
@@ -49,6 +50,7 @@ func statusOf(r *record, now time.Time) status {
 	case r.IsCopying:
 		s.State = "copying"
 	}
+
 	if !r.CompleteAt.IsZero() {
 		s.LagSeconds = new(max(cmp.Or(r.PromotedAt, now).Sub(r.CompleteAt), 0).Seconds())
 	}
@@ -125,6 +127,7 @@ func printDifferences(ctx context.Context, env *cli.Env, m *mirror) error {
 		}
 		return env.PrintJSON(differenceJSON{Binary: key, Difference: kind})
 	})
+
 	if err == nil {
 		fmt.Fprintf(env.Stderr, "%s; nothing was written\n", display.Plural(count, "difference"))
 	}

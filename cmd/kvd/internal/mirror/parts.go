@@ -57,6 +57,7 @@ func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 		c.roots = map[string][]byte{}
 		c.bytes = 0
 	}
+
 	c.learn(tasks)
 	unknown := map[string]*task{}
 	for _, t := range tasks {
@@ -64,6 +65,7 @@ func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 			unknown[owner] = &task{key: []byte(owner)}
 		}
 	}
+
 	reads := slices.Collect(maps.Values(unknown))
 	c.source.readEach(ctx, reads, func(t *task, v client.Values) { t.source = &v })
 	c.learn(reads)

@@ -27,11 +27,13 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 	if len(changed) == 0 {
 		return nil, true
 	}
+
 	// The checks of equal keys detect a second process that has changed only those.
 	txns = divide(tasks)
 	if len(txns) == 1 {
 		return txns, true
 	}
+
 	// Clients reach a part only through its root.
 	before := map[string]bool{}
 	after := map[string]bool{}
@@ -39,6 +41,7 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 		before[t.target.owner] = true
 		after[ownerOfRoot(t.key, t.source)] = true
 	}
+
 	var added, visible, dropped []*task
 	for _, t := range changed {
 		switch owner := ownerOfPart(t.key); {
@@ -77,6 +80,7 @@ func divide(tasks []*task) (txns [][]*task) {
 		txns = append(txns, tasks[:n])
 		tasks = tasks[n:]
 	}
+
 	return txns
 }
 
@@ -133,6 +137,7 @@ func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 		if t.target.isAbsentAt(now) && (isOld || t.target.digest != 0) {
 			check.If = client.IfAbsent
 		}
+
 		txn.Checks = append(txn.Checks, check)
 		switch {
 		case !t.differs:
@@ -143,5 +148,6 @@ func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 				client.TxnWrite{Key: t.key, Value: t.want[0].data, Expires: t.want[0].expires})
 		}
 	}
+
 	return txn
 }

@@ -118,10 +118,12 @@ func activeRecords(ctx context.Context, s side) (map[string]*record, error) {
 			records[name], err = decodeRecord(key, values[0])
 			return err
 		})
+
 	if err != nil {
 		return nil, fmt.Errorf("list the mirrors under %s in the %s: %w", recordBucket, s.name,
 			err)
 	}
+
 	for _, name := range promoted {
 		delete(records, name)
 	}

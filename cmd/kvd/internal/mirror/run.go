@@ -49,6 +49,7 @@ func (m *mirror) run(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	m.log.Info("the mirror is running", "name", m.name, "prefix", string(m.prefix))
 	for {
 		s := m.newSession(r)
@@ -112,6 +113,7 @@ func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
 	if err != nil || !s.copier.isLinearizable {
 		return false, err
 	}
+
 	bucket := s.prefix[:len(ring.BucketOf(s.prefix))+1]
 	_, sourceErr := s.source.identify(ctx, bucket)
 	_, targetErr := s.target.identify(ctx, bucket)
@@ -119,6 +121,7 @@ func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
 	if err != nil && !errors.Is(err, client.ErrDenied) {
 		return false, err
 	}
+
 	hasParts = err == nil
 	s.tags = &tagCopier{copier: &s.copier, feed: s.source.feed(s.prefix, hasParts).MirrorFeed,
 		collections: collections{source: s.source, prefix: s.prefix}, held: newHeldTags(s.record),
@@ -199,6 +202,7 @@ func (s *session) receive(ctx context.Context, ticker *time.Ticker, one, other <
 		case b = <-one:
 		case b = <-other:
 		}
+
 		if b.from == s.source && isPermanent(b.err) {
 			// A recreated source may lack the feed. Its replacement is the better explanation.
 			_, err := s.guard.check(ctx)
@@ -218,6 +222,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 			return err
 		}
 	}
+
 	next := *s.applied
 	next.batches++
 	at := &next.source
@@ -226,6 +231,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		at = &next.target
 		other = s.source
 	}
+
 	if b.from == s.target && b.Source != s.record.Target {
 		check := func() error { return s.checkNewTarget(ctx, s.record.Target, b.Source) }
 		if err := s.retry(ctx, s.target.name, check); err != nil {
@@ -235,14 +241,17 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		s.record.CompleteAt = time.Time{}
 		return fmt.Errorf("%w: the target has been restored or recovered", errFullReset)
 	}
+
 	if len(b.Reset) == ring.Partitions && !b.isFirst {
 		return fmt.Errorf("%w in the %s", errFullReset, b.from.name)
 	}
+
 	if len(b.Reset) > 0 && !b.isFirst {
 		if err := s.compareAfterReset(ctx, other, b.Reset); err != nil {
 			return err
 		}
 	}
+
 	tasks := s.copier.tasksFor(&b)
 	for _, t := range tasks {
 		t.isInDoubt = b.isResumed
@@ -250,6 +259,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	if err := s.execute(ctx, tasks); err != nil {
 		return err
 	}
+
 	switch {
 	case s.tags == nil:
 	case b.from == s.source:
@@ -257,10 +267,12 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	default:
 		s.tags.unscanned = slices.DeleteFunc(s.tags.unscanned, b.isCurrentFor)
 	}
+
 	at.cursor = b.Cursor
 	if b.IsCurrent {
 		at.currentAt = b.requestedAt
 	}
+
 	s.applied = &next
 	s.obstacles[b.from.name] = nil
 	if b.Obstacle != nil {
@@ -290,6 +302,7 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 	if b.Source != s.record.Source {
 		return errSourceReplaced
 	}
+
 	err := s.retry(ctx, s.source.name, func() (err error) {
 		if b.checked == nil {
 			b.unknown, err = s.guard.check(ctx)
@@ -300,6 +313,7 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 		b.checked = nil
 		return result.err
 	})
+
 	if len(b.unknown) > 0 {
 		b.IsCurrent = false
 		b.Obstacle = cmp.Or(b.Obstacle, errLossUnknown)
@@ -394,6 +408,7 @@ func (s *session) updateRecord() {
 	at := s.backlog.limit(s.applied)
 	r.SourceCursor = at.source.cursor
 	r.TargetCursor = at.target.cursor
+
 	if completeAt := at.completeAt(); !completeAt.IsZero() {
 		if r.IsCopying {
 			s.log.Info("all keys have been compared, and the target is current")
@@ -401,16 +416,19 @@ func (s *session) updateRecord() {
 		r.CompleteAt = completeAt
 		r.IsCopying = false
 	}
+
 	s.bound.copyTo(r)
 	r.Baseline, _ = s.guard.state()
 	if s.tags != nil {
 		r.Inconsistent, r.HasMoreInconsistent = s.tags.held.inconsistent()
 		s.obstacles["capture"] = s.tags.held.problem()
 	}
+
 	r.Compared = 0
 	if r.IsCopying {
 		r.Compared = s.compared
 	}
+
 	r.Problem = ""
 	if err := cmp.Or(s.obstacles["source"], s.obstacles["target"], s.obstacles["bucket rules"],
 		s.obstacles["reset"], s.backlog.problem(), s.obstacles["capture"]); err != nil {

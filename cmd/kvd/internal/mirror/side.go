@@ -66,6 +66,7 @@ func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	for _, part := range parts {
 		isListed[part] = true
 	}
+
 	var tasks []*task
 	err := s.ScanPartitions(ctx, parts, prefix, kv.AppendPrefixEnd(nil, prefix), 0,
 		client.ReadOptions{Strict: true}, func(key []byte, _ client.Values) error {
@@ -81,6 +82,7 @@ func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 			tasks = nil
 			return visit(full)
 		})
+
 	if err != nil {
 		return fmt.Errorf("scan the %s: %w", s.name, err)
 	}

@@ -48,6 +48,7 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 	complete := filter(tasks, func(t *task) bool { return t.tag != "" && t.source != nil })
 	c.collections.learn(complete)
 	parts := c.listNewParts(ctx, complete)
+
 	for _, t := range complete {
 		if t.err == nil {
 			t.isInDoubt = t.isInDoubt || c.backlog.isInDoubt(t.key)
@@ -55,6 +56,7 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 			c.cache.set(t.key, digest(t.target.version))
 		}
 	}
+
 	isHeld := func(t *task) bool { return c.held.byKey[string(t.key)] != nil }
 	for _, t := range tasks {
 		if t.err == nil && isHeld(t) {
@@ -98,14 +100,17 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 	if len(b.behind) == ring.Partitions {
 		return
 	}
+
 	unread := c.backlog.unread()
 	for _, part := range c.unscanned {
 		unread.parts[part] = true
 	}
+
 	at := c.held.unnamedAt
 	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
 		c.held.nameAll()
 	}
+
 	var ready, busy []*heldTag
 	for _, g := range c.held.byName {
 		switch {
@@ -122,6 +127,7 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 			busy = append(busy, g)
 		}
 	}
+
 	c.write(ctx, ready, true)
 	c.write(ctx, c.capture(ctx, busy), true)
 	// A tag that stays busy must not be withheld forever.
@@ -137,6 +143,7 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*heldTag) {
 	limited, cancel := context.WithTimeout(ctx, c.source.Timeout)
 	defer cancel()
+
 	changes := make([][]client.Change, len(tags))
 	concurrently(len(tags), concurrentCaptures, func(i int) {
 		if g := tags[i]; g.endCapture == nil {
@@ -147,6 +154,7 @@ func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*held
 			g.endCapture = nil
 		}
 	})
+
 	var tasks []*task
 	for i, g := range tags {
 		if g.captureErr == nil && g.endCapture == nil {
@@ -154,9 +162,11 @@ func (c *tagCopier) capture(ctx context.Context, tags []*heldTag) (ready []*held
 			ready = append(ready, g)
 		}
 	}
+
 	if len(tasks) == 0 {
 		return ready
 	}
+
 	c.hold(ctx, tasks)
 	unread := c.backlog.unread()
 	for _, g := range ready {
@@ -180,6 +190,7 @@ func (c *tagCopier) capturedTasks(ctx context.Context, g *heldTag,
 		}
 		tasks[i] = t
 	}
+
 	c.collections.assignTags(ctx, tasks)
 	tasks = slices.DeleteFunc(tasks, func(t *task) bool { return t.err == nil && t.tag != g.name })
 	for _, t := range tasks {
@@ -216,6 +227,7 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) 
 		if !isSnapshot {
 			roots = c.withholdNewRoots(tags)
 		}
+
 		plans := make([][][]*task, len(tags))
 		mustSave := len(all) > tagsPerSave // the mirror would otherwise appear to have stopped
 		for i, g := range tags {
@@ -227,9 +239,11 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) 
 				mustSave = true
 			}
 		}
+
 		if mustSave && saveErr == nil {
 			saveErr = c.save(ctx)
 		}
+
 		deadline := time.Now().Add(c.target.Timeout)
 		concurrently(len(tags), concurrentWrites, func(i int) {
 			err := saveErr
@@ -238,6 +252,7 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) 
 			}
 			tags[i].noteWrite(err, isSnapshot)
 		})
+
 		c.finish(tags)
 		for _, t := range roots {
 			c.held.add(t)

@@ -68,12 +68,14 @@ func raiseVersions(ctx context.Context, target side, r *record) (problem string,
 	if err == nil && rule.Policy != version.Linearizable {
 		return "", nil
 	}
+
 	if err == nil {
 		above := cas.EndOf(cas.At(r.VersionBound).Round() + skippedRounds)
 		settings := ring.Settings{ring.VersionsAbove: strconv.FormatUint(uint64(above), 10)}
 		_, err = target.MembersOrSelf(ctx, &ring.Change{Do: ring.Configure, Settings: settings},
 			false)
 	}
+
 	const notRaised = tokensMayDecrease + "the versions of the target were not raised"
 	_, isRefusal := errors.AsType[*ring.ChangeError](err)
 	switch {
@@ -91,5 +93,6 @@ func raiseVersions(ctx context.Context, target side, r *record) (problem string,
 			"because the mirror or the source ran an older release, or too few members of the " +
 			"source responded", nil
 	}
+
 	return "", nil
 }

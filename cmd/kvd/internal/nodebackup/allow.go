@@ -46,10 +46,12 @@ func (a *AllowList) Check(own Schedule, dataDir string) (err error) {
 	if a.flag == "" {
 		return nil
 	}
+
 	a.data, err = filepath.Abs(dataDir)
 	if err != nil {
 		return err
 	}
+
 	if a.flag != allowNone {
 		for i, entry := range strings.Split(a.flag, ",") {
 			root, err := parseAllowed(strings.TrimSpace(entry))
@@ -59,6 +61,7 @@ func (a *AllowList) Check(own Schedule, dataDir string) (err error) {
 			a.roots = append(a.roots, root)
 		}
 	}
+
 	if own.url != "" && !slices.Contains(a.roots, own.url) {
 		a.roots = append(a.roots, own.url)
 	}
@@ -90,6 +93,7 @@ func (a *AllowList) Allow(destination string) error {
 	if err := tierurl.Check(destination); err != nil { // before quoting it: it may contain a secret
 		return refusal(err.Error() + "; nothing was done")
 	}
+
 	// A copy in the data directory could take the name of a file that the database needs later.
 	isInData := a.isInData(destination)
 	reason := "is not allowed"
@@ -102,6 +106,7 @@ func (a *AllowList) Allow(destination string) error {
 		}
 		reason = "is inside the data directory"
 	}
+
 	allowed := "no destination"
 	if len(a.roots) > 0 {
 		allowed = "only these locations, and those below them with the same options: " +

@@ -50,6 +50,7 @@ func listAnnouncements(ctx context.Context, s tier.Store, self string) ([]announ
 			all = append(all, a)
 		}
 	}
+
 	return all, nil
 }
 

@@ -26,11 +26,14 @@ func (b *Manager) Run(ctx context.Context, flags Schedule) {
 		}
 		b.saving.Unlock()
 	}
+
 	b.mu.Lock()
 	b.started = time.Now()
 	b.mu.Unlock()
+
 	var background sync.WaitGroup
 	defer background.Wait()
+
 	if b.cluster == nil {
 		b.setDatabase(b.id)
 		if flags.url == "" {
@@ -105,8 +108,10 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 		settings = b.settings()
 		s = flags.inCluster(settings)
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	if s.url != b.scheduled { // the status must not describe another location
 		if b.scheduled != "" || b.status.URL != s.url {
 			b.status = status.Backup{}
@@ -114,12 +119,14 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 		}
 		b.scheduled = s.url
 	}
+
 	if s.url == "" {
 		b.every = 0
 		b.listErr = ""
 		b.status.Suspended = settings[ring.BackupSuspended]
 		return s
 	}
+
 	b.every = s.every
 	b.status.Suspended = ""
 	if b.moves.isCopy {
@@ -176,6 +183,7 @@ func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time
 		return nil, err
 	}
 	defer s.Close()
+
 	// Announcements come first, so that a part that finishes meanwhile is in one of the listings.
 	self, members := b.names()
 	var announced []announcement
@@ -204,20 +212,25 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 		return err
 	}
 	defer to.Close()
+
 	if self, members := b.names(); len(members) > 1 {
 		a := announcement{moment, self}
 		_ = a.write(ctx, to) // optional; save reports a failing store
 		defer a.withdraw(ctx, to)
 	}
+
 	saved, err := b.save(ctx, s.url, moment, true)
 	if err != nil {
 		return err
 	}
+
 	if s.keep > 0 {
 		_, err = backup.PruneHistory(ctx, to, saved.Moment, s.keep)
 	}
+
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	b.status.PruneError = ""
 	if err != nil {
 		b.status.PruneError = err.Error()
@@ -261,6 +274,7 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 	if flags.inCluster(cluster.Settings()) != flags {
 		b.log.Warn("cluster-wide settings override the --backup flags; see kvd node settings")
 	}
+
 	for cli.Sleep(ctx, backupPollMin) {
 		settings := b.settings()
 		merged := ring.Settings{}
@@ -269,17 +283,20 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {
 			return
 		}
+
 		b.mu.Lock()
 		isCopy := b.moves.isCopy
 		if b.status.Incomplete == nil {
 			completeAt = time.Now()
 		}
 		b.mu.Unlock()
+
 		isNeeded := len(settings) > 0 || slices.ContainsFunc(cluster.Members(), isNew) ||
 			time.Since(completeAt) > flags.every/4
 		if !isNeeded || isCopy {
 			continue
 		}
+
 		request, cancel := context.WithTimeout(ctx, timeout)
 		err := cluster.Configure(request, wanted)
 		cancel()
@@ -287,6 +304,7 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 			b.log.Info("published this node's backup schedule to the members without --backup")
 			return
 		}
+
 		if err.Error() != refusal && ctx.Err() == nil {
 			refusal = err.Error()
 			b.log.Info("cannot publish the backup schedule to the cluster yet", "reason", err)

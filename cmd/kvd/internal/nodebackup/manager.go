@@ -140,13 +140,16 @@ func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, 
 	if err := b.checkMoment(ctx, url, moment); err != nil {
 		return nil, err
 	}
+
 	r, err := b.save(ctx, url, moment, false)
 	if err != nil || len(r.Missing) == 0 {
 		return r, err
 	}
+
 	b.mu.Lock()
 	b.awaited = awaitedBackup{url, r.Moment, time.Now()}
 	b.mu.Unlock()
+
 	// Nodes usually finish together. A short wait for the others makes the status of this one
 	// current by the time the client returns; after that awaitParts keeps it so.
 	for pause := 20 * time.Millisecond; pause < backupPollMin && cli.Sleep(ctx, pause); pause *= 2 {
@@ -191,24 +194,29 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 		return r, errBackingUp
 	}
 	defer b.saving.Unlock()
+
 	progress := new(backup.Progress)
 	start := time.Now()
 	b.begin(url, progress)
 	defer func() { b.end(moment, &r, err) }()
+
 	s, err := b.open(url)
 	if err != nil {
 		return r, err
 	}
 	defer s.Close()
+
 	part, err := b.saveCheckpoint(ctx, s, moment, isScheduled, progress)
 	if err != nil {
 		return r, err
 	}
+
 	r.Report = ReportOf(part, progress, start)
 	seen, err := b.list(ctx, s, part.Moment)
 	if err != nil {
 		return r, fmt.Errorf("list the backup after saving it: %w", err)
 	}
+
 	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
 	if at >= 0 && seen[at].isInOtherSet {
 		return r, replication.ErrBackupTooLate
@@ -216,6 +224,7 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 	if at < 0 || !seen[at].hasOwn {
 		return r, errors.New("the backup was uploaded, but the backup location does not list it")
 	}
+
 	r.Listed = true
 	r.Missing = seen[at].missing
 	return r, nil
@@ -229,11 +238,13 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		from.Cluster = b.cluster.Ring().Cluster
 		from.Joined = b.hasJoined
 	}
+
 	from.OnList = func(all []backup.Backup) {
 		b.mu.Lock()
 		defer b.mu.Unlock()
 		b.listed = saveListing{moment.Truncate(time.Second), all}
 	}
+
 	err = b.withCheckpoint(ctx, moment, isScheduled, func(dir string, set uint64) (err error) {
 		from.Dir, err = filepath.Abs(dir)
 		if err != nil {
@@ -248,6 +259,7 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 		part, err = backup.Save(b.node.InBackground(ctx), s, from, progress)
 		return err
 	})
+
 	return part, err
 }
 
@@ -262,17 +274,20 @@ func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time, willRetr
 			return err
 		}
 		defer func() { err = errors.Join(err, os.RemoveAll(dir)) }()
+
 		if err := b.node.CheckpointContext(ctx, dir); err != nil {
 			return err
 		}
 		if b.checkpoints == nil || !b.checkpoints.WereRequired(ctx) {
 			return upload(dir, 0)
 		}
+
 		// Without hard links, there may be no space for two checkpoints.
 		if err := os.RemoveAll(dir); err != nil {
 			return err
 		}
 	}
+
 	return b.checkpoints.Use(ctx, moment, willRetry, upload)
 }
 
@@ -292,9 +307,11 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 	if err != nil {
 		return nil, err
 	}
+
 	self, _ := b.names()
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	for i := range all {
 		// Before this process started, a member may have had another disk, or been no member.
 		isEarlier := b.cluster != nil && all[i].Moment.Before(b.started)
@@ -308,6 +325,7 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 		}
 		seen = append(seen, x)
 	}
+
 	if since.IsZero() {
 		b.status.Histories = len(backup.Histories(all))
 	}
@@ -358,10 +376,12 @@ func (b *Manager) begin(url string, progress *backup.Progress) {
 func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
+
 	takeProgress(&b.status, b.progress)
 	b.progress = nil
 	b.status.Error = ""
 	b.failedAt = time.Time{}
+
 	switch {
 	case err != nil:
 		b.failed++

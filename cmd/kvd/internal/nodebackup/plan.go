@@ -73,10 +73,12 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 			latest = s
 		}
 	}
+
 	window := status.BackupWindow
 	if len(facts.members) < 2 || facts.movedAt.After(latest.moment) {
 		window = backupOnTime
 	}
+
 	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
 	// The parts of an earlier backup may be from a cluster that has since lost its disks. Adding a
 	// part would merge the two histories, and the backups of the lost data would be pruned. For a
@@ -93,6 +95,7 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	case latest.isSaving: // that member would be too late for a new backup
 		return backupWait, time.Time{}
 	}
+
 	// A whole minute makes nodes that retry at about the same time choose the same backup.
 	moment = now.Truncate(time.Minute)
 	if window == backupOnTime || !moment.After(latest.moment) || facts.movedAt.After(moment) ||
@@ -122,6 +125,7 @@ func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 	if s.url != "" {
 		flags = s.asSettings()
 	}
+
 	value := func(name string) string { return cmp.Or(cluster[name], flags[ring.FromFlags+name]) }
 	schedule := Schedule{url: value(ring.BackupURL), every: DefaultPeriod}
 	if schedule.url == Off || schedule.url == cluster[ring.BackupSuspended] {

@@ -116,6 +116,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 	if !facts.isCopy {
 		action, err = s.attempt(ctx, &facts)
 	}
+
 	now := time.Now()
 	s.due = period.Add(every)
 	if err == nil && action == backupDone {
@@ -123,6 +124,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 		s.backoff = 0
 		return
 	}
+
 	if s.waiting.IsZero() || (err == nil && action != backupWait) {
 		s.waiting = now
 	}
@@ -136,6 +138,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	if err != nil {
 		return backupWait, err
 	}
+
 	now := time.Now()
 	s.since = now.Add(-backupPeriodsListed * s.current.every)
 	for _, b := range seen {
@@ -143,6 +146,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 			s.since = b.moment
 		}
 	}
+
 	facts.missed = s.missed
 	action, moment := planBackup(now, s.current.every, seen, facts)
 	switch {
@@ -151,6 +155,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 	case action == backupBeginNew && now.Sub(s.beganLast) < s.backoff:
 		return backupWait, nil
 	}
+
 	if err = s.node.saveAndPrune(ctx, s.current, moment); err == nil && action == backupBeginNew {
 		s.beganLast = now
 		s.backoff = min(max(3*s.backoff, backupOnTime), status.BackupWindow, s.current.every)

@@ -51,6 +51,7 @@ func decodeZiplist(entries [][]byte, b []byte, admit func() bool) ([][]byte, err
 	c.expect("total size", c.unsigned(4), len(b))
 	tail := c.unsigned(4)
 	count := c.unsigned(2)
+
 	last := c.offset
 	for c.hasEntry() {
 		start := c.offset

@@ -44,12 +44,14 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 	if len(payload) <= footerBytes {
 		return Value{}, ErrFooter
 	}
+
 	end := len(payload) - footerBytes
 	version := binary.LittleEndian.Uint16(payload[end:])
 	if (version > maxVersion && version != valkeyVersion) ||
 		binary.LittleEndian.Uint64(payload[end+2:]) != checksum(payload[:end+2]) {
 		return Value{}, ErrFooter
 	}
+
 	v := Value{Type: types[payload[0]].name}
 	switch {
 	case v.Type == "":
@@ -57,6 +59,7 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 	case !v.IsSupported():
 		return v, nil
 	}
+
 	s := scanner{in: bufio.NewReader(bytes.NewReader(payload[1:end])), crc: crc64jones.New(),
 		maxSize: maxPayloadMemory, reserve: reserve}
 	v, err := s.readValue(payload[0], true)

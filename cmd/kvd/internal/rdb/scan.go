@@ -136,10 +136,12 @@ func Scan(ctx context.Context, in *bufio.Reader, fn func(r *Record) error) (Summ
 			}
 			r = Record{DB: r.DB}
 		}
+
 		if s.err == nil {
 			s.err = ctx.Err()
 		}
 	}
+
 	return s.summary, s.err
 }
 
@@ -179,6 +181,7 @@ func (s *scanner) readTrailer() {
 			s.fail("the checksum does not match the content")
 		}
 	}
+
 	// "redis-cli --rdb -" leaves the end marker of the replication stream, 40 hex digits.
 	const markerBytes = 40
 	rest, err := s.in.Peek(markerBytes + 1)
@@ -342,11 +345,13 @@ func (s *scanner) readString() {
 	default:
 		s.fail("a string has the unknown encoding %d", n)
 	}
+
 	s.isKeeping = s.isKeeping && s.err == nil && s.admit(max(n, size))
 	if !s.isKeeping {
 		s.discard(n)
 		return
 	}
+
 	b := s.copy(int(n))
 	if isInteger {
 		b = decimal(littleEndian(b), 8*n)
@@ -407,6 +412,7 @@ func (s *scanner) fixed(n int) []byte {
 	if s.err != nil {
 		return make([]byte, n)
 	}
+
 	b, err := s.in.Peek(n)
 	s.offset += int64(len(b))
 	if err != nil {
@@ -417,6 +423,7 @@ func (s *scanner) fixed(n int) []byte {
 		}
 		return make([]byte, n)
 	}
+
 	_, _ = s.in.Discard(n) // the bytes are buffered
 	_, _ = s.crc.Write(b)  // never fails
 	return b

@@ -99,12 +99,14 @@ func (s *scanner) readValue(code byte, keep bool) (v Value, err error) {
 	if s.isValkey && code == 22 { // Valkey and Redis define this type differently
 		t.layout = "*ss8"
 	}
+
 	v.Type = t.name
 	elements, isKept := s.read(t.layout, keep && v.IsSupported())
 	if !isKept {
 		v.IsTooLarge = v.IsSupported()
 		return v, nil
 	}
+
 	if t.compact != nil {
 		elements, err = expand(code, elements, func() bool { return s.admit(0) })
 	}
@@ -135,6 +137,7 @@ func expand(code byte, strings [][]byte, admit func() bool) (entries [][]byte, e
 			err = errors.New("a node has an unknown container")
 		}
 	}
+
 	return entries, err
 }
 
@@ -168,6 +171,7 @@ func sortedFields(elements [][]byte, hasValues bool) (fields []hashpages.Field, 
 		}
 		fields = append(fields, f)
 	}
+
 	slices.SortFunc(fields, func(a, b hashpages.Field) int { return bytes.Compare(a.Name, b.Name) })
 	for i := 1; i < len(fields); i++ {
 		if bytes.Equal(fields[i-1].Name, fields[i].Name) {
@@ -182,6 +186,7 @@ func (v *Value) decodeSortedSet(elements [][]byte, hasTextScores bool) error {
 	if err != nil {
 		return err
 	}
+
 	members := make([]collection.Member, len(fields))
 	for i, f := range fields {
 		m := &members[i]
@@ -195,6 +200,7 @@ func (v *Value) decodeSortedSet(elements [][]byte, hasTextScores bool) error {
 			return errors.New("a score is not a number")
 		}
 	}
+
 	if collection.SortedSetBytes(members) > collection.MaxBytes {
 		v.Fields = hashpages.ScoreFields(members)
 		return nil

@@ -68,6 +68,7 @@ func (a *admission) enter(c class) bool {
 		return true
 	default:
 	}
+
 	timeout := maxMediumWait
 	if c == slow {
 		timeout = a.maxSlowWait
@@ -76,6 +77,7 @@ func (a *admission) enter(c class) bool {
 			return false
 		}
 	}
+
 	select {
 	case a.running[c] <- struct{}{}:
 		return true

@@ -72,24 +72,30 @@ func (c *Cache) Add(text []byte) (*Script, error) {
 	if len(text) > maxTextBytes {
 		return nil, Error("ERR the script is longer than 256 KiB: pass its data as arguments")
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if s := c.touch(c.byText[string(text)]); s != nil {
 		return s, nil
 	}
+
 	source := string(text)
 	flags, err := parseShebang(source)
 	if err != nil {
 		return nil, err
 	}
+
 	if c.byHash == nil {
 		c.byHash = map[string]*Script{}
 		c.byText = map[string]*Script{}
 	}
+
 	s := &Script{Hash: Hash(text), Text: []byte(source), Flags: flags}
 	if collision := c.byHash[s.Hash]; collision != nil {
 		c.remove(collision)
 	}
+
 	c.byHash[s.Hash] = s
 	c.byText[source] = s
 	s.element = c.order.PushFront(s)
@@ -121,19 +127,23 @@ func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, err
 	if !meter.Use(needed) {
 		return nil, memory.ErrShort
 	}
+
 	meter.Data -= needed
 	if s.HasShebang {
 		source = source[strings.IndexByte(source, '\n'):]
 	}
+
 	proto, size, err := compile(source, sourceName)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if err != nil {
 		if s.element != nil {
 			c.remove(s)
 		}
 		return nil, Error("ERR Error compiling script (new function): " + err.Error())
 	}
+
 	if s.compiled.CompareAndSwap(nil, proto) && s.element != nil {
 		c.grow(s, size)
 	}
@@ -160,6 +170,7 @@ func parseShebang(text string) (Flags, error) {
 	if !strings.HasPrefix(text, "#!") {
 		return Flags{}, nil
 	}
+
 	line, _, hasEnd := strings.Cut(text, "\n")
 	words := strings.Fields(line)
 	switch {
@@ -168,6 +179,7 @@ func parseShebang(text string) (Flags, error) {
 	case words[0] != "#!lua":
 		return Flags{}, Error("ERR Unexpected engine in script shebang: " + abridge(words[0]))
 	}
+
 	flags := Flags{HasShebang: true}
 	for _, option := range words[1:] {
 		names, ok := strings.CutPrefix(option, "flags=")
@@ -184,6 +196,7 @@ func parseShebang(text string) (Flags, error) {
 			}
 		}
 	}
+
 	return flags, nil
 }
 

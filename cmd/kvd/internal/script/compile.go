@@ -31,6 +31,7 @@ func compile(source, name string) (proto *lua.FunctionProto, size int64, err err
 			err = fmt.Errorf("%s:%v", name, fault)
 		}
 	}()
+
 	// The parser keeps its stack on the heap. The compiler is recursive, but the instrumenter has
 	// then checked the depth.
 	chunk, err := parse.Parse(strings.NewReader(source), name)
@@ -41,9 +42,11 @@ func compile(source, name string) (proto *lua.FunctionProto, size int64, err err
 		}
 		err = fmt.Errorf("%s:%d: %s near '%s'", name, e.Pos.Line, e.Message, abridge(e.Token))
 	}
+
 	if err != nil {
 		return nil, 0, err
 	}
+
 	proto, err = lua.Compile(instrument(chunk), name)
 	if e, ok := errors.AsType[*lua.CompileError](err); ok {
 		err = fmt.Errorf("%s:%d: %s", name, e.Line, e.Message)

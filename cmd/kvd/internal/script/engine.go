@@ -111,6 +111,7 @@ func (e *Engine) Run(in Invocation) error {
 	if in.Meter == nil {
 		in.Meter = new(memory.Meter)
 	}
+
 	in.Meter.Script = 0
 	if !in.IsLocked {
 		in.Meter.Script = machineBytes
@@ -118,6 +119,7 @@ func (e *Engine) Run(in Invocation) error {
 	if !in.Meter.Cover() {
 		return memory.ErrShort
 	}
+
 	m := e.machines.Get().(*machine)
 	err := m.run(in)
 	if m.reset() {

@@ -46,6 +46,7 @@ func divert(code []uint32) []uint32 {
 		}
 		both[pc] = noOp
 	}
+
 	return both
 }
 
@@ -55,12 +56,14 @@ func (m *machine) executeDiverted() {
 	if proto.Code[pc] != noOp {
 		return
 	}
+
 	operand := func(n int) lua.LValue {
 		if n&constantBit != 0 {
 			return proto.Constants[n&^constantBit]
 		}
 		return (*m.stack)[base+n]
 	}
+
 	var result lua.LValue
 	i := instruction(proto.Code[len(proto.Code)/2+pc])
 	switch i.opcode() {

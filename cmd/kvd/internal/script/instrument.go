@@ -146,6 +146,7 @@ func (r *instrumenter) stmts(stmts []ast.Stmt) (out []ast.Stmt) {
 		}
 		r.depth--
 	}
+
 	return out
 }
 
@@ -215,6 +216,7 @@ func (r *instrumenter) stmt(stmt ast.Stmt) ast.Stmt {
 	default:
 		reject(s, "Lua 5.1 has no goto")
 	}
+
 	return stmt
 }
 
@@ -266,6 +268,7 @@ func (r *instrumenter) assign(s ast.Stmt, targets, values []ast.Expr) ast.Stmt {
 		temps.Exprs = append(temps.Exprs, e)
 		return newTemp()
 	}
+
 	for i, target := range targets {
 		if field, ok := target.(*ast.AttrGetExpr); ok {
 			field.Object = operand(field.Object, targets[i+1:])
@@ -274,6 +277,7 @@ func (r *instrumenter) assign(s ast.Stmt, targets, values []ast.Expr) ast.Stmt {
 			r.expr(target)
 		}
 	}
+
 	temps.Exprs = append(temps.Exprs, values...)
 	stmts := []ast.Stmt{temps}
 	for _, target := range targets {
@@ -294,8 +298,10 @@ func (r *instrumenter) expr(expr ast.Expr) ast.Expr {
 	if expr == nil {
 		return nil
 	}
+
 	r.enter(expr)
 	defer func() { r.depth-- }()
+
 	switch e := expr.(type) {
 	case *ast.NumberExpr:
 		n, ok := parseNumber(e.Value) // the compiler would read 010 as octal
@@ -344,6 +350,7 @@ func (r *instrumenter) expr(expr ast.Expr) ast.Expr {
 		r.function(e)
 		return operator(e, opClosure, e)
 	}
+
 	return expr
 }
 

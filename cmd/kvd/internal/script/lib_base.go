@@ -162,14 +162,17 @@ func baseToNumber(m *machine) int {
 		}
 		return m.push(lua.LNil)
 	}
+
 	if base < 2 || base > 36 {
 		m.badArgument(2, "base out of range")
 	}
+
 	m.scan(m.stringArg(1))
 	s, isNegative := strings.CutPrefix(strings.Trim(m.stringArg(1), spaces), "-")
 	if base == 16 && len(s) > 2 && strings.EqualFold(s[:2], "0x") {
 		s = s[2:]
 	}
+
 	n, err := strconv.ParseUint(s, base, 64)
 	switch {
 	case err != nil && !errors.Is(err, strconv.ErrRange):

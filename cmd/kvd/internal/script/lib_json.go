@@ -121,9 +121,11 @@ func (e *jsonEncoder) arrayLength(t *lua.LTable) int {
 		length = max(length, float64(n))
 		count++
 	}
+
 	if length <= max(2*count, 10) {
 		return int(length)
 	}
+
 	if !e.m.json.convertsSparse {
 		e.m.raise("Cannot serialise table: excessively sparse array")
 	}
@@ -142,6 +144,7 @@ func (e *jsonEncoder) encodeTable(t *lua.LTable, depth int) {
 		e.writeByte(']')
 		return
 	}
+
 	e.writeByte('{')
 	for key, value := range e.m.pairs(t) {
 		name, ok := asString(key)
@@ -218,10 +221,12 @@ func (d *jsonDecoder) decode(depth int) lua.LValue {
 	case d.accept("null"):
 		return d.m.null
 	}
+
 	token := d.text[d.at:]
 	if end := strings.IndexAny(token, ",]} \t\r\n"); end >= 0 {
 		token = token[:end]
 	}
+
 	n, ok := parseNumber(token) // like cjson, it accepts hexadecimal numbers, NaN and Infinity
 	if !ok || token[0] == '.' {
 		d.expected("value")
@@ -235,11 +240,13 @@ func (d *jsonDecoder) decodeTable(closing string, depth int) lua.LValue {
 	if depth > d.m.json.decodeDepth {
 		d.m.raise("Found too many nested data structures (%d) at character %d", depth, d.at)
 	}
+
 	t := d.m.newTable(0, 0)
 	for i := 1; !d.accept(closing); i++ {
 		if i > 1 && !d.accept(",") {
 			d.expected("comma or '" + closing + "'")
 		}
+
 		var key lua.LValue = lua.LNumber(i)
 		if closing == "}" {
 			if !d.accept(`"`) {
@@ -252,6 +259,7 @@ func (d *jsonDecoder) decodeTable(closing string, depth int) lua.LValue {
 		}
 		d.m.store(t, key, d.decode(depth+1))
 	}
+
 	return t
 }
 
@@ -264,6 +272,7 @@ func (d *jsonDecoder) decodeString() lua.LValue {
 			d.at = len(d.text)
 			d.expected("the end of a string")
 		}
+
 		out.write(d.text[d.at : d.at+n])
 		d.at += n
 		if d.accept(`"`) {
@@ -274,6 +283,7 @@ func (d *jsonDecoder) decodeString() lua.LValue {
 			d.at += 2
 			continue
 		}
+
 		r := d.decodeCodeUnit()
 		if utf16.IsSurrogate(r) {
 			r = utf16.DecodeRune(r, d.decodeCodeUnit())

@@ -93,6 +93,7 @@ func mathRandom(m *machine) int {
 		// Only the writes of a script are replicated, so two executions need not agree.
 		m.random = rand48{state: rand.Uint64(), isSeeded: true}
 	}
+
 	r := m.random.next()
 	low := 1.0
 	args := m.l.GetTop()
@@ -104,6 +105,7 @@ func mathRandom(m *machine) int {
 	case args > 2:
 		m.raise("wrong number of arguments")
 	}
+
 	high := math.Trunc(m.numberArg(args))
 	if low > high {
 		m.badArgument(args, "interval is empty")

@@ -105,6 +105,7 @@ func (p *packer) packTable(t *lua.LTable, depth int) {
 		p.writeByte(0xc0)
 		return
 	}
+
 	count := 0
 	largest := 0
 	isIndexed := true
@@ -113,6 +114,7 @@ func (p *packer) packTable(t *lua.LTable, depth int) {
 		largest = max(largest, arrayIndex(key))
 		isIndexed = isIndexed && arrayIndex(key) > 0
 	}
+
 	if isIndexed && largest == count {
 		p.length(count, 16, 0x90, 0xdc, 2)
 		for i := range count {
@@ -120,6 +122,7 @@ func (p *packer) packTable(t *lua.LTable, depth int) {
 		}
 		return
 	}
+
 	p.length(count, 16, 0x80, 0xde, 2)
 	for key, value := range p.m.pairs(t) {
 		p.pack(key, depth)
@@ -168,6 +171,7 @@ func (u *unpacker) unpack(depth int) lua.LValue {
 	if depth > maxUnpackDepth {
 		u.m.abort(errStack)
 	}
+
 	switch kind := u.take(1)[0]; {
 	case kind < 0x80 || kind >= 0xe0:
 		return lua.LNumber(int8(kind))

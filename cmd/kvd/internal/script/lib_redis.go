@@ -32,6 +32,7 @@ func (m *machine) commandArgs() (args [][]byte, refusal lua.LValue) {
 	if m.l.GetTop() == 0 {
 		return nil, m.errorReply("ERR Please specify at least one argument for this redis lib call")
 	}
+
 	args = make([][]byte, m.l.GetTop())
 	for i := range args {
 		switch v := m.l.Get(i + 1).(type) {
@@ -45,6 +46,7 @@ func (m *machine) commandArgs() (args [][]byte, refusal lua.LValue) {
 				"ERR Lua redis lib command arguments must be strings or integers")
 		}
 	}
+
 	return args, nil
 }
 
@@ -54,6 +56,7 @@ func (m *machine) command() lua.LValue {
 	if refusal != nil {
 		return refusal
 	}
+
 	m.step(stepsPerCall + len(args))
 	var memory Memory
 	var began time.Time
@@ -61,10 +64,12 @@ func (m *machine) command() lua.LValue {
 		memory = m
 		began = time.Now()
 	}
+
 	reply, err := m.Host.Call(args, m.isResp3, memory)
 	if err != nil || m.fatal != nil {
 		m.abort(err)
 	}
+
 	// The latency of the store does not make a script slow, unless the script holds a lock. The
 	// exemption is limited, because the commands may also be expensive.
 	if !m.IsLocked && m.class != slow {

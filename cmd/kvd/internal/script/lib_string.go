@@ -111,6 +111,7 @@ func parseDirective(s string) (d directive, rest string, ok bool) {
 		}
 		return n
 	}
+
 	d.width = number()
 	if strings.HasPrefix(rest, ".") {
 		rest = rest[1:]
@@ -159,10 +160,12 @@ func stringFormat(m *machine) int {
 			format = rest[1:]
 			continue
 		}
+
 		d, rest, ok := parseDirective(rest)
 		if !ok {
 			m.raise("invalid format (width or precision too long)")
 		}
+
 		m.writeFormatted(&out, d, arg)
 		format = rest
 		arg++
@@ -173,12 +176,16 @@ func (m *machine) writeFormatted(out *buffer, d directive, arg int) {
 	switch d.verb {
 	case 'c':
 		d.writePadded(out, string([]byte{byte(m.intArg(arg))}))
+
 	case 'd', 'i':
 		out.write(d.sprint('d', truncate(m.numberArg(arg))))
+
 	case 'u':
 		out.write(d.sprint('d', truncateUnsigned(m.numberArg(arg))))
+
 	case 'o', 'x', 'X':
 		out.write(d.sprint(d.verb, truncateUnsigned(m.numberArg(arg))))
+
 	case 'e', 'E', 'f', 'g', 'G':
 		n := m.numberArg(arg)
 		if d.precision < 0 {
@@ -189,14 +196,17 @@ func (m *machine) writeFormatted(out *buffer, d directive, arg int) {
 		} else {
 			out.write(d.sprint(d.verb, n))
 		}
+
 	case 's':
 		s := m.stringArg(arg)
 		if d.precision >= 0 {
 			s = s[:min(len(s), d.precision)]
 		}
 		d.writePadded(out, s)
+
 	case 'q':
 		writeQuoted(out, m.stringArg(arg))
+
 	default:
 		m.raise("invalid option '%%%c' to 'format'", d.verb)
 	}
@@ -226,6 +236,7 @@ func (m *machine) find(withPositions bool) int {
 	pattern := m.stringArg(2)
 	from := min(max(absolute(m.optionalInt(3, 1), s)-1, 0), len(s))
 	m.scan(pattern)
+
 	if withPositions && (m.l.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
 		for i := from; i+len(pattern) <= len(s); i++ {
 			m.step(1 + len(pattern)/256)
@@ -235,6 +246,7 @@ func (m *machine) find(withPositions bool) int {
 		}
 		return m.push(lua.LNil)
 	}
+
 	pattern, isAnchored := strings.CutPrefix(pattern, "^")
 	p := matcher{m: m, subject: s, pattern: pattern}
 	for start := from; start <= len(s) && (start == from || !isAnchored); start++ {
@@ -249,6 +261,7 @@ func (m *machine) find(withPositions bool) int {
 			return m.push(lua.LNumber(start+1), lua.LNumber(end)) + p.pushCaptures(start, end)
 		}
 	}
+
 	return m.push(lua.LNil)
 }
 
@@ -279,6 +292,7 @@ func stringGsub(m *machine) int {
 		t != lua.LTFunction {
 		m.badArgument(3, "string/function/table expected")
 	}
+
 	p := matcher{m: m, subject: s, pattern: pattern}
 	limit := m.optionalInt(4, len(s)+1)
 	count := 0
@@ -289,6 +303,7 @@ func stringGsub(m *machine) int {
 			count++
 			p.replace(&out, replacement, at, end)
 		}
+
 		if end > at {
 			at = end
 		} else if at < len(s) {
@@ -297,6 +312,7 @@ func stringGsub(m *machine) int {
 		} else {
 			break
 		}
+
 		if isAnchored {
 			break
 		}
@@ -312,6 +328,7 @@ func (p *matcher) replace(out *buffer, replacement lua.LValue, start, end int) {
 		p.expand(out, template, start, end)
 		return
 	}
+
 	var result lua.LValue
 	out.whilePinned(func() {
 		if replacement.Type() == lua.LTTable {
@@ -323,6 +340,7 @@ func (p *matcher) replace(out *buffer, replacement lua.LValue, start, end int) {
 		result = m.l.Get(-1)
 		m.l.Pop(1)
 	})
+
 	s, ok := asString(result)
 	if lua.LVIsFalse(result) {
 		s = p.subject[start:end]
@@ -340,6 +358,7 @@ func (p *matcher) expand(out *buffer, template string, start, end int) {
 		if rest == "" {
 			return
 		}
+
 		switch c := rest[0]; {
 		case c == '0':
 			out.write(p.subject[start:end])

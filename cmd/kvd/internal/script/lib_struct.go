@@ -92,6 +92,7 @@ func (l *layout) next() bool {
 			l.m.badArgument(1, "invalid format option '"+string(l.kind)+"'")
 		}
 	}
+
 	return false
 }
 
@@ -131,6 +132,7 @@ func structPack(m *machine) int {
 			out.writeUint(truncateUnsigned(m.numberArg(arg)), l.size, l.isBigEndian)
 		}
 	}
+
 	return m.push(out.value())
 }
 
@@ -141,6 +143,7 @@ func structUnpack(m *machine) int {
 	if at < 0 {
 		m.badArgument(3, "offset must be 1 or greater")
 	}
+
 	m.l.SetTop(2)
 	for l.next() {
 		at += l.padding(at)
@@ -151,15 +154,18 @@ func structUnpack(m *machine) int {
 			l.size = m.intArg(m.l.GetTop())
 			m.l.Pop(1)
 		}
+
 		if l.size < 0 || at+l.size > len(data) {
 			m.badArgument(2, "data string too short")
 		}
+
 		if l.kind == 's' {
 			l.size = strings.IndexByte(data[at:], 0) + 1
 			if l.size == 0 {
 				m.raise("unfinished string in data")
 			}
 		}
+
 		if l.kind != 'x' {
 			m.l.Push(l.decode(data[at : at+l.size]))
 		}

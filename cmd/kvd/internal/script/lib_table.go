@@ -24,6 +24,7 @@ func tableConcat(m *machine) int {
 			out.write(separator)
 		}
 	}
+
 	return m.push(out.value())
 }
 
@@ -82,12 +83,14 @@ func tableSort(m *machine) int {
 	if less != lua.LNil && less.Type() != lua.LTFunction {
 		m.wrongType(2, "function")
 	}
+
 	sorted := m.newTable(length(t), 0)
 	m.l.Push(sorted)
 	values := *tableArray.of(sorted)
 	for i := range values {
 		values[i] = element(t, i+1)
 	}
+
 	quicksort(values, func(a, b lua.LValue) bool {
 		m.step(1)
 		if less == lua.LNil {
@@ -95,6 +98,7 @@ func tableSort(m *machine) int {
 		}
 		return lua.LVAsBool(m.call(less, a, b))
 	})
+
 	for i, v := range values {
 		m.store(t, lua.LNumber(i+1), v)
 	}
@@ -110,6 +114,7 @@ func quicksort(v []lua.LValue, less func(a, b lua.LValue) bool) {
 		}
 		return wereSwapped
 	}
+
 	for len(v) > 1 {
 		middle := (len(v) - 1) / 2
 		last := len(v) - 1
@@ -120,6 +125,7 @@ func quicksort(v []lua.LValue, less func(a, b lua.LValue) bool) {
 		if len(v) <= 3 {
 			return
 		}
+
 		v[middle], v[last-1] = v[last-1], v[middle]
 		p := 1 + partition(v[1:last], less)
 		smaller := v[:p]

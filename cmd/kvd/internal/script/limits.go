@@ -107,18 +107,21 @@ func (m *machine) tryPromote(c class) error {
 		m.class = c
 		return nil
 	}
+
 	if m.class == quick { // the time limit begins here
 		c = medium // even if the process has been stalled for longer than mediumTime
 		m.kills = m.engine.kills.Load()
 		m.began = time.Now()
 		m.inHost = 0
 	}
+
 	m.engine.admission.leave(m.admitted)
 	m.admitted = quick
 	queued := time.Now()
 	if !m.engine.admission.enter(c) {
 		return ErrBusy
 	}
+
 	m.class = c
 	m.admitted = c
 	m.began = m.began.Add(time.Since(queued))
@@ -138,11 +141,13 @@ func (m *machine) tryCharge(bytes int64) error {
 	if m.bytes > m.engine.limits.Bytes {
 		return errMemory
 	}
+
 	if m.bytes > quickBytes {
 		if err := m.tryPromote(medium); err != nil {
 			return err
 		}
 	}
+
 	if m.bytes > m.reserved {
 		more := max(m.bytes-m.reserved, m.reserved/16, 1<<10)
 		m.reserved += more
@@ -177,12 +182,14 @@ func (m *machine) measure() {
 	for _, v := range *m.stack {
 		c.add(v)
 	}
+
 	for len(c.pending) > 0 {
 		last := len(c.pending) - 1
 		v := c.pending[last]
 		c.pending = c.pending[:last]
 		c.visit(v)
 	}
+
 	limit := m.engine.limits.Bytes
 	m.bytes = c.bytes + m.pinned
 	m.measureAt = m.bytes + max((limit-m.bytes)/4, limit/16)
@@ -235,6 +242,7 @@ func (c *census) visit(value lua.LValue) {
 			c.add(key)
 			c.add(v.RawGetH(key))
 		}
+
 	case *lua.LFunction:
 		c.bytes += functionBytes
 		for _, u := range v.Upvalues {

@@ -253,6 +253,7 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	if err == nil {
 		return nil
 	}
+
 	e := err.(*lua.ApiError)
 	if e.Type != lua.ApiErrorError { // guardedCall did not start
 		m.fatal = cmp.Or(m.fatal, error(errStack))
@@ -260,6 +261,7 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	if handler == lua.LNil || m.fatal != nil {
 		return e.Object
 	}
+
 	m.chargeFailure(e.Object) // the handler may keep it
 	top := m.l.GetTop()
 	m.push(handler, e.Object)
@@ -289,6 +291,7 @@ func (m *machine) guardedCall() int {
 		if fault == nil {
 			return
 		}
+
 		e, ok := fault.(*lua.ApiError)
 		switch {
 		case m.fatal != nil:

@@ -29,11 +29,13 @@ func concat(m *machine) int {
 		for first > 1 && lua.LVCanConvToString(m.l.Get(first-1)) {
 			first--
 		}
+
 		if first >= top {
 			top--
 			m.l.Replace(top, m.concatByMetamethod(m.l.Get(top), m.l.Get(top+1)))
 			continue
 		}
+
 		parts := few[:0]
 		size := int64(stringBytes)
 		for i := first; i <= top; i++ {
@@ -41,10 +43,12 @@ func concat(m *machine) int {
 			parts = append(parts, s)
 			size += int64(len(s))
 		}
+
 		m.charge(size)
 		top = first
 		m.l.Replace(top, lua.LString(strings.Join(parts, "")))
 	}
+
 	return 1
 }
 
@@ -70,6 +74,7 @@ func (m *machine) index(object, key lua.LValue) lua.LValue {
 				return value
 			}
 		}
+
 		switch handler := m.l.GetMetaField(object, "__index"); {
 		case handler == lua.LNil && isTable:
 			return lua.LNil
@@ -95,6 +100,7 @@ func (m *machine) assign(object, key, value lua.LValue) {
 		case m.isReadOnly(t):
 			modifyReadOnly(m)
 		}
+
 		object = m.l.GetMetaField(t, "__newindex")
 		if object == lua.LNil ||
 			lookup(t, key) != lua.LNil {
@@ -178,12 +184,14 @@ func (m *machine) compute(opcode int, left, right lua.LValue) lua.LValue {
 	if isLeftValid && isRightValid {
 		return lua.LNumber(arithmetic[opcode].apply(a, b))
 	}
+
 	for _, operand := range []lua.LValue{left, right} {
 		fn := m.l.GetMetaField(operand, arithmetic[opcode].event)
 		if fn != lua.LNil {
 			return m.call(fn, left, right)
 		}
 	}
+
 	if isLeftValid {
 		left = right
 	}

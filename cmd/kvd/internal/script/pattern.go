@@ -77,6 +77,7 @@ func (p *matcher) matchItems(s, i int) int {
 			s++
 		}
 	}
+
 	return s
 }
 
@@ -88,6 +89,7 @@ func (p *matcher) repeat(s int, class string, quantifier byte, i int) int {
 			}
 		}
 	}
+
 	longest := s
 	shortest := s
 	for p.accepts(class, longest) && (quantifier != '?' || longest == s) {
@@ -96,6 +98,7 @@ func (p *matcher) repeat(s int, class string, quantifier byte, i int) int {
 	if quantifier == '+' {
 		shortest++
 	}
+
 	for ; longest >= shortest; longest-- {
 		if end := p.match(longest, i); end >= 0 {
 			return end
@@ -115,10 +118,12 @@ func (p *matcher) classAt(i int) string {
 	case rest[0] != '[':
 		return rest[:1]
 	}
+
 	first := 1 // a bracket at this position is a member of the set
 	if strings.HasPrefix(rest, "[^") {
 		first++
 	}
+
 	for n := first; n < len(rest); n++ {
 		if rest[n] == '%' {
 			n++
@@ -143,6 +148,7 @@ func isInClass(class string, c byte) bool {
 	case class[0] == '%':
 		return isInEscape(class[1], c)
 	}
+
 	set, isNegated := strings.CutPrefix(class[1:len(class)-1], "^")
 	for len(set) > 0 {
 		isMember := set[0] == c
@@ -159,6 +165,7 @@ func isInClass(class string, c byte) bool {
 		}
 		set = set[size:]
 	}
+
 	return isNegated
 }
 
@@ -191,6 +198,7 @@ func isInEscape(name, c byte) (is bool) {
 	default:
 		return name == c
 	}
+
 	return is == (name >= 'a') // an upper-case name is the complement
 }
 
@@ -198,11 +206,13 @@ func (p *matcher) balanced(s, i int) int {
 	if i+2 > len(p.pattern) {
 		p.m.raise("unbalanced pattern")
 	}
+
 	opening := p.pattern[i]
 	closing := p.pattern[i+1]
 	if s == len(p.subject) || p.subject[s] != opening {
 		return -1
 	}
+
 	for depth := 1; s+1 < len(p.subject); {
 		p.m.step(1)
 		s++
@@ -216,6 +226,7 @@ func (p *matcher) balanced(s, i int) int {
 			depth++
 		}
 	}
+
 	return -1
 }
 

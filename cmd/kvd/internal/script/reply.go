@@ -19,6 +19,7 @@ func (m *machine) readReply(data []byte, depth int) (lua.LValue, []byte) {
 	if !ok || len(line) == 0 || depth > maxReplyDepth {
 		m.abort(errBadReply)
 	}
+
 	kind := line[0]
 	text := line[1:]
 	switch kind {
@@ -34,6 +35,7 @@ func (m *machine) readReply(data []byte, depth int) (lua.LValue, []byte) {
 		n, _ := parseNumber(string(text))
 		return m.record("double", lua.LNumber(n)), rest
 	}
+
 	n, err := strconv.ParseInt(string(text), 10, 64)
 	switch {
 	case err != nil:
@@ -56,6 +58,7 @@ func (m *machine) readAggregate(kind byte, n int, data []byte, depth int) (lua.L
 	if kind == '*' {
 		m.resize(t, n, 0)
 	}
+
 	for i := range n {
 		var key, value lua.LValue = lua.LNumber(i + 1), lua.LTrue
 		if kind != '*' {
@@ -66,6 +69,7 @@ func (m *machine) readAggregate(kind byte, n int, data []byte, depth int) (lua.L
 		}
 		m.store(t, key, value)
 	}
+
 	switch kind {
 	case '%':
 		return m.record("map", t), data
@@ -82,6 +86,7 @@ func (m *machine) writeReply(value lua.LValue, depth int) {
 	w := m.Reply
 	m.charge(framing)
 	m.step(1)
+
 	switch v := value.(type) {
 	case lua.LString:
 		m.writeText(string(v))
@@ -133,6 +138,7 @@ func (m *machine) writeScalar(t *lua.LTable) bool {
 		}
 		return 0
 	}
+
 	if s, ok := t.RawGetString("err").(lua.LString); ok {
 		m.writeLine('-', string(s))
 	} else if s, ok := t.RawGetString("ok").(lua.LString); ok {
@@ -146,6 +152,7 @@ func (m *machine) writeScalar(t *lua.LTable) bool {
 	} else {
 		return false
 	}
+
 	return true
 }
 
@@ -175,6 +182,7 @@ func (m *machine) writeAggregate(t *lua.LTable, depth int) {
 		}
 		return
 	}
+
 	if members, ok := t.RawGetString("set").(*lua.LTable); ok {
 		m.Reply.Set(m.count(members))
 		for k := range m.pairs(members) {
@@ -182,10 +190,12 @@ func (m *machine) writeAggregate(t *lua.LTable, depth int) {
 		}
 		return
 	}
+
 	n := 0
 	for element(t, n+1) != lua.LNil {
 		n++
 	}
+
 	m.step(n / bytesPerStep)
 	m.Reply.Array(n)
 	for i := range n {

@@ -59,6 +59,7 @@ func length(t *lua.LTable) int {
 		present = absent
 		absent = 2 * absent
 	}
+
 	for absent-present > 1 {
 		if middle := (present + absent) / 2; element(t, middle) == lua.LNil {
 			absent = middle
@@ -77,6 +78,7 @@ func (m *machine) store(t *lua.LTable, key, value lua.LValue) {
 	case isNumber && math.IsNaN(float64(n)):
 		m.raise("table index is NaN")
 	}
+
 	isNew := arraySlot(t, key) == nil && !hasHashKey(t, key)
 	if isNew {
 		m.makeRoom(t, key)
@@ -88,6 +90,7 @@ func (m *machine) store(t *lua.LTable, key, value lua.LValue) {
 	if isNew && value == lua.LNil {
 		return
 	}
+
 	if isNew {
 		m.charge(entryBytes)
 	}
@@ -137,17 +140,20 @@ func (m *machine) rehash(t *lua.LTable, newKey lua.LValue) {
 			counts[bits.Len(uint(index-1))]++
 		}
 	}
+
 	count(arrayIndex(newKey))
 	for i, v := range *tableArray.of(t) {
 		if v != lua.LNil {
 			count(i + 1)
 		}
 	}
+
 	for _, key := range *tableKeys.of(t) {
 		if t.RawGetH(key) != lua.LNil {
 			count(arrayIndex(key))
 		}
 	}
+
 	m.step(len(*tableArray.of(t)) / bytesPerStep)
 	arraySize := 0
 	inArray := 0
@@ -172,9 +178,11 @@ func (m *machine) resize(t *lua.LTable, arraySize, n int) {
 		*array = slices.Repeat([]lua.LValue{lua.LNil}, arraySize)
 		surplus = old[copy(*array, old):]
 	}
+
 	if n > 0 || hashSize(t) > 0 {
 		m.resizeHash(t, 1<<bits.Len(uint(max(2*n-1, 0)))/2)
 	}
+
 	for i, value := range surplus {
 		if value != lua.LNil {
 			m.charge(entryBytes)
@@ -192,6 +200,7 @@ func (m *machine) resizeHash(t *lua.LTable, size int) {
 		m.charge(hashBytes)
 		*positions = map[lua.LValue]int{}
 	}
+
 	m.charge(slotBytes * int64(max(size-oldSize, 0)))
 	m.step(len(oldKeys))
 	*keys = make([]lua.LValue, 0, size+size/2) // the excess is for deleted keys
@@ -207,6 +216,7 @@ func (m *machine) resizeHash(t *lua.LTable, size int) {
 		}
 		delete(*positions, key)
 	}
+
 	if size < oldSize {
 		compact(positions)
 		compact(tableStrings.of(t))
@@ -230,6 +240,7 @@ func (m *machine) following(t *lua.LTable, key lua.LValue) (next, value lua.LVal
 		}
 		start = len(array) + position + 1
 	}
+
 	for i := start; i < len(array)+len(keys); i++ {
 		if i%bytesPerStep == 0 {
 			m.step(1)
@@ -242,6 +253,7 @@ func (m *machine) following(t *lua.LTable, key lua.LValue) (next, value lua.LVal
 			return keys[i-len(array)], value
 		}
 	}
+
 	return lua.LNil, lua.LNil
 }
 

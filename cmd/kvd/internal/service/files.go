@@ -26,6 +26,7 @@ func ReplaceFile(path string, b []byte, perm fs.FileMode, uid, gid int) error {
 		return fmt.Errorf("write %s: %w", path, err)
 	}
 	defer os.Remove(f.Name()) // fails once renamed
+
 	_, err = f.Write(b)
 	if err == nil && (uid != -1 || gid != -1) { // Chown always fails on Windows
 		err = f.Chown(uid, gid)
@@ -67,12 +68,14 @@ func WithSettings(text string, settings map[string]string) (string, error) {
 	if _, err := toml.Decode(text, &want); err != nil {
 		return "", err
 	}
+
 	keys := slices.Sorted(maps.Keys(settings))
 	for _, key := range keys {
 		line, err := toml.Marshal(map[string]string{key: settings[key]})
 		if err != nil {
 			return "", err
 		}
+
 		old := regexp.MustCompile(`(?m)^[ \t]*["']?` + regexp.QuoteMeta(key) + `["']?[ \t]*=.*\n?`)
 		switch {
 		case want[key] == settings[key]:
@@ -85,6 +88,7 @@ func WithSettings(text string, settings map[string]string) (string, error) {
 		}
 		want[key] = settings[key]
 	}
+
 	if _, err := toml.Decode(text, &got); err != nil || !reflect.DeepEqual(got, want) {
 		return "", fmt.Errorf("cannot set %s automatically; write each setting on a single line",
 			strings.Join(keys, ", "))

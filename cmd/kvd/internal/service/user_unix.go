@@ -20,20 +20,24 @@ func AsOwner(dir string, fn func() error) (err error) {
 	if os.Geteuid() != 0 {
 		return fn()
 	}
+
 	info, err := os.Stat(dir)
 	if err != nil {
 		return err
 	}
+
 	owner := info.Sys().(*syscall.Stat_t)
 	uid := int(owner.Uid)
 	gid := int(owner.Gid)
 	if uid == 0 {
 		return fn()
 	}
+
 	groups, err := os.Getgroups()
 	if err != nil {
 		return err
 	}
+
 	ownGroup := os.Getegid()
 	defer func() {
 		restored := errors.Join(syscall.Seteuid(0), syscall.Setegid(ownGroup),
@@ -42,6 +46,7 @@ func AsOwner(dir string, fn func() error) (err error) {
 			err = errors.Join(err, restored)
 		}
 	}()
+
 	err = errors.Join(syscall.Setgroups(groupsOf(uid)), syscall.Setegid(gid), syscall.Seteuid(uid))
 	if err != nil {
 		return fmt.Errorf("switch to the owner of %s: %w", dir, err)

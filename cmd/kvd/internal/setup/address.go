@@ -44,12 +44,14 @@ func (n network) choose(flag string, own, peers []string, port uint16) (netip.Ad
 	if flag != "" {
 		return n.parse(flag, port)
 	}
+
 	var named, candidates []netip.Addr
 	for _, host := range own {
 		if ip, err := netip.ParseAddr(host); err == nil && ip.IsGlobalUnicast() {
 			named = append(named, ip)
 		}
 	}
+
 	if i := slices.IndexFunc(named, n.isLocal); i >= 0 {
 		return netip.AddrPortFrom(named[i], port), nil
 	}
@@ -58,11 +60,13 @@ func (n network) choose(flag string, own, peers []string, port uint16) (netip.Ad
 			"its addresses with --address", "the invitation is for %s, but this machine has %s",
 			joinAddrs(named), joinAddrs(n.local))
 	}
+
 	for _, host := range peers {
 		if ip := n.source(host); n.isLocal(ip) && !slices.Contains(candidates, ip) {
 			candidates = append(candidates, ip)
 		}
 	}
+
 	if len(candidates) == 0 {
 		candidates = n.local
 	}

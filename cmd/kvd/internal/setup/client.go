@@ -29,15 +29,18 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	if err != nil {
 		return err
 	}
+
 	staging, err := os.MkdirTemp("", "kvd-setup")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(staging)
+
 	file, err := inputFile(env, arg, staging)
 	if err != nil {
 		return err
 	}
+
 	c, err := readCredentials(file)
 	if err == nil {
 		err = c.unpack(staging)
@@ -45,6 +48,7 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	if err != nil {
 		return refusef("create credentials with: sudo kvd setup invite --client NAME", "%w", err)
 	}
+
 	dir := filepath.Join(filepath.Dir(profile), "tls")
 	if entries, _ := os.ReadDir(dir); len(entries) > 0 && !sameAuthority(staging, dir) {
 		return refusef("to replace them, move that directory away and run the command again",
@@ -53,10 +57,12 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	if err := checkProfile(profile, staging); err != nil {
 		return err
 	}
+
 	cluster := newClientEnv(env, timeout)
 	cluster.Client.Addr = strings.Join(c.Addrs, ",")
 	cluster.Client.TLS = staging
 	cluster.Client.Name = c.Name
+
 	addrs, err := discover(ctx, cluster)
 	if err != nil {
 		return err
@@ -64,6 +70,7 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	if err := c.unpack(dir); err != nil {
 		return err
 	}
+
 	settings := map[string]string{"addr": strings.Join(addrs, ","), "tls": dir, "cert": c.Name}
 	err = service.UpdateConfig(profile, settings)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -73,6 +80,7 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	if err != nil {
 		return err
 	}
+
 	if uid, _ := service.Invoker(); uid > 0 {
 		fmt.Fprintln(env.Stderr, "warning: the credentials are installed for root; to install "+
 			"them for yourself, run the command without sudo")
@@ -110,11 +118,13 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 	if err != nil {
 		return nil, unreachable(err, cluster.Client.Addr)
 	}
+
 	for _, x := range r.Members {
 		if x.State != "lost" && x.Addr != "" {
 			addrs = append(addrs, x.Addr)
 		}
 	}
+
 	errs := make([]error, len(addrs))
 	var probes sync.WaitGroup
 	for i, addr := range addrs {
@@ -126,6 +136,7 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 			}
 		})
 	}
+
 	probes.Wait()
 	reached := 0
 	for _, err := range errs {
@@ -136,6 +147,7 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 		fmt.Fprintf(cluster.Stderr, "warning: %v; check that the node is running and that its "+
 			"UDP port is open\n", err)
 	}
+
 	if reached == 0 { // for example, the members advertise addresses behind NAT
 		return cluster.Client.Addrs(), ctx.Err()
 	}

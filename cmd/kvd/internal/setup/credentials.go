@@ -62,10 +62,12 @@ func readCredentials(path string) (*credentials, error) {
 	if info.Size() > maxFileBytes {
 		return nil, fmt.Errorf("%s: %w", path, errNotCredentials)
 	}
+
 	b, err := netquic.ReadPrivate(path)
 	if err != nil {
 		return nil, err
 	}
+
 	c, err := parseCredentials(b)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", path, err)

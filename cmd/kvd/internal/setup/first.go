@@ -30,6 +30,7 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 	if err := m.checkInit(o); err != nil {
 		return err
 	}
+
 	node, err := m.start(ctx, m.manager.Start)
 	if err != nil {
 		return err
@@ -37,10 +38,12 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 	if err := checkOutputs(o.invitees, node.TLS); err != nil {
 		return err
 	}
+
 	client, err := m.connect(node)
 	if err != nil {
 		return err
 	}
+
 	var list wire.ClusterMembers
 	if node.IsMember() {
 		if list, err = members(ctx, client); err != nil {
@@ -50,14 +53,17 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 			return err
 		}
 	}
+
 	addr, settings, err := m.firstSettings(o, node, list)
 	if err != nil {
 		return err
 	}
+
 	zone, err := zoneChange(o.zone, cmp.Or(node.ID, cli.FirstNode), list)
 	if err != nil {
 		return err
 	}
+
 	if m.acceptsAnyClient() {
 		if netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
 			return errAnyClient
@@ -65,11 +71,13 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 		fmt.Fprintln(m.env.Stderr, "warning: insecure-any-client is set, so clients need no "+
 			"certificate; to require one, delete the setting afterwards and restart the service")
 	}
+
 	if !node.IsMember() {
 		if node, err = m.convert(ctx, client, o.agreed); err != nil {
 			return err
 		}
 	}
+
 	err = m.expose(ctx, addr, settings)
 	if err == nil && zone != nil {
 		err = m.changeTopology(ctx, zone)
@@ -91,12 +99,14 @@ func (m *machine) checkInit(o initOptions) error {
 			return &cli.UsageError{Err: err}
 		}
 	}
+
 	for _, x := range o.invitees {
 		if x.name == cli.FirstNode {
 			return refusef("name only the other nodes; --address sets the address of this one",
 				"the name %s is reserved for the node on this machine", x.name)
 		}
 	}
+
 	if m.setting("join") != "" {
 		return refusef("to add nodes or clients, run kvd setup invite on the first machine",
 			"this machine is configured to join the cluster at %s", m.setting("join"))
@@ -115,15 +125,18 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 		for _, x := range o.invitees {
 			peers = append(peers, x.hosts[:min(1, len(x.hosts))]...)
 		}
+
 		flag := o.address
 		if at, err := netip.ParseAddrPort(node.Addr); err == nil && flag == "" &&
 			m.network.isLocal(at.Addr()) {
 			flag = node.Addr // the operator has chosen it
 		}
+
 		chosen, err := m.network.choose(flag, nil, peers, m.port())
 		if err != nil {
 			return "", nil, err
 		}
+
 		if chosen.String() != addr {
 			if len(list.Members) > 1 {
 				return "", nil, refusef("see \"Moving a node\" in docs/operations.md",
@@ -139,6 +152,7 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 			}
 		}
 	}
+
 	if hosts := strings.Join(o.hosts, ","); hosts != "" && hosts != m.setting("tls-hosts") {
 		settings["tls-hosts"] = hosts
 	}
@@ -185,14 +199,17 @@ func (m *machine) convert(ctx context.Context, client *cli.Env, agreed bool) (se
 	if err != nil {
 		return service.Node{}, err
 	}
+
 	if hasData && !agreed {
 		fmt.Fprintln(m.env.Stderr, "The node on this machine has data, which the cluster will "+
 			"keep.\nIts clients will need a certificate and the node's new address, and the "+
 			"default HTTP front end will be off.")
 	}
+
 	if _, err := client.ConvertToCluster(ctx, agreed || !hasData); err != nil {
 		return service.Node{}, err
 	}
+
 	for {
 		node, err := service.ReadNode(service.RuntimeDir)
 		if err != nil || node.IsMember() {
@@ -215,16 +232,20 @@ func (m *machine) expose(ctx context.Context, addr string, settings map[string]s
 	if err := service.UpdateConfig(service.ConfigFile, settings); err != nil {
 		return err
 	}
+
 	node, err := m.start(ctx, m.manager.Restart)
 	if err != nil {
 		return err
 	}
+
 	client, err := m.connect(node)
 	if err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
 	defer cancel()
+
 	for {
 		if list, err := members(ctx, client); err == nil && findMember(list, node.ID).Addr == addr {
 			return nil

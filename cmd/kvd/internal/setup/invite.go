@@ -32,9 +32,11 @@ func parseInvitees(nodes, clients []string) (all []invitee, err error) {
 		}
 		all = append(all, invitee{name, netquic.RoleNode, strings.Split(hosts, ",")})
 	}
+
 	for _, name := range clients {
 		all = append(all, invitee{name: name, role: netquic.RoleClient})
 	}
+
 	for i, x := range all {
 		err := x.role.CheckName(x.name)
 		for _, host := range x.hosts {
@@ -47,6 +49,7 @@ func parseInvitees(nodes, clients []string) (all []invitee, err error) {
 			return nil, cli.Usagef("the name %s is given twice", x.name)
 		}
 	}
+
 	return all, nil
 }
 
@@ -82,6 +85,7 @@ func (x invitee) checkEarlierFile(dir string) error {
 		return err
 	}
 	defer os.RemoveAll(staging)
+
 	if x.role == netquic.RoleNode {
 		var old *netquic.Invitation
 		if old, err = netquic.ReadInvitation(x.file()); err == nil {
@@ -93,6 +97,7 @@ func (x invitee) checkEarlierFile(dir string) error {
 			err = old.unpack(staging)
 		}
 	}
+
 	if err == nil && (dir == "" || !sameAuthority(staging, dir)) {
 		return errors.New("it belongs to another cluster")
 	}
@@ -131,14 +136,17 @@ func (m *machine) invite(ctx context.Context, invitees []invitee) error {
 	if err = cmp.Or(err, checkIssuer(node), checkOutputs(invitees, node.TLS)); err != nil {
 		return err
 	}
+
 	client, err := m.connect(node)
 	if err != nil {
 		return err
 	}
+
 	list, err := members(ctx, client)
 	if err != nil {
 		return err
 	}
+
 	const forNodes, forClients = netquic.RoleNode, netquic.RoleClient
 	addrs := map[netquic.Role][]string{}
 	for _, x := range list.Members {
@@ -147,15 +155,18 @@ func (m *machine) invite(ctx context.Context, invitees []invitee) error {
 			addrs[forClients] = append(addrs[forClients], cmp.Or(x.ClientAddr, x.Addr))
 		}
 	}
+
 	if len(addrs) == 0 {
 		return refusef("give the node an external address with: sudo kvd setup init",
 			"other machines cannot reach the cluster, because it has only loopback addresses")
 	}
+
 	for _, x := range invitees {
 		if err := m.writeFile(x, node.TLS, addrs[x.role]); err != nil {
 			return err
 		}
 	}
+
 	if len(invitees) > 0 {
 		fmt.Fprintln(m.env.Stderr, "The files contain private keys. Copy them over a secure "+
 			"channel, and delete them after use.")
@@ -174,10 +185,12 @@ func (m *machine) writeFile(x invitee, dir string, addrs []string) error {
 	if err != nil {
 		return err
 	}
+
 	uid, gid := service.Invoker()
 	if err := service.ReplaceFile(x.file(), content, 0o600, uid, gid); err != nil {
 		return err
 	}
+
 	next := "kvd setup client " + x.file()
 	if x.role == netquic.RoleNode {
 		next = "sudo kvd setup join " + x.file()
@@ -192,10 +205,12 @@ func (x invitee) issue(dir string, addrs []string) ([]byte, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	i := slices.IndexFunc(issued, func(m netquic.Member) bool { return m.Name == x.name })
 	if i >= 0 && issued[i].Err == nil && issued[i].Role != x.role {
 		return nil, refusef("choose another name", "%s is the name of a %s", x.name, issued[i].Role)
 	}
+
 	if x.role == netquic.RoleClient {
 		if i < 0 {
 			if err := netquic.IssueClient(dir, x.name); err != nil {
@@ -204,11 +219,13 @@ func (x invitee) issue(dir string, addrs []string) ([]byte, error) {
 		}
 		return packCredentials(dir, x.name, addrs)
 	}
+
 	drafts, err := os.MkdirTemp(dir, ".invite")
 	if err != nil {
 		return nil, err
 	}
 	defer os.RemoveAll(drafts)
+
 	file := filepath.Join(drafts, x.file())
 	if err := netquic.WriteInvitationFor(file, dir, x.name, addrs, x.hosts); err != nil {
 		return nil, err

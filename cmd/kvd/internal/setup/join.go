@@ -48,10 +48,12 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 		return err
 	}
 	defer os.RemoveAll(staging)
+
 	file, err := inputFile(m.env, o.file, staging)
 	if err != nil {
 		return err
 	}
+
 	invitation, err := netquic.ReadInvitation(file)
 	if err != nil {
 		return refusef("kvd setup init and kvd setup invite create invitations", "%w", err)
@@ -59,10 +61,12 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 	if err := invitation.Unpack(staging); err != nil {
 		return err
 	}
+
 	node, err := service.ReadNode(service.RuntimeDir)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	isRepeated := m.setting("id") == invitation.Name && m.setting("join") != "" &&
 		sameAuthority(staging, m.setting("tls"))
 	if !isRepeated {
@@ -70,19 +74,23 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 			return err
 		}
 	}
+
 	cluster := newClientEnv(m.env, o.timeout)
 	cluster.Client.Addr = strings.Join(invitation.Addrs, ",")
 	cluster.Client.TLS = staging
 	cluster.Client.Name = invitation.Name
+
 	list, err := members(ctx, cluster)
 	if err != nil {
 		return unreachable(err, cluster.Client.Addr)
 	}
+
 	// Only another member can confirm that the node is reachable.
 	others := slices.DeleteFunc(slices.Clone(invitation.Addrs), func(addr string) bool {
 		return addr == findMember(list, invitation.Name).Addr
 	})
 	cluster.Client.Addr = cmp.Or(strings.Join(others, ","), cluster.Client.Addr)
+
 	if !isRepeated || !node.IsMember() {
 		settings, err := m.joinSettings(o, invitation, staging, list)
 		if err != nil {
@@ -92,6 +100,7 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 			return err
 		}
 	}
+
 	if err := m.awaitMember(ctx, cluster, invitation.Name); err != nil {
 		return &cli.PartialError{Err: err}
 	}
@@ -135,12 +144,14 @@ func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
 	if node.IsMember() {
 		return refusef(memberHint, "this machine is already the cluster member %s", node.ID)
 	}
+
 	for _, name := range []string{"id", "join", "cluster"} {
 		if value := m.setting(name); value != "" {
 			return refusef(memberHint,
 				"this machine is already configured as a cluster member (%s = %q)", name, value)
 		}
 	}
+
 	if m.acceptsAnyClient() {
 		return errAnyClient
 	}
@@ -151,10 +162,12 @@ func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
 	if node.Addr == "" {
 		return nil
 	}
+
 	client, err := m.connect(node)
 	if err != nil {
 		return err
 	}
+
 	hasData, err := hasKeys(ctx, client)
 	if hasData {
 		return refusef(dataHint, "cannot join a cluster: the standalone node on this machine has "+
@@ -163,6 +176,7 @@ func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
 	if err != nil {
 		return err
 	}
+
 	isGuarded, err := hasUsers(ctx, client)
 	if isGuarded {
 		return refusef("a member has the users of its cluster; to discard those of this node, "+
@@ -180,6 +194,7 @@ func (m *machine) joinSettings(o joinOptions, invitation *netquic.Invitation, di
 	if err != nil {
 		return nil, err
 	}
+
 	addr, err := m.network.choose(o.address, own, hostsOf(invitation.Addrs), m.port())
 	if err != nil {
 		return nil, err
@@ -188,12 +203,14 @@ func (m *machine) joinSettings(o joinOptions, invitation *netquic.Invitation, di
 		return nil, refusef("an invitation is for one node; create another with kvd setup invite",
 			"%s is already running at %s", old.ID, old.Addr)
 	}
+
 	seeds := slices.Clone(invitation.Addrs)
 	for _, x := range list.Members {
 		if x.State != "lost" && !slices.Contains(seeds, x.Addr) {
 			seeds = append(seeds, x.Addr)
 		}
 	}
+
 	seeds = slices.DeleteFunc(seeds, func(seed string) bool { return seed == addr.String() })
 	settings := m.addressSettings(addr)
 	maps.Copy(settings, map[string]string{"id": invitation.Name, "tls": service.TLSDir,
@@ -216,14 +233,17 @@ func certifiedAddresses(path string) (hosts []string, err error) {
 	if err != nil {
 		return nil, err
 	}
+
 	block, _ := pem.Decode(b)
 	if block == nil {
 		return nil, fmt.Errorf("%s is not a certificate", path)
 	}
+
 	cert, err := x509.ParseCertificate(block.Bytes)
 	if err != nil {
 		return nil, err
 	}
+
 	for _, ip := range cert.IPAddresses {
 		hosts = append(hosts, ip.String())
 	}
@@ -239,9 +259,11 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 			err = errors.Join(err, m.manager.Start(context.WithoutCancel(ctx)))
 		}
 	}()
+
 	if err := m.manager.Stop(ctx); err != nil {
 		return err
 	}
+
 	_, statErr := os.Lstat(service.TLSDir)
 	err = service.AsOwner(service.StateDir, func() error {
 		if !isRepeated { // only now is it certain that no client writes to the node
@@ -255,9 +277,11 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 		}
 		return invitation.Unpack(service.TLSDir)
 	})
+
 	if err == nil {
 		err = m.check(settings)
 	}
+
 	if err != nil {
 		if errors.Is(statErr, fs.ErrNotExist) {
 			err = errors.Join(err, os.RemoveAll(service.TLSDir))
@@ -273,12 +297,15 @@ func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string
 	if err := m.manager.Enable(ctx); err != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, memberTimeout)
 	defer cancel()
+
 	node, err := m.start(ctx, m.manager.Start)
 	if err != nil {
 		return err
 	}
+
 	for !isConnected(ctx, cluster, name) {
 		if !cli.Sleep(ctx, pollInterval) {
 			return &failure{name + " is running, but it is not connected to the other members",
@@ -286,14 +313,17 @@ func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string
 					"network; the node then connects automatically"}
 		}
 	}
+
 	list, err := members(ctx, cluster)
 	if err != nil {
 		return err
 	}
+
 	addr, next := findMember(list, name).Addr, status.StandbyNotice(&list)
 	if next == "" {
 		next = "To follow the rebalancing, run: sudo kvd node watch"
 	}
+
 	return report(m.env, joinedJSON{name, addr, len(list.Members)},
 		fmt.Sprintf("%s is a cluster member at %s.\n%s\nTo check that clients can reach it, run "+
 			"kvd health on a client machine.\n", name, addr, next))

@@ -46,28 +46,34 @@ func withMachine(env *cli.Env, cmd *cobra.Command, fn func(m *machine) error) (e
 	if os.Geteuid() != 0 {
 		return refusef("run the command with sudo", "only root can configure the kvd service")
 	}
+
 	m := &machine{env: env}
 	m.manager, err = service.FindManager()
 	if err != nil {
 		return refusef("start nodes yourself as docs/tutorial.md describes", "%w", err)
 	}
+
 	lock, err := os.Open(service.ConfigDir)
 	if err != nil {
 		return err
 	}
 	defer lock.Close()
+
 	if err := platform.Lock(lock); err != nil {
 		return refusef("wait for it to finish", "another kvd setup command is running: %w", err)
 	}
+
 	env.ConfigFile = service.ConfigFile
 	_, m.config, err = env.ReadConfig(cmd)
 	if err != nil {
 		return err
 	}
+
 	m.variables, err = service.ReadEnvironment(service.EnvironmentFile)
 	if err != nil {
 		return err
 	}
+
 	m.network, err = localNetwork()
 	if err != nil {
 		return err
@@ -160,6 +166,7 @@ func (m *machine) start(ctx context.Context,
 			m.manager.LogCommand())
 	})
 	defer slow.Stop()
+
 	err := control(ctx)
 	for err == nil {
 		node, readErr := service.ReadNode(service.RuntimeDir)
@@ -174,6 +181,7 @@ func (m *machine) start(ctx context.Context,
 			err = ctx.Err()
 		}
 	}
+
 	return service.Node{}, &failure{"the kvd service has not started: " + err.Error(),
 		"find the cause with: " + m.manager.LogCommand() + "; then run this command again"}
 }

@@ -47,6 +47,7 @@ func (s *Backup) String() string {
 		return "scheduled backups to " + display.Escape(s.Suspended) + " are suspended, because " +
 			"this node was restored from a backup"
 	}
+
 	text := "no complete backup yet"
 	if s.Last != nil {
 		text = fmt.Sprintf("last complete backup %s ago", time.Since(*s.Last).Round(time.Second))
@@ -55,6 +56,7 @@ func (s *Backup) String() string {
 		text += fmt.Sprintf("; the backup taken at %s is incomplete, without %s",
 			s.Incomplete.Format(time.RFC3339), display.Escape(strings.Join(s.Missing, ", ")))
 	}
+
 	switch {
 	case s.Running:
 		text += fmt.Sprintf("; in progress: %s of %s", display.Bytes(s.Done),
@@ -104,6 +106,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 		if nodes[id] == nil || nodes[id].Backup == nil {
 			continue
 		}
+
 		s := nodes[id].Backup
 		if s.Last != nil && s.Last.After(complete) && s.Verified {
 			complete = *s.Last
@@ -116,15 +119,18 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 			latest = s
 		}
 	}
+
 	if suspended != "" {
 		all = append(all, Issue{Severity: Warning, What: "scheduled backups to " + suspended +
 			" are suspended, because this cluster was restored from a backup",
 			Do: "resume them with kvd node settings backup=URL, or disable them with backup=off; " +
 				"reuse the old URL only if the original cluster no longer exists"})
 	}
+
 	if latest == nil || !latest.Incomplete.After(complete) {
 		return all
 	}
+
 	isIdle := func(node string) bool {
 		s := nodes[ring.NodeID(node)]
 		return s == nil || s.Backup == nil || !s.Backup.Running
@@ -132,6 +138,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 	if !slices.ContainsFunc(latest.Missing, isIdle) {
 		return all
 	}
+
 	return append(all, Issue{Severity: Warning,
 		What: fmt.Sprintf("the backup taken at %s is incomplete, without the data of %s",
 			latest.Incomplete.Format(time.RFC3339),

@@ -40,6 +40,7 @@ func (v *Cluster) clockIssues() (all []Issue) {
 				skew = d
 			}
 		}
+
 		if h := v.Health(m.ID); h != nil && h.ClockSkewSeconds != 0 {
 			skew = time.Duration(h.ClockSkewSeconds * float64(time.Second))
 			refusing++
@@ -48,6 +49,7 @@ func (v *Cluster) clockIssues() (all []Issue) {
 			all = append(all, clockIssue(string(m.ID), skew))
 		}
 	}
+
 	if refusing > 0 && refusing == len(v.Ring.Members) {
 		all = append(all, Issue{Critical, "", "no majority of the nodes agrees on the time, " +
 			"so writes with a TTL are refused", "synchronize the clocks with NTP"})

@@ -50,9 +50,11 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 	if err != nil {
 		return nil, err
 	}
+
 	v := &Cluster{Ring: &r}
 	statusCtx, cancel := cli.HalfDeadline(ctx)
 	defer cancel()
+
 	var members sync.WaitGroup
 	members.Go(func() {
 		switch m, err := c.Members(statusCtx, nil, false); {
@@ -62,8 +64,10 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 			v.MembersErr = err
 		}
 	})
+
 	conns := QueryNodes(statusCtx, env, v, n)
 	defer CloseConnections(conns, n)
+
 	members.Wait()
 	v.Now = time.Now()
 	if len(v.quorumIssues()) == 0 { // otherwise the reads would time out
@@ -94,6 +98,7 @@ func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 		if m.Addr == "" { // a dead member whose address has gone to its successor
 			continue
 		}
+
 		all.Go(func() {
 			var conn *netquic.Client
 			var s Node
@@ -103,21 +108,26 @@ func QueryNodes(ctx context.Context, env *cli.Env, v *Cluster,
 			} else {
 				conn, err = env.DialOne(ctx, m.Addr)
 			}
+
 			sent := time.Now()
 			if err == nil {
 				s, err = Fetch(ctx, client.NewClient(conn, nil))
 			}
+
 			clock := ReadClock(s.Time, sent, time.Now())
 			if err == nil {
 				err = CheckResponder(&s, m.ID, v.Ring)
 			}
+
 			mu.Lock()
 			defer mu.Unlock()
+
 			if err != nil {
 				v.Errs[m.ID] = err
 				CloseConnections(map[ring.NodeID]*netquic.Client{m.ID: conn}, n)
 				return
 			}
+
 			v.Nodes[m.ID] = &s
 			conns[m.ID] = conn
 			if !s.Time.IsZero() {

@@ -32,6 +32,7 @@ func (s *Node) EngineState() EngineState {
 		}
 		return strings.Contains(s.Engine.State, kind.Error())
 	}
+
 	switch {
 	case s.Engine.Disk.Stalled > 0:
 		return DiskStalled

@@ -87,6 +87,7 @@ func (e *Exposure) Notices() (all []Notice) {
 	if e == nil {
 		return nil
 	}
+
 	add := func(do, format string, args ...any) {
 		all = append(all, Notice{What: fmt.Sprintf(format, args...), Do: do})
 	}
@@ -101,12 +102,14 @@ func (e *Exposure) Notices() (all []Notice) {
 		default:
 			protected = append(protected, flag)
 		}
+
 		if l.Network {
 			network = append(network, flag+" ("+l.Clients()+")")
 		}
 		if l.Network && !l.Encrypted && (e.AuthEnabled || l.Admits == SharedSecret) {
 			plain = append(plain, flag)
 		}
+
 		if l.SecretFlag != "" {
 			secrets = append(secrets, "--"+l.SecretFlag)
 			if l.Network && !l.Encrypted { // the node would not start with neither of them
@@ -114,6 +117,7 @@ func (e *Exposure) Notices() (all []Notice) {
 			}
 		}
 	}
+
 	if !e.AuthEnabled && len(open) > 0 && len(protected) > 0 {
 		add(enableAuth, "clients need credentials on %s, but can read and write the same data "+
 			"without any on %s", list(protected), list(open))
@@ -126,6 +130,7 @@ func (e *Exposure) Notices() (all []Notice) {
 		add("set --backup-allow, or "+enableAuth, "any client can make the node use its object "+
 			"store credentials to send its data to any endpoint")
 	}
+
 	if e.AuthEnabled && len(secrets) > 0 {
 		add("give each client the token of a user, and "+withoutSecrets,
 			"the node ignores %s, because authentication is enabled", list(secrets))

@@ -65,6 +65,7 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 	if byLevel.number == "" {
 		return f
 	}
+
 	newest := 0
 	for _, m := range v.Ring.Members {
 		switch s := v.Nodes[m.ID]; {
@@ -76,6 +77,7 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 			newest = max(newest, s.Engine.Format)
 		}
 	}
+
 	oldest := oldestRelease(v.Ring, newest)
 	f.OldestVersion = oldest.commit
 	f.oldest = oldest.number
@@ -93,6 +95,7 @@ func (f *FeatureLevel) String() string {
 	case len(f.UnknownFormat) > 0 || f.Level <= ring.Linearizable:
 		text += "; nodes may first need " + steps
 	}
+
 	switch {
 	case f.MaxLevel != nil:
 		return fmt.Sprintf("%s; the level is held at %d", text, max(*f.MaxLevel, f.Level))

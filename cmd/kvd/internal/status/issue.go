@@ -55,12 +55,14 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	if s.Cluster != nil {
 		worst = Warning
 	}
+
 	add := func(severity Severity, do, format string, args ...any) {
 		all = append(all, Issue{severity, name, fmt.Sprintf(format, args...), do})
 	}
 	if s.Draining {
 		add(worst, "restart it after it has exited", "%s is shutting down", name)
 	}
+
 	switch state, disk := s.EngineState(), &m.Disk; {
 	case state == DiskStalled:
 		add(worst, state.advice(), "the disk of %s is stalled (%s has taken %s), so it takes no "+
@@ -71,6 +73,7 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	case state != Writable:
 		add(worst, state.advice(), "%s takes no writes (%s)", name, s.EngineText())
 	}
+
 	if s.lacksUsers() {
 		add(worst, "check its log; if no node has a readable copy of the users, replace them "+
 			"with kvd auth reset", "%s refuses all users, because it lacks the current list", name)
@@ -78,6 +81,7 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 	if m.Damaged > 0 && s.Cluster == nil {
 		all = append(all, s.corruptionIssue(Critical, useBackup))
 	}
+
 	const checkStore = "check --tier, the connection to the object store and the access keys"
 	if m.Tier.IsAway {
 		add(worst, checkStore,
@@ -86,16 +90,19 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 		add(Warning, checkStore, "%s cannot move SSTables to or from its object store (%s)", name,
 			display.Escape(e))
 	}
+
 	if e := m.Restore.Error; e != "" {
 		add(worst, "fix the cause; the node retries automatically",
 			"%s cannot download data from the backup that it is restoring (%s)", name,
 			display.Escape(e))
 	}
+
 	if n := m.Restore.Failed; n > 0 {
 		add(worst, "list the affected keys with kvd backup verify, or restore another backup",
 			"%s cannot read %s of the backup that it is restoring", name,
 			display.Plural(n, "SSTable"))
 	}
+
 	all = append(all, s.resourceIssues()...)
 	if s.Backup != nil && s.Backup.Error != "" {
 		add(Warning, "fix the cause, then run kvd backup to retry", "the last backup of %s "+
@@ -141,6 +148,7 @@ func IdentityIssues(r *wire.Ring) (all []Issue) {
 				string(m.ID), "stop one of them (" + strings.Join(m.Twins, ", ") + ")"})
 		}
 	}
+
 	if len(refusing) > 0 {
 		all = append(all, Issue{Warning, string(r.Self), fmt.Sprintf("%s is rejected by %s",
 			r.Self, strings.Join(refusing, ", ")), "check that it is still a member, and that " +

@@ -57,6 +57,7 @@ func (v *Cluster) voterIssues() []Issue {
 			"many voters lost their votes when their disks were replaced or restored (%s)",
 			joinNodes(newDisk)), "run kvd node recover"}}
 	}
+
 	what := "voters " + joinNodes(down) + " do not respond"
 	if len(down) == 1 {
 		what = "voter " + joinNodes(down) + " does not respond"
@@ -74,6 +75,7 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 	if len(v.voterIssues()) > 0 {
 		return nil
 	}
+
 	isChanging := false
 	haveAllReported := true
 	for _, m := range v.Ring.Members {
@@ -88,6 +90,7 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 				"cannot vote on topology changes yet", m.ID), keepOthers})
 		}
 	}
+
 	// With a member of a version that does not vote, the first voters are never agreed on.
 	if len(all) == 0 && isChanging && haveAllReported {
 		all = append(all, Issue{Warning, "", "the cluster is choosing its voters", keepOthers})
@@ -127,6 +130,7 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 		why = "has not stored the new topology"
 		do = "check its log and kvd status"
 	}
+
 	if n := v.Nodes[s.Node]; n != nil && n.EngineState() != Writable {
 		why = fmt.Sprintf("%s (%s)", why, n.EngineText())
 		do = n.EngineState().advice()
@@ -157,6 +161,7 @@ func (v *Cluster) moveIssues() (all []Issue) {
 		}
 		return all
 	}
+
 	left := v.Members.Progress
 	all = v.stuckIssues()
 	changing := slices.IndexFunc(v.Members.Members, func(m wire.MemberState) bool {
@@ -182,6 +187,7 @@ func (v *Cluster) moveIssues() (all []Issue) {
 			display.Plural(fewest, "node"),
 			v.Ring.Replicas)
 	}
+
 	return all
 }
 

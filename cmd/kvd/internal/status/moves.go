@@ -58,6 +58,7 @@ func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
 	if left.Partitions == 0 {
 		return ""
 	}
+
 	text := fmt.Sprintf("rebalancing %s: %s to stream", display.Plural(left.Partitions,
 		"partition"), Copies(left.Copies, left.Bytes))
 	if left.Copies == 0 {
@@ -66,9 +67,11 @@ func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
 	} else if r.Bytes > 0 {
 		text += fmt.Sprintf(", %s/s", display.Bytes(int64(r.Bytes)))
 	}
+
 	if d := r.Left(left.Copies, left.Bytes); d > 0 {
 		text += fmt.Sprintf(", about %v left", d)
 	}
+
 	switch {
 	case m.Paused:
 		text += "; paused (to resume, run: kvd node resume)"
@@ -103,9 +106,11 @@ func StandbyNotice(m *wire.ClusterMembers) string {
 			idle = x.ID
 		}
 	}
+
 	if full != 2 || idle == "" || m.Replicas < 3 || m.Progress.Partitions > 0 {
 		return ""
 	}
+
 	return fmt.Sprintf("%s stands by and stores no partitions until a third node joins, because "+
 		"with two replicas every QUORUM request would need both nodes. To use two replicas "+
 		"anyway, run: kvd node replicas 2", idle)

@@ -85,11 +85,13 @@ func (s *Node) EstimateKeys() (n uint64, ok bool) {
 	if h := s.Health; h != nil && (h.Starting || h.BuildingTrees || h.CatchUp.Missing > 0) {
 		return 0, false
 	}
+
 	live := uint64(s.Cluster.Objects)
 	if h := s.Health; h != nil && h.Tombstones.Count > 0 {
 		t := &h.Tombstones
 		live = uint64(float64(live) * float64(t.LiveKeys) / float64(t.LiveKeys+t.Count))
 	}
+
 	for _, m := range s.Cluster.Members {
 		if m.ID == s.Cluster.Self && m.Partitions > 0 {
 			return live * ring.Partitions / uint64(m.Partitions), true
@@ -118,11 +120,13 @@ func (s *Node) Readiness() (all []Check) {
 		}
 		all = append(all, Check{Name: name, OK: ok, Why: why})
 	}
+
 	phase := s.Local.Phase
 	add("database-open", phase != Opening, "the database is still being opened")
 	add("serving", phase != Opening && phase != Starting,
 		"the node is not accepting connections yet")
 	add("not-draining", phase != Stopping, "the node is shutting down")
+
 	if phase != Opening {
 		state := s.EngineState()
 		add(TakesWrites, state == Writable, state.String())
@@ -130,9 +134,11 @@ func (s *Node) Readiness() (all []Check) {
 			all[len(all)-1].Detail = s.EngineText()
 		}
 	}
+
 	if s.Health == nil && s.lacksUsers() { // a member reports this in NotReady
 		add("has-users", false, "the stored users cannot be read")
 	}
+
 	if h := s.Health; h != nil {
 		why := h.NotReady
 		if h.CatchUp.Missing > 0 {

@@ -32,6 +32,7 @@ func (v *Cluster) withoutQuorum(works replicaTest) (partitions int, names string
 			failing[id] = true
 		}
 	}
+
 	return partitions, strings.Join(slices.Sorted(maps.Keys(failing)), ", ")
 }
 
@@ -59,6 +60,7 @@ func (v *Cluster) quorumIssues() []Issue {
 			return []Issue{{Critical, "", what, x.do}}
 		}
 	}
+
 	return nil
 }
 
@@ -87,6 +89,7 @@ func (v *Cluster) reachesQuorum() replicaTest {
 			}
 		}
 	}
+
 	return func(id ring.NodeID, part ring.Partition) bool {
 		reached := 0
 		owners := v.Ring.Owners[part]
@@ -123,6 +126,7 @@ func (v *Cluster) isServingVerified() bool {
 	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.clockIssues()) > 0 {
 		return false
 	}
+
 	isReported := false // older versions do not report whether they have their data
 	for _, m := range v.Ring.Members {
 		isReported = isReported || v.Health(m.ID) != nil
@@ -130,6 +134,7 @@ func (v *Cluster) isServingVerified() bool {
 			return false
 		}
 	}
+
 	n, _ := v.withoutQuorum(func(id ring.NodeID, part ring.Partition) bool {
 		s := v.Nodes[id]
 		return s != nil && v.takesWrites(id) && v.countsInQuorum(id, part) &&

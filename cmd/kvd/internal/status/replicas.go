@@ -50,6 +50,7 @@ func catchUpIssues(name string, h *replication.NodeHealth,
 			"the only replica of %s", name, display.Plural(h.LostPartitions, "partition")),
 			"restore the lost data with kvd restore URL --running, then restart the node to " +
 				"clear this issue"}}
+
 	case h.CatchUp.Missing > 0:
 		what := fmt.Sprintf("%s is catching up, with %s", name, catchUpProgress(&h.CatchUp))
 		if down := slices.DeleteFunc(slices.Clone(h.CatchUp.WaitsFor), isUp); len(down) > 0 {
@@ -57,10 +58,12 @@ func catchUpIssues(name string, h *replication.NodeHealth,
 				"needs, and do not stop or replace another node", joinNodes(down))}}
 		}
 		return []Issue{{Warning, name, what, keepOthers}}
+
 	case h.Starting:
 		return []Issue{{Warning, name, name + " is starting with a new disk and does not " +
 			"accept writes yet", keepOthers}}
 	}
+
 	return nil
 }
 
@@ -84,6 +87,7 @@ func (v *Cluster) ReplicaIssues() (all []Issue) {
 			all = append(all, catchUpIssues(string(m.ID), h, v.IsUp)...)
 			continue
 		}
+
 		for _, witness := range v.Ring.Members {
 			if h := v.Health(witness.ID); h != nil && slices.Contains(h.PeersCatchingUp, m.ID) {
 				all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s is catching up, "+
@@ -92,6 +96,7 @@ func (v *Cluster) ReplicaIssues() (all []Issue) {
 			}
 		}
 	}
+
 	return all
 }
 
@@ -109,6 +114,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 			}
 		}
 	}
+
 	for _, m := range v.Ring.Members {
 		h := v.Health(m.ID)
 		what := ""
@@ -133,6 +139,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 		}
 		all = append(all, Issue{Warning, string(m.ID), what, keepOthers})
 	}
+
 	return all
 }
 

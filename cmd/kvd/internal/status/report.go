@@ -55,8 +55,10 @@ func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report,
 		}
 		return s.Report(time.Now()), nil
 	}
+
 	c := env.ClusterClient(n)
 	defer c.Close() // nothing was written through it
+
 	for began := time.Now(); ; {
 		v, err := viewCluster(ctx, env, n, c)
 		if err != nil {

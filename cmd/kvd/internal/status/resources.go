@@ -83,14 +83,17 @@ func (s *Node) Usages(size func(bytes int64) string) (all []Usage) {
 		used := s.LocalBytes()
 		add("disk", used, used+*free, "%s free", size(*free))
 	}
+
 	r := s.Resources
 	if r == nil {
 		return all
 	}
+
 	if r.MemoryUsedBytes > 0 {
 		add("memory", r.MemoryUsedBytes, r.MemoryLimitBytes, "%s of %s",
 			size(r.MemoryUsedBytes), size(r.MemoryLimitBytes))
 	}
+
 	m := &r.RequestMemory
 	c := &r.Connections
 	add("request memory", m.UsedBytes, m.LimitBytes, "%s of %s; %s refused, %s disconnected",
@@ -100,6 +103,7 @@ func (s *Node) Usages(size func(bytes int64) string) (all []Usage) {
 		add("open files", int64(r.OpenFiles), int64(r.FileLimit), "%s of %s",
 			display.Count(int64(r.OpenFiles)), display.Count(int64(r.FileLimit)))
 	}
+
 	add("TCP connections", int64(c.Open), int64(c.Limit),
 		"%s of %s; %s refused, %s closed while idle", display.Count(int64(c.Open)),
 		display.Count(int64(c.Limit)), display.Count(int64(c.Refused)),
@@ -162,10 +166,12 @@ func (s *Node) lowDisk() (available int64, isLow bool) {
 		}
 		return *s.DiskFreeBytes, *s.DiskFreeBytes < max(used/5, lowDiskBytes)
 	}
+
 	available = disk.AvailableBytes
 	if r := s.Resources; r != nil && r.Eviction.Problem == "" && r.Eviction.DiskBytes > used/5 {
 		return available, false // caches are meant to fill the disk, and they yield to other data
 	}
+
 	remaining, isGrowing := s.fullIn()
 	isSoon := isGrowing && remaining < fullDiskNotice && available < used
 	isSmall := available < max(used/5, min(lowDiskBytes, disk.CapacityBytes/5))
@@ -184,25 +190,30 @@ func (s *Node) resourceIssues() (all []Issue) {
 			"the disk of %s has only %s free for %s of data%s", name, display.Bytes(available),
 			display.Bytes(s.LocalBytes()), s.fullInText())
 	}
+
 	r := s.Resources
 	if r == nil {
 		return all
 	}
+
 	if problem := r.Eviction.Problem; problem != "" {
 		add("give the keys of the cache a TTL, delete keys, or raise the size of the cache or "+
 			"of the disk; below feature level 10 and with tiered storage, tombstones also take "+
 			"space while a member is down", "%s cannot evict enough keys: %s", name, problem)
 	}
+
 	if pinned := s.Engine.Cache.PinnedBytes; pinned > r.MemoryLimitBytes/5 {
 		add("raise --memory or add nodes, because they grow with the data",
 			"the filters and indexes of the SSTables of %s take %s of its %s of memory", name,
 			display.Bytes(pinned), display.Bytes(r.MemoryLimitBytes))
 	}
+
 	if n := r.Recent.Memory; n > 0 {
 		add("send fewer large requests at once, or raise --memory",
 			"%s is short of memory for requests (%s) and has just refused %s", name,
 			display.Bytes(r.RequestMemory.LimitBytes), display.Plural(n, "request"))
 	}
+
 	const moreConnections = "use smaller connection pools, or raise the limit on open files " +
 		"(ulimit -n) and --memory"
 	if n := r.Recent.Connections; n > 0 {
@@ -212,6 +223,7 @@ func (s *Node) resourceIssues() (all []Issue) {
 		add(moreConnections, "%s is at its limit of %s", name,
 			display.Plural(r.Connections.Limit, "TCP connection"))
 	}
+
 	if n := r.Recent.Overload; n > 0 {
 		add("lower the request rate, or add nodes", "%s is overloaded and has just refused %s",
 			name, display.Plural(n, "request"))

@@ -45,6 +45,7 @@ func (v *Cluster) slowNodes() (warnings []Issue, notices []Notice) {
 			notices = append(notices, Notice{[]string{name}, what, "if this continues, " + do})
 		}
 	}
+
 	return warnings, notices
 }
 
@@ -56,6 +57,7 @@ func (v *Cluster) slowness(id ring.NodeID) (latest *wire.Slowness, observer ring
 		if s == nil || s.Cluster == nil {
 			continue
 		}
+
 		for _, m := range s.Cluster.Members {
 			switch {
 			case m.ID != id || m.Slow == nil:
@@ -67,5 +69,6 @@ func (v *Cluster) slowness(id ring.NodeID) (latest *wire.Slowness, observer ring
 			}
 		}
 	}
+
 	return latest, observer
 }

@@ -28,6 +28,7 @@ func (v *Cluster) tombstones() (sum replication.Tombstones) {
 		sum.Unreachable = union(sum.Unreachable, t.Unreachable)
 		sum.Lagging = union(sum.Lagging, t.Lagging)
 	}
+
 	return sum
 }
 
@@ -40,6 +41,7 @@ func DescribeTombstones(t *replication.Tombstones) string {
 	if t.Count == 0 {
 		return text
 	}
+
 	var causes []string
 	for _, id := range t.Unreachable {
 		causes = append(causes, string(id)+" (unreachable)")

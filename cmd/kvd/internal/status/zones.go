@@ -55,6 +55,7 @@ func (v *Cluster) zoneIssues() []Issue {
 	if len(names) < 2 {
 		return nil
 	}
+
 	partitions := 0
 	zones := []string(nil)
 	for _, owners := range v.Ring.Owners {
@@ -70,9 +71,11 @@ func (v *Cluster) zoneIssues() []Issue {
 			zones = append(zones, fmt.Sprintf("%q", zone))
 		}
 	}
+
 	if partitions == 0 {
 		return nil
 	}
+
 	do := addZone
 	if len(without) > 0 {
 		do = setZones
@@ -92,6 +95,7 @@ func (v *Cluster) smallZoneNotices() (all []Notice) {
 			held[i]++
 		}
 	}
+
 	total := size{}
 	zones := map[string]size{}
 	for i, m := range v.Ring.Members {
@@ -100,6 +104,7 @@ func (v *Cluster) smallZoneNotices() (all []Notice) {
 			total = size{total.replicas + held[i], total.members + 1, total.weight + m.Weight}
 		}
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(zones)) {
 		z := zones[name]
 		if z.replicas >= len(v.Ring.Owners) &&

@@ -118,11 +118,13 @@ func (r *Reader) Next() ([][]byte, error) {
 		return nil, r.drop(&LimitError{Reason: err.Error(),
 			IsTemporary: !errors.Is(err, budget.ErrTooLarge)})
 	}
+
 	if r.isRefused {
 		if err := r.discard(); err != nil {
 			return nil, err
 		}
 	}
+
 	if r.From == r.At {
 		if r.From == len(r.Buf) {
 			return nil, ErrMore
@@ -130,10 +132,12 @@ func (r *Reader) Next() ([][]byte, error) {
 		if r.Buf[r.From] != '*' {
 			return r.line()
 		}
+
 		n, err := r.number("multibulk length", r.Limits.Args, maxArrayLength, "multibulk")
 		if err != nil {
 			return nil, err
 		}
+
 		r.args = r.args[:0]
 		r.left = n
 		r.bulk = -1
@@ -141,6 +145,7 @@ func (r *Reader) Next() ([][]byte, error) {
 			return nil, r.refuse("the command has %d arguments; the limit is %d", n, r.Limits.Args)
 		}
 	}
+
 	for r.left > 0 {
 		if err := r.argument(); err != nil {
 			return nil, err
@@ -160,6 +165,7 @@ func (r *Reader) argument() error {
 	if r.At-r.From+r.bulk > r.Limits.Bytes {
 		return r.refuse("the command is larger than the limit of %d bytes", r.Limits.Bytes)
 	}
+
 	args := len(r.args) + r.left
 	if len(r.args) == 0 { // a refusal needs the name of the command
 		args = 1
@@ -167,6 +173,7 @@ func (r *Reader) argument() error {
 	if !r.Expect(r.At-r.From+r.bulk+2, args) || len(r.Buf)-r.At < r.bulk+2 {
 		return ErrMore
 	}
+
 	r.args = append(r.args, span{r.At - r.From, r.At - r.From + r.bulk})
 	r.At += r.bulk + 2
 	r.left--
@@ -185,6 +192,7 @@ func (r *Reader) bulkLength() (err error) {
 	if c := r.Buf[r.At]; c != '$' {
 		return &ProtocolError{"expected '$', got '" + printable(c) + "'"}
 	}
+
 	n, err := r.number("bulk length", r.Limits.ArgBytes, maxBulkLength, "bulk")
 	if err != nil {
 		return err
@@ -227,6 +235,7 @@ func (r *Reader) discard() error {
 		}
 		r.skipsLine = false
 	}
+
 	for {
 		n := min(r.skip, len(r.Buf)-r.At)
 		r.skip, r.At, r.From = r.skip-n, r.At+n, r.At+n
@@ -237,9 +246,11 @@ func (r *Reader) discard() error {
 			r.isRefused = false
 			return nil
 		}
+
 		if err := r.bulkLength(); err != nil {
 			return err
 		}
+
 		r.skip = r.bulk + 2
 		r.left--
 		r.bulk = -1
@@ -255,6 +266,7 @@ func (r *Reader) number(what string, limit, maxValid int, short string) (int, er
 		r.At += size
 		return n, nil
 	}
+
 	end := bytes.IndexByte(line, '\r')
 	if (end < 0 && len(line) > digits) || end > digits {
 		return 0, &ProtocolError{"too big " + short + " count string"}
@@ -262,6 +274,7 @@ func (r *Reader) number(what string, limit, maxValid int, short string) (int, er
 	if end < 0 || end+1 == len(line) {
 		return 0, ErrMore
 	}
+
 	n, err := strconv.Atoi(string(line[1:end]))
 	if n > limit && r.Limits == BeforeAuth {
 		return 0, &ProtocolError{"unauthenticated " + what}
@@ -312,14 +325,17 @@ func (r *Reader) line() ([][]byte, error) {
 	if end < 0 || !r.Expect(end, tcp.MaxWords(line[:end])) {
 		return nil, ErrMore
 	}
+
 	line = bytes.TrimSuffix(line[:end], []byte("\r"))
 	if tcp.IsHTTP(line) {
 		return nil, ErrHTTP
 	}
+
 	words, err := SplitWords(line)
 	if err != nil {
 		return nil, &ProtocolError{"unbalanced quotes in request"}
 	}
+
 	r.From += end + 1
 	r.At = r.From
 	first := len(r.out)

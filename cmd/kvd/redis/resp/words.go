@@ -17,6 +17,7 @@ func SplitWords(line []byte) (words [][]byte, err error) {
 		if len(line) == 0 {
 			return words, nil
 		}
+
 		start := len(text)
 		for len(line) > 0 && !isSpace(line[0]) {
 			if quote := line[0]; quote == '"' || quote == '\'' {
@@ -60,6 +61,7 @@ func unquoteWord(text, line []byte) (longer, rest []byte, err error) {
 			i += n
 		}
 	}
+
 	return nil, nil, errors.New("missing closing quote")
 }
 

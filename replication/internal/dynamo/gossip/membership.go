@@ -136,6 +136,7 @@ func (m *Membership) SetMembers(now time.Duration, ids []ring.NodeID) {
 	if !slices.Contains(ids, self) {
 		ids = append(slices.Clone(ids), self)
 	}
+
 	m.table = nil
 	m.numbers = make(map[uint32]int)
 	for i, id := range slices.Sorted(slices.Values(ids)) {
@@ -176,10 +177,12 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	if m.next == 0 {
 		late = 0
 	}
+
 	m.next = now + m.interval*3/4 + time.Duration(m.rng.Int64N(int64(m.interval/2)))
 	m.adjustTimeoutScale(now, late)
 	m.table[m.self].heartbeat++
 	fresh := m.updateVerdicts(now)
+
 	var up, down []ring.NodeID
 	for i := range m.table {
 		switch {
@@ -190,10 +193,12 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 			up = append(up, m.table[i].id)
 		}
 	}
+
 	fanout := defaultFanout
 	if fresh || m.undecided {
 		fanout = len(m.table)
 	}
+
 	m.rng.Shuffle(len(up), func(i, j int) { up[i], up[j] = up[j], up[i] })
 	to = up[:min(fanout, len(up))]
 	if len(down) > 0 {
@@ -238,9 +243,11 @@ func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
 			heard++
 		}
 	}
+
 	if heard == len(m.table)-1 {
 		return fresh
 	}
+
 	for i := range m.table {
 		if x := &m.table[i]; x.verdict != Alive {
 			x.verdict = Suspect
@@ -299,6 +306,7 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 	if sender < 0 {
 		return 0
 	}
+
 	for _, r := range rows {
 		i, member := m.numbers[r.Number]
 		if !member {
@@ -308,6 +316,7 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 			own = r.Incarnation
 			continue
 		}
+
 		x := &m.table[i]
 		if cmp.Or(cmp.Compare(r.Incarnation, x.incarnation),
 			cmp.Compare(r.Heartbeat, x.heartbeat)) > 0 {
@@ -316,6 +325,7 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 			x.detector.beat(now, m.interval)
 			x.verdict = Alive
 		}
+
 		if r.Suspect {
 			if x.suspectedBy == nil {
 				x.suspectedBy = make(map[int]time.Duration)

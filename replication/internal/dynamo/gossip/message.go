@@ -18,6 +18,7 @@ func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	if wantReply {
 		flag = 1
 	}
+
 	dst = append(dst, flag)
 	for i := range m.table {
 		x := &m.table[i]
@@ -61,6 +62,7 @@ func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 	if flag > 1 {
 		d.Fail("unknown flags")
 	}
+
 	rows = make([]Row, 0, len(d.Rest)/minRowBytes)
 	for len(d.Rest) > 0 {
 		r := Row{Number: d.Fixed32(), Incarnation: d.Fixed32(), Heartbeat: d.Uvarint()}
@@ -71,6 +73,7 @@ func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 		r.Suspect = suspect == 1
 		rows = append(rows, r)
 	}
+
 	if d.Reason != "" {
 		return nil, false, errors.New(d.Reason)
 	}

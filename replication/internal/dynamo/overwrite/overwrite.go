@@ -55,6 +55,7 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	if order == version.Before || order == version.Equal || len(write.Siblings) == 0 {
 		return f
 	}
+
 	own := Value(write)
 	hasLater := false
 	for _, s := range stored.Siblings {
@@ -66,6 +67,7 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 			hasLater = true
 		}
 	}
+
 	if !hasLater { // all stored values are earlier, and so is everything that they have replaced
 		f.Earlier = stored.Clock
 	}

@@ -21,10 +21,12 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		qm.env.Counts.Malformed++
 		return
 	}
+
 	// A client waits for a read repair, so it is not background work. Anti-entropy has the ID 0.
 	if m.Flags&env.FlagHandoff != 0 || (m.Flags&env.FlagRepair != 0 && m.ID == 0) {
 		replica.SetRepair(w)
 	}
+
 	w.Blind = m.Flags&env.FlagCompare != 0
 	if m.Flags&env.FlagRepair != 0 {
 		qm.env.Counts.RepairsReceived++
@@ -33,6 +35,7 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		qm.env.Counts.HintsReceived++
 		qm.env.NoteBacklog()
 	}
+
 	w.Others = slices.Grow(w.Others, len(m.Entries))
 	for i := range m.Entries {
 		other := qm.env.NewWork()
@@ -42,6 +45,7 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		}
 		w.Others = append(w.Others, other)
 	}
+
 	if m.Target != 0 {
 		w.Targets = []uint32{m.Target}
 	} else if !qm.env.Place.Writes(qm.env.Self, w.Part) {

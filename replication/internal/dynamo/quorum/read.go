@@ -232,6 +232,7 @@ func (g *getOp) query(e *env.Env, a *asked, full bool) {
 	a.sent = e.Now.Since
 	a.hedged = false
 	a.slowAt = a.sent + e.HedgeDelay(a.node)
+
 	if a.node == e.Self {
 		a.full = true // a local object costs no more than its digest
 		w := e.NewWork()
@@ -247,6 +248,7 @@ func (g *getOp) query(e *env.Env, a *asked, full bool) {
 		e.Do(w)
 		return
 	}
+
 	m := env.Message{Kind: env.MsgRead, ID: g.id, Key: g.op.Key}
 	if !full {
 		m.Flags = env.FlagDigest
@@ -271,6 +273,7 @@ func (g *getOp) localRead(e *env.Env, w *replica.Work) {
 	if !g.retain(e, len(w.Result.Encoded)) {
 		return
 	}
+
 	a.state = askedResponded
 	a.object = w.Result.Object
 	a.digest = w.Result.Digest
@@ -284,10 +287,12 @@ func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
 	if a == nil || a.state != askedWaiting {
 		return
 	}
+
 	found := m.Flags&env.FlagFound != 0
 	if m.Ack == env.AckOK && a.full && !found {
 		return // response to the earlier digest request
 	}
+
 	e.RequestDone(from, e.Now.Since-a.sent)
 	if m.Ack == env.AckOK && !a.full {
 		e.NoteLatency(from, verdict.Read, g.part, e.Now.Since-a.sent)
@@ -300,15 +305,18 @@ func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
 		g.askFor(e, a, a.full)
 		return
 	}
+
 	if m.Ack != env.AckOK {
 		g.failed(e, a)
 		return
 	}
+
 	a.state = askedResponded
 	a.digest = m.Digest
 	if !g.retain(e, len(m.Object)) {
 		return
 	}
+
 	if a.full && len(m.Object) > 0 {
 		o, err := version.DecodeObject(append([]byte(nil), m.Object...))
 		if err != nil {
@@ -359,6 +367,7 @@ func (g *getOp) check(e *env.Env) {
 	if g.isUndecided() || g.endIfUnanimous(e) {
 		return
 	}
+
 	responses := g.countedResponses(e)
 	possible := len(g.left)
 	full := false
@@ -375,15 +384,18 @@ func (g *getOp) check(e *env.Env) {
 			possible++
 		}
 	}
+
 	if possible < g.need {
 		e.Counts.Unavailable++
 		g.end(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need, Got: responses},
 			false))
 		return
 	}
+
 	if responses < g.need {
 		return
 	}
+
 	digest := merged.Digest()
 	agree := true
 	asking := false
@@ -398,9 +410,11 @@ func (g *getOp) check(e *env.Env) {
 			asking = true
 		}
 	}
+
 	if asking {
 		return // check runs again when the objects arrive
 	}
+
 	if len(merged.Clock) == 0 && !g.ownerResponded(e) {
 		// Only fallback replicas have responded, so "not found" would be a guess.
 		if !g.awaits() {
@@ -409,6 +423,7 @@ func (g *getOp) check(e *env.Env) {
 		}
 		return
 	}
+
 	g.merged = merged
 	if (agree && g.isHeld(e, askedResponded)) || e.Off.ReadRepair || g.isReserved() {
 		g.end(e, g.success(e))
@@ -461,6 +476,7 @@ func (g *getOp) countedResponses(e *env.Env) int {
 			fallbacks++
 		}
 	}
+
 	for _, id := range e.Place.Owners(g.part) {
 		switch a := g.of(id); {
 		case a == nil && !slices.Contains(g.left, id), // unreachable
@@ -496,16 +512,19 @@ func (g *getOp) success(e *env.Env) []byte {
 	if g.isReserved() {
 		return wire.AppendOpError(nil, replica.ErrReservedKey, false)
 	}
+
 	nodes := make([]ring.NodeID, 0, 4) // on the stack
 	for i := range g.asked {
 		if s := g.asked[i].state; s == askedResponded || s == askedCurrent {
 			nodes = append(nodes, g.asked[i].node)
 		}
 	}
+
 	now := e.Clocks.ExpiryTime()
 	if len(g.merged.Siblings) > 1 && len(g.merged.ValuesAt(now)) > 1 {
 		e.Counts.Siblings++
 	}
+
 	response := wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
 	if g.op.Synced && g.hasAllData(e, nodes) {
 		response = wire.AppendAtRest(response)

@@ -20,6 +20,7 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 			order = append(order, id)
 		}
 	}
+
 	move := qm.env.Place.Move(part)
 	cost := func(id ring.NodeID) time.Duration {
 		if move != nil && move.Moving() && !move.Stays(id) {
@@ -27,6 +28,7 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 		}
 		return qm.env.ReadCost(id)
 	}
+
 	slices.SortStableFunc(order, func(a, b ring.NodeID) int {
 		return cmp.Compare(cost(a), cost(b))
 	})
@@ -34,6 +36,7 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 	if strict || missing == 0 {
 		return order
 	}
+
 	for _, id := range qm.env.Place.Fallbacks(part) {
 		if missing == 0 {
 			break

@@ -16,6 +16,7 @@ func (g *getOp) expire(e *env.Env) bool {
 	if !g.merging && !g.ownerResponded(e) {
 		responses = 0 // fallback replicas alone cannot decide a read
 	}
+
 	late := func(all []waiter) (rest []waiter) {
 		for _, w := range all {
 			if e.Now.Since < w.deadline {
@@ -37,6 +38,7 @@ func (g *getOp) Wake(e *env.Env) {
 		g.end(e, nil)
 		return
 	}
+
 	if !g.hasTimers {
 		g.hasTimers = true
 		g.eachTimer(func(at time.Duration) {
@@ -45,10 +47,12 @@ func (g *getOp) Wake(e *env.Env) {
 			}
 		})
 	}
+
 	if g.merging {
 		g.checkRepairs(e)
 		return
 	}
+
 	for i := range len(g.asked) {
 		a := &g.asked[i]
 		if a.state == askedWaiting && e.IsResponseLost(a.node, a.sent) {
@@ -57,9 +61,11 @@ func (g *getOp) Wake(e *env.Env) {
 			g.ask(e, true)
 			continue
 		}
+
 		if a.state != askedWaiting || a.hedged || e.Now.Since < a.sent+e.HedgeDelay(a.node) {
 			continue
 		}
+
 		a.hedged = true
 		if !g.ask(e, true) {
 			g.askFallback(e)
@@ -67,6 +73,7 @@ func (g *getOp) Wake(e *env.Env) {
 		}
 		e.Counts.Hedged++
 	}
+
 	g.check(e)
 	if e.Ops[g.id] == g && !g.merging && e.Now.Since >= g.recheck {
 		g.recheck = e.Now.Since + recheckPause

@@ -44,6 +44,7 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 	if len(markers) == 0 || e.Now.Since < qm.nextRetire {
 		return
 	}
+
 	r := &retireOp{part: ring.PartitionOf(key)}
 	limit := stampAt(e.Now.WallMillis - e.Config.CollectGrace.Milliseconds())
 	for _, marker := range markers {
@@ -51,15 +52,18 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 			r.upTo = max(r.upTo, stamp)
 		}
 	}
+
 	if r.upTo == 0 || e.Place.IsMoving() || !e.Place.Owns(e.Self, r.part) {
 		return
 	}
+
 	qm.nextRetire = e.Now.Since + retirePause
 	for _, m := range e.Place.Members {
 		if m.State != ring.Lost && !e.Place.Owns(m.ID, r.part) {
 			r.unread = append(r.unread, m.ID)
 		}
 	}
+
 	r.unread = append(r.unread, env.Without(e.Place.Owners(r.part), e.Self)...)
 	// An earlier release would keep the markers, and so differ from the other replicas.
 	cannotTakePart := func(id ring.NodeID) bool {
@@ -68,6 +72,7 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 	if slices.ContainsFunc(r.unread, cannotTakePart) {
 		return
 	}
+
 	r.id = e.NewID()
 	r.key = bytes.Clone(key)
 	r.epoch = e.Place.Stamp(r.part)
@@ -82,10 +87,12 @@ func (r *retireOp) proceed(e *env.Env) {
 		e.Send(r.unread[0], env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: r.id, Key: r.key})
 		return
 	}
+
 	e.End(r.id)
 	r.merged.Clock = r.merged.Clock.Retiring(r.upTo)
 	w := &replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
 		Object: r.merged, Durability: env.DurabilityOfRepair}
+
 	// If the owners differed, anti-entropy would read the whole partition to find this key.
 	repair := env.Message{Kind: env.MsgWrite, Flags: env.FlagRepair,
 		Durability: env.DurabilityOfRepair, Key: r.key, Object: r.merged.AppendTo(nil)}

@@ -78,6 +78,7 @@ func (s *scanOp) begin(e *env.Env) {
 		e.Reject(s.from, err)
 		return
 	}
+
 	s.id = e.NewID()
 	s.epoch = e.Place.Stamp(s.op.Part)
 	s.pages = nil
@@ -89,11 +90,13 @@ func (s *scanOp) begin(e *env.Env) {
 		e.Reject(s.from, err)
 		return
 	}
+
 	if len(s.left) < s.need || !e.Place.Owns(s.left[0], s.op.Part) { // owners come first
 		e.Counts.Unavailable++
 		e.Reject(s.from, &wire.UnavailableError{Need: s.need, Got: len(s.left)})
 		return
 	}
+
 	e.Begin(s.id, s)
 	e.WakeAt(s.id, s.deadline)
 	for i := range s.need {
@@ -108,6 +111,7 @@ func (s *scanOp) dropOlderReplicas(e *env.Env) error {
 	if !s.op.Reverse || !slices.ContainsFunc(s.left, isOlder) {
 		return nil
 	}
+
 	var older []string
 	var usable []ring.NodeID
 	for _, id := range s.left {
@@ -117,6 +121,7 @@ func (s *scanOp) dropOlderReplicas(e *env.Env) error {
 			usable = append(usable, id)
 		}
 	}
+
 	if len(usable) < s.need {
 		return fmt.Errorf("%w: too few replicas support reverse scans; upgrade %s",
 			wire.ErrBadRequest, strings.Join(older, ", "))
@@ -154,6 +159,7 @@ func (s *scanOp) askFor(e *env.Env, p *page, full bool) {
 			IsReverse: s.op.Reverse})
 		return
 	}
+
 	m := env.Message{Kind: env.MsgScan, ID: s.id, Part: s.op.Part, Key: s.op.Lower,
 		Upper: s.op.Upper, Limit: s.op.Limit, IsReverse: s.op.Reverse}
 	if !full {
@@ -187,6 +193,7 @@ func (qm *Mode) scanWork(w *replica.Work) {
 		qm.spanWork(w, span)
 		return
 	}
+
 	a := env.AckOf(w.Result.Err)
 	if w.Kind == replica.WorkRead {
 		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
@@ -194,6 +201,7 @@ func (qm *Mode) scanWork(w *replica.Work) {
 		}
 		return
 	}
+
 	if w.From == qm.env.Self {
 		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
 			s.responded(qm.env, page{node: qm.env.Self, full: true, entries: w.Result.Entries,
@@ -201,11 +209,13 @@ func (qm *Mode) scanWork(w *replica.Work) {
 		}
 		return
 	}
+
 	if w.Kind == replica.WorkScanDigest {
 		qm.env.Send(w.From, env.ClassRequest, &env.Message{Kind: env.MsgPageDigest, ID: w.ID,
 			Ack: a, Digest: w.Result.Digest})
 		return
 	}
+
 	m := env.Message{Kind: env.MsgPage, ID: w.ID, Part: w.Part, Ack: a}
 	if a == env.AckOK {
 		m.Entries = w.Result.Entries
@@ -281,6 +291,7 @@ func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 	default:
 		return true
 	}
+
 	return false
 }
 
@@ -312,6 +323,7 @@ func (s *scanOp) check(e *env.Env) {
 			hasOwner = hasOwner || e.Place.Owns(p.node, s.op.Part)
 		}
 	}
+
 	enough := responses >= s.need && hasOwner
 	switch {
 	case enough && s.isMajority(e) && s.commit.hasProposedFloor():
@@ -348,6 +360,7 @@ func (s *scanOp) fetchOthers(e *env.Env) (asking bool) {
 			asking = true
 		}
 	}
+
 	return asking
 }
 
@@ -390,6 +403,7 @@ func (s *scanOp) Wake(e *env.Env) {
 		s.fail(e)
 		return
 	}
+
 	// A former owner may have left the cluster, and would then never respond to a hedge.
 	hasMoved := s.epoch != e.Place.Stamp(s.op.Part)
 	if hasMoved || len(s.pages) == 0 { // see awaitFloor
@@ -397,6 +411,7 @@ func (s *scanOp) Wake(e *env.Env) {
 		s.begin(e)
 		return
 	}
+
 	slow := slices.ContainsFunc(s.pages, func(p page) bool {
 		return p.isWaiting() && e.Now.Since >= p.slow
 	})

@@ -77,6 +77,7 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	if p == nil || !p.awaitsCommit || p.state == askedFailed {
 		return
 	}
+
 	var o version.Object
 	ack := m.Ack
 	if len(m.Object) > 0 {
@@ -85,9 +86,11 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 			ack = env.AckFailed
 		}
 	}
+
 	if !s.admit(e, p, ack, len(m.Object)) {
 		return
 	}
+
 	if rec, _ := cas.RecordOf(o); rec.At > s.commit.latest.At {
 		rec.Value = bytes.Clone(rec.Value)
 		s.commit.latest = rec
@@ -163,6 +166,7 @@ func (c *scanCommit) page(op *wire.Op) (p page, _ error) {
 	slices.SortFunc(writes, func(a, b cas.CommitEntry) int {
 		return compareInScan(op, a.Key, b.Key)
 	})
+
 	size := 0
 	for _, w := range writes {
 		size += len(w.Key) + len(w.Value) + replica.MaxEntryOverhead

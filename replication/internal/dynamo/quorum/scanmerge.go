@@ -33,6 +33,7 @@ func (s *scanOp) finish(e *env.Env) {
 		s.begin(e)
 		return
 	}
+
 	if corrupt == nil {
 		response := wire.AppendPageEnd(merged.pairs, merged.next)
 		if err != nil {
@@ -42,6 +43,7 @@ func (s *scanOp) finish(e *env.Env) {
 		e.Respond(s.from, response)
 		return
 	}
+
 	e.Counts.Malformed++
 	p := s.pageOf(corrupt.node)
 	if p == nil { // the page of the commit record
@@ -74,10 +76,12 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
 		return out, nil, err
 	}
+
 	floors, err := s.takeFloors(e)
 	if err != nil {
 		return out, nil, err
 	}
+
 	s.pages = append(s.pages, committed)
 	end := s.lastCoveredKey()
 	var previous []byte
@@ -94,6 +98,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 			out.next = key
 			return out, nil, nil
 		}
+
 		o, corrupt := s.takeObject(e, key)
 		if corrupt != nil {
 			return out, corrupt, nil
@@ -101,6 +106,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 		if !o.Fits() {
 			return out, nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key)
 		}
+
 		if rec, _ := cas.RecordOf(o); floors.Covers(key, uint64(rec.At)) {
 			o = version.Object{}
 		}

@@ -119,6 +119,7 @@ func (qm *Mode) spanWork(w *replica.Work, span *replica.Span) {
 		}
 		return
 	}
+
 	items := make([]replica.SpanItem, 0, len(span.Pages))
 	for i, page := range span.Pages {
 		switch wanted := span.Wanted[i]; {
@@ -164,15 +165,18 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 		s.finish(e)
 		return
 	}
+
 	s.parts = make([]spanPart, min(int(end-s.op.Part), partitionsToFill(span)))
 	for i, page := range span.Pages {
 		if at := int(span.Wanted[i].Part - s.op.Part); at < len(s.parts) {
 			s.parts[at].local = page
 		}
 	}
+
 	if !e.Retain(s.from, 2*span.Bytes) { // with the decoded entries
 		s.parts = nil
 	}
+
 	wanted := s.chooseReplicas(e)
 	for _, m := range e.Place.Members {
 		if len(wanted[m.ID]) > 0 {
@@ -200,15 +204,18 @@ func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 			s.parts = s.parts[:i]
 			break
 		}
+
 		if move := e.Place.Move(part); move != nil && move.Moving() {
 			order = order[:need] // prefer the owners that stay, as a scanOp does
 		}
+
 		p.missing = need
 		if slices.Contains(order, e.Self) {
 			p.add(p.local)
 		} else {
 			p.local = nil
 		}
+
 		item := replica.SpanItem{Part: part, Epoch: e.Place.Stamp(part), Data: spanDigest(p.local)}
 		for _, id := range order {
 			if id != e.Self && p.missing > 0 {
@@ -216,6 +223,7 @@ func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 			}
 		}
 	}
+
 	return wanted
 }
 
@@ -315,19 +323,23 @@ func (s *spanOp) merge(e *env.Env) []byte {
 		if one.commit.hasProposedFloor() {
 			break
 		}
+
 		for _, p := range s.parts[i].pages {
 			one.pages = append(one.pages, page{entries: p.Entries, more: p.More})
 		}
+
 		longer, corrupt, err := one.merge(e, all)
 		if corrupt != nil || err != nil {
 			break
 		}
+
 		all = longer
 		covered = i + 1
 		if all.next != nil || all.count == s.op.Limit || len(all.pairs) >= replica.PageBytes {
 			break
 		}
 	}
+
 	if covered == 0 {
 		return nil
 	}

@@ -44,6 +44,7 @@ func (p *putOp) settle(e *env.Env, isEnough bool) bool {
 	default: // the consistency level allows it to succeed without a majority
 		p.replaceFound(e, false)
 	}
+
 	return true
 }
 
@@ -59,9 +60,11 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 		return e.Now.Since > p.began+limit &&
 			(needsNewDot(f) || (p.from.Node != "" && needsRound(f)))
 	}
+
 	if !slices.ContainsFunc(p.findings, needsRound) {
 		return
 	}
+
 	r := p.planSecondRound(slices.ContainsFunc(p.findings, needsNewDot))
 	isLate := slices.ContainsFunc(p.findings, isTooLate)
 	stamp := r.highestStamp()
@@ -120,12 +123,14 @@ func (r *secondRound) fill(w *replica.Work) {
 	if r.hasNewDot {
 		w.Kind = replica.WorkUpdate
 	}
+
 	for i, first := range r.first {
 		x := w.KeyAt(i)
 		if !r.hasNewDot {
 			x.Object = overwrite.Extend(first, r.findings[i])
 			continue
 		}
+
 		own := overwrite.Value(first)
 		seen, stamp := overwrite.Repeat(first, r.findings[i])
 		x.Value = own.Value

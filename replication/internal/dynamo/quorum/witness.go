@@ -65,10 +65,12 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 		p.readFrom(e, t)
 		return
 	}
+
 	t.comparison = compared
 	if m.Digest != env.WriteCompared {
 		t.comparison = inconclusive
 	}
+
 	entries := m.Entries // in the order of the keys
 	for i := 0; i <= len(p.others) && len(entries) > 0; i++ {
 		if key, _ := p.keyAt(i); bytes.Equal(key, entries[0].Key) {
@@ -80,6 +82,7 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 			entries = entries[1:]
 		}
 	}
+
 	if len(entries) > 0 {
 		e.Counts.Malformed++
 		t.comparison = inconclusive
@@ -192,14 +195,17 @@ func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 	if !isRunning || !p.needsWitnesses() {
 		return
 	}
+
 	t := p.targetOf(r.node)
 	if t == nil || t.comparison != beingRead {
 		return
 	}
+
 	t.reads--
 	if ok {
 		p.judge(e, r.node, r.key, stored)
 	}
+
 	switch {
 	case !ok:
 		t.comparison = inconclusive

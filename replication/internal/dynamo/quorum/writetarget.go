@@ -36,6 +36,7 @@ func planWrite(targets []target, owners, fallbacks []ring.NodeID, sloppy bool,
 			targets = append(targets, target{node: owner, owner: owner})
 			continue
 		}
+
 		assigned := false
 		for sloppy && len(fallbacks) > 0 && !assigned {
 			next := fallbacks[0]
@@ -45,10 +46,12 @@ func planWrite(targets []target, owners, fallbacks []ring.NodeID, sloppy bool,
 				assigned = true
 			}
 		}
+
 		if !assigned {
 			unassigned = append(unassigned, owner)
 		}
 	}
+
 	return targets, unassigned
 }
 

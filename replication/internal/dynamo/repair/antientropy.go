@@ -76,6 +76,7 @@ func (ae *AntiEntropy) start() {
 			ae.shared[m.ID] = ae.env.Place.Shared(ae.env.Self, m.ID)
 		}
 	}
+
 	if ae.env.Off.Trees {
 		ae.unbuilt = nil
 		ae.next = env.Never
@@ -88,12 +89,14 @@ func (ae *AntiEntropy) tick() {
 	if ae.env.Now.Since < ae.next {
 		return
 	}
+
 	ae.next = ae.env.Now.Since + ae.env.Jitter(ae.env.Config.SyncInterval)
 	if len(ae.corrupt) > 0 && !ae.isBuilding && ae.env.Now.Since >= ae.retry {
 		ae.retry = ae.env.Now.Since + corruptRetry
 		ae.unbuilt = append(ae.unbuilt, ae.corrupt...)
 		ae.corrupt = nil
 	}
+
 	if len(ae.unbuilt) > 0 {
 		// Build a few trees at a time, so that reading all data after a start does not delay
 		// requests.
@@ -102,18 +105,21 @@ func (ae *AntiEntropy) tick() {
 		}
 		return
 	}
+
 	for range ae.env.Place.Members {
 		ae.peer = (ae.peer + 1) % len(ae.env.Place.Members)
 		id := ae.env.Place.Members[ae.peer].ID
 		if len(ae.shared[id]) == 0 || !ae.env.Reachable(id) {
 			continue
 		}
+
 		if ae.backoff.onlyDeletions(id) || ae.backoff.onlyDeletions(ae.env.Self) {
 			if ae.env.Now.Since < ae.nextLowSpaceRound[id] {
 				continue
 			}
 			ae.nextLowSpaceRound[id] = ae.env.Now.Since + lowSpaceSyncPause
 		}
+
 		ae.rounds[id] = ae.env.NewID()
 		ae.env.Counts.SyncRounds++
 		ae.env.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgSummary, ID: ae.rounds[id],
@@ -139,9 +145,11 @@ func (ae *AntiEntropy) built(w *replica.Work) {
 			}
 		}
 	}
+
 	if errors.Is(w.Result.Err, lsm.ErrTierAway) {
 		ae.retry = min(ae.retry, ae.env.Now.Since+objectStoreRetry)
 	}
+
 	ae.unbuilt = ae.unbuilt[len(w.Entries):]
 	if len(ae.unbuilt) == 0 {
 		ae.isBuilding = false
@@ -173,6 +181,7 @@ func (ae *AntiEntropy) message(from ring.NodeID, m *env.Message) {
 	if len(ae.unbuilt) > 0 || ae.env.Off.Trees {
 		return
 	}
+
 	ae.streams.announced[from] = m.Flags&env.FlagStreams != 0
 	switch {
 	case m.Flags&env.FlagMore != 0:
@@ -210,6 +219,7 @@ func (ae *AntiEntropy) compareSummary(from ring.NodeID, m *env.Message) {
 	if ae.repairs.isCatchingUp() {
 		response.Flags |= env.FlagRepair
 	}
+
 	isBusy := response.Flags&(env.FlagHandoff|env.FlagRepair) != 0
 	switch {
 	case m.Flags&env.FlagStreams == 0 && (ae.backoff.isActive(from) || isBusy):
@@ -250,6 +260,7 @@ func (ae *AntiEntropy) isDue(at peerPartition, flags uint8) bool {
 	if !hasDiffered {
 		ae.differs[at] = e.Now.Since
 	}
+
 	// The rounds of an older release repair this node too. A stream is needed only as evidence.
 	isLegacy := flags&env.FlagStreams == 0
 	switch {
@@ -264,6 +275,7 @@ func (ae *AntiEntropy) isDue(at peerPartition, flags uint8) bool {
 	case isLegacy || flags&env.FlagRepair != 0 || ae.handoff.isActive(at.peer):
 		return false
 	}
+
 	// The difference may be a write in flight. A partition that is always busy is repaired too, but
 	// less often.
 	return hasDiffered &&

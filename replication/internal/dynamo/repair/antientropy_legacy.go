@@ -32,16 +32,19 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 		lx.env.Counts.Malformed++
 		return
 	}
+
 	keys := 0
 	for _, leaf := range theirs {
 		keys += int(leaf.Count)
 	}
+
 	lx.catchUp.notePeerKeys(m.Part, keys)
 	tree, _ := lx.env.Replica.Tree(m.Part)
 	if tree == nil || !lx.env.Place.Owns(lx.env.Self, m.Part) {
 		lx.cannotCompare(from, m.ID, m.Part)
 		return
 	}
+
 	ours := tree.Leaves()
 	var send, list, give [ring.Leaves]bool
 	some := false
@@ -56,9 +59,11 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 			list[leaf] = true
 		}
 	}
+
 	if some {
 		lx.readObjects(from, m.Part, &send, nil)
 	}
+
 	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
 		Part: m.Part, Leaves: &list}
 	w.After = append([]byte(nil), m.Key...)
@@ -116,6 +121,7 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 	if lx.backoff.isWindowFull(to) {
 		return
 	}
+
 	isRecord := func(e replica.Entry) bool {
 		return lx.env.IsLinearizable(e.Key) && !replica.IsEncodedLegacy(e.Key, e.Object)
 	}
@@ -127,6 +133,7 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 		from := lx.env.Config.Rand.IntN(len(entries) - n + 1)
 		entries = entries[from : from+n]
 	}
+
 	lx.backoff.spendRepairCredit(to, len(entries))
 	lx.backoff.awaitRepairAcks(to, entries)
 	for _, e := range entries {

@@ -135,6 +135,7 @@ func (bo *Backoff) NoteWriteAck(id ring.NodeID, m *env.Message) {
 		r.waiting = max(r.waiting-1, 0)
 		r.heard = bo.env.Now.Since
 	}
+
 	switch {
 	case m.Ack != env.AckOK && m.ID == 0:
 		bo.noteRepairRejected(id, m.Ack)

@@ -238,10 +238,12 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 	if len(cu.awaited) == 0 || len(peerKeys) == 0 {
 		return 0, 0
 	}
+
 	sum := 0
 	for _, n := range peerKeys {
 		sum += n
 	}
+
 	for _, part := range cu.env.Place.Owned(cu.env.Self) {
 		own := 0
 		if tree, _ := cu.env.Replica.Tree(part); tree != nil {
@@ -254,6 +256,7 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 		keys += own
 		expected += max(own, theirs)
 	}
+
 	return keys, expected
 }
 

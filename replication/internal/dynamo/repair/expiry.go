@@ -47,6 +47,7 @@ func (ex *Expiry) Tick() {
 	if ex.env.Now.Since < ex.nextWake() {
 		return
 	}
+
 	// Wait for the deletions of the last step, or requests would queue behind them.
 	if ex.env.Now.Since < ex.began+sweepVoteTimeout {
 		ex.votes = slices.DeleteFunc(ex.votes, func(v replica.Entry) bool {
@@ -57,17 +58,20 @@ func (ex *Expiry) Tick() {
 			return
 		}
 	}
+
 	ex.next = ex.env.Now.Since + SweepInterval
 	until := ex.env.Clocks.Passed()
 	if ex.due != nil && until < ex.due.Until { // a clock was set back
 		ex.due = nil
 	}
+
 	if ex.due == nil {
 		if until == 0 || until/replica.MinuteMillis == ex.done {
 			return
 		}
 		ex.due = replica.NewExpiryCursor(until, false)
 	}
+
 	ex.due.Observe(until)
 	ex.busy = true
 	ex.began = ex.env.Now.Since

@@ -73,16 +73,19 @@ func (hh *Handoff) tick() {
 	if hh.env.Off.Hints {
 		return
 	}
+
 	for _, kind := range replica.HintKinds {
 		for _, number := range kind.Counts(hh.env.Replica).TakeNewTargets() {
 			hh.begin(number, kind)
 		}
 	}
+
 	over := false
 	for _, h := range hh.active {
 		h.tick(hh.env)
 		over = over || h.isDone(hh.env)
 	}
+
 	if over {
 		hh.active = slices.DeleteFunc(hh.active, func(h *targetHandoff) bool {
 			return h.isDone(hh.env)
@@ -125,23 +128,28 @@ func (h *targetHandoff) tick(e *env.Env) {
 		h.failed = true
 		h.windowDone(e)
 	}
+
 	if h.busy() || e.Now.Since < h.next || h.pending(e) == 0 || !e.Reachable(h.node) {
 		return
 	}
+
 	if h.page == nil {
 		if h.handoff.backoff.onlyDeletions(h.node) && e.Now.Since < h.nextPass {
 			return
 		}
 		h.passBegan = e.Now.Since
 	}
+
 	window := min(h.window, h.handoff.backoff.repairCredit(h.node))
 	if window == 0 {
 		return
 	}
+
 	h.reading = true
 	if h.kind == replica.RecordHints {
 		h.acceptors = appendAcceptors(h.acceptors[:0], e.Replica)
 	}
+
 	w := h.newWork(replica.WorkHintScan)
 	w.After = h.page
 	w.Limit = window
@@ -182,16 +190,19 @@ func (hh *Handoff) workDone(w *replica.Work) {
 		h.windowDone(hh.env)
 		return
 	}
+
 	h.reading = false
 	if w.Result.Err != nil {
 		h.failed = true
 		h.windowDone(hh.env)
 		return
 	}
+
 	h.began = hh.env.Now.Since
 	h.more = w.Result.More
 	h.failed = false
 	h.sendTime = 0
+
 	for _, e := range w.Result.Entries {
 		h.page = h.kind.Key(h.number, e.Part, e.Key)
 		switch {
@@ -203,6 +214,7 @@ func (hh *Handoff) workDone(w *replica.Work) {
 			h.send(hh.env, e)
 		}
 	}
+
 	if h.more && hh.isActive(h.node) {
 		announceHints(hh.env, h.node)
 	}
@@ -262,6 +274,7 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	if h.busy() {
 		return
 	}
+
 	if len(h.finished) > 0 {
 		w := h.newWork(replica.WorkHintDone)
 		w.Entries = h.finished
@@ -270,11 +283,13 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 		e.Do(w)
 		return
 	}
+
 	// The deletions are throttled, and therefore do not count.
 	took := h.acked - h.began
 	if took > 0 && (h.fastest == 0 || took < h.fastest) {
 		h.fastest = took
 	}
+
 	switch {
 	case h.failed:
 		h.window = max(h.window/2, handoffWindowMin)
@@ -282,6 +297,7 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	case took < h.fastest+handoffSoon:
 		h.window = min(2*h.window, handoffWindowMax)
 	}
+
 	if !h.more {
 		h.page = nil
 		h.fastest = 0

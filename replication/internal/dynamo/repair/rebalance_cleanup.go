@@ -53,6 +53,7 @@ func (cl *Cleanup) tick() {
 		cl.next = cl.nextRound
 		return
 	}
+
 	cl.next = env.Never
 	cl.parts = slices.DeleteFunc(cl.parts, func(part ring.Partition) bool {
 		if cl.doing == maxConcurrentDrops ||
@@ -64,6 +65,7 @@ func (cl *Cleanup) tick() {
 		cl.deletePage(part, nil)
 		return true
 	})
+
 	if cl.doing == 0 {
 		cl.nextRound = cl.env.Now.Since + dropInterval
 	}
@@ -78,6 +80,7 @@ func (cl *Cleanup) list() {
 	cl.dropping = make(map[ring.Partition]uint64)
 	wasSending := cl.isSending
 	cl.isSending = false
+
 	for part := range ring.Partition(ring.Partitions) {
 		if o := cl.env.Place.Move(part); o != nil && o.Phase == ring.Copying {
 			cl.isSending = cl.isSending ||
@@ -92,6 +95,7 @@ func (cl *Cleanup) list() {
 			cl.next = cl.env.Now.Since
 		}
 	}
+
 	if !wasSending {
 		cl.nextRound = cl.env.Now.Since + dropInterval
 	}
@@ -108,6 +112,7 @@ func (cl *Cleanup) pageDeleted(w *replica.Work) {
 	if w.Result.Err == nil && !w.Result.Durable {
 		return
 	}
+
 	cl.doing--
 	switch {
 	case w.Stamp != cl.env.Place.Stamp(w.Part): // list lists it again if necessary

@@ -46,17 +46,20 @@ func (in *Incoming) tick() {
 	if in.epoch != in.env.Place.Epoch {
 		in.list()
 	}
+
 	if in.env.Now.Since >= in.next {
 		in.todo = append(in.todo, in.waiting...)
 		in.waiting = nil
 		in.next = env.Never
 	}
+
 	// A member reports once it has connected to this node. Until then its pages would be lost, and
 	// this node could not tell whether it may ingest.
 	if len(in.todo) > 0 && in.env.Now.Since < startupWait && !in.reports.AllSupport(0) {
 		in.next = min(in.next, startupWait)
 		return
 	}
+
 	for len(in.todo) > 0 && in.streams.mayStart(in.isNew(in.todo[0])) {
 		part := in.todo[0]
 		if in.lacksVote(part) && in.env.Stored < in.env.Place.Stamp(part) {
@@ -93,6 +96,7 @@ func (in *Incoming) list() {
 		in.pulls = make(map[ring.Partition]bool)
 		in.failed = make(map[peerPartition]time.Duration)
 	}
+
 	maps.DeleteFunc(in.failed, func(_ peerPartition, until time.Duration) bool {
 		return until < in.env.Now.Since
 	})
@@ -100,12 +104,14 @@ func (in *Incoming) list() {
 	in.todo = nil
 	in.waiting = nil
 	in.next = env.Never
+
 	for part := range ring.Partition(ring.Partitions) {
 		if in.env.Place.Move(part) != nil && in.env.Place.Writes(in.env.Self, part) &&
 			!in.pulls[part] {
 			in.todo = append(in.todo, part)
 		}
 	}
+
 	slices.SortStableFunc(in.todo, func(a, b ring.Partition) int { // lost replicas first
 		e := in.env
 		return e.Place.Move(b).Missing(e.IsLost) - e.Place.Move(a).Missing(e.IsLost)
@@ -117,6 +123,7 @@ func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
 	if in.takesRecords(part) {
 		t.Flags = replica.WithRecords
 	}
+
 	in.pulls[part] = true
 	in.streams.start(t, func(o outcome) {
 		delete(in.pulls, part)
@@ -157,6 +164,7 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 	case !o.Moving() && slices.Contains(o.From, in.env.Self):
 		must = env.Pick(o.Left, isLeft)
 	}
+
 	from = in.fastest(part, must)
 	if from == "" {
 		from = in.fastest(part, others)

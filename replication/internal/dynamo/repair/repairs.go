@@ -68,6 +68,7 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 	if isPending || e.Now.Since < max(retryAt, rp.resumeAt) {
 		return false
 	}
+
 	rp.pending[at.part] = isInDoubt && !hasFailed && rp.pause == 0
 	if len(rp.catchUp.awaited[at.part]) > 0 && !rp.filled[at.part] && rp.pause == 0 {
 		rp.fills = append(rp.fills, at)
@@ -108,6 +109,7 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 		delete(rp.pending, at.part)
 		return
 	}
+
 	e := rp.env
 	t := transfer{peer: at.peer, part: at.part, isNew: isFill}
 	t.Flags = replica.ForRepair
@@ -132,6 +134,7 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 	if !t.isNew {
 		rp.running--
 	}
+
 	rp.catchUp.notePeerKeys(at.part, o.peerKeys)
 	switch {
 	case o.faulty == rp.env.Self && o.cause == env.AckFull:
@@ -154,6 +157,7 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 	default:
 		rp.failed[at] = now + failedPause
 	}
+
 	if o.hasWritten {
 		rp.pause = 0
 	}

@@ -90,12 +90,14 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 	} else if tree, _ := e.Replica.Tree(t.part); t.needsComparison(tree) {
 		p.comparisons = maxComparisons
 	}
+
 	if t.isNew {
 		p.activate()
 	}
 	if p.ingests {
 		st.filling = append(st.filling, p)
 	}
+
 	st.running = append(st.running, p)
 	e.Begin(p.id, p)
 	p.ask(e)

@@ -122,11 +122,13 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	if !st.isQueueFull() && st.env.Now.Since < q.due && (hasMore || len(st.filling) > 0) {
 		return q.due
 	}
+
 	first := st.firstIncomplete()
 	pages, size := q.take(first, st.env.Now.Since < q.due)
 	if len(pages) == 0 {
 		return min(q.due, first.progress+maxGapWait)
 	}
+
 	least := q.limits.Least
 	st.restartQueue()
 	if size >= least && st.mayIngest() {
@@ -135,6 +137,7 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	} else {
 		st.finishPages(pages)
 	}
+
 	for _, p := range slices.Clone(st.filling) {
 		p.advance(st.env)
 	}
@@ -165,11 +168,13 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 		first = incomplete.part
 		isAwaited = incomplete.awaits
 	}
+
 	for _, page := range q.pages {
 		if page.Part < first {
 			size += page.bytes
 		}
 	}
+
 	if size <= q.bytes/2 {
 		if mayWait && isAwaited {
 			return nil, 0
@@ -177,6 +182,7 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 		first = ring.Partitions
 		size = q.bytes
 	}
+
 	q.bytes -= size
 	q.pages = slices.DeleteFunc(q.pages, func(page queuedPage) bool {
 		if page.Part < first {
@@ -207,6 +213,7 @@ func (st *Streams) finishPages(pages []*replica.Work) {
 			p.park(p.atEnd && p.queued > 0)
 			p.size += env.EntriesBytes(page.Entries)
 		}
+
 		switch {
 		case page.Result.Changed:
 			page.Result.Durable = true

@@ -140,12 +140,14 @@ func (p *pullOp) ask(e *env.Env) {
 		p.alarm.Set(e, p.id, at)
 		return
 	}
+
 	p.awaits = true
 	p.askAt = 0
 	p.hasSlot = false
 	if p.Flags.Has(replica.ForRepair) {
 		p.Gen = e.Replica.PurgeGeneration(p.part)
 	}
+
 	switch {
 	case p.isLegacy && p.Flags.Has(replica.NoObjects):
 		p.askLegacyRecords(e)
@@ -261,6 +263,7 @@ func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
 	if p.comparisons == 0 || p.askAt > 0 {
 		return // a duplicate
 	}
+
 	p.progress = e.Now.Since
 	p.silent = 0
 	p.comparisons--
@@ -296,6 +299,7 @@ func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) 
 	p.waits = 0
 	p.isIncomplete = p.isIncomplete || h.Omitted > 0
 	p.came[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
+
 	for end, came := p.came[string(p.next)]; came && !p.atEnd; end, came = p.came[string(p.next)] {
 		delete(p.came, string(p.next))
 		p.next = end.next
@@ -304,9 +308,11 @@ func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) 
 			p.stopReceiving()
 		}
 	}
+
 	if len(m.Entries) > 0 {
 		p.streams.lastPage[p.peer] = e.Now.Since
 	}
+
 	e.Throttle.ChargeTransfer(e.Now.Since, env.EntriesBytes(m.Entries))
 	wait := time.Duration(min(m.Millis, maxSenderWaitMillis)) * time.Millisecond
 	e.Link(p.peer).PullAt = e.Now.Since + wait
@@ -329,15 +335,18 @@ func (p *pullOp) store(e *env.Env, m *env.Message, h *replica.PageHeader) {
 		e.Counts.Pulled += uint64(len(m.Entries))
 		e.Counts.PulledBytes += uint64(data)
 	}
+
 	if p.Flags.Has(replica.ForRepair) {
 		e.Counts.RepairsReceived += uint64(len(m.Entries))
 	}
+
 	page.KeepPage(m.Entries, data)
 	p.merging++
 	if p.ingests && size > 0 {
 		p.streams.enqueue(p, page)
 		return
 	}
+
 	// The objects that were hashed may not be durable yet, so even an empty page needs a sync.
 	p.size += size
 	e.Do(page)
@@ -387,6 +396,7 @@ func (p *pullOp) Wake(e *env.Env) {
 	if !p.alarm.IsDue(e) || p.atEnd {
 		return
 	}
+
 	switch isLost := now >= p.timeout() && p.merging == 0 && p.hashing == 0; {
 	case p.isStale(e), !e.Reachable(p.peer), isLost && p.silent == pullTries:
 		p.fail(e)
@@ -398,6 +408,7 @@ func (p *pullOp) Wake(e *env.Env) {
 	case p.askAt > 0 && now >= p.askAt:
 		p.ask(e)
 	}
+
 	next := min(max(p.timeout(), now+PullTimeout/8), now+PullTimeout)
 	if p.askAt > 0 {
 		next = min(next, p.askAt)

@@ -35,6 +35,7 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 			return
 		}
 	}
+
 	response := env.Message{Kind: env.MsgPulled, ID: m.ID, Part: m.Part, Key: m.Key}
 	switch {
 	case ss.env.Stored < ss.env.Place.Stamp(m.Part):
@@ -77,16 +78,19 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 	if w.Stamp != e.Place.Stamp(w.Part) {
 		m.Ack = env.AckStale // the partition may have been deleted
 	}
+
 	if m.Ack != env.AckOK {
 		m.Entries = nil
 	} else if ss.flagsRemote(w) {
 		m.Kind = env.MsgPulledCold
 		m.Body = coldBits(m.Entries)
 	}
+
 	if !step.OmitHeader {
 		m.Flags = env.FlagStreams
 		m.Notes = step.Header.AppendTo(nil)
 	}
+
 	class := env.ClassBulk
 	if step.IsEqual || step.Flags.Has(replica.OnlyLeaves) {
 		class = env.ClassRequest // behind pages, the leaves would be outdated
@@ -94,11 +98,13 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 	if step.Flags.Has(replica.OnlyLeaves) && !step.IsEqual {
 		m.Flags |= env.FlagLeaves
 	}
+
 	sent := env.EntriesBytes(m.Entries)
 	if step.Flags.Has(replica.ForRepair) {
 		e.Counts.SyncSent += uint64(len(m.Entries))
 		e.Counts.SyncBytesSent += uint64(sent - len(m.Entries)*replica.MaxEntryOverhead)
 	}
+
 	e.Throttle.ChargeTransfer(e.Now.Since, sent)
 	e.Throttle.ChargeScan(e.Now.Since, max(w.Result.Read-sent, 0))
 	m.Millis = uint64(e.Throttle.Delay(e.Now.Since).Milliseconds())
@@ -107,6 +113,7 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 	if goesOn {
 		m.Flags |= env.FlagMore
 	}
+
 	e.Send(w.From, class, &m)
 	w.ReleasePage()
 	if goesOn {

@@ -47,9 +47,11 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 	if m.Kind != env.MsgPulledCold {
 		return nil
 	}
+
 	if !bytes.Equal(m.Key, f.next) { // a gap between pages; start afresh
 		*f = runFinder{from: bytes.Clone(m.Key)}
 	}
+
 	f.next = bytes.Clone(m.Upper)
 	report := func(upper []byte) {
 		if len(upper) == 0 || bytes.Compare(f.from, upper) < 0 {
@@ -58,6 +60,7 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		f.from = upper
 		f.bytes = 0
 	}
+
 	for i := range m.Entries {
 		e := &m.Entries[i]
 		size := len(e.Key) + len(e.Object)
@@ -69,10 +72,12 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		if f.balance == f.side*runBound && side == -f.side {
 			f.boundary = bytes.Clone(e.Key)
 		}
+
 		f.balance = max(min(f.balance+side*size, runBound), -runBound)
 		if f.balance != side*runBound {
 			continue
 		}
+
 		switch {
 		case f.side == 1 && side == -1:
 			report(f.boundary)
@@ -83,6 +88,7 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		}
 		f.side = side
 	}
+
 	switch isLast := len(m.Upper) == 0; {
 	case isLast && (f.side == 1 || (f.side == 0 && f.balance > 0)), f.balance == runBound:
 		report(f.next)

@@ -98,6 +98,7 @@ func (gc *TombstoneGC) tick() {
 	if gc.env.Now.Since < min(gc.next, gc.nextCheck) {
 		return
 	}
+
 	gc.nextCheck = gc.env.Now.Since + livenessCheckInterval
 	gc.ObserveMembers()
 	gc.counter.tick(gc.env)
@@ -108,6 +109,7 @@ func (gc *TombstoneGC) tick() {
 	if gc.env.Now.Since < gc.next {
 		return
 	}
+
 	caches := gc.caches()
 	interval := gc.env.Config.CollectInterval
 	shortestGrace := gc.env.Config.CollectGrace
@@ -115,10 +117,12 @@ func (gc *TombstoneGC) tick() {
 		interval /= cacheSpeedup
 		shortestGrace /= cacheSpeedup
 	}
+
 	gc.next = gc.env.Now.Since + gc.env.Jitter(interval)
 	if gc.busy || gc.round != nil {
 		return
 	}
+
 	clock := gc.readClock()
 	if gc.from == nil {
 		gc.walk = gc.next
@@ -126,6 +130,7 @@ func (gc *TombstoneGC) tick() {
 			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
 		}
 	}
+
 	w := &replica.Work{Kind: replica.WorkScanTombstones, For: env.ForCollect, Lower: gc.from,
 		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
 		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
@@ -198,6 +203,7 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 	switch w.Kind {
 	case replica.WorkScanTombstones:
 		gc.startCollectRound(w)
+
 	case replica.WorkOperation:
 		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
 		for _, n := range gc.counter.counts {
@@ -205,6 +211,7 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 				gc.reindex(n.Part)
 			}
 		}
+
 	case replica.WorkCheck:
 		if w.Result.Err == nil && !w.Result.Durable {
 			return
@@ -219,6 +226,7 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 			return
 		}
 		gc.env.Send(w.From, env.ClassBulk, &m)
+
 	case replica.WorkPurgeTombstones:
 		gc.env.Counts.Collected += uint64(len(w.Result.Entries))
 	}
@@ -233,6 +241,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 		gc.endCollectRound()
 		return
 	}
+
 	isSloppy := slices.ContainsFunc(w.Result.Entries, func(e replica.Entry) bool {
 		return gc.env.Replica.Policy(e.Key) != version.Linearizable
 	})
@@ -242,6 +251,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 		gc.skipPartition(w.Part)
 		return
 	}
+
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
 		epoch: gc.env.Place.Stamp(w.Part), asked: slices.Clone(gc.env.Place.Owners(w.Part)),
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
@@ -330,6 +340,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	if r == nil || r.id != m.ID || !r.waiting[from] {
 		return
 	}
+
 	wasAsked := slices.Contains(r.asked, from)
 	hasHints := m.Flags&env.FlagAny != 0
 	if hasHints && !wasAsked {
@@ -337,6 +348,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		gc.query(r, from)
 		return
 	}
+
 	hasFailed := m.Ack != env.AckOK || hasHints
 	if hasFailed || (wasAsked && len(m.Entries) == 0) {
 		gc.lagging[r.part] = from
@@ -345,6 +357,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		gc.skipPartition(r.part)
 		return
 	}
+
 	delete(r.waiting, from)
 	if wasAsked {
 		r.count(m.Entries)
@@ -355,6 +368,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	if len(r.waiting) > 0 {
 		return
 	}
+
 	if len(r.entries) >= gc.page && gc.env.Now.Since < gc.began+collectTimeout/4 {
 		gc.page = min(2*gc.page, MaxCollectPage)
 	}
@@ -390,6 +404,7 @@ func (gc *TombstoneGC) allAgreed(r *collectRound) {
 			first = append(first, e)
 		}
 	}
+
 	if len(first) > 0 {
 		gc.env.Do(&replica.Work{Kind: replica.WorkAgreed, For: env.ForCollect, Part: r.part,
 			Entries: first, Latest: gc.readClock().Reading})
@@ -397,6 +412,7 @@ func (gc *TombstoneGC) allAgreed(r *collectRound) {
 	if len(second) == 0 {
 		return
 	}
+
 	for _, id := range owners {
 		if id == gc.env.Self {
 			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,

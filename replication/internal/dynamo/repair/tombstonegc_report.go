@@ -72,12 +72,14 @@ func (gc *TombstoneGC) Report() (t Tombstones) {
 		if gc.env.Place.Owners(n.Part)[0] != gc.env.Self {
 			continue
 		}
+
 		t.Partitions++
 		t.LiveKeys += n.Live
 		t.Count += n.Tombstones
 		if n.Tombstones == 0 {
 			continue
 		}
+
 		blocked := 0
 		for _, id := range down {
 			if gc.env.Place.Owns(id, n.Part) {
@@ -88,6 +90,7 @@ func (gc *TombstoneGC) Report() (t Tombstones) {
 				unreachable[id] = true
 			}
 		}
+
 		if gc.hasDataOnNonOwners(n.Part) {
 			blocked = n.Tombstones
 			t.Moving = true
@@ -97,6 +100,7 @@ func (gc *TombstoneGC) Report() (t Tombstones) {
 		}
 		t.Blocked += blocked
 	}
+
 	t.Unreachable = slices.Sorted(maps.Keys(unreachable))
 	t.Lagging = slices.Sorted(maps.Keys(lagging))
 	return t

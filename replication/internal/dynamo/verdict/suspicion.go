@@ -50,11 +50,13 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 			slowest = n
 		}
 	}
+
 	if suspect == nil || s.score <= 0 {
 		suspect = slowest
 		s.score = 0
 		s.partitions = 0
 	}
+
 	s.Node = suspect.Name
 	s.Kind = k
 	if (k == Write && hasDistantSuccessor(suspect, nodes)) ||
@@ -62,6 +64,7 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 		s.score--
 		return
 	}
+
 	h := &suspect.Samples[k]
 	limit := slowFactor*(s.reference+suspect.RoundTrip) + slowMargin
 	allowed := usualLate
@@ -70,6 +73,7 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 			allowed = max(allowed, usualLate+lateFactor*float64(late)/float64(n.Samples[k].size()))
 		}
 	}
+
 	late, partitions := h.atLeast(limit)
 	if late > 0 {
 		s.Latency = h.p95()
@@ -77,6 +81,7 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 	} else if slowest.Samples[k].p95() > slowFactor*h.p95()+slowMargin && h.size() > 0 {
 		s.score -= maxGain // the delays affect the other nodes too
 	}
+
 	s.score += min(float64(late)-allowed*float64(max(h.size(), minSamples)), maxGain)
 	s.score = min(s.score, slowScore)
 	s.partitions |= partitions
@@ -108,10 +113,12 @@ func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bo
 			samples += n.Samples[s.Kind].size()
 		}
 	}
+
 	if samples >= minSamples/2 {
 		s.reference = others
 		return !suspect.IsSelf || others < maxReference
 	}
+
 	// A slow node has stopped coordinating, but still works as a replica.
 	return suspect.IsSelf && suspect.Name == slow.Node && slow.Last < slow.First+forgetAfter &&
 		s.reference > 0 && s.reference < maxReference

@@ -102,6 +102,7 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 		d.latest = Evidence{}
 		d.relapses = 0
 	}
+
 	for k := range kinds {
 		samples := 0
 		sampled := 0
@@ -113,11 +114,13 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 			samples += size
 			sampled += min(size, 1)
 		}
+
 		if (samples > 0 && samples >= minSamples*sampled) ||
 			(len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow) {
 			d.endWindow(now, k, nodes)
 		}
 	}
+
 	if isIndispensable(d.latest.Node, nodes) {
 		d.until = min(d.until, now)
 	}
@@ -146,6 +149,7 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 	for _, n := range nodes {
 		n.Samples[k].reset()
 	}
+
 	switch {
 	case !s.isConclusive() || now < d.suspendedUntil:
 	case slow.Node != "" && slow.Node != s.Node:

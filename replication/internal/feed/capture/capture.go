@@ -67,10 +67,12 @@ func (r *Recorder) Record(w Write, now time.Duration) {
 		if c.writes == nil || !c.includes(w.Key) {
 			continue
 		}
+
 		growth := w.size()
 		if old, ok := c.writes[string(w.Key)]; ok {
 			growth -= old.size()
 		}
+
 		if c.writeBytes+growth > wire.MaxTxnBytes || r.bytes+growth > r.MaxBytes {
 			growth = -c.writeBytes
 			c.writes = nil
@@ -89,6 +91,7 @@ func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duratio
 	if err != nil {
 		return wire.AppendOpError(dst, err, false)
 	}
+
 	r.sweep(now)
 	part := ring.PartitionOf(op.Key)
 	if id == (ID{}) {
@@ -96,6 +99,7 @@ func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duratio
 		return r.begin(part, &capture{id: ID{round, r.last}, prefix: bytes.Clone(op.Lower),
 			tag: bytes.Clone(tag), began: now, writes: map[string]Write{}}).appendTo(dst)
 	}
+
 	// The user's permission has been checked for the prefix of this request.
 	isMeant := func(c *capture) bool { return c.id == id && bytes.Equal(c.prefix, op.Lower) }
 	response := Response{Result: Lost}

@@ -43,6 +43,7 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	if id := s.layoutID(); s.layout == nil || s.layout.ID != id {
 		s.layout = feed.NewLayout(id, e.Place)
 	}
+
 	history := feed.History{Cluster: e.Config.Cluster, Generation: e.Generation(),
 		Policy: e.Config.Policy(prefix)}
 	if e.IsRestored() { // a recovery will give the copy a generation of its own
@@ -51,6 +52,7 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	if loss := e.Topology.Settings[ring.LastLoss]; loss != "" {
 		history.Generation ^= xxhash.Sum64String(loss)
 	}
+
 	head := feed.Response{History: history, Millis: e.Now.WallMillis, Layout: s.layout}
 	g := &gatherOp{id: e.NewID(), from: from, began: e.Now.Since,
 		deadline: e.InnerDeadline(deadline), response: feed.AppendResponse(nil, &head, &r)}
@@ -66,17 +68,20 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 	if !slices.Contains(g.awaited, from) {
 		return
 	}
+
 	g.reading = env.Without(g.reading, from)
 	if string(page) == readingNotice {
 		g.reading = append(g.reading, from)
 		return
 	}
+
 	g.awaited = env.Without(g.awaited, from)
 	if !e.Retain(g.from, len(page)) {
 		e.End(g.id)
 		e.Reject(g.from, budget.ErrExhausted)
 		return
 	}
+
 	if len(page) > 0 && len(g.response)+len(page) < wire.MaxMessageBytes {
 		g.response = append(g.response, page...)
 		g.pagesToMajority--
@@ -84,6 +89,7 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 			g.limitWait(e)
 		}
 	}
+
 	if g.isOver(e.Now.Since) {
 		g.end(e)
 	}
@@ -149,6 +155,7 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		s.sendPage(to, nil, replica.ErrJournalNotReady)
 		return
 	}
+
 	layout := s.layoutID()
 	incomplete := s.incomplete(r.Prefix)
 	if r.Scanning.IsEmpty() {
@@ -159,10 +166,12 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 			return
 		}
 	}
+
 	if !r.Scanning.IsEmpty() || s.journal.IsBehind(r) {
 		s.send(to.from, &env.Message{Kind: env.MsgJournal, ID: to.id, Flags: env.FlagReply,
 			Body: []byte(readingNotice)})
 	}
+
 	var page feed.Page
 	journal := s.journal
 	store := s.env.Replica
@@ -174,6 +183,7 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		}
 		return err
 	}
+
 	done := func(err error) {
 		s.reads.finish()
 		if layout == s.layoutID() { // otherwise a listed partition may have been deleted
@@ -181,6 +191,7 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		}
 		s.sendPage(to, &page, err)
 	}
+
 	if !s.reads.start(func() { do(s.env, read, done) }) {
 		s.sendPage(to, nil, wire.ErrOverloaded)
 	}

@@ -49,14 +49,17 @@ func (u *upkeep) followTopology() {
 	if t == u.topology {
 		return
 	}
+
 	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
 		u.mayBeComplete = false
 	}
+
 	feeds := t.Settings.Feeds()
 	if !slices.Equal(slices.Sorted(maps.Keys(feeds)), slices.Sorted(maps.Keys(u.feeds))) {
 		u.isDue = true
 		u.announce()
 	}
+
 	u.topology = t
 	u.feeds = feeds
 	if len(feeds) > 0 && u.env.StartedEmpty {
@@ -91,6 +94,7 @@ func (u *upkeep) markLostPartitions() {
 			bySource[id] = parts
 		}
 	}
+
 	for _, m := range e.Place.Members {
 		if parts := bySource[m.ID]; m.ID != e.Self && m.State != ring.Lost && !parts.IsEmpty() {
 			u.markers = append(u.markers, feed.NewMarker(e.Now.WallMillis, e.SourceOf(m.ID), parts))
@@ -117,6 +121,7 @@ func (u *upkeep) tick() time.Duration {
 	default:
 		return min(u.trimAt, u.expiriesAt)
 	}
+
 	return env.Never
 }
 

@@ -125,11 +125,13 @@ func (s *Service) awaitMessage(from ring.NodeID, m *env.Message) {
 		}
 		return
 	}
+
 	id := requestID{from, m.ID}
 	r := s.decode(m)
 	if h := s.waits.held[id]; h != nil {
 		h.end()
 	}
+
 	switch {
 	case r == nil || r.Wait == 0:
 	case len(s.waits.held) >= maxHeld:

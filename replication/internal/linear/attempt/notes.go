@@ -100,6 +100,7 @@ type link struct {
 func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	links := map[uint64]link{}
 	for _, entries := range [][]byte{s.older, s.recent} {
 		for d := (fields.Decoder{Rest: entries}); len(d.Rest) > 0; {
@@ -109,6 +110,7 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 			}
 		}
 	}
+
 	results.addLinks(links, part, search) // they replace their abridged copies
 	for !search.IsOver() {
 		l, ok := links[search.At.Version]
@@ -133,9 +135,11 @@ func addLinks(links map[uint64]link, notes []byte, search *Search) {
 				l.response = response
 			}
 		}
+
 		if d.Reason != "" || l.base.Version >= version {
 			return
 		}
+
 		if version > search.Ticket.At {
 			links[version] = l
 		}

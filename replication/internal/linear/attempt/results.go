@@ -17,6 +17,7 @@ func Abridge(notes []byte, limit int) []byte {
 	if len(notes) <= max(limit, smallResponseBytes) {
 		return notes
 	}
+
 	var short []byte
 	copied := 0 // the bytes of notes that short stands for
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0 && d.Reason == ""; {
@@ -29,6 +30,7 @@ func Abridge(notes []byte, limit int) []byte {
 			}
 		}
 	}
+
 	if copied == 0 {
 		return notes
 	}
@@ -63,6 +65,7 @@ func (r *Results) Add(leader ring.NodeID, part ring.Partition, notes []byte, lim
 	notes = bytes.Clone(notes)
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	own := r.of(leader)
 	own.all = append(own.all, keptNotes{part, notes})
 	own.bytes += cap(notes)

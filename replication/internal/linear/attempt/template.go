@@ -31,11 +31,13 @@ func AppendInvocation(dst []byte, id uint64, t Ticket,
 	if !hasVersions || len(plain) > MaxResponseBytes {
 		return AppendWrite(dst, id, plain)
 	}
+
 	// The versions are where this response differs. The lowest bit makes their first bytes differ.
 	marked := response(func(write int) uint64 { return round | uint64(write)<<1 | 1 })
 	if len(marked) != len(plain) {
 		return AppendWrite(dst, id, nil)
 	}
+
 	var places []byte
 	for at := 0; at < len(plain); at++ {
 		if plain[at] != marked[at] {

@@ -54,6 +54,7 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	if err != nil {
 		return err
 	}
+
 	isSpent := false
 	select {
 	case <-a.written:
@@ -64,8 +65,10 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	case <-ctx.Done():
 		err = ctx.Err()
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if isSpent || !willRetry {
 		s.discard(a)
 	}
@@ -85,16 +88,19 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 		if slices.Contains(s.moments, moment) {
 			reserve = stepReserveAgain
 		}
+
 		if a != nil && a.moment == moment {
 			a.users++
 			s.mu.Unlock()
 			return a, nil
 		}
 		s.mu.Unlock()
+
 		if !isReserved && !time.Now().Before(retryAt) {
 			if last != nil {
 				return nil, last
 			}
+
 			first := message{step: reserve, set: max(rand.Uint64(), 1), moment: moment,
 				lease: pauseLeases[tries]}
 			switch err := s.coordinate(ctx, first); {
@@ -110,6 +116,7 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 				tries++
 			}
 		}
+
 		select {
 		case <-time.After(pollInterval/2 + rand.N(pollInterval)):
 		case <-ctx.Done():
@@ -124,6 +131,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 	if !slices.Contains(members, s.self) {
 		members = append(members, s.self)
 	}
+
 	slices.Sort(members)
 	present, err := s.reserveAll(ctx, members, m)
 	s.mu.Lock()
@@ -131,6 +139,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 		err = &stepError{s.self, message{verdict: busy}}
 	}
 	s.mu.Unlock()
+
 	for m.step = stepFlush; err == nil && m.step <= stepKeep; m.step++ {
 		timeout := stepTimeout
 		switch m.step {
@@ -146,6 +155,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 		case stepTake:
 			timeout = m.lease
 		}
+
 		for _, r := range s.askAll(ctx, present, m, timeout) {
 			// The checkpoints are valid by stepKeep, even if a member does not learn of it.
 			if r.verdict != done && m.step != stepKeep && (err == nil || r.verdict == failed) {
@@ -153,6 +163,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 			}
 		}
 	}
+
 	if err != nil {
 		m.step = stepRelease
 		s.serve(m)
@@ -183,6 +194,7 @@ func (s *Service) reserveAll(ctx context.Context, members []ring.NodeID, m messa
 		}
 		members = members[n:]
 	}
+
 	return present, err
 }
 
@@ -211,6 +223,7 @@ func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
 	if to == s.self {
 		return s.serve(m)
 	}
+
 	c := call{to, m.set, m.step}
 	response := make(chan message, 1)
 	s.mu.Lock()
@@ -221,6 +234,7 @@ func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
 		defer s.mu.Unlock()
 		delete(s.calls, c)
 	}()
+
 	if s.node.Send(to, m.encode()) {
 		select {
 		case r := <-response:

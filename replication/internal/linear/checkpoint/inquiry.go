@@ -37,6 +37,7 @@ func (s *Service) MayHaveTransactions(ctx context.Context) bool {
 				denials++
 			}
 		}
+
 		if 2*denials >= len(peers.Voters) || peers.IsLevelFixed {
 			return false
 		}

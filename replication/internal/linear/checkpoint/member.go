@@ -114,8 +114,10 @@ func (s *Service) execute(m *message) (verdict, error) {
 	if m.step == stepInquire {
 		return s.inquire()
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	a := s.reserved
 	switch {
 	case m.step == stepReserve || m.step == stepReserveAgain:
@@ -126,10 +128,12 @@ func (s *Service) execute(m *message) (verdict, error) {
 		s.discard(a)
 		return interrupt, errLeaseEnded
 	}
+
 	epoch, _ := s.node.Topology()
 	if epoch != m.epoch && m.step != stepFlush && m.step != stepKeep {
 		return interrupt, errMoved
 	}
+
 	var err error
 	switch m.step {
 	case stepFlush:
@@ -148,6 +152,7 @@ func (s *Service) execute(m *message) (verdict, error) {
 	case stepKeep:
 		s.keep(a)
 	}
+
 	a.step = m.step
 	switch {
 	case a.ctx.Err() != nil:
@@ -166,6 +171,7 @@ func (s *Service) reserve(m *message) verdict {
 	case s.reserved != nil:
 		return busy
 	}
+
 	a := &attempt{set: m.set, moment: m.moment, step: stepReserve, written: make(chan struct{}),
 		dir: filepath.Join(s.dir, strconv.FormatUint(m.set, 16))}
 	a.ctx, a.cancel = context.WithCancel(context.Background())
@@ -184,6 +190,7 @@ func (s *Service) take(a *attempt) error {
 	a.users++
 	s.mu.Unlock()
 	defer s.mu.Lock()
+
 	fixed := make(chan struct{})
 	go func() {
 		a.err = s.node.Checkpoint(a.ctx, a.dir, func() { close(fixed) })
@@ -192,6 +199,7 @@ func (s *Service) take(a *attempt) error {
 		defer s.mu.Unlock()
 		s.leave(a)
 	}()
+
 	select {
 	case <-fixed:
 		return nil

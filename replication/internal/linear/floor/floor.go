@@ -141,6 +141,7 @@ func Cut(value []byte) (s Set, writes []byte, err error) {
 	if len(value) == 0 || value[0] != setFormat {
 		return Set{}, value, nil
 	}
+
 	d := fields.Decoder{Rest: value[1:]}
 	s = Set{IsChosen: readBool(&d), Changes: d.Uvarint()}
 	n := d.Uvarint()

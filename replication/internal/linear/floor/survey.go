@@ -69,6 +69,7 @@ func (s *Survey) Add(r Record, isRecent func([]byte, time.Duration) bool) (wants
 		s.Victims.Add(r.Bytes)
 		isVictim = true
 	}
+
 	if s.listedBytes < maxListedBytes {
 		s.listedBytes += len(r.Key) + valueOverhead
 		s.Values = append(s.Values, Value{bytes.Clone(r.Key), r.Bytes, isVictim})

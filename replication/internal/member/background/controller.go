@@ -182,6 +182,7 @@ func (c *controller) followLatency(used float64) (hasBaseline bool) {
 	if count(&latest) < minRequests {
 		return false
 	}
+
 	n := count(&c.busy)
 	isBulk := (c.isActive[Bulk] || c.isActive[Scan]) && !c.isActive[Transfer]
 	if n < decisionRequests || c.quietFor > 0 {
@@ -191,11 +192,13 @@ func (c *controller) followLatency(used float64) (hasBaseline bool) {
 		}
 		return true
 	}
+
 	tail := max(0.01, 2/float64(n)) // at least two requests are slower than the quantile
 	change := shareChange(min(latest.Slowest(tail), longer.Slowest(tail)), c.busy.Slowest(tail))
 	if isBulk {
 		change = min(change, bulkIncrease)
 	}
+
 	// An unused share does not grow. Otherwise it would take long to reduce it to any effect.
 	c.share = min(c.share*change, max(c.share, 2*used))
 	c.busy = stats.RequestTimes{}
@@ -231,6 +234,7 @@ func (c *controller) divide(minRate, most float64) limits {
 		l.share[class] = c.share / sharers
 		l.guaranteed[class] = minShare / sharers
 	}
+
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
 	l.guaranteed[Repair], l.guaranteed[Handoff] = repairShare, repairShare
 	l.guaranteed[Overdue] = overdueShare

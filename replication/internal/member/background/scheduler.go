@@ -85,13 +85,16 @@ func (s *Scheduler) Run(ctx context.Context) {
 	defer s.poller.close()
 	var wg sync.WaitGroup
 	defer wg.Wait()
+
 	for class := range classes {
 		for range workers[class] {
 			wg.Go(func() { s.serve(ctx, class) })
 		}
 	}
+
 	ticker := time.NewTicker(interval)
 	defer ticker.Stop()
+
 	for {
 		select {
 		case <-ticker.C:
@@ -151,6 +154,7 @@ func (s *Scheduler) decideLocked(now time.Time) {
 	if now.Before(s.ends) {
 		return
 	}
+
 	requests := s.sources.Requests()
 	transfers := s.sources.Transfers()
 	s.controller, s.limits = s.controller.next(&sample{
@@ -161,6 +165,7 @@ func (s *Scheduler) decideLocked(now time.Time) {
 		worked:     s.worked,
 		transfers:  transfers.Since(s.transfers),
 	})
+
 	s.requests = requests
 	s.transfers = transfers
 	s.begin(now)
@@ -182,6 +187,7 @@ func (s *Scheduler) account(class Class, now time.Time, worked time.Duration) bo
 	const substantial = time.Duration(quietShare * float64(interval))
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	before := s.worked[class]
 	s.worked[class] += worked
 	if share := s.limits.share[class]; share > 0 {

@@ -40,6 +40,7 @@ func (b *Batch) Step(number uint8, now env.Instant) (wakeAt time.Duration) {
 		c.Shards[number].stepData(now, inputs, &b.Out)
 		wakeAt = min(wakeAt, c.Shards[number].wakeAt.Get())
 	}
+
 	b.done(number)
 	c.wakeAt.Lower(now.Since + controlInterval)
 	return wakeAt

@@ -69,6 +69,7 @@ func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (adds
 				w.HidesExpiry = isHidden && c.TTL > 0
 			}
 		}
+
 	case op.Kind == wire.KindWrite && !op.Tombstone,
 		op.Kind == wire.KindChange && op.Make.Do != wire.DoDelete:
 		var c ring.Cache
@@ -79,5 +80,6 @@ func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (adds
 			op.HidesExpiry = isHidden && c.TTL > 0
 		}
 	}
+
 	return addsToCache
 }

@@ -140,6 +140,7 @@ func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
 	if c.Env.Now.Since >= c.Env.Members.Next() {
 		c.Env.BeforeGossip()
 	}
+
 	c.dispatch(inputs)
 	c.Env.WakeDue()
 	c.Topology.Tick()
@@ -212,12 +213,14 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 		c.Topology.Manager.OtherMark(from)
 		return false
 	}
+
 	// This node's topology may be the outdated one, so reports and topologies are still accepted. A
 	// chosen topology is valid whichever node sends it.
 	if e.Links[from].IsExcluded() && m.Kind != env.MsgReport && m.Kind != env.MsgTopology {
 		e.SendTopology(from) // so that it learns that it must stop
 		return false
 	}
+
 	e.SetStanding(from, env.Accepting)
 	e.Members.Heard(e.Now.Since, from)
 	e.Touch(from)

@@ -36,6 +36,7 @@ func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration
 		s.Env.Reject(from, replica.ErrReservedKey)
 		return
 	}
+
 	ex := &explainOp{shard: s, id: s.Env.NewID(), from: from, op: op,
 		part: ring.PartitionOf(op.Key), deadline: min(deadline, s.Env.Now.Since+explainTimeout)}
 	s.Env.Begin(ex.id, ex)
@@ -43,6 +44,7 @@ func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration
 	if s.Env.IsLinearizable(op.Key) {
 		ex.askRound(s.Env)
 	}
+
 	owners := s.Env.Place.Owners(ex.part)
 	// Owners come first.
 	nodes := slices.Concat(s.Env.Place.Writers(ex.part), s.Env.Place.Fallbacks(ex.part))
@@ -66,6 +68,7 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 		if r.Node != node || r.Answer != "none" {
 			continue
 		}
+
 		ex.waiting--
 		switch {
 		case a != env.AckOK:
@@ -82,6 +85,7 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 			ex.objects = append(ex.objects, o)
 		}
 	}
+
 	if ex.waiting == 0 {
 		ex.finish(e)
 	}
@@ -128,6 +132,7 @@ func (ex *explainOp) finish(e *env.Env) {
 	for _, o := range ex.objects {
 		merged = version.Merge(merged, o, policy)
 	}
+
 	now := e.Clocks.ExpiryTime()
 	x := wire.Explanation{Key: string(ex.op.Key), Partition: ex.part, Epoch: e.Place.Epoch,
 		Bucket: policy.String(), Owners: e.Place.Owners(ex.part),
@@ -135,6 +140,7 @@ func (ex *explainOp) finish(e *env.Env) {
 		Winner:     ex.shard.explained(merged.Siblings),
 		WinnerWhy:  why(ex.objects, &merged, policy, now),
 		AnsweredBy: e.Self}
+
 	if ex.round != nil {
 		x.Round = &ex.round.ExplainedRound
 	}
@@ -142,6 +148,7 @@ func (ex *explainOp) finish(e *env.Env) {
 		x.Context = base64.RawURLEncoding.EncodeToString(
 			version.EncodeContext(merged.Clock, merged.MaxStamp(), e.Config.Cluster, ex.op.Key))
 	}
+
 	for _, m := range e.Place.Members {
 		if n := replica.PendingHints(e.Replica, m.ID.Number()); n > 0 {
 			x.HintsOwed[m.ID] = n
@@ -156,6 +163,7 @@ func why(objects []version.Object, merged *version.Object, p version.Policy, now
 	for i := range objects {
 		same = same && objects[i].Digest() == merged.Digest()
 	}
+
 	live := len(merged.ValuesAt(now))
 	switch {
 	case len(objects) == 0:
@@ -175,6 +183,7 @@ func why(objects []version.Object, merged *version.Object, p version.Policy, now
 		return "this value supersedes those of the other replicas, or has a later timestamp " +
 			"(last-write-wins)"
 	}
+
 	return "this value supersedes those of the other replicas"
 }
 

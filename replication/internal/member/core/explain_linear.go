@@ -37,15 +37,18 @@ func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	if at < 0 {
 		return
 	}
+
 	r.asked = slices.Delete(r.asked, at, at+1)
 	if m.Last > r.Round {
 		r.ExplainedRound = wire.ExplainedRound{Round: m.Last}
 	}
+
 	leader, isKnown := e.Place.ByNumber(m.Holder.Node())
 	if m.Last == r.Round && isKnown {
 		r.Holder = leader.ID
 		r.Votes = append(r.Votes, from)
 	}
+
 	ex.waiting--
 	if ex.waiting == 0 {
 		ex.finish(e)

@@ -119,6 +119,7 @@ func (c *Core) Health() NodeHealth {
 		LowDiskSpace:   c.Env.Replica.DiskState().LacksRoom(),
 		Tombstones:     c.Repair.TombstoneGC.Report(),
 		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
+
 	for _, m := range c.Env.Place.Members {
 		// A released version does not report that it has caught up; equal trees prove it.
 		_, isFresh, _ := c.Topology.Reports.LastDisk(m.ID)
@@ -126,12 +127,14 @@ func (c *Core) Health() NodeHealth {
 			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
 		}
 	}
+
 	if state, ahead := c.Env.Clocks.Assess(); state == env.ClockWrong {
 		h.ClockSkewSeconds = ahead.Seconds()
 	}
 	if c.Env.Topology == nil {
 		return h
 	}
+
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
 	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
@@ -162,6 +165,7 @@ func (c *Core) whyNotReady(isReceiving bool) string {
 	case c.hasLostVote() && c.canRegainVote():
 		return "its new disk has no topology vote yet"
 	}
+
 	return ""
 }
 
@@ -182,6 +186,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		if !isOwner && !c.restoresReplica(part) {
 			continue
 		}
+
 		p.Partitions++
 		// Ordinary keys are received from each replica separately. Moves and the recovery of a
 		// linearizable vote may need all replicas at once.
@@ -190,6 +195,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		if c.health.isCopy {
 			each = c.Repair.CatchUp.Unreceived(part)
 		}
+
 		abstains := isOwner && c.abstainsFrom(part)
 		if abstains || !isOwner {
 			all = env.Pick(c.Env.Place.Owners(part), func(id ring.NodeID) bool {
@@ -198,6 +204,7 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 			isHeld := !isOwner && c.Env.Topology.Paused
 			canProgress = canProgress || (!isHeld && !slices.ContainsFunc(all, c.isUnavailable))
 		}
+
 		canProgress = canProgress || !c.areUnavailable(each)
 		switch {
 		case len(each) > 0 || abstains || !isOwner:
@@ -206,10 +213,12 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		case c.Repair.Verification.IsPending(part):
 			p.Unverified++
 		}
+
 		if (abstains && needsVotes) || (isOwner && !c.Repair.CatchUp.ReadsCount(part)) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
+
 	return p, canProgress
 }
 

@@ -110,6 +110,7 @@ func (in *inbox) AddMessage(from ring.NodeID, msg []byte) {
 		in.put(env.Control, input{task: func() { in.core.Counts.Malformed++ }})
 		return
 	}
+
 	in.put(shardOfMessage(m), input{from: from, message: m})
 	// Both a partition leader and the recovery of an acceptor collect promises. Each ignores those
 	// for other rounds and other holders.
@@ -217,6 +218,7 @@ func shardOfMessage(m *env.Message) uint8 {
 		}
 		return env.Stateless
 	}
+
 	if m.Kind >= env.FirstModeKind {
 		return env.ShardOf(ring.PartitionOf(m.Key))
 	}

@@ -60,6 +60,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
+
 	if err == nil && (op.Attempt != nil || op.IsCapture) && !s.Env.IsLinearizable(op.Key) {
 		err = s.Env.NotLinearizable()
 	}
@@ -67,6 +68,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Reject(from, err)
 		return
 	}
+
 	caches := s.caches.of(s.Env.Topology)
 	applyDefaultTTL(caches, op, s.Env.Level() >= ring.LRUCaches)
 	op.ShowsExpiry = op.SeesDefaultTTL(caches)
@@ -79,6 +81,7 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.lastMode().Start(from, *op, raw, deadline)
 		return
 	}
+
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact,
 		wire.KindInvoke:
@@ -111,6 +114,7 @@ func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 		// The client has outdated bucket rules. It sends the write again without a ceiling.
 		return nil, &wire.MessageError{Kind: op.Kind, Reason: "the bucket takes no ceiling"}
 	}
+
 	switch op.Kind {
 	case wire.KindChange, wire.KindTransact, wire.KindInvoke:
 		if !s.core.modes[index].HasTransactions {
@@ -125,6 +129,7 @@ func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 			return nil, err
 		}
 	}
+
 	return s.router.modes[index], nil
 }
 
@@ -176,10 +181,12 @@ func (s *Shard) forwardedHere(from ring.NodeID, m *env.Message) {
 	if !s.served.add(s.Env, from, m.ID, s.Env.Now.Since+left) {
 		return
 	}
+
 	deadline, isTimely := s.Env.ForwardedDeadline(from, m, left)
 	if !isTimely {
 		return
 	}
+
 	s.Env.NoteDeadline(deadline)
 	s.Env.AdmitForwarded()
 	raw := append([]byte(nil), m.Body...)

@@ -25,6 +25,7 @@ func (c *Core) Ring() wire.Ring {
 		r.Generation = new(c.Env.Generation())
 		r.Restored = c.Env.IsRestored()
 	}
+
 	r.TakesAttempts = c.Env.TakesAttempts()
 	r.TakesSpans = true
 	index := map[ring.NodeID]int{}
@@ -35,12 +36,14 @@ func (c *Core) Ring() wire.Ring {
 			Connected:   m.ID == c.Env.Self,
 			Incarnation: c.Env.Members.Incarnation(m.ID),
 			Hints:       replica.PendingHints(c.Env.Replica, m.ID.Number())}
+
 		rm.Twins = c.duplicatesOf(m.ID)
 		if s := c.Env.Slow(); s.Node == string(m.ID) {
 			rm.Slow = &wire.Slowness{Work: s.Kind.String(), LatencySeconds: s.Latency.Seconds(),
 				OthersSeconds: s.Others.Seconds(), ForSeconds: (s.Last - s.First).Seconds(),
 				AgoSeconds: (c.Env.Now.Since - s.Last).Seconds()}
 		}
+
 		if l := c.Env.Links[m.ID]; l != nil {
 			rm.Connected = l.Up
 			rm.Refuses = l.Standing == env.Rejecting
@@ -53,6 +56,7 @@ func (c *Core) Ring() wire.Ring {
 		}
 		r.Members = append(r.Members, rm)
 	}
+
 	for p := range ring.Partitions {
 		var owners []int
 		for i, id := range c.Env.Place.Owners(ring.Partition(p)) {

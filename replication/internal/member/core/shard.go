@@ -107,6 +107,7 @@ func (s *Shard) followView() {
 	if !e.Refresh() {
 		return
 	}
+
 	s.modesNext = 0
 	if e.Place != place {
 		for part := range ring.Partition(ring.Partitions) {
@@ -115,6 +116,7 @@ func (s *Shard) followView() {
 			}
 		}
 	}
+
 	if topology != nil && e.Topology.Buckets != topology.Buckets {
 		s.router.rulesChanged()
 	}
@@ -158,6 +160,7 @@ func (s *Shard) message(from ring.NodeID, m *env.Message) {
 	if !s.acceptsSender(from, m) {
 		return
 	}
+
 	if int(m.Kind) < len(e.Counts.Received) {
 		e.Counts.Received[m.Kind]++
 	}
@@ -165,6 +168,7 @@ func (s *Shard) message(from ring.NodeID, m *env.Message) {
 		e.SendTopology(from)
 		return
 	}
+
 	// MsgStale, which an older release sends if it has another member list, has no handler.
 	if e.CheckEpoch(from, m) && handle != nil {
 		handle(from, m)
@@ -210,6 +214,7 @@ func (s *Shard) workDone(w *replica.Work) {
 	if s.core.feed.ClaimWoken() {
 		s.Env.Post(env.Control, s.core.feed.RespondToWoken)
 	}
+
 	isLast := w.Result.Durable || w.Result.Err != nil
 	if isLast {
 		s.Env.Replica.Finish(w)
@@ -217,6 +222,7 @@ func (s *Shard) workDone(w *replica.Work) {
 	if w.AwaitsSync() && !isLast {
 		return
 	}
+
 	s.Env.NoteWork(w)
 	if w.AwaitsSync() && w.Kind == replica.WorkUpdate { // deliver the withheld first event
 		result := w.Result

@@ -45,6 +45,7 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 	if c.Env.Topology.Paused {
 		return nil
 	}
+
 	f := stuckFinder{View: c.Topology.Rebalancer.View(), isLost: c.Env.IsLost,
 		oldEpoch: c.health.epochs.old}
 	for part := range ring.Partition(ring.Partitions) {
@@ -52,6 +53,7 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 		if move == nil {
 			continue
 		}
+
 		for _, s := range f.blockers(part, move) {
 			at := slices.IndexFunc(all, func(o StuckMove) bool {
 				return o.Node == s.Node && o.Cause == s.Cause
@@ -63,6 +65,7 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 			all[at].Partitions++
 		}
 	}
+
 	return all
 }
 
@@ -80,6 +83,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 			all = append(all, s)
 		}
 	}
+
 	// need blames the failing nodes if fewer than n of the nodes are done or can get done.
 	need := func(nodes []ring.NodeID, n int, isDone func(ring.NodeID) bool) {
 		nodes = env.Pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
@@ -92,6 +96,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 			}
 		}
 	}
+
 	switch {
 	case len(o.Left) > 0:
 		for _, id := range o.Left {
@@ -103,9 +108,11 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		need(o.From, len(o.From)/2+1, func(id ring.NodeID) bool {
 			return f.Covered(part, id, o.Left[0])
 		})
+
 	case o.Phase == ring.Planned:
 		nodes := slices.Concat(o.From, o.To)
 		need(nodes, len(nodes), func(id ring.NodeID) bool { return !f.Down(id) })
+
 	case o.Phase == ring.Copying:
 		for _, d := range o.Duties(f.isLost) {
 			isCovered := func(whom ring.NodeID) bool { return f.Covered(part, d.Who, whom) }
@@ -119,12 +126,14 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 			need(d.Whom, len(d.Whom), isCovered)
 			need(d.Others, d.Least, isCovered)
 		}
+
 	case o.Phase == ring.Switching:
 		hasStored := func(id ring.NodeID) bool { return f.Stored(id) >= o.Since }
 		leaving := env.Pick(o.From, func(id ring.NodeID) bool { return !slices.Contains(o.To, id) })
 		need(leaving, len(leaving), hasStored)
 		need(o.From, len(o.From)/2+1, hasStored)
 	}
+
 	return all
 }
 

@@ -20,6 +20,7 @@ func AckOf(err error) Ack {
 		errors.Is(err, replica.ErrHintsFull) {
 		return AckFull
 	}
+
 	_, file := errors.AsType[*lsm.CorruptError](err)
 	_, object := errors.AsType[*version.ObjectError](err)
 	if file || object {

@@ -77,15 +77,18 @@ func (k *Clocks) Tick() {
 	if k.env.Level() < ring.Expiry {
 		return
 	}
+
 	k.env.shared.expiryOrigin.Store(k.ExpiryTime() - k.env.Now.Since.Milliseconds())
 	if k.env.Now.Since < k.next {
 		return
 	}
+
 	isRound := k.env.Now.Since >= k.round
 	if isRound {
 		k.round = k.env.Now.Since + ClockEvery
 		k.isConfirmed = false
 	}
+
 	k.next = k.round
 	for _, m := range k.env.Place.Members {
 		if l := k.env.Links[m.ID]; l == nil || !l.Up {
@@ -130,18 +133,22 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 			Millis: uint64(max(k.env.Now.WallMillis, 0))})
 		return
 	}
+
 	took := k.env.Now.Since - time.Duration(m.ID)
 	if took < 0 || took > ClockDelay || m.Millis > wire.MaxExpires {
 		return
 	}
+
 	if k.of == nil {
 		k.of = make(map[ring.NodeID]int64)
 		k.readAt = make(map[ring.NodeID]time.Duration)
 	}
+
 	k.readAt[from] = k.env.Now.Since
 	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
 	k.isConfirmed = false
 	k.hasNewReading = true
+
 	balance := 0
 	for i := range k.env.Place.Members {
 		m := &k.env.Place.Members[i]
@@ -153,6 +160,7 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 			balance--
 		}
 	}
+
 	if balance > 0 {
 		k.compared = k.own
 	}
@@ -248,6 +256,7 @@ func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	if len(readings) > 0 {
 		ahead = time.Duration(k.own-median(readings)) * time.Millisecond
 	}
+
 	switch {
 	case 2*same > members:
 		return ClockOK, ahead
@@ -311,6 +320,7 @@ func (k *Clocks) Passed() int64 {
 	if since < k.Steady+k.env.Config.ClockGrace {
 		return 0
 	}
+
 	readings, silent := k.reference(new(readingSpace))
 	state, _ := k.Assess()
 	passed := k.LocalPassed(since, state == ClockOK)
@@ -319,6 +329,7 @@ func (k *Clocks) Passed() int64 {
 			passed = min(passed, theirs+since.Milliseconds())
 		}
 	}
+
 	passed = k.limitByMinority(passed)
 	if silent > 0 && state != ClockOK { // checked last, so that both holds stay current
 		return 0

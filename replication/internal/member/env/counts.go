@@ -42,6 +42,7 @@ func AddCounts(sum, n *Counts) {
 	for kind := range n.Received {
 		sum.Received[kind] += n.Received[kind]
 	}
+
 	sum.Malformed += n.Malformed
 	sum.Strangers += n.Strangers
 	sum.WrongCluster += n.WrongCluster

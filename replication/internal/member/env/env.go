@@ -73,6 +73,7 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 		Ops:          make(map[uint64]Operation),
 		lastID:       uint64(cfg.Incarnation) << 32,
 	}
+
 	e.Config.Policy, e.Clocks.env = r.Policy, e
 	e.initial, e.shared = e.Config, &shared{control: e}
 	e.shared.view.Store(new(View))
@@ -80,6 +81,7 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 	if cfg.Topology != nil {
 		r.SetRules(cfg.Topology.Rules())
 	}
+
 	var ids []ring.NodeID
 	for _, m := range e.Place.Members {
 		ids = append(ids, m.ID)
@@ -87,6 +89,7 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 			e.Links[m.ID] = newLink()
 		}
 	}
+
 	e.markRemoteLinks()
 	e.Members = gossip.New(e.Self, ids, cfg.Incarnation, e.Config.GossipInterval, cfg.Rand)
 	e.Members.SetConfirmation(!off.Confirm)

@@ -36,10 +36,12 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	default:
 		e.SendTopology(from)
 	}
+
 	if !isAbout {
 		// These cover all shared partitions, which depend on the topology.
 		return m.Kind != MsgSummary && m.Kind != MsgRoots
 	}
+
 	e.Counts.WrongEpoch++
 	response := Message{ID: m.ID, Part: part, Ack: AckStale}
 	switch m.Kind {

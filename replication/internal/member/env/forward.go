@@ -59,12 +59,14 @@ func (f *forwardOp) Wake(e *Env) {
 	if f.isRepeatable() && e.Now.Since < f.deadline && f.repeatElsewhere(e) {
 		return
 	}
+
 	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
 		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
 	if e.Now.Since < f.deadline && !isLost {
 		f.wakeLater(e)
 		return
 	}
+
 	e.End(f.id)
 	e.RequestDone(f.to, -1)
 	if f.doubt == nil {

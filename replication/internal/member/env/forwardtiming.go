@@ -144,6 +144,7 @@ func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration
 	if !m.Timing.IsPresent {
 		return e.Now.Since + left, true
 	}
+
 	// The steps of different shards can be out of order by much less than the tolerance.
 	const tolerance = 20 * time.Millisecond
 	transit := e.Now.Since - m.Timing.Clock
@@ -151,6 +152,7 @@ func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration
 		transit < min(m.Timing.Margin, left) {
 		return m.Timing.Clock + left, true
 	}
+
 	refusal := Message{Kind: MsgForwarded, ID: m.ID, Timing: e.clockReading(),
 		Body: wire.AppendOpError(nil, &wire.UnavailableError{Need: 1}, true)}
 	refusal.Timing.IsLate = true

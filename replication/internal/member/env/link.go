@@ -93,6 +93,7 @@ func (e *Env) UpdateLinks(before *ring.Placement) (removed []ring.NodeID, anyAdd
 			anyAdded = true
 		}
 	}
+
 	for _, m := range before.Members {
 		if l := e.Links[m.ID]; l != nil && !slices.Contains(ids, m.ID) {
 			e.Standings[l.Standing]--
@@ -100,6 +101,7 @@ func (e *Env) UpdateLinks(before *ring.Placement) (removed []ring.NodeID, anyAdd
 			removed = append(removed, m.ID)
 		}
 	}
+
 	e.markRemoteLinks()
 	e.Members.SetMembers(e.Now.Since, ids)
 	return removed, anyAdded

@@ -248,6 +248,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	if m.EnforcesAuth {
 		epoch |= enforcesAuthBit
 	}
+
 	dst = binary.AppendUvarint(dst, epoch)
 	dst = binary.AppendUvarint(dst, m.ID)
 	switch m.Kind {
@@ -325,6 +326,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	default: // see FirstModeKind
 		dst = fields.AppendField(fields.AppendField(dst, m.Key), m.Body)
 	}
+
 	return dst
 }
 
@@ -356,6 +358,7 @@ func (d *decoder) pulled(m *Message) {
 	if m.Kind == MsgPulledCold {
 		m.Body = d.Field()
 	}
+
 	m.Entries = d.entries(m.Kind, m.Part)
 	if m.Kind == MsgPulledCold && len(m.Body) != (len(m.Entries)+7)/8 {
 		d.Fail("bitmap length does not match the number of objects")
@@ -417,6 +420,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 	m.Epoch = epoch &^ enforcesAuthBit
 	m.EnforcesAuth = epoch&enforcesAuthBit != 0
 	m.ID = d.Uvarint()
+
 	switch m.Kind {
 	case MsgWrite:
 		m.Flags, m.Durability, m.Target = d.flags(), d.Durability(), d.Fixed32()
@@ -493,6 +497,7 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		}
 		m.Key, m.Body = d.objectKey(), d.Field()
 	}
+
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
@@ -508,6 +513,7 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 			d.Fail("too many entries")
 			return nil
 		}
+
 		left := len(d.Rest)
 		e := replica.Entry{Part: part, Key: d.objectKey()}
 		if kind.hasObjects() {
@@ -516,6 +522,7 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 			e.Digest = d.Fixed64()
 			e.Stamp = version.Stamp(d.Fixed64())
 		}
+
 		if kind == MsgWrite && ring.PartitionOf(e.Key) != part {
 			d.Fail("batch spans several partitions")
 		}
@@ -524,6 +531,7 @@ func (d *decoder) entries(kind Kind, part ring.Partition) (all []replica.Entry) 
 		}
 		all = append(all, e)
 	}
+
 	return all
 }
 

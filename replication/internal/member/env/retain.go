@@ -47,6 +47,7 @@ func (e *Env) Retain(o Origin, n int) bool {
 func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	h := r.held[o]
 	if h == nil {
 		// The data is in memory already, so it must not wait in line behind new large requests.
@@ -54,6 +55,7 @@ func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 		r.held[o] = h
 		r.count.Add(1)
 	}
+
 	n := max(missing(h.bytes), 0)
 	// Reads leave room for small requests. A write has been admitted with its own reservation.
 	m := r.memory.Metrics()
@@ -74,6 +76,7 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 	if r.memory == nil || (size <= SmallBytes && r.count.Load() == 0) {
 		return response
 	}
+
 	if size > SmallBytes && !r.reserve(o, func(held int) int { return size - held }) {
 		err := budget.ErrExhausted
 		if o.IsWrite && attempt.StatusOf(response) == wire.StatusOK {
@@ -81,8 +84,10 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 		}
 		response = wire.AppendError(nil, err, false)
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if h := r.held[o]; h != nil {
 		e.accounts = append(e.accounts, h.account)
 		delete(r.held, o)

@@ -36,6 +36,7 @@ func (t *timers) add(n timer) {
 		t.near.push(n)
 		return
 	}
+
 	i, found := slices.BinarySearchFunc(t.far, period,
 		func(p periodTimers, period int64) int { return cmp.Compare(p.period, period) })
 	if !found {
@@ -64,6 +65,7 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 			t.spare = append(t.spare, all[:0])
 		}
 	}
+
 	for len(t.near) > 0 {
 		n := t.near[0]
 		isOver := !runs(n.id) // removed early, so that it causes no wakeup

@@ -157,9 +157,11 @@ func (e *Env) RequestSent(to ring.NodeID) {
 	if l == nil {
 		return
 	}
+
 	if l.outstanding.Load() == 0 { // first, or another shard could take the peer for silent
 		l.lastResponse.raise(now)
 	}
+
 	l.outstanding.Add(1)
 	e.Probe(to)
 	if l.burstAt.get() != now {

@@ -128,6 +128,7 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 			}
 		}
 	}
+
 	links = old
 	for _, id := range e.touched.ids {
 		l := e.Links[id]
@@ -140,11 +141,13 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 		if (was == nil && l == nil) || (was != nil && *was == is) {
 			continue
 		}
+
 		if !hasChanged {
 			links = make(map[ring.NodeID]*Link, len(e.Links))
 			hasChanged = true
 			maps.Copy(links, old)
 		}
+
 		if l == nil {
 			delete(links, id)
 		} else {
@@ -170,6 +173,7 @@ func (e *Env) Refresh() bool {
 	if v == e.view {
 		return false
 	}
+
 	e.view = v
 	e.slow = v.slow
 	e.Known = v.known

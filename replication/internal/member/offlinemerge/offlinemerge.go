@@ -68,10 +68,12 @@ func Each(sources []*Source, now int64,
 		s.it = s.Store.Iter(replica.ObjectKeys())
 		err = errors.Join(err, s.next())
 	}
+
 	m := &merge{sources: sources, now: now, fn: fn}
 	for part := ring.Partition(0); err == nil && part < ring.Partitions; part++ {
 		err = m.mergePartition(part)
 	}
+
 	for _, s := range sources {
 		if s.it == nil {
 			continue
@@ -114,6 +116,7 @@ func (m *merge) mergePartition(part ring.Partition) error {
 	if err := m.loadCommitted(part); err != nil {
 		return fmt.Errorf("commit record of partition %d: %w", part, err)
 	}
+
 	for key := m.nextKey(part); key != nil; key = m.nextKey(part) {
 		var merged version.Object
 		for _, s := range m.sources {
@@ -127,6 +130,7 @@ func (m *merge) mergePartition(part ring.Partition) error {
 				return err
 			}
 		}
+
 		if len(m.committed) > 0 && bytes.Equal(m.committed[0].Key, key) {
 			// Versions are compared, because a position can be that of a later re-proposal.
 			if stored, ok := cas.RecordOf(merged); ok && stored.Version < m.committed[0].Version {
@@ -134,20 +138,24 @@ func (m *merge) mergePartition(part ring.Partition) error {
 			}
 			m.committed = m.committed[1:]
 		}
+
 		if rec, _ := cas.RecordOf(merged); m.floors.Covers(key, uint64(rec.At)) {
 			continue
 		}
+
 		values := merged.ValuesAt(m.now)
 		if cas.IsCommitKey(key) { // only the values of a legacy object belong to a client
 			values = slices.DeleteFunc(values,
 				func(s version.Sibling) bool { return s.Dot.Actor == cas.Actor })
 		}
+
 		if len(values) > 0 {
 			if err := m.fn(key, values); err != nil {
 				return err
 			}
 		}
 	}
+
 	return nil
 }
 
@@ -163,6 +171,7 @@ func (m *merge) loadCommitted(part ring.Partition) (err error) {
 			return err
 		}
 	}
+
 	record, _ := cas.RecordOf(merged)
 	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports an error
 	m.committed, err = cas.DecodeCommit(record.Value)

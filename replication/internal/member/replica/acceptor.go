@@ -96,15 +96,18 @@ func (a *acceptor) load() error {
 			corrupt := errors.New("the Paxos promises stored on this node are corrupt")
 			return errors.Join(corrupt, it.Close())
 		}
+
 		p, err := cas.DecodePledge(b[DiskIDBytes:])
 		if err != nil {
 			return errors.Join(err, it.Close())
 		}
+
 		s := &a.parts[binary.BigEndian.Uint16(key)]
 		s.disk = binary.BigEndian.Uint64(b)
 		s.set(p)
 		s.markDurable(p.Promised, p.Gen)
 	}
+
 	return it.Close()
 }
 
@@ -147,24 +150,29 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		return false, err
 	}
 	defer p.mu.Unlock()
+
 	UseScratch(w)
 	defer ReleaseScratch(w)
+
 	q := w.Question
 	m := &w.Question.Request
 	state := &a.parts[w.Part]
 	if m.Kind == cas.Accept && m.Round >= state.promise.Promised {
 		state.accepts.Add(1)
 	}
+
 	q.IsDeferred = a.defers(m)
 	if q.IsDeferred {
 		return false, nil
 	}
+
 	c := change{key: w.Key}
 	var have cas.Record
 	if len(w.Key) > 0 {
 		if !a.objects.isPaxos(w.Key) {
 			return false, ErrBucketClosed // the request predates a change of the bucket's rule
 		}
+
 		if err = a.readRecord(w, &c); err == nil {
 			have, err = RecordOf(c.old, w.Key)
 			// A legacy object must not be overwritten, but must not keep a leader from taking over
@@ -173,16 +181,19 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 				err = nil
 			}
 		}
+
 		if err != nil {
 			return false, err
 		}
 	}
+
 	if cas.IsCommitKey(w.Key) {
 		state.noteCommit(&have)
 		if err := a.objects.checkCommit(w.Key, &m.Record); err != nil {
 			return false, err
 		}
 	}
+
 	promise := state.promise
 	response, next, isBinding := promise.Answer(m, have)
 	if next.At != have.At {
@@ -194,6 +205,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 			return false, err
 		}
 	}
+
 	// The purge generation becomes the revision of absent keys. A Learn or a repair may have raised
 	// it only in memory.
 	isGenUnsynced := state.syncedGen.Load() < promise.Gen
@@ -205,6 +217,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 			return false, err
 		}
 	}
+
 	state.update(promise) // a promise that may be in the store is binding
 	if m.Kind == cas.Compare {
 		response.Root = a.trees.parts[w.Part].currentRoot()
@@ -212,9 +225,11 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 			response.Verdict = cas.Failed
 		}
 	}
+
 	if m.Holder == cas.Closed {
 		q.IsUnused = promise.Gen == 0 && a.trees.parts[w.Part].isUnused
 	}
+
 	response.Record.Value = q.keep(response.Record.Value) // it is in the Scratch
 	q.Response = response
 	q.NeedsSync = needsSync
@@ -229,6 +244,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise b
 	if storesPromise {
 		a.putPromise(b, w.Part, &promise)
 	}
+
 	if c.object == nil {
 		b.AllowWhenFull()
 		err = a.objects.applyFor(w, b)
@@ -242,6 +258,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise b
 		overflow.rollBack(omitted, err)
 		a.noteAccepted(w.Part, w.Question.Request.Record.At)
 	}
+
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
 	}
@@ -255,6 +272,7 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 	if err := a.objects.admit(w, b, changes); err != nil {
 		return err
 	}
+
 	a.trees.stage(b, w.Part, changes)
 	floors := a.objects.floorsOf(w.Part).afterChanges(changes)
 	a.objects.stageFloors(b, w.Part, floors)
@@ -271,5 +289,6 @@ func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pl
 			}
 		}
 	}
+
 	return err
 }

@@ -37,6 +37,7 @@ func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
 	w := *page
 	w.Entries = records
 	w.Copies = &RecordTransfer{Promise: s.Header.Promise}
+
 	switch {
 	case !s.Flags.Has(WithRecords):
 		return nil
@@ -46,6 +47,7 @@ func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
 	case len(records) == 0 || !s.Header.Promise.Whole: // only a voting sender has valid records
 		return nil
 	}
+
 	w.Kind = WorkTakeCopies
 	err := a.repairRecords(&w)
 	s.IsIncomplete = s.IsIncomplete || w.Result.Gen > 0
@@ -60,6 +62,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 		if a.objects.isStale(w) {
 			return ErrStale
 		}
+
 		last := cas.At(0)
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			last = max(last, rec.At)
@@ -68,6 +71,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 		if err != nil {
 			return err
 		}
+
 		if len(changes) > 0 {
 			// As in receiveChunk, a refusal must not cost the stored tree.
 			if err := a.objects.admit(w, b, changes); err != nil {
@@ -77,6 +81,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 				return err
 			}
 		}
+
 		promise := state.promise
 		promise.Cover(w.Copies.Promise, last)
 		a.putPromise(b, w.Part, &promise)
@@ -94,6 +99,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 		if a.objects.isStale(w) {
 			return ErrStale
 		}
+
 		promise := state.promise
 		if !promise.Whole {
 			return nil
@@ -103,6 +109,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 			state.set(promise)
 			return nil
 		}
+
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			return promise.Copy(rec, w.Copies.Promise.Gen, have)
 		})
@@ -125,41 +132,50 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 		if !a.objects.isPaxos(e.Key) {
 			return nil, ErrBucketClosed // one of the two nodes has an outdated bucket rule
 		}
+
 		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {
 			return nil, err
 		}
+
 		rec, err := RecordOf(theirs, e.Key)
 		if err != nil {
 			return nil, err
 		}
+
 		// A new owner stores a covered record, so that its sweep tells the watchers. The sender may
 		// drop the partition without one.
 		if w.Kind == WorkTakeCopies && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
 			continue
 		}
+
 		old, _, err := a.objects.read(w.Part, e.Key)
 		if err != nil {
 			return nil, err
 		}
+
 		// A recovering acceptor may have been restored from before its legacy object was deleted.
 		isObsolete := w.Kind == WorkTakeRecords && IsLegacy(e.Key, old)
 		have, err := RecordOf(old, e.Key)
 		if err != nil && !isObsolete {
 			return nil, err
 		}
+
 		if rec.At > have.At {
 			if err := a.objects.checkCommit(e.Key, &rec); err != nil {
 				return nil, err
 			}
 		}
+
 		if !replaces(&rec, have.At) {
 			continue
 		}
+
 		b.Put(DataKey(w.Part, e.Key), e.Object)
 		a.objects.updateIndexes(b, w.Part, e.Key, &old, &theirs)
 		changes = append(changes, change{key: e.Key, old: old, next: theirs})
 	}
+
 	return changes, nil
 }
 
@@ -176,6 +192,7 @@ func (a *acceptor) dropRecords(w *Work) error {
 				w.Entries = append(w.Entries, Entry{Key: bytes.Clone(key)})
 			}
 		}
+
 		if err := it.Close(); err != nil || len(w.Entries) == 0 {
 			return err
 		}
@@ -192,6 +209,7 @@ func (a *acceptor) dropEntries(w *Work) error {
 		if promise.Whole {
 			return ErrStale
 		}
+
 		a.putPromise(b, w.Part, &promise) // the stored promise may still allow voting
 		var changes []change
 		for _, e := range entries {

@@ -41,6 +41,7 @@ func (st *objectStore) countBucket(w *Work) error {
 		if err != nil {
 			return err
 		}
+
 		before := *h
 		err = st.eachInBucket(string(w.Key), part, nil,
 			func(key, object []byte) (more bool, err error) {
@@ -57,6 +58,7 @@ func (st *objectStore) countBucket(w *Work) error {
 				}
 				return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
 			})
+
 		if len(committed) > 0 && *h == before {
 			h.Keys++
 			h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
@@ -65,6 +67,7 @@ func (st *objectStore) countBucket(w *Work) error {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -84,6 +87,7 @@ func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []b
 	if first := AppendDataKey(nil, part, from); string(first) > string(lower) {
 		lower = first
 	}
+
 	for lower != nil {
 		it := st.store.Iter(lower, upper)
 		lower = nil
@@ -100,10 +104,12 @@ func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []b
 				return errors.Join(err, it.Close())
 			}
 		}
+
 		if err := it.Close(); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 
@@ -116,6 +122,7 @@ func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 		if rules.Rule(name) != ring.Steady(version.Linearizable) {
 			continue
 		}
+
 		for part := range ring.Partition(ring.Partitions) {
 			err := r.eachInBucket(name, part, nil, func(key, object []byte) (more bool, err error) {
 				o, err := version.DecodeObject(object)
@@ -130,5 +137,6 @@ func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 			}
 		}
 	}
+
 	return nil
 }

@@ -44,6 +44,7 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 	case string(have) != string(self):
 		return 0, &IdentityError{"node", string(have), string(self)}
 	}
+
 	text, err := s.Get(nil, IncarnationKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return 0, nil

@@ -26,16 +26,19 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 	if err := r.listKeysToDrop(w); err != nil {
 		return err
 	}
+
 	return r.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
 			return ErrStale // the node may be an owner again, so it keeps the data
 		}
+
 		p := &r.objects.parts[w.Part]
 		// The first chunk deletes the stored tree. A later chunk does so again if the tree was
 		// rebuilt and persisted after a chunk had failed.
 		if p.dropped != w.Stamp || r.trees.parts[w.Part].persisted {
 			r.trees.deleteStored(b, w.Part)
 		}
+
 		// From now on an object is deleted with its last hint; see objectStore.retains.
 		p.dropped = w.Stamp
 		for _, e := range entries {
@@ -62,12 +65,14 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	p := r.objects.lock(w.Part)
 	defer p.mu.Unlock()
+
 	if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
 		return false, ErrStale // the node may be an owner again, so it keeps the data
 	}
 	if hasHints, err := r.hints.hasPending(w.Part); hasHints || err != nil {
 		return false, err
 	}
+
 	var b lsm.Batch
 	for _, head := range [][]byte{AppendDataKey(nil, w.Part, nil), TombstoneKey(w.Part, nil)} {
 		hasKeys, err := hasPrefix(r.objects.store, head)
@@ -79,11 +84,13 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 			return false, err
 		}
 	}
+
 	if tree := TreeKey(w.Part); b.Len() > 0 { // cheaper than a deletion per leaf
 		b.DeleteRange(tree, PrefixEnd(tree))
 	} else { // range tombstones would change the format of an empty database
 		r.trees.deleteStored(&b, w.Part)
 	}
+
 	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
 	p.dropped = w.Stamp
 	return true, r.trees.applyAndDiscard(w.Part, &b)
@@ -112,6 +119,7 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 		if string(w.Lower) >= string(end) {
 			continue
 		}
+
 		it := r.objects.store.Iter([]byte(max(string(head), string(w.Lower))), end)
 		for it.Next() {
 			key := bytes.Clone(it.Key())
@@ -124,10 +132,12 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 			}
 			w.Entries = append(w.Entries, Entry{Key: key})
 		}
+
 		if err := it.Close(); err != nil {
 			return err
 		}
 	}
+
 	return nil
 }
 

@@ -126,6 +126,7 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 			entries = append(entries, mem.Copy(k))
 		}
 	}
+
 	err := it.Close()
 	if n := len(entries); err != nil && n > 0 { // return what precedes the corruption first
 		next = append(bytes.Clone(entries[n-1]), 0)
@@ -134,6 +135,7 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 	if err != nil {
 		return err
 	}
+
 	if c.byKey { // avoids one block read per object
 		compared := 0
 		slices.SortFunc(entries, func(a, b []byte) int {
@@ -144,6 +146,7 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 			return bytes.Compare(a[ExpiryHeadBytes:], b[ExpiryHeadBytes:])
 		})
 	}
+
 	c.entries = entries
 	c.next = next
 	return nil
@@ -176,6 +179,7 @@ func (st *objectStore) purgeExpired(w *Work) error {
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {
 			n++
 		}
+
 		chunk := entries[:n]
 		entries = entries[n:]
 		if st.hasRemote { // unreachable objects stay in the index
@@ -185,10 +189,12 @@ func (st *objectStore) purgeExpired(w *Work) error {
 				return !w.Due.Prefetch(st.store, DataKey(part, e[ExpiryHeadBytes:]))
 			})
 		}
+
 		for ; err == nil && len(chunk) > 0; w.yield() {
 			chunk, err = st.purgeExpiredChunk(w, chunk)
 		}
 	}
+
 	return err
 }
 
@@ -201,6 +207,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 	part := DecodePartition(head[ExpiryHeadBytes-2:])
 	p := st.lock(part)
 	defer p.mu.Unlock()
+
 	var b lsm.Batch
 	var purged []Entry
 	var name, data, object []byte
@@ -215,6 +222,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 		if err != nil {
 			continue // a corrupt object must not block the others
 		}
+
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
 		if isIndexed && st.isPaxos(e.Key) && !IsLegacy(e.Key, old) {
 			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
@@ -224,15 +232,18 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 			b.Delete(indexed)
 			continue
 		}
+
 		next := old.Emptied(w.Due.Until)
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)
 		st.updateIndexes(&b, part, e.Key, &old, &next)
 		purged = append(purged, e)
 	}
+
 	if b.Len() == 0 {
 		return entries, nil
 	}
+
 	err := st.applyTouched(&b, w.WallMillis, purged)
 	if err == nil {
 		w.Result.Entries = append(w.Result.Entries, purged...)

@@ -62,17 +62,20 @@ func (st *objectStore) visitRecords(part ring.Partition, prefix string, from []b
 			next = bytes.Clone(key)
 			break
 		}
+
 		read += len(key) + len(it.Value())
 		arena.Reset()
 		o, _, err := decodeStoredIn(&arena, it.Value(), nil, part, key)
 		if err != nil {
 			return nil, errors.Join(err, it.Close())
 		}
+
 		if r, isRecord := cas.RecordOf(o); isRecord {
 			wantsMore = visit(floor.Record{Key: key, At: uint64(r.At), IsDeleted: r.Deleted,
 				Bytes: len(key) + len(r.Value), HasExpiry: r.Expires != 0})
 		}
 	}
+
 	return next, it.Close()
 }
 
@@ -140,11 +143,13 @@ func (s *Sweep) Run(Store) (err error) {
 		}
 		return true
 	}
+
 	s.from, err = objects.visitRecords(s.part, s.state.Floors[index].Prefix, s.from, list)
 	err = errors.Join(err, objects.inLockedChunks(s.work, s.deleteCovered))
 	if err != nil || s.from != nil {
 		return err
 	}
+
 	s.left &^= 1 << index
 	if s.left != 0 {
 		return nil
@@ -168,6 +173,7 @@ func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
 		if rec, _ := cas.RecordOf(old); !floors.Covers(e.Key, uint64(rec.At)) {
 			continue
 		}
+
 		b.Delete(DataKey(s.part, e.Key))
 		r.objects.updateIndexes(b, s.part, e.Key, &old, &version.Object{})
 		changes = append(changes, change{key: e.Key, old: old})
@@ -183,9 +189,11 @@ func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
 			}
 		}
 	}
+
 	if len(changes) == 0 {
 		return nil
 	}
+
 	err := r.acceptor.apply(s.work, b, changes, r.acceptor.parts[s.part].promise)
 	if IsVisible(err) {
 		r.recordHints.counts.Add(hinted, -1)

@@ -65,8 +65,10 @@ func (h *HintCounts) Add(nodes []uint32, n int) {
 	if len(nodes) == 0 {
 		return
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for _, node := range nodes {
 		if h.count[node] == 0 && n > 0 {
 			h.newTargets = append(h.newTargets, node)
@@ -144,6 +146,7 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, tar
 		if exists {
 			continue
 		}
+
 		if hs.counts.Of(node) >= HintsMax {
 			if !hs.objects.placement.Load().Writes(hs.objects.self, part) {
 				return nil, ErrHintsFull
@@ -154,6 +157,7 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, tar
 		b.Put(key, nil)
 		added = append(added, node)
 	}
+
 	return added, nil
 }
 
@@ -179,6 +183,7 @@ func (hs *hintStore) page(w *Work) error {
 	if w.After != nil {
 		lower = append(append([]byte(nil), w.After...), 0)
 	}
+
 	it := hs.objects.store.Iter(lower, PrefixEnd(prefix))
 	size := 0
 	for ; it.Next(); w.yield() {
@@ -186,6 +191,7 @@ func (hs *hintStore) page(w *Work) error {
 			w.Result.More = true
 			break
 		}
+
 		k := it.Key()
 		part := DecodePartition(k[hintHeadBytes-2:])
 		key := append([]byte(nil), k[hintHeadBytes:]...)
@@ -195,10 +201,12 @@ func (hs *hintStore) page(w *Work) error {
 			w.Result.Entries = append(w.Result.Entries, Entry{Part: part, Key: key, Corrupt: true})
 			continue
 		}
+
 		size += len(data) + len(key)
 		w.Result.Entries = append(w.Result.Entries,
 			Entry{Part: part, Key: key, Digest: o.Digest(), Object: data})
 	}
+
 	return it.Close()
 }
 
@@ -223,8 +231,10 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	if err := hs.objects.prefetchRemote(w.Part, w.Key); err != nil {
 		return err
 	}
+
 	p := hs.objects.lock(w.Part)
 	defer p.mu.Unlock()
+
 	o, _, err := hs.objects.read(w.Part, w.Key)
 	if err != nil {
 		return err
@@ -232,10 +242,12 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	if o.Digest() != w.Digest {
 		return nil
 	}
+
 	hint := hs.kind.Key(w.Target, w.Part, w.Key)
 	if exists, err := HasKey(hs.objects.store, hint); !exists {
 		return err
 	}
+
 	var b lsm.Batch
 	b.Delete(hint)
 	var dropped []change
@@ -251,6 +263,7 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 			hs.trees.stage(&b, w.Part, dropped)
 		}
 	}
+
 	err = applyMetadata(hs.objects.store, &b)
 	if IsVisible(err) {
 		hs.trees.commit(w.Part, dropped, w.WallMillis)

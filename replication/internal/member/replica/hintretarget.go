@@ -30,10 +30,12 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	next []byte, err error) {
 	p := hs.objects.lock(part)
 	defer p.mu.Unlock()
+
 	targets := hs.targetsFor(part, node)
 	if slices.Contains(targets, node) {
 		return nil, nil
 	}
+
 	it := hs.objects.store.Iter(from, PrefixEnd(hs.kind.Key(node, part, nil)))
 	var b lsm.Batch
 	var added []uint32
@@ -44,6 +46,7 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 			next = bytes.Clone(it.Key())
 			break
 		}
+
 		key := it.Key()[hintHeadBytes:]
 		for _, target := range targets {
 			name := hs.kind.Key(target, part, key)
@@ -56,15 +59,18 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 				added = append(added, target)
 			}
 		}
+
 		if hs.kind == ObjectHints && hs.objects.retains(part) {
 			adopted = append(adopted, Entry{Key: bytes.Clone(key)})
 		}
 		b.Delete(it.Key())
 		deleted++
 	}
+
 	if err := it.Close(); err != nil || deleted == 0 {
 		return nil, err
 	}
+
 	err = hs.objects.applyTouched(&b, w.WallMillis, adopted)
 	if IsVisible(err) {
 		hs.counts.Add(added, 1)

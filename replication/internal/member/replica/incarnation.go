@@ -37,6 +37,7 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	if err := recoverReserved(s); err != nil {
 		return start, err
 	}
+
 	start.previous = last
 	start.Incarnation = nextIncarnation(last, wallMillis)
 	start.treeState = treeState{since: storedTreesSince(s, last, database), database: database}
@@ -46,6 +47,7 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	if len(start.Trees) == 0 {
 		start.treeState.since = start.Incarnation
 	}
+
 	var b lsm.Batch
 	start.treeState.putIn(&b, start.Incarnation)
 	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, start.Incarnation))
@@ -57,11 +59,13 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 		start.CatchingUp = true
 		return start, ApplySynced(s, &b)
 	}
+
 	b.Delete(legacyTreesKey)
 	start.Fresh, err = HasKey(s, freshKey)
 	if err != nil {
 		return start, err
 	}
+
 	start.CatchingUp, err = HasKey(s, catchingUpKey)
 	if err != nil {
 		return start, err

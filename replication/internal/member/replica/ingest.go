@@ -76,6 +76,7 @@ func (r *Replica) ingestPages(w *Work) error {
 	if err := wr.objects.checkRoomForRepair(); err != nil {
 		return err
 	}
+
 	in := &ingestion{writer: wr, acceptor: &r.acceptor, work: w,
 		rules: wr.objects.rules.Load().String(), expiry: make(map[uint32][]*Entry)}
 	pages := slices.DeleteFunc(slices.Clone(w.Pages), func(p *Work) bool {
@@ -88,6 +89,7 @@ func (r *Replica) ingestPages(w *Work) error {
 	for _, page := range pages {
 		in.add(page)
 	}
+
 	if len(in.pages) == 0 {
 		return nil
 	}
@@ -95,6 +97,7 @@ func (r *Replica) ingestPages(w *Work) error {
 		return err
 	}
 	defer in.unlock()
+
 	switch err := wr.objects.ingester().Ingest(in.writeTables, in.writeOverlay); {
 	case errors.Is(err, errOutdated):
 		return nil
@@ -114,12 +117,14 @@ func (in *ingestion) add(page *Work) {
 	if in.objects.isStale(page) || !in.isSparse(page, size) {
 		return
 	}
+
 	part := &ingestedPart{part: page.Part}
 	previous := []byte(nil)
 	isKnown := len(in.parts) > 0 && in.parts[len(in.parts)-1].part == page.Part
 	if isKnown {
 		previous = in.pages[len(in.pages)-1].lastKey()
 	}
+
 	expiry := map[uint32][]*Entry{}
 	dots := in.dots
 	last := cas.At(0)
@@ -132,6 +137,7 @@ func (in *ingestion) add(page *Work) {
 			!in.accepts(page, e.Key, o) {
 			return
 		}
+
 		previous = e.Key
 		part.change.Update(ring.LeafOf(ring.KeyHash(e.Key)), 0,
 			ring.EntryHash(e.Key, digestOf(&o, e.Object)))
@@ -142,6 +148,7 @@ func (in *ingestion) add(page *Work) {
 		if isPurgeable(e.Key, &o) {
 			part.deleted = append(part.deleted, e.Key)
 		}
+
 		if rec, isRecord := cas.RecordOf(o); isRecord {
 			last = max(last, rec.At)
 			if cas.IsCommitKey(e.Key) {
@@ -149,6 +156,7 @@ func (in *ingestion) add(page *Work) {
 			}
 			continue
 		}
+
 		for _, d := range o.Clock.Writes() {
 			d.Seq = 1
 			if !dots.Covers(d) {
@@ -156,6 +164,7 @@ func (in *ingestion) add(page *Work) {
 			}
 		}
 	}
+
 	in.pages = append(in.pages, ingestedPage{page, size, last})
 	in.dots = dots
 	for minute, entries := range expiry {
@@ -165,6 +174,7 @@ func (in *ingestion) add(page *Work) {
 		in.parts = append(in.parts, part)
 		return
 	}
+
 	known := in.parts[len(in.parts)-1]
 	known.change.Join(&part.change)
 	known.deleted = append(known.deleted, part.deleted...)
@@ -225,6 +235,7 @@ func (in *ingestion) writeTables(t TableWriter) (err error) {
 			return err
 		}
 	}
+
 	for _, minute := range slices.Sorted(maps.Keys(in.expiry)) {
 		for _, e := range in.expiry[minute] {
 			err = t.Put(ExpiryKey(minute, e.Part, e.Key), nil)
@@ -248,9 +259,11 @@ func (in *ingestion) tableEnds() []bool {
 			tables++
 		}
 	}
+
 	if tables <= maxTables {
 		return ends
 	}
+
 	size := 0
 	for i, page := range in.pages[:len(in.pages)-1] {
 		size += page.bytes
@@ -286,6 +299,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 	if in.objects.rules.Load().String() != in.rules {
 		return errOutdated
 	}
+
 	pages := in.pages
 	for _, p := range in.parts {
 		if in.objects.collectsTombstones(p.part) {
@@ -293,6 +307,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 				in.objects.indexTombstone(b, p.part, key)
 			}
 		}
+
 		p.promise = in.acceptor.parts[p.part].promise
 		for ; len(pages) > 0 && pages[0].Part == p.part; pages = pages[1:] {
 			if in.objects.isStale(pages[0].Work) {
@@ -306,6 +321,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 				in.acceptor.putPromise(b, p.part, &p.promise)
 			}
 		}
+
 		in.stageTree(b, p)
 		p.floors = in.objects.floorsOf(p.part).afterIngestion(&p.commit)
 		in.objects.stageFloors(b, p.part, p.floors)
@@ -336,6 +352,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 	if _, isRecord := cas.RecordOf(old); !isRecord && in.objects.isPaxos(e.Key) {
 		return errOutdated // a WorkMergePage knows the rules for a legacy object
 	}
+
 	theirs, _ := version.DecodeObject(e.Object) // add has validated it
 	next := version.Merge(old, theirs, in.objects.policy(e.Key))
 	if cas.IsCommitKey(e.Key) {
@@ -345,6 +362,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 	if !next.Fits() {
 		return wire.ErrTooManySiblings
 	}
+
 	b.Put(DataKey(p.part, e.Key), next.AppendTo(nil))
 	in.objects.updateIndexes(b, p.part, e.Key, &theirs, &next)
 	in.objects.updateIndexes(b, p.part, e.Key, &old, &next)
@@ -378,6 +396,7 @@ func (in *ingestion) commit() {
 		if p.commit.At != 0 {
 			in.acceptor.parts[p.part].noteCommit(&p.commit)
 		}
+
 		s := &in.trees.parts[p.part]
 		s.mu.Lock()
 		s.changedAt = in.work.WallMillis
@@ -389,6 +408,7 @@ func (in *ingestion) commit() {
 		}
 		s.mu.Unlock()
 	}
+
 	for _, page := range in.pages {
 		page.Result.Changed = true
 		in.objects.countWrites(page.Work, len(page.Entries))

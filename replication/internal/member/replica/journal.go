@@ -101,9 +101,11 @@ func decodeJournalState(b []byte) (s journalState, err error) {
 		}
 		return 0
 	}
+
 	if d.Byte() != journalFormat {
 		d.Fail("unknown format")
 	}
+
 	s = journalState{disk: number(), base: number(), floor: number(), since: map[string]uint64{}}
 	for len(d.Rest) > 0 && d.Reason == "" {
 		bucket := string(d.Field())
@@ -123,10 +125,12 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	j.barrier = barrier
 	j.finished.L = &j.mu
 	earlier, jumpsErr := loadJumps(store)
+
 	b, err := store.Get(nil, JournalKey)
 	if err == nil {
 		j.state, err = decodeJournalState(b)
 	}
+
 	// The zero state makes the watchers start over, which is better than a node that cannot write.
 	isLost := isJournalCorrupt(err)
 	last := max(j.state.base, j.state.floor)
@@ -141,6 +145,7 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 			j.state.disk = 0 // Configure then makes the watchers start over
 		}
 	}
+
 	j.state.base = max(last+runStep, uint64(run)*runStep)
 	j.tail = journalTail{start: j.state.base, head: j.state.base}
 	j.record(j.state.since)
@@ -327,6 +332,7 @@ func (s journalState) configured(c *JournalConfig, last uint64, isComplete bool)
 		}
 		next.since[bucket] = since
 	}
+
 	if len(c.Buckets) == 0 {
 		next.floor = last
 	}

@@ -116,10 +116,12 @@ func (ts *expiryTimers) clear() {
 func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
+
 	ts.horizon = c.Now + timerHorizon
 	if c.Now-bound > maxBoundLag {
 		ts.horizon = c.Now + untrustedHorizon
 	}
+
 	for id, t := range ts.byID {
 		at := t.expires + c.Skew
 		isDue := at <= bound || (at <= c.Now && t.deadline <= c.Uptime)
@@ -134,6 +136,7 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 			ts.byID[id] = t
 		}
 	}
+
 	return due
 }
 
@@ -183,6 +186,7 @@ func (j *Journal) RecordExpiries(c ExpiryClock, read func(key []byte) version.Ob
 	hasMore bool, err error) {
 	j.maintaining.Lock()
 	defer j.maintaining.Unlock()
+
 	p := &j.expiry
 	bound := p.lowerBound(c)
 	if len(p.due) == 0 && p.checkedAt != c.Now/1000 {
@@ -192,6 +196,7 @@ func (j *Journal) RecordExpiries(c ExpiryClock, read func(key []byte) version.Ob
 			return cmp.Or(cmp.Compare(a.key, b.key), cmp.Compare(a.expires, b.expires))
 		})
 	}
+
 	if len(p.due) > 0 {
 		err = j.recordDue(c.Now, read)
 		return err == nil, err
@@ -229,12 +234,14 @@ func (j *Journal) readExpiryIndex(bound int64, read func(key []byte) version.Obj
 		}
 		p.index = &ExpiryCursor{Until: int64(last) * MinuteMillis, next: ExpiryKey(first, 0, nil)}
 	}
+
 	entries, err := p.index.NextEntries(j.store, maxTimersPerStep, func() {})
 	for _, entry := range entries {
 		if key := entry[ExpiryHeadBytes:]; j.Covers(key) {
 			j.setTimers(key, new(read(key)), noDeadline)
 		}
 	}
+
 	if p.index.IsDone() || isJournalCorrupt(err) {
 		p.index = nil
 	}

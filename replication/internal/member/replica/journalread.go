@@ -149,6 +149,7 @@ func (j *Journal) fillFromStore(p *feed.Page, r *PageRequest, after uint64) erro
 func (j *Journal) Await(r *PageRequest, wake func()) (cancel func()) {
 	j.mu.Lock()
 	defer j.mu.Unlock()
+
 	p, after, err := j.beginPageLocked(r)
 	hasNews := err == nil && (p.IsGap || j.tail.lacks(after))
 	if err == nil && !hasNews {
@@ -157,10 +158,12 @@ func (j *Journal) Await(r *PageRequest, wake func()) (cancel func()) {
 			return !hasNews
 		})
 	}
+
 	if hasNews {
 		wake()
 		return func() {}
 	}
+
 	w := j.waiters.add(r.Prefix, wake)
 	return func() {
 		j.mu.Lock()

@@ -42,16 +42,19 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 	if len(changes) == 0 || !st.journal.IsRecording() || !st.retains(w.Part) {
 		return st.applyFor(w, b)
 	}
+
 	if w.isMarked() {
 		for i := range changes {
 			st.journal.setTimers(changes[i].key, &changes[i].next, noDeadline)
 		}
 		return st.applyFor(w, b)
 	}
+
 	entries := make([]feed.Entry, 0, 1)
 	for i := range changes {
 		entries = st.appendEntries(entries, w.WallMillis, &changes[i])
 	}
+
 	staged := st.journal.Stage(b, entries)
 	err := st.applyFor(w, b)
 	st.journal.Finish(staged, IsVisible(err))
@@ -128,11 +131,13 @@ func ListKeys(replica *Replica, r *PageRequest, p *feed.Page) {
 	if st.hasRemote {
 		left = maxListedRemotePartitions
 	}
+
 	first, from := r.ScanFrom.Split()
 	for part := range r.Scanning.All() {
 		if part < first || !st.placement.Load().Owns(st.self, part) || p.Incomplete.Has(part) {
 			continue
 		}
+
 		if part > first {
 			from = nil
 		}
@@ -140,6 +145,7 @@ func ListKeys(replica *Replica, r *PageRequest, p *feed.Page) {
 			p.ListNext = feed.NewScanKey(part, nil)
 			break
 		}
+
 		left--
 		next, err := l.listPartition(part, from)
 		if err != nil {
@@ -168,6 +174,7 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 	if err != nil {
 		return nil, err
 	}
+
 	it := l.objects.store.Iter(dataSpan(part, lower, PrefixEnd(prefix)))
 	for hasObject := it.Next(); hasObject || len(committed) > 0; {
 		var e feed.Entry
@@ -186,10 +193,12 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 			committed = withoutFirst(committed, key)
 			hasObject = it.Next()
 		}
+
 		if (l.read > MaxListedReadBytes && len(l.list.Entries) > 0) || !l.list.Add(l.request, &e) {
 			return e.Key, it.Close()
 		}
 	}
+
 	return nil, it.Close()
 }
 

@@ -60,6 +60,7 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 			e.value = nil
 		}
 	}
+
 	for t.head < t.last() && !t.at(t.head+1).isPending {
 		t.head++
 		value := t.at(t.head).value
@@ -69,6 +70,7 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 			notify(value)
 		}
 	}
+
 	for t.bytes > maxTailBytes {
 		t.bytes -= tailEntryBytes + len(t.entries[0].value)
 		t.entries[0] = tailEntry{}
@@ -143,11 +145,13 @@ func (ws *journalWaiters) notify(value []byte) {
 	if len(ws.byPrefix) == 0 {
 		return
 	}
+
 	e, _ := feed.DecodeEntry(value) // journalTail.add has encoded it
 	if e.IsMarker() {
 		ws.wakeAll()
 		return
 	}
+
 	for _, n := range ws.lengths {
 		if n > len(e.Key) {
 			return

@@ -34,28 +34,34 @@ func Retention(feeds map[string]time.Duration) time.Duration {
 func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	j.maintaining.Lock()
 	defer j.maintaining.Unlock()
+
 	j.mu.Lock()
 	next := j.state
 	head := j.tail.head
 	isServing := j.isServing
 	j.mu.Unlock()
+
 	if !isServing || !j.IsOn() {
 		return nil
 	}
+
 	limit := j.sizeLimit()
 	cutoff := nowMillis - retention.Milliseconds()
 	isDue := j.oldest < cutoff-retention.Milliseconds()/trimSlack
 	if !isDue && j.bytesAfter(next.floor) <= limit {
 		return nil
 	}
+
 	floor, err := j.findFloor(next.floor, head, cutoff, limit-limit/trimSlack)
 	if err != nil {
 		return err
 	}
+
 	first, found, err := j.firstAfter(floor)
 	if err != nil && !isJournalCorrupt(err) {
 		return err
 	}
+
 	j.oldest = nowMillis
 	if found {
 		j.oldest = min(first.Millis, nowMillis)
@@ -63,11 +69,13 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	if floor == next.floor {
 		return nil
 	}
+
 	next.floor = floor
 	next.base = max(next.base, head)
 	j.mu.Lock()
 	j.state = next // first, so that a page cannot lack entries without reporting a gap
 	j.mu.Unlock()
+
 	var b lsm.Batch
 	b.Put(JournalKey, next.encode())
 	b.DeleteRange([]byte{JournalPrefix}, entryKey(nil, floor+1))

@@ -44,6 +44,7 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 			return err
 		}
 	}
+
 	rules := st.rules.Load()
 	resume := true
 	first := string(ring.BucketOf(from))
@@ -51,10 +52,12 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 		if !rulesOf(rules.Rule(name).Policy).paxos || (len(from) > 0 && name < first) {
 			continue
 		}
+
 		start := from
 		if name != first {
 			start = nil
 		}
+
 		err := st.eachInBucket(name, part, start, func(key, object []byte) (more bool, err error) {
 			resume, err = fn(key, object)
 			return resume, err
@@ -63,5 +66,6 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 			return err
 		}
 	}
+
 	return nil
 }

@@ -97,6 +97,7 @@ func (s *merkleState) beginBuild() (discards int, started bool) {
 func (s *merkleState) finishBuild(discards int, sum *ring.Tree, err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	switch {
 	case s.discards != discards: // the partition was dropped meanwhile
 		return

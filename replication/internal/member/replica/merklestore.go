@@ -95,6 +95,7 @@ func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 		if !wellFormed {
 			break
 		}
+
 		part := DecodePartition(k[1:])
 		if len(k) == treeHeadBytes {
 			if binary.BigEndian.Uint32(v) == since {
@@ -103,10 +104,12 @@ func ReadTrees(s Store, prefix []byte, since uint32) (all []StoredTree) {
 			}
 			continue
 		}
+
 		if len(all) > 0 && all[len(all)-1].Part == part { // else a leaf of an invalid tree
 			wellFormed = all[len(all)-1].set(int(k[treeHeadBytes]), v)
 		}
 	}
+
 	if err := it.Close(); err != nil || !wellFormed {
 		return nil
 	}
@@ -179,6 +182,7 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 	if !s.tracked || len(changes) == 0 {
 		return
 	}
+
 	tree := s.tree
 	if tree == nil || len(changes) > 1 { // several changes may affect one leaf
 		tree = new(ring.Tree)
@@ -186,17 +190,20 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 			*tree = *s.tree
 		}
 	}
+
 	for i := range changes {
 		c := &changes[i]
 		c.leaf = ring.LeafOf(ring.KeyHash(c.key))
 		if c.digests == [2]uint64{} {
 			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
+
 		c.oldHash = ring.EntryHash(c.key, c.digests[0])
 		c.newHash = ring.EntryHash(c.key, c.digests[1])
 		if !s.persisted {
 			continue
 		}
+
 		sum := tree.Leaf(c.leaf).With(c.oldHash, c.newHash)
 		putLeaf(b, part, c.leaf, sum)
 		if len(changes) > 1 {
@@ -223,15 +230,18 @@ func (ts *treeStore) commit(part ring.Partition, changes []change, wallMillis in
 	if len(changes) == 0 {
 		return
 	}
+
 	s := &ts.parts[part]
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.changedAt = wallMillis
 	s.rootValid = false
 	s.isUnused = false
 	if !s.tracked {
 		return
 	}
+
 	if s.tree == nil {
 		s.tree = new(ring.Tree)
 	}
@@ -320,6 +330,7 @@ func (ts *treeStore) unpersistUnindexed() error {
 			return err
 		}
 	}
+
 	return nil
 }
 

@@ -25,6 +25,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	if r.refuseIfStalled(w) {
 		return false, true
 	}
+
 	switch w.Kind {
 	case WorkRead:
 	case WorkPaxos:
@@ -38,6 +39,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	default:
 		return false, false
 	}
+
 	w.noWait = true
 	sync = r.Do(w)
 	w.noWait = false
@@ -151,6 +153,7 @@ func (st *objectStore) prefetchKeys(w *Work) error {
 	} else if w.onlySmall {
 		fetch = st.prefetchSmall
 	}
+
 	largeBytes := 0
 	for i := range w.NumKeys() {
 		err := fetch(w.Part, w.KeyAt(i).Key)
@@ -160,6 +163,7 @@ func (st *objectStore) prefetchKeys(w *Work) error {
 			return err
 		}
 	}
+
 	if largeBytes > 0 {
 		return &lsm.LimitError{Bytes: largeBytes}
 	}

@@ -150,9 +150,11 @@ func (st *objectStore) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.B
 		defer p.mu.Unlock()
 		return fn(entries, new(lsm.Batch))
 	}
+
 	if len(w.Entries) == 0 {
 		return doChunk(nil)
 	}
+
 	for chunk := range slices.Chunk(w.Entries, lockedObjects) {
 		if err := doChunk(chunk); err != nil {
 			return err

@@ -31,6 +31,7 @@ func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIt
 			it.spans = append(it.spans, keySpan{[]byte(first), []byte(last)})
 		}
 	}
+
 	rules := st.rules.Load()
 	for _, name := range rules.Buckets() {
 		if !rulesOf(rules.Rule(name).Policy).paxos {
@@ -43,11 +44,13 @@ func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIt
 		prefix := DataKey(part, []byte(name+"/"))
 		add(prefix, PrefixEnd(prefix))
 	}
+
 	commit := DataKey(part, cas.CommitKey(part))
 	hasCommit, err := HasKey(st.store, commit)
 	if hasCommit {
 		add(commit, append(commit, 0))
 	}
+
 	it.err = err
 	slices.SortFunc(it.spans, func(a, b keySpan) int { return bytes.Compare(a.lower, b.lower) })
 	return it
@@ -63,6 +66,7 @@ func (it *recordIter) Next() bool {
 		default:
 			it.StoreIter = it.objects.scanOnce(span.lower, span.upper)
 		}
+
 		span.lower = span.upper
 		if it.StoreIter.Next() {
 			it.visited++
@@ -75,11 +79,13 @@ func (it *recordIter) Next() bool {
 				return true
 			}
 		}
+
 		if bytes.Compare(span.lower, span.upper) >= 0 {
 			it.spans = it.spans[1:]
 		}
 		it.err = it.Close()
 	}
+
 	return false
 }
 

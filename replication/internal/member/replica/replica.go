@@ -52,9 +52,11 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 			acceptor: &r.acceptor, clock: loadGraceClock(store)},
 		writer: writer{objects: objects, trees: trees, hints: &r.hints, incarnation: in},
 	}
+
 	if s, isEngine := store.(EngineStore); isEngine {
 		objects.hasRemote = s.hasRemote()
 	}
+
 	objects.placement.Store(p)
 	objects.rules.Store(new(ring.Rules))
 	in.current.Store(number)
@@ -122,6 +124,7 @@ func (r *Replica) do(w *Work) (sync bool, err error) {
 	default:
 		return false, r.doWithoutSync(w)
 	}
+
 	return err == nil, err
 }
 
@@ -182,6 +185,7 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		b.Delete(catchingUpKey)
 		return ApplySynced(r.objects.store, &b)
 	}
+
 	return nil
 }
 

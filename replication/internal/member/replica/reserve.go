@@ -73,14 +73,17 @@ func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
 	if r == nil {
 		return nil, nil
 	}
+
 	b, err := r.Read()
 	if err != nil || b == nil || inEngine == nil {
 		return b, err
 	}
+
 	reserved, err := register.DecodeValue(b)
 	if err != nil {
 		return nil, err
 	}
+
 	stored, err := register.DecodeValue(inEngine)
 	if err != nil || reserved.Turn <= stored.Turn {
 		return nil, err
@@ -96,10 +99,12 @@ func recoverReserved(s Store) error {
 	if err != nil {
 		return err
 	}
+
 	later, err := LoadReserved(s, inEngine)
 	if err != nil {
 		return err
 	}
+
 	growReserve(s, max(len(inEngine), len(later)))
 	if later == nil {
 		return nil

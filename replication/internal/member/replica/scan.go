@@ -38,10 +38,12 @@ func (st *objectStore) leafPage(w *Work) error {
 	if w.Kind == WorkObjects && w.Entries != nil {
 		return st.readNamedObjects(w)
 	}
+
 	lower, upper := DataRange(w.Part)
 	if len(w.After) > 0 {
 		lower = append(AppendDataKey(nil, w.Part, w.After), 0)
 	}
+
 	it := st.store.Iter(lower, upper)
 	size := 0
 	for ; it.Next(); w.yield() {
@@ -49,6 +51,7 @@ func (st *objectStore) leafPage(w *Work) error {
 		if !w.Leaves[ring.LeafOf(ring.KeyHash(key))] {
 			continue
 		}
+
 		o, err := version.DecodeObject(it.Value())
 		if err != nil {
 			return errors.Join(err, it.Close())
@@ -56,11 +59,13 @@ func (st *objectStore) leafPage(w *Work) error {
 		if w.OnlyDeletions && !HasDeletion(&o) {
 			continue
 		}
+
 		e := Entry{Part: w.Part, Key: append([]byte(nil), key...), Digest: o.Digest(),
 			Stamp: recencyOf(key, o)}
 		if w.Kind == WorkObjects {
 			e.Object = append([]byte(nil), it.Value()...)
 		}
+
 		n := len(e.Key) + len(e.Object) + MaxEntryOverhead
 		size += n
 		if size > PageBytes && len(w.Result.Entries) > 0 {
@@ -69,6 +74,7 @@ func (st *objectStore) leafPage(w *Work) error {
 		}
 		w.Result.Entries = append(w.Result.Entries, e)
 	}
+
 	return it.Close()
 }
 
@@ -84,6 +90,7 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 		if data == nil || (w.OnlyDeletions && !HasDeletion(&o)) {
 			continue
 		}
+
 		size += len(e.Key) + len(data)
 		if size > PageBytes && len(w.Result.Entries) > 0 {
 			w.Result.More = true
@@ -92,6 +99,7 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 		w.Result.Entries = append(w.Result.Entries,
 			Entry{Part: w.Part, Key: e.Key, Digest: o.Digest(), Object: data})
 	}
+
 	return nil
 }
 
@@ -101,10 +109,12 @@ func (st *objectStore) scan(w *Work) error {
 	if w.operation != nil { // see NewSpanWork
 		return w.operation.Run(st.store)
 	}
+
 	it, err := st.pageIter(w)
 	if err != nil {
 		return err
 	}
+
 	size := 0
 	count := 0
 	mem := Arena{}
@@ -114,23 +124,27 @@ func (st *objectStore) scan(w *Work) error {
 		if cas.IsCommitKey(key) && !IsEncodedLegacy(key, object) {
 			continue
 		}
+
 		n := len(it.Key()) + len(object)
 		if count > 0 && (size+n > PageBytes || count >= w.Limit) {
 			w.Result.More = true
 			break
 		}
+
 		size += n
 		count++
 		if w.Kind == WorkScanDigest {
 			sum.Add(key, object)
 			continue
 		}
+
 		w.Result.Entries = append(w.Result.Entries, Entry{
 			Part:   w.Part,
 			Key:    mem.Copy(key),
 			Object: mem.Copy(object),
 		})
 	}
+
 	switch mark, hasFloors := st.floorMark(w.Part); {
 	case !hasFloors:
 	case w.Kind == WorkScanDigest:
@@ -138,6 +152,7 @@ func (st *objectStore) scan(w *Work) error {
 	default:
 		w.Result.Entries = append(w.Result.Entries, mark)
 	}
+
 	if w.Kind == WorkScanDigest {
 		w.Result.Digest = sum.Finish(w.Result.More)
 	}

@@ -64,6 +64,7 @@ func (s *Span) Run(store Store) (firstErr error) {
 		if s.Keys >= s.MaxKeys || (isEngine && time.Since(began) > maxSpanTime) {
 			break
 		}
+
 		p, err := s.readPage(item, s.MaxKeys-s.Keys)
 		if err != nil {
 			firstErr = cmp.Or(firstErr, err)
@@ -73,10 +74,12 @@ func (s *Span) Run(store Store) (firstErr error) {
 		if p.More && len(s.Pages) == 0 { // one partition fills the page
 			break
 		}
+
 		encoded := p.Encode()
 		if s.Bytes+len(encoded) > s.MaxBytes {
 			break
 		}
+
 		s.Pages = append(s.Pages, encoded)
 		s.Bytes += len(encoded)
 		s.Keys += countLive(p.Entries)
@@ -84,6 +87,7 @@ func (s *Span) Run(store Store) (firstErr error) {
 			break
 		}
 	}
+
 	return firstErr
 }
 
@@ -101,6 +105,7 @@ func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
 			p.Commit.Value = floors.AppendTo(nil)
 		}
 	}
+
 	err = s.objects.checkRead(&w, s.objects.scan(&w))
 	p.Entries = w.Result.Entries
 	p.More = w.Result.More

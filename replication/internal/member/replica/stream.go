@@ -46,6 +46,7 @@ func (st *objectStore) hashObjects(w *Work) error {
 	if w.Result.Later {
 		return nil
 	}
+
 	s := StreamOf(w)
 	var it StoreIter
 	if w.Limit <= FirstHashes && !s.Flags.Has(NoObjects) {
@@ -53,6 +54,7 @@ func (st *objectStore) hashObjects(w *Work) error {
 	} else {
 		it = st.streamIter(w)
 	}
+
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
@@ -66,6 +68,7 @@ func (st *objectStore) hashObjects(w *Work) error {
 		sum := ring.EntryHash(key, version.DigestOf(object))
 		w.Value = binary.LittleEndian.AppendUint64(w.Value, sum)
 	}
+
 	err := it.Close()
 	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
 		return nil // the first request also has the root, which suffices if the roots match
@@ -122,6 +125,7 @@ func (r *Replica) readPage(w *Work) error {
 		s.Header.Keys = uint64(tree.Entries())
 		s.IsEqual = len(w.Lower) == 0 && tree.Root() == s.Root
 	}
+
 	switch {
 	case s.IsEqual:
 	case s.Flags.Has(OnlyLeaves):
@@ -131,6 +135,7 @@ func (r *Replica) readPage(w *Work) error {
 			return err
 		}
 	}
+
 	// A page that lacks purged tombstones must not have the generation from before the purge.
 	if s.Flags.Has(WithRecords) &&
 		r.acceptor.promiseInGeneration(w.Part, 0).Gen != s.Header.Promise.Gen {
@@ -161,6 +166,7 @@ func (st *objectStore) missingPage(w *Work) error {
 	mem := newPageBuffer(PageBytes)
 	w.page = mem
 	w.Result.Entries = mem.entries
+
 	for ; it.Next(); w.yield() {
 		key, object := it.Key()[DataHeadBytes:], it.Value()
 		if w.Result.Read > maxHashReadBytes { // a short page shows progress to the receiver
@@ -168,6 +174,7 @@ func (st *objectStore) missingPage(w *Work) error {
 			w.Result.More = true
 			break
 		}
+
 		w.Result.Read += len(object)
 		if !st.selects(&s.Selection, key, object) || w.Sums.has(key, object) {
 			continue
@@ -176,6 +183,7 @@ func (st *objectStore) missingPage(w *Work) error {
 			s.Header.Omitted++
 			continue
 		}
+
 		n := len(key) + len(object) + MaxEntryOverhead
 		size += n
 		if size > min(PageBytes, w.Limit) && len(w.Result.Entries) > 0 {

@@ -74,11 +74,14 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 	if err := wr.objects.prefetchAllRemote(w.Part, entries); err != nil {
 		return 0, err
 	}
+
 	p := wr.objects.lock(w.Part)
 	defer p.mu.Unlock()
+
 	if wr.objects.isStale(w) {
 		return 0, ErrStale
 	}
+
 	size := 0
 	changes := make([]change, 0, lockedObjects)
 	for ; taken < len(entries) && size < PageBytes; taken++ {
@@ -86,14 +89,17 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		if wr.objects.isRecord(e.Key, e.Object) {
 			continue
 		}
+
 		policy := wr.objects.policyOfEncoded(e.Key, e.Object)
 		if !rulesOf(policy).merges {
 			return 0, ErrBucketClosed
 		}
+
 		theirs, err := version.DecodeObject(e.Object)
 		if err != nil {
 			return 0, err
 		}
+
 		old, _, err := wr.objects.read(w.Part, e.Key)
 		if err != nil {
 			return 0, err
@@ -101,6 +107,7 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		if cas.IsCommitKey(e.Key) && !mergesAsLegacy(e.Key, old, theirs) {
 			continue
 		}
+
 		next := version.Merge(old, theirs, policy)
 		digests := [2]uint64{old.Digest(), next.Digest()}
 		switch {
@@ -112,11 +119,13 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		default:
 			e.Object = next.AppendTo(nil)
 		}
+
 		size += len(e.Key) + len(e.Object)
 		changes = append(changes,
 			change{key: e.Key, policy: policy, old: old, next: next, object: e.Object,
 				digests: digests})
 	}
+
 	if len(changes) > 0 && w.hasSource() {
 		// A chunk for which there is no room must not cost the stored tree.
 		if err := wr.objects.admit(w, b, changes); err != nil {

@@ -59,12 +59,14 @@ func (st *objectStore) readOne(w *Work) (err error) {
 			return err
 		}
 	}
+
 	if cas.IsCommitKey(w.Key) && st.mayUseStubs(w) && st.readClearedCommit(w) {
 		return nil
 	}
 	if w.OnlyDigest && w.noWait {
 		return st.tryReadDigest(w)
 	}
+
 	w.Result.Object, w.Result.Encoded, err = st.readFor(w, w.Key)
 	w.Result.Digest = digestOf(&w.Result.Object, w.Result.Encoded)
 	return err

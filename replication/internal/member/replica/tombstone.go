@@ -66,8 +66,10 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 			return err
 		}
 	}
+
 	p := ti.objects.lock(part)
 	defer p.mu.Unlock()
+
 	var b lsm.Batch
 	for _, key := range keys {
 		indexed, err := HasKey(ti.objects.store, TombstoneKey(part, key))
@@ -84,6 +86,7 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 			b.Delete(TombstoneKey(part, key))
 		}
 	}
+
 	if b.Len() == 0 {
 		return nil
 	}
@@ -97,6 +100,7 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	p := ti.objects.lock(part) // a write in progress may have seen the previous first owner
 	omitted := p.overflow.omitted.Load()
 	p.mu.Unlock()
+
 	hasRoom := ti.objects.indexIsBelow(100)
 	if hasRoom {
 		it := ti.objects.scanOnce(DataRange(part))
@@ -108,15 +112,19 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 			return err
 		}
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
+
 	if hasRoom {
 		p.overflow.revisited.Store(max(omitted, p.overflow.revisited.Load()))
 	}
+
 	isComplete := hasRoom && p.overflow.omitted.Load() == omitted
 	if err := ti.objects.setOverflowMarker(part, !isComplete); err != nil {
 		return err
 	}
+
 	ti.trees.parts[part].pendingReindexes.Add(-1)
 	ti.trees.persist(part)
 	return nil
@@ -153,22 +161,26 @@ func (ti *tombstoneIndex) page(w *Work) error {
 	if err != nil {
 		return err
 	}
+
 	for _, e := range due {
 		w.yield()
 		o, _, err := ti.objects.read(e.Part, e.Key)
 		if err != nil {
 			continue // a corrupt object must not block other tombstones
 		}
+
 		if !isPurgeable(e.Key, &o) {
 			if err := ti.reindexKeys(e.Part, e.Key); err != nil {
 				return err
 			}
 			continue
 		}
+
 		w.Part = e.Part
 		w.Result.Entries = append(w.Result.Entries, Entry{Part: e.Part, Key: e.Key,
 			Digest: o.Digest(), Agreed: e.Digest != 0 && e.Digest == o.Digest()})
 	}
+
 	return nil
 }
 
@@ -183,10 +195,12 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 				size+len(key)+MaxEntryOverhead > PageBytes)) {
 			return false
 		}
+
 		read++
 		if isMarker := len(key) == 0; isMarker || ti.canHold(w.Targets, part, key) {
 			return true
 		}
+
 		latest := w.Latest
 		if _, isCache := w.Caches[string(ring.BucketOf(key))]; isCache && ti.objects.isPaxos(key) {
 			latest = w.CacheLatest
@@ -197,6 +211,7 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 		}
 		return true
 	})
+
 	return due, err
 }
 
@@ -219,6 +234,7 @@ func (ti *tombstoneIndex) scan(w *Work,
 	if next == nil {
 		next = []byte{TombstonePrefix}
 	}
+
 	for wantsMore := true; wantsMore && next != nil; w.yield() {
 		it := ti.objects.store.Iter(next, []byte{TombstonePrefix + 1})
 		next = nil
@@ -232,10 +248,12 @@ func (ti *tombstoneIndex) scan(w *Work,
 				next = bytes.Clone(k)
 			}
 		}
+
 		if err := it.Close(); err != nil {
 			return nil, err
 		}
 	}
+
 	return next, nil
 }
 
@@ -266,11 +284,13 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 				b.Put(name, nil)
 				continue
 			}
+
 			v := make([]byte, 0, agreementBytes)
 			v = binary.BigEndian.AppendUint32(v, ti.clock.origin)
 			v = binary.BigEndian.AppendUint64(v, uint64(w.Latest))
 			b.Put(name, binary.BigEndian.AppendUint64(v, e.Digest))
 		}
+
 		if b.Len() == 0 {
 			return nil
 		}
@@ -288,6 +308,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 			w.Result.Any, err = ti.hints.hasPending(w.Part)
 			return err
 		}
+
 		isOwner := ti.objects.placement.Load().Owns(ti.objects.self, w.Part)
 		promise := &ti.acceptor.parts[w.Part].promise
 		w.Result.Gen = max(w.Result.Gen, promise.Gen)
@@ -304,6 +325,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 				w.Result.Entries = append(w.Result.Entries, e)
 			}
 		}
+
 		return nil
 	})
 }
@@ -314,10 +336,12 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		if ti.acceptor.isPaused.Load() {
 			return nil // like a lost request, which a later collection repeats
 		}
+
 		var deleted []Entry
 		var changes []change
 		state := &ti.acceptor.parts[w.Part]
 		promise := state.promise
+
 		hasRecords := false
 		for _, e := range entries {
 			hasRecords = hasRecords || ti.objects.isPaxos(e.Key)
@@ -333,6 +357,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 			deleted = append(deleted, e)
 			changes = append(changes, change{key: e.Key, old: old})
 		}
+
 		// The purge generation advances even if nothing was deleted, because other owners may
 		// purge keys that were overwritten here.
 		if hasRecords {
@@ -342,6 +367,7 @@ func (ti *tombstoneIndex) purge(w *Work) error {
 		if b.Len() == 0 {
 			return nil
 		}
+
 		ti.trees.stage(b, w.Part, changes)
 		err := applyMetadata(ti.objects.store, b)
 		if IsVisible(err) {

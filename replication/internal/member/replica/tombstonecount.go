@@ -42,6 +42,7 @@ func (c *TombstoneCount) Run(Store) error {
 			hasMarker[part] = true
 			return true
 		}
+
 		correction += indexEntryBytes(key)
 		all[part]++
 		if !ti.objects.isPaxos(key) {
@@ -49,9 +50,11 @@ func (c *TombstoneCount) Run(Store) error {
 		}
 		return true
 	})
+
 	if err != nil {
 		return err
 	}
+
 	ti.objects.indexBytes.Add(correction)
 	// A rebuild reads a whole partition, so it waits until there is room for many entries.
 	hasRoom := ti.objects.indexIsBelow(50)

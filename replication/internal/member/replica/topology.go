@@ -35,6 +35,7 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 	if r.objects.isLeaving() {
 		r.objects.waitForWriters() // finish fallback writes in progress
 	}
+
 	for part := range ring.Partition(ring.Partitions) {
 		p := &r.objects.parts[part]
 		epoch := a.Placement.Stamp(part)
@@ -48,6 +49,7 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 		p.fencedRoot.Store(r.Root(part))
 		p.mu.Unlock()
 	}
+
 	err := errors.Join(r.acceptor.startVoting(a.Gained), r.trees.unpersistUnindexed())
 	if err != nil {
 		return err

@@ -37,6 +37,7 @@ func (wr *writer) update(w *Work) error {
 		return err
 	}
 	defer p.mu.Unlock()
+
 	if p.handedOffIn == wr.incarnation.current.Load() {
 		if w.noWait {
 			return errWouldWait
@@ -49,20 +50,24 @@ func (wr *writer) update(w *Work) error {
 			return err
 		}
 	}
+
 	var buf [1]change
 	changes, err := wr.readAll(w, buf[:0])
 	if err != nil {
 		return err
 	}
+
 	ceiling, err := checkCeilings(w, changes)
 	if err != nil {
 		return err
 	}
+
 	newest := version.Stamp(0)
 	isAtomic := isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
 		newest = max(newest, changes[i].old.MaxStamp(), w.KeyAt(i).Newest)
 	}
+
 	// All keys of an atomic batch share one timestamp, so that under last-write-wins the same batch
 	// wins for every key.
 	timestamp := wr.nextTimestamp(w.WallMillis, newest)
@@ -77,16 +82,19 @@ func (wr *writer) update(w *Work) error {
 		if !isAtomic {
 			ceiling = x.ceiling
 		}
+
 		seen := x.Seen
 		if w.Blind {
 			seen = c.old.Clock.Merge(seen)
 		}
+
 		if cas.IsCommitKey(c.key) {
 			if !IsLegacy(c.key, c.old) {
 				return ErrReservedKey
 			}
 			seen = slices.DeleteFunc(slices.Clone(seen), isDotOfRecord)
 		}
+
 		s := version.Sibling{
 			Dot:       wr.nextDot(p, c.old.Clock, p.seq+1+uint64(i)),
 			Stamp:     limit(timestamp, ceiling, newest, w.WallMillis),
@@ -94,14 +102,17 @@ func (wr *writer) update(w *Work) error {
 			Value:     x.Value,
 			Expires:   x.Expires,
 		}
+
 		if err := c.applyWrite(seen, s, wr.objects.placement.Load().N, x); err != nil {
 			return err
 		}
 		size += len(x.Key) + len(c.object) + MaxEntryOverhead
 	}
+
 	if len(changes) > 1 && size > version.MaxBytes {
 		return wire.ErrTooManySiblings // the batch would not fit in a message
 	}
+
 	// The counter advances even if the write fails: a dot that may be in the WAL must never be
 	// assigned again.
 	p.seq += uint64(len(changes))
@@ -165,6 +176,7 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 		(n > 1 && next.SiblingsBytes() > version.ShareBytes(replicas)) {
 		return wire.ErrTooManySiblings
 	}
+
 	// The context of a repeat has one marker, its own. That of a second round has the markers that
 	// other replicas have accepted, which must not be refused, as in a merge.
 	isRepeat := len(w.Seen.Markers()) == 1
@@ -204,6 +216,7 @@ func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 		if !rulesOf(policy).merges {
 			return nil, ErrBucketClosed
 		}
+
 		scratch := cmp.Or(w.KeyAt(i).scratch, w.scratch)
 		changes = append(changes, change{key: key, policy: policy, scratch: scratch})
 		c := &changes[len(changes)-1]
@@ -213,10 +226,12 @@ func (wr *writer) readAll(w *Work, changes []change) ([]change, error) {
 		} else {
 			c.old, c.stored, err = wr.objects.readFor(w, key)
 		}
+
 		if err != nil {
 			return nil, err
 		}
 	}
+
 	return changes, nil
 }
 
@@ -228,11 +243,13 @@ func (wr *writer) merge(w *Work) error {
 		return err
 	}
 	defer p.mu.Unlock()
+
 	var buf [1]change
 	all, err := wr.readAll(w, buf[:0])
 	if err != nil {
 		return err
 	}
+
 	changes := all[:0]
 	w.Result.Entries = nil // of an attempt with stubs
 	for i := range all {
@@ -241,20 +258,24 @@ func (wr *writer) merge(w *Work) error {
 		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
 			continue // an error would make the peer send it forever
 		}
+
 		if w.Blind && (!overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() ||
 			overwrite.IsInconclusive(x.Object, c.old, c.policy)) {
 			w.Result.Entries = append(w.Result.Entries,
 				Entry{Key: bytes.Clone(c.key), Object: c.old.AppendStub(nil)})
 		}
+
 		next, ok := c.merged(x.Object)
 		if !ok {
 			return errNeedsValues
 		}
+
 		x.Result.Object = next
 		if isSameVersion(&next, &x.Object) { // the usual case: it replaces the stored object
 			next = x.Object
 			c.object = x.encoded
 		}
+
 		c.digests = [2]uint64{c.oldDigest(), digestOf(&next, c.object)}
 		if c.digests[0] == c.digests[1] {
 			continue
@@ -265,6 +286,7 @@ func (wr *writer) merge(w *Work) error {
 		w.Result.Changed = true
 		changes = append(changes, *c)
 	}
+
 	if len(changes) == 0 && len(w.Targets) == 0 {
 		return nil
 	}
@@ -305,6 +327,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
 		actors = append(actors, wr.stageIncarnations(b, c.next.Clock)...)
 	}
+
 	added, err := wr.hints.stage(b, w)
 	if err != nil || b.Len() == 0 {
 		return err
@@ -312,11 +335,13 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	if err := wr.objects.admit(w, b, changes); err != nil {
 		return err
 	}
+
 	wr.trees.stage(b, w.Part, changes)
 	if len(changes) > 0 && isAtomicBatch(w) {
 		wr.unsynced.add(w, 1)
 		w.unsynced = true
 	}
+
 	err = wr.objects.applyChanges(w, b, changes)
 	if err != nil && w.unsynced {
 		wr.unsynced.add(w, -1)
@@ -325,6 +350,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	if !IsVisible(err) {
 		return err
 	}
+
 	// A write that fails with ErrInDoubt is visible, and the Merkle tree and the counts must match
 	// what is visible.
 	wr.hints.counts.Add(added, 1)

@@ -121,6 +121,7 @@ func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 		if !isSample && len(req) < largeBytes {
 			continue
 		}
+
 		op, err := wire.DecodeOp(req)
 		switch {
 		case err != nil:
@@ -133,6 +134,7 @@ func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 			reads[i] = bytes.Clone(op.Key)
 		}
 	}
+
 	return reads
 }
 
@@ -256,6 +258,7 @@ func (h *hotCount) add(hash uint64, key []byte) {
 		h.counts[i]++
 		return
 	}
+
 	i = h.used
 	if i < hotTracked {
 		h.counts[i] = 0
@@ -263,6 +266,7 @@ func (h *hotCount) add(hash uint64, key []byte) {
 	} else {
 		i = h.rarest()
 	}
+
 	h.hashes[i] = hash
 	h.excess[i] = h.counts[i]
 	h.keys[i] = append(h.keys[i][:0], key...)
@@ -293,6 +297,7 @@ func hottest(last, now *hotCount, at time.Time) (hot []HotKey) {
 	if last.total > 0 {
 		began = last.began
 	}
+
 	total := float64(last.total + now.total)
 	seconds := max(at.Sub(began).Seconds(), 1)
 	for _, h := range []*hotCount{now, last} {

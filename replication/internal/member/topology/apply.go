@@ -24,6 +24,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	if v.Turn <= tm.env.Known.Turn {
 		return nil
 	}
+
 	before := tm.env.Place
 	t := tm.env.Topology
 	next := tm.env.Place
@@ -39,9 +40,11 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 			return err
 		}
 	}
+
 	if t != nil && t.Level > tm.env.Level() {
 		tm.rises = append(tm.rises, Rise{From: tm.env.Level(), To: t.Level, Cause: causeOfRise(t)})
 	}
+
 	generation := tm.env.Generation()
 	previousTurn := tm.env.Known.Turn
 	tm.env.Known, tm.env.Topology, tm.env.Encoded = v, t, v.AppendTo(nil)
@@ -53,6 +56,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	if next.Epoch != before.Epoch {
 		tm.FollowPlacement(before)
 	}
+
 	tm.continueBootstrap(previousTurn)
 	if tm.env.Generation() != generation {
 		tm.generationChanged()
@@ -60,6 +64,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	for id, r := range tm.reports.of { // the topology may now name a reported disk
 		tm.reports.checkExclusion(id, r)
 	}
+
 	tm.users.topologyChanged()
 	tm.catchUp.Finish()
 	tm.env.AnnounceMembers()
@@ -130,6 +135,7 @@ func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
 		tm.env.SendTopology(from)
 		return
 	}
+
 	v, err := register.DecodeValue(m.Body)
 	if err == nil {
 		err = tm.ApplyTopology(v)
@@ -138,6 +144,7 @@ func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
 		tm.env.Counts.Malformed++
 		return
 	}
+
 	if l := tm.env.Links[from]; l != nil {
 		l.NoteVersion(v.Turn)
 	}

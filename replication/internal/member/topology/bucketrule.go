@@ -85,6 +85,7 @@ func (b *bucketOp) Wake(e *env.Env) {
 			b.ask(e, m.ID)
 		}
 	}
+
 	if !isOpen {
 		b.evaluate(e)
 		return
@@ -102,6 +103,7 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 	if node == e.Self && e.Stored < epoch {
 		return
 	}
+
 	id := e.NewID()
 	b.asked[node] = e.Now.Since
 	b.asking = append(b.asking, id)
@@ -111,10 +113,12 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 			Key: []byte(b.change.Bucket)})
 		return
 	}
+
 	change, err := json.Marshal(ring.Change{Do: ring.Holding, Bucket: b.change.Bucket})
 	if err != nil {
 		panic(err) // all fields can be encoded
 	}
+
 	e.SendTopology(node)
 	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
 	e.Send(node, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: id,
@@ -145,14 +149,17 @@ func (b *bucketOp) evaluate(e *env.Env) {
 	for _, id := range append(b.asking, b.id) {
 		e.End(id)
 	}
+
 	b.asking = nil
 	b.manager.rebalancer.bucket = false
 	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
 	switch {
 	case b.closed != nil:
 		b.open(e, fault)
+
 	case fault != nil:
 		b.done(nil, nil, fault)
+
 	default:
 		b.manager.choose(b.change, e.Now.Since+proposalTimeout,
 			func(before, after *ring.Topology, err error) {
@@ -185,6 +192,7 @@ func (b *bucketOp) fault(e *env.Env) error {
 			node = append(node, fmt.Sprintf("%s %v", m.ID, h))
 		}
 	}
+
 	if len(node) == 0 {
 		return nil
 	}
@@ -206,16 +214,19 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 		}
 		return v, err
 	}
+
 	b.manager.Propose(e.Now.Since+proposalTimeout, make, func(v register.Value, err error) {
 		after, faulty := replica.DecodeTopology(v)
 		switch {
 		case faulty != nil:
 			err = faulty
+
 		case err == errMoved && after.Rules().Rule(name).Changes():
 			b.closed = after
 			b.deadline = e.Now.Since + bucketTime
 			b.begin(e)
 			return
+
 		case err == nil || err == errMoved: // or another node has opened it
 			err = fault
 			if after.Rules().Rule(name).Policy.String() == b.change.Rule {

@@ -19,12 +19,14 @@ func collectionLevel(e *env.Env, op *wire.Op) (level uint64) {
 			}
 		}
 	}
+
 	if op.Txn != nil {
 		for _, w := range op.Txn.Writes {
 			note(w.Key, w.Value)
 		}
 		return level
 	}
+
 	note(op.Key, op.Value)
 	note(op.Key, op.Make.Value)
 	for _, w := range op.Others {

@@ -58,6 +58,7 @@ func (dr *diskReporter) tick() {
 	if e.Now.Since < dr.nextCheck {
 		return
 	}
+
 	dr.nextCheck = e.Now.Since + diskCheckInterval
 	room := replica.RoomForRepair(e.Replica.CheckDisk())
 	now := diskReport{e.Replica.DiskState(), max(room, 0)}
@@ -65,6 +66,7 @@ func (dr *diskReporter) tick() {
 	if now.state == sent.state && !isDue {
 		return
 	}
+
 	*sent = now
 	dr.nextReport = e.Now.Since + env.DiskReportInterval
 	for _, m := range e.Place.Members {
@@ -98,15 +100,18 @@ func (tm *Manager) checkRoom(change ring.Change) error {
 	movesData := change.Do == ring.Remove || change.Do == ring.Drain || change.Do == ring.Replace ||
 		change.Do == ring.Replicas || (change.Weight != 0 && change.Do == ring.Set) ||
 		(change.Zone != nil && change.Do == ring.Set)
+
 	// The size of a partition is estimated from the local data.
 	canEstimate := len(e.Place.Owned(e.Self)) > 0 && !e.Replica.HasRemoteTables()
 	if !movesData || change.Dead || !canEstimate {
 		return nil
 	}
+
 	next, err := e.Topology.With(change)
 	if err != nil {
 		return nil // the proposal reports it, from the latest topology
 	}
+
 	size := tm.rebalancer.partitionBytes()
 	plan := ring.PlanOf(e.Topology, next, func(ring.Partition) int64 { return size })
 	var short []string
@@ -117,6 +122,7 @@ func (tm *Manager) checkRoom(change ring.Change) error {
 				m.ID, float64(needed)/1e6, float64(room)/1e6))
 		}
 	}
+
 	if len(short) == 0 {
 		return nil
 	}

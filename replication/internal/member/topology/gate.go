@@ -23,6 +23,7 @@ func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.D
 	if need == 0 {
 		return true
 	}
+
 	// An invalid write must not raise the level. Once it is raised, the clocks are compared first.
 	isRaised := g.env.Level() >= need
 	isCompared := knowsClocks(g.env, &op)

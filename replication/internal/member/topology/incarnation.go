@@ -45,6 +45,7 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		ic.env.Counts.Malformed++
 		return
 	}
+
 	ic.env.Link(from).NoteRelease(m.ID == 0)
 	if m.ID == 0 { // that release sends no reports
 		ic.env.RecordPeerLevel(from, 0)
@@ -56,15 +57,18 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 	if gossip.HasNoEarlierData(rows, from.Number(), ic.env.Self.Number()) {
 		ic.catchUp.MarkAllInSync(from)
 	}
+
 	own := ic.env.Members.Receive(ic.env.Now.Since, from, rows)
 	if wantReply {
 		ic.env.SendGossip(from, false)
 	} else {
 		ic.env.Link(from).Replied(ic.env.Now.Since)
 	}
+
 	if own > 0 {
 		ic.noteEarlierIncarnation()
 	}
+
 	mine := ic.env.Replica.Incarnation()
 	later := own > mine || (own == mine && !ic.env.Ready)
 	if later && own < math.MaxUint32 && own >= ic.minIncarnation {
@@ -72,6 +76,7 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		ic.env.Ready = false
 		ic.minIncarnation = own + 1
 	}
+
 	if ic.querying && !wantReply { // a response to this node's gossip
 		ic.responded[from] = true
 	}

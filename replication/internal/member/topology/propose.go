@@ -109,6 +109,7 @@ func announce(e *env.Env, before *ring.Placement) {
 	if e.Place.Epoch == before.Epoch {
 		return
 	}
+
 	concerned := make(map[ring.NodeID]bool)
 	for part := range ring.Partition(ring.Partitions) {
 		if e.Place.Stamp(part) == before.Stamp(part) {
@@ -120,6 +121,7 @@ func announce(e *env.Env, before *ring.Placement) {
 			}
 		}
 	}
+
 	hasGrown := len(e.Place.Members) > len(before.Members)
 	for _, m := range e.Place.Members {
 		if (hasGrown || concerned[m.ID]) && m.ID != e.Self && e.Reachable(m.ID) {
@@ -138,6 +140,7 @@ func (p *proposeOp) finish(e *env.Env) {
 		p.manager.Learn(v)
 		announce(e, before)
 	}
+
 	e.End(p.id)
 	isFirst := p.manager.proposing[0] == p
 	p.manager.proposing = slices.DeleteFunc(p.manager.proposing,

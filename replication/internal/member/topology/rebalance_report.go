@@ -71,6 +71,7 @@ func (r *report) appendTo(dst []byte) []byte {
 			dst = binary.AppendUvarint(dst, p.epoch)
 			dst = binary.LittleEndian.AppendUint32(dst, node)
 		}
+
 		for _, node := range p.streamed {
 			entry(entryStreamed, node)
 		}
@@ -81,6 +82,7 @@ func (r *report) appendTo(dst []byte) []byte {
 			entry(entryFailed, p.faulty)
 		}
 	}
+
 	return dst
 }
 
@@ -93,6 +95,7 @@ func decodeReport(b []byte) (*report, error) {
 	if len(d.Rest) > 0 {
 		r.parts = make(map[ring.Partition]*progress, min(len(d.Rest)/8, ring.Partitions))
 	}
+
 	for len(d.Rest) > 0 && d.Reason == "" {
 		part, what, epoch, node := d.Partition(), d.Byte(), d.Uvarint(), d.Fixed32()
 		p := r.at(part, epoch)
@@ -107,6 +110,7 @@ func decodeReport(b []byte) (*report, error) {
 			d.Fail("empty report")
 		}
 	}
+
 	if d.Reason != "" {
 		return nil, &env.MessageError{Kind: env.MsgReport, Reason: d.Reason}
 	}
@@ -231,6 +235,7 @@ func (rs *Reports) tick() {
 		(!rs.due && rs.env.Now.Since < rs.repeat) {
 		return
 	}
+
 	rs.due = false
 	rs.next = rs.env.Now.Since + reportPause
 	rs.repeat = env.Never
@@ -240,16 +245,19 @@ func (rs *Reports) tick() {
 			delete(rs.own.parts, part)
 		}
 	}
+
 	self, _ := rs.env.Place.Member(rs.env.Self)
 	if rs.env.Place.IsMoving() || len(rs.own.parts) > 0 || self.State != ring.Full {
 		rs.repeat = rs.env.Now.Since + reportEvery
 	}
+
 	to := []ring.NodeID{rs.rebalancer.Coordinator()}
 	for part, p := range rs.own.parts {
 		if m := rs.env.Place.Move(part); m != nil && len(p.streamed) > 0 {
 			to = append(to, m.Left...)
 		}
 	}
+
 	slices.Sort(to)
 	for _, id := range slices.Compact(to) {
 		rs.Send(id)
@@ -261,6 +269,7 @@ func (rs *Reports) Send(to ring.NodeID) {
 	if rs.env.Topology == nil || rs.env.Links[to] == nil {
 		return
 	}
+
 	r := &rs.own
 	r.disk = rs.env.Config.Disk
 	r.stored = rs.env.Stored
@@ -274,6 +283,7 @@ func (rs *Reports) Send(to ring.NodeID) {
 	if rs.env.StartedEmpty {
 		r.flags |= reportsFresh
 	}
+
 	if rs.env.Replica.HasRemoteTables() {
 		r.flags |= reportsTier
 	}
@@ -288,6 +298,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 		rs.env.Counts.Malformed++
 		return
 	}
+
 	r.space = decodeDiskReport(m.ID % (1 << protocolShift))
 	rs.of[from] = r
 	rs.env.Link(from).NoteDisk(rs.env.Now.Since, r.space.state)
@@ -299,6 +310,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	rs.env.RecordPeerLevel(from, r.level())
 	rs.rebalancer.evaluateSoon()
 	rs.checkExclusion(from, r)
+
 	if rs.IsDiskReplaced() { // detectable only through reports; the topology may be unchanged
 		rs.env.AnnounceMembers()
 	}

@@ -117,6 +117,7 @@ func (o *recoverOp) next(e *env.Env) {
 		}
 		isOpen = isOpen || !o.isDead(m.ID) || (o.fence == 0 && e.Reachable(m.ID))
 	}
+
 	switch {
 	case isOpen && e.Now.Since < o.until:
 	case !o.hasBegun:
@@ -138,6 +139,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		o.end(e, err)
 		return
 	}
+
 	generation := max(e.Generation(), o.fence)
 	if o.fence == 0 {
 		for _, m := range o.positions { // exceed the fence of any abandoned recovery
@@ -145,6 +147,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		}
 		generation += 1 + e.Config.Rand.Uint64N(1<<40)
 	}
+
 	after, err := e.Topology.Recover(ring.Recovery{Line: generation, Dead: o.change.Lost,
 		Disk:       func(id ring.NodeID) uint64 { return o.positions[id].Disk },
 		AcceptLoss: o.change.AcceptLoss, Basis: o.change.Basis})
@@ -152,6 +155,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		o.result.After = after
 		o.result.Voters, err = o.chooseVoters(after)
 	}
+
 	switch {
 	case err != nil || o.onlyPlan:
 		o.end(e, err)
@@ -178,6 +182,7 @@ func (o *recoverOp) begin(e *env.Env) {
 		o.end(e, err)
 		return
 	}
+
 	o.hasBegun = true
 	o.until = o.deadline
 	o.positions = make(map[ring.NodeID]*RecoveryMessage)
@@ -232,11 +237,13 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 			behind = append(behind, id)
 		}
 	}
+
 	for _, id := range o.change.Lost {
 		if o.positions[id] != nil {
 			living = append(living, id)
 		}
 	}
+
 	members := env.Pick(o.change.Lost, func(id ring.NodeID) bool { return !e.IsLost(id) })
 	there := len(o.responders(e))
 	all := len(e.Place.Members)
@@ -267,6 +274,7 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 			"are available; more than half are required, because the others could otherwise form "+
 			"a second cluster", there, all)
 	}
+
 	return o.checkDisks(e)
 }
 
@@ -286,6 +294,7 @@ func (o *recoverOp) checkDisks(e *env.Env) error {
 			isAnySame = isAnySame || a.Disk == m.Disk
 		}
 	}
+
 	switch {
 	case len(copies) > 0 && isAnySame:
 		return refusef("some nodes run on their current disks, but others run on copied or "+
@@ -305,11 +314,13 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 			can = append(can, m.ID)
 		}
 	}
+
 	names := o.change.Voters
 	if len(names) == 0 {
 		names = ring.WantedVoters(t, can, func(ring.NodeID) bool { return true },
 			func(ring.NodeID) bool { return false })
 	}
+
 	for _, id := range names {
 		if !slices.Contains(can, id) {
 			return nil, refusef("%s cannot be a voter; the eligible nodes are: %s",
@@ -334,10 +345,12 @@ func (tm *Manager) startRecovery(from env.Origin, change ring.Change, onlyPlan b
 			tm.env.Reject(from, err)
 			return
 		}
+
 		m := tm.clusterMembers()
 		if r.Before != r.After {
 			m = tm.planned(r.Before, r.After)
 		}
+
 		for i := range m.Members {
 			m.Members[i].Voter = slices.ContainsFunc(r.Voters, func(v register.Voter) bool {
 				return v.Node == m.Members[i].ID

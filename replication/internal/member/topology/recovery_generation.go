@@ -176,6 +176,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 	if l.Generation > tm.env.Generation() && tm.fence == 0 {
 		tm.env.SetStanding(from, env.Rejecting) // this node cannot enter that generation
 	}
+
 	switch {
 	case err != nil || tm.env.Topology == nil:
 		tm.env.Counts.Malformed++

@@ -66,6 +66,7 @@ func decodeRecovery(b []byte) (RecoveryMessage, error) {
 	case len(d.Rest) > 0:
 		d.Fail("trailing bytes")
 	}
+
 	if d.Reason != "" {
 		return RecoveryMessage{}, &env.MessageError{Kind: env.MsgRecovery, Reason: d.Reason}
 	}

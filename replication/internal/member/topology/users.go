@@ -72,18 +72,21 @@ func (u *Users) Start(guard *access.Guard) {
 	if u.env.Topology != nil {
 		u.wanted = u.env.Topology.Users
 	}
+
 	r := replica.UsersRecord{Ref: u.wanted}
 	if u.wanted.Version > 0 {
 		// After an error, tick reads the record again, and then asks the peers.
 		_ = replica.LoadUsers(u.env.Replica.Store(), &r)
 		u.policy, _ = access.DecodePolicy(r.Data)
 	}
+
 	u.named = u.wanted.Version
 	if u.wanted.Version > 0 && u.policy == nil {
 		u.next = 0
 		u.withdraw()
 		return
 	}
+
 	u.held = r
 	u.isStored = true
 	u.durable = r.Ref
@@ -124,17 +127,20 @@ func (u *Users) topologyChanged() {
 	if u.env.Topology == nil || u.env.Topology.Users == u.wanted {
 		return
 	}
+
 	if u.env.Topology.Users.Enabled && !u.wanted.Enabled {
 		if until := u.env.Quarantine(); until > u.env.Now.Since {
 			u.resumeAt = until
 		}
 	}
+
 	u.wanted = u.env.Topology.Users
 	u.fetches = 0
 	u.source = ""
 	if u.adopt(u.staged) {
 		return
 	}
+
 	u.next = u.env.Now.Since
 	u.graceEnds = min(u.graceEnds, u.env.Now.Since+UsersGrace)
 	if u.wanted.Enabled && !u.guard.Enabled() {
@@ -147,11 +153,13 @@ func (u *Users) adopt(r replica.UsersRecord) bool {
 	if r.Ref != u.wanted || r.Data == nil || u.IsCurrent() {
 		return false
 	}
+
 	p, err := access.DecodePolicy(r.Data)
 	if err != nil {
 		u.env.Counts.Malformed++ // no correct node proposes such a policy
 		return false
 	}
+
 	u.held = r
 	u.policy = p
 	u.isStored = false
@@ -181,12 +189,14 @@ func (u *Users) tick() {
 			u.enforce()
 		}
 	}
+
 	if u.env.Now.Since >= u.graceEnds {
 		u.withdraw()
 	}
 	if u.env.Now.Since < u.next {
 		return
 	}
+
 	u.next = env.Never
 	switch {
 	case u.isWorking: // workDone continues
@@ -228,6 +238,7 @@ func (u *Users) fetch() {
 			peers = append(peers, id)
 		}
 	}
+
 	add(u.source)
 	for _, v := range u.env.Known.Voters {
 		add(v.Node)
@@ -235,6 +246,7 @@ func (u *Users) fetch() {
 	for _, m := range u.env.Place.Members {
 		add(m.ID)
 	}
+
 	u.next = u.env.Now.Since + pauseAfter(u.fetches/max(len(peers), 1), len(u.held.Data))
 	if len(peers) > 0 {
 		u.send(peers[u.fetches%len(peers)], usersFetch, replica.UsersRecord{Ref: u.wanted})
@@ -294,6 +306,7 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 		u.env.Counts.Malformed++
 		return
 	}
+
 	switch m.step {
 	case usersStage:
 		if m.Ref.Version > u.wanted.Version {

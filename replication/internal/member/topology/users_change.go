@@ -99,6 +99,7 @@ func (o *usersOp) Wake(e *env.Env) {
 	if o.phase == usersStaging && o.base != u.wanted {
 		o.enter(usersQueued)
 	}
+
 	switch isOver := e.Now.Since >= o.deadline; {
 	case o.phase == usersProposing: // the proposal ends by the deadline
 		return
@@ -119,6 +120,7 @@ func (o *usersOp) Wake(e *env.Env) {
 	case u.active() == o && (u.IsCurrent() || o.replacesLostUsers()):
 		o.prepare(e)
 	}
+
 	if e.Ops[o.id] == o && o.phase != usersProposing {
 		if o.phase == usersQueued {
 			o.next = o.deadline // wakeChanges ends the wait
@@ -140,6 +142,7 @@ func (o *usersOp) prepare(e *env.Env) {
 	if !u.IsCurrent() {
 		before = access.Lost(u.wanted.Version, u.wanted.Enabled)
 	}
+
 	o.base = u.wanted
 	o.epoch = e.Place.Epoch
 	o.holders = nil
@@ -149,12 +152,14 @@ func (o *usersOp) prepare(e *env.Env) {
 		o.propose() // only the voters know whether base is still current
 		return
 	}
+
 	if e.Level() < ring.Users {
 		if err := u.manager.canRaise(ring.Users); err != nil {
 			o.end(&access.ChangeError{Reason: "users are not available yet: " + err.Error()})
 			return
 		}
 	}
+
 	o.record = replica.NewUsersRecord(o.result)
 	o.enter(usersStaging)
 	o.stage(e)
@@ -170,16 +175,19 @@ func (o *usersOp) stage(e *env.Env) {
 	if e.Now.Since < o.next {
 		return
 	}
+
 	var reachable []register.Voter
 	for _, v := range slices.Concat(e.Known.Voters, e.Known.Before) {
 		if e.Reachable(v.Node) && !slices.Contains(reachable, v) {
 			reachable = append(reachable, v)
 		}
 	}
+
 	if !e.Known.CanChange(reachable) { // do not fill the disks of the minority
 		o.next = e.Now.Since + usersPause
 		return
 	}
+
 	for _, v := range reachable {
 		switch {
 		case slices.Contains(o.holders, v):

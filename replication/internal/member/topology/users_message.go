@@ -47,6 +47,7 @@ func decodeUsersMessage(b []byte) (m usersMessage, err error) {
 	m.Ref.Decode(&d)
 	m.disk = d.Fixed64()
 	m.Data = bytes.Clone(d.Rest)
+
 	switch {
 	case m.step < usersStage || m.step > usersApplied:
 		d.Fail("unknown step")
@@ -55,6 +56,7 @@ func decodeUsersMessage(b []byte) (m usersMessage, err error) {
 	case !m.step.hasPolicy() && len(m.Data) > 0:
 		d.Fail("trailing bytes")
 	}
+
 	if d.Reason != "" {
 		return usersMessage{}, &env.MessageError{Kind: env.MsgUsers, Reason: d.Reason}
 	}

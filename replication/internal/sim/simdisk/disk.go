@@ -139,6 +139,7 @@ func (d *Disk) apply(b *lsm.Batch) error {
 	if err := d.checkSpace(b); err != nil {
 		return err
 	}
+
 	var all []Pair
 	b.Each(func(kind lsm.Kind, key, value []byte) bool {
 		if kind == lsm.KindDeleteRange {
@@ -151,10 +152,12 @@ func (d *Disk) apply(b *lsm.Batch) error {
 			Deleted: kind == lsm.KindDelete})
 		return true
 	})
+
 	for _, w := range all {
 		d.Live.Apply(w)
 		d.Cold.Written(w.Key)
 	}
+
 	d.Log = append(d.Log, all)
 	d.checkTrees(all)
 	return nil
@@ -171,15 +174,18 @@ func (d *Disk) Ingest(build func(replica.TableWriter) error, overlay func(*lsm.B
 	if err := overlay(&above); err != nil {
 		return err
 	}
+
 	d.Ingestions++
 	if d.Ingestions%5 == 0 && d.IngestBytes == 0 {
 		return lsm.ErrDiskFull
 	}
+
 	if d.Mirror != nil {
 		if err := t.ingestInto(d.Mirror, &above); err != nil {
 			return err
 		}
 	}
+
 	pairs := t.batch.Len()
 	appendBatch(&t.batch, &above)
 	if err := d.apply(&t.batch); err != nil {
@@ -261,21 +267,25 @@ func (d *Disk) checkTrees(written []Pair) {
 	if err != nil {
 		return
 	}
+
 	last := ring.Partition(ring.Partitions)
 	for _, w := range written {
 		part, _, isObject := replica.ObjectKey(w.Key)
 		if !isObject || part == last {
 			continue
 		}
+
 		last = part
 		kept := replica.ReadTrees(d, replica.TreeKey(part), binary.BigEndian.Uint32(record[1:]))
 		if len(kept) == 0 {
 			continue
 		}
+
 		var objects, leaves ring.Tree
 		if kept[0].Tree != nil {
 			leaves = *kept[0].Tree
 		}
+
 		stored := d.Between(replica.DataRange(part))
 		for i := range stored {
 			w := &stored[i]
@@ -289,6 +299,7 @@ func (d *Disk) checkTrees(written []Pair) {
 			}
 			objects.Update(ring.LeafOf(w.entry.keyHash), 0, w.entry.hash)
 		}
+
 		if objects != leaves {
 			panic(fmt.Sprintf("the stored Merkle tree of partition %d does not match its objects",
 				part))

@@ -99,6 +99,7 @@ func (c *conn) administer(ctx context.Context, cmd command, req, dst []byte) ([]
 	if err == nil && c.guard.Enabled() {
 		err = cmd.invalid
 	}
+
 	if err != nil {
 		// Only the first line is logged, so that refused requests cannot fill the disk.
 		if len(cmd.continued) > 0 {
@@ -107,10 +108,12 @@ func (c *conn) administer(ctx context.Context, cmd command, req, dst []byte) ([]
 		c.session.Audit(cmd.name, err, cmd.args...)
 		return c.deny(dst, err), nil
 	}
+
 	resp, err := c.node.Call(ctx, req, dst)
 	if cmd.isQuery {
 		return resp, err
 	}
+
 	result := err
 	if result == nil {
 		_, result = wire.DecodeAnswer(resp[len(dst):])
@@ -153,6 +156,7 @@ func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error
 	if resp := c.refuseUndecoded(req, dst); resp != nil {
 		return resp, nil
 	}
+
 	op, err := wire.DecodeOp(req)
 	if err != nil {
 		return c.administer(ctx, command{name: "members", invalid: err}, req, dst)
@@ -160,11 +164,13 @@ func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error
 	if len(op.Change) == 0 {
 		return c.serveRedacted(ctx, req, dst, redactMembers)
 	}
+
 	var change ring.Change
 	if err := json.Unmarshal(op.Change, &change); err != nil {
 		invalid := &wire.MessageError{Kind: op.Kind, Reason: "invalid JSON"}
 		return c.administer(ctx, command{name: "members", invalid: invalid}, req, dst)
 	}
+
 	change.Caller = c.caller
 	op.Change, _ = json.Marshal(change) // it was decoded from JSON
 	return c.administer(ctx, describeChange(change, op.OnlyPlan), op.AppendTo(nil), dst)
@@ -180,12 +186,14 @@ func describeChange(change ring.Change, onlyPlan bool) command {
 		cmd.name, cmd.invalid = "members", &ring.ChangeError{
 			Reason: fmt.Sprintf("this version supports no change %.64q", change.Do)} // wire value
 	}
+
 	if onlyPlan {
 		cmd.args = append(cmd.args, "dry_run", true)
 	}
 	for name, value := range change.Settings {
 		change.Settings[name] = cmd.location(value)
 	}
+
 	// The arguments are the fields that are set, under their JSON names.
 	var fields map[string]json.RawMessage
 	text, _ := json.Marshal(change) // it was decoded from JSON
@@ -193,6 +201,7 @@ func describeChange(change ring.Change, onlyPlan bool) command {
 	if cmd.invalid == nil {
 		delete(fields, "do")
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(fields)) {
 		value := string(fields[name])
 		_ = json.Unmarshal(fields[name], &value) // it unquotes a string, and fails for other values
@@ -205,6 +214,7 @@ func (c *conn) serveUsers(ctx context.Context, req, dst []byte) ([]byte, error) 
 	if resp := c.refuseUndecoded(req, dst); resp != nil {
 		return resp, nil
 	}
+
 	ctx = access.NewContext(ctx, c.session)
 	r, err := wire.DecodeUsersRequest(req)
 	cmd := command{name: "users", invalid: err}
@@ -226,5 +236,6 @@ func (c *conn) serveUsers(ctx context.Context, req, dst []byte) ([]byte, error) 
 		r.Change.Caller = c.caller
 		req = r.AppendTo(nil)
 	}
+
 	return c.administer(ctx, cmd, req, dst)
 }

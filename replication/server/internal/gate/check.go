@@ -46,6 +46,7 @@ func checkOp(s *access.Session, req []byte) error {
 	if yes, err := needsKeys(s); !yes {
 		return err
 	}
+
 	switch op, err := wire.DecodeOp(req); {
 	case err != nil:
 		return err
@@ -80,14 +81,17 @@ func checkTxn(s *access.Session, req []byte) error {
 	if yes, err := needsKeys(s); !yes {
 		return err
 	}
+
 	op, err := wire.DecodeOp(req)
 	if err != nil {
 		return err
 	}
+
 	read := access.Read
 	if op.Txn.Hold {
 		read |= access.Write
 	}
+
 	i := 0
 	firstWrite := len(op.Txn.Checks) + len(op.Txn.Reads)
 	for key := range op.Txn.Keys() {

@@ -49,11 +49,13 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 		subtle.ConstantTimeCompare([]byte(from.Token), []byte(g.OperatorToken)) == 1 {
 		who = access.Credentials{Operator: true}
 	}
+
 	session, err := g.Guard.Login(Protocol, from.Addr, who)
 	refusal, isRefused := errors.AsType[*access.LoginError](err)
 	if isRefused && who.Token != "" && !errors.Is(err, access.ErrStale) {
 		return nil, &netquic.LoginError{Message: err.Error(), Delay: refusal.Delay}
 	}
+
 	c := &conn{guard: g.Guard, session: session, node: g.Node}
 	c.isUsersOnly = !who.Operator && !who.Node && (g.Unprotected == OperatorOnly ||
 		(g.Unprotected == CertificateHolders && who.Certificate == ""))
@@ -62,6 +64,7 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	} else if !who.Operator && !who.Node {
 		c.caller = &access.Caller{Certificate: who.Certificate, UsersOnly: c.isUsersOnly}
 	}
+
 	c.deferrer, _ = g.Node.(netquic.Deferrer)
 	c.starter, _ = g.Node.(netquic.Starter)
 	return c, nil

@@ -15,10 +15,12 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 	if err := c.allow(anyUser, req); err != nil {
 		return c.deny(dst, err), nil
 	}
+
 	elements, err := wire.DecodeMulti(req)
 	if err != nil {
 		return refuse(dst, err), nil
 	}
+
 	kind := wire.Kind(req[0])
 	responses := make([][]byte, len(elements))
 	allowed := []byte{byte(kind)}
@@ -31,21 +33,26 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 		allowed = fields.AppendField(allowed, element)
 		indexes = append(indexes, i)
 	}
+
 	if len(indexes) == 0 {
 		return wire.AppendMultiAnswer(dst, kind, responses), nil
 	}
+
 	resp, err := c.node.Call(ctx, allowed, nil)
 	if err != nil {
 		return dst, err
 	}
+
 	body, err := wire.DecodeAnswer(resp)
 	if err != nil {
 		return append(dst, resp...), nil // nothing was executed
 	}
+
 	executed, err := wire.DecodeMultiAnswer(body, kind, len(indexes))
 	if err != nil {
 		return wire.AppendText(dst, wire.StatusInDoubt, err), nil
 	}
+
 	for j, i := range indexes {
 		responses[i] = executed[j]
 	}

@@ -30,14 +30,17 @@ func (c *conn) serveRedacted(ctx context.Context, req, dst []byte,
 	if err := c.allow(anyUser, req); err != nil {
 		return c.deny(dst, err), nil
 	}
+
 	resp, err := c.node.Call(ctx, req, nil)
 	if err != nil {
 		return dst, err
 	}
+
 	body, err := wire.DecodeAnswer(resp)
 	if err != nil {
 		return append(dst, resp...), nil
 	}
+
 	var object map[string]any
 	d := json.NewDecoder(bytes.NewReader(body))
 	d.UseNumber() // a float64 would round 64-bit counters
@@ -127,10 +130,12 @@ func withoutSecrets(location string) (clean string, hadSecret bool) {
 	if strings.HasPrefix(location, "/") || !strings.ContainsAny(location, "@?#") {
 		return location, false
 	}
+
 	u, err := url.Parse(location)
 	if err != nil || u.Opaque != "" {
 		return hidden, true
 	}
+
 	options, err := url.ParseQuery(u.RawQuery)
 	hadSecret = err != nil || u.User != nil || u.Fragment != ""
 	for name, values := range options {
@@ -144,9 +149,11 @@ func withoutSecrets(location string) (clean string, hadSecret bool) {
 			hadSecret = hadSecret || isSecret
 		}
 	}
+
 	if !hadSecret {
 		return location, false
 	}
+
 	u.User = nil
 	u.Fragment = ""
 	u.RawQuery = options.Encode()

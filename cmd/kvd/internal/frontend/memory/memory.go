@@ -185,6 +185,7 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	if err == nil || m == nil || !errors.Is(err, ErrShort) {
 		return err
 	}
+
 	// Only the first attempt tells whether the command can ever fit, because the responses of the
 	// store add up over the attempts.
 	refusal := cmp.Or(m.refusal, err)
@@ -192,8 +193,10 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	if m.Reservation.HasTimedOut() {
 		patience = 0
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, patience)
 	defer cancel()
+
 	for errors.Is(err, ErrShort) && m.wanted > 0 {
 		if m.await(ctx) != nil {
 			m.Reservation.hasTimedOut.Store(true)
@@ -204,6 +207,7 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 			return refusal
 		}
 	}
+
 	// A command that is too large may get its memory, and leave none for its own reads.
 	isStarved := errors.Is(err, budget.ErrExhausted) || errors.Is(err, context.DeadlineExceeded)
 	isInDoubt := errors.Is(err, kv.ErrInDoubt) || errors.Is(err, wire.ErrInDoubt)

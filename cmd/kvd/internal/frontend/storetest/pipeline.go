@@ -35,12 +35,14 @@ func Pipeline(t testing.TB, addr string, isTLS bool, n int, request, reply, tail
 	if isTLS {
 		c = Talk(t, tls.Client(c.Conn, &tls.Config{InsecureSkipVerify: true}))
 	}
+
 	_ = c.SetDeadline(time.Now().Add(50 * time.Second))
 	for i := range n {
 		if _, err := io.WriteString(c, request); err != nil {
 			t.Fatalf("request %d of %d: %v", i, n, err)
 		}
 	}
+
 	c.Send(tail)
 	got := make([]byte, len(reply))
 	for i := range n {

@@ -143,6 +143,7 @@ func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
 	if isAdministrative {
 		want = 1
 	}
+
 	n := strings.Count(log, "msg=audit")
 	isNamed := strings.Contains(log, " user="+c.Name+" address=") &&
 		strings.Contains(log, " result="+result)
@@ -161,6 +162,7 @@ func (u *Users) Certificates() (server *tls.Config, named func(name string) *tls
 	if err := errors.Join(createErr, err); err != nil {
 		t.Fatal(err)
 	}
+
 	return node.TLSConfig("test", u.Guard, true), func(name string) *tls.Config {
 		config := &tls.Config{InsecureSkipVerify: true}
 		if name == "" {
@@ -220,10 +222,12 @@ func member(t testing.TB) *replication.Cluster {
 	c := testcluster.New(t, lsm.Options{MemtableBytes: 1 << 20}, replication.ClusterOptions{
 		Authority: 1, Buckets: ring.Atomic + "=linearizable", Members: func([]ring.Member) {}})
 	c.Launch()
+
 	// A new member reaches its feature level, and can vote in every partition, only a moment after
 	// it has started. A scan of a linearizable bucket needs all of those votes.
 	store := frontend.InCluster(c.Cluster)
 	defer store.(io.Closer).Close()
+
 	isReady := func() bool {
 		return c.HasTransactionLevel() && store.ScanValues(t.Context(), []byte("atomic/"),
 			[]byte("atomic0"), 0, client.ReadOptions{}, nil) == nil
@@ -252,9 +256,11 @@ func Seed(t testing.TB, s frontend.Store) (isUnchanged func() bool) {
 		keys = append(keys, []byte(key))
 		err = errors.Join(err, putErr)
 	}
+
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	state := func() (text string) {
 		all, err := s.GetAll(t.Context(), keys, client.ReadOptions{})
 		if err != nil {

@@ -92,11 +92,13 @@ func (b *Buffer) Fill() error {
 	if held == b.granted.bytes && wanted.bytes <= held { // a line, whose length is not announced
 		wanted.bytes = 2 * held
 	}
+
 	if held == b.granted.bytes || wanted.args > b.granted.args {
 		b.resize(cap(b.Buf))
 		b.Refusal = b.reserve(wanted)
 		return nil
 	}
+
 	size := cap(b.Buf)
 	if held > size/2 || len(b.Buf) == size {
 		size = min(2*size, b.granted.bytes)
@@ -104,6 +106,7 @@ func (b *Buffer) Fill() error {
 			size = min(4*size, b.granted.bytes)
 		}
 	}
+
 	b.resize(size)
 	n, err := b.r.Read(b.Buf[len(b.Buf):cap(b.Buf)])
 	b.Buf = b.Buf[:len(b.Buf)+n]

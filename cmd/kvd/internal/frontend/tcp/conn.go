@@ -135,6 +135,7 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 		c.hasDeadline = false
 		_ = c.SetReadDeadline(time.Time{})
 	}
+
 	switch {
 	case c.server.isClosing.Load():
 		return io.EOF
@@ -180,14 +181,17 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 	if len(out) == 0 {
 		return out, nil
 	}
+
 	w := c.stream
 	if c.isNonBlocking {
 		w = c.Conn
 	}
+
 	n, err := w.Write(out)
 	if err == ErrIdle {
 		return out[:copy(out, out[n:])], err
 	}
+
 	if cap(out) > c.FreeBytes {
 		out = nil
 	}
@@ -235,9 +239,11 @@ func (c *Conn) linger() {
 			return
 		}
 	}
+
 	if !c.closeWrite() {
 		return
 	}
+
 	for end := time.Now().Add(lingerTime); time.Now().Before(end); {
 		if !errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
 			return

@@ -67,6 +67,7 @@ func newLoop(s *Server) (*loop, error) {
 	if err != nil {
 		return nil, os.NewSyscallError("epoll_create1", err)
 	}
+
 	_ = unix.SetNonblock(fd, true) // required for registration with the Go poller
 	l := &loop{server: s, fd: fd, sockets: make(map[int]*socket),
 		poll: os.NewFile(uintptr(fd), "epoll")}
@@ -74,6 +75,7 @@ func newLoop(s *Server) (*loop, error) {
 	if err != nil {
 		return nil, errors.Join(os.NewSyscallError("eventfd", err), l.poll.Close())
 	}
+
 	err = unix.EpollCtl(fd, unix.EPOLL_CTL_ADD, l.waker,
 		&unix.EpollEvent{Events: unix.EPOLLIN, Fd: int32(l.waker)})
 	if err == nil {
@@ -105,11 +107,13 @@ func (l *loop) run() {
 			yielded = now
 			return false
 		}
+
 		n = l.pollEvents()
 		hasWaited = n == 0
 		return n > 0
 	}
 	defer func() { _ = unix.Close(l.waker) }()
+
 	for l.raw.Read(hasEvents) == nil { // fails once the loop is closed
 		ready = l.take(ready[:0], n)
 		replied = replied[:0]
@@ -129,9 +133,11 @@ func (l *loop) run() {
 				l.server.start(c)
 			}
 		}
+
 		if submit := l.server.o.Submit; submit != nil {
 			submit()
 		}
+
 		l.enqueue(group...)
 		l.send(replied)
 		clear(ready) // do not retain connections that close while the loop waits
@@ -177,12 +183,14 @@ func (l *loop) pollEvents() int {
 func (l *loop) take(ready []*Conn, n int) []*Conn {
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	for i := range l.events[:n] {
 		fd := int(l.events[i].Fd)
 		if fd == l.waker {
 			_, _ = unix.Read(fd, make([]byte, 8))
 			continue
 		}
+
 		s := l.sockets[fd]
 		switch {
 		case s == nil: // closed since the event
@@ -195,6 +203,7 @@ func (l *loop) take(ready []*Conn, n int) []*Conn {
 			ready = append(ready, s.conn)
 		}
 	}
+
 	return ready
 }
 
@@ -284,9 +293,11 @@ func (l *loop) runGroups() {
 		l.executing = all
 		l.isExecuting = len(all) > 0
 		l.mu.Unlock()
+
 		if len(all) == 0 {
 			return
 		}
+
 		for rest := all; len(rest) > 0; {
 			done := l.executeGroup(rest)
 			l.send(rest[:done])
@@ -311,6 +322,7 @@ func (l *loop) executeGroup(all []*Conn) (done int) {
 			done = len(all)
 		}
 	}()
+
 	l.sessions = l.sessions[:0]
 	for _, c := range all {
 		l.sessions = append(l.sessions, c.session)

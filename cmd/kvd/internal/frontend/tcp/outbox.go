@@ -69,6 +69,7 @@ func (o *outbox) Write(p []byte) (n int, err error) {
 			return n, err
 		}
 	}
+
 	// A client whose commands are still being executed is not expected to read yet.
 	o.armed = time.Time{}
 	_ = o.SetWriteDeadline(now.Add(ReplyTimeout))
@@ -89,6 +90,7 @@ func (o *outbox) isSending() bool {
 func (o *outbox) enqueue(p []byte) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	for len(p) > 0 && o.err == nil {
 		last := len(o.queue) - 1
 		switch {
@@ -109,6 +111,7 @@ func (o *outbox) enqueue(p []byte) error {
 			poll.Stop()
 		}
 	}
+
 	return o.err
 }
 
@@ -131,6 +134,7 @@ func (o *outbox) wake() {
 func (o *outbox) drain() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	// A release postpones the eviction of the client, so it must be earned like NoteProgress.
 	sent := 0
 	reserved := int64(0)
@@ -144,10 +148,12 @@ func (o *outbox) drain() {
 			o.mu.Lock()
 			o.err = err
 		}
+
 		o.chunks--
 		if cap(chunk) == chunkBytes {
 			reserved += chunkBytes
 		}
+
 		sent += len(chunk)
 		if o.chunks == 0 || sent >= budget.ProgressBytes {
 			o.account.Release(reserved)

@@ -33,22 +33,26 @@ func (s *Server) share(c *Conn) {
 	if !isTCP || len(s.loops) == 0 {
 		return
 	}
+
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		return
 	}
+
 	fd := -1
 	if raw.Control(func(old uintptr) {
 		fd, err = unix.FcntlInt(old, unix.F_DUPFD_CLOEXEC, 0)
 	}) != nil || err != nil {
 		return
 	}
+
 	l := s.loops[uint(c.ID)%uint(len(s.loops))]
 	k := &socket{fd: fd, loop: l, conn: c, local: conn.LocalAddr(), remote: conn.RemoteAddr(),
 		isTaken: true}
 	_ = conn.Close() // removes the connection from the Go poller
 	c.Conn = k
 	c.loop = l
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.sockets[fd] = k
@@ -59,6 +63,7 @@ func (s *socket) Read(p []byte) (int, error) {
 		if s.isLate(&s.readDeadline) {
 			return 0, os.ErrDeadlineExceeded
 		}
+
 		n, err := s.try(unix.SYS_READ, p)
 		switch {
 		case n > 0:
@@ -68,6 +73,7 @@ func (s *socket) Read(p []byte) (int, error) {
 		case err != unix.EAGAIN:
 			return 0, err
 		}
+
 		if s.conn.isNonBlocking {
 			return 0, ErrIdle
 		}
@@ -82,6 +88,7 @@ func (s *socket) Write(p []byte) (done int, err error) {
 		if s.isLate(&s.writeDeadline) {
 			return done, os.ErrDeadlineExceeded
 		}
+
 		n, err := s.try(unix.SYS_WRITE, p[done:])
 		done += max(n, 0)
 		if done == len(p) {
@@ -93,6 +100,7 @@ func (s *socket) Write(p []byte) (done int, err error) {
 		if s.conn.isNonBlocking {
 			return done, ErrIdle
 		}
+
 		if err := s.await(unix.EPOLLOUT, &s.writeDeadline); err != nil {
 			return done, err
 		}
@@ -130,12 +138,15 @@ func (s *socket) await(event uint32, deadline *atomic.Int64) error {
 	} else {
 		event |= s.event
 	}
+
 	ready := s.ready
 	err := s.loop.watch(s, event)
 	s.loop.mu.Unlock()
+
 	if err != nil {
 		return err
 	}
+
 	var late <-chan time.Time
 	if by := deadline.Load(); by != 0 { // after a later change, wake finds the channel
 		late = time.After(time.Duration(by) - time.Since(deadlineEpoch))
@@ -206,6 +217,7 @@ func idleTimes(conn net.Conn) (sinceReply, sinceInput time.Duration) {
 			sinceReply = 0
 		}
 	}
+
 	switch c := conn.(type) {
 	case *socket:
 		query(c.Fd())

@@ -22,6 +22,7 @@ func HealthyCluster() *status.Cluster {
 		v.Members.Members = append(v.Members.Members,
 			wire.MemberState{ID: id, State: "full", Alive: "alive", Voter: true})
 	}
+
 	for _, m := range v.Ring.Members {
 		seen := *v.Ring
 		seen.Self = m.ID
