@@ -61,7 +61,7 @@ func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
 		target := max(level+1, t.Base)
 		for _, m := range l[level] {
 			lower := l.Overlaps(target, m.Smallest.User, m.Largest.User)
-			if !slices.ContainsFunc(lower, (*sstable.Meta).Away) {
+			if !slices.ContainsFunc(lower, (*sstable.Meta).IsRemote) {
 				continue
 			}
 			s[level] -= m.Bytes

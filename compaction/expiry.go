@@ -26,7 +26,7 @@ type expiryStep struct {
 func expirySteps(m *sstable.Meta) [3]expiryStep {
 	e := m.Expiry
 	grace := expiryGrace
-	if m.Away() && e.Quarter != 0 {
+	if m.IsRemote() && e.Quarter != 0 {
 		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
 	}
 

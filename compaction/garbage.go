@@ -33,7 +33,7 @@ func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowe
 // is uploaded, and the tables above it account for what they shadow.
 func hasGarbage(m *sstable.Meta) bool {
 	return m.Expiry.First != 0 ||
-		(!m.Away() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes))
+		(!m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes))
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -77,7 +77,7 @@ func (o *Limits) unpinnedFraction(m *sstable.Meta, oldest sstable.Seq) float64 {
 // reclaimableInPlace estimates the bytes of the entries that are certain to be dropped if m is
 // rewritten within its level. In L0 and in the object store, only expiry justifies that.
 func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint64 {
-	if level == 0 || m.Away() {
+	if level == 0 || m.IsRemote() {
 		return o.expiredBytes(m)
 	}
 	entries := uint64(0)
@@ -124,7 +124,7 @@ func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 // is Meta.Buried, or one entry of average size per tombstone if the writer has not measured it. It
 // also returns the total size of the tables below m.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
-	if (m.Tombstones == 0 && m.Buried == 0) || m.Away() {
+	if (m.Tombstones == 0 && m.Buried == 0) || m.IsRemote() {
 		return 0, 0
 	}
 	entries := uint64(0)
@@ -231,7 +231,7 @@ func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
 		s.running = len(o.Running)
 		s.released = o.released()
 		s.deleted = o.Deleted
-		s.remoteUnavailable = o.Away
+		s.remoteUnavailable = o.IsStoreUnreachable
 	}
 }
 
@@ -243,7 +243,7 @@ func (s *failedSearch) stillValid(l *Levels, c Credit, o *Limits) bool {
 			return false
 		}
 	}
-	if s.remoteUnavailable && (o == nil || !o.Away) {
+	if s.remoteUnavailable && (o == nil || !o.IsStoreUnreachable) {
 		return false
 	}
 	if o == nil {
@@ -328,7 +328,7 @@ func (p *Picker) pushDownJob(
 func (p *Picker) inPlaceJob(
 	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
 ) (Job, bool) {
-	if m.Away() { // a download costs as much in an idle database
+	if m.IsRemote() { // a download costs as much in an idle database
 		c.IsIdle = false
 	}
 	// Rewriting a table whenever a quarter of it has expired would write three times its size.

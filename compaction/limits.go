@@ -40,22 +40,23 @@ type Limits struct {
 	// Between estimates the bytes that l[level][i] holds for keys in [lower, upper). It must be set
 	// if Deleted is not empty.
 	Between func(level, i int, lower, upper []byte) uint64
-	// Away indicates that the object store is unreachable. Remote tables then count as busy.
-	Away bool
+	// IsStoreUnreachable indicates that the object store is unreachable. Remote tables then count
+	// as busy.
+	IsStoreUnreachable bool
 	// Leaving reports whether l[level][i] is about to move to the object store. Such tables, like
 	// remote ones, are not joined with adjacent tables. Leaving may be nil.
 	Leaving func(level, i int) bool
 	// Credit pays for optional jobs.
 	Credit Credit
-	// Room is the disk space for the outputs of a job, which are assumed to be as large as its
+	// FreeSpace is the disk space for the outputs of a job, which are assumed to be as large as its
 	// inputs. 0 means no limit. The picker sets LacksRoom if it passes over a job for that reason.
-	Room      uint64
-	LacksRoom bool
+	FreeSpace  uint64
+	LacksSpace bool
 }
 
 // unjoinable reports whether l[level][i] must not be joined with adjacent tables.
 func (o *Limits) unjoinable(l *Levels, level, i int) bool {
-	return l[level][i].Away() || (o != nil && o.Leaving != nil && o.Leaving(level, i))
+	return l[level][i].IsRemote() || (o != nil && o.Leaving != nil && o.Leaving(level, i))
 }
 
 // anyBusy reports whether any of the tables is unavailable as an input.
@@ -73,7 +74,7 @@ func (o *Limits) anyBusy(tables ...*sstable.Meta) bool {
 
 // inUse reports whether m is unavailable even to a job that does not read it.
 func (o *Limits) inUse(m *sstable.Meta) bool {
-	return (o.Away && m.Away()) || (o.Busy != nil && o.Busy(m.Num))
+	return (o.IsStoreUnreachable && m.IsRemote()) || (o.Busy != nil && o.Busy(m.Num))
 }
 
 // countBusy returns the number and total size of the busy tables.
@@ -105,20 +106,20 @@ func (o *Limits) overlapsRunning(level, target int, lo, hi []byte) bool {
 	return false
 }
 
-// room returns the disk space for the outputs of a job.
-func (o *Limits) room() uint64 {
-	if o == nil || o.Room == 0 {
+// freeSpace returns the disk space for the outputs of a job.
+func (o *Limits) freeSpace() uint64 {
+	if o == nil || o.FreeSpace == 0 {
 		return math.MaxUint64
 	}
-	return o.Room
+	return o.FreeSpace
 }
 
 // fits reports whether there is room for the outputs of j.
 func (o *Limits) fits(j *Job) bool {
-	if j.Move || j.InputBytes() <= o.room() {
+	if j.Move || j.InputBytes() <= o.freeSpace() {
 		return true
 	}
-	o.LacksRoom = true
+	o.LacksSpace = true
 	return false
 }
 

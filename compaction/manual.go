@@ -55,7 +55,7 @@ func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 	return m
 }
 
-// Next returns the next job, if the step is Ready. It ignores Limits.Room.
+// Next returns the next job, if the step is Ready. It ignores Limits.FreeSpace.
 func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
 	inRange := func(t *sstable.Meta) bool { return t.MaxSeq <= m.newest && t.Overlaps(m.lo, m.hi) }
 	if j, ok := o.dropJob(l, inRange); ok {

@@ -12,8 +12,8 @@ import (
 // reclaims the garbage of that table and needs no more space than the table keeps.
 const Purge = "purge"
 
-// InPlace returns the job that purges m, whatever the value of Limits.Room. The step is Done if m
-// is no longer in the tree.
+// InPlace returns the job that purges m, whatever the value of Limits.FreeSpace. The step is Done
+// if m is no longer in the tree.
 func (p *Picker) InPlace(l *Levels, m *sstable.Meta, o *Limits) (Job, Step) {
 	for level := range l {
 		if !slices.Contains(l.Overlaps(level, m.Smallest.User, m.Largest.User), m) {

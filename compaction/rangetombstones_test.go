@@ -110,7 +110,7 @@ func TestPickDropRetriesBusyTable(t *testing.T) {
 	l := &Levels{bottomLevel: {m}}
 	p := NewPicker(Config{})
 	busy := true
-	o := &Limits{Deleted: RangeTombstoneStack{{{Lower: []byte("a"), Seq: 9}}}, Away: true,
+	o := &Limits{Deleted: RangeTombstoneStack{{{Lower: []byte("a"), Seq: 9}}}, IsStoreUnreachable: true,
 		Busy: func(uint64) bool { return busy }}
 	pick := func(want bool, when string) {
 		t.Helper()
@@ -122,7 +122,7 @@ func TestPickDropRetriesBusyTable(t *testing.T) {
 	busy = false
 	p.Forget()
 	pick(false, "away")
-	o.Away = false
+	o.IsStoreUnreachable = false
 	pick(true, "free")
 }
 

@@ -63,7 +63,10 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 // rewriting much of the base level for every few small tables.
 func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	// The result must leave room for its own purge.
-	r := joinLimits{maxBytes: min(t.Bytes[0], o.room()/4), jobOverhead: p.config.TableBytes / 64}
+	r := joinLimits{
+		maxBytes:    min(t.Bytes[0], o.freeSpace()/4),
+		jobOverhead: p.config.TableBytes / 64,
+	}
 	tables := r.cheapest(l, 0, o)
 	if len(tables) < 2 {
 		return Job{}, false

@@ -69,8 +69,8 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 		if o.anyBusy(m) {
 			continue
 		}
-		if m.Bytes > o.room() { // a purge may still fit
-			o.LacksRoom = o.LacksRoom || v.Garbage[i] > 0
+		if m.Bytes > o.freeSpace() { // a purge may still fit
+			o.LacksSpace = o.LacksSpace || v.Garbage[i] > 0
 			continue
 		}
 		total += float64(m.Bytes)
@@ -110,7 +110,7 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 	take := func(i int) bool {
 		m := v.Files[i]
 		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) ||
-			input+m.Bytes > min(o.room(), v.FileBytes+garbage+v.Garbage[i]) || o.anyBusy(m) {
+			input+m.Bytes > min(o.freeSpace(), v.FileBytes+garbage+v.Garbage[i]) || o.anyBusy(m) {
 			return false
 		}
 		input += m.Bytes

@@ -175,7 +175,7 @@ func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 	var remote, local []*table
 	for _, t := range tables {
 		c.total += t.fileBytes()
-		if t.meta.Away() {
+		if t.meta.IsRemote() {
 			remote = append(remote, t)
 		} else {
 			local = append(local, t)
@@ -253,7 +253,8 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 	if !datadir.IsRefused(err) {
 		return err
 	}
-	if t.meta.Away() { // a copy of the tail file would not protect the object; see isCheckpointed
+	// A copy of the tail file would not protect the object; see isCheckpointed.
+	if t.meta.IsRemote() {
 		return fmt.Errorf("remote SSTables require hard links, which keep their objects from "+
 			"being deleted; use a directory on the same mount as the database, on a file system "+
 			"that allows hard links: %w", err)

@@ -166,7 +166,7 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
 
-	cp.lacksRoom = cp.lacksRoom || limits.LacksRoom
+	cp.lacksRoom = cp.lacksRoom || limits.LacksSpace
 	if !ok {
 		return cp.pickPurgeLocked(space, limits)
 	}
@@ -198,13 +198,13 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 	space := cp.db.disk.State()
 	cp.picker.Configure(cp.db.bulk.shapeLocked(space))
 	limits := &compaction.Limits{
-		Room:      uint64(max(cp.roomLocked(space), 1)),
-		Busy:      func(num uint64) bool { return cp.db.busy[num] },
-		Corrupt:   func(num uint64) bool { return cp.db.quarantined[num] != "" },
-		Credit:    compaction.Credit{Wasted: cp.seeks.earned.Load()},
-		Snapshots: &cp.db.snapshots,
-		Expired:   cp.db.expiry.horizonLocked(),
-		Away:      cp.db.tiering.isUnavailableLocked(),
+		FreeSpace:          uint64(max(cp.roomLocked(space), 1)),
+		Busy:               func(num uint64) bool { return cp.db.busy[num] },
+		Corrupt:            func(num uint64) bool { return cp.db.quarantined[num] != "" },
+		Credit:             compaction.Credit{Wasted: cp.seeks.earned.Load()},
+		Snapshots:          &cp.db.snapshots,
+		Expired:            cp.db.expiry.horizonLocked(),
+		IsStoreUnreachable: cp.db.tiering.isUnavailableLocked(),
 	}
 
 	limits.Credit.IsAtRest = cp.db.writeIdle.account.IsAtRest(cp.db.uptime())

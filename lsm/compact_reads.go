@@ -79,7 +79,7 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 		cost = 0
 	}
 
-	fits := cost <= limits.Room && cp.skipped.Pays(cost, 0, 0)
+	fits := cost <= limits.FreeSpace && cp.skipped.Pays(cost, 0, 0)
 	if step == compaction.Done || !fits {
 		cp.requested = nil
 	}

@@ -142,7 +142,7 @@ func (db *DB) closeUnlisted(opened map[uint64]*table) {
 // removeTables deletes the files of new SSTables that the manifest does not list.
 func (db *DB) removeTables(added []LevelTable) {
 	for _, a := range added {
-		if a.Meta.Away() { // a failed move: the local SSTable is still in use
+		if a.Meta.IsRemote() { // a failed move: the local SSTable is still in use
 			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // the next Open retries
 			continue
 		}

@@ -162,7 +162,7 @@ func (db *DB) copyTable(t *table, level int) error {
 		return err
 	}
 
-	w.Bury(t.meta.Buried)
+	w.AddReclaimable(t.meta.Buried)
 	w.Clear(t.meta.Cleared)
 	meta, err := w.Finish()
 	if err == nil && !sameContents(&meta, t.meta) {

@@ -175,7 +175,7 @@ func (v *version) expiredUntil(last, horizon int64) int64 {
 	}
 	for _, tables := range v.levels {
 		for _, m := range tables {
-			if m.Expiry.HasBegun(horizon) && m.Expiry.Last > min(last, horizon) && !m.Away() {
+			if m.Expiry.HasBegun(horizon) && m.Expiry.Last > min(last, horizon) && !m.IsRemote() {
 				return horizon
 			}
 		}
@@ -223,7 +223,7 @@ func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstabl
 				mayHave = mayHave || len(levels.Overlaps(above, from, to)) > 0
 			}
 
-			if mayHave && !t.Away() && t.Overlaps(lo, hi) {
+			if mayHave && !t.IsRemote() && t.Overlaps(lo, hi) {
 				all = append(all, t)
 			}
 		}

@@ -117,7 +117,7 @@ func (w *tableWriter) CopyEntry(it *sstable.TableIter) error {
 // outputs together at its end, and they stay open until then. If Options.MaxOpenFiles does not
 // allow that, Finish syncs the SSTable immediately.
 func (w *tableWriter) Finish() (sstable.Meta, error) {
-	w.Bury(w.shadow.bytes())
+	w.AddReclaimable(w.shadow.bytes())
 	meta, err := w.Writer.Finish()
 	if err != nil {
 		return sstable.Meta{}, err
@@ -259,7 +259,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		usage: remote.NewUsage(int64(meta.Bytes), db.age())}
 	t.mark.initNew(db)
 	var err error
-	if meta.Away() {
+	if meta.IsRemote() {
 		if err = db.tiering.initRemote(t); err != nil {
 			return nil, err
 		}

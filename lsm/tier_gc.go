@@ -464,7 +464,7 @@ func objectsDroppedBy(
 	for _, r := range e.Removed {
 		t := tables[r.Num]
 		stays := func(a LevelTable) bool { return a.Meta.Num == r.Num }
-		if t == nil || t.meta.Object.Owner != o.Owner || !t.meta.Away() ||
+		if t == nil || t.meta.Object.Owner != o.Owner || !t.meta.IsRemote() ||
 			slices.ContainsFunc(e.Added, stays) {
 			continue
 		}

@@ -160,7 +160,7 @@ func (l *levelTotals) add(t *table, sign int64) {
 	if m := t.meta; m.Tombstones+m.Shadowed+m.Buried > 0 || m.Expiry.First != 0 {
 		l.withGarbage += sign
 	}
-	if t.meta.Away() {
+	if t.meta.IsRemote() {
 		return
 	}
 	l.localBytes += sign * int64(t.meta.Bytes)

@@ -34,7 +34,7 @@ type Meta struct {
 	// These fields are not in the manifest, and are known only once the table is open. The
 	// exception is Cleared, which the manifest stores for a table in a remote object.
 	Shadowed uint64 // versions hidden by a newer one in this table, kept for snapshots
-	Buried   uint64 // see Writer.Bury
+	Buried   uint64 // see Writer.AddReclaimable
 	Cleared  Seq    // see Writer.Clear
 	Raw      bool   // the table appears to have been written without compression
 	// ExpiringBytes is the part of RawBytes that has an expiry time, or 0 if it was not recorded.
@@ -48,8 +48,13 @@ type ObjectID struct {
 	Number uint64
 }
 
-// Away reports whether the data blocks are in an object store.
-func (m *Meta) Away() bool { return m.Object != ObjectID{} }
+// IsRemote reports whether the data blocks are in an object store.
+func (m *Meta) IsRemote() bool { return m.Object != ObjectID{} }
+
+// Away is the former name of [Meta.IsRemote].
+//
+// Deprecated: Use IsRemote.
+func (m *Meta) Away() bool { return m.IsRemote() }
 
 // Overlaps reports whether the table's user keys intersect [lo, hi], both inclusive.
 // A nil bound is open.

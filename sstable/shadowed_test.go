@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// TestShadowedBytesProperty checks that a table stores the estimate passed to Writer.Bury, and that
+// TestShadowedBytesProperty checks that a table stores the estimate passed to Writer.AddReclaimable, and that
 // an estimate of 0 does not change the file.
 func TestShadowedBytesProperty(t *testing.T) {
 	size := 0
@@ -15,7 +15,7 @@ func TestShadowedBytesProperty(t *testing.T) {
 		if err := w.Add(MakeKey([]byte("k"), 1, KindPut), nil); err != nil {
 			t.Fatal(err)
 		}
-		w.Bury(buried)
+		w.AddReclaimable(buried)
 		meta, err := w.Finish()
 		if err != nil {
 			t.Fatal(err)

@@ -223,9 +223,10 @@ func (w *Writer) splitBeforeRun() error {
 	return w.err
 }
 
-// Bury adds to Meta.Buried, the estimated bytes by which older versions in other tables exceed the
-// entries of this table that shadow them. Compacting those tables together reclaims these bytes.
-func (w *Writer) Bury(bytes uint64) { w.props.Buried += bytes }
+// AddReclaimable adds to Meta.Buried, the estimated bytes by which older versions in other tables
+// exceed the entries of this table that shadow them. Compacting those tables together reclaims
+// these bytes.
+func (w *Writer) AddReclaimable(bytes uint64) { w.props.Buried += bytes }
 
 // Clear sets Meta.Cleared, which records that all range tombstones up to seq have been applied to
 // the table's entries.

@@ -134,7 +134,8 @@ func (noLockFS) Lock(string) (io.Closer, error) { return io.NopCloser(nil), nil 
 // and rewrites the copy so that it lists them as local files.
 func (s *source) localize() error {
 	s.saved = s.layout
-	if !slices.ContainsFunc(s.layout.Tables, func(t lsm.LevelTable) bool { return t.Meta.Away() }) {
+	isRemote := func(t lsm.LevelTable) bool { return t.Meta.IsRemote() }
+	if !slices.ContainsFunc(s.layout.Tables, isRemote) {
 		return nil
 	}
 	if s.tier == nil {

@@ -8,10 +8,10 @@ import (
 	"kvd/replication/version"
 )
 
-// Pledge is the durable state of a Paxos acceptor for one partition. Its promise applies to all
-// keys of the partition. The zero Pledge belongs to an acceptor whose disk is new or was lost, and
-// which does not vote.
-type Pledge struct {
+// AcceptorState is the durable state of a Paxos acceptor for one partition. Its promise applies to
+// all keys of the partition. The zero AcceptorState belongs to an acceptor whose disk is new or was
+// lost, and which does not vote.
+type AcceptorState struct {
 	// Promised is the highest round (ballot) that was promised. Earlier rounds are rejected.
 	Promised uint64
 	// Holder is the node incarnation to which Promised was promised. It is 0 if the acceptor
@@ -44,14 +44,15 @@ const (
 	Failed    Verdict = 4 // storage error, such as a full disk or corruption
 )
 
-// Answer processes a leader's request as an acceptor, and updates p. stored is the acceptor's
+// Respond processes a leader's request as an acceptor, and updates p. stored is the acceptor's
 // record of m.Key, and next is the record that it must store afterwards. For a Promise, stored is
 // the partition's commit record. For a Compare, the caller sets resp.Root.
 //
 // If needsSync is true, p, next and all earlier changes must be durable before resp is sent.
 // Otherwise a crash could revoke a promise or a vote that the leader has counted. See also
 // [Kind.ReportsVotes].
-func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, needsSync bool) {
+func (p *AcceptorState) Respond(m *Message, stored Record) (
+	resp Message, next Record, needsSync bool) {
 	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
 	next = stored
 	switch m.Kind {
@@ -91,7 +92,7 @@ func (p *Pledge) Answer(m *Message, stored Record) (resp Message, next Record, n
 // promised to another proposer. Each round therefore has at most one leader. Repeating a request is
 // harmless. A non-voting acceptor promises only to Closed. It must do that much, because it may
 // have recovered by the time a delayed Accept arrives.
-func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
+func (p *AcceptorState) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
 		return NotWhole
@@ -104,7 +105,7 @@ func (p *Pledge) promise(round uint64, to version.Actor) Verdict {
 }
 
 // checkRound returns Done if the acceptor votes and round is exactly the promised round.
-func (p *Pledge) checkRound(round uint64) Verdict {
+func (p *AcceptorState) checkRound(round uint64) Verdict {
 	switch {
 	case !p.Whole:
 		return NotWhole
@@ -114,7 +115,7 @@ func (p *Pledge) checkRound(round uint64) Verdict {
 	return Done
 }
 
-func (p *Pledge) accept(m *Message, stored At) Verdict {
+func (p *AcceptorState) accept(m *Message, stored At) Verdict {
 	switch {
 	case !p.Whole:
 		return NotWhole
@@ -130,7 +131,7 @@ func (p *Pledge) accept(m *Message, stored At) Verdict {
 
 // raise records a round that was promised elsewhere, so that this acceptor never grants it to a
 // second proposer.
-func (p *Pledge) raise(round uint64) {
+func (p *AcceptorState) raise(round uint64) {
 	if round > p.Promised {
 		p.Promised = round
 		p.Holder = 0
@@ -144,7 +145,7 @@ func (p *Pledge) raise(round uint64) {
 // at least Promised. Otherwise Copy raises Copied. A record from an earlier generation is rejected
 // if there is no local record, because it may precede a deletion that has been purged. That
 // includes a tombstone: once the key has a record, the generation of a late Accept is not checked.
-func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
+func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
 	if !p.Whole || at <= stored || (stored == 0 && gen < p.Gen) {
 		return false
@@ -157,10 +158,10 @@ func (p *Pledge) Copy(r *Record, gen uint64, stored At) bool {
 	return true
 }
 
-// Cover merges the promise and the purge generation of another owner into p, when that owner's
+// MergeFrom merges the promise and the purge generation of another owner into p, when that owner's
 // records are streamed to this acceptor. last is the highest position among those records, which do
 // not count as votes.
-func (p *Pledge) Cover(o Pledge, last At) {
+func (p *AcceptorState) MergeFrom(o AcceptorState, last At) {
 	p.raise(o.Promised)
 	p.Gen = max(p.Gen, o.Gen)
 	p.Copied = max(p.Copied, last.Round())
@@ -168,19 +169,19 @@ func (p *Pledge) Cover(o Pledge, last At) {
 
 // Complete ends recovery, so that the acceptor votes. The acceptor must have copied all records
 // from its sources after they closed round. None of those records counts as a vote.
-func (p *Pledge) Complete(round uint64) {
+func (p *AcceptorState) Complete(round uint64) {
 	p.raise(round)
 	p.Copied = max(p.Copied, round)
 	p.Whole = true
 }
 
-// Encoding of a Pledge. Numbers are uvarints, and holder is 8 bytes little-endian:
+// Encoding of an AcceptorState. Numbers are uvarints, and holder is 8 bytes little-endian:
 //
 //	format u8 = 1 | promised | holder | copied | gen | whole u8
 const pledgeFormat = 1
 
 // AppendTo appends the stored encoding of p.
-func (p *Pledge) AppendTo(dst []byte) []byte {
+func (p *AcceptorState) AppendTo(dst []byte) []byte {
 	dst = binary.AppendUvarint(append(dst, pledgeFormat), p.Promised)
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Holder))
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, p.Copied), p.Gen)
@@ -190,21 +191,21 @@ func (p *Pledge) AppendTo(dst []byte) []byte {
 	return append(dst, 0)
 }
 
-// DecodePledge decodes the output of [Pledge.AppendTo].
-func DecodePledge(b []byte) (p Pledge, err error) {
+// DecodeAcceptorState decodes the output of [AcceptorState.AppendTo].
+func DecodeAcceptorState(b []byte) (p AcceptorState, err error) {
 	d := fields.Decoder{Rest: b}
 	if d.Byte() != pledgeFormat {
 		d.Fail("unknown format")
 	}
-	p = Pledge{Promised: d.Uvarint(), Holder: version.Actor(d.Fixed64()), Copied: d.Uvarint(),
-		Gen: d.Uvarint()}
+	p = AcceptorState{Promised: d.Uvarint(), Holder: version.Actor(d.Fixed64()),
+		Copied: d.Uvarint(), Gen: d.Uvarint()}
 	whole := d.Byte()
 	p.Whole = whole == 1
 	if whole > 1 || len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
 	if d.Reason != "" {
-		return Pledge{}, errors.New("cannot decode the stored Paxos promise: " + d.Reason)
+		return AcceptorState{}, errors.New("cannot decode the stored Paxos promise: " + d.Reason)
 	}
 	return p, nil
 }

@@ -3,7 +3,7 @@ package cas
 import "kvd/replication/ring"
 
 // ballot is a Learn or an Accept that the committer has sent. It counts responses like an
-// activeKey, but has no requests and is not in Lead.keys.
+// activeKey, but has no requests and is not in Leader.keys.
 type ballot struct{ activeKey }
 
 type ballotResult uint8
@@ -19,7 +19,7 @@ func (b *ballot) isOutstanding() bool { return b.state == learning || b.state ==
 
 // proposeNew proposes rec at a new position, in place of any outstanding proposal. A record without
 // a version gets that position as its version.
-func (b *ballot) proposeNew(l *Lead, rec Record) {
+func (b *ballot) proposeNew(l *Leader, rec Record) {
 	rec.At = l.nextAt()
 	l.count++
 	if rec.Version == 0 {
@@ -29,7 +29,7 @@ func (b *ballot) proposeNew(l *Lead, rec Record) {
 }
 
 // take counts a response.
-func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
+func (b *ballot) take(l *Leader, from ring.NodeID, m *Message) ballotResult {
 	switch {
 	case m.ID != b.id || !b.isOutstanding():
 	case m.Verdict != Done:
@@ -39,13 +39,13 @@ func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
 		}
 	case m.Kind == Learned && b.state == learning:
 		b.handleLearned(l, from, m)
-		if l.Enough(b.responded) {
+		if l.IsQuorum(b.responded) {
 			b.state = known
 			return learned
 		}
 	case m.Kind == Accepted && b.state == accepting:
 		b.responded = appendUnique(b.responded, from)
-		if l.Enough(b.responded) {
+		if l.IsQuorum(b.responded) {
 			b.state = known
 			return chosen
 		}
@@ -54,8 +54,8 @@ func (b *ballot) take(l *Lead, from ring.NodeID, m *Message) ballotResult {
 	return undecided
 }
 
-// again is the part of [Lead.Again] for one ballot.
-func (b *ballot) again(l *Lead) ballotResult {
+// again is the part of [Leader.Again] for one ballot.
+func (b *ballot) again(l *Leader) ballotResult {
 	switch {
 	case !b.isOutstanding(), b.retryWithReserve(l):
 	case b.quorumImpossible(l):

@@ -43,7 +43,7 @@ type Request struct {
 	Removal *floor.Removal
 
 	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
-	// from all its earlier values once a record of the key has been purged. A Lead sets it.
+	// from all its earlier values once a record of the key has been purged. A Leader sets it.
 	Generation uint64
 
 	Outcome  wire.Outcome // valid once the request is done
@@ -80,7 +80,7 @@ type KeyState struct {
 }
 
 // fitsRound reports whether the ticket of r lets it run now.
-func (r *Request) fitsRound(l *Lead) bool {
+func (r *Request) fitsRound(l *Leader) bool {
 	if r.IsFence {
 		return r.Ticket.Round() < l.Round
 	}
@@ -88,7 +88,7 @@ func (r *Request) fitsRound(l *Lead) bool {
 }
 
 // prepare records the state of the leader with which the request is evaluated.
-func (r *Request) prepare(l *Lead, now int64) {
+func (r *Request) prepare(l *Leader, now int64) {
 	r.Generation = l.store.gen + l.removals.floors.Generation()
 	r.addsData = false
 	if r.Txn != nil {

@@ -8,7 +8,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// committer executes the transactions on several keys for a [Lead]. The package documentation
+// committer executes the transactions on several keys for a [Leader]. The package documentation
 // describes the protocol.
 //
 // Responses and new requests only record what has happened and set isDirty. advance then takes all
@@ -47,15 +47,15 @@ const (
 	// maxBatchBytes limits the size of the transactions that share a commit record. A larger
 	// transaction has one to itself.
 	maxBatchBytes = 1 << 20
-	// applyRetryTicks is the number of calls of Lead.Again between attempts to apply an entry that
-	// the acceptors have failed to store.
+	// applyRetryTicks is the number of calls of Leader.Resend between attempts to apply an entry
+	// that the acceptors have failed to store.
 	applyRetryTicks = 5
 )
 
 // CompleteCommit makes this node propose the commit record again, apply its writes and clear it,
 // even without requests. The caller uses it when a replica stores a commit record with writes that
 // no leader seems to complete. Like a request, it needs a round.
-func (l *Lead) CompleteCommit(now int64) {
+func (l *Leader) CompleteCommit(now int64) {
 	l.commits.requestRecord()
 	l.commits.advance(l, now)
 	l.removals.advance(l, now)
@@ -92,7 +92,7 @@ func (c *committer) add(name []byte, r *Request) bool {
 
 // beginRound is called when a quorum has promised the round. If none of its members stores a commit
 // record, none was ever chosen, and therefore none with writes was ever proposed.
-func (c *committer) beginRound(l *Lead) {
+func (c *committer) beginRound(l *Leader) {
 	c.isRecovering = c.isReported && !l.off.commitIgnored
 	c.isDue = c.isDue || c.isRecovering
 	c.isDirty = c.isBusy()
@@ -102,7 +102,7 @@ func (c *committer) beginRound(l *Lead) {
 }
 
 // endRound dissolves the locks, because another leader may now change their keys.
-func (c *committer) endRound(l *Lead, hadRound bool) {
+func (c *committer) endRound(l *Leader, hadRound bool) {
 	for _, k := range c.sortedLocks() {
 		for _, r := range k.line {
 			if !r.spansKeys {
@@ -116,7 +116,7 @@ func (c *committer) endRound(l *Lead, hadRound bool) {
 }
 
 // advance takes all steps that are possible.
-func (c *committer) advance(l *Lead, now int64) {
+func (c *committer) advance(l *Leader, now int64) {
 	for c.now = now; c.isDirty && l.IsLeading; {
 		c.isDirty = false
 		switch {
@@ -132,7 +132,7 @@ func (c *committer) advance(l *Lead, now int64) {
 	}
 }
 
-func (c *committer) step(l *Lead) {
+func (c *committer) step(l *Leader) {
 	for _, r := range c.arrivals {
 		c.admit(r)
 	}
@@ -185,7 +185,7 @@ func (c *committer) step(l *Lead) {
 
 // evaluate executes a transaction that is ready. It joins the batch if it writes, or if it has seen
 // a write of the batch. Otherwise it has seen only committed state, and needs only a Confirm.
-func (c *committer) evaluate(l *Lead, r *Request) {
+func (c *committer) evaluate(l *Leader, r *Request) {
 	if l.refusesTicket(r) {
 		return
 	}
@@ -234,7 +234,7 @@ func (c *committer) isAwaited() bool {
 
 // propose proposes a commit record with the writes of the batch, and with the entries of the
 // previous record that are neither applied nor replaced.
-func (c *committer) propose(l *Lead) {
+func (c *committer) propose(l *Leader) {
 	var value, notes []byte
 	c.entries = emptied(c.entries)
 	c.isDue = false
@@ -264,7 +264,7 @@ func (c *committer) propose(l *Lead) {
 }
 
 // take processes a response to one of the committer's ballots.
-func (c *committer) take(l *Lead, from ring.NodeID, m *Message) {
+func (c *committer) take(l *Leader, from ring.NodeID, m *Message) {
 	if IsCommitKey(m.Key) {
 		c.finishRecord(l, c.record.take(l, from, m))
 	} else if k := c.locks[string(m.Key)]; k != nil {
@@ -273,7 +273,7 @@ func (c *committer) take(l *Lead, from ring.NodeID, m *Message) {
 }
 
 // finishRecord handles the end of a ballot of the commit record.
-func (c *committer) finishRecord(l *Lead, result ballotResult) {
+func (c *committer) finishRecord(l *Leader, result ballotResult) {
 	c.isDirty = c.isDirty || result != undecided
 	switch {
 	case result == learned && l.off.noFence:
@@ -298,7 +298,7 @@ func (c *committer) finishRecord(l *Lead, result ballotResult) {
 
 // committed completes the batch, starts to apply its writes, and releases the keys that the chosen
 // record does not name. No earlier commit record can be chosen any more.
-func (c *committer) committed(l *Lead) {
+func (c *committer) committed(l *Leader) {
 	for _, k := range c.named {
 		k.isNamed = false
 		c.touch(k)
@@ -334,7 +334,7 @@ func (c *committer) committed(l *Lead) {
 
 // failRecord fails the batch when no quorum is possible. Its keys stay held until a later record is
 // chosen, because an acceptor may have stored this one. They can still be read.
-func (c *committer) failRecord(l *Lead) {
+func (c *committer) failRecord(l *Leader) {
 	why, isRefused := c.record.failure(l), c.record.isRefusedByAll(l)
 	for _, r := range c.batch {
 		r.IsSent = r.IsSent && !isRefused
@@ -365,7 +365,7 @@ func (c *committer) failRecord(l *Lead) {
 
 // recovered starts to serve the partition, once the commit record that earlier leaders have left
 // has been chosen in this round.
-func (c *committer) recovered(l *Lead) {
+func (c *committer) recovered(l *Leader) {
 	rec := c.record.next
 	c.record.rec = Record{} // nothing else replaces it in this round, and it may be large
 	entries, err := DecodeCommit(rec.Value)
@@ -405,7 +405,7 @@ func (c *committer) recovered(l *Lead) {
 }
 
 // failRecovery fails all requests, because none can be served without the commit record.
-func (c *committer) failRecovery(l *Lead, why error) {
+func (c *committer) failRecovery(l *Leader, why error) {
 	c.isDue = false
 	c.failTxns(l, why, func(*Request) bool { return true })
 	for _, r := range l.removals.takeWaiting() {
@@ -416,9 +416,9 @@ func (c *committer) failRecovery(l *Lead, why error) {
 	}
 }
 
-// again is the committer's part of [Lead.Again]. It also clears the commit record. Doing so only
+// again is the committer's part of [Leader.Again]. It also clears the commit record. Doing so only
 // now saves a write per transaction, because a busy partition replaces the record anyway.
-func (c *committer) again(l *Lead) {
+func (c *committer) again(l *Leader) {
 	if !c.isBusy() {
 		return
 	}
@@ -442,8 +442,8 @@ func (c *committer) again(l *Lead) {
 	c.advance(l, c.now)
 }
 
-// drop is the committer's part of [Lead.Drop].
-func (c *committer) drop(l *Lead, isDropped func(key string) bool, why error) {
+// drop is the committer's part of [Leader.Drop].
+func (c *committer) drop(l *Leader, isDropped func(key string) bool, why error) {
 	c.failTxns(l, why, func(r *Request) bool {
 		for key := range r.Txn.Keys() {
 			if isDropped(string(key)) {

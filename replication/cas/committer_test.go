@@ -13,8 +13,8 @@ import (
 
 // lockstep is a leader with one acceptor. Each round trip delivers all messages that have been sent.
 type lockstep struct {
-	Lead
-	pledge  Pledge
+	Leader
+	pledge  AcceptorState
 	records map[string]Record
 	commits int // Accepts of the commit record
 	now     int64
@@ -23,8 +23,8 @@ type lockstep struct {
 }
 
 func newLockstep() *lockstep {
-	s := &lockstep{pledge: Pledge{Whole: true}, records: map[string]Record{}}
-	s.Lead = Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 0 }}
+	s := &lockstep{pledge: AcceptorState{Whole: true}, records: map[string]Record{}}
+	s.Leader = Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 0 }}
 	s.Begin(0)
 	return s
 }
@@ -40,9 +40,9 @@ func (s *lockstep) roundTrip() {
 		if m.Kind == Accept && IsCommitKey(key) {
 			s.commits++
 		}
-		resp, next, _ := s.pledge.Answer(&m.Message, s.records[string(key)])
+		resp, next, _ := s.pledge.Respond(&m.Message, s.records[string(key)])
 		s.records[string(key)] = next
-		s.Take(names[0], &resp, s.now)
+		s.Receive(names[0], &resp, s.now)
 	}
 }
 
@@ -100,7 +100,7 @@ func TestRoundTripsOfTransactions(t *testing.T) {
 				c.commits)
 		}
 	}
-	s.Again()
+	s.Resend()
 	if s.roundTrip(); s.IsBusy() || !s.records[string(CommitKey(0))].Deleted {
 		t.Error("the leader has not cleared the commit record and released its state")
 	}

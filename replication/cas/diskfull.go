@@ -35,7 +35,7 @@ func (c *committer) txnAddsData(r *Request) bool {
 
 // refuses fails a request that adds data if no quorum has room for it. Proposing it would leave its
 // outcome unknown, and would fail the deletions that share the proposal.
-func (l *Lead) refuses(r *Request) bool {
+func (l *Leader) refuses(r *Request) bool {
 	if !r.addsData || l.SpaceFault == nil {
 		return false
 	}
@@ -55,7 +55,7 @@ func anyAddsData(requests []*Request) bool {
 
 // retryWithReserve repeats a proposal that some acceptors have failed to store, if it may use their
 // reserve and has not asked for it yet. It reports whether it has done so.
-func (k *activeKey) retryWithReserve(l *Lead) bool {
+func (k *activeKey) retryWithReserve(l *Leader) bool {
 	if k.state != accepting || len(k.failed) == 0 || !k.mayUseReserve || k.usesReserve {
 		return false
 	}

@@ -8,9 +8,9 @@
 // # Protocol
 //
 // A replica promises a round to one node, the partition leader, and from then on rejects earlier
-// rounds. A [Pledge] is that promise, and a [Lead] is the state of the leader. Only the leader
-// proposes in its round, so it knows which values were chosen. A write therefore takes one round
-// trip. A read only has to confirm that the round is still current.
+// rounds. A [AcceptorState] is that promise, and a [Leader] is the state of the leader. Only the
+// leader proposes in its round, so it knows which values were chosen. A write therefore takes one
+// round trip. A read only has to confirm that the round is still current.
 //
 // A leader learns the record of a key from a majority, until a majority has reported the same
 // Merkle root as its own replica. From then on it reads its own store; see ownstore.go.
@@ -50,9 +50,10 @@
 // The package is deterministic. It performs no I/O, uses no clock and no randomness, and its types
 // are not safe for concurrent use. The caller must:
 //
-//   - make the promise and the records durable before a replica responds, whenever [Pledge.Answer]
-//     requires it;
-//   - use a different [Lead.Holder] for each incarnation of a node, even after the loss of a disk;
+//   - make the promise and the records durable before a replica responds, whenever
+//     [AcceptorState.Answer] requires it;
+//   - use a different [Leader.Holder] for each incarnation of a node, even after the loss of a
+//     disk;
 //   - end the round when the replicas change, and require majorities of both the old and the new
 //     replicas while a partition moves;
 //   - replicate the commit record like any other record, and never purge its tombstone.

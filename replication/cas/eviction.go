@@ -44,7 +44,7 @@ const (
 )
 
 // step reports whether it has made progress.
-func (e *eviction) step(l *Lead, now int64) bool {
+func (e *eviction) step(l *Leader, now int64) bool {
 	switch {
 	case e.survey == nil:
 		return e.begin(l)
@@ -66,7 +66,7 @@ func (e *eviction) step(l *Lead, now int64) bool {
 }
 
 // begin starts the first survey, once the store is known to be complete or the proof has failed.
-func (e *eviction) begin(l *Lead) bool {
+func (e *eviction) begin(l *Leader) bool {
 	switch {
 	case !e.usesFloor || l.store.proof.isComplete || l.off.floorUnproven:
 	case e.compare != 0:
@@ -101,17 +101,17 @@ func (e *eviction) begin(l *Lead) bool {
 }
 
 // noteCompared counts a response to a Compare.
-func (e *eviction) noteCompared(l *Lead, from ring.NodeID, id uint64) {
+func (e *eviction) noteCompared(l *Leader, from ring.NodeID, id uint64) {
 	if id != e.compare {
 		return
 	}
 	e.compared = appendUnique(e.compared, from)
-	if l.Enough(e.compared) && slices.Contains(e.compared, l.Self) {
+	if l.IsQuorum(e.compared) && slices.Contains(e.compared, l.Self) {
 		e.compare = 0
 	}
 }
 
-func (e *eviction) startSurvey(l *Lead, s *floor.Survey) {
+func (e *eviction) startSurvey(l *Leader, s *floor.Survey) {
 	s.Current = l.removals.floors
 	s.Idle = e.request.Idle
 	e.survey = s
@@ -119,8 +119,8 @@ func (e *eviction) startSurvey(l *Lead, s *floor.Survey) {
 	l.Survey(s)
 }
 
-// Surveyed continues the eviction for which [Lead.Survey] was called, unless that has ended.
-func (l *Lead) Surveyed(s *floor.Survey, now int64) {
+// Surveyed continues the eviction for which [Leader.Survey] was called, unless that has ended.
+func (l *Leader) Surveyed(s *floor.Survey, now int64) {
 	e := &l.removals.eviction
 	if s != e.survey {
 		return
@@ -138,7 +138,7 @@ func (l *Lead) Surveyed(s *floor.Survey, now int64) {
 	l.removals.advance(l, now)
 }
 
-func (e *eviction) startStep(l *Lead, now int64) {
+func (e *eviction) startStep(l *Leader, now int64) {
 	step := &evictionStep{Value: e.values[0], upTo: At(e.survey.At)}
 	if step.IsVictim {
 		step.upTo = At(e.survey.UpTo)
@@ -150,8 +150,8 @@ func (e *eviction) startStep(l *Lead, now int64) {
 	l.enqueue(step.Key, r, now)
 }
 
-// collectStep takes a completed step out of Lead.Done, and reports whether there was one.
-func (e *eviction) collectStep(l *Lead) bool {
+// collectStep takes a completed step out of Leader.Done, and reports whether there was one.
+func (e *eviction) collectStep(l *Leader) bool {
 	i := slices.IndexFunc(l.Done, func(r *Request) bool { return r.step != nil && !r.IsGone })
 	if i < 0 {
 		return false
@@ -174,7 +174,7 @@ func (e *eviction) cancel() {
 }
 
 // apply returns the record that replaces old, or old if the step has nothing to do.
-func (s *evictionStep) apply(l *Lead, old Record) Record {
+func (s *evictionStep) apply(l *Leader, old Record) Record {
 	isAffected := old.At != 0 && old.At <= s.upTo
 	switch {
 	case s.IsVictim && isAffected && old.Exists() && old.Expires != 0:

@@ -81,7 +81,7 @@ func (w *world) loseDisk(i int8) {
 			n.disk = part{epoch: stamp}
 		}
 	} else {
-		n.disk = part{epoch: stamp, Pledge: Pledge{Whole: w.r.lostVotes}}
+		n.disk = part{epoch: stamp, AcceptorState: AcceptorState{Whole: w.r.lostVotes}}
 	}
 	n.live = n.disk
 }

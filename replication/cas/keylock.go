@@ -144,7 +144,7 @@ func (c *committer) isReady(r *Request) bool {
 
 // advanceLock serves the reads in a line, passes the single-key requests at its head to the key's
 // own register, and fetches the record for the first transaction.
-func (c *committer) advanceLock(l *Lead, k *keyLock) {
+func (c *committer) advanceLock(l *Leader, k *keyLock) {
 	if err := k.err; err != nil {
 		k.err = nil
 		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.line, r) })
@@ -224,7 +224,7 @@ func (c *committer) fetched(active *activeKey, err error) {
 
 // startApply writes the committed state of a named key to its own register. No Learn is needed,
 // because the register has nothing newer for as long as the commit record names the key.
-func (c *committer) startApply(l *Lead, k *keyLock) {
+func (c *committer) startApply(l *Leader, k *keyLock) {
 	// An outstanding Accept has a place in the window, so it is always replaced and never resent.
 	if c.applies.enter(k, &k.applySlot) {
 		k.apply.name = k.name
@@ -233,7 +233,7 @@ func (c *committer) startApply(l *Lead, k *keyLock) {
 }
 
 // finishApply handles the end of the ballot that startApply has started.
-func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
+func (c *committer) finishApply(l *Leader, k *keyLock, result ballotResult) {
 	if result == undecided {
 		return
 	}
@@ -271,7 +271,7 @@ func (c *committer) finishApply(l *Lead, k *keyLock, result ballotResult) {
 }
 
 // failLine fails the requests that wait for a key to become free.
-func (c *committer) failLine(l *Lead, k *keyLock, why error) {
+func (c *committer) failLine(l *Leader, k *keyLock, why error) {
 	if !k.isAwaited(c.now) {
 		return
 	}
@@ -282,7 +282,7 @@ func (c *committer) failLine(l *Lead, k *keyLock, why error) {
 }
 
 // failSingles fails the single-key requests in a line.
-func (c *committer) failSingles(l *Lead, k *keyLock, why error) {
+func (c *committer) failSingles(l *Leader, k *keyLock, why error) {
 	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
 		if !r.spansKeys {
 			l.fail(r, why)
@@ -293,7 +293,7 @@ func (c *committer) failSingles(l *Lead, k *keyLock, why error) {
 }
 
 // failTxns fails the transactions that have not been evaluated and for which matches returns true.
-func (c *committer) failTxns(l *Lead, why error, matches func(*Request) bool) {
+func (c *committer) failTxns(l *Leader, why error, matches func(*Request) bool) {
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
 		if !matches(r) {
 			return false

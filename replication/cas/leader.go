@@ -11,21 +11,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// Lead is the Paxos proposer of one partition: the state of a node that is the partition leader or
-// is trying to become it. The caller passes client requests to [Lead.Add] and the responses of
-// acceptors to [Lead.Take]. It then drains Sends and Done. Because messages can be lost, it must
-// also call [Lead.Again] periodically.
+// Leader is the Paxos proposer of one partition: the state of a node that is the partition leader
+// or is trying to become it. The caller passes client requests to [Leader.Add] and the responses of
+// acceptors to [Leader.Take]. It then drains Sends and Done. Because messages can be lost, it must
+// also call [Leader.Again] periodically.
 //
 // No other node proposes in the leader's round. A record that the leader has seen chosen in that
 // round therefore remains current for as long as a majority has promised no later round. One
 // Confirm establishes this for all waiting reads.
-type Lead struct {
+type Leader struct {
 	Partition ring.Partition // selects the key of the commit record
-	Holder    version.Actor  // this node in its current incarnation
+	Proposer  version.Actor  // this node in its current incarnation
 	Self      ring.NodeID    // the local acceptor
-	// Enough reports whether nodes are a quorum: a majority of the owners and, while the partition
-	// moves, also a majority of the new owners.
-	Enough func(nodes []ring.NodeID) bool
+	// IsQuorum reports whether nodes are a quorum: a majority of the owners and, while the
+	// partition moves, also a majority of the new owners.
+	IsQuorum func(nodes []ring.NodeID) bool
 	// Owners returns all acceptors of the partition.
 	Owners func() []ring.NodeID
 	// ClockFault returns an error if the time that this node passes in cannot be trusted to expire
@@ -44,10 +44,10 @@ type Lead struct {
 	// the function appends is in Send.Notes of each Accept for that version.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Survey starts a survey of the local acceptor's records, for an eviction. The caller passes
-	// the result to [Lead.Surveyed] after this function has returned.
+	// the result to [Leader.Surveyed] after this function has returned.
 	Survey func(*floor.Survey)
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
-	// It receives the records of a transaction within one call of a method of the Lead.
+	// It receives the records of a transaction within one call of a method of the Leader.
 	Chosen func(key string, rec *Record)
 	// Failure is the cause of the next response that is passed to Take, if its verdict is Failed
 	// and the caller knows why. It is reported if no quorum is possible.
@@ -77,7 +77,7 @@ type Lead struct {
 
 // cachedKey is the current record of an idle key. It owns the memory of the value.
 type cachedKey struct {
-	name string // the key in Lead.cache, so that activating it allocates no new string
+	name string // the key in Leader.cache, so that activating it allocates no new string
 	rec  Record
 }
 
@@ -104,11 +104,11 @@ type ruleSwitches struct {
 // in But.
 type Send struct {
 	Message
-	To    ring.NodeID
-	But   []ring.NodeID
-	Notes []byte // see Lead.AppendNote
+	To     ring.NodeID
+	Except []ring.NodeID
+	Notes  []byte // see Leader.AppendNote
 	// NeedsHedge is set for a Learn of the local acceptor, and for a new Confirm, which the caller
-	// may send to just a quorum. The caller should call [Lead.Hedge] if a response is late.
+	// may send to just a quorum. The caller should call [Leader.Hedge] if a response is late.
 	NeedsHedge bool
 }
 
@@ -117,8 +117,8 @@ type Send struct {
 // later requests wait for the next Confirm.
 type confirmBatch struct {
 	id                 uint64 // ID of the outstanding Confirm; 0 if there is none
-	justSent           bool   // sent since the last Lead.Again, so not yet due for a resend
-	isHedged           bool   // see Lead.Hedge
+	justSent           bool   // sent since the last Leader.Resend, so not yet due for a resend
+	isHedged           bool   // see Leader.Hedge
 	responded          []ring.NodeID
 	sent, next         []*Request // requests of the outstanding and of the next Confirm
 	sentKeys, nextKeys []string   // the keys of those requests
@@ -128,11 +128,11 @@ const (
 	// maxRecordsPerRound ends a round before its sequence numbers overflow. The margin is for
 	// requests that are already queued.
 	maxRecordsPerRound = 1<<countBits - 1<<16
-	maxCacheBytes      = 64 << 10 // total size of the keys and values in Lead.cache
+	maxCacheBytes      = 64 << 10 // total size of the keys and values in Leader.cache
 	maxCacheEntryBytes = 4 << 10  // size of one key and its value
 	cacheEntryOverhead = 160      // memory of an entry, apart from its key and value
 
-	// A node has a Lead for each partition, so each keeps only small buffers for reuse.
+	// A node has a Leader for each partition, so each keeps only small buffers for reuse.
 	maxSpareKeys      = 4
 	maxSpareEntries   = 16 // capacity of a slice
 	maxSpareNoteBytes = 256
@@ -140,16 +140,16 @@ const (
 
 // Begin starts Paxos phase 1 with a round higher than any that this node has seen. promised is the
 // round that the local acceptor has promised.
-func (l *Lead) Begin(promised uint64) {
+func (l *Leader) Begin(promised uint64) {
 	l.End()
 	l.highestRound = max(l.highestRound, promised) + 1
 	l.Round = l.highestRound
-	l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}})
+	l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}})
 }
 
 // End abandons the round and invalidates all cached records. Requests that wait for a Confirm are
 // queued again. The writes of a proposal that was not seen chosen fail with ErrRoundEnded.
-func (l *Lead) End() {
+func (l *Leader) End() {
 	hadRound := l.Round != 0
 	l.Round = 0
 	l.IsLeading = false
@@ -189,7 +189,7 @@ func (l *Lead) End() {
 // that is proposed from an outdated record would fail with ErrRoundEnded, whereas one that
 // begins with a Learn finds the new leader first, and can be forwarded. Keys that a transaction
 // has locked keep their records, but only until the commit record is cleared.
-func (l *Lead) NotePromise(promised uint64) {
+func (l *Leader) NotePromise(promised uint64) {
 	if promised > l.Round {
 		l.cache = nil
 		l.cacheBytes = 0
@@ -198,7 +198,7 @@ func (l *Lead) NotePromise(promised uint64) {
 
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
-func (l *Lead) Add(name []byte, r *Request, now int64) {
+func (l *Leader) Add(name []byte, r *Request, now int64) {
 	if !l.removals.add(l, name, r) {
 		l.enqueue(name, r, now)
 	}
@@ -207,7 +207,7 @@ func (l *Lead) Add(name []byte, r *Request, now int64) {
 }
 
 // enqueue passes a request to its key, or to the committer, which the caller must then advance.
-func (l *Lead) enqueue(name []byte, r *Request, now int64) {
+func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 	if l.IsLeading && l.refusesTicket(r) {
 		return
 	}
@@ -222,7 +222,7 @@ func (l *Lead) enqueue(name []byte, r *Request, now int64) {
 }
 
 // refusesTicket fails a request that may not run in this round, and reports whether it has.
-func (l *Lead) refusesTicket(r *Request) bool {
+func (l *Leader) refusesTicket(r *Request) bool {
 	if r.fitsRound(l) {
 		return false
 	}
@@ -232,23 +232,23 @@ func (l *Lead) refusesTicket(r *Request) bool {
 
 // Position returns the last position that this round has used, and the highest known purge
 // generation. Together they are a ticket.
-func (l *Lead) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
+func (l *Leader) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
 
-func (l *Lead) lastAt() At { return makeAt(l.Round, l.count) }
+func (l *Leader) lastAt() At { return makeAt(l.Round, l.count) }
 
 // note appends the note of a proposal that replaces old, unless it has the same version.
-func (l *Lead) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
+func (l *Leader) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
 	if l.AppendNote == nil || version == old.Version {
 		return dst
 	}
 	return l.AppendNote(dst, version, old, requests)
 }
 
-func (l *Lead) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
+func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
 // abandon fails the writes of a proposal whose round has ended. It returns the other requests of
 // the proposal, which have changed nothing.
-func (l *Lead) abandon(requests []*Request) []*Request {
+func (l *Leader) abandon(requests []*Request) []*Request {
 	return slices.DeleteFunc(requests, func(r *Request) bool {
 		if r.IsSent {
 			r.Err = ErrRoundEnded
@@ -260,7 +260,7 @@ func (l *Lead) abandon(requests []*Request) []*Request {
 
 // Unsent removes and returns the queued requests, which are not part of an outstanding proposal, so
 // that the caller can forward them to another node.
-func (l *Lead) Unsent() (requests []*Request) {
+func (l *Leader) Unsent() (requests []*Request) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
 		requests = append(requests, k.queue...)
@@ -274,11 +274,11 @@ func (l *Lead) Unsent() (requests []*Request) {
 
 // GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
 // round.
-func (l *Lead) GiveUp() { l.commits.isDue = false }
+func (l *Leader) GiveUp() { l.commits.isDue = false }
 
 // Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
 // returns true. The caller uses it for keys whose bucket is no longer linearizable.
-func (l *Lead) Drop(isDropped func(key string) bool, why error) {
+func (l *Leader) Drop(isDropped func(key string) bool, why error) {
 	l.commits.drop(l, isDropped, why)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		if k := l.keys[name]; isDropped(name) {
@@ -292,13 +292,13 @@ func (l *Lead) Drop(isDropped func(key string) bool, why error) {
 }
 
 // IsAsked reports whether a key has pending work.
-func (l *Lead) IsAsked(key []byte) bool {
+func (l *Leader) IsAsked(key []byte) bool {
 	k := l.commits.locks[string(key)]
 	return l.keys[string(key)] != nil || (k != nil && len(k.line) > 0)
 }
 
 // Learner returns a request that waits for the record of a key to be learned, or nil.
-func (l *Lead) Learner(key []byte) *Request {
+func (l *Leader) Learner(key []byte) *Request {
 	k := l.keys[string(key)]
 	if k == nil || k.state != learning {
 		return nil
@@ -315,14 +315,14 @@ func (l *Lead) Learner(key []byte) *Request {
 
 // IsBusy reports whether any key or the commit record has pending work, or any request waits for a
 // Confirm or is a removal.
-func (l *Lead) IsBusy() bool {
+func (l *Leader) IsBusy() bool {
 	return len(l.keys)+len(l.confirms.sent)+len(l.removals.queue) > 0 || l.commits.isBusy()
 }
 
-// Again resends each message that has been outstanding since the previous call to the acceptors
+// Resend resends each message that has been outstanding since the previous call to the acceptors
 // that have not responded. It also discards cancelled requests, and fails the keys for which no
 // quorum is possible.
-func (l *Lead) Again() {
+func (l *Leader) Resend() {
 	l.removals.again()
 	for _, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
@@ -332,7 +332,7 @@ func (l *Lead) Again() {
 	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals,
 		func(r *Request) bool { return r.IsGone })
 	if l.Round != 0 && !l.IsLeading {
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, But: l.promised})
+		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, Except: l.promised})
 		return
 	}
 
@@ -358,9 +358,9 @@ func (l *Lead) Again() {
 	l.removals.advance(l, l.commits.now)
 }
 
-// Take processes a response from an acceptor, and retains no part of it. Responses for other rounds
-// are ignored.
-func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
+// Receive processes a response from an acceptor, and retains no part of it. Responses for other
+// rounds are ignored.
+func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 	defer func() { l.Failure = nil }()
 	l.highestRound = max(l.highestRound, m.Last)
 	if m.Round != l.Round || l.Round == 0 {
@@ -377,9 +377,9 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	// The acceptor missed phase 1 and still has an earlier promise.
 	case m.Verdict == Later:
 		l.lagging = appendUnique(l.lagging, from)
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Holder}, To: from})
+		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, To: from})
 	// The promise was requested by a recovery or an earlier incarnation of this node.
-	case m.Kind == Promised && m.Holder != l.Holder:
+	case m.Kind == Promised && m.Holder != l.Proposer:
 	case m.Kind == Promised:
 		l.caughtUp(from)
 		l.handlePromised(from, m, now)
@@ -410,11 +410,11 @@ func (l *Lead) Take(from ring.NodeID, m *Message, now int64) {
 	l.removals.advance(l, now)
 }
 
-func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
+func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
 	l.commits.isReported = l.commits.isReported || m.Record.At != 0
-	if l.IsLeading || !l.Enough(l.promised) {
+	if l.IsLeading || !l.IsQuorum(l.promised) {
 		return
 	}
 	l.IsLeading = true
@@ -427,7 +427,7 @@ func (l *Lead) handlePromised(from ring.NodeID, m *Message, now int64) {
 // caughtUp repeats the requests that an acceptor may have rejected before it promised the round.
 // If another acceptor is down, they would otherwise wait for the second call of Again. An Accept
 // needs no promise.
-func (l *Lead) caughtUp(acceptor ring.NodeID) {
+func (l *Leader) caughtUp(acceptor ring.NodeID) {
 	i := slices.Index(l.lagging, acceptor)
 	if i < 0 {
 		return
@@ -444,7 +444,7 @@ func (l *Lead) caughtUp(acceptor ring.NodeID) {
 
 // confirm completes r once a quorum has confirmed that the round is still current. This proves that
 // no later leader had completed a write when r was evaluated, so the result is not stale.
-func (l *Lead) confirm(name string, r *Request) {
+func (l *Leader) confirm(name string, r *Request) {
 	c := &l.confirms
 	if l.off.earlierConfirm && c.id != 0 {
 		c.sent = append(c.sent, r)
@@ -456,7 +456,7 @@ func (l *Lead) confirm(name string, r *Request) {
 	l.sendConfirm()
 }
 
-func (l *Lead) sendConfirm() {
+func (l *Leader) sendConfirm() {
 	c := &l.confirms
 	if c.id != 0 || len(c.next) == 0 {
 		return
@@ -470,17 +470,17 @@ func (l *Lead) sendConfirm() {
 	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, NeedsHedge: true})
 }
 
-func (l *Lead) resendConfirm() {
-	l.send(Send{Message: Message{Kind: Confirm, ID: l.confirms.id}, But: l.confirms.responded})
+func (l *Leader) resendConfirm() {
+	l.send(Send{Message: Message{Kind: Confirm, ID: l.confirms.id}, Except: l.confirms.responded})
 }
 
-func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
+func (l *Leader) handleConfirmed(from ring.NodeID, m *Message) {
 	c := &l.confirms
 	if m.ID != c.id || c.id == 0 {
 		return
 	}
 	c.responded = appendUnique(c.responded, from)
-	if !l.Enough(c.responded) {
+	if !l.IsQuorum(c.responded) {
 		return
 	}
 	l.Done = append(l.Done, c.sent...)
@@ -492,7 +492,7 @@ func (l *Lead) handleConfirmed(from ring.NodeID, m *Message) {
 }
 
 // fail fails a request with why, or with an unknown outcome if its writes have been proposed.
-func (l *Lead) fail(r *Request, why error) {
+func (l *Leader) fail(r *Request, why error) {
 	r.Err = why
 	if r.IsSent {
 		r.Err = &wire.InDoubtError{Need: 1}
@@ -500,15 +500,15 @@ func (l *Lead) fail(r *Request, why error) {
 	l.Done = append(l.Done, r)
 }
 
-func (l *Lead) send(s Send) {
+func (l *Leader) send(s Send) {
 	s.Round = l.Round
 	s.Gen = l.gen
-	s.But = append([]ring.NodeID(nil), s.But...) // the lists of acceptors are reused
+	s.Except = append([]ring.NodeID(nil), s.Except...) // the lists of acceptors are reused
 	l.Sends = append(l.Sends, s)
 }
 
 // Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
-func (l *Lead) Drained() { l.Sends, l.Done = emptied(l.Sends), emptied(l.Done) }
+func (l *Leader) Drained() { l.Sends, l.Done = emptied(l.Sends), emptied(l.Done) }
 
 // emptied returns an empty slice that reuses the memory of s, unless s is large.
 func emptied[T any](s []T) []T {
@@ -521,7 +521,7 @@ func emptied[T any](s []T) []T {
 
 // activate returns the state of a key. It creates the state if necessary, from the cache if
 // possible.
-func (l *Lead) activate(name []byte) *activeKey {
+func (l *Leader) activate(name []byte) *activeKey {
 	k := l.keys[string(name)]
 	if k != nil {
 		return k
@@ -550,7 +550,7 @@ func (l *Lead) activate(name []byte) *activeKey {
 }
 
 // uncache removes a key from the cache, and returns its entry.
-func (l *Lead) uncache(name []byte) (c cachedKey, ok bool) {
+func (l *Leader) uncache(name []byte) (c cachedKey, ok bool) {
 	if c, ok = l.cache[string(name)]; ok {
 		delete(l.cache, c.name)
 		l.cacheBytes -= len(name) + len(c.rec.Value)
@@ -560,7 +560,7 @@ func (l *Lead) uncache(name []byte) (c cachedKey, ok bool) {
 
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does
 // nothing if k has been released already. The next call of activate may reuse k for another key.
-func (l *Lead) releaseIfIdle(k *activeKey) {
+func (l *Leader) releaseIfIdle(k *activeKey) {
 	isBusy := k.state == learning || k.state == accepting || k.isWanted
 	if isBusy || len(k.queue) > 0 || l.keys[k.name] != k {
 		return
@@ -583,7 +583,7 @@ func (l *Lead) releaseIfIdle(k *activeKey) {
 
 // cacheRecord caches the current record of k. The cache is simply cleared when it is full, because
 // any record can be learned again from the acceptors.
-func (l *Lead) cacheRecord(k *activeKey) {
+func (l *Leader) cacheRecord(k *activeKey) {
 	size := len(k.name) + len(k.rec.Value)
 	if size > maxCacheEntryBytes || l.CacheLimit < 0 {
 		return
@@ -602,7 +602,7 @@ func (l *Lead) cacheRecord(k *activeKey) {
 }
 
 // nextAt returns the position for the next record. A caller that uses it must increment l.count.
-func (l *Lead) nextAt() At { return makeAt(l.Round, l.count+1) }
+func (l *Leader) nextAt() At { return makeAt(l.Round, l.count+1) }
 
 // appendUnique appends id unless nodes already contains it.
 func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
@@ -612,7 +612,7 @@ func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
 	return append(nodes, id)
 }
 
-func (l *Lead) clockFault() error {
+func (l *Leader) clockFault() error {
 	if l.ClockFault == nil {
 		return nil
 	}

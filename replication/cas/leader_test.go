@@ -12,17 +12,17 @@ import (
 // A write leaves no value behind if no acceptor has accepted it when its round ends, and its client
 // cancels it before the next round.
 func TestCancelledWriteLeavesNoValue(t *testing.T) {
-	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
-	owners, recs := [2]Pledge{{Whole: true}, {Whole: true}}, [2]Record{}
+	l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+	owners, recs := [2]AcceptorState{{Whole: true}, {Whole: true}}, [2]Record{}
 	settle := func() {
 		for len(l.Sends) > 0 {
 			sends := l.Sends
 			l.Sends = nil
 			for _, s := range sends {
 				for i := range owners {
-					answer, next, _ := owners[i].Answer(&s.Message, recs[i])
+					answer, next, _ := owners[i].Respond(&s.Message, recs[i])
 					recs[i] = next
-					l.Take(names[i], &answer, 0)
+					l.Receive(names[i], &answer, 0)
 				}
 			}
 		}
@@ -54,21 +54,21 @@ func TestCancelledWriteLeavesNoValue(t *testing.T) {
 // a round that must have no proposals. Promises to an earlier incarnation do not count either.
 func TestPromiseToAnotherHolderDoesNotElectLeader(t *testing.T) {
 	for _, other := range []version.Actor{Closed, 8} {
-		l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+		l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
 		l.Begin(4)
 		l.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("v")}}, 0)
 		l.Drained()
 		promise := func(holder version.Actor) {
 			for _, from := range names[:2] {
-				acceptor := Pledge{Whole: true}
-				resp, _, _ := acceptor.Answer(&Message{Kind: Promise, Round: l.Round, Holder: holder}, Record{})
-				l.Take(from, &resp, 0)
+				acceptor := AcceptorState{Whole: true}
+				resp, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Holder: holder}, Record{})
+				l.Receive(from, &resp, 0)
 			}
 		}
 		if promise(other); l.IsLeading || len(l.Sends) > 0 {
 			t.Errorf("after promises to %d: leading %v, sends %+v", other, l.IsLeading, l.Sends)
 		}
-		if promise(l.Holder); !l.IsLeading {
+		if promise(l.Proposer); !l.IsLeading {
 			t.Error("promises to the leader were not counted")
 		}
 	}
@@ -76,13 +76,13 @@ func TestPromiseToAnotherHolderDoesNotElectLeader(t *testing.T) {
 
 // The responses for two keys arrive in turns. Each key must report the cause of its own failure.
 func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
-	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 },
+	l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 },
 		Owners: func() []ring.NodeID { return names[:2] }}
 	l.Begin(0)
 	for _, from := range names[:2] {
-		acceptor := Pledge{Whole: true}
-		promised, _, _ := acceptor.Answer(&Message{Kind: Promise, Round: l.Round, Holder: l.Holder}, Record{})
-		l.Take(from, &promised, 0)
+		acceptor := AcceptorState{Whole: true}
+		promised, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Holder: l.Proposer}, Record{})
+		l.Receive(from, &promised, 0)
 	}
 	l.Drained()
 	reads := []*Request{{IsRead: true}, {IsRead: true}}
@@ -96,7 +96,7 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 			if from == names[0] {
 				l.Failure = causes[i]
 			}
-			l.Take(from, &Message{Kind: s.Kind + 1, Verdict: Failed, Round: l.Round, ID: s.ID, Key: s.Key}, 0)
+			l.Receive(from, &Message{Kind: s.Kind + 1, Verdict: Failed, Round: l.Round, ID: s.ID, Key: s.Key}, 0)
 		}
 	}
 	for i, r := range reads {
@@ -109,13 +109,13 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 // With the third acceptor down, a read needs both others. It must not wait for Again if one of them
 // has missed the promise or a purge.
 func TestLaggingAcceptorIsAskedAgainAtOnce(t *testing.T) {
-	for name, lag := range map[string]func(owners *[2]Pledge){
-		"promise":             func(owners *[2]Pledge) { owners[1] = Pledge{Whole: true} },
-		"purge of the first":  func(owners *[2]Pledge) { owners[0].Gen++ },
-		"purge of the second": func(owners *[2]Pledge) { owners[1].Gen++ },
+	for name, lag := range map[string]func(owners *[2]AcceptorState){
+		"promise":             func(owners *[2]AcceptorState) { owners[1] = AcceptorState{Whole: true} },
+		"purge of the first":  func(owners *[2]AcceptorState) { owners[0].Gen++ },
+		"purge of the second": func(owners *[2]AcceptorState) { owners[1].Gen++ },
 	} {
-		l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
-		owners := [2]Pledge{{Whole: true}, {Whole: true}}
+		l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+		owners := [2]AcceptorState{{Whole: true}, {Whole: true}}
 		l.Begin(0)
 		for read, key := range [][]byte{keyNames[0], keyNames[0], keyNames[1]} { // the second needs only a Confirm
 			if read > 0 {
@@ -125,8 +125,8 @@ func TestLaggingAcceptorIsAskedAgainAtOnce(t *testing.T) {
 			for n := 0; n < len(l.Sends); n++ {
 				for i, s := 0, l.Sends[n]; i < len(owners); i++ {
 					if s.To == "" || s.To == names[i] {
-						response, _, _ := owners[i].Answer(&s.Message, Record{})
-						l.Take(names[i], &response, 0)
+						response, _, _ := owners[i].Respond(&s.Message, Record{})
+						l.Receive(names[i], &response, 0)
 					}
 				}
 			}

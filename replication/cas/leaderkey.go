@@ -18,7 +18,7 @@ type activeKey struct {
 	responded []ring.NodeID // acceptors that have responded successfully
 	failed    []ring.NodeID // acceptors that have responded with Failed
 	cause     error         // the first known reason of those in failed
-	justSent  bool          // sent since the last Lead.Again, so not yet due for a resend
+	justSent  bool          // sent since the last Leader.Resend, so not yet due for a resend
 	votes     []ring.NodeID // learning: acceptors that have voted for rec
 	rec       Record        // learning: the latest record found; else the last chosen
 	next      Record        // accepting: the proposed record
@@ -50,7 +50,7 @@ const (
 )
 
 // endRound invalidates the state of the key, because another leader may now change it.
-func (k *activeKey) endRound(l *Lead) {
+func (k *activeKey) endRound(l *Leader) {
 	k.queue = append(l.abandon(k.inFlight), k.queue...)
 	k.inFlight = nil
 	k.isWanted = false
@@ -60,7 +60,7 @@ func (k *activeKey) endRound(l *Lead) {
 }
 
 // advance calls start, or ends the round if it has too few positions left.
-func (l *Lead) advance(k *activeKey, now int64) {
+func (l *Leader) advance(k *activeKey, now int64) {
 	if l.count >= maxRecordsPerRound && k.hasWork() {
 		l.End() // a new round restarts the sequence numbers
 		return
@@ -71,7 +71,7 @@ func (l *Lead) advance(k *activeKey, now int64) {
 func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWanted }
 
 // start starts the next step for a key that has work, unless a message for the key is outstanding.
-func (l *Lead) start(k *activeKey, now int64) {
+func (l *Leader) start(k *activeKey, now int64) {
 	if !l.IsLeading || l.commits.isRecovering || !k.hasWork() {
 		return
 	}
@@ -87,12 +87,12 @@ func (l *Lead) start(k *activeKey, now int64) {
 }
 
 // learn sends a Learn to all acceptors.
-func (k *activeKey) learn(l *Lead) {
+func (k *activeKey) learn(l *Leader) {
 	k.beginLearn(l)
 	k.sendRequest(l)
 }
 
-func (k *activeKey) beginLearn(l *Lead) {
+func (k *activeKey) beginLearn(l *Leader) {
 	l.lastID++
 	k.state = learning
 	k.id = l.lastID
@@ -105,7 +105,7 @@ func (k *activeKey) beginLearn(l *Lead) {
 }
 
 // sendRequest sends the outstanding Learn or Accept to the acceptors that have not responded.
-func (k *activeKey) sendRequest(l *Lead) {
+func (k *activeKey) sendRequest(l *Leader) {
 	m := Message{ID: k.id, Key: []byte(k.name)}
 	switch k.state {
 	case learning:
@@ -119,7 +119,7 @@ func (k *activeKey) sendRequest(l *Lead) {
 		return
 	}
 
-	s := Send{Message: m, But: k.responded}
+	s := Send{Message: m, Except: k.responded}
 	if k.state == accepting {
 		s.Notes = k.notes
 	}
@@ -127,14 +127,14 @@ func (k *activeKey) sendRequest(l *Lead) {
 }
 
 // repeatLearn sends the outstanding Learn, if there is one, to one acceptor again.
-func (k *activeKey) repeatLearn(l *Lead, to ring.NodeID) {
+func (k *activeKey) repeatLearn(l *Leader, to ring.NodeID) {
 	if k.state == learning && (!k.isLocal || to == l.Self) {
 		l.send(Send{Message: Message{Kind: Learn, ID: k.id, Key: []byte(k.name)}, To: to})
 	}
 }
 
 // handleResponse processes an acceptor's response to the outstanding Learn or Accept.
-func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now int64) {
+func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now int64) {
 	switch {
 	case k.isLearningLocally():
 		k.handleLocalResponse(l, m, now)
@@ -146,14 +146,14 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
-		if l.Enough(k.responded) {
+		if l.IsQuorum(k.responded) {
 			l.store.gen = max(l.store.gen, k.gen)
-			k.decide(l, l.Enough(k.votes), now)
+			k.decide(l, l.IsQuorum(k.votes), now)
 		}
 
 	case m.Kind == Accepted && k.state == accepting:
 		k.responded = appendUnique(k.responded, from)
-		if l.Enough(k.responded) {
+		if l.IsQuorum(k.responded) {
 			l.store.noteChosen(l, k)
 			k.rec = k.next
 			k.state = known
@@ -170,15 +170,16 @@ func (k *activeKey) handleResponse(l *Lead, from ring.NodeID, m *Message, now in
 	}
 }
 
-func (l *Lead) reportChosen(key string, rec *Record) {
+func (l *Leader) reportChosen(key string, rec *Record) {
 	if l.Chosen != nil {
 		l.Chosen(key, rec)
 	}
 }
 
 // handleRejection processes an unsuccessful response. It reports whether all acceptors have
-// responded and no quorum is possible. If some have not responded yet, Lead.Again notices instead.
-func (k *activeKey) handleRejection(l *Lead, from ring.NodeID, m *Message) (hasFailed bool) {
+// responded and no quorum is possible. If some have not responded yet, Leader.Resend notices
+// instead.
+func (k *activeKey) handleRejection(l *Leader, from ring.NodeID, m *Message) (hasFailed bool) {
 	switch {
 	case m.Verdict == Forgotten && k.state == accepting:
 		l.gen = max(l.gen, m.Gen)
@@ -199,7 +200,7 @@ func (k *activeKey) handleRejection(l *Lead, from ring.NodeID, m *Message) (hasF
 // handleLearned counts a response to a Learn. All counted responses must have the same purge
 // generation. Otherwise a delayed response with a deleted value could outrank the empty response of
 // an acceptor that has since purged the tombstone, and the value would be resurrected.
-func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
+func (k *activeKey) handleLearned(l *Leader, from ring.NodeID, m *Message) {
 	switch {
 	case m.Gen < k.gen && !l.off.gensMix:
 		k.repeatLearn(l, from) // which raises its generation
@@ -231,7 +232,7 @@ func (k *activeKey) handleLearned(l *Lead, from ring.NodeID, m *Message) {
 // one record. isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader
 // may have left it on a minority, where a later read could miss it. It is therefore proposed again
 // before any client sees it.
-func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
+func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 	k.state = known
 	next := k.rec
 	if next.hasExpired(now) {
@@ -306,7 +307,7 @@ func (k *activeKey) decide(l *Lead, isChosen bool, now int64) {
 }
 
 // reproposal gives a record a position in this round. It keeps its version.
-func (l *Lead) reproposal(r Record) Record {
+func (l *Leader) reproposal(r Record) Record {
 	isAbsent := r.At == 0
 	r.At = l.nextAt()
 	l.count++
@@ -318,7 +319,7 @@ func (l *Lead) reproposal(r Record) Record {
 }
 
 // propose sends an Accept for next. The requests are done once next is chosen.
-func (k *activeKey) propose(l *Lead, next Record, requests []*Request) {
+func (k *activeKey) propose(l *Leader, next Record, requests []*Request) {
 	l.lastID++
 	k.state = accepting
 	k.id = l.lastID
@@ -334,13 +335,13 @@ func (k *activeKey) propose(l *Lead, next Record, requests []*Request) {
 }
 
 // quorumImpossible reports whether so many acceptors have failed that the rest are not a quorum.
-func (k *activeKey) quorumImpossible(l *Lead) bool {
+func (k *activeKey) quorumImpossible(l *Leader) bool {
 	failed := func(id ring.NodeID) bool { return slices.Contains(k.failed, id) }
-	return len(k.failed) > 0 && !l.Enough(slices.DeleteFunc(slices.Clone(l.Owners()), failed))
+	return len(k.failed) > 0 && !l.IsQuorum(slices.DeleteFunc(slices.Clone(l.Owners()), failed))
 }
 
 // failure returns the reason why a quorum is impossible.
-func (k *activeKey) failure(l *Lead) error {
+func (k *activeKey) failure(l *Leader) error {
 	if len(k.failed) > 0 && k.cause != nil {
 		return k.cause
 	}
@@ -350,12 +351,12 @@ func (k *activeKey) failure(l *Lead) error {
 
 // isRefusedByAll reports whether every acceptor has rejected the only copy of the Accept. The
 // record can then never be chosen.
-func (k *activeKey) isRefusedByAll(l *Lead) bool {
+func (k *activeKey) isRefusedByAll(l *Leader) bool {
 	return len(k.failed) == len(l.Owners()) && !k.resent
 }
 
 // fail fails all requests for the key when a quorum is impossible.
-func (k *activeKey) fail(l *Lead) {
+func (k *activeKey) fail(l *Leader) {
 	why := k.failure(l)
 	if k.state == accepting && k.isRefusedByAll(l) {
 		for _, r := range k.inFlight {
@@ -369,7 +370,7 @@ func (k *activeKey) fail(l *Lead) {
 
 // reject fails all queued requests with why, or with an unknown outcome if their writes have been
 // proposed, and invalidates the state of the key.
-func (k *activeKey) reject(l *Lead, why error) {
+func (k *activeKey) reject(l *Leader, why error) {
 	if k.state == accepting && !l.off.failedWriteIgnored {
 		l.store.markOutdated(l, k.name, 0)
 	}

@@ -41,12 +41,12 @@ type Message struct {
 	Round   uint64        // round of the request
 	ID      uint64        // ID of the request, which the response repeats
 	Holder  version.Actor // Promise: the proposer; responses: the holder of the current promise
-	Gen     uint64        // the purge generation that the sender knows; see Pledge.Gen
+	Gen     uint64        // the purge generation that the sender knows; see AcceptorState.Gen
 	Last    uint64        // responses: the round that the acceptor has promised
 	Key     []byte        // Learn, Accept, and their responses
 	Record  Record        // Accept, Learned; Promised: the commit record, without its value
 	Root    uint64        // Compared: the Merkle root of all records
-	Copied  uint64        // Compared: Pledge.Copied
+	Copied  uint64        // Compared: AcceptorState.Copied
 
 	// UsesReserve lets an acceptor with a full disk store the record of an Accept. It is encoded in
 	// the vote byte, which older acceptors ignore in a request.

@@ -25,7 +25,7 @@ import (
 // the owners ends the round.
 type ownStore struct {
 	proof  storeProof
-	copied uint64 // highest Pledge.Copied of the acceptors in any proof
+	copied uint64 // highest AcceptorState.Copied of the acceptors in any proof
 	gen    uint64 // highest purge generation that a quorum has reported
 	learns uint64 // Learns that were sent to all acceptors
 
@@ -91,7 +91,7 @@ func (s *ownStore) isCompareDue() bool {
 
 // noteRoot processes the response to a Compare. The responses to different Compares may be
 // combined, because the votes of earlier rounds no longer change.
-func (s *ownStore) noteRoot(l *Lead, from ring.NodeID, m *Message) {
+func (s *ownStore) noteRoot(l *Leader, from ring.NodeID, m *Message) {
 	p := &s.proof
 	if p.isComplete || (m.ID <= p.after && !l.off.earlierCompare) {
 		return
@@ -114,13 +114,13 @@ func (s *ownStore) noteRoot(l *Lead, from ring.NodeID, m *Message) {
 		}
 	}
 
-	if l.Enough(p.equal) {
+	if l.IsQuorum(p.equal) {
 		*p = storeProof{isComplete: true}
 	}
 }
 
 // noteChosen records that the outstanding proposal of k has been chosen.
-func (s *ownStore) noteChosen(l *Lead, k *activeKey) {
+func (s *ownStore) noteChosen(l *Leader, k *activeKey) {
 	if slices.Contains(k.responded, l.Self) || l.off.missedWriteIgnored {
 		s.markCurrent(k.name)
 		return
@@ -142,7 +142,7 @@ func (s *ownStore) markCurrent(name string) {
 	}
 }
 
-func (s *ownStore) markOutdated(l *Lead, name string, id uint64) {
+func (s *ownStore) markOutdated(l *Leader, name string, id uint64) {
 	if s.isAbandoned {
 		return
 	}
@@ -166,7 +166,7 @@ func (s *ownStore) markOutdated(l *Lead, name string, id uint64) {
 
 // forgetChosen removes the chosen proposals from outdated, at the price of a new proof. They are on
 // a quorum, so later roots can be equal only if the local acceptor has them too.
-func (s *ownStore) forgetChosen(l *Lead) {
+func (s *ownStore) forgetChosen(l *Leader) {
 	for name, id := range s.outdated {
 		if id != 0 {
 			s.markCurrent(name)
@@ -176,7 +176,7 @@ func (s *ownStore) forgetChosen(l *Lead) {
 }
 
 // fetch begins to learn the record of k, from the local acceptor if that suffices.
-func (k *activeKey) fetch(l *Lead) {
+func (k *activeKey) fetch(l *Leader) {
 	switch {
 	case l.MayReadOwnStore == nil:
 		k.learn(l)
@@ -198,7 +198,7 @@ func (k *activeKey) fetch(l *Lead) {
 func (k *activeKey) isLearningLocally() bool { return k.state == learning && k.isLocal }
 
 // handleLocalResponse processes the response to a Learn that only the local acceptor has received.
-func (k *activeKey) handleLocalResponse(l *Lead, m *Message, now int64) {
+func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 	if m.Gen > l.store.gen {
 		l.gen = max(l.gen, m.Gen)
 		k.learn(l)
@@ -220,15 +220,15 @@ func (k *activeKey) handleLocalResponse(l *Lead, m *Message, now int64) {
 }
 
 // askOthers extends a local Learn to all acceptors.
-func (k *activeKey) askOthers(l *Lead) {
+func (k *activeKey) askOthers(l *Leader) {
 	k.isLocal = false
 	learn := Message{Kind: Learn, ID: k.id, Key: []byte(k.name)}
-	l.send(Send{Message: learn, But: []ring.NodeID{l.Self}})
+	l.send(Send{Message: learn, Except: []ring.NodeID{l.Self}})
 }
 
 // Hedge sends the outstanding messages with [Send.NeedsHedge] to the remaining acceptors, if their
 // ID is at most upTo. It returns the highest ID of any later such message, or 0.
-func (l *Lead) Hedge(upTo uint64) (later uint64) {
+func (l *Leader) Hedge(upTo uint64) (later uint64) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		switch k := l.keys[name]; {
 		case !k.isLearningLocally():

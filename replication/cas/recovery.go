@@ -19,7 +19,7 @@ import (
 // were copied. The chosen record would then be stored on less than a majority.
 type Cover struct {
 	Round             uint64
-	voting, nonVoting []ring.NodeID // the owners that have closed Round, by Pledge.Whole
+	voting, nonVoting []ring.NodeID // the owners that have closed Round, by AcceptorState.Whole
 }
 
 // HasClosed records that an owner has closed the round, and whether that owner is a voting

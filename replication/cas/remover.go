@@ -8,7 +8,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// remover executes the evictions and flushes of a [Lead], one at a time. Package floor describes
+// remover executes the evictions and flushes of a [Leader], one at a time. Package floor describes
 // the protocol. As in the committer, events only record what has happened, and advance takes the
 // steps.
 type remover struct {
@@ -23,7 +23,7 @@ type removal struct {
 	eviction eviction
 	proposed floor.Set
 	blocked  []blockedRequest
-	ticks    int   // calls of Lead.Again while draining
+	ticks    int   // calls of Leader.Resend while draining
 	err      error // why the removal cannot continue
 }
 
@@ -39,7 +39,7 @@ const (
 	announced
 )
 
-// blockedRequest holds the arguments of a call of Lead.Add.
+// blockedRequest holds the arguments of a call of Leader.Add.
 type blockedRequest struct {
 	name    []byte
 	request *Request
@@ -52,7 +52,7 @@ var errUnsettled = fmt.Errorf("%w: earlier writes of the partition have not been
 	wire.ErrOverloaded)
 
 // add takes a removal, or a request that must wait for one, and reports whether it has.
-func (m *remover) add(l *Lead, name []byte, r *Request) bool {
+func (m *remover) add(l *Leader, name []byte, r *Request) bool {
 	switch {
 	case r.Removal != nil:
 		m.queue = append(m.queue, r)
@@ -66,14 +66,14 @@ func (m *remover) add(l *Lead, name []byte, r *Request) bool {
 }
 
 // advance takes all steps that are possible. Each of them may end the round.
-func (m *remover) advance(l *Lead, now int64) {
+func (m *remover) advance(l *Leader, now int64) {
 	for len(m.queue) > 0 && l.IsLeading && !l.commits.isRecovering && m.step(l, now) {
 		l.commits.advance(l, now)
 	}
 }
 
 // step reports whether it has made progress.
-func (m *remover) step(l *Lead, now int64) bool {
+func (m *remover) step(l *Leader, now int64) bool {
 	switch r := m.queue[0]; {
 	case m.phase == raising && m.err != nil && !l.off.floorFailureIgnored:
 		l.End()
@@ -96,7 +96,7 @@ func (m *remover) step(l *Lead, now int64) bool {
 	return true
 }
 
-func (m *remover) begin(l *Lead, r *floor.Removal) {
+func (m *remover) begin(l *Leader, r *floor.Removal) {
 	mayRaise := !r.NeedsTombstones && m.floors.HasRoomFor(r.Scope)
 	switch {
 	case r.IsFlush && !mayRaise:
@@ -113,7 +113,7 @@ func (m *remover) begin(l *Lead, r *floor.Removal) {
 	}
 }
 
-func (m *remover) prepare(l *Lead, now int64) bool {
+func (m *remover) prepare(l *Leader, now int64) bool {
 	switch e := &m.eviction; {
 	case e.err != nil:
 		m.err = e.err
@@ -128,7 +128,7 @@ func (m *remover) prepare(l *Lead, now int64) bool {
 }
 
 // drain proposes the floor as soon as nothing else is in progress.
-func (m *remover) drain(l *Lead, r *Request) bool {
+func (m *remover) drain(l *Leader, r *Request) bool {
 	c := &l.commits
 	needsRecord := (!c.isChosen && !l.off.firstHasFloor) || c.isClearable()
 	switch {
@@ -177,7 +177,7 @@ func (m *remover) adopt(floors floor.Set) {
 }
 
 // committed is called when a commit record has been chosen.
-func (m *remover) committed(l *Lead) {
+func (m *remover) committed(l *Leader) {
 	switch m.phase {
 	case raising:
 		m.phase = raised
@@ -199,7 +199,7 @@ func (m *remover) commitFailed(why error) {
 }
 
 // finish completes the first request. Once its floor is chosen, it has succeeded.
-func (m *remover) finish(l *Lead, now int64) {
+func (m *remover) finish(l *Leader, now int64) {
 	r := m.queue[0]
 	m.queue = slices.Delete(m.queue, 0, 1)
 	if m.phase >= raised {
@@ -210,13 +210,13 @@ func (m *remover) finish(l *Lead, now int64) {
 	m.reset(l, now)
 }
 
-func (m *remover) reset(l *Lead, now int64) {
+func (m *remover) reset(l *Leader, now int64) {
 	m.eviction.cancel()
 	m.removal = removal{blocked: m.blocked}
 	m.unblock(l, now)
 }
 
-func (m *remover) unblock(l *Lead, now int64) {
+func (m *remover) unblock(l *Leader, now int64) {
 	blocked := m.blocked
 	m.blocked = nil
 	for _, b := range blocked {
@@ -226,7 +226,7 @@ func (m *remover) unblock(l *Lead, now int64) {
 }
 
 // endRound leaves the first request queued for the next round, unless its floor has been proposed.
-func (m *remover) endRound(l *Lead) {
+func (m *remover) endRound(l *Leader) {
 	if m.phase >= raising {
 		m.finish(l, l.commits.now)
 	} else {
@@ -243,7 +243,7 @@ func (m *remover) takeWaiting() (waiting []*Request) {
 	return waiting
 }
 
-// again is the remover's part of [Lead.Again].
+// again is the remover's part of [Leader.Again].
 func (m *remover) again() {
 	switch m.phase {
 	case idle:

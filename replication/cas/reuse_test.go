@@ -10,16 +10,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// pairOfAcceptors responds to the messages of a Lead about one key.
+// pairOfAcceptors responds to the messages of a Leader about one key.
 type pairOfAcceptors struct {
-	lead    Lead
-	pledges [2]Pledge
+	lead    Leader
+	pledges [2]AcceptorState
 	records [2]Record
 }
 
 func newPairOfAcceptors() *pairOfAcceptors {
-	p := &pairOfAcceptors{pledges: [2]Pledge{{Whole: true}, {Whole: true}},
-		lead: Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}}
+	p := &pairOfAcceptors{pledges: [2]AcceptorState{{Whole: true}, {Whole: true}},
+		lead: Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}}
 	p.lead.Begin(0)
 	p.settle()
 	return p
@@ -27,8 +27,8 @@ func newPairOfAcceptors() *pairOfAcceptors {
 
 func (p *pairOfAcceptors) respond(i int, m *Message) {
 	var response Message
-	response, p.records[i], _ = p.pledges[i].Answer(m, p.records[i])
-	p.lead.Take(names[i], &response, 0)
+	response, p.records[i], _ = p.pledges[i].Respond(m, p.records[i])
+	p.lead.Receive(names[i], &response, 0)
 }
 
 func (p *pairOfAcceptors) settle() {
@@ -89,14 +89,14 @@ func TestSendOutlivesTheStateOfItsKey(t *testing.T) {
 	p.lead.Add(keyNames[0], &Request{IsRead: true}, 0)
 	learn := p.lead.Sends[0].Message
 	p.respond(0, &learn)
-	p.lead.Again()
-	p.lead.Again()
+	p.lead.Resend()
+	p.lead.Resend()
 	resent := p.lead.Sends[1]
 	p.respond(1, &learn)
 	p.lead.Add(keyNames[1], &Request{IsRead: true}, 0)
 	p.respond(1, &p.lead.Sends[2].Message)
-	if !slices.Equal(resent.But, []ring.NodeID{names[0]}) || !bytes.Equal(resent.Key, keyNames[0]) {
-		t.Errorf("the message for key %q skips %v", resent.Key, resent.But)
+	if !slices.Equal(resent.Except, []ring.NodeID{names[0]}) || !bytes.Equal(resent.Key, keyNames[0]) {
+		t.Errorf("the message for key %q skips %v", resent.Key, resent.Except)
 	}
 }
 

@@ -11,8 +11,8 @@ import (
 // The revision of an absent key changes when the key is created and deleted, whether or not the
 // tombstone has been purged since.
 func TestRevisionNoticesCreateAndDelete(t *testing.T) {
-	l := Lead{Holder: 7, Enough: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
-	owners, recs := [2]Pledge{{Whole: true}, {Whole: true}}, [2]Record{}
+	l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
+	owners, recs := [2]AcceptorState{{Whole: true}, {Whole: true}}, [2]Record{}
 	do := func(r Request) Request {
 		l.Add(keyNames[0], &r, 0)
 		for len(l.Sends) > 0 {
@@ -20,9 +20,9 @@ func TestRevisionNoticesCreateAndDelete(t *testing.T) {
 			l.Sends = nil
 			for _, s := range sends {
 				for i := range owners {
-					answer, next, _ := owners[i].Answer(&s.Message, recs[i])
+					answer, next, _ := owners[i].Respond(&s.Message, recs[i])
 					recs[i] = next
-					l.Take(names[i], &answer, 0)
+					l.Receive(names[i], &answer, 0)
 				}
 			}
 		}

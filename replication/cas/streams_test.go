@@ -36,7 +36,7 @@ func (w *world) askedToCover(n *node, m *msg, reply msg) {
 		w.send(reply)
 		return
 	}
-	reply.state = &part{Pledge: l.Pledge}
+	reply.state = &part{AcceptorState: l.AcceptorState}
 	w.hold(n, reply, false)
 }
 
@@ -104,7 +104,7 @@ func (w *world) pull(i, from int8) {
 func (w *world) sendPage(n *node, m *msg, reply msg) {
 	l := &n.live
 	l.Gen = max(l.Gen, m.gen)
-	reply.kind, reply.page, reply.state = mPage, m.page, &part{Pledge: l.Pledge}
+	reply.kind, reply.page, reply.state = mPage, m.page, &part{AcceptorState: l.AcceptorState}
 	for k, r := range l.recs {
 		if m.page>>k&1 != 0 && r.At != m.state.recs[k].At {
 			reply.state.recs[k] = r
@@ -115,7 +115,7 @@ func (w *world) sendPage(n *node, m *msg, reply msg) {
 
 func (w *world) receivePage(i int8, m *msg) {
 	n := &w.ns[i]
-	l, s, source := &n.live, &n.streams, m.state.Pledge
+	l, s, source := &n.live, &n.streams, m.state.AcceptorState
 	isMove := l.Whole
 	if m.id != s.id || isMove && !source.Whole {
 		return
@@ -139,7 +139,7 @@ func (w *world) receivePage(i int8, m *msg) {
 	if isMove && w.r.coverNoPromise {
 		source.Promised = 0
 	}
-	l.Cover(source, last)
+	l.MergeFrom(source, last)
 	s.received[m.from] |= m.page
 	switch {
 	case !isMove:

@@ -63,7 +63,7 @@ func (w *world) transact(node int8, writes, absent, reach set, lateKey []byte, w
 
 // clearCommit lets node 0 clear its commit record.
 func (w *world) clearCommit() {
-	w.ns[0].lead.Again()
+	w.ns[0].lead.Resend()
 	w.flush(0)
 	w.let(0b111, Accept, 0)
 }

@@ -123,7 +123,7 @@ func (w *world) txnFault() bool {
 	case 2:
 		w.ahead = set(w.rng.IntN(1 << nodes))
 	case 3:
-		n.lead.Again()
+		n.lead.Resend()
 	case 4:
 		if !n.up || !n.live.Whole || !n.live.recs[keys].Exists() {
 			return false

@@ -39,7 +39,7 @@ func setOf(ids []ring.NodeID) (s set) {
 
 // part is a node's state of the partition.
 type part struct {
-	Pledge
+	AcceptorState
 	epoch   uint8
 	covered set              // during a move: the nodes whose records were streamed
 	recs    [keys + 1]Record // the last is the commit record
@@ -88,7 +88,7 @@ type node struct {
 	old         part // a copy of the disk
 	copied      bool
 	held        []msg // responses that wait for the next sync
-	lead        Lead
+	lead        Leader
 	cover       *Cover // non-nil while the acceptor recovers
 	streams     streams
 	checked     set
@@ -96,7 +96,7 @@ type node struct {
 	checkRec    Record
 	checkGen    uint64
 	checkID     uint32
-	survey      *floor.Survey // that the Lead waits for
+	survey      *floor.Survey // that the Leader waits for
 }
 
 type opKind uint8
@@ -118,7 +118,7 @@ type op struct {
 	incarnation uint8
 	begin, end  int
 	done, over  bool
-	given       bool // passed to the Lead of its node
+	given       bool // passed to the Leader of its node
 	ok          bool
 	res         int
 	ver         uint64
@@ -240,7 +240,7 @@ func (w *world) applyEpoch(i int8, stamp uint8) {
 		n.live.covered = 0
 		in := w.all(n.live.epoch)&(1<<i) != 0
 		if !in || !before {
-			n.live = part{epoch: n.live.epoch, Pledge: Pledge{Whole: true}}
+			n.live = part{epoch: n.live.epoch, AcceptorState: AcceptorState{Whole: true}}
 		}
 		n.cover = nil
 		n.streams = streams{id: n.streams.id + 1}
@@ -252,14 +252,14 @@ func (w *world) applyEpoch(i int8, stamp uint8) {
 	w.sync(n)
 }
 
-// newLead gives a node the Lead of a new incarnation.
+// newLead gives a node the Leader of a new incarnation.
 func (w *world) newLead(i int8) {
 	n := &w.ns[i]
 	actor := version.MakeActor(uint32(i)+1, uint32(n.incarnation)+1)
 	if w.r.holderIsNode {
 		actor = version.MakeActor(uint32(i)+1, 1)
 	}
-	n.lead = Lead{Holder: actor, off: w.r.lead, Enough: func(ids []ring.NodeID) bool {
+	n.lead = Leader{Proposer: actor, off: w.r.lead, IsQuorum: func(ids []ring.NodeID) bool {
 		return w.enough(setOf(ids), n.live.epoch)
 	}, Owners: func() []ring.NodeID { return list(w.all(n.live.epoch)) }}
 	n.lead.Self = names[i]
@@ -269,13 +269,13 @@ func (w *world) newLead(i int8) {
 	}
 }
 
-// flush sends the outgoing messages of a node's Lead and records its completed requests.
+// flush sends the outgoing messages of a node's Leader and records its completed requests.
 func (w *world) flush(i int8) {
 	l := &w.ns[i].lead
 	sends, done := l.Sends, l.Done
 	l.Sends, l.Done = nil, nil
 	for _, s := range sends {
-		to := w.all(w.ns[i].live.epoch) &^ setOf(s.But)
+		to := w.all(w.ns[i].live.epoch) &^ setOf(s.Except)
 		if s.To != "" {
 			to = setOf([]ring.NodeID{s.To})
 		}
@@ -366,7 +366,7 @@ func (w *world) deliver(m msg) {
 	case w.all(l.epoch)&(1<<m.to) == 0:
 	case isAnswer:
 		wasLeading := n.lead.IsLeading
-		n.lead.Take(names[m.from], &m.about, w.clock(m.to))
+		n.lead.Receive(names[m.from], &m.about, w.clock(m.to))
 		if n.lead.IsLeading && !wasLeading {
 			w.stats.takeovers++
 		}
@@ -420,7 +420,7 @@ func (w *world) handleRequest(n *node, m *msg, reply msg) {
 	if m.about.Kind == Accept && w.r.lateAccept {
 		l.Promised = min(l.Promised, m.about.Round)
 	}
-	answer, next, isBinding := l.Answer(&m.about, l.recs[k])
+	answer, next, isBinding := l.Respond(&m.about, l.recs[k])
 	l.Promised, l.recs[k] = max(l.Promised, promised), next
 	answer.Root = l.root()
 	if w.r.peerCopyTrusted {
@@ -495,7 +495,7 @@ func (w *world) advance(o *op) {
 		}
 		l.Add(keyNames[o.key], o.r, w.clock(o.node))
 	} else if w.exact || w.rng.IntN(3) == 0 {
-		l.Again()
+		l.Resend()
 	} else if w.r.readsOwnStore && w.rng.IntN(4) == 0 {
 		l.Hedge(l.lastID)
 	} else if w.r.readsOwnStore && w.rng.IntN(16) == 0 {

@@ -258,7 +258,7 @@ func (w *world) accepts(i, from, at int) bool {
 	return true
 }
 
-// enough calls Placement.Enough. If strict is set, fallback replicas do not count.
+// enough calls Placement.IsQuorum. If strict is set, fallback replicas do not count.
 func (w *world) enough(s *snapshot, holds []Held, strict bool) bool {
 	if strict {
 		holds = slices.DeleteFunc(slices.Clone(holds), func(h Held) bool { return h.Node != h.Owner })
@@ -278,7 +278,7 @@ func (w *world) enough(s *snapshot, holds []Held, strict bool) bool {
 		return true
 	}
 	w.place.owners[0], w.place.moves[0] = s.Readers(), &s.Ownership
-	_, ok := w.place.Enough(0, Quorum, holds)
+	_, ok := w.place.IsQuorum(0, Quorum, holds)
 	return ok
 }
 

@@ -56,19 +56,26 @@ func (p *Placement) Writes(id NodeID, part Partition) bool {
 	return slices.Contains(p.Writers(part), id)
 }
 
-// Enough reports whether holds is a quorum at level l, so that a write may be acknowledged or a
+// IsQuorum reports whether holds is a quorum at level l, so that a write may be acknowledged or a
 // read may return what it found. It also returns the nodes that count.
 //
 // During a move, the level must be met among both the old and the new owners, so that a read sees
 // the write whichever of the two it uses. Within each list, every node and every owner counts at
 // most once, for its first entry in holds. In particular, a slow owner and its fallback replica
 // count as one, because the fallback replica deletes its copy after handoff.
-func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
+func (p *Placement) IsQuorum(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
 	// This wrapper is inlined, so the slice stays on the stack if the caller does not retain it.
-	return p.enough(make([]NodeID, 0, 4), part, l, holds)
+	return p.isQuorum(make([]NodeID, 0, 4), part, l, holds)
 }
 
-func (p *Placement) enough(nodes []NodeID, part Partition, l Level, holds []Held) ([]NodeID, bool) {
+// Enough is the former name of [Placement.IsQuorum].
+//
+// Deprecated: Use IsQuorum.
+func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
+	return p.IsQuorum(part, l, holds)
+}
+
+func (p *Placement) isQuorum(nodes []NodeID, part Partition, l Level, holds []Held) ([]NodeID, bool) {
 	if o := p.moves[part]; o != nil && o.Moving() {
 		nodes, before := countReplicas(nodes, o.From, l, holds)
 		nodes, after := countReplicas(nodes, o.To, l, holds)

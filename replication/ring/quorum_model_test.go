@@ -79,7 +79,7 @@ func rulesOf(t *testing.T, m move) *moveRules {
 			for _, id := range nodesOf(s) {
 				holds = append(holds, Held{id, id})
 			}
-			_, r.enough[step][s] = place.Enough(0, m.w, holds)
+			_, r.enough[step][s] = place.IsQuorum(0, m.w, holds)
 			answered := 0
 			for _, id := range place.Owners(0) {
 				if isIn(s)(id) {

@@ -47,7 +47,7 @@ func TestEnough(t *testing.T) {
 		for _, pair := range strings.Fields(c.holds) {
 			holds = append(holds, Held{NodeID(pair[:1]), NodeID(pair[1:])})
 		}
-		nodes, enough := p.Enough(0, c.level, holds)
+		nodes, enough := p.IsQuorum(0, c.level, holds)
 		if enough != c.enough || !slices.Equal(nodes, ids(c.nodes)) {
 			t.Errorf("%+v: %v, %v", c, nodes, enough)
 		}

@@ -170,7 +170,7 @@ const CacheFileName = "objects" + TempSuffix
 
 // InTier reports whether the data of an SSTable is in the tiering object store, rather than on the
 // local disk or in a backup.
-func InTier(m *sstable.Meta) bool { return m.Away() && m.Object.Owner != BackupOwner }
+func InTier(m *sstable.Meta) bool { return m.IsRemote() && m.Object.Owner != BackupOwner }
 
 // IsRestoreFile reports whether base is the name of a temporary file of a restore.
 func IsRestoreFile(base string) bool {

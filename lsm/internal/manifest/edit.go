@@ -248,7 +248,7 @@ func DecodeEdit(data []byte) (*Edit, error) {
 			e.Added[len(e.Added)-1].Meta.Object = id
 		case tagCleared:
 			cleared := sstable.Seq(r.uint())
-			if len(e.Added) == 0 || !e.Added[len(e.Added)-1].Meta.Away() {
+			if len(e.Added) == 0 || !e.Added[len(e.Added)-1].Meta.IsRemote() {
 				return nil, fmt.Errorf("%w: cleared sequence number without a remote SSTable",
 					ErrMalformed)
 			}

@@ -31,7 +31,7 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 
 	whole := s.Snapshot()
 	for _, a := range whole.Added {
-		if m := a.Meta; m.Away() {
+		if m := a.Meta; m.IsRemote() {
 			away = append(away, Elsewhere{File: filepath.Base(datadir.TableName(dir, m.Num)),
 				Object: ObjectName(m.Num, m.Object), Bytes: int64(m.Bytes)})
 			m.Object = sstable.ObjectID{}

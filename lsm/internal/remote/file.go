@@ -46,7 +46,7 @@ func (f *File) ReadAt(p []byte, off int64) (int, error) {
 // OpenLocal opens the local file of the SSTable that m describes. For a remote SSTable, f is its
 // tail, and reads of data blocks fail.
 func OpenLocal(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, error) {
-	if m.Away() {
+	if m.IsRemote() {
 		cold := &File{Data: unavailableData{manifest.ObjectName(m.Num, m.Object)}, Tail: f,
 			TailOffset: int64(m.Bytes) - size}
 		return cold.NewReader(m, nil, math.MaxInt64)

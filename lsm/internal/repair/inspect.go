@@ -260,7 +260,7 @@ func (l *Layout) InspectTable(
 	}
 	defer f.Close()
 
-	if size != int64(t.Meta.Bytes) && !t.Meta.Away() {
+	if size != int64(t.Meta.Bytes) && !t.Meta.IsRemote() {
 		return datadir.CorruptAt(name, size,
 			fmt.Sprintf("wrong file size: the manifest records %d bytes",
 				t.Meta.Bytes))

@@ -83,7 +83,7 @@ type dirFiles struct {
 
 // has reports whether the local file of an SSTable exists.
 func (f *dirFiles) has(m *sstable.Meta) bool {
-	if m.Away() {
+	if m.IsRemote() {
 		return slices.Contains(f.tails, m.Num)
 	}
 	return f.on[m.Num]
@@ -387,7 +387,7 @@ func (s *salvage) findTables(files dirFiles) error {
 			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User,
 			isValueFile: a.Meta.IsValueFile}
 		c.tables = append(c.tables, t)
-		if a.Meta.Away() {
+		if a.Meta.IsRemote() {
 			t.name = datadir.TailName(s.dir, a.Meta.Num)
 			known[a.Meta.Num] = true
 			continue

@@ -108,7 +108,7 @@ func (r *salvageRun) open(t *salvageTable) (err error) {
 	reason := t.gone
 	switch {
 	case reason != "":
-	case t.meta != nil && t.meta.Away():
+	case t.meta != nil && t.meta.IsRemote():
 		r.file, reason, err = r.m.s.openObject(t)
 	default:
 		r.file, reason, err = openSource(r.m.s.fs, t.name)

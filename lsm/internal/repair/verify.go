@@ -269,7 +269,7 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	}
 	defer r.Close()
 
-	if m != nil && m.Away() {
+	if m != nil && m.IsRemote() {
 		c.v.Away++
 		return
 	}
@@ -309,7 +309,7 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 	}
 
 	var id sstable.ID
-	if m != nil && m.Away() {
+	if m != nil && m.IsRemote() {
 		return remote.OpenLocal(f, size, m)
 	}
 

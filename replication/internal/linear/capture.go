@@ -13,7 +13,7 @@ func newRecorder(e *env.Env) capture.Recorder {
 	return capture.Recorder{MaxBytes: min(share, 2*wire.MaxTxnBytes)}
 }
 
-// recordChosen implements cas.Lead.Chosen.
+// recordChosen implements cas.Leader.Chosen.
 func (lm *Mode) recordChosen(key string, rec *cas.Record) {
 	if !lm.captures.IsActive() {
 		return

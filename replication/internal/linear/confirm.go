@@ -12,7 +12,7 @@ import (
 
 // Concurrent reads rarely share a partition, so the Confirms of all partitions and shards travel in
 // one message per peer, at the end of their batch. Each entry keeps its own round and ID. Sharing
-// a message therefore changes nothing for a cas.Lead, and each partition fails separately.
+// a message therefore changes nothing for a cas.Leader, and each partition fails separately.
 //
 // At first, only the fastest quorum is asked. After a rejection or a delay, all acceptors receive
 // an ordinary Confirm, whose response also names the new leader or fetches the new topology.
@@ -77,7 +77,7 @@ func (lm *Mode) isPromised(c *env.Confirm) bool {
 
 func (l *leadOp) takeConfirmation(e *env.Env, from ring.NodeID, c *env.Confirm) {
 	response := cas.Message{Kind: cas.Confirmed, Round: c.Round, ID: c.ID}
-	l.lead.Take(from, &response, e.Clocks.ExpiryTime())
+	l.lead.Receive(from, &response, e.Clocks.ExpiryTime())
 }
 
 // SendConfirms sends the queued Confirms of a batch.
@@ -153,7 +153,7 @@ func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 	}
 }
 
-// hedgeTimer schedules the calls of cas.Lead.Hedge.
+// hedgeTimer schedules the calls of cas.Leader.Hedge.
 type hedgeTimer struct {
 	alarm env.Alarm
 	upTo  uint64        // argument of the next call

@@ -14,7 +14,7 @@ import (
 func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
 	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from, ID: m.ID,
 		Part: m.Part, Entries: keepObjects(m.Entries),
-		Copies: &replica.RecordTransfer{Promise: cas.Pledge{Gen: m.Digest}}})
+		Copies: &replica.RecordTransfer{Promise: cas.AcceptorState{Gen: m.Digest}}})
 }
 
 // copiesTaken acknowledges repaired records, or rejects them by sending the local purge generation.

@@ -131,7 +131,7 @@ func (l *leadOp) beginRound(e *env.Env) {
 	if !l.mayBeginRound(e) {
 		return
 	}
-	l.lead.Holder = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
+	l.lead.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
 	last := e.Replica.PromisedRound(l.part)
 	if e.Topology != nil {
 		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())

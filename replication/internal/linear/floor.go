@@ -58,7 +58,7 @@ func noteReads(e *env.Env, op *wire.Op) {
 	}
 }
 
-// survey implements cas.Lead.Survey.
+// survey implements cas.Leader.Survey.
 func (l *leadOp) survey(s *floor.Survey) {
 	e := l.mode.env
 	w := replica.NewUnsyncedWork(&replica.Survey{Survey: s, Replica: e.Replica, Part: l.part},

@@ -90,8 +90,8 @@ func (lm *Mode) Tick() time.Duration {
 
 // Leads iterates over the leader state of this node's partitions, for tests. The second value
 // reports whether the leader is registered as an operation.
-func Leads(lm *Mode) iter.Seq2[*cas.Lead, bool] {
-	return func(yield func(*cas.Lead, bool) bool) {
+func Leads(lm *Mode) iter.Seq2[*cas.Leader, bool] {
+	return func(yield func(*cas.Leader, bool) bool) {
 		for _, l := range lm.leads {
 			if l != nil && !yield(&l.lead, l.isOp) {
 				return

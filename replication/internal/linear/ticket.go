@@ -58,7 +58,7 @@ func (r *casOp) refuseAttempt(e *env.Env) {
 	r.respond(e, wire.AppendOpError(nil, err, false))
 }
 
-// appendNote implements cas.Lead.AppendNote. A write whose sender has made no attempt gets one
+// appendNote implements cas.Leader.AppendNote. A write whose sender has made no attempt gets one
 // here, so that this node can ask about it if it loses its round.
 func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas.Request) []byte {
 	e := l.mode.env

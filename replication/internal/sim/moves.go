@@ -464,7 +464,7 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	}
 
 	for _, place := range places {
-		if _, enough := place.Enough(part, op.Level, holds); enough {
+		if _, enough := place.IsQuorum(part, op.Level, holds); enough {
 			return
 		}
 	}

@@ -177,7 +177,7 @@ func (n *Node) ShardOf(key string) *core.Shard {
 }
 
 // Leads is linear.Leads for all shards.
-func (n *Node) Leads(yield func(*cas.Lead, bool) bool) {
+func (n *Node) Leads(yield func(*cas.Leader, bool) bool) {
 	for _, s := range n.Core.Shards {
 		for l, isOp := range linear.Leads(s.Linear) {
 			if !yield(l, isOp) {

@@ -75,7 +75,7 @@ func (w *Watcher) sampleAcknowledged() map[string]version.Object {
 				holds = append(holds, ring.Held{Node: id, Owner: id})
 			}
 		}
-		if _, isQuorum := place.Enough(part, ring.Quorum, holds); isQuorum && w.isLatest(key, o) {
+		if _, isQuorum := place.IsQuorum(part, ring.Quorum, holds); isQuorum && w.isLatest(key, o) {
 			states[key] = o
 		}
 	}

@@ -375,7 +375,7 @@ func (s *Store) recopyVersioned() error {
 // promiseRounds adds a Paxos promise for the last round to b for every partition, so that the
 // cluster assigns versions above those of the standalone node.
 func (s *Store) promiseRounds(b *lsm.Batch) {
-	promise := cas.Pledge{Promised: s.versions.last.Round()}
+	promise := cas.AcceptorState{Promised: s.versions.last.Round()}
 	if promise.Promised == 0 {
 		return
 	}

@@ -30,7 +30,7 @@ func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
 	if !p.awaits(e, t) {
 		return false
 	}
-	_, isEnough := e.Place.Enough(p.part, p.op.Level, heldBy(p.targets, true))
+	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, heldBy(p.targets, true))
 	return isEnough
 }
 

@@ -124,7 +124,7 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})
 		}
 	}
-	_, isEnough := e.Place.Enough(p.part, ring.Quorum, witnesses)
+	_, isEnough := e.Place.IsQuorum(p.part, ring.Quorum, witnesses)
 	return isEnough
 }
 

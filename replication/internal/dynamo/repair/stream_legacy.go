@@ -43,7 +43,7 @@ func (s *Services) legacyRecords(from ring.NodeID, m *env.Message) {
 		s.sender.readLegacyRecords(from, m)
 		return
 	}
-	promise, err := cas.DecodePledge(m.Body)
+	promise, err := cas.DecodeAcceptorState(m.Body)
 	if err != nil {
 		s.env.Counts.Malformed++
 		return

@@ -38,7 +38,7 @@ var outages = map[string]outage{
 			n.Do(func(c *sim.Core) {
 				c.Env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies,
 					Part:   ring.PartitionOf([]byte("{t}")),
-					Copies: &replica.RecordTransfer{Promise: cas.Pledge{Gen: 7}}})
+					Copies: &replica.RecordTransfer{Promise: cas.AcceptorState{Gen: 7}}})
 			})
 			heal()
 		}

@@ -59,7 +59,7 @@ func (e *Env) IsFull(part ring.Partition) bool {
 	if len(withRoom) == len(writers) {
 		return false
 	}
-	_, isEnough := e.Place.Enough(part, ring.Quorum, withRoom)
+	_, isEnough := e.Place.IsQuorum(part, ring.Quorum, withRoom)
 	return !isEnough
 }
 

@@ -16,7 +16,7 @@ import (
 // This file implements the storage of a Paxos acceptor for linearizable buckets; see package cas. A
 // key's record is stored as an ordinary object. The promise is stored per partition:
 //
-//	'm' 'o' partition u16   disk u64, cas.Pledge
+//	'm' 'o' partition u16   disk u64, cas.AcceptorState
 //
 // Numbers are big endian. disk is the ID of the disk on which the promise was made. A store that
 // was restored from a copy has lost its later promises, so it must not vote.
@@ -42,7 +42,7 @@ type acceptor struct {
 // promiseState is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
 // atomic fields mirror it for the event loop, which must not take that lock.
 type promiseState struct {
-	promise  cas.Pledge
+	promise  cas.AcceptorState
 	disk     uint64        // ID of the disk on which the promise was made
 	promised atomic.Uint64 // promise.Promised
 	holder   atomic.Uint64 // promise.Holder
@@ -59,7 +59,7 @@ type promiseState struct {
 	isStoredWhole bool
 }
 
-func (s *promiseState) set(p cas.Pledge) {
+func (s *promiseState) set(p cas.AcceptorState) {
 	s.promise = p
 	s.promised.Store(p.Promised)
 	s.holder.Store(uint64(p.Holder))
@@ -68,7 +68,7 @@ func (s *promiseState) set(p cas.Pledge) {
 }
 
 // update calls set if the promise has changed. Most requests do not change it.
-func (s *promiseState) update(p cas.Pledge) {
+func (s *promiseState) update(p cas.AcceptorState) {
 	if p != s.promise {
 		s.set(p)
 	}
@@ -97,7 +97,7 @@ func (a *acceptor) load() error {
 			return errors.Join(corrupt, it.Close())
 		}
 
-		p, err := cas.DecodePledge(b[DiskIDBytes:])
+		p, err := cas.DecodeAcceptorState(b[DiskIDBytes:])
 		if err != nil {
 			return errors.Join(err, it.Close())
 		}
@@ -125,7 +125,7 @@ func (r *Replica) SetDisk(disk uint64) {
 }
 
 // putPromise adds the record of a partition's promise to b.
-func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.Pledge) {
+func (a *acceptor) putPromise(b *lsm.Batch, part ring.Partition, p *cas.AcceptorState) {
 	a.parts[part].isStoredWhole = p.Whole
 	b.Put(PromiseKey(part), p.AppendTo(binary.BigEndian.AppendUint64(nil, a.disk)))
 }
@@ -195,7 +195,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	}
 
 	promise := state.promise
-	response, next, isBinding := promise.Answer(m, have)
+	response, next, isBinding := promise.Respond(m, have)
 	if next.At != have.At {
 		// Decoding places the object in the Scratch; next.Object() would escape to the heap.
 		object := next.Object()
@@ -238,7 +238,8 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 
 // store atomically writes c.object, unless it is nil, and the promise, if storesPromise is set. The
 // caller holds the partition's lock.
-func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise bool) (err error) {
+func (a *acceptor) store(w *Work, c *change, promise cas.AcceptorState,
+	storesPromise bool) (err error) {
 	b := writeBatches.Get().(*lsm.Batch)
 	b.Reset()
 	if storesPromise {
@@ -268,7 +269,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.Pledge, storesPromise b
 // apply applies b, which holds the changes and the promise. The promise is binding as soon as it
 // may be in the store, so it is also adopted after ErrInDoubt. The caller holds the partition's
 // lock.
-func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.Pledge) error {
+func (a *acceptor) apply(w *Work, b *lsm.Batch, changes []change, promise cas.AcceptorState) error {
 	if err := a.objects.admit(w, b, changes); err != nil {
 		return err
 	}

@@ -15,7 +15,7 @@ import (
 func TestLearnedPurgeGenerationSurvivesRestart(t *testing.T) {
 	disk, place := new(simdisk.Disk), fixture.Placement(3, 3, 0)
 	var b lsm.Batch
-	promise := cas.Pledge{Promised: 1, Whole: true}
+	promise := cas.AcceptorState{Promised: 1, Whole: true}
 	b.Put(replica.PromiseKey(0), promise.AppendTo(make([]byte, replica.DiskIDBytes)))
 	if err := disk.Apply(&b); err != nil {
 		t.Fatal(err)

@@ -15,14 +15,14 @@ import (
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
-	Gen     uint64     // for WorkRecords: the purge generation known to the requester
-	Promise cas.Pledge // the sender's, read before the records
-	Round   uint64     // for WorkStartVoting: the round that the other owners have closed
+	Gen     uint64            // for WorkRecords: the purge generation known to the requester
+	Promise cas.AcceptorState // the sender's, read before the records
+	Round   uint64            // for WorkStartVoting: the round that the other owners have closed
 }
 
 // promiseInGeneration returns the promise of a partition, after raising its purge generation to at
 // least gen.
-func (a *acceptor) promiseInGeneration(part ring.Partition, gen uint64) cas.Pledge {
+func (a *acceptor) promiseInGeneration(part ring.Partition, gen uint64) cas.AcceptorState {
 	p := a.objects.lock(part)
 	defer p.mu.Unlock()
 	promise := a.parts[part].promise
@@ -83,7 +83,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 		}
 
 		promise := state.promise
-		promise.Cover(w.Copies.Promise, last)
+		promise.MergeFrom(w.Copies.Promise, last)
 		a.putPromise(b, w.Part, &promise)
 		return a.apply(w, b, changes, promise)
 	})

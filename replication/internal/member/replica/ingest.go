@@ -64,7 +64,7 @@ type ingestedPart struct {
 	part    ring.Partition
 	change  ring.Tree // to be joined with the Merkle tree
 	deleted [][]byte  // keys of the tombstones
-	promise cas.Pledge
+	promise cas.AcceptorState
 	commit  cas.Record // the commit record, if a page has it
 	floors  *floorState
 }
@@ -317,7 +317,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 				return err
 			}
 			if coversSender(pages[0].Work) {
-				p.promise.Cover(pages[0].stream.Header.Promise, pages[0].last)
+				p.promise.MergeFrom(pages[0].stream.Header.Promise, pages[0].last)
 				in.acceptor.putPromise(b, p.part, &p.promise)
 			}
 		}

@@ -61,9 +61,11 @@ func (i Inspector) TreesSince() uint32 { return i.r.trees.since }
 func (i Inspector) BuildTree(part ring.Partition) error { return i.r.buildTree(new(Work), part) }
 
 // Promise returns the state of a partition's Paxos acceptor.
-func (i Inspector) Promise(part ring.Partition) cas.Pledge {
+func (i Inspector) Promise(part ring.Partition) cas.AcceptorState {
 	return i.r.acceptor.parts[part].promise
 }
 
 // SetPromise replaces the in-memory state of a partition's Paxos acceptor.
-func (i Inspector) SetPromise(part ring.Partition, p cas.Pledge) { i.r.acceptor.parts[part].set(p) }
+func (i Inspector) SetPromise(part ring.Partition, p cas.AcceptorState) {
+	i.r.acceptor.parts[part].set(p)
+}

@@ -6,9 +6,9 @@ import (
 )
 
 // A record hint notes that an acceptor has missed the Paxos record of a key. Only owners store
-// them, and the record is delivered as a copy, not as a vote; see cas.Pledge.Copy. No guarantee
-// depends on such a hint: it only spares anti-entropy the scan of a partition. It therefore delays
-// neither purges nor moves, and is dropped when either node ceases to be an owner.
+// them, and the record is delivered as a copy, not as a vote; see cas.AcceptorState.Copy. No
+// guarantee depends on such a hint: it only spares anti-entropy the scan of a partition. It
+// therefore delays neither purges nor moves, and is dropped when either node ceases to be an owner.
 //
 // These hints have a prefix of their own, which older releases ignore. They would deliver an
 // ordinary hint as a plain write, which a linearizable bucket refuses forever.

@@ -18,8 +18,8 @@ const (
 	WithRecords   StreamFlags = 1 << 1 // include the Paxos records
 	OnlyDeletions StreamFlags = 1 << 2 // the receiver has no room for values
 	OnlyLeaves    StreamFlags = 1 << 3 // respond with Merkle leaves instead of objects
-	// ForRepair marks a stream between two owners. Its records are applied with cas.Pledge.Copy,
-	// and those of any other stream with cas.Pledge.Cover.
+	// ForRepair marks a stream between two owners. Its records are applied with
+	// cas.AcceptorState.Copy, and those of any other stream with cas.AcceptorState.Cover.
 	ForRepair StreamFlags = 1 << 4
 	// Urgent marks a stream for which clients wait, because too few acceptors vote. It is not
 	// throttled, and its sender need not vote.
@@ -73,9 +73,9 @@ func DecodeSelection(b []byte) (Selection, error) {
 //
 //	keys uvarint | omitted uvarint | promise, with its length | leaves, if any
 type PageHeader struct {
-	Keys    uint64     // in the sender's replica of the partition; 0 if unknown
-	Omitted uint64     // objects that OnlyDeletions has excluded from the page
-	Promise cas.Pledge // read before the records
+	Keys    uint64            // in the sender's replica of the partition; 0 if unknown
+	Omitted uint64            // objects that OnlyDeletions has excluded from the page
+	Promise cas.AcceptorState // read before the records
 	// Leaves is the response to OnlyLeaves, in which complete leaves are empty. It is nil if the
 	// sender has no Merkle tree.
 	Leaves []ring.LeafSum
@@ -97,7 +97,7 @@ func DecodePageHeader(b []byte) (h PageHeader, err error) {
 	d := fields.Decoder{Rest: b}
 	h.Keys = d.Uvarint()
 	h.Omitted = d.Uvarint()
-	h.Promise, err = cas.DecodePledge(d.Field())
+	h.Promise, err = cas.DecodeAcceptorState(d.Field())
 	if err == nil && len(d.Rest) > 0 {
 		h.Leaves, err = ring.DecodeLeaves(d.Rest)
 	}
