@@ -17,7 +17,7 @@ import (
 func scaled(v float64, units []string) string {
 	i := 0
 	for v >= 999.5 && i < len(units)-1 {
-		v = v / 1000
+		v /= 1000
 		i++
 	}
 	fraction := 0

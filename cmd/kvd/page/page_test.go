@@ -113,8 +113,8 @@ func TestPageOfACluster(t *testing.T) {
 	server := served(t, func() status.Node { return s })
 	_, page := get(t, server.URL)
 	got := words(page)
-	for _, want := range []string{"4 nodes", "1 down", "n2 down", "25% – 12,345 –",
-		"n3 suspect", "n4 10.0.0.1:7400 25% – 0 in sync",
+	for _, want := range []string{"4 nodes", "1 down", "n2 down", "100% – 12,345 –",
+		"n3 suspect", "n4 10.0.0.1:7400 100% – 0 in sync",
 		"in both directions 2 more n2 does not respond: restart it;", "--dead the last backup of n1 failed"} {
 		if !strings.Contains(got, want) {
 			t.Errorf("the page does not say %q: %s", want, got)

@@ -23,8 +23,8 @@ type memberView struct {
 	ID, Addr string
 	State    string // alive, suspect or down
 	Note     string // see noteOf
-	Share    string // percentage of all partition replicas
-	Arc      string // Share as an SVG path
+	Share    string // percentage of all keys that the member stores
+	Arc      string // the member's part of all replicas, as an SVG path
 	Data     string
 	Hints    string
 	Equal    string // see syncStatus
@@ -44,8 +44,8 @@ func makeRing(r *wire.Ring, m *wire.ClusterMembers) *ringView {
 		states[x.State]++
 		part := float64(x.Partitions) / max(float64(total), 1)
 		v.Members = append(v.Members, memberView{ID: string(x.ID), Addr: x.Addr,
-			State: x.State, Note: noteOf(x, m), Share: share(part, 1),
-			Arc:  arc(offset, offset+part),
+			State: x.State, Note: noteOf(x, m),
+			Share: share(float64(x.Partitions), ring.Partitions), Arc: arc(offset, offset+part),
 			Data: dataOf(x.ID, m), Hints: pendingHints(x, r.Self), Equal: syncStatus(x, r.Self)})
 		offset += part
 	}

@@ -62,7 +62,7 @@ func makeView(s *status.Node, h *History, now time.Time) *view {
 
 	v.Traffic = makeTraffic(h, now)
 	v.KeyCount = makeKeyCount(s)
-	v.Engine = makeEngine(&s.Engine)
+	v.Engine = makeEngine(&s.Engine, s.Local.MemtableLimit)
 	v.Resources = makeResources(s)
 	v.Backup, v.BackupErr = describeBackup(s.Backup, now)
 	if t := s.Engine.Tier; t.Tables > 0 || t.Requests > 0 {
@@ -165,12 +165,15 @@ type engineView struct {
 
 type levelView struct {
 	Name, Size string
-	Width      float64 // percentage of the largest level
+	Width      float64 // percentage of the largest level; for the memtable, of its limit
 }
 
-func makeEngine(m *lsm.Metrics) engineView {
+func makeEngine(m *lsm.Metrics, memtableLimit int64) engineView {
 	var v engineView
-	largest := max(uint64(m.MemtableBytes), m.ValueFiles.Bytes)
+	used, limit := float64(m.MemtableBytes), float64(max(memtableLimit, m.MemtableBytes))
+	v.Levels = []levelView{{"Memtable", size(used) + " of " + size(limit), barWidth(used, limit)}}
+
+	largest := m.ValueFiles.Bytes
 	for _, l := range m.Levels {
 		largest = max(largest, l.Bytes)
 	}
@@ -179,7 +182,6 @@ func makeEngine(m *lsm.Metrics) engineView {
 		v.Levels = append(v.Levels, levelView{name, size(float64(bytes)),
 			barWidth(float64(bytes), float64(largest))})
 	}
-	add("Memtable", uint64(m.MemtableBytes))
 	for i, l := range m.Levels {
 		if l.Tables > 0 {
 			add(fmt.Sprintf("Level %d", i), l.Bytes)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm"
 )
 
 // render returns the text of the page for a state and a history.
@@ -88,5 +89,22 @@ func TestPageShowsKeyCount(t *testing.T) {
 		if got := render(t, s, new(History), time.Now()); !strings.Contains(got, want) {
 			t.Errorf("the page does not show %q: %s", want, got)
 		}
+	}
+}
+
+func TestSmallMemtableDoesNotLookFull(t *testing.T) {
+	bar := makeEngine(&lsm.Metrics{MemtableBytes: 4_000_000}, 64_000_000).Levels[0]
+	if bar.Width != 6.3 || words(bar.Size) != "4.00 MB of 64.0 MB" {
+		t.Errorf("got %+v", bar)
+	}
+}
+
+func TestShareCountsTheKeysThatANodeStores(t *testing.T) {
+	r := cluster("alive", "alive", "alive", "alive")
+	for i := range r.Members {
+		r.Members[i].Partitions = 768
+	}
+	if got := makeRing(r, nil).Members[0].Share; got != "75%" {
+		t.Errorf("one of four nodes with three replicas stores %s of the keys", got)
 	}
 }

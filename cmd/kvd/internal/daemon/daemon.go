@@ -155,7 +155,8 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
 	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
 		identity: c.Identity, peerMetrics: c.PeerMetrics, openedIn: c.OpenedIn,
-		guard: c.Guard, requests: c.Requests, isConverted: d.monitor.node.Load() != nil}
+		guard: c.Guard, requests: c.Requests, isConverted: d.monitor.node.Load() != nil,
+		memtableLimit: d.resources.memory.Memtable}
 	n.setPhase(status.Starting)
 	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)

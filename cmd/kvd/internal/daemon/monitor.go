@@ -43,6 +43,7 @@ func (n *servedNode) status() (s status.Node) {
 	s.Backup = new(n.backups.Snapshot())
 	s.Local = status.Local{Phase: status.Phase(n.phase.Load()), Address: n.addr,
 		Requests: n.node.Metrics()}
+	s.Local.MemtableLimit = n.memtableLimit
 	if n.cluster != nil {
 		s.Local.Counts, s.Local.Peers = n.cluster.Counts(), n.peerMetrics()
 	}

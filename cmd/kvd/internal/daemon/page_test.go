@@ -13,6 +13,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // The page shows a value only if HTTP serves it without authentication. It always shows the size.
@@ -99,5 +100,19 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 	s := m.pageStatus(t.Context())
 	if got, _ := s.EstimateKeys(); got != 100 {
 		t.Errorf("estimated %d keys, want 100", got)
+	}
+}
+
+func TestLookupTellsADownReplicaFromOneWithoutTheKey(t *testing.T) {
+	for want, r := range map[string]wire.ReplicaHas{
+		"down":           {State: "down", Answer: "none"},
+		"no response":    {State: "alive", Answer: "none"},
+		"read failed":    {State: "alive", Answer: "failed"},
+		"not stored":     {State: "alive", Answer: "nothing"},
+		"5 B, version 2": {State: "alive", Answer: "object", Siblings: []wire.ExplainedItem{{Bytes: 5, Version: 2}}},
+	} {
+		if got := describeReplica(&r); got != want {
+			t.Errorf("%+v is described as %q, want %q", r, got, want)
+		}
 	}
 }

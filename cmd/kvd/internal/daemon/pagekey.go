@@ -82,16 +82,31 @@ func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 		x.Partition, x.Bucket, x.WinnerWhy)
 	for i := range x.Replicas {
 		r := &x.Replicas[i]
-		has := []string{r.Answer}
-		if len(r.Siblings) > 0 {
-			has = nil
-		}
-		for j := range r.Siblings {
-			has = append(has, describeWrite(&r.Siblings[j]))
-		}
 		k.Copies = append(k.Copies, page.Copy{Node: string(r.Node), IsOwner: r.Owner,
-			State: r.State, Has: strings.Join(has, "; ")})
+			State: r.State, Has: describeReplica(r)})
 	}
+}
+
+// describeReplica says what a node stores for a key, or why that is unknown.
+func describeReplica(r *wire.ReplicaHas) string {
+	switch {
+	case r.Answer == "none" && r.State == "down":
+		return "down"
+	case r.Answer == "none":
+		return "no response"
+	case r.Answer == "failed":
+		return "read failed"
+	case r.Answer == "nothing":
+		return "not stored"
+	case len(r.Siblings) == 0:
+		return "no value"
+	}
+
+	var writes []string
+	for i := range r.Siblings {
+		writes = append(writes, describeWrite(&r.Siblings[i]))
+	}
+	return strings.Join(writes, "; ")
 }
 
 // describeWrite describes a stored value: its size, and its version or write time.

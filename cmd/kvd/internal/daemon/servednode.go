@@ -47,6 +47,7 @@ type servedNode struct {
 	window           *frontend.Window
 	backups          backupRunner
 	exposure         status.Exposure
+	memtableLimit    int64
 
 	// awaitsCaches means that the Redis and memcached front ends start after awaitCaches.
 	awaitsCaches bool

@@ -33,6 +33,9 @@ type Local struct {
 	Counts   replication.CoreCounts // zero on a standalone node, as is Peers
 	Peers    netquic.PeerMetrics
 
+	// MemtableLimit is the size at which a memtable is flushed, unless the disk is short of space.
+	MemtableLimit int64
+
 	// The remaining fields are more expensive, and are collected only for the web page.
 	StandaloneKeys uint64               // see replication.Node.EstimateKeys
 	Members        *wire.ClusterMembers // nil if the request for it failed
