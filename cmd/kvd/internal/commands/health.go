@@ -21,8 +21,8 @@ does not write any data. Its output begins with the verdict: either that no
 problem was found, or one line for each health issue, the most severe first,
 with the recommended action. Advice follows as notices, which do not affect the
 exit code. Administrators also get a notice for each listener that is not
-protected. For a cluster, the last line says to which versions its feature level
-and storage formats allow a downgrade.
+protected. While the members of a cluster run different versions or hold its
+feature level, the last line says to which versions a downgrade is possible.
 
 Exit codes:
   0  Healthy. Every node has all of its data, and no partition is moving. With a
@@ -87,7 +87,7 @@ func healthLines(h *status.Report) (lines []string) {
 	if h.Tombstones.Count > 0 {
 		add("%s", status.DescribeTombstones(&h.Tombstones))
 	}
-	if h.FeatureLevel != nil {
+	if h.FeatureLevel != nil && h.FeatureLevel.IsRelevant {
 		add("%s", h.FeatureLevel)
 	}
 	return lines

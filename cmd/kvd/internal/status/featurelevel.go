@@ -26,6 +26,7 @@ var releases = []release{
 	{number: "0.6", commit: "e98ea9ba", level: ring.LRUCaches, format: 8},
 	{number: "0.7", commit: "265d8651", level: ring.LRUCaches, format: 8},
 	{number: "1.0", commit: "1ced050a", level: ring.LRUCaches, format: 8},
+	{number: "1.1", commit: "9bbacc68", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the
@@ -53,6 +54,8 @@ type FeatureLevel struct {
 	NewerFormat []ring.NodeID `json:"newer_format,omitempty"`
 	// UnknownFormat lists the members that did not respond, or whose version reports no format.
 	UnknownFormat []ring.NodeID `json:"unknown_format,omitempty"`
+	// IsRelevant means that the cluster shows signs of an upgrade; see [Cluster.showsUpgrade].
+	IsRelevant bool `json:"-"`
 
 	oldest        string // the version number of OldestVersion
 	oldestByLevel string // the same, once the members in NewerFormat are converted
@@ -61,7 +64,7 @@ type FeatureLevel struct {
 func (v *Cluster) featureLevel() *FeatureLevel {
 	byLevel := oldestRelease(v.Ring, 0)
 	f := &FeatureLevel{Level: v.Ring.Level, MaxLevel: v.Ring.MaxLevel,
-		oldestByLevel: byLevel.number}
+		IsRelevant: v.showsUpgrade(), oldestByLevel: byLevel.number}
 	if byLevel.number == "" {
 		return f
 	}
@@ -82,6 +85,17 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 	f.OldestVersion = oldest.commit
 	f.oldest = oldest.number
 	return f
+}
+
+// showsUpgrade reports whether the operator may be considering a downgrade. A cluster does not
+// record the version that created it, so this goes by three signs: its members run different
+// versions, its feature level is held, or that level is below the one at which new clusters start.
+func (v *Cluster) showsUpgrade() bool {
+	versions := map[string]bool{}
+	for _, s := range v.Nodes {
+		versions[s.Version] = true
+	}
+	return len(versions) > 1 || v.Ring.MaxLevel != nil || v.Ring.Level < ring.Transactions
 }
 
 func (f *FeatureLevel) String() string {

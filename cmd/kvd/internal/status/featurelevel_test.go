@@ -60,3 +60,24 @@ func TestDowngradeDependsOnStorageFormats(t *testing.T) {
 		}
 	}
 }
+
+func TestNewClusterDoesNotSpeakOfADowngrade(t *testing.T) {
+	for name, c := range map[string]struct {
+		ring         wire.Ring
+		otherVersion string
+		want         bool
+	}{
+		"new":                {wire.Ring{Level: ring.Transactions}, "1.2", false},
+		"new, with a cache":  {wire.Ring{Level: ring.LRUCaches}, "1.2", false},
+		"during an upgrade":  {wire.Ring{Level: ring.Transactions}, "1.1", true},
+		"with a held level":  {wire.Ring{Level: ring.Caches, MaxLevel: new(uint64(ring.Caches))}, "1.2", true},
+		"upgraded, from 0.2": {wire.Ring{Level: ring.Linearizable}, "1.2", true},
+	} {
+		v := &Cluster{Ring: &c.ring, Nodes: map[ring.NodeID]*Node{"n1": {}, "n2": {}}}
+		v.Nodes["n1"].Version = "1.2"
+		v.Nodes["n2"].Version = c.otherVersion
+		if f := v.featureLevel(); f.IsRelevant != c.want || f.OldestVersion == "" {
+			t.Errorf("%s: %+v", name, *f)
+		}
+	}
+}
