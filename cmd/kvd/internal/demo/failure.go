@@ -30,6 +30,7 @@ type demoLoad struct {
 	mu             sync.Mutex
 	puts, gets     []time.Duration
 	inDoubt        int // writes with an unknown outcome
+	inDoubtAtKill  int // those of them whose client was using a node when it was killed
 	refused        int // writes that were certainly not applied
 	fallbackWrites int
 	longest        time.Duration // the slowest request, whatever its outcome
@@ -94,13 +95,24 @@ func (l *demoLoad) share() float64 {
 
 func (l *demoLoad) String() string {
 	return fmt.Sprintf("  Writes: %s of %s acknowledged (%.1f%%), %d rejected, %d with an unknown "+
-		"outcome; p50 %s, p99 %s.\n  Reads: %s, all correct; p50 %s, p99 %s.\n"+
+		"outcome; p50 %s, p99 %s.%s\n  Reads: %s, all correct; p50 %s, p99 %s.\n"+
 		"  Slowest request: %s.", display.Count(int64(len(l.puts))),
 		display.Count(int64(len(l.written))),
 		100*l.share(), l.refused, l.inDoubt, display.Duration(Percentile(l.puts, 50)),
-		display.Duration(Percentile(l.puts, 99)), display.Count(int64(len(l.gets))),
+		display.Duration(Percentile(l.puts, 99)), l.explainInDoubt(),
+		display.Count(int64(len(l.gets))),
 		display.Duration(Percentile(l.gets, 50)),
 		display.Duration(Percentile(l.gets, 99)), display.Duration(l.longest))
+}
+
+// explainInDoubt returns a line that gives the reason for the unknown outcomes, as far as it is
+// known.
+func (l *demoLoad) explainInDoubt() string {
+	if l.inDoubtAtKill == 0 {
+		return ""
+	}
+	return fmt.Sprintf("\n  For %d of the unknown outcomes, the client had sent its write to "+
+		"the node that was killed, and so got no response.", l.inDoubtAtKill)
 }
 
 func (l *demoLoad) facts() map[string]any {
@@ -210,7 +222,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
 		done, err := nodes.next().Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
 		cancel()
-		current.Load().wrote(w, &done, err, time.Since(asked), d.owns)
+		current.Load().wrote(w, &done, err, time.Since(asked), d.owns, nodes.wasKilled())
 
 		name := d.files[(worker*7919+i*31)%len(d.files)]
 		asked = time.Now()
@@ -239,7 +251,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 const demoKeys = "kvd-demo/"
 
 func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
-	took time.Duration, owns func(ring.NodeID, ring.Partition) bool) {
+	took time.Duration, owns func(ring.NodeID, ring.Partition) bool, wasNodeKilled bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 
@@ -252,6 +264,9 @@ func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
 			l.refused++
 		} else {
 			l.inDoubt++
+			if wasNodeKilled {
+				l.inDoubtAtKill++
+			}
 		}
 		return
 	}

@@ -42,12 +42,17 @@ func (r *rotation) next() *client.ClusterClient {
 	}
 }
 
+// wasKilled reports whether the node that received the last request has been killed since.
+func (r *rotation) wasKilled() bool {
+	return r.fixed == nil && r.nodes[r.last].direct.Load() == nil
+}
+
 // get reads a key, and repeats the read if its node is killed meanwhile.
 func (r *rotation) get(ctx context.Context, key string, o client.ReadOptions) (client.Values,
 	error) {
 	for {
 		v, err := r.next().Get(ctx, []byte(key), o)
-		if err == nil || r.fixed != nil || r.nodes[r.last].direct.Load() != nil {
+		if err == nil || !r.wasKilled() {
 			return v, err
 		}
 	}
