@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"io/fs"
 	"os"
+	"os/exec"
 	"path/filepath"
 	"regexp"
 	"slices"
@@ -80,24 +81,59 @@ func checkFlags(t *testing.T, root *cobra.Command, at, line string) {
 func TestManualLinks(t *testing.T) {
 	testform.SkipRace(t, "it checks text")
 	for _, name := range append(kvdtest.ManualPages(t, "../.."), "bench/peers/README.md") {
-		page := filepath.Join("..", "..", name)
-		text, err := os.ReadFile(page)
-		if err != nil {
-			t.Fatal(err)
+		checkLinks(t, filepath.Join("..", "..", name))
+	}
+}
+
+// The packages have the manual without the source tree, to which it also links.
+func TestPackagedManualHasNoDeadLink(t *testing.T) {
+	testform.Slow(t)
+	testform.SkipRace(t, "it checks text")
+	dir := t.TempDir()
+	if out, err := exec.Command("bash", "package/manual", dir).CombinedOutput(); err != nil {
+		t.Fatalf("%v: %s", err, out)
+	}
+
+	var targets []string
+	err := filepath.WalkDir(dir, func(name string, _ fs.DirEntry, err error) error {
+		if filepath.Ext(name) == ".md" {
+			targets = append(targets, checkLinks(t, name)...)
 		}
-		for _, link := range regexp.MustCompile(`\]\(([^):]+)\)`).FindAllStringSubmatch(string(text), -1) {
-			name, heading, _ := strings.Cut(link[1], "#")
-			target := page
-			if name != "" {
-				target = filepath.Join(filepath.Dir(page), name)
-			}
-			if _, err := os.Stat(target); err != nil {
-				t.Errorf("%s: %v", page, err)
-			} else if heading != "" && !slices.Contains(headings(t, target), heading) {
-				t.Errorf("%s: the heading %s does not exist", page, link[1])
-			}
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, want := range []string{"backup.md", "web-page.png", "openapi.json", "alerts.yml", "values.yaml"} {
+		if !slices.ContainsFunc(targets, func(name string) bool { return filepath.Base(name) == want }) {
+			t.Errorf("no page links to %s", want)
 		}
 	}
+}
+
+// checkLinks reports the links of a page to files and headings that do not exist. It returns the files of all links.
+func checkLinks(t *testing.T, page string) (targets []string) {
+	text, err := os.ReadFile(page)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	for _, link := range regexp.MustCompile(`\]\(([^):]+)\)`).FindAllStringSubmatch(string(text), -1) {
+		name, heading, _ := strings.Cut(link[1], "#")
+		target := page
+		if name != "" {
+			target = filepath.Join(filepath.Dir(page), name)
+		}
+		targets = append(targets, target)
+
+		if _, err := os.Stat(target); err != nil {
+			t.Errorf("%s: %v", page, err)
+		} else if heading != "" && !slices.Contains(headings(t, target), heading) {
+			t.Errorf("%s: the heading %s does not exist", page, link[1])
+		}
+	}
+	return targets
 }
 
 // TestSourcesNameExistingPages checks the references to the manual in help texts, alerts,

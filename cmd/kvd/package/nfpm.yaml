@@ -31,6 +31,7 @@ contents:
   - {src: "${OUT}/LICENSE", dst: /usr/share/doc/kvd/copyright, expand: true}
   - {src: "${OUT}/manual/*.md", dst: /usr/share/doc/kvd/, expand: true}
   - {src: "${OUT}/manual/docs", dst: /usr/share/doc/kvd/docs, expand: true, type: tree}
+  - {src: "${OUT}/manual/cmd", dst: /usr/share/doc/kvd/cmd, expand: true, type: tree}
   - {src: kvd.openrc, dst: /etc/init.d/kvd, file_info: {mode: 0755}, packager: apk}
 scripts:
   postinstall: postinstall.sh
