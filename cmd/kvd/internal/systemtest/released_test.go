@@ -29,10 +29,11 @@ import (
 //	                 earlier than the others and lacks a write and a deletion, n2 was killed
 
 // releases lists the released commits, oldest first.
-var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba", "265d8651", "1ced050a"}
+var releases = []string{"b97497d", "ac710e0", "9e9e5509", "06f193e9", "4d3ed20f", "e98ea9ba", "265d8651", "1ced050a",
+	"9bbacc68"}
 
-// lastWithFixtures is the last release with names and data of its own. 1ced050a exports the same names and writes the
-// same formats. Its upgrade tests open what its binary has written.
+// lastWithFixtures is the last release with names and data of its own. The later ones export the same names and write
+// the same formats. Their upgrade tests open what their binaries have written.
 const lastWithFixtures = "265d8651"
 
 // forReleasesSince runs a subtest on the unpacked data of a release, and of each later one.

@@ -21,6 +21,8 @@ func TestUpgradeFrom265D8651(t *testing.T) { testRollingUpgrade(t, "265d8651", r
 
 func TestUpgradeFrom1CED050A(t *testing.T) { testRollingUpgrade(t, "1ced050a", ring.LRUCaches) }
 
+func TestUpgradeFrom9BBACC68(t *testing.T) { testRollingUpgrade(t, "9bbacc68", ring.LRUCaches) }
+
 // Five nodes go from the last release to this version and back, one at a time. The front ends of another node than the
 // one that restarts are under load, as is the Go client, and no request may fail.
 func TestUpgradeFromLastReleaseAndBackFailsNoRequest(t *testing.T) {
