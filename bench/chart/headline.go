@@ -9,28 +9,24 @@ import (
 )
 
 const (
-	readmePath     = "README.md"
-	clusterHeading = "### Throughput and latency\n"
-	diskHeading    = "### More data than memory\n"
-
+	readmePath  = "README.md"
+	diskHeading = "### More data than memory\n"
 	// The generated paragraph of the README follows this line.
 	marker = "<!-- go run ./bench/chart generates the next paragraph. -->\n\n"
 
-	headlineClients = "64"
-	readRow         = "GET at R=2; linearizable in etcd"
-	writeRow        = "PUT"
-
-	diskData     = "1,200 MB"
-	diskReadRow  = "GET at R=2"
-	diskWriteRow = "PUT at W=2, synced"
+	smallData = "20 MB"
+	largeData = "1,200 MB"
+	readRow   = "GET at R=2"
+	writeRow  = "PUT at W=2, synced"
 )
 
-// withHeadline returns readme with the cluster's throughput from the tables in page.
+// withHeadline returns readme with the cluster's throughput from page. Only the results of one
+// table are comparable, so all four come from the same.
 func withHeadline(readme, page string) (string, error) {
-	reads, readErr := clusterRate(page, clusterHeading, readRow, headlineClients)
-	writes, writeErr := clusterRate(page, clusterHeading, writeRow, headlineClients)
-	diskReads, diskReadErr := clusterRate(page, diskHeading, diskReadRow, diskData)
-	diskWrites, diskWriteErr := clusterRate(page, diskHeading, diskWriteRow, diskData)
+	reads, readErr := clusterRate(page, diskHeading, readRow, smallData)
+	writes, writeErr := clusterRate(page, diskHeading, writeRow, smallData)
+	diskReads, diskReadErr := clusterRate(page, diskHeading, readRow, largeData)
+	diskWrites, diskWriteErr := clusterRate(page, diskHeading, writeRow, largeData)
 	if err := errors.Join(readErr, writeErr, diskReadErr, diskWriteErr); err != nil {
 		return "", err
 	}
@@ -41,11 +37,11 @@ func withHeadline(readme, page string) (string, error) {
 	}
 
 	_, after, _ := strings.Cut(rest, "\n\n")
-	headline := fmt.Sprintf("A three-node cluster that shares two cores with %s clients serves %s "+
-		"quorum reads or %s synced quorum writes\nper second with 2 MB of 100-byte values, which "+
-		"fit in memory. With %s of 1 KB values on disk, four times the\nmemory of a node, it "+
-		"serves %s reads or %s writes.\n\n",
-		headlineClients, reads, writes, diskData, diskReads, diskWrites)
+	headline := fmt.Sprintf("A three-node cluster that shares two cores with 64 clients serves %s "+
+		"quorum reads or %s synced quorum writes\nper second with %s of 1 KB values, which "+
+		"fit in memory. With %s, four times the memory of a node,\nit serves %s reads or %s "+
+		"writes.\n\n",
+		reads, writes, smallData, largeData, diskReads, diskWrites)
 	return before + marker + headline + after, nil
 }
 

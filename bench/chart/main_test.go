@@ -51,9 +51,8 @@ func TestReadmeIsCurrent(t *testing.T) {
 
 func TestHeadlineFollowsTheTable(t *testing.T) {
 	const (
-		page = clusterHeading + "| PUT | 1 | 0.5 |\n| PUT | 64 | 0.98 |\n| " + readRow + " | 64 | 1234.5 |\n" +
-			diskHeading + "| " + diskReadRow + " | 20 MB | 21 |\n| " + diskReadRow + " | " + diskData + " | 7 |\n| " +
-			diskWriteRow + " | " + diskData + " | 3.2 |\n"
+		page = diskHeading + "| " + readRow + " | " + largeData + " | 7 |\n| " + readRow + " | 20 MB | 1234.5 |\n" +
+			"| " + writeRow + " | " + largeData + " | 3.2 |\n| " + writeRow + " | 20 MB | 0.98 |\n"
 		old = "before\n" + marker + "old\ntext\n\nafter\n"
 	)
 	got, err := withHeadline(old, page)
@@ -62,7 +61,7 @@ func TestHeadlineFollowsTheTable(t *testing.T) {
 		strings.Contains(got, "text") || !strings.HasSuffix(got, ".\n\nafter\n") {
 		t.Errorf("got %q, %v", got, err)
 	}
-	for _, edit := range [][2]string{{clusterHeading, ""}, {"PUT | 64", "PUT | 16"}, {"0.98", "-"}, {diskHeading, ""}} {
+	for _, edit := range [][2]string{{"synced | 20 MB", "synced | 2 MB"}, {"0.98", "-"}, {diskHeading, ""}} {
 		if _, err := withHeadline(old, strings.Replace(page, edit[0], edit[1], 1)); err == nil {
 			t.Errorf("no error after replacing %q with %q", edit[0], edit[1])
 		}
