@@ -30,10 +30,6 @@ func timeless(w io.Writer) *slog.Logger {
 
 // The reason why a peer is rejected, or rejects this node, is logged for the operator.
 func TestRefusalsAreLogged(t *testing.T) {
-	var log bytes.Buffer
-	place := fixture.Placement(3, 3, 0)
-	c := newMember(t, nil, ClusterOptions{Placement: place, Authority: 1, Logger: timeless(&log)})
-	reason := errors.New("because")
 	for _, x := range []struct {
 		name   string
 		byPeer bool
@@ -44,13 +40,36 @@ func TestRefusalsAreLogged(t *testing.T) {
 		{"", false, "rejected a peer's certificate"},
 		{"n2", true, "a peer rejects this node as a non-member"},
 	} {
-		log.Reset()
-		c.PeerRefused(x.name, x.byPeer, reason)
-		got := log.String()
-		if !strings.HasPrefix(got, "level=WARN msg=\""+x.want) || !strings.Contains(got, "because") {
+		got := logOfRefusal(t, func(c *Cluster) { c.PeerRefused(x.name, x.byPeer, errors.New("because")) })
+		if strings.Count(got, "level=WARN msg=\""+x.want) != 1 || !strings.Contains(got, "because") {
 			t.Errorf("%s, %v: %s", x.name, x.byPeer, got)
 		}
 	}
+}
+
+// A member rejects a node that has just joined until it learns of that node.
+func TestBriefRefusalIsNoWarning(t *testing.T) {
+	got := logOfRefusal(t, func(c *Cluster) {
+		c.PeerRefused("n2", true, errors.New("because"))
+		time.Sleep(time.Second)
+		c.PeerUp("n2")
+	})
+	if !strings.Contains(got, `level=INFO msg="a peer rejects`) ||
+		strings.Contains(got, `level=WARN msg="a peer rejects`) {
+		t.Errorf("the log is:\n%s", got)
+	}
+}
+
+// logOfRefusal returns what a member logs during events and the following joinGrace.
+func logOfRefusal(t *testing.T, events func(*Cluster)) string {
+	var log bytes.Buffer
+	synctest.Test(t, func(t *testing.T) {
+		place := fixture.Placement(3, 3, 0)
+		events(newMember(t, nil, ClusterOptions{Placement: place, Authority: 1, Logger: timeless(&log)}))
+		time.Sleep(joinGrace)
+		synctest.Wait()
+	})
+	return log.String()
 }
 
 // A node that is not in its peers' member list must not serve clients or direct them to those
