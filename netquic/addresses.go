@@ -38,7 +38,8 @@ func resolve(ctx context.Context, addr string) ([]*net.UDPAddr, error) {
 func alternateFamilies(ips []net.IPAddr, port int) []*net.UDPAddr {
 	var v4, v6, all []*net.UDPAddr
 	for _, ip := range ips {
-		if a := (&net.UDPAddr{IP: ip.IP, Port: port, Zone: ip.Zone}); ip.IP.To4() != nil {
+		a := &net.UDPAddr{IP: ip.IP, Port: port, Zone: ip.Zone}
+		if ip.IP.To4() != nil {
 			v4 = append(v4, a)
 		} else {
 			v6 = append(v6, a)
@@ -61,7 +62,7 @@ type handshaker struct {
 	transport *quic.Transport
 	tls       *tls.Config
 	conf      *quic.Config
-	probes    bool // false on a simulated network
+	probes    bool // detect closed ports with probe; false on a simulated network
 }
 
 // dial connects to whichever address of host:port first completes a handshake.

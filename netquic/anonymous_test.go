@@ -45,7 +45,7 @@ func TestAnonymousClientsCannotUseUpConnections(t *testing.T) {
 		for range 4 { // users are not limited to the share of anonymous clients
 			connect("bob")
 		}
-		if user.ended() {
+		if user.isClosed() {
 			t.Error("the connection of a user was closed")
 		}
 	})

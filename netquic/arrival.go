@@ -2,6 +2,10 @@ package netquic
 
 import "time"
 
+// This file is the server's half of timed requests, which the package documentation describes under
+// "Deadlines". The server sends clock reports, and refuses requests that arrive too late. The
+// client's half is in serverclock.go.
+
 const (
 	// reportInterval limits the time that a client's deadlines lose to the allowance for drift.
 	reportInterval = 5 * time.Second
@@ -12,33 +16,34 @@ const (
 	clockTolerance = 20 * time.Millisecond
 )
 
-// isTimely reports whether a timed request may be executed after its transit time. If that is
-// negative, the client's bound on the clock is wrong, and the age of the request is unknown.
+// isTimely reports whether a timed request has arrived within both its timeout and its margin. If
+// the transit time is negative, the client's bound on the clock is wrong, and the age of the
+// request is unknown.
 func isTimely(f frame, transit time.Duration) bool {
 	return transit >= -clockTolerance && transit < fromMillis(min(f.millis, f.margin))
 }
 
-// arrive returns when the timeout of a request began, and whether the request may be executed. read
-// is when its batch was read. A clock report precedes every refusal, including that of the
-// greeting, so the client's next attempt has a current reading.
-func (l *serverStream) arrive(f frame, read time.Time) (began time.Time, ok bool) {
+// checkArrival returns when the timeout of a request began, and whether the request may be
+// executed. read is when its batch was read. A clock report precedes every refusal, including that
+// of the greeting, so the client's next attempt has a current reading.
+func (stream *serverStream) checkArrival(f frame, read time.Time) (began time.Time, ok bool) {
 	began = read
 	ok = f.millis != 0
-	if !l.c.isTimed {
+	if !stream.conn.isTimed {
 		return began, ok
 	}
 
 	// Earlier requests of the batch may have taken any time, so each one reads the clock.
-	r := clockReport{reading: time.Since(l.c.epoch)}
+	r := clockReport{reading: time.Since(stream.conn.epoch)}
 	if f.isTimed {
 		r.transit = r.reading - f.sent
-		began = l.c.epoch.Add(min(f.sent, r.reading))
+		began = stream.conn.epoch.Add(min(f.sent, r.reading))
 		ok = ok && isTimely(f, r.transit)
 	}
 
-	if !ok || (r.transit-time.Duration(l.transit.Load())).Abs() > reportStep {
-		l.transit.Store(int64(max(r.transit, 0)))
-		l.responses = appendClockReport(l.responses, r)
+	if !ok || (r.transit-time.Duration(stream.transit.Load())).Abs() > reportStep {
+		stream.transit.Store(int64(max(r.transit, 0)))
+		stream.responses = appendClockReport(stream.responses, r)
 	}
 	return began, ok
 }
@@ -48,13 +53,13 @@ func (c *serverConn) reportClock() {
 	isIdle := time.Since(time.Unix(0, c.lastActive.Load())) >= reportInterval
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	for _, l := range c.streams {
+	for _, stream := range c.streams {
 		if isIdle { // an old delay must not widen the margin of the next request
-			l.transit.Store(0)
+			stream.transit.Store(0)
 		}
-		r := clockReport{time.Since(c.epoch), time.Duration(l.transit.Load())}
-		if l.out.trySend(appendClockReport(nil, r)) {
-			c.s.counters.bytesOut.Add(responseBytes + reportBytes)
+		r := clockReport{time.Since(c.epoch), time.Duration(stream.transit.Load())}
+		if stream.out.trySend(appendClockReport(nil, r)) {
+			c.server.counters.bytesOut.Add(responseBytes + reportBytes)
 		}
 	}
 	if c.ctx.Err() == nil {

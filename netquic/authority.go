@@ -178,13 +178,13 @@ func IssueNode(dir, name string) error { return IssueNodeFor(dir, name, nil) }
 // IssueNodeFor is like IssueNode, but makes the certificate valid for more DNS names and IP
 // addresses. If hosts is not empty, the node does not change them.
 func IssueNodeFor(dir, name string, hosts []string) error {
-	return issueNew(dir, request{name: name, role: RoleNode, hosts: hosts,
+	return issueNew(dir, certRequest{name: name, role: RoleNode, hosts: hosts,
 		isAutomatic: len(hosts) == 0, notAfter: certificateExpiry(time.Now())})
 }
 
 // IssueClient is like IssueNode, but issues a client certificate.
 func IssueClient(dir, name string) error {
-	return issueNew(dir, request{name: name, role: RoleClient,
+	return issueNew(dir, certRequest{name: name, role: RoleClient,
 		notAfter: certificateExpiry(time.Now())})
 }
 
@@ -192,8 +192,8 @@ func IssueClient(dir, name string) error {
 // hold.
 func CheckHost(host string) error { return pki.CheckHost(host) }
 
-// request describes a certificate to be issued.
-type request struct {
+// certRequest describes a certificate to be issued.
+type certRequest struct {
 	name        string
 	role        Role
 	hosts       []string // of a node, in addition to those that all nodes have
@@ -201,18 +201,20 @@ type request struct {
 	notAfter    time.Time
 }
 
-// automaticUnit is the organizational unit of a certificate with request.isAutomatic.
+// automaticUnit is the organizational unit of a certificate with certRequest.isAutomatic.
 const automaticUnit = "automatic hosts"
 
 // hasAutomaticHosts reports whether a node may replace the hosts in its certificate. That includes
 // the certificates of versions that recorded no hosts.
 func hasAutomaticHosts(leaf *x509.Certificate) bool {
-	return leaf.NotBefore.Equal(validFrom) &&
-		(slices.Contains(leaf.Subject.OrganizationalUnit, automaticUnit) ||
-			slices.Equal(pki.Hosts(leaf), []string{plainServerName}))
+	if !leaf.NotBefore.Equal(validFrom) { // kvd has not issued it
+		return false
+	}
+	return slices.Contains(leaf.Subject.OrganizationalUnit, automaticUnit) ||
+		slices.Equal(pki.Hosts(leaf), []string{plainServerName})
 }
 
-func (r request) check() error {
+func (r certRequest) check() error {
 	for _, host := range r.hosts {
 		if err := CheckHost(host); err != nil {
 			return err
@@ -221,7 +223,7 @@ func (r request) check() error {
 	return r.role.CheckName(r.name)
 }
 
-func (r request) template() (*x509.Certificate, error) {
+func (r certRequest) template() (*x509.Certificate, error) {
 	template, err := newTemplate(r.name)
 	if err != nil {
 		return nil, err
@@ -249,7 +251,7 @@ func (r request) template() (*x509.Certificate, error) {
 }
 
 // issueNew issues a certificate in dir with the CA of dir, unless the certificate exists.
-func issueNew(dir string, r request) error {
+func issueNew(dir string, r certRequest) error {
 	if err := r.check(); err != nil {
 		return err
 	}
@@ -303,7 +305,7 @@ func (s *signer) intermediates() []*x509.Certificate {
 }
 
 // issue writes the certificate for r to dir, and its key if there is none.
-func (s *signer) issue(dir string, r request, replace bool) error {
+func (s *signer) issue(dir string, r certRequest, replace bool) error {
 	unlock, err := lockDir(dir)
 	if err != nil {
 		return fmt.Errorf("lock certificate directory: %w", err)
@@ -384,10 +386,10 @@ func (r Role) CheckName(name string) error {
 func CheckName(name string) error {
 	valid := name != "" && len(name) <= maxNameBytes && !strings.EqualFold(name, authorityName)
 	for _, c := range []byte(name) {
-		switch {
-		case 'a' <= c && c <= 'z', 'A' <= c && c <= 'Z', '0' <= c && c <= '9':
-		case c == '.', c == '_', c == '-':
-		default:
+		isLetter := ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z')
+		isDigit := '0' <= c && c <= '9'
+		isPunctuation := c == '.' || c == '_' || c == '-'
+		if !isLetter && !isDigit && !isPunctuation {
 			valid = false
 		}
 	}

@@ -15,7 +15,7 @@ import (
 
 // issue issues a certificate with the given expiry time.
 func issue(dir, name string, role Role, notAfter time.Time) error {
-	return issueNew(dir, request{name: name, role: role, notAfter: notAfter})
+	return issueNew(dir, certRequest{name: name, role: role, notAfter: notAfter})
 }
 
 func TestAuthorityIsKept(t *testing.T) {

@@ -38,9 +38,9 @@ const (
 )
 
 // batchClock decides when the requests that are queued on a stream are written. As in Nagle's
-// algorithm, requests are held while an earlier batch is unanswered, so that batches grow with the
-// load. One request of that batch, the marker, stands for all of them. A slow request or a lost
-// response therefore affects at most one hold.
+// algorithm, requests are held while an earlier batch awaits its responses, so that batches grow
+// with the load. One request of that batch, the marker, stands for all of them. A slow request or a
+// lost response therefore affects at most one hold.
 //
 // Holding trades latency for CPU time, which pays only if CPU time is short. The measure of that
 // is the queueing delay: the excess of QUIC's smoothed round-trip time over its minimum. It grows
@@ -56,7 +56,7 @@ type batchClock struct {
 	isUrgent bool   // one of them must not be held
 
 	// The current round trip, which began when the marker was written.
-	isAwaiting bool
+	isAwaiting bool // the marker has no response yet
 	marker     uint64
 	deadline   time.Time // after which the marker's response is late
 	sent       int       // requests written in this round trip
@@ -114,8 +114,8 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 	c.isUrgent = false
 }
 
-// answer records that the response to a request arrived at now.
-func (c *batchClock) answer(now time.Time, id uint64) {
+// noteResponse records that the response to a request arrived at now.
+func (c *batchClock) noteResponse(now time.Time, id uint64) {
 	if c.isAwaiting && id == c.marker {
 		c.endRoundTrip(now)
 	}

@@ -127,7 +127,7 @@ func TestBatchesFollowResponses(t *testing.T) {
 					time.Sleep(time.Second)
 					l.w.mu.Lock()
 					l.w.hold.queueing = func() time.Duration { return c.queueing }
-					before := l.w.taken
+					before := l.w.batchesTaken
 					l.w.mu.Unlock()
 					began = time.Now()
 					for id := range requests {
@@ -144,7 +144,7 @@ func TestBatchesFollowResponses(t *testing.T) {
 					if len(arrived) != requests {
 						t.Fatalf("%d of %d requests arrived", len(arrived), requests)
 					}
-					if writes := int(l.w.taken - before); writes > c.maxWrites {
+					if writes := int(l.w.batchesTaken - before); writes > c.maxWrites {
 						t.Errorf("%d writes, want at most %d", writes, c.maxWrites)
 					}
 					if delay := slices.Max(arrived); delay > c.maxDelay {
@@ -165,7 +165,7 @@ func TestWhatReleasesAHeldBatch(t *testing.T) {
 		w.tryTyped(kindMessage, make([]byte, bytes), 1<<20, t, id)
 	}
 	for name, release := range map[string]func(w *groupWriter){
-		"the response":      func(w *groupWriter) { w.answered(w.marker()) },
+		"the response":      func(w *groupWriter) { w.noteResponse(w.marker()) },
 		"a queued response": func(w *groupWriter) { queue(w, ResponseMessage, 9, 1) },
 		"a one-way message": func(w *groupWriter) { queue(w, OneWayMessage, 0, 1) },
 		"a short timeout":   func(w *groupWriter) { queue(w, requestType(99), 9, 1) },
@@ -183,7 +183,7 @@ func TestWhatReleasesAHeldBatch(t *testing.T) {
 				queue(w, RequestMessage, id+1, 1)
 				synctest.Wait()
 			}
-			w.answered(w.marker() + 1)
+			w.noteResponse(w.marker() + 1)
 			time.Sleep(maxHold - time.Nanosecond)
 			synctest.Wait()
 			if got, want := w.queued(), 3*(messageBytes+1); got != want {

@@ -7,31 +7,31 @@ import (
 	"time"
 )
 
-// call is a reusable slot for one request in flight on a clientStream. Each use has a new id, so a
-// late response to an earlier use matches no call.
+// callSlot holds the state of one call in flight on a clientStream, and is reused for later calls.
+// Each use has a new id, so a late response to an earlier use matches no call.
 //
 // The caller owns all fields, with one exception: the goroutine that changes state from id to
 // callClaimed (in clientStream.deliver or clientStream.fail) owns them until it signals done. A
 // caller that stops waiting changes state from id to callFree. If that fails, another goroutine has
 // claimed the call, and the caller must wait for done.
-type call struct {
+type callSlot struct {
 	done chan struct{} // receives one token each time the call is claimed
 
 	state        atomic.Uint64 // id while a response is awaited, else callFree or callClaimed
-	isRepeatable atomic.Bool   // see untilSilent; set before state
+	isRepeatable atomic.Bool   // the call ends when the server is silent; set before state
 	timer        *time.Timer   // stopped between uses
 
-	id     uint64
-	batch  uint64        // groupWriter.taken when the request was queued
+	id     uint64        // of the request; see slotBits
+	batch  uint64        // the number of the groupWriter's batch that holds the request
 	offset int           // position of the request's frame in that batch
 	bytes  int           // size of the request
-	margin time.Duration // of a timed request, else 0
+	margin time.Duration // how long a timed request may be in transit; 0 for other requests
 
 	dst     []byte // the response is appended here
 	status  uint8
 	err     error // set instead of status if the stream failed
 	retry   bool  // the request had no effect and may be resent on another connection
-	inDoubt bool
+	inDoubt bool  // the request may have been executed
 }
 
 const (
@@ -43,30 +43,30 @@ const (
 )
 
 // claim takes ownership of the call if it is still waiting with the given id.
-func (k *call) claim(id uint64) bool { return k.state.CompareAndSwap(id, callClaimed) }
+func (slot *callSlot) claim(id uint64) bool { return slot.state.CompareAndSwap(id, callClaimed) }
 
 // abandon frees the call on behalf of its caller, after which no other goroutine accesses it. It
 // returns false if the call has already been claimed.
-func (k *call) abandon() bool { return k.state.CompareAndSwap(k.id, callFree) }
+func (slot *callSlot) abandon() bool { return slot.state.CompareAndSwap(slot.id, callFree) }
 
 // wait waits for the response. It returns nil if the call received a response or its stream failed,
-// and an error if ctx or the deadline ended the wait first. timed means that ctx does not enforce
-// the deadline, so wait needs its own timer.
-func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
+// and an error if ctx or the deadline ended the wait first. needsTimer means that ctx does not
+// enforce the deadline, so wait needs its own timer.
+func (slot *callSlot) wait(ctx context.Context, deadline time.Time, needsTimer bool) error {
 	var expired <-chan time.Time
-	if timed {
-		if k.timer == nil {
-			k.timer = time.NewTimer(time.Until(deadline))
+	if needsTimer {
+		if slot.timer == nil {
+			slot.timer = time.NewTimer(time.Until(deadline))
 		} else {
-			k.timer.Reset(time.Until(deadline))
+			slot.timer.Reset(time.Until(deadline))
 		}
-		defer k.timer.Stop()
-		expired = k.timer.C
+		defer slot.timer.Stop()
+		expired = slot.timer.C
 	}
 
 	var err error
 	select {
-	case <-k.done:
+	case <-slot.done:
 		return nil
 	case <-ctx.Done():
 		err = ctx.Err()
@@ -74,17 +74,17 @@ func (k *call) wait(ctx context.Context, deadline time.Time, timed bool) error {
 		err = ErrTimeout
 	}
 
-	if k.abandon() {
+	if slot.abandon() {
 		return err
 	}
-	<-k.done // another goroutine has claimed the call and is about to complete it
+	<-slot.done // another goroutine has claimed the call and is about to complete it
 	return nil
 }
 
 // awaitDeadline returns the error of a call that gets no response, when wait would return it. The
 // server's deadline is slightly earlier than the caller's, but a call must not time out early.
-func awaitDeadline(ctx context.Context, deadline time.Time, timed bool) error {
-	return new(call).wait(ctx, deadline, timed)
+func awaitDeadline(ctx context.Context, deadline time.Time, needsTimer bool) error {
+	return new(callSlot).wait(ctx, deadline, needsTimer)
 }
 
 // millisLeft returns the timeout field of a request. It is at least 1 for any non-zero deadline,

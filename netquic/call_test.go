@@ -265,19 +265,19 @@ func TestCallsAllocateNothing(t *testing.T) {
 		s := &Server{o: Options{}.withDefaults(time.Second), handlers: handlersOf(h)}
 		s.workers.jobs = make(chan *job)
 		account := budget.NewMemory(1 << 20).NewAccount(nil)
-		conn := &serverConn{s: s, ctx: context.Background(), account: account, memory: account.NewLease()}
+		conn := &serverConn{server: s, ctx: context.Background(), account: account, memory: account.NewLease()}
 		requests := &chunks{}
-		sl := &serverStream{c: conn, in: newFrameReader(requests, serverSide, s.o.MaxFrameBytes),
+		sl := &serverStream{conn: conn, in: newFrameReader(requests, serverSide, s.o.MaxFrameBytes),
 			out: newGroupWriter(&sink{}, &conn.calls)}
-		sl.slow.timer = stoppedTimer(func() {})
-		sess := &session{c: &Client{}}
+		sl.frameTimer.timer = stoppedTimer(func() {})
+		sess := &session{client: &Client{}}
 		conn.isTimed, conn.epoch = true, time.Now()
 		sess.clock.epoch = conn.epoch
 		sess.clock.observe(clockReport{}, conn.epoch)
 		responses := &chunks{}
-		cl := &clientStream{s: sess, in: newFrameReader(responses, clientSide, 9<<20),
-			out: newGroupWriter(&sink{}, &sess.waiting)}
-		cl.slots.Store(new([]*call))
+		cl := &clientStream{session: sess, in: newFrameReader(responses, clientSide, 9<<20),
+			out: newGroupWriter(&sink{}, &sess.inFlight)}
+		cl.slots.Store(new([]*callSlot))
 
 		req, dst := make([]byte, 150), make([]byte, 0, 200)
 		ctx, deadline := context.Background(), time.Now().Add(time.Hour)
@@ -289,13 +289,13 @@ func TestCallsAllocateNothing(t *testing.T) {
 			return b
 		}
 		one := func() {
-			k, err := cl.begin(ctx, deadline, time.Hour, req, dst, untilDeadline)
+			k, err := cl.enqueue(ctx, deadline, time.Hour, req, dst, untilDeadline)
 			if err != nil {
 				t.Fatal(err)
 			}
 			requests.next = take(cl.out)
 			sl.in.fill()
-			if err := sl.batch(time.Now()); err != nil {
+			if err := sl.handleBatch(time.Now()); err != nil {
 				t.Fatal(err)
 			}
 			for s.inFlight.Load() > 0 {
@@ -314,7 +314,7 @@ func TestCallsAllocateNothing(t *testing.T) {
 			if err := k.wait(ctx, deadline, true); err != nil || len(k.dst) != len(req) {
 				t.Fatal(err)
 			}
-			cl.end(k)
+			cl.release(k)
 		}
 		for range 10 {
 			one()
@@ -329,9 +329,9 @@ func TestCallsAllocateNothing(t *testing.T) {
 // TestWithdraw cancels a call whose request has not been written yet. The server must not execute
 // it, and the caller must be told so.
 func TestWithdraw(t *testing.T) {
-	sess := &session{c: &Client{}}
-	l := &clientStream{s: sess, out: newGroupWriter(&sink{}, &sess.waiting)}
-	l.slots.Store(new([]*call))
+	sess := &session{client: &Client{}}
+	l := &clientStream{session: sess, out: newGroupWriter(&sink{}, &sess.inFlight)}
+	l.slots.Store(new([]*callSlot))
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	_, _, err := l.call(ctx, time.Now().Add(time.Hour), true, []byte("one"), nil, untilDeadline)
@@ -342,7 +342,7 @@ func TestWithdraw(t *testing.T) {
 	if err != nil || f.millis != 0 || string(f.body) != "one" {
 		t.Fatalf("%+v, %v", f, err)
 	}
-	l.out.taken++ // written
+	l.out.batchesTaken++ // written
 	_, _, err = l.call(ctx, time.Now().Add(time.Hour), true, []byte("two"), nil, untilDeadline)
 	if !errors.Is(err, context.Canceled) {
 		t.Fatal(err)

@@ -9,6 +9,7 @@ import (
 )
 
 const (
+	// minWindowCalls is the lowest limit.
 	minWindowCalls = 16
 	// sampleInterval selects the calls that are timed while there is no limit.
 	sampleInterval = 8
@@ -21,14 +22,18 @@ const (
 // Refusing a small request costs a server nearly as much as serving it. The excess must therefore
 // stay in the client. There is no limit until calls queue for a noticeable part of their timeout.
 // Further calls then wait, the newest first, so that those that are sent have time to succeed.
+//
+// The window learns of the server's queue only from the latency of calls. The base latency is that
+// of a call that does not queue. What the timeout leaves beyond it is the call's spare time. A call
+// has queued if it has used at least an eighth of its spare time.
 type callWindow struct {
-	limit atomic.Int64 // 0 means none; written under mu
+	limit atomic.Int64 // of the calls in flight; 0 means none; written under mu
 
 	mu           sync.Mutex
 	waiters      list.List     // of chan struct{}, newest last
-	base         time.Duration // the latency without queueing, or 0 if it is unknown
+	base         time.Duration // the base latency, or 0 if it is unknown
 	promptBegan  time.Time     // the latest start of a call that has not queued
-	backlogUntil time.Time     // see updateBaseLocked
+	backlogUntil time.Time     // until when calls that have timed out may occupy the server
 }
 
 // callSample is the timing of one call.
@@ -45,25 +50,28 @@ func (s callSample) spare(base time.Duration) time.Duration {
 
 func (s callSample) hasQueued(base time.Duration) bool { return s.took-base >= s.spare(base)/8 }
 
-// nextLimit returns the limit after a call that has queued. By Little's law, the result lets calls
-// queue for two fifths of their spare time.
+// nextLimit returns the limit after a call that has queued. The goal is that calls queue for two
+// fifths of their spare time. By Little's law, latency is proportional to the calls in flight,
+// which yields the ideal limit. An existing limit approaches that gradually: it rises by 1, or
+// falls by an eighth of the difference.
 func nextLimit(limit int64, s callSample, base time.Duration) int64 {
-	target := s.timeout - s.spare(base)/5*3
-	fitting := max(int64(float64(s.inFlight)*float64(target)/float64(max(s.took, 1))),
-		minWindowCalls)
+	targetLatency := s.timeout - s.spare(base)/5*3
+	ideal := int64(float64(s.inFlight) * float64(targetLatency) / float64(max(s.took, 1)))
+	ideal = max(ideal, minWindowCalls)
+
 	switch {
 	case limit == 0:
-		return fitting
-	case fitting > limit:
+		return ideal
+	case ideal > limit:
 		return limit + 1
 	}
-	return limit - (limit-fitting+7)/8
+	return limit - (limit-ideal+7)/8
 }
 
 // await waits until fewer than the limit of calls are in flight. It fails with ErrOverloaded when
 // half of the time until the deadline has passed.
 func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *atomic.Int64) error {
-	if w.hasRoom(inFlight.Load()) {
+	if w.hasCapacity(inFlight.Load()) {
 		return nil
 	}
 
@@ -75,7 +83,7 @@ func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *at
 	defer w.mu.Unlock()
 
 	var err error
-	for err == nil && !w.hasRoom(inFlight.Load()) {
+	for err == nil && !w.hasCapacity(inFlight.Load()) {
 		position := w.waiters.PushBack(woken)
 		w.mu.Unlock()
 		select {
@@ -86,16 +94,16 @@ func (w *callWindow) await(ctx context.Context, deadline time.Time, inFlight *at
 			err = ctx.Err()
 		}
 		w.mu.Lock()
-		w.waiters.Remove(position) // unless wakeLocked has
+		w.waiters.Remove(position) // no effect if wakeLocked has removed it
 	}
 
-	if len(woken) > 0 { // pass on the turn that this call will not use
+	if len(woken) > 0 { // this call was woken after it had given up, so wake another instead
 		w.wakeLocked(1)
 	}
 	return err
 }
 
-func (w *callWindow) hasRoom(inFlight int64) bool {
+func (w *callWindow) hasCapacity(inFlight int64) bool {
 	limit := w.limit.Load()
 	return limit == 0 || inFlight < limit
 }
@@ -115,16 +123,20 @@ func (w *callWindow) isSampled(id uint64, inFlight int64) bool {
 func (w *callWindow) observe(s callSample) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	w.updateBaseLocked(s)
 	if !s.hasQueued(w.base) && s.began.After(w.promptBegan) {
 		w.promptBegan = s.began
 	}
+	// A call that began after every prompt call has queued, and no later call has overtaken it.
+	showsQueue := s.began.After(w.promptBegan)
 	switch limit := w.limit.Load(); {
-	case s.began.After(w.promptBegan):
+	case showsQueue:
 		w.limit.Store(nextLimit(limit, s, w.base))
 	case limit == 0:
+	// There is neither a queue nor a limit.
 	case s.inFlight < limit/2 && w.waiters.Len() == 0:
-		w.limit.Store(0)
+		w.limit.Store(0) // the load is far below the limit
 	default:
 		w.limit.Store(limit + 1)
 	}
@@ -134,9 +146,10 @@ func (w *callWindow) observe(s callSample) {
 // no queue only if none has timed out recently, because abandoned calls stay in the server's queue.
 func (w *callWindow) updateBaseLocked(s callSample) {
 	isUnloaded := s.inFlight <= minWindowCalls && s.began.After(w.backlogUntil)
+	hasTimedOut := s.took >= s.timeout-s.timeout/16 // or nearly so
 	switch {
-	case s.took >= s.timeout-s.timeout/16:
-		w.base = 1
+	case hasTimedOut:
+		w.base = 1 // the lowest value that is not "unknown", so that all latency counts as queueing
 		w.backlogUntil = s.began.Add(backlogTimeouts * s.timeout)
 	case w.base == 0 || s.took < w.base || isUnloaded:
 		w.base = max(s.took, 1)

@@ -141,7 +141,8 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 		return LoadCluster(dir, name)
 	}
 
-	// The CA of own is replaced, unless it is the only copy of a CA that can still issue.
+	// issueOwn replaces the CA certificates in own. If own has the key of its CA, it may be the
+	// only copy of a CA that can still issue, so the new certificates must include that one.
 	var current *Authority
 	if canSign(own) {
 		current, _ = LoadAuthority(AuthorityPath(own)) // an unusable one may be replaced
@@ -162,11 +163,11 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 const reissueMargin = 60 * 24 * time.Hour
 
 // issueOwn makes own a certificate directory of the named node, with a certificate from the CA in
-// the directory issuer. If current is not nil, that CA's bundle must succeed it.
+// the directory issuer. If current is not nil, the new CA certificates must include one of its CAs.
 func issueOwn(issuer, own, name string, current *Authority) error {
 	s, err := loadSigner(issuer)
 	if err != nil {
-		s, err = loadSigner(issuer) // see loadMember
+		s, err = loadSigner(issuer) // the files may have been replaced meanwhile; see loadMember
 	}
 	if err == nil && current != nil {
 		err = checkSuccessor(current, s.authority, issuer)
@@ -186,8 +187,10 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 		}
 	}
 
+	// Keep an existing certificate if it is from the same CA and does not expire soon.
 	now := time.Now()
-	r := request{name: name, role: RoleNode, isAutomatic: true, notAfter: certificateExpiry(now)}
+	r := certRequest{name: name, role: RoleNode, isAutomatic: true,
+		notAfter: certificateExpiry(now)}
 	if chain, err := readChain(filepath.Join(own, name+".pem")); err == nil {
 		leaf := chain[0]
 		if leaf.CheckSignatureFrom(s.chain[0]) == nil &&
@@ -232,7 +235,7 @@ func signInMemory(dir, name string) (*ClientIdentity, error) {
 		return nil, err
 	}
 
-	leaf, err := request{name: name, role: RoleNode, notAfter: certificateExpiry(time.Now())}.
+	leaf, err := certRequest{name: name, role: RoleNode, notAfter: certificateExpiry(time.Now())}.
 		template()
 	if err != nil {
 		return nil, err
@@ -316,7 +319,9 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	m := &loadedMember{authority: a, cert: keyPair(chain, key), holder: holder}
 	m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode)
 	if err != nil {
-		m.issuersExpire = noExpiry // check has accepted it, so it hasWrongExpiry
+		// check has accepted the chain. It differs from Verify only in that it ignores the expiry
+		// of a certificate that hasWrongExpiry.
+		m.issuersExpire = noExpiry
 	}
 	return m, nil
 }

@@ -20,7 +20,7 @@ type Client struct {
 	o         Options
 	transport *quic.Transport
 	verifier  *verifier
-	links     []*link
+	links     []*link         // one for each connection
 	ctx       context.Context // canceled by Close
 	cancel    context.CancelFunc
 
@@ -29,7 +29,7 @@ type Client struct {
 	next         atomic.Uint32  // round-robin counter for links
 	wg           sync.WaitGroup // goroutines of dials and streams
 	closing      sync.Once
-	changesPorts atomic.Bool                 // a handshake has gone unanswered; see dial
+	changesPorts atomic.Bool                 // a handshake has timed out; see dial
 	check        atomic.Pointer[serverCheck] // set by CheckServer, or nil
 
 	credentials atomic.Pointer[clientCredentials] // of the last connection attempt
@@ -69,7 +69,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 		token: o.Token})
 	c.ctx, c.cancel = context.WithCancel(context.Background())
 	for range o.Connections {
-		c.links = append(c.links, &link{c: c, changed: make(chan struct{})})
+		c.links = append(c.links, &link{client: c, changed: make(chan struct{})})
 	}
 	if o.Reload.Token != "" {
 		c.wg.Go(c.watchToken)
@@ -109,21 +109,22 @@ func (c *Client) CallBy(ctx context.Context, deadline time.Time, req, dst []byte
 	return c.callBy(ctx, deadline, req, dst, untilDeadline)
 }
 
-func (c *Client) callBy(ctx context.Context, deadline time.Time, req, dst []byte, p persistence) (
-	[]byte, error) {
+// callBy makes a call that ends at the deadline, or at that of ctx if that is earlier.
+func (c *Client) callBy(ctx context.Context, deadline time.Time, req, dst []byte,
+	persist persistence) ([]byte, error) {
 	if own, has := ctx.Deadline(); has && !deadline.Before(own) {
-		return c.call(ctx, own, false, req, dst, p)
+		return c.call(ctx, own, false, req, dst, persist)
 	}
 	if !time.Now().Before(deadline) {
 		return dst, &CallError{Addr: c.addr, Err: ErrTimeout}
 	}
-	return c.call(ctx, deadline, true, req, dst, p)
+	return c.call(ctx, deadline, true, req, dst, persist)
 }
 
 // call sends a request, and retries it until the deadline while it is known to have had no effect.
-// timed means that ctx does not enforce the deadline.
-func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, dst []byte,
-	p persistence) ([]byte, error) {
+// needsTimer means that ctx does not enforce the deadline.
+func (c *Client) call(ctx context.Context, deadline time.Time, needsTimer bool, req, dst []byte,
+	persist persistence) ([]byte, error) {
 	if n := requestBytes + len(req); n > c.o.MaxFrameBytes {
 		return dst, &SizeError{Bytes: n, MaxBytes: c.o.MaxFrameBytes}
 	}
@@ -137,7 +138,7 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 	}
 
 	for {
-		if p != untilDeadline && !c.Connected() {
+		if persist != untilDeadline && !c.Connected() {
 			return dst, &CallError{Addr: c.addr, Err: errNotConnected}
 		}
 
@@ -146,13 +147,15 @@ func (c *Client) call(ctx context.Context, deadline time.Time, timed bool, req, 
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
 
-		if retry, err := s.verify(ctx, deadline, timed, p); retry {
+		retry, err := s.verify(ctx, deadline, needsTimer, persist)
+		if retry {
 			continue
-		} else if err != nil {
+		}
+		if err != nil {
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
 
-		resp, retry, err := s.nextStream().call(ctx, deadline, timed, req, dst, p)
+		resp, retry, err := s.nextStream().call(ctx, deadline, needsTimer, req, dst, persist)
 		if !retry {
 			return resp, err
 		}

@@ -122,12 +122,18 @@ func memberOf(leaf *x509.Certificate) (Role, string, bool) {
 	u.RawPath = "" // "*" may be escaped or not
 	role := Role(u.Host)
 	name := strings.TrimPrefix(u.Path, "/")
+
+	// A pattern is valid if a name that matches it is valid.
 	example := name
 	if role == RoleNode && isShared(name) {
 		example = strings.TrimSuffix(name, "*") + "0"
 	}
-	if (role != RoleNode && role != RoleClient) || role.CheckName(example) != nil ||
-		u.String() != memberURI(role, name).String() {
+
+	isKnownRole := role == RoleNode || role == RoleClient
+	if !isKnownRole || role.CheckName(example) != nil {
+		return "", "", false
+	}
+	if u.String() != memberURI(role, name).String() { // it has further parts, such as a query
 		return "", "", false
 	}
 	return role, name, true
@@ -301,7 +307,7 @@ func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err err
 		return missing, nil
 	}
 
-	r := request{name: id.name, role: RoleNode, hosts: hosts, isAutomatic: true,
+	r := certRequest{name: id.name, role: RoleNode, hosts: hosts, isAutomatic: true,
 		notAfter: certificateExpiry(time.Now())}
 	if err := r.check(); err != nil {
 		return missing, err

@@ -201,7 +201,9 @@ func (s *datagramSocket) WriteMsgUDP(b, control []byte, to *net.UDPAddr) (
 
 	setBuffer(&o.header, &o.buffer, b, control)
 	err = s.raw.Write(o.try)
-	o.buffer.Base, o.header.Control = nil, nil // do not retain the caller's buffers
+	// Do not retain the caller's buffers.
+	o.buffer.Base = nil
+	o.header.Control = nil
 	if err != nil {
 		return 0, 0, err
 	}

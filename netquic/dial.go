@@ -19,9 +19,10 @@ const (
 )
 
 // link maintains one of a client's connections. It holds the current session and dials a new one
-// when needed.
+// when needed. A single goroutine, dialLoop, dials for all callers. They wait on the channel
+// changed, and read the result of the attempt from the link.
 type link struct {
-	c       *Client
+	client  *Client
 	current atomic.Pointer[session]
 
 	mu       sync.Mutex
@@ -48,7 +49,7 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 
 	l.mu.Lock()
 	l.waiters++
-	before := l.attempts
+	attemptsBefore := l.attempts
 	defer func() {
 		l.mu.Lock()
 		l.waiters--
@@ -69,40 +70,40 @@ func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error
 		changed := l.changed
 		l.mu.Unlock()
 
-		var over error
+		var waitErr error
 		select {
 		case <-changed:
-		case <-l.c.ctx.Done():
+		case <-l.client.ctx.Done():
 			return nil, ErrClosed
 		case <-ctx.Done():
-			over = ctx.Err()
+			waitErr = ctx.Err()
 		case <-timer.C:
-			over = ErrTimeout
+			waitErr = ErrTimeout
 		}
 
 		l.mu.Lock()
 		err := l.err
 		final := l.final
-		if l.attempts == before {
-			err, final = nil, false // ignore the result of an attempt that predates this call
+		if l.attempts == attemptsBefore { // ignore the result of an attempt that predates this call
+			err = nil
+			final = false
 		}
-		if over != nil || final {
+		if waitErr != nil || final {
 			l.mu.Unlock()
-			return nil, waitError(over, err)
+			return nil, waitError(waitErr, err)
 		}
 	}
 }
 
-// waitError combines the reason that a wait ended (over) with the last dial error (cause). Either
-// may be nil.
-func waitError(over, cause error) error {
+// waitError combines the reason that a wait ended with the last dial error. Either may be nil.
+func waitError(waitErr, dialErr error) error {
 	switch {
-	case over == nil:
-		return cause
-	case cause == nil:
-		return fmt.Errorf("%w while connecting", over)
+	case waitErr == nil:
+		return dialErr
+	case dialErr == nil:
+		return fmt.Errorf("%w while connecting", waitErr)
 	}
-	return fmt.Errorf("%w while connecting: %w", over, cause)
+	return fmt.Errorf("%w while connecting: %w", waitErr, dialErr)
 }
 
 // connect waits for one dial attempt and returns its error. It returns nil if already connected.
@@ -123,7 +124,7 @@ func (l *link) connect(ctx context.Context) error {
 
 	select {
 	case <-changed:
-	case <-l.c.ctx.Done():
+	case <-l.client.ctx.Done():
 		return ErrClosed
 	case <-ctx.Done():
 		return ctx.Err()
@@ -137,14 +138,14 @@ func (l *link) connect(ctx context.Context) error {
 // dialLocked starts dialLoop unless it is running. It keeps the result of the last attempt, because
 // a waiter may not have read it yet.
 func (l *link) dialLocked() {
-	if l.dialing || l.c.ctx.Err() != nil {
+	if l.dialing || l.client.ctx.Err() != nil {
 		return
 	}
 	l.dialing = true
-	if time.Since(l.since) > maxBackoff {
+	if time.Since(l.since) > maxBackoff { // the last session was not short-lived
 		l.backoff = 0
 	}
-	l.c.wg.Add(1)
+	l.client.wg.Add(1)
 	go l.dialLoop()
 }
 
@@ -152,21 +153,21 @@ func (l *link) dialLocked() {
 // short-lived session does not reset the backoff, because a server may accept connections and then
 // execute nothing.
 func (l *link) dialLoop() {
-	defer l.c.wg.Done()
+	defer l.client.wg.Done()
 	for {
 		if l.backoff > 0 {
 			pause := time.NewTimer(l.backoff/2 + rand.N(l.backoff))
 			select {
 			case <-pause.C:
-			case <-l.c.ctx.Done():
+			case <-l.client.ctx.Done():
 				pause.Stop()
 			}
 		}
 
 		l.backoff = min(max(2*l.backoff, minBackoff), maxBackoff)
-		s, err := l.c.dial()
+		s, err := l.client.dial()
 		l.mu.Lock()
-		if err == nil && l.c.ctx.Err() != nil {
+		if err == nil && l.client.ctx.Err() != nil {
 			s.close(ReasonDone, ReasonDone.String(), ErrClosed)
 			err = ErrClosed
 		}
@@ -191,8 +192,8 @@ func (l *link) dialLoop() {
 
 func (l *link) replaceLocked(s *session) {
 	l.since = time.Now()
-	l.replaced = slices.DeleteFunc(l.replaced, (*session).ended)
-	if old := l.current.Swap(s); old != nil && !old.ended() {
+	l.replaced = slices.DeleteFunc(l.replaced, (*session).isClosed)
+	if old := l.current.Swap(s); old != nil && !old.isClosed() {
 		l.replaced = append(l.replaced, old)
 	}
 }
@@ -223,8 +224,8 @@ func (l *link) close() {
 
 // dial makes one connection attempt and counts it.
 //
-// Once a handshake has gone unanswered, each attempt uses a new port. A NAT may still map the old
-// one to a container that is gone, and every packet from that port would keep the entry alive.
+// Once a handshake has timed out, each attempt uses a new port. A NAT may still map the old one to
+// a container that is gone, and every packet from that port would keep the entry alive.
 func (c *Client) dial() (s *session, err error) {
 	c.counters.dials.Add(1)
 	if c.changesPorts.Load() && c.o.socket == nil {
@@ -232,7 +233,7 @@ func (c *Client) dial() (s *session, err error) {
 	} else {
 		s, err = c.tryDial(c.transport)
 	}
-	if _, isUnanswered := errors.AsType[*quic.IdleTimeoutError](err); isUnanswered {
+	if _, hasTimedOut := errors.AsType[*quic.IdleTimeoutError](err); hasTimedOut {
 		c.changesPorts.Store(true)
 	}
 	if err != nil {
@@ -250,19 +251,22 @@ func (c *Client) dialFromNewPort() (*session, error) {
 	s, err := c.tryDial(transport)
 	c.wg.Go(func() {
 		if err == nil {
-			<-s.qc.Context().Done()
+			<-s.conn.Context().Done()
 		}
 		closeTransport(transport)
 	})
 	return s, err
 }
 
+// tryDial reloads the credentials, completes the QUIC handshake, and logs in with the greeting.
 func (c *Client) tryDial(transport *quic.Transport) (*session, error) {
 	conf := c.o.quicConfig()
 	conf.KeepAlivePeriod = c.o.IdleTimeout / 3
 	credentials := c.credentials.Load().reloaded(c.o.Reload)
 	c.credentials.Store(credentials)
-	h := handshaker{transport, c.tlsConfig(credentials), conf, c.o.socket == nil}
+
+	h := handshaker{transport: transport, tls: c.tlsConfig(credentials), conf: conf,
+		probes: c.o.socket == nil}
 	qc, err := h.dial(c.ctx, c.addr)
 	if err != nil {
 		return nil, c.dialError(err)

@@ -1,6 +1,12 @@
 // Package netquic is kvd's network transport, built on QUIC. It carries two kinds of opaque
 // messages: requests from clients with their responses, and one-way messages between the nodes of
-// a cluster.
+// a cluster. The first kind travels between a [Client] and a [Server], and the second between the
+// [Peers] of two servers. Both kinds share the server's UDP port.
+//
+// The sections up to "Authentication" describe the behavior that a user of the package sees. The
+// later ones specify the wire format and the memory limits, and end with a guide to the source.
+//
+// # Getting started
 //
 // A server passes requests to a [Handler]:
 //
@@ -26,8 +32,8 @@
 //     retry, automatically and within the deadline.
 //   - The request was sent, but its outcome is unknown. The error matches [ErrInDoubt].
 //
-// A caller that can turn to other servers uses [Client.CallOnce], which does not retry and can end
-// as soon as the server stops responding to pings.
+// A caller that can fail over to other servers uses [Client.CallOnce], which does not retry and can
+// end as soon as the server stops responding to pings.
 //
 // A response that arrives late is discarded, and is never delivered to another call.
 //
@@ -39,45 +45,59 @@
 //
 // # Deadlines
 //
-// The server reports its monotonic clock, and the client states the times of a request on a lower
-// bound of that clock. The handler's deadline is therefore never later than the caller's, however
-// long the request was in transit, and an expired request is not executed. The clocks need not be
-// synchronized, but the server's must not be slower than the client's by more than 0.1%.
+// A request can be delayed in the network or in a buffer. If its timeout started on arrival, the
+// server could execute it long after the caller has given up. The server therefore reports its
+// monotonic clock to the client, which derives a lower bound on that clock. The client stamps each
+// request with that bound, and the timeout starts at the stamp. This is called a timed request.
 //
-// A caller can also give up before its deadline, so each attempt must arrive within a margin: 200
-// ms, plus twice the recent transit time, plus an allowance for its size and for the requests ahead
-// of it. The server refuses a later arrival, and a client that is still waiting repeats the request
-// with at least twice the margin. A request that has arrived in time may run until its deadline.
+// The handler's deadline is thus never later than the caller's, however long the request was in
+// transit, and an expired request is not executed. The clocks need not be synchronized, but the
+// server's must not be slower than the client's by more than 0.1%.
 //
-// If either side supports only [Protocol], the timeout starts when the server reads the request.
+// A caller can also give up before its deadline, so a timed request has a second limit, its margin:
+// the longest time that it may spend in transit. The margin is 200 ms, plus twice the recent
+// transit time, plus an allowance for the size of the request and of those ahead of it. The server
+// refuses a later arrival, and a client that is still waiting repeats the request with at least
+// twice the margin. A request that has arrived in time may run until its deadline.
+//
+// If either side supports only [Protocol], the older version of the client protocol, requests are
+// not timed. The timeout then starts when the server reads the request.
 //
 // # Memory and overload
 //
 // A server with [Options].Memory reserves its connections, requests and unsent responses from that
 // budget, and sizes its buffers and receive windows by it. A large request waits briefly for its
-// memory, and is otherwise refused with [ErrOverloaded] without being buffered. A response is never
-// refused. Instead, the context of Handler.Call carries a budget.Lease, with which the handler can
-// refuse a read. Slow clients are disconnected when others lack memory. See also [Weigher].
+// memory, and is otherwise refused with [ErrOverloaded] without being buffered. Slow clients are
+// disconnected when others lack memory. See also [Weigher].
 //
-// When calls use much of their timeout, a client limits its calls in flight. Further calls wait,
-// and the newest is sent first. A call that has waited for half of its timeout fails with
-// [ErrOverloaded] without being sent.
+// The server never refuses a response that the handler has produced. Instead, the context of
+// Handler.Call carries a budget.Lease, so that the handler can reserve the memory of a read in
+// advance, and refuse the read if that fails.
+//
+// Clients also protect an overloaded server. When calls use much of their timeout, a client limits
+// its calls in flight. Further calls wait, and the newest is sent first, because it has the most
+// time left. A call that has waited for half of its timeout fails with [ErrOverloaded] without
+// being sent.
 //
 // # Reconnecting
 //
 // A client connects when a request needs the connection. The first attempt is immediate. The delay
 // before further attempts doubles from 10 ms to 1 s (between peers, from 50 ms to 2 s), with 50%
-// jitter. A connection that lasted less than a second counts as a failed attempt. Before each
-// attempt, the client sends one zero byte from a separate socket, so that an ICMP error reveals a
-// closed port without a handshake timeout. After such a timeout, it dials from a new port.
+// jitter. A connection that lasted less than a second counts as a failed attempt.
 //
-// If a server stays silent for 2 s after a [Client.CallOnce], new calls use a new connection, for
-// which the address is resolved again. Calls that have been sent keep waiting on the old one, which
-// closes when only calls of [Client.CallIdle] are left.
+// QUIC notices a closed port only when the handshake times out. Before each attempt, the client
+// therefore sends one zero byte from a separate socket, so that an ICMP error reveals a closed port
+// at once. If a handshake does time out, the client dials from a new port, because a NAT may still
+// map the old one to a host that is gone.
 //
-// A wrong pin, an unknown server, a wrong protocol, a failed login and a rejected certificate fail
-// the request immediately. After a failed login, the client reports that error for one second
-// before it connects again.
+// A server is silent while it sends no packet although a response is due. If it stays silent for 2
+// s after a [Client.CallOnce], new calls use a new connection, for which the address is resolved
+// again. Calls that have been sent keep waiting on the old connection. That closes when it has no
+// calls left other than long polls (see [Client.CallIdle]).
+//
+// Some errors are permanent, and fail the request immediately: a wrong pin or an unknown server
+// (see "Authentication"), a wrong protocol, a failed login and a rejected certificate. After a
+// failed login, the client reports that error for one second before it connects again.
 //
 // # Peer messages
 //
@@ -95,10 +115,11 @@
 // over long-lived streams, by default one stream on one connection. Concurrent requests share
 // system calls, so throughput grows with concurrency.
 //
-// On a busy connection, requests are held while an earlier batch awaits its responses, for at most
-// 10 ms, and are then sent together. A connection is busy if a dozen requests are in flight and
-// its packets wait for a CPU at either end. Responses and lone requests are never held. Peer
-// messages are held only if [PeerOptions].Classify identifies them as requests.
+// A busy connection enlarges its batches, as in Nagle's algorithm. While an earlier batch awaits
+// its responses, new requests are held back for at most 10 ms, and are then sent together. A
+// connection is busy if a dozen requests are in flight and its packets wait for a CPU at either
+// end. Responses and lone requests are never held. Peer messages are held only if
+// [PeerOptions].Classify identifies them as requests.
 //
 // The server first offers each request to the handler's TryCall method, on the goroutine that reads
 // the stream. A request that would block goes to Call on a pooled goroutine, unless the handler
@@ -107,8 +128,9 @@
 // # Authentication
 //
 // A standalone server is identified by its key, which [EnsureIdentity] creates on the first start.
-// A client either knows the hash of that key in advance ([Options].Pin), or records it on first use
-// if the address is a loopback address ([Options].KnownServers).
+// The hash of the public key is the server's [Pin]. A client either knows the pin in advance
+// ([Options].Pin), or records it on first use if the address is a loopback address
+// ([Options].KnownServers).
 //
 // A cluster has a certificate authority, or CA ([CreateAuthority]), that issues node and client
 // certificates ([IssueNode], [IssueClient], [LoadCluster]). Nodes authenticate each other with
@@ -146,8 +168,9 @@
 //	0a000000 02 0300100000000000 02
 //
 // A frame between nodes consists of the length, the kind and a body. Kind 3 carries a message. Kind
-// 4 is the welcome of [PeerProtocol]. Kind 5 is a probe, which the receiver ignores. The following
-// frames are a message "hi", the welcome, and a probe of two bytes:
+// 4 is the welcome, with which a node admits a connection of [PeerProtocol]. Kind 5 is a probe,
+// which the receiver ignores. The next section explains both. The following frames are a message
+// "hi", the welcome, and a probe of two bytes:
 //
 //	03000000 03 6869
 //	01000000 04
@@ -159,27 +182,36 @@
 // # Peer protocol
 //
 // Two nodes share one connection (ALPN kvd-peer/2), so it is enough that one can reach the other.
-// While there is none, each dials from its listening port. The idle timeout is 5 s, and a TLS
-// handshake fails after 2 s without a packet. Both ends require a valid node certificate of the
-// cluster's CA that names a listed peer.
+// While there is no connection, each node dials from its listening port. The node that has opened a
+// connection is its dialer. The idle timeout is 5 s, and a TLS handshake fails after 2 s without a
+// packet. Both ends require a valid node certificate of the cluster's CA that names a listed peer.
 //
-// A certificate for kvd://node/PREFIX* does not say which node presents it. The dialer therefore
-// offers the extra ALPN entry kvd-node/NAME, and a node with a shared certificate refuses a peer
-// that does not name it. If the dialer's own certificate is shared, it puts its name in
-// hexadecimal, followed by "-caller.", in front of the TLS server name.
+// Several nodes may share a certificate for kvd://node/PREFIX*, which does not say which node
+// presents it. The TLS handshake therefore carries the names of both nodes. The dialer names the
+// node that it wants in the extra ALPN entry kvd-node/NAME, and a node with a shared certificate
+// refuses a dialer that does not name it. If the dialer's own certificate is shared, it puts its
+// name in hexadecimal, followed by "-caller.", in front of the TLS server name.
 //
-// The dialer opens exactly two streams. The first (urgency 3, RFC 9218) carries request traffic,
-// and gossip that does not fit in a datagram. The second (urgency 5) carries bulk data, and is sent
-// only while the first has nothing to send. A datagram (RFC 9221) holds exactly one frame. A sender
-// queues 8 MiB per stream, 1 MiB more for messages of up to 1 KiB, and 64 datagrams, and drops
-// further messages. The limits on the size and the transfer time of a frame are those of clients. A
-// node that shuts down writes its queued messages and then ends both streams.
+// The dialer opens exactly two streams. Messages travel on them and in datagrams:
 //
-// Before any frame, the nodes complete this handshake on the second stream, within 5 s:
+//   - The first stream (urgency 3, RFC 9218) carries request traffic, and gossip that does not fit
+//     in a datagram.
+//   - The second stream (urgency 5) carries bulk data, and is sent only while the first has nothing
+//     to send.
+//   - A datagram (RFC 9221) holds exactly one frame of gossip.
 //
-//  1. The dialer sends its hello: 16 random bytes that identify its process, a u8 length, and the
-//     claim of its [PeerGate].
-//  2. The other node admits the dialer and sends its own hello, on which the dialer decides.
+// A sender queues 8 MiB per stream, 1 MiB more for messages of up to 1 KiB, and 64 datagrams, and
+// drops further messages. The limits on the size and the transfer time of a frame are those of
+// clients. A node that shuts down writes its queued messages and then ends both streams.
+//
+// Before any frame, the nodes complete a handshake on the second stream, within 5 s. A copy of a
+// node has the same certificate, so the first two steps let each node's [PeerGate] decide on the
+// other. Both nodes may have dialed at once, so the last two steps select one connection.
+//
+//  1. The dialer sends its hello: 16 random bytes that identify its process, a u8 length, and its
+//     claim, which is what its PeerGate states about it.
+//  2. The other node admits the dialer and sends its own hello. The dialer then admits or rejects
+//     that node.
 //  3. The node with the larger name sends the byte 1.
 //  4. The node with the smaller name closes the connection if it has another to the same process.
 //     Otherwise it responds with the byte 1, and the connection replaces any older one.
@@ -188,11 +220,12 @@
 // a connection, so a pair needs two. The claim is part of the TLS server name. In place of the
 // handshake above, the dialer waits up to 5 s for the welcome on a unidirectional stream.
 //
-// When a peer opens a new connection, the node sends a 32-byte probe on its old connection to that
-// peer. A peer that has restarted responds with a stateless reset, which closes the stale
-// connection before a message is lost on it. QUIC's PING packets are too small to trigger a reset.
-// The keys for resets and address tokens survive a restart, because they are derived with
-// HKDF-SHA256 from secret.bin or, on a cluster member, from the node's private key.
+// When a peer opens a new connection, it may have restarted, and a message on the old connection
+// would be lost. The node therefore sends a 32-byte probe on the old connection. A peer that has
+// restarted responds with a QUIC stateless reset, which closes that connection. QUIC's own PING
+// packets are too small to trigger a reset. The keys for resets and address tokens survive a
+// restart, because they are derived with HKDF-SHA256 from secret.bin or, on a cluster member, from
+// the node's private key.
 //
 // A member reserves four connections for each peer beyond the limit for clients. It learns who is
 // connecting only when the handshake completes, so a flood of unfinished handshakes from addresses
@@ -204,19 +237,24 @@
 // can always make small requests. Otherwise a server reserves:
 //
 //   - 48 KiB for a connection or a handshake, and 32 KiB for each further stream.
-//   - The weight of a request. In kvd, that is 3 times its size on a standalone node and 8 times in
-//     a cluster, plus up to 8 MiB for a batch or a transaction. A request that exceeds the read
-//     buffer waits up to 2 s for it. If it arrives at less than 8 MiB/s, it keeps only twice the
-//     bytes that have arrived. While others wait, refused requests are discarded at 16 MiB/s.
+//   - The weight of a request, which is the memory that serving it needs. In kvd, that is 3 times
+//     its size on a standalone node and 8 times in a cluster, plus up to 8 MiB for a batch or a
+//     transaction.
 //   - The size of a response, until QUIC has taken it. A stream queues 1 MiB of small responses,
-//     after which the server stops reading it, and 128 KiB of large ones or a single one.
+//     after which the server stops reading it. It also queues 128 KiB of large responses, or a
+//     single one of any size.
+//
+// A request that exceeds the read buffer waits up to 2 s for its reservation. If the request then
+// arrives at less than 8 MiB/s, the reservation shrinks to twice the bytes that have arrived. The
+// bytes of a refused request must still be received. While other requests wait for memory, the
+// server discards them at only 16 MiB/s, which leaves CPU time for the admitted ones.
 //
 // When a reservation does not fit, the server closes the connections that hold more than 32 KiB and
 // have transferred less than 1 MiB in 5 s. When it refuses a connection, it closes the one that has
 // been idle longest, if that is at least 5 s, so that the next attempt succeeds.
 //
 // Flow control windows are 1 to 6 MiB per stream and 2 to 12 MiB per connection. A small budget
-// lowers the defaults to these shares:
+// lowers the defaults to these shares of the budget:
 //
 //	connections                          one per 128 KiB
 //	requests in flight per connection    one per 64 KiB
@@ -224,4 +262,28 @@
 //	initial window of a connection       1/2,048, at least 64 KiB
 //	growth of all windows, and of one    1/4 and 1/64
 //	data queued for a peer, per stream   1/12
+//
+// # Guide to the source
+//
+// A request passes through these files, in this order:
+//
+//	client.go      Client.Call chooses a connection, and retries
+//	dial.go        a link dials one connection, and redials it when it breaks
+//	session.go     a session is an established connection; its streams match responses to calls
+//	writer.go      a groupWriter batches the frames of a stream; see also batchclock.go
+//	frame.go       the wire format, into which reader.go splits a stream
+//	server.go      the server accepts connections, and shuts down
+//	serverconn.go  a serverStream reads requests, and offers them to the handler
+//	worker.go      requests that block run on a pool; see also settle.go and start.go
+//
+// The other files have these subjects:
+//
+//	peer*.go                                  peer messages; begin with peers.go
+//	serverclock.go arrival.go                 timed requests, at the client and at the server
+//	silence.go callwindow.go                  how a client detects a failed or overloaded server
+//	memory.go largeframe.go responsegate.go   the server's memory limits
+//	identity.go pin.go                        the key of a standalone server
+//	authority.go credential.go certdir.go     the CA and the certificates of a cluster
+//	serverauth.go login.go                    authentication in the TLS handshake, and by token
+//	*_linux.go                                faster UDP sockets
 package netquic

@@ -43,6 +43,7 @@ func lockDir(dir string) (unlock func(), err error) {
 		return nil, err
 	}
 	for errors.Is(syscall.Flock(int(d.Fd()), syscall.LOCK_EX), syscall.EINTR) {
+		// A signal has interrupted the wait, so try again.
 	}
 	return func() { _ = d.Close() }, nil
 }

@@ -29,6 +29,8 @@ const (
 	statusCount      = 8
 )
 
+// The sizes of the parts of a frame. The first five are headers: each extends the one before it,
+// except that both a request and a response extend prefixBytes.
 const (
 	lengthBytes   = 4                // u32 length of everything after itself
 	messageBytes  = lengthBytes + 1  // ... and the kind
@@ -49,7 +51,7 @@ const (
 	serverSide side = kindRequest
 	clientSide side = kindResponse
 	peerSide   side = kindMessage
-	dialerSide side = kindWelcome
+	dialerSide side = kindWelcome // a peer that waits for the welcome
 )
 
 // accepts reports whether the side accepts frames of this kind.
@@ -113,19 +115,22 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		return f, 0, min(head, prefixBytes), nil
 	}
 
+	// A timing does not count toward the limit. Until the kind has arrived, the frame may have one.
 	length := int64(binary.LittleEndian.Uint32(b))
-	if s == serverSide && (len(b) == lengthBytes || b[lengthBytes] == kindTimed) {
+	hasKind := len(b) > lengthBytes
+	isTimed := hasKind && b[lengthBytes] == kindTimed
+	if s == serverSide && (isTimed || !hasKind) {
 		maxBytes = max(maxBytes, maxBytes+timingBytes) // unless that overflows
 	}
-	if len(b) > lengthBytes && b[lengthBytes] == kindTimed {
+	if isTimed {
 		head += timingBytes
 	}
+
 	if length > int64(maxBytes-lengthBytes) {
 		return f, 0, 0, &FrameError{ReasonFrameTooLong,
 			fmt.Sprintf("%d bytes declared, limit %d", length+lengthBytes, maxBytes)}
 	}
-
-	if len(b) > lengthBytes && !s.accepts(b[lengthBytes]) {
+	if hasKind && !s.accepts(b[lengthBytes]) {
 		return f, 0, 0, &FrameError{ReasonUnknownKind, fmt.Sprintf("kind %d", b[lengthBytes])}
 	}
 
@@ -152,6 +157,7 @@ func parseFrame(b []byte, s side, maxBytes int) (f frame, n, need int, err error
 		return f, need, need, nil
 	}
 
+	// What remains is a response.
 	f.id = binary.LittleEndian.Uint64(b[messageBytes:])
 	f.status = b[prefixBytes]
 	if reason := checkStatus(f.status, len(f.body)); reason != "" {

@@ -15,12 +15,13 @@ func (c *Client) CallIdle(ctx context.Context, deadline time.Time, req, dst []by
 	return c.CallBy(idleContext{ctx}, deadline, req, dst)
 }
 
+// idleContext marks the context of an idle call.
 type idleContext struct{ context.Context }
 
-// setAside stops counting a call as in flight, until the returned function is called.
-func (s *session) setAside() (resume func()) {
-	s.window.leave(s.waiting.Add(-1))
-	return func() { s.waiting.Add(1) }
+// suspendCounting stops counting a call as in flight, until the returned function is called.
+func (s *session) suspendCounting() (resume func()) {
+	s.window.leave(s.inFlight.Add(-1))
+	return func() { s.inFlight.Add(1) }
 }
 
 // MarkIdle tells the server that the Handler.Call with this context will wait for an event, and
@@ -28,7 +29,7 @@ func (s *session) setAside() (resume func()) {
 // called by that Handler.Call, and does nothing for any other context.
 func MarkIdle(ctx context.Context) {
 	if c, ok := ctx.(*callContext); ok {
-		c.job.stream.c.gate.add(-c.job.reserved)
+		c.job.stream.conn.gate.add(-c.job.reserved)
 		c.job.reserved = 0
 	}
 }

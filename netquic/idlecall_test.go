@@ -48,7 +48,7 @@ func TestIdleCallsDoNotHoldBackOthers(t *testing.T) {
 	}
 	close(h.release)
 	callers.Wait()
-	if n := s.waiting.Load(); n != 0 {
+	if n := s.inFlight.Load(); n != 0 {
 		t.Errorf("%d calls are counted as in flight", n)
 	}
 }

@@ -69,6 +69,7 @@ func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 			"invitation; start it with a copy of this directory, --id and --join"}
 	}
 
+	// Only an earlier invitation for the same node of the same cluster may be overwritten.
 	old, err := ReadInvitation(file)
 	if err != nil || old.Name != name || old.authority.ID() != id.ID() {
 		if err := refuseExisting(file); err != nil {
@@ -93,7 +94,8 @@ func WriteInvitationFor(file, dir, name string, addrs, hosts []string) error {
 // addHosts issues or reissues the certificate of the named node in dir, unless it is valid for
 // hosts already.
 func addHosts(dir, name string, hosts []string) error {
-	r := request{name: name, role: RoleNode, hosts: hosts, notAfter: certificateExpiry(time.Now())}
+	r := certRequest{name: name, role: RoleNode, hosts: hosts,
+		notAfter: certificateExpiry(time.Now())}
 	if err := r.check(); err != nil || len(hosts) == 0 {
 		return err
 	}
@@ -153,14 +155,14 @@ func (i *Invitation) chain() []*x509.Certificate {
 // file itself may differ, because certificates are renewed and CAs are added to bundles.
 func (f invitedFile) isInstalledAs(text []byte) bool {
 	want, err := pki.ParseCertificates(f.text)
-	if err != nil {
+	if err != nil { // f is the private key
 		key, err := pki.ParseKey(text)
 		if err == nil {
 			text, err = pki.EncodeKey(key)
 		}
 		return err == nil && bytes.Equal(text, f.text)
 	}
-	have, _ := pki.ParseCertificates(text) // a damaged file has no certificate
+	have, _ := pki.ParseCertificates(text) // a corrupt file has no certificate
 	return slices.ContainsFunc(have, func(c *x509.Certificate) bool {
 		return pinOf(c) == pinOf(want[0])
 	})
@@ -266,9 +268,10 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 // splitAtKey returns the PEM blocks of an invitation as the three parts of Invitation.files, and
 // their number.
 func splitAtKey(text []byte) (parts [3][]byte, blocks int) {
-	at := 0
+	const beforeKey, atKey = 0, 1 // indexes in parts
+	at := beforeKey
 	for block, rest := pem.Decode(text); block != nil; block, rest = pem.Decode(rest) {
-		if at == 1 || (at == 0 && block.Type != "CERTIFICATE") {
+		if at == atKey || (at == beforeKey && block.Type != "CERTIFICATE") {
 			at++
 		}
 		parts[at] = append(parts[at], pem.EncodeToMemory(block)...)

@@ -23,24 +23,24 @@ const (
 // it will need at once, because requests that each held a part would block each other. A slow one
 // then gives back what it has not filled, so that announcing a size does not tie up memory.
 type largeFrame struct {
-	account *budget.Account
-	held    int
-	began   time.Time
+	account  *budget.Account
+	reserved int       // reserved bytes
+	began    time.Time // when the request began to wait for memory
 }
 
-// cover waits until the request holds at least n bytes, and reports whether it does.
-func (r *largeFrame) cover(ctx context.Context, n int) bool {
-	if r.account.Reserve(ctx, int64(n-r.held)) != nil {
+// growTo waits until at least n bytes are reserved, and reports whether they are.
+func (r *largeFrame) growTo(ctx context.Context, n int) bool {
+	if r.account.Reserve(ctx, int64(n-r.reserved)) != nil {
 		return false
 	}
-	r.held = max(r.held, n)
+	r.reserved = max(r.reserved, n)
 	return true
 }
 
 // shrink releases all but n bytes.
 func (r *largeFrame) shrink(n int) {
-	r.account.Release(int64(r.held - n))
-	r.held = min(r.held, n)
+	r.account.Release(int64(r.reserved - n))
+	r.reserved = min(r.reserved, n)
 }
 
 // release ends the reservation, if there is one.
@@ -53,77 +53,91 @@ func (r *largeFrame) release() {
 
 // isLargeFrameNext reports whether the incomplete frame must be read with receiveLarge. Anonymous
 // clients get no reservation; checkPartial limits their frames.
-func (l *serverStream) isLargeFrameNext() bool {
-	return l.c.account != nil && l.in.need > l.in.busyBytes &&
-		l.in.partial() >= firstBufferBytes && l.in.partial() < l.in.need &&
-		l.login(frame{}) == nil && !l.c.isAnonymous()
+func (stream *serverStream) isLargeFrameNext() bool {
+	if stream.conn.account == nil || stream.in.need <= stream.in.busyBytes {
+		return false
+	}
+	hasBegun := stream.in.partial() >= firstBufferBytes // so receiveLarge can parse the header
+	isComplete := stream.in.partial() >= stream.in.need
+	if !hasBegun || isComplete {
+		return false
+	}
+
+	// If this is the first frame, it is too large to be a greeting, so the client has no token.
+	if err := stream.login(frame{}); err != nil {
+		return false
+	}
+	return !stream.conn.isAnonymous()
 }
 
-// receiveLarge reads the rest of a large request, and leaves its reservation in l.large. If there
-// is no memory in time, it refuses and skips the request. It returns the error of the stream.
-func (l *serverStream) receiveLarge() error {
-	c := l.c
-	f := l.in.header()
-	weight := c.weigh(kindOf(f.body), l.in.need)
+// receiveLarge reads the rest of a large request, and leaves its reservation in stream.large. If
+// there is no memory in time, it refuses and skips the request. It returns the error of the stream.
+func (stream *serverStream) receiveLarge() error {
+	c := stream.conn
+	f := stream.in.header()
+	weight := c.weigh(kindOf(f.body), stream.in.need)
 	f.body = nil // the buffer will be replaced
-	l.large = largeFrame{account: c.newAccount(), began: time.Now()}
-	l.large.account.SetUser(c.user)
-	ctx, cancel := context.WithDeadline(c.ctx, deadlineOf(f, l.large.began))
+
+	stream.large = largeFrame{account: c.newAccount(), began: time.Now()}
+	stream.large.account.SetUser(c.user)
+	ctx, cancel := context.WithDeadline(c.ctx, deadlineOf(f, stream.large.began))
 	defer cancel()
 
-	err := l.fillLarge(ctx, weight)
+	err := stream.fillLarge(ctx, weight)
 	if err != budget.ErrExhausted {
 		return err
 	}
 
-	l.large.release()
-	l.in.skipFrame()
-	c.admission.isDiscarding.Store(l.in.skip > 0)
-	l.responses = appendStatus(l.responses, f.id, statusOverloaded)
-	l.count++
+	stream.large.release()
+	stream.in.skipFrame()
+	c.admission.isDiscarding.Store(stream.in.skip > 0)
+	stream.responses = appendStatus(stream.responses, f.id, statusOverloaded)
+	stream.responseCount++
 	return nil
 }
 
-// fillLarge reads until the frame is complete and l.large holds weight bytes.
-func (l *serverStream) fillLarge(ctx context.Context, weight int) error {
-	l.slow.stop() // the wait does not count against the sender
-	if !l.large.cover(ctx, weight) {
+// fillLarge reads until the frame is complete and stream.large holds weight bytes. A read deadline
+// detects that the sender is slow. From then on, only the size of the read buffer is reserved, and
+// the full weight must be reserved again at the end.
+func (stream *serverStream) fillLarge(ctx context.Context, weight int) error {
+	stream.frameTimer.stop() // the wait does not count against the sender
+	if !stream.large.growTo(ctx, weight) {
 		return budget.ErrExhausted
 	}
-	defer l.qs.SetReadDeadline(time.Time{})
+	defer stream.qs.SetReadDeadline(time.Time{})
 
 	began := time.Now()
 	isSlow := false
-	for l.in.partial() < l.in.need {
-		bufferBytes := min(2*l.in.partial(), l.in.need, weight)
+	for stream.in.partial() < stream.in.need {
+		bufferBytes := min(2*stream.in.partial(), stream.in.need, weight)
 		if !isSlow {
-			earned := time.Duration(l.in.partial()) * time.Second / senderBytesPerSecond
-			l.qs.SetReadDeadline(began.Add(senderGrace + earned))
-		} else if !l.large.cover(ctx, bufferBytes) {
+			earned := time.Duration(stream.in.partial()) * time.Second / senderBytesPerSecond
+			stream.qs.SetReadDeadline(began.Add(senderGrace + earned))
+		} else if !stream.large.growTo(ctx, bufferBytes) {
 			return budget.ErrExhausted
 		}
 
-		l.slow.update(l.in.partial())
-		await := l.large.account.AwaitClient()
-		n, err := l.in.fill()
+		stream.frameTimer.update(stream.in.partial())
+		await := stream.large.account.AwaitClient()
+		n, err := stream.in.fill()
 		await.Resume()
-		l.c.s.counters.bytesIn.Add(uint64(n))
-		l.c.lastActive.Store(time.Now().UnixNano())
-		if l.in.partial()%budget.ProgressBytes < n {
-			l.large.account.NoteProgress()
+		stream.conn.server.counters.bytesIn.Add(uint64(n))
+		stream.conn.lastActive.Store(time.Now().UnixNano())
+		if stream.in.partial()%budget.ProgressBytes < n { // this read has passed a multiple
+			stream.large.account.NoteProgress()
 		}
 
 		if errors.Is(err, os.ErrDeadlineExceeded) && !isSlow {
 			isSlow = true
-			l.qs.SetReadDeadline(time.Time{})
-			l.large.shrink(bufferBytes)
+			stream.qs.SetReadDeadline(time.Time{})
+			stream.large.shrink(bufferBytes)
 		} else if err != nil {
 			return err
 		}
 	}
 
-	l.slow.stop()
-	if !l.large.cover(ctx, weight) {
+	stream.frameTimer.stop()
+	if !stream.large.growTo(ctx, weight) {
 		return budget.ErrExhausted
 	}
 	return nil
@@ -152,13 +166,13 @@ func (p *discardPacer) delay(now time.Time, n int) time.Duration {
 }
 
 // paceDiscard pauses after a read of n bytes within a refused request, if others wait for memory.
-func (l *serverStream) paceDiscard(n int) {
-	s := l.c.s
+func (stream *serverStream) paceDiscard(n int) {
+	s := stream.conn.server
 	if s.o.Memory.Metrics().Waiting == 0 {
 		return
 	}
 	select {
 	case <-time.After(s.discards.delay(time.Now(), n)):
-	case <-l.c.ctx.Done():
+	case <-stream.conn.ctx.Done():
 	}
 }

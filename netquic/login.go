@@ -142,10 +142,10 @@ func handlersOf(h Handler) handlers {
 }
 
 // login calls serverConn.login with the first frame of the stream, and ignores all later frames.
-func (l *serverStream) login(f frame) (err error) {
-	if !l.loggedIn {
-		err = l.c.login(f)
-		l.loggedIn = err == nil
+func (stream *serverStream) login(f frame) (err error) {
+	if !stream.loggedIn {
+		err = stream.conn.login(f)
+		stream.loggedIn = err == nil
 	}
 	return err
 }
@@ -155,9 +155,9 @@ func (l *serverStream) login(f frame) (err error) {
 // error to all callers, and the connection is then about to be closed.
 func (c *serverConn) login(first frame) error {
 	c.loginOnce.Do(func() {
-		a, ok := c.s.handler.(Authenticator)
+		a, ok := c.server.handler.(Authenticator)
 		if !ok {
-			c.handlers = c.s.handlers
+			c.handlers = c.server.handlers
 			return
 		}
 
@@ -177,8 +177,9 @@ func (c *serverConn) login(first frame) error {
 	return c.loginErr
 }
 
+// isAnonymous asks the connection's own handler, or the server's before the login.
 func (c *serverConn) isAnonymous() bool {
-	a := c.s.anonymous
+	a := c.server.anonymous
 	if c.hasLogin.Load() {
 		a = c.anonymous
 	}
@@ -186,12 +187,12 @@ func (c *serverConn) isAnonymous() bool {
 }
 
 // checkPartial returns an error if an anonymous client is sending a large frame.
-func (l *serverStream) checkPartial() error {
-	if l.in.partial() <= maxAnonymousPartialBytes {
+func (stream *serverStream) checkPartial() error {
+	if stream.in.partial() <= maxAnonymousPartialBytes {
 		return nil
 	}
 	// If this is the first frame, it is too large to be a greeting, so the client has no token.
-	if err := l.login(frame{}); err != nil || !l.c.isAnonymous() {
+	if err := stream.login(frame{}); err != nil || !stream.conn.isAnonymous() {
 		return err
 	}
 	return &FrameError{ReasonFrameTooLong, "a request of this size requires authentication"}

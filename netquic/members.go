@@ -83,6 +83,7 @@ func NodeNames(dir string) ([]string, error) {
 	for _, m := range list {
 		switch {
 		case !m.HasKey || m.Role == RoleAuthority || isShared(m.Name):
+			// This is not the identity of one node.
 		case m.Err != nil:
 			bad = append(bad, m.Name)
 		case m.Role == RoleNode:
@@ -122,8 +123,8 @@ func nextNode(dir string) (string, error) {
 		name := strings.ToLower(e.Name()) // some file systems are case-insensitive
 		ext := filepath.Ext(name)
 		number, ok := strings.CutPrefix(strings.TrimSuffix(name, ext), "n")
-		if n, err := strconv.ParseUint(number, 10, 32); ok && err == nil &&
-			(ext == ".pem" || ext == ".key") {
+		isMemberFile := ext == ".pem" || ext == ".key"
+		if n, err := strconv.ParseUint(number, 10, 32); ok && err == nil && isMemberFile {
 			last = max(last, n)
 		}
 	}
@@ -136,14 +137,22 @@ func (a *Authority) listAuthorities(dir string) (list []Member) {
 		list = append(list, Member{Name: authorityName, File: file, Role: RoleAuthority,
 			Pin: pinOf(c), Expires: c.NotAfter, HasKey: hasKey, cert: c})
 	}
+
 	s, err := loadSigner(dir)
-	isListed := err != nil
+	hasSigner := err == nil
+	isSignerListed := false
 	for i, c := range a.certs() {
-		isSigner := err == nil && pki.Matches(s.key, c)
-		isListed = isListed || isSigner
-		add(AuthorityPath(dir), c, isSigner || (err != nil && i == 0 && canSign(dir)))
+		var hasKey bool
+		if hasSigner {
+			hasKey = pki.Matches(s.key, c)
+			isSignerListed = isSignerListed || hasKey
+		} else { // a key that cannot be loaded is attributed to the first CA
+			hasKey = i == 0 && canSign(dir)
+		}
+		add(AuthorityPath(dir), c, hasKey)
 	}
-	if !isListed {
+
+	if hasSigner && !isSignerListed { // it is an intermediate CA in a Kubernetes Secret
 		add(filepath.Join(dir, secretCertFile), s.chain[0], true)
 	}
 	return list
@@ -176,6 +185,7 @@ func (a *Authority) readMember(name, file, keyFile string) Member {
 	key, err := readKey(keyFile)
 	switch {
 	case !m.HasKey:
+		// A certificate without its key is valid.
 	case err != nil:
 		m.Err = err
 	case !pki.Matches(key, m.cert):

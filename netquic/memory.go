@@ -22,7 +22,7 @@ const (
 	connectionBytes = 48 << 10 // the state of an idle connection with one stream, or of a handshake
 	streamBytes     = 32 << 10 // each further stream
 	callBytes       = 4 << 10  // a request in flight, apart from its body
-	defaultCopies   = 3
+	defaultCopies   = 3        // without a Weigher, a request weighs this many times its size
 )
 
 // sizes are the limits that follow from the budget. The buffers and the receive windows that they
@@ -68,8 +68,9 @@ func (s *Server) limitWindows(conf *quic.Config) {
 	}
 }
 
-// growWindow reports whether the connection's receive window may grow by n bytes. A window
-// never shrinks, so one client gets only a part of the share, and none for a refused request.
+// growWindow reports whether the connection's receive window may grow by n bytes. A window never
+// shrinks, so one client gets only a sixteenth of the growth that all may have. It gets none while
+// it is sending a request that has been refused.
 func (a *admission) growWindow(n int64) bool {
 	if a.isPeer.Load() {
 		return true
@@ -77,8 +78,10 @@ func (a *admission) growWindow(n int64) bool {
 	s := a.server
 	s.windowsMu.Lock()
 	defer s.windowsMu.Unlock()
-	if a.isClosed || a.isDiscarding.Load() || s.windowGrowth+n > s.sizes.growthBytes ||
-		a.windowGrowth+n > s.sizes.growthBytes/16 {
+
+	exceedsTotal := s.windowGrowth+n > s.sizes.growthBytes
+	exceedsShare := a.windowGrowth+n > s.sizes.growthBytes/16
+	if a.isClosed || a.isDiscarding.Load() || exceedsTotal || exceedsShare {
 		return false
 	}
 	s.windowGrowth += n
@@ -108,7 +111,7 @@ func (s *Server) evictIdle() {
 	for _, c := range s.connections() {
 		at := c.lastActive.Load()
 		if at < before && c.isAnonymous() {
-			at = 0 // it goes first
+			at = 0 // anonymous connections are evicted first
 		}
 		if at < before && c.memory.IsEmpty() { // no calls and no unsent responses
 			oldest = c
@@ -123,7 +126,7 @@ func (s *Server) evictIdle() {
 
 // newAccount returns an account whose eviction closes the connection.
 func (c *serverConn) newAccount() *budget.Account {
-	return c.s.o.Memory.NewAccount(func() {
+	return c.server.o.Memory.NewAccount(func() {
 		c.close(ReasonSlowReader, "too slow while the server is short of memory")
 	})
 }
@@ -134,5 +137,5 @@ func (c *serverConn) weigh(kind byte, size int) int {
 	if c.weigher != nil {
 		n = c.weigher.Weigh(kind, size)
 	}
-	return min(n, c.s.sizes.requestBytes)
+	return min(n, c.server.sizes.requestBytes)
 }

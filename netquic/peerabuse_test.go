@@ -598,7 +598,7 @@ func TestUnwrittenMessagesAreLost(t *testing.T) {
 			t.Fatal("no room")
 		}
 	}
-	if err := w.run(); err == nil || w.sends != 3 {
-		t.Errorf("%d of 3 messages are left, %v", w.sends, err)
+	if err := w.run(); err == nil || w.frames != 3 {
+		t.Errorf("%d of 3 messages are left, %v", w.frames, err)
 	}
 }

@@ -14,16 +14,16 @@ import (
 // PeerHandler.
 type peerConn struct {
 	// Immutable.
-	p        *Peers
-	pr       *peer // nil for a non-member, which is not admitted
+	peers    *Peers
+	peer     *peer // nil for a non-member, which is not admitted
 	qc       *quic.Conn
 	name     string
 	isDialed bool // by this node
 
 	// Set by the handshake of a two-way connection, before it is registered.
-	process  processID
-	streams  []*quic.Stream
-	succeeds *registration // peer.latest, if its connection had closed before the handshake
+	process     processID
+	streams     []*quic.Stream
+	predecessor *registration // peer.latest, if that connection had closed before the handshake
 
 	// Safe for concurrent use.
 	ended atomic.Int64 // number of streams that the peer has closed cleanly
@@ -36,10 +36,10 @@ func (c *peerConn) serveOneWay() error {
 	if err := c.admit(claimIn(c.qc.ConnectionState().TLS.ServerName)); err != nil {
 		return err
 	}
-	if err := c.p.register(c); err != nil {
+	if err := c.peers.register(c); err != nil {
 		return err
 	}
-	c.pr.wake() // the peer is up, so skip the dial backoff
+	c.peer.wake() // the peer is up, so skip the dial backoff
 	c.welcome()
 	c.run()
 	return nil
@@ -52,7 +52,7 @@ func (c *peerConn) abandon(err error) {
 		why = &CloseError{Reason: ReasonDone}
 	}
 	c.close(why.Reason, why.Detail)
-	c.p.removeConn(c)
+	c.peers.removeConn(c)
 }
 
 // run reads the peer's streams and datagrams until the connection closes.
@@ -60,7 +60,7 @@ func (c *peerConn) run() {
 	var wg sync.WaitGroup
 	select {
 	case <-c.qc.Context().Done():
-	case <-c.p.s.started: // a dialed connection can be open before Serve is called
+	case <-c.peers.server.started: // a dialed connection can be open before Serve is called
 		wg.Go(c.readDatagrams)
 		for _, stream := range c.streams {
 			wg.Go(newPeerStream(c, stream).read)
@@ -81,8 +81,8 @@ func (c *peerConn) run() {
 
 	<-c.qc.Context().Done()
 	wg.Wait()
-	c.p.counters.closed.count(context.Cause(c.qc.Context()))
-	c.p.removeConn(c)
+	c.peers.counters.closed.count(context.Cause(c.qc.Context()))
+	c.peers.removeConn(c)
 }
 
 // welcome notifies the peer that its connection has been admitted.
@@ -118,8 +118,8 @@ func (c *peerConn) readDatagrams() {
 			return
 		}
 
-		c.p.counters.bytesIn.Add(uint64(len(b)))
-		f, n, _, err := parseFrame(b, peerSide, c.p.s.o.MaxFrameBytes)
+		c.peers.counters.bytesIn.Add(uint64(len(b)))
+		f, n, _, err := parseFrame(b, peerSide, c.peers.server.o.MaxFrameBytes)
 		if err == nil && (n == 0 || n != len(b)) {
 			err = &FrameError{ReasonMalformed, "datagram is not exactly one frame"}
 		}
@@ -131,33 +131,33 @@ func (c *peerConn) readDatagrams() {
 			continue
 		}
 
-		c.p.counters.datagramsIn.Add(1)
-		c.p.counters.received.Add(1)
-		c.p.h.HandlePeer(c.name, [][]byte{f.body})
+		c.peers.counters.datagramsIn.Add(1)
+		c.peers.counters.received.Add(1)
+		c.peers.handler.HandlePeer(c.name, [][]byte{f.body})
 	}
 }
 
 // peerStream reads one long-lived stream of peer messages. It is used by a single goroutine.
 type peerStream struct {
-	c     *peerConn
-	in    *frameReader
-	slow  frameTimer
-	batch [][]byte // the messages of the read buffer
+	conn       *peerConn
+	in         *frameReader
+	frameTimer frameTimer
+	batch      [][]byte // the messages of the read buffer
 }
 
 func newPeerStream(c *peerConn, stream *quic.Stream) *peerStream {
-	s := &peerStream{c: c, in: newFrameReader(stream, peerSide, c.p.s.o.MaxFrameBytes)}
-	s.slow.limit = c.p.s.o.FrameTimeout
-	s.slow.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
+	s := &peerStream{conn: c, in: newFrameReader(stream, peerSide, c.peers.server.o.MaxFrameBytes)}
+	s.frameTimer.limit = c.peers.server.o.FrameTimeout
+	s.frameTimer.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
 	return s
 }
 
 func (s *peerStream) read() {
-	defer s.slow.timer.Stop()
+	defer s.frameTimer.timer.Stop()
 	for {
 		n, err := s.in.fill()
 		if err == nil {
-			s.c.p.counters.bytesIn.Add(uint64(n))
+			s.conn.peers.counters.bytesIn.Add(uint64(n))
 			err = s.deliver()
 		}
 		if err != nil {
@@ -174,24 +174,25 @@ func (s *peerStream) deliver() error {
 	var ok bool
 	var err error
 	for {
-		if f, ok, err = s.in.next(); !ok || err != nil {
+		f, ok, err = s.in.next()
+		if !ok || err != nil {
 			break
 		}
-		s.slow.stop()
+		s.frameTimer.stop()
 		if !f.probe {
 			s.batch = append(s.batch, f.body)
 		}
 	}
 
 	if len(s.batch) > 0 {
-		s.c.p.h.HandlePeer(s.c.name, s.batch)
-		s.c.p.noteResponses(s.c.name, s.batch)
-		s.c.p.counters.received.Add(uint64(len(s.batch)))
+		s.conn.peers.handler.HandlePeer(s.conn.name, s.batch)
+		s.conn.peers.noteResponses(s.conn.name, s.batch)
+		s.conn.peers.counters.received.Add(uint64(len(s.batch)))
 		clear(s.batch) // it may be the last reference to a large buffer
 	}
 
 	if err == nil {
-		s.slow.update(s.in.partial())
+		s.frameTimer.update(s.in.partial())
 	}
 	return err
 }
@@ -201,10 +202,10 @@ func (s *peerStream) deliver() error {
 func (s *peerStream) end(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):
-		s.c.fail(err)
+		s.conn.fail(err)
 	case s.in.partial() > 0:
-		s.c.close(ReasonTruncated, "")
-	case s.c.ended.Add(1) == peerStreams:
-		s.c.close(ReasonDone, "")
+		s.conn.close(ReasonTruncated, "")
+	case s.conn.ended.Add(1) == peerStreams:
+		s.conn.close(ReasonDone, "")
 	}
 }

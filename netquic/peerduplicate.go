@@ -38,17 +38,20 @@ const (
 
 // observe records a replacement and reports whether two nodes are alternating under name.
 func (t *duplicateDetector) observe(name string, r replacement) bool {
-	if r.old == r.new && r.new != "" {
+	if r.old == r.new && r.new != "" { // a node has reconnected from the same address
 		return false
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.last == nil {
 		t.last = map[string]replacement{}
 	}
+
 	r.count = 1
-	if last := t.last[name]; last.old == r.new && last.new == r.old && last.count > 0 &&
-		r.at.Sub(last.at) < maxAlternationGap {
+	last := t.last[name]
+	reversesLast := last.count > 0 && last.old == r.new && last.new == r.old
+	if reversesLast && r.at.Sub(last.at) < maxAlternationGap {
 		r.count = last.count + 1
 	}
 	t.last[name] = r
@@ -66,8 +69,8 @@ func (t *duplicateDetector) forget(name string) {
 func (c *peerConn) replacedBy(next *peerConn) {
 	old := c.remoteAddr()
 	addr := next.remoteAddr()
-	h, ok := c.p.h.(TwinHandler)
-	if ok && c.p.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
+	h, ok := c.peers.handler.(TwinHandler)
+	if ok && c.peers.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
 		h.PeerTwins(c.name, []string{old, addr})
 	}
 }
@@ -79,8 +82,9 @@ func (p *Peers) linkEnded(err error) {
 	if !ok || !ce.Remote || ce.Reason != ReasonReplaced {
 		return
 	}
-	name := p.s.o.Cluster.name
-	if h, ok := p.h.(TwinHandler); ok && p.duplicates.observe(name, replacement{at: time.Now()}) {
+	name := p.server.o.Cluster.name
+	h, ok := p.handler.(TwinHandler)
+	if ok && p.duplicates.observe(name, replacement{at: time.Now()}) {
 		h.PeerTwins(name, nil)
 	}
 }

@@ -37,7 +37,7 @@ var claimEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
 
 // claim returns what this node states about itself, or nil.
 func (p *Peers) claim() []byte {
-	if gate, ok := p.h.(PeerGate); ok {
+	if gate, ok := p.handler.(PeerGate); ok {
 		return gate.PeerClaim()
 	}
 	return nil
@@ -65,18 +65,18 @@ func claimIn(serverName string) []byte {
 
 // rejection returns the PeerGate's reason for rejecting the connection, or "" to admit it.
 func (c *peerConn) rejection(claim []byte) string {
-	gate, ok := c.p.h.(PeerGate)
+	gate, ok := c.peers.handler.(PeerGate)
 	if !ok {
 		return ""
 	}
 	addr := c.remoteAddr()
 	if c.isDialed {
-		addr = c.pr.addr
+		addr = c.peer.addr
 	}
 	rival := c.rival()
-	if c.pr != nil {
+	if c.peer != nil {
 		// While a peer is up, the gate may assume that a caller without a rival is that peer.
-		c.pr.awaitPeerDown(c.qc.Context())
+		c.peer.awaitPeerDown(c.qc.Context())
 	}
 	return gate.AdmitPeer(c.name, addr, rival, claim)
 }
@@ -85,7 +85,7 @@ func (c *peerConn) rejection(claim []byte) string {
 // err. See PeerGate.WatchesStrangers.
 func (p *Peers) watchesNonMember(err error) bool {
 	fault, ok := errors.AsType[*CertError](err)
-	gate, isGate := p.h.(PeerGate)
+	gate, isGate := p.handler.(PeerGate)
 	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()
 }
 
@@ -93,7 +93,7 @@ func (p *Peers) watchesNonMember(err error) bool {
 // rejection by a caller is not reported, because the caller may belong to a copy of the cluster.
 func (p *Peers) reportRejection(name string, err error) {
 	closed, ok := errors.AsType[*CloseError](err)
-	gate, isGate := p.h.(PeerGate)
+	gate, isGate := p.handler.(PeerGate)
 	if ok && isGate && closed.Remote && closed.Reason == ReasonRemoved &&
 		closed.Detail != ReasonRemoved.String() {
 		gate.PeerRejected(name, closed.Detail)

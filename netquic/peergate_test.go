@@ -107,7 +107,7 @@ func TestCopyIsNotTakenForAPeerThatHasJustStopped(t *testing.T) {
 		time.Sleep(time.Second)
 		startGated(t, dir, "n1", map[string]string{"n0": hostAddr}, &gate{claim: "copy"})
 		time.Sleep(roundtrip.SilenceLimit(0) / 2)
-		original.s.Shutdown(t.Context())
+		original.server.Shutdown(t.Context())
 		time.Sleep(time.Second)
 		if h, _ := host.judgedAfter.Load().(string); !strings.Contains(h, "down n1") {
 			t.Errorf("the copy was judged after the events %q", h)
@@ -132,7 +132,7 @@ func FuzzClaimIn(f *testing.F) {
 	f.Add([]byte("MFRGG.kvd"))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		claimIn(string(b))
-		if got := claimIn((&Peers{h: &gate{claim: string(b)}}).serverName()); !bytes.Equal(got, b) {
+		if got := claimIn((&Peers{handler: &gate{claim: string(b)}}).serverName()); !bytes.Equal(got, b) {
 			t.Errorf("%x arrives as %x", b, got)
 		}
 	})

@@ -54,15 +54,16 @@ func isTwoWay(qc *quic.Conn) bool {
 
 // establish runs the handshake of a two-way connection, and passes the connection to its peer.
 func (c *peerConn) establish() error {
-	ctx, cancel := context.WithTimeout(c.p.ctx, peerWelcomeTimeout)
+	ctx, cancel := context.WithTimeout(c.peers.ctx, peerWelcomeTimeout)
 	defer cancel()
 
 	stop := context.AfterFunc(ctx, func() { c.close(ReasonDone, "the handshake did not complete") })
 	defer stop()
 
-	if c.pr != nil {
-		if latest := c.pr.latest.Load(); latest != nil && latest.ctx.Err() != nil {
-			c.succeeds = latest
+	// A connection that has closed by now does not make this one redundant; see isRedundant.
+	if c.peer != nil {
+		if latest := c.peer.latest.Load(); latest != nil && latest.ctx.Err() != nil {
+			c.predecessor = latest
 		}
 	}
 
@@ -74,10 +75,10 @@ func (c *peerConn) establish() error {
 	}
 
 	stop()
-	if old := c.pr.current.Load(); old != nil && old.receiver == nil {
+	if old := c.peer.current.Load(); old != nil && old.receiver == nil { // a one-way connection
 		old.close(ReasonDone, "the peer has been upgraded")
 	}
-	return c.pr.offer(newPeerLink(c.pr, c.qc, c.streams, c))
+	return c.peer.offer(newPeerLink(c.peer, c.qc, c.streams, c))
 }
 
 // exchangeHellos opens the streams and lets each node admit the other. The accepting node decides
@@ -89,7 +90,7 @@ func (c *peerConn) exchangeHellos() (err error) {
 	}
 
 	stream := c.streams[Bulk] // data on the last stream makes QUIC announce all of them
-	own := peerHello{c.p.process, c.p.claim()}.encode()
+	own := peerHello{c.peers.process, c.peers.claim()}.encode()
 	if c.isDialed {
 		if _, err := stream.Write(own); err != nil {
 			return err
@@ -110,9 +111,10 @@ func (c *peerConn) exchangeHellos() (err error) {
 }
 
 // isSelector reports whether this node selects the connection of the pair.
-func (c *peerConn) isSelector() bool { return c.p.s.o.Cluster.name < c.name }
+func (c *peerConn) isSelector() bool { return c.peers.server.o.Cluster.name < c.name }
 
-// registration outlives a registered connection, without keeping its buffers.
+// registration records a connection that Peers.register has accepted. It outlives the connection,
+// without keeping its buffers.
 type registration struct {
 	process processID
 	ctx     context.Context // done when the connection has closed
@@ -121,11 +123,12 @@ type registration struct {
 // isRedundant reports whether another connection to the same process was open at any time during
 // the handshake. If that one has closed since, the process may be stopping.
 func (c *peerConn) isRedundant() bool {
-	latest := c.pr.latest.Load()
-	return latest != nil && c.leadsTo(latest.process) && latest != c.succeeds
+	latest := c.peer.latest.Load()
+	return latest != nil && c.leadsTo(latest.process) && latest != c.predecessor
 }
 
-// agree registers the connection, first at the node that selects and then at the other.
+// agree exchanges readyByte and registers the connection, first at the node that selects and then
+// at the other. Registration is where the selecting node refuses a redundant connection.
 func (c *peerConn) agree() error {
 	stream := c.streams[Bulk]
 	if !c.isSelector() {
@@ -141,7 +144,7 @@ func (c *peerConn) agree() error {
 	if b[0] != readyByte {
 		return &CloseError{Reason: ReasonMalformed, Detail: fmt.Sprintf("handshake byte %d", b[0])}
 	}
-	if err := c.p.register(c); err != nil || !c.isSelector() {
+	if err := c.peers.register(c); err != nil || !c.isSelector() {
 		return err
 	}
 	_, err := stream.Write([]byte{readyByte})
@@ -166,15 +169,15 @@ func peerStreamsOf(qc *quic.Conn, isDialed bool) (streams []*quic.Stream, err er
 
 // admit returns an error unless the remote node may act as the peer with its name.
 func (c *peerConn) admit(claim []byte) error {
-	if c.p.s.isClosed() {
+	if c.peers.server.isClosed() {
 		return &CloseError{Reason: ReasonShutdown}
 	}
-	if c.pr != nil {
-		if l := c.pr.current.Load(); l != nil {
+	if c.peer != nil {
+		if l := c.peer.current.Load(); l != nil {
 			l.probe() // the peer may have restarted since l was opened
 		}
 	}
-	if rejection := c.rejection(claim); rejection != "" || c.pr == nil {
+	if rejection := c.rejection(claim); rejection != "" || c.peer == nil {
 		return &CloseError{Reason: ReasonRemoved, Detail: rejection}
 	}
 	return nil
@@ -182,7 +185,7 @@ func (c *peerConn) admit(claim []byte) error {
 
 // rival returns the address at which another process is connected under the name of c, or "".
 func (c *peerConn) rival() string {
-	old := c.p.incomingFrom(c.name)
+	old := c.peers.incomingFrom(c.name)
 	if old == nil || c.leadsTo(old.process) || old.remoteAddr() == c.remoteAddr() {
 		return ""
 	}
@@ -202,7 +205,8 @@ func (c *peerConn) rival() string {
 	return old.remoteAddr()
 }
 
-// leadsTo reports whether the remote process is known to be this one. PeerProtocol states none.
+// leadsTo reports whether c is known to be a connection with the given process. With PeerProtocol,
+// the process is unknown.
 func (c *peerConn) leadsTo(process processID) bool {
 	return process != processID{} && c.process == process
 }

@@ -27,7 +27,7 @@ type heldMessage struct {
 // no incoming connection or the buffer is full. Bulk messages are not held, because a node that
 // misses repair data requests it again.
 func (pr *peer) hold(class Class, msg []byte) bool {
-	if class == Bulk || pr.p.incomingFrom(pr.name) == nil {
+	if class == Bulk || pr.peers.incomingFrom(pr.name) == nil {
 		return false
 	}
 
@@ -43,10 +43,10 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 
 	h := &pr.held
 	if len(h.messages) == 0 || time.Since(h.since) > maxHoldTime {
-		pr.p.counters.lost.Add(uint64(len(h.messages)))
+		pr.peers.counters.lost.Add(uint64(len(h.messages)))
 		*h = heldQueue{since: time.Now()}
 	}
-	if h.bytes > 0 && h.bytes+messageBytes+len(msg) > pr.p.o.RequestBytes {
+	if h.bytes > 0 && h.bytes+messageBytes+len(msg) > pr.peers.o.RequestBytes {
 		return false
 	}
 
@@ -61,7 +61,7 @@ func (pr *peer) open(l *peerLink) {
 	defer pr.mu.Unlock()
 	for _, m := range pr.held.messages {
 		if time.Since(pr.held.since) > maxHoldTime || !l.send(m.class, m.msg) {
-			pr.p.counters.lost.Add(1)
+			pr.peers.counters.lost.Add(1)
 		}
 	}
 	pr.held = heldQueue{}
@@ -71,7 +71,7 @@ func (pr *peer) open(l *peerLink) {
 // dropHeld discards the held messages of a peer that has been stopped.
 func (pr *peer) dropHeld() {
 	pr.mu.Lock()
-	pr.p.counters.lost.Add(uint64(len(pr.held.messages)))
+	pr.peers.counters.lost.Add(uint64(len(pr.held.messages)))
 	pr.held = heldQueue{}
 	pr.mu.Unlock()
 }

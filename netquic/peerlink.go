@@ -24,15 +24,15 @@ const (
 // is none.
 type peer struct {
 	// Immutable.
-	p          *Peers
-	name, addr string
-	ctx        context.Context // canceled with a *CloseError when the peer is stopped
-	end        context.CancelCauseFunc
-	after      <-chan struct{} // done channel of the previous peer with this name, or nil
-	done       chan struct{}   // closed when run has finished
+	peers        *Peers
+	name, addr   string
+	ctx          context.Context // canceled with a *CloseError when the peer is stopped
+	cancel       context.CancelCauseFunc
+	previousDone <-chan struct{} // done channel of the previous peer with this name, or nil
+	done         chan struct{}   // closed when run has finished
 
 	// Safe for concurrent use.
-	current atomic.Pointer[peerLink]
+	current atomic.Pointer[peerLink]     // nil while there is no connection
 	up      atomic.Pointer[peerLink]     // like current, but set until PeerDown has returned
 	latest  atomic.Pointer[registration] // of the last connection, which may have closed
 	links   chan *peerLink               // passes established connections to run
@@ -44,10 +44,11 @@ type peer struct {
 	held  heldQueue
 }
 
-func newPeer(p *Peers, name, addr string, after <-chan struct{}) *peer {
-	pr := &peer{p: p, name: name, addr: addr, after: after, done: make(chan struct{}),
-		links: make(chan *peerLink), woken: make(chan struct{}, 1), since: time.Now()}
-	pr.ctx, pr.end = context.WithCancelCause(p.ctx)
+func newPeer(p *Peers, name, addr string, previousDone <-chan struct{}) *peer {
+	pr := &peer{peers: p, name: name, addr: addr, previousDone: previousDone,
+		done: make(chan struct{}), links: make(chan *peerLink), woken: make(chan struct{}, 1),
+		since: time.Now()}
+	pr.ctx, pr.cancel = context.WithCancelCause(p.ctx)
 	return pr
 }
 
@@ -62,12 +63,12 @@ func (pr *peer) wake() {
 // reset the backoff. Otherwise two nodes with the same name, for example, would replace each
 // other's connections in a tight loop.
 func (pr *peer) run() {
-	defer pr.p.s.wg.Done()
-	defer pr.p.ended(pr)
+	defer pr.peers.server.wg.Done()
+	defer pr.peers.ended(pr)
 	defer pr.dropHeld()
 
-	if pr.after != nil {
-		<-pr.after
+	if pr.previousDone != nil {
+		<-pr.previousDone
 	}
 
 	var pause time.Duration
@@ -83,7 +84,7 @@ func (pr *peer) run() {
 		if pr.ctx.Err() != nil {
 			return
 		}
-		pr.note(err)
+		pr.setStatus(err)
 		pause = backoff/2 + rand.N(backoff)
 	}
 }
@@ -99,13 +100,14 @@ func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
 	case <-pr.ctx.Done():
 	}
 
-	if pr.ctx.Err() != nil || pr.p.s.isClosed() { // a stopping node must not appear to be back
+	// A stopping node must not appear to be back.
+	if pr.ctx.Err() != nil || pr.peers.server.isClosed() {
 		return nil, ErrClosed
 	}
 
-	pr.p.counters.dials.Add(1)
+	pr.peers.counters.dials.Add(1)
 	failed := make(chan error, 1)
-	pr.p.s.wg.Go(func() {
+	pr.peers.server.wg.Go(func() {
 		if err := pr.dial(); err != nil {
 			failed <- pr.dialError(err)
 		}
@@ -115,8 +117,8 @@ func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
 	case l := <-pr.links:
 		return l, nil
 	case err := <-failed:
-		pr.p.counters.dialFailures.Add(1)
-		pr.p.dialFailed(pr.name, err)
+		pr.peers.counters.dialFailures.Add(1)
+		pr.peers.dialFailed(pr.name, err)
 		return nil, err
 	}
 }
@@ -133,7 +135,8 @@ func (pr *peer) offer(l *peerLink) error {
 	}
 }
 
-func (pr *peer) note(err error) {
+// setStatus records a change of state for Peers.Status. err is nil for a new connection.
+func (pr *peer) setStatus(err error) {
 	pr.mu.Lock()
 	pr.since = time.Now()
 	pr.err = err
@@ -142,8 +145,8 @@ func (pr *peer) note(err error) {
 
 // use sends messages on l until the connection closes, and returns the cause.
 func (pr *peer) use(l *peerLink) error {
-	pr.note(nil)
-	pr.p.refusals.forget(pr.name)
+	pr.setStatus(nil)
+	pr.peers.refusals.forget(pr.name)
 	select {
 	case <-pr.woken: // discard a wake-up that predates this connection
 	default:
@@ -151,22 +154,25 @@ func (pr *peer) use(l *peerLink) error {
 
 	pr.open(l)
 	pr.up.Store(l)
-	pr.p.h.PeerUp(pr.name)
-	if l.receiver != nil { // only now, so that every message can be answered
-		pr.p.s.wg.Go(l.receiver.run)
+	pr.peers.handler.PeerUp(pr.name)
+	// Receiving starts only after PeerUp, so that the handler can respond to every message.
+	if l.receiver != nil {
+		pr.peers.server.wg.Go(l.receiver.run)
 	}
 
 	stop := context.AfterFunc(pr.ctx, func() {
 		why := context.Cause(pr.ctx).(*CloseError)
 		l.close(why.Reason, why.Detail)
 	})
+
 	err := l.run()
 	stop()
+
 	pr.current.Store(nil)
-	pr.p.h.PeerDown(pr.name, err)
+	pr.peers.handler.PeerDown(pr.name, err)
 	pr.up.Store(nil)
 	close(l.down)
-	pr.p.linkEnded(err)
+	pr.peers.linkEnded(err)
 	return err
 }
 
@@ -182,22 +188,24 @@ func (pr *peer) awaitPeerDown(ctx context.Context) {
 
 // dial makes one connection attempt. It returns nil if run has taken the connection.
 func (pr *peer) dial() error {
-	s := pr.p.s
+	s := pr.peers.server
 	conf := s.o.quicConfig()
 	s.limitWindows(conf)
 	conf.AllowConnectionWindowIncrease = nil // the limit on growth applies only to clients
-	conf.MaxIdleTimeout = pr.p.o.IdleTimeout
-	conf.KeepAlivePeriod = pr.p.o.IdleTimeout / 3
+	conf.MaxIdleTimeout = pr.peers.o.IdleTimeout
+	conf.KeepAlivePeriod = pr.peers.o.IdleTimeout / 3
 	conf.HandshakeIdleTimeout = peerHandshakeTimeout
 	conf.EnableDatagrams = true
 	conf.MaxIncomingUniStreams = 1 // the welcome
-	h := handshaker{s.transport, pr.tlsConfig(), conf, s.o.socket == nil}
+
+	h := handshaker{transport: s.transport, tls: pr.tlsConfig(), conf: conf,
+		probes: s.o.socket == nil}
 	qc, err := h.dial(pr.ctx, pr.addr)
 	if err != nil {
 		return err
 	}
 
-	c := &peerConn{p: pr.p, pr: pr, qc: qc, name: pr.name, isDialed: true}
+	c := &peerConn{peers: pr.peers, peer: pr, qc: qc, name: pr.name, isDialed: true}
 	if isTwoWay(qc) {
 		err = c.establish()
 	} else {
@@ -224,12 +232,12 @@ func (pr *peer) establishOneWay(qc *quic.Conn) error {
 }
 
 func (pr *peer) tlsConfig() *tls.Config {
-	conf := pr.p.s.peerConfig()
-	conf.ServerName = pr.p.serverName()
-	pr.p.s.o.Cluster.introduce(conf, pr.name)
+	conf := pr.peers.server.peerConfig()
+	conf.ServerName = pr.peers.serverName()
+	pr.peers.server.o.Cluster.introduce(conf, pr.name)
 	conf.InsecureSkipVerify = true // VerifyConnection checks the node name instead of a host name
-	conf.VerifyConnection = pr.p.s.counted(func(cs tls.ConnectionState) error {
-		return pr.p.s.o.Cluster.authority.verifyDialed(cs, pr.name)
+	conf.VerifyConnection = pr.peers.server.counted(func(cs tls.ConnectionState) error {
+		return pr.peers.server.o.Cluster.authority.verifyDialed(cs, pr.name)
 	})
 	return conf
 }
@@ -269,30 +277,30 @@ func readWelcome(ctx context.Context, qc *quic.Conn) error {
 
 // peerLink is the sending half of an established connection with a peer.
 type peerLink struct {
-	pr      *peer
-	qc      *quic.Conn
-	streams [peerStreams]*groupWriter
-	budget  [peerStreams]int
-	gossip  chan []byte   // nil if the peer does not support datagrams
-	down    chan struct{} // closed when PeerDown has returned
+	peer       *peer
+	qc         *quic.Conn
+	streams    [peerStreams]*groupWriter // by Class
+	queueLimit [peerStreams]int          // of the bytes that each stream may queue
+	gossip     chan []byte               // nil if the peer does not support datagrams
+	down       chan struct{}             // closed when PeerDown has returned
 
 	receiver *peerConn // the other half; nil with PeerProtocol
 }
 
 func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peerConn) *peerLink {
-	l := &peerLink{pr: pr, qc: qc, receiver: receiver, down: make(chan struct{}),
-		budget: [...]int{pr.p.o.RequestBytes, pr.p.o.BulkBytes}}
+	l := &peerLink{peer: pr, qc: qc, receiver: receiver, down: make(chan struct{}),
+		queueLimit: [...]int{pr.peers.o.RequestBytes, pr.peers.o.BulkBytes}}
 	for i, stream := range streams {
 		if Class(i) == Bulk {
 			stream.SetPriority(bulkUrgency, true)
 		}
-		l.streams[i] = newGroupWriter(&countedStream{stream, &pr.p.counters.bytesOut}, nil)
-		l.streams[i].memory = pr.p.s.account.NewLease()
-		if pr.p.s.o.Memory != nil {
-			l.streams[i].controlRoom = 1 << 20
+		l.streams[i] = newGroupWriter(&countedStream{stream, &pr.peers.counters.bytesOut}, nil)
+		l.streams[i].memory = pr.peers.server.account.NewLease()
+		if pr.peers.server.o.Memory != nil {
+			l.streams[i].controlExtraBytes = 1 << 20
 		}
-		l.streams[i].limit = pr.p.s.o.FrameTimeout
-		l.streams[i].stall = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
+		l.streams[i].writeTimeout = pr.peers.server.o.FrameTimeout
+		l.streams[i].stallTimer = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
 	}
 
 	l.streams[Request].enableHolding(queueingDelay(qc))
@@ -333,11 +341,13 @@ func (l *peerLink) close(reason Reason, detail string) {
 func (l *peerLink) send(class Class, msg []byte) bool {
 	switch {
 	case class == Bulk:
-		return l.streams[1].tryMessage(kindMessage, msg, l.budget[1])
+		return l.streams[Bulk].tryMessage(kindMessage, msg, l.queueLimit[Bulk])
 	case class == Request || l.gossip == nil || messageBytes+len(msg) > gossipBytes:
-		t, id := l.pr.p.o.Classify(msg)
-		return l.streams[0].tryTyped(kindMessage, msg, l.budget[0], t, id)
+		// Gossip also takes this stream if it cannot be a datagram.
+		t, id := l.peer.peers.o.Classify(msg)
+		return l.streams[Request].tryTyped(kindMessage, msg, l.queueLimit[Request], t, id)
 	}
+
 	select {
 	case l.gossip <- appendMessage(nil, kindMessage, msg):
 		return true
@@ -351,8 +361,8 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 // idle connection to the old process would survive until the idle timeout (5 s by default), and the
 // first message on it would be lost. No probe is needed if other messages are queued.
 func (l *peerLink) probe() {
-	const budget = 0 // queue the probe only if the stream's queue is empty
-	l.streams[Request].tryMessage(kindProbe, make([]byte, probeBytes), budget)
+	const limit = 0 // queue the probe only if the stream's queue is empty
+	l.streams[Request].tryMessage(kindProbe, make([]byte, probeBytes), limit)
 }
 
 // run writes queued messages until the connection closes, and returns the cause.
@@ -361,7 +371,7 @@ func (l *peerLink) run() error {
 	for _, w := range l.streams {
 		wg.Go(func() {
 			if err := w.run(); err != nil {
-				w.stall.Stop()
+				w.stallTimer.Stop()
 				l.close(ReasonDone, "") // no effect if l is already closed
 			}
 		})
@@ -377,8 +387,10 @@ func (l *peerLink) run() error {
 
 	wg.Wait()
 	for _, w := range l.streams {
-		l.pr.p.counters.lost.Add(uint64(w.sends))
+		l.peer.peers.counters.lost.Add(uint64(w.frames))
 	}
+
+	// A peer ends both of its streams only when it shuts down.
 	if l.receiver != nil && l.receiver.ended.Load() == peerStreams {
 		return &CloseError{Reason: ReasonShutdown, Remote: true}
 	}
@@ -397,10 +409,10 @@ func (l *peerLink) sendGossip() {
 			var large *quic.DatagramTooLargeError
 			switch {
 			case err == nil:
-				l.pr.p.counters.datagramsOut.Add(1)
-				l.pr.p.counters.bytesOut.Add(uint64(len(b)))
+				l.peer.peers.counters.datagramsOut.Add(1)
+				l.peer.peers.counters.bytesOut.Add(uint64(len(b)))
 			case errors.As(err, &large):
-				l.streams[0].tryMessage(kindMessage, b[messageBytes:], l.budget[0])
+				l.streams[Request].tryMessage(kindMessage, b[messageBytes:], l.queueLimit[Request])
 			}
 		}
 	}

@@ -27,13 +27,13 @@ func (p *Peers) Update(peers map[string]string) error {
 	if err := p.check(peers); err != nil {
 		return err
 	}
-	p.s.mu.Lock()
+	p.server.mu.Lock()
 	if p.ctx.Err() != nil {
-		p.s.mu.Unlock()
+		p.server.mu.Unlock()
 		return ErrClosed
 	}
 	removed := p.changeLocked(peers)
-	p.s.mu.Unlock()
+	p.server.mu.Unlock()
 	for _, c := range removed {
 		c.close(ReasonRemoved, "")
 	}
@@ -46,7 +46,7 @@ func (p *Peers) check(peers map[string]string) error {
 		if err := CheckName(name); err != nil {
 			return err
 		}
-		if name == p.s.o.Cluster.name {
+		if name == p.server.o.Cluster.name {
 			return fmt.Errorf("node %s is listed among its own peers", name)
 		}
 		if err := checkAddr(addr); err != nil {
@@ -62,7 +62,9 @@ func checkAddr(addr string) error {
 	if err != nil {
 		return err
 	}
-	if n, err := strconv.Atoi(port); port == "" || (err == nil && (n < 0 || n > 65535)) {
+	n, err := strconv.Atoi(port) // fails for the name of a service, which is valid
+	isOutOfRange := err == nil && (n < 0 || n > 65535)
+	if port == "" || isOutOfRange {
 		return &net.AddrError{Err: "invalid port", Addr: addr}
 	}
 	return nil
@@ -105,7 +107,7 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 
 	p.list.Store(next)
 	for _, pr := range begun {
-		p.s.wg.Add(1)
+		p.server.wg.Add(1)
 		go pr.run()
 	}
 	return removed
@@ -115,7 +117,7 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 // so that PeerUp and PeerDown alternate.
 func (p *Peers) endLocked(pr *peer, why *CloseError) {
 	p.ending[pr.name] = pr.done
-	pr.end(why)
+	pr.cancel(why)
 	p.refusals.forget(pr.name)
 	p.duplicates.forget(pr.name)
 }

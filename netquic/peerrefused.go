@@ -51,7 +51,7 @@ func (r *refusals) forget(name string) {
 func (p *Peers) refuse(name string, err error) {
 	fault, ok := errors.AsType[*CertError](err)
 	if ok && p.refusals.first(refusal{name: name, fault: fault.Fault}) {
-		p.h.PeerRefused(name, false, err)
+		p.handler.PeerRefused(name, false, err)
 	}
 }
 
@@ -79,7 +79,7 @@ type HostWatcher interface {
 func (p *Peers) dialFailed(name string, err error) {
 	p.reportRejection(name, err)
 	if _, unknown := errors.AsType[*net.DNSError](err); unknown {
-		w, ok := p.h.(HostWatcher)
+		w, ok := p.handler.(HostWatcher)
 		if ok && p.refusals.first(refusal{name: name, noHost: true}) {
 			w.PeerHostUnknown(name, err)
 		}
@@ -88,6 +88,6 @@ func (p *Peers) dialFailed(name string, err error) {
 	if !errors.Is(err, ErrCertRefused) {
 		p.refuse(name, err)
 	} else if p.refusals.first(refusal{name: name, byPeer: true}) {
-		p.h.PeerRefused(name, true, err)
+		p.handler.PeerRefused(name, true, err)
 	}
 }

@@ -74,14 +74,19 @@ const (
 	gossipBytes        = 1200 // the largest message that is tried as a datagram
 )
 
+// Three types implement Peers. A peer (peerlink.go) exists for each node in the peer list, and
+// dials it while there is no connection. A connection has a sending half, the peerLink, and a
+// receiving half, the peerConn (peerconn.go). With twoWayProtocol, both halves share one QUIC
+// connection, which peerhandshake.go establishes. With the older PeerProtocol, each has its own.
+
 // Peers carries one-way messages between the nodes of a cluster. Messages are neither acknowledged
 // nor resent, and may be lost when a connection closes. Peers connects to each node at the start
 // and reconnects whenever a connection breaks. It is safe for concurrent use.
 type Peers struct {
 	// Immutable after StartPeers.
-	s       *Server
+	server  *Server
 	o       PeerOptions
-	h       PeerHandler
+	handler PeerHandler
 	process processID
 	ctx     context.Context // canceled by close with a *CloseError
 	cancel  context.CancelCauseFunc
@@ -111,7 +116,7 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 		o.Classify = func([]byte) (MessageType, uint64) { return OneWayMessage, 0 }
 	}
 
-	p := &Peers{s: s, o: o, h: h, incoming: map[string]*peerConn{},
+	p := &Peers{server: s, o: o, handler: h, incoming: map[string]*peerConn{},
 		ending: map[string]<-chan struct{}{}}
 	rand.Read(p.process[:])
 	if err := p.check(o.Peers); err != nil {
@@ -144,7 +149,8 @@ func (s *Server) StartPeers(o PeerOptions, h PeerHandler) (*Peers, error) {
 // messages are held briefly.
 func (p *Peers) Send(to string, class Class, msg []byte) bool {
 	sent := false
-	if pr := p.list.Load().byName[to]; pr != nil && messageBytes+len(msg) <= p.s.o.MaxFrameBytes {
+	pr := p.list.Load().byName[to]
+	if pr != nil && messageBytes+len(msg) <= p.server.o.MaxFrameBytes {
 		if l := pr.current.Load(); l != nil {
 			sent = l.send(class, msg)
 		} else {
@@ -177,7 +183,7 @@ func (p *Peers) noteResponses(from string, msgs [][]byte) {
 	for _, msg := range slices.Backward(msgs) { // the marker was the last request of its batch
 		t, id := p.o.Classify(msg)
 		if id == marker && (t == ResponseMessage || t == LazyResponseMessage) {
-			w.answered(id)
+			w.noteResponse(id)
 			return
 		}
 	}
@@ -186,7 +192,7 @@ func (p *Peers) noteResponses(from string, msgs [][]byte) {
 // accept serves an incoming peer connection whose certificate the TLS handshake has verified.
 func (p *Peers) accept(qc *quic.Conn) {
 	name := callerName(qc.ConnectionState().TLS)
-	c := &peerConn{p: p, pr: p.list.Load().byName[name], qc: qc, name: name}
+	c := &peerConn{peers: p, peer: p.list.Load().byName[name], qc: qc, name: name}
 	serve := c.serveOneWay
 	if isTwoWay(qc) {
 		serve = c.establish
@@ -201,6 +207,7 @@ func (p *Peers) register(c *peerConn) error {
 	old, err := p.swapIncoming(c)
 	switch {
 	case old == nil:
+		// There was no previous connection, or c was refused.
 	case c.leadsTo(old.process):
 		old.close(ReasonDone, "the peer has selected another connection")
 	default:
@@ -210,17 +217,20 @@ func (p *Peers) register(c *peerConn) error {
 	return err
 }
 
-// swapIncoming holds Server.mu, so that a later close or Update finds c and closes it.
+// swapIncoming records c as the incoming connection of its peer, and returns the previous one. It
+// holds Server.mu, so that a later close or Update finds c and closes it.
 func (p *Peers) swapIncoming(c *peerConn) (old *peerConn, err error) {
-	p.s.mu.Lock()
-	defer p.s.mu.Unlock()
-	if c.pr.ctx.Err() != nil {
-		return nil, context.Cause(c.pr.ctx)
+	p.server.mu.Lock()
+	defer p.server.mu.Unlock()
+
+	if c.peer.ctx.Err() != nil {
+		return nil, context.Cause(c.peer.ctx)
 	}
 	if c.isSelector() && c.isRedundant() {
 		return nil, &CloseError{Reason: ReasonDone, Detail: "another connection was selected"}
 	}
-	c.pr.latest.Store(&registration{c.process, c.qc.Context()})
+
+	c.peer.latest.Store(&registration{c.process, c.qc.Context()})
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	old = p.incoming[c.name]
@@ -257,9 +267,9 @@ func (p *Peers) close(ctx context.Context) {
 		}
 	}
 
-	p.s.mu.Lock() // after this, no connection is registered and no peer is started
+	p.server.mu.Lock() // after this, no connection is registered and no peer is started
 	p.cancel(&CloseError{Reason: ReasonShutdown})
-	p.s.mu.Unlock()
+	p.server.mu.Unlock()
 
 	p.mu.Lock()
 	for _, c := range p.incoming {

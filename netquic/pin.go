@@ -31,7 +31,8 @@ func ParsePin(s string) (p Pin, err error) {
 	h, ok := strings.CutPrefix(s, pinPrefix)
 	if ok {
 		var b []byte
-		if b, err = hex.DecodeString(h); err == nil && len(b) == len(p) {
+		b, err = hex.DecodeString(h)
+		if err == nil && len(b) == len(p) {
 			copy(p[:], b)
 			return p, nil
 		}

@@ -57,16 +57,26 @@ func newPollingSocket(d *datagramSocket) *pollingSocket {
 func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	start := time.Now()
 	s.in.prepare(ms, flags)
-	if s.expected.soon() && procs.Idle() && !procs.InAsync() && !s.backoff.skip() {
-		if s.poll(start) {
-			s.backoff.increase()
-		} else {
-			s.backoff.decrease()
+
+	isWorthPolling := s.expected.soon() && procs.Idle() && !procs.InAsync()
+	if isWorthPolling {
+		if isSkipped := s.backoff.skip(); !isSkipped {
+			s.pollWithBackoff(start)
 		}
 	}
+
 	n, err := s.finish(ms)
 	s.expected.observe(time.Since(start))
 	return n, err
+}
+
+// pollWithBackoff polls, and makes later polls rarer if another thread has needed the CPU.
+func (s *pollingSocket) pollWithBackoff(start time.Time) {
+	if crowded := s.poll(start); crowded {
+		s.backoff.increase()
+	} else {
+		s.backoff.decrease()
+	}
 }
 
 // poll spins until a read has a result, maxPoll has passed, or another thread needs the CPU. It

@@ -17,7 +17,7 @@ const (
 // that have arrived. A length field alone never causes an allocation.
 type frameReader struct {
 	src      io.Reader
-	side     side
+	side     side // determines the kinds of frame that are valid
 	maxBytes int
 	// busyBytes and retainBytes are readBufferBytes and retainBufferBytes, or less; see sizes.
 	busyBytes, retainBytes int
@@ -47,15 +47,17 @@ func (r *frameReader) fill() (int, error) {
 		r.buf = make([]byte, r.busyBytes)
 	case full && len(r.buf) < r.busyBytes:
 		r.resize(r.busyBytes) // the last read filled the buffer, so the stream is busy
-	case r.w == len(r.buf):
+	case r.w == len(r.buf): // one incomplete frame fills the buffer
 		r.resize(min(2*len(r.buf), max(r.need, r.busyBytes)))
 	}
 
 	n, err := r.src.Read(r.buf[r.w:])
 	r.w += n
+
 	skipped := min(r.skip, n)
 	r.r += skipped
 	r.skip -= skipped
+
 	if n > 0 {
 		return n, nil // the next read returns any error again
 	}
@@ -71,7 +73,7 @@ func (r *frameReader) resize(n int) {
 // isBufferSpent reports whether the next fill replaces the buffer. Its frames then stay valid.
 func (r *frameReader) isBufferSpent() bool { return r.r == r.w && len(r.buf) > r.retainBytes }
 
-// header returns the incomplete request, of which at least the header must have arrived.
+// header parses the header of the incomplete request. At least that much must have arrived.
 func (r *frameReader) header() frame { return parseRequest(r.buf[r.r:r.w]) }
 
 // skipFrame discards the next frame, including the bytes that have not arrived yet.
@@ -100,7 +102,7 @@ func (r *frameReader) partial() int { return r.w - r.r }
 // frame's first byte and restarts after every 64 KiB. A read deadline would instead cost an
 // allocation and two locks per read.
 type frameTimer struct {
-	timer *time.Timer
+	timer *time.Timer // closes the connection
 	limit time.Duration
 	armed bool
 	kept  int // bytes of the incomplete frame when the timer was last set

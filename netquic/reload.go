@@ -86,7 +86,8 @@ func (c *Client) watchToken() {
 		}
 		token, ok := c.o.Reload.token()
 		for _, l := range c.links {
-			l.closeReplaced() // a poll after their replacement, when no call is about to use them
+			// A session is closed one poll after its replacement, when no call is about to use it.
+			l.closeReplaced()
 			if ok {
 				l.switchTo(token)
 			}
@@ -100,13 +101,13 @@ func (l *link) switchTo(token string) {
 	if s := l.current.Load(); s == nil || s.retired.Load() || s.token == token {
 		return
 	}
-	s, err := l.c.dial()
+	s, err := l.client.dial()
 	if err != nil {
 		return
 	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if l.c.ctx.Err() != nil {
+	if l.client.ctx.Err() != nil {
 		s.close(ReasonDone, ReasonDone.String(), ErrClosed)
 		return
 	}
@@ -119,7 +120,7 @@ func (l *link) closeReplaced() {
 	replaced := slices.Clone(l.replaced)
 	l.mu.Unlock()
 	for _, s := range replaced {
-		if s.waiting.Load() == 0 && !s.ended() {
+		if s.inFlight.Load() == 0 && !s.isClosed() {
 			s.close(ReasonDone, ReasonDone.String(), errDraining)
 		}
 	}

@@ -116,7 +116,7 @@ func TestClientSwitchesToANewTokenWithoutFailingRequests(t *testing.T) {
 	f.setToken("second")
 	f.await("second", false)
 	select {
-	case <-old.qc.Context().Done():
+	case <-old.conn.Context().Done():
 	case <-time.After(time.Minute):
 		t.Error("the connection with the old token stays open")
 	}

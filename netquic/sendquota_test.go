@@ -99,14 +99,14 @@ func TestSmallResponsesDoNotWaitForLarge(t *testing.T) {
 func TestQuotaWaitIsCancelable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
-		sess := &session{c: &Client{}}
-		l := &clientStream{s: sess, out: newGroupWriter(s, &sess.waiting)}
-		l.slots.Store(new([]*call))
+		sess := &session{client: &Client{}}
+		l := &clientStream{session: sess, out: newGroupWriter(s, &sess.inFlight)}
+		l.slots.Store(new([]*callSlot))
 		go l.out.run()
 		ctx, cancel := context.WithCancel(t.Context())
 		begin := func(ctx context.Context, after time.Duration, want error) {
 			req := make([]byte, largeQuotaBytes)
-			if _, err := l.begin(ctx, time.Now().Add(after), 0, req, nil, untilDeadline); !errors.Is(err, want) {
+			if _, err := l.enqueue(ctx, time.Now().Add(after), 0, req, nil, untilDeadline); !errors.Is(err, want) {
 				t.Errorf("%v, want %v", err, want)
 			}
 		}

@@ -148,7 +148,9 @@ func (s *Server) admit(ctx context.Context, _ *quic.ClientInfo) (context.Context
 	return context.WithValue(ctx, admissionKey{}, a), nil
 }
 
-// admission tracks one connection in the counters, from its first packet until it closes.
+// admission tracks one incoming connection in the counters and in the memory budget, from its first
+// packet until it closes. It travels in the context of the QUIC connection, because it exists
+// before the handshake shows whether that belongs to a client or a peer.
 type admission struct {
 	server       *Server
 	complete     atomic.Bool // the handshake has been counted as accepted or failed
@@ -287,11 +289,13 @@ func (s *Server) Shutdown(ctx context.Context) error {
 		return nil
 	default:
 	}
+
 	err := s.drain(ctx)
 
 	s.mu.Lock()
 	s.closed = true
 	s.mu.Unlock()
+
 	s.listener.Close()
 	for _, c := range s.connections() {
 		c.close(ReasonShutdown, "")
@@ -299,6 +303,7 @@ func (s *Server) Shutdown(ctx context.Context) error {
 	if p := s.peers.Load(); p != nil {
 		p.close(ctx)
 	}
+
 	s.wg.Wait()
 	s.workers.stop()
 	err = errors.Join(err, s.transport.Close(), s.transport.Conn.Close())

@@ -21,19 +21,19 @@ type serverCheck func(call func(req []byte) ([]byte, error)) (final bool, err er
 
 // verify runs the client's check on a session that has not passed it yet. Concurrent calls share
 // one run. retry says that the session was closing and another one is needed.
-func (s *session) verify(ctx context.Context, deadline time.Time, timed bool, p persistence) (
-	retry bool, err error) {
-	check := s.c.check.Load()
+func (s *session) verify(ctx context.Context, deadline time.Time, needsTimer bool,
+	persist persistence) (retry bool, err error) {
+	check := s.client.check.Load()
 	if check == nil || s.verified.Load() {
 		return false, nil
 	}
-	return s.runCheck(ctx, deadline, timed, p, *check)
+	return s.runCheck(ctx, deadline, needsTimer, persist, *check)
 }
 
-// runCheck is separate from verify because retry escapes to the heap, which would cost every
-// request an allocation.
-func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, p persistence,
-	check serverCheck) (retry bool, err error) {
+// runCheck runs the check, unless a concurrent call has passed it meanwhile. It is separate from
+// verify because retry escapes to the heap, which would cost every request an allocation.
+func (s *session) runCheck(ctx context.Context, deadline time.Time, needsTimer bool,
+	persist persistence, check serverCheck) (retry bool, err error) {
 	timer := time.NewTimer(time.Until(deadline))
 	silences := s.detector.silences.Load()
 	defer timer.Stop()
@@ -51,13 +51,14 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, timed bool, 
 		return false, nil
 	}
 
-	// The calls that have waited for an unanswered check do not each wait for another one.
-	if p == untilSilent && s.detector.silences.Load() != silences {
+	// If the server fell silent during the previous check, the calls that have waited for that one
+	// fail too. They would otherwise each wait for a check of their own.
+	if persist == untilSilent && s.detector.silences.Load() != silences {
 		return false, errSilent
 	}
 
 	final, err := check(func(req []byte) (resp []byte, err error) {
-		resp, retry, err = s.nextStream().call(ctx, deadline, timed, req, nil, p)
+		resp, retry, err = s.nextStream().call(ctx, deadline, needsTimer, req, nil, persist)
 		if e, ok := err.(*CallError); ok {
 			err = e.Err // the check may be in doubt, but the caller's request was not sent
 		}

@@ -22,8 +22,10 @@ const (
 	maxTimeout = math.MaxUint32 * time.Millisecond
 )
 
-// serverClock is a client's lower bound on the server's clock for one connection. A reading was
-// taken before it arrived, so each one yields such a bound. It is safe for concurrent use.
+// serverClock is a client's lower bound on the server's clock for one connection. The server sends
+// readings of its clock in clock reports. When a reading arrives, the server's clock shows at least
+// that time, so each one yields such a bound. The package documentation explains its use under
+// "Deadlines". A serverClock is safe for concurrent use.
 type serverClock struct {
 	epoch time.Time // immutable
 

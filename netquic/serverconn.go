@@ -16,7 +16,7 @@ import (
 // serverConn is the server side of one client connection.
 type serverConn struct {
 	// Immutable after newServerConn.
-	s         *Server
+	server    *Server
 	qc        *quic.Conn
 	ctx       context.Context // canceled when the connection closes
 	number    uint64          // increases in the order in which connections are accepted
@@ -47,7 +47,7 @@ type serverConn struct {
 }
 
 func newServerConn(s *Server, qc *quic.Conn) *serverConn {
-	c := &serverConn{s: s, qc: qc, ctx: qc.Context(), number: s.counters.accepted.Load()}
+	c := &serverConn{server: s, qc: qc, ctx: qc.Context(), number: s.counters.accepted.Load()}
 	c.admission = admissionOf(qc)
 	c.isTimed = qc.ConnectionState().TLS.NegotiatedProtocol == timedProtocol
 	c.epoch = time.Now()
@@ -61,43 +61,43 @@ func newServerConn(s *Server, qc *quic.Conn) *serverConn {
 
 // run accepts the client's streams until the connection closes.
 func (c *serverConn) run() {
-	defer c.s.wg.Done()
+	defer c.server.wg.Done()
 	if c.isTimed {
 		c.reports.Reset(reportInterval)
 		defer c.reports.Stop()
 	}
 
 	for n := 0; ; n++ {
-		stream, err := c.qc.AcceptStream(context.Background())
+		qs, err := c.qc.AcceptStream(context.Background())
 		if err != nil {
 			break
 		}
 
-		if n > 0 {
-			c.s.account.Charge(streamBytes)
-			defer c.s.account.Release(streamBytes)
+		if n > 0 { // connectionBytes includes the first stream
+			c.server.account.Charge(streamBytes)
+			defer c.server.account.Release(streamBytes)
 		}
 
-		l := newServerStream(c, stream)
+		stream := newServerStream(c, qs)
 		c.mu.Lock()
-		c.streams = append(c.streams, l)
+		c.streams = append(c.streams, stream)
 		ended := c.ended
 		c.mu.Unlock()
 
 		if ended {
-			l.out.close()
+			stream.out.close()
 		}
 
-		c.s.wg.Add(2)
-		go l.read()
-		go l.write()
+		c.server.wg.Add(2)
+		go stream.read()
+		go stream.write()
 	}
 
 	<-c.ctx.Done()
 	c.gate.end()
 	c.account.Close()
-	c.s.counters.closed.count(context.Cause(c.ctx))
-	c.s.removeConn(c)
+	c.server.counters.closed.count(context.Cause(c.ctx))
+	c.server.removeConn(c)
 }
 
 func (c *serverConn) close(reason Reason, detail string) {
@@ -114,8 +114,8 @@ func (c *serverConn) endStreams() bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.ended = true
-	for _, l := range c.streams {
-		l.out.close()
+	for _, stream := range c.streams {
+		stream.out.close()
 	}
 	return len(c.streams) > 0
 }
@@ -131,10 +131,13 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	calls := c.calls.Add(1)
 	held := c.bytes.Add(int64(bytes))
 	held += c.gate.held.Load()
-	if calls == 1 || (calls <= int64(c.s.o.MaxInFlight) && held <= c.s.o.MaxInFlightBytes &&
-		(calls <= maxAnonymousCalls || !c.isAnonymous())) {
-		c.s.enter()
-		c.s.counters.inFlight.Add(1)
+	fits := calls <= int64(c.server.o.MaxInFlight) && held <= c.server.o.MaxInFlightBytes
+	if fits && calls > maxAnonymousCalls {
+		fits = !c.isAnonymous()
+	}
+	if calls == 1 || fits {
+		c.server.enter()
+		c.server.counters.inFlight.Add(1)
 		return true
 	}
 
@@ -148,48 +151,53 @@ func (c *serverConn) release(bytes, weight int) {
 	c.memory.Remove(callBytes + weight)
 	c.calls.Add(-1)
 	c.bytes.Add(-int64(bytes))
-	c.s.counters.inFlight.Add(-1)
-	c.s.leave()
+	c.server.counters.inFlight.Add(-1)
+	c.server.leave()
 }
 
 // serverStream serves one long-lived stream of requests. Its reader goroutine parses each request
 // and offers it to Handler.TryCall, Deferrer.TryDefer and Starter.Starts, in that order. A request
 // that all of them decline goes to a worker. The settler goroutine releases deferred responses, and
 // the writer goroutine sends all responses.
+//
+// The requests that one read from the stream yields form a read batch. Their immediate responses,
+// their deferred calls and their started calls are each passed on together.
 type serverStream struct {
-	c   *serverConn
-	qs  *quic.Stream
-	in  *frameReader
-	out *groupWriter
+	conn *serverConn
+	qs   *quic.Stream
+	in   *frameReader
+	out  *groupWriter
 
-	transit atomic.Int64 // of the last clock report, and never negative
+	transit atomic.Int64 // the transit time in the last clock report; never negative
 
 	// Owned by the reader goroutine.
-	responses []byte   // responses of the current read batch that are not queued yet
-	count     int      // number of frames in responses
-	deferred  deferred // deferred calls of the current read batch
-	settler   *settler // nil until the first call is deferred
-	starting  starting // calls of the current read batch that await Starter.Start
-	slow      frameTimer
-	loggedIn  bool       // serverConn.login has succeeded for this stream
-	weight    int        // of the current request, unless large holds it
-	large     largeFrame // the reservation of the current request, if it is large
+	responses     []byte   // responses of the current read batch that are not queued yet
+	responseCount int      // number of frames in responses
+	deferred      deferred // deferred calls of the current read batch
+	settler       *settler // nil until the first call is deferred
+	starting      starting // calls of the current read batch that await Starter.Start
+	frameTimer    frameTimer
+	loggedIn      bool       // serverConn.login has succeeded for this stream
+	weight        int        // of the current request (see Weigher), unless large holds it
+	large         largeFrame // the reservation of the current request, if it is large
 }
 
-func newServerStream(c *serverConn, stream *quic.Stream) *serverStream {
-	l := &serverStream{c: c, qs: stream}
-	l.in = newFrameReader(stream, serverSide, c.s.o.MaxFrameBytes)
-	l.in.retainBytes = c.s.sizes.bufferBytes
-	l.in.busyBytes = min(readBufferBytes, l.in.retainBytes)
-	l.out = newGroupWriter(stream, &c.calls)
-	l.out.account = c.account
-	l.out.memory = c.memory
-	l.out.retainBytes = l.in.retainBytes
-	l.out.limit = c.s.o.FrameTimeout
-	l.out.stall = stoppedTimer(func() { c.close(ReasonSlowReader, "") })
-	l.slow.limit = c.s.o.FrameTimeout
-	l.slow.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
-	return l
+func newServerStream(c *serverConn, qs *quic.Stream) *serverStream {
+	stream := &serverStream{conn: c, qs: qs}
+	stream.in = newFrameReader(qs, serverSide, c.server.o.MaxFrameBytes)
+	stream.in.retainBytes = c.server.sizes.bufferBytes
+	stream.in.busyBytes = min(readBufferBytes, stream.in.retainBytes)
+
+	stream.out = newGroupWriter(qs, &c.calls)
+	stream.out.account = c.account
+	stream.out.memory = c.memory
+	stream.out.retainBytes = stream.in.retainBytes
+	stream.out.writeTimeout = c.server.o.FrameTimeout
+	stream.out.stallTimer = stoppedTimer(func() { c.close(ReasonSlowReader, "") })
+
+	stream.frameTimer.limit = c.server.o.FrameTimeout
+	stream.frameTimer.timer = stoppedTimer(func() { c.close(ReasonSlowFrame, "") })
+	return stream
 }
 
 func stoppedTimer(f func()) *time.Timer {
@@ -198,72 +206,74 @@ func stoppedTimer(f func()) *time.Timer {
 	return t
 }
 
-func (l *serverStream) write() {
-	defer l.c.s.wg.Done()
-	if err := l.out.run(); err != nil {
-		l.out.stall.Stop()
-		l.qs.CancelRead(0) // stop reading requests that cannot get a response
+func (stream *serverStream) write() {
+	defer stream.conn.server.wg.Done()
+	if err := stream.out.run(); err != nil {
+		stream.out.stallTimer.Stop()
+		stream.qs.CancelRead(0) // stop reading requests that cannot get a response
 	}
 }
 
 // read runs the reader goroutine.
-func (l *serverStream) read() {
-	defer l.c.s.wg.Done()
-	defer l.slow.timer.Stop()
+func (stream *serverStream) read() {
+	defer stream.conn.server.wg.Done()
+	defer stream.frameTimer.timer.Stop()
 	defer func() {
-		if l.settler != nil {
-			l.settler.end()
+		if stream.settler != nil {
+			stream.settler.end()
 		}
 	}()
-	defer l.large.release()
+	defer stream.large.release()
 
 	for {
-		wasSkipping := l.in.skip > 0
+		wasSkipping := stream.in.skip > 0
 		var n int
 		var err error
-		if l.isLargeFrameNext() {
-			err = l.receiveLarge()
+		if stream.isLargeFrameNext() {
+			err = stream.receiveLarge()
 		} else {
-			n, err = l.in.fill()
+			n, err = stream.in.fill()
 		}
 
 		if err != nil {
-			l.ended(err)
+			stream.handleReadError(err)
 			return
 		}
 
-		l.c.s.counters.bytesIn.Add(uint64(n))
+		stream.conn.server.counters.bytesIn.Add(uint64(n))
 		now := time.Now()
-		l.c.lastActive.Store(now.UnixNano())
-		if err := l.batch(now); err != nil {
+		stream.conn.lastActive.Store(now.UnixNano())
+		if err := stream.handleBatch(now); err != nil {
 			var fe *FrameError
 			if errors.As(err, &fe) {
-				l.c.close(fe.Reason, fe.Detail)
-			} else { // outside batch, so that Shutdown does not wait for the delay
-				l.c.refuse(err)
+				stream.conn.close(fe.Reason, fe.Detail)
+			} else {
+				// The login has failed. Its refusal is delayed, and that happens outside
+				// handleBatch so that Shutdown does not wait for it.
+				stream.conn.refuse(err)
 			}
-			l.out.abort()
+			stream.out.abort()
 			return
 		}
 
-		if l.in.skip > 0 {
-			l.paceDiscard(n)
+		if stream.in.skip > 0 { // a request that receiveLarge has refused is still arriving
+			stream.paceDiscard(n)
 		} else if wasSkipping {
-			l.c.admission.isDiscarding.Store(false)
+			stream.conn.admission.isDiscarding.Store(false)
 		}
 	}
 }
 
-// ended handles the end of the client's side of the stream.
-func (l *serverStream) ended(err error) {
+// handleReadError handles the end of the client's side of the stream.
+func (stream *serverStream) handleReadError(err error) {
 	switch {
 	case !errors.Is(err, io.EOF):
-		l.out.abort()
-	case l.in.partial() > 0:
-		l.out.abort()
-		l.c.close(ReasonTruncated, "")
+		stream.out.abort()
+	case stream.in.partial() > 0:
+		stream.out.abort()
+		stream.conn.close(ReasonTruncated, "")
 	default:
-		l.out.close() // responses of calls that are still running are dropped
+		stream.out.close() // responses of calls that are still running are dropped
 	}
 }
 
@@ -271,126 +281,132 @@ func (l *serverStream) ended(err error) {
 // batch.
 const maxBatchDelay = 200 * time.Microsecond
 
-// batch handles all complete frames in the read buffer. It queues the immediate responses together,
-// and passes the deferred ones to the settler. It returns a *FrameError or the error of the login.
-func (l *serverStream) batch(now time.Time) error {
-	s := l.c.s
+// handleBatch handles all complete frames in the read buffer. It queues the immediate responses
+// together, and passes the deferred ones to the settler. It returns a *FrameError or the error of
+// the login.
+func (stream *serverStream) handleBatch(now time.Time) error {
+	s := stream.conn.server
 	s.enter()
 	defer s.leave()
 
 	draining := s.draining.Load()
 	var calls, inline uint64
 	for frames := 1; ; frames++ {
-		f, ok, err := l.in.next()
+		f, ok, err := stream.in.next()
 		if err != nil {
-			l.start()
-			l.settle() // calls that were already executed must still be settled
+			stream.flushStarting()
+			stream.flushDeferred() // calls that were already executed must still be settled
 			return err
 		}
 		if !ok {
 			break
 		}
 
-		l.slow.stop()
-		if err := l.login(f); err != nil {
+		stream.frameTimer.stop()
+		if err := stream.login(f); err != nil {
 			return err
 		}
 
-		l.count++
-		began, isTimely := l.arrive(f, now)
+		stream.responseCount++ // taken back below if the response is not immediate
+		began, isTimely := stream.checkArrival(f, now)
 		switch {
 		case draining:
 			s.counters.drained.Add(1)
-			l.responses = appendStatus(l.responses, f.id, statusDraining)
+			stream.responses = appendStatus(stream.responses, f.id, statusDraining)
 
 		case !isTimely:
-			l.expire(f)
+			stream.expire(f)
 
 		default:
+			// Each case offers the request to one way of serving it, the cheapest first. A call
+			// that outlasts TryCall holds resources, so it must be admitted before the others.
 			calls++
 			switch {
-			case l.tryCall(f):
+			case stream.tryCall(f):
 				inline++
-			case !l.admit(f):
+			case !stream.admit(f):
 				calls--
 				s.counters.overloaded.Add(1)
-				l.responses = appendStatus(l.responses, f.id, statusOverloaded)
-			case l.tryDefer(f, now):
+				stream.responses = appendStatus(stream.responses, f.id, statusOverloaded)
+			case stream.tryDefer(f, now):
 				inline++
-				l.count--
-			case l.tryStart(f, began):
-				l.count--
+				stream.responseCount--
+			case stream.tryStart(f, began):
+				stream.responseCount--
 			default:
-				l.dispatch(f, began)
-				l.count--
+				stream.dispatch(f, began)
+				stream.responseCount--
 			}
 		}
 
-		l.large.release()
-		if len(l.responses) >= l.in.busyBytes {
-			l.flush()
+		stream.large.release()
+		if len(stream.responses) >= stream.in.busyBytes {
+			stream.flushResponses()
 		}
 
-		// The rest of the batch may be slow. Read the clock only at every 16th frame.
-		if frames%16 == 0 && len(l.deferred.ids)+len(l.starting.reqs) > 0 &&
+		// The rest of the batch may be slow, so the collected calls must not wait for all of it. To
+		// save time, the clock is read only at every 16th frame.
+		if frames%16 == 0 && len(stream.deferred.ids)+len(stream.starting.reqs) > 0 &&
 			time.Since(now) > maxBatchDelay {
-			l.start()
-			l.settle()
+			stream.flushStarting()
+			stream.flushDeferred()
 		}
 	}
 
-	l.flush()
-	l.start()
-	l.settle()
-	l.slow.update(l.in.partial())
+	stream.flushResponses()
+	stream.flushStarting()
+	stream.flushDeferred()
+	stream.frameTimer.update(stream.in.partial())
 	if calls > 0 {
 		s.counters.calls.Add(calls)
 	}
 	if inline > 0 {
 		s.counters.inline.Add(inline)
 	}
-	return l.checkPartial()
+	return stream.checkPartial()
 }
 
 // admit counts a request as in flight, or returns false.
-func (l *serverStream) admit(f frame) bool {
-	l.weight = 0
-	if l.large.account == nil {
-		l.weight = l.c.weigh(kindOf(f.body), len(f.body))
+func (stream *serverStream) admit(f frame) bool {
+	stream.weight = 0
+	if stream.large.account == nil {
+		stream.weight = stream.conn.weigh(kindOf(f.body), len(f.body))
 	}
-	return l.c.admit(len(f.body), l.weight)
+	return stream.conn.admit(len(f.body), stream.weight)
 }
 
-// expire responds to a request that arrive has refused. It does not count a greeting as expired.
-func (l *serverStream) expire(f frame) {
+// expire responds to a request that checkArrival has refused. It does not count a greeting as
+// expired.
+func (stream *serverStream) expire(f frame) {
 	if _, hasToken := tokenOf(f); len(f.body) > 0 && !hasToken {
-		l.c.s.counters.expired.Add(1)
+		stream.conn.server.counters.expired.Add(1)
 	}
-	l.responses = appendStatus(l.responses, f.id, statusExpired)
+	stream.responses = appendStatus(stream.responses, f.id, statusExpired)
 }
 
-// tryCall offers a request to Handler.TryCall, which appends its response directly to l.responses.
-func (l *serverStream) tryCall(f frame) bool {
-	start := len(l.responses)
-	head := openResponse(l.responses, f.id, statusOK)
-	resp, ok := l.c.handler.TryCall(f.body, head)
+// tryCall offers a request to Handler.TryCall, which appends its response directly to
+// stream.responses.
+func (stream *serverStream) tryCall(f frame) bool {
+	start := len(stream.responses)
+	head := openResponse(stream.responses, f.id, statusOK)
+	resp, ok := stream.conn.handler.TryCall(f.body, head)
 	if !ok {
-		l.responses = head[:start]
+		stream.responses = head[:start]
 		return false
 	}
-	l.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
+	stream.responses = finishResponse(resp, start, f.id, stream.conn.server.o.MaxFrameBytes)
 	return true
 }
 
 // tryDefer offers an admitted request to Deferrer.TryDefer, which appends its response directly to
 // the responses that wait for Settle.
-func (l *serverStream) tryDefer(f frame, now time.Time) bool {
-	d := l.c.deferrer
+func (stream *serverStream) tryDefer(f frame, now time.Time) bool {
+	d := stream.conn.deferrer
 	if d == nil {
 		return false
 	}
 
-	w := &l.deferred
+	w := &stream.deferred
 	start := len(w.responses)
 	head := openResponse(w.responses, f.id, statusOK)
 	resp, tag, ok := d.TryDefer(f.body, head)
@@ -399,31 +415,32 @@ func (l *serverStream) tryDefer(f frame, now time.Time) bool {
 		return false
 	}
 
-	w.responses = finish(resp, start, f.id, l.c.s.o.MaxFrameBytes)
+	w.responses = finishResponse(resp, start, f.id, stream.conn.server.o.MaxFrameBytes)
 	w.ids = append(w.ids, f.id)
 	w.tags = append(w.tags, tag)
 	w.arrived = append(w.arrived, now)
-	l.c.bytes.Add(-int64(len(f.body))) // the request is not retained
-	l.c.memory.Remove(l.weight)
+	stream.conn.bytes.Add(-int64(len(f.body))) // the request is not retained
+	stream.conn.memory.Remove(stream.weight)
 	return true
 }
 
-// settle passes the deferred calls of the current batch to the settler, starting it if needed.
-func (l *serverStream) settle() {
-	if len(l.deferred.ids) == 0 {
+// flushDeferred passes the deferred calls of the current batch to the settler, starting it if
+// needed.
+func (stream *serverStream) flushDeferred() {
+	if len(stream.deferred.ids) == 0 {
 		return
 	}
-	if l.settler == nil {
-		l.settler = newSettler(l)
-		l.c.s.wg.Add(1)
-		go l.settler.run()
+	if stream.settler == nil {
+		stream.settler = newSettler(stream)
+		stream.conn.server.wg.Add(1)
+		go stream.settler.run()
 	}
-	l.settler.add(&l.deferred)
+	stream.settler.add(&stream.deferred)
 }
 
-// finish completes the response that openResponse began at resp[start:]. It replaces a response
-// that exceeds maxBytes with statusTooLarge.
-func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
+// finishResponse completes the response that openResponse began at resp[start:]. It replaces a
+// response that exceeds maxBytes with statusTooLarge.
+func finishResponse(resp []byte, start int, id uint64, maxBytes int) []byte {
 	if len(resp) < start+responseBytes {
 		panic("netquic: the handler did not append its response to dst")
 	}
@@ -435,26 +452,26 @@ func finish(resp []byte, start int, id uint64, maxBytes int) []byte {
 }
 
 // dispatch passes an admitted request to a worker.
-func (l *serverStream) dispatch(f frame, began time.Time) {
-	j := newJob(l, f)
-	if l.large.account != nil && l.in.isBufferSpent() {
-		j.req = f.body
+func (stream *serverStream) dispatch(f frame, began time.Time) {
+	j := newJob(stream, f)
+	if stream.large.account != nil && stream.in.isBufferSpent() {
+		j.req = f.body // the reader will not reuse this buffer, so no copy is needed
 	} else {
 		j.req = append(j.req[:0], f.body...)
 	}
-	j.ctx.parent = l.c.ctx
+	j.ctx.parent = stream.conn.ctx
 	j.ctx.job = j
-	j.ctx.deadline = l.handOver(j, f, began)
-	j.ctx.lease.Reset(l.c.account)
-	l.c.s.workers.start(j)
+	j.ctx.deadline = stream.handOver(j, f, began)
+	j.ctx.lease.Reset(stream.conn.account)
+	stream.conn.server.workers.start(j)
 }
 
 // handOver passes the reservation of a large request to its job, and returns the request's
 // deadline. The time that such a request has waited for memory counts toward its timeout.
-func (l *serverStream) handOver(j *job, f frame, began time.Time) time.Time {
-	if l.large.account != nil {
-		j.large = l.large
-		l.large = largeFrame{}
+func (stream *serverStream) handOver(j *job, f frame, began time.Time) time.Time {
+	if stream.large.account != nil {
+		j.large = stream.large
+		stream.large = largeFrame{}
 		if j.large.began.Before(began) {
 			began = j.large.began
 		}
@@ -465,14 +482,15 @@ func (l *serverStream) handOver(j *job, f frame, began time.Time) time.Time {
 // deadlineOf returns the deadline of a request whose timeout starts at began.
 func deadlineOf(f frame, began time.Time) time.Time { return began.Add(fromMillis(f.millis)) }
 
-func (l *serverStream) flush() {
-	if len(l.responses) == 0 {
+// flushResponses passes the immediate responses of the current batch to the writer.
+func (stream *serverStream) flushResponses() {
+	if len(stream.responses) == 0 {
 		return
 	}
-	l.c.s.counters.bytesOut.Add(uint64(len(l.responses)))
-	l.responses = l.out.sendSwap(l.responses, l.count)
-	l.count = 0
-	if cap(l.responses) > l.in.retainBytes {
-		l.responses = nil
+	stream.conn.server.counters.bytesOut.Add(uint64(len(stream.responses)))
+	stream.responses = stream.out.sendSwap(stream.responses, stream.responseCount)
+	stream.responseCount = 0
+	if cap(stream.responses) > stream.in.retainBytes {
+		stream.responses = nil
 	}
 }

@@ -49,12 +49,12 @@ func (d *deferred) reset() {
 }
 
 // replace gives all calls the same response.
-func (d *deferred) replace(answer []byte, maxBytes int) {
+func (d *deferred) replace(response []byte, maxBytes int) {
 	d.responses = d.responses[:0]
 	for _, id := range d.ids {
 		start := len(d.responses)
-		d.responses = append(openResponse(d.responses, id, statusOK), answer...)
-		d.responses = finish(d.responses, start, id, maxBytes)
+		d.responses = append(openResponse(d.responses, id, statusOK), response...)
+		d.responses = finishResponse(d.responses, start, id, maxBytes)
 	}
 }
 
@@ -67,14 +67,14 @@ func (d *deferred) replace(answer []byte, maxBytes int) {
 // waits have been succeeding. In two runs of durable PUTs over loopback, this raised the throughput
 // of 8, 16 and 64 callers from about 18, 33 and 95 to 20, 37 and 101 thousand per second.
 type settler struct {
-	l *serverStream
+	stream *serverStream
 
-	mu     sync.Mutex
-	work   sync.Cond
-	next   deferred
-	enough int  // number of calls that take is waiting for
-	late   bool // the timer of that wait has fired
-	ended  bool // no more calls will be added
+	mu         sync.Mutex
+	work       sync.Cond
+	next       deferred // the group that is accumulating
+	awaited    int      // number of calls that take is waiting for
+	isTimedOut bool     // the timer of that wait has fired
+	ended      bool     // no more calls will be added
 
 	// Owned by the run goroutine.
 	target    int // group size to wait for; see setTarget
@@ -99,8 +99,8 @@ const (
 	maxJoinSkips = 256
 )
 
-func newSettler(l *serverStream) *settler {
-	s := &settler{l: l, enough: 1, nextSkips: minJoinSkips}
+func newSettler(stream *serverStream) *settler {
+	s := &settler{stream: stream, awaited: 1, nextSkips: minJoinSkips}
 	s.work.L = &s.mu
 	s.timer = time.AfterFunc(time.Hour, s.onTimeout)
 	s.timer.Stop()
@@ -111,7 +111,7 @@ func newSettler(l *serverStream) *settler {
 // group. That wait then counts as timed out.
 func (s *settler) onTimeout() {
 	s.mu.Lock()
-	s.late = true
+	s.isTimedOut = true
 	s.work.Signal()
 	s.mu.Unlock()
 }
@@ -126,7 +126,7 @@ func (s *settler) add(d *deferred) {
 		s.next.add(d)
 	}
 	d.reset()
-	if len(s.next.ids) >= s.enough {
+	if len(s.next.ids) >= s.awaited {
 		s.work.Signal()
 	}
 }
@@ -140,17 +140,17 @@ func (s *settler) end() {
 }
 
 func (s *settler) run() {
-	c := s.l.c
-	defer c.s.wg.Done()
+	c := s.stream.conn
+	defer c.server.wg.Done()
 	var group deferred
 	for s.take(&group) {
 		began := time.Now()
 		if instead := c.deferrer.Settle(group.tags, group.arrived); instead != nil {
-			group.replace(instead, c.s.o.MaxFrameBytes)
+			group.replace(instead, c.server.o.MaxFrameBytes)
 		}
 		s.setTarget(&group, time.Since(began))
-		c.s.counters.bytesOut.Add(uint64(len(group.responses)))
-		group.responses = s.l.out.sendSwap(group.responses, len(group.ids))
+		c.server.counters.bytesOut.Add(uint64(len(group.responses)))
+		group.responses = s.stream.out.sendSwap(group.responses, len(group.ids))
 		for range group.ids {
 			c.release(0, 0)
 		}
@@ -197,10 +197,11 @@ func (s *settler) take(group *deferred) bool {
 // awaitLocked waits until the next group has n calls or the stream ends. If n > 1, the timer also
 // ends the wait.
 func (s *settler) awaitLocked(n int) {
-	s.enough = n
-	s.late = false
-	for len(s.next.ids) < n && !s.ended && !(s.late && n > 1) {
+	s.awaited = n
+	s.isTimedOut = false
+	hasTimer := n > 1
+	for len(s.next.ids) < n && !s.ended && !(hasTimer && s.isTimedOut) {
 		s.work.Wait()
 	}
-	s.enough = 1
+	s.awaited = 1
 }

@@ -14,6 +14,10 @@ import (
 // after many seconds. While a response is due and no packet arrives, a client that has other
 // servers to turn to therefore pings this one, and counts for how long it is silent. Packets,
 // unlike responses, do not wait for a disk or behind a large value.
+//
+// The client checks for new packets at each roundtrip.CheckInterval, and measures time in these
+// checks. The server is silent after roundtrip.SilenceLimit without a packet. It then remains
+// suspect for a while, even if packets arrive again, and callers prefer other servers.
 const (
 	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
 	suspectChecks = 100
@@ -64,9 +68,9 @@ func (c *Client) MinRoundTrip() (roundTrip time.Duration) {
 type persistence uint8
 
 const (
-	untilDeadline persistence = iota
-	untilClosed               // until the connection ends
-	untilSilent
+	untilDeadline persistence = iota // across reconnections
+	untilClosed                      // until the connection ends
+	untilSilent                      // until the connection ends or the server is silent
 )
 
 // silenceDetector watches one session. It counts its own checks instead of time, so that a pause
@@ -74,32 +78,33 @@ const (
 type silenceDetector struct {
 	isArmed   atomic.Bool // the timer is set, or check is running
 	isSuspect atomic.Bool
-	silences  atomic.Uint32 // calls of endRepeatable
+	silences  atomic.Uint32 // how often failRepeatable has run
 
-	mu         sync.Mutex
-	timer      *time.Timer
-	born       time.Time // origin of the times of minRTT
-	minRTT     roundtrip.Minimum
-	lastRTTs   [2]time.Duration // see noteRoundTrip
-	packets    uint64           // received by the last check
-	quiet      int              // consecutive checks without a packet
-	suspect    int              // remaining checks for which the server is suspect
-	wasSuspect bool             // when the last packet arrived
-	hasGivenUp bool             // the session is retired, and closes when its last call has ended
+	mu          sync.Mutex
+	timer       *time.Timer
+	epoch       time.Time // origin of the times of minRTT
+	minRTT      roundtrip.Minimum
+	lastRTTs    [2]time.Duration // see noteRoundTrip
+	packets     uint64           // received by the last check
+	quietChecks int              // consecutive checks without a packet
+	suspectLeft int              // remaining checks for which the server is suspect
+	wasSuspect  bool             // when the last packet arrived
+	hasGivenUp  bool             // the session is retired, and closes when its last call has ended
 }
 
 // noteRoundTrip takes the latest sample of QUIC, whose own minimum never expires. That sample stays
 // the same until the next acknowledgment, and must count only once. An equal sample that is new
 // still moves the smoothed estimate.
 func (d *silenceDetector) noteRoundTrip(latest, smoothed time.Duration) {
-	if now, rtts := time.Since(d.born), [2]time.Duration{latest, smoothed}; rtts != d.lastRTTs {
+	if now, rtts := time.Since(d.epoch), [2]time.Duration{latest, smoothed}; rtts != d.lastRTTs {
 		d.lastRTTs = rtts
 		d.minRTT.Add(now-latest, now)
 	}
 }
 
-// watch starts the checks, unless they are running. The caller's call counts as waiting already.
-func (s *session) watch() {
+// watchSilence starts the checks, unless they are running. The caller's call must already count as
+// in flight, because checkSilence stops when there is none.
+func (s *session) watchSilence() {
 	d := &s.detector
 	if d.isArmed.Load() || d.isArmed.Swap(true) {
 		return
@@ -108,95 +113,106 @@ func (s *session) watch() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	stats := s.qc.ConnectionStats()
+	stats := s.conn.ConnectionStats()
 	d.packets = stats.PacketsReceived
-	d.quiet = 0
+	d.quietChecks = 0
 	d.wasSuspect = false
 	if d.timer == nil {
 		d.timer = stoppedTimer(s.checkSilence)
-		d.born = time.Now()
+		d.epoch = time.Now()
 		d.minRTT.Set(stats.MinRTT, 0)
 	}
 	d.timer.Reset(roundtrip.CheckInterval)
 }
 
+// checkSilence is one check. It runs on the detector's timer, and sets that timer again as long as
+// calls are in flight or the server is suspect.
 func (s *session) checkSilence() {
 	d := &s.detector
 	d.mu.Lock()
 	defer d.mu.Unlock()
 
-	stats := s.qc.ConnectionStats()
-	d.quiet++
+	stats := s.conn.ConnectionStats()
+	d.quietChecks++
 	if stats.PacketsReceived != d.packets {
 		d.packets = stats.PacketsReceived
-		d.quiet = 0
-		d.wasSuspect = d.suspect > 0
+		d.quietChecks = 0
+		d.wasSuspect = d.suspectLeft > 0
 		d.noteRoundTrip(stats.LatestRTT, stats.SmoothedRTT)
 	}
 
-	checks := 1 // that pass until the next call of this method
-	if d.quiet == 0 && d.suspect > 1+idleChecks && s.waiting.Load() == 0 {
+	checks := 1 // the number of intervals until this method runs again
+	if d.quietChecks == 0 && d.suspectLeft > 1+idleChecks && s.inFlight.Load() == 0 {
 		checks += idleChecks
 	}
+	d.suspectLeft = max(d.suspectLeft-checks, 0)
+	d.wasSuspect = d.wasSuspect && d.suspectLeft > 0
 
-	d.suspect = max(d.suspect-checks, 0)
-	d.wasSuspect = d.wasSuspect && d.suspect > 0
-	// Calls that began while the server was silent end after a further period.
+	// Repeatable calls fail at the end of each period of limit quiet checks, so those that began
+	// while the server was silent fail after a further period.
 	minRTT, _ := d.minRTT.Get()
 	limit := int(roundtrip.SilenceLimit(minRTT) / roundtrip.CheckInterval)
-	if d.quiet >= limit {
-		d.suspect = suspectChecks
+	if d.quietChecks >= limit {
+		d.suspectLeft = suspectChecks
 		d.isSuspect.Store(true)
-		if d.quiet%limit == 0 && (!d.wasSuspect || d.quiet >= lastResortFactor*limit) {
-			s.endRepeatable()
+		isPeriodOver := d.quietChecks%limit == 0
+		isTolerated := d.wasSuspect && d.quietChecks < lastResortFactor*limit
+		if isPeriodOver && !isTolerated {
+			s.failRepeatable()
 		}
-		d.hasGivenUp = d.hasGivenUp || d.quiet >= limit+redialChecks
+		d.hasGivenUp = d.hasGivenUp || d.quietChecks >= limit+redialChecks
 	}
 
 	if d.hasGivenUp {
-		d.suspect = suspectChecks // keeps the checks running
+		d.suspectLeft = suspectChecks // keeps the checks running
 		s.retired.Store(true)
-		if s.waiting.Load() == 0 {
+		if s.inFlight.Load() == 0 {
 			s.close(ReasonDone, "", errSilent)
 		}
 	}
 
-	if s.ended() {
-		d.suspect = 0
+	if s.isClosed() {
+		d.suspectLeft = 0
 	}
 
-	d.isSuspect.Store(d.suspect > 0)
-	if d.suspect == 0 {
-		// A call that begins now either finds the detector disarmed, or is seen below.
+	d.isSuspect.Store(d.suspectLeft > 0)
+	if d.suspectLeft == 0 {
+		// Stop checking unless a call is in flight. Disarming comes first, so a call that begins
+		// now either finds the detector disarmed and arms it, or is seen below.
 		d.isArmed.Store(false)
-		if s.ended() || s.waiting.Load() == 0 || d.isArmed.Swap(true) {
+		if s.isClosed() || s.inFlight.Load() == 0 || d.isArmed.Swap(true) {
 			return
 		}
 	}
 
-	// One ping in each period is enough, because QUIC retransmits it.
-	if d.quiet%limit == 1+int(minRTT/roundtrip.CheckInterval) {
+	// Ping when a round trip has passed without a packet. One ping in each period is enough,
+	// because QUIC retransmits it.
+	if d.quietChecks%limit == 1+int(minRTT/roundtrip.CheckInterval) {
 		// Every release responds to a request with a zero timeout, and does not execute it.
 		s.streams[0].out.trySend(appendRequest(nil, pingID, 0, nil))
 	}
 	d.timer.Reset(time.Duration(checks) * roundtrip.CheckInterval)
 }
 
-// pingID is the ID of no call.
+// pingID is the request ID of a ping. No call has it.
 const pingID = 0
 
-// endRepeatable fails the calls that wait only until the server is silent.
-func (s *session) endRepeatable() {
+// failRepeatable fails the calls that wait only until the server is silent.
+func (s *session) failRepeatable() {
 	s.detector.silences.Add(1)
-	for _, l := range s.streams {
-		for _, k := range *l.slots.Load() {
-			id := k.state.Load()
-			if id == callFree || id == callClaimed || !k.isRepeatable.Load() || !k.claim(id) {
+	for _, stream := range s.streams {
+		for _, slot := range *stream.slots.Load() {
+			id := slot.state.Load()
+			if id == callFree || id == callClaimed || !slot.isRepeatable.Load() {
 				continue
 			}
-			k.err = errSilent
-			k.inDoubt = true
-			k.done <- struct{}{}
+			if !slot.claim(id) { // the call has just ended
+				continue
+			}
+
+			slot.err = errSilent
+			slot.inDoubt = true
+			slot.done <- struct{}{}
 		}
 	}
 }

@@ -176,7 +176,7 @@ func TestSilenceEndsTheCheckOfAServer(t *testing.T) {
 
 func TestDelayedRoundTripCountsOnce(t *testing.T) {
 	inSimulatedTime(t, func(t *testing.T) {
-		d := silenceDetector{born: time.Now()}
+		d := silenceDetector{epoch: time.Now()}
 		d.minRTT.Set(time.Millisecond, 0)
 		for range 10 {
 			time.Sleep(11 * time.Second)

@@ -31,38 +31,38 @@ type starting struct {
 	responders []func(resp []byte)
 }
 
-// tryStart adds an admitted request to l.starting. It returns false if the Starter declines the
-// request or the responseGate is full. The request must then go to a worker, which can wait.
-func (l *serverStream) tryStart(f frame, began time.Time) bool {
-	s := l.c.starter
+// tryStart adds an admitted request to stream.starting. It returns false if the Starter declines
+// the request or the responseGate is full. The request must then go to a worker, which can wait.
+func (stream *serverStream) tryStart(f frame, began time.Time) bool {
+	s := stream.conn.starter
 	if s == nil || !s.Starts(f.body) {
 		return false
 	}
 
-	j := newJob(l, f)
-	if !l.c.gate.tryEnter(j) {
+	j := newJob(stream, f)
+	if !stream.conn.gate.tryEnter(j) {
 		j.recycle()
 		return false
 	}
 
-	l.c.s.wg.Add(1)
-	w := &l.starting
+	stream.conn.server.wg.Add(1)
+	w := &stream.starting
 	w.reqs = append(w.reqs, f.body)
-	w.deadlines = append(w.deadlines, l.handOver(j, f, began))
+	w.deadlines = append(w.deadlines, stream.handOver(j, f, began))
 	w.responders = append(w.responders, j.respond)
 	if len(w.reqs) >= maxStartBatch {
-		l.start()
+		stream.flushStarting()
 	}
 	return true
 }
 
-// start passes the collected requests to Starter.Start.
-func (l *serverStream) start() {
-	w := &l.starting
+// flushStarting passes the collected requests to Starter.Start.
+func (stream *serverStream) flushStarting() {
+	w := &stream.starting
 	if len(w.reqs) == 0 {
 		return
 	}
-	l.c.starter.Start(w.reqs, w.deadlines, w.responders)
+	stream.conn.starter.Start(w.reqs, w.deadlines, w.responders)
 	clear(w.reqs)
 	clear(w.responders)
 	w.reqs = w.reqs[:0]
@@ -73,14 +73,14 @@ func (l *serverStream) start() {
 // respondAsync queues the response to a request that went to Starter.Start. It never blocks: if the
 // stream has no send quota left, a worker waits for the quota instead.
 func (j *job) respondAsync(resp []byte) {
-	l := j.stream
+	stream := j.stream
 	j.handled = true
 	j.async = true
 	head := openResponse(j.resp[:0], j.id, statusOK)
-	j.resp = finish(append(head, resp...), 0, j.id, l.c.s.o.MaxFrameBytes)
+	j.resp = finishResponse(append(head, resp...), 0, j.id, stream.conn.server.o.MaxFrameBytes)
 	j.responded()
-	if !l.out.trySend(j.resp) {
-		l.c.s.workers.start(j)
+	if !stream.out.trySend(j.resp) {
+		stream.conn.server.workers.start(j)
 		return
 	}
 	j.sent()

@@ -62,7 +62,7 @@ type job struct {
 	id      uint64
 	kind    byte // see kindOf
 	bytes   int  // size of the request
-	weight  int  // what the call holds of serverConn.memory, apart from callBytes
+	weight  int  // what the call has reserved of serverConn.memory, apart from callBytes
 	large   largeFrame
 	req     []byte // for Handler.Call
 	resp    []byte
@@ -82,36 +82,36 @@ var jobs = sync.Pool{New: func() any {
 	return &job{ctx: new(callContext)}
 }}
 
-func newJob(l *serverStream, f frame) *job {
+func newJob(stream *serverStream, f frame) *job {
 	j := jobs.Get().(*job)
 	if j.respond == nil {
 		j.respond = j.respondAsync
 	}
-	j.stream = l
+	j.stream = stream
 	j.id = f.id
 	j.kind = kindOf(f.body)
 	j.bytes = len(f.body)
 	j.handled = false
 	j.async = false
-	j.weight = l.weight
+	j.weight = stream.weight
 	return j
 }
 
 // serve calls the handler, unless Starter.Start has already responded, and queues the response.
 func (j *job) serve() {
-	l := j.stream
+	stream := j.stream
 	if !j.async {
-		l.c.gate.enter(j)
+		stream.conn.gate.enter(j)
 		j.resp = j.callHandler()
 		j.responded()
 	}
-	l.out.send(j.resp)
+	stream.out.send(j.resp)
 	j.sent()
 }
 
 // responded accounts for the response, and releases what the handler needed to produce it.
 func (j *job) responded() {
-	c := j.stream.c
+	c := j.stream.conn
 	c.gate.recordResponse(j, int64(len(j.resp)))
 	if len(j.resp) > callBytes {
 		c.memory.Add(len(j.resp))
@@ -126,14 +126,14 @@ func (j *job) responded() {
 
 // sent releases the resources of a call whose response has been queued.
 func (j *job) sent() {
-	c := j.stream.c
+	c := j.stream.conn
 	started := j.async
-	c.s.counters.bytesOut.Add(uint64(len(j.resp)))
+	c.server.counters.bytesOut.Add(uint64(len(j.resp)))
 	c.gate.leave(int64(len(j.resp)))
 	c.release(j.bytes, j.weight)
 	j.recycle()
 	if started {
-		c.s.wg.Done()
+		c.server.wg.Done()
 	}
 }
 
@@ -153,8 +153,9 @@ func (j *job) recycle() {
 	jobs.Put(j)
 }
 
+// callHandler calls Handler.Call, unless the request has expired, and returns the response frame.
 func (j *job) callHandler() []byte {
-	s := j.stream.c.s
+	s := j.stream.conn.server
 	head := openResponse(j.resp[:0], j.id, statusOK)
 	// When a connection closes, its streams fail before its context is done.
 	if j.ctx.Err() != nil || j.stream.out.isAborted.Load() {
@@ -162,12 +163,12 @@ func (j *job) callHandler() []byte {
 		return appendStatus(head[:0], j.id, statusExpired)
 	}
 
-	resp, err := j.stream.c.handler.Call(j.ctx, j.req, head)
+	resp, err := j.stream.conn.handler.Call(j.ctx, j.req, head)
 	j.handled = err == nil
 	if err == nil {
-		return finish(resp, 0, j.id, s.o.MaxFrameBytes)
+		return finishResponse(resp, 0, j.id, s.o.MaxFrameBytes)
 	}
-	if j.stream.c.isTimed && j.ctx.Err() == context.DeadlineExceeded {
+	if j.stream.conn.isTimed && j.ctx.Err() == context.DeadlineExceeded {
 		return appendStatus(head[:0], j.id, statusTimedOut)
 	}
 
@@ -177,8 +178,8 @@ func (j *job) callHandler() []byte {
 	}
 
 	message := remote.Message
-	if room := s.o.MaxFrameBytes - responseBytes - errorBytes; len(message) > room {
-		message = message[:room]
+	if maxBytes := s.o.MaxFrameBytes - responseBytes - errorBytes; len(message) > maxBytes {
+		message = message[:maxBytes]
 	}
 	return appendError(head[:0], j.id, remote.Code, message)
 }

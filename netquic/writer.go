@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	// Maximum size of one Write, which must complete within groupWriter.limit.
+	// writeBytes is the maximum size of one Write, which must complete within
+	// groupWriter.writeTimeout.
 	writeBytes = 256 << 10
 
 	// controlBytes bounds the acknowledgments and other messages that large ones must not
@@ -34,31 +35,31 @@ const (
 // Senders never write to the stream themselves, even if that would not block. In benchmarks, that
 // gained only 3% for the GETs of a single caller, and nothing for PUTs or for more callers.
 type groupWriter struct {
-	dst   io.WriteCloser
-	stall *time.Timer   // fires if a Write exceeds limit; nil disables the timeout
-	limit time.Duration // how long one Write may take
-	calls *atomic.Int64 // calls in flight on the connection, or nil; see expectMoreLocked
+	dst          io.WriteCloser
+	stallTimer   *time.Timer   // fires if a Write exceeds writeTimeout; nil disables the timeout
+	writeTimeout time.Duration // how long one Write may take
+	calls        *atomic.Int64 // calls in flight on the connection, or nil; see expectMoreLocked
 
 	isAborted atomic.Bool // further frames are discarded
 
-	account     *budget.Account // of a client that may be evicted, or nil
-	memory      *budget.Lease   // holds the frames until they are written; may be nil
-	controlRoom int             // by which messages of at most controlBytes may exceed the limit
-	retainBytes int             // larger buffers are released after use
+	account           *budget.Account // of a client that may be evicted, or nil
+	memory            *budget.Lease   // accounts for the frames until they are written; may be nil
+	controlExtraBytes int             // extra queue space for messages of at most controlBytes
+	retainBytes       int             // larger buffers are released after use
 
-	mu      sync.Mutex
-	work    sync.Cond // wakes the writer goroutine
-	wrote   sync.Cond // wakes sendSwap
-	out     []byte
-	spare   []byte // the previous batch's buffer
-	writing int    // size of the batch that is being written
-	sends   int    // frames in out; after an abort, the frames that were not written
-	last    int    // frames in the previous batch
-	noYield int    // batches to take without a yield
-	taken   uint64 // number of batches taken; a frame of batch n is unsent while n == taken
-	written uint64 // number of batches written
-	state   writerState
-	hold    holdState
+	mu             sync.Mutex
+	work           sync.Cond // wakes the writer goroutine
+	wrote          sync.Cond // wakes sendSwap
+	out            []byte    // the queued frames, which form the next batch
+	spare          []byte    // the previous batch's buffer
+	writing        int       // size of the batch that is being written
+	frames         int       // frames in out; after an abort, the frames that were not written
+	lastFrames     int       // frames in the previous batch
+	noYield        int       // batches to take without a yield
+	batchesTaken   uint64    // also the number of the batch in out, whose frames are still unsent
+	batchesWritten uint64
+	state          writerState
+	hold           holdState
 
 	small, large sendQuota // bound the size of out; see quotaFor
 }
@@ -74,7 +75,8 @@ const (
 func newGroupWriter(dst io.WriteCloser, calls *atomic.Int64) *groupWriter {
 	w := &groupWriter{dst: dst, calls: calls, retainBytes: retainBufferBytes,
 		small: newSendQuota(smallQuotaBytes), large: newSendQuota(largeQuotaBytes)}
-	w.work.L, w.wrote.L = &w.mu, &w.mu
+	w.work.L = &w.mu
+	w.wrote.L = &w.mu
 	return w
 }
 
@@ -88,15 +90,17 @@ func (w *groupWriter) run() error {
 		}
 		w.holdLocked()
 		w.gatherLocked()
+
 		if w.state == writerDead {
 			w.mu.Unlock()
 			return errStreamClosed
 		}
-		if len(w.out) == 0 {
+		if len(w.out) == 0 { // the writer is closing, and has written everything
 			w.state = writerDead
 			w.mu.Unlock()
 			return w.dst.Close()
 		}
+
 		batch := w.takeLocked()
 		w.mu.Unlock()
 
@@ -105,14 +109,15 @@ func (w *groupWriter) run() error {
 
 		w.mu.Lock()
 		w.writing = 0
-		w.written++
+		w.batchesWritten++
 		w.wrote.Broadcast()
 		if err != nil {
-			w.sends += w.last // count the failed batch as unwritten
+			w.frames += w.lastFrames // count the failed batch as unwritten
 			w.abortLocked()
 			w.mu.Unlock()
 			return err
 		}
+
 		if cap(batch) <= w.retainBytes {
 			w.spare = batch
 		} else if w.calls == nil { // only peer messages use the pool
@@ -125,12 +130,12 @@ func (w *groupWriter) run() error {
 // takeLocked removes and returns all queued frames, and releases their quota.
 func (w *groupWriter) takeLocked() []byte {
 	batch := w.out
-	w.last = w.sends
+	w.lastFrames = w.frames
 	w.hold.take()
 	w.out = w.spare[:0]
 	w.spare = nil
-	w.sends = 0
-	w.taken++
+	w.frames = 0
+	w.batchesTaken++
 	w.writing = len(batch)
 	w.releaseQuotasLocked()
 	return batch
@@ -157,7 +162,7 @@ func (w *groupWriter) gatherLocked() {
 	}
 
 	for range gatherYields {
-		if w.sends <= 1 && !w.expectMoreLocked() {
+		if w.frames <= 1 && !w.expectMoreLocked() {
 			return
 		}
 		w.mu.Unlock()
@@ -176,16 +181,18 @@ func (w *groupWriter) gatherLocked() {
 // messages have no calls in flight to count, so the size of the previous batch is the estimate.
 func (w *groupWriter) expectMoreLocked() bool {
 	if w.calls == nil {
-		return w.last > 1
+		return w.lastFrames > 1
 	}
 	return w.calls.Load() > 1
 }
 
+// write writes a batch in pieces, each within the write timeout. The memory budget evicts clients
+// that read too slowly, so write also reports its waits and its progress to the account.
 func (w *groupWriter) write(b []byte) error {
 	for written := 0; len(b) > 0; {
 		n := min(len(b), writeBytes)
-		if w.stall != nil {
-			w.stall.Reset(w.limit)
+		if w.stallTimer != nil {
+			w.stallTimer.Reset(w.writeTimeout)
 		}
 
 		await := w.account.AwaitClient()
@@ -195,8 +202,8 @@ func (w *groupWriter) write(b []byte) error {
 			return err
 		}
 
-		if w.stall != nil {
-			w.stall.Stop()
+		if w.stallTimer != nil {
+			w.stallTimer.Stop()
 		}
 
 		b = b[n:]
@@ -246,7 +253,7 @@ func (w *groupWriter) queue(b []byte, quota *sendQuota, taken int64) {
 	quota.queued += taken
 	w.memory.Add(len(b))
 	w.out = append(w.out, b...)
-	w.sends++
+	w.frames++
 	w.work.Signal()
 }
 
@@ -261,13 +268,16 @@ func (w *groupWriter) tryMessage(kind byte, msg []byte, limit int) bool {
 func (w *groupWriter) tryTyped(kind byte, msg []byte, limit int, t MessageType, id uint64) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	held := len(w.out) + w.writing
 	if len(msg) <= controlBytes {
-		limit += w.controlRoom
+		limit += w.controlExtraBytes
 	}
-	if w.state != writerOpen || (held > 0 && held+messageBytes+len(msg) > limit) {
+	isFull := held > 0 && held+messageBytes+len(msg) > limit
+	if w.state != writerOpen || isFull {
 		return false
 	}
+
 	w.memory.Add(messageBytes + len(msg))
 	w.out = appendMessage(growLarge(w.out, messageBytes+len(msg)), kind, msg)
 	w.queuedLocked(t, id)
@@ -310,7 +320,7 @@ func (w *groupWriter) sendSwap(b []byte, n int) []byte {
 	}
 
 	w.small.queued += taken
-	w.sends += n
+	w.frames += n
 	fits := w.memory.TryAdd(len(b))
 	if !fits {
 		w.memory.Add(len(b))
@@ -323,7 +333,9 @@ func (w *groupWriter) sendSwap(b []byte, n int) []byte {
 	}
 
 	w.work.Signal()
-	for batch := w.taken; !fits && w.written <= batch && w.state != writerDead; {
+
+	// Waiting stops the caller from producing more responses while the budget is exceeded.
+	for batch := w.batchesTaken; !fits && w.batchesWritten <= batch && w.state != writerDead; {
 		w.wrote.Wait()
 	}
 	return b[:0]

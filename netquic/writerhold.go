@@ -38,7 +38,7 @@ func (w *groupWriter) enableHolding(queueing func() time.Duration) {
 // queuedLocked records a frame that was appended to out, and wakes the writer goroutine unless the
 // frame joins a held batch.
 func (w *groupWriter) queuedLocked(t MessageType, id uint64) {
-	w.sends++
+	w.frames++
 	w.hold.clock.add(t, id, len(w.out))
 	if !w.hold.isActive || !w.hold.clock.mayHold() {
 		w.work.Signal()
@@ -69,15 +69,16 @@ func (h *holdState) take() {
 	}
 }
 
-// marker returns the ID of the request whose response must be reported to answered.
+// marker returns the ID of the request whose response must be reported to noteResponse; see
+// batchClock.
 func (w *groupWriter) marker() uint64 { return w.hold.marker.Load() }
 
-// answered reports the response to a request. Readers call it after they have delivered all
+// noteResponse reports the response to a request. Readers call it after they have delivered all
 // responses that arrived together, so that the requests that those cause can join the next batch.
-func (w *groupWriter) answered(id uint64) {
+func (w *groupWriter) noteResponse(id uint64) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	w.hold.clock.answer(time.Now(), id)
+	w.hold.clock.noteResponse(time.Now(), id)
 	if w.hold.isActive {
 		w.work.Signal()
 	}

@@ -22,7 +22,7 @@ func NewBundle(certs []*x509.Certificate) (*Bundle, error) {
 		if !c.IsCA || (c.KeyUsage != 0 && c.KeyUsage&x509.KeyUsageCertSign == 0) {
 			return nil, errors.New("not a CA certificate")
 		}
-		if IsRoot(c) { // the signature of a root adds no trust, but it reveals a damaged file
+		if IsRoot(c) { // the signature of a root adds no trust, but it reveals a corrupt file
 			err := c.CheckSignature(c.SignatureAlgorithm, c.RawTBSCertificate, c.Signature)
 			if err != nil {
 				return nil, err
@@ -78,7 +78,7 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 	}
 
 	paths, err := chain[0].Verify(o)
-	if err != nil {
+	if err != nil { // report an expired certificate as such, if the signatures are valid
 		for _, c := range b.signedPath(chain) {
 			if now.Before(c.NotBefore) || now.After(c.NotAfter) {
 				return until, &ExpiredError{c}
@@ -97,6 +97,7 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 		}
 	}
 
+	// A path lasts until its first issuer expires, and the chain as long as its best path.
 	for _, path := range paths {
 		end := path[len(path)-1].NotAfter
 		for _, c := range path[1:] {

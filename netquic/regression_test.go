@@ -32,17 +32,17 @@ func (f *failingStream) Close() error { return nil }
 func TestCallsFailAfterWriterAbortsStream(t *testing.T) {
 	s := &session{}
 	f := &failingStream{make(chan struct{}), make(chan struct{})}
-	l := &clientStream{s: s, out: newGroupWriter(f, &s.waiting)}
-	l.slots.Store(new([]*call))
+	l := &clientStream{session: s, out: newGroupWriter(f, &s.inFlight)}
+	l.slots.Store(new([]*callSlot))
 	ran := make(chan error, 1)
 	go func() { ran <- l.out.run() }()
 	deadline := time.Now().Add(time.Minute)
-	given, err := l.begin(t.Context(), deadline, 0, []byte("x"), nil, untilDeadline)
+	given, err := l.enqueue(t.Context(), deadline, 0, []byte("x"), nil, untilDeadline)
 	if err != nil {
 		t.Fatal(err)
 	}
 	<-f.entered
-	queued, err := l.begin(t.Context(), deadline, 0, []byte("y"), nil, untilDeadline)
+	queued, err := l.enqueue(t.Context(), deadline, 0, []byte("y"), nil, untilDeadline)
 	if err != nil {
 		t.Fatal(err)
 	}
