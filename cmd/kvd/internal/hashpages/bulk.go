@@ -125,12 +125,14 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 			return nil, held, err
 		}
 
-		if r.id != current.id {
+		if r.id != current.id { // this is the first step, or the hash has been replaced
 			current = r
 			fields = nil
 			cursor = 0
 		}
 
+		// A concurrent write makes a step fail with ErrCorrupt. Each retry reads the root again,
+		// and asks for half as many fields.
 		found, next, err := f.scan(key, held, cursor, bulkCount>>attempt)
 		attempt++
 		if errors.Is(err, ErrCorrupt) && attempt < maxAttempts {
@@ -230,6 +232,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 
 	f := fetcher{fetch: fetch}
 	held := replication.Held{Value: rootValue, Version: 1}
+	// Verify the tree of a sorted set.
 	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {
 		t := openTree(openTable(&f, c.Key, r)) // a new one, which has no nodes in memory
 		if _, err := t.collect(between(from, from+bulkCount)); err != nil {
@@ -237,6 +240,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 		}
 	}
 
+	// Verify the pages and blobs, and that their fields add up to the totals of the root.
 	for cursor := uint64(0); ; {
 		found, next, err := f.scan(c.Key, held, cursor, bulkCount)
 		if err != nil {

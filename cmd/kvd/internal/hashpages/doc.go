@@ -6,11 +6,13 @@
 //
 //   - The root is the user's key. It is small, and it alone carries the expiry.
 //   - The owner record names the key of the root.
-//   - A page holds about 2 KiB of fields. Linear hashing assigns the fields to the pages.
+//   - A page holds about 2 KiB of fields. Linear hashing assigns the fields to the pages; table.go
+//     explains it.
 //   - A blob holds one name or value that is too long for a page.
 //
 // The owner record, the pages and the blobs are the parts of the hash. They are companions of the
-// root (see ring.Companion), and their keys contain the unique ID of the hash.
+// root: hidden keys in the same partition, so that one transaction can cover them all (see
+// ring.Companion). Their keys contain the unique ID of the hash.
 //
 // These invariants hold:
 //

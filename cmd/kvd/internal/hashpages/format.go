@@ -133,17 +133,18 @@ func NewID() (id ID) {
 //	range tombstones, only in a sorted set
 //
 // The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
-// a hash, and refuses to read or change its fields. Eviction reads the ID too, to weigh the pages.
+// a hash, and refuses to read or change its fields. Eviction reads the ID too, to count the size of
+// the pages.
 type root struct {
 	kind       Kind
 	id         ID
-	seed       [16]byte // keeps clients from choosing names that fall into one page
-	pages      uint32
-	fields     int64
-	pageBytes  int64 // of all entries in pages
-	totalBytes int64 // of the fields if they were stored as a single value
-	lastBlob   int64 // the number of the latest blob
-	removed    tombstones
+	seed       [16]byte   // keeps clients from choosing names that fall into one page
+	pages      uint32     // the number of pages
+	fields     int64      // the number of fields
+	pageBytes  int64      // of all entries in pages
+	totalBytes int64      // of the fields if they were stored as a single value
+	lastBlob   int64      // the number of the latest blob
+	removed    tombstones // only in a sorted set
 }
 
 const (
@@ -204,8 +205,9 @@ func decodeRoot(value []byte) (r root, err error) {
 	if r.kind == SortedKind {
 		maxPages = 1 << maxDepth
 	}
-	if r.fields == 0 || r.fields > r.pageBytes || r.pages > maxPages ||
-		r.pages < minPagesFor(r.pageBytes) {
+	hasValidFields := r.fields != 0 && r.fields <= r.pageBytes
+	hasValidPages := r.pages >= minPagesFor(r.pageBytes) && r.pages <= maxPages
+	if !hasValidFields || !hasValidPages {
 		return root{}, ErrCorrupt
 	}
 	return r, nil
@@ -229,7 +231,7 @@ func (r *root) digestOf(data []byte) digest {
 type owner struct {
 	key []byte
 	// keepUntil is the time, in ms since 1970, until which the sweeper leaves the parts alone even
-	// though they have no root. It is 0 until the sweeper first misses the root.
+	// though they have no root. It is 0 until the sweeper first finds that the root is gone.
 	keepUntil int64
 	kind      Kind
 }
@@ -243,7 +245,12 @@ func (o owner) encode() []byte {
 }
 
 func decodeOwner(b []byte) (owner, error) {
-	if len(b) <= 9 || b[0] == 0 || int(b[0]) > len(headers) || b[1] >= 0x80 {
+	if len(b) <= 9 { // the key must not be empty
+		return owner{}, ErrCorrupt
+	}
+	isKnownKind := b[0] != 0 && int(b[0]) <= len(headers)
+	isTimeNegative := b[1] >= 0x80
+	if !isKnownKind || isTimeNegative {
 		return owner{}, ErrCorrupt
 	}
 	return owner{key: b[9:], keepUntil: int64(binary.BigEndian.Uint64(b[1:])),
@@ -261,9 +268,10 @@ const maxInlineBytes = 1024
 type item struct {
 	data []byte // the digest if blob is not 0
 	size int
-	blob int64
+	blob int64 // the number of the blob with the data, or 0 if the data is inline
 }
 
+// entry is a field in a page.
 type entry struct{ name, value item }
 
 func (it *item) storedBytes() int64 {
@@ -309,8 +317,9 @@ func cutItem(b []byte) (it item, rest []byte, ok bool) {
 
 const checksumBytes = 8
 
-// checksumOf covers the number and the depth of a page. A page that belongs to another hash, or to
-// the time before or after a split, thus cannot make a field appear absent.
+// checksumOf returns the checksum of a page. Besides the entries, it covers the seed of the hash
+// and the number and the depth of the page. A page that belongs to another hash, or to the time
+// before or after a split, thus cannot make a field appear absent.
 func (r *root) checksumOf(number uint32, entries []byte) uint64 {
 	var b [16 + 4 + 1 + 8]byte
 	copy(b[:], r.seed[:])
@@ -411,8 +420,8 @@ func RootKeyOf(key, value []byte) []byte {
 	return nil
 }
 
-// WithoutDeadline returns an owner record as it was before a sweeper missed its root. The value of
-// any other pair is returned unchanged.
+// WithoutDeadline returns an owner record as it was before a sweeper found its root gone. The value
+// of any other pair is returned unchanged.
 func WithoutDeadline(key, value []byte) []byte {
 	if !IsPart(key) || !IsOwner(key, value) {
 		return value

@@ -90,6 +90,7 @@ func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, 
 	h.expiry.At = held.Expires
 	switch content, hasKind := bytes.CutPrefix(held.Value, headers[kind]); {
 	case held.Version == 0:
+		// The key does not exist, which is an empty hash.
 	case !hasKind:
 		err = ErrType
 	case !IsRoot(held.Value):
@@ -99,7 +100,8 @@ func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, 
 		}
 	default:
 		var r root
-		if r, err = decodeRoot(held.Value); err == nil {
+		r, err = decodeRoot(held.Value)
+		if err == nil {
 			h.table = openTable(from, key, r)
 		}
 	}
@@ -172,7 +174,7 @@ func (h *Hash) Values(names [][]byte) ([][]byte, error) {
 	}
 
 	var items []*item
-	var places []int
+	var places []int // the index of each item in values
 	for i, n := range loaded {
 		if p, at := t.find(n); at >= 0 {
 			items = append(items, &p.entries[at].value)
@@ -305,7 +307,7 @@ func (h *Hash) saveTable() error {
 
 	if t.fields > 0 && t.totalBytes > minPagedBytes {
 		h.expiry.Put(h.txn, h.key, t.root.encode())
-	} else {
+	} else { // the hash is empty, or small enough to be a single value again
 		fields, err := t.dissolve()
 		if err != nil {
 			return err

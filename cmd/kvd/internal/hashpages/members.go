@@ -74,7 +74,8 @@ func (t *tree) countThrough(targets ...collection.Member) ([]int, error) {
 	})
 }
 
-// replaceMembers is like collection.Ranking.Replace. gone are the names that are only removed.
+// replaceMembers is like collection.Ranking.Replace. A member whose score changes is in both
+// removed and added. gone has the names that are removed and not added again.
 func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte) error {
 	ranks, err := t.countThrough(slices.Concat(removed, added)...)
 	if err != nil {
@@ -96,6 +97,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 		return err
 	}
 
+	// New members that have the same rank are inserted by one edit.
 	ranks = ranks[len(removed):]
 	for links := t.linksTo(added); len(links) > 0; {
 		n := 1
@@ -109,7 +111,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 	return t.apply(edits...)
 }
 
-// removeRange removes the members from one rank to before another, which are not all members.
+// removeRange removes the members from one rank to before another. At least one member must remain.
 func (t *tree) removeRange(from, to int) error {
 	const pointerBytes = 16 // in links, and in tied or covered
 	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {
@@ -121,7 +123,9 @@ func (t *tree) removeRange(from, to int) error {
 		return err
 	}
 
-	below, above := math.NaN(), math.NaN() // the scores of the neighbors that remain
+	// The scores of the neighbors that remain. NaN means that there is none, and equals no score.
+	below := math.NaN()
+	above := math.NaN()
 	if from > 0 {
 		below = links[0].score
 		links = links[1:]
@@ -131,7 +135,9 @@ func (t *tree) removeRange(from, to int) error {
 		links = links[:n]
 	}
 
-	var tied, covered []*link // a range tombstone cannot separate members with equal scores
+	// A range tombstone cannot separate members with equal scores. Those that are tied with a
+	// neighbor are therefore removed from their pages one by one.
+	var tied, covered []*link
 	for _, l := range links {
 		if l.score == below || l.score == above {
 			tied = append(tied, l)

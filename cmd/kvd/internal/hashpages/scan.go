@@ -61,7 +61,7 @@ func (h *Hash) Each(withValues bool, visit func(fields []Field)) error {
 		visited += int64(len(fields))
 		clear(t.cache)
 		clear(t.blobs)
-		t.cached = 0
+		t.cachedEntries = 0
 	}
 
 	if visited != t.fields {
@@ -154,7 +154,7 @@ func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, 
 	}
 
 	from := position(cursor % (1 << maxDepth))
-	if cursor-uint64(from) != t.cursorTag() {
+	if cursor-uint64(from) != t.cursorTag() { // the cursor is for another seed, so start again
 		from = 0
 	}
 
@@ -170,8 +170,10 @@ func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, 
 	return fields, next, err
 }
 
-// scan returns the entries from a position to before the returned one, which is greater.
+// scan returns about count entries. They are all that have a position from the given one to before
+// the returned one, which is greater.
 func (t *table) scan(from position, count int, withValues bool) ([]*entry, position, error) {
+	// Load, in the order of their positions, the pages that hold count entries on average.
 	wanted := min(int64(count)*int64(t.pages)/t.fields+1, maxPeekKeys)
 	var numbers []uint32
 	for at := from; at < 1<<maxDepth && int64(len(numbers)) < wanted; {
@@ -211,6 +213,8 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 			continue
 		}
 
+		// The step ends within this page. A cursor cannot separate entries of equal position, so
+		// those are returned together.
 		slices.SortFunc(found, func(a, b *entry) int {
 			return cmp.Compare(t.positionOf(a), t.positionOf(b))
 		})
@@ -219,7 +223,9 @@ func (t *table) scan(from position, count int, withValues bool) ([]*entry, posit
 			if size > maxScanBytes && at >= end {
 				break
 			}
-			entries, size, end = append(entries, e), size+sizeOf(e), at+1
+			entries = append(entries, e)
+			size += sizeOf(e)
+			end = at + 1
 		}
 		break
 	}

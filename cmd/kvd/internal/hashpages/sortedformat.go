@@ -77,7 +77,8 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 	}
 
 	d := fields.Decoder{Rest: b[checksumBytes:]}
-	height, links := d.Byte(), d.Uvarint()
+	height := d.Byte()
+	links := d.Uvarint()
 	if links == 0 || links > uint64(len(b)/scoreBytes) {
 		return nil, ErrCorrupt
 	}
@@ -95,7 +96,8 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 			continue
 		}
 
-		child, count := d.Uvarint(), d.Uvarint()
+		child := d.Uvarint()
+		count := d.Uvarint()
 		if child == topNode || child > uint64(r.lastBlob) || count == 0 || count > math.MaxInt32 {
 			return nil, ErrCorrupt
 		}

@@ -34,10 +34,10 @@ const (
 type SortedSet struct {
 	txn         frontend.Txn
 	key         []byte
-	storedBytes int
-	single      collection.Ranking
-	lookups     int   // of names in single
-	tree        *tree // nil for a single value
+	storedBytes int                // of the value at key, as it was read
+	single      collection.Ranking // the members, if there is no tree
+	lookups     int                // of names in single, which gets an index after several
+	tree        *tree              // nil for a single value
 	isChanged   bool
 	failure     error // of a change that may be incomplete
 }
@@ -229,7 +229,7 @@ func (z *SortedSet) Apply(changes []collection.Change) error {
 	switch {
 	case z.tree == nil:
 		z.single.Replace(removed, added)
-	case len(gone) == z.Len():
+	case len(gone) == z.Len(): // no old member remains, so the sweeper deletes the parts
 		z.tree = nil
 		z.single.Members = added
 	default:
@@ -248,15 +248,16 @@ func (z *SortedSet) Remove(from, to int) error {
 	case z.tree == nil:
 		z.single.Remove(from, to)
 	case z.estimateBytes(kept) <= minPagedSortedBytes:
-		z.failure = z.leavePages(func(first, end int) bool { return first < from || end > to })
+		z.failure = z.convertToSingle(func(first, end int) bool { return first < from || end > to })
 	default:
 		z.failure = z.tree.removeRange(from, to)
 	}
 	return z.failure
 }
 
-// leavePages continues with the selected members in memory. The sweeper deletes the parts.
-func (z *SortedSet) leavePages(isKept selection) (err error) {
+// convertToSingle keeps only the selected members, and holds them in memory as those of a single
+// value. The sweeper deletes the parts.
+func (z *SortedSet) convertToSingle(isKept selection) (err error) {
 	z.single.Members, err = z.tree.selectMembers(isKept)
 	z.tree = nil
 	return err
@@ -275,15 +276,16 @@ func (z *SortedSet) Save(expiry frontend.Expiry) error {
 			(size > minPagedSortedBytes && frontend.PrefersSortedPages(z.txn)) {
 			return z.savePages(expiry)
 		}
-		if err := z.leavePages(between(0, z.Len())); err != nil {
+		if err := z.convertToSingle(between(0, z.Len())); err != nil {
 			return err
 		}
 	}
 
 	size := collection.SortedSetBytes(z.single.Members)
-	return z.saveWhole(expiry, size, size > maxSingleSortedBytes &&
-		z.Len() <= maxConvertedMembers && z.txn.Bytes() < maxConvertingTxnBytes &&
-		frontend.PrefersSortedPages(z.txn))
+	isConvertible := size > maxSingleSortedBytes && z.Len() <= maxConvertedMembers
+	prefersPages := isConvertible && z.txn.Bytes() < maxConvertingTxnBytes &&
+		frontend.PrefersSortedPages(z.txn)
+	return z.saveWhole(expiry, size, prefersPages)
 }
 
 func (z *SortedSet) savePages(expiry frontend.Expiry) error {

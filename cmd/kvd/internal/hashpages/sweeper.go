@@ -20,8 +20,9 @@ import (
 const (
 	// sweepInterval is the pause between two passes of the sweeper.
 	sweepInterval = 5 * time.Minute
-	// gracePeriod is how long the parts of a hash are kept after the sweeper has missed the root.
-	// It is for programs that copy raw keys in any order. Imports do not rely on it; see Claim.
+	// gracePeriod is how long the parts of a hash are kept after the sweeper has found its root
+	// gone. It is for programs that copy raw keys in any order. Imports do not rely on it; see
+	// Claim.
 	gracePeriod = 10 * time.Minute
 	// sweepBatch is the number of parts that one transaction deletes.
 	sweepBatch = 256
@@ -180,12 +181,13 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 		key := keys[0]
 		id, suffix, ok := ParsePart(key)
 		if !ok {
-			lower = append(key, 0)
+			lower = append(key, 0) // a user's key with the same prefix; continue after it
 			continue
 		}
 
 		lower = frontend.PrefixEnd(key[:len(key)-len(suffix)])
-		for hasMore := len(suffix) == 0; hasMore && err == nil; {
+		isOwnerRecord := len(suffix) == 0
+		for hasMore := isOwnerRecord; hasMore && err == nil; {
 			err = p.step(ctx, func(ctx context.Context) (err error) {
 				hasMore, err = p.sweepHash(ctx, key, id)
 				return err
@@ -199,6 +201,10 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 }
 
 // sweepHash makes the next change for one owner record. It reports whether parts remain to delete.
+//
+// When the root is gone, the record's keepUntil goes from 0 to the end of the grace period, and
+// after that time to sweeping. Each call then deletes a batch of parts, and the last one also
+// deletes the record.
 func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, err error) {
 	record, err := p.store.Get(ctx, key, client.ReadOptions{})
 	if err != nil || len(record.All) == 0 || record.Version == 0 { // 0: not linearizable
@@ -218,13 +224,15 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 	txn := client.Txn{Checks: []client.Check{{Key: key, If: client.IfVersion(record.Version)}}}
 	var parts [][]byte
 	switch {
-	case hasRoot && o.keepUntil == 0, !hasRoot && p.now().UnixMilli() < o.keepUntil:
+	case hasRoot && o.keepUntil == 0: // the hash is in use
 		return false, nil
-	case hasRoot:
+	case !hasRoot && p.now().UnixMilli() < o.keepUntil: // the grace period is running
+		return false, nil
+	case hasRoot: // the root has appeared during the grace period
 		o.keepUntil = 0
-	case o.keepUntil == 0 && !p.hasNoGrace:
+	case o.keepUntil == 0 && !p.hasNoGrace: // the root is gone, so the grace period begins
 		o.keepUntil = p.now().Add(gracePeriod).UnixMilli()
-	default:
+	default: // delete the next batch
 		if o.keepUntil == 0 {
 			// Without the grace period, a transaction that began before the root expired may still
 			// be extending its TTL, which does not write the owner record.

@@ -21,9 +21,11 @@ const (
 // are adjacent in the tree, but scattered over more pages than a transaction can write. They are
 // therefore removed at once only from the tree and from the totals of the root.
 //
-// A page records the sequence number at which it was written, and loses the entries in all later
-// ranges whenever it is loaded. Writes purge the pages in rounds. The end of a round drops the
-// tombstones that existed at its start.
+// Tombstones are numbered in sequence, and a page records the latest number when it is written.
+// Whenever the page is loaded, its entries in the ranges of later tombstones are dropped. To purge
+// a page is to load it and write it back. Each write of the sorted set purges a few pages, and a
+// round is one such pass over all pages. The end of a round drops the tombstones that existed at
+// its start.
 type tombstones struct {
 	ranges    []scoreRange // oldest first
 	sequence  uint64       // the number of tombstones that the sorted set has ever had
@@ -45,12 +47,15 @@ func (s *tombstones) decodeLive(dst []entry, b []byte) ([]entry, error) {
 	if n <= 0 || sequence > s.sequence || s.sequence-sequence > uint64(len(s.ranges)) {
 		return nil, ErrCorrupt
 	}
+
 	entries, err := decodeEntries(dst, b[n:])
 	for i := range entries {
 		if v := &entries[i].value; v.size != scoreBytes || math.IsNaN(scoreOf(v.data)) {
 			return nil, ErrCorrupt
 		}
 	}
+
+	// Apply the tombstones that have been added since the page was written.
 	for _, r := range s.ranges[len(s.ranges)-int(s.sequence-sequence):] {
 		entries = slices.DeleteFunc(entries, r.covers)
 	}
@@ -68,13 +73,13 @@ func (t *table) addTombstone(members []*link) {
 	}
 	for _, m := range members {
 		e := entry{m.name, item{size: scoreBytes}}
-		t.account(&e, -1)
-		t.replace(&e.name, nil)
+		t.addToTotals(&e, -1)
+		t.setItem(&e.name, nil)
 	}
 }
 
-// purge continues the current round. Splits and merges cannot make it miss an entry, because they
-// rewrite both of their pages.
+// purge rewrites the next pages of the current round, from the last page down. Splits and merges
+// cannot make it miss an entry, because they rewrite both of their pages.
 func (t *table) purge() error {
 	s := &t.removed
 	pages := uint32(purgedPages)
@@ -85,7 +90,7 @@ func (t *table) purge() error {
 	if t.hasNewTombstone {
 		pages = minTombstoneMembers
 	}
-	if s.purging == 0 {
+	if s.purging == 0 { // begin a round
 		s.purging = uint64(len(s.ranges))
 		s.pagesLeft = uint64(t.pages)
 	}
@@ -101,7 +106,7 @@ func (t *table) purge() error {
 	}
 
 	s.pagesLeft = uint64(first)
-	if first == 0 {
+	if first == 0 { // the round is complete
 		s.ranges = s.ranges[s.purging:]
 		s.purging = 0
 	}

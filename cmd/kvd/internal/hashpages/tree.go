@@ -20,9 +20,12 @@ const (
 // tree is a B+ tree that orders the members of a large sorted set. Inner nodes count the members
 // below them, so it also finds ranks. Its nodes are stored as blobs of the table. Searches read one
 // level at a time, so their round trips do not depend on the number of members that they look for.
+//
+// The rank of a member is the number of members that precede it. The root of the tree is called the
+// top node, because "root" is the value of the user's key.
 type tree struct {
 	*table
-	nodes map[int64]*node
+	nodes map[int64]*node // the nodes that have been read or created, by blob number
 }
 
 type node struct {
@@ -50,11 +53,12 @@ func countOf(links []link) (count int) {
 // branch is a node on the way of a search, with the ranks of its members.
 type branch struct {
 	number       int64
-	first, count int
+	first, count int // the rank of its first member, and the number of its members
 }
 
 // loadNodes reads the nodes that are not cached. They must have the given height, except for the
-// top node. With that check and that of the counts, no outdated node can derail a search.
+// top node, and the number of members that their parent states. With these checks, an outdated node
+// cannot send a search out of bounds or into a cycle.
 func (t *tree) loadNodes(branches []branch, height byte) error {
 	var missing []branch
 	for _, b := range branches {
@@ -98,6 +102,8 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 // search returns, for each of n targets, the number of members that precede it. It loads the leaf
 // of the last of those members, or the first leaf.
 func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) ([]int, error) {
+	// level holds the current node of each target. The height of the top node is known only once it
+	// has been read.
 	level := slices.Repeat([]branch{{number: topNode, count: int(t.fields)}}, n)
 	var ranks []int
 	for height := byte(0); len(ranks) < n; height-- {
@@ -116,7 +122,7 @@ func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) (
 				continue
 			}
 
-			at = max(at-1, 0)
+			at = max(at-1, 0) // the last child whose first member precedes the target, or the first
 			l := &parent.links[at]
 			level[i] = branch{l.child, level[i].first + countOf(parent.links[:at]), l.count}
 		}
@@ -153,6 +159,7 @@ func (t *tree) collect(isWanted selection) (found []*link, err error) {
 				l := &n.links[i]
 				switch {
 				case !isWanted(rank, rank+l.count):
+					// Skip the member, or the whole subtree.
 				case height == 0:
 					found = append(found, l)
 				default:
@@ -185,11 +192,13 @@ func (t *tree) apply(edits ...edit) error {
 		return err
 	}
 
+	// The top node must keep its number. To grow, the tree moves its links into new children.
 	for top.isOverfull() {
 		top.links = t.appendSplit(nil, t.addNode(top.height, top.links))
 		top.height++
 	}
 
+	// To shrink, it takes over the links of an only child.
 	for top.height > 0 && len(top.links) == 1 {
 		only := top.links[0]
 		if err := t.loadNodes([]branch{{only.child, 0, only.count}}, top.height-1); err != nil {
@@ -212,6 +221,8 @@ func (t *tree) splice(n *node, e edit) {
 
 	for i := range n.links {
 		l := &n.links[i]
+		// part is the share of the edit that falls into this child. The ranks of e then become
+		// relative to the next child.
 		part := edit{max(e.from, 0), min(e.to, l.count), e.inserted}
 		e.from -= l.count
 		e.to -= l.count
@@ -256,8 +267,9 @@ func (t *tree) balance(n *node) error {
 	return t.merge(n, underfull)
 }
 
-// merge joins each of the given children of n with its left sibling. The first child stays as it
-// is, which also spares a sliding window all merges.
+// merge joins each of the given children of n with its left sibling. The first child has none, and
+// stays as it is. A sorted set that is used as a sliding window removes only from that child, so it
+// never needs a merge.
 func (t *tree) merge(n *node, children []int) error {
 	children = slices.DeleteFunc(children, func(i int) bool { return i == 0 })
 	var siblings []branch
