@@ -19,7 +19,7 @@ const (
 	slow
 )
 
-// The most that a script of a class can use.
+// The most that a script of a class can use. Beyond that, it is promoted to the next class.
 const (
 	quickSteps  = 50_000
 	quickTime   = 10 * time.Millisecond
@@ -50,7 +50,7 @@ func classOf(used Usage) class {
 // admission limits the medium and the slow scripts that run at the same time.
 type admission struct {
 	running     [slow + 1]chan struct{} // semaphores, by class
-	waiting     atomic.Int32
+	waiting     atomic.Int32            // scripts that wait to become slow
 	maxSlowWait time.Duration
 }
 

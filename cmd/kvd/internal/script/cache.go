@@ -104,6 +104,7 @@ func (c *Cache) Add(text []byte) (*Script, error) {
 	return s, nil
 }
 
+// grow adds bytes to the size of a cached script, and evicts scripts until the cache fits.
 func (c *Cache) grow(s *Script, bytes int64) {
 	s.size += bytes
 	c.size += bytes
@@ -128,9 +129,9 @@ func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, err
 		return nil, memory.ErrShort
 	}
 
-	meter.Data -= needed
+	meter.Data -= needed // the memory is needed only during this call
 	if s.HasShebang {
-		source = source[strings.IndexByte(source, '\n'):]
+		source = source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
 	}
 
 	proto, size, err := compile(source, sourceName)
@@ -191,6 +192,7 @@ func parseShebang(text string) (Flags, error) {
 			case "no-writes":
 				flags.NoWrites = true
 			case "", "no-cluster", "allow-oom", "allow-stale", "allow-cross-slot-keys":
+				// These flags of Redis are accepted, and have no effect.
 			default:
 				return Flags{}, Error("ERR Unexpected flag in script shebang: " + abridge(name))
 			}

@@ -18,7 +18,8 @@
 //
 // # Slow scripts
 //
-// docs/reference/limits.md#lua-scripts defines quick, medium and slow scripts.
+// A script begins as quick, and becomes medium and then slow as it uses more steps, time or memory;
+// see admission.go. docs/reference/limits.md#lua-scripts gives the thresholds.
 //
 // In a cluster, only the writes of a script are replicated. If a plain write changes one of its
 // keys, the script runs again while the leader defers such writes for up to 500 ms. A script that

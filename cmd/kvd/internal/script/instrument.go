@@ -33,19 +33,20 @@ const (
 // instrumenter rewrites a syntax tree so that each concatenation and each closure is a call of an
 // operator function. It also avoids the constructs that gopher-lua compiles incorrectly.
 type instrumenter struct {
-	depth, functions int
-	work             int
-	usesOfArg        int
-	scope            []string // the local variables of this function and the enclosing ones
+	depth     int      // of the current node in the tree
+	functions int      // the number of functions so far
+	work      int      // estimates the time of the compiler; see maxCompileWork
+	usesOfArg int      // occurrences of the name "arg" so far; see declareArg
+	scope     []string // the local variables of this function and the enclosing ones
 	functionState
 }
 
 // functionState describes the function that is being rewritten.
 type functionState struct {
-	firstLocal int // in scope
-	constants  map[string]bool
-	loop       loopStart // the innermost loop
-	usesDots   bool
+	firstLocal int             // the index of its first variable in scope
+	constants  map[string]bool // approximates its constants, for the estimate of work
+	loop       loopStart       // the innermost loop
+	usesDots   bool            // it uses the expression "..."
 }
 
 // loopStart is the state of the instrumenter before the variables of a loop.
@@ -112,6 +113,7 @@ func single(e ast.Expr) ast.Expr {
 	return e
 }
 
+// operator returns a call of the named operator function, which takes and yields single values.
 func operator(old ast.PositionHolder, name string, args ...ast.Expr) ast.Expr {
 	single(args[len(args)-1])
 	return at(old, &ast.FuncCallExpr{Func: ident(old, name), Args: args, AdjustRet: true})
@@ -121,6 +123,7 @@ func operatorStmt(old ast.PositionHolder, name string, args ...ast.Expr) ast.Stm
 	return at(old, &ast.FuncCallStmt{Expr: operator(old, name, args...)})
 }
 
+// block rewrites statements that have a scope of their own.
 func (r *instrumenter) block(stmts []ast.Stmt) []ast.Stmt {
 	outer := len(r.scope)
 	stmts = r.stmts(stmts)
@@ -128,7 +131,7 @@ func (r *instrumenter) block(stmts []ast.Stmt) []ast.Stmt {
 	return stmts
 }
 
-// stmts leaves the variables of the statements in scope.
+// stmts rewrites statements. Unlike block, it leaves their variables in scope.
 func (r *instrumenter) stmts(stmts []ast.Stmt) (out []ast.Stmt) {
 	for _, stmt := range stmts {
 		r.enter(stmt)
@@ -136,7 +139,8 @@ func (r *instrumenter) stmts(stmts []ast.Stmt) (out []ast.Stmt) {
 		case *ast.LocalAssignStmt:
 			out = r.appendLocal(out, s)
 		case *ast.BreakStmt:
-			// The compiler forgets the variables of the blocks between a break and its loop.
+			// The compiler does not close the upvalues of the blocks between a break and its loop.
+			// That matters if the loop has variables, and a function that may have captured them.
 			if n := len(r.scope) - r.loop.locals; n > 0 && r.functions > r.loop.functions {
 				out = append(out, operatorStmt(s, opClose, number(s, float64(n))))
 			}
@@ -169,7 +173,8 @@ func (r *instrumenter) recursiveFunction(s *ast.LocalAssignStmt) *ast.FunctionEx
 		return nil
 	}
 	f, ok := s.Exprs[0].(*ast.FunctionExpr)
-	if ok && s.LastLine() == 0 && (slices.Contains(r.scope, s.Names[0]) || isGlobal(s.Names[0])) {
+	isPlainAssignment := ok && s.LastLine() == 0 // "local f = function"
+	if isPlainAssignment && (slices.Contains(r.scope, s.Names[0]) || isGlobal(s.Names[0])) {
 		return nil
 	}
 	return f
@@ -179,9 +184,9 @@ func (r *instrumenter) stmt(stmt ast.Stmt) ast.Stmt {
 	switch s := stmt.(type) {
 	case *ast.AssignStmt:
 		return r.assign(s, s.Lhs, s.Rhs)
-	case *ast.FuncDefStmt:
+	case *ast.FuncDefStmt: // becomes an assignment of a function expression
 		target := s.Name.Func
-		if target == nil {
+		if target == nil { // a method: "function object:name()"
 			target = at(s, &ast.AttrGetExpr{Object: s.Name.Receiver,
 				Key: at(s, &ast.StringExpr{Value: s.Name.Method})})
 			s.Func.ParList.Names = slices.Insert(s.Func.ParList.Names, 0, "self")
@@ -201,9 +206,13 @@ func (r *instrumenter) stmt(stmt ast.Stmt) ast.Stmt {
 			s.Condition = r.expr(s.Condition)
 		})
 	case *ast.IfStmt:
-		s.Condition, s.Then, s.Else = r.expr(s.Condition), r.block(s.Then), r.block(s.Else)
+		s.Condition = r.expr(s.Condition)
+		s.Then = r.block(s.Then)
+		s.Else = r.block(s.Else)
 	case *ast.NumberForStmt:
-		s.Init, s.Limit, s.Step = r.forNumber(s.Init), r.forNumber(s.Limit), r.forNumber(s.Step)
+		s.Init = r.forNumber(s.Init)
+		s.Limit = r.forNumber(s.Limit)
+		s.Step = r.forNumber(s.Step)
 		r.inLoop([]string{s.Name}, func() { s.Stmts = r.stmts(s.Stmts) })
 	case *ast.GenericForStmt:
 		r.exprs(s.Exprs)
@@ -231,7 +240,8 @@ func (r *instrumenter) inLoop(names []string, body func()) {
 }
 
 // loopHead returns a condition that is always true. It ensures that the first instruction of a loop
-// is not a jump: the compiler follows a backward jump to another jump to a wrong address.
+// is not a jump, because the compiler computes a wrong address for a backward jump that leads to
+// another jump.
 func loopHead(loop ast.Stmt) ast.Expr {
 	empty := at(loop, &ast.StringExpr{})
 	return at(loop, &ast.RelationalOpExpr{Operator: "==", Lhs: empty, Rhs: empty})
@@ -320,18 +330,23 @@ func (r *instrumenter) expr(expr ast.Expr) ast.Expr {
 	case *ast.Comma3Expr:
 		r.usesDots = true
 	case *ast.AttrGetExpr:
-		e.Object, e.Key = r.expr(e.Object), r.expr(e.Key)
+		e.Object = r.expr(e.Object)
+		e.Key = r.expr(e.Key)
 	case *ast.FuncCallExpr:
 		r.constants[e.Method] = true
-		e.Func, e.Receiver = r.expr(e.Func), r.expr(e.Receiver)
+		e.Func = r.expr(e.Func)
+		e.Receiver = r.expr(e.Receiver)
 		r.exprs(e.Args)
 	case *ast.LogicalOpExpr:
-		e.Lhs, e.Rhs = r.expr(e.Lhs), r.expr(e.Rhs)
+		e.Lhs = r.expr(e.Lhs)
+		e.Rhs = r.expr(e.Rhs)
 	case *ast.RelationalOpExpr:
-		e.Lhs, e.Rhs = r.expr(e.Lhs), r.expr(e.Rhs)
+		e.Lhs = r.expr(e.Lhs)
+		e.Rhs = r.expr(e.Rhs)
 	case *ast.ArithmeticOpExpr:
 		r.constants[strconv.Itoa(r.work)] = true // it may be folded into a new constant
-		e.Lhs, e.Rhs = r.expr(e.Lhs), r.expr(e.Rhs)
+		e.Lhs = r.expr(e.Lhs)
+		e.Rhs = r.expr(e.Rhs)
 		return fold(e)
 	case *ast.UnaryMinusOpExpr:
 		e.Expr = r.expr(e.Expr)
@@ -380,6 +395,7 @@ func valueOf(e ast.Expr) (n float64, isLiteral bool) {
 	return 0, false
 }
 
+// concat turns a chain such as "a .. b .. c" into one call of opConcat.
 func (r *instrumenter) concat(e *ast.StringConcatOpExpr) ast.Expr {
 	var operands []ast.Expr
 	for link := e; ; {
@@ -400,7 +416,8 @@ func (r *instrumenter) table(e *ast.TableExpr) {
 		reject(e, "a table constructor has too many fields")
 	}
 	for _, f := range e.Fields {
-		f.Key, f.Value = r.expr(f.Key), r.expr(f.Value)
+		f.Key = r.expr(f.Key)
+		f.Value = r.expr(f.Value)
 		if f.Key != nil {
 			single(f.Value)
 		}

@@ -10,6 +10,10 @@ import (
 // The API of gopher-lua neither reveals the layout of a table, nor lets a protected call close the
 // right upvalues. This file has the only accesses to its unexported fields. Their names and types
 // are verified at startup, so an incompatible version fails every test.
+//
+// An upvalue is a local variable that a closure has captured. It is open while it refers to the
+// variable's slot on the stack. Closing it copies the value out, which must happen before that slot
+// is reused.
 
 // field is the offset of a field of type F in a struct of type S.
 type field[S, F any] uintptr
@@ -52,7 +56,7 @@ func stackOf(l *lua.LState) (values *[]lua.LValue, top *int) {
 		(*int)(address("top", reflect.TypeFor[int]()))
 }
 
-// callFrame stands for the unexported type of that name.
+// callFrame represents gopher-lua's unexported type of that name.
 type callFrame struct{}
 
 var (

@@ -23,7 +23,7 @@ var baseLibrary = library{
 	"type":       func(m *machine) int { return m.push(lua.LString(m.anyArg(1).Type().String())) },
 	"rawset": func(m *machine) int {
 		m.store(m.writableArg(1), m.anyArg(2), m.anyArg(3))
-		return m.push(m.l.Get(1))
+		return m.push(m.state.Get(1))
 	},
 }
 
@@ -31,11 +31,11 @@ func baseAssert(m *machine) int {
 	if lua.LVIsFalse(m.anyArg(1)) {
 		m.raise("%s", m.optionalString(2, "assertion failed!"))
 	}
-	return m.l.GetTop()
+	return m.state.GetTop()
 }
 
 func baseError(m *machine) int {
-	failure := m.l.Get(1)
+	failure := m.state.Get(1)
 	if s, ok := asString(failure); ok && m.optionalInt(2, 1) > 0 {
 		m.charge(int64(len(s)))
 		failure = lua.LString(m.position(m.optionalInt(2, 1)) + s)
@@ -47,7 +47,7 @@ func baseError(m *machine) int {
 // basePcall returns the message of a failed redis.call as a string, as in Redis.
 func basePcall(m *machine) int {
 	m.anyArg(1)
-	failure := m.protect(m.l.GetTop()-1, lua.LNil)
+	failure := m.protect(m.state.GetTop()-1, lua.LNil)
 	if t, ok := failure.(*lua.LTable); ok && lua.LVCanConvToString(t.RawGetString("err")) {
 		failure = t.RawGetString("err")
 	}
@@ -56,11 +56,11 @@ func basePcall(m *machine) int {
 
 func baseXpcall(m *machine) int {
 	handler := m.anyArg(2)
-	m.l.SetTop(2)
-	m.l.Push(m.l.Get(1))
+	m.state.SetTop(2)
+	m.state.Push(m.state.Get(1))
 	failure := m.protect(0, handler)
-	m.l.Remove(1)
-	m.l.Remove(1)
+	m.state.Remove(1)
+	m.state.Remove(1)
 	return m.protectedResults(failure)
 }
 
@@ -69,8 +69,8 @@ func (m *machine) protectedResults(failure lua.LValue) int {
 		m.abort(m.fatal)
 	}
 	if failure == nil {
-		m.l.Insert(lua.LTrue, 1)
-		return m.l.GetTop()
+		m.state.Insert(lua.LTrue, 1)
+		return m.state.GetTop()
 	}
 	m.chargeFailure(failure)
 	return m.push(lua.LFalse, failure)
@@ -78,7 +78,8 @@ func (m *machine) protectedResults(failure lua.LValue) int {
 
 func baseGetMetatable(m *machine) int {
 	v := m.anyArg(1)
-	if meta := m.l.GetMetatable(v); meta != m.noMeta && v != lua.LNil && v.Type() != lua.LTBool {
+	meta := m.state.GetMetatable(v)
+	if meta != m.noMeta && v != lua.LNil && v.Type() != lua.LTBool {
 		return m.push(meta)
 	}
 	return m.push(lua.LNil)
@@ -90,7 +91,7 @@ func baseSetMetatable(m *machine) int {
 	if meta != lua.LNil && meta.Type() != lua.LTTable {
 		m.badArgument(2, "nil or table expected")
 	}
-	if m.l.GetMetaField(t, "__metatable") != lua.LNil {
+	if m.state.GetMetaField(t, "__metatable") != lua.LNil {
 		m.raise("cannot change a protected metatable")
 	}
 	t.Metatable = meta
@@ -98,7 +99,7 @@ func baseSetMetatable(m *machine) int {
 }
 
 func baseNext(m *machine) int {
-	key, value := m.following(m.tableArg(1), m.l.Get(2))
+	key, value := m.nextEntry(m.tableArg(1), m.state.Get(2))
 	if key == lua.LNil {
 		return m.push(key)
 	}
@@ -140,8 +141,8 @@ func (m *machine) count(t *lua.LTable) (n int) {
 }
 
 func baseSelect(m *machine) int {
-	count := m.l.GetTop() - 1
-	if m.l.Get(1) == lua.LString("#") {
+	count := m.state.GetTop() - 1
+	if m.state.Get(1) == lua.LString("#") {
 		return m.push(lua.LNumber(count))
 	}
 	i := m.intArg(1)
@@ -167,7 +168,7 @@ func baseToNumber(m *machine) int {
 		m.badArgument(2, "base out of range")
 	}
 
-	m.scan(m.stringArg(1))
+	m.chargeScan(m.stringArg(1))
 	s, isNegative := strings.CutPrefix(strings.Trim(m.stringArg(1), spaces), "-")
 	if base == 16 && len(s) > 2 && strings.EqualFold(s[:2], "0x") {
 		s = s[2:]
@@ -185,7 +186,7 @@ func baseToNumber(m *machine) int {
 
 func baseToString(m *machine) int {
 	v := m.anyArg(1)
-	if fn := m.l.GetMetaField(v, "__tostring"); fn != lua.LNil {
+	if fn := m.state.GetMetaField(v, "__tostring"); fn != lua.LNil {
 		return m.push(m.call(fn, v))
 	}
 	switch v.Type() {
@@ -219,7 +220,7 @@ func baseUnpack(m *machine) int {
 	}
 	for i := first; i <= last; i++ {
 		m.step(1)
-		m.l.Push(element(t, i))
+		m.state.Push(element(t, i))
 	}
 	return max(last-first+1, 0)
 }
@@ -253,7 +254,7 @@ func (m *machine) load(source string) int {
 	}
 	m.charge(size)
 	m.pinned += size
-	return m.push(m.l.NewFunctionFromProto(proto))
+	return m.push(m.state.NewFunctionFromProto(proto))
 }
 
 // baseCollectGarbage never runs the garbage collector, which belongs to the whole process.

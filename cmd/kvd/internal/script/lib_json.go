@@ -44,7 +44,7 @@ func (m *machine) option(setting *int, limit int) int {
 }
 
 func (m *machine) toggle(setting *bool) int {
-	if v := m.l.Get(1); v != lua.LNil {
+	if v := m.state.Get(1); v != lua.LNil {
 		*setting = v != lua.LFalse && v != lua.LString("off")
 	}
 	return m.push(lua.LBool(*setting))
@@ -53,11 +53,11 @@ func (m *machine) toggle(setting *bool) int {
 type jsonEncoder struct{ buffer }
 
 func jsonEncode(m *machine) int {
-	if m.l.GetTop() != 1 {
+	if m.state.GetTop() != 1 {
 		m.badArgument(1, "expected 1 argument")
 	}
 	e := jsonEncoder{buffer{m: m}}
-	e.encode(m.l.Get(1), 1)
+	e.encode(m.state.Get(1), 1)
 	return m.push(e.value())
 }
 
@@ -170,11 +170,11 @@ type jsonDecoder struct {
 }
 
 func jsonDecode(m *machine) int {
-	if m.l.GetTop() != 1 {
+	if m.state.GetTop() != 1 {
 		m.badArgument(1, "expected 1 argument")
 	}
 	d := jsonDecoder{m: m, text: m.stringArg(1), scratch: buffer{m: m}}
-	m.scan(d.text)
+	m.chargeScan(d.text)
 	value := d.decode(1)
 	d.skipSpace()
 	if d.at < len(d.text) {
@@ -266,7 +266,8 @@ func (d *jsonDecoder) decodeTable(closing string, depth int) lua.LValue {
 // decodeString parses the rest of a string.
 func (d *jsonDecoder) decodeString() lua.LValue {
 	out := &d.scratch
-	for out.data = out.data[:0]; ; d.m.step(1) {
+	out.data = out.data[:0]
+	for ; ; d.m.step(1) {
 		n := strings.IndexAny(d.text[d.at:], `"\`)
 		if n < 0 || d.text[d.at+n:] == `\` {
 			d.at = len(d.text)

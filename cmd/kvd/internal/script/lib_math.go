@@ -56,7 +56,7 @@ func dyadic(fn func(a, b float64) float64) builtin {
 func extreme(isBetter func(a, b float64) bool) builtin {
 	return func(m *machine) int {
 		best := m.numberArg(1)
-		for i := 2; i <= m.l.GetTop(); i++ {
+		for i := 2; i <= m.state.GetTop(); i++ {
 			if n := m.numberArg(i); isBetter(n, best) {
 				best = n
 			}
@@ -96,7 +96,7 @@ func mathRandom(m *machine) int {
 
 	r := m.random.next()
 	low := 1.0
-	args := m.l.GetTop()
+	args := m.state.GetTop()
 	switch {
 	case args == 0:
 		return m.push(lua.LNumber(r))
@@ -140,7 +140,7 @@ func bitUnary(fn func(uint32) uint32) builtin {
 func bitFold(fn func(a, b uint32) uint32) builtin {
 	return func(m *machine) int {
 		result := m.bitsArg(1)
-		for i := 2; i <= m.l.GetTop(); i++ {
+		for i := 2; i <= m.state.GetTop(); i++ {
 			result = fn(result, m.bitsArg(i))
 		}
 		return m.push(lua.LNumber(int32(result)))
@@ -156,7 +156,7 @@ func bitShift(fn func(a uint32, n int) uint32) builtin {
 func bitToHex(m *machine) int {
 	format := "%08x"
 	digits := int64(8)
-	if m.l.GetTop() > 1 {
+	if m.state.GetTop() > 1 {
 		digits = int64(int32(m.bitsArg(2)))
 	}
 	if digits < 0 {

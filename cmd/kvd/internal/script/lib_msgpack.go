@@ -6,6 +6,16 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// This file implements cmsgpack, the MessagePack library of Redis. Each value begins with a type
+// byte, which for small values also holds the value or its length:
+//
+//	00-7f, e0-ff  an integer from -32 to 127    c0, c2, c3  nil, false, true
+//	80-8f         a map of up to 15 entries     ca, cb      float32, float64
+//	90-9f         an array of up to 15 items    cc-cf       an unsigned integer of 1 to 8 bytes
+//	a0-bf         a string of up to 31 bytes    d0-d3       a signed integer of 1 to 8 bytes
+//	d9-db         a longer string               dc-dd       a longer array
+//	de-df         a longer map
+
 const (
 	maxPackDepth   = 16 // deeper tables are encoded as nil, as in Redis
 	maxUnpackDepth = 1000
@@ -23,12 +33,12 @@ var msgpackLibrary = library{
 type packer struct{ buffer }
 
 func msgpackPack(m *machine) int {
-	if m.l.GetTop() == 0 {
+	if m.state.GetTop() == 0 {
 		m.badArgument(0, "MessagePack pack needs input.")
 	}
 	p := packer{buffer{m: m}}
-	for i := 1; i <= m.l.GetTop(); i++ {
-		p.pack(m.l.Get(i), 0)
+	for i := 1; i <= m.state.GetTop(); i++ {
+		p.pack(m.state.Get(i), 0)
 	}
 	return m.push(p.value())
 }
@@ -142,17 +152,17 @@ func (m *machine) unpackValues(offset, limit int) int {
 	if offset < 0 || limit < 0 || offset > len(s) {
 		m.raise("Invalid request to unpack with offset of %d and limit of %d.", offset, limit)
 	}
-	m.l.SetTop(1)
+	m.state.SetTop(1)
 	u := unpacker{m, s[offset:]}
 	for ; limit > 0 && u.rest != ""; limit-- {
-		m.l.Push(u.unpack(0))
+		m.state.Push(u.unpack(0))
 	}
 	offset = len(s) - len(u.rest)
 	if u.rest == "" {
 		offset = -1
 	}
-	m.l.Replace(1, lua.LNumber(offset))
-	return m.l.GetTop()
+	m.state.Replace(1, lua.LNumber(offset))
+	return m.state.GetTop()
 }
 
 func (u *unpacker) take(n uint64) (taken string) {

@@ -29,13 +29,13 @@ func (m *machine) errorReply(text string) lua.LValue { return m.record("err", m.
 
 // commandArgs returns the arguments of a command, or an error reply.
 func (m *machine) commandArgs() (args [][]byte, refusal lua.LValue) {
-	if m.l.GetTop() == 0 {
+	if m.state.GetTop() == 0 {
 		return nil, m.errorReply("ERR Please specify at least one argument for this redis lib call")
 	}
 
-	args = make([][]byte, m.l.GetTop())
+	args = make([][]byte, m.state.GetTop())
 	for i := range args {
-		switch v := m.l.Get(i + 1).(type) {
+		switch v := m.state.Get(i + 1).(type) {
 		case lua.LString:
 			m.charge(stringBytes + int64(len(v)))
 			args[i] = []byte(v)
@@ -103,8 +103,8 @@ func redisCheckCommand(m *machine) int {
 const wrongArguments = "ERR wrong number or type of arguments"
 
 func redisErrorReply(m *machine) int {
-	s, ok := m.l.Get(1).(lua.LString)
-	if !ok || m.l.GetTop() != 1 {
+	s, ok := m.state.Get(1).(lua.LString)
+	if !ok || m.state.GetTop() != 1 {
 		return m.push(m.errorReply(wrongArguments))
 	}
 	text := strings.Trim(strings.TrimPrefix(string(s), "-"), "\r\n")
@@ -115,27 +115,27 @@ func redisErrorReply(m *machine) int {
 }
 
 func redisStatusReply(m *machine) int {
-	if m.l.Get(1).Type() != lua.LTString || m.l.GetTop() != 1 {
+	if m.state.Get(1).Type() != lua.LTString || m.state.GetTop() != 1 {
 		return m.push(m.errorReply(wrongArguments))
 	}
-	return m.push(m.record("ok", m.l.Get(1)))
+	return m.push(m.record("ok", m.state.Get(1)))
 }
 
 func redisSHA1(m *machine) int {
-	if m.l.GetTop() != 1 {
+	if m.state.GetTop() != 1 {
 		throw(m.errorReply("ERR wrong number of arguments"))
 	}
-	s, _ := asString(m.l.Get(1))
-	m.scan(s)
+	s, _ := asString(m.state.Get(1))
+	m.chargeScan(s)
 	return m.push(m.newString(Hash([]byte(s))))
 }
 
 // redisLog only checks its arguments. A script may run more than once, so it must have no effect
 // besides its writes and its reply.
 func redisLog(m *machine) int {
-	level, ok := m.asNumber(m.l.Get(1))
+	level, ok := m.asNumber(m.state.Get(1))
 	switch {
-	case m.l.GetTop() < 2:
+	case m.state.GetTop() < 2:
 		throw(m.errorReply("ERR redis.log() requires two arguments or more."))
 	case !ok:
 		throw(m.errorReply("ERR First argument must be a number (log level)."))
@@ -146,9 +146,9 @@ func redisLog(m *machine) int {
 }
 
 func redisSetResp(m *machine) int {
-	version, _ := m.asNumber(m.l.Get(1))
+	version, _ := m.asNumber(m.state.Get(1))
 	switch {
-	case m.l.GetTop() != 1:
+	case m.state.GetTop() != 1:
 		throw(m.errorReply("ERR redis.setresp() requires one argument."))
 	case version != 2 && version != 3:
 		throw(m.errorReply("ERR RESP version must be 2 or 3."))
@@ -159,7 +159,7 @@ func redisSetResp(m *machine) int {
 
 // redisSetRepl only checks its argument: all writes are durable and replicated.
 func redisSetRepl(m *machine) int {
-	if flags, ok := m.asNumber(m.l.Get(1)); !ok || flags < 0 || flags > 3 {
+	if flags, ok := m.asNumber(m.state.Get(1)); !ok || flags < 0 || flags > 3 {
 		throw(m.errorReply("ERR Invalid replication flags. Use REPL_AOF, REPL_REPLICA, REPL_ALL " +
 			"or REPL_NONE."))
 	}

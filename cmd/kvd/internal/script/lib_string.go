@@ -64,14 +64,14 @@ func stringByte(m *machine) int {
 	}
 	for i := range len(s) {
 		m.step(1)
-		m.l.Push(lua.LNumber(s[i]))
+		m.state.Push(lua.LNumber(s[i]))
 	}
 	return len(s)
 }
 
 func stringChar(m *machine) int {
 	out := buffer{m: m}
-	for i := 1; i <= m.l.GetTop(); i++ {
+	for i := 1; i <= m.state.GetTop(); i++ {
 		c := m.intArg(i)
 		if c < 0 || c > 255 {
 			m.badArgument(i, "invalid value")
@@ -235,9 +235,9 @@ func (m *machine) find(withPositions bool) int {
 	s := m.stringArg(1)
 	pattern := m.stringArg(2)
 	from := min(max(absolute(m.optionalInt(3, 1), s)-1, 0), len(s))
-	m.scan(pattern)
+	m.chargeScan(pattern)
 
-	if withPositions && (m.l.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
+	if withPositions && (m.state.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
 		for i := from; i+len(pattern) <= len(s); i++ {
 			m.step(1 + len(pattern)/256)
 			if strings.HasPrefix(s[i:], pattern) {
@@ -253,6 +253,7 @@ func (m *machine) find(withPositions bool) int {
 		end := p.matchAt(start)
 		switch {
 		case end < 0:
+			// There is no match here, so try the next position.
 		case !withPositions:
 			return p.pushCaptures(start, end)
 		case p.count == 0:
@@ -265,13 +266,14 @@ func (m *machine) find(withPositions bool) int {
 	return m.push(lua.LNil)
 }
 
-// stringGmatch keeps the strings in upvalues of the iterator, where a measurement finds them.
+// stringGmatch returns the iterator of string.gmatch. The strings are also upvalues of the
+// iterator, so that machine.measure finds them.
 func stringGmatch(m *machine) int {
 	s := m.stringArg(1)
 	pattern := m.stringArg(2)
 	from := 0
 	m.charge(functionBytes + 2*upvalueBytes)
-	return m.push(m.l.NewClosure(func(*lua.LState) int {
+	return m.push(m.state.NewClosure(func(*lua.LState) int {
 		p := matcher{m: m, subject: s, pattern: pattern}
 		for start := from; start <= len(s); start++ {
 			if end := p.matchAt(start); end >= 0 {
@@ -285,7 +287,7 @@ func stringGmatch(m *machine) int {
 
 func stringGsub(m *machine) int {
 	s := m.stringArg(1)
-	replacement := m.l.Get(3)
+	replacement := m.state.Get(3)
 	out := buffer{m: m}
 	pattern, isAnchored := strings.CutPrefix(m.stringArg(2), "^")
 	if t := replacement.Type(); !lua.LVCanConvToString(replacement) && t != lua.LTTable &&
@@ -335,10 +337,10 @@ func (p *matcher) replace(out *buffer, replacement lua.LValue, start, end int) {
 			result = m.index(replacement, p.capture(0, start, end))
 			return
 		}
-		m.l.Push(replacement)
-		m.l.Call(p.pushCaptures(start, end), 1)
-		result = m.l.Get(-1)
-		m.l.Pop(1)
+		m.state.Push(replacement)
+		m.state.Call(p.pushCaptures(start, end), 1)
+		result = m.state.Get(-1)
+		m.state.Pop(1)
 	})
 
 	s, ok := asString(result)

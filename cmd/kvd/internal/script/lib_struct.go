@@ -112,7 +112,7 @@ func structPack(m *machine) int {
 		switch l.kind {
 		case 'x':
 			out.writeByte(0)
-			arg--
+			arg-- // padding takes no argument
 		case 'f':
 			out.writeUint(uint64(math.Float32bits(float32(m.numberArg(arg)))), 4, l.isBigEndian)
 		case 'd':
@@ -144,15 +144,15 @@ func structUnpack(m *machine) int {
 		m.badArgument(3, "offset must be 1 or greater")
 	}
 
-	m.l.SetTop(2)
+	m.state.SetTop(2)
 	for l.next() {
 		at += l.padding(at)
 		if l.kind == 'c' && l.size == 0 { // the previous value is the size
-			if m.l.GetTop() == 2 || m.l.Get(-1).Type() != lua.LTNumber {
+			if m.state.GetTop() == 2 || m.state.Get(-1).Type() != lua.LTNumber {
 				m.raise("format 'c0' needs a previous size")
 			}
-			l.size = m.intArg(m.l.GetTop())
-			m.l.Pop(1)
+			l.size = m.intArg(m.state.GetTop())
+			m.state.Pop(1)
 		}
 
 		if l.size < 0 || at+l.size > len(data) {
@@ -167,12 +167,12 @@ func structUnpack(m *machine) int {
 		}
 
 		if l.kind != 'x' {
-			m.l.Push(l.decode(data[at : at+l.size]))
+			m.state.Push(l.decode(data[at : at+l.size]))
 		}
 		at += l.size
 	}
-	m.l.Push(lua.LNumber(at + 1))
-	return m.l.GetTop() - 2
+	m.state.Push(lua.LNumber(at + 1))
+	return m.state.GetTop() - 2
 }
 
 func (l *layout) decode(field string) lua.LValue {

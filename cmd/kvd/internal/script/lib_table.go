@@ -30,7 +30,7 @@ func tableConcat(m *machine) int {
 
 func tableInsert(m *machine) int {
 	t := m.writableArg(1)
-	args := m.l.GetTop()
+	args := m.state.GetTop()
 	n := length(t)
 	position := n + 1
 	if args == 3 {
@@ -42,7 +42,7 @@ func tableInsert(m *machine) int {
 		m.store(t, lua.LNumber(n+1), element(t, n))
 		m.move(t, position+1, position, n-position)
 	}
-	m.store(t, lua.LNumber(position), m.l.Get(args))
+	m.store(t, lua.LNumber(position), m.state.Get(args))
 	return 0
 }
 
@@ -76,16 +76,16 @@ func (m *machine) move(t *lua.LTable, to, from, n int) {
 }
 
 // tableSort sorts a copy, because the comparison function may change the table. The copy is on the
-// stack, where a measurement finds it.
+// stack, where machine.measure finds it.
 func tableSort(m *machine) int {
 	t := m.writableArg(1)
-	less := m.l.Get(2)
+	less := m.state.Get(2)
 	if less != lua.LNil && less.Type() != lua.LTFunction {
 		m.wrongType(2, "function")
 	}
 
 	sorted := m.newTable(length(t), 0)
-	m.l.Push(sorted)
+	m.state.Push(sorted)
 	values := *tableArray.of(sorted)
 	for i := range values {
 		values[i] = element(t, i+1)
@@ -94,7 +94,7 @@ func tableSort(m *machine) int {
 	quicksort(values, func(a, b lua.LValue) bool {
 		m.step(1)
 		if less == lua.LNil {
-			return m.l.LessThan(a, b)
+			return m.state.LessThan(a, b)
 		}
 		return lua.LVAsBool(m.call(less, a, b))
 	})

@@ -24,8 +24,9 @@ const (
 	// checkInterval is the number of steps between two readings of the clock. It is small because
 	// one instruction may compare or hash a large string.
 	checkInterval = 32
-	bytesPerStep  = 32
-	stepsPerCall  = 50
+	// Work is counted in steps, of about one instruction each.
+	bytesPerStep = 32 // the bytes that a library function may process as one step
+	stepsPerCall = 50 // the cost of a command or of a caught error
 )
 
 // meter accounts for the time and memory of one invocation.
@@ -34,21 +35,22 @@ const (
 // the reachable values replaces the total. That happens only between instructions, when no Go
 // function holds values that are not on the stack.
 type meter struct {
-	fuel     int64 // steps until the next check
-	steps    int64
-	began    time.Time
+	fuel     int64         // steps until the next check
+	steps    int64         // up to the last check
+	began    time.Time     // the origin of its running time; see tryPromote
 	inHost   time.Duration // spent in the commands of a script that is not slow and has no lock
 	class    class
-	admitted class  // the class in which the script occupies a place; quick if none
+	admitted class  // the class whose semaphore the script holds; quick if none
 	kills    uint32 // Engine.kills when the script ceased to be quick
 
-	bytes     int64
+	bytes     int64 // charged so far, including garbage
 	pinned    int64 // the part of bytes that a measurement cannot find
 	reserved  int64 // in Invocation.Meter; at least bytes
-	measureAt int64
+	measureAt int64 // the value of bytes above which the next measurement is due
 }
 
-// instructionHook is a context whose Done method the interpreter calls before each instruction.
+// instructionHook runs code before each instruction. gopher-lua has no such hook, but it calls the
+// Done method of its context before each instruction, to check for cancellation.
 type instructionHook struct {
 	context.Context
 	m *machine
@@ -72,15 +74,20 @@ func (m *machine) step(n int) {
 	}
 }
 
+// check enforces the time limit and SCRIPT KILL, and promotes a script that has exceeded the budget
+// of its class. The scripts of one transaction share the time limit, and under a lock also that
+// budget.
 func (m *machine) check() {
 	m.steps += checkInterval - m.fuel
 	m.fuel = checkInterval
+
 	used := Usage{m.steps, time.Since(m.began) - m.inHost}
 	earlier := *m.Usage
 	limit := m.engine.limits.Time
 	if m.IsLocked {
 		used = Usage{used.steps + earlier.steps, used.time + earlier.time}
 	}
+
 	switch {
 	case !m.IsLocked && earlier.time > limit, m.admitted != quick && earlier.time+used.time > limit:
 		m.abort(errTime)
@@ -124,7 +131,7 @@ func (m *machine) tryPromote(c class) error {
 
 	m.class = c
 	m.admitted = c
-	m.began = m.began.Add(time.Since(queued))
+	m.began = m.began.Add(time.Since(queued)) // the wait does not count as running time
 	return nil
 }
 
@@ -168,8 +175,8 @@ func (m *machine) Hold(bytes int) bool {
 	return m.fatal == nil
 }
 
-// scan accounts for one pass over a string.
-func (m *machine) scan(s string) { m.step(len(s) / bytesPerStep) }
+// chargeScan accounts for one pass over a string.
+func (m *machine) chargeScan(s string) { m.step(len(s) / bytesPerStep) }
 
 // measure replaces the charged memory with the size of the reachable values.
 func (m *machine) measure() {
@@ -196,7 +203,8 @@ func (m *machine) measure() {
 	m.charge(0)
 }
 
-// census adds up the sizes of values. It is not recursive, because tables nest to any depth.
+// census adds up the sizes of the reachable values, as the mark phase of a garbage collector would.
+// It is not recursive, because tables nest to any depth.
 type census struct {
 	m       *machine
 	seen    map[any]bool
@@ -251,7 +259,7 @@ func (c *census) visit(value lua.LValue) {
 				c.bytes += upvalueBytes
 				c.add(u.Value())
 				if u.IsClosed() {
-					*staleUpvalue(u) = nil
+					*staleUpvalue(u) = nil // it would keep memory alive that is not counted
 				}
 			}
 		}

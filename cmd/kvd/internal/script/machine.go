@@ -22,19 +22,23 @@ type builtin func(m *machine) int
 
 type library map[string]builtin
 
-// machine is an interpreter. It runs one script at a time.
+// machine is an interpreter: a state of gopher-lua with the libraries of this package. It runs one
+// script at a time, and is pooled between scripts.
+//
+// Errors unwind the Go stack as panics. A script can catch those of raise and throw with pcall. It
+// cannot catch those of abort, which records a fatal error that every protected call passes on.
 type machine struct {
 	engine   *Engine
-	l        *lua.LState
-	stack    *[]lua.LValue
-	top      *int
-	globals  *lua.LTable // _G
+	state    *lua.LState
+	stack    *[]lua.LValue // the value stack of the state
+	top      *int          // the index of the first free slot in stack
+	globals  *lua.LTable   // _G
 	readOnly map[*lua.LTable]bool
 	noMeta   *lua.LTable    // the metatable of libraries, which scripts see as nil
-	guard    *lua.LFunction // see protect
+	guard    *lua.LFunction // calls guardedCall; see protect
 	probe    *lua.LFunction // does nothing; see protect
-	main     *lua.LFunction
-	next     *lua.LFunction
+	main     *lua.LFunction // calls runScript
+	next     *lua.LFunction // the iterator of pairs
 	nextItem *lua.LFunction // the iterator of ipairs
 	null     *lua.LUserData // cjson.null
 
@@ -57,50 +61,55 @@ type execution struct {
 func newMachine(e *Engine) *machine {
 	l := lua.NewState(lua.Options{SkipOpenLibs: true, CallStackSize: maxCallDepth,
 		RegistrySize: initialStackSlots, RegistryMaxSize: maxStackSlots, RegistryGrowStep: 4096})
-	m := &machine{engine: e, l: l, globals: l.Env, noMeta: l.CreateTable(0, 0),
+	m := &machine{engine: e, state: l, globals: l.Env, noMeta: l.CreateTable(0, 0),
 		readOnly: map[*lua.LTable]bool{}, null: l.NewUserData()}
 	m.stack, m.top = stackOf(l)
 	l.SetContext(&instructionHook{context.Background(), m})
-	m.guard, m.main = m.wrap((*machine).guardedCall), m.wrap((*machine).runScript)
+
+	m.guard = m.wrap((*machine).guardedCall)
+	m.main = m.wrap((*machine).runScript)
 	m.probe = m.wrap(func(*machine) int { return 0 })
 	m.next = m.wrap(baseNext)
 	m.nextItem = m.wrap(baseNextItem)
 
-	text := m.open(stringLibrary, nil)
-	redis := m.open(redisLibrary, redisConstants)
+	text := m.newLibrary(stringLibrary, nil)
+	redis := m.newLibrary(redisLibrary, redisConstants)
 	m.fill(m.globals, baseLibrary, map[string]lua.LValue{
 		"_G": m.globals, "_VERSION": lua.LString("Lua 5.1"), "next": m.next,
 		"string": text, "redis": redis, "server": redis,
-		"table": m.open(tableLibrary, nil), "math": m.open(mathLibrary, mathConstants),
-		"cjson": m.open(jsonLibrary, map[string]lua.LValue{"null": m.null}),
-		"bit":   m.open(bitLibrary, nil), "struct": m.open(structLibrary, nil),
-		"cmsgpack": m.open(msgpackLibrary, nil),
+		"table": m.newLibrary(tableLibrary, nil), "math": m.newLibrary(mathLibrary, mathConstants),
+		"cjson": m.newLibrary(jsonLibrary, map[string]lua.LValue{"null": m.null}),
+		"bit":   m.newLibrary(bitLibrary, nil), "struct": m.newLibrary(structLibrary, nil),
+		"cmsgpack": m.newLibrary(msgpackLibrary, nil),
 	})
-	m.globals.Metatable = m.open(library{"__index": missingGlobal}, nil)
+	m.globals.Metatable = m.newLibrary(library{"__index": missingGlobal}, nil)
 	m.noMeta.Metatable = m.noMeta
-	m.readOnly[m.globals], m.readOnly[m.noMeta] = true, true
+	m.readOnly[m.globals] = true
+	m.readOnly[m.noMeta] = true
+
 	// Scripts reach the globals through a table that has only the operators, whose names they
-	// cannot spell. Every assignment is therefore to a new field.
+	// cannot spell. Every assignment to a global is therefore to a new field, which __newindex
+	// refuses.
 	l.Env = l.NewTable()
 	m.fill(l.Env, operators, nil)
-	l.Env.Metatable = m.open(library{"__newindex": modifyReadOnly},
+	l.Env.Metatable = m.newLibrary(library{"__newindex": modifyReadOnly},
 		map[string]lua.LValue{"__index": m.globals})
 
 	l.SetMetatable(lua.LString(""),
-		m.open(library{"__unm": negate}, map[string]lua.LValue{"__index": text}))
+		m.newLibrary(library{"__unm": negate}, map[string]lua.LValue{"__index": text}))
 	for _, v := range []lua.LValue{lua.LNil, lua.LFalse} {
-		l.SetMetatable(v, m.open(typeErrors(), nil))
+		l.SetMetatable(v, m.newLibrary(typeErrors(), nil))
 	}
 	return m
 }
 
 func (m *machine) wrap(fn builtin) *lua.LFunction {
-	return m.l.NewFunction(func(*lua.LState) int { return fn(m) })
+	return m.state.NewFunction(func(*lua.LState) int { return fn(m) })
 }
 
-// open returns a read-only table.
-func (m *machine) open(functions library, constants map[string]lua.LValue) *lua.LTable {
-	t := m.l.CreateTable(0, len(functions)+len(constants))
+// newLibrary returns a read-only table with the functions and the constants.
+func (m *machine) newLibrary(functions library, constants map[string]lua.LValue) *lua.LTable {
+	t := m.state.CreateTable(0, len(functions)+len(constants))
 	m.fill(t, functions, constants)
 	t.Metatable = m.noMeta
 	m.readOnly[t] = true
@@ -116,21 +125,29 @@ func (m *machine) fill(t *lua.LTable, functions library, constants map[string]lu
 	}
 }
 
+// isReadOnly spares most tables the lookup in the map, because every read-only table has a
+// metatable.
 func (m *machine) isReadOnly(t *lua.LTable) bool { return t.Metatable != lua.LNil && m.readOnly[t] }
 
+// run executes one invocation, and returns its fatal error, if any.
 func (m *machine) run(in Invocation) error {
 	m.execution = execution{Invocation: in, json: defaultJSONOptions, meter: meter{
 		fuel: checkInterval, began: time.Now(), measureAt: m.engine.limits.Bytes / 4}}
-	m.l.Push(m.main)
-	if failure := m.protect(0, lua.LNil); failure != nil && m.fatal == nil {
+
+	m.state.Push(m.main)
+	failure := m.protect(0, lua.LNil)
+	if failure != nil && m.fatal == nil {
 		in.Reply.Error(m.describe(failure))
 	}
+
 	m.engine.admission.leave(m.admitted)
 	in.Usage.steps += m.steps + checkInterval - m.fuel
 	in.Usage.time += time.Since(m.began) - m.inHost
 	return m.fatal
 }
 
+// runScript compiles the script if necessary, calls it and writes its reply. It runs as a protected
+// call, because each of these steps can exceed a limit.
 func (m *machine) runScript() int {
 	m.check()
 	proto := m.Script.compiled.Load()
@@ -139,21 +156,24 @@ func (m *machine) runScript() int {
 			m.promote(medium)
 		}
 		var err error
-		if proto, err = m.engine.compile(m.Script, m.Meter); err != nil {
+		proto, err = m.engine.compile(m.Script, m.Meter)
+		if err != nil {
 			m.abort(err)
 		}
 	}
+
 	m.globals.RawSetString("KEYS", m.stringList(m.Keys))
 	m.globals.RawSetString("ARGV", m.stringList(m.Args))
-	m.writeReply(m.call(m.l.NewFunctionFromProto(proto)), 0)
+	m.writeReply(m.call(m.state.NewFunctionFromProto(proto)), 0)
 	return 0
 }
 
 // reset drops all references to the last invocation, and reports whether the machine can be reused.
 func (m *machine) reset() bool {
 	// The dead call frames of a larger script may refer to much memory.
-	isReusable := len(*m.stack) == initialStackSlots && m.class == quick &&
-		(m.fatal == nil || m.fatal == ErrSlow)
+	wasSmall := len(*m.stack) == initialStackSlots && m.class == quick
+	isReusable := wasSmall && (m.fatal == nil || m.fatal == ErrSlow)
+
 	m.globals.RawSetString("KEYS", lua.LNil)
 	m.globals.RawSetString("ARGV", lua.LNil)
 	m.execution = execution{}
@@ -196,11 +216,11 @@ func (m *machine) raise(format string, args ...any) {
 // is the innermost.
 func (m *machine) frame(level int) (source string, line int) {
 	for i := range maxCallDepth {
-		d, ok := m.l.GetStack(i)
+		d, ok := m.state.GetStack(i)
 		if !ok {
 			break
 		}
-		if _, err := m.l.GetInfo("Sl", d, nil); err == nil && d.CurrentLine > 0 {
+		if _, err := m.state.GetInfo("Sl", d, nil); err == nil && d.CurrentLine > 0 {
 			level--
 			if level == 0 {
 				return d.Source, d.CurrentLine
@@ -213,10 +233,11 @@ func (m *machine) frame(level int) (source string, line int) {
 // position returns the prefix of an error message. As in Lua, it is empty if pcall has called the
 // failing library function directly.
 func (m *machine) position(level int) string {
-	if caller, ok := m.l.GetStack(1); ok && level == 1 {
-		current, _ := m.l.GetStack(0)
-		failing, _ := m.l.GetInfo("f", current, nil)
-		if fn, _ := m.l.GetInfo("f", caller, nil); fn == m.guard && failing.(*lua.LFunction).IsG {
+	if caller, ok := m.state.GetStack(1); ok && level == 1 {
+		current, _ := m.state.GetStack(0)
+		failing, _ := m.state.GetInfo("f", current, nil)
+		fn, _ := m.state.GetInfo("f", caller, nil)
+		if fn == m.guard && failing.(*lua.LFunction).IsG {
 			return ""
 		}
 	}
@@ -229,13 +250,13 @@ func (m *machine) position(level int) string {
 // call calls a function and returns its first result.
 func (m *machine) call(fn lua.LValue, args ...lua.LValue) lua.LValue {
 	m.step(1)
-	m.l.Push(fn)
+	m.state.Push(fn)
 	for _, a := range args {
-		m.l.Push(a)
+		m.state.Push(a)
 	}
-	m.l.Call(len(args), 1)
-	result := m.l.Get(-1)
-	m.l.Pop(1)
+	m.state.Call(len(args), 1)
+	result := m.state.Get(-1)
+	m.state.Pop(1)
 	return result
 }
 
@@ -245,11 +266,11 @@ func (m *machine) call(fn lua.LValue, args ...lua.LValue) lua.LValue {
 func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	// If the call stack has no room for the guard, it must overflow here, inside the enclosing
 	// guard. PCall would build a stack trace; see throw.
-	m.l.Push(m.probe)
-	m.l.Call(0, 0)
-	m.l.Insert(m.guard, m.l.GetTop()-args)
-	err := m.l.PCall(args+1, lua.MultRet, nil)
-	*keepsUpvalues.of(m.l) = true
+	m.state.Push(m.probe)
+	m.state.Call(0, 0)
+	m.state.Insert(m.guard, m.state.GetTop()-args)
+	err := m.state.PCall(args+1, lua.MultRet, nil)
+	*keepsUpvalues.of(m.state) = true
 	if err == nil {
 		return nil
 	}
@@ -263,13 +284,13 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	}
 
 	m.chargeFailure(e.Object) // the handler may keep it
-	top := m.l.GetTop()
+	top := m.state.GetTop()
 	m.push(handler, e.Object)
 	if m.protect(1, lua.LNil) != nil {
 		return lua.LString("error in error handling")
 	}
-	m.l.SetTop(top + 1)
-	return m.l.Get(-1)
+	m.state.SetTop(top + 1)
+	return m.state.Get(-1)
 }
 
 // chargeFailure accounts for an error that a script has caught. Messages are built without
@@ -284,8 +305,8 @@ func (m *machine) chargeFailure(failure lua.LValue) {
 // guardedCall is the outermost frame of a protected call. It handles an error while the frames that
 // the error unwinds still exist.
 func (m *machine) guardedCall() int {
-	base := *m.top - m.l.GetTop()
-	*keepsUpvalues.of(m.l) = true
+	base := *m.top - m.state.GetTop()
+	*keepsUpvalues.of(m.state) = true
 	defer func() {
 		fault := recover()
 		if fault == nil {
@@ -295,21 +316,23 @@ func (m *machine) guardedCall() int {
 		e, ok := fault.(*lua.ApiError)
 		switch {
 		case m.fatal != nil:
+			// The script has already been aborted, and the first reason counts.
 		case !ok:
 			m.fatal = Error(fmt.Sprintf("ERR internal error in the script; nothing was written: %v",
 				fault))
 		case e.Type == lua.ApiErrorRun && isOverflow(e.Object):
 			m.fatal = errStack
-		default:
-			closeUpvalues(m.l, base)
+		default: // an error that the script may catch
+			closeUpvalues(m.state, base)
 			_, m.errorLine = m.frame(1)
 			throw(e.Object)
 		}
-		*openUpvalues.of(m.l) = nil
+
+		*openUpvalues.of(m.state) = nil
 		throw(lua.LNil)
 	}()
-	m.l.Call(m.l.GetTop()-1, lua.MultRet)
-	return m.l.GetTop()
+	m.state.Call(m.state.GetTop()-1, lua.MultRet)
+	return m.state.GetTop()
 }
 
 // isOverflow reports whether an error of the virtual machine means that a stack is full.

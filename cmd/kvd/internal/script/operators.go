@@ -24,29 +24,30 @@ func modifyReadOnly(m *machine) int {
 // concat joins its arguments. Like Lua, it applies metamethods from right to left.
 func concat(m *machine) int {
 	var few [8]string
-	for top := m.l.GetTop(); top > 1; m.l.SetTop(top) {
+	for top := m.state.GetTop(); top > 1; m.state.SetTop(top) {
+		// Find the run of strings and numbers that ends at the top of the stack.
 		first := top + 1
-		for first > 1 && lua.LVCanConvToString(m.l.Get(first-1)) {
+		for first > 1 && lua.LVCanConvToString(m.state.Get(first-1)) {
 			first--
 		}
 
-		if first >= top {
+		if first >= top { // one of the last two operands has another type
 			top--
-			m.l.Replace(top, m.concatByMetamethod(m.l.Get(top), m.l.Get(top+1)))
+			m.state.Replace(top, m.concatByMetamethod(m.state.Get(top), m.state.Get(top+1)))
 			continue
 		}
 
 		parts := few[:0]
 		size := int64(stringBytes)
 		for i := first; i <= top; i++ {
-			s, _ := asString(m.l.Get(i))
+			s, _ := asString(m.state.Get(i))
 			parts = append(parts, s)
 			size += int64(len(s))
 		}
 
 		m.charge(size)
 		top = first
-		m.l.Replace(top, lua.LString(strings.Join(parts, "")))
+		m.state.Replace(top, lua.LString(strings.Join(parts, "")))
 	}
 
 	return 1
@@ -54,7 +55,7 @@ func concat(m *machine) int {
 
 func (m *machine) concatByMetamethod(a, b lua.LValue) lua.LValue {
 	for _, operand := range []lua.LValue{a, b} {
-		if fn := m.l.GetMetaField(operand, "__concat"); fn != lua.LNil {
+		if fn := m.state.GetMetaField(operand, "__concat"); fn != lua.LNil {
 			return m.call(fn, a, b)
 		}
 	}
@@ -75,7 +76,7 @@ func (m *machine) index(object, key lua.LValue) lua.LValue {
 			}
 		}
 
-		switch handler := m.l.GetMetaField(object, "__index"); {
+		switch handler := m.state.GetMetaField(object, "__index"); {
 		case handler == lua.LNil && isTable:
 			return lua.LNil
 		case handler == lua.LNil:
@@ -101,9 +102,8 @@ func (m *machine) assign(object, key, value lua.LValue) {
 			modifyReadOnly(m)
 		}
 
-		object = m.l.GetMetaField(t, "__newindex")
-		if object == lua.LNil ||
-			lookup(t, key) != lua.LNil {
+		object = m.state.GetMetaField(t, "__newindex")
+		if object == lua.LNil || lookup(t, key) != lua.LNil {
 			m.store(t, key, value)
 			return
 		}
@@ -129,7 +129,7 @@ func (m *machine) lengthOf(value lua.LValue) lua.LValue {
 
 // closure charges for a function that an instruction has just created.
 func closure(m *machine) int {
-	upvalues := m.l.Get(1).(*lua.LFunction).Upvalues
+	upvalues := m.state.Get(1).(*lua.LFunction).Upvalues
 	m.charge(functionBytes + (slotBytes+upvalueBytes)*int64(len(upvalues)))
 	return 1
 }
@@ -137,24 +137,24 @@ func closure(m *machine) int {
 // closeVariables detaches the caller's last n local variables from their closures. It must be
 // called as a statement, so that its own frame follows those variables.
 func closeVariables(m *machine) int {
-	frame := *m.top - m.l.GetTop() - 1
-	closeUpvalues(m.l, frame-m.intArg(1))
+	frame := *m.top - m.state.GetTop() - 1
+	closeUpvalues(m.state, frame-m.intArg(1))
 	return 0
 }
 
 // argTable returns the implicit table "arg" of a function with a variable number of arguments.
 func argTable(m *machine) int {
-	n := m.l.GetTop()
+	n := m.state.GetTop()
 	t := m.newTable(n, 1)
 	for i := 1; i <= n; i++ {
-		m.store(t, lua.LNumber(i), m.l.Get(i))
+		m.store(t, lua.LNumber(i), m.state.Get(i))
 	}
 	m.store(t, lua.LString("n"), lua.LNumber(n))
 	return m.push(t)
 }
 
 func forNumber(m *machine) int {
-	n, ok := m.asNumber(m.l.Get(1))
+	n, ok := m.asNumber(m.state.Get(1))
 	if !ok {
 		m.raise("'for' initial value, limit and step must be numbers")
 	}
@@ -186,7 +186,7 @@ func (m *machine) compute(opcode int, left, right lua.LValue) lua.LValue {
 	}
 
 	for _, operand := range []lua.LValue{left, right} {
-		fn := m.l.GetMetaField(operand, arithmetic[opcode].event)
+		fn := m.state.GetMetaField(operand, arithmetic[opcode].event)
 		if fn != lua.LNil {
 			return m.call(fn, left, right)
 		}
@@ -201,9 +201,9 @@ func (m *machine) compute(opcode int, left, right lua.LValue) lua.LValue {
 
 // negate is the metamethod __unm of strings, which gopher-lua would parse by the rules of Go.
 func negate(m *machine) int {
-	n, ok := m.asNumber(m.l.Get(1))
+	n, ok := m.asNumber(m.state.Get(1))
 	if !ok {
-		m.raise("attempt to perform arithmetic on a %s value", m.l.Get(1).Type())
+		m.raise("attempt to perform arithmetic on a %s value", m.state.Get(1).Type())
 	}
 	return m.push(lua.LNumber(-n))
 }
@@ -213,7 +213,7 @@ func typeErrors() library {
 	methods := library{"__unm": negate}
 	for event, verb := range map[string]string{"__index": "index", "__call": "call"} {
 		methods[event] = func(m *machine) int {
-			m.raise("attempt to %s a %s value", verb, m.l.Get(1).Type())
+			m.raise("attempt to %s a %s value", verb, m.state.Get(1).Type())
 			return 0
 		}
 	}

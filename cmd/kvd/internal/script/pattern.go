@@ -24,7 +24,8 @@ type matcher struct {
 	m                *machine
 	subject, pattern string
 	captures         [maxCaptures]span
-	count, depth     int
+	count            int // of the captures that have been opened
+	depth            int // of the recursion of match
 }
 
 type span struct{ start, end int }
@@ -81,6 +82,8 @@ func (p *matcher) matchItems(s, i int) int {
 	return s
 }
 
+// repeat matches a class with a quantifier, and then the rest of the pattern from i. The quantifier
+// "-" tries the shortest repetition first, and the others the longest.
 func (p *matcher) repeat(s int, class string, quantifier byte, i int) int {
 	if quantifier == '-' {
 		for ; ; s++ {
@@ -128,7 +131,7 @@ func (p *matcher) classAt(i int) string {
 		if rest[n] == '%' {
 			n++
 		} else if rest[n] == ']' && n > first {
-			p.m.scan(rest[:n])
+			p.m.chargeScan(rest[:n])
 			return rest[:n+1]
 		}
 	}
@@ -202,6 +205,7 @@ func isInEscape(name, c byte) (is bool) {
 	return is == (name >= 'a') // an upper-case name is the complement
 }
 
+// balanced matches %bxy: text from the character x to the y that balances it.
 func (p *matcher) balanced(s, i int) int {
 	if i+2 > len(p.pattern) {
 		p.m.raise("unbalanced pattern")
@@ -230,7 +234,8 @@ func (p *matcher) balanced(s, i int) int {
 	return -1
 }
 
-// frontier also returns the index of the next item of the pattern.
+// frontier matches %f[set]: the empty string between a character outside the set and one inside it.
+// It also returns the index of the next item of the pattern.
 func (p *matcher) frontier(s, i int) (end, next int) {
 	if !strings.HasPrefix(p.pattern[i:], "[") {
 		p.m.raise("missing '[' after '%%f' in pattern")
@@ -258,7 +263,7 @@ func (p *matcher) backReference(s, n int) int {
 		return -1
 	}
 	text := p.subject[c.start:c.end]
-	p.m.scan(text)
+	p.m.chargeScan(text)
 	if !strings.HasPrefix(p.subject[s:], text) {
 		return -1
 	}
@@ -313,7 +318,7 @@ func (p *matcher) capture(n, start, end int) lua.LValue {
 
 func (p *matcher) pushCaptures(start, end int) int {
 	for n := range max(p.count, 1) {
-		p.m.l.Push(p.capture(n, start, end))
+		p.m.state.Push(p.capture(n, start, end))
 	}
 	return max(p.count, 1)
 }

@@ -39,11 +39,13 @@ func (m *machine) readReply(data []byte, depth int) (lua.LValue, []byte) {
 	n, err := strconv.ParseInt(string(text), 10, 64)
 	switch {
 	case err != nil:
+		// The reply is malformed.
 	case kind == ':':
 		return lua.LNumber(n), rest
-	case n == -1:
+	case n == -1: // the null of RESP2
 		return lua.LFalse, rest
 	case n < 0 || n > int64(len(rest)):
+		// The length is impossible, so the reply is malformed.
 	case kind == '$' && int(n)+2 <= len(rest):
 		return m.newBytes(rest[:n]), rest[n+2:]
 	case kind == '*' || kind == '%' || kind == '~':
@@ -53,6 +55,7 @@ func (m *machine) readReply(data []byte, depth int) (lua.LValue, []byte) {
 	return nil, nil
 }
 
+// readAggregate reads the n elements of an array ('*'), a map ('%') or a set ('~').
 func (m *machine) readAggregate(kind byte, n int, data []byte, depth int) (lua.LValue, []byte) {
 	t := m.newTable(0, 0)
 	if kind == '*' {
@@ -163,7 +166,9 @@ func (m *machine) writeVerbatim(t *lua.LTable) bool {
 	case !hasFormat || !hasString:
 		return false
 	case m.Reply.V3:
-		m.writeText(string((format[:min(len(format), 3)] + "   ")[:3] + ":" + s))
+		// A verbatim string is a bulk string with another type byte and a format of three bytes.
+		paddedFormat := (format[:min(len(format), 3)] + "   ")[:3]
+		m.writeText(string(paddedFormat + ":" + s))
 		if !m.Reply.Full {
 			m.Reply.Out[start] = '='
 		}

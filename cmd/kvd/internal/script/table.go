@@ -20,7 +20,8 @@ import (
 // arrayIndex returns the position that a key has in an array part of sufficient size, or 0.
 func arrayIndex(key lua.LValue) int {
 	n, ok := key.(lua.LNumber)
-	if !ok || !(n >= 1 && n <= 1<<maxArrayBits) || n != lua.LNumber(int(n)) {
+	isInRange := n >= 1 && n <= 1<<maxArrayBits // false for NaN
+	if !ok || !isInRange || n != lua.LNumber(int(n)) {
 		return 0
 	}
 	return int(n)
@@ -49,6 +50,7 @@ func element(t *lua.LTable, i int) lua.LValue { return lookup(t, lua.LNumber(i))
 // length returns the result of the operator #. If the table has holes, that is the element before a
 // hole at which the binary search of Lua 5.1 arrives.
 func length(t *lua.LTable) int {
+	// Find an index that is present (or 0) and a larger one that is absent, and then bisect.
 	present := 0
 	absent := len(*tableArray.of(t))
 	if absent == 0 || element(t, absent) != lua.LNil {
@@ -81,7 +83,7 @@ func (m *machine) store(t *lua.LTable, key, value lua.LValue) {
 
 	isNew := arraySlot(t, key) == nil && !hasHashKey(t, key)
 	if isNew {
-		m.makeRoom(t, key)
+		m.growFor(t, key)
 	}
 	if slot := arraySlot(t, key); slot != nil {
 		*slot = rebox(value)
@@ -110,6 +112,7 @@ func (m *machine) storeItems(t *lua.LTable, offset int, items []lua.LValue) {
 	}
 }
 
+// hashSize returns the size of the hash part.
 func hashSize(t *lua.LTable) int { return 1 << bits.Len(uint(cap(*tableKeys.of(t)))) / 2 }
 
 // hasHashKey also finds a key that has been deleted since the last call of resize.
@@ -118,8 +121,8 @@ func hasHashKey(t *lua.LTable, key lua.LValue) bool {
 	return ok
 }
 
-// makeRoom prepares a table for a new key.
-func (m *machine) makeRoom(t *lua.LTable, key lua.LValue) {
+// growFor resizes a table if it has no space for a new key.
+func (m *machine) growFor(t *lua.LTable, key lua.LValue) {
 	keys := *tableKeys.of(t)
 	switch {
 	case len(*tableStrings.of(t))+len(*tableOthers.of(t)) >= hashSize(t):
@@ -180,7 +183,7 @@ func (m *machine) resize(t *lua.LTable, arraySize, n int) {
 	}
 
 	if n > 0 || hashSize(t) > 0 {
-		m.resizeHash(t, 1<<bits.Len(uint(max(2*n-1, 0)))/2)
+		m.resizeHash(t, 1<<bits.Len(uint(max(2*n-1, 0)))/2) // n, rounded up to a power of two
 	}
 
 	for i, value := range surplus {
@@ -227,9 +230,9 @@ func (m *machine) resizeHash(t *lua.LTable, size int) {
 // compact releases the memory that a map keeps after deletions.
 func compact[K comparable, V any](m *map[K]V) { *m = maps.Collect(maps.All(*m)) }
 
-// following returns the entry after a key: first those of the array part, and then the others in
+// nextEntry returns the entry after a key: first those of the array part, and then the others in
 // the order of insertion. The key before the first entry and after the last is nil.
-func (m *machine) following(t *lua.LTable, key lua.LValue) (next, value lua.LValue) {
+func (m *machine) nextEntry(t *lua.LTable, key lua.LValue) (next, value lua.LValue) {
 	array := *tableArray.of(t)
 	keys := *tableKeys.of(t)
 	start := arrayIndex(key)

@@ -14,7 +14,7 @@ func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys
 
 func (m *machine) push(values ...lua.LValue) int {
 	for _, v := range values {
-		m.l.Push(v)
+		m.state.Push(v)
 	}
 	return len(values)
 }
@@ -33,7 +33,7 @@ func (m *machine) newBytes(b []byte) lua.LValue {
 // newTable returns a table with room for a sequence of items, and for a number of other keys.
 func (m *machine) newTable(items, others int) *lua.LTable {
 	m.charge(tableBytes)
-	t := m.l.CreateTable(0, 0)
+	t := m.state.CreateTable(0, 0)
 	m.resize(t, items, others)
 	return t
 }
@@ -82,7 +82,7 @@ func (m *machine) asNumber(value lua.LValue) (float64, bool) {
 	case lua.LNumber:
 		return float64(v), true
 	case lua.LString:
-		m.scan(string(v))
+		m.chargeScan(string(v))
 		return parseNumber(string(v))
 	}
 	return 0, false
@@ -92,8 +92,8 @@ func (m *machine) asNumber(value lua.LValue) (float64, bool) {
 
 func (m *machine) badArgument(i int, reason string) {
 	name := "?"
-	if d, ok := m.l.GetStack(0); ok {
-		if _, err := m.l.GetInfo("n", d, nil); err == nil {
+	if d, ok := m.state.GetStack(0); ok {
+		if _, err := m.state.GetInfo("n", d, nil); err == nil {
 			name = abridge(d.Name)
 		}
 	}
@@ -101,22 +101,22 @@ func (m *machine) badArgument(i int, reason string) {
 }
 
 func (m *machine) wrongType(i int, want string) {
-	got := m.l.Get(i).Type().String()
-	if i > m.l.GetTop() {
+	got := m.state.Get(i).Type().String()
+	if i > m.state.GetTop() {
 		got = "no value"
 	}
 	m.badArgument(i, fmt.Sprintf("%s expected, got %s", want, got))
 }
 
 func (m *machine) anyArg(i int) lua.LValue {
-	if i > m.l.GetTop() {
+	if i > m.state.GetTop() {
 		m.badArgument(i, "value expected")
 	}
-	return m.l.Get(i)
+	return m.state.Get(i)
 }
 
 func (m *machine) stringArg(i int) string {
-	s, ok := asString(m.l.Get(i))
+	s, ok := asString(m.state.Get(i))
 	if !ok {
 		m.wrongType(i, "string")
 	}
@@ -124,7 +124,7 @@ func (m *machine) stringArg(i int) string {
 }
 
 func (m *machine) numberArg(i int) float64 {
-	n, ok := m.asNumber(m.l.Get(i))
+	n, ok := m.asNumber(m.state.Get(i))
 	if !ok {
 		m.wrongType(i, "number")
 	}
@@ -142,21 +142,21 @@ func (m *machine) intArg(i int) int {
 }
 
 func (m *machine) optionalInt(i, otherwise int) int {
-	if m.l.Get(i) == lua.LNil {
+	if m.state.Get(i) == lua.LNil {
 		return otherwise
 	}
 	return m.intArg(i)
 }
 
 func (m *machine) optionalString(i int, otherwise string) string {
-	if m.l.Get(i) == lua.LNil {
+	if m.state.Get(i) == lua.LNil {
 		return otherwise
 	}
 	return m.stringArg(i)
 }
 
 func (m *machine) tableArg(i int) *lua.LTable {
-	t, ok := m.l.Get(i).(*lua.LTable)
+	t, ok := m.state.Get(i).(*lua.LTable)
 	if !ok {
 		m.wrongType(i, "table")
 	}
