@@ -11,20 +11,24 @@ import (
 // in the list that is sorted by ID. A partition has n slots, each of which holds one replica.
 //
 // An assignment starts empty or with the owners of an earlier placement. solve then fills all slots
-// and gives each member exactly its share.
+// and gives each member exactly its share, which is the number of replicas that computeShares has
+// allotted to it. A member above its share has a surplus, and one below it has a deficit. Every
+// step respects the zone bounds, which limit the replicas of a partition in each zone; see shares.
+//
+// In the methods, x is a member that gives up a slot, and y is a member that takes one.
 type assignment struct {
 	*shares
 	n int
 
-	owners    [Partitions][]int
-	first     [Partitions]int   // first owner in preference order, or noMember
-	holds     []PartitionSet    // partitions of each member
-	initial   []PartitionSet    // holds at the start of solve
-	have      []int             // number of replicas on each member
-	zoneHave  []int             // number of replicas in each zone
-	inZone    [Partitions][]int // number of the partition's replicas in each zone
-	extra     [Partitions]int   // replicas beyond the lower bounds of the zones
-	haveFirst []int             // number of partitions whose first owner each member is
+	owners       [Partitions][]int
+	first        [Partitions]int   // first owner in preference order, or noMember
+	holds        []PartitionSet    // partitions of each member
+	initial      []PartitionSet    // holds at the start of solve
+	replicaCount []int             // number of replicas on each member
+	zoneCount    []int             // number of replicas in each zone
+	inZone       [Partitions][]int // number of the partition's replicas in each zone
+	extra        [Partitions]int   // replicas beyond the lower bounds of the zones
+	firstCount   []int             // number of partitions whose first owner each member is
 }
 
 const noMember = -1
@@ -58,10 +62,10 @@ func (s *PartitionSet) each(f func(part int) bool) {
 func newAssignment(members []Member, n int) *assignment {
 	a := &assignment{shares: computeShares(members, n), n: n}
 	a.holds = make([]PartitionSet, len(members))
-	a.have = make([]int, len(members))
-	a.haveFirst = make([]int, len(members))
+	a.replicaCount = make([]int, len(members))
+	a.firstCount = make([]int, len(members))
 	zones := len(a.lower)
-	a.zoneHave = make([]int, zones)
+	a.zoneCount = make([]int, zones)
 	counts := make([]int, Partitions*zones)
 	for part := range Partitions {
 		a.inZone[part] = counts[:zones:zones]
@@ -75,8 +79,8 @@ func (a *assignment) add(part, i int) {
 	zone := a.zoneOf[i]
 	a.owners[part] = append(a.owners[part], i)
 	a.holds[i].Flip(part)
-	a.have[i]++
-	a.zoneHave[zone]++
+	a.replicaCount[i]++
+	a.zoneCount[zone]++
 	a.inZone[part][zone]++
 	if a.inZone[part][zone] > a.lower[zone] {
 		a.extra[part]++
@@ -88,8 +92,8 @@ func (a *assignment) remove(part, i int) {
 	at := slices.Index(a.owners[part], i)
 	a.owners[part] = slices.Delete(a.owners[part], at, at+1)
 	a.holds[i].Flip(part)
-	a.have[i]--
-	a.zoneHave[zone]--
+	a.replicaCount[i]--
+	a.zoneCount[zone]--
 	a.inZone[part][zone]--
 	if a.inZone[part][zone] >= a.lower[zone] {
 		a.extra[part]--
@@ -106,55 +110,62 @@ func (a *assignment) replace(part, x, y int) {
 
 // fits reports whether y may take the slot of x, or an empty slot if x is noMember.
 func (a *assignment) fits(part, x, y int) bool {
-	return !a.holds[y].Has(part) && a.admits(part, x, a.zoneOf[y])
+	return !a.holds[y].Has(part) && a.zoneAllows(part, x, a.zoneOf[y])
 }
 
-// admits reports whether the zone bounds allow a member of zone to take the slot of x, or an empty
-// slot if x is noMember.
-func (a *assignment) admits(part, x, zone int) bool {
+// zoneAllows reports whether the zone bounds allow a member of zone to take the slot of x, or an
+// empty slot if x is noMember.
+func (a *assignment) zoneAllows(part, x, zone int) bool {
 	extra := a.extra[part]
 	if x != noMember {
-		left := a.zoneOf[x]
-		if left == zone {
+		oldZone := a.zoneOf[x]
+		if oldZone == zone {
 			return true
 		}
-		if a.inZone[part][left] > a.lower[left] {
+		if a.inZone[part][oldZone] > a.lower[oldZone] {
 			extra--
 		}
 	}
-	in := a.inZone[part][zone]
-	return in < a.lower[zone] || (in < a.upper[zone] && extra < a.extras)
+
+	// A zone may exceed its lower bound only while the partition has an extra replica to place.
+	count := a.inZone[part][zone]
+	return count < a.lower[zone] || (count < a.upper[zone] && extra < a.extras)
 }
 
 // surplus returns the number of replicas that a member has beyond its share. A negative surplus is
 // a deficit.
-func (a *assignment) surplus(i int) int { return a.have[i] - a.replicas[i] }
+func (a *assignment) surplus(i int) int { return a.replicaCount[i] - a.replicas[i] }
 
 // solve completes and balances the assignment. It first fills empty slots with members that have a
 // deficit, and then transfers replicas from members that have a surplus. It prefers direct
-// transfers and paths that copy no additional data to arbitrary augmenting paths. For an empty
-// assignment, the greedy choice of the zone and member with the largest deficit is sufficient
-// (Gale, 1957).
+// transfers and paths that copy no additional data to arbitrary augmenting paths (see augment). For
+// an empty assignment, the greedy choice of the zone and member with the largest deficit is
+// sufficient (Gale, 1957).
 func (a *assignment) solve() {
 	a.initial = slices.Clone(a.holds)
 	for part := range Partitions {
 		a.evict(part)
 	}
+
+	// Fill the empty slots, in all partitions by the cheaper means first.
 	for part := range Partitions {
 		a.fill(part, func() bool { return a.augment(part, stepsFree) })
 	}
 	for part := range Partitions {
 		a.fill(part, func() bool { return a.augment(part, stepsAny) })
 	}
+
+	// Remove the surpluses. Each loop repeats its method until that makes no more progress, and the
+	// methods that copy less data come first.
 	for a.augment(noMember, stepsBack) {
 	}
-
 	for a.transferSurplus() {
 	}
 	for a.augment(noMember, stepsFree) {
 	}
 	for a.augment(noMember, stepsAny) {
 	}
+
 	a.balanceFirsts()
 }
 
@@ -174,17 +185,18 @@ func (a *assignment) fill(part int, otherwise func() bool) {
 // that have the largest surplus. An earlier placement can violate the bounds if the zones or N have
 // changed.
 func (a *assignment) evict(part int) {
-	evictFrom := func(crowded func(zone int) bool) bool {
-		out := noMember
+	// evictFrom removes one replica from a crowded zone, and reports whether there was one.
+	evictFrom := func(isCrowded func(zone int) bool) bool {
+		victim := noMember
 		for _, i := range a.owners[part] {
-			if crowded(a.zoneOf[i]) && (out == noMember || a.surplus(i) > a.surplus(out)) {
-				out = i
+			if isCrowded(a.zoneOf[i]) && (victim == noMember || a.surplus(i) > a.surplus(victim)) {
+				victim = i
 			}
 		}
-		if out != noMember {
-			a.remove(part, out)
+		if victim != noMember {
+			a.remove(part, victim)
 		}
-		return out != noMember
+		return victim != noMember
 	}
 
 	in := a.inZone[part]
@@ -198,7 +210,7 @@ func (a *assignment) evict(part int) {
 // neediest returns the best member with a deficit that may take the slot of x, or noMember.
 func (a *assignment) neediest(part, x int) int {
 	best := noMember
-	for y := range a.have {
+	for y := range a.replicaCount {
 		if a.surplus(y) >= 0 || (best != noMember && !a.needier(part, y, best)) {
 			continue
 		}
@@ -209,34 +221,36 @@ func (a *assignment) neediest(part, x int) int {
 	return best
 }
 
-// needier reports whether y is a better candidate for a partition than the member than. The
-// criteria are, in order: a zone below its lower bound, the deficit of the zone, the deficit of the
-// member, and the rendezvous hash.
-func (a *assignment) needier(part, y, than int) bool {
-	zy := a.zoneOf[y]
-	zt := a.zoneOf[than]
-	if zy != zt {
-		must := a.inZone[part][zy] < a.lower[zy]
-		if must != (a.inZone[part][zt] < a.lower[zt]) {
-			return must
+// needier reports whether y is a better candidate for a partition than other. The criteria are, in
+// order: a zone below its lower bound, the deficit of the zone, the deficit of the member, and the
+// rendezvous hash.
+func (a *assignment) needier(part, y, other int) bool {
+	zone := a.zoneOf[y]
+	otherZone := a.zoneOf[other]
+	if zone != otherZone {
+		isBelowBound := a.inZone[part][zone] < a.lower[zone]
+		otherIsBelowBound := a.inZone[part][otherZone] < a.lower[otherZone]
+		if isBelowBound != otherIsBelowBound {
+			return isBelowBound
 		}
-		lackY := a.zoneReplicas[zy] - a.zoneHave[zy]
-		lackT := a.zoneReplicas[zt] - a.zoneHave[zt]
-		if lackY != lackT {
-			return lackY > lackT
+
+		deficit := a.zoneReplicas[zone] - a.zoneCount[zone]
+		otherDeficit := a.zoneReplicas[otherZone] - a.zoneCount[otherZone]
+		if deficit != otherDeficit {
+			return deficit > otherDeficit
 		}
 	}
 
-	if sy, st := a.surplus(y), a.surplus(than); sy != st {
-		return sy < st
+	if surplus, otherSurplus := a.surplus(y), a.surplus(other); surplus != otherSurplus {
+		return surplus < otherSurplus
 	}
-	return rendezvous(part, a.hashes[y]) > rendezvous(part, a.hashes[than])
+	return rendezvous(part, a.hashes[y]) > rendezvous(part, a.hashes[other])
 }
 
 // transferSurplus transfers replicas directly from members with a surplus to members with a
 // deficit, and reports whether it transferred any.
 func (a *assignment) transferSurplus() bool {
-	any := false
+	transferred := false
 	var givers []int
 	for part := range Partitions {
 		givers = givers[:0]
@@ -254,12 +268,12 @@ func (a *assignment) transferSurplus() bool {
 		for _, x := range givers {
 			if y := a.neediest(part, x); y != noMember {
 				a.replace(part, x, y)
-				any = true
+				transferred = true
 			}
 		}
 	}
 
-	return any
+	return transferred
 }
 
 // steps restricts the transfers in an augmenting path by their cost. A replica has to be copied if
@@ -282,23 +296,27 @@ const (
 // the first giver to the second taker would have been shorter. Since that step did not fit, the two
 // steps are in different zones, and neither uses the capacity that the other needs.
 func (a *assignment) augment(part int, steps steps) bool {
+	// The search is breadth-first over the members. reachedBy records the step that led to each:
+	// the partition that it would take, and the member that would give it up.
 	type step struct{ part, from int }
-	came := make([]step, len(a.have))
-	unseen := make([][]int, len(a.zoneHave)) // members by zone
+	reachedBy := make([]step, len(a.replicaCount))
+	unseen := make([][]int, len(a.zoneCount)) // members by zone
 	var queue []int
 	for x, zone := range a.zoneOf {
 		if part == noMember && a.surplus(x) > 0 {
-			came[x] = step{noMember, noMember}
+			reachedBy[x] = step{noMember, noMember}
 			queue = append(queue, x)
 		} else {
 			unseen[zone] = append(unseen[zone], x)
 		}
 	}
 
-	end := noMember
+	// visit moves the members that could take the slot of x in part from unseen to the queue. It
+	// reports whether the search must continue.
+	end := noMember // the first member reached that has a deficit
 	visit := func(part, x int) bool {
 		for zone, members := range unseen {
-			if len(members) == 0 || !a.admits(part, x, zone) {
+			if len(members) == 0 || !a.zoneAllows(part, x, zone) {
 				continue
 			}
 
@@ -306,7 +324,7 @@ func (a *assignment) augment(part int, steps steps) bool {
 				if a.holds[y].Has(part) || (steps == stepsBack && !a.initial[y].Has(part)) {
 					return false
 				}
-				came[y] = step{part, x}
+				reachedBy[y] = step{part, x}
 				queue = append(queue, y)
 				if a.surplus(y) < 0 && end == noMember {
 					end = y
@@ -321,22 +339,21 @@ func (a *assignment) augment(part int, steps steps) bool {
 	if part != noMember {
 		visit(part, noMember)
 	}
-
 	for at := 0; at < len(queue) && end == noMember; at++ {
 		x := queue[at]
 		parts := a.holds[x]
-		if steps == stepsFree && came[x].part != noMember {
+		if steps == stepsFree && reachedBy[x].part != noMember {
 			parts.subtract(&a.initial[x])
 		}
 		parts.each(func(part int) bool { return visit(part, x) })
 	}
-
 	if end == noMember {
 		return false
 	}
 
-	for y := end; y != noMember && came[y].part != noMember; y = came[y].from {
-		a.replace(came[y].part, came[y].from, y)
+	// Apply the steps, from the end of the path back to its start.
+	for y := end; y != noMember && reachedBy[y].part != noMember; y = reachedBy[y].from {
+		a.replace(reachedBy[y].part, reachedBy[y].from, y)
 	}
 	return true
 }
@@ -344,14 +361,16 @@ func (a *assignment) augment(part int, steps steps) bool {
 // balanceFirsts selects the first owner of each partition among its owners. An existing first owner
 // is kept unless the balance requires a change.
 func (a *assignment) balanceFirsts() {
+	// Keep the first owners that still own their partitions.
 	for part, i := range a.first {
 		if i == noMember || !a.holds[i].Has(part) {
 			a.first[part] = noMember
 		} else {
-			a.haveFirst[i]++
+			a.firstCount[i]++
 		}
 	}
 
+	// Give each other partition to the owner that is furthest below its share of first ownerships.
 	for part := range a.first {
 		if a.first[part] == noMember {
 			i := slices.MinFunc(a.owners[part], func(x, y int) int {
@@ -359,21 +378,22 @@ func (a *assignment) balanceFirsts() {
 					cmp.Compare(rendezvous(part, a.hashes[y]), rendezvous(part, a.hashes[x])))
 			})
 			a.first[part] = i
-			a.haveFirst[i]++
+			a.firstCount[i]++
 		}
 	}
 
-	for again := true; again; {
-		again = false
-		for y := range a.have {
+	// Transfer first ownerships to the members that still have too few.
+	for progressed := true; progressed; {
+		progressed = false
+		for y := range a.replicaCount {
 			for a.firstSurplus(y) < 0 && a.takeFirst(y) {
-				again = true
+				progressed = true
 			}
 		}
 	}
 }
 
-func (a *assignment) firstSurplus(i int) int { return a.haveFirst[i] - a.firsts[i] }
+func (a *assignment) firstSurplus(i int) int { return a.firstCount[i] - a.firsts[i] }
 
 // takeFirst makes y the first owner of one more partition, and reports whether it could. It
 // searches for a path to a member with a surplus of first ownerships, along which each member takes
@@ -383,12 +403,21 @@ func (a *assignment) firstSurplus(i int) int { return a.haveFirst[i] - a.firsts[
 // if the members share few partitions. The giver is then the reachable member with the weakest
 // claim, provided that its claim is weaker than that of y.
 func (a *assignment) takeFirst(y int) bool {
+	// The search is breadth-first, from y. reachedBy records for each member the partition whose
+	// first ownership it would pass on, and the member that would take it.
 	type step struct{ part, to int }
-	came := make([]step, len(a.have))
-	seen := make([]bool, len(a.have))
+	reachedBy := make([]step, len(a.replicaCount))
+	seen := make([]bool, len(a.replicaCount))
 	seen[y] = true
 	queue := []int{y}
 	giver := noMember
+	hasWeakestClaim := func(x int) bool {
+		if !a.weaker(x, a.firstCount[x], y, a.firstCount[y]) {
+			return false
+		}
+		return giver == noMember || a.weaker(x, a.firstCount[x], giver, a.firstCount[giver]-1)
+	}
+
 	for at := 0; at < len(queue) && (giver == noMember || a.firstSurplus(giver) <= 0); at++ {
 		to := queue[at]
 		a.holds[to].each(func(part int) bool {
@@ -397,10 +426,9 @@ func (a *assignment) takeFirst(y int) bool {
 				return true
 			}
 			seen[x] = true
-			came[x] = step{part, to}
+			reachedBy[x] = step{part, to}
 			queue = append(queue, x)
-			if a.firstSurplus(x) > 0 || (a.weaker(x, a.haveFirst[x], y, a.haveFirst[y]) &&
-				(giver == noMember || a.weaker(x, a.haveFirst[x], giver, a.haveFirst[giver]-1))) {
+			if a.firstSurplus(x) > 0 || hasWeakestClaim(x) {
 				giver = x
 			}
 			return a.firstSurplus(x) <= 0
@@ -411,10 +439,10 @@ func (a *assignment) takeFirst(y int) bool {
 		return false
 	}
 
-	a.haveFirst[y]++
-	a.haveFirst[giver]--
-	for x := giver; x != y; x = came[x].to {
-		a.first[came[x].part] = came[x].to
+	a.firstCount[y]++
+	a.firstCount[giver]--
+	for x := giver; x != y; x = reachedBy[x].to {
+		a.first[reachedBy[x].part] = reachedBy[x].to
 	}
 	return true
 }
@@ -423,10 +451,10 @@ func (a *assignment) takeFirst(y int) bool {
 // rendezvous hash, so that their order does not depend on earlier placements.
 func (a *assignment) order(part int) []int {
 	return slices.SortedFunc(slices.Values(a.owners[part]), func(x, y int) int {
-		if x == a.first[part] || y == a.first[part] {
-			if x == a.first[part] {
-				return -1
-			}
+		if x == a.first[part] {
+			return -1
+		}
+		if y == a.first[part] {
 			return 1
 		}
 		return cmp.Or(cmp.Compare(rendezvous(part, a.hashes[y]), rendezvous(part, a.hashes[x])),
@@ -448,9 +476,9 @@ func (a *assignment) validate() string {
 		}
 	}
 
-	for i := range a.have {
+	for i := range a.replicaCount {
 		if a.surplus(i) != 0 {
-			return fmt.Sprintf("a member has %d replicas, not %d", a.have[i], a.replicas[i])
+			return fmt.Sprintf("a member has %d replicas, not %d", a.replicaCount[i], a.replicas[i])
 		}
 	}
 	return ""

@@ -69,6 +69,7 @@ func (t *Topology) setRules(c Change) error {
 		return err
 	}
 
+	// A linearizable bucket that the new rules omit keeps its rule.
 	items := []string{c.Buckets}
 	have := t.Rules()
 	for _, name := range have.Buckets() {

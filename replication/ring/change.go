@@ -110,28 +110,30 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		Configure: (*Topology).configure,
 	}
 
-	do := verbs[c.Do]
-	if do == nil {
+	apply := verbs[c.Do]
+	if apply == nil {
 		// Released clients match `no change "NAME"`; see wire.Cause.
 		return nil, refusef("this version supports no change %q", c.Do)
 	}
 
 	next := t.next()
-	err := do(next, c)
+	err := apply(next, c)
 	if err == nil {
-		_, err = newUnassigned(next.Epoch, next.Members, next.Replicas)
+		_, err = newUnassigned(next.Epoch, next.Members, next.Replicas) // validates the members
 	}
-	if fault := (*PlacementError)(nil); errors.As(err, &fault) {
-		err = refusef("%s: %s", cmp.Or(string(fault.Member), "the cluster"), fault.Reason)
+	if invalid := (*PlacementError)(nil); errors.As(err, &invalid) {
+		err = refusef("%s: %s", cmp.Or(string(invalid.Member), "the cluster"), invalid.Reason)
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	same := *next
-	same.Epoch = t.Epoch
-	same.Paused = t.Paused
-	if !bytes.Equal(same.AppendTo(nil), t.AppendTo(nil)) {
+	// Compare the encodings to see whether anything other than Paused has changed. The epoch always
+	// differs, so it is left out too. Turn is not encoded.
+	masked := *next
+	masked.Epoch = t.Epoch
+	masked.Paused = t.Paused
+	if !bytes.Equal(masked.AppendTo(nil), t.AppendTo(nil)) {
 		return next, nil
 	}
 	if next.Paused == t.Paused {

@@ -9,7 +9,8 @@ import (
 // companionMark precedes the hash tag of a companion key. It is part of the stored data.
 const companionMark = "\x00kvd\x00{"
 
-// Companion returns a key in the partition of key, whether or not key has a hash tag:
+// Companion returns a companion key: a key for auxiliary data that is in the same partition as key,
+// whether or not key has a hash tag:
 //
 //	bucketPrefix + "\x00kvd\x00{N}" + suffix
 //
@@ -26,13 +27,14 @@ func Companion(bucketPrefix, key, suffix []byte) []byte {
 		return append(append(strconv.AppendUint(b, uint64(n), 10), '}'), suffix...)
 	}
 	switch {
-	case bytes.IndexByte(bucketPrefix, '{') < 0:
+	case bytes.IndexByte(bucketPrefix, '{') < 0: // N is the hash tag
 		return build(companionNumbers()[part])
 	case len(Tag(bucketPrefix)) < len(bucketPrefix): // the tag in the prefix selects the partition
 		return build(0)
 	}
 
-	// The brace in the prefix makes more than N part of the tag, so the table does not apply.
+	// The prefix has a brace that opens no valid tag of its own. More than N is then hashed, so the
+	// table of numbers does not apply, and N must be searched for.
 	for n := uint32(0); ; n++ {
 		out = build(n)
 		if PartitionOf(out) == part {

@@ -17,9 +17,11 @@ const (
 // of the hash's owner record. It is empty for that record, and otherwise names a page or a blob.
 func ParseHashPart(key []byte) (id [16]byte, suffix []byte, ok bool) {
 	id, suffix, ok = parseCompanion(key[bytes.IndexByte(key, '/')+1:], hashLetter)
-	isSuffix := len(suffix) == 0 ||
-		((suffix[0] == 'p' || suffix[0] == 'v') && isDecimal(suffix[1:]))
-	return id, suffix, ok && isSuffix
+	if len(suffix) == 0 {
+		return id, suffix, ok
+	}
+	isPageOrBlob := suffix[0] == 'p' || suffix[0] == 'v'
+	return id, suffix, ok && isPageOrBlob && isDecimal(suffix[1:])
 }
 
 // IdempotencyRecord returns the key under which a client records the result of a write to key. It

@@ -48,9 +48,9 @@ func (t *Topology) replace(c Change) error {
 		if c.Dead && c.Addr == old.Addr {
 			old.Addr = "" // the successor takes over the address
 		}
-		joins := c
-		joins.Node = c.By
-		if err := t.join(joins); err != nil {
+		joinChange := c
+		joinChange.Node = c.By
+		if err := t.join(joinChange); err != nil {
 			return err
 		}
 	}
@@ -73,8 +73,10 @@ func (t *Topology) replace(c Change) error {
 // holds reports whether a node has, or may have, data of any partition.
 func (t *Topology) holds(id NodeID) bool {
 	return slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
-		return slices.Contains(o.From, id) || slices.Contains(o.Left, id) ||
-			(o.Moving() && slices.Contains(o.To, id))
+		if slices.Contains(o.From, id) || slices.Contains(o.Left, id) {
+			return true
+		}
+		return o.Moving() && slices.Contains(o.To, id)
 	})
 }
 
@@ -87,25 +89,27 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 		return nil
 	}
 
-	now := func(part Partition) []NodeID { return t.Parts[part].committedOwners() }
-	_, copies := t.dataMembers(now)
-	lost := t.countMajorityLost()
+	owners := func(part Partition) []NodeID { return t.Parts[part].committedOwners() }
+	_, replicasBefore := t.dataMembers(owners)
+	lostBefore := t.countMajorityLost()
 	m.State = state
 
-	left, fewer := t.dataMembers(now)
+	remaining, replicasAfter := t.dataMembers(owners)
 	switch {
-	case len(left) == 0:
+	case len(remaining) == 0:
 		return refusef("%s is the only member that stores data; add another node first", m.ID)
-	case fewer < copies && state != Lost:
+	case replicasAfter < replicasBefore && state != Lost:
 		return refusef("without %s only %d of %d replicas can be placed; add another node first, "+
-			"or lower the replication factor with kvd node replicas", m.ID, fewer, copies)
-	case t.countMajorityLost() > lost && !acceptLoss:
+			"or lower the replication factor with kvd node replicas",
+			m.ID, replicasAfter, replicasBefore)
+	case t.countMajorityLost() > lostBefore && !acceptLoss:
 		return refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", m.ID, t.countMajorityLost()) // wire value
-	case t.countMajorityLost() > lost:
+	case t.countMajorityLost() > lostBefore:
 		t.noteLoss()
 	}
+
 	t.cancelInvalidMoves()
 	return t.replan(m.ID, by)
 }

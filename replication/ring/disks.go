@@ -1,27 +1,27 @@
 package ring
 
-// WithDisks returns a topology that records the disk IDs that number reports, or t itself if none
-// has changed. number returns 0 for an unknown disk. The owners do not change: a new disk catches
+// WithDisks returns a topology that records the disk IDs that diskOf reports, or t itself if none
+// has changed. diskOf returns 0 for an unknown disk. The owners do not change: a new disk catches
 // up as after any data loss.
 //
 // Nodes reject disks that they do not know, so the epoch advances to distribute the change. The
 // exception is a cluster that is still in its bootstrap epoch, 1.
-func (t *Topology) WithDisks(number func(NodeID) uint64) *Topology {
+func (t *Topology) WithDisks(diskOf func(NodeID) uint64) *Topology {
 	next := t.next()
-	isNew := false
 	if t.Epoch == 1 {
 		next.Epoch = 1
 	}
 
+	hasChanged := false
 	for i := range next.Members {
 		m := &next.Members[i]
-		if disk := number(m.ID); disk != 0 && disk != m.Disk && m.State != Lost {
+		if disk := diskOf(m.ID); disk != 0 && disk != m.Disk && m.State != Lost {
 			next.setDisk(m, disk)
-			isNew = true
+			hasChanged = true
 		}
 	}
 
-	if !isNew {
+	if !hasChanged {
 		return t
 	}
 	return next

@@ -43,14 +43,15 @@ func (t *Topology) join(c Change) error {
 	}
 
 	m := &t.Members[at]
-	switch isOther := m.Disk != 0 && m.Disk != c.Disk; {
+	isOtherDisk := m.Disk != 0 && m.Disk != c.Disk
+	switch {
 	case m.State == Lost:
 		return refusef("%s was declared dead; it can join again with an empty data directory "+
 			"after its replicas have been rebuilt on other nodes", c.Node)
-	case isOther && !c.Empty:
+	case isOtherDisk && !c.Empty:
 		return refusef("the disk of %s was replaced, and this older disk holds data that the "+
 			"cluster may have deleted since; empty the data directory to use it again", c.Node)
-	case isOther && c.Addr != "" && c.Addr != m.Addr:
+	case isOtherDisk && c.Addr != "" && c.Addr != m.Addr:
 		return refusef("%s is already a member, at %s; give this node another ID. To have it "+
 			"continue as %[1]s with an empty disk, first run: kvd node set %[1]s --advertise %[3]s",
 			c.Node, m.Addr, c.Addr)
@@ -69,6 +70,7 @@ func (t *Topology) freeAddress(c Change) error {
 	holder := t.memberAt(c.Addr)
 	switch {
 	case holder == nil:
+		// The address is free.
 	case holder.State == Lost:
 		holder.Addr = ""
 	default:
@@ -95,8 +97,9 @@ func (t *Topology) relocate(m *Member, c Change) error {
 		return refusef("%s cannot change its address because its disk is not the one that the "+
 			"cluster has recorded for it", m.ID)
 	}
-	// Members that have exchanged addresses report their moves one at a time, and addresses must
-	// stay unique in between.
+	// Members that have exchanged addresses report their new ones one at a time, and addresses must
+	// stay unique in between. The member that is recorded at the new address therefore gets the old
+	// one.
 	if holder := t.memberAt(c.Addr); holder != nil && (c.Swap || holder.State == Lost) {
 		holder.Addr = m.Addr
 	}
@@ -133,12 +136,13 @@ func checkAddr(id NodeID, addr string) error {
 	colon := strings.LastIndexByte(addr, ':')
 	host := addr[:max(0, colon)]
 	if strings.HasPrefix(host, "[") && strings.HasSuffix(host, "]") {
+		// An IPv6 address may contain colons, so they are removed before the check below.
 		host = strings.ReplaceAll(host[1:len(host)-1], ":", "")
 	}
 	port, err := strconv.ParseUint(addr[colon+1:], 10, 16)
-	isWrong := host == "" || err != nil || port == 0 || len(host) > 253 ||
-		strings.ContainsAny(host, ":/ \t\r\n")
-	if isWrong && addr != "" {
+	isBadHost := host == "" || len(host) > 253 || strings.ContainsAny(host, ":/ \t\r\n")
+	isBadPort := err != nil || port == 0
+	if addr != "" && (isBadHost || isBadPort) {
 		return refusef("the address of %s must be host:port, not %q", id, addr)
 	}
 	return nil

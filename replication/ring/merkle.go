@@ -8,6 +8,17 @@ import (
 	"github.com/cespare/xxhash/v2"
 )
 
+// Anti-entropy must find the keys in which two replicas differ, without sending all keys. Each node
+// therefore keeps a Merkle tree for each of its partitions, and two nodes compare hashes from
+// coarse to fine. They descend only where the hashes differ:
+//
+//  1. The [Summary] is one hash of the roots of all partitions that the two nodes share.
+//  2. The root of a partition's [Tree] is a hash of its leaves.
+//  3. A leaf ([LeafSum]) summarizes the entries of the keys that [LeafOf] assigns to it.
+//  4. An entry is one key with its stored object, represented by its [EntryHash].
+//
+// The tree holds no keys. The nodes list the keys of a differing leaf from their stores.
+
 // Leaves is the number of leaves of a [Tree].
 const Leaves = 1 << leafBits
 
@@ -19,11 +30,13 @@ const (
 )
 
 // EntryHash returns the hash that a key contributes to its [Tree] leaf, given the digest of its
-// object. It is 0, which means no entry, only for the digest 0 of the zero object.
+// object (see [kvd/replication/version.Object.Digest]). A key that is absent has the digest 0 and
+// the entry hash 0. No other entry has the hash 0.
 func EntryHash(key []byte, digest uint64) uint64 {
 	if digest == 0 {
 		return 0
 	}
+
 	var d xxhash.Digest
 	d.Reset()
 	var b [8]byte
@@ -39,8 +52,9 @@ type LeafSum struct {
 	Count uint32
 }
 
-// With returns the sum after the [EntryHash] before is replaced with after. A hash of 0 means no
-// entry.
+// With returns the sum after a key's [EntryHash] has changed from before to after. before is 0 for
+// a new key, and after is 0 for a key that is removed. XOR is its own inverse, so the same
+// operation removes the old hash and adds the new one.
 func (l LeafSum) With(before, after uint64) LeafSum {
 	l.Hash ^= before ^ after
 	if before != 0 {
@@ -54,7 +68,8 @@ func (l LeafSum) With(before, after uint64) LeafSum {
 
 // AppendTo appends the encoding: the hash in 8 bytes and the count in 4, little-endian.
 func (l LeafSum) AppendTo(dst []byte) []byte {
-	return binary.LittleEndian.AppendUint32(binary.LittleEndian.AppendUint64(dst, l.Hash), l.Count)
+	dst = binary.LittleEndian.AppendUint64(dst, l.Hash)
+	return binary.LittleEndian.AppendUint32(dst, l.Count)
 }
 
 // DecodeLeaf decodes a non-empty leaf from the first LeafBytes of b. It returns a [*LeavesError] if
@@ -120,7 +135,7 @@ func (t *Tree) Entries() int {
 func (t *Tree) Root() uint64 {
 	for i := range Leaves {
 		if t.Leaf(i).Count != 0 {
-			return max(xxhash.Sum64(t.leaves[:]), 1)
+			return max(xxhash.Sum64(t.leaves[:]), 1) // 0 is reserved for the empty tree
 		}
 	}
 	return 0
@@ -133,7 +148,10 @@ func (t *Tree) Leaf(i int) LeafSum {
 }
 
 // SetLeaf overwrites leaf i.
-func (t *Tree) SetLeaf(i int, l LeafSum) { l.AppendTo(t.leaves[i*LeafBytes:][:0]) }
+func (t *Tree) SetLeaf(i int, l LeafSum) {
+	// Appending to an empty slice at the leaf's offset encodes the leaf in place.
+	l.AppendTo(t.leaves[i*LeafBytes:][:0])
+}
 
 // Leaves returns a copy of the leaves.
 func (t *Tree) Leaves() []LeafSum {
@@ -176,17 +194,20 @@ func (e *LeavesError) Error() string {
 	return fmt.Sprintf("invalid Merkle tree leaf %d: %s", e.Leaf, e.Reason)
 }
 
+// leafBitmapBytes is the size of a bitmap with one bit for each leaf.
+const leafBitmapBytes = Leaves / 8
+
 // AppendLeaves appends the wire encoding of leaves: a bitmap of the non-empty leaves, followed by
 // those leaves. The encoding is therefore small for a partition with few keys, or for a node that
 // has lost its disk.
 func AppendLeaves(dst []byte, leaves []LeafSum) []byte {
-	at := len(dst)
-	dst = append(dst, make([]byte, Leaves/8)...)
+	bitmapStart := len(dst)
+	dst = append(dst, make([]byte, leafBitmapBytes)...)
 	for i, l := range leaves {
 		if l == (LeafSum{}) {
 			continue
 		}
-		dst[at+i/8] |= 1 << (i % 8)
+		dst[bitmapStart+i/8] |= 1 << (i % 8)
 		dst = l.AppendTo(dst)
 	}
 	return dst
@@ -195,16 +216,16 @@ func AppendLeaves(dst []byte, leaves []LeafSum) []byte {
 // DecodeLeaves decodes the output of [AppendLeaves] and returns all leaves of the tree. Errors have
 // the type [*LeavesError]; see [DecodeLeaf].
 func DecodeLeaves(b []byte) ([]LeafSum, error) {
-	if len(b) < Leaves/8 {
+	if len(b) < leafBitmapBytes {
 		return nil, &LeavesError{Leaf: -1, Reason: fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
 
-	present := b[:Leaves/8]
-	b = b[Leaves/8:]
+	bitmap := b[:leafBitmapBytes]
+	b = b[leafBitmapBytes:]
 	leaves := make([]LeafSum, Leaves)
 	for i := range leaves {
-		if present[i/8]&(1<<(i%8)) == 0 {
-			continue
+		if bitmap[i/8]&(1<<(i%8)) == 0 {
+			continue // the leaf is empty
 		}
 		l, err := DecodeLeaf(b)
 		if e, ok := errors.AsType[*LeavesError](err); ok {

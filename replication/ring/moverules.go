@@ -2,6 +2,15 @@ package ring
 
 import "slices"
 
+// This file holds the conditions under which a move advances without losing an acknowledged write:
+//
+//	Copying to Switching     every [Duty] is done
+//	Switching to Rest        [Ownership.Sealed]
+//	deleting an old replica  [Ownership.Relieved]
+//
+// See [Phase] for the phases, and for outgoing and incoming owners. The argument lost reports
+// whether a node was declared dead.
+
 // Duty lists the owners from which a node must stream a partition in phase Copying, before reads
 // switch to the new owners.
 //
@@ -11,8 +20,8 @@ import "slices"
 type Duty struct {
 	Who    NodeID   // the receiving node
 	Whom   []NodeID // outgoing owners, all of which Who must cover
-	Others []NodeID // remaining owners, of which Who must cover Least
-	Least  int
+	Others []NodeID // old owners that stay, other than Who
+	Least  int      // minimum number of Others that Who must cover
 }
 
 // IsDone reports whether Who has covered all the sources that it needs.
@@ -71,17 +80,17 @@ func (o *Ownership) Relieved(pulled, lost func(NodeID) bool) bool {
 
 func majority(nodes []NodeID) int { return len(nodes)/2 + 1 }
 
-// majorityOf reports whether is holds for a majority of nodes. A lost node never satisfies it. If
-// less than a majority remains, it must hold for all remaining nodes.
-func majorityOf(nodes []NodeID, is, lost func(NodeID) bool) bool {
-	living := slices.DeleteFunc(slices.Clone(nodes), lost)
-	return atLeast(living, is, min(majority(nodes), len(living)))
+// majorityOf reports whether a majority of nodes match. A lost node never matches. If less than a
+// majority remains, all remaining nodes must match.
+func majorityOf(nodes []NodeID, matches, lost func(NodeID) bool) bool {
+	remaining := slices.DeleteFunc(slices.Clone(nodes), lost)
+	return atLeast(remaining, matches, min(majority(nodes), len(remaining)))
 }
 
-// atLeast reports whether is holds for at least n of the nodes.
-func atLeast(nodes []NodeID, is func(NodeID) bool, n int) bool {
+// atLeast reports whether at least n of the nodes match.
+func atLeast(nodes []NodeID, matches func(NodeID) bool, n int) bool {
 	for _, id := range nodes {
-		if n > 0 && is(id) {
+		if n > 0 && matches(id) {
 			n--
 		}
 	}
@@ -93,10 +102,10 @@ func without(nodes, others []NodeID) []NodeID {
 	return filter(nodes, func(id NodeID) bool { return !slices.Contains(others, id) })
 }
 
-// filter returns the nodes for which is holds, or nil if there are none.
-func filter(nodes []NodeID, is func(NodeID) bool) (picked []NodeID) {
+// filter returns the nodes that match, or nil if there are none.
+func filter(nodes []NodeID, matches func(NodeID) bool) (picked []NodeID) {
 	for _, id := range nodes {
-		if is(id) {
+		if matches(id) {
 			picked = append(picked, id)
 		}
 	}

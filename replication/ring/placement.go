@@ -15,7 +15,9 @@ import (
 
 // Limits of a placement.
 const (
-	MaxMembers  = Partitions // with equal weights, each member is first owner of a partition
+	// MaxMembers is the number of partitions, so that with equal weights every member is the first
+	// owner of at least one; see [Placement].
+	MaxMembers  = Partitions
 	MaxReplicas = 16
 	MaxWeight   = 1_000_000
 
@@ -42,15 +44,24 @@ type Member struct {
 	Disk  uint64
 }
 
-// Placement maps each partition to its owners. It is computed deterministically, so all nodes
-// derive the same placement from the same member list. Nodes verify this by comparing
-// [Placement.Digest].
+// Placement maps each partition to its owners, which are the members that store its replicas. The
+// owners of a partition are listed in preference order, and the one at the head of that list is its
+// first owner.
 //
-// Each partition has N distinct owners in N distinct zones. With fewer than N zones, the owners are
-// spread over the zones as evenly as the zone sizes allow. Within these constraints, the replicas
-// are distributed in proportion to the weights, exactly except for rounding to whole partitions. So
-// is the role of first owner. A member holds at most one replica of a partition, and any share
-// beyond that goes to the other members.
+// A placement is computed deterministically (see assign.go), so all nodes derive the same placement
+// from the same member list. Nodes verify this by comparing [Placement.Digest]. The computation
+// follows these rules:
+//
+//   - Each partition has N distinct owners in N distinct zones. With fewer than N zones, the owners
+//     are spread over the zones as evenly as the zone sizes allow.
+//   - Within these constraints, the replicas are distributed in proportion to the weights, exactly
+//     except for rounding to whole partitions. So is the role of first owner.
+//   - A member holds at most one replica of a partition. If its weight entitles it to more, the
+//     excess goes to the other members.
+//
+// [NewPlacement] computes a placement from scratch, and [Placement.Reassign] from its predecessor.
+// [Topology.Placement] returns the placement of a running cluster, in which partitions may be
+// moving from old to new owners; see [Phase].
 //
 // A Placement is immutable and safe for concurrent use. It must not be copied, and the caller must
 // not modify its slices.
@@ -59,13 +70,16 @@ type Placement struct {
 	N       int      // replicas of each partition
 	Members []Member // sorted by ID; a weight of 0 is normalized to 1
 
-	index     map[NodeID]int       // index into Members
-	byNumber  map[uint32]int       // index into Members, by NodeID.Number
-	owners    [Partitions][]NodeID // in preference order
-	held      [][]Partition        // partitions of each member, ascending
-	moves     map[Partition]*Ownership
-	stamps    *[Partitions]uint64                  // partition epochs; nil if all equal Epoch
-	fallbacks [Partitions]atomic.Pointer[[]NodeID] // computed on first use
+	index    map[NodeID]int       // index into Members
+	byNumber map[uint32]int       // index into Members, by NodeID.Number
+	owners   [Partitions][]NodeID // in preference order
+	held     [][]Partition        // partitions that each member owns, ascending
+
+	// Only a placement that comes from a Topology has moves and stamps.
+	moves  map[Partition]*Ownership // see Move
+	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
+
+	fallbacks [Partitions]atomic.Pointer[[]NodeID] // results of Fallbacks, computed on first use
 }
 
 // PlacementError reports an invalid member list, epoch or replication factor.
@@ -85,10 +99,10 @@ func (e *PlacementError) Error() string {
 // matter. Errors have the type [*PlacementError].
 func NewPlacement(epoch uint64, members []Member, n int) (*Placement, error) {
 	p, err := newUnassigned(epoch, members, n)
-	if err == nil {
-		err = checkReplicas(n, len(members))
-	}
 	if err != nil {
+		return nil, err
+	}
+	if err := checkReplicas(n, len(members)); err != nil {
 		return nil, err
 	}
 	return p, p.assign(newAssignment(p.Members, n))
@@ -105,10 +119,10 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 	}
 
 	next, err := newUnassigned(epoch, members, n)
-	if err == nil {
-		err = checkReplicas(n, len(members))
-	}
 	if err != nil {
+		return nil, 0, err
+	}
+	if err := checkReplicas(n, len(members)); err != nil {
 		return nil, 0, err
 	}
 	if err := next.assignFrom(p.Owners); err != nil {
@@ -126,15 +140,15 @@ func (p *Placement) Reassign(epoch uint64, members []Member, n int) (*Placement,
 	return next, moved, nil
 }
 
-// assignFrom assigns the owners of p. It starts from the owners that before returns, and changes
-// them as needed to restore the balance.
-func (p *Placement) assignFrom(before func(Partition) []NodeID) error {
+// assignFrom assigns the owners of p. It starts from those previous owners that are still members,
+// and changes them as needed to restore the balance.
+func (p *Placement) assignFrom(previousOwners func(Partition) []NodeID) error {
 	a := newAssignment(p.Members, p.N)
 	for part := range Partitions {
-		for place, id := range before(Partition(part)) {
-			if i, stays := p.index[id]; stays {
+		for rank, id := range previousOwners(Partition(part)) {
+			if i, isMember := p.index[id]; isMember {
 				a.add(part, i)
-				if place == 0 {
+				if rank == 0 {
 					a.first[part] = i
 				}
 			}
@@ -148,8 +162,7 @@ func checkReplicas(n, members int) error {
 		return nil
 	}
 	return &PlacementError{Reason: fmt.Sprintf("cannot place %d replicas on %d members; the "+
-		"replication factor must be 1 to %d", n,
-		members, min(MaxReplicas, members))}
+		"replication factor must be 1 to %d", n, members, min(MaxReplicas, members))}
 }
 
 // newUnassigned validates the members and returns a placement that has no owners yet.
@@ -169,25 +182,30 @@ func newUnassigned(epoch uint64, members []Member, n int) (*Placement, error) {
 	p.index = make(map[NodeID]int, len(members))
 	p.byNumber = make(map[uint32]int, len(members))
 	addrs := make(map[string]NodeID, len(members))
+
 	for i := range p.Members {
 		m := &p.Members[i]
 		m.Weight = cmp.Or(m.Weight, 1)
 		if reason := m.validate(); reason != "" {
 			return nil, &PlacementError{Member: m.ID, Reason: reason}
 		}
-		if _, twice := p.index[m.ID]; twice {
+
+		// The ID, its number and the address must each identify one member.
+		if _, isTaken := p.index[m.ID]; isTaken {
 			return nil, &PlacementError{Member: m.ID, Reason: "listed twice"}
 		}
-		if other, twice := p.byNumber[m.ID.Number()]; twice {
+		if other, isTaken := p.byNumber[m.ID.Number()]; isTaken {
 			return nil, &PlacementError{Member: m.ID, Reason: fmt.Sprintf(
 				"its ID has the same hash as %q; choose another ID", p.Members[other].ID)}
 		}
-
-		if other, twice := addrs[m.Addr]; twice && m.Addr != "" {
+		if other, isTaken := addrs[m.Addr]; isTaken && m.Addr != "" {
 			return nil, &PlacementError{Member: m.ID,
 				Reason: fmt.Sprintf("has the same address as %q", other)}
 		}
-		p.index[m.ID], p.byNumber[m.ID.Number()], addrs[m.Addr] = i, i, m.ID
+
+		p.index[m.ID] = i
+		p.byNumber[m.ID.Number()] = i
+		addrs[m.Addr] = m.ID
 	}
 
 	return p, nil
@@ -209,13 +227,15 @@ func (m *Member) validate() string {
 }
 
 func isValidName(s string) bool {
-	return len(s) <= maxNameBytes && strings.IndexFunc(s, func(r rune) bool {
-		switch {
-		case 'A' <= r && r <= 'Z', 'a' <= r && r <= 'z', '0' <= r && r <= '9':
-			return false
-		}
-		return r != '.' && r != '_' && r != '-'
-	}) < 0
+	return len(s) <= maxNameBytes && !strings.ContainsFunc(s, isForbiddenInName)
+}
+
+func isForbiddenInName(r rune) bool {
+	switch {
+	case 'A' <= r && r <= 'Z', 'a' <= r && r <= 'z', '0' <= r && r <= '9':
+		return false
+	}
+	return r != '.' && r != '_' && r != '-'
 }
 
 // assign solves the partial assignment a and stores the resulting owners in p.
@@ -224,13 +244,15 @@ func (p *Placement) assign(a *assignment) error {
 	if reason := a.validate(); reason != "" {
 		return &PlacementError{Reason: reason}
 	}
+
+	// The owner lists of all partitions share one allocation.
 	all := make([]NodeID, 0, Partitions*p.N)
 	for part := range Partitions {
-		from := len(all)
+		start := len(all)
 		for _, i := range a.order(part) {
 			all = append(all, p.Members[i].ID)
 		}
-		p.owners[part] = all[from:len(all):len(all)]
+		p.owners[part] = all[start:len(all):len(all)]
 	}
 	p.indexHeld()
 	return nil
@@ -297,15 +319,15 @@ func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
 // HoldsData reports whether a member owns at least one partition. A standby node owns none.
 func (p *Placement) HoldsData(id NodeID) bool {
-	i, member := p.index[id]
-	return member && len(p.held[i]) > 0
+	i, isMember := p.index[id]
+	return isMember && len(p.held[i]) > 0
 }
 
 // Shared returns the partitions that both members own, in ascending order. These are the partitions
 // that they compare in anti-entropy.
 func (p *Placement) Shared(a, b NodeID) []Partition {
-	i, member := p.index[a]
-	if !member {
+	i, isMember := p.index[a]
+	if !isMember {
 		return nil
 	}
 	var parts []Partition
@@ -317,48 +339,52 @@ func (p *Placement) Shared(a, b NodeID) []Partition {
 	return parts
 }
 
-// Fallbacks returns the fallback replicas of a partition for a sloppy quorum, in preference order.
-// These are all full members that are not among its [Placement.Writers].
+// Fallbacks returns the fallback replicas of a partition, in preference order. In a sloppy quorum,
+// a fallback replica accepts a write for an owner that is unreachable, and hands it off later.
+// Every member in state [Full] qualifies, unless it is among the [Placement.Writers] of the
+// partition.
 //
 // The list starts with one member from each zone that has no owner, so that those fallback replicas
 // fail independently of the owners and of each other. Both parts of the list are ordered by
-// rendezvous hash, which spreads the load of a failed node over the cluster. The list is cached,
-// and the caller must not modify it.
+// rendezvous hash. That order differs for each partition, which spreads the load of a failed node
+// over the cluster. The list is cached, and the caller must not modify it.
 func (p *Placement) Fallbacks(part Partition) []NodeID {
-	if made := p.fallbacks[part].Load(); made != nil {
-		return *made
+	if cached := p.fallbacks[part].Load(); cached != nil {
+		return *cached
 	}
 
+	// Rank the members that qualify, highest score first.
 	type candidate struct {
 		score  uint64
 		member int
 	}
-	owners := p.Writers(part)
-	zones := map[string]bool{}
-	all := make([]candidate, 0, len(p.Members))
+	writers := p.Writers(part)
+	usedZones := map[string]bool{}
+	candidates := make([]candidate, 0, len(p.Members))
 	for i, m := range p.Members {
-		if slices.Contains(owners, m.ID) {
-			zones[m.Zone] = true
+		if slices.Contains(writers, m.ID) {
+			usedZones[m.Zone] = true
 		} else if m.State == Full {
-			all = append(all, candidate{rendezvous(int(part), nameHash(m.ID)), i})
+			candidates = append(candidates, candidate{rendezvous(int(part), nameHash(m.ID)), i})
 		}
 	}
-
-	slices.SortFunc(all, func(a, b candidate) int {
+	slices.SortFunc(candidates, func(a, b candidate) int {
 		return cmp.Or(cmp.Compare(b.score, a.score), cmp.Compare(a.member, b.member))
 	})
-	list := make([]NodeID, 0, len(all))
-	rest := make([]NodeID, 0, len(all))
-	for _, c := range all {
-		if m := &p.Members[c.member]; zones[m.Zone] {
+
+	// Move the best candidate of each unused zone to the front.
+	list := make([]NodeID, 0, len(candidates))
+	rest := make([]NodeID, 0, len(candidates))
+	for _, c := range candidates {
+		if m := &p.Members[c.member]; usedZones[m.Zone] {
 			rest = append(rest, m.ID)
 		} else {
-			zones[m.Zone] = true
+			usedZones[m.Zone] = true
 			list = append(list, m.ID)
 		}
 	}
-
 	list = append(list, rest...)
+
 	p.fallbacks[part].Store(&list) // concurrent callers store equal lists
 	return list
 }

@@ -67,17 +67,17 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 	usesZones := !after.ignoresZones()
 	for part := range Partition(Partitions) {
 		o := &after.Parts[part]
-		was := before.Parts[part].target()
-		will := o.target()
-		p.FewerReplicas = p.FewerReplicas.add(len(was), len(will))
+		oldOwners := before.Parts[part].target()
+		newOwners := o.target()
+		p.FewerReplicas = p.FewerReplicas.add(len(oldOwners), len(newOwners))
 		if usedZones {
-			p.FewerZones = p.FewerZones.add(before.zonesOf(was), after.zonesOf(will))
+			p.FewerZones = p.FewerZones.add(before.zonesOf(oldOwners), after.zonesOf(newOwners))
 		}
 		if usesZones && after.isCrowded(o) {
 			p.Crowded++
 		}
 		if o.Phase == Rest || o.Since == before.Parts[part].Since {
-			continue
+			continue // the change plans no move for this partition
 		}
 
 		p.Partitions++
@@ -109,14 +109,18 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 // withJoinersAdmitted returns t as it will be once all joining members have been seen alive.
 func (t *Topology) withJoinersAdmitted() *Topology {
 	next := t.next()
-	isAny := false
+	hasJoiners := false
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State == Joining {
 			m.State = Full
-			isAny = true
+			hasJoiners = true
 		}
 	}
-	if !isAny || next.replan("", "") != nil {
+	if !hasJoiners {
+		return t
+	}
+
+	if err := next.replan("", ""); err != nil {
 		return t
 	}
 	return next

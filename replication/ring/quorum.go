@@ -2,8 +2,8 @@ package ring
 
 import "slices"
 
-// Held records that Node stores a write on behalf of Owner. The two are equal unless Node is a
-// fallback replica.
+// Held is one response that may count toward a quorum: Node stores a write, or has served a read,
+// on behalf of Owner. The two are equal unless Node is a fallback replica.
 type Held struct{ Node, Owner NodeID }
 
 // Placement returns the placement that the topology describes, including its moves.
@@ -75,11 +75,12 @@ func (p *Placement) Enough(part Partition, l Level, holds []Held) (nodes []NodeI
 	return p.IsQuorum(part, l, holds)
 }
 
-func (p *Placement) isQuorum(nodes []NodeID, part Partition, l Level, holds []Held) ([]NodeID, bool) {
+func (p *Placement) isQuorum(nodes []NodeID, part Partition, l Level,
+	holds []Held) ([]NodeID, bool) {
 	if o := p.moves[part]; o != nil && o.Moving() {
-		nodes, before := countReplicas(nodes, o.From, l, holds)
-		nodes, after := countReplicas(nodes, o.To, l, holds)
-		return nodes, before && after
+		nodes, isMetByOld := countReplicas(nodes, o.From, l, holds)
+		nodes, isMetByNew := countReplicas(nodes, o.To, l, holds)
+		return nodes, isMetByOld && isMetByNew
 	}
 	return countReplicas(nodes, p.owners[part], l, holds)
 }
@@ -101,6 +102,7 @@ func countReplicas(nodes, owners []NodeID, l Level, holds []Held) ([]NodeID, boo
 			nodes = append(nodes, h.Node)
 		}
 	}
+
 	need, err := l.Need(len(owners))
 	return nodes, len(counted) == len(owners) || (err == nil && len(counted) >= need)
 }

@@ -37,8 +37,13 @@ const (
 // Steer returns the topology after all rebalancing steps whose preconditions hold. If there is no
 // such step, next is nil and why tells the operator what rebalancing is waiting for. why is empty
 // if there is nothing to rebalance.
+//
+// The rebalance coordinator calls Steer repeatedly, and proposes each result to the voters. A step
+// gives a joining member its share, takes a partition to the next [Phase] of its move, or removes a
+// member that has left. The conditions that make a move safe are in moverules.go.
 func Steer(t *Topology, v View) (next *Topology, why string) {
 	if t.Paused {
+		// The pause is worth reporting only if there would otherwise be work to do.
 		resumed := *t
 		resumed.Paused = false
 		next, why = Steer(&resumed, v)
@@ -73,7 +78,7 @@ type rebalancer struct {
 	t       *Topology
 	next    *Topology              // nil until a step is taken
 	waits   [numWaitReasons]string // the first message for each wait reason
-	in, out map[NodeID]load
+	in, out map[NodeID]load        // the moves that each node receives and sends
 
 	restoring map[NodeID]bool // nodes that restore replicas, or are about to
 	isStuck   bool            // a copy waits for a node that is down or whose store fails
@@ -87,6 +92,7 @@ func (s *rebalancer) mutableNext() *Topology {
 	return s.next
 }
 
+// load is the number and total size of a node's concurrent moves in one direction.
 type load struct {
 	moves int
 	bytes int64
@@ -122,8 +128,10 @@ func (s *rebalancer) admitJoiners() {
 			s.wait(waitsToJoin, "%s has joined but has not been seen alive yet", m.ID)
 		}
 	}
+
 	isMoving := func(o Ownership) bool { return o.Moving() }
-	if s.next != nil || (s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving)) {
+	hasAdmitted := s.next != nil
+	if hasAdmitted || (s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving)) {
 		if err := s.mutableNext().replan("", ""); err != nil {
 			s.wait(waitsToSwitch, "cannot assign replicas: %v", err)
 			s.next = nil
@@ -134,7 +142,7 @@ func (s *rebalancer) admitJoiners() {
 // advanceMoves advances each partition by at most one step. It counts the load of the moves in
 // progress before it starts planned ones.
 func (s *rebalancer) advanceMoves() {
-	var wait []Partition
+	var planned []Partition
 	for part := range Partition(Partitions) {
 		o := &s.t.Parts[part]
 		if o.Phase == Rest && len(o.Left) == 0 {
@@ -147,13 +155,13 @@ func (s *rebalancer) advanceMoves() {
 		}
 
 		if o.Phase == Planned && len(o.Left) == 0 {
-			wait = append(wait, part)
+			planned = append(planned, part)
 		} else if next, isDue := s.step(part, o); isDue {
 			next.Since = s.mutableNext().Epoch
 			s.next.Parts[part] = next
 		}
 	}
-	s.startMoves(wait)
+	s.startMoves(planned)
 }
 
 // startMoves starts the planned moves that fit within the concurrency limits. Restoring replicas
@@ -173,17 +181,22 @@ func (s *rebalancer) startMoves(planned []Partition) {
 		}
 
 		s.noteRestore(o)
-		switch {
-		case missing(part) == 0 && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring):
+		isRestore := missing(part) > 0
+		if !isRestore && !s.isStuck && slices.ContainsFunc(s.busyWith(o), isRestoring) {
 			s.wait(waitsForOthers, "partition %d waits until lost replicas are rebuilt", part)
-		case !s.reserve(part, o, false):
+			continue
+		}
+
+		isReserved := s.reserve(part, o, false)
+		if !isReserved {
 			s.wait(waitsForOthers, "partition %d waits for other partitions to finish streaming",
 				part)
-		default:
-			next := &s.mutableNext().Parts[part]
-			next.Phase = Copying
-			next.Since = s.next.Epoch
+			continue
 		}
+
+		next := &s.mutableNext().Parts[part]
+		next.Phase = Copying
+		next.Since = s.next.Epoch
 	}
 }
 
@@ -277,7 +290,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 		}
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
 
-	default:
+	default: // Rest or Planned: wait for the former owners to delete their replicas
 		next.Left = filter(s.t.notLost(o.Left), func(id NodeID) bool {
 			return !s.Dropped(part, id)
 		})
@@ -325,8 +338,8 @@ func (s *rebalancer) downSuffix(id NodeID) string {
 	return ", but " + s.absenceOf(id)
 }
 
-// absenceOf says why a node is not alive. Gossip passes a broken link by way of other nodes, so one
-// that the coordinator cannot reach need not be down.
+// absenceOf says why a node is not alive. A node that the coordinator cannot reach need not be
+// down: if only the link between the two is broken, its gossip still arrives by way of other nodes.
 func (s *rebalancer) absenceOf(id NodeID) string {
 	if s.Self == "" || s.Down(id) {
 		return "is down"
@@ -341,7 +354,11 @@ func (s *rebalancer) removeDeparted() {
 	for _, m := range s.t.Members {
 		switch {
 		case m.State != Leaving && m.State != Lost:
+			// The member stays.
+
 		case cmp.Or(s.next, s.t).holds(m.ID) && (m.State == Lost || !s.cannotDrop(m.ID)):
+			// Its partitions have yet to be moved or deleted, which advanceMoves reports.
+
 		case s.Votes(m.ID):
 			s.wait(waitsToLeave, "%s cannot leave until another node replaces it as a voter", m.ID)
 

@@ -30,8 +30,10 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	}
 
 	next := t.next()
-	lost := t.countMajorityLost()
-	next.Line, next.Fork = r.Line, Fork{t.Line, t.Turn}
+	lostBefore := t.countMajorityLost()
+	next.Line = r.Line
+	next.Fork = Fork{t.Line, t.Turn}
+
 	var names []string
 	for _, id := range r.Dead {
 		m, err := next.findMember(id)
@@ -47,29 +49,31 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		return m.State == Lost && t.Members[at].State == Joining // it never held data
 	})
 
-	isCopy := true // no member still has the disk that the topology names
+	// If no member still has the disk that the topology names, the cluster was restored from
+	// copies, and the original may still be running.
+	isCopy := true
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State != Lost {
 			isCopy = isCopy && m.Disk != r.Disk(m.ID)
 			m.Disk = r.Disk(m.ID)
 		}
 	}
-
 	if isCopy {
 		next.Settings = t.Settings.Restored()
 	}
+
 	if len(r.Dead) == 0 {
 		return next, nil
 	}
 
-	left, _ := next.dataMembers(func(part Partition) []NodeID {
+	remaining, _ := next.dataMembers(func(part Partition) []NodeID {
 		return next.Parts[part].committedOwners()
 	})
 	switch n := next.countMajorityLost(); {
-	case len(left) == 0:
+	case len(remaining) == 0:
 		return nil, refusef("without %s no member that can store data would remain",
 			strings.Join(names, ", "))
-	case n > lost && !r.AcceptLoss:
+	case n > lostBefore && !r.AcceptLoss:
 		return nil, refusef("without %s a majority of the replicas of %d partitions is lost, "+
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", strings.Join(names, ", "), n) // wire value

@@ -3,17 +3,17 @@ package ring
 import "slices"
 
 // replan recomputes the owners of all partitions, and plans the necessary moves. The result is as
-// balanced as a placement from scratch, and copies close to the minimum. If old is not empty, by
-// inherits its replicas before balancing.
+// balanced as a placement from scratch, and copies close to the minimum. If replaced is not empty,
+// successor inherits its replicas before balancing.
 //
 // Moves in progress continue unchanged. If one of them does not lead to the computed owners, replan
 // sets Replan, so that Steer plans again after they have finished.
-func (t *Topology) replan(old, by NodeID) error {
+func (t *Topology) replan(replaced, successor NodeID) error {
 	before := func(part Partition) []NodeID {
 		owners := t.Parts[part].committedOwners()
-		if at := slices.Index(owners, old); at >= 0 && !slices.Contains(owners, by) {
+		if at := slices.Index(owners, replaced); at >= 0 && !slices.Contains(owners, successor) {
 			owners = slices.Clone(owners)
-			owners[at] = by
+			owners[at] = successor
 		}
 		return owners
 	}
@@ -25,9 +25,9 @@ func (t *Topology) replan(old, by NodeID) error {
 		}
 	}
 
-	place, err := newUnassigned(t.Epoch, members, n)
+	placement, err := newUnassigned(t.Epoch, members, n)
 	if err == nil {
-		err = place.assignFrom(before)
+		err = placement.assignFrom(before)
 	}
 	if err != nil {
 		return err
@@ -36,11 +36,13 @@ func (t *Topology) replan(old, by NodeID) error {
 	t.Replan = false
 	for part := range t.Parts {
 		o := &t.Parts[part]
-		owners := place.owners[part]
+		owners := placement.owners[part]
 		switch {
 		case o.Moving():
 			t.Replan = t.Replan || !slices.Equal(o.To, owners)
 		case len(owners) == len(o.From) && len(without(owners, o.From)) == 0:
+			// The owners stay the same, so no data moves. A planned move is dropped, and a new
+			// preference order applies at once.
 			if o.Phase != Rest || !slices.Equal(o.From, owners) {
 				*o = Ownership{Since: t.Epoch, From: owners, Left: o.Left}
 			}
@@ -90,7 +92,7 @@ func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Membe
 		return members, t.Replicas
 	}
 
-	n = (len(members) - 1) | 1
+	n = (len(members) - 1) | 1 // round down to an odd number
 	holds := map[NodeID]bool{}
 	for part := range Partition(Partitions) {
 		copies := 0

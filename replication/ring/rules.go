@@ -45,8 +45,7 @@ func (r Rule) String() string {
 type RulesError struct{ Item, Reason string }
 
 func (e *RulesError) Error() string {
-	return fmt.Sprintf("invalid bucket %q: %s",
-		e.Item, e.Reason)
+	return fmt.Sprintf("invalid bucket %q: %s", e.Item, e.Reason)
 }
 
 const reasonSyntax = "must be NAME=lww, NAME=siblings or NAME=linearizable"
@@ -65,14 +64,14 @@ func ParseRules(spec string) (Rules, error) {
 			return Rules{}, &RulesError{item, reasonSlash}
 		}
 
-		is, next, changes := strings.Cut(rule, ">")
+		current, next, changes := strings.Cut(rule, ">")
 		if !changes {
-			next = is
+			next = current
 		}
 
-		from, isOne := version.ParsePolicy(is)
-		to, isOther := version.ParsePolicy(next)
-		if !isOne || !isOther {
+		from, isFromValid := version.ParsePolicy(current)
+		to, isToValid := version.ParsePolicy(next)
+		if !isFromValid || !isToValid {
 			return Rules{}, &RulesError{item, reasonSyntax}
 		}
 		r.of[name] = Rule{from, to}

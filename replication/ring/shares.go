@@ -12,8 +12,8 @@ type shares struct {
 	zoneReplicas []int // sum of replicas over the members of each zone
 
 	// Each partition has between lower[z] and upper[z] replicas in zone z, and the two bounds
-	// differ by at most one. It has extras replicas beyond the lower bounds, each in a different
-	// zone.
+	// differ by at most one. extras is the number of its replicas beyond the sum of the lower
+	// bounds. Each of those is in a different zone.
 	lower, upper []int
 	extras       int
 }
@@ -26,12 +26,13 @@ func computeShares(members []Member, n int) *shares {
 	s.firsts = make([]int, len(members))
 	s.divideZones(members, n)
 
-	// The constraints form a polymatroid. Once the lower bounds are met, it is therefore optimal to
-	// give each replica in turn to the member with the best claim that the bounds allow.
+	// The limits on members and zones are nested, so they form a polymatroid, for which a greedy
+	// choice is optimal. Once the lower bounds are met, each replica can therefore go in turn to
+	// the member with the best claim that the bounds allow.
 	s.zoneReplicas = make([]int, len(s.lower))
-	give := func(count int, open func(i int) bool) {
+	give := func(count int, isEligible func(i int) bool) {
 		for ; count > 0; count-- {
-			i := s.best(s.replicas, open)
+			i := s.best(s.replicas, isEligible)
 			s.replicas[i]++
 			s.zoneReplicas[s.zoneOf[i]]++
 		}
@@ -47,6 +48,7 @@ func computeShares(members []Member, n int) *shares {
 			s.zoneReplicas[zone] < s.upper[zone]*Partitions
 	})
 
+	// A member can be the first owner only of partitions that it owns.
 	for range Partitions {
 		i := s.best(s.firsts, func(i int) bool { return s.firsts[i] < s.replicas[i] })
 		s.firsts[i]++
@@ -58,33 +60,40 @@ func computeShares(members []Member, n int) *shares {
 // the zones round-robin, and skips a zone once all of its members have one. The bounds leave open
 // which zones receive a replica in the last round.
 func (s *shares) divideZones(members []Member, n int) {
-	number := map[string]int{}
-	var sizes []int
+	zoneIndex := map[string]int{}
+	var sizes []int // number of members in each zone
 	s.zoneOf = make([]int, len(members))
 	for i, m := range members {
-		zone, known := number[m.Zone]
+		zone, known := zoneIndex[m.Zone]
 		if !known {
 			zone = len(sizes)
-			number[m.Zone] = zone
+			zoneIndex[m.Zone] = zone
 			sizes = append(sizes, 0)
 		}
 		sizes[zone]++
 		s.zoneOf[i] = zone
 	}
 
+	// Each iteration is one round. The lower bounds are the state before it, and the upper bounds
+	// the state after it.
 	s.lower, s.upper = make([]int, len(sizes)), make([]int, len(sizes))
-	for room := 0; room < n; {
-		s.extras = n - room
-		room = 0
+	for dealt := 0; dealt < n; {
+		s.extras = n - dealt
+		dealt = 0
 		for zone, size := range sizes {
 			s.lower[zone] = s.upper[zone]
 			s.upper[zone] = min(size, s.upper[zone]+1)
-			room += s.upper[zone]
+			dealt += s.upper[zone]
 		}
 	}
 }
 
-// claims apportions seats, which are replicas or first ownerships, to members by weight.
+// claims apportions seats, which are replicas or first ownerships, to members by weight, in the way
+// that a parliament's seats are apportioned by votes. A member's claim to one more seat is
+// weight / (seats + 1/2), which is Webster's method (1832). This is the unbiased method under which
+// a new member takes seats from the others but never causes them to exchange seats.
+//
+// To stay within integers, claims are compared as weight / (2 × seats + 1), by cross-multiplying.
 type claims struct {
 	weights []uint64
 	hashes  []uint64 // hashes of the node IDs, to break ties
@@ -105,26 +114,25 @@ func (c *claims) weaker(x, seatsX, y, seatsY int) bool {
 	return c.weights[x]*uint64(2*seatsY+1) < c.weights[y]*uint64(2*seatsX-1)
 }
 
-// best returns the member with the best claim to one more seat, among those for which open returns
-// true. There must be at least one. It maximizes weight / (seats + 1/2), which is Webster's method
-// (1832). This is the unbiased method under which a new member takes seats from the others but
-// never causes them to exchange seats.
-func (c *claims) best(seats []int, open func(i int) bool) int {
+// best returns the eligible member with the best claim to one more seat. At least one member must
+// be eligible.
+func (c *claims) best(seats []int, isEligible func(i int) bool) int {
 	best := -1
-	var weight, halves uint64
+	var bestWeight, bestDivisor uint64
 	for i, n := range seats {
-		w := c.weights[i]
-		h := uint64(2*n + 1)
+		weight := c.weights[i]
+		divisor := uint64(2*n + 1)
 		if best >= 0 {
-			left, right := w*halves, weight*h
-			if left < right || (left == right && c.hashes[i] < c.hashes[best]) {
+			claim := weight * bestDivisor
+			bestClaim := bestWeight * divisor
+			if claim < bestClaim || (claim == bestClaim && c.hashes[i] < c.hashes[best]) {
 				continue
 			}
 		}
-		if open(i) {
+		if isEligible(i) {
 			best = i
-			weight = w
-			halves = h
+			bestWeight = weight
+			bestDivisor = divisor
 		}
 	}
 

@@ -8,6 +8,10 @@ import (
 // Topology records the members of a cluster, the owners of each partition, and the moves in
 // progress. The cluster replaces its topology only by compare-and-set; see package register. A
 // Topology is immutable once it has been published.
+//
+// Three counters order topologies. Turn counts every change. Epoch skips the changes that do not
+// affect how nodes serve requests, such as a pause of rebalancing. Line changes only when an
+// operator forces a recovery without a majority of the voters.
 type Topology struct {
 	Turn     uint64 // version of the register value; increases with every change
 	Epoch    uint64 // Turn of the last change that nodes must act on
@@ -40,7 +44,10 @@ const (
 	Leaving                     // like Draining, but is removed once it holds no data
 )
 
-// Phase is the stage of a partition's move from its old owners to its new owners.
+// Phase is the stage of a partition's move from its old owners to its new owners. A move passes
+// through Planned, Copying and Switching, and ends in Rest; [Steer] takes these steps. An old owner
+// that is not among the new ones is outgoing, and a new owner that is not among the old ones is
+// incoming. After the move, the outgoing owners delete their replicas; see Ownership.Left.
 type Phase uint8
 
 const (
@@ -50,9 +57,9 @@ const (
 	Switching              // writes go to the old and new owners, reads to the new owners
 )
 
-// Found returns the bootstrap topology of a cluster. It is deterministic, so all nodes derive the
-// same topology from the same member list. The caller may raise Replicas, which takes effect once
-// there are enough members.
+// Found returns the bootstrap topology of a cluster, whose ID is birth. It is deterministic, so all
+// nodes derive the same topology from the same member list. The caller may raise Replicas, which
+// takes effect once there are enough members.
 func Found(p *Placement, birth uint64, buckets string) *Topology {
 	t := &Topology{Turn: 1, Epoch: 1, Birth: birth, Replicas: p.N, Buckets: buckets,
 		Members: slices.Clone(p.Members)}
@@ -63,9 +70,10 @@ func Found(p *Placement, birth uint64, buckets string) *Topology {
 	for part := range t.Parts {
 		t.Parts[part] = Ownership{Since: 1, From: p.owners[part]}
 	}
-	if rules := t.Rules(); slices.ContainsFunc(rules.Buckets(), func(name string) bool {
-		return involvesLinearizable(rules.Rule(name))
-	}) {
+
+	rules := t.Rules()
+	isLinearizable := func(bucket string) bool { return involvesLinearizable(rules.Rule(bucket)) }
+	if slices.ContainsFunc(rules.Buckets(), isLinearizable) {
 		t.Level = Linearizable
 	}
 	return t

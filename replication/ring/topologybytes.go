@@ -85,9 +85,9 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 	}
 
 	dst = binary.AppendUvarint(dst, uint64(len(t.Members)))
-	places := make(map[NodeID]uint64, len(t.Members))
+	indexOf := make(map[NodeID]uint64, len(t.Members))
 	for i, m := range t.Members {
-		places[m.ID] = uint64(i)
+		indexOf[m.ID] = uint64(i)
 		dst = fields.AppendField(dst, []byte(m.ID))
 		dst = fields.AppendField(dst, []byte(m.Addr))
 		dst = fields.AppendField(dst, []byte(m.ClientAddr))
@@ -102,7 +102,7 @@ func (t *Topology) AppendTo(dst []byte) []byte {
 		for _, list := range [][]NodeID{o.From, o.To, o.Left} {
 			dst = binary.AppendUvarint(dst, uint64(len(list)))
 			for _, id := range list {
-				dst = binary.AppendUvarint(dst, places[id])
+				dst = binary.AppendUvarint(dst, indexOf[id])
 			}
 		}
 	}
@@ -120,17 +120,16 @@ func (s Settings) appendTo(dst []byte) []byte {
 // DecodeTopology decodes the output of [Topology.AppendTo]. It returns a [*TopologyError] if the
 // encoding is malformed or the topology violates an invariant. The result does not alias b.
 func DecodeTopology(b []byte) (*Topology, error) {
-	whole := len(b) - 8
-	if whole < 0 || binary.LittleEndian.Uint64(b[whole:]) != xxhash.Sum64(b[:whole]) {
+	end := len(b) - 8 // the checksum follows
+	if end < 0 || binary.LittleEndian.Uint64(b[end:]) != xxhash.Sum64(b[:end]) {
 		return nil, &TopologyError{"corrupt or truncated"}
 	}
 
-	d := topologyDecoder{Decoder: fields.Decoder{Rest: b[:whole]}}
+	d := topologyDecoder{Decoder: fields.Decoder{Rest: b[:end]}}
 	format := d.Byte()
 	if format != topologyFormat && format != leveledFormat {
 		return nil, &TopologyError{fmt.Sprintf("unsupported format %d; this version reads "+
-			"formats %d and %d", format,
-			topologyFormat, leveledFormat)}
+			"formats %d and %d", format, topologyFormat, leveledFormat)}
 	}
 
 	flags := d.Byte()
@@ -143,7 +142,9 @@ func DecodeTopology(b []byte) (*Topology, error) {
 		t.Fork = Fork{Line: d.Fixed64(), Turn: d.Uvarint()}
 	}
 
-	t.Birth, t.Epoch, t.Level = d.Fixed64(), d.Uvarint(), d.Uvarint()
+	t.Birth = d.Fixed64()
+	t.Epoch = d.Uvarint()
+	t.Level = d.Uvarint()
 	switch {
 	case t.Level > Features:
 		d.Fail("the cluster uses features that only later versions support; upgrade this node")
@@ -151,7 +152,8 @@ func DecodeTopology(b []byte) (*Topology, error) {
 		d.Fail("the feature level does not match the format")
 	}
 
-	t.Replicas, t.Buckets = d.boundedInt(MaxReplicas), string(d.Field())
+	t.Replicas = d.boundedInt(MaxReplicas)
+	t.Buckets = string(d.Field())
 	if t.Level >= ClusterSettings {
 		t.Settings = d.settings()
 	}

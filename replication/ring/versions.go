@@ -6,10 +6,12 @@ import (
 )
 
 // VersionsAbove is the setting for a version that all new versions of linearizable keys exceed.
-// The promotion of a mirror sets it. A change to a lower value, or a removal, has no effect.
+// The promotion of a mirror sets it. It only increases: a change to a lower value, or a removal,
+// has no effect.
 const VersionsAbove = "versions-above"
 
-// maxVersionsAbove leaves half of the versions that a JSON number represents exactly.
+// A JSON number represents integers exactly up to 2^53. maxVersionsAbove leaves half of that range
+// for new versions.
 const maxVersionsAbove uint64 = 1 << 52
 
 // VersionsAbove returns the value of the setting [VersionsAbove], or 0.

@@ -5,7 +5,7 @@ import (
 	"slices"
 )
 
-// WantedVoters returns the members that should be the voters, given the current voters now. It
+// WantedVoters returns the members that should be the voters, given the current voters. It
 // selects one voter, three if there are at least three full members, or five if there are at least
 // seven, from different zones if possible. It does not select two or four, which would tolerate no
 // more failures than one or three.
@@ -14,7 +14,7 @@ import (
 // another member could vote, or shares a zone that another candidate would not. A new voter must be
 // alive and own a partition, which shows that it works. When the number of voters decreases, those
 // that are up are preferred.
-func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) []NodeID {
+func WantedVoters(t *Topology, current []NodeID, alive, downLong func(NodeID) bool) []NodeID {
 	owners := map[NodeID]bool{}
 	for part := range t.Parts {
 		for _, id := range t.Parts[part].Readers() {
@@ -29,42 +29,44 @@ func WantedVoters(t *Topology, now []NodeID, alive, downLong func(NodeID) bool) 
 			continue
 		}
 		full++
-		if slices.Contains(now, m.ID) || (owners[m.ID] && alive(m.ID)) {
+		if slices.Contains(current, m.ID) || (owners[m.ID] && alive(m.ID)) {
 			candidates = append(candidates, m)
 		}
 	}
 
 	if len(candidates) == 0 {
-		return now
+		return current
 	}
 
 	want := voterCount(full)
-	feasible := (len(candidates) - 1) | 1
-	if feasible < min(want, len(now)) {
-		return now // keep a departing voter until it can be replaced, to preserve fault tolerance
+	feasible := (len(candidates) - 1) | 1 // round down to an odd number
+	if feasible < min(want, len(current)) {
+		// Keep a departing voter until it can be replaced, to preserve fault tolerance.
+		return current
 	}
-
 	want = min(want, feasible)
+
+	// Choose one voter at a time, because each choice makes its zone less attractive.
 	var voters []NodeID
-	voting := map[string]int{} // by zone
-	rank := func(is bool) int {
-		if is {
+	votersInZone := map[string]int{}
+	trueFirst := func(b bool) int {
+		if b {
 			return 0
 		}
 		return 1
 	}
-
+	isVoter := func(id NodeID) bool { return slices.Contains(current, id) }
 	for len(voters) < want && len(candidates) > 0 {
 		best := slices.MinFunc(candidates, func(a, b Member) int {
 			return cmp.Or(
-				cmp.Compare(rank(!downLong(a.ID)), rank(!downLong(b.ID))),
-				cmp.Compare(voting[a.Zone], voting[b.Zone]),
-				cmp.Compare(rank(slices.Contains(now, a.ID)), rank(slices.Contains(now, b.ID))),
-				cmp.Compare(rank(alive(a.ID)), rank(alive(b.ID))),
+				cmp.Compare(trueFirst(!downLong(a.ID)), trueFirst(!downLong(b.ID))),
+				cmp.Compare(votersInZone[a.Zone], votersInZone[b.Zone]),
+				cmp.Compare(trueFirst(isVoter(a.ID)), trueFirst(isVoter(b.ID))),
+				cmp.Compare(trueFirst(alive(a.ID)), trueFirst(alive(b.ID))),
 				cmp.Compare(nameHash(a.ID), nameHash(b.ID)))
 		})
 		voters = append(voters, best.ID)
-		voting[best.Zone]++
+		votersInZone[best.Zone]++
 		candidates = slices.DeleteFunc(candidates, func(m Member) bool { return m.ID == best.ID })
 	}
 	slices.Sort(voters)
