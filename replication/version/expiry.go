@@ -84,7 +84,9 @@ func (o Object) HasExpired(now int64) bool {
 // none of them expires.
 func (o Object) NextExpiry() (first uint64) {
 	for i := range o.Siblings {
-		if s := &o.Siblings[i]; s.Expires != 0 && !s.Emptied && (first == 0 || s.Expires < first) {
+		s := &o.Siblings[i]
+		willExpire := s.Expires != 0 && !s.Emptied
+		if willExpire && (first == 0 || s.Expires < first) {
 			first = s.Expires
 		}
 	}
@@ -103,6 +105,7 @@ func (o Object) Emptied(until int64) Object {
 	return o
 }
 
+// purged returns a copy of s in which the hash of the value replaces its bytes.
 func (s *Sibling) purged() Sibling {
 	e := *s
 	if !e.Emptied {

@@ -8,18 +8,20 @@ import (
 )
 
 // A write is repeated if its coordinator fails before it responds. The failed node may have stored
-// the first attempt under a dot that no other node knows, and would bring it back as a sibling,
-// even after a delete. The repeat therefore leaves a marker, which says that its value is void up
-// to a timestamp.
+// the first attempt under a dot that no other node knows. When that node returns, it would bring
+// the value back as a sibling, even after a delete. The repeat therefore leaves a marker, which
+// says that every sibling with this value is void up to a timestamp. Merges and updates drop void
+// siblings.
 //
 // A marker is an entry of the clock with a reserved node number. The rest of its actor is a hash of
 // the value, and its Seq is the timestamp. Clocks merge by the maximum, so no write or merge can
 // lose a marker, and the encoding of an object is unchanged. An earlier release stores and passes
-// on markers without applying them; it drops the void sibling when it merges the object of a node
-// that has.
+// on markers without applying them. It still drops the void sibling when it merges the object of a
+// node that has applied the marker.
 //
-// The entry with the hash 0 retires all markers up to its timestamp. It is added to a clock that
-// covers the dots of all attempts that these markers could concern.
+// A marker is no longer needed once the clock covers the dots of all attempts that it could
+// concern. Such a clock is given a retirement: the entry with the hash 0, which removes all markers
+// up to its timestamp.
 const (
 	markerNode = math.MaxUint32
 	retirement = Actor(markerNode) << 32 // markers sort after it, at the end of a clock
@@ -56,8 +58,9 @@ func (c Clock) Markers() []Dot {
 	return markers
 }
 
-// markerOf includes in the hash whether the value expires, but not when, because each attempt
-// converts a TTL by itself.
+// markerOf returns the marker that voids s. Each attempt converts a TTL to an expiry time by
+// itself, so the attempts of one write may expire at different times. The hash therefore reflects
+// whether the value expires, but not when: an expiring value uses the other half of the 64-bit sum.
 func markerOf(s *Sibling) Dot {
 	sum := s.Sum
 	if !s.Emptied {
@@ -71,6 +74,7 @@ func markerOf(s *Sibling) Dot {
 
 func (c Clock) hasMarkers() bool { return len(c) > 0 && c[len(c)-1].Actor > retirement }
 
+// voids reports whether a marker of the clock applies to s.
 func (c Clock) voids(s Sibling) bool {
 	return c.hasMarkers() && !s.Tombstone && c.Covers(markerOf(&s))
 }
@@ -82,6 +86,8 @@ func (o *Object) applyMarkers() {
 		return
 	}
 	o.Siblings = slices.DeleteFunc(o.Siblings, o.Clock.voids)
+
+	// A retirement, if there is one, is the first entry after the writes.
 	first := o.Clock[len(o.Clock.Writes())]
 	isRetired := func(d Dot) bool { return d.Actor > retirement && d.Seq <= first.Seq }
 	if first.Actor == retirement && slices.ContainsFunc(o.Clock, isRetired) {

@@ -126,26 +126,29 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 		o.Siblings = ar.newSiblings(max(len(x), len(y)))
 	}
 
+	// Both lists are sorted by dot, so they can be walked in step.
 	for len(x) > 0 || len(y) > 0 {
 		switch {
 		case len(y) == 0 || (len(x) > 0 && compareDots(x[0].Dot, y[0].Dot) < 0):
+			// Only a has this sibling. If b has seen it, a later write has replaced it.
 			if !b.Clock.Covers(x[0].Dot) {
 				o.Siblings = append(o.Siblings, x[0])
 			}
 			x = x[1:]
 
 		case len(x) == 0 || compareDots(y[0].Dot, x[0].Dot) < 0:
+			// Only b has this sibling.
 			if !a.Clock.Covers(y[0].Dot) {
 				o.Siblings = append(o.Siblings, y[0])
 			}
 			y = y[1:]
 
 		default:
-			both := x[0]
+			shared := x[0]
 			if y[0].Emptied { // a merge must not restore purged bytes
-				both = y[0]
+				shared = y[0]
 			}
-			o.Siblings = append(o.Siblings, both)
+			o.Siblings = append(o.Siblings, shared)
 			x, y = x[1:], y[1:]
 		}
 	}
@@ -170,10 +173,12 @@ func (ar *Arena) Update(o Object, seen Clock, s Sibling, p Policy) Object {
 			next.Siblings = append(next.Siblings, old)
 		}
 	}
+
 	at, _ := slices.BinarySearchFunc(next.Siblings, s.Dot, func(x Sibling, d Dot) int {
 		return compareDots(x.Dot, d)
 	})
 	next.Siblings = slices.Insert(next.Siblings, at, s)
+
 	next.applyMarkers()
 	next.applyPolicy(p)
 	return next
@@ -221,6 +226,7 @@ func (o Object) ValuesAt(now int64) []Sibling {
 	return live
 }
 
+// compareStamps orders two timestamps that differ.
 func compareStamps(a, b Stamp) int {
 	if a < b {
 		return -1
@@ -286,6 +292,7 @@ func (o *Object) appendHeader(dst []byte, s *Sibling) []byte {
 	return binary.AppendUvarint(dst, uint64(s.Stamp))
 }
 
+// appendSize appends the length of a sibling's value, with the tombstone flag in the lowest bit.
 func appendSize(dst []byte, s *Sibling) []byte {
 	size := uint64(len(s.Value)) << 1
 	if s.Tombstone {
@@ -377,8 +384,9 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 
 	for i := range o.Siblings {
 		s := &o.Siblings[i]
-		at := d.Uvarint()
-		s.Dot.Seq, s.Stamp = d.Uvarint(), Stamp(d.Uvarint())
+		actorIndex := d.Uvarint()
+		s.Dot.Seq = d.Uvarint()
+		s.Stamp = Stamp(d.Uvarint())
 		if format == expiringFormat {
 			s.decodeExpiring(&d)
 		} else {
@@ -390,14 +398,14 @@ func (ar *Arena) DecodeObject(b []byte) (Object, error) {
 		if d.Reason != "" {
 			break
 		}
-		if at >= uint64(len(o.Clock)) {
+		if actorIndex >= uint64(len(o.Clock)) {
 			d.Fail("sibling of an unknown actor")
 			break
 		}
 
-		s.Dot.Actor = o.Clock[at].Actor
+		s.Dot.Actor = o.Clock[actorIndex].Actor
 		switch {
-		case s.Dot.Seq == 0 || s.Dot.Seq > o.Clock[at].Seq:
+		case s.Dot.Seq == 0 || s.Dot.Seq > o.Clock[actorIndex].Seq:
 			d.Fail("sibling that the clock does not cover")
 		case i > 0 && compareDots(o.Siblings[i-1].Dot, s.Dot) >= 0:
 			d.Fail("siblings out of order")
@@ -442,7 +450,8 @@ func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 	c := ar.newClock(int(n))[:n]
 	for i := range c {
 		c[i] = Dot{Actor(d.Fixed64()), d.Uvarint()}
-		if d.Reason == "" && (c[i].Seq == 0 || (i > 0 && c[i].Actor <= c[i-1].Actor)) {
+		isOutOfOrder := i > 0 && c[i].Actor <= c[i-1].Actor
+		if d.Reason == "" && (c[i].Seq == 0 || isOutOfOrder) {
 			d.Fail("clock out of order")
 		}
 	}
@@ -450,7 +459,7 @@ func (ar *Arena) decodeClock(d *fields.Decoder) Clock {
 }
 
 // A causal context is an opaque token that a client receives from a read and passes to a write. It
-// contains the clock of the object that was read, without its markers:
+// contains the clock of the object that was read, without its markers (see marker.go):
 //
 //	format u8 = 1 | clock | stamp uvarint | checksum u64 little endian
 //
@@ -500,7 +509,7 @@ func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp,
 		_, err := DecodeSeen(b, key)
 		return nil, 0, err
 	}
-	if len(b) < 11 {
+	if len(b) < 11 { // the format, an empty clock and the stamp take 1 byte each, the checksum 8
 		return nil, 0, &ContextError{fmt.Sprintf("too short (%d bytes)", len(b))}
 	}
 
@@ -515,7 +524,8 @@ func DecodeContext(b []byte, cluster uint64, key []byte) (c Clock, newest Stamp,
 		d.Fail("unknown format")
 	}
 
-	c, newest = (*Arena)(nil).decodeClock(&d), Stamp(d.Uvarint())
+	c = (*Arena)(nil).decodeClock(&d)
+	newest = Stamp(d.Uvarint())
 	if d.Reason == "" && len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}

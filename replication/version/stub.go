@@ -65,8 +65,8 @@ func (s Stub) needsRemoteValue(next, other Object) bool {
 	})
 }
 
-// seemsVoid reports whether a marker matches a value of the stub. Those are all empty, so a marker
-// for the empty value would void them wrongly.
+// seemsVoid reports whether a marker matches a value of the stub; see marker.go. A stub's values
+// all appear empty, so a marker for the empty value would void them wrongly.
 func (s Stub) seemsVoid(other Clock) bool {
 	return slices.ContainsFunc(s.Object.Siblings, other.voids) ||
 		slices.ContainsFunc(s.Object.Siblings, s.Object.Clock.voids)

@@ -5,10 +5,24 @@ import (
 	"slices"
 )
 
-// Actor identifies the issuer of dots: one incarnation of a node. A node that loses its disk or its
-// unsynced writes continues as a new actor, so it never reuses a dot that it has forgotten. Reusing
-// a dot would make replicas discard the new write as already seen (see riak_kv#679). After a
-// clean shutdown, a node continues its earlier actor for the keys that this actor has written.
+// Replicas accept writes independently, so a node that sees two values of a key must decide whether
+// one has replaced the other or whether they are concurrent. Wall clocks cannot tell. Instead, the
+// node that coordinates a write names it with a [Dot], and each stored object carries a [Clock] of
+// the dots that it has seen.
+//
+// For example, with the actors A and B, the clock {A:3, B:1} has seen the writes of A up to
+// sequence number 3 and those of B up to 1. It covers the dot A:2, but not B:2. It is after {A:2,
+// B:1}, and concurrent with {A:2, B:2}. Merging it with the latter gives {A:3, B:2}.
+//
+// object.go explains how a clock determines which values survive.
+
+// Actor identifies the issuer of dots: one incarnation of a node. The high 32 bits are the node
+// number, and the low 32 bits are the incarnation.
+//
+// A node that loses its disk or its unsynced writes forgets which dots it has issued. If it reused
+// one, replicas would discard the new write as already seen (see riak_kv#679). Such a node
+// therefore continues as a new actor. After a clean shutdown nothing is forgotten, so a node
+// continues its earlier actor for the keys that this actor has written.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
@@ -56,32 +70,36 @@ func (c Clock) Covers(d Dot) bool {
 
 // Compare returns the causal relation of c to o.
 func (c Clock) Compare(o Clock) Order {
-	less := false
-	more := false
+	isBehind := false // o covers a dot that c does not
+	isAhead := false  // c covers a dot that o does not
+
+	// Both clocks are sorted by actor, so they can be walked in step.
 	for len(c) > 0 && len(o) > 0 {
 		switch {
-		case c[0].Actor < o[0].Actor:
-			more = true
+		case c[0].Actor < o[0].Actor: // only c has this actor
+			isAhead = true
 			c = c[1:]
-		case c[0].Actor > o[0].Actor:
-			less = true
+		case c[0].Actor > o[0].Actor: // only o has this actor
+			isBehind = true
 			o = o[1:]
 		default:
-			less = less || c[0].Seq < o[0].Seq
-			more = more || c[0].Seq > o[0].Seq
+			isBehind = isBehind || c[0].Seq < o[0].Seq
+			isAhead = isAhead || c[0].Seq > o[0].Seq
 			c = c[1:]
 			o = o[1:]
 		}
 	}
 
-	less = less || len(o) > 0
-	more = more || len(c) > 0
+	// Any entries that remain are those of actors that the other clock lacks.
+	isBehind = isBehind || len(o) > 0
+	isAhead = isAhead || len(c) > 0
+
 	switch {
-	case less && more:
+	case isBehind && isAhead:
 		return Concurrent
-	case less:
+	case isBehind:
 		return Before
-	case more:
+	case isAhead:
 		return After
 	}
 	return Equal
@@ -90,6 +108,8 @@ func (c Clock) Compare(o Clock) Order {
 // Merge returns the smallest clock that covers both c and o. The result may alias either of them.
 func (c Clock) Merge(o Clock) Clock { return (*Arena)(nil).mergeClocks(c, o) }
 
+// mergeClocks implements [Clock.Merge]. It takes memory from the arena, or from the heap if a is
+// nil.
 func (a *Arena) mergeClocks(c, o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:
@@ -98,39 +118,49 @@ func (a *Arena) mergeClocks(c, o Clock) Clock {
 		return o
 	}
 
-	all := a.newClock(len(c) + len(o))
+	// The clocks are concurrent. Take the higher Seq of each actor.
+	merged := a.newClock(len(c) + len(o))
 	for len(c) > 0 && len(o) > 0 {
 		switch {
 		case c[0].Actor < o[0].Actor:
-			all = append(all, c[0])
+			merged = append(merged, c[0])
 			c = c[1:]
 		case c[0].Actor > o[0].Actor:
-			all = append(all, o[0])
+			merged = append(merged, o[0])
 			o = o[1:]
 		default:
-			all = append(all, Dot{c[0].Actor, max(c[0].Seq, o[0].Seq)})
+			merged = append(merged, Dot{c[0].Actor, max(c[0].Seq, o[0].Seq)})
 			c = c[1:]
 			o = o[1:]
 		}
 	}
 
-	return append(append(all, c...), o...)
+	// At most one of the clocks has entries left, so the result stays sorted.
+	merged = append(merged, c...)
+	return append(merged, o...)
 }
 
 // With returns a clock that covers c and d.
 func (c Clock) With(d Dot) Clock { return (*Arena)(nil).clockWith(c, d) }
 
+// clockWith implements [Clock.With]. It takes memory from the arena, or from the heap if a is nil.
 func (a *Arena) clockWith(c Clock, d Dot) Clock {
+	// Find the position of d's actor.
 	at := 0
 	for at < len(c) && c[at].Actor < d.Actor {
 		at++
 	}
+
 	rest := c[at:]
 	if len(rest) > 0 && rest[0].Actor == d.Actor {
 		if rest[0].Seq >= d.Seq {
-			return c
+			return c // c already covers d
 		}
-		rest = rest[1:]
+		rest = rest[1:] // d replaces the actor's entry
 	}
-	return append(append(append(a.newClock(at+1+len(rest)), c[:at]...), d), rest...)
+
+	next := a.newClock(at + 1 + len(rest))
+	next = append(next, c[:at]...)
+	next = append(next, d)
+	return append(next, rest...)
 }
