@@ -29,7 +29,7 @@ func (lm *Mode) recordChosen(key string, rec *cas.Record) {
 
 // appendCapture begins or ends a capture, once the read that carries the request has succeeded.
 func (r *casOp) appendCapture(e *env.Env, dst []byte) []byte {
-	lead := &r.mode.leadOf(r.part).lead
+	lead := &r.mode.leaderOpOf(r.part).leader
 	if !lead.IsLeading { // the round of the read has ended in the same step
 		return wire.AppendOpError(dst, &wire.UnavailableError{Need: 1}, false)
 	}

@@ -27,15 +27,16 @@ type pendingCommit struct {
 
 const (
 	commitWatchInterval = 500 * time.Millisecond
-	// commitPatience is how long a replica leaves a commit record to its leader. Each further owner
-	// waits a second longer, so that they do not compete. It is long because a leader that sends
-	// large records seems unresponsive, and a takeover would transfer them all again.
-	commitPatience = 10 * time.Second
+	// commitTakeoverDelay is how long a replica leaves a commit record to its leader. Each further
+	// owner waits a second longer, so that they do not compete. It is long because a leader that
+	// sends large records seems unresponsive, and a takeover would transfer them all again.
+	commitTakeoverDelay = 10 * time.Second
 	// maxCommitBackoff limits the doublings of the wait, for a record that cannot be completed.
 	maxCommitBackoff = 4
 )
 
-// watchCommits returns when it must be called again.
+// watchCommits checks the commit records of the shard's partitions, and starts the sweeps that are
+// due. It returns when it must be called again.
 func (lm *Mode) watchCommits() time.Duration {
 	e := lm.env
 	w := &lm.commits
@@ -58,12 +59,16 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 	e := lm.env
 	w := &lm.commits
 	version, isKnown := e.Replica.PendingCommit(part)
-	switch p, accepts := w.pending[part], e.Replica.AcceptCount(part); {
-	case (isKnown && version == 0) || !lm.mayLead(part) || e.Replica.StallError() != nil:
+	p := w.pending[part]
+	accepts := e.Replica.AcceptCount(part)
+	isComplete := isKnown && version == 0
+	switch {
+	case isComplete || !lm.mayLead(part) || e.Replica.StallError() != nil:
 		delete(w.pending, part)
 
 	case !isKnown:
-		// The acceptor reads the record, and rejects round 0. Nothing waits for the response.
+		// A Learn makes the acceptor read the record, so the next check will know it. The acceptor
+		// rejects round 0, and nothing waits for the response.
 		lm.AskAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
 
 	case p.version != version:
@@ -79,8 +84,8 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 
 	case e.Now.Since >= p.since+lm.commitWait(part)<<min(p.tries, maxCommitBackoff):
 		w.pending[part] = pendingCommit{version, accepts, e.Now.Since, p.tries + 1}
-		l := lm.leadOf(part)
-		l.lead.CompleteCommit(e.Clocks.ExpiryTime())
+		l := lm.leaderOpOf(part)
+		l.leader.CompleteCommit(e.Clocks.ExpiryTime())
 		l.advance(e)
 	}
 }
@@ -88,5 +93,5 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 // commitWait returns how long no leader may be active before this node completes a commit record.
 func (lm *Mode) commitWait(part ring.Partition) time.Duration {
 	rank := slices.Index(lm.env.Place.Writers(part), lm.env.Self)
-	return commitPatience + time.Duration(rank)*time.Second
+	return commitTakeoverDelay + time.Duration(rank)*time.Second
 }

@@ -9,8 +9,8 @@ func (lm *Mode) CompleteCommit(part ring.Partition) {
 	if e.Level() < ring.LRUCaches || lm.leaderOf(part) != e.Self {
 		return
 	}
-	l := lm.leadOf(part)
-	l.lead.NotePromise(e.Replica.PromisedRound(part))
-	l.lead.CompleteCommit(e.Clocks.ExpiryTime())
+	l := lm.leaderOpOf(part)
+	l.leader.NotePromise(e.Replica.PromisedRound(part))
+	l.leader.CompleteCommit(e.Clocks.ExpiryTime())
 	l.advance(e)
 }

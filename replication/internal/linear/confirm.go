@@ -10,6 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
+// Before a leader responds to a read, it sends a Confirm to check that a quorum still honors its
+// round. Otherwise a newer leader could have changed the key.
+//
 // Concurrent reads rarely share a partition, so the Confirms of all partitions and shards travel in
 // one message per peer, at the end of their batch. Each entry keeps its own round and ID. Sharing
 // a message therefore changes nothing for a cas.Leader, and each partition fails separately.
@@ -22,7 +25,7 @@ const minHedgeDelay = 10 * time.Millisecond
 
 // confirmWithQuorum sends a new Confirm to the fastest quorum. It returns false, and does nothing,
 // unless the local acceptor confirms the round and all reachable peers support MsgConfirm.
-func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
+func (l *leaderOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 	c := env.Confirm{Part: l.part, Epoch: e.Place.Stamp(l.part), Round: m.Round, ID: m.ID}
 	if !l.mode.isPromised(&c) {
 		return false
@@ -32,6 +35,7 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 	for _, id := range e.Place.Writers(l.part) {
 		switch {
 		case id == e.Self || !e.Reachable(id):
+			// No message is sent to it.
 		case e.Link(id).Protocol < env.SharedConfirms:
 			return false
 		default:
@@ -39,6 +43,7 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 		}
 	}
 
+	// Ask the healthiest and fastest peers first, until they form a quorum with this node.
 	slices.SortFunc(peers, func(a, b ring.NodeID) int {
 		return cmp.Or(cmp.Compare(e.Verdict(a), e.Verdict(b)),
 			cmp.Compare(e.Link(a).Confirms.Mean(), e.Link(b).Confirms.Mean()))
@@ -47,9 +52,9 @@ func (l *leadOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 	hedgeDelay := time.Duration(0)
 	for _, id := range peers {
 		switch {
-		// A peer without a recent response may have stopped, or may be the fastest by now. It is
-		// asked, but is not counted toward the quorum.
 		case e.Link(id).Confirms.IsOutdated(e.Now.Since), id == l.rejecter:
+			// A peer without a recent confirmation may have stopped, or may be the fastest by now.
+			// It is asked, but is not counted toward the quorum.
 		case l.isQuorum(quorum):
 			continue
 		default:
@@ -75,12 +80,14 @@ func (lm *Mode) isPromised(c *env.Confirm) bool {
 		c.Round == e.Replica.PromisedRound(c.Part)
 }
 
-func (l *leadOp) takeConfirmation(e *env.Env, from ring.NodeID, c *env.Confirm) {
+// takeConfirmation passes a positive response to the leader, as if it were an ordinary message.
+func (l *leaderOp) takeConfirmation(e *env.Env, from ring.NodeID, c *env.Confirm) {
 	response := cas.Message{Kind: cas.Confirmed, Round: c.Round, ID: c.ID}
-	l.lead.Receive(from, &response, e.Clocks.ExpiryTime())
+	l.leader.Receive(from, &response, e.Clocks.ExpiryTime())
 }
 
-// SendConfirms sends the queued Confirms of a batch.
+// SendConfirms sends the queued Confirms of a batch, in one message for each peer. The ID of that
+// message is its send time, from which confirmMessage computes the round-trip time.
 func (lm *Mode) SendConfirms() {
 	e := lm.env
 	for len(e.Confirms) > 0 {
@@ -132,8 +139,8 @@ func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 			continue
 		}
 
-		l := lm.leads.get(c.Part)
-		if l == nil || c.Round != l.lead.Round || c.Epoch != e.Place.Stamp(c.Part) {
+		l := lm.leaderOps.get(c.Part)
+		if l == nil || c.Round != l.leader.Round || c.Epoch != e.Place.Stamp(c.Part) {
 			continue
 		}
 
@@ -147,7 +154,7 @@ func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 			l.rejecter = from
 			confirm := cas.Message{Kind: cas.Confirm, Round: c.Round, ID: c.ID}
 			l.send(e, &cas.Send{Message: confirm, To: from}) // its response gives the reason
-			l.lead.Hedge(c.ID)
+			l.leader.Hedge(c.ID)
 		}
 		l.advance(e)
 	}
@@ -161,18 +168,18 @@ type hedgeTimer struct {
 }
 
 // scheduleHedge ensures that the message with the given ID is hedged if it stays outstanding.
-func (l *leadOp) scheduleHedge(e *env.Env, id uint64) {
+func (l *leaderOp) scheduleHedge(e *env.Env, id uint64) {
 	if h := &l.hedge; h.alarm == 0 {
 		h.upTo = id
 		h.alarm.Set(e, l.id, e.Now.Since+max(h.delay, minHedgeDelay))
 	}
 }
 
-func (l *leadOp) hedgeIfDue(e *env.Env) {
+func (l *leaderOp) hedgeIfDue(e *env.Env) {
 	if l.hedge.alarm == 0 || !l.hedge.alarm.IsDue(e) {
 		return
 	}
-	if later := l.lead.Hedge(l.hedge.upTo); later != 0 {
+	if later := l.leader.Hedge(l.hedge.upTo); later != 0 {
 		l.scheduleHedge(e, later)
 	}
 	l.advance(e)

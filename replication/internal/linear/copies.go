@@ -10,7 +10,7 @@ import (
 )
 
 // copiesMessage handles records from hinted handoff, or from the anti-entropy of an older release.
-// They are no votes, so their acknowledgment does not wait for a sync.
+// Such copies do not count as votes, so their acknowledgment does not wait for a sync.
 func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
 	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from, ID: m.ID,
 		Part: m.Part, Entries: keepObjects(m.Entries),
@@ -19,7 +19,7 @@ func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
 
 // copiesTaken acknowledges repaired records, or rejects them by sending the local purge generation.
 func (lm *Mode) copiesTaken(w *replica.Work) {
-	if w.ID != 0 {
+	if w.ID != 0 { // only hinted handoff sends an ID
 		lm.env.Counts.HintsReceived++
 	} else if w.Result.Err == nil {
 		lm.env.Counts.RepairsReceived += uint64(len(w.Entries))
@@ -43,7 +43,8 @@ func keepObjects(entries []replica.Entry) []replica.Entry {
 	mem := replica.Arena{}
 	all := slices.Clone(entries)
 	for i := range all {
-		all[i].Key, all[i].Object = mem.Copy(all[i].Key), mem.Copy(all[i].Object)
+		all[i].Key = mem.Copy(all[i].Key)
+		all[i].Object = mem.Copy(all[i].Object)
 	}
 	return all
 }

@@ -1,4 +1,24 @@
 // Package linear is the replication mode of linearizable buckets. It routes each request to the
 // leader of its partition, connects the Paxos roles of package cas to the network and the store,
 // and recovers an acceptor after its disk was lost or its partition has moved.
+//
+// Read package cas first. It describes the protocol, and defines round, promise, acceptor, record
+// and commit record. Package attempt defines attempt, ticket, note and inquiry, with which the
+// sender of a write finds out its outcome after a leader has failed. A write is in doubt while that
+// outcome is unknown.
+//
+// The code is event-driven. A type whose name ends in Op is an operation: a state machine that is
+// registered with env.Env under an ID, and is advanced by messages, by the results of storage work
+// and by calls of its method Wake. Times of type time.Duration are readings of Env.Now.Since.
+//
+//	mode.go         the state of one shard, and the handlers of its events
+//	request.go      routing one request, and responding to it
+//	leader.go       driving a cas.Leader, and passing its messages to the acceptors
+//	confirm.go      confirming the leader's round for reads
+//	failover.go     choosing the leader; see also slowleader.go
+//	ticket.go       making attempts and noting their outcomes
+//	inquiry.go      finding out the outcome of an attempt
+//	recovery.go     restoring an acceptor that cannot vote
+//	hints.go        hinted handoff for acceptors that have missed a write
+//	commitwatch.go  completing the transactions of a failed leader
 package linear

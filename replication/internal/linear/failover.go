@@ -16,12 +16,15 @@ import (
 //   - The first responsive owner replaces a leader that is silent or slow.
 //   - A node that has just lost a round to a leader that it cannot reach does not take over again,
 //     because the two would keep deposing each other. It turns to another owner. So does a node
-//     that has recently had trouble reaching most owners, such as one that loses many packets.
+//     that has recently failed to reach most owners, such as one that loses many packets.
 //   - A node that is redirected to a leader that it cannot reach nominates the redirecting owner,
 //     which reaches both. So does a node that is redirected in a circle.
 //   - A node that cannot reach a majority starts no round. It could not complete one, but
 //     might still depose the leader. Raft's pre-vote has the same purpose. It also resigns to the
 //     nodes that forward requests to it; see Env.ResignIfCutOff.
+//
+// A peer is silent if it has not responded to pings for too long, and suspect if its verdict is not
+// healthy; see package verdict. To nominate a node is to ask it to replace the leader.
 
 const (
 	// yieldTime is how long a node that has lost a round leaves the leadership to the other owners.
@@ -39,7 +42,7 @@ func (lm *Mode) mayLead(part ring.Partition) bool {
 // leaderOf returns the node that should lead a partition, or "" if there is none. A suspect node is
 // the last choice.
 func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
-	if l := lm.leads.get(part); l != nil && l.lead.Round != 0 && lm.mayLead(part) {
+	if l := lm.leaderOps.get(part); l != nil && l.leader.Round != 0 && lm.mayLead(part) {
 		return lm.env.Self
 	}
 	if id := lm.chooseLeader(part, lm.env.IsSuspect); id != "" {
@@ -58,7 +61,7 @@ func isUsableLeader(e *env.Env, id ring.NodeID) bool {
 // avoided.
 func (lm *Mode) chooseLeader(part ring.Partition, isAvoided func(ring.NodeID) bool) ring.NodeID {
 	e := lm.env
-	known := lm.leaders[part]
+	known := lm.knownLeaders[part]
 	isEligible := func(id ring.NodeID) bool { return isUsableLeader(e, id) && !isAvoided(id) }
 	switch {
 	case known == e.Self && lm.mayLead(part): // another node has redirected here
@@ -82,78 +85,85 @@ func (lm *Mode) passOver(owner ring.NodeID, part ring.Partition) {
 	isAvoided := func(id ring.NodeID) bool { return id == owner }
 	switch next := lm.chooseLeader(part, isAvoided); {
 	case next != "":
-		lm.leaders[part] = next
+		lm.knownLeaders[part] = next
 	case lm.mayLead(part) && lm.env.HasSteadyQuorum(part):
-		lm.leaders[part] = lm.env.Self
+		lm.knownLeaders[part] = lm.env.Self
 	}
 }
 
 // yields reports whether this node leaves it to another owner to replace the known leader, because
 // the fault is probably in this node's own links.
 func (lm *Mode) yields(part ring.Partition) bool {
-	if lm.leaders[part] == "" {
+	if lm.knownLeaders[part] == "" {
 		return false
 	}
-	l := lm.leads.get(part)
-	// On a bad link, two nodes take each other for slow.
-	hasLostToSlow := l != nil && lm.env.Now.Since < l.yieldUntil &&
-		lm.env.Verdict(lm.leaders[part]) == verdict.Slow
-	return hasLostToSlow || (l != nil && l.isCutOffFromWinner(lm.env)) ||
-		!lm.env.HasSteadyQuorum(part)
+
+	if l := lm.leaderOps.get(part); l != nil {
+		// On a bad link, each of two nodes considers the other one slow.
+		hasLostToSlow := lm.env.Now.Since < l.yieldUntil &&
+			lm.env.Verdict(lm.knownLeaders[part]) == verdict.Slow
+		if hasLostToSlow || l.isCutOffFromWinner(lm.env) {
+			return true
+		}
+	}
+	return !lm.env.HasSteadyQuorum(part)
 }
 
 // isCutOffFromWinner reports whether this node has just lost a round to one that it cannot reach.
-func (l *leadOp) isCutOffFromWinner(e *env.Env) bool {
-	return e.Now.Since < l.yieldUntil && e.IsSilent(l.mode.leaders[l.part])
+func (l *leaderOp) isCutOffFromWinner(e *env.Env) bool {
+	return e.Now.Since < l.yieldUntil && e.IsSilent(l.mode.knownLeaders[l.part])
 }
 
-// isPausing reports whether the pause after a lost round still prevents another. A node that has
-// missed a round learns of it only by losing, perhaps after the winner has failed. A single loss to
-// a silent or slow node is therefore not taken for a duel.
-func (l *leadOp) isPausing(e *env.Env) bool {
-	winner := l.mode.leaders[l.part]
+// isPausing reports whether the pause after a lost round still prevents another. The pause keeps
+// two nodes from deposing each other in turn. However, a node that has missed a round learns of it
+// only by losing, perhaps after the winner has failed. A single loss to a silent or slow node
+// therefore causes no pause.
+func (l *leaderOp) isPausing(e *env.Env) bool {
+	winner := l.mode.knownLeaders[l.part]
 	isReplaceable := e.IsSilent(winner) || e.Verdict(winner) == verdict.Slow
-	return e.Now.Since < l.next && !(l.hasLostOnce && isReplaceable)
+	return e.Now.Since < l.nextRoundAt && !(l.hasLostOnce && isReplaceable)
 }
 
 // pausesBeyond reports whether such a pause prevents a round of this node until after t.
 func (lm *Mode) pausesBeyond(part ring.Partition, t time.Duration) bool {
-	l := lm.leads.get(part)
-	return l != nil && l.lead.Round == 0 && l.isPausing(lm.env) && l.next > t
+	l := lm.leaderOps.get(part)
+	return l != nil && l.leader.Round == 0 && l.isPausing(lm.env) && l.nextRoundAt > t
 }
 
-func (l *leadOp) mayBeginRound(e *env.Env) bool {
+func (l *leaderOp) mayBeginRound(e *env.Env) bool {
 	return !l.isPausing(e) && l.mode.mayLead(l.part) && e.QuorumReplies(l.part)
 }
 
 // beginRound tries to make this node the leader, unless it must wait.
-func (l *leadOp) beginRound(e *env.Env) {
+func (l *leaderOp) beginRound(e *env.Env) {
 	if !l.mayBeginRound(e) {
 		return
 	}
-	l.lead.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
+	l.leader.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
 	last := e.Replica.PromisedRound(l.part)
 	if e.Topology != nil {
+		// A version is a position within a round, so a later round has higher versions.
 		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
 	}
-	l.lead.Begin(last)
+	l.leader.Begin(last)
 }
 
 // lost records the winner of a lost round, and backs off for a random time so that two nodes do not
 // preempt each other forever.
-func (l *leadOp) lost(e *env.Env, leader version.Actor) {
+func (l *leaderOp) lost(e *env.Env, leader version.Actor) {
 	if m, ok := e.Place.ByNumber(leader.Node()); ok {
-		l.mode.leaders[l.part] = m.ID
+		l.mode.knownLeaders[l.part] = m.ID
 		e.Probe(m.ID)
 	}
 	pause := 50*time.Millisecond + time.Duration(e.Config.Rand.Int64N(int64(150*time.Millisecond)))
-	l.next = e.Now.Since + pause<<min(l.tries, 3)
+	l.nextRoundAt = e.Now.Since + pause<<min(l.lostRounds, 3)
 	l.hasLostOnce = e.Now.Since >= l.yieldUntil
 	l.yieldUntil = e.Now.Since + yieldTime
-	l.tries++
+	l.lostRounds++
 }
 
-// isNomination is false for the response to the query of an explanation, which has an ID.
+// isNomination recognizes the message of Env.Nominate, which is a response for round 0. The
+// response to the query of an explanation has round 0 too, but it has an ID.
 func isNomination(m *cas.Message) bool {
 	return m.Kind == cas.Confirmed && m.Round == 0 && m.ID == 0
 }
@@ -161,14 +171,20 @@ func isNomination(m *cas.Message) bool {
 // nominated takes over from the given leader, unless that has been replaced already.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
 	e := lm.env
-	l := lm.leadOf(part)
-	isCurrent := (l.lead.Round == 0 && lm.leaders[part].Number() == leader.Node()) ||
-		(l.lead.Round < e.Replica.PromisedRound(part) &&
-			lm.promisedLeader(part).Number() == leader.Node())
-	if !isCurrent || e.Now.Since < l.nextNomination || (e.Now.Since < l.next && !l.hasLostOnce) {
+	l := lm.leaderOpOf(part)
+
+	// The nomination is current if it names the last reported leader while this node has no round,
+	// or the leader of a later round that the local acceptor has promised.
+	isCurrent := l.leader.Round == 0 && lm.knownLeaders[part].Number() == leader.Node()
+	if !isCurrent && l.leader.Round < e.Replica.PromisedRound(part) {
+		isCurrent = lm.promisedLeader(part).Number() == leader.Node()
+	}
+	isPausing := e.Now.Since < l.nextRoundAt && !l.hasLostOnce
+	if !isCurrent || e.Now.Since < l.nextNomination || isPausing {
 		return
 	}
-	l.next = 0
+
+	l.nextRoundAt = 0
 	l.nextNomination = e.Now.Since + nominationInterval
 	l.beginRound(e)
 	l.advance(e)

@@ -21,7 +21,7 @@ func (r *casOp) remove(e *env.Env) {
 		return
 	}
 	r.local = cas.Request{Removal: removal, Of: r}
-	r.submit(e, r.mode.leadOf(r.part), &r.local)
+	r.submit(e, r.mode.leaderOpOf(r.part), &r.local)
 }
 
 func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
@@ -33,14 +33,18 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 
 	_, isCache := e.Topology.Settings.Caches()[string(bucket)]
 	_, hasFeed := e.Topology.Settings.Feeds()[string(bucket)]
+	if !r.IsFlush && !isCache {
+		return nil, floor.ErrUnsupported
+	}
 	// A watcher that is current must have seen every acknowledged flush, but it learns of a floor
 	// only as the replicas sweep.
-	if (r.IsFlush && hasFeed) || (!r.IsFlush && !isCache) {
+	if r.IsFlush && hasFeed {
 		return nil, floor.ErrUnsupported
 	}
 
-	// A commit record with floors cannot be read from its stub, and a change of leader must not
-	// depend on the object store.
+	// A commit record that is tiered to an object store leaves only a stub on the local disk, from
+	// which its floors cannot be read. A change of leader needs them, and must not depend on the
+	// object store.
 	r.NeedsTombstones = e.Replica.HasRemoteTables()
 	return r, nil
 }
@@ -59,7 +63,7 @@ func noteReads(e *env.Env, op *wire.Op) {
 }
 
 // survey implements cas.Leader.Survey.
-func (l *leadOp) survey(s *floor.Survey) {
+func (l *leaderOp) survey(s *floor.Survey) {
 	e := l.mode.env
 	w := replica.NewUnsyncedWork(&replica.Survey{Survey: s, Replica: e.Replica, Part: l.part},
 		env.ForFloor)
@@ -71,8 +75,8 @@ func (lm *Mode) floorWorkDone(w *replica.Work) {
 	switch op := replica.OperationOf(w).(type) {
 	case *replica.Survey:
 		op.Err = w.Result.Err
-		l := lm.leadOf(w.Part)
-		l.lead.Surveyed(op.Survey, lm.env.Clocks.ExpiryTime())
+		l := lm.leaderOpOf(w.Part)
+		l.leader.Surveyed(op.Survey, lm.env.Clocks.ExpiryTime())
 		l.advance(lm.env)
 	case *replica.Sweep:
 		if next := op.NextWork(env.ForFloor); next != nil && w.Result.Err == nil {
@@ -83,9 +87,10 @@ func (lm *Mode) floorWorkDone(w *replica.Work) {
 	}
 }
 
-// sweep starts the sweep of a partition if it needs one, in any shard. It is also called
-// periodically, which repeats a sweep that has failed or has been overtaken by another floor.
-// Sweeps are not background work, because writers may be waiting for the space.
+// sweep starts to delete the records that a partition's floors cover, if there are any. It may run
+// in any shard. It is also called periodically, which repeats a sweep that has failed or has been
+// overtaken by another floor. Sweeps are not background work, because writers may be waiting for
+// the space.
 func (lm *Mode) sweep(part ring.Partition) {
 	if s := replica.BeginSweep(lm.env.Replica, part); s != nil {
 		lm.env.Do(s.NextWork(env.ForFloor))

@@ -15,10 +15,10 @@ import (
 // acknowledged. A leader forgets a proposal as soon as a majority has accepted it, so the remaining
 // responses are awaited here. It reuses its memory, because every write passes through it.
 type missedAccepts struct {
-	id      uint64 // of the operation, while there are accepts
-	accepts []sentAccept
-	keys    []byte                     // of the accepts, one after the other
-	awaited map[acceptID]time.Duration // send times of those without an acknowledgment
+	id      uint64                     // operation ID; 0 while there are no accepts
+	accepts []sentAccept               // the oldest first
+	keys    []byte                     // the keys of the accepts, concatenated
+	awaited map[acceptID]time.Duration // send times of the accepts without an acknowledgment
 }
 
 // acceptID identifies an Accept that was sent to one peer.
@@ -57,12 +57,14 @@ func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m
 		e.Begin(ma.id, ma)
 		e.WakeAt(ma.id, e.Now.Since+hintCheckInterval)
 	}
+
 	if ma.bytes() > awaitedBytes(e) {
 		ma.storeHints(e, e.Now.Since-hintDelay)
 		if ma.bytes() > awaitedBytes(e)*3/4 {
 			ma.storeHints(e, ma.accepts[len(ma.accepts)/2].at)
 		}
 	}
+
 	ma.awaited[id] = e.Now.Since
 	ma.accepts = append(ma.accepts, sentAccept{id, len(m.Key), e.Now.Since})
 	ma.keys = append(ma.keys, m.Key...)
@@ -108,13 +110,17 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 		keys = keys[a.keyBytes:]
 		switch sent, isAwaited := ma.awaited[a.acceptID]; {
 		case !isAwaited:
+			// The peer has acknowledged it.
+
 		case a.at > latest && e.Reachable(a.to) && e.Link(a.to).Since <= a.at:
-			// A very slow peer would otherwise leave no evidence.
+			// Keep waiting. A very slow peer may not respond before the hint is stored, and would
+			// then leave no latency sample. The time so far is therefore recorded instead.
 			if age := e.Now.Since - sent; sent != rejected && age/hintCheckInterval == 2 {
 				e.NoteLatency(a.to, verdict.Write, a.part, age)
 			}
 			ma.accepts = append(ma.accepts, a)
 			ma.keys = append(ma.keys, key...)
+
 		default:
 			delete(ma.awaited, a.acceptID)
 			if e.Hintable(a.to) && !e.DiskOf(e.Self).LacksRoom() {

@@ -15,9 +15,11 @@ const (
 	maxHoldTime = 500 * time.Millisecond // the longest time for which a hold defers a write
 )
 
-// holdTable implements wire.Txn.Hold for one partition. It lets a client that reads keys and then
-// writes them conditionally succeed although others write them all the time. A deferred write has
-// not reached the Lead yet, so safety does not depend on this table.
+// holdTable implements wire.Txn.Hold for one partition. A client that reads keys and then writes
+// them conditionally would never succeed if other clients wrote those keys all the time. Its read
+// can therefore place a hold on them: a short advisory lock that defers the single-key writes of
+// others. A deferred write has not reached the cas.Leader yet, so safety does not depend on this
+// table.
 type holdTable struct {
 	keys      map[string]*keyHold
 	nextPurge time.Duration // when the holds that have ended are next removed

@@ -12,23 +12,27 @@ import (
 
 // The partition leader decides an inquiry in two steps; see package attempt. A fence ensures that
 // the attempt can no longer take effect, and a search through the notes shows whether it has.
+//
+// A fence is a request that has the key's record chosen again in a round after the ticket's. Each
+// note names the version that a write has replaced, so the notes of a key form a chain. A missing
+// note is a gap in that chain.
 
 // search is an attempt.Search, with the owners that have been asked to advance it.
 type search struct {
 	attempt.Search
-	asked []ring.NodeID // those that have not responded
+	asked []ring.NodeID // the owners that have not responded yet
 	// commit is the version of the commit record, if its chain remains to be searched.
 	commit uint64
-	hasGap bool // in a chain that has been searched
+	hasGap bool // a chain that has been searched cannot rule out that the attempt was applied
 	// mayBeRemoved is cas.Request.MayBeRemoved while the chain of the key is searched.
 	mayBeRemoved bool
 }
 
 // fence begins an inquiry at the local leader, which must be in a later round than the ticket's.
-func (r *casOp) fence(e *env.Env, l *leadOp) {
+func (r *casOp) fence(e *env.Env, l *leaderOp) {
 	ticket := cas.At(r.attempt.At)
-	if l.lead.Round != 0 && l.lead.Round <= ticket.Round() {
-		l.lead.End()
+	if l.leader.Round != 0 && l.leader.Round <= ticket.Round() {
+		l.leader.End()
 	}
 	r.submit(e, l, &cas.Request{IsFence: true, Ticket: ticket, Of: r})
 }
@@ -53,6 +57,8 @@ func (r *casOp) fenced(e *env.Env, q *cas.Request) {
 	r.search = &search{Search: attempt.Search{ID: r.attempt.ID, Ticket: r.attempt.Ticket,
 		At: stateOf(q.Fenced)}, mayBeRemoved: q.MayBeRemoved}
 	switch {
+	// A transaction on several keys is noted on the chain of the commit record. An invocation may
+	// be on either chain.
 	case r.op.Kind == wire.KindInvoke:
 		r.search.commit = uint64(q.FencedCommit)
 	case r.op.Txn != nil && (r.attempt.UsesCommitRecord || cas.SpansKeys(r.op.Txn)):
@@ -97,12 +103,16 @@ func (r *casOp) continueSearch(e *env.Env) {
 // endSearch concludes the inquiry, or continues it with the chain of the commit record.
 func (r *casOp) endSearch(e *env.Env) {
 	s := r.search
-	s.hasGap = s.hasGap || !s.IsNotApplied() || (s.At.Version == 0 && s.mayBeRemoved)
+	isRemovalPossible := s.At.Version == 0 && s.mayBeRemoved
+	s.hasGap = s.hasGap || !s.IsNotApplied() || isRemovalPossible
 	s.mayBeRemoved = false
+
 	switch {
 	case s.IsFound && len(s.Response) > 0:
 		r.conclude(e, s.Response)
-	case s.IsFound: // the node that has proposed the write may still have its response
+	case s.IsFound:
+		// The write was applied, but the note omits its response. The node that has proposed the
+		// write may still have that; see conclude.
 		e.Counts.InDoubt++
 		r.conclude(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: 1}, true))
 	case s.commit != 0:
@@ -112,11 +122,12 @@ func (r *casOp) endSearch(e *env.Env) {
 	case s.hasGap:
 		r.fail(e)
 	default:
-		r.conclude(e, nil)
+		r.conclude(e, nil) // the attempt was not applied
 	}
 }
 
-// searchMessage advances the search of another node, or takes the result of that.
+// searchMessage handles another node's request to advance its search, or the response to such a
+// request of this node.
 func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
 	e := lm.env
 	theirs, err := attempt.DecodeSearch(m.Body)

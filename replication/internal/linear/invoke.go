@@ -10,9 +10,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// invokeOp is an invocation that this node executes as the partition leader. The handler runs
-// outside the core, and changes keys only through ordinary requests. The routing of an invocation
-// therefore affects only performance, and not safety.
+// invokeOp is an invocation, such as a Redis script, that this node executes as the partition
+// leader. The handler runs outside the core, and changes keys only through ordinary requests. The
+// routing of an invocation therefore affects only performance, and not safety.
 type invokeOp struct {
 	id      uint64
 	request *casOp
@@ -22,10 +22,10 @@ type invokeOp struct {
 func (r *casOp) invoke(e *env.Env) {
 	request := r.raw
 	if r.isFromSender {
-		l := r.mode.leads.get(r.part)
+		l := r.mode.leaderOps.get(r.part)
 		// The commit of an earlier ticket would be refused. A later ticket suggests that this node
 		// has been deposed, which the requests of the handler will show.
-		if l != nil && l.lead.IsLeading && l.lead.Round > cas.At(r.attempt.At).Round() {
+		if l != nil && l.leader.IsLeading && l.leader.Round > cas.At(r.attempt.At).Round() {
 			e.Tickets().Set(r.part, l.ticket()) // a late response may have replaced it
 			r.conclude(e, nil)
 			return
@@ -39,7 +39,7 @@ func (r *casOp) invoke(e *env.Env) {
 	e.WakeAt(o.id, r.deadline)
 
 	// The handler gives up first, because it knows whether it has written.
-	early := min(max(r.deadline-e.Now.Since, 0)/4, casEarly)
+	early := min(max(r.deadline-e.Now.Since, 0)/4, deadlineMargin)
 	e.Effects = append(e.Effects, env.Effect{Kind: env.EffectInvoke, Token: o.id,
 		Message: request, Deadline: r.deadline - early})
 }

@@ -17,31 +17,32 @@ type Mode struct {
 	env  *env.Env
 	gate env.Gate
 
-	leads     leadTable
-	leaders   map[ring.Partition]ring.NodeID // last reported leader of each partition
-	slow      slowLeader
-	acceptors acceptorRecovery
-	commits   commitWatch
-	missed    missedAccepts
-	captures  capture.Recorder
-	body      []byte // see encode
-	response  []byte // buffer of appendNote
+	leaderOps    leaderOpTable                  // this node's own leader state
+	knownLeaders map[ring.Partition]ring.NodeID // last reported leader of each partition
+	slow         slowLeader
+	acceptors    acceptorRecovery
+	commits      commitWatch
+	missed       missedAccepts
+	captures     capture.Recorder
+	body         []byte // see encode
+	response     []byte // buffer of appendNote
 }
 
-// leadTable holds the leaders by partition. An entry is nil until its partition has had a request.
-// The table is allocated on first use, because most shards of most nodes never have a leader.
-type leadTable []*leadOp
+// leaderOpTable holds the leaders by partition. An entry is nil until its partition has had a
+// request. The table is allocated on first use, because most shards of most nodes never have a
+// leader.
+type leaderOpTable []*leaderOp
 
-func (t leadTable) get(part ring.Partition) *leadOp {
+func (t leaderOpTable) get(part ring.Partition) *leaderOp {
 	if t == nil {
 		return nil
 	}
 	return t[part]
 }
 
-func (t *leadTable) set(part ring.Partition, l *leadOp) {
+func (t *leaderOpTable) set(part ring.Partition, l *leaderOp) {
 	if *t == nil {
-		*t = make(leadTable, ring.Partitions)
+		*t = make(leaderOpTable, ring.Partitions)
 	}
 	(*t)[part] = l
 }
@@ -59,9 +60,9 @@ func newMode(e *env.Env, g env.Guards) env.Mode {
 		e.Replica.SetDisk(e.Config.Disk)
 	}
 	return &Mode{env: e, gate: g.Gate, captures: newRecorder(e),
-		missed:    missedAccepts{awaited: make(map[acceptID]time.Duration)},
-		leaders:   make(map[ring.Partition]ring.NodeID),
-		acceptors: acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
+		missed:       missedAccepts{awaited: make(map[acceptID]time.Duration)},
+		knownLeaders: make(map[ring.Partition]ring.NodeID),
+		acceptors:    acceptorRecovery{ops: make(map[ring.Partition]*acceptorRecoveryOp)}}
 }
 
 // Routes implements env.Mode.
@@ -92,8 +93,8 @@ func (lm *Mode) Tick() time.Duration {
 // reports whether the leader is registered as an operation.
 func Leads(lm *Mode) iter.Seq2[*cas.Leader, bool] {
 	return func(yield func(*cas.Leader, bool) bool) {
-		for _, l := range lm.leads {
-			if l != nil && !yield(&l.lead, l.isOp) {
+		for _, l := range lm.leaderOps {
+			if l != nil && !yield(&l.leader, l.isRegistered) {
 				return
 			}
 		}

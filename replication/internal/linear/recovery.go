@@ -13,7 +13,14 @@ import (
 
 // An acceptor must not vote until it has recovered every record that it may have accepted; see
 // cas.Cover. Recovery runs after a disk is lost or restored from a copy, and once for each
-// partition when a cluster gets its first linearizable bucket.
+// partition when a cluster gets its first linearizable bucket. It has these steps:
+//
+//  1. Close a round: the other owners promise it to cas.Closed, so that no earlier leader can
+//     choose further records (begin, closed).
+//  2. Choose the sources among the owners that have done so. Drop the local records, unless they
+//     may be the only copies (chooseSources).
+//  3. Fetch the records of each source in turn (fetchNext, fetched).
+//  4. Store the promise, and start to vote (acceptorRecoveryWork).
 //
 // An owner that closes a round also reports whether it has ever used the partition. If no source
 // has, there is nothing to fetch, so a new cluster recovers each batch of maxRecoveries partitions
@@ -25,17 +32,17 @@ import (
 
 // acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
-	mode    *Mode
-	id      uint64
-	part    ring.Partition
-	epoch   uint64
-	cover   cas.Cover
-	heard   uint64        // highest round that another owner has reported
-	gen     uint64        // highest purge generation of any source
-	isClean bool          // every local record came from a voting acceptor, under gen
-	isEmpty bool          // no stream has run since the records were dropped
-	unused  []ring.NodeID // owners that have closed the round with env.FlagUnused
-	from    []ring.NodeID // sources that remain
+	mode         *Mode
+	id           uint64
+	part         ring.Partition
+	epoch        uint64        // partition epoch at which the recovery began
+	cover        cas.Cover     // Round is 0 during the pause before another round is closed
+	highestRound uint64        // highest round that another owner has reported
+	gen          uint64        // highest purge generation of any source
+	isClean      bool          // every local record came from a voting acceptor, under gen
+	isEmpty      bool          // no stream has run since the records were dropped
+	unused       []ring.NodeID // owners that have closed the round with env.FlagUnused
+	sources      []ring.NodeID // sources whose records have yet to be fetched
 	// hasSources is set once the sources are chosen. From then on, a Work or a stream is always in
 	// progress, and only its end may restart the recovery.
 	hasSources bool
@@ -76,30 +83,31 @@ func (lm *Mode) nextAcceptorRecovery() time.Duration {
 // tickAcceptorRecovery starts recoveries for the partitions in which this node should vote but
 // cannot.
 func (lm *Mode) tickAcceptorRecovery() {
-	v := &lm.acceptors
-	if lm.env.Now.Since < lm.nextAcceptorRecovery() {
+	e := lm.env
+	recovery := &lm.acceptors
+	if e.Now.Since < lm.nextAcceptorRecovery() {
 		return
 	}
 
-	if len(v.todo) == 0 || v.epoch != lm.env.Place.Epoch {
-		v.epoch = lm.env.Place.Epoch
-		v.todo = nil
+	if len(recovery.todo) == 0 || recovery.epoch != e.Place.Epoch {
+		recovery.epoch = e.Place.Epoch
+		recovery.todo = nil
 		for part := range ring.Partition(ring.Partitions) {
-			if lm.env.Place.Writes(lm.env.Self, part) && !lm.env.Replica.CanVote(part) {
-				v.todo = append(v.todo, part)
+			if e.Place.Writes(e.Self, part) && !e.Replica.CanVote(part) {
+				recovery.todo = append(recovery.todo, part)
 			}
 		}
 	}
 
-	v.next = lm.env.Now.Since + recoveryScanInterval
-	for len(v.todo) > 0 {
-		if len(v.ops)-v.fetching >= maxRecoveries {
-			v.next = lm.env.Now.Since + recoveryBatchPause
+	recovery.next = e.Now.Since + recoveryScanInterval
+	for len(recovery.todo) > 0 {
+		if len(recovery.ops)-recovery.fetching >= maxRecoveries {
+			recovery.next = e.Now.Since + recoveryBatchPause
 			return
 		}
-		part := v.todo[0]
-		v.todo = v.todo[1:]
-		if v.ops[part] == nil && !lm.env.Replica.CanVote(part) {
+		part := recovery.todo[0]
+		recovery.todo = recovery.todo[1:]
+		if recovery.ops[part] == nil && !e.Replica.CanVote(part) {
 			lm.recoverAcceptor(part)
 		}
 	}
@@ -126,13 +134,14 @@ func (o *acceptorRecoveryOp) begin(e *env.Env) {
 		o.epoch = epoch
 		o.isClean = false
 	}
-	round := max(o.heard, e.Replica.PromisedRound(o.part), 1)
+	round := max(o.highestRound, e.Replica.PromisedRound(o.part), 1)
 	o.cover = cas.Cover{Round: round}
 	o.unused = nil
-	o.ask(e)
+	o.requestClose(e)
 }
 
-func (o *acceptorRecoveryOp) ask(e *env.Env) {
+// requestClose sends the request to close the round to the acceptors that have not done so yet.
+func (o *acceptorRecoveryOp) requestClose(e *env.Env) {
 	m := cas.Message{Kind: cas.Promise, Round: o.cover.Round, Holder: cas.Closed, ID: o.id}
 	body := m.AppendTo(nil)
 	for _, id := range e.Place.Writers(o.part) {
@@ -141,25 +150,27 @@ func (o *acceptorRecoveryOp) ask(e *env.Env) {
 		}
 	}
 	o.alarm.Set(e, o.id, e.Now.Since+recoveryRetry)
-	o.check(e)
+	o.chooseSources(e)
 }
 
 // Promised handles a response to a Promise in the control shard. It ignores a malformed one, which
 // the data shard of the partition counts.
 func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
-	about, err := cas.DecodeMessage(m.Body)
-	if o := lm.acceptors.ops[m.Part]; o != nil && err == nil && len(about.Key) == 0 {
+	msg, err := cas.DecodeMessage(m.Body)
+	if o := lm.acceptors.ops[m.Part]; o != nil && err == nil && len(msg.Key) == 0 {
 		// A response to an earlier recovery may predate records that this acceptor has voted for.
-		isUnused := m.Flags&env.FlagUnused != 0 && about.ID == o.id
-		o.closed(lm.env, from, &about, isUnused)
+		isUnused := m.Flags&env.FlagUnused != 0 && msg.ID == o.id
+		o.closed(lm.env, from, &msg, isUnused)
 	}
 }
 
-// closed handles an acceptor's response to the request of ask.
+// closed handles an acceptor's response to the request of requestClose.
 func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message, isUnused bool) {
-	o.heard = max(o.heard, m.Last)
+	o.highestRound = max(o.highestRound, m.Last)
 	switch {
 	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
+		// The response is outdated, or is no longer needed.
+
 	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
 		o.cover.HasClosed(from, m.IsVote)
 		o.noteGeneration(m.Gen)
@@ -167,9 +178,12 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 		if isUnused {
 			o.unused = append(o.unused, from)
 		}
-		o.check(e)
-	case m.Verdict == cas.Later: // two recoveries may share a round, but not with a leader
-		o.heard++
+		o.chooseSources(e)
+
+	case m.Verdict == cas.Later:
+		// Two recoveries may share a round, but not with a leader. Close a higher one after a
+		// pause.
+		o.highestRound++
 		pause := time.Duration(e.Config.Rand.Int64N(int64(recoveryRetry / 10)))
 		o.alarm.Set(e, o.id, e.Now.Since+pause)
 		o.cover.Round = 0
@@ -185,21 +199,22 @@ func (o *acceptorRecoveryOp) noteGeneration(gen uint64) {
 	}
 }
 
-// check starts the transfers as soon as enough acceptors have responded to choose the sources.
-func (o *acceptorRecoveryOp) check(e *env.Env) {
+// chooseSources starts the transfers as soon as enough acceptors have responded to choose the
+// sources.
+func (o *acceptorRecoveryOp) chooseSources(e *env.Env) {
 	from, keepsOwn, ok := o.cover.Sources(e.Self, o.owners(e), e.IsLost)
 	if !ok || o.hasSources {
 		return
 	}
 
 	o.hasSources = true
-	o.isEmpty = !keepsOwn && !o.isClean
+	o.isEmpty = !keepsOwn && !o.isClean // clean records are those of an interrupted recovery
 	o.isClean = !keepsOwn
-	o.from = env.Without(from, e.Self)
+	o.sources = env.Without(from, e.Self)
 
 	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
-	if o.gen == 0 && !slices.ContainsFunc(o.from, mayHaveRecords) {
-		o.from = nil
+	if o.gen == 0 && !slices.ContainsFunc(o.sources, mayHaveRecords) {
+		o.sources = nil
 	}
 
 	if o.isEmpty {
@@ -207,56 +222,65 @@ func (o *acceptorRecoveryOp) check(e *env.Env) {
 			Part: o.part})
 		return
 	}
-	o.next(e)
+	o.fetchNext(e)
 }
 
-// next fetches the records of the next source, or completes the recovery if none remains.
-func (o *acceptorRecoveryOp) next(e *env.Env) {
+// fetchNext fetches the records of the next source, or completes the recovery if none remains.
+func (o *acceptorRecoveryOp) fetchNext(e *env.Env) {
 	if o.epoch != e.Place.Stamp(o.part) || e.Replica.CanVote(o.part) {
 		o.end(e) // the next scan restarts it, if necessary
 		return
 	}
-	if len(o.from) == 0 {
+	if len(o.sources) == 0 {
 		e.Do(&replica.Work{Kind: replica.WorkStartVoting, For: env.ForAcceptorRecovery, ID: o.id,
 			Part: o.part, Durability: lsm.Sync,
 			Copies: &replica.RecordTransfer{Round: o.cover.Round}})
 		return
 	}
 	o.mode.acceptors.fetching++
-	o.mode.acceptors.fetch(env.RecordFetch{Peer: o.from[0], Part: o.part, Epoch: o.epoch,
+	o.mode.acceptors.fetch(env.RecordFetch{Peer: o.sources[0], Part: o.part, Epoch: o.epoch,
 		Gen: o.gen, LacksQuorum: !o.isClean, IsFirst: o.isEmpty, Ended: o.fetched})
 }
 
+// fetched handles the end of a stream. gen is the purge generation of its source.
 func (o *acceptorRecoveryOp) fetched(hasAll bool, gen uint64) {
 	e := o.mode.env
 	o.mode.acceptors.fetching--
 	o.isEmpty = false
 	if hasAll {
-		o.from = o.from[1:]
-		o.next(e)
+		o.sources = o.sources[1:]
+		o.fetchNext(e)
 		return
 	}
+
+	// The stream has failed. Begin again after a pause.
 	o.noteGeneration(gen)
-	o.heard = max(o.heard, o.cover.Round)
+	o.highestRound = max(o.highestRound, o.cover.Round)
 	o.hasSources = false
 	o.cover.Round = 0
-	o.alarm = 0 // that of ask may still be set, and would end the pause
+	o.alarm = 0 // the alarm of requestClose may still be set, and would end the pause early
 	o.alarm.Set(e, o.id, e.Now.Since+recoveryRetry<<min(o.failures, maxRecoveryBackoff))
 	o.failures++
 }
 
 // acceptorRecoveryWork continues a recovery with the result of a Work.
 func (lm *Mode) acceptorRecoveryWork(w *replica.Work) {
-	switch op, ok := lm.env.Ops[w.ID].(*acceptorRecoveryOp); {
-	case !ok:
+	op, ok := lm.env.Ops[w.ID].(*acceptorRecoveryOp)
+	if !ok {
+		return
+	}
+
+	switch {
 	case w.Result.Err != nil:
 		op.end(lm.env) // the next scan restarts it
 	case w.Kind == replica.WorkDropRecords:
-		op.next(lm.env)
-	case !w.Result.Durable:
-	case lm.env.Replica.EnableVoting(w):
-		op.end(lm.env)
-	default: // repeating the Work waits for the partition's lock, and stores the promise again
+		op.fetchNext(lm.env)
+	case w.Result.Durable: // a WorkStartVoting also has an earlier result, before the sync
+		if isEnabled := lm.env.Replica.EnableVoting(w); isEnabled {
+			op.end(lm.env)
+			return
+		}
+		// Repeating the Work waits for the partition's lock, and stores the promise again.
 		lm.env.Do(&replica.Work{Kind: w.Kind, For: w.For, ID: w.ID, Part: w.Part, Copies: w.Copies})
 	}
 }
@@ -279,7 +303,7 @@ func (o *acceptorRecoveryOp) Wake(e *env.Env) {
 	case o.cover.Round == 0 || o.epoch != e.Place.Stamp(o.part):
 		o.begin(e)
 	default:
-		o.ask(e)
+		o.requestClose(e)
 	}
 }
 

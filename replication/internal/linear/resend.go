@@ -15,11 +15,12 @@ const (
 // resendPacer postpones the resends of a partition while large records are in transit. Their copies
 // would fill the peers' send queues and displace the responses, so that nothing ever completes.
 type resendPacer struct {
-	transfer time.Duration // the time for the largest record since the last resend
-	first    time.Duration // when a large record was first seen since then
-	last     time.Duration // when a message was last sent or received since then
+	// All fields describe the time since the last resend.
+	transfer time.Duration // how long the largest record takes to transfer
+	first    time.Duration // when a large record was first seen
+	last     time.Duration // when a message was last sent or received
 
-	hasProgressed bool // a request has been completed since then
+	hasProgressed bool // a request has been completed
 }
 
 // note records a message whose record has n bytes.

@@ -8,16 +8,20 @@ import (
 	"kvd/replication/version"
 )
 
-// Requests replace a slow leader as they do a silent one. This file covers the two cases in which
-// no request would: only the leader knows that it is slow, or a node has recovered.
+// The members judge whether one of them is slow; see package verdict. Requests then replace a slow
+// leader as they do a silent one. This file covers the two cases in which no request would move the
+// leadership: only the leader knows that it is slow, or a slow node has recovered and should lead
+// again.
 
-// returnDelay lets the verdicts of the other members end too, before a node leads again.
+// returnDelay is how long a recovered node waits before it leads again, so that the other members
+// stop considering it slow too.
 const returnDelay = 3 * time.Second
 
 // slowLeader is what a shard remembers of the verdicts.
 type slowLeader struct {
-	current, recovered ring.NodeID
-	returnAt           time.Duration
+	current   ring.NodeID   // the node that is slow, if any
+	recovered ring.NodeID   // the node that was slow, until its partitions have returned to it
+	returnAt  time.Duration // when they return
 }
 
 // followVerdict acts on a change of the slow node. It returns when it must be called again.
@@ -41,6 +45,7 @@ func (lm *Mode) followVerdict() time.Duration {
 	case s.recovered == "" || e.IsLost(s.recovered):
 		return env.Never
 	case e.Now.Since < s.returnAt:
+		// It is too early to return the partitions.
 	case !isHealthy(e, s.recovered):
 		s.returnAt = e.Now.Since + returnDelay
 	default:
@@ -53,7 +58,8 @@ func (lm *Mode) followVerdict() time.Duration {
 
 func isHealthy(e *env.Env, id ring.NodeID) bool { return isUsableLeader(e, id) && !e.IsSuspect(id) }
 
-// moveLeaders nominates the first healthy owner of each partition of the shard, if that is wanted.
+// moveLeaders nominates the first healthy owner of each partition of the shard, provided that
+// isWanted approves the change from the current leader to that owner.
 func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 	e := lm.env
 	for part := range ring.Partition(ring.Partitions) {
@@ -61,11 +67,14 @@ func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 			continue
 		}
 		leader := lm.promisedLeader(part)
-		switch best := firstHealthyOwner(e, part); {
-		case leader == "" || best == "" || best == leader || !isWanted(leader, best):
-		case best == e.Self:
+		best := firstHealthyOwner(e, part)
+		if leader == "" || best == "" || best == leader || !isWanted(leader, best) {
+			continue
+		}
+
+		if best == e.Self {
 			lm.nominated(part, version.MakeActor(leader.Number(), 0))
-		default:
+		} else {
 			e.Nominate(best, part, leader)
 		}
 	}
@@ -87,5 +96,5 @@ func (lm *Mode) promisedLeader(part ring.Partition) ring.NodeID {
 	if isKnown && e.Place.Owns(e.Self, part) {
 		return m.ID
 	}
-	return lm.leaders[part]
+	return lm.knownLeaders[part]
 }

@@ -11,26 +11,33 @@ import (
 
 // This file makes attempts, notes them and states their outcomes; see package attempt.
 
-// noTicket is a position of round 0, in which nothing runs.
+// noTicket replaces the zero ticket of an attempt, which cas.Request would read as "no
+// restriction". It is a position of round 0, in which nothing runs, so the leader refuses the
+// attempt.
 const noTicket cas.At = 1
 
-func (l *leadOp) ticket() attempt.Ticket {
-	at, gen := l.lead.Position()
+// ticket returns a ticket for the leader's current position.
+func (l *leaderOp) ticket() attempt.Ticket {
+	at, gen := l.leader.Position()
 	return attempt.Ticket{At: uint64(at), Gen: gen}
 }
 
+// newAttemptID returns a random ID. It is never 0, which means no attempt.
 func newAttemptID(e *env.Env) uint64 { return e.Config.Rand.Uint64() | 1 }
 
 // encodeFor returns the request as it is forwarded to a leader, in the buffer of Mode.encode. ok is
 // false if it belongs to an attempt, which that leader would not understand.
 func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
+	// Unless the sender has made the attempt or its outcome is in doubt, each forward is a new one.
 	isOwn := !r.isFromSender && !r.isInDoubt
 	if isOwn {
 		r.attempt = attempt.Attempt{}
 	}
 
-	isUntracked := r.op.Kind == wire.KindInvoke && isOwn &&
-		(r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions)
+	isUntracked := false
+	if r.op.Kind == wire.KindInvoke && isOwn {
+		isUntracked = r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions
+	}
 	if !r.op.Changes() || isUntracked || !e.HasProtocol(to, env.Failover) {
 		return r.raw, isOwn
 	}
@@ -47,8 +54,9 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	return raw, true
 }
 
-// refuseAttempt ends a request for which encodeFor has failed. A client repeats the write without
-// an attempt, as it would if it had reached the leader itself.
+// refuseAttempt ends a request for which encodeFor has failed. It responds with the error with
+// which that leader would reject an attempt. The client then repeats the write without one, as it
+// would if it had reached the leader itself.
 func (r *casOp) refuseAttempt(e *env.Env) {
 	if r.isInDoubt {
 		r.fail(e)
@@ -60,7 +68,7 @@ func (r *casOp) refuseAttempt(e *env.Env) {
 
 // appendNote implements cas.Leader.AppendNote. A write whose sender has made no attempt gets one
 // here, so that this node can ask about it if it loses its round.
-func (l *leadOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas.Request) []byte {
+func (l *leaderOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas.Request) []byte {
 	e := l.mode.env
 	note := attempt.Note{Version: uint64(at), Base: stateOf(base)}
 	for _, q := range all {
@@ -107,6 +115,8 @@ func stateOf(s cas.KeyState) attempt.State {
 // conclude handles the outcome of the request's attempt: its response, or nothing if the attempt
 // was not applied. Only the node or client that has made an attempt may make the next.
 func (r *casOp) conclude(e *env.Env, response []byte) {
+	// If the local leader has evaluated the write before it lost its round, the result is still in
+	// r.local.
 	if r.local.Err == cas.ErrRoundEnded {
 		r.local.Err = nil
 		if len(response) > 0 { // a note omits a large response
@@ -127,12 +137,13 @@ func (r *casOp) conclude(e *env.Env, response []byte) {
 		r.respond(e, response)
 
 	default:
+		// This node's own attempt was not applied, so route the request again for a new one.
 		r.request = nil
 		r.search = nil
 		r.isInDoubt = false
 		r.hops++
 		if r.hops > maxPromptHops {
-			r.wakeIn(e, casPause)
+			r.wakeIn(e, reroutePause)
 		} else {
 			r.wakeIn(e, 0)
 		}

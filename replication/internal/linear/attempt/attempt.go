@@ -28,11 +28,12 @@ type Attempt struct {
 	// WantsAll asks for the tickets of all partitions that the responding node leads.
 	WantsAll bool
 
-	// Invocations are the writes (see AppendWrite) of the invocations whose changes a transaction
-	// commits. They are noted with it. Its ticket is the latest of theirs.
+	// An invocation, such as a Redis script, commits its changes with a transaction. Invocations
+	// holds the ID and response (see AppendWrite) of each invocation that this transaction commits,
+	// and is noted with it. The ticket of the transaction is the latest of their tickets.
 	Invocations []byte
-	// UsesCommitRecord is set if the transaction would otherwise be noted on another key than that
-	// of an invocation, where an inquiry would not find it.
+	// UsesCommitRecord makes a transaction on one key use the commit record. It is set if that key
+	// is not the key of an invocation, because an inquiry would not find the note there.
 	UsesCommitRecord bool
 }
 
@@ -72,13 +73,17 @@ func (t Ticket) appendTo(dst []byte) []byte {
 // Decode decodes the output of AppendTo. The result aliases b.
 func Decode(b []byte) (Attempt, error) {
 	d := fields.Decoder{Rest: b}
-	marker, flags := d.Byte(), d.Byte()
+	marker := d.Byte()
+	flags := d.Byte()
 	a := Attempt{ID: d.Fixed64(), Ticket: Ticket{d.Uvarint(), d.Uvarint()},
 		IsInquiry: flags&flagInquiry != 0, WantsAll: flags&flagWantsAll != 0,
 		UsesCommitRecord: flags&flagUsesCommitRecord != 0}
 	a.Invocations = d.Rest
-	if _, ok := CountWrites(a.Invocations); !ok || len(a.Invocations) > maxInvocationsBytes ||
-		d.Reason != "" || marker != wire.AttemptMarker || a.ID == 0 || flags&^flagsKnown != 0 {
+
+	isHeadValid := d.Reason == "" && marker == wire.AttemptMarker && a.ID != 0 &&
+		flags&^flagsKnown == 0
+	_, areWritesValid := CountWrites(a.Invocations)
+	if !isHeadValid || !areWritesValid || len(a.Invocations) > maxInvocationsBytes {
 		return Attempt{}, &wire.MessageError{Reason: "malformed attempt"}
 	}
 	return a, nil
@@ -142,18 +147,21 @@ func (t *Table) Set(part ring.Partition, ticket Ticket) {
 	}
 }
 
-// Merge takes the tickets of a response. The first concerns the request. A further one replaces
-// only an earlier position, or none, because the responding node may have been deposed meanwhile.
-// A later generation is valid from any node.
+// Merge stores the tickets of a response. The first one is for the partition of the request, and
+// always applies. The others may come from a node that has been deposed meanwhile, so each replaces
+// only an earlier position, or none. A later generation is valid from any node.
 func (t *Table) Merge(tickets []byte) {
 	d := wire.Decode(tickets)
 	for isFirst := true; len(d.Rest) > 0; isFirst = false {
-		part, ticket := d.Uvarint(), Ticket{d.Uvarint(), d.Uvarint()}
+		part := d.Uvarint()
+		ticket := Ticket{d.Uvarint(), d.Uvarint()}
 		if d.Reason != "" || part >= ring.Partitions {
 			return
 		}
+
 		known := t[part].at.Load()
-		if isFirst || known == 0 || (ticket.At >= known && !ticket.isGuess()) {
+		isLater := ticket.At >= known && !ticket.isGuess()
+		if isFirst || known == 0 || isLater {
 			t.Set(ring.Partition(part), ticket)
 		} else if ticket.Gen > t[part].gen.Load() {
 			t[part].gen.Store(ticket.Gen)

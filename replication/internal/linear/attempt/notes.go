@@ -76,7 +76,8 @@ type Store struct {
 	recent, older []byte
 }
 
-// Add keeps the notes of an Accept. The store takes about twice limit bytes.
+// Add keeps the notes of an Accept. When the recent notes reach limit bytes, they replace the older
+// ones, so the store takes about twice that.
 func (s *Store) Add(part ring.Partition, notes []byte, limit int) {
 	if len(notes) == 0 || len(notes) > limit {
 		return
@@ -92,8 +93,8 @@ func (s *Store) Add(part ring.Partition, notes []byte, limit int) {
 // link is what a search needs of a note.
 type link struct {
 	base     State
-	hasID    bool
-	response []byte
+	hasID    bool   // the version contains the attempt
+	response []byte // of the attempt, if hasID is set
 }
 
 // Follow advances a search as far as the notes of this store, and those in results, allow.
@@ -104,7 +105,8 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	links := map[uint64]link{}
 	for _, entries := range [][]byte{s.older, s.recent} {
 		for d := (fields.Decoder{Rest: entries}); len(d.Rest) > 0; {
-			owner, notes := binary.LittleEndian.Uint16(d.Take(2)), d.Field()
+			owner := binary.LittleEndian.Uint16(d.Take(2))
+			notes := d.Field()
 			if ring.Partition(owner) == part {
 				addLinks(links, notes, search)
 			}
@@ -112,6 +114,7 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	}
 
 	results.addLinks(links, part, search) // they replace their abridged copies
+
 	for !search.IsOver() {
 		l, ok := links[search.At.Version]
 		if !ok {

@@ -19,12 +19,13 @@ func Abridge(notes []byte, limit int) []byte {
 	}
 
 	var short []byte
-	copied := 0 // the bytes of notes that short stands for
+	copied := 0 // short is the abridged form of notes[:copied]
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0 && d.Reason == ""; {
 		for n := decodeNote(&d).Writes; n > 0 && d.Reason == ""; n-- {
 			d.Fixed64()
 			start := len(notes) - len(d.Rest)
-			if len(d.Field()) > smallResponseBytes && len(short)+len(notes)-copied > limit {
+			isLarge := len(d.Field()) > smallResponseBytes
+			if isLarge && len(short)+len(notes)-copied > limit {
 				short = fields.AppendField(append(short, notes[copied:start]...), nil)
 				copied = len(notes) - len(d.Rest)
 			}
@@ -41,8 +42,8 @@ func Abridge(notes []byte, limit int) []byte {
 // displace each other and the small notes. It is safe for concurrent use.
 //
 // A response is needed only after its leader has failed, while the other leaders continue to write.
-// The leader whose notes take the most memory therefore makes room, so that a failed one keeps at
-// least an equal share.
+// Their notes must not displace those of the failed one. The leader whose notes take the most
+// memory therefore loses its oldest, so that a failed one keeps at least an equal share.
 type Results struct {
 	mu      sync.Mutex
 	leaders []leaderResults
@@ -69,7 +70,9 @@ func (r *Results) Add(leader ring.NodeID, part ring.Partition, notes []byte, lim
 	own := r.of(leader)
 	own.all = append(own.all, keptNotes{part, notes})
 	own.bytes += cap(notes)
-	for r.bytes += cap(notes); r.bytes > limit; {
+	r.bytes += cap(notes)
+
+	for r.bytes > limit {
 		largest := own
 		for i := range r.leaders {
 			if r.leaders[i].bytes > largest.bytes {
@@ -77,7 +80,8 @@ func (r *Results) Add(leader ring.NodeID, part ring.Partition, notes []byte, lim
 			}
 		}
 		size := cap(largest.all[0].notes)
-		largest.all[0], largest.all = keptNotes{}, largest.all[1:]
+		largest.all[0] = keptNotes{} // releases the memory
+		largest.all = largest.all[1:]
 		largest.bytes -= size
 		r.bytes -= size
 	}

@@ -25,7 +25,8 @@ func (s *Search) IsOver() bool { return s.IsFound || s.At.Version <= s.Ticket.At
 // IsNotApplied reports whether the search proves that the attempt was not applied. A key without a
 // record may have lost the attempt's version through a purge.
 func (s *Search) IsNotApplied() bool {
-	return s.IsOver() && !s.IsFound && (s.At.Version != 0 || s.At.Gen <= s.Ticket.Gen)
+	mayBePurged := s.At.Version == 0 && s.At.Gen > s.Ticket.Gen
+	return s.IsOver() && !s.IsFound && !mayBePurged
 }
 
 // IsBehind reports whether another copy of the search has got further.

@@ -32,7 +32,9 @@ func AppendInvocation(dst []byte, id uint64, t Ticket,
 		return AppendWrite(dst, id, plain)
 	}
 
-	// The versions are where this response differs. The lowest bit makes their first bytes differ.
+	// To find the versions, build the response again with other ones, and see where it differs.
+	// Each of them encodes the index of its write. Its lowest bit is set, so that its first byte
+	// differs.
 	marked := response(func(write int) uint64 { return round | uint64(write)<<1 | 1 })
 	if len(marked) != len(plain) {
 		return AppendWrite(dst, id, nil)
@@ -85,7 +87,8 @@ func fillTemplate(template []byte, results []wire.KeyState) []byte {
 	places := fields.Decoder{Rest: d.Field()}
 	response := bytes.Clone(d.Rest)
 	for len(places.Rest) > 0 {
-		at, write := places.Uvarint(), places.Uvarint()
+		at := places.Uvarint()
+		write := places.Uvarint()
 		if places.Reason != "" || at >= uint64(len(response)) || write >= uint64(len(results)) {
 			return nil
 		}

@@ -24,7 +24,8 @@ var pauseLeases = []time.Duration{2 * time.Second, 2 * time.Second, 5 * time.Sec
 const (
 	// stepTimeout is the time for a step that does not use the disk.
 	stepTimeout = 3 * time.Second
-	// flushTimeout is shorter than reservationLease, which the faster members are waiting in.
+	// flushTimeout is shorter than reservationLease, so that the reservations of the members that
+	// have finished do not expire while they wait for the others.
 	flushTimeout = 20 * time.Second
 	// pollInterval is the mean interval at which a member checks on another member's attempt.
 	pollInterval = 20 * time.Millisecond
@@ -33,7 +34,7 @@ const (
 	firstRetryPause = 250 * time.Millisecond
 )
 
-// stepError is a member's refusal of a step.
+// stepError is a member's response to a step. It is an error unless its verdict is done.
 type stepError struct {
 	member ring.NodeID
 	message
@@ -55,10 +56,11 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 		return err
 	}
 
-	isSpent := false
+	isSpent := false // a retry would have no use for this checkpoint
 	select {
 	case <-a.written:
-		if err = a.err; err == nil {
+		err = a.err
+		if err == nil {
 			err = upload(a.dir, a.set)
 		}
 		isSpent = err == nil || a.err != nil
@@ -76,9 +78,10 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	return err
 }
 
-// obtain returns the kept attempt for a backup, and registers the caller as its user.
+// obtain returns the kept attempt for a backup, and registers the caller as its user. Until there
+// is one, it coordinates attempts itself, or polls while another member does.
 func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
-	var last error // ends the search, unless another coordinator's attempt succeeds meanwhile
+	var last error // is returned, unless another coordinator's attempt succeeds meanwhile
 	var retryAt time.Time
 	for tries := 0; ; {
 		s.mu.Lock()
@@ -107,6 +110,7 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 			case err == nil:
 				continue
 			case err.verdict == busy:
+				// Another member is coordinating, and its attempt includes this one.
 			case err.verdict == tooLate:
 				last = ErrTooLate
 			case err.verdict == failed || tries == len(pauseLeases)-1:
@@ -146,10 +150,10 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 		case stepFlush:
 			timeout = flushTimeout
 		case stepPause:
-			var now []ring.NodeID
-			m.epoch, now = s.node.Topology()
+			var current []ring.NodeID
+			m.epoch, current = s.node.Topology()
 			isNew := func(id ring.NodeID) bool { return !slices.Contains(members, id) }
-			if slices.ContainsFunc(now, isNew) {
+			if slices.ContainsFunc(current, isNew) {
 				m.epoch = 0 // no topology has this epoch, so the attempt is repeated
 			}
 		case stepTake:
@@ -158,7 +162,10 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 
 		for _, r := range s.askAll(ctx, present, m, timeout) {
 			// The checkpoints are valid by stepKeep, even if a member does not learn of it.
-			if r.verdict != done && m.step != stepKeep && (err == nil || r.verdict == failed) {
+			if r.verdict == done || m.step == stepKeep {
+				continue
+			}
+			if err == nil || r.verdict == failed { // a permanent failure takes precedence
 				err = &r
 			}
 		}

@@ -21,8 +21,9 @@ type Peers struct {
 
 // MayHaveTransactions reports false if no transaction has run anywhere in the cluster before the
 // call. This member's own topology cannot show that, because a replica stores the writes of the
-// first transactions whether or not it has learned of the new feature level. But a majority of the
-// voters has accepted that level before, so it is enough that half of them have not.
+// first transactions whether or not it has learned of the new feature level. However, a majority of
+// the voters accepts that level before any transaction runs. If half of the voters have not
+// accepted it, none can have run.
 func (s *Service) MayHaveTransactions(ctx context.Context) bool {
 	// The retries are for a member that has just started, and is still connecting.
 	for end := time.Now().Add(stepTimeout); ; {

@@ -40,13 +40,13 @@ type Service struct {
 	mu       sync.Mutex
 	reserved *attempt // nil if there is none
 	kept     *attempt // the latest attempt that succeeded, until its checkpoint is deleted
-	moments  []int64  // of the latest attempts that succeeded
+	moments  []int64  // backup times of the latest attempts that succeeded
 	calls    map[call]chan message
 }
 
 // attempt is a member's state of one attempt. Service.mu guards the fields that change.
 type attempt struct {
-	set    uint64
+	set    uint64 // see message
 	moment int64
 	dir    string
 	ctx    context.Context // ends when the attempt is discarded
@@ -78,17 +78,19 @@ func New(self ring.NodeID, node Node, dir string) (*Service, error) {
 // Handle processes a message from another member. It does not block or retain b.
 func (s *Service) Handle(from ring.NodeID, b []byte) error {
 	m, err := decodeMessage(b)
-	switch {
-	case err != nil:
-	case m.verdict == isRequest:
-		go func() {
-			response := s.serve(m)
-			s.node.Send(from, response.encode())
-		}()
-	default:
-		s.deliver(from, m)
+	if err != nil {
+		return err
 	}
-	return err
+	if m.verdict != isRequest {
+		s.deliver(from, m)
+		return nil
+	}
+
+	go func() {
+		response := s.serve(m)
+		s.node.Send(from, response.encode())
+	}()
+	return nil
 }
 
 // serve executes a step, and returns the response.
@@ -232,6 +234,7 @@ func (s *Service) discard(a *attempt) {
 	default:
 		return
 	}
+	// A use that ends at once deletes the directory, unless the attempt has other users.
 	a.users++
 	s.leave(a)
 }

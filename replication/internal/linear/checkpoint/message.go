@@ -72,8 +72,9 @@ func decodeMessage(b []byte) (m message, err error) {
 	millis := d.Uvarint()
 	m.lease = time.Duration(millis) * time.Millisecond
 	m.reason = string(d.Field())
-	if m.step < stepReserve || m.step > stepInquire || m.verdict >= noResponse ||
-		m.set == 0 || millis > uint64(maxLease.Milliseconds()) || len(d.Rest) > 0 {
+
+	isKnown := m.step >= stepReserve && m.step <= stepInquire && m.verdict < noResponse
+	if !isKnown || m.set == 0 || millis > uint64(maxLease.Milliseconds()) || len(d.Rest) > 0 {
 		d.Fail("invalid field")
 	}
 	if d.Reason != "" {

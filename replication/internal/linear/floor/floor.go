@@ -20,8 +20,10 @@ type Scope struct {
 
 // Contains reports whether a key is in the scope.
 func (s *Scope) Contains(key []byte) bool {
-	return hasPrefix(key, s.Prefix) && (s.Except == "" || !hasPrefix(key, s.Except)) &&
-		!(s.IsFlush && ring.IsCompanion(key))
+	if !hasPrefix(key, s.Prefix) || (s.Except != "" && hasPrefix(key, s.Except)) {
+		return false
+	}
+	return !s.IsFlush || !ring.IsCompanion(key)
 }
 
 func hasPrefix(key []byte, prefix string) bool {
@@ -32,8 +34,8 @@ func hasPrefix(key []byte, prefix string) bool {
 type Floor struct {
 	Scope
 	At uint64
-	// Removed is at most At. A key whose record had a later position was proposed again, and so
-	// still has its version.
+	// Removed is the last position at which the floor may have removed a record, and is at most At.
+	// A key whose record had a later position was proposed again, and so still has its version.
 	Removed uint64
 }
 
@@ -104,8 +106,8 @@ func (s *Set) LastRemoved(key []byte) (at uint64) {
 }
 
 // Generation is added to the purge generation in the revision of a key without a record. A key that
-// was written and then evicted thus has a new revision. The factor exceeds any difference between
-// two acceptors.
+// was written and then evicted thus has a new revision. The factor 2^24 exceeds any difference
+// between the purge generations of two acceptors.
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
 // A set precedes the writes in the value of a commit record, which begin with a lower format

@@ -9,21 +9,26 @@ import (
 
 // Survey lists a page of the values that a new floor would cover on the leader's own replica. The
 // survey of the first page also counts the whole scope.
+//
+// Each value is a victim, which is to be evicted, or a survivor, which the leader must propose
+// again to lift it above the floor. A value survives if it was read recently, or if it is pinned:
+// it has no expiry, lies after UpTo, or belongs to a companion key.
 type Survey struct {
 	Floor                 // the new floor
 	UpTo    uint64        // the last position that may be evicted; at most At
 	Idle    time.Duration // see Removal
-	Current Set
-	From    []byte // the first key of the page; nil for the first page
+	Current Set           // the existing floors
+	From    []byte        // the first key of the page; nil for the first page
 
+	// The remaining fields are the results.
 	Values         []Value
 	Next           []byte // From of the next page; nil after the last
 	Victims        Count
-	IsShortOfSpace bool // the replica has little room for copies of the survivors
+	IsShortOfSpace bool // the replica has little free space for copies of the survivors
 	Err            error
 
 	recent, pinned, tombstones Count
-	listedBytes                int
+	listedBytes                int // memory of Values
 }
 
 // Value is a key with a value.
@@ -76,7 +81,7 @@ func (s *Survey) Add(r Record, isRecent func([]byte, time.Duration) bool) (wants
 	} else if s.Next == nil {
 		s.Next = bytes.Clone(r.Key)
 	}
-	return s.Next == nil || s.From == nil
+	return s.Next == nil || s.From == nil // the first page goes on counting after it is full
 }
 
 // FavorsFloor reports whether the floor removes enough to pay for proposing the survivors again.
