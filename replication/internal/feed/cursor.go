@@ -21,11 +21,14 @@ type Cursor struct {
 	epoch    uint64 // of the latest layout
 	journals []journal
 
-	unread      Set
-	unconfirmed Set
-	scanning    Set
-	scanFrom    ScanKey
-	scanStuck   stuckSince // between scans, since when the next one has been postponed
+	// The package comment describes scans.
+	unread      Set     // partitions whose history the watcher may have missed
+	unconfirmed Set     // partitions that were scanned without all owners, or during a move
+	scanning    Set     // partitions of the scan in progress
+	scanFrom    ScanKey // where that scan continues
+	// scanStuck is since when the scan has been stuck or, between scans, since when the next one
+	// has been postponed.
+	scanStuck stuckSince
 	// rescanned is when a scan without a reset last began, or ended and left partitions
 	// unconfirmed.
 	rescanned stuckSince

@@ -18,8 +18,9 @@ type Entry struct {
 	Position uint64 // in the journal; it is not part of the encoding
 	Millis   int64  // wall clock of the node; it only decides about retention and page ends
 	Key      []byte
-	dots     []byte
+	dots     []byte // encoded dots of the siblings that a change has added
 
+	// Only a marker has these.
 	Source Source
 	parts  []byte // an encoded Set
 }
@@ -53,7 +54,7 @@ func NewMarker(millis int64, source Source, parts Set) Entry {
 // IsMarker reports whether the entry is a marker.
 func (e *Entry) IsMarker() bool { return len(e.Key) == 0 }
 
-// partitions returns those of a marker.
+// partitions returns the partitions of a marker.
 func (e *Entry) partitions() Set {
 	s, _ := decodeSet(e.parts) // DecodeEntry has checked it
 	return s

@@ -6,6 +6,9 @@ import (
 	"kvd/replication/ring"
 )
 
+// A page has a gap if its journal no longer has the entries after the requested position. That
+// normally causes a reset, with one exception.
+//
 // A watcher that begins while a member is down has no position in that member's journal, and later
 // finds a gap there. Another scan recovers everything in the gap except the deletions that were
 // purged. A purge needs the tombstone on all owners, so the journals of the others have those.
@@ -18,7 +21,7 @@ func (r *Round) needsReset(p Page) bool {
 
 	j := r.cursor.find(p.Node)
 	if j == nil || j.Disk != 0 || j.missed.IsEmpty() {
-		return true
+		return true // the first scan has not missed this member
 	}
 
 	// No stream may depend on the skipped entries, so all markers must be known.
@@ -31,6 +34,8 @@ func (r *Round) needsReset(p Page) bool {
 		return true
 	}
 
+	// The other journals have the purged deletions only if their disks are intact and no partition
+	// is moving.
 	disks := compareDisks(&r.cursor, r.response)
 	return disks.withMajority(r.layout, diskIntact) != allPartitions() ||
 		slices.ContainsFunc(r.layout.parts[:], func(x replicas) bool { return !x.isAtRest })

@@ -18,9 +18,9 @@ type Layout struct {
 	parts   [ring.Partitions]replicas
 }
 
-// replicas are those of one partition.
+// replicas lists the nodes that store one partition.
 type replicas struct {
-	owners   []uint32 // they serve reads
+	owners   []uint32 // the nodes that serve reads
 	others   []uint32 // during a move, the other list in which a write needs a quorum
 	isAtRest bool
 }
@@ -50,6 +50,7 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 		r.isAtRest = IsAtRest(move)
 		switch {
 		case move == nil:
+			// Writes go to the owners only.
 		case move.Phase == ring.Copying:
 			r.others = numbers(move.To)
 		case move.Phase == ring.Switching:

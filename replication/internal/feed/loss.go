@@ -75,7 +75,8 @@ func CheckLoss(baseline *Cursor, response *Response) (next Cursor, unknown Set, 
 		})
 	}
 
-	// Added members are trusted only beside an intact one. A rebuilt cluster can have the same ID.
+	// A rebuilt cluster can have the same ID, so added members are trusted only if at least one
+	// disk of the baseline is intact.
 	switch {
 	case len(baseline.journals) == 0 || hasDisk(diskIntact):
 		unknown = states.withMajority(response.Layout, diskLost, diskSilent)

@@ -154,16 +154,17 @@ type Page struct {
 	Incomplete Set
 
 	IsGap   bool    // entries after the requested position are gone
-	Entries []Entry // those with the prefix, and all markers, up to End
-	End     uint64
-	Head    uint64 // the last position of the journal
+	Entries []Entry // the changes of keys with the prefix, and all markers, up to End
+	End     uint64  // the last position that the page covers
+	Head    uint64  // the last position of the journal
 
 	Listed   []Entry // the keys of the scan, in its order
 	ListNext ScanKey // the first key that the page omits; empty if there is none
 }
 
 // SetReverted reports that the disk has been reverted to a state before the requested position.
-// Other gaps end at the head. Older watchers ignore the end of a gap, and reset as for any other.
+// It is encoded as a gap with an End of 0, whereas other gaps end at the head. Older watchers
+// ignore the end of a gap, and reset as for any other.
 func (p *Page) SetReverted() {
 	p.IsGap = true
 	p.End = 0

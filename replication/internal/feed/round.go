@@ -16,12 +16,15 @@ type Options struct {
 	Patience time.Duration
 	// IsHidden reports whether the changes of a key are omitted. It may be nil.
 	IsHidden func(key []byte) bool
-	// MaxKeys, unless it is 0, replaces the constant as the limit of a batch.
+	// MaxKeys limits the keys of a batch. 0 means the constant [MaxKeys].
 	MaxKeys int
 }
 
 // Round turns a cursor and the response to its request into a batch. The caller reads the keys that
 // NextReads returns, until it returns none, and then calls End.
+//
+// The package comment describes the rules, and defines settled, marker, pending source, unread,
+// unconfirmed, reset and current.
 type Round struct {
 	options  Options
 	response *Response
@@ -37,8 +40,8 @@ type Round struct {
 
 // Batch is the result of a round.
 type Batch struct {
-	Reset  Set      // it applies before the keys
-	Keys   [][]byte // the latest successful read of each is an event
+	Reset  Set      // partitions whose keys the program must forget, before it applies Keys
+	Keys   [][]byte // changed keys; the latest successful read of each is an event
 	Cursor Cursor
 	Behind Set // the partitions that keep the round from being current
 	// HasMore means that the next round will advance without waiting for anything.
@@ -119,7 +122,7 @@ func (r *Round) followMembers() {
 	for _, p := range r.response.Pages {
 		j := add(p.Node)
 		if j.Disk == p.Disk {
-			continue
+			continue // the member still has the same disk
 		}
 		if j.Disk != 0 {
 			c.unread = c.unread.union(j.streamed).union(disks.withMajority(r.layout, diskLost))
@@ -128,9 +131,9 @@ func (r *Round) followMembers() {
 	}
 }
 
-// queueJournals queues the entries of the pages. If a page ends before its journal does, the others
-// end at the same time. The entries of one write then usually fall into one round, which reads the
-// key once.
+// queueJournals queues the entries of the pages. If a page ends before its journal does, the other
+// pages are cut at the time of its latest entry. The entries that one write has left in several
+// journals then usually fall into one round, which reads the key once.
 func (r *Round) queueJournals() {
 	until := int64(math.MaxInt64)
 	for _, p := range r.response.Pages {
@@ -162,8 +165,8 @@ func (r *Round) End() Batch {
 		r.endScan()
 	}
 
-	// The journals must be read after a scan, which can miss the writes of a transaction that are
-	// being applied.
+	// A scan can miss the writes of a transaction that are being applied, so the journals must be
+	// read once more after it. The partitions scanned in this round therefore count as behind.
 	lacking := r.withoutQuorum()
 	r.batch.Behind = lacking.union(scanned).union(c.unread)
 	if !isAtEnd {
@@ -181,7 +184,7 @@ func (r *Round) End() Batch {
 // journal that has responded or is a pending source.
 func (r *Round) endJournals() (isAtEnd bool) {
 	if len(r.queues) == 0 {
-		return false
+		return false // the round has started over
 	}
 
 	isAtEnd = true
@@ -200,11 +203,15 @@ func (r *Round) endJournals() (isAtEnd bool) {
 			j.streamed = Set{}
 			continue
 		}
+
 		isAtEnd = false
-		r.batch.HasMore = r.batch.HasMore || (!q.isStuck && (n > 0 || len(p.Entries) == 0))
+		if q.canAdvance(n, len(p.Entries)) {
+			r.batch.HasMore = true
+		}
 	}
 
-	// The markers are noted only now, because the pages of their sources must be requested later.
+	// A pending source must be read to its end in a page that was requested after its marker was
+	// seen. The markers are therefore noted only after the pages of this round have been processed.
 	for i, p := range r.response.Pages {
 		for _, e := range passed[i] {
 			if e.IsMarker() {
@@ -232,7 +239,7 @@ func (r *Round) noteMarker(receiver *journal, e *Entry) {
 		source.Disk = e.Source.Disk
 	}
 	if source == nil || source.Disk != e.Source.Disk || source.Disk == 0 {
-		c.unread = c.unread.union(parts)
+		c.unread = c.unread.union(parts) // the journal with the entries is gone or unknown
 		return
 	}
 	source.streamed = source.streamed.union(parts.without(c.unread))
@@ -243,7 +250,7 @@ var errSilentSource = errors.New("a member from which partitions were copied doe
 // awaitSource waits for a pending source that has not responded, or gives up on it.
 func (r *Round) awaitSource(j *journal) {
 	r.noteObstacle(errSilentSource)
-	if !r.isImpatient(j.stuck) {
+	if !r.hasTimedOut(j.stuck) {
 		j.stuck = j.stuck.continued(r.response.Millis)
 		return
 	}
@@ -252,7 +259,8 @@ func (r *Round) awaitSource(j *journal) {
 	j.stuck = 0
 }
 
-func (r *Round) isImpatient(since stuckSince) bool {
+// hasTimedOut reports whether something has been stuck for Options.Patience.
+func (r *Round) hasTimedOut(since stuckSince) bool {
 	return since != 0 && r.response.Millis-int64(since) >= r.options.Patience.Milliseconds()
 }
 
@@ -264,6 +272,7 @@ func (s stuckSince) continued(now int64) stuckSince {
 	return s
 }
 
+// noteObstacle keeps the first reason why the watcher cannot become current.
 func (r *Round) noteObstacle(err error) {
 	if r.batch.Obstacle == nil {
 		r.batch.Obstacle = err
@@ -294,7 +303,7 @@ func errNoQuorum(part ring.Partition) error {
 	return fmt.Errorf("too few replicas of partition %d are available", part)
 }
 
-// noteLacking explains why the first of some partitions has no quorum.
+// noteLacking notes as an obstacle why the first partition in lacking has no quorum.
 func (r *Round) noteLacking(lacking Set) {
 	for part := range lacking.All() {
 		if r.isReadable(part) {
@@ -307,8 +316,9 @@ func (r *Round) noteLacking(lacking Set) {
 	}
 }
 
-// withoutQuorum returns the partitions that have a write quorum in which no member counts in this
-// round.
+// withoutQuorum returns the partitions in which the members that count in this round are no
+// majority. A write to such a partition could have been acknowledged without appearing in any of
+// their journals.
 func (r *Round) withoutQuorum() (lacking Set) {
 	// The partitions in which each member does not count. A list is faster than a map here.
 	type voter struct {

@@ -10,14 +10,15 @@ import (
 // scanStep is the part of a scan that falls into one round.
 type scanStep struct {
 	*queue
-	places []ScanKey // of the entries
+	places []ScanKey // the position of each entry in the scan
 	end    ScanKey   // the keys before it are listed; empty at the end of the scan
 	// isBlocked means that the partition at end has no quorum.
 	isBlocked bool
 }
 
-// beginScan announces the reset if the cursor is at the beginning of a scan. It must precede every
-// change of the cursor, because a reset needs a saved cursor that repeats it.
+// beginScan announces the reset if the cursor is at the beginning of a scan. A program that crashes
+// after a reset must receive it again from its saved cursor. The reset must thus follow from that
+// cursor alone, so beginScan precedes every change of the cursor.
 func (r *Round) beginScan() {
 	c := &r.cursor
 	if len(c.scanFrom) > 0 {
@@ -38,6 +39,7 @@ func (r *Round) queueScan() {
 	if r.cursor.scanning.IsEmpty() || slices.ContainsFunc(r.response.Pages, disagrees) {
 		return
 	}
+
 	s := &scanStep{queue: r.newQueue(nil, r.cursor.scanStuck)}
 	for _, p := range r.response.Pages {
 		if len(p.ListNext) > 0 && s.isBeforeEnd(p.ListNext) {
@@ -84,7 +86,8 @@ func (r *Round) scannedUpTo(end ScanKey) (parts []ring.Partition) {
 	last, key := end.Split()
 	entersLast := len(key) > 0 && !bytes.Equal(end, r.cursor.scanFrom)
 	for part := range r.cursor.scanning.All() {
-		if part >= first && (len(end) == 0 || part < last || (part == last && entersLast)) {
+		isBeforeEnd := len(end) == 0 || part < last || (part == last && entersLast)
+		if part >= first && isBeforeEnd {
 			parts = append(parts, part)
 		}
 	}
@@ -100,7 +103,7 @@ func (r *Round) endAtMissingQuorum(s *scanStep) {
 		}
 
 		r.noteObstacle(errNoQuorum(part))
-		if s.isImpatient {
+		if s.hasTimedOut {
 			s.hasGivenUp = true
 			r.cursor.unread.Add(part)
 			continue
@@ -128,7 +131,9 @@ func (r *Round) endScan() {
 	}
 
 	c.scanStuck = s.stuckAfter(n, r.response.Millis)
-	r.batch.HasMore = r.batch.HasMore || (!s.isStuck && (n > 0 || len(s.entries) == 0))
+	if s.canAdvance(n, len(s.entries)) {
+		r.batch.HasMore = true
+	}
 	for _, part := range r.scannedUpTo(next) {
 		r.noteMissed(part)
 	}
@@ -138,6 +143,7 @@ func (r *Round) endScan() {
 		return
 	}
 
+	// The scan is complete.
 	c.scanning = Set{}
 	c.scanStuck = 0
 	if c.unconfirmed.IsEmpty() {
@@ -151,6 +157,7 @@ func (r *Round) endScan() {
 	}
 }
 
+// isConfirmable reports whether a scan in this round sees all copies of a partition.
 func (r *Round) isConfirmable(part ring.Partition) bool {
 	return r.layout.parts[part].isAtRest && r.hasAllOwners(part)
 }
@@ -178,9 +185,10 @@ func (r *Round) scheduleScan(lacking Set) {
 		return
 	}
 
-	// The entries that remain may mark the same partitions again, although a scan would cover them.
-	// They pass quickly, because those of unread partitions need no reads.
-	if !c.unread.IsEmpty() && r.hasBacklog() && !r.isImpatient(c.scanStuck) {
+	// While the journals have a backlog, its entries may mark the same partitions as unread again,
+	// and cause a second reset. The scan therefore waits for them. They pass quickly, because the
+	// entries of unread partitions need no reads.
+	if !c.unread.IsEmpty() && r.hasBacklog() && !r.hasTimedOut(c.scanStuck) {
 		c.scanStuck = c.scanStuck.continued(r.response.Millis)
 		return
 	}
@@ -192,19 +200,22 @@ func (r *Round) scheduleScan(lacking Set) {
 		}
 	}
 
-	// A scan that has failed to confirm a partition is likely to fail again.
+	// A scan that has failed to confirm a partition is likely to fail again, so repeats are spaced
+	// out.
 	if c.rescanned != 0 {
 		c.rescanned = c.rescanned.continued(r.response.Millis)
 	}
-
-	isDue := c.rescanned == 0 || r.isImpatient(c.rescanned)
+	isDue := c.rescanned == 0 || r.hasTimedOut(c.rescanned)
 	for part := range c.unconfirmed.without(c.unread).All() {
 		isConfirmable := r.isConfirmable(part)
 		isLacking := lacking.Has(part)
-		// This scan cannot repeat at once, because it ends only when a quorum has been listed.
-		restoresQuorum := isConfirmable && isLacking
-		if restoresQuorum ||
-			(isDue && (isConfirmable || (isLacking && r.canListMissedOwner(part)))) {
+		// A scan that restores a quorum need not wait. It cannot repeat at once, because it ends
+		// only when a quorum has been listed.
+		shouldScan := isConfirmable && isLacking
+		if !shouldScan && isDue {
+			shouldScan = isConfirmable || (isLacking && r.canListMissedOwner(part))
+		}
+		if shouldScan {
 			c.scanning.Add(part)
 			c.rescanned = stuckSince(r.response.Millis)
 		}

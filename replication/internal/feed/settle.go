@@ -9,11 +9,13 @@ import (
 	"kvd/replication/version"
 )
 
-// queue is a list of entries that a round settles in order.
+// queue is a list of entries that a round settles in order. It is stuck while its next entry cannot
+// be settled. Once that has lasted for Options.Patience, the round gives up on such entries, and
+// marks their partitions as unread.
 type queue struct {
 	entries     []Entry
-	since       stuckSince
-	isImpatient bool // entries that cannot be settled are given up
+	since       stuckSince // as of the previous round
+	hasTimedOut bool       // it has been stuck for too long
 
 	// Set by Round.pass.
 	isStuck    bool
@@ -21,11 +23,17 @@ type queue struct {
 }
 
 func (r *Round) newQueue(entries []Entry, since stuckSince) *queue {
-	return &queue{entries: entries, since: since, isImpatient: r.isImpatient(since)}
+	return &queue{entries: entries, since: since, hasTimedOut: r.hasTimedOut(since)}
+}
+
+// canAdvance reports whether another round would make progress at once, after this one has passed
+// some of total entries.
+func (q *queue) canAdvance(passed, total int) bool {
+	return !q.isStuck && (passed > 0 || total == 0)
 }
 
 // stuckAfter returns since when the queue is stuck, after n entries have been passed. A queue that
-// has given up stays impatient, so that its next page does not wait again.
+// has given up stays timed out, so that its next page does not wait again.
 func (q *queue) stuckAfter(n int, now int64) stuckSince {
 	switch {
 	case q.hasGivenUp:
@@ -53,12 +61,13 @@ type keyState struct {
 
 	isPending bool // a read that the key needs has no result
 	isRead    bool
-	isAtRest  bool // a read has included all owners of a partition at rest
-	clock     version.Clock
+	isAtRest  bool          // a read has included all owners of a partition at rest
+	clock     version.Clock // merged from all reads
 	err       error
 	isEvent   bool // the key is in the batch
 }
 
+// settles reports whether the reads of the key let the cursor pass e.
 func (k *keyState) settles(e *Entry) bool {
 	return k.isRead && (k.isAtRest || e.isCoveredBy(k.clock))
 }
@@ -66,8 +75,10 @@ func (k *keyState) settles(e *Entry) bool {
 // needsRead reports whether e is a change that the watcher must read. A later scan covers the
 // partitions that are unread.
 func (r *Round) needsRead(e *Entry) bool {
-	return !e.IsMarker() && !r.cursor.unread.Has(ring.PartitionOf(e.Key)) &&
-		(r.options.IsHidden == nil || !r.options.IsHidden(e.Key))
+	if e.IsMarker() || r.cursor.unread.Has(ring.PartitionOf(e.Key)) {
+		return false
+	}
+	return r.options.IsHidden == nil || !r.options.IsHidden(e.Key)
 }
 
 // planReads chooses the keys of the batch. It takes entries from the queues in turn, so that each
@@ -105,6 +116,9 @@ func (p *reads) add(e *Entry, maxKeys int) {
 // NextReads returns keys that the caller must read with a strict quorum at the given level, from
 // replicas that sync before they respond. The caller passes each result to Succeeded or Failed. It
 // may leave keys other than the first for the next round, by calling neither.
+//
+// The first call returns all keys, to be read at QUORUM. The second returns those that are still
+// unsettled, to be read at ALL. Later calls return none.
 func (r *Round) NextReads() (keys [][]byte, level ring.Level) {
 	r.reads.calls++
 	for _, k := range r.reads.keys {
@@ -172,9 +186,9 @@ func (r *Round) pass(q *queue) (n int) {
 		switch {
 		case k != nil && k.settles(e):
 			r.addEvent(k)
-		case k == nil || k.isPending:
+		case k == nil || k.isPending: // the read is left to the next round
 			return i
-		case q.isImpatient:
+		case q.hasTimedOut:
 			q.hasGivenUp = true
 			r.cursor.unread.Add(k.part)
 			r.noteObstacle(cmp.Or(k.err, errOnMinority))

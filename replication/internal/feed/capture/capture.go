@@ -49,8 +49,8 @@ type capture struct {
 
 func (c *capture) ownBytes() int { return overheadBytes + len(c.prefix) + len(c.tag) }
 
-// includes reports whether a key of the partition may belong to the tag. The key of a companion
-// does not say so.
+// includes reports whether a key of the partition may belong to the tag. A companion key does not
+// show which tag it belongs to, so all of them are included.
 func (c *capture) includes(key []byte) bool {
 	return bytes.HasPrefix(key, c.prefix) &&
 		(bytes.Equal(ring.Tag(key), c.tag) || ring.IsCompanion(key))
@@ -101,12 +101,12 @@ func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duratio
 	}
 
 	// The user's permission has been checked for the prefix of this request.
-	isMeant := func(c *capture) bool { return c.id == id && bytes.Equal(c.prefix, op.Lower) }
+	isRequested := func(c *capture) bool { return c.id == id && bytes.Equal(c.prefix, op.Lower) }
 	response := Response{Result: Lost}
-	if i := slices.IndexFunc(r.captures[part], isMeant); i >= 0 && id.Round == round {
+	if i := slices.IndexFunc(r.captures[part], isRequested); i >= 0 && id.Round == round {
 		response = r.captures[part][i].response()
 	}
-	r.remove(part, isMeant)
+	r.remove(part, isRequested)
 	return response.appendTo(dst)
 }
 
@@ -131,6 +131,7 @@ func (c *capture) response() Response {
 	})}
 }
 
+// sweep removes the captures that have exceeded their lifetime, at most once a second.
 func (r *Recorder) sweep(now time.Duration) {
 	if now < r.sweptAt+time.Second {
 		return

@@ -22,20 +22,21 @@ type gatherOp struct {
 	from     env.Origin
 	began    time.Duration
 	deadline time.Duration
-	until    time.Duration // for the members that are not reading
-	awaited  []ring.NodeID
+	until    time.Duration // earlier deadline for the members that are not reading
+	awaited  []ring.NodeID // members that have yet to send a page
 	reading  []ring.NodeID // those of awaited that have sent readingNotice
 	response []byte
 
-	pagesToMajority int // of the members that were asked
+	pagesToMajority int // pages still needed for a majority of the members that were asked
 }
 
 // readingNotice is the body with which a member announces that it reads its page from the store. It
 // then has until the deadline, because a later request would need the same slow read.
 const readingNotice = "\x00"
 
-// minPatience is how long a request waits at least for the remaining pages once it has a majority.
-const minPatience = 200 * time.Millisecond
+// minStragglerWait is how long a request waits at least for the remaining pages once it has a
+// majority.
+const minStragglerWait = 200 * time.Millisecond
 
 func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	deadline time.Duration) {
@@ -57,7 +58,7 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 	g := &gatherOp{id: e.NewID(), from: from, began: e.Now.Since,
 		deadline: e.InnerDeadline(deadline), response: feed.AppendResponse(nil, &head, &r)}
 	g.until = g.deadline
-	g.awaited = s.ask(env.MsgJournal, g.id, prefix, r)
+	g.awaited = s.broadcast(env.MsgJournal, g.id, prefix, r)
 	g.pagesToMajority = len(g.awaited)/2 + 1
 	e.Begin(g.id, g)
 	e.WakeAt(g.id, min(g.until, e.Now.Since+env.CheckInterval))
@@ -97,11 +98,11 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 
 // limitWait keeps a slow member from delaying every round.
 func (g *gatherOp) limitWait(e *env.Env) {
-	patience := max(minPatience, 3*(e.Now.Since-g.began))
+	wait := max(minStragglerWait, 3*(e.Now.Since-g.began))
 	for _, id := range g.awaited {
-		patience = max(patience, 2*e.HedgeDelay(id))
+		wait = max(wait, 2*e.HedgeDelay(id))
 	}
-	g.until = min(g.until, e.Now.Since+patience)
+	g.until = min(g.until, e.Now.Since+wait)
 	e.WakeAt(g.id, g.until)
 }
 
@@ -118,7 +119,8 @@ func (g *gatherOp) Wake(e *env.Env) {
 }
 
 func (g *gatherOp) isOver(now time.Duration) bool {
-	return len(g.awaited) == 0 || now >= g.deadline || (now >= g.until && len(g.reading) == 0)
+	onlyLateRemain := now >= g.until && len(g.reading) == 0
+	return len(g.awaited) == 0 || now >= g.deadline || onlyLateRemain
 }
 
 func (g *gatherOp) end(e *env.Env) {
@@ -167,6 +169,7 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		}
 	}
 
+	// The page must be read from the store.
 	if !r.Scanning.IsEmpty() || s.journal.IsBehind(r) {
 		s.send(to.from, &env.Message{Kind: env.MsgJournal, ID: to.id, Flags: env.FlagReply,
 			Body: []byte(readingNotice)})
@@ -192,7 +195,7 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 		s.sendPage(to, &page, err)
 	}
 
-	if !s.reads.start(func() { do(s.env, read, done) }) {
+	if isAccepted := s.reads.start(func() { do(s.env, read, done) }); !isAccepted {
 		s.sendPage(to, nil, wire.ErrOverloaded)
 	}
 }
@@ -230,8 +233,10 @@ func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 		return parts
 	}
 	for part := range ring.Partition(ring.Partitions) {
-		lacksData := (isCatchingUp && !s.catchUp.ReadsCount(part)) ||
-			(needsVote && !r.CanVote(part))
+		lacksData := isCatchingUp && !s.catchUp.ReadsCount(part)
+		if !lacksData && needsVote {
+			lacksData = !r.CanVote(part)
+		}
 		if lacksData && s.env.Place.Writes(s.env.Self, part) {
 			parts.Add(part)
 		}
@@ -239,8 +244,8 @@ func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 	return parts
 }
 
-// sendPage sends a page once its head is durable. A position that a power failure has undone would
-// look like a revert of the disk.
+// sendPage sends a page once its head is durable. Otherwise a power failure could undo a position
+// that the watcher has saved, which would look as if the disk had been reverted.
 func (s *Service) sendPage(to requestID, page *feed.Page, err error) {
 	if err == nil && page.Head > s.durable {
 		afterSync(s.env, func(err error) {
@@ -251,6 +256,7 @@ func (s *Service) sendPage(to requestID, page *feed.Page, err error) {
 		})
 		return
 	}
+
 	m := &env.Message{Kind: env.MsgJournal, ID: to.id, Flags: env.FlagReply}
 	if err == nil {
 		page.Node = s.env.Self.Number()

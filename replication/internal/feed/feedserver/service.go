@@ -18,7 +18,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// Service must not be copied after Init.
+// Service serves the change feed on one member. It must not be copied after Init.
 type Service struct {
 	env     *env.Env
 	catchUp env.CatchUp
@@ -92,9 +92,9 @@ type requestID struct {
 	id   uint64
 }
 
-// ask sends a request to each responsive member, and returns them. The responses arrive after ask
-// has returned, also that of this node.
-func (s *Service) ask(kind env.Kind, id uint64, prefix []byte, r feed.Request) []ring.NodeID {
+// broadcast sends a request to each responsive member, and returns them. The responses arrive after
+// broadcast has returned, also that of this node.
+func (s *Service) broadcast(kind env.Kind, id uint64, prefix []byte, r feed.Request) []ring.NodeID {
 	var asked []ring.NodeID
 	for _, m := range s.env.Place.Members {
 		if m.State != ring.Lost && s.env.IsResponsive(m.ID) {

@@ -21,8 +21,8 @@ type upkeep struct {
 	feeds    map[string]time.Duration
 
 	// mayBeComplete means that all data of the store has arrived in ways that the journal notices.
-	// That ends when a node that started empty has caught up: equal Merkle trees may stand for
-	// deletions that were purged.
+	// That ends when a node that started empty has caught up. Its Merkle trees then equal those of
+	// its peers, but it has never seen the deletions that they have purged.
 	mayBeComplete bool
 	marked        feed.Set     // partitions for which markers of a lost disk have been made
 	markers       []feed.Entry // those that have yet to be written
@@ -109,11 +109,13 @@ func (u *upkeep) tick() time.Duration {
 	now := u.env.Now.Since
 	switch {
 	case u.isConfiguring || u.isBusy:
+		// Only one job runs at a time.
 	case u.isDue && now < u.retryAt:
 		return u.retryAt
 	case u.isDue:
 		u.configure()
 	case len(u.feeds) == 0:
+		// Without a feed there is nothing to trim or to record.
 	case now >= u.trimAt:
 		u.trim()
 	case now >= u.expiriesAt:

@@ -13,9 +13,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// A waiting request only saves the watcher from polling. It may end early, and a lost message
-// delays the watcher until the wait ends, but a round always follows. A MsgAwait with a wait of 0
-// cancels the earlier one with its ID.
+// A waiting request is a long poll. Its coordinator (waitOp) passes it to all members, each of
+// which holds it (heldWait) until its journal has a new entry. The first response ends the request.
+//
+// This only saves the watcher from polling. The request may end early, and a lost message delays
+// the watcher until the wait ends, but a round always follows. A MsgAwait with a wait of 0 cancels
+// the earlier one with its ID.
 
 // maxHeld limits the waits that a member holds for all coordinators together.
 const maxHeld = 4 * feed.MaxWaiting
@@ -53,7 +56,7 @@ func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	e.AddLongPolls(1)
 	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond)
 	w := &waitOp{service: s, id: e.NewID(), from: from, until: e.Now.Since + r.Wait}
-	w.asked = s.ask(env.MsgAwait, w.id, prefix, r)
+	w.asked = s.broadcast(env.MsgAwait, w.id, prefix, r)
 	e.Begin(w.id, w)
 	e.WakeAt(w.id, min(w.until, e.Now.Since+majorityCheckInterval))
 }
@@ -64,25 +67,27 @@ func (w *waitOp) Wake(e *env.Env) {
 	switch {
 	case e.Now.Since >= w.until:
 		w.end(nil) // the members end their waits by themselves
-	case !w.hearsMajority(e):
+	case !w.reachesMajority(e):
 		w.woken("", env.AckOK)
 	default:
 		e.WakeAt(w.id, min(w.until, e.Now.Since+majorityCheckInterval))
 	}
 }
 
-func (w *waitOp) hearsMajority(e *env.Env) bool {
-	lead := 0
+func (w *waitOp) reachesMajority(e *env.Env) bool {
+	responsive := 0
+	unresponsive := 0
 	for _, m := range e.Place.Members {
-		switch {
-		case m.State == ring.Lost:
-		case e.IsResponsive(m.ID):
-			lead++
-		default:
-			lead--
+		if m.State == ring.Lost {
+			continue
+		}
+		if e.IsResponsive(m.ID) {
+			responsive++
+		} else {
+			unresponsive++
 		}
 	}
-	return lead > 0
+	return responsive > unresponsive
 }
 
 // woken ends the request, and the waits of all members but the one that has responded.
@@ -134,6 +139,7 @@ func (s *Service) awaitMessage(from ring.NodeID, m *env.Message) {
 
 	switch {
 	case r == nil || r.Wait == 0:
+		// The message is malformed, or only cancels the earlier wait.
 	case len(s.waits.held) >= maxHeld:
 		s.respondToWait(id, env.AckOverloaded)
 	default:
