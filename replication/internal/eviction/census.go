@@ -31,7 +31,7 @@ type census struct {
 // sample describes a record that may be evicted.
 type sample struct {
 	at            cas.At
-	bytes         int64         // of all the records for which it stands
+	bytes         int64         // size of all the records that the sample represents
 	written, read time.Duration // see Recency
 	rank          float32       // fraction of the partition's samples up to this position
 	part          ring.Partition
@@ -44,7 +44,8 @@ const recordOverhead = 48
 
 // takeCensus scans a bucket.
 func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
-	c, began := &census{collections: collections{}}, e.store.Now()
+	c := &census{collections: collections{}}
+	began := e.store.Now()
 	for part := range c.floors {
 		c.floors[part] = e.store.Floor(b.name, ring.Partition(part))
 	}
@@ -54,9 +55,13 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 			hasExpired: r.hasExpired(began), isTombstone: r.IsTombstone}
 	}
 	err := e.store.Records(ctx, b.prefix, 0, ring.Partitions-1, func(r Record) error {
-		if r.At <= c.floors[r.Partition] || c.collections.add(r) {
-			return nil
+		if r.At <= c.floors[r.Partition] {
+			return nil // it has been evicted already
 		}
+		if isInCollection := c.collections.add(r); isInCollection {
+			return nil // it is counted below
+		}
+
 		c.count(&r)
 		if !r.IsTombstone && !r.isEvictable() {
 			return nil
@@ -67,10 +72,12 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 		return nil
 	})
 
+	// Scale each sample to the share of the candidates that it represents.
 	for i := range c.samples {
 		c.samples[i].bytes = c.samples[i].bytes * int64(c.candidates) / int64(len(c.samples))
 	}
 
+	// A collection counts as one key with the size of its pages.
 	for _, large := range c.collections {
 		if large.root == nil {
 			continue
@@ -88,7 +95,8 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 	for i := range c.samples {
 		s := &c.samples[i]
 		s.written = e.writtenBy(s.part, s.at, now)
-		if s.read == 0 && s.at <= b.requested[s.part] { // the leader knows of a read
+		if s.read == 0 && s.at <= b.requested[s.part] {
+			// The key has survived an eviction of its position, so the leader knows of a read.
 			s.read = now
 		}
 	}
@@ -107,7 +115,8 @@ func (c *census) count(r *Record) {
 	}
 }
 
-// nextSample counts a candidate, and returns its place in the reservoir, or nil if it gets none.
+// nextSample implements reservoir sampling. It counts a candidate, and returns its place among the
+// samples, or nil if it gets none.
 func (c *census) nextSample() *sample {
 	c.candidates++
 	if len(c.samples) < maxSamples {
@@ -162,6 +171,7 @@ func (s *sample) weight() float64 {
 	return float64(s.bytes)
 }
 
+// lastUse orders the samples for eviction. Expired keys come before all others.
 func (s *sample) lastUse() time.Duration {
 	if s.hasExpired {
 		return -1
@@ -172,7 +182,7 @@ func (s *sample) lastUse() time.Duration {
 // choose selects the least recently used share of the bytes of the samples, which it reorders.
 func choose(samples []sample, share float64) *selection {
 	var counts, seen [ring.Partitions]float32
-	var wanted float64
+	var wanted float64 // bytes that remain to be selected
 	for _, s := range samples {
 		counts[s.part]++
 		wanted += share * s.weight()

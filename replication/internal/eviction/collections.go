@@ -10,7 +10,9 @@ import (
 // pageWorkers is the number of collections whose pages are deleted concurrently.
 const pageWorkers = 4
 
-// CollectionID identifies a large Redis collection in its root and in the keys of its pages.
+// CollectionID identifies a large Redis collection. Such a collection is stored as several records:
+// a root under the client's key, and an owner record and pages under companion keys. The ID is in
+// the value of the root, and in the keys of the others.
 type CollectionID [16]byte
 
 // CollectionOf returns the ID of the collection whose root is the given value, or else the zero ID.

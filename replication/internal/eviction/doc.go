@@ -22,6 +22,9 @@
 // Only a partition's leader sees its reads, and keeps them in memory. After a restart or a change
 // of leader, a pass therefore defers the partition until the leader has observed some traffic.
 //
+// A position orders the writes of a partition; see cas.At. A floor is a position up to which all
+// records count as evicted; see package floor.
+//
 //	store.go        what the evictor needs of its node
 //	recency.go      the times of the last write and the last read
 //	plan.go         when to evict and how much, as pure functions

@@ -23,10 +23,10 @@ const (
 	minRetryPause, maxRetryPause = time.Second, time.Minute
 )
 
-// unknownBytes exceeds every limit, and leaves room to add to it.
+// unknownBytes exceeds every limit, and can be added to without overflow.
 const unknownBytes = 1 << 60
 
-// Evictor evicts the keys of a node's cache buckets.
+// Evictor evicts the keys of a node's cache buckets. The package comment describes its passes.
 type Evictor struct {
 	*Recency
 	store Store
@@ -38,23 +38,23 @@ type Evictor struct {
 	canFree    atomic.Bool            // waiting for disk space may help a writer
 
 	// Only Run uses these.
-	log      *slog.Logger
-	reclaim  func(ctx context.Context, ownerKey []byte) error // may be nil
-	buckets  map[string]*bucket
-	tenures  [ring.Partitions]tenure
-	disk     outcome
-	measured time.Time // when cacheBytes was updated
-	// rooms has the last measurements of the space that the caches have or could get.
-	rooms [4]int64
+	log        *slog.Logger
+	reclaim    func(ctx context.Context, ownerKey []byte) error // may be nil
+	buckets    map[string]*bucket
+	terms      [ring.Partitions]leaderTerm
+	disk       outcome   // of the last pass for the disk
+	measuredAt time.Time // when cacheBytes was updated
+	// spaceHistory has the last measurements of the space that the caches have or could get.
+	spaceHistory [4]int64
 	// diskBound, plus all that the node has written, estimates the disk space of the caches without
 	// their garbage.
 	diskBound int64
-	// relieved is when the disk was last found not to be critical, or a pass for it ended.
-	relieved time.Time
+	// relievedAt is when the disk was last found not to be critical, or a pass for it ended.
+	relievedAt time.Time
 }
 
-// tenure is the round of a partition's leader, and the time of the check that first saw it.
-type tenure struct {
+// leaderTerm is the round of a partition's leader, and the time of the check that first saw it.
+type leaderTerm struct {
 	round uint64
 	since time.Duration
 }
@@ -65,8 +65,9 @@ type bucket struct {
 	prefix []byte
 	since  time.Duration // no earlier reads are known
 
-	size outcome
-	// bound, plus all that the node has written, is at least the size of the keys and values.
+	size outcome // of the last pass for the size
+	// bound, plus all that the node has written, is at least the size of the keys and values. It is
+	// valid if isMeasured is set.
 	bound        int64
 	isMeasured   bool
 	futilePasses int // consecutive passes for the size that have evicted nothing
@@ -151,8 +152,8 @@ func (e *Evictor) repeat(ctx context.Context, step func()) {
 
 func (e *Evictor) noteLeaders() {
 	for part := range ring.Partition(ring.Partitions) {
-		if round := e.store.Round(part); round != e.tenures[part].round {
-			e.tenures[part] = tenure{round, e.now()}
+		if round := e.store.Round(part); round != e.terms[part].round {
+			e.terms[part] = leaderTerm{round, e.now()}
 		}
 	}
 }
@@ -176,11 +177,11 @@ func (e *Evictor) check(ctx context.Context) {
 				compression: 1}
 			e.diskBound = unknownBytes
 		}
-		e.keepSize(ctx, e.buckets[name], caches[name].Bytes)
+		e.enforceSize(ctx, e.buckets[name], caches[name].Bytes)
 		problem = cmp.Or(problem, e.buckets[name].size.problem)
 	}
 
-	e.keepDisk(ctx)
+	e.enforceDiskLimit(ctx)
 	problem = cmp.Or(e.disk.problem, problem)
 	if problem == *e.problem.Load() || ctx.Err() != nil {
 		return

@@ -16,8 +16,8 @@ import (
 // spared keys whose reads this node has not seen.
 const maxFutilePasses = 4
 
-// keepSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
-func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
+// enforceSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
+func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	written := e.store.WrittenBytes()
 	if size == 0 || (b.isMeasured && b.bound+written <= size) {
 		b.size = outcome{}
@@ -31,7 +31,8 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	defer procs.End()
 
 	allowed := written + int64(sizeSlack*float64(size))
-	defer e.delayWritersOnce(func() bool { return e.store.WrittenBytes() >= allowed })()
+	stopDelaying := e.delayWritersOnce(func() bool { return e.store.WrittenBytes() >= allowed })
+	defer stopDelaying()
 
 	began := time.Now()
 	c, err := e.takeCensus(ctx, b)
@@ -45,6 +46,7 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
 
+	// The bound determines how much may be written before the next pass.
 	freed := p.freed.Load()
 	b.bound = c.bytes - freed - written
 	b.size = outcome{}
@@ -73,10 +75,12 @@ func (e *Evictor) keepSize(ctx context.Context, b *bucket, size int64) {
 	}
 }
 
-// beforeRetry returns the usage to assume so that the next pass follows after a warm-up.
+// beforeRetry returns a usage that is warmUpShare below limit. If the evictor assumes that usage,
+// the next pass follows once new leaders have observed enough traffic.
 func beforeRetry(limit int64) int64 { return int64((1 - warmUpShare) * float64(limit)) }
 
-// delayWritersOnce delays the writers of caches from when they are ahead until stop is called.
+// delayWritersOnce polls areAhead in the background. Once that returns true, the writers of caches
+// are delayed until stop is called.
 func (e *Evictor) delayWritersOnce(areAhead func() bool) (stop func()) {
 	const poll = 5 * time.Millisecond
 	done := make(chan struct{})
@@ -108,9 +112,9 @@ const tooFewKeys = "the disk is nearly full, and the caches have too few keys wi
 // reclaimWait is how long writers wait for the engine to free space before a compaction is forced.
 const reclaimWait = time.Second
 
-// keepDisk runs a pass for all caches if their live data may have reached the limit of the disk, or
-// if the engine does not reclaim their garbage in time.
-func (e *Evictor) keepDisk(ctx context.Context) {
+// enforceDiskLimit runs a pass for all caches if their live data may have reached the limit of the
+// disk, or if the engine does not reclaim their garbage in time.
+func (e *Evictor) enforceDiskLimit(ctx context.Context) {
 	if len(e.buckets) == 0 {
 		e.disk = outcome{}
 		e.cacheBytes.Store(0)
@@ -118,14 +122,14 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	}
 
 	var err error
-	if time.Since(e.measured) >= measureInterval {
+	if time.Since(e.measuredAt) >= measureInterval {
 		err = e.measureDisk()
 	}
 
 	disk := e.store.Disk()
 	began := time.Now()
 	if !isDiskCritical(disk) {
-		e.relieved = began
+		e.relievedAt = began
 	}
 	if !isDiskLow(disk, e.cacheBytes.Load()) {
 		e.disk = outcome{}
@@ -133,13 +137,15 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	}
 
 	written := e.store.WrittenBytes()
-	mustCompact := began.Sub(e.relieved) >= reclaimWait
+	mustCompact := began.Sub(e.relievedAt) >= reclaimWait
 	if mustCompact || disk.IsFull { // the loss of space is not temporary
-		clear(e.rooms[:])
+		clear(e.spaceHistory[:])
 	}
 
+	// If the live data fits, the excess is garbage, which the engine normally reclaims by itself.
 	isOnlyGarbage := e.diskBound+written <= diskLimit(e.steadyDisk(), e.cacheBytes.Load())
-	if !e.disk.isDue() || (isOnlyGarbage && !mustCompact && e.disk.problem == "") {
+	mayLeaveToEngine := isOnlyGarbage && !mustCompact && e.disk.problem == ""
+	if !e.disk.isDue() || mayLeaveToEngine {
 		return
 	}
 
@@ -147,12 +153,13 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	before := e.cacheBytes.Load()
 	share, passErr := e.freeDisk(ctx, written, mustCompact)
 	err = cmp.Or(passErr, e.measureDisk(), err)
-	e.relieved = time.Now()
+	e.relievedAt = time.Now()
 
-	// A compaction without an eviction has corrected the estimate on which the next pass relies.
+	// A compaction without an eviction is not futile, because it has corrected the estimate on
+	// which the next pass relies.
 	isFutile := mustCompact && share > 0 &&
 		isPassFutile(before, e.cacheBytes.Load(), e.store.WrittenBytes()-written)
-	e.disk = (outcome{})
+	e.disk = outcome{}
 	switch {
 	case !isDiskLow(e.store.Disk(), e.cacheBytes.Load()):
 		return
@@ -166,6 +173,7 @@ func (e *Evictor) keepDisk(ctx context.Context) {
 	e.disk.postpone(began)
 }
 
+// measureDisk updates the disk space of each cache, and of all caches together.
 func (e *Evictor) measureDisk() (err error) {
 	var sum int64
 	for _, b := range e.buckets {
@@ -176,9 +184,9 @@ func (e *Evictor) measureDisk() (err error) {
 		sum += b.diskBytes
 	}
 	e.cacheBytes.Store(sum)
-	e.measured = time.Now()
-	copy(e.rooms[1:], e.rooms[:])
-	e.rooms[0] = sum + e.store.Disk().AvailableBytes
+	e.measuredAt = time.Now()
+	copy(e.spaceHistory[1:], e.spaceHistory[:])
+	e.spaceHistory[0] = sum + e.store.Disk().AvailableBytes
 	return nil
 }
 
@@ -186,7 +194,8 @@ func (e *Evictor) measureDisk() (err error) {
 // moment. Keys would otherwise be evicted for that space.
 func (e *Evictor) steadyDisk() lsm.DiskMetrics {
 	disk := e.store.Disk()
-	disk.AvailableBytes = max(disk.AvailableBytes, slices.Max(e.rooms[:])-e.cacheBytes.Load())
+	recentlyAvailable := slices.Max(e.spaceHistory[:]) - e.cacheBytes.Load()
+	disk.AvailableBytes = max(disk.AvailableBytes, recentlyAvailable)
 	return disk
 }
 
@@ -196,7 +205,8 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	mustCompact bool) (share float64, err error) {
 	procs.Begin()
 	defer procs.End()
-	defer e.delayWritersOnce(e.IsBehind)()
+	stopDelaying := e.delayWritersOnce(e.IsBehind)
+	defer stopDelaying()
 
 	disk := e.steadyDisk()
 	keys := 0
@@ -228,8 +238,9 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 		}
 	}
 
-	// This is needed in any case, because other members may have evicted keys.
+	// The flush is needed even if this pass has evicted nothing, because other members may have.
 	err = cmp.Or(err, e.store.FlushDeletes(ctx))
+
 	// While writers wait, one compaction costs less than the engine's repeated sweeps would.
 	mustCompact = mustCompact || share == 1 || e.isOutrun.Load()
 	for _, b := range e.buckets {

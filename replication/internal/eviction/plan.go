@@ -29,8 +29,8 @@ func shareForSize(bytes, pinned, size int64) float64 {
 
 // diskLimit returns the disk space that the caches may take, given that they take cacheBytes.
 func diskLimit(d lsm.DiskMetrics, cacheBytes int64) int64 {
-	room := cacheBytes + d.AvailableBytes
-	return min(int64(diskHigh*float64(room)), room-d.ReserveBytes)
+	space := cacheBytes + d.AvailableBytes
+	return min(int64(diskHigh*float64(space)), space-d.ReserveBytes)
 }
 
 // isDiskLow reports whether the caches, with their garbage, exceed their limit.
@@ -49,8 +49,8 @@ func isDiskCritical(d lsm.DiskMetrics) bool {
 // the part of cacheBytes that a compaction would keep. Caches that are less than halfway to their
 // limit lose nothing, because another member has probably just evicted keys.
 func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
-	room := cacheBytes + d.AvailableBytes
-	keep := max(min(int64(diskLow*float64(room)), room-2*d.ReserveBytes), 0)
+	space := cacheBytes + d.AvailableBytes
+	keep := max(min(int64(diskLow*float64(space)), space-2*d.ReserveBytes), 0)
 	if keep == 0 && liveBytes == 0 { // the keys are too few for the estimate
 		return 1
 	}

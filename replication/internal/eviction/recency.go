@@ -55,7 +55,7 @@ func (r *Recency) now() time.Duration { return time.Since(r.started) }
 
 func (t readTable) slotOf(key []byte) (slot *atomic.Uint64, fingerprint uint64) {
 	hash := xxhash.Sum64(key)
-	return &t[hash&timeMask%uint64(len(t))], hash &^ timeMask
+	return &t[(hash&timeMask)%uint64(len(t))], hash &^ timeMask
 }
 
 // Touch records a read of a key of any bucket. A nil Recency ignores it.
@@ -130,6 +130,7 @@ func (r *Recency) tick() {
 	if r.reads.Load() == nil {
 		r.reads.Store(new(make(readTable, r.slots)))
 	}
+
 	var latest [ring.Partitions]cas.At
 	for part := range latest {
 		latest[part] = cas.At(r.latest[part].Load())
@@ -139,7 +140,7 @@ func (r *Recency) tick() {
 	}
 }
 
-// mark holds the latest position of each partition at one time.
+// mark is a snapshot of the latest position of each partition at one time.
 type mark struct {
 	time   time.Duration
 	latest [ring.Partitions]cas.At
@@ -154,6 +155,7 @@ func (h history) with(m *mark) history {
 	if len(h) <= maxMarks {
 		return h
 	}
+
 	drop := 1
 	smallest := math.Inf(1)
 	for i := 1; i < len(h)-1; i++ {

@@ -44,20 +44,22 @@ func (e *Evictor) evict(ctx context.Context, b *bucket, c *census, share float64
 	isUrgent bool) (*pass, error) {
 	p := &pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c,
 		warmUpStart: c.warmUpStart(), isUrgent: isUrgent}
-	deadErr := e.reclaimPages(ctx, c.collections, func(root *Record) bool { return root == nil })
+	orphanErr := e.reclaimPages(ctx, c.collections, func(root *Record) bool { return root == nil })
 	err := forEach(ctx, e.store.Partitions(), partitionWorkers, p.evictPartition)
+
+	// The eviction has removed only the roots of the collections that it chose.
 	now := e.store.Now()
 	pagesErr := e.reclaimPages(ctx, c.collections, func(root *Record) bool {
 		return root != nil && (p.isUnused(root) || root.hasExpired(now))
 	})
-	return p, cmp.Or(err, deadErr, pagesErr)
+	return p, cmp.Or(err, orphanErr, pagesErr)
 }
 
 // deferIfLeaderIsNew deselects the keys of a partition whose leader cannot tell yet which of them
 // are in constant use. In a full cache those have the oldest writes, and would be evicted first.
 func (p *pass) deferIfLeaderIsNew(ctx context.Context, part ring.Partition) (err error) {
 	store := p.evictor.store
-	t := p.evictor.tenures[part]
+	t := p.evictor.terms[part]
 	isNew := max(t.since, p.bucket.since) >= p.warmUpStart
 	if !isNew {
 		err = store.ConfirmLeader(ctx, p.bucket.name, part)
@@ -81,18 +83,22 @@ func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
 			return err
 		}
 	}
+
 	err := p.raiseFloor(ctx, part)
 	if errors.Is(err, errors.ErrUnsupported) {
 		return p.deleteKeys(ctx, part, p.isUnused)
 	}
 	if err == nil && p.hasExpired[part] {
+		// Choose no key, so that only the expired ones are deleted.
 		return p.deleteKeys(ctx, part, func(*Record) bool { return false })
 	}
 	return err
 }
 
-// hasVictims is false if another member was first. The replicas of a partition reach their limits
-// together. Each begins with its own partitions, and then finds that most other floors have risen.
+// hasVictims reports whether keys of a partition are selected, and its floor has not risen since
+// the scan. The replicas of a partition reach their limits together, so another member may have
+// been first. Each begins with its own partitions, and then finds that most other floors have
+// risen.
 func (p *pass) hasVictims(part ring.Partition) bool {
 	return p.upTo[part] != 0 && p.evictor.store.Floor(p.bucket.name, part) == p.census.floors[part]
 }
@@ -128,7 +134,8 @@ func (p *pass) deleteKeys(ctx context.Context, part ring.Partition,
 	isChosen func(*Record) bool) error {
 	var batch []Record
 	var size int64
-	store, now := p.evictor.store, p.evictor.store.Now()
+	store := p.evictor.store
+	now := store.Now()
 	floor := store.Floor(p.bucket.name, part)
 	err := store.Records(ctx, p.bucket.prefix, part, part, func(r Record) error {
 		if r.At > floor && (r.hasExpired(now) || isChosen(&r)) {
@@ -204,7 +211,10 @@ func forEach[T any](ctx context.Context, items []T, workers int,
 				return
 			}
 			err := do(ctx, items[i])
-			if err != nil && !errors.Is(err, wire.ErrCondition) && failures.Add(1) == 1 {
+			if err == nil || errors.Is(err, wire.ErrCondition) {
+				continue
+			}
+			if n := failures.Add(1); n == 1 {
 				first = err
 			}
 		}
