@@ -110,7 +110,7 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 			case err == nil:
 				continue
 			case err.verdict == busy:
-				// Another member is coordinating, and its attempt includes this one.
+				// Another coordinator is ahead, so poll until its attempt has ended.
 			case err.verdict == tooLate:
 				last = ErrTooLate
 			case err.verdict == failed || tries == len(pauseLeases)-1:
