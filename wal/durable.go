@@ -9,11 +9,14 @@ type durableWriter interface {
 // writeFrame writes a frame at the current offset of its segment. If the group needs a sync and the
 // frame is all that the sync would have to cover, it tries to do both in one operation.
 func (s *segment) writeFrame(g *group, frame []byte) error {
-	// The first sync also covers what the creator of the file has written. Beyond the prewritten
-	// range, the sync has to cover the next step of prewriting.
-	isAlone := g.sync && len(g.parts) == 1 && s == g.seg && s.hasSynced && !s.dirty &&
-		s.initialized <= s.prewritten
-	if f, ok := s.file.(durableWriter); ok && isAlone {
+	// The combined operation makes only its own range durable. It cannot replace the first sync of
+	// a segment, which also covers what the creator of the file has written. Nor can it be used
+	// beyond the prewritten range, where the sync has to cover the next step of prewriting.
+	isOnlyFrame := len(g.parts) == 1 && s == g.seg
+	isRestDurable := s.hasSynced && !s.dirty
+	isPrewritten := s.initialized <= s.prewritten
+	canCombine := g.sync && isOnlyFrame && isRestDurable && isPrewritten
+	if f, ok := s.file.(durableWriter); ok && canCombine {
 		if done, err := f.TryWriteDurably(frame, s.off); done {
 			if err == nil {
 				g.syncs++
@@ -21,6 +24,7 @@ func (s *segment) writeFrame(g *group, frame []byte) error {
 			return err
 		}
 	}
+
 	s.dirty = true
 	_, err := s.file.WriteAt(frame, s.off)
 	return err

@@ -10,6 +10,11 @@ import (
 	"syscall"
 )
 
+// This file has the leader's side of group commit; see [Writer] for the terms.
+//
+// A sync is slower if it must also record a new file size. The leader therefore prewrites: it
+// extends the segment with zeros well ahead of the frames, which then only overwrite those zeros.
+
 const (
 	// pageBytes is the unit in which a segment is initialized. A frame that enters a new page is
 	// padded with zeros to the end of that page. Otherwise the file system would read a recycled
@@ -60,13 +65,13 @@ func newSegment(f File, h Header) *segment {
 
 // group is the work of one flush: a commit group.
 type group struct {
-	parts    []part
-	seg      *segment // the current segment when the group was formed
-	end      Pos
-	sync     bool
-	released uint64
-	records  uint64 // total records appended so far
-	trim     *error // see Writer.trim
+	parts         []part
+	seg           *segment // the current segment when the group was formed
+	end           Pos      // position after the last record
+	sync          bool     // a caller has requested a sync
+	releasedBelow uint64   // see Writer.releasedBelow
+	records       uint64   // total records appended so far
+	trimResult    *error   // see Writer.trimResult
 
 	frames, bytes, padding, syncs, closes uint64 // metrics of this flush
 }
@@ -81,7 +86,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 
 	w.mu.Lock()
 	if w.err == nil {
-		p = min(p, w.end)
+		p = min(p, w.end) // p may be NoPos
 		if sync {
 			w.syncTarget = max(w.syncTarget, p)
 		}
@@ -97,16 +102,21 @@ func (w *Writer) wait(p Pos, sync bool) error {
 			return err
 		}
 
+		// Both branches unlock mu, so a caller that has been served returns without locking it
+		// again.
 		if !w.flushing {
 			w.leadLocked()
 		} else {
-			gen := w.gen
-			if !w.gathering && (p > w.taken || (sync && !w.syncing)) {
-				gen++
+			// The current flush serves this caller if it has yet to form its group, or if that
+			// group includes p and is synced as requested. Otherwise the caller waits for the next
+			// flush.
+			flush := w.flushNumber
+			isInGroup := p <= w.groupEnd && (w.syncing || !sync)
+			if !w.gathering && !isInGroup {
+				flush++
 			}
-			w.conds[gen&1].Wait()
+			w.conds[flush&1].Wait()
 		}
-
 		if Pos(watermark.Load()) >= p {
 			return nil
 		}
@@ -121,24 +131,24 @@ func (w *Writer) wait(p Pos, sync bool) error {
 func (w *Writer) leadLocked() {
 	w.flushing = true
 	w.gathering = true
-	w.gen++
-	gen := w.gen
+	w.flushNumber++
+	number := w.flushNumber
 	w.gatherLocked()
-	g := w.takeLocked()
+	g := w.formGroupLocked()
 	w.mu.Unlock()
 
 	err := w.flush(&g)
-	if g.trim != nil && err == nil {
-		*g.trim = g.seg.trim()
+	if g.trimResult != nil && err == nil {
+		*g.trimResult = g.seg.trim()
 	}
 
 	w.mu.Lock()
 	w.flushing = false
 	w.countLocked(&g)
 	w.recycleLocked(g.parts)
-	w.oldest = g.seg.Segment
+	w.oldestOpen = g.seg.Segment
 	if len(w.unsynced) > 0 {
-		w.oldest = w.unsynced[0].Segment
+		w.oldestOpen = w.unsynced[0].Segment
 	}
 	if err != nil {
 		w.failLocked(err)
@@ -146,15 +156,16 @@ func (w *Writer) leadLocked() {
 		return
 	}
 	w.mu.Unlock()
+
 	// Wake this group, and one waiter of the next group to lead it. A new caller may become the
 	// leader first.
-	w.conds[gen&1].Broadcast()
+	w.conds[number&1].Broadcast()
 	if g.closes > 0 && !g.sync {
 		// Releasing a segment advanced durable, which may have satisfied some waiters of the next
 		// group. Wake them all, because a satisfied waiter would not lead.
-		w.conds[(gen+1)&1].Broadcast()
+		w.conds[(number+1)&1].Broadcast()
 	} else {
-		w.conds[(gen+1)&1].Signal()
+		w.conds[(number+1)&1].Signal()
 	}
 }
 
@@ -172,10 +183,10 @@ func (w *Writer) leadLocked() {
 // pending: on saturated processors, an asynchronously written log would spend half of its time
 // here.
 func (w *Writer) gatherLocked() {
-	if w.end-w.taken >= targetFrameBytes && w.syncTarget <= Pos(w.durable.Load()) {
+	if w.end-w.groupEnd >= targetFrameBytes && w.syncTarget <= Pos(w.durable.Load()) {
 		return
 	}
-	if w.gatherCredit == 0 && w.gen%gatherProbeInterval != 0 {
+	if w.gatherCredit == 0 && w.flushNumber%gatherProbeInterval != 0 {
 		return
 	}
 
@@ -202,40 +213,40 @@ func (w *Writer) failLocked(err error) {
 	w.conds[1].Broadcast()
 }
 
-// takeLocked forms a group from all buffered records.
-func (w *Writer) takeLocked() group {
+// formGroupLocked forms a group from all buffered records.
+func (w *Writer) formGroupLocked() group {
 	if len(w.buf) > frameHeadroom {
 		w.parts = append(w.parts, part{seg: w.seg, buf: w.buf, end: w.end})
 		w.buf = w.bufferLocked()
 	}
 
 	g := group{
-		parts:    w.parts,
-		seg:      w.seg,
-		end:      w.end,
-		sync:     w.syncTarget > Pos(w.durable.Load()),
-		released: w.released,
-		records:  w.records,
-		trim:     w.trim,
+		parts:         w.parts,
+		seg:           w.seg,
+		end:           w.end,
+		sync:          w.syncTarget > Pos(w.durable.Load()),
+		releasedBelow: w.releasedBelow,
+		records:       w.records,
+		trimResult:    w.trimResult,
 	}
 
-	w.trim = nil
+	w.trimResult = nil
 	w.parts = w.spareParts[:0]
 	w.spareParts = nil
 	w.gathering = false
-	w.taken = g.end
+	w.groupEnd = g.end
 	w.syncing = g.sync
 	return g
 }
 
 // bufferLocked returns an empty buffer.
 func (w *Writer) bufferLocked() []byte {
-	n := len(w.free)
+	n := len(w.freeBuffers)
 	if n == 0 {
 		return w.newBuffer()
 	}
-	buf := w.free[n-1]
-	w.free = w.free[:n-1]
+	buf := w.freeBuffers[n-1]
+	w.freeBuffers = w.freeBuffers[:n-1]
 	return buf
 }
 
@@ -243,48 +254,54 @@ func (w *Writer) bufferLocked() []byte {
 func (w *Writer) recycleLocked(parts []part) {
 	for i := range parts {
 		buf := parts[i].buf
-		if buf != nil && cap(buf) <= maxPooledBufferBytes && len(w.free) < maxPooledBuffers {
-			w.free = append(w.free, buf[:frameHeadroom])
+		if buf != nil && cap(buf) <= maxPooledBufferBytes && len(w.freeBuffers) < maxPooledBuffers {
+			w.freeBuffers = append(w.freeBuffers, buf[:frameHeadroom])
 		}
 		parts[i] = part{}
 	}
 	w.spareParts = parts[:0]
 }
 
+// countLocked adds the work of a flush to the metrics.
 func (w *Writer) countLocked(g *group) {
 	w.metrics.Frames += g.frames
 	w.metrics.Bytes += g.bytes
 	w.metrics.Padding += g.padding
 	w.metrics.Syncs += g.syncs
 	if g.sync {
-		w.metrics.countGroup(g.records - w.synced)
-		w.synced = g.records
+		w.metrics.countGroup(g.records - w.syncedRecords)
+		w.syncedRecords = g.records
 	}
 }
 
 // flush writes a group, segment by segment, and syncs it if g.sync is set. The leader calls it
 // without holding mu.
 func (w *Writer) flush(g *group) error {
+	// After an error, the loop still collects the rotated segments, so that Close finds their
+	// files.
 	var err error
 	for i := range g.parts {
 		p := &g.parts[i]
 		if p.buf != nil && err == nil {
 			err = w.writePart(g, p)
 		}
-		if p.seals {
+		if p.endsSegment {
 			p.seg.end = p.end
 			w.unsynced = append(w.unsynced, p.seg)
 		}
 	}
-
 	if err != nil {
 		return err
 	}
 
 	w.written.Store(uint64(g.end))
-	if err := w.closeRotated(g); err != nil || !g.sync {
+	if err := w.closeRotated(g); err != nil {
 		return err
 	}
+	if !g.sync {
+		return nil
+	}
+
 	if err := g.seg.sync(g); err != nil {
 		return err
 	}
@@ -297,8 +314,11 @@ func (w *Writer) writePart(g *group, p *part) error {
 	s := p.seg
 	payload := len(p.buf) - frameHeadroom
 	p.buf = sealFrame(p.buf, s.Nonce, s.off, p.end-Pos(payload), Pos(w.durable.Load()))
-	frame := int64(len(p.buf) - contextBytes)
-	next := s.off + frame
+	frameBytes := int64(len(p.buf) - contextBytes)
+
+	// A frame that enters a new page is padded to the end of that page; see pageBytes. The next
+	// frame overwrites the padding.
+	next := s.off + frameBytes
 	if next > s.initialized {
 		s.initialized = (next + pageBytes - 1) &^ (pageBytes - 1)
 		p.buf = append(p.buf, zeros[:s.initialized-next]...)
@@ -311,8 +331,10 @@ func (w *Writer) writePart(g *group, p *part) error {
 
 	s.off = next
 	g.frames++
-	g.bytes += uint64(frame)
-	if g.sync && !p.seals && frame <= maxPrewriteFrame {
+	g.bytes += uint64(frameBytes)
+
+	// Prewriting only speeds up later syncs of the same segment.
+	if g.sync && !p.endsSegment && frameBytes <= maxPrewriteFrame {
 		return s.prewrite(g)
 	}
 	return nil
@@ -334,7 +356,7 @@ func (s *segment) prewrite(g *group) error {
 	if errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT) {
 		// Prewriting is only an optimization, and the frames may still fit. The zeros that were
 		// written must not keep the last free space from other files.
-		s.prewritten = math.MaxInt64
+		s.prewritten = math.MaxInt64 // ends prewriting for this segment
 		if f, ok := s.file.(truncater); ok {
 			_ = f.Truncate(s.initialized) // if this fails, the zeros stay
 		}
@@ -351,7 +373,9 @@ func (s *segment) prewrite(g *group) error {
 // double the file, so that a short log costs little.
 func (s *segment) prewriteEnd() int64 {
 	step := min(s.PrewriteBytes, prewriteBytes)
-	return min((s.initialized+step-1)/step*step, 1<<bits.Len64(uint64(s.initialized-1)))
+	nextMultiple := (s.initialized + step - 1) / step * step
+	nextPowerOfTwo := int64(1) << bits.Len64(uint64(s.initialized-1))
+	return min(nextMultiple, nextPowerOfTwo)
 }
 
 // sync makes the frames of the segment durable.
@@ -374,7 +398,7 @@ func (s *segment) sync(g *group) error {
 func (w *Writer) closeRotated(g *group) error {
 	for len(w.unsynced) > 0 {
 		s := w.unsynced[0]
-		if s.Segment >= g.released {
+		if isNeeded := s.Segment >= g.releasedBelow; isNeeded {
 			if !g.sync {
 				return nil
 			}
@@ -385,8 +409,10 @@ func (w *Writer) closeRotated(g *group) error {
 
 		w.durable.Store(max(w.durable.Load(), uint64(s.end)))
 		w.unsynced = append(w.unsynced[:0], w.unsynced[1:]...)
-		w.extents = slices.DeleteFunc(append(w.extents, s.extent()),
-			func(e Extent) bool { return e.Segment < g.released })
+		w.extents = append(w.extents, s.extent())
+		w.extents = slices.DeleteFunc(w.extents,
+			func(e Extent) bool { return e.Segment < g.releasedBelow })
+
 		g.closes++
 		if err := s.file.Close(); err != nil {
 			return fmt.Errorf("close log segment %d: %w", s.Segment, err)
@@ -406,9 +432,10 @@ func (w *Writer) writeEnd(s *segment, at Pos) error {
 	if err := s.sync(&g); err != nil {
 		return err
 	}
+
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	w.countLocked(&g)
-	w.sealed = true
+	w.hasEndFrame = true
 	return nil
 }

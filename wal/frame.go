@@ -11,7 +11,8 @@ import (
 //
 //	payloadLen u32 | sum u32 | pos u64 | durable u64 | payload | zeros to a multiple of 8
 //
-// In memory it is preceded by 16 bytes of context, which are hashed but not written:
+// In memory it is preceded by 16 bytes of context, which are hashed but not written. A frame is
+// thus valid only at its own offset, and only until the file is recycled with a new nonce:
 //
 //	nonce u64 | file offset u64
 //
@@ -20,7 +21,7 @@ import (
 const (
 	contextBytes     = 16
 	frameHeaderBytes = 24
-	frameHeadroom    = contextBytes + frameHeaderBytes
+	frameHeadroom    = contextBytes + frameHeaderBytes // precedes the payload in a buffer
 	frameSumAt       = 4
 	frameAlign       = 8
 )
@@ -89,9 +90,14 @@ func recordBytes(n int) int {
 // payload. ok is false when the payload does not start with a whole record.
 func NextRecord(payload []byte) (rec, rest []byte, ok bool) {
 	n, used := binary.Uvarint(payload)
-	if used <= 0 || (used > 1 && payload[used-1] == 0) || n > uint64(len(payload)-used) {
+	if used <= 0 {
 		return nil, nil, false
 	}
+	isMinimal := used == 1 || payload[used-1] != 0
+	if !isMinimal || n > uint64(len(payload)-used) {
+		return nil, nil, false
+	}
+
 	end := used + int(n)
 	return payload[used:end:end], payload[end:], true
 }

@@ -95,7 +95,8 @@ func putHeader(p []byte, h Header) {
 	binary.LittleEndian.PutUint64(p[headerSumAt:], xxhash.Sum64(p[:headerSumAt]))
 }
 
-// parseHeader decodes the header page of s. page may be shorter than HeaderBytes.
+// parseHeader decodes the first intact copy in the header page of s. page may be shorter than
+// HeaderBytes.
 func parseHeader(page []byte, s Segment) (Header, error) {
 	for at := 0; at+headerCopyBytes <= len(page); at += secondHeaderAt {
 		p := page[at : at+headerCopyBytes]

@@ -42,9 +42,9 @@ const (
 	resyncFactor     = 4
 	resyncSmallBytes = 4 << 10
 
-	// resyncSpan is the range of positions above Reader.floor that Resync accepts when the previous
-	// position is unknown. It is far larger than any log, and far smaller than a typical random
-	// 64-bit value.
+	// resyncSpan is the range of positions above Reader.minPos that Resync accepts when the
+	// previous position is unknown. It is far larger than any log, and far smaller than a typical
+	// random 64-bit value.
 	resyncSpan = Pos(1) << 40
 )
 
@@ -52,15 +52,15 @@ const (
 // for its payload, so a corrupt length cannot cause a large allocation. A Reader is not safe for
 // concurrent use.
 type Reader struct {
-	seg   Segment
-	head  Header
-	off   int64 // offset of the next frame
-	pos   Pos   // expected position of the next frame; NoPos accepts any
-	floor Pos   // lowest position that Resync accepts while pos is NoPos
-	frame Frame
-	ended bool   // the END frame was read
-	stop  string // why there is no next frame
-	err   error
+	seg    Segment
+	head   Header
+	off    int64 // offset of the next frame
+	pos    Pos   // expected position of the next frame; NoPos accepts any
+	minPos Pos   // lowest position that Resync accepts while pos is NoPos
+	frame  Frame
+	ended  bool   // the END frame was read
+	stop   string // why there is no next frame
+	err    error
 
 	win    []byte // read window, starting at file offset winOff
 	winOff int64
@@ -138,8 +138,13 @@ func (r *Reader) Next() bool {
 
 // fits reports whether h could be the header of a frame at off.
 func (r *Reader) fits(h frameHeader, off int64) bool {
-	return h.payload <= MaxFrame && h.bytes() <= r.seg.Size-off && h.durable <= h.pos &&
-		h.pos+Pos(h.payload) >= h.pos && h.pos != NoPos
+	return h.payload <= MaxFrame && h.bytes() <= r.seg.Size-off && h.hasValidPositions()
+}
+
+// hasValidPositions reports whether a Writer could have produced the positions in h: only earlier
+// records are durable, and the end of the frame does not overflow.
+func (h frameHeader) hasValidPositions() bool {
+	return h.durable <= h.pos && h.pos+Pos(h.payload) >= h.pos && h.pos != NoPos
 }
 
 // accept makes the frame at off the current frame if its checksum is valid.
@@ -186,7 +191,8 @@ func (r *Reader) verify(h frameHeader, off int64) (bool, error) {
 		_, _ = r.digest.Write(p)
 		at += n
 		if at == end {
-			for _, b := range p[n-(h.bytes()-frameHeaderBytes-h.payload):] {
+			padding := h.bytes() - frameHeaderBytes - h.payload
+			for _, b := range p[n-padding:] {
 				if b != 0 {
 					return false, nil
 				}
@@ -244,7 +250,7 @@ func (r *Reader) Resync() bool {
 	low := r.pos
 	start := r.off
 	if low == NoPos {
-		low = r.floor
+		low = r.minPos
 	}
 
 	budget := resyncBytes + resyncFactor*max(r.seg.Size-start, 0)
@@ -255,6 +261,8 @@ func (r *Reader) Resync() bool {
 			return false
 		}
 
+		// The position advances by at most one for each byte of the file, so a frame here has a
+		// position in [low, low+span]. For a lower position, the unsigned difference wraps around.
 		span := Pos(off - start)
 		if r.pos == NoPos {
 			span = resyncSpan
@@ -268,7 +276,7 @@ func (r *Reader) Resync() bool {
 			continue
 		}
 
-		budget -= h.payload
+		budget -= h.payload // see resyncBytes
 		if budget < 0 && h.payload > resyncSmallBytes {
 			continue
 		}

@@ -32,7 +32,7 @@ type Result struct {
 // A read error is returned, and never treated as the end of the log. An error from fn stops the
 // replay and is returned. After any error, fn may have received some of the records.
 func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, error) {
-	c := recovery{segs: segments, fn: fn, pos: start, at: -1, stopped: HeaderBytes}
+	c := recovery{segs: segments, fn: fn, pos: start, lastSegment: -1, stopped: HeaderBytes}
 	for i, s := range segments {
 		if i > 0 && s.Number <= segments[i-1].Number {
 			return c.res, fmt.Errorf("log segments out of order: %d follows %d",
@@ -57,45 +57,53 @@ func Recover(segments []Segment, start Pos, fn func(rec []byte) error) (Result, 
 	return c.res, err
 }
 
-// recovery is the state of one Recover.
+// recovery is the state of one Recover, which has two phases. Replay follows the frames for as long
+// as each starts at the position where the previous one ended. Then the rest of the log is scanned
+// for valid frames. Each of them records how far the log had been synced, which shows whether
+// replay has stopped at a torn write or at corruption.
 type recovery struct {
 	segs []Segment
 	fn   func([]byte) error
 	r    Reader
 	res  Result
 
-	pos     Pos   // end of the replayed records; initially start, which may be NoPos
-	at      int   // index of the segment replayed last; -1 if none
-	stopped int64 // offset in that segment at which replay stopped
-	ended   bool  // that segment has an END frame
+	pos         Pos   // end of the replayed records; initially start, which may be NoPos
+	lastSegment int   // index of the segment replayed last; -1 if none
+	stopped     int64 // offset in that segment at which replay stopped
+	ended       bool  // that segment has an END frame
 
 	unreplayed frameSummary // valid frames that were not replayed
 }
 
 // frameSummary summarizes the valid frames that replay did not reach.
 type frameSummary struct {
-	any       bool
-	low, high Pos    // lowest start position and highest end position
-	lowest    uint64 // segment of the frame at low
-	below     int64  // bytes of frames that precede it in that segment
-	durable   Pos    // highest durable position recorded in a frame
-	segment   uint64 // segment and offset locate that frame
-	offset    int64
+	any            bool   // there is such a frame
+	low, high      Pos    // lowSegment start position and highest end position
+	lowSegment     uint64 // segment of the frame at low
+	bytesBeforeLow int64  // bytes of frames that precede it in that segment
+	durable        Pos    // highest durable position recorded in a frame
+	segment        uint64 // segment and offset locate that frame
+	offset         int64
 }
 
 // replayNextSegment replays the next segment that continues the stream, and reports whether there
 // was one.
 func (c *recovery) replayNextSegment() (bool, error) {
-	for i := c.at + 1; i < len(c.segs); i++ {
-		if ok, err := c.seekFirstFrame(i); err != nil || ok {
-			if ok && c.pos == NoPos && i > 0 {
-				err = c.checkSkipped(i)
-			}
-			if err != nil {
+	for i := c.lastSegment + 1; i < len(c.segs); i++ {
+		continues, err := c.seekFirstFrame(i)
+		if err != nil {
+			return false, err
+		}
+		if !continues {
+			continue
+		}
+
+		if c.pos == NoPos && i > 0 {
+			if err := c.checkSkipped(i); err != nil {
 				return false, err
 			}
-			return true, c.replay(i)
 		}
+		return true, c.replay(i)
 	}
 	return false, nil
 }
@@ -129,7 +137,7 @@ func (c *recovery) checkSkipped(i int) error {
 
 // replay calls fn for the records of segment i. The reader must be at its first frame.
 func (c *recovery) replay(i int) error {
-	c.at = i
+	c.lastSegment = i
 	c.res.Segments++
 	for more := true; more; more = c.r.Next() {
 		f := c.r.Frame()
@@ -155,14 +163,14 @@ func (c *recovery) replay(i int) error {
 // checkTail scans the data after the end of the replay, completes the Result, and returns an error
 // if synced data is missing.
 func (c *recovery) checkTail() error {
-	for i := max(c.at, 0); i < len(c.segs); i++ {
+	for i := max(c.lastSegment, 0); i < len(c.segs); i++ {
 		if err := c.scanUnreplayed(i); err != nil {
 			return err
 		}
 	}
 	c.res.End = c.pos
 	if len(c.segs) > 0 {
-		c.res.Segment = c.segs[max(c.at, 0)].Number
+		c.res.Segment = c.segs[max(c.lastSegment, 0)].Number
 		c.res.Offset = c.stopped
 	}
 	if c.pos == NoPos {
@@ -177,12 +185,10 @@ func (c *recovery) scanUnreplayed(i int) error {
 	if err := r.reset(c.segs[i]); err != nil {
 		return err
 	}
-
 	if c.pos != NoPos {
-		r.floor = c.pos
+		r.minPos = c.pos
 	}
-
-	if i == c.at {
+	if i == c.lastSegment { // resume where replay stopped
 		r.off = c.stopped
 		r.pos = c.pos
 		r.ended = c.ended
@@ -194,7 +200,8 @@ func (c *recovery) scanUnreplayed(i int) error {
 
 	for r.Next() || r.Resync() {
 		f := r.Frame()
-		if c.at >= 0 && i > c.at && f.Offset == HeaderBytes && f.Pos < c.pos {
+		startsLaterSegment := c.lastSegment >= 0 && i > c.lastSegment && f.Offset == HeaderBytes
+		if startsLaterSegment && f.Pos < c.pos {
 			return &CorruptError{c.segs[i].Number, f.Offset, fmt.Sprintf(
 				"the segment starts at position %d, but the previous segments end at %d",
 				f.Pos, c.pos)}
@@ -230,35 +237,45 @@ func (c *recovery) recordFrame(f Frame) {
 		c.res.Dropped += int64(len(f.Payload))
 	}
 
-	w := &c.unreplayed
-	if !w.any || f.Pos < w.low {
-		w.low = f.Pos
-		w.lowest = c.r.seg.Number
-		w.below = f.Offset - HeaderBytes
+	rest := &c.unreplayed
+	if !rest.any || f.Pos < rest.low {
+		rest.low = f.Pos
+		rest.lowSegment = c.r.seg.Number
+		rest.bytesBeforeLow = f.Offset - HeaderBytes
 	}
+	rest.any = true
+	rest.high = max(rest.high, f.End())
 
-	w.any = true
-	w.high = max(w.high, f.End())
-	if f.Durable > w.durable {
-		w.durable = f.Durable
-		w.segment = c.r.seg.Number
-		w.offset = f.Offset
+	if f.Durable > rest.durable {
+		rest.durable = f.Durable
+		rest.segment = c.r.seg.Number
+		rest.offset = f.Offset
 	}
 }
 
 // checkLoss distinguishes a torn tail from lost synced data, for which it returns a *CorruptError.
 func (c *recovery) checkLoss() error {
-	w := &c.unreplayed
-	// Without a start position, the first frames count as lost if a surviving frame shows that
-	// everything before the lowest surviving frame was synced.
-	if !w.any || (c.pos != NoPos && w.durable <= c.pos) || (c.pos == NoPos && w.durable < w.low) {
+	rest := &c.unreplayed
+	if !rest.any {
 		return nil
 	}
 
-	e := &CorruptError{Segment: c.segs[max(c.at, 0)].Number, Offset: c.stopped}
-	if w.lowest != e.Segment && c.pos != NoPos && w.low-c.pos < Pos(w.below) {
-		// The lost data was at the start of a later segment.
-		e.Segment = w.lowest
+	// Data is lost if a frame shows that the log was synced beyond the end of the replay. If
+	// nothing was replayed and the start is unknown, the first frames count as lost if everything
+	// before the lowest surviving frame was synced.
+	isLost := rest.durable > c.pos
+	if c.pos == NoPos {
+		isLost = rest.durable >= rest.low
+	}
+	if !isLost {
+		return nil
+	}
+
+	// The error points to where replay stopped, unless the missing records fit in a later segment,
+	// before its first valid frame.
+	e := &CorruptError{Segment: c.segs[max(c.lastSegment, 0)].Number, Offset: c.stopped}
+	if rest.lowSegment != e.Segment && c.pos != NoPos && rest.low-c.pos < Pos(rest.bytesBeforeLow) {
+		e.Segment = rest.lowSegment
 		e.Offset = HeaderBytes
 	}
 
@@ -268,6 +285,6 @@ func (c *recovery) checkLoss() error {
 	}
 
 	e.Reason = fmt.Sprintf("%s, but the frame at offset %d of segment %d shows that the log was "+
-		"synced up to %d", place, w.offset, w.segment, w.durable)
+		"synced up to %d", place, rest.offset, rest.segment, rest.durable)
 	return e
 }

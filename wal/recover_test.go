@@ -199,12 +199,12 @@ func TestMissingMiddle(t *testing.T) {
 	for _, f := range l.frames {
 		data := []byte(l.segs[f.seg].R.(bytesAt))[:f.end]
 		_, _, err := replay(1000, l.with(f.seg, data)...)
-		_, damaged := errors.AsType[*CorruptError](err)
+		_, isCorrupt := errors.AsType[*CorruptError](err)
 		last := true
 		for _, g := range l.frames {
 			last = last && (g.seg != f.seg || g.off <= f.off)
 		}
-		if want := !last && f.seg < 3; damaged != want {
+		if want := !last && f.seg < 3; isCorrupt != want {
 			t.Fatalf("segment %d cut at the frame edge %d: %v", f.seg+1, f.end, err)
 		}
 	}

@@ -43,8 +43,9 @@ func Salvage(
 		}
 	}
 
+	// A frame may show that the log was synced beyond the last frame that was found.
 	if end == NoPos && s.pos != NoPos && s.durable > s.pos {
-		at := s.segs[s.at].Number // s.durable was set by a frame, so s.at is valid
+		at := s.segs[s.lastSegment].Number // s.durable was set by a frame, so s.at is valid
 		return s.pos, lost(Gap{Segment: at, Offset: s.stopped, From: s.pos, To: s.durable})
 	}
 	return s.pos, nil
@@ -57,10 +58,10 @@ type salvage struct {
 	fn   func(uint64, Frame) error
 	lost func(Gap) error
 
-	pos     Pos   // end of the last frame passed to fn; initially start
-	at      int   // segment of the last frame
-	stopped int64 // offset after it
-	durable Pos   // highest durable position recorded in a frame
+	pos         Pos   // end of the last frame passed to fn; initially start
+	lastSegment int   // segment of the last frame
+	stopped     int64 // offset after it
+	durable     Pos   // highest durable position recorded in a frame
 }
 
 // limits returns, for each segment, the position from which a later segment or end supersedes it.
@@ -87,7 +88,7 @@ func (s *salvage) open(i int) error {
 		return err
 	}
 	if s.pos != NoPos {
-		s.r.floor = s.pos
+		s.r.minPos = s.pos
 	}
 	return nil
 }
@@ -100,6 +101,7 @@ func (s *salvage) segment(i int, limit Pos) error {
 
 	for s.r.Next() || s.r.Resync() {
 		f := s.r.Frame()
+		// An END frame has no records, so one exactly at the limit is not superseded.
 		if f.Pos >= limit && (len(f.Payload) > 0 || f.Pos > limit) {
 			return nil
 		}
@@ -115,7 +117,7 @@ func (s *salvage) segment(i int, limit Pos) error {
 
 		s.durable = max(s.durable, f.Durable)
 		s.pos = f.End()
-		s.at = i
+		s.lastSegment = i
 		s.stopped = s.r.Offset()
 		if err := s.fn(s.segs[i].Number, f); err != nil {
 			return err
@@ -135,14 +137,16 @@ func (s *salvage) gap(i int, f Frame) (g Gap, ok bool) {
 		return g, false
 	}
 
-	if i == s.at || (f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes)) {
-		if i == s.at {
-			here.Offset = s.stopped
-		}
-		return here, true // the missing data fits within this segment
+	// The gap starts after the last valid frame, unless that is in an earlier segment and the
+	// missing records fit in this one, before f.
+	if i == s.lastSegment {
+		here.Offset = s.stopped
+		return here, true
 	}
-
-	here.Segment = s.segs[s.at].Number
+	if f.Offset > HeaderBytes && f.Pos-s.pos <= Pos(f.Offset-HeaderBytes) {
+		return here, true
+	}
+	here.Segment = s.segs[s.lastSegment].Number
 	here.Offset = s.stopped
 	return here, true
 }
@@ -154,6 +158,8 @@ func ReadHeader(r io.ReaderAt, size int64) (Header, error) {
 	if n, err := r.ReadAt(page, 0); n < len(page) {
 		return Header{}, fmt.Errorf("read log segment header: %w", err)
 	}
+
+	// A Reader verifies the segment number, so it is given the one in the first intact copy.
 	number := uint64(0)
 	for at := 0; at+headerCopyBytes <= len(page) && number == 0; at += secondHeaderAt {
 		p := page[at : at+headerCopyBytes]
@@ -161,7 +167,8 @@ func ReadHeader(r io.ReaderAt, size int64) (Header, error) {
 			number = binary.LittleEndian.Uint64(p[16:])
 		}
 	}
-	var h Reader
-	err := h.reset(Segment{Number: number, R: r, Size: size})
-	return h.head, err
+
+	var reader Reader
+	err := reader.reset(Segment{Number: number, R: r, Size: size})
+	return reader.head, err
 }

@@ -106,13 +106,13 @@ func TestSalvageOmitsSupersededFrames(t *testing.T) {
 func TestReadHeader(t *testing.T) {
 	l := buildLog(t, 3, 1, false)
 	for i, s := range l.segs {
-		for _, damaged := range []int{-1, 0, secondHeaderAt} {
+		for _, corrupt := range []int{-1, 0, secondHeaderAt} {
 			data := make([]byte, s.Size)
 			if _, err := s.R.ReadAt(data, 0); err != nil {
 				t.Fatal(err)
 			}
-			if damaged >= 0 {
-				clear(data[damaged : damaged+headerCopyBytes])
+			if corrupt >= 0 {
+				clear(data[corrupt : corrupt+headerCopyBytes])
 			}
 			n := segmentOf(0, data)
 			h, err := ReadHeader(n.R, n.Size)

@@ -24,7 +24,7 @@ func (s *segment) extent() Extent { return Extent{s.Segment, s.initialized} }
 func (w *Writer) Extents() []Extent {
 	w.mu.Lock()
 	defer w.mu.Unlock()
-	if !w.sealed {
+	if !w.hasEndFrame {
 		return nil
 	}
 	all := slices.Clone(w.extents)
@@ -32,7 +32,7 @@ func (w *Writer) Extents() []Extent {
 		all = append(all, s.extent())
 	}
 	return slices.DeleteFunc(append(all, w.seg.extent()),
-		func(e Extent) bool { return e.Segment < w.released })
+		func(e Extent) bool { return e.Segment < w.releasedBelow })
 }
 
 // Trim shrinks the current segment, if it is a recycled file, to the size that a new file with the
@@ -45,7 +45,7 @@ func (w *Writer) Trim() (err error) {
 		w.mu.Unlock()
 		return nil
 	}
-	w.trim = &err
+	w.trimResult = &err
 	w.leadLocked() // only a leader may change the file
 	return err
 }

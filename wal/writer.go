@@ -17,20 +17,30 @@ var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
 const (
 	// bufferBytes is the initial capacity of a buffer, unless Header.PrewriteBytes is smaller.
 	bufferBytes = 64 << 10
-	// targetFrameBytes is the payload size at which a new frame is started. With a single growing
-	// buffer, writes of large values spend a third of their time in reallocation. A buffer that is
-	// too small grows to this size in one step, because doubling creates as much garbage as data.
+	// targetFrameBytes is the payload size at which a new frame, and with it a new buffer, is
+	// started. If one buffer grew without limit, writes of large values would spend a third of
+	// their time in reallocation.
 	targetFrameBytes     = 512 << 10
 	maxPooledBufferBytes = 2 * targetFrameBytes // larger buffers are not reused
 	maxPooledBuffers     = 16
 )
 
-// Writer appends records to a log, using group commit.
+// Writer appends records to a write-ahead log. A sync is slow, and one sync can cover many records,
+// so concurrent callers share it. This is group commit:
 //
-// Append copies a record to a memory buffer. The first caller of Write or Sync becomes the leader.
-// It takes all buffered records as one group, writes them, syncs if any member requested it, and
-// wakes the group. Callers that arrive meanwhile form the next group. There is no background
-// goroutine or timer: the next group accumulates for as long as the current flush takes.
+//  1. Append copies a record to a memory buffer, and returns its position in the log.
+//  2. The caller passes that position to Write or Sync. The first such caller becomes the leader,
+//     and takes all buffered records, its own and those of others, as one group.
+//  3. The leader flushes the group: it writes the records, and syncs them if any caller has
+//     requested that. Callers that arrive meanwhile wait, and their records form the next group.
+//  4. The leader wakes the callers that it has served, and one other to lead the next flush.
+//
+// There is no background goroutine or timer: the next group accumulates for as long as the current
+// flush takes. This file has the operations of callers, and flush.go has the work of the leader.
+//
+// On disk, the log is a sequence of files, called segments. A segment is a sequence of frames, each
+// of which holds records under one checksum. A group is usually one frame. See the package comment
+// for the format.
 //
 // All methods are safe for concurrent use. The caller must serialize Append, Rotate and Close if
 // their order matters. Append and Rotate never wait for I/O.
@@ -42,7 +52,7 @@ const (
 // segment.
 type Writer struct {
 	// Immutable.
-	bufferBytes int64
+	bufferBytes int64 // initial capacity of a buffer
 
 	// Accessed atomically.
 	written atomic.Uint64 // Pos up to which records have been passed to the OS
@@ -53,41 +63,51 @@ type Writer struct {
 	extents  []Extent   // of the synced and closed segments that are not released; oldest first
 
 	mu sync.Mutex
-	// conds[g&1] is the condition variable for the callers that flush g will serve. Wait unlocks mu
-	// but does not lock it again, so the members of a group return without contending for mu.
+	// A caller waits either for the current flush or for the next, so two condition variables are
+	// enough: conds[n&1] is for the callers that flush number n will serve. Unlike the usual Wait,
+	// theirs returns with mu unlocked, so that the members of a group do not contend for it.
 	conds [2]sync.Cond
 
-	// Guarded by mu.
-	buf          []byte // frameHeadroom, then the records not yet in parts
-	end          Pos    // end of the last record appended
-	seg          *segment
-	parts        []part   // full buffers and buffers of rotated segments; they precede buf
-	spareParts   []part   // spare backing array for parts
-	free         [][]byte // buffers to reuse
-	syncTarget   Pos      // highest position requested by Sync
-	gen          uint64   // number of the current or last flush
-	flushing     bool     // there is a leader
-	gathering    bool     // the current flush has not yet formed its group
-	gatherCredit int      // remaining flushes that will try gathering
-	taken        Pos      // end of the last group formed
-	syncing      bool     // the current flush syncs
-	trim         *error   // if not nil, the next flush trims its segment and stores the result
-	released     uint64   // segments below this number need no sync
-	oldest       uint64   // number of the oldest segment whose file is open
-	closed       bool     // the files are closed
-	sealed       bool     // the END frame is durable
-	err          error    // permanent once set
-	records      uint64
-	synced       uint64 // value of records at the last sync
-	metrics      Metrics
+	// All remaining fields are guarded by mu.
+
+	// The records that no flush has taken yet are those in parts, followed by those in buf.
+	buf         []byte   // frameHeadroom bytes for the frame header, then records
+	end         Pos      // end of the last record appended
+	seg         *segment // the current segment, for which buf is destined
+	parts       []part   // full buffers, and the last buffers of rotated segments
+	spareParts  []part   // spare backing array for parts
+	freeBuffers [][]byte // buffers to reuse
+
+	// The state of group commit.
+	syncTarget   Pos    // highest position requested by Sync
+	flushNumber  uint64 // number of the current or last flush
+	flushing     bool   // there is a leader
+	gathering    bool   // the leader has not yet formed its group; see gatherLocked
+	gatherCredit int    // remaining flushes that will try gathering
+	groupEnd     Pos    // end of the last group formed
+	syncing      bool   // the current flush syncs
+	trimResult   *error // set by Trim, to request a trim from the flush and receive its result
+
+	// The state of the files.
+	releasedBelow uint64 // segments below this number are obsolete; see Release
+	oldestOpen    uint64 // number of the oldest segment whose file is open
+	closed        bool   // the files are closed
+	hasEndFrame   bool   // the END frame is durable; see Close
+	err           error  // permanent once set
+
+	// Statistics.
+	records       uint64 // number appended
+	syncedRecords uint64 // value of records at the last sync
+	metrics       Metrics
 }
 
-// part is the payload of one frame, and its destination segment.
+// part is a buffer that accepts no more records, and waits to be written as one frame. Rotate adds
+// a part even if no records are buffered, so that the leader learns that the segment has ended.
 type part struct {
-	seg   *segment
-	buf   []byte // frameHeadroom, then the records; nil if none
-	end   Pos
-	seals bool // this is the last part of the segment
+	seg         *segment // the destination
+	buf         []byte   // like Writer.buf; nil if there are no records
+	end         Pos      // position after the last record
+	endsSegment bool     // this is the last part of the segment
 }
 
 // unlocker is the sync.Locker of Writer.conds. Lock does nothing, so Wait returns with mu released.
@@ -96,17 +116,19 @@ type unlocker struct{ mu *sync.Mutex }
 func (u *unlocker) Lock()   {}
 func (u *unlocker) Unlock() { u.mu.Unlock() }
 
-// NewWriter returns a Writer that owns f and appends frames to it. f must have the header h and no
-// frames with that nonce. The first record gets position start. The caller guarantees that all
-// records before start are durable or no longer needed. If start is the end of a recovered log,
-// first sync its segments or flush their records to synced tables.
+// NewWriter returns a Writer that owns f and appends frames to it. f must be a new segment: it has
+// the header h (see [WriteHeader]), and no frames have been written to it with h.Nonce.
+//
+// The first record gets position start. The caller guarantees that all records before start are
+// durable or no longer needed. If start is the end of a recovered log, first sync its segments or
+// flush their records to synced tables.
 func NewWriter(f File, h Header, start Pos) *Writer {
 	w := &Writer{
 		end:        start,
 		seg:        newSegment(f, h),
 		syncTarget: start,
-		taken:      start,
-		oldest:     h.Segment,
+		groupEnd:   start,
+		oldestOpen: h.Segment,
 	}
 	w.bufferBytes = min(bufferBytes, w.seg.PrewriteBytes)
 	w.buf = w.newBuffer()
@@ -118,7 +140,7 @@ func NewWriter(f File, h Header, start Pos) *Writer {
 }
 
 // NewFailedWriter returns a Writer without a file that has failed with err at position end. It
-// stands for a recovered log that cannot be continued yet.
+// represents a recovered log that cannot be continued yet.
 func NewFailedWriter(end Pos, err error) *Writer {
 	w := NewWriter(nil, Header{}, end)
 	w.err = err
@@ -133,36 +155,48 @@ func (w *Writer) newBuffer() []byte { return make([]byte, frameHeadroom, w.buffe
 // has failed, Append returns NoPos, for which Write and Sync return the error.
 func (w *Writer) Append(rec []byte) Pos {
 	size := recordBytes(len(rec))
+
 	w.mu.Lock()
-	buffered := len(w.buf) - frameHeadroom
-	full := buffered+size > targetFrameBytes && (buffered > 0 || size > MaxFrame)
-	if w.err != nil || (full && !w.cutLocked(size)) {
+	if w.err != nil {
 		w.mu.Unlock()
 		return NoPos
 	}
 
-	if need := len(w.buf) + size; need > cap(w.buf) && need <= frameHeadroom+targetFrameBytes {
-		// The extra page holds the padding that writePart appends.
-		w.buf = append(make([]byte, 0, frameHeadroom+targetFrameBytes+pageBytes), w.buf...)
+	// A record is never split. If it does not fit in the current frame, it starts the next one.
+	buffered := len(w.buf) - frameHeadroom
+	isFrameFull := buffered > 0 && buffered+size > targetFrameBytes
+	if isFrameFull || size > MaxFrame {
+		if ok := w.startFrameLocked(size); !ok {
+			w.mu.Unlock()
+			return NoPos
+		}
 	}
 
+	// A buffer that is too small grows to the size of a full frame in one step, because doubling
+	// creates as much garbage as data. The extra page holds the padding that writePart appends.
+	const fullBufferBytes = frameHeadroom + targetFrameBytes
+	if need := len(w.buf) + size; need > cap(w.buf) && need <= fullBufferBytes {
+		w.buf = append(make([]byte, 0, fullBufferBytes+pageBytes), w.buf...)
+	}
+
+	// The record follows its length, which is a uvarint. A short length is a single byte.
 	if len(rec) < 0x80 {
 		w.buf = append(w.buf, byte(len(rec)))
 	} else {
 		w.buf = binary.AppendUvarint(w.buf, uint64(len(rec)))
 	}
-
 	w.buf = append(w.buf, rec...)
+
 	w.end += Pos(size)
-	p := w.end
 	w.records++
+	end := w.end
 	w.mu.Unlock()
-	return p
+	return end
 }
 
-// cutLocked ends the current frame so that a record of size bytes starts a new one. If the record
-// exceeds MaxFrame, it fails the Writer and returns false.
-func (w *Writer) cutLocked(size int) bool {
+// startFrameLocked queues the current buffer, and starts a new frame for a record of size bytes. If
+// no frame can hold such a record, it fails the Writer and returns false.
+func (w *Writer) startFrameLocked(size int) bool {
 	if size > MaxFrame {
 		w.failLocked(errRecordSize)
 		return false
@@ -184,12 +218,14 @@ func (w *Writer) Rotate(f File, h Header) Pos {
 		_ = f.Close() // Close has already run and would not close f
 		return NoPos
 	}
-	p := part{seg: w.seg, end: w.end, seals: true}
+
+	p := part{seg: w.seg, end: w.end, endsSegment: true}
 	if len(w.buf) > frameHeadroom {
 		p.buf = w.buf
 		w.buf = w.bufferLocked()
 	}
 	w.parts = append(w.parts, p)
+
 	w.seg = newSegment(f, h)
 	return w.end
 }
@@ -207,12 +243,14 @@ func (w *Writer) Release(number uint64) error {
 			number, current)
 	}
 
-	w.released = max(w.released, number+1)
-	for w.oldest <= number && w.err == nil {
+	// Only a leader closes files, so lead or await flushes until one has closed these. Both
+	// branches unlock mu.
+	w.releasedBelow = max(w.releasedBelow, number+1)
+	for w.oldestOpen <= number && w.err == nil {
 		if w.flushing {
-			// Wait with the current group. The next group gets a single signal, which must reach a
-			// waiter that will lead it.
-			w.conds[w.gen&1].Wait()
+			// Only one waiter for the next flush is woken, and it must lead that flush. This call
+			// might return instead, so it waits for the current flush, whose waiters all wake.
+			w.conds[w.flushNumber&1].Wait()
 		} else {
 			w.leadLocked()
 		}
@@ -220,8 +258,8 @@ func (w *Writer) Release(number uint64) error {
 	}
 
 	err := w.err
-	if w.oldest > number {
-		err = nil
+	if w.oldestOpen > number {
+		err = nil // the files are closed, even if the Writer has failed
 	}
 	w.mu.Unlock()
 	return err
@@ -272,52 +310,62 @@ func (w *Writer) Err() error {
 	return w.err
 }
 
-// Close syncs all records, writes and syncs an END frame that marks them as durable, and closes the
-// files. If the Writer has failed, Close only closes the files and returns that error.
+// Close syncs all records, writes and syncs an END frame, and closes the files. The END frame tells
+// recovery that all records were durable, so that it cannot mistake corruption of the last ones for
+// a torn write. If the Writer has failed, Close only closes the files and returns that error.
 func (w *Writer) Close() error {
-	for {
-		// Any error is permanent and is read from w.err below.
-		_ = w.Sync(NoPos)
-		w.mu.Lock()
-		if w.flushing {
-			w.conds[w.gen&1].Wait()
-			continue
-		}
-		if w.err != nil || (w.end == Pos(w.durable.Load()) && len(w.parts) == 0) {
-			break
-		}
-		w.leadLocked()
-	}
-
+	w.drainAndLock()
 	err := w.err
 	w.failLocked(ErrClosed)
-	closed := w.closed
+	wasClosed := w.closed
 	w.closed = true
 
-	files := append([]*segment(nil), w.unsynced...)
+	// A rotated segment that is still open is in unsynced once a flush has taken its last part.
+	rotated := append([]*segment(nil), w.unsynced...)
 	for _, p := range w.parts {
-		if p.seals {
-			files = append(files, p.seg)
+		if p.endsSegment {
+			rotated = append(rotated, p.seg)
 		}
 	}
-
-	seg := w.seg
-	at := w.end
+	current := w.seg
+	end := w.end
 	w.mu.Unlock()
 
-	if closed {
+	if wasClosed {
 		return err
 	}
 
 	// No flush starts once w.err is set, so the leader's state is safe to use here.
 	if err == nil {
-		err = w.writeEnd(seg, at)
+		err = w.writeEnd(current, end)
 	}
 
-	for _, s := range append(files, seg) {
-		if cerr := s.file.Close(); err == nil && cerr != nil {
-			err = fmt.Errorf("close log segment %d: %w", s.Segment, cerr)
+	for _, s := range append(rotated, current) {
+		if closeErr := s.file.Close(); err == nil && closeErr != nil {
+			err = fmt.Errorf("close log segment %d: %w", s.Segment, closeErr)
 		}
 	}
 	return err
+}
+
+// drainAndLock flushes until all records are durable or the Writer has failed. It returns with mu
+// held and no flush running. It needs a loop, because other goroutines can append, rotate or start
+// a flush whenever mu is unlocked.
+func (w *Writer) drainAndLock() {
+	for {
+		_ = w.Sync(NoPos) // any error is permanent, and is kept in w.err
+
+		w.mu.Lock()
+		if w.flushing {
+			w.conds[w.flushNumber&1].Wait() // unlocks mu
+			continue
+		}
+		if w.err != nil {
+			return
+		}
+		if w.end == Pos(w.durable.Load()) && len(w.parts) == 0 {
+			return
+		}
+		w.leadLocked() // unlocks mu
+	}
 }

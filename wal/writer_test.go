@@ -245,7 +245,7 @@ func TestCutFrame(t *testing.T) {
 	w := NewWriter(f, h, 0)
 	w.Append([]byte("one"))
 	w.mu.Lock()
-	w.cutLocked(1)
+	w.startFrameLocked(1)
 	w.mu.Unlock()
 	if err := w.Sync(w.Append([]byte("two"))); err != nil || w.Metrics().Frames != 2 {
 		t.Fatalf("%+v, %v", w.Metrics(), err)
@@ -255,7 +255,7 @@ func TestCutFrame(t *testing.T) {
 		t.Fatalf("%q, %v", recs, err)
 	}
 	w.mu.Lock()
-	w.cutLocked(MaxFrame + 1)
+	w.startFrameLocked(MaxFrame + 1)
 	w.mu.Unlock()
 	if !errors.Is(w.Write(NoPos), errRecordSize) {
 		t.Fatal(w.Err())
