@@ -129,6 +129,9 @@ func (b *block) decodeEntries(ends *entryEnds, from, to int, table []byte) (reas
 		return "block offsets out of order"
 	}
 
+	// checkCommonEntry does not check that the sequence number and the key length stay within their
+	// limits once the base and the prefix are added. That can fail only in a block near those
+	// limits.
 	isNearLimits := b.base > uint64(SeqMax)-maxCommonCode || b.prefix > MaxKeyBytes-maxCommonSuffix
 	b.searchTable = table
 	for i := from; i < to; i++ {
@@ -168,11 +171,12 @@ func checkCommonEntry(e []byte) (head uint64, ok bool) {
 	word := binary.LittleEndian.Uint64(e)
 	length := int(e[0])
 	code, width := shortUvarint(word >> 8)
-	isMinimal := (code|1)>>(7*uint(width-1)&63) != 0
+	isMinimal := (code|1)>>(7*uint(width-1)&63) != 0 // the varint does not end with a padding byte
 	if width > 4 || !isMinimal || length > maxCommonSuffix || 1+width+length > len(e) {
 		return 0, false
 	}
 
+	// The head of a suffix that is shorter than headBytes is padded with zeros.
 	beyondSuffix := uint64(0xffffffff) >> (8 * uint(min(length, headBytes)))
 	head = uint64(binary.BigEndian.Uint32(e[1+width:])) &^ beyondSuffix
 	return head, Kind(code&7) <= KindPut

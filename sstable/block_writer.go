@@ -13,18 +13,21 @@ type blockWriter struct {
 	staged  []byte // key, value, key, value, ...
 	entries []stagedEntry
 	prefix  int   // common prefix of all keys
-	omitted int64 // sum over entries
+	omitted int64 // sum of stagedEntry.omitted
 	minSeq  uint64
 	maxSeq  uint64
 
-	run     int    // each entry after this one shares a long prefix with the entry before it
-	lastKey []byte // the last key, if its prefix was omitted
+	// runStart is the first entry of the last run, in which each further key shares more than
+	// longPrefixBytes with the key before it. See Writer.splitBeforeRun.
+	runStart int
+	lastKey  []byte // the last key, if its prefix was omitted
 }
 
+// stagedEntry describes one entry in blockWriter.staged.
 type stagedEntry struct {
-	trailer   uint64
-	key, full uint32 // length of the key, and of key and value
-	omitted   uint32 // leading bytes of the key that are not staged; they equal the first key's
+	trailer              uint64
+	keyBytes, entryBytes uint32 // of the key, and of key and value; both include omitted
+	omitted              uint32 // leading key bytes that are not staged; the first key has them
 }
 
 func (b *blockWriter) reset() {
@@ -33,15 +36,19 @@ func (b *blockWriter) reset() {
 	b.omitted = 0
 }
 
-// sizeWith estimates the payload size after adding an entry whose key and value total full bytes,
-// and whose key shares common bytes with the previous key.
-func (b *blockWriter) sizeWith(trailer uint64, full, common int) int64 {
+// fixedEntryBytes is the usual size of an entry's end offset and of the length of its suffix.
+const fixedEntryBytes = 2 + 1
+
+// sizeWith estimates the payload size after adding an entry whose key and value total entryBytes,
+// and whose key shares common bytes with the previous key. The prefix is stored once and removed
+// from every entry. Each sequence code is assumed to be as long as the longest.
+func (b *blockWriter) sizeWith(trailer uint64, entryBytes, common int) int64 {
 	seq := trailer >> 8
 	n := len(b.entries) + 1
 	prefix := min(b.prefix, common)
-	delta := uvarintLen((max(b.maxSeq, seq) - min(b.minSeq, seq)) << 3)
-	return int64(blockHeaderBytes+prefix+len(b.staged)+full) + b.omitted +
-		int64(n)*int64(3+delta-prefix)
+	codeBytes := uvarintLen((max(b.maxSeq, seq) - min(b.minSeq, seq)) << 3)
+	return int64(blockHeaderBytes+prefix+len(b.staged)+entryBytes) + b.omitted +
+		int64(n)*int64(fixedEntryBytes+codeBytes-prefix)
 }
 
 // size estimates the current payload size in the same way as sizeWith.
@@ -49,9 +56,9 @@ func (b *blockWriter) size() int {
 	if len(b.entries) == 0 {
 		return 0
 	}
-	delta := uvarintLen((b.maxSeq - b.minSeq) << 3)
+	codeBytes := uvarintLen((b.maxSeq - b.minSeq) << 3)
 	return blockHeaderBytes + b.prefix + len(b.staged) +
-		int(b.omitted+int64(len(b.entries))*int64(3+delta-b.prefix))
+		int(b.omitted+int64(len(b.entries))*int64(fixedEntryBytes+codeBytes-b.prefix))
 }
 
 // add appends an entry whose key shares common bytes with the key before it. It returns the copy of
@@ -59,15 +66,15 @@ func (b *blockWriter) size() int {
 func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 	seq := k.Trailer >> 8
 	if len(b.entries) == 0 {
-		b.prefix = min(len(k.User), 0xffff)
+		b.prefix = min(len(k.User), 0xffff) // the header stores its length as a u16
 		b.minSeq = seq
 		b.maxSeq = seq
-		b.run = 0
+		b.runStart = 0
 	} else {
 		b.prefix = min(b.prefix, common)
 		b.minSeq, b.maxSeq = min(b.minSeq, seq), max(b.maxSeq, seq)
 		if common <= longPrefixBytes {
-			b.run = len(b.entries)
+			b.runStart = len(b.entries)
 		} else if b.prefix > longPrefixBytes {
 			return b.addSuffix(k, value)
 		}
@@ -76,7 +83,9 @@ func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 	start := len(b.staged)
 	b.staged = append(append(b.staged, k.User...), value...)
 	b.entries = append(b.entries, stagedEntry{
-		trailer: k.Trailer, key: uint32(len(k.User)), full: uint32(len(k.User) + len(value)),
+		trailer:    k.Trailer,
+		keyBytes:   uint32(len(k.User)),
+		entryBytes: uint32(len(k.User) + len(value)),
 	})
 	return b.staged[start : start+len(k.User)]
 }
@@ -84,8 +93,8 @@ func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 // addSuffix stages an entry without the common prefix, and returns a copy of its whole key.
 func (b *blockWriter) addSuffix(k Key, value []byte) []byte {
 	b.staged = append(append(b.staged, k.User[b.prefix:]...), value...)
-	b.entries = append(b.entries, stagedEntry{trailer: k.Trailer, key: uint32(len(k.User)),
-		full: uint32(len(k.User) + len(value)), omitted: uint32(b.prefix)})
+	b.entries = append(b.entries, stagedEntry{trailer: k.Trailer, keyBytes: uint32(len(k.User)),
+		entryBytes: uint32(len(k.User) + len(value)), omitted: uint32(b.prefix)})
 	b.omitted += int64(b.prefix)
 	b.lastKey = append(b.lastKey[:0], k.User...)
 	return b.lastKey
@@ -95,8 +104,8 @@ func (b *blockWriter) addSuffix(k Key, value []byte) []byte {
 func (b *blockWriter) all(yield func(k Key, value []byte) bool) {
 	rest := b.staged
 	for _, e := range b.entries {
-		key := e.key - e.omitted
-		full := e.full - e.omitted
+		key := e.keyBytes - e.omitted
+		full := e.entryBytes - e.omitted
 		b.lastKey = append(append(b.lastKey[:0], b.staged[:e.omitted]...), rest[:key]...)
 		if !yield(Key{b.lastKey, e.trailer}, rest[key:full]) {
 			return
@@ -112,15 +121,15 @@ func (b *blockWriter) append(p []byte) []byte {
 	n := len(b.entries)
 	prefix := b.prefix
 	header := blockHeaderBytes + prefix
+
+	// Compute the exact size, which determines the width of the end offsets.
 	width := 2
 	flags := byte(0)
 	size := header + 2*n
-	at := 0
 	for i := range b.entries {
 		e := &b.entries[i]
-		size += int(e.full) - prefix + b.overhead(e)
+		size += int(e.entryBytes) - prefix + b.overhead(e)
 	}
-
 	if size > 0xffff {
 		width = 4
 		flags = offsetsWide
@@ -135,24 +144,29 @@ func (b *blockWriter) append(p []byte) []byte {
 	out[7] = 0
 	le.PutUint64(out[8:], b.minSeq)
 	copy(out[blockHeaderBytes:], b.staged[:prefix])
+
 	ends := out[header : header+width*n]
-	w := header + width*n
+	end := header + width*n // of what has been written to out
+	at := 0                 // in staged
 	for i := range b.entries {
 		e := &b.entries[i]
-		w += binary.PutUvarint(out[w:], uint64(int(e.key)-prefix))
-		w += binary.PutUvarint(out[w:], (e.trailer>>8-b.minSeq)<<3|e.trailer&7)
+		end += binary.PutUvarint(out[end:], uint64(int(e.keyBytes)-prefix))
+		end += binary.PutUvarint(out[end:], (e.trailer>>8-b.minSeq)<<3|e.trailer&7)
+
+		// The prefix may have shrunk since the entry was staged without it. The bytes that no
+		// longer belong to it come from the first key.
 		from := at + prefix
-		if e.omitted > 0 { // the prefix only shrinks, so it is at most e.omitted
-			w += copy(out[w:], b.staged[prefix:e.omitted])
+		if e.omitted > 0 {
+			end += copy(out[end:], b.staged[prefix:e.omitted])
 			from = at
 		}
+		at += int(e.entryBytes - e.omitted)
+		end += copy(out[end:], b.staged[from:at])
 
-		at += int(e.full - e.omitted)
-		w += copy(out[w:], b.staged[from:at])
 		if width == 2 {
-			le.PutUint16(ends[2*i:], uint16(w))
+			le.PutUint16(ends[2*i:], uint16(end))
 		} else {
-			le.PutUint32(ends[4*i:], uint32(w))
+			le.PutUint32(ends[4*i:], uint32(end))
 		}
 	}
 
@@ -161,7 +175,7 @@ func (b *blockWriter) append(p []byte) []byte {
 
 // overhead returns the bytes of the two varints of e.
 func (b *blockWriter) overhead(e *stagedEntry) int {
-	return uvarintLen(uint64(int(e.key)-b.prefix)) +
+	return uvarintLen(uint64(int(e.keyBytes)-b.prefix)) +
 		uvarintLen((e.trailer>>8-b.minSeq)<<3|e.trailer&7)
 }
 

@@ -102,5 +102,5 @@ func blockOf(t *testing.T, rd *Reader, key Key) int {
 	if !ok {
 		t.Fatalf("%v is not there", key)
 	}
-	return it.index
+	return it.blockNumber
 }

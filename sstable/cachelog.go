@@ -17,8 +17,9 @@ const (
 	maxCacheBytes = min(1<<38, math.MaxInt/2+1)
 )
 
-// cacheLog manages the memory of a Cache as a circular log of frames. Positions increase
-// monotonically, and each pass over the memory is a lap. From oldest to newest, the frames are:
+// cacheLog manages the memory of a Cache as a circular log of frames. A frame is the memory of one
+// block. Positions increase monotonically, and each pass over the memory is a lap. From oldest to
+// newest, the frames are:
 //
 //	free .. tail  evicted: unreachable from slots, but possibly still being read
 //	tail .. head  cached blocks, mixed with removed blocks and padding
@@ -26,16 +27,19 @@ const (
 // The remaining memory is free. A lap ends early if enough memory at the start is free again, so
 // that space left by closed tables is reused before new pages are touched.
 //
+// Evicted frames are retired in batches. Each batch waits for one RCU grace period, after which no
+// read section can still see its frames, and is then reclaimed.
+//
 // A frame that is still pinned after its grace period stays in place. The head skips it, and the
 // tail reaches it again on the next lap.
 type cacheLog struct {
 	memory           offheap.Memory
-	size             uint64
-	extent           uint64 // offset at which the current lap ends
-	lap, prevLap     uint64 // start positions of the current and previous laps
-	free, tail, head uint64
-	retired          []retiredBatch
-	pinned           []pinnedFrame // ahead of head, nearest first
+	size             uint64         // of memory
+	extent           uint64         // offset at which the current lap ends
+	lap, prevLap     uint64         // start positions of the current and previous laps
+	free, tail, head uint64         // positions; see above
+	retired          []retiredBatch // oldest first
+	pinned           []pinnedFrame  // ahead of head, nearest first
 	pinnedBytes      int64
 	poison           bool // for tests: overwrite freed frames
 }
@@ -89,33 +93,35 @@ func (l *cacheLog) pendingBytes() int64 { return int64(l.tail - l.free) }
 // allocate reserves a frame at the head and returns its offset.
 func (l *cacheLog) allocate(bytes int64) (offset uint64, ok bool) {
 	for n := uint64(bytes); l.size > 0; {
+		// The contiguous free space at the head ends with the lap, at the frames that remain from
+		// the previous lap, or at a pinned frame.
 		offset = l.head - l.lap
 		limit := l.extent
-		behind := l.free < l.lap
-		if behind {
+		hasWrapped := l.free < l.lap
+		if hasWrapped {
 			limit = l.free - l.prevLap
 		}
-
-		jump := uint64(0)
+		pinnedSize := uint64(0)
 		if len(l.pinned) > 0 && l.pinned[0].offset >= offset && l.pinned[0].offset < limit {
 			limit = l.pinned[0].offset
-			jump = l.pinned[0].size
+			pinnedSize = l.pinned[0].size
 		}
 
 		switch {
 		case limit-offset >= n:
 			l.head += n
 			return offset, true
-		case jump > 0:
+		case pinnedSize > 0: // skip the pinned frame
 			l.pad(limit - offset)
-			l.head += jump
-			l.pinnedBytes -= int64(jump)
+			l.head += pinnedSize
+			l.pinnedBytes -= int64(pinnedSize)
 			l.pinned = slices.Delete(l.pinned, 0, 1)
-		case behind:
+		case hasWrapped: // the head has caught up with frames that are not yet free
 			return 0, false
 		case l.extent < l.size && l.free-l.lap < l.extent/4:
+			// Too little is free at the start of the memory, so the lap is extended.
 			l.extent = min(l.extent+extentStep, l.size)
-		default:
+		default: // start a new lap
 			l.pad(limit - offset)
 			l.prevLap = l.lap
 			l.lap = l.head

@@ -12,18 +12,24 @@ func (m *Merge) Table() *TableIter { return m.children[m.tree[0]].Table }
 // reuse. The cache holds only decompressed blocks, and the blocks of an ingested table lack their
 // sequence number.
 func (it *TableIter) IsCopyable() bool {
-	return it.block == &it.scratch.block && it.block.entries() == 1 && it.r.stamp.seq == 0 &&
-		len(it.value) < largeBlockBytes && len(it.key) <= longPrefixBytes &&
-		blockType(it.storedBlock(it.index)) != blockRaw
+	if it.block != &it.scratch.block || it.block.entries() != 1 || it.r.stamp.seq != 0 {
+		return false
+	}
+	// The Writer has other rules for the blocks of very large values and of long keys.
+	if len(it.value) >= largeBlockBytes || len(it.key) > longPrefixBytes {
+		return false
+	}
+	return blockType(it.storedBlock(it.blockNumber)) != blockRaw
 }
 
 func blockType(stored []byte) byte { return stored[len(stored)-trailerBytes] }
 
 // Copy adds the iterator's entry, like Add. If possible, the entry is not compressed again.
 func (w *Writer) Copy(it *TableIter) error {
-	// Smaller entries are better off sharing a block.
-	if w.o.Compress && 2*len(it.value) > w.o.BlockBytes && it.IsCopyable() &&
-		blockType(it.storedBlock(it.index)) == w.packer.kind {
+	// An entry of up to half a block is better off sharing one.
+	fillsBlock := 2*len(it.value) > w.options.BlockBytes
+	if w.options.Compress && fillsBlock && it.IsCopyable() &&
+		blockType(it.storedBlock(it.blockNumber)) == w.compressor.kind {
 		w.source = it
 	}
 	err := w.Add(it.Key(), it.value)
@@ -34,10 +40,11 @@ func (w *Writer) Copy(it *TableIter) error {
 // copyBlock appends the block of w.source to w.out, and returns its stored size. The iterator has
 // verified the block. The checksum changes, because it covers the table and the offset.
 func (w *Writer) copyBlock() int {
-	stored := w.source.storedBlock(w.source.index)
+	stored := w.source.storedBlock(w.source.blockNumber)
 	covered := stored[:len(stored)-4]
 	w.props.BlockBytes += uint64(unpackedBytes(stored))
 	w.out = append(w.out, covered...)
-	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(checksum(covered, w.o.UID, w.offset)))
+	sum := checksum(covered, w.options.UID, w.offset)
+	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(sum))
 	return len(stored)
 }

@@ -69,7 +69,7 @@ func TestCopyDoesNotCompressAgain(t *testing.T) {
 	if _, err := w.Finish(); err != nil || !bytes.Equal(file.Bytes(), source.data) {
 		t.Errorf("the copy differs from its source: %v", err)
 	}
-	if w.packer.buffer != nil {
+	if w.compressor.buffer != nil {
 		t.Error("the compressor was used")
 	}
 }

@@ -2,9 +2,9 @@ package sstable
 
 import "io"
 
-// StoredBytes estimates the disk space of the newest version of user, and also returns the length
-// of its value if that is separated. It is meant for statistics: it does not cache the data block,
-// does not count as a lookup, and returns 0 both for a missing key and after an error.
+// StoredBytes estimates the disk space of the newest version of user. If the value is stored in a
+// value file, separated is its length. StoredBytes is meant for statistics: it does not cache the
+// block, does not count as a lookup, and returns 0 both for a missing key and after an error.
 //
 // A block of more than largeBytes is assumed to hold only that entry, and is not read. A smaller
 // block is read from data, which has the contents of the table. If data is nil, it counts as 0.
@@ -33,11 +33,12 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 
 	start := x.offsets[i]
 	length := int(x.offsets[i+1] - x.offsets[i])
-	if len(user) > longPrefixBytes { // long separators enlarge blocks; see Writer.makeRoom
+	if len(user) > longPrefixBytes { // long separators enlarge blocks; see longPrefixBytes
 		largeBytes += blockPerSeparator * len(user)
 	}
 
-	// If all blocks are large despite several entries, the table has a larger block size.
+	// A large block need not hold a single entry if the table was written with a larger block size.
+	// Its blocks then have several entries on average, and none is much larger than the others.
 	if length > largeBytes && (r.props.Entries < 2*r.props.Blocks || length > 2*x.smallBlock()) {
 		return length, 0
 	}
@@ -64,6 +65,7 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	if Kind(trailer) == KindReference {
 		separated = ReferencedBytes(value)
 	}
+	// The entry's share of the stored block is assumed to equal its share of the payload.
 	stored = int(int64(len(suffix)+len(value)) * int64(length) / int64(len(s.block.data)))
 	return max(stored, 1), separated // an entry may have neither a suffix nor a value
 }
@@ -71,9 +73,9 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 // smallBlock returns the smallest stored size in a sample of the blocks.
 func (x *index) smallBlock() int {
 	const samples = 16
-	least := x.offsets[1] - x.offsets[0]
+	smallest := x.offsets[1] - x.offsets[0]
 	for i := 1; i < x.blocks()-1; i += x.blocks()/samples | 1 { // the last block is never full
-		least = min(least, x.offsets[i+1]-x.offsets[i])
+		smallest = min(smallest, x.offsets[i+1]-x.offsets[i])
 	}
-	return int(least)
+	return int(smallest)
 }

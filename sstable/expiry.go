@@ -12,7 +12,7 @@ import (
 // means never, so the zero value describes a table without expiring entries.
 type Expiry struct {
 	First, Last    int64 // the earliest and the latest expiry time
-	Tenth, Quarter int64 // when this part of Meta.RawBytes has expired
+	Tenth, Quarter int64 // when a tenth and a quarter of Meta.RawBytes have expired
 }
 
 // HasBegun reports whether an entry has expired at the time now.
@@ -54,6 +54,8 @@ func (c expiryCollector) summarize(total uint64) Expiry {
 		return Expiry{}
 	}
 	slices.SortFunc(c, func(a, b expiringBytes) int { return cmp.Compare(a.at, b.at) })
+
+	// reaches returns the time at which the given number of bytes have expired, or 0 for never.
 	reaches := func(bytes uint64) int64 {
 		for _, e := range c {
 			if e.bytes >= bytes {
@@ -91,6 +93,11 @@ func isValidEntry(kind Kind, value []byte) bool {
 
 // hasValidPayload is separate from isValidEntry, so that the common case is inlined.
 func hasValidPayload(kind Kind, value []byte) bool {
-	return (kind == KindExpiring && kv.HasValidExpiry(value)) ||
-		(kind == KindReference && ReferencedBytes(value) > 0)
+	switch kind {
+	case KindExpiring:
+		return kv.HasValidExpiry(value)
+	case KindReference:
+		return ReferencedBytes(value) > 0
+	}
+	return false
 }

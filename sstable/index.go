@@ -13,7 +13,8 @@ import (
 //
 // An index covers a whole table or one page of it; see paged.go. Its methods count blocks from its
 // own start. It consists of flat arrays without pointers, which the garbage collector need not
-// scan. A search uses heads, and compares whole separators only among equal heads.
+// scan. A search compares the heads of separators (see [Head]), and whole separators only among
+// equal heads.
 //
 // A decoded index is immutable and safe for concurrent use.
 type index struct {
@@ -82,6 +83,7 @@ func (x *index) find(user []byte) int {
 		return len(x.heads)
 	}
 
+	// Find the separators [lo, hi) that have the same head as the key, and then search those.
 	h := Head(rest)
 	lo := lowerBound(x.heads, h)
 	if lo == len(x.heads) || x.heads[lo] != h {
@@ -141,16 +143,19 @@ func lowerBound(heads []uint64, h uint64) int {
 // two blocks) give the key itself.
 func appendSeparator(p, last, next []byte) []byte {
 	c := CommonPrefix(last, next)
-	if c == len(last) || c == len(next) {
+	if c == len(last) || c == len(next) { // last is a prefix of next, so nothing shorter exists
 		return append(p, last...)
 	}
-	if last[c]+1 < next[c] {
+
+	// The keys first differ at byte c.
+	if last[c]+1 < next[c] { // "abc", "axe" gives "ac"
 		return append(append(p, last[:c]...), last[c]+1)
 	}
-	if len(next) > c+1 {
+	if len(next) > c+1 { // "abc", "ace" gives "ac"
 		return append(p, next[:c+1]...)
 	}
 
+	// Any key with the first c+1 bytes of last is before next: "abcd", "ac" gives "abd".
 	for i := c + 1; i < len(last); i++ {
 		if last[i] != 0xff {
 			return append(append(p, last[:i]...), last[i]+1)
@@ -174,8 +179,8 @@ func CommonPrefix(a, b []byte) int {
 
 // indexBuilder collects separators and stored lengths of blocks in file order.
 type indexBuilder struct {
-	keys    []byte
-	ends    []int
+	keys    []byte // the separators, concatenated
+	ends    []int  // end of each separator in keys
 	lengths []uint32
 }
 
@@ -216,12 +221,14 @@ func (b *indexBuilder) tooLarge() bool { return uint64(len(b.keys)) > math.MaxUi
 func (b *indexBuilder) append(p []byte) []byte {
 	le := binary.LittleEndian
 	n := len(b.ends)
+
+	// The separators are sorted, so the prefix of the first and the last is common to all.
 	first, last := b.keys[:b.ends[0]], b.keys[:b.ends[n-1]]
 	if n > 1 {
 		last = last[b.ends[n-2]:]
 	}
-
 	prefix := CommonPrefix(first, last)
+
 	p = le.AppendUint32(p, uint32(n))
 	p = le.AppendUint32(p, uint32(prefix))
 	p = append(p, first[:prefix]...)
@@ -263,27 +270,28 @@ func decodeIndex(p []byte) (x index, reason string) {
 	x.ends = make([]uint32, n)
 	x.offsets = make([]uint64, n+1)
 
-	var end uint32
+	var start uint32
 	for i := range x.heads {
-		e := le.Uint32(ends[4*i:])
-		l := le.Uint32(lengths[4*i:])
-		if e < end || uint64(e) > uint64(len(x.keys)) || uint64(e-end)+prefix > MaxKeyBytes {
+		end := le.Uint32(ends[4*i:])
+		length := le.Uint32(lengths[4*i:])
+		isInKeys := start <= end && uint64(end) <= uint64(len(x.keys))
+		if !isInKeys || uint64(end-start)+prefix > MaxKeyBytes {
 			return x, "invalid separator in index"
 		}
-		if l <= blockHeaderBytes/2 || l > MaxBlockBytes+trailerBytes {
+		if length <= blockHeaderBytes/2 || length > MaxBlockBytes+trailerBytes {
 			return x, "invalid block length in index"
 		}
 
-		x.ends[i] = e
-		x.heads[i] = Head(x.keys[end:e])
-		x.offsets[i+1] = x.offsets[i] + uint64(l)
+		x.ends[i] = end
+		x.heads[i] = Head(x.keys[start:end])
+		x.offsets[i+1] = x.offsets[i] + uint64(length)
 		if i > 0 && bytes.Compare(x.suffix(i-1), x.suffix(i)) > 0 {
 			return x, "separators out of order in index"
 		}
-		end = e
+		start = end
 	}
 
-	if int(end) != len(x.keys) {
+	if int(start) != len(x.keys) {
 		return x, "trailing bytes in index"
 	}
 	return x, ""

@@ -30,7 +30,7 @@ func (b *blockWriter) largeHead(valueBytes int) (head []byte) {
 	head = le.AppendUint64(head, b.minSeq)
 	head = append(head, b.staged[:b.prefix]...)
 	head = le.AppendUint32(head, uint32(len(head)+4+b.overhead(e)+len(suffix)+valueBytes))
-	head = binary.AppendUvarint(head, uint64(int(e.key)-b.prefix))
+	head = binary.AppendUvarint(head, uint64(int(e.keyBytes)-b.prefix))
 	head = binary.AppendUvarint(head, e.trailer&7)
 	return append(head, suffix...)
 }
@@ -41,25 +41,28 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 	size := len(head) + len(value)
 	w.props.BlockBytes += uint64(size)
 	kind := blockRaw
+	// stored yields the bytes of the block in pieces.
 	stored := func(yield func([]byte) bool) {
 		if yield(head) {
 			slices.Chunk(value, pieceBytes)(yield)
 		}
 	}
 
-	if w.o.Compress {
+	// The header depends on the compressed size, and the pieces are not kept. They are therefore
+	// compressed twice: here to measure them, and again as they are written.
+	if w.options.Compress {
 		bodyBytes := 0
 		for piece := range stored {
-			bodyBytes += len(w.packer.body(piece))
+			bodyBytes += len(w.compressor.body(piece))
 		}
-		if w.packer.isWorthwhile(size, bodyBytes) {
+		if w.compressor.isWorthwhile(size, bodyBytes) {
 			stored = w.compress(stored, size, bodyBytes)
-			kind = w.packer.kind
+			kind = w.compressor.kind
 		}
 	}
 
 	var sum xxhash.Digest
-	sum.ResetWithSeed(checksumSeed(w.o.UID, w.offset))
+	sum.ResetWithSeed(checksumSeed(w.options.UID, w.offset))
 	length := 0
 	for piece := range stored {
 		sum.Write(piece) // never fails
@@ -73,24 +76,25 @@ func (w *Writer) writeLargeBlock(value []byte) int {
 	sum.Write([]byte{kind})
 	w.out = append(w.out, kind)
 	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(sum.Sum64()))
-	return length + 1 + 4
+	return length + trailerBytes
 }
 
 // compress yields the compressed payload for pieces that total size bytes.
 func (w *Writer) compress(pieces iter.Seq[[]byte], size, bodyBytes int) iter.Seq[[]byte] {
 	return func(yield func([]byte) bool) {
-		if !yield(w.packer.appendHeader(nil, size, bodyBytes)) {
+		if !yield(w.compressor.appendHeader(nil, size, bodyBytes)) {
 			return
 		}
 		for piece := range pieces {
-			body := w.packer.body(piece)
+			body := w.compressor.body(piece)
 			bodyBytes -= len(body)
 			if !yield(body) {
 				return
 			}
 		}
 		if bodyBytes != 0 { // the header would be wrong
-			w.err = fmt.Errorf("write SSTable %d: a value was compressed inconsistently", w.o.Num)
+			w.err = fmt.Errorf("write SSTable %d: a value was compressed inconsistently",
+				w.options.Num)
 		}
 	}
 }

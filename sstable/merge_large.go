@@ -15,15 +15,15 @@ func (m *Merge) moved(c *mergeChild, ok bool) {
 	}
 }
 
-// retainOnly makes t the holder if it is at a large value, and evicts the previous holder's value.
+// retainOnly evicts the large value of any other child if t is at a large value.
 func (m *Merge) retainOnly(t *TableIter) {
 	if len(t.value) < largeBlockBytes {
 		return
 	}
-	if m.holder != nil && m.holder != t {
-		m.holder.evictValue()
+	if m.largeValueIter != nil && m.largeValueIter != t {
+		m.largeValueIter.evictValue()
 	}
-	m.holder = t
+	m.largeValueIter = t
 }
 
 // restoreWinner reads the winner's value again if it was evicted, and returns m.valid.
@@ -33,8 +33,8 @@ func (m *Merge) restoreWinner() bool {
 	if !m.valid || t == nil || !t.isEvicted() {
 		return m.valid
 	}
-	stored, plain := m.holder.evictValue()
-	m.holder = t
+	stored, plain := m.largeValueIter.evictValue()
+	m.largeValueIter = t
 	if !t.restoreValue(stored, plain) {
 		m.err = cmp.Or(c.Iterator.Err(), t.err) // the child's error may name the file
 		m.valid = false
@@ -42,6 +42,7 @@ func (m *Merge) restoreWinner() bool {
 	return m.valid
 }
 
+// isEvicted reports whether evictValue has released the current block.
 func (it *TableIter) isEvicted() bool { return it.block != nil && it.block.data == nil }
 
 // evictValue releases the current value if it is large and has an uncached block of its own. It
@@ -56,7 +57,7 @@ func (it *TableIter) evictValue() (stored, plain []byte) {
 	s.block.data = nil
 	plain = s.plain
 	s.plain = nil
-	if len(s.stored) > it.o.ReadaheadBytes { // otherwise it may hold further blocks
+	if len(s.stored) > it.options.ReadaheadBytes { // otherwise it may hold further blocks
 		stored = s.stored
 		s.stored = nil
 		it.windowFrom = 0
@@ -72,7 +73,7 @@ func (it *TableIter) restoreValue(stored, plain []byte) bool {
 		it.scratch.stored = stored
 	}
 	it.scratch.plain = plain
-	if !it.load(it.index, false) {
+	if !it.load(it.blockNumber, false) {
 		return false
 	}
 	_, _, it.value = it.block.entry(0)
@@ -84,7 +85,8 @@ func (it *TableIter) restoreValue(stored, plain []byte) bool {
 func (it *TableIter) releaseLargeBuffers() {
 	s := &it.scratch
 	// A buffer that is large because of the readahead is kept.
-	if n := max(cap(s.stored), cap(s.plain)); n > maxScratchBytes && n > 2*it.o.ReadaheadBytes {
+	largest := max(cap(s.stored), cap(s.plain))
+	if largest > maxScratchBytes && largest > 2*it.options.ReadaheadBytes {
 		s.trim()
 		it.windowFrom = 0
 		it.windowTo = 0

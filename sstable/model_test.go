@@ -420,7 +420,7 @@ func TestMergeReturnsTableError(t *testing.T) {
 		t.Fatal(err)
 	}
 	it, want := rd.NewIter(IterOptions{}), 0
-	for ok := it.First(); ok && it.index < 3; ok = it.Next() {
+	for ok := it.First(); ok && it.blockNumber < 3; ok = it.Next() {
 		want++
 	}
 	f.from, f.to = int64(rd.index.offsets[3]), int64(rd.index.offsets[4])

@@ -34,6 +34,8 @@ func (r *Reader) offsetOf(user []byte, mode readMode) uint64 {
 		return r.props.DataBytes
 	}
 
+	// The table is paged. Use the most precise part of the index that is available, and interpolate
+	// within it.
 	d, err := r.directory(mode)
 	if err != nil {
 		return uint64(interpolate(user, first, last) * float64(r.props.DataBytes))
@@ -73,7 +75,7 @@ func (r *Reader) KeyAt(offset uint64) []byte {
 	if !it.locateOffset(last) {
 		return nil
 	}
-	return append(it.x.separator(it.x.blockAt(last)), 0)
+	return append(it.x.separator(it.x.blockAt(last)), 0) // the first key after the separator
 }
 
 // Used calls fn with the offset of each cached block whose reference bit is set, and clears the
@@ -88,6 +90,7 @@ func (r *Reader) Used(fn func(offset uint64)) {
 	}
 }
 
+// takeReferenced returns the cached blocks whose reference bit is set, and clears the bits.
 func (r *Reader) takeReferenced() (blocks []int) {
 	cell := r.cache.readers.Enter()
 	defer cell.Exit()

@@ -26,7 +26,7 @@ type pagedSections struct {
 	// Both are nil until their first use. Iterators, and so compactions, do not need the filter.
 	directory  atomic.Pointer[directory]
 	filterSums atomic.Pointer[[]uint32]
-	building   sync.Mutex // guards Reader.pinnedBytes
+	building   sync.Mutex // held while either is built; also guards Reader.pinnedBytes
 
 	slots     []atomic.Uint32 // cache locations of the filter pages and then the index pages
 	hitStreak atomic.Int32    // consecutive lookups that found their key, up to skipFilterStreak
@@ -39,7 +39,8 @@ const skipFilterStreak = 8
 
 // initPaged makes r a paged Reader.
 func (r *Reader) initPaged(foot footer) {
-	r.paged, r.slots = &pagedSections{foot: foot}, r.cache.sharedSlots()
+	r.paged = &pagedSections{foot: foot}
+	r.slots = r.cache.sharedSlots()
 	maxIndexPages := r.blocks/indexPageBlocks + int(foot.index.length/indexPageKeyBytes) + 1
 	r.paged.slots = make([]atomic.Uint32, r.filterPages()+maxIndexPages)
 	r.pinnedBytes = 4 * int64(len(r.paged.slots))
@@ -53,6 +54,7 @@ type directory struct {
 	indexPages []indexPage // followed by the end of the last one
 }
 
+// indexPage records where a page of the index starts, and its checksum.
 type indexPage struct {
 	firstBlock uint32
 	keysStart  uint32 // in the separators of the whole index
@@ -66,8 +68,8 @@ func (d *directory) pageOf(block int) int {
 	return next - 1
 }
 
-// extents returns where the block lengths, the separator ends and the separators of an index page
-// are, counted from the start of the index.
+// extents returns the location of an index page, counted from the start of the index. The stored
+// index has three columns: block lengths, separator ends and separators. A page has a part of each.
 func (d *directory) extents(page int) [3]section {
 	from, to := d.indexPages[page], d.indexPages[page+1]
 	column := 4 * uint64(d.indexPages[len(d.indexPages)-1].firstBlock)
@@ -105,7 +107,7 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 		return v, nil
 	}
 
-	builders := r.cache.builders
+	builders := r.cache.builders // a semaphore
 	if r.try == nil {
 		builders = r.cache.remoteBuilders
 	}
@@ -123,6 +125,7 @@ func (r *Reader) directory(mode readMode) (*directory, error) {
 	return buildOnce(r, &r.paged.directory, mode, r.buildDirectory)
 }
 
+// buildFilterSums reads and verifies the whole filter, and returns the checksum of each page.
 func (r *Reader) buildFilterSums(readMode) (*[]uint32, int, error) {
 	p, err := r.readSection(nil, r.paged.foot.filter, "filter")
 	if err != nil {
@@ -180,10 +183,11 @@ func (d *directory) divide(x *index) {
 
 	for i, end := range x.ends {
 		next := uint32(i + 1)
-		if i+1 < x.blocks() && next-page.firstBlock < indexPageBlocks &&
-			end-page.keysStart < indexPageKeyBytes {
+		isFull := next-page.firstBlock >= indexPageBlocks || end-page.keysStart >= indexPageKeyBytes
+		if !isFull && i+1 < x.blocks() {
 			continue
 		}
+
 		page = indexPage{firstBlock: next, keysStart: end}
 		d.indexPages = append(d.indexPages, page)
 		top.keys = append(top.keys, x.suffix(i)...)
@@ -214,8 +218,8 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 		b.markReferenced()
 		use(b.data)
 	}
-
 	cell.Exit()
+	// The page is not read in the read section, because those must be short.
 	if b != nil {
 		return nil
 	}
@@ -306,7 +310,8 @@ func (r *Reader) indexRequest(d *directory, page int) pageRequest {
 		blocks: int(d.indexPages[page+1].firstBlock - about.firstBlock), keysStart: about.keysStart}
 }
 
-// loadIndexPage reads an index page into x. For user, see decodePage.
+// loadIndexPage reads an index page into x. If user is not empty, x covers only the blocks that may
+// contain that key.
 func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMode, x *index) error {
 	q := r.indexRequest(d, page)
 	return r.usePage(&q, mode, func(p []byte) { d.decodePage(x, page, p, user) })
@@ -331,7 +336,7 @@ func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, 
 	return dst, kind, seq, ok, err
 }
 
-// unlessExcluded returns the error of a search that may have skipped the filter. A damaged block
+// unlessExcluded returns the error of a search that may have skipped the filter. A corrupt block
 // must not fail the lookup of a key that the filter excludes.
 func (r *Reader) unlessExcluded(err error, hash uint64, mode readMode) error {
 	if err != nil && !errors.Is(err, ErrNotCached) {
@@ -385,7 +390,7 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	}
 
 	mode := readWait
-	if it.o.NoFill {
+	if it.options.NoFill {
 		mode = readNoFill
 	}
 

@@ -212,7 +212,7 @@ func TestColdLookupReadsOnlyItsDataBlock(t *testing.T) {
 	}
 }
 
-// Lookups that PendingGet.Finish completes also make a paged table skip its filter. A damaged block
+// Lookups that PendingGet.Finish completes also make a paged table skip its filter. A corrupt block
 // then still fails only the keys that the filter admits.
 func TestPendingGetsSkipThePagedFilter(t *testing.T) {
 	es := cachedEntries(100)
@@ -235,7 +235,7 @@ func TestPendingGetsSkipThePagedFilter(t *testing.T) {
 	}
 	m.data[1] ^= 0xff
 	if _, err := get(es[0].key.User); !isCorruption(t, err) {
-		t.Errorf("the key of the damaged block: %v", err)
+		t.Errorf("the key of the corrupt block: %v", err)
 	}
 	if ok, err := get([]byte("0000000")); ok || err != nil {
 		t.Errorf("a missing key before it: found %v, %v", ok, err)

@@ -31,12 +31,12 @@ const (
 	propDataBytes
 	propBlockBytes
 	propFilterKeys
-	propEnd
+	propEnd // every table has the properties above; those below are extensions
 
 	// propCompress is optional and empty. It marks a table written with compression enabled.
 	propCompress = propEnd
-	// propBuried, optional, is Meta.Buried if that is not 0.
-	propBuried = propEnd + 1
+	// propReclaimable, optional, is Meta.Buried if that is not 0.
+	propReclaimable = propEnd + 1
 	// propCleared, optional, is Meta.Cleared if that is not 0.
 	propCleared = propEnd + 2
 	// propZstd is empty, and present if Meta.Zstd is set. It is marked as required.
@@ -110,7 +110,7 @@ func appendProperties(b []byte, p *Properties) []byte {
 		b = append(binary.AppendUvarint(b, propCompress<<1), 0)
 	}
 
-	b = appendNonzero(b, propBuried<<1, p.Buried)
+	b = appendNonzero(b, propReclaimable<<1, p.Buried)
 	b = appendNonzero(b, propCleared<<1, uint64(p.Cleared))
 	if p.Zstd {
 		b = append(binary.AppendUvarint(b, propZstd<<1|1), 0)
@@ -137,28 +137,31 @@ func appendNonzero(b []byte, tag, v uint64) []byte {
 // decodeProperties parses a section whose checksum was verified. It copies what it keeps. The
 // reason is empty on success.
 func decodeProperties(b []byte) (p Properties, reason string) {
-	last := uint64(0)
+	number := uint64(0)
 	known := 0
-	p.Raw = true
+	p.Raw = true // unless propCompress is present
 	for len(b) > 0 {
-		tag, n := uvarint(b)
-		length, m := uvarint(b[n:])
-		if n == 0 || m == 0 || length > uint64(len(b)-n-m) || tag>>1 <= last {
+		tag, tagBytes := uvarint(b)
+		length, lengthBytes := uvarint(b[tagBytes:])
+		header := tagBytes + lengthBytes
+		isComplete := tagBytes > 0 && lengthBytes > 0 && length <= uint64(len(b)-header)
+		if !isComplete || tag>>1 <= number { // the numbers must ascend
 			return p, "malformed properties"
 		}
 
-		value := b[n+m:][:length]
-		b = b[n+m:][length:]
-		last = tag >> 1
-		if last >= propEnd {
-			if !p.setExtension(last, value) && tag&1 != 0 {
-				return p, fmt.Sprintf("required property %d is not supported by this build", last)
+		value := b[header:][:length]
+		b = b[header:][length:]
+		number = tag >> 1
+		if number >= propEnd {
+			isUnderstood := p.setExtension(number, value)
+			if isRequired := tag&1 != 0; isRequired && !isUnderstood {
+				return p, fmt.Sprintf("required property %d is not supported by this build", number)
 			}
 			continue
 		}
 
 		known++
-		if reason := p.set(last, value); reason != "" {
+		if reason := p.set(number, value); reason != "" {
 			return p, reason
 		}
 	}
@@ -203,7 +206,7 @@ func (p *Properties) setExtension(i uint64, value []byte) bool {
 	switch v, _ := uvarint(value); i {
 	case propCompress:
 		p.Raw = false
-	case propBuried:
+	case propReclaimable:
 		p.Buried = v
 	case propCleared:
 		p.Cleared = Seq(v)

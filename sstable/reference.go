@@ -5,6 +5,9 @@ import (
 	"slices"
 )
 
+// The engine can separate a large value from its key, and store it in a value file. The tree then
+// holds an entry of KindReference in its place.
+
 // AppendReference appends the stored value of a KindReference entry to dst. It is only the length
 // of the separated value. The key and the sequence number of the entry identify that value, so it
 // can move to another value file without a change to the reference.
@@ -35,6 +38,7 @@ func (it *TableIter) Sample(offset uint64) (Key, error) {
 		return Key{}, it.err
 	}
 
+	// The block may be compressed, so scale the offset within it to a position in the payload.
 	b := it.block
 	start := it.offsetOf(i)
 	position := (offset - start) * uint64(len(b.data)) / (it.offsetOf(i+1) - start)

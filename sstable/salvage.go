@@ -33,27 +33,33 @@ type Salvager struct {
 	r         *Reader // decodes blocks; its index holds one at a time
 	lost      func(Lost)
 
-	index         *index // nil if the index is corrupt
-	dataEnd       int64  // end of the blocks, plus up to 63 bytes of padding; 0 if unknown
-	entries       uint64 // original number of entries; 0 if unknown
-	from, to      []byte // user key bounds of the table; nil if unknown
-	meta          Meta
-	known         bool // meta holds more than Num and UID
-	harmless      []CorruptError
-	next          int   // next block, when using the index
-	at            int64 // next offset, when scanning
-	scanWork      int64 // cost of the scan so far; see scanBytes
-	found         uint64
-	gap           *Lost // unreadable range since the last valid block
-	finished      bool
-	scratch       scratch
-	block         *block
-	entry         int
-	key           []byte
-	trailer       uint64
-	value         []byte
-	started       bool
-	order         [2][]byte
+	// What is known about the table.
+	index    *index // nil if the index is corrupt
+	dataEnd  int64  // end of the blocks, plus up to 63 bytes of padding; 0 if unknown
+	entries  uint64 // original number of entries; 0 if unknown
+	from, to []byte // user key bounds of the table; nil if unknown
+	meta     Meta
+	known    bool           // meta holds more than Num and UID
+	harmless []CorruptError // see Harmless
+
+	// The progress through the file.
+	next     int    // next block, when using the index
+	at       int64  // next offset, when scanning
+	scanWork int64  // cost of the scan so far; see scanBytes
+	found    uint64 // entries in the valid blocks so far
+	gap      *Lost  // unreadable range since the last valid block
+	finished bool
+
+	// The current block and entry.
+	scratch scratch
+	block   *block
+	entry   int
+	key     []byte
+	trailer uint64
+	value   []byte
+	started bool      // a valid block has been found, so key and trailer are set
+	order   [2][]byte // for the keys that ordered compares
+
 	gaps          int  // number of gaps reported
 	footerTrusted bool // the footer is valid, or it led to a valid index
 	hasFilter     bool
@@ -311,6 +317,7 @@ func (s *Salvager) Value() []byte { return s.value }
 // Err returns the I/O error that stopped Next. Corruption is not reported as an error.
 func (s *Salvager) Err() error { return s.err }
 
+// set decodes the current entry.
 func (s *Salvager) set() {
 	suffix, trailer, value := s.block.entry(s.entry)
 	s.key = append(append(s.key[:0], s.block.commonPrefix()...), suffix...)
@@ -341,6 +348,7 @@ func (s *Salvager) nextBlock() bool {
 		return false
 	}
 
+	// The first key of the block bounds the gap before it.
 	s.entry = 0
 	s.set()
 	s.endGap(s.key)

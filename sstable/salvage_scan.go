@@ -60,9 +60,18 @@ func (s *Salvager) nextScanned() bool {
 
 // complete reports whether no data is missing after start, the end of the last valid block.
 func (s *Salvager) complete(start, end int64) bool {
-	if s.entries > 0 && (s.found >= s.entries || (s.gaps == 0 && s.gap == nil)) {
-		return s.found >= s.entries
+	// The number of entries decides, if it is known. After an earlier gap, however, missing entries
+	// may have been lost there.
+	if s.entries > 0 {
+		if s.found >= s.entries {
+			return true
+		}
+		if s.gaps == 0 && s.gap == nil {
+			return false
+		}
 	}
+
+	// Otherwise only the padding before the filter may remain.
 	if s.dataEnd == 0 || s.dataEnd > s.size || end-start >= lineBytes {
 		return false
 	}
@@ -187,6 +196,8 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		}
 	}
 
+	// at counts the stored bytes of the elements so far, and made the bytes that they decode to.
+	// The header of an element has up to 5 bytes.
 	limit := min(end-off, int64(snappy.MaxEncodedLen(int(size)))+trailerBytes)
 	at := int64(used)
 	made := int64(0)
@@ -238,14 +249,14 @@ func snappyLiteral(p []byte) (length int64, lead int) {
 func snappyElement(p []byte) (stored, made, back int64) {
 	le := binary.LittleEndian
 	switch p[0] & 3 {
-	case 0:
+	case 0: // a literal
 		n, lead := snappyLiteral(p)
 		if lead == 0 {
 			return 0, 0, 0
 		}
 		return int64(lead) + n, n, 0
 
-	case 1:
+	case 1: // a copy with an 11-bit distance
 		if len(p) < 2 {
 			return 0, 0, 0
 		}
@@ -253,7 +264,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		made = 4 + int64(p[0]>>2&7)
 		back = int64(p[0]>>5)<<8 | int64(p[1])
 
-	case 2:
+	case 2: // a copy with a 16-bit distance
 		if len(p) < 3 {
 			return 0, 0, 0
 		}
@@ -261,7 +272,7 @@ func snappyElement(p []byte) (stored, made, back int64) {
 		made = 1 + int64(p[0]>>2)
 		back = int64(le.Uint16(p[1:]))
 
-	default:
+	default: // a copy with a 32-bit distance
 		if len(p) < 5 {
 			return 0, 0, 0
 		}

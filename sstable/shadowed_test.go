@@ -9,26 +9,26 @@ import (
 // an estimate of 0 does not change the file.
 func TestShadowedBytesProperty(t *testing.T) {
 	size := 0
-	for _, buried := range []uint64{0, 1, 1 << 40} {
+	for _, reclaimable := range []uint64{0, 1, 1 << 40} {
 		var buf bytes.Buffer
 		w := NewWriter(&buf, WriterOptions{Num: 7, UID: testUID})
 		if err := w.Add(MakeKey([]byte("k"), 1, KindPut), nil); err != nil {
 			t.Fatal(err)
 		}
-		w.AddReclaimable(buried)
+		w.AddReclaimable(reclaimable)
 		meta, err := w.Finish()
 		if err != nil {
 			t.Fatal(err)
 		}
 		m := &mem{data: buf.Bytes(), meta: meta}
 		m.Reset(m.data)
-		if got := open(t, m, nil).Properties().Buried; got != buried || meta.Buried != buried {
-			t.Errorf("%d and %d, want %d", got, meta.Buried, buried)
+		if got := open(t, m, nil).Properties().Buried; got != reclaimable || meta.Buried != reclaimable {
+			t.Errorf("%d and %d, want %d", got, meta.Buried, reclaimable)
 		}
-		if buried == 0 {
+		if reclaimable == 0 {
 			size = len(m.data)
 		} else if len(m.data) == size {
-			t.Errorf("%d is not in the table", buried)
+			t.Errorf("%d is not in the table", reclaimable)
 		}
 	}
 }

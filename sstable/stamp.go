@@ -74,8 +74,9 @@ func ReadExternal(f io.ReaderAt, size int64) (*External, error) {
 	}
 
 	m := r.props.Meta
-	if m.MaxSeq != 0 || m.Shadowed+m.Buried != 0 || m.Cleared != 0 || len(m.Smallest.User) == 0 ||
-		m.Expiry.First != 0 || m.ReferencedBytes != 0 || m.IsValueFile {
+	hasHistory := m.MaxSeq != 0 || m.Shadowed+m.Buried != 0 || m.Cleared != 0
+	hasEngineEntries := m.Expiry.First != 0 || m.ReferencedBytes != 0 || m.IsValueFile
+	if hasHistory || hasEngineEntries || len(m.Smallest.User) == 0 {
 		err = ErrNotExternal
 	}
 	return &External{m, foot}, errors.Join(err, r.Close())

@@ -364,7 +364,7 @@ func TestNoAllocations(t *testing.T) {
 		"Get": get, "cached moves": moves(warm), "cached seeks": seeks(warm),
 		"cold moves": moves(cold), "cold seeks": seeks(cold),
 		"merge moves": moves(merge), "merge seeks": seeks(merge),
-		"Init": func() { cold.Init(cold.r, cold.o); cold.First() },
+		"Init": func() { cold.Init(cold.r, cold.options); cold.First() },
 	} {
 		for range 3000 { // until every buffer has its size
 			f()

@@ -15,10 +15,14 @@ const (
 	writeChunkBytes         = 256 << 10 // size of writes to the underlying writer
 )
 
-// The index holds one separator per block, uncompressed and always in memory. A separator is about
-// as long as the prefix that the keys on both sides of it share. A block therefore ends at a
-// separator longer than longPrefixBytes only if it would otherwise exceed blockPerSeparator times
-// that separator. This also spreads the cost of the prefix that each block stores.
+// The index holds one separator per block: a short key between the last key of that block and the
+// first key of the next. Separators are not compressed, and normally stay in memory. A separator is
+// about as long as the prefix that the two keys share, so keys with long common prefixes could make
+// the index as large as the data.
+//
+// If its separator would exceed longPrefixBytes, a block may therefore grow to blockPerSeparator
+// times the length of that separator. This also spreads the cost of the prefix that each block
+// stores.
 const (
 	longPrefixBytes   = defaultBlockBytes / blockPerSeparator
 	blockPerSeparator = 16
@@ -26,17 +30,26 @@ const (
 
 // WriterOptions configure a Writer. Num and UID are required. Other zero fields select the default.
 type WriterOptions struct {
-	Num, UID         uint64
-	BlockBytes       int  // uncompressed target, default 4096; see Writer for larger blocks
-	FilterBitsPerKey int  // default 10 (1% false positives); negative for no filter
-	Compress         bool // compress the blocks that shrink by at least an eighth
-	Zstd             bool // with Compress: use zstd instead of Snappy
-	IsValueFile      bool // see Meta.IsValueFile
+	Num, UID         uint64 // file number and random identity; see Meta
+	BlockBytes       int    // uncompressed target, default 4096; see Writer for larger blocks
+	FilterBitsPerKey int    // default 10 (1% false positives); negative for no filter
+	Compress         bool   // compress the blocks that shrink by at least an eighth
+	Zstd             bool   // with Compress: use zstd instead of Snappy
+	IsValueFile      bool   // see Meta.IsValueFile
 }
 
-// Writer builds a table from entries in ascending order. It writes sequentially, in chunks of 256
-// KiB. It holds one chunk, one block, the index, and 8 to 16 bytes per key for the filter in
-// memory.
+// Writer builds an SSTable, an immutable sorted file, from entries in ascending order. The file is
+// written in one pass, in this order (the package comment has the exact format):
+//
+//   - Data blocks. Add collects entries until they fill a block. The block is then encoded,
+//     compressed and given a checksum. A lookup normally reads just one block.
+//   - The Bloom filter, which tells a lookup that a key is absent; see bloom.go.
+//   - The index, which tells a lookup in which block a key belongs; see index.go.
+//   - The properties, such as the key range and the number of entries.
+//   - The footer, which locates the previous three sections.
+//
+// Finish writes everything after the data blocks. The Writer writes in chunks of 256 KiB. It holds
+// one chunk, one block, the index, and 8 to 16 bytes per key for the filter in memory.
 //
 // A block exceeds BlockBytes if a single entry does, or if adjacent keys share more than 256 bytes.
 // In that case it may grow to 16 times the shared length, which keeps the index small.
@@ -44,26 +57,29 @@ type WriterOptions struct {
 // The first error is permanent, and every later call returns it. A Writer is not safe for
 // concurrent use. It can be reused after Reset.
 type Writer struct {
-	largeLength int        // size of a large or copied block that is not yet indexed, or 0
-	source      *TableIter // during Copy, if its block can be reused
+	// A direct block has a single entry, and is written as soon as that entry is added. It either
+	// holds a very large value (large_block.go), or is copied from another table (copy_block.go).
+	// Like any block, it enters the index only when the next key is known.
+	directBlockBytes int        // stored size of a direct block that is not yet indexed, or 0
+	source           *TableIter // during Copy, the iterator whose block can be copied
 
-	w   io.Writer
-	o   WriterOptions
-	err error
+	dst     io.Writer
+	options WriterOptions
+	err     error
 
-	block   blockWriter
-	spare   blockWriter // for splitBeforeRun
-	index   indexBuilder
-	hashes  []uint64 // of the distinct user keys
-	offset  uint64   // of the next byte of the table
-	out     []byte   // buffered bytes before offset, not yet written to w
-	packer  compressor
-	words   []uint64 // of the filter
-	last    []byte   // user key added last: in block, or in lastBuf between blocks
-	lastBuf []byte
-	trailer uint64 // of last
-	props   Properties
-	expiry  expiryCollector
+	block       blockWriter // the entries of the current block
+	spare       blockWriter // for splitBeforeRun
+	index       indexBuilder
+	hashes      []uint64 // of the distinct user keys, from which Finish builds the filter
+	offset      uint64   // in the file, of the current block or section
+	out         []byte   // encoded bytes that have not yet been written to dst
+	compressor  compressor
+	filterWords []uint64 // memory for the filter
+	lastKey     []byte   // user key added last; in block, or in lastKeyBuf between blocks
+	lastKeyBuf  []byte
+	lastTrailer uint64 // sequence number and kind of the entry added last; see Key
+	props       Properties
+	expiry      expiryCollector
 }
 
 // NewWriter returns a Writer of a table to w.
@@ -75,7 +91,7 @@ func NewWriter(w io.Writer, o WriterOptions) *Writer {
 
 // BufferBytes returns the memory that the Writer keeps for data blocks.
 func (w *Writer) BufferBytes() int {
-	return cap(w.out) + cap(w.packer.buffer) + cap(w.block.staged)
+	return cap(w.out) + cap(w.compressor.buffer) + cap(w.block.staged)
 }
 
 // Reset discards the Writer's state and starts a new table, reusing the buffers.
@@ -83,31 +99,30 @@ func (w *Writer) Reset(to io.Writer, o WriterOptions) {
 	if o.BlockBytes <= 0 {
 		o.BlockBytes = defaultBlockBytes
 	}
-
 	o.BlockBytes = min(o.BlockBytes, maxTargetBytes)
 	if o.FilterBitsPerKey == 0 {
 		o.FilterBitsPerKey = defaultFilterBitsPerKey
 	}
-
 	o.FilterBitsPerKey = min(o.FilterBitsPerKey, maxFilterBitsPerKey)
-	w.w = to
-	w.o = o
+
+	w.dst = to
+	w.options = o
 	w.err = nil
 	w.block.reset()
 	w.index.reset()
 	w.hashes = w.hashes[:0]
 	w.out = w.out[:0]
 	w.offset = 0
-	w.last = nil
-	w.trailer = 0
-	w.largeLength = 0
+	w.lastKey = nil
+	w.lastTrailer = 0
+	w.directBlockBytes = 0
 	w.expiry = w.expiry[:0]
+
 	w.props = Properties{Meta: Meta{Num: o.Num, UID: o.UID, Raw: !o.Compress}}
 	w.props.IsValueFile = o.IsValueFile
-	w.packer.kind = blockSnappy
-
+	w.compressor.kind = blockSnappy
 	if o.Compress && o.Zstd {
-		w.packer.kind = blockZstd
+		w.compressor.kind = blockZstd
 		w.props.Zstd = true
 	}
 }
@@ -119,87 +134,101 @@ func (w *Writer) Add(k Key, value []byte) error {
 		return w.err
 	}
 
-	common := CommonPrefix(w.last, k.User)
-	newKey := common != len(k.User) || common != len(w.last)
-	if err := w.check(k, value, common, newKey); err != nil {
+	// An entry either has a new user key, or is an older version of the previous one.
+	shared := CommonPrefix(w.lastKey, k.User)
+	isNewKey := shared != len(k.User) || shared != len(w.lastKey)
+	if err := w.check(k, value, shared, isNewKey); err != nil {
 		w.err = err
 		return err
 	}
-	if w.largeLength > 0 && w.finishBlock(k.User) != nil {
-		return w.err
-	}
 
-	full := len(k.User) + len(value)
+	// End the current block if it has already been written, or if this entry does not fit.
+	if w.directBlockBytes > 0 {
+		if err := w.finishBlock(k.User); err != nil {
+			return err
+		}
+	}
+	entryBytes := len(k.User) + len(value)
 	if len(w.block.entries) > 0 &&
-		w.block.sizeWith(k.Trailer, full, common) > int64(w.o.BlockBytes) {
-		if w.makeRoom(k, full, common) != nil {
-			return w.err
+		w.block.sizeWith(k.Trailer, entryBytes, shared) > int64(w.options.BlockBytes) {
+		if err := w.finishOrExtendBlock(k, entryBytes, shared); err != nil {
+			return err
 		}
 	}
 
-	p := &w.props
+	props := &w.props
 	seq := k.Seq()
-	if p.Entries == 0 {
-		p.Smallest = k.Clone()
-		p.MinSeq = seq
-		newKey = true
+	if props.Entries == 0 {
+		props.Smallest = k.Clone()
+		props.MinSeq = seq
+		isNewKey = true // even the empty key, which equals the initial lastKey
 	}
 
-	if !newKey {
-		p.Shadowed++
-	}
-
-	if newKey && w.o.FilterBitsPerKey > 0 {
-		// Double, because append's 25% growth allocates five times the final size.
+	// The size of the filter depends on the number of keys, so Finish builds it from the hashes.
+	if isNewKey && w.options.FilterBitsPerKey > 0 {
+		// Double the capacity, because append's 25% growth allocates five times the final size.
 		if len(w.hashes) == cap(w.hashes) {
 			w.hashes = slices.Grow(w.hashes, len(w.hashes)+1)
 		}
 		w.hashes = append(w.hashes, Hash(k.User))
 	}
 
-	switch isFirst := len(w.block.entries) == 0; {
-	case isFirst && len(value) >= largeBlockBytes:
-		w.last = w.block.add(k, nil, common)
-		w.largeLength = w.writeLargeBlock(value)
-	case isFirst && w.source != nil:
-		w.last = w.block.add(k, nil, common)
-		w.largeLength = w.copyBlock()
+	// Add the entry to the block. If the block is written directly, w.block gets only the key,
+	// which the index needs. A failure of that write is left in w.err.
+	switch startsBlock := len(w.block.entries) == 0; {
+	case startsBlock && len(value) >= largeBlockBytes:
+		w.lastKey = w.block.add(k, nil, shared)
+		w.directBlockBytes = w.writeLargeBlock(value)
+	case startsBlock && w.source != nil:
+		w.lastKey = w.block.add(k, nil, shared)
+		w.directBlockBytes = w.copyBlock()
 	default:
-		w.last = w.block.add(k, value, common)
+		w.lastKey = w.block.add(k, value, shared)
 	}
+	w.lastTrailer = k.Trailer
 
-	w.trailer = k.Trailer
-	p.Entries++
-	p.RawBytes += uint64(full)
-	p.MinSeq, p.MaxSeq = min(p.MinSeq, seq), max(p.MaxSeq, seq)
-
+	props.Entries++
+	props.RawBytes += uint64(entryBytes)
+	props.MinSeq = min(props.MinSeq, seq)
+	props.MaxSeq = max(props.MaxSeq, seq)
+	if !isNewKey {
+		props.Shadowed++
+	}
 	switch k.Kind() {
 	case KindDelete:
-		p.Tombstones++
+		props.Tombstones++
 	case KindExpiring:
-		w.expiry.add(value, full)
-		p.ExpiringBytes += uint64(full)
+		w.expiry.add(value, entryBytes)
+		props.ExpiringBytes += uint64(entryBytes)
 	case KindReference:
-		p.ReferencedBytes += uint64(ReferencedBytes(value))
+		props.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
 	return w.err
 }
 
-// makeRoom is called before adding an entry with which the block would exceed BlockBytes. It ends
-// the block, unless the separator would be too long for a block of that size.
-func (w *Writer) makeRoom(k Key, full, common int) error {
-	separator := 0
-	if len(w.last) > longPrefixBytes {
-		separator = w.index.separatorBytes(w.last, k.User)
+// finishOrExtendBlock is called before adding an entry with which the block would exceed
+// BlockBytes. It ends the block, unless the separator would be too long for a block of that size;
+// see longPrefixBytes. shared is the length of the prefix that k shares with the previous key.
+func (w *Writer) finishOrExtendBlock(k Key, entryBytes, shared int) error {
+	// A separator is never longer than the key before it, so a short key needs no measuring.
+	separatorBytes := 0
+	if len(w.lastKey) > longPrefixBytes {
+		separatorBytes = w.index.separatorBytes(w.lastKey, k.User)
 	}
-	if separator <= longPrefixBytes {
+	if separatorBytes <= longPrefixBytes {
 		return w.finishBlock(k.User)
 	}
-	if common > longPrefixBytes && w.block.run > 0 && w.splitBeforeRun() != nil {
-		return w.err
+
+	// If k continues a run of keys with a long common prefix, and that run began within this block,
+	// then its beginning is a better place to end the block.
+	if shared > longPrefixBytes && w.block.runStart > 0 {
+		if err := w.splitBeforeRun(); err != nil {
+			return err
+		}
 	}
-	limit := max(w.o.BlockBytes, blockPerSeparator*separator)
-	if w.block.sizeWith(k.Trailer, full, common) > int64(limit) {
+
+	extendedBytes := max(w.options.BlockBytes, blockPerSeparator*separatorBytes)
+	if w.block.sizeWith(k.Trailer, entryBytes, shared) > int64(extendedBytes) {
 		return w.finishBlock(k.User)
 	}
 	return nil
@@ -209,15 +238,19 @@ func (w *Writer) makeRoom(k Key, full, common int) error {
 // the next block with that run. The separator there is short, and the new block stores the prefix
 // once instead of with every key.
 func (w *Writer) splitBeforeRun() error {
+	// Entries cannot be removed from a block, so all of them are added again to an empty one.
 	w.block, w.spare = w.spare, w.block
 	w.block.reset()
-	w.last = nil
+	w.lastKey = nil
+
 	i := 0
 	for k, value := range w.spare.all {
-		if i == w.spare.run && w.finishBlock(k.User) != nil {
-			break
+		if i == w.spare.runStart {
+			if err := w.finishBlock(k.User); err != nil {
+				return err
+			}
 		}
-		w.last = w.block.add(k, value, CommonPrefix(w.last, k.User))
+		w.lastKey = w.block.add(k, value, CommonPrefix(w.lastKey, k.User))
 		i++
 	}
 	return w.err
@@ -232,9 +265,9 @@ func (w *Writer) AddReclaimable(bytes uint64) { w.props.Buried += bytes }
 // the table's entries.
 func (w *Writer) Clear(seq Seq) { w.props.Cleared = seq }
 
-// check rejects an entry that would violate the format. common is the length of the prefix shared
-// with the previous user key, and newKey reports whether the two keys differ.
-func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
+// check rejects an entry that would violate the format. shared is the length of the prefix shared
+// with the previous user key, and isNewKey reports whether the two keys differ.
+func (w *Writer) check(k Key, value []byte, shared int, isNewKey bool) error {
 	if len(k.User) > MaxKeyBytes || len(value) > MaxEntryBytes-len(k.User) {
 		return fmt.Errorf("%w: key of %d and value of %d bytes",
 			ErrTooLarge, len(k.User), len(value))
@@ -246,20 +279,24 @@ func (w *Writer) check(k Key, value []byte, common int, newKey bool) error {
 		return nil
 	}
 
-	ordered := k.Trailer < w.trailer
-	if newKey {
-		ordered = common == len(w.last) || (common < len(k.User) && w.last[common] < k.User[common])
+	// The versions of a key must go from newest to oldest. A new key is greater than the previous
+	// one if it extends that key, or if the first byte in which they differ is greater.
+	isOrdered := k.Trailer < w.lastTrailer
+	if isNewKey {
+		extendsLast := shared == len(w.lastKey)
+		isOrdered = extendsLast || (shared < len(k.User) && w.lastKey[shared] < k.User[shared])
 	}
-	if !ordered {
-		return fmt.Errorf("%w: %v after %v", ErrOrder, k, Key{w.last, w.trailer})
+	if !isOrdered {
+		return fmt.Errorf("%w: %v after %v", ErrOrder, k, Key{w.lastKey, w.lastTrailer})
 	}
 	return nil
 }
 
-// finishBlock ends the block; next is the user key that starts the next one, nil at the end.
+// finishBlock encodes the current block, unless it was written directly, and adds it to the index.
+// next is the user key that starts the next block, or nil at the end of the table.
 func (w *Writer) finishBlock(next []byte) error {
-	length := w.largeLength
-	w.largeLength = 0
+	length := w.directBlockBytes
+	w.directBlockBytes = 0
 	if length == 0 {
 		length = w.appendBlock()
 	}
@@ -270,47 +307,52 @@ func (w *Writer) finishBlock(next []byte) error {
 	w.offset += uint64(length)
 	w.props.DataBytes += uint64(length)
 	w.props.Blocks++
-	w.index.add(length, w.last, next)
-	w.lastBuf = append(w.lastBuf[:0], w.last...)
-	w.last = w.lastBuf
+	w.index.add(length, w.lastKey, next)
+
+	// The next key is compared with lastKey, which points into memory that the next block reuses.
+	w.lastKeyBuf = append(w.lastKeyBuf[:0], w.lastKey...)
+	w.lastKey = w.lastKeyBuf
 	w.block.reset()
+
 	if len(w.out) >= writeChunkBytes {
 		return w.flush()
 	}
 	return nil
 }
 
-// appendBlock appends the staged block to w.out, and returns its stored size.
+// appendBlock appends the current block to w.out, and returns its stored size. A stored block is
+// the encoded entries (the payload), followed by a byte for the type of compression and a checksum.
 func (w *Writer) appendBlock() int {
 	start := len(w.out)
 	w.out = w.block.append(w.out)
 	payload := w.out[start:]
 	w.props.BlockBytes += uint64(len(payload))
 
+	// The compressed form overwrites the payload if it is sufficiently smaller.
 	kind := blockRaw
-	if w.o.Compress {
-		body := w.packer.body(payload)
-		if w.packer.isWorthwhile(len(payload), len(body)) {
-			w.out = w.packer.appendHeader(w.out[:start], len(payload), len(body))
+	if w.options.Compress {
+		body := w.compressor.body(payload)
+		if w.compressor.isWorthwhile(len(payload), len(body)) {
+			w.out = w.compressor.appendHeader(w.out[:start], len(payload), len(body))
 			w.out = append(w.out, body...)
-			kind = w.packer.kind
+			kind = w.compressor.kind
 		}
 	}
 
 	w.out = append(w.out, kind)
-	sum := checksum(w.out[start:], w.o.UID, w.offset)
+	sum := checksum(w.out[start:], w.options.UID, w.offset)
 	w.out = binary.LittleEndian.AppendUint32(w.out, uint32(sum))
 	return len(w.out) - start
 }
 
 // flush writes w.out to the underlying writer.
 func (w *Writer) flush() error {
-	n, err := w.w.Write(w.out)
+	n, err := w.dst.Write(w.out)
 	if err == nil && n < len(w.out) {
 		err = io.ErrShortWrite
 	}
 	if err != nil {
-		w.err = fmt.Errorf("write SSTable %d: %w", w.o.Num, err)
+		w.err = fmt.Errorf("write SSTable %d: %w", w.options.Num, err)
 		return w.err
 	}
 	w.out = w.out[:0]
@@ -320,10 +362,13 @@ func (w *Writer) flush() error {
 // EstimatedBytes estimates the size of the table if it were finished now. It ignores the
 // compression of the current block.
 func (w *Writer) EstimatedBytes() uint64 {
-	lines, _ := filterShape(len(w.hashes), w.o.FilterBitsPerKey)
-	pending := w.largeLength + w.block.size()
-	return w.offset + uint64(pending+lines*lineBytes+w.index.bytes()+footerBytes) +
-		uint64(len(w.props.Smallest.User)+len(w.last)+lineBytes)
+	lines, _ := filterShape(len(w.hashes), w.options.FilterBitsPerKey)
+	currentBlock := w.directBlockBytes + w.block.size()
+	sections := lines*lineBytes + w.index.bytes() + footerBytes
+	// The properties hold the first and the last key, and up to a line of padding precedes the
+	// filter.
+	keysAndPadding := len(w.props.Smallest.User) + len(w.lastKey) + lineBytes
+	return w.offset + uint64(currentBlock+sections) + uint64(keysAndPadding)
 }
 
 // Finish writes what is left and returns the table's metadata, which shares no memory with the
@@ -335,45 +380,51 @@ func (w *Writer) Finish() (Meta, error) {
 	if w.err != nil {
 		return Meta{}, w.err
 	}
-	if len(w.block.entries) > 0 && w.finishBlock(nil) != nil {
-		return Meta{}, w.err
+
+	if len(w.block.entries) > 0 {
+		if err := w.finishBlock(nil); err != nil {
+			return Meta{}, err
+		}
 	}
 	if w.index.tooLarge() {
 		w.err = fmt.Errorf("%w: index over 4 GiB", ErrTooLarge)
 		return Meta{}, w.err
 	}
 
-	w.props.Largest = Key{bytes.Clone(w.last), w.trailer}
+	w.props.Largest = Key{bytes.Clone(w.lastKey), w.lastTrailer}
 	if w.props.Largest.User == nil {
-		w.props.Largest.User = []byte{}
+		w.props.Largest.User = []byte{} // as a bound of a key range, nil would mean unbounded
 	}
-
 	w.props.FilterKeys = w.props.Entries - w.props.Shadowed
 	w.props.Expiry = w.expiry.summarize(w.props.RawBytes)
-	f := footer{id: ID{w.o.Num, w.o.UID}}
+
+	// Append the three sections, and then the footer that locates them.
+	foot := footer{id: ID{w.options.Num, w.options.UID}}
 	w.pad()
 	start := len(w.out)
-	w.out, f.probes = w.appendFilter(w.out)
-	f.filter = w.endSection(start)
+	w.out, foot.probes = w.appendFilter(w.out)
+	foot.filter = w.endSection(start)
+
 	start = len(w.out)
 	w.out = w.index.append(w.out)
-	f.index = w.endSection(start)
+	foot.index = w.endSection(start)
+
 	start = len(w.out)
 	w.out = appendProperties(w.out, &w.props)
-	f.properties = w.endSection(start)
-	f.fileBytes = w.offset + footerBytes
-	w.out = appendFooter(w.out, f)
+	foot.properties = w.endSection(start)
 
-	if w.flush() != nil {
-		return Meta{}, w.err
+	foot.fileBytes = w.offset + footerBytes
+	w.out = appendFooter(w.out, foot)
+	if err := w.flush(); err != nil {
+		return Meta{}, err
 	}
 
-	w.props.Bytes = f.fileBytes
+	w.props.Bytes = foot.fileBytes
 	w.err = ErrClosed
 	return w.props.Meta, nil
 }
 
-// pad appends zeros up to the next multiple of lineBytes.
+// pad appends zeros up to the next multiple of lineBytes, at which the filter must start.
 func (w *Writer) pad() {
 	for w.offset%lineBytes != 0 {
 		w.out = append(w.out, 0)
@@ -381,23 +432,26 @@ func (w *Writer) pad() {
 	}
 }
 
-// endSection ends the section whose bytes are out[start:].
+// endSection ends the section whose bytes are out[start:], and returns its location and checksum.
 func (w *Writer) endSection(start int) section {
 	p := w.out[start:]
-	s := section{offset: w.offset, length: uint64(len(p)), sum: checksum(p, w.o.UID, w.offset)}
+	sum := checksum(p, w.options.UID, w.offset)
+	s := section{offset: w.offset, length: uint64(len(p)), sum: sum}
 	w.offset += s.length
 	return s
 }
 
-// appendFilter appends the filter section.
+// appendFilter builds the filter and appends it to p. It also returns the number of probes, which
+// is 0 if the table has no filter.
 func (w *Writer) appendFilter(p []byte) ([]byte, uint32) {
-	lines, probes := filterShape(len(w.hashes), w.o.FilterBitsPerKey)
+	lines, probes := filterShape(len(w.hashes), w.options.FilterBitsPerKey)
 	if lines == 0 {
 		return p, 0
 	}
+
 	n := lines * lineWords
-	w.words = slices.Grow(w.words[:0], n)[:n]
-	clear(w.words)
-	f := buildFilter(w.words, probes, w.hashes)
+	w.filterWords = slices.Grow(w.filterWords[:0], n)[:n]
+	clear(w.filterWords)
+	f := buildFilter(w.filterWords, probes, w.hashes)
 	return appendFilter(slices.Grow(p, 8*n), f.words), probes
 }

@@ -15,7 +15,7 @@ import (
 // phase is zero.
 type Domain struct {
 	phase  atomic.Uint64
-	inside [2]Counter
+	inside [2]Counter // readers in a read section, by the parity of their phase
 
 	mu sync.Mutex // serializes phase changes
 }
