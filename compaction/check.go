@@ -50,7 +50,7 @@ func checkL0Order(tables []*sstable.Meta) error {
 					a.Num, a.MaxSeq, b.Num, b.MaxSeq)
 			}
 			if a.MinSeq > b.MaxSeq {
-				// A is also newer than the rest, unless a later iteration finds them misordered.
+				// a is also newer than the rest, unless a later iteration finds them misordered.
 				break
 			}
 			if a.Overlaps(b.Smallest.User, b.Largest.User) {
@@ -121,9 +121,11 @@ func CheckTable(m *sstable.Meta, it sstable.Iterator) error {
 	return nil
 }
 
+// sameMeta compares the fields that CheckTable computes.
 func sameMeta(a, b *sstable.Meta) bool {
-	return sstable.Compare(a.Smallest, b.Smallest) == 0 &&
-		sstable.Compare(a.Largest, b.Largest) == 0 &&
-		a.MinSeq == b.MinSeq && a.MaxSeq == b.MaxSeq && a.Entries == b.Entries &&
-		a.Tombstones == b.Tombstones && a.RawBytes == b.RawBytes
+	sameKeys := sstable.Compare(a.Smallest, b.Smallest) == 0 &&
+		sstable.Compare(a.Largest, b.Largest) == 0
+	sameSeqs := a.MinSeq == b.MinSeq && a.MaxSeq == b.MaxSeq
+	sameCounts := a.Entries == b.Entries && a.Tombstones == b.Tombstones && a.RawBytes == b.RawBytes
+	return sameKeys && sameSeqs && sameCounts
 }

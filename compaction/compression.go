@@ -26,5 +26,8 @@ func (c Config) UsesZstd(level int) bool {
 // wouldShrink reports whether rewriting m into the level would compress it better. It is false
 // for a remote table, because the gain does not justify a download.
 func (c Config) wouldShrink(s *Sizes, level int, m *sstable.Meta) bool {
-	return !m.IsRemote() && c.Compress(s, level) && (m.Raw || (c.UsesZstd(level) && !m.Zstd))
+	if m.IsRemote() || !c.Compress(s, level) {
+		return false
+	}
+	return m.Raw || (c.UsesZstd(level) && !m.Zstd)
 }

@@ -26,7 +26,7 @@ type Config struct {
 	// Compression is set by the engine from lsm.Options.Compression.
 	Compression kv.Compression
 	// BulkBytes is set by the engine while there are many writes and few reads, and is otherwise 0.
-	// It is the amount of data that the disk has ample room to rewrite at once. L0 then grows to
+	// It is the amount of data that the disk has ample space to rewrite at once. L0 then grows to
 	// half of the tree or of BulkBytes, whichever is less, but at most to four times BaseBytes.
 	BulkBytes uint64
 	// ValueBytes is set by the engine to the size of the value files. With BulkBytes, L0 may have
@@ -71,7 +71,9 @@ func (c Config) WithDefaults() Config {
 // tableBytes returns the target size of output tables in the given level. It does not depend on
 // BulkBytes, or each period of bulk writes would begin by joining the existing tables.
 func (c Config) tableBytes(t *Targets, level int) uint64 {
-	size := c.TableBytes << min(max(level-t.Base+t.skippedLevels, 0), maxTableDoublings)
-	grown := uint64(float64(size) * float64(t.Bytes[0]-t.extraL0Bytes) / float64(c.BaseBytes))
+	depth := max(level-t.Base+t.skippedLevels, 0) // below the base level without BulkBytes
+	size := c.TableBytes << min(depth, maxTableDoublings)
+	normalL0Bytes := t.Bytes[0] - t.extraL0Bytes
+	grown := uint64(float64(size) * float64(normalL0Bytes) / float64(c.BaseBytes))
 	return min(grown, c.TableBytes<<maxTableDoublings)
 }

@@ -2,10 +2,12 @@ package compaction
 
 import "time"
 
-// Credit decides whether a compaction that no level target requires is worth its cost. Its unit is
-// one byte of the inputs of a job.
+// Credit decides whether a compaction that no level target requires is worth its cost. The cost of
+// a job is the size of its inputs, and its benefits are converted to the same unit, bytes. A job is
+// earned, or paid for, if the benefits reach the cost. The package comment has a table of the
+// rates.
 type Credit struct {
-	// Wasted is what reads have earned, by work that the job would have saved them.
+	// Wasted is the credit from reads: the work that they would have saved if the job had run.
 	Wasted uint64
 	// IsIdle is set if no write competes with the job, and an Account allows it.
 	IsIdle bool
@@ -13,8 +15,8 @@ type Credit struct {
 	IsAtRest bool
 }
 
-// The credit for one byte that a job reclaims. A quarter of the tree, or a tenth of an idle one,
-// may therefore remain garbage.
+// The credit for one byte that a job reclaims, during writes and when idle. Up to a quarter of the
+// tree, or a tenth of an idle one, may therefore remain garbage.
 const busyCredit, idleCredit = 4, 10
 
 // The credit for the work that reads waste. Each takes about as long as compacting that many bytes.
@@ -24,8 +26,8 @@ const (
 	TableCredit     = 32 << 10 // a program opens a table in level 0
 )
 
-// cachedDiscount divides the credit of reads if level 0 is small beside the level below it. Its
-// blocks are then mostly cached, and the next flush undoes the benefit of the job. It does not
+// cachedDiscount divides the credit of reads if level 0 is small relative to the level below it.
+// Its blocks are then mostly cached, and the next flush undoes the benefit of the job. It does not
 // apply to a database at rest.
 const cachedDiscount = 32
 
@@ -47,14 +49,15 @@ const (
 	restAfter = 5 * time.Minute
 )
 
-// Account decides which pauses of the writes count as idle periods. No pause shows how long it will
-// last, so the first one counts, and its work becomes a debt that later writes repay. A program
-// that pauses regularly thus writes little more than one that never does. Times are readings of one
-// monotonic clock.
+// Account decides which pauses of the writes count as idle periods, in which optional compactions
+// get more credit. The length of a pause cannot be known when it begins, so the first pause always
+// counts. The bytes that compactions write in it become a debt, which later writes repay. While the
+// debt is high, only an unusually long pause counts. A program that pauses regularly thus writes
+// little more than one that never does. Times are readings of one monotonic clock.
 type Account struct {
 	Overdraft uint64 // a debt of up to this many bytes delays nothing
 
-	debt      uint64
+	debt      uint64        // bytes; see NoteOutput
 	idleAt    time.Duration // start of the last idle period
 	writtenAt time.Duration // last write
 }

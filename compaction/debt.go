@@ -10,10 +10,13 @@ import (
 // target. The excess of each level moves down one level, rewrites a proportional part of that
 // level, and adds to its size. Debt is 0 if and only if no level exceeds its target. For a fixed
 // number of L0 tables, it is continuous in the level sizes.
-func (c Config) Debt(s *Sizes, zeroTables float64) uint64 {
+func (c Config) Debt(s *Sizes, l0Tables float64) uint64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
-	scores := c.Scores(s, &t, zeroTables)
+	scores := c.Scores(s, &t, l0Tables)
+
+	// carried is the excess that moves into the next level. L0 moves the fraction by which it
+	// exceeds its target, and rewrites the same fraction of the base level.
 	var debt, carried float64
 	if scores[0] > 1 {
 		carried = float64(s[0]) * (1 - 1/scores[0])
@@ -45,18 +48,18 @@ const (
 // at the largest intended backlog, and has no upper bound. It is the larger of two linear
 // functions, one of the number of L0 tables above the trigger and one of the debt. If the pressure
 // is above 0 and no table is busy, Picker.Pick finds a job.
-func (c Config) Pressure(s *Sizes, zeroTables float64) float64 {
+func (c Config) Pressure(s *Sizes, l0Tables float64) float64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
-	runs := (zeroTables - c.bulkL0Trigger(s, &t)) / (c.l0Trigger(&t) * (softL0Factor - 1))
-	soft := softDebtBase*c.BaseBytes + softDebtL0*t.Bytes[0]
-	debt := float64(c.Debt(s, zeroTables)) / float64(soft)
-	return max(runs, debt, 0)
+	byTables := (l0Tables - c.bulkL0Trigger(s, &t)) / (c.l0Trigger(&t) * (softL0Factor - 1))
+	softDebt := softDebtBase*c.BaseBytes + softDebtL0*t.Bytes[0]
+	byDebt := float64(c.Debt(s, l0Tables)) / float64(softDebt)
+	return max(byTables, byDebt, 0)
 }
 
 // subtractBlockedByRemote subtracts from s the tables that overlap a remote table in the level into
 // which they would be compacted. It returns how many of them are in L0.
-func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
+func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (l0Tables int) {
 	for level := range bottomLevel {
 		target := max(level+1, t.Base)
 		for _, m := range l[level] {
@@ -66,11 +69,11 @@ func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (zero int) {
 			}
 			s[level] -= m.Bytes
 			if level == 0 {
-				zero++
+				l0Tables++
 			}
 		}
 	}
-	return zero
+	return l0Tables
 }
 
 // Progress is the progress of a running job.
@@ -87,11 +90,11 @@ type Progress struct {
 // If remoteUnavailable is set, tables that cannot be compacted without the object store are not
 // counted. Otherwise an outage of the store would stall writes.
 func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailable bool) float64 {
-	zero := float64(len(l[0]))
+	l0Tables := float64(len(l[0]))
 	if remoteUnavailable {
 		t := c.WithDefaults().Targets(&s)
 		n := l.subtractBlockedByRemote(&t, &s)
-		zero -= float64(n)
+		l0Tables -= float64(n)
 	}
 
 	for _, p := range running {
@@ -103,9 +106,9 @@ func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailab
 		s[p.Job.Level] -= moved
 		s[p.Job.Target] += moved
 		if p.Job.Level == 0 {
-			zero = max(zero-share*float64(len(p.Job.Inputs[0])), 0)
+			l0Tables = max(l0Tables-share*float64(len(p.Job.Inputs[0])), 0)
 		}
 	}
 
-	return c.Pressure(&s, zero)
+	return c.Pressure(&s, l0Tables)
 }

@@ -16,7 +16,8 @@ const (
 	remoteGraceFactor = 8
 )
 
-// expiryStep is the size of the expired data that counts as garbage from a time on.
+// expiryStep is a time from which the given bytes of a table count as garbage, because they have
+// expired.
 type expiryStep struct {
 	at    int64 // 0 for never
 	bytes uint64
@@ -30,6 +31,7 @@ func expirySteps(m *sstable.Meta) [3]expiryStep {
 		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
 	}
 
+	// A step is delayed by the grace period, but not beyond the expiry of the last entry.
 	after := func(at int64) int64 {
 		if at == 0 {
 			return 0

@@ -20,6 +20,11 @@ import (
 // records when a tenth, a quarter and the last of its data expire, and those bytes then count as
 // its garbage. [Picker.NextExpiry] returns the next such time, so the caller need not poll. An
 // SSTable that has expired entirely and has no older data below it is dropped without being read.
+//
+// There are two ways to reclaim garbage. A table is pushed down, that is, merged into the next
+// level, so that its tombstones meet the data that they delete. Or it is rewritten in place, within
+// its level, which drops the garbage that it contains itself. Either job must be paid for; see
+// [Credit].
 
 // Garbage is the Reason of jobs whose only purpose is to reclaim disk space.
 const Garbage = "garbage"
@@ -32,8 +37,10 @@ func obsoleteEntries(m *sstable.Meta) uint64 { return min(m.Tombstones+m.Shadowe
 // when its entries expire. A remote table qualifies only by expiry: it has no other garbage when it
 // is uploaded, and the tables above it account for what they shadow.
 func hasGarbage(m *sstable.Meta) bool {
-	return m.Expiry.First != 0 ||
-		(!m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes))
+	if m.Expiry.First != 0 {
+		return true
+	}
+	return !m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -80,6 +87,9 @@ func (l *Levels) reclaimableInPlace(level int, m *sstable.Meta, o *Limits) uint6
 	if level == 0 || m.IsRemote() {
 		return o.expiredBytes(m)
 	}
+
+	// A shadowed version can be dropped if no snapshot separates it from the newer one. A tombstone
+	// can be dropped if no snapshot is older and it has nothing to hide.
 	entries := uint64(0)
 	if !o.snapshotBetween(m.MinSeq, m.MaxSeq) {
 		entries = m.Shadowed
@@ -127,6 +137,7 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 	if (m.Tombstones == 0 && m.Buried == 0) || m.IsRemote() {
 		return 0, 0
 	}
+
 	entries := uint64(0)
 	oldest := m.MinSeq
 	for t := range l.below(level, m) {
@@ -137,6 +148,7 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 	if entries == 0 {
 		return 0, below
 	}
+
 	freed = min(cmp.Or(m.Buried, scale(below, m.Tombstones, entries)), below)
 	return uint64(float64(freed) * o.unpinnedFraction(m, oldest)), below
 }
@@ -166,9 +178,11 @@ func (p *Picker) Clean(l *Levels) bool {
 	return len(l[0]) == 0 && p.sizes.withGarbage == [NumLevels]int{}
 }
 
-// pickGarbage picks a job that its garbage pays for; c.Wasted must be 0. A job within
-// one level always drops an entry or an expired value, and any other job moves tombstones down, so
-// the sequence of jobs terminates. Data that a snapshot pins stays until the snapshot is closed.
+// pickGarbage picks a job that the garbage it reclaims pays for. c.Wasted must be 0. Data that a
+// snapshot pins stays until the snapshot is closed.
+//
+// A job within one level always drops an entry or an expired value, and any other job moves
+// tombstones down, so the sequence of jobs terminates.
 func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
 	if p.noGarbage.stillValid(l, c, o) {
 		return Job{}, false
@@ -188,6 +202,9 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 			if !hasGarbage(m) || o.anyBusy(m) {
 				continue
 			}
+
+			// Expired entries can also be dropped in place, so they need not wait for a blocked
+			// job.
 			j, ok := p.pushDownJob(l, t, level, m, c, o)
 			if !ok || (o.expiredBytes(m) > 0 && o.conflicts(&j)) {
 				j, ok = p.inPlaceJob(l, t, level, m, c, o)
@@ -211,18 +228,21 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 // It can change when the tree changes, a job ends, a snapshot is closed or entries expire.
 type failedSearch struct {
 	levels            Levels
-	wasIdle           bool
-	until             int64 // see Limits.nextExpiry
-	running           int
-	released          uint64
+	wasIdle           bool   // Credit.IsIdle
+	until             int64  // see Limits.nextExpiry
+	running           int    // number of running jobs
+	released          uint64 // see Snapshots.Released
 	deleted           RangeTombstoneStack
-	remoteUnavailable bool
+	remoteUnavailable bool // Limits.IsStoreUnreachable
 }
 
 // Forget discards the cached results of failed searches, so that the next search examines all
 // tables. Call it when a table that was busy without a job becomes available and the tree has not
 // changed.
-func (p *Picker) Forget() { p.noGarbage, p.noDrop = failedSearch{}, failedSearch{} }
+func (p *Picker) Forget() {
+	p.noGarbage = failedSearch{}
+	p.noDrop = failedSearch{}
+}
 
 // record stores the state in which a search found nothing.
 func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
@@ -238,19 +258,21 @@ func (s *failedSearch) record(l *Levels, c Credit, o *Limits) {
 // stillValid reports whether a search in the given state would also find nothing.
 func (s *failedSearch) stillValid(l *Levels, c Credit, o *Limits) bool {
 	for i := range l {
-		was, is := s.levels[i], l[i]
-		if len(was) != len(is) || (len(is) > 0 && &was[0] != &is[0]) {
+		if !isSameSlice(s.levels[i], l[i]) {
 			return false
 		}
 	}
-	if s.remoteUnavailable && (o == nil || !o.IsStoreUnreachable) {
-		return false
-	}
+
 	if o == nil {
 		o = new(Limits)
 	}
-	return (s.wasIdle || !c.IsIdle) && s.running <= len(o.Running) &&
-		s.released == o.released() && s.deleted.same(o.Deleted) && o.Expired < s.until
+	isStoreBack := s.remoteUnavailable && !o.IsStoreUnreachable
+	hasBecomeIdle := c.IsIdle && !s.wasIdle
+	hasJobEnded := len(o.Running) < s.running
+	if isStoreBack || hasBecomeIdle || hasJobEnded {
+		return false
+	}
+	return s.released == o.released() && s.deleted.same(o.Deleted) && o.Expired < s.until
 }
 
 // freedByPushDown is like shadowedBytes, but includes the space of the tombstones themselves.
@@ -265,9 +287,10 @@ func (l *Levels) freedByPushDown(level int, m *sstable.Meta, o *Limits) (freed, 
 }
 
 // paysTogether reports whether the shadowed and range-deleted data of all inputs of j pays for
-// rewriting its key range down to the bottom. Judged alone, each could keep a share of garbage.
+// rewriting its key range down to the bottom. If each table were judged separately, each could keep
+// as much garbage as the credit tolerates.
 func (l *Levels) paysTogether(j *Job, sizes *Sizes, c Credit, o *Limits) bool {
-	var garbage [2]uint64
+	var garbage [2]uint64 // indexed like j.Inputs
 	for i, level := range []int{j.Level, j.Target} {
 		for _, m := range j.Inputs[i] {
 			if hasGarbage(m) {
@@ -286,7 +309,8 @@ func (l *Levels) paysTogether(j *Job, sizes *Sizes, c Credit, o *Limits) bool {
 		cost += tablesBytes(l.Overlaps(level, lo, hi))
 	}
 
-	// The upper tables must earn this step, or a few deletes could repeat it after every flush.
+	// The garbage of the upper tables must also pay for this first job by itself. Otherwise a few
+	// deletes could cause it to be repeated after every flush.
 	return Credit{IsIdle: true}.Pays(j.InputBytes(), garbage[0], 0) &&
 		c.Pays(cost, garbage[0]+garbage[1], 0)
 }
@@ -328,7 +352,7 @@ func (p *Picker) pushDownJob(
 func (p *Picker) inPlaceJob(
 	l *Levels, t *Targets, level int, m *sstable.Meta, c Credit, o *Limits,
 ) (Job, bool) {
-	if m.IsRemote() { // a download costs as much in an idle database
+	if m.IsRemote() { // idleness does not make a download cheaper
 		c.IsIdle = false
 	}
 	// Rewriting a table whenever a quarter of it has expired would write three times its size.
@@ -342,8 +366,8 @@ func (p *Picker) inPlaceJob(
 	return Job{}, false
 }
 
-// isExpiringSteadily reports whether m has entries left that expire at a rate similar to that of
-// its first quarter.
+// isExpiringSteadily reports whether m has begun to expire, and its remaining entries expire at a
+// rate similar to that of its first quarter.
 func (o *Limits) isExpiringSteadily(m *sstable.Meta) bool {
 	e := m.Expiry
 	return o.hasExpired(m) && o.Expired < e.Last &&

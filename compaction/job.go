@@ -53,6 +53,7 @@ func makeJob(
 		j.TableBytes = maxConfigBytes // produce a single output
 		return j
 	}
+
 	j.Below = make([][]*sstable.Meta, 0, bottomLevel-target)
 	for i := target + 1; i < NumLevels; i++ {
 		j.Below = append(j.Below, l.Overlaps(i, lo, hi))
@@ -126,6 +127,7 @@ func (j *Job) Change(added []sstable.Meta) Change {
 		c.Added[j.Target] = j.Inputs[0]
 		return c
 	}
+
 	list := make([]*sstable.Meta, len(added))
 	for i := range added {
 		list[i] = &added[i]
@@ -192,19 +194,20 @@ func (j *Job) omitsTable(tables []*sstable.Meta) bool {
 		return !slices.Equal(tables, j.Inputs[0])
 	}
 
-	taken := j.Inputs[0] // in level order, like tables
+	// Both lists are ordered newest first, so the inputs that precede an omitted table are newer.
+	unmatched := j.Inputs[0]
 	for _, m := range tables {
-		if len(taken) > 0 && taken[0] == m {
-			taken = taken[1:]
+		if len(unmatched) > 0 && unmatched[0] == m {
+			unmatched = unmatched[1:]
 			continue
 		}
-		for _, newer := range j.Inputs[0][:len(j.Inputs[0])-len(taken)] {
+		for _, newer := range j.Inputs[0][:len(j.Inputs[0])-len(unmatched)] {
 			if m.Overlaps(newer.Smallest.User, newer.Largest.User) {
 				return true
 			}
 		}
 	}
-	return len(taken) > 0
+	return len(unmatched) > 0
 }
 
 // String prints the job as in "L0->L5 [9 8 7]+[3 4] (level 0 tables)".

@@ -29,14 +29,52 @@ type l0Group struct {
 // blocked. Adjacent groups are combined if they fit in one table or overlap the same table of the
 // base level.
 func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limits) []l0Group {
+	groups := groupByOverlap(tables)
+	unblocked := groups[:0]
+	maxJoinBytes := c.maxJoinBytes(t, t.Base)
+	for _, g := range groups {
+		g.lower = l.Overlaps(t.Base, g.lo, g.hi)
+		if o.anyBusy(g.lower...) || o.overlapsRunning(0, t.Base, g.lo, g.hi) ||
+			slices.ContainsFunc(g.indexes, func(i int) bool { return o.anyBusy(tables[i]) }) {
+			continue
+		}
+
+		if n := len(unblocked); n > 0 {
+			previous := &unblocked[n-1]
+			lower := l.Overlaps(t.Base, previous.lo, g.hi)
+
+			// Compare the bytes of the base level that two jobs would rewrite with those for one.
+			// One job rewrites less if the groups share a table, and more if there are tables
+			// between them.
+			apart := tablesBytes(previous.lower) + tablesBytes(g.lower)
+			together := tablesBytes(lower)
+			fitsOneTable := previous.bytes+g.bytes+together-apart <= maxJoinBytes
+			isWorthwhile := together < apart || fitsOneTable
+			if isWorthwhile && !o.overlapsRunning(0, t.Base, previous.lo, g.hi) &&
+				!o.anyBusy(lower...) {
+				previous.indexes = append(previous.indexes, g.indexes...)
+				previous.hi = g.hi
+				previous.bytes += g.bytes
+				previous.lower = lower
+				continue
+			}
+		}
+		unblocked = append(unblocked, g)
+	}
+	return unblocked
+}
+
+// groupByOverlap partitions L0 tables into the smallest possible groups, in key order. It does not
+// set l0Group.lower.
+func groupByOverlap(tables []*sstable.Meta) []l0Group {
 	order := make([]int, len(tables))
 	for i := range order {
 		order[i] = i
 	}
-
 	slices.SortFunc(order, func(a, b int) int {
 		return bytes.Compare(tables[a].Smallest.User, tables[b].Smallest.User)
 	})
+
 	var groups []l0Group
 	for _, i := range order {
 		m := tables[i]
@@ -52,34 +90,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 			g.hi = m.Largest.User
 		}
 	}
-
-	free := groups[:0]
-	small := c.maxJoinBytes(t, t.Base)
-	for _, g := range groups {
-		g.lower = l.Overlaps(t.Base, g.lo, g.hi)
-		if o.anyBusy(g.lower...) || o.overlapsRunning(0, t.Base, g.lo, g.hi) ||
-			slices.ContainsFunc(g.indexes, func(i int) bool { return o.anyBusy(tables[i]) }) {
-			continue
-		}
-
-		if n := len(free); n > 0 {
-			was := &free[n-1]
-			lower := l.Overlaps(t.Base, was.lo, g.hi)
-			apart := tablesBytes(was.lower) + tablesBytes(g.lower)
-			together := tablesBytes(lower)
-			if (together < apart || was.bytes+g.bytes+together-apart <= small) &&
-				!o.overlapsRunning(0, t.Base, was.lo, g.hi) && !o.anyBusy(lower...) {
-				was.indexes = append(was.indexes, g.indexes...)
-				was.hi = g.hi
-				was.bytes += g.bytes
-				was.lower = lower
-				continue
-			}
-		}
-		free = append(free, g)
-	}
-
-	return free
+	return groups
 }
 
 // pickL0 returns a job that compacts an L0 group overlapping [lo, hi] into the base level. It
@@ -93,33 +104,36 @@ func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []b
 ) {
 	best := l0Group{}
 	for _, g := range c.l0Groups(l, t, tables, o) {
-		if (hi != nil && bytes.Compare(g.lo, hi) > 0) ||
-			(lo != nil && bytes.Compare(g.hi, lo) < 0) {
+		isAfterRange := hi != nil && bytes.Compare(g.lo, hi) > 0
+		if isAfterRange || (lo != nil && bytes.Compare(g.hi, lo) < 0) {
 			continue
 		}
+		// L0 is ordered newest first, so a higher index is an older table.
 		if len(g.indexes) > len(best.indexes) ||
 			(len(g.indexes) == len(best.indexes) &&
 				slices.Max(g.indexes) > slices.Max(best.indexes)) {
 			best = g
 		}
 	}
-
 	if len(best.indexes) == 0 {
 		return Job{}, false
 	}
 
+	// Take the tables of the group from the oldest on, up to the limits of a job.
 	slices.Sort(best.indexes)
 	upper := make([]*sstable.Meta, 0, len(best.indexes))
 	size := uint64(0)
 	for _, i := range slices.Backward(best.indexes) {
 		size += tables[i].Bytes
-		if n := len(upper); (n > 0 && size > maxL0JobFactor*t.Bytes[0]) || n == maxL0JobTables {
+		isTooLarge := len(upper) > 0 && size > maxL0JobFactor*t.Bytes[0]
+		if isTooLarge || len(upper) == maxL0JobTables {
 			break
 		}
 		upper = append(upper, tables[i])
 	}
-
 	slices.Reverse(upper)
+
+	// A part of the group may overlap fewer tables of the base level.
 	if len(upper) < len(best.indexes) {
 		lo, hi := span(upper)
 		best.lower = l.Overlaps(t.Base, lo, hi)

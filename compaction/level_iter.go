@@ -19,10 +19,10 @@ type TableInput interface {
 type levelIter struct {
 	open   func(*sstable.Meta) (sstable.Iterator, error)
 	tables []*sstable.Meta
-	merge  *sstable.Merge // the merge that reads this iterator
-	input  int            // position among the inputs of merge
-	next   int
-	it     sstable.Iterator
+	merge  *sstable.Merge   // the merge that reads this iterator
+	input  int              // position among the inputs of merge
+	next   int              // index of the next table to open
+	it     sstable.Iterator // of the current table, or nil
 	err    error
 }
 

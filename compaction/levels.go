@@ -173,31 +173,33 @@ func spliceL0(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 // only next to changed tables.
 func spliceSorted(tables, removed, added []*sstable.Meta) ([]*sstable.Meta, error) {
 	out := make([]*sstable.Meta, 0, max(len(tables)+len(added)-len(removed), 0))
-	put := func(stretch ...*sstable.Meta) error {
-		if len(out) > 0 && len(stretch) > 0 {
-			if err := checkNeighbours(out[len(out)-1], stretch[0]); err != nil {
+	put := func(adjacent ...*sstable.Meta) error {
+		if len(out) > 0 && len(adjacent) > 0 {
+			if err := checkNeighbours(out[len(out)-1], adjacent[0]); err != nil {
 				return err
 			}
 		}
-		out = append(out, stretch...)
+		out = append(out, adjacent...)
 		return nil
 	}
 
+	// Apply the removals and additions in key order. At the same key, the removal comes first.
 	for len(removed) > 0 || len(added) > 0 {
-		takeOut := len(added) == 0 || (len(removed) > 0 &&
+		isRemoval := len(added) == 0 || (len(removed) > 0 &&
 			bytes.Compare(removed[0].Smallest.User, added[0].Smallest.User) <= 0)
 		next := added
-		if takeOut {
+		if isRemoval {
 			next = removed
 		}
 
+		// Copy the unchanged tables before it.
 		at := searchSmallest(tables, next[0].Smallest.User)
 		if err := put(tables[:at]...); err != nil {
 			return nil, err
 		}
-
 		tables = tables[at:]
-		if !takeOut {
+
+		if !isRemoval {
 			if err := put(added[0]); err != nil {
 				return nil, err
 			}

@@ -49,14 +49,17 @@ type Limits struct {
 	// Credit pays for optional jobs.
 	Credit Credit
 	// FreeSpace is the disk space for the outputs of a job, which are assumed to be as large as its
-	// inputs. 0 means no limit. The picker sets LacksRoom if it passes over a job for that reason.
+	// inputs. 0 means no limit. The picker sets LacksSpace if it passes over a job for that reason.
 	FreeSpace  uint64
 	LacksSpace bool
 }
 
 // unjoinable reports whether l[level][i] must not be joined with adjacent tables.
 func (o *Limits) unjoinable(l *Levels, level, i int) bool {
-	return l[level][i].IsRemote() || (o != nil && o.Leaving != nil && o.Leaving(level, i))
+	if l[level][i].IsRemote() {
+		return true
+	}
+	return o != nil && o.Leaving != nil && o.Leaving(level, i)
 }
 
 // anyBusy reports whether any of the tables is unavailable as an input.
@@ -96,7 +99,8 @@ func (o *Limits) overlapsRunning(level, target int, lo, hi []byte) bool {
 		return false
 	}
 	for _, j := range o.Running {
-		if j.Target != target && (j.Level != 0 || level != 0) {
+		bothLeaveL0 := j.Level == 0 && level == 0
+		if j.Target != target && !bothLeaveL0 {
 			continue
 		}
 		if from, to := j.Range(); bytes.Compare(from, hi) <= 0 && bytes.Compare(lo, to) <= 0 {
@@ -114,7 +118,7 @@ func (o *Limits) freeSpace() uint64 {
 	return o.FreeSpace
 }
 
-// fits reports whether there is room for the outputs of j.
+// fits reports whether there is disk space for the outputs of j. If not, it sets LacksSpace.
 func (o *Limits) fits(j *Job) bool {
 	if j.Move || j.InputBytes() <= o.freeSpace() {
 		return true

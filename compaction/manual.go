@@ -27,7 +27,7 @@ type Manual struct {
 	maxSeq      sstable.Seq // L0 tables newer than this were flushed after the start
 	newest      sstable.Seq // highest sequence number in any level at the start
 
-	level  int
+	level  int    // the level being compacted
 	bottom int    // Levels.Bottom when the level was started
 	cursor []byte // largest user key compacted in this level; nil at first
 	end    []byte // largest user key of the tables in range when the level was started
@@ -143,16 +143,18 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 	}
 
 	limit := maxJobTables * c.tableBytes(t, m.level+1)
-	small := c.maxJoinBytes(t, m.level+1)
+	maxJoinBytes := c.maxJoinBytes(t, m.level+1)
 	n := 1
 	lower := l.Overlaps(m.level+1, tables[0].Smallest.User, tables[0].Largest.User)
 	size := tables[0].Bytes
 	for ; n < len(tables); n++ {
 		more := l.Overlaps(m.level+1, tables[0].Smallest.User, tables[n].Largest.User)
-		within := len(lower) > 0 &&
+		startsInLower := len(lower) > 0 &&
 			bytes.Compare(tables[n].Smallest.User, lower[len(lower)-1].Largest.User) <= 0
-		if (within && size+tablesBytes(lower) >= limit) ||
-			(!within && size+tables[n].Bytes+tablesBytes(more) > small) {
+		if startsInLower && size+tablesBytes(lower) >= limit {
+			break
+		}
+		if !startsInLower && size+tables[n].Bytes+tablesBytes(more) > maxJoinBytes {
 			break
 		}
 		size += tables[n].Bytes
@@ -172,6 +174,7 @@ func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, 
 // table.
 func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	for tables := m.remaining(l); len(tables) > 0; tables = tables[1:] {
+		// Join as many adjacent tables as fit in one.
 		n := 1
 		size := tables[0].Bytes
 		at := searchSmallest(l[m.level], tables[0].Smallest.User)
@@ -181,6 +184,7 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 			n++
 		}
 
+		// A single table is rewritten only if that would change it.
 		if n == 1 && !c.needsRewrite(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) &&
 			!o.hasExpired(tables[0]) {
 			continue
@@ -221,7 +225,10 @@ func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 // needsRewrite reports whether rewriting m into the level may make it smaller, or returns it to the
 // format that versions without ingestion or zstd can read.
 func (c Config) needsRewrite(l *Levels, level int, m *sstable.Meta) bool {
-	if m.Ingested || obsoleteEntries(m) > 0 || (m.Zstd && !c.UsesZstd(bottomLevel)) {
+	if m.Ingested || obsoleteEntries(m) > 0 {
+		return true
+	}
+	if m.Zstd && !c.UsesZstd(bottomLevel) { // zstd has been turned off
 		return true
 	}
 	if !m.Raw && m.Zstd == c.UsesZstd(level) {

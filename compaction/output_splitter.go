@@ -12,8 +12,9 @@ import (
 // An output ends:
 //
 //   - when it reaches the target size;
-//   - at the end of a grandparent table, if the output is at least half full, so that compacting it
-//     later does not rewrite grandparents that it only partly overlaps;
+//   - at the end of a grandparent (a table of the level below the target), if the output is at
+//     least half full, so that compacting it later does not rewrite grandparents that it only
+//     partly overlaps;
 //   - when it overlaps so many grandparent bytes that compacting it would be too expensive;
 //   - at a key in Job.Cuts.
 //
@@ -30,14 +31,18 @@ type outputSplitter struct {
 // shouldSplitBefore reports whether the open output, which has the given size, should end before
 // user.
 func (c *outputSplitter) shouldSplitBefore(user []byte, size uint64) bool {
-	crossed := false
+	passedGrandparent := false
 	for len(c.grandparents) > 0 && bytes.Compare(c.grandparents[0].Largest.User, user) < 0 {
 		c.overlap += c.grandparents[0].Bytes
 		c.grandparents = c.grandparents[1:]
-		crossed = true
+		passedGrandparent = true
 	}
-	return size >= c.tableBytes || c.reachesCut(user) ||
-		(crossed && (size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes))
+
+	if size >= c.tableBytes || c.reachesCut(user) {
+		return true
+	}
+	return passedGrandparent &&
+		(size >= c.tableBytes/2 || c.overlap >= maxGrandparentTables*c.tableBytes)
 }
 
 // onNewOutput starts an output at user. Grandparents and cuts before user do not count toward it.

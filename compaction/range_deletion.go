@@ -15,7 +15,7 @@ const rangeTombstoneCost = 16 << 10
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
 // entirely, or whose entries have all expired.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
-	if o == nil || (len(o.Deleted) == 0 && o.Expired == 0) || p.noDrop.stillValid(l, Credit{}, o) {
+	if !o.mayDropTables() || p.noDrop.stillValid(l, Credit{}, o) {
 		return Job{}, false
 	}
 	j, ok := o.dropJob(l, func(*sstable.Meta) bool { return true })
@@ -25,17 +25,25 @@ func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	return j, ok
 }
 
+// mayDropTables reports whether there are range tombstones or an expiry time, without which no
+// table can be dropped unread.
+func (o *Limits) mayDropTables() bool { return o != nil && (len(o.Deleted) > 0 || o.Expired != 0) }
+
 // dropJob returns a delete-only compaction of fully deleted or expired tables, among those wanted,
 // of the first level that has any. It includes corrupt tables, because it does not read them.
 func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool) {
-	if o == nil || (len(o.Deleted) == 0 && o.Expired == 0) {
+	if !o.mayDropTables() {
 		return Job{}, false
 	}
 
 	for level, tables := range l {
 		var gone []*sstable.Meta
 		for _, m := range tables {
-			if wanted(m) && (o.Deleted.covers(m) || o.isFullyExpired(l, level, m)) && !o.inUse(m) {
+			if !wanted(m) {
+				continue
+			}
+			isObsolete := o.Deleted.covers(m) || o.isFullyExpired(l, level, m)
+			if isObsolete && !o.inUse(m) {
 				gone = append(gone, m)
 			}
 		}
@@ -49,8 +57,8 @@ func (o *Limits) dropJob(l *Levels, wanted func(*sstable.Meta) bool) (Job, bool)
 	return Job{}, false
 }
 
-// withoutCovered returns j without the inputs of which deleted covers every entry. They need not be
-// read.
+// withoutCovered returns j without the inputs whose entries are all deleted by the given range
+// tombstones. Those inputs need not be read.
 func (j Job) withoutCovered(deleted RangeTombstones) Job {
 	if len(deleted) > 0 {
 		stack := RangeTombstoneStack{deleted}
@@ -72,6 +80,7 @@ func (p *Picker) pickDeleted(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 	return Job{}, false
 }
 
+// pickDeletedIn is pickDeleted for one level.
 func (p *Picker) pickDeletedIn(l *Levels, t *Targets, level int, c Credit, o *Limits) (
 	Job, bool,
 ) {
@@ -116,12 +125,13 @@ const (
 // deletion sums the range tombstones that affect a table, and the bytes that they delete from it.
 type deletion struct{ tombstones, bytes uint64 }
 
-// add counts tombstones like t, which together cover the given bytes of m.
+// add records count tombstones like t, whose ranges together hold the given bytes of m.
 func (d *deletion) add(m *sstable.Meta, t RangeTombstone, count, covered uint64) {
 	if !t.mayDeleteFrom(m) {
 		return
 	}
-	if t.Seq <= m.MaxSeq { // assume that sequence numbers are evenly distributed
+	// Entries that are newer than t survive. Assume that sequence numbers are evenly distributed.
+	if t.Seq <= m.MaxSeq {
 		covered = scale(covered, uint64(t.Seq-m.MinSeq), uint64(m.MaxSeq-m.MinSeq+1))
 	}
 	d.tombstones += count
@@ -150,12 +160,15 @@ func (o *Limits) rangeDeleted(level, i int, m *sstable.Meta) (d deletion) {
 	return d
 }
 
-// sampleDeleted implements rangeDeleted for a long list of tombstones that overlap m.
+// sampleDeleted implements rangeDeleted for a long list of tombstones that overlap m. It halves the
+// list until a part spans little of the table, and extrapolates from that part's middle tombstone.
 func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r RangeTombstones) {
 	if len(r) == 0 {
 		return
 	}
-	half, spanned := len(r)/2, o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
+
+	half := len(r) / 2
+	spanned := o.Between(level, i, r[0].Lower, r[len(r)-1].Upper)
 	if len(r) == 1 || spanned <= m.Bytes/sampledParts {
 		t := r[half]
 		count := uint64(len(r))
@@ -166,15 +179,17 @@ func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r Ran
 	o.sampleDeleted(d, level, i, m, r[half:])
 }
 
-// deletedBytes estimates the bytes that range tombstones delete from table i of a level. An index
-// does not show a range within one block, so each tombstone counts as at least one average entry.
-// The sorted runs share that entry by their sizes.
+// deletedBytes estimates the bytes that range tombstones delete from table i of a level. The
+// estimate comes from the index, which shows no bytes for a range within one block. Each tombstone
+// is therefore assumed to delete at least one average entry. That entry is in only one of the
+// sorted runs, so each run counts a share of it in proportion to its size.
 func (l *Levels) deletedBytes(level, i int, sizes *Sizes, o *Limits) uint64 {
 	m := l[level][i]
 	runBytes := sizes[level]
 	if level == 0 {
 		runBytes = m.Bytes
 	}
+
 	d := o.rangeDeleted(level, i, m)
 	const maxEntryBytes = 4 << 10 // a larger entry has a block of its own, which the index shows
 	entryBytes := min(scale(m.Bytes, d.tombstones, m.Entries), d.tombstones*maxEntryBytes)

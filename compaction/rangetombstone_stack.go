@@ -42,6 +42,8 @@ func (r RangeTombstones) overlapping(lo, hi []byte) RangeTombstones {
 
 // covers reports whether the tombstones delete every entry of m.
 func (s RangeTombstoneStack) covers(m *sstable.Meta) bool {
+	// The last key must be covered, and so must an unbroken chain of ranges from the first key to
+	// it.
 	if _, ok := s.coveredUntil(m.Largest.User, m.MaxSeq); !ok {
 		return false
 	}
@@ -58,7 +60,11 @@ func (s RangeTombstoneStack) covers(m *sstable.Meta) bool {
 // up to seq. ok is false if there are none.
 func (s RangeTombstoneStack) coveredUntil(user []byte, seq sstable.Seq) (upper []byte, ok bool) {
 	for _, r := range s {
-		if i, in := r.Find(user); in && r[i].Seq >= seq && (!ok || before(upper, r[i].Upper)) {
+		i, in := r.Find(user)
+		if !in || r[i].Seq < seq {
+			continue
+		}
+		if !ok || before(upper, r[i].Upper) {
 			upper = r[i].Upper
 			ok = true
 		}

@@ -58,31 +58,31 @@ func (r RangeTombstones) Without(others RangeTombstones) RangeTombstones {
 		return r
 	}
 
-	var left RangeTombstones
+	var remaining RangeTombstones
 	for _, t := range r {
 		for len(others) > 0 && !before(t.Lower, others[0].Upper) {
 			others = others[1:]
 		}
 
-		gone := false
-		for i := 0; i < len(others) && before(others[i].Lower, t.Upper) && !gone; i++ {
-			o := others[i]
-			if o.Seq < t.Seq {
+		// Cut each overlapping tombstone out of t, from left to right. t shrinks to the part after
+		// it.
+		isCovered := false
+		for i := 0; i < len(others) && before(others[i].Lower, t.Upper) && !isCovered; i++ {
+			other := others[i]
+			if other.Seq < t.Seq {
 				continue
 			}
-			if bytes.Compare(t.Lower, o.Lower) < 0 {
-				left = append(left, RangeTombstone{t.Lower, o.Lower, t.Seq})
+			if bytes.Compare(t.Lower, other.Lower) < 0 {
+				remaining = append(remaining, RangeTombstone{t.Lower, other.Lower, t.Seq})
 			}
-			t.Lower = o.Upper
-			gone = !before(o.Upper, t.Upper)
+			t.Lower = other.Upper
+			isCovered = !before(other.Upper, t.Upper)
 		}
-
-		if !gone {
-			left = append(left, t)
+		if !isCovered {
+			remaining = append(remaining, t)
 		}
 	}
-
-	return left
+	return remaining
 }
 
 // Onto merges r with an older list. Where they overlap, r takes precedence.
@@ -104,11 +104,13 @@ func (r RangeTombstones) Onto(older RangeTombstones) RangeTombstones {
 	}
 
 	for _, t := range r {
+		// Keep the older tombstones that end before t.
 		for len(older) > 0 && !before(t.Lower, older[0].Upper) {
 			all = append(all, RangeTombstone{lower, older[0].Upper, older[0].Seq})
 			advance()
 		}
 
+		// Of those that overlap t, keep the part before it. A part after it remains in older.
 		for len(older) > 0 && before(lower, t.Upper) {
 			if bytes.Compare(lower, t.Lower) < 0 {
 				all = append(all, RangeTombstone{lower, t.Lower, older[0].Seq})

@@ -75,6 +75,7 @@ type Env struct {
 	Obsolete func(k sstable.Key) bool
 }
 
+// filterFor returns a new versionFilter for the entries of j.
 func (e *Env) filterFor(j *Job) versionFilter {
 	f := makeVersionFilter(e.Snapshots, j.Below)
 	f.unordered = !isSortedRun(j.Target)
@@ -123,10 +124,11 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 		j.TableBytes = c.WithDefaults().TableBytes
 	}
 
+	// Divide the key range into parts, and merge each in a subcompaction of its own.
 	j = j.withoutCovered(e.Deleted)
 	parts := j.split(e.Workers)
 	subs := make([]*subcompaction, len(parts))
-	merging, within := errgroup.WithContext(ctx)
+	merging, mergeCtx := errgroup.WithContext(ctx)
 	for i, p := range parts {
 		r := &subcompaction{job: &j, part: p, env: &e, filter: e.filterFor(&j)}
 		r.splitter.tableBytes = j.TableBytes
@@ -135,7 +137,7 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 			r.splitter.grandparents = j.Below[0]
 		}
 		subs[i] = r
-		merging.Go(func() error { return r.merge(within) })
+		merging.Go(func() error { return r.merge(mergeCtx) })
 	}
 
 	err := merging.Wait()
@@ -145,9 +147,9 @@ func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	}
 
 	if err == nil {
-		syncing, within := errgroup.WithContext(ctx)
+		syncing, syncCtx := errgroup.WithContext(ctx)
 		for _, r := range subs {
-			syncing.Go(func() error { return r.sync(within) })
+			syncing.Go(func() error { return r.sync(syncCtx) })
 		}
 		err = syncing.Wait()
 	}
@@ -206,12 +208,12 @@ type subcompaction struct {
 
 	filter   versionFilter
 	splitter outputSplitter
-	out      Output // the open output, or nil
-	copier   Copier // out, if it is one
-	first    sstable.Key
-	written  uint64 // entries added to out
-	outputs  []Output
-	added    []sstable.Meta
+	out      Output         // the open output, or nil
+	copier   Copier         // out, if it is one
+	first    sstable.Key    // first key added to out
+	written  uint64         // entries added to out
+	outputs  []Output       // all that were created, including out
+	added    []sstable.Meta // of the finished outputs
 	stats    Stats
 }
 
@@ -274,10 +276,10 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 
 // copy writes the surviving entries of m to the outputs. It leaves the last output open.
 func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
-	credit := 0
-	steps := 0
-	reported := uint64(0)
-	isFirstKept := true // no version of the current user key has been written
+	untilYield := 0       // bytes
+	yields := 0           // since the last call of Env.Rest
+	reported := uint64(0) // entries added to Env.Read
+	isFirstKept := true   // no version of the current user key has been written
 	var yielder procs.Yielder
 	began := time.Now()
 	for ok := r.part.seekFirst(m); ok; ok = m.Next() {
@@ -286,8 +288,9 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			break
 		}
 
-		credit -= len(k.User) + 8
-		if credit < 0 {
+		// After every yieldBytes, check for cancellation, report progress and let others run.
+		untilYield -= len(k.User) + 8 // with the trailer
+		if untilYield < 0 {
 			if err := ctx.Err(); err != nil {
 				return err
 			}
@@ -298,13 +301,13 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			}
 
 			yielder.Yield()
-			credit += yieldBytes
-			steps++
+			untilYield += yieldBytes
+			yields++
 			if r.env.Rest != nil {
-				if worked := time.Since(began); worked >= pauseInterval || steps >= pauseSteps {
+				if worked := time.Since(began); worked >= pauseInterval || yields >= pauseYields {
 					r.env.Rest(worked)
 					began = time.Now()
-					steps = 0
+					yields = 0
 				}
 			}
 		}
@@ -315,13 +318,13 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			k, value = sstable.Expire(k, value, r.env.Expired)
 		}
 
-		trailer, v, newKey, err := r.filter.step(k)
+		trailer, outcome, newKey, err := r.filter.step(k)
 		if err != nil {
 			return err
 		}
 
 		isFirstKept = isFirstKept || newKey
-		switch v {
+		switch outcome {
 		case shadowed:
 			r.stats.Shadowed++
 			continue
@@ -330,13 +333,17 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			continue
 		}
 
-		// Zeroing the sequence number would change the block, and save only a few bytes.
+		// The filter may have zeroed the sequence number. That saves only a few bytes, so it is not
+		// applied to an entry whose compressed block can otherwise be copied unchanged.
 		isCopyable := len(value) >= minCopyBytes && m.Table() != nil && m.Table().IsCopyable()
 		if !isCopyable {
 			k.Trailer = trailer
 		}
 
-		credit -= len(value)
+		untilYield -= len(value)
+
+		// All versions of a user key must be in one table, so an output can end only before the
+		// first.
 		if isFirstKept {
 			if err := r.ensureOutput(k); err != nil {
 				return err
@@ -349,7 +356,6 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 		} else {
 			err = r.out.Add(k, value)
 		}
-
 		if err != nil {
 			return err
 		}

@@ -62,7 +62,7 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 // pickIntraL0 picks L0 tables that are adjacent in age, to merge into one L0 table. This avoids
 // rewriting much of the base level for every few small tables.
 func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
-	// The result must leave room for its own purge.
+	// The free space must also suffice to rewrite the result later; see Purge.
 	r := joinLimits{
 		maxBytes:    min(t.Bytes[0], o.freeSpace()/4),
 		jobOverhead: p.config.TableBytes / 64,
@@ -92,28 +92,34 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 		next = l[level+1]
 	}
 
-	// The candidate is tables[from:to], which overlaps next[low:high].
+	// A window slides over the level, and is kept as long as the limits allow. The candidate is
+	// tables[from:to], which has size bytes. It overlaps next[low:high], which has overlap bytes.
 	from := 0
 	low := 0
 	high := 0
 	bestCost := 0.0
-	var size, under uint64
+	var size, overlap uint64
 	for to := 0; to < len(tables); {
 		m := tables[to]
 		to++
 		size += m.Bytes
 		for high < len(next) && bytes.Compare(next[high].Smallest.User, m.Largest.User) <= 0 {
-			under += next[high].Bytes
+			overlap += next[high].Bytes
 			high++
 		}
 
-		busy := o.unjoinable(l, level, to-1) || o.anyBusy(m)
-		for from < to && (busy || size > r.maxBytes || under > r.maxOverlap) {
+		// Drop tables from the start until the window is within the limits. If m cannot be joined,
+		// drop all of them, including m.
+		isExcluded := o.unjoinable(l, level, to-1) || o.anyBusy(m)
+		for from < to {
+			if !isExcluded && size <= r.maxBytes && overlap <= r.maxOverlap {
+				break
+			}
 			size -= tables[from].Bytes
 			from++
 			for low < high && from < len(tables) &&
 				bytes.Compare(next[low].Largest.User, tables[from].Smallest.User) < 0 {
-				under -= next[low].Bytes
+				overlap -= next[low].Bytes
 				low++
 			}
 		}

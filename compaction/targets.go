@@ -20,7 +20,7 @@ package compaction
 // With sequential keys, most SSTables change level without being rewritten.
 //
 // Level 0 is normally kept small to limit read amplification. While there are few reads and the
-// disk has ample room, the engine sets Config.BulkBytes. Level 0 is then compacted at 32 SSTables
+// disk has ample space, the engine sets Config.BulkBytes. Level 0 is then compacted at 32 SSTables
 // or 1 GiB, or at half of the tree if that is less. In a tree of up to 4 GiB it merges directly
 // into the bottom level, but only as long as no other level has data. Value files count toward the
 // size that determines the number of SSTables.
@@ -101,28 +101,32 @@ func (c Config) Targets(s *Sizes) Targets {
 	c = c.WithDefaults()
 	total := s.Total()
 	bottom := total - total/uint64(c.Multiplier)
-	zero := c.l0TargetBytes(total)
+	normalL0Bytes := c.l0TargetBytes(total)
 	t := Targets{
-		Base: c.baseFor(bottom, zero), Drain: c.baseFor(2*bottom, c.l0TargetBytes(2*total)),
-	}
-	t.Bytes[0] = c.bulkL0Bytes(total)
-	t.extraL0Bytes = t.Bytes[0] - zero
-	normalBase := t.Base
-	if total-s[0] < min(c.BulkBytes, directFactor*t.Bytes[0]) {
-		t.Base = bottomLevel // unless a level above it has data
+		Base:  c.baseFor(bottom, normalL0Bytes),
+		Drain: c.baseFor(2*bottom, c.l0TargetBytes(2*total)),
 	}
 
+	// During bulk writes, L0 is larger, and merges directly into a small bottom level.
+	t.Bytes[0] = c.bulkL0Bytes(total)
+	t.extraL0Bytes = t.Bytes[0] - normalL0Bytes
+	normalBase := t.Base
+	if total-s[0] < min(c.BulkBytes, directFactor*t.Bytes[0]) {
+		t.Base = bottomLevel
+	}
+
+	// L0 cannot skip a level that has data, because newer versions would end up below older ones.
 	for i := 1; i < t.Base; i++ {
 		if s[i] > 0 {
 			t.Base = i
 		}
 	}
-
 	t.skippedLevels = max(t.Base-normalBase, 0)
+
 	size := bottom
 	for i := bottomLevel; i >= t.Base; i-- {
 		if i >= t.Drain {
-			t.Bytes[i] = max(size, zero)
+			t.Bytes[i] = max(size, normalL0Bytes)
 		}
 		size /= uint64(c.Multiplier)
 	}
@@ -130,9 +134,9 @@ func (c Config) Targets(s *Sizes) Targets {
 }
 
 // baseFor returns the base level for the given targets of the bottom level and L0.
-func (c Config) baseFor(bottom, zero uint64) int {
+func (c Config) baseFor(bottomBytes, l0Bytes uint64) int {
 	level := bottomLevel
-	for size := bottom; level > 1 && size > maxBaseFactor*zero; level-- {
+	for size := bottomBytes; level > 1 && size > maxBaseFactor*l0Bytes; level-- {
 		size /= uint64(c.Multiplier)
 	}
 	return level
@@ -144,7 +148,8 @@ func (c Config) l0Trigger(t *Targets) float64 {
 	return float64(c.LevelZeroTrigger) * float64(c.l0SpanBytes(t)) / float64(c.BaseBytes)
 }
 
-// l0SpanBytes is the L0 target. During bulk writes, it includes the separated values of L0.
+// l0SpanBytes returns the amount of written data that a full L0 represents. That is the L0 target,
+// except during bulk writes, when it includes the values that are stored in value files.
 func (c Config) l0SpanBytes(t *Targets) uint64 {
 	return max(t.Bytes[0], min(c.BulkBytes, c.bulkL0Bytes(c.ValueBytes)))
 }
@@ -158,20 +163,20 @@ func (c Config) bulkL0Trigger(s *Sizes, t *Targets) float64 {
 }
 
 // Scores returns the compaction score of each level. A level needs compaction if its score is at
-// least 1, and a higher score is more urgent. L0 is scored both by its table count, zeroTables,
+// least 1, and a higher score is more urgent. L0 is scored both by its table count, l0Tables,
 // because each table slows every read, and by its size, so that a few very large tables are also
 // compacted.
-func (c Config) Scores(s *Sizes, t *Targets, zeroTables float64) [NumLevels]float64 {
+func (c Config) Scores(s *Sizes, t *Targets, l0Tables float64) [NumLevels]float64 {
 	c = c.WithDefaults()
 	var scores [NumLevels]float64
-	if zeroTables > 0 {
-		scores[0] = max(zeroTables/c.bulkL0Trigger(s, t), float64(s[0])/float64(t.Bytes[0]))
+	if l0Tables > 0 {
+		scores[0] = max(l0Tables/c.bulkL0Trigger(s, t), float64(s[0])/float64(t.Bytes[0]))
 	}
 	for i := t.Base; i < bottomLevel; i++ {
 		switch {
 		case t.Bytes[i] > 0:
 			scores[i] = float64(s[i]) / float64(t.Bytes[i])
-		case s[i] > 0:
+		case s[i] > 0: // the level is being emptied; see Targets.Drain
 			scores[i] = 1 + float64(s[i])/float64(t.Bytes[0])
 		}
 	}

@@ -7,6 +7,11 @@ import (
 	"kvd/lsm/procs"
 )
 
+// If writes arrive faster than compaction can absorb them, the backlog grows without limit. The
+// functions in this file prevent that. Their input is the pressure, which measures the backlog; see
+// [Config.Pressure]. As it rises, compaction stops pausing for requests, then gets more workers,
+// and writes are delayed.
+
 const (
 	// slowdownPressure is the pressure above which writes are delayed.
 	slowdownPressure = 0.5
@@ -72,8 +77,8 @@ const initialDrainBytes = 64 << 20
 // written, and an overload converges below pressure 1: at 0.85 for a compression ratio of 2.
 // Counting uncompressed bytes instead makes no measurable difference.
 type Drain struct {
-	absorbed float64 // bytes
-	busy     float64 // seconds
+	absorbed float64 // bytes compacted out of L0, with exponential decay
+	busy     float64 // seconds of work, with the same decay
 }
 
 // Observe records a finished job. took is the total time of all its workers.
@@ -103,7 +108,7 @@ func (d *Drain) Rate() float64 {
 
 const (
 	pauseInterval  = 500 * time.Microsecond // working time between pauses
-	pauseSteps     = 256 << 10 / yieldBytes // or this many steps, because they use the disk too
+	pauseYields    = 256 << 10 / yieldBytes // or this many yields, because jobs also use the disk
 	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
 )
 

@@ -13,7 +13,10 @@ const ValueLevel = NumLevels
 // isSortedRun reports whether the tables of a level have disjoint keys.
 func isSortedRun(level int) bool { return level != 0 && level != ValueLevel }
 
-// ValueFiles describes the value files of a database to the picker.
+// ValueFiles describes the value files of a database to the picker. A value file is an SSTable
+// outside the tree that holds large values, so that compactions of their keys need not rewrite
+// them. A value becomes garbage when its key is overwritten or deleted, and only a rewrite of its
+// file frees it.
 type ValueFiles struct {
 	// Files are ordered by sequence number. Their ranges of sequence numbers are disjoint.
 	Files []*sstable.Meta
@@ -87,6 +90,7 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 	return v.withNeighbors(best, o)
 }
 
+// fraction returns the fraction of file i that is garbage.
 func (v *ValueFiles) fraction(i int) float64 {
 	return float64(v.Garbage[i]) / float64(v.Files[i].Bytes)
 }
@@ -107,10 +111,15 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 	from, to := at, at+1
 	input := v.Files[at].Bytes
 	garbage := v.Garbage[at]
+
+	// take adds file i to the totals and returns true, if the job can include it.
 	take := func(i int) bool {
 		m := v.Files[i]
-		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) ||
-			input+m.Bytes > min(o.freeSpace(), v.FileBytes+garbage+v.Garbage[i]) || o.anyBusy(m) {
+		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) {
+			return false
+		}
+		maxInput := min(o.freeSpace(), v.FileBytes+garbage+v.Garbage[i])
+		if input+m.Bytes > maxInput || o.anyBusy(m) {
 			return false
 		}
 		input += m.Bytes
@@ -129,7 +138,7 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 
 // pickSmallFiles returns adjacent files to join if there are too many for their size: those whose
 // join rewrites the fewest bytes per file eliminated. Only half of FileBytes is used, so that the
-// files of ordinary flushes are left alone.
+// files of ordinary flushes are not joined.
 func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
 	maxBytes := max(v.FileBytes/2, 1)
 	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/maxBytes+smallValueFiles {

@@ -76,7 +76,7 @@ type runCursor struct {
 	tables []*sstable.Meta
 }
 
-func (c *runCursor) mayHold(user []byte) bool {
+func (c *runCursor) mayContain(user []byte) bool {
 	for len(c.tables) > 0 && bytes.Compare(c.tables[0].Largest.User, user) < 0 {
 		c.tables = c.tables[1:]
 	}
@@ -96,18 +96,18 @@ func makeVersionFilter(snapshots []sstable.Seq, below [][]*sstable.Meta) version
 // step returns the decision for the next entry and the trailer with which to write it. newKey
 // reports that the user key differs from the previous one. Outputs may be split only there.
 func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey bool, err error) {
-	c := -1
+	order := -1 // of the previous user key relative to this one
 	if r.started {
-		c = bytes.Compare(r.user, k.User)
+		order = bytes.Compare(r.user, k.User)
 	}
 
 	stripe := r.stripeOf(k.Seq())
 	switch {
-	case c > 0 || (c == 0 && k.Trailer > r.trailer):
+	case order > 0 || (order == 0 && k.Trailer > r.trailer):
 		prev := sstable.Key{User: r.user, Trailer: r.trailer}
 		return 0, 0, false, fmt.Errorf("%w: %v after %v", errOrder, k, prev)
 
-	case c == 0:
+	case order == 0:
 		r.trailer = k.Trailer
 		if stripe == r.stripe {
 			return 0, shadowed, false, nil
@@ -122,22 +122,27 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 		newKey = true
 	}
 
-	over := r.deleted.Over(k.User)
-	if (over > 0 && k.Seq() <= over) || (r.obsolete != nil && r.obsolete(k)) {
+	// The entry is the newest version of its key in its stripe.
+	rangeDeletedUpTo := r.deleted.Over(k.User)
+	isInDeletedRange := rangeDeletedUpTo > 0
+	if isInDeletedRange && k.Seq() <= rangeDeletedUpTo {
+		return 0, dropped, newKey, nil
+	}
+	if r.obsolete != nil && r.obsolete(k) {
 		return 0, dropped, newKey, nil
 	}
 	if stripe > 0 || r.mayBeBelow(k.User) {
 		return k.Trailer, keep, newKey, nil
 	}
+
+	// No older version of the key remains, so a tombstone has nothing to hide, and a put needs no
+	// sequence number. The exceptions are a reference, whose number identifies its value, and a put
+	// within a range tombstone, whose number shows that it is newer.
 	if k.Kind() == sstable.KindDelete {
 		return 0, dropped, newKey, nil
 	}
-	if k.Kind() == sstable.KindReference {
+	if k.Kind() == sstable.KindReference || isInDeletedRange {
 		return k.Trailer, keep, newKey, nil
-	}
-
-	if over > 0 {
-		return k.Trailer, keep, newKey, nil // zeroing would expose it to a range tombstone
 	}
 	return uint64(k.Kind()), keep, newKey, nil
 }
@@ -156,9 +161,10 @@ func (r *versionFilter) stripeOf(s sstable.Seq) int {
 	return i
 }
 
+// mayBeBelow reports whether a table outside the job may hold an older version of user.
 func (r *versionFilter) mayBeBelow(user []byte) bool {
 	for i := range r.below {
-		if r.below[i].mayHold(user) {
+		if r.below[i].mayContain(user) {
 			return true
 		}
 	}
