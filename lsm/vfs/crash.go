@@ -88,11 +88,13 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 		disk:  NewMem(),
 	}
 
+	// These modes depend on the time of one operation, the pivot.
 	switch mode {
 	case LoseNewest, LoseEarly, LoseLate, LoseOne, KeepOne:
 		c.choosePivot(m)
 	}
 
+	// Each directory starts from its durable entries, and gets the pending edits that survive.
 	for _, p := range m.pending {
 		for _, e := range c.survivors(p) {
 			e.apply(c.namesOf(e.dir))
@@ -121,6 +123,8 @@ type crash struct {
 // choosePivot sets c.pivot to the time of an unsynced operation, chosen uniformly at random. For
 // LoseNewest, it chooses the most recent write or truncation of any file.
 func (c *crash) choosePivot(m *Mem) {
+	// Collect the times of the directory changes, and then those of the writes to any file that may
+	// survive.
 	times := map[uint64]bool{}
 	files := map[*inode]bool{}
 	for _, p := range m.pending {
@@ -195,13 +199,16 @@ func (c *crash) survivors(p *change) []edit {
 			return e.to == (entry{})
 		})
 	case Random, Torn, Garbage:
-	default:
-		if c.keeps(p.at) {
-			return p.edits
-		}
-		return nil
+		return c.randomSurvivors(p)
 	}
+	if c.keeps(p.at) {
+		return p.edits
+	}
+	return nil
+}
 
+// randomSurvivors implements survivors for the modes that decide each change at random.
+func (c *crash) randomSurvivors(p *change) []edit {
 	switch c.r.IntN(3) {
 	case 0:
 		return nil
@@ -213,6 +220,7 @@ func (c *crash) survivors(p *change) []edit {
 	return p.edits
 }
 
+// namesOf returns the surviving entries of a directory, which are initially its durable ones.
 func (c *crash) namesOf(f *dirNode) map[string]entry {
 	names, ok := c.names[f]
 	if !ok {
@@ -227,7 +235,7 @@ func (c *crash) namesOf(f *dirNode) map[string]entry {
 // places, it appears only in the first one visited.
 func (c *crash) rebuildDir(old *dirNode) *dirNode {
 	names := c.namesOf(old)
-	c.names[old] = nil
+	c.names[old] = nil // marks it as visited
 	f := newDirNode()
 	for _, name := range sortedNames(names) {
 		e := names[name]
@@ -247,6 +255,7 @@ func (c *crash) rebuildDir(old *dirNode) *dirNode {
 	return f
 }
 
+// rebuildFile returns the surviving state of old. All links to one file get the same result.
 func (c *crash) rebuildFile(old *inode) *inode {
 	n, ok := c.files[old]
 	if !ok {

@@ -11,6 +11,7 @@ func (c *crash) rebuildContent(old *inode) *inode {
 	old.mu.RLock()
 	defer old.mu.RUnlock()
 
+	// Clean pages are shared with old. Dirty pages are visited in file order.
 	n := &inode{id: old.id, pages: slices.Clone(old.pages), size: c.size(old)}
 	torn := tear{}
 	for _, d := range slices.SortedFunc(slices.Values(old.dirty), dirtyPage.compare) {
@@ -21,6 +22,7 @@ func (c *crash) rebuildContent(old *inode) *inode {
 		torn.apply(c.r, n.pages)
 	}
 
+	// After the restart, everything is durable.
 	for i := range n.pages {
 		g := &n.pages[i]
 		g.durable = g.live
@@ -41,6 +43,7 @@ func (c *crash) size(old *inode) int64 {
 	live := old.size
 	switch c.mode {
 	case Random, Torn, Garbage:
+		return c.randomSize(durable, live)
 	case KeepNone, LoseFiles, LoseSizes:
 		return durable
 	case LoseNewest:
@@ -54,7 +57,10 @@ func (c *crash) size(old *inode) int64 {
 		}
 		return durable
 	}
+}
 
+// randomSize chooses the durable size, the live size, or one in between if the file has grown.
+func (c *crash) randomSize(durable, live int64) int64 {
 	if durable == live {
 		return live
 	}
@@ -83,10 +89,10 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 		return &live
 	}
 
-	left := durable
+	result := durable
 	for at := 0; at < pageBytes; at += sectorBytes {
-		was, is := durable[at:at+sectorBytes], live[at:at+sectorBytes]
-		from, to := changed(was, is)
+		before, after := durable[at:at+sectorBytes], live[at:at+sectorBytes]
+		from, to := changed(before, after)
 		// Skip unchanged sectors and those past the live size. Truncation does not overwrite data,
 		// so if the old size survives, the truncated sectors reappear intact.
 		if from == to || int64(d.index)*pageBytes+int64(at) >= old.size {
@@ -95,19 +101,19 @@ func (c *crash) page(d *dirtyPage, g *page, old *inode, torn *tear) *block {
 
 		switch c.fate(d.written[at/sectorBytes], old) {
 		case fateLost:
+		// The sector keeps its durable contents.
 		case fateGarbage:
 			for b := from; b < to; b++ {
-				left[at+b] = byte(c.r.Uint32())
+				result[at+b] = byte(c.r.Uint32())
 			}
 		default:
-			copy(left[at:], is)
+			copy(result[at:], after)
 			if c.mode == Torn && to-from > 1 {
-				torn.offer(c.r, d.index, at+from, at+to, was[from:])
+				torn.offer(c.r, d.index, at+from, at+to, before[from:])
 			}
 		}
 	}
-
-	return &left
+	return &result
 }
 
 // fate is the outcome of a crash for one unsynced sector.
@@ -155,12 +161,13 @@ func changed(was, is []byte) (from, to int) {
 
 // tear selects the sector to tear uniformly from a file's surviving sectors, by reservoir sampling.
 type tear struct {
-	seen     int
+	seen     int // number of sectors offered
 	page     int
 	from, to int    // the bytes of the page that changed
 	was      []byte // their previous contents
 }
 
+// offer makes a changed sector the selected one, with a probability of one in the number offered.
 func (t *tear) offer(r *rand.Rand, page, from, to int, was []byte) {
 	t.seen++
 	if r.IntN(t.seen) == 0 {

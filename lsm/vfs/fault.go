@@ -127,6 +127,7 @@ func (f *Fault) before(o Op) (short int, err error) {
 	if e, ok := errors.AsType[*ShortError](err); ok {
 		return int(min(int64(max(e.Bytes, 0)), o.Len)), e.Err
 	}
+	// Only a sync can lose changes. Other operations fail with the underlying error.
 	if lost, ok := errors.AsType[*lostSync](err); ok && o.Kind != OpSync && o.Kind != OpSyncDir {
 		err = lost.err
 	}

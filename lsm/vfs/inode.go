@@ -161,6 +161,7 @@ func (n *inode) ownLocked(i, from, to int, now uint64) *block {
 	return g.live
 }
 
+// markLocked marks page i as dirty, and records the time for the sectors with the bytes [from, to).
 func (n *inode) markLocked(i, from, to int, now uint64) {
 	g := &n.pages[i]
 	if g.dirty == 0 {

@@ -76,8 +76,8 @@ func (n *inode) loseLocked(evict bool) {
 		g := &n.pages[d.index]
 		// After an unsynced truncation, pages that extend past the new size are not evicted. Their
 		// durable contents would break the invariant that live bytes past the size are zero.
-		whole := n.size >= n.durableSize || int64(d.index+1)*pageBytes <= n.size
-		if evict && whole {
+		canEvict := n.size >= n.durableSize || int64(d.index+1)*pageBytes <= n.size
+		if evict && canEvict {
 			g.live = g.durable
 			g.dirty = 0
 			g.owned = false
@@ -119,15 +119,15 @@ func (m *Mem) loseLocked(d *dirNode, evict bool) {
 
 // revertLocked resets the live entry of a name to its durable entry, unless that is a directory.
 func (m *Mem) revertLocked(d *dirNode, name string) {
-	is := d.live[name]
-	was := d.durable[name]
-	if is == was || was.dir != nil {
+	live := d.live[name]
+	durable := d.durable[name]
+	if live == durable || durable.dir != nil {
 		return
 	}
 
-	edit{d, name, was}.apply(d.live)
-	if n := was.file; n != nil {
-		if n.links == 0 && n.handles == 0 {
+	edit{d, name, durable}.apply(d.live)
+	if n := durable.file; n != nil {
+		if n.links == 0 && n.handles == 0 { // its space has been released
 			n.mu.RLock()
 			m.space.restore(n.size)
 			n.mu.RUnlock()
@@ -135,9 +135,9 @@ func (m *Mem) revertLocked(d *dirNode, name string) {
 		n.links++
 	}
 
-	if is.file != nil {
-		is.file.links--
-		m.releaseLocked(is.file)
+	if live.file != nil {
+		live.file.links--
+		m.releaseLocked(live.file)
 	}
 }
 

@@ -14,6 +14,10 @@ import (
 // differences: relative paths start at the root, paths are cleaned lexically before lookup, files
 // are limited to 16 GiB, and there are no permissions.
 //
+// Each file page and directory has two states: the live one, which reads see, and the durable one,
+// which survives a crash. A sync copies the former to the latter. [Mem.Crash] builds a new Mem from
+// the durable state and a selection of the unsynced changes.
+//
 // All methods are safe for concurrent use. Reads of one file run in parallel.
 type Mem struct {
 	space space         // has its own mutex, which is last in the lock order
@@ -27,7 +31,7 @@ type Mem struct {
 	root    *dirNode
 	pending []*change // not yet durable, oldest first
 	lost    bool      // a failed sync has dropped a pending change
-	open    int
+	open    int       // see OpenFiles
 }
 
 // NewMem returns an empty file system with no limit on its size.
@@ -181,13 +185,13 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 		return syscall.ENOENT
 	}
 
-	was, exists := to.live[newbase]
+	replaced, exists := to.live[newbase]
 	switch {
-	case newbase == "" || was.dir != nil:
+	case newbase == "" || replaced.dir != nil:
 		return syscall.EEXIST
-	case m.windowsRules && (was.isInUse() || (e.dir != nil && e.isInUse())):
+	case m.windowsRules && windowsForbidsRename(e, replaced):
 		return syscall.EACCES
-	case exists && was == e: // links to the same file: POSIX specifies a no-op
+	case exists && replaced == e: // links to the same file: POSIX specifies a no-op
 		return nil
 	case e.dir != nil && e.dir.contains(to):
 		return syscall.EINVAL
@@ -196,6 +200,12 @@ func (m *Mem) renameLocked(oldname, newname string) error {
 	}
 	m.changeLocked(edit{to, newbase, e}, edit{from, oldbase, entry{}})
 	return nil
+}
+
+// windowsForbidsRename reports whether Windows refuses a rename because a file is in use: the one
+// to be replaced, or one below the directory to be moved.
+func windowsForbidsRename(moved, replaced entry) bool {
+	return replaced.isInUse() || (moved.dir != nil && moved.isInUse())
 }
 
 // Link implements FS.

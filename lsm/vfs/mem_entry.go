@@ -104,15 +104,20 @@ func (m *Mem) changeLocked(edits ...edit) {
 // names. For a renamed directory, syncing either side makes both edits durable, because a directory
 // cannot be in two places.
 func (m *Mem) syncDirLocked(d *dirNode) {
-	was := len(m.pending)
+	hadPending := len(m.pending) > 0
 	for i, c := range m.pending {
-		target, source, ok := c.renames()
-		whole := ok && (source.dir == d || (target.dir == d && target.to.dir != nil))
+		target, source, isRename := c.renames()
+		movesDirIn := target.dir == d && target.to.dir != nil
+		syncsBothEdits := isRename && (source.dir == d || movesDirIn)
+
+		// An edit that becomes durable is removed from its change.
 		c.edits = slices.DeleteFunc(c.edits, func(e edit) bool {
-			if (e.dir != d && !whole) || c.lostIn(d) {
+			if (e.dir != d && !syncsBothEdits) || c.lostIn(d) {
 				return false
 			}
 			e.apply(e.dir.durable)
+			// Older edits of the name can still be pending only in another directory, or if a
+			// failed sync has dropped them.
 			if e.dir != d || m.lost {
 				m.supersedeLocked(i, e)
 			}
@@ -120,7 +125,7 @@ func (m *Mem) syncDirLocked(d *dirNode) {
 		})
 	}
 
-	if was > 0 {
+	if hadPending {
 		m.tick() // may be spurious, if no pending change concerned d
 		m.pending = slices.DeleteFunc(m.pending, func(c *change) bool { return len(c.edits) == 0 })
 	}

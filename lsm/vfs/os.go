@@ -31,10 +31,12 @@ func (s osFS) Open(name string) (File, error) {
 		return nil, err
 	}
 	// A directory opens for reading like a file and fails only later, at the first read.
-	if info, err := f.file.Stat(); err != nil {
+	info, err := f.file.Stat()
+	if err != nil {
 		_ = f.file.Close()
 		return nil, err
-	} else if info.IsDir() {
+	}
+	if info.IsDir() {
 		_ = f.file.Close()
 		return nil, &fs.PathError{Op: "open", Path: name, Err: syscall.EISDIR}
 	}
@@ -68,10 +70,10 @@ type osFile struct {
 	file           *os.File
 	raw            syscall.RawConn
 	checkLinked    bool         // Sync fails if the file has been unlinked
-	expectedMisses atomic.Int32 // of the page cache; only a hint, so updates may be lost
+	expectedMisses atomic.Int32 // see tryRead.run; only a hint, so updates may be lost
 	lacksNowait    atomic.Bool  // the file does not support RWF_NOWAIT
 	probeDsync     sync.Once    // sets honorsDsync
-	honorsDsync    bool
+	honorsDsync    bool         // the file system is known to honor RWF_DSYNC; see TryWriteDurably
 }
 
 func (s osFS) openFile(name string, flag int) (*osFile, error) {
@@ -140,7 +142,8 @@ func (f *osFile) control(op string, call func(fd int) error) error {
 	var callErr error
 	err := f.raw.Control(func(fd uintptr) {
 		for {
-			if callErr = call(int(fd)); callErr != syscall.EINTR {
+			callErr = call(int(fd))
+			if callErr != syscall.EINTR {
 				return
 			}
 		}

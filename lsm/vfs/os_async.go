@@ -22,7 +22,8 @@ func (f *osFile) writeThroughRing(p []byte, off int64) (done bool, err error) {
 		if !f.honorsDsync {
 			return nil
 		}
-		if done, err = uring.TryWriteDurably(fd, p, off); done && err == nil && f.checkLinked {
+		done, err = uring.TryWriteDurably(fd, p, off)
+		if done && err == nil && f.checkLinked {
 			err = checkLinked(fd)
 		}
 		return err

@@ -64,6 +64,7 @@ func (f *osFile) startWriting(off, n int64) {
 	})
 }
 
+// isLastReference implements [IsLastReference].
 func (f *osFile) isLastReference() bool {
 	var volume unix.Statfs_t
 	err := f.control("statfs", func(fd int) error { return unix.Fstatfs(fd, &volume) })
@@ -82,6 +83,7 @@ func checkOpenOnce(fd int) error {
 	return err
 }
 
+// allocate implements [Allocate].
 func (f *osFile) allocate(size int64) error {
 	err := f.control("fallocate", func(fd int) error {
 		if err := unix.Fallocate(fd, 0, 0, size); err != nil {
@@ -155,7 +157,8 @@ func (s osFS) StatInode(name string) (Inode, error) {
 }
 
 func statfs(dirfd int, base string) (used, capacity int64, err error) {
-	fd := dirfd // a pinned directory needs no descriptor, of which there may be none left
+	// A pinned directory is already open, so this works even if the process is out of descriptors.
+	fd := dirfd
 	if dirfd == unix.AT_FDCWD || base != "." {
 		if fd, err = unix.Openat(dirfd, base, unix.O_PATH|unix.O_CLOEXEC, 0); err != nil {
 			return 0, 0, err
