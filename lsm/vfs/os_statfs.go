@@ -5,7 +5,8 @@ package vfs
 import "golang.org/x/sys/unix"
 
 func statfs(dirfd int, base string) (used, capacity int64, err error) {
-	fd := dirfd // a pinned directory needs no descriptor, of which there may be none left
+	// A pinned directory is already open, so this works even if the process is out of descriptors.
+	fd := dirfd
 	if dirfd == unix.AT_FDCWD || base != "." {
 		if fd, err = unix.Openat(dirfd, base, unix.O_RDONLY|unix.O_CLOEXEC, 0); err != nil {
 			return 0, 0, err
