@@ -10,14 +10,23 @@ import (
 	"kvd/replication/version"
 )
 
-// As its disk fills, a replica refuses writes in this order:
+// This file decides which writes a replica accepts while its disk is nearly full or stalled.
 //
-//  1. Values that hints, anti-entropy, streams and fallback writes bring, once the disk is DiskLow.
-//     The remaining space is left to clients.
-//  2. Values from clients and read repair, once the engine rejects new data.
-//  3. Paxos records that the leader cannot store without this replica, once most of the engine's
-//     reserve is used. See cas.Message.UsesReserve.
-//  4. The final records of mirrors. See PromotionReserve.
+// The engine keeps a part of the disk free for deletions, flushes and compactions: the reserve
+// (lsm.DiskMetrics.ReserveBytes). The space beyond the reserve is available for new data. Once that
+// is used up, the engine rejects a batch with values unless it is marked with AllowWhenFull. The
+// engine cannot tell which batches free space, because a replica stores a tombstone as an ordinary
+// value. The replica therefore classifies each batch; see objectStore.admit.
+//
+// As the disk fills, a replica refuses writes in this order:
+//
+//  1. Values from background work: hints, anti-entropy, streams and writes to a fallback replica.
+//     They are refused once the available space is down to a quarter of the size of the reserve
+//     (DiskLow), so that the rest is left to clients.
+//  2. Values from clients and read repair, once no space is available (DiskFull).
+//  3. Paxos records that the leader cannot store without this replica, once only a quarter of the
+//     reserve is free. See cas.Message.UsesReserve and MayRewrite.
+//  4. The record that ends a mirror, once only an eighth of it is free. See PromotionReserve.
 //
 // Deletions and metadata are refused only if the engine has no space at all.
 
@@ -27,8 +36,8 @@ type DiskState uint8
 const (
 	DiskUnknown DiskState = 0 // the size is unknown, or the node runs an older version
 	DiskOK      DiskState = 1
-	DiskLow     DiskState = 2 // repair stores only deletions
-	DiskFull    DiskState = 3 // clients can also only delete
+	DiskLow     DiskState = 2 // background work stores only deletions; clients can still write
+	DiskFull    DiskState = 3 // clients too can only delete
 	DiskStalled DiskState = 4 // the disk does not complete operations
 )
 
@@ -44,21 +53,22 @@ func RoomForRepair(d lsm.DiskMetrics) int64 {
 }
 
 func diskStateOf(d lsm.DiskMetrics) DiskState {
-	switch room := RoomForRepair(d); {
+	switch repairBytes := RoomForRepair(d); {
 	case d.Stalled > 0:
 		return DiskStalled
 	case d.IsFull:
 		return DiskFull
-	case room < 0:
+	case repairBytes < 0:
 		return DiskUnknown
-	case room == 0:
+	case repairBytes == 0:
 		return DiskLow
 	}
 	return DiskOK
 }
 
-// MayRewrite reports whether values that do not add data may use the reserve. The rewritten values
-// take space until they are compacted, so the last part of the reserve is kept for deletions.
+// MayRewrite reports whether the reserve may be used by a write that stores values without adding
+// data, such as a Paxos record that is proposed again. Both copies take space until they are
+// compacted, so the last quarter of the reserve is kept for deletions.
 func MayRewrite(d lsm.DiskMetrics) bool { return d.FreeBytes >= d.ReserveBytes/4 }
 
 // disk returns the state of the store's disk. It does not block.
@@ -86,13 +96,23 @@ func (st *objectStore) checkRoomForRepair() error {
 	return nil
 }
 
-// admit decides which disk space the batch b of w may use.
+// admit applies the rules at the top of this file to the batch b, which holds the changes of w. It
+// lets b use the reserve, or refuses it with an error, or does neither. In the last case the engine
+// accepts b unless the disk is full.
 func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
+	if !addsData(w, changes) {
+		b.AllowWhenFull()
+		return nil
+	}
+
+	if len(changes) == 1 && IsPromotionRecord(changes[0].key) {
+		if isGranted := st.promotions.Take(st.disk(), b); isGranted {
+			b.AllowWhenFull()
+			return nil
+		}
+	}
+
 	switch {
-	case !addsData(w, changes):
-		b.AllowWhenFull()
-	case len(changes) == 1 && IsPromotionRecord(changes[0].key) && st.promotions.Take(st.disk(), b):
-		b.AllowWhenFull()
 	case w.Kind == WorkPaxos:
 		if w.Question.Request.UsesReserve && MayRewrite(st.disk()) {
 			b.AllowWhenFull()
@@ -105,18 +125,20 @@ func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 
 // isBackground reports whether w is anything but a client's write to one of the key's replicas.
 func (st *objectStore) isBackground(w *Work) bool {
-	if (w.Kind != WorkUpdate && w.Kind != WorkMerge) || w.isRepair {
+	isUpdateOrMerge := w.Kind == WorkUpdate || w.Kind == WorkMerge
+	if !isUpdateOrMerge || w.isRepair {
 		return true
 	}
+	// A fallback replica stores the write with a hint, for a partition that it does not replicate.
 	return len(w.Targets) > 0 && !st.placement.Load().Writes(st.self, w.Part)
 }
 
 // SetRepair marks a WorkMerge as background repair, which is refused before clients' writes are.
 func SetRepair(w *Work) { w.isRepair = true }
 
-// addsData reports whether w stores values, or hints for values.
+// addsData reports whether w stores values, or hints for values, as opposed to deletions.
 func addsData(w *Work, changes []change) bool {
-	if len(changes) == 0 && len(w.Targets) > 0 {
+	if len(changes) == 0 && len(w.Targets) > 0 { // only hints are stored
 		return !w.OnlyDeletions && !HasDeletion(&w.Object)
 	}
 	for i := range changes {
@@ -127,24 +149,37 @@ func addsData(w *Work, changes []change) bool {
 	return false
 }
 
-// addsData is false for a deletion, even if it rewrites the siblings that it does not cover. It may
-// also bring a sibling that this replica has missed, provided that the object does not grow.
-// Anti-entropy can wait, so it must not make the values grow either. A move gets no such exception,
-// because hints and anti-entropy deliver these deletions.
+// addsData reports whether the change counts as new data, which a full disk must refuse. It does if
+// the object gains a value that this replica has not seen. A deletion gains none, even if it
+// rewrites the concurrent siblings that it does not replace.
+//
+// A deletion arrives from a peer as a whole object, so it can bring along a sibling that this
+// replica has missed. Refusing it would keep the replica from freeing space. It is therefore
+// accepted if the siblings do not grow in total. Streams are treated more strictly:
+//
+//   - Anti-entropy can wait, so the bytes of the values alone must not grow either.
+//   - A move gets no exception, because hints and anti-entropy deliver these deletions.
 func (c *change) addsData(w *Work) bool {
-	if cas.IsCommitKey(c.key) {
+	if cas.IsCommitKey(c.key) { // a commit record adds data if any of its writes does
 		rec, _ := cas.RecordOf(c.next)
 		entries, _ := cas.DecodeCommit(rec.Value)
 		return slices.ContainsFunc(entries, func(e cas.CommitEntry) bool { return !e.Deleted })
 	}
+
 	for i := range c.next.Siblings {
-		if s := &c.next.Siblings[i]; !isDeletion(s) && !c.old.Clock.Covers(s.Dot) {
-			if w.Kind == WorkMergePage &&
-				(!w.isRepair || valueBytes(&c.next) > valueBytes(&c.old)) {
+		s := &c.next.Siblings[i]
+		isNewValue := !isDeletion(s) && !c.old.Clock.Covers(s.Dot)
+		if !isNewValue {
+			continue
+		}
+
+		if w.Kind == WorkMergePage {
+			isMove := !w.isRepair
+			if isMove || valueBytes(&c.next) > valueBytes(&c.old) {
 				return true
 			}
-			return !HasDeletion(&c.next) || c.next.SiblingsBytes() > c.old.SiblingsBytes()
 		}
+		return !HasDeletion(&c.next) || c.next.SiblingsBytes() > c.old.SiblingsBytes()
 	}
 	return false
 }
@@ -156,6 +191,7 @@ func valueBytes(o *version.Object) (n int) {
 	return n
 }
 
+// isDeletion reports whether s is a tombstone, or an expired value whose bytes have been purged.
 func isDeletion(s *version.Sibling) bool { return s.Tombstone || s.Emptied }
 
 // HasDeletion reports whether o has a tombstone or a purged value, and may therefore free space on
@@ -206,8 +242,9 @@ func (r *Replica) StallError() error {
 	return nil
 }
 
-// refuseIfStalled fails w without executing it if the disk is stalled and clients or peers can
-// cause any amount of such work. The node's own background work is bounded, and waits for the disk.
+// refuseIfStalled fails w without executing it if the disk is stalled and w serves a client or a
+// peer. They can cause any amount of such work, which would pile up behind the disk. The node's own
+// background work is bounded, so it may wait.
 func (r *Replica) refuseIfStalled(w *Work) (isRefused bool) {
 	err := r.StallError()
 	if err == nil {

@@ -18,18 +18,22 @@ import (
 // Timers come from writes and from the expiry index. The purge has an entry too, so a missing timer
 // only delays the event.
 //
-// An early entry is harmful: a watcher drops the value, and its read deletes a linearizable one.
-// The wall clock alone therefore fires no timer. Either the TTL of a write has elapsed on the
-// monotonic clock, or the expiry time precedes a lower bound of the true time. That bound is the
-// time up to which values may be purged, or that of the last entry before the node's start, and it
-// advances with the monotonic clock.
+// An entry must never come early: a watcher would drop the value, and the watcher's read would
+// delete a linearizable one. The wall clock may be ahead, so it alone fires no timer. A timer also
+// needs one of two proofs:
+//
+//   - The TTL of a write has elapsed on the monotonic clock. This is the timer's deadline.
+//   - The expiry time precedes the lower bound, a time that has certainly passed. The bound is the
+//     time up to which values may be purged, or the time of the last entry before the node's start.
+//     It advances with the monotonic clock.
 //
 // All times in this file are in milliseconds.
 const (
-	// indexLead is how long before its beginning a minute of the index is read.
+	// The expiry index groups values by minute. Each minute is read indexLead before it begins.
 	indexLead = 15_000
-	// timerHorizon is the longest TTL for which a write sets a timer. It overlaps the index, whose
-	// reader misses the writes that are in progress.
+	// timerHorizon is the longest TTL for which a write sets a timer. Values with a longer TTL get
+	// theirs from the index. The two ranges overlap, because the reader of the index misses the
+	// writes that are in progress.
 	timerHorizon = MinuteMillis + 2*indexLead
 	// While the lower bound lags by more than maxBoundLag, the timers from the index are late.
 	// Writes then set timers for as long as a clock takes to become trusted.
@@ -41,7 +45,7 @@ const (
 
 // ExpiryClock is a reading of the clocks of a node.
 type ExpiryClock struct {
-	Uptime int64
+	Uptime int64 // the monotonic time since the start of the node
 	Now    int64 // the time by which reads judge expiry
 	Passed int64 // the time up to which values may be purged, or 0
 	Skew   int64 // how far the coordinator of a read may be behind Now
@@ -52,7 +56,8 @@ func (c ExpiryClock) NextSecond() time.Duration {
 	return time.Duration(1000-c.Now%1000) * time.Millisecond
 }
 
-// timerID is a position among the values of a key. The renewal of a lease thus replaces its timer.
+// timerID identifies a timer by a key and the index of one of its siblings. A write that only
+// extends a TTL, as the renewal of a lease does, thus replaces the timer instead of adding one.
 type timerID struct {
 	key     string
 	sibling int
@@ -92,7 +97,9 @@ func (ts *expiryTimers) add(t expiryTimer) {
 	old, exists := ts.byID[t.timerID]
 	switch {
 	case ts.horizon != 0 && t.expires > ts.horizon, t.expires == old.expires:
-	case t.deadline == noDeadline && t.expires < old.expires: // a write has overtaken the index
+	// The index will provide the timer later, or the timer is set already.
+	case t.deadline == noDeadline && t.expires < old.expires:
+		// A write has replaced the value since the index was read.
 	case exists:
 		ts.byID[t.timerID] = t
 	case ts.bytes < maxTimerBytes:
@@ -112,7 +119,8 @@ func (ts *expiryTimers) clear() {
 	ts.horizon = 0
 }
 
-// takeDue removes and returns the timers that are due, and schedules the new ones.
+// takeDue removes and returns the timers that are due, and gives new timers their deadlines. bound
+// is the lower bound of the true time.
 func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -179,13 +187,13 @@ func (p *expiryProgress) lowerBound(c ExpiryClock) int64 {
 // clock is used instead. The first scan of each watcher reads all keys by that clock anyway.
 const unknownStart = math.MinInt64
 
-// RecordExpiries does a step of adding entries for the values that have expired. The caller repeats
-// it at once if hasMore is set, and otherwise after c.NextSecond. read returns the object of a key,
-// which is empty if the local disk cannot provide it.
+// RecordExpiries adds entries for some of the values that have expired, or reads a part of the
+// expiry index. The caller repeats it at once if hasMore is set, and otherwise after c.NextSecond.
+// read returns the object of a key, which is empty if the local disk cannot provide it.
 func (j *Journal) RecordExpiries(c ExpiryClock, read func(key []byte) version.Object) (
 	hasMore bool, err error) {
-	j.maintaining.Lock()
-	defer j.maintaining.Unlock()
+	j.maintenanceMu.Lock()
+	defer j.maintenanceMu.Unlock()
 
 	p := &j.expiry
 	bound := p.lowerBound(c)

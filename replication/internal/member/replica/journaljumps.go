@@ -8,10 +8,13 @@ import (
 	"kvd/lsm"
 )
 
-// Each run of a node begins with a jump over positions. A page names only durable positions, so no
-// crash leaves a watcher within a jump. A watcher that is there has seen writes that the store no
-// longer has: the disk has been reverted to a snapshot. The jumps outlast the entries, so that
-// trimming does not hide a revert.
+// Each run of a node begins by jumping over many positions; see journal.go. The jumps are stored in
+// order to detect a disk that has been reverted to a snapshot.
+//
+// A watcher receives only positions that are durable, and a jump begins after the last stored
+// position. A crash therefore never leaves a watcher within a jump. A watcher that is there has
+// seen writes that the store no longer has, so the disk has been reverted. The jumps are kept when
+// entries are deleted, so that trimming does not hide a revert.
 //
 //	'm' 'k'   ( from u64 | to u64 )*
 
@@ -23,8 +26,9 @@ const (
 	jumpBytes = 16
 )
 
-// jump stands for the positions between from and to, and excludes both. The first entry of a run
-// can directly follow to, and a watcher that has yet to pass an entry is at the position before it.
+// jump is the positions between the last one that earlier runs have stored (from) and the base of a
+// run (to). It excludes both. A watcher can be at the base, because the first entry of a run can
+// directly follow it, and a watcher that has yet to pass an entry is at the position before it.
 type jump struct{ from, to uint64 }
 
 // jumps are in ascending order.

@@ -41,12 +41,15 @@ func (l *PageList) Add(r *PageRequest, e *feed.Entry) bool {
 	return true
 }
 
-// beginPageLocked returns a page without entries, and the watcher's position.
+// beginPageLocked returns a page without entries, and the watcher's position. The page reports a
+// gap if that position precedes the complete part of the journal, and a revert if the journal does
+// not know the position; see journaljumps.go.
 func (j *Journal) beginPageLocked(r *PageRequest) (p feed.Page, after uint64, err error) {
 	since, isRecorded := j.state.since[string(ring.BucketOf(r.Prefix))]
 	if !j.isServing || !isRecorded {
 		return p, 0, ErrJournalNotReady
 	}
+
 	after, _ = r.After(j.state.disk)
 	p.Disk = j.state.disk
 	p.Head = min(j.tail.stored, j.tail.head)
@@ -66,7 +69,8 @@ func (j *Journal) TryPage(r *PageRequest) (p feed.Page, done bool, err error) {
 	if err != nil {
 		return p, true, err
 	}
-	if j.tail.head < j.tail.last() || (!p.IsGap && j.tail.lacks(after)) {
+	hasPendingWrites := j.tail.head < j.tail.last()
+	if hasPendingWrites || (!p.IsGap && j.tail.lacks(after)) {
 		return p, false, nil
 	}
 	if !p.IsGap {
@@ -86,10 +90,12 @@ func (j *Journal) IsBehind(r *PageRequest) bool {
 // Page returns the entries that follow the watcher's position. The head of the page includes every
 // write that has finished before the call. The store must be synced before the page is sent.
 func (j *Journal) Page(r *PageRequest) (feed.Page, error) {
+	// A finished write can have a later position than a pending one, which holds back the head.
 	j.mu.Lock()
 	for last := j.tail.last(); j.tail.head < last; {
 		j.finished.Wait()
 	}
+
 	p, after, err := j.beginPageLocked(r)
 	isInTail := !j.tail.lacks(after)
 	if err == nil && !p.IsGap && isInTail {
@@ -99,6 +105,8 @@ func (j *Journal) Page(r *PageRequest) (feed.Page, error) {
 	if err != nil || p.IsGap || isInTail {
 		return p, err
 	}
+
+	// The store is read without the lock, which every journaled write needs.
 	err = j.fillFromStore(&p, r, after)
 
 	j.mu.Lock()
@@ -131,6 +139,7 @@ func (j *Journal) fillFromStore(p *feed.Page, r *PageRequest, after uint64) erro
 		}
 		isFull := examined == maxExamined
 		if !isFull && concerns(&e, r.Prefix) {
+			// The entry aliases the iterator's memory, so one that is kept is decoded from a copy.
 			e, _ = decodeJournalEntry(it.Key(), bytes.Clone(it.Value()))
 			isFull = !list.Add(r, &e)
 		}

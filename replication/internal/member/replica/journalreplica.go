@@ -18,11 +18,12 @@ import (
 // JournalOf returns the journal of a replica.
 func JournalOf(r *Replica) *Journal { return &r.objects.journal }
 
-// isMarked reports whether markers stand for the changes of w. An acceptor that drops its records
-// is about to stream them.
-func (w *Work) isMarked() bool { return w.hasSource() || w.Kind == WorkDropRecords }
+// usesMarker reports whether the changes of w need no journal entries, because a marker replaces
+// them. That holds for a stream with a source. It also holds for an acceptor that drops its
+// records, because it is about to receive them again by a stream.
+func (w *Work) usesMarker() bool { return w.hasSource() || w.Kind == WorkDropRecords }
 
-// markStreamed writes the markers for the given work.
+// markStreamed writes a marker for each Work that stores a page of a stream with a source.
 func (st *objectStore) markStreamed(wallMillis int64, all ...*Work) error {
 	var markers []feed.Entry
 	for _, w := range all {
@@ -43,7 +44,7 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 		return st.applyFor(w, b)
 	}
 
-	if w.isMarked() {
+	if w.usesMarker() {
 		for i := range changes {
 			st.journal.setTimers(changes[i].key, &changes[i].next, noDeadline)
 		}
@@ -91,8 +92,8 @@ func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
 	return feed.NewChange(wallMillis, key, old, next.Siblings)
 }
 
-// applyTouched applies b, which adds no values, with an entry for each of the keys. Any read
-// settles such an entry. The caller holds the partition's lock.
+// applyTouched applies b, which adds no values, with an entry for each of the keys. These entries
+// name no dots, so any read of the key satisfies a watcher. The caller holds the partition's lock.
 func (st *objectStore) applyTouched(b *lsm.Batch, wallMillis int64, keys []Entry) error {
 	var entries []feed.Entry
 	for i := 0; i < len(keys) && st.journal.IsRecording(); i++ {
@@ -175,6 +176,7 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 		return nil, err
 	}
 
+	// Merge two sorted lists: the stored objects, and the keys that the commit record writes.
 	it := l.objects.store.Iter(dataSpan(part, lower, PrefixEnd(prefix)))
 	for hasObject := it.Next(); hasObject || len(committed) > 0; {
 		var e feed.Entry
@@ -194,7 +196,8 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 			hasObject = it.Next()
 		}
 
-		if (l.read > MaxListedReadBytes && len(l.list.Entries) > 0) || !l.list.Add(l.request, &e) {
+		hasReadEnough := l.read > MaxListedReadBytes && len(l.list.Entries) > 0
+		if hasReadEnough || !l.list.Add(l.request, &e) {
 			return e.Key, it.Close()
 		}
 	}

@@ -11,13 +11,19 @@ import (
 // reads only those, because an iterator would make the engine sort its memtable.
 const maxTailBytes = 1 << 20
 
-// journalTail holds the latest entries of a journal. Writes finish in any order, and a watcher must
-// not pass the position of one that may yet become visible.
+// journalTail holds the latest entries of a journal in memory, and assigns their positions.
+//
+// An entry is pending from the time it gets its position until its write finishes, and writes
+// finish in any order. A watcher that passed a pending entry would never see it, so watchers read
+// only up to head. In order of position:
+//
+//	only in the store ... start | finished ... head | first pending entry ... last()
 type journalTail struct {
 	start uint64 // the position before the first entry
 	head  uint64 // the writes of all entries up to this position have finished
-	// stored is the last position of this run that Open would find after a sync, or 0. Pages end
-	// there, and not at the position of a failed write; see jumps.
+	// stored is the last position of this run that Open would find after a sync, or 0. It is below
+	// head if the latest writes have failed. Pages end at stored, because a restart would put the
+	// position of a failed write inside a jump, which would look like a reverted disk.
 	stored  uint64
 	entries []tailEntry
 	bytes   int // of the entries up to head
@@ -61,6 +67,7 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 		}
 	}
 
+	// Advance the head up to the first entry that is still pending.
 	for t.head < t.last() && !t.at(t.head+1).isPending {
 		t.head++
 		value := t.at(t.head).value
@@ -71,6 +78,7 @@ func (t *journalTail) finish(s Staged, isVisible bool, notify func(value []byte)
 		}
 	}
 
+	// Evict the oldest entries. Watchers can still read them from the store.
 	for t.bytes > maxTailBytes {
 		t.bytes -= tailEntryBytes + len(t.entries[0].value)
 		t.entries[0] = tailEntry{}

@@ -9,10 +9,10 @@ import (
 )
 
 const (
-	// journalDiskShare is the inverse of the share of the disk that a journal may take.
+	// A journal may take 1/journalDiskShare of the disk.
 	journalDiskShare = 10
-	// trimSlack is the inverse of the share by which a journal exceeds a limit before it is
-	// trimmed, or falls below it afterwards. It keeps iterators and range tombstones rare.
+	// A journal is trimmed when it exceeds its retention by 1/trimSlack, and to 1/trimSlack below
+	// its size limit. This keeps iterators and range tombstones rare.
 	trimSlack = 8
 )
 
@@ -32,8 +32,8 @@ func Retention(feeds map[string]time.Duration) time.Duration {
 // Trim deletes the entries that are older than retention, and the oldest ones of a journal that
 // takes too much of the disk.
 func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
-	j.maintaining.Lock()
-	defer j.maintaining.Unlock()
+	j.maintenanceMu.Lock()
+	defer j.maintenanceMu.Unlock()
 
 	j.mu.Lock()
 	next := j.state
@@ -57,6 +57,7 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 		return err
 	}
 
+	// Remember the age of the first remaining entry, so that later calls need not read the store.
 	first, found, err := j.firstAfter(floor)
 	if err != nil && !isJournalCorrupt(err) {
 		return err
@@ -70,10 +71,12 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 		return nil
 	}
 
+	// The floor is raised in memory before the entries are deleted. A page that is read meanwhile
+	// then reports a gap instead of silently lacking entries.
 	next.floor = floor
 	next.base = max(next.base, head)
 	j.mu.Lock()
-	j.state = next // first, so that a page cannot lack entries without reporting a gap
+	j.state = next
 	j.mu.Unlock()
 
 	var b lsm.Batch
@@ -86,9 +89,10 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	return nil
 }
 
-// findFloor returns the lowest position from low to high after which the journal begins with an
-// entry since cutoff, and has at most limit bytes. It is a binary search, so its cost does not
-// depend on the number of entries. If the clock has been set back, the result is merely inexact.
+// findFloor returns the lowest position from low to high such that the entries after it begin no
+// earlier than the time cutoff, and take at most limit bytes. Corrupt entries count as too old. It
+// is a binary search, so its cost does not depend on the number of entries. If the clock has been
+// set back, the result is merely inexact.
 func (j *Journal) findFloor(low, high uint64, cutoff int64, limit uint64) (uint64, error) {
 	for middle := low; low < high; middle = low + (high-low)/2 {
 		e, found, err := j.firstAfter(middle)
