@@ -54,8 +54,8 @@ type promiseState struct {
 
 	syncedGen atomic.Uint64 // the last purge generation that is known to be durable
 
-	// isStoredWhole is the field Whole of the last promise that was written. It is guarded by
-	// partition.mu.
+	// isStoredWhole reports whether the last promise that was written allows voting, which is its
+	// field Whole; see Replica.EnableVoting. It is guarded by partition.mu.
 	isStoredWhole bool
 }
 
@@ -90,7 +90,8 @@ func raiseTo(v *atomic.Uint64, n uint64) {
 func (a *acceptor) load() error {
 	it := a.objects.store.Iter(promisePrefix, PrefixEnd(promisePrefix))
 	for it.Next() {
-		key, b := it.Key()[len(promisePrefix):], it.Value()
+		key := it.Key()[len(promisePrefix):]
+		b := it.Value()
 		if len(key) != 2 || len(b) < DiskIDBytes ||
 			binary.BigEndian.Uint16(key) >= ring.Partitions {
 			corrupt := errors.New("the Paxos promises stored on this node are corrupt")
@@ -166,6 +167,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		return false, nil
 	}
 
+	// Read the stored record, if the request concerns a key.
 	c := change{key: w.Key}
 	var have cas.Record
 	if len(w.Key) > 0 {
@@ -194,6 +196,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		}
 	}
 
+	// Apply the rules of Paxos to a copy of the promise, which is adopted once it may be stored.
 	promise := state.promise
 	response, next, isBinding := promise.Respond(m, have)
 	if next.At != have.At {
@@ -206,11 +209,14 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		}
 	}
 
-	// The purge generation becomes the revision of absent keys. A Learn or a repair may have raised
-	// it only in memory.
+	// A new promise or vote always needs a sync. A response that only reports earlier votes needs
+	// one unless its round and the purge generation are known to be durable. The generation
+	// matters because it becomes the revision of absent keys, and a Learn or a repair may have
+	// raised it only in memory.
 	isGenUnsynced := state.syncedGen.Load() < promise.Gen
 	isUnsynced := isGenUnsynced || state.synced.Load() < m.Round
-	needsSync := isBinding || (isUnsynced && m.Kind.ReportsVotes() && response.Verdict == cas.Done)
+	reportsVotes := m.Kind.ReportsVotes() && response.Verdict == cas.Done
+	needsSync := isBinding || (isUnsynced && reportsVotes)
 	storesPromise := needsSync && (isGenUnsynced || promise != state.promise)
 	if storesPromise || c.object != nil {
 		if err = a.store(w, &c, promise, storesPromise); !IsVisible(err) {
@@ -219,6 +225,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	}
 
 	state.update(promise) // a promise that may be in the store is binding
+
 	if m.Kind == cas.Compare {
 		response.Root = a.trees.parts[w.Part].currentRoot()
 		if response.Root == UnknownRoot {

@@ -11,7 +11,12 @@ import (
 
 // Paxos records are not copied like other objects. A record from another owner is not a vote, and
 // its key may have been deleted and purged here in the meantime. Streams and hints therefore carry
-// the sender's purge generation.
+// the sender's purge generation. Records arrive in two ways:
+//
+//   - Recovery (WorkTakeRecords). An acceptor that has lost its disk, or is about to become an
+//     owner, does not vote yet. It receives the records of other owners together with their
+//     promises, and then stores that it may vote.
+//   - Repair (WorkTakeCopies). An acceptor that votes receives records that it has missed.
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
@@ -73,7 +78,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 		}
 
 		if len(changes) > 0 {
-			// As in receiveChunk, a refusal must not cost the stored tree.
+			// Space is checked first, so that a refused chunk leaves the persisted tree in place.
 			if err := a.objects.admit(w, b, changes); err != nil {
 				return err
 			}
@@ -143,8 +148,9 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 			return nil, err
 		}
 
-		// A new owner stores a covered record, so that its sweep tells the watchers. The sender may
-		// drop the partition without one.
+		// Repair skips a record that a floor has removed. A new owner stores it, because the sweep
+		// that deletes it tells the watchers of the change feed. The sender may drop the partition
+		// without such a sweep.
 		if w.Kind == WorkTakeCopies && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
 			continue
 		}
@@ -207,7 +213,7 @@ func (a *acceptor) dropEntries(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		promise := a.parts[w.Part].promise
 		if promise.Whole {
-			return ErrStale
+			return ErrStale // the acceptor votes, so it must keep its records
 		}
 
 		a.putPromise(b, w.Part, &promise) // the stored promise may still allow voting

@@ -28,7 +28,11 @@ var paxosRequests = sync.Pool{New: func() any { return new(PaxosRequest) }}
 func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 	q := paxosRequests.Get().(*PaxosRequest)
 	w := &q.work
-	q.Request, w.Kind, w.Part, w.Key, w.Question = *m, WorkPaxos, part, m.Key, q
+	q.Request = *m
+	w.Kind = WorkPaxos
+	w.Part = part
+	w.Key = m.Key
+	w.Question = q
 	if m.Kind == cas.Promise && m.Holder != cas.Closed {
 		w.Key = cas.CommitKey(part) // the response reports whether this record exists
 	}
@@ -38,7 +42,8 @@ func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 // CopyRequest replaces the key and the value of the request with copies that q owns.
 func (q *PaxosRequest) CopyRequest() {
 	m := &q.Request
-	m.Key, m.Record.Value = q.keep(m.Key), q.keep(m.Record.Value)
+	m.Key = q.keep(m.Key)
+	m.Record.Value = q.keep(m.Record.Value)
 	if len(m.Key) > 0 {
 		q.work.Key = m.Key
 	}

@@ -24,7 +24,7 @@ var shutdownKey = []byte{MetaPrefix, 'w'}
 
 const (
 	shutdownHeadBytes = 4 + 8
-	counterBits       = 32 // of the sequence number of an earlier actor
+	counterBits       = 32 // the low bits of a sequence number, which count the writes
 )
 
 // lastIncomplete returns the latest incarnation of which a partition may lack dots. The caller
@@ -43,7 +43,8 @@ func (wr *writer) nextDot(p *partition, clock version.Clock, counter uint64) ver
 	current := wr.incarnation.current.Load()
 	for _, d := range slices.Backward(clock) {
 		n := d.Actor.Incarnation()
-		if d.Actor.Node() == node && n <= current && n > wr.incarnation.lastIncomplete(p) {
+		isOwnActor := d.Actor.Node() == node && n <= current
+		if isOwnActor && n > wr.incarnation.lastIncomplete(p) {
 			return version.Dot{Actor: d.Actor, Seq: uint64(current-n)<<counterBits + counter}
 		}
 	}

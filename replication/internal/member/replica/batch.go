@@ -10,8 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// isAtomicBatch reports whether w may write an atomic batch. All keys of one have the same hash
-// tag; see wire.Op.Independent for the other batches.
+// isAtomicBatch reports whether w may write an atomic batch, which has several keys with the same
+// hash tag. The writes of any other batch are independent; see wire.Op.Independent.
 func isAtomicBatch(w *Work) bool {
 	for _, other := range w.Others {
 		if !bytes.Equal(ring.Tag(other.Key), ring.Tag(w.Key)) {
@@ -25,9 +25,9 @@ func isAtomicBatch(w *Work) bool {
 // objects must not be sent to other nodes: if this node then lost power, only a part of the batch
 // would survive.
 type unsyncedKeys struct {
-	batches atomic.Int64
+	batches atomic.Int64 // the number of registered batches; at 0, a lookup needs no lock
 	mu      sync.Mutex
-	keys    map[string]int
+	keys    map[string]int // the number of those batches that write each key
 }
 
 // add registers the keys of a batch if n is 1, and removes them if n is -1.
@@ -72,8 +72,9 @@ func (wr *writer) deferIfUnsynced(w *Work) bool {
 }
 
 // needsDurableResult is true for a result that goes to other nodes and may contain an object of a
-// batch that is not yet durable. It is also true for the page of a stream while there is a journal:
-// the receiver's marker relies on the entries here, which a crash must therefore not lose.
+// batch that is not yet durable. It is also true for the page of a stream while there is a journal.
+// The receiver journals only a marker that refers watchers to this node's entries, so a crash must
+// not lose those entries once the page has been sent.
 func (wr *writer) needsDurableResult(w *Work) bool {
 	switch w.Kind {
 	case WorkRead:

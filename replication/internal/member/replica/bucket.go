@@ -31,7 +31,8 @@ var ErrBucketClosed = fmt.Errorf(
 	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost.
+// countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost. A change of the
+// bucket's rule uses it to check that the bucket is empty.
 func (st *objectStore) countBucket(w *Work) error {
 	st.waitForWriters() // they may have begun before the bucket was closed
 	h := &w.Result.Holding
@@ -54,11 +55,12 @@ func (st *objectStore) countBucket(w *Work) error {
 					h.Deletions++
 				default:
 					h.Keys++
-					h.Such = string(key[:min(len(key), maxExampleKeyBytes)])
+					h.Such = string(key[:min(len(key), maxExampleKeyBytes)]) // an example
 				}
 				return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
 			})
 
+		// A committed transaction may not have written its keys yet, and counts as one key.
 		if len(committed) > 0 && *h == before {
 			h.Keys++
 			h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])

@@ -35,10 +35,11 @@ func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error)
 	return highest, nil
 }
 
-// limit returns a timestamp above newest that respects a ceiling. It ignores a hybrid logical clock
-// that is ahead of the ceiling. Otherwise each write would take its ceiling, and so exceed those of
-// concurrent writes.
-func limit(timestamp, ceiling, newest version.Stamp, wallMillis int64) version.Stamp {
+// limitTimestamp returns the timestamp of a write: the given one if it respects the ceiling, and
+// otherwise one above newest that does. The latter comes from the wall clock, because the hybrid
+// logical clock is ahead of the ceiling. If each write simply took its ceiling, its timestamp would
+// exceed the ceilings of concurrent writes, and make them fail.
+func limitTimestamp(timestamp, ceiling, newest version.Stamp, wallMillis int64) version.Stamp {
 	if ceiling == 0 || timestamp <= ceiling {
 		return timestamp
 	}

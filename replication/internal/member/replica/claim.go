@@ -64,12 +64,15 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 // RoundKey.
 func HasIndexOnly(s Store) (bool, error) {
 	it := s.Iter(nil, nil)
-	ok := it.Next()
-	for ok && (bytes.Equal(it.Key(), RoundKey) ||
-		(it.Key()[0] == ExpiryPrefix && IsExpiryEntry(it.Key(), it.Value()))) {
-		ok = it.Next()
+	for it.Next() {
+		if bytes.Equal(it.Key(), RoundKey) {
+			continue
+		}
+		if it.Key()[0] != ExpiryPrefix || !IsExpiryEntry(it.Key(), it.Value()) {
+			return false, it.Close()
+		}
 	}
-	return !ok, it.Close()
+	return true, it.Close()
 }
 
 // ClaimPlacement verifies that the store was written under placement p. Under another placement
@@ -98,10 +101,13 @@ var noPlacement = make([]byte, 8)
 // each partition. It is idempotent.
 func InvalidatePlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
-	if (err == nil && bytes.HasPrefix(have, noPlacement)) ||
-		(err != nil && !errors.Is(err, lsm.ErrNotFound)) {
+	if err != nil && !errors.Is(err, lsm.ErrNotFound) {
 		return err
 	}
+	if err == nil && bytes.HasPrefix(have, noPlacement) {
+		return nil
+	}
+
 	text := "members that a later version has changed, to " + p.String()
 	return put(s, PlacementKey, append(slices.Clone(noPlacement), text...))
 }

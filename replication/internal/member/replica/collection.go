@@ -16,7 +16,7 @@ const (
 // the Redis front end gives a set, a sorted set or a list. It returns 0 for any other value.
 func CollectionLevel(value []byte) uint64 {
 	switch rest, ok := bytes.CutPrefix(value, []byte("\x00kvd\x00")); {
-	case !ok || len(rest) == 0:
+	case !ok || len(rest) == 0: // an ordinary value, without the header
 	case len(value) >= minSortedRootBytes && bytes.HasPrefix(value, []byte(sortedRootPrefix)):
 		return ring.LRUCaches
 	case rest[0] == 'u' || rest[0] == 'z' || rest[0] == 'l':

@@ -14,12 +14,12 @@ import (
 // Values of promiseState.commit. Any other value is the version of a commit record that a
 // leader has yet to replace.
 const (
-	commitUnread  = 0
+	commitUnread  = 0 // the acceptor has not read the record yet
 	commitAbsent  = 1
-	commitCleared = 2
+	commitCleared = 2 // see isCleared
 )
 
-// noteCommit records the stored commit record. The caller holds the partition's lock.
+// noteCommit updates s.commit from the stored commit record. The caller holds the partition's lock.
 func (s *promiseState) noteCommit(r *cas.Record) {
 	switch {
 	case r.At == 0:
@@ -31,7 +31,8 @@ func (s *promiseState) noteCommit(r *cas.Record) {
 	}
 }
 
-// isCleared reports whether a commit record has neither writes nor floors that are only proposed.
+// isCleared reports whether a commit record leaves nothing for a leader to complete: it has no
+// writes to apply, and no floors that are proposed but not yet known to be chosen.
 func isCleared(r *cas.Record) bool {
 	floors, writes, _ := floor.Cut(r.Value)
 	return r.Deleted || (floors.IsChosen && len(writes) == 0)

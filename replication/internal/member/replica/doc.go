@@ -28,4 +28,24 @@
 // A replica accepts siblings that total at most (8 MiB - 64 KiB) / max(N, 3), where the 64 KiB are
 // reserved for the vector clock. The values that N disconnected replicas have accepted therefore
 // still fit into one object, and thus into one message, when they are merged.
+//
+// # Terms
+//
+// Package version defines objects, siblings, dots and actors. Package ring defines partitions,
+// owners and placements. Package cas defines Paxos records, rounds, promises and commit records.
+// In addition:
+//
+//   - An incarnation is a number that increases with each start of a node. It keeps the node from
+//     assigning a dot twice; see incarnation.go and actor.go.
+//   - A fallback replica stores a write, with a hint, in place of an owner that is unreachable.
+//   - The partition epoch (Work.Stamp) is the topology epoch in which a partition's replicas last
+//     changed. A fence rejects Work from an earlier one; see topology.go.
+//   - A write is visible once reads return it, and durable once it has been synced; see
+//     [IsVisible]. To stage a change is to add it to a batch that has not been applied yet.
+//   - A stream copies a partition from another node, one page of objects at a time; see stream.go.
+//   - The purge generation of an acceptor increases whenever tombstones of Paxos records are
+//     purged. It keeps a delayed message from resurrecting their keys.
+//   - A floor acts as one tombstone for the older Paxos records with a prefix; see floor.go.
+//   - A remote object is in an SSTable in an object store. Its stub is its local summary; see
+//     stub.go.
 package replica

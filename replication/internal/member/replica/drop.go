@@ -100,7 +100,8 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 func (st *objectStore) loadDropped() error {
 	it := st.store.Iter(droppedPrefix, PrefixEnd(droppedPrefix))
 	for it.Next() {
-		key, epoch := it.Key()[len(droppedPrefix):], it.Value()
+		key := it.Key()[len(droppedPrefix):]
+		epoch := it.Value()
 		if len(key) != 2 || len(epoch) != 8 || binary.BigEndian.Uint16(key) >= ring.Partitions {
 			corrupt := errors.New("the record of a dropped partition is corrupt")
 			return errors.Join(corrupt, it.Close())
@@ -124,8 +125,7 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 		for it.Next() {
 			key := bytes.Clone(it.Key())
 			read += len(it.Value())
-			if len(w.Entries) == maxDroppedKeys ||
-				read > maxDroppedReadBytes {
+			if len(w.Entries) == maxDroppedKeys || read > maxDroppedReadBytes {
 				w.After = key
 				w.Result.More = true
 				return it.Close()

@@ -110,6 +110,7 @@ func (c *ExpiryCursor) NextEntries(store Store, limit int, yield func()) ([][]by
 	return taken, nil
 }
 
+// read replaces c.entries with the next part of the index, and advances c.next.
 func (c *ExpiryCursor) read(store Store, yield func()) error {
 	it := store.Iter(c.next, ExpiryKey(uint32(max(c.Until, 0)/MinuteMillis)+1, 0, nil))
 	var entries [][]byte
@@ -174,6 +175,7 @@ func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
 func (st *objectStore) purgeExpired(w *Work) error {
 	entries, err := w.Due.NextEntries(st.store, w.Limit, w.yield)
 	for err == nil && len(entries) > 0 {
+		// Take the entries that share a minute and a partition, and thus a lock.
 		n := 1
 		head := entries[0][:ExpiryHeadBytes]
 		for n < min(len(entries), lockedObjects) && bytes.HasPrefix(entries[n], head) {

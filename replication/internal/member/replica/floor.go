@@ -11,9 +11,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// A replica keeps the chosen floors of its commit record (see package floor) in a record of their
-// own, which also says which of them may still cover stored records. It changes in the same batch
-// as the commit record, so a sweep continues after a restart.
+// A floor is a position in a partition's order of Paxos proposals, for the keys with one prefix. It
+// covers their records at or below that position, which then count as absent; see package floor. A
+// sweep later deletes the covered records, and a floor is unswept while some may remain.
+//
+// Floors are part of the commit record. A replica copies the chosen ones into a record of their
+// own, which also says which of them are unswept. It changes in the same batch as the commit
+// record, so a sweep continues after a restart.
 //
 //	'm' 'z' partition u16   unswept u64, floor.Set
 //
@@ -27,7 +31,8 @@ func floorKey(part ring.Partition) []byte {
 }
 
 // floorState is the content of that record. It is immutable, and is replaced whenever a sweep in
-// progress may miss a record.
+// progress may miss a record. A sweep clears unswept only if the state is still the one with which
+// it began; see replaceFloors.
 type floorState struct {
 	floor.Set
 	unswept uint64
@@ -66,7 +71,8 @@ func (st *objectStore) loadFloors() error {
 	return it.Close()
 }
 
-// afterChanges returns the state after the changes have been stored.
+// afterChanges returns the state after the changes have been stored. A record that arrives below a
+// floor makes that floor unswept again.
 func (s *floorState) afterChanges(changes []change) *floorState {
 	for i := range changes {
 		c := &changes[i]
@@ -114,7 +120,7 @@ func (s *floorState) afterIngestion(commit *cas.Record) *floorState {
 // lock, and stores next in partition.floors once b is visible.
 func (st *objectStore) stageFloors(b *lsm.Batch, part ring.Partition, next *floorState) {
 	switch next {
-	case st.floorsOf(part):
+	case st.floorsOf(part): // unchanged
 	case noFloors:
 		b.Delete(floorKey(part))
 	default:
@@ -151,8 +157,10 @@ func (st *objectStore) dropFloors(part ring.Partition) error {
 	return st.replaceFloors(part, old, noFloors)
 }
 
-// floorMark returns the entry that ends each page of a scan in a partition with floors. It has the
-// key of the commit record, and floor.Set.Changes as its position. It must be taken after the page.
+// floorMark returns the entry that ends each page of a scan in a partition with floors. It tells
+// the coordinator whether this replica has applied later floors than the scan, and may therefore
+// have swept records. It has the key of the commit record, and floor.Set.Changes as its position.
+// It must be taken after the page has been read.
 func (st *objectStore) floorMark(part ring.Partition) (mark Entry, ok bool) {
 	rec := cas.Record{At: cas.At(st.floorsOf(part).Changes), Deleted: true}
 	if rec.At == 0 {

@@ -105,9 +105,9 @@ type Sweep struct {
 	replica *Replica
 	part    ring.Partition
 	work    *Work
-	state   *floorState
-	left    uint64 // the floors that remain, like floorState.unswept
-	from    []byte
+	state   *floorState // as of the beginning of the sweep
+	left    uint64      // the floors that remain, like floorState.unswept
+	from    []byte      // the start of the next page under the first of those floors
 }
 
 // BeginSweep returns the sweep of a partition, or nil if it needs none or has one already.
@@ -150,6 +150,7 @@ func (s *Sweep) Run(Store) (err error) {
 		return err
 	}
 
+	// That was the last page of this floor. After the last floor, mark all of them as swept.
 	s.left &^= 1 << index
 	if s.left != 0 {
 		return nil

@@ -138,8 +138,8 @@ func (hs *hintStore) stage(b *lsm.Batch, w *Work) (added []uint32, err error) {
 func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, targets,
 	added []uint32) ([]uint32, error) {
 	for _, node := range targets {
-		key := hs.kind.Key(node, part, key)
-		exists, err := HasKey(hs.objects.store, key)
+		hint := hs.kind.Key(node, part, key)
+		exists, err := HasKey(hs.objects.store, hint)
 		if err != nil {
 			return nil, err
 		}
@@ -154,7 +154,7 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, tar
 			hs.counts.dropped.Add(1)
 			continue
 		}
-		b.Put(key, nil)
+		b.Put(hint, nil)
 		added = append(added, node)
 	}
 

@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// retarget retargets the hints of the partitions in w.Entries whose target is no longer a
-// replica. It holds a partition's lock for only a few hints at a time.
+// retarget replaces each hint whose target is no longer a replica with hints for the nodes that
+// are, in the partitions of w.Entries. It holds a partition's lock for only a few hints at a time.
 func (hs *hintStore) retarget(w *Work) (err error) {
 	for _, e := range w.Entries {
 		for _, node := range hs.counts.Targets() {
@@ -39,7 +39,9 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	it := hs.objects.store.Iter(from, PrefixEnd(hs.kind.Key(node, part, nil)))
 	var b lsm.Batch
 	var added []uint32
-	var adopted []Entry // keys that this node may have stored as a fallback replica, and now owns
+	// adopted has the keys that this node may have stored as a fallback replica, and now owns. A
+	// fallback replica does not journal its writes, so they get their journal entries here.
+	var adopted []Entry
 	deleted := 0
 	for it.Next() {
 		if deleted == lockedObjects {

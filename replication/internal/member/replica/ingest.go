@@ -48,11 +48,12 @@ type ingestion struct {
 	parts    []*ingestedPart     // ascending
 	expiry   map[uint32][]*Entry // the objects that expire, by minute and in key order
 	arena    version.Arena
-	dots     version.Clock // one dot of each actor
-	locked   int           // parts[:locked] are locked
-	learned  []version.Actor
+	dots     version.Clock   // one dot of each actor in the pages; see peerIncarnations
+	locked   int             // parts[:locked] are locked
+	learned  []version.Actor // the incarnations that the overlay records
 }
 
+// ingestedPage is a WorkMergePage that the ingestion has accepted.
 type ingestedPage struct {
 	*Work
 	bytes int
@@ -118,8 +119,10 @@ func (in *ingestion) add(page *Work) {
 		return
 	}
 
+	// Validate the objects and compute their effect. Nothing is added to the ingestion until the
+	// whole page has passed.
 	part := &ingestedPart{part: page.Part}
-	previous := []byte(nil)
+	previous := []byte(nil) // keys must ascend, also from one page to the next
 	isKnown := len(in.parts) > 0 && in.parts[len(in.parts)-1].part == page.Part
 	if isKnown {
 		previous = in.pages[len(in.pages)-1].lastKey()
@@ -158,7 +161,7 @@ func (in *ingestion) add(page *Work) {
 		}
 
 		for _, d := range o.Clock.Writes() {
-			d.Seq = 1
+			d.Seq = 1 // only the actor matters
 			if !dots.Covers(d) {
 				dots = dots.With(d)
 			}
@@ -190,11 +193,12 @@ func (in *ingestion) accepts(page *Work, key []byte, o version.Object) bool {
 		return rules.merges
 	}
 	rec, isRecord := cas.RecordOf(o)
-	return isRecord && coversSender(page) && in.objects.checkCommit(key, &rec) == nil
+	return isRecord && adoptsSenderState(page) && in.objects.checkCommit(key, &rec) == nil
 }
 
-// coversSender reports whether the acceptor takes over the records and the promise of a page.
-func coversSender(page *Work) bool {
+// adoptsSenderState reports whether a page belongs to a move or a recovery, in which the acceptor
+// takes over the sender's records and its promise. In a repair it does not.
+func adoptsSenderState(page *Work) bool {
 	flags := StreamOf(page).Flags
 	return flags.Has(WithRecords) && !flags.Has(ForRepair)
 }
@@ -245,9 +249,9 @@ func (in *ingestion) writeTables(t TableWriter) (err error) {
 	return err
 }
 
-// tableEnds reports for each page whether a table ends with it. A table ends at a gap in which this
-// node has or will receive other objects, because tables that overlap are compacted. If there are
-// too many gaps, small tables are combined.
+// tableEnds reports for each page whether a table ends with it. Between two pages there may be keys
+// that this node has or will receive. A table that spanned them would overlap other tables and have
+// to be compacted, so it ends there. If that gives too many tables, small ones are combined.
 func (in *ingestion) tableEnds() []bool {
 	ends := make([]bool, len(in.pages))
 	tables := 0
@@ -316,7 +320,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 			if err := in.mergeLocal(b, p, pages[0].Work); err != nil {
 				return err
 			}
-			if coversSender(pages[0].Work) {
+			if adoptsSenderState(pages[0].Work) {
 				p.promise.MergeFrom(pages[0].stream.Header.Promise, pages[0].last)
 				in.acceptor.putPromise(b, p.part, &p.promise)
 			}
@@ -363,6 +367,8 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 		return wire.ErrTooManySiblings
 	}
 
+	// The indexes and the tree already account for the stored object, and add has accounted for the
+	// streamed one as if it were new. Both are replaced by the merged object.
 	b.Put(DataKey(p.part, e.Key), next.AppendTo(nil))
 	in.objects.updateIndexes(b, p.part, e.Key, &theirs, &next)
 	in.objects.updateIndexes(b, p.part, e.Key, &old, &next)

@@ -110,8 +110,8 @@ func IsHint(k, value []byte) bool {
 // IsTombstoneEntry reports whether a pair is a well-formed entry of the tombstone index. Versions
 // that predate the index leave its entries in place.
 func IsTombstoneEntry(k, value []byte) bool {
-	return len(k) >= DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions &&
-		(len(value) == 0 || len(value) == agreementBytes)
+	hasValidValue := len(value) == 0 || len(value) == agreementBytes
+	return len(k) >= DataHeadBytes && DecodePartition(k[1:]) < ring.Partitions && hasValidValue
 }
 
 // IsExpiryEntry reports whether a pair is a well-formed entry of the expiry index.
@@ -126,9 +126,10 @@ func IsMetadata(k, value []byte) bool {
 	isDropped := bytes.HasPrefix(k, droppedPrefix) && isOfPartition && len(value) == 8
 	isPromise := bytes.HasPrefix(k, promisePrefix) && isOfPartition && len(value) > DiskIDBytes
 	isFloor := bytes.HasPrefix(k, floorPrefix) && isOfPartition && len(value) > unsweptBytes
-	return len(k) == 2 || bytes.Equal(k, IdentityKey) ||
-		bytes.HasPrefix(k, peerIncarnationPrefix) ||
-		isDropped || isPromise || isFloor || isUsersKey(k)
+	isSingleRecord := len(k) == 2 || bytes.Equal(k, IdentityKey)
+	isPeerIncarnation := bytes.HasPrefix(k, peerIncarnationPrefix)
+	isPartitionRecord := isDropped || isPromise || isFloor
+	return isSingleRecord || isPeerIncarnation || isPartitionRecord || isUsersKey(k)
 }
 
 // DataKey returns the storage key of an object.

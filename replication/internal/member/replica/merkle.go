@@ -10,9 +10,13 @@ import (
 	"kvd/replication/version"
 )
 
-// merkleState is the in-memory Merkle tree of a partition. The event loop reads roots, and every
-// request waits for the event loop, so the tree has its own mutex that is never held across I/O. It
-// is acquired after partition.mu. Changing tree, tracked, built or isUnused requires both locks.
+// merkleState is the in-memory Merkle tree of a partition, with which anti-entropy compares
+// replicas. A tree is first tracked, which means that every write updates it. It is built once the
+// objects that existed before have been added, and it is persisted once the store has its leaves.
+//
+// The event loop reads roots, and every request waits for the event loop, so the tree has its own
+// mutex that is never held across I/O. It is acquired after partition.mu. Changing tree, tracked,
+// built or isUnused requires both locks.
 type merkleState struct {
 	mu        sync.Mutex
 	tree      *ring.Tree // writes since tracking began, everything once built; nil if empty
@@ -51,6 +55,7 @@ func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 	it := r.objects.store.Iter(DataRange(part))
 	p.mu.Unlock()
 
+	// The same pass over the objects also finds the tombstones that are missing from their index.
 	var sum *ring.Tree
 	err := r.tombstones.reindexFrom(w, part, it, func(key, object []byte) (bool, error) {
 		o, err := version.DecodeObject(object)
@@ -63,6 +68,7 @@ func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 		sum.Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
 		return o.Deleted() && r.objects.collectsTombstones(part), nil
 	})
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	state.finishBuild(discards, sum, err)

@@ -71,8 +71,14 @@ func (t treeState) putIn(b *lsm.Batch, incarnation uint32) {
 // persisted tree is valid.
 func storedTreesSince(s Store, last uint32, database uint64) uint32 {
 	b, err := s.Get(nil, TreeStateKey)
-	if err != nil || len(b) != 1+4+4+8 || b[0] == 0 || b[0] > treesFormat ||
-		binary.BigEndian.Uint32(b[5:]) != last || binary.BigEndian.Uint64(b[9:]) != database {
+	if err != nil || len(b) != 1+4+4+8 {
+		return 0
+	}
+
+	isKnownFormat := b[0] != 0 && b[0] <= treesFormat
+	isOfLastIncarnation := binary.BigEndian.Uint32(b[5:]) == last
+	isOfDatabase := binary.BigEndian.Uint64(b[9:]) == database
+	if !isKnownFormat || !isOfLastIncarnation || !isOfDatabase {
 		return 0
 	}
 	return binary.BigEndian.Uint32(b[1:])
@@ -145,10 +151,14 @@ func (t *StoredTree) set(leaf int, encoded []byte) bool {
 
 // IsTreeRecord reports whether a pair is a well-formed tree header or leaf.
 func IsTreeRecord(k, v []byte) bool {
-	isHeader := len(k) == treeHeadBytes && (len(v) == sinceBytes ||
-		(len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0))
+	// After since, a header has either nothing, or a bitmap of the leaves and then their values.
+	hasLeaves := len(v) > sinceBytes && (len(v)-sinceBytes-ring.Leaves/8)%ring.LeafBytes == 0
+	isHeader := len(k) == treeHeadBytes && (len(v) == sinceBytes || hasLeaves)
 	isLeaf := len(k) == treeHeadBytes+1 && (len(v) == 0 || len(v) == ring.LeafBytes)
-	return (isHeader || isLeaf) && k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
+	if !isHeader && !isLeaf {
+		return false
+	}
+	return k[0] == TreePrefix && DecodePartition(k[1:]) < ring.Partitions
 }
 
 // TreeKey returns the storage key of the header of a partition's Merkle tree.
@@ -183,8 +193,9 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 		return
 	}
 
+	// Several changes may affect one leaf, so they are accumulated in a copy of the tree.
 	tree := s.tree
-	if tree == nil || len(changes) > 1 { // several changes may affect one leaf
+	if tree == nil || len(changes) > 1 {
 		tree = new(ring.Tree)
 		if s.tree != nil {
 			*tree = *s.tree

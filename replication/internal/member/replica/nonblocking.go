@@ -27,7 +27,7 @@ func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	}
 
 	switch w.Kind {
-	case WorkRead:
+	case WorkRead: // its size is not known yet; the store declines a large object
 	case WorkPaxos:
 		if len(w.Question.Request.Record.Value) > MaxInlineBytes {
 			return false, false

@@ -67,8 +67,11 @@ func (st *objectStore) isLeaving() bool {
 func (st *objectStore) retains(part ring.Partition) bool {
 	place := st.placement.Load()
 	move := place.Move(part)
-	return place.Writes(st.self, part) || (move != nil && slices.Contains(move.Left, st.self) &&
-		st.parts[part].dropped != move.Since)
+	if place.Writes(st.self, part) {
+		return true
+	}
+	hasLeft := move != nil && slices.Contains(move.Left, st.self)
+	return hasLeft && st.parts[part].dropped != move.Since
 }
 
 // lock locks a partition and returns it. The caller unlocks partition.mu.
@@ -127,9 +130,10 @@ func decodeStoredIn(a *version.Arena, data []byte, err error, part ring.Partitio
 func (st *objectStore) updateIndexes(b *lsm.Batch, part ring.Partition, key []byte, old,
 	next *version.Object) {
 	indexExpiry(b, part, key, old, next)
-	switch was, is := isPurgeable(key, old), isPurgeable(key, next); {
-	case was == is || !st.collectsTombstones(part):
-	case is:
+	switch wasTombstone, isTombstone := isPurgeable(key, old), isPurgeable(key, next); {
+	case wasTombstone == isTombstone || !st.collectsTombstones(part):
+	// The index entry stays as it is, or another owner keeps the index.
+	case isTombstone:
 		st.indexTombstone(b, part, key)
 	default:
 		st.indexBytes.Add(-indexEntryBytes(key))

@@ -13,8 +13,8 @@ import (
 type recordIter struct {
 	StoreIter // over spans[0]; nil between spans
 	objects   *objectStore
-	spans     []keySpan
-	visited   int
+	spans     []keySpan // the ranges that remain, in ascending order
+	visited   int       // keys so far; from FirstHashes on, the iterator reads ahead
 	err       error
 }
 
@@ -56,24 +56,26 @@ func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIt
 	return it
 }
 
+// Next implements StoreIter. A StoreIter cannot seek, so Next seeks by closing the iterator and
+// opening another at a raised spans[0].lower.
 func (it *recordIter) Next() bool {
 	for it.err == nil && len(it.spans) > 0 {
 		span := &it.spans[0]
 		switch {
-		case it.StoreIter != nil:
+		case it.StoreIter != nil: // continue with the open iterator
 		case it.visited < FirstHashes: // reading ahead would mostly read the next bucket
 			it.StoreIter = it.objects.store.Iter(span.lower, span.upper)
 		default:
 			it.StoreIter = it.objects.scanOnce(span.lower, span.upper)
 		}
 
-		span.lower = span.upper
+		span.lower = span.upper // the span is finished, unless a case below resumes it
 		if it.StoreIter.Next() {
 			it.visited++
 			switch bucket := ring.BucketOf(it.Key()[DataHeadBytes:]); {
-			case len(bucket) > 0 && !it.objects.holdsRecords(bucket):
+			case len(bucket) > 0 && !it.objects.holdsRecords(bucket): // skip this bucket
 				span.lower = PrefixEnd(it.Key()[:DataHeadBytes+len(bucket)+1])
-			case it.visited == FirstHashes:
+			case it.visited == FirstHashes: // reopen at this key, with read-ahead
 				span.lower = bytes.Clone(it.Key())
 			default:
 				return true

@@ -70,7 +70,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 }
 
 // Do executes w and makes its result visible. It reports whether the store must be synced before
-// the operation that waits for w may continue.
+// the operation that waits for w may continue. An error is returned in w.Result.Err.
 func (r *Replica) Do(w *Work) (sync bool) {
 	for i := range w.NumKeys() {
 		w.KeyAt(i).Result = Result{}
@@ -180,7 +180,9 @@ func (r *Replica) doWithoutSync(w *Work) error {
 		return pruneUsers(r.objects.store, w.Users)
 	case WorkIncarnation:
 		return r.incarnation.confirm(w.Number)
-	case WorkCaughtUp: // the deletion cannot become durable before the data that preceded it
+	case WorkCaughtUp:
+		// Batches become durable in order, so a crash cannot keep the deletion of this key and lose
+		// the data that the node has received.
 		var b lsm.Batch
 		b.Delete(catchingUpKey)
 		return ApplySynced(r.objects.store, &b)

@@ -12,7 +12,8 @@ import (
 // in preallocated space instead, and copies it into the engine when there is space again or at its
 // next start.
 
-// Reserve is space for one record that does not depend on free disk space: see lsm.Reserve.
+// Reserve is space for one record that does not depend on free disk space: see lsm.Reserve. It is
+// not the free space of the same name that disk.go describes.
 type Reserve interface {
 	Allocate(size int) error
 	Write(record []byte) error

@@ -120,7 +120,8 @@ func (st *objectStore) scan(w *Work) error {
 	mem := Arena{}
 	sum := NewPageDigest()
 	for it.Next() {
-		key, object := it.Key()[DataHeadBytes:], it.Value()
+		key := it.Key()[DataHeadBytes:]
+		object := it.Value()
 		if cas.IsCommitKey(key) && !IsEncodedLegacy(key, object) {
 			continue
 		}
@@ -146,7 +147,7 @@ func (st *objectStore) scan(w *Work) error {
 	}
 
 	switch mark, hasFloors := st.floorMark(w.Part); {
-	case !hasFloors:
+	case !hasFloors: // the page needs no mark
 	case w.Kind == WorkScanDigest:
 		sum.Add(mark.Key, mark.Object)
 	default:

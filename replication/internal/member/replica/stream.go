@@ -11,9 +11,10 @@ import (
 	"kvd/replication/version"
 )
 
-// This file has the reads of a partition stream. The receiver hashes the objects that it has, and
-// the sender reads the objects whose hashes are not in that list. See streamreceive.go for the
-// writes.
+// A stream copies a partition from a sender to a receiver, which may already have a part of it. For
+// one key range after another, the receiver hashes the objects that it has (WorkHashObjects), and
+// the sender reads the objects whose hashes are not in that list (WorkReadMissing). This file has
+// those reads. See streamreceive.go for the writes.
 
 const (
 	HashBytes = 8
@@ -30,13 +31,19 @@ const (
 // hashObjects executes a WorkHashObjects. If the partition is almost empty, it also builds its
 // Merkle tree, which would otherwise read all streamed objects again.
 func (r *Replica) hashObjects(w *Work) error {
-	err := r.objects.hashObjects(w)
-	if err == nil && !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil &&
-		!StreamOf(w).Flags.Has(NoObjects) && !r.objects.hasRemote &&
-		!r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
+	if err := r.objects.hashObjects(w); err != nil {
+		return err
+	}
+
+	// The partition is almost empty if a single list of hashes covers all of it.
+	hasHashedAll := !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil
+	if !hasHashedAll || StreamOf(w).Flags.Has(NoObjects) || r.objects.hasRemote {
+		return nil
+	}
+	if !r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
 		_ = r.buildTree(w, w.Part) // after an error, anti-entropy builds it
 	}
-	return err
+	return nil
 }
 
 // hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
@@ -56,7 +63,8 @@ func (st *objectStore) hashObjects(w *Work) error {
 	}
 
 	for ; it.Next(); w.yield() {
-		key, object := it.Key()[DataHeadBytes:], it.Value()
+		key := it.Key()[DataHeadBytes:]
+		object := it.Value()
 		if len(w.Value) == w.Limit*HashBytes || w.Result.Read > maxHashReadBytes {
 			w.Upper = append([]byte(nil), key...)
 			break
@@ -127,7 +135,7 @@ func (r *Replica) readPage(w *Work) error {
 	}
 
 	switch {
-	case s.IsEqual:
+	case s.IsEqual: // the receiver lacks nothing
 	case s.Flags.Has(OnlyLeaves):
 		s.Header.Leaves = leavesExcept(tree, &s.Complete)
 	default:
@@ -136,7 +144,8 @@ func (r *Replica) readPage(w *Work) error {
 		}
 	}
 
-	// A page that lacks purged tombstones must not have the generation from before the purge.
+	// If tombstones were purged while the page was read, it may lack them, although its header has
+	// the purge generation from before. Such a page must not be sent.
 	if s.Flags.Has(WithRecords) &&
 		r.acceptor.promiseInGeneration(w.Part, 0).Gen != s.Header.Promise.Gen {
 		return ErrStale
@@ -161,14 +170,16 @@ func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
 // sets w.After to the end of the page, which is w.Upper for the last page.
 func (st *objectStore) missingPage(w *Work) error {
 	w.After = w.Upper
-	s, it := StreamOf(w), st.streamIter(w)
+	s := StreamOf(w)
+	it := st.streamIter(w)
 	size := 0
 	mem := newPageBuffer(PageBytes)
 	w.page = mem
 	w.Result.Entries = mem.entries
 
 	for ; it.Next(); w.yield() {
-		key, object := it.Key()[DataHeadBytes:], it.Value()
+		key := it.Key()[DataHeadBytes:]
+		object := it.Value()
 		if w.Result.Read > maxHashReadBytes { // a short page shows progress to the receiver
 			w.After = append([]byte(nil), key...)
 			w.Result.More = true

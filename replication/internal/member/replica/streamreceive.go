@@ -13,7 +13,8 @@ import (
 // receivePage stores a page of a stream. If a page with a source changes anything, the partition's
 // Merkle tree is not persisted until the next WorkKeepTree.
 func (r *Replica) receivePage(w *Work) error {
-	// An empty page has a marker too, because it may stand for deletions that have been purged.
+	// An empty page gets a journal marker too, because the sender may have deleted keys and purged
+	// their tombstones.
 	if err := r.objects.markStreamed(w.WallMillis, w); err != nil {
 		return err
 	}
@@ -42,11 +43,14 @@ func (r *Replica) receiveEach(w *Work) error {
 	return nil
 }
 
-// isRefusalOfObject reports whether other objects of a page may be stored despite err.
+// isRefusalOfObject reports whether err concerns a single object, so that the other objects of the
+// page may still be stored.
 func isRefusalOfObject(w *Work, err error) bool {
+	if err == errLowSpace { // among deletions, only those that bring a value along are refused
+		return w.stream.Flags.Has(OnlyDeletions)
+	}
 	_, isMalformed := errors.AsType[*version.ObjectError](err)
-	return isMalformed || err == wire.ErrTooManySiblings || err == ErrBucketClosed ||
-		(err == errLowSpace && w.stream.Flags.Has(OnlyDeletions))
+	return isMalformed || err == wire.ErrTooManySiblings || err == ErrBucketClosed
 }
 
 // receiveEntries passes the Paxos records among the entries to the acceptor, and merges the others.
@@ -58,6 +62,7 @@ func (r *Replica) receiveEntries(w *Work, entries []Entry) error {
 			records = append(records, e)
 		}
 	}
+
 	for rest := entries; len(rest) > 0 && len(records) < len(entries); w.yield() {
 		taken, err := r.writer.receiveChunk(w, &b, rest)
 		if err != nil {
@@ -127,7 +132,7 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 	}
 
 	if len(changes) > 0 && w.hasSource() {
-		// A chunk for which there is no room must not cost the stored tree.
+		// Space is checked first, so that a refused chunk leaves the persisted tree in place.
 		if err := wr.objects.admit(w, b, changes); err != nil {
 			return 0, err
 		}

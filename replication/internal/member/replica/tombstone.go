@@ -12,7 +12,9 @@ import (
 	"kvd/replication/version"
 )
 
-// This file is the storage side of tombstone garbage collection.
+// This file is the storage side of tombstone garbage collection. A tombstone may be purged only if
+// no node can bring back the value that it has deleted. It is therefore checked twice, a grace
+// period apart, on the nodes that can hold its key; see repair.TombstoneGC.
 //
 // The first owner of a partition coordinates the collection, and keeps an index of the partition's
 // deleted keys. An index entry is written and removed in the same batch as its object, so the cost
@@ -190,13 +192,18 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 	read := 0
 	size := 0
 	w.Lower, err = ti.scan(w, func(part ring.Partition, key, value []byte) bool {
-		if read == maxIndexEntriesPerPage ||
-			(len(due) > 0 && (part != due[0].Part || len(due) == w.Limit ||
-				size+len(key)+MaxEntryOverhead > PageBytes)) {
+		if read == maxIndexEntriesPerPage {
 			return false
+		}
+		if len(due) > 0 { // a page takes its first entry whatever its size
+			isFull := len(due) == w.Limit || size+len(key)+MaxEntryOverhead > PageBytes
+			if isFull || part != due[0].Part {
+				return false
+			}
 		}
 
 		read++
+		// Skip the overflow marker, and keys that cannot be checked while a member is unavailable.
 		if isMarker := len(key) == 0; isMarker || ti.canHold(w.Targets, part, key) {
 			return true
 		}
@@ -321,7 +328,9 @@ func (ti *tombstoneIndex) check(w *Work) error {
 				return err
 			}
 			// An expired value has the digest of its tombstone even before it is purged.
-			if (o.Deleted() && o.Digest() == e.Digest) || (!isOwner && len(o.Clock) == 0) {
+			hasSameTombstone := o.Deleted() && o.Digest() == e.Digest
+			isAbsentOnNonOwner := !isOwner && len(o.Clock) == 0
+			if hasSameTombstone || isAbsentOnNonOwner {
 				w.Result.Entries = append(w.Result.Entries, e)
 			}
 		}

@@ -32,9 +32,10 @@ func (c *TombstoneCount) Run(Store) error {
 	ti := &c.replica.tombstones
 	var all, sloppy [ring.Partitions]int
 	var hasMarker [ring.Partitions]bool
+	// The correction is the measured size of the index less the estimate before the scan.
 	correction := -ti.objects.indexBytes.Load()
 	_, err := ti.scan(c.work, func(part ring.Partition, key, _ []byte) bool {
-		if len(key) == 0 {
+		if isOverflowMarker := len(key) == 0; isOverflowMarker {
 			// This is an estimate: it lacks the entries that were omitted before a restart.
 			overflow := &ti.objects.parts[part].overflow
 			revisited := overflow.revisited.Load()

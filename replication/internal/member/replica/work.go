@@ -34,7 +34,7 @@ const (
 	WorkVote                                // vote on a ballot of the topology register
 	WorkApplyTopology                       // apply a new topology
 	WorkRetargetHints                       // retarget hints whose target is no longer a replica
-	WorkRelist                              // rebuild the tombstone list of a partition
+	WorkRelist                              // rebuild the tombstone index of a partition
 	WorkBootstrap                           // store the bootstrap value as a voter
 	WorkHashObjects                         // hash the objects of a partition
 	WorkReadMissing                         // read a page of the objects that a peer lacks
@@ -58,7 +58,7 @@ const (
 )
 
 // Work is a storage operation. The core creates it, [Replica.Do] executes it and sets Result, and
-// the caller returns it to the core as an event.
+// the caller returns it to the core as an event. Kind determines which other fields are used.
 type Work struct {
 	Kind WorkKind
 	// ID, From and For identify the local operation or the peer that waits for the result.
@@ -74,12 +74,13 @@ type Work struct {
 	Durability lsm.Durability
 	WallMillis int64 // wall clock, for write timestamps
 
-	// For an update: the value and its causal context. A blind write also replaces local values.
-	// The merge of a blind write returns the stubs of the stored objects that have values beyond
-	// it in Result.Entries; see package overwrite.
-	Value     []byte
-	Seen      version.Clock
-	Newest    version.Stamp // latest timestamp in the causal context
+	// These describe the client's write in an update.
+	Value  []byte
+	Seen   version.Clock // the causal context: the writes that this one replaces
+	Newest version.Stamp // latest timestamp in the causal context
+	// Blind marks a write that also replaces the values that its client has not read. An update
+	// replaces all local values. A merge reports the stored objects that have values which the
+	// write does not replace, as stubs in Result.Entries; see package overwrite.
 	Blind     bool
 	Tombstone bool
 	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
@@ -97,18 +98,18 @@ type Work struct {
 	Lower   []byte         // scan
 	Upper   []byte
 	Limit   int                // entries of a page
-	Adopt   *TopologyUpdate    // apply topology
+	Adopt   *TopologyUpdate    // apply topology: the topology to store
 	Leaves  *[ring.Leaves]bool // digests, objects
 	Entries []Entry            // agreed, check, purge tombstones, merge page
-	Sums    HashSet            // read missing: what the peer has
+	Sums    HashSet            // read missing: the hashes of the objects that the peer has
 	Cold    []RemoteRange      // merge page: the peer's remote SSTable data
 	Pages   []*Work            // ingest: Work of kind WorkMergePage
 	page    *pageBuffer        // read missing, merge page: the memory of the entries
-	Number  uint32             // incarnation
+	Number  uint32             // incarnation: the number to store
 	Gen     uint64             // purge tombstones: new generation of the Paxos records
 	Due     *ExpiryCursor      // purge expired: Limit values are purged
 	Ballot  *Ballot            // vote, bootstrap
-	Known   *register.Value    // bootstrap
+	Known   *register.Value    // bootstrap: the first value of the topology register
 	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkPaxos.
 	Question *PaxosRequest
@@ -218,11 +219,11 @@ type Result struct {
 	Changed bool           // merge: the store changed
 	Durable bool           // false when applied; true once durable as requested
 	Entries []Entry        // pages
-	Ended   []Entry        // purge expired: linearizable keys for the leader to delete
+	Ended   []Entry        // purge expired: expired linearizable keys, for the leader to delete
 	More    bool           // pages: more entries follow
 	Any     bool           // check: pending hints prevent purging in this partition
 	Digest  uint64         // read; scan digest: see PageDigest
-	Holding wire.Holding   // count keys
+	Holding wire.Holding   // count keys: what the bucket contains
 	Gen     uint64         // objects: tombstone purge generation before the read
 	Later   bool           // hash objects: retry later; see objectStore.isTieringBacklogged
 	Read    int            // hash objects, read missing: bytes examined

@@ -62,6 +62,7 @@ func (wr *writer) update(w *Work) error {
 		return err
 	}
 
+	// The timestamp must exceed that of every value that the write has seen or finds here.
 	newest := version.Stamp(0)
 	isAtomic := isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
@@ -83,11 +84,13 @@ func (wr *writer) update(w *Work) error {
 			ceiling = x.ceiling
 		}
 
+		// A blind write replaces every stored value, as if its client had read them.
 		seen := x.Seen
 		if w.Blind {
 			seen = c.old.Clock.Merge(seen)
 		}
 
+		// Under the key of a commit record, a client may change only a legacy object.
 		if cas.IsCommitKey(c.key) {
 			if !IsLegacy(c.key, c.old) {
 				return ErrReservedKey
@@ -97,7 +100,7 @@ func (wr *writer) update(w *Work) error {
 
 		s := version.Sibling{
 			Dot:       wr.nextDot(p, c.old.Clock, p.seq+1+uint64(i)),
-			Stamp:     limit(timestamp, ceiling, newest, w.WallMillis),
+			Stamp:     limitTimestamp(timestamp, ceiling, newest, w.WallMillis),
 			Tombstone: x.Tombstone,
 			Value:     x.Value,
 			Expires:   x.Expires,
@@ -117,7 +120,7 @@ func (wr *writer) update(w *Work) error {
 	// assigned again.
 	p.seq += uint64(len(changes))
 	err = wr.writeOnce(w, changes)
-	if err == errWouldWait {
+	if err == errWouldWait { // nothing has reached the WAL
 		p.seq -= uint64(len(changes))
 	}
 	return err
@@ -134,10 +137,10 @@ const maxClockLeadMillis = 3_600_000
 func (wr *writer) nextTimestamp(wallMillis int64, seen version.Stamp) version.Stamp {
 	for {
 		last := wr.lastTimestamp.Load()
-		own := max(uint64(wallMillis)<<16, last+1)
+		own := max(uint64(wallMillis)<<16, last+1) // the low 16 bits are the logical counter
 		next := max(own, uint64(seen)+overwrite.MinStep)
-		keep := max(own, min(next, uint64(wallMillis+maxClockLeadMillis)<<16))
-		if wr.lastTimestamp.CompareAndSwap(last, keep) {
+		advanced := max(own, min(next, uint64(wallMillis+maxClockLeadMillis)<<16))
+		if wr.lastTimestamp.CompareAndSwap(last, advanced) {
 			return version.Stamp(next)
 		}
 	}
@@ -177,8 +180,10 @@ func (c *change) applyWrite(seen version.Clock, s version.Sibling, replicas int,
 		return wire.ErrTooManySiblings
 	}
 
-	// The context of a repeat has one marker, its own. That of a second round has the markers that
-	// other replicas have accepted, which must not be refused, as in a merge.
+	// A write that is repeated after a failover leaves a marker in the clock (see package version),
+	// and their number is limited. The context of such a repeat has one marker, its own. The
+	// context of a second round (see package overwrite) has the markers that other replicas have
+	// already accepted. As in a merge, those must not be refused.
 	isRepeat := len(w.Seen.Markers()) == 1
 	markers := len(next.Clock.Markers())
 	if isRepeat && markers > version.MaxMarkers && markers > len(c.old.Clock.Markers()) {
@@ -251,7 +256,7 @@ func (wr *writer) merge(w *Work) error {
 	}
 
 	changes := all[:0]
-	w.Result.Entries = nil // of an attempt with stubs
+	w.Result.Entries = nil // an attempt with stubs may have left some; see withStubs
 	for i := range all {
 		x := w.KeyAt(i)
 		c := &all[i]
@@ -259,6 +264,7 @@ func (wr *writer) merge(w *Work) error {
 			continue // an error would make the peer send it forever
 		}
 
+		// Tell the coordinator of a blind write about stored values that it may not have replaced.
 		if w.Blind && (!overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() ||
 			overwrite.IsInconclusive(x.Object, c.old, c.policy)) {
 			w.Result.Entries = append(w.Result.Entries,
