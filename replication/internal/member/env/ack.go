@@ -21,9 +21,9 @@ func AckOf(err error) Ack {
 		return AckFull
 	}
 
-	_, file := errors.AsType[*lsm.CorruptError](err)
-	_, object := errors.AsType[*version.ObjectError](err)
-	if file || object {
+	_, isCorruptFile := errors.AsType[*lsm.CorruptError](err)
+	_, isCorruptObject := errors.AsType[*version.ObjectError](err)
+	if isCorruptFile || isCorruptObject {
 		return AckCorrupt
 	}
 	return AckFailed

@@ -5,11 +5,15 @@ import (
 	"kvd/replication/ring"
 )
 
+// After a partition leader has failed, the sender of a linearizable write can find out whether its
+// attempt was applied. Package attempt explains how, and defines tickets, notes and searches. This
+// file gives the shards access to the tickets and notes that a node keeps in memory.
+
 // Tickets returns the latest tickets that this node has issued or received.
 func (e *Env) Tickets() *attempt.Table { return &e.shared.tickets }
 
-// maxResultsBytes holds the responses of a thousand writes in flight, with 10 KB each, for each of
-// three leaders.
+// maxResultsBytes is enough for the responses of a thousand writes in flight, with 10 KB each, for
+// each of three leaders.
 const maxResultsBytes = 32 << 20
 
 // KeepNotes stores the notes of an Accept from a leader. Without their large responses, all notes

@@ -16,26 +16,30 @@ import (
 // The reference is the majority of the members that hold data. A standby node is compared with
 // them and can only delay a purge, so its absence cannot disable expiry. A node whose clock
 // disagrees with the reference sets and judges expiry times by the time of its peers.
+//
+// Each clock is represented by its origin: the wall clock time, in Unix milliseconds, that it
+// implies for the start of this node. The origin of a steady clock is constant, and adding the
+// monotonic time gives the clock's current time. A reading is the origin of a peer's clock.
 type Clocks struct {
 	env *Env
 
-	next   time.Duration         // when to query the members whose reading is missing
-	round  time.Duration         // when to query all members
-	of     map[ring.NodeID]int64 // their wall clock, in ms, at the start of this node
-	own    int64                 // the same for this node, as of the current step
-	Steady time.Duration         // since when that has not jumped
+	next     time.Duration         // when to query the members whose reading is missing
+	round    time.Duration         // when to query all members
+	readings map[ring.NodeID]int64 // the latest reading of each peer
+	origin   int64                 // the origin of this node's clock, as of the current step
+	Steady   time.Duration         // since when origin has not jumped
 
-	trusted     int64         // the last value of own that LocalPassed has accepted, or 0
+	trusted     int64         // the last value of origin that LocalPassed has accepted, or 0
 	trustedAt   time.Duration // when it did
 	unopposedAt time.Duration // the last time at which no running member was far behind
 
-	readAt map[ring.NodeID]time.Duration // when each reading in of was taken
-	// compared is the value of own when a majority last had readings from after Steady.
+	readAt map[ring.NodeID]time.Duration // when each reading was taken
+	// compared is the value of origin when a majority last had readings from after Steady.
 	compared int64
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
 	isConfirmed   bool
-	hasNewReading bool // of has changed since the last View
+	hasNewReading bool // readings has changed since the last View
 }
 
 const (
@@ -60,8 +64,8 @@ const (
 
 // Observe records the time and detects jumps of the wall clock. It runs first in every step.
 func (k *Clocks) Observe(now Instant) {
-	own := now.WallMillis - now.Since.Milliseconds()
-	if jump := own - k.own; max(jump, -jump) > ClockJump.Milliseconds() {
+	origin := now.WallMillis - now.Since.Milliseconds()
+	if jump := origin - k.origin; max(jump, -jump) > ClockJump.Milliseconds() {
 		k.Steady = now.Since
 		k.isConfirmed = false
 		// If the machine was suspended, its monotonic clock has stood still and the readings are
@@ -69,7 +73,7 @@ func (k *Clocks) Observe(now Instant) {
 		k.next = now.Since
 		k.round = now.Since
 	}
-	k.own = own
+	k.origin = origin
 }
 
 // Tick queries the clocks of the members when a round is due, or a reading is missing.
@@ -94,7 +98,7 @@ func (k *Clocks) Tick() {
 		if l := k.env.Links[m.ID]; l == nil || !l.Up {
 			continue
 		}
-		_, known := k.of[m.ID]
+		_, known := k.readings[m.ID]
 		if !known {
 			k.next = min(k.next, k.env.Now.Since+clockRetry)
 		}
@@ -134,26 +138,28 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 		return
 	}
 
-	took := k.env.Now.Since - time.Duration(m.ID)
+	took := k.env.Now.Since - time.Duration(m.ID) // the ID is the time of the query
 	if took < 0 || took > ClockDelay || m.Millis > wire.MaxExpires {
 		return
 	}
 
-	if k.of == nil {
-		k.of = make(map[ring.NodeID]int64)
+	if k.readings == nil {
+		k.readings = make(map[ring.NodeID]int64)
 		k.readAt = make(map[ring.NodeID]time.Duration)
 	}
 
+	// The peer is assumed to have read its clock halfway through the round trip.
 	k.readAt[from] = k.env.Now.Since
-	k.of[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
+	k.readings[from] = int64(m.Millis) - (k.env.Now.Since - took/2).Milliseconds()
 	k.isConfirmed = false
 	k.hasNewReading = true
 
+	// The balance is positive if a majority has readings from after the last local jump.
 	balance := 0
 	for i := range k.env.Place.Members {
 		m := &k.env.Place.Members[i]
 		switch at, isKnown := k.readAt[m.ID]; {
-		case !k.KeepsTime(m):
+		case !k.KeepsTime(m): // not part of the reference
 		case m.ID == k.env.Self || (isKnown && at >= k.Steady):
 			balance++
 		default:
@@ -162,7 +168,7 @@ func (k *Clocks) Message(from ring.NodeID, m *Message) {
 	}
 
 	if balance > 0 {
-		k.compared = k.own
+		k.compared = k.origin
 	}
 }
 
@@ -181,10 +187,10 @@ func (k *Clocks) reference(space *readingSpace) (readings []int64, silent int) {
 	readings = space[:0]
 	for i := range k.env.Place.Members {
 		m := &k.env.Place.Members[i]
-		switch theirs, known := k.of[m.ID]; {
-		case !k.KeepsTime(m):
+		switch theirs, known := k.readings[m.ID]; {
+		case !k.KeepsTime(m): // not part of the reference
 		case m.ID == k.env.Self:
-			readings = append(readings, k.own)
+			readings = append(readings, k.origin)
 		case known:
 			readings = append(readings, theirs)
 		default:
@@ -249,18 +255,18 @@ const (
 func (k *Clocks) Assess() (v ClockState, ahead time.Duration) {
 	readings, silent := k.reference(new(readingSpace))
 	members := len(readings) + silent
-	same := countAgreeing(readings, k.own)
-	if i := slices.Index(readings, k.own); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
+	same := countAgreeing(readings, k.origin)
+	if i := slices.Index(readings, k.origin); i >= 0 && k.env.Place.HoldsData(k.env.Self) {
 		readings = slices.Delete(readings, i, i+1)
 	}
 	if len(readings) > 0 {
-		ahead = time.Duration(k.own-median(readings)) * time.Millisecond
+		ahead = time.Duration(k.origin-median(readings)) * time.Millisecond
 	}
 
 	switch {
 	case 2*same > members:
 		return ClockOK, ahead
-	case 2*(same+silent) > members:
+	case 2*(same+silent) > members: // the missing readings could still make a majority
 		return ClockUnknown, ahead
 	}
 	return ClockWrong, ahead
@@ -274,7 +280,7 @@ func (k *Clocks) agreement() ClockState {
 	if v == ClockOK {
 		return v
 	}
-	if k.own-k.compared > ClockJump.Milliseconds() {
+	if k.origin-k.compared > ClockJump.Milliseconds() {
 		return ClockUnknown
 	}
 	readings, silent := k.reference(new(readingSpace))
@@ -311,10 +317,10 @@ func (k *Clocks) ExpiryOf(op *wire.Op) (uint64, error) {
 	return expires, err
 }
 
-// Passed returns the time up to which expired values may be purged, in ms since 1970. The clocks of
-// this node and of a majority that agrees with it have passed that time, or else all reference
-// clocks have. It is 0 while neither is known, and for some minutes after a start or a jump of the
-// local clock, which may be wrong and corrected soon.
+// Passed returns the time up to which expired values may be purged, in ms since 1970. A purge
+// cannot be undone, so one clock is not enough. Either this node and a majority that agrees with it
+// have passed that time, or all reference clocks have. It is 0 while neither is known, and for some
+// minutes after a start or a jump of the local clock, which may be wrong and corrected soon.
 func (k *Clocks) Passed() int64 {
 	since := k.env.Now.Since
 	if since < k.Steady+k.env.Config.ClockGrace {
@@ -325,13 +331,15 @@ func (k *Clocks) Passed() int64 {
 	state, _ := k.Assess()
 	passed := k.LocalPassed(since, state == ClockOK)
 	for _, theirs := range readings {
-		if state != ClockOK || k.own-theirs < clockLeap.Milliseconds() {
+		if state != ClockOK || k.origin-theirs < clockLeap.Milliseconds() {
 			passed = min(passed, theirs+since.Milliseconds())
 		}
 	}
 
+	// LocalPassed and limitByMinority record when ClockHold begins, so they must run even if the
+	// result is 0.
 	passed = k.limitByMinority(passed)
-	if silent > 0 && state != ClockOK { // checked last, so that both holds stay current
+	if silent > 0 && state != ClockOK {
 		return 0
 	}
 	return passed - ClockOff.Milliseconds()
@@ -343,7 +351,7 @@ func (k *Clocks) Passed() int64 {
 func (k *Clocks) limitByMinority(passed int64) int64 {
 	since := k.env.Now.Since
 	earliest := passed
-	for id, theirs := range k.of {
+	for id, theirs := range k.readings {
 		if k.env.Reachable(id) || since < k.readAt[id]+k.env.Config.ClockGrace {
 			earliest = min(earliest, theirs+since.Milliseconds())
 		}
@@ -360,13 +368,13 @@ func (k *Clocks) limitByMinority(passed int64) int64 {
 // recent than ClockHold. The clock must have been steady for ClockGrace. Only a clock that agrees
 // with its peers becomes trusted, so that correcting a single slow clock delays nothing.
 func (k *Clocks) LocalPassed(since time.Duration, agrees bool) int64 {
-	hasJumped := k.trusted != 0 && k.own >= k.trusted+clockLeap.Milliseconds()
+	hasJumped := k.trusted != 0 && k.origin >= k.trusted+clockLeap.Milliseconds()
 	if hasJumped && since < k.trustedAt+ClockHold {
 		return k.trusted + since.Milliseconds()
 	}
 	if agrees {
-		k.trusted = k.own
+		k.trusted = k.origin
 		k.trustedAt = since
 	}
-	return k.own + since.Milliseconds()
+	return k.origin + since.Milliseconds()
 }

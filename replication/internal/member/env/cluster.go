@@ -15,7 +15,11 @@ import (
 // recorded in the topology yet.
 func (e *Env) IsRestored() bool {
 	m, _ := e.Place.Member(e.Self)
-	return m.Disk != e.Config.Disk && (e.Copied || (m.Disk != 0 && !e.StartedEmpty))
+	if m.Disk == e.Config.Disk {
+		return false
+	}
+	// An unrecorded disk that started empty is a replacement, unless it was copied since.
+	return e.Copied || (m.Disk != 0 && !e.StartedEmpty)
 }
 
 // OnRecordedDisk reports whether the topology records this node's disk.
@@ -25,8 +29,9 @@ func (e *Env) OnRecordedDisk() bool {
 }
 
 // SourceOf returns a member and the disk that the topology records for it, for a marker in the
-// journal. A stream must call it when it begins: a disk that is outdated makes watchers scan,
-// whereas a later one would hide that entries were lost.
+// journal. A stream must call it when it begins. If the source's disk is replaced meanwhile, a
+// marker with the old disk merely makes watchers scan, whereas one with the new disk would hide
+// that entries were lost.
 func (e *Env) SourceOf(id ring.NodeID) feed.Source {
 	m, _ := e.Place.Member(id)
 	return feed.Source{Node: id.Number(), Disk: m.Disk}

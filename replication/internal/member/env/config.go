@@ -53,10 +53,10 @@ type Config struct {
 	// SettleTime is how long anti-entropy waits after a partition's last change. Default 2 s.
 	SettleTime time.Duration
 	// CollectInterval is the time between scans for tombstones to purge. CollectGrace is how long
-	// all replicas must have had a tombstone before it is purged; it must exceed the
-	// lifetime of any message. Defaults 1 min and 10 min. While a cache bucket exists, scans run
-	// eight times as often. Its tombstones have an eighth of CollectGrace, which must exceed the
-	// minute that a request can take.
+	// all replicas must have had a tombstone before it is purged; it must exceed the lifetime of
+	// any message. Defaults 1 min and 10 min. While a cache bucket exists, scans run eight times as
+	// often. Its tombstones have an eighth of CollectGrace, which must exceed the minute that a
+	// request can take.
 	CollectInterval, CollectGrace time.Duration
 	// ClockGrace is how long after a start or a clock jump the node refrains from purging expired
 	// values. Default 10 min.
@@ -64,7 +64,8 @@ type Config struct {
 	// HintAge is how long a node may be down before replicas stop storing new hints for it and rely
 	// on anti-entropy instead. Fallback replicas continue to store hints. Default 3 h.
 	HintAge time.Duration
-	// FreshWait: see Fresh. Default 10 s.
+	// FreshWait is how long a Fresh node waits for its peers to report its previous incarnation.
+	// Default 10 s.
 	FreshWait time.Duration
 	// MaxFeatureLevel: see ClusterOptions.MaxFeatureLevel in package replication.
 	MaxFeatureLevel *uint64
@@ -81,6 +82,8 @@ func (c *Config) BackgroundBytes() int {
 
 // Switches disable mechanisms, so that tests can show that each one is needed.
 type Switches struct {
+	// These disable hinted handoff, read repair, Merkle trees, sloppy quorums, the confirmation of
+	// a failure in gossip, and tombstone garbage collection.
 	Hints, ReadRepair, Trees, Sloppy, Confirm, Collect bool
 	// InitialLevel leaves a new cluster at the feature level of one that was upgraded.
 	InitialLevel bool

@@ -7,9 +7,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// Confirm asks whether an acceptor has promised exactly one round of a partition, or responds to
-// that. A MsgConfirm carries those of all partitions. Its body is a list of these entries, with
-// little-endian numbers:
+// Confirm is a partition leader's question whether its round is still the one that an acceptor has
+// promised, or the response to that. A linearizable read needs this from a majority. One MsgConfirm
+// carries the Confirms of many partitions. Its body is a list of these entries, with little-endian
+// numbers:
 //
 //	partition u16 | epoch u64 | round u64 | id u64 | confirmed u8
 //

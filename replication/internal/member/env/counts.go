@@ -1,40 +1,42 @@
 package env
 
-// Counts are the counters of a Core.
+// Counts are the counters of a Core, since it was created.
 type Counts struct {
 	Malformed       uint64     // messages that could not be decoded
 	Strangers       uint64     // messages from non-members
 	WrongCluster    uint64     // messages from another cluster
 	WrongEpoch      uint64     // messages for another placement
 	NotOwned        uint64     // writes for partitions that this node does not own
-	LivesForgotten  uint64     // times a peer knew a later incarnation of this node
+	LivesForgotten  uint64     // times a peer knew an incarnation that this node had forgotten
 	StoreErrors     uint64     // storage operations that failed
 	Received        [21]uint64 // messages by kind, except membership messages
 	Merged          uint64     // writes from peers that changed the store
-	RepairsReceived uint64
-	RepairsSent     uint64 // read repair
-	HintsReceived   uint64
-	HintsSent       uint64
-	HintBytesSent   uint64 // keys and objects
-	HintsDropped    uint64 // dropped by a replica because of HintsMax
-	SyncSent        uint64 // objects sent by anti-entropy
-	SyncBytesSent   uint64 // keys and objects
-	SyncRounds      uint64 // anti-entropy rounds started
-	SyncEqual       uint64 // rounds that found no difference
-	Pulled          uint64 // objects received by streaming
-	PulledBytes     uint64 // keys and objects
-	Collected       uint64 // tombstones purged
-	Expired         uint64 // expired values purged
-	Overloaded      uint64 // requests rejected because of overload
-	LackedRoom      uint64 // linearizable writes that a leader has refused for lack of disk space
-	Unavailable     uint64
-	InDoubt         uint64
-	Looked          uint64 // writes that needed a second round for values on other replicas
-	Hedged          uint64
-	StoodIn         uint64 // writes sent to a fallback replica
-	Forwarded       uint64
-	Shared          uint64 // reads that reused the responses of another read
-	Siblings        uint64 // reads that returned more than one value
+	RepairsReceived uint64     // writes received as repairs
+	RepairsSent     uint64     // writes sent by read repair
+	HintsReceived   uint64     // writes received by hinted handoff
+	HintsSent       uint64     // writes sent by hinted handoff
+	HintBytesSent   uint64     // keys and objects
+	HintsDropped    uint64     // dropped by a replica because of HintsMax
+	SyncSent        uint64     // objects sent by anti-entropy
+	SyncBytesSent   uint64     // keys and objects
+	SyncRounds      uint64     // anti-entropy rounds started
+	SyncEqual       uint64     // rounds that found no difference
+	Pulled          uint64     // objects received by streaming
+	PulledBytes     uint64     // keys and objects
+	Collected       uint64     // tombstones purged
+	Expired         uint64     // expired values purged
+	Overloaded      uint64     // requests rejected because of overload
+	LackedRoom      uint64     // linearizable writes refused by a leader for lack of disk space
+	Unavailable     uint64     // requests that failed because too few nodes responded
+	InDoubt         uint64     // writes that ended with an unknown outcome
+	// Looked counts the writes without a causal context that needed a second round, because other
+	// replicas had values that the coordinator lacked.
+	Looked    uint64
+	Hedged    uint64 // times a read asked a further replica because one was slow
+	StoodIn   uint64 // writes sent to a fallback replica in place of an owner
+	Forwarded uint64 // requests forwarded to another node
+	Shared    uint64 // reads that reused the responses of another read
+	Siblings  uint64 // reads that returned more than one value
 }
 
 // AddCounts adds the counters of n to sum.

@@ -11,7 +11,7 @@ import (
 )
 
 // A member whose disk is low on space, full or stalled tells its peers every DiskReportInterval.
-// They believe it for diskReportLifetime, so a lost or late report misleads them only briefly.
+// They rely on a report for diskReportLifetime, so a lost or late one misleads them only briefly.
 const (
 	DiskReportInterval = time.Second
 	diskReportLifetime = 3 * DiskReportInterval
@@ -69,7 +69,7 @@ func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 	missing, _ := op.Level.Need(len(e.Place.Owners(part))) // an owner rejects an invalid level
 	for _, m := range e.Place.Members {
 		disk := e.DiskOf(m.ID)
-		hasRoom := !op.Strict && !disk.LacksRoom() // for a hint
+		hasRoom := !op.Strict && !disk.LacksRoom() // as a fallback replica
 		if e.Place.Owns(m.ID, part) {
 			hasRoom = disk != replica.DiskFull
 		}
@@ -77,6 +77,7 @@ func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 			missing--
 		}
 	}
+
 	isPut := func(w wire.Write) bool { return !w.Tombstone }
 	needsRoom := !op.Tombstone || slices.ContainsFunc(op.Others, isPut)
 	return needsRoom && missing > 0

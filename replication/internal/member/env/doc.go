@@ -7,6 +7,11 @@
 // member has its own; see [View]. The package also defines [Mode], the interface of a replication
 // mode.
 //
+// A step is one call into a shard: it handles some events at a single instant, [Env.Now], and
+// returns effects. An [Operation] is an activity that spans several steps, such as a client
+// request. Unless a name says otherwise, a time.Duration that denotes a point in time is the
+// monotonic time since the node started. Package replica defines the terms of storage.
+//
 // # Adding a replication mode
 //
 // The interface is internal, so a mode must be part of this repository. A minimal example is in

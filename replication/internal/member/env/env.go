@@ -17,8 +17,8 @@ import (
 type Env struct {
 	// Fixed after New.
 	Config  Config
-	Off     Switches
-	Copied  bool // the store was copied from a disk that was still catching up
+	Off     Switches // the mechanisms that a test has disabled
+	Copied  bool     // the store was copied from a disk that was still catching up
 	Self    ring.NodeID
 	Replica *replica.Replica // only for in-memory state; I/O goes through Do
 	Counts  *Counts
@@ -31,18 +31,18 @@ type Env struct {
 	// The current topology. Only package topology changes these fields, in the control shard. The
 	// other shards copy them from view, as they do Ready and Links.
 	view     *View
-	Known    register.Value // latest chosen value of the register, or the bootstrap value
-	Topology *ring.Topology // decoded from Known; nil for a fixed placement
-	Encoded  []byte         // encoding of Known
-	Place    *ring.Placement
-	Stored   uint64 // latest durable epoch
-	Mark     uint64 // identifies cluster and generation in message headers
+	Known    register.Value  // latest chosen value of the register, or the bootstrap value
+	Topology *ring.Topology  // decoded from Known; nil for a fixed placement
+	Encoded  []byte          // encoding of Known
+	Place    *ring.Placement // the members, and the owners of each partition
+	Stored   uint64          // the epoch of the latest topology that is durable
+	Mark     uint64          // identifies cluster and generation in message headers
 	// Ready is set once the node knows its incarnation, and may therefore assign dots.
 	Ready bool
 
 	Links  map[ring.NodeID]*Link // for a deterministic order, iterate over Place.Members
 	Clocks Clocks
-	slow   verdict.Evidence // of the latest View
+	slow   verdict.Evidence // against the slow node, if any, in the latest View
 
 	// Only in the control shard.
 	Members   *gossip.Membership
@@ -74,8 +74,10 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 		lastID:       uint64(cfg.Incarnation) << 32,
 	}
 
-	e.Config.Policy, e.Clocks.env = r.Policy, e
-	e.initial, e.shared = e.Config, &shared{control: e}
+	e.Config.Policy = r.Policy
+	e.Clocks.env = e
+	e.initial = e.Config
+	e.shared = &shared{control: e}
 	e.shared.view.Store(new(View))
 	e.touched.isAll = true
 	if cfg.Topology != nil {
@@ -128,7 +130,7 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 	m.Cluster = e.Mark
 	m.Epoch = epoch
 	m.EnforcesAuth = e.enforcesAuth(m.Kind)
-	if m.Kind == MsgRecovery {
+	if m.Kind == MsgRecovery { // it must reach the nodes of every generation
 		m.Cluster = e.Config.Cluster
 	}
 	e.Effects = append(e.Effects, Effect{Kind: EffectSend, To: to, Class: class,

@@ -38,7 +38,8 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	}
 
 	if !isAbout {
-		// These cover all shared partitions, which depend on the topology.
+		// Other messages need no agreement, except for the two that compare all partitions which
+		// both nodes own. That set depends on the topology.
 		return m.Kind != MsgSummary && m.Kind != MsgRoots
 	}
 
@@ -56,7 +57,8 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	case MsgPull:
 		response.Kind = MsgPulled
 	case MsgPaxos:
-		// The sender has stored its proposal, so a move can still bring it to the new owners.
+		// The request is dropped, but its notes are kept. The sender has stored its proposal, so a
+		// move can still bring it to the new owners, and an inquiry then needs the notes.
 		e.KeepNotes(from, part, m.Notes)
 		return false
 	default:

@@ -54,7 +54,7 @@ const (
 	EffectSend       EffectKind = iota + 1 // send Message to To
 	EffectWork                             // execute Work, then report an EventWork
 	EffectAnswer                           // respond to the request Token
-	EffectMembers                          // the other members are now Members
+	EffectMembers                          // the members have changed to Members
 	EffectInvoke                           // pass the request Message to the handler of invocations
 	EffectCheckpoint                       // pass Message, which To has sent, to package checkpoint
 )
@@ -68,7 +68,7 @@ type Effect struct {
 	Message  []byte
 	Work     *replica.Work
 	Token    uint64
-	Answer   []byte
+	Answer   []byte // the encoded response to the request Token
 	Members  []ring.Member
 	Deadline time.Duration // of an invocation
 }

@@ -8,8 +8,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// ForwardPatience is how long a node waits at least for a write that it has forwarded, from the
-// latest time at which the write can arrive.
+// ForwardPatience is the minimum timeout of a forwarded write. It begins at the latest time at
+// which the write can arrive; see Transit.
 const ForwardPatience = time.Second
 
 // forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
@@ -60,6 +60,7 @@ func (f *forwardOp) Wake(e *Env) {
 		return
 	}
 
+	// A write must not be given up while it may still begin; see forwardtiming.go.
 	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
 		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
 	if e.Now.Since < f.deadline && !isLost {
@@ -87,8 +88,9 @@ func (e *Env) ForwardResponse(from ring.NodeID, m *Message) {
 	if m.Timing.IsPresent {
 		e.Link(from).clock.observe(m.Timing, e.Now.Since)
 	}
-	// The peer reports a late request as unavailable. Unless the peer was paused or cut off, the
-	// request has only queued. Busy nodes delay pings too, so a brief silence does not count.
+	// The peer reports a request that arrived too late as unavailable. If the peer was neither
+	// paused nor cut off, the request has only waited in queues, so the true cause is overload.
+	// Busy nodes delay pings too, so a brief silence does not count as an outage.
 	if m.Timing.IsLate && e.Now.Since >= e.Link(from).outageEnd.get() {
 		m.Body = wire.AppendOpError(nil, wire.ErrOverloaded, true)
 	}

@@ -15,7 +15,7 @@ import (
 // transit for too long. The sender knows that clock from earlier responses, so no two clocks need
 // to agree. Package netquic protects the requests of clients in the same way.
 
-// Timing is the optional trailer of a MsgForward and of the MsgForwarded that answers it.
+// Timing is the optional trailer of a MsgForward and of the MsgForwarded that responds to it.
 type Timing struct {
 	IsPresent bool
 	// IsLate marks a response whose request has not been executed because of its timing.
@@ -66,8 +66,8 @@ const (
 // peerClock is a lower bound on a peer's monotonic clock: each reading was taken before it arrived.
 type peerClock struct {
 	mu          sync.Mutex
-	incarnation uint32 // 0 before the first reading
-	offset      time.Duration
+	incarnation uint32         // 0 before the first reading
+	offset      time.Duration  // the peer's clock less this node's, after allowing for drift
 	readAt      atomicDuration // when offset was set
 }
 
@@ -102,11 +102,15 @@ type Transit struct {
 // except at the deadline.
 func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 
-// MayRepeat reports whether a write that was refused as late may be forwarded again. That is so if
-// the refusal is prompt, and the sender merely had no current reading of the clock. It is also so
-// if the request and the refusal have taken similar times, and the path is therefore slow. A pause
-// of either node, or a broken link, delays only one of the two. The client may then have written
-// newer values through other nodes, and only it knows whether the write is still wanted.
+// MayRepeat reports whether a write that was refused as late may be forwarded again. That is safe
+// in two cases:
+//
+//   - The refusal is prompt, so the sender merely had no current reading of the clock.
+//   - The request and the refusal have taken similar times, so the path is just slow.
+//
+// A pause of either node, or a broken link, delays only one of the two messages. The client may
+// then have written newer values through other nodes, and only it knows whether the write is still
+// wanted.
 func (t Transit) MayRepeat(refusal Timing, now time.Duration) bool {
 	oneWay := refusal.Clock - t.peerClock
 	roundTrip := now - t.Sent

@@ -36,13 +36,14 @@ func (e *Env) HandOver(done func()) {
 func (h *handOverOp) Wake(e *Env) {
 	isWaiting := e.shared.forwarded.Load() > 0
 	for _, m := range e.Place.Members {
-		if e.HasProtocol(m.ID, Failover) && e.Reachable(m.ID) && !e.IsSilent(m.ID) &&
-			h.acks[m.ID] < handOverAcks {
+		canAcknowledge := e.HasProtocol(m.ID, Failover) && e.Reachable(m.ID) && !e.IsSilent(m.ID)
+		if canAcknowledge && h.acks[m.ID] < handOverAcks {
 			isWaiting = true
 			e.Send(m.ID, ClassRequest, &Message{Kind: MsgStopping, ID: h.id})
 			e.Probe(m.ID)
 		}
 	}
+
 	if isWaiting && e.Now.Since < h.deadline {
 		e.WakeAt(h.id, e.Now.Since+handOverInterval)
 		return

@@ -29,7 +29,7 @@ func ForwardedFrom(op Operation) (from Origin, ok bool) {
 }
 
 // PeerClocks returns the wall clock of each peer at the start of this node, in milliseconds.
-func PeerClocks(e *Env) map[ring.NodeID]int64 { return e.Clocks.of }
+func PeerClocks(e *Env) map[ring.NodeID]int64 { return e.Clocks.readings }
 
 // ConnectedLink returns the link to a connected peer with the given mean response time.
 func ConnectedLink(mean time.Duration) *Link {

@@ -29,7 +29,7 @@ type Link struct {
 	isRemote     bool // the peer is in another zone
 	isTouched    bool // it is in Env.touched
 	Replaced     bool // the peer runs on a disk that has been replaced
-	IsHeld       bool // the peer's operator has limited Level
+	IsHeld       bool // the peer's operator has limited its feature level
 	IsTooOld     bool // the connected peer has reported that it cannot read the current topology
 }
 
@@ -39,7 +39,10 @@ func (l *Link) IsExcluded() bool { return l.Replaced || l.IsTooOld }
 func newLink() *Link { return &Link{traffic: new(traffic), ReleaseStale: true} }
 
 // NoteRelease records which release the peer runs.
-func (l *Link) NoteRelease(older bool) { l.Older, l.ReleaseStale = older, false }
+func (l *Link) NoteRelease(older bool) {
+	l.Older = older
+	l.ReleaseStale = false
+}
 
 // Link returns the state for a peer. For a former member, which an operation in progress may still
 // refer to, it returns a throwaway value.
@@ -60,7 +63,10 @@ const MaxHintDelay = time.Second
 // disconnected for Config.HintAge.
 func (e *Env) Hintable(id ring.NodeID) bool {
 	l := e.Links[id]
-	return !e.Off.Hints && l != nil && (l.Up || e.Now.Since-l.Since < e.Config.HintAge)
+	if e.Off.Hints || l == nil {
+		return false
+	}
+	return l.Up || e.Now.Since-l.Since < e.Config.HintAge
 }
 
 // Liveness returns the liveness state of a member according to gossip.

@@ -20,7 +20,7 @@ const (
 	MsgWrite     Kind = 1  // merge an object, or those of a batch
 	MsgWriteAck  Kind = 2  // its outcome
 	MsgRead      Kind = 3  // an object, or its digest
-	MsgReadAck   Kind = 4  //
+	MsgReadAck   Kind = 4  // its response
 	MsgForward   Kind = 5  // a forwarded client request
 	MsgForwarded Kind = 6  // its response
 	MsgGossip    Kind = 7  // heartbeats
@@ -33,17 +33,17 @@ const (
 	MsgCollect   Kind = 14 // checks tombstones for garbage collection
 	MsgCollected Kind = 15 // those that the sender has too
 	MsgPurge     Kind = 16 // purges them
-	MsgScan      Kind = 17 // a page of a partition
-	MsgPage      Kind = 18 //
+	MsgScan      Kind = 17 // requests a page of a partition
+	MsgPage      Kind = 18 // its response
 
-	MsgScanDigest Kind = 19 // the digest of a page of a partition
-	MsgPageDigest Kind = 20 //
+	MsgScanDigest Kind = 19 // requests the digest of a page of a partition
+	MsgPageDigest Kind = 20 // its response
 
 	MsgTopology Kind = 21 // the current topology; if empty, a request for it
 	MsgRegister Kind = 22 // topology consensus: package register
 	MsgReport   Kind = 23 // the sender's rebalancing progress
 	MsgPull     Kind = 24 // requests the objects that the sender lacks
-	MsgPulled   Kind = 25 //
+	MsgPulled   Kind = 25 // a page of those objects
 	MsgRecovery Kind = 26 // forced recovery: package topology
 	MsgClock    Kind = 27 // wall clock query or response
 	MsgPaxos    Kind = 28 // Paxos of linearizable buckets: package cas
@@ -115,11 +115,13 @@ const (
 	AckCorrupt    Ack = 3 // the requested data is corrupt
 	AckOverloaded Ack = 4
 	AckStale      Ack = 5 // the nodes have different partition epochs
-	// AckApplied precedes the AckOK of a write with FlagCompare, if there are findings that should
-	// not wait for the sync.
+	// AckApplied precedes the AckOK of a write with FlagCompare if the replica has values that the
+	// write does not replace. The coordinator then learns of them without waiting for the sync.
 	AckApplied Ack = 6
 )
 
+// These are the bits of Message.Flags. A node rejects a message with a bit that it does not know,
+// so each later flag reuses a bit that has no meaning in its kind of message.
 const (
 	FlagDigest  = 1 << 0 // read: send only the digest
 	FlagRepair  = 1 << 1 // write: a repair, not a client's write
@@ -133,8 +135,8 @@ const (
 	// FlagSynced makes the receiver of a read sync before it responds. It needs the feature level
 	// ring.ChangeFeeds, because older releases ignore the bit.
 	FlagSynced = FlagRepair
-	// FlagCompare asks the receiver of a write to report what it had stored beyond it; see package
-	// overwrite. Older releases ignore this bit in a write, whereas they reject unknown ones.
+	// FlagCompare asks the receiver of a write to report the stored values that the write does not
+	// replace; see package overwrite. Older releases ignore this bit in a write.
 	FlagCompare = FlagFound
 	// FlagUnused is set in the MsgPaxos with which an acceptor closes a round, if it has never
 	// stored an object of the partition and knows of no purge. Older releases ignore the bit there.
@@ -148,7 +150,7 @@ const (
 )
 
 // These are the Digest of a MsgWriteAck from a replica that has followed FlagCompare. Its entries
-// are the stubs of the objects in which it has found something. Older releases send 0 or 1.
+// are the stubs of the objects that have such values. Older releases send 0 or 1.
 const (
 	WriteCompared = 2
 	// WriteComparedWhileCatchingUp comes from a replica that may lack acknowledged writes.
@@ -367,8 +369,11 @@ func (d *decoder) pulled(m *Message) {
 
 // hasObjects reports whether the entries of a message are objects.
 func (k Kind) hasObjects() bool {
-	return k == MsgWrite || k == MsgWriteAck || k == MsgPage || k == MsgPulled ||
-		k == MsgPulledCold || k == MsgRecords || k == MsgCopies
+	switch k {
+	case MsgWrite, MsgWriteAck, MsgPage, MsgPulled, MsgPulledCold, MsgRecords, MsgCopies:
+		return true
+	}
+	return false
 }
 
 // appendEntries appends the entries, which extend to the end of the message. Each has a key, and
@@ -423,8 +428,11 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 
 	switch m.Kind {
 	case MsgWrite:
-		m.Flags, m.Durability, m.Target = d.flags(), d.Durability(), d.Fixed32()
-		m.Key, m.Object = d.objectKey(), d.Field()
+		m.Flags = d.flags()
+		m.Durability = d.Durability()
+		m.Target = d.Fixed32()
+		m.Key = d.objectKey()
+		m.Object = d.Field()
 		m.Entries = d.entries(m.Kind, ring.PartitionOf(m.Key))
 	case MsgWriteAck, MsgPageDigest:
 		m.Ack = d.ack()
@@ -433,13 +441,17 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 			m.Entries = d.entries(m.Kind, 0)
 		}
 	case MsgRead:
-		m.Flags, m.Key = d.flags(), d.objectKey()
+		m.Flags = d.flags()
+		m.Key = d.objectKey()
 	case MsgReadAck:
-		m.Flags, m.Ack = d.flags(), d.ack()
+		m.Flags = d.flags()
+		m.Ack = d.ack()
 		m.Digest = d.Fixed64()
 		m.Object = d.Field()
 	case MsgForward:
-		m.Millis, m.Body, m.Timing = d.Uvarint(), d.Field(), d.timing()
+		m.Millis = d.Uvarint()
+		m.Body = d.Field()
+		m.Timing = d.timing()
 	case MsgForwarded, MsgGossip, MsgStale, MsgTopology, MsgRegister, MsgReport,
 		MsgRecovery, MsgUsers, MsgCheckpoint, MsgCacheFull:
 		m.Body = d.Field()
@@ -457,7 +469,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		m.Flags = d.flags()
 		m.Digest = d.Fixed64()
 	case MsgClock:
-		m.Flags, m.Millis = d.flags(), d.Uvarint()
+		m.Flags = d.flags()
+		m.Millis = d.Uvarint()
 	case MsgRoots:
 		m.Flags = d.flags()
 		m.Body = d.Field()
@@ -465,28 +478,38 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		m.Flags = d.flags()
 		m.Body = d.confirms()
 	case MsgJournal, MsgAwait:
-		m.Flags, m.Ack = d.flags(), d.ack()
-		m.Key, m.Body = d.Field(), d.Field()
+		m.Flags = d.flags()
+		m.Ack = d.ack()
+		m.Key = d.Field()
+		m.Body = d.Field()
 	case MsgLeaves:
 		m.Part = d.Partition()
-		m.Key, m.Body = d.Field(), d.Field()
+		m.Key = d.Field()
+		m.Body = d.Field()
 	case MsgDigests, MsgWant, MsgCollect, MsgCollected, MsgPurge, MsgPage:
-		m.Flags, m.Ack = d.flags(), d.ack()
+		m.Flags = d.flags()
+		m.Ack = d.ack()
 		m.Part = d.Partition()
-		m.Key, m.Body = d.Field(), d.Field()
+		m.Key = d.Field()
+		m.Body = d.Field()
 		m.Entries = d.entries(m.Kind, m.Part)
 	case MsgScan, MsgScanDigest, MsgPull:
 		m.Part = d.Partition()
-		m.Key, m.Upper = d.Field(), d.Field()
+		m.Key = d.Field()
+		m.Upper = d.Field()
 		m.Limit = d.Uvarint()
 		if m.Kind == MsgPull {
-			m.Digest, m.Body = d.Fixed64(), d.sums()
+			m.Digest = d.Fixed64()
+			m.Body = d.sums()
 			m.Notes = d.notes()
 		} else {
 			d.Rest, m.IsReverse = bytes.CutPrefix(d.Rest, []byte{1})
 		}
 	case MsgScanSpan:
-		m.Key, m.Upper, m.Limit, m.Body = d.Field(), d.Field(), d.Uvarint(), d.Field()
+		m.Key = d.Field()
+		m.Upper = d.Field()
+		m.Limit = d.Uvarint()
+		m.Body = d.Field()
 	case MsgCompleteCommit:
 		m.Part = d.Partition()
 	case MsgPulled, MsgPulledCold:
@@ -495,7 +518,8 @@ func DecodeMessage(msg []byte) (m Message, err error) {
 		if m.Kind < FirstModeKind {
 			d.Fail("unknown kind")
 		}
-		m.Key, m.Body = d.objectKey(), d.Field()
+		m.Key = d.objectKey()
+		m.Body = d.Field()
 	}
 
 	if d.Reason == "" && len(d.Rest) > 0 {

@@ -34,7 +34,9 @@ func (e *Env) isControlOverdue() bool {
 // MayHaveMissedWrites reports whether a reachable owner may have acknowledged writes to a partition
 // that this node lacks. It needs a View, so the control shard must not call it.
 func (e *Env) MayHaveMissedWrites(part ring.Partition) bool {
-	if e.isControlOverdue() || e.Now.Since < e.shared.backlogEnd.get() { // in this order
+	// ExpectControlStep raises backlogEnd before it moves controlDue. Reading them in the opposite
+	// order ensures that a pause shows in at least one of them.
+	if e.isControlOverdue() || e.Now.Since < e.shared.backlogEnd.get() {
 		return true
 	}
 	return slices.ContainsFunc(e.Place.Owners(part), func(id ring.NodeID) bool {

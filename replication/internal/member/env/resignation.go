@@ -61,8 +61,11 @@ func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent tim
 
 	// If the others have been silent here too, the whole network is slow.
 	isExcluded := func(id ring.NodeID) bool {
+		if id == owner || e.lacksRecentReply(id) {
+			return true
+		}
 		l := e.Links[id]
-		return id == owner || e.lacksRecentReply(id) || (l != nil && e.Now.Since < l.steadyAt.get())
+		return l != nil && e.Now.Since < l.steadyAt.get()
 	}
 	if !e.hasQuorumWithout(part, isExcluded) {
 		return false

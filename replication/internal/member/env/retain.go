@@ -35,7 +35,7 @@ func (e *Env) UseMemory(m *budget.Memory) {
 }
 
 // Retain reserves n more bytes until the response to a request has been delivered. The request must
-// not have been answered yet. If Retain returns false, the caller must drop the data.
+// not have its response yet. If Retain returns false, the caller must drop the data.
 func (e *Env) Retain(o Origin, n int) bool {
 	if n <= SmallBytes || e.shared.retention.memory == nil {
 		return true
@@ -57,7 +57,8 @@ func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 	}
 
 	n := max(missing(h.bytes), 0)
-	// Reads leave room for small requests. A write has been admitted with its own reservation.
+	// Reads may fill only 13/16 of the budget, which leaves memory for small requests. A write has
+	// been admitted with its own reservation.
 	m := r.memory.Metrics()
 	isOverShare := !o.IsWrite && !o.IsAdmin && n > 0 && m.UsedBytes+int64(n) > m.LimitBytes/16*13
 	if isOverShare || !h.account.TryReserve(int64(n)) {

@@ -69,7 +69,9 @@ type shared struct {
 	notes             [DataShards]attempt.Store
 	results           attempt.Results
 
-	_         [64]byte     // every request writes pending, and every step reads view
+	// Every request writes pending, and every step reads view. The padding keeps them in different
+	// cache lines.
+	_         [64]byte
 	pending   atomic.Int64 // client requests in flight
 	forwarded atomic.Int64 // requests of peers in flight
 	admin     atomic.Int64 // the part of pending that has Origin.IsAdmin
@@ -85,7 +87,9 @@ func (e *Env) NewShard(shard uint8, counts *Counts, random *rand.Rand) *Env {
 		s.Ops = make(map[uint64]Operation)
 		s.lastID = uint64(s.Config.Incarnation)<<32 | uint64(shard)
 	}
-	s.Config.Rand, s.Config.Policy, s.Clocks.env = random, s.policy, s
+	s.Config.Rand = random
+	s.Config.Policy = s.policy
+	s.Clocks.env = s
 	s.Refresh()
 	return s
 }
@@ -100,7 +104,7 @@ type Output struct {
 	// Reset, nor a Work after its last event.
 	Recycles bool
 	buffer   []byte            // holds the messages of Effects
-	accounts []*budget.Account // of the requests that Effects answer; see Env.Retain
+	accounts []*budget.Account // of the requests to which Effects respond; see Env.Retain
 }
 
 // Task is a function that one shard asks another to call in a later step.

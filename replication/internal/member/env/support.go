@@ -28,11 +28,15 @@ const (
 	Protocol = SelectiveStreams
 )
 
-// LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. A
-// peer that has not reported yet is not, and nodes with a fixed placement never report.
+// LacksProtocol reports whether a peer is known to have an earlier version of the peer protocol. It
+// is false for a peer that has not reported yet, and nodes with a fixed placement never report.
 func (e *Env) LacksProtocol(id ring.NodeID, version uint8) bool {
 	l := e.Links[id]
-	return l != nil && e.Topology != nil && (l.Older || (l.Level > 0 && l.Protocol < version))
+	if l == nil || e.Topology == nil {
+		return false
+	}
+	hasReported := l.Level > 0
+	return l.Older || (hasReported && l.Protocol < version)
 }
 
 // TakesAttempts reports whether writes may be sent as attempts, because no member is known to lack
@@ -107,13 +111,20 @@ func (e *Env) MayUse(level uint64) bool {
 // use.
 func (e *Env) IsKnownToLack(level uint64) bool {
 	v := e.shared.view.Load()
-	return v.topology == nil || (v.topology.Level < level && v.hasMember(func(id ring.NodeID) bool {
+	if v.topology == nil {
+		return true
+	}
+	if v.topology.Level >= level {
+		return false
+	}
+
+	return v.hasMember(func(id ring.NodeID) bool {
 		l := v.links[id]
 		recorded := e.RecordedLevel(id)
-		isAwaited := recorded == 0 && l != nil && !l.Older && !l.IsHeld &&
-			l.State.Liveness != gossip.Down
+		mayReport := l != nil && !l.Older && !l.IsHeld && l.State.Liveness != gossip.Down
+		isAwaited := recorded == 0 && mayReport
 		return recorded < level && !isAwaited
-	}))
+	})
 }
 
 // hasMember reports whether a member that has not been declared dead matches.

@@ -110,7 +110,8 @@ func (t *timerHeap) push(n timer) {
 // pop removes the earliest.
 func (t *timerHeap) pop() {
 	h := *t
-	h[0], h = h[len(h)-1], h[:len(h)-1]
+	h[0] = h[len(h)-1]
+	h = h[:len(h)-1]
 	for i, child := 0, 1; child < len(h); i, child = child, 2*child+1 {
 		if child+1 < len(h) && h[child+1].before(h[child]) {
 			child++

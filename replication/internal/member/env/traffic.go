@@ -105,9 +105,11 @@ func (t *traffic) MinRoundTrip() time.Duration {
 // has reported a stalled disk.
 func (t *traffic) silent(now time.Duration) bool {
 	limit := SilentAfter + t.slack.get()
-	patience := max(limit, silentRoundTrips*t.MinRoundTrip())
-	return (t.outstanding.Load() > 0 && now-t.lastResponse.get() > patience) ||
-		t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
+	timeout := max(limit, silentRoundTrips*t.MinRoundTrip())
+	if t.outstanding.Load() > 0 && now-t.lastResponse.get() > timeout {
+		return true
+	}
+	return t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
 }
 
 // IsFailing reports whether a node is unreachable, is silent or has a stalled disk.
@@ -158,7 +160,9 @@ func (e *Env) RequestSent(to ring.NodeID) {
 		return
 	}
 
-	if l.outstanding.Load() == 0 { // first, or another shard could take the peer for silent
+	// An idle peer's last response may be old. It is renewed before the request is counted, or
+	// another shard could see an outstanding request with that old time and find the peer silent.
+	if l.outstanding.Load() == 0 {
 		l.lastResponse.raise(now)
 	}
 

@@ -26,11 +26,12 @@ type View struct {
 	known    register.Value
 	encoded  []byte
 	links    map[ring.NodeID]*Link
-	clocks   map[ring.NodeID]int64 // see Clocks.of
+	clocks   map[ring.NodeID]int64 // see Clocks.readings
 	compared int64                 // see Clocks.compared
 }
 
-// viewKey is the part of a View that can be compared. turn stands for known and encoded.
+// viewKey is the part of a View that can be compared. turn is the version of the topology register,
+// which changes whenever known and encoded do.
 type viewKey struct {
 	turn       uint64
 	topology   *ring.Topology
@@ -89,7 +90,7 @@ func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	}
 	e.Clocks.hasNewReading = false
 	e.shared.view.Store(&View{viewKey: key, known: e.Known, encoded: e.Encoded, links: links,
-		clocks: maps.Clone(e.Clocks.of), compared: e.Clocks.compared})
+		clocks: maps.Clone(e.Clocks.readings), compared: e.Clocks.compared})
 	return key.topology != old.topology || key.place != old.place
 }
 
@@ -132,17 +133,20 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 	links = old
 	for _, id := range e.touched.ids {
 		l := e.Links[id]
-		was := old[id]
-		var is Link
+		published := old[id]
+		var current Link
 		if l != nil {
-			is = e.copyLink(id, l, r)
+			current = e.copyLink(id, l, r)
 			l.isTouched = false
 		}
-		if (was == nil && l == nil) || (was != nil && *was == is) {
+
+		isStillAbsent := published == nil && l == nil
+		isUnchanged := published != nil && *published == current
+		if isStillAbsent || isUnchanged {
 			continue
 		}
 
-		if !hasChanged {
+		if !hasChanged { // the published map is immutable
 			links = make(map[ring.NodeID]*Link, len(e.Links))
 			hasChanged = true
 			maps.Copy(links, old)
@@ -151,7 +155,7 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 		if l == nil {
 			delete(links, id)
 		} else {
-			links[id] = new(is)
+			links[id] = new(current)
 		}
 	}
 	e.touched = touchedLinks{ids: e.touched.ids[:0]}
@@ -161,7 +165,10 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 func (e *Env) copyLink(id ring.NodeID, l *Link, r RepairState) Link {
 	c := *l
 	c.isTouched = false
-	c.EqualAt, c.PullAt, c.NextPullSlot = 0, 0, 0 // they change often, and no request needs them
+	// These change often, and no request needs them, so they must not cause a new View.
+	c.EqualAt = 0
+	c.PullAt = 0
+	c.NextPullSlot = 0
 	c.State = r.DescribePeer(id, PeerState{Liveness: e.Members.Verdict(id)})
 	return c
 }
@@ -184,7 +191,7 @@ func (e *Env) Refresh() bool {
 	e.Mark = v.mark
 	e.Ready = v.ready
 	e.Links = v.links
-	e.Clocks.of = v.clocks
+	e.Clocks.readings = v.clocks
 	e.Clocks.compared = v.compared
 	e.Clocks.isConfirmed = false
 	return true

@@ -28,7 +28,9 @@ func (*Env) Reuse(w *replica.Work) {
 		} else if w.For == ForPeerWrite && len(w.Others) == 0 {
 			// The acknowledgment needs neither key nor object, and the memory is still cached.
 			replica.ReleaseScratch(w)
-			w.Result.Object, w.Result.Encoded = version.Object{}, nil // they have no reservation
+			// The result is dropped too, because no memory is reserved for it.
+			w.Result.Object = version.Object{}
+			w.Result.Encoded = nil
 		}
 	case ForPaxos:
 		replica.ReusePaxosWork(w)
@@ -44,36 +46,36 @@ func recycle(w *replica.Work) {
 // The values of Work.For. They select the part of the core that receives the result.
 const (
 	// ForNothing has no receiver, and the store is not synced for it.
-	ForNothing   replica.Purpose = iota
-	ForPut                       // local part of a coordinated write
-	ForGet                       // local part of a coordinated read
-	ForRepair                    // local part of a read repair
-	ForPeerWrite                 // a peer's write
-	ForPeerRead                  // a peer's read
-	ForHandoff                   // hint replay
-	ForSync                      // anti-entropy
-	ForCollect                   // collecting tombstones
-	ForScan
-	ForIncarnation
-	ForVote
-	ForTopology
-	ForRetarget
-	ForRelist
-	ForBootstrap
-	ForPull // what one node lacks and another has
-	ForLeaving
-	ForFence
-	ForExpiry
-	ForBucket
-	ForPaxos
-	ForAcceptorRecovery
-	ForUrgentPull // ForPull, but not background work
-	ForCopies
-	ForExplain
-	ForUsers       // the policy that the topology names
-	ForStagedUsers // a proposed policy
-	ForJournal
-	ForFloor
+	ForNothing          replica.Purpose = iota
+	ForPut                              // local part of a coordinated write
+	ForGet                              // local part of a coordinated read
+	ForRepair                           // local part of a read repair
+	ForPeerWrite                        // a peer's write
+	ForPeerRead                         // a peer's read
+	ForHandoff                          // hint replay
+	ForSync                             // anti-entropy
+	ForCollect                          // tombstone garbage collection
+	ForScan                             // a page of a client's scan
+	ForIncarnation                      // storing the incarnation
+	ForVote                             // a vote in the topology register
+	ForTopology                         // storing a topology
+	ForRetarget                         // retargeting hints
+	ForRelist                           // rebuilding a tombstone index
+	ForBootstrap                        // storing the bootstrap value
+	ForPull                             // a partition stream
+	ForLeaving                          // deleting a partition that has moved away
+	ForFence                            // storing the recovery fence
+	ForExpiry                           // purging expired values
+	ForBucket                           // counting the keys of a bucket
+	ForPaxos                            // a leader's request to the local acceptor
+	ForAcceptorRecovery                 // the recovery of a Paxos acceptor
+	ForUrgentPull                       // ForPull, but not background work
+	ForCopies                           // Paxos records received through repair
+	ForExplain                          // the local read of kvd explain
+	ForUsers                            // the user policy that the topology names
+	ForStagedUsers                      // a proposed user policy
+	ForJournal                          // the change feed
+	ForFloor                            // surveys and sweeps of floors
 )
 
 // PersistTree persists the Merkle tree of a partition after a stream has ended, and again after any
