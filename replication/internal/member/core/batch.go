@@ -7,7 +7,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Batch is what one goroutine needs in order to run the shards of a Core.
+// Batch is what one goroutine needs in order to run the shards of a Core. The goroutine adds the
+// events that have arrived together, calls Step for each shard that has inputs, and then performs
+// the effects in Out; see [Core.StepAll].
 type Batch struct {
 	inbox
 	Out       env.Output
@@ -74,14 +76,15 @@ func (b *Batch) Divide(parts []*Batch) {
 			parts[int(number)%len(parts)].pending |= 1 << number // it may have only a timer
 		}
 		for _, in := range b.inputs[number] {
-			parts[int(laneOf(number, &in))%len(parts)].put(number, in)
+			parts[int(goroutineShardOf(number, &in))%len(parts)].put(number, in)
 		}
 	}
 }
 
-// laneOf returns the data shard whose goroutine handles an input. Stateless inputs are divided by
-// partition too, so that its writes keep their order and do not compete for its lock.
-func laneOf(shard uint8, in *input) uint8 {
+// goroutineShardOf returns the data shard whose goroutine handles an input. Stateless inputs are
+// divided by partition too, so that the writes of a partition keep their order and do not compete
+// for its lock.
+func goroutineShardOf(shard uint8, in *input) uint8 {
 	switch m := in.message; {
 	case shard != env.Stateless:
 		return shard

@@ -52,10 +52,10 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 }
 
 // applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports
-// whether op puts a key of a cache bucket.
+// whether op puts a key of a cache bucket. isHidden sets HidesExpiry in those puts.
 func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (addsToCache bool) {
 	switch {
-	case len(caches) == 0:
+	case len(caches) == 0: // no bucket has a default TTL
 	case op.Kind == wire.KindTransact:
 		for i := range op.Txn.Writes {
 			w := &op.Txn.Writes[i]

@@ -60,11 +60,14 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c.core = c
 	c.Env = e
 	e.Copied = o.Copied
+
 	gate := c.Topology.Manager.Gate(e)
 	catchUp := &c.Repair.CatchUp
 	c.addModes(env.Guards{Gate: gate, CatchUp: catchUp, Backoff: &c.Repair.Backoff})
+
 	c.Topology.Init(e, topology.Hooks{PlacementChanged: c.placementChanged, Serve: c.serveAgain},
 		catchUp, c.Linear)
+
 	if o.Guard == nil {
 		o.Guard = access.NewGuard(nil)
 	}
@@ -106,6 +109,7 @@ func (c *Core) StepAll(now env.Instant, events ...env.Event) []env.Effect {
 	for i := range events {
 		b.Add(now, &events[i])
 	}
+	// A step can post tasks to other shards, which then need a step too.
 	for b.addDue(now); b.pending != 0; b.TakeTasks() {
 		b.Step(b.Next(), now)
 	}
@@ -167,6 +171,8 @@ func (c *Core) publish(out *env.Output) {
 	}
 }
 
+// LinkChanged notifies the subsystems of the control shard that a peer has connected or
+// disconnected.
 func (c *Core) LinkChanged(from ring.NodeID, up bool) {
 	if !c.Env.SetLinkUp(from, up) {
 		return

@@ -22,10 +22,10 @@ type explainOp struct {
 	op       wire.Op
 	part     ring.Partition
 	deadline time.Duration
-	nodes    []wire.ReplicaHas
-	objects  []version.Object
-	round    *explainRound // nil if the key is in no linearizable bucket
-	waiting  int
+	nodes    []wire.ReplicaHas // one report for each node that was asked
+	objects  []version.Object  // of the nodes that have the key
+	round    *explainRound     // nil if the key is in no linearizable bucket
+	waiting  int               // the number of outstanding responses
 }
 
 // explainTimeout is how long an explanation waits for nodes that do not respond.
@@ -78,7 +78,7 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 		default:
 			r.Answer = "object"
 			r.Digest = fmt.Sprintf("%016x", o.Digest())
-			r.Siblings = ex.shard.explained(o.Siblings)
+			r.Siblings = ex.shard.explainSiblings(o.Siblings)
 			for _, d := range o.Clock.Writes() {
 				r.Clock = append(r.Clock, ex.shard.dotName(d))
 			}
@@ -102,7 +102,7 @@ func (s *Shard) dotName(d version.Dot) string {
 	return fmt.Sprintf("%s.%d:%d", name, d.Actor.Incarnation(), d.Seq)
 }
 
-func (s *Shard) explained(siblings []version.Sibling) (all []wire.ExplainedItem) {
+func (s *Shard) explainSiblings(siblings []version.Sibling) (all []wire.ExplainedItem) {
 	for _, x := range siblings {
 		item := wire.ExplainedItem{Dot: s.dotName(x.Dot), Tombstone: x.Tombstone,
 			Written: time.UnixMilli(int64(x.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
@@ -137,8 +137,8 @@ func (ex *explainOp) finish(e *env.Env) {
 	x := wire.Explanation{Key: string(ex.op.Key), Partition: ex.part, Epoch: e.Place.Epoch,
 		Bucket: policy.String(), Owners: e.Place.Owners(ex.part),
 		Fallbacks: e.Place.Fallbacks(ex.part), Replicas: ex.nodes, HintsOwed: map[ring.NodeID]int{},
-		Winner:     ex.shard.explained(merged.Siblings),
-		WinnerWhy:  why(ex.objects, &merged, policy, now),
+		Winner:     ex.shard.explainSiblings(merged.Siblings),
+		WinnerWhy:  explainWinner(ex.objects, &merged, policy, now),
 		AnsweredBy: e.Self}
 
 	if ex.round != nil {
@@ -157,8 +157,9 @@ func (ex *explainOp) finish(e *env.Env) {
 	e.RespondJSON(ex.from, x)
 }
 
-// why says in a sentence how the merged object came about.
-func why(objects []version.Object, merged *version.Object, p version.Policy, now int64) string {
+// explainWinner says in a sentence how the merged object came about.
+func explainWinner(objects []version.Object, merged *version.Object, p version.Policy,
+	now int64) string {
 	same := true
 	for i := range objects {
 		same = same && objects[i].Digest() == merged.Digest()

@@ -11,7 +11,7 @@ import (
 
 const (
 	cacheFullInterval = 100 * time.Millisecond // between two announcements
-	cacheFullLifetime = 500 * time.Millisecond // for which a peer believes one
+	cacheFullLifetime = 500 * time.Millisecond // for which a peer relies on one
 )
 
 // FullCaches records the members whose eviction is behind. Such a member tells the others, and the

@@ -188,33 +188,37 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		}
 
 		p.Partitions++
-		// Ordinary keys are received from each replica separately. Moves and the recovery of a
-		// linearizable vote may need all replicas at once.
-		each := c.Repair.CatchUp.Awaited(part)
-		all := []ring.NodeID(nil)
+		// Ordinary keys are received from each replica separately, so any source that is running
+		// allows progress. Moves and the recovery of a linearizable vote may need all replicas at
+		// once.
+		separateSources := c.Repair.CatchUp.Awaited(part)
+		jointSources := []ring.NodeID(nil)
 		if c.health.isCopy {
-			each = c.Repair.CatchUp.Unreceived(part)
+			separateSources = c.Repair.CatchUp.Unreceived(part)
 		}
 
 		abstains := isOwner && c.abstainsFrom(part)
 		if abstains || !isOwner {
-			all = env.Pick(c.Env.Place.Owners(part), func(id ring.NodeID) bool {
+			jointSources = env.Pick(c.Env.Place.Owners(part), func(id ring.NodeID) bool {
 				return id != c.Env.Self && !c.Env.IsLost(id)
 			})
-			isHeld := !isOwner && c.Env.Topology.Paused
-			canProgress = canProgress || (!isHeld && !slices.ContainsFunc(all, c.isUnavailable))
+			isMovePaused := !isOwner && c.Env.Topology.Paused
+			if !canProgress && !isMovePaused {
+				canProgress = !slices.ContainsFunc(jointSources, c.isUnavailable)
+			}
 		}
 
-		canProgress = canProgress || !c.areUnavailable(each)
+		canProgress = canProgress || !c.areUnavailable(separateSources)
 		switch {
-		case len(each) > 0 || abstains || !isOwner:
+		case len(separateSources) > 0 || abstains || !isOwner:
 			p.Missing++
-			p.WaitsFor = union(union(p.WaitsFor, each), all)
+			p.WaitsFor = union(union(p.WaitsFor, separateSources), jointSources)
 		case c.Repair.Verification.IsPending(part):
 			p.Unverified++
 		}
 
-		if (abstains && needsVotes) || (isOwner && !c.Repair.CatchUp.ReadsCount(part)) {
+		lacksNeededVote := abstains && needsVotes
+		if lacksNeededVote || (isOwner && !c.Repair.CatchUp.ReadsCount(part)) {
 			p.NoQuorum = append(p.NoQuorum, part)
 		}
 	}
@@ -250,8 +254,10 @@ func (c *Core) hasLinearizableBucket() bool {
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
 // peer that is merely slow to connect can be taken for down, so it is given FreshWait.
 func (c *Core) isUnavailable(id ring.NodeID) bool {
-	return c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() ||
-		(c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down)
+	if c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() {
+		return true
+	}
+	return c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down
 }
 
 func (c *Core) areUnavailable(ids []ring.NodeID) bool {

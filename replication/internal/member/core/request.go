@@ -18,8 +18,8 @@ import (
 // It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
 const MaxRequestTime = time.Minute
 
-// forwardCopies is how often a forwarded write is in memory: in the request, the object, the batch
-// and the messages to the other replicas.
+// forwardCopies is the number of copies of a forwarded write in memory: in the request, the object,
+// the batch and the messages to the other replicas.
 const forwardCopies = 5
 
 func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
@@ -53,15 +53,15 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	if err == nil && deadline <= s.Env.Now.Since {
 		err = context.DeadlineExceeded // it has waited for the shard, or for a feature level
 	}
-	if err == nil && s.isMisled(op) {
+	if err == nil && s.isMisrouted(op) {
 		err = &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
 	}
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
-
-	if err == nil && (op.Attempt != nil || op.IsCapture) && !s.Env.IsLinearizable(op.Key) {
+	needsLinearizable := op.Attempt != nil || op.IsCapture
+	if err == nil && needsLinearizable && !s.Env.IsLinearizable(op.Key) {
 		err = s.Env.NotLinearizable()
 	}
 	if err != nil {
@@ -155,18 +155,18 @@ func (s *Shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-
 // mayAccessLegacyObject reports whether a request reads or deletes the key of a commit record.
 // Such a request succeeds only if the key has a client's value; see replica.IsLegacy.
 func mayAccessLegacyObject(op *wire.Op) bool {
-	return cas.IsCommitKey(op.Key) &&
-		(op.Kind == wire.KindRead || (op.Kind == wire.KindWrite && op.Tombstone))
+	isDelete := op.Kind == wire.KindWrite && op.Tombstone
+	return cas.IsCommitKey(op.Key) && (op.Kind == wire.KindRead || isDelete)
 }
 
-// isMisled reports whether a client has chosen this node by an outdated ring. Any node can serve
+// isMisrouted reports whether a client has chosen this node by an outdated ring. Any node can serve
 // any request, but a current owner responds sooner.
-func (s *Shard) isMisled(op *wire.Op) bool {
+func (s *Shard) isMisrouted(op *wire.Op) bool {
 	part := op.Part
 	switch op.Kind {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact:
 		part = ring.PartitionOf(op.Key)
-	case wire.KindPage:
+	case wire.KindPage: // it names its partition
 	default:
 		return false
 	}
@@ -179,7 +179,7 @@ func (s *Shard) forwardedHere(from ring.NodeID, m *env.Message) {
 	const maxMillis = uint64(MaxRequestTime / time.Millisecond)
 	left := time.Duration(min(m.Millis, maxMillis)) * time.Millisecond
 	if !s.served.add(s.Env, from, m.ID, s.Env.Now.Since+left) {
-		return
+		return // a duplicate message
 	}
 
 	deadline, isTimely := s.Env.ForwardedDeadline(from, m, left)

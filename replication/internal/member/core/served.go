@@ -30,9 +30,10 @@ type idRange struct {
 	first uint64
 }
 
+// servedBlock records which IDs of an idRange have been served.
 type servedBlock struct {
-	bits  uint64
-	until time.Duration
+	bits  uint64        // one for each ID
+	until time.Duration // when the block may be forgotten
 }
 
 // add records a request, and reports whether it is new.

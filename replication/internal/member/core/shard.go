@@ -208,8 +208,8 @@ func (s *Shard) acceptsSender(from ring.NodeID, m *env.Message) bool {
 }
 
 // workDone handles a Work event. A Work that needs a sync has two: when it is visible and when it
-// is durable. The first is withheld while the Work awaits the sync of a batch, for the reason given
-// in internal/quorum/batch.go.
+// is durable. The first is withheld while the Work awaits the sync of a multi-key batch, because no
+// object of a batch may leave the node before it is durable; see batch.go in package quorum.
 func (s *Shard) workDone(w *replica.Work) {
 	if s.core.feed.ClaimWoken() {
 		s.Env.Post(env.Control, s.core.feed.RespondToWoken)

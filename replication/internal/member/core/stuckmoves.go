@@ -22,10 +22,11 @@ const (
 	StuckTopologyLags = "topology" // it has not stored the topology that starts the step
 )
 
-// epochAge remembers an epoch that is old enough for every working member to have stored it.
+// epochAge remembers an epoch that is old enough for every working member to have stored it. It
+// samples the epoch every storeGrace.
 type epochAge struct {
-	old, recent uint64
-	next        time.Duration
+	old, recent uint64        // the last two samples
+	next        time.Duration // the time of the next sample
 }
 
 // storeGrace is the minimum time that a member is given to store a topology and report it.
@@ -84,7 +85,8 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		}
 	}
 
-	// need blames the failing nodes if fewer than n of the nodes are done or can get done.
+	// need describes a step that requires n of the nodes. If fewer than n are done or can still get
+	// done, it adds the failing ones.
 	need := func(nodes []ring.NodeID, n int, isDone func(ring.NodeID) bool) {
 		nodes = env.Pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
 		failing := env.Pick(nodes, func(id ring.NodeID) bool {
@@ -98,7 +100,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 	}
 
 	switch {
-	case len(o.Left) > 0:
+	case len(o.Left) > 0: // the previous owners have yet to delete the partition
 		for _, id := range o.Left {
 			if !f.Dropped(part, id) && f.Faulty(part, id) == id {
 				add(id, StuckStoreFails)
