@@ -94,11 +94,13 @@ func (w *KeyWatch) NoteWrites(r *wire.Request) {
 	}
 }
 
-// NoteOp records a request in the cluster protocol. answered is the size of its response.
-func (w *KeyWatch) NoteOp(op *wire.Op, answered int) { w.noteSampled(op, answered, isSampled()) }
+// NoteOp records a request in the cluster protocol, whose response has the given size.
+func (w *KeyWatch) NoteOp(op *wire.Op, responseBytes int) {
+	w.noteSampled(op, responseBytes, isSampled())
+}
 
-func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
-	largest := max(answered, len(op.Value))
+func (w *KeyWatch) noteSampled(op *wire.Op, responseBytes int, isSample bool) {
+	largest := max(responseBytes, len(op.Value))
 	for i := range op.Others {
 		largest = max(largest, len(op.Others[i].Value))
 	}
@@ -106,7 +108,7 @@ func (w *KeyWatch) noteSampled(op *wire.Op, answered int, isSample bool) {
 		return
 	}
 	now := time.Now()
-	w.Record(op.Key, max(answered, len(op.Value)), isSample, now)
+	w.Record(op.Key, max(responseBytes, len(op.Value)), isSample, now)
 	for _, o := range op.Others {
 		w.Record(o.Key, len(o.Value), isSample, now)
 	}
@@ -124,7 +126,7 @@ func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 
 		op, err := wire.DecodeOp(req)
 		switch {
-		case err != nil:
+		case err != nil: // a malformed request has no key to record
 		case op.Kind != wire.KindRead:
 			w.noteSampled(&op, 0, isSample)
 		case isSample:
@@ -152,11 +154,14 @@ type KeySet struct {
 }
 
 // Reset empties the set for a new attempt of a transaction, and decides whether to sample it.
-func (t *KeySet) Reset() { t.isSampled, t.seen = isSampled(), t.seen[:0] }
+func (t *KeySet) Reset() {
+	t.isSampled = isSampled()
+	t.seen = t.seen[:0]
+}
 
 // Add records an access to key, whose value has the given size. It retains key until NoteSet.
 func (t *KeySet) Add(key []byte, size int) {
-	const most = 64 // no single key stands out in a larger transaction
+	const maxKeys = 64 // no single key stands out in a larger transaction
 	if !t.isSampled && size < largeBytes {
 		return
 	}
@@ -166,7 +171,7 @@ func (t *KeySet) Add(key []byte, size int) {
 			return
 		}
 	}
-	if len(t.seen) < most {
+	if len(t.seen) < maxKeys {
 		t.seen = append(t.seen, seenKey{key, size})
 	}
 }
@@ -241,15 +246,19 @@ func (w *KeyWatch) Report(now time.Time) *KeyFigures {
 // and a key whose share is greater than 1/hotTracked is never missed.
 type hotCount struct {
 	began  time.Time
-	total  int
-	used   int
+	total  int // samples in the period
+	used   int // tracked keys, which fill the arrays from the start
 	hashes [hotTracked]uint64
 	counts [hotTracked]int32
-	excess [hotTracked]int32
+	excess [hotTracked]int32 // the part of each count that was inherited
 	keys   [hotTracked][]byte
 }
 
-func (h *hotCount) reset(began time.Time) { h.began, h.total, h.used = began, 0, 0 }
+func (h *hotCount) reset(began time.Time) {
+	h.began = began
+	h.total = 0
+	h.used = 0
+}
 
 func (h *hotCount) add(hash uint64, key []byte) {
 	h.total++
@@ -292,20 +301,20 @@ func (h *hotCount) lowerBound(hash uint64) int {
 }
 
 // hottest returns the hot keys of the two periods combined, the hottest first.
-func hottest(last, now *hotCount, at time.Time) (hot []HotKey) {
-	began := now.began
-	if last.total > 0 {
-		began = last.began
+func hottest(previous, current *hotCount, now time.Time) (hot []HotKey) {
+	began := current.began
+	if previous.total > 0 {
+		began = previous.began
 	}
 
-	total := float64(last.total + now.total)
-	seconds := max(at.Sub(began).Seconds(), 1)
-	for _, h := range []*hotCount{now, last} {
+	total := float64(previous.total + current.total)
+	seconds := max(now.Sub(began).Seconds(), 1)
+	for _, h := range []*hotCount{current, previous} {
 		for i, hash := range h.hashes[:h.used] {
-			if h == last && slices.Contains(now.hashes[:now.used], hash) {
-				continue
+			if h == previous && slices.Contains(current.hashes[:current.used], hash) {
+				continue // already considered with the current period
 			}
-			sure := last.lowerBound(hash) + now.lowerBound(hash)
+			sure := previous.lowerBound(hash) + current.lowerBound(hash)
 			if share := float64(sure) / total; sure >= minHotSamples && share >= minHotShare {
 				hot = append(hot, HotKey{makeKeyText(h.keys[i]), share,
 					float64(sure) * sampleEvery / seconds})

@@ -12,8 +12,8 @@ import (
 // DurationBuckets is the number of buckets of a DurationHistogram.
 const DurationBuckets = 25
 
-// BucketBound returns the upper bound of bucket i: 1 µs, 2 µs, 4 µs and so on to 16.8 s. The last
-// bucket has no bound; 0 is returned for it.
+// BucketBound returns the upper bound of bucket i: 1 µs, 2 µs, 4 µs and so on up to 2^23 µs, which
+// is 8.39 s. The last bucket holds all longer durations and has no bound; 0 is returned for it.
 func BucketBound(i int) time.Duration {
 	if i == DurationBuckets-1 {
 		return 0
@@ -73,7 +73,8 @@ func bucketOf(d time.Duration) int {
 	return min(bits.Len64(uint64((d-1)/time.Microsecond)), DurationBuckets-1)
 }
 
-// partOf returns the part of its bucket that d is in.
+// partOf returns the part of its bucket that d is in. That is the value of the bits that follow the
+// leading 1 of d in microseconds.
 func partOf(d time.Duration) int {
 	micros := uint64(max(d-1, 0) / time.Microsecond)
 	return int(micros*2*bucketParts>>bits.Len64(micros)) % bucketParts
@@ -121,8 +122,8 @@ func (t *RequestTimes) sum() (n uint64) {
 
 // Slowest returns the latency, in nanoseconds, that the given fraction of requests exceeded: 0.01
 // gives p99. It interpolates linearly within a bucket.
-func (t *RequestTimes) Slowest(part float64) float64 {
-	left := part * float64(t.sum())
+func (t *RequestTimes) Slowest(fraction float64) float64 {
+	left := fraction * float64(t.sum()) // requests to pass, starting from the slowest
 	for i := len(t) - 1; i >= 0; i-- {
 		here := float64(t[i])
 		if here > left {
