@@ -101,6 +101,12 @@ type limits struct {
 	guaranteed [classes]float64 // the part of share that also holds when the CPU is saturated
 }
 
+// The controller is a feedback loop. Once per interval it compares the p99 latency of requests
+// beside background work with the baseline, which is their p99 in quiet intervals. An interval is
+// quiet if hardly any background work ran, and the controller pauses the work regularly to obtain
+// such intervals. It lowers the total CPU share if the latency has risen too far, and raises it
+// otherwise. It then divides that share among the classes, some of which have a guaranteed minimum.
+
 // controller is the state from which limits are derived. The zero value is that of an idle node.
 type controller struct {
 	requestRate float64 // per second
@@ -118,6 +124,7 @@ type controller struct {
 // next returns the state after a sample and the limits for the following interval. It is a pure
 // function.
 func (c controller) next(s *sample) (controller, limits) {
+	// Measure the background work, and the rate of requests as a moving average.
 	seconds := max(s.elapsed, time.Millisecond).Seconds()
 	used := 0.0
 	for class, worked := range s.worked {
@@ -131,6 +138,7 @@ func (c controller) next(s *sample) (controller, limits) {
 	c.requestRate = min(kept*c.requestRate+(1-kept)*rate, maxRequestRate)
 	c.trackTransfers(s, seconds)
 
+	// Add the latencies to the baseline, or to those that are compared with it.
 	isQuiet := c.isPaused || used < quietShare
 	if isQuiet {
 		copy(c.quiet[1:], c.quiet[:])
@@ -140,23 +148,28 @@ func (c controller) next(s *sample) (controller, limits) {
 		add(&c.busy, &s.requests)
 		c.quietFor = 0
 	}
+
 	if c.share == 0 || c.quietFor >= jobEndsAfter {
 		c.share = initialShare
 		c.busy = stats.RequestTimes{}
 	}
+
 	if c.requestRate < idleRate {
 		c.share = 0
 		c.deficit = 0
 		c.isPaused = false
 		return c, limits{}
 	}
+
 	hasBaseline := c.followLatency(used)
-	most := maxFraction * float64(s.processors)
-	c.share = min(max(c.share, minShare), most)
+	maxShare := maxFraction * float64(s.processors)
+	c.share = min(max(c.share, minShare), maxShare)
+
 	// A pause is omitted if the transfers could not make up for it.
-	c.isPaused = !isQuiet && (!hasBaseline || s.number%pauseEvery == 0) &&
-		c.deficit <= (maxDeficitSeconds-rateMargin)*s.transfers.MinRate
-	return c, c.divide(s.transfers.MinRate, most)
+	isBaselineDue := !hasBaseline || s.number%pauseEvery == 0
+	canAffordPause := c.deficit <= (maxDeficitSeconds-rateMargin)*s.transfers.MinRate
+	c.isPaused = !isQuiet && isBaselineDue && canAffordPause
+	return c, c.divide(s.transfers.MinRate, maxShare)
 }
 
 // trackTransfers updates the deficit against the minimum rate, and the cost of a byte.
@@ -222,7 +235,7 @@ func (c *controller) baseline(enough uint64) (t stats.RequestTimes) {
 
 // divide splits the share equally among the active classes, and applies the bounds of each class.
 // An inactive class gets what it would have if it were active.
-func (c *controller) divide(minRate, most float64) limits {
+func (c *controller) divide(minRate, maxShare float64) limits {
 	l := limits{isPaused: c.isPaused}
 	for class := range classes {
 		sharers := 1.0
@@ -236,12 +249,17 @@ func (c *controller) divide(minRate, most float64) limits {
 	}
 
 	l.share[Reclaim] = min(l.share[Reclaim], reclaimShare)
-	l.guaranteed[Repair], l.guaranteed[Handoff] = repairShare, repairShare
+	l.guaranteed[Repair] = repairShare
+	l.guaranteed[Handoff] = repairShare
 	l.guaranteed[Overdue] = overdueShare
-	l.guaranteed[Bulk] = bulkShare * max(most/maxFraction, 2)
+	processors := maxShare / maxFraction
+	l.guaranteed[Bulk] = bulkShare * max(processors, 2)
 	l.guaranteed[Scan] = l.guaranteed[Bulk]
+
+	// Transfers are guaranteed the CPU time for their minimum rate and for making up the deficit.
 	needed := c.cost * (rateMargin*minRate + c.deficit/catchUpSeconds)
-	l.guaranteed[Transfer] = max(l.guaranteed[Transfer], min(needed, most/maxFraction))
+	l.guaranteed[Transfer] = max(l.guaranteed[Transfer], min(needed, processors))
+
 	for class := range classes {
 		l.share[class] = max(l.share[class], l.guaranteed[class])
 	}

@@ -46,4 +46,8 @@ func (p *pipe) roundTrip() bool {
 	return err == nil && failed == nil
 }
 
-func (p *pipe) close() { _, _ = p.r.Close(), p.w.Close() } // the pipe holds no data
+// close ignores errors, because the pipe holds no data.
+func (p *pipe) close() {
+	_ = p.r.Close()
+	_ = p.w.Close()
+}

@@ -19,6 +19,9 @@ type Sources struct {
 }
 
 // Scheduler holds the CPU budget of one node. It is safe for concurrent use.
+//
+// It enforces a share by spacing out the slices of a class. Work of duration d at a share of s
+// advances the class's time in paid by d/s, and the class waits while that time is in the future.
 type Scheduler struct {
 	sources Sources
 	queues  [classes]chan func(*Task)

@@ -132,7 +132,9 @@ func (m *merge) mergePartition(part ring.Partition) error {
 		}
 
 		if len(m.committed) > 0 && bytes.Equal(m.committed[0].Key, key) {
-			// Versions are compared, because a position can be that of a later re-proposal.
+			// The commit record's write may not have reached the key yet. Versions are compared
+			// instead of positions, because an older value gets a later position whenever it is
+			// proposed again.
 			if stored, ok := cas.RecordOf(merged); ok && stored.Version < m.committed[0].Version {
 				merged = m.committed[0].Object()
 			}
@@ -140,7 +142,7 @@ func (m *merge) mergePartition(part ring.Partition) error {
 		}
 
 		if rec, _ := cas.RecordOf(merged); m.floors.Covers(key, uint64(rec.At)) {
-			continue
+			continue // evicted or flushed; see package floor
 		}
 
 		values := merged.ValuesAt(m.now)
