@@ -17,23 +17,29 @@ type Arena struct {
 	Slots  []uint64
 	Memory offheap.Memory
 
-	areSlotsUsed bool // otherwise they need no clearing, which would make them resident
+	// areSlotsUsed is set once an index uses Slots. Clearing unused slots would only make their
+	// pages resident.
+	areSlotsUsed bool
 }
 
 // NewArena allocates an arena with the given size and with slots for at least the given entries.
 func NewArena(bytes int64, entries uint64) (*Arena, error) {
-	n := (bytes + 7) / 8
+	words := (bytes + 7) / 8
 	slots := int64(slotsFor(bytes))
-	for uint64(slots)/4*3 < entries {
+	for uint64(slots)/4*3 < entries { // see PointIndex.MaxEntries
 		slots *= 2
 	}
-	m, err := offheap.Alloc((n+slots)*8, 1<<20)
+
+	m, err := offheap.Alloc((words+slots)*8, 1<<20)
 	if err != nil {
 		return nil, err
 	}
 	m.StartSmall()
 	return &Arena{
-		Words: m.Words[:n:n], Bytes: m.Bytes[: n*8 : n*8], Slots: m.Words[n:], Memory: m,
+		Words:  m.Words[:words:words],
+		Bytes:  m.Bytes[: words*8 : words*8],
+		Slots:  m.Words[words:],
+		Memory: m,
 	}, nil
 }
 
@@ -48,8 +54,8 @@ func (a *Arena) Free() {
 type ArenaPool struct {
 	ArenaBytes int64 // size of a pooled arena
 	mu         sync.Mutex
-	Spare      []*Arena
-	out        int // arenas of that size in use
+	Spare      []*Arena // ready for reuse
+	inUse      int      // arenas of the pooled size that Get has handed out
 }
 
 // MaxArenas bounds the arenas in use plus the spare ones. It covers the active memtable, two frozen
@@ -59,6 +65,7 @@ const MaxArenas = 5
 
 // Get returns an arena with at least the given size and with slots for at least the given entries.
 func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
+	// A request that a pooled arena cannot satisfy gets an arena of its own.
 	if bytes > p.ArenaBytes || entries > uint64(slotsFor(p.ArenaBytes))/4*3 {
 		if bytes >= 2*p.ArenaBytes {
 			p.ReleaseSpare() // the large arena takes their place
@@ -72,30 +79,33 @@ func (p *ArenaPool) Get(bytes int64, entries uint64) (*Arena, error) {
 	if n := len(p.Spare); n > 0 {
 		a := p.Spare[n-1]
 		p.Spare = p.Spare[:n-1]
-		p.out++
+		p.inUse++
 		return a, nil
 	}
 
 	a, err := NewArena(p.ArenaBytes, 0)
 	if err == nil {
-		p.out++
+		p.inUse++
 	}
 	return a, err
 }
 
 // Put returns an arena that has no more readers to the pool.
 func (p *ArenaPool) Put(a *Arena) {
-	pooled := int64(len(a.Bytes)) == (p.ArenaBytes+7)/8*8 && len(a.Slots) == slotsFor(p.ArenaBytes)
-	if pooled && a.areSlotsUsed {
+	hasPooledSize := int64(len(a.Bytes)) == (p.ArenaBytes+7)/8*8 &&
+		len(a.Slots) == slotsFor(p.ArenaBytes)
+	if hasPooledSize && a.areSlotsUsed {
 		clear(a.Slots) // not in Get, where a commit would wait for it
 		a.areSlotsUsed = false
 	}
+
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if pooled {
-		p.out--
+
+	if hasPooledSize {
+		p.inUse--
 	}
-	if !pooled || p.out+len(p.Spare) >= MaxArenas {
+	if !hasPooledSize || p.inUse+len(p.Spare) >= MaxArenas {
 		a.Free()
 		return
 	}
@@ -108,6 +118,7 @@ func (p *ArenaPool) ReleaseSpare() {
 	spare := p.Spare
 	p.Spare = nil
 	p.mu.Unlock()
+
 	for _, a := range spare { // outside the lock, which a commit may need
 		a.Free()
 	}

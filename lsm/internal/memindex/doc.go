@@ -1,5 +1,10 @@
-// Package memindex provides the data structures of a memtable. An [Arena] holds the entries, and
-// three indexes refer to them by offset: [PointIndex] is a hash table for lookups, [Run] is a
-// sorted array that is built on demand, and [Skiplist] keeps new entries sorted once iterators ask
-// for the order often. Package lsm decides which indexes a memtable uses and when it is recycled.
+// Package memindex provides the data structures of a memtable. An [Arena] holds the entries, which
+// are called nodes; node.go has their layout. Three indexes refer to nodes by their offsets:
+//
+//   - [PointIndex] is a hash table for lookups. It has every entry.
+//   - [Run] is a sorted array. It is built on demand, for an iterator or a flush.
+//   - [Skiplist] keeps new entries sorted once iterators need the order so often that repeated
+//     sorting would cost more. It has only the entries that came after the last run.
+//
+// Package lsm decides which indexes a memtable uses and when it is recycled.
 package memindex

@@ -22,46 +22,49 @@ const (
 // the small run Recent and shares Items, because copying the items of a full memtable takes
 // milliseconds.
 func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work int) {
-	fresh := n - len(r.Items)
-	if fresh > min(maxRecent, len(r.Items)/mergeFraction) {
+	added := n - len(r.Items)
+	if added > min(maxRecent, len(r.Items)/mergeFraction) {
 		return r.Extend(to, n, false, step)
 	}
+
 	recent := r.Recent
 	if recent == nil {
 		recent = &Run{Arena: r.Arena, Start: r.End, End: r.End}
 	}
-	beside := *r
-	beside.Recent, work = recent.Extend(to, max(fresh, 0), false, step)
-	return &beside, work
+	extended := *r
+	extended.Recent, work = recent.Extend(to, max(added, 0), false, step)
+	return &extended, work
 }
 
 // Extend returns a run with the items of r and the nodes that follow them, up to word offset to. It
-// also returns the work done, in entries sorted. n and lasts are as for NewRun.
+// also returns the work done, in entries sorted. n and isLongLived are as for NewRun.
 //
-// If there are few new nodes, only those are sorted. With lasts set, all nodes are, because a flush
-// must detect a node that was corrupted since the previous sort.
-func (r *Run) Extend(to uint32, n int, lasts bool, step *SortStep) (next *Run, work int) {
-	fresh := max(n-len(r.Items), 0)
-	if lasts || fresh > len(r.Items)/mergeFraction {
-		return NewRun(r.Arena, r.Start, to, n, lasts, step), n
+// If there are few new nodes, only those are sorted. With isLongLived set, all nodes are, because a
+// flush must detect a node that was corrupted since the previous sort.
+func (r *Run) Extend(to uint32, n int, isLongLived bool, step *SortStep) (next *Run, work int) {
+	added := max(n-len(r.Items), 0)
+	if isLongLived || added > len(r.Items)/mergeFraction {
+		return NewRun(r.Arena, r.Start, to, n, isLongLived, step), n
 	}
 
-	few := NewRun(r.Arena, r.End, to, fresh, false, step)
-	if len(few.Items) > 0 && !bytes.HasPrefix(few.Prefix, r.Prefix) {
-		return NewRun(r.Arena, r.Start, to, n, lasts, step), n
+	// The heads of r start after r.Prefix, so they are of no use if a new key lacks that prefix.
+	addedRun := NewRun(r.Arena, r.End, to, added, false, step)
+	if len(addedRun.Items) > 0 && !bytes.HasPrefix(addedRun.Prefix, r.Prefix) {
+		return NewRun(r.Arena, r.Start, to, n, isLongLived, step), n
 	}
 
-	all := &Run{Arena: r.Arena, Prefix: r.Prefix, Start: r.Start, End: to}
-	all.alloc(n, false)
-	left := r.Items
-	for _, it := range few.Items {
-		key := r.Arena.Key(it.Node)
-		it.Head = sstable.Head(key.User[len(r.Prefix):])
-		at := r.find(left, it.Head, key)
-		all.Items = append(append(all.Items, left[:at]...), it)
-		left = left[at:]
-		step.looked(bits.Len(uint(len(left))))
+	// Merge: for each new item, copy the old items that precede it, and then the item itself.
+	merged := &Run{Arena: r.Arena, Prefix: r.Prefix, Start: r.Start, End: to}
+	merged.alloc(n, false)
+	remaining := r.Items
+	for _, item := range addedRun.Items {
+		key := r.Arena.Key(item.Node)
+		item.Head = sstable.Head(key.User[len(r.Prefix):])
+		at := r.find(remaining, item.Head, key)
+		merged.Items = append(append(merged.Items, remaining[:at]...), item)
+		remaining = remaining[at:]
+		step.visited(bits.Len(uint(len(remaining))))
 	}
-	all.Items = append(all.Items, left...)
-	return all, fresh + n/copiesPerSort
+	merged.Items = append(merged.Items, remaining...)
+	return merged, added + n/copiesPerSort
 }

@@ -6,8 +6,9 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// HeldRuns measures the memory of the runs of a memtable that open iterators retain. It does not
-// retain them itself. It is not safe for concurrent use.
+// HeldRuns measures the memory of the runs of a memtable that open iterators retain. A new run
+// replaces the previous one, but an iterator, called a holder, keeps the run with which it began.
+// HeldRuns does not retain the runs itself. It is not safe for concurrent use.
 type HeldRuns struct{ runs []heldRun }
 
 type heldRun struct {
@@ -15,7 +16,7 @@ type heldRun struct {
 	bytes   int
 }
 
-// minWatchedItems makes a run much larger than its counter.
+// minWatchedItems excludes the runs that are not much larger than their counter would be.
 const minWatchedItems = 1024
 
 // Watch counts the holders of r from now on. It must be called before r is shared.

@@ -14,7 +14,9 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// Run is an immutable sorted array of the nodes that a memtable had at the time of a sort.
+// Run is an immutable sorted array of the nodes that a memtable had at the time of a sort. When a
+// reader needs later entries, Extend or ExtendRecent derives a new run from it. A final run is the
+// last one of its memtable.
 type Run struct {
 	Arena  *Arena
 	Prefix []byte // common prefix of all keys; points into the arena
@@ -40,8 +42,8 @@ func (r *Run) Entries() int {
 	return len(r.Items) + len(r.Recent.Items)
 }
 
-// runItem is a node with the first eight bytes of its key after the prefix: most comparisons do
-// not touch the node.
+// runItem refers to a node. Its head is the first eight bytes of the node's key after Run.Prefix,
+// as a number. The heads decide most comparisons, which then need not read the nodes.
 type runItem struct {
 	Head uint64
 	Node uint32
@@ -53,15 +55,17 @@ const RunItemBytes = int(unsafe.Sizeof(runItem{}))
 // NewRun sorts the nodes in the words [from, to) of a, which must all be completely written. n is
 // the expected number of nodes. Memory corruption can make the actual number differ.
 //
-// If lasts is set, the run lives as long as its memtable, and a large one is allocated outside the
-// Go heap until Free. For a memtable of 64 MiB the run takes 8 MB and the sort another 8 MB, which
-// would be a third of all garbage when writing 100-byte values.
+// If isLongLived is set, the run lives as long as its memtable, and a large one is allocated
+// outside the Go heap until Free. For a memtable of 64 MiB the run takes 8 MB and the sort another
+// 8 MB, which would be a third of all garbage when writing 100-byte values.
 //
-// A flush yields between steps. Without that, timers on its processor fired 12 ms late, and 103
-// instead of 76 of 9 million overwrites took longer than 20 ms.
-func NewRun(a *Arena, from, to uint32, n int, lasts bool, step *SortStep) *Run {
+// step lets the sort of a flush yield the processor regularly. Without that, timers on its
+// processor fired 12 ms late, and 103 instead of 76 of 9 million overwrites took longer than 20 ms.
+func NewRun(a *Arena, from, to uint32, n int, isLongLived bool, step *SortStep) *Run {
 	r := &Run{Arena: a, Start: from, End: to}
-	spare := r.alloc(n, lasts)
+	spare := r.alloc(n, isLongLived)
+
+	// Collect the nodes, find their common prefix, and note whether they were written in order.
 	sorted := true
 	var last sstable.Key
 	for node := from; node < to; node = a.NextNode(node) {
@@ -74,16 +78,18 @@ func NewRun(a *Arena, from, to uint32, n int, lasts bool, step *SortStep) *Run {
 		}
 		last = key
 		r.Items = append(r.Items, runItem{Node: node})
-		step.looked(1)
+		step.visited(1)
 	}
 
 	for i := range r.Items {
 		r.Items[i].Head = sstable.Head(a.Key(r.Items[i].Node).User[len(r.Prefix):])
-		step.looked(1)
+		step.visited(1)
 	}
 	if !sorted {
 		r.sort(r.Items, spare, 0, step)
 	}
+
+	// The second half of an off-heap allocation was the scratch space of the sort.
 	if half := int64(len(r.Memory.Bytes)) / 2; half > 0 {
 		r.Memory.Release(half, 2*half)
 	}
@@ -104,13 +110,14 @@ const (
 
 // SortStep tracks the progress of a sort, so that it yields the processor at regular intervals.
 type SortStep struct {
-	Yielder *procs.Yielder
-	Waiters *atomic.Int32
-	nodes   int // visited in the current step
-	Yields  int // total, for tests
+	Yielder *procs.Yielder // nil if the sort never yields
+	Waiters *atomic.Int32  // readers that are waiting for the sort
+	nodes   int            // visited in the current step
+	Yields  int            // total, for tests
 }
 
-func (s *SortStep) looked(nodes int) {
+// visited accounts for nodes that the sort has read, and ends the step if it is complete.
+func (s *SortStep) visited(nodes int) {
 	s.nodes += nodes
 	if s.nodes >= NodesPerStep {
 		s.end()
@@ -118,7 +125,7 @@ func (s *SortStep) looked(nodes int) {
 }
 
 // moved accounts for at most ItemsPerStep moved items.
-func (s *SortStep) moved(items int) { s.looked(items / (ItemsPerStep / NodesPerStep)) }
+func (s *SortStep) moved(items int) { s.visited(items / (ItemsPerStep / NodesPerStep)) }
 
 // end ends a step and yields, unless a reader is waiting for the sort.
 func (s *SortStep) end() {
@@ -131,10 +138,10 @@ func (s *SortStep) end() {
 
 // alloc allocates space for n items. If it is outside the Go heap, alloc also returns as much
 // scratch space for the sort.
-func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
-	const mapped = 1 << 20 // less is not worth a mapping of its own
-	if bytes := 2 * int64(n) * int64(RunItemBytes); lasts && bytes >= mapped {
-		if m, err := offheap.Alloc(bytes, mapped); err == nil {
+func (r *Run) alloc(n int, isLongLived bool) (spare []runItem) {
+	const minMappedBytes = 1 << 20 // less is not worth a mapping of its own
+	if bytes := 2 * int64(n) * int64(RunItemBytes); isLongLived && bytes >= minMappedBytes {
+		if m, err := offheap.Alloc(bytes, minMappedBytes); err == nil {
 			r.Memory = m
 			both := unsafe.Slice((*runItem)(unsafe.Pointer(unsafe.SliceData(m.Words))), 2*n)
 			r.Items = both[:0:n]
@@ -142,6 +149,7 @@ func (r *Run) alloc(n int, lasts bool) (spare []runItem) {
 			return spare
 		}
 	}
+
 	r.Items = make([]runItem, 0, n)
 	return nil
 }
@@ -159,6 +167,7 @@ func (r *Run) sort(items, spare []runItem, depth int, step *SortStep) {
 		spare = make([]runItem, len(items))
 	}
 	sortHeads(items, spare, step)
+
 	for from := 0; from < len(items); {
 		to := from + 1
 		for to < len(items) && items[to].Head == items[from].Head {
@@ -181,37 +190,41 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 
 	all := items
 	spare = spare[:len(items)]
-	var differ uint64
+	var differingBits uint64
 	for i := range items {
-		differ |= items[i].Head ^ items[0].Head
+		differingBits |= items[i].Head ^ items[0].Head
 	}
 
+	// Each pass is a stable counting sort by one byte, from the least significant byte up.
 	for shift := 0; shift < 64; shift += 8 {
-		if differ>>shift&0xff == 0 {
+		if differingBits>>shift&0xff == 0 {
 			continue
 		}
 
+		// Count the items with each value of the byte.
 		var starts [256]int
-		for some := range slices.Chunk(items, ItemsPerStep) {
-			for i := range some {
-				starts[some[i].Head>>shift&0xff]++
+		for chunk := range slices.Chunk(items, ItemsPerStep) {
+			for i := range chunk {
+				starts[chunk[i].Head>>shift&0xff]++
 			}
-			step.moved(len(some))
+			step.moved(len(chunk))
 		}
 
+		// Turn the counts into the index of the first item with each value.
 		at := 0
 		for b, n := range starts {
 			starts[b] = at
 			at += n
 		}
 
-		for some := range slices.Chunk(items, ItemsPerStep) {
-			for i := range some {
-				b := some[i].Head >> shift & 0xff
-				spare[starts[b]] = some[i]
+		// Move the items to their places in spare, which becomes the input of the next pass.
+		for chunk := range slices.Chunk(items, ItemsPerStep) {
+			for i := range chunk {
+				b := chunk[i].Head >> shift & 0xff
+				spare[starts[b]] = chunk[i]
 				starts[b]++
 			}
-			step.moved(len(some))
+			step.moved(len(chunk))
 		}
 		items, spare = spare, items
 	}
@@ -223,39 +236,40 @@ func sortHeads(items, spare []runItem, step *SortStep) {
 func (r *Run) sortEqualHeads(items, spare []runItem, depth int, step *SortStep) {
 	if depth > maxSortDepth {
 		slices.SortFunc(items, func(a, b runItem) int {
-			step.looked(2)
+			step.visited(2)
 			return sstable.Compare(r.Arena.Key(a.Node), r.Arena.Key(b.Node))
 		})
 		return
 	}
 
-	head := items[0].Head
+	originalHead := items[0].Head
 	first := r.Arena.Key(items[0].Node).User
-	same, areSame := len(first), true // common prefix length; whether all keys are equal
-	for _, it := range items[1:] {
-		user := r.Arena.Key(it.Node).User
-		same = min(same, sstable.CommonPrefix(first, user))
-		areSame = areSame && same == len(first) && same == len(user)
-		step.looked(1)
+	prefixLen := len(first)
+	isOneKey := true // all items are versions of the same user key
+	for _, item := range items[1:] {
+		user := r.Arena.Key(item.Node).User
+		prefixLen = min(prefixLen, sstable.CommonPrefix(first, user))
+		isOneKey = isOneKey && prefixLen == len(first) && prefixLen == len(user)
+		step.visited(1)
 	}
 
 	for i := range items {
 		key := r.Arena.Key(items[i].Node)
-		items[i].Head = ^key.Trailer
-		if !areSame {
-			items[i].Head = shortHead(key.User[same:])
+		items[i].Head = ^key.Trailer // versions of one key sort newest first
+		if !isOneKey {
+			items[i].Head = shortHead(key.User[prefixLen:])
 		}
-		step.looked(1)
+		step.visited(1)
 	}
 
-	if areSame {
+	if isOneKey {
 		sortHeads(items, spare, step)
 	} else {
 		r.sort(items, spare, depth, step)
 	}
 
 	for i := range items {
-		items[i].Head = head
+		items[i].Head = originalHead
 	}
 }
 
@@ -269,8 +283,9 @@ func (r *Run) Seek(key sstable.Key) int {
 	if len(r.Items) == 0 {
 		return 0
 	}
+
 	rest, ok := bytes.CutPrefix(user, r.Prefix)
-	if !ok {
+	if !ok { // the key sorts either before or after all items
 		if bytes.Compare(user, r.Prefix) < 0 {
 			return 0
 		}
@@ -288,7 +303,8 @@ const (
 	prefetchedNodes = 3
 )
 
-// find returns the index of the first of some items at or after key, whose head is given.
+// find returns the index of the first of items at or after key, whose head is given. It is a binary
+// search.
 func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
 	lo := 0
 	hi := len(items)
@@ -298,6 +314,7 @@ func (r *Run) find(items []runItem, head uint64, key sstable.Key) int {
 			prefetch.Slice(items[lo:hi])
 			prefetched = true
 		}
+
 		mid := int(uint(lo+hi) >> 1)
 		it := &items[mid]
 		if it.Head < head ||
@@ -332,7 +349,7 @@ func (it *RunIter) First() bool { return it.move(0) }
 func (it *RunIter) Last() bool  { return it.move(len(it.Run.Items) - 1) }
 
 func (it *RunIter) SeekGE(user []byte) bool {
-	pos := it.Run.Seek(sstable.MakeKey(user, it.Seq, 0xff))
+	pos := it.Run.Seek(sstable.MakeKey(user, it.Seq, maxKind))
 	for i := range prefetchedNodes {
 		it.prefetch(pos + i)
 	}
@@ -348,7 +365,7 @@ func (it *RunIter) prefetch(i int) {
 }
 
 func (it *RunIter) SeekLT(user []byte) bool {
-	return it.move(it.Run.Seek(sstable.MakeKey(user, sstable.SeqMax, 0xff)) - 1)
+	return it.move(it.Run.Seek(sstable.MakeKey(user, sstable.SeqMax, maxKind)) - 1)
 }
 
 func (it *RunIter) Next() bool {

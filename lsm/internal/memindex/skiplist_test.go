@@ -200,7 +200,7 @@ func compareSkiplist(
 		fail("seekGE "+k.String(), l.seekGE(k), i)
 		fail("seekLT "+k.String(), l.seekLT(new(path), k), i-1)
 		for _, other := range users {
-			code := cmp.Compare(l.code(user), l.code(other))
+			code := cmp.Compare(l.abbreviate(user), l.abbreviate(other))
 			if order := bytes.Compare(user, other); code != 0 && code != order {
 				t.Fatalf("seed %d: prefix %q: the codes of %q and %q order them wrongly",
 					seed, l.prefix, user, other)
