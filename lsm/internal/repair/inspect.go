@@ -27,8 +27,8 @@ type Layout struct {
 	Manifest   string // path of the manifest
 	Edits      int
 	DatabaseID uint64
-	Whose      manifest.ApplicationID
-	LogSegment uint64 // oldest WAL segment that recovery needs; 0 means all
+	Whose      manifest.ApplicationID // the application that owns the database
+	LogSegment uint64                 // oldest WAL segment that recovery needs; 0 means all
 	LogStart   wal.Pos
 	LogEnd     wal.Pos     // end of the WAL after a clean Close; otherwise 0
 	LastSeq    sstable.Seq // highest sequence number in any SSTable
@@ -65,11 +65,11 @@ func InspectLayout(fsys vfs.FS, dir string) (*Layout, error) {
 	if err != nil {
 		return nil, err
 	}
-	return layoutBy(fsys, dir, num)
+	return readLayout(fsys, dir, num)
 }
 
-// layoutBy returns the layout according to manifest num.
-func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
+// readLayout returns the layout according to manifest num.
+func readLayout(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	var s manifest.State
 	edits := 0
 	err := manifest.Read(fsys, dir, num, func(e *manifest.Edit) error {
@@ -93,6 +93,7 @@ func layoutBy(fsys vfs.FS, dir string, num uint64) (*Layout, error) {
 	slices.SortFunc(l.Tables, func(a, b manifest.LevelTable) int {
 		return cmp.Or(cmp.Compare(a.Level, b.Level), cmp.Compare(a.Meta.Num, b.Meta.Num))
 	})
+
 	logs, err := datadir.ListFiles(fsys, dir, datadir.FileLog)
 	for _, num := range logs {
 		if num < l.LogSegment {
@@ -184,7 +185,7 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 		info.Frames++
 		info.End = frame.End()
 		info.Durable = frame.Durable
-		if err := info.frame(name, frame, fn); err != nil {
+		if err := info.addFrame(name, frame, fn); err != nil {
 			return info, err
 		}
 	}
@@ -201,8 +202,8 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 	return info, r.Err()
 }
 
-// frame counts the records of one frame and calls fn for their writes.
-func (info *LogInfo) frame(name string, f wal.Frame, fn func(LogWrite) error) error {
+// addFrame counts the records of one frame and calls fn for their writes.
+func (info *LogInfo) addFrame(name string, f wal.Frame, fn func(LogWrite) error) error {
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
@@ -302,8 +303,8 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 			}
 			it := r.NewIter(sstable.IterOptions{NoFill: true})
 			for ok := it.SeekGE(key); ok && bytes.Equal(it.Key().User, key); ok = it.Next() {
-				err := fn(Place{l.TableName(t), t.Level, -1, it.Key().Seq(), it.Key().Kind(),
-					it.Value(), false})
+				err := fn(Place{File: l.TableName(t), Level: t.Level, Offset: -1,
+					Seq: it.Key().Seq(), Kind: it.Key().Kind(), Value: it.Value()})
 				if err != nil {
 					return errors.Join(err, it.Close())
 				}
@@ -315,18 +316,19 @@ func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 
 	if i, in := l.Deleted.Find(key); in {
 		t := l.Deleted[i]
-		errs = append(errs, fn(Place{l.Manifest, -1, -1, t.Seq, kv.KindDeleteRange, t.Upper,
-			false}))
+		errs = append(errs, fn(Place{File: l.Manifest, Level: -1, Offset: -1, Seq: t.Seq,
+			Kind: kv.KindDeleteRange, Value: t.Upper}))
 	}
 
 	for i, name := range slices.Concat(l.OldLogs, l.Logs) {
 		_, err := InspectLog(fsys, name, func(w LogWrite) error {
-			isOver := w.Kind == kv.KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&
+			coversKey := w.Kind == kv.KindDeleteRange && bytes.Compare(w.Key, key) <= 0 &&
 				rangedel.Before(key, rangedel.NilIfEmpty(w.Value))
-			if !isOver && !bytes.Equal(w.Key, key) {
+			if !coversKey && !bytes.Equal(w.Key, key) {
 				return nil
 			}
-			return fn(Place{name, -1, w.Offset, w.Seq, w.Kind, w.Value, i < len(l.OldLogs)})
+			return fn(Place{File: name, Level: -1, Offset: w.Offset, Seq: w.Seq, Kind: w.Kind,
+				Value: w.Value, Old: i < len(l.OldLogs)})
 		})
 		errs = append(errs, err)
 	}

@@ -113,7 +113,15 @@ const (
 	partialName   = "salvage" + partialSuffix
 )
 
-// salvage is the state of one call of Salvage.
+// salvage is the state of one call of Salvage, which has four phases:
+//
+//  1. It reads the catalog, the list of live files, from the manifests (salvage_catalog.go).
+//  2. It merges the readable parts of the SSTables, and writes the newest version of each key to
+//     the new database (salvage_tables.go, salvage_values.go).
+//  3. It applies the readable batches of the WAL, which are newer (salvage_log.go).
+//  4. It verifies the new database and moves it to the destination.
+//
+// Corruption does not stop it. If data is lost, the report gets a Loss, and otherwise a note.
 type salvage struct {
 	ctx     context.Context
 	fs      vfs.FS // bound to dir
@@ -122,12 +130,12 @@ type salvage struct {
 	wrote   func(int)
 	report  SalvageReport
 
-	application manifest.ApplicationID
-	ranged      bool       // the source's WAL may contain range tombstones
-	store       tier.Store // may be nil
+	application   manifest.ApplicationID
+	mayHaveRanges bool       // the source's WAL may contain range tombstones
+	store         tier.Store // may be nil
 
-	catalog catalog
-	newest  sstable.Seq // WAL records up to this sequence number are in SSTables already
+	catalog    catalog
+	flushedSeq sstable.Seq // WAL records up to this sequence number are in SSTables already
 
 	open    func(dir string) (Destination, func() Iterator, error)
 	db      Destination
@@ -146,28 +154,30 @@ func (s *salvage) run(to string) error {
 		return err
 	}
 
-	fsys, held, err := datadir.OpenToRead(s.outside, s.dir)
+	fsys, closer, err := datadir.OpenToRead(s.outside, s.dir)
 	if err != nil {
 		return err
 	}
-	defer held.Close()
+	defer closer.Close()
 
 	s.fs = fsys
 	if err := s.readCatalog(); err != nil {
 		return err
 	}
 
+	// The new directory takes its permissions from the destination or, without one, from the
+	// source.
 	like := s.fs
 	if exists {
-		target, held, err := vfs.OpenDir(s.outside, to)
+		target, closer, err := vfs.OpenDir(s.outside, to)
 		if err != nil {
 			return err
 		}
-		defer held.Close()
+		defer closer.Close()
 		like = target
 	}
 
-	if err = datadir.MakeDir(s.outside, partial, like); err != nil {
+	if err := datadir.MakeDir(s.outside, partial, like); err != nil {
 		return err
 	}
 
@@ -230,7 +240,8 @@ func within(dir, name string) (bool, error) {
 	if err != nil {
 		return false, err
 	}
-	if name, err = filepath.Abs(name); err != nil {
+	name, err = filepath.Abs(name)
+	if err != nil {
 		return false, err
 	}
 	rel, err := filepath.Rel(dir, name)
@@ -258,8 +269,11 @@ func (s *salvage) checkTarget(to string) (partial string, exists bool, err error
 		_, err = s.outside.List(partial)
 	}
 
+	// err is the result of listing to or, if that does not exist, of listing partial.
+	hasPartialInside := exists && len(names) == 1 && names[0] == partialName
+	hasPartialBeside := !exists && err == nil
 	switch {
-	case exists && len(names) == 1 && names[0] == partialName, !exists && err == nil:
+	case hasPartialInside || hasPartialBeside:
 		err = fmt.Errorf("%w: %s was left by an interrupted salvage; remove it",
 			fs.ErrExist, partial)
 	case exists && len(names) > 0:
@@ -296,19 +310,19 @@ func (s *salvage) write(partial string) (err error) {
 		return err
 	}
 
-	if s.report.Tables+s.report.Segments == 0 && !s.catalog.sound {
+	if s.report.Tables+s.report.Segments == 0 && !s.catalog.isComplete {
 		return ErrNothingSalvaged
 	}
 	if err := s.db.Flush(); err != nil {
 		return err
 	}
-	return s.count()
+	return s.countKeys()
 }
 
 // batchTargetBytes is the target size of the batches written to the new database.
 const batchTargetBytes = 1 << 20
 
-// put adds a pair to the batch.
+// put adds a pair to the batch, and writes the batch if it is full.
 func (s *salvage) put(kind kv.Kind, key, value []byte) error {
 	s.addPut(kind, key, value)
 	if s.batch.Bytes() < batchTargetBytes {
@@ -343,8 +357,8 @@ func (s *salvage) flush() error {
 	return nil
 }
 
-// count counts the keys of the new database, reading all of it.
-func (s *salvage) count() error {
+// countKeys counts the keys of the new database, reading all of it.
+func (s *salvage) countKeys() error {
 	it := s.newIter()
 	for ok := it.First(); ok; ok = it.Next() {
 		s.report.Keys++
@@ -352,6 +366,7 @@ func (s *salvage) count() error {
 			break
 		}
 	}
+
 	err := it.Err()
 	if closeErr := it.Close(); err == nil {
 		err = closeErr
@@ -384,8 +399,10 @@ func (s *salvage) removeFiles(dir string) {
 	}
 }
 
-func (s *salvage) lose(l Loss) { s.report.Losses = append(s.report.Losses, l) }
+// addLoss reports that data is missing or may be stale.
+func (s *salvage) addLoss(l Loss) { s.report.Losses = append(s.report.Losses, l) }
 
+// note reports a skipped file, or corruption that has lost no data.
 func (s *salvage) note(file string, offset int64, reason string) {
 	s.report.Notes = append(s.report.Notes, *datadir.CorruptAt(file, offset, reason))
 }

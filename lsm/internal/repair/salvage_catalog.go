@@ -18,28 +18,29 @@ import (
 
 // catalog is the state of the source, as far as its manifests can be read.
 type catalog struct {
-	// sound is set if one manifest was read completely. Otherwise edits are missing, and every
+	// isComplete is set if one manifest was read completely. Otherwise edits are missing, and every
 	// SSTable on disk is used unless a readable edit removed it.
-	sound bool
-	state manifest.State  // use Ranges only if sound: a lost edit may have ended a tombstone
-	dead  map[uint64]bool // SSTables that are known to be obsolete
+	isComplete bool
+	// Use state.Ranges only if isComplete is set, because a lost edit may have ended a tombstone.
+	state    manifest.State
+	obsolete map[uint64]bool // SSTables that are known to be obsolete
 
-	tables     []*salvageTable // the tree
+	tables     []*salvageTable // the SSTables of the LSM tree, sorted by their first key
 	valueFiles []*salvageTable
-	logs       []uint64
+	logs       []uint64 // numbers of the WAL segment files
 }
 
 // salvageTable is an SSTable to salvage.
 type salvageTable struct {
-	id     sstable.ID
-	meta   *sstable.Meta // nil if unknown
-	name   string        // path of the file, even if it is missing
-	level  int           // -1 if unknown
-	from   []byte        // inclusive bounds; nil is unbounded
-	to     []byte
-	gone   string // why nothing can be read; empty otherwise
-	losses int
-	found  uint64
+	id               sstable.ID
+	meta             *sstable.Meta // nil if unknown
+	name             string        // path of the file, even if it is missing
+	level            int           // -1 if unknown
+	from             []byte        // inclusive bounds; nil is unbounded
+	to               []byte
+	unreadableReason string // why nothing can be read; empty otherwise
+	losses           int    // number of unreadable regions
+	found            uint64 // number of entries that were read
 
 	isValueFile        bool
 	resemblesValueFile bool // its metadata is lost; see mayBeValueFile
@@ -51,23 +52,23 @@ type salvageTable struct {
 // and its sequence number is then ahead of writes that are only in the WAL.
 func (t *salvageTable) provesFlush() bool { return t.level >= 0 || !t.ingested }
 
-// edit applies the next edit and returns the error of manifest.State.Apply. whole is set for the
-// first edit of a manifest, which is a snapshot.
-func (c *catalog) edit(e *manifest.Edit, whole bool) error {
+// apply applies the next edit and returns the error of manifest.State.Apply. isSnapshot is set for
+// the first edit of a manifest, which replaces all earlier state.
+func (c *catalog) apply(e *manifest.Edit, isSnapshot bool) error {
 	for _, r := range e.Removed {
-		c.dead[r.Num] = true
+		c.obsolete[r.Num] = true
 	}
 
-	if whole {
+	if isSnapshot {
 		for num := range c.state.Tables {
-			c.dead[num] = true
+			c.obsolete[num] = true
 		}
 		c.state.Tables = nil
 		c.state.Ranges = nil
 	}
 
 	for _, a := range e.Added {
-		delete(c.dead, a.Meta.Num) // moved to another level
+		delete(c.obsolete, a.Meta.Num) // moved to another level
 	}
 	if e.LogSegment < c.state.LogSegment {
 		e.LogSegment = 0 // a segment that is known to be obsolete stays obsolete
@@ -78,7 +79,7 @@ func (c *catalog) edit(e *manifest.Edit, whole bool) error {
 // dirFiles lists the file numbers in the source directory.
 type dirFiles struct {
 	tables, tails, logs, manifests []uint64
-	on                             map[uint64]bool // the set of tables
+	hasTable                       map[uint64]bool // the set of tables
 }
 
 // has reports whether the local file of an SSTable exists.
@@ -86,22 +87,23 @@ func (f *dirFiles) has(m *sstable.Meta) bool {
 	if m.IsRemote() {
 		return slices.Contains(f.tails, m.Num)
 	}
-	return f.on[m.Num]
+	return f.hasTable[m.Num]
 }
 
+// listSource lists the files of the source by kind, and notes those that salvage skips.
 func (s *salvage) listSource() (f dirFiles, err error) {
 	names, err := s.fs.List(s.dir)
 	if err != nil {
 		return f, err
 	}
 
-	f.on = make(map[uint64]bool)
-	current := false
+	f.hasTable = make(map[uint64]bool)
+	hasCurrent := false
 	for _, base := range names {
 		switch kind, num := datadir.ParseName(base); kind {
 		case datadir.FileTable:
 			f.tables = append(f.tables, num)
-			f.on[num] = true
+			f.hasTable[num] = true
 		case datadir.FileTail:
 			f.tails = append(f.tails, num)
 		case datadir.FileLog:
@@ -112,10 +114,11 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 		case datadir.FileTemp:
 			s.note(filepath.Join(s.dir, base), -1, "temporary file; skipped")
 		default:
-			current = current || base == datadir.CurrentName || base == datadir.RestoringName
-			if base != datadir.CurrentName && base != datadir.RestoringName &&
-				base != datadir.LockName &&
-				base != datadir.DiskName && !slices.Contains(datadir.ReserveNames[:], base) {
+			isCurrent := base == datadir.CurrentName || base == datadir.RestoringName
+			hasCurrent = hasCurrent || isCurrent
+			isAuxiliary := base == datadir.LockName || base == datadir.DiskName ||
+				slices.Contains(datadir.ReserveNames[:], base)
+			if !isCurrent && !isAuxiliary {
 				s.note(filepath.Join(s.dir, base), -1, "not a database file; skipped")
 			}
 		}
@@ -124,7 +127,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 	for _, nums := range [][]uint64{f.tables, f.tails, f.logs, f.manifests} {
 		slices.Sort(nums)
 	}
-	if !current && len(f.tables)+len(f.tails)+len(f.logs)+len(f.manifests) == 0 {
+	if !hasCurrent && len(f.tables)+len(f.tails)+len(f.logs)+len(f.manifests) == 0 {
 		return f, fmt.Errorf("no database found: %w", fs.ErrNotExist)
 	}
 	return f, nil
@@ -144,11 +147,11 @@ func (s *salvage) readCatalog() error {
 	}
 
 	c := &s.catalog
-	if c.sound && s.behind(files) {
+	if c.isComplete && s.isManifestOutdated(files) {
 		// The manifest's last edits are missing, which looks like an unsynced tail.
-		c.sound = false
-		s.doubt(s.report.Manifest, "the manifest lists a missing file and omits existing "+
-			"SSTables, so its last edits may be lost")
+		c.isComplete = false
+		s.reportUnknownTables(s.report.Manifest, "the manifest lists a missing file and omits "+
+			"existing SSTables, so its last edits may be lost")
 	}
 
 	if err := s.findTables(files); err != nil {
@@ -156,10 +159,12 @@ func (s *salvage) readCatalog() error {
 	}
 
 	s.extractValueFiles()
-	s.newest = c.state.LastSeq
+
+	// Determine up to which sequence number the WAL has been flushed.
+	s.flushedSeq = c.state.LastSeq
 	for _, t := range c.tables {
-		if t.meta != nil && t.gone == "" && t.provesFlush() {
-			s.newest = max(s.newest, t.meta.MaxSeq)
+		if t.meta != nil && t.unreadableReason == "" && t.provesFlush() {
+			s.flushedSeq = max(s.flushedSeq, t.meta.MaxSeq)
 		}
 	}
 	c.logs = files.logs
@@ -170,13 +175,13 @@ func (s *salvage) readCatalog() error {
 // not prove that the other writes of their flush are in an SSTable.
 func (s *salvage) extractValueFiles() {
 	c := &s.catalog
-	separates := slices.ContainsFunc(c.tables, func(t *salvageTable) bool {
+	usesValueFiles := slices.ContainsFunc(c.tables, func(t *salvageTable) bool {
 		return t.isValueFile || (t.meta != nil && t.meta.ReferencedBytes > 0)
 	})
 	for _, t := range c.tables {
-		if separates && t.resemblesValueFile {
+		if usesValueFiles && t.resemblesValueFile {
 			t.isValueFile = true
-			s.lose(Loss{File: t.name, Offset: -1, MayBeOld: allKeys,
+			s.addLoss(Loss{File: t.name, Offset: -1, MayBeOld: allKeys,
 				Reason: "the metadata of this SSTable is lost, and it may be a value file; " +
 					"salvage used only the values to which other SSTables refer"})
 		}
@@ -191,7 +196,7 @@ func (s *salvage) extractValueFiles() {
 func (s *salvage) readApplicationID(files dirFiles) error {
 	for _, num := range files.manifests {
 		id, err := manifest.ReadApplicationID(s.fs, s.dir, num)
-		if err != nil && !damaging(err) {
+		if err != nil && !isCorruption(err) {
 			return err
 		}
 		if err == nil && id != 0 {
@@ -204,12 +209,12 @@ func (s *salvage) readApplicationID(files dirFiles) error {
 // allKeys is a value of Loss.MayBeOld that Salvage finally limits to the number of keys.
 const allKeys = ^uint64(0)
 
-// doubt reports, as a loss, that the set of live SSTables is unknown.
-func (s *salvage) doubt(file, reason string) {
+// reportUnknownTables reports, as a loss, that the set of live SSTables is unknown.
+func (s *salvage) reportUnknownTables(file, reason string) {
 	s.report.Manifest = ""
 	reason += "; salvage used every SSTable and WAL segment not known to be obsolete, so deleted " +
 		"keys may reappear and values may be stale"
-	s.lose(Loss{File: file, Offset: -1, Reason: reason, MayBeOld: allKeys})
+	s.addLoss(Loss{File: file, Offset: -1, Reason: reason, MayBeOld: allKeys})
 }
 
 // readManifests fills the catalog from the current manifest or, without CURRENT, from the newest
@@ -221,58 +226,64 @@ func (s *salvage) readManifests(files dirFiles) error {
 		current = filepath.Join(s.dir, datadir.RestoringName)
 		num, err = datadir.ReadRestoring(s.fs, s.dir)
 	}
-	if errors.Is(err, datadir.ErrFormat) && s.otherVersion(current) {
+	if errors.Is(err, datadir.ErrFormat) && s.isOwnFormat(current) {
 		return err
 	}
-	if err != nil && !damaging(err) {
+	if err != nil && !isCorruption(err) {
 		return err
 	}
 
+	// Only the first two formats rule out range tombstones.
 	line, _ := datadir.ReadSmall(s.fs, current)
 	format, _, _ := strings.Cut(line, " ")
-	s.ranged = err != nil || (format != datadir.FormatName && format != datadir.FormatApplication)
-	inForce := err == nil
-	if !inForce && len(files.manifests) > 0 {
+	predatesRanges := format == datadir.FormatName || format == datadir.FormatApplication
+	s.mayHaveRanges = err != nil || !predatesRanges
+
+	isCurrentValid := err == nil
+	if !isCurrentValid && len(files.manifests) > 0 {
 		num = files.manifests[len(files.manifests)-1]
 		s.note(current, -1, "cannot be read ("+reasonOf(err)+"); using the newest manifest")
 	}
 
-	if inForce || len(files.manifests) > 0 {
-		if err = s.readSound(num); err == nil {
+	hasManifest := isCurrentValid || len(files.manifests) > 0
+	if hasManifest {
+		err = s.readWholeManifest(num)
+		if err == nil {
 			return nil
 		}
-		if !damaging(err) {
+		if !isCorruption(err) {
 			return err
 		}
 	}
 
+	// No manifest can be read completely.
 	reason := reasonOf(err)
-	if !inForce && len(files.manifests) == 0 {
+	if !hasManifest {
 		reason = "there is no manifest, and CURRENT cannot be read (" + reason + ")"
 	}
-	if err := s.readPieces(files); err != nil {
+	if err := s.readValidEdits(files); err != nil {
 		return err
 	}
 
 	name := current
-	if inForce || len(files.manifests) > 0 {
+	if hasManifest {
 		name = datadir.ManifestName(s.dir, num)
 	}
-	s.doubt(name, reason)
+	s.reportUnknownTables(name, reason)
 	return nil
 }
 
-// otherVersion reports whether CURRENT was written by some version of this engine.
-func (s *salvage) otherVersion(name string) bool {
+// isOwnFormat reports whether CURRENT was written by some version of this engine.
+func (s *salvage) isOwnFormat(name string) bool {
 	line, err := datadir.ReadSmall(s.fs, name)
 	return err == nil && strings.HasPrefix(line, datadir.FormatFamily)
 }
 
-// damaging reports whether an error from reading the source means corruption, rather than, for
+// isCorruption reports whether an error from reading the source means corruption, rather than, for
 // example, a lack of file descriptors.
-func damaging(err error) bool {
+func isCorruption(err error) bool {
 	_, corrupt := errors.AsType[*kv.CorruptError](err)
-	return corrupt || mediaError(err) || errors.Is(err, fs.ErrNotExist) ||
+	return corrupt || isMediaError(err) || errors.Is(err, fs.ErrNotExist) ||
 		errors.Is(err, datadir.ErrFormat) || errors.Is(err, wal.ErrVersion)
 }
 
@@ -283,22 +294,24 @@ func reasonOf(err error) string {
 	return err.Error()
 }
 
-func (c *catalog) reset() { *c = catalog{dead: make(map[uint64]bool)} }
+func (c *catalog) reset() { *c = catalog{obsolete: make(map[uint64]bool)} }
 
-// readSound reads a manifest as Open does.
-func (s *salvage) readSound(num uint64) error {
+// readWholeManifest reads a manifest as Open does.
+func (s *salvage) readWholeManifest(num uint64) error {
 	c := &s.catalog
 	c.reset()
-	err := manifest.Read(s.fs, s.dir, num, func(e *manifest.Edit) error { return c.edit(e, false) })
-	c.sound = err == nil
+	err := manifest.Read(s.fs, s.dir, num, func(e *manifest.Edit) error {
+		return c.apply(e, false)
+	})
+	c.isComplete = err == nil
 	if err == nil {
 		s.report.Manifest = datadir.ManifestName(s.dir, num)
 	}
 	return err
 }
 
-// readPieces applies every valid edit of all manifests, oldest first.
-func (s *salvage) readPieces(files dirFiles) error {
+// readValidEdits applies every valid edit of all manifests, oldest first.
+func (s *salvage) readValidEdits(files dirFiles) error {
 	s.catalog.reset()
 	for _, num := range files.manifests {
 		f, reason, err := openSource(s.fs, datadir.ManifestName(s.dir, num))
@@ -308,7 +321,7 @@ func (s *salvage) readPieces(files dirFiles) error {
 		if reason != "" {
 			continue // the caller reports the loss
 		}
-		err = s.readPiecesOf(f, num)
+		err = s.readValidEditsOf(f, num)
 		f.Close()
 		if err != nil {
 			return err
@@ -318,7 +331,8 @@ func (s *salvage) readPieces(files dirFiles) error {
 	return nil
 }
 
-func (s *salvage) readPiecesOf(f *source, num uint64) error {
+// readValidEditsOf applies the valid edits of one manifest, skipping its corrupt frames.
+func (s *salvage) readValidEditsOf(f *source, num uint64) error {
 	r, err := wal.NewReader(wal.Segment{Number: num, R: f, Size: f.size})
 	if _, ok := errors.AsType[*wal.CorruptError](err); ok || errors.Is(err, wal.ErrVersion) {
 		return nil
@@ -329,37 +343,37 @@ func (s *salvage) readPiecesOf(f *source, num uint64) error {
 
 	for r.Next() || r.Resync() {
 		frame := r.Frame()
-		whole := frame.Pos == 0
+		isSnapshot := frame.Pos == 0
 		for p := frame.Payload; len(p) > 0; {
 			rec, rest, ok := wal.NextRecord(p)
 			if !ok {
 				break
 			}
 			if e, err := manifest.DecodeEdit(rec); err == nil {
-				_ = s.catalog.edit(e, whole) // contradictions are expected after a lost edit
+				_ = s.catalog.apply(e, isSnapshot) // contradictions are expected after a lost edit
 			}
 			p = rest
-			whole = false
+			isSnapshot = false
 		}
 	}
 
 	return r.Err()
 }
 
-// behind reports whether the manifest seems outdated: files that it needs are missing, and there
-// are SSTables that it does not know.
-func (s *salvage) behind(files dirFiles) bool {
+// isManifestOutdated reports whether the manifest seems outdated: files that it needs are missing,
+// and there are SSTables that it does not know.
+func (s *salvage) isManifestOutdated(files dirFiles) bool {
 	c := &s.catalog
-	gone := c.state.LogSegment != 0 && !slices.Contains(files.logs, c.state.LogSegment)
+	isFileMissing := c.state.LogSegment != 0 && !slices.Contains(files.logs, c.state.LogSegment)
 	for _, a := range c.state.Tables {
-		gone = gone || !files.has(a.Meta)
+		isFileMissing = isFileMissing || !files.has(a.Meta)
 	}
-	if !gone {
+	if !isFileMissing {
 		return false
 	}
 	return slices.ContainsFunc(files.tables, func(num uint64) bool {
 		_, live := c.state.Tables[num]
-		return !live && !c.dead[num]
+		return !live && !c.obsolete[num]
 	})
 }
 
@@ -367,21 +381,24 @@ func (s *salvage) behind(files dirFiles) bool {
 // renamed, by the ID in the footer.
 func (s *salvage) findTables(files dirFiles) error {
 	c := &s.catalog
-	named := make(map[uint64]sstable.ID)
-	byID := make(map[sstable.ID]uint64)
+
+	// Read the ID in the footer of each file.
+	idOfFile := make(map[uint64]sstable.ID) // by the number in the file name
+	fileOfID := make(map[sstable.ID]uint64) // the inverse
 	for _, num := range files.tables {
 		id, err := s.readID(num)
 		if err != nil {
 			return err
 		}
 		if id != (sstable.ID{}) {
-			named[num] = id
-			byID[id] = num
+			idOfFile[num] = id
+			fileOfID[id] = num
 		}
 	}
 
-	used := make(map[uint64]bool)
-	known := make(map[uint64]bool)
+	// Add the SSTables that the manifests list.
+	used := make(map[uint64]bool)      // their local files
+	usedTails := make(map[uint64]bool) // their tail files
 	for _, a := range c.state.Tables {
 		t := &salvageTable{id: sstable.ID{Num: a.Meta.Num, UID: a.Meta.UID}, meta: a.Meta,
 			level: a.Level, from: a.Meta.Smallest.User, to: a.Meta.Largest.User,
@@ -389,13 +406,13 @@ func (s *salvage) findTables(files dirFiles) error {
 		c.tables = append(c.tables, t)
 		if a.Meta.IsRemote() {
 			t.name = datadir.TailName(s.dir, a.Meta.Num)
-			known[a.Meta.Num] = true
+			usedTails[a.Meta.Num] = true
 			continue
 		}
 
 		num := a.Meta.Num
-		if named[num] != t.id { // also if the footer is unreadable
-			if other, ok := byID[t.id]; ok {
+		if idOfFile[num] != t.id { // also if the footer is unreadable
+			if other, ok := fileOfID[t.id]; ok {
 				s.note(datadir.TableName(s.dir, other), -1, fmt.Sprintf(
 					"the file contains SSTable %d and was used as that SSTable",
 					num))
@@ -405,39 +422,41 @@ func (s *salvage) findTables(files dirFiles) error {
 
 		t.name = datadir.TableName(s.dir, num)
 		used[num] = true
-		if !files.on[num] {
-			t.gone = "the file is missing"
+		if !files.hasTable[num] {
+			t.unreadableReason = "the file is missing"
 		}
 	}
 
+	// A tail that no edit lists may belong to a live remote SSTable, whose data is then lost.
 	for _, num := range files.tails {
-		if !known[num] && !c.sound && !c.dead[num] {
+		if !usedTails[num] && !c.isComplete && !c.obsolete[num] {
 			c.tables = append(c.tables, &salvageTable{id: sstable.ID{Num: num}, level: -1,
 				name: datadir.TailName(s.dir, num),
-				gone: "no readable manifest names the object that " +
+				unreadableReason: "no readable manifest names the object that " +
 					"holds this SSTable's data"})
 		}
 	}
 
+	// Add the other SSTables on disk, unless they are known not to be live.
 	for _, num := range files.tables {
 		if used[num] {
 			continue
 		}
 
-		dead := c.sound || c.dead[num]
-		if id, ok := named[num]; ok && !dead {
-			dead = c.dead[id.Num]
+		isObsolete := c.isComplete || c.obsolete[num]
+		if id, ok := idOfFile[num]; ok && !isObsolete {
+			isObsolete = c.obsolete[id.Num]
 		}
-		if dead {
+		if isObsolete {
 			s.note(datadir.TableName(s.dir, num), -1, "obsolete according to the manifest; skipped")
 			continue
 		}
-		if id, ok := named[num]; ok && id.Num == 0 { // not stamped, so it was never committed
+		if id, ok := idOfFile[num]; ok && id.Num == 0 { // not stamped, so it was never committed
 			s.note(datadir.TableName(s.dir, num), -1, "left by an interrupted ingestion; skipped")
 			continue
 		}
 
-		if err := s.addUnlisted(num, named[num]); err != nil {
+		if err := s.addUnlisted(num, idOfFile[num]); err != nil {
 			return err
 		}
 	}
@@ -472,14 +491,14 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	s.catalog.tables = append(s.catalog.tables, t)
 	f, reason, err := openSource(s.fs, t.name)
 	if err != nil || reason != "" {
-		t.gone = reason
+		t.unreadableReason = reason
 		return err
 	}
 	defer f.Close()
 
 	r, err := sstable.NewSalvager(f, f.size, t.id, nil, func(sstable.Lost) {})
 	if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
-		t.gone = e.Reason
+		t.unreadableReason = e.Reason
 		return nil
 	}
 	if err != nil {
@@ -495,7 +514,7 @@ func (s *salvage) addUnlisted(num uint64, id sstable.ID) error {
 	}
 
 	if t.ingested {
-		s.lose(Loss{File: t.name, Offset: -1, From: t.from, To: t.to, MayBeOld: allKeys,
+		s.addLoss(Loss{File: t.name, Offset: -1, From: t.from, To: t.to, MayBeOld: allKeys,
 			Reason: "no readable manifest lists this ingested SSTable; salvage used it, but its " +
 				"ingestion may have failed or been interrupted"})
 	}

@@ -14,30 +14,33 @@ import (
 )
 
 // salvageLog applies the readable batches of the WAL to the new database.
+//
+// An unreadable region does not tell which writes it held. Its loss therefore stays pending until
+// the next valid batch, whose sequence number shows how many writes are missing, if any.
 type salvageLog struct {
 	s        *salvage
 	segments []wal.Segment
 	files    map[uint64]*source // by segment number
 	absent   []absentSegment    // by number
 
-	last    sstable.Seq // last sequence number applied
-	pending []*Loss     // losses whose sequence numbers the next valid batch will determine
-	used    map[uint64]bool
+	last    sstable.Seq     // last sequence number applied
+	pending []*Loss         // losses whose sequence numbers the next valid batch will determine
+	used    map[uint64]bool // segments from which a batch was applied
 }
 
 // absentSegment is a WAL segment that may be needed but cannot be read.
 type absentSegment struct {
-	num    uint64
-	name   string
-	reason string
-	told   bool // already reported as the cause of a gap
+	num        uint64
+	name       string
+	reason     string
+	isReported bool // already reported as the cause of a gap
 }
 
 // writeLog applies the WAL. If recovery would accept the WAL, it stops where recovery would.
 // Otherwise it uses every valid frame.
 func (s *salvage) writeLog() error {
 	l := &salvageLog{s: s, files: make(map[uint64]*source), used: make(map[uint64]bool),
-		last: s.newest}
+		last: s.flushedSeq}
 	defer l.close()
 
 	if err := l.open(); err != nil {
@@ -46,10 +49,11 @@ func (s *salvage) writeLog() error {
 
 	c := &s.catalog
 	start := c.state.LogStart
-	if c.state.LogSegment == 0 && !c.sound {
+	if c.state.LogSegment == 0 && !c.isComplete {
 		start = wal.NoPos
 	}
 
+	// A dry run of recovery finds the end of the WAL, if the WAL is intact.
 	end := wal.NoPos
 	var suffix seqRun
 	result, err := wal.Recover(l.segments, start, suffix.extend)
@@ -58,36 +62,39 @@ func (s *salvage) writeLog() error {
 		end = result.End
 		// An SSTable that no edit lists may be only one of the two of an interrupted flush. It is
 		// harmless to apply batches again if all later ones follow.
-		if !c.sound && suffix.after < l.last && l.last <= suffix.last {
+		if !c.isComplete && suffix.after < l.last && l.last <= suffix.last {
 			l.last = max(suffix.after, c.state.LastSeq)
 		}
 		if result.Torn {
-			s.note(l.tail(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
+			s.note(l.lastName(), -1, fmt.Sprintf("torn write after WAL position %d: discarded %d "+
 				"unsynced bytes, as normal recovery does", end, result.Dropped))
 		}
 
 	case err == nil:
+	// A segment is absent or the WAL ends too early, so salvage reads all that there is.
+
 	default:
 		if _, ok := errors.AsType[*wal.CorruptError](err); !ok {
 			return err
 		}
 	}
 
-	x, err := wal.Salvage(l.segments, start, end, l.frame, l.gap)
+	reached, err := wal.Salvage(l.segments, start, end, l.applyFrame, l.recordGap)
 	if err != nil {
 		return err
 	}
 
-	l.finish(x)
+	l.finish(reached)
 	s.report.Segments = len(l.used)
 	return nil
 }
 
-// seqRun is the latest run of consecutive sequence numbers in a WAL. An ingestion ends a run.
+// seqRun is the latest run of consecutive sequence numbers in a WAL: (after, last]. An ingestion
+// takes numbers without writing to the WAL, so it ends a run.
 type seqRun struct{ after, last sstable.Seq }
 
 func (r *seqRun) extend(record []byte) error {
-	if _, base, count, err := walfile.OpenBatch(record); err == nil { // frame reports an error
+	if _, base, count, err := walfile.OpenBatch(record); err == nil { // applyFrame reports errors
 		if base != r.last+1 {
 			r.after = base - 1
 		}
@@ -110,9 +117,10 @@ func (l *salvageLog) open() error {
 		return cmp.Compare(a.Number, b.Number)
 	})
 	l.dropForeign()
+
 	if num := c.state.LogSegment; num != 0 && l.files[num] == nil && !l.isAbsent(num) {
-		first := absentSegment{num, datadir.LogName(l.s.dir, num),
-			"the file is missing, but the manifest needs it", false}
+		first := absentSegment{num: num, name: datadir.LogName(l.s.dir, num),
+			reason: "the file is missing, but the manifest needs it"}
 		l.absent = slices.Insert(l.absent, 0, first)
 	}
 	return nil
@@ -141,7 +149,7 @@ func (l *salvageLog) dropForeign() {
 // openSegment opens the file that is named as segment num.
 func (l *salvageLog) openSegment(num uint64) error {
 	name := datadir.LogName(l.s.dir, num)
-	need := l.s.catalog.state.LogSegment
+	oldestNeeded := l.s.catalog.state.LogSegment
 	f, reason, err := openSource(l.s.fs, name)
 	if err != nil {
 		return err
@@ -161,11 +169,11 @@ func (l *salvageLog) openSegment(num uint64) error {
 	}
 
 	switch {
-	case reason != "" && num < need:
+	case reason != "" && num < oldestNeeded:
 		l.s.note(name, -1, "obsolete WAL segment; skipped")
 	case reason != "":
 		l.absent = append(l.absent, absentSegment{num: num, name: name, reason: reason})
-	case h.Segment < need:
+	case h.Segment < oldestNeeded:
 		l.s.note(name, -1, fmt.Sprintf("WAL segment %d is obsolete; skipped", h.Segment))
 	case l.files[h.Segment] != nil:
 		l.s.note(name, -1, fmt.Sprintf("duplicate of WAL segment %d; skipped", h.Segment))
@@ -187,8 +195,8 @@ func (l *salvageLog) openSegment(num uint64) error {
 	return nil
 }
 
-// tail returns the path of the last segment.
-func (l *salvageLog) tail() string {
+// lastName returns the path of the last segment.
+func (l *salvageLog) lastName() string {
 	return l.files[l.segments[len(l.segments)-1].Number].name
 }
 
@@ -209,8 +217,8 @@ func (l *salvageLog) close() {
 	}
 }
 
-// gap records an unreadable region of the WAL.
-func (l *salvageLog) gap(g wal.Gap) error {
+// recordGap records an unreadable region of the WAL.
+func (l *salvageLog) recordGap(g wal.Gap) error {
 	loss := Loss{File: datadir.LogName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
 		"no valid frame between WAL positions %d and %d", g.From, g.To)}
 	if g.From == wal.NoPos {
@@ -221,11 +229,12 @@ func (l *salvageLog) gap(g wal.Gap) error {
 		loss.File = f.name
 	}
 
+	// An absent segment at or after the start of the gap is its cause.
 	for i := range l.absent {
-		if a := &l.absent[i]; !a.told && a.num >= g.Segment {
+		if a := &l.absent[i]; !a.isReported && a.num >= g.Segment {
 			loss.File = a.name
 			loss.Offset = -1
-			a.told = true
+			a.isReported = true
 			loss.Reason = a.reason + "; " + loss.Reason
 			break
 		}
@@ -234,16 +243,18 @@ func (l *salvageLog) gap(g wal.Gap) error {
 	return nil
 }
 
-// frame applies the batches of a frame.
-func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
+// applyFrame applies the batches of a frame.
+func (l *salvageLog) applyFrame(segment uint64, f wal.Frame) error {
 	for p := f.Payload; len(p) > 0; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
-			l.broken(segment, f, "malformed record in a valid frame")
+			l.recordMalformed(segment, f, "malformed record in a valid frame")
 			return nil
 		}
 
 		p = rest
+
+		// Decode the whole batch first, so that a malformed one is not applied in part.
 		ops, base, count, err := walfile.OpenBatch(rec)
 		n := uint32(0)
 		check := ops
@@ -251,11 +262,11 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 			n++
 		}
 		if err != nil || check.Err != nil || n != count {
-			l.broken(segment, f, "malformed batch in a valid frame")
+			l.recordMalformed(segment, f, "malformed batch in a valid frame")
 			continue
 		}
 
-		l.settle(base, Loss{File: l.files[segment].name, Offset: f.Offset})
+		l.resolvePending(base, Loss{File: l.files[segment].name, Offset: f.Offset})
 		last := base + sstable.Seq(count) - 1
 		if last <= l.last {
 			continue // already in SSTables
@@ -272,15 +283,16 @@ func (l *salvageLog) frame(segment uint64, f wal.Frame) error {
 	return nil
 }
 
-func (l *salvageLog) broken(segment uint64, f wal.Frame, reason string) {
+// recordMalformed adds a pending loss for a frame that has a valid checksum but cannot be decoded.
+func (l *salvageLog) recordMalformed(segment uint64, f wal.Frame, reason string) {
 	name := l.files[segment].name
 	l.pending = append(l.pending, &Loss{File: name, Offset: f.Offset, Reason: reason})
 }
 
-// settle assigns sequence numbers to the pending losses, which precede a batch at base. A region
-// whose writes are all in SSTables is not a loss.
-func (l *salvageLog) settle(base sstable.Seq, at Loss) {
-	if base > l.last+1 && len(l.pending) == 0 && l.s.catalog.sound {
+// resolvePending assigns sequence numbers to the pending losses, which precede a batch at base. A
+// region whose writes are all in SSTables is not a loss. at is the location of the batch.
+func (l *salvageLog) resolvePending(base sstable.Seq, at Loss) {
+	if base > l.last+1 && len(l.pending) == 0 && l.s.catalog.isComplete {
 		at.Reason = "gap in the sequence numbers of the WAL"
 		l.pending = append(l.pending, &at)
 	}
@@ -296,11 +308,11 @@ func (l *salvageLog) settle(base sstable.Seq, at Loss) {
 		if loss.MayBeOld != allKeys { // otherwise the start of the lost region is unknown
 			loss.Entries = uint64(base - 1 - l.last)
 			loss.MayBeOld = loss.Entries
-			if l.s.ranged { // one range deletion can affect any key
+			if l.s.mayHaveRanges { // one range deletion can affect any key
 				loss.MayBeOld = allKeys
 			}
 		}
-		l.s.lose(*loss)
+		l.s.addLoss(*loss)
 	}
 	l.pending = l.pending[:0]
 }
@@ -327,14 +339,15 @@ func (l *salvageLog) apply(rec []byte, ops kv.Writes) error {
 	return nil
 }
 
-// finish reports the losses at the end of the WAL, which was read up to x.
-func (l *salvageLog) finish(x wal.Pos) {
-	end := l.s.catalog.state.LogEnd
-	if end > 0 && (x == wal.NoPos || x < end) && len(l.pending) == 0 {
+// finish reports the losses at the end of the WAL, which was read up to the position reached.
+func (l *salvageLog) finish(reached wal.Pos) {
+	end := l.s.catalog.state.LogEnd // 0 unless the database was closed cleanly
+	endsEarly := end > 0 && (reached == wal.NoPos || reached < end)
+	if endsEarly && len(l.pending) == 0 {
 		loss := Loss{File: l.s.report.Manifest, Offset: -1, Reason: fmt.Sprintf("the WAL ended "+
-			"at position %d when the database was closed, but now ends at %d", end, x)}
+			"at position %d when the database was closed, but now ends at %d", end, reached)}
 		if len(l.segments) > 0 {
-			loss.File = l.tail()
+			loss.File = l.lastName()
 		}
 		l.pending = append(l.pending, &loss)
 	}
@@ -342,8 +355,9 @@ func (l *salvageLog) finish(x wal.Pos) {
 	for i := range l.absent {
 		a := &l.absent[i]
 		switch {
-		case a.told:
-		case end > 0 && x != wal.NoPos && x >= end:
+		case a.isReported:
+		// The loss of a gap names this segment already.
+		case end > 0 && !endsEarly:
 			l.s.note(a.name, -1, a.reason+"; the WAL is complete without this segment")
 		default:
 			l.pending = append(l.pending, &Loss{File: a.name, Offset: -1, Reason: a.reason})
@@ -351,8 +365,8 @@ func (l *salvageLog) finish(x wal.Pos) {
 	}
 
 	for _, f := range l.files {
-		if f.bad >= 0 {
-			l.pending = append(l.pending, &Loss{File: f.name, Offset: f.bad,
+		if f.badOffset >= 0 {
+			l.pending = append(l.pending, &Loss{File: f.name, Offset: f.badOffset,
 				Reason: "disk read error at this offset"})
 		}
 	}
@@ -360,7 +374,7 @@ func (l *salvageLog) finish(x wal.Pos) {
 	for _, loss := range l.pending {
 		loss.FirstSeq = l.last + 1
 		loss.MayBeOld = allKeys
-		l.s.lose(*loss)
+		l.s.addLoss(*loss)
 	}
 	l.pending = nil
 }

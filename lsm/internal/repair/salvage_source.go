@@ -21,16 +21,16 @@ type source struct {
 		io.ReaderAt
 		io.Closer
 	}
-	name string
-	size int64
-	bad  int64 // offset of the first unreadable page, or -1
+	name      string
+	size      int64
+	badOffset int64 // offset of the first unreadable page, or -1
 }
 
 const sourcePageBytes = 4096
 
-// mediaError reports whether a read failed because of the disk, so that a retry would not help.
+// isMediaError reports whether a read failed because of the disk, so that a retry would not help.
 // Other errors, such as a lack of file descriptors, are not corruption.
-func mediaError(err error) bool { return errors.Is(err, syscall.EIO) }
+func isMediaError(err error) bool { return errors.Is(err, syscall.EIO) }
 
 // openSource opens a file for salvage. If the file is missing or the disk fails, it returns the
 // reason instead of an error.
@@ -38,10 +38,10 @@ func openSource(fsys vfs.FS, name string) (f *source, reason string, err error) 
 	file, size, err := datadir.OpenSized(fsys, name)
 	switch {
 	case err == nil:
-		return &source{file: file, name: name, size: size, bad: -1}, "", nil
+		return &source{file: file, name: name, size: size, badOffset: -1}, "", nil
 	case errors.Is(err, fs.ErrNotExist):
 		return nil, "the file is missing", nil
-	case mediaError(err):
+	case isMediaError(err):
 		return nil, err.Error(), nil
 	}
 	return nil, "", err
@@ -50,19 +50,21 @@ func openSource(fsys vfs.FS, name string) (f *source, reason string, err error) 
 // ReadAt implements io.ReaderAt.
 func (f *source) ReadAt(p []byte, off int64) (int, error) {
 	n, err := f.file.ReadAt(p, off)
-	if err == nil || !mediaError(err) {
+	if err == nil || !isMediaError(err) {
 		return n, err
 	}
 
+	// Read again page by page, to lose only the pages that fail.
 	for at := 0; at < len(p); {
 		end := min(len(p), at+sourcePageBytes-int(off+int64(at))%sourcePageBytes)
 		n, err := f.file.ReadAt(p[at:end], off+int64(at))
 		switch {
 		case err == nil:
-		case mediaError(err):
+			// The page is intact.
+		case isMediaError(err):
 			clear(p[at:end])
-			if f.bad < 0 || off+int64(at) < f.bad {
-				f.bad = off + int64(at)
+			if f.badOffset < 0 || off+int64(at) < f.badOffset {
+				f.badOffset = off + int64(at)
 			}
 		default:
 			return at + n, err
@@ -91,7 +93,7 @@ func (s *salvage) openObject(t *salvageTable) (f *source, reason string, err err
 	if err != nil {
 		return nil, "", err
 	}
-	return &source{file: &salvageObject{s, name}, name: t.name, size: size, bad: -1}, "", nil
+	return &source{file: &salvageObject{s, name}, name: t.name, size: size, badOffset: -1}, "", nil
 }
 
 // salvageObject reads an object like a file.

@@ -20,12 +20,12 @@ func (s *salvage) writeTables() error {
 	m := &salvageMerge{s: s}
 	m.values = salvageValues{s: s, lastLoss: make(map[*salvageTable]int),
 		losses: make(map[*salvageTable]int)}
-	if s.catalog.sound {
+	if s.catalog.isComplete {
 		m.deleted = s.catalog.state.Ranges.Within(0, math.MaxUint64)
 	}
 
 	for _, tables := range runsOf(s.catalog.tables) {
-		r := &salvageRun{m: m, tables: tables}
+		r := &salvageRun{merge: m, tables: tables}
 		ok, err := r.next()
 		if err != nil {
 			m.close()
@@ -45,7 +45,7 @@ func (s *salvage) writeTables() error {
 	if err == nil {
 		err = s.flush()
 	}
-	s.losses(m)
+	s.reportLosses(m)
 	return err
 }
 
@@ -68,56 +68,56 @@ next:
 
 // salvageRun walks the tables of one run, one after the other.
 type salvageRun struct {
-	m      *salvageMerge
+	merge  *salvageMerge
 	tables []*salvageTable // the first one is open
 	file   *source
-	r      *sstable.Salvager
+	reader *sstable.Salvager
 }
 
-// next moves to the next entry; false at the end of the run.
+// next moves to the next entry, and returns false at the end of the run.
 func (r *salvageRun) next() (bool, error) {
 	for len(r.tables) > 0 {
 		t := r.tables[0]
-		if r.r == nil {
+		if r.reader == nil {
 			if err := r.open(t); err != nil {
 				return false, err
 			}
 		}
 
-		if r.r != nil {
-			if r.r.Next() {
+		if r.reader != nil {
+			if r.reader.Next() {
 				return true, nil
 			}
-			t.found = r.r.Found()
-			r.m.s.endTable(t, r.r, r.file)
-			err := r.r.Err()
+			t.found = r.reader.Found()
+			r.merge.s.endTable(t, r.reader, r.file)
+			err := r.reader.Err()
 			r.close()
 			if err != nil {
 				return false, err
 			}
 		}
-		r.m.endLosses(t)
+		r.merge.endLosses(t)
 		r.tables = r.tables[1:]
 	}
 
 	return false, nil
 }
 
-// open opens t. If nothing of it can be read, open records a loss and leaves r.r nil.
+// open opens t. If nothing of it can be read, open records a loss and leaves r.reader nil.
 func (r *salvageRun) open(t *salvageTable) (err error) {
-	reason := t.gone
+	reason := t.unreadableReason
 	switch {
 	case reason != "":
+		// The catalog has already found the file to be unreadable.
 	case t.meta != nil && t.meta.IsRemote():
-		r.file, reason, err = r.m.s.openObject(t)
+		r.file, reason, err = r.merge.s.openObject(t)
 	default:
-		r.file, reason, err = openSource(r.m.s.fs, t.name)
+		r.file, reason, err = openSource(r.merge.s.fs, t.name)
 	}
 
 	if err == nil && reason == "" {
-		r.r, err = sstable.NewSalvager(r.file, r.file.size, t.id, t.meta, func(l sstable.Lost) {
-			r.m.lost(t, l)
-		})
+		onLoss := func(l sstable.Lost) { r.merge.recordLoss(t, l) }
+		r.reader, err = sstable.NewSalvager(r.file, r.file.size, t.id, t.meta, onLoss)
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
 			reason = e.Reason
 			err = nil
@@ -128,7 +128,7 @@ func (r *salvageRun) open(t *salvageTable) (err error) {
 	}
 
 	if err == nil && reason != "" {
-		r.m.lost(t, sstable.Lost{Offset: -1, From: t.from, To: t.to, Reason: reason})
+		r.merge.recordLoss(t, sstable.Lost{Offset: -1, From: t.from, To: t.to, Reason: reason})
 	}
 	return err
 }
@@ -138,7 +138,7 @@ func (r *salvageRun) close() {
 		r.file.Close()
 	}
 	r.file = nil
-	r.r = nil
+	r.reader = nil
 }
 
 // endTable adds the results for a completely read SSTable to the report.
@@ -155,8 +155,8 @@ func (s *salvage) noteHarmless(t *salvageTable, r *sstable.Salvager, f *source) 
 	for _, e := range r.Harmless() {
 		s.note(t.name, e.Offset, e.Reason)
 	}
-	if f.bad >= 0 {
-		s.note(t.name, f.bad, "disk read error at this offset")
+	if f.badOffset >= 0 {
+		s.note(t.name, f.badOffset, "disk read error at this offset")
 	}
 }
 
@@ -176,9 +176,9 @@ type tableLoss struct {
 type salvageMerge struct {
 	s      *salvage
 	runs   []*salvageRun
-	all    []*tableLoss
+	all    []*tableLoss // every loss so far
 	active []*tableLoss // losses whose ranges the merge has not passed yet
-	user   []byte
+	user   []byte       // the user key of the previous entry
 	values salvageValues
 
 	deleted compaction.RangeTombstones // consumed as the merge advances
@@ -195,12 +195,13 @@ func (m *salvageMerge) Pop() any {
 
 func (m *salvageMerge) Less(i, j int) bool {
 	a, b := m.runs[i], m.runs[j]
-	ka := a.r.Key()
-	kb := b.r.Key()
+	ka := a.reader.Key()
+	kb := b.reader.Key()
 	return cmp.Or(bytes.Compare(ka.User, kb.User), cmp.Compare(kb.Seq(), ka.Seq()),
 		cmp.Compare(b.tables[0].id.Num, a.tables[0].id.Num)) < 0
 }
 
+// run consumes all entries in order, and writes the live ones.
 func (m *salvageMerge) run() error {
 	started := false
 	for n := 0; len(m.runs) > 0; n++ {
@@ -209,16 +210,17 @@ func (m *salvageMerge) run() error {
 		}
 
 		r := m.runs[0]
-		k := r.r.Key()
+		k := r.reader.Key()
 		if r.tables[0].provesFlush() {
-			m.s.newest = max(m.s.newest, k.Seq())
+			m.s.flushedSeq = max(m.s.flushedSeq, k.Seq())
 		}
 
+		// The first entry of a key is its newest version, and decides whether the key exists.
 		if !started || !bytes.Equal(k.User, m.user) {
 			m.user = append(m.user[:0], k.User...)
 			started = true
 			if k.Kind().IsPut() && k.Seq() >= m.deleted.Over(k.User) {
-				m.weigh(k, r.tables[0])
+				m.countIfStale(k, r.tables[0])
 				if err := m.put(k, r); err != nil {
 					return err
 				}
@@ -245,7 +247,7 @@ func (m *salvageMerge) put(k sstable.Key, r *salvageRun) error {
 	if k.Kind() == sstable.KindReference {
 		return m.values.add(k, r.tables[0])
 	}
-	return m.s.put(k.Kind(), k.User, r.r.Value())
+	return m.s.put(k.Kind(), k.User, r.reader.Value())
 }
 
 func (m *salvageMerge) close() {
@@ -254,11 +256,11 @@ func (m *salvageMerge) close() {
 	}
 }
 
-// lost records an unreadable region of t. It is called before any entry after the region is
-// written, so weigh sees the loss in time.
-func (m *salvageMerge) lost(t *salvageTable, l sstable.Lost) {
+// recordLoss records an unreadable region of t. It is called before any entry after the region is
+// written, so countIfStale sees the loss in time.
+func (m *salvageMerge) recordLoss(t *salvageTable, l sstable.Lost) {
 	t.losses++
-	if t.losses > lossesPerTable {
+	if t.losses > lossesPerTable { // widen the last loss of t instead
 		last := m.all[len(m.all)-1]
 		for i := len(m.all) - 1; last.table != t; i-- {
 			last = m.all[i]
@@ -297,16 +299,19 @@ func (m *salvageMerge) endLosses(t *salvageTable) {
 	}
 }
 
-// weigh increments MayBeOld of each loss that may have contained a newer version of k.
-func (m *salvageMerge) weigh(k sstable.Key, t *salvageTable) {
+// countIfStale increments MayBeOld of each loss that may have contained a newer version of k, which
+// is in t.
+func (m *salvageMerge) countIfStale(k sstable.Key, t *salvageTable) {
 	kept := m.active[:0]
 	for _, l := range m.active {
 		if l.To != nil && bytes.Compare(l.To, k.User) < 0 {
 			continue // the merge has passed this range
 		}
 		kept = append(kept, l)
-		above := m.s.catalog.sound && t.level < l.table.level
-		if bytes.Compare(l.From, k.User) <= 0 && k.Seq() < l.upTo && !above {
+
+		// A version in a higher level is newer than any in a deeper one.
+		isAboveLoss := m.s.catalog.isComplete && t.level < l.table.level
+		if bytes.Compare(l.From, k.User) <= 0 && k.Seq() < l.upTo && !isAboveLoss {
 			l.MayBeOld++
 		}
 	}
@@ -314,8 +319,8 @@ func (m *salvageMerge) weigh(k sstable.Key, t *salvageTable) {
 	m.active = kept
 }
 
-// losses moves the losses to the report.
-func (s *salvage) losses(m *salvageMerge) {
+// reportLosses moves the losses to the report.
+func (s *salvage) reportLosses(m *salvageMerge) {
 	for _, l := range m.all {
 		s.report.Losses = append(s.report.Losses, l.Loss)
 	}

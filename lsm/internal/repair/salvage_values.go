@@ -25,9 +25,10 @@ type salvageValues struct {
 	pending      []*reference
 	pendingBytes int
 	lastLoss     map[*salvageTable]int // index in SalvageReport.Losses
-	losses       map[*salvageTable]int
+	losses       map[*salvageTable]int // number of lost values
 }
 
+// reference is an entry of the LSM tree whose value is in a value file.
 type reference struct {
 	key        sstable.Key   // as in the value file
 	table      *salvageTable // contains the reference
@@ -42,8 +43,8 @@ func mayBeValueFile(r *sstable.Salvager) bool {
 		return false
 	}
 	for r.Next() {
-		if k := r.Key(); k.Kind() != sstable.KindPut || k.Seq() == 0 ||
-			len(r.Value()) <= len(k.User) {
+		k := r.Key()
+		if k.Kind() != sstable.KindPut || k.Seq() == 0 || len(r.Value()) <= len(k.User) {
 			return false
 		}
 	}
@@ -75,7 +76,7 @@ func (v *salvageValues) resolve() error {
 
 	for _, ref := range v.pending {
 		if !ref.isResolved {
-			v.lose(ref)
+			v.addLoss(ref)
 		}
 	}
 
@@ -84,7 +85,8 @@ func (v *salvageValues) resolve() error {
 	return nil
 }
 
-// unresolvedIn returns the unresolved references whose values t may contain, in key order.
+// unresolvedIn returns the unresolved references whose values t may contain, in key order. refs
+// must be sorted by sequence number.
 func unresolvedIn(t *salvageTable, refs []*reference) []*reference {
 	if m := t.meta; m != nil {
 		from := sort.Search(len(refs), func(i int) bool { return refs[i].key.Seq() >= m.MinSeq })
@@ -104,13 +106,13 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 		}
 	}
 
-	if len(refs) == 0 || t.gone != "" {
+	if len(refs) == 0 || t.unreadableReason != "" {
 		return v.s.ctx.Err()
 	}
 
 	f, reason, err := openSource(v.s.fs, t.name)
 	if err != nil || reason != "" {
-		t.gone = reason
+		t.unreadableReason = reason
 		return err
 	}
 	defer f.Close()
@@ -118,7 +120,7 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 	// A corrupt block is a loss only if a reference needs it.
 	r, err := sstable.NewSalvager(f, f.size, t.id, t.meta, func(sstable.Lost) {})
 	if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
-		t.gone = e.Reason
+		t.unreadableReason = e.Reason
 		return nil
 	}
 	if err != nil {
@@ -143,13 +145,15 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 	return r.Err()
 }
 
-// lose reports a lost value. Its key is omitted, so it cannot be stale. Calls are in key order.
-func (v *salvageValues) lose(ref *reference) {
+// addLoss reports a lost value. The new database omits its key, so that key cannot be stale. Calls
+// are in key order.
+func (v *salvageValues) addLoss(ref *reference) {
 	t := ref.table
 	reason := "no readable value file has the value to which this SSTable refers"
 	if ref.file != nil {
 		t = ref.file
-		reason = "the separated value is lost: " + cmp.Or(t.gone, "no valid block contains it")
+		reason = "the separated value is lost: " +
+			cmp.Or(t.unreadableReason, "no valid block contains it")
 	}
 
 	report := &v.s.report
@@ -159,7 +163,7 @@ func (v *salvageValues) lose(ref *reference) {
 
 	if v.losses[t] <= lossesPerTable {
 		v.lastLoss[t] = len(report.Losses)
-		v.s.lose(Loss{File: t.name, Offset: -1, Reason: reason, From: ref.key.User,
+		v.s.addLoss(Loss{File: t.name, Offset: -1, Reason: reason, From: ref.key.User,
 			To: ref.key.User, Entries: 1, FirstSeq: seq, LastSeq: seq})
 		return
 	}

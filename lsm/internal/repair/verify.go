@@ -38,17 +38,17 @@ type Verification struct {
 	Leftovers []string
 }
 
-// damagesMax bounds the errors reported for one file.
-const damagesMax = 16
+// maxErrorsPerFile bounds the errors reported for one file.
+const maxErrorsPerFile = 16
 
 // Verify reads and checks the whole database in dir. lsm.Verify documents the checks.
 func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, error) {
 	c := &checker{dir: dir, seen: seen}
-	fsys, held, err := datadir.OpenToRead(fsys, dir)
+	fsys, closer, err := datadir.OpenToRead(fsys, dir)
 	if err != nil {
-		return c.v, fmt.Errorf("verify database: %w", err)
+		return c.result, fmt.Errorf("verify database: %w", err)
 	}
-	defer held.Close()
+	defer closer.Close()
 
 	c.fs = fsys
 	if seen == nil {
@@ -57,23 +57,23 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 
 	c.names, err = fsys.List(dir)
 	if err != nil {
-		return c.v, err
+		return c.result, err
 	}
 
 	l, err := c.layout()
 	if err != nil {
-		return c.v, err
+		return c.result, err
 	}
 	if l == nil {
-		c.filesAlone()
-		return c.v, nil
+		c.checkWithoutManifest()
+		return c.result, nil
 	}
 
-	c.leftovers(l)
+	c.listLeftovers(l)
 	var levels compaction.Levels
 	var valueFiles []*sstable.Meta
 	for _, t := range l.Tables {
-		c.table(t.Meta.Num, t.Meta)
+		c.checkTable(t.Meta.Num, t.Meta)
 		if t.Level == compaction.ValueLevel {
 			valueFiles = append(valueFiles, t.Meta)
 		} else {
@@ -83,10 +83,10 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 
 	levels.Sort()
 	if err := cmp.Or(levels.Check(), checkValueFiles(valueFiles)); err != nil {
-		c.damage(l.Manifest, datadir.CorruptAt(l.Manifest, -1, err.Error()))
+		c.report(l.Manifest, datadir.CorruptAt(l.Manifest, -1, err.Error()))
 	}
-	c.log(l)
-	return c.v, nil
+	c.checkLog(l)
+	return c.result, nil
 }
 
 // checkValueFiles checks that each sequence number selects at most one value file.
@@ -114,35 +114,35 @@ func checkSeparation(m *sstable.Meta, p sstable.Properties) error {
 
 // checker is the state of one call of Verify.
 type checker struct {
-	fs    vfs.FS
-	dir   string
-	names []string // in dir
-	seen  func(string)
-	v     Verification
+	fs     vfs.FS
+	dir    string
+	names  []string     // in dir
+	seen   func(string) // called with the name of each file that is checked
+	result Verification
 }
 
-// damage records err, if not nil, with the file name. It ignores a second error for the same
+// report records err, if not nil, with the file name. It ignores a second error for the same
 // offset.
-func (c *checker) damage(name string, err error) {
+func (c *checker) report(name string, err error) {
 	if err == nil {
 		return
 	}
 
 	err = datadir.WithFile(err, name)
-	corrupt, ok := errors.AsType[*kv.CorruptError](err)
-	if !ok && !strings.Contains(err.Error(), name) {
+	corrupt, isCorrupt := errors.AsType[*kv.CorruptError](err)
+	if !isCorrupt && !strings.Contains(err.Error(), name) {
 		err = fmt.Errorf("%s: %w", name, err)
 	}
 
-	for _, known := range c.v.Damages {
-		e, both := errors.AsType[*kv.CorruptError](known)
-		both = both && ok
-		if (both && e.File == corrupt.File && e.Offset == corrupt.Offset) ||
-			known.Error() == err.Error() {
+	for _, known := range c.result.Damages {
+		e, isKnownCorrupt := errors.AsType[*kv.CorruptError](known)
+		isSamePlace := isCorrupt && isKnownCorrupt && e.File == corrupt.File &&
+			e.Offset == corrupt.Offset
+		if isSamePlace || known.Error() == err.Error() {
 			return
 		}
 	}
-	c.v.Damages = append(c.v.Damages, err)
+	c.result.Damages = append(c.result.Damages, err)
 }
 
 // layout determines which files should exist. It returns nil if no manifest is readable.
@@ -151,24 +151,25 @@ func (c *checker) layout() (*Layout, error) {
 	num, err := datadir.ReadCurrent(c.fs, c.dir)
 	switch {
 	case err == nil:
-		return c.manifest(num), nil
+		return c.checkManifest(num), nil
 	case errors.Is(err, fs.ErrNotExist):
-		has := datadir.FirstDataFile(c.names)
-		if has == "" {
+		dataFile := datadir.FirstDataFile(c.names)
+		if dataFile == "" {
 			return nil, fmt.Errorf("no database in %s: %w", c.dir, fs.ErrNotExist)
 		}
-		err = datadir.MissingCurrent(c.dir, has)
+		err = datadir.MissingCurrent(c.dir, dataFile)
 	case errors.Is(err, datadir.ErrForeign) && len(c.numbers(datadir.FileManifest)) > 0:
 		err = datadir.CorruptAt(current, 0, "the file does not start with a kvd format name")
 	case errors.Is(err, datadir.ErrFormat), errors.Is(err, datadir.ErrRestoring):
 		return nil, err
 	}
 
-	c.damage(current, err)
+	c.report(current, err)
+
 	// Without CURRENT, the newest readable manifest is most likely the current one.
 	nums := c.numbers(datadir.FileManifest)
 	for _, num := range slices.Backward(nums) {
-		if l := c.manifest(num); l != nil {
+		if l := c.checkManifest(num); l != nil {
 			return l, nil
 		}
 	}
@@ -185,48 +186,60 @@ func (c *checker) numbers(want datadir.FileKind) (nums []uint64) {
 	return datadir.Sorted(nums)
 }
 
-// manifest checks a manifest and returns its layout, or nil if it is corrupt.
-func (c *checker) manifest(num uint64) *Layout {
+// checkManifest checks a manifest and returns its layout, or nil if it is corrupt.
+func (c *checker) checkManifest(num uint64) *Layout {
 	name := datadir.ManifestName(c.dir, num)
-	l, err := layoutBy(c.fs, c.dir, num)
-	c.damage(name, err)
+	l, err := readLayout(c.fs, c.dir, num)
+	c.report(name, err)
+
 	f, openErr := c.open(name, num)
 	if openErr != nil {
 		if err == nil || !errors.Is(openErr, fs.ErrNotExist) {
-			c.damage(name, openErr)
+			c.report(name, openErr)
 		}
 		return nil
 	}
 	defer f.close()
 
-	c.damage(name, wal.VerifyHeader(f.segment))
+	c.report(name, wal.VerifyHeader(f.segment))
 	if err != nil {
-		c.gaps([]logFile{f}, &Layout{}, false) // a manifest starts at position 0
+		c.reportGaps([]logFile{f}, &Layout{}, false) // a manifest starts at position 0
 		return nil
 	}
 	return l
 }
 
-// leftovers lists the obsolete files.
-func (c *checker) leftovers(l *Layout) {
+// listLeftovers lists the obsolete files.
+func (c *checker) listLeftovers(l *Layout) {
 	for _, base := range c.names {
 		kind, num := datadir.ParseName(base)
 		name := filepath.Join(c.dir, base)
-		switch {
-		case kind == datadir.FileTable && l.Table(name) == nil, kind == datadir.FileTemp,
-			kind == datadir.FileTail && l.Table(name) == nil && !l.objects.IsPending(num),
-			kind == datadir.FileStubs && l.Table(datadir.TailName(c.dir, num)) == nil,
-			kind == datadir.FileLog && num < l.LogSegment,
-			kind == datadir.FileManifest && name != l.Manifest:
-			c.v.Leftovers = append(c.v.Leftovers, name)
+
+		isObsolete := false
+		switch kind {
+		case datadir.FileTemp:
+			isObsolete = true
+		case datadir.FileTable:
+			isObsolete = l.Table(name) == nil
+		case datadir.FileTail:
+			isObsolete = l.Table(name) == nil && !l.objects.IsPending(num)
+		case datadir.FileStubs:
+			isObsolete = l.Table(datadir.TailName(c.dir, num)) == nil
+		case datadir.FileLog:
+			isObsolete = num < l.LogSegment
+		case datadir.FileManifest:
+			isObsolete = name != l.Manifest
+		}
+		if isObsolete {
+			c.result.Leftovers = append(c.result.Leftovers, name)
 		}
 	}
 }
 
-// filesAlone checks each SSTable and WAL segment independently, without a manifest.
-func (c *checker) filesAlone() {
+// checkWithoutManifest checks each SSTable and WAL segment independently.
+func (c *checker) checkWithoutManifest() {
 	for _, num := range c.numbers(datadir.FileTable) {
-		c.table(num, nil)
+		c.checkTable(num, nil)
 	}
 
 	for _, num := range c.numbers(datadir.FileLog) {
@@ -234,18 +247,18 @@ func (c *checker) filesAlone() {
 		c.seen(name)
 		f, err := c.open(name, num)
 		if err != nil {
-			c.damage(name, err)
+			c.report(name, err)
 			continue
 		}
-		c.v.Segments++
-		c.damage(name, wal.VerifyHeader(f.segment))
-		c.gaps([]logFile{f}, nil, true)
+		c.result.Segments++
+		c.report(name, wal.VerifyHeader(f.segment))
+		c.reportGaps([]logFile{f}, nil, true)
 		f.close()
 	}
 }
 
-// table checks one SSTable, and compares it with m unless m is nil.
-func (c *checker) table(num uint64, m *sstable.Meta) {
+// checkTable checks one SSTable, and compares it with m unless m is nil.
+func (c *checker) checkTable(num uint64, m *sstable.Meta) {
 	name := datadir.TableName(c.dir, num)
 	if m != nil {
 		name = datadir.LocalName(c.dir, m)
@@ -257,24 +270,25 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 		err = datadir.CorruptAt(name, -1, "the file is missing")
 	}
 	if err != nil {
-		c.damage(name, err)
+		c.report(name, err)
 		return
 	}
 	defer f.Close()
 
 	r, err := openVerified(f, name, num, m)
 	if err != nil {
-		c.damage(name, err)
+		c.report(name, err)
 		return
 	}
 	defer r.Close()
 
 	if m != nil && m.IsRemote() {
-		c.v.Away++
+		c.result.Away++
 		return
 	}
 
-	failed := r.Failures(damagesMax)
+	// Verify the blocks. If they are intact, compare the entries with the manifest.
+	failed := r.Failures(maxErrorsPerFile)
 	if len(failed) == 0 && m != nil {
 		it := r.NewIter(sstable.IterOptions{NoFill: true, ReadaheadBytes: 256 << 10})
 		err := cmp.Or(compaction.CheckTable(m, it), checkSeparation(m, r.Properties()))
@@ -290,14 +304,14 @@ func (c *checker) table(num uint64, m *sstable.Meta) {
 	}
 
 	for _, err := range failed {
-		c.damage(name, err)
+		c.report(name, err)
 	}
 
 	if len(failed) == 0 {
 		p := r.Properties()
-		c.v.Tables++
-		c.v.TableBytes += p.Bytes
-		c.v.Entries += p.Entries
+		c.result.Tables++
+		c.result.TableBytes += p.Bytes
+		c.result.Entries += p.Entries
 	}
 }
 
@@ -308,11 +322,11 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 		return nil, err
 	}
 
-	var id sstable.ID
 	if m != nil && m.IsRemote() {
 		return remote.OpenLocal(f, size, m)
 	}
 
+	var id sstable.ID
 	if m != nil {
 		id = sstable.ID{Num: m.Num, UID: m.UID}
 		if size != int64(m.Bytes) {
@@ -320,7 +334,8 @@ func openVerified(f vfs.File, name string, num uint64, m *sstable.Meta) (*sstabl
 				fmt.Sprintf("the file has %d bytes, but the manifest records %d", size, m.Bytes))
 		}
 	} else {
-		if id, err = sstable.ReadID(f, size); err != nil {
+		id, err = sstable.ReadID(f, size)
+		if err != nil {
 			return nil, err
 		}
 		if id.Num != num {

@@ -30,15 +30,15 @@ func (c *checker) open(name string, num uint64) (logFile, error) {
 	return logFile{name, f, wal.Segment{Number: num, R: f, Size: size}}, nil
 }
 
-// log checks the WAL segments that recovery needs. It runs the recovery code, so a torn tail is not
-// corruption here either. Only if that fails does it search for all corrupt regions.
-func (c *checker) log(l *Layout) {
-	whole := true
-	if first := datadir.LogName(l.Dir, l.LogSegment); l.LogSegment != 0 &&
-		(len(l.Logs) == 0 || l.Logs[0] != first) {
-		c.damage(first, datadir.CorruptAt(first, -1,
+// checkLog checks the WAL segments that recovery needs. It runs the recovery code, so a torn tail
+// is not corruption here either. Only if that fails does it search for all corrupt regions.
+func (c *checker) checkLog(l *Layout) {
+	hasAllSegments := true
+	first := datadir.LogName(l.Dir, l.LogSegment)
+	if l.LogSegment != 0 && (len(l.Logs) == 0 || l.Logs[0] != first) {
+		c.report(first, datadir.CorruptAt(first, -1,
 			"the file is missing, but the manifest needs it"))
-		whole = false
+		hasAllSegments = false
 	}
 
 	var files []logFile
@@ -47,33 +47,37 @@ func (c *checker) log(l *Layout) {
 		_, num := datadir.ParseName(filepath.Base(name))
 		f, err := c.open(name, num)
 		if err != nil {
-			c.damage(name, err)
-			whole = false
+			c.report(name, err)
+			hasAllSegments = false
 			continue
 		}
 		defer f.close()
 		f.segment.Log = l.DatabaseID
 		files = append(files, f)
-		c.damage(name, wal.VerifyHeader(f.segment))
+		c.report(name, wal.VerifyHeader(f.segment))
 	}
 
-	c.v.Segments = len(files)
-	c.v.LastSeq = l.LastSeq
+	c.result.Segments = len(files)
+	c.result.LastSeq = l.LastSeq
 	if len(files) == 0 {
 		return
 	}
 
-	told := len(c.v.Damages)
+	errorsBefore := len(c.result.Damages)
 	var err error
-	if whole {
-		if err = c.recover(l, files); err == nil {
+	if hasAllSegments {
+		err = c.recover(l, files)
+		if err == nil {
 			return
 		}
 	}
 
-	c.gaps(files, l, true)
-	if _, ok := errors.AsType[*kv.CorruptError](err); !ok && len(c.v.Damages) == told {
-		c.damage(files[0].name, err)
+	c.reportGaps(files, l, true)
+
+	// recover has reported err only if it is corruption. Report any other error, unless the search
+	// has found its cause.
+	if _, ok := errors.AsType[*kv.CorruptError](err); !ok && len(c.result.Damages) == errorsBefore {
+		c.report(files[0].name, err)
 	}
 }
 
@@ -85,15 +89,15 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	}
 
 	result, err := wal.Recover(segments, l.LogStart, func(rec []byte) error {
-		last, err := walfile.CheckBatch(rec, c.v.LastSeq, true)
+		last, err := walfile.CheckBatch(rec, c.result.LastSeq, true)
 		if err == nil {
-			c.v.LastSeq = last
+			c.result.LastSeq = last
 		}
 		return err
 	})
 
-	c.v.Records = result.Records
-	c.v.TornBytes = result.Dropped
+	c.result.Records = result.Records
+	c.result.TornBytes = result.Dropped
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
 		err = datadir.WithFile(err, datadir.LogName(l.Dir, e.Segment))
 	}
@@ -101,31 +105,32 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 		err = walfile.TruncatedError(l.Dir, result, l.LogEnd)
 	}
 	if e, ok := errors.AsType[*kv.CorruptError](err); ok {
-		c.damage(e.File, err)
+		c.report(e.File, err)
 	}
 	return err
 }
 
-// gaps reports every place in a corrupt log where synced records are missing. l describes the log
-// and may be nil. batches is set if the records are batches rather than manifest edits.
-func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
+// reportGaps reports every place in a corrupt log where synced records are missing. l describes the
+// log and may be nil. batches is set if the records are batches rather than manifest edits.
+func (c *checker) reportGaps(files []logFile, l *Layout, batches bool) {
 	g := &gapFinder{c: c, batches: batches, end: wal.NoPos}
 	if l != nil {
 		g.end = l.LogStart
-		g.vouched = l.LogEnd
+		g.synced = l.LogEnd
 	}
 	for _, f := range files {
-		g.file(f)
+		g.scanFile(f)
 	}
 	if g.tail != nil {
 		g.gaps = append(g.gaps, *g.tail)
 	}
 
+	// A gap after the last sync is a torn write, which a crash may leave.
 	for _, at := range g.gaps {
-		if at.pos < g.vouched {
-			c.damage(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
+		if at.pos < g.synced {
+			c.report(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
 				"the records from position %d are missing, although the WAL was synced up to %d",
-				at.pos, g.vouched)))
+				at.pos, g.synced)))
 		}
 	}
 }
@@ -133,14 +138,14 @@ func (c *checker) gaps(files []logFile, l *Layout, batches bool) {
 // gapFinder walks the frames of a log, skipping corrupt ones.
 type gapFinder struct {
 	c       *checker
-	batches bool
+	batches bool // the records are batches, whose sequence numbers are checked
 
 	gaps    []gap
-	tail    *gap    // end of the previous file; a gap unless the next file continues there
-	end     wal.Pos // end of the previous frame; NoPos if there is none
-	vouched wal.Pos // the log is known to have been synced up to here
-	last    sstable.Seq
-	follows bool // the next batch comes right after last
+	tail    *gap        // end of the previous file; a gap unless the next file continues there
+	end     wal.Pos     // end of the previous frame; NoPos if there is none
+	synced  wal.Pos     // the log is known to have been synced up to here
+	last    sstable.Seq // last sequence number of the previous batch
+	follows bool        // the next batch comes right after last
 }
 
 // gap is a discontinuity in the sequence of records.
@@ -150,17 +155,18 @@ type gap struct {
 	pos    wal.Pos
 }
 
-func (g *gapFinder) file(f logFile) {
+// scanFile records the gaps in f, and between the previous file and f.
+func (g *gapFinder) scanFile(f logFile) {
 	r, err := wal.NewReader(f.segment)
 	if err != nil {
 		g.unreadable(f, err)
 		return
 	}
 
-	for found := 0; found < damagesMax; {
+	for found := 0; found < maxErrorsPerFile; {
 		at := r.Offset()
 		more := r.Next()
-		jumped := false
+		jumped := false // over a corrupt region
 		if !more && r.Err() == nil {
 			more = r.Resync()
 			jumped = more
@@ -176,6 +182,9 @@ func (g *gapFinder) file(f logFile) {
 		}
 
 		frame := r.Frame()
+
+		// pos is where the frame should begin. Without a previous frame, it is just before this
+		// one.
 		pos := g.end
 		if pos == wal.NoPos {
 			pos = max(frame.Pos, 1) - 1
@@ -191,9 +200,9 @@ func (g *gapFinder) file(f logFile) {
 		g.follows = g.follows && !jumped && frame.Pos == pos
 		g.tail = nil
 		g.end = frame.End()
-		g.vouched = max(g.vouched, frame.Durable)
-		if err := g.frame(frame); err != nil {
-			g.c.damage(f.name, datadir.CorruptAt(f.name, frame.Offset, err.Error()))
+		g.synced = max(g.synced, frame.Durable)
+		if err := g.checkFrame(frame); err != nil {
+			g.c.report(f.name, datadir.CorruptAt(f.name, frame.Offset, err.Error()))
 			g.follows = false
 			found++
 		}
@@ -203,14 +212,14 @@ func (g *gapFinder) file(f logFile) {
 // unreadable reports that the rest of f cannot be read. It resets the position, because records
 // that seem to be missing later may be in f.
 func (g *gapFinder) unreadable(f logFile, err error) {
-	g.c.damage(f.name, err)
+	g.c.report(f.name, err)
 	g.end = wal.NoPos
 	g.tail = nil
 	g.follows = false
 }
 
-// frame decodes the records of a valid frame.
-func (g *gapFinder) frame(f wal.Frame) error {
+// checkFrame decodes the records of a valid frame.
+func (g *gapFinder) checkFrame(f wal.Frame) error {
 	for p := f.Payload; len(p) > 0 && g.batches; {
 		rec, rest, ok := wal.NextRecord(p)
 		if !ok {
