@@ -15,20 +15,18 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// The first word of CURRENT names the format. Each format locks out older versions that would
-// misread the database: kvd-2 those without application IDs, kvd-3 those without range tombstones,
-// kvd-4 those without tiering, kvd-5 those without ingestion, kvd-6 those without zstd, kvd-7 those
-// without expiry, and kvd-8 those without value files.
+// The file CURRENT names the current manifest, and its first word names the format of the database.
+// Each format locks out the older versions that lack a feature, and would misread the database.
 const (
 	FormatFamily      = "kvd-"
 	FormatName        = FormatFamily + "1"
-	FormatApplication = FormatFamily + "2"
-	FormatRanges      = FormatFamily + "3"
-	FormatObjects     = FormatFamily + "4"
-	FormatIngested    = FormatFamily + "5"
-	FormatZstd        = FormatFamily + "6"
-	FormatExpiry      = FormatFamily + "7"
-	FormatValues      = FormatFamily + "8"
+	FormatApplication = FormatFamily + "2" // application IDs
+	FormatRanges      = FormatFamily + "3" // range tombstones
+	FormatObjects     = FormatFamily + "4" // tiering
+	FormatIngested    = FormatFamily + "5" // ingestion
+	FormatZstd        = FormatFamily + "6" // zstd compression
+	FormatExpiry      = FormatFamily + "7" // expiring entries
+	FormatValues      = FormatFamily + "8" // value files
 )
 
 var formats = []string{FormatName, FormatApplication, FormatRanges, FormatObjects, FormatIngested,
@@ -48,11 +46,12 @@ func CurrentText(manifest uint64, format string) string {
 
 // ReplaceFile atomically and durably replaces the contents of a small file. After an error, tried
 // reports whether the rename was attempted, in which case the new contents may be in place.
-func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
-	fs := names.FS
-	dir := names.Dir
-	mark := names.Mark()
+func ReplaceFile(syncer *Syncer, base, text string) (tried bool, err error) {
+	fs := syncer.FS
+	dir := syncer.Dir
+	mark := syncer.Mark()
 	temp := filepath.Join(dir, base+TempSuffix)
+
 	// Do not overwrite temp: a crash during an earlier rename can have left the live file under
 	// both names.
 	if err := vfs.RemoveFile(fs, temp); err != nil && !errors.Is(err, os.ErrNotExist) {
@@ -78,13 +77,13 @@ func ReplaceFile(names *Syncer, base, text string) (tried bool, err error) {
 
 	err = fs.Rename(temp, filepath.Join(dir, base))
 	if err == nil {
-		err = names.Sync(mark)
+		err = syncer.Sync(mark)
 	}
 	return true, err
 }
 
-// MissingCurrent returns the corruption error for a directory that has the file data but no
-// CURRENT.
+// MissingCurrent returns the corruption error for a directory without CURRENT. data is the name of
+// a data file that shows that the directory is a database.
 func MissingCurrent(dir, data string) error {
 	name := filepath.Join(dir, CurrentName)
 	return CorruptAt(name, -1, fmt.Sprintf("the file is missing, but the directory contains %s",
@@ -100,11 +99,12 @@ func ReadCurrent(fsys vfs.FS, dir string) (manifest uint64, err error) {
 	name := filepath.Join(dir, CurrentName)
 	line, err := ReadSmall(fsys, name)
 	if errors.Is(err, fs.ErrNotExist) {
-		switch _, restoring := fsys.Size(filepath.Join(dir, RestoringName)); {
-		case restoring == nil:
+		_, statErr := fsys.Size(filepath.Join(dir, RestoringName))
+		switch {
+		case statErr == nil:
 			return 0, fmt.Errorf("%w: %s", ErrRestoring, dir)
-		case !errors.Is(restoring, fs.ErrNotExist):
-			return 0, restoring
+		case !errors.Is(statErr, fs.ErrNotExist):
+			return 0, statErr
 		}
 	}
 	if err != nil {

@@ -17,12 +17,12 @@ import (
 // sync may have lost the directory entry, and a later sync covers the entry only if it is created
 // again.
 func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
-	var lacks, made []string // lacks is ordered deepest first
+	var missing, created []string // missing is ordered deepest first
 	for at := dir; ; at = filepath.Dir(at) {
 		if _, err := fsys.List(at); !errors.Is(err, fs.ErrNotExist) {
 			break // it exists, or MkdirAll will report the error
 		}
-		lacks = append(lacks, at)
+		missing = append(missing, at)
 		if at == filepath.Dir(at) {
 			break // on Windows, even the root is missing if there is no such drive
 		}
@@ -31,14 +31,14 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 	// Create one level at a time and record only the successes. A name that cannot be created may
 	// exist already, for example as a dangling symbolic link.
 	err := error(nil)
-	for i, at := range slices.Backward(lacks) {
+	for i, at := range slices.Backward(missing) {
 		if i == 0 {
 			err = vfs.MkdirPrivate(fsys, at, like)
 		} else {
 			err = fsys.MkdirAll(at)
 		}
 		if err == nil {
-			made = append(made, at)
+			created = append(created, at)
 			continue
 		}
 		if _, listErr := fsys.List(at); !errors.Is(err, fs.ErrExist) || listErr != nil {
@@ -47,17 +47,19 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 		err = nil // another process created it concurrently
 	}
 
-	if len(lacks) == 0 {
+	// A new directory is durable once its parent has been synced.
+	if len(missing) == 0 {
 		err = fsys.MkdirAll(dir)
 	}
 	if err == nil {
 		err = fsys.SyncDir(filepath.Dir(dir)) // even if dir existed, its entry may be unsynced
 	}
-	for i := 1; i < len(lacks) && err == nil; i++ {
-		err = fsys.SyncDir(filepath.Dir(lacks[i]))
+	for i := 1; i < len(missing) && err == nil; i++ {
+		err = fsys.SyncDir(filepath.Dir(missing[i]))
 	}
-	for i := len(made) - 1; i >= 0 && err != nil; i-- {
-		_ = fsys.Remove(made[i]) // report the first error
+
+	for i := len(created) - 1; i >= 0 && err != nil; i-- {
+		_ = fsys.Remove(created[i]) // report the first error
 	}
 	return err
 }
@@ -110,13 +112,13 @@ func OpenToRead(fsys vfs.FS, dir string) (vfs.FS, io.Closer, error) {
 }
 
 func openDir(
-	fsys vfs.FS, dir string, take func(vfs.FS) (io.Closer, error),
+	fsys vfs.FS, dir string, takeLock func(vfs.FS) (io.Closer, error),
 ) (vfs.FS, io.Closer, error) {
 	fsys, open, err := vfs.OpenDir(fsys, dir)
 	if err != nil {
 		return nil, nil, err
 	}
-	lock, err := take(fsys)
+	lock, err := takeLock(fsys)
 	if err != nil {
 		_ = open.Close() // report the first error
 		return nil, nil, fmt.Errorf("lock %s: %w", dir, err)

@@ -25,8 +25,10 @@ func (r *Remover) Remove(name string) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		err = nil
 	}
+
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if err == nil {
 		delete(r.failed, name)
 		return nil

@@ -18,7 +18,8 @@ func TotalBytes(fsys vfs.FS, dir string) (total uint64, err error) {
 	}
 
 	for _, base := range names {
-		if (!OwnsName(base) && !IsRestoreFile(base) && base != DiskName) || base == BallastName {
+		isEngineFile := OwnsName(base) || IsRestoreFile(base) || base == DiskName
+		if !isEngineFile || base == BallastName {
 			continue
 		}
 		size, err := fsys.Size(filepath.Join(dir, base))

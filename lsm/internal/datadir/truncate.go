@@ -8,8 +8,8 @@ import (
 
 // Truncate shrinks a closed WAL segment or manifest to size bytes. It never extends the file.
 func Truncate(fsys vfs.FS, name string, size int64) error {
-	has, err := fsys.Size(name)
-	if err != nil || has <= size {
+	current, err := fsys.Size(name)
+	if err != nil || current <= size {
 		return err
 	}
 	f, err := fsys.OpenReadWrite(name)

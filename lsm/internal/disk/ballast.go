@@ -7,15 +7,16 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// ballast is a file that only occupies space. It stays open, so that releasing the space needs no
-// free descriptor. It is never synced, because its loss in a crash is harmless.
+// ballast is a file that only occupies space. When the disk is full, releasing that space lets the
+// database flush and compact. The file stays open, so that the release needs no free descriptor. It
+// is never synced, because its loss in a crash is harmless.
 type ballast struct {
 	fs   vfs.FS
 	name string
 
 	file        vfs.File // nil while the file does not exist
 	bytes       int64
-	owed        int64 // size before the release, until it has been allocated again
+	released    int64 // size before the last release; 0 once the space has been allocated again
 	unsupported bool  // the file system cannot allocate space without writing it
 }
 
@@ -72,7 +73,9 @@ func (b *ballast) release() bool {
 		_ = b.file.Close() // it holds no data
 		b.file = nil
 	}
-	b.bytes, b.owed = 0, max(b.bytes, b.owed)
+
+	b.released = max(b.bytes, b.released)
+	b.bytes = 0
 	return true
 }
 
@@ -87,5 +90,5 @@ func (b *ballast) close(keep bool) {
 	}
 	b.file = nil
 	b.bytes = 0
-	b.owed = 0
+	b.released = 0
 }

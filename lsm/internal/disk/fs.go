@@ -26,31 +26,35 @@ func (s *FS) watch(verb, name string, call func() error) error {
 	return call()
 }
 
-// change is watch for an operation that may need space.
-func (s *FS) change(verb, name string, call func() error) error {
+// watchWithRetry is like watch, for an operation that may need space. See FS.Release.
+func (s *FS) watchWithRetry(verb, name string, call func() error) error {
 	err := s.watch(verb, name, call)
-	if s.shouldRetry(err) {
+	if s.releaseForRetry(err) {
 		err = s.watch(verb, name, call)
 	}
 	return err
 }
 
-func (s *FS) shouldRetry(err error) bool {
+// releaseForRetry calls Release if err means a full disk, and reports whether to try again.
+func (s *FS) releaseForRetry(err error) bool {
 	return err != nil && s.Release != nil && datadir.IsDiskFull(err) && s.Release(err)
 }
 
 // OpenWith opens a file with the given function, and observes the operations on it.
 func (s *FS) OpenWith(open func(vfs.FS, string) (vfs.File, error), name string) (vfs.File, error) {
 	f := &file{fs: s}
-	f.read.verb, f.write.verb, f.sync.verb = "read", "write", "sync"
-	f.read.name, f.write.name, f.sync.name = name, name, name
-	err := s.change("open", name, func() (err error) {
+	f.read = operation{verb: "read", name: name}
+	f.write = operation{verb: "write", name: name}
+	f.sync = operation{verb: "sync", name: name}
+
+	err := s.watchWithRetry("open", name, func() (err error) {
 		f.File, err = open(s.FS, name)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
+
 	f.tryRead, _ = f.File.(tryReader)
 	f.tryWrite, _ = f.File.(durableWriter)
 	return f, nil
@@ -69,7 +73,9 @@ func (s *FS) OpenReadWrite(name string) (vfs.File, error) {
 
 // Rename implements vfs.FS.
 func (s *FS) Rename(oldname, newname string) error {
-	return s.change("rename", oldname, func() error { return s.FS.Rename(oldname, newname) })
+	return s.watchWithRetry("rename", oldname, func() error {
+		return s.FS.Rename(oldname, newname)
+	})
 }
 
 // SyncDir implements vfs.FS.
@@ -127,7 +133,7 @@ func (f *file) WriteAt(p []byte, off int64) (int, error) {
 	defer f.fs.Watchdog.begin(&f.write).end()
 	f.unsynced.Add(int64(len(p)))
 	n, err := f.File.WriteAt(p, off)
-	if f.fs.shouldRetry(err) {
+	if f.fs.releaseForRetry(err) {
 		return f.File.WriteAt(p, off)
 	}
 	return n, err

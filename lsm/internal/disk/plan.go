@@ -10,7 +10,7 @@ import (
 type Config struct {
 	MemtableBytes int64
 	PrewriteBytes int64 // step in which the WAL and the manifest are extended
-	ReserveBytes  int64 // if positive, it replaces the reserve that follows from the span
+	ReserveBytes  int64 // if positive, it replaces the computed Plan.Reserve
 	HasBallast    bool
 	Compaction    compaction.Config
 }
@@ -34,15 +34,18 @@ type Usage struct {
 // Used returns the space that is in use, without the ballast.
 func (u Usage) Used() int64 { return max(u.Capacity-u.Free-u.Ballast, 0) }
 
-// Plan divides the free space. The amounts are bytes, and may be negative.
+// Plan divides the free space. An LSM tree needs space in order to free space: a delete is a write
+// that must be flushed, and a compaction writes its outputs before it deletes its inputs. Each kind
+// of write therefore has its own limit. New data is stopped first, and the writes that reclaim
+// space last. The amounts are bytes, and may be negative.
 type Plan struct {
-	Reserve   int64 // free space that new data must leave
-	Available int64 // for new data
-	Room      int64 // for the outputs of compactions, including those written so far
-	Restore   int64 // for the rest of a restore, if all of it fits: all but the space for flushes
-	Spare     int64 // for deletes: the rest is needed for one flush and to rewrite one SSTable
-	Last      int64 // for that rewrite: all but the space for a manifest edit
-	Margin    int64 // for the manifest and the padding of the WAL
+	Reserve   int64 // free space that new data must leave for flushes and compactions
+	Available int64 // limit for new data
+	Room      int64 // limit for the outputs of compactions, including those written so far
+	Restore   int64 // limit for the rest of a restore, if all of it fits: all but the flush space
+	Spare     int64 // limit for deletes, which leaves enough to flush once and rewrite one SSTable
+	Last      int64 // limit for that last-resort rewrite: all but the space for a manifest edit
+	Margin    int64 // space for the manifest and the padding of the WAL
 
 	Bulk          int64 // for compaction.Config.BulkBytes; 0 if the capacity is unknown
 	MaxBallast    int64
@@ -50,9 +53,9 @@ type Plan struct {
 	Compaction    compaction.Config // with sizes that suit the disk
 }
 
-// Sizes are fractions of the span: the space that the database has or could get. Unlike the
-// capacity, that is also meaningful on a shared file system. From a span of 4 GiB on, the default
-// sizes of memtables and SSTables apply.
+// The span is the space that the database has or could get. Unlike the capacity, it is also
+// meaningful on a shared file system. A constant named xShare limits x to span/xShare. From a span
+// of 4 GiB on, the default sizes of memtables and SSTables apply.
 const (
 	memtableShare = 64
 	baseShare     = 16
@@ -77,6 +80,7 @@ func (c Config) Plan(u Usage) Plan {
 		return Plan{Available: unlimited, Room: unlimited, Spare: unlimited, Last: unlimited,
 			Restore: unlimited, MemtableBytes: unlimited, Compaction: c.compaction()}
 	}
+
 	span := u.Free + u.Ballast + u.Tables + u.Obsolete + u.Outputs + u.Unflushed
 	p := Plan{
 		Margin:        2*c.PrewriteBytes + min(span/32, 128<<10),
@@ -84,10 +88,14 @@ func (c Config) Plan(u Usage) Plan {
 		MemtableBytes: c.memtableBytes(span),
 		Compaction:    scale(c.compaction(), span),
 	}
-	// Space is checked once per memtable. One more may therefore reach the WAL, and be flushed
-	// before its WAL segment is deleted. The third is for deletes.
+
+	// The reserve has a part for flushes, which covers three memtables. Space is checked once per
+	// memtable, so one more may reach the WAL. Its flush needs as much again before its WAL segment
+	// is deleted. The third memtable is for deletes.
 	memtables := min(3*p.MemtableBytes+p.Margin, span/4)
 	flush := memtables + max(u.LargestMemtable-p.MemtableBytes, 0)
+
+	// The other part is for compactions, and covers at least the rewrite of the largest SSTable.
 	rewrite := min(span/rewriteShare, largeRewriteBytes+span/largeRewriteShare, maxRewriteBytes)
 	if c.ReserveBytes > 0 {
 		rewrite = min(c.ReserveBytes, unlimited) - flush
@@ -106,6 +114,7 @@ func (c Config) Plan(u Usage) Plan {
 	p.Restore = free + u.Outputs - flush
 	p.Room = p.Restore - min(max(unreserved, 0), oneMemtable)
 	p.Bulk = max(p.Room, 0) / bulkShare
+
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.Spare = p.Last + u.Outputs - u.LargestMemtable - min(u.LargestTable, 2*span/memtableShare)
 	return p

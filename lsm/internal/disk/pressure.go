@@ -2,18 +2,18 @@ package disk
 
 import "kvd/compaction"
 
-// Pressure expresses the lack of space on the scale of Levels.Pressure. unclaimed is the part
-// of Room that running compactions do not need. Writes must leave them their room, or they fail.
-// For isTierAway, see Levels.Pressure.
+// Pressure expresses the lack of space as write pressure, on the scale of Levels.Pressure.
+// unclaimed is the part of Room that running compactions do not need. Those compactions fail if
+// writes take more than that. For isStoreUnreachable, see Levels.Pressure.
 func (p *Plan) Pressure(
-	l *compaction.Levels, sizes compaction.Sizes, unclaimed int64, isTierAway bool,
+	l *compaction.Levels, sizes compaction.Sizes, unclaimed int64, isStoreUnreachable bool,
 ) float64 {
 	if p.Available == unlimited {
 		return 0
 	}
 	left := min(p.Available, unclaimed+p.MemtableBytes)
 	return max(lowSpacePressure(float64(left)/float64(p.MemtableBytes)),
-		p.backlogPressure(l, sizes, isTierAway))
+		p.backlogPressure(l, sizes, isStoreUnreachable))
 }
 
 // lowSpacePressure returns the pressure when there is space for the given number of memtables. It
@@ -32,12 +32,12 @@ const (
 	maxBacklogPressure = 2
 )
 
-// backlogPressure weights the compaction backlog by the lack of room for it. If level 0 outgrew the
-// room, its SSTables would be compacted singly, and each would rewrite the whole base level.
+// backlogPressure weights the compaction backlog by the lack of space for it. If level 0 outgrew
+// Room, its SSTables would be compacted singly, and each would rewrite the whole base level.
 func (p *Plan) backlogPressure(
-	l *compaction.Levels, sizes compaction.Sizes, isTierAway bool,
+	l *compaction.Levels, sizes compaction.Sizes, isStoreUnreachable bool,
 ) float64 {
 	shortage := ampleRoom * float64(p.Compaction.Targets(&sizes).Bytes[0]) / float64(max(p.Room, 1))
 	weight := max(shortage*shortage-1, 0)
-	return min(weight*l.Pressure(sizes, p.Compaction, nil, isTierAway), maxBacklogPressure)
+	return min(weight*l.Pressure(sizes, p.Compaction, nil, isStoreUnreachable), maxBacklogPressure)
 }

@@ -51,8 +51,9 @@ func (q *quota) usage() (used, capacity int64, err error) {
 	return used, capacity, err
 }
 
-// probe raises the estimate if the ballast can grow beyond it. After a large step, the quota counts
-// as unknown again.
+// probe tests whether the quota has been raised, by briefly growing the ballast until the files
+// exceed the estimate. It tries an eighth more, and then smaller steps. The first step that fits
+// raises the estimate. If even the largest step fits, the quota counts as unknown again.
 func (q *quota) probe(b *ballast) {
 	if q.bytes == 0 || time.Since(q.probed) < quotaProbeInterval {
 		return

@@ -65,7 +65,7 @@ func TestBallastIsReleasedIfTheQuotaPreventsItsTruncation(t *testing.T) {
 		t.Fatal(err)
 	}
 	b.file = quotaBoundFile{b.file}
-	if !b.release() || mem.UsedBytes() != 0 || b.owed != size {
+	if !b.release() || mem.UsedBytes() != 0 || b.released != size {
 		t.Fatalf("%d bytes are in use after the release of %+v", mem.UsedBytes(), b)
 	}
 	b.shrink(size / 2) // a measurement from before the release can ask for this

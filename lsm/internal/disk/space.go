@@ -42,7 +42,10 @@ const (
 	keepBallastBelow, keepBallastFactor = 1 << 30, 16
 )
 
-// Space owns the disk space of one database. It is safe for concurrent use.
+// Space owns the disk space of one database. Each measurement reads the free space, adjusts the
+// ballast, computes a [Plan] and publishes the result as a [State], which writers load without a
+// lock. Once the disk counts as full, new data is rejected until a measurement finds space again.
+// A Space is safe for concurrent use.
 type Space struct {
 	config  Config
 	fs      vfs.FS
@@ -51,18 +54,18 @@ type Space struct {
 	observe func(*Usage) // fills in the fields that describe the database
 
 	state   atomic.Pointer[State]
-	refused atomic.Uint64
+	refused atomic.Uint64 // number of rejected writes
 
 	// token is held for measurements and guards the fields below. It is a channel because its
 	// holder performs I/O, and simulated time stands still while a goroutine waits for a mutex.
-	token    chan struct{}
-	ballast  ballast
-	quota    quota
-	isActive bool  // the ballast may grow
-	granted  int64 // largest WriteLimit so far
-	wanted   int64 // size of the rejected write that marked the disk as full
-	measured time.Time
-	seen     uint64 // refused at the last measurement
+	token       chan struct{}
+	ballast     ballast
+	quota       quota
+	isActive    bool      // the ballast may grow
+	granted     int64     // largest WriteLimit so far
+	wanted      int64     // size of the rejected write that marked the disk as full
+	measured    time.Time // time of the last measurement
+	lastRefused uint64    // value of refused at the last measurement
 }
 
 // NewSpace returns the owner of the space in dir. It imposes no limit until the first Measure.
@@ -120,6 +123,7 @@ func (s *Space) Activate() {
 func (s *Space) Measure() *State {
 	s.lock()
 	defer s.unlock()
+
 	if s.isActive && s.State().Full != nil {
 		s.quota.probe(&s.ballast)
 	}
@@ -127,6 +131,7 @@ func (s *Space) Measure() *State {
 	if !s.isActive || !isBallastOversized(st) {
 		return st
 	}
+
 	s.granted = firstGrantBytes
 	s.ballast.shrink(s.ballastTarget(st.Usage, st.Plan))
 	return s.measureLocked()
@@ -150,9 +155,10 @@ func (s *Space) Grant(memtableBytes int64) *State {
 
 // Admit returns an error unless new data may take the given space. st is the latest state. If a
 // write of ordinary size does not fit, the disk counts as full until it does. A write that is
-// larger than the reserve is rejected alone.
+// larger than the reserve is rejected without affecting other writes.
 func (s *Space) Admit(st *State, bytes int64) error {
-	if st.Full == nil && st.Available < bytes && bytes <= st.Reserve {
+	isOrdinarySize := bytes <= st.Reserve
+	if st.Full == nil && st.Available < bytes && isOrdinarySize {
 		s.lock()
 		s.wanted = bytes
 		st = s.measureLocked()
@@ -185,21 +191,30 @@ func (s *Space) Refused() uint64 { return s.refused.Load() }
 func (s *Space) Release(cause error) bool {
 	s.lock()
 	defer s.unlock()
-	// Once the disk is full, the error may be due to a probe, or precede the ballast's release.
+
+	// Only the first error reveals the quota. Once the disk is full, an error may be due to a
+	// probe, or to an operation that failed before the ballast was released.
 	if errors.Is(cause, syscall.EDQUOT) && s.ballast.bytes > 0 && s.State().Full == nil {
 		s.quota.learn()
 		s.log.Warn("a disk quota limits the database", "bytes", s.quota.bytes)
 	}
-	if s.ballast.release() && s.State().Full == nil {
-		s.update(func(st *State) { st.Full, st.IsLow = errFull, true })
+
+	isReleased := s.ballast.release()
+	if isReleased && s.State().Full == nil {
+		s.update(func(st *State) {
+			st.Full = errFull
+			st.IsLow = true
+		})
 		s.log.Error("rejecting new data; the ballast has been released", "error", errFull)
 	}
-	return s.ballast.owed > 0 // a concurrent operation may have released it
+	return s.ballast.released > 0 // a concurrent operation may have released it
 }
 
 var errFull = fmt.Errorf("%w: the remaining space is reserved for deletes and compactions; "+
 	"delete data or free disk space: %w", kv.ErrDiskFull, syscall.ENOSPC)
 
+// measureLocked publishes and returns a new state. If the file system cannot be queried, it returns
+// the previous one.
 func (s *Space) measureLocked() *State {
 	old := s.State()
 	used, capacity, err := s.quota.usage()
@@ -219,22 +234,25 @@ func (s *Space) measureLocked() *State {
 	}
 
 	p := s.config.Plan(u)
-	if s.ballast.owed > 0 { // under a quota, the free space says nothing
-		p.Room = min(p.Room, s.ballast.owed)
+	if s.ballast.released > 0 {
+		// Under a quota, the reported free space may not exist. Only the released space is certain.
+		p.Room = min(p.Room, s.ballast.released)
 	}
 
+	// A full disk accepts new data again only when a whole memtable fits, so that the state does
+	// not change with every write.
 	needed := max(s.wanted, 1)
-	if old.Full != nil { // hysteresis
+	if old.Full != nil {
 		needed = max(needed, p.MemtableBytes)
 	}
 
 	var full error
 	limit := min(p.MemtableBytes, s.granted)
 	switch {
-	case capacity == 0:
+	case capacity == 0: // the file system reports no limit
 		s.wanted = 0
 		limit = unlimited
-	case p.Available < needed || s.ballast.owed > 0:
+	case p.Available < needed || s.ballast.released > 0:
 		full = errFull
 		limit = min(limit, max(p.Spare/2, minUnitBytes))
 	default:
@@ -242,8 +260,9 @@ func (s *Space) measureLocked() *State {
 	}
 
 	refused := s.refused.Load()
-	isLow := full != nil || refused != s.seen || p.Available/lowMemtables < p.MemtableBytes
-	s.seen = refused
+	isLow := full != nil || refused != s.lastRefused || p.Available/lowMemtables < p.MemtableBytes
+	s.lastRefused = refused
+
 	growth := s.growth(old, u)
 	if full != nil && old.Full == nil {
 		s.log.Error("rejecting new data", "error", full, "free", u.Free, "reserve", p.Reserve)
@@ -289,19 +308,21 @@ func (s *Space) adjustBallast(u *Usage) {
 	p := s.config.Plan(*u)
 	target := min(s.ballastTarget(*u, p), p.MaxBallast)
 	if s.quota.bytes == 0 {
-		target = max(target, min(b.owed, u.Capacity/ballastShare))
+		target = max(target, min(b.released, u.Capacity/ballastShare))
 	}
 
-	room := p.Room - u.Outputs
+	// Determine how much of the free space the ballast may take.
+	spare := p.Room - u.Outputs
 	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
-		room = u.Free - min(p.Margin, u.Free/8)
+		spare = u.Free - min(p.Margin, u.Free/8)
 	}
-	if b.owed == 0 && p.Available > 0 { // its growth must not be what fills the disk
-		room = min(room, (p.Available-b.bytes)/2)
+	if b.released == 0 && p.Available > 0 { // its growth must not be what fills the disk
+		spare = min(spare, (p.Available-b.bytes)/2)
 	}
 
-	growth := min(target-b.bytes, room)
-	if s.isActive && s.config.HasBallast && !b.unsupported && growth > b.bytes/8 {
+	growth := min(target-b.bytes, spare)
+	mayGrow := s.isActive && s.config.HasBallast && !b.unsupported
+	if mayGrow && growth > b.bytes/8 {
 		if err := b.grow(b.bytes + growth); err != nil {
 			s.log.Debug("cannot allocate the ballast", "error", err)
 			return
@@ -310,8 +331,10 @@ func (s *Space) adjustBallast(u *Usage) {
 		u.Ballast = b.bytes
 	}
 
+	// The ballast does not grow by less than an eighth, so it counts as restored that close to
+	// its target.
 	if b.unsupported || b.bytes >= target-target/8 {
-		b.owed = 0
+		b.released = 0
 	}
 }
 
@@ -350,9 +373,10 @@ func (s *Space) Probe() {
 func (s *Space) Close() {
 	s.lock()
 	defer s.unlock()
+
 	st := s.State()
 	isUseful := st.Free < keepBallastBelow || st.Tables >= keepBallastFactor*s.ballast.bytes
-	s.ballast.close((isUseful && s.config.HasBallast) ||
-		!s.isActive) // a failed Open changes nothing
+	hasOpenFailed := !s.isActive // a failed Open must change nothing
+	s.ballast.close((isUseful && s.config.HasBallast) || hasOpenFailed)
 	s.isActive = false
 }

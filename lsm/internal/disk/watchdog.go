@@ -56,7 +56,7 @@ func (s *slot) end() {
 // there. A suspended process therefore does not look like a stalled disk.
 type Watchdog struct {
 	slots   [watchSlots]slot
-	isArmed atomic.Bool
+	isArmed atomic.Bool // the timer is set
 	stalls  atomic.Uint64
 	log     *slog.Logger
 	report  func(Stall)
@@ -71,7 +71,7 @@ type Watchdog struct {
 type sighting struct {
 	op      *operation
 	uses    uint64
-	pending time.Duration
+	pending time.Duration // how long the checks have found this operation
 }
 
 // NewWatchdog returns a Watchdog that calls report, which must not block, at every check during a
@@ -123,6 +123,8 @@ func (w *Watchdog) armLocked() {
 	}
 }
 
+// check runs on the timer. It compares each slot with the previous check, and sets the timer again
+// if any operation is pending.
 func (w *Watchdog) check() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -150,6 +152,7 @@ func (w *Watchdog) check() {
 	w.reportLocked(oldest)
 }
 
+// reportLocked reports a stall of the given operation or, if oldest is zero, the end of a stall.
 func (w *Watchdog) reportLocked(oldest sighting) {
 	was := w.stall
 	switch {
@@ -157,7 +160,7 @@ func (w *Watchdog) reportLocked(oldest sighting) {
 		op := oldest.op.verb + " " + filepath.Base(oldest.op.name)
 		w.stall = Stall{op, oldest.pending, fmt.Errorf("%w: %s has been pending for %v",
 			kv.ErrDiskStalled, op, oldest.pending.Truncate(time.Second))}
-	case was.Err != nil:
+	case was.Err != nil: // the stall has ended
 		w.stall = Stall{}
 	default:
 		return

@@ -23,13 +23,15 @@ const (
 	floor = 16
 )
 
-// Cache opens files and limits how many of them hold a descriptor. It evicts with the CLOCK
-// algorithm, and is safe for concurrent use.
+// Cache opens files and limits how many of them hold a descriptor. Each descriptor takes a slot.
+// When no slot is free, the cache evicts a file with the CLOCK algorithm: it cycles through the
+// open files, and closes the first that has not been read since the previous cycle. A Cache is safe
+// for concurrent use.
 type Cache struct {
 	fs    vfs.FS
-	limit int // for reading
+	limit int // maximum number of slots; it excludes the share of writers
 
-	created       time.Time
+	created       time.Time   // origin of Cache.now
 	fitsInMemory  func() bool // nil unless mapped reads are allowed
 	mappedReaders rcu.Domain  // of the mappings of all files
 
@@ -126,7 +128,7 @@ func (c *Cache) attach(f *File) (*descriptor, error) {
 	}
 }
 
-// takeSlot reserves room for one descriptor. It returns the limit that applied, and whether it
+// takeSlot reserves a slot for one descriptor. It returns the limit that applied, and whether it
 // closed a file. It waits only for opens and reads that are in progress. Those never wait for a
 // second slot, so any limit is free of deadlocks.
 func (c *Cache) takeSlot() (limit int, evicted bool) {
@@ -134,6 +136,8 @@ func (c *Cache) takeSlot() (limit int, evicted bool) {
 	defer c.mu.Unlock()
 
 	for c.slots >= c.limitLocked() {
+		// Wait if all slots are being opened or closed. A contested cache also waits for those,
+		// because another goroutine could take a descriptor that it closes.
 		if c.clock.Len() == 0 || (c.isContested && c.clock.Len() < c.limit) {
 			c.changed.Wait()
 			continue
@@ -144,7 +148,7 @@ func (c *Cache) takeSlot() (limit int, evicted bool) {
 		d := c.detachLocked(victim)
 		c.mu.Unlock()
 
-		victim.mapping.create(d.file)
+		victim.mapping.create(d.file) // in case no descriptor is available to reopen it
 		d.release()
 		<-d.closed // a close error cannot lose data, because the file was only read
 
@@ -172,26 +176,26 @@ func (c *Cache) limitLocked() int {
 }
 
 // reduce lowers the limit to three quarters of the descriptors in use, which also leaves room for
-// the rest of the process. failed is the limit under which the open of f failed. reduce reports
-// whether another attempt may succeed.
+// the rest of the process. failedLimit is the limit under which the open of f failed. reduce
+// reports whether another attempt may succeed.
 //
 // At the floor, the cache only trades one file for another, and only for a read. A new file can
 // wait, whereas reads fail if no descriptor is left.
-func (c *Cache) reduce(f *File, failed int, evicted bool) bool {
+func (c *Cache) reduce(f *File, failedLimit int, evicted bool) bool {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	switch {
-	case c.limitLocked() < failed: // a concurrent open has reduced it
+	case c.limitLocked() < failedLimit: // a concurrent open has reduced it
 		return true
 	case c.slots > floor:
 		c.reduced = max(c.slots*3/4, floor)
-	case evicted || c.isContested:
+	case evicted || c.isContested: // another goroutine has taken the descriptor that was closed
 		c.isContested = true
 		return false
-	case f.last == nil || c.slots == 0:
+	case f.last == nil || c.slots == 0: // f is a new file, or there is no descriptor to trade
 		return false
-	default:
+	default: // the next attempt evicts one file
 		c.reduced = c.slots
 	}
 	c.reducedAt = time.Now()
@@ -203,10 +207,11 @@ func (c *Cache) reduce(f *File, failed int, evicted bool) bool {
 func (c *Cache) victimLocked() *File {
 	for range 2 * c.clock.Len() {
 		f := c.clock.Front().Value.(*File)
-		if !f.used.Swap(false) && f.open.Load().refs.Load() == 1 {
+		wasRead := f.used.Swap(false)
+		if !wasRead && f.open.Load().refs.Load() == 1 { // only the cache has a reference
 			break
 		}
-		c.clock.MoveToBack(f.place)
+		c.clock.MoveToBack(f.clockEntry)
 	}
 	return c.clock.Front().Value.(*File)
 }
@@ -228,7 +233,8 @@ func (c *Cache) insert(f *File, file vfs.File) *descriptor {
 		c.reopens++
 	}
 
-	f.last, f.place = d, c.clock.PushBack(f)
+	f.last = d
+	f.clockEntry = c.clock.PushBack(f)
 	f.open.Store(d)
 	c.changed.Broadcast()
 	return d
@@ -239,7 +245,7 @@ func (c *Cache) insert(f *File, file vfs.File) *descriptor {
 func (c *Cache) detachLocked(f *File) *descriptor {
 	d := f.open.Swap(nil)
 	if d != nil {
-		c.clock.Remove(f.place)
+		c.clock.Remove(f.clockEntry)
 	}
 	return d
 }

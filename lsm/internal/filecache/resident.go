@@ -14,7 +14,7 @@ import (
 // and until the first read that is slow.
 type residency struct {
 	validUntil  atomic.Int64 // in the time of Cache.now
-	systemReads atomic.Int64 // that have not used the mapping, since the last check
+	systemReads atomic.Int64 // reads by system call since the last check
 	wasResident atomic.Bool  // the result of the last check
 }
 

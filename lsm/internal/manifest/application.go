@@ -36,8 +36,7 @@ func ReadApplicationID(fsys vfs.FS, dir string, num uint64) (ApplicationID, erro
 func FindForeign(fsys vfs.FS, dir string) string {
 	names, err := fsys.List(dir)
 	isForeign := func(base string) bool {
-		return !datadir.OwnsName(base) &&
-			base != datadir.DiskName
+		return !datadir.OwnsName(base) && base != datadir.DiskName
 	}
 	if err != nil || !slices.ContainsFunc(names, isForeign) {
 		return ""

@@ -47,16 +47,16 @@ import (
 // For example, an edit that only sets the next file number to 9 is 04 09. A tombstone for the keys
 // in ["a", "c") at sequence number 300 is 08 01 61 01 63 ac 02.
 type Edit struct {
-	DatabaseID uint64 // 0 means unchanged, as in all numeric fields
-	LogSegment uint64
-	LogStart   wal.Pos
-	LogEnd     wal.Pos
-	LastSeq    sstable.Seq
+	DatabaseID uint64      // 0 means unchanged, as in all numeric fields
+	LogSegment uint64      // oldest WAL segment that is needed
+	LogStart   wal.Pos     // position of the first record of that segment
+	LogEnd     wal.Pos     // end of the WAL after a clean close
+	LastSeq    sstable.Seq // highest sequence number in any SSTable
 	NextFile   uint64
 	Added      []LevelTable
 	Removed    []RemovedTable
-	Deleted    compaction.RangeTombstones
-	Ended      compaction.RangeTombstones
+	Deleted    compaction.RangeTombstones // new range tombstones
+	Ended      compaction.RangeTombstones // expired range tombstones; see tag 9
 
 	Owner          uint64 // new owner of objects; see Objects
 	Inode          uint64
@@ -67,103 +67,115 @@ type Edit struct {
 }
 
 const (
-	tagDatabaseID = 1
-	tagLog        = 2
-	tagLastSeq    = 3
-	tagNextFile   = 4
-	tagAdd        = 5
-	tagRemove     = 6
-	tagLogEnd     = 7
-	tagDeleted    = 8
-	tagEnded      = 9
-	tagObject     = 10
-	tagOwner      = 11
-	tagDropped    = 12
-	tagGone       = 13
-	tagAge        = 14
-	tagRead       = 15
-	tagCleared    = 16
-	tagIngested   = 17
-	tagZstd       = 18
-	tagExpiry     = 19
-	tagReferenced = 20
+	tagDatabaseID    = 1
+	tagLog           = 2
+	tagLastSeq       = 3
+	tagNextFile      = 4
+	tagAdd           = 5
+	tagRemove        = 6
+	tagLogEnd        = 7
+	tagDeleted       = 8
+	tagEnded         = 9
+	tagObject        = 10
+	tagOwner         = 11
+	tagDropped       = 12
+	tagDeletedObject = 13
+	tagAge           = 14
+	tagRead          = 15
+	tagCleared       = 16
+	tagIngested      = 17
+	tagZstd          = 18
+	tagExpiry        = 19
+	tagReferenced    = 20
 )
 
 // ErrMalformed means that an edit cannot be decoded or contradicts the edits before it.
 var ErrMalformed = errors.New("malformed manifest edit")
 
+// encode appends the fields of e that are set to dst, in the format described at Edit.
 func (e *Edit) encode(dst []byte) []byte {
-	u := binary.AppendUvarint
 	if e.DatabaseID != 0 {
-		dst = u(u(dst, tagDatabaseID), e.DatabaseID)
+		dst = appendUvarints(dst, tagDatabaseID, e.DatabaseID)
 	}
 	if e.LogSegment != 0 {
-		dst = u(u(u(dst, tagLog), e.LogSegment), uint64(e.LogStart))
+		dst = appendUvarints(dst, tagLog, e.LogSegment, uint64(e.LogStart))
 	}
 	if e.LastSeq != 0 {
-		dst = u(u(dst, tagLastSeq), uint64(e.LastSeq))
+		dst = appendUvarints(dst, tagLastSeq, uint64(e.LastSeq))
 	}
 	if e.NextFile != 0 {
-		dst = u(u(dst, tagNextFile), e.NextFile)
+		dst = appendUvarints(dst, tagNextFile, e.NextFile)
 	}
 
 	for _, a := range e.Added {
-		m := a.Meta
-		dst = u(u(u(u(u(dst, tagAdd), uint64(a.Level)), m.Num), m.UID), m.Bytes)
-		dst = appendKey(appendKey(dst, m.Smallest), m.Largest)
-		dst = u(u(dst, uint64(m.MinSeq)), uint64(m.MaxSeq))
-		dst = u(u(u(dst, m.Entries), m.Tombstones), m.RawBytes)
-		if m.Ingested {
-			dst = u(dst, tagIngested)
-		}
-		if m.Zstd {
-			dst = u(dst, tagZstd)
-		}
-
-		if x := m.Expiry; x != (sstable.Expiry{}) {
-			dst = u(u(u(dst, tagExpiry), uint64(x.First)), uint64(x.Last))
-			dst = u(u(dst, uint64(x.Tenth)), uint64(x.Quarter))
-		}
-		if m.ReferencedBytes > 0 {
-			dst = u(u(dst, tagReferenced), m.ReferencedBytes)
-		}
-
-		if datadir.InTier(m) {
-			dst = u(u(u(dst, tagObject), m.Object.Owner), m.Object.Number)
-			if m.Cleared > 0 { // a local SSTable has this in its properties
-				dst = u(u(dst, tagCleared), uint64(m.Cleared))
-			}
-		}
+		dst = appendTable(dst, a)
 	}
-
 	for _, r := range e.Removed {
-		dst = u(u(u(dst, tagRemove), uint64(r.Level)), r.Num)
+		dst = appendUvarints(dst, tagRemove, uint64(r.Level), r.Num)
 	}
 	if e.LogEnd != 0 {
-		dst = u(u(dst, tagLogEnd), uint64(e.LogEnd))
+		dst = appendUvarints(dst, tagLogEnd, uint64(e.LogEnd))
 	}
 	for _, t := range e.Deleted {
-		dst = appendRange(u(dst, tagDeleted), t)
+		dst = appendRange(appendUvarints(dst, tagDeleted), t)
 	}
 	for _, t := range e.Ended {
-		dst = appendRange(u(dst, tagEnded), t)
+		dst = appendRange(appendUvarints(dst, tagEnded), t)
 	}
 
 	if e.Owner != 0 {
-		dst = u(u(u(dst, tagOwner), e.Owner), e.Inode)
+		dst = appendUvarints(dst, tagOwner, e.Owner, e.Inode)
 	}
 	for _, d := range e.DroppedObjects {
-		dst = u(u(u(u(dst, tagDropped), d.Table), d.Object), uint64(d.At))
+		dst = appendUvarints(dst, tagDropped, d.Table, d.Object, uint64(d.At))
 	}
 	for _, number := range e.DeletedObjects {
-		dst = u(u(dst, tagGone), number)
+		dst = appendUvarints(dst, tagDeletedObject, number)
 	}
 	if e.Age != 0 {
-		dst = u(u(dst, tagAge), uint64(e.Age))
+		dst = appendUvarints(dst, tagAge, uint64(e.Age))
 	}
-
 	for _, r := range e.Reads {
-		dst = u(u(u(dst, tagRead), r.Table), uint64(r.At))
+		dst = appendUvarints(dst, tagRead, r.Table, uint64(r.At))
+	}
+	return dst
+}
+
+// appendTable appends the field that adds an SSTable, and then the fields with its optional
+// attributes.
+func appendTable(dst []byte, t LevelTable) []byte {
+	m := t.Meta
+	dst = appendUvarints(dst, tagAdd, uint64(t.Level), m.Num, m.UID, m.Bytes)
+	dst = appendKey(dst, m.Smallest)
+	dst = appendKey(dst, m.Largest)
+	dst = appendUvarints(dst, uint64(m.MinSeq), uint64(m.MaxSeq))
+	dst = appendUvarints(dst, m.Entries, m.Tombstones, m.RawBytes)
+
+	if m.Ingested {
+		dst = appendUvarints(dst, tagIngested)
+	}
+	if m.Zstd {
+		dst = appendUvarints(dst, tagZstd)
+	}
+	if x := m.Expiry; x != (sstable.Expiry{}) {
+		dst = appendUvarints(dst, tagExpiry, uint64(x.First), uint64(x.Last))
+		dst = appendUvarints(dst, uint64(x.Tenth), uint64(x.Quarter))
+	}
+	if m.ReferencedBytes > 0 {
+		dst = appendUvarints(dst, tagReferenced, m.ReferencedBytes)
+	}
+	if datadir.InTier(m) {
+		dst = appendUvarints(dst, tagObject, m.Object.Owner, m.Object.Number)
+		if m.Cleared > 0 { // a local SSTable has this in its properties
+			dst = appendUvarints(dst, tagCleared, uint64(m.Cleared))
+		}
+	}
+	return dst
+}
+
+func appendUvarints(dst []byte, values ...uint64) []byte {
+	for _, v := range values {
+		dst = binary.AppendUvarint(dst, v)
 	}
 	return dst
 }
@@ -221,7 +233,8 @@ func DecodeEdit(data []byte) (*Edit, error) {
 		case tagDatabaseID:
 			e.DatabaseID = r.uint()
 		case tagLog:
-			e.LogSegment, e.LogStart = r.uint(), wal.Pos(r.uint())
+			e.LogSegment = r.uint()
+			e.LogStart = wal.Pos(r.uint())
 			if e.LogSegment == 0 {
 				r.fail("WAL segment number is 0")
 			}
@@ -263,14 +276,15 @@ func DecodeEdit(data []byte) (*Edit, error) {
 		case tagReferenced:
 			r.lastAdded(e).ReferencedBytes = r.uint()
 		case tagOwner:
-			e.Owner, e.Inode = r.uint(), r.uint()
+			e.Owner = r.uint()
+			e.Inode = r.uint()
 			if e.Owner == 0 {
 				r.fail("object owner is 0")
 			}
 		case tagDropped:
 			d := DroppedObject{Table: r.uint(), Object: r.uint(), At: int64(r.uint())}
 			e.DroppedObjects = append(e.DroppedObjects, d)
-		case tagGone:
+		case tagDeletedObject:
 			e.DeletedObjects = append(e.DeletedObjects, r.uint())
 		case tagAge:
 			e.Age = int64(r.uint())
@@ -284,6 +298,8 @@ func DecodeEdit(data []byte) (*Edit, error) {
 	return e, r.err
 }
 
+// editReader consumes the values of an encoded edit. After its first error, it returns zero values,
+// so a caller needs to check err only once.
 type editReader struct {
 	data []byte
 	err  error
@@ -316,11 +332,11 @@ func (r *editReader) level() int {
 }
 
 func (r *editReader) key() sstable.Key {
-	user := r.user()
+	user := r.userKey()
 	return sstable.Key{User: user, Trailer: r.uint()}
 }
 
-func (r *editReader) user() []byte {
+func (r *editReader) userKey() []byte {
 	n := r.uint()
 	if n > sstable.MaxKeyBytes || n > uint64(len(r.data)) {
 		r.fail("key is longer than the record or the size limit")
@@ -333,10 +349,12 @@ func (r *editReader) user() []byte {
 
 // rangeAfter reads a range tombstone, checks that it sorts after those in list, and appends it.
 func (r *editReader) rangeAfter(list compaction.RangeTombstones) compaction.RangeTombstones {
-	t := compaction.RangeTombstone{Lower: r.user(), Upper: r.user(), Seq: sstable.Seq(r.uint())}
+	t := compaction.RangeTombstone{Lower: r.userKey(), Upper: r.userKey(),
+		Seq: sstable.Seq(r.uint())}
 	n := len(list)
 	switch {
 	case r.err != nil:
+		// The tombstone is incomplete, and r has failed already.
 	case !rangedel.Before(t.Lower, t.Upper), t.Seq == 0, t.Seq > sstable.SeqMax:
 		r.fail("invalid range tombstone")
 	case n > 0 && (list[n-1].Upper == nil || bytes.Compare(list[n-1].Upper, t.Lower) > 0):

@@ -18,7 +18,7 @@ type Elsewhere struct {
 
 // Localize rewrites the manifest of a checkpoint to list all SSTables as local files, and returns
 // the SSTables that the caller must download. See lsm.Localize.
-func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
+func Localize(fsys vfs.FS, dir string) (remote []Elsewhere, err error) {
 	num, err := datadir.ReadCurrent(fsys, dir)
 	if err != nil {
 		return nil, err
@@ -29,33 +29,33 @@ func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
 		return nil, err
 	}
 
-	whole := s.Snapshot()
-	for _, a := range whole.Added {
+	snapshot := s.Snapshot()
+	for _, a := range snapshot.Added {
 		if m := a.Meta; m.IsRemote() {
-			away = append(away, Elsewhere{File: filepath.Base(datadir.TableName(dir, m.Num)),
+			remote = append(remote, Elsewhere{File: filepath.Base(datadir.TableName(dir, m.Num)),
 				Object: ObjectName(m.Num, m.Object), Bytes: int64(m.Bytes)})
 			m.Object = sstable.ObjectID{}
 		}
 	}
 
-	if away == nil {
+	if remote == nil {
 		return nil, nil
 	}
 
-	Objects{}.AddTo(whole)
+	Objects{}.AddTo(snapshot)
 	id, err := ReadApplicationID(fsys, dir, num)
 	if err != nil {
 		return nil, err
 	}
 
-	next := whole.NextFile
-	whole.NextFile++
+	next := snapshot.NextFile
+	snapshot.NextFile++
 	m := Writer{FS: fsys, Dir: dir, DirSync: &datadir.Syncer{FS: fsys, Dir: dir},
 		Remover: &datadir.Remover{FS: fsys}, Application: id, Num: num}
 	defer m.Abandon()
 
-	if err := m.rotate(whole, next); err != nil {
+	if err := m.rotate(snapshot, next); err != nil {
 		return nil, fmt.Errorf("write the manifest of %s: %w", dir, err)
 	}
-	return away, nil
+	return remote, nil
 }

@@ -45,15 +45,15 @@ func (e *Edit) hasObjects() bool {
 	if e == nil {
 		return false
 	}
-	isAway := func(a LevelTable) bool { return datadir.InTier(a.Meta) }
-	return e.Owner != 0 || len(e.DroppedObjects)+len(e.DeletedObjects)+len(e.Reads) > 0 ||
-		e.Age != 0 ||
-		slices.ContainsFunc(e.Added, isAway)
+	isRemote := func(a LevelTable) bool { return datadir.InTier(a.Meta) }
+	hasLists := len(e.DroppedObjects)+len(e.DeletedObjects)+len(e.Reads) > 0
+	return e.Owner != 0 || hasLists || e.Age != 0 || slices.ContainsFunc(e.Added, isRemote)
 }
 
 // Apply returns the state after an edit.
 func (o Objects) Apply(e *Edit) Objects {
 	if e.Owner != 0 && e.Owner != o.Owner {
+		// A new owner must not delete the objects of the old one, so Dropped is left behind.
 		o = Objects{Owner: e.Owner, Inode: e.Inode, Age: o.Age, Reads: o.Reads}
 	}
 	o.Age = max(o.Age, e.Age)

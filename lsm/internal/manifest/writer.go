@@ -33,7 +33,7 @@ type Writer struct {
 
 	Num          uint64
 	Log          *wal.Writer // nil if the next Append must start a new manifest
-	bytes        int64       // appended so far
+	bytes        int64       // appended since the snapshot
 	Limit        int64       // size at which a new manifest is started
 	MayBeCurrent bool        // after a failed Append: the edit may have taken effect
 	stale        []uint64    // obsolete or failed manifests that CURRENT may still name
@@ -44,17 +44,17 @@ type Writer struct {
 // minRotateBytes is the size below which a manifest is never rewritten.
 const minRotateBytes = 1 << 20
 
-// Append makes e durable. If it starts a new manifest, it calls draw for the file number and then
-// all for a snapshot of the state after e, in this order so that the snapshot's NextFile is above
-// the new number. After an error, MayBeCurrent reports whether e may have taken effect. The next
-// Append resolves that by writing a snapshot to a new manifest.
-func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
-	if m.Log == nil || m.bytes > m.Limit || (e.hasObjects() && !m.HasObjects) ||
-		(e.hasIngested() && !m.HasIngested) || (e.hasZstd() && !m.HasZstd) ||
-		(e.hasValues() && !m.HasValues) {
-		num := draw()
-		return m.rotate(all(), num)
+// Append makes e durable. If it starts a new manifest, it calls newFileNum and then snapshot, which
+// returns the state after e. In this order, the snapshot's NextFile is above the new number.
+//
+// After an error, MayBeCurrent reports whether e may have taken effect. The next Append resolves
+// that by writing a snapshot to a new manifest.
+func (m *Writer) Append(e *Edit, snapshot func() *Edit, newFileNum func() uint64) error {
+	if m.Log == nil || m.bytes > m.Limit || m.needsNewerFormat(e) {
+		num := newFileNum()
+		return m.rotate(snapshot(), num)
 	}
+
 	data := e.encode(nil)
 	m.bytes += int64(len(data))
 	m.MayBeCurrent = true
@@ -63,6 +63,15 @@ func (m *Writer) Append(e *Edit, all func() *Edit, draw func() uint64) error {
 		return err
 	}
 	return nil
+}
+
+// needsNewerFormat reports whether e uses a feature that the current manifest does not. The format
+// is recorded in CURRENT, which only a rotation rewrites.
+func (m *Writer) needsNewerFormat(e *Edit) bool {
+	return (e.hasObjects() && !m.HasObjects) ||
+		(e.hasIngested() && !m.HasIngested) ||
+		(e.hasZstd() && !m.HasZstd) ||
+		(e.hasValues() && !m.HasValues)
 }
 
 // CurrentText returns the contents of CURRENT for manifest num.
@@ -127,11 +136,12 @@ func (m *Writer) Close() error {
 	return nil
 }
 
-// rotate writes manifest num with the snapshot all as its only edit, and makes it current.
-func (m *Writer) rotate(all *Edit, num uint64) error {
+// rotate writes manifest num with snapshot as its only edit, and makes it current.
+func (m *Writer) rotate(snapshot *Edit, num uint64) error {
 	old := m.Num
 	m.Abandon()
 	m.MayBeCurrent = false
+
 	name := datadir.ManifestName(m.Dir, num)
 	mark := m.DirSync.Mark()
 	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: uint64(m.Application),
@@ -142,15 +152,17 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 		return err
 	}
 
-	m.HasRanges = m.HasRanges || len(all.Deleted) > 0
-	m.HasObjects = all.hasObjects()
-	m.HasIngested = all.hasIngested()
-	m.HasZstd = all.hasZstd()
-	m.HasValues = all.hasValues()
-	m.HasExpiry = m.HasExpiry || all.HasExpiry()
+	m.HasRanges = m.HasRanges || len(snapshot.Deleted) > 0
+	m.HasObjects = snapshot.hasObjects()
+	m.HasIngested = snapshot.hasIngested()
+	m.HasZstd = snapshot.hasZstd()
+	m.HasValues = snapshot.hasValues()
+	m.HasExpiry = m.HasExpiry || snapshot.HasExpiry()
 
-	data := all.encode(nil)
-	if err = w.Sync(w.Append(data)); err == nil {
+	// The new manifest and its name must be durable before CURRENT refers to it.
+	data := snapshot.encode(nil)
+	err = w.Sync(w.Append(data))
+	if err == nil {
 		err = m.DirSync.Sync(mark)
 	}
 	if err == nil {
@@ -172,6 +184,7 @@ func (m *Writer) rotate(all *Edit, num uint64) error {
 	m.written.Store(int32(datadir.FormatNumber(m.format())))
 	m.bytes = 0
 	m.Limit = max(minRotateBytes, 2*int64(len(data)))
+
 	if old != 0 {
 		m.stale = append(m.stale, old)
 	}

@@ -22,8 +22,8 @@ type Database struct {
 	// Backup is held while a backup of the database is in progress.
 	Backup sync.Mutex
 
-	key  any
-	dir  os.FileInfo
+	key  any         // the *lsm.DB, whose package imports this one
+	dir  os.FileInfo // identifies the directory, even after a rename
 	lock io.Closer
 }
 
@@ -41,6 +41,7 @@ func Register(db any, d *Database, lock io.Closer) io.Closer {
 	if err != nil {
 		return lock
 	}
+
 	d.key = db
 	d.lock = lock
 	databases.Store(db, d)
@@ -67,14 +68,14 @@ func Find(db any) *Database {
 }
 
 // IsReadOnly reports whether this process has the directory open, and only for reading.
-func IsReadOnly(dir string) (is bool) {
+func IsReadOnly(dir string) (isReadOnly bool) {
 	for _, value := range databases.Range {
 		if d := value.(*Database); d.IsAt(dir) {
-			is = d.ReadOnly
-			if !is {
+			isReadOnly = d.ReadOnly
+			if !isReadOnly {
 				break
 			}
 		}
 	}
-	return is
+	return isReadOnly
 }

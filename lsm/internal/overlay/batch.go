@@ -56,7 +56,7 @@ func (b *Batch) takeError() (err error) {
 
 // Reset empties the batch. It keeps the memory unless an iterator may still read it.
 func (b *Batch) Reset() {
-	if b.index.generation > 0 {
+	if b.index.generation > 0 { // an iterator has been created
 		b.writes = kv.Batch{}
 		b.gaps.Advance()
 		b.gaps.Clear()
@@ -111,8 +111,11 @@ func (b *Batch) indexed() *index {
 		b.gaps.Put(added, b.gaps.version)
 	}
 
-	next := func(content []byte) field { // each field follows its length, a uvarint
-		at += (bits.Len(uint(len(content))|1)+6)/7 + len(content)
+	// The index stores offsets, but kv.WritesOf returns slices. next therefore advances at over one
+	// field, which consists of its length as a uvarint and its content, and locates the content.
+	next := func(content []byte) field {
+		lengthBytes := (bits.Len(uint(len(content))|1) + 6) / 7
+		at += lengthBytes + len(content)
 		return field{uint32(at - len(content)), uint32(len(content))}
 	}
 	for w := kv.WritesOf(added); w.Next(); {
@@ -127,7 +130,7 @@ func (b *Batch) indexed() *index {
 			x.points = x.insert(x.points, n)
 		case kv.KindDelete:
 			x.points = x.insert(x.points, x.newNode(key, field{}, true))
-		default:
+		default: // kv.KindDeleteRange
 			x.deleteRange(key, next(w.Value))
 		}
 	}

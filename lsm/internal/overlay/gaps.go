@@ -11,8 +11,9 @@ import (
 const minGapSteps = 16
 
 // Gaps holds the key ranges in which iterators of a batch found no pair, so that later ones can
-// seek past the batch's deletions. The version takes the place of the sequence number in package
-// spans. The iterators may run on other goroutines than the batch.
+// seek past the batch's deletions. Package spans implements the mechanism. A batch has no sequence
+// numbers, so a version that counts its changes takes their place. The iterators may run on other
+// goroutines than the batch.
 type Gaps struct {
 	spans.Set
 

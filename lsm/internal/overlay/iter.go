@@ -25,13 +25,16 @@ type Base interface {
 // Iter is an sstable.Iterator over the pairs that the database would contain after the batch. Each
 // key appears once, as a put with sequence number 0. A key stays valid for one more move, as
 // sstable.Merge promises its callers. Only a seek may change the direction.
+//
+// It merges two candidates: the next pair of base, and the next point, which is a put or delete of
+// one key in the batch. A point takes precedence over a pair of base with the same key.
 type Iter struct {
 	index        index
 	base         Base
 	lower, upper []byte // an empty bound is unbounded
 
 	backward bool
-	inBase   bool  // base is on its nearest pair that has not been passed
+	hasBase  bool  // base is on its nearest pair that has not been passed
 	point    *node // nearest point of the batch that has not been passed, or nil
 	isPoint  bool  // the current pair is point rather than the pair of base
 
@@ -60,7 +63,8 @@ func (it *Iter) First() bool { return it.SeekGE(nil) }
 
 // Last moves to the last pair.
 func (it *Iter) Last() bool {
-	it.backward, it.inBase = true, it.base.Last()
+	it.backward = true
+	it.hasBase = it.base.Last()
 	it.point = it.index.before(it.index.points, it.upper, false)
 	return it.settle()
 }
@@ -75,7 +79,8 @@ func (it *Iter) SeekGE(key []byte) bool {
 }
 
 func (it *Iter) seekGE(key []byte) {
-	it.backward, it.inBase = false, it.base.SeekGE(key)
+	it.backward = false
+	it.hasBase = it.base.SeekGE(key)
 	it.point = it.index.after(it.index.points, key, true)
 }
 
@@ -89,7 +94,9 @@ func (it *Iter) SeekLT(key []byte) bool {
 }
 
 func (it *Iter) seekLT(key []byte) {
-	it.backward, it.inBase, it.point = true, it.base.SeekLT(key), nil
+	it.backward = true
+	it.hasBase = it.base.SeekLT(key)
+	it.point = nil
 	if len(key) > 0 {
 		it.point = it.index.before(it.index.points, key, false)
 	}
@@ -112,9 +119,9 @@ func (it *Iter) advance() bool {
 
 func (it *Iter) passBase() {
 	if it.backward {
-		it.inBase = it.base.Prev()
+		it.hasBase = it.base.Prev()
 	} else {
-		it.inBase = it.base.Next()
+		it.hasBase = it.base.Next()
 	}
 }
 
@@ -122,7 +129,7 @@ func (it *Iter) passBase() {
 func (it *Iter) passPoint() {
 	x := &it.index
 	key := x.bytes(it.point.key)
-	if it.inBase && bytes.Equal(it.base.Key(), key) {
+	if it.hasBase && bytes.Equal(it.base.Key(), key) {
 		it.passBase()
 	}
 	if it.backward {
@@ -135,9 +142,9 @@ func (it *Iter) passPoint() {
 // passRange seeks base past a range that the batch deletes.
 func (it *Iter) passRange(r *node) {
 	if it.backward {
-		it.inBase = it.base.SeekLT(it.index.bytes(r.key))
+		it.hasBase = it.base.SeekLT(it.index.bytes(r.key))
 	} else {
-		it.inBase = r.value.size > 0 && it.base.SeekGE(it.index.bytes(r.value))
+		it.hasBase = r.value.size > 0 && it.base.SeekGE(it.index.bytes(r.value))
 	}
 }
 
@@ -148,25 +155,27 @@ func (it *Iter) passGap(g *spans.Span) {
 		it.seekLT(g.Lower)
 	case g.Upper != nil:
 		it.seekGE(g.Upper)
-	default:
-		it.inBase = false
+	default: // the gap has no upper bound, so both candidates are exhausted
+		it.hasBase = false
 		it.point = nil
 	}
 }
 
-// settle makes the nearer of the two candidates the current pair, passing deleted keys.
+// settle makes the nearer of the two candidates the current pair, and reports whether there is one.
+// It passes deleted keys, and records a gap if there were many.
 func (it *Iter) settle() bool {
-	for steps := 0; it.inBase || it.base.Err() == nil; steps++ {
+	for steps := 0; it.hasBase || it.base.Err() == nil; steps++ {
 		key, deletion := it.nearest()
 		if deletion == nil {
 			if steps >= minGapSteps {
 				it.recordGap(it.spare, key, steps)
 			}
-			it.key, it.spare = append(it.spare[:0], key...), it.key
+			it.spare = append(it.spare[:0], key...)
+			it.key, it.spare = it.spare, it.key
 			return key != nil
 		}
 
-		if steps == 0 {
+		if steps == 0 { // remember where the gap begins
 			it.spare = append(it.spare[:0], key...)
 		}
 
@@ -193,7 +202,7 @@ func (it *Iter) nearest() (key []byte, deletion *node) {
 		return x.bytes(it.point.key), it.point
 	case it.isPoint:
 		return x.bytes(it.point.key), nil
-	case it.inBase:
+	case it.hasBase:
 		return it.base.Key(), x.rangeOver(it.base.Key())
 	}
 	return nil, nil
@@ -212,7 +221,9 @@ func (it *Iter) recordGap(first, found []byte, steps int) {
 		upper = rangedel.NilIfEmpty(it.upper)
 	}
 	if !it.gaps.record(lower, upper, it.version, steps) {
-		it.gaps = &Gaps{version: it.version} // the iterator's view is now its own
+		// The batch has changed since the iterator was created, so the iterator's gaps are no
+		// longer valid for others. It keeps them in a set of its own.
+		it.gaps = &Gaps{version: it.version}
 	}
 }
 
@@ -221,9 +232,9 @@ func successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 // comesFirst reports whether the key of a point is within the bounds and not beyond that of base.
 func (it *Iter) comesFirst(key []byte) bool {
 	switch {
-	case it.inBase && it.backward:
+	case it.hasBase && it.backward:
 		return bytes.Compare(key, it.base.Key()) >= 0
-	case it.inBase:
+	case it.hasBase:
 		return bytes.Compare(key, it.base.Key()) <= 0
 	case it.backward:
 		return bytes.Compare(key, it.lower) >= 0

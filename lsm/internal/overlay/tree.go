@@ -19,10 +19,11 @@ type node struct {
 	isExpiring  bool // an expiry time follows the value in the encoded batch
 }
 
-// index is the effect of a prefix of a batch. A copy is immutable once the generation of the
-// original has been incremented, because only nodes of the current generation are changed in place.
+// index orders the writes of a batch by key, in two treaps. It is copy-on-write. An iterator copies
+// the struct and increments the generation of the original. Only nodes of the current generation
+// are changed in place, so the iterator's trees stay as they were.
 type index struct {
-	record []byte
+	record []byte // the part of the encoded batch that has been indexed
 	// points holds the last write of each key, unless a later range deletion covers it. A point
 	// therefore takes precedence over ranges.
 	points *node
@@ -96,16 +97,18 @@ func (x *index) insert(n, add *node) *node {
 	case c < 0:
 		child := x.insert(n.left, add) // mutable, like every result of insert
 		n.left = child
-		if child.rank > n.rank {
-			n.left, child.right = child.right, n
+		if child.rank > n.rank { // rotate right to restore the heap order
+			n.left = child.right
+			child.right = n
 			return child
 		}
 
 	default:
 		child := x.insert(n.right, add)
 		n.right = child
-		if child.rank > n.rank {
-			n.right, child.left = child.left, n
+		if child.rank > n.rank { // rotate left
+			n.right = child.left
+			child.left = n
 			return child
 		}
 	}
@@ -127,6 +130,8 @@ func (x *index) replace(n *node, lower, upper []byte, add *node) *node {
 // deleteRange removes the points in [lower, upper), and unites the range with its neighbors.
 func (x *index) deleteRange(lower, upper field) {
 	x.points = x.replace(x.points, x.bytes(lower), x.bytes(upper), nil)
+
+	// Widen the range over an existing range that overlaps or touches either of its ends.
 	if r := x.before(x.ranges, x.bytes(lower), true); r != nil && x.reaches(r, lower) {
 		lower = r.key
 	}
@@ -159,7 +164,9 @@ func (x *index) after(n *node, key []byte, orEqual bool) (found *node) {
 // before is the mirror image of after. An empty key is greater than all keys.
 func (x *index) before(n *node, key []byte, orEqual bool) (found *node) {
 	for n != nil {
-		if c := bytes.Compare(x.bytes(n.key), key); c < 0 || (c == 0 && orEqual) || len(key) == 0 {
+		c := bytes.Compare(x.bytes(n.key), key)
+		isBefore := c < 0 || (c == 0 && orEqual)
+		if isBefore || len(key) == 0 {
 			found = n
 			n = n.right
 		} else {

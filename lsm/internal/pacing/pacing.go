@@ -69,6 +69,8 @@ func (r *reader) ReadAt(p []byte, off int64) (n int, err error) {
 		got := 0
 		got, err = r.from.ReadAt(p[n:min(n+StepBytes, len(p))], off+int64(n))
 		n += got
+
+		// Small reads accumulate until they have cost as much as one whole step.
 		used := r.used.Add(int64(time.Since(began) + r.perByte*time.Duration(got)))
 		if time.Duration(used) >= r.perByte*StepBytes {
 			r.yield(r.ctx, time.Duration(r.used.Swap(0)))

@@ -10,18 +10,21 @@ import (
 	"kvd/sstable"
 )
 
-// Layers holds the live range tombstones as a stack of sorted lists, oldest first. Layers are
-// merged so that each weighs less than half as much as the one before it, which makes their number
-// logarithmic. With a single list, adding one tombstone would copy all of them.
+// Layers holds the live range tombstones as a stack of sorted lists, oldest first. With a single
+// list, adding one tombstone would copy all of them. Instead, new tombstones form a layer of their
+// own, and adjacent layers are merged until each has less than half the weight, or number of
+// tombstones, of the one before it. The number of layers is therefore logarithmic.
 //
-// A cut is a sequence number at which the tombstones must stay separable: that of a snapshot, or
-// the start of a memtable, which is flushed separately. A merged layer that contains a cut keeps
-// the two layers from which it was made. Only a reader at that cut descends into them, and it also
-// searches a logarithmic number of lists.
+// Where tombstones overlap, a merged list keeps only the newest, so it cannot serve a reader that
+// must not see that one. A cut is a sequence number at which such a reader exists: that of a
+// snapshot, or the start of a memtable, which is flushed separately. A merged layer that contains a
+// cut keeps its parts, the two layers from which it was made. Only a reader at that cut descends
+// into them, and it also searches a logarithmic number of lists.
 //
 // A Layers value is immutable. Nil is empty.
 type Layers []*layer
 
+// layer is a sorted list of the tombstones of consecutive commits.
 type layer struct {
 	indexedList
 
@@ -29,7 +32,7 @@ type layer struct {
 	// none of it, and readers from newest on see all of it.
 	oldest, newest sstable.Seq
 
-	older, newer *layer // both nil unless there was a cut in [oldest, newest)
+	older, newer *layer // the parts; both nil unless there was a cut in [oldest, newest)
 	weight       int    // total length of the lists that have no parts
 }
 
@@ -62,8 +65,10 @@ func (l *layer) pruned(cuts Cuts) *layer {
 	if cuts == nil || !cuts(l.oldest, l.newest) {
 		return l.withParts(nil, nil)
 	}
-	if older, newer := l.older.pruned(cuts), l.newer.pruned(cuts); older != l.older ||
-		newer != l.newer {
+
+	older := l.older.pruned(cuts)
+	newer := l.newer.pruned(cuts)
+	if older != l.older || newer != l.newer {
 		return l.withParts(older, newer)
 	}
 	return l
@@ -75,14 +80,17 @@ func (r Layers) With(list compaction.RangeTombstones, cuts Cuts) Layers {
 	if len(list) == 0 {
 		return r
 	}
+
 	next := append(make(Layers, 0, len(r)+1), r...)
 	for n := len(next); n > 1 && next[n-2].weight <= 2*next[n-1].weight; n-- {
 		next = append(next[:n-2], merge(next[n-2], next[n-1], cuts))
 	}
+
 	newest := list.Newest()
 	return append(next, newLayer(list, newest, newest))
 }
 
+// merge returns the union of two adjacent layers. It keeps them as parts if a cut needs them.
 func merge(older, newer *layer, cuts Cuts) *layer {
 	merged := newLayer(newer.list.Onto(older.list), older.oldest, newer.newest)
 	if cuts != nil && cuts(merged.oldest, merged.newest) {
@@ -114,20 +122,20 @@ func (r Layers) Weight() (sum int) {
 }
 
 // Without returns r without the tombstones in ended. It copies only the lists that overlap them.
-func (r Layers) Without(ended compaction.RangeTombstones) (left Layers) {
+func (r Layers) Without(ended compaction.RangeTombstones) (remaining Layers) {
 	if len(ended) == 0 {
 		return r
 	}
 	for _, l := range r {
 		l = l.without(ended)
 		if l != nil {
-			left = append(left, l)
+			remaining = append(remaining, l)
 		}
 	}
-	return left
+	return remaining
 }
 
-// without returns nil if nothing is left of l.
+// without returns l without the tombstones in ended, or nil if nothing is left of l.
 func (l *layer) without(ended compaction.RangeTombstones) *layer {
 	if !overlap(l.list, ended) {
 		return l
@@ -138,19 +146,20 @@ func (l *layer) without(ended compaction.RangeTombstones) *layer {
 		return nil
 	}
 
-	left := newLayer(list, l.oldest, l.newest)
+	remaining := newLayer(list, l.oldest, l.newest)
 	if l.older == nil {
-		return left
+		return remaining
 	}
 
-	older, newer := l.older.without(ended), l.newer.without(ended)
+	older := l.older.without(ended)
+	newer := l.newer.without(ended)
 	switch {
 	case older == nil:
 		return newer
 	case newer == nil:
 		return older
 	}
-	return left.withParts(older, newer)
+	return remaining.withParts(older, newer)
 }
 
 // overlap reports whether two lists have a key in common.
@@ -175,7 +184,9 @@ func (r Layers) Slice(after, upTo sstable.Seq) (found Layers) {
 	return found
 }
 
+// appendSlice appends l to dst if it lies in (after, upTo], or else the parts of l that do.
 func (l *layer) appendSlice(dst Layers, after, upTo sstable.Seq) Layers {
+	// A layer without parts contains no cut, so it counts as a whole, at its newest commit.
 	switch {
 	case l.newest <= after || upTo < l.oldest:
 		return dst
@@ -184,7 +195,9 @@ func (l *layer) appendSlice(dst Layers, after, upTo sstable.Seq) Layers {
 	case l.older == nil:
 		return dst
 	}
-	return l.newer.appendSlice(l.older.appendSlice(dst, after, upTo), after, upTo)
+
+	dst = l.older.appendSlice(dst, after, upTo)
+	return l.newer.appendSlice(dst, after, upTo)
 }
 
 // Lists returns the list of each layer.
@@ -212,6 +225,7 @@ func (r Layers) Over(user []byte, seq sstable.Seq) sstable.Seq {
 	return 0
 }
 
+// over is Layers.Over for one layer.
 func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 	if seq < l.oldest {
 		return 0
@@ -227,6 +241,7 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 		return 0
 	}
 
+	// The reader sees only some of the layer, so its parts decide.
 	if over := l.newer.over(user, seq); over > 0 {
 		return over
 	}
@@ -235,14 +250,16 @@ func (l *layer) over(user []byte, seq sstable.Seq) sstable.Seq {
 
 // FromRecord returns the range tombstones of a batch whose first write has sequence number first.
 func FromRecord(record []byte, first sstable.Seq) compaction.RangeTombstones {
+	// The latest tombstone stays outside the layers, so a batch with only one builds none.
 	var earlier Layers
 	var last compaction.RangeTombstones
-	for ops := kv.WritesOf(record); ops.Next(); first++ {
+	seq := first
+	for ops := kv.WritesOf(record); ops.Next(); seq++ {
 		if ops.Kind == kv.KindDeleteRange {
 			n := len(ops.Key) // the bounds share an allocation, and so a cache line
 			bounds := append(append(make([]byte, 0, n+len(ops.Value)), ops.Key...), ops.Value...)
 			t := compaction.RangeTombstone{Lower: bounds[:n:n], Upper: NilIfEmpty(bounds[n:]),
-				Seq: first}
+				Seq: seq}
 			earlier = earlier.With(last, nil)
 			last = compaction.RangeTombstones{t}
 		}

@@ -38,6 +38,7 @@ func newIndexedList(list compaction.RangeTombstones) indexedList {
 	return indexedList{list, new(indexes)}
 }
 
+// runIndex returns the index of adjacent tombstones, which is nil for a short list.
 func (x *indexedList) runIndex() runIndex {
 	if x.indexes == nil {
 		return nil
@@ -46,6 +47,8 @@ func (x *indexedList) runIndex() runIndex {
 	return x.runs
 }
 
+// abbreviate builds prefix and abbreviated. The list is sorted, so the common prefix of its first
+// and last bound is common to all.
 func (x *indexedList) abbreviate() {
 	last := x.list[len(x.list)-1]
 	first := x.list[0].Lower
@@ -69,14 +72,16 @@ func (x *indexedList) abbreviate() {
 	}
 }
 
-// abbreviation preserves the order of keys, but not their inequality.
+// abbreviation returns the first eight bytes of key as a number. Different abbreviations are in the
+// order of their keys, but different keys may have the same abbreviation.
 func abbreviation(key []byte) uint64 {
 	var head [8]byte
 	copy(head[:], key)
 	return binary.BigEndian.Uint64(head[:])
 }
 
-// find is compaction.RangeTombstones.Find.
+// find returns the index of the first tombstone that ends after user, and whether it contains user.
+// It is a faster compaction.RangeTombstones.Find.
 func (x *indexedList) find(user []byte) (i int, in bool) {
 	if x.indexes == nil {
 		return x.list.Find(user)
@@ -88,12 +93,16 @@ func (x *indexedList) find(user []byte) (i int, in bool) {
 		return x.list.Find(user)
 	}
 
+	// Lower and upper bounds alternate, so a key is inside a tombstone if an odd number of bounds
+	// is below it.
 	sought := abbreviation(rest)
 	below, isTied := slices.BinarySearch(x.abbreviated, sought)
 	if !isTied {
 		return below / 2, below%2 == 1
 	}
 
+	// Some bounds have the same abbreviation as the key. Find a range that includes them all, by
+	// doubling, and compare whole keys there.
 	ties := 1
 	for below+ties < len(x.abbreviated) && x.abbreviated[below+ties] == sought {
 		ties *= 2

@@ -11,9 +11,10 @@ import (
 // runIndex finds the ends of a run of adjacent tombstones in logarithmic time. A log that is
 // truncated step by step leaves one long run.
 //
-// It is a complete binary tree of minimums in an array, with the root at index 1. Leaf i is the
-// lower of the sequence numbers of tombstones i-1 and i if they are adjacent, and otherwise 0. The
-// first and the last leaf are always 0. A nil index takes no tombstones for adjacent.
+// It is a segment tree: a complete binary tree in an array, with the root at index 1, in which each
+// node is the minimum of its children. Leaf i is the lower of the sequence numbers of tombstones
+// i-1 and i if they are adjacent, and otherwise 0. The first and the last leaf are always 0, so
+// every search ends. A nil index treats no tombstones as adjacent.
 type runIndex []sstable.Seq
 
 func newRunIndex(list compaction.RangeTombstones) (x runIndex) {
@@ -26,6 +27,7 @@ func newRunIndex(list compaction.RangeTombstones) (x runIndex) {
 			x[leaves+i] = min(list[i-1].Seq, list[i].Seq)
 		}
 	}
+
 	for node := len(x)/2 - 1; node > 0; node-- {
 		x[node] = min(x[2*node], x[2*node+1])
 	}
@@ -33,22 +35,24 @@ func newRunIndex(list compaction.RangeTombstones) (x runIndex) {
 }
 
 // last returns the last tombstone of the run that starts at i and in which no sequence number is
-// below least, which must be positive.
-func (x runIndex) last(i int, least sstable.Seq) int {
+// below minSeq, which must be positive.
+func (x runIndex) last(i int, minSeq sstable.Seq) int {
 	if x == nil {
 		return i
 	}
 
+	// Move right, over ever larger subtrees, to the first one that has a leaf below minSeq.
 	leaves := len(x) / 2
 	node := leaves + i + 1
-	for x[node] >= least {
+	for x[node] >= minSeq {
 		node++
 		node >>= bits.TrailingZeros(uint(node)) // the largest subtree that starts here
 	}
 
+	// Descend to the leftmost such leaf, which ends the run.
 	for node < leaves {
 		node *= 2
-		if x[node] >= least {
+		if x[node] >= minSeq {
 			node++
 		}
 	}
@@ -56,21 +60,21 @@ func (x runIndex) last(i int, least sstable.Seq) int {
 }
 
 // first is like last, but returns the first tombstone of the run that ends at i.
-func (x runIndex) first(i int, least sstable.Seq) int {
+func (x runIndex) first(i int, minSeq sstable.Seq) int {
 	if x == nil {
 		return i
 	}
 
 	leaves := len(x) / 2
 	node := leaves + i
-	for x[node] >= least {
+	for x[node] >= minSeq {
 		node--
 		node >>= bits.TrailingZeros(^uint(node)) // the largest subtree that ends here
 	}
 
 	for node < leaves {
 		node = 2*node + 1
-		if x[node] >= least {
+		if x[node] >= minSeq {
 			node--
 		}
 	}

@@ -7,16 +7,17 @@ import (
 	"kvd/sstable"
 )
 
-// View answers the queries of one iterator or flush. It caches the key range for which the last
+// View serves the queries of one iterator or flush. It caches the key range for which the last
 // result holds, so it is not safe for concurrent use. A copy is independent of the original. The
 // zero View has no tombstones.
 type View struct {
 	layers   Layers      // the visible layers
-	from, to []byte      // seq applies to the keys in [from, to)
-	seq      sstable.Seq // newest covering tombstone, or 0
-	// positions has the last result of find in each of the largest layers, plus 1.
+	from, to []byte      // the cached result applies to the keys in [from, to)
+	seq      sstable.Seq // the cached result: the newest tombstone that covers them, or 0
+	// positions has the last result of find in each of the largest layers, plus 1, or 0 if the
+	// layer has not been searched.
 	positions [12]uint32
-	seeks     int
+	seeks     int // calls of seek
 }
 
 // View returns a View of all tombstones in r.
@@ -65,6 +66,7 @@ func (v *View) find(layer int, user []byte) (i int, in bool) {
 	if layer >= len(v.positions) {
 		return l.find(user)
 	}
+
 	if at := v.positions[layer]; at == 0 {
 		i, in = l.find(user)
 	} else {
@@ -74,6 +76,8 @@ func (v *View) find(layer int, user []byte) (i int, in bool) {
 	return i, in
 }
 
+// seek caches the result for user. It searches the layers from the newest on, and narrows
+// [v.from, v.to) to the keys around user for which each of them gives the same result.
 func (v *View) seek(user []byte) {
 	if user == nil {
 		user = []byte{} // Find would take nil for the end of the key space
@@ -86,6 +90,8 @@ func (v *View) seek(user []byte) {
 
 	for layer, l := range slices.Backward(v.layers) {
 		i, in := v.find(layer, user)
+
+		// In this layer, [from, to) is the tombstone that contains user, or the gap between two.
 		var from, to []byte
 		switch {
 		case in:
@@ -95,10 +101,10 @@ func (v *View) seek(user []byte) {
 		case i < len(l.list):
 			to = l.list[i].Lower
 		}
-
 		if !in && i > 0 {
 			from = l.list[i-1].Upper
 		}
+
 		if bytes.Compare(from, v.from) > 0 {
 			v.from = from
 		}
@@ -114,9 +120,9 @@ func (v *View) seek(user []byte) {
 // SkipForward returns the first key in [user, last] for which Hides is false. ok is false if there
 // is none.
 func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, ok bool) {
-	least := max(newest, 1)
+	minSeq := max(newest, 1)
 	for bytes.Compare(user, last) <= 0 {
-		if v.Over(user) < least {
+		if v.Over(user) < minSeq {
 			return user, true
 		}
 
@@ -125,9 +131,10 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 			break
 		}
 
+		// All keys before end are hidden. Extend that over the adjacent tombstones of each layer.
 		for layer, l := range v.layers {
-			if i, in := v.find(layer, end); in && l.list[i].Seq >= least {
-				end = l.list[l.runIndex().last(i, least)].Upper
+			if i, in := v.find(layer, end); in && l.list[i].Seq >= minSeq {
+				end = l.list[l.runIndex().last(i, minSeq)].Upper
 				if end == nil {
 					return nil, false
 				}
@@ -142,21 +149,23 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 // SkipBackward lowers the exclusive bound upper past the keys before it for which Hides is true. ok
 // is false if that leaves no key from first on.
 func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byte, ok bool) {
-	least := max(newest, 1)
+	minSeq := max(newest, 1)
 	for moved := true; bytes.Compare(first, upper) < 0; {
 		if !moved {
 			return upper, true
 		}
 
 		moved = false
+		// Each layer may lower the bound to the start of a run of tombstones that reaches it. The
+		// new bound may in turn touch a run of another layer.
 		for layer, l := range v.layers {
 			i, _ := v.find(layer, upper)
 			if i > 0 && bytes.Equal(l.list[i-1].Upper, upper) {
 				i--
 			}
-			if i < len(l.list) && l.list[i].Seq >= least &&
+			if i < len(l.list) && l.list[i].Seq >= minSeq &&
 				bytes.Compare(l.list[i].Lower, upper) < 0 {
-				upper = l.list[l.runIndex().first(i, least)].Lower
+				upper = l.list[l.runIndex().first(i, minSeq)].Lower
 				moved = true
 			}
 		}

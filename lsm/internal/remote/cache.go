@@ -49,15 +49,15 @@ type Cache struct {
 	// Failed holds a signal if a request has failed since the previous signal was received.
 	Failed chan struct{}
 
-	// The times below are nanoseconds since epoch. unanswered is the start of the oldest request
-	// since the last response, or 0. Once it is unresponsiveAfter old, one request at a time probes
-	// the store and all others fail immediately. Otherwise every reader would soon be blocked on
-	// the store.
-	epoch      time.Time
-	unanswered atomic.Int64
-	answered   atomic.Int64 // time of the last response
-	refused    atomic.Int64 // time at which the last request failed; 0 after a success or timeout
-	probing    atomic.Bool
+	// The times below are nanoseconds since epoch, and 0 means none. If the store hung, every
+	// reader would soon be blocked on it. The store therefore counts as unresponsive once
+	// waitingSince is unresponsiveAfter old. One request at a time then probes it, and all others
+	// fail immediately.
+	epoch        time.Time
+	waitingSince atomic.Int64 // start of the oldest request since the last response
+	lastResponse atomic.Int64 // time of the last response
+	refusedAt    atomic.Int64 // time at which the last request failed; 0 after a success or timeout
+	probing      atomic.Bool  // a probe is in flight
 
 	mu           sync.Mutex
 	chunks       map[chunkID]*chunk // cached or being fetched
@@ -87,9 +87,9 @@ type chunk struct {
 	err  error  // likewise
 
 	// Guarded by Cache.mu.
-	slot int // position in the file
-	pins int // reads and writes of the slot in progress
-	used bool
+	slot int  // position in the file
+	pins int  // reads and writes of the slot in progress
+	used bool // read since the hand of the clock last passed it
 }
 
 // NewCache returns a cache of size bytes in dir. If readOnly is set, it creates no file, because
@@ -101,7 +101,8 @@ func NewCache(
 		chunkLimit: limiter{unit: ChunkBytes, capacity: maxChunksInFlight * ChunkBytes},
 		bulkLimit:  limiter{unit: BulkBytes, capacity: maxBulkInFlight * BulkBytes},
 		Failed:     make(chan struct{}, 1),
-		epoch:      time.Now().Add(-1)}
+		epoch:      time.Now().Add(-1), // so that no later time is 0
+	}
 
 	c.memory.slots = make([]*chunk, min(size, maxMemoryBytes)/ChunkBytes)
 	if readOnly {
@@ -110,7 +111,7 @@ func NewCache(
 
 	name := filepath.Join(dir, datadir.CacheFileName)
 	file, err := fsys.Create(name)
-	if datadir.IsDiskFull(err) {
+	if datadir.IsDiskFull(err) { // cache only in memory
 		return c, nil
 	}
 	if err != nil {
@@ -170,37 +171,38 @@ func (c *Cache) readSome(
 	id sstable.ObjectID, name string, size int64, p []byte, off int64, isScan bool,
 ) (n int, err error) {
 	c.mu.Lock()
-	k := c.chunks[chunkID{id, off / ChunkBytes}]
+	ch := c.chunks[chunkID{id, off / ChunkBytes}]
 	switch {
-	case k == nil:
+	case ch == nil: // a miss
 		claimed := c.claimLocked(id, size, off, len(p), isScan)
 		c.mu.Unlock()
 		return c.fetch(claimed, name, size, p, off, isScan)
 
-	case k.done != nil:
+	case ch.done != nil: // another reader is fetching the chunk
 		c.mu.Unlock()
-		if err := c.await(k.done, c.isUnresponsive); err != nil {
+		if err := c.await(ch.done, c.isUnresponsive); err != nil {
 			return 0, err
 		}
-		if k.err != nil {
-			return 0, k.err
+		if ch.err != nil {
+			return 0, ch.err
 		}
-		return copy(p, k.data[off%ChunkBytes:]), nil
+		return copy(p, ch.data[off%ChunkBytes:]), nil
 
-	case k.data != nil:
-		k.used = true
+	case ch.data != nil: // the chunk is in memory
+		ch.used = true
 		c.mu.Unlock()
-		return copy(p, k.data[off%ChunkBytes:]), nil
+		return copy(p, ch.data[off%ChunkBytes:]), nil
 	}
 
-	k.pins++
-	k.used = true
+	// The chunk is in the file. The pin keeps its slot from being reused during the read.
+	ch.pins++
+	ch.used = true
 	c.mu.Unlock()
 
 	n = min(len(p), int(ChunkBytes-off%ChunkBytes))
-	_, err = c.file.ReadAt(p[:n], int64(k.slot)*ChunkBytes+off%ChunkBytes)
+	_, err = c.file.ReadAt(p[:n], int64(ch.slot)*ChunkBytes+off%ChunkBytes)
 	c.mu.Lock()
-	k.pins--
+	ch.pins--
 	c.mu.Unlock()
 
 	if err != nil && err != io.EOF { // the local disk failed, so read from the store instead
@@ -221,9 +223,11 @@ func (c *Cache) claimLocked(
 ) (claimed []*chunk) {
 	first := off / ChunkBytes
 	chunks := (size + ChunkBytes - 1) / ChunkBytes
-	// run counts the consecutive chunks from start on that are present, or that are missing.
-	run := func(start, step, most int64, isPresent bool) (count int64) {
-		for i := start; count < most && i >= 0 && i < chunks; i += step {
+
+	// countRun counts up to limit consecutive chunks that are present, or that are missing. It
+	// begins at start, and moves in the direction of step.
+	countRun := func(start, step, limit int64, isPresent bool) (count int64) {
+		for i := start; count < limit && i >= 0 && i < chunks; i += step {
 			if (c.chunks[chunkID{id, i}] != nil) != isPresent {
 				break
 			}
@@ -231,29 +235,34 @@ func (c *Cache) claimLocked(
 		}
 		return count
 	}
+	const forward, backward = 1, -1
+	const present, missing = true, false
 
 	needed := (off+int64(n)-1)/ChunkBytes + 1 - first // a block may span several chunks
-	most := min(maxRequestChunks, int64(max(len(c.disk.slots), len(c.memory.slots))/4))
-	if c.isUnresponsive() {
-		needed, most = min(needed, 2), 0 // keep the probe small
+	maxCount := min(maxRequestChunks, int64(max(len(c.disk.slots), len(c.memory.slots))/4))
+	if c.isUnresponsive() { // keep the probe small
+		needed = min(needed, 2)
+		maxCount = 0
 	}
 
-	count := run(first, 1, min(needed, maxRequestChunks), false)
-	if isScan && count < most && !c.chunkLimit.isBusy() {
-		if before := run(first-1, -1, 2*most-1, true); before > 0 {
-			count = run(first, 1, max(count, before/2+1), false)
+	count := countRun(first, forward, min(needed, maxRequestChunks), missing)
+	if isScan && count < maxCount && !c.chunkLimit.isBusy() {
+		if before := countRun(first-1, backward, 2*maxCount-1, present); before > 0 {
+			// A forward scan: extend the request at its end.
+			count = countRun(first, forward, max(count, before/2+1), missing)
 		} else {
-			after := run(first+count, 1, 2*most-1, true)
-			back := run(first-1, -1, after/2+1-count, false)
-			first -= back
-			count += back
+			// A backward scan, if later chunks are cached: extend the request at its start.
+			after := countRun(first+count, forward, 2*maxCount-1, present)
+			extra := countRun(first-1, backward, after/2+1-count, missing)
+			first -= extra
+			count += extra
 		}
 	}
 
 	for i := range count {
-		k := &chunk{id: chunkID{id, first + i}, done: make(chan struct{})}
-		c.chunks[k.id] = k
-		claimed = append(claimed, k)
+		ch := &chunk{id: chunkID{id, first + i}, done: make(chan struct{})}
+		c.chunks[ch.id] = ch
+		claimed = append(claimed, ch)
 	}
 	return claimed
 }
@@ -267,19 +276,19 @@ func (c *Cache) fetch(
 	r.isLong = r.size >= BulkBytes
 	err = c.send(r, &c.chunkLimit, func(data []byte) {
 		n = copy(p, data[off-r.off:])
-		for i, k := range claimed {
+		for i, ch := range claimed {
 			// A scan is about to read its chunks, so they must outlive those that it has left.
-			c.insert(k, data[i*ChunkBytes:min((i+1)*ChunkBytes, len(data))], isScan)
+			c.insert(ch, data[i*ChunkBytes:min((i+1)*ChunkBytes, len(data))], isScan)
 		}
 	})
 
 	if err != nil {
 		c.mu.Lock()
 		defer c.mu.Unlock()
-		for _, k := range claimed {
-			delete(c.chunks, k.id)
-			k.err = err
-			close(k.done)
+		for _, ch := range claimed {
+			delete(c.chunks, ch.id)
+			ch.err = err
+			close(ch.done)
 		}
 	}
 	return n, err
@@ -291,27 +300,27 @@ func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 	claimed.data = data
 	defer close(claimed.done)
 
-	k := &chunk{id: claimed.id, used: used, pins: 1}
+	ch := &chunk{id: claimed.id, used: used, pins: 1}
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	if c.placeLocked(&c.disk, k) {
-		if c.writeLocked(k.slot, data) {
-			c.chunks[k.id] = k
-			k.pins = 0
+	if c.placeLocked(&c.disk, ch) {
+		if c.writeLocked(ch.slot, data) {
+			c.chunks[ch.id] = ch
+			ch.pins = 0
 			return
 		}
-		c.disk.slots[k.slot] = nil
+		c.disk.slots[ch.slot] = nil
 	}
 
-	if !c.placeLocked(&c.memory, k) {
-		delete(c.chunks, k.id)
+	if !c.placeLocked(&c.memory, ch) {
+		delete(c.chunks, ch.id)
 		return
 	}
 
-	k.data = bytes.Clone(data) // data may be part of a larger buffer
-	c.chunks[k.id] = k
-	k.pins = 0
+	ch.data = bytes.Clone(data) // data may be part of a larger buffer
+	c.chunks[ch.id] = ch
+	ch.pins = 0
 }
 
 // writeLocked writes a slot of the file, and reports whether it could. It releases mu meanwhile.
@@ -322,8 +331,10 @@ func (c *Cache) writeLocked(slot int, data []byte) bool {
 		c.mu.Lock()
 		return false
 	}
+
 	_, err := c.file.WriteAt(data, int64(slot)*ChunkBytes)
 	c.mu.Lock()
+
 	if err == nil {
 		c.fileSlots = max(c.fileSlots, slot+1)
 	}
@@ -338,19 +349,19 @@ func (c *Cache) LimitMemory(bytes int64) {
 	c.memory.slots = c.memory.slots[:min(int64(len(c.memory.slots)), bytes/ChunkBytes)]
 }
 
-// placeLocked gives k a slot, and reports whether there was one.
-func (c *Cache) placeLocked(in *clock, k *chunk) bool {
+// placeLocked gives ch a slot, and reports whether there was one.
+func (c *Cache) placeLocked(medium *clock, ch *chunk) bool {
 	var evicted *chunk
-	k.slot, evicted = in.place(k)
+	ch.slot, evicted = medium.place(ch)
 	if evicted != nil && c.chunks[evicted.id] == evicted { // otherwise it was dropped earlier
 		delete(c.chunks, evicted.id)
 	}
-	return k.slot >= 0
+	return ch.slot >= 0
 }
 
 // Drop evicts the chunks of an object that is corrupt or obsolete.
 func (c *Cache) Drop(id sstable.ObjectID) {
-	c.dropIf(func(k chunkID) bool { return k.object == id })
+	c.dropIf(func(key chunkID) bool { return key.object == id })
 }
 
 // DropCorrupt evicts the chunks in which corruption was found, because one response may have been
@@ -359,31 +370,32 @@ func (c *Cache) Drop(id sstable.ObjectID) {
 func (c *Cache) DropCorrupt(
 	id sstable.ObjectID, found []error, largeBlocks map[int64]int,
 ) (dropped bool) {
-	damaged := map[int64]bool{}
+	corrupt := map[int64]bool{}
 	for _, err := range found {
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
 			end := e.Offset + int64(max(largeBlocks[e.Offset], ChunkBytes))
 			for at := e.Offset / ChunkBytes; at*ChunkBytes < end; at++ {
-				damaged[at] = true
+				corrupt[at] = true
 			}
 		}
 	}
-	return c.dropIf(func(k chunkID) bool { return k.object == id && damaged[k.index] })
+	return c.dropIf(func(key chunkID) bool { return key.object == id && corrupt[key.index] })
 }
 
-func (c *Cache) dropIf(is func(chunkID) bool) (dropped bool) {
+// dropIf evicts the cached chunks that match, and reports whether there were any.
+func (c *Cache) dropIf(matches func(chunkID) bool) (dropped bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
 	for _, slots := range [][]*chunk{c.disk.slots, c.memory.slots} {
-		for i, k := range slots {
-			if k == nil || c.chunks[k.id] != k || !is(k.id) {
+		for i, ch := range slots {
+			if ch == nil || c.chunks[ch.id] != ch || !matches(ch.id) {
 				continue
 			}
-			delete(c.chunks, k.id)
-			k.used = false
+			delete(c.chunks, ch.id)
+			ch.used = false
 			dropped = true
-			if k.pins == 0 { // otherwise eviction frees the slot after the read
+			if ch.pins == 0 { // otherwise eviction frees the slot after the read
 				slots[i] = nil
 			}
 		}
@@ -402,16 +414,16 @@ func (c *Cache) Warm(id sstable.ObjectID, file io.ReaderAt, size int64, use *Usa
 			return // the chunk can be fetched from the object
 		}
 
-		k := &chunk{id: chunkID{id, index}, done: make(chan struct{})}
+		ch := &chunk{id: chunkID{id, index}, done: make(chan struct{})}
 		c.mu.Lock()
-		isNew := c.chunks[k.id] == nil
+		isNew := c.chunks[ch.id] == nil
 		if isNew {
-			c.chunks[k.id] = k
+			c.chunks[ch.id] = ch
 		}
 		c.mu.Unlock()
 
 		if isNew {
-			c.insert(k, data, false)
+			c.insert(ch, data, false)
 		}
 	}
 }

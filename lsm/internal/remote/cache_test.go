@@ -12,17 +12,17 @@ import (
 	"kvd/sstable"
 )
 
-// silentStore does not answer until it is told to.
+// silentStore does not respond until it is told to.
 type silentStore struct {
-	asked   atomic.Int64
-	bytes   atomic.Int64 // that all requests were for
-	answers atomic.Bool
+	asked    atomic.Int64
+	bytes    atomic.Int64 // that all requests were for
+	responds atomic.Bool
 }
 
 func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
 	s.asked.Add(1)
 	s.bytes.Add(int64(len(p)))
-	if s.answers.Load() {
+	if s.responds.Load() {
 		return nil
 	}
 	<-ctx.Done()
@@ -54,7 +54,7 @@ func TestUnresponsiveStoreBlocksOneReader(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		store.answers.Store(true)
+		store.responds.Store(true)
 		for range 2 {
 			if err := ask(); err != nil {
 				t.Error(err)
@@ -176,7 +176,7 @@ func TestBulkReadsProbeUnresponsiveStore(t *testing.T) {
 		if n := store.bytes.Load(); n >= 5*BulkBytes {
 			t.Errorf("%d bytes were asked for", n)
 		}
-		store.answers.Store(true)
+		store.responds.Store(true)
 		if err := read(); err != nil || store.bytes.Load() < 8*BulkBytes {
 			t.Errorf("%d bytes were asked for in the end, %v", store.bytes.Load(), err)
 		}

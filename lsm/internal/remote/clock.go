@@ -7,19 +7,20 @@ type clock struct {
 	hand  int      // next slot that eviction examines
 }
 
-// place gives k the first slot that is free or whose chunk has not been read since the hand last
+// place gives ch the first slot that is free or whose chunk has not been read since the hand last
 // passed it, and returns the chunk that it evicts, if any. It returns a slot of -1 if all chunks
 // are pinned.
-func (c *clock) place(k *chunk) (slot int, evicted *chunk) {
+func (c *clock) place(ch *chunk) (slot int, evicted *chunk) {
 	for range 2 * len(c.slots) {
 		at := c.hand
 		c.hand = (c.hand + 1) % len(c.slots)
 		switch old := c.slots[at]; {
 		case old != nil && old.pins > 0:
+			// The slot is being read or written, so it cannot be reused.
 		case old != nil && old.used:
 			old.used = false
 		default:
-			c.slots[at] = k
+			c.slots[at] = ch
 			return at, old
 		}
 	}

@@ -47,9 +47,9 @@ func (f *File) ReadAt(p []byte, off int64) (int, error) {
 // tail, and reads of data blocks fail.
 func OpenLocal(f io.ReaderAt, size int64, m *sstable.Meta) (*sstable.Reader, error) {
 	if m.IsRemote() {
-		cold := &File{Data: unavailableData{manifest.ObjectName(m.Num, m.Object)}, Tail: f,
+		file := &File{Data: unavailableData{manifest.ObjectName(m.Num, m.Object)}, Tail: f,
 			TailOffset: int64(m.Bytes) - size}
-		return cold.NewReader(m, nil, math.MaxInt64)
+		return file.NewReader(m, nil, math.MaxInt64)
 	}
 	return sstable.NewReader(f, size, sstable.ID{Num: m.Num, UID: m.UID}, nil)
 }

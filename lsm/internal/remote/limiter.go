@@ -11,8 +11,13 @@ const probeInterval = 30 * time.Second
 
 // limiter bounds the total size of the requests in flight, and thereby their number and memory.
 // It grants permits in arrival order, so a large request is never overtaken by small ones.
+//
+// A request that has timed out may still be running, and using its buffer and a thread. Its permit
+// is then abandoned, but still counts. If such requests never returned, they would block all others
+// forever. A probe outside the limit therefore checks whether the store responds again, and if it
+// does, the abandoned permits are written off: they stop counting.
 type limiter struct {
-	unit     int64 // the least that a request counts for, in bytes
+	unit     int64 // the minimum that a request counts for, in bytes
 	capacity int64 // in bytes
 
 	mu        sync.Mutex
@@ -45,6 +50,7 @@ func (l *limiter) enqueue(n int64) *permit {
 	p := &permit{limiter: l, bytes: l.cost(n), granted: make(chan struct{})}
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	p.queued = l.queue.PushBack(p)
 	l.grantLocked()
 	p.wasQueued = p.queued != nil
@@ -78,6 +84,7 @@ func (l *limiter) writeOff() {
 	l.grantLocked()
 }
 
+// grantLocked grants permits from the front of the queue for as long as they fit.
 func (l *limiter) grantLocked() {
 	for l.queue.Len() > 0 {
 		p := l.queue.Front().Value.(*permit)
@@ -103,6 +110,7 @@ func (p *permit) release() {
 	l := p.limiter
 	l.mu.Lock()
 	defer l.mu.Unlock()
+
 	switch {
 	case p.queued != nil:
 		l.queue.Remove(p.queued)

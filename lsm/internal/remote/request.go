@@ -54,6 +54,7 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 // and consume are done with the buffer, or until a probe shows that the store has recovered without
 // completing the call. No caller holds one permit while it waits for another.
 func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error {
+	// If hung requests hold the capacity, probe the store with one byte; see limiter.
 	if limit.claimProbe(r.size) {
 		_, _, err := c.read(request{name: r.name, off: r.off, size: min(r.size, 1)})
 		if errors.Is(err, tier.ErrAway) {
@@ -64,22 +65,24 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 
 	// A burst on a slow link can delay the first response beyond unresponsiveAfter. The requests of
 	// that burst get as much time in the queue as they would have had in flight.
-	patientUntil := time.Now()
+	queueDeadline := time.Now()
 	if !c.isUnresponsive() {
-		patientUntil = patientUntil.Add(RequestTimeout)
+		queueDeadline = queueDeadline.Add(RequestTimeout)
 	}
 
 	p := limit.enqueue(r.size)
-	// Long requests may hold all permits, and then nothing else would reveal a hung store. A queue
+
+	// A chunk request that has to queue counts as waiting for a response from now on. Long
+	// requests may hold all permits, and then nothing else would reveal a hung store. A queue
 	// of bulk requests reveals nothing, because it also moves slowly on a healthy store.
 	if p.wasQueued && limit == &c.chunkLimit {
-		c.unanswered.CompareAndSwap(0, int64(time.Since(c.epoch)))
+		c.waitingSince.CompareAndSwap(0, int64(time.Since(c.epoch)))
 	}
 
-	isHopeless := func() bool {
-		return p.isStuck() || (c.isUnresponsive() && !time.Now().Before(patientUntil))
+	shouldGiveUp := func() bool {
+		return p.isStuck() || (c.isUnresponsive() && !time.Now().Before(queueDeadline))
 	}
-	if err := c.await(p.granted, isHopeless); err != nil {
+	if err := c.await(p.granted, shouldGiveUp); err != nil {
 		p.release()
 		return err
 	}
@@ -90,6 +93,7 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 
 	data, running, err := c.read(r)
 	if running != nil {
+		// The store has not returned, and still has the buffer.
 		p.abandon()
 		go func() {
 			<-running
@@ -105,9 +109,9 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 	return err
 }
 
-// await waits until ready is closed. It fails when the DB closes or isHopeless reports true, but
+// await waits until ready is closed. It fails when the DB closes or shouldGiveUp reports true, but
 // has no deadline of its own: a long queue in front of a healthy store is not an outage.
-func (c *Cache) await(ready <-chan struct{}, isHopeless func() bool) error {
+func (c *Cache) await(ready <-chan struct{}, shouldGiveUp func() bool) error {
 	for {
 		select {
 		case <-ready:
@@ -118,7 +122,7 @@ func (c *Cache) await(ready <-chan struct{}, isHopeless func() bool) error {
 		if c.ctx.Err() != nil {
 			return kv.ErrClosed
 		}
-		if isHopeless() {
+		if shouldGiveUp() {
 			return errSkipped
 		}
 
@@ -139,17 +143,18 @@ func (c *Cache) read(r request) (data []byte, running <-chan error, err error) {
 	case c.ctx.Err() != nil:
 		return nil, nil, kv.ErrClosed
 	case r.isLong:
+		// A long request is neither skipped nor timed here; see request.isLong.
 	case c.isUnresponsive():
 		if !c.probing.CompareAndSwap(false, true) {
 			return nil, nil, errSkipped
 		}
 		defer c.probing.Store(false)
 	default:
-		c.unanswered.CompareAndSwap(0, began)
+		c.waitingSince.CompareAndSwap(0, began)
 	}
 
-	most := RequestTimeout + time.Duration(r.size/MinTransferRate)*time.Second
-	ctx, cancel := context.WithTimeout(c.ctx, most)
+	timeout := RequestTimeout + time.Duration(r.size/MinTransferRate)*time.Second
+	ctx, cancel := context.WithTimeout(c.ctx, timeout)
 	defer cancel()
 
 	c.Requests.Add(1)
@@ -190,25 +195,29 @@ func (c *Cache) RecordFailure() {
 // recordOutcome updates the state from which isUnresponsive decides.
 func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
 	now := int64(time.Since(c.epoch))
-	switch isAway := errors.Is(err, tier.ErrAway); {
-	case !isAway:
-		c.unanswered.Store(0)
-		c.answered.Store(now)
-	case c.answered.Load() < began: // a long request is recorded only here
-		c.unanswered.CompareAndSwap(0, began)
+	switch isUnavailable := errors.Is(err, tier.ErrAway); {
+	case !isUnavailable:
+		c.waitingSince.Store(0)
+		c.lastResponse.Store(now)
+	case c.lastResponse.Load() < began:
+		// The store has not responded since this request began. A long request is recorded only
+		// here.
+		c.waitingSince.CompareAndSwap(0, began)
 	}
-	c.refused.Store(0)
+
+	c.refusedAt.Store(0)
 	if err != nil && !hasTimedOut {
-		c.refused.Store(now)
+		c.refusedAt.Store(now)
 	}
 }
 
-// isUnresponsive reports whether requests should fail fast; see Cache.unanswered.
+// isUnresponsive reports whether requests should fail fast; see Cache.waitingSince.
 func (c *Cache) isUnresponsive() bool {
-	since := c.unanswered.Load()
+	since := c.waitingSince.Load()
 	now := int64(time.Since(c.epoch))
-	if refused := c.refused.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
-		c.unanswered.CompareAndSwap(since, 0) // the next request will show whether it has recovered
+	if refused := c.refusedAt.Load(); refused != 0 && now-refused >= int64(refusalBackoff) {
+		// The next request will show whether the store has recovered.
+		c.waitingSince.CompareAndSwap(since, 0)
 		return false
 	}
 	return since != 0 && now-since >= int64(unresponsiveAfter)
@@ -220,9 +229,9 @@ var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed
 // Whether the store is unreachable or refuses requests, for example because credentials have
 // expired, a later request may succeed.
 func AsUnavailable(err error) error {
-	_, damaged := errors.AsType[*kv.CorruptError](err)
-	if err == nil || damaged || errors.Is(err, tier.ErrAway) || errors.Is(err, tier.ErrNotFound) ||
-		errors.Is(err, io.ErrUnexpectedEOF) {
+	_, isCorrupt := errors.AsType[*kv.CorruptError](err)
+	if err == nil || isCorrupt || errors.Is(err, tier.ErrAway) ||
+		errors.Is(err, tier.ErrNotFound) || errors.Is(err, io.ErrUnexpectedEOF) {
 		return err
 	}
 	return fmt.Errorf("%w: %w", tier.ErrAway, err)

@@ -17,10 +17,11 @@ type Usage struct {
 	Count    atomic.Int64    // distinct chunks read since LastUsed
 	read     []atomic.Uint64 // bitmap of those chunks
 
-	// An SSTable may be used repeatedly through the same few chunks; see Unread.
+	// An SSTable may be used repeatedly through the same few chunks. These fields observe it over
+	// several uses, to find the parts that are never read; see Unread.
 	mu       sync.Mutex
 	since    int64    // start of the observation
-	times    int      // uses since then
+	uses     int      // uses since then
 	everRead []uint64 // bitmap of the chunks read since then
 }
 
@@ -41,6 +42,7 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 	for chunk := off / ChunkBytes; chunk*ChunkBytes < off+max(n, 1); chunk++ {
 		word := &u.read[chunk/64]
 		bit := uint64(1) << (chunk % 64)
+		// The load avoids an atomic write to a shared cache line if the bit is set already.
 		if word.Load()&bit == 0 && word.Or(bit)&bit == 0 {
 			u.Count.Add(1)
 		}
@@ -50,6 +52,7 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 		return
 	}
 
+	// The reads amount to a use.
 	u.LastUsed.Store(age)
 	u.Bytes.Store(0)
 	u.Count.Store(0) // concurrent reads may go uncounted
@@ -63,10 +66,10 @@ func (u *Usage) RecordRead(off, n, size, age int64) {
 		chunks += bits.OnesCount64(u.everRead[i])
 	}
 
-	u.times++
-	if int64(chunks)*ChunkBytes > size/2 {
+	u.uses++
+	if int64(chunks)*ChunkBytes > size/2 { // too little is unread, so begin a new observation
 		u.since = age
-		u.times = 0
+		u.uses = 0
 		clear(u.everRead)
 	}
 }
@@ -89,19 +92,19 @@ const (
 type Span struct{ From, To int64 }
 
 // Unread returns the long spans of a frequently used SSTable that have not been read since the
-// returned time, which is earlier than before. It returns nil unless the spans add up to half of
-// size.
+// returned time. It returns nil unless that time is earlier than before, and the spans add up to
+// half of size.
 func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
 
-	if u.times < MinUsesForSplit || u.since >= before {
+	if u.uses < MinUsesForSplit || u.since >= before {
 		return nil, 0
 	}
 
-	from := int64(0)
+	from := int64(0) // start of the current unread span
 	sum := int64(0)
-	end := func(to int64) {
+	endSpan := func(to int64) {
 		if to-from >= max(MinSpanBytes, size/minSpanFraction) {
 			all = append(all, Span{from, to})
 			sum = sum + to - from
@@ -109,13 +112,14 @@ func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	}
 
 	for chunk := int64(0); chunk*ChunkBytes < size; chunk++ {
-		if (u.everRead[chunk/64]|u.read[chunk/64].Load())&(1<<(chunk%64)) != 0 {
-			end(chunk*ChunkBytes - spanMargin)
+		wasRead := (u.everRead[chunk/64]|u.read[chunk/64].Load())&(1<<(chunk%64)) != 0
+		if wasRead {
+			endSpan(chunk*ChunkBytes - spanMargin)
 			from = (chunk+1)*ChunkBytes + spanMargin
 		}
 	}
+	endSpan(size)
 
-	end(size)
 	if sum < size/2 {
 		return nil, 0
 	}

@@ -18,11 +18,11 @@ type File struct {
 // Rate returns the lowest rate, in bytes per second, at which each of files, read in order, is
 // finished within one period of its last scrub (earliest deadline first; Liu and Layland, 1973).
 // The total size divided by the period would be too slow for a file whose neighbors have been
-// deleted. more is added to the bytes to read. It is negative if part of the first file has been
-// read.
-func Rate(files []File, more int64, now, period time.Duration) float64 {
+// deleted. extraBytes is added to the bytes to read. It is negative if part of the first file has
+// been read.
+func Rate(files []File, extraBytes int64, now, period time.Duration) float64 {
 	rate := 0.0
-	sum := more
+	sum := extraBytes
 	for _, f := range files {
 		sum += f.Bytes
 		left := max(f.Read+period-now, period/MinShare, 1)

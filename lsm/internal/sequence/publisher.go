@@ -39,9 +39,12 @@ const publishSpins = 64
 
 // Publish makes [first, last] visible and returns when it is.
 func (p *Publisher) Publish(first, last sstable.Seq) {
+	// The fast path: the predecessor is visible, or becomes so while this commit spins.
 	for range publishSpins {
 		if p.visible.Load() == uint64(first)-1 {
 			p.visible.Store(uint64(last))
+			// A waiter increments waiting before it reads visible. It therefore either sees this
+			// store, or is seen here.
 			if p.waiting.Load() != 0 {
 				p.mu.Lock()
 				p.advanceLocked()
@@ -51,10 +54,11 @@ func (p *Publisher) Publish(first, last sstable.Seq) {
 		}
 	}
 
+	// The slow path: park the range, and wait until it has been published.
 	p.mu.Lock()
 	p.waiting.Add(1)
 	p.parked[uint64(first)] = uint64(last)
-	p.advanceLocked()
+	p.advanceLocked() // the predecessor may have finished without seeing this waiter
 	for p.visible.Load() < uint64(last) {
 		p.moved.Wait()
 	}
@@ -81,6 +85,7 @@ func (p *Publisher) Wait(seq sstable.Seq) {
 	if p.visible.Load() >= uint64(seq) {
 		return
 	}
+
 	p.mu.Lock()
 	p.waiting.Add(1)
 	for p.visible.Load() < uint64(seq) {

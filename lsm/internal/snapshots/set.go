@@ -17,11 +17,12 @@ type Set struct {
 	// Entries are in ascending order. Closed ones stay until they are the majority, because
 	// removing each one would move all later entries.
 	entries  []entry
-	closed   int // entries with a count of 0
-	open     int // sum of the counts
-	released uint64
+	closed   int    // entries with a count of 0
+	open     int    // sum of the counts
+	released uint64 // see Released
 }
 
+// entry counts the open snapshots at one sequence number. It is closed when the count reaches 0.
 type entry struct {
 	seq      sstable.Seq
 	count    int
@@ -78,6 +79,7 @@ func (s *Set) skipClosed(i int) int {
 	for found < len(s.entries) && s.entries[found].count == 0 {
 		found = s.entries[found].next
 	}
+
 	for i != found {
 		e := &s.entries[i]
 		i = e.next

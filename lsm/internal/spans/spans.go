@@ -2,11 +2,13 @@
 // seek past them. Without it, a consumer that repeatedly takes the first pair of a queue would step
 // over all earlier tombstones, and n pairs would cost n*n steps.
 //
-// Every commit cuts the keys that it puts out of the spans before it becomes visible. A list that
-// is loaded after a reader's sequence number therefore hides nothing from that reader, provided
-// that the reader ignores newer spans. A scan cannot know what was committed while it ran, so a new
-// span is at first only watched: commits cut it, but readers do not skip it. It becomes empty when
-// a later scan confirms it, or immediately if there was no concurrent commit.
+// A span must never hide a key that is written into it later. Every commit therefore cuts the keys
+// that it puts out of the spans before it becomes visible. A reader loads the list after it has
+// chosen its sequence number, and ignores the spans that are newer, so it misses no key.
+//
+// A scan cannot know what was committed while it ran, so a span has two states. A new span is only
+// watched: commits cut it, but readers do not skip it. It becomes empty, and may be skipped, when a
+// later scan confirms it, or immediately if there was no concurrent commit.
 //
 // Expired entries count as tombstones, but only for readers whose time has reached Span.Expired.
 package spans
@@ -41,9 +43,9 @@ type Span struct {
 	Lower, Upper []byte      // a nil Upper is unbounded
 	Expired      int64       // the latest expiry time of its entries, or 0 if none has one
 	since        sstable.Seq // all keys put after this have been cut out of the span
-	empty        bool        // readers at since or later see no key in the span
-	// Credit is the number of tombstones seen, minus the cost of cuts. The parts of a cut span
-	// share it.
+	empty        bool        // readers at since or later see no key in it; otherwise it is watched
+	// credit is what the span is worth: the number of tombstones seen, minus the cost of its cuts.
+	// The parts of a cut span share it.
 	credit *int
 }
 
@@ -78,13 +80,13 @@ func (a At) TryLock() (last sstable.Seq, ok bool) { return sstable.Seq(a), true 
 func (At) Unlock() {}
 
 // Load returns the current spans. A reader must call it after it has chosen its sequence number.
-func (g *Set) Load() *List { return g.list.Load() }
+func (s *Set) Load() *List { return s.list.Load() }
 
 // Clear discards all spans. Call it before keys that bypass Put become visible.
-func (g *Set) Clear() {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.list.Store(nil)
+func (s *Set) Clear() {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	s.list.Store(nil)
 }
 
 // find returns the index of the first span that ends after key, and whether it contains key.
@@ -113,26 +115,28 @@ func (l *List) Over(key []byte, seq sstable.Seq) *Span {
 
 // Put cuts the keys that record puts out of the spans. last is the record's last sequence number,
 // which must not be visible yet.
-func (g *Set) Put(record []byte, last sstable.Seq) {
-	if l := g.list.Load(); l != nil {
-		g.cutAll(l, record, last)
+func (s *Set) Put(record []byte, last sstable.Seq) {
+	if l := s.list.Load(); l != nil {
+		s.cutAll(l, record, last)
 	}
 }
 
-func (g *Set) cutAll(l *List, record []byte, last sstable.Seq) {
+// cutAll is the slow path of Put. It also discards a list that has outlived spanLifetimeWrites.
+func (s *Set) cutAll(l *List, record []byte, last sstable.Seq) {
 	if last > l.until {
-		g.mu.Lock()
-		if g.list.Load() == l {
-			g.list.Store(nil)
+		s.mu.Lock()
+		if s.list.Load() == l {
+			s.list.Store(nil)
 		}
-		g.mu.Unlock()
+		s.mu.Unlock()
 	}
+
 	for ops := kv.WritesOf(record); ops.Next(); {
 		if !ops.Kind.IsPut() {
 			continue
 		}
 		if _, in := l.find(ops.Key); in {
-			g.Cut(ops.Key)
+			s.Cut(ops.Key)
 		}
 	}
 }
@@ -140,11 +144,11 @@ func (g *Set) cutAll(l *List, record []byte, last sstable.Seq) {
 // Cut splits the span that contains key into the parts before and after key. Once the cuts have
 // used up the span's credit, it drops the span instead, so spans in ranges with many writes are
 // short-lived.
-func (g *Set) Cut(key []byte) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
+func (s *Set) Cut(key []byte) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
 
-	l := g.list.Load()
+	l := s.list.Load()
 	if l == nil {
 		return
 	}
@@ -155,32 +159,32 @@ func (g *Set) Cut(key []byte) {
 	}
 
 	old := l.spans[i]
-	others := len(l.spans) - 1
+	count := len(l.spans) - 1 // of the spans in the next list
 	next := append(make([]*Span, 0, len(l.spans)+1), l.spans[:i]...)
 	*old.credit -= 1 + len(l.spans)/spansCopiedPerStep
 
 	if *old.credit > 0 {
-		behind := append(bytes.Clone(key), 0)
+		successor := append(bytes.Clone(key), 0) // the smallest key after key
 		left, right := *old, *old
-		left.Upper = behind[:len(key)]
-		right.Lower = behind
+		left.Upper = successor[:len(key)]
+		right.Lower = successor
 		for _, part := range []*Span{&left, &right} {
-			if rangedel.Before(part.Lower, part.Upper) && others < maxSpans {
+			if rangedel.Before(part.Lower, part.Upper) && count < maxSpans {
 				next = append(next, part)
-				others++
+				count++
 			}
 		}
 	}
 	next = append(next, l.spans[i+1:]...)
-	g.list.Store(&List{next, l.until})
+	s.list.Store(&List{next, l.until})
 }
 
 // RecordDeleted records the ranges that a visible commit has deleted and not written to again. last
 // is its last sequence number. Iterators skip an SSTable or a part of one by its sequence numbers,
 // but only a span lets them skip deleted keys in a memtable, or in an SSTable that also has newer
 // entries.
-func (g *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock) {
-	if l := g.list.Load(); l != nil && len(l.spans) >= maxDeletedSpans {
+func (s *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock) {
+	if l := s.list.Load(); l != nil && len(l.spans) >= maxDeletedSpans {
 		return
 	}
 
@@ -197,41 +201,47 @@ func (g *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock)
 	}
 
 	for _, d := range deleted {
-		g.Record(d.Lower, d.Upper, last, 0, deletedCredit, commits)
+		s.Record(d.Lower, d.Upper, last, 0, deletedCredit, commits)
 	}
 }
 
-// Record records that a reader at seq stepped over met tombstones, and found no live key, from
-// lower to upper. expired is the Span.Expired of that range. Record gives up if the span list or
-// the commit lock is busy, because a later scan will report the range again.
-func (g *Set) Record(
-	lower, upper []byte, seq sstable.Seq, expired int64, met int, commits CommitLock,
+// Record records that a reader at seq stepped over the given number of tombstones, and found no
+// live key, from lower to upper. expired is the Span.Expired of that range. Record gives up if the
+// span list or the commit lock is busy, because a later scan will report the range again.
+func (s *Set) Record(
+	lower, upper []byte, seq sstable.Seq, expired int64, tombstones int, commits CommitLock,
 ) {
-	if l := g.list.Load(); l != nil {
+	if l := s.list.Load(); l != nil {
+		// If one span covers the range, the scan is of use only to confirm it. That requires the
+		// span to have been watched since seq or earlier.
 		i, in := l.find(lower)
-		if in && !rangedel.Before(l.spans[i].Upper, upper) &&
-			(l.spans[i].empty || l.spans[i].since > seq) {
+		isCovered := in && !rangedel.Before(l.spans[i].Upper, upper)
+		if isCovered && (l.spans[i].empty || l.spans[i].since > seq) {
 			return
 		}
+
 		// With more queues than maxSpans, replace spans rarely, so that most queues keep theirs.
 		if !in && len(l.spans) >= maxSpans && rand.Uint32N(16) != 0 {
 			return
 		}
 	}
 
-	if !rangedel.Before(lower, upper) || !g.mu.TryLock() {
+	if !rangedel.Before(lower, upper) || !s.mu.TryLock() {
 		return
 	}
-	defer g.mu.Unlock()
+	defer s.mu.Unlock()
 
 	lower, upper = bytes.Clone(lower), bytes.Clone(upper)
-	for isLast := true; ; isLast = false { // first assume that there was no commit after seq
-		next, watched := g.list.Load().with(lower, upper, seq, expired, isLast, met)
+
+	// The new list is built outside the commit lock, first on the assumption that there was no
+	// commit after seq. If the lock shows otherwise, it is built again.
+	for isLatest := true; ; isLatest = false {
+		next, watched := s.list.Load().with(lower, upper, seq, expired, isLatest, tombstones)
 		last, ok := commits.TryLock()
 		if !ok {
 			return
 		}
-		if isLast && last != seq {
+		if isLatest && last != seq {
 			commits.Unlock()
 			continue
 		}
@@ -241,32 +251,35 @@ func (g *Set) Record(
 		}
 
 		next.until = last + spanLifetimeWrites
-		g.list.Store(next) // all later commits see the new list
+		s.list.Store(next) // all later commits see the new list
 		commits.Unlock()
 		return
 	}
 }
 
-// with returns the list after a reader at seq has found no live key from lower to upper. If isLast
-// is set, there was no commit after seq, and the whole range becomes empty. Otherwise only the
-// parts that were already watched at seq do. The other parts are returned in watched, and the
+// with returns the list after a reader at seq has found no live key from lower to upper. If
+// isLatest is set, there was no commit after seq, and the whole range becomes empty. Otherwise only
+// the parts that were already watched at seq do. The other parts are returned in watched, and the
 // caller must set their since field.
 func (l *List) with(
-	lower, upper []byte, seq sstable.Seq, expired int64, isLast bool, met int,
+	lower, upper []byte, seq sstable.Seq, expired int64, isLatest bool, tombstones int,
 ) (next *List, watched []*Span) {
 	if l == nil {
 		l = new(List)
 	}
 
 	next = &List{spans: make([]*Span, 0, len(l.spans)+2)}
-	worth := min(met, maxSpanCredit)
-	watch := func(upTo []byte) {
+	credit := min(tombstones, maxSpanCredit)
+
+	// lower advances through the range. addNew adds a span for the part from there up to upTo,
+	// which no existing span covers.
+	addNew := func(upTo []byte) {
 		if !rangedel.Before(lower, upTo) {
 			return
 		}
 		w := &Span{Lower: lower, Upper: upTo, Expired: expired, since: sstable.SeqMax,
-			credit: &worth}
-		if isLast {
+			credit: &credit}
+		if isLatest {
 			w.since = seq
 			w.empty = true
 		} else {
@@ -279,24 +292,24 @@ func (l *List) with(
 	i, _ := l.find(lower)
 	next.spans = append(next.spans, l.spans[:i]...)
 	for ; i < len(l.spans) && rangedel.Before(l.spans[i].Lower, upper); i++ {
-		g := l.spans[i]
-		watch(g.Lower)
-		if !g.empty && g.since <= seq {
-			part := *g
+		span := l.spans[i]
+		addNew(span.Lower)
+		if !span.empty && span.since <= seq { // the scan confirms the part that it has covered
+			part := *span
 			part.Lower = lower
 			part.empty = true
 			part.since = seq
 			part.Expired = expired
-			if rangedel.Before(upper, g.Upper) {
+			if rangedel.Before(upper, span.Upper) {
 				part.Upper = upper
 			}
-			g = &part
+			span = &part
 		}
-		next.add(g)
-		lower = g.Upper
+		next.add(span)
+		lower = span.Upper
 	}
 
-	watch(upper)
+	addNew(upper)
 	if i < len(l.spans) {
 		next.add(l.spans[i])
 		next.spans = append(next.spans, l.spans[i+1:]...)
@@ -306,23 +319,24 @@ func (l *List) with(
 		oldest := slices.MinFunc(next.spans, func(a, b *Span) int {
 			return cmp.Compare(a.since, b.since)
 		})
-		next.spans = slices.DeleteFunc(next.spans, func(g *Span) bool { return g == oldest })
+		next.spans = slices.DeleteFunc(next.spans, func(span *Span) bool { return span == oldest })
 	}
 	return next, watched
 }
 
-// add appends g, merging it with the last span if both are empty and they are adjacent.
-func (l *List) add(g *Span) {
+// add appends span, merging it with the last span if both are empty and they are adjacent.
+func (l *List) add(span *Span) {
 	if n := len(l.spans); n > 0 {
 		last := l.spans[n-1]
-		if last.empty && g.empty && bytes.Equal(last.Upper, g.Lower) && last.Upper != nil {
-			if last.credit != g.credit {
-				*last.credit = min(*last.credit+*g.credit, maxSpanCredit)
+		if last.empty && span.empty && bytes.Equal(last.Upper, span.Lower) && last.Upper != nil {
+			if last.credit != span.credit {
+				*last.credit = min(*last.credit+*span.credit, maxSpanCredit)
 			}
-			l.spans[n-1] = &Span{Lower: last.Lower, Upper: g.Upper, since: max(last.since, g.since),
-				Expired: max(last.Expired, g.Expired), empty: true, credit: last.credit}
+			l.spans[n-1] = &Span{Lower: last.Lower, Upper: span.Upper,
+				since: max(last.since, span.since), Expired: max(last.Expired, span.Expired),
+				empty: true, credit: last.credit}
 			return
 		}
 	}
-	l.spans = append(l.spans, g)
+	l.spans = append(l.spans, span)
 }

@@ -8,9 +8,11 @@ import (
 	"kvd/sstable"
 )
 
-// Bypass removes from job tables in whose key range no other input has a key. Merging them would
-// only copy them. Those of the target level stay in place, unless they are small. Ingested ones of
-// the source level are returned, and the caller moves them to the target level in the edit that
+// Bypass removes from job the tables that it need not rewrite. If no other input has a key in the
+// range of a table, merging would only copy it.
+//
+// Such a table of the target level stays in place, unless it is small. An ingested one of the
+// source level is returned in moved, and the caller moves it to the target level in the edit that
 // installs the job. The job's outputs are cut at each of these tables, so that the target level
 // remains sorted.
 //
@@ -27,16 +29,19 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	rest.Inputs = [2][]*sstable.Meta{}
 	rest.Cuts = slices.Clone(job.Cuts)
 
+	const sourceSide, targetSide = 0, 1
 	for side, tables := range job.Inputs {
 		for _, m := range tables {
-			meets := func(other *sstable.Meta) bool { return other != m && hasKeys(other, m) }
-			isKept := m.Ingested || (side == 1 && m.Bytes >= job.TableBytes/2)
-			if !isKept || IsCut(m, job.Cuts) || slices.ContainsFunc(all, meets) {
+			overlapsKeys := func(other *sstable.Meta) bool {
+				return other != m && hasKeys(other, m)
+			}
+			isCandidate := m.Ingested || (side == targetSide && m.Bytes >= job.TableBytes/2)
+			if !isCandidate || IsCut(m, job.Cuts) || slices.ContainsFunc(all, overlapsKeys) {
 				rest.Inputs[side] = append(rest.Inputs[side], m)
 				continue
 			}
 			rest.Cuts = append(rest.Cuts, m.Smallest.User)
-			if side == 0 {
+			if side == sourceSide {
 				moved = append(moved, m)
 			}
 		}

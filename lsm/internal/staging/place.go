@@ -29,9 +29,10 @@ func Place(levels *compaction.Levels, running []*compaction.Job,
 
 		best := 0
 		for level := 0; level < limit && len(levels.Overlaps(level, lo, hi)) == 0; level++ {
-			if !slices.ContainsFunc(running, func(j *compaction.Job) bool {
+			writesRange := func(j *compaction.Job) bool {
 				return j.Target == level && m.Overlaps(j.Range())
-			}) {
+			}
+			if !slices.ContainsFunc(running, writesRange) {
 				best = level
 			}
 		}

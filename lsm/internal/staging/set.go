@@ -24,17 +24,25 @@ import (
 // ErrOverlap means that the key ranges of two tables of one ingestion overlap.
 var ErrOverlap = errors.New("tables overlap")
 
-// Set is the tables of one ingestion. It must be ended with Consume or Restore. A Set is not safe
-// for concurrent use.
+// Set is the tables of one ingestion. It is not safe for concurrent use. Its steps are:
 //
-// A stamped table has no name outside the data directory, even after a crash. Rewriting the
-// file through such a name would destroy committed data.
+//  1. Open locks and checks the caller's files. Alternatively, Build writes new tables directly in
+//     the data directory.
+//  2. Bring links or copies the caller's files into the data directory.
+//  3. AddOverlay, which is optional, adds the overlay: a table made from a batch, which is ingested
+//     atomically with the others and is newer than they are.
+//  4. Detach removes the caller's names of the linked files.
+//  5. Stamp writes the file number and the sequence number into the footer of each table.
+//  6. Consume ends a successful ingestion, and Restore a failed one. One of them must be called.
+//
+// Detach precedes Stamp so that a stamped table has no name outside the data directory, even after
+// a crash. Rewriting the file through such a name would destroy committed data.
 type Set struct {
 	Outside vfs.FS        // resolves the caller's paths
 	FS      vfs.FS        // bound to Dir
 	Dir     string        // the data directory
 	NewNum  func() uint64 // allocates a file number; the caller removes unused files
-	// Admit returns an error if the disk has no room for a copy of the given size.
+	// Admit returns an error if the disk has no space for a copy of the given size.
 	Admit func(bytes int64) error
 	// Interrupted returns an error once the ingestion must stop. Consume and Restore ignore it.
 	Interrupted func() error
@@ -93,7 +101,7 @@ func (s *Set) Open(paths []string) error {
 		}
 		f.table = table
 		f.meta = table.Meta()
-		f.pause()
+		f.closeUnlessHeld()
 	}
 
 	slices.SortFunc(s.files, func(a, b *file) int {
@@ -112,8 +120,8 @@ func (s *Set) Open(paths []string) error {
 	return nil
 }
 
-// pause closes the caller's file, unless it is one of those that stay open.
-func (f *file) pause() {
+// closeUnlessHeld closes the caller's file, unless it is one of those that stay open.
+func (f *file) closeUnlessHeld() {
 	if !f.isHeld {
 		f.source.close()
 	}
@@ -160,17 +168,18 @@ func (s *Set) Bring(verify bool) error {
 			err = s.copy(f, f.source.handle)
 		}
 
-		// A failed sync can drop unsynced data. After this one, that can only be a stamp, which
-		// Restore overwrites.
+		// A failed sync can drop unsynced data, so a linked file is synced before it is changed. A
+		// later failure can then lose only the stamp, which Restore overwrites anyway.
 		if err == nil && f.linked {
 			if err := f.source.handle.Sync(); err != nil {
 				return fmt.Errorf("%s must be built again: %w", f.source.path, err)
 			}
 		}
 
-		f.pause()
+		f.closeUnlessHeld()
 		if err == nil && verify {
-			if err = s.openReader(f); err == nil {
+			err = s.openReader(f)
+			if err == nil {
 				err = f.reader.VerifyChecksums()
 			}
 			f.closeReader()
@@ -187,21 +196,21 @@ func (s *Set) Bring(verify bool) error {
 // link links the caller's file into the data directory if it can become a file of the database: it
 // is writable, has no other name, and has the user and group that a new file would have.
 func (s *Set) link(f *file) error {
-	c := &f.source
-	if !c.writable || c.inode.Links > 1 || !c.isAtPath() {
+	src := &f.source
+	if !src.writable || src.inode.Links > 1 || !src.isAtPath() {
 		return nil
 	}
 
-	if c.info != nil {
+	if src.info != nil {
 		if err := s.probe(s.name(f)); err != nil {
 			return err
 		}
-		if s.newFile == nil || !sameOwner(c.info, s.newFile) {
+		if s.newFile == nil || !sameOwner(src.info, s.newFile) {
 			return nil
 		}
 	}
 
-	err := vfs.Link(s.Outside, c.path, s.FS, s.name(f))
+	err := vfs.Link(s.Outside, src.path, s.FS, s.name(f))
 	f.linked = err == nil
 	if datadir.IsRefused(err) {
 		return nil
@@ -275,7 +284,8 @@ func (s *Set) openReader(f *file) error {
 
 func (f *file) closeReader() {
 	if f.reader != nil {
-		_, _ = f.reader.Close(), f.opened.Close() // opened only for reading
+		_ = f.reader.Close() // opened only for reading
+		_ = f.opened.Close()
 		f.reader = nil
 		f.opened = nil
 	}
@@ -295,21 +305,24 @@ func (s *Set) Detach() error {
 	return s.syncDetached()
 }
 
+// detach detaches one linked table. If the database cannot become its only owner, detach replaces
+// the link with a copy.
 func (s *Set) detach(f *file) error {
-	c := &f.source
+	src := &f.source
 	f.spare = s.NewNum()
 	if err := s.FS.Link(s.name(f), datadir.TableName(s.Dir, f.spare)); err != nil {
 		return err
 	}
 
-	f.detached = c.isAtPath() && s.Outside.Remove(c.path) == nil
+	f.detached = src.isAtPath() && s.Outside.Remove(src.path) == nil
 	inode, err := vfs.StatInode(s.FS, s.name(f))
 	if err != nil {
 		return err
 	}
 
+	// The two expected links are the table's name and its spare link.
 	isUsable := f.detached && inode.Links <= 2 // otherwise an outside name may remain
-	if isUsable && c.info != nil && c.info.Mode() != s.newFile.Mode() {
+	if isUsable && src.info != nil && src.info.Mode() != s.newFile.Mode() {
 		err = s.chmod(f, s.newFile.Mode())
 		isUsable = !datadir.IsRefused(err)
 		f.chmodded = isUsable
@@ -360,6 +373,7 @@ func (s *Set) Stamp(first sstable.Seq) ([]*sstable.Meta, error) {
 	if s.overlay != nil {
 		all = append(slices.Clip(all), s.overlay)
 	}
+
 	metas := make([]*sstable.Meta, len(all))
 	for i := 0; i < len(all); i += concurrentSyncs {
 		group := all[i:min(i+concurrentSyncs, len(all))]
@@ -427,6 +441,7 @@ func (s *Set) Restore() error {
 			errs[i] = s.restore(f)
 		}
 	}
+
 	syncErr := s.syncDetached() // if it fails, any of the restored names may be lost
 	for i, f := range s.files {
 		if err := cmp.Or(errs[i], syncErr); err != nil && f.detached {
@@ -437,7 +452,7 @@ func (s *Set) Restore() error {
 }
 
 func (s *Set) restore(f *file) error {
-	c := &f.source
+	src := &f.source
 	if f.linked && f.stamped {
 		unstamp := func(h vfs.File) error { return errors.Join(f.table.Unstamp(h), h.Sync()) }
 		if err := s.withSource(f, unstamp); err != nil {
@@ -445,11 +460,11 @@ func (s *Set) restore(f *file) error {
 		}
 	}
 	if f.chmodded {
-		if err := s.chmod(f, c.info.Mode()); err != nil {
+		if err := s.chmod(f, src.info.Mode()); err != nil {
 			return err
 		}
 	}
-	return vfs.Link(s.FS, datadir.TableName(s.Dir, f.spare), s.Outside, c.path)
+	return vfs.Link(s.FS, datadir.TableName(s.Dir, f.spare), s.Outside, src.path)
 }
 
 func (s *Set) release() {

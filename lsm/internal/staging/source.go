@@ -34,24 +34,24 @@ type ownedFile interface {
 }
 
 // open opens and locks the file, and reads the table in it. The caller calls close in any case.
-func (c *source) open() (*sstable.External, error) {
-	if c.fs == vfs.OS { // a hard link to a symbolic link would not contain the data
-		if info, err := os.Lstat(c.path); err == nil && !info.Mode().IsRegular() {
+func (s *source) open() (*sstable.External, error) {
+	if s.fs == vfs.OS { // a hard link to a symbolic link would not contain the data
+		if info, err := os.Lstat(s.path); err == nil && !info.Mode().IsRegular() {
 			return nil, errors.New("not a regular file")
 		}
 	}
 
-	handle, err := c.fs.OpenReadWrite(c.path) // first, because Lock creates missing files
-	c.writable = err == nil
+	handle, err := s.fs.OpenReadWrite(s.path) // first, because Lock creates missing files
+	s.writable = err == nil
 	if errors.Is(err, fs.ErrPermission) || errors.Is(err, syscall.EROFS) {
-		handle, err = c.fs.Open(c.path)
+		handle, err = s.fs.Open(s.path)
 	}
 	if err != nil {
 		return nil, err
 	}
 
-	c.handle = handle
-	lock, err := c.fs.Lock(c.path)
+	s.handle = handle
+	lock, err := s.fs.Lock(s.path)
 	if errors.Is(err, vfs.ErrLocked) {
 		return nil, fmt.Errorf("listed twice, or in use by another ingestion: %w", vfs.ErrLocked)
 	}
@@ -61,14 +61,14 @@ func (c *source) open() (*sstable.External, error) {
 		return nil, err
 	}
 
-	c.lock = lock
-	c.inode, err = vfs.StatInode(c.fs, c.path)
+	s.lock = lock
+	s.inode, err = vfs.StatInode(s.fs, s.path)
 	if err != nil {
 		return nil, err
 	}
 
 	if owned, ok := handle.(ownedFile); ok {
-		c.info, err = owned.Stat()
+		s.info, err = owned.Stat()
 		if err != nil {
 			return nil, err
 		}
@@ -81,24 +81,27 @@ func (c *source) open() (*sstable.External, error) {
 
 	table, err := sstable.ReadExternal(handle, size)
 	if err == nil {
-		c.uid = table.Meta().UID
+		s.uid = table.Meta().UID
 	}
 	return table, err
 }
 
 // isAtPath reports whether the path is known to still refer to the file, which must not be stamped.
-func (c *source) isAtPath() bool {
-	if c.fs == vfs.OS {
-		info, err := os.Lstat(c.path)
-		if isSame := err == nil && os.SameFile(info, c.info); !isSame || c.handle != nil {
+//
+// The inode number decides where that is reliable. Otherwise the UID of the table does.
+func (s *source) isAtPath() bool {
+	if s.fs == vfs.OS {
+		info, err := os.Lstat(s.path)
+		isSame := err == nil && os.SameFile(info, s.info)
+		if !isSame || s.handle != nil { // the inode of an open file cannot have been reused
 			return isSame
 		}
-	} else if c.inode.ID != 0 {
-		now, err := vfs.StatInode(c.fs, c.path)
-		return err == nil && now.ID == c.inode.ID
+	} else if s.inode.ID != 0 {
+		now, err := vfs.StatInode(s.fs, s.path)
+		return err == nil && now.ID == s.inode.ID
 	}
 
-	in, err := c.fs.Open(c.path) // the inode of a closed file may have been reused
+	in, err := s.fs.Open(s.path) // the inode of a closed file may have been reused
 	if err != nil {
 		return false
 	}
@@ -109,32 +112,32 @@ func (c *source) isAtPath() bool {
 		return false
 	}
 	id, err := sstable.ReadID(in, size)
-	return err == nil && id == sstable.ID{UID: c.uid}
+	return err == nil && id == sstable.ID{UID: s.uid}
 }
 
 // reopen opens and locks the file again if it has been closed. It must still hold the same table.
-func (c *source) reopen() error {
-	if c.handle != nil {
+func (s *source) reopen() error {
+	if s.handle != nil {
 		return nil
 	}
-	uid := c.uid
-	_, err := c.open()
-	if err == nil && c.uid != uid {
-		c.uid = uid
+	uid := s.uid
+	_, err := s.open()
+	if err == nil && s.uid != uid {
+		s.uid = uid
 		err = errors.New("the file was replaced during the ingestion")
 	}
 	return err
 }
 
-func (c *source) close() {
-	if c.lock != nil {
-		_ = c.lock.Close() // nothing was written through it
+func (s *source) close() {
+	if s.lock != nil {
+		_ = s.lock.Close() // nothing was written through it
 	}
-	if c.handle != nil {
-		_ = c.handle.Close() // all writes through it were synced
+	if s.handle != nil {
+		_ = s.handle.Close() // all writes through it were synced
 	}
-	c.lock = nil
-	c.handle = nil
+	s.lock = nil
+	s.handle = nil
 }
 
 // unwrap returns the file that f observes, which may have more methods, or else f.

@@ -80,6 +80,7 @@ func (w *Writer) failed() bool {
 func (w *Writer) Put(key, value []byte) error {
 	switch {
 	case w.failed():
+		// The first error is permanent, and is returned below.
 	case len(key) == 0 || len(key) > kv.MaxKeyBytes:
 		w.err = &kv.KeySizeError{Bytes: len(key)}
 	case len(value) > kv.MaxValueBytes:
@@ -109,6 +110,7 @@ func (w *Writer) startTable() error {
 	if err != nil {
 		return err
 	}
+
 	w.set.files = append(w.set.files, f)
 	w.out = output{file: out}
 	w.options.UID = datadir.RandomID()
@@ -121,6 +123,7 @@ func (w *Writer) EndTable() error {
 	if w.failed() || w.out.file == nil {
 		return w.err
 	}
+
 	f := w.set.files[len(w.set.files)-1]
 	out := w.out.file
 	f.meta, w.err = w.table.Finish()
@@ -130,6 +133,7 @@ func (w *Writer) EndTable() error {
 	if w.err == nil {
 		w.err = out.Sync() // here, because writers may be blocked when Stamp syncs the file
 	}
+
 	w.err = errors.Join(w.err, out.Close())
 	w.out = output{}
 	return w.err

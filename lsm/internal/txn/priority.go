@@ -28,20 +28,25 @@ const (
 	// waits for one of the writes that it blocks.
 	maxExpired = 4
 
+	// A lease lasts for the grace period plus leaseFactor times the duration of an attempt.
 	defaultGrace = 100 * time.Millisecond
 	leaseFactor  = 4
 )
 
 // Retries is the retry policy of one transaction. The zero value precedes the first attempt.
+//
+// The first two attempts are purely optimistic. The third has priority, which delays the writes of
+// others to the keys that the previous attempt read. Later attempts also protect each key as they
+// read it. See [Scope] and [Priority].
 type Retries struct {
-	Conflicts int
+	Conflicts int // failed attempts so far
 	// Reads, which is sorted, and Writes belong to the previous attempt.
 	Reads  *ReadSet
 	Writes Writes
 
 	isStrict bool          // an attempt has conflicted after its protection was breached
 	expired  int           // conflicts after the priority had expired
-	took     time.Duration // by the last attempt without priority
+	took     time.Duration // duration of the last attempt without priority
 }
 
 // Scope returns the priority of the next attempt.
@@ -70,7 +75,7 @@ func (r *Retries) Conflict(took time.Duration, p *Priority) bool {
 	return r.Conflicts < MaxAttempts
 }
 
-// lease returns how long the priority of the next attempt lasts.
+// lease returns how long the priority of the next attempt lasts. It doubles after each expiry.
 func (r *Retries) lease(grace time.Duration) time.Duration {
 	return (grace + leaseFactor*r.took) << r.expired
 }
@@ -108,14 +113,17 @@ type Arbiter struct {
 	queue  []*Priority
 }
 
-// Priority is a place in the queue of an Arbiter. Those behind it, and those without a place, wait
-// before they write the keys that it protects.
+// Priority is a place in the queue of an Arbiter. Writers behind it, and writers without a place,
+// wait before they write the keys that it protects.
+//
+// Writers ahead of it do not wait, and may write a range that it has protected since it joined the
+// queue. The priority is then breached: it can no longer promise that its reads are current.
 type Priority struct {
 	arbiter *Arbiter
-	reads   []*ReadSet // sorted; that of the previous attempt, then those of Protect
-	writes  Writes     // what the holder is expected to write
-	timer   *time.Timer
-	ended   chan struct{}
+	reads   []*ReadSet    // sorted; that of the previous attempt, then those of Protect
+	writes  Writes        // what the holder is expected to write
+	timer   *time.Timer   // ends the lease; nil until Acquire starts it
+	ended   chan struct{} // closed when it is released or expires
 
 	// A strict priority cannot be breached, at the price of waiting for unrelated transactions and
 	// of protecting unbounded ranges.
@@ -139,8 +147,8 @@ func (a *Arbiter) Enqueue(writes Writes, reads ...*ReadSet) *Priority {
 // Acquire waits for the priority of the next attempt of r, and starts its lease. If closed is
 // closed first, Acquire returns kv.ErrClosed.
 //
-// It waits only for those with which the previous attempt would conflict. A strict priority waits
-// until it is first, so that every writer respects it.
+// It waits only for the earlier priorities with which the previous attempt would conflict. A strict
+// priority waits until it is first, so that every writer respects it.
 func (a *Arbiter) Acquire(ctx context.Context, closed <-chan struct{}, r *Retries) (
 	*Priority, error,
 ) {
@@ -155,6 +163,7 @@ func (a *Arbiter) Acquire(ctx context.Context, closed <-chan struct{}, r *Retrie
 			return nil, err
 		}
 	}
+
 	p.timer = time.AfterFunc(r.lease(cmp.Or(a.Grace, defaultGrace)), p.end)
 	return p, nil
 }
@@ -164,9 +173,12 @@ func (a *Arbiter) Acquire(ctx context.Context, closed <-chan struct{}, r *Retrie
 func (a *Arbiter) Blocking(writes Writes, own *Priority) *Priority {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if q := a.nearestLocked(own, func(q *Priority) bool { return q.protects(writes) }); q != nil {
 		return q
 	}
+
+	// The writes go ahead. They breach each priority whose Protect has added one of their keys.
 	for _, q := range a.queue {
 		if q != own && len(q.reads) > 1 && slices.ContainsFunc(q.reads[1:], writes) {
 			q.breached.Store(true)
@@ -195,6 +207,7 @@ func (a *Arbiter) nearestLocked(own *Priority, matches func(*Priority) bool) *Pr
 	return nil
 }
 
+// protects reports whether writes include a key that p protects.
 func (p *Priority) protects(writes Writes) bool { return slices.ContainsFunc(p.reads, writes) }
 
 // Protect adds a copy of [lower, upper) to the protected keys. If a bound is empty, the range may
@@ -207,10 +220,12 @@ func (p *Priority) Protect(lower, upper []byte) {
 
 	added := new(ReadSet)
 	added.addRange(lower, upper)
+
 	p.arbiter.mu.Lock()
 	defer p.arbiter.mu.Unlock()
 
-	// Merging sets of similar size keeps their number logarithmic. The first is not p's to change.
+	// Merging sets of similar size keeps their number logarithmic. The first set belongs to the
+	// previous attempt, and must not be changed.
 	for n := len(p.reads); n > 1 && p.reads[n-1].size <= 2*added.size; n-- {
 		added.Ranges = append(added.Ranges, p.reads[n-1].Ranges...)
 		added.size += p.reads[n-1].size

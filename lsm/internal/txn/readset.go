@@ -36,7 +36,7 @@ type ReadSet struct {
 	Ranges []Range
 
 	chunk []byte // backs the most recently added keys and bounds
-	size  int
+	size  int    // see Size
 }
 
 // Empty reports whether nothing was read.
@@ -66,6 +66,7 @@ func (r *ReadSet) addRange(lower, upper []byte) {
 	}
 }
 
+// clone copies key into the current chunk, and counts it toward the size.
 func (r *ReadSet) clone(key []byte) []byte {
 	if len(key) > cap(r.chunk)-len(r.chunk) {
 		r.chunk = make([]byte, 0, max(len(key), min(2*cap(r.chunk)+256, 1<<20)))
@@ -90,6 +91,7 @@ func (r *ReadSet) Sort() {
 	for _, next := range r.Ranges[1:] {
 		switch last := &united[len(united)-1]; {
 		case len(last.Upper) == 0:
+			// last has no upper bound, so it includes next.
 		case bytes.Compare(last.Upper, next.Lower) < 0:
 			united = append(united, next)
 		case below(last.Upper, next.Upper):
@@ -119,15 +121,19 @@ func (r *ReadSet) Between(first, last []byte) ([][]byte, []Range) {
 // Contains reports whether key was read.
 func (r *ReadSet) Contains(key []byte) bool {
 	keys, ranges := r.from(key)
-	return (len(keys) > 0 && bytes.Equal(keys[0], key)) ||
-		(len(ranges) > 0 && bytes.Compare(ranges[0].Lower, key) <= 0)
+	if len(keys) > 0 && bytes.Equal(keys[0], key) {
+		return true
+	}
+	return len(ranges) > 0 && bytes.Compare(ranges[0].Lower, key) <= 0
 }
 
 // Overlaps reports whether a key in [lower, upper) was read. An empty bound is unbounded.
 func (r *ReadSet) Overlaps(lower, upper []byte) bool {
 	keys, ranges := r.from(lower)
-	return (len(keys) > 0 && below(keys[0], upper)) ||
-		(len(ranges) > 0 && below(ranges[0].Lower, upper))
+	if len(keys) > 0 && below(keys[0], upper) {
+		return true
+	}
+	return len(ranges) > 0 && below(ranges[0].Lower, upper)
 }
 
 // writtenBy reports whether an encoded batch writes a key that was read.

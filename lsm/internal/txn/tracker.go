@@ -2,9 +2,9 @@ package txn
 
 import "kvd/sstable"
 
-// Tracker is the only input of a database iterator. It adds the key ranges that the user of that
-// iterator observes to a read set: one range for each seek and the steps that follow it. A range is
-// added by the next seek or by Close. Only a seek may change the direction.
+// Tracker wraps the merged input of a transaction's iterator. It adds the key ranges that the user
+// of that iterator observes to a read set: one range for each seek and the steps that follow it. A
+// range is added by the next seek or by Close. Only a seek may change the direction.
 //
 // Moving backward, a database iterator reads one entry ahead to find the newest version of a key. A
 // key therefore counts as observed when Prev leaves it, not when Prev arrives at it.
@@ -23,6 +23,7 @@ func NewTracker(it sstable.Iterator, reads *ReadSet, bounds Range) *Tracker {
 	return &Tracker{Iterator: it, reads: reads, bounds: bounds}
 }
 
+// flush adds the current range, if there is one, to the read set.
 func (t *Tracker) flush() {
 	if t.hasSeen {
 		t.reads.addRange(t.seen.Lower, t.seen.Upper)
@@ -88,7 +89,8 @@ func (t *Tracker) SeekLT(key []byte) bool {
 
 // Prev moves to the previous entry.
 func (t *Tracker) Prev() bool {
-	t.hasSeen, t.seen.Lower = true, append(t.seen.Lower[:0], t.Key().User...)
+	t.seen.Lower = append(t.seen.Lower[:0], t.Key().User...)
+	t.hasSeen = true
 	return t.backward(t.Iterator.Prev())
 }
 

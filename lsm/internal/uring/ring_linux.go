@@ -23,6 +23,8 @@ const (
 	flagAsync        = 1 << 4 // always execute in a kernel thread, so that submitting never blocks
 )
 
+// params is struct io_uring_params. The fields of sq and cq, the submission and the completion
+// queue, are offsets in the memory that the process shares with the kernel.
 type params struct {
 	sqEntries, cqEntries, flags uint32
 	_                           [7]uint32
@@ -36,6 +38,7 @@ type params struct {
 	}
 }
 
+// submission is struct io_uring_sqe.
 type submission struct {
 	op, flags     uint8
 	_             uint16
@@ -45,6 +48,7 @@ type submission struct {
 	_             [4]uint64
 }
 
+// completion is struct io_uring_cqe.
 type completion struct {
 	_      uint64
 	result int32
@@ -106,9 +110,9 @@ func TryWriteDurably(fd int, p []byte, off int64) (done bool, err error) {
 	pin.Pin(&p[0])
 	defer pin.Unpin()
 
-	if !shared.ring.submit(submission{op: opWrite, flags: flagAsync, fd: int32(fd),
-		off: uint64(off), addr: uint64(uintptr(unsafe.Pointer(&p[0]))), size: uint32(len(p)),
-		rwFlags: unix.RWF_DSYNC}) {
+	write := submission{op: opWrite, flags: flagAsync, fd: int32(fd), off: uint64(off),
+		addr: uint64(uintptr(unsafe.Pointer(&p[0]))), size: uint32(len(p)), rwFlags: unix.RWF_DSYNC}
+	if !shared.ring.submit(write) {
 		return false, nil
 	}
 	return outcome(shared.ring.await(), len(p))
@@ -139,11 +143,14 @@ func open() (*ring, error) {
 	flagErr := unix.SetNonblock(int(fd), true) // makes NewFile add it to the poller
 	file := os.NewFile(fd, "io_uring")
 	conn, connErr := file.SyscallConn()
+
+	// Map the two queues and the submission entry.
 	const access = unix.PROT_READ | unix.PROT_WRITE
 	size := max(p.sq.array+4, p.cq.entries+p.cqEntries*uint32(unsafe.Sizeof(completion{})))
 	queues, queuesErr := unix.Mmap(int(fd), 0, int(size), access, unix.MAP_SHARED)
 	entry, entryErr := unix.Mmap(int(fd), submissionsAt, int(unsafe.Sizeof(submission{})), access,
 		unix.MAP_SHARED)
+
 	pollErr := file.SetReadDeadline(time.Time{}) // fails if the poller has rejected the file
 	if err := errors.Join(flagErr, connErr, queuesErr, entryErr, pollErr); err != nil {
 		return nil, errors.Join(err, unix.Munmap(queues), unix.Munmap(entry), file.Close())
@@ -155,7 +162,7 @@ func open() (*ring, error) {
 		submission: (*submission)(unsafe.Pointer(&entry[0]))}
 	r.completions = unsafe.Slice((*completion)(unsafe.Pointer(&queues[p.cq.entries])), p.cqEntries)
 	r.isReady = func(uintptr) bool { return r.hasCompletion() }
-	word(p.sq.array).Store(0)
+	word(p.sq.array).Store(0) // the queue's only element always refers to entry 0
 	return r, nil
 }
 
@@ -181,6 +188,7 @@ func (r *ring) await() int32 {
 	for !r.hasCompletion() { // the poller has failed
 		_, _, _ = unix.Syscall6(unix.SYS_IO_URING_ENTER, r.fd, 0, 1, enterGetEvents, 0, 0)
 	}
+
 	head := r.cqHead.Load()
 	result := r.completions[head%uint32(len(r.completions))].result
 	r.cqHead.Store(head + 1)

@@ -21,6 +21,9 @@ type Segment struct {
 // been written before syncs faster than one that grows, and creating a segment takes several syncs,
 // for which no writer should wait. Set the exported fields before the first call.
 //
+// A segment is ready once it has been created, taken while the WAL uses it, and spare once it is
+// obsolete and its file awaits reuse.
+//
 // Invariant: a file with a segment's name has a durable header with that segment's number. The
 // header is written and synced under a temporary name, so an invalid header is always corruption.
 type Pool struct {
@@ -55,126 +58,130 @@ const (
 )
 
 // Prepare creates segments until n calls of Take can return without I/O.
-func (s *Pool) Prepare(n int) error {
-	s.Files.Lock()
-	defer s.Files.Unlock()
+func (p *Pool) Prepare(n int) error {
+	p.Files.Lock()
+	defer p.Files.Unlock()
 
 	for {
-		s.mu.Lock()
-		enough := len(s.ready) >= n
-		s.mu.Unlock()
+		p.mu.Lock()
+		enough := len(p.ready) >= n
+		p.mu.Unlock()
 		if enough {
 			return nil
 		}
-		next, err := s.create()
+
+		next, err := p.create()
 		if err != nil {
 			return err
 		}
-		s.mu.Lock()
-		s.ready = append(s.ready, next)
-		s.mu.Unlock()
+
+		p.mu.Lock()
+		p.ready = append(p.ready, next)
+		p.mu.Unlock()
 	}
 }
 
 // Take returns a segment whose header and name are durable.
-func (s *Pool) Take() (*Segment, error) {
-	if next := s.takeReady(); next != nil {
+func (p *Pool) Take() (*Segment, error) {
+	if next := p.takeReady(); next != nil {
 		return next, nil
 	}
 
-	s.Files.Lock()
-	defer s.Files.Unlock()
+	p.Files.Lock()
+	defer p.Files.Unlock()
 
-	if next := s.takeReady(); next != nil { // created while waiting for the lock
+	if next := p.takeReady(); next != nil { // created while waiting for the lock
 		return next, nil
 	}
 
-	next, err := s.create()
+	next, err := p.create()
 	if err != nil {
 		return nil, err
 	}
 
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.taken = append(s.taken, next.Num)
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.taken = append(p.taken, next.Num)
 	return next, nil
 }
 
-func (s *Pool) takeReady() *Segment {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.ready) == 0 {
+func (p *Pool) takeReady() *Segment {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.ready) == 0 {
 		return nil
 	}
-	next := s.ready[0]
-	s.ready = slices.Delete(s.ready, 0, 1)
-	s.taken = append(s.taken, next.Num)
+	next := p.ready[0]
+	p.ready = slices.Delete(p.ready, 0, 1)
+	p.taken = append(p.taken, next.Num)
 	return next
 }
 
 // PutBack returns the most recently taken segment, which must be unwritten. Otherwise every failed
 // attempt to allocate a memtable would leak a file.
-func (s *Pool) PutBack(unused *Segment) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.taken = slices.DeleteFunc(s.taken, func(num uint64) bool { return num == unused.Num })
-	s.ready = slices.Insert(s.ready, 0, unused)
+func (p *Pool) PutBack(unused *Segment) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.taken = slices.DeleteFunc(p.taken, func(num uint64) bool { return num == unused.Num })
+	p.ready = slices.Insert(p.ready, 0, unused)
 }
 
 // takeSpare removes the most recently retired file from spare. It is the likeliest to be in the
 // page cache.
-func (s *Pool) takeSpare() (old spareSegment, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	n := len(s.spare)
+func (p *Pool) takeSpare() (old spareSegment, ok bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	n := len(p.spare)
 	if n == 0 {
 		return old, false
 	}
-	old = s.spare[n-1]
-	s.spare = s.spare[:n-1]
+	old = p.spare[n-1]
+	p.spare = p.spare[:n-1]
 	return old, true
 }
 
 // create creates a segment, reusing a spare file if there is one. The caller holds Files.
-func (s *Pool) create() (*Segment, error) {
-	num := s.NewFileNum()
-	name := datadir.LogName(s.Dir, num)
+func (p *Pool) create() (*Segment, error) {
+	num := p.NewFileNum()
+	name := datadir.LogName(p.Dir, num)
 	temp := name + datadir.TempSuffix
-	mark := s.DirSync.Mark()
-	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: s.LogID,
-		PrewriteBytes: s.PrewriteBytes}
+	mark := p.DirSync.Mark()
+	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: p.LogID,
+		PrewriteBytes: p.PrewriteBytes}
+
 	var f vfs.File
 	var err error
-	if old, ok := s.takeSpare(); ok {
-		if err = s.FS.Rename(datadir.LogName(s.Dir, old.num), temp); err == nil {
-			f, err = s.FS.OpenReadWrite(temp)
+	if old, ok := p.takeSpare(); ok {
+		err = p.FS.Rename(datadir.LogName(p.Dir, old.num), temp)
+		if err == nil {
+			f, err = p.FS.OpenReadWrite(temp)
 		}
 		if err != nil {
 			// The file has either this name or temp.
-			_ = s.Remover.Remove(datadir.LogName(s.Dir, old.num))
+			_ = p.Remover.Remove(datadir.LogName(p.Dir, old.num))
 		}
 		h.Prewritten = old.bytes
 	} else {
-		f, err = s.FS.Create(temp)
+		f, err = p.FS.Create(temp)
 	}
 
 	if err != nil {
-		_ = s.Remover.Remove(temp)
+		_ = p.Remover.Remove(temp)
 		return nil, err
 	}
 
 	err = wal.WriteHeader(f, h)
 	if err == nil {
-		err = s.FS.Rename(temp, name)
+		err = p.FS.Rename(temp, name)
 	}
 	if err == nil {
-		err = s.DirSync.Sync(mark)
+		err = p.DirSync.Sync(mark)
 	}
 
 	if err != nil {
 		_ = f.Close() // report the first error
-		_ = s.Remover.Remove(temp)
-		_ = s.Remover.Remove(name) // the rename may have happened
+		_ = p.Remover.Remove(temp)
+		_ = p.Remover.Remove(name) // the rename may have happened
 		return nil, err
 	}
 	return &Segment{Num: num, File: f, Header: h}, nil
@@ -182,84 +189,87 @@ func (s *Pool) create() (*Segment, error) {
 
 // Retire recycles or removes all taken segments up to number, whose records must be in durable
 // SSTables. That includes older segments that the WAL could not release earlier.
-func (s *Pool) Retire(number uint64) error {
-	s.Files.Lock()
-	defer s.Files.Unlock()
+func (p *Pool) Retire(number uint64) error {
+	p.Files.Lock()
+	defer p.Files.Unlock()
+
 	var errs []error
 	for {
-		num, unfit, ok := s.oldestTaken(number)
+		num, unfit, ok := p.popOldestTaken(number)
 		if !ok {
 			return errors.Join(errs...)
 		}
-		name := datadir.LogName(s.Dir, num)
-		size, err := s.FS.Size(name)
-		if err == nil && !unfit && s.keep(spareSegment{num, size}) {
+		name := datadir.LogName(p.Dir, num)
+		size, err := p.FS.Size(name)
+		if err == nil && !unfit && p.keepSpare(spareSegment{num, size}) {
 			continue
 		}
-		errs = append(errs, err, s.Remover.Remove(name))
+		errs = append(errs, err, p.Remover.Remove(name))
 	}
 }
 
-// oldestTaken removes the oldest segment from taken and returns it, unless it is above number.
-func (s *Pool) oldestTaken(number uint64) (num uint64, unfit, ok bool) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.taken) == 0 || s.taken[0] > number {
+// popOldestTaken removes the oldest segment from taken and returns it, unless it is above number.
+func (p *Pool) popOldestTaken(number uint64) (num uint64, unfit, ok bool) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.taken) == 0 || p.taken[0] > number {
 		return 0, false, false
 	}
-	num = s.taken[0]
-	s.taken = s.taken[1:]
-	unfit = s.unfit[num]
-	delete(s.unfit, num)
+	num = p.taken[0]
+	p.taken = p.taken[1:]
+	unfit = p.unfit[num]
+	delete(p.unfit, num)
 	return num, unfit, true
 }
 
-func (s *Pool) keep(old spareSegment) bool {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if len(s.spare) >= maxSpare {
+// keepSpare keeps a file for reuse. It returns false if there are enough spare files.
+func (p *Pool) keepSpare(old spareSegment) bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if len(p.spare) >= maxSpare {
 		return false
 	}
-	s.spare = append(s.spare, old)
+	p.spare = append(p.spare, old)
 	return true
 }
 
 // PreventReuse makes Retire remove the segment instead of recycling it.
-func (s *Pool) PreventReuse(num uint64) {
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	if s.unfit == nil {
-		s.unfit = make(map[uint64]bool)
+func (p *Pool) PreventReuse(num uint64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.unfit == nil {
+		p.unfit = make(map[uint64]bool)
 	}
-	s.unfit[num] = true
+	p.unfit[num] = true
 }
 
 // Pause stops segment files from being created or retired until the caller calls resume. It returns
 // the numbers of all segments and of those that are taken. It calls observe at the instant that the
 // lists describe. A segment that is taken later was ready at that instant, so all includes it.
-func (s *Pool) Pause(observe func()) (all, taken []uint64, resume func()) {
-	s.Files.Lock()
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (p *Pool) Pause(observe func()) (all, taken []uint64, resume func()) {
+	p.Files.Lock()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
 	observe()
-	all = slices.Clone(s.taken)
-	for _, spare := range s.spare {
+	all = slices.Clone(p.taken)
+	for _, spare := range p.spare {
 		all = append(all, spare.num)
 	}
-	for _, r := range s.ready {
+	for _, r := range p.ready {
 		all = append(all, r.Num)
 	}
-	return all, slices.Clone(s.taken), s.Files.Unlock
+	return all, slices.Clone(p.taken), p.Files.Unlock
 }
 
 // Close closes the files of the ready segments.
-func (s *Pool) Close() error {
-	s.mu.Lock()
-	defer s.mu.Unlock()
+func (p *Pool) Close() error {
+	p.mu.Lock()
+	defer p.mu.Unlock()
 	var errs []error
-	for _, r := range s.ready {
+	for _, r := range p.ready {
 		errs = append(errs, r.File.Close())
 	}
-	s.ready = nil
+	p.ready = nil
 	return errors.Join(errs...)
 }

@@ -32,6 +32,7 @@ func CheckBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error)
 	if err == nil && follows && base != last+1 {
 		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, last)
 	}
+
 	n := uint32(0)
 	for err == nil && ops.Next() {
 		n++

@@ -14,15 +14,15 @@ import (
 
 // Trim releases the recycled space of an idle database. It removes the spare files and truncates
 // the ready segments to their headers. A concurrent Take waits for it.
-func (s *Pool) Trim() error {
-	s.Files.Lock()
-	defer s.Files.Unlock()
+func (p *Pool) Trim() error {
+	p.Files.Lock()
+	defer p.Files.Unlock()
 
-	errs := s.removeSpares()
-	s.mu.Lock()
-	ready := s.ready
-	s.ready = nil
-	s.mu.Unlock()
+	errs := p.removeSpares()
+	p.mu.Lock()
+	ready := p.ready
+	p.ready = nil
+	p.mu.Unlock()
 
 	for _, r := range ready {
 		if r.Header.Prewritten > wal.HeaderBytes {
@@ -31,53 +31,53 @@ func (s *Pool) Trim() error {
 		}
 	}
 
-	s.mu.Lock()
-	defer s.mu.Unlock()
-	s.ready = append(s.ready, ready...) // a segment that was put back meanwhile is older
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.ready = append(p.ready, ready...) // a segment that was put back meanwhile is older
 	return errors.Join(errs...)
 }
 
 // Shrink leaves only what recovery needs, after the WAL has been closed. It removes the spare and
 // ready segments and those below needed, which the durable manifest must have made obsolete. It
 // truncates the others to their extents. An error means only that some space remains in use.
-func (s *Pool) Shrink(needed uint64, extents []wal.Extent) error {
-	s.Files.Lock()
-	defer s.Files.Unlock()
+func (p *Pool) Shrink(needed uint64, extents []wal.Extent) error {
+	p.Files.Lock()
+	defer p.Files.Unlock()
 
-	errs := s.removeSpares()
-	s.mu.Lock()
-	ready := s.ready
-	taken := s.taken
-	s.ready = nil
-	s.taken = nil
-	s.mu.Unlock()
+	errs := p.removeSpares()
+	p.mu.Lock()
+	ready := p.ready
+	taken := p.taken
+	p.ready = nil
+	p.taken = nil
+	p.mu.Unlock()
 
 	for _, r := range ready {
-		errs = append(errs, r.File.Close(), s.Remover.Remove(datadir.LogName(s.Dir, r.Num)))
+		errs = append(errs, r.File.Close(), p.Remover.Remove(datadir.LogName(p.Dir, r.Num)))
 	}
 
 	for _, num := range taken {
 		if num < needed { // its flush ended after the WAL was closed
-			errs = append(errs, s.Remover.Remove(datadir.LogName(s.Dir, num)))
+			errs = append(errs, p.Remover.Remove(datadir.LogName(p.Dir, num)))
 		}
 	}
 
 	for _, e := range extents {
 		if e.Segment >= needed {
-			name := datadir.LogName(s.Dir, e.Segment)
-			errs = append(errs, datadir.Truncate(s.FS, name, e.Bytes))
+			name := datadir.LogName(p.Dir, e.Segment)
+			errs = append(errs, datadir.Truncate(p.FS, name, e.Bytes))
 		}
 	}
 	return errors.Join(errs...)
 }
 
 // removeSpares removes the spare files. The caller holds Files.
-func (s *Pool) removeSpares() (errs []error) {
-	for old, ok := s.takeSpare(); ok; old, ok = s.takeSpare() {
-		errs = append(errs, s.Remover.Remove(datadir.LogName(s.Dir, old.num)))
+func (p *Pool) removeSpares() (errs []error) {
+	for old, ok := p.takeSpare(); ok; old, ok = p.takeSpare() {
+		errs = append(errs, p.Remover.Remove(datadir.LogName(p.Dir, old.num)))
 	}
 	return errs
 }
 
 // Abandon removes the taken segments, which must be closed and unwritten.
-func (s *Pool) Abandon() error { return s.Shrink(math.MaxUint64, nil) }
+func (p *Pool) Abandon() error { return p.Shrink(math.MaxUint64, nil) }
