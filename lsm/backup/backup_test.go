@@ -268,7 +268,7 @@ func TestRestoreRejectsPartialRestoreOfAnotherBackup(t *testing.T) {
 		}
 		parts = append(parts, p)
 	}
-	s.damage(parts[1].Files[0].Object)
+	s.corrupt(parts[1].Files[0].Object)
 	dir := t.TempDir()
 	if err := backup.Restore(t.Context(), s, parts[1], dir, new(backup.Progress)); err == nil {
 		t.Fatal("restored in spite of damage")
@@ -397,7 +397,7 @@ func TestVerifyNamesLostKeys(t *testing.T) {
 	}
 	// The order of the files depends on whether a background compaction has run.
 	largest := slices.MaxFunc(p.Files, func(a, b backup.File) int { return cmp.Compare(a.Entries, b.Entries) })
-	s.damage(largest.Object) // in the middle
+	s.corrupt(largest.Object) // in the middle
 	found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
 	if err != nil || len(found) != 1 || len(found[0].Lost) != 1 {
 		t.Fatalf("%+v, %v", found, err)
@@ -570,14 +570,14 @@ func TestDamagedLeftover(t *testing.T) {
 		t.Fatal(err)
 	}
 	delete(s.objects, s.names("backups/")[0])
-	s.damage(s.names("files/")...)
+	s.corrupt(s.names("files/")...)
 	if _, err := backup.Save(t.Context(), s, from, new(backup.Progress)); err != nil {
 		t.Fatal(err)
 	}
 	restored(t, s, d.want)
 }
 
-// The next backup uploads again a file that Verify found corrupt, and the damage mark is deleted with the corrupt
+// The next backup uploads again a file that Verify found corrupt, and its mark is deleted with the corrupt
 // object.
 func TestDamageIsNotInherited(t *testing.T) {
 	d := newDatabase(t)
@@ -589,7 +589,7 @@ func TestDamageIsNotInherited(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		s.damage(p.Files[0].Object)
+		s.corrupt(p.Files[0].Object)
 		for range 2 {
 			found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
 			if err != nil || len(found) != 1 || strings.Contains(found[0].Reason, "cannot mark it") {

@@ -29,10 +29,13 @@ func Histories(all []Backup) (histories [][]Backup) {
 	return histories
 }
 
-// linkBackups returns one set of indexes into all for each history.
+// linkBackups returns one set of indexes into all for each history. It starts with the sets that
+// database IDs connect, and merges those that the other rules of Histories connect.
 func linkBackups(all []Backup) disjointSets {
 	sets := linkByDatabase(all)
-	// An incomplete backup may lack the very members that bootstrapped the cluster.
+
+	// An incomplete backup may lack the very members that bootstrapped the cluster. The first
+	// complete backup of a set, if there is one, therefore decides whether all members have joined.
 	firstComplete := map[int]*Backup{}
 	for i := range slices.Backward(all) {
 		if len(all[i].Missing()) == 0 {
@@ -40,15 +43,21 @@ func linkBackups(all []Backup) disjointSets {
 		}
 	}
 
-	latest := map[string]int{}
+	latest := map[string]int{} // the last backup of each cluster ID so far
 	hasReadable := false
 	for i := range all {
 		b := &all[i]
+
+		// An unreadable backup belongs with its predecessor. Those at the start belong with the
+		// first readable one.
 		isReadable := slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.Damaged })
 		if i > 0 && (!isReadable || !hasReadable) {
 			sets.merge(i, i-1)
 		}
 		hasReadable = hasReadable || isReadable
+
+		// A set that begins here has only new databases. If all of them have joined a known
+		// cluster, they have replaced its members, and continue its history.
 		if ids := b.clusters(); len(ids) == 1 {
 			previous, isKnown := latest[ids[0]]
 			if isKnown && sets.first(i) == i && cmp.Or(firstComplete[i], b).haveAllJoined() {
@@ -64,7 +73,7 @@ func linkBackups(all []Backup) disjointSets {
 // linkByDatabase returns the sets of backups that are connected by the IDs of their databases.
 func linkByDatabase(all []Backup) disjointSets {
 	sets := make(disjointSets, len(all))
-	latest := map[string]int{}
+	latest := map[string]int{} // the last backup of each database ID so far
 	for i := range all {
 		sets[i] = i
 		// Two clusters with the same schedule can save parts under one timestamp. Such a backup
@@ -93,6 +102,7 @@ func (b *Backup) clusters() (ids []string) {
 	return ids
 }
 
+// haveAllJoined reports whether every part has Part.Joined set.
 func (b *Backup) haveAllJoined() bool {
 	return !slices.ContainsFunc(b.ownParts(), func(p Part) bool { return !p.Joined })
 }
@@ -100,6 +110,7 @@ func (b *Backup) haveAllJoined() bool {
 // disjointSets is a union-find structure in which the lowest index represents its set.
 type disjointSets []int
 
+// first returns the lowest index in the set of i.
 func (s disjointSets) first(i int) int {
 	for s[i] != i {
 		i = s[i]

@@ -25,10 +25,11 @@ type Backup struct {
 // Missing returns the cluster members whose part is missing or corrupt, or does not belong to the
 // set that has the most parts; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
-	has := map[string]bool{}
+	parts := b.ownParts()
+
+	// Find the set that has the most readable parts.
 	sizes := map[uint64]int{}
 	largest := uint64(0)
-	parts := b.ownParts()
 	for _, p := range parts {
 		if !p.Damaged {
 			sizes[p.Set]++
@@ -38,6 +39,8 @@ func (b *Backup) Missing() (nodes []string) {
 		}
 	}
 
+	// List the nodes whose part is of no use, and then the members without a part.
+	has := map[string]bool{}
 	for _, p := range parts {
 		has[p.Node] = true
 		if p.Damaged || p.Set != largest {
@@ -102,6 +105,7 @@ func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, er
 	return listUnmarked(ctx, s, marks, since.Truncate(time.Second))
 }
 
+// listUnmarked returns the backups that have no prune mark and whose Moment is not before since.
 func listUnmarked(ctx context.Context, s tier.Store, marks map[string]time.Time, since time.Time) (
 	[]Backup, error) {
 	parts, err := listObjects(ctx, s, partsPrefix)
@@ -149,6 +153,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 		b.Parts = append(b.Parts, p)
 		b.objects = append(b.objects, o)
 	}
+
 	slices.SortFunc(all, func(a, b Backup) int { return compareAge(&a, &b, byMoment) })
 	return all, nil
 }
@@ -159,7 +164,8 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (
 	p Part, err error) {
 	err = withRetry(ctx, func() error {
-		if p, err = readPart(ctx, s, o, whole); !errors.Is(err, tier.ErrNotFound) {
+		p, err = readPart(ctx, s, o, whole)
+		if !errors.Is(err, tier.ErrNotFound) {
 			return err
 		}
 		siblings, listErr := listOnce(ctx, s, path.Dir(o.Name)+"/")
@@ -173,7 +179,7 @@ func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool
 
 // isUnreadable reports whether a part exists, but retrying will not make it readable.
 func isUnreadable(err error) bool {
-	return errors.Is(err, errDamaged) || errors.Is(err, tier.ErrArchived)
+	return errors.Is(err, errCorrupt) || errors.Is(err, tier.ErrArchived)
 }
 
 // listPruneMarks returns the time at which each pruned backup was marked, keyed by momentName.
@@ -188,17 +194,17 @@ func listPruneMarks(ctx context.Context, s tier.Store) (map[string]time.Time, er
 	return at, err
 }
 
-// listDamagedFiles returns the set of objects under prefix that Verify has marked as corrupt.
-func listDamagedFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
-	marks, err := listObjects(ctx, s, damageMark(prefix))
+// listCorruptFiles returns the set of objects under prefix that Verify has marked as corrupt.
+func listCorruptFiles(ctx context.Context, s tier.Store, prefix string) (map[string]bool, error) {
+	marks, err := listObjects(ctx, s, corruptMark(prefix))
 	found := map[string]bool{}
 	for _, o := range marks {
-		found[filesPrefix+strings.TrimPrefix(o.Name, damagedPrefix)] = true
+		found[filesPrefix+strings.TrimPrefix(o.Name, corruptPrefix)] = true
 	}
 	return found, err
 }
 
-// damageMark returns the name of the object that marks a file's object as corrupt.
-func damageMark(object string) string {
-	return damagedPrefix + strings.TrimPrefix(object, filesPrefix)
+// corruptMark returns the name of the object that marks a file's object as corrupt.
+func corruptMark(object string) string {
+	return corruptPrefix + strings.TrimPrefix(object, filesPrefix)
 }

@@ -28,6 +28,7 @@ func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
 	return lsm.Open(mountDir, o)
 }
 
+// mount returns a file system that has the files of p in mountDir.
 func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
 	m := &partFS{ctx: ctx, store: s, files: map[string]*File{}, chunks: map[chunkKey]*chunk{},
 		requests: make(chan struct{}, maxMountRequests)}
@@ -78,6 +79,7 @@ func maxOverlap(files []File) (peak int) {
 		}
 	}
 
+	// Sweep over the first keys in order, and count the tables that have begun but not ended.
 	slices.SortFunc(from, bytes.Compare)
 	slices.SortFunc(to, bytes.Compare)
 	ended := 0
@@ -165,6 +167,7 @@ func (m *partFS) chunk(f *File, at int64) ([]byte, error) {
 		}
 	}
 	m.mu.Unlock()
+
 	<-c.done
 	return c.data, c.err
 }
@@ -178,6 +181,7 @@ func (m *partFS) fetchLocked(f *File, at int64) *chunk {
 		m.lru = append(slices.Delete(m.lru, i, i+1), key)
 		return c
 	}
+
 	c := &chunk{done: make(chan struct{})}
 	m.chunks[key] = c
 	m.lru = append(m.lru, key)
@@ -218,28 +222,29 @@ func (m *partFS) fetch(key chunkKey, c *chunk) {
 	}
 }
 
+// partFile is an open file of a partFS.
 type partFile struct {
-	m *partFS
-	f *File
+	fs   *partFS
+	file *File
 }
 
 func (f *partFile) ReadAt(p []byte, off int64) (n int, err error) {
 	for n < len(p) {
-		if off >= f.f.Bytes {
+		if off >= f.file.Bytes {
 			return n, io.EOF
 		}
-		data, err := f.m.chunk(f.f, off/f.m.chunkBytes)
+		data, err := f.fs.chunk(f.file, off/f.fs.chunkBytes)
 		if err != nil {
 			return n, err
 		}
-		done := copy(p[n:], data[off%f.m.chunkBytes:])
+		done := copy(p[n:], data[off%f.fs.chunkBytes:])
 		n += done
 		off += int64(done)
 	}
 	return n, nil
 }
 
-func (f *partFile) Size() (int64, error) { return f.f.Bytes, nil }
+func (f *partFile) Size() (int64, error) { return f.file.Bytes, nil }
 func (f *partFile) Close() error         { return nil }
 
 var errReadOnly = errors.New("a backup is read-only")

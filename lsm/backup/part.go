@@ -78,7 +78,7 @@ const (
 	filesPrefix   = "files/"
 	partsPrefix   = "backups/"
 	prunedPrefix  = "pruned/"
-	damagedPrefix = "damaged/"
+	corruptPrefix = "damaged/"
 	indexPrefix   = "index/"
 	clockPrefix   = filesPrefix + "_clock/"
 	probePrefix   = partsPrefix + "probe/" // sorts after all moments
@@ -95,7 +95,7 @@ var (
 	// ErrFormat means that a part was written in a newer format.
 	ErrFormat = errors.New("the backup was written by a newer version of kvd")
 
-	errDamaged = errors.New("corrupt contents")
+	errCorrupt = errors.New("corrupt contents")
 )
 
 func momentName(moment time.Time) string { return moment.UTC().Format(momentLayout) }
@@ -130,18 +130,21 @@ func parsePartName(name string) (moment time.Time, node string, ok bool) {
 	return moment, node, ok && err == nil && nodeErr == nil
 }
 
+// encode returns the contents of the part's object. It sets the fields of p that summarize Files.
 func (p *Part) encode() ([]byte, error) {
 	var files bytes.Buffer
 	e := json.NewEncoder(&files)
 	p.Format = format
 	p.Count = len(p.Files)
 	p.Bytes = 0
+
 	for i := range p.Files {
 		p.Bytes += p.Files[i].Bytes
 		if err := e.Encode(&p.Files[i]); err != nil {
 			return nil, err
 		}
 	}
+
 	p.Sum = sumOf(files.Bytes())
 	head, err := json.Marshal(p)
 	return append(append(head, '\n'), files.Bytes()...), err
@@ -156,7 +159,7 @@ func sumOf(b []byte) string {
 func decodeHeader(data []byte) (p Part, rest []byte, err error) {
 	head, rest, isWhole := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(head, &p); err != nil || !isWhole || p.Format < 1 {
-		return p, nil, errDamaged
+		return p, nil, errCorrupt
 	}
 	if p.Format > format {
 		return p, nil, ErrFormat
@@ -171,20 +174,20 @@ func decode(data []byte) (p Part, err error) {
 		return p, err
 	}
 	if sumOf(lines) != p.Sum {
-		return p, errDamaged
+		return p, errCorrupt
 	}
 
 	d := json.NewDecoder(bufio.NewReader(bytes.NewReader(lines)))
 	for d.More() {
 		var f File
 		if err := d.Decode(&f); err != nil {
-			return p, errDamaged
+			return p, errCorrupt
 		}
 		p.Files = append(p.Files, f)
 	}
 
 	if len(p.Files) == 0 { // every database has files; an empty list would always verify
-		return p, errDamaged
+		return p, errCorrupt
 	}
 	return p, nil
 }
@@ -219,7 +222,8 @@ func readPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (p P
 	}
 
 	data := make([]byte, o.Size)
-	if err = s.ReadAt(ctx, o.Name, data, 0); err == nil {
+	err = s.ReadAt(ctx, o.Name, data, 0)
+	if err == nil {
 		if whole {
 			p, err = decode(data)
 		} else {

@@ -60,7 +60,14 @@ func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int)
 	return p.result, err
 }
 
-// pruner is the state of one Prune.
+// pruner is the state of one Prune, which is a mark and sweep in four phases:
+//
+//  1. read loads all metadata, and finds the files that each backup references.
+//  2. mark applies the retention policy, and writes a prune mark for each backup to remove.
+//  3. dropExpired deletes the parts of the backups that have been marked for gracePeriod.
+//  4. sweep deletes the old files that no remaining part references.
+//
+// The package comment explains why the grace period makes this safe beside a running Save.
 type pruner struct {
 	store tier.Store
 
@@ -70,21 +77,21 @@ type pruner struct {
 
 	marks      map[string]time.Time   // when backups were marked as pruned, by moment
 	expired    []tier.Object          // parts whose mark is older than gracePeriod
-	stale      []tier.Object          // probes, and index entries without a part
+	stale      []tier.Object          // probes, and index entries and marks without a part
 	files      map[string]*storedFile // by object name
-	candidates []*candidate
+	candidates []*candidate           // the backups without a mark
 	references map[*Backup][]*storedFile
 	unreadable error // set if a part's file list could not be read
 
 	result   Pruned
-	refusals int
+	refusals int   // deletions that the store has refused
 	refusal  error // the last refused deletion
 }
 
 // storedFile is an object under filesPrefix.
 type storedFile struct {
 	tier.Object
-	isDamaged    bool // marked as corrupt by Verify
+	isCorrupt    bool // marked as corrupt by Verify
 	isReferenced bool // referenced by a backup that has not expired
 	isKept       bool // referenced by a retained backup
 }
@@ -99,6 +106,7 @@ func (p *pruner) read(ctx context.Context) error {
 		return err
 	}
 
+	// Set the expired parts aside, so that they keep no file alive.
 	parts = slices.DeleteFunc(parts, func(o tier.Object) bool {
 		moment, _, ok := parsePartName(o.Name)
 		isExpired := ok && p.isOld(p.marks[momentName(moment)])
@@ -115,7 +123,7 @@ func (p *pruner) read(ctx context.Context) error {
 		return err
 	}
 
-	damaged, err := listDamagedFiles(ctx, p.store, filesPrefix)
+	corrupt, err := listCorruptFiles(ctx, p.store, filesPrefix)
 	if err != nil {
 		return err
 	}
@@ -126,7 +134,7 @@ func (p *pruner) read(ctx context.Context) error {
 	}
 
 	for _, o := range files {
-		p.files[o.Name] = &storedFile{Object: o, isDamaged: damaged[o.Name]}
+		p.files[o.Name] = &storedFile{Object: o, isCorrupt: corrupt[o.Name]}
 	}
 
 	p.references = map[*Backup][]*storedFile{}
@@ -210,13 +218,13 @@ func (p *pruner) checkVanished(o tier.Object) error {
 // to p.candidates, noting whether the store has all of those files intact.
 func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 	c := &candidate{Backup: b, isComplete: len(b.Missing()) == 0}
-	isSound := true
+	areFilesIntact := true
 	for i, o := range b.objects {
 		part, err := readListedPart(ctx, p.store, o, true)
 		switch head := &b.Parts[i]; {
 		case err == nil && !head.Damaged && !head.Started.Equal(part.Started):
-			err = fmt.Errorf("two reads of %s returned different data",
-				o.Name) // the header has no checksum
+			// The header has no checksum, so only a second read can reveal a corrupt response.
+			err = fmt.Errorf("two reads of %s returned different data", o.Name)
 		case errors.Is(err, tier.ErrNotFound):
 			err = p.checkVanished(o)
 		case isUnreadable(err):
@@ -235,18 +243,21 @@ func (p *pruner) readReferences(ctx context.Context, b *Backup) error {
 				if err := p.confirmMissing(ctx, f.Object); err != nil {
 					return err
 				}
-				isSound = false
+				areFilesIntact = false
 				continue
 			}
-			isSound = isSound && f.Damaged == "" && stored.Size == f.Bytes && !stored.Archived &&
-				!stored.isDamaged
+
+			isCorrupt := f.Damaged != "" || stored.Size != f.Bytes || stored.isCorrupt
+			if isCorrupt || stored.Archived {
+				areFilesIntact = false
+			}
 			stored.isReferenced = true
 			p.references[b] = append(p.references[b], stored)
 		}
 	}
 
 	if _, isMarked := p.marks[momentName(b.Moment)]; !isMarked {
-		c.isIntact = c.isComplete && isSound
+		c.isIntact = c.isComplete && areFilesIntact
 		p.candidates = append(p.candidates, c)
 	}
 	return nil
@@ -302,7 +313,8 @@ func (p *pruner) dropExpired(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
-		if _, err := sizeOf(ctx, p.store, o.Name); !isGone || !errors.Is(err, tier.ErrNotFound) {
+		_, err = sizeOf(ctx, p.store, o.Name)
+		if !isGone || !errors.Is(err, tier.ErrNotFound) {
 			remaining[momentName(moment)] = true
 			continue
 		}
@@ -350,8 +362,8 @@ func (p *pruner) sweep(ctx context.Context) error {
 			continue
 		}
 
-		if f.isDamaged { // delete the mark first, because it is found only through its file
-			if _, err := p.delete(ctx, damageMark(name)); err != nil {
+		if f.isCorrupt { // delete the mark first, because it is found only through its file
+			if _, err := p.delete(ctx, corruptMark(name)); err != nil {
 				return err
 			}
 		}

@@ -126,7 +126,8 @@ func putMark(ctx context.Context, s tier.Store, name string) error {
 func listWithProbe(ctx context.Context, s tier.Store, prefix, probe string) (
 	all []tier.Object, now time.Time, err error) {
 	err = withRetry(ctx, func() error {
-		if all, err = listOnce(ctx, s, prefix); err != nil {
+		all, err = listOnce(ctx, s, prefix)
+		if err != nil {
 			return err
 		}
 		o, ok := findObject(all, probe)

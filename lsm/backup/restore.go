@@ -44,8 +44,10 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 	}
 	defer unlock.Close()
 
-	err = p.forEachFile(ctx, progress, func(f *File) bool { return f.Name != currentName },
-		func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, progress) })
+	isNotCurrent := func(f *File) bool { return f.Name != currentName }
+	err = p.forEachFile(ctx, progress, isNotCurrent, func(ctx context.Context, f *File) error {
+		return restore(ctx, s, f, dir, progress)
+	})
 	if err == nil {
 		err = syncDir(dir)
 	}
@@ -53,6 +55,7 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 		return err
 	}
 
+	// All other files are durable, so the rename of CURRENT can complete the restore.
 	name := filepath.Join(dir, currentName)
 	if err := vfs.OS.Rename(name+restoringSuffix, name); err != nil {
 		return err
@@ -90,12 +93,13 @@ func beginRestore(ctx context.Context, s tier.Store, p *Part, dir string, progre
 		return nil, fmt.Errorf("%s: %w", dir, err)
 	}
 
-	if err = checkTarget(p, dir); err == nil {
+	err = checkTarget(p, dir) // again, because dir may have changed before it was locked
+	if err == nil {
 		err = markRestoring(dir)
 	}
 
 	if err == nil {
-		err = retryOnDamage(progress, func(progress *Progress) error {
+		err = retryOnCorruption(progress, func(progress *Progress) error {
 			return replaceFile(filepath.Join(dir, lsm.RestoringName), func(w io.Writer) error {
 				return fetch(ctx, s, &p.Files[i], w, progress)
 			})
@@ -124,11 +128,13 @@ func (p *Part) forEachFile(ctx context.Context, progress *Progress, wanted func(
 	do func(context.Context, *File) error) error {
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxTransfers)
+
 	for i := range p.Files {
 		if wanted(&p.Files[i]) {
 			progress.Total.Add(p.Files[i].Bytes)
 		}
 	}
+
 	for i := range p.Files {
 		if wanted(&p.Files[i]) {
 			group.Go(func() error { return do(ctx, &p.Files[i]) })
@@ -153,7 +159,8 @@ func checkTarget(p *Part, dir string) error {
 	ours := map[string]bool{"tls": true, "lost+found": true, lockName: true, restoreName: true,
 		restoreName + tempSuffix: true, lsm.RestoringName + tempSuffix: true}
 	for _, f := range p.Files {
-		ours[f.Name], ours[f.Name+restoringSuffix] = true, true
+		ours[f.Name] = true
+		ours[f.Name+restoringSuffix] = true
 	}
 
 	isBegun := slices.ContainsFunc(entries, func(e os.DirEntry) bool {
@@ -184,6 +191,7 @@ func checkUnfinished(p *Part, dir string) error {
 			"restore or use a new directory", dir, u.Part.Node,
 			u.Part.Moment.Format(time.RFC3339))
 	}
+
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
 	if i >= 0 && !fileMatches(filepath.Join(dir, lsm.RestoringName), &p.Files[i]) {
 		return fmt.Errorf("a node has already started serving from %s; start that node to finish "+
@@ -200,6 +208,7 @@ func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *P
 	if f.Object == "" {
 		return nil // the file was unreadable during the backup
 	}
+
 	name := filepath.Join(dir, f.Name)
 	if fileMatches(name, f) {
 		progress.Done.Add(f.Bytes)
@@ -213,7 +222,7 @@ func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *P
 
 // download writes f into dir under a temporary name that ends in restoringSuffix.
 func download(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
-	return retryOnDamage(progress, func(progress *Progress) error {
+	return retryOnCorruption(progress, func(progress *Progress) error {
 		return writeFile(filepath.Join(dir, f.Name+restoringSuffix), func(w io.Writer) error {
 			return fetch(ctx, s, f, w, progress)
 		})
@@ -248,7 +257,8 @@ func writeFile(name string, fill func(io.Writer) error) error {
 	if err != nil {
 		return err
 	}
-	if err = fill(file); err == nil {
+	err = fill(file)
+	if err == nil {
 		err = file.Sync()
 	}
 	return errors.Join(err, file.Close())
@@ -271,38 +281,39 @@ const (
 	reasonMissing  = "the object is missing"
 )
 
-// damageError reports that a file's object is missing or differs from what was saved.
-type damageError struct {
+// corruptionError reports that a file's object is missing or differs from what was saved.
+type corruptionError struct {
 	file   *File
 	reason string
 }
 
-func (e *damageError) Error() string {
+func (e *corruptionError) Error() string {
 	return fmt.Sprintf("the backup is corrupt: %s (%s): %s", e.file.Name, e.file.Object, e.reason)
 }
 
-// retryOnDamage calls do, and calls it once more if it fails with *damageError, because the cause
-// may be one corrupt response rather than a corrupt object. The retry is not counted in progress.
-func retryOnDamage(progress *Progress, do func(*Progress) error) error {
+// retryOnCorruption calls do, and calls it once more if it fails with *corruptionError, because the
+// cause may be one corrupt response rather than a corrupt object. The retry is not counted in
+// progress.
+func retryOnCorruption(progress *Progress, do func(*Progress) error) error {
 	err := do(progress)
-	if _, isDamage := errors.AsType[*damageError](err); isDamage {
+	if _, isCorrupt := errors.AsType[*corruptionError](err); isCorrupt {
 		err = do(new(Progress))
 	}
 	return err
 }
 
-// fetch copies a file of a part to w. It fails with *damageError if the object is missing or does
-// not match the recorded hash. In that case w may already have received data.
+// fetch copies a file of a part to w. It fails with *corruptionError if the object is missing or
+// does not match the recorded hash. In that case w may already have received data.
 func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Progress) error {
 	if f.Object == "" {
-		return &damageError{f, "the file was unreadable when the backup was taken"}
+		return &corruptionError{f, "the file was unreadable when the backup was taken"}
 	}
 
 	hash := sha256.New()
 	buf := make([]byte, min(f.Bytes, chunkBytes))
 	for off := int64(0); off < f.Bytes; off += int64(len(buf)) {
 		buf = buf[:min(f.Bytes-off, int64(len(buf)))]
-		if err := asDamage(f, readAt(ctx, s, f.Object, buf, off)); err != nil {
+		if err := asCorruption(f, readAt(ctx, s, f.Object, buf, off)); err != nil {
 			return err
 		}
 		_, _ = hash.Write(buf) // never fails
@@ -313,19 +324,19 @@ func fetch(ctx context.Context, s tier.Store, f *File, w io.Writer, progress *Pr
 	}
 
 	if hex.EncodeToString(hash.Sum(nil)) != f.Sum {
-		return &damageError{f, reasonChecksum}
+		return &corruptionError{f, reasonChecksum}
 	}
 	return nil
 }
 
-// asDamage converts an error that reports a missing or truncated object into *damageError. It
-// returns other errors unchanged.
-func asDamage(f *File, err error) error {
+// asCorruption converts an error that reports a missing or truncated object into *corruptionError.
+// It returns other errors unchanged.
+func asCorruption(f *File, err error) error {
 	switch {
 	case errors.Is(err, tier.ErrNotFound):
-		return &damageError{f, reasonMissing}
+		return &corruptionError{f, reasonMissing}
 	case errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, tier.ErrAway):
-		return &damageError{f, "the object is truncated"}
+		return &corruptionError{f, "the object is truncated"}
 	}
 	return err
 }

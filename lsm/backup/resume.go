@@ -58,9 +58,13 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 	}
 
 	smallest := p.smallestTable()
-	err = p.forEachFile(ctx, progress, func(f *File) bool {
-		return f.Name != currentName && (f.UID == "" || f == smallest)
-	}, func(ctx context.Context, f *File) error { return restore(ctx, s, f, dir, progress) })
+	isNeededNow := func(f *File) bool {
+		isTable := f.UID != ""
+		return f.Name != currentName && (!isTable || f == smallest)
+	}
+	err = p.forEachFile(ctx, progress, isNeededNow, func(ctx context.Context, f *File) error {
+		return restore(ctx, s, f, dir, progress)
+	})
 	if err == nil {
 		err = p.removeStaleTables(dir)
 	}
@@ -90,7 +94,8 @@ func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir strin
 func (p *Part) smallestTable() (smallest *File) {
 	for i := range p.Files {
 		f := &p.Files[i]
-		if f.UID != "" && f.Object != "" && (smallest == nil || f.Bytes < smallest.Bytes) {
+		isReadableTable := f.UID != "" && f.Object != ""
+		if isReadableTable && (smallest == nil || f.Bytes < smallest.Bytes) {
 			smallest = f
 		}
 	}
@@ -130,7 +135,7 @@ func Resume(dir string) (*Unfinished, error) {
 	var head restoreHeader
 	line, list, _ := bytes.Cut(data, []byte("\n"))
 	if err := json.Unmarshal(line, &head); err != nil || head.Format < 1 {
-		return nil, fmt.Errorf("%s: %w", name, errDamaged)
+		return nil, fmt.Errorf("%s: %w", name, errCorrupt)
 	}
 	if head.Format > format {
 		return nil, fmt.Errorf("%s: %w", name, ErrFormat)
@@ -145,14 +150,14 @@ func Resume(dir string) (*Unfinished, error) {
 
 // From returns a source that reads the part's SSTables from s.
 func (u *Unfinished) From(s tier.Store) lsm.RestoreSource {
-	t := &restoreSource{Unfinished: u, store: s, files: map[string]*File{}}
+	r := &restoreSource{Unfinished: u, store: s, files: map[string]*File{}}
 	for i := range u.Part.Files {
 		if f := &u.Part.Files[i]; f.UID != "" {
-			t.files[f.Name] = f
-			t.bytes += f.Bytes
+			r.files[f.Name] = f
+			r.bytes += f.Bytes
 		}
 	}
-	return t
+	return r
 }
 
 // restoreSource implements lsm.RestoreSource for the SSTables of a part.
@@ -166,27 +171,27 @@ type restoreSource struct {
 	inFlight atomic.Int64 // those of them that have not finished
 }
 
-func (t *restoreSource) Bytes() int64 { return t.bytes }
+func (r *restoreSource) Bytes() int64 { return r.bytes }
 
-func (t *restoreSource) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
+func (r *restoreSource) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
 	if len(p) < compactionReadBytes {
-		t.reads.Add(1)
-		t.inFlight.Add(1)
-		defer t.inFlight.Add(-1)
+		r.reads.Add(1)
+		r.inFlight.Add(1)
+		defer r.inFlight.Add(-1)
 	}
-	f, err := t.file(file)
+	f, err := r.file(file)
 	if err != nil {
 		return err
 	}
-	return t.translateError(ctx, f, asDamage(f, t.store.ReadAt(ctx, f.Object, p, off)))
+	return r.translateError(ctx, f, asCorruption(f, r.store.ReadAt(ctx, f.Object, p, off)))
 }
 
-func (t *restoreSource) Fetch(ctx context.Context, file string, w io.Writer) error {
-	f, err := t.file(file)
+func (r *restoreSource) Fetch(ctx context.Context, file string, w io.Writer) error {
+	f, err := r.file(file)
 	if err != nil {
 		return err
 	}
-	return t.translateError(ctx, f, fetch(ctx, t.store, f, w, new(Progress)))
+	return r.translateError(ctx, f, fetch(ctx, r.store, f, w, new(Progress)))
 }
 
 const (
@@ -198,11 +203,11 @@ const (
 // AwaitReaders waits until foreground reads have been idle for readerIdleTime, but no longer than
 // maxReaderWait. The reads that a node needs for startup and for its first requests would otherwise
 // queue behind the downloads of whole tables.
-func (t *restoreSource) AwaitReaders(ctx context.Context) {
+func (r *restoreSource) AwaitReaders(ctx context.Context) {
 	const poll = readerIdleTime / 10
 	var total, idle time.Duration
 	for total < maxReaderWait && idle < readerIdleTime {
-		before := t.reads.Load()
+		before := r.reads.Load()
 		select {
 		case <-time.After(poll):
 		case <-ctx.Done():
@@ -210,37 +215,37 @@ func (t *restoreSource) AwaitReaders(ctx context.Context) {
 		}
 		total += poll
 		idle += poll
-		if t.inFlight.Load() > 0 || t.reads.Load() != before {
+		if r.inFlight.Load() > 0 || r.reads.Load() != before {
 			idle = 0
 		}
 	}
 }
 
-func (t *restoreSource) Done() error { return os.Remove(filepath.Join(t.dir, restoreName)) }
+func (r *restoreSource) Done() error { return os.Remove(filepath.Join(r.dir, restoreName)) }
 
-func (t *restoreSource) file(name string) (*File, error) {
-	f := t.files[name]
+func (r *restoreSource) file(name string) (*File, error) {
+	f := r.files[name]
 	if f == nil {
-		return nil, t.damage(name, "the file is in neither the data directory nor the backup")
+		return nil, r.corruptError(name, "the file is in neither the data directory nor the backup")
 	}
 	if f.Object == "" {
-		return nil, t.damage(name, "the file was unreadable when the backup was taken")
+		return nil, r.corruptError(name, "the file was unreadable when the backup was taken")
 	}
 	return f, nil
 }
 
-// translateError converts a *damageError into an *lsm.CorruptError. If the part is missing as well
-// as the object, the whole backup was pruned or the store is not mounted. That does not prove the
-// file corrupt, so translateError returns tier.ErrAway instead.
-func (t *restoreSource) translateError(ctx context.Context, f *File, err error) error {
-	damage, ok := errors.AsType[*damageError](err)
+// translateError converts a *corruptionError into an *lsm.CorruptError. If the part is missing as
+// well as the object, the whole backup was pruned or the store is not mounted. That does not prove
+// the file corrupt, so translateError returns tier.ErrAway instead.
+func (r *restoreSource) translateError(ctx context.Context, f *File, err error) error {
+	corrupt, ok := errors.AsType[*corruptionError](err)
 	if !ok {
 		return err
 	}
 
-	moment := t.Part.Moment.Format(time.RFC3339)
-	if damage.reason == reasonMissing {
-		_, err := t.store.Size(ctx, partName(t.Part.Moment, t.Part.Node))
+	moment := r.Part.Moment.Format(time.RFC3339)
+	if corrupt.reason == reasonMissing {
+		_, err := r.store.Size(ctx, partName(r.Part.Moment, r.Part.Node))
 		if errors.Is(err, tier.ErrNotFound) {
 			return fmt.Errorf("%w: the backup of %s is missing; check that it was not pruned and "+
 				"that the store's disk is mounted", tier.ErrAway, moment)
@@ -249,10 +254,10 @@ func (t *restoreSource) translateError(ctx context.Context, f *File, err error) 
 			return err
 		}
 	}
-	return t.damage(f.Name, fmt.Sprintf("in the backup of %s, %s: %s", moment, f.Object,
-		damage.reason))
+	return r.corruptError(f.Name, fmt.Sprintf("in the backup of %s, %s: %s", moment, f.Object,
+		corrupt.reason))
 }
 
-func (t *restoreSource) damage(name, reason string) error {
-	return &lsm.CorruptError{File: filepath.Join(t.dir, name), Offset: -1, Reason: reason}
+func (r *restoreSource) corruptError(name, reason string) error {
+	return &lsm.CorruptError{File: filepath.Join(r.dir, name), Offset: -1, Reason: reason}
 }

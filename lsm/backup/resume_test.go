@@ -227,7 +227,7 @@ func TestPrepareWithUnreadableTable(t *testing.T) {
 	served := 0
 	for key, want := range d.want {
 		value, err := db.Get([]byte(key))
-		if _, isDamage := errors.AsType[*lsm.CorruptError](err); isDamage {
+		if _, isCorrupt := errors.AsType[*lsm.CorruptError](err); isCorrupt {
 			continue
 		}
 		if err != nil || string(value) != want {
@@ -277,16 +277,16 @@ func awaitRestored(dir string) {
 	}
 }
 
-// patient is a restore source that delays background downloads until the test releases them.
-type patient struct {
+// delayedSource is a restore source that delays background downloads until the test releases them.
+type delayedSource struct {
 	lsm.RestoreSource
 	free    chan struct{}
 	fetched atomic.Int64
 }
 
-func (p *patient) AwaitReaders(context.Context) { <-p.free }
+func (p *delayedSource) AwaitReaders(context.Context) { <-p.free }
 
-func (p *patient) Fetch(ctx context.Context, file string, w io.Writer) error {
+func (p *delayedSource) Fetch(ctx context.Context, file string, w io.Writer) error {
 	p.fetched.Add(1)
 	return p.RestoreSource.Fetch(ctx, file, w)
 }
@@ -303,7 +303,7 @@ func TestScanIsCompleteBeforeBackgroundDownloads(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	source := &patient{RestoreSource: u.From(s), free: make(chan struct{})}
+	source := &delayedSource{RestoreSource: u.From(s), free: make(chan struct{})}
 	db, err := lsm.Open(dir, lsm.Options{Restore: source, ScrubPeriod: -1})
 	if err != nil {
 		t.Fatal(err)

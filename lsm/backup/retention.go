@@ -88,6 +88,7 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 		}
 	}
 
+	// With keep == 0, no backup of the chosen history is kept.
 	if keep > 0 {
 		retain(history, keep)
 		if len(history) < len(all) {
@@ -123,6 +124,7 @@ func keepHistoriesApart(all []*candidate, histories disjointSets) {
 			continue
 		}
 
+		// Link the backups again without c, and see whether any of them ends up in another history.
 		others := slices.DeleteFunc(slices.Clone(remaining),
 			func(other *candidate) bool { return other == c })
 		sets := linkCandidates(others)
@@ -148,7 +150,10 @@ func retain(all []*candidate, keep int) {
 		left := keep
 		hasIntact := false
 		for _, c := range all {
-			c.isKept = c.isKept || left > 0 || (c.isIntact && !hasIntact)
+			isLastIntact := c.isIntact && !hasIntact
+			if left > 0 || isLastIntact {
+				c.isKept = true
+			}
 			hasIntact = hasIntact || c.isIntact
 			if c.isComplete {
 				left--

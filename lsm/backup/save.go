@@ -94,6 +94,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 
 	p.Database = fmt.Sprintf("%016x", src.layout.DatabaseID)
 	p.Whose = uint64(src.layout.Whose)
+
+	// The timestamp must be unused, unless an earlier attempt has already written this part.
 	marks, err := listPruneMarks(ctx, s)
 	if err != nil {
 		return nil, err
@@ -101,8 +103,8 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	if _, isMarked := marks[momentName(p.Moment)]; isMarked { // the part would never be listed
 		return nil, fmt.Errorf("%w and has been pruned: %s", errMomentTaken, p.Moment)
 	}
-	if made, err := findPart(ctx, s, p, from.Again); made != nil || err != nil {
-		return made, err
+	if existing, err := findPart(ctx, s, p, from.Again); existing != nil || err != nil {
+		return existing, err
 	}
 
 	all, err := listUnmarked(ctx, s, marks, time.Time{})
@@ -133,10 +135,10 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	return p, nil
 }
 
-// findPart returns nil and no error if no part has the name of p. If again is set and an earlier
+// findPart returns nil and no error if no part has the name of p. If isRetry is set and an earlier
 // attempt on the same database wrote the part, it returns that part. Otherwise the name is taken,
 // and it fails with errMomentTaken.
-func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, error) {
+func findPart(ctx context.Context, s tier.Store, p *Part, isRetry bool) (*Part, error) {
 	switch _, err := sizeOf(ctx, s, partName(p.Moment, p.Node)); {
 	case errors.Is(err, tier.ErrNotFound):
 		return nil, nil
@@ -144,16 +146,16 @@ func findPart(ctx context.Context, s tier.Store, p *Part, again bool) (*Part, er
 	case err != nil:
 		return nil, err
 
-	case again:
-		made, err := loadPart(ctx, s, p.Moment, p.Node)
+	case isRetry:
+		existing, err := loadPart(ctx, s, p.Moment, p.Node)
 		if err != nil {
 			return nil, err
 		}
-		if made.Database == p.Database {
-			if err := made.checkObjects(ctx, s); err != nil {
+		if existing.Database == p.Database {
+			if err := existing.checkObjects(ctx, s); err != nil {
 				return nil, err
 			}
-			return &made, nil
+			return &existing, nil
 		}
 	}
 

@@ -65,6 +65,7 @@ func SaveDB(ctx context.Context, s tier.Store, db *lsm.DB, progress *Progress) (
 	return p, err
 }
 
+// saveOpen makes one attempt to back up db, through a checkpoint unless db is read-only.
 func saveOpen(ctx context.Context, s tier.Store, db *lsm.DB, d *opened.Database,
 	progress *Progress) (*Part, error) {
 	from := Source{Dir: d.Dir, Moment: time.Now(), Tier: d.Tier}

@@ -25,7 +25,7 @@ import (
 type source struct {
 	dir     string
 	layout  *lsm.Layout // layout of dir
-	locks   []*os.File
+	locks   []*os.File  // open for their locks
 	unlocks []func()
 
 	// A backup stores remote SSTables as ordinary files, so it needs a different manifest from the
@@ -38,7 +38,8 @@ type source struct {
 
 // openSource locks dir against writers and checks that it holds a consistent database.
 func openSource(dir string, objects tier.Store) (_ *source, err error) {
-	if dir, err = filepath.Abs(dir); err != nil {
+	dir, err = filepath.Abs(dir)
+	if err != nil {
 		return nil, err
 	}
 
@@ -50,11 +51,13 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	}()
 
 	isReader := opened.IsReadOnly(dir)
-	isHeld := s.lock() && !isReader
+	isLocked := s.lock()
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
+
 	// A writer starts a WAL segment when it opens the database, and records the end of the WAL when
 	// it closes it. In any other state, the holder of the lock can only be a reader.
-	if isHeld && (err != nil || (s.layout.LogSegment != 0 && s.layout.LogEnd == 0)) {
+	mayHaveWriter := err != nil || (s.layout.LogSegment != 0 && s.layout.LogEnd == 0)
+	if isLocked && !isReader && mayHaveWriter {
 		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
 			"checkpoint): %w", dir, lsm.ErrLocked)
 	}
@@ -113,10 +116,11 @@ func (s *source) checkLog() error {
 	if s.layout.LogSegment == 0 && len(s.layout.Logs) == 0 {
 		return nil // a checkpoint
 	}
+
 	db, err := lsm.Open(s.dir, lsm.Options{FS: noLockFS{vfs.OS}, ReadOnly: true, CacheBytes: -1,
 		Tier: lsm.Tier{Store: s.tier}})
-	damage, ok := errors.AsType[*lsm.CorruptError](err)
-	if ok && s.layout.Table(damage.File) != nil {
+	corrupt, ok := errors.AsType[*lsm.CorruptError](err)
+	if ok && s.layout.Table(corrupt.File) != nil {
 		return nil // a corrupt SSTable is saved and reported
 	}
 	if err != nil {
@@ -218,6 +222,7 @@ func (s *source) open(ctx context.Context, name string) (vfs.File, error) {
 		fsys, name := s.locate(name)
 		return fsys.Open(name)
 	}
+
 	file, err := s.tempFile()
 	if err != nil {
 		return nil, err
@@ -254,6 +259,7 @@ type unlinkedFile struct{ *os.File }
 
 func (f unlinkedFile) Size() (int64, error) { return f.Seek(0, io.SeekEnd) }
 
+// download copies a remote SSTable from the tier to a local file.
 func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) error {
 	buf := make([]byte, min(t.Bytes, chunkBytes))
 	for off := int64(0); off < t.Bytes; off += int64(len(buf)) {

@@ -97,7 +97,7 @@ func TestVerifyReadsTheListOfFiles(t *testing.T) {
 	t.Parallel()
 	s := newMemory()
 	p := mustSave(t, s, checkpoints(t, 1)[0])
-	s.damage(s.names("backups/")...)
+	s.corrupt(s.names("backups/")...)
 	if found, err := backup.Verify(t.Context(), s, p, new(backup.Progress)); err != nil || len(found) != 1 {
 		t.Errorf("%+v, %v", found, err)
 	}

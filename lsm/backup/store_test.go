@@ -136,8 +136,8 @@ func (m *memory) names(prefix string) (all []string) {
 	return all
 }
 
-// damage flips a bit of objects.
-func (m *memory) damage(names ...string) {
+// corrupt flips a bit of objects.
+func (m *memory) corrupt(names ...string) {
 	for _, name := range names {
 		o := m.objects[name]
 		data := bytes.Clone(o.data)

@@ -19,7 +19,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// upload transfers the files of one Save.
+// upload transfers the files of one Save. It avoids a transfer in two ways. An SSTable that the
+// node's last part lists under the same UID is reused without being read. Any other file is hashed,
+// and may then match a leftover: a recent object, such as one from an interrupted Save.
 type upload struct {
 	store    tier.Store
 	source   *source
@@ -48,7 +50,7 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 		return err
 	}
 
-	damaged, err := listDamagedFiles(ctx, u.store, u.prefix)
+	corrupt, err := listCorruptFiles(ctx, u.store, u.prefix)
 	if err != nil {
 		return err
 	}
@@ -64,12 +66,13 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 	u.leftovers = map[content]string{}
 
 	for _, o := range files {
-		if damaged[o.Name] || o.Archived {
+		if corrupt[o.Name] || o.Archived {
 			continue
 		}
 		u.existing[o.Name] = o.Size
-		sum, random, _ := strings.Cut(path.Base(o.Name), "-")
-		if now.Sub(o.Written) < maxLeftoverAge && !strings.Contains(random, ".part") {
+		sum, suffix, _ := strings.Cut(path.Base(o.Name), "-")
+		isTemporary := strings.Contains(suffix, ".part") // from an unfinished Put of tier.Dir
+		if now.Sub(o.Written) < maxLeftoverAge && !isTemporary {
 			u.leftovers[content{sum, o.Size}] = o.Name
 		}
 	}
@@ -123,6 +126,7 @@ func (u *upload) saveFiles(ctx context.Context) ([]File, error) {
 	for _, f := range files {
 		u.progress.Total.Add(f.Bytes)
 	}
+
 	group, ctx := errgroup.WithContext(ctx)
 	group.SetLimit(maxTransfers)
 	for i := range files {
@@ -188,6 +192,7 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	if !ok || old.Bytes != f.Bytes || u.existing[old.Object] != f.Bytes {
 		return false, nil
 	}
+
 	size, err := sizeOf(ctx, u.store, old.Object)
 	if errors.Is(err, tier.ErrNotFound) || errors.Is(err, tier.ErrArchived) {
 		return false, nil
@@ -195,6 +200,7 @@ func (u *upload) reuseLast(ctx context.Context, f *File) (ok bool, err error) {
 	if err != nil || size != f.Bytes {
 		return false, err
 	}
+
 	f.Sum = old.Sum
 	f.Object = old.Object
 	u.progress.Done.Add(f.Bytes)
@@ -208,9 +214,10 @@ func (u *upload) reuseLeftover(ctx context.Context, f *File) (ok bool, err error
 	if f.Object == "" {
 		return false, nil
 	}
+
 	err = fetch(ctx, u.store, f, io.Discard, new(Progress))
-	_, isDamaged := errors.AsType[*damageError](err)
-	if isDamaged || errors.Is(err, tier.ErrArchived) {
+	_, isCorrupt := errors.AsType[*corruptionError](err)
+	if isCorrupt || errors.Is(err, tier.ErrArchived) {
 		return false, nil
 	}
 	if err == nil {

@@ -39,7 +39,7 @@ func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]D
 	switch stored, err := loadPart(ctx, s, p.Moment, p.Node); {
 	case err == nil:
 		p = &stored
-	case len(p.Files) > 0 && (errors.Is(err, errDamaged) || errors.Is(err, tier.ErrNotFound)):
+	case len(p.Files) > 0 && (errors.Is(err, errCorrupt) || errors.Is(err, tier.ErrNotFound)):
 		// The caller knows the files, but a restore from the store alone would not.
 		found = append(found, Damage{File: File{Name: path.Base(name), Object: name},
 			Reason: err.Error()})
@@ -79,28 +79,30 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 		if !ok || o.Archived {
 			o.Size, err = sizeOf(ctx, s, f.Object)
 			if err != nil {
-				return asDamage(f, err)
+				return asCorruption(f, err)
 			}
 		}
 
 		if o.Size != f.Bytes {
-			return &damageError{f, "the object has the wrong size"}
+			return &corruptionError{f, "the object has the wrong size"}
 		}
 	}
 
 	return nil
 }
 
+// verify checks one file. d.Reason is empty if the file is intact.
 func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d Damage, err error) {
 	d.File = *f
-	err = retryOnDamage(progress, func(progress *Progress) error {
+	err = retryOnCorruption(progress, func(progress *Progress) error {
 		return fetch(ctx, s, f, io.Discard, progress)
 	})
-	if damage, ok := errors.AsType[*damageError](err); ok {
-		d.Reason = damage.reason
+
+	if corrupt, ok := errors.AsType[*corruptionError](err); ok {
+		d.Reason = corrupt.reason
 		err = nil
 		if d.Reason == reasonChecksum { // Save detects missing and truncated objects itself
-			if failed := putMark(ctx, s, damageMark(f.Object)); failed != nil {
+			if failed := putMark(ctx, s, corruptMark(f.Object)); failed != nil {
 				d.Reason += "; cannot mark it as corrupt, so later backups will reuse it: " +
 					failed.Error()
 			}
@@ -137,11 +139,12 @@ func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 		sstable.ID{Num: num, UID: uid}, nil, d.addLostRange)
 	if err == nil {
 		for r.Next() {
+			// The salvager calls addLostRange for each range that it has to skip.
 		}
 		err = r.Err()
 	}
 
-	if _, isDamage := errors.AsType[*sstable.CorruptError](err); isDamage {
+	if _, isCorrupt := errors.AsType[*sstable.CorruptError](err); isCorrupt {
 		d.Lost = nil
 		return nil
 	}
