@@ -20,7 +20,7 @@ var ErrTooLarge = fmt.Errorf("%w", ErrExhausted)
 type Account struct {
 	memory      *Memory
 	hasPriority bool
-	isLarge     atomic.Bool // held exceeds keptBytes; lets AwaitClient skip the lock
+	isLarge     atomic.Bool // held exceeds evictionExemptBytes; lets AwaitClient skip the lock
 
 	// The remaining fields are guarded by memory.mu.
 	held     int64
@@ -28,7 +28,7 @@ type Account struct {
 	isClosed bool
 	evict    func()        // nil once it has been called
 	awaited  int           // calls of AwaitClient without their Resume
-	delay    time.Duration // see delayLocked
+	delay    time.Duration // how long the client has kept the node waiting; see delayLocked
 	delayAt  time.Time     // when delay was computed
 }
 
@@ -111,6 +111,7 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 	if a.TryReserve(n) {
 		return nil
 	}
+
 	m := a.memory
 	m.mu.Lock()
 	if level := m.levelLocked(a, n); n > level {
@@ -118,6 +119,7 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 		m.mu.Unlock()
 		return tooLarge(n, level)
 	}
+
 	w := &waiter{account: a, bytes: n, granted: make(chan struct{})}
 	position := m.waiters.PushBack(w)
 	m.grantLocked() // memory may have been released since TryReserve
@@ -126,13 +128,15 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 	if m.await(ctx, w) {
 		return nil
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	select {
-	case <-w.granted:
+	case <-w.granted: // between the end of the wait and the lock
 		return nil
 	default:
 	}
+
 	m.waiters.Remove(position)
 	m.refused++
 	m.grantLocked() // w may have blocked those behind it

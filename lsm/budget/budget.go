@@ -31,8 +31,8 @@ const (
 	// EvictAfter is how long a client can keep the node waiting while others lack memory.
 	EvictAfter = 5 * time.Second
 
-	// keptBytes is the most that an account can hold without the risk of eviction.
-	keptBytes = 32 << 10
+	// evictionExemptBytes is the most that an account can hold without the risk of eviction.
+	evictionExemptBytes = 32 << 10
 )
 
 // Memory is the budget of one node.
@@ -41,13 +41,13 @@ type Memory struct {
 
 	mu      sync.Mutex
 	used    int64
-	loan    *Account // see NewLoan; nil if there is none
-	recall  func()
+	loan    *Account              // see NewLoan; nil if there is none
+	recall  func()                // asks the borrower to return the loan
 	byUser  map[string]int64      // held bytes of each named user that holds any
-	large   map[*Account]struct{} // accounts that hold more than keptBytes
+	large   map[*Account]struct{} // accounts that hold more than evictionExemptBytes
 	waiters list.List             // of *waiter, oldest first
-	scanned time.Time             // of the last search for clients to evict
-	refused uint64
+	scanned time.Time             // time of the last search for clients to evict
+	refused uint64                // see Metrics
 	evicted uint64
 }
 
@@ -127,12 +127,14 @@ func (m *Memory) fractionLocked(numerator, denominator int64) int64 {
 // A single connection may exceed that share, so that a user's largest request still fits.
 func (m *Memory) exceedsShareLocked(a *Account, n int64) bool {
 	total := m.byUser[a.user]
-	return total > a.held && a.held+n > SmallBytes && total+n > m.limit/2
+	hasOtherConnections := total > a.held
+	isLarge := a.held+n > SmallBytes
+	return hasOtherConnections && isLarge && total+n > m.limit/2
 }
 
-// queuesLocked reports whether a reservation must wait for its turn. Only new large requests do:
+// mustQueueLocked reports whether a reservation must wait for its turn. Only new large requests do:
 // work that has begun goes first, because it releases its memory when it ends.
-func (m *Memory) queuesLocked(a *Account, n int64) bool {
+func (m *Memory) mustQueueLocked(a *Account, n int64) bool {
 	return !a.hasPriority && a.held <= SmallBytes && a.held+n > SmallBytes
 }
 
@@ -140,7 +142,7 @@ func (m *Memory) queuesLocked(a *Account, n int64) bool {
 func (m *Memory) isQueueEmptyLocked() bool {
 	for e := m.waiters.Front(); e != nil; e = e.Next() {
 		w := e.Value.(*waiter)
-		if m.queuesLocked(w.account, w.bytes) && !m.exceedsShareLocked(w.account, w.bytes) {
+		if m.mustQueueLocked(w.account, w.bytes) && !m.exceedsShareLocked(w.account, w.bytes) {
 			return false
 		}
 	}
@@ -151,7 +153,7 @@ func (m *Memory) tryReserveLocked(a *Account, n int64) bool {
 	if a.isClosed || m.used+n > m.levelLocked(a, n) || m.exceedsShareLocked(a, n) {
 		return false
 	}
-	if m.queuesLocked(a, n) && !m.isQueueEmptyLocked() {
+	if m.mustQueueLocked(a, n) && !m.isQueueEmptyLocked() {
 		return false
 	}
 	m.addLocked(a, n)
@@ -160,7 +162,7 @@ func (m *Memory) tryReserveLocked(a *Account, n int64) bool {
 
 // addLocked changes what a holds by n bytes.
 func (m *Memory) addLocked(a *Account, n int64) {
-	wasLarge := a.held > keptBytes
+	wasLarge := a.held > evictionExemptBytes
 	a.held += n
 	m.used += n
 	if a.user != "" {
@@ -170,7 +172,7 @@ func (m *Memory) addLocked(a *Account, n int64) {
 		}
 	}
 
-	isLarge := a.held > keptBytes
+	isLarge := a.held > evictionExemptBytes
 	if isLarge == wasLarge {
 		return
 	}
@@ -186,16 +188,17 @@ func (m *Memory) addLocked(a *Account, n int64) {
 // grantLocked serves the waiters that fit. New large requests are served in order, so that smaller
 // ones cannot starve a larger one.
 func (m *Memory) grantLocked() {
-	isBlocked := false
+	isBlocked := false // an earlier large request does not fit
 	var next *list.Element
 	for e := m.waiters.Front(); e != nil; e = next {
 		next = e.Next()
 		w := e.Value.(*waiter)
-		queues := m.queuesLocked(w.account, w.bytes)
+		mustQueue := m.mustQueueLocked(w.account, w.bytes)
 		switch {
-		case w.account.isClosed, queues && isBlocked, m.exceedsShareLocked(w.account, w.bytes):
+		case w.account.isClosed, mustQueue && isBlocked, m.exceedsShareLocked(w.account, w.bytes):
+		// Free memory would not help this waiter, so it does not block those behind it.
 		case m.used+w.bytes > m.levelLocked(w.account, w.bytes):
-			isBlocked = isBlocked || queues
+			isBlocked = isBlocked || mustQueue
 		default:
 			m.addLocked(w.account, w.bytes)
 			m.waiters.Remove(e)
@@ -212,7 +215,8 @@ func (m *Memory) evictLocked(needy *Account, n int64) {
 	}
 
 	now := time.Now()
-	if now.Sub(m.scanned) < EvictAfter/50 {
+	const scanInterval = EvictAfter / 50
+	if now.Sub(m.scanned) < scanInterval {
 		return
 	}
 

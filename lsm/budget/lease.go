@@ -52,6 +52,7 @@ func (l *Lease) TryAdd(n int) bool {
 	if l == nil || l.used.Add(int64(n)) <= FreeBytes+l.reserved.Load() {
 		return true
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	missing := l.missingLocked()
@@ -110,9 +111,12 @@ func (l *Lease) Remove(n int) {
 	}
 	used := l.used.Add(-int64(n))
 	reserved := l.reserved.Load()
+
+	// Some excess stays reserved, so that small changes need no lock. An empty lease keeps none.
 	if reserved == 0 || (used > 0 && reserved <= reservationFor(used)+maxSlackBytes) {
 		return
 	}
+
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	surplus := max(l.reserved.Load()-reservationFor(l.used.Load()), 0)

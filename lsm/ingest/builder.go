@@ -55,16 +55,16 @@ var (
 // The first error is permanent: the Builder deletes its files, and every later call returns that
 // error. It is therefore enough to check the result of Finish.
 type Builder struct {
-	dir string
-	o   Options
-	err error
+	dir     string
+	options Options
+	err     error
 
 	table   sstable.Writer
-	current *output // nil between files
-	syncing *output // the previous file, which may not be synced yet
-	buffers chan []byte
-	paths   []string
-	last    []byte // the previous key
+	current *output     // nil between files
+	syncing *output     // the previous file, which may not be synced yet
+	buffers chan []byte // the free list that the outputs share
+	paths   []string    // of all files so far
+	lastKey []byte      // the previous key
 }
 
 // NewBuilder returns a Builder that creates its files, with unique names, in dir. It creates dir if
@@ -80,7 +80,7 @@ func NewBuilder(dir string, o Options) (*Builder, error) {
 	if err := datadir.MakeDir(o.FS, dir, nil); err != nil {
 		return nil, fmt.Errorf("create a directory for tables: %w", datadir.MarkDiskFull(err))
 	}
-	return &Builder{dir: dir, o: o, buffers: newBuffers()}, nil
+	return &Builder{dir: dir, options: o, buffers: newBuffers()}, nil
 }
 
 // Put adds a pair, copying both key and value. The size limits are those of the database.
@@ -97,11 +97,11 @@ func (b *Builder) add(key []byte, kind kv.Kind, value []byte) error {
 		return b.fail(&kv.KeySizeError{Bytes: len(key)})
 	case len(value) > kv.MaxValueBytes:
 		return b.fail(&kv.ValueSizeError{Bytes: len(value)})
-	case bytes.Compare(key, b.last) <= 0:
-		return b.fail(fmt.Errorf("%w: %.100q after %.100q", ErrOrder, key, b.last))
+	case bytes.Compare(key, b.lastKey) <= 0:
+		return b.fail(fmt.Errorf("%w: %.100q after %.100q", ErrOrder, key, b.lastKey))
 	}
 
-	b.last = append(b.last[:0], key...)
+	b.lastKey = append(b.lastKey[:0], key...)
 	if b.current == nil {
 		if err := b.startTable(); err != nil {
 			return b.fail(err)
@@ -122,8 +122,8 @@ func (b *Builder) add(key []byte, kind kv.Kind, value []byte) error {
 // compute for every entry, so it is used only near the end.
 func (b *Builder) isFull() bool {
 	const near = 2 << 20
-	return b.current.bytes+near >= b.o.TableBytes &&
-		int64(b.table.EstimatedBytes()) >= b.o.TableBytes
+	return b.current.bytes+near >= b.options.TableBytes &&
+		int64(b.table.EstimatedBytes()) >= b.options.TableBytes
 }
 
 func (b *Builder) startTable() error {
@@ -132,7 +132,7 @@ func (b *Builder) startTable() error {
 	b.paths = append(b.paths, path) // a failed Create may leave the file
 
 	// A file system that is bound to the directory gives files the permissions of database files.
-	fsys, dir, err := vfs.OpenDir(b.o.FS, b.dir)
+	fsys, dir, err := vfs.OpenDir(b.options.FS, b.dir)
 	if err != nil {
 		return err
 	}
@@ -145,9 +145,9 @@ func (b *Builder) startTable() error {
 
 	b.current = startOutput(file, b.buffers)
 	b.table.Reset(b.current, sstable.WriterOptions{UID: uid,
-		Compress:   b.o.Compression != kv.NoCompression,
-		Zstd:       b.o.Compression == kv.Zstd || b.o.Compression == kv.ZstdBottom,
-		BlockBytes: b.o.BlockBytes, FilterBitsPerKey: b.o.FilterBitsPerKey})
+		Compress:   b.options.Compression != kv.NoCompression,
+		Zstd:       b.options.Compression == kv.Zstd || b.options.Compression == kv.ZstdBottom,
+		BlockBytes: b.options.BlockBytes, FilterBitsPerKey: b.options.FilterBitsPerKey})
 	return nil
 }
 
@@ -177,7 +177,7 @@ func (b *Builder) Finish() (paths []string, err error) {
 		err = b.syncing.wait()
 	}
 	if err == nil {
-		err = b.o.FS.SyncDir(b.dir)
+		err = b.options.FS.SyncDir(b.dir)
 	}
 	if err != nil {
 		return nil, b.fail(err)
@@ -194,6 +194,7 @@ func (b *Builder) Abort() {
 	}
 }
 
+// fail deletes the files, and makes err the permanent error of b.
 func (b *Builder) fail(err error) error {
 	b.discard()
 	b.err = fmt.Errorf("build tables in %s: %w", b.dir, datadir.MarkDiskFull(err))
@@ -204,8 +205,9 @@ func (b *Builder) discard() {
 	if b.current != nil {
 		b.current.end(false)
 	}
-	_, _ = b.current.wait(), b.syncing.wait() // the contents no longer matter
+	_ = b.current.wait() // the contents no longer matter
+	_ = b.syncing.wait()
 	for _, path := range b.paths {
-		_ = b.o.FS.Remove(path) // report the first error
+		_ = b.options.FS.Remove(path) // report the first error
 	}
 }

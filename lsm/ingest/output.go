@@ -21,10 +21,10 @@ func newBuffers() chan []byte {
 // output writes, syncs and closes one file on its own goroutine, so that I/O overlaps with encoding
 // and compression.
 type output struct {
-	bytes  int64 // passed to Write so far
-	free   chan []byte
-	chunks chan []byte
-	keep   bool // set before chunks is closed
+	bytes  int64       // passed to Write so far
+	free   chan []byte // buffers for Write, which waits if there is none
+	chunks chan []byte // filled buffers, in the order of the file
+	keep   bool        // set before chunks is closed
 
 	failed chan struct{} // closed once err is set by a failed write
 	done   chan struct{} // closed once the file is closed
@@ -50,9 +50,12 @@ func (o *output) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
+// run writes the chunks until end is called. After an error it discards them, so that their
+// buffers still return to the free list.
 func (o *output) run(file vfs.File) {
 	defer close(o.done)
-	var offset, started int64
+
+	var offset, started int64 // bytes written, and bytes passed to writeback
 	for chunk := range o.chunks {
 		if o.err == nil {
 			if _, err := file.WriteAt(chunk, offset); err != nil {

@@ -112,9 +112,11 @@ func PutUnder(b *Batch, under, key, head, value []byte) {
 		b.fail(&ValueSizeError{Bytes: len(value)})
 		return
 	}
-	bytes := len(head) + len(value)
-	if c := &b.content; b.start(KindPut, under, key, bytes) {
-		c.Record = binary.AppendUvarint(c.Record, uint64(bytes))
+
+	valueBytes := len(head) + len(value)
+	if b.start(KindPut, under, key, valueBytes) {
+		c := &b.content
+		c.Record = binary.AppendUvarint(c.Record, uint64(valueBytes))
 		c.Record = append(append(c.Record, head...), value...)
 		c.HasPuts = true
 	}
@@ -144,15 +146,18 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 	}
 
 	if len(upper) > 0 {
-		if c := bytes.Compare(lower, upper); c > 0 {
+		order := bytes.Compare(lower, upper)
+		if order > 0 {
 			b.fail(&RangeError{Lower: bytes.Clone(lower), Upper: bytes.Clone(upper)})
 			return
-		} else if c == 0 {
+		}
+		if order == 0 {
 			return
 		}
 	}
 
-	if c := &b.content; b.add(KindDeleteRange, nil, lower, len(upper)) {
+	if b.add(KindDeleteRange, nil, lower, len(upper)) {
+		c := &b.content
 		c.Record = binary.AppendUvarint(c.Record, uint64(len(upper)))
 		c.Record = append(c.Record, upper...)
 		c.Ranges++
@@ -184,12 +189,14 @@ func (b *Batch) Err() error { return b.content.Err }
 // Reset empties the batch and keeps its memory.
 func (b *Batch) Reset() { b.content = Content{Record: b.content.Record[:0]} }
 
+// fail records err, unless the batch has failed before.
 func (b *Batch) fail(err error) {
 	if b.content.Err == nil {
 		b.content.Err = err
 	}
 }
 
+// start is like add, but validates the key first.
 func (b *Batch) start(kind Kind, under, key []byte, valueBytes int) bool {
 	if len(key) == 0 || len(key) > MaxKeyBytes {
 		b.fail(&KeySizeError{Bytes: len(key)})
@@ -208,6 +215,7 @@ func (b *Batch) add(kind Kind, under, key []byte, valueBytes int) bool {
 	if c.Err != nil {
 		return false
 	}
+
 	if len(c.Record) == 0 {
 		c.Record = append(c.Record, make([]byte, BatchHeaderBytes)...)
 	}
@@ -252,7 +260,7 @@ func (w *Writes) Next() bool {
 	w.Kind = Kind(w.rest[0])
 	w.rest = w.rest[1:]
 	w.Value = nil
-	ok := w.Kind <= KindExpiring
+	ok := w.Kind <= KindExpiring // later kinds do not occur in batches
 	if ok {
 		w.Key, ok = w.field(MaxKeyBytes + KeyRoom)
 		ok = ok && len(w.Key) > 0
@@ -275,6 +283,7 @@ func (w *Writes) Next() bool {
 	return ok
 }
 
+// field consumes a uvarint length, which must not exceed limit, and that many bytes.
 func (w *Writes) field(limit uint64) ([]byte, bool) {
 	n, width := binary.Uvarint(w.rest)
 	if width <= 0 || n > limit || n > uint64(len(w.rest)-width) {

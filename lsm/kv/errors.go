@@ -19,8 +19,9 @@ var (
 	// not be made durable, so it will survive either entirely or not at all. The returned error
 	// wraps the cause. A write that fails with any other error was not applied.
 	ErrInDoubt = errors.New("outcome unknown")
-	// ErrDiskFull means that the file system has no room for new data. Such writes fail immediately
-	// until space is available, and then resume automatically. Deletes continue from a reserve.
+	// ErrDiskFull means that the file system has no space for new data. Such writes fail
+	// immediately until space is available, and then resume automatically. Deletes continue from a
+	// reserve.
 	ErrDiskFull = errors.New("disk full")
 	// ErrSuspended means that an SSTable, memtable or WAL segment could not be created, for example
 	// because the process has no free file descriptors. No data is lost. Writes fail immediately

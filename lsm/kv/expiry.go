@@ -23,14 +23,15 @@ func (b *Batch) PutExpiring(key, value []byte, expires time.Time) {
 		return
 	}
 
-	at := int64(1)
+	at := int64(1) // a stored time must be positive, so earlier ones become the earliest possible
 	if expires.Unix() > 0 {
 		at = expires.UnixNano()
 	}
 
-	bytes := len(value) + ExpiryBytes
-	if c := &b.content; b.start(KindExpiring, nil, key, bytes) {
-		c.Record = binary.AppendUvarint(c.Record, uint64(bytes))
+	valueBytes := len(value) + ExpiryBytes
+	if b.start(KindExpiring, nil, key, valueBytes) {
+		c := &b.content
+		c.Record = binary.AppendUvarint(c.Record, uint64(valueBytes))
 		c.Record = append(c.Record, value...)
 		c.Record = binary.LittleEndian.AppendUint64(c.Record, uint64(at))
 		c.HasPuts = true

@@ -29,48 +29,52 @@ const (
 // controller decides how many processors the process needs. It reads no clock, so its decisions
 // depend only on its arguments.
 type controller struct {
-	all, current int
-	elapsed      time.Duration // how long the samples have called for a different count
+	all, current int           // processors that are available, and in use
+	pendingFor   time.Duration // how long the samples have called for a different count
 	maxWanted    int           // the largest count that those samples called for
 }
 
-func (f *controller) interval() time.Duration {
-	if f.current < f.all {
+// interval returns the time until the next sample.
+func (c *controller) interval() time.Duration {
+	if c.current < c.all {
 		return intervalReduced
 	}
 	return intervalAll
 }
 
 // decide returns the number of processors to use. used is the average number of busy processors
-// during the last interval, and over is the length of that interval. announced forces all
+// during the last interval, and elapsed is the length of that interval. needsAll forces all
 // processors.
-func (f *controller) decide(used float64, over time.Duration, announced bool) int {
-	want := min(f.all, max(1, int(math.Ceil(used/targetLoad))))
-	isReduced := f.current < f.all
+//
+// An overloaded process gets all processors at once. Any other change waits for settleDelay.
+func (c *controller) decide(used float64, elapsed time.Duration, needsAll bool) int {
+	want := min(c.all, max(1, int(math.Ceil(used/targetLoad))))
+	isSaturated := used > saturatedLoad*float64(c.current)
+	isSampleLate := c.current < c.all && elapsed > lateSample
 	switch {
-	case announced, used > saturatedLoad*float64(f.current), isReduced && over > lateSample:
-		f.elapsed = 0
-		f.maxWanted = 0
-		return f.all
+	case needsAll || isSaturated || isSampleLate:
+		c.pendingFor = 0
+		c.maxWanted = 0
+		return c.all
 	case used < idleLoad:
-		want = f.all
+		want = c.all
 	}
 
-	if want == f.current {
-		f.elapsed = 0
-		f.maxWanted = 0
-		return f.current
+	if want == c.current {
+		c.pendingFor = 0
+		c.maxWanted = 0
+		return c.current
 	}
 
-	f.elapsed += over
-	f.maxWanted = max(f.maxWanted, want)
-	if f.elapsed < settleDelay {
-		return f.current
+	c.pendingFor += elapsed
+	c.maxWanted = max(c.maxWanted, want)
+	if c.pendingFor < settleDelay {
+		return c.current
 	}
 
-	want = f.maxWanted
-	f.elapsed = 0
-	f.maxWanted = 0
+	want = c.maxWanted
+	c.pendingFor = 0
+	c.maxWanted = 0
 	return want
 }
 
@@ -85,6 +89,6 @@ func (f *controller) decide(used float64, over time.Duration, announced bool) in
 // faster, and 16 clients got 10,400 and 11,200 pairs per second instead of 15,800 and 17,900.
 const ioBoundBlockRate = 8 * 1000
 
-func isIOBound(blocks int64, over time.Duration) bool {
-	return float64(blocks) > ioBoundBlockRate*over.Seconds()
+func isIOBound(blocks int64, elapsed time.Duration) bool {
+	return float64(blocks) > ioBoundBlockRate*elapsed.Seconds()
 }

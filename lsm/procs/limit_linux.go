@@ -50,7 +50,7 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 		return math.Inf(1)
 	}
 
-	least := math.Inf(1)
+	limit := math.Inf(1)
 	for line := range strings.Lines(string(groups)) {
 		// A line is "0::/path" in cgroup v2, and "4:cpu,cpuacct:/path" in cgroup v1.
 		_, rest, _ := strings.Cut(strings.TrimSpace(line), ":")
@@ -66,14 +66,14 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 		}
 
 		for at := filepath.Clean("/" + path); ; at = filepath.Dir(at) {
-			least = min(least, read(filepath.Join(mount, at)))
+			limit = min(limit, read(filepath.Join(mount, at)))
 			if at == "/" {
 				break
 			}
 		}
 	}
 
-	return least
+	return limit
 }
 
 // quotaOfVersion2 parses cpu.max, where "50000 100000" means half a processor and "max 100000"
@@ -91,6 +91,7 @@ func quotaOfVersion1(group string) float64 {
 	return ratio(strings.TrimSpace(string(quota)), strings.TrimSpace(string(period)))
 }
 
+// ratio divides two decimal numbers. It returns +Inf, for no limit, unless both are positive.
 func ratio(quota, period string) float64 {
 	q, err := strconv.ParseFloat(quota, 64)
 	p, err2 := strconv.ParseFloat(period, 64)

@@ -100,6 +100,8 @@ func defaultProcessors() int {
 	return runtime.GOMAXPROCS(0)
 }
 
+// follow samples the resource usage of the process in a loop, and applies what a controller
+// decides from each sample.
 func follow(ctx context.Context, sys system) {
 	if n, err := strconv.Atoi(os.Getenv("GOMAXPROCS")); err == nil && n > 0 {
 		return
@@ -111,17 +113,17 @@ func follow(ctx context.Context, sys system) {
 	}
 	defer stop()
 
-	var f controller
+	var control controller
 	timer := time.NewTimer(0)
 	defer timer.Stop()
 
-	at := time.Now()
-	limitAt := time.Time{}
-	limited := false
+	sampledAt := time.Now()
+	limitCheckedAt := time.Time{}
+	hasLowQuota := false
 	for {
-		f.all = All()
-		f.current = Now()
-		timer.Reset(f.interval())
+		control.all = All()
+		control.current = Now()
+		timer.Reset(control.interval())
 		select {
 		case <-ctx.Done():
 			return
@@ -132,27 +134,29 @@ func follow(ctx context.Context, sys system) {
 		if !ok {
 			return
 		}
+		elapsed := time.Since(sampledAt)
+		sampledAt = sampledAt.Add(elapsed)
 
-		over := time.Since(at)
-		if at.Add(over).Sub(limitAt) > limitCheckInterval {
-			limitAt = at.Add(over)
-			limited = sys.limit() < 2
+		if sampledAt.Sub(limitCheckedAt) > limitCheckInterval {
+			limitCheckedAt = sampledAt
+			hasLowQuota = sys.limit() < 2
 			refresh()
 		}
 
-		f.all, f.current = All(), Now() // Begin may have changed them
-		n := f.all
-		if f.all > 1 && !limited {
-			ioBound := isIOBound(usedNow.blocks-used.blocks, over)
-			n = f.decide(float64(usedNow.cpu-used.cpu)/float64(over), over,
-				ioBound || jobs.Load() > 0)
+		// Begin may have changed the counts during the wait.
+		control.all = All()
+		control.current = Now()
+		n := control.all
+		if control.all > 1 && !hasLowQuota {
+			busyProcessors := float64(usedNow.cpu-used.cpu) / float64(elapsed)
+			needsAll := isIOBound(usedNow.blocks-used.blocks, elapsed) || jobs.Load() > 0
+			n = control.decide(busyProcessors, elapsed, needsAll)
 		}
 
-		at = at.Add(over)
 		used = usedNow
-		if n != f.current {
+		if n != control.current {
 			set(n)
-			at = time.Now() // set may have waited for a garbage collection
+			sampledAt = time.Now() // set may have waited for a garbage collection
 			used, _ = sys.measure()
 		}
 	}
@@ -165,13 +169,13 @@ const limitCheckInterval = time.Second
 var reset func() int
 
 // start registers a call of Follow. It returns false if another is already running.
-func start(resets func() int) bool {
+func start(resetFunc func() int) bool {
 	mu.Lock()
 	defer mu.Unlock()
 	if maxProcs.Load() != 0 {
 		return false
 	}
-	reset = resets
+	reset = resetFunc
 	maxProcs.Store(int32(reset()))
 	currentProcs.Store(maxProcs.Load())
 	return true
@@ -189,6 +193,7 @@ func refresh() {
 	}
 }
 
+// stop ends the registration of Follow, and restores all processors.
 func stop() {
 	mu.Lock()
 	defer mu.Unlock()

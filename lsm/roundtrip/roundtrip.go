@@ -1,6 +1,6 @@
-// Package roundtrip estimates the distance to another process, and derives when it counts as
-// silent. It is shared by netquic and replication, which do not import each other. The package
-// serves kvd itself; applications use [kvd/replication/client].
+// Package roundtrip estimates the round-trip time to another process, and derives from it when that
+// process counts as silent. It is shared by netquic and replication, which do not import each
+// other. The package serves kvd itself; applications use [kvd/replication/client].
 package roundtrip
 
 import (
@@ -12,11 +12,13 @@ import (
 const (
 	// CheckInterval is the time between two checks of a process from which a reply is due.
 	CheckInterval = 20 * time.Millisecond
-	// lifetime lets the minimum rise after a change of the route.
+	// lifetime is how long an estimate stays valid. Its expiry lets the minimum rise after a change
+	// of the route.
 	lifetime = 10 * time.Second
 )
 
-// SilenceLimit returns how long a process at the given distance may leave pings without a reply.
+// SilenceLimit returns how long a process with the given round-trip time may leave pings without a
+// reply.
 func SilenceLimit(roundTrip time.Duration) time.Duration {
 	return 100*time.Millisecond + 2*roundTrip
 }
@@ -25,10 +27,10 @@ func SilenceLimit(roundTrip time.Duration) time.Duration {
 // that stutters. Its times are readings of the caller's monotonic clock. It is safe for concurrent
 // use.
 type Minimum struct {
-	value, expiry atomic.Int64
+	value, expiry atomic.Int64 // durations; see Get
 
 	mu       sync.Mutex
-	raisedAt time.Duration // of the last capped step
+	raisedAt time.Duration // time at which Add last capped a sample
 }
 
 // Get returns the estimate, and when it needs a new sample. If expiry is 0, the estimate is only a
@@ -43,16 +45,22 @@ func (m *Minimum) Set(roundTrip, now time.Duration) {
 	m.expiry.Store(int64(now + lifetime))
 }
 
-// Add takes a sample. It may include a pause of either process, so it can only about double the
-// estimate, which then stays expired. The samples that were in transit at that time are ignored,
-// because the same pause has delayed them.
+// Add takes a sample: a request that was sent at the time sent has been responded to at now.
+//
+// A sample may include a pause of either process. It can therefore only about double the estimate,
+// which then stays expired, so that it is sampled again.
 func (m *Minimum) Add(sent, now time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	old, expiry := m.Get()
-	switch took, highest := now-sent, 2*old+CheckInterval; {
+	took := now - sent
+	highest := 2*old + CheckInterval
+	switch {
 	case sent < m.raisedAt:
+	// The sample was in transit when the last one was capped, so the same pause has delayed it.
 	case took >= old && now < expiry:
+	// The estimate is still valid, and the sample is no shorter.
 	case took > highest:
 		m.raisedAt = now
 		m.value.Store(int64(highest))

@@ -78,7 +78,8 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 		err = f.Sync()
 		dropCache(f)
 	}
-	if err = errors.Join(err, f.Close()); err == nil {
+	err = errors.Join(err, f.Close())
+	if err == nil {
 		err = vfs.OS.Rename(f.Name(), to)
 	}
 
@@ -100,15 +101,17 @@ type writebackWriter struct {
 const writebackBytes = 256 << 10
 
 // Write implements io.Writer.
-func (s *writebackWriter) Write(p []byte) (int, error) {
-	n, err := s.f.Write(p)
-	s.off += int64(n)
-	if err != nil || s.off-s.started < writebackBytes {
+func (w *writebackWriter) Write(p []byte) (int, error) {
+	n, err := w.f.Write(p)
+	w.off += int64(n)
+	if err != nil || w.off-w.started < writebackBytes {
 		return n, err
 	}
-	err = errors.Join(startWriteback(s.f, s.started, s.off-s.started),
-		awaitWriteback(s.f, max(s.started-writebackBytes, 0), min(s.started, writebackBytes)))
-	s.started = s.off
+
+	// Start the writeback of the new range, and wait for that of the previous one.
+	err = errors.Join(startWriteback(w.f, w.started, w.off-w.started),
+		awaitWriteback(w.f, max(w.started-writebackBytes, 0), min(w.started, writebackBytes)))
+	w.started = w.off
 	return n, err
 }
 
@@ -204,19 +207,21 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 
 	// Sort each directory with its trailing slash, so that objects are yielded in the order of
 	// their full names.
-	full := func(e fs.DirEntry) string {
+	fullName := func(e fs.DirEntry) string {
 		if e.IsDir() {
 			return path.Join(dir, e.Name()) + "/"
 		}
 		return path.Join(dir, e.Name())
 	}
+	slices.SortFunc(entries, func(a, b fs.DirEntry) int {
+		return cmp.Compare(fullName(a), fullName(b))
+	})
 
-	slices.SortFunc(entries, func(a, b fs.DirEntry) int { return cmp.Compare(full(a), full(b)) })
 	for _, e := range entries {
-		name := full(e)
+		name := fullName(e)
 		if e.IsDir() {
-			inside := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
-			if inside && !d.list(ctx, strings.TrimSuffix(name, "/"), prefix, yield) {
+			mayMatch := strings.HasPrefix(name, prefix) || strings.HasPrefix(prefix, name)
+			if mayMatch && !d.list(ctx, strings.TrimSuffix(name, "/"), prefix, yield) {
 				return false
 			}
 			continue
@@ -257,6 +262,7 @@ func (d *Dir) Delete(_ context.Context, name string) error {
 // Close implements [Store].
 func (d *Dir) Close() error { return nil }
 
+// path returns the file of an object. It rejects a name that could lead outside the root.
 func (d *Dir) path(name string) (string, error) {
 	local, err := filepath.Localize(name)
 	if err != nil || name == "." {
@@ -272,8 +278,8 @@ func (d *Dir) translateError(err error) error {
 	case err == nil:
 		return nil
 	case errors.Is(err, fs.ErrNotExist):
-		if _, gone := os.Stat(d.root); gone != nil {
-			return fmt.Errorf("%w: %w", ErrAway, gone)
+		if _, rootErr := os.Stat(d.root); rootErr != nil {
+			return fmt.Errorf("%w: %w", ErrAway, rootErr)
 		}
 		return fmt.Errorf("%w: %w", ErrNotFound, err)
 	case errors.Is(err, syscall.ESTALE), errors.Is(err, syscall.ENOTCONN),

@@ -36,12 +36,12 @@ const slowness = 20 * time.Millisecond
 
 const (
 	slowDown = iota
-	noAnswer
-	lostAnswer
-	lateAnswer
+	noResponse
+	lostResponse
+	lateResponse
 	trickle
-	halfAnswer
-	wrongAnswer
+	halfResponse
+	wrongResponse
 	faults // number of fault kinds
 	sound  = -1
 )
@@ -51,17 +51,17 @@ func (b *badStore) next(r *http.Request) int {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	fault, isRead := b.met%faults, r.Header.Get("Range") != "" // listings have no checksum to detect corruption
-	if b.requests++; b.requests%7 > 0 || !isRead && fault >= halfAnswer ||
-		fault == wrongAnswer && b.wrong[r.URL.Path] {
+	if b.requests++; b.requests%7 > 0 || !isRead && fault >= halfResponse ||
+		fault == wrongResponse && b.wrong[r.URL.Path] {
 		return sound
 	}
-	if b.met++; fault == wrongAnswer {
+	if b.met++; fault == wrongResponse {
 		b.wrong[r.URL.Path] = true
 	}
 	return fault
 }
 
-func (b *badStore) answer(w http.ResponseWriter, r *http.Request, next http.Handler) {
+func (b *badStore) respond(w http.ResponseWriter, r *http.Request, next http.Handler) {
 	fault := b.next(r)
 	switch fault {
 	case sound:
@@ -71,15 +71,15 @@ func (b *badStore) answer(w http.ResponseWriter, r *http.Request, next http.Hand
 		w.WriteHeader(http.StatusServiceUnavailable)
 		fmt.Fprint(w, "<Error><Code>SlowDown</Code><Message>Reduce your request rate.</Message></Error>")
 		return
-	case noAnswer:
+	case noResponse:
 		panic(http.ErrAbortHandler)
 	}
 	recorded := httptest.NewRecorder()
 	next.ServeHTTP(recorded, r)
 	switch fault {
-	case lostAnswer:
+	case lostResponse:
 		panic(http.ErrAbortHandler)
-	case lateAnswer:
+	case lateResponse:
 		time.Sleep(slowness)
 	}
 	body := recorded.Body.Bytes()
@@ -94,7 +94,7 @@ func (b *badStore) answer(w http.ResponseWriter, r *http.Request, next http.Hand
 		}
 		return
 	}
-	if fault == halfAnswer {
+	if fault == halfResponse {
 		w.Write(body[:len(body)/2])
 		w.(http.Flusher).Flush()
 		panic(http.ErrAbortHandler)
@@ -105,9 +105,9 @@ func (b *badStore) answer(w http.ResponseWriter, r *http.Request, next http.Hand
 	w.Write(body)
 }
 
-// untilItAnswers retries an operation, as an operator would, while the store is unavailable or appears to have stored
-// the wrong data.
-func untilItAnswers(t *testing.T, what string, do func() error) {
+// retryUntilResponse retries an operation, as an operator would, while the store is unavailable or
+// appears to have stored the wrong data.
+func retryUntilResponse(t *testing.T, what string, do func() error) {
 	t.Helper()
 	for {
 		err := do()
@@ -148,7 +148,7 @@ func TestBadStore(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel() // mostly waits
 	bad := &badStore{wrong: map[string]bool{}}
-	s := open(t, bad.answer)
+	s := open(t, bad.respond)
 	dir, want := t.TempDir(), map[string]string{}
 	options := lsm.Options{MemtableBytes: 64 << 10, ScrubPeriod: -1, CacheBytes: -1}
 	options.Compaction.TableBytes = 16 << 10
@@ -175,13 +175,13 @@ func TestBadStore(t *testing.T) {
 
 	var part *backup.Part
 	from := backup.Source{Dir: filepath.Join(dir, "checkpoint"), Moment: time.Now(), Node: "n"}
-	untilItAnswers(t, "backup", func() (err error) {
+	retryUntilResponse(t, "backup", func() (err error) {
 		part, err = backup.Save(t.Context(), s, from, new(backup.Progress))
 		from.Again = true
 		return err
 	})
 	back := filepath.Join(dir, "back")
-	untilItAnswers(t, "restore", func() error {
+	retryUntilResponse(t, "restore", func() error {
 		return backup.Restore(t.Context(), s, part, back, new(backup.Progress))
 	})
 	db = mustOpen(t, back, options)
@@ -189,7 +189,7 @@ func TestBadStore(t *testing.T) {
 	mustClose(t, db)
 
 	served := filepath.Join(dir, "served")
-	untilItAnswers(t, "prepare", func() error {
+	retryUntilResponse(t, "prepare", func() error {
 		return backup.Prepare(t.Context(), s, "s3://bucket", part, served, new(backup.Progress))
 	})
 	u, err := backup.Resume(served)

@@ -39,8 +39,8 @@ var providerTransport = func(caFile string, r route) (http.RoundTripper, error) 
 	return t, nil
 }
 
-// ask runs a provider of minio-go with an HTTP client of its own.
-func (e environment) ask(ctx context.Context, p credentials.Provider, r route) (
+// runProvider runs a provider of minio-go with an HTTP client of its own.
+func (e environment) runProvider(ctx context.Context, p credentials.Provider, r route) (
 	credentials.Value, error) {
 	t, err := providerTransport(e.caFile, r)
 	if err != nil {
@@ -90,9 +90,11 @@ func (o onlySuccess) RoundTrip(r *http.Request) (*http.Response, error) {
 // lacksSessionTokens reports whether status is the response of an instance metadata service that
 // supports only IMDSv1. The AWS SDKs fall back to that version after the same statuses.
 func lacksSessionTokens(r *http.Request, status int) bool {
-	return r.Method == http.MethodPut && strings.HasSuffix(r.URL.Path, credentials.TokenPath) &&
-		(status == http.StatusForbidden || status == http.StatusNotFound ||
-			status == http.StatusMethodNotAllowed)
+	isTokenRequest := r.Method == http.MethodPut &&
+		strings.HasSuffix(r.URL.Path, credentials.TokenPath)
+	isUnsupported := status == http.StatusForbidden || status == http.StatusNotFound ||
+		status == http.StatusMethodNotAllowed
+	return isTokenRequest && isUnsupported
 }
 
 // safeError is an error whose text is known to contain no secret.
@@ -117,7 +119,6 @@ func describe(err error) string {
 	if e, ok := errors.AsType[*net.OpError](err); ok {
 		return e.Error()
 	}
-
 	if e, ok := errors.AsType[*tls.CertificateVerificationError](err); ok {
 		return e.Error()
 	}

@@ -11,7 +11,7 @@ import (
 // keyReloadInterval, so that a long-running process picks up rotated keys.
 type keyFile struct {
 	path, profile string
-	read          time.Time
+	read          time.Time // when the file was last read
 }
 
 const keyReloadInterval = time.Minute

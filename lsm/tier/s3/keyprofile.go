@@ -33,7 +33,12 @@ var comment = regexp.MustCompile(`[ \t]+[#;].*|^[#;]([ \t].*)?$`)
 
 // unquote removes one pair of quotes around s.
 func unquote(s string) string {
-	if n := len(s); n >= 2 && s[0] == s[n-1] && (s[0] == '"' || s[0] == '\'') {
+	n := len(s)
+	if n < 2 {
+		return s
+	}
+	isQuote := s[0] == '"' || s[0] == '\''
+	if isQuote && s[0] == s[n-1] {
 		return s[1 : n-1]
 	}
 	return s
@@ -142,6 +147,7 @@ func (e environment) findProfile(name string) (p profile, isInCredentialsFile bo
 	if p.suitsKeyFile() || p.hasCredentials() || p.get("role_arn") != "" {
 		return p, true, checkPrivate(p.path)
 	}
+
 	inConfig, err := readProfile(e.sharedFile(e.configFile, "config"), name)
 	if err == nil && inConfig.section == nil {
 		return profile{cmp.Or(p.path, inConfig.path), p.section}, false, nil
@@ -149,6 +155,7 @@ func (e environment) findProfile(name string) (p profile, isInCredentialsFile bo
 	return inConfig, false, err
 }
 
+// profileSource returns the source for AWS_PROFILE, or for the default profile.
 func (e environment) profileSource() (*source, error) {
 	name := cmp.Or(e.profile, "default")
 	p, isInCredentialsFile, err := e.findProfile(name)
@@ -181,18 +188,19 @@ func (e environment) profileSource() (*source, error) {
 	return nil, &unconfiguredError{missing, e.sharedFile(e.credentialsFile, "credentials") != ""}
 }
 
-// resolveProfile returns the source that a profile describes. users lists the profiles that led to
+// resolveProfile returns the source that a profile describes. chain lists the profiles that led to
 // this one through source_profile. Its errors contain no secret.
-func (e environment) resolveProfile(name string, users []string) (*source, error) {
+func (e environment) resolveProfile(name string, chain []string) (*source, error) {
 	p, _, err := e.findProfile(name)
 	switch {
 	case err != nil:
 		return nil, err
-	case p.get("role_arn") != "" && (len(users) == 0 || !p.hasKeys()):
-		if slices.Contains(users, name) {
+	case p.get("role_arn") != "" && (len(chain) == 0 || !p.hasKeys()):
+		// A source profile that has keys provides them, even if it also names a role.
+		if slices.Contains(chain, name) {
 			return nil, fmt.Errorf("the source_profile settings of profile %q form a cycle", name)
 		}
-		return e.roleSource(p, append(users, name))
+		return e.roleSource(p, append(chain, name))
 	case p.get("aws_access_key_id") != "" && p.get("aws_secret_access_key") != "":
 		return &source{local: &credentials.Static{Value: credentials.Value{
 			AccessKeyID:     p.get("aws_access_key_id"),
@@ -205,7 +213,7 @@ func (e environment) resolveProfile(name string, users []string) (*source, error
 		sso := &credentials.FileAWSCredentials{Filename: p.path, Profile: name}
 		return &source{name: "IAM Identity Center", hint: "run aws sso login",
 			fetch: func(ctx context.Context) (credentials.Value, error) {
-				return e.ask(ctx, sso, viaProxy)
+				return e.runProvider(ctx, sso, viaProxy)
 			}}, nil
 	}
 
@@ -240,7 +248,7 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 					Expiry: seconds}, err
 			}}
 		s.fetch = func(ctx context.Context) (credentials.Value, error) {
-			return e.ask(ctx, web, viaProxy)
+			return e.runProvider(ctx, web, viaProxy)
 		}
 		return s, nil
 	}
@@ -255,7 +263,7 @@ func (e environment) roleSource(p profile, chain []string) (*source, error) {
 		if err != nil {
 			return v, err
 		}
-		return e.ask(ctx, &credentials.STSAssumeRole{STSEndpoint: endpoint,
+		return e.runProvider(ctx, &credentials.STSAssumeRole{STSEndpoint: endpoint,
 			Options: credentials.STSAssumeRoleOptions{AccessKey: v.AccessKeyID,
 				SecretKey: v.SecretAccessKey, SessionToken: v.SessionToken,
 				Location: cmp.Or(e.region, "us-east-1"), RoleARN: role, DurationSeconds: seconds,

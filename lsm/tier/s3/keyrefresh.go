@@ -30,9 +30,9 @@ type refresher struct {
 	value       credentials.Value
 	isDelivered bool          // value has been returned, so credentials.Credentials has cached it
 	usableUntil time.Time     // zero until an attempt has succeeded
-	due         time.Time     // of the next attempt
+	due         time.Time     // when the next attempt starts
 	finished    time.Time     // when the last attempt ended
-	err         error         // of the last attempt
+	err         error         // result of the last attempt
 	running     chan struct{} // closed when the attempt in progress ends; nil without one
 }
 
@@ -43,6 +43,7 @@ func (r *refresher) IsExpired() bool {
 	return !r.isCurrent(time.Now())
 }
 
+// isCurrent reports whether the cached credentials are usable, and no refresh is due.
 func (r *refresher) isCurrent(now time.Time) bool {
 	return r.isDelivered && now.Before(r.due) && now.Before(r.usableUntil)
 }
@@ -99,7 +100,8 @@ func (r *refresher) await(ctx context.Context) error {
 	return r.err
 }
 
-// attempt has its own deadline, because its result serves all requests.
+// attempt fetches new credentials and schedules the next attempt. It has its own deadline, because
+// its result serves all requests.
 func (r *refresher) attempt() {
 	ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
 	defer cancel()

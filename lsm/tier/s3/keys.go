@@ -63,7 +63,7 @@ func IgnoresWebIdentity() bool {
 // environment holds the variables that configure credentials. Nothing else does: in particular, no
 // part of [Options] can select a source or change the address at which it is asked.
 type environment struct {
-	selected string
+	selected string // KVD_AWS_CREDENTIALS
 
 	id, secret, sessionToken                   string
 	home, profile, credentialsFile, configFile string

@@ -226,10 +226,10 @@ func TestIgnoredWebIdentityIsReported(t *testing.T) {
 	}
 }
 
-// answerProviders makes answer respond to every request for credentials, so that nothing is dialed.
-func answerProviders(t *testing.T, answer inProcess) {
+// mockProviders makes respond handle every request for credentials, so that nothing is dialed.
+func mockProviders(t *testing.T, respond inProcess) {
 	original := providerTransport
-	providerTransport = func(string, route) (http.RoundTripper, error) { return answer, nil }
+	providerTransport = func(string, route) (http.RoundTripper, error) { return respond, nil }
 	t.Cleanup(func() { providerTransport = original })
 }
 
@@ -241,7 +241,7 @@ func roleResponse(key string) (int, io.Reader) {
 func TestInstanceRoleWithoutSessionTokens(t *testing.T) {
 	for status, isUsable := range map[int]bool{403: true, 404: true, 405: true, 400: false, 500: false} {
 		m := newMockCloud(t, selecting("instance"))
-		answerProviders(t, func(r *http.Request) (int, io.Reader) {
+		mockProviders(t, func(r *http.Request) (int, io.Reader) {
 			switch {
 			case r.Method == http.MethodPut:
 				return status, strings.NewReader("refused")
@@ -259,7 +259,7 @@ func TestInstanceRoleWithoutSessionTokens(t *testing.T) {
 }
 
 func TestRelativeContainerURIUsesTokenFile(t *testing.T) {
-	answerProviders(t, func(r *http.Request) (int, io.Reader) {
+	mockProviders(t, func(r *http.Request) (int, io.Reader) {
 		return roleResponse("task+" + r.Header.Get("Authorization"))
 	})
 	for file, want := range map[string]string{"$DIR/token": "task+hush-token", "$DIR/absent": "task+"} {

@@ -31,12 +31,15 @@ func (s *source) retrieve(ctx context.Context) (v credentials.Value, err error) 
 	if s.local != nil {
 		return s.local.RetrieveWithCredContext(nil)
 	}
-	if v, err = s.fetch(ctx); err == nil && (v.AccessKeyID == "" || v.SecretAccessKey == "") {
+
+	v, err = s.fetch(ctx)
+	if err == nil && (v.AccessKeyID == "" || v.SecretAccessKey == "") {
 		err = safef("the response contains no access key")
 	}
 	if err == nil {
 		return v, nil
 	}
+
 	text := fmt.Sprintf("cannot get credentials from %s: %s", s.name, describe(err))
 	if s.hint != "" {
 		text += "; " + s.hint
@@ -75,7 +78,7 @@ func (e environment) webIdentitySource() (*source, error) {
 	iam := credentials.IAM{Endpoint: endpoint}
 	iam.EKSIdentity.TokenFile = e.tokenFile
 	iam.EKSIdentity.RoleARN = e.role
-	return &source{name: "web identity", fetch: e.askIAM(iam, viaProxy),
+	return &source{name: "web identity", fetch: e.iamFetch(iam, viaProxy),
 		hint: "check AWS_WEB_IDENTITY_TOKEN_FILE, AWS_ROLE_ARN and the role's trust policy"}, nil
 }
 
@@ -97,7 +100,7 @@ func (e environment) containerSource() (*source, error) {
 		if token, err := os.ReadFile(e.containerTokenFile); err == nil {
 			provider.Container.AuthorizationToken = strings.TrimSpace(string(token))
 		}
-		return e.ask(ctx, &provider, direct)
+		return e.runProvider(ctx, &provider, direct)
 	}
 	return &source{name: "the container role", fetch: fetch,
 		hint: "check the ECS task role or the EKS Pod Identity association"}, nil
@@ -116,14 +119,15 @@ func (e environment) instanceSource() (*source, error) {
 		return nil, errors.New("AWS_EC2_METADATA_SERVICE_ENDPOINT must be http://HOST[:PORT]")
 	}
 	return &source{name: "the instance role",
-		fetch: e.askIAM(credentials.IAM{Endpoint: endpoint}, direct),
+		fetch: e.iamFetch(credentials.IAM{Endpoint: endpoint}, direct),
 		hint: "check that the instance has a role and, in a container, that its metadata hop " +
 			"limit is at least 2"}, nil
 }
 
-func (e environment) askIAM(iam credentials.IAM, r route) fetchFunc {
+func (e environment) iamFetch(iam credentials.IAM, r route) fetchFunc {
 	return func(ctx context.Context) (credentials.Value, error) {
-		return e.ask(ctx, new(iam), r) // a copy, because the provider records the expiry in itself
+		// Pass a copy, because the provider records the expiry in itself.
+		return e.runProvider(ctx, new(iam), r)
 	}
 }
 
@@ -175,8 +179,14 @@ func (e environment) sts() (string, error) {
 // parseEndpoint returns nil unless s is an HTTP or HTTPS URL without a user.
 func parseEndpoint(s string) *url.URL {
 	u, err := url.Parse(s)
-	if err != nil || u.Host == "" || u.User != nil || (u.Scheme != "http" && u.Scheme != "https") {
+	if err != nil || !isHTTPHost(u) {
 		return nil
 	}
 	return u
+}
+
+// isHTTPHost reports whether u is an HTTP or HTTPS URL with a host and without a user.
+func isHTTPHost(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	return isHTTP && u.Host != "" && u.User == nil
 }

@@ -62,9 +62,7 @@ func (o *Options) Check() error {
 // endpoint validates the options that locate the bucket, and returns the endpoint's URL.
 func (o *Options) endpoint() (*url.URL, error) {
 	at, err := url.Parse(cmp.Or(o.Endpoint, amazon))
-	if err != nil || at.Host == "" || (at.Scheme != "http" && at.Scheme != "https") ||
-		strings.Trim(at.Path, "/") != "" || at.User != nil || at.RawQuery != "" ||
-		at.Fragment != "" {
+	if err != nil || !isHTTPHost(at) || !endsAfterHost(at) {
 		return nil, errors.New(
 			"the object store endpoint must be http://HOST:PORT or https://HOST, without a path")
 	}
@@ -75,6 +73,11 @@ func (o *Options) endpoint() (*url.URL, error) {
 		return nil, errors.New("the object store addressing style must be path or virtual")
 	}
 	return at, nil
+}
+
+// endsAfterHost reports whether u has no path, query or fragment.
+func endsAfterHost(u *url.URL) bool {
+	return strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""
 }
 
 // headerValue matches what may be sent as a storage class or a key ID.

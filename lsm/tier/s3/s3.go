@@ -228,8 +228,9 @@ func (s *Store) get(ctx context.Context, name string, off, size int64) (
 	}
 
 	got, ok := parseRange(header.Get("Content-Range"))
-	if !ok && off == 0 && info.Size >= 0 {
-		got, ok = byteRange{total: info.Size}, true // the store sent the whole object
+	if !ok && off == 0 && info.Size >= 0 { // the store sent the whole object
+		got = byteRange{total: info.Size}
+		ok = true
 	}
 
 	if !ok || got.from != off {
@@ -282,7 +283,8 @@ func (s *Store) Delete(ctx context.Context, name string) error {
 	err := s.do(func(c *client) error {
 		return c.RemoveObject(ctx, s.options.Bucket, s.prefix+name, minio.RemoveObjectOptions{})
 	})
-	if err = s.translate(ctx, name, err); errors.Is(err, tier.ErrNotFound) {
+	err = s.translate(ctx, name, err)
+	if errors.Is(err, tier.ErrNotFound) {
 		return nil
 	}
 	return err

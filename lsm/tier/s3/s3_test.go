@@ -24,8 +24,8 @@ import (
 	"kvd/lsm/tier/s3"
 )
 
-// open returns a store whose requests pass through answer, which may handle a request itself or forward it to next.
-func open(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, next http.Handler)) *s3.Store {
+// open returns a store whose requests pass through respond, which may handle a request itself or forward it to next.
+func open(t *testing.T, respond func(w http.ResponseWriter, r *http.Request, next http.Handler)) *s3.Store {
 	t.Helper()
 	memory := s3mem.New()
 	if err := memory.CreateBucket("bucket"); err != nil {
@@ -33,7 +33,7 @@ func open(t *testing.T, answer func(w http.ResponseWriter, r *http.Request, next
 	}
 	next := gofakes3.New(memory).Server()
 	server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		answer(w, r, next)
+		respond(w, r, next)
 	}))
 	t.Cleanup(server.Close)
 	s, err := s3.Open(s3.Options{Bucket: "bucket", Prefix: "p", Endpoint: server.URL, Region: "r",

@@ -42,7 +42,8 @@ func newTransport(caFile string) (*http.Transport, error) {
 
 	roots := t.TLSClientConfig.RootCAs // non-nil if SSL_CERT_FILE is set
 	if roots == nil {
-		if roots, err = x509.SystemCertPool(); err != nil {
+		roots, err = x509.SystemCertPool()
+		if err != nil {
 			roots = x509.NewCertPool()
 		}
 	}
@@ -78,6 +79,7 @@ func (v validating) RoundTrip(r *http.Request) (*http.Response, error) {
 	start, err := io.ReadAll(io.LimitReader(body, peekBytes))
 	switch {
 	case err != nil:
+		// The body could not be read, which is a transport error already.
 	case isListing && !isS3Listing(start):
 		err = errors.New("the response is not an S3 listing" + checkProxy)
 	case !isListing && !isS3Error(start):
@@ -89,6 +91,7 @@ func (v validating) RoundTrip(r *http.Request) (*http.Response, error) {
 		return nil, err
 	}
 
+	// Put the examined bytes back in front of the rest of the body.
 	response.Body = struct {
 		io.Reader
 		io.Closer

@@ -17,7 +17,7 @@ import (
 	"kvd/lsm/tier"
 )
 
-// inProcess is a transport that answers every request itself. Nothing is resolved or dialled.
+// inProcess is a transport that responds to every request itself. Nothing is resolved or dialled.
 type inProcess func(*http.Request) (status int, body io.Reader)
 
 func (inProcess) CloseIdleConnections() {}
@@ -29,10 +29,10 @@ func (f inProcess) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, nil
 }
 
-func openInProcess(t *testing.T, o Options, answer inProcess) *Store {
+func openInProcess(t *testing.T, o Options, respond inProcess) *Store {
 	t.Helper()
 	o.Bucket, o.Keys = "bucket", credentials.NewStaticV4("id", "secret", "")
-	s, err := open(o, answer)
+	s, err := open(o, respond)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -130,7 +130,7 @@ func TestDefaultRegionIsCorrected(t *testing.T) {
 	for code, named := range map[string]string{
 		"PermanentRedirect": "eu-west-1", "AuthorizationHeaderMalformed": "eu-west-1", "InvalidRegionName": "",
 	} {
-		answer := func(r *http.Request) (int, io.Reader) {
+		respond := func(r *http.Request) (int, io.Reader) {
 			switch {
 			case r.URL.Query().Has("location"):
 				return http.StatusOK, strings.NewReader("<LocationConstraint>eu-west-1</LocationConstraint>")
@@ -139,10 +139,10 @@ func TestDefaultRegionIsCorrected(t *testing.T) {
 			}
 			return http.StatusOK, strings.NewReader("<ListBucketResult></ListBucketResult>")
 		}
-		if err := listError(t, openInProcess(t, Options{DefaultRegion: "us-east-2"}, answer)); err != nil {
+		if err := listError(t, openInProcess(t, Options{DefaultRegion: "us-east-2"}, respond)); err != nil {
 			t.Errorf("%s: %v", code, err)
 		}
-		err := listError(t, openInProcess(t, Options{Region: "us-east-2"}, answer))
+		err := listError(t, openInProcess(t, Options{Region: "us-east-2"}, respond))
 		if err == nil || !strings.Contains(err.Error(), "region="+cmp.Or(named, "REGION")) {
 			t.Errorf("%s with an explicit region: %v", code, err)
 		}

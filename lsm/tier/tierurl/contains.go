@@ -28,6 +28,7 @@ func Contains(root, where string) bool {
 	if root == where {
 		return true
 	}
+
 	outer, _ := parse(root) // Check has parsed both
 	inner, _ := parse(where)
 	if outer.dir != "" || inner.dir != "" {
@@ -62,9 +63,11 @@ func isBelow(root, path string) bool {
 func resolve(path string) (string, error) {
 	for existing := path; ; existing = filepath.Dir(existing) {
 		isRoot := existing == filepath.Dir(existing)
-		if _, err := os.Lstat(existing); errors.Is(err, fs.ErrNotExist) && !isRoot {
+		_, err := os.Lstat(existing)
+		if errors.Is(err, fs.ErrNotExist) && !isRoot {
 			continue
-		} else if err != nil {
+		}
+		if err != nil {
 			return "", err
 		}
 		target, err := filepath.EvalSymlinks(existing)

@@ -89,7 +89,8 @@ func parse(where string) (p location, err error) {
 		return p, errors.New("the object store URL must not contain credentials; set " +
 			"AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY")
 	case u.Scheme == "file":
-		if (u.Host != "" && u.Host != "localhost") || u.Path == "" || u.RawQuery != "" {
+		isLocal := u.Host == "" || u.Host == "localhost"
+		if !isLocal || u.Path == "" || u.RawQuery != "" {
 			return p, errors.New(
 				"a directory URL must have the form file:///DIR, with three slashes")
 		}
