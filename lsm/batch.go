@@ -22,8 +22,10 @@ type IndexedBatch struct {
 	db     *DB
 	writes overlay.Batch
 
-	viewed  sstable.Seq // by the newest iterator
-	scanned commitMark  // later writes to the database have not been cut out of the gaps of writes
+	// The gaps of writes are key ranges in which iterators have found no pair, and which later
+	// iterators skip; see overlay.Gaps. A key that another writer puts must be cut out of them.
+	viewed  sstable.Seq // the sequence number at which the newest iterator reads the database
+	scanned commitMark  // the writes to the database up to here have been cut out of the gaps
 }
 
 // NewIndexedBatch returns an empty batch that reads from db and commits to it.
@@ -106,6 +108,8 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 		at.offset = mem.arena.NextNode(at.offset)
 	}
 
+	// Let the next call scan from the present. That takes the commit lock, which pays off only if
+	// there are gaps.
 	if !canScan && hadGaps && b.db.commit.TryAcquire() {
 		*at = b.db.commit.mem.markAt(b.db.commit.lastSeq)
 		b.db.commit.Unlock()
@@ -118,8 +122,9 @@ var beforeAllWrites Snapshot
 // overlayIter returns an iterator that merges writes with base, an iterator of db with the options
 // o. If reads is not nil, the ranges that the iterator passes are added to it.
 //
-// The result is an ordinary Iter at sequence number 0, where it sees no range tombstones, and whose
-// only input is the merged pairs. Plain iterators therefore contain no code for batches.
+// The result is an ordinary Iter whose only input is the merged pairs, so that other iterators need
+// no code for batches. It reads at sequence number 0, where it sees no range tombstones, because
+// base has applied those already.
 func overlayIter(db *DB, base *Iter, o IterOptions, writes *overlay.Batch,
 	reads *txn.ReadSet,
 ) *Iter {
@@ -180,6 +185,7 @@ func prepareBatch(b *Batch) preparedBatch {
 	return w
 }
 
+// nodeBytesOf returns the arena space of the entries of c, without skip list links.
 func nodeBytesOf(c *kv.Content) int64 { return memindex.NodeHeader*8*int64(c.Count) + 8*c.Words }
 
 // seal writes the batch header, after which Record is a complete WAL record.

@@ -93,14 +93,14 @@ func (db *DB) checkFiles(v *version) error {
 		return err
 	}
 
-	on := make(map[string]bool)
+	exists := make(map[string]bool)
 	for _, base := range names {
-		on[base] = true
+		exists[base] = true
 	}
 
 	for _, level := range v.tables {
 		for _, t := range level {
-			if !on[filepath.Base(t.name)] && !t.inBackup() {
+			if !exists[filepath.Base(t.name)] && !t.inBackup() {
 				return fmt.Errorf("%s is part of the current version but is missing", t.name)
 			}
 		}
@@ -109,7 +109,7 @@ func (db *DB) checkFiles(v *version) error {
 	if db.opts.ReadOnly || db.isRecovering.Load() {
 		return nil // only a complete recovery removes the leftovers of a crash
 	}
-	return errors.Join(audit.checkLog(needed, taken, on), audit.checkOrphans(names))
+	return errors.Join(audit.checkLog(needed, taken, exists), audit.checkOrphans(names))
 }
 
 // fileAudit lists the files that may exist at one point in time, and compares the directory with
@@ -119,16 +119,17 @@ type fileAudit struct {
 
 	tables   map[uint64]bool // listed by a live version, or being written
 	next     uint64          // SSTables from this number on were created later
-	segments []uint64        // taken, ready and spare
+	segments []uint64        // all WAL segments that walfile.Pool knows: taken, ready and spare
 
 	removingTails bool // see tierManager.removingTails
 }
 
-// findTables fills in the SSTables and checks the reference counts. The caller holds
-// installing. findTables releases it while waiting for the cleaner, which may be waiting for a
-// reader; otherwise flushes would be blocked too. During back-to-back flushes it may have to wait
-// repeatedly. The result stays valid, because later SSTables have higher numbers and a file is
-// deleted before its record is.
+// findTables fills in the SSTables and checks the reference counts. The result stays valid, because
+// later SSTables have higher numbers and a file is deleted before its record is.
+//
+// The counts are consistent only while the cleaner is idle, and the cleaner may be waiting for a
+// reader. The caller holds installing, which blocks flushes, so findTables releases it while it
+// waits. During back-to-back flushes it may have to wait repeatedly.
 func (a *fileAudit) findTables() error {
 	db := a.db
 	db.mu.Lock()
@@ -214,6 +215,8 @@ func (c *stateCounts) add(s *readState) {
 	}
 }
 
+// check compares the implied counts with the actual ones. It also checks that each SSTable that is
+// no longer current is due for removal with the newest version that lists it, and with no other.
 func (c *stateCounts) check() error {
 	isObsolete := make(map[*table]bool)
 	for v, n := range c.versions {
@@ -250,7 +253,7 @@ const maxUnretired = 2
 
 // checkLog checks that the needed WAL segments are taken, that obsolete ones were retired, and that
 // all known segments exist.
-func (a *fileAudit) checkLog(needed, taken []uint64, on map[string]bool) error {
+func (a *fileAudit) checkLog(needed, taken []uint64, exists map[string]bool) error {
 	db := a.db
 	for _, num := range needed {
 		if !slices.Contains(taken, num) {
@@ -261,7 +264,7 @@ func (a *fileAudit) checkLog(needed, taken []uint64, on map[string]bool) error {
 		return fmt.Errorf("%d obsolete WAL segments were not retired", extra)
 	}
 	for _, num := range a.segments {
-		if name := datadir.LogName(db.dir, num); !on[filepath.Base(name)] {
+		if name := datadir.LogName(db.dir, num); !exists[filepath.Base(name)] {
 			return fmt.Errorf("%s is missing", name)
 		}
 	}
@@ -271,30 +274,31 @@ func (a *fileAudit) checkLog(needed, taken []uint64, on map[string]bool) error {
 // checkOrphans reports files that should have been deleted. The caller holds installing.
 func (a *fileAudit) checkOrphans(names []string) error {
 	db := a.db
-	left := db.remover.Leftovers()
+	failedRemovals := db.remover.Leftovers()
 	// After a failed append, the failed manifest and its CURRENT.tmp may exist.
 	settled := db.manifest.Log != nil
+
 	var errs []error
 	for _, base := range names {
 		name := filepath.Join(db.dir, base)
 		kind, num := datadir.ParseName(base)
-		forgotten := false
+		isOrphan := false
 		switch kind {
 		case datadir.FileTable:
-			forgotten = num < a.next && !a.tables[num]
+			isOrphan = num < a.next && !a.tables[num]
 		case datadir.FileTail:
-			forgotten = !a.tables[num] && !db.objects.IsPending(num) && !a.removingTails
+			isOrphan = !a.tables[num] && !db.objects.IsPending(num) && !a.removingTails
 		case datadir.FileStubs:
-			forgotten = !a.tables[num]
+			isOrphan = !a.tables[num]
 		case datadir.FileLog:
-			forgotten = !slices.Contains(a.segments, num)
+			isOrphan = !slices.Contains(a.segments, num)
 		case datadir.FileManifest:
-			forgotten = settled && num != db.manifest.Num
+			isOrphan = settled && num != db.manifest.Num
 		case datadir.FileTemp:
-			forgotten = settled || base != db.manifest.CurrentName()+datadir.TempSuffix
+			isOrphan = settled || base != db.manifest.CurrentName()+datadir.TempSuffix
 		}
 
-		if _, ok := left[name]; forgotten && !ok {
+		if _, isKnown := failedRemovals[name]; isOrphan && !isKnown {
 			errs = append(errs, fmt.Errorf("%s is obsolete but was not removed", name))
 		}
 	}

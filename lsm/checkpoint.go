@@ -45,10 +45,10 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	}
 	defer db.endCall()
 
-	// Without space for the flush, the checkpoint gets its own SSTables of the memtables.
+	// After a successful flush, the SSTables suffice. If the disk had no space for the flush, the
+	// checkpoint also gets the memtables up to last, as SSTables of its own.
 	s, last, _ := db.acquireView()
 	defer db.releaseState(s)
-
 	if flushErr == nil {
 		last = s.flushed()
 	}
@@ -61,9 +61,11 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
 
-	// dir may be on the disk of the database.
-	if diskFull(err) && db.disk.Measure().Room < 0 && db.disk.Release(err) {
-		err = db.checkpoint(ctx, dir, s, last)
+	// dir may be on the disk of the database. If that is full, release the ballast and try again.
+	if diskFull(err) && db.disk.Measure().Room < 0 {
+		if isReleased := db.disk.Release(err); isReleased {
+			err = db.checkpoint(ctx, dir, s, last)
+		}
 	}
 	if err != nil {
 		return fmt.Errorf("create checkpoint in %s: %w", dir, err)
@@ -99,11 +101,11 @@ func (db *DB) checkpoint(
 	}
 
 	// Take the lock, because another checkpoint may be writing to the same directory.
-	fsys, held, err := datadir.OpenToWrite(outside, dir)
+	fsys, lock, err := datadir.OpenToWrite(outside, dir)
 	if err != nil {
 		return err
 	}
-	defer held.Close()
+	defer lock.Close()
 
 	if err := checkEmpty(fsys, dir); err != nil {
 		return err
@@ -143,8 +145,8 @@ func (db *DB) checkpoint(
 		}
 	}
 
-	// The upper bound of the sequence numbers in all SSTables comes from the manifest, because
-	// compactions zero the sequence numbers in the bottom level.
+	// The new manifest needs an upper bound of all sequence numbers that have been flushed. The
+	// SSTables cannot provide it, because compactions zero the numbers in the bottom level.
 	db.installing.Lock()
 	lastSeq := db.lastSeq
 	db.installing.Unlock()
@@ -196,7 +198,7 @@ func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 	_ *sstable.Meta, err error,
 ) {
-	it := m.walk(db.sortMemtable(m, last, nil))
+	it := m.newIter(db.sortMemtable(m, last, nil))
 	ok := it.First()
 	for ok && it.Key().Seq() > last {
 		ok = it.Next()
@@ -217,6 +219,7 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 	for ; ok && err == nil; ok = it.Next() {
 		switch k := it.Key(); {
 		case k.Seq() > last:
+			// The write is newer than the checkpoint.
 		case k.Kind() == sstable.KindDelete: // the value of a range tombstone is its upper bound
 			err = w.Add(k, nil)
 		default:

@@ -226,7 +226,7 @@ func (db *DB) freeze(next *memtable) {
 	db.commit.mem.full.Store(true)
 	db.mu.Lock()
 	db.commit.mem.next = next
-	db.commit.mem.ended = true
+	db.commit.mem.isFrozen = true
 	db.commit.mem.end = next.start
 	db.commit.mem.wasQueued = len(db.frozen) > 0
 	db.frozen = append(db.frozen, db.commit.mem)

@@ -29,26 +29,41 @@ const (
 	compactRetryMax = 10 * time.Second
 )
 
-// compactor schedules and runs compactions. The fields after yield are guarded by DB.mu.
+// compactor schedules and runs compactions. Package compaction chooses the SSTables of a job and
+// merges them. The compactor decides which kind of job is due (pickLocked), gives it files and
+// snapshots, and installs its result (runJob).
+//
+// Apart from the compactions that keep each level within its target size, there are these kinds:
+//
+//   - A drop removes SSTables that are all garbage, without reading them.
+//   - A purge rewrites one SSTable in place, when the disk has no space for a merge (sweep.go).
+//   - A compaction of value files collects their garbage (value_gc.go).
+//   - A requested compaction removes tombstones that slow down iterators (compact_reads.go).
+//   - An idle compaction improves the tree while there are no writes (idle.go).
+//
+// Optional jobs run only if they have earned their cost, through the work that they save readers
+// or the space that they free; see compaction.Credit.
+//
+// The fields after yield are guarded by DB.mu.
 type compactor struct {
 	db         *DB
 	seeks      seekCredit
-	pacedCalls atomic.Int32                 // DB.activeCalls that are paced compactions
+	pacedCalls atomic.Int32                 // DB.activeCalls that are compactions with DB.WithYield
 	yield      atomic.Pointer[pacing.Yield] // see DB.SetCompactionYield
 
 	picker *compaction.Picker
 	// requested is set by requestCompaction, and nil if there is no request.
-	requested  *compaction.Manual
-	skipped    compaction.Credit           // what readers of tombstones have earned for it
-	running    map[*compactionRun]struct{} // running compactions
-	workers    int                         // goroutines in use by background compactions
-	maxWorkers int                         // limit for workers; see compaction.Workers
+	requested       *compaction.Manual
+	tombstoneCredit compaction.Credit           // earned for requested, by stepping over tombstones
+	running         map[*compactionRun]struct{} // running compactions
+	workers         int                         // goroutines in use by background compactions
+	maxWorkers      int                         // limit for workers; see compaction.Workers
 
 	retryAfter time.Time     // after a failure, background compactions pause until this time
 	retryCause error         // that failure
 	retryPause time.Duration // backoff after the last compaction; 0 if it succeeded
 
-	lacksRoom  bool // a job is waiting for disk space
+	lacksSpace bool // a job is waiting for disk space
 	hadGarbage bool // hasExcessGarbageLocked was true at Open
 	sweep      sweep
 	idleSeq    sstable.Seq // the last write before the latest idle period
@@ -66,11 +81,11 @@ type compactionRun struct {
 	read       atomic.Uint64 // entries read so far
 	paused     atomic.Int64  // total throttling pauses of its goroutines, in nanoseconds
 	written    atomic.Int64  // bytes of its outputs so far
-	purgeShare uint64        // for a purge, see purgeShare; otherwise 0
+	purgeShare uint64        // a purge must free 1/purgeShare of its input; 0 for other jobs
 
 	// Used only by the goroutine that runs the compaction.
-	unread []unreadRange  // set by splitTable: the ranges to split off
-	fitted compaction.Job // Job as changed by adjustJob
+	unread   []unreadRange  // set by splitTable: the ranges to split off
+	adjusted compaction.Job // Job as it is run, after the changes of adjustJob and staging.Bypass
 	// whyKept is why a compaction of value files may have kept garbage without failing.
 	whyKept error
 }
@@ -84,7 +99,8 @@ func (cp *compactor) loop() {
 		if m == nil {
 			return
 		}
-		cp.endJob(m, cp.runJob(cp.db.ctx, m))
+		err := cp.runJob(cp.db.ctx, m)
+		cp.endJob(m, err)
 	}
 }
 
@@ -116,21 +132,26 @@ func (cp *compactor) nextJobLocked() *compactionRun {
 		return nil
 	case !time.Now().Before(cp.retryAfter):
 		return cp.pickLocked(cp.maxWorkers - cp.workers)
-	case errors.Is(cp.retryCause, errNoRoom): // the sweep frees the space that the retry needs
+	case errors.Is(cp.retryCause, errNoSpace):
+		// Other jobs pause after a failure, but the sweep frees the space that the retry needs.
 		return cp.pickPurgeLocked(cp.db.disk.State(), cp.limitsLocked())
 	}
 	return nil
 }
 
-// pickLocked returns the most urgent job for at most the given workers, or nil.
+// pickLocked returns the most urgent job for at most the given workers, or nil. It tries the kinds
+// of jobs in the order of their priority.
 func (cp *compactor) pickLocked(workers int) *compactionRun {
 	if workers <= 0 {
 		return cp.pickExtraLocked()
 	}
 
-	levels, limits := &cp.db.state.Load().version.levels, cp.limitsLocked()
+	levels := &cp.db.state.Load().version.levels
+	limits := cp.limitsLocked()
 	space := cp.db.disk.State()
 	cp.db.valueGarbage.startLocked()
+
+	// A drop frees space without reading or writing an SSTable.
 	job, ok := cp.picker.PickDrop(levels, limits)
 	if !ok {
 		cp.scheduleExpiryLocked()
@@ -142,16 +163,19 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 		cp.retryPause == 0 {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
+
+	// If space is short, the jobs that free it come next.
 	if !ok && space.Full != nil {
 		job, ok = cp.picker.PickReclaim(levels, limits)
 	}
-
 	if !ok && cp.isSweepUrgentLocked(space) {
+		// A purge runs alone, so start nothing else while it waits for the running jobs.
 		if m := cp.pickPurgeLocked(space, limits); m != nil || len(cp.running) > 0 {
 			return m
 		}
 	}
 
+	// Then come the regular compactions, and last the optional ones.
 	if !ok {
 		job, ok = cp.picker.Pick(levels, limits)
 	}
@@ -166,12 +190,14 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 		job, ok = cp.pickValuesLocked(space, limits)
 	}
 
-	cp.lacksRoom = cp.lacksRoom || limits.LacksSpace
+	cp.lacksSpace = cp.lacksSpace || limits.LacksSpace
 	if !ok {
 		return cp.pickPurgeLocked(space, limits)
 	}
 
-	if job.Level == 0 { // the other workers become free long before this job ends
+	// A compaction of level 0 may take more workers than are free, because the others become free
+	// long before it ends.
+	if job.Level == 0 {
 		workers = max(workers, cp.maxWorkers/2)
 	}
 	if job.Level == 0 && cp.db.bulk.areProcessorsFreeLocked(&job) {
@@ -198,7 +224,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 	space := cp.db.disk.State()
 	cp.picker.Configure(cp.db.bulk.shapeLocked(space))
 	limits := &compaction.Limits{
-		FreeSpace:          uint64(max(cp.roomLocked(space), 1)),
+		FreeSpace:          uint64(max(cp.outputSpaceLocked(space), 1)),
 		Busy:               func(num uint64) bool { return cp.db.busy[num] },
 		Corrupt:            func(num uint64) bool { return cp.db.quarantined[num] != "" },
 		Credit:             compaction.Credit{Wasted: cp.seeks.earned.Load()},
@@ -208,7 +234,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 	}
 
 	limits.Credit.IsAtRest = cp.db.writeIdle.account.IsAtRest(cp.db.uptime())
-	if cp.db.ingester.placing {
+	if cp.db.ingester.placing { // no compaction may start
 		limits.Busy = func(uint64) bool { return true }
 	}
 
@@ -226,6 +252,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 	return limits
 }
 
+// beginJobLocked registers m as running and marks its inputs as busy, until endJob.
 func (cp *compactor) beginJobLocked(m *compactionRun) {
 	cp.db.jobs++
 	cp.running[m] = struct{}{}
@@ -241,27 +268,29 @@ func (cp *compactor) beginJobLocked(m *compactionRun) {
 // after a pause.
 func (cp *compactor) endJob(m *compactionRun, err error) {
 	job := &m.Job
-	damaged := damagedInputs(&m.fitted, err)
-	away := errors.Is(err, ErrTierAway)
-	ended := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
+	corrupt := corruptInputs(&m.adjusted, err)
+	isStoreUnavailable := errors.Is(err, ErrTierAway)
+	isCanceled := errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded) ||
 		errors.Is(err, ErrClosed)
-	if err != nil && !ended && !errors.Is(err, errNoRoom) { // without room, it is only postponed
+
+	// A job that lacks space has not failed. It is only postponed.
+	if err != nil && !isCanceled && !errors.Is(err, errNoSpace) {
 		cp.db.events.emit(Event{Kind: EventCompaction, Err: err,
 			FromLevel: job.Level, ToLevel: job.Target})
 	}
 
 	switch {
-	case len(damaged) > 0:
+	case len(corrupt) > 0:
 		cp.db.counters.corruptions.Add(1)
 		cp.db.events.emit(Event{Kind: EventCorruption, Err: err})
 		cp.db.log.Error("compaction found corruption; excluding these SSTables from compaction",
-			"job", job.String(), "tables", damaged, "error", err)
-	case away: // tierManager.loop logs outages
-	case errors.Is(err, errNoRoom):
+			"job", job.String(), "tables", corrupt, "error", err)
+	case isStoreUnavailable: // tierManager.loop logs outages
+	case errors.Is(err, errNoSpace):
 		cp.db.log.Debug("compaction postponed", "job", job.String(), "error", err)
-	case err != nil && !ended && job.Idle:
+	case err != nil && !isCanceled && job.Idle:
 		cp.db.log.Error("idle compaction failed; postponing it", "job", job.String(), "error", err)
-	case err != nil && !ended:
+	case err != nil && !isCanceled:
 		cp.db.log.Error("compaction failed; retrying", "job", job.String(), "error", err)
 	}
 
@@ -275,24 +304,24 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	}
 
 	for _, tables := range job.Inputs {
-		for _, m := range tables {
-			delete(cp.db.busy, m.Num)
+		for _, t := range tables {
+			delete(cp.db.busy, t.Num)
 		}
 	}
-
-	for _, num := range damaged {
+	for _, num := range corrupt {
 		cp.db.quarantined[num] = datadir.TableName(cp.db.dir, num)
 	}
 
+	// Decide whether background compactions pause.
 	switch {
 	case err == nil:
 		cp.retryPause = 0
-	case away: // jobs without remote inputs continue
+	case isStoreUnavailable: // jobs without remote inputs continue
 		cp.db.tiering.setUnavailableLocked()
-	case !m.background && errors.Is(err, errNoRoom): // the caller purges instead
-	case len(damaged) == 0 && !ended:
+	case !m.background && errors.Is(err, errNoSpace): // the caller purges instead
+	case len(corrupt) == 0 && !isCanceled:
 		cp.retryPause = min(max(2*cp.retryPause, compactRetryMin), compactRetryMax)
-		if errors.Is(err, errNoRoom) || cp.db.disk.State().Full != nil {
+		if errors.Is(err, errNoSpace) || cp.db.disk.State().Full != nil {
 			cp.retryPause = compactRetryMin
 		}
 		cp.retryAfter = time.Now().Add(cp.retryPause)
@@ -311,10 +340,10 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 	cp.db.work.Broadcast()
 }
 
-// damagedInputs returns the numbers of the corrupt inputs that caused err: the SSTable that the
+// corruptInputs returns the numbers of the corrupt inputs that caused err: the SSTable that the
 // error names, or all inputs if the entry count was wrong. Corruption of an output implicates no
 // input.
-func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
+func corruptInputs(job *compaction.Job, err error) (nums []uint64) {
 	corrupt, isCorrupt := errors.AsType[*CorruptError](err)
 	if _, isCount := errors.AsType[*compaction.CountError](err); !isCorrupt && !isCount {
 		return nil
@@ -335,6 +364,7 @@ func damagedInputs(job *compaction.Job, err error) (nums []uint64) {
 	return nums
 }
 
+// wake makes the goroutines that wait on db.work check their conditions again.
 func (db *DB) wake() {
 	db.mu.Lock()
 	db.work.Broadcast()
@@ -348,6 +378,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		return ErrClosed
 	}
 	defer cp.db.releaseState(s)
+
 	inputs := make(map[uint64]*table)
 	cp.db.mu.Lock()
 	for _, tables := range m.Inputs { // they are busy, so the current version still lists them
@@ -356,6 +387,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		}
 	}
 	cp.db.mu.Unlock()
+
+	// Leave out the inputs that need no rewrite. moved are ingested SSTables that only change their
+	// level.
 	job, unread := cp.db.tiering.adjustJob(m, s.version, inputs)
 	var moved []*sstable.Meta
 	if m.mayBypass {
@@ -364,11 +398,15 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 			return has
 		})
 	}
-	m.fitted = job
+
+	m.adjusted = job
 	if !job.Move && !job.Drop {
 		procs.Begin()
 		defer procs.End()
 	}
+
+	// Find out which entries the job may drop. This is one critical section, so that the filters
+	// and the job agree on the snapshots.
 	cp.db.mu.Lock()
 	snapshots := cp.db.snapshots.Separating(job.Seqs())
 	stable := cp.db.ranges.stableLocked(cp.db.state.Load().flushed())
@@ -385,6 +423,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	cp.db.mu.Unlock()
 	deleted := stable.Lists().Overlapping(job.Range())
 
+	// Merge the inputs.
 	began := time.Now()
 	mark := cp.db.dirSync.Mark()
 	env := compaction.Env{
@@ -395,7 +434,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 			return inputs[meta.Num].newIter()
 		},
 		Create: func(level int) (compaction.Output, error) {
-			if err := cp.checkRoom(m); err != nil {
+			if err := cp.checkOutputSpace(m); err != nil {
 				return nil, err
 			}
 			w, err := cp.db.createTable(level)
@@ -413,6 +452,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		Expired:   expired,
 		Obsolete:  obsolete,
 	}
+
 	if m.purgeShare != 0 {
 		if isWorth, err := cp.isWorthPurging(ctx, m, env); !isWorth {
 			return err
@@ -422,9 +462,12 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	if err != nil {
 		return err
 	}
+
 	// Compact may return as soon as the edit is installed, and Metrics must then include these.
 	cp.db.counters.compactedRead.Add(result.Stats.BytesRead)
 	cp.db.counters.compactedWritten.Add(result.Stats.BytesWritten)
+
+	// Make the names of the outputs durable, and replace the inputs with them.
 	e := &manifest.Edit{}
 	for i := range result.Added {
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: &result.Added[i]})
@@ -436,17 +479,18 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		}
 	}
 	for i, level := range []int{job.Level, job.Target} {
-		for _, m := range job.Inputs[i] {
-			e.Removed = append(e.Removed, RemovedTable{Level: level, Num: m.Num})
+		for _, meta := range job.Inputs[i] {
+			e.Removed = append(e.Removed, RemovedTable{Level: level, Num: meta.Num})
 		}
 	}
-	for _, m := range moved {
-		e.Removed = append(e.Removed, RemovedTable{Level: job.Level, Num: m.Num})
-		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: m})
+	for _, meta := range moved {
+		e.Removed = append(e.Removed, RemovedTable{Level: job.Level, Num: meta.Num})
+		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: meta})
 	}
 	if err := cp.installOutputs(e, env.Rest); err != nil {
 		return err
 	}
+
 	// Do this before endJob, after which other compactions may merge the outputs.
 	cp.db.tiering.backdateUnread(unread)
 	cp.countJob(m, &result, time.Since(began))
@@ -461,6 +505,7 @@ func (cp *compactor) installOutputs(e *manifest.Edit, rest func(time.Duration)) 
 	return cp.db.installPaced(e, nil, rest)
 }
 
+// countJob reports a successful compaction, and updates the estimates that depend on it.
 func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.Duration) {
 	cp.db.log.Debug("compacted", "job", m.String(), "read", r.Stats.BytesRead,
 		"written", r.Stats.BytesWritten, "took", took)
@@ -469,7 +514,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 		BytesRead: r.Stats.BytesRead, BytesWritten: r.Stats.BytesWritten})
 	c := &cp.db.counters
 	c.compactions.Add(1)
-	if m.fitted.Move {
+	if m.adjusted.Move {
 		c.moves.Add(1)
 	}
 
@@ -481,7 +526,7 @@ func (cp *compactor) countJob(m *compactionRun, r *compaction.Result, took time.
 	}
 	if !m.Idle { // an idle compaction may rewrite much to absorb little, distorting the rate
 		worked := took*time.Duration(m.workers) - time.Duration(m.paused.Load())
-		cp.db.pace.drain.Observe(&m.fitted, worked)
+		cp.db.pace.drain.Observe(&m.adjusted, worked)
 	}
 
 	delete(cp.running, m) // its inputs are gone
@@ -539,6 +584,7 @@ func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 		case compaction.Done:
 			return nil
 		case compaction.Blocked:
+			// Without a running job to wait for, the inputs are either remote or corrupt.
 			if cp.db.jobs == 0 && cp.db.tiering.isUnavailableLocked() {
 				return fmt.Errorf("compact range: %w", ErrTierAway)
 			}
@@ -561,10 +607,14 @@ func (cp *compactor) runManualLocked(ctx context.Context, m *compactionRun) erro
 	cp.beginJobLocked(m)
 	cp.db.mu.Unlock()
 	defer cp.db.mu.Lock()
+
+	// A move or a drop writes no SSTable, and a purge checks the space itself. Other jobs may need
+	// as much as their inputs take, which may be free once the obsolete files are deleted.
 	need := int64(m.InputBytes())
-	err := errNoRoom
-	if m.Move || m.Drop || m.purgeShare != 0 || need <= cp.db.disk.State().Room ||
-		need <= cp.db.disk.settle().Room {
+	skipsCheck := m.Move || m.Drop || m.purgeShare != 0
+	err := errNoSpace
+	if skipsCheck || need <= cp.db.disk.State().Room ||
+		need <= cp.db.disk.measureAfterCleanup().Room {
 		err = cp.runJobContext(ctx, m)
 	}
 	cp.endJob(m, err)

@@ -39,7 +39,8 @@ func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
 
 	blocks := int64(min(m.Entries, m.RawBytes/uint64(b.db.opts.BlockBytes)))
 	lookups := b.db.cache.Lookups()
-	// Bulk writes begin at half of the lookups that end them, so that the shape does not flap.
+	// Bulk writes begin below half of the number of lookups that ends them. This hysteresis keeps
+	// the target sizes of the levels from switching back and forth.
 	isBulk := b.isActiveLocked() || lookups-b.lookups < blocks/2
 	b.flushedAt = time.Now()
 	b.lookups = lookups
@@ -97,6 +98,7 @@ func (b *bulkDetector) shapeLocked(space *disk.State) compaction.Config {
 	return b.shape(space, b.isActiveLocked())
 }
 
+// shape returns the target sizes of the levels, with or without bulk writes.
 func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 	c := space.Compaction
 	if isBulk {
@@ -114,20 +116,24 @@ func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress)
 	l := &v.levels
 	sizes := v.sizes()
 	space := b.db.disk.State()
-	isAway := b.db.tiering.isUnavailableLocked()
-	normal := l.Pressure(sizes, b.shape(space, false), running, isAway)
-	newer := slices.IndexFunc(l[0], func(m *sstable.Meta) bool { return m.MaxSeq <= b.lastSeq })
-	if newer < 0 {
+	isStoreUnavailable := b.db.tiering.isUnavailableLocked()
+	normal := l.Pressure(sizes, b.shape(space, false), running, isStoreUnavailable)
+
+	// Level 0 is ordered newest first, so the SSTables of the bulk writes are at its end.
+	firstBulk := slices.IndexFunc(l[0], func(m *sstable.Meta) bool { return m.MaxSeq <= b.lastSeq })
+	if firstBulk < 0 {
 		return normal
 	}
 
-	bulk := l.Pressure(sizes, b.shape(space, true), running, isAway)
+	// Apply the bulk limits to the whole tree, and the normal ones to the tree without them.
+	bulk := l.Pressure(sizes, b.shape(space, true), running, isStoreUnavailable)
 	rest := *l
-	rest[0] = l[0][:newer]
-	for _, m := range l[0][newer:] {
+	rest[0] = l[0][:firstBulk]
+	for _, m := range l[0][firstBulk:] {
 		sizes[0] -= m.Bytes
 	}
-	return min(normal, max(bulk, rest.Pressure(sizes, b.shape(space, false), nil, isAway)))
+	withoutBulk := rest.Pressure(sizes, b.shape(space, false), nil, isStoreUnavailable)
+	return min(normal, max(bulk, withoutBulk))
 }
 
 // areProcessorsFreeLocked reports whether job may use all processors, because neither reads nor

@@ -7,31 +7,40 @@ import (
 )
 
 // A short-lived program leaves a new SSTable on every run, and never stays up long enough for a
-// background compaction. Open and Close therefore run the overdue jobs that have been earned.
+// background compaction. Open and Close therefore run overdue compactions themselves. The program
+// waits for those, so they run only if they are worth their cost; see compaction.Credit.
 const (
-	// minLeftoverTables is the size of level 0 from which Open spends the syncs of a compaction.
+	// minLeftoverTables is the number of SSTables in level 0 from which a compaction in Open is
+	// worth its syncs.
 	minLeftoverTables = 16
-	// maxLeftoverTables is the size of level 0 from which Close compacts it without credit, because
-	// the next run's writes would be throttled. It then reads up to maxLeftoverFactor times
-	// BaseBytes, which covers the largest job of level 0.
-	maxLeftoverTables, maxLeftoverFactor = 48, 32
+	// maxLeftoverTables is the number of SSTables in level 0 from which Close compacts it whatever
+	// the credit, because the next run's writes would be throttled.
+	maxLeftoverTables = 48
+	// Close then reads up to maxLeftoverFactor times BaseBytes, which covers the largest job of
+	// level 0.
+	maxLeftoverFactor = 32
 )
 
 // compactAtOpen runs before the background loops start. It removes the SSTables that are all
-// garbage, and spends what earlier runs have wasted on opening the SSTables of level 0.
+// garbage. It also compacts level 0, if earlier runs have wasted that much work on opening its
+// SSTables.
 func (cp *compactor) compactAtOpen() {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
+
 	for {
 		job, ok := cp.picker.PickDrop(&cp.db.state.Load().version.levels, cp.limitsLocked())
 		if !ok || !cp.runNowLocked(job) {
 			break
 		}
 	}
+
 	if n := uint64(len(cp.db.state.Load().version.levels[0])); n >= minLeftoverTables {
+		// If each run has left one SSTable, the n runs have opened about n*n/2 in total.
 		credit := compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}
 		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0)
 	}
+
 	cp.hadGarbage = cp.hasExcessGarbageLocked()
 	cp.openSeq = cp.db.published.Seq()
 }
@@ -40,15 +49,20 @@ func (cp *compactor) compactAtOpen() {
 // Open would replay them again.
 const maxReplayBytes = 4 << 20
 
-// prepareClose does the work that the next process could not do if it is read-only. A server skips
-// it, because its restart continues the work. So does a database whose jobs may need downloads. The
-// result is that of flushAtClose.
+// prepareClose flushes and compacts what the next process would inherit, because that process may
+// be read-only. A server skips this, because its restart continues the work. So does a database
+// whose jobs may need downloads. The result is that of flushAtClose.
 func (db *DB) prepareClose() (synced sstable.Seq) {
+	isServer := db.compactor.yield.Load() != nil
 	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
-	if db.compactor.yield.Load() != nil || mayDownload || db.beginCall() != nil {
+	if isServer || mayDownload {
+		return 0
+	}
+	if db.beginCall() != nil {
 		return 0
 	}
 	defer db.endCall()
+
 	synced = db.flushAtClose()
 	db.compactor.compactAtClose()
 	db.compactor.collectValuesAtClose()
@@ -65,16 +79,20 @@ func (db *DB) flushAtClose() (synced sstable.Seq) {
 		used += m.used
 	}
 	db.commit.Unlock()
-	hasFailed := db.failure.Load() != nil // Close must report that
-	if used <= maxReplayBytes || hasFailed || db.disk.State().IsLow ||
-		db.Apply(new(Batch), Sync) != nil {
+
+	hasFailed := db.failure.Load() != nil // a result of 0 makes Close report the failure
+	if used <= maxReplayBytes || hasFailed || db.disk.State().IsLow {
+		return 0
+	}
+	if err := db.Apply(new(Batch), Sync); err != nil { // an empty batch syncs the WAL
 		return 0
 	}
 	_ = db.Flush() // a failure has been logged, and the next Open replays the WAL
 	return last
 }
 
-// compactAtClose spends what this process has earned by the SSTables that it leaves in level 0.
+// compactAtClose compacts a full level 0, for a cost in proportion to the bytes that this process
+// has flushed there.
 //
 // If earlier runs have left too much garbage, Close also starts jobs until this process has
 // compacted BaseBytes. Open could not do that, because it cannot tell a short run from a server.
@@ -110,7 +128,8 @@ func (cp *compactor) isLevelZeroFullLocked() bool {
 // hasExcessGarbageLocked reports whether the garbage would pay for rewriting the whole tree.
 func (cp *compactor) hasExcessGarbageLocked() bool {
 	s := cp.db.state.Load()
-	sizes, garbage := s.version.sizes(), s.version.garbage(cp.db.expiry.now())+s.deletedBytes(0)
+	sizes := s.version.sizes()
+	garbage := s.version.garbage(cp.db.expiry.now()) + s.deletedBytes(0)
 	return garbage >= minIdleFlushBytes && compaction.Credit{}.Pays(sizes.Total(), garbage, 0)
 }
 
@@ -120,7 +139,8 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 	db := cp.db
 	before := db.counters.compactedRead.Load()
 	for db.failure.Load() == nil && cp.retryPause == 0 && len(db.quarantined) == 0 {
-		levels, limits := &db.state.Load().version.levels, cp.limitsLocked()
+		levels := &db.state.Load().version.levels
+		limits := cp.limitsLocked()
 		if db.closing || !isBehind() {
 			return
 		}
@@ -135,7 +155,10 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 		}
 
 		job, ok := cp.picker.Pick(levels, limits)
-		if !ok || !credit.Pays(cost+job.InputBytes(), 0, written) || !cp.runNowLocked(job) {
+		if !ok || !credit.Pays(cost+job.InputBytes(), 0, written) {
+			return
+		}
+		if succeeded := cp.runNowLocked(job); !succeeded {
 			return
 		}
 	}

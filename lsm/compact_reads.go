@@ -6,8 +6,9 @@ import (
 	"kvd/compaction"
 )
 
-// seekCredit is what seeks have earned for a compaction of level 0, from each of whose SSTables
-// they read a block. It is safe for concurrent use.
+// seekCredit triggers compactions by reads. A seek reads one block from each SSTable of level 0,
+// which a compaction of that level would avoid. seekCredit adds up this wasted work, in the unit of
+// compaction.Credit, until it pays for the compaction. It is safe for concurrent use.
 type seekCredit struct {
 	earned atomic.Uint64
 	wakeAt atomic.Uint64 // the value of earned at which the compactor looks at it again
@@ -28,26 +29,32 @@ func (c *cursor) noteSeek() {
 	if c.wastedBlocks < seekReportBlocks {
 		return
 	}
+
 	s := &c.db.compactor.seeks
 	earned := s.earned.Add(uint64(c.wastedBlocks) * compaction.BlockCredit)
 	c.wastedBlocks = 0
+
+	// Wake the compactor each time the credit has grown by an eighth.
 	if at := s.wakeAt.Load(); earned >= at && s.wakeAt.CompareAndSwap(at, earned+earned/8) {
 		c.db.wake()
 	}
 }
 
-// requestCompaction asks for a compaction of the keys from lower to upper, because a reader has
-// stepped over that many tombstones. A nil bound is unbounded. It returns immediately. The
-// compaction starts when no other is due, does not include memtables, and ends before a job that
-// readers have not earned. The request is ignored if another is pending or if there are snapshots,
-// which may need the deleted data. Readers simply request it again. Transactions do not count,
+// requestCompaction asks for a compaction of the keys from lower to upper, in which a reader has
+// stepped over the given number of tombstones. A nil bound is unbounded. It returns immediately.
+//
+// The compaction starts when no other is due, and does not include memtables. It ends before the
+// first job that costs more than readers have wasted on tombstones.
+//
+// The request is ignored if another is pending or if there are snapshots, which may need the
+// deleted data. Readers simply request it again. The snapshots of transactions do not count,
 // because they are short and a busy program always has some.
 func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 
-	if cp.requested != nil || cp.db.snapshots.Len() > cp.db.txns.open || cp.db.closing ||
-		cp.db.opts.ReadOnly {
+	hasSnapshots := cp.db.snapshots.Len() > cp.db.txns.open
+	if cp.requested != nil || hasSnapshots || cp.db.closing || cp.db.opts.ReadOnly {
 		return
 	}
 
@@ -60,7 +67,7 @@ func (cp *compactor) requestCompaction(lower, upper []byte, tombstones int) {
 	}
 
 	if deletions > 0 {
-		cp.skipped.Wasted += uint64(tombstones) * compaction.TombstoneCredit
+		cp.tombstoneCredit.Wasted += uint64(tombstones) * compaction.TombstoneCredit
 		cp.requested = compaction.NewManual(levels, lower, upper)
 		cp.db.work.Broadcast()
 	}
@@ -79,13 +86,13 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 		cost = 0
 	}
 
-	fits := cost <= limits.FreeSpace && cp.skipped.Pays(cost, 0, 0)
-	if step == compaction.Done || !fits {
+	isAffordable := cost <= limits.FreeSpace && cp.tombstoneCredit.Pays(cost, 0, 0)
+	if step == compaction.Done || !isAffordable {
 		cp.requested = nil
 	}
-	if step != compaction.Ready || !fits {
+	if step != compaction.Ready || !isAffordable {
 		return job, false
 	}
-	cp.skipped.Wasted -= cost
+	cp.tombstoneCredit.Wasted -= cost
 	return job, true
 }

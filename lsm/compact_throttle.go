@@ -60,7 +60,9 @@ func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
 	cp.yieldUnlessUrgent(ctx, cp.serverYield(), worked)
 }
 
-// throttleFor returns the function that pauses a compaction between its steps, or nil.
+// throttleFor returns the function that pauses a compaction between its steps, or nil. The pause
+// comes from the yield function of DB.WithYield, or else from that of DB.SetCompactionYield, or
+// else from fixedThrottleFor. A manual compaction pauses only with the first.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
 	requested := pacing.From(ctx)
 	if !m.background && m.unread == nil && requested == nil {
@@ -68,7 +70,7 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 	}
 
 	fixed := cp.fixedThrottleFor(ctx, m)
-	charged := new(atomic.Int64)
+	charged := new(atomic.Int64) // bytes of output whose disk time has been passed to yield
 	return func(worked time.Duration) {
 		yield := requested
 		if yield == nil {
@@ -78,9 +80,11 @@ func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(wor
 			fixed(worked)
 			return
 		}
+
 		began := time.Now()
 		written := m.written.Load()
-		cp.yieldUnlessUrgent(ctx, yield, worked+pacing.DiskTime(written-charged.Swap(written)))
+		newBytes := written - charged.Swap(written)
+		cp.yieldUnlessUrgent(ctx, yield, worked+pacing.DiskTime(newBytes))
 		m.paused.Add(int64(time.Since(began)))
 	}
 }
@@ -119,7 +123,7 @@ const activityMemory = 100 * time.Millisecond
 type activity struct {
 	db    *DB
 	seen  atomic.Uint64 // count at the previous check
-	until atomic.Int64  // end of the memory of the latest change, in nanoseconds of DB.uptime
+	until atomic.Int64  // activityMemory after the latest change, in nanoseconds of DB.uptime
 }
 
 func newActivity(db *DB) *activity {
@@ -136,6 +140,7 @@ func (a *activity) count() uint64 {
 	return uint64(lookups) + uint64(a.db.published.Seq())
 }
 
+// isRecent reports whether a call within the last activityMemory has found a new read or write.
 func (a *activity) isRecent() bool {
 	now := a.db.uptime()
 	if n := a.count(); a.seen.Swap(n) != n {
@@ -150,11 +155,13 @@ func (cp *compactor) urgency() float64 {
 	if cp.db.disk.isTight() {
 		return math.Inf(1)
 	}
+
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load()) || cp.requested != nil ||
-		cp.db.failure.Load() != nil || cp.db.uncleaned > 0 ||
-		cp.db.tiering.marked.round != nil {
+
+	isCallerWaiting := cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load())
+	isWorkRequested := cp.requested != nil || cp.db.tiering.marked.round != nil
+	if isCallerWaiting || isWorkRequested || cp.db.failure.Load() != nil || cp.db.uncleaned > 0 {
 		return math.Inf(1)
 	}
 	return cp.db.pace.pressure

@@ -67,7 +67,7 @@ func TestEveryByteFlipped(t *testing.T) {
 			if off%step != 0 && len(data) > 100 || quiet && off%(61*step) != 0 {
 				continue // of what was never written, a sample
 			}
-			c := &damageCell{s: s, u: u, fault: damageFault{name: fmt.Sprint("flip of byte ", off)}}
+			c := &corruptionCase{s: s, u: u, fault: corruptionKind{name: fmt.Sprint("flip of byte ", off)}}
 			c.files = map[string][]byte{}
 			for other, data := range s.files {
 				c.files[other] = data
@@ -116,9 +116,9 @@ func TestLogFlippedBelowDurableCutAbove(t *testing.T) {
 		for _, f := range s.logs {
 			last := f.file == s.logs[len(s.logs)-1].file
 			for off := f.from; off < f.to; off += flipStep() {
-				c := &damageCell{s: s, u: unit{unitFrame, f.file, off, off + 1}}
+				c := &corruptionCase{s: s, u: unit{unitFrame, f.file, off, off + 1}}
 				c.r = rand.New(rand.NewPCG(1, uint64(off)))
-				c.fault = damageFault{name: "bit flip", do: (*damageCell).flip}
+				c.fault = corruptionKind{name: "bit flip", do: (*corruptionCase).flip}
 				c.prepare()
 				if s.lost(s.logs, c.files, 0) {
 					_, err := s.openReadOnly(t, c.files)
@@ -136,7 +136,7 @@ func TestLogFlippedBelowDurableCutAbove(t *testing.T) {
 				if err != nil {
 					t.Fatalf("%s: %s cut at %d: %v", s.name, f.file, off, err)
 				}
-				d := &damagedDB{c: c, db: db}
+				d := &corruptDB{c: c, db: db}
 				if err := d.readAll(nil); err != nil {
 					t.Fatalf("%s: %s cut at %d: %v", s.name, f.file, off, err)
 				}
@@ -253,7 +253,7 @@ func TestDamageTakesNoMemory(t *testing.T) {
 		r := rand.New(rand.NewPCG(3, 3))
 		for range 300 {
 			u := s.units[r.IntN(len(s.units))]
-			c := &damageCell{s: s, u: u, r: r, turn: tried, files: maps.Clone(s.files)}
+			c := &corruptionCase{s: s, u: u, r: r, turn: tried, files: maps.Clone(s.files)}
 			c.fault = damageFaults[r.IntN(3)]
 			if u.kind == unitLogTail || u.kind == unitEditTail || !c.prepare() {
 				continue

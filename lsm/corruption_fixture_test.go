@@ -17,7 +17,7 @@ import (
 	"kvd/wal"
 )
 
-// specimen is a database that nobody has open, and all that a test of damage needs to know of it.
+// specimen is a closed database, with everything that a corruption test needs to know about it.
 type specimen struct {
 	name    string
 	seed    uint64
@@ -61,8 +61,8 @@ const specimenKeys = 70
 
 func specimenKey(i int) string { return fmt.Sprintf("key%03d", i) }
 
-// specimenMaker builds one. What it draws depends on the seed alone, so that the alien database has
-// the same layout; salt makes the values differ.
+// specimenMaker builds a specimen. Its random choices depend only on the seed, so that the alien
+// database has the same layout. salt makes the values differ.
 type specimenMaker struct {
 	t     testing.TB
 	r     *rand.Rand
@@ -164,7 +164,8 @@ func (m *specimenMaker) several() {
 	m.remember()
 }
 
-// specimenShapes are the ways in which a database can lie there. Each takes the disk at its end.
+// specimenShapes are the states in which a database can be left on the disk. Each ends by capturing
+// the disk.
 var specimenShapes = []struct {
 	name string
 	make func(m *specimenMaker) *vfs.Mem
@@ -316,7 +317,8 @@ func (s *specimen) disk(files map[string][]byte) (*vfs.Mem, error) {
 	return disk, err
 }
 
-// check opens the undamaged specimen, finds out what it keeps, and demands that Verify is content.
+// check opens the intact specimen, records which files it keeps, and requires that Verify finds
+// nothing.
 func (s *specimen) check(t testing.TB) {
 	t.Helper()
 	disk, err := s.disk(s.files)

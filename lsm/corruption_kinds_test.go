@@ -15,11 +15,11 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// damageCell is one damage of one specimen.
-type damageCell struct {
+// corruptionCase is one corruption of one specimen.
+type corruptionCase struct {
 	s     *specimen
 	u     unit
-	fault damageFault
+	fault corruptionKind
 	r     *rand.Rand
 	turn  int // counts the variants of a fault that goes through all of them
 
@@ -30,15 +30,15 @@ type damageCell struct {
 	failedReads atomic.Int64 // by inject
 }
 
-func (c *damageCell) String() string {
+func (c *corruptionCase) String() string {
 	return fmt.Sprintf("%s: %v: %s%s", c.s.name, c.u, c.fault.name, c.what)
 }
 
-// damageFault is a way to damage a unit. do reports whether there was anything to do.
-type damageFault struct {
+// corruptionKind is a way to corrupt a unit. do reports whether it was applicable.
+type corruptionKind struct {
 	name string
 	on   func(u unit) bool
-	do   func(c *damageCell) bool
+	do   func(c *corruptionCase) bool
 	read bool // reading fails, the files are as they were
 }
 
@@ -46,47 +46,47 @@ func onPlace(u unit) bool { return !u.whole() }
 func onFile(u unit) bool  { return u.whole() }
 func onAny(unit) bool     { return true }
 
-var damageFaults = []damageFault{
-	{name: "bit flip", on: onAny, do: (*damageCell).flip},
-	{name: "zeroed", on: onAny, do: func(c *damageCell) bool {
+var damageFaults = []corruptionKind{
+	{name: "bit flip", on: onAny, do: (*corruptionCase).flip},
+	{name: "zeroed", on: onAny, do: func(c *corruptionCase) bool {
 		return c.overwrite(make([]byte, c.u.to-c.u.from))
 	}},
-	{name: "random bytes", on: onAny, do: func(c *damageCell) bool {
+	{name: "random bytes", on: onAny, do: func(c *corruptionCase) bool {
 		return c.overwrite(c.random(c.u.to - c.u.from))
 	}},
-	{name: "stale copy", on: onAny, do: (*damageCell).stale},
-	{name: "of another database", on: onAny, do: (*damageCell).foreign},
-	{name: "swapped in the file", on: onPlace, do: func(c *damageCell) bool {
+	{name: "stale copy", on: onAny, do: (*corruptionCase).stale},
+	{name: "of another database", on: onAny, do: (*corruptionCase).foreign},
+	{name: "swapped in the file", on: onPlace, do: func(c *corruptionCase) bool {
 		return c.swap(func(u unit) bool { return u.file == c.u.file && u.kind == c.u.kind })
 	}},
-	{name: "swapped with another file", on: onPlace, do: func(c *damageCell) bool {
+	{name: "swapped with another file", on: onPlace, do: func(c *corruptionCase) bool {
 		return c.swap(func(u unit) bool { return u.file != c.u.file && u.kind == c.u.kind })
 	}},
-	{name: "files swapped", on: onFile, do: (*damageCell).swapFiles},
-	{name: "cut at its start", on: onAny, do: func(c *damageCell) bool { return c.cut(c.u.from) }},
-	{name: "cut in its middle", on: onAny, do: func(c *damageCell) bool {
+	{name: "files swapped", on: onFile, do: (*corruptionCase).swapFiles},
+	{name: "cut at its start", on: onAny, do: func(c *corruptionCase) bool { return c.cut(c.u.from) }},
+	{name: "cut in its middle", on: onAny, do: func(c *corruptionCase) bool {
 		return c.u.to-c.u.from > 1 && c.cut(c.u.from+1+c.r.IntN(c.u.to-c.u.from-1))
 	}},
-	{name: "cut at its end", on: onAny, do: func(c *damageCell) bool { return c.cut(c.u.to) }},
-	{name: "missing", on: onFile, do: func(c *damageCell) bool {
+	{name: "cut at its end", on: onAny, do: func(c *corruptionCase) bool { return c.cut(c.u.to) }},
+	{name: "missing", on: onFile, do: func(c *corruptionCase) bool {
 		delete(c.files, c.u.file)
 		return true
 	}},
-	{name: "empty", on: onFile, do: func(c *damageCell) bool { return c.cut(0) }},
-	{name: "longer", on: onFile, do: func(c *damageCell) bool {
+	{name: "empty", on: onFile, do: func(c *corruptionCase) bool { return c.cut(0) }},
+	{name: "longer", on: onFile, do: func(c *corruptionCase) bool {
 		c.files[c.u.file] = append(slices.Clone(c.files[c.u.file]), c.random(1+c.r.IntN(5000))...)
 		return true
 	}},
-	{name: "under two names", on: onFile, do: (*damageCell).duplicate},
-	{name: "read error", on: onAny, read: true, do: func(c *damageCell) bool {
+	{name: "under two names", on: onFile, do: (*corruptionCase).duplicate},
+	{name: "read error", on: onAny, read: true, do: func(c *corruptionCase) bool {
 		return c.failReads(syscall.EIO, false)
 	}},
-	{name: "short read", on: onAny, read: true, do: func(c *damageCell) bool {
+	{name: "short read", on: onAny, read: true, do: func(c *corruptionCase) bool {
 		return c.failReads(io.EOF, true)
 	}},
 }
 
-func (c *damageCell) random(n int) []byte {
+func (c *corruptionCase) random(n int) []byte {
 	p := make([]byte, n)
 	for i := range p {
 		p[i] = byte(c.r.Uint32())
@@ -95,7 +95,7 @@ func (c *damageCell) random(n int) []byte {
 }
 
 // overwrite puts p at the start of the unit.
-func (c *damageCell) overwrite(p []byte) bool {
+func (c *corruptionCase) overwrite(p []byte) bool {
 	data := slices.Clone(c.files[c.u.file])
 	copy(data[c.u.from:c.u.to], p)
 	c.files[c.u.file] = data
@@ -103,7 +103,7 @@ func (c *damageCell) overwrite(p []byte) bool {
 }
 
 // flip changes one bit: of a small unit the next byte at each turn.
-func (c *damageCell) flip() bool {
+func (c *corruptionCase) flip() bool {
 	size := c.u.to - c.u.from
 	if size == 0 {
 		return false
@@ -117,7 +117,7 @@ func (c *damageCell) flip() bool {
 }
 
 // stale puts back what the place has held before.
-func (c *damageCell) stale() bool {
+func (c *corruptionCase) stale() bool {
 	old := c.s.older[c.u.file]
 	if len(old) == 0 {
 		return false
@@ -130,7 +130,7 @@ func (c *damageCell) stale() bool {
 	return c.u.from < len(was) && c.overwrite(was[c.u.from:min(c.u.to, len(was))])
 }
 
-func (c *damageCell) foreign() bool {
+func (c *corruptionCase) foreign() bool {
 	theirs, ok := c.s.alien[c.u.file]
 	if c.u.whole() {
 		c.files[c.u.file] = theirs
@@ -140,7 +140,7 @@ func (c *damageCell) foreign() bool {
 }
 
 // swap exchanges the unit with another one, as far as the shorter one goes.
-func (c *damageCell) swap(match func(unit) bool) bool {
+func (c *corruptionCase) swap(match func(unit) bool) bool {
 	var others []unit
 	for _, u := range c.s.units {
 		if u != c.u && match(u) {
@@ -162,7 +162,7 @@ func (c *damageCell) swap(match func(unit) bool) bool {
 	return true
 }
 
-func (c *damageCell) swapFiles() bool {
+func (c *corruptionCase) swapFiles() bool {
 	names := c.s.names()
 	other := names[c.r.IntN(len(names))]
 	c.what = ": " + other
@@ -170,14 +170,14 @@ func (c *damageCell) swapFiles() bool {
 	return true
 }
 
-func (c *damageCell) cut(size int) bool {
+func (c *corruptionCase) cut(size int) bool {
 	c.what = fmt.Sprintf(", %d bytes left", size)
 	c.files[c.u.file] = c.files[c.u.file][:min(size, len(c.files[c.u.file]))]
 	return true
 }
 
-// duplicate copies the file to a name that nobody has.
-func (c *damageCell) duplicate() bool {
+// duplicate copies the file to an unused name.
+func (c *corruptionCase) duplicate() bool {
 	kind, num := datadir.ParseName(filepath.Base(c.u.file))
 	num += 500
 	name := c.u.file + "~"
@@ -195,7 +195,7 @@ func (c *damageCell) duplicate() bool {
 }
 
 // failReads has every read of the unit fail: at once, or after the bytes before its middle.
-func (c *damageCell) failReads(err error, short bool) bool {
+func (c *corruptionCase) failReads(err error, short bool) bool {
 	u := c.u
 	if u.from == u.to {
 		return false
@@ -221,7 +221,7 @@ func (s *specimen) isValueFile(name string) bool {
 }
 
 // changed returns the files that are not what they were.
-func (c *damageCell) changed() []string {
+func (c *corruptionCase) changed() []string {
 	if c.fault.read {
 		return []string{c.u.file}
 	}
@@ -239,14 +239,14 @@ func (c *damageCell) changed() []string {
 	return names
 }
 
-// prepare does the damage. It reports false when there is none to do, or it changes nothing.
-func (c *damageCell) prepare() bool {
+// prepare applies the corruption. It reports false if that is not applicable or changes nothing.
+func (c *corruptionCase) prepare() bool {
 	c.files = maps.Clone(c.s.files)
 	return c.fault.do(c) && len(c.changed()) > 0
 }
 
-// demands is what must be made of the damage.
-func (c *damageCell) demands() demand {
+// demands returns the required outcome of the corruption.
+func (c *corruptionCase) demands() demand {
 	if !c.fault.read {
 		return c.s.demands(c.files)
 	}

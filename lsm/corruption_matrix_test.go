@@ -28,11 +28,11 @@ import (
 
 const damageDir = "data"
 
-// check damages the specimen and demands: Verify tells of what is needed and of nothing else; Open,
-// read only or not, serves what was written or says with a typed error that it cannot; a refused
-// Open changes nothing; one that succeeds goes on to work. It returns "" when there was nothing to
-// damage.
-func (c *damageCell) check() (what string, err error) {
+// check corrupts the specimen and tests these rules. Verify reports corruption of needed data, and
+// nothing else. Open, read-only or not, either serves what was written or fails with a typed error.
+// A failed Open changes nothing, and a successful one yields a working database. check returns ""
+// if there was nothing to corrupt.
+func (c *corruptionCase) check() (what string, err error) {
 	if !c.prepare() {
 		return "", nil
 	}
@@ -81,8 +81,8 @@ func (c *damageCell) check() (what string, err error) {
 	return "harmless: " + want.why, nil
 }
 
-// verify demands of Verify what it must find, and where.
-func (c *damageCell) verify(fsys vfs.FS, want demand) (found bool, err error) {
+// verify requires that Verify finds the corruption, in the right place.
+func (c *corruptionCase) verify(fsys vfs.FS, want demand) (found bool, err error) {
 	v, err := Verify(fsys, c.s.dir, nil)
 	if err != nil {
 		return false, fmt.Errorf("Verify: %w", err)
@@ -115,8 +115,8 @@ func (c *damageCell) verify(fsys vfs.FS, want demand) (found bool, err error) {
 	return found, nil
 }
 
-// typed demands that an error is one that callers are promised.
-func (c *damageCell) typed(err error) error {
+// typed requires that an error is one of the documented ones.
+func (c *corruptionCase) typed(err error) error {
 	corrupt, ok := errors.AsType[*CorruptError](err)
 	switch {
 	case errors.Is(err, ErrNotFound):
@@ -140,9 +140,9 @@ func (c *damageCell) typed(err error) error {
 	return nil
 }
 
-// open opens the damaged database and demands right answers or typed errors of everything. A
-// result that is not empty says how the damage showed.
-func (c *damageCell) open(fsys vfs.FS, disk *vfs.Mem, readOnly bool) (result string, err error) {
+// open opens the corrupt database, and requires a correct result or a typed error from every call.
+// A nonempty result says how the corruption showed.
+func (c *corruptionCase) open(fsys vfs.FS, disk *vfs.Mem, readOnly bool) (result string, err error) {
 	o := tinyOptions(fsys)
 	o.ReadOnly = readOnly
 	if readOnly { // the corruption of a filter or an index is then found by a read, not by Open
@@ -158,7 +158,7 @@ func (c *damageCell) open(fsys vfs.FS, disk *vfs.Mem, readOnly bool) (result str
 		}
 		return "refused", nil
 	}
-	d := &damagedDB{c: c, db: db}
+	d := &corruptDB{c: c, db: db}
 	err = d.readAll(nil)
 	if err == nil && !readOnly {
 		err = d.goOn(disk)
@@ -175,8 +175,8 @@ func (c *damageCell) open(fsys vfs.FS, disk *vfs.Mem, readOnly bool) (result str
 	return result, err
 }
 
-// unchanged demands that the files on disk are those of the cell.
-func (c *damageCell) unchanged(disk *vfs.Mem) error {
+// unchanged requires that the files on disk are those of the case.
+func (c *corruptionCase) unchanged(disk *vfs.Mem) error {
 	names, err := disk.List(c.s.dir)
 	if err != nil {
 		return err
@@ -197,23 +197,23 @@ func (c *damageCell) unchanged(disk *vfs.Mem) error {
 	return nil
 }
 
-// damagedDB is a database that opened in spite of damage.
-type damagedDB struct {
-	c      *damageCell
+// corruptDB is a database that has opened despite corruption.
+type corruptDB struct {
+	c      *corruptionCase
 	db     *DB
 	want   map[string]string
 	failed int // reads that failed with an error that they may fail with
 }
 
-// may takes in the error of a read.
-func (d *damagedDB) may(err error) error {
+// may handles the error of a read.
+func (d *corruptDB) may(err error) error {
 	d.failed++
 	return d.c.typed(err)
 }
 
 // readAll reads everything in every way. want is nil when it is not known how much of the log there
 // is: then the first scan says so, and must have found one of the states that are allowed.
-func (d *damagedDB) readAll(want map[string]string) error {
+func (d *corruptDB) readAll(want map[string]string) error {
 	it := d.db.NewIter(IterOptions{})
 	var keys, values []string
 	for key, value := range it.All() {
@@ -267,9 +267,9 @@ func (d *damagedDB) readAll(want map[string]string) error {
 	return nil
 }
 
-// choose accepts any prefix of the commits that reaches as far as somebody vouches for: all of
-// them if the database was closed.
-func (d *damagedDB) choose(got map[string]string) error {
+// choose accepts any prefix of the commits that includes those known to be durable, which are all
+// of them if the database was closed.
+func (d *corruptDB) choose(got map[string]string) error {
 	s := d.c.s
 	for n := len(s.history); n >= 0; n-- { // a stale copy may bring back what was lost unsynced
 		state := s.state(n)
@@ -292,8 +292,8 @@ func (d *damagedDB) choose(got map[string]string) error {
 	return fmt.Errorf("silently wrong:%s", difference(got, s.state(s.kept)))
 }
 
-// walked demands that a scan went through all, or failed on the way with the right pairs so far.
-func (d *damagedDB) walked(what string, all, keys, values []string, err error) error {
+// walked requires that a scan has returned all pairs, or has failed after a correct prefix of them.
+func (d *corruptDB) walked(what string, all, keys, values []string, err error) error {
 	for i, key := range keys {
 		if i >= len(all) || key != all[i] || values[i] != d.want[key] {
 			return fmt.Errorf("%s: pair %d is %s=%q", what, i, key, values[i])
@@ -310,9 +310,9 @@ func (d *damagedDB) walked(what string, all, keys, values []string, err error) e
 	return nil
 }
 
-// goOn writes to the database, compacts it, and demands that the rest works, that what is damaged
-// stays where it is, and that nothing else is left behind.
-func (d *damagedDB) goOn(disk *vfs.Mem) error {
+// goOn writes to the database and compacts it. It requires that the intact data stays usable, that
+// corrupt files stay in place, and that no other file is leaked.
+func (d *corruptDB) goOn(disk *vfs.Mem) error {
 	for round := range 2 {
 		for i := range 12 {
 			key := specimenKey(i*5 + round)
@@ -348,7 +348,7 @@ func (d *damagedDB) goOn(disk *vfs.Mem) error {
 
 // kept demands that the files of tables with unreadable blocks are there. A value file may be
 // deleted once all of its values are overwritten. Before that, readAll would report a missing value.
-func (d *damagedDB) kept(disk *vfs.Mem) error {
+func (d *corruptDB) kept(disk *vfs.Mem) error {
 	c := d.c
 	if d.failed == 0 {
 		return nil
@@ -366,7 +366,7 @@ func (d *damagedDB) kept(disk *vfs.Mem) error {
 }
 
 // again opens the database once more.
-func (d *damagedDB) again(o Options, disk *vfs.Mem) error {
+func (d *corruptDB) again(o Options, disk *vfs.Mem) error {
 	db, err := Open(d.c.s.dir, o)
 	if err != nil {
 		return fmt.Errorf("opened, closed, but not opened again: %w", err)
@@ -391,14 +391,14 @@ func (d *damagedDB) again(o Options, disk *vfs.Mem) error {
 	return nil
 }
 
-// damageTally counts outcomes.
-type damageTally struct {
+// corruptionTally counts outcomes.
+type corruptionTally struct {
 	mu    sync.Mutex
 	cells int64
 	rows  map[[2]string]map[string]int
 }
 
-func (y *damageTally) add(u unit, f damageFault, what string) {
+func (y *corruptionTally) add(u unit, f corruptionKind, what string) {
 	y.mu.Lock()
 	defer y.mu.Unlock()
 	if y.rows == nil {
@@ -412,7 +412,7 @@ func (y *damageTally) add(u unit, f damageFault, what string) {
 	y.cells++
 }
 
-func (y *damageTally) print(t *testing.T) {
+func (y *corruptionTally) print(t *testing.T) {
 	var b strings.Builder
 	for _, at := range slices.SortedFunc(maps.Keys(y.rows), func(a, b [2]string) int {
 		return cmp.Or(cmp.Compare(a[0], b[0]), cmp.Compare(a[1], b[1]))
@@ -430,26 +430,26 @@ func (y *damageTally) print(t *testing.T) {
 	count(t, "damages", y.cells)
 }
 
-// TestDamageMatrix damages databases of many shapes: every kind of place in every kind of file, in
-// every way. The short form takes one place of each kind for each shape and way, in a few layouts;
-// with -budget it is all places of those, then samples of further ones.
+// TestDamageMatrix corrupts databases of many shapes: every kind of unit in every kind of file, in
+// every way. The short form takes one unit of each kind for each shape and way, in a few layouts.
+// With -budget it takes all units of those layouts, and then samples of further ones.
 func TestDamageMatrix(t *testing.T) {
 	testform.Slow(t)
-	var tally damageTally
+	var tally corruptionTally
 	defer func() { tally.print(t) }()
 	if *damageSeed > 0 {
-		damageAll(t, &tally, damageCells(t, *damageSeed, false), nil)
+		checkCorruptionCases(t, &tally, corruptionCases(t, *damageSeed, false), nil)
 		return
 	}
 	end := time.Now().Add(*budget)
 	late := func() bool { return *budget > 0 && time.Now().After(end) }
 	for seed := uint64(1); !t.Failed(); seed++ {
 		// All of the first layouts, then as many as there is time for.
-		damageAll(t, &tally, damageCells(t, seed, *budget == 0 || seed > damageLayouts), late)
-		if *budget == 0 && seed == testform.Size[uint64](1, 1, damageSamples) || late() {
+		checkCorruptionCases(t, &tally, corruptionCases(t, seed, *budget == 0 || seed > corruptionLayouts), late)
+		if *budget == 0 && seed == testform.Size[uint64](1, 1, corruptionSamples) || late() {
 			return
 		}
-		if *budget > 0 && seed == damageLayouts {
+		if *budget > 0 && seed == corruptionLayouts {
 			seed = max(seed, testform.Seed(t))
 		}
 	}
@@ -457,17 +457,19 @@ func TestDamageMatrix(t *testing.T) {
 
 var damageSeed = flag.Uint64("damageseed", 0, "repeat all cells of that layout of TestDamageMatrix")
 
-// damageStep is the share of the cells that is checked: all, but every tenth under the race detector.
-const damageStep = 2000 / defaultModelSeeds
+// corruptionStep selects the cases that are checked: all, but every tenth under the race detector.
+const corruptionStep = 2000 / defaultModelSeeds
 
-// damageSamples is of how many layouts the long form takes a sample. The others take one.
-const damageSamples = 3
+// corruptionSamples is the number of layouts that the long form samples. The other forms sample
+// one.
+const corruptionSamples = 3
 
-// damageLayouts is how many layouts have all of their places damaged in the long form.
-const damageLayouts = 3
+// corruptionLayouts is the number of layouts in which the long form corrupts every unit.
+const corruptionLayouts = 3
 
-// damageCells lists the cells of all shapes: of each kind and fault those of all units, or of one.
-func damageCells(t *testing.T, seed uint64, sample bool) (cells []*damageCell) {
+// corruptionCases lists the cases of all shapes. For each kind of unit and of corruption, it takes
+// all units or one.
+func corruptionCases(t *testing.T, seed uint64, sample bool) (cells []*corruptionCase) {
 	for shape := range specimenShapes {
 		s := makeSpecimen(t, shape, seed, "")
 		r := rand.New(rand.NewPCG(seed, 1<<32|uint64(shape)))
@@ -493,7 +495,7 @@ func damageCells(t *testing.T, seed uint64, sample bool) (cells []*damageCell) {
 					}
 					for turn := range turns {
 						own := rand.New(rand.NewPCG(seed, r.Uint64()))
-						cells = append(cells, &damageCell{s: s, u: u, fault: f, r: own, turn: turn})
+						cells = append(cells, &corruptionCase{s: s, u: u, fault: f, r: own, turn: turn})
 					}
 				}
 			}
@@ -502,11 +504,11 @@ func damageCells(t *testing.T, seed uint64, sample bool) (cells []*damageCell) {
 	return cells
 }
 
-// damageAll checks cells on all processors.
-func damageAll(t *testing.T, tally *damageTally, cells []*damageCell, late func() bool) {
+// checkCorruptionCases checks the cases on all processors.
+func checkCorruptionCases(t *testing.T, tally *corruptionTally, cells []*corruptionCase, late func() bool) {
 	var wg sync.WaitGroup
 	var failures atomic.Int64
-	work := make(chan *damageCell)
+	work := make(chan *corruptionCase)
 	for range runtime.GOMAXPROCS(0) {
 		wg.Go(func() {
 			for c := range work {
@@ -521,7 +523,7 @@ func damageAll(t *testing.T, tally *damageTally, cells []*damageCell, late func(
 		})
 	}
 	for i, c := range cells {
-		if late != nil && i%damageStep > 0 {
+		if late != nil && i%corruptionStep > 0 {
 			continue
 		}
 		if failures.Load() > 20 || late != nil && late() {

@@ -12,8 +12,7 @@ import (
 	"kvd/wal"
 )
 
-// unitKind is a kind of place where damage can be. The kinds that end in "file" are files as a
-// whole.
+// unitKind is a kind of region that can be corrupted. The kinds that end in "file" are whole files.
 type unitKind string
 
 const (
@@ -40,7 +39,7 @@ const (
 	unitStray      unitKind = "stray file"
 )
 
-// unit is one place: bytes [from, to) of a file.
+// unit is one region: bytes [from, to) of a file.
 type unit struct {
 	kind     unitKind
 	file     string
@@ -188,7 +187,7 @@ func (s *specimen) lost(frames []logFrame, files map[string][]byte, floor wal.Po
 	return false
 }
 
-// demand is what Verify and Open must make of a damaged specimen.
+// demand is the required outcome of Verify and Open for a corrupt specimen.
 type demand struct {
 	find    bool // Verify must tell of it
 	silent  bool // Verify must not tell of it, and Open not mind

@@ -23,6 +23,21 @@ import (
 	"kvd/wal"
 )
 
+// The engine is organized as follows.
+//
+//   - A commit (commit.go) appends a batch to the WAL and inserts it into the active memtable
+//     (memtable.go). Each write gets the next sequence number. It becomes visible when that number
+//     is published.
+//   - A flush (flush.go) writes a frozen memtable to an SSTable, and a compaction (compact.go)
+//     merges SSTables. Both end by installing an edit (install.go): they append the change to the
+//     manifest, and make a new set of SSTables, a version (version.go), current.
+//   - A read (get.go, iter.go) uses a read state (readstate.go), which is an immutable view of the
+//     memtables and a version. A goroutine, the cleaner, frees what only old states have used.
+//
+// Throughout the package, a parameter named user is a user key: the key that the program has
+// given, without a sequence number. A method whose name ends in Locked requires DB.mu, unless its
+// comment names another lock.
+
 // DB is an open database. All methods, including Close, are safe for concurrent use. After Close
 // they return [ErrClosed].
 //
@@ -37,35 +52,35 @@ type DB struct {
 	cache      *sstable.Cache
 	files      *filecache.Cache
 	databaseID uint64
-	agedAtOpen atomic.Int64 // see manifest.Objects.Age
+	agedAtOpen atomic.Int64 // the result of age at Open
 	dirSync    *datadir.Syncer
 	duringView func() // lets tests act between the two loads of acquireView; otherwise nil
 
 	// These fields have their own synchronization.
-	readers    *rcu.Domain               // protects read states and cached blocks from being freed
-	state      atomic.Pointer[readState] // nil once closed
-	published  sequence.Publisher
+	readers    *rcu.Domain                // protects read states and cached blocks from being freed
+	state      atomic.Pointer[readState]  // nil once closed
+	published  sequence.Publisher         // the newest sequence number that readers may see
 	wal        atomic.Pointer[wal.Writer] // replaced only after a full disk
-	segments   walfile.Pool
+	segments   walfile.Pool               // creates and recycles the files of the WAL
 	remover    datadir.Remover
-	arenas     memindex.ArenaPool
+	arenas     memindex.ArenaPool // the memory of memtables
 	trimmer    memoryTrimmer
 	fileNum    atomic.Uint64           // next file number
 	failure    atomic.Pointer[failure] // why writes are rejected; nil while they are accepted
 	disk       diskManager
 	walFlusher walFlusher
-	pace       pacer
+	pace       pacer                  // throttles writes
 	keyPrefix  atomic.Pointer[[]byte] // common key prefix of the most recently sorted memtable
 	spans      tombstoneSpans
 	batches    sync.Pool  // of *Batch, for Put and Delete
-	cursors    sync.Pool  // of *cursor
+	cursors    sync.Pool  // of *pairBuffer, each with its cursor
 	writers    writerPool // for flushes and compactions
 	counters   counters
 	events     eventQueue
 	scrub      scrubber
 	compactor  compactor
-	loops      sync.WaitGroup
-	multiGets  sync.RWMutex // held shared by each batchGet, so that Close can wait for them
+	loops      sync.WaitGroup // the background goroutines
+	multiGets  sync.RWMutex   // held shared by each batchGet, so that Close can wait for them
 
 	tiering tierManager
 	restore restorer
@@ -81,12 +96,13 @@ type DB struct {
 	// the same order.
 	commit struct {
 		sequence.Mutex
-		mem     *memtable
-		lastSeq sstable.Seq
+		mem     *memtable   // the active memtable
+		lastSeq sstable.Seq // the last sequence number that was assigned; it may not be visible yet
 
-		// unproven is the file of a WAL that replaced a failed one, until the manifest records that
-		// the failed WAL is obsolete. Until then the file must stay empty, because any frame in it
-		// would claim that all earlier records are durable.
+		// A frame in a WAL segment implies that all earlier records are durable, which is not true
+		// of the records of a failed WAL. The WAL that replaces a failed one must therefore stay
+		// empty until the manifest records that the failed one is obsolete. unproven is its file
+		// during that time, and otherwise nil.
 		unproven io.Closer
 	}
 
@@ -104,8 +120,8 @@ type DB struct {
 	leftovers  []string     // files to remove after the first flush; see DB.startFull
 
 	mu        sync.Mutex
-	work      sync.Cond // broadcast when a field guarded by mu changes
-	frozen    []*memtable
+	work      sync.Cond   // broadcast when a field guarded by mu changes
+	frozen    []*memtable // waiting for their flush, oldest first
 	ranges    rangeTombstones
 	oldStates map[*readState]struct{} // replaced, but not yet freed
 	// cleanQueue lists the states that the cleaner must examine. They may still be referenced, or
@@ -113,13 +129,13 @@ type DB struct {
 	cleanQueue    []*readState
 	stateReplaced chan struct{}       // see awaitLookups; used without mu
 	pendingTables map[uint64]struct{} // SSTables being written, which no version lists yet
-	cleaning      bool
-	uncleaned     int64 // flushed memtables whose read states the cleaner has yet to examine
+	cleaning      bool                // the cleaner is freeing states, without holding mu
+	uncleaned     int64               // flushed memtables that the cleaner has yet to examine
 	snapshots     snapshots.Set
 	writeIdle     idleDetector
 	bulk          bulkDetector
 	valueGarbage  garbageEstimator
-	busy          map[uint64]bool   // SSTables that a compaction or a move is using
+	busy          map[uint64]bool   // numbers of the SSTables that a job is using
 	quarantined   map[uint64]string // corrupt SSTables, excluded from compaction: number to file
 	jobs          int               // running compactions and claims on SSTables
 	activeCalls   int               // calls that Close waits for; see beginCall
@@ -158,6 +174,7 @@ func (db *DB) Delete(key []byte, d Durability) error {
 // batchKeepBytes bounds the memory that a pooled batch holds on to.
 const batchKeepBytes = 64 << 10
 
+// batch returns an empty batch from the pool.
 func (db *DB) batch() *Batch {
 	b, ok := db.batches.Get().(*Batch)
 	if !ok || cap(kv.ContentOf(b).Record) > batchKeepBytes {
@@ -186,6 +203,8 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
 	synced := db.prepareClose()
+
+	// Stop the background work.
 	db.commit.Lock()
 	db.mu.Lock()
 	if db.closing {
@@ -201,9 +220,9 @@ func (db *DB) Close() error {
 	db.writeIdle.stopLocked()
 	db.work.Broadcast()
 	db.mu.Unlock()
+
+	// Reject further writes.
 	var errs []error
-	var sealed wal.Pos
-	var extents []wal.Extent
 	broken := db.failure.Load()
 	if broken != nil && !db.opts.ReadOnly && !db.isRecovering.Load() {
 		// Writes that were not synced before the failure may be lost.
@@ -214,8 +233,11 @@ func (db *DB) Close() error {
 	unproven := db.commit.unproven
 	db.commit.Unlock()
 
+	// Wait for the commits in progress, and close the WAL.
 	db.published.Wait(last)
 	db.walFlusher.stop()
+	var sealed wal.Pos
+	var extents []wal.Extent
 	if unproven != nil {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
 	} else if w := db.wal.Load(); w != nil {
@@ -227,8 +249,11 @@ func (db *DB) Close() error {
 		}
 	}
 	if synced > 0 && synced == last {
-		errs = nil // they stem from the optional flush, and every write is durable
+		// prepareClose has made every write durable. The errors stem from its optional flush.
+		errs = nil
 	}
+
+	// Release the files, once nothing uses them.
 	db.awaitIdle()
 	if broken == nil || broken.transient {
 		// This comes first because sealLog may need the space. No edit can change logSegment now.
@@ -318,6 +343,7 @@ func (db *DB) closeFiles() (errs []error) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 
+	// With the background work stopped, each remaining reference to a state is an open iterator.
 	iterators := last.refs.Sum()
 	open := make(map[*table]bool)
 	db.oldStates[last] = struct{}{}
@@ -332,9 +358,10 @@ func (db *DB) closeFiles() (errs []error) {
 		}
 	}
 
-	if n := db.snapshots.Len() - db.txns.open; iterators > 0 || n > 0 {
+	snapshots := db.snapshots.Len() - db.txns.open
+	if iterators > 0 || snapshots > 0 {
 		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",
-			iterators, n))
+			iterators, snapshots))
 	}
 
 	for t := range open {

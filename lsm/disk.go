@@ -60,21 +60,26 @@ func (db *DB) Disk() DiskMetrics {
 	return m
 }
 
-// diskManager connects the owner of the disk space to a DB. It admits writes, and its goroutine
-// measures the space and frees what it can when space is low.
+// diskManager keeps a DB from running out of disk space. It admits or rejects writes, and its
+// goroutine measures the free space and frees what it can when space is low.
+//
+// disk.Space divides the free space into budgets; see disk.Plan. As the disk fills, they run out in
+// this order: Available for new data, Room for the outputs of compactions, Spare for deletes, and
+// Last for the rewrite of one SSTable. The disk is called full as soon as new data is rejected.
 type diskManager struct {
 	*disk.Space
 	db *DB
 	fs *disk.FS // also DB.opts.FS
 
 	sleep      diskSleep
-	wake       chan struct{}
-	tableBytes atomic.Int64 // size of the local SSTables, including obsolete ones
+	wake       chan struct{} // signaled to request a measurement
+	tableBytes atomic.Int64  // size of the local SSTables, including obsolete ones
 }
 
 const (
 	// The space is measured every measureInterval, and on demand at most every measurePause.
-	measureInterval, measurePause = time.Second, 20 * time.Millisecond
+	measureInterval = time.Second
+	measurePause    = 20 * time.Millisecond
 	// fullFlushInterval is how often deletes are flushed while the disk is full.
 	fullFlushInterval = 500 * time.Millisecond
 	// probeInterval lets an idle database notice a hung disk within 10 seconds.
@@ -92,10 +97,12 @@ func (d *diskManager) init(db *DB) (prewriteBytes int64) {
 	_, capacity, _ := vfs.Usage(o.FS, db.dir) // 0 if it is unknown
 	c := disk.Config{MemtableBytes: o.MemtableBytes, PrewriteBytes: o.prewriteBytes(capacity),
 		ReserveBytes: o.ReserveBytes, HasBallast: o.Ballast, Compaction: o.Compaction}
+
 	watchdog := disk.NewWatchdog(db.log, func(s disk.Stall) {
 		d.SetStall(s)
 		db.events.observe(EventDiskStall, func() error { return s.Err })
 	})
+
 	d.db = db
 	d.wake = make(chan struct{}, 1)
 	d.Space = disk.NewSpace(c, &disk.FS{FS: o.FS, Watchdog: watchdog}, db.dir, db.log, d.observe)
@@ -131,6 +138,8 @@ func (d *diskManager) observe(u *disk.Usage) {
 
 	open := d.tableBytes.Load()
 	db.mu.Unlock()
+
+	// The WAL records of each memtable end where those of the next one start.
 	for _, m := range slices.Concat([]*memtable{s.mem}, s.frozen) { // newest first
 		bytes := int64(end - min(m.start, end))
 		end = m.start
@@ -160,8 +169,9 @@ func isRoutine(s *disk.State, c *kv.Content) bool {
 	return s.Full == nil && s.Stall.Err == nil && int64(len(c.Record)) <= s.WriteLimit
 }
 
-// admit decides about a batch before it takes the commit lock. It returns the size up to which the
-// batch may fill the memtable without calling DB.makeRoom.
+// admit returns an error if the state of the disk forbids a batch. It runs before the commit lock
+// is taken. limit is the size up to which the batch may fill the memtable without calling
+// DB.makeRoom.
 func (d *diskManager) admit(ctx context.Context, c *kv.Content) (limit int64, err error) {
 	s := d.refresh()
 	if isRoutine(s, c) {
@@ -198,13 +208,14 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	db := d.db
 	s := d.State()
 	need := 2 * int64(len(c.Record)) // in the WAL and in an SSTable
-	if need <= s.Spare || c.Ranges == c.Count {
+	hasOnlyRanges := c.Ranges == c.Count
+	if need <= s.Spare || hasOnlyRanges {
 		return nil
 	}
 
 	db.mu.Lock()
-	last := uint64(db.published.Seq())
-	isPinned := db.snapshots.Len() > db.txns.open
+	last := uint64(db.published.Seq()) // the sweep must reach this sequence number
+	hasSnapshots := db.snapshots.Len() > db.txns.open
 	db.mu.Unlock()
 
 	if !c.HasPuts {
@@ -223,7 +234,14 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 		time.Sleep(measurePause)
 	}
 
-	if need <= s.Spare || (!c.HasPuts && !isPinned && need <= s.Free+s.Ballast) {
+	if need <= s.Spare {
+		return nil
+	}
+
+	// Deletes are sure to free space later, unless a snapshot retains the deleted data. They may
+	// then take all the space that is left.
+	willFreeSpace := !c.HasPuts && !hasSnapshots
+	if willFreeSpace && need <= s.Free+s.Ballast {
 		return nil
 	}
 	return d.Refuse(s, need)
@@ -237,8 +255,9 @@ func (d *diskManager) admitData(bytes int64) error {
 	return d.Admit(d.Measure(), bytes)
 }
 
-// settle waits until the cleaner has deleted the obsolete SSTables, and then measures the space.
-func (d *diskManager) settle() *disk.State {
+// measureAfterCleanup waits until the cleaner has deleted the obsolete SSTables, and then measures
+// the space.
+func (d *diskManager) measureAfterCleanup() *disk.State {
 	db := d.db
 	db.mu.Lock()
 	for (db.cleaning || len(db.cleanQueue) > 0) && !db.closing {
@@ -264,10 +283,10 @@ func (d *diskManager) loop() {
 			d.db.trimLog()
 		}
 
-		if s.Full != nil && (s.Spare < s.WriteLimit ||
-			(time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind())) &&
-			d.flushDeletes() {
-			flushed = time.Now()
+		if d.shouldFlushDeletes(s, flushed) {
+			if hasStarted := d.flushDeletes(); hasStarted {
+				flushed = time.Now()
+			}
 		}
 
 		d.db.pace.noticeSpace()
@@ -278,6 +297,19 @@ func (d *diskManager) loop() {
 			probed = time.Now()
 		}
 	}
+}
+
+// shouldFlushDeletes reports whether a full disk calls for flushDeletes, which last started a flush
+// at the given time. The flush cannot wait if the space for deletes runs out before the memtable
+// is full.
+func (d *diskManager) shouldFlushDeletes(s *disk.State, flushed time.Time) bool {
+	if s.Full == nil {
+		return false
+	}
+	if s.Spare < s.WriteLimit {
+		return true
+	}
+	return time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind()
 }
 
 // await waits until the next measurement is due. It returns false when the DB is closing.
@@ -311,6 +343,7 @@ func (d *diskManager) flushDeletes() bool {
 		return false
 	}
 	defer db.commit.Unlock()
+
 	db.mu.Lock()
 	mayStall := len(db.frozen) > 0 || db.isCleanerBehindLocked()
 	db.mu.Unlock()

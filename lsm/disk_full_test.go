@@ -284,7 +284,7 @@ func TestMergeWithoutRoomDoesNotPauseTheSweep(t *testing.T) {
 		s.db.mu.Lock()
 		cp.beginJobLocked(merge)
 		s.db.mu.Unlock()
-		cp.endJob(merge, errNoRoom)
+		cp.endJob(merge, errNoSpace)
 		s.db.mu.Lock()
 		cp.retryAfter = time.Now().Add(time.Hour) // as if every retry failed
 		s.db.mu.Unlock()

@@ -11,11 +11,12 @@ import (
 // maxRefreshWait bounds the wait for a measurement, because the disk may hang.
 const maxRefreshWait = 50 * time.Millisecond
 
-// diskSleep suspends the measurements of free space while nothing depends on them.
+// diskSleep suspends the periodic measurements of free space while nothing depends on them, so that
+// an idle database does not wake every second.
 type diskSleep struct {
-	// ended is nil while the state is current. Otherwise the next measurement closes it.
+	// ended is nil unless the measurements are suspended. The next measurement closes the channel.
 	ended atomic.Pointer[chan struct{}]
-	seq   sstable.Seq // at the last tick; used only by diskManager.loop
+	seq   sstable.Seq // the last write at the previous tick; used only by diskManager.loop
 }
 
 func (s *diskSleep) isActive() bool { return s.ended.Load() != nil }
@@ -34,12 +35,12 @@ func (d *diskManager) sleepIfIdle() bool {
 	db := d.db
 	db.mu.Lock()
 	seq := db.published.Seq()
-	isBusy := seq != d.sleep.seq || db.jobs > 0 || db.compactor.lacksRoom
+	isBusy := seq != d.sleep.seq || db.jobs > 0 || db.compactor.lacksSpace
 	db.mu.Unlock()
 
 	d.sleep.seq = seq
-	if isBusy || d.State().IsLow || db.failure.Load() != nil || db.opts.RejectWhenStalled ||
-		db.opts.OnEvent != nil {
+	isMonitored := db.opts.RejectWhenStalled || db.opts.OnEvent != nil
+	if isBusy || d.State().IsLow || db.failure.Load() != nil || isMonitored {
 		return true
 	}
 

@@ -34,6 +34,7 @@ func (db *DB) EstimateKeys(prefix []byte) uint64 {
 			first := t.Smallest.User
 			if bytes.Compare(first[:min(len(first), len(prefix))], prefix) <= 0 &&
 				bytes.Compare(t.Largest.User, prefix) >= 0 {
+				// A tombstone is not a key itself, and also deletes one.
 				n += int64(t.Entries) - int64(t.Shadowed) - 2*int64(t.Tombstones)
 			}
 		}
@@ -62,12 +63,14 @@ func (db *DB) Size() (Size, error) {
 		return Size{}, err
 	}
 	defer db.endCall()
+
 	local, err := datadir.TotalBytes(db.opts.FS, db.dir)
 	tierCache, tierErr := db.tiering.cache.FileBytes()
 	restoreCache, restoreErr := db.restore.cache.FileBytes()
 	if err := cmp.Or(err, tierErr, restoreErr); err != nil {
 		return Size{}, fmt.Errorf("get the size of the database: %w", err)
 	}
+
 	size := Size{Local: local + uint64(tierCache+restoreCache)}
 	for _, t := range db.tablesWhere(func(t *table) bool { return t.remote != nil }) {
 		size.Remote += t.size().Remote
@@ -100,7 +103,7 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 	for level, tables := range s.version.tables {
 		isSorted := level > 0 && level != ValueLevel
 		if isSorted {
-			tables = tables[find(tables, lower):]
+			tables = tables[findTable(tables, lower):]
 		}
 
 		for _, t := range tables {

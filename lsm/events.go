@@ -83,12 +83,14 @@ func (q *eventQueue) emitLocked(e Event) {
 	if q.isClosed {
 		return
 	}
+
 	e.Time = time.Now()
 	q.queue = append(q.queue, e)
 	if len(q.queue) > maxQueuedEvents {
 		q.queue[1].Dropped = q.queue[0].Dropped + 1
 		q.queue = q.queue[1:]
 	}
+
 	if !q.isDelivering {
 		q.isDelivering = true
 		q.delivery.Go(q.deliver)
@@ -105,15 +107,16 @@ func (q *eventQueue) observe(kind EventKind, cause func() error) {
 	q.mu.Lock()
 	defer q.mu.Unlock()
 
-	was, held := q.current[kind]
+	was, isCurrent := q.current[kind]
 	err := cause()
 	isPermanent := errors.Is(err, ErrReadOnly)
 	switch {
 	case errors.Is(err, ErrClosed):
-	case err != nil && !held, isPermanent && !was.isPermanent:
+	// Close neither begins nor ends a condition.
+	case err != nil && !isCurrent, isPermanent && !was.isPermanent:
 		q.current[kind] = condition{time.Now(), isPermanent}
 		q.emitLocked(Event{Kind: kind, Err: err})
-	case err == nil && held:
+	case err == nil && isCurrent:
 		delete(q.current, kind)
 		q.emitLocked(Event{Kind: kind, Ended: true, Duration: time.Since(was.since)})
 	}

@@ -63,7 +63,8 @@ type readTime struct {
 	valid *validity // if not nil, it is narrowed by each entry that is found alive
 }
 
-// validity is the period in which the results of a series of reads hold.
+// validity is the period in which the results of a series of reads hold, as far as expiry is
+// concerned. A transaction must commit before its validity ends.
 type validity struct {
 	from  int64 // overrides an earlier readTime.now, also in open iterators; see Txn.protect
 	until int64 // the earliest expiry time of the entries found alive; 0 for never
@@ -86,8 +87,9 @@ func (r readTime) isAlive(stored []byte) bool {
 	return true
 }
 
-// expirer keeps the time by which entries expire. Until the database has such an entry, no reader
-// reads the clock.
+// expirer is the clock for expiring entries. Until the database has such an entry, no reader reads
+// the wall clock. A snapshot keeps the time at which it was created, so the expirer also tracks the
+// horizon: the time up to which entries have expired for every reader, and may be dropped.
 type expirer struct {
 	db *DB
 	// isEnabled is set under DB.mu before the first expiring entry becomes visible, and stays set.

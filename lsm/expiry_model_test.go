@@ -120,7 +120,7 @@ func (m *expiryModel) sleep() {
 // putOneKey sometimes writes more versions than an iterator steps over.
 func (m *expiryModel) putOneKey() {
 	key := m.key()
-	for range 1 + m.rand.IntN(versionsPassed+8) {
+	for range 1 + m.rand.IntN(maxVersionSteps+8) {
 		p := m.pair()
 		check(m.t, m.db.PutExpiring(key, []byte(p.value), p.expires, Sync))
 		m.live[string(key)] = p

@@ -26,8 +26,8 @@ func TestIteratorsStepOverExpiredKeysOnlyOnce(t *testing.T) {
 				if !move(it) || !bytes.Equal(it.Key(), coldKey(1000)) {
 					t.Errorf("the iterator is on %q", it.Key())
 				}
-				if it.c.reported != wantRuns {
-					t.Errorf("stepped over %d long runs of expired keys, want %d", it.c.reported, wantRuns)
+				if it.c.recordedSpans != wantRuns {
+					t.Errorf("stepped over %d long runs of expired keys, want %d", it.c.recordedSpans, wantRuns)
 				}
 				check(t, it.Close())
 			}

@@ -334,7 +334,7 @@ func (r *faultRun) write(path commitPath, size int, d Durability) *faultWrite {
 func (r *faultRun) commit(w *faultWrite, d Durability) *faultWrite {
 	if w.path >= viaIngest && r.c.capacity > 0 && r.db.disk.State().Full != nil {
 		// An ingestion measures the disk itself, so it finds space before the state shows it.
-		r.db.disk.settle()
+		r.db.disk.measureAfterCleanup()
 	}
 	before, began := r.db.Metrics().State, time.Now()
 	r.running.Store(uint32(w.path))

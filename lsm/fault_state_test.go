@@ -15,10 +15,11 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestVerdictOnEachFailure pins, for each operation that promises depend on and each class of
-// error, which state the database is in while the operation fails, and that it ends by itself, or does
-// not, when the fault is gone: the same whether the operation failed once or for a minute. A state
-// that passes must not be made final by its lasting, and one that is final must not be tried again.
+// TestVerdictOnEachFailure checks the state of the database for each class of error in each
+// operation on which durability depends. It also checks whether the database recovers by itself
+// once the fault is gone. The result must be the same whether the operation failed once or for a
+// minute: a transient failure must not become permanent because it lasts, and a permanent one must
+// not be retried.
 func TestVerdictOnEachFailure(t *testing.T) {
 	const (
 		healthy   = "healthy"
@@ -144,7 +145,8 @@ func TestVerdictOnEachFailure(t *testing.T) {
 	}
 }
 
-// badVerdict says what is wrong with how a failure is told: as what it is, and with its cause.
+// badVerdict describes what is wrong with the report of a failure, which must have the right kind
+// and include its cause.
 func badVerdict(err error, want, then string, cause error) string {
 	final := errors.Is(err, ErrReadOnly)
 	full := errors.Is(cause, syscall.ENOSPC) || errors.Is(cause, syscall.EDQUOT)

@@ -47,9 +47,10 @@ func (db *DB) flushLoop() {
 			continue
 		}
 
-		// Lost entries are a permanent failure, because a retry cannot find them. The WAL still has
-		// them.
-		_ = db.rejectWrites("flush a memtable", err, !errors.Is(err, errEntriesLost))
+		// If the memtable has lost entries, a retry cannot find them, so that failure is permanent.
+		// The WAL still has them.
+		isTransient := !errors.Is(err, errEntriesLost)
+		_ = db.rejectWrites("flush a memtable", err, isTransient)
 		select {
 		case <-db.done:
 		case <-time.After(pause):
@@ -67,7 +68,9 @@ func (db *DB) awaitFlush() bool {
 		if db.closing {
 			return false
 		}
-		if (f != nil && f.transient) || (f == nil && len(db.frozen) > 0) {
+		mustResume := f != nil && f.transient
+		mustFlush := f == nil && len(db.frozen) > 0
+		if mustResume || mustFlush {
 			return true
 		}
 		db.work.Wait()
@@ -94,6 +97,7 @@ func (db *DB) flushAndPrepare() error {
 func (db *DB) flushOldest() error {
 	procs.Begin()
 	defer procs.End()
+
 	db.mu.Lock()
 	if len(db.frozen) == 0 {
 		db.mu.Unlock()
@@ -103,12 +107,14 @@ func (db *DB) flushOldest() error {
 	began := time.Now()
 	db.pace.flushBegan = began
 	db.mu.Unlock()
+
 	if m.isMostlyUnsynced(db.wal.Load().Durable()) {
 		db.segments.PreventReuse(m.segment)
 	}
 	db.published.Wait(m.lastSeq) // until all reserved entries are inserted
 
-	large := 2*m.used > int64(len(m.arena.Bytes))
+	// Write the SSTable, and install it with an edit that makes the WAL segment of m obsolete.
+	isLarge := 2*m.used > int64(len(m.arena.Bytes))
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireTables() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
@@ -120,11 +126,14 @@ func (db *DB) flushOldest() error {
 	if err != nil {
 		return err
 	}
+
 	e.Added = added
 	e.Deleted = db.state.Load().ranges.Within(m.base, m.lastSeq)
 	if err := db.install(e, m); err != nil {
 		return err
 	}
+
+	// Update the estimates that control throttling and compactions.
 	event := Event{Kind: EventFlush, Duration: time.Since(began)}
 	db.mu.Lock()
 	raw := uint64(0)
@@ -138,7 +147,7 @@ func (db *DB) flushOldest() error {
 	db.counters.flushed.Add(event.BytesWritten)
 	db.pace.space.overwriteShare = 1 - insertShare
 	// The time of a small flush is mostly syncs, which would distort the rate.
-	if large && len(added) > 0 {
+	if isLarge && len(added) > 0 {
 		db.pace.flushedLocked(raw, time.Since(began))
 		if added[len(added)-1].Level == compaction.NumLevels-1 {
 			insertShare = 0 // the new keys have bypassed level 0
@@ -147,6 +156,7 @@ func (db *DB) flushOldest() error {
 	}
 	db.pace.updateLocked()
 	db.mu.Unlock()
+
 	db.events.emit(event)
 	db.retireSegments(m.segment)
 	return nil
@@ -163,6 +173,7 @@ func (m *memtable) isMostlyUnsynced(durable wal.Pos) bool {
 	return durable+max((m.end-m.start)/2, minUnsyncedBytes) < m.end
 }
 
+// retireSegments recycles or deletes the WAL segments up to number, whose memtables are flushed.
 func (db *DB) retireSegments(number uint64) {
 	log := db.wal.Load()
 	err := log.Release(number)
@@ -170,12 +181,14 @@ func (db *DB) retireSegments(number uint64) {
 		// Reject writes now, before a writer gets an in-doubt error.
 		_ = db.fail("write the WAL", failed)
 	}
+
 	if err == nil {
 		err = db.segments.Retire(number)
 	}
 	if err != nil && !errors.Is(err, wal.ErrClosed) { // Close may have closed the WAL already
 		db.log.Warn("cannot recycle a WAL segment", "segment", number, "error", err)
 	}
+
 	if db.disk.State().IsLow || db.failure.Load() != nil {
 		db.trimLog()
 	}
@@ -205,8 +218,9 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 		return nil, nil
 	}
 
+	// Prepare the output.
 	var yielder procs.Yielder
-	it := m.walk(db.sortMemtable(m, m.lastSeq, &yielder))
+	it := m.newIter(db.sortMemtable(m, m.lastSeq, &yielder))
 	mark := db.dirSync.Mark()
 	w, err := db.createTable(db.expectedLevel(it))
 	if err != nil {
@@ -218,8 +232,8 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if isBriefRun && w.shadow.older.hasValueFiles() {
 		w.shadow.separated = &separatedCount{older: w.shadow.older}
 	}
-
 	w.Clear(deleted.Newest())
+
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
 	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil,
@@ -251,7 +265,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	return added, nil
 }
 
-// expectedLevel predicts the level in which an SSTable with the entries of it will stay, which
+// expectedLevel predicts the level in which an SSTable with the given entries will stay, which
 // determines its compression. When keys are written in order, the SSTable overlaps no other and is
 // moved to the bottom level without being rewritten. For the first SSTable of a database, the
 // result is 0.
@@ -316,23 +330,28 @@ func copyNewest(
 	w *flushOutput, it sstable.Iterator, snapshots []sstable.Seq, horizon int64,
 	deleted rangedel.View, older *version, yielder *procs.Yielder,
 ) (read, written uint64, err error) {
-	var user []byte
-	stripe := 0
-	credit := flushYieldBytes
+	// The snapshots divide the sequence numbers into stripes, which are numbered from the oldest.
+	// No reader can tell the versions of a key within a stripe apart, so only the newest is kept.
+	var user []byte           // the key of the previous entry
+	stripe := 0               // its stripe
+	credit := flushYieldBytes // bytes until the next yield
 	for ok, first := it.First(), true; ok; ok = it.Next() {
 		read++
 		k := it.Key()
-		at, _ := slices.BinarySearch(snapshots, k.Seq()) // the number of snapshots older than k
+		at, _ := slices.BinarySearch(snapshots, k.Seq()) // the stripe of k
 		credit -= len(k.User) + 8
 		if credit < 0 {
 			credit = flushYieldBytes
 			yielder.Yield()
 		}
+
 		if !first && at == stripe && bytes.Equal(k.User, user) {
 			continue
 		}
+		user = k.User // no copy is needed: the arena outlives the loop
+		stripe = at
+		first = false
 
-		user, stripe, first = k.User, at, false // no copy is needed: the arena outlives the loop
 		if k.Seq() <= deleted.Over(k.User) {
 			continue
 		}
@@ -435,8 +454,9 @@ func (db *DB) resumeWrites() error {
 	}
 
 	db.removeLeftovers()
-	// If a failed edit of an ingestion took effect, recovery expects the WAL to continue after the
-	// sequence numbers of its tables, so the edit must be revoked before the next write.
+
+	// A failed edit of an ingestion may have taken effect. Recovery would then expect the WAL to
+	// continue after the sequence numbers of its tables, so revoke the edit before the next write.
 	if db.ingester.unrevoked.Load() {
 		if err := db.resolveFailedEdits(); err != nil {
 			return err
@@ -448,6 +468,7 @@ func (db *DB) resumeWrites() error {
 		return err // still no disk space: the next memtables would have no WAL segment
 	}
 
+	// The flushes have made the failed WAL obsolete, so its replacement may get records.
 	db.commit.Lock()
 	db.commit.unproven = nil
 	db.commit.Unlock()

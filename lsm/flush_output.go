@@ -14,21 +14,23 @@ import (
 // flushOutput writes the files of one flush: an SSTable for level 0, and value files if there are
 // values to separate.
 //
-// If treeEnd is set, the keys after it form a second SSTable, which goes to the bottom level. Only
-// flushes and ingestions extend the tree, and they take turns, so nothing can overlap it. It must
-// not go to level 0: a merge there that includes only one of the two would break its order.
+// treeEnd is the largest key in all existing SSTables, or nil; see appendedAfter. If it is set, the
+// keys after it form a second SSTable, which goes directly to the bottom level. Only flushes and
+// ingestions extend the key range of the tree, and they take turns, so nothing can overlap that
+// SSTable. It must not go to level 0, which is ordered by sequence number: a merge there that
+// includes only one of the two SSTables would break that order.
 type flushOutput struct {
-	keys       *tableWriter
+	keys       *tableWriter // the SSTable for level 0
 	appended   *tableWriter // nil until the first key after treeEnd
 	valueFiles []*tableWriter
 
 	treeEnd   []byte
-	hasKeys   bool        // keys has an entry
-	cleared   sstable.Seq // see sstable.Writer.Clear
-	separates bool
+	hasKeys   bool            // keys has an entry
+	cleared   sstable.Seq     // see sstable.Writer.Clear
+	separates bool            // large values go to value files
 	isBehind  bool            // the memtable had to wait for an earlier flush
-	values    []sstable.Entry // point into the memtable
-	bytes     int             // of values
+	values    []sstable.Entry // separated values for finish; they point into the memtable
+	bytes     int             // total size of values
 	reference []byte          // buffer
 }
 
@@ -48,6 +50,7 @@ func (o *flushOutput) add(k sstable.Key, value []byte) error {
 	if !o.separates || !isSeparable(k, value, o.keys.db.opts.BlockBytes) {
 		return w.Add(k, value)
 	}
+
 	o.values = append(o.values, sstable.Entry{Key: k, Value: value})
 	o.bytes += len(value)
 	o.reference = sstable.AppendReference(o.reference[:0], len(value))

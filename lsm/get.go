@@ -101,8 +101,11 @@ func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 // opposite order, a flush and a compaction between the two loads could drop the version that is
 // visible at the older sequence number, and the key would appear to be missing.
 func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
-	when := readTime{now: db.expiry.now()} // first, because a renewal may go to a newer state
-	cell := db.readers.Enter()
+	// Read the clock first. A key may be renewed in a newer state, and would appear to have expired
+	// if the older state were read at a later time.
+	when := readTime{now: db.expiry.now()}
+
+	cell := db.readers.Enter() // an RCU section, in which the state is not freed
 	s := db.state.Load()
 	if s == nil {
 		cell.Exit()
@@ -110,6 +113,7 @@ func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
 	}
 	value, err := s.get(dst, key, db.published.Seq(), when, wait, limit)
 	cell.Exit()
+
 	if err == errRemote && wait == readLocalFirst {
 		return db.getRemote(dst, key, nil, readRemote, nil, limit)
 	}

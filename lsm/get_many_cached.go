@@ -12,9 +12,10 @@ const (
 	minProbedKeys = 4
 )
 
-// readCached sets those values that are ordinary puts in cached blocks, and notes the keys that no
-// filter admits. readLocal looks up all other keys again, so readCached gives up after a group in
-// which they were the majority.
+// readCached is the first pass of MultiGet. It resolves two kinds of keys: those whose value is an
+// ordinary put in a cached block, and those that every bloom filter excludes. readLocal looks up
+// all other keys again, which wastes the work done here. readCached therefore gives up after a
+// group in which it has resolved less than half of the keys.
 func (g *batchGet) readCached(values [][]byte) {
 	if len(g.keys) < minProbedKeys || len(g.state.ranges) > 0 {
 		return
@@ -29,7 +30,8 @@ func (g *batchGet) readCached(values [][]byte) {
 	}
 }
 
-// probe implements readCached for one group, and returns how many keys it has resolved.
+// probe implements readCached for one group, and returns how many keys it has resolved. It takes
+// each step of a lookup for all keys before the next step, so that their cache misses overlap.
 func (g *batchGet) probe(from, to int) (resolved int) {
 	keys := g.keys[from:to]
 	values := g.cached[from:to]

@@ -29,23 +29,29 @@ const (
 	minIdleFlushBytes = 1 << 20
 	// While writes continue, the same check runs every busyFlushAfter, and the flush must reclaim
 	// 1/busyFlushShare of the tree. At a few writes per second, a memtable takes hours to fill.
-	busyFlushAfter, busyFlushShare = 5 * time.Second, 32
+	busyFlushAfter = 5 * time.Second
+	busyFlushShare = 32
 	// Only SSTables record when their entries expire, so a memtable of minIdleFlushBytes that has
 	// such entries is flushed after expiringFlushAfter without writes.
 	expiringFlushAfter = 5 * time.Second
 )
 
-// idleDetector detects that writes have stopped. Commits only make sure that a timer is running.
-// The timer checks whether the sequence number has changed since it was set. DB.mu guards the
-// fields that have no synchronization of their own.
+// idleDetector detects that writes have stopped, which begins an idle period. It then lets the
+// compactor start optional jobs, and flushes the memtable if its deletes would free much space.
+//
+// Commits must be fast, so they only make sure that a timer is running. The timer checks whether
+// the sequence number has changed since it was set. A second timer, alarm, causes a check at a
+// later time without a write, for example when entries expire.
+//
+// DB.mu guards the fields that have no synchronization of their own.
 type idleDetector struct {
 	db *DB
 
-	account        compaction.Account
-	timer          *time.Timer // nil in read-only mode
-	seen           sstable.Seq
-	idle           bool // no write since seen; the compactor may have idle work
-	snapshotClosed bool // a snapshot was closed since the timer was set
+	account        compaction.Account // decides how much idle work the writes have earned
+	timer          *time.Timer        // nil in read-only mode
+	seen           sstable.Seq        // the last write when timer was set
+	idle           bool               // no write since seen; the compactor may have idle work
+	snapshotClosed bool               // a snapshot was closed since the timer was set
 
 	alarm   *time.Timer   // see checkAfterLocked; nil if it is not set
 	alarmAt time.Duration // when it fires, as a value of DB.uptime
@@ -58,7 +64,7 @@ type idleDetector struct {
 
 // armLocked sets the timer, unless there is no idle work, and reports whether it did. The caller
 // holds DB.mu.
-func (d *idleDetector) armLocked() (looks bool) {
+func (d *idleDetector) armLocked() (isArmed bool) {
 	d.idle = false
 	if d.timer == nil || d.db.closing {
 		return false
@@ -84,9 +90,18 @@ func (d *idleDetector) armLocked() (looks bool) {
 // DB.mu.
 func (d *idleDetector) checkAfterLocked(wait time.Duration) {
 	at := d.db.uptime() + wait
-	if d.db.closing || (d.alarm != nil && (d.alarmAt <= at || !d.alarm.Stop())) {
+	if d.db.closing {
 		return
 	}
+	if d.alarm != nil {
+		if d.alarmAt <= at {
+			return
+		}
+		if hasFired := !d.alarm.Stop(); hasFired {
+			return
+		}
+	}
+
 	d.alarm = time.AfterFunc(wait, d.onAlarm)
 	d.alarmAt = at
 }
@@ -150,14 +165,14 @@ func (d *idleDetector) onTimer() {
 	if s := d.db.disk.State(); s.Capacity == 0 || s.IsLow || d.db.disk.sleep.isActive() {
 		signal(d.db.disk.wake)
 	}
-	if of := d.poll(); of > 0 && d.flushReclaims(of) {
+	if treeShare := d.poll(); treeShare > 0 && d.flushReclaims(treeShare) {
 		_ = d.db.Flush() // the next writer gets the error
 	}
 }
 
-// poll wakes the compactor if writes have stopped. A nonzero result allows a flush that reclaims at
-// least 1/of of the tree.
-func (d *idleDetector) poll() (of uint64) {
+// poll wakes the compactor if writes have stopped. A result of 0 forbids a flush. Any other allows
+// a flush that reclaims at least 1/treeShare of the tree.
+func (d *idleDetector) poll() (treeShare uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
 
@@ -171,9 +186,12 @@ func (d *idleDetector) poll() (of uint64) {
 	}
 
 	d.db.bulk.pollLocked()
-	was := d.written.Swap(false) // before reading the sequence number, or a commit could be missed
-	if d.seen != d.db.published.Seq() || len(d.db.frozen) > 0 || d.db.jobs > 0 {
-		if was {
+
+	// Clear written before reading the sequence number, or a commit could be missed.
+	wasWritten := d.written.Swap(false)
+	isBusy := d.seen != d.db.published.Seq() || len(d.db.frozen) > 0 || d.db.jobs > 0
+	if isBusy {
+		if wasWritten {
 			d.written.Store(true)
 		}
 		d.armLocked()
@@ -195,12 +213,12 @@ func (d *idleDetector) poll() (of uint64) {
 
 	d.idle = true
 	d.db.work.Broadcast()
-	return math.MaxUint64
+	return math.MaxUint64 // any share of the tree suffices
 }
 
 // flushReclaims estimates whether flushing the memtable would let compactions reclaim enough space:
-// at least minIdleFlushBytes, the size of the memtable's contents, and 1/of of the tree.
-func (d *idleDetector) flushReclaims(of uint64) bool {
+// at least minIdleFlushBytes, the size of the memtable's contents, and 1/treeShare of the tree.
+func (d *idleDetector) flushReclaims(treeShare uint64) bool {
 	s := d.db.acquireState() // not nil, because the caller is between beginCall and endCall
 	defer d.db.releaseState(s)
 
@@ -219,7 +237,8 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
 	}
-	if hasExpiring && used >= minIdleFlushBytes && of != busyFlushShare &&
+	isIdle := treeShare != busyFlushShare
+	if hasExpiring && used >= minIdleFlushBytes && isIdle &&
 		d.isQuietFor(expiringFlushAfter) {
 		return true
 	}
@@ -229,18 +248,19 @@ func (d *idleDetector) flushReclaims(of uint64) bool {
 		total += uint64(level.bytes + level.valueBytes)
 	}
 
-	least := max(minIdleFlushBytes, uint64(used), total/of)
-	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= least {
+	// Count what the range tombstones of the memtables delete, and then what the entries shadow.
+	minBytes := max(minIdleFlushBytes, uint64(used), total/treeShare)
+	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= minBytes {
 		return true
 	}
-	if total < least {
+	if total < minBytes {
 		return false
 	}
 
 	d.db.published.Wait(last)
 	d.estimating.Lock()
 	defer d.estimating.Unlock()
-	return m.shadowedBytes(s.version, used) >= least
+	return m.shadowedBytes(s.version, used) >= minBytes
 }
 
 // consumeLocked reports, once per idle period, that nothing has been written up to now. The caller
@@ -268,7 +288,8 @@ type memoryTrimmer struct {
 func (t *memoryTrimmer) start(db *DB) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.db, t.timer = db, time.AfterFunc(trimAfter, t.trim)
+	t.db = db
+	t.timer = time.AfterFunc(trimAfter, t.trim)
 }
 
 // schedule sets the next trim to trimAfter from now. The caller may hold any lock of the DB.
@@ -304,13 +325,14 @@ func (t *memoryTrimmer) trim() {
 
 	db.arenas.ReleaseSpare()
 	db.writers.empty()
+
 	const step = 64 << 20 // bytes released per acquisition of the commit lock
 	for from, more := int64(0), true; more; from += step {
 		if !db.commit.TryLock() {
 			t.schedule()
 			return
 		}
-		// This also means not closed, so the arena is mapped.
+		// Close records a failure, so without one the arena is still mapped.
 		more = db.failure.Load() == nil
 		if more {
 			m := db.commit.mem

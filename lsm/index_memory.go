@@ -10,9 +10,12 @@ import (
 	"kvd/sstable"
 )
 
-// indexBalancer gives Options.IndexBytes to the local SSTables that have the most reads per byte of
-// filter and index, and pages the others. Only reads of paged SSTables start a round, so it costs
-// nothing while the memory suffices or the database is idle.
+// indexBalancer decides which SSTables keep their filter and index in memory, if Options.IndexBytes
+// does not suffice for all. The others are paged: they read those parts through the block cache.
+//
+// Each SSTable counts a random sample of its reads. A round ranks the local SSTables by reads per
+// byte of filter and index, and gives the memory to the highest. Only reads of paged SSTables start
+// a round, so the balancer costs nothing while the memory suffices or the database is idle.
 type indexBalancer struct {
 	isShort    atomic.Bool  // an SSTable has been paged for lack of memory
 	pagedReads atomic.Int64 // samples since the last round; a round starts at roundSamples
@@ -20,7 +23,7 @@ type indexBalancer struct {
 }
 
 const (
-	readsPerSample = 16
+	readsPerSample = 16 // on average, one in this many reads is counted
 	// A round waits for this many samples, plus one for each SSTable that it has to examine.
 	roundSamples = 32
 	// An SSTable in memory is ranked with residentFactor * (samples + residentSamples), so that
@@ -58,10 +61,10 @@ type indexClaim struct {
 	rank    float64
 }
 
-// claims returns the claims of v, strongest first, and the memory for them. It halves the samples,
-// so that the ranks follow the workload.
-func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, room int64) {
-	room = limit
+// claims returns the claims of the SSTables of v, highest rank first, and the memory that is
+// available to them. It halves the samples, so that the ranks follow the workload.
+func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, available int64) {
+	available = limit
 	total := int64(0)
 	for _, t := range slices.Concat(v.tables[:]...) {
 		r := t.readerIfOpen()
@@ -77,11 +80,12 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 			samples = residentFactor * (samples + residentSamples)
 		}
 
-		// A new SSTable has had no time to be read. A corrupt one needs its index for the repair.
-		isExempt := t.remote != nil || t.sawCorruption.Load() ||
-			(!isPaged && t.since > b.generation)
+		// Some SSTables keep their state without a rank. A new one has had no time to be read, and
+		// a corrupt one needs its index for the repair.
+		isNewInMemory := !isPaged && t.since > b.generation
+		isExempt := t.remote != nil || t.sawCorruption.Load() || isNewInMemory
 		if isExempt && !isPaged {
-			room -= bytes
+			available -= bytes
 		} else if !isExempt && samples > 0 {
 			rank := float64(samples) / float64(bytes)
 			claims = append(claims, indexClaim{t, bytes, isPaged, rank})
@@ -89,12 +93,12 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, ro
 	}
 
 	if total > limit {
-		room -= limit/indexHeadroom + total/pagedFraction
+		available -= limit/indexHeadroom + total/pagedFraction
 	}
 
 	b.generation = v.generation
 	slices.SortFunc(claims, func(a, b indexClaim) int { return cmp.Compare(b.rank, a.rank) })
-	return claims, room
+	return claims, available
 }
 
 // runRound reopens the SSTables whose rank has changed. It never exceeds the limit, so the memory
@@ -107,20 +111,22 @@ func (b *indexBalancer) runRound(db *DB) {
 
 	s := db.acquireTables()
 	defer db.releaseState(s)
+	// The negative count delays the next round by one sample per SSTable; see roundSamples.
 	defer b.pagedReads.Store(-int64(len(slices.Concat(s.version.tables[:]...))))
 
-	claims, room := b.claims(s.version, db.opts.IndexBytes)
+	claims, available := b.claims(s.version, db.opts.IndexBytes)
 	readers := make(map[*table]*sstable.Reader)
 	for _, c := range claims {
-		fits := c.bytes <= room
-		limit := int64(0)
+		fits := c.bytes <= available
+		limit := int64(0) // makes the new reader paged
 		if fits {
-			room -= c.bytes
+			available -= c.bytes
 			limit = db.opts.IndexBytes
 		}
 
 		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
-		if unloads := !fits && !c.isPaged; (!loads && !unloads) || db.ctx.Err() != nil {
+		unloads := !fits && !c.isPaged
+		if (!loads && !unloads) || db.ctx.Err() != nil {
 			continue
 		}
 
@@ -155,7 +161,8 @@ func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
 	s := db.state.Load()
 	base := s.version
 	for t, r := range readers {
-		// A job may rely on DB.busy alone to keep its reader open.
+		// A job may rely on DB.busy alone to keep its reader open, so a busy SSTable keeps its
+		// reader, as does an obsolete one. The new reader is then retired instead.
 		if base.byNum[t.meta.Num] == t && !db.busy[t.meta.Num] {
 			r = t.reader.Swap(r)
 		}

@@ -148,7 +148,9 @@ const (
 	ingestFlushesMax   = 4
 )
 
-// ingestion is one call of Ingest.
+// ingestion is one call of Ingest. It first brings the files into the data directory (prepare). It
+// then stamps them, which writes a file number and a sequence number into each footer, and installs
+// them while writers are blocked (commit).
 //
 // The tables are installed only while all memtables are empty. As without ingestion, everything in
 // SSTables is then older than everything in memtables, and the WAL continues directly after the
@@ -174,6 +176,7 @@ func (in *ingestion) admitPair(bytes int) error {
 	return in.refusal
 }
 
+// newTable allocates the number of a file of the ingestion.
 func (in *ingestion) newTable() uint64 {
 	num := in.db.beginTable()
 	in.nums = append(in.nums, num)
@@ -261,8 +264,9 @@ func (in *ingestion) flushBacklog() error {
 	return in.db.Flush()
 }
 
-// commit stamps the tables and installs them. If writers use up the gap meanwhile, it stamps the
-// tables again with a larger one.
+// commit stamps the tables and installs them. Their sequence numbers lie a gap ahead of the last
+// write; see ingestSeqGap. If writers use up the gap meanwhile, commit stamps the tables again with
+// a larger one.
 func (in *ingestion) commit(ctx context.Context) error {
 	db := in.db
 	db.ingester.committing.Lock()
@@ -291,6 +295,8 @@ func (in *ingestion) commit(ctx context.Context) error {
 			db.closeUnlisted(opened)
 			return err
 		}
+
+		// blockWriters has returned with the commit lock.
 		if db.commit.lastSeq < metas[0].MinSeq {
 			defer db.commit.Unlock()
 			return in.install(metas, opened)
@@ -362,6 +368,7 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 		}
 		return err
 	}
+
 	db.commit.lastSeq = last
 	// Later writes must go to a new memtable, or a reader that still has the previous read state
 	// would see them without the tables. If rotate fails, it rejects writes until one succeeds.
@@ -372,6 +379,7 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 	db.ranges.writes++ // so that acquireView does not pair an older state with the new numbers
 	db.setStateLocked(db.commit.mem, db.frozen, db.state.Load().version)
 	db.mu.Unlock()
+
 	db.published.Publish(first, last)
 	for _, m := range metas {
 		db.counters.ingested.Add(m.Bytes)

@@ -8,13 +8,17 @@ import (
 	"kvd/lsm/internal/manifest"
 )
 
-// install makes e durable in the manifest and then makes the resulting version current. flushed, if
-// not nil, is the memtable whose contents e adds. It must be the oldest frozen memtable.
+// install changes the set of SSTables. It makes the edit e durable in the manifest and then makes
+// the resulting version current. flushed, if not nil, is the memtable whose contents e adds. It
+// must be the oldest frozen memtable.
+//
+// If the write to the manifest fails, the edit may or may not survive a restart. Its new files are
+// then kept, in DB.inDoubt, until a later edit has started a new manifest.
 func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	return db.installPaced(e, flushed, nil)
 }
 
-// installPaced is install with the argument rest of openTables.
+// installPaced is like install, but calls rest, if not nil, after it has opened each new SSTable.
 func (db *DB) installPaced(e *manifest.Edit, flushed *memtable, rest func(time.Duration)) error {
 	added, err := db.openAdded(e, rest)
 	if added == nil {
@@ -49,7 +53,8 @@ func (db *DB) installOpened(
 			len(e.Added)+len(e.Removed), err)
 	}
 
-	db.ranges.end(e, next, base.byNum)
+	// Complete the edit with the range tombstones and the objects that it makes obsolete.
+	db.ranges.addEnded(e, next, base.byNum)
 	e.NextFile = db.fileNum.Load()
 	drops := objectsDroppedBy(e, db.objects, base.byNum, db.age())
 	if len(drops) > 0 {
@@ -57,8 +62,9 @@ func (db *DB) installOpened(
 		e.Age = db.age()
 	}
 
-	if err := db.manifest.Append(e, func() *manifest.Edit { return db.snapshotEdit(next, e) },
-		db.newFileNum); err != nil {
+	// If Append starts a new manifest, it writes the whole state instead of e.
+	whole := func() *manifest.Edit { return db.snapshotEdit(next, e) }
+	if err := db.manifest.Append(e, whole, db.newFileNum); err != nil {
 		db.closeUnlisted(added)
 		// The old manifest is still current, so the caller can retry the edit.
 		if !db.manifest.MayBeCurrent {
@@ -69,11 +75,12 @@ func (db *DB) installOpened(
 		return db.fail("write the manifest", err)
 	}
 
-	// The first edit after a failure is a snapshot. It may add an SSTable of the failed one again.
+	// The first edit after a failure starts a new manifest, so the failed edits can no longer take
+	// effect. Delete their files, except those that e has added again.
 	db.removeTables(missingFrom(added, db.inDoubt))
 	db.inDoubt = nil
 	db.objects = db.objects.Apply(e)
-	db.tiering.waiting.Store(int64(len(db.objects.Dropped)))
+	db.tiering.droppedCount.Store(int64(len(db.objects.Dropped)))
 
 	// Update these only once the edit is durable, because the next edit, perhaps from a compaction,
 	// may write them to a new manifest.
@@ -81,8 +88,9 @@ func (db *DB) installOpened(
 		db.logSegment = e.LogSegment
 		db.logStart = e.LogStart
 	}
-
 	db.lastSeq = max(db.lastSeq, e.LastSeq)
+
+	// Make the new version current.
 	db.mu.Lock()
 	defer db.mu.Unlock()
 
@@ -100,7 +108,7 @@ func (db *DB) installOpened(
 
 	db.ranges.live = db.ranges.live.Without(e.Ended)
 	for _, d := range drops {
-		db.tiering.held[d.Table] = struct{}{}
+		db.tiering.stillOpen[d.Table] = struct{}{}
 	}
 
 	next.succeedLocked(base, e, added)
@@ -196,9 +204,9 @@ func (db *DB) rotateManifestLocked() error {
 		return f.err
 	}
 	db.manifest.Abandon()
+
 	whole := func() *manifest.Edit {
-		return db.snapshotEdit(db.state.Load().version,
-			&manifest.Edit{})
+		return db.snapshotEdit(db.state.Load().version, &manifest.Edit{})
 	}
 	if err := db.manifest.Append(nil, whole, db.newFileNum); err != nil {
 		if !db.manifest.MayBeCurrent { // nothing is lost: the next edit also starts a new manifest
@@ -233,6 +241,7 @@ func (db *DB) raiseFormat(feature *bool) error {
 	if *feature {
 		return nil
 	}
+
 	*feature = true
 	if err := db.rotateManifestLocked(); err != nil {
 		*feature = false

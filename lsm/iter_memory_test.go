@@ -69,7 +69,7 @@ func TestClosedAndIdleIteratorsDoNotStartTheSkipList(t *testing.T) {
 	for _, it := range append(idle, scanBetweenWrites(t, db, 2)...) {
 		check(t, it.Close())
 	}
-	if m := db.commit.mem; m.links || m.held.Bytes() == 0 {
-		t.Errorf("skip list: %v, with runs of %d bytes", m.links, m.held.Bytes())
+	if m := db.commit.mem; m.usesSkiplist || m.retainedRuns.Bytes() == 0 {
+		t.Errorf("skip list: %v, with runs of %d bytes", m.usesSkiplist, m.retainedRuns.Bytes())
 	}
 }

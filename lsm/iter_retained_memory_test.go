@@ -13,8 +13,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// held is an iterator that stays open while the tree changes, with the pairs of its moment.
-type held struct {
+// openIter is an iterator that stays open while the tree changes, with the pairs that existed when
+// it was created.
+type openIter struct {
 	it         *Iter
 	keys       []string
 	pairs      map[string]string
@@ -22,8 +23,8 @@ type held struct {
 	key, value []byte // as they were handed out at the last move
 }
 
-// check says whether the iterator is where it should be, with what it handed out untouched.
-func (h *held) check() error {
+// check verifies the position of the iterator, and that the slices it has returned are unchanged.
+func (h *openIter) check() error {
 	k := h.keys[h.at]
 	if string(h.key) != k || string(h.value) != h.pairs[k] {
 		return fmt.Errorf("a held iterator is at %q = %.20q, want %q = %.20q", h.key, h.value, k,
@@ -33,7 +34,7 @@ func (h *held) check() error {
 }
 
 // move goes to the next or previous pair, or to the first.
-func (h *held) move(r *rand.Rand) error {
+func (h *openIter) move(r *rand.Rand) error {
 	ok := false
 	switch {
 	case h.key == nil || r.IntN(30) == 0:
@@ -52,9 +53,10 @@ func (h *held) move(r *rand.Rand) error {
 	return nil
 }
 
-// TestHeldMemoryIsNotReused keeps iterators open while memtables are flushed and their arenas
-// poisoned and reused, tables compacted away and cached blocks evicted. What an iterator handed
-// out stays as it is until it moves, and it walks the pairs of its moment.
+// TestHeldMemoryIsNotReused keeps iterators open while memtables are flushed, their arenas are
+// poisoned and reused, SSTables are compacted away and cached blocks are evicted. The slices that
+// an iterator has returned stay unchanged until it moves, and it returns the pairs that existed
+// when it was created.
 func TestHeldMemoryIsNotReused(t *testing.T) {
 	moves := 0
 	until := time.Now().Add(*budget)
@@ -64,7 +66,7 @@ func TestHeldMemoryIsNotReused(t *testing.T) {
 		o.CacheBytes = []int64{-1, 2 << 10, 8 << 10, 1 << 20}[seed%4]
 		db := mustOpen(t, "data", o)
 		model := map[string]string{}
-		var open []*held
+		var open []*openIter
 		for step := range 1500 {
 			key, value := fmt.Sprint(r.IntN(200)), fmt.Sprintf("%d:%x", step, make([]byte, r.IntN(100)))
 			model[key] = value
@@ -73,7 +75,7 @@ func TestHeldMemoryIsNotReused(t *testing.T) {
 			}
 			poison(db)
 			if len(open) < 6 && r.IntN(20) == 0 {
-				h := &held{it: db.NewIter(IterOptions{}), pairs: maps.Clone(model)}
+				h := &openIter{it: db.NewIter(IterOptions{}), pairs: maps.Clone(model)}
 				h.keys = slices.Sorted(maps.Keys(h.pairs))
 				if err := h.move(r); err != nil {
 					t.Fatal(err)

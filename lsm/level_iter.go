@@ -35,7 +35,7 @@ func (l *levelIter) init(tables []*table, seq sstable.Seq, o sstable.IterOptions
 // reaches reports whether there is a table i within the bounds, and no error has occurred.
 func (l *levelIter) reaches(i int) bool {
 	return i >= 0 && i < len(l.tables) && l.err == nil &&
-		l.tables[i].within(l.opts.Lower, l.opts.Upper)
+		l.tables[i].overlaps(l.opts.Lower, l.opts.Upper)
 }
 
 // enter opens table i and reports whether there is one within the bounds.
@@ -73,6 +73,7 @@ func (l *levelIter) enter(i int) bool {
 // visible reports whether the current table can have an entry up to seq.
 func (l *levelIter) visible() bool { return l.tables[l.at].meta.MinSeq <= l.seq }
 
+// leave closes the current SSTable, if one is open.
 func (l *levelIter) leave() {
 	if !l.open {
 		return
@@ -83,9 +84,9 @@ func (l *levelIter) leave() {
 	}
 }
 
-// landed returns ok, the result of a move in the current SSTable, and records the error if it
+// checkMove returns ok, the result of a move in the current SSTable, and records the error if it
 // failed.
-func (l *levelIter) landed(ok bool) bool {
+func (l *levelIter) checkMove(ok bool) bool {
 	if !ok {
 		l.recordError()
 	}
@@ -98,24 +99,25 @@ func (l *levelIter) recordError() {
 	}
 }
 
-// forward goes to the first entry of the next table that has one.
+// forward completes a move whose result in the current SSTable was ok. If that has found no entry,
+// it goes to the first entry of the next SSTable that has one.
 func (l *levelIter) forward(ok bool) bool {
 	if !ok && !l.ranges.Empty() {
 		return l.skipForward(l.at+1, nil)
 	}
 	for !ok && l.enter(l.at+1) {
-		ok = l.visible() && l.landed(l.it.First())
+		ok = l.visible() && l.checkMove(l.it.First())
 	}
 	return ok
 }
 
-// backward goes to the last entry of the nearest table before that has one.
+// backward is like forward, and goes to the last entry of the nearest earlier SSTable that has one.
 func (l *levelIter) backward(ok bool) bool {
 	if !ok && !l.ranges.Empty() {
 		return l.skipBackward(l.at-1, nil)
 	}
 	for !ok && l.enter(l.at-1) {
-		ok = l.visible() && l.landed(l.it.Last())
+		ok = l.visible() && l.checkMove(l.it.Last())
 	}
 	return ok
 }
@@ -124,46 +126,47 @@ func (l *levelIter) First() bool {
 	if !l.ranges.Empty() {
 		return l.skipForward(0, nil)
 	}
-	return l.enter(0) && l.forward(l.visible() && l.landed(l.it.First()))
+	return l.enter(0) && l.forward(l.visible() && l.checkMove(l.it.First()))
 }
 
 func (l *levelIter) Last() bool {
 	if !l.ranges.Empty() {
 		return l.skipBackward(len(l.tables)-1, nil)
 	}
-	return l.enter(len(l.tables)-1) && l.backward(l.visible() && l.landed(l.it.Last()))
+	return l.enter(len(l.tables)-1) && l.backward(l.visible() && l.checkMove(l.it.Last()))
 }
 
 func (l *levelIter) SeekGE(user []byte) bool {
 	if !l.ranges.Empty() {
-		return l.skipForward(find(l.tables, user), user)
+		return l.skipForward(findTable(l.tables, user), user)
 	}
-	return l.enter(find(l.tables, user)) && l.forward(l.visible() && l.landed(l.it.SeekGE(user)))
+	return l.enter(findTable(l.tables, user)) &&
+		l.forward(l.visible() && l.checkMove(l.it.SeekGE(user)))
 }
 
 func (l *levelIter) SeekLT(user []byte) bool {
-	i := find(l.tables, user)
+	i := findTable(l.tables, user)
 	if i == len(l.tables) || bytes.Compare(l.tables[i].meta.Smallest.User, user) >= 0 {
 		i--
 	}
 	if !l.ranges.Empty() {
 		return l.skipBackward(i, user)
 	}
-	return l.enter(i) && l.backward(l.visible() && l.landed(l.it.SeekLT(user)))
+	return l.enter(i) && l.backward(l.visible() && l.checkMove(l.it.SeekLT(user)))
 }
 
 func (l *levelIter) Next() bool {
 	if l.open && l.onHidden() {
 		return l.skipForward(l.at, l.it.Key().User)
 	}
-	return l.open && l.forward(l.landed(l.it.Next()))
+	return l.open && l.forward(l.checkMove(l.it.Next()))
 }
 
 func (l *levelIter) Prev() bool {
 	if l.open && l.onHidden() {
 		return len(l.it.Key().User) > 0 && l.skipBackward(l.at, l.it.Key().User)
 	}
-	return l.open && l.backward(l.landed(l.it.Prev()))
+	return l.open && l.backward(l.checkMove(l.it.Prev()))
 }
 
 func (l *levelIter) Key() sstable.Key { return l.it.Key() }
@@ -209,9 +212,11 @@ func (l *levelIter) skipForward(i int, user []byte) bool {
 			from = m.Smallest.User
 		}
 		from, ok := l.ranges.SkipForward(from, m.Largest.User, l.newest(i))
-		ok = ok && m.MinSeq <= l.seq &&
-			(len(l.opts.Upper) == 0 || bytes.Compare(from, l.opts.Upper) < 0)
-		if ok && l.enter(i) && l.landed(l.it.SeekGE(from)) {
+		if !ok || m.MinSeq > l.seq {
+			continue // all its remaining entries are deleted or too new
+		}
+		isBelowUpper := len(l.opts.Upper) == 0 || bytes.Compare(from, l.opts.Upper) < 0
+		if isBelowUpper && l.enter(i) && l.checkMove(l.it.SeekGE(from)) {
 			return true
 		}
 	}
@@ -235,7 +240,7 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 		if len(upper) == 0 || bytes.Compare(m.Largest.User, upper) < 0 {
 			upper = m.Largest.User
 			if !l.ranges.Hides(upper, l.newest(i)) {
-				if l.enter(i) && l.landed(l.it.Last()) {
+				if l.enter(i) && l.checkMove(l.it.Last()) {
 					return true
 				}
 				continue
@@ -244,7 +249,7 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 
 		upper, ok := l.ranges.SkipBackward(upper, m.Smallest.User, l.newest(i))
 		ok = ok && bytes.Compare(l.opts.Lower, upper) < 0
-		if ok && l.enter(i) && l.landed(l.it.SeekLT(upper)) {
+		if ok && l.enter(i) && l.checkMove(l.it.SeekLT(upper)) {
 			return true
 		}
 	}
@@ -252,8 +257,9 @@ func (l *levelIter) skipBackward(i int, user []byte) bool {
 	return false
 }
 
-// within reports whether the key range of t overlaps [lower, upper). An empty bound is unbounded.
-func (t *table) within(lower, upper []byte) bool {
+// overlaps reports whether the key range of t overlaps [lower, upper). An empty bound is unbounded.
+func (t *table) overlaps(lower, upper []byte) bool {
+	// t neither ends before lower nor begins at or after upper.
 	return (len(lower) == 0 || bytes.Compare(t.meta.Largest.User, lower) >= 0) &&
 		(len(upper) == 0 || bytes.Compare(t.meta.Smallest.User, upper) < 0)
 }

@@ -36,7 +36,7 @@ func loadForMapping(t *testing.T, o Options) (db *DB, dir string) {
 		check(t, db.Put(mappedKey(i), mappedValue(i), NoSync))
 	}
 	check(t, db.Compact(t.Context(), nil, nil))
-	db.disk.settle()
+	db.disk.measureAfterCleanup()
 	for range 1000 {
 		check(t, readRandomPair(db))
 	}
@@ -158,7 +158,7 @@ func TestDeletedTableIsUnmapped(t *testing.T) {
 	db, dir := loadForMapping(t, Options{})
 	check(t, db.Put(mappedKey(0), mappedValue(0), NoSync))
 	check(t, db.Compact(t.Context(), nil, nil))
-	db.disk.settle()
+	db.disk.measureAfterCleanup()
 
 	if left := mappingsIn(t, dir); len(left) > 0 {
 		t.Errorf("still mapped: %q", left)

@@ -34,10 +34,10 @@ func TestOrderGrowsAsItWouldBeSorted(t *testing.T) {
 				}
 				want = append(want, sstable.MakeKey(user, sstable.Seq(len(want)+1), sstable.KindPut))
 			}
-			m.sorted = 0 // else the order is kept
+			m.sortWork = 0 // else the order is kept
 			run, sorted := db.sortMemtable(m, db.published.Seq(), nil), slices.Clone(want)
 			slices.SortFunc(sorted, sstable.Compare)
-			it, i := m.walk(run), 0
+			it, i := m.newIter(run), 0
 			for ok := it.First(); ok; ok, i = it.Next(), i+1 {
 				if i == len(want) || sstable.Compare(it.Key(), sorted[i]) != 0 {
 					t.Fatalf("seed %d: entry %d of %d is %v", seed, i, len(want), it.Key())

@@ -97,7 +97,7 @@ func TestSortOfFlushYields(t *testing.T) {
 func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 	db := memtableDB(t, 64<<10, nil)
 	m := db.commit.mem
-	m.ordering.Lock()
+	m.sortMu.Lock()
 	sorted := make(chan *memindex.Run)
 	go func() { sorted <- db.sortMemtable(m, 0, nil) }()
 	for began := time.Now(); m.sortWaiters.Load() != 1; runtime.Gosched() {
@@ -105,7 +105,7 @@ func TestReaderThatWaitsForASortIsCounted(t *testing.T) {
 			t.Fatalf("%d are waiting", m.sortWaiters.Load())
 		}
 	}
-	m.ordering.Unlock()
+	m.sortMu.Unlock()
 	<-sorted
 	if n := m.sortWaiters.Load(); n != 0 {
 		t.Errorf("%d are waiting", n)

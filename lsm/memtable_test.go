@@ -59,7 +59,7 @@ func TestMemtableAgainstModel(t *testing.T) {
 		users := hardKeys(r, prefix, 80)
 		db := memtableDB(t, 512<<10, []byte(prefix))
 		m := db.commit.mem
-		m.sorted = len(m.arena.Bytes) // the order is kept from the second time on that it is asked for
+		m.sortWork = len(m.arena.Bytes) // the order is kept from the second time on that it is asked for
 		var mu sync.Mutex
 		var model []sstable.Key
 		var wg sync.WaitGroup
@@ -121,7 +121,7 @@ func reserveOnly(db *DB, b *Batch) func() {
 func compareMemtable(t *testing.T, seed uint64, db *DB, model []sstable.Key, users [][]byte) {
 	t.Helper()
 	m := db.commit.mem
-	it := m.walk(db.sortMemtable(m, db.published.Seq(), nil))
+	it := m.newIter(db.sortMemtable(m, db.published.Seq(), nil))
 	i := 0
 	for ok := it.First(); ok; ok = it.Next() {
 		if i == len(model) || sstable.Compare(it.Key(), model[i]) != 0 ||
@@ -206,7 +206,7 @@ func TestIndexFullBeforeArena(t *testing.T) {
 func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	db := memtableDB(t, 8<<20, nil)
 	m := db.commit.mem
-	m.sorted = len(m.arena.Bytes) // see TestMemtableAgainstModel
+	m.sortWork = len(m.arena.Bytes) // see TestMemtableAgainstModel
 	var wg sync.WaitGroup
 	for g := range 2 {
 		wg.Go(func() {
@@ -222,7 +222,7 @@ func TestIteratorBesideWritersSeesItsMoment(t *testing.T) {
 	}
 	for range 20 {
 		seq := db.published.Seq()
-		it := m.walk(db.sortMemtable(m, db.published.Seq(), nil))
+		it := m.newIter(db.sortMemtable(m, db.published.Seq(), nil))
 		n := 0
 		for ok := it.First(); ok; ok = it.Next() {
 			if it.Key().Seq() <= seq {
@@ -256,7 +256,7 @@ func BenchmarkMemtablePut(b *testing.B) {
 					clear(a.Slots)
 					m = memtable{}
 					m.init(a, nil, math.MaxUint64)
-					m.links = ordered
+					m.usesSkiplist = ordered
 					b.StartTimer()
 				}
 				var batch Batch
@@ -388,7 +388,7 @@ func TestOrderAskedAgain(t *testing.T) {
 	put(100)
 	look(200, 0)
 	put(10) // a few, and then one at a time
-	for n := 210; m.sorted <= room/resortBytes; n++ {
+	for n := 210; m.sortWork <= room/resortBytes; n++ {
 		look(n, 0)
 		put(1)
 	}

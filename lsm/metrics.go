@@ -103,8 +103,8 @@ type ScrubMetrics struct {
 	BytesLeft, BytesTotal int64
 }
 
-// damagedFilesMax bounds Metrics.DamagedFiles.
-const damagedFilesMax = 20
+// maxListedCorruptFiles bounds Metrics.DamagedFiles.
+const maxListedCorruptFiles = 20
 
 // LevelMetrics describes one level of the tree.
 type LevelMetrics struct {
@@ -173,7 +173,7 @@ func (db *DB) Metrics() Metrics {
 	m.CompactionDebtBytes = config.Debt(&sizes, float64(len(s.version.levels[0])))
 	m.Damaged = len(db.quarantined)
 	m.DamagedFiles = slices.Sorted(maps.Values(db.quarantined))
-	m.DamagedFiles = m.DamagedFiles[:min(len(m.DamagedFiles), damagedFilesMax)]
+	m.DamagedFiles = m.DamagedFiles[:min(len(m.DamagedFiles), maxListedCorruptFiles)]
 	db.mu.Unlock()
 
 	c := &db.counters
@@ -225,8 +225,8 @@ func (sc *scrubber) metrics(s *readState) ScrubMetrics {
 		Passes:   sc.passes.Load(),
 		LastPass: time.Duration(sc.lastPass.Load()),
 		Bytes:    sc.bytes.Load(),
-		Damages:  sc.damages.Load(),
-		Healed:   sc.healed.Load(),
+		Damages:  sc.corruptions.Load(),
+		Healed:   sc.repaired.Load(),
 	}
 
 	if sc.db.opts.ReadOnly {

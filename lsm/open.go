@@ -40,6 +40,7 @@ func Open(dir string, o Options) (*DB, error) {
 			"unset either SeparateValues or Tier.Store")
 	}
 	o = o.withDefaults()
+
 	db := &DB{
 		dir:           dir,
 		opts:          o,
@@ -53,14 +54,21 @@ func Open(dir string, o Options) (*DB, error) {
 		events:      eventQueue{callback: o.OnEvent, current: make(map[EventKind]condition)},
 		quarantined: make(map[uint64]string),
 	}
+
 	db.bulk.db = db
 	db.valueGarbage.db = db
 	db.compactor = compactor{db: db, picker: compaction.NewPicker(o.Compaction),
 		running: make(map[*compactionRun]struct{})}
-	db.tiering.db, db.restore.db, db.scrub.db, db.pace.db, db.writeIdle.db = db, db, db, db, db
-	db.ranges.db, db.spans.db = db, db
+	db.tiering.db = db
+	db.restore.db = db
+	db.scrub.db = db
+	db.pace.db = db
+	db.writeIdle.db = db
+	db.ranges.db = db
+	db.spans.db = db
 	db.expiry.db = db
 	db.scrub.requests = make(chan *scrubRequest)
+
 	db.cache = sstable.NewCache(o.CacheBytes)
 	if size := db.cache.Metrics().BudgetBytes; size < o.CacheBytes {
 		db.log.Warn("the block cache is smaller than configured, because its memory cannot be "+
@@ -73,10 +81,12 @@ func Open(dir string, o Options) (*DB, error) {
 	db.walFlusher.init(db)
 	db.fileNum.Store(1)
 	db.ctx, db.cancel = context.WithCancel(context.Background())
+
 	if err := db.acquireDir(); err != nil {
 		db.cache.Close()
 		return nil, err
 	}
+
 	prewriteBytes := db.disk.init(db)
 	fsys := db.opts.FS
 	db.remover.FS = fsys
@@ -92,6 +102,7 @@ func Open(dir string, o Options) (*DB, error) {
 		PrewriteBytes: prewriteBytes}
 	db.segments.Remover = &db.remover
 	db.manifest.Remover = &db.remover
+
 	if err := db.recover(); err != nil {
 		db.abandonOpen()
 		if diskFull(err) {
@@ -107,15 +118,18 @@ func Open(dir string, o Options) (*DB, error) {
 func (db *DB) acquireDir() error {
 	fsys := db.opts.FS
 	_, err := datadir.ReadCurrent(fsys, db.dir)
-	_, damaged := errors.AsType[*CorruptError](err)
+	_, isCorrupt := errors.AsType[*CorruptError](err)
 	switch {
 	case errors.Is(err, ErrRestoring) && db.opts.Restore != nil && !db.opts.ReadOnly:
+	// This Open continues the restore.
 	case errors.Is(err, datadir.ErrForeign), errors.Is(err, ErrRestoring):
 		return err // do not leave a lock file in this directory
-	case err == nil, damaged, errors.Is(err, ErrFormat): // recover reports these under the lock
+	case err == nil, isCorrupt, errors.Is(err, ErrFormat): // recover reports these under the lock
 	case !errors.Is(err, fs.ErrNotExist):
 		return fmt.Errorf("read data directory %s: %w", db.dir, err)
-	case !db.opts.ReadOnly: // a directory that has CURRENT is durable already
+	case !db.opts.ReadOnly:
+		// There is no CURRENT, so this is a new database. Only then must the directory be created
+		// and made durable.
 		if name := manifest.FindForeign(fsys, db.dir); name != "" {
 			return fmt.Errorf("%w: %s", datadir.ErrForeign, name)
 		}
@@ -188,13 +202,11 @@ func (db *DB) recover() error {
 	if restoring && err == nil {
 		err = db.restore.open()
 	}
-
 	if errors.Is(err, fs.ErrNotExist) {
 		err = db.create(names)
 	} else if err == nil {
 		err = db.load(num)
 	}
-
 	if err != nil {
 		return err
 	}
@@ -208,6 +220,8 @@ func (db *DB) recover() error {
 		return db.startReadOnly(r.full)
 	}
 
+	// Replay the WAL into SSTables, and start a new one. That changes logStart and the range
+	// tombstones, which startFull needs as they were.
 	db.disk.Adopt()
 	logStart := db.logStart
 	ranges := db.ranges.live
@@ -220,7 +234,8 @@ func (db *DB) recover() error {
 		err = db.startLog(r.added)
 	}
 
-	// An edit in doubt may have made the WAL obsolete. The next Open finds out.
+	// Without space for that, keep the WAL in memory instead. This is unsafe after a failed edit,
+	// which may have made the WAL obsolete. Open then fails, and the next Open finds out.
 	if diskFull(err) && db.failure.Load() == nil {
 		db.logStart = logStart
 		db.ranges.live = ranges
@@ -271,7 +286,7 @@ func (db *DB) load(num uint64) error {
 	db.logEnd = m.LogEnd
 	db.crashed = m.LogEnd == 0
 	db.objects = m.Objects
-	db.tiering.waiting.Store(int64(len(m.Objects.Dropped)))
+	db.tiering.droppedCount.Store(int64(len(m.Objects.Dropped)))
 	db.agedAtOpen.Store(m.Objects.Age)
 	db.fileNum.Store(max(db.fileNum.Load(), m.NextFile))
 
@@ -292,6 +307,7 @@ func (db *DB) load(num uint64) error {
 	return nil
 }
 
+// openVersion opens the SSTables that all adds, and makes them the first version.
 func (db *DB) openVersion(all *manifest.Edit, manifestPath string) error {
 	// The upper levels get Options.IndexBytes first, because they serve the most lookups per byte.
 	slices.SortFunc(all.Added, func(a, b LevelTable) int { return a.Level - b.Level })
@@ -390,6 +406,8 @@ func (db *DB) startFull(cause error) error {
 		return err
 	}
 
+	// The first replay only finds the size of the memtable. Each one advances logStart and
+	// commit.lastSeq, so they are reset.
 	start := db.logStart
 	sized := &replayer{db: db, isCounting: true}
 	if err := sized.replay(); err != nil {
@@ -415,12 +433,16 @@ func (db *DB) startFull(cause error) error {
 	mem.full.Store(true)
 	db.commit.mem = mem
 	db.setVersion(db.state.Load().version)
-	db.leftovers = db.obsoleteFiles(db.logSegment) // they may be what fills the disk
+
+	// Remove the obsolete files, which may be what fills the disk. The remaining WAL segments
+	// become obsolete only with the flush of mem, after which resumeWrites removes them.
+	db.leftovers = db.obsoleteFiles(db.logSegment)
 	db.removeLeftovers()
 	db.leftovers = slices.DeleteFunc(db.obsoleteFiles(math.MaxUint64), func(base string) bool {
 		kind, _ := datadir.ParseName(base)
 		return kind != datadir.FileLog
 	})
+
 	db.isRecovering.Store(true)
 	_ = db.failTransient("complete the recovery", cause) // writers get the error
 	return db.tiering.chooseOwner()
@@ -494,9 +516,9 @@ func (db *DB) obsoleteFiles(logSegment uint64) (obsolete []string) {
 	for _, base := range names {
 		kind, num := datadir.ParseName(base)
 		switch {
+		// Old WAL segments are deleted, not recycled: a crash during a rename can leave one file
+		// under two names, and reusing the second would overwrite the active WAL.
 		case kind == datadir.FileLog && num < logSegment,
-			// WAL segments are not recycled here: a crash during a rename can leave one file under
-			// two names, and reusing the second would overwrite the active WAL.
 			kind == datadir.FileTable && !live[datadir.TableName(db.dir, num)],
 			kind == datadir.FileTemp,
 			kind == datadir.FileTail && !live[datadir.TailName(db.dir, num)] &&

@@ -5,6 +5,10 @@ import (
 	"errors"
 )
 
+// A corrupt SSTable is quarantined: compactions leave it alone, so that they neither copy the
+// corruption nor fail repeatedly. Reads still use it, and fail only in its corrupt parts. The
+// quarantine ends when a scrub repairs the SSTable or finds it intact, or when it becomes obsolete.
+
 // reportError starts the handling of corruption if err is the first corruption that a read has
 // found in t. It never blocks and takes no lock, because lookups call it inside an RCU section. For
 // an SSTable in a backup it only drops the cached data: one response may have been corrupt, and the

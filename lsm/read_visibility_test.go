@@ -19,12 +19,12 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// TestOverwrittenKeyNeverVanishes reads keys that are overwritten, flushed and compacted all the
-// time. A reader that takes its sequence number before its state, or a snapshot that a flush or
-// compaction does not know of, is entitled to a version that is gone: the key seems never to have
-// been written. With many more threads than processors the kernel makes readers pause for
-// milliseconds at any instruction, also between those two. It finds such a mistake in seconds, not
-// at once; TestStateBeforeSequence finds the mistakes that are known, at once.
+// TestOverwrittenKeyNeverVanishes reads keys that are constantly overwritten, flushed and
+// compacted. A key would appear to be missing if a reader loaded its sequence number before its
+// state, or if a flush or a compaction overlooked a snapshot, because the visible version could
+// then be dropped. With many more threads than processors, the kernel pauses readers for
+// milliseconds at any instruction, including between those two loads. The test needs seconds to
+// find such a bug. TestStateBeforeSequence finds the known ones immediately.
 func TestOverwrittenKeyNeverVanishes(t *testing.T) {
 	testform.Slow(t)
 	const keys, readers = 3, 2 // of each kind

@@ -146,6 +146,7 @@ func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 	case err == nil:
 		return len(p), nil
 	case errors.Is(err, tier.ErrNotFound):
+		// A missing object is corruption only if this is still the store that it was written to.
 		if err = t.db.tiering.checkSameStore(t.db.ctx); err == nil {
 			err = datadir.CorruptAt(t.name, off, fmt.Sprintf("object %s is missing",
 				t.remote.object))
@@ -204,12 +205,15 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 	lookup, error,
 ) {
 	found, err := t.lookUp(dst, user, hash, at, wait)
-	if _, damaged := errors.AsType[*CorruptError](err); damaged {
+	if _, isCorrupt := errors.AsType[*CorruptError](err); isCorrupt {
 		// The corruption may be in the cache or in one response rather than in the object.
 		t.remoteCache().Drop(t.meta.Object)
 		found, err = t.lookUp(dst, user, hash, at, wait)
 	}
-	if errors.Is(err, ErrTierAway) { // the filter match may have been a false positive
+
+	// Even without the store, the stub file can show that the key is deleted, or that the match of
+	// the filter was a false positive.
+	if errors.Is(err, ErrTierAway) {
 		if stub, isKnown := t.getStub(dst, user, at); isKnown && stub.kind != kindStub {
 			return stub, nil
 		}
@@ -217,6 +221,7 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 	return found, err
 }
 
+// lookUp is one attempt of getRemote.
 func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
@@ -241,6 +246,7 @@ func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readT
 	return found, datadir.WithFile(err, t.name)
 }
 
+// seekVersion finds the newest version of user in r that is not newer than at.
 func seekVersion(r *sstable.Reader, o sstable.IterOptions, dst, user []byte, at sstable.Seq) (
 	lookup, error,
 ) {
@@ -366,6 +372,7 @@ func (f *trackedFile) ReadMapped(p []byte, off int64) bool {
 func (t *table) openVerified(ctx context.Context) (*table, error) {
 	procs.Begin()
 	defer procs.End()
+
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	file := pacing.Reader(ctx, &yieldingFile{file: t.file})
 	r, err := sstable.NewReader(file, int64(t.meta.Bytes), id, nil)
@@ -376,6 +383,7 @@ func (t *table) openVerified(ctx context.Context) (*table, error) {
 		_ = r.Close() // it only frees memory
 		return nil, datadir.WithFile(err, t.name)
 	}
+
 	verified := &table{meta: t.meta, name: t.name, db: t.db}
 	verified.reader.Store(r)
 	return verified, nil
@@ -385,7 +393,7 @@ func (t *table) openVerified(ctx context.Context) (*table, error) {
 // use.
 type yieldingFile struct {
 	file    vfs.File
-	credit  int
+	credit  int // bytes until the next yield
 	yielder procs.Yielder
 }
 

@@ -62,6 +62,7 @@ func (r Reserve) allocate(slot int, size int64) error {
 	case err != nil || has >= size:
 		return err
 	}
+
 	f, err := open(r.path(slot))
 	if err != nil {
 		return err
@@ -101,7 +102,8 @@ func (r Reserve) Write(record []byte) error {
 		err = f.Sync()
 	}
 	if err != nil {
-		// Were this record taken for the latest, the next Write would overwrite the durable one.
+		// Invalidate the record, which is not durable. Otherwise the next Write could take it for
+		// the latest, and overwrite the file with the durable one.
 		_, _ = f.WriteAt(make([]byte, reserveHeadBytes), 0)
 	}
 	if err = errors.Join(err, f.Close()); err != nil {
@@ -126,21 +128,23 @@ func (r Reserve) Read() ([]byte, error) {
 	return last.record, nil
 }
 
-// reserved is the content of one file. Its sequence is 0 if the file holds no intact record.
-type reserved struct {
+// reserveRecord is the content of one file. Its sequence is 0 if the file holds no intact record.
+type reserveRecord struct {
 	slot           int
 	sequence, disk uint64
 	record         []byte
 }
 
-func (r Reserve) latest() (last reserved, err error) {
+// latest returns the intact record with the higher sequence number.
+func (r Reserve) latest() (last reserveRecord, err error) {
 	for slot := range datadir.ReserveNames {
 		b, err := r.readFile(slot)
 		if err != nil && !errors.Is(err, fs.ErrNotExist) {
 			return last, fmt.Errorf("read reserved space: %w", err)
 		}
 		if x := decodeReserved(b); x.sequence > last.sequence {
-			last, last.slot = x, slot
+			last = x
+			last.slot = slot
 		}
 	}
 	return last, nil
@@ -155,15 +159,15 @@ func (r Reserve) readFile(slot int) ([]byte, error) {
 	return io.ReadAll(io.NewSectionReader(f, 0, size))
 }
 
-func decodeReserved(b []byte) reserved {
+func decodeReserved(b []byte) reserveRecord {
 	if len(b) < reserveHeadBytes+reserveSumBytes {
-		return reserved{}
+		return reserveRecord{}
 	}
 	end := reserveHeadBytes + int64(binary.LittleEndian.Uint32(b[16:]))
 	if end > int64(len(b)-reserveSumBytes) ||
 		binary.LittleEndian.Uint32(b[end:]) != crc32.Checksum(b[:end], datadir.CRCTable) {
-		return reserved{}
+		return reserveRecord{}
 	}
-	return reserved{sequence: binary.LittleEndian.Uint64(b),
+	return reserveRecord{sequence: binary.LittleEndian.Uint64(b),
 		disk: binary.LittleEndian.Uint64(b[8:]), record: b[reserveHeadBytes:end]}
 }

@@ -167,11 +167,11 @@ func (rs *restorer) loop() {
 			return
 		}
 
+		// The restore is stuck if all remaining SSTables are corrupt in the backup.
 		rs.mu.Lock()
 		if err != nil && rs.err == nil {
 			rs.db.log.Warn("cannot fetch SSTables from the backup; retrying", "error", err)
 		}
-
 		rs.err = err
 		isStuck := err == nil && !slices.ContainsFunc(left, func(t *table) bool {
 			return rs.failed[t.meta.Num] == nil
@@ -221,7 +221,7 @@ func (rs *restorer) fetchTables() error {
 	for range fetchers {
 		group.Go(func() {
 			for rs.db.ctx.Err() == nil {
-				t, level, free := rs.claimInBackup()
+				t, level, release := rs.claimInBackup()
 				if t == nil {
 					return
 				}
@@ -230,17 +230,16 @@ func (rs *restorer) fetchTables() error {
 				if _, ok := errors.AsType[*CorruptError](err); ok {
 					err = rs.fetchTable(t, level) // a single response may have been corrupt
 				}
-				if damage, ok := errors.AsType[*CorruptError](err); ok {
-					rs.markCorrupt(t, damage)
+				if corruption, ok := errors.AsType[*CorruptError](err); ok {
+					rs.markCorrupt(t, corruption)
 					err = nil
 				}
+				release()
 
-				free()
 				rs.mu.Lock()
 				if err == nil {
 					rs.err = nil // the backup can be reached again
 				}
-
 				first = cmp.Or(first, err)
 				isOver := errors.Is(first, ErrTierAway) || diskFull(first) ||
 					rs.db.failure.Load() != nil
@@ -258,18 +257,18 @@ func (rs *restorer) fetchTables() error {
 
 // claimInBackup claims the most urgent SSTable that has not been tried in this round. It returns
 // nil if there is none.
-func (rs *restorer) claimInBackup() (t *table, level int, free func()) {
+func (rs *restorer) claimInBackup() (t *table, level int, release func()) {
 	all := rs.tablesInBackup()
 	for {
 		t := rs.next(all)
 		if t == nil {
 			return nil, 0, nil
 		}
-		// A compaction may have quarantined t because of one corrupt response. The download
-		// decides.
+		// A compaction may have quarantined t because of one corrupt response. The download will
+		// show whether t itself is corrupt.
 		rs.db.clearQuarantine(t)
-		if level, free := rs.db.claim(t); free != nil {
-			return t, level, free
+		if level, release := rs.db.claim(t); release != nil {
+			return t, level, release
 		}
 	}
 }
@@ -280,14 +279,14 @@ func (rs *restorer) next(all []*table) (wanted *table) {
 	rs.mu.Lock()
 	defer rs.mu.Unlock()
 
-	most := uint64(0)
+	maxFetched := uint64(0)
 	for _, t := range all {
 		if rs.tried[t.meta.Num] || rs.failed[t.meta.Num] != nil {
 			continue
 		}
-		if n := t.remote.fetched.Load(); wanted == nil || n > most {
+		if n := t.remote.fetched.Load(); wanted == nil || n > maxFetched {
 			wanted = t
-			most = n
+			maxFetched = n
 		}
 	}
 
@@ -298,12 +297,13 @@ func (rs *restorer) next(all []*table) (wanted *table) {
 }
 
 // markCorrupt records that t is corrupt in the backup, and quarantines it.
-func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
+func (rs *restorer) markCorrupt(t *table, corruption *CorruptError) {
 	rs.db.log.Error("SSTable in the backup is corrupt; reads of the corrupt data will fail",
-		"file", damage.File, "reason", damage.Reason)
+		"file", corruption.File, "reason", corruption.Reason)
 	rs.mu.Lock()
-	rs.failed[t.meta.Num] = damage
+	rs.failed[t.meta.Num] = corruption
 	rs.mu.Unlock()
+
 	rs.db.mu.Lock()
 	defer rs.db.mu.Unlock()
 	if rs.db.state.Load().has(t) {
@@ -315,10 +315,10 @@ func (rs *restorer) markCorrupt(t *table, damage *CorruptError) {
 // restart can tell which SSTables are local. The edit does not change the state in the manifest. It
 // only directs readers to the local file.
 func (rs *restorer) fetchTable(t *table, level int) error {
-	under := rs.inFlightBytes.Add(int64(t.meta.Bytes))
+	inFlight := rs.inFlightBytes.Add(int64(t.meta.Bytes))
 	defer rs.inFlightBytes.Add(-int64(t.meta.Bytes))
 
-	if err := rs.mayFetch(t, under); err != nil {
+	if err := rs.mayFetch(t, inFlight); err != nil {
 		return err
 	}
 
@@ -350,17 +350,18 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	}, nil)
 }
 
-// mayFetch fails if t could not be installed, or if the downloads in progress, which total under
+// mayFetch fails if t could not be installed, or if the downloads in progress, which total inFlight
 // bytes, would take the disk space that flushes need. Only a restore that can finish may also take
 // the last space for new data, because the database then no longer depends on the backup.
-func (rs *restorer) mayFetch(t *table, under int64) error {
+func (rs *restorer) mayFetch(t *table, inFlight int64) error {
 	if f := rs.db.failure.Load(); f != nil { // %v, because a corruption error would not concern t
 		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
+
 	space := rs.db.disk.Measure()
-	leavesSpaceForWrites := under+space.MemtableBytes <= space.Available
+	leavesSpaceForWrites := inFlight+space.MemtableBytes <= space.Available
 	canFinish := rs.remainingBytes() <= space.Restore
-	if under > space.Room || (!leavesSpaceForWrites && !canFinish) {
+	if inFlight > space.Room || (!leavesSpaceForWrites && !canFinish) {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil
@@ -406,6 +407,7 @@ func (rs *restorer) finish() error {
 	if err != nil {
 		return err
 	}
+
 	if err := rs.db.remover.Remove(filepath.Join(rs.db.dir, RestoringName)); err != nil {
 		rs.db.log.Warn("cannot remove the restore marker file", "error", err) // Open retries
 	}

@@ -32,24 +32,24 @@ type scrubber struct {
 	db *DB
 
 	requests chan *scrubRequest
-	manifest scrubMark
+	manifest scrubMark // of the manifest and CURRENT
 
 	manifestBytes atomic.Int64 // estimated size of the manifest at its last scrub
 	bytesLeft     int64        // sum of bytesDue over the current SSTables; guarded by DB.mu
 
 	// A pass ends when every file that existed at its start has been scrubbed or deleted.
-	pass     atomic.Uint64 // number of the current pass; 0 during Open
-	began    atomic.Int64  // start of the current pass, in nanoseconds of DB.uptime
-	passes   atomic.Uint64 // completed passes
-	lastPass atomic.Int64  // duration of the last pass, in nanoseconds
-	bytes    atomic.Uint64
-	damages  atomic.Uint64
-	healed   atomic.Uint64
+	pass        atomic.Uint64 // number of the current pass; 0 during Open
+	began       atomic.Int64  // start of the current pass, in nanoseconds of DB.uptime
+	passes      atomic.Uint64 // completed passes
+	lastPass    atomic.Int64  // duration of the last pass, in nanoseconds
+	bytes       atomic.Uint64 // bytes read
+	corruptions atomic.Uint64 // corrupt regions found
+	repaired    atomic.Uint64 // corrupt regions repaired
 }
 
 // scrubMark records when a file was last scrubbed. The scrubber writes it and Metrics reads it.
 type scrubMark struct {
-	tiebreak uint64        // random and immutable
+	tiebreak uint64        // orders files with the same read time; random and immutable
 	pass     atomic.Uint64 // pass in which the file was last scrubbed, or created
 	read     atomic.Int64  // the time of that, in nanoseconds of DB.uptime
 }
@@ -66,8 +66,10 @@ func (m *scrubMark) initNew(db *DB) {
 // uptime is the monotonic time since Open.
 func (db *DB) uptime() time.Duration { return time.Since(db.pace.epoch) }
 
-const maxReportedDamages = 100
+const maxReportedCorruptions = 100
 
+// scrubRequest asks for an immediate scrub. It comes from DB.Scrub, or from a read that has found
+// corruption.
 type scrubRequest struct {
 	ctx   context.Context
 	table *table        // the only file to scrub; nil means all files
@@ -109,18 +111,21 @@ func (sc *scrubber) request(r *scrubRequest) error {
 }
 
 // scrubRun is the private state of the scrub goroutine. Times are values of DB.uptime.
+//
+// The background scrub is limited by a token bucket. plan computes the rate at which every file is
+// read within its period, and await blocks before each read until that rate has earned its bytes.
 type scrubRun struct {
-	db      *DB
-	period  time.Duration // if negative, only requests are served
-	timer   *time.Timer
-	rate    float64       // bytes per second
-	planned time.Duration // when rate was computed
-	went    time.Duration // when the last step started
-	earned  float64       // bytes that the rate limit allows now
-	counted time.Duration // when earned was updated
-	current *scrubMark    // of the file being read
-	done    int64         // bytes read of that file
-	owed    int64         // bytes that were planned for the previous file but not read
+	db           *DB
+	period       time.Duration // if negative, only requests are served
+	timer        *time.Timer
+	rate         float64       // bytes per second
+	plannedAt    time.Duration // when rate was computed
+	stepBegan    time.Duration // when the last read was admitted
+	earned       float64       // bytes that the rate limit allows now
+	earnedAt     time.Duration // when earned was updated
+	current      *scrubMark    // of the file being read
+	bytesRead    int64         // bytes read of that file
+	skippedBytes int64         // planned for the previous file but not read; still to be earned
 
 	request *scrubRequest // being served, without a rate limit; nil in the background
 	next    *scrubRequest // the request that interrupted the background scrub
@@ -138,15 +143,18 @@ var (
 // loop is the scrub goroutine.
 func (sc *scrubber) loop() {
 	defer sc.db.loops.Done()
+
 	now := sc.db.uptime()
-	r := &scrubRun{db: sc.db, period: sc.db.opts.ScrubPeriod, went: now, counted: now,
+	r := &scrubRun{db: sc.db, period: sc.db.opts.ScrubPeriod, stepBegan: now, earnedAt: now,
 		timer: time.NewTimer(sc.db.opts.ScrubPeriod)}
 	if sc.db.crashed && r.period > 0 {
 		r.period = max(r.period/crashSpeedup, 1)
 	}
 	defer r.timer.Stop()
+
 	for r.step() {
 	}
+
 	if r.next != nil {
 		r.next.err = ErrClosed
 		close(r.next.done)
@@ -158,14 +166,14 @@ func (r *scrubRun) step() bool {
 	if r.next != nil {
 		r.request = r.next
 		r.next = nil
-		r.went = r.db.uptime()
+		r.stepBegan = r.db.uptime()
 		r.serve()
 		close(r.request.done)
 		r.request = nil
-		r.went = r.db.uptime()
-		r.counted = r.went
+		r.stepBegan = r.db.uptime()
+		r.earnedAt = r.stepBegan
 		r.earned = 0
-		r.owed = 0
+		r.skippedBytes = 0
 		return true
 	}
 
@@ -201,16 +209,19 @@ func (r *scrubRun) step() bool {
 func (r *scrubRun) plan() []scrubItem {
 	items := r.db.scrub.items()
 	sortScrub(items)
-	ahead := r.owed - int64(r.earned)
+
+	// ahead corrects the sizes of the files to the bytes that the rate has yet to earn.
+	ahead := r.skippedBytes - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {
-		ahead -= r.done
+		ahead -= r.bytesRead
 	}
-	r.planned = r.db.uptime()
+	r.plannedAt = r.db.uptime()
+
 	files := make([]scrubplan.File, len(items))
 	for i := range items {
 		files[i] = scrubplan.File{Bytes: items[i].bytes, Read: items[i].read}
 	}
-	r.rate = scrubplan.Rate(files, ahead, r.planned, r.period)
+	r.rate = scrubplan.Rate(files, ahead, r.plannedAt, r.period)
 	return items
 }
 
@@ -280,11 +291,12 @@ func (r *scrubRun) endPass() {
 // await blocks until the rate limit allows reading the given number of bytes.
 func (r *scrubRun) await(bytes int64) error {
 	db := r.db
+	// A requested scrub has no rate limit, but yields.
 	if q := r.request; q != nil {
 		runtime.Gosched() // a step takes a millisecond of processor time, so let others run
 		if yield := pacing.From(q.ctx); yield != nil {
-			yield(q.ctx, db.uptime()-r.went+pacing.DiskTime(bytes))
-			r.went = db.uptime()
+			yield(q.ctx, db.uptime()-r.stepBegan+pacing.DiskTime(bytes))
+			r.stepBegan = db.uptime()
 		}
 		select {
 		case <-db.done:
@@ -296,27 +308,32 @@ func (r *scrubRun) await(bytes int64) error {
 		}
 	}
 
-	rested := db.uptime()
+	// Whatever the rate, pause in proportion to the work of the previous step.
+	pauseEnd := db.uptime()
 	if db.compactor.serverYield() != nil {
-		db.compactor.yieldToServer(db.ctx, rested-r.went+pacing.DiskTime(bytes))
+		db.compactor.yieldToServer(db.ctx, pauseEnd-r.stepBegan+pacing.DiskTime(bytes))
 	} else {
-		rested += procs.ScrubShare.Pause(rested - r.went)
+		pauseEnd += procs.ScrubShare.Pause(pauseEnd - r.stepBegan)
 	}
 
 	for {
 		now := db.uptime()
-		r.earned += r.rate * (now - r.counted).Seconds()
-		r.counted = now
-		if now >= r.planned+r.period/scrubplan.MinShare && r.plan() == nil {
-			return ErrClosed
+		r.earned += r.rate * (now - r.earnedAt).Seconds()
+		r.earnedAt = now
+
+		// Files may be added or removed during a long wait, so compute the rate again.
+		if now >= r.plannedAt+r.period/scrubplan.MinShare {
+			if items := r.plan(); items == nil {
+				return ErrClosed
+			}
 		}
 
-		left := scrubplan.Pause(float64(bytes+r.owed)-r.earned, r.rate)
-		left = max(left, rested-now)
+		left := scrubplan.Pause(float64(bytes+r.skippedBytes)-r.earned, r.rate)
+		left = max(left, pauseEnd-now)
 		if left <= 0 {
-			r.went = now
+			r.stepBegan = now
 			r.earned = 0
-			r.owed = 0
+			r.skippedBytes = 0
 			return nil
 		}
 

@@ -71,8 +71,8 @@ func (sc *scrubber) logItems(s *readState) (items []scrubItem) {
 		bytes := logBytes(m.start, sc.logEndOf(m))
 		items = append(items, scrubItem{mem: m, mark: &m.mark, bytes: bytes})
 	}
-	stated := max(sc.manifestBytes.Load(), 2*scrubPageBytes)
-	return append(items, scrubItem{mark: &sc.manifest, bytes: stated})
+	manifestBytes := max(sc.manifestBytes.Load(), 2*scrubPageBytes)
+	return append(items, scrubItem{mark: &sc.manifest, bytes: manifestBytes})
 }
 
 // scrubBytes returns the share of t in the progress of a pass. It omits stubs, whose size changes.
@@ -120,12 +120,12 @@ const scrubFrameFactor = 17
 // logEndOf returns the position up to which the WAL segment of m has been written to the operating
 // system.
 func (sc *scrubber) logEndOf(m *memtable) wal.Pos {
-	// Read this before m.ended, or it could be a position in the next segment. m.next.start equals
-	// m.end, but drop may clear m.next concurrently.
+	// Read the position before m.isFrozen, or it could be one in the next segment. m.next.start
+	// equals m.end, but drop may clear m.next concurrently.
 	end := sc.db.wal.Load().Written()
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
-	if m.ended {
+	if m.isFrozen {
 		end = min(end, m.end)
 	}
 	return max(end, m.start)
@@ -145,7 +145,7 @@ func (it *scrubItem) name(db *DB) string {
 // be scrubbed.
 func (r *scrubRun) visit(it *scrubItem) error {
 	r.current = it.mark
-	r.done = 0
+	r.bytesRead = 0
 	defer func() { r.current = nil }()
 
 	var found []Damage
@@ -176,7 +176,8 @@ func (r *scrubRun) visit(it *scrubItem) error {
 		r.db.scrub.unquarantine(it.table)
 	}
 
-	r.owed = max(it.bytes-r.done, 0)
+	// Record that the file has been scrubbed.
+	r.skippedBytes = max(it.bytes-r.bytesRead, 0)
 	s := &r.db.scrub
 	it.mark.read.Store(int64(r.db.uptime()))
 
@@ -184,7 +185,6 @@ func (r *scrubRun) visit(it *scrubItem) error {
 	if t := it.table; t != nil && s.db.state.Load().version.byNum[t.meta.Num] == t {
 		s.bytesLeft -= s.bytesDue(t)
 	}
-
 	it.mark.pass.Store(s.pass.Load())
 	s.db.mu.Unlock()
 	return nil
@@ -212,7 +212,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 		id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 		var fresh *sstable.Reader
 		if fresh, err = sstable.NewReader(f, f.size, id, nil); err == nil {
-			failed = fresh.Failures(maxReportedDamages)
+			failed = fresh.Failures(maxReportedCorruptions)
 			_ = fresh.Close() // it only frees memory
 		}
 	}
@@ -230,7 +230,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 
 	var found []Damage
 	for _, err := range failed {
-		found = append(found, f.damage(err))
+		found = append(found, f.describeCorruption(err))
 	}
 	return found, nil
 }
@@ -266,7 +266,7 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	// Rule out two harmless causes. The segment may have been recycled, but only if its memtable
 	// has left the read state. Or a WAL write has failed, in which case the segment is obsolete by
 	// the time writes resume.
-	err = cmp.Or(f.hold(func(vfs.FS) error { return nil }), err)
+	err = cmp.Or(f.withFilePinned(func(vfs.FS) error { return nil }), err)
 	if f.stopped != nil {
 		return nil, f.stopped
 	}
@@ -276,7 +276,7 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 	if f.hasShrunk() {
 		return r.readLog(m) // memoryTrimmer has truncated the recycled space during the read
 	}
-	return []Damage{f.damage(err)}, nil
+	return []Damage{f.describeCorruption(err)}, nil
 }
 
 // hasShrunk reports whether the file is smaller than when it was opened.
@@ -379,6 +379,8 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 		return r.readManifest() // a full disk has made an append truncate its prewritten zeros
 	}
 
+	// Read CURRENT under the lock, which keeps it from changing. Corruption of a manifest that has
+	// been replaced meanwhile no longer matters.
 	var found []Damage
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -389,22 +391,23 @@ func (r *scrubRun) readManifest() ([]Damage, error) {
 	}
 
 	if err != nil && now.manifest == s.manifest {
-		found = append(found, f.damage(err))
+		found = append(found, f.describeCorruption(err))
 	}
 
-	c := &scrubFile{r: r, name: filepath.Join(db.dir, db.manifest.CurrentName()), needed: always,
-		paid: true}
+	// isAdmitted avoids a wait for the rate limit while the lock is held.
+	current := &scrubFile{r: r, name: filepath.Join(db.dir, db.manifest.CurrentName()),
+		needed: always, isAdmitted: true}
 	text := db.manifest.CurrentText(now.manifest)
-	if err := c.compareText(text); err != nil && c.stopped == nil {
-		found = append(found, c.damage(err))
+	if err := current.compareText(text); err != nil && current.stopped == nil {
+		found = append(found, current.describeCorruption(err))
 	}
-	return found, c.stopped
+	return found, current.stopped
 }
 
 // compareText reads a small file that must hold this text.
 func (f *scrubFile) compareText(text string) error {
 	f.buffer = make([]byte, scrubPageBytes)
-	err := f.hold(func(fsys vfs.FS) (err error) {
+	err := f.withFilePinned(func(fsys vfs.FS) (err error) {
 		f.size, err = fsys.Size(f.name)
 		return err
 	})

@@ -28,10 +28,10 @@ type scrubFile struct {
 	size   int64
 	buffer []byte // holds one step
 
-	window  []byte // the part of buffer that holds the file's data at offset from
-	from    int64
-	paid    bool  // the rate limit has already admitted the next step
-	stopped error // why the scrub stopped; never corruption
+	window     []byte // the part of buffer that holds the file's data at offset from
+	from       int64
+	isAdmitted bool  // the rate limit has already admitted the next step
+	stopped    error // why the scrub stopped; never corruption
 }
 
 // scrubReadError is a read that failed.
@@ -52,19 +52,21 @@ func (f *scrubFile) open(expected int64) error {
 		f.stopped = err
 		return err
 	}
-	f.paid = true
-	err := f.hold(func(fsys vfs.FS) (err error) {
+
+	f.isAdmitted = true
+	err := f.withFilePinned(func(fsys vfs.FS) (err error) {
 		f.size, err = fsys.Size(f.name)
 		return err
 	})
+
 	step := min(f.size, scrubStepBytes) + scrubPageBytes - 1
 	f.buffer = make([]byte, step/scrubPageBytes*scrubPageBytes)
 	return err
 }
 
-// hold calls do while holding a read state that keeps the file from being deleted. It fails with
-// errScrubGone if the file is obsolete.
-func (f *scrubFile) hold(do func(vfs.FS) error) error {
+// withFilePinned calls do while holding a read state that keeps the file from being deleted. It
+// fails with errScrubGone if the file is obsolete.
+func (f *scrubFile) withFilePinned(do func(vfs.FS) error) error {
 	db := f.r.db
 	s := db.acquireState()
 	if s == nil {
@@ -108,7 +110,7 @@ func (f *scrubFile) ReadAt(p []byte, off int64) (n int, err error) {
 
 // fill moves the window to offset at, where the caller needs want bytes.
 func (f *scrubFile) fill(at, want int64) error {
-	after := f.from + int64(len(f.window))
+	previousEnd := f.from + int64(len(f.window))
 	f.window = f.window[:0]
 	if f.stopped != nil {
 		return f.stopped
@@ -117,25 +119,28 @@ func (f *scrubFile) fill(at, want int64) error {
 		return io.EOF
 	}
 
+	// Read from the start of the page, or the whole file if it fits in the buffer.
 	f.from = at / scrubPageBytes * scrubPageBytes
 	if f.size <= int64(len(f.buffer)) {
 		f.from = 0
 	}
 
 	n := min(f.size-f.from, int64(len(f.buffer)))
-	if (f.from > 0 && at != after) || (f.from == 0 && n < f.size) {
-		// The read is not sequential, so do not read ahead.
+	isJump := f.from > 0 && at != previousEnd
+	isStartOfLargeFile := f.from == 0 && n < f.size
+	if isJump || isStartOfLargeFile {
+		// The read is not known to be sequential, so take only the pages that the caller needs.
 		n = min(n, (at+want-f.from+scrubPageBytes-1)/scrubPageBytes*scrubPageBytes)
 	}
 
-	if !f.paid {
+	if !f.isAdmitted {
 		f.stopped = f.r.await(n)
 		if f.stopped != nil {
 			return f.stopped
 		}
 	}
 
-	f.paid = false
+	f.isAdmitted = false
 	err := f.load(n)
 	if err != nil && f.stopped == nil { // retry narrowly: a bad sector must not hide its neighbors
 		f.from = at / scrubPageBytes * scrubPageBytes
@@ -154,7 +159,7 @@ func (f *scrubFile) fill(at, want int64) error {
 // load reads n bytes of the file into the window.
 func (f *scrubFile) load(n int64) error {
 	whole := (n + scrubPageBytes - 1) / scrubPageBytes * scrubPageBytes
-	return f.hold(func(vfs.FS) error {
+	return f.withFilePinned(func(vfs.FS) error {
 		file, err := f.r.db.disk.fs.OpenWith(vfs.OpenMedium, f.name)
 		if err != nil {
 			return err
@@ -179,15 +184,15 @@ func (f *scrubFile) load(n int64) error {
 
 // count adds to the counters of scrubbed bytes.
 func (r *scrubRun) count(bytes int64) {
-	r.done += bytes
+	r.bytesRead += bytes
 	r.db.scrub.bytes.Add(uint64(bytes))
 	if r.request != nil {
 		r.request.report.Bytes += bytes
 	}
 }
 
-// damage converts err to a Damage with the file name and offset.
-func (f *scrubFile) damage(err error) Damage {
+// describeCorruption converts err to a Damage with the file name and offset.
+func (f *scrubFile) describeCorruption(err error) Damage {
 	err = datadir.WithFile(err, f.name)
 	if e, ok := errors.AsType[*CorruptError](err); ok {
 		return Damage{File: e.File, Offset: e.Offset, Reason: e.Reason}

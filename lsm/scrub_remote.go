@@ -39,10 +39,10 @@ func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 		if err := t.findObject(); err != nil { // the cached data may still be intact
 			failed = append(failed, err)
 		}
-		found := fresh.Failures(maxReportedDamages)
-		// The object may be intact.
+		found := fresh.Failures(maxReportedCorruptions)
+		// The corruption may be only in the cache, so drop those parts and read them again.
 		if t.db.tiering.cache.DropCorrupt(t.meta.Object, found, largeBlocks) {
-			found = fresh.Failures(maxReportedDamages)
+			found = fresh.Failures(maxReportedCorruptions)
 		}
 		failed = append(failed, found...)
 	}
@@ -109,22 +109,25 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 	return err
 }
 
+// fetchTail overwrites the tail file of t with the end of its object.
 func (tm *tierManager) fetchTail(t *table) error {
 	tail := make([]byte, t.remote.bytes)
 	from := int64(t.meta.Bytes) - t.remote.bytes
 	if err := tm.cache.Request(t.remote.object, tail, from, true); err != nil {
 		return fmt.Errorf("fetch the tail of %s: %w", t.name, err)
 	}
+
 	id := sstable.ID{Num: t.meta.Num, UID: t.meta.UID}
 	if got, err := sstable.ReadID(&remote.File{Tail: bytes.NewReader(tail), TailOffset: from},
 		int64(t.meta.Bytes)); err != nil || got != id {
 		return datadir.CorruptAt(t.name, -1, "the object belongs to a different SSTable")
 	}
+
 	f, err := tm.db.opts.FS.OpenReadWrite(t.name)
 	if err != nil {
 		return err
 	}
-	return fillTail(f, tail)
+	return writeAndCloseTail(f, tail)
 }
 
 // verifyRemoteNow calls verifyRemote with the tail file on disk.

@@ -48,9 +48,9 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 		err = db.rotateManifest()
 	}
 
-	db.scrub.damages.Add(uint64(len(found)))
+	db.scrub.corruptions.Add(uint64(len(found)))
 	if err == nil {
-		db.scrub.healed.Add(uint64(len(found)))
+		db.scrub.repaired.Add(uint64(len(found)))
 		db.log.Warn("corruption repaired; the data was rewritten to a new file",
 			"file", found[0].File, "places", len(found))
 	} else if ctx.Err() != nil {
@@ -71,7 +71,7 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 		if d.Healed {
 			report.Healed++
 		}
-		if len(report.Damages) < maxReportedDamages {
+		if len(report.Damages) < maxReportedCorruptions {
 			report.Damages = append(report.Damages, d)
 		}
 	}
@@ -81,6 +81,8 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 // quarantines t. ctx limits the wait for a compaction that is using t.
 func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	defer context.AfterFunc(ctx, sc.db.wake)()
+
+	// Claim t. Unlike DB.claim, this waits for a busy SSTable and accepts a quarantined one.
 	sc.db.mu.Lock()
 	for sc.db.busy[t.meta.Num] && !sc.db.closing && ctx.Err() == nil {
 		sc.db.work.Wait() // the compaction either removes t or fails
@@ -89,6 +91,7 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 		sc.db.mu.Unlock()
 		return ctx.Err()
 	}
+
 	s := sc.db.state.Load()
 	if sc.db.closing || !s.has(t) {
 		closing := sc.db.closing
@@ -98,6 +101,7 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 		}
 		return nil
 	}
+
 	s = sc.db.acquireState() // keeps the table open
 	level := slices.IndexFunc(s.version.tables[:], func(tables []*table) bool {
 		return slices.Contains(tables, t)
@@ -118,6 +122,7 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	if err != nil {
 		sc.db.quarantined[t.meta.Num] = t.name
 	}
+
 	sc.db.work.Broadcast()
 	return err
 }
@@ -189,8 +194,9 @@ func (db *DB) copyTable(t *table, level int) error {
 
 // sameContents reports whether a and b agree in all metadata that describes entries.
 func sameContents(a, b *sstable.Meta) bool {
-	return sstable.Compare(a.Smallest, b.Smallest) == 0 &&
-		sstable.Compare(a.Largest, b.Largest) == 0 &&
-		a.MinSeq == b.MinSeq && a.MaxSeq == b.MaxSeq &&
-		a.Entries == b.Entries && a.Tombstones == b.Tombstones && a.RawBytes == b.RawBytes
+	sameBounds := sstable.Compare(a.Smallest, b.Smallest) == 0 &&
+		sstable.Compare(a.Largest, b.Largest) == 0
+	sameSeqs := a.MinSeq == b.MinSeq && a.MaxSeq == b.MaxSeq
+	sameCounts := a.Entries == b.Entries && a.Tombstones == b.Tombstones && a.RawBytes == b.RawBytes
+	return sameBounds && sameSeqs && sameCounts
 }

@@ -9,19 +9,25 @@ import (
 	"kvd/sstable"
 )
 
-// shadowEstimator estimates the disk space that compacting a set of new entries would reclaim: the
-// size of the older versions that they shadow in SSTables, minus their own size.
+// shadowEstimator estimates the disk space that compacting a set of new entries would reclaim. A
+// new entry shadows the older version of its key, so the result is the size of those versions in
+// SSTables, minus the size of the new entries. The picker uses it to find garbage.
 //
 // Entries that are as large as the versions they replace count as 0. The shape of the tree already
 // bounds the space of such versions, and compacting for their sake would only add writes. Tiny
 // entries, however, can shadow a tree that is many times their size.
 //
-// There are two estimates, and the larger one counts. One assumes that an older version has the
-// average size of its SSTable, which misses the deletion of only the large values. The other
-// measures older versions, and may miss large values that are rare among the sampled keys. If the
-// versions that were read are much smaller than the average, the first is scaled down to them. The
-// missing bytes are then in rare large values, which no sample finds reliably, so from then on each
-// tombstone is looked up in the indexes.
+// Looking up every key would be too slow, so the estimator takes a sample. It makes two estimates
+// from that, and the larger one counts:
+//
+//   - The assumed estimate gives each older version the average size of an entry in its SSTable.
+//     That is too low if only the large values are deleted.
+//   - The measured estimate uses the actual sizes of the older versions. That is too low if large
+//     values are rare, and the sample misses them.
+//
+// If the versions that were read are much smaller than the average, the sizes are skewed, and the
+// assumed estimate is scaled down to them. The missing bytes are then in rare large values, which
+// no sample finds reliably, so from then on each tombstone is looked up in the indexes.
 type shadowEstimator struct {
 	older      *version // the SSTables to search; nil disables the estimate
 	from       int      // the first level with older versions
@@ -33,8 +39,9 @@ type shadowEstimator struct {
 	puts, deletes shadowSample // separate, so that many puts cannot hide a few deletes
 }
 
-// shadowSample covers each of the first shadowSamples entries and then a decreasing share, in which
-// each entry stands for those skipped: about 900 of a million.
+// shadowSample is the sample of either the puts or the tombstones. It includes each of the first
+// shadowSamples entries and then a decreasing share: about 900 of a million entries. Each sampled
+// entry also represents the skipped ones that follow it.
 type shadowSample struct {
 	seen   uint64 // entries accounted for, including toSkip
 	toSkip uint64 // entries to skip before the next sample
@@ -85,24 +92,27 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 	}
 }
 
-// sample adds an entry to s, along with the following entries for which it stands.
+// sample adds an entry to s, weighted by the number of entries that it represents. value is the
+// length of its value.
 func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
-	stands := 1 + s.seen/shadowSamples
-	s.seen += stands
-	s.toSkip = stands - 1
+	represented := 1 + s.seen/shadowSamples
+	s.seen += represented
+	s.toSkip = represented - 1
 
 	t := b.older.newestCandidate(k.User, b.from)
 	// Without a filter, the key of a put may well be new.
 	if t == nil || (k.Kind().IsPut() && t.db.opts.FilterBitsPerKey < 0) {
 		return
 	}
+
+	// Update the assumed estimate. stored/raw is the compression ratio of t.
 	raw := float64(max(t.meta.RawBytes, 1))
 	stored := float64(t.meta.Bytes)
 	if b.withValues {
 		raw += float64(t.meta.ReferencedBytes)
 		stored += float64(t.meta.ReferencedBytes)
 	}
-	weight := float64(stands)
+	weight := float64(represented)
 	own := float64(len(k.User) + value)
 	average := 0.0
 	if t.hasFilter() || !k.Kind().IsPut() {
@@ -112,6 +122,8 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 			s.replaced += weight * own * stored / raw
 		}
 	}
+
+	// Measure the older version, and compare what was read with the assumption.
 	s.untilRead--
 	mayRead := s.surplus > 0 || s.untilRead <= 0
 	old, searched := b.measure(k.User, mayRead)
@@ -127,12 +139,16 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 			s.untilRead /= 8 // a few reads must not overrule the assumption
 		}
 	}
+
+	// An index reveals large values only if it is in memory and they are not separated.
 	if s.isSkewed && (!t.hasFilter() || (b.withValues && t.meta.ReferencedBytes > 0)) {
 		if s.opaqueEntries == nil {
 			s.opaqueEntries = make(map[uint64]uint64)
 		}
 		s.opaqueEntries[t.meta.Num] = t.meta.Entries
 	}
+
+	// Update the measured estimate.
 	expected := shadowTolerance * max(average, own)
 	s.surplus = min(max(s.surplus+old-expected, 0), maxShadowSurplus*expected)
 	s.measured += weight * (old - own)
@@ -146,7 +162,7 @@ func (b *shadowEstimator) measure(user []byte, mayRead bool) (size float64, sear
 	for level := b.from; level < ValueLevel; level++ {
 		tables := b.older.tables[level]
 		if level > 0 {
-			tables = tables[find(tables, user):]
+			tables = tables[findTable(tables, user):]
 			tables = tables[:min(len(tables), 1)]
 		}
 

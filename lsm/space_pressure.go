@@ -7,13 +7,15 @@ import (
 	"time"
 )
 
-// spaceThrottle is the part of the pacer that keeps garbage from filling the disk.
+// spaceThrottle is the part of the pacer that keeps garbage from filling the disk. It raises the
+// write pressure (see pacer) when free space is low, so that compactions can reclaim garbage as
+// fast as writes create it.
 type spaceThrottle struct {
 	isLimiting atomic.Bool  // space, rather than the backlog, limits the write rate
 	stallEnd   atomic.Int64 // DB.uptime at which the stall ends at the latest; 0 without one
 
 	// Guarded by DB.mu.
-	pressure       float64
+	pressure       float64 // the last result of measureLocked
 	overwriteShare float64 // fraction of the last flush whose keys may have existed
 }
 
@@ -30,8 +32,8 @@ const minOverwriteShare = 0.25
 // sweep has examined all of it, so that a disk with only live or pinned data fills without delay.
 func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	space := db.disk.State()
-	pressure := space.Pressure(&s.version.levels, s.version.sizes(), db.compactor.roomLocked(space),
-		db.tiering.isUnavailableLocked())
+	pressure := space.Pressure(&s.version.levels, s.version.sizes(),
+		db.compactor.outputSpaceLocked(space), db.tiering.isUnavailableLocked())
 	if pressure == 0 || space.Full != nil {
 		return 0
 	}
@@ -41,7 +43,8 @@ func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 		return 0
 	}
 
-	// The estimate of garbage omits overwrites of equal size.
+	// There is no garbage to wait for if the estimate is small and few keys are overwritten. The
+	// second test is needed because the estimate omits overwrites of equal size.
 	if t.overwriteShare < minOverwriteShare &&
 		s.version.garbage(db.expiry.horizonLocked()) < uint64(space.MemtableBytes) {
 		return 0
@@ -76,7 +79,7 @@ func (pc *pacer) awaitSpace(ctx context.Context) error {
 	return nil
 }
 
-// noticeSpace recomputes the delay after a measurement of the disk, if that has changed it.
+// noticeSpace recomputes the delay if a measurement of the disk has changed the pressure.
 func (pc *pacer) noticeSpace() {
 	pc.db.mu.Lock()
 	defer pc.db.mu.Unlock()

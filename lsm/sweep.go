@@ -17,18 +17,18 @@ import (
 	"kvd/sstable"
 )
 
-// errNoRoom means that a compaction would take the space that flushes and new data need.
-var errNoRoom = fmt.Errorf("%w: no room for the output of a compaction: %w", ErrDiskFull,
+// errNoSpace means that a compaction would take the space that flushes and new data need.
+var errNoSpace = fmt.Errorf("%w: no room for the output of a compaction: %w", ErrDiskFull,
 	syscall.ENOSPC)
 
-// sweep reclaims space when there is no room to merge levels. Scattered deletes overlap the whole
-// level below them, so a merge would need as much free space as that level keeps. A sweep instead
-// purges one SSTable at a time: it rewrites it in place, without the entries that newer SSTables
-// have replaced. It goes from the oldest SSTable to the newest, so that it can also drop tombstones
-// once their data is gone.
+// sweep reclaims garbage when there is no space to merge levels. Scattered deletes overlap the
+// whole level below them, so a merge would need as much free space as that level keeps. A sweep
+// instead purges one SSTable at a time: it rewrites it in place, without the entries that newer
+// SSTables have replaced. It goes from the oldest SSTable to the newest, so that it can also drop
+// tombstones once their data is gone.
 //
 // A sweep reads all SSTables that may have garbage, so it starts only if space is low or a
-// compaction lacks room. DB.mu guards the fields other than swept.
+// compaction lacks it. DB.mu guards the fields other than swept.
 type sweep struct {
 	queue    []*sstable.Meta // still to be examined
 	cause    sweepCause      // of the running or the last sweep
@@ -41,18 +41,24 @@ type sweep struct {
 	swept atomic.Uint64 // the deletes up to this sequence number have been swept
 }
 
-// sweepCause is what the outcome of a sweep depends on. A sweep starts when it has changed.
+// sweepCause holds the inputs on which the outcome of a sweep depends. A sweep with the same inputs
+// as the previous one would free nothing, so a new sweep starts only when they have changed.
 type sweepCause struct {
-	flushed, unpinned sstable.Seq
-	snapshots         int
-	share             uint64
-	spaceBits         int    // magnitude of the free space
-	expired           int64  // see version.expiredUntil
-	estimates         uint64 // see garbageEstimator.passes
+	flushed   sstable.Seq // the last flushed write
+	unpinned  sstable.Seq // the last flushed write that no snapshot precedes
+	snapshots int         // open snapshots, without those of transactions
+	share     uint64      // result of purgeShare; set to 0 to force another sweep
+	spaceBits int         // binary logarithm of the free space
+	expired   int64       // see version.expiredUntil
+	estimates uint64      // see garbageEstimator.passes
 }
 
-// An SSTable is purged if that frees 1/share of it. With purgeAll, any gain suffices.
-const purgeWhenLow, purgeWhenFull, purgeAll = 8, 64, 1 << 40
+// An SSTable is purged if that frees 1/share of it. These are the values of share.
+const (
+	purgeWhenLow  = 8
+	purgeWhenFull = 64
+	purgeAll      = 1 << 40 // any gain suffices
+)
 
 const (
 	// A sweep is urgent if the estimated garbage has grown by 1/newGarbageShare of the SSTables.
@@ -63,6 +69,8 @@ const (
 	behindSweepL0 = 4 * urgentSweepMaxL0
 )
 
+// purgeShare returns the threshold for a purge. The less space is left, the smaller the gain that
+// justifies a rewrite.
 func purgeShare(s *disk.State) uint64 {
 	switch {
 	case s.Full == nil:
@@ -77,8 +85,8 @@ func purgeShare(s *disk.State) uint64 {
 func (cp *compactor) noticeSpace(s *disk.State) {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
-	if s.IsLow || cp.lacksRoom {
-		cp.lacksRoom = false
+	if s.IsLow || cp.lacksSpace {
+		cp.lacksSpace = false
 		cp.picker.Forget()
 		cp.db.work.Broadcast()
 	}
@@ -87,7 +95,7 @@ func (cp *compactor) noticeSpace(s *disk.State) {
 // hasNewGarbageLocked reports whether space is short and much has been deleted since the last sweep
 // began.
 func (cp *compactor) hasNewGarbageLocked(space *disk.State) bool {
-	if !space.IsLow && !cp.lacksRoom {
+	if !space.IsLow && !cp.lacksSpace {
 		return false
 	}
 	garbage := cp.db.state.Load().version.garbage(cp.db.expiry.horizonLocked())
@@ -109,7 +117,8 @@ func (cp *compactor) isSweepBehind() bool {
 	return !cp.sweep.began.IsZero() && len(cp.db.state.Load().version.levels[0]) >= behindSweepL0
 }
 
-// pickPurgeLocked returns the next job of the sweep, or nil.
+// pickPurgeLocked returns the next job of the sweep, or nil. It starts a sweep if one is due. A
+// purge may take the last free space, so it starts only if no other compaction is running.
 func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limits) *compactionRun {
 	db := cp.db
 	w := &cp.sweep
@@ -118,12 +127,14 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 		return nil
 	}
 
+	// Abandon a sweep that is no longer needed.
 	if !space.IsLow && !w.isUrgent && len(w.queue) > 0 {
 		w.queue = nil
 		w.cause.share = 0
 	}
 
 	for {
+		// Continue the running sweep.
 		for len(w.queue) > 0 {
 			t := w.queue[0]
 			w.queue = w.queue[1:]
@@ -140,14 +151,21 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 			w.end(space)
 		}
 
+		// Start a new sweep if it is needed and may have a different outcome.
 		isUrgent := cp.hasNewGarbageLocked(space)
 		if !isUrgent && (!space.IsLow || time.Now().Before(w.resumes)) {
 			return nil
 		}
 
-		cause := sweepCause{s.flushed(), min(s.flushed(), db.snapshots.Oldest()),
-			db.snapshots.Len() - db.txns.open, purgeShare(space), bits.Len64(uint64(space.Last)),
-			s.version.expiredUntil(w.cause.expired, limits.Expired), db.valueGarbage.passes}
+		cause := sweepCause{
+			flushed:   s.flushed(),
+			unpinned:  min(s.flushed(), db.snapshots.Oldest()),
+			snapshots: db.snapshots.Len() - db.txns.open,
+			share:     purgeShare(space),
+			spaceBits: bits.Len64(uint64(space.Last)),
+			expired:   s.version.expiredUntil(w.cause.expired, limits.Expired),
+			estimates: db.valueGarbage.passes,
+		}
 		if cause.share == purgeAll {
 			cause.estimates = 0 // all value files are examined anyway
 		}
@@ -192,10 +210,12 @@ func (w *sweep) end(space *disk.State) {
 	if w.freed {
 		pause = 0
 	}
-	// What an incomplete sweep has left counts as new garbage, in case compactions lack room.
+
+	// What an incomplete sweep has left counts as new garbage, in case compactions lack space.
 	if w.freed && w.cause.share == 0 {
 		w.garbage = 0
 	}
+
 	w.began = time.Time{}
 	w.resumes = time.Now().Add(pause)
 	w.isUrgent = false
@@ -210,20 +230,22 @@ func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstabl
 	for level, tables := range levels {
 		for i, t := range tables {
 			from, to := t.Smallest.User, t.Largest.User
-			mayHave := t.Tombstones+t.Shadowed > 0 || t.Expiry.HasBegun(horizon) ||
+			mayHaveGarbage := t.Tombstones+t.Shadowed > 0 || t.Expiry.HasBegun(horizon) ||
 				len(deleted.Overlapping(from, to)) > 0
+
+			// Any newer SSTable that overlaps t may have replaced some of its entries.
 			newerInL0 := levels[0]
 			if level == 0 {
 				newerInL0 = tables[:i]
 			}
 			for _, newer := range newerInL0 {
-				mayHave = mayHave || newer.Overlaps(from, to)
+				mayHaveGarbage = mayHaveGarbage || newer.Overlaps(from, to)
 			}
 			for above := 1; above < level; above++ {
-				mayHave = mayHave || len(levels.Overlaps(above, from, to)) > 0
+				mayHaveGarbage = mayHaveGarbage || len(levels.Overlaps(above, from, to)) > 0
 			}
 
-			if mayHave && !t.IsRemote() && t.Overlaps(lo, hi) {
+			if mayHaveGarbage && !t.IsRemote() && t.Overlaps(lo, hi) {
 				all = append(all, t)
 			}
 		}
@@ -260,9 +282,10 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 
 		job, step := cp.purgeJobLocked(queue[0], cp.limitsLocked())
 		// A purge may take the last free space, and must then be the only compaction.
-		needsAllRoom := step == compaction.Ready &&
-			(job.Level != ValueLevel || int64(job.InputBytes()) > cp.roomLocked(db.disk.State()))
-		if db.jobs > 0 && (step == compaction.Blocked || (needsAllRoom && len(cp.running) > 0)) {
+		mustRunAlone := step == compaction.Ready && (job.Level != ValueLevel ||
+			int64(job.InputBytes()) > cp.outputSpaceLocked(db.disk.State()))
+		mustWait := step == compaction.Blocked || (mustRunAlone && len(cp.running) > 0)
+		if db.jobs > 0 && mustWait {
 			db.work.Wait()
 			continue
 		}
@@ -288,9 +311,9 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 // purgeFilter finds the entries of one SSTable that no reader can see, by lookups in the others.
 type purgeFilter struct {
 	db           *DB
-	newer, older version
+	newer, older version       // the SSTables that are newer and older than the purged one
 	snapshots    []sstable.Seq // ascending; the last is the newest visible sequence number
-	value        []byte
+	value        []byte        // buffer
 }
 
 // newPurgeFilterLocked returns the filter for the input of a purge, which v must list. It ignores
@@ -305,13 +328,15 @@ func (db *DB) newPurgeFilterLocked(v *version, job *compaction.Job, visible ssta
 	copy(f.newer.tables[:level], v.tables[:level])
 	copy(f.older.tables[level+1:], v.tables[level+1:])
 	if level == 0 {
-		f.newer.tables[0], f.older.tables[0] = v.tables[0][:at], v.tables[0][at+1:]
+		f.newer.tables[0] = v.tables[0][:at]
+		f.older.tables[0] = v.tables[0][at+1:]
 	}
 	return f
 }
 
 // isObsolete implements compaction.Env.Obsolete. After a failed lookup, the entry is kept.
 func (f *purgeFilter) isObsolete(k sstable.Key) bool {
+	// The oldest snapshot that could see k decides. If that sees a newer version, so do all others.
 	stripe, _ := slices.BinarySearch(f.snapshots, k.Seq())
 	if stripe == len(f.snapshots) {
 		return false
@@ -319,6 +344,8 @@ func (f *purgeFilter) isObsolete(k sstable.Key) bool {
 	if seq, found, _ := f.find(&f.newer, k.User, f.snapshots[stripe]); found && seq > k.Seq() {
 		return true
 	}
+
+	// A tombstone is also obsolete if no snapshot is older, and it has nothing left to delete.
 	if k.Kind() != sstable.KindDelete || stripe > 0 {
 		return false
 	}
@@ -349,39 +376,40 @@ func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e com
 
 	output := int64(m.InputBytes() - garbage)
 	fits := output == 0 || output <= cp.db.disk.Measure().Last ||
-		output <= cp.db.disk.settle().Last
+		output <= cp.db.disk.measureAfterCleanup().Last
 	if !fits && m.Level == ValueLevel {
-		m.whyKept = errNoRoom
+		m.whyKept = errNoSpace
 	}
 	return fits, nil
 }
 
-// checkRoom fails if the next output of m would take the space that flushes need. A purge has been
-// checked as a whole, and may use that space.
-func (cp *compactor) checkRoom(m *compactionRun) error {
+// checkOutputSpace fails if the next output of m would take the space that flushes need. A purge
+// has been checked as a whole, and may use that space.
+func (cp *compactor) checkOutputSpace(m *compactionRun) error {
 	if m.purgeShare != 0 || cp.db.disk.State().Capacity == 0 {
 		return nil
 	}
 	rest := max(int64(m.InputBytes())-m.written.Load(), 0)
 	fits := func(s *disk.State) bool { return s.Room-s.Outputs >= min(rest, int64(m.TableBytes)) }
-	if !fits(cp.db.disk.Measure()) && !fits(cp.db.disk.settle()) {
-		return errNoRoom
+	if !fits(cp.db.disk.Measure()) && !fits(cp.db.disk.measureAfterCleanup()) {
+		return errNoSpace
 	}
 	return nil
 }
 
-// roomLocked returns the space for the outputs of a new job.
-func (cp *compactor) roomLocked(s *disk.State) int64 {
-	room := s.Room
+// outputSpaceLocked returns the space for the outputs of a new job. Each running job is assumed to
+// write as much as it reads.
+func (cp *compactor) outputSpaceLocked(s *disk.State) int64 {
+	space := s.Room
 	for m := range cp.running {
 		if !m.Move && !m.Drop {
-			room -= int64(m.InputBytes())
+			space -= int64(m.InputBytes())
 		}
 	}
-	return room
+	return space
 }
 
-// compactOrPurge is compactTables, but purges the range if there is no room to merge its levels.
+// compactOrPurge is compactTables, but purges the range if there is no space to merge its levels.
 func (cp *compactor) compactOrPurge(ctx context.Context, lo, hi []byte) error {
 	if err := cp.db.beginCall(); err != nil {
 		return err
@@ -394,14 +422,14 @@ func (cp *compactor) compactOrPurge(ctx context.Context, lo, hi []byte) error {
 	}
 
 	err := cp.compactTables(ctx, lo, hi, compaction.NewManual)
-	if errors.Is(err, errNoRoom) {
+	if errors.Is(err, errNoSpace) {
 		err = cp.purgeRange(ctx, lo, hi)
 	}
 	if err == nil {
 		err = cp.compactValueFiles(ctx, lo, hi)
 	}
 	if cp.db.disk.State().IsLow {
-		cp.db.disk.settle() // so that the caller can write at once
+		cp.db.disk.measureAfterCleanup() // so that the caller can write at once
 	}
 	return err
 }

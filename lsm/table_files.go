@@ -25,7 +25,7 @@ type tableFile struct {
 	file     vfs.File
 	off      int64
 	started  int64 // writeback has been started up to this offset
-	isShared bool  // a server shares the disk with its requests, so each write is a step of its own
+	isShared bool  // the disk also serves a server's requests, so writeback starts after each write
 
 	written *atomic.Int64 // if not nil, counts the bytes
 }
@@ -77,6 +77,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 		w.remove()
 		return nil, err
 	}
+
 	w.out.file = file
 	w.out.isShared = db.compactor.serverYield() != nil
 	w.Writer = db.writers.get()
@@ -122,11 +123,13 @@ func (w *tableWriter) Finish() (sstable.Meta, error) {
 	if err != nil {
 		return sstable.Meta{}, err
 	}
+
 	w.out.startWriting()
 	if int64(w.BufferBytes()) <= w.db.opts.bufferBytes() { // large values enlarge the buffers
 		w.db.writers.put(w.Writer)
 	}
 	w.Writer = nil // the pool may now own it
+
 	w.reserved = w.db.files.ReserveWriter()
 	if !w.reserved {
 		return meta, w.Sync()
@@ -305,7 +308,10 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 
 	p := r.Properties()
 	tracked.dataBytes = int64(p.DataBytes)
-	meta.Shadowed, meta.Buried, meta.Raw = p.Shadowed, p.Buried, p.Raw // meta is not shared yet
+	// The manifest lacks these fields. They can be set here, because meta is not shared yet.
+	meta.Shadowed = p.Shadowed
+	meta.Buried = p.Buried
+	meta.Raw = p.Raw
 	meta.Cleared = p.Cleared
 	meta.ExpiringBytes = p.ExpiringBytes
 	db.disk.tableBytes.Add(size)
@@ -327,7 +333,7 @@ func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint
 			began := time.Now()
 			tables[i], errs[i] = db.openTable(added[i].Meta)
 			if errs[i] != nil {
-				next.Store(int64(len(added)))
+				next.Store(int64(len(added))) // stops all goroutines
 			}
 			if rest != nil {
 				rest(time.Since(began))
@@ -339,9 +345,9 @@ func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint
 	for range min(len(added)/tablesPerOpener, maxOpeners-1) {
 		others.Go(open)
 	}
-
 	open()
 	others.Wait()
+
 	opened := make(map[uint64]*table, len(tables))
 	for _, t := range tables {
 		if t != nil {

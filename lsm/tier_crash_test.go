@@ -128,7 +128,7 @@ func awaitUnread(t *testing.T, db *DB) {
 	awaitMetrics(t, db, "nobody reads the old tables", func(Metrics) bool {
 		db.mu.Lock()
 		defer db.mu.Unlock()
-		return len(db.tiering.held) == 0
+		return len(db.tiering.stillOpen) == 0
 	})
 }
 

@@ -19,6 +19,15 @@ import (
 	"kvd/sstable"
 )
 
+// This file deletes the objects that the database no longer needs. The terms are defined at
+// tierManager. A dropped object is deleted only if all of these hold:
+//
+//   - It has this database's owner ID, and no clone writes under the same ID. A clone is a copy of
+//     the whole disk, which even has the same inode numbers.
+//   - Tier.Keep has passed, and no reader still uses its SSTable.
+//   - No checkpoint needs it. A checkpoint has a hard link to the tail file, so the link count of
+//     that file shows whether there is one.
+
 // markerTable is the SSTable number in the names of markers. A marker is a small object that the
 // database writes periodically. Its presence shows that the store is still the same one and not,
 // for example, the empty mount point of a disk. It also lets a clone of the whole disk, which has
@@ -31,7 +40,7 @@ const markerTable = 0
 func (tm *tierManager) keepsTail(t *table) bool {
 	tm.db.mu.Lock()
 	defer tm.db.mu.Unlock()
-	delete(tm.held, t.meta.Num)
+	delete(tm.stillOpen, t.meta.Num)
 	return t.meta.Object.Owner == tm.owner.Load()
 }
 
@@ -40,9 +49,9 @@ func (tm *tierManager) keepsTail(t *table) bool {
 func (tm *tierManager) removeDisownedTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
 		tm.db.mu.Lock()
-		_, held := tm.held[d.Table]
+		_, mayHaveReaders := tm.stillOpen[d.Table]
 		tm.db.mu.Unlock()
-		if !held && d.Table != markerTable {
+		if !mayHaveReaders && d.Table != markerTable {
 			tm.removeTail(d.Table)
 		}
 	}
@@ -63,25 +72,29 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		return ErrClosed
 	}
 	defer tm.db.releaseState(s)
-	recorded := make(map[string]*table) // nil for a dropped object or a marker
 
-	marked := false // if this owner has an SSTable, one of its markers must exist
+	// Collect the objects that the manifest records, by name.
+	recorded := make(map[string]*table) // nil for a dropped object or a marker
 	for _, d := range known.Dropped {
 		recorded[manifest.ObjectName(d.Table, sstable.ObjectID{Owner: known.Owner,
 			Number: d.Object})] = nil
 	}
+	ownsTable := false
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.inStore() {
 				recorded[t.remote.object] = t
-				marked = marked || t.meta.Object.Owner == known.Owner
+				ownsTable = ownsTable || t.meta.Object.Owner == known.Owner
 			}
 		}
 	}
-	there, foreign, err := tm.listOwnObjects(ctx, known.Owner, recorded)
+
+	listed, foreign, err := tm.listOwnObjects(ctx, known.Owner, recorded)
 	if err != nil {
 		return err
 	}
+
+	// If a clone has written an object, give up the owner ID, and with it all existing objects.
 	if foreign != "" {
 		tm.db.log.Warn(
 			"a copy of this database writes to the same object store; objects that both "+
@@ -97,21 +110,26 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		tm.removeDisownedTails(known.Dropped)
 		return tm.writeMarker(ctx, age)
 	}
-	last := tm.lastMarker(known, there)
-	if marked && last == 0 {
+
+	// An owner writes a marker before its first SSTable, so the right store has one.
+	marker := tm.lastMarker(known, listed)
+	if ownsTable && marker == 0 {
 		return errOtherStore
 	}
-	tm.marker.Store(last)
-	omitted, err := tm.findUnlisted(ctx, known.Owner, recorded, there)
+	tm.marker.Store(marker)
+
+	// Delete only if the listing was complete. Otherwise it may have omitted a clone's objects too.
+	omitted, err := tm.findUnlisted(ctx, known.Owner, recorded, listed)
 	if err != nil {
 		return err
 	}
 	var postponed error
-	if omitted != "" { // the listing may also have omitted the objects of a clone
+	if omitted != "" {
 		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
 	} else {
-		postponed = tm.deleteDropped(ctx, age, last)
+		postponed = tm.deleteDropped(ctx, age, marker)
 	}
+
 	if err := tm.writeMarker(ctx, age); err != nil || postponed == nil {
 		return err
 	}
@@ -119,13 +137,13 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 }
 
 // listOwnObjects lists the objects under the owner's prefix. It stops at the first one that has the
-// name of a table or a mark but is not recorded, and returns that name as foreign. Other names,
-// such as folder markers and unfinished uploads, are ignored.
+// name of an SSTable or a marker but is not recorded, and returns that name as foreign. Other
+// names, such as folder markers and unfinished uploads, are ignored.
 func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	recorded map[string]*table) (
-	there map[string]bool, foreign string, err error,
+	listed map[string]bool, foreign string, err error,
 ) {
-	there = make(map[string]bool)
+	listed = make(map[string]bool)
 	archived := 0
 	tm.cache.Requests.Add(1)
 	for o, err := range tm.db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
@@ -137,7 +155,7 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 		if !ok && objectNamePattern.MatchString(o.Name) {
 			return nil, o.Name, nil
 		}
-		there[o.Name] = true
+		listed[o.Name] = true
 		if t != nil && o.Archived {
 			archived++
 		}
@@ -149,25 +167,25 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 			"lifecycle rule and restore them to a regular storage class",
 			"tables", archived, "prefix", manifest.ObjectPrefix(owner))
 	}
-	return there, "", nil
+	return listed, "", nil
 }
 
 // objectNamePattern matches the results of ObjectName.
 var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
 
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
-// are missing as damaged. It returns the name of an object that the listing may have omitted,
+// are missing as corrupt. It returns the name of an object that the listing may have omitted,
 // or "" if there is none.
 func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
-	there map[string]bool) (omitted string, err error) {
+	listed map[string]bool) (omitted string, err error) {
 	for name, t := range recorded {
-		if there[name] {
+		if listed[name] {
 			continue
 		}
 
 		if t != nil {
 			err := t.findObject()
-			if _, damaged := errors.AsType[*CorruptError](err); err != nil && !damaged {
+			if _, isCorrupt := errors.AsType[*CorruptError](err); err != nil && !isCorrupt {
 				return "", err
 			}
 			t.reportError(err)
@@ -177,8 +195,8 @@ func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded 
 			continue
 		}
 
-		// A refusal proves nothing, and only postpones deletions: some stores refuse every request
-		// for a key that does not exist.
+		// This is a dropped object or a marker. Some stores refuse every request for a key that
+		// does not exist, so a refusal proves nothing, and only postpones deletions.
 		exists, err := tm.objectExists(ctx, name)
 		if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 			return "", cmp.Or(err, ctx.Err())
@@ -220,10 +238,10 @@ var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing
 	"is the same store", ErrTierAway)
 
 // lastMarker returns the number of the newest marker that exists in the store, or 0.
-func (tm *tierManager) lastMarker(o manifest.Objects, there map[string]bool) (last uint64) {
+func (tm *tierManager) lastMarker(o manifest.Objects, listed map[string]bool) (last uint64) {
 	for _, d := range o.Dropped {
 		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
-		if d.Table == markerTable && there[manifest.ObjectName(d.Table, id)] {
+		if d.Table == markerTable && listed[manifest.ObjectName(d.Table, id)] {
 			last = d.Object
 		}
 	}
@@ -256,11 +274,11 @@ func (tm *tierManager) recordObject(table uint64, id sstable.ObjectID, age int64
 
 // checkSameStore fails if the newest marker is missing from the store.
 func (tm *tierManager) checkSameStore(ctx context.Context) error {
-	mark := tm.marker.Load()
-	if mark == 0 {
+	marker := tm.marker.Load()
+	if marker == 0 {
 		return nil // no marker is known yet
 	}
-	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: mark}
+	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: marker}
 	exists, err := tm.objectExists(ctx, manifest.ObjectName(markerTable, id))
 	if err == nil && !exists {
 		return errOtherStore
@@ -269,12 +287,13 @@ func (tm *tierManager) checkSameStore(ctx context.Context) error {
 }
 
 // deleteDropped deletes the objects that were dropped more than Tier.Keep ago, except those that a
-// checkpoint needs. It deletes the object first, and its manifest record and tail file afterward.
-func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark uint64) error {
+// checkpoint needs and the newest marker. It deletes the object first, and its manifest record and
+// tail file afterward.
+func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker uint64) error {
 	var gone []manifest.DroppedObject
 	var err error
 	for _, d := range tm.droppedBefore(age - seconds(tm.db.opts.Tier.Keep)) {
-		if d.Object == lastMark {
+		if d.Object == lastMarker {
 			continue
 		}
 		if d.Table != markerTable && tm.isCheckpointed(d.Table) {
@@ -283,7 +302,8 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMark ui
 
 		owner := tm.owner.Load()
 		if failed := tm.deleteDroppedObject(ctx, owner, d); failed != nil {
-			if err = failed; errors.Is(err, ErrTierAway) || ctx.Err() != nil {
+			err = failed
+			if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 				break
 			}
 			continue // a refusal concerns this object only
@@ -345,10 +365,11 @@ func (tm *tierManager) droppedBefore(age int64) (due []manifest.DroppedObject) {
 	tm.db.installing.Lock()
 	dropped := tm.db.objects.Dropped
 	tm.db.installing.Unlock()
+
 	tm.db.mu.Lock()
 	defer tm.db.mu.Unlock()
 	for _, d := range dropped {
-		if _, held := tm.held[d.Table]; !held && d.At <= age {
+		if _, mayHaveReaders := tm.stillOpen[d.Table]; !mayHaveReaders && d.At <= age {
 			due = append(due, d)
 		}
 	}
@@ -403,7 +424,6 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 	}
 
 	all := slices.Clone(known.Dropped)
-	marks := []manifest.DroppedObject(nil)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {
 			if t.remote != nil && t.meta.Object.Owner == known.Owner {
@@ -412,12 +432,13 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			}
 		}
 	}
-
 	tm.db.releaseState(s)
+
+	var markers []manifest.DroppedObject
 	isNeeded := false
 	for _, d := range all {
 		if d.Table == markerTable {
-			marks = append(marks, d)
+			markers = append(markers, d)
 			continue
 		}
 		if tm.isCheckpointed(d.Table) {
@@ -435,7 +456,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 		return nil
 	}
 
-	for _, d := range marks { // last, so that checkSameStore succeeds until now
+	for _, d := range markers { // last, so that checkSameStore succeeds until now
 		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
 			return err
 		}
@@ -454,7 +475,10 @@ func (tm *tierManager) deleteDroppedObject(
 // also reports true if that cannot be determined.
 func (tm *tierManager) isCheckpointed(table uint64) bool {
 	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
-	return (err != nil && !errors.Is(err, fs.ErrNotExist)) || (err == nil && tail.Links != 1)
+	if err != nil {
+		return !errors.Is(err, fs.ErrNotExist)
+	}
+	return tail.Links != 1
 }
 
 // objectsDroppedBy returns the objects of o.Owner that e makes obsolete.

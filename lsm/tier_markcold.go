@@ -61,16 +61,16 @@ func (db *DB) IsBehindMarks() bool {
 // markPause is how long after the last call of MarkCold a round starts even if it is not full.
 const markPause = 5 * time.Second
 
-// coldMarks holds the ranges passed to MarkCold. Compactions split their outputs at the bounds of
-// these ranges, so that a round pushes no other keys down. Those could force remote SSTables to be
-// downloaded.
+// coldMarks holds the ranges passed to MarkCold. A round compacts their keys into the bottom level.
+// If it took other keys along, those could overlap remote SSTables and force their download.
+// Compactions therefore split their outputs at the bounds of these ranges.
 type coldMarks struct {
 	due chan struct{} // signaled to start the next round; not guarded by DB.mu
 
-	round, next keyRanges
-	bytes       uint64    // size of the next round
-	full        time.Time // when the next round became full; zero if it is not
-	timer       *time.Timer
+	round, next keyRanges   // of the running round and of the next one
+	bytes       uint64      // size of the next round
+	full        time.Time   // when the next round became full; zero if it is not
+	timer       *time.Timer // starts the next round after markPause
 }
 
 func (m *coldMarks) wake() {
@@ -171,6 +171,8 @@ func (tm *tierManager) compactMarked(ctx context.Context) {
 	}
 }
 
+// compactMarkedRange compacts the keys of r into the bottom level, and splits the SSTables there
+// that also have other keys.
 func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) error {
 	if err := tm.db.beginCall(); err != nil {
 		return err
@@ -184,7 +186,7 @@ func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) er
 
 	only := func() []unreadRange { return []unreadRange{r} }
 	for _, t := range tm.bottomTables(r) { // SSTables that predate the mark
-		if t.remote != nil || r.holds(t.meta) || tm.mustStayLocal(t) {
+		if t.remote != nil || r.contains(t.meta) || tm.mustStayLocal(t) {
 			continue
 		}
 		if err := tm.splitTable(ctx, t, only); err != nil {

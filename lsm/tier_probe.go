@@ -31,8 +31,9 @@ func (tm *tierManager) start() {
 	go tm.loop()
 }
 
-// watchStore maintains outage. It probes the store at the start, because cold data may not be read
-// for days, and closes probed. Later it probes only after failures, because requests cost money.
+// watchStore keeps tm.outage up to date. It probes the store at the start, because cold data may
+// not be read for days, and then closes probed. Later it probes only after failures, because
+// requests cost money.
 func (tm *tierManager) watchStore(probed chan<- struct{}) {
 	defer tm.db.loops.Done()
 	tm.probeStore()
@@ -60,11 +61,14 @@ func (tm *tierManager) watchStore(probed chan<- struct{}) {
 	}
 }
 
-// probeStore looks for the object of one remote SSTable, or begins a listing if there is none. A
-// directory on a hung file server ignores the deadline. It must neither block Close nor accumulate
-// requests.
+// probeStore looks for the object of one remote SSTable, or begins a listing if there is none.
+//
+// The store may be a directory on a hung file server, which ignores deadlines. The request
+// therefore runs on its own goroutine, so that it cannot block Close. After the timeout, probeStore
+// reports an outage but keeps waiting, so that hung requests do not accumulate.
 func (tm *tierManager) probeStore() {
-	t, probe := tm.anyRemoteTable(), tm.tryListing
+	t := tm.anyRemoteTable()
+	probe := tm.tryListing
 	if t != nil {
 		probe = t.findObject
 	}
@@ -77,7 +81,7 @@ func (tm *tierManager) probeStore() {
 			return
 
 		case <-overdue:
-			tm.setAway(remote.AsUnavailable(context.DeadlineExceeded))
+			tm.recordProbe(remote.AsUnavailable(context.DeadlineExceeded))
 
 		case err := <-result:
 			if tm.stopped.Load() { // RemoveObjects may have deleted the object
@@ -89,7 +93,7 @@ func (tm *tierManager) probeStore() {
 			if t != nil {
 				t.reportError(err)
 			}
-			tm.setAway(err)
+			tm.recordProbe(err)
 			return
 		}
 	}
@@ -107,8 +111,8 @@ func (tm *tierManager) tryListing() error {
 	return nil
 }
 
-// setAway records the result of a probe.
-func (tm *tierManager) setAway(err error) {
+// recordProbe records the result of a probe, which may begin or end an outage.
+func (tm *tierManager) recordProbe(err error) {
 	if errors.Is(err, ErrTierAway) {
 		tm.outage.Store(&err)
 		tm.logOutcome(err)

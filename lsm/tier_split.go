@@ -19,17 +19,18 @@ import (
 //   - An SSTable in which the same few parts are read repeatedly is split (splitUnread).
 //   - A compaction skips a bottom-level SSTable for which it has no keys, and adding a few keys
 //     does not make a cold SSTable hot (spareTargets).
-//   - SSTables that have not been read for a while are not merged with their neighbors
-//     (leavingLocked).
+//   - SSTables that are remote, or have not been read for a while and so are likely to move, are
+//     called leaving. They are not merged with their neighbors (leavingLocked).
 
 // unreadRange is a key range [lower, upper) that has not been used since the age since.
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
-	was          *remote.Usage // usage of the SSTable that held the keys, to carry over; may be nil
+	usage        *remote.Usage // usage of the SSTable that held the keys, to carry over; may be nil
 }
 
-func (r unreadRange) holds(m *sstable.Meta) bool {
+// contains reports whether all keys of an SSTable are in r.
+func (r unreadRange) contains(m *sstable.Meta) bool {
 	return bytes.Compare(r.lower, m.Smallest.User) <= 0 &&
 		bytes.Compare(m.Largest.User, r.upper) < 0
 }
@@ -41,17 +42,17 @@ func keyAfter(m *sstable.Meta) []byte { return append(slices.Clip(m.Largest.User
 func (tm *tierManager) coldCutoff() int64 { return tm.db.age() - seconds(tm.db.opts.Tier.After) }
 
 // backdateUnread sets the last use of each bottom-level SSTable that lies within one of the ranges
-// to that of the range.
+// to that of the range. A new SSTable otherwise counts as just used, even if its keys are cold.
 func (tm *tierManager) backdateUnread(ranges []unreadRange) {
 	for _, r := range ranges {
 		for _, t := range tm.bottomTables(r) {
-			if !r.holds(t.meta) || t.usage.LastUsed.Load() <= r.since {
+			if !r.contains(t.meta) || t.usage.LastUsed.Load() <= r.since {
 				continue
 			}
 			t.usage.LastUsed.Store(r.since)
-			if r.was != nil {
-				t.usage.Count.Add(r.was.Count.Load())
-				t.usage.Bytes.Add(r.was.Bytes.Load())
+			if r.usage != nil {
+				t.usage.Count.Add(r.usage.Count.Load())
+				t.usage.Bytes.Add(r.usage.Bytes.Load())
 			}
 		}
 	}
@@ -65,9 +66,9 @@ func (tm *tierManager) bottomTables(r unreadRange) []*table {
 	if bottom == 0 {
 		return nil
 	}
-	tables := v.tables[bottom][find(v.tables[bottom], r.lower):]
+	tables := v.tables[bottom][findTable(v.tables[bottom], r.lower):]
 	n := 0
-	for n < len(tables) && tables[n].within(r.lower, r.upper) {
+	for n < len(tables) && tables[n].overlaps(r.lower, r.upper) {
 		n++
 	}
 	return tables[:n]
@@ -127,36 +128,40 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 	return job, unread
 }
 
-// spareTargets removes from job the target SSTables that receive no keys, except for small, hot
-// ones, which are better merged. It returns the ranges of the leaving SSTables that grow by at most
-// a sixteenth, not counting marked keys. Each of these stays one SSTable and keeps its last use.
+// spareTargets limits what a compaction into the bottom level does to the SSTables there, which are
+// its targets. It removes from job the targets that receive no keys, except for small, hot ones,
+// which are better merged.
+//
+// It returns the ranges of the leaving targets that grow by at most a sixteenth, not counting
+// marked keys. Each of these stays one SSTable and keeps its last use.
 func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
 	marked []unreadRange) (
 	unread []unreadRange,
 ) {
-	lower := job.Inputs[1]
-	full := job.TableBytes
+	targets := job.Inputs[1]
+	fullBytes := job.TableBytes
 	job.Inputs[1] = nil
-	for _, m := range lower {
+	for _, m := range targets {
 		t := tables[m.Num]
-		meets := false
-		brought := uint64(0)
+		receivesKeys := false
+		addedBytes := uint64(0)
 		for _, above := range job.Inputs[0] {
 			n, has := tables[above.Num].bytesOverlapping(m)
-			meets = meets || has
-			if !slices.ContainsFunc(marked, func(r unreadRange) bool { return r.holds(above) }) {
-				brought += n
+			receivesKeys = receivesKeys || has
+			if !slices.ContainsFunc(marked, func(r unreadRange) bool { return r.contains(above) }) {
+				addedBytes += n
 			}
 		}
 
 		isLeaving := tm.isLeaving(t, tm.db.age())
-		if !meets && (isLeaving || t.remote != nil || m.Bytes >= remote.MinSpanBytes) {
-			job.Cuts = append(job.Cuts, m.Smallest.User)
+		isSmallAndHot := !isLeaving && t.remote == nil && m.Bytes < remote.MinSpanBytes
+		if !receivesKeys && !isSmallAndHot {
+			job.Cuts = append(job.Cuts, m.Smallest.User) // so that no output overlaps it
 			continue
 		}
 
 		job.Inputs[1] = append(job.Inputs[1], m)
-		if !isLeaving || brought*remote.UsedFraction > m.Bytes {
+		if !isLeaving || addedBytes*remote.UsedFraction > m.Bytes {
 			continue
 		}
 
@@ -168,8 +173,8 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 		unread = append(unread, unreadRange{m.Smallest.User, keyAfter(m), since, t.usage})
 		// Raise the size limit, or each compaction would split a tiny SSTable off a full one, and
 		// those are never merged.
-		if room := m.Bytes + m.Bytes/8; room <= 2*full {
-			job.TableBytes = max(job.TableBytes, room)
+		if grownBytes := m.Bytes + m.Bytes/8; grownBytes <= 2*fullBytes {
+			job.TableBytes = max(job.TableBytes, grownBytes)
 		}
 	}
 
@@ -186,6 +191,7 @@ func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	case t.remote != nil:
 		return t.meta.Bytes, true
 	}
+
 	it := t.reader.Load().NewIter(sstable.IterOptions{NoFill: true})
 	has = it.SeekGE(lo) && bytes.Compare(it.Key().User, hi) <= 0
 	if err := it.Close(); err == nil && !has { // after an error, let the compaction report it
@@ -199,16 +205,17 @@ func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 func (tm *tierManager) splitUnread(ctx context.Context, age int64) error {
 	began := time.Now()
 	for _, t := range tm.db.tablesWhere(func(t *table) bool { return t.remote == nil }) {
-		stretches, since := t.usage.Unread(int64(t.meta.Bytes), age-tm.readWindow())
-		if len(stretches) == 0 || tm.mustStayLocal(t) {
+		spans, since := t.usage.Unread(int64(t.meta.Bytes), age-tm.readWindow())
+		if len(spans) == 0 || tm.mustStayLocal(t) {
 			continue
 		}
 		if tm.shouldYield(began) {
 			break
 		}
 
+		// The spans are ranges of file offsets. The index converts them to key ranges.
 		err := tm.splitTable(ctx, t, func() (unread []unreadRange) {
-			for _, s := range stretches {
+			for _, s := range spans {
 				r := t.reader.Load()
 				lower, upper := r.KeyAt(uint64(s.From)), r.KeyAt(uint64(s.To))
 				if lower == nil || upper == nil {
@@ -239,7 +246,7 @@ func (tm *tierManager) splitTable(
 	tm.db.mu.Lock()
 	v := tm.db.state.Load().version
 	level := v.levels.Bottom()
-	if level == 0 || !tm.db.isFreeLocked(t) || !slices.Contains(v.tables[level], t) {
+	if level == 0 || !tm.db.canClaimLocked(t) || !slices.Contains(v.tables[level], t) {
 		tm.db.mu.Unlock()
 		return nil
 	}
@@ -251,8 +258,8 @@ func (tm *tierManager) splitTable(
 	tm.db.mu.Unlock()
 
 	var err error
-	m.unread = unread()
-	if m.unread != nil { // it may read the index
+	m.unread = unread() // without DB.mu, because it may read the index
+	if m.unread != nil {
 		err = tm.db.compactor.runJobContext(ctx, m)
 	}
 	tm.db.compactor.endJob(m, err)

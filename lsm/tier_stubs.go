@@ -14,10 +14,13 @@ import (
 	"kvd/sstable"
 )
 
+// A stub is the small part of a value that Tier.Stub extracts, and that stays on the local disk
+// when the value moves to the object store.
+//
 // With Tier.Stub, a remote SSTable has a second local file, NNNNNN.stubs. It is an SSTable without
 // a filter that has the same keys, sequence numbers and kinds, and a stub in place of each value.
-// An expiring entry appears as a put without a stub.
-// Its UID is the complement of the remote SSTable's, so that neither can be mistaken for the other.
+// An expiring entry appears as a put without a stub. The UID of the file is the complement of the
+// remote SSTable's, so that neither can be mistaken for the other.
 //
 // The file is a cache and is not recorded in the manifest. While it is missing or corrupt, lookups
 // and scans use the object store, until rebuildStubs has recreated it.
@@ -84,7 +87,9 @@ func (s *stubFile) open(t *table, size int64) error {
 
 func (s *stubFile) close() {
 	if s.reader != nil {
-		_, _ = s.reader.Close(), s.file.Close() // nothing was written
+		// Nothing was written, so the errors do not matter.
+		_ = s.reader.Close()
+		_ = s.file.Close()
 		s.reader = nil
 	}
 }
@@ -110,7 +115,7 @@ func (t *table) useStubs(read func(*sstable.Reader) error) bool {
 	}
 
 	err = datadir.WithFile(err, datadir.StubsName(t.db.dir, t.meta.Num))
-	if _, isDamage := errors.AsType[*CorruptError](err); isDamage {
+	if _, isCorrupt := errors.AsType[*CorruptError](err); isCorrupt {
 		t.loseStubs(size, err)
 	}
 	return false
@@ -127,11 +132,12 @@ func (t *table) getStub(dst, user []byte, at sstable.Seq) (found lookup, isKnown
 		return found, isKnown
 	}
 	found.kind = kindStub
-	return found, len(found.value) > len(dst)
+	return found, len(found.value) > len(dst) // an empty stub means that the value has none
 }
 
 // stubsExclude reports whether the stubs show that the bounds of o lie between two adjacent keys of
-// the remote SSTable t. It borrows the buffers of it, which must be closed.
+// the remote SSTable t. A scan then needs no request. stubsExclude borrows the buffers of the given
+// iterator, which must be closed.
 func (t *table) stubsExclude(o sstable.IterOptions, it *sstable.TableIter) (isEmpty bool) {
 	if len(o.Upper) == 0 || bytes.Compare(o.Upper, t.meta.Largest.User) > 0 ||
 		bytes.Compare(o.Lower, t.meta.Smallest.User) <= 0 {
@@ -256,15 +262,15 @@ func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 			break
 		}
 
-		_, free := tm.db.claim(t)
-		if free == nil {
+		_, release := tm.db.claim(t)
+		if release == nil {
 			continue
 		}
 
 		size, err := tm.writeStubs(ctx, t)
 		t.remote.stubBytes.Store(size)
 		t.reportError(err)
-		free()
+		release()
 		if errors.Is(err, ErrTierAway) || diskFull(err) || ctx.Err() != nil {
 			return err
 		}

@@ -122,7 +122,7 @@ func TestStubsAreRebuilt(t *testing.T) {
 	files := stubFiles(t, disk)
 	cut, err := disk.Create(datadir.StubsName("d", files[0]))
 	check(t, err)
-	check(t, fillTail(cut, []byte("cut short")), disk.FlipByte(datadir.StubsName("d", files[1]), 100, 1),
+	check(t, writeAndCloseTail(cut, []byte("cut short")), disk.FlipByte(datadir.StubsName("d", files[1]), 100, 1),
 		disk.Rename(datadir.StubsName("d", files[2]), datadir.StubsName("d", files[3])), // of another table
 		disk.Rename(datadir.StubsName("d", files[4]), datadir.StubsName("d", 999_999)))  // of none
 	db = mustOpen(t, "d", o)

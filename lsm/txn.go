@@ -15,6 +15,13 @@ import (
 	"kvd/wal"
 )
 
+// Transactions use optimistic concurrency control. A transaction reads a snapshot, records the keys
+// and ranges that it reads (its read set), and buffers its writes. Its commit validates that no
+// write since the snapshot affects the read set, and then applies the writes like a batch.
+//
+// A transaction that conflicts repeatedly gets a priority, which makes other writers wait before
+// they write what it reads; see DB.UpdateContext and txn_priority.go.
+
 // Errors of transactions. Each of them means that the call wrote nothing.
 var (
 	// ErrConflict means that a key or range that a transaction had read was written before the
@@ -54,13 +61,13 @@ type Txn struct {
 	sets    *txnSets // nil if read-only or ended
 	iters   []*Iter  // includes all that are open
 	managed bool     // by Update or View
-	isRetry bool     // an earlier attempt has served the write delay
+	isRetry bool     // an earlier attempt has already been throttled, so this one is not
 
-	priority      *txn.Priority
-	protectsReads bool // see protect
+	priority      *txn.Priority // nil unless earlier attempts have conflicted
+	protectsReads bool          // each read extends the priority; see protect
 
 	checked     commitMark // validation has covered the writes up to it, which are visible
-	rangeWrites uint64     // of the last read state whose range tombstones were searched
+	rangeWrites uint64     // readState.rangeWrites when the range tombstones were last searched
 	valid       validity   // of the reads of a writable transaction
 }
 
@@ -180,6 +187,7 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 		u.expiries++
 	}
 
+	// The priority of the next attempt covers what this one has read and written.
 	u.retries.Reads = &t.sets.reads
 	u.retries.Writes = txn.WritesOf(t.sets.writes.Writes())
 	t.sets = nil // other goroutines will read them, so they are not reused
@@ -187,7 +195,8 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	if !began.IsZero() {
 		took = time.Since(began)
 	}
-	return end, u.retries.Conflict(took, p) && u.expiries < maxExpiries, err
+	mayRetry := u.retries.Conflict(took, p)
+	return end, mayRetry && u.expiries < maxExpiries, err
 }
 
 // View runs fn in a read-only transaction and returns its error. fn runs once, because a read-only
@@ -336,7 +345,7 @@ func (t *Txn) NewIter(o IterOptions) *Iter {
 
 	if t.protectsReads {
 		bounds := cursor{lower: slices.Clone(o.Lower), upper: slices.Clone(o.Upper)}
-		bounds.keepTo(o.Prefix)
+		bounds.narrowToPrefix(o.Prefix)
 		t.protect(bounds.lower, bounds.upper)
 	}
 
@@ -502,7 +511,8 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 
 		if p := db.blockingPriority(t.sets.writes.Writes(), t.priority); p != nil {
 			db.commit.Unlock()
-			// A series of priorities must not starve it. Update retries, and then joins them.
+			// One priority after another could starve this transaction. Under Update it gives up
+			// after one wait, because its retries then get a priority of their own.
 			if (waits > 0 && t.managed) || waits == maxRounds {
 				return ErrConflict
 			}
@@ -515,13 +525,14 @@ func (t *Txn) lockValidated(ctx context.Context) error {
 
 		now := db.commit.mem.markAt(db.commit.lastSeq)
 		switch {
-		case t.sets.reads.Empty():
+		case t.sets.reads.Empty(): // nothing can conflict
 			return nil
-		case now.seq == t.snap.seq || now.seq == t.checked.seq:
+		case now.seq == t.snap.seq || now.seq == t.checked.seq: // no write is left to validate
 			t.checked = now
 			return nil
 		case now.continues(t.checked) &&
 			(now.entries-t.checked.entries <= lockedScanEntries || round >= unlockedRounds):
+			// This is the last round: scan the remaining writes under the lock.
 			db.published.Wait(now.seq)
 			err := t.validate(db.state.Load(), now, true)
 			if err != nil {
@@ -547,12 +558,14 @@ func (t *Txn) validateUnlocked(now commitMark, round int) error {
 		return err
 	}
 	defer db.endCall()
+
 	db.published.Wait(now.seq)
 	s := db.acquireState() // after the wait, so that it has every write up to now
 	defer db.releaseState(s)
-	scan := now.continues(t.checked) && s.mem == now.mem &&
-		(now.entries-t.checked.entries <= firstScanEntries || round > 0)
-	return t.validate(s, now, scan)
+
+	canScan := now.continues(t.checked) && s.mem == now.mem
+	prefersScan := now.entries-t.checked.entries <= firstScanEntries || round > 0
+	return t.validate(s, now, canScan && prefersScan)
 }
 
 // validate advances t.checked to now, and returns ErrConflict if a write in between affects the
@@ -566,9 +579,9 @@ func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	t.rangeWrites = s.rangeWrites
 
 	switch {
-	case found:
+	case found: // a range tombstone conflicts, so the entries need no search
 	case scan:
-		found = now.mem.wrote(from.offset, now.offset, t.snap.seq, search.reads)
+		found = now.mem.hasConflict(from.offset, now.offset, t.snap.seq, search.reads)
 	default:
 		found, err = search.inEntries(s, after, now.seq)
 	}

@@ -129,8 +129,8 @@ func TestTxnStepsOverStoredTombstonesOnce(t *testing.T) {
 		for scan, want := range []int{1, 0} {
 			it := tx.NewIter(IterOptions{})
 			// A cursor reports every long run of tombstones that it has stepped over.
-			if it.First(); it.c.reported != want {
-				t.Errorf("scan %d stepped over %d runs of tombstones, want %d", scan, it.c.reported, want)
+			if it.First(); it.c.recordedSpans != want {
+				t.Errorf("scan %d stepped over %d runs of tombstones, want %d", scan, it.c.recordedSpans, want)
 			}
 			check(t, it.Close())
 		}

@@ -21,6 +21,8 @@ func (db *DB) yieldToPriority(ctx context.Context, writes txn.Writes) error {
 	if arbiter.Blocking(writes, nil) == nil {
 		return nil
 	}
+
+	// Join the queue, so that only the priorities that arrived earlier can block these writes.
 	place := arbiter.Enqueue(writes)
 	defer place.Release()
 	for p := arbiter.Blocking(writes, place); p != nil; p = arbiter.Blocking(writes, place) {
@@ -42,10 +44,12 @@ func (db *DB) blockingPriority(b *Batch, own *txn.Priority) *txn.Priority {
 	return db.txns.arbiter.Blocking(txn.WritesOf(b), own)
 }
 
-// protect extends the priority of t to [lower, upper), which t is about to read. That range may
-// have been written since t began, so protect also moves the snapshot to the present. The function
-// of t cannot notice that, because everything that it has read has been protected ever since.
-// Nothing protects a key from expiry, so the snapshot stops moving once such a read has expired.
+// protect extends the priority of t to [lower, upper), which t is about to read.
+//
+// That range may have been written since t began, which would be a conflict. protect therefore also
+// moves the snapshot to the present. The code that runs in t cannot notice that, because everything
+// that it has read has been protected from writes ever since. Nothing protects a key from expiry,
+// so the snapshot stops moving once a key that t has read has expired.
 func (t *Txn) protect(lower, upper []byte) {
 	db := t.snap.db
 	t.priority.Protect(lower, upper)

@@ -105,12 +105,13 @@ func (v *version) missingValue(seq sstable.Seq) error {
 }
 
 // valueIters reads the value files for a cursor. Consecutive keys are usually in different files,
-// and the block cache keeps the current block of each. With NoFill, each file has an iterator for
-// that instead, within a quarter of Options.bufferBytes.
+// so one iterator jumps between them, and relies on the block cache to keep the current block of
+// each. With NoFill the cache does not, so each file gets its own iterator instead. Together those
+// stay within a quarter of Options.bufferBytes.
 type valueIters struct {
 	levelIter
 	perFile []*levelIter
-	last    int // index of the one that was used last
+	last    int // index in perFile of the iterator that was used last
 }
 
 // valueIterBytes is the memory that an iterator of valueIters.perFile is allowed.
@@ -131,6 +132,8 @@ func (v *valueIters) of(file int) *levelIter {
 		limit := int(t.db.opts.bufferBytes() / 4 / valueIterBytes)
 		v.perFile = make([]*levelIter, min(len(v.tables), limit))
 	}
+
+	// Release the previous iterator if a large value has made it exceed its allowance.
 	if l := v.perFile[v.last]; l != nil && len(l.it.Value()) > valueIterBytes/2 {
 		l.leave()
 		v.perFile[v.last] = nil
@@ -161,7 +164,7 @@ func (v *valueIters) close() {
 // call. On failure, it ends the iteration with an error.
 func (c *cursor) readSeparated() (value []byte, ok bool) {
 	seq := c.valueSeq
-	if c.place == placeForward {
+	if c.position == positionForward {
 		seq = c.merge.Key().Seq()
 	}
 
@@ -174,7 +177,7 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 		}
 	}
 
-	c.place = placeNone
+	c.position = positionNone
 	c.err = l.Err()
 	c.state.version.reportError(c.err)
 	if c.err == nil {
@@ -200,13 +203,13 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 	for level, tables := range v.tree() {
 		i := 0
 		if level > 0 {
-			i = find(tables, lower)
+			i = findTable(tables, lower)
 		}
 
-		for ; i < len(tables) && (level == 0 || tables[i].within(lower, upper)); i++ {
+		for ; i < len(tables) && (level == 0 || tables[i].overlaps(lower, upper)); i++ {
 			t := tables[i]
 			m := tables[i].meta
-			if !t.within(lower, upper) {
+			if !t.overlaps(lower, upper) {
 				continue
 			}
 			// An index cannot locate a range within a block, which may refer to large values.

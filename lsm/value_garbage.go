@@ -14,9 +14,10 @@ import (
 	"kvd/sstable"
 )
 
-// garbageEstimator estimates the garbage in the value files, by looking up a sample of the keys of
-// each. The estimates only guide compactions, and are not stored. DB.mu guards the fields
-// after obsoleted.
+// garbageEstimator estimates the garbage in the value files. It draws a sample of the keys of each
+// file, and looks up in the tree which of their values are still needed. A pass does that for all
+// files, in the background. The estimates only guide compactions, and are not stored. DB.mu guards
+// the fields after obsoleted.
 type garbageEstimator struct {
 	db *DB
 
@@ -28,7 +29,7 @@ type garbageEstimator struct {
 	updates   uint64 // changes whenever the estimates may have changed
 	passes    uint64 // completed passes over all files
 
-	// What the outcome of the last pass depended on.
+	// The inputs of the last pass. Another pass starts only when one of them has changed.
 	flushed     sstable.Seq
 	snapshots   []sstable.Seq
 	quarantined int
@@ -165,7 +166,7 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	db.mu.Unlock()
 
 	switch {
-	case t.sample.isObsolete.Load():
+	case t.sample.isObsolete.Load(): // an obsolete file stays obsolete
 	case isCorrupt: // it cannot be rewritten, only dropped
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
 	case !t.inBackup():
@@ -182,12 +183,14 @@ func (s *valueSample) update(t *table, filter *valueFilter) error {
 			return err
 		}
 	}
+
 	s.live = slices.DeleteFunc(s.live, filter.isObsolete)
 	if len(s.live) == 0 {
 		// The whole file may be garbage. Confirm that from the tree, if this is much cheaper than
 		// reading the file.
 		s.isObsolete.Store(filter.isFileObsolete(t.meta, t.meta.Bytes/16))
 	}
+
 	s.garbage.Store(t.meta.Bytes * uint64(s.size-len(s.live)) / uint64(s.size))
 	s.isKnown.Store(true)
 	return nil

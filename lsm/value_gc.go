@@ -56,6 +56,7 @@ func (f *valueFilter) isObsolete(k sstable.Key) bool {
 	if k.Seq() < f.ranges.Over(k.User, min(at, f.flushed)) {
 		return true
 	}
+
 	defer f.db.readers.Enter().Exit()
 	value, _, seq, found, err := f.tree.get(f.value[:0], k.User, sstable.Hash(k.User), at, 0,
 		readBackground, sstable.NoLimit)
@@ -98,8 +99,9 @@ func (f *valueFilter) mayNeed(t *table, file *sstable.Meta) bool {
 	return it.Err() != nil
 }
 
-// valueSearch is what the result of pickValuesLocked depends on. A search examines all value files,
-// and the compactor wakes up much more often than the result can change.
+// valueSearch holds the inputs of pickValuesLocked, so that an unsuccessful search is not repeated
+// until they change. A search examines all value files, and the compactor wakes up much more often
+// than the result can change.
 type valueSearch struct {
 	version           *version
 	space             *disk.State
@@ -158,11 +160,15 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 // writes, these may use all processors, because they pause for reads; see throttleFor.
 func (cp *compactor) pickExtraLocked() *compactionRun {
 	db := cp.db
-	if !db.state.Load().version.hasValueFiles() || cp.idleSeq != db.published.Seq() ||
-		db.disk.State().IsLow ||
+	if !db.state.Load().version.hasValueFiles() {
+		return nil
+	}
+	isIdle := cp.idleSeq == db.published.Seq()
+	if !isIdle || db.disk.State().IsLow ||
 		cp.workers >= db.opts.compactionWorkers(compaction.WorkersMax(procs.All())) {
 		return nil
 	}
+
 	job, ok := cp.pickValuesLocked(db.disk.State(), cp.limitsLocked())
 	if !ok {
 		return nil

@@ -19,24 +19,25 @@ import (
 // the cleaner closes and deletes the file.
 type table struct {
 	meta   *sstable.Meta
-	name   string
-	file   vfs.File
+	name   string                         // path of its file, or of its tail file if it is remote
+	file   vfs.File                       // nil for a remote SSTable
 	reader atomic.Pointer[sstable.Reader] // nil for a remote SSTable; see DB.replaceReaders
 	remote *remoteTable                   // nil for a local SSTable
 	since  uint64                         // generation of the first version that lists it
-	mark   scrubMark
+	mark   scrubMark                      // when it was last scrubbed
 
 	db            *DB
 	sawCorruption atomic.Bool // a read has found corruption since Open
 
 	samples atomic.Int64 // of recent reads; see indexBalancer
 
-	usage  *remote.Usage
-	sample valueSample // only for a value file
+	usage  *remote.Usage // its reads, by which tiering decides whether it is cold
+	sample valueSample   // only for a value file
 }
 
-// readTier limits the storage that a lookup may read. Lookups up to readLocalFirst run inside an
-// RCU section, which must not wait for an object store.
+// readTier limits the storage that a lookup may read, and so how long it may wait. table.get relies
+// on the order of the values. Lookups up to readLocalFirst run inside an RCU section, which must
+// not wait for an object store.
 type readTier uint8
 
 const (
@@ -93,7 +94,8 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 	return value, kind, seq, ok, err
 }
 
-// pendingGet is the error of a lookup at a sequence number that has started to read a block of t.
+// pendingGet is returned in place of an error by a lookup that has only started to read a block of
+// t; see readStart. at is the sequence number of the lookup.
 type pendingGet struct {
 	*sstable.PendingGet
 	t  *table
@@ -114,14 +116,17 @@ func (t *table) lookupError(err error, at sstable.Seq) error {
 	return err
 }
 
+// covers reports whether user is within the key range of t.
 func (t *table) covers(user []byte) bool {
 	return bytes.Compare(t.meta.Smallest.User, user) <= 0 &&
 		bytes.Compare(user, t.meta.Largest.User) <= 0
 }
 
-// version is an immutable set of SSTables. levels is the view of the compaction picker, and tables
-// is that of readers. The same indexes refer to the same SSTable in both. tables also has the
-// value files, as ValueLevel.
+// version is an immutable set of SSTables, as in RocksDB: each manifest edit creates the next one.
+// It is not to be confused with a version of a key.
+//
+// levels is the view of the compaction picker, and tables is that of readers. The same indexes
+// refer to the same SSTable in both. tables also has the value files, as ValueLevel.
 type version struct {
 	levels compaction.Levels
 	tables [ValueLevel + 1][]*table
@@ -133,8 +138,8 @@ type version struct {
 	// to update. DB.mu guards the fields after generation.
 	generation   uint64
 	older, newer *version
-	obsolete     []*table // listed by this version, but by no newer one
-	retired      []retiredReader
+	obsolete     []*table        // listed by this version, but by no newer one
+	retired      []retiredReader // likewise, readers that no newer version uses
 
 	// byNum is nil except in the current version, which passes it on to its successor. A writer
 	// holds both DB.installing and DB.mu, and a reader either.
@@ -183,6 +188,8 @@ func (v *version) sizes() (s compaction.Sizes) {
 func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, error) {
 	tableOf := func(num uint64) *table { return cmp.Or(opened[num], v.byNum[num]) }
 	next := &version{tables: v.tables, totals: v.totals, generation: v.generation + 1}
+
+	// Adjust the totals, and group the changes by level.
 	var lostLargest [ValueLevel + 1]bool
 	var change compaction.Change
 	for _, r := range e.Removed {
@@ -224,9 +231,10 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 		return nil, err
 	}
 
+	// Make tables match levels. Only the changed part of a level needs lookups by number.
 	for level, metas := range next.levels {
 		if changed := slices.Concat(change.Removed[level], change.Added[level]); len(changed) > 0 {
-			head, tail := v.around(level, changed)
+			head, tail := v.unchangedEnds(level, changed)
 			var middle []*table
 			for _, m := range metas[len(head) : len(metas)-len(tail)] {
 				middle = append(middle, tableOf(m.Num))
@@ -235,8 +243,10 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 		}
 	}
 
+	// Recompute the totals of a level that has lost its largest SSTable. The more SSTables a level
+	// has, the rarer this is.
 	for level, tables := range next.tables {
-		if lostLargest[level] { // the more SSTables a level has, the rarer this is
+		if lostLargest[level] {
 			next.totals[level] = levelTotals{}
 			for _, t := range tables {
 				next.totals[level].add(t, 1)
@@ -246,16 +256,16 @@ func (v *version) with(e *manifest.Edit, opened map[uint64]*table) (*version, er
 	return next, nil
 }
 
-// around returns a prefix and a suffix of a level that stay in place when the given SSTables are
-// added or removed.
-func (v *version) around(level int, changed []*sstable.Meta) (head, tail []*table) {
+// unchangedEnds returns a prefix and a suffix of a level that stay in place when the given SSTables
+// are added or removed.
+func (v *version) unchangedEnds(level int, changed []*sstable.Meta) (head, tail []*table) {
 	if level == 0 {
 		return nil, nil
 	}
 	tables := v.tables[level]
 	from, to := len(tables), 0
 	for _, m := range changed {
-		i := find(tables, m.Smallest.User)
+		i := findTable(tables, m.Smallest.User)
 		from, to = min(from, i), max(to, i+1)
 	}
 	return tables[:from], tables[min(to, len(tables)):]
@@ -264,8 +274,12 @@ func (v *version) around(level int, changed []*sstable.Meta) (head, tail []*tabl
 // succeedLocked links v, the result of base.with(e, opened), to base, just before v becomes
 // current. The caller holds DB.installing and DB.mu.
 func (v *version) succeedLocked(base *version, e *manifest.Edit, opened map[uint64]*table) {
-	v.older, base.newer = base, v
-	v.byNum, base.byNum = base.byNum, nil
+	v.older = base
+	base.newer = v
+	v.byNum = base.byNum
+	base.byNum = nil
+
+	// An SSTable that only changes its level is both removed and added, and stays open.
 	isMoved := make(map[uint64]bool)
 	for _, a := range e.Added {
 		isMoved[a.Meta.Num] = opened[a.Meta.Num] == nil
@@ -276,13 +290,16 @@ func (v *version) succeedLocked(base *version, e *manifest.Edit, opened map[uint
 			delete(v.byNum, r.Num)
 		}
 	}
+
 	for num, t := range opened {
-		t.since, v.byNum[num] = v.generation, t
+		t.since = v.generation
+		v.byNum[num] = t
 	}
 }
 
 // unlinkLocked removes v, which is no longer in use, from the list of versions. It returns the
-// SSTables and the readers that no other version uses.
+// SSTables and the readers that no other version uses. Those that the next older version also uses
+// become the responsibility of that version.
 func (v *version) unlinkLocked() (unlisted []*table, unused []retiredReader) {
 	for _, r := range v.retired {
 		if v.older != nil && v.older.generation >= r.since {
@@ -318,8 +335,8 @@ func sortByKey(metas []*sstable.Meta) {
 	})
 }
 
-// find returns the index of the first table of a sorted level whose keys end at or after user.
-func find(tables []*table, user []byte) int {
+// findTable returns the index of the first table of a sorted level whose keys end at or after user.
+func findTable(tables []*table, user []byte) int {
 	lo, hi := 0, len(tables)
 	for lo < hi {
 		mid := int(uint(lo+hi) / 2)
@@ -348,7 +365,7 @@ func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait 
 
 	for level := 1; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
-		if i := find(tables, user); i < len(tables) && tables[i].covers(user) &&
+		if i := findTable(tables, user); i < len(tables) && tables[i].covers(user) &&
 			!tables[i].hiddenBy(over, at) {
 			value, kind, seq, ok, err = tables[i].get(dst, user, hash, at, wait, limit)
 			if ok || err != nil {
@@ -380,7 +397,7 @@ func (v *version) newestWhere(user []byte, from int, admits func(*table, uint64)
 	for level := from; level < compaction.NumLevels; level++ {
 		tables := v.tables[level]
 		if level > 0 {
-			tables = tables[find(tables, user):]
+			tables = tables[findTable(tables, user):]
 			tables = tables[:min(len(tables), 1)]
 		}
 		for _, t := range tables {

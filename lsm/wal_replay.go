@@ -54,7 +54,7 @@ func (r *replayer) replay() error {
 		err = r.finish()
 	}
 	if err != nil {
-		return r.name(err)
+		return r.withFileName(err)
 	}
 
 	if result.Torn {
@@ -69,12 +69,14 @@ func (r *replayer) replay() error {
 	return nil
 }
 
-// replayer rebuilds memtables from WAL records.
+// replayer rebuilds memtables from WAL records during Open. Normally it flushes each memtable to an
+// SSTable, which Open then installs. In read-only mode, and on a full disk, it keeps them in
+// memory.
 type replayer struct {
 	db       *DB
 	segments []wal.Segment
 	files    []vfs.File
-	last     sstable.Seq
+	last     sstable.Seq   // of the last write that was replayed
 	writes   preparedBatch // of the record being applied
 	mem      *memtable     // being filled
 	full     []*memtable   // in read-only mode: the filled memtables
@@ -115,8 +117,8 @@ func (r *replayer) free() {
 	}
 }
 
-// name adds the name of the segment file to a WAL corruption error.
-func (r *replayer) name(err error) error {
+// withFileName adds the name of the segment file to a WAL corruption error.
+func (r *replayer) withFileName(err error) error {
 	if e, ok := errors.AsType[*wal.CorruptError](err); ok {
 		return datadir.WithFile(err, datadir.LogName(r.db.dir, e.Segment))
 	}
@@ -130,9 +132,10 @@ func (r *replayer) apply(record []byte) error {
 		err = fmt.Errorf("batch at sequence number %d does not directly follow %d", base, r.last)
 	}
 	if err != nil {
-		return r.damaged(err)
+		return r.corruptRecord(err)
 	}
 
+	// Count the writes and their size, as a Batch does while it is being built.
 	w := &r.writes
 	*w.Content = kv.Content{Record: record}
 	for ops.Next() {
@@ -149,7 +152,7 @@ func (r *replayer) apply(record []byte) error {
 		ops.Err = fmt.Errorf("batch has %d writes, but its header records %d", w.Count, count)
 	}
 	if ops.Err != nil {
-		return r.damaged(ops.Err)
+		return r.corruptRecord(ops.Err)
 	}
 
 	w.nodeBytes = nodeBytesOf(w.Content) // there are no towers, because replay builds no skip list
@@ -161,38 +164,39 @@ func (r *replayer) apply(record []byte) error {
 	}
 
 	if r.mem == nil || !r.mem.fits(w) {
-		if err := r.renew(); err != nil {
+		if err := r.rotate(); err != nil {
 			return err
 		}
 	}
 
-	at, links, _ := r.mem.reserve(w) // cannot fail after fits or renew
+	at, links, _ := r.mem.reserve(w) // cannot fail after fits or rotate
 	r.last = base + sstable.Seq(count) - 1
 	r.mem.lastSeq = r.last
 	r.mem.isUnindexed = true
 	r.mem.apply(w, at, links, base)
 	if w.Ranges > 0 {
-		r.db.ranges.live = r.db.ranges.live.With(rangedel.FromRecord(record, base), r.separates)
+		r.db.ranges.live = r.db.ranges.live.With(rangedel.FromRecord(record, base), r.hasCut)
 	}
 	return nil
 }
 
-// separates reports whether range tombstones must stay separable between from and to. If the
-// memtable is kept, manifest edits before its flush must find the tombstones that are flushed.
-func (r *replayer) separates(from, to sstable.Seq) bool {
+// hasCut implements rangedel.Cuts during replay, when there are no snapshots. The only cut is
+// between the flushed and the replayed tombstones, and only if the memtable is kept: manifest edits
+// before its flush must be able to find the flushed ones.
+func (r *replayer) hasCut(from, to sstable.Seq) bool {
 	return r.isSingleMemtable && from <= r.db.lastSeq && r.db.lastSeq < to
 }
 
-// damaged returns the error for a record that has a valid checksum but invalid contents.
-func (r *replayer) damaged(err error) error {
+// corruptRecord returns the error for a record that has a valid checksum but invalid contents.
+func (r *replayer) corruptRecord(err error) error {
 	name := datadir.LogName(r.db.dir, r.db.logSegment)
 	return &CorruptError{File: name, Offset: -1, Reason: err.Error()}
 }
 
-// renew starts a memtable with space for the current record. The previous one is flushed
+// rotate starts a memtable with space for the current record. The previous one is flushed
 // immediately, so replay needs the memory of one memtable regardless of the length of the WAL. In
 // read-only mode it is kept in memory instead.
-func (r *replayer) renew() (err error) {
+func (r *replayer) rotate() (err error) {
 	if err := r.finish(); err != nil {
 		return err
 	}

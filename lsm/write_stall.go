@@ -13,8 +13,12 @@ import (
 )
 
 // pacer throttles commits gradually when flushes or compactions fall behind, so that writers rarely
-// reach the write stall in stallWrites, and garbage does not fill the disk. The delay per byte is
-// recomputed when the tree or the free space changes.
+// reach the write stall in stallWrites, and garbage does not fill the disk.
+//
+// The write pressure measures how far behind they are. It is 0 when all levels are within their
+// targets, and 1 at the largest intended backlog. From the pressure and the rate of compaction, the
+// pacer derives a delay per byte, which it recomputes when the tree or the free space changes.
+//
 // Commits queue in virtual time: each one advances nextSlot by its delay and sleeps until then.
 type pacer struct {
 	db *DB
@@ -27,10 +31,10 @@ type pacer struct {
 	space        spaceThrottle
 
 	// Guarded by DB.mu.
-	pressure   float64 // the larger of Levels.Pressure and space.pressure
-	drain      compaction.Drain
-	flushRate  float64   // bytes per second of the last flush
-	flushBegan time.Time // start of the running or the last flush
+	pressure   float64          // the larger of Levels.Pressure and space.pressure
+	drain      compaction.Drain // estimates the rate at which one worker reduces the backlog
+	flushRate  float64          // bytes per second of the last flush
+	flushBegan time.Time        // start of the running or the last flush
 }
 
 const (
@@ -84,6 +88,7 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 		return err
 	}
 
+	// Take the next slot in the queue. share is this commit's own delay, and d its total wait.
 	pc.refresh()
 	now := int64(time.Since(pc.epoch))
 	rate := math.Float64frombits(pc.nanosPerByte.Load())
@@ -106,6 +111,7 @@ func (pc *pacer) wait(ctx context.Context, bytes int) error {
 		return nil
 	}
 
+	// Sleep in steps, because the throttling, the database or the request may end meanwhile.
 	turn := time.Now().Add(d)
 	for left := d; left > 0 && pc.active() && pc.db.failure.Load() == nil; left = time.Until(turn) {
 		if ctx.Err() != nil {
@@ -140,7 +146,7 @@ func (pc *pacer) updateLocked() {
 		return
 	}
 
-	const sample = 1 << 20
+	const sample = 1 << 20 // the delay is computed for this many bytes, and then divided
 	running := make([]compaction.Progress, 0, 8)
 	for m := range pc.db.compactor.running {
 		running = append(running, compaction.Progress{Job: &m.Job, Read: m.read.Load()})
@@ -155,10 +161,11 @@ func (pc *pacer) updateLocked() {
 		pc.db.work.Broadcast()
 	}
 
-	// This assumes that every worker is busy. With many processors it overestimates the rate, and a
-	// sustained overload settles at a higher pressure.
+	// The rate of compaction assumes that every worker is busy. With many processors that is an
+	// overestimate, and a sustained overload settles at a higher pressure.
 	drain := pc.drain.Rate() * float64(pc.db.compactor.maxWorkers)
 	d := compaction.Delay(pressure, sample, drain)
+
 	if pc.flushRate > 0 && len(pc.db.frozen) > 0 {
 		// With one frozen memtable, the flush can take as long as it takes to fill the next one.
 		// With two, allow for twice the estimated flush time: on a busy disk flush times vary that
@@ -200,6 +207,7 @@ func (db *DB) stallWrites() {
 		db.work.Wait()
 	}
 	db.mu.Unlock()
+
 	if !began.IsZero() {
 		db.events.observe(EventWriteStall, func() error { return nil })
 		db.counters.stalls.Add(1)
