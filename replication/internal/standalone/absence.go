@@ -5,16 +5,18 @@ import (
 	"math/rand/v2"
 )
 
-// absences gives revisions to the absent keys of a standalone node, which keeps no tombstones. A
-// key is assigned a number when its revision is first requested, and loses it with the next write.
+// absences gives revisions to the absent keys of a standalone node. A revision must change with
+// every write of its key, even if the key is created and deleted again, but the node keeps no
+// tombstone that could record that. An absent key is therefore assigned a number when its revision
+// is first requested, and loses it with the next write.
 //
 // Memory is bounded by keeping two generations of key hashes. An evicted key, like a hash
 // collision, is reported as changed although it is not; a change is never missed. The caller holds
 // versions.mu.
 type absences struct {
 	seed          maphash.Seed
-	last          uint64
-	recent, older map[uint64]uint64
+	last          uint64            // the last number assigned
+	recent, older map[uint64]uint64 // the two generations: numbers by key hash
 }
 
 const absencesPerGeneration = 64 << 10

@@ -56,8 +56,8 @@ func hasObjects(db *lsm.DB) bool { return layoutOf(db.ApplicationID()).isObjects
 // if all entries fit the layout of a convertible standalone node, or of a converted one.
 func RecognizeObjects(db *lsm.DB) error {
 	_, err := db.Get(ConversionKey)
-	isGrowing := err == nil
-	if hasMemberMetadata(db) && (isGrowing || hasUnconvertedObjects(db)) {
+	isConverting := err == nil
+	if hasMemberMetadata(db) && (isConverting || hasUnconvertedObjects(db)) {
 		return db.SetApplicationID(memberID)
 	}
 
@@ -68,21 +68,32 @@ func RecognizeObjects(db *lsm.DB) error {
 		k, v := it.Key(), it.Value()
 		_, err := decodeValues(v, nil)
 		isPair := k[0] == objectPrefix && err == nil
-		isRecord := replica.IsExpiryEntry(k, v) || bytes.Equal(k, replica.RoundKey) ||
-			replica.IsJournalEntry(k, v) || bytes.Equal(k, replica.JournalKey) ||
-			bytes.Equal(k, replica.JournalJumpsKey) ||
-			(bytes.Equal(k, replica.UsersKey) && isPolicy(v)) ||
-			(isGrowing && (replica.IsObject(k, v) || replica.IsMetadata(k, v)))
-		if !isPair && !isRecord {
+		if !isPair && !isStandaloneRecord(k, v, isConverting) {
 			break
 		}
-		found = found || isPair || isGrowing || bytes.Equal(k, replica.UsersKey)
+		found = found || isPair || isConverting || bytes.Equal(k, replica.UsersKey)
 	}
 
-	if err := errors.Join(it.Err(), it.Close()); err != nil || ok || !found {
+	hasForeignEntry := ok // the loop stopped before the end
+	if err := errors.Join(it.Err(), it.Close()); err != nil || hasForeignEntry || !found {
 		return err
 	}
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+}
+
+// isStandaloneRecord reports whether an entry is an internal record of a standalone node. During a
+// conversion, those include the copies and the metadata of the future cluster member.
+func isStandaloneRecord(k, v []byte, isConverting bool) bool {
+	switch {
+	case replica.IsExpiryEntry(k, v), bytes.Equal(k, replica.RoundKey):
+		return true
+	case replica.IsJournalEntry(k, v), bytes.Equal(k, replica.JournalKey),
+		bytes.Equal(k, replica.JournalJumpsKey):
+		return true
+	case bytes.Equal(k, replica.UsersKey) && isPolicy(v):
+		return true
+	}
+	return isConverting && (replica.IsObject(k, v) || replica.IsMetadata(k, v))
 }
 
 func isPolicy(value []byte) bool {
@@ -119,10 +130,11 @@ var ErrOtherProgram = errors.New("the data directory belongs to another program"
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
-	case plainID, objectsID, guardedID:
+	case plainID, objectsID, guardedID: // the database of a standalone node
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
-		isMember = err == nil || !IsEmpty(db) // else claimed, but never written
+		// An empty database was claimed for a member that never wrote to it.
+		isMember = err == nil || !IsEmpty(db)
 	case 0:
 		isMember = hasMemberMetadata(db) && HasOnlyClusterRecords(db)
 	default:
@@ -212,11 +224,13 @@ const (
 // data.
 func HasOnlyClusterRecords(db *lsm.DB) bool { return onlyClusterRecordsFrom(db, nil) }
 
+// onlyClusterRecordsFrom is HasOnlyClusterRecords for the keys from the given one on. It visits the
+// kinds of records in key order, and requires the gaps between them to be empty.
 func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 	for _, kind := range []struct {
 		prefix byte
 		is     func(key, value []byte) bool
-		most   int
+		limit  int // of the records that are checked at the start of the range
 	}{
 		{replica.DataPrefix, replica.IsObject, 1},
 		{replica.HintPrefix, replica.IsHint, 1},
@@ -228,7 +242,7 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 		{replica.ExpiryPrefix, replica.IsExpiryEntry, 1},
 	} {
 		lower, upper := []byte{kind.prefix}, []byte{kind.prefix + 1}
-		if hasKeys(db, from, lower) || !samplesMatch(db, lower, upper, kind.most, kind.is) {
+		if hasKeys(db, from, lower) || !samplesMatch(db, lower, upper, kind.limit, kind.is) {
 			return false
 		}
 		from = upper
@@ -237,13 +251,13 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 	return !hasKeys(db, from, nil)
 }
 
-// samplesMatch reports whether is returns true for the first most pairs of a range and for its last
+// samplesMatch reports whether is returns true for the first n pairs of a range and for its last
 // pair.
-func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value []byte) bool) bool {
+func samplesMatch(db *lsm.DB, lower, upper []byte, n int, is func(key, value []byte) bool) bool {
 	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	defer it.Close() // only read
-	for ok := it.First(); ok && most > 0; ok = it.Next() {
-		most--
+	for ok := it.First(); ok && n > 0; ok = it.Next() {
+		n--
 		if !is(it.Key(), it.Value()) {
 			return false
 		}
@@ -251,6 +265,8 @@ func samplesMatch(db *lsm.DB, lower, upper []byte, most int, is func(key, value 
 	return !it.Last() || is(it.Key(), it.Value())
 }
 
+// hasKeys reports whether a range has a readable key. Only an empty range passes a test that no
+// pair can pass.
 func hasKeys(db *lsm.DB, lower, upper []byte) bool {
 	return !samplesMatch(db, lower, upper, 1, func(_, _ []byte) bool { return false })
 }

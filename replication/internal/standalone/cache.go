@@ -15,8 +15,8 @@ import (
 // Caches returns the cache buckets. The caller must not modify them.
 func (s *Store) Caches() ring.CacheBuckets { return s.conversion.cacheBuckets() }
 
-func (g *conversion) cacheBuckets() ring.CacheBuckets {
-	if caches := g.caches.Load(); caches != nil {
+func (conv *conversion) cacheBuckets() ring.CacheBuckets {
+	if caches := conv.caches.Load(); caches != nil {
 		return *caches
 	}
 	return nil
@@ -28,7 +28,7 @@ func (s *Store) hidesDefaultTTL() bool { return s.Level() >= ring.LRUCaches }
 // It returns the object that the put replaces, as far as that is known.
 func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
 	next *version.Sibling) *version.Object {
-	c, isCached := b.g.cacheBuckets().Of(key)
+	c, isCached := b.conv.cacheBuckets().Of(key)
 	b.addsToCache = b.addsToCache || isCached
 	if next.Expires != 0 || c.TTL == 0 {
 		return old

@@ -10,7 +10,8 @@ import (
 
 const maxCaptureBytes = 4 * wire.MaxTxnBytes
 
-// captureState is guarded by versions.mu, which every write of a versioned key holds.
+// captureState records the writes of versioned keys for the captures that clients have begun; see
+// package capture. It is guarded by versions.mu, which every write of a versioned key holds.
 type captureState struct {
 	capture.Recorder
 	began time.Time // of the first capture; it distinguishes the runs of the node

@@ -52,6 +52,8 @@ func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatc
 	return err
 }
 
+// attempt takes the locks of the isolation level and calls applyLocked. With mayDelay, it returns
+// errCacheFull instead of adding to a full cache.
 func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBatch) error,
 	mayDelay bool) error {
 	b := s.newBatch()
@@ -75,6 +77,7 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 	return s.applyLocked(ctx, level, b, fill)
 }
 
+// applyLocked fills and applies b. For an ordered commit it also advances the version counters.
 func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	fill func(*writeBatch) error) error {
 	v := &s.versions
@@ -98,6 +101,8 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 		return s.applyBatch(ctx, b)
 	}
 
+	// Readers compare begun with durable to decide whether they must sync, so begun has to advance
+	// before the batch becomes visible.
 	v.begun.Store(uint64(b.last))
 	err := s.applyBatch(ctx, b)
 	if replica.IsVisible(err) {
@@ -139,7 +144,7 @@ var batchPool = sync.Pool{New: func() any {
 func (s *Store) newBatch() *writeBatch {
 	b := batchPool.Get().(*writeBatch)
 	b.store = s
-	b.g = &s.conversion
+	b.conv = &s.conversion
 	return b
 }
 
@@ -148,7 +153,7 @@ func (b *writeBatch) release() {
 	if b.b.Bytes() <= 2*replica.MaxInlineBytes {
 		b.b.Reset()
 		b.store = nil
-		b.g = nil
+		b.conv = nil
 		b.err = nil
 		b.absences = nil
 		b.isConditional = false

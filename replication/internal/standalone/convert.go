@@ -35,6 +35,10 @@ import (
 // All copies use the same dots, even when their values change. That is safe because no reader has
 // seen them, and because the node's first incarnation in the cluster is later than FirstIncarnation
 // and so assigns other dots. Expiring values keep their expiry times and their index entries.
+//
+// The pass advances in pages, which are small batches that block user writes, or in chunks, which
+// are ingested as SSTables (see convertchunk.go). The stateRecord also holds the bucket rules and
+// settings, so this type keeps them too, even on a node that is never converted.
 type conversion struct {
 	starting sync.Mutex // held while checking whether the node can be converted
 	changing sync.Mutex // held by SetRule and Configure
@@ -60,7 +64,7 @@ type conversion struct {
 	enforceLimits bool          // pairs that exceed a cluster's size limits are rejected
 	err           error         // if set, all writes fail with it
 	settings      ring.Settings // immutable
-	self          ring.NodeID
+	self          ring.NodeID   // the node's ID in the cluster; "" if there is no conversion
 	phase         phase
 	cursor        []byte       // the last key copied
 	head          []byte       // encoding of a copy, up to the length of its value
@@ -79,6 +83,7 @@ const (
 )
 
 const (
+	// FirstIncarnation is the incarnation in the dots of all copies.
 	FirstIncarnation = 1
 	// Limits of one page of the pass, during which writes are blocked.
 	maxPagePairs = 256
@@ -86,54 +91,60 @@ const (
 )
 
 // load reads the bucket rules and resumes a conversion in progress.
-func (g *conversion) load(db *lsm.DB) {
-	if r := g.read(db); r.self != "" {
-		g.begin(r.self)
-		g.isResumed = true
-		g.phase = r.phase
-		g.cursor = r.cursor
-		g.enforceLimits = r.phase != rollingBack
+func (conv *conversion) load(db *lsm.DB) {
+	if r := conv.read(db); r.self != "" {
+		conv.begin(r.self)
+		conv.isResumed = true
+		conv.phase = r.phase
+		conv.cursor = r.cursor
+		conv.enforceLimits = r.phase != rollingBack
 	}
 }
 
 // read returns the stored record and adopts its rules. If the record cannot be read, all writes
 // fail, because they might have the wrong form or be missing from the copies.
-func (g *conversion) read(db *lsm.DB) (r stateRecord) {
+func (conv *conversion) read(db *lsm.DB) (r stateRecord) {
 	switch b, err := db.Get(ConversionKey); {
 	case err == nil:
-		r, g.err = decodeStateRecord(b)
+		r, conv.err = decodeStateRecord(b)
 	case !errors.Is(err, lsm.ErrNotFound):
-		g.err = err
+		conv.err = err
 	}
-	g.enforceLimits = g.enforceLimits || g.err != nil // the write path then checks err
-	g.publishedErr.Store(new(g.err))
-	g.rules.Store(r.rules)
-	g.adoptSettings(r)
+	conv.enforceLimits = conv.enforceLimits || conv.err != nil // the write path then checks err
+	conv.publishedErr.Store(new(conv.err))
+	conv.rules.Store(r.rules)
+	conv.adoptSettings(r)
 	return r
 }
 
-func (g *conversion) begin(self ring.NodeID) {
-	g.self = self
+// begin sets the member ID, and precomputes the head that the copies of all blind objects share.
+func (conv *conversion) begin(self ring.NodeID) {
+	conv.self = self
 	dot := version.Dot{Actor: version.MakeActor(self.Number(), FirstIncarnation), Seq: 1}
 	// The timestamp is lower than that of any write in the cluster.
 	empty := version.Object{}.Update(nil, version.Sibling{Dot: dot, Stamp: 1}, version.KeepSiblings)
 	encoded := empty.AppendTo(nil)
-	g.head = encoded[:len(encoded)-1] // the last byte is the length of the value
+	conv.head = encoded[:len(encoded)-1] // the last byte is the length of the value
 }
 
-func (g *conversion) record() stateRecord {
-	return stateRecord{g.self, g.phase, g.cursor, g.rules.Load(), g.settings, g.level.Load()}
+func (conv *conversion) record() stateRecord {
+	return stateRecord{conv.self, conv.phase, conv.cursor, conv.rules.Load(), conv.settings,
+		conv.level.Load()}
 }
 
-// has reports whether key must have a copy. Every write of an object calls it, so it also records
-// the other keys for a chunk in progress. The caller holds g.mu.
-func (g *conversion) has(key []byte) bool {
-	has := g.self != "" && (g.phase == allCopied ||
-		(len(g.cursor) > 0 && bytes.Compare(key, g.cursor) <= 0))
-	if !has && g.chunk != nil {
-		g.chunk.noteWrite(key)
+// needsCopy reports whether key must have a copy. Every write of an object calls it, so it also
+// records the other keys for a chunk in progress. The caller holds conv.mu.
+func (conv *conversion) needsCopy(key []byte) bool {
+	isCopied := conv.self != "" && (conv.phase == allCopied || conv.isBehindCursor(key))
+	if !isCopied && conv.chunk != nil {
+		conv.chunk.noteWrite(key)
 	}
-	return has
+	return isCopied
+}
+
+// isBehindCursor reports whether the pass has reached key.
+func (conv *conversion) isBehindCursor(key []byte) bool {
+	return len(conv.cursor) > 0 && bytes.Compare(key, conv.cursor) <= 0
 }
 
 // iterAfter returns an iterator over the keys after cursor. It includes expired values, because the
@@ -146,37 +157,37 @@ func (s *Store) iterAfter(cursor []byte) *PairIter {
 }
 
 // copyCurrent adds the copy of the iterator's current object to b.
-func (g *conversion) copyCurrent(b *lsm.Batch, it *PairIter) {
+func (conv *conversion) copyCurrent(b *lsm.Batch, it *PairIter) {
 	if it.values != nil {
-		g.copyValues(b, it.Key(), it.values)
+		conv.copyValues(b, it.Key(), it.values)
 	} else {
-		g.copyTo(b, it.Key(), it.Value())
+		conv.copyTo(b, it.Key(), it.Value())
 	}
 }
 
 // copyTo adds the copy of an object in the blind format to b.
-func (g *conversion) copyTo(b *lsm.Batch, key, value []byte) {
-	if g.isVersioned(key) {
-		g.copyValues(b, key, []version.Sibling{{Value: value}})
+func (conv *conversion) copyTo(b *lsm.Batch, key, value []byte) {
+	if conv.isVersioned(key) {
+		conv.copyValues(b, key, []version.Sibling{{Value: value}})
 		return
 	}
 	var under [replica.DataHeadBytes]byte
 	var head [kv.ValueRoom]byte
 	kv.PutUnder(b, replica.AppendDataKey(under[:0], ring.PartitionOf(key), nil), key,
-		binary.AppendUvarint(append(head[:0], g.head...), uint64(len(value))<<1), value)
+		binary.AppendUvarint(append(head[:0], conv.head...), uint64(len(value))<<1), value)
 }
 
 // copyValues adds the copy of an object in any other format to b.
-func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
-	if g.isVersioned(key) {
+func (conv *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibling) {
+	if conv.isVersioned(key) {
 		if level := replica.CollectionLevel(values[0].Value); level > 0 {
-			g.copiedLevels.Or(1 << level)
+			conv.copiedLevels.Or(1 << level)
 		}
 		copyVersioned(b, key, values)
 		return
 	}
 
-	actor := version.MakeActor(g.self.Number(), FirstIncarnation)
+	actor := version.MakeActor(conv.self.Number(), FirstIncarnation)
 	o := version.Object{}
 	for i, v := range values { // the most recent value first
 		v.Dot = version.Dot{Actor: actor, Seq: uint64(i + 1)}
@@ -190,16 +201,17 @@ func (g *conversion) copyValues(b *lsm.Batch, key []byte, values []version.Sibli
 // convertingBatch adds user writes to a batch, together with the updates of their copies.
 type convertingBatch struct {
 	objectBatch
-	g   *conversion
-	err error // set by the first pair that is too large for a cluster
+	conv *conversion
+	err  error // set by the first pair that is too large for a cluster
 }
 
-// check must be called for every value that is added to the batch.
+// check must be called for every value that is added to the batch. It reports the write to a
+// SetRule in progress, and enforces the size limits of a cluster during a conversion.
 func (b *convertingBatch) check(key, value []byte) {
-	if w := b.g.watched; w != nil && string(ring.BucketOf(key)) == w.bucket {
+	if w := b.conv.watched; w != nil && string(ring.BucketOf(key)) == w.bucket {
 		w.isWritten.Store(true)
 	}
-	if b.g.enforceLimits && b.err == nil {
+	if b.conv.enforceLimits && b.err == nil {
 		b.err = checkPair(key, value)
 	}
 }
@@ -207,14 +219,14 @@ func (b *convertingBatch) check(key, value []byte) {
 func (b *convertingBatch) Put(key, value []byte) {
 	b.check(key, value)
 	b.objectBatch.Put(key, value)
-	if b.g.has(key) {
-		b.g.copyTo(b.b, key, value)
+	if b.conv.needsCopy(key) {
+		b.conv.copyTo(b.b, key, value)
 	}
 }
 
 func (b *convertingBatch) Delete(key []byte) {
 	b.objectBatch.Delete(key)
-	if b.g.has(key) {
+	if b.conv.needsCopy(key) {
 		kv.DeleteUnder(b.b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 	}
 }
@@ -224,65 +236,71 @@ func (b *convertingBatch) Delete(key []byte) {
 // StartConversion returns a *TooLargeError and changes nothing. It is idempotent.
 func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 	caller *access.Caller) error {
-	g := &s.conversion
+	conv := &s.conversion
 	if !s.isObjects {
 		return errors.New("cannot convert to a cluster: the database has the legacy layout")
 	}
 
-	g.starting.Lock()
-	defer g.starting.Unlock()
+	conv.starting.Lock()
+	defer conv.starting.Unlock()
 
-	g.mu.Lock()
-	has := g.self
-	isCopying := g.enforceLimits
-	unreadable := cmp.Or(g.err, s.versions.err)
-	if has == "" || has == self {
-		g.enforceLimits = true
+	// The limits take effect before the scan of the existing pairs, so that no write can add a
+	// pair that is too large behind the scan.
+	conv.mu.Lock()
+	storedID := conv.self
+	isCopying := conv.enforceLimits
+	unreadable := cmp.Or(conv.err, s.versions.err)
+	if storedID == "" || storedID == self {
+		conv.enforceLimits = true
 	}
-	g.mu.Unlock()
+	conv.mu.Unlock()
 
 	switch {
 	case unreadable != nil:
 		return unreadable
-	case has != "" && has != self:
-		return &replica.IdentityError{What: "node", Have: string(has), Want: "node " + string(self)}
+	case storedID != "" && storedID != self:
+		return &replica.IdentityError{What: "node", Have: string(storedID),
+			Want: "node " + string(self)}
 	case isCopying:
 		return nil
 	}
 
 	err := s.CheckConversion(ctx)
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
 
 	if err == nil {
 		err = s.users.commitAs(caller, func() error { return s.setPhase(self, copying) })
 	}
-	g.enforceLimits = err == nil
+	conv.enforceLimits = err == nil
 	return err
 }
 
 // setPhase durably changes the phase, and keeps the cursor. The caller holds conversion.mu.
 func (s *Store) setPhase(self ring.NodeID, to phase) error {
-	g := &s.conversion
-	wasSelf := g.self
-	was := g.phase
-	g.begin(self)
-	g.phase = to
+	conv := &s.conversion
+	oldSelf := conv.self
+	oldPhase := conv.phase
+	conv.begin(self)
+	conv.phase = to
+
 	var b lsm.Batch
-	b.Put(ConversionKey, g.record().encode())
-	if to == rollingBack { // which frees the space of the copies
+	b.Put(ConversionKey, conv.record().encode())
+	if to == rollingBack { // a rollback frees the space of the copies
 		b.AllowWhenFull()
 	}
+
 	err := s.db.Apply(&b, lsm.Sync)
-	if err != nil {
-		g.self, g.phase = wasSelf, was // the next page rewrites the record
+	if err != nil { // the record may be in doubt, but the next page rewrites it
+		conv.self = oldSelf
+		conv.phase = oldPhase
 	}
 	return err
 }
 
 // Convert copies the data to the cluster layout, resuming where it last stopped. It returns true
 // when all data is copied, and false when the conversion was aborted and the copies are deleted.
-func (s *Store) Convert(ctx context.Context) (isGrown bool, err error) {
+func (s *Store) Convert(ctx context.Context) (isConverted bool, err error) {
 	pagedBytes := 0 // still to be copied in pages, after a canceled chunk
 	for task := s.background.NewTask(ctx, background.Transfer); ; task.Yield() {
 		n := 0
@@ -328,16 +346,16 @@ func (s *Store) isCopied() bool {
 // negative during a rollback and 0 when nothing is left to do. It holds conversion.mu throughout,
 // so a write stall of the page also blocks user writes.
 func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
-	g := &s.conversion
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	conv := &s.conversion
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
 
 	switch {
-	case g.err != nil:
-		return 0, g.err
-	case g.self == "" || g.phase == allCopied:
+	case conv.err != nil:
+		return 0, conv.err
+	case conv.self == "" || conv.phase == allCopied:
 		return 0, nil
-	case g.phase == rollingBack:
+	case conv.phase == rollingBack:
 		return s.rollBackPage(ctx)
 	}
 
@@ -346,28 +364,28 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 	}
 
 	var b lsm.Batch
-	was := g.cursor
-	it := s.iterAfter(g.cursor)
+	was := conv.cursor
+	it := s.iterAfter(conv.cursor)
 	for pairs < maxPagePairs && b.Bytes() < maxPageBytes && it.Next() {
-		g.copyCurrent(&b, it)
-		g.cursor = append(g.cursor[:0:0], it.Key()...)
+		conv.copyCurrent(&b, it)
+		conv.cursor = append(conv.cursor[:0:0], it.Key()...)
 		pairs++
 	}
 
 	if err := it.Close(); err != nil {
-		g.cursor = was
+		conv.cursor = was
 		return 0, err
 	}
 
 	if pairs == 0 {
-		g.phase = allCopied
+		conv.phase = allCopied
 	}
 
-	g.record().saveTo(&b)
-	g.moved.Add(int64(b.Bytes()))
+	conv.record().saveTo(&b)
+	conv.moved.Add(int64(b.Bytes()))
 	if err = s.db.ApplyContext(ctx, &b, lsm.NoSync); err != nil && !errors.Is(err, lsm.ErrInDoubt) {
-		g.cursor = was
-		g.phase = copying
+		conv.cursor = was
+		conv.phase = copying
 	}
 	return pairs, err
 }
@@ -379,15 +397,15 @@ func (s *Store) CopiedCount() int64 { return s.conversion.copied.Load() }
 // conversion has copied in linearizable buckets, or 0. After a restart during the conversion, it
 // has to read those buckets.
 func (s *Store) CollectionLevel() (uint64, error) {
-	g := &s.conversion
-	level := uint64(bits.Len64(g.copiedLevels.Load()|1) - 1)
-	if !g.isResumed {
+	conv := &s.conversion
+	level := uint64(bits.Len64(conv.copiedLevels.Load()|1) - 1)
+	if !conv.isResumed {
 		return level, nil
 	}
 
-	for _, name := range cmp.Or(g.rules.Load(), &DefaultRules).Buckets() {
+	for _, name := range cmp.Or(conv.rules.Load(), &DefaultRules).Buckets() {
 		prefix := []byte(name + "/")
-		if !g.isVersioned(prefix) {
+		if !conv.isVersioned(prefix) {
 			continue
 		}
 		it := s.Iter(prefix, replica.PrefixEnd(prefix))
@@ -406,7 +424,7 @@ func (s *Store) CollectionLevel() (uint64, error) {
 func (s *Store) HasCopy(key []byte) bool {
 	s.conversion.mu.RLock()
 	defer s.conversion.mu.RUnlock()
-	return s.conversion.has(key)
+	return s.conversion.needsCopy(key)
 }
 
 // FinishConversion turns the database into that of the cluster member self, after all data has been
@@ -415,7 +433,7 @@ func (s *Store) HasCopy(key []byte) bool {
 // write to the database during the call, or use s afterward.
 func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	bootstrap func(db *lsm.DB, expiry bool, users ring.UsersRef) ([]byte, error)) error {
-	if g := &s.conversion; !s.isCopied() || g.self != self {
+	if conv := &s.conversion; !s.isCopied() || conv.self != self {
 		return fmt.Errorf("the database has not been converted for cluster member %s", self)
 	}
 

@@ -22,17 +22,17 @@ var (
 // AbortConversion aborts the conversion to a cluster. Convert then deletes the copies that it has
 // made.
 func (s *Store) AbortConversion(caller *access.Caller) error {
-	g := &s.conversion
-	g.starting.Lock()
-	defer g.starting.Unlock()
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	err := g.checkAbort()
+	conv := &s.conversion
+	conv.starting.Lock()
+	defer conv.starting.Unlock()
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
+	err := conv.checkAbort()
 	if err == nil {
-		err = s.users.commitAs(caller, func() error { return s.setPhase(g.self, rollingBack) })
+		err = s.users.commitAs(caller, func() error { return s.setPhase(conv.self, rollingBack) })
 	}
 	if err == nil {
-		g.enforceLimits = false
+		conv.enforceLimits = false
 	}
 	return err
 }
@@ -44,13 +44,13 @@ func (s *Store) CheckAbort() error {
 	return s.conversion.checkAbort()
 }
 
-func (g *conversion) checkAbort() error {
+func (conv *conversion) checkAbort() error {
 	switch {
-	case g.err != nil:
-		return g.err
-	case g.self == "":
+	case conv.err != nil:
+		return conv.err
+	case conv.self == "":
 		return ErrNotConverting
-	case g.phase == allCopied:
+	case conv.phase == allCopied:
 		return ErrAllCopied
 	}
 	return nil
@@ -59,9 +59,9 @@ func (g *conversion) checkAbort() error {
 // rollBackPage deletes the copies of the last page of keys up to the cursor, and moves the cursor
 // back. The caller holds conversion.mu.
 func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
-	g := &s.conversion
+	conv := &s.conversion
 	var b lsm.Batch
-	was := g.cursor
+	was := conv.cursor
 	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(nil), Upper: append(s.lower(was), 0)})
 	ok := len(was) > 0 && it.Last()
 	for ; ok && pairs < maxPagePairs; ok = it.Prev() {
@@ -70,31 +70,33 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 		pairs++
 	}
 
-	g.cursor = nil
+	conv.cursor = nil
 	if ok {
-		g.cursor = bytes.Clone(it.Key()[len(objectKeyPrefix):])
+		conv.cursor = bytes.Clone(it.Key()[len(objectKeyPrefix):])
 	}
 	if err := errors.Join(it.Err(), it.Close()); err != nil {
-		g.cursor = was
+		conv.cursor = was
 		return 0, err
 	}
 
-	isDone := g.cursor == nil
+	isDone := conv.cursor == nil
 	if isDone {
-		stateRecord{rules: g.rules.Load(), settings: g.settings, level: g.level.Load()}.saveTo(&b)
+		withoutConversion := stateRecord{rules: conv.rules.Load(), settings: conv.settings,
+			level: conv.level.Load()}
+		withoutConversion.saveTo(&b)
 	} else {
-		g.record().saveTo(&b)
+		conv.record().saveTo(&b)
 	}
 
-	g.moved.Add(int64(b.Bytes()))
+	conv.moved.Add(int64(b.Bytes()))
 	b.AllowWhenFull()
 	err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
 	switch {
 	case err != nil && !errors.Is(err, lsm.ErrInDoubt):
-		g.cursor = was
+		conv.cursor = was
 	case isDone:
-		g.self = ""
-		g.phase = copying
+		conv.self = ""
+		conv.phase = copying
 	}
 	return -pairs, err
 }

@@ -73,19 +73,19 @@ func (c *chunk) noteWrite(key []byte) {
 // It returns errChunkCanceled if the conversion is not copying, or has too little data left. It
 // calls yield between steps, without holding a lock. Calls must not overlap.
 func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs int, err error) {
-	g := &s.conversion
+	conv := &s.conversion
 	c := &chunk{store: s, yield: yield, written: make(map[string]struct{})}
-	g.mu.Lock()
-	g.chunk = c
-	c.cursor = g.cursor
-	c.last = g.cursor
-	g.mu.Unlock()
+	conv.mu.Lock()
+	conv.chunk = c
+	c.cursor = conv.cursor
+	c.last = conv.cursor
+	conv.mu.Unlock()
 	defer func() {
 		if !c.locked {
-			g.mu.Lock()
+			conv.mu.Lock()
 		}
-		g.chunk = nil
-		g.mu.Unlock()
+		conv.chunk = nil
+		conv.mu.Unlock()
 	}()
 
 	for more := true; more && c.bytes < size; yield() {
@@ -102,23 +102,23 @@ func (s *Store) convertChunk(ctx context.Context, size int, yield func()) (pairs
 	if err != nil {
 		return 0, err
 	}
-	g.cursor = c.last
+	conv.cursor = c.last // writeOverlay has left conv.mu locked
 	return c.pairs, nil
 }
 
 // isCurrent reports whether the conversion still continues where the chunk began, and all written
 // keys have been recorded. The caller holds conversion.mu exclusively.
 func (c *chunk) isCurrent() bool {
-	g := &c.store.conversion
-	return g.err == nil && g.self != "" && g.phase == copying && bytes.Equal(g.cursor, c.cursor) &&
-		c.written != nil
+	conv := &c.store.conversion
+	isCopying := conv.err == nil && conv.self != "" && conv.phase == copying
+	return isCopying && bytes.Equal(conv.cursor, c.cursor) && c.written != nil
 }
 
 // readPage adds the next keys to the chunk, and reports whether more may follow.
 func (c *chunk) readPage() (more bool, err error) {
-	g := &c.store.conversion
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	conv := &c.store.conversion
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
 
 	if !c.isCurrent() {
 		return false, errChunkCanceled
@@ -134,7 +134,7 @@ func (c *chunk) readPage() (more bool, err error) {
 	for pairs < maxPagePairs && size < maxPageBytes && it.Next() {
 		b := &c.parts[ring.PartitionOf(it.Key())]
 		before := b.Bytes()
-		g.copyCurrent(b, it)
+		conv.copyCurrent(b, it)
 		pairs++
 		size = size + b.Bytes() - before
 		last = append(last[:0], it.Key()...)
@@ -147,6 +147,7 @@ func (c *chunk) readPage() (more bool, err error) {
 	return pairs > 0, it.Close()
 }
 
+// writeTables writes the copies to the tables of the ingestion, and frees each part afterward.
 func (c *chunk) writeTables(w lsm.IngestWriter) (err error) {
 	for part := range c.parts {
 		b := &c.parts[part]
@@ -166,9 +167,9 @@ func (c *chunk) writeTables(w lsm.IngestWriter) (err error) {
 // writeOverlay adds the current copies of the written keys and the new cursor to b. It returns with
 // conversion.mu locked.
 func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error {
-	g := &c.store.conversion
+	conv := &c.store.conversion
 	for round := 1; !c.locked; round++ {
-		g.mu.Lock() // the recorded writes are then visible
+		conv.mu.Lock() // the recorded writes are then visible
 		written := c.written
 		isCurrent := c.isCurrent()
 		c.written = make(map[string]struct{})
@@ -176,7 +177,7 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		isCanceled := !isCurrent || (round == maxRounds && len(written) > maxLockedKeys)
 		c.locked = !isCanceled && (len(written) <= maxPagePairs || round == maxRounds)
 		if !c.locked {
-			g.mu.Unlock()
+			conv.mu.Unlock()
 		}
 		if isCanceled {
 			return errChunkCanceled
@@ -193,7 +194,7 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 		}
 	}
 
-	record := g.record()
+	record := conv.record()
 	record.cursor = c.last
 	record.saveTo(b)
 	return nil
@@ -201,17 +202,17 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 
 // copyAgain adds the current copy of key to b, or its deletion.
 func (c *chunk) copyAgain(b *lsm.Batch, key []byte) error {
-	g := &c.store.conversion
+	conv := &c.store.conversion
 	if b.Bytes() > chunkBytes {
 		return errChunkCanceled // the chunk is being overwritten
 	}
 	if !c.locked {
-		g.mu.RLock()
-		defer g.mu.RUnlock()
+		conv.mu.RLock()
+		defer conv.mu.RUnlock()
 	}
 	it := c.store.IterAt(key, append(key[:len(key):len(key)], 0), 0)
 	if it.Next() {
-		g.copyCurrent(b, it)
+		conv.copyCurrent(b, it)
 	} else {
 		kv.DeleteUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key)
 	}

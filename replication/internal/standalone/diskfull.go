@@ -33,7 +33,9 @@ func (s *Store) addsData(b *writeBatch) (adds bool) {
 	b.b.Each(func(kind lsm.Kind, key, object []byte) bool {
 		switch {
 		case kind != lsm.KindPut || key[0] != objectPrefix:
+		// A deletion or an internal record adds no user data.
 		case replica.IsPromotionRecord(key[1:]) && s.promotions.Take(s.db.Disk(), b.b):
+			// The record that promotes a mirror has a small allowance of its own in the reserve.
 		default:
 			adds = !mayRewrite || s.grows(key[1:], object)
 		}
@@ -52,9 +54,9 @@ func (s *Store) grows(key, object []byte) bool {
 	return err != nil || next.SiblingsBytes() > old.SiblingsBytes()
 }
 
-// checkRoom fails the current step if the disk is full and the put would add data. Failing the
+// checkFreeSpace fails the current step if the disk is full and the put would add data. Failing the
 // commit instead would also fail the deletions of the other steps.
-func (t *Txn) checkRoom(key, value []byte) {
+func (t *Txn) checkFreeSpace(key, value []byte) {
 	if t.hasRead && replica.MayRewrite(t.s.db.Disk()) {
 		at := len(t.buf)
 		old := t.Get(key)

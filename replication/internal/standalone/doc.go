@@ -10,4 +10,16 @@
 //
 // A key of a linearizable bucket that was stored without a version has version 1 until it is
 // written again.
+//
+// # Terms
+//
+//   - A pair is a user key with its value. An object is the stored form of all values of a key; see
+//     layout.go.
+//   - A blind write replaces the object of a key without reading it.
+//   - Siblings are values of one key that were written concurrently; see values.go.
+//   - A versioned key is a key of a linearizable bucket. A round is the high part of a version; see
+//     versions.go.
+//   - A copy is the cluster's form of an object, which a conversion writes; see convert.go.
+//
+// Start reading at store.go. commit.go has the locks that a write takes.
 package standalone

@@ -28,22 +28,22 @@ type changeFeed struct {
 
 	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
 	isConfigured bool       // the journal follows the settings, and is ready to serve
-	disk         uint64
+	disk         uint64     // the ID of the disk; set when the journal is configured
 }
 
 // openFeed resumes the journal. Programs that only write need nothing else: watchers find a gap for
 // whatever an unconfigured journal has omitted.
 func (s *Store) openFeed() {
 	s.feed.configured = make(chan struct{}, 1)
-	g := &s.conversion
+	conv := &s.conversion
 	barrier := func() {
-		g.mu.Lock()
-		defer g.mu.Unlock()
+		conv.mu.Lock()
+		defer conv.mu.Unlock()
 	}
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
-	if len(g.settings.Feeds()) > 0 {
-		g.err = cmp.Or(g.err, err)
-		g.publishedErr.Store(new(g.err))
+	if len(conv.settings.Feeds()) > 0 {
+		conv.err = cmp.Or(conv.err, err)
+		conv.publishedErr.Store(new(conv.err))
 	}
 }
 

@@ -19,11 +19,11 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 		return fmt.Errorf("ingest pairs: %d keys, but %d values", len(keys), len(values))
 	}
 
-	g := &s.conversion
-	g.mu.RLock() // as for a blind write: the rules and the phase must not change
-	defer g.mu.RUnlock()
+	conv := &s.conversion
+	conv.mu.RLock() // as for a blind write: the rules and the phase must not change
+	defer conv.mu.RUnlock()
 
-	if g.err != nil || g.self != "" || g.enforceLimits || g.watched != nil {
+	if conv.err != nil || conv.self != "" || conv.enforceLimits || conv.watched != nil {
 		return errors.ErrUnsupported
 	}
 

@@ -54,7 +54,8 @@ func layoutOf(id lsm.ApplicationID) layout {
 	return layout{}
 }
 
-// lower returns the storage key of a user key, or of the lower bound of a range.
+// lower returns the storage key of a user key, or of the lower bound of a range. The two are
+// encoded alike; only an upper bound differs.
 func (l *layout) lower(key []byte) []byte {
 	if !l.isObjects {
 		return key

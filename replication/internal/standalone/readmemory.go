@@ -77,7 +77,7 @@ func (s *Store) get(ctx context.Context, m *readMemory, dst, storageKey []byte) 
 			return value, err
 		}
 		limit = large.Bytes
-		if most, ok := ctx.Value(readLimitKey{}).(int); ok && limit > most {
+		if maxBytes, ok := ctx.Value(readLimitKey{}).(int); ok && limit > maxBytes {
 			return dst, budget.ErrExhausted
 		}
 		if err := m.cover(ctx, s.memory, readCopies*int64(limit)); err != nil {

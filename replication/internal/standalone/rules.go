@@ -30,11 +30,11 @@ import (
 var DefaultRules = ring.Rules{}.With(ring.Atomic, ring.Steady(version.Linearizable))
 
 // policyOf returns the policy of the bucket that contains key.
-func (g *conversion) policyOf(key []byte) version.Policy {
+func (conv *conversion) policyOf(key []byte) version.Policy {
 	if bytes.HasPrefix(key, versionedPrefix) {
 		return version.Linearizable
 	}
-	rules := g.rules.Load()
+	rules := conv.rules.Load()
 	if rules == nil {
 		return version.KeepSiblings
 	}
@@ -42,7 +42,9 @@ func (g *conversion) policyOf(key []byte) version.Policy {
 	return policy
 }
 
-func (g *conversion) isVersioned(key []byte) bool { return g.policyOf(key) == version.Linearizable }
+func (conv *conversion) isVersioned(key []byte) bool {
+	return conv.policyOf(key) == version.Linearizable
+}
 
 // Policy returns the policy of the bucket that contains key. The plain layout stores only the last
 // write of a key.
@@ -87,11 +89,11 @@ type bucketWatch struct {
 	isWritten atomic.Bool
 }
 
-// watch replaces g.watched. Every write has then either been applied, or will be reported to w.
-func (g *conversion) watch(w *bucketWatch) {
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	g.watched = w
+// watch replaces conv.watched. Every write has then either been applied, or will be reported to w.
+func (conv *conversion) watch(w *bucketWatch) {
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
+	conv.watched = w
 }
 
 // SetRule durably applies a change of the kind ring.Bucket, or refuses it with a *ring.ChangeError.
@@ -102,13 +104,13 @@ func (g *conversion) watch(w *bucketWatch) {
 // A conversion in any phase is unaffected. Only a change to or from linearizable alters the form of
 // the copies, and that requires an empty bucket, which has no copies.
 func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
-	g := &s.conversion
-	g.changing.Lock()
-	defer g.changing.Unlock()
+	conv := &s.conversion
+	conv.changing.Lock()
+	defer conv.changing.Unlock()
 
 	w := &bucketWatch{bucket: change.Bucket}
-	g.watch(w)
-	defer g.watch(nil)
+	conv.watch(w)
+	defer conv.watch(nil)
 
 	rules, err := s.Rules()
 	if err != nil {
@@ -135,12 +137,12 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 // saveRules replaces the rules without a sync, unless w has seen a write.
 func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	caller *access.Caller) error {
-	g := &s.conversion
+	conv := &s.conversion
 	s.versions.mu.Lock()
 	defer s.versions.mu.Unlock()
 
-	g.mu.Lock()
-	defer g.mu.Unlock()
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
 
 	if w.isWritten.Load() {
 		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
@@ -152,7 +154,7 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 	}
 
 	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
-	r := g.record()
+	r := conv.record()
 	r.rules = &rules
 	if rules.String() == DefaultRules.String() {
 		r.rules = nil // older releases can write to the database again
@@ -162,17 +164,17 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 
 // saveRecord replaces the rules and the settings without a sync. The caller holds conversion.mu.
 func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Caller) error {
-	g := &s.conversion
+	conv := &s.conversion
 	var b lsm.Batch
 	r.saveTo(&b)
 	b.AllowWhenFull()
 	err := s.users.commitAs(caller, func() error { return s.db.ApplyContext(ctx, &b, lsm.NoSync) })
 	switch {
 	case err == nil:
-		g.rules.Store(r.rules)
-		g.adoptSettings(r)
+		conv.rules.Store(r.rules)
+		conv.adoptSettings(r)
 	case errors.Is(err, lsm.ErrInDoubt): // later writes must follow the rules that the database has
-		g.read(s.db)
+		conv.read(s.db)
 	}
 	return err
 }

@@ -22,11 +22,11 @@ func (s *Store) Settings() ring.Settings {
 // values with a hidden expiry time can outlast their cache.
 func (s *Store) Level() uint64 { return s.conversion.level.Load() }
 
-// adoptSettings makes the stored settings and level take effect. The caller holds g.mu.
-func (g *conversion) adoptSettings(r stateRecord) {
-	g.settings = r.settings
-	g.level.Store(r.level)
-	g.caches.Store(new(r.settings.Caches()))
+// adoptSettings makes the stored settings and level take effect. The caller holds conv.mu.
+func (conv *conversion) adoptSettings(r stateRecord) {
+	conv.settings = r.settings
+	conv.level.Store(r.level)
+	conv.caches.Store(new(r.settings.Caches()))
 }
 
 // Configure durably applies a change that only concerns the settings of buckets, or refuses it with
@@ -70,13 +70,13 @@ func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool
 
 func (s *Store) saveSettings(ctx context.Context, settings ring.Settings,
 	change *ring.Change) error {
-	g := &s.conversion
-	g.mu.Lock()
-	defer g.mu.Unlock()
-	if g.err != nil {
-		return g.err
+	conv := &s.conversion
+	conv.mu.Lock()
+	defer conv.mu.Unlock()
+	if conv.err != nil {
+		return conv.err
 	}
-	r := g.record()
+	r := conv.record()
 	r.settings = settings
 	for _, c := range change.Settings.Caches() {
 		if c.TTL > 0 && !s.holdsLevel {

@@ -19,7 +19,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Store gives access to the user data in the database of a standalone node, in either layout.
+// Store gives access to the user data in the database of a standalone node, in either layout; see
+// [layout]. Reads go straight to the engine. In the object layout, a write takes the locks of its
+// [isolation] level, and its batch also updates the expiry index, the journal of the change feed,
+// and the copies of a conversion.
 type Store struct {
 	layout
 	db         *lsm.DB
@@ -287,6 +290,7 @@ func (w userWrites) fill(to wire.Writes) {
 	})
 }
 
+// objectBatch adds blind writes to a batch, in the object layout.
 type objectBatch struct{ b *lsm.Batch }
 
 func (o objectBatch) Put(key, value []byte) {

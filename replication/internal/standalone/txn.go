@@ -26,21 +26,26 @@ import (
 // transaction ends, and the slices passed to it must remain valid as long.
 //
 // A transaction consists of steps that fail independently of each other. See [Txn.Step].
+//
+// A read-write transaction runs under the lock that all writes of versioned keys need, so it avoids
+// reading from disk. A key that is not in memory appears to be absent and is noted in uncached. The
+// attempt is then discarded, the keys are read into the cache without the lock, and the transaction
+// runs again; see [Store.Update].
 type Txn struct {
 	s            *Store
-	now          int64 // Unix milliseconds
-	mayBlock     bool  // reads may block on disk I/O
-	noWait       bool  // a step that would block fails with ErrWouldBlock
-	ordered      bool  // the transaction holds versions.mu
-	uncached     [][]byte
+	now          int64            // Unix milliseconds
+	mayBlock     bool             // reads may block on disk I/O
+	noWait       bool             // a step that would block fails with ErrWouldBlock
+	ordered      bool             // the transaction holds versions.mu
+	uncached     [][]byte         // keys that this attempt could not read without disk I/O
 	unreachable  map[string]error // keys in an unreachable object store
 	writes       []txnWrite
 	last         map[string]int // index into writes by key, once there are many
 	step         int            // index of the current step's first write
-	err          error
-	buf          []byte // backs the values that were read
-	size         int    // bytes written, including per-write overhead
-	dropped      int    // bytes of the values that later writes have replaced
+	err          error          // of the current step
+	buf          []byte         // backs the values that were read
+	size         int            // bytes written, including per-write overhead
+	dropped      int            // bytes of the values that later writes have replaced
 	lastRead     lastRead
 	readUnsynced bool // a read returned data that is not yet durable
 	isDiskFull   bool // when the transaction began
@@ -158,6 +163,7 @@ func (t *Txn) Get(key []byte) Held {
 	return s.Held
 }
 
+// read returns the state of a key, from the transaction's own writes or else from the database.
 func (t *Txn) read(key []byte) storedState {
 	t.hasRead = true
 	if w := t.written(key); w != nil {
@@ -173,6 +179,7 @@ func (t *Txn) read(key []byte) storedState {
 		return storedState{}
 	}
 
+	// The storage key is built in t.buf, and the object is appended behind it.
 	withKey := append(append(t.buf, objectPrefix), key...)
 	storageKey := withKey[at:]
 	tierErr := t.unreachable[string(key)]
@@ -289,10 +296,11 @@ func (t *Txn) Put(key, value []byte, expires int64) {
 	}
 	expires, isHidden := t.admitToCache(key, expires)
 	if t.isDiskFull {
-		t.checkRoom(key, value)
+		t.checkFreeSpace(key, value)
 	}
 	t.keys.Add(key, len(value))
-	// the version is assigned at commit
+
+	// The version is assigned at commit. Until then, any value but 0 marks the key as present.
 	w := txnWrite{key: key, storedState: storedState{Held{value, expires, ^uint64(0)}, isHidden}}
 	if expires > 0 {
 		w.oldExpires = t.expiryOf(key)
@@ -498,7 +506,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 				return err
 			}
 
-			to.isConditional = t.isDiskFull // checkRoom has admitted every put
+			to.isConditional = t.isDiskFull // checkFreeSpace has admitted every put
 			t.fill(to)
 			return nil
 		})
@@ -565,7 +573,7 @@ func (t *Txn) fill(to *writeBatch) {
 // value expires. It builds no version.Object. It returns false, and does nothing, for a key that is
 // not versioned or that a conversion has already copied.
 func (b *writeBatch) putWithoutExpiry(key, value []byte) bool {
-	if !bytes.HasPrefix(key, versionedPrefix) || b.g.has(key) {
+	if !bytes.HasPrefix(key, versionedPrefix) || b.conv.needsCopy(key) {
 		return false
 	}
 	b.check(key, value)

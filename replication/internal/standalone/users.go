@@ -109,8 +109,9 @@ func (u *Users) commitAs(caller *access.Caller, commit func() error) error {
 	return commit()
 }
 
-// doubt marks the error of a write as in doubt, unless the engine is known to have rejected it.
-func doubt(err error) error {
+// markInDoubt marks the error of a write as in doubt, unless the engine is known to have rejected
+// it.
+func markInDoubt(err error) error {
 	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrReadOnly) ||
 		errors.Is(err, lsm.ErrSuspended) || errors.Is(err, lsm.ErrClosed) {
 		return err
@@ -158,7 +159,7 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 	b.Put(replica.UsersKey, p.Encode())
 	b.AllowWhenFull()
 	if err := u.db.Apply(&b, lsm.Sync); err != nil {
-		return nil, errors.Join(doubt(err), setGuarded(u.db, before.Enabled()))
+		return nil, errors.Join(markInDoubt(err), setGuarded(u.db, before.Enabled()))
 	}
 
 	u.policy = p

@@ -112,18 +112,19 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 		object := appendValues(nil, values)
 		head := min(len(object), kv.ValueRoom) // the object may exceed the value size limit
 		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
-		if b.g.has(key) {
-			b.g.copyValues(b.b, key, values)
+		if b.conv.needsCopy(key) {
+			b.conv.copyValues(b.b, key, values)
 		}
 	}
 
 	part := ring.PartitionOf(key)
-	was, is := replica.ExpiryMinute(old.NextExpiry()), replica.ExpiryMinute(next.NextExpiry())
-	if was > 0 && was != is {
-		kv.DeleteUnder(b.b, replica.ExpiryKey(was, part, nil), key)
+	oldMinute := replica.ExpiryMinute(old.NextExpiry())
+	newMinute := replica.ExpiryMinute(next.NextExpiry())
+	if oldMinute > 0 && oldMinute != newMinute {
+		kv.DeleteUnder(b.b, replica.ExpiryKey(oldMinute, part, nil), key)
 	}
-	if is > 0 { // even if it exists: a concurrent write may be removing it
-		kv.PutUnder(b.b, replica.ExpiryKey(is, part, nil), key, nil, nil)
+	if newMinute > 0 { // even if the entry exists: a concurrent write may be removing it
+		kv.PutUnder(b.b, replica.ExpiryKey(newMinute, part, nil), key, nil, nil)
 	}
 }
 

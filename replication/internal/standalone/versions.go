@@ -60,20 +60,21 @@ type versionState struct {
 	durable atomic.Uint64 // changes up to this version are durable
 }
 
-func (o *versionState) load(db *lsm.DB) {
+// load resumes at the end of the last recorded round, so that the next version begins a new one.
+func (vs *versionState) load(db *lsm.DB) {
 	b, err := db.Get(replica.RoundKey)
 	if errors.Is(err, lsm.ErrNotFound) {
 		b = []byte{0}
 		err = nil
 	}
 	d := fields.Decoder{Rest: b}
-	o.last = cas.EndOf(d.Uvarint())
+	vs.last = cas.EndOf(d.Uvarint())
 	if d.Reason != "" || len(d.Rest) > 0 {
 		err = cmp.Or(err, fmt.Errorf("cannot decode the record of the latest key versions: %x", b))
 	}
-	o.err = err
-	for _, v := range []*atomic.Uint64{&o.begun, &o.applied, &o.durable} {
-		v.Store(uint64(o.last))
+	vs.err = err
+	for _, v := range []*atomic.Uint64{&vs.begun, &vs.applied, &vs.durable} {
+		v.Store(uint64(vs.last))
 	}
 }
 
@@ -131,19 +132,19 @@ func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.C
 }
 
 // isDurable reports whether every change that a reader may have seen is durable.
-func (o *versionState) isDurable() bool { return o.durable.Load() >= o.begun.Load() }
+func (vs *versionState) isDurable() bool { return vs.durable.Load() >= vs.begun.Load() }
 
 // isDurableObject reports whether an object that was read survives a power failure. An empty object
 // stands for a missing key.
-func (o *versionState) isDurableObject(object []byte) bool {
+func (vs *versionState) isDurableObject(object []byte) bool {
 	if len(object) == 0 {
-		return o.isDurable() // any unsynced change may be its deletion
+		return vs.isDurable() // any unsynced change may be its deletion
 	}
 	at := uint64(firstVersion)
 	if object[0] == versionedFormat {
 		at, _ = binary.Uvarint(object[1:])
 	}
-	return at <= o.durable.Load()
+	return at <= vs.durable.Load()
 }
 
 // IsVersioned reports whether key is a versioned key.
@@ -156,20 +157,20 @@ func (s *Store) hasVersionedKey(w userWrites) bool {
 	if w.request != nil && w.request.Kind != wire.KindApply {
 		return s.conversion.isVersioned(w.request.Key)
 	}
-	f := versionedKeyFinder{g: &s.conversion}
+	f := versionedKeyFinder{conv: &s.conversion}
 	w.fill(&f)
 	return f.found
 }
 
 type versionedKeyFinder struct {
-	g     *conversion
+	conv  *conversion
 	found bool
 }
 
 func (f *versionedKeyFinder) Put(key, _ []byte) { f.Delete(key) }
 
 func (f *versionedKeyFinder) Delete(key []byte) {
-	f.found = f.found || f.g.isVersioned(key)
+	f.found = f.found || f.conv.isVersioned(key)
 }
 
 // writeBatch collects the user writes of one commit, and assigns versions to those of versioned
@@ -188,6 +189,7 @@ type writeBatch struct {
 	mayDelay    bool // the commit has not waited for eviction yet
 }
 
+// next assigns the next version. If that begins a round, it adds the round's record to the batch.
 func (b *writeBatch) next() cas.At {
 	next := b.last + 1
 	if next.Round() != b.last.Round() {
@@ -209,7 +211,7 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 	if old == nil {
 		old = &version.Object{}
 	}
-	if b.g.isVersioned(key) {
+	if b.conv.isVersioned(key) {
 		b.absences.end(key)
 		at := b.next()
 		for i := range next.Siblings {
@@ -231,14 +233,14 @@ func (s *Store) syncVersioned() error {
 
 // syncAll makes all earlier writes durable, and records that their versions are.
 func (s *Store) syncAll() error {
-	o := &s.versions
-	last := o.applied.Load()
+	vs := &s.versions
+	last := vs.applied.Load()
 	if err := Sync(s.db, lsm.Sync); err != nil {
 		return err
 	}
 	for {
-		known := o.durable.Load()
-		if known >= last || o.durable.CompareAndSwap(known, last) {
+		known := vs.durable.Load()
+		if known >= last || vs.durable.CompareAndSwap(known, last) {
 			return nil
 		}
 	}
