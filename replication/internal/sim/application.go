@@ -39,7 +39,7 @@ type application struct {
 // DrawApplications adapts a random setup to applications. It keeps the faults that the guarantee
 // covers: all but lost disks for strict quorums, and only delays and wrong clocks for sloppy ones.
 func DrawApplications(s *Setup) {
-	choice := s.Faults.Delay.Microseconds()
+	choice := s.Faults.Delay.Microseconds() // a source of variation; see drawSetup
 	s.Bootstraps = true
 	s.Moves = true
 	s.IsNew = true

@@ -99,6 +99,7 @@ func (v casValue) meets(in *casInput) []bool {
 	return []bool{is}
 }
 
+// after returns the state after a request whose condition is met.
 func (v casValue) after(in *casInput) casValue {
 	switch {
 	case in.isRead:
@@ -114,11 +115,11 @@ func (v casValue) after(in *casInput) casValue {
 
 // observe records the version in the response out, and reports whether out is consistent with v.
 func (v *casValue) observe(in *casInput, out *casOutput, isMet bool) bool {
-	isFit := out.isMet == isMet && v.exists == (out.Version > 0) &&
-		(v.version == 0 || v.version == out.Version) &&
-		(!out.HasValue || string(out.Value) == v.value)
+	outcomeMatches := out.isMet == isMet && v.exists == (out.Version > 0)
+	versionMatches := v.version == 0 || v.version == out.Version
+	valueMatches := !out.HasValue || string(out.Value) == v.value
 	v.version = out.Version
-	return isFit
+	return outcomeMatches && versionMatches && valueMatches
 }
 
 // atomic sends a random request for a key of the linearizable bucket. Conditions use the last
@@ -299,7 +300,7 @@ func (a *atomicHistory) divergence(s *Cluster) string {
 		for _, n := range s.Nodes {
 			o := n.Disk.Live.Object(part, []byte(key))
 			switch isOwner := slices.Contains(owners, n.ID); {
-			case n.IsSpare() || n.Lost:
+			case n.IsSpare() || n.Lost: // not a member, so its data does not count
 			case !isOwner && len(o.Clock) > 0:
 				return fmt.Sprintf("R6: %s has %s and is no owner", n.ID, key)
 			case isOwner && o.Digest() != first.Digest():

@@ -38,21 +38,21 @@ func (c *client) batch(op *wire.Op) {
 // batch has survived too or was superseded.
 func (k *Checker) checkBatchAtomicity() {
 	s := k.sim
-	there := map[string][]*issuedWrite{}
+	surviving := map[string][]*issuedWrite{}
 	accounted := map[string]map[*issuedWrite]bool{}
 	for key := range k.writes {
 		part := ring.PartitionOf([]byte(key))
 		stored := s.ByID[s.Place.Owners(part)[0]].Disk.Live.Object(part, []byte(key))
 		for _, sib := range stored.Siblings {
-			there[key] = append(there[key], k.byDot[fmt.Sprint(key, sib.Dot)])
+			surviving[key] = append(surviving[key], k.byDot[fmt.Sprint(key, sib.Dot)])
 		}
-		accounted[key] = k.accounted(key, there[key])
+		accounted[key] = k.accounted(key, surviving[key])
 	}
 
 	for _, batch := range k.batches {
-		var left, lost *issuedWrite
+		var left, lost *issuedWrite // a write that has survived, and one that is lost
 		for _, x := range batch {
-			for _, y := range there[x.key] {
+			for _, y := range surviving[x.key] {
 				if x == y {
 					left = x
 				}

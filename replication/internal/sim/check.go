@@ -21,11 +21,16 @@ import (
 
 // Checker records every write of a simulation and checks the invariants, which are named as in
 // docs/guarantees.md.
+//
+// It observes the disk work of the nodes, and so also knows the writes that no client has heard of.
+// A write is identified by its key and its dot, the unique number that its coordinator issued (see
+// package version). From the causal context of each write it derives which earlier writes that one
+// supersedes. In the end, every acknowledged write must be stored or superseded; see accounted.
 type Checker struct {
 	sim     *Cluster
 	writes  map[string][]*issuedWrite // by key, in the order in which their dots were issued
 	byDot   map[string]*issuedWrite   // by key and dot
-	values  map[string]*issuedWrite
+	values  map[string]*issuedWrite   // by value, which is unique to a request
 	Tokens  map[uint64][]*issuedWrite // by request: one write, or the writes of a batch
 	batches [][]*issuedWrite
 	chosen  map[[2]uint64]uint64 // hashes of the topologies, by generation and version
@@ -36,7 +41,7 @@ type issuedWrite struct {
 	key       string
 	dot       version.Dot
 	stamp     version.Stamp
-	made      time.Duration
+	made      time.Duration   // the simulated time of the write
 	place     *ring.Placement // the coordinator's placement at that time
 	tombstone bool
 	value     string
@@ -84,6 +89,7 @@ func (k *Checker) wasPaused(n *Node, since time.Duration) bool {
 	return n.Paused || n.resumed >= since
 }
 
+// beforeWork returns the object that an update of key is about to replace, for afterWork.
 func (k *Checker) beforeWork(n *Node, w *replica.Work, key []byte) version.Object {
 	if w.Kind != replica.WorkUpdate {
 		return version.Object{}
@@ -281,6 +287,12 @@ func (x *issuedWrite) older(y *issuedWrite) bool {
 		cmp.Compare(x.dot.Seq, y.dot.Seq)) < 0
 }
 
+// matches reports whether sib is the stored form of x. An expired value may have been emptied.
+func (x *issuedWrite) matches(sib *version.Sibling) bool {
+	hasValue := x.value == string(sib.Value) || sib.Emptied
+	return hasValue && x.tombstone == sib.Tombstone && x.expires == sib.Expires
+}
+
 // hasValueOf reports whether x and y are different attempts to write the same value.
 func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
 	return x != y && !x.tombstone && x.value == y.value
@@ -308,8 +320,8 @@ func (k *Checker) accounted(key string, left []*issuedWrite) map[*issuedWrite]bo
 	queue := slices.Clone(left)
 	all := make(map[*issuedWrite]bool)
 	for _, x := range k.writes[key] {
-		if (x.tombstone || x.purgedEarly || k.sim.hasPassed(x.expires)) &&
-			!slices.Contains(left, x) {
+		mayBePurged := x.tombstone || x.purgedEarly || k.sim.hasPassed(x.expires)
+		if mayBePurged && !slices.Contains(left, x) {
 			queue = append(queue, x)
 		}
 	}
@@ -419,9 +431,7 @@ func (k *Checker) Final() {
 		var left []*issuedWrite
 		for _, sib := range o.Siblings {
 			x := k.byDot[fmt.Sprint(key, sib.Dot)]
-			if x == nil || (x.value != string(sib.Value) && !sib.Emptied) ||
-				x.tombstone != sib.Tombstone ||
-				x.expires != sib.Expires {
+			if x == nil || !x.matches(&sib) {
 				s.Failf("S2: %s stores %v, which was never written", key, sib.Dot)
 				return
 			}
@@ -458,7 +468,13 @@ func (k *Checker) Trees(n *Node) {
 		if got == replica.UnknownRoot || corrupt[part] {
 			continue
 		}
-		if want := made[part]; (want == nil && got != 0) || (want != nil && got != want.Root()) {
+
+		want := made[part] // nil for an empty partition, whose root is 0
+		isWrong := got != 0
+		if want != nil {
+			isWrong = got != want.Root()
+		}
+		if isWrong {
 			k.sim.Failf("S6: the Merkle tree of partition %d at %s does not match its objects",
 				part, n.ID)
 		}

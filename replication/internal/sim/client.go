@@ -33,6 +33,7 @@ func startClient(s *Cluster, number int) {
 	s.Net.After(time.Duration(c.rng.IntN(300))*time.Millisecond, c.next)
 }
 
+// next sends one random request. Its response schedules the next call.
 func (c *client) next() {
 	if c.sim.Ending {
 		return

@@ -36,13 +36,13 @@ type Cluster struct {
 	Checker  *Checker
 	apps     []*application
 	atomics  atomicHistory
-	bank     *bank     // nil unless clients send transactions
-	watcher  *Watcher  // nil unless Setup.Watches
-	snapshot *snapshot // for the restore under that watcher; may be nil
-	Ending   bool      // clients send no more requests
-	Calls    uint64
-	Counters map[string]int64
-	Failure  string // the first violated invariant, or ""
+	bank     *bank            // nil unless clients send transactions
+	watcher  *Watcher         // nil unless Setup.Watches
+	snapshot *snapshot        // for the restore under that watcher; may be nil
+	Ending   bool             // clients send no more requests
+	Calls    uint64           // the number of client requests; also the token of the last one
+	Counters map[string]int64 // how often each named situation occurred
+	Failure  string           // the first violated invariant, or ""
 
 	Sent       int64      // bytes sent between nodes
 	SentByKind [256]int64 // the same, by env.Kind

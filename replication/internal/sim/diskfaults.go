@@ -19,9 +19,10 @@ func (n *Node) watchReserve(w *replica.Work) func() {
 	}
 
 	before := n.Disk.Disk()
-	isClients := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
-		(w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control)
-	if !before.IsFull && (isClients || before.AvailableBytes >= simdisk.ReserveBytes/4) {
+	isClientPeerWrite := w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control
+	isForClient := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
+		isClientPeerWrite
+	if !before.IsFull && (isForClient || before.AvailableBytes >= simdisk.ReserveBytes/4) {
 		return func() {}
 	}
 
@@ -142,7 +143,7 @@ func (n *Node) FailDisk(f simdisk.Failure) (repair func()) {
 	n.Disk.Failure = f
 	return func() {
 		switch {
-		case n.Process != process:
+		case n.Process != process: // a crash has already ended the failure
 		case f.IsReadOnly:
 			n.Crash()
 			n.Start()

@@ -54,7 +54,7 @@ func (s *Cluster) keepEvicting(rng *rand.Rand) {
 // adaptToCache gives half of the puts a TTL, and turns half of the deletes into flushes.
 func (c *client) adaptToCache(op *wire.Op, in *casInput) *wire.Op {
 	switch {
-	case in.isRead || c.rng.IntN(2) == 0:
+	case in.isRead || c.rng.IntN(2) == 0: // the request stays as it is
 	case in.make.Do == wire.DoPut:
 		in.hasTTL = true
 		op.TTL = cacheTTL

@@ -99,20 +99,20 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 	ttl := time.Duration(int64(x.expires)-fixture.WallMillis)*time.Millisecond - k.sim.Net.Now()
 	const slack = env.ClockOff + env.ClockDelay + time.Second // a write may wait for the disk
 	isLate := ttl < -slack && !k.wasPaused(n, k.sim.Net.Now()-Timeout)
-	most := simTTL
+	maxTTL := simTTL
 	if x.hasLongTTL() {
-		most = simLongTTL
+		maxTTL = simLongTTL
 	}
-	if isLate || ttl > most+slack {
+	if isLate || ttl > maxTTL+slack {
 		k.sim.Failf("S14: %s gives %v of %s a TTL of %v", n.ID, x.dot, x.key, ttl)
 	}
 }
 
 // unexpired checks S14: a node returns no value that had expired by its verified clock when the
 // request arrived.
-func (k *Checker) unexpired(n *Node, key string, a wire.Answer, asked int64) {
+func (k *Checker) unexpired(n *Node, key string, a wire.Answer, arrived int64) {
 	for _, v := range a.Values {
-		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(asked) {
+		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(arrived) {
 			k.sim.Failf("S14: %s returns the expired value %q of %s", n.ID, v, key)
 		}
 	}

@@ -21,6 +21,8 @@ func (s *Cluster) InjectFaults(until time.Duration) {
 	s.Net.After(s.Setup.scaled(time.Duration(500+s.Rand.IntN(2000))*time.Millisecond), next)
 }
 
+// injectFault draws a member, a duration, and one of the faults that the setup and the state of the
+// cluster allow. The duration ends no later than until.
 func (s *Cluster) injectFault(until time.Duration) {
 	n := s.AnyMember()
 	length := time.Duration(50+s.Rand.IntN(8000)) * time.Millisecond
@@ -30,10 +32,10 @@ func (s *Cluster) injectFault(until time.Duration) {
 
 	end := min(s.Net.Now()+s.Setup.scaled(length), until) - s.Net.Now()
 	c := &s.Setup
-	var can []func()
+	var candidates []func()
 	add := func(allowed bool, fn func()) {
 		if allowed {
-			can = append(can, fn)
+			candidates = append(candidates, fn)
 		}
 	}
 
@@ -45,8 +47,9 @@ func (s *Cluster) injectFault(until time.Duration) {
 	add(c.Cuts, func() { s.doCut(end, false) })
 	add(c.OneWay, func() { s.doCut(end, true) })
 
-	// Moves cost the most time.
-	add(c.Moves && !c.Recovers && (!c.Transactions || s.seed%3 != 0), s.drawChange)
+	// Moves cost the most time, so a third of the seeds with transactions have none.
+	skipsMoves := c.Transactions && s.seed%3 == 0
+	add(c.Moves && !c.Recovers && !skipsMoves, s.drawChange)
 	add(c.Recovers, func() { s.loseMajority() })
 	add(c.Clocks && (!c.Expires || n.mayHaveBadClock()), func() {
 		s.Counters["clock jumps"]++
@@ -66,8 +69,9 @@ func (s *Cluster) injectFault(until time.Duration) {
 	})
 
 	add(c.Cold, func() { s.failObjectStores(n, end) })
-	if len(can) > 0 {
-		can[s.Rand.IntN(len(can))]()
+
+	if len(candidates) > 0 {
+		candidates[s.Rand.IntN(len(candidates))]()
 	}
 }
 
@@ -203,7 +207,7 @@ func (s *Cluster) Heal() {
 		n.Degrade(Slowness{})
 		n.Disk.Cold.Restore()
 		switch {
-		case !n.Up && (n.IsSpare() || n.Lost):
+		case !n.Up && (n.IsSpare() || n.Lost): // not a member, so it stays down
 		case !n.Up:
 			n.Start()
 		case n.Paused:

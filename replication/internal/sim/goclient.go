@@ -31,15 +31,15 @@ func newGoClient(s *Cluster, rng *rand.Rand) *goClient {
 // goCall is one call of goClient.send.
 type goCall struct {
 	*goClient
-	op       wire.Op
-	call     sender.Call
-	deadline time.Duration
-	node     *Node
-	left     int           // nodes in the rest of the route
-	patience time.Duration // with a linearizable write
-	token    uint64        // of the last attempt
-	tokens   []uint64      // of all attempts
-	done     func(token uint64, response []byte)
+	op           wire.Op
+	call         sender.Call
+	deadline     time.Duration
+	node         *Node
+	left         int           // nodes in the rest of the route
+	abandonAfter time.Duration // for an attempt of a linearizable write
+	token        uint64        // of the last attempt
+	tokens       []uint64      // of all attempts
+	done         func(token uint64, response []byte)
 }
 
 // routeLength is the number of random members that a round of attempts tries.
@@ -49,7 +49,7 @@ const routeLength = 3
 func (g *goClient) send(first *Node, op *wire.Op, timeout time.Duration,
 	done func(token uint64, response []byte)) {
 	c := &goCall{goClient: g, op: *op, deadline: g.sim.Net.Now() + timeout, node: first,
-		left: routeLength - 1, patience: 200 * time.Millisecond, done: done}
+		left: routeLength - 1, abandonAfter: 200 * time.Millisecond, done: done}
 	c.call = sender.New(sender.Limits{Deadline: c.deadline}, g.rng.Uint64())
 	c.attempt()
 }
@@ -84,7 +84,7 @@ func (c *goCall) attempt() {
 		}
 		isOver = true
 		s.Counters["attempts abandoned"]++
-		c.patience *= 2
+		c.abandonAfter *= 2
 		var err error = &sender.ConnError{Addr: to.Addr, Err: context.DeadlineExceeded}
 		if c.op.Changes() {
 			err = &wire.InDoubtError{Need: 1}
@@ -93,22 +93,26 @@ func (c *goCall) attempt() {
 	})
 }
 
+// abandonAt returns the time at which the call stops waiting for an attempt that is sent now.
 func (c *goCall) abandonAt(sent *wire.Op, now time.Duration) time.Duration {
 	switch {
 	case sent.Ceiling != 0:
 		return c.call.RepeatAt()
 	case sent.Attempt != nil:
-		return now + c.patience
+		return now + c.abandonAfter
 	case sender.MayAbandon(sent):
 		return now + c.call.Timeout(sent)
 	}
 	return c.deadline
 }
 
+// perform carries out the sender's decision. If the sender believes that no attempt was applied,
+// perform first checks that belief.
 func (c *goCall) perform(next sender.Action) {
 	s := c.sim
-	isKnownUnapplied := (next.Step != sender.Finish && !c.call.IsInDoubt()) ||
-		(next.Err != nil && !errors.Is(next.Err, wire.ErrInDoubt))
+	retriesWithoutDoubt := next.Step != sender.Finish && !c.call.IsInDoubt()
+	failsWithoutDoubt := next.Err != nil && !errors.Is(next.Err, wire.ErrInDoubt)
+	isKnownUnapplied := retriesWithoutDoubt || failsWithoutDoubt
 	for _, token := range c.tokens {
 		if isKnownUnapplied && len(s.Checker.Tokens[token]) > 0 {
 			s.Failf("a write of %s was applied, but its sender assumes the opposite", c.op.Key)

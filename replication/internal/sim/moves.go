@@ -20,7 +20,10 @@ func (s *Cluster) ChangeMembers(n *Node, change ring.Change) error {
 	var failed error
 	n.Do(func(c *Core) {
 		c.Topology.Manager.ChangeMembers(change, c.Env.Now.Since+10*time.Second,
-			func(_, _ *ring.Topology, err error) { done, failed = true, err })
+			func(_, _ *ring.Topology, err error) {
+				done = true
+				failed = err
+			})
 	})
 	for end := s.Net.Now() + 20*time.Second; !done && s.Net.Now() < end; {
 		s.RunFor(time.Millisecond)
@@ -89,9 +92,9 @@ func (n *Node) Joined(v register.Value) {
 }
 
 // Settle runs the simulation until no partition is moving, and returns how long that took.
-func (s *Cluster) Settle(most time.Duration) (time.Duration, error) {
+func (s *Cluster) Settle(limit time.Duration) (time.Duration, error) {
 	began := s.Net.Now()
-	for s.Net.Now() < began+most {
+	for s.Net.Now() < began+limit {
 		s.RunFor(50 * time.Millisecond)
 		isMoving := false
 		var last uint64
@@ -120,7 +123,7 @@ func (s *Cluster) Settle(most time.Duration) (time.Duration, error) {
 
 	n := s.ByID[s.AnyUp().Core.Topology.Rebalancer.Coordinator()]
 	return 0, fmt.Errorf("partitions still move after %v: %s",
-		most, topology.Inspect(n.Core.Topology).WaitFor)
+		limit, topology.Inspect(n.Core.Topology).WaitFor)
 }
 
 // AnyUp returns the first running node.
@@ -235,8 +238,10 @@ func (s *Cluster) toleratesDiskLoss() bool {
 
 		// A node that is about to become the only voter must not lose its disk.
 		votes, err := replica.LoadVotes(n.Disk, n.Disk.Number)
-		if err != nil || topology.Inspect(c.Topology).IsProposing ||
-			(votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3) {
+		if err != nil || topology.Inspect(c.Topology).IsProposing {
+			return false
+		}
+		if votes.Accepted.Round > 0 && len(votes.Value.Voters) < 3 {
 			return false
 		}
 
@@ -323,6 +328,7 @@ func (s *Cluster) RetryChange(change ring.Change) {
 	s.onCrashBeforeResponse(at, &responded, again)
 }
 
+// changed counts the outcome of a proposed change.
 func (s *Cluster) changed(change ring.Change, err error) {
 	s.Counters["changes asked for"]++
 	if err == nil {
@@ -366,7 +372,7 @@ func (s *Cluster) onCrashBeforeResponse(at *Node, responded *bool, do func()) {
 	process := at.Process
 	look = func() {
 		switch {
-		case *responded:
+		case *responded: // the polling ends
 		case at.Process != process:
 			do()
 		default:
@@ -377,7 +383,7 @@ func (s *Cluster) onCrashBeforeResponse(at *Node, responded *bool, do func()) {
 }
 
 // Unsettled describes a topology change that is in progress or pending. If there is none, it
-// updates s.place and returns "".
+// updates s.Place and returns "".
 func (s *Cluster) Unsettled() string {
 	if !s.Setup.Moves {
 		return ""
@@ -436,7 +442,10 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 	part := ring.PartitionOf([]byte(key))
 	var holds []ring.Held
 	for _, n := range k.sim.Nodes {
-		mayHaveHad := (n.Lost && k.sim.Setup.Recovers) || (n.Wiped && n.wipedAt > x.made)
+		// A disk that is gone cannot be inspected, so it counts as if it had the write.
+		isDestroyed := n.Lost && k.sim.Setup.Recovers
+		isWipedSince := n.Wiped && n.wipedAt > x.made
+		mayHaveHad := isDestroyed || isWipedSince
 		has := func(d *simdisk.Disk) bool {
 			return d != nil && d.Durable.Object(part, []byte(key)).Clock.Covers(x.dot)
 		}

@@ -17,6 +17,10 @@ import (
 )
 
 // Node is a simulated node: its identity, its disk and the state of its current process.
+//
+// The core of a node does no I/O. It receives events and returns effects, such as a message to send
+// or disk work to do. Node takes the place of the runtime around it: [Node.Step] passes an event
+// in, and perform turns each effect into later events on the simulated network and disk.
 type Node struct {
 	Cluster *Cluster
 	ID      ring.NodeID
@@ -38,8 +42,8 @@ type Node struct {
 	Stalled      time.Duration // added to the latency of replicated writes and topology writes
 	Distance     time.Duration // its position on a line, as a one-way delay
 	slowness     Slowness
-	nextTick     time.Duration // time of the scheduled tick
-	tokens       map[uint64]func([]byte)
+	nextTick     time.Duration           // time of the scheduled tick
+	tokens       map[uint64]func([]byte) // callbacks of the client requests in flight
 	links        map[*Node]*link
 	Wiped        bool // its disk was lost in this simulation
 	wipedAt      time.Duration
@@ -281,6 +285,7 @@ func (n *Node) stepCore(e env.Event) []env.Effect {
 	return n.Core.Step(n.Instant(), e)
 }
 
+// perform executes the effects of a step, and schedules the next tick.
 func (n *Node) perform(effects []env.Effect) {
 	core := n.Core
 	for _, f := range effects {
@@ -432,10 +437,12 @@ func (n *Node) completeSync(w *replica.Work, mark int) {
 	w.Result.Durable = true
 }
 
+// arrivesFromDisk is arrivesInProcess for an event that a hanging disk delays.
 func (n *Node) arrivesFromDisk(process int, fn func()) {
 	n.whenDiskResponds(func() { n.arrivesInProcess(process, fn) })
 }
 
+// arrivesInProcess is arrives, but drops fn if the given process has ended.
 func (n *Node) arrivesInProcess(process int, fn func()) {
 	if n.Process != process {
 		return

@@ -70,17 +70,19 @@ func (e *PartitionMove) Copying(o *ring.Ownership) {
 // IsStreamed reports whether the new owner has received enough data to serve reads.
 func (e *PartitionMove) IsStreamed() bool {
 	c := e.NewOwner.Core
-	return e.NewOwner.Up && c.Topology.Reports.HasStreamed(e.Part, e.OldOwner.ID) &&
-		(c.Topology.Reports.HasStreamed(e.Part, e.OtherOwners[0].ID) ||
-			c.Topology.Reports.HasStreamed(e.Part, e.OtherOwners[1].ID))
+	hasStreamed := func(from *Node) bool { return c.Topology.Reports.HasStreamed(e.Part, from.ID) }
+	if !e.NewOwner.Up || !hasStreamed(e.OldOwner) {
+		return false
+	}
+	return hasStreamed(e.OtherOwners[0]) || hasStreamed(e.OtherOwners[1])
 }
 
 // Until runs the simulation until a condition holds.
-func (e *PartitionMove) Until(most time.Duration, what string, is func() bool) {
+func (e *PartitionMove) Until(limit time.Duration, what string, holds func() bool) {
 	e.T.Helper()
-	for end := e.Net.Now() + most; !is(); e.RunFor(time.Millisecond) {
+	for end := e.Net.Now() + limit; !holds(); e.RunFor(time.Millisecond) {
 		if e.Net.Now() > end {
-			e.T.Fatalf("timed out after %v waiting until %s", most, what)
+			e.T.Fatalf("timed out after %v waiting until %s", limit, what)
 		}
 	}
 }

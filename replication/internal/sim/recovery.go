@@ -17,7 +17,10 @@ func (s *Cluster) Recover(n *Node, change ring.Change) (topology.RecoveryResult,
 	err := ErrNoResponse
 	n.Do(func(c *Core) {
 		c.Topology.Manager.Recover(change, false, c.Env.Now.Since+9*time.Second,
-			func(got topology.RecoveryResult, e error) { r, err = got, e })
+			func(got topology.RecoveryResult, e error) {
+				r = got
+				err = e
+			})
 	})
 	for end := s.Net.Now() + 10*time.Second; err == ErrNoResponse && s.Net.Now() < end; {
 		s.RunFor(time.Millisecond)

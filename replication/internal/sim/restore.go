@@ -25,11 +25,17 @@ func (s *Cluster) takeSnapshot() *snapshot {
 	c := &snapshot{place: s.AnyUp().Core.Env.Place}
 	for _, m := range c.place.Members {
 		n := s.ByID[m.ID]
-		if !n.Up || m.State != ring.Full || n.Core.Env.Stored != c.place.Epoch ||
-			n.Core.Env.StartedEmpty || !n.Core.Env.OnRecordedDisk() || c.place.IsMoving() ||
-			len(n.Core.Env.Topology.Settings.Feeds()) == 0 {
+		if !n.Up || m.State != ring.Full {
 			return nil
 		}
+
+		e := n.Core.Env
+		isSettled := e.Stored == c.place.Epoch && !c.place.IsMoving()
+		hasOwnData := !e.StartedEmpty && e.OnRecordedDisk()
+		if !isSettled || !hasOwnData || len(e.Topology.Settings.Feeds()) == 0 {
+			return nil
+		}
+
 		c.members = append(c.members, n)
 		c.disks = append(c.disks, slices.Clone(n.Disk.Live))
 	}
@@ -42,7 +48,9 @@ func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 	r := &Cluster{seed: s.seed, Setup: s.Setup, Rand: rng, stops: rng, Net: simnet.New(s.seed),
 		Place: from.place, Known: s.Known, Disks: s.Disks, ByID: map[ring.NodeID]*Node{},
 		Counters: s.Counters}
-	r.Setup.Late, r.Setup.Cold, r.Checker = 0, false, newChecker(r)
+	r.Setup.Late = 0
+	r.Setup.Cold = false
+	r.Checker = newChecker(r)
 	r.Net.Faults = simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}
 
 	for _, old := range s.Nodes {

@@ -118,8 +118,8 @@ func (n *Node) trace(e env.Event) {
 	switch e.Kind {
 	case env.EventMessage:
 		m, err := env.DecodeMessage(e.Message)
-		r, notOne := register.DecodeMessage(m.Body)
-		if err == nil && m.Kind == env.MsgRegister && notOne == nil {
+		r, registerErr := register.DecodeMessage(m.Body)
+		if err == nil && m.Kind == env.MsgRegister && registerErr == nil {
 			fmt.Printf("%s <- %s register id=%x kind=%d round=%d of %s, last=%d turn=%d\n",
 				at, e.From, m.ID, r.Kind, r.Ballot.Round, r.Ballot.Node, r.Last.Round, r.Value.Turn)
 		} else if err == nil && m.Kind != env.MsgGossip {

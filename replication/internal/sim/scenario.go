@@ -22,7 +22,10 @@ var ErrNoResponse = errors.New("no response")
 func (s *Cluster) CallRaw(n *Node, op *wire.Op) ([]byte, error) {
 	var response []byte
 	done := false
-	s.Send(n, op, Timeout, func(a []byte) { response, done = a, true })
+	s.Send(n, op, Timeout, func(a []byte) {
+		response = a
+		done = true
+	})
 	for end := s.Net.Now() + 10*time.Second; !done && s.Net.Now() < end; {
 		s.RunFor(time.Millisecond)
 	}
@@ -102,8 +105,11 @@ func (s *Cluster) Delete(n *Node, key string) error {
 func (s *Cluster) WantValue(t *testing.T, n *Node, key, want string) {
 	t.Helper()
 	a, err := s.Get(n, key, ring.Quorum)
-	if err != nil || len(a.Values) != min(len(want), 1) ||
-		(want != "" && string(a.Values[0]) != want) {
+	matches := len(a.Values) == 0
+	if want != "" {
+		matches = len(a.Values) == 1 && string(a.Values[0]) == want
+	}
+	if err != nil || !matches {
 		t.Fatalf("%s at %s: %d values, %v", key, n.ID, len(a.Values), err)
 	}
 }

@@ -14,14 +14,14 @@ type Setup struct {
 	Nodes, Replicas, Zones int
 	Clients, Keys          int
 	WriteLevel, ReadLevel  ring.Level
-	Strict                 bool
-	LWW                    bool
+	Strict                 bool // quorums consist of owners only, without fallback replicas
+	LWW                    bool // conflicts are resolved by last-writer-wins instead of siblings
 	Faults                 simnet.Faults
 	Bandwidth              int64 // bytes per second in each direction of a link; 0: unlimited
 	Crashes, Pauses        bool
-	Cuts, OneWay           bool
-	Wipes, Clocks, Slow    bool
-	FullDisks              bool
+	Cuts, OneWay           bool // the network splits in two; one direction of a link fails
+	Wipes, Clocks, Slow    bool // a disk is lost; wall clocks jump; nodes and disks slow down
+	FullDisks              bool // disks refuse every write for a while
 	Exhausts               bool // disks fill up to their reserve, or stall
 	FailedDisks            bool // disks become read-only, unreadable or corrupt
 	Cold                   bool // disks have an object store, which may fail
@@ -42,11 +42,11 @@ type Setup struct {
 	NewHistory func(hasSiblings, hasWrongClocks bool) History
 	Watches    bool // a watcher follows the change feed of their bucket; see TestFeedSimulation
 
-	Denser      int           // if not 0, divides the duration of faults and the time between them
-	Late        time.Duration // maximum extra delay of one in fifty messages
-	Spread      time.Duration // interval between the starts of the nodes
-	Length      time.Duration
-	Off         env.Switches
+	Denser      int            // if not 0, divides the duration of faults and the time between them
+	Late        time.Duration  // maximum extra delay of one in fifty messages
+	Spread      time.Duration  // interval between the starts of the nodes
+	Length      time.Duration  // of the phase with clients and faults
+	Off         env.Switches   // the mechanisms that are disabled
 	interleaves bool           // see interleaver
 	Modes       []env.ModeSpec // in addition to the built-in replication modes
 }
@@ -65,6 +65,9 @@ func (c *Setup) grace() time.Duration {
 // scaled shortens the duration of a fault, or the time until the next one, for a dense simulation.
 func (c *Setup) scaled(d time.Duration) time.Duration { return d / time.Duration(max(c.Denser, 1)) }
 
+// drawSetup returns a random setup without a topology register. The exported Draw functions adapt
+// it to other workloads. They have no random source, and vary by remainders of the values drawn
+// here.
 func drawSetup(rng *rand.Rand) Setup {
 	flip := func(p float64) bool { return rng.Float64() < p }
 	s := Setup{

@@ -76,8 +76,12 @@ func (sh *interleaver) runSome() {
 	first := uint8(sh.rng.IntN(env.Shards))
 	for i := range uint8(env.Shards) {
 		number := (first + i) % env.Shards
-		if b.Pending()&(1<<number) == 0 || (number == env.Control && sh.control != nil) ||
-			sh.rng.IntN(8) == 0 {
+		hasInput := b.Pending()&(1<<number) != 0
+		isMidStep := number == env.Control && sh.control != nil
+		if !hasInput || isMidStep {
+			continue
+		}
+		if sh.rng.IntN(8) == 0 { // the shard falls behind
 			continue
 		}
 

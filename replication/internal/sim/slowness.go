@@ -6,7 +6,7 @@ import (
 	"kvd/replication/internal/member/env"
 )
 
-// Slowness describes a node that half works. The zero value is a healthy node.
+// Slowness describes a node that works, but slowly. The zero value is a healthy node.
 type Slowness struct {
 	Reads time.Duration // added to all storage work, because a write reads its key too
 	Syncs time.Duration
@@ -45,8 +45,9 @@ func (n *Node) extraDelay(m *Node) time.Duration {
 	return delay
 }
 
-// degradeFor is a random fault. The simulated clients send too few requests for a verdict, so some
-// nodes get one at once, and it may be wrong. No invariant may depend on it.
+// degradeFor makes n slow in a random way. The simulated clients send too few requests for the
+// peers to detect that, so some peers are told at once that a node is slow, which may be the wrong
+// node. No invariant may depend on that detection.
 func (s *Cluster) degradeFor(n *Node, length time.Duration) {
 	s.Counters["degraded nodes"]++
 	d := time.Duration(1+s.Rand.IntN(90)) * time.Millisecond

@@ -14,6 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// The bank workload tests transactions with transfers between accounts. The keys of a transaction
+// share a hash tag, and each tag is a separate bank. The note is a key that is not an account.
+//
 // A tag has bankAccounts accounts and one note. The balances start at 0, and must always add up to
 // 0. A value is "BALANCE SERIAL", so no value is written twice, and it ends in " ttl" if it has a
 // TTL. An account with the balance 0 may be absent, so only such accounts are deleted or expire.
@@ -95,7 +98,10 @@ func (b *bank) chooseLagging() {
 
 // loses reports whether a message to n is lost. b may be nil.
 func (b *bank) loses(n *Node, message []byte) bool {
-	isLagging := b != nil && (n == b.lagging || (b.backup != nil && n == b.backup.lagging))
+	if b == nil {
+		return false
+	}
+	isLagging := n == b.lagging || (b.backup != nil && n == b.backup.lagging)
 	isPaxos := env.Kind(message[0]) == env.MsgPaxos || env.Kind(message[0]) == env.MsgConfirm
 	return isLagging && isPaxos && b.sim.Net.Rand.IntN(2) == 0
 }
@@ -147,6 +153,7 @@ func (r *bankRequest) write(key, balance int) {
 
 	switch k := r.client.rng.IntN(4); {
 	case balance != 0 || !r.intent.reads[key]:
+		// Only an empty account may disappear, and only a key that the request has checked does.
 	case k < 2:
 		w.Delete = true
 		w.Value = nil

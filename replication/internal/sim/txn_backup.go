@@ -68,8 +68,8 @@ func (b *backup) membersIn(s *Cluster) (members []*Node) {
 	return members
 }
 
-// step performs step number i of the attempt. Each of the three phases has one step for each
-// member.
+// step performs step number i of the attempt. Each of the three phases (pause, copy and resume) has
+// one step for each member.
 func (b *backup) step(i int) {
 	s := b.sim
 	count := len(b.members)
@@ -84,8 +84,9 @@ func (b *backup) step(i int) {
 		n = b.members[i%count]
 	}
 
-	if n == nil || !n.Up || n.Paused || n.Replica.Placement().Epoch != b.place.Epoch ||
-		(i >= count && n.Replica != b.replicas[i%count]) {
+	isUsable := n != nil && n.Up && !n.Paused && n.Replica.Placement().Epoch == b.place.Epoch
+	hasRestarted := isUsable && i >= count && n.Replica != b.replicas[i%count]
+	if !isUsable || hasRestarted {
 		for _, r := range b.replicas {
 			r.PauseCommits(false)
 		}

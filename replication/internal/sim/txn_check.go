@@ -18,8 +18,8 @@ type bankEffect struct {
 // TTL may expire at any time, but must not reappear.
 func (e *bankEffect) applyTo(s bankState) (next bankState, ok bool) {
 	for key := range s {
-		if e.reads[key] && e.saw[key] != s[key] &&
-			(e.saw[key] != "" || !strings.HasSuffix(s[key], " ttl")) {
+		mayHaveExpired := e.saw[key] == "" && strings.HasSuffix(s[key], " ttl")
+		if e.reads[key] && e.saw[key] != s[key] && !mayHaveExpired {
 			return s, false
 		}
 		if e.writes[key] {
@@ -50,7 +50,8 @@ func finalRead(state bankState) *bankOp {
 }
 
 // serialSearch looks for a serial order of a history that respects real time. The order has all
-// requests with a known outcome, and any subset of the others.
+// requests with a known outcome, and any subset of the others. The search is depth first, and skips
+// the positions that it has visited before.
 type serialSearch struct {
 	known, inDoubt []*bankOp // by begin
 	done           []byte    // 1 for each request in the order; known, then inDoubt
@@ -70,7 +71,8 @@ func newSerialSearch(history []*bankOp) *serialSearch {
 	isSeen := map[string]bool{}
 	for _, o := range history {
 		for key, value := range o.effect.saw {
-			isSeen[value], isSeen[o.intent.saw[key]] = true, true
+			isSeen[value] = true
+			isSeen[o.intent.saw[key]] = true
 		}
 	}
 
@@ -110,6 +112,9 @@ func (x *serialSearch) extend(first int, state bankState) bool {
 	}
 
 	x.visited[at] = true
+
+	// A request can come next only if it began before every other unordered request had ended.
+	// firstEnd is the earliest of those ends, and known[first:last] are the candidates.
 	firstEnd := x.known[first].end
 	last := first
 	for ; last < len(x.known) && x.known[last].begin <= firstEnd; last++ {

@@ -59,10 +59,15 @@ func (t *bankTag) mayBeCurrent(key int, value string, since time.Duration) bool 
 			replaced = max(replaced, o.begin)
 		}
 	}
-	return (value == "" && replaced == 0) || slices.ContainsFunc(t.history, func(o *bankOp) bool {
+	if value == "" && replaced == 0 {
+		return true // the key may still be in its initial state
+	}
+
+	return slices.ContainsFunc(t.history, func(o *bankOp) bool {
 		wrote := o.intent.wrote[key]
 		matches := wrote == value || (value == "" && strings.HasSuffix(wrote, " ttl"))
-		return matches && o.intent.writes[key] &&
-			(o.end == 0 || (o.effect.writes[key] && o.end >= replaced))
+		isInDoubt := o.end == 0
+		mayBeLatest := isInDoubt || (o.effect.writes[key] && o.end >= replaced)
+		return matches && o.intent.writes[key] && mayBeLatest
 	})
 }

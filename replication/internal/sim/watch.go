@@ -32,7 +32,7 @@ type Watcher struct {
 	isStopped       bool
 	isBusy          bool // a round, or the wait before it, is in progress
 
-	cursor, saved []byte
+	cursor, saved []byte // the current cursor, and the one from which it resumes after a crash
 	layout        *feed.Layout
 	copy          map[string]wire.Answer
 	history       map[string]*keyHistory
@@ -139,9 +139,10 @@ func (w *Watcher) call(op *wire.Op, timeout time.Duration, done func([]byte, err
 	w.sim.Net.After(timeout+time.Second, func() { finish(nil, ErrNoResponse) }) // a paused node
 }
 
-func (w *Watcher) after(most time.Duration) {
+// after schedules the next round, with a random delay in the order of d.
+func (w *Watcher) after(d time.Duration) {
 	w.isBusy = false
-	w.sim.Net.After(w.Lag+most/4+time.Duration(w.rng.Int64N(int64(most))), w.next)
+	w.sim.Net.After(w.Lag+d/4+time.Duration(w.rng.Int64N(int64(d))), w.next)
 }
 
 // next begins a round, after waiting at the nodes if the cursor allows that.

@@ -164,7 +164,8 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	h := w.history[key]
 	values := lasting(a)
 	if at, isLinearizable := wire.VersionOf(a.Context); isLinearizable {
-		if at != 0 && (at < h.version || (at == h.version && h.isGone && len(values) > 0)) {
+		isResurrected := at == h.version && h.isGone && len(values) > 0
+		if at != 0 && (at < h.version || isResurrected) {
 			w.sim.Failf("F3: %s has version %d after %d", key, at, h.version)
 		}
 		h.version = max(h.version, at)

@@ -1,7 +1,7 @@
-// Package singleowner is an example of a replication mode, for tests. The first owner of a partition
-// executes all reads and writes of the bucket "solo", so concurrent writes are ordered and leave no
-// siblings. The other owners receive the data only through anti-entropy, and the bucket is
-// unavailable while the first owner is down.
+// Package singleowner is an example of a replication mode, for tests. The first owner of a
+// partition executes all reads and writes of the bucket "solo", so concurrent writes are ordered
+// and leave no siblings. The other owners receive the data only through anti-entropy, and the
+// bucket is unavailable while the first owner is down.
 //
 // The mode ignores conditions and expiry, does not detect duplicated messages, and does not hand a
 // partition over when its first owner changes. A write is lost if the first owner loses its disk
@@ -33,9 +33,11 @@ type mode struct {
 
 // Spec declares the mode. It has no inline reads, because only the first owner is up to date.
 var Spec = env.ModeSpec{
-	Name:   "single-owner",
-	Serves: func(key []byte, _ version.Policy) bool { return bytes.HasPrefix(key, []byte("solo/")) },
-	New:    func(e *env.Env, g env.Guards) env.Mode { return &mode{e, g} },
+	Name: "single-owner",
+	Serves: func(key []byte, _ version.Policy) bool {
+		return bytes.HasPrefix(key, []byte("solo/"))
+	},
+	New: func(e *env.Env, g env.Guards) env.Mode { return &mode{e, g} },
 }
 
 func (m *mode) Routes() env.Routes {
@@ -66,6 +68,7 @@ func (m *mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dura
 		e.Reject(from, &wire.UnavailableError{Need: 1})
 		return
 	}
+
 	r := &request{id: e.NewID(), from: from, isWrite: op.Kind == wire.KindWrite}
 	e.Begin(r.id, r)
 	e.WakeAt(r.id, deadline)
@@ -94,19 +97,26 @@ func (m *mode) requested(from ring.NodeID, msg *env.Message) {
 	if err != nil || !m.env.Ready || !m.guards.CatchUp.ReadsCount(ring.PartitionOf(op.Key)) {
 		return
 	}
+
 	w := &replica.Work{Kind: replica.WorkRead, For: forOwner, From: from, ID: msg.ID,
 		Part: ring.PartitionOf(op.Key), Key: op.Key}
 	if op.Kind == wire.KindWrite {
-		w.Kind, w.Value, w.Tombstone = replica.WorkUpdate, op.Value, op.Tombstone
-		w.Blind, w.Durability = true, lsm.Sync
+		w.Kind = replica.WorkUpdate
+		w.Value = op.Value
+		w.Tombstone = op.Tombstone
+		w.Blind = true
+		w.Durability = lsm.Sync
 	}
 	m.env.Do(w)
 }
 
 // workDone responds with the object that was read, or once the write is durable.
 func (m *mode) workDone(w *replica.Work) {
-	e, o := m.env, &w.Result.Object
-	msg, nodes := &env.Message{Kind: msgResponse, ID: w.ID, Key: w.Key}, []ring.NodeID{e.Self}
+	e := m.env
+	o := &w.Result.Object
+	msg := &env.Message{Kind: msgResponse, ID: w.ID, Key: w.Key}
+	nodes := []ring.NodeID{e.Self}
+
 	switch isWrite := w.Kind == replica.WorkUpdate; {
 	case w.Result.Err != nil:
 		msg.Body = wire.AppendOpError(nil, w.Result.Err, isWrite)
@@ -114,10 +124,12 @@ func (m *mode) workDone(w *replica.Work) {
 		op := &wire.Op{Kind: wire.KindRead, Key: w.Key}
 		msg.Body = wire.AppendReadAnswer(nil, op, o, e.Now.WallMillis, e.Config.Cluster, nodes)
 	case w.Result.Durable:
-		msg.Body = wire.AppendWriteAnswer(nil, o.Clock, o.MaxStamp(), e.Config.Cluster, w.Key, nodes)
-	default:
+		msg.Body = wire.AppendWriteAnswer(nil, o.Clock, o.MaxStamp(), e.Config.Cluster, w.Key,
+			nodes)
+	default: // the write is visible; workDone is called again when it is durable
 		return
 	}
+
 	if w.From == e.Self {
 		m.responded(e.Self, msg)
 		return

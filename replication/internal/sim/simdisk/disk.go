@@ -19,7 +19,9 @@ import (
 	"kvd/replication/version"
 )
 
-// Disk is an in-memory Store that may lose unsynced writes in a crash.
+// Disk is an in-memory Store that may lose unsynced writes in a crash. Reads see Live, which is
+// Durable plus the batches in Log. A sync moves batches from Log into Durable, and a crash resets
+// Live to Durable.
 type Disk struct {
 	Number     uint64 // unique among all disks
 	Live       Pairs
@@ -28,8 +30,8 @@ type Disk struct {
 	base       int      // number of durable batches
 	Full       bool     // every write fails, as if even the reserve were gone
 	Tries      int      // counts TryGet and TryApply calls; every seventh would block
-	WouldBlock bool
-	Cold       *Tier // nil without an object store
+	WouldBlock bool     // every TryGet and TryApply would block
+	Cold       *Tier    // nil without an object store
 	reserve    reserveFile
 	Space      Space
 	Failure    Failure
@@ -68,7 +70,7 @@ func (s *Pairs) Apply(w Pair) {
 	switch {
 	case w.Deleted && there:
 		*s = slices.Delete(*s, i, i+1)
-	case w.Deleted:
+	case w.Deleted: // the key is already absent
 	case there:
 		(*s)[i] = w
 	default:

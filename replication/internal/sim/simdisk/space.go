@@ -19,12 +19,12 @@ const StallAfter = time.Second
 // Space is the size and the responsiveness of a Disk. Unlike the engine, the disk reclaims the
 // space of a replaced value at once.
 type Space struct {
-	Limit     int64 // bytes up to which new data is accepted; 0: the disk has no size
-	isFull    bool  // new data was refused, and the data has not shrunk since
-	fullAt    int64 // the size of the data at that time
-	Hangs     int   // faults in progress that keep operations from completing
-	IsStalled bool  // the hang has been detected
-	Waiting   []func()
+	Limit     int64    // bytes up to which new data is accepted; 0: the disk has no size
+	isFull    bool     // new data was refused, and the data has not shrunk since
+	fullAt    int64    // the size of the data at that time
+	Hangs     int      // faults in progress that keep operations from completing
+	IsStalled bool     // the hang has been detected
+	Waiting   []func() // the operations that complete when the last hang ends
 }
 
 func (d *Disk) usedBytes() (n int64) {
@@ -35,7 +35,10 @@ func (d *Disk) usedBytes() (n int64) {
 }
 
 // LeaveRoom limits the disk so that it accepts this much more new data.
-func (d *Disk) LeaveRoom(bytes int64) { d.Space.Limit, d.Space.isFull = d.usedBytes()+bytes, false }
+func (d *Disk) LeaveRoom(bytes int64) {
+	d.Space.Limit = d.usedBytes() + bytes
+	d.Space.isFull = false
+}
 
 // Disk reports the free space, and whether the disk has stalled.
 func (d *Disk) Disk() lsm.DiskMetrics {
