@@ -37,8 +37,8 @@ func (l *Ledger) begin(i uint64) uint64 { return l.epoch | uint64(l.issued[i].Ad
 // acknowledge notes that the write of that version succeeded.
 func (l *Ledger) acknowledge(i, version uint64) { l.acked[i].Store(uint32(version)) }
 
-// anyVersion is the floor of a key that must exist but whose version is unknown. Versions start at
-// 1, including those written without a Ledger.
+// anyVersion is the floor (see Ledger.floor) of a key that must exist but whose version is unknown.
+// Versions start at 1, including those written without a Ledger.
 const anyVersion = 1
 
 // present records that the loaded keys exist; newest is the highest version that Loaded saw. If the

@@ -135,15 +135,15 @@ func (r *Result) Operation(k Kind) *Operation {
 
 // ComparePing sets ComparedPing in each result that has reads, if the report includes a ping run.
 func (p *Report) ComparePing() {
-	var floor float64
+	var pingMicros float64
 	for _, r := range p.Results {
 		if o := r.Operation(Ping); o != nil {
-			floor = o.P50Micros
+			pingMicros = o.P50Micros
 		}
 	}
 	for _, r := range p.Results {
-		if o := r.Operation(Read); o != nil && floor > 0 {
-			r.ComparedPing = math.Round(o.P50Micros/floor*100) / 100
+		if o := r.Operation(Read); o != nil && pingMicros > 0 {
+			r.ComparedPing = math.Round(o.P50Micros/pingMicros*100) / 100
 		}
 	}
 }
@@ -225,7 +225,10 @@ func (t *tally) summary(k Kind, seconds float64) Operation {
 
 	at := func(q float64) float64 { return micros(min(t.took.ValueAtQuantile(q*100), t.max)) }
 	o.MeanMicros = micros(t.sum / int64(t.ops))
-	o.P50Micros, o.P90Micros, o.P99Micros, o.P999Micros = at(.5), at(.9), at(.99), at(.999)
+	o.P50Micros = at(.5)
+	o.P90Micros = at(.9)
+	o.P99Micros = at(.99)
+	o.P999Micros = at(.999)
 	if seconds > 0 {
 		o.OpsPerSecond = float64(t.ops) / seconds
 		o.EntriesPerSec = float64(t.entries) / seconds

@@ -75,7 +75,7 @@ type runner struct {
 	values  *Values
 	sleep   func(time.Duration)
 	workers []*worker
-	hashing bool
+	hashing bool // the run is deterministic, so it reports a hash of what it reads
 
 	// Fixed during a phase.
 	base    time.Time // start of the phase
@@ -107,8 +107,9 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 	r := &runner{target: t, spec: s, load: load, space: space, sleep: sleep,
 		values: NewValues(s.ValueBytes, s.Seed)}
 	r.front.start(s.Keys)
-	r.hashing = s.Workers == 1 && s.Ops > 0 && s.Duration == 0 && s.Warmup == 0 && s.Rate == 0 &&
-		!load.Writer
+	isSingleThreaded := s.Workers == 1 && !load.Writer
+	dependsOnTime := s.Duration != 0 || s.Warmup != 0 || s.Rate != 0
+	r.hashing = isSingleThreaded && s.Ops > 0 && !dependsOnTime
 
 	zipf := NewZipf(s.Keys, ZipfTheta)
 	for i := range s.Workers {
@@ -120,6 +121,7 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 		// finish.
 		overwrite, _ := WorkloadByName("overwrite")
 		w := r.newWorker(s.Workers, &overwrite, zipf)
+		// As the only writer, it owns all keys.
 		w.choose.shard = 0
 		w.choose.shards = min(1, w.choose.shards)
 		w.background = true

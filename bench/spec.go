@@ -55,7 +55,8 @@ func (s Spec) resolve() (Spec, Workload, error) {
 	}
 
 	if load.Name == "mixed" {
-		load.Share[Read], load.Share[Update] = s.ReadRatio, 1-s.ReadRatio
+		load.Share[Read] = s.ReadRatio
+		load.Share[Update] = 1 - s.ReadRatio
 	}
 	if load.ScanMax == 0 {
 		load.ScanMin = s.ScanKeys
@@ -67,7 +68,7 @@ func (s Spec) resolve() (Spec, Workload, error) {
 	}
 
 	if s.Ops == 0 && s.Duration == 0 {
-		if load.ScanMax < 0 {
+		if load.ScanMax < 0 { // a full scan: one pass for each worker
 			s.Ops = uint64(s.Workers)
 		} else {
 			s.Duration = 10 * time.Second

@@ -12,7 +12,7 @@ type worker struct {
 	choose            chooser
 	pinger            Pinger
 	changer           Changer
-	background        bool
+	background        bool // it is the extra writer of Workload.Writer
 	samples           []sample
 	serial            uint64 // version of the last write that the ledger does not track
 	consecutiveErrors int    // failures since the last success
@@ -20,7 +20,7 @@ type worker struct {
 
 	key, value, read []byte
 	op               operation
-	version, floor   uint64
+	version, floor   uint64 // the version that op writes, and the lowest that it may read
 	outcome          outcome
 
 	// State of the current scan.
@@ -50,9 +50,14 @@ func (w *worker) closed(quota uint64) {
 	for n := uint64(0); quota == 0 || n < quota; n++ {
 		// Check for the end before prepare. A prepared insert has a position in the frontier, which
 		// could not advance if the insert were never executed.
-		if r.stopped.Load() || (r.until > 0 && end >= r.until) || !w.prepare() {
+		isTimeUp := r.until > 0 && end >= r.until
+		if r.stopped.Load() || isTimeUp {
 			return
 		}
+		if !w.prepare() {
+			return
+		}
+
 		begin := r.now()
 		w.do()
 		end = r.now()

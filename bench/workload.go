@@ -61,9 +61,11 @@ func (w *Workload) Changes() bool { return w.Share[Swap]+w.Share[Add] > 0 }
 func Workloads() []Workload {
 	only := func(k Kind) (s [kindCount]float64) { s[k] = 1; return s }
 	both := func(a Kind, share float64, b Kind) (s [kindCount]float64) {
-		s[a], s[b] = share, 1-share
+		s[a] = share
+		s[b] = 1 - share
 		return s
 	}
+
 	return []Workload{
 		{Name: "fillseq", About: "write every key once, in order",
 			Order: Sequential, Share: only(Insert), Fill: true},
@@ -180,8 +182,9 @@ func (c *chooser) next(op *operation) bool {
 	return true
 }
 
+// kind draws the kind of the next operation. A workload with one kind needs no random number.
 func (c *chooser) kind() Kind {
-	u := -1.0
+	u := -1.0 // negative until it is drawn
 	for k, share := range c.load.Share {
 		if share == 1 {
 			return Kind(k)

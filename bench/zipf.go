@@ -14,7 +14,7 @@ const ZipfTheta = 0.99
 // immutable; the caller supplies the random number generator.
 type Zipf struct {
 	n                       uint64
-	total, eta, alpha, pair float64
+	total, eta, alpha, pair float64 // total weighs all ranks, and pair the first two
 }
 
 // NewZipf makes the distribution over n ranks. n is at least 1, theta between 0 and 1.

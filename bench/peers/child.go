@@ -109,7 +109,8 @@ func runSession(ctx context.Context, c config, progress func(record),
 			return m, err
 		}
 		defer func() { fail = errors.Join(fail, group.remove()) }()
-		cmd, explain = group.command(ctx, program), group.explain
+		cmd = group.command(ctx, program)
+		explain = group.explain
 	}
 
 	killable(cmd)
@@ -125,7 +126,8 @@ func runSession(ctx context.Context, c config, progress func(record),
 		return m, err
 	}
 
-	start, busy := time.Now(), busyTime()
+	start := time.Now()
+	busy := busyTime()
 	if err := cmd.Start(); err != nil {
 		return m, err
 	}
@@ -136,6 +138,7 @@ func runSession(ctx context.Context, c config, progress func(record),
 		err = readErr
 	}
 
+	// The CPU time of other programs shows whether the machine was idle enough.
 	own := cmd.ProcessState.UserTime() + cmd.ProcessState.SystemTime()
 	foreign := max(0, busyTime()-busy-own)
 	m.Cells[factForeign] = 100 * foreign.Seconds() / time.Since(start).Seconds()
@@ -168,7 +171,8 @@ func (m *measured) collect(out io.Reader, progress func(record)) error {
 		} else {
 			m.Cells[r.Name] = r.Value
 			if r.CPU > 0 {
-				m.CPU[r.Name], m.GC[r.Name] = r.CPU, r.GC
+				m.CPU[r.Name] = r.CPU
+				m.GC[r.Name] = r.GC
 			}
 		}
 		progress(r)

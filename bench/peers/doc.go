@@ -5,6 +5,10 @@
 //
 // README.md describes the rows and the settings that make the comparison fair.
 //
+// A row is one measurement, and a line of the table. A fact is a supplementary figure. A session
+// runs one engine for one round, in stages that each use a new database and produce several rows.
+// The state "left" is a database as its load has left it, before a full compaction.
+//
 // Each engine is wrapped as a store (an extended bench.Target) in a file store_NAME.go. LMDB and
 // RocksDB need their C libraries, so they are included only with the build tags lmdb and rocksdb.
 //

@@ -126,7 +126,8 @@ func (d *data) pairs(o order, version, first uint64) pairSource {
 	}
 }
 
-// rest writes the keys that write did not reach. It is not timed.
+// rest writes the rest of an order: the keys from position done on, which write did not reach. It
+// is not timed.
 func (d *data) rest(t store, o order, version, done uint64) error {
 	pair := d.pairs(o, version, done)
 	count := int(d.keys - done)
@@ -189,7 +190,8 @@ type operation func(*reader) error
 func (d *data) readFor(t store, readers int, limit time.Duration, low, top uint64,
 	zipfian bool, op operation,
 ) (outcome, error) {
-	rs, seed := make([]*reader, readers), d.newReadSeed()
+	rs := make([]*reader, readers)
+	seed := d.newReadSeed()
 	for i := range rs {
 		rs[i] = d.newReader(t, low, top, seed+uint64(i))
 		if opener, ok := t.(readerOpener); ok {
@@ -292,7 +294,8 @@ func seekTen(r *reader) error {
 	n := r.space.Loaded(i)
 	r.key = r.space.AppendKey(r.key[:0], n)
 	var bad error
-	seen, sampled := 0, r.count%sampleEvery == 0
+	seen := 0
+	sampled := r.count%sampleEvery == 0
 	got, err := r.t.Scan(r.key, seekPairs, func(key, value []byte) bool {
 		r.touch(value)
 		if sampled && bad == nil {
@@ -402,7 +405,8 @@ func (d *data) beside(t store, limit time.Duration, low, version uint64, pace fl
 	runtime.GC() // as in parallel, but before the writer starts too
 	wrote.Go(func() {
 		key, value := d.buffers()
-		random, start := d.random(2000), time.Now()
+		random := d.random(2000)
+		start := time.Now()
 		p := pacer{start, pace}
 		for !stop.Load() && writeErr == nil {
 			n := d.space.Loaded(random.Uint64N(d.keys))
@@ -435,9 +439,11 @@ func (d *data) beside(t store, limit time.Duration, low, version uint64, pace fl
 // parallel runs fn in n goroutines and sums their operation counts. Timing ends with the last one.
 func parallel(n int, fn func(w int, start time.Time) (uint64, error)) (outcome, error) {
 	var all sync.WaitGroup
-	done, errs := make([]uint64, n), make([]error, n)
+	done := make([]uint64, n)
+	errs := make([]error, n)
 	runtime.GC() // do not charge this row for the previous row's garbage
-	start, used := time.Now(), usedNow()
+	start := time.Now()
+	used := usedNow()
 	for w := range n {
 		all.Go(func() { done[w], errs[w] = fn(w, start) })
 	}

@@ -29,7 +29,7 @@ type span struct{ from, to float64 }
 func (s span) seconds() float64 { return s.to - s.from }
 
 const (
-	nap   = time.Millisecond
+	nap   = time.Millisecond     // the length of each sleep
 	pause = 5 * time.Millisecond // shorter delays are ignored
 )
 
@@ -37,7 +37,9 @@ const (
 func (h *hiccups) start(least time.Duration) {
 	h.stop()
 	done := make(chan struct{})
-	h.done, h.slow, h.pauses = done, nil, nil
+	h.done = done
+	h.slow = nil
+	h.pauses = nil
 	for cpu := range runtime.NumCPU() {
 		h.all.Go(func() { h.run(cpu, least, done) })
 	}
@@ -108,18 +110,19 @@ func (h *hiccups) hear(r record, cells map[string]float64) (ok bool) {
 	return true
 }
 
-func longest(spans []span) (most float64) {
+func longest(spans []span) (maxSeconds float64) {
 	for _, s := range spans {
-		most = max(most, s.seconds())
+		maxSeconds = max(maxSeconds, s.seconds())
 	}
-	return most
+	return maxSeconds
 }
 
 // blamed counts the writes that are still slow after subtracting the pauses that overlap them.
 func blamed(writes, pauses []span, slow float64) (n int) {
 	slices.SortFunc(pauses, func(a, b span) int { return int(1e6 * (a.from - b.from)) })
 	for _, w := range writes {
-		left, seen := w.seconds(), w.from // pauses before seen are already subtracted
+		left := w.seconds()
+		seen := w.from // pauses before seen are already subtracted
 		for _, p := range pauses {
 			if over := min(p.to, w.to) - max(p.from, seen); over > 0 {
 				left -= over

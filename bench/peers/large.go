@@ -72,7 +72,9 @@ func (s *session) stagePaged(open opener) error {
 func (p *plan) loadOnce(ctx context.Context) error {
 	for _, name := range p.engines {
 		c := p.config
-		c.Engine, c.Dir, c.Limit = name, filepath.Join(p.Dir, name), 0
+		c.Engine = name
+		c.Dir = filepath.Join(p.Dir, name)
+		c.Limit = 0
 		progressf("%-10s loading", name)
 		if _, err := runSession(ctx, c, func(record) {}); err != nil {
 			return fmt.Errorf("load %s: %w", name, err)
@@ -188,7 +190,8 @@ func (s *session) multiGetLarge(t store) error {
 		return nil
 	}
 
-	numbers, keys := make([]bench.Number, multiGetKeys), make([][]byte, multiGetKeys)
+	numbers := make([]bench.Number, multiGetKeys)
+	keys := make([][]byte, multiGetKeys)
 	o, err := s.readFor(t, 1, s.Cell, 1, 1, false, func(r *reader) error {
 		for i := range keys {
 			numbers[i] = r.space.Loaded(r.random.Uint64N(r.keys))

@@ -97,10 +97,13 @@ func parse(args []string) (plan, error) {
 	}
 
 	if quick {
-		p.Keys, p.Cell = min(p.Keys, 100_000), min(p.Cell, 500*time.Millisecond)
+		p.Keys = min(p.Keys, 100_000)
+		p.Cell = min(p.Cell, 500*time.Millisecond)
 	}
 
-	p.CacheBytes, p.MemtableBytes, p.Pretouch = cacheMB<<20, memtableMB<<20, pretouchGB<<30
+	p.CacheBytes = cacheMB << 20
+	p.MemtableBytes = memtableMB << 20
+	p.Pretouch = pretouchGB << 30
 	p.Limit = limitMB << 20
 	p.DataBytes = dataMB << 20
 	p.Large = p.Large || p.Paged

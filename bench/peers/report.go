@@ -31,6 +31,7 @@ func (r *report) cpuOf(engine, name string) (spread, bool) {
 	return r.over(engine, func(m measured) (float64, bool) { v, ok := m.CPU[name]; return v, ok })
 }
 
+// over summarizes, over the rounds of an engine, the figure that of selects.
 func (r *report) over(engine string, of func(measured) (float64, bool)) (spread, bool) {
 	var all []float64
 	for _, m := range r.Measured {
@@ -89,7 +90,8 @@ func (r *report) ratiosOf(line row) ratios {
 			out.rival = ratio
 		}
 		if out.best == 0 || ratio < out.best {
-			out.best, out.bestName = ratio, e
+			out.best = ratio
+			out.bestName = e
 		}
 	}
 
@@ -125,6 +127,7 @@ func (r *report) measuredRows() []row {
 	return out
 }
 
+// main returns the table of the medians, with the ratios of ours to the peers.
 func (r *report) main() table {
 	head := []string{"kops/s (latency: us)"}
 	for _, e := range r.Engines {
@@ -273,7 +276,8 @@ func significant(v float64) string {
 
 // header returns the lines that describe the machine, the data and each engine's settings.
 func (r *report) header() []string {
-	m, c := r.Machine, r.Config
+	m := r.Machine
+	c := r.Config
 	lines := []string{
 		fmt.Sprintf("machine: %s, %d cores, %.0f GB, Linux %s; load average %s at the start",
 			m.CPU, m.Cores, m.MemoryGB, m.Kernel, m.Load),

@@ -13,7 +13,8 @@ type row struct {
 	cost bool
 }
 
-// Row names, as used by --rows and in the JSON output.
+// Row names, as used by --rows and in the JSON output. "Left" rows read the database as the load
+// has left it, and "beside" rows run one reader concurrently with one writer.
 const (
 	rowFillSeq       = "fillseq"
 	rowFillRandom    = "fillrandom"

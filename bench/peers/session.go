@@ -222,7 +222,8 @@ func (s *session) stageSynced(open opener) error {
 			continue
 		}
 		o := s.base
-		o.Class, o.Writers = synced, c.writers
+		o.Class = synced
+		o.Writers = c.writers
 		err := s.fresh(open, o, c.row, func(t store, _ string) error {
 			out, err := s.writeFor(t, c.writers, 1, s.Cell)
 			s.showRate(c.row, out)
@@ -239,7 +240,7 @@ func (s *session) stageSynced(open opener) error {
 // stageTree loads keys in random order, and reads them before and after a full compaction. It then
 // overwrites them, reads concurrently with a writer, reopens the database and verifies it.
 func (s *session) stageTree(open opener) error {
-	low, top := uint64(1), uint64(1)
+	low, top := uint64(1), uint64(1) // the range of versions that the values may have
 	fn := func(t store, dir string) error {
 		if err := s.load(t, dir); err != nil {
 			return err

@@ -26,7 +26,8 @@ const (
 // process was still busy after longest.
 func settle(dir string, longest time.Duration) (time.Duration, bool) {
 	start := time.Now()
-	files, quiet := listing(dir), 0
+	files := listing(dir)
+	quiet := 0
 	for {
 		// Only the sleep counts. With many files or threads, the checks alone exceed quietCPU.
 		before := processCPU()

@@ -118,6 +118,7 @@ func (e *engine) loadClass() class {
 	return system
 }
 
+// row reports whether a row applies to the engine.
 func (e *engine) row(name string) bool {
 	if name == rowLargeMultiGet {
 		return e.hasMultiGet

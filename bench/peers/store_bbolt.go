@@ -70,7 +70,8 @@ func (s *bboltStore) Get(dst, key []byte) ([]byte, bool, error) {
 	found := false
 	err := s.db.View(func(tx *bolt.Tx) error {
 		if v := tx.Bucket(bboltBucket).Get(key); v != nil {
-			dst, found = append(dst, v...), true
+			dst = append(dst, v...)
+			found = true
 		}
 		return nil
 	})

@@ -204,7 +204,8 @@ func (r *lmdbReader) ScanReverse(fn func(key, value []byte) bool) (int, error) {
 func (r *lmdbReader) scan(first C.MDB_cursor_op, start []byte, n int,
 	fn func(key, value []byte) bool,
 ) (int, error) {
-	c, count := r.c, 0
+	c := r.c
+	count := 0
 	code := C.lmdb_scan_open(c, first, cData(start), cSize(start), C.long(n))
 	for {
 		for i := range int(c.count) {

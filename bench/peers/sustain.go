@@ -47,7 +47,8 @@ func sustainWindow(d time.Duration) time.Duration { return min(time.Minute, d/10
 
 // overwriteFor overwrites random keys until limit has passed, and times each write.
 func (d *data) overwriteFor(t store, version uint64, limit time.Duration) (steady, error) {
-	latency, longest := hdrhistogram.New(1, int64(time.Hour), 3), time.Duration(0)
+	latency := hdrhistogram.New(1, int64(time.Hour), 3)
+	longest := time.Duration(0)
 	window := sustainWindow(limit)
 	var out steady
 	out.windows = make([]float64, limit/window)
@@ -92,7 +93,8 @@ func micros(d time.Duration) float64 { return d.Seconds() * 1e6 }
 func (s *session) showSteady(name string, o steady) {
 	if len(o.windows) > 2 {
 		s.note("%s: %.0f a second, every %v", name, o.windows, sustainWindow(s.Sustain))
-		third, last := o.windows[2], o.windows[len(o.windows)-1]
+		third := o.windows[2]
+		last := o.windows[len(o.windows)-1]
 		s.show(name+thirdSuffix, third)
 		s.show(name+lastSuffix, last)
 		if third > 0 {

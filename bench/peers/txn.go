@@ -90,7 +90,9 @@ func (s *session) stageTransactions(open opener) error {
 		}
 
 		o := s.base
-		o.Class, o.Writers, o.Transactions = r.class, r.writers, true
+		o.Class = r.class
+		o.Writers = r.writers
+		o.Transactions = true
 		err := with(o, func(t store) error {
 			if err := d.checkIncrements(t, committed); err != nil { // also warms the caches
 				return err
@@ -118,7 +120,8 @@ func (s *session) stageTransactions(open opener) error {
 func (d *data) incrementFor(t transactor, writers int, limit time.Duration) (outcome, error) {
 	return parallel(writers, func(w int, start time.Time) (done uint64, err error) {
 		key, value := d.buffers()
-		buf, random := bench.NewBuffer(d.valueBytes), d.random(uint64(w)+4000)
+		buf := bench.NewBuffer(d.valueBytes)
+		random := d.random(uint64(w) + 4000)
 		var n bench.Number
 		increment := func(old []byte) ([]byte, error) {
 			version, err := bench.CheckValue(n, old)

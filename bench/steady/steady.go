@@ -116,6 +116,7 @@ func (r Run) Measure(e Engine) (Result, error) {
 	return result, err
 }
 
+// phase writes Run.Share of the data in batches, and samples the cost of reads after each.
 func (w *runner) phase() (r Result, err error) {
 	batches := float64(int(w.Share*float64(w.loaded)) / w.batch)
 	before := w.engine.Stats()

@@ -56,7 +56,8 @@ type Keyspace struct {
 
 // Check verifies that SCAN, KEYS, DBSIZE and FLUSHDB cover every key exactly once.
 func (k Keyspace) Check(name string) {
-	want, err := make([]string, 300), k.Flush()
+	want := make([]string, 300)
+	err := k.Flush()
 	for i := range want {
 		want[i] = fmt.Sprintf("all:%03d", i)
 		err = errors.Join(err, k.Set(want[i], "v"))
@@ -94,7 +95,8 @@ func DiesAt(addr string, set func(k, v string) error, get func(k string) (string
 
 	const before, after = 200, 500
 	var kept []string
-	late, end := 0, time.Now().Add(30*time.Second)
+	late := 0 // writes that were acknowledged after the kill
+	end := time.Now().Add(30 * time.Second)
 	for i := 0; late < after && time.Now().Before(end); i++ {
 		if i == before {
 			Check("a node is killed", syscall.Kill(victim, syscall.SIGKILL) == nil)

@@ -69,7 +69,8 @@ func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst)
 		return 0, err
 	}
 
-	total, first := 0.0, serverCPU()
+	total := 0.0
+	cpuAtStart := serverCPU()
 	for range count {
 		before := serverCPU()
 		requests, figures, err := run(t.window / time.Duration(count))
@@ -91,7 +92,7 @@ func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst)
 	if count > 1 {
 		// A median omits work that is rare or that follows the bursts, such as compactions.
 		t.record(what, figure{"µs of server CPU per request, with pauses",
-			microsEach(serverCPU()-first, total)})
+			microsEach(serverCPU()-cpuAtStart, total)})
 	}
 	// The others must read their clocks before this build prepares its next workload.
 	return total, t.awaitTurn()

@@ -47,7 +47,8 @@ func (g *group) limitDisk(p *process, megabytes int) error {
 		device = strings.TrimSpace(string(whole))
 	}
 
-	bytes, iops := fmt.Sprint(megabytes*1e6), "3000"
+	bytes := fmt.Sprint(megabytes * 1e6)
+	iops := "3000"
 	members, err := g.newCgroup(&node{process: p}, "blkio", controls{
 		{"blkio.throttle.read_bps_device", device + " " + bytes},
 		{"blkio.throttle.write_bps_device", device + " " + bytes},

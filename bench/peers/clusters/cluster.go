@@ -109,7 +109,8 @@ func (c *cluster) bootstrap(l layout) error {
 			}
 			// The nodes are not registered as peers, so that their packets stay in order.
 			proxy.ClientDelay.Store(int64(l.roundTrip / 2))
-			x.advertise, c.cleanups = proxy.Addr(), append(c.cleanups, proxy.Close)
+			x.advertise = proxy.Addr()
+			c.cleanups = append(c.cleanups, proxy.Close)
 		}
 		members = append(members, x.id+"="+x.advertise)
 		c.config.Addrs = append(c.config.Addrs, x.advertise)
@@ -230,7 +231,8 @@ func (c *cluster) startDriver() error {
 	if _, err := c.start(driverName, cmd); err != nil {
 		return err
 	}
-	c.jobs, c.replies = json.NewEncoder(stdin), json.NewDecoder(stdout)
+	c.jobs = json.NewEncoder(stdin)
+	c.replies = json.NewDecoder(stdout)
 	return c.jobs.Encode(c.config)
 }
 
@@ -286,7 +288,8 @@ func sumMetric(text io.Reader, name string) (sum float64, _ error) {
 			if err != nil {
 				return 0, err
 			}
-			sum, found = sum+v, true
+			sum += v
+			found = true
 		}
 	}
 

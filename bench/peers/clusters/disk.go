@@ -37,7 +37,8 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 		{"GET R=2", driver.Job{Workload: "readrandom", Callers: t.callers[0], Ops: diskRequests}},
 		{"PUT W=2", driver.Job{Workload: "overwrite", Callers: t.callers[0], Ops: diskRequests}},
 	} {
-		step.Keys, step.ValueBytes = uint64(keys), bulkValueBytes
+		step.Keys = uint64(keys)
+		step.ValueBytes = bulkValueBytes
 		what := fmt.Sprintf("%s, %d MB", step.title, keys/(1e6/bulkValueBytes))
 		t.logf("  %s", what)
 		before := c.serverCPU()
@@ -51,7 +52,8 @@ func (t *turn) requestsAtSize(c *cluster, keys int) error {
 		}
 
 		t.checkResult(what, r)
-		cpu, ops := c.serverCPU()-before, float64(r.Ops())
+		cpu := c.serverCPU() - before
+		ops := float64(r.Ops())
 		t.record(what, append(latencies(r), figure{"kops/s", ops / r.Seconds / 1000},
 			figure{"µs of CPU per request", float64(cpu.Microseconds()) / ops})...)
 	}

@@ -135,7 +135,8 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 	all.Go(func() {
 		for began := time.Now(); running.Err() == nil; sent++ {
 			due := began.Add(time.Duration(sent) * time.Second / time.Duration(f.rate))
-			request, key := f.store.put, sent/2%f.keys
+			request := f.store.put
+			key := sent / 2 % f.keys
 			if sent%2 == 1 {
 				request = f.store.get
 			}
@@ -160,10 +161,11 @@ func (f *failoverTest) measure(what string, inject func() error) error {
 	all.Wait()
 	if err == nil {
 		// The second half shows whether the store has adapted to a lasting fault.
-		longest, late := slices.Max(waits), slices.Sorted(slices.Values(waits[len(waits)/2:]))
+		longest := slices.Max(waits)
+		secondHalf := slices.Sorted(slices.Values(waits[len(waits)/2:]))
 		f.record(what, figure{"failed requests", float64(failed)},
 			figure{"ms longest wait", longest.Seconds() * 1000}, figure{"requests", float64(sent)},
-			figure{"ms p99, second half", late[len(late)*99/100].Seconds() * 1000})
+			figure{"ms p99, second half", secondHalf[len(secondHalf)*99/100].Seconds() * 1000})
 	}
 	return err
 }

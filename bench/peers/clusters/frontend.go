@@ -88,7 +88,8 @@ func (t *turn) redisCommands(s *redisService) error {
 		}
 	}
 
-	job.callers, job.depth = 1000, 64
+	job.callers = 1000
+	job.depth = 64
 	t.redisBurst(s, job)
 	return nil
 }
@@ -97,7 +98,8 @@ func (t *turn) redisCommands(s *redisService) error {
 func (t *turn) redisBurst(s *redisService, job redisJob) {
 	var failed atomic.Int64
 	var callers sync.WaitGroup
-	began, cpu := time.Now(), s.serverCPU()
+	began := time.Now()
+	cpu := s.serverCPU()
 	for i := range job.callers {
 		primary := i % len(s.primaries)
 		via := s.primaries[primary]
@@ -187,7 +189,8 @@ func (s *redisService) usage() (u serverUsage, err error) {
 func (s *redisService) run(job redisJob, d time.Duration) (float64, error) {
 	var pipelines atomic.Int64
 	var callers sync.WaitGroup
-	errs, end := make([]error, job.callers), time.Now().Add(d)
+	errs := make([]error, job.callers)
+	end := time.Now().Add(d)
 	for i := range errs {
 		callers.Go(func() {
 			primary := i % len(s.primaries)

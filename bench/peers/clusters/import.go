@@ -20,7 +20,8 @@ func measureImport(ctx context.Context, t *turn) error {
 			return err
 		}
 
-		began, cpu := time.Now(), c.cpu()
+		began := time.Now()
+		cpu := c.cpu()
 		importer, err := c.kvd(nil, "import", file)
 		if err != nil {
 			return err
@@ -43,7 +44,8 @@ func writePairs(name string, n int) error {
 		return err
 	}
 	w := bufio.NewWriter(f)
-	random, raw := rand.NewChaCha8([32]byte{}), make([]byte, 75)
+	random := rand.NewChaCha8([32]byte{})
+	raw := make([]byte, 75)
 	for i := range n {
 		_, _ = random.Read(raw) // never fails
 		fmt.Fprintf(w, `{"key":"key%013d","value":"%s"}`+"\n", i,

@@ -81,7 +81,9 @@ func (t *turn) join(c *cluster, what string, n int, limit time.Duration) error {
 	admin := driver.NewClient(c.config)
 	defer admin.Close()
 
-	began, cpu, old := time.Now(), c.cpu(), len(c.nodes)
+	began := time.Now()
+	cpu := c.cpu()
+	old := len(c.nodes)
 	for range n {
 		if err := c.startNode(c.addNode(), "--join", c.nodes[0].listen); err != nil {
 			return err
@@ -101,7 +103,8 @@ func (t *turn) join(c *cluster, what string, n int, limit time.Duration) error {
 		return err
 	}
 
-	seconds, cpu := time.Since(began).Seconds(), c.cpu()-cpu
+	seconds := time.Since(began).Seconds()
+	cpu = c.cpu() - cpu
 	bytes, err := c.metric("kvd_pulled_bytes_total", c.nodes[old:]...)
 	if err != nil {
 		return err

@@ -75,7 +75,8 @@ func (t *turn) openLoops(c *cluster, title string) error {
 	}
 
 	for _, percent := range t.loads {
-		job.Callers, job.Rate = openLoopCallers, t.peaks[title]*float64(percent)/100
+		job.Callers = openLoopCallers
+		job.Rate = t.peaks[title] * float64(percent) / 100
 		if err := t.awaitIdle(c); err != nil {
 			return err
 		}

@@ -6,6 +6,10 @@
 // Run it without arguments for the list of measurements. ../README.md describes the method.
 // It requires Linux, go, git and tar. The peers require etcd and Redis 7 (Debian: etcd-server,
 // redis-server, redis-tools), nats-server, and garage (conda-forge).
+//
+// A subject is a build of kvd or a peer, which is another store. A turn measures one subject in one
+// round; see session.go. The load on a build comes from a child process of the same build; see
+// package driver. Each measurement has a file of its own.
 package main
 
 import (

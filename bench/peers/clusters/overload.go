@@ -181,7 +181,8 @@ func (g *generator) send(due time.Time, n *outcomes) {
 // measure runs load for a warm-up, in which the queues fill, and then for the window. load must
 // count each request in the outcomes that current returns when the request is due, and stop at nil.
 func (g *generator) measure(window time.Duration, load func(current func() *outcomes)) *outcomes {
-	warmUp, measured := new(outcomes), new(outcomes)
+	warmUp := new(outcomes)
+	measured := new(outcomes)
 	start := time.Now().Add(2 * g.deadline)
 	current := func() *outcomes {
 		switch elapsed := time.Since(start); {

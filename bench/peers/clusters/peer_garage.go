@@ -45,7 +45,8 @@ func startGarage(g *group, syncs bool) (bench.Target, error) {
 	garage := func(node string, args ...string) (string, error) {
 		return output(g.ctx, g.dir, "garage", append([]string{"-c", node + ".toml"}, args...)...)
 	}
-	secret, api := randomHex(32), testaddr.Free()
+	secret := randomHex(32)
+	api := testaddr.Free()
 	keys := aws.Credentials{AccessKeyID: "GK" + randomHex(12), SecretAccessKey: randomHex(32)}
 
 	var setUp [][]string
@@ -98,7 +99,8 @@ func startGarage(g *group, syncs bool) (bench.Target, error) {
 		}
 	}
 
-	target, signer := newHTTPTarget(g, "http://"+api+"/bench/%s?sort_key=v"), v4.NewSigner()
+	target := newHTTPTarget(g, "http://"+api+"/bench/%s?sort_key=v")
+	signer := v4.NewSigner()
 	target.sign = func(r *http.Request) error {
 		const payload = "UNSIGNED-PAYLOAD"
 		r.Header.Set("Accept", "application/octet-stream")

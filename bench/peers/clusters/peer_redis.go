@@ -78,7 +78,8 @@ func (r *redis) with(use func(*redisConn) error) error {
 	var c *redisConn
 	r.mu.Lock()
 	if n := len(r.idle); n > 0 {
-		c, r.idle = r.idle[n-1], r.idle[:n-1]
+		c = r.idle[n-1]
+		r.idle = r.idle[:n-1]
 	}
 	r.mu.Unlock()
 

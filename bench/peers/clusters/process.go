@@ -92,7 +92,9 @@ func (g *group) launch(p *process, cmd *exec.Cmd) error {
 		return err
 	}
 
-	p.Process, p.expected, p.exited = cmd.Process, make(chan struct{}), make(chan struct{})
+	p.Process = cmd.Process
+	p.expected = make(chan struct{})
+	p.exited = make(chan struct{})
 	go func() {
 		defer close(p.exited)
 		err := cmd.Wait()

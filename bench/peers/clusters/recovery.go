@@ -72,7 +72,9 @@ func (t *turn) restartFirst(c *cluster, what string) error {
 		return err
 	}
 
-	p, began, cpu := c.nodes[0].process, time.Now(), c.cpu()
+	p := c.nodes[0].process
+	began := time.Now()
+	cpu := c.cpu()
 	if err := c.launch(p, c.command(p.args[0], p.args[1:]...)); err != nil {
 		return err
 	}

@@ -87,7 +87,8 @@ func (t *turn) closedLoops(s store, nodes int, requests []string) error {
 		if name == "cas" {
 			job.Keys = min(job.Keys, conditionalKeys)
 			create := job
-			create.Callers, create.Ops = 256, 3*job.Keys
+			create.Callers = 256
+			create.Ops = 3 * job.Keys
 			if err := runWithoutErrors(s, create); err != nil {
 				return err
 			}

@@ -20,7 +20,7 @@ type session struct {
 	table    table
 	peaks    map[string]float64 // latency: the first build's requests per second, by condition
 
-	usesBursts bool
+	usesBursts bool // the builds run side by side; see bursts.go
 }
 
 // subject is a column of the table: a build of kvd or a peer.

@@ -30,7 +30,8 @@ func (g *group) startWithSlowDisk(name string, cmd *exec.Cmd, delay time.Duratio
 		}
 		defer unix.Close(listener)
 		child, startErr := g.start(name, cmd)
-		p, err = child, startErr
+		p = child
+		err = startErr
 		close(started)
 		if startErr == nil {
 			delaySyncs(listener, delay, count, child.exited)

@@ -61,12 +61,14 @@ func (t *turn) recordSlowdown(what string, idle, busy *bench.Result) {
 	t.checkResult(what+", idle", idle)
 	t.checkResult(what, busy)
 	var figures []figure
-	factor, share := 0.0, 0.0
+	factor := 0.0
+	share := 0.0
 	for _, kind := range []bench.Kind{bench.Read, bench.Update} {
 		before, during := p99(idle, kind), p99(busy, kind)
 		figures = append(figures, figure{"ms idle p99 of " + kind.String(), before},
 			figure{"ms p99 of " + kind.String(), during})
-		factor, share = max(factor, during/before), max(share, during/allowance(before))
+		factor = max(factor, during/before)
+		share = max(share, during/allowance(before))
 	}
 	t.record(what, append(figures, figure{"p99 / idle p99", factor},
 		figure{"p99 / allowed p99", share}, worstSecond(busy))...)

@@ -156,7 +156,8 @@ func (t *turn) redisTail(ctx context.Context, core string) error {
 	}
 
 	t.recordTail("at rest", idle, idle)
-	keys, value := make([][]byte, 1000), make([]byte, bulkValueBytes)
+	keys := make([][]byte, 1000)
+	value := make([]byte, bulkValueBytes)
 	for batch := range t.bulk().Pairs / len(keys) {
 		for i := range keys {
 			keys[i] = fmt.Appendf(nil, "bulk%d/%d", batch, i)
@@ -196,8 +197,10 @@ func (r *redis) rewriteLog(ctx context.Context) error {
 func (t *turn) whileRepeating(s store, idle *bench.Result, megabytes int,
 	writeAll func() error) error {
 	const what = "during a backup (Redis: a rewrite)"
-	stop, ended := make(chan struct{}), make(chan error)
-	began, copies := time.Now(), 0.0
+	stop := make(chan struct{})
+	ended := make(chan error)
+	began := time.Now()
+	copies := 0.0
 	go func() {
 		var err error
 		for ; err == nil && !isClosed(stop); copies++ {

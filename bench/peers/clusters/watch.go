@@ -88,7 +88,7 @@ func (w *watchTest) serverCPU() (each []time.Duration, total time.Duration) {
 	return each, total
 }
 
-// measurePeak overwrites keys in a closed loop while nobody watches.
+// measurePeak overwrites keys in a closed loop, without a watcher.
 func (w *watchTest) measurePeak(what string) (rate, cpuMicros float64, _ error) {
 	target := prefixed{w.store, watchedBucket + "/peak/"}
 	job := driver.Job{Workload: "fillrandom", Keys: uint64(w.keys), Callers: w.callers[0]}
@@ -236,7 +236,7 @@ func (t *timedWrites) delays() (all []float64, _ error) {
 }
 
 // measureIdle records the load of the servers without and with watchers that wait for prefixes that
-// nobody writes.
+// are never written.
 func (w *watchTest) measureIdle() error {
 	ctx, cancel := context.WithCancelCause(w.ctx)
 	defer cancel(nil)

@@ -27,7 +27,8 @@ func main() {
 		}
 		run := steady.Run{Workload: workload, Scale: *scale, DataBytes: *data << 20, Share: *share,
 			Rest: time.Second}
-		k, p := measure(run, steady.OpenKVD), measure(run, openPebble)
+		k := measure(run, steady.OpenKVD)
+		p := measure(run, openPebble)
 		fmt.Printf("| %s | %.1f / %.1f | %.2f / %.2f | %.2f / %.2f | %.1f / %.1f |\n", workload,
 			k.Written, p.Written, k.PeakSpace, p.PeakSpace, k.RestingSpace, p.RestingSpace,
 			k.Runs, p.Runs)

@@ -27,7 +27,8 @@ func dial(servers ...string) (*memcache.Client, *memcache.ServerList) {
 		clients.Finish()
 	}
 	c := memcache.NewFromSelector(list)
-	c.Timeout, c.MaxIdleConns = 10*time.Second, callers
+	c.Timeout = 10 * time.Second
+	c.MaxIdleConns = callers
 	return c, list
 }
 
@@ -41,9 +42,11 @@ func main() {
 	clients.Check("connects", err == nil, err)
 	many(c)
 
-	first, second := c.Add(item("a", "1", 0)), c.Add(item("a", "2", 0))
+	first := c.Add(item("a", "1", 0))
+	second := c.Add(item("a", "2", 0))
 	clients.Check("add", first == nil && second == memcache.ErrNotStored, first, second)
-	first, second = c.Replace(item("a", "5", 0)), c.Replace(item("none", "2", 0))
+	first = c.Replace(item("a", "5", 0))
+	second = c.Replace(item("none", "2", 0))
 	clients.Check("replace", first == nil && second == memcache.ErrNotStored, first, second)
 	n, err := c.Increment("a", 37)
 	_, second = c.Increment("none", 1)
@@ -57,7 +60,8 @@ func main() {
 	_, long := c.GetAndTouch("long", 200)
 	clients.Check("expiry", first == nil && short == memcache.ErrCacheMiss && long == nil, first,
 		short, long)
-	first, second = c.Delete("long"), c.Delete("long")
+	first = c.Delete("long")
+	second = c.Delete("long")
 	clients.Check("delete", first == nil && second == memcache.ErrCacheMiss, first, second)
 
 	dies()
@@ -68,7 +72,8 @@ func main() {
 func many(c *memcache.Client) {
 	const keys = 2000
 	var wg sync.WaitGroup
-	names, errs := make([]string, keys), make([]error, callers)
+	names := make([]string, keys)
+	errs := make([]error, callers)
 	for caller := range callers {
 		wg.Go(func() {
 			for i := caller; i < keys; i += callers {

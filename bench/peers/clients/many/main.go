@@ -26,7 +26,8 @@ const (
 )
 
 func main() {
-	conns, before := make([]*client, idle), 0.0
+	conns := make([]*client, idle)
+	before := 0.0
 	for i := range conns {
 		var err error
 		conns[i], err = dial()

@@ -44,7 +44,8 @@ func main() {
 	}
 	clients.Check("a pipeline", failed == 0, failed)
 
-	seen, at := map[string]bool{}, uint64(0)
+	seen := map[string]bool{}
+	at := uint64(0)
 	for {
 		page, err := c.Do(ctx, c.B().Scan().Cursor(at).Match("scan:*").Build()).AsScanEntry()
 		for _, k := range page.Elements {
@@ -99,7 +100,8 @@ func checkCluster(ctx context.Context) {
 		Scan: func() (keys []string, err error) {
 			for at := uint64(0); ; {
 				page, err := c.Do(ctx, c.B().Scan().Cursor(at).Build()).AsScanEntry()
-				keys, at = append(keys, page.Elements...), page.Cursor
+				keys = append(keys, page.Elements...)
+				at = page.Cursor
 				if at == 0 || err != nil {
 					return keys, err
 				}

@@ -85,7 +85,8 @@ func newRunner(c Config) (runner, error) {
 }
 
 func serve(in io.Reader, out io.Writer) error {
-	messages, replies := json.NewDecoder(in), json.NewEncoder(out)
+	messages := json.NewDecoder(in)
+	replies := json.NewEncoder(out)
 	var config Config
 	if err := messages.Decode(&config); err != nil {
 		return err
