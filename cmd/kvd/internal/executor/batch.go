@@ -22,9 +22,10 @@ const (
 	maxBatchJobs    = 512
 	maxBatchTime    = 20 * time.Millisecond
 	maxBatchResults = 8 << 20
-	// The commit carries the results of the commands that write, so that they survive this node.
-	// It omits one above maxNotedResult, and a batch or a sequence ends at maxNotedResults. Their
-	// sum stays below what the replicas accept from one commit.
+	// The commit carries the results of the commands that write, so that they survive this node;
+	// see noteResults. A result above maxNotedResult is omitted, and a batch or a sequence ends
+	// once its results exceed maxNotedResults. The sum of the two limits is less than what the
+	// replicas accept from one commit.
 	maxNotedResult  = 120 << 10
 	maxNotedResults = 96 << 10
 	// slowTime is the run time from which a command can outlast a client.Txn.Hold.
@@ -40,9 +41,9 @@ type job struct {
 	mode       jobMode
 	meter      *memory.Meter   // may be nil
 	result     func() []byte   // frontend.Job.Result; nil unless the job has come to the leader
-	invocation context.Context // of its handler there
+	invocation context.Context // the context of the leader's handler; nil like result
 
-	state atomic.Int32
+	state atomic.Int32  // pendingJob, committingJob or abandonedJob
 	done  chan struct{} // closed when err is set
 	err   error
 
@@ -67,7 +68,9 @@ const (
 	isWriter
 )
 
-// The states of a job. An abandoned job is never committed, unless it was committing before.
+// The states of a job. Its waiter may give up while the runner is about to commit it, so both must
+// first move it out of pendingJob. If the waiter wins, the job is never committed. If the runner
+// wins and the waiter gives up later, the outcome of the job is unknown.
 const (
 	pendingJob = iota
 	committingJob
@@ -109,7 +112,10 @@ func (j *job) finish(err error) {
 	close(j.done)
 }
 
-// runner executes the jobs of one hash tag in batches.
+// runner executes the jobs of one hash tag in batches, which is a group commit. The jobs of a batch
+// run one after another on a snapshot, where each sees the buffered writes of the earlier ones. One
+// transaction then commits them all, and only after that do they get their results. After a
+// conflict, the runner forgets the snapshot and runs the jobs again.
 type runner struct {
 	*snapshot
 	isSupported func() bool       // transactions on several keys are available
@@ -137,7 +143,9 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 		upcoming = append(upcoming, j.keys...)
 	}
 
-	if candidates[0].slowConflicts > 0 && !r.isStandalone { // it reads and holds all its keys
+	// A slow command that has met a conflict would probably meet another. It therefore reads all
+	// its keys again and holds them until its commit; see client.Txn.Hold.
+	if candidates[0].slowConflicts > 0 && !r.isStandalone {
 		r.forgetAll()
 		r.isContended = true
 		r.renewal = renewHolds(ctx, r.store)
@@ -156,11 +164,16 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 
 	batch := jobs[:n]
 	rest = jobs[n:]
-	if err == nil && (!r.noteResults(batch) || !claim(batch)) {
-		return jobs
-	}
-
 	if err == nil {
+		// Both steps fail if a job has been abandoned. Its writes are mixed with those of the
+		// others, so the batch must run again without it.
+		if !r.noteResults(batch) {
+			return jobs
+		}
+		if !claim(batch) {
+			return jobs
+		}
+
 		err = r.commit()
 		for _, j := range batch {
 			if err != nil && !frontend.IsInDoubt(err) {
@@ -218,8 +231,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			return i + 1, errConflict
 		case isOutage(r.readErr): // the remaining jobs would wait for the same failure, one by one
 			return len(jobs), r.readErr
-		case i > 0 && (!r.fits() || r.readErr == errTooManyKeys ||
-			r.readErr == client.ErrTxnUnsupported):
+		case i > 0 && r.exceedsBatch():
 			r.rollBack(commandStart) // it may succeed as the first job of a batch
 			r.uncheck(checked)
 			return i, nil
@@ -242,6 +254,12 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 	}
 
 	return len(jobs), nil
+}
+
+// exceedsBatch reports whether the last job has made the transaction too large, or has needed
+// transactions on several keys where they are not supported.
+func (r *runner) exceedsBatch() bool {
+	return !r.fits() || r.readErr == errTooManyKeys || r.readErr == client.ErrTxnUnsupported
 }
 
 // runJob runs a job on the snapshot, and returns the size of its result.
@@ -327,6 +345,8 @@ func (r *runner) noteResults(batch []*job) bool {
 // response returns the leader's response after a commit that gives the writes the given versions,
 // or nil if it is too large.
 func (j *job) response(versionOf func(write int) uint64) []byte {
+	// The commit has not succeeded yet, so the versions are stored only while the result is
+	// encoded.
 	for _, k := range j.reported {
 		for _, dst := range k.reports {
 			defer func(before uint64) { *dst = before }(*dst)
@@ -375,13 +395,15 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 				j.finish(errContended)
 				continue
 			}
-			j.runsAlone, last = true, append(last, j) // or the others would conflict again
+			j.runsAlone = true // if it shared a batch, the other jobs would conflict again
+			last = append(last, j)
 		case err == errConflict, isInDoubt && !j.hasWritten:
 			again = append(again, j)
 		case isInDoubt, isOutage(err), len(batch) == 1:
 			j.finish(err)
 		default: // the store has refused the write of one of the jobs
-			j.runsAlone, again = true, append(again, j)
+			j.runsAlone = true
+			again = append(again, j)
 		}
 	}
 

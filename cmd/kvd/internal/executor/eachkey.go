@@ -38,8 +38,8 @@ type eachKey struct {
 	isOneKey   bool   // an access to a second key fails with frontend.ErrSeveralKeys
 	first      *entry // the first key that was accessed
 	hasWritten bool   // the store has accepted a write
-	hasPeeked  bool
-	isNarrowed bool // the window has divided a step
+	hasPeeked  bool   // keys were read with Peek, so a conflict makes all reads outdated
+	isNarrowed bool   // the window has divided a step
 }
 
 // errNeedsRead ends an offline run of a command that needs a read.
@@ -380,14 +380,16 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 func (t *eachKey) commit() (err error) {
 	// Nothing is rolled back any more. In a burst, the undo records of waiting commands would take
 	// a third of their memory.
-	t.marks[stepStart].undo, t.marks[commandStart].undo = nil, nil
+	t.marks[stepStart].undo = nil
+	t.marks[commandStart].undo = nil
+
 	var conflict error
 	for rest := t.writes; len(rest) > 0; {
 		part, errs := t.sendNext(rest)
 		rest = rest[len(part):]
 		for i, k := range part {
 			switch {
-			case k.isDone:
+			case k.isDone: // an earlier attempt has written it
 			case errs[i] == nil:
 				k.isDone = true
 				t.hasWritten = true

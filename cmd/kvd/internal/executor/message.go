@@ -96,14 +96,14 @@ func decodeRequest(payload []byte) (r request, err error) {
 
 	case executeRequest:
 		r.mode = jobMode(d.Byte())
-		reads, count := d.Uvarint(), d.Uvarint()
+		reads := d.Uvarint()
+		count := d.Uvarint()
 		for uint64(len(r.keys)) < count && d.Reason == "" {
 			r.keys = append(r.keys, d.Field())
 		}
 		r.reads = int(reads)
 		r.command = d.Rest
-		if count == 0 || reads > count ||
-			len(r.command) == 0 {
+		if count == 0 || reads > count || len(r.command) == 0 {
 			d.Fail("no key or no command")
 		}
 

@@ -62,7 +62,9 @@ func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 // step is a range of the plan: one command, or adjacent ones that take effect together.
 type step struct{ from, to int }
 
-// stepsOf divides a plan into steps. A single step would be the transaction that has just failed.
+// stepsOf divides a plan into steps. If the bucket has leaders, adjacent commands on one hash tag
+// form one step. A single step for the whole plan would repeat the transaction that has just
+// failed, so in that case each command becomes a step.
 func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 	var stepTag []byte // nil if the last step cannot be continued
 	for i := range plan {
@@ -70,6 +72,7 @@ func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 		var tag []byte
 		switch {
 		case !hasLeaders || mayAccessAnyKey(c, hasLeaders) || !frontend.HaveOneTag(c.Keys):
+			// It cannot share a transaction, so it is a step of its own.
 		case len(c.Keys) == 0: // such as PING
 			tag = stepTag
 		default:
@@ -187,8 +190,10 @@ func (m *multi) executeTogether(c frontend.Command) error {
 // isRefusedTogether reports whether a transaction has written nothing, for a reason that its
 // commands may not have by themselves, such as its size.
 func isRefusedTogether(err error) bool {
-	return err != nil && !frontend.IsInDoubt(err) &&
-		(!isOutage(err) || errors.Is(err, budget.ErrExhausted))
+	if err == nil || frontend.IsInDoubt(err) {
+		return false
+	}
+	return !isOutage(err) || errors.Is(err, budget.ErrExhausted)
 }
 
 // try passes the commands of a step to execute, unless an earlier step has failed.

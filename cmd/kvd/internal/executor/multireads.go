@@ -15,7 +15,7 @@ import (
 // repeats the reads that may be out of order.
 
 const (
-	// minSharedReads is the fewest steps for which that saves round trips.
+	// minSharedReads is the fewest steps for which concurrent reads save round trips.
 	minSharedReads = 4
 	// maxComparedBytes limits the values, because reading a revision also transfers the value.
 	maxComparedBytes = 1 << 20

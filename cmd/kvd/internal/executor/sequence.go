@@ -49,7 +49,8 @@ func (s *sequence) do(t frontend.Txn) error {
 		replyBytes += size
 		s.bytes = max(replyBytes, t.Bytes())
 		if own, ok := t.(*txn); ok && own.isNoted && replyBytes > maxNotedResults {
-			s.bytes = max(s.bytes, frontend.MaxBatchBytes/2) // the next sequence is no longer
+			// This size keeps group.complete from making the next sequence any longer.
+			s.bytes = max(s.bytes, frontend.MaxBatchBytes/2)
 			break
 		}
 		if replyBytes > frontend.MaxBatchBytes || t.Bytes() > maxKeptBytes ||
@@ -90,7 +91,7 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 		switch {
 		case err == nil:
 			n = s.done
-		case frontend.IsInDoubt(err):
+		case frontend.IsInDoubt(err): // all n commands may have been applied
 		case isOutage(err) && !errors.Is(err, client.ErrOverloaded): // it would only recur
 			n = 1
 		default:

@@ -27,10 +27,12 @@ const (
 // conditional on every key that they have read.
 //
 // It keeps the states of keys from one batch to the next. They may be outdated at any time, so no
-// result, not even an error, may be delivered before commit has confirmed them. Keys that were read
-// with Peek are not conditions. They are valid as long as their guards are, so the snapshot only
-// ever forgets all keys at once. A guard says nothing about the time before it was read, so Peek
-// reads older keys again.
+// result, not even an error, may be delivered before commit has confirmed them.
+//
+// Keys that were read with Peek are not conditions. Instead each has a guard, another key that is a
+// condition and changes whenever they do. They are valid as long as their guards are, so the
+// snapshot only ever forgets all keys at once. A guard says nothing about the time before it was
+// read, so Peek reads older keys again.
 type snapshot struct {
 	txn
 	ctx context.Context // of the current batch
@@ -46,7 +48,7 @@ type snapshot struct {
 	isContended  bool         // the last attempt has met a conflict, so reads hold their keys
 	held         []*entry     // the keys that the leader holds until the commit
 	renewal      *holdRenewal // of held; nil unless a slow command runs
-	keptBytes    int
+	keptBytes    int          // the total size of the values in the snapshot
 
 	clock     int64 // the store's clock at clockTime; 0 if unknown
 	clockTime time.Time
@@ -81,13 +83,17 @@ func (t *snapshot) trim() {
 	}
 }
 
-func (t *snapshot) forgetAll() { t.keys, t.held, t.keptBytes = nil, nil, 0 }
+func (t *snapshot) forgetAll() {
+	t.keys = nil
+	t.held = nil
+	t.keptBytes = 0
+}
 
 func (t *snapshot) admit(k *entry) {
 	switch {
 	case t.home == nil:
 		t.home = k
-	case k == t.home || t.isStandalone:
+	case k == t.home || t.isStandalone: // always allowed
 	case !isSameTag(k.key, t.home.key):
 		t.failRead(frontend.ErrSeveralKeys)
 	case !t.maySpanKeys:
@@ -100,8 +106,11 @@ func (t *snapshot) admit(k *entry) {
 
 // isSameTag applies the rule of wire.Txn.CheckTag.
 func isSameTag(a, b []byte) bool {
-	return bytes.Equal(ring.Tag(a), ring.Tag(b)) ||
-		((ring.IsCompanion(a) || ring.IsCompanion(b)) && ring.PartitionOf(a) == ring.PartitionOf(b))
+	if bytes.Equal(ring.Tag(a), ring.Tag(b)) {
+		return true
+	}
+	hasCompanion := ring.IsCompanion(a) || ring.IsCompanion(b)
+	return hasCompanion && ring.PartitionOf(a) == ring.PartitionOf(b)
 }
 
 func (t *snapshot) load(k *entry, _ bool) {
@@ -141,7 +150,8 @@ func (t *snapshot) withUpcoming(k *entry) []*entry {
 	return keys
 }
 
-// peek lets its request confirm the conditions, which saves a read-only batch the commit.
+// peek sends the conditions of the transaction with its reads. The response thus confirms them, and
+// a batch that only reads needs no request for its commit.
 func (t *snapshot) peek(keys []*entry) {
 	var guards []*entry
 	if len(t.checked) <= maxGuards && len(t.held) == 0 { // a request would release held keys
@@ -186,7 +196,7 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 
 func (t *snapshot) readClock() {
 	switch {
-	case t.readErr != nil:
+	case t.readErr != nil: // the command has failed already
 	case t.last != nil:
 		t.failRead(t.read([]*entry{{key: t.last.key}}, nil, false))
 	case len(t.upcoming) > 0:
@@ -254,7 +264,7 @@ func (t *snapshot) commit() error {
 	}
 
 	request := client.Txn{Writes: t.requestWrites()}
-	if t.readErr != nil { // the clock was needed
+	if t.readErr != nil { // requestWrites has failed to read the store's clock
 		return t.readErr
 	}
 

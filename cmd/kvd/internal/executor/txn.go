@@ -65,19 +65,19 @@ type source interface {
 type entry struct {
 	key            []byte
 	isRead         bool
-	isChecked      bool // it is in txn.checked
-	isLinearizable bool // the key's bucket supports conditional writes
-	was            replication.Held
+	isChecked      bool             // it is in txn.checked
+	isLinearizable bool             // the key's bucket supports conditional writes
+	was            replication.Held // the stored state, if isRead; Version 0 means absent
 	hasRevision    bool
-	revision       uint64
+	revision       uint64 // unlike a version, it also exists for an absent key
 
 	pending
-	savedAt    [2]int // the savepoints that have the previous pending
+	savedAt    [2]int // for each of txn.marks, the last savepoint with an undo of this key
 	writeIndex int    // in txn.writes, if isWritten
 
 	// Only for eachKey.
-	context []byte
-	isDone  bool // the write has been applied, so a retry skips it
+	context []byte // the causal context of the read
+	isDone  bool   // the write has been applied, so a retry skips it
 
 	// Only for a snapshot.
 	readAt int // the request since which the snapshot knows of every change, if was is current
@@ -209,6 +209,7 @@ func (t *txn) entryOf(key []byte) *entry {
 	return k
 }
 
+// at returns the entry of a key that the command accesses. The source may refuse the access.
 func (t *txn) at(key []byte) *entry {
 	t.last = t.entryOf(key)
 	t.source.admit(t.last)
@@ -219,7 +220,8 @@ func (t *txn) at(key []byte) *entry {
 func (t *txn) load(k *entry, withDetail bool) {
 	t.source.load(k, withDetail)
 	if k.isRead && !k.isChecked && t.readErr == nil {
-		k.isChecked, t.checked = true, append(t.checked, k)
+		k.isChecked = true
+		t.checked = append(t.checked, k)
 		t.guardsAt = max(t.guardsAt, k.readAt)
 	}
 }
@@ -266,7 +268,10 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		all[i] = t.entryOf(key)
 	}
 	t.source.peek(slices.DeleteFunc(slices.Clone(all), func(k *entry) bool {
-		return k.isWritten || k.isChecked || (k.isRead && k.readAt >= t.guardsAt)
+		// A key that was read before the latest guard may have changed unnoticed, and is read
+		// again.
+		isGuarded := k.isRead && k.readAt >= t.guardsAt
+		return k.isWritten || k.isChecked || isGuarded
 	}))
 	states := make([]replication.Held, len(keys))
 	for i, k := range all {
@@ -369,11 +374,13 @@ func (t *txn) Delete(key []byte) {
 func (t *txn) write(k *entry, next replication.Held, ttl int64) {
 	for level := range t.marks {
 		if m := &t.marks[level]; k.savedAt[level] != m.id {
-			k.savedAt[level], m.undo = m.id, append(m.undo, undo{k, k.pending})
+			k.savedAt[level] = m.id
+			m.undo = append(m.undo, undo{k, k.pending})
 		}
 	}
 	if !k.isWritten {
-		k.writeIndex, t.writes = len(t.writes), append(t.writes, k)
+		k.writeIndex = len(t.writes)
+		t.writes = append(t.writes, k)
 	}
 	k.pending = pending{isWritten: true, next: next, ttl: ttl}
 }
