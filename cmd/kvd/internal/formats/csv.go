@@ -22,10 +22,10 @@ type rowReader struct {
 	trimAfter   bool
 
 	// The current row.
-	fields [][]byte
-	quoted []bool     // of each field
-	line   int        // its first line
-	wrong  *pairError // its first error
+	fields   [][]byte
+	quoted   []bool     // of each field
+	line     int        // its first line
+	firstErr *pairError // its first error
 
 	bytes []byte // the concatenated fields
 	ends  []int  // the end offset of each field
@@ -56,7 +56,7 @@ func (r *rowReader) next() error {
 	r.line = r.text.line
 	r.fields = r.fields[:0]
 	r.quoted = r.quoted[:0]
-	r.wrong = nil
+	r.firstErr = nil
 	r.bytes = r.bytes[:0]
 	r.ends = r.ends[:0]
 
@@ -95,8 +95,8 @@ func (r *rowReader) next() error {
 			"utf-16le or utf-16be")
 	}
 
-	if r.wrong != nil {
-		return r.wrong
+	if r.firstErr != nil {
+		return r.firstErr
 	}
 	return nil
 }
@@ -156,7 +156,7 @@ func (r *rowReader) afterQuote() (last bool, err error) {
 	for {
 		b, err := r.text.read()
 		switch {
-		case err != nil, b == '\n', b == '\r', b == r.separator && r.wrong == nil:
+		case err != nil, b == '\n', b == '\r', b == r.separator && r.firstErr == nil:
 			return r.end(b, err)
 		case b != ' ':
 			r.fail(r.text.line, r.text.column-1, "unexpected text after a closing quote; write a "+
@@ -233,7 +233,7 @@ func (r *rowReader) trim(start int) {
 }
 
 func (r *rowReader) fail(line, column int, reason string) {
-	if r.wrong == nil {
-		r.wrong = &pairError{line: line, column: column, reason: reason}
+	if r.firstErr == nil {
+		r.firstErr = &pairError{line: line, column: column, reason: reason}
 	}
 }

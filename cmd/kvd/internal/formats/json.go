@@ -25,18 +25,18 @@ type jsonReader struct {
 
 func (j *jsonReader) next() (Pair, error) {
 	for {
-		b, err := j.space()
+		b, err := j.skipSpace()
 		if errors.Is(err, io.EOF) && j.within != 0 {
-			return Pair{}, j.broken("the file ends in the middle of " + kindOfJSON(j.within))
+			return Pair{}, j.fatalError("the file ends in the middle of " + kindOfJSON(j.within))
 		}
 		if err != nil {
 			return Pair{}, err
 		}
 
-		end := j.within + 2 // } and ] in ASCII
+		end := j.within + 2 // in ASCII, } and ] come two places after { and [
 		switch {
 		case j.within == 0 && b != '{' && b != '[':
-			return Pair{}, j.broken("expected an object or an array")
+			return Pair{}, j.fatalError("expected an object or an array")
 		case j.within == 0:
 			j.within = b
 			j.begun = false
@@ -48,13 +48,13 @@ func (j *jsonReader) next() (Pair, error) {
 			j.begun = true
 			return j.pair()
 		case b != ',':
-			return Pair{}, j.broken("expected a comma")
+			return Pair{}, j.fatalError("expected a comma")
 		default:
 			if _, err = j.text.read(); err == nil {
-				b, err = j.space()
+				b, err = j.skipSpace()
 			}
 			if err == nil && b == end {
-				return Pair{}, j.broken("trailing comma")
+				return Pair{}, j.fatalError("trailing comma")
 			}
 			j.begun = false // the comma is consumed, as before the first pair
 		}
@@ -78,12 +78,12 @@ func (j *jsonReader) pair() (it Pair, err error) {
 		it.Key, it.Value, it.Expires, wrong = parseElement(raw)
 	} else {
 		it.Key, wrong = parseText(raw)
-		if b, err := j.space(); err == nil && b != ':' {
-			return it, j.broken("expected a colon and a value")
+		if b, err := j.skipSpace(); err == nil && b != ':' {
+			return it, j.fatalError("expected a colon and a value")
 		}
 
 		if _, err = j.text.read(); err == nil {
-			_, err = j.space()
+			_, err = j.skipSpace()
 		}
 		if err == nil || errors.Is(err, io.EOF) { // value reports an unexpected end of file
 			raw, err = j.value()
@@ -174,7 +174,7 @@ func (j *jsonReader) value() ([]byte, error) {
 			ends := err == nil && strings.IndexByte(" \t\r\n,:]}", b) >= 0
 			switch {
 			case ends && len(j.raw) == 0:
-				return nil, j.broken("expected a value")
+				return nil, j.fatalError("expected a value")
 			case ends, errors.Is(err, io.EOF) && len(j.raw) > 0:
 				return j.raw, nil
 			}
@@ -182,7 +182,7 @@ func (j *jsonReader) value() ([]byte, error) {
 
 		b, err := j.text.read()
 		if errors.Is(err, io.EOF) {
-			return nil, j.broken("the file ends in the middle of " + kindOfJSON(j.within))
+			return nil, j.fatalError("the file ends in the middle of " + kindOfJSON(j.within))
 		}
 		if err != nil {
 			return nil, err
@@ -196,7 +196,7 @@ func (j *jsonReader) value() ([]byte, error) {
 			escaped = true
 		case b == '"':
 			quoted = !quoted
-		case quoted:
+		case quoted: // brackets in a string do not count
 		case b == '{', b == '[':
 			depth++
 		case b == '}', b == ']':
@@ -217,8 +217,8 @@ func (j *jsonReader) add(b ...byte) {
 	}
 }
 
-// space skips whitespace and returns the next byte without consuming it.
-func (j *jsonReader) space() (byte, error) {
+// skipSpace skips whitespace and returns the next byte without consuming it.
+func (j *jsonReader) skipSpace() (byte, error) {
 	for {
 		b, err := j.text.peek()
 		if err != nil || strings.IndexByte(" \t\r\n", b) < 0 {
@@ -228,8 +228,8 @@ func (j *jsonReader) space() (byte, error) {
 	}
 }
 
-// broken returns an error at the current position after which reading cannot continue.
-func (j *jsonReader) broken(reason string) error {
+// fatalError returns an error at the current position after which reading cannot continue.
+func (j *jsonReader) fatalError(reason string) error {
 	return &pairError{line: j.text.line, column: j.text.column, last: true,
 		reason: "invalid JSON: " + reason}
 }

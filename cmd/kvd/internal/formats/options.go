@@ -20,8 +20,8 @@ const (
 	RDB   = "rdb"
 )
 
-// wanted describes each format, as a hint for a file that does not match it.
-var wanted = map[string]string{
+// formatHints describes each format, as a hint for a file that does not match it.
+var formatHints = map[string]string{
 	CSV:  "expected a header with the columns key and value, then one pair per row",
 	TSV:  "expected a header with the columns key and value, then one pair per row",
 	JSON: `expected {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]`,
@@ -68,29 +68,35 @@ func (c *choice) Set(s string) error {
 
 // Check validates the options. If noFile is set, as for a directory import, none may be given.
 func (o *Options) Check(noFile bool) error {
-	_, form := wanted[o.Format]
-	_, encoding := Encodings[o.encoding]
+	_, isKnownFormat := formatHints[o.Format]
+	_, isKnownEncoding := Encodings[o.encoding]
 	separator := strings.ReplaceAll(o.table.separator, `\t`, "\t")
 	_, columnsErr := parseColumns(o.table.columns)
-	switch table := o.table != (tableOptions{}); {
+	hasTableOptions := o.table != (tableOptions{})
+
+	switch {
 	case noFile && *o != (Options{}):
 		return cli.Usagef("--dir cannot be used with --form, --encoding, --columns, --separator " +
 			"or --escapes")
-	case !form && o.Format != "":
+	case !isKnownFormat && o.Format != "":
 		return cli.Usagef("form %q: must be csv, tsv, json, jsonl, redis or rdb", o.Format)
-	case !encoding && o.encoding != "":
+	case !isKnownEncoding && o.encoding != "":
 		return cli.Usagef("encoding %q: must be utf-8, utf-16le, utf-16be or windows-1252",
 			o.encoding)
-	case separator != "" && (len(separator) != 1 || separator[0] >= utf8.RuneSelf ||
-		strings.Contains("\\\"\r\n ", separator)):
+	case separator != "" && !isValidSeparator(separator):
 		return cli.Usagef(`separator %q: must be a single character, such as ";" or \t`, separator)
 	case columnsErr != nil:
 		return columnsErr
-	case table && form && o.Format != CSV && o.Format != TSV:
+	case hasTableOptions && isKnownFormat && o.Format != CSV && o.Format != TSV:
 		return cli.Usagef(
 			"--columns, --separator and --escapes apply only to csv and tsv, not to %s",
 			o.Format)
 	}
 
 	return nil
+}
+
+// isValidSeparator reports whether s is one ASCII character that has no other meaning in a row.
+func isValidSeparator(s string) bool {
+	return len(s) == 1 && s[0] < utf8.RuneSelf && !strings.Contains("\\\"\r\n ", s)
 }

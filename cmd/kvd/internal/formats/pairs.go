@@ -132,7 +132,9 @@ func isJSON(start []byte) bool {
 			return errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
 		}
 		rest := bytes.TrimLeft(start[d.InputOffset():], " \r")
-		if (value[0] != '[' && value[0] != '{') || (len(rest) > 0 && rest[0] != '\n') {
+		isContainer := value[0] == '[' || value[0] == '{'
+		endsLine := len(rest) == 0 || rest[0] == '\n'
+		if !isContainer || !endsLine {
 			return false // a row of a table whose first field looks like JSON
 		}
 	}
@@ -173,14 +175,18 @@ func detectObjectFormat(start []byte) string {
 		}
 	}
 
-	key := fields[fieldKey] || fields[fieldKeyBase64]
-	value := fields[fieldValue] || fields[fieldValueBase64]
+	hasKey := fields[fieldKey] || fields[fieldKeyBase64]
+	hasValue := fields[fieldValue] || fields[fieldValueBase64]
 	_, err := d.Token() // the end of the object
-	whole := err == nil
-	if whole {
+	isComplete := err == nil
+	if isComplete {
 		_, err = d.Token()
 	}
-	if (key && value) || (!whole && (key || value)) || (whole && !errors.Is(err, io.EOF)) {
+
+	isRecord := hasKey && hasValue
+	isStartOfRecord := !isComplete && (hasKey || hasValue)
+	hasMoreInput := isComplete && !errors.Is(err, io.EOF)
+	if isRecord || isStartOfRecord || hasMoreInput {
 		return JSONL
 	}
 	return JSON
@@ -249,7 +255,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 // in converts e to an error about the whole file.
 func (e *pairError) in(name, form string) *fileError {
 	place := display.Printable([]byte(Position(name, e.line, e.column)))
-	return &fileError{place + ": " + display.Escape(e.reason), wanted[form]}
+	return &fileError{place + ": " + display.Escape(e.reason), formatHints[form]}
 }
 
 // noPairs returns the error for a file without a valid pair.

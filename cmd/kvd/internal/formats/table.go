@@ -170,11 +170,13 @@ func (t *tableReader) fits(whole bool) bool {
 
 	for n := 0; n < maxSampleRows; n++ {
 		err := t.rows.next()
-		if _, end := t.rows.text.peek(); end != nil && ((n > 0 && !whole) || err == io.EOF) {
+		_, peekErr := t.rows.text.peek()
+		mayBeTruncated := n > 0 && !whole
+		if peekErr != nil && (mayBeTruncated || err == io.EOF) {
 			return n > 0
 		}
 
-		if fields := len(t.rows.fields); err != nil || t.blank() {
+		if fields := len(t.rows.fields); err != nil || t.isBlank() {
 			continue
 		} else if t.width == 0 {
 			t.width = fields
@@ -199,7 +201,7 @@ func (t *tableReader) readHeader() error {
 		if _, wrong := errors.AsType[*pairError](err); err != nil && !wrong {
 			break
 		}
-		if t.blank() {
+		if t.isBlank() {
 			continue
 		}
 		if found, err := t.isHeader(); found || err != nil {
@@ -217,8 +219,11 @@ func (t *tableReader) isHeader() (bool, error) {
 		for j, field := range t.rows.fields {
 			name := strings.ToLower(string(bytes.TrimSpace(field)))
 			encoded := strings.HasSuffix(name, "_b64")
-			if (t.names[i] == "" && strings.TrimSuffix(name, "_b64") != usual) ||
-				(t.names[i] != "" && name != strings.ToLower(t.names[i])) {
+			isWanted := strings.TrimSuffix(name, "_b64") == usual
+			if t.names[i] != "" {
+				isWanted = name == strings.ToLower(t.names[i])
+			}
+			if !isWanted {
 				continue
 			}
 			found++
@@ -267,19 +272,19 @@ func (t *tableReader) next() (Pair, error) {
 		if err := t.rows.next(); err != nil {
 			return Pair{}, err
 		}
-		if t.blank() {
+		if t.isBlank() {
 			continue
 		}
 
 		first := !t.begun
 		t.begun = true
 		switch {
-		case first && t.numbered && t.says("key", "value"):
+		case first && t.numbered && t.hasColumns("key", "value"):
 			return Pair{}, &pairError{line: t.rows.line, last: true,
 				reason: "the first row is a header; omit --columns, or select the columns by name"}
-		case first && isLine(t.rows.bytes):
+		case first && isHorizontalRule(t.rows.bytes):
 			continue
-		case !t.numbered && t.says(t.header[0], t.header[1]): // concatenated files
+		case !t.numbered && t.hasColumns(t.header[0], t.header[1]): // concatenated files
 			t.note("repeated header")
 			continue
 		}
@@ -287,19 +292,19 @@ func (t *tableReader) next() (Pair, error) {
 	}
 }
 
-// isLine reports whether row is the rule that some programs draw below the header.
-func isLine(row []byte) bool {
+// isHorizontalRule reports whether row is the rule that some programs draw below the header.
+func isHorizontalRule(row []byte) bool {
 	return bytes.Contains(row, []byte("---")) && len(bytes.Trim(row, "-:+ ")) == 0
 }
 
-// blank reports whether the current row is empty, like those below the data in a spreadsheet.
-func (t *tableReader) blank() bool {
+// isBlank reports whether the current row is empty, like those below the data in a spreadsheet.
+func (t *tableReader) isBlank() bool {
 	row := t.rows.bytes
 	return len(row) == 0 || (len(t.rows.fields) == 1 && len(bytes.TrimSpace(row)) == 0)
 }
 
-// says reports whether the key and value columns of the current row contain these words.
-func (t *tableReader) says(key, value string) bool {
+// hasColumns reports whether the key and value columns of the current row contain these words.
+func (t *tableReader) hasColumns(key, value string) bool {
 	f := t.rows.fields
 	return len(f) > max(t.at[0], t.at[1]) && strings.EqualFold(string(f[t.at[0]]), key) &&
 		strings.EqualFold(string(f[t.at[1]]), value)

@@ -53,7 +53,7 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 	found := detectEncoding(start)
 	if encoding == "" {
 		encoding = found
-	} else if marked(start) && encoding != found {
+	} else if hasByteOrderMark(start) && encoding != found {
 		return nil, &fileError{fmt.Sprintf("%s has the byte order mark of %s, not of %s", name,
 			found, encoding), "omit --encoding"}
 	}
@@ -104,8 +104,8 @@ func startOf(r *bufio.Reader) ([]byte, error) {
 	return start, err
 }
 
-// marked reports whether a file begins with the byte order mark of its encoding.
-func marked(start []byte) bool {
+// hasByteOrderMark reports whether a file begins with the byte order mark of its encoding.
+func hasByteOrderMark(start []byte) bool {
 	return bytes.HasPrefix(start, []byte(byteOrderMark)) ||
 		bytes.HasPrefix(start, []byte("\xff\xfe")) || bytes.HasPrefix(start, []byte("\xfe\xff"))
 }
@@ -114,7 +114,7 @@ func marked(start []byte) bool {
 // character. Single-byte encodings cannot be detected.
 func detectEncoding(start []byte) string {
 	switch {
-	case len(start) < 2:
+	case len(start) < 2: // too short for UTF-16
 	case start[0] == 0xff && start[1] == 0xfe, start[0] != 0 && start[1] == 0:
 		return "utf-16le"
 	case start[0] == 0xfe && start[1] == 0xff, start[0] == 0 && start[1] != 0:
@@ -135,7 +135,7 @@ func refuseBinary(name string, start []byte) error {
 	lower := strings.ToLower(name)
 	for _, b := range binaries {
 		switch {
-		case !bytes.HasPrefix(start, []byte(b.sign)):
+		case !bytes.HasPrefix(start, []byte(b.sign)): // not this format
 		case strings.HasSuffix(lower, ".xlsx"), strings.HasSuffix(lower, ".ods"):
 			return &fileError{name + " is a spreadsheet workbook", "save it as CSV UTF-8"}
 		default:
