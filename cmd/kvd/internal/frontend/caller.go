@@ -135,8 +135,11 @@ func (c *Caller) Expects(user, secret string) bool {
 
 // ResemblesSecret reports whether word is the shared secret, or a token, which may be mistyped.
 func (c *Caller) ResemblesSecret(word []byte) bool {
-	return resemblesToken(word) || (c.secret != "" && len(word) == len(c.secret) &&
-		subtle.ConstantTimeCompare(word, []byte(c.secret)) == 1)
+	if resemblesToken(word) {
+		return true
+	}
+	return c.secret != "" && len(word) == len(c.secret) &&
+		subtle.ConstantTimeCompare(word, []byte(c.secret)) == 1
 }
 
 // resemblesToken allows a few of the 48 hexadecimal digits to be missing or wrong.
@@ -212,7 +215,7 @@ func (c *Caller) ensureOpen() {
 }
 
 // check returns the result of ask, which consults the session. A session allows everything while
-// users are disabled, so its answer for an untrusted caller counts only if users were enabled
+// users are disabled, so its result for an untrusted caller counts only if users were enabled
 // throughout.
 func (c *Caller) check(ask func() error) error {
 	c.ensureOpen()

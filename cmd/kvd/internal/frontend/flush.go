@@ -9,7 +9,8 @@ import (
 )
 
 // FlushByFloors tries to delete the keys of a database, or of all databases, without a write for
-// each key. It needs a cluster, and pays off from about one key for each partition.
+// each key; see replication.Cluster.FlushKeys. It needs a cluster, and pays off from about one key
+// for each partition.
 //
 // The caller must then delete the keys that remain, which may be all of them. An error means that
 // the flush may still take effect, so the caller must not report success.
@@ -17,7 +18,7 @@ func (o *Options) FlushByFloors(ctx context.Context, db Database, allDatabases b
 	prefix := o.Prefix()
 	var except []byte
 	switch {
-	case allDatabases:
+	case allDatabases: // the whole bucket
 	case db.IsOnePartition(): // its deletions must change its guard
 		return nil
 	case db == 0:

@@ -47,7 +47,8 @@ func (l *localCaller) CallBy(ctx context.Context, deadline time.Time, req, dst [
 
 // tryCall returns nil if the request has had no effect and needs Call, which can wait.
 func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst []byte) []byte {
-	kind, lease := wire.Kind(req[0]), budget.LeaseOf(ctx)
+	kind := wire.Kind(req[0])
+	lease := budget.LeaseOf(ctx)
 	if (kind != wire.KindRead && kind != wire.KindWrite) || len(req) > budget.FreeBytes {
 		return nil
 	}
@@ -93,7 +94,7 @@ type queuedCall struct {
 
 var queuedCalls = sync.Pool{New: func() any {
 	c := new(queuedCall)
-	c.answer = c.keep
+	c.onResponse = c.keep
 	c.Done = func(replication.Held, error) { c.ended.Done() }
 	return c
 }}

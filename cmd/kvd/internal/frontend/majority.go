@@ -7,7 +7,8 @@ import "kvd/replication/wire"
 // needs it.
 func ReachedMembers(r *wire.Ring) (reached, all int) {
 	for _, m := range r.Members {
-		if m.ID == r.Self || (m.Connected && !m.Silent && !m.Refuses) {
+		isReachable := m.Connected && !m.Silent && !m.Refuses
+		if m.ID == r.Self || isReachable {
 			reached++
 			all++
 		} else if m.Partitions > 0 {

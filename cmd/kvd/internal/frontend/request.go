@@ -23,8 +23,8 @@ type Request struct {
 	// once, by the deadline, on any goroutine, and must not block.
 	Done func(h replication.Held, err error)
 
-	answer  func(resp []byte) // by default the method receive, which is allocated only once
-	encoded []byte            // if not nil, it replaces Op; see queuedCall
+	onResponse func(resp []byte) // by default the method receive, which is allocated only once
+	encoded    []byte            // if not nil, it replaces Op; see queuedCall
 }
 
 // startArgs are the reusable arguments of replication.Cluster.Start.
@@ -32,7 +32,7 @@ type startArgs struct {
 	encoded   []byte // backing memory for reqs
 	reqs      [][]byte
 	deadlines []time.Time
-	answers   []func(resp []byte)
+	callbacks []func(resp []byte)
 }
 
 var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
@@ -40,7 +40,7 @@ var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
-		if r.Writer.IsSuspect() { // Put can wait for the decision
+		if r.Writer.IsSuspect() { // its client may have given up, and only Put can wait to find out
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
@@ -58,23 +58,23 @@ func (c *clusterStore) Start(requests []*Request) {
 			continue
 		}
 
-		if r.answer == nil {
-			r.answer = r.receive
+		if r.onResponse == nil {
+			r.onResponse = r.receive
 		}
 
 		a.reqs = append(a.reqs, req)
 		a.deadlines = append(a.deadlines, r.Deadline)
-		a.answers = append(a.answers, r.answer)
+		a.callbacks = append(a.callbacks, r.onResponse)
 	}
 
 	if len(a.reqs) > 0 {
-		c.cluster.Start(a.reqs, a.deadlines, a.answers)
+		c.cluster.Start(a.reqs, a.deadlines, a.callbacks)
 	}
 
 	if cap(a.encoded) <= MaxBatchBytes {
 		clear(a.reqs)
-		clear(a.answers)
-		*a = startArgs{a.encoded[:0], a.reqs[:0], a.deadlines[:0], a.answers[:0]}
+		clear(a.callbacks)
+		*a = startArgs{a.encoded[:0], a.reqs[:0], a.deadlines[:0], a.callbacks[:0]}
 		startArgsPool.Put(a)
 	}
 }

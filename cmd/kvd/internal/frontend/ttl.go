@@ -13,13 +13,13 @@ import (
 func ParseLifetime(s string) (time.Duration, error) {
 	d, err := time.ParseDuration(s)
 	for unit, size := range map[string]time.Duration{"d": 24 * time.Hour, "": time.Second} {
-		n, isNone := strconv.ParseInt(strings.TrimSuffix(s, unit), 10, 64)
-		isTooLarge := errors.Is(isNone, strconv.ErrRange) && n > 0
-		if (isNone != nil && !isTooLarge) || !strings.HasSuffix(s, unit) {
+		n, parseErr := strconv.ParseInt(strings.TrimSuffix(s, unit), 10, 64)
+		isTooLarge := errors.Is(parseErr, strconv.ErrRange) && n > 0
+		if (parseErr != nil && !isTooLarge) || !strings.HasSuffix(s, unit) {
 			continue
 		}
-		if most := math.MaxInt64 / int64(size); n > most {
-			return 0, fmt.Errorf("must be at most %d%s", most, unit)
+		if limit := math.MaxInt64 / int64(size); n > limit {
+			return 0, fmt.Errorf("must be at most %d%s", limit, unit)
 		}
 		d = time.Duration(max(n, 0)) * size
 		err = nil

@@ -15,6 +15,9 @@ import (
 // step of a pipeline, or of a command with many keys, starts only as many as the window allows. The
 // rest of a burst thus stays with its connections, where it has no goroutine and no deadline.
 //
+// The window has windowSize units, and each request takes a number of them, its part, until it
+// ends. Kinds of requests that cost more have larger parts.
+//
 // Nothing waits for the window, because slow partitions could fill it: a step always starts at
 // least one request.
 //

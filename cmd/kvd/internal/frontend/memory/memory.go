@@ -78,7 +78,9 @@ func (r *Reservation) Set(n int) {
 		r.lease.Release()
 		return
 	}
-	r.account.Charge(int64(n)) // or waiting commands would be granted these bytes
+	// The bytes are charged first, because the release would otherwise grant them to waiting
+	// commands.
+	r.account.Charge(int64(n))
 	r.lease.Release()
 	r.adopt(n)
 }
@@ -189,12 +191,12 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 	// Only the first attempt tells whether the command can ever fit, because the responses of the
 	// store add up over the attempts.
 	refusal := cmp.Or(m.refusal, err)
-	patience := budget.MaxWait
+	timeout := budget.MaxWait
 	if m.Reservation.HasTimedOut() {
-		patience = 0
+		timeout = 0
 	}
 
-	ctx, cancel := context.WithTimeout(ctx, patience)
+	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 
 	for errors.Is(err, ErrShort) && m.wanted > 0 {

@@ -103,7 +103,7 @@ func (u *Users) Remove(name string) { u.Change(access.Change{Do: access.RemoveUs
 // LogIn makes a connection that of c. It calls send to present a token.
 func (u *Users) LogIn(c Caller, send func(token string)) {
 	switch c.Name {
-	case "anonymous":
+	case "anonymous": // it has no token
 	case "revoked":
 		u.add(c)
 		send(Token(c.Name))
@@ -147,7 +147,9 @@ func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
 	n := strings.Count(log, "msg=audit")
 	isNamed := strings.Contains(log, " user="+c.Name+" address=") &&
 		strings.Contains(log, " result="+result)
-	if n > want || (c.May("user") && want == 1 && !isNamed) || strings.Contains(log, "kvd_0") {
+	isMissing := c.May("user") && want == 1 && !isNamed
+	revealsToken := strings.Contains(log, "kvd_0")
+	if n > want || isMissing || revealsToken {
 		u.t.Errorf("%s as %s has logged %q", command, c.Name, log)
 	}
 }

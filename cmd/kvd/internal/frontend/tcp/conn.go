@@ -139,13 +139,18 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	switch {
 	case c.server.isClosing.Load():
 		return io.EOF
-	case c.loop != nil && !isPartial && isAuthenticated && !c.IsHolding &&
-		!c.outbox.isSending() && c.watched.Buffered() == 0: // the loop sees only the socket
+	case c.loop != nil && !isPartial && isAuthenticated && c.mayReturnToLoop():
 		return ErrIdle
 	case !isPartial && isAuthenticated:
 		c.suspend()
 	}
 	return nil
+}
+
+// mayReturnToLoop reports whether the connection has nothing that needs its goroutine. Input that
+// was read ahead does, because the event loop sees only the socket.
+func (c *Conn) mayReturnToLoop() bool {
+	return !c.IsHolding && !c.outbox.isSending() && c.watched.Buffered() == 0
 }
 
 // AllowQueue sets whether Send may queue more than 4 KiB of replies. A client that has not

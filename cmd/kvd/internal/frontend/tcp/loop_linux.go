@@ -87,12 +87,16 @@ func newLoop(s *Server) (*loop, error) {
 	return l, nil
 }
 
+// run serves the ready connections, a round at a time, until the loop is closed.
 func (l *loop) run() {
 	var ready, replied, group []*Conn
 	n := 0
 	hasWaited := true
 	var began, yielded time.Time
 	limit := maxBusyTime
+
+	// raw.Read calls hasEvents, and parks the goroutine in the Go poller if that returns false. A
+	// loop that has been busy for too long parks although it may have events; see maxBusyTime.
 	hasEvents := func(uintptr) bool {
 		if hasWaited {
 			began = time.Now()
@@ -128,7 +132,7 @@ func (l *loop) run() {
 				replied = append(replied, c)
 			case Grouped:
 				group = append(group, c)
-			case Started:
+			case Started: // Conn.Resume returns it when its responses have arrived
 			default:
 				l.server.start(c)
 			}

@@ -38,8 +38,8 @@ type outbox struct {
 	onTimeout func() // the client has not read for ReplyTimeout
 	// onBlocked reads ahead without blocking, and reports whether there was input. It may be nil.
 	onBlocked func() bool
-	armed     time.Time
-	written   progress // by drain
+	armed     time.Time // when the write deadline of maxStall was last set
+	written   progress  // by drain
 
 	mu      sync.Mutex
 	changed sync.Cond // signaled when chunks decreases
@@ -105,6 +105,7 @@ func (o *outbox) enqueue(p []byte) error {
 		case o.chunks == 0:
 			o.addChunk(freeChunkBytes)
 		case o.onBlocked != nil && time.Since(o.movedAt) >= blockedTime && o.onBlocked():
+			// Input has been read ahead, which may have unblocked the client, so try again.
 		default: // other connections do not signal when they release the shared budget
 			poll := time.AfterFunc(maxStall, o.wake)
 			o.changed.Wait()
@@ -135,12 +136,14 @@ func (o *outbox) drain() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	// A release postpones the eviction of the client, so it must be earned like NoteProgress.
+	// Releasing memory postpones the eviction of the client, as NoteProgress does. The memory of
+	// sent chunks is therefore released only after as many bytes as that requires, or at the end.
 	sent := 0
 	reserved := int64(0)
 	for o.chunks > 0 {
 		chunk := o.queue[0]
-		o.queue[0], o.queue = nil, o.queue[1:]
+		o.queue[0] = nil
+		o.queue = o.queue[1:]
 		o.movedAt = time.Now()
 		if o.err == nil {
 			o.mu.Unlock()

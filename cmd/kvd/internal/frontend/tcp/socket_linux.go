@@ -116,7 +116,7 @@ func (s *socket) try(call uintptr, p []byte) (int, error) {
 		switch errno {
 		case 0:
 			return int(n), nil
-		case unix.EINTR:
+		case unix.EINTR: // interrupted by a signal, so try again
 		default:
 			return 0, errno
 		}
