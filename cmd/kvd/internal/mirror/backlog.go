@@ -40,8 +40,9 @@ func (p *position) completeAt() time.Time {
 	return p.source.currentAt
 }
 
-// backlog has the keys that must be compared again, or are held. Other keys pass them, but the
-// saved position does not.
+// backlog has the keys that must be compared again, or that wait for their hash tag; see errHeld.
+// They do not delay other keys. The saved position stays before their batches, however, so that a
+// restart finds them again.
 type backlog struct {
 	entries map[string]*backlogEntry
 	retries map[string]*backlogEntry // the entries that are not held

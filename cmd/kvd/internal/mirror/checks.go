@@ -209,7 +209,7 @@ func (m *mirror) checkOtherMirrors(ctx context.Context, user string) error {
 
 		for name, r := range records {
 			switch {
-			case s == m.target && name == m.name:
+			case s == m.target && name == m.name: // this mirror
 			case overlaps(r.Prefix, m.prefix):
 				return refuse("end that mirror first with kvd mirror promote",
 					"the mirror %s copies %q into the %s, which overlaps %q", name, r.Prefix,

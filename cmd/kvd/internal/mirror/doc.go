@@ -6,6 +6,12 @@
 // the revision of its read. Every difference begins with a change, and every change is followed by
 // a comparison. Late writes, accidental writes and a second process therefore need no lease.
 //
+// A feed returns batches of events, and each event has the latest state of a key that has changed.
+// A cursor is a position in a feed. A round is one request for a batch. It is current if the
+// batches so far reflect every write that was acknowledged before it began; see
+// client.Changes.IsCurrent. A feed that has lost its history reports a reset. The mirror stores its
+// cursors and its status in a key of the target, its record.
+//
 // These invariants hold:
 //
 //   - Each key is equal on both sides, or has a change after one of the saved cursors. Any pair of

@@ -93,7 +93,7 @@ func kindOf(t *task) string {
 // compareOnly determines whether the sides of a task that has been read differ.
 func (c *copier) compareOnly(ctx context.Context, t *task) {
 	switch {
-	case t.err != nil || t.source == nil:
+	case t.err != nil || t.source == nil: // there are no two states to compare
 	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "":
 		t.differs, t.err = c.compareFields(ctx, t.key)
 	default:

@@ -57,7 +57,7 @@ func (g *guard) check(ctx context.Context) (unknownPartitions, error) {
 	defer g.mu.Unlock()
 
 	switch {
-	case g.err != nil:
+	case g.err != nil: // an earlier loss is final
 	case errors.Is(err, client.ErrDataLost):
 		g.err = fmt.Errorf("%w (%w)", errSourceReplaced, err)
 	case errors.Is(err, client.ErrBadCursor):

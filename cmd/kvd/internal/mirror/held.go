@@ -181,7 +181,7 @@ func (h *heldTags) nameAll() {
 // problem describes a tag that has been waiting for a capture, or returns nil.
 func (h *heldTags) problem() error {
 	for _, g := range h.byName {
-		if g.captureErr != nil && time.Since(g.createdAt) > capturePatience {
+		if g.captureErr != nil && time.Since(g.createdAt) > captureTimeout {
 			return fmt.Errorf("cannot read the hash tag %s at one moment: %w",
 				display.Abbreviate([]byte(g.name)), g.captureErr)
 		}
@@ -194,7 +194,7 @@ func (h *heldTags) inconsistent() (names [][]byte, hasMore bool) {
 	hasMore = !h.unnamedAt.IsZero()
 	for _, g := range h.byName {
 		switch {
-		case !g.isInconsistent:
+		case !g.isInconsistent: // held only for its changes
 		case len(names) < maxNamedTags && len(g.name) <= maxNamedBytes:
 			names = append(names, []byte(g.name))
 		default:

@@ -56,7 +56,7 @@ func (m *Metrics) setRecord(r *record) {
 
 func (m *Metrics) count(t *task) {
 	switch _, isPostponed := errors.AsType[postponed](t.err); {
-	case isPostponed, t.err == errHeld:
+	case isPostponed, t.err == errHeld: // it is counted when it has a result
 	case t.err != nil:
 		m.failed.Inc()
 	case !t.differs:

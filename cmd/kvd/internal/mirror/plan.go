@@ -34,7 +34,8 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 		return txns, true
 	}
 
-	// Clients reach a part only through its root.
+	// Clients reach a part only through its root. The parts of a new collection can therefore be
+	// written before the visible changes, and those of a dropped one deleted afterwards.
 	before := map[string]bool{}
 	after := map[string]bool{}
 	for _, t := range tasks {
@@ -140,7 +141,7 @@ func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 
 		txn.Checks = append(txn.Checks, check)
 		switch {
-		case !t.differs:
+		case !t.differs: // the key is only checked
 		case len(t.wantAt(now)) == 0:
 			txn.Writes = append(txn.Writes, client.TxnWrite{Key: t.key, Delete: true})
 		default:

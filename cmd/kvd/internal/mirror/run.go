@@ -261,7 +261,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	}
 
 	switch {
-	case s.tags == nil:
+	case s.tags == nil: // the bucket is not linearizable, so execute has written the keys
 	case b.from == s.source:
 		s.tags.settle(ctx, &b)
 	default:

@@ -15,8 +15,8 @@ const (
 	// quietRounds is the number of rounds in which a tag may become quiet, which costs no request.
 	quietRounds        = 3
 	concurrentCaptures = 1024
-	// capturePatience is how long a busy tag waits if the source cannot capture its writes.
-	capturePatience = 3 * time.Second
+	// captureTimeout is how long a busy tag waits if the source cannot capture its writes.
+	captureTimeout = 3 * time.Second
 	// concurrentScans limits the collections whose parts are being listed.
 	concurrentScans = 32
 	// tagsPerSave is the number of tags that are written between two saves of the record.
@@ -73,7 +73,8 @@ func (c *tagCopier) listNewParts(ctx context.Context, tasks []*task) []*task {
 		owner := ownerOfRoot(t.key, t.source)
 		old := c.held.byKey[string(t.key)]
 		isListed := old != nil && owner == ownerOfRoot(old.key, old.source)
-		return (owner != "" && !c.feed.HasParts) || (t.addsCollection() && !isListed)
+		isUnsupported := owner != "" && !c.feed.HasParts // it fails below with errNoParts
+		return isUnsupported || (t.addsCollection() && !isListed)
 	})
 	parts := make([][]*task, len(roots))
 	concurrently(len(roots), concurrentScans, func(i int) {
@@ -114,7 +115,7 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 	var ready, busy []*heldTag
 	for _, g := range c.held.byName {
 		switch {
-		case !b.isCurrentFor(g.part) || unread.affects(g):
+		case !b.isCurrentFor(g.part) || unread.affects(g): // it may have further changes
 		case g.endCapture != nil:
 			if b.requestedAt.After(g.capturedAt) {
 				busy = append(busy, g)
@@ -134,7 +135,7 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
 		isTransient := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
 			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
-		return isTransient || time.Since(g.createdAt) < capturePatience
+		return isTransient || time.Since(g.createdAt) < captureTimeout
 	}), false)
 }
 
