@@ -114,8 +114,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 		if s.Suspended != "" {
 			suspended = display.Escape(s.Suspended)
 		}
-		if s.Incomplete != nil && (latest == nil || s.Incomplete.After(*latest.Incomplete) ||
-			(s.Incomplete.Equal(*latest.Incomplete) && len(s.Missing) < len(latest.Missing))) {
+		if s.Incomplete != nil && s.supersedes(latest) {
 			latest = s
 		}
 	}
@@ -145,6 +144,15 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 			display.Escape(strings.Join(latest.Missing, ", "))),
 		Do: "check that every member is running and writes to the same destination (a directory " +
 			"must be shared by all machines); wait for the scheduled retry, or run kvd backup"})
+}
+
+// supersedes reports whether the incomplete backup of s is later than that of other, or is the same
+// one with fewer missing parts. other may be nil.
+func (s *Backup) supersedes(other *Backup) bool {
+	if other == nil || s.Incomplete.After(*other.Incomplete) {
+		return true
+	}
+	return s.Incomplete.Equal(*other.Incomplete) && len(s.Missing) < len(other.Missing)
 }
 
 // BackupWindow is the time within which all nodes must take their checkpoints: after ten

@@ -96,7 +96,7 @@ func (e *Exposure) Notices() (all []Notice) {
 	for _, l := range e.Listeners {
 		flag := "--" + l.Flag
 		switch {
-		case l.Flag == AdminFlag:
+		case l.Flag == AdminFlag: // it serves no data
 		case l.Admits == AnyClient:
 			open = append(open, flag)
 		default:
@@ -106,7 +106,8 @@ func (e *Exposure) Notices() (all []Notice) {
 		if l.Network {
 			network = append(network, flag+" ("+l.Clients()+")")
 		}
-		if l.Network && !l.Encrypted && (e.AuthEnabled || l.Admits == SharedSecret) {
+		carriesSecrets := e.AuthEnabled || l.Admits == SharedSecret
+		if l.Network && !l.Encrypted && carriesSecrets {
 			plain = append(plain, flag)
 		}
 

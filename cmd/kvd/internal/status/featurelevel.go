@@ -33,7 +33,8 @@ var releases = []release{
 // zero value if there is none.
 func oldestRelease(r *wire.Ring, format int) release {
 	i := slices.IndexFunc(releases, func(x release) bool {
-		return r.Level <= x.level && format <= x.format && (r.Epoch == 1 || !x.hasFixedMembers)
+		supportsMembership := r.Epoch == 1 || !x.hasFixedMembers
+		return r.Level <= x.level && format <= x.format && supportsMembership
 	})
 	if i < 0 {
 		return release{}
@@ -72,7 +73,7 @@ func (v *Cluster) featureLevel() *FeatureLevel {
 	newest := 0
 	for _, m := range v.Ring.Members {
 		switch s := v.Nodes[m.ID]; {
-		case v.isDeclaredDead(m.ID):
+		case v.isDeclaredDead(m.ID): // it will not run again, so its format does not matter
 		case s == nil || s.Engine.Format == 0:
 			f.UnknownFormat = append(f.UnknownFormat, m.ID)
 		case s.Engine.Format > byLevel.format:

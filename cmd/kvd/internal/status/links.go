@@ -8,8 +8,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Gossip passes a broken link by way of other nodes, so both of its ends stay alive. Requests still
-// succeed, but may fail as soon as a third node stops. A broken link is therefore a warning.
+// If the link between two nodes is broken, gossip still travels by way of other nodes, so both
+// count as alive. Requests still succeed, but may fail as soon as a third node stops. A broken link
+// is therefore a warning.
 
 // checkNetwork is the advice when running nodes cannot reach each other.
 const checkNetwork = "check that the network passes UDP between the nodes in both directions"

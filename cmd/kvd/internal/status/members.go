@@ -134,7 +134,7 @@ func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
 	if n := v.Nodes[s.Node]; n != nil && n.EngineState() != Writable {
 		why = fmt.Sprintf("%s (%s)", why, n.EngineText())
 		do = n.EngineState().advice()
-	} else if v.lacksRoom(s.Node) {
+	} else if v.lacksDiskSpace(s.Node) {
 		why = "has too little disk space"
 		do = "delete data, enlarge its disk, or add a node"
 	} else if peers := v.cutOffFrom(s.Node); len(peers) > 0 {

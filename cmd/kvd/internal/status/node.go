@@ -85,8 +85,11 @@ func (s *Node) EstimateKeys() (n uint64, ok bool) {
 	if s.Cluster == nil {
 		return s.Local.StandaloneKeys, true
 	}
-	if h := s.Health; h != nil && (h.Starting || h.BuildingTrees || h.CatchUp.Missing > 0) {
-		return 0, false
+	if h := s.Health; h != nil {
+		isCountIncomplete := h.Starting || h.BuildingTrees || h.CatchUp.Missing > 0
+		if isCountIncomplete {
+			return 0, false
+		}
 	}
 
 	live := uint64(s.Cluster.Objects)

@@ -84,7 +84,8 @@ func (v *Cluster) reachesQuorum() replicaTest {
 			continue
 		}
 		for _, m := range s.Cluster.Members {
-			if m.ID != id && (m.State == "down" || !m.Connected || m.Refuses) {
+			isUnreachable := m.State == "down" || !m.Connected || m.Refuses
+			if m.ID != id && isUnreachable {
 				broken[link{id, m.ID}] = true
 			}
 		}
@@ -137,9 +138,13 @@ func (v *Cluster) isServingVerified() bool {
 
 	n, _ := v.withoutQuorum(func(id ring.NodeID, part ring.Partition) bool {
 		s := v.Nodes[id]
-		return s != nil && v.takesWrites(id) && v.countsInQuorum(id, part) &&
-			s.Engine.Damaged == 0 && !s.Engine.Tier.IsAway && s.Engine.Restore.Error == "" &&
-			s.Engine.Restore.Failed == 0
+		if s == nil {
+			return false
+		}
+		e := &s.Engine
+		isRestoreHealthy := e.Restore.Error == "" && e.Restore.Failed == 0
+		canReadAll := e.Damaged == 0 && !e.Tier.IsAway && isRestoreHealthy
+		return v.takesWrites(id) && v.countsInQuorum(id, part) && canReadAll
 	})
 	return n == 0 && isReported
 }

@@ -119,10 +119,11 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 		h := v.Health(m.ID)
 		what := ""
 		isUnverified := h != nil && h.CatchUp.Unverified > 0
+		isMissingData := h != nil && h.CatchUp.Missing > 0
 		switch {
-		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || (h != nil && h.CatchUp.Missing > 0):
+		case v.Nodes[m.ID] == nil || !v.takesWrites(m.ID) || isMissingData:
 			continue // reported with its cause
-		case (hints[m.ID] > 0 || isUnverified) && v.lacksRoom(m.ID):
+		case (hints[m.ID] > 0 || isUnverified) && v.lacksDiskSpace(m.ID):
 			all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s has too little disk "+
 				"space to receive the writes that it has missed", m.ID),
 				"delete data, enlarge its disk, or add a node"})
@@ -143,8 +144,8 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 	return all
 }
 
-// lacksRoom reports whether a node refuses the values that repair sends.
-func (v *Cluster) lacksRoom(id ring.NodeID) bool {
+// lacksDiskSpace reports whether a node refuses the values that repair sends.
+func (v *Cluster) lacksDiskSpace(id ring.NodeID) bool {
 	h := v.Health(id)
 	return h != nil && h.LowDiskSpace
 }

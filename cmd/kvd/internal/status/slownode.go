@@ -60,7 +60,7 @@ func (v *Cluster) slowness(id ring.NodeID) (latest *wire.Slowness, observer ring
 
 		for _, m := range s.Cluster.Members {
 			switch {
-			case m.ID != id || m.Slow == nil:
+			case m.ID != id || m.Slow == nil: // no evidence about this node
 			case isSevere(m.Slow):
 				return m.Slow, o.ID
 			case latest == nil || m.Slow.AgoSeconds < latest.AgoSeconds:

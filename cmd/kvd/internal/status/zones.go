@@ -13,7 +13,7 @@ import (
 func (v *Cluster) zones() (names, without []string) {
 	for _, m := range v.Ring.Members {
 		switch {
-		case v.isDeclaredDead(m.ID):
+		case v.isDeclaredDead(m.ID): // ignored
 		case m.Zone == "":
 			without = append(without, string(m.ID))
 		case !slices.Contains(names, m.Zone):
