@@ -72,7 +72,8 @@ func (b *Manager) suspendCopy(flags Schedule) {
 	}
 	url := string(saved)
 	if err == nil && flags.url != "" && b.cluster.Ring().Restored {
-		url, err = flags.url, vfs.ReplaceFile(vfs.OS, b.suspendedMarker(), []byte(flags.url))
+		url = flags.url
+		err = vfs.ReplaceFile(vfs.OS, b.suspendedMarker(), []byte(flags.url))
 	}
 	if err != nil {
 		url = flags.url
@@ -247,11 +248,17 @@ func (b *Manager) awaitParts(ctx context.Context) {
 		awaited := b.awaited
 		incomplete := b.status.Incomplete
 		b.mu.Unlock()
+
 		waited := time.Since(awaited.saved)
-		if incomplete == nil || !incomplete.Equal(awaited.moment) || waited > Timeout ||
-			(time.Now().Before(next) && waited > 2*backupPollMin) {
+		isAwaited := incomplete != nil && incomplete.Equal(awaited.moment)
+		if !isAwaited || waited > Timeout {
 			continue
 		}
+		// The time next may stem from an earlier backup, so it does not delay the first polls.
+		if time.Now().Before(next) && waited > 2*backupPollMin {
+			continue
+		}
+
 		// After an error the backup is still reported as incomplete, and is listed again.
 		_, _ = b.listURL(ctx, awaited.url, awaited.moment)
 		next = time.Now().Add(pollDelay(waited))

@@ -317,7 +317,9 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 		isEarlier := b.cluster != nil && all[i].Moment.Before(b.started)
 		x := stateOf(&all[i], self, b.database, isEarlier)
 		if x.hasOwn && !b.failedAt.IsZero() && !x.moment.Before(b.failedAt) {
-			b.status.Error, b.failedAt = "", time.Time{} // only the store's response was lost
+			// The store has the part that seemed to fail, so only the store's response was lost.
+			b.status.Error = ""
+			b.failedAt = time.Time{}
 		}
 		if len(x.missing) == 0 && x.moment.Equal(b.listed.moment) {
 			b.status.Histories = b.listed.countHistories(all[i])
@@ -338,7 +340,8 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
 	s := backupState{moment: b.Moment, missing: b.Missing()}
 	isSaved := slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
-		return p.Node == self && !p.Damaged && (isEarlier || p.Database == database)
+		isOwnDatabase := isEarlier || p.Database == database
+		return p.Node == self && !p.Damaged && isOwnDatabase
 	})
 	s.isInOtherSet = isSaved && slices.Contains(s.missing, self)
 	s.hasOwn = isSaved && !s.isInOtherSet

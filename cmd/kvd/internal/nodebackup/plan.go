@@ -67,6 +67,7 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	for _, s := range seen {
 		switch {
 		case s.moment.Before(period), s.moment.After(now.Add(backupOnTime)):
+			// It belongs to an earlier period, or is dated in the future.
 		case len(s.missing) == 0:
 			return backupDone, time.Time{}
 		case !s.moment.Before(latest.moment):
@@ -145,7 +146,7 @@ func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 func observe(s *status.Backup, seen []backupState, now time.Time) {
 	for _, b := range seen {
 		switch {
-		case b.moment.After(now.Add(status.BackupWindow)):
+		case b.moment.After(now.Add(status.BackupWindow)): // dated in the future
 		case s.Last != nil && b.moment.Before(*s.Last): // two stores may have the same moment
 		case len(b.missing) == 0:
 			s.Last = &b.moment

@@ -107,16 +107,18 @@ func Scan(ctx context.Context, in *bufio.Reader, fn func(r *Record) error) (Summ
 	var r Record
 	for s.err == nil {
 		switch code := s.fixed(1)[0]; {
-		case s.err != nil:
+		case s.err != nil: // the read has failed, which ends the loop
 		case code == opEnd:
 			s.readTrailer()
 			return s.summary, s.err
 		case code == opSelect:
 			r.DB = s.length()
 		case code == opExpiresMs:
-			r.HasExpiry, r.Expires = true, int64(binary.LittleEndian.Uint64(s.fixed(8)))
+			r.HasExpiry = true
+			r.Expires = int64(binary.LittleEndian.Uint64(s.fixed(8)))
 		case code == opExpires:
-			r.HasExpiry, r.Expires = true, int64(binary.LittleEndian.Uint32(s.fixed(4)))*1000
+			r.HasExpiry = true
+			r.Expires = int64(binary.LittleEndian.Uint32(s.fixed(4))) * 1000
 		case code == opFunction:
 			s.skip("s")
 			s.summary.Functions++
@@ -167,7 +169,11 @@ func (s *scanner) readHeader() {
 	}
 	s.isValkey = m[2] != nil
 	s.version, _ = strconv.Atoi(string(m[1]) + string(m[2])) // they are digits
-	if (s.isValkey && s.version != valkeyVersion) || (!s.isValkey && s.version > maxVersion) {
+	isSupported := s.version <= maxVersion
+	if s.isValkey {
+		isSupported = s.version == valkeyVersion
+	}
+	if !isSupported {
 		s.err = fmt.Errorf("RDB version %d is not supported; kvd reads versions up to %d, and "+
 			"version %d of Valkey", s.version, maxVersion, valkeyVersion)
 	}
@@ -187,7 +193,7 @@ func (s *scanner) readTrailer() {
 	rest, err := s.in.Peek(markerBytes + 1)
 	_, notHex := hex.DecodeString(string(rest))
 	switch {
-	case s.err != nil:
+	case s.err != nil: // keep the first error
 	case err != nil && !errors.Is(err, io.EOF):
 		s.err = err
 	case len(rest) > 0 && (len(rest) != markerBytes || notHex != nil):
@@ -333,7 +339,7 @@ func (s *scanner) readString() {
 	isInteger := isEncoded && n < compressed
 	size := n
 	switch {
-	case !isEncoded:
+	case !isEncoded: // n is the length of the string
 	case isInteger:
 		n = 1 << n
 	case n == compressed:

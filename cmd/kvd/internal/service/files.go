@@ -78,7 +78,7 @@ func WithSettings(text string, settings map[string]string) (string, error) {
 
 		old := regexp.MustCompile(`(?m)^[ \t]*["']?` + regexp.QuoteMeta(key) + `["']?[ \t]*=.*\n?`)
 		switch {
-		case want[key] == settings[key]:
+		case want[key] == settings[key]: // it has this value already
 		case old.MatchString(text):
 			text = old.ReplaceAllLiteralString(text, string(line))
 		case text == "" || strings.HasSuffix(text, "\n"):

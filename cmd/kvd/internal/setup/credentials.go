@@ -80,9 +80,12 @@ var errNotCredentials = errors.New("not a credentials file, or corrupt or trunca
 
 func parseCredentials(b []byte) (*credentials, error) {
 	var c credentials
-	if toml.Unmarshal(b, &c) != nil || netquic.RoleClient.CheckName(c.Name) != nil ||
-		len(c.Addrs) == 0 ||
-		c.Authority == "" || c.Certificate == "" || c.Key == "" {
+	if toml.Unmarshal(b, &c) != nil {
+		return nil, errNotCredentials
+	}
+
+	isComplete := len(c.Addrs) > 0 && c.Authority != "" && c.Certificate != "" && c.Key != ""
+	if netquic.RoleClient.CheckName(c.Name) != nil || !isComplete {
 		return nil, errNotCredentials
 	}
 	for _, addr := range c.Addrs {

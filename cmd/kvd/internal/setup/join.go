@@ -319,7 +319,8 @@ func (m *machine) awaitMember(ctx context.Context, cluster *cli.Env, name string
 		return err
 	}
 
-	addr, next := findMember(list, name).Addr, status.StandbyNotice(&list)
+	addr := findMember(list, name).Addr
+	next := status.StandbyNotice(&list)
 	if next == "" {
 		next = "To follow the rebalancing, run: sudo kvd node watch"
 	}

@@ -113,7 +113,8 @@ func (m *machine) port() uint16 {
 // address is kept, because clients may use the other addresses of the machine.
 func (m *machine) addressSettings(addr netip.AddrPort) map[string]string {
 	host, _, err := net.SplitHostPort(m.setting("listen"))
-	if err == nil && (host == "" || net.ParseIP(host).IsUnspecified()) && m.port() == addr.Port() {
+	isWildcard := err == nil && (host == "" || net.ParseIP(host).IsUnspecified())
+	if isWildcard && m.port() == addr.Port() {
 		return map[string]string{"advertise": addr.String()}
 	}
 	settings := map[string]string{"listen": addr.String()}
