@@ -1,6 +1,9 @@
 // Package overwrite decides how a write without a causal context replaces the values that its
 // coordinator lacked. It performs no I/O. Change a rule only together with the model in its tests.
 //
+// Every value has a dot, its unique ID, and a clock covers the dots of the values that it has seen
+// or replaced; see package version.
+//
 // Such a write first covers only what its coordinator has. Each replica compares it with the object
 // that it had stored. A write that a quorum has acknowledged is on at least one replica of every
 // majority, so the write is complete if a majority has found nothing. Otherwise a second round
@@ -61,6 +64,7 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	for _, s := range stored.Siblings {
 		switch {
 		case write.Clock.Covers(s.Dot):
+			// The write replaces it already.
 		case compare(s, own) < 0:
 			f.Earlier = f.Earlier.With(s.Dot)
 		default:
@@ -103,6 +107,7 @@ func Repeat(write version.Object, f Finding) (version.Clock, version.Stamp) {
 	return write.Clock.Merge(f.Earlier).Merge(f.All), max(write.MaxStamp(), f.Newest) + 1
 }
 
+// isReplaced reports whether o has seen the value with the dot d, and no longer has it.
 func isReplaced(d version.Dot, o version.Object) bool {
 	return o.Clock.Covers(d) &&
 		!slices.ContainsFunc(o.Siblings, func(s version.Sibling) bool { return s.Dot == d })

@@ -8,9 +8,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file keeps the timestamp of a write within two ceilings. One is the sender's, if the write
-// is an attempt that may be repeated; see package sender. The other protects the later writes of a
-// client that has given up; see replica.SetCeiling.
+// A write can be delayed until its client has given up on it and has written newer values. It must
+// not replace those. Its timestamp therefore has an upper bound, the ceiling, and the local write
+// fails if the key has a value at or above it; see replica.SetCeiling. There are two ceilings, and
+// the lower one normally applies:
+//
+//   - The sender's ceiling comes with a write that its client or a forwarding node may repeat. Each
+//     transmission of such a write is an attempt. A repeat also has a floor, the highest ceiling of
+//     the abandoned attempts, and gets a timestamp above it; see package sender.
+//   - The coordinator's own ceiling lies shortly after the arrival of the write. It protects the
+//     later writes of a client that gives up while the write waits for the local store.
 
 // stampAt returns the lowest timestamp of a wall clock time.
 func stampAt(wallMillis int64) version.Stamp { return version.Stamp(wallMillis) << 16 }
@@ -18,6 +25,7 @@ func stampAt(wallMillis int64) version.Stamp { return version.Stamp(wallMillis) 
 // senderCeiling returns 0 if the write is not an attempt.
 func (p *putOp) senderCeiling() version.Stamp { return stampAt(int64(p.op.Ceiling)) }
 
+// floor returns 0 unless the write repeats an abandoned attempt.
 func (p *putOp) floor() version.Stamp { return stampAt(int64(p.op.Floor)) }
 
 // exceedsSenderCeiling reports whether a timestamp is above the sender's ceiling.
@@ -27,49 +35,64 @@ func (p *putOp) exceedsSenderCeiling(stamp version.Stamp) bool {
 
 // chooseCeiling sets the ceiling of the local write. It returns false if it has refused the write.
 func (p *putOp) chooseCeiling(e *env.Env) bool {
+	// The sender's ceiling is too low if it has long passed, or if the write has seen a timestamp
+	// that reaches it.
 	earliest := stampAt(e.Now.WallMillis - sender.MaxLateness.Milliseconds())
 	if p.exceedsSenderCeiling(earliest) || p.exceedsSenderCeiling(p.newest+1) {
 		e.Respond(p.from, p.refusal(e, p.newest))
 		return false
 	}
+
 	p.ceiling = p.senderCeiling()
 	// With a context, a write to a siblings bucket replaces only what its client has read.
 	mayReplaceNewer := !p.op.HasContext || e.Config.Policy(p.op.Key) == version.LastWriterWins
-	own := stampAt(e.Now.WallMillis + env.SilentAfter.Milliseconds())
-	if mayReplaceNewer && own > max(p.newest, p.floor()) && !p.exceedsSenderCeiling(own) {
-		p.ceiling = own
+	limit := stampAt(e.Now.WallMillis + env.SilentAfter.Milliseconds()) // the coordinator's ceiling
+	if mayReplaceNewer && limit > max(p.newest, p.floor()) && !p.exceedsSenderCeiling(limit) {
+		p.ceiling = limit
 	}
 	return true
 }
 
-// bound applies the ceiling and the floor to one key of the local write.
-func (p *putOp) bound(e *env.Env, x *replica.Work) {
+// applyStampBounds applies the ceiling and the floor to x, one key of the local write.
+func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 	replica.SetCeiling(x, p.ceiling)
 	if p.op.Floor == 0 {
 		return
 	}
 	x.Newest = max(x.Newest, p.floor())
-	// An abandoned delete needs no marker, because a tombstone hides no sibling.
+
+	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat, so the
+	// repeat adds a marker that cancels it; see package version. An abandoned delete needs no
+	// marker, because a tombstone hides no sibling.
 	if !x.Tombstone && e.Config.Policy(x.Key) == version.KeepSiblings {
 		abandoned := version.Sibling{Value: x.Value, Expires: x.Expires, Stamp: p.floor()}
 		x.Seen = x.Seen.WithMarker(abandoned)
 	}
 }
 
-// foundNewer handles a local write that has found a value above its ceiling.
-func (p *putOp) foundNewer(e *env.Env, found version.Stamp) {
+// ceilingExceeded handles a local write that has written nothing, because the key has a value with
+// the timestamp found, at or above the ceiling.
+func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
+	isAttempt := p.op.Ceiling != 0
 	switch {
 	case p.second != nil:
+		// The value may have seen the first round, and must then survive. Keep the dot instead.
 		p.second.hasNewDot = false
 		p.begin(e)
-	case p.op.Ceiling != 0 && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):
+	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):
+		// Only the sender can raise its ceiling.
 		e.Respond(p.from, p.refusal(e, found))
-	case found >= stampAt(e.Now.WallMillis+1): // it comes from a clock that is ahead
+	case found >= stampAt(e.Now.WallMillis+1):
+		// The value lies in the future, so it comes from a clock that is ahead and does not show
+		// that this write is late. Try again without the coordinator's ceiling.
 		p.ceiling = p.senderCeiling()
 		p.begin(e)
-	case e.HasDiskHungSince(p.began): // only a client that is still waiting may repeat the write
+	case e.HasDiskHungSince(p.began):
+		// The write is late because the disk hung. Only a client that is still waiting may repeat
+		// it.
 		p.refuseAsUnavailable(e)
-	default: // the write has only queued
+	default:
+		// The write is late because it waited in a queue.
 		p.refuse(e, wire.ErrOverloaded)
 	}
 }
@@ -80,7 +103,8 @@ func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
 		WallMillis: e.Now.WallMillis}.Encode()
 }
 
-// replySuccess tells the sender of an attempt when it began.
+// replySuccess responds with success. The response to an attempt also has the wall clock time at
+// which the write began, from which the sender estimates this node's clock for later ceilings.
 func (p *putOp) replySuccess(e *env.Env, response []byte) {
 	if p.op.Ceiling != 0 {
 		began := e.Now.WallMillis - (e.Now.Since - p.began).Milliseconds()

@@ -19,9 +19,11 @@ const maxAwaitTime = 2 * time.Second
 // responds, a write is checked every env.CheckInterval, so the wait ends at least that long before
 // the deadline.
 func (p *putOp) awaits(e *env.Env, t *target) bool {
-	return p.op.AwaitReplicas && t.state == targetWaiting && e.IsResponsive(t.node) &&
-		e.Now.Since < min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval) &&
-		!e.IsResponseLost(t.node, max(t.sent, p.began))
+	if !p.op.AwaitReplicas || t.state != targetWaiting || !e.IsResponsive(t.node) {
+		return false
+	}
+	until := min(p.began+maxAwaitTime, p.deadline-2*env.CheckInterval)
+	return e.Now.Since < until && !e.IsResponseLost(t.node, max(t.sent, p.began))
 }
 
 // onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica
@@ -30,7 +32,7 @@ func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
 	if !p.awaits(e, t) {
 		return false
 	}
-	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, heldBy(p.targets, true))
+	_, isEnough := e.Place.IsQuorum(p.part, p.op.Level, heldBy(p.targets, ackedTargets))
 	return isEnough
 }
 

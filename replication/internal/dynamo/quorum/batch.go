@@ -65,8 +65,8 @@ func (qm *Mode) peersReadBatches(part ring.Partition) bool {
 	return true
 }
 
-// readsBatches reports whether a node is known to read batches. A peer that has reconnected may run
-// another release, so it is not until it has gossiped.
+// readsBatches reports whether a node is known to decode batches. A peer that has reconnected may
+// run another release, so this is unknown until it has gossiped.
 func readsBatches(e *env.Env, id ring.NodeID) bool {
 	if id == e.Self || e.Level() >= ring.Batches {
 		return true
@@ -81,7 +81,7 @@ func (p *putOp) isReadableBy(id ring.NodeID) bool {
 	return !p.op.Independent || readsBatches(p.mode.env, id)
 }
 
-// canReach reports whether a node may become a target. An owner that may not receives hints.
+// canReach reports whether a node may become a target. If an owner may not, it gets a hint.
 func (p *putOp) canReach(id ring.NodeID) bool {
 	return p.mode.env.Reachable(id) && p.isReadableBy(id)
 }

@@ -3,6 +3,18 @@
 // repair, and it serves the replica side of these requests for other coordinators. It stores hints,
 // but package repair delivers them.
 //
+// # Terms
+//
+// The owners of a partition are the N nodes that store it. A fallback replica is another node that
+// takes the place of an unavailable owner. A sloppy quorum counts fallback replicas, and a strict
+// one does not. A node is silent if it is connected but leaves requests without a response. An
+// object is all that a replica stores for a key: its vector clock and its concurrent values, the
+// siblings. The partition epoch increases whenever the owners change.
+//
+// Each request is a small state machine: putOp in write.go, getOp in read.go, and scanOp in
+// scan.go. It sends messages, passes storage operations to the local replica as a replica.Work, and
+// is called again with each response, result or timer.
+//
 // # Writes
 //
 // The coordinator locks the partition, merges the new value into the stored object, and sends the

@@ -25,7 +25,7 @@ func Inspect(op env.Operation) (s OpState) {
 			s.RetainedBytes = len(op.object)
 		}
 	case *getOp:
-		s.IsRepairing, s.FetchesObject = op.merging, len(op.asked) == 2 && op.asked[1].full
+		s.IsRepairing, s.FetchesObject = op.isRepairing, len(op.queries) == 2 && op.queries[1].full
 	case *scanOp:
 		s.FetchesPage = len(op.pages) == 2 && op.pages[1].full
 	}
@@ -39,7 +39,7 @@ func ResumeWrite(mode env.Mode, from env.Origin, op wire.Op, need int, err error
 	p := &putOp{mode: qm, from: from, op: op, part: ring.PartitionOf(op.Key), need: need,
 		deadline: qm.env.Now.Since + time.Second}
 	if err != nil {
-		p.failedHere(qm.env, err)
+		p.localWriteFailed(qm.env, err)
 		return
 	}
 	p.begin(qm.env)

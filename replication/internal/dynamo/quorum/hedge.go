@@ -10,12 +10,15 @@ import (
 	"kvd/replication/ring"
 )
 
-// halfTime returns when half of the time of the write has passed.
+// This file keeps a slow or silent node from delaying a write. A silent target gets a fallback
+// replica beside it, and a slow coordinator leaves the write to another owner.
+
+// halfTime returns the time halfway between the start of the write and its deadline.
 func (p *putOp) halfTime() time.Duration { return (p.began + p.deadline) / 2 }
 
-// isOverdue reports whether a target needs a fallback replica: it is silent, or the write might
-// otherwise fail. One that is merely slow does not, because the next read or write would then miss
-// an acknowledged write although all replicas respond.
+// isOverdue reports whether a target needs a fallback replica: it is silent, or half of the time
+// has passed. One that is merely slow does not. Reads go to the owners, so if fallback replicas
+// completed the quorum, the next read or write could miss this one although all owners respond.
 func (p *putOp) isOverdue(e *env.Env, t *target) bool {
 	if t.state != targetWaiting || t.node == e.Self || p.onlyAwaits(e, t) {
 		return false
@@ -37,11 +40,11 @@ func (p *putOp) nextCheck(e *env.Env) time.Duration {
 // addFallback sends the write to a fallback replica for the owner of a failed or overdue target.
 // After the response it does nothing, and hints take over.
 func (p *putOp) addFallback(e *env.Env, t *target) {
-	if p.object == nil || t.replaced || !p.isSloppy(e) {
+	if p.object == nil || t.hasFallback || !p.isSloppy(e) {
 		return
 	}
 	if id := p.nextFallback(e); id != "" {
-		t.replaced = true
+		t.hasFallback = true
 		p.targets = append(p.targets, target{node: id, owner: t.owner})
 		p.sendTo(e, &p.targets[len(p.targets)-1])
 	}
@@ -64,25 +67,36 @@ func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
 		func(id ring.NodeID) bool { return e.IsResponsive(id) && !e.IsSuspect(id) })
 }
 
-// notePending records the targets that have not responded, because a very slow one would otherwise
-// leave no evidence. If the local disk hangs, it makes a client repeat its attempt, which this node
-// then forwards.
+// notePending reports the targets that have not responded to the detector of slow nodes. It learns
+// from response times, so a very slow target would otherwise leave no evidence. If the local disk
+// hangs, notePending makes a client repeat its attempt, which this node then forwards.
 func (p *putOp) notePending(e *env.Env) {
 	age := e.Now.Since - p.began
+	isFirstInterval := age >= env.CheckInterval && age < 2*env.CheckInterval
 	for i := range p.targets {
-		switch t := &p.targets[i]; {
-		case t.state != targetWaiting:
-		case age >= env.CheckInterval && age < 2*env.CheckInterval &&
-			(p.written || t.node == e.Self):
+		t := &p.targets[i]
+		if t.state != targetWaiting {
+			continue
+		}
+
+		isRequested := p.written || t.node == e.Self // peers get the write after this node
+		if isFirstInterval && isRequested {
 			e.NoteLatency(t.node, verdict.Write, p.part, e.Now.Since-max(t.sent, p.began))
-		case t.node == e.Self && e.NotePendingWrite(p.began) && p.mayBeRepeated():
-			p.reply(e, sender.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}.Encode())
+		} else if t.node == e.Self {
+			diskHangs := e.NotePendingWrite(p.began)
+			if diskHangs && p.mayBeRepeated() {
+				refusal := sender.Refusal{MayBeApplied: true, WallMillis: e.Now.WallMillis}
+				p.reply(e, refusal.Encode())
+			}
 		}
 	}
 }
 
-// mayBeRepeated reports whether p is the first attempt of a client that waits for the local write.
+// mayBeRepeated reports whether p is the first attempt of a client, still waits for the local
+// write, and would be forwarded if it arrived again.
 func (p *putOp) mayBeRepeated() bool {
-	return !p.replied && !p.written && p.from.Node == "" && p.op.Ceiling != 0 && p.op.Floor == 0 &&
-		p.mode.prefersOtherOwner(p.part)
+	awaitsLocalWrite := !p.replied && !p.written
+	isFromClient := p.from.Node == ""
+	isFirstAttempt := p.op.Ceiling != 0 && p.op.Floor == 0
+	return awaitsLocalWrite && isFromClient && isFirstAttempt && p.mode.prefersOtherOwner(p.part)
 }

@@ -19,7 +19,7 @@ type Mode struct {
 
 	completeCommit func(ring.NodeID, *env.Message) // see env.Guards
 
-	flights map[flight]*getOp // reads in flight, which identical reads may join
+	reads map[readHash]*getOp // reads in flight, behind which identical reads queue
 	// commits holds the position of the commit record that the last scan of a partition has seen.
 	commits map[ring.Partition]cas.At
 	// nextRetire is the earliest start of a retireOp.
@@ -31,7 +31,7 @@ var Spec = env.ModeSpec{Name: "quorum", New: newMode, HasInlineReads: true, HasB
 
 func newMode(e *env.Env, g env.Guards) env.Mode {
 	return &Mode{env: e, catchUp: g.CatchUp, backoff: g.Backoff, gate: g.Gate,
-		flights: make(map[flight]*getOp), commits: make(map[ring.Partition]cas.At),
+		reads: make(map[readHash]*getOp), commits: make(map[ring.Partition]cas.At),
 		completeCommit: g.CompleteCommit}
 }
 
@@ -88,7 +88,7 @@ func (*Mode) Tick() time.Duration { return env.Never }
 
 func (qm *Mode) putWork(w *replica.Work) {
 	if op, ok := qm.env.Ops[w.ID].(*putOp); ok {
-		op.stored(qm.env, w)
+		op.localWriteDone(qm.env, w)
 		op.recycleIfOver()
 	}
 }

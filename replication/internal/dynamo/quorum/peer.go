@@ -17,13 +17,16 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	w := qm.env.NewWork()
 	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
 		Part: ring.PartitionOf(m.Key), Durability: m.Durability}
-	if replica.SetMerge(w, m.Key, m.Object) != nil { // the message's memory is reused after Step
+	// SetMerge copies its arguments, because the message's memory is reused after Step.
+	if err := replica.SetMerge(w, m.Key, m.Object); err != nil {
 		qm.env.Counts.Malformed++
 		return
 	}
 
-	// A client waits for a read repair, so it is not background work. Anti-entropy has the ID 0.
-	if m.Flags&env.FlagHandoff != 0 || (m.Flags&env.FlagRepair != 0 && m.ID == 0) {
+	// Hinted handoff and anti-entropy are background work. Read repair is not, because a client
+	// waits for it. It has the same flag as anti-entropy, but a message ID other than 0.
+	isAntiEntropy := m.Flags&env.FlagRepair != 0 && m.ID == 0
+	if m.Flags&env.FlagHandoff != 0 || isAntiEntropy {
 		replica.SetRepair(w)
 	}
 
@@ -39,14 +42,14 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	w.Others = slices.Grow(w.Others, len(m.Entries))
 	for i := range m.Entries {
 		other := qm.env.NewWork()
-		if replica.SetMerge(other, m.Entries[i].Key, m.Entries[i].Object) != nil {
+		if err := replica.SetMerge(other, m.Entries[i].Key, m.Entries[i].Object); err != nil {
 			qm.env.Counts.Malformed++
 			return
 		}
 		w.Others = append(w.Others, other)
 	}
 
-	if m.Target != 0 {
+	if m.Target != 0 { // this node is the fallback replica of that owner, and stores a hint
 		w.Targets = []uint32{m.Target}
 	} else if !qm.env.Place.Writes(qm.env.Self, w.Part) {
 		qm.env.Counts.NotOwned++ // the sender has another placement; store nothing
@@ -55,6 +58,8 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	qm.env.Do(w)
 }
 
+// peerWritten acknowledges a write when it is durable or has failed. If a blind write has findings,
+// it also sends those as soon as the write is applied.
 func (qm *Mode) peerWritten(w *replica.Work) {
 	isOver := w.Result.Err != nil || w.Result.Durable
 	if !isOver && len(w.Result.Entries) == 0 {

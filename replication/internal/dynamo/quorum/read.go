@@ -20,35 +20,41 @@ import (
 )
 
 // getOp is a quorum read that this node coordinates. It requests the object from one replica and
-// digests from R-1 others. If they differ, it fetches the objects, merges them, and performs read
-// repair. With R > 1 the repair completes before the response, so that a later read cannot return
-// an older value.
+// digests, which are hashes of the object, from R-1 others. If they differ, it fetches the objects,
+// merges them, and performs read repair: it writes the result to the stale replicas. With R > 1 the
+// repair completes before the response, so that a later read cannot return an older value.
+//
+// If a replica fails, the read queries the next one. If a replica is only slower than usual, the
+// read hedges: it queries the next one too, and uses the responses that arrive first.
+//
+// Identical reads share a getOp, which is one round of queries; see startGet.
 type getOp struct {
-	mode    *Mode
-	id      uint64
-	waiters []waiter // identical reads that arrived before the first message
-	flight  flight
-	next    []waiter // identical reads that arrived later and need a new round
-	op      wire.Op
-	part    ring.Partition
-	need    int
-	epoch   uint64        // partition epoch for which the replicas were chosen
-	left    []ring.NodeID // replicas not yet queried, best first
-	asked   []asked
-	merged  version.Object
-	merging bool          // read repair is in progress
-	failing []ring.NodeID // replicas that could not be repaired
-	recheck time.Duration // next check whether slow owners have become silent
+	mode        *Mode
+	id          uint64
+	waiters     []waiter // identical reads that arrived before the first message
+	hash        readHash // its key in Mode.reads
+	next        []waiter // identical reads that arrived later and need a new round
+	op          wire.Op
+	part        ring.Partition
+	need        int            // R
+	epoch       uint64         // partition epoch for which the replicas were chosen
+	left        []ring.NodeID  // replicas not yet queried, best first
+	queries     []replicaQuery // one for each queried replica
+	merged      version.Object // the result, once enough replicas have responded
+	isRepairing bool           // read repair is in progress
+	failing     []ring.NodeID  // replicas that could not be repaired
+	recheck     time.Duration  // next check whether slow owners have become silent
 	// hasTimers is set once every deadline and hedge delay has a timer. Until then only the
 	// earliest has one, because most reads end before it.
 	hasTimers bool
 	isLastTry bool // see restartOnUnrepaired
 	isOver    bool // end has been called
 
+	// Memory that spares a typical read its allocations; see recycle.go.
 	scratch     *replica.Scratch // holds the local object
 	waiterSpace [1]waiter
 	leftSpace   [inlineReplicas]ring.NodeID
-	askedSpace  [inlineReplicas]asked
+	querySpace  [inlineReplicas]replicaQuery
 }
 
 // waiter is a client read that awaits the result of a getOp.
@@ -57,54 +63,55 @@ type waiter struct {
 	deadline time.Duration
 }
 
-// flight is a hash that is equal for reads that may share one result. A collision only prevents
+// readHash is a hash that is equal for reads that may share one result. A collision only prevents
 // sharing.
-type flight uint64
+type readHash uint64
 
-func flightOf(op *wire.Op) flight {
-	f := flight(op.Level) << 4
+func readHashOf(op *wire.Op) readHash {
+	hash := readHash(op.Level) << 4
 	if op.Strict {
-		f |= 1
+		hash |= 1
 	}
 	if op.TellExpiry {
-		f |= 2
+		hash |= 2
 	}
 	if op.TellDetail {
-		f |= 4
+		hash |= 4
 	}
 	if op.Synced {
-		f |= 8
+		hash |= 8
 	}
-	return f ^ flight(xxhash.Sum64(op.Key))
+	return hash ^ readHash(xxhash.Sum64(op.Key))
 }
 
 // isSameRead reports whether two reads may share one result.
 func isSameRead(a, b *wire.Op) bool {
-	return bytes.Equal(a.Key, b.Key) && a.Level == b.Level && a.Strict == b.Strict &&
-		a.TellExpiry == b.TellExpiry && a.TellDetail == b.TellDetail && a.Synced == b.Synced
+	isSameQuorum := a.Level == b.Level && a.Strict == b.Strict && a.Synced == b.Synced
+	isSameFormat := a.TellExpiry == b.TellExpiry && a.TellDetail == b.TellDetail
+	return isSameQuorum && isSameFormat && bytes.Equal(a.Key, b.Key)
 }
 
-// asked is the state of the query to one replica.
-type asked struct {
-	node   ring.NodeID
-	state  askedState
-	full   bool // the object was requested, not only its digest
-	hedged bool // it is slow, and another replica has been queried
-	stale  bool // already retried once after a stale partition epoch
-	sent   time.Duration
-	slowAt time.Duration // the end of its hedge delay
-	digest uint64
-	object version.Object // if full
+// replicaQuery is the state of the query to one replica.
+type replicaQuery struct {
+	node       ring.NodeID
+	state      queryState
+	full       bool // the object was requested, not only its digest
+	hedged     bool // it is slow, and another replica has been queried
+	wasRetried bool // already retried once after a stale partition epoch
+	sent       time.Duration
+	slowAt     time.Duration // the end of its hedge delay
+	digest     uint64
+	object     version.Object // if full
 }
 
-type askedState uint8
+type queryState uint8
 
 const (
-	askedWaiting askedState = iota
-	askedResponded
-	askedRepairing // stale; a repair has been sent
-	askedCurrent   // holds the merged object now
-	askedFailed
+	queryWaiting queryState = iota
+	queryResponded
+	queryRepairing // stale; a repair has been sent
+	queryCurrent   // holds the merged object now
+	queryFailed
 )
 
 // startGet begins a read. If an identical read is in flight, the new one joins the round that
@@ -115,23 +122,23 @@ func (qm *Mode) startGet(from env.Origin, op wire.Op, deadline time.Duration) {
 		qm.env.Reject(from, errSyncedRead)
 		return
 	}
-	f := flightOf(&op)
-	if g := qm.flights[f]; g != nil && isSameRead(&g.op, &op) {
+	hash := readHashOf(&op)
+	if g := qm.reads[hash]; g != nil && isSameRead(&g.op, &op) {
 		qm.env.Counts.Shared++
 		g.next = append(g.next, waiter{from, deadline})
 		qm.env.WakeAt(g.id, deadline)
 		return
 	}
-	qm.startSharedRead(f, &op, waiter{from, deadline})
+	qm.startSharedRead(hash, &op, waiter{from, deadline})
 }
 
 var errSyncedRead = fmt.Errorf("%w: synced reads need a cluster that has had a change feed; turn "+
 	"one on with: kvd bucket feed BUCKET", wire.ErrBadRequest)
 
 // startSharedRead queries the replicas once for all waiters.
-func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
+func (qm *Mode) startSharedRead(hash readHash, op *wire.Op, waiters ...waiter) {
 	g := qm.newGet(waiters)
-	g.flight = f
+	g.hash = hash
 	g.op = *op
 	g.part = ring.PartitionOf(op.Key)
 	if err := g.choose(qm.env); err != nil {
@@ -140,7 +147,7 @@ func (qm *Mode) startSharedRead(f flight, op *wire.Op, waiters ...waiter) {
 		}
 		return
 	}
-	qm.flights[f] = g
+	qm.reads[hash] = g
 	g.begin(qm.env)
 }
 
@@ -165,8 +172,8 @@ func (g *getOp) restartIfStale(e *env.Env) bool {
 		return false
 	}
 	g.cancel(e)
-	g.asked = nil
-	g.merging = false
+	g.queries = nil
+	g.isRepairing = false
 	g.merged = version.Object{}
 	if err := g.choose(e); err != nil {
 		g.end(e, wire.AppendOpError(nil, err, false))
@@ -181,13 +188,15 @@ func (g *getOp) begin(e *env.Env) {
 	g.id = e.NewID()
 	g.epoch = e.Place.Stamp(g.part)
 	e.Begin(g.id, g)
-	g.asked = g.askedSpace[:0]
+	g.queries = g.querySpace[:0]
 	g.hasTimers = false
 	for i, node := range g.left[:g.need] {
-		g.asked = append(g.asked, asked{node: node})
-		g.query(e, &g.asked[i], i == 0)
+		g.queries = append(g.queries, replicaQuery{node: node})
+		g.query(e, &g.queries[i], i == 0)
 	}
 	g.left = g.left[g.need:]
+
+	// Only the earliest timer is set at first; see hasTimers.
 	first := env.Never
 	g.eachTimer(func(at time.Duration) { first = min(first, at) })
 	e.WakeAt(g.id, first)
@@ -200,41 +209,42 @@ func (g *getOp) eachTimer(fn func(at time.Duration)) {
 			fn(w.deadline)
 		}
 	}
-	for i := range g.asked {
-		if a := &g.asked[i]; a.state == askedWaiting {
-			fn(a.slowAt)
+	for i := range g.queries {
+		if q := &g.queries[i]; q.state == queryWaiting {
+			fn(q.slowAt)
 		}
 	}
 }
 
-// ask queries the next replica for its object or, unless full, its digest. It returns false if no
-// replica is left.
-func (g *getOp) ask(e *env.Env, full bool) bool {
+// queryNext queries the next replica for its object or, unless full, its digest. It returns false
+// if no replica is left.
+func (g *getOp) queryNext(e *env.Env, full bool) bool {
 	if len(g.left) == 0 {
 		return false
 	}
 	node := g.left[0]
 	g.left = g.left[1:]
-	g.asked = append(g.asked, asked{node: node})
-	g.askFor(e, &g.asked[len(g.asked)-1], full)
+	g.queries = append(g.queries, replicaQuery{node: node})
+	g.queryWithHedge(e, &g.queries[len(g.queries)-1], full)
 	return true
 }
 
-// askFor queries a replica, and sets the timer for hedging.
-func (g *getOp) askFor(e *env.Env, a *asked, full bool) {
-	g.query(e, a, full)
-	e.WakeAt(g.id, a.slowAt)
+// queryWithHedge queries a replica, and sets the timer for hedging.
+func (g *getOp) queryWithHedge(e *env.Env, q *replicaQuery, full bool) {
+	g.query(e, q, full)
+	e.WakeAt(g.id, q.slowAt)
 }
 
-func (g *getOp) query(e *env.Env, a *asked, full bool) {
-	a.state = askedWaiting
-	a.full = full
-	a.sent = e.Now.Since
-	a.hedged = false
-	a.slowAt = a.sent + e.HedgeDelay(a.node)
+// query requests a replica's object or, unless full, its digest.
+func (g *getOp) query(e *env.Env, q *replicaQuery, full bool) {
+	q.state = queryWaiting
+	q.full = full
+	q.sent = e.Now.Since
+	q.hedged = false
+	q.slowAt = q.sent + e.HedgeDelay(q.node)
 
-	if a.node == e.Self {
-		a.full = true // a local object costs no more than its digest
+	if q.node == e.Self {
+		q.full = true // a local object costs no more than its digest
 		w := e.NewWork()
 		*w = replica.Work{Kind: replica.WorkRead, For: env.ForGet, ID: g.id, Part: g.part,
 			Key: g.op.Key}
@@ -256,75 +266,79 @@ func (g *getOp) query(e *env.Env, a *asked, full bool) {
 	if g.op.Synced {
 		m.Flags |= env.FlagSynced
 	}
-	e.Send(a.node, env.ClassRequest, &m)
-	e.RequestSent(a.node)
+	e.Send(q.node, env.ClassRequest, &m)
+	e.RequestSent(q.node)
 }
 
 // localRead handles the result of the local read.
 func (g *getOp) localRead(e *env.Env, w *replica.Work) {
-	a := g.of(e.Self)
-	if a == nil || a.state != askedWaiting {
+	q := g.queryOf(e.Self)
+	if q == nil || q.state != queryWaiting {
 		return
 	}
 	if w.Result.Err != nil {
-		g.failed(e, a)
+		g.replaceFailed(e, q)
 		return
 	}
 	if !g.retain(e, len(w.Result.Encoded)) {
 		return
 	}
 
-	a.state = askedResponded
-	a.object = w.Result.Object
-	a.digest = w.Result.Digest
+	q.state = queryResponded
+	q.object = w.Result.Object
+	q.digest = w.Result.Digest
 	g.scratch = replica.RetainScratch(w)
 	g.check(e)
 }
 
 // readAck handles a peer's digest or object.
 func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
-	a := g.of(from)
-	if a == nil || a.state != askedWaiting {
+	q := g.queryOf(from)
+	if q == nil || q.state != queryWaiting {
 		return
 	}
 
 	found := m.Flags&env.FlagFound != 0
-	if m.Ack == env.AckOK && a.full && !found {
+	if m.Ack == env.AckOK && q.full && !found {
 		return // response to the earlier digest request
 	}
 
-	e.RequestDone(from, e.Now.Since-a.sent)
-	if m.Ack == env.AckOK && !a.full {
-		e.NoteLatency(from, verdict.Read, g.part, e.Now.Since-a.sent)
-	}
-	if m.Ack == env.AckStale && g.restartIfStale(e) {
-		return
-	}
-	if m.Ack == env.AckStale && !a.stale {
-		a.stale = true // the topology has been exchanged since
-		g.askFor(e, a, a.full)
-		return
+	e.RequestDone(from, e.Now.Since-q.sent)
+	if m.Ack == env.AckOK && !q.full {
+		e.NoteLatency(from, verdict.Read, g.part, e.Now.Since-q.sent)
 	}
 
+	// If the partition epochs differed, the two nodes have exchanged the topology since. Either
+	// this node was behind and must restart, or the replica was and can be queried again.
+	if m.Ack == env.AckStale {
+		if g.restartIfStale(e) {
+			return
+		}
+		if !q.wasRetried {
+			q.wasRetried = true
+			g.queryWithHedge(e, q, q.full)
+			return
+		}
+	}
 	if m.Ack != env.AckOK {
-		g.failed(e, a)
+		g.replaceFailed(e, q)
 		return
 	}
 
-	a.state = askedResponded
-	a.digest = m.Digest
+	q.state = queryResponded
+	q.digest = m.Digest
 	if !g.retain(e, len(m.Object)) {
 		return
 	}
 
-	if a.full && len(m.Object) > 0 {
+	if q.full && len(m.Object) > 0 {
 		o, err := version.DecodeObject(append([]byte(nil), m.Object...))
 		if err != nil {
 			e.Counts.Malformed++
-			g.failed(e, a)
+			g.replaceFailed(e, q)
 			return
 		}
-		a.object = o
+		q.object = o
 	}
 	g.check(e)
 }
@@ -338,17 +352,19 @@ func (g *getOp) retain(e *env.Env, n int) bool {
 	return false
 }
 
-func (g *getOp) failed(e *env.Env, a *asked) {
-	a.state = askedFailed
-	if !g.ask(e, true) {
+// replaceFailed replaces a replica that has failed with the next one, if there is any.
+func (g *getOp) replaceFailed(e *env.Env, q *replicaQuery) {
+	q.state = queryFailed
+	if !g.queryNext(e, true) {
 		g.check(e)
 	}
 }
 
-func (g *getOp) of(node ring.NodeID) *asked {
-	for i := range g.asked {
-		if g.asked[i].node == node {
-			return &g.asked[i]
+// queryOf returns the query to a node, or nil.
+func (g *getOp) queryOf(node ring.NodeID) *replicaQuery {
+	for i := range g.queries {
+		if g.queries[i].node == node {
+			return &g.queries[i]
 		}
 	}
 	return nil
@@ -360,7 +376,7 @@ func (g *getOp) check(e *env.Env) {
 	if g.restartIfStale(e) {
 		return
 	}
-	if g.merging {
+	if g.isRepairing {
 		g.checkRepairs(e)
 		return
 	}
@@ -368,19 +384,20 @@ func (g *getOp) check(e *env.Env) {
 		return
 	}
 
+	// Merge the objects that have arrived, and see whether R responses are there or still possible.
 	responses := g.countedResponses(e)
 	possible := len(g.left)
-	full := false
+	hasObject := false
 	var merged version.Object
-	for i := range g.asked {
-		switch a := &g.asked[i]; a.state {
-		case askedResponded:
+	for i := range g.queries {
+		switch q := &g.queries[i]; q.state {
+		case queryResponded:
 			possible++
-			if a.full {
-				full = true
-				merged = version.Merge(merged, a.object, e.Config.Policy(g.op.Key))
+			if q.full {
+				hasObject = true
+				merged = version.Merge(merged, q.object, e.Config.Policy(g.op.Key))
 			}
-		case askedWaiting:
+		case queryWaiting:
 			possible++
 		}
 	}
@@ -396,28 +413,28 @@ func (g *getOp) check(e *env.Env) {
 		return
 	}
 
+	// A replica with another digest may have values that the merge lacks, so fetch its object.
 	digest := merged.Digest()
 	agree := true
-	asking := false
-	for i := range g.asked {
-		a := &g.asked[i]
-		if a.state != askedResponded || (full && a.digest == digest) {
+	isFetching := false
+	for i := range g.queries {
+		q := &g.queries[i]
+		if q.state != queryResponded || (hasObject && q.digest == digest) {
 			continue
 		}
 		agree = false
-		if !a.full {
-			g.askFor(e, a, true)
-			asking = true
+		if !q.full {
+			g.queryWithHedge(e, q, true)
+			isFetching = true
 		}
 	}
-
-	if asking {
+	if isFetching {
 		return // check runs again when the objects arrive
 	}
 
 	if len(merged.Clock) == 0 && !g.ownerResponded(e) {
 		// Only fallback replicas have responded, so "not found" would be a guess.
-		if !g.awaits() {
+		if !g.mayGetResponse() {
 			e.Counts.Unavailable++
 			g.end(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: g.need}, false))
 		}
@@ -425,7 +442,8 @@ func (g *getOp) check(e *env.Env) {
 	}
 
 	g.merged = merged
-	if (agree && g.isHeld(e, askedResponded)) || e.Off.ReadRepair || g.isReserved() {
+	needsNoRepair := agree && g.isOnQuorum(e, queryResponded)
+	if needsNoRepair || e.Off.ReadRepair || g.isReserved() {
 		g.end(e, g.success(e))
 		return
 	}
@@ -435,13 +453,13 @@ func (g *getOp) check(e *env.Env) {
 // endIfUnanimous is a shortcut of check for the usual case, in which the partition is not moving
 // and the first R owners confirm the local object. It reports whether the read has ended.
 func (g *getOp) endIfUnanimous(e *env.Env) bool {
-	local := &g.asked[0]
-	if len(g.asked) != g.need || local.node != e.Self || e.Place.Move(g.part) != nil {
+	local := &g.queries[0]
+	if len(g.queries) != g.need || local.node != e.Self || e.Place.Move(g.part) != nil {
 		return false
 	}
-	for i := range g.asked {
-		a := &g.asked[i]
-		if a.state != askedResponded || a.digest != local.digest || !e.Place.Owns(a.node, g.part) {
+	for i := range g.queries {
+		q := &g.queries[i]
+		if q.state != queryResponded || q.digest != local.digest || !e.Place.Owns(q.node, g.part) {
 			return false
 		}
 	}
@@ -453,10 +471,10 @@ func (g *getOp) endIfUnanimous(e *env.Env) bool {
 // isUndecided reports whether check has nothing to evaluate yet: exactly R replicas were queried,
 // none has failed, and one has not responded.
 func (g *getOp) isUndecided() bool {
-	has := func(s askedState) bool {
-		return slices.ContainsFunc(g.asked, func(a asked) bool { return a.state == s })
+	has := func(s queryState) bool {
+		return slices.ContainsFunc(g.queries, func(q replicaQuery) bool { return q.state == s })
 	}
-	return len(g.asked) == g.need && has(askedWaiting) && !has(askedFailed)
+	return len(g.queries) == g.need && has(queryWaiting) && !has(queryFailed)
 }
 
 // countedResponses returns the number of responses that count toward R. A fallback replica counts
@@ -466,11 +484,11 @@ func (g *getOp) countedResponses(e *env.Env) int {
 	owners := 0
 	fallbacks := 0
 	unavailable := 0
-	for i := range g.asked {
-		if s := g.asked[i].state; s != askedResponded && s != askedCurrent {
+	for i := range g.queries {
+		if s := g.queries[i].state; s != queryResponded && s != queryCurrent {
 			continue
 		}
-		if e.Place.Owns(g.asked[i].node, g.part) {
+		if e.Place.Owns(g.queries[i].node, g.part) {
 			owners++
 		} else {
 			fallbacks++
@@ -478,31 +496,32 @@ func (g *getOp) countedResponses(e *env.Env) int {
 	}
 
 	for _, id := range e.Place.Owners(g.part) {
-		switch a := g.of(id); {
-		case a == nil && !slices.Contains(g.left, id), // unreachable
-			a != nil && a.state == askedFailed,
-			a != nil && a.state == askedWaiting && !e.IsResponsive(id):
+		switch q := g.queryOf(id); {
+		case q == nil && !slices.Contains(g.left, id), // unreachable
+			q != nil && q.state == queryFailed,
+			q != nil && q.state == queryWaiting && !e.IsResponsive(id):
 			unavailable++
 		}
 	}
 	return owners + min(fallbacks, unavailable)
 }
 
-// awaits reports whether another response may still arrive.
-func (g *getOp) awaits() bool {
-	return len(g.left) > 0 || slices.ContainsFunc(g.asked, func(a asked) bool {
-		return a.state == askedWaiting
+// mayGetResponse reports whether another response may still arrive.
+func (g *getOp) mayGetResponse() bool {
+	return len(g.left) > 0 || slices.ContainsFunc(g.queries, func(q replicaQuery) bool {
+		return q.state == queryWaiting
 	})
 }
 
 // ownerResponded reports whether at least one owner has responded, which "not found" requires.
 func (g *getOp) ownerResponded(e *env.Env) bool {
-	return slices.ContainsFunc(g.asked, func(a asked) bool {
-		return a.state == askedResponded && e.Place.Owns(a.node, g.part)
+	return slices.ContainsFunc(g.queries, func(q replicaQuery) bool {
+		return q.state == queryResponded && e.Place.Owns(q.node, g.part)
 	})
 }
 
-// isReserved reports whether the read is for a commit key, and has found no client's value there.
+// isReserved reports whether the read is for the key of a partition's commit record (see
+// scancommit.go), which clients may not read, and has found no client's value there.
 func (g *getOp) isReserved() bool {
 	return cas.IsCommitKey(g.op.Key) && !replica.IsLegacy(g.op.Key, g.merged)
 }
@@ -514,9 +533,9 @@ func (g *getOp) success(e *env.Env) []byte {
 	}
 
 	nodes := make([]ring.NodeID, 0, 4) // on the stack
-	for i := range g.asked {
-		if s := g.asked[i].state; s == askedResponded || s == askedCurrent {
-			nodes = append(nodes, g.asked[i].node)
+	for i := range g.queries {
+		if s := g.queries[i].state; s == queryResponded || s == queryCurrent {
+			nodes = append(nodes, g.queries[i].node)
 		}
 	}
 
@@ -532,7 +551,7 @@ func (g *getOp) success(e *env.Env) []byte {
 	return response
 }
 
-// hasAllData reports whether nodes are all that have data of the partition.
+// hasAllData reports whether nodes include every node that has data of the partition.
 func (g *getOp) hasAllData(e *env.Env, nodes []ring.NodeID) bool {
 	isMissing := func(id ring.NodeID) bool { return !slices.Contains(nodes, id) }
 	return g.epoch == e.Place.Stamp(g.part) && feed.IsAtRest(e.Place.Move(g.part)) &&
@@ -543,21 +562,21 @@ func (g *getOp) hasAllData(e *env.Env, nodes []ring.NodeID) bool {
 func (g *getOp) end(e *env.Env, response []byte) {
 	g.cancel(e)
 	g.isOver = true
-	delete(g.mode.flights, g.flight)
+	delete(g.mode.reads, g.hash)
 	for _, w := range g.waiters {
 		e.Respond(w.from, response)
 	}
 	if len(g.next) > 0 {
-		g.mode.startSharedRead(g.flight, &g.op, g.next...)
+		g.mode.startSharedRead(g.hash, &g.op, g.next...)
 	}
 }
 
 // cancel abandons the queries in flight. Their responses will be ignored.
 func (g *getOp) cancel(e *env.Env) {
 	e.End(g.id)
-	for i := range g.asked {
-		if a := &g.asked[i]; a.state == askedWaiting && a.node != e.Self {
-			e.RequestDone(a.node, -1)
+	for i := range g.queries {
+		if q := &g.queries[i]; q.state == queryWaiting && q.node != e.Self {
+			e.RequestDone(q.node, -1)
 		}
 	}
 }

@@ -13,11 +13,11 @@ import (
 // waiters.
 func (g *getOp) expire(e *env.Env) bool {
 	responses := g.countedResponses(e)
-	if !g.merging && !g.ownerResponded(e) {
+	if !g.isRepairing && !g.ownerResponded(e) {
 		responses = 0 // fallback replicas alone cannot decide a read
 	}
 
-	late := func(all []waiter) (rest []waiter) {
+	rejectLate := func(all []waiter) (rest []waiter) {
 		for _, w := range all {
 			if e.Now.Since < w.deadline {
 				rest = append(rest, w)
@@ -28,7 +28,8 @@ func (g *getOp) expire(e *env.Env) bool {
 		}
 		return rest
 	}
-	g.waiters, g.next = late(g.waiters), late(g.next)
+	g.waiters = rejectLate(g.waiters)
+	g.next = rejectLate(g.next)
 	return len(g.waiters) > 0
 }
 
@@ -48,34 +49,34 @@ func (g *getOp) Wake(e *env.Env) {
 		})
 	}
 
-	if g.merging {
+	if g.isRepairing {
 		g.checkRepairs(e)
 		return
 	}
 
-	for i := range len(g.asked) {
-		a := &g.asked[i]
-		if a.state == askedWaiting && e.IsResponseLost(a.node, a.sent) {
-			a.state = askedFailed
-			e.RequestDone(a.node, -1)
-			g.ask(e, true)
+	for i := range len(g.queries) {
+		q := &g.queries[i]
+		if q.state == queryWaiting && e.IsResponseLost(q.node, q.sent) {
+			q.state = queryFailed
+			e.RequestDone(q.node, -1)
+			g.queryNext(e, true)
 			continue
 		}
 
-		if a.state != askedWaiting || a.hedged || e.Now.Since < a.sent+e.HedgeDelay(a.node) {
+		if q.state != queryWaiting || q.hedged || e.Now.Since < q.sent+e.HedgeDelay(q.node) {
 			continue
 		}
 
-		a.hedged = true
-		if !g.ask(e, true) {
-			g.askFallback(e)
+		q.hedged = true
+		if !g.queryNext(e, true) {
+			g.queryFallback(e)
 			continue
 		}
 		e.Counts.Hedged++
 	}
 
 	g.check(e)
-	if e.Ops[g.id] == g && !g.merging && e.Now.Since >= g.recheck {
+	if e.Ops[g.id] == g && !g.isRepairing && e.Now.Since >= g.recheck {
 		g.recheck = e.Now.Since + recheckPause
 		e.WakeAt(g.id, g.recheck)
 	}
@@ -84,15 +85,15 @@ func (g *getOp) Wake(e *env.Env) {
 // recheckPause is the interval at which a read checks whether a replica has exceeded SilentAfter.
 const recheckPause = 50 * time.Millisecond
 
-// askFallback queries a fallback replica when no owner is left to hedge with.
-func (g *getOp) askFallback(e *env.Env) {
+// queryFallback queries a fallback replica when no owner is left to hedge with.
+func (g *getOp) queryFallback(e *env.Env) {
 	if isStrict(e, &g.op) {
 		return
 	}
 	for _, id := range e.Place.Fallbacks(g.part) {
-		if e.Reachable(id) && g.of(id) == nil {
+		if e.Reachable(id) && g.queryOf(id) == nil {
 			g.left = append(g.left, id)
-			g.ask(e, true)
+			g.queryNext(e, true)
 			return
 		}
 	}

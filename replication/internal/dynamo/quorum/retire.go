@@ -11,13 +11,15 @@ import (
 	"kvd/replication/version"
 )
 
-// retireOp removes the old markers of one key; see package version. Only a write adds a marker, so
-// only a write starts it: a key that is not written again keeps its markers.
+// retireOp removes the old markers of one key. A marker is a clock entry with which a repeated
+// write cancels its abandoned attempts; see package version. It is needed as long as such an
+// attempt may still arrive. Only a write adds a marker, so only a write starts a retireOp: a key
+// that is not written again keeps its markers.
 //
-// It reads the key from all members in turn, the owners last, because a fallback replica deletes
-// its copy after an owner has stored it. If only owners have the key, and each has a timestamp
-// above the markers, then no abandoned attempt can still run, and the merged clock covers those
-// that did. The markers are retired together with that clock, at all owners.
+// The operation reads the key from all members in turn, the owners last, because a fallback replica
+// deletes its copy after an owner has stored it. If only owners have the key, and each has a
+// timestamp above the markers, then no abandoned attempt can still run, and the merged clock covers
+// those that did. The markers are retired together with that clock, at all owners.
 //
 // The markers must also be older than any message, however many the key has. No read shows an
 // attempt that is on its way to a fallback replica, or from a coordinator that has lost it.
@@ -26,9 +28,9 @@ type retireOp struct {
 	key    []byte
 	part   ring.Partition
 	epoch  uint64
-	upTo   version.Stamp
-	merged version.Object
-	unread []ring.NodeID // the first one is being read
+	upTo   version.Stamp  // timestamp of the latest marker to retire
+	merged version.Object // of all objects read so far
+	unread []ring.NodeID  // the first one is being read
 }
 
 const (
@@ -82,6 +84,7 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 	r.proceed(e)
 }
 
+// proceed reads the key from the next member, or retires the markers after the last one.
 func (r *retireOp) proceed(e *env.Env) {
 	if len(r.unread) > 0 {
 		e.Send(r.unread[0], env.ClassRequest, &env.Message{Kind: env.MsgRead, ID: r.id, Key: r.key})
@@ -108,6 +111,8 @@ func (r *retireOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	if from != r.unread[0] {
 		return // a duplicate
 	}
+
+	// A node that is not an owner must have no copy, and an owner must be past the markers.
 	theirs, err := version.DecodeObject(bytes.Clone(m.Object))
 	isExpected := len(m.Object) == 0
 	if e.Place.Owns(from, r.part) {
@@ -117,6 +122,7 @@ func (r *retireOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 		e.End(r.id)
 		return
 	}
+
 	r.merged = version.Merge(r.merged, theirs, e.Config.Policy(r.key))
 	r.unread = r.unread[1:]
 	r.proceed(e)

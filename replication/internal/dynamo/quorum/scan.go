@@ -30,23 +30,23 @@ type scanOp struct {
 	from     env.Origin
 	op       wire.Op
 	deadline time.Duration
-	need     int
-	epoch    uint64 // partition epoch for which the replicas were chosen
-	left     []ring.NodeID
-	pages    []page // one for each queried replica
-	commit   scanCommit
+	need     int           // R
+	epoch    uint64        // partition epoch for which the replicas were chosen
+	left     []ring.NodeID // replicas not yet queried, best first
+	pages    []page        // one for each queried replica
+	commit   scanCommit    // only for a range with linearizable keys; see scancommit.go
 	stale    []ring.NodeID // replicas that have rejected a query for its partition epoch
 }
 
 // page is the response of one replica.
 type page struct {
 	node    ring.NodeID
-	state   askedState      // waiting, answered or failed
+	state   queryState      // waiting, responded or failed
 	full    bool            // the page was requested, not only its digest
-	slow    time.Duration   // when to hedge with another replica
+	slowAt  time.Duration   // when to hedge with another replica
 	digest  uint64          // unless full
 	entries []replica.Entry // if full
-	more    bool            // if full
+	more    bool            // if full: the replica has further keys in the range
 
 	awaitsCommit bool // the replica's commit record has been requested, and has not arrived
 }
@@ -61,13 +61,17 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 	s := &scanOp{mode: qm, from: from, op: op, deadline: deadline}
 	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper)
 	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
+
 	// A fallback replica has no linearizable keys, so it must not take the place of an owner that
 	// is only slow. Without a majority of the owners, only the other buckets can be scanned.
-	if all ||
-		(some && len(qm.readOrder(nil, op.Part, true)) > len(qm.env.Place.Owners(op.Part))/2) {
+	if all || (some && qm.canReadOwnerMajority(op.Part)) {
 		s.op.Strict = true
 	}
 	s.begin(qm.env)
+}
+
+func (qm *Mode) canReadOwnerMajority(part ring.Partition) bool {
+	return len(qm.readOrder(nil, part, true)) > len(qm.env.Place.Owners(part))/2
 }
 
 // begin queries the current replicas.
@@ -100,7 +104,7 @@ func (s *scanOp) begin(e *env.Env) {
 	e.Begin(s.id, s)
 	e.WakeAt(s.id, s.deadline)
 	for i := range s.need {
-		s.ask(e, i == 0)
+		s.queryNext(e, i == 0)
 	}
 }
 
@@ -130,10 +134,10 @@ func (s *scanOp) dropOlderReplicas(e *env.Env) error {
 	return nil
 }
 
-// ask queries the next replica for its page or, unless full, its digest. A fallback replica always
-// sends its page: it has only the writes made during an outage, so its digest would never match.
-// ask returns false if no replica is left.
-func (s *scanOp) ask(e *env.Env, full bool) bool {
+// queryNext queries the next replica for its page or, unless full, its digest. A fallback replica
+// always sends its page: it has only the writes made during an outage, so its digest would never
+// match. queryNext returns false if no replica is left.
+func (s *scanOp) queryNext(e *env.Env, full bool) bool {
 	if len(s.left) == 0 {
 		return false
 	}
@@ -142,16 +146,16 @@ func (s *scanOp) ask(e *env.Env, full bool) bool {
 	p := &s.pages[len(s.pages)-1]
 	isOwner := e.Place.Owns(p.node, s.op.Part)
 	if isOwner && s.commit.isWanted {
-		s.askForCommit(e, p)
+		s.requestCommit(e, p)
 	}
-	s.askFor(e, p, full || !isOwner)
+	s.query(e, p, full || !isOwner)
 	return true
 }
 
-func (s *scanOp) askFor(e *env.Env, p *page, full bool) {
-	p.state = askedWaiting
+func (s *scanOp) query(e *env.Env, p *page, full bool) {
+	p.state = queryWaiting
 	p.full = full
-	p.slow = e.Now.Since + scanHedgeFactor*e.HedgeDelay(p.node)
+	p.slowAt = e.Now.Since + scanHedgeFactor*e.HedgeDelay(p.node)
 	if p.node == e.Self {
 		p.full = true // a local page costs no more than its digest
 		e.Do(&replica.Work{Kind: replica.WorkScan, For: env.ForScan, ID: s.id, From: e.Self,
@@ -166,7 +170,7 @@ func (s *scanOp) askFor(e *env.Env, p *page, full bool) {
 		m.Kind = env.MsgScanDigest
 	}
 	e.Send(p.node, env.ClassRequest, &m)
-	e.WakeAt(s.id, p.slow)
+	e.WakeAt(s.id, p.slowAt)
 }
 
 // scanHedgeFactor is the hedge delay of a page, as a multiple of that of a single object.
@@ -188,6 +192,8 @@ func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
 	qm.env.Do(w)
 }
 
+// scanWork passes a result of the local replica to the scan's coordinator, which is this node or a
+// peer.
 func (qm *Mode) scanWork(w *replica.Work) {
 	if span, ok := replica.OperationOf(w).(*replica.Span); ok {
 		qm.spanWork(w, span)
@@ -195,7 +201,7 @@ func (qm *Mode) scanWork(w *replica.Work) {
 	}
 
 	a := env.AckOf(w.Result.Err)
-	if w.Kind == replica.WorkRead {
+	if w.Kind == replica.WorkRead { // the commit record
 		if s, ok := qm.env.Ops[w.ID].(*scanOp); ok {
 			s.ReadAcked(qm.env, qm.env.Self, &env.Message{Ack: a, Object: w.Result.Encoded})
 		}
@@ -226,6 +232,7 @@ func (qm *Mode) scanWork(w *replica.Work) {
 	qm.env.Send(w.From, env.ClassRequest, &m)
 }
 
+// scanPage passes a peer's page or digest to its operation.
 func (qm *Mode) scanPage(from ring.NodeID, m *env.Message) {
 	if s, ok := qm.env.Ops[m.ID].(*spanOp); ok {
 		s.responded(qm.env, from, m.Body)
@@ -235,10 +242,12 @@ func (qm *Mode) scanPage(from ring.NodeID, m *env.Message) {
 	if !ok {
 		return
 	}
-	mem := replica.Arena{}
+
+	mem := replica.Arena{} // the scan outlives the memory of the message
 	for i := range m.Entries {
 		e := &m.Entries[i]
-		e.Key, e.Object = mem.Copy(e.Key), mem.Copy(e.Object)
+		e.Key = mem.Copy(e.Key)
+		e.Object = mem.Copy(e.Object)
 	}
 	s.responded(qm.env, page{node: from, full: m.Kind == env.MsgPage, digest: m.Digest,
 		entries: m.Entries, more: m.Flags&env.FlagMore != 0}, m.Ack)
@@ -247,11 +256,11 @@ func (qm *Mode) scanPage(from ring.NodeID, m *env.Message) {
 // responded handles a replica's page or digest.
 func (s *scanOp) responded(e *env.Env, got page, a env.Ack) {
 	p := s.pageOf(got.node)
-	if p == nil || p.state != askedWaiting || p.full != got.full {
+	if p == nil || p.state != queryWaiting || p.full != got.full {
 		return // unsolicited, a duplicate, or a superseded digest
 	}
-	if s.admit(e, p, a, env.EntriesBytes(got.entries)) {
-		p.state = askedResponded
+	if s.acceptResponse(e, p, a, env.EntriesBytes(got.entries)) {
+		p.state = queryResponded
 		p.digest = got.digest
 		p.entries = got.entries
 		p.more = got.more
@@ -267,9 +276,9 @@ func (s *scanOp) pageOf(node ring.NodeID) *page {
 	return nil
 }
 
-// admit reports whether a response of the given size can be used. Otherwise it continues without
-// that response, or ends the scan.
-func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
+// acceptResponse reports whether a response of the given size can be used. Otherwise it continues
+// without that response, or ends the scan.
+func (s *scanOp) acceptResponse(e *env.Env, p *page, a env.Ack, size int) bool {
 	switch {
 	case e.Now.Since >= s.deadline: // a later page may lack tombstones that have been purged
 		s.fail(e)
@@ -281,8 +290,8 @@ func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 		e.End(s.id)
 		s.begin(e) // the rejection has started an exchange of the topology
 	case a != env.AckOK:
-		p.state = askedFailed
-		if !s.ask(e, !s.havePage()) {
+		p.state = queryFailed
+		if !s.queryNext(e, !s.havePage()) {
 			s.check(e)
 		}
 	case !e.Retain(s.from, size):
@@ -297,13 +306,13 @@ func (s *scanOp) admit(e *env.Env, p *page, a env.Ack, size int) bool {
 
 // isWaiting reports whether a response of the replica is outstanding.
 func (p *page) isWaiting() bool {
-	return p.state == askedWaiting || (p.state == askedResponded && p.awaitsCommit)
+	return p.state == queryWaiting || (p.state == queryResponded && p.awaitsCommit)
 }
 
 // havePage reports whether there is a page that a digest can be compared with.
 func (s *scanOp) havePage() bool {
 	return slices.ContainsFunc(s.pages, func(p page) bool {
-		return p.full && p.state == askedResponded
+		return p.full && p.state == queryResponded
 	})
 }
 
@@ -317,7 +326,7 @@ func (s *scanOp) check(e *env.Env) {
 		switch {
 		case p.isWaiting():
 			waiting++
-		case p.state == askedResponded:
+		case p.state == queryResponded:
 			responses++
 			// Only an owner has all keys.
 			hasOwner = hasOwner || e.Place.Owns(p.node, s.op.Part)
@@ -325,43 +334,49 @@ func (s *scanOp) check(e *env.Env) {
 	}
 
 	enough := responses >= s.need && hasOwner
+	if !enough {
+		if waiting == 0 || responses+waiting+len(s.left) < s.need {
+			s.fail(e)
+		}
+		return
+	}
+
 	switch {
-	case enough && s.isMajority(e) && s.commit.hasProposedFloor():
+	case s.isMajority(e) && s.commit.hasProposedFloor():
 		s.awaitFloor(e)
-	case enough && s.commit.isWanted && s.commit.latest.At != s.commit.known:
+	case s.commit.isWanted && s.commit.latest.At != s.commit.known:
+		// The commit record is new to this node, so the pages may be older than it.
 		s.mode.commits[s.op.Part] = s.commit.latest.At
 		s.commit.isWanted = false
 		e.End(s.id)
-		s.begin(e) // the pages may be older than the commit record
-	case enough && s.fetchOthers(e):
-		// check runs again when the pages arrive.
-	case enough:
-		s.finish(e)
-	case waiting == 0, responses+waiting+len(s.left) < s.need:
-		s.fail(e)
+		s.begin(e)
+	default:
+		// If further pages are needed, check runs again when they arrive.
+		if isFetching := s.fetchOthers(e); !isFetching {
+			s.finish(e)
+		}
 	}
 }
 
 // fetchOthers requests the pages whose digests match no received page, one for each distinct
-// digest.
-func (s *scanOp) fetchOthers(e *env.Env) (asking bool) {
-	var here []uint64
+// digest. It reports whether it has requested any.
+func (s *scanOp) fetchOthers(e *env.Env) (isFetching bool) {
+	var known []uint64 // digests of the pages that are received or requested
 	for i := range s.pages {
 		p := &s.pages[i]
-		if p.full || p.state != askedResponded {
+		if p.full || p.state != queryResponded {
 			continue
 		}
-		if here == nil {
-			here = s.digests()
+		if known == nil {
+			known = s.digests()
 		}
-		if !slices.Contains(here, p.digest) {
-			s.askFor(e, p, true)
-			here = append(here, p.digest)
-			asking = true
+		if !slices.Contains(known, p.digest) {
+			s.query(e, p, true)
+			known = append(known, p.digest)
+			isFetching = true
 		}
 	}
-
-	return asking
+	return isFetching
 }
 
 // digests returns the digests of the received pages. With enough responses there is at least one:
@@ -369,7 +384,7 @@ func (s *scanOp) fetchOthers(e *env.Env) (asking bool) {
 // arrived.
 func (s *scanOp) digests() (all []uint64) {
 	for _, p := range s.pages {
-		if p.full && p.state == askedResponded {
+		if p.full && p.state == queryResponded {
 			all = append(all, p.sum())
 		}
 	}
@@ -388,7 +403,7 @@ func (p *page) sum() uint64 {
 func (s *scanOp) fail(e *env.Env) {
 	responses := 0
 	for _, p := range s.pages {
-		if p.state == askedResponded && !p.awaitsCommit {
+		if p.state == queryResponded && !p.awaitsCommit {
 			responses++
 		}
 	}
@@ -398,6 +413,7 @@ func (s *scanOp) fail(e *env.Env) {
 		false))
 }
 
+// Wake enforces the deadline, and hedges slow queries with up to two further replicas.
 func (s *scanOp) Wake(e *env.Env) {
 	if e.Now.Since >= s.deadline {
 		s.fail(e)
@@ -406,17 +422,17 @@ func (s *scanOp) Wake(e *env.Env) {
 
 	// A former owner may have left the cluster, and would then never respond to a hedge.
 	hasMoved := s.epoch != e.Place.Stamp(s.op.Part)
-	if hasMoved || len(s.pages) == 0 { // see awaitFloor
+	if hasMoved || len(s.pages) == 0 { // there are no pages during the pause of awaitFloor
 		e.End(s.id)
 		s.begin(e)
 		return
 	}
 
 	slow := slices.ContainsFunc(s.pages, func(p page) bool {
-		return p.isWaiting() && e.Now.Since >= p.slow
+		return p.isWaiting() && e.Now.Since >= p.slowAt
 	})
 	if slow && len(s.pages) < s.need+2 {
-		s.ask(e, !s.havePage())
+		s.queryNext(e, !s.havePage())
 	}
 }
 

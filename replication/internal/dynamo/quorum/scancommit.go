@@ -15,14 +15,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// A transaction is acknowledged before its writes are in the registers of their keys, so a scan of
-// a linearizable bucket also reads the partition's commit record from its replicas. The latest
-// record of a majority either has an acknowledged write, or was proposed after that write had been
-// applied on a majority. The pages are therefore complete together with that record, provided that
-// they were read after it was proposed.
+// A transaction is acknowledged once its writes are in the partition's commit record, and before
+// they are in the registers of their keys; see package cas. A scan of a linearizable bucket
+// therefore also reads the commit record from its replicas. The latest record of a majority either
+// has an acknowledged write, or was proposed after that write had been applied on a majority. The
+// pages are therefore complete together with that record, provided that they were read after it was
+// proposed.
 //
 // To save a round trip, the record and the pages are requested together. The pages are read again
 // unless this node had seen the same record before it requested them.
+//
+// The commit record also has the partition's floors. A floor makes all older records of a set of
+// keys count as deleted, as a flush requires; see package floor.
 
 // scanCommit is what a scanOp knows of the commit record.
 type scanCommit struct {
@@ -59,8 +63,8 @@ func (qm *Mode) mayLackRecords(part ring.Partition, lower, upper []byte) bool {
 	return all
 }
 
-// askForCommit requests the commit record with an ordinary read, which every release serves.
-func (s *scanOp) askForCommit(e *env.Env, p *page) {
+// requestCommit requests the commit record with an ordinary read, which every release serves.
+func (s *scanOp) requestCommit(e *env.Env, p *page) {
 	p.awaitsCommit = true
 	key := cas.CommitKey(s.op.Part)
 	if p.node != e.Self {
@@ -74,7 +78,7 @@ func (s *scanOp) askForCommit(e *env.Env, p *page) {
 // ReadAcked handles the commit record of a replica.
 func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	p := s.pageOf(from)
-	if p == nil || !p.awaitsCommit || p.state == askedFailed {
+	if p == nil || !p.awaitsCommit || p.state == queryFailed {
 		return
 	}
 
@@ -87,7 +91,7 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 		}
 	}
 
-	if !s.admit(e, p, ack, len(m.Object)) {
+	if !s.acceptResponse(e, p, ack, len(m.Object)) {
 		return
 	}
 
@@ -139,7 +143,8 @@ func (s *scanOp) awaitFloor(e *env.Env) {
 // know. The older records of another replica would then seem current.
 var errFloorRaised = errors.New("a floor was raised during the scan")
 
-// takeFloors returns the floors that apply to the pages, and removes the marks of their replicas.
+// takeFloors returns the floors that apply to the pages. It removes the mark with which each page
+// says how many changes of the floors its replica had applied.
 func (s *scanOp) takeFloors(e *env.Env) (floor.Set, error) {
 	floors, _, _ := floor.Cut(s.commit.latest.Value) // scanCommit.page reports an error
 	isRaised := false

@@ -51,10 +51,11 @@ func (s *scanOp) finish(e *env.Env) {
 		return
 	}
 	p.entries = nil
-	s.admit(e, p, env.AckCorrupt, 0)
+	s.acceptResponse(e, p, env.AckCorrupt, 0)
 }
 
-// appendPageHead appends what precedes the pairs in a response that ends in the partition last.
+// appendPageHead appends what precedes the pairs in a response. last is the partition in which the
+// response ends, which only a request for several partitions needs to be told.
 func appendPageHead(dst []byte, op *wire.Op, last ring.Partition) []byte {
 	dst = append(dst, byte(wire.StatusOK))
 	if op.LastPart == 0 {

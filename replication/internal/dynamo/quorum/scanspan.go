@@ -30,8 +30,8 @@ type spanOp struct {
 	until    time.Duration // end of the current wait
 	epoch    uint64        // topology epoch at the start of the round
 	parts    []spanPart    // from op.Part on
-	awaited  []ring.NodeID
-	commits  []cas.Record // in the second round: the latest records of the first
+	awaited  []ring.NodeID // peers that have not responded
+	commits  []cas.Record  // in the second round: the latest records of the first
 }
 
 // spanPart is the state of one partition.
@@ -101,9 +101,13 @@ func (qm *Mode) readSpan(from ring.NodeID, m *env.Message, wanted []replica.Span
 	span := &replica.Span{Lower: bytes.Clone(m.Key), Upper: bytes.Clone(m.Upper), WithCommits: some,
 		MaxKeys: int(min(m.Limit, maxScanEntries)), MaxBytes: max(share, minSpanBytes)}
 	span.Wanted = slices.DeleteFunc(wanted, func(w replica.SpanItem) bool {
-		return w.Epoch != e.Place.Stamp(w.Part) || !e.Place.Owns(e.Self, w.Part) ||
-			!qm.catchUp.ReadsCount(w.Part) || (all && !e.Replica.CanVote(w.Part))
+		isCurrentOwner := w.Epoch == e.Place.Stamp(w.Part) && e.Place.Owns(e.Self, w.Part)
+		if !isCurrentOwner || !qm.catchUp.ReadsCount(w.Part) {
+			return true
+		}
+		return all && !e.Replica.CanVote(w.Part) // see mayLackRecords
 	})
+
 	w := replica.NewSpanWork(e.Replica, span, env.ForScan)
 	w.ID = m.ID
 	w.From = from
@@ -124,6 +128,7 @@ func (qm *Mode) spanWork(w *replica.Work, span *replica.Span) {
 	for i, page := range span.Pages {
 		switch wanted := span.Wanted[i]; {
 		case page == nil:
+			// It was not read, and gets no item.
 		case bytes.Equal(spanDigest(page), wanted.Data):
 			items = append(items, replica.SpanItem{Part: wanted.Part})
 		default:
@@ -173,7 +178,7 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 		}
 	}
 
-	if !e.Retain(s.from, 2*span.Bytes) { // with the decoded entries
+	if !e.Retain(s.from, 2*span.Bytes) { // twice the size, to allow for the decoded entries
 		s.parts = nil
 	}
 
@@ -227,7 +232,7 @@ func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 	return wanted
 }
 
-// add counts the encoded page of a replica. Empty data stands for a copy of the local page.
+// add counts the encoded page of a replica. Empty data means that it equals the local page.
 func (p *spanPart) add(data []byte) {
 	if len(data) == 0 && p.local != nil {
 		p.missing--
@@ -314,7 +319,7 @@ func latestCommits(parts []spanPart) (latest []cas.Record, isAgreed bool) {
 
 // merge returns the response, or nil if it would not cover the first partition.
 func (s *spanOp) merge(e *env.Env) []byte {
-	one := scanOp{op: s.op}
+	one := scanOp{op: s.op} // merges the pages of one partition at a time
 	var all mergedPage
 	covered := 0
 	for i := range min(len(s.parts), len(s.commits)) {

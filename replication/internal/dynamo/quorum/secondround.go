@@ -12,53 +12,66 @@ import (
 	"kvd/replication/wire"
 )
 
-// secondRound replaces the values that the witnesses of a write have found. It is a putOp of its
-// own, which responds to the client. The first one continues until it has stored its hints.
+// secondRound replaces the values that the witnesses of a blind write have found; see witness.go.
+// It takes one of the two forms that package overwrite describes. If all those values have earlier
+// timestamps than the write, the write keeps its dot, and its clock is extended to cover them.
+// Otherwise the value is written again, with a new dot and a timestamp above theirs.
+//
+// The round is a putOp of its own, which responds to the client. The putOp of the first round
+// continues until it has stored its hints.
 type secondRound struct {
-	first     []version.Object // by key
-	findings  []overwrite.Finding
+	first     []version.Object    // the objects of the first round; indexed like putOp.keyAt
+	findings  []overwrite.Finding // of all witnesses together; indexed like first
 	hasNewDot bool
 }
 
 // minWitnessCheck is when a write first checks whether the witness that it awaits has stopped.
 const minWitnessCheck = 10 * time.Millisecond
 
-// settle acts on the findings of the witnesses. It returns false if the write must not report
-// success yet. isEnough means that W nodes have acknowledged it.
-func (p *putOp) settle(e *env.Env, isEnough bool) bool {
+// actOnFindings starts a second round if the findings of the witnesses are complete and require
+// one. It returns false if the write must not report success yet. isEnough means that W nodes
+// have acknowledged the write.
+func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
+	const keepDot, allowNewDot = true, false
 	switch {
-	case p.hasWitnessQuorum(e, true):
-		p.replaceFound(e, true)
-	case p.hasWitnessQuorum(e, false):
-		// A further witness often shows that the later value is concurrent.
+	case p.hasWitnessQuorum(e, keepDot):
+		p.replaceFound(e, keepDot)
+	case p.hasWitnessQuorum(e, allowNewDot):
+		// A witness of the majority has a later value. A further witness often shows that this
+		// value is concurrent, which saves the new dot.
 		if p.awaitsWitness(e, env.SilentAfter) {
 			return false
 		}
-		p.replaceFound(e, false)
+		p.replaceFound(e, allowNewDot)
 	case !isEnough:
 		return false
 	case p.awaitsWitness(e, maxAwaitTime):
 		p.resendToReconnected(e)
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
-	default: // the consistency level allows it to succeed without a majority
-		p.replaceFound(e, false)
+	default: // the consistency level allows the write to succeed without a majority
+		p.replaceFound(e, allowNewDot)
 	}
-
 	return true
 }
 
-// replaceFound starts the second round if one is needed. It reports an unknown outcome instead if
-// the client may have given up, and written the values that were found. A client without a deadline
-// may do so at any time, so a later value is replaced only soon after the write began. For a
-// forwarded write that holds for all values, because its sender does not wait for the deadline.
+// replaceFound starts the second round if one is needed.
+//
+// If the client has given up, the values that were found may be its own later writes, which must
+// not be replaced. The write then reports an unknown outcome instead. A client without a deadline
+// may give up at any time, so a value with a later timestamp is replaced only soon after the write
+// began. For a forwarded write that holds for all values, because the node that forwarded it does
+// not wait for the deadline.
 func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
 	isTooLate := func(f finding) bool {
 		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.ForwardPatience)
-		return e.Now.Since > p.began+limit &&
-			(needsNewDot(f) || (p.from.Node != "" && needsRound(f)))
+		if e.Now.Since <= p.began+limit {
+			return false
+		}
+		isForwarded := p.from.Node != ""
+		return needsNewDot(f) || (isForwarded && needsRound(f))
 	}
 
 	if !slices.ContainsFunc(p.findings, needsRound) {
@@ -111,9 +124,10 @@ func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 	for _, o := range p.others {
 		q.others = append(q.others, otherWrite{Write: wire.Write{Key: o.Key}})
 	}
-	p.replied = true
+
+	p.replied = true // q responds in its place
 	p.repliedAt = e.Now.Since
-	e.Counts.Looked++
+	e.Counts.Looked++ // counts second rounds
 	q.begin(e)
 }
 
@@ -138,7 +152,8 @@ func (r *secondRound) fill(w *replica.Work) {
 		x.Expires = own.Expires
 		x.Seen = seen
 		x.Newest = stamp - 1
-		// A value that has arrived here meanwhile may have seen the first round.
+		// A value that has arrived here meanwhile may have seen the first round, and must then not
+		// be replaced. The ceiling detects it; see putOp.ceilingExceeded.
 		replica.SetCeiling(x, stamp)
 	}
 }

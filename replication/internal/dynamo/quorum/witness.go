@@ -12,9 +12,11 @@ import (
 	"kvd/replication/version"
 )
 
-// A write without a causal context must replace every write that a quorum has acknowledged, also if
-// the coordinator lacks it. Its targets are therefore witnesses: they compare the write with what
-// they had stored, by the rules of package overwrite. This file collects their findings, and
+// A blind write, one without a causal context, must replace every write that a quorum has
+// acknowledged, even if the coordinator lacks it. Its targets therefore act as witnesses: each one
+// compares the write with what it had stored, by the rules of package overwrite. The values that
+// the write does not cover are its findings. An acknowledged write is on at least one owner of
+// every majority, so a majority of witnesses finds them all. This file collects the findings, and
 // secondround.go acts on them.
 
 // comparison is how far a target has got with comparing the write.
@@ -22,9 +24,10 @@ type comparison uint8
 
 const (
 	notCompared comparison = iota
-	beingRead              // it has not compared the write, so the coordinator reads its objects
-	compared
-	inconclusive // it may lack acknowledged writes, has discarded this one, or a read has failed
+	beingRead              // it responded without comparing, so the coordinator reads it
+	compared               // its findings, if any, are recorded
+	// The target may lack acknowledged writes, has discarded this one, or could not be read.
+	inconclusive
 )
 
 // finding is what a target has found for one key of the write.
@@ -42,17 +45,10 @@ func (p *putOp) keyAt(i int) (key, object []byte) {
 	return p.others[i-1].Key, p.others[i-1].object
 }
 
-// needsWitnesses reports whether p is the first round of a write without a context, and has been
-// sent but not answered.
+// needsWitnesses reports whether p is the first round of a blind write that has been sent to its
+// targets and has not yet responded to the client.
 func (p *putOp) needsWitnesses() bool {
 	return !p.op.HasContext && p.second == nil && p.object != nil && !p.replied
-}
-
-func (p *putOp) targetOf(node ring.NodeID) *target {
-	if i := slices.IndexFunc(p.targets, func(t target) bool { return t.node == node }); i >= 0 {
-		return &p.targets[i]
-	}
-	return nil
 }
 
 // noteComparison takes the findings from a response that says that the write has been applied.
@@ -61,6 +57,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 	if !p.needsWitnesses() || t == nil || t.comparison != notCompared {
 		return
 	}
+
+	// In the response to a write, the field Digest says whether the replica has compared it.
 	if m.Digest < env.WriteCompared {
 		p.readFrom(e, t)
 		return
@@ -71,14 +69,15 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 		t.comparison = inconclusive
 	}
 
-	entries := m.Entries // in the order of the keys
+	// There is an entry for each key that has a finding, in the order of the keys.
+	entries := m.Entries
 	for i := 0; i <= len(p.others) && len(entries) > 0; i++ {
 		if key, _ := p.keyAt(i); bytes.Equal(key, entries[0].Key) {
 			stub, err := version.DecodeStub(entries[0].Object)
 			if err != nil {
 				break
 			}
-			p.judge(e, from, i, stub.Object)
+			p.compareWith(e, from, i, stub.Object)
 			entries = entries[1:]
 		}
 	}
@@ -89,8 +88,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 	}
 }
 
-// judge records what the object of a node has beyond the write.
-func (p *putOp) judge(e *env.Env, node ring.NodeID, i int, stored version.Object) {
+// compareWith records what a node has stored for the i-th key beyond the write.
+func (p *putOp) compareWith(e *env.Env, node ring.NodeID, i int, stored version.Object) {
 	key, encoded := p.keyAt(i)
 	write := mustDecode(encoded)
 	policy := e.Config.Policy(key)
@@ -112,15 +111,16 @@ func mustDecode(encoded []byte) version.Object {
 }
 
 // hasWitnessQuorum reports whether a majority of the owners has compared the write. With
-// keepingDot, those that require a new dot do not count: a value that they alone have is
-// concurrent, because no quorum had acknowledged it.
+// keepingDot, it counts only witnesses whose findings the write can replace with its present dot.
+// If those are a majority, a later value that only the others have was not acknowledged by a
+// quorum. It is then concurrent with the write, and need not be replaced.
 func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 	witnesses := make([]ring.Held, 0, 4) // on the stack
 	for i := range p.targets {
 		t := &p.targets[i]
 		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
-		if t.comparison == compared && t.node == t.owner &&
-			!(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
+		isWitness := t.comparison == compared && t.node == t.owner
+		if isWitness && !(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
 			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})
 		}
 	}
@@ -132,9 +132,10 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 // waiting for at most limit. A read has its own time limit.
 func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 	return slices.ContainsFunc(p.targets, func(t target) bool {
-		isPending := t.comparison == notCompared && t.state == targetWaiting &&
-			e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
-		return isPending || t.comparison == beingRead
+		if t.comparison == notCompared && t.state == targetWaiting {
+			return e.Now.Since < min(p.began+limit, p.halfTime()) && e.IsResponsive(t.node)
+		}
+		return t.comparison == beingRead
 	})
 }
 
@@ -143,14 +144,17 @@ func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 func (p *putOp) resendToReconnected(e *env.Env) {
 	for i := range p.targets {
 		t := &p.targets[i]
-		if l := e.Links[t.node]; l != nil && l.Up && l.Since > t.sent && t.state == targetWaiting {
+		link := e.Links[t.node]
+		hasReconnected := link != nil && link.Up && link.Since > t.sent
+		if hasReconnected && t.state == targetWaiting {
 			p.sendTo(e, t)
 		}
 	}
 }
 
 // readFrom reads the keys of the write from a target that has not compared it, such as a node of an
-// earlier release. The write has been merged by now, so an lww key can show nothing.
+// earlier release. The target has merged the write by now. A last-write-wins key then has only its
+// winning value, and is not worth reading.
 func (p *putOp) readFrom(e *env.Env, t *target) {
 	t.comparison = compared
 	for i := range 1 + len(p.others) {
@@ -170,7 +174,7 @@ func (p *putOp) readFrom(e *env.Env, t *target) {
 
 // witnessRead is the read of one key by putOp.readFrom.
 type witnessRead struct {
-	id, put uint64
+	id, put uint64 // the IDs of this operation and of its putOp
 	node    ring.NodeID
 	key     int
 	sent    time.Duration
@@ -183,7 +187,7 @@ func (r *witnessRead) ReadAcked(e *env.Env, _ ring.NodeID, m *env.Message) {
 	r.end(e, stored, m.Ack == env.AckOK && err == nil)
 }
 
-// Wake gives up.
+// Wake abandons the read at its time limit.
 func (r *witnessRead) Wake(e *env.Env) {
 	e.RequestDone(r.node, -1)
 	r.end(e, version.Object{}, false)
@@ -203,7 +207,7 @@ func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 
 	t.reads--
 	if ok {
-		p.judge(e, r.node, r.key, stored)
+		p.compareWith(e, r.node, r.key, stored)
 	}
 
 	switch {

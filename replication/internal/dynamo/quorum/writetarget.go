@@ -1,6 +1,7 @@
 package quorum
 
 import (
+	"slices"
 	"time"
 
 	"kvd/replication/ring"
@@ -9,22 +10,32 @@ import (
 // target is a node that must store the write. It is either the owner itself or that owner's
 // fallback replica.
 type target struct {
-	node, owner ring.NodeID
-	state       targetState
-	sent        time.Duration
-	replaced    bool // a fallback replica has been added for it
-	refused     int  // rejections because of a stale partition epoch
-	comparison  comparison
-	reads       int // witnessReads in flight
+	node, owner  ring.NodeID // equal, unless node is a fallback replica
+	state        targetState
+	sent         time.Duration // when the write was last sent to it
+	hasFallback  bool          // a fallback replica has been added for it
+	staleRetries int           // resends after it has rejected the write for its epoch
+	comparison   comparison    // its progress as a witness of a blind write
+	reads        int           // witnessReads in flight
 }
 
 type targetState uint8
 
 const (
 	targetWaiting targetState = iota
-	targetHolds
+	targetAcked               // it has stored the write with the requested durability
 	targetFailed
 )
+
+// targetOf returns the first target on a node, or nil.
+func (p *putOp) targetOf(node ring.NodeID) *target {
+	if i := slices.IndexFunc(p.targets, func(t target) bool { return t.node == node }); i >= 0 {
+		return &p.targets[i]
+	}
+	return nil
+}
+
+func (p *putOp) isTarget(id ring.NodeID) bool { return p.targetOf(id) != nil }
 
 // planWrite assigns a target to each owner: the owner itself if it is reachable, and otherwise,
 // with a sloppy quorum, the next reachable fallback replica. It returns the owners without a target
@@ -55,12 +66,18 @@ func planWrite(targets []target, owners, fallbacks []ring.NodeID, sloppy bool,
 	return targets, unassigned
 }
 
-// heldBy lists the targets with the owners that they represent. With onlyAcked, it lists only those
-// that have acknowledged the write.
+// Values for the onlyAcked argument of heldBy.
+const (
+	allTargets   = false
+	ackedTargets = true
+)
+
+// heldBy lists the targets with the owners that they represent, as ring.Placement.IsQuorum needs
+// them. With onlyAcked, it lists only those that have acknowledged the write.
 func heldBy(targets []target, onlyAcked bool) []ring.Held {
 	all := make([]ring.Held, 0, 4) // on the stack of the caller
 	for i := range targets {
-		if t := &targets[i]; !onlyAcked || t.state == targetHolds {
+		if t := &targets[i]; !onlyAcked || t.state == targetAcked {
 			all = append(all, ring.Held{Node: t.node, Owner: t.owner})
 		}
 	}

@@ -1,0 +1,70 @@
+package quorum
+
+import (
+	"errors"
+
+	"kvd/lsm"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/wire"
+)
+
+// This file handles a write that fails before it is sent to the other replicas. The response must
+// distinguish a write that had no effect, which the client may retry, from an unknown outcome.
+
+// refuse responds with an error that occurred before the local write was applied.
+func (p *putOp) refuse(e *env.Env, err error) {
+	if p.second != nil { // the first round has been written, so the request has had an effect
+		p.replyInDoubt(e, 0)
+		return
+	}
+	if _, isUnavailable := err.(*wire.UnavailableError); isUnavailable {
+		e.Counts.Unavailable++
+	}
+	e.Respond(p.from, wire.AppendOpError(nil, err, true))
+}
+
+func (p *putOp) refuseAsUnavailable(e *env.Env) {
+	p.refuse(e, &wire.UnavailableError{Need: p.need})
+}
+
+// localWriteFailed handles a local write that the store has not applied. Depending on the error, it
+// begins again, forwards the request to another owner, or responds.
+func (p *putOp) localWriteFailed(e *env.Env, err error) {
+	e.End(p.id)
+	if p.replied {
+		return // already reported as in doubt at the deadline
+	}
+
+	if err == replica.ErrStale && p.coordinatesAsReplica(e) {
+		p.begin(e) // the owners have changed since the targets were chosen
+		return
+	}
+	if above, ok := err.(*replica.CeilingError); ok {
+		p.ceilingExceeded(e, above.Found)
+		return
+	}
+	if err == replica.ErrTooManyMarkers {
+		// The other owners have about as many markers, so forwarding would not help.
+		e.Counts.InDoubt++
+		p.refuse(e, err)
+		return
+	}
+
+	// Another owner may succeed, unless the key itself is at its limit. But a write that may have
+	// been stored here, in this round or in the first, must not be applied a second time.
+	mayBeStored := errors.Is(err, lsm.ErrInDoubt)
+	if !mayBeStored && !errors.Is(err, wire.ErrTooManySiblings) && p.second == nil {
+		if isForwarded := e.Forward(p.from, &p.op, p.deadline); isForwarded {
+			return
+		}
+	}
+
+	// An error without a status of its own, such as that of a failed read, would reach the client
+	// as an unknown outcome. If nothing was written, the client is told so, and can retry.
+	lacksStatus := wire.Status(wire.AppendOpError(nil, err, false)[0]) == wire.StatusFailed
+	if (lacksStatus && !mayBeStored) || errors.Is(err, lsm.ErrTierAway) {
+		err = &wire.UnavailableError{Need: p.need}
+	}
+	p.refuse(e, err)
+}

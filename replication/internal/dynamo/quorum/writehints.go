@@ -1,0 +1,107 @@
+package quorum
+
+import (
+	"bytes"
+	"slices"
+	"time"
+
+	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/ring"
+	"kvd/replication/wire"
+)
+
+// This file has the last phase of a write. The client has its response after W acknowledgments, but
+// the write should reach all N owners. The operation therefore lingers: it waits for the remaining
+// targets, and then stores a hint for each owner that may lack the write. A hint names a key and an
+// owner, and makes hinted handoff send that key's object later; see package repair.
+
+const (
+	// hintGrace is how long after its deadline a write waits for late acknowledgments before it
+	// stores hints.
+	hintGrace = time.Second
+	// lingerTime caps the deadline of a write that has already responded, because an owner that has
+	// lost the message lacks the write until a hint is stored.
+	lingerTime = 10 * time.Second
+)
+
+// hintTime returns when a write that has responded stops waiting for the remaining targets.
+func (p *putOp) hintTime() time.Duration {
+	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace
+}
+
+// hasLostPendingTargets reports whether the connection to each pending target has ended since the
+// write was sent. Hints are then stored before hintTime: such a node may be restarting, and if it
+// got no hint, anti-entropy would scan the whole partition to find the write.
+func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
+	mayStillRespond := func(t target) bool {
+		return t.state == targetWaiting && (t.node == e.Self || e.Link(t.node).Since <= t.sent)
+	}
+	return !slices.ContainsFunc(p.targets, mayStillRespond)
+}
+
+// linger frees all of a write that has responded except what its hints need, because the number of
+// such writes is unbounded while an owner is silent.
+func (p *putOp) linger() {
+	p.scratch.Release()
+	p.object = nil
+	p.seen = nil
+	p.scratch = nil
+	p.findings = nil
+	p.second = nil
+
+	if !p.lingering {
+		// The keys are copied because they alias the request, which also holds the values.
+		p.lingering = true
+		p.op = wire.Op{Key: append(p.keySpace[:0], p.op.Key...), Durability: p.op.Durability}
+		for i, o := range p.others {
+			p.others[i] = otherWrite{Write: wire.Write{Key: bytes.Clone(o.Key)}}
+		}
+	}
+}
+
+// finish ends the operation, and stores a hint for each owner for which neither the owner nor a
+// fallback replica has acknowledged the write.
+func (p *putOp) finish(e *env.Env) {
+	p.isOver = true
+	e.End(p.id)
+	if p.messageID != p.id {
+		e.End(p.messageID)
+	}
+	for i := range p.targets {
+		if t := &p.targets[i]; p.written && t.node != e.Self && t.state == targetWaiting {
+			e.RequestDone(t.node, -1) // abandons the request, also that to a fallback replica
+		}
+	}
+
+	var hintFor []uint32
+	for _, owner := range e.Place.Writers(p.part) {
+		isAcked := false
+		for i := range p.targets {
+			t := &p.targets[i]
+			isAcked = isAcked || (t.owner == owner && t.state == targetAcked)
+		}
+		if !isAcked && owner != e.Self && p.needsHint(e, owner) {
+			hintFor = append(hintFor, owner.Number())
+		}
+	}
+	if len(hintFor) == 0 || !p.written {
+		return
+	}
+
+	w := &replica.Work{Kind: replica.WorkHint, For: env.ForNothing, Part: p.part,
+		Key: bytes.Clone(p.op.Key), Targets: hintFor, Durability: p.op.Durability,
+		OnlyDeletions: p.onlyDeletes}
+	for _, o := range p.others {
+		w.Others = append(w.Others, &replica.Work{Key: o.Key})
+	}
+	e.Do(w)
+}
+
+// needsHint reports whether the coordinator stores a hint for an owner that misses the write. On a
+// disk that is short of space, the hints for an unreachable owner could take more space than the
+// deletions free. Anti-entropy delivers these tombstones instead, which are kept until it has.
+func (p *putOp) needsHint(e *env.Env, owner ring.NodeID) bool {
+	savesSpace := p.onlyDeletes && e.Replica.DiskState().LacksRoom() && !e.Reachable(owner)
+	return e.Hintable(owner) && !savesSpace
+}
