@@ -2,29 +2,35 @@ package repair
 
 import (
 	"encoding/binary"
-	"errors"
 	"slices"
 	"time"
 
-	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 )
 
-// AntiEntropy finds the partitions in which two owners differ, and passes them to Repairs. Nodes
-// that are in sync exchange only one hash. The initiator is on the left:
+// AntiEntropy finds the writes that this node lacks although no hint and no read has told it so.
 //
-//	summary ──►            one hash over the Merkle roots of all shared partitions
-//	        ◄── summary    if equal: done
-//	        ◄── roots      otherwise: the root of each partition
+// Every replica keeps a Merkle tree for each of its partitions. The root of that tree is a hash of
+// all objects of the partition, so two replicas with equal roots have the same data. A partition is
+// shared with a peer if both nodes own it. About once per second, a node starts a round with the
+// next of its peers, in which they compare the shared partitions. The initiator is on the left:
 //
-// A round repairs only the initiator, so each node decides what it receives and how fast. Lost
+//	summary ──►            one hash over the roots of all shared partitions
+//	        ◄── summary    if the responder has the same hash: the nodes are in sync
+//	        ◄── roots      otherwise: the root of each shared partition
+//
+// AntiEntropy only finds differences. It passes a partition whose roots differ to [Repairs], which
+// opens a partition stream from the peer. That stream compares the leaves of the two trees, and
+// copies only the objects that differ; see stream.go.
+//
+// A round repairs only its initiator, so each node decides what it receives and how fast. Lost
 // messages are not resent, because the next round finds the same differences.
 //
-// A repair reads the whole partition on both nodes, so the responder says when that would be in
-// vain. Its roots have env.FlagHandoff while it has or expects hints for the initiator, and
-// env.FlagRepair while it is catching up itself.
+// A repair reads the whole partition on both nodes, and many differences disappear without one: the
+// write is still in flight, or a hint is about to deliver it. isRepairDue decides which ones are
+// worth a repair.
 type AntiEntropy struct {
 	env     *env.Env
 	handoff *Handoff
@@ -33,15 +39,19 @@ type AntiEntropy struct {
 	streams *Streams
 	repairs *Repairs
 
-	next       time.Duration
-	shared     map[ring.NodeID][]ring.Partition // partitions shared with each peer
-	unbuilt    []ring.Partition
+	next   time.Duration                    // when tick has work again
+	shared map[ring.NodeID][]ring.Partition // partitions shared with each peer, sorted
+
+	// Trees that must be built before rounds can run; see antientropy_build.go.
+	unbuilt    []ring.Partition // partitions that await their tree
 	corrupt    []ring.Partition // partitions whose tree could not be built
-	retry      time.Duration
-	isBuilding bool                            // a WorkBuild is in progress
-	peer       int                             // index in Members of the last round's peer
-	rounds     map[ring.NodeID]uint64          // IDs of the summaries that await a response
-	differs    map[peerPartition]time.Duration // since when a partition has differed
+	retryAt    time.Duration    // when those are tried again
+	isBuilding bool             // a WorkBuild is in progress
+
+	// The rounds that this node initiates.
+	lastPeer     int                             // index in Members of the last round's peer
+	rounds       map[ring.NodeID]uint64          // ID of the open round with each peer
+	differsSince map[peerPartition]time.Duration // when first seen to differ, or last queued
 
 	nextLowSpaceRound map[ring.NodeID]time.Duration // see lowSpaceSyncPause
 }
@@ -52,20 +62,35 @@ type peerPartition struct {
 	part ring.Partition
 }
 
+// The flags of a summary or of roots. Older releases reject a message with an unknown bit, so most
+// of these reuse a bit that has another meaning in other kinds of messages.
 const (
-	busyAfter           = 10 // a busy partition is compared after this many SettleTimes
-	buildParallel       = 64 // trees built per Work
-	corruptRetry        = time.Minute
-	objectStoreRetry    = 10 * time.Second // unlike corruption, an outage ends by itself
-	handoffStallTimeout = 30 * time.Second // then anti-entropy runs despite pending hints
-	// lowSpaceSyncPause is the time between rounds if one of the nodes lacks room. Each of them
-	// reads all values that this node has missed, in order to find the deletions among them.
+	flagResponse = env.FlagReply
+	// flagCurrentRelease means that the sender repairs by partition streams, as described here. An
+	// older release uses the exchange of antientropy_legacy.go, and ignores the flags below.
+	flagCurrentRelease = env.FlagStreams
+	// flagHintsPending means that the responder has hints for the initiator, or may soon have some.
+	flagHintsPending = env.FlagHandoff
+	// flagCatchingUp means that the responder is itself receiving writes that it has missed.
+	flagCatchingUp = env.FlagRepair
+	// flagHintsFollow marks a summary that is not part of a round; see announceHints.
+	flagHintsFollow = env.FlagMore
+)
+
+const (
+	// maxSettlePeriods is how long a repair waits at most for the writes to a partition to pause,
+	// as a multiple of Config.SettleTime.
+	maxSettlePeriods = 10
+	// lowSpaceSyncPause is the time between rounds if one of the two nodes is short of disk space,
+	// and so accepts only deletions. Each such round reads all values that the node has missed, in
+	// order to find the deletions among them.
 	lowSpaceSyncPause = 10 * time.Second
 )
 
+// start determines the shared partitions and the missing trees, and schedules the first tick.
 func (ae *AntiEntropy) start() {
 	ae.shared = make(map[ring.NodeID][]ring.Partition)
-	ae.differs = make(map[peerPartition]time.Duration)
+	ae.differsSince = make(map[peerPartition]time.Duration)
 	ae.rounds = make(map[ring.NodeID]uint64)
 	ae.nextLowSpaceRound = make(map[ring.NodeID]time.Duration)
 	ae.unbuilt = slices.DeleteFunc(ae.env.Place.Owned(ae.env.Self), func(part ring.Partition) bool {
@@ -77,7 +102,7 @@ func (ae *AntiEntropy) start() {
 		}
 	}
 
-	if ae.env.Off.Trees {
+	if ae.env.Off.Trees { // anti-entropy is switched off
 		ae.unbuilt = nil
 		ae.next = env.Never
 		return
@@ -85,30 +110,27 @@ func (ae *AntiEntropy) start() {
 	ae.next = ae.env.Jitter(ae.env.Config.SyncInterval)
 }
 
+// tick starts a round about once per Config.SyncInterval. While trees are missing, it builds those
+// instead.
 func (ae *AntiEntropy) tick() {
 	if ae.env.Now.Since < ae.next {
 		return
 	}
-
 	ae.next = ae.env.Now.Since + ae.env.Jitter(ae.env.Config.SyncInterval)
-	if len(ae.corrupt) > 0 && !ae.isBuilding && ae.env.Now.Since >= ae.retry {
-		ae.retry = ae.env.Now.Since + corruptRetry
-		ae.unbuilt = append(ae.unbuilt, ae.corrupt...)
-		ae.corrupt = nil
-	}
 
-	if len(ae.unbuilt) > 0 {
-		// Build a few trees at a time, so that reading all data after a start does not delay
-		// requests.
-		if !ae.isBuilding {
-			ae.buildNext()
-		}
-		return
+	ae.retryCorruptTrees()
+	if len(ae.unbuilt) == 0 {
+		ae.startRound()
+	} else if !ae.isBuilding {
+		ae.buildNext()
 	}
+}
 
+// startRound sends a summary to the next reachable peer that shares a partition with this node.
+func (ae *AntiEntropy) startRound() {
 	for range ae.env.Place.Members {
-		ae.peer = (ae.peer + 1) % len(ae.env.Place.Members)
-		id := ae.env.Place.Members[ae.peer].ID
+		ae.lastPeer = (ae.lastPeer + 1) % len(ae.env.Place.Members)
+		id := ae.env.Place.Members[ae.lastPeer].ID
 		if len(ae.shared[id]) == 0 || !ae.env.Reachable(id) {
 			continue
 		}
@@ -123,40 +145,9 @@ func (ae *AntiEntropy) tick() {
 		ae.rounds[id] = ae.env.NewID()
 		ae.env.Counts.SyncRounds++
 		ae.env.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgSummary, ID: ae.rounds[id],
-			Flags: env.FlagStreams, Digest: ae.summary(id)})
+			Flags: flagCurrentRelease, Digest: ae.summary(id)})
 		return
 	}
-}
-
-func (ae *AntiEntropy) buildNext() {
-	ae.isBuilding = true
-	w := &replica.Work{Kind: replica.WorkBuild, For: env.ForSync}
-	for _, part := range ae.unbuilt[:min(len(ae.unbuilt), buildParallel)] {
-		w.Entries = append(w.Entries, replica.Entry{Part: part})
-	}
-	ae.env.Do(w)
-}
-
-func (ae *AntiEntropy) built(w *replica.Work) {
-	if w.Result.Err != nil { // probably corruption; retried after corruptRetry
-		for _, e := range w.Entries {
-			if t, _ := ae.env.Replica.Tree(e.Part); t == nil {
-				ae.corrupt = append(ae.corrupt, e.Part)
-			}
-		}
-	}
-
-	if errors.Is(w.Result.Err, lsm.ErrTierAway) {
-		ae.retry = min(ae.retry, ae.env.Now.Since+objectStoreRetry)
-	}
-
-	ae.unbuilt = ae.unbuilt[len(w.Entries):]
-	if len(ae.unbuilt) == 0 {
-		ae.isBuilding = false
-		ae.next = ae.env.Now.Since + ae.env.Jitter(ae.env.Config.SyncInterval)
-		return
-	}
-	ae.buildNext()
 }
 
 // summary hashes the roots of all partitions that are shared with a node.
@@ -169,6 +160,8 @@ func (ae *AntiEntropy) summary(id ring.NodeID) uint64 {
 	return ring.Summary(roots)
 }
 
+// roots encodes the roots of all partitions that are shared with a node, with 8 bytes each. Both
+// nodes list these partitions in the same order, so the message need not name them.
 func (ae *AntiEntropy) roots(id ring.NodeID) []byte {
 	var b []byte
 	for _, part := range ae.shared[id] {
@@ -177,142 +170,190 @@ func (ae *AntiEntropy) roots(id ring.NodeID) []byte {
 	return b
 }
 
-func (ae *AntiEntropy) message(from ring.NodeID, m *env.Message) {
+// handleMessage handles a peer's summary or roots.
+func (ae *AntiEntropy) handleMessage(from ring.NodeID, m *env.Message) {
 	if len(ae.unbuilt) > 0 || ae.env.Off.Trees {
-		return
+		return // without its trees, this node has nothing to compare
 	}
+	ae.streams.announced[from] = m.Flags&flagCurrentRelease != 0
 
-	ae.streams.announced[from] = m.Flags&env.FlagStreams != 0
 	switch {
-	case m.Flags&env.FlagMore != 0:
+	case m.Flags&flagHintsFollow != 0:
 		ae.repairs.awaitHints()
-	case m.Kind == env.MsgSummary && m.Flags&env.FlagReply == 0:
-		ae.compareSummary(from, m)
+
+	case m.Kind == env.MsgSummary && m.Flags&flagResponse == 0: // the peer has started a round
+		ae.respondToSummary(from, m)
+
 	case m.ID == 0 || m.ID != ae.rounds[from]:
-	case m.Kind == env.MsgSummary:
+		// This response does not belong to the current round with that peer.
+
+	case m.Kind == env.MsgSummary: // the peer has the same summary
 		delete(ae.rounds, from)
 		ae.env.Counts.SyncEqual++
 		ae.foundAllEqual(from)
-	default:
+
+	default: // the peer has another summary, and has sent its roots
 		delete(ae.rounds, from)
 		ae.compareRoots(from, m)
 	}
 }
 
-// announceHints tells a node that further hints follow, so that it does not repair the same writes
-// from another replica. To older releases, this is a response that belongs to no round.
-func announceHints(e *env.Env, to ring.NodeID) {
-	e.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgSummary,
-		Flags: env.FlagReply | env.FlagStreams | env.FlagMore})
-}
+// respondToSummary is the responder's part of a round.
+func (ae *AntiEntropy) respondToSummary(from ring.NodeID, m *env.Message) {
+	response := env.Message{Kind: env.MsgRoots, ID: m.ID, Flags: flagResponse | flagCurrentRelease}
 
-func (ae *AntiEntropy) foundAllEqual(id ring.NodeID) {
-	ae.env.Link(id).EqualAt = ae.env.Now.Since
-	ae.catchUp.foundEqual(id, ae.shared[id]...)
-}
-
-func (ae *AntiEntropy) compareSummary(from ring.NodeID, m *env.Message) {
-	response := env.Message{Kind: env.MsgRoots, ID: m.ID, Flags: env.FlagReply | env.FlagStreams}
-	if ae.handoff.isActive(from) || ae.env.Now.Since < ae.env.Link(from).Since+env.MaxHintDelay {
-		response.Flags |= env.FlagHandoff
+	// Tell the initiator if a repair from this node would be in vain. Just after it has connected,
+	// the writes that were lost with its previous connection may not have their hints yet.
+	hasJustConnected := ae.env.Now.Since < ae.env.Link(from).Since+env.MaxHintDelay
+	if ae.handoff.isActive(from) || hasJustConnected {
+		response.Flags |= flagHintsPending
 	}
 	if ae.repairs.isCatchingUp() {
-		response.Flags |= env.FlagRepair
+		response.Flags |= flagCatchingUp
 	}
 
-	isBusy := response.Flags&(env.FlagHandoff|env.FlagRepair) != 0
-	switch {
-	case m.Flags&env.FlagStreams == 0 && (ae.backoff.isActive(from) || isBusy):
-		return // an older release ignores the flags; it will start another round
-	case m.Digest == ae.summary(from):
+	// An older release ignores those flags, so the only way to make it wait is not to respond. It
+	// will start another round.
+	shouldWait := response.Flags&(flagHintsPending|flagCatchingUp) != 0
+	isOlderRelease := m.Flags&flagCurrentRelease == 0
+	if isOlderRelease && (ae.backoff.isActive(from) || shouldWait) {
+		return
+	}
+
+	if m.Digest == ae.summary(from) {
 		ae.foundAllEqual(from)
 		response.Kind = env.MsgSummary
 		response.Digest = m.Digest
-	default:
+	} else {
 		response.Body = ae.roots(from)
 	}
 	ae.env.Send(from, env.ClassRequest, &response)
 }
 
-// compareRoots selects the partitions to repair.
+// foundAllEqual records that this node and a peer have the same data in all shared partitions.
+func (ae *AntiEntropy) foundAllEqual(id ring.NodeID) {
+	ae.env.Link(id).EqualAt = ae.env.Now.Since
+	ae.catchUp.foundEqual(id, ae.shared[id]...)
+}
+
+// compareRoots is the initiator's last step of a round. It queues the partitions to repair.
 func (ae *AntiEntropy) compareRoots(from ring.NodeID, m *env.Message) {
 	shared := ae.shared[from]
 	if len(m.Body) != 8*len(shared) {
 		ae.env.Counts.Malformed++
 		return
 	}
+
 	for i, part := range shared {
-		at := peerPartition{from, part}
-		switch ours := ae.env.Replica.Root(part); {
-		case ours == binary.LittleEndian.Uint64(m.Body[8*i:]):
+		ours := ae.env.Replica.Root(part)
+		theirs := binary.LittleEndian.Uint64(m.Body[8*i:])
+		if ours == theirs {
 			ae.catchUp.foundEqual(from, part)
-		case ours != replica.UnknownRoot && ae.isDue(at, m.Flags) && ae.repairs.add(at):
-			ae.differs[at] = ae.env.Now.Since
+			continue
+		}
+		if ours == replica.UnknownRoot {
+			continue // this node cannot read the partition
+		}
+
+		at := peerPartition{from, part}
+		since, hasDiffered := ae.differsSince[at]
+		if !hasDiffered {
+			ae.differsSince[at] = ae.env.Now.Since
+		}
+		if !ae.isRepairDue(at, m.Flags, since, hasDiffered) {
+			continue
+		}
+		if isQueued := ae.repairs.add(at); isQueued {
+			ae.differsSince[at] = ae.env.Now.Since // the wait for the next repair starts here
 		}
 	}
 }
 
-// isDue reports whether a partition that differs should be repaired now. flags are those of the
-// peer's roots.
-func (ae *AntiEntropy) isDue(at peerPartition, flags uint8) bool {
+// isRepairDue reports whether a partition that differs should be repaired now. flags are those of
+// the peer's roots. If an earlier round has found a difference too, hasDiffered is set, and since
+// is the time in differsSince. The first case that applies decides.
+func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Duration,
+	hasDiffered bool) bool {
 	e := ae.env
-	since, hasDiffered := ae.differs[at]
-	if !hasDiffered {
-		ae.differs[at] = e.Now.Since
-	}
-
-	// The rounds of an older release repair this node too. A stream is needed only as evidence.
-	isLegacy := flags&env.FlagStreams == 0
+	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
-	case isLegacy && e.Link(at.peer).Older && !isBeingWritten(e, at.part): // it may have no streams
+	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
+		// The peer is so old that it may have no streams. Its own rounds repair this node too.
 		return false
+
 	case len(ae.catchUp.awaited[at.part]) > 0 && ae.catchUp.isUnreceived(at):
+		// This node has started with an empty disk. Its reads of the partition do not count until
+		// it has the peer's data; see CatchUp.
 		return true
-	case flags&env.FlagHandoff != 0 || ae.repairs.awaitsHints():
+
+	case flags&flagHintsPending != 0 || ae.repairs.awaitsHints():
+		// Hints, from this peer or from another, will probably deliver the missing writes.
 		return false
+
 	case ae.catchUp.isInDoubt(at):
+		// After a restart or an outage, this node needs evidence that it has missed no writes. The
+		// roots cannot give it, but a complete stream can; see Verification.
 		return true
-	case isLegacy || flags&env.FlagRepair != 0 || ae.handoff.isActive(at.peer):
+
+	case isOlderRelease:
+		// Its own rounds repair this node too, and no evidence is needed.
+		return false
+
+	case flags&flagCatchingUp != 0 || ae.handoff.isActive(at.peer):
+		// The peer is behind, so the difference is probably what the peer lacks.
 		return false
 	}
 
-	// The difference may be a write in flight. A partition that is always busy is repaired too, but
-	// less often.
-	return hasDiffered &&
-		(!isBeingWritten(e, at.part) || e.Now.Since >= since+busyAfter*e.Config.SettleTime)
+	// The difference may be a write in flight. It is therefore repaired only if a second round
+	// finds it, at a moment without recent writes. A partition that is written all the time has no
+	// such moment. It is repaired too, but less often.
+	if !hasDiffered {
+		return false
+	}
+	hasWaitedTooLong := e.Now.Since >= since+maxSettlePeriods*e.Config.SettleTime
+	return !isBeingWritten(e, at.part) || hasWaitedTooLong
 }
 
-// isBeingWritten reports whether a partition has just changed.
+// isBeingWritten reports whether a partition has changed within the last Config.SettleTime.
 func isBeingWritten(e *env.Env, part ring.Partition) bool {
-	quiet := e.Now.WallMillis - e.Replica.LastChange(part)
+	quiet := e.Now.WallMillis - e.Replica.LastChange(part) // negative if the clock was set back
 	return quiet >= 0 && quiet < e.Config.SettleTime.Milliseconds()
 }
 
-// followOwners updates the shared partitions after the owners of a partition have changed.
+// announceHints tells the target of a hinted handoff that further hints follow, so that it does not
+// repair the same writes from another replica. The announcement has the form of a response that
+// belongs to no round, because older releases ignore those.
+func announceHints(e *env.Env, to ring.NodeID) {
+	e.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgSummary,
+		Flags: flagResponse | flagCurrentRelease | flagHintsFollow})
+}
+
+// followOwners updates the shared partitions after the owners of a partition have changed from was
+// to is.
 func (ae *AntiEntropy) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	for _, id := range slices.Concat(was, is) {
 		if id != ae.env.Self && ae.env.Links[id] != nil {
-			ae.share(id, part, slices.Contains(is, id) && slices.Contains(is, ae.env.Self))
+			ae.setShared(id, part, slices.Contains(is, id) && slices.Contains(is, ae.env.Self))
 		}
-		delete(ae.differs, peerPartition{id, part})
+		delete(ae.differsSince, peerPartition{id, part})
 		ae.repairs.forget(peerPartition{id, part})
 	}
-	if ae.env.Place.Writes(ae.env.Self, part) && !slices.Contains(ae.unbuilt, part) &&
-		!ae.env.Off.Trees && ae.env.Replica.Root(part) == replica.UnknownRoot {
+
+	// A partition that this node has gained may need its tree.
+	needsTree := ae.env.Place.Writes(ae.env.Self, part) && !ae.env.Off.Trees
+	if needsTree && !slices.Contains(ae.unbuilt, part) &&
+		ae.env.Replica.Root(part) == replica.UnknownRoot {
 		ae.unbuilt = append(ae.unbuilt, part)
 	}
 }
 
-// share notes whether this node and another one both own a partition.
-func (ae *AntiEntropy) share(id ring.NodeID, part ring.Partition, both bool) {
-	at, there := slices.BinarySearch(ae.shared[id], part)
+// setShared records whether this node and another one both own a partition.
+func (ae *AntiEntropy) setShared(id ring.NodeID, part ring.Partition, isShared bool) {
+	i, wasShared := slices.BinarySearch(ae.shared[id], part)
 	switch {
-	case both && !there:
-		ae.shared[id] = slices.Insert(ae.shared[id], at, part)
-	case !both && there:
-		ae.shared[id] = slices.Delete(ae.shared[id], at, at+1)
+	case isShared && !wasShared:
+		ae.shared[id] = slices.Insert(ae.shared[id], i, part)
+	case !isShared && wasShared:
+		ae.shared[id] = slices.Delete(ae.shared[id], i, i+1)
 	}
 }
-
-// IsBuilding reports whether the Merkle trees of some partitions have yet to be built.
-func (ae *AntiEntropy) IsBuilding() bool { return len(ae.unbuilt) > 0 }

@@ -46,28 +46,29 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 	}
 
 	ours := tree.Leaves()
-	var send, list, give [ring.Leaves]bool
-	some := false
+	// The leaves that differ are empty on the initiator, empty here, or must be compared by key.
+	var emptyThere, emptyHere, compareKeys [ring.Leaves]bool
+	anyEmptyThere := false
 	for _, leaf := range ring.Diff(ours, theirs) {
 		switch {
 		case theirs[leaf].Count == 0:
-			send[leaf] = true
-			some = true
+			emptyThere[leaf] = true
+			anyEmptyThere = true
 		case ours[leaf].Count == 0:
-			give[leaf] = true
+			emptyHere[leaf] = true
 		default:
-			list[leaf] = true
+			compareKeys[leaf] = true
 		}
 	}
 
-	if some {
-		lx.readObjects(from, m.Part, &send, nil)
+	if anyEmptyThere {
+		lx.readObjects(from, m.Part, &emptyThere, nil)
 	}
 
 	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
-		Part: m.Part, Leaves: &list}
+		Part: m.Part, Leaves: &compareKeys}
 	w.After = append([]byte(nil), m.Key...)
-	w.Value = append(appendLeafSet(nil, &list), appendLeafSet(nil, &give)...)
+	w.Value = append(appendLeafSet(nil, &compareKeys), appendLeafSet(nil, &emptyHere)...)
 	lx.env.Do(w)
 }
 
@@ -81,6 +82,7 @@ func appendLeafSet(dst []byte, set *[ring.Leaves]bool) []byte {
 	return append(dst, b[:]...)
 }
 
+// want sends the objects of the keys that the initiator has requested.
 func (lx *legacyExchange) want(from ring.NodeID, m *env.Message) {
 	lx.readObjects(from, m.Part, nil, cloneKeys(m.Entries))
 }
@@ -129,7 +131,7 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 		return isRecord(e) && !lx.env.Replica.CanVote(e.Part)
 	})
 	if n := lx.backoff.repairCredit(to); n < len(entries) {
-		// So that one rejected object cannot block the rest.
+		// The start is random, so that one rejected object cannot block the rest.
 		from := lx.env.Config.Rand.IntN(len(entries) - n + 1)
 		entries = entries[from : from+n]
 	}

@@ -25,13 +25,14 @@ type Backoff struct {
 // including a client's, earns it credit for two more. It therefore catches up soon after it has
 // space again, and little is sent in vain.
 //
-// A node that reports a lack of room is not probed. It is sent all deletions, and nothing else.
+// A node that reports that it is short of disk space is not probed. It is sent all deletions, and
+// nothing else.
 type repairBackoff struct {
 	waiting  int           // unacknowledged anti-entropy writes
 	bytes    int           // their estimated size
 	heard    time.Duration // time of the last acknowledgment, or of the first send
 	failures int           // consecutive rejections
-	full     time.Duration // when it last reported a full disk
+	fullAt   time.Duration // when it last reported a full disk
 	pause    time.Duration // pause after the next probe; 0 if not backing off
 	until    time.Duration // earliest time of the next probe
 	credit   int           // repair writes that may be sent
@@ -46,15 +47,17 @@ const (
 	repairAckTimeout = 10 * time.Second // a longer wait counts as a rejection
 )
 
-// onlyDeletions reports whether a node has room for nothing but deletions.
+// onlyDeletions reports whether a node is so short of disk space that it accepts only deletions.
 func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksRoom() }
 
-// isActive reports whether anti-entropy must skip a node.
+// isActive reports whether anti-entropy must skip a node. It also stops waiting for acknowledgments
+// that are lost or overdue.
 func (bo *Backoff) isActive(id ring.NodeID) bool {
 	r := bo.of[id]
 	if r == nil {
 		return false
 	}
+
 	// Writes that were sent on an earlier connection were lost with it.
 	if r.waiting > 0 && bo.env.Link(id).Since <= r.heard {
 		if bo.env.Now.Since < r.heard+repairAckTimeout {
@@ -62,6 +65,7 @@ func (bo *Backoff) isActive(id ring.NodeID) bool {
 		}
 		r.stop(bo.env.Now.Since)
 	}
+
 	r.waiting = 0
 	r.bytes = 0
 	return r.pause > 0 && r.credit == 0 && bo.env.Now.Since < r.until && !bo.onlyDeletions(id)
@@ -131,7 +135,7 @@ func (bo *Backoff) backoffOf(id ring.NodeID) *repairBackoff {
 func (bo *Backoff) NoteWriteAck(id ring.NodeID, m *env.Message) {
 	r := bo.of[id]
 	if r != nil && m.ID == 0 {
-		r.bytes -= r.bytes / max(r.waiting, 1)
+		r.bytes -= r.bytes / max(r.waiting, 1) // the mean size of a write
 		r.waiting = max(r.waiting-1, 0)
 		r.heard = bo.env.Now.Since
 	}
@@ -156,7 +160,7 @@ func (bo *Backoff) noteRepairRejected(id ring.NodeID, a env.Ack) {
 	r := bo.backoffOf(id)
 	r.failures++
 	if a == env.AckFull {
-		r.full = bo.env.Now.Since
+		r.fullAt = bo.env.Now.Since
 	}
 	if a == env.AckFull || r.failures >= backoffFailures {
 		r.stop(bo.env.Now.Since)

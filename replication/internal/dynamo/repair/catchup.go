@@ -13,8 +13,9 @@ import (
 // A node that has lost its disk accepts writes long before it has recovered the writes that it once
 // acknowledged. Until it has caught up on a partition, its reads of that partition do not count
 // toward a quorum. It has caught up when, for each other owner, their Merkle trees have been equal
-// once or it has streamed that owner's data (Repairs). An owner that has itself started empty and
-// received nothing has no data to offer, so a new cluster serves immediately.
+// once or it has streamed that owner's data (Repairs). Until then, that owner is awaited. An owner
+// that has itself started empty and received nothing has no data to offer, so a new cluster serves
+// immediately.
 //
 // An owner that is down is not awaited if this node and the owners that it has caught up with form
 // a majority, so a cluster that starts with one node missing also serves. A write that only the
@@ -31,7 +32,8 @@ type CatchUp struct {
 	awaited awaitedReplicas
 	// awaitedSet caches the keys of awaited. Every change of awaited must reset it to nil.
 	awaitedSet *ring.PartitionSet
-	// unreceived is like awaited, but is filled at every start and affects no request. Both cover
+	// unreceived is like awaited, but is filled at every start, also with a disk that has data. It
+	// affects no request, and only makes anti-entropy repair sooner. Both cover
 	// only ordinary objects, because an acceptor recovers its Paxos records before it votes.
 	unreceived awaitedReplicas
 	// peerKeys is the number of keys that another replica has of a partition in awaited.
@@ -75,18 +77,18 @@ func (a awaitedReplicas) received(from ring.NodeID, parts []ring.Partition) {
 	}
 }
 
-// follow applies a change of owners. New owners have everything that the previous ones had, so they
-// are awaited in their place.
+// follow applies a change of owners. New owners have everything that the previous ones had, so if
+// an awaited owner has left, they are awaited in its place.
 func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is []ring.NodeID) {
-	left := env.Pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
-	if len(left) < len(a[part]) {
-		came := env.Pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
-		left = append(left, came...)
+	remaining := env.Pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
+	if len(remaining) < len(a[part]) {
+		added := env.Pick(is, func(id ring.NodeID) bool { return !slices.Contains(was, id) })
+		remaining = append(remaining, added...)
 	}
 	if !slices.Contains(is, self) {
-		left = nil
+		remaining = nil
 	}
-	a.set(part, left)
+	a.set(part, remaining)
 }
 
 // start determines the replicas that this node must catch up with.
@@ -120,6 +122,7 @@ func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	cu.awaited.follow(cu.env.Self, part, was, is)
 	cu.unreceived.follow(cu.env.Self, part, was, is)
 	cu.verification.followOwners(part, was, is)
+
 	// A node that starts empty from an outdated member list learns only now of partitions that
 	// were moved to its previous disk. It has copied nothing of them.
 	isGained := slices.Contains(is, cu.env.Self) && !slices.Contains(was, cu.env.Self)
@@ -149,7 +152,8 @@ func (cu *CatchUp) isInDoubt(at peerPartition) bool {
 	return cu.isUnreceived(at) || cu.verification.wantsStream(at)
 }
 
-// streamed records that a stream has delivered all that a peer had at the time began.
+// streamed records that a stream has delivered all that a peer had at the time began. hasRecords
+// means that it included the Paxos records.
 func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bool) {
 	if l := cu.env.Link(at.peer); !l.Up || l.Since > began {
 		return // writes may have been missed meanwhile
@@ -164,7 +168,7 @@ func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bo
 // partitions do not count as equal.
 func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
-		delete(cu.antiEntropy.differs, peerPartition{id, part})
+		delete(cu.antiEntropy.differsSince, peerPartition{id, part})
 		cu.antiEntropy.repairs.forget(peerPartition{id, part})
 		cu.verification.foundEqual(id, part)
 		if cu.isUnreceived(peerPartition{id, part}) &&
@@ -198,8 +202,8 @@ func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
 // treated as replaced.
 func (cu *CatchUp) Finish() {
 	m, _ := cu.env.Place.Member(cu.env.Self)
-	if cu.env.StartedEmpty && len(cu.awaited) == 0 &&
-		(cu.env.Topology == nil || m.Disk == cu.env.Config.Disk) {
+	hasCaughtUp := cu.env.StartedEmpty && len(cu.awaited) == 0
+	if hasCaughtUp && (cu.env.Topology == nil || m.Disk == cu.env.Config.Disk) {
 		cu.env.StartedEmpty = false
 		cu.env.Do(&replica.Work{Kind: replica.WorkCaughtUp, For: env.ForNothing})
 	}

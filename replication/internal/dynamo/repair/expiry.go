@@ -16,17 +16,19 @@ const (
 	sweepVotePoll    = 50 * time.Millisecond
 )
 
-// Expiry purges expired values. See package replica for the expiry index.
+// Expiry purges expired values. About once a minute it sweeps the expiry index (see package
+// replica), in steps of MaxSweepEntries. A linearizable key can change only by consensus, so a step
+// passes such keys to package linear, which deletes them with Paxos.
 type Expiry struct {
 	env    *env.Env
 	linear Linear
 
-	next  time.Duration
-	began time.Duration // start of the current step
-	busy  bool
-	due   *replica.ExpiryCursor // nil if no sweep is in progress
-	done  int64                 // last minute that has been swept
-	votes []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
+	next     time.Duration
+	began    time.Duration // start of the current step
+	busy     bool
+	due      *replica.ExpiryCursor // nil if no sweep is in progress
+	done     int64                 // last minute that has been swept
+	expiring []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
 }
 
 // sweepPhase returns when a node first checks for expired values. Nodes that start together thus
@@ -50,10 +52,10 @@ func (ex *Expiry) Tick() {
 
 	// Wait for the deletions of the last step, or requests would queue behind them.
 	if ex.env.Now.Since < ex.began+sweepVoteTimeout {
-		ex.votes = slices.DeleteFunc(ex.votes, func(v replica.Entry) bool {
+		ex.expiring = slices.DeleteFunc(ex.expiring, func(v replica.Entry) bool {
 			return !ex.linear.IsExpiring(v.Part, v.Key)
 		})
-		if len(ex.votes) > 0 {
+		if len(ex.expiring) > 0 {
 			ex.next = ex.env.Now.Since + sweepVotePoll
 			return
 		}
@@ -83,15 +85,16 @@ func (ex *Expiry) Tick() {
 func (ex *Expiry) sweepStepDone(w *replica.Work) {
 	ex.busy = false
 	ex.env.Counts.Expired += uint64(len(w.Result.Entries))
-	ex.votes = w.Result.Ended
-	for _, v := range ex.votes {
+	ex.expiring = w.Result.Ended
+	for _, v := range ex.expiring {
 		ex.linear.ExpireKey(v.Part, v.Key)
 	}
 	switch {
 	case w.Result.Err != nil:
 		ex.due = nil // retried later; the disk may be full
 	case ex.due.IsDone():
-		ex.due, ex.done = nil, ex.due.Until/replica.MinuteMillis
+		ex.done = ex.due.Until / replica.MinuteMillis
+		ex.due = nil
 	default:
 		ex.next = ex.env.Now.Since
 	}

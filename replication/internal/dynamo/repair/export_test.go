@@ -7,7 +7,7 @@ import (
 )
 
 // NextRequest returns when a stream sends its next request, or 0 if it has sent it.
-func NextRequest(p *pullOp) time.Duration { return p.askAt }
+func NextRequest(p *pullOp) time.Duration { return p.requestAt }
 
 // Backoffs returns the state of the repair backoff for each peer.
 func Backoffs(s *Services) map[ring.NodeID]*repairBackoff { return s.Backoff.of }

@@ -9,14 +9,24 @@ import (
 	"kvd/replication/ring"
 )
 
-// Handoff performs hinted handoff to all nodes with pending hints, and retargets hints after the
-// owners of a partition have changed.
+// Handoff delivers the writes that other nodes have missed. This is Dynamo's hinted handoff.
+//
+// When an owner of a key misses a write, the coordinator or a fallback replica stores a hint; see
+// package quorum. A hint names only the key and the node that lacks it, its target. When the target
+// is reachable, Handoff sends it the key's current object, and deletes the hint once the target has
+// acknowledged that. The target merges the object with its own, so a second delivery does no harm.
+//
+// There are two kinds of hints. Object hints are for the ordinary keys of quorum writes. Record
+// hints are for the Paxos records of linearizable keys; see replica.RecordHints. Each kind and
+// target has its own targetHandoff.
+//
+// Handoff also gives hints new targets when the owners of a partition change; see hintretarget.go.
 type Handoff struct {
 	env     *env.Env
 	backoff *Backoff
 
 	targets map[hintQueue]*targetHandoff
-	active  []*targetHandoff // in progress
+	active  []*targetHandoff // those with pending hints or work in progress
 
 	toRetarget   []ring.Partition // partitions whose hints may need new targets
 	nextRetarget time.Duration    // earliest time of the next WorkRetargetHints
@@ -28,43 +38,57 @@ type hintQueue struct {
 	kind replica.HintKind
 }
 
-// targetHandoff performs hinted handoff for one hintQueue. It reads a page of hints and sends their
-// objects as one window. A hint is deleted when the target has acknowledged its object. The window
-// doubles while acknowledgments arrive quickly, and halves when they time out or report a failure.
+// targetHandoff delivers the hints of one hintQueue. It goes through them in key order, which is
+// one pass, and repeats that until none is left. A pass consists of windows, one at a time:
+//
+//  1. tick reads the next hints, together with their objects.
+//  2. sendWindow sends all those objects without waiting.
+//  3. WriteAcked collects the acknowledgments.
+//  4. windowDone deletes the acknowledged hints. The others remain for the next pass.
+//
+// The size of the window adapts, much like the congestion window of TCP. It doubles while
+// acknowledgments arrive quickly, and halves when they time out or report a failure.
 type targetHandoff struct {
 	hintQueue
 	handoff   *Handoff
-	number    uint32                   // node.Number()
-	inFlight  map[uint64]replica.Entry // by message ID
+	number    uint32                   // node.Number(), by which stored hints name their target
+	inFlight  map[uint64]replica.Entry // hints that await their acknowledgment, by message ID
 	finished  []replica.Entry          // hints of this window that can be deleted
-	acceptors []acceptorState          // by partition, from before the page was read
-	reading   bool
-	page      []byte // storage key after which the next page starts
-	more      bool
-	window    int
-	next      time.Duration // earliest start of the next window
-	failed    bool          // a write of this window was rejected or lost
-	began     time.Duration // start of the window
-	acked     time.Duration // arrival of its latest acknowledgment
-	sendTime  time.Duration // of its largest object at slowLinkRate
-	fastest   time.Duration // of the windows of this pass; 0 before the first
-	deleting  bool          // a WorkHintDone is in progress
-	progress  time.Duration // when a hint was last deleted
+	acceptors []acceptorState          // only for record hints; by partition
 
-	// A target that lacks room keeps its hints for values, which every pass reads again.
+	reading  bool          // a WorkHintScan is in progress
+	cursor   []byte        // storage key of the last hint that this pass has read; nil at its start
+	more     bool          // further hints follow the cursor
+	window   int           // the number of hints to read at a time
+	next     time.Duration // earliest start of the next window
+	failed   bool          // a hint of this window was unreadable, rejected or lost
+	began    time.Duration // when the window was sent
+	acked    time.Duration // arrival of its latest acknowledgment
+	sendTime time.Duration // time to transmit its largest object at slowLinkRate
+	fastest  time.Duration // shortest time that a window of this pass took; 0 before the first
+	deleting bool          // a WorkHintDone is in progress
+	progress time.Duration // when a hint was last deleted
+
+	// A target that is short of disk space is sent only deletions. Its other hints remain, and
+	// every pass reads them again in vain. The passes for such a target are therefore spaced out.
 	passBegan time.Duration
-	nextPass  time.Duration // earliest start of the next pass over such a target's hints
+	nextPass  time.Duration // earliest start of the next pass for such a target
 }
 
 const (
 	handoffWindowMin = 4
 	handoffWindowMax = 2048
-	// The window grows if it is acknowledged at most handoffSoon later than the fastest one. Any
-	// further delay comes from queues, whatever the round trip is.
-	handoffSoon  = 50 * time.Millisecond
-	handoffLate  = 2 * time.Second // without any acknowledgment, the window fails
+	// The window grows only if it took at most handoffMaxQueueDelay longer than the fastest one.
+	// That one shows the round-trip time, so any further delay comes from queues.
+	handoffMaxQueueDelay = 50 * time.Millisecond
+	// A window fails after handoffTimeout without any acknowledgment. The timeout is extended by
+	// the time that its largest object needs at slowLinkRate, in bytes per second.
+	handoffTimeout = 2 * time.Second
+	slowLinkRate   = 1 << 20
+	// handoffPause follows a window that has failed. A tenth of it separates two passes.
 	handoffPause = time.Second
-	slowLinkRate = 1 << 20 // bytes per second
+	// After handoffStallTimeout without progress, anti-entropy runs despite pending hints.
+	handoffStallTimeout = 30 * time.Second
 )
 
 // tick starts and advances one handoff for each node with pending hints. It runs after every
@@ -80,24 +104,25 @@ func (hh *Handoff) tick() {
 		}
 	}
 
-	over := false
+	anyIsDone := false
 	for _, h := range hh.active {
 		h.tick(hh.env)
-		over = over || h.isDone(hh.env)
+		anyIsDone = anyIsDone || h.isDone(hh.env)
 	}
-
-	if over {
+	if anyIsDone {
 		hh.active = slices.DeleteFunc(hh.active, func(h *targetHandoff) bool {
 			return h.isDone(hh.env)
 		})
 	}
 }
 
+// begin activates the handoff to the node with the given number, which has new hints.
 func (hh *Handoff) begin(number uint32, kind replica.HintKind) {
-	m, member := hh.env.Place.ByNumber(number)
-	if !member || m.ID == hh.env.Self {
+	m, isMember := hh.env.Place.ByNumber(number)
+	if !isMember || m.ID == hh.env.Self {
 		return
 	}
+
 	queue := hintQueue{m.ID, kind}
 	h := hh.targets[queue]
 	if h == nil {
@@ -115,12 +140,16 @@ func (h *targetHandoff) isDone(e *env.Env) bool {
 	return !h.busy() && h.pending(e) == 0
 }
 
+// pending returns the number of stored hints.
 func (h *targetHandoff) pending(e *env.Env) int { return h.kind.Counts(e.Replica).Of(h.number) }
 
+// busy reports whether a window is in progress.
 func (h *targetHandoff) busy() bool { return h.reading || len(h.inFlight) > 0 || h.deleting }
 
+// tick fails a window that has timed out, and starts the next one when it is due.
 func (h *targetHandoff) tick(e *env.Env) {
-	if len(h.inFlight) > 0 && e.Now.Since > max(h.began, h.acked)+handoffLate+h.sendTime {
+	timeoutAt := max(h.began, h.acked) + handoffTimeout + h.sendTime
+	if len(h.inFlight) > 0 && e.Now.Since > timeoutAt {
 		for id := range h.inFlight {
 			e.End(id)
 		}
@@ -132,14 +161,14 @@ func (h *targetHandoff) tick(e *env.Env) {
 	if h.busy() || e.Now.Since < h.next || h.pending(e) == 0 || !e.Reachable(h.node) {
 		return
 	}
-
-	if h.page == nil {
+	if h.cursor == nil { // a new pass begins
 		if h.handoff.backoff.onlyDeletions(h.node) && e.Now.Since < h.nextPass {
 			return
 		}
 		h.passBegan = e.Now.Since
 	}
 
+	// A target that has been rejecting writes gets only a few, or none; see repairBackoff.
 	window := min(h.window, h.handoff.backoff.repairCredit(h.node))
 	if window == 0 {
 		return
@@ -149,18 +178,18 @@ func (h *targetHandoff) tick(e *env.Env) {
 	if h.kind == replica.RecordHints {
 		h.acceptors = appendAcceptors(h.acceptors[:0], e.Replica)
 	}
-
 	w := h.newWork(replica.WorkHintScan)
-	w.After = h.page
+	w.After = h.cursor
 	w.Limit = window
 	e.Do(w)
 }
 
-// acceptorState decides whether a record that is read later may be sent, and with which purge
-// generation. An acceptor that cannot vote may still have records that were deleted and purged.
+// acceptorState is the state of this node's Paxos acceptor for a partition. It is taken before the
+// records of a window are read, so that a record from before a purge of tombstones is never sent
+// with the generation from after it. The target would accept that, and resurrect a deleted key.
 type acceptorState struct {
-	canVote bool
-	gen     uint64
+	canVote bool   // if not, it may still have records that were deleted and purged elsewhere
+	gen     uint64 // the purge generation, which increases with each purge; see package cas
 }
 
 func appendAcceptors(dst []acceptorState, r *replica.Replica) []acceptorState {
@@ -180,6 +209,7 @@ func (h *targetHandoff) newWork(kind replica.WorkKind) *replica.Work {
 // Wake implements env.Operation. A handoff sets no timers, because tick drives it.
 func (h *targetHandoff) Wake(*env.Env) {}
 
+// workDone handles the result of reading or deleting the hints of a window.
 func (hh *Handoff) workDone(w *replica.Work) {
 	h := hh.targets[hintQueue{w.From, replica.HintKindOf(w)}]
 	if w.Kind == replica.WorkHintDone {
@@ -194,45 +224,64 @@ func (hh *Handoff) workDone(w *replica.Work) {
 	h.reading = false
 	if w.Result.Err != nil {
 		h.failed = true
-		h.windowDone(hh.env)
-		return
+	} else {
+		h.sendWindow(hh.env, w)
 	}
+	h.windowDone(hh.env) // the window is complete already if nothing was sent
+}
 
-	h.began = hh.env.Now.Since
+// sendWindow sends the objects of the hints that w has read.
+func (h *targetHandoff) sendWindow(e *env.Env, w *replica.Work) {
+	h.began = e.Now.Since
 	h.more = w.Result.More
 	h.failed = false
 	h.sendTime = 0
 
-	for _, e := range w.Result.Entries {
-		h.page = h.kind.Key(h.number, e.Part, e.Key)
+	for _, hint := range w.Result.Entries {
+		h.cursor = h.kind.Key(h.number, hint.Part, hint.Key)
 		switch {
-		case e.Corrupt:
+		case hint.Corrupt:
 			h.failed = true
-		case h.isObsolete(hh.env, &e):
-			h.finished = append(h.finished, e)
-		case !hh.backoff.onlyDeletions(h.node) || replica.MayFreeSpace(e.Key, e.Object):
-			h.send(hh.env, e)
+		case h.isObsolete(e, &hint):
+			h.finished = append(h.finished, hint)
+		case h.handoff.backoff.onlyDeletions(h.node) &&
+			!replica.MayFreeSpace(hint.Key, hint.Object):
+		// The target would reject the value. The hint stays until it has space again.
+		default:
+			h.send(e, hint)
 		}
 	}
 
-	if h.more && hh.isActive(h.node) {
-		announceHints(hh.env, h.node)
+	if h.more && h.handoff.isActive(h.node) {
+		announceHints(e, h.node)
 	}
-	h.windowDone(hh.env)
 }
 
-// isObsolete reports whether a hint has nothing to deliver. An older release cannot acknowledge a
-// record, and gets it by anti-entropy.
+// isObsolete reports whether a hint can be deleted without being delivered.
 func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
-	if hint.Object == nil { // it has been purged
+	if hint.Object == nil { // the key was deleted, and its tombstone has been purged
 		return true
 	}
-	return h.kind == replica.RecordHints && (!e.IsLinearizable(hint.Key) ||
-		replica.IsEncodedLegacy(hint.Key, hint.Object) || !h.acceptors[hint.Part].canVote ||
-		!e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part) ||
-		(e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale))
+	if h.kind != replica.RecordHints {
+		return false
+	}
+
+	// A record hint only spares anti-entropy some work. No guarantee depends on it, so it is
+	// dropped whenever it cannot simply be delivered.
+	switch {
+	case !e.IsLinearizable(hint.Key) || replica.IsEncodedLegacy(hint.Key, hint.Object):
+		return true // the key has no Paxos record
+	case !h.acceptors[hint.Part].canVote:
+		return true // the local record may be outdated; see acceptorState
+	case !e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part):
+		return true // one of the two nodes is no longer a replica
+	}
+	// An older release cannot acknowledge a record. ReleaseStale means that the node may have been
+	// upgraded since it last reported its release.
+	return e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale
 }
 
+// send sends the object or the record of one hint. The response arrives at WriteAcked.
 func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
 	m := env.Message{Kind: env.MsgWrite, Flags: env.FlagHandoff,
 		Durability: env.DurabilityOfRepair, Key: hint.Key, Object: hint.Object}
@@ -240,9 +289,11 @@ func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
 		m = env.Message{Kind: env.MsgCopies, Part: hint.Part, Digest: h.acceptors[hint.Part].gen,
 			Entries: []replica.Entry{hint}}
 	}
+
 	m.ID = e.NewID()
 	e.Begin(m.ID, h)
 	e.Send(h.node, env.ClassBulk, &m)
+
 	h.inFlight[m.ID] = hint
 	h.sendTime = max(h.sendTime, time.Duration(len(hint.Object))*time.Second/slowLinkRate)
 	h.handoff.backoff.spendRepairCredit(h.node, 1)
@@ -256,9 +307,11 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	if !ok || from != h.node {
 		return
 	}
+
 	delete(h.inFlight, m.ID)
 	e.End(m.ID)
 	h.acked = e.Now.Since
+
 	if m.Ack == env.AckOK {
 		h.finished = append(h.finished, hint)
 	} else {
@@ -268,8 +321,8 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	h.windowDone(e)
 }
 
-// windowDone deletes the delivered hints once a window is complete. After that, it adjusts the
-// window size and starts the next window.
+// windowDone does nothing until a window is complete. It then deletes the delivered hints. When
+// those are deleted, it is called again, adjusts the window size, and starts the next window.
 func (h *targetHandoff) windowDone(e *env.Env) {
 	if h.busy() {
 		return
@@ -284,26 +337,28 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 		return
 	}
 
-	// The deletions are throttled, and therefore do not count.
+	// The time of a window ends with its last acknowledgment. Deleting its hints is throttled local
+	// work, which says nothing about the target.
 	took := h.acked - h.began
 	if took > 0 && (h.fastest == 0 || took < h.fastest) {
 		h.fastest = took
 	}
-
 	switch {
 	case h.failed:
 		h.window = max(h.window/2, handoffWindowMin)
 		h.next = e.Now.Since + handoffPause
-	case took < h.fastest+handoffSoon:
+	case took < h.fastest+handoffMaxQueueDelay:
 		h.window = min(2*h.window, handoffWindowMax)
 	}
 
-	if !h.more {
-		h.page = nil
+	if !h.more { // the pass has ended
+		h.cursor = nil
 		h.fastest = 0
+		// The passes for a target that is short of space take at most a fifth of the time.
 		h.nextPass = e.Now.Since + max(handoffPause, 4*(e.Now.Since-h.passBegan))
 		h.next = max(h.next, e.Now.Since+handoffPause/10)
 	}
+
 	h.failed = false
 	h.tick(e)
 }
@@ -315,14 +370,17 @@ func (hh *Handoff) isActive(id ring.NodeID) bool {
 		hh.backoff.onlyDeletions(id) {
 		return false
 	}
-	last := hh.env.Link(id).Since
+
+	// The handoff has stalled if nothing has happened for long: the node has not connected, no hint
+	// has been deleted, and the node has not reported a full disk.
+	lastEvent := hh.env.Link(id).Since
 	for _, kind := range replica.HintKinds {
 		if h := hh.targets[hintQueue{id, kind}]; h != nil {
-			last = max(last, h.progress)
+			lastEvent = max(lastEvent, h.progress)
 		}
 	}
 	if r := hh.backoff.of[id]; r != nil {
-		last = max(last, r.full)
+		lastEvent = max(lastEvent, r.fullAt)
 	}
-	return hh.env.Now.Since < last+handoffStallTimeout
+	return hh.env.Now.Since < lastEvent+handoffStallTimeout
 }

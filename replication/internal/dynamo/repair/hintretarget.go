@@ -33,7 +33,7 @@ func (hh *Handoff) tickRetarget() {
 	if len(hh.toRetarget) == 0 || hh.env.Now.Since < hh.nextRetarget {
 		return
 	}
-	hh.nextRetarget = env.Never
+	hh.nextRetarget = env.Never // until hintsRetargeted has the result
 	w := &replica.Work{Kind: replica.WorkRetargetHints, For: env.ForRetarget}
 	for _, part := range hh.toRetarget {
 		w.Entries = append(w.Entries, replica.Entry{Part: part})

@@ -25,7 +25,7 @@ type Cleanup struct {
 	parts    []ring.Partition          // deletion not yet started
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
-	doing    int                       // WorkDropPartition in progress
+	running  int                       // WorkDropPartition in progress
 	// While isSending, more partitions are about to move away, and deletions start only once per
 	// dropInterval. Neighbouring partitions share SSTables, which compactions then rewrite once.
 	isSending bool
@@ -56,8 +56,7 @@ func (cl *Cleanup) tick() {
 
 	cl.next = env.Never
 	cl.parts = slices.DeleteFunc(cl.parts, func(part ring.Partition) bool {
-		if cl.doing == maxConcurrentDrops ||
-			!cl.env.Place.Move(part).Relieved(cl.reports.PulledFromHere(part), cl.env.IsLost) {
+		if cl.running == maxConcurrentDrops || !cl.isStreamedByMajority(part) {
 			cl.next = cl.env.Now.Since + leavePause
 			return false
 		}
@@ -66,9 +65,14 @@ func (cl *Cleanup) tick() {
 		return true
 	})
 
-	if cl.doing == 0 {
+	if cl.running == 0 {
 		cl.nextRound = cl.env.Now.Since + dropInterval
 	}
+}
+
+// isStreamedByMajority reports whether enough new owners have streamed a partition from this node.
+func (cl *Cleanup) isStreamedByMajority(part ring.Partition) bool {
+	return cl.env.Place.Move(part).Relieved(cl.reports.PulledFromHere(part), cl.env.IsLost)
 }
 
 // list lists the partitions that this node has left and not dropped yet.
@@ -88,7 +92,8 @@ func (cl *Cleanup) list() {
 		}
 		switch epoch := cl.env.Place.Stamp(part); {
 		case !cl.env.HasLeft(cl.env.Self, part):
-		case before[part] == epoch:
+		// There is nothing to delete.
+		case before[part] == epoch: // the deletion has started already
 			cl.dropping[part] = epoch
 		default:
 			cl.parts = append(cl.parts, part)
@@ -102,7 +107,7 @@ func (cl *Cleanup) list() {
 }
 
 func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
-	cl.doing++
+	cl.running++
 	cl.env.Do(&replica.Work{Kind: replica.WorkDropPartition, For: env.ForLeaving, Part: part,
 		Lower: lower, Durability: lsm.Sync})
 }
@@ -113,9 +118,10 @@ func (cl *Cleanup) pageDeleted(w *replica.Work) {
 		return
 	}
 
-	cl.doing--
+	cl.running--
 	switch {
-	case w.Stamp != cl.env.Place.Stamp(w.Part): // list lists it again if necessary
+	case w.Stamp != cl.env.Place.Stamp(w.Part):
+		// The owners have changed again. If the partition must still be deleted, list finds it.
 	case w.Result.Err != nil:
 		cl.reports.NoteFailed(w.Part, cl.env.Self) // so that the removal of this node need not wait
 		delete(cl.dropping, w.Part)

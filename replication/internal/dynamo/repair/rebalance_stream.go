@@ -21,11 +21,11 @@ type Incoming struct {
 	streams *Streams
 	reports Reports
 
-	epoch   uint64           // topology epoch for which the lists were made
-	todo    []ring.Partition // not yet examined
-	waiting []ring.Partition // no source is available
-	next    time.Duration    // when waiting is examined again
-	pulls   map[ring.Partition]bool
+	epoch   uint64                          // topology epoch for which the lists were made
+	todo    []ring.Partition                // not yet examined
+	waiting []ring.Partition                // no source is available
+	next    time.Duration                   // when waiting is examined again
+	pulls   map[ring.Partition]bool         // partitions with a running stream
 	failed  map[peerPartition]time.Duration // when a failed source may be retried
 }
 
@@ -142,27 +142,28 @@ func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
 // nextSource returns the node to stream a partition from next, or "" if none is available now.
 // isDone reports that no source remains. Mandatory sources, such as departing owners, come first.
 func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bool) {
-	isLeft := func(id ring.NodeID) bool {
-		return !in.reports.HasStreamed(part, id) &&
-			!in.env.IsLost(id)
+	isPending := func(id ring.NodeID) bool {
+		return !in.reports.HasStreamed(part, id) && !in.env.IsLost(id)
 	}
-	must := []ring.NodeID(nil)
-	others := []ring.NodeID(nil)
+
+	must := []ring.NodeID(nil)   // each of these is needed
+	others := []ring.NodeID(nil) // only some of these are needed
 	switch o := in.env.Place.Move(part); {
 	case o == nil:
+	// The move is complete.
 	case o.Phase == ring.Copying:
 		for _, d := range o.Duties(in.env.IsLost) {
 			if d.Who != in.env.Self {
 				continue
 			}
-			must = env.Pick(d.Whom, isLeft)
-			others = env.Pick(d.Others, isLeft)
+			must = env.Pick(d.Whom, isPending)
+			others = env.Pick(d.Others, isPending)
 			if len(d.Others)-len(others) >= d.Least {
 				others = nil
 			}
 		}
-	case !o.Moving() && slices.Contains(o.From, in.env.Self):
-		must = env.Pick(o.Left, isLeft)
+	case !o.Moving() && slices.Contains(o.From, in.env.Self): // after the move
+		must = env.Pick(o.Left, isPending)
 	}
 
 	from = in.fastest(part, must)

@@ -76,8 +76,8 @@ type Services struct {
 
 	sender        streamSender
 	legacy        legacyExchange
-	nextIngest    time.Duration
-	nextRateCheck time.Duration
+	nextIngest    time.Duration // when Streams.tickIngest must run again
+	nextRateCheck time.Duration // see followRateSettings
 }
 
 // Init connects and starts the subsystems.
@@ -93,6 +93,7 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 	s.Verification = Verification{env: e, antiEntropy: &s.AntiEntropy,
 		unverified:  make(map[ring.NodeID]ring.PartitionSet),
 		lostContact: make(map[ring.NodeID]uint32)}
+
 	s.Streams = Streams{env: e, reports: r, pageBytes: assumedPageBytes,
 		announced: make(map[ring.NodeID]bool), lastPage: make(map[ring.NodeID]time.Duration)}
 	s.sender = streamSender{env: e, reports: r, reading: make(map[streamID]bool)}
@@ -101,10 +102,12 @@ func (s *Services) Init(e *env.Env, r Reports, l Linear) {
 		pending: make(map[ring.Partition]bool), filled: make(map[ring.Partition]bool),
 		failed:    make(map[peerPartition]time.Duration),
 		fruitless: make(map[peerPartition]time.Duration)}
+
 	s.Incoming = Incoming{env: e, streams: &s.Streams, reports: r}
 	s.Cleanup = Cleanup{env: e, reports: r}
 	s.TombstoneGC = TombstoneGC{env: e}
 	s.Expiry = Expiry{env: e, linear: l, next: sweepPhase(e.Self)}
+
 	s.AntiEntropy.start()
 	s.CatchUp.start()
 	s.Verification.resetAll()
@@ -118,7 +121,7 @@ func (s *Services) Routes() env.Routes {
 	st := &s.Streams
 	return env.Routes{
 		Messages: env.MessageHandlers{
-			env.MsgSummary: ae.message, env.MsgRoots: ae.message,
+			env.MsgSummary: ae.handleMessage, env.MsgRoots: ae.handleMessage,
 			env.MsgLeaves: s.legacy.compareLeaves, env.MsgWant: s.legacy.want,
 			env.MsgRecords: s.legacyRecords,
 			env.MsgCollect: gc.message, env.MsgCollected: gc.message, env.MsgPurge: gc.message,
@@ -136,7 +139,7 @@ func (s *Services) Routes() env.Routes {
 
 func (s *Services) syncWorkDone(w *replica.Work) {
 	if w.Kind == replica.WorkBuild {
-		s.AntiEntropy.built(w)
+		s.AntiEntropy.buildDone(w)
 	} else {
 		s.legacy.workDone(w)
 	}
@@ -158,7 +161,7 @@ func (s *Services) tickStreams() {
 	hasMore := len(s.Recoveries.todo)+len(s.Repairs.fills)+len(s.Incoming.todo) > 0
 	s.nextIngest = s.Streams.tickIngest(hasMore)
 	if len(s.Streams.running) == 0 {
-		s.Streams.more = 0
+		s.Streams.extraPulls = 0
 	}
 	s.Recoveries.tick()
 	s.Repairs.tick()

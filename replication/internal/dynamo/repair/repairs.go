@@ -12,22 +12,25 @@ import (
 
 // Repairs streams the partitions that anti-entropy has found to differ. A partition has one source
 // at a time, so what several replicas have is sent only once.
+//
+// A fill is the first stream of a partition to an empty disk, which copies all of it. Other repairs
+// are small, and go first, because the reads of a filled partition count only after it has been
+// compared with the remaining replicas.
 type Repairs struct {
 	env     *env.Env
 	streams *Streams
 	catchUp *CatchUp
 
-	// fills are the first streams of an empty disk. The others go first, because the reads of a
-	// filled partition count only after it has been compared with the remaining replicas.
-	todo, fills []peerPartition
+	todo, fills []peerPartition // the queues of ordinary repairs and of fills
 	// pending has the queued and running partitions. The value is true for those that count for
-	// isCatchingUp.
+	// isCatchingUp: this node may have missed writes, and nothing suggests that the stream will
+	// fail.
 	pending map[ring.Partition]bool
 	running int                             // streams other than fills
 	filled  map[ring.Partition]bool         // awaited partitions that have had a complete stream
 	failed  map[peerPartition]time.Duration // when a stream may be tried again
-	// fruitless is like failed, for a stream that has read much and found nothing. Trees may differ
-	// for long, for example by the records of an acceptor that cannot recover.
+	// fruitless is like failed, for a stream that has read much and found nothing to copy. Trees
+	// may differ for long, for example by the records of an acceptor that cannot recover.
 	fruitless map[peerPartition]time.Duration
 
 	hintsUntil time.Duration // until when hints are expected
@@ -62,7 +65,7 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 	_, isPending := rp.pending[at.part]
 	retryAt, hasFailed := rp.failed[at]
 	isInDoubt := rp.catchUp.isInDoubt(at)
-	if !isInDoubt {
+	if !isInDoubt { // otherwise even a stream that copies nothing is useful, as evidence
 		retryAt = max(retryAt, rp.fruitless[at])
 	}
 	if isPending || e.Now.Since < max(retryAt, rp.resumeAt) {
@@ -80,8 +83,7 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 
 // tick starts streams up to the concurrency limit, of which it leaves half to fills and moves.
 func (rp *Repairs) tick() {
-	for len(rp.todo) > 0 && rp.streams.mayStart(false) &&
-		(rp.running == 0 || (rp.pause == 0 && rp.running < rp.streams.limit()/2)) {
+	for len(rp.todo) > 0 && rp.streams.mayStart(false) && rp.mayStartOrdinary() {
 		at := rp.todo[0]
 		rp.todo = rp.todo[1:]
 		rp.start(at, false)
@@ -93,15 +95,24 @@ func (rp *Repairs) tick() {
 	}
 }
 
+// mayStartOrdinary reports whether another repair from todo may run. While the disk refuses writes,
+// only one does.
+func (rp *Repairs) mayStartOrdinary() bool {
+	return rp.running == 0 || (rp.pause == 0 && rp.running < rp.streams.limit()/2)
+}
+
 // isNeeded reports whether a queued repair should still run. If not, a later round decides again.
 func (rp *Repairs) isNeeded(at peerPartition) bool {
 	e := rp.env
-	_, differs := rp.catchUp.antiEntropy.differs[at] // a change of the owners clears it too
-	if e.DiskOf(e.Self).LacksRoom() && !rp.streams.isCurrent(at.peer) {
+	_, differs := rp.catchUp.antiEntropy.differsSince[at] // a change of the owners clears it too
+	if e.DiskOf(e.Self).LacksRoom() && !rp.streams.supportsSelection(at.peer) {
 		return false // an older release would send its values too
 	}
-	return differs && e.Reachable(at.peer) && e.Now.Since >= rp.resumeAt &&
-		(!rp.awaitsHints() || len(rp.catchUp.awaited[at.part]) > 0)
+	if !differs || !e.Reachable(at.peer) || e.Now.Since < rp.resumeAt {
+		return false
+	}
+	isAwaited := len(rp.catchUp.awaited[at.part]) > 0 // an empty disk does not wait for hints
+	return !rp.awaitsHints() || isAwaited
 }
 
 func (rp *Repairs) start(at peerPartition, isFill bool) {
@@ -120,6 +131,7 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 		t.Flags |= replica.OnlyDeletions
 		t.isNew = false
 	}
+
 	if !t.isNew {
 		rp.running++
 	}
@@ -127,6 +139,7 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 	rp.streams.start(t, func(o outcome) { rp.ended(&t, began, o) })
 }
 
+// ended handles the outcome of a stream, and decides when its partition may be repaired again.
 func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 	at := peerPartition{t.peer, t.part}
 	now := rp.env.Now.Since
@@ -148,7 +161,8 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 		return
 	case o.hasAll:
 		rp.forget(at)
-		if !o.hasWritten && !t.isNew && !t.Flags.Has(replica.OnlyDeletions) {
+		isFruitless := !o.hasWritten && !t.isNew && !t.Flags.Has(replica.OnlyDeletions)
+		if isFruitless {
 			pause := time.Duration(o.scanned/fruitlessRate) * time.Second
 			rp.fruitless[at] = now + min(pause, maxFruitlessPause)
 		}

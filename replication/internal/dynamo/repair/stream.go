@@ -15,6 +15,10 @@ import (
 // (Repairs). At the end, the receiver durably has everything that the sender had at the start.
 // Later writes arrive by normal replication.
 //
+// The receiver drives the stream with requests, its pulls, and the sender responds with pages of
+// objects. A leaf of the Merkle tree is complete if the receiver has all that the sender has in it.
+// The receiver is on the left:
+//
 //	pull  ──►          the receiver's Merkle root
 //	      ◄── pulled   the end of the stream if the roots are equal, or else the sender's leaves
 //	pull  ──►          the complete leaves, and hashes of the other objects in a key range
@@ -30,13 +34,13 @@ type Streams struct {
 	env     *env.Env
 	reports Reports
 
-	running   []*pullOp
-	pulls     int       // streams with isActive set
-	filling   []*pullOp // those of them whose pages are ingested
-	parked    int       // see pullOp.park
-	more      int       // allowed active streams beyond minPulls
-	pageBytes int       // decaying maximum of the pages received
-	queue     ingestQueue
+	running    []*pullOp
+	pulls      int       // streams with isActive set
+	filling    []*pullOp // those of them whose pages are ingested; see ingestQueue
+	parked     int       // streams that only wait for an ingestion
+	extraPulls int       // allowed active streams beyond minPulls; see adapt
+	pageBytes  int       // decaying maximum of the pages received
+	queue      ingestQueue
 
 	// announced has the peers that have sent env.FlagStreams on their current connection. Nodes
 	// with a fixed placement report no protocol version.
@@ -55,7 +59,7 @@ type transfer struct {
 
 // outcome is the result of a stream.
 type outcome struct {
-	hasAll     bool
+	hasAll     bool        // this node durably has all that the sender had at the start
 	hasWritten bool        // a page with objects went to a WorkMergePage
 	faulty     ring.NodeID // node whose storage error ended the stream
 	cause      env.Ack     // that error
@@ -83,8 +87,8 @@ const (
 func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 	e := st.env
 	p := &pullOp{streams: st, transfer: t, id: e.NewID(), epoch: e.Place.Stamp(t.part),
-		isLegacy: !st.isCurrent(t.peer), progress: e.Now.Since, came: make(map[string]pageEnd),
-		ingests: t.isNew && st.mayIngest(), ended: ended}
+		isLegacy: !st.supportsSelection(t.peer), progress: e.Now.Since,
+		arrived: make(map[string]pageEnd), ingests: t.isNew && st.mayIngest(), ended: ended}
 	if p.isLegacy {
 		p.splitLegacy()
 	} else if tree, _ := e.Replica.Tree(t.part); t.needsComparison(tree) {
@@ -100,7 +104,7 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 
 	st.running = append(st.running, p)
 	e.Begin(p.id, p)
-	p.ask(e)
+	p.sendRequest(e)
 	p.alarm.Set(e, p.id, e.Now.Since+PullTimeout)
 	return p
 }
@@ -115,8 +119,8 @@ func (t *transfer) needsComparison(tree *ring.Tree) bool {
 	return !t.isNew || !hasFew
 }
 
-// isCurrent reports whether a peer understands a replica.Selection.
-func (st *Streams) isCurrent(id ring.NodeID) bool {
+// supportsSelection reports whether a peer understands a replica.Selection.
+func (st *Streams) supportsSelection(id ring.NodeID) bool {
 	return st.announced[id] || st.env.HasProtocol(id, env.SelectiveStreams)
 }
 
@@ -144,7 +148,7 @@ func (st *Streams) mayStart(isNew bool) bool {
 	if len(st.running)-st.parked >= st.limit() {
 		return false
 	}
-	return !isNew || (st.pulls < minPulls+st.more && !st.isQueueFull())
+	return !isNew || (st.pulls < minPulls+st.extraPulls && !st.isQueueFull())
 }
 
 // adapt adjusts the number of active streams after p has received the page m. These streams share
@@ -153,13 +157,14 @@ func (st *Streams) mayStart(isNew bool) bool {
 func (st *Streams) adapt(p *pullOp, m *env.Message) {
 	st.pageBytes = max(env.EntriesBytes(m.Entries), st.pageBytes-st.pageBytes/16)
 	switch {
-	case m.Millis > 0:
-		st.more = 0
+	case m.Millis > 0: // the sender is throttled
+		st.extraPulls = 0
 	case !p.isNew:
+	// Only streams that copy a whole partition adjust the number.
 	case p.atEnd:
-		st.more = min(st.more+1, PullAhead/minPullBytes)
-	case !p.awaits && len(m.Entries) > 0:
-		st.more /= 2
+		st.extraPulls = min(st.extraPulls+1, PullAhead/minPullBytes)
+	case !p.awaitsPages && len(m.Entries) > 0: // the partition needs a further request
+		st.extraPulls /= 2
 	}
 }
 
@@ -186,9 +191,12 @@ func (st *Streams) nextPullSlot(p *pullOp) time.Duration {
 	if p.Flags.Has(replica.Urgent) {
 		return now
 	}
+
+	// free is when the throttles of both nodes allow a request. A stream keeps a slot that it has
+	// been given, unless they have imposed a long delay since.
 	free := max(now+st.env.Throttle.Delay(now), l.PullAt)
 	if p.hasSlot && free < now+stats.BurstDuration {
-		return max(free, p.askAt)
+		return max(free, p.requestAt)
 	}
 	slot := max(free, l.NextPullSlot)
 	l.NextPullSlot = slot + min(free-now, stats.BurstDuration)
@@ -209,6 +217,7 @@ func (st *Streams) workDone(w *replica.Work) {
 	case w.Kind == replica.WorkIngest:
 		st.ingested(w)
 	case !isRunning:
+		// The stream has ended meanwhile.
 	case w.Kind == replica.WorkHashObjects:
 		p.hashed(st.env, w)
 	case w.Result.Durable || w.Result.Err != nil:

@@ -48,8 +48,10 @@ func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
 // can be ingested. Otherwise they would wait in vain, and then be written in one burst.
 func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
 	maxRate float64) bool {
-	return l.Enough > 0 && now >= q.retryAt &&
-		(maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.Least))
+	if l.Enough <= 0 || now < q.retryAt {
+		return false
+	}
+	return maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.Least)
 }
 
 type queuedPage struct {
@@ -68,9 +70,9 @@ func (st *Streams) mayIngest() bool {
 // while the pages of the next are collected.
 func (st *Streams) ingestLimits() replica.IngestLimits {
 	l := st.env.Replica.IngestLimits(st.env.Now.Since < st.queue.busyUntil)
-	if most := st.env.Config.BackgroundBytes() / 2; l.Enough > most {
-		l.Enough = most
-		l.Least = min(l.Least, most/2)
+	if maxBytes := st.env.Config.BackgroundBytes() / 2; l.Enough > maxBytes {
+		l.Enough = maxBytes
+		l.Least = min(l.Least, maxBytes/2)
 	}
 	return l
 }
@@ -119,7 +121,8 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	if len(q.pages) == 0 || q.running {
 		return env.Never
 	}
-	if !st.isQueueFull() && st.env.Now.Since < q.due && (hasMore || len(st.filling) > 0) {
+	expectsPages := hasMore || len(st.filling) > 0
+	if !st.isQueueFull() && st.env.Now.Since < q.due && expectsPages {
 		return q.due
 	}
 
@@ -129,9 +132,9 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 		return min(q.due, first.progress+maxGapWait)
 	}
 
-	least := q.limits.Least
+	minBytes := q.limits.Least // less is not worth an ingestion
 	st.restartQueue()
-	if size >= least && st.mayIngest() {
+	if size >= minBytes && st.mayIngest() {
 		q.running = true
 		st.env.Do(&replica.Work{Kind: replica.WorkIngest, For: env.ForPull, Pages: pages})
 	} else {
@@ -166,7 +169,7 @@ func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.W
 	isAwaited := false
 	if incomplete != nil {
 		first = incomplete.part
-		isAwaited = incomplete.awaits
+		isAwaited = incomplete.awaitsPages
 	}
 
 	for _, page := range q.pages {
@@ -215,7 +218,7 @@ func (st *Streams) finishPages(pages []*replica.Work) {
 		}
 
 		switch {
-		case page.Result.Changed:
+		case page.Result.Changed: // it was ingested
 			page.Result.Durable = true
 			st.workDone(page)
 		case page.Stamp != st.env.Place.Stamp(page.Part): // Env.Do would give it the new epoch

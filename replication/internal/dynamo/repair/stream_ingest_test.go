@@ -17,11 +17,11 @@ func TestIngestionAvoidsGapsButNotForStalledStream(t *testing.T) {
 		incomplete pullOp
 		want       []ring.Partition
 	}{
-		"keeps the end": {pullOp{transfer: transfer{part: 4}, progress: now, awaits: true},
+		"keeps the end": {pullOp{transfer: transfer{part: 4}, progress: now, awaitsPages: true},
 			[]ring.Partition{3, 1, 2}},
-		"awaits a page":   {pullOp{transfer: transfer{part: 2}, progress: now, awaits: true}, nil},
+		"awaits a page":   {pullOp{transfer: transfer{part: 2}, progress: now, awaitsPages: true}, nil},
 		"a paused stream": {pullOp{transfer: transfer{part: 2}, progress: now}, []ring.Partition{3, 1, 5, 2}},
-		"a stalled stream": {pullOp{transfer: transfer{part: 2}, progress: now - maxGapWait, awaits: true},
+		"a stalled stream": {pullOp{transfer: transfer{part: 2}, progress: now - maxGapWait, awaitsPages: true},
 			[]ring.Partition{3, 1, 5, 2}},
 	} {
 		st := Streams{env: &env.Env{Now: env.Instant{Since: now}}, filling: []*pullOp{&c.incomplete}}

@@ -32,7 +32,8 @@ func (p *pullOp) splitLegacy() {
 	}
 }
 
-func (p *pullOp) askLegacyRecords(e *env.Env) {
+// requestLegacyRecords requests the next page of Paxos records.
+func (p *pullOp) requestLegacyRecords(e *env.Env) {
 	e.Send(p.peer, env.ClassRequest,
 		&env.Message{Kind: env.MsgRecords, ID: p.id, Part: p.part, Key: p.next, Digest: p.Gen})
 }

@@ -11,36 +11,38 @@ import (
 	"kvd/replication/ring"
 )
 
-// pullOp is the receiving side of one stream.
+// pullOp is the receiving side of one stream; stream.go describes the protocol. sendRequest begins
+// a request, receive handles the responses, store makes each page durable, and advance decides
+// whether to request more or to end. Wake repeats a request that was lost.
 type pullOp struct {
 	transfer
-	streams  *Streams
-	id       uint64
-	epoch    uint64
-	isLegacy bool          // see stream_legacy.go
-	progress time.Duration // when a request was last sent, or a page arrived or was merged
-	silent   int           // consecutive timeouts
-	waits    int           // those of them at which the sender was still reading
-	alarm    env.Alarm
-	askAt    time.Duration // time of the next request; 0 if it has been sent
-	hasSlot  bool          // askAt is a slot from Streams.nextPullSlot
+	streams   *Streams
+	id        uint64
+	epoch     uint64        // partition epoch at the start
+	isLegacy  bool          // see stream_legacy.go
+	progress  time.Duration // when a request was last sent, or a page arrived or was merged
+	timeouts  int           // consecutive timeouts
+	waits     int           // those of them at which the sender was still reading
+	alarm     env.Alarm
+	requestAt time.Duration // time of the next request; 0 if it has been sent
+	hasSlot   bool          // requestAt is a slot from Streams.nextPullSlot
 
 	comparisons int        // remaining comparisons of leaves before pages are requested
 	compared    *ring.Tree // the local tree when the sender's leaves were requested
 
-	next    []byte             // first key of the next expected page
-	awaits  bool               // requested pages are outstanding
-	atEnd   bool               // the last page has arrived, or the stream has failed
-	came    map[string]pageEnd // pages that arrived out of order, by first key
-	hashing int                // WorkHashObjects in progress, which the scheduler may delay
-	merging int                // pages that are not durable yet
-	queued  int                // those of them that await an ingestion
-	size    int                // bytes of the others
-	runs    runFinder
+	next        []byte             // first key of the next expected page
+	awaitsPages bool               // requested pages are outstanding
+	atEnd       bool               // the last page has arrived, or the stream has failed
+	arrived     map[string]pageEnd // pages that arrived out of order, by first key
+	hashing     int                // WorkHashObjects in progress, which the scheduler may delay
+	merging     int                // pages that are not durable yet
+	queued      int                // those of them that await an ingestion
+	size        int                // bytes of the others
+	runs        runFinder          // see stream_tiering.go
 
 	ingests      bool // pages go to the ingestQueue
 	isActive     bool // it expects objects, and so has a share of PullAhead
-	isParked     bool
+	isParked     bool // see park
 	isIncomplete bool // some objects were not stored
 
 	outcome outcome
@@ -58,10 +60,10 @@ const (
 	// each repetition, because a large value may take longer than that on a slow link.
 	PullTimeout = 2 * time.Second
 	pullTries   = 3  // repetitions after which the stream fails
-	maxWaits    = 60 // after that, the read of the sender is taken to hang
+	maxWaits    = 60 // repetitions after which a sender that is still reading is taken to hang
 	// maxQueueWait limits how long the pages of other streams postpone a timeout.
 	maxQueueWait = 30 * time.Second
-	pullSoon     = 20 * time.Millisecond
+	pullSoon     = 20 * time.Millisecond // the shortest pause before a request is repeated
 	// maxComparisons limits the comparisons of the leaves of a partition that is being written.
 	maxComparisons = 4
 )
@@ -94,8 +96,8 @@ func (p *pullOp) fail(e *env.Env) {
 	p.advance(e)
 }
 
-// blame is fail for the storage error of a node.
-func (p *pullOp) blame(e *env.Env, faulty ring.NodeID, cause env.Ack) {
+// failWithFault is fail for the storage error of a node.
+func (p *pullOp) failWithFault(e *env.Env, faulty ring.NodeID, cause env.Ack) {
 	if cause != env.AckStale {
 		p.outcome.faulty = faulty
 		p.outcome.cause = cause
@@ -124,25 +126,26 @@ func (p *pullOp) newWork(kind replica.WorkKind) *replica.Work {
 	return w
 }
 
-// askIn schedules the next request.
-func (p *pullOp) askIn(e *env.Env, d time.Duration) {
-	p.askAt = e.Now.Since + d
+// scheduleRequest schedules the next request.
+func (p *pullOp) scheduleRequest(e *env.Env, d time.Duration) {
+	p.requestAt = e.Now.Since + d
 	p.hasSlot = false
-	p.alarm.Set(e, p.id, p.askAt)
+	p.alarm.Set(e, p.id, p.requestAt)
 }
 
-// ask begins the next request. One for pages first hashes the local objects from p.next on.
-func (p *pullOp) ask(e *env.Env) {
+// sendRequest begins the next request, or schedules it if the throttle requires a delay. A request
+// for pages first hashes the local objects from p.next on.
+func (p *pullOp) sendRequest(e *env.Env) {
 	if at := p.streams.nextPullSlot(p); at > e.Now.Since {
-		p.askAt = at
+		p.requestAt = at
 		p.hasSlot = true
 		p.progress = max(p.progress, at)
 		p.alarm.Set(e, p.id, at)
 		return
 	}
 
-	p.awaits = true
-	p.askAt = 0
+	p.awaitsPages = true
+	p.requestAt = 0
 	p.hasSlot = false
 	if p.Flags.Has(replica.ForRepair) {
 		p.Gen = e.Replica.PurgeGeneration(p.part)
@@ -150,15 +153,16 @@ func (p *pullOp) ask(e *env.Env) {
 
 	switch {
 	case p.isLegacy && p.Flags.Has(replica.NoObjects):
-		p.askLegacyRecords(e)
+		p.requestLegacyRecords(e)
 	case p.comparisons > 0:
 		p.compared, _ = e.Replica.Tree(p.part)
-		p.request(e, replica.OnlyLeaves, new(env.Message))
+		p.sendPull(e, replica.OnlyLeaves, new(env.Message))
 	default:
 		p.hash(e)
 	}
 }
 
+// hash starts to hash the local objects, so that the sender can omit those that this node has.
 func (p *pullOp) hash(e *env.Env) {
 	w := p.newWork(replica.WorkHashObjects)
 	w.Lower = p.next
@@ -178,30 +182,33 @@ func (p *pullOp) hash(e *env.Env) {
 func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 	p.hashing--
 	p.progress = max(p.progress, e.Now.Since)
+
 	switch {
 	case p.atEnd:
+		// The stream has ended or failed meanwhile.
 	case p.isStale(e):
 		p.fail(e)
 	case w.Result.Err != nil:
-		p.blame(e, e.Self, env.AckOf(w.Result.Err))
+		p.failWithFault(e, e.Self, env.AckOf(w.Result.Err))
 	case w.Result.Later:
-		p.awaits = false
-		p.askIn(e, sourceRetryPause)
+		p.awaitsPages = false
+		p.scheduleRequest(e, sourceRetryPause)
 	default:
 		e.Throttle.ChargeScan(e.Now.Since, w.Result.Read)
 		p.outcome.scanned += int64(w.Result.Read)
 		size := p.streams.share()
-		// The request mainly compares the Merkle roots, or its values will be refused.
+		// Ask for little if the request mainly compares the Merkle roots, or if this node will
+		// refuse the values for lack of space.
 		if !p.isActive || e.DiskOf(e.Self).LacksRoom() {
 			size = min(size, minPullBytes)
 		}
-		p.request(e, 0,
+		p.sendPull(e, 0,
 			&env.Message{Key: w.Lower, Upper: w.Upper, Limit: uint64(size), Body: w.Value})
 	}
 }
 
-// request completes and sends a MsgPull.
-func (p *pullOp) request(e *env.Env, extra replica.StreamFlags, m *env.Message) {
+// sendPull completes and sends a MsgPull.
+func (p *pullOp) sendPull(e *env.Env, extra replica.StreamFlags, m *env.Message) {
 	m.Kind = env.MsgPull
 	m.ID = p.id
 	m.Part = p.part
@@ -231,15 +238,15 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	case p.isStale(e):
 		p.fail(e)
 	case m.Ack == env.AckStale: // the epochs differ, or tombstones were purged during the read
-		p.askIn(e, pullSoon)
+		p.scheduleRequest(e, pullSoon)
 	case m.Ack == env.AckOverloaded: // the sender is still reading for an earlier request
 		p.waits++
 		if p.waits < maxWaits {
 			p.progress = e.Now.Since
-			p.silent = 0
+			p.timeouts = 0
 		}
 	case m.Ack != env.AckOK:
-		p.blame(e, p.peer, m.Ack)
+		p.failWithFault(e, p.peer, m.Ack)
 	case !p.acceptsSender(h):
 		p.fail(e)
 	case m.Flags&env.FlagLeaves != 0:
@@ -253,29 +260,32 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 // its disk, or purged tombstones, since it was chosen.
 func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
 	needsVote := t.Flags.Has(replica.WithRecords) && !t.Flags.Has(replica.ForRepair|replica.Urgent)
-	return (h.Promise.Whole || !needsVote) && (h.Promise.Gen == t.Gen || !t.isRecovery)
+	if needsVote && !h.Promise.Whole {
+		return false
+	}
+	return !t.isRecovery || h.Promise.Gen == t.Gen
 }
 
 // compareLeaves excludes the leaves that are equal from the stream. A leaf is chosen by hash, so a
 // single one that differs makes both nodes read the partition. In a partition that is being
 // written, it may differ only by a write in flight, and is therefore compared again after a pause.
 func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
-	if p.comparisons == 0 || p.askAt > 0 {
+	if p.comparisons == 0 || p.requestAt > 0 {
 		return // a duplicate
 	}
 
 	p.progress = e.Now.Since
-	p.silent = 0
+	p.timeouts = 0
 	p.comparisons--
 	current, _ := e.Replica.Tree(p.part)
 	switch left := completeLeaves(&p.Complete, h.Leaves, p.compared, current); {
-	case left == 0:
+	case left == 0: // nothing to copy; an empty last page ends the stream
 		p.receivePage(e, new(env.Message), h)
 	case p.comparisons > 0 && !p.isNew && isBeingWritten(e, p.part) && !e.HasLeft(p.peer, p.part):
-		p.askIn(e, pullSoon<<(maxComparisons-1-p.comparisons))
+		p.scheduleRequest(e, pullSoon<<(maxComparisons-1-p.comparisons))
 	default:
 		p.comparisons = 0
-		p.ask(e)
+		p.sendRequest(e)
 	}
 }
 
@@ -293,17 +303,23 @@ func completeLeaves(complete *replica.LeafSet, theirs []ring.LeafSum, ours ...*r
 	return left
 }
 
+// receivePage stores a page, and records which part of the key range has arrived.
 func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	p.progress = e.Now.Since
-	p.silent = 0
+	p.timeouts = 0
 	p.waits = 0
 	p.isIncomplete = p.isIncomplete || h.Omitted > 0
-	p.came[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
+	p.arrived[string(m.Key)] = pageEnd{bytes.Clone(m.Upper), m.Flags&env.FlagMore != 0}
 
-	for end, came := p.came[string(p.next)]; came && !p.atEnd; end, came = p.came[string(p.next)] {
-		delete(p.came, string(p.next))
+	// Pages may arrive out of order. Advance p.next over those that follow it without a gap.
+	for !p.atEnd {
+		end, hasArrived := p.arrived[string(p.next)]
+		if !hasArrived {
+			break
+		}
+		delete(p.arrived, string(p.next))
 		p.next = end.next
-		p.awaits = end.more
+		p.awaitsPages = end.more
 		if len(end.next) == 0 {
 			p.stopReceiving()
 		}
@@ -364,7 +380,7 @@ func (p *pullOp) stored(e *env.Env, w *replica.Work) {
 	case p.isStale(e):
 		p.fail(e)
 	case w.Result.Err != nil:
-		p.blame(e, e.Self, env.AckOf(w.Result.Err))
+		p.failWithFault(e, e.Self, env.AckOf(w.Result.Err))
 	default:
 		p.advance(e)
 	}
@@ -379,8 +395,8 @@ func (p *pullOp) advance(e *env.Env) {
 	case p.atEnd && p.merging == 0:
 		p.end(e)
 	case p.queued > 0 && p.streams.isQueueFull(): // tickIngest calls advance again
-	case !p.atEnd && !p.awaits && p.askAt == 0 && p.size <= p.streams.share()/2:
-		p.ask(e)
+	case !p.atEnd && !p.awaitsPages && p.requestAt == 0 && p.size <= p.streams.share()/2:
+		p.sendRequest(e)
 	}
 }
 
@@ -388,9 +404,10 @@ func (p *pullOp) advance(e *env.Env) {
 // other streams, so the time runs only while the peer sends none at all.
 func (p *pullOp) timeout() time.Duration {
 	busyUntil := min(p.streams.lastPage[p.peer], p.progress+maxQueueWait)
-	return max(p.progress, busyUntil) + PullTimeout<<min(p.silent, pullTries-1)
+	return max(p.progress, busyUntil) + PullTimeout<<min(p.timeouts, pullTries-1)
 }
 
+// Wake sends a scheduled request, repeats one that has timed out, or fails the stream.
 func (p *pullOp) Wake(e *env.Env) {
 	now := e.Now.Since
 	if !p.alarm.IsDue(e) || p.atEnd {
@@ -398,20 +415,20 @@ func (p *pullOp) Wake(e *env.Env) {
 	}
 
 	switch isLost := now >= p.timeout() && p.merging == 0 && p.hashing == 0; {
-	case p.isStale(e), !e.Reachable(p.peer), isLost && p.silent == pullTries:
+	case p.isStale(e), !e.Reachable(p.peer), isLost && p.timeouts == pullTries:
 		p.fail(e)
 		return
 	case isLost:
-		p.silent++
+		p.timeouts++
 		p.progress = now
-		p.ask(e)
-	case p.askAt > 0 && now >= p.askAt:
-		p.ask(e)
+		p.sendRequest(e)
+	case p.requestAt > 0 && now >= p.requestAt:
+		p.sendRequest(e)
 	}
 
 	next := min(max(p.timeout(), now+PullTimeout/8), now+PullTimeout)
-	if p.askAt > 0 {
-		next = min(next, p.askAt)
+	if p.requestAt > 0 {
+		next = min(next, p.requestAt)
 	}
 	p.alarm.Set(e, p.id, next)
 }

@@ -40,11 +40,12 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 	switch {
 	case ss.env.Stored < ss.env.Place.Stamp(m.Part):
 		response.Ack = env.AckStale
-	case ss.reading[streamID{from, m.ID}] && !step.OmitHeader:
+	case ss.reading[streamID{from, m.ID}] && !step.OmitHeader: // a repeat of the running request
 		response.Ack = env.AckOverloaded
 	case len(m.Key) == 0 && !step.Flags.Has(replica.WithRecords) &&
 		m.Digest == ss.env.Replica.Root(m.Part) && m.Digest != replica.UnknownRoot:
-		// Without records, equal roots need no promise, and so no storage work.
+		// The roots are equal, so an empty response ends the stream. A stream with records would
+		// also need the acceptor's Paxos promise, which takes storage work.
 		if !step.OmitHeader {
 			response.Flags = env.FlagStreams
 			response.Notes = step.Header.AppendTo(nil)
@@ -93,7 +94,7 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 
 	class := env.ClassBulk
 	if step.IsEqual || step.Flags.Has(replica.OnlyLeaves) {
-		class = env.ClassRequest // behind pages, the leaves would be outdated
+		class = env.ClassRequest // in the queue behind bulk pages, the leaves would become outdated
 	}
 	if step.Flags.Has(replica.OnlyLeaves) && !step.IsEqual {
 		m.Flags |= env.FlagLeaves

@@ -7,6 +7,10 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
+// With tiering, a node keeps cold SSTables in an object store; their objects are remote. The sender
+// of a stream flags these objects. The receiver finds runs, key ranges that are mostly remote, so
+// that it can keep the same ranges remote.
+
 // flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
 // data that was read does not, because it says nothing about the keys between its entries.
 func (ss *streamSender) flagsRemote(w *replica.Work) bool {
@@ -89,8 +93,11 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		f.side = side
 	}
 
-	switch isLast := len(m.Upper) == 0; {
-	case isLast && (f.side == 1 || (f.side == 0 && f.balance > 0)), f.balance == runBound:
+	// Report the part of a remote run that later pages cannot change any more.
+	isLast := len(m.Upper) == 0
+	isInRun := f.side == 1 || (f.side == 0 && f.balance > 0)
+	switch {
+	case isLast && isInRun, f.balance == runBound:
 		report(f.next)
 	case f.side == 1:
 		report(f.boundary)

@@ -44,7 +44,7 @@ type TombstoneGC struct {
 	busy      bool          // a page is being read
 	round     *collectRound
 
-	clock   replica.GraceClock             // as of the start of the node
+	clock   replica.GraceClock             // measures grace periods; as of the start of the node
 	upSince map[ring.NodeID]time.Duration  // of the peers that are alive and connected
 	lagging map[ring.Partition]ring.NodeID // see Tombstones.Lagging
 	counter tombstoneCounter
@@ -52,14 +52,14 @@ type TombstoneGC struct {
 
 // collectRound checks one page of tombstones with the nodes that can hold their keys.
 type collectRound struct {
-	id      uint64
-	part    ring.Partition
-	entries []replica.Entry
-	epoch   uint64        // of the partition
-	asked   []ring.NodeID // the nodes that must confirm each entry
-	agreed  []int         // for each entry, how many of them have
-	gen     uint64        // the owners' highest purge generation; see package cas
-	waiting map[ring.NodeID]bool
+	id         uint64
+	part       ring.Partition
+	entries    []replica.Entry
+	epoch      uint64        // of the partition
+	confirmers []ring.NodeID // the nodes that must confirm each entry
+	agreed     []int         // for each entry, how many of them have
+	gen        uint64        // the owners' highest purge generation; see package cas
+	waiting    map[ring.NodeID]bool
 }
 
 const (
@@ -91,6 +91,7 @@ func (gc *TombstoneGC) start() {
 	}
 }
 
+// tick ends a round that has timed out, and reads the next page of tombstones when it is due.
 func (gc *TombstoneGC) tick() {
 	if gc.nextCheck == 0 {
 		gc.start()
@@ -124,8 +125,9 @@ func (gc *TombstoneGC) tick() {
 	}
 
 	clock := gc.readClock()
-	if gc.from == nil {
+	if gc.from == nil { // a new walk begins
 		gc.walk = gc.next
+		// Store the clock, so that a restart does not reset the grace periods.
 		if gc.counter.hasTombstones() {
 			gc.env.Do(replica.NewUnsyncedWork(clock, env.ForNothing))
 		}
@@ -167,7 +169,8 @@ func (gc *TombstoneGC) endCollectRound() {
 	}
 }
 
-// abandonRound is called when a response may be lost, or a new member has not been asked.
+// abandonRound is called when a response may be lost, or when the round has not queried a new
+// member.
 func (gc *TombstoneGC) abandonRound() { gc.round = nil }
 
 // ObserveMembers records since when each peer has been alive and connected.
@@ -253,7 +256,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	}
 
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
-		epoch: gc.env.Place.Stamp(w.Part), asked: slices.Clone(gc.env.Place.Owners(w.Part)),
+		epoch: gc.env.Place.Stamp(w.Part), confirmers: slices.Clone(gc.env.Place.Owners(w.Part)),
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
 	gc.round = r
 	gc.began = gc.env.Now.Since
@@ -263,10 +266,12 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	}
 }
 
+// query sends a round's request to one node. It has the tombstones only if the node must confirm
+// them.
 func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
 	r.waiting[id] = true
 	var entries []replica.Entry
-	if slices.Contains(r.asked, id) {
+	if slices.Contains(r.confirmers, id) {
 		entries = r.entries
 	}
 	if id == gc.env.Self {
@@ -333,7 +338,7 @@ func (gc *TombstoneGC) skipPartition(part ring.Partition) {
 	gc.endCollectRound()
 }
 
-// collected handles a node's response. A fallback replica with hints is asked again, about each
+// collected handles a node's response. A fallback replica with hints is queried again, about each
 // key. An earlier release reports its hints even then, which ends the round, as an error does.
 func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	r := gc.round
@@ -341,16 +346,16 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		return
 	}
 
-	wasAsked := slices.Contains(r.asked, from)
+	mustConfirm := slices.Contains(r.confirmers, from)
 	hasHints := m.Flags&env.FlagAny != 0
-	if hasHints && !wasAsked {
-		r.asked = append(r.asked, from)
+	if hasHints && !mustConfirm {
+		r.confirmers = append(r.confirmers, from)
 		gc.query(r, from)
 		return
 	}
 
 	hasFailed := m.Ack != env.AckOK || hasHints
-	if hasFailed || (wasAsked && len(m.Entries) == 0) {
+	if hasFailed || (mustConfirm && len(m.Entries) == 0) {
 		gc.lagging[r.part] = from
 	}
 	if hasFailed || r.epoch != gc.env.Place.Stamp(r.part) {
@@ -359,7 +364,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	}
 
 	delete(r.waiting, from)
-	if wasAsked {
+	if mustConfirm {
 		r.count(m.Entries)
 	}
 	if gc.env.Place.Owns(from, r.part) {
@@ -373,7 +378,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		gc.page = min(2*gc.page, MaxCollectPage)
 	}
 	gc.endCollectRound()
-	gc.allAgreed(r)
+	gc.applyChecks(r)
 }
 
 // count tallies the tombstones that a node has confirmed. They are in the order of the request.
@@ -386,41 +391,41 @@ func (r *collectRound) count(same []replica.Entry) {
 	}
 }
 
-// allAgreed purges the tombstones that all nodes have confirmed for the second time, and records
+// applyChecks purges the tombstones that all nodes have confirmed for the second time, and records
 // the agreement on those that they have confirmed for the first time. A failed second check revokes
 // the agreement, because an older value may be in flight again.
-func (gc *TombstoneGC) allAgreed(r *collectRound) {
+func (gc *TombstoneGC) applyChecks(r *collectRound) {
 	owners := gc.env.Place.Owners(r.part)
-	var first, second []replica.Entry
+	var toRecord, toPurge []replica.Entry
 	for i, e := range r.entries {
 		switch {
-		case r.agreed[i] < len(r.asked):
+		case r.agreed[i] < len(r.confirmers): // not confirmed by all
 			if e.Agreed {
-				first = append(first, replica.Entry{Key: e.Key})
+				toRecord = append(toRecord, replica.Entry{Key: e.Key}) // revokes the agreement
 			}
-		case e.Agreed:
-			second = append(second, e)
-		default:
-			first = append(first, e)
+		case e.Agreed: // the second check
+			toPurge = append(toPurge, e)
+		default: // the first check
+			toRecord = append(toRecord, e)
 		}
 	}
 
-	if len(first) > 0 {
+	if len(toRecord) > 0 {
 		gc.env.Do(&replica.Work{Kind: replica.WorkAgreed, For: env.ForCollect, Part: r.part,
-			Entries: first, Latest: gc.readClock().Reading})
+			Entries: toRecord, Latest: gc.readClock().Reading})
 	}
-	if len(second) == 0 {
+	if len(toPurge) == 0 {
 		return
 	}
 
 	for _, id := range owners {
 		if id == gc.env.Self {
 			gc.env.Do(&replica.Work{Kind: replica.WorkPurgeTombstones, For: env.ForCollect,
-				Part: r.part, Entries: second, Gen: r.gen + 1})
+				Part: r.part, Entries: toPurge, Gen: r.gen + 1})
 			continue
 		}
 		gc.env.Send(id, env.ClassBulk, &env.Message{Kind: env.MsgPurge, ID: r.id, Part: r.part,
-			Entries: second, Body: appendGen(r.gen + 1)})
+			Entries: toPurge, Body: appendGen(r.gen + 1)})
 	}
 }
 

@@ -80,6 +80,8 @@ func (gc *TombstoneGC) Report() (t Tombstones) {
 			continue
 		}
 
+		// An owner that is down blocks all tombstones. Any other member blocks only those of
+		// buckets with sloppy quorums, for which it can be a fallback replica.
 		blocked := 0
 		for _, id := range down {
 			if gc.env.Place.Owns(id, n.Part) {

@@ -23,7 +23,7 @@ type Verification struct {
 	env         *env.Env
 	antiEntropy *AntiEntropy
 
-	unverified map[ring.NodeID]ring.PartitionSet
+	unverified map[ring.NodeID]ring.PartitionSet // by peer
 	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
 	// with another one was down, and has accepted no writes meanwhile.
 	lostContact map[ring.NodeID]uint32
@@ -55,7 +55,7 @@ func (v *Verification) IsPending(part ring.Partition) bool {
 // inDoubt returns the partitions in which a peer may have writes that this node has missed.
 func (v *Verification) inDoubt(id ring.NodeID) ring.PartitionSet {
 	parts := v.unverified[id]
-	if v.ranApart(id) {
+	if v.mayHaveRunAlone(id) { // all partitions
 		for i := range parts {
 			parts[i] = math.MaxUint64
 		}
@@ -95,8 +95,9 @@ func (v *Verification) followOwners(part ring.Partition, was, is []ring.NodeID) 
 	}
 }
 
-// ranApart reports whether contact with a peer was lost, and it is not known to have restarted.
-func (v *Verification) ranApart(id ring.NodeID) bool {
+// mayHaveRunAlone reports whether contact with a peer was lost, and it is not known to have
+// restarted. It may then have accepted writes without this node.
+func (v *Verification) mayHaveRunAlone(id ring.NodeID) bool {
 	incarnation, isLost := v.lostContact[id]
 	return isLost && incarnation == v.env.Members.Incarnation(id)
 }
@@ -127,10 +128,11 @@ func (v *Verification) checkPeers() {
 	for _, m := range v.env.Place.Members {
 		switch l := v.env.Links[m.ID]; {
 		case l == nil:
+			// This node has no link to itself.
 		case v.env.Liveness(m.ID) == gossip.Down:
 			v.noteLostContact(m.ID)
 		case l.Up && v.env.Now.Since >= l.Since+incarnationRounds*v.env.Config.GossipInterval:
-			if v.ranApart(m.ID) {
+			if v.mayHaveRunAlone(m.ID) {
 				v.reset(m.ID)
 			}
 			delete(v.lostContact, m.ID)

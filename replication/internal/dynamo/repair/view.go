@@ -8,10 +8,12 @@ import (
 	"kvd/replication/ring"
 )
 
-// CatchingUp implements env.RepairState. It runs after every step of the control shard.
+// CatchingUp implements env.RepairState. It returns the partitions for which the reads of this node
+// do not count, and runs after every step of the control shard.
 func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
-	// An awaited partition can count only while a replica is down.
+	// While a replica is awaited, reads count only if it is down. If no node is down, the cached
+	// set of all awaited partitions is therefore the result.
 	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
 		return s.CatchUp.awaitedPartitions()
 	}
@@ -31,7 +33,7 @@ func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerSta
 	return state
 }
 
-// Proxy represents [CatchUp] and [Backoff] outside the control shard. It answers queries from
+// Proxy represents [CatchUp] and [Backoff] outside the control shard. It serves queries from
 // the shard's env.View, and posts an update to the control shard only if it changes something.
 type Proxy struct {
 	env      *env.Env
