@@ -20,33 +20,39 @@ const (
 
 func (v Verdict) String() string { return [...]string{"alive", "suspect", "down"}[v] }
 
-// Membership is the gossip-based failure detector of a node. As in Dynamo, each member increments
-// its own heartbeat counter and gossips the counters that it knows to a few peers. Membership only
+// Membership decides which members of the cluster are alive, by gossip as in Dynamo. It only
 // computes state; the caller sends the messages.
 //
-// A member is down if this node has not heard from it and at least one other live member reports
-// the same. A broken link between two nodes therefore takes neither out of service, because their
-// heartbeats travel through other members. If no other member is reachable, the node decides on its
-// own.
+// It is a table with a row for each member. A row has the member's heartbeat, a counter that the
+// member increments about once per interval, and its incarnation, a number that increases with each
+// restart. The pair thus only grows. In each interval, a node exchanges its table with a few peers
+// (Tick), and both keep the greater pair in each row (Receive). A pair that has grown shows that
+// the member is alive, whichever node has passed it on.
+//
+// Each row has a failure detector, which turns the time since the last sign of life into a
+// suspicion level, phi; see failuredetector.go. Above a threshold, the member is silent, and its
+// verdict becomes Suspect. Gossip carries these suspicions too, and a suspect is Down once another
+// live member reports the same. A broken link between two nodes therefore takes neither out of
+// service, because their heartbeats travel through other members. If no other member is reachable,
+// the node decides on its own. Any sign of life makes a member Alive again.
 type Membership struct {
-	// Fixed after New.
-	self             int
-	interval         time.Duration
+	self             int           // index of this node in table
+	interval         time.Duration // mean time between two heartbeats
 	rng              *rand.Rand
 	skipConfirmation bool // see SetConfirmation
 
 	table        []member       // sorted by ID
 	numbers      map[uint32]int // index into table, by NodeID.Number
-	next         time.Duration
-	timeoutScale float64 // factor on phiSuspect; above 1 while this node is itself slow
-	undecided    bool    // see SetUndecided
-	empty        bool    // see SetEmpty
+	next         time.Duration  // when Tick is due
+	timeoutScale float64        // factor on phiSuspect; above 1 while this node is itself slow
+	undecided    bool           // see SetUndecided
+	empty        bool           // see SetEmpty
 }
 
 // member is a row of the table.
 type member struct {
 	id          ring.NodeID
-	number      uint32 // id.Number()
+	number      uint32 // id.Number(), which identifies the member in messages
 	incarnation uint32
 	heartbeat   uint64
 	detector    detector
@@ -56,9 +62,9 @@ type member struct {
 }
 
 const (
-	defaultFanout      = 2
-	maxTimeoutScale    = 8.0
-	suspicionIntervals = 4 // gossip intervals for which a suspicion report is valid
+	defaultFanout      = 2   // live members to gossip with in each interval
+	maxTimeoutScale    = 8.0 // limits Membership.timeoutScale
+	suspicionIntervals = 4   // gossip intervals for which a suspicion report is valid
 )
 
 // New returns a table of the members ids, which include self. All members start as Alive.
@@ -83,7 +89,8 @@ func New(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.
 // It is on by default. Only tests turn it off, to show that it is needed.
 func (m *Membership) SetConfirmation(on bool) { m.skipConfirmation = !on }
 
-// SetUndecided sets whether this node has yet to determine its incarnation. Until it has, it
+// SetUndecided sets whether this node has yet to determine its incarnation, for which it must learn
+// from its peers which ones it has had. Until then, it
 // gossips with all members and reports neither its incarnation nor its heartbeat.
 func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
 
@@ -94,15 +101,17 @@ func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
 // SetIncarnation sets the incarnation of this node.
 func (m *Membership) SetIncarnation(n uint32) { m.table[m.self].incarnation = n }
 
+// index returns the position of a member in the table, or -1.
 func (m *Membership) index(id ring.NodeID) int {
-	i, there := slices.BinarySearchFunc(m.table, id, byID)
-	if !there {
+	i, found := slices.BinarySearchFunc(m.table, id, byID)
+	if !found {
 		return -1
 	}
 	return i
 }
 
-// Verdict returns the liveness state of a member as of the last Tick, Receive or Heard.
+// Verdict returns the liveness state of a member as of the last Tick, Receive or Heard. A node that
+// is not a member is Down.
 func (m *Membership) Verdict(id ring.NodeID) Verdict {
 	if i := m.index(id); i >= 0 {
 		return m.table[i].verdict
@@ -140,12 +149,12 @@ func (m *Membership) SetMembers(now time.Duration, ids []ring.NodeID) {
 	m.table = nil
 	m.numbers = make(map[uint32]int)
 	for i, id := range slices.Sorted(slices.Values(ids)) {
-		at, there := slices.BinarySearchFunc(old, id, byID)
+		at, found := slices.BinarySearchFunc(old, id, byID)
 		x := member{id: id, number: id.Number(), detector: detector{mean: m.interval}}
-		if there {
+		if found {
 			x = old[at]
 		} else {
-			x.detector.heard(now)
+			x.detector.heard(now) // the silence of a new member counts from now
 		}
 		x.suspectedBy = nil
 		if id == self {
@@ -170,23 +179,25 @@ func (m *Membership) Incarnation(id ring.NodeID) uint32 {
 func (m *Membership) Next() time.Duration { return m.next }
 
 // Tick increments this node's heartbeat and returns the members to gossip with: a few that are not
-// down, and occasionally one that is. When a member has just become suspect, Tick adds further
-// members, which respond with their own view of it.
+// down, and one that is, if there is any, so that its return is noticed. When a member has just
+// become suspect, Tick returns all members that are not down. Their responses carry their own view
+// of it, and so confirm or refute the suspicion at once.
 func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	late := now - m.next
-	if m.next == 0 {
+	if m.next == 0 { // the first tick
 		late = 0
 	}
+	m.next = now + m.interval*3/4 + time.Duration(m.rng.Int64N(int64(m.interval/2))) // ±25%
 
-	m.next = now + m.interval*3/4 + time.Duration(m.rng.Int64N(int64(m.interval/2)))
 	m.adjustTimeoutScale(now, late)
 	m.table[m.self].heartbeat++
-	fresh := m.updateVerdicts(now)
+	hasNewSuspect := m.updateVerdicts(now)
 
 	var up, down []ring.NodeID
 	for i := range m.table {
 		switch {
 		case i == m.self:
+			// A node does not gossip with itself.
 		case m.table[i].verdict == Down:
 			down = append(down, m.table[i].id)
 		default:
@@ -195,10 +206,9 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	}
 
 	fanout := defaultFanout
-	if fresh || m.undecided {
+	if hasNewSuspect || m.undecided {
 		fanout = len(m.table)
 	}
-
 	m.rng.Shuffle(len(up), func(i, j int) { up[i], up[j] = up[j], up[i] })
 	to = up[:min(fanout, len(up))]
 	if len(down) > 0 {
@@ -207,9 +217,10 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	return to
 }
 
-// adjustTimeoutScale temporarily raises the suspicion threshold when this node's own tick is late
-// (Lifeguard, Dadgar et al., 2018). If the process was paused for more than three intervals, the
-// pause does not count as silence of the other members.
+// adjustTimeoutScale temporarily raises the suspicion threshold when this node's own tick is late.
+// A node that is slow also processes heartbeats late, and would suspect healthy members (Lifeguard,
+// Dadgar et al., 2018). If the process was paused for more than three intervals, the pause does not
+// count as silence of the other members.
 func (m *Membership) adjustTimeoutScale(now, late time.Duration) {
 	switch {
 	case late > 3*m.interval:
@@ -226,43 +237,45 @@ func (m *Membership) adjustTimeoutScale(now, late time.Duration) {
 }
 
 // updateVerdicts recomputes all verdicts, and reports whether a member has newly become Suspect.
-func (m *Membership) updateVerdicts(now time.Duration) (fresh bool) {
-	heard := 0 // other members that are not silent
+func (m *Membership) updateVerdicts(now time.Duration) (hasNewSuspect bool) {
+	// First decide which members are alive, by this node's own detectors.
+	alive := 0 // other members that are not silent
 	for i := range m.table {
 		x := &m.table[i]
 		if i == m.self {
 			continue
 		}
-		silent := x.detector.phi(now, m.interval) > phiSuspect*m.timeoutScale
-		if silent && x.verdict == Alive {
-			x.verdict = Suspect
-			fresh = true
-		}
-		if !silent {
+		isSilent := x.detector.phi(now, m.interval) > phiSuspect*m.timeoutScale
+		if !isSilent {
 			x.verdict = Alive
-			heard++
+			alive++
+		} else if x.verdict == Alive {
+			x.verdict = Suspect
+			hasNewSuspect = true
 		}
 	}
-
-	if heard == len(m.table)-1 {
-		return fresh
+	if alive == len(m.table)-1 {
+		return hasNewSuspect
 	}
 
+	// Then decide which of the others are Down. That depends on the first step, because only a live
+	// member can confirm a suspicion. A member whose confirmations have expired is Suspect again.
 	for i := range m.table {
 		if x := &m.table[i]; x.verdict != Alive {
 			x.verdict = Suspect
-			if heard == 0 || m.skipConfirmation || m.confirmed(x, now) {
+			if alive == 0 || m.skipConfirmation || m.confirmed(x, now) {
 				x.verdict = Down
 			}
 		}
 	}
-	return fresh
+	return hasNewSuspect
 }
 
 // confirmed reports whether another live member has recently reported that it suspects x.
 func (m *Membership) confirmed(x *member, now time.Duration) bool {
-	for j, at := range x.suspectedBy {
-		if j != m.self && m.table[j].verdict == Alive && now-at <= suspicionIntervals*m.interval {
+	for reporter, at := range x.suspectedBy {
+		isRecent := now-at <= suspicionIntervals*m.interval
+		if reporter != m.self && m.table[reporter].verdict == Alive && isRecent {
 			return true
 		}
 	}
@@ -292,8 +305,8 @@ func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 
 // NoteIncarnation is like Lived, but identifies the member by its NodeID.Number.
 func (m *Membership) NoteIncarnation(number, incarnation uint32) {
-	i, member := m.numbers[number]
-	if member && i != m.self && incarnation > m.table[i].incarnation {
+	i, isMember := m.numbers[number]
+	if isMember && i != m.self && incarnation > m.table[i].incarnation {
 		m.table[i].incarnation = incarnation
 		m.table[i].heartbeat = 0
 	}
@@ -308,8 +321,8 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 	}
 
 	for _, r := range rows {
-		i, member := m.numbers[r.Number]
-		if !member {
+		i, isMember := m.numbers[r.Number]
+		if !isMember {
 			continue
 		}
 		if i == m.self {
@@ -317,15 +330,18 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 			continue
 		}
 
+		// A restart resets the heartbeat, so the incarnation is compared first.
 		x := &m.table[i]
-		if cmp.Or(cmp.Compare(r.Incarnation, x.incarnation),
-			cmp.Compare(r.Heartbeat, x.heartbeat)) > 0 {
+		order := cmp.Or(cmp.Compare(r.Incarnation, x.incarnation),
+			cmp.Compare(r.Heartbeat, x.heartbeat))
+		if order > 0 {
 			x.incarnation = r.Incarnation
 			x.heartbeat = r.Heartbeat
 			x.detector.beat(now, m.interval)
 			x.verdict = Alive
 		}
 
+		// Record or withdraw the sender's suspicion of that member.
 		if r.Suspect {
 			if x.suspectedBy == nil {
 				x.suspectedBy = make(map[int]time.Duration)
@@ -335,6 +351,7 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 			delete(x.suspectedBy, sender)
 		}
 	}
+
 	m.updateVerdicts(now)
 	return own
 }

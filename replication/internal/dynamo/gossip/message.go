@@ -86,14 +86,14 @@ func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 // of other. The second case occurs in a new cluster, where the first nodes to become ready write to
 // nodes that are still determining their incarnations.
 func HasNoEarlierData(rows []Row, from, other uint32) bool {
-	row := func(number uint32) (r Row, there bool) {
+	row := func(number uint32) (r Row, found bool) {
 		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })
 		if i < 0 {
 			return r, false
 		}
 		return rows[i], true
 	}
-	its, there := row(from)
-	lives, _ := row(other)
-	return !there || (its.Incarnation == 0 && lives.Incarnation == 0)
+	senderRow, hasOwnRow := row(from) // an empty node omits it; see Membership.SetEmpty
+	otherRow, _ := row(other)
+	return !hasOwnRow || (senderRow.Incarnation == 0 && otherRow.Incarnation == 0)
 }

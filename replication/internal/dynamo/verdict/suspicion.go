@@ -28,9 +28,9 @@ const (
 type suspicion struct {
 	Evidence
 	score      float64
-	partitions uint32 // hash set
+	partitions uint32 // of the late responses; one bit for each partition number modulo 32
 
-	began     time.Duration // the current window
+	began     time.Duration // start of the current window
 	reference time.Duration // the last measured Evidence.Others
 }
 
@@ -59,12 +59,18 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 
 	s.Node = suspect.Name
 	s.Kind = k
-	if (k == Write && hasDistantSuccessor(suspect, nodes)) ||
-		!s.findReference(suspect, nodes, slow) {
+
+	// A window that cannot count against the suspect lowers its score.
+	if k == Write && hasDistantSuccessor(suspect, nodes) {
+		s.score--
+		return
+	}
+	if hasReference := s.findReference(suspect, nodes, slow); !hasReference {
 		s.score--
 		return
 	}
 
+	// Determine from when a response is late, and which share of late ones is normal.
 	h := &suspect.Samples[k]
 	limit := slowFactor*(s.reference+suspect.RoundTrip) + slowMargin
 	allowed := usualLate
@@ -94,13 +100,15 @@ func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
 	isDistant := false
 	for _, n := range nodes {
 		isMember = isMember || n.IsSelf
-		isDistant = isDistant ||
-			(n.Name != suspect.Name && !n.IsSilent && n.RoundTrip > maxLocalRoundTrip)
+		if n.Name != suspect.Name && !n.IsSilent && n.RoundTrip > maxLocalRoundTrip {
+			isDistant = true
+		}
 	}
 	return isMember && isDistant
 }
 
-// findReference reports whether it is known how long the other nodes take.
+// findReference sets s.reference to how long the other nodes take, and reports whether that is
+// known.
 func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bool {
 	others := time.Duration(0)
 	samples := 0
@@ -119,7 +127,9 @@ func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bo
 		return !suspect.IsSelf || others < maxReference
 	}
 
-	// A slow node has stopped coordinating, but still works as a replica.
-	return suspect.IsSelf && suspect.Name == slow.Node && slow.Last < slow.First+forgetAfter &&
-		s.reference > 0 && s.reference < maxReference
+	// A node that finds itself slow has stopped coordinating, and so has no samples of its peers.
+	// It still works as a replica, and for some time compares that work with the last reference.
+	isSlowItself := suspect.IsSelf && suspect.Name == slow.Node
+	hasReference := s.reference > 0 && s.reference < maxReference
+	return isSlowItself && slow.Last < slow.First+forgetAfter && hasReference
 }

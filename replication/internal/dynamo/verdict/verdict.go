@@ -70,16 +70,18 @@ func (e *Evidence) Of(node string, isSilent bool) Verdict {
 	return Healthy
 }
 
-// Detector finds the slow node. Only ClaimUpdate is safe for concurrent use.
+// Detector finds the slow node. Response times are collected in windows of time, separately for
+// each Kind. At the end of a window, a suspicion scores the node that seems slowest, and the node
+// is declared slow once that score is conclusive. Only ClaimUpdate is safe for concurrent use.
 type Detector struct {
 	nextUpdate atomic.Int64
 
 	suspicions [kinds]suspicion
 	latest     Evidence      // of the last slow node
 	until      time.Duration // when that verdict ends
-	relapses   int
+	relapses   int           // verdicts after the first; each doubles RecoveryTime
 
-	suspendedUntil time.Duration
+	suspendedUntil time.Duration // no node is declared slow before it
 }
 
 // Slow returns the evidence against the node that is slow at the given time.
@@ -105,7 +107,7 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 
 	for k := range kinds {
 		samples := 0
-		sampled := 0
+		sampled := 0 // nodes with samples
 		for _, n := range nodes {
 			if n.IsSilent {
 				n.Samples[k].reset()
@@ -115,8 +117,9 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 			sampled += min(size, 1)
 		}
 
-		if (samples > 0 && samples >= minSamples*sampled) ||
-			(len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow) {
+		hasEnoughSamples := samples > 0 && samples >= minSamples*sampled
+		isOverdue := len(nodes) > 0 && now >= d.suspicions[k].began+maxWindow
+		if hasEnoughSamples || isOverdue {
 			d.endWindow(now, k, nodes)
 		}
 	}
@@ -152,6 +155,7 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 
 	switch {
 	case !s.isConclusive() || now < d.suspendedUntil:
+		// There is no new verdict.
 	case slow.Node != "" && slow.Node != s.Node:
 		// The load may have moved there, and would move again. No node is slow for a while.
 		d.suspendedUntil = d.until
