@@ -31,13 +31,14 @@ type Target struct {
 	Tickets     *attempt.Table
 }
 
-// method is the way in which an attempt is sent.
+// method is the way in which an attempt is sent. It determines what the sender can do if the
+// attempt gets no response.
 type method uint8
 
 const (
-	plain   method = iota // a write then has an unknown outcome if it gets no response
-	bounded               // with a ceiling
-	tracked               // with a ticket, or as an inquiry
+	plain   method = iota // unchanged; a write then has an unknown outcome
+	bounded               // with a ceiling, so that the write can be repeated
+	tracked               // with a ticket or as an inquiry, so that its outcome can be determined
 )
 
 func (c *Call) chooseMethod(op *wire.Op) method {
@@ -73,7 +74,7 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
 	case tracked:
 		if a := &c.attempt; !a.IsInquiry {
-			a.ID = c.random.Uint64() | 1
+			a.ID = c.random.Uint64() | 1 // never 0
 			a.Ticket = to.Tickets.Get(ring.PartitionOf(op.Key))
 		}
 		c.attempt.WantsAll = to.Peer.Tickets.IsDue(now)
@@ -104,8 +105,9 @@ func (c *Call) abandon() {
 
 // Responded handles the response to the last attempt. The result aliases it.
 func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action {
-	isFinal := true
-	isOutcome := false
+	// Remove what the method has added to the response.
+	isFinal := true    // the node has not asked for another attempt
+	isOutcome := false // the response states what became of a tracked attempt
 	switch c.method {
 	case bounded:
 		response, isFinal = c.write.Handle(response, &c.to.Peer.Clock, now)

@@ -64,13 +64,13 @@ type Call struct {
 	sent     time.Duration
 	hasEpoch bool
 
-	write   Write
-	attempt attempt.Attempt
-	doubt   error // why an attempt has had no response
-	last    error // the most informative error so far
+	write   Write           // for the method bounded
+	attempt attempt.Attempt // for the method tracked
+	doubt   error           // why an attempt has had no response
+	last    error           // the most informative error so far
 
-	failures    int
-	round       int
+	failures    int  // failed attempts, in all rounds
+	round       int  // rounds that have ended
 	rejections  int  // error responses in this round
 	refusals    int  // of ceilings or tickets, by this node
 	omitsEpoch  bool // until this round ends
@@ -152,8 +152,10 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 		return Action{Step: SameNode, IsRingStale: true}
 	case isCutShort(c.last, err, c.limits.Deadline-now):
 		return c.Abort(nil)
-	case c.isOutage(op, err, now) || !CanRetry(op, err) || (c.to.IsStandalone &&
-		(isDiskError(err) || IsUnsupported(err))):
+	case c.isOutage(op, err, now) || !CanRetry(op, err):
+		return c.finish(response, err)
+	case c.to.IsStandalone && (isDiskError(err) || IsUnsupported(err)):
+		// Only another node could help, and there is none.
 		return c.finish(response, err)
 	}
 
@@ -232,7 +234,8 @@ func (c *Call) Abort(cause error) Action {
 	return c.finish(nil, cmp.Or(c.last, cause))
 }
 
-// finish ends the call with an error, which must not say "not done" while an attempt is in doubt.
+// finish ends the call with an error. While an earlier attempt may have been applied, that error
+// must report an unknown outcome, whatever became of the last attempt.
 //
 // Until its ceiling or its deadline has passed, an abandoned attempt could outrank the caller's
 // next write, so the call does not end earlier.

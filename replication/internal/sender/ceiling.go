@@ -26,11 +26,11 @@ const (
 // Write holds the ceiling and the floor of a write in a siblings or lww bucket. Each repeat doubles
 // the margin, so a write is sent at most eight times in ten seconds.
 type Write struct {
-	floor, ceiling uint64 // in Unix milliseconds
-	needed         uint64 // the highest timestamp in a refusal
-	doublings      uint8
-	isShared       bool // the last attempt was part of a multi-key request
-	sent, margin   time.Duration
+	floor, ceiling uint64        // in Unix milliseconds
+	needed         uint64        // the highest timestamp in a refusal
+	doublings      uint8         // of baseMargin
+	isShared       bool          // the last attempt was part of a multi-key request
+	sent, margin   time.Duration // of the last attempt
 }
 
 // Prepare makes op the next attempt, for a node with the given clock; see Target.SharedBytes.
@@ -57,7 +57,8 @@ func ValueBytes(op *wire.Op) int {
 // that, the repeat would get a timestamp in the future.
 func (w *Write) RepeatAt() time.Duration { return w.sent + w.margin }
 
-// Pause returns how long the sender must wait before the next attempt.
+// Pause returns how long the sender must wait before the next attempt. Only an abandoned attempt,
+// whose ceiling has become the floor, requires a wait.
 func (w *Write) Pause(now time.Duration) time.Duration {
 	if w.floor != w.ceiling {
 		return 0
@@ -164,6 +165,7 @@ func (c *Clock) at(now time.Duration) uint64 {
 // multi-key request would defeat that, so they only correct an estimate that is certainly wrong.
 func (c *Clock) observe(wallMillis uint64, sent, now time.Duration, isShared bool) {
 	old := c.offset.Load()
+	// The node read its clock at some time between sent and now, which bounds the offset.
 	lowest := int64(wallMillis) - now.Milliseconds()
 	highest := int64(wallMillis) - sent.Milliseconds()
 	next := old

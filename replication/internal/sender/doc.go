@@ -3,13 +3,17 @@
 // reports what became of an attempt, and performs the [Action] that it gets in return. The package
 // has no clock and performs no I/O. Its times are readings of the sender's monotonic clock.
 //
+// An attempt is one transmission of the request. A route lists the nodes to try, in order, and a
+// round is one pass over a route.
+//
 // A request that certainly had no effect continues at the next node of its route, if the error is
 // temporary; see [CanRetry]. After the last node, a new round begins after a random pause. A node
 // that forwards a write makes one round, and continues it only after a fault of the owner itself.
 //
-// A write that gets no response may have been applied. In a linearizable bucket, the sender asks
-// the next node what became of it; see package attempt. In a siblings or lww bucket, it repeats the
-// write:
+// A write that gets no response may have been applied. In a linearizable bucket, every attempt
+// therefore carries an ID and a ticket, with which the sender can make an inquiry: it asks the next
+// node what became of the attempt; see package attempt. In a siblings or last-write-wins (lww)
+// bucket, the sender abandons the attempt and repeats the write:
 //
 //   - Every attempt has a ceiling: the coordinator's clock, as estimated from its responses, plus a
 //     margin. The attempt gets no timestamp above it. A coordinator that would need one refuses
@@ -22,7 +26,8 @@
 // With any clocks, an abandoned attempt can then neither replace nor outrank the repeat, or a write
 // that has seen it. A bad estimate costs a refusal.
 //
-// The same follows, once, if a node responds that it has reached no other replica.
+// A node that responds that it has reached no other replica may be cut off from its peers. Once per
+// call, the sender treats that like a missing response.
 //
 // If a call fails while an earlier attempt may have been applied, its outcome is unknown.
 package sender

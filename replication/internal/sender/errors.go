@@ -55,7 +55,12 @@ func CanRetry(op *wire.Op, err error) bool {
 	}
 
 	return has[*wire.UnavailableError](err) || isRedirect(err) || isDiskError(err) ||
-		errors.Is(err, wire.ErrOverloaded) || errors.Is(err, wire.ErrClock) ||
+		isTransient(err)
+}
+
+// isTransient reports whether a node has rejected a request because of its own present state.
+func isTransient(err error) bool {
+	return errors.Is(err, wire.ErrOverloaded) || errors.Is(err, wire.ErrClock) ||
 		errors.Is(err, wire.ErrDraining)
 }
 
