@@ -28,7 +28,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	before := tm.env.Place
 	t := tm.env.Topology
 	next := tm.env.Place
-	if t != nil {
+	if t != nil { // a cluster with a fixed member list has no topology
 		var err error
 		if t, err = replica.DecodeTopology(v); err != nil {
 			return err
@@ -47,7 +47,9 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 
 	generation := tm.env.Generation()
 	previousTurn := tm.env.Known.Turn
-	tm.env.Known, tm.env.Topology, tm.env.Encoded = v, t, v.AppendTo(nil)
+	tm.env.Known = v
+	tm.env.Topology = t
+	tm.env.Encoded = v.AppendTo(nil)
 	tm.env.Place = next
 	tm.env.Replica.SetPlacement(next)
 	if t != nil {
@@ -104,10 +106,13 @@ func (tm *Manager) topologyUpdate() *replica.TopologyUpdate {
 		Users: tm.users.wanted.Version, Gained: tm.linear.GainedPartitions()}
 }
 
+// topologyStored handles the result of a WorkApplyTopology.
 func (tm *Manager) topologyStored(w *replica.Work) {
 	switch a := *w.Adopt; {
-	// the fences are raised; use the reserve and retry later
 	case w.Result.Err != nil && !a.ToReserve:
+		// The database has refused the write, but Work of earlier partition epochs is already
+		// rejected. Store the topology in the reserve instead (reserve.go of package replica), and
+		// try the database again later.
 		tm.storeNext = tm.env.Now.Since + StorePause
 		a.ToReserve = true
 		tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology, Adopt: &a})

@@ -17,16 +17,19 @@ import (
 // then rises to the highest feature level that they all support. That level cannot be part of the
 // first value, because the members may run different versions.
 
-// bootstrapOp takes part in the bootstrap until the node knows that it is complete.
+// bootstrapOp takes part in the bootstrap until the node knows that it is complete. A voter first
+// queries all other members, because it could also be a member of an existing cluster that has lost
+// its disk. If none knows of a completed bootstrap, the bootstrap is open. The voter then stores
+// the first value of the register, and makes a proposal, which records the disk IDs.
 type bootstrapOp struct {
-	manager *Manager
-	id      uint64
-	isVoter bool
-	ballot  register.Ballot      // identifies this node's query
-	open    map[ring.NodeID]bool // members that know of no completed bootstrap either
-	votes   bool                 // this voter has stored the bootstrap value
-	isNew   bool                 // no earlier process, and so no older version, has used this disk
-	pause   time.Duration        // doubled each time
+	manager        *Manager
+	id             uint64
+	isVoter        bool
+	ballot         register.Ballot      // identifies this node's query
+	open           map[ring.NodeID]bool // members that know of no completed bootstrap either
+	hasStoredValue bool                 // this voter has stored the bootstrap value
+	isNew          bool                 // this disk is unused, also by older versions
+	pause          time.Duration        // between two steps; doubled each time
 }
 
 const (
@@ -41,77 +44,77 @@ func (tm *Manager) startBootstrap() {
 	if tm.env.Known.Turn != 1 || tm.env.Place.Epoch != 1 {
 		return
 	}
-	f := &bootstrapOp{manager: tm, id: tm.env.NewID(), open: make(map[ring.NodeID]bool),
+	o := &bootstrapOp{manager: tm, id: tm.env.NewID(), open: make(map[ring.NodeID]bool),
 		isNew: tm.env.Config.Empty && !tm.env.Off.InitialLevel, pause: bootstrapPause}
-	f.isVoter = slices.ContainsFunc(tm.env.Known.Voters, func(v register.Voter) bool {
+	o.isVoter = slices.ContainsFunc(tm.env.Known.Voters, func(v register.Voter) bool {
 		return v.Node == tm.env.Self
 	})
-	tm.bootstrapID = f.id
-	tm.env.Begin(f.id, f)
-	tm.env.WakeAt(f.id, 0)
+	tm.bootstrapID = o.id
+	tm.env.Begin(o.id, o)
+	tm.env.WakeAt(o.id, 0)
 }
 
-func (f *bootstrapOp) Wake(e *env.Env) {
+func (o *bootstrapOp) Wake(e *env.Env) {
 	switch {
-	case f.isComplete(e):
-		e.End(f.id)
+	case o.isComplete(e):
+		e.End(o.id)
 		return
-	case e.Known.Turn > 1 && !f.manager.reports.AllSupport(0):
+	case e.Known.Turn > 1 && !o.manager.reports.AllSupport(0):
 		// The level is unknown until every member has reported.
 	case e.Ready:
-		if f.ballot.Proposal == 0 {
-			f.ballot = register.Ballot{Node: e.Self, Proposal: f.manager.proposalNumber()}
+		if o.ballot.Proposal == 0 {
+			o.ballot = register.Ballot{Node: e.Self, Proposal: o.manager.proposalNumber()}
 		}
-		f.next(e)
-		f.pause = min(2*f.pause, MaxBootstrapPause)
+		o.next(e)
+		o.pause = min(2*o.pause, MaxBootstrapPause)
 	}
-	e.WakeAt(f.id, e.Now.Since+f.pause)
+	e.WakeAt(o.id, e.Now.Since+o.pause)
 }
 
 // isComplete reports whether the voters are recorded, and this node need not raise the level.
-func (f *bootstrapOp) isComplete(e *env.Env) bool {
-	hasLevel := f.manager.reports.AllSupport(0) && f.initialLevel(e) <= e.Level()
-	return e.Known.Turn > 1 && (hasLevel || !f.isNewCluster(e))
+func (o *bootstrapOp) isComplete(e *env.Env) bool {
+	hasLevel := o.manager.reports.AllSupport(0) && o.initialLevel(e) <= e.Level()
+	return e.Known.Turn > 1 && (hasLevel || !o.isNewCluster(e))
 }
 
 // continueBootstrap ends the pause of the bootstrapOp if a new topology has recorded the voters or
 // has completed the bootstrap.
 func (tm *Manager) continueBootstrap(previousTurn uint64) {
-	f, isRunning := tm.env.Ops[tm.bootstrapID].(*bootstrapOp)
-	if isRunning && (previousTurn == 1 || f.isComplete(tm.env)) {
-		f.pause = min(f.pause, resumedPause)
-		tm.env.WakeAt(f.id, tm.env.Now.Since)
+	o, isRunning := tm.env.Ops[tm.bootstrapID].(*bootstrapOp)
+	if isRunning && (previousTurn == 1 || o.isComplete(tm.env)) {
+		o.pause = min(o.pause, resumedPause)
+		tm.env.WakeAt(o.id, tm.env.Now.Since)
 	}
 }
 
 // next performs the next step. Every voter reads the register itself: if only one knew the disk IDs
 // and was lost, the others could not proceed. Non-voters poll until they receive a later topology.
-func (f *bootstrapOp) next(e *env.Env) {
+func (o *bootstrapOp) next(e *env.Env) {
 	switch {
-	case !f.isVoter:
+	case !o.isVoter:
 		for _, v := range e.Known.Voters {
-			f.ask(e, v.Node)
+			o.query(e, v.Node)
 		}
-	case !f.isOpen(e):
+	case !o.isOpen(e):
 		for _, m := range e.Place.Members {
-			if m.ID != e.Self && !f.open[m.ID] {
-				f.ask(e, m.ID)
+			if m.ID != e.Self && !o.open[m.ID] {
+				o.query(e, m.ID)
 			}
 		}
-	case !f.votes:
+	case !o.hasStoredValue:
 		known := e.Known
-		e.Do(&replica.Work{Kind: replica.WorkBootstrap, For: env.ForBootstrap, ID: f.id,
-			Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: f.manager.voter(),
+		e.Do(&replica.Work{Kind: replica.WorkBootstrap, For: env.ForBootstrap, ID: o.id,
+			Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: o.manager.voter(),
 				Generation: e.Generation()}, Known: &known})
-	case len(f.manager.proposing) == 0:
-		f.manager.Propose(e.Now.Since+2*f.pause, f.withInitialLevel, f.proposed)
+	case len(o.manager.proposing) == 0:
+		o.manager.Propose(e.Now.Since+2*o.pause, o.withInitialLevel, o.proposed)
 	}
 }
 
 // initialLevel returns the feature level at which the cluster should start, as far as the members
 // have reported their support.
-func (f *bootstrapOp) initialLevel(e *env.Env) uint64 {
-	if !f.isNew || !f.manager.reports.AllSupport(0) {
+func (o *bootstrapOp) initialLevel(e *env.Env) uint64 {
+	if !o.isNew || !o.manager.reports.AllSupport(0) {
 		return 0
 	}
 	level := uint64(env.InitialLevel)
@@ -123,53 +126,55 @@ func (f *bootstrapOp) initialLevel(e *env.Env) uint64 {
 
 // isNewCluster reports whether this node is responsible for the level of a new cluster. Unless it
 // has found the bootstrap open, it may instead have lost its disk in an existing cluster. The field
-// votes cannot decide this, because another proposal can complete the bootstrap before it is set.
-func (f *bootstrapOp) isNewCluster(e *env.Env) bool {
-	return f.isNew && f.isVoter && f.isOpen(e) && e.Place.Epoch == 1
+// hasStoredValue cannot decide this, because another proposal can complete the bootstrap before it
+// is set.
+func (o *bootstrapOp) isNewCluster(e *env.Env) bool {
+	return o.isNew && o.isVoter && o.isOpen(e) && e.Place.Epoch == 1
 }
 
 // withInitialLevel is the register.Change of the bootstrap. It keeps the epoch, which tells that
 // the membership has never changed.
-func (f *bootstrapOp) withInitialLevel(v register.Value) (register.Value, error) {
+func (o *bootstrapOp) withInitialLevel(v register.Value) (register.Value, error) {
 	t, err := replica.DecodeTopology(v)
 	if err != nil {
 		return v, err
 	}
 	if t.Epoch == 1 {
-		t.Level = max(t.Level, f.initialLevel(f.manager.env))
+		t.Level = max(t.Level, o.initialLevel(o.manager.env))
 		v.Data = t.AppendTo(nil)
 	}
 	return v, nil
 }
 
-func (f *bootstrapOp) proposed(_ register.Value, err error) {
+func (o *bootstrapOp) proposed(_ register.Value, err error) {
 	if err == nil {
-		f.manager.announceLevel()
+		o.manager.announceLevel()
 	}
 }
 
 // isOpen reports whether all other members have responded that they know of no completed bootstrap.
-func (f *bootstrapOp) isOpen(e *env.Env) bool { return len(f.open) == len(e.Place.Members)-1 }
+func (o *bootstrapOp) isOpen(e *env.Env) bool { return len(o.open) == len(e.Place.Members)-1 }
 
-func (f *bootstrapOp) ask(e *env.Env, id ring.NodeID) {
-	f.manager.sendRegister(id, f.id, &register.Message{Kind: register.Ask, Ballot: f.ballot,
+// query asks a member whether it knows of a completed bootstrap.
+func (o *bootstrapOp) query(e *env.Env, id ring.NodeID) {
+	o.manager.sendRegister(id, o.id, &register.Message{Kind: register.Ask, Ballot: o.ballot,
 		Voter: register.Voter{Node: id}})
 }
 
-func (f *bootstrapOp) responded(e *env.Env, m *register.Message) {
-	if m.Kind == register.Open && m.Ballot == f.ballot && f.isVoter && !f.open[m.Voter.Node] {
-		f.open[m.Voter.Node] = true
-		if f.isOpen(e) {
-			f.next(e)
+func (o *bootstrapOp) responded(e *env.Env, m *register.Message) {
+	if m.Kind == register.Open && m.Ballot == o.ballot && o.isVoter && !o.open[m.Voter.Node] {
+		o.open[m.Voter.Node] = true
+		if o.isOpen(e) {
+			o.next(e)
 		}
 	}
 }
 
 // bootstrapValueStored continues once this voter has durably stored the bootstrap value.
 func (tm *Manager) bootstrapValueStored(w *replica.Work) {
-	if f, ok := tm.env.Ops[w.ID].(*bootstrapOp); ok && w.Result.Err == nil && w.Result.Durable {
-		f.votes = true
-		f.next(tm.env)
+	if o, ok := tm.env.Ops[w.ID].(*bootstrapOp); ok && w.Result.Err == nil && w.Result.Durable {
+		o.hasStoredValue = true
+		o.next(tm.env)
 	}
 }
 

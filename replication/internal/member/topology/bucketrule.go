@@ -28,19 +28,19 @@ import (
 type bucketOp struct {
 	manager   *Manager
 	id        uint64
-	change    ring.Change    // has only Bucket if another coordinator began it
-	closed    *ring.Topology // topology that closes the bucket; nil before that
-	deadline  time.Duration  // for the members' responses
-	asked     map[ring.NodeID]time.Duration
-	responses map[ring.NodeID]wire.Holding
-	asking    []uint64 // IDs of the queries
+	change    ring.Change                   // has only Bucket if another coordinator began it
+	closed    *ring.Topology                // topology that closes the bucket; nil before that
+	deadline  time.Duration                 // for the members' responses
+	queriedAt map[ring.NodeID]time.Duration // when each member was last queried
+	responses map[ring.NodeID]wire.Holding  // what each member has of the bucket
+	queries   []uint64                      // IDs of the queries
 	done      func(before, after *ring.Topology, err error)
 }
 
 const (
-	bucketPoll = 20 * time.Millisecond // between checks of the responses
-	bucketAsk  = time.Second           // before a query is repeated
-	bucketTime = 5 * time.Second       // for all members to respond
+	bucketPoll         = 20 * time.Millisecond // between checks of the responses
+	bucketQueryTimeout = time.Second           // before a query is repeated
+	bucketTime         = 5 * time.Second       // for all members to respond
 )
 
 // changeBucket makes a change after which a bucket is, or no longer is, linearizable.
@@ -62,40 +62,42 @@ func (tm *Manager) openBucket(name string) {
 // begin queries all members. Rebalancing pauses meanwhile, because each of its steps would change
 // the topology.
 func (b *bucketOp) begin(e *env.Env) {
-	b.asked = make(map[ring.NodeID]time.Duration)
+	b.queriedAt = make(map[ring.NodeID]time.Duration)
 	b.responses = make(map[ring.NodeID]wire.Holding)
-	b.manager.rebalancer.bucket = true
+	b.manager.rebalancer.isChangingBucket = true
 	e.Begin(b.id, b)
 	b.Wake(e)
 }
 
+// Wake queries the members that have not responded. It ends the phase when all have, or as soon as
+// one is unreachable or late.
 func (b *bucketOp) Wake(e *env.Env) {
-	isOpen := false // a response is outstanding
+	awaitsResponse := false
 	for _, m := range e.Place.Members {
 		if _, hasResponded := b.responses[m.ID]; hasResponded || m.State == ring.Lost {
 			continue
 		}
-		isOpen = true
-		at, isAsked := b.asked[m.ID]
+		awaitsResponse = true
+		at, wasQueried := b.queriedAt[m.ID]
 		switch {
 		case !e.Reachable(m.ID) || e.Now.Since >= b.deadline:
 			b.evaluate(e)
 			return
-		case !isAsked || e.Now.Since >= at+bucketAsk:
-			b.ask(e, m.ID)
+		case !wasQueried || e.Now.Since >= at+bucketQueryTimeout:
+			b.query(e, m.ID)
 		}
 	}
 
-	if !isOpen {
+	if !awaitsResponse {
 		b.evaluate(e)
 		return
 	}
 	e.WakeAt(b.id, e.Now.Since+bucketPoll)
 }
 
-// ask queries a member for its data in the bucket. A member responds only after it has stored the
+// query asks a member for its data in the bucket. A member responds only after it has stored the
 // topology that closes the bucket.
-func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
+func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 	epoch := uint64(0)
 	if b.closed != nil {
 		epoch = b.closed.Epoch
@@ -105,8 +107,8 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 	}
 
 	id := e.NewID()
-	b.asked[node] = e.Now.Since
-	b.asking = append(b.asking, id)
+	b.queriedAt[node] = e.Now.Since
+	b.queries = append(b.queries, id)
 	e.Begin(id, b)
 	if node == e.Self {
 		e.Do(&replica.Work{Kind: replica.WorkCountKeys, For: env.ForBucket, ID: id,
@@ -122,7 +124,7 @@ func (b *bucketOp) ask(e *env.Env, node ring.NodeID) {
 	e.SendTopology(node)
 	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
 	e.Send(node, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: id,
-		Millis: uint64(bucketAsk / time.Millisecond), Body: op.AppendTo(nil)})
+		Millis: uint64(bucketQueryTimeout / time.Millisecond), Body: op.AppendTo(nil)})
 }
 
 // Forwarded records a member's response. A member that has not yet stored the topology is queried
@@ -134,7 +136,7 @@ func (b *bucketOp) Forwarded(_ *env.Env, from ring.NodeID, m *env.Message) {
 		err = json.Unmarshal(body, &h)
 	}
 	if _, isBehind := errors.AsType[*wire.EpochError](err); isBehind {
-		delete(b.asked, from)
+		delete(b.queriedAt, from)
 		return
 	}
 	if err != nil {
@@ -146,12 +148,12 @@ func (b *bucketOp) Forwarded(_ *env.Env, from ring.NodeID, m *env.Message) {
 // evaluate proceeds to the next phase if the bucket is empty. Otherwise the bucket keeps its old
 // policy.
 func (b *bucketOp) evaluate(e *env.Env) {
-	for _, id := range append(b.asking, b.id) {
+	for _, id := range append(b.queries, b.id) {
 		e.End(id)
 	}
 
-	b.asking = nil
-	b.manager.rebalancer.bucket = false
+	b.queries = nil
+	b.manager.rebalancer.isChangingBucket = false
 	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
 	switch {
 	case b.closed != nil:
@@ -161,7 +163,7 @@ func (b *bucketOp) evaluate(e *env.Env) {
 		b.done(nil, nil, fault)
 
 	default:
-		b.manager.choose(b.change, e.Now.Since+proposalTimeout,
+		b.manager.proposeChange(b.change, e.Now.Since+proposalTimeout,
 			func(before, after *ring.Topology, err error) {
 				if err != nil {
 					b.done(before, after, err)
@@ -177,37 +179,38 @@ func (b *bucketOp) evaluate(e *env.Env) {
 // fault returns an error that names the members that have data in the bucket or have not responded,
 // or nil if there are none.
 func (b *bucketOp) fault(e *env.Env) error {
-	var node []string
+	var reasons []string
 	for _, m := range e.Place.Members {
 		h, hasResponded := b.responses[m.ID]
 		switch {
 		case m.State == ring.Lost:
+		// The data of a dead member does not count.
 		case hasBrokenLink(e, m.ID):
-			node = append(node, faultOf(e, m.ID))
+			reasons = append(reasons, faultOf(e, m.ID))
 		case !e.Reachable(m.ID):
-			node = append(node, fmt.Sprintf("%s is down", m.ID))
+			reasons = append(reasons, fmt.Sprintf("%s is down", m.ID))
 		case !hasResponded && e.Now.Since >= b.deadline:
-			node = append(node, fmt.Sprintf("%s does not respond", m.ID))
+			reasons = append(reasons, fmt.Sprintf("%s does not respond", m.ID))
 		case hasResponded && h != wire.Holding{}:
-			node = append(node, fmt.Sprintf("%s %v", m.ID, h))
+			reasons = append(reasons, fmt.Sprintf("%s %v", m.ID, h))
 		}
 	}
 
-	if len(node) == 0 {
+	if len(reasons) == 0 {
 		return nil
 	}
 	return &ring.ChangeError{Reason: "a bucket can be changed to or from linearizable only while " +
-		"it is empty and all nodes are up; " + strings.Join(node, "; ")}
+		"it is empty and all nodes are up; " + strings.Join(reasons, "; ")}
 }
 
 // open reopens the bucket: with the new policy if fault is nil, and otherwise with the old one.
 func (b *bucketOp) open(e *env.Env, fault error) {
 	name := b.change.Bucket
 	base := b.closed
-	make := func(v register.Value) (register.Value, error) {
+	reopen := func(v register.Value) (register.Value, error) {
 		t, err := replica.DecodeTopology(v)
 		if err == nil && fault == nil && v.Turn != base.Turn {
-			err = errMoved // the bucket may have been open in between
+			err = errConcurrentChange // the bucket may have been open in between
 		}
 		if err == nil {
 			v.Data = t.Reopened(name, fault == nil).AppendTo(nil)
@@ -215,19 +218,21 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 		return v, err
 	}
 
-	b.manager.Propose(e.Now.Since+proposalTimeout, make, func(v register.Value, err error) {
-		after, faulty := replica.DecodeTopology(v)
+	b.manager.Propose(e.Now.Since+proposalTimeout, reopen, func(v register.Value, err error) {
+		after, decodeErr := replica.DecodeTopology(v)
 		switch {
-		case faulty != nil:
-			err = faulty
+		case decodeErr != nil:
+			err = decodeErr
 
-		case err == errMoved && after.Rules().Rule(name).Changes():
+		case err == errConcurrentChange && after.Rules().Rule(name).Changes():
+			// The bucket is closed in a later topology, so it must be found empty again.
 			b.closed = after
 			b.deadline = e.Now.Since + bucketTime
 			b.begin(e)
 			return
 
-		case err == nil || err == errMoved: // or another node has opened it
+		case err == nil || err == errConcurrentChange:
+			// This node or another one has reopened the bucket. Its policy decides the result.
 			err = fault
 			if after.Rules().Rule(name).Policy.String() == b.change.Rule {
 				err = nil

@@ -12,19 +12,19 @@ import (
 
 // diskReport is the part of a report that describes the member's disk. Its encoding is:
 //
-//	room << 3 | state
+//	free << 3 | state
 type diskReport struct {
 	state replica.DiskState
-	room  int64 // bytes that moves may add; 0 if the state is DiskUnknown
+	free  int64 // bytes that moves may add; 0 if the state is DiskUnknown
 }
 
 const (
 	diskStateBits   = 3
-	maxReportedRoom = 1<<(protocolShift-diskStateBits) - 1
+	maxReportedFree = 1<<(protocolShift-diskStateBits) - 1
 )
 
 func (d diskReport) encode() uint64 {
-	return uint64(min(d.room, maxReportedRoom))<<diskStateBits | uint64(d.state)
+	return uint64(min(d.free, maxReportedFree))<<diskStateBits | uint64(d.state)
 }
 
 func decodeDiskReport(id uint64) diskReport {
@@ -34,9 +34,10 @@ func decodeDiskReport(id uint64) diskReport {
 // isImpaired reports whether the peers must treat the member differently.
 func (d diskReport) isImpaired() bool { return d.state >= replica.DiskLow }
 
-// hasDriftedFrom reports whether the room has changed enough to be worth a report to all members.
+// hasDriftedFrom reports whether the free space has changed enough to be worth a report to all
+// members.
 func (d diskReport) hasDriftedFrom(sent diskReport) bool {
-	return max(d.room-sent.room, sent.room-d.room) > sent.room/16
+	return max(d.free-sent.free, sent.free-d.free) > sent.free/16
 }
 
 // diskCheckInterval is the shortest time between two checks of the disk. An idle node checks it
@@ -60,14 +61,14 @@ func (dr *diskReporter) tick() {
 	}
 
 	dr.nextCheck = e.Now.Since + diskCheckInterval
-	room := replica.RoomForRepair(e.Replica.CheckDisk())
-	now := diskReport{e.Replica.DiskState(), max(room, 0)}
-	isDue := e.Now.Since >= dr.nextReport && (now.isImpaired() || now.hasDriftedFrom(*sent))
-	if now.state == sent.state && !isDue {
+	free := replica.RoomForRepair(e.Replica.CheckDisk())
+	current := diskReport{e.Replica.DiskState(), max(free, 0)}
+	isDue := e.Now.Since >= dr.nextReport && (current.isImpaired() || current.hasDriftedFrom(*sent))
+	if current.state == sent.state && !isDue {
 		return
 	}
 
-	*sent = now
+	*sent = current
 	dr.nextReport = e.Now.Since + env.DiskReportInterval
 	for _, m := range e.Place.Members {
 		if e.Reachable(m.ID) { // the others receive a report when they connect
@@ -83,23 +84,27 @@ func (dr *diskReporter) nextWake() time.Duration {
 	return dr.nextCheck
 }
 
-// roomOf returns how many bytes moves may add to a member. That is unknown for a member with an
-// object store, which takes the data that its disk cannot hold.
-func (rs *Reports) roomOf(id ring.NodeID) (room int64, isKnown bool) {
+// freeSpaceOf returns how many bytes moves may add to a member. That is unknown for a member with
+// an object store, which takes the data that its disk cannot hold.
+func (rs *Reports) freeSpaceOf(id ring.NodeID) (free int64, isKnown bool) {
 	r := rs.reportOf(id)
 	if r == nil || r.isPast || r.flags&reportsTier != 0 {
 		return 0, false
 	}
-	return r.space.room, r.space.state != replica.DiskUnknown && r.space.state < replica.DiskStalled
+	return r.space.free, r.space.state != replica.DiskUnknown && r.space.state < replica.DiskStalled
 }
 
-// checkRoom refuses a change whose moves do not fit on the members that receive them. It never
+// checkFreeSpace refuses a change whose moves do not fit on the members that receive them. It never
 // refuses to remove a dead member: the moves then restore as many replicas as fit.
-func (tm *Manager) checkRoom(change ring.Change) error {
+func (tm *Manager) checkFreeSpace(change ring.Change) error {
 	e := tm.env
-	movesData := change.Do == ring.Remove || change.Do == ring.Drain || change.Do == ring.Replace ||
-		change.Do == ring.Replicas || (change.Weight != 0 && change.Do == ring.Set) ||
-		(change.Zone != nil && change.Do == ring.Set)
+	movesData := false
+	switch change.Do {
+	case ring.Remove, ring.Drain, ring.Replace, ring.Replicas:
+		movesData = true
+	case ring.Set:
+		movesData = change.Weight != 0 || change.Zone != nil
+	}
 
 	// The size of a partition is estimated from the local data.
 	canEstimate := len(e.Place.Owned(e.Self)) > 0 && !e.Replica.HasRemoteTables()
@@ -117,9 +122,9 @@ func (tm *Manager) checkRoom(change ring.Change) error {
 	var short []string
 	for _, m := range next.Members {
 		needed := plan.Nodes[m.ID].BytesIn - plan.Nodes[m.ID].BytesOut
-		if room, isKnown := tm.reports.roomOf(m.ID); isKnown && needed > room {
+		if free, isKnown := tm.reports.freeSpaceOf(m.ID); isKnown && needed > free {
 			short = append(short, fmt.Sprintf("%s needs about %.1f MB and has %.1f MB available",
-				m.ID, float64(needed)/1e6, float64(room)/1e6))
+				m.ID, float64(needed)/1e6, float64(free)/1e6))
 		}
 	}
 

@@ -24,9 +24,11 @@ func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.D
 		return true
 	}
 
-	// An invalid write must not raise the level. Once it is raised, the clocks are compared first.
 	isRaised := g.env.Level() >= need
 	isCompared := knowsClocks(g.env, &op)
+
+	// A write with an invalid expiry time must not raise the level, so it is rejected here. If the
+	// level is raised already, that check can wait until the members' clocks have been compared.
 	if _, err := op.EndsAt(g.env.Clocks.ExpiryTime()); err != nil && (isCompared || !isRaised) {
 		g.env.Reject(from, err)
 		return false

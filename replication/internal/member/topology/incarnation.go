@@ -11,6 +11,11 @@ import (
 
 // This file connects gossip.Membership to the network, and uses gossip to determine the incarnation
 // of a node that has started with an empty disk.
+//
+// An incarnation is a number that increases with each start of a node. It is part of the dots and
+// the proposal numbers that the node assigns, so it must never repeat. A node that has lost its
+// disk has forgotten it, and is therefore not ready until its peers have reported the latest one
+// that they know.
 
 // Incarnation drives gossip, and tracks the query for this node's earlier incarnations.
 type Incarnation struct {
@@ -30,7 +35,7 @@ func (ic *Incarnation) tick() {
 	if ic.env.Now.Since < ic.env.Members.Next() {
 		return
 	}
-	ic.querying = ic.querying && ic.env.Now.Since < ic.env.Config.FreshWait
+	ic.querying = ic.querying && ic.env.Now.Since < ic.env.Config.FreshWait // the query times out
 	ic.confirmIncarnation()
 	for _, id := range ic.env.Members.Tick(ic.env.Now.Since) {
 		ic.env.SendGossip(id, true)
@@ -46,6 +51,8 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		return
 	}
 
+	// The ID of a gossip message is the sender's topology version, or 0 from a release with a fixed
+	// member list.
 	ic.env.Link(from).NoteRelease(m.ID == 0)
 	if m.ID == 0 { // that release sends no reports
 		ic.env.RecordPeerLevel(from, 0)
@@ -58,23 +65,24 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		ic.catchUp.MarkAllInSync(from)
 	}
 
-	own := ic.env.Members.Receive(ic.env.Now.Since, from, rows)
+	reported := ic.env.Members.Receive(ic.env.Now.Since, from, rows) // this node's incarnation
 	if wantReply {
 		ic.env.SendGossip(from, false)
 	} else {
 		ic.env.Link(from).Replied(ic.env.Now.Since)
 	}
 
-	if own > 0 {
+	if reported > 0 {
 		ic.noteEarlierIncarnation()
 	}
 
-	mine := ic.env.Replica.Incarnation()
-	later := own > mine || (own == mine && !ic.env.Ready)
-	if later && own < math.MaxUint32 && own >= ic.minIncarnation {
+	// A node that is not ready has not used its incarnation yet, so an equal one is from the past.
+	current := ic.env.Replica.Incarnation()
+	isForgotten := reported > current || (reported == current && !ic.env.Ready)
+	if isForgotten && reported < math.MaxUint32 && reported >= ic.minIncarnation {
 		ic.env.Counts.LivesForgotten++
 		ic.env.Ready = false
-		ic.minIncarnation = own + 1
+		ic.minIncarnation = reported + 1
 	}
 
 	if ic.querying && !wantReply { // a response to this node's gossip
@@ -97,7 +105,8 @@ func (ic *Incarnation) checkIncarnationQuery() {
 // assigns no dots until then. The only member of a new cluster is ready from the start, but must
 // confirm too, or its next start would wait for the nodes that have joined since.
 func (ic *Incarnation) confirmIncarnation() {
-	if (ic.env.Ready && !ic.env.Config.Fresh) || ic.querying || ic.raising {
+	isConfirmed := ic.env.Ready && !ic.env.Config.Fresh
+	if isConfirmed || ic.querying || ic.raising {
 		return
 	}
 	ic.raising = true

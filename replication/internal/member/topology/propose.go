@@ -54,9 +54,11 @@ func (p *proposeOp) Wake(e *env.Env) {
 	case e.Now.Since >= p.deadline:
 		p.finish(e)
 		return
-	case p.manager.proposing[0] != p: // its predecessor wakes it
-	// If the node is not ready, its proposal numbers may repeat those of an earlier incarnation.
+	case p.manager.proposing[0] != p:
+	// It is queued, and its predecessor wakes it.
 	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
+		// This node may not propose yet. In particular, until it is ready, its proposal numbers may
+		// repeat those of an earlier incarnation.
 		next = e.Now.Since + proposePoll
 	case p.proposal != nil && e.Now.Since < p.retryAt(e):
 		next = p.retryAt(e)
@@ -69,6 +71,7 @@ func (p *proposeOp) Wake(e *env.Env) {
 		p.pause = p.proposal.Pause(e.Config.Rand.Float64())
 		next = e.Now.Since + p.pause
 	}
+
 	e.WakeAt(p.id, min(next, p.deadline))
 }
 
@@ -92,7 +95,8 @@ func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 	if p.proposal == nil {
 		return
 	}
-	// The response to an abandoned round counts too. A refusal needs no sync.
+	// Measure the voter's response time, even in a round that has been abandoned. A refusal needs
+	// no sync, so it would understate the time of a vote.
 	if sent, ok := p.sent[phaseOf(m)]; ok && m.Kind != register.Refused {
 		p.manager.voteTimes[m.Voter.Node] = e.Now.Since - sent
 	}
@@ -124,7 +128,8 @@ func announce(e *env.Env, before *ring.Placement) {
 
 	hasGrown := len(e.Place.Members) > len(before.Members)
 	for _, m := range e.Place.Members {
-		if (hasGrown || concerned[m.ID]) && m.ID != e.Self && e.Reachable(m.ID) {
+		mustAct := hasGrown || concerned[m.ID]
+		if mustAct && m.ID != e.Self && e.Reachable(m.ID) {
 			e.SendTopology(m.ID)
 		}
 	}

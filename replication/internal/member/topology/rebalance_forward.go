@@ -27,9 +27,11 @@ func (tm *Manager) probeCoordinator(o *coordinatorOp) {
 	o.id = tm.env.NewID()
 	tm.env.Begin(o.id, o)
 	tm.env.WakeAt(o.id, min(o.deadline, tm.env.Now.Since+env.SilentAfter))
-	ask := tm.position(RecoveryQuery)
-	ask.Fence = 0
-	tm.sendRecovery(o.coordinator, o.id, &ask)
+
+	// Any query serves as a probe. Without a fence, that of a recovery has no effect.
+	probe := tm.position(RecoveryQuery)
+	probe.Fence = 0
+	tm.sendRecovery(o.coordinator, o.id, &probe)
 }
 
 // forward forwards the request once the coordinator has responded to the probe.

@@ -97,7 +97,11 @@ func decodeReport(b []byte) (*report, error) {
 	}
 
 	for len(d.Rest) > 0 && d.Reason == "" {
-		part, what, epoch, node := d.Partition(), d.Byte(), d.Uvarint(), d.Fixed32()
+		part := d.Partition()
+		what := d.Byte()
+		epoch := d.Uvarint()
+		node := d.Fixed32()
+
 		p := r.at(part, epoch)
 		switch {
 		case what == entryStreamed && !slices.Contains(p.streamed, node):
@@ -222,7 +226,11 @@ func (rs *Reports) reportOf(id ring.NodeID) *report {
 		return &rs.own
 	}
 	r := rs.of[id]
-	if m, ok := rs.env.Place.Member(id); r == nil || !ok || (m.Disk != 0 && m.Disk != r.disk) {
+	m, isMember := rs.env.Place.Member(id)
+	if r == nil || !isMember {
+		return nil
+	}
+	if m.Disk != 0 && m.Disk != r.disk {
 		return nil
 	}
 	return r
@@ -231,8 +239,8 @@ func (rs *Reports) reportOf(id ring.NodeID) *report {
 // tick sends the report when it has changed, and periodically while partitions move.
 func (rs *Reports) tick() {
 	rs.transfers.observe(rs.env)
-	if rs.env.Topology == nil || rs.env.Now.Since < rs.next ||
-		(!rs.due && rs.env.Now.Since < rs.repeat) {
+	isDue := rs.due || rs.env.Now.Since >= rs.repeat
+	if rs.env.Topology == nil || rs.env.Now.Since < rs.next || !isDue {
 		return
 	}
 
@@ -251,6 +259,7 @@ func (rs *Reports) tick() {
 		rs.repeat = rs.env.Now.Since + reportEvery
 	}
 
+	// The previous owners of a partition wait for the report before they delete it.
 	to := []ring.NodeID{rs.rebalancer.Coordinator()}
 	for part, p := range rs.own.parts {
 		if m := rs.env.Place.Move(part); m != nil && len(p.streamed) > 0 {
@@ -283,10 +292,10 @@ func (rs *Reports) Send(to ring.NodeID) {
 	if rs.env.StartedEmpty {
 		r.flags |= reportsFresh
 	}
-
 	if rs.env.Replica.HasRemoteTables() {
 		r.flags |= reportsTier
 	}
+
 	rs.env.Send(to, env.ClassRequest, &env.Message{Kind: env.MsgReport,
 		ID: env.Protocol<<protocolShift | r.space.encode(), Body: r.appendTo(nil)})
 }
@@ -339,9 +348,11 @@ func (rs *Reports) AllSupport(level uint64) bool {
 		return false
 	}
 	return !slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {
+		if m.ID == rs.env.Self || m.State == ring.Lost {
+			return false
+		}
 		r := rs.of[m.ID]
-		return m.ID != rs.env.Self && m.State != ring.Lost &&
-			(r == nil || r.isPast || r.level() < level)
+		return r == nil || r.isPast || r.level() < level
 	})
 }
 

@@ -12,11 +12,16 @@ import (
 )
 
 // recoverOp performs a forced recovery, which starts a new topology generation; see
-// recovery_generation.go. It first queries the position of all members, which has no side effects,
-// and then asks them to raise the recovery fence. When all members that are not declared dead have
-// done so, it applies the first topology of the new generation and sends it to the others until
-// they have stored it. If this node crashes before it applies that topology, nothing has changed.
-// If it crashes later, the others learn the topology from any node that has it.
+// recovery_generation.go. It has three phases:
+//
+//  1. It queries the position of all members: their generation, topology version and disk. That has
+//     no side effects.
+//  2. It asks them to raise the recovery fence, which stops their part in the old generation.
+//  3. When all members that are not declared dead have done so, it applies the first topology of
+//     the new generation, and sends it to the others until they have stored it.
+//
+// If this node crashes before it applies that topology, nothing has changed. If it crashes later,
+// the others learn the topology from any node that has it.
 type recoverOp struct {
 	manager   *Manager
 	id        uint64
@@ -31,7 +36,7 @@ type recoverOp struct {
 	done      func(r RecoveryResult, err error)
 }
 
-// RecoveryResult is the result of a recoverOp. before equals after if no recovery was needed.
+// RecoveryResult is the result of a recoverOp. Before equals After if no recovery was needed.
 type RecoveryResult struct {
 	Before, After *ring.Topology
 	Voters        []register.Voter
@@ -51,25 +56,26 @@ func (tm *Manager) Recover(change ring.Change, onlyPlan bool, deadline time.Dura
 }
 
 func (o *recoverOp) Wake(e *env.Env) {
-	o.ask(e)
+	o.query(e)
 	o.next(e)
 	if e.Ops[o.id] == o {
 		e.WakeAt(o.id, e.Now.Since+recoverPoll)
 	}
 }
 
-// ask queries the members that have not completed the current phase.
-func (o *recoverOp) ask(e *env.Env) {
+// query sends the request of the current phase to the members that have not completed it.
+func (o *recoverOp) query(e *env.Env) {
 	for _, m := range e.Place.Members {
 		switch {
 		case m.State == ring.Lost || o.isReady(e, m.ID):
+		// It needs no request.
 		case m.ID != e.Self:
-			ask := o.manager.position(RecoveryQuery)
-			ask.Fence = o.fence
+			request := o.manager.position(RecoveryQuery)
+			request.Fence = o.fence
 			if o.isDead(m.ID) {
-				ask.Fence = 0 // only check whether it is alive
+				request.Fence = 0 // only check whether it is alive
 			}
-			o.manager.sendRecovery(m.ID, o.id, &ask)
+			o.manager.sendRecovery(m.ID, o.id, &request)
 		case !o.hasBegun && o.fence != 0 && o.manager.fence <= o.fence:
 			o.manager.raiseFence(o.fence, e.Self, o.id)
 		default:
@@ -107,19 +113,22 @@ func (o *recoverOp) isDead(id ring.NodeID) bool { return slices.Contains(o.chang
 // next ends the current phase when all expected members have completed it, or when it times out.
 func (o *recoverOp) next(e *env.Env) {
 	var late []ring.NodeID
-	isOpen := false
+	awaitsResponse := false
 	for _, m := range e.Place.Members {
 		if m.State == ring.Lost || o.isReady(e, m.ID) {
 			continue
 		}
 		if !o.isDead(m.ID) {
 			late = append(late, m.ID)
+			awaitsResponse = true
+		} else if o.fence == 0 && e.Reachable(m.ID) {
+			awaitsResponse = true // if it responds, it must not be declared dead
 		}
-		isOpen = isOpen || !o.isDead(m.ID) || (o.fence == 0 && e.Reachable(m.ID))
 	}
 
 	switch {
-	case isOpen && e.Now.Since < o.until:
+	case awaitsResponse && e.Now.Since < o.until:
+		// The phase continues.
 	case !o.hasBegun:
 		o.decide(e, late)
 	case len(late) > 0:
@@ -163,7 +172,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		o.fence = generation
 		o.positions = make(map[ring.NodeID]*RecoveryMessage)
 		o.until = e.Now.Since + (o.deadline-e.Now.Since)/2
-		o.ask(e)
+		o.query(e)
 	default:
 		o.begin(e)
 	}
@@ -212,18 +221,20 @@ func (o *recoverOp) end(e *env.Env, err error) {
 // isNeedless reports whether enough voters have responded to change the topology normally. During
 // the bootstrap that takes all members.
 func (o *recoverOp) isNeedless(e *env.Env) bool {
-	there := o.responders(e)
-	return e.Known.CanChange(there) && (e.Known.Turn > 1 || len(there) == len(e.Place.Members))
+	responders := o.responders(e)
+	isBootstrapped := e.Known.Turn > 1
+	allHaveResponded := len(responders) == len(e.Place.Members)
+	return e.Known.CanChange(responders) && (isBootstrapped || allHaveResponded)
 }
 
 // responders returns the members that have responded, with their disk IDs.
-func (o *recoverOp) responders(e *env.Env) (there []register.Voter) {
+func (o *recoverOp) responders(e *env.Env) (voters []register.Voter) {
 	for _, m := range e.Place.Members {
-		if a := o.positions[m.ID]; a != nil {
-			there = append(there, register.Voter{Node: m.ID, Disk: a.Disk})
+		if position := o.positions[m.ID]; position != nil {
+			voters = append(voters, register.Voter{Node: m.ID, Disk: position.Disk})
 		}
 	}
-	return there
+	return voters
 }
 
 // refusal returns the reason why the recovery must not proceed, or nil.
@@ -245,7 +256,7 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 	}
 
 	members := env.Pick(o.change.Lost, func(id ring.NodeID) bool { return !e.IsLost(id) })
-	there := len(o.responders(e))
+	available := len(o.responders(e))
 	all := len(e.Place.Members)
 	switch {
 	case len(living) > 0:
@@ -269,10 +280,10 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 	case len(late) > 0:
 		return refusef("another recovery that involves %s is in progress; try again in a minute",
 			env.JoinIDs(late))
-	case e.Known.Turn == 1 && 2*there <= all:
+	case e.Known.Turn == 1 && 2*available <= all:
 		return refusef("the cluster never finished bootstrapping, and only %d of its %d nodes "+
 			"are available; more than half are required, because the others could otherwise form "+
-			"a second cluster", there, all)
+			"a second cluster", available, all)
 	}
 
 	return o.checkDisks(e)
@@ -287,6 +298,7 @@ func (o *recoverOp) checkDisks(e *env.Env) error {
 	for _, m := range e.Place.Members {
 		switch a := o.positions[m.ID]; {
 		case a == nil:
+			// It has not responded.
 		case e.IsReplaced(m.ID, a.Disk, a.flags&recoveryFresh != 0):
 			copies = append(copies, m.ID)
 			epochs[a.Epoch] = true

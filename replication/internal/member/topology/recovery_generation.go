@@ -32,8 +32,8 @@ import (
 
 const (
 	FenceTimeout   = time.Minute
-	followTime     = 5 * time.Second
-	nonMemberPause = time.Second // between topologies sent to one non-member
+	followTime     = 5 * time.Second // for the peers to follow this node into a new generation
+	nonMemberPause = time.Second     // between topologies sent to one non-member
 )
 
 // generationMark returns the value that identifies a cluster and generation in message headers. For
@@ -61,8 +61,8 @@ func (tm *Manager) initGeneration() {
 
 // mayFollow reports whether this node may apply topology t.
 func (tm *Manager) mayFollow(t *ring.Topology) bool {
-	return t.Follows(tm.env.Topology) && (tm.fence == 0 || t.Line >= tm.fence) &&
-		!tm.isRecoveryOfCopies(t)
+	isFencedOff := tm.fence != 0 && t.Line < tm.fence
+	return t.Follows(tm.env.Topology) && !isFencedOff && !tm.isRecoveryOfCopies(t)
 }
 
 // generationChanged resets the state that belongs to the previous generation.
@@ -169,38 +169,47 @@ func (tm *Manager) OtherMark(from ring.NodeID) {
 
 // HandleRecovery handles a MsgRecovery message, which may come from any generation.
 func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
-	l, err := decodeRecovery(m.Body)
-	if err == nil && len(l.value) > 0 {
-		err = tm.ApplyEncoded(l.value)
+	peer, err := decodeRecovery(m.Body)
+	if err == nil && len(peer.value) > 0 {
+		err = tm.ApplyEncoded(peer.value)
 	}
-	if l.Generation > tm.env.Generation() && tm.fence == 0 {
+	generation := tm.env.Generation()
+	if peer.Generation > generation && tm.fence == 0 {
 		tm.env.SetStanding(from, env.Rejecting) // this node cannot enter that generation
 	}
 
+	isSameGeneration := peer.Generation == generation
+	hasOlderVersion := isSameGeneration && peer.Version < tm.env.Known.Turn
+	isBehind := peer.Generation < generation || hasOlderVersion
 	switch {
 	case err != nil || tm.env.Topology == nil:
 		tm.env.Counts.Malformed++
+
 	case tm.env.Links[from] == nil:
 		tm.NotifyFormerMember(from)
-	case l.Step == RecoveryPosition:
-		// Also within one generation: the sender may know no current member, and accepts no other
-		// message from a node that it does not know.
-		if l.Generation < tm.env.Generation() ||
-			(l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn) {
+
+	case peer.Step == RecoveryPosition:
+		// The topology is sent in this way even within one generation. The peer may know no current
+		// member, and accepts no other message from a node that it does not know.
+		if isBehind {
 			tm.sendTopologyAcross(from)
 		}
-		tm.positionReceived(from, m.ID, &l)
-	case l.Step == recoveryLift:
-		if l.Fence == tm.fence {
+		tm.positionReceived(from, m.ID, &peer)
+
+	case peer.Step == recoveryLift:
+		if peer.Fence == tm.fence {
 			tm.liftFence()
 		}
-	case l.Generation == tm.env.Generation() && l.Fence > l.Generation && l.Fence >= tm.fence:
-		tm.raiseFence(l.Fence, from, m.ID)
-	case l.Generation < tm.env.Generation() ||
-		(l.Generation == tm.env.Generation() && l.Version < tm.env.Known.Turn):
-		w := tm.position(RecoveryPosition)
-		w.value = tm.env.Encoded
-		tm.sendRecovery(from, m.ID, &w)
+
+	// The remaining cases handle a RecoveryQuery.
+	case isSameGeneration && peer.Fence > peer.Generation && peer.Fence >= tm.fence:
+		tm.raiseFence(peer.Fence, from, m.ID) // responds once the fence is durable
+
+	case isBehind:
+		response := tm.position(RecoveryPosition)
+		response.value = tm.env.Encoded
+		tm.sendRecovery(from, m.ID, &response)
+
 	default:
 		tm.sendPosition(from, m.ID)
 	}

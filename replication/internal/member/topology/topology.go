@@ -3,6 +3,23 @@
 // membership requests and performs forced recoveries. [Rebalancer] advances partition moves from
 // the progress in [Reports]. [Incarnation] drives gossip. [Users] replicates the user policy that
 // the topology names. The data itself is moved by package repair.
+//
+// # Terms
+//
+// The topology (ring.Topology) lists the members, the owners of each partition, and the settings of
+// the cluster. It is the value of a Paxos register, whose acceptors are a few of the members, the
+// voters; see package register. Env.Known is the latest value that this node knows to be chosen. A
+// topology has three numbers:
+//
+//   - Its version (Turn) increases with every change.
+//   - Its epoch is the version of the last change that nodes must act on, such as a change of
+//     owners. The partition epoch is the epoch in which the owners of one partition last changed.
+//   - Its generation (Line) changes only with a forced recovery; see recovery_generation.go.
+//
+// It also has the feature level, which says which formats and protocols the members may use, and
+// thus which releases may be members. A member that has been declared dead is in the state
+// ring.Lost. A disk ID identifies a data directory, so that a member that returns with an empty or
+// a restored disk is recognized.
 package topology
 
 import (

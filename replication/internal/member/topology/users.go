@@ -14,9 +14,10 @@ import (
 // Users keeps the user policy of this node equal to the one that the topology names.
 //
 // The topology holds only the version and the hash of the policy, so the register orders all
-// changes, and a copy from any source can be verified. users_change.go makes a policy durable on a
-// majority of the voters before it proposes a topology that names it. This file obtains that
-// policy from the node's own disk or from a peer, gives it to the guard, and stores it.
+// changes, and a copy from any source can be verified. users_change.go stages a policy, which makes
+// it durable on a majority of the voters, before it proposes a topology that names it. This file
+// obtains that policy from the node's own disk or from a peer, gives it to the guard, which
+// authorizes requests, and stores it.
 //
 // A node never enforces a policy that no chosen topology has named. If it lacks the current one
 // while authentication is enabled, it refuses clients after at most UsersGrace.
@@ -224,8 +225,10 @@ func (u *Users) workDone(w *replica.Work) {
 	case isStore:
 		u.isStored = w.Users.Ref == u.held.Ref
 		u.noteDurable()
-	case w.Users.Ref == u.wanted && !u.IsCurrent() && !u.adopt(*w.Users):
-		u.fetch()
+	case w.Users.Ref == u.wanted && !u.IsCurrent(): // the local disk has been searched for it
+		if isAdopted := u.adopt(*w.Users); !isAdopted {
+			u.fetch()
+		}
 	}
 }
 
@@ -355,9 +358,11 @@ func (u *Users) stage(proposer ring.NodeID, r replica.UsersRecord) {
 		Durability: lsm.Sync, Users: &r})
 }
 
+// stageDone tells the proposer that its policy is durable on this node.
 func (u *Users) stageDone(w *replica.Work) {
 	switch {
 	case w.Result.Err != nil || !w.Result.Durable:
+		// There is nothing to confirm. The proposer repeats its request if necessary.
 	case w.From == u.env.Self:
 		u.stagedOn(w.From, u.env.Config.Disk, w.Users.Ref)
 	default:

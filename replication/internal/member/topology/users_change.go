@@ -32,21 +32,21 @@ type usersOp struct {
 
 	base    ring.UsersRef       // the policy to which the change was applied
 	epoch   uint64              // in which all members were found to support users
-	result  *access.Policy      //
+	result  *access.Policy      // base with the change applied
 	record  replica.UsersRecord // of result; its Ref is base if the change has no effect
 	refusal error               // of access.Policy.Apply
 
-	holders   []register.Voter // disks on which record is durable
+	stagedOn  []register.Voter // disks on which record is durable
 	confirmed map[ring.NodeID]bool
 }
 
 type usersPhase uint8
 
 const (
-	usersQueued usersPhase = iota
-	usersStaging
-	usersProposing
-	usersConfirming
+	usersQueued     usersPhase = iota // waits for earlier changes, or for the current policy
+	usersStaging                      // makes the new policy durable on the voters
+	usersProposing                    // proposes the topology that names it
+	usersConfirming                   // waits for the members to apply it
 )
 
 // confirmWait limits how long a change that has been made waits for the members.
@@ -92,11 +92,16 @@ func (u *Users) wakeChanges() {
 	}
 }
 
-func (o *usersOp) enter(phase usersPhase) { o.phase, o.next, o.attempts = phase, 0, 0 }
+func (o *usersOp) enter(phase usersPhase) {
+	o.phase = phase
+	o.next = 0
+	o.attempts = 0
+}
 
+// Wake continues the current phase, or ends the change.
 func (o *usersOp) Wake(e *env.Env) {
 	u := o.users
-	if o.phase == usersStaging && o.base != u.wanted {
+	if o.phase == usersStaging && o.base != u.wanted { // another change has won
 		o.enter(usersQueued)
 	}
 
@@ -108,7 +113,7 @@ func (o *usersOp) Wake(e *env.Env) {
 			o.end(nil)
 			return
 		}
-		o.askToConfirm(e)
+		o.requestConfirmations(e)
 	case o.isAnonymous && u.wanted.Enabled && o.change.Do != access.Enable:
 		o.end(errNowProtected)
 	case isOver && o.phase == usersQueued && !u.IsCurrent():
@@ -145,7 +150,7 @@ func (o *usersOp) prepare(e *env.Env) {
 
 	o.base = u.wanted
 	o.epoch = e.Place.Epoch
-	o.holders = nil
+	o.stagedOn = nil
 	o.result, o.refusal = before.Apply(o.change)
 	if o.refusal != nil || o.result == before {
 		o.record = replica.UsersRecord{Ref: o.base}
@@ -168,7 +173,7 @@ func (o *usersOp) prepare(e *env.Env) {
 // stage sends the policy to the voters that have not stored it, and proposes it once a majority
 // has.
 func (o *usersOp) stage(e *env.Env) {
-	if e.Known.CanChange(o.holders) {
+	if e.Known.CanChange(o.stagedOn) {
 		o.propose()
 		return
 	}
@@ -190,7 +195,8 @@ func (o *usersOp) stage(e *env.Env) {
 
 	for _, v := range reachable {
 		switch {
-		case slices.Contains(o.holders, v):
+		case slices.Contains(o.stagedOn, v):
+			// It has stored the policy already.
 		case v.Node == e.Self:
 			o.users.stage(e.Self, o.record)
 		default:
@@ -206,8 +212,8 @@ func (u *Users) stagedOn(node ring.NodeID, disk uint64, ref ring.UsersRef) {
 	o := u.active()
 	holder := register.Voter{Node: node, Disk: disk}
 	if o != nil && o.phase == usersStaging && o.record.Ref == ref &&
-		!slices.Contains(o.holders, holder) {
-		o.holders = append(o.holders, holder)
+		!slices.Contains(o.stagedOn, holder) {
+		o.stagedOn = append(o.stagedOn, holder)
 		o.Wake(u.env)
 	}
 }
@@ -226,8 +232,9 @@ func (o *usersOp) replace(v register.Value) (register.Value, error) {
 		return v, err
 	case t.Users == o.record.Ref: // also if another node has made the same change
 		return v, nil
-	case t.Users != o.base, !v.CanChange(o.holders), t.Level < ring.Users && t.Epoch != o.epoch:
-		return v, errMoved
+	case t.Users != o.base, !v.CanChange(o.stagedOn), t.Level < ring.Users && t.Epoch != o.epoch:
+		// The policy, the voters, or the members whose support was checked have changed.
+		return v, errConcurrentChange
 	}
 	next := t.WithUsers(o.record.Ref, o.users.env.Clocks.ExpiryTime())
 	v.Data = o.users.manager.fenceAbsent(t, next).AppendTo(nil)
@@ -238,7 +245,7 @@ func (o *usersOp) proposed(_ register.Value, err error) {
 	u := o.users
 	e := o.users.env
 	switch {
-	case errors.Is(err, errMoved): // the proposal has brought the topology up to date
+	case errors.Is(err, errConcurrentChange): // the proposal has brought the topology up to date
 		o.enter(usersQueued)
 	case errors.Is(err, register.ErrInDoubt):
 		o.end(fmt.Errorf("%w: too few voters responded in time; repeat the change",
@@ -257,8 +264,8 @@ func (o *usersOp) proposed(_ register.Value, err error) {
 	u.wakeChanges()
 }
 
-// askToConfirm sends the topology to the members that have not confirmed the change.
-func (o *usersOp) askToConfirm(e *env.Env) {
+// requestConfirmations sends the topology to the members that have not confirmed the change.
+func (o *usersOp) requestConfirmations(e *env.Env) {
 	if e.Now.Since < o.next {
 		return
 	}

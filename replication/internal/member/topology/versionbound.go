@@ -18,8 +18,9 @@ func (tm *Manager) membersWithBound() wire.ClusterMembers {
 	return m
 }
 
-// versionBound returns wire.MemberState.VersionBound for this node. A replica that cannot vote may
-// have lost its promises, so it has no bound.
+// versionBound returns an upper bound on the versions of linearizable keys, from the Paxos rounds
+// that this node has promised; see wire.MemberState.VersionBound. A replica that cannot vote may
+// have lost its promises, so it has no bound, and the result is 0.
 func versionBound(e *env.Env) uint64 {
 	round := cas.At(e.Topology.Settings.VersionsAbove()).Round()
 	for part := range ring.Partition(ring.Partitions) {

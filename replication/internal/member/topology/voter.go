@@ -21,11 +21,11 @@ func (tm *Manager) proposalNumber() uint64 {
 // registerMessage handles a proposer's request or a voter's response.
 func (tm *Manager) registerMessage(from ring.NodeID, m *env.Message) {
 	r, err := register.DecodeMessage(m.Body)
-	isAsked := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
+	isRequest := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
 	switch {
-	case err != nil, r.Key != "", !isAsked && r.Voter.Node != from:
+	case err != nil, r.Key != "", !isRequest && r.Voter.Node != from:
 		tm.env.Counts.Malformed++
-	case isAsked:
+	case isRequest:
 		tm.vote(from, m.ID, r)
 	default:
 		tm.voteReceived(m.ID, &r)
@@ -47,9 +47,9 @@ func (tm *Manager) voter() register.Voter {
 }
 
 // vote handles a proposer's request. The response is sent once any promise in it is durable.
-func (tm *Manager) vote(from ring.NodeID, id uint64, asked register.Message) {
+func (tm *Manager) vote(from ring.NodeID, id uint64, request register.Message) {
 	switch {
-	case asked.Kind == register.Ask && tm.env.Known.Turn > 1:
+	case request.Kind == register.Ask && tm.env.Known.Turn > 1: // the bootstrap is complete
 		tm.env.Link(from).ForgetVersion() // the peer has missed the topology
 		tm.env.SendTopology(from)
 		return
@@ -58,14 +58,19 @@ func (tm *Manager) vote(from ring.NodeID, id uint64, asked register.Message) {
 	}
 	tm.env.Do(&replica.Work{Kind: replica.WorkVote, For: env.ForVote, From: from, ID: id,
 		Durability: lsm.Sync, Ballot: &replica.Ballot{Voter: tm.voter(),
-			Generation: tm.env.Generation(), Request: asked}})
+			Generation: tm.env.Generation(), Request: request}})
 }
 
+// voted sends the response that a WorkVote has computed.
 func (tm *Manager) voted(w *replica.Work) {
 	b := w.Ballot
-	if w.Result.Err != nil || !b.HasResponse || (b.NeedsSync() && !w.Result.Durable) {
+	if w.Result.Err != nil || !b.HasResponse {
 		return
 	}
+	if b.NeedsSync() && !w.Result.Durable {
+		return // a second result follows the sync
+	}
+
 	if b.Response.Kind == register.Accepted {
 		tm.rebalancer.voted = b.Request.Value.Turn
 		tm.rebalancer.votedAt = tm.env.Now.Since
