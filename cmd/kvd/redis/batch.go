@@ -16,14 +16,17 @@ import (
 	"kvd/replication"
 )
 
-// batch is a sequence of pipelined key commands and their replies. It implements frontend.Batch.
+// batch is a sequence of pipelined key commands and their replies, or the commands of one MULTI. It
+// implements frontend.Batch. A standalone node executes it with Transact, and a cluster with
+// Command and Complete in parts.go. A pipeline may be executed only in part; the session then
+// starts another batch with the remaining commands.
 type batch struct {
 	server        *Server
 	ctx           context.Context
 	call          call // the request that is being executed
 	reqs          []request
 	w             *resp.Writer
-	meter         *memory.Meter // is w.Memory
+	meter         *memory.Meter // the same as w.Memory
 	start         int           // offset of the batch's replies in w.Out
 	done          int           // number of requests that have a reply
 	isTransaction bool          // reqs are the commands between MULTI and EXEC
@@ -58,6 +61,7 @@ func (b *batch) KeepFirst() bool {
 
 func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
+// noteFailure records err for HasStoreFailed.
 func (b *batch) noteFailure(err error) {
 	b.hasStoreFailed = b.hasStoreFailed || (isStoreFailure(err) && frontend.MayStall(err))
 }
@@ -134,7 +138,10 @@ func (b *batch) attempt(t frontend.Txn) error {
 	return b.work(t)
 }
 
-func (b *batch) discardReplies() { b.w.Out, b.w.Full = b.w.Out[:b.start], false }
+func (b *batch) discardReplies() {
+	b.w.Out = b.w.Out[:b.start]
+	b.w.Full = false
+}
 
 // DropAttempt implements the Owner of a memory.Meter.
 func (b *batch) DropAttempt() {
@@ -159,7 +166,9 @@ func (b *batch) work(t frontend.Txn) error {
 	defer func() { b.call.opened = openedSet{} }()
 
 	for b.done = 0; b.done < len(b.reqs); {
-		// What is saved here is a step of its own, which a refusal of the request does not undo.
+		// Earlier commands may have left changes in decoded collections, which this request needs
+		// in the store. Saving them is a step of its own, so that a failure of the request does not
+		// undo it.
 		hasOpened := len(b.call.opened.byKey) > 0
 		if err := b.call.opened.prepare(&b.reqs[b.done], b.meter); hasOpened {
 			if err = cmp.Or(t.Step(), err); err != nil {
@@ -174,6 +183,8 @@ func (b *batch) work(t frontend.Txn) error {
 		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
 		if err == replication.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
 			exceedsTxn {
+			// The request remains unexecuted. A pipeline keeps the replies so far, but a MULTI
+			// cannot end early, and a batch that has executed nothing must report why.
 			b.w.Out = b.w.Out[:before]
 			b.call.hits = hits
 			b.call.misses = misses
@@ -186,17 +197,18 @@ func (b *batch) work(t frontend.Txn) error {
 		b.done++
 		_, isRefusal := errors.AsType[replyError](err)
 		size := max(t.Bytes(), len(b.w.Out)-b.start, int(b.call.workBytes))
-		switch isEnough := size > frontend.MaxBatchBytes; {
+		switch isFull := size > frontend.MaxBatchBytes; {
 		case b.isTransaction && (b.w.Full || b.call.workBytes > maxWorkBytes):
 			return errTooLarge
 		case b.isTransaction && err != nil && !isRefusal:
 			// A failure of the store aborts the transaction. A command's own error, such as
 			// WRONGTYPE, fails only that command, as in Redis.
 			return err
-		case !b.isTransaction && isEnough:
+		case !b.isTransaction && isFull:
 			return nil
 		}
 	}
+
 	err := b.call.opened.saveAll()
 	return cmp.Or(t.Step(), err)
 }
@@ -244,13 +256,17 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 // which becomes the reply to EXEC.
 func (b *batch) Fail(err error) {
 	b.discardReplies()
-	b.done, b.call.hits, b.call.misses = max(b.done, 1), 0, 0 // a failed read is not a miss
+	b.done = max(b.done, 1)
+	b.call.hits = 0
+	b.call.misses = 0 // a failed read is not a miss
+
 	b.noteFailure(err)
 	err = withBatchAdvice(err, b.reqs)
 	b.err = err
 	if b.isTransaction {
 		return
 	}
+
 	text := formatError(err)
 	for range b.done {
 		b.w.Error(text)

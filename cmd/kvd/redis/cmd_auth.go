@@ -38,8 +38,8 @@ func replyInExec(do func(*session, request) error) func(*session, request) error
 func auth(s *session, r request) error {
 	var user string
 	switch len(r.args) {
-	case 2:
-	case 3:
+	case 2: // AUTH password, for the default user
+	case 3: // AUTH user password
 		user = string(r.args[1])
 	default:
 		return errSyntax

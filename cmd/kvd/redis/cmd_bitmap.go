@@ -48,7 +48,7 @@ func setBit(c *call) error {
 
 	next := make([]byte, max(len(s), at+1))
 	copy(next, s)
-	c.count(next[at]&bit != 0)
+	c.replyOneOrZero(next[at]&bit != 0)
 	next[at] &^= bit
 	if isSet {
 		next[at] |= bit
@@ -64,14 +64,14 @@ func getBit(c *call) error {
 	}
 	s, err := textOf(c.Get(c.key(c.args[1])))
 	if err == nil {
-		c.count(at < len(s) && s[at]&bit != 0)
+		c.replyOneOrZero(at < len(s) && s[at]&bit != 0)
 	}
 	return err
 }
 
 // countBits is BITCOUNT key [first last [BYTE | BIT]].
 func countBits(c *call) error {
-	unit := int64(8)
+	unit := int64(8) // bits per position of the range
 	switch {
 	case len(c.args) == 2:
 		c.args = append(c.args[:2:2], []byte("0"), []byte("-1"))

@@ -30,8 +30,9 @@ import (
 // The responding node names itself, not an agreed primary. It is certainly up and listening, and
 // clients that start from different nodes use different ones. No node ever replies with MOVED.
 //
-// A node that should be left cannot name a better primary, because it does not know which of the
-// others work. It refuses to describe the cluster, and clients then ask the next node.
+// Clients should leave a node that cannot reach a majority. That node cannot name a better primary,
+// because it does not know which of the others work. It therefore refuses to describe the cluster,
+// and clients then ask the next node.
 
 // cluster is the cluster layout that is reported to clients.
 type cluster struct {
@@ -131,8 +132,10 @@ func clusterCommand(s *session, r request) error {
 		return replyError("ERR This instance has cluster support disabled")
 	}
 
-	switch what := string(bytes.ToLower(r.args[1])); {
-	case c.isDown && (what == "slots" || what == "shards" || what == "nodes"):
+	what := string(bytes.ToLower(r.args[1]))
+	asksForLayout := what == "slots" || what == "shards" || what == "nodes"
+	switch {
+	case c.isDown && asksForLayout:
 		return errMinority
 	case what == "slots" && len(r.args) == 2:
 		s.slots(c)
@@ -163,6 +166,7 @@ func clusterCommand(s *session, r request) error {
 	return nil
 }
 
+// slots writes the reply to CLUSTER SLOTS.
 func (s *session) slots(c *cluster) {
 	s.Array(1)
 	s.Array(2 + len(c.nodes))
@@ -176,6 +180,7 @@ func (s *session) slots(c *cluster) {
 	}
 }
 
+// shards writes the reply to CLUSTER SHARDS.
 func (s *session) shards(c *cluster) {
 	port := "port"
 	if s.server.o.TLS != nil {

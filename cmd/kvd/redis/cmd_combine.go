@@ -48,7 +48,7 @@ const (
 	difference
 )
 
-// An operation has this limit because other writes wait for it.
+// Other writes wait for an operation, so the size of its workload is limited.
 const (
 	maxCombinedMembers = 250_000
 	maxCombinedBytes   = 16 << 20
@@ -123,7 +123,8 @@ func unite(sets []hashpages.Hash) (result []hashpages.Field, err error) {
 	return result, nil
 }
 
-// filter returns the members of first that are in all of the others, or else in none of them.
+// filter returns the members of first that are in all of the others if isInAll is set, and
+// otherwise those that are in none of them.
 func filter(first hashpages.Hash, others []hashpages.Hash, isInAll bool) ([]hashpages.Field,
 	error) {
 	members, err := first.All(false)
@@ -283,8 +284,8 @@ func (c *call) readInputs(keys [][]byte) ([]input, error) {
 	return inputs, nil
 }
 
-// aggregator combines the score of a member so far with its score in another input. That is NaN if
-// an infinite score has the weight 0.
+// aggregator combines the score of a member so far with its weighted score in another input. The
+// weighted score is NaN if an infinite score has the weight 0.
 type aggregator func(sum, score float64) float64
 
 func zeroIfNaN(score float64) float64 {
@@ -370,7 +371,10 @@ func (op operation) combine(inputs []input, aggregate aggregator) []collection.M
 
 	kept := result.Members[:0]
 	for at, n := range occurrences {
-		if op == union || (op == intersection && n == len(inputs)) || (op == difference && n == 1) {
+		isInAll := n == len(inputs)
+		isOnlyInFirst := n == 1 // a difference has taken members only from the first input
+		switch {
+		case op == union, op == intersection && isInAll, op == difference && isOnlyInFirst:
 			kept = append(kept, result.Members[at])
 		}
 	}

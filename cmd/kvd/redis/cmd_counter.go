@@ -16,6 +16,8 @@ var numberCommands = []command{
 	{name: "incrbyfloat", arity: 3, keys: one, flags: writes, rule: canUpdate, on: incrByFloat},
 }
 
+// fixed, given and taken are the values of command.add: a constant delta, the argument, and the
+// negated argument.
 func fixed(by int64) func([][]byte) (int64, error) {
 	return func([][]byte) (int64, error) { return by, nil }
 }
@@ -30,6 +32,7 @@ func taken(args [][]byte) (int64, error) {
 	return -by, err
 }
 
+// add implements INCR, DECR, INCRBY and DECRBY.
 func add(c *call) error {
 	by, err := c.add(c.args)
 	if err != nil {
@@ -62,7 +65,10 @@ func sumOf(s []byte, by int64) (int64, error) {
 			return 0, err
 		}
 	}
-	if (by > 0 && n > math.MaxInt64-by) || (by < 0 && n < math.MinInt64-by) {
+
+	overflows := by > 0 && n > math.MaxInt64-by
+	underflows := by < 0 && n < math.MinInt64-by
+	if overflows || underflows {
 		return 0, errOverflow
 	}
 	return n + by, nil

@@ -77,15 +77,17 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 // parseRestore parses the options of RESTORE. IDLETIME and FREQ have no effect, because eviction
 // does not depend on accesses.
 func parseRestore(options [][]byte) (replaces, isAbsolute bool, err error) {
-	var usage []byte // the one of IDLETIME and FREQ that is given; it may be repeated
+	var usage []byte // IDLETIME or FREQ, whichever came first; only that one may be repeated
 	for i := 0; i < len(options) && err == nil; i++ {
-		switch option := options[i]; {
+		option := options[i]
+		isUsage := is(option, "idletime") || is(option, "freq")
+		conflicts := usage != nil && !bytes.EqualFold(usage, option)
+		switch {
 		case is(option, "replace"):
 			replaces = true
 		case is(option, "absttl"):
 			isAbsolute = true
-		case (is(option, "idletime") || is(option, "freq")) && i+1 < len(options) &&
-			(usage == nil || bytes.EqualFold(usage, option)):
+		case isUsage && i+1 < len(options) && !conflicts:
 			usage = option
 			i++
 			err = checkUsage(option, options[i])
@@ -97,6 +99,7 @@ func parseRestore(options [][]byte) (replaces, isAbsolute bool, err error) {
 	return replaces, isAbsolute, err
 }
 
+// checkUsage validates the argument of IDLETIME or FREQ.
 func checkUsage(option, number []byte) error {
 	switch n, err := parseInt(number); {
 	case err != nil:
@@ -145,7 +148,9 @@ func restore(c *call) error {
 	if v.Fields == nil {
 		expiry.Put(c, key, v.Stored)
 	} else {
-		c.Has(key) // a cluster gives a command that reads nothing no transaction, and thus no pages
+		// The pages must be written in a transaction, but a cluster starts none for a command that
+		// reads nothing.
+		c.Has(key)
 		hashpages.Create(&c.Metered, v.Kind(), key, v.Fields, expiry)
 	}
 	c.Status("OK")

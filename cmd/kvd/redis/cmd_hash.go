@@ -56,12 +56,13 @@ func hset(c *call) error {
 	added, err := h.Set(fields...)
 	switch {
 	case err != nil:
+		return err
 	case is(c.args[0], "hmset"):
 		c.Status("OK")
 	default:
 		c.Int(added)
 	}
-	return err
+	return nil
 }
 
 func hsetNX(c *call) error {
@@ -74,7 +75,7 @@ func hsetNX(c *call) error {
 		_, err = h.Set(hashpages.Field{Name: c.args[2], Value: c.args[3]})
 	}
 	if err == nil {
-		c.count(!exists)
+		c.replyOneOrZero(!exists)
 	}
 	return err
 }
@@ -149,7 +150,9 @@ func (c *call) allFields(withNames, withValues bool) error {
 	}
 
 	return h.Each(withValues, func(fields []hashpages.Field) {
-		c.Grow(int(size)) // only now, because an event loop cannot read many pages
+		// An event loop cannot read many pages, and gives up on a large hash. The reply is
+		// therefore allocated only after the first pages have been read.
+		c.Grow(int(size))
 		size = 0
 		for _, f := range fields {
 			if withNames {
@@ -181,7 +184,7 @@ func hexists(c *call) error {
 	}
 	_, exists, err := h.ValueLen(c.args[2])
 	if err == nil {
-		c.count(exists)
+		c.replyOneOrZero(exists)
 	}
 	return err
 }
@@ -310,6 +313,7 @@ func hrandField(c *call) error {
 	fields, err := h.Random(n, isDistinct, withValues)
 	switch {
 	case err != nil:
+		return err
 	case len(c.args) == 2 && len(fields) == 0:
 		c.Null()
 	case len(c.args) == 2:
@@ -323,5 +327,5 @@ func hrandField(c *call) error {
 		c.fieldArray(fields, withValues)
 	}
 
-	return err
+	return nil
 }

@@ -155,11 +155,11 @@ func delWhere(c *call, isMet func(s []byte) bool) error {
 	if err != nil {
 		return err
 	}
-	goes := s != nil && isMet(s)
-	if goes {
+	deletes := s != nil && isMet(s)
+	if deletes {
 		c.Delete(key)
 	}
-	c.count(goes)
+	c.replyOneOrZero(deletes)
 	return nil
 }
 
@@ -210,6 +210,7 @@ func memoryCommand(c *call) error {
 	return nil
 }
 
+// expire returns EXPIRE or one of its variants, which differ in the unit of their argument.
 func expire(u unit) func(c *call) error {
 	return func(c *call) error {
 		n, err := parseInt(c.args[2])
@@ -229,11 +230,11 @@ func expire(u unit) func(c *call) error {
 
 		key := c.key(c.args[1])
 		h := c.Get(key)
-		does := h.Version > 0 && isMet(h.Expires, func() int64 { return end.Time(c) })
-		if does {
+		applies := h.Version > 0 && isMet(h.Expires, func() int64 { return end.Time(c) })
+		if applies {
 			end.Put(c, key, h.Value)
 		}
-		c.count(does)
+		c.replyOneOrZero(applies)
 		return nil
 	}
 }
@@ -257,7 +258,8 @@ func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool,
 		}
 	}
 
-	if nx && (xx || gt || lt) {
+	hasOtherCondition := xx || gt || lt
+	if nx && hasOtherCondition {
 		return nil, replyError(
 			"ERR NX and XX, GT or LT options at the same time are not compatible")
 	}
@@ -266,8 +268,17 @@ func expiryCondition(options [][]byte) (func(old int64, next func() int64) bool,
 	}
 
 	return func(old int64, next func() int64) bool {
-		return !((nx && old != 0) || (xx && old == 0) || (gt && (old == 0 || next() <= old)) ||
-			(lt && old != 0 && next() >= old))
+		// GT and LT treat a key without an expiry as one that expires infinitely late.
+		hasExpiry := old != 0
+		switch {
+		case nx && hasExpiry, xx && !hasExpiry:
+			return false
+		case gt:
+			return hasExpiry && next() > old
+		case lt:
+			return !hasExpiry || next() < old
+		}
+		return true
 	}, nil
 }
 
@@ -277,10 +288,11 @@ func persist(c *call) error {
 	if h.Expires > 0 {
 		c.Put(key, h.Value, 0)
 	}
-	c.count(h.Expires > 0)
+	c.replyOneOrZero(h.Expires > 0)
 	return nil
 }
 
+// ttlCommand returns TTL or one of its variants. It rounds to the nearest unit.
 func ttlCommand(u unit) func(c *call) error {
 	return func(c *call) error {
 		const none, never = -2, -1

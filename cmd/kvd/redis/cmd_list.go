@@ -47,10 +47,11 @@ type decodedList struct {
 	container
 	elements  [][]byte
 	bytes     int // of the elements when they are encoded
-	commands  int // that have used it
+	commands  int // the number of commands that have used it since it was decoded
 	isChanged bool
 }
 
+// list returns the list at a key. Changes to it reach the store later; see openedSet.
 func (c *call) list(arg []byte) (*decodedList, error) {
 	l, err := openDecoded(c, arg, frontend.ListType, func(s container) (*decodedList, error) {
 		if err := c.reserveFor(int64(s.len), decodedBytes); err != nil || s.len == 0 {
@@ -86,7 +87,7 @@ func (l *decodedList) Len() int { return len(l.elements) }
 
 func (l *decodedList) Save(expiry frontend.Expiry) error {
 	switch {
-	case !l.isChanged:
+	case !l.isChanged: // the stored value is current
 	case l.Len() == 0:
 		l.c.Delete(l.key)
 	case !l.c.Reserve(memory.WriteCopies * max(l.bytes-len(l.content), 0)):
@@ -101,8 +102,7 @@ func (l *decodedList) Save(expiry frontend.Expiry) error {
 	return nil
 }
 
-// replace replaces the elements from one index to before another. After an error, the list is
-// unchanged.
+// replace replaces l.elements[from:to]. After an error, the list is unchanged.
 func (l *decodedList) replace(from, to int, elements ...[]byte) error {
 	added := collection.ElementBytes(elements)
 	size := l.bytes + added - collection.ElementBytes(l.elements[from:to])
@@ -125,7 +125,7 @@ func (l *decodedList) replace(from, to int, elements ...[]byte) error {
 	return nil
 }
 
-// trim keeps the elements from one index to before another.
+// trim keeps only l.elements[from:to].
 func (l *decodedList) trim(from, to int) {
 	l.bytes -= collection.ElementBytes(l.elements[:from]) + collection.ElementBytes(l.elements[to:])
 	l.elements = l.elements[from:to]
@@ -148,7 +148,7 @@ func (l *decodedList) push(to side, elements ...[]byte) error {
 // valid until the next change.
 func (l *decodedList) pop(from side, limit int64) (removed [][]byte) {
 	switch n := int(min(limit, int64(l.Len()))); {
-	case n == 0:
+	case n == 0: // without a call of trim, the list does not count as changed
 	case from == left:
 		removed = l.elements[:n]
 		l.trim(n, l.Len())
@@ -243,12 +243,13 @@ func lindex(c *call) error {
 	}
 	switch {
 	case err != nil:
+		return err
 	case at < 0:
 		c.Null()
 	default:
 		c.Bulk(l.elements[at])
 	}
-	return err
+	return nil
 }
 
 func lset(c *call) error {

@@ -13,14 +13,18 @@ import (
 	"kvd/replication/client"
 )
 
-// multi holds the commands queued since MULTI, and the keys of WATCH.
+// multi holds the commands queued since MULTI, and the keys of WATCH. EXEC runs the commands as one
+// batch, unless a watched key has changed. Commands that run in the session, such as SELECT, cannot
+// be part of a transaction of the store. A placeholder marks the position of their reply, and they
+// run after the batch; see withPlaceholders and fillIn.
 type multi struct {
-	isOpen, isBroken bool
-	reqs             []request
-	bytes            int // of reqs, as counted against limits.Bytes
-	cost             int // the memory of reqs until EXEC ends
-	watched          []watched
-	watchedBytes     int
+	isOpen       bool // MULTI has been received, and EXEC or DISCARD has not
+	isBroken     bool // a command could not be queued, so EXEC will abort
+	reqs         []request
+	bytes        int // of reqs, as counted against limits.Bytes
+	cost         int // the memory of reqs until EXEC ends
+	watched      []watched
+	watchedBytes int
 	// hasFailedWatch aborts EXEC, because a client that pipelines WATCH does not see its error in
 	// time and would write without the condition.
 	hasFailedWatch bool
@@ -29,7 +33,8 @@ type multi struct {
 	db        frontend.Database
 }
 
-// size returns the memory to reserve for the queued commands and the watched keys.
+// size returns the memory to reserve for the queued commands, the watched keys, and more additional
+// bytes. The first few KiB need no reservation.
 func (m *multi) size(more int) int {
 	const free = 8 << 10
 	return max(m.cost+m.watchedBytes+more-free, 0)
@@ -108,6 +113,7 @@ func (s *session) queue(r request) error {
 	return nil
 }
 
+// checkQueued returns why a command cannot be queued, or else reserves its memory.
 func (s *session) checkQueued(r request) error {
 	if r.name == "" {
 		return r.do(s, r) // returns the parse error; see refused
@@ -178,7 +184,7 @@ func exec(s *session, _ request) error {
 	}
 
 	start := len(s.Out)
-	reqs, at := keyed(m.reqs)
+	reqs, at := withPlaceholders(m.reqs)
 	s.Array(len(m.reqs))
 	if len(m.reqs)+len(m.watched) == 0 {
 		return nil
@@ -200,9 +206,10 @@ func exec(s *session, _ request) error {
 	return nil
 }
 
-// keyed returns a copy of reqs in which a placeholder replaces each command without an on function.
-// When it runs, placeholder i records in at[i] the offset at which fillIn must insert the reply.
-func keyed(reqs []request) (on []request, at []int) {
+// withPlaceholders returns a copy of reqs in which a placeholder replaces each command without an
+// on function. When it runs, placeholder i records in at[i] the offset at which fillIn must insert
+// the reply.
+func withPlaceholders(reqs []request) (on []request, at []int) {
 	on = slices.Clone(reqs)
 	at = make([]int, len(reqs))
 	for i, r := range reqs {
@@ -221,10 +228,11 @@ func placeholder(report func(offset int)) *command {
 	}}
 }
 
-// isPlaceholder reports whether keyed has put the request in the place of one without keys.
+// isPlaceholder reports whether withPlaceholders has replaced the request.
 func (r *request) isPlaceholder() bool { return r.name == "" }
 
-// fillIn executes the commands that keyed replaced, after all others, and inserts their replies.
+// fillIn executes the commands that withPlaceholders has replaced, after all others, and inserts
+// their replies.
 func (s *session) fillIn(reqs []request, at []int) {
 	if !slices.ContainsFunc(reqs, func(r request) bool { return r.on == nil }) {
 		return
@@ -295,12 +303,12 @@ func watch(s *session, r request) error {
 		return err
 	}
 
-	var now []watched
+	var revisions []watched
 	read := command{keys: all, flags: linearizable, on: func(c *call) error {
-		now = now[:0] // it runs again after a read that has to wait for the disk
+		revisions = revisions[:0] // it runs again after a read that has to wait for the disk
 		for _, k := range c.args[1:] {
 			key := c.key(k)
-			now = append(now, watched{bytes.Clone(key), c.Revision(key)})
+			revisions = append(revisions, watched{bytes.Clone(key), c.Revision(key)})
 		}
 		c.Status("OK")
 		return nil
@@ -308,12 +316,13 @@ func watch(s *session, r request) error {
 
 	start := len(s.Out)
 	s.run(new(s.newBatch([]request{{&read, r.args}})))
+
+	// A failed WATCH aborts the next EXEC, except in a bucket in which WATCH never works.
 	switch reply := s.Out[start:]; {
 	case reply[0] != '-':
-		s.multi.watched = append(s.multi.watched, now...)
+		s.multi.watched = append(s.multi.watched, revisions...)
 		s.multi.watchedBytes += size
-	case !bytes.HasPrefix(reply[1:],
-		[]byte(formatError(client.ErrNotLinearizable))): // WATCH never works in this bucket
+	case !bytes.HasPrefix(reply[1:], []byte(formatError(client.ErrNotLinearizable))):
 		s.multi.hasFailedWatch = true
 	}
 	return nil

@@ -39,7 +39,7 @@ func renameNX(c *call) error {
 			return err
 		}
 	}
-	c.count(isFree)
+	c.replyOneOrZero(isFree)
 	return nil
 }
 
@@ -72,19 +72,20 @@ func copyValue(c *call) error {
 	}
 
 	h := c.Get(c.key(c.args[1]))
-	does := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
-	if does && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
-		// The copy may be a single value, so the size of the transaction does not limit repeats.
+	copies := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
+	if copies && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
+		// The copy of a sorted set in pages may be a single value. The size of the transaction then
+		// does not limit how often a script or a MULTI repeats the copy, so it counts as work.
 		if err := c.addWork(hashpages.StoredBytes(h.Value)); err != nil {
 			return err
 		}
 	}
 
-	if does {
+	if copies {
 		if err := hashpages.Copy(&c.Metered, c.key(c.args[1]), c.key(c.args[2]), h); err != nil {
 			return collectionError(err)
 		}
 	}
-	c.count(does)
+	c.replyOneOrZero(copies)
 	return nil
 }

@@ -131,7 +131,7 @@ func (s *session) prefixOf(o *scanOptions) []byte {
 	if o.allDatabases {
 		return s.server.prefix
 	}
-	return append(bytes.Clone(s.server.prefix), s.db.StoredKey(literal(o.pattern))...)
+	return append(bytes.Clone(s.server.prefix), s.db.StoredKey(literalPrefix(o.pattern))...)
 }
 
 // scan visits up to limit keys (0 for all) after from, and returns those that match o. It reserves
@@ -143,11 +143,12 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int) (found [][
 		found, next, err = s.tryScan(from, o, limit)
 		return err
 	})
-	s.meter.Data /= 2 // the rest is for the reply
+	s.meter.Data /= 2 // tryScan has counted each key twice; the other half is for the reply
 	return found, next, err
 }
 
-// tryScan goes on without keeping keys when memory is short, to learn how much it needs.
+// tryScan is one attempt of scan. When memory is short, it continues without keeping keys, to learn
+// how much the next attempt needs.
 func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found [][]byte,
 	next *scanPosition, err error) {
 	ctx, cancel := context.WithTimeout(s.Context, scanTimeout)
@@ -234,27 +235,36 @@ func countKeys(s *session, _ request) error {
 	return err
 }
 
+// isFlushSyntax reports whether args are valid arguments of a flush: SYNC, ASYNC or nothing.
+func isFlushSyntax(args [][]byte) bool {
+	if len(args) != 1 {
+		return len(args) == 0
+	}
+	return is(args[0], "sync") || is(args[0], "async")
+}
+
 // flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. If a cluster has more than
-// one batch, it tries floors first. Keys that are written concurrently may survive.
+// one batch, it first tries FlushByFloors, which deletes keys without a write for each. Keys that
+// are written concurrently may survive.
 func flushKeys(s *session, r request) error {
 	if !s.server.o.Flush {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",
 			bytes.ToUpper(r.args[0]))
 	}
-	if len(r.args) > 2 || (len(r.args) == 2 && !is(r.args[1], "sync") && !is(r.args[1], "async")) {
+	if !isFlushSyntax(r.args[1:]) {
 		return errSyntax
 	}
 
-	part := 1000
-	hasBegun := false
+	batchKeys := 1000
+	hasBegun := false // some keys may have been deleted
 	o := scanOptions{allDatabases: r.name == "flushall"}
 	mayUseFloors := s.server.o.Cluster != nil
 	for at := (&scanPosition{}); at != nil; {
 		s.Pipeline.Memory.Set(0)
 		s.meter = memory.Meter{Reservation: s.Pipeline.Memory}
-		keys, next, err := s.scan(at, &o, part)
-		if errors.Is(err, budget.ErrExhausted) && part > 1 {
-			part /= 10
+		keys, next, err := s.scan(at, &o, batchKeys)
+		if errors.Is(err, budget.ErrExhausted) && batchKeys > 1 {
+			batchKeys /= 10
 			continue
 		}
 

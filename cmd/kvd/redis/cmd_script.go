@@ -90,8 +90,10 @@ func eval(c *call) error {
 	return scriptError(err)
 }
 
-// prepaidBytes returns what the input has reserved for copies of arguments, which a script accounts
-// for itself. Only arguments that are too large for a partition leader are known to be input.
+// prepaidBytes returns the memory that the connection's input has reserved for copies of args. A
+// script accounts for its copies itself, so they would count twice. The script may also be running
+// at a partition leader, without a connection. An argument is therefore known to be such input only
+// if it is too large to be sent to a leader.
 func prepaidBytes(args [][]byte) (bytes int) {
 	for _, a := range args {
 		if len(a) > wire.MaxInvokeBytes {
@@ -145,9 +147,12 @@ func scriptError(err error) error {
 // errScriptConflict ends the attempts to run a script without the lock.
 var errScriptConflict = errors.New("the keys of the script have changed while it ran")
 
-// finishSlowScript continues a batch of a standalone node that has failed with script.ErrSlow. It
-// runs the first command, or the whole transaction, without the store's lock. The commit then
-// depends on the keys that were read being unchanged. After a conflict, a script that has not
+// finishSlowScript continues a batch of a standalone node that has failed with script.ErrSlow. A
+// script normally runs under the store's lock, and gives up with that error instead of delaying all
+// other writes for long.
+//
+// finishSlowScript runs the first command, or the whole transaction, without the lock. The commit
+// then depends on the keys that were read being unchanged. After a conflict, a script that has not
 // proved to be slow gets the lock, under which it cannot conflict again.
 func (b *batch) finishSlowScript() error {
 	if !b.isTransaction {
@@ -162,7 +167,7 @@ func (b *batch) finishSlowScript() error {
 			return errScriptConflict
 		}
 		err := b.attempt(t)
-		hasRun = b.meter.Err() == nil // or it is repeated with more memory
+		hasRun = b.meter.Err() == nil // a repeat with more memory does not indicate a conflict
 		return err
 	})
 
@@ -207,7 +212,7 @@ func scriptCommand(s *session, r request) error {
 		}
 
 	case is(what, "flush"):
-		if len(args) > 1 || (len(args) == 1 && !is(args[0], "sync") && !is(args[0], "async")) {
+		if !isFlushSyntax(args) {
 			return replyError("ERR SCRIPT FLUSH only support SYNC|ASYNC option")
 		}
 		scripts.Flush()

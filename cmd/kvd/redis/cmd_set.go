@@ -16,11 +16,14 @@ type setOptions struct {
 
 // parseSet parses the options in c.args[from:].
 func parseSet(c *call, from int) (o setOptions, err error) {
-	var timed unit // an expiry option may be repeated, and the last one counts
+	// timed is the unit of the expiry option so far. The same option may be repeated, and the last
+	// one counts.
+	var timed unit
 	for i := from; i < len(c.args); i++ {
 		a := c.args[i]
 		hasNext := i+1 < len(c.args)
 		unit := unitOf(a)
+		allowsUnit := !o.keepTTL && (timed.size == 0 || timed == unit)
 		switch {
 		case is(a, "nx"):
 			o.ifAbsent = true
@@ -33,7 +36,7 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 		case is(a, "ifeq") && hasNext && o.ifEqual == nil:
 			i++
 			o.ifEqual = c.args[i]
-		case unit.size > 0 && hasNext && (timed.size == 0 || timed == unit) && !o.keepTTL:
+		case unit.size > 0 && hasNext && allowsUnit:
 			i++
 			timed = unit
 			o.expiry, err = unit.parseExpiry(c, c.args[i])
@@ -45,7 +48,11 @@ func parseSet(c *call, from int) (o setOptions, err error) {
 		}
 	}
 
-	if (o.ifAbsent && o.ifPresent) || (o.ifEqual != nil && (o.ifAbsent || o.ifPresent)) {
+	// NX, XX and IFEQ exclude each other.
+	if o.ifAbsent && o.ifPresent {
+		return o, errSyntax
+	}
+	if o.ifEqual != nil && (o.ifAbsent || o.ifPresent) {
 		return o, errSyntax
 	}
 	return o, nil
@@ -73,8 +80,16 @@ func set(c *call) error {
 		}
 	}
 
-	isMet := !((o.ifAbsent && old.Version > 0) || (o.ifPresent && old.Version == 0) ||
-		(o.ifEqual != nil && (text == nil || !bytes.Equal(text, o.ifEqual))))
+	isMet := true
+	switch {
+	case o.ifAbsent:
+		isMet = old.Version == 0
+	case o.ifPresent:
+		isMet = old.Version > 0
+	case o.ifEqual != nil:
+		isMet = text != nil && bytes.Equal(text, o.ifEqual)
+	}
+
 	if o.keepTTL {
 		o.expiry.At = old.Expires
 	}
@@ -99,10 +114,11 @@ func setNX(c *call) error {
 	if isAbsent {
 		c.Put(key, stored(c.args[2]), 0)
 	}
-	c.count(isAbsent)
+	c.replyOneOrZero(isAbsent)
 	return nil
 }
 
+// setFor returns SETEX or PSETEX. size is the unit of the TTL, in milliseconds.
 func setFor(size int64) func(c *call) error {
 	return func(c *call) error {
 		end, err := unit{size: size}.parseExpiry(c, c.args[2])

@@ -83,7 +83,7 @@ func sisMember(c *call) error {
 		c.Array(len(found))
 	}
 	for _, value := range found {
-		c.count(value != nil)
+		c.replyOneOrZero(value != nil)
 	}
 	return err
 }
@@ -163,7 +163,7 @@ func smove(c *call) error {
 	}
 
 	target, err := c.set(c.args[2])
-	c.count(value != nil)
+	c.replyOneOrZero(value != nil)
 	if err != nil || value == nil || bytes.Equal(c.args[1], c.args[2]) {
 		return err
 	}

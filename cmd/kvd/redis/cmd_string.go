@@ -25,8 +25,8 @@ var stringCommands = []command{
 	{name: "substr", arity: 4, keys: one, flags: plain, rule: canRead, on: getRange},
 	{name: "setrange", arity: 4, keys: one, flags: writes, rule: canUpdate, on: setRange},
 	{name: "mget", arity: -2, keys: all, flags: divisible, rule: canRead, on: mget},
-	{name: "mset", arity: -3, keys: both, flags: writes | divisible, rule: canWrite, on: mset},
-	{name: "msetnx", arity: -3, keys: both, flags: writes | atomicWrite, rule: canUpdate,
+	{name: "mset", arity: -3, keys: pairs, flags: writes | divisible, rule: canWrite, on: mset},
+	{name: "msetnx", arity: -3, keys: pairs, flags: writes | atomicWrite, rule: canUpdate,
 		on: msetNX},
 	{name: "msetex", arity: -4, keys: counted, flags: writes | atomicWrite | divisible,
 		rule: msetExRule, on: msetEx},
@@ -48,8 +48,8 @@ func (c *call) bulkOrNull(s []byte) {
 	c.Bulk(s)
 }
 
-// count replies with 1 for true and 0 for false.
-func (c *call) count(is bool) {
+// replyOneOrZero replies with 1 for true and 0 for false.
+func (c *call) replyOneOrZero(is bool) {
 	if is {
 		c.Int(1)
 		return
@@ -69,14 +69,17 @@ func getDel(c *call) error {
 	return err
 }
 
+// getEx implements GETEX key [expiry option | PERSIST].
 func getEx(c *call) error {
-	isKept := len(c.args) == 2
+	keepsExpiry := len(c.args) == 2
+	persists := len(c.args) == 3 && is(c.args[2], "persist")
 	var o setOptions
 	var invalidTime error // as in Redis, it is reported only for a string that exists
-	if !isKept && !(len(c.args) == 3 && is(c.args[2], "persist")) {
+	if !keepsExpiry && !persists {
 		o, invalidTime = parseSet(c, 2)
-		if invalidTime == errSyntax || (invalidTime == nil && o.expiry == (frontend.Expiry{})) ||
-			o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil {
+		lacksExpiry := invalidTime == nil && o.expiry == frontend.Expiry{}
+		hasSetOption := o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil
+		if invalidTime == errSyntax || lacksExpiry || hasSetOption {
 			return errSyntax
 		}
 	}
@@ -91,7 +94,8 @@ func getEx(c *call) error {
 		return invalidTime
 	}
 
-	if s != nil && !isKept && (o.expiry != frontend.Expiry{} || h.Expires > 0) {
+	setsOrRemovesExpiry := o.expiry != frontend.Expiry{} || h.Expires > 0
+	if s != nil && !keepsExpiry && setsOrRemovesExpiry {
 		o.expiry.Put(c, key, h.Value)
 	}
 	c.bulkOrNull(s)

@@ -117,6 +117,8 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *has
 		return nil, 0, 0, err
 	}
 
+	// Find both ends in one search: end 0 is the first member of the range, and end 1 the first
+	// member after it.
 	ends, err := z.Search(2, kind == byName, func(m collection.Member, end int) bool {
 		if end == 0 {
 			return kind.isBelow(m, &low, low.isExclusive)
@@ -177,7 +179,7 @@ func (q *rangeQuery) parse(options [][]byte) (err error) {
 	}
 
 	switch {
-	case err != nil:
+	case err != nil: // an invalid option takes precedence
 	case q.kind == byRank && q.count != -1:
 		err = errSyntax + ", LIMIT is only supported in combination with either BYSCORE or BYLEX"
 	case q.kind == byName && q.withScores:
@@ -234,7 +236,8 @@ func zrangeStore(c *call) error {
 	q := rangeQuery{isGeneric: true, isStored: true}
 	before := c.workBytes
 	members, err := q.members(c, c.args[2:])
-	if err == nil { // of a sorted set in pages, only the root has been counted
+	if err == nil {
+		// Opening a sorted set in pages counts only its root as work, so add the rest of the range.
 		err = c.addWork(max(int64(collection.SortedSetBytes(members))-(c.workBytes-before), 0))
 	}
 	if err != nil {

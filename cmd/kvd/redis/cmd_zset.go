@@ -65,7 +65,7 @@ func (c *call) scoresOf(names [][]byte) (z *hashpages.SortedSet, scores []float6
 // changeSet combines the changes of a command that names a member several times.
 type changeSet struct {
 	all    []collection.Change
-	places map[string]int
+	places map[string]int // for each name, its index in all
 }
 
 // score returns the score of a member after the changes so far.
@@ -124,12 +124,13 @@ func parseAdd(c *call) (o addOptions, members []collection.Member, err error) {
 		args = args[1:]
 	}
 
+	comparesScores := o.ifGreater || o.ifLess
 	switch {
 	case len(args) == 0 || len(args)%2 != 0:
 		err = errSyntax
 	case o.ifAbsent && o.ifPresent:
 		err = replyError("ERR XX and NX options at the same time are not compatible")
-	case (o.ifAbsent && (o.ifGreater || o.ifLess)) || (o.ifGreater && o.ifLess):
+	case o.ifAbsent && comparesScores, o.ifGreater && o.ifLess:
 		err = replyError("ERR GT, LT, and/or NX options at the same time are not compatible")
 	case o.isIncrement && len(args) > 2:
 		err = replyError("ERR INCR option supports a single increment-element pair")

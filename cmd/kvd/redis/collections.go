@@ -10,7 +10,8 @@ import (
 )
 
 // collectionCommands makes commands convert the errors of the packages hashpages and collection.
-// Like all commands, they may write a part of their reply before they fail, which discards it.
+// Like all commands, they may write a part of their reply before they fail, because batch.step then
+// replaces that part with the error.
 func collectionCommands(all []command) []command {
 	for i, c := range all {
 		all[i].on = func(current *call) error { return collectionError(c.on(current)) }
@@ -59,8 +60,9 @@ const (
 	computedBytes = 256 // a member that a command indexes, or puts into pages
 )
 
-// maxWorkBytes limits the collections that one transaction or script decodes or searches.
-// Other writes wait for it, and the limits on the data that it reads count each key only once.
+// maxWorkBytes limits the work of one transaction or script: the size of the collections that it
+// decodes or searches. Other writes wait for that work. The limits on the data that a transaction
+// reads do not bound it, because they count each key only once.
 const maxWorkBytes = 128 << 20
 
 // addWork accounts for collections that the command is about to decode.

@@ -63,7 +63,10 @@ func (c *call) key(k []byte) []byte {
 	return c.keyBuf[at:len(c.keyBuf):len(c.keyBuf)]
 }
 
-// command is an entry of the command table.
+// command is an entry of the command table. It has exactly one of two implementations. A key
+// command has on, which runs in a transaction of the store, possibly repeatedly and on another
+// node. Any other command has do, which runs once in the session. Both write their reply, or return
+// an error that replaces it.
 type command struct {
 	name  string
 	arity int // number of arguments, including the name; -n means at least n
@@ -78,6 +81,7 @@ type command struct {
 	prepare func(r *request)
 }
 
+// flags tell the executor how a command must be run; see batch.needs.
 type flags uint16
 
 const (
@@ -99,9 +103,11 @@ const (
 	scripted
 	// valueless commands read only whether their keys exist.
 	valueless
-	// plain commands have frontend.TxnOptions.IsPlain, and are short enough for an event loop.
+	// plain commands usually need one request to the store for each key (see
+	// frontend.TxnOptions.IsPlain), and are short enough for an event loop.
 	plain
-	// timed commands read the expiry time of their key. All other reads have IsPlain too.
+	// timed commands read the expiry time of their key, which a plain read does not fetch. All
+	// other reads get IsPlain even without the flag plain.
 	timed
 	// isolated commands must read and write all their keys in one transaction.
 	isolated
@@ -119,15 +125,18 @@ type keys struct {
 	hasTarget bool
 }
 
+// The layouts of key arguments, each with an example.
 var (
-	one     = keys{first: 1, last: 1, step: 1}
-	two     = keys{first: 1, last: 2, step: 1}
-	all     = keys{first: 1, last: -1, step: 1}
-	both    = keys{first: 1, last: -1, step: 2}
-	counted = keys{first: 2, last: -1, step: 2, isCounted: true}
-	listed  = keys{first: 3, last: -1, step: 1, isCounted: true}
+	one     = keys{first: 1, last: 1, step: 1}                   // GET key
+	two     = keys{first: 1, last: 2, step: 1}                   // COPY key key
+	all     = keys{first: 1, last: -1, step: 1}                  // DEL key ...
+	pairs   = keys{first: 1, last: -1, step: 2}                  // MSET key value ...
+	counted = keys{first: 2, last: -1, step: 2, isCounted: true} // MSETEX n key value ...
+	listed  = keys{first: 3, last: -1, step: 1, isCounted: true} // EVAL script n key ...
 
-	inputs          = keys{first: 2, last: -1, step: 1, isCounted: true}
+	// ZUNION n key ...
+	inputs = keys{first: 2, last: -1, step: 1, isCounted: true}
+	// ZUNIONSTORE key n key ...
 	targetAndInputs = keys{first: 2, last: -1, step: 1, isCounted: true, hasTarget: true}
 )
 

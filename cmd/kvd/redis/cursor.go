@@ -53,9 +53,11 @@ func (c cursor) partition() ring.Partition {
 // Cursors that every client has moved past are evicted first, so a fast scan does not displace the
 // cursor of a slow one.
 type cursorCache struct {
-	mu         sync.Mutex
-	entries    map[cursor]*list.Element
-	open, used list.List // of *cachedCursor, least recently touched first
+	mu      sync.Mutex
+	entries map[cursor]*list.Element
+	// Both lists hold *cachedCursor, least recently touched first. A cursor is in open while a scan
+	// is expected to continue from it, and in used afterwards.
+	open, used list.List
 	bytes      int64
 	maxBytes   int64
 }

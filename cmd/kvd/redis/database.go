@@ -80,8 +80,12 @@ func (s *session) database() frontend.Database {
 
 // mayChangeDatabase reports whether r has to be executed before the next command is parsed.
 func (s *session) mayChangeDatabase(r *request) bool {
-	return r.on == nil &&
-		(r.name == "select" || r.name == "reset" || (s.multi.hasSelect && r.flags&unqueued != 0))
+	if r.on != nil {
+		return false
+	}
+	// A command that is not queued may end the transaction, which applies or drops a queued SELECT.
+	mayEndTransaction := r.flags&unqueued != 0
+	return r.name == "select" || r.name == "reset" || (s.multi.hasSelect && mayEndTransaction)
 }
 
 // noteSelect records the effect that a queued SELECT will have. The session's own database changes

@@ -21,8 +21,9 @@ func (s *session) TryServe() tcp.Next {
 		return tcp.Replied
 	}
 
+	// Read on while the buffer is full. An error can be dropped, because the next Fill repeats it.
 	for s.ReadErr == nil && s.in.IsFull() && s.in.Fill() == nil {
-	} // the next Fill returns any error again
+	}
 	if s.ReadErr == nil {
 		s.ReadErr = s.take()
 	}
@@ -71,6 +72,7 @@ func (s *session) kind() tcp.Next {
 	return kind
 }
 
+// tryNonBlocking executes the session's batch of reads, unless it would block or it panics.
 func (s *session) tryNonBlocking() (isDone bool) {
 	defer func() { isDone = recover() == nil && isDone }()
 	return s.server.executor.TryView(s.work)

@@ -4,10 +4,10 @@ package redis
 // [^a-c] one byte inside or outside a set, and \ escapes the next byte. It backtracks only to the
 // last *, so it takes O(len(pattern) * len(s)) time.
 func matches(pattern, s []byte) bool {
-	p := 0
-	i := 0
-	star := -1
-	mark := 0
+	p := 0     // position in pattern
+	i := 0     // position in s
+	star := -1 // position of the last * in pattern
+	mark := 0  // position in s up to which that * has matched
 	for i < len(s) {
 		if p < len(pattern) && pattern[p] == '*' {
 			star = p
@@ -28,6 +28,7 @@ func matches(pattern, s []byte) bool {
 			return false
 		}
 
+		// Backtrack: let the last * match one more byte.
 		mark++
 		p = star + 1
 		i = mark
@@ -99,8 +100,8 @@ func shortened(pattern []byte) []byte {
 	return short
 }
 
-// literal returns the prefix of a pattern that precedes its first special character.
-func literal(pattern []byte) []byte {
+// literalPrefix returns the prefix of a pattern that precedes its first special character.
+func literalPrefix(pattern []byte) []byte {
 	for i, c := range pattern {
 		if c == '*' || c == '?' || c == '[' || c == '\\' {
 			return pattern[:i]

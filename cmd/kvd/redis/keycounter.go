@@ -105,7 +105,8 @@ func (c *keyCounter) refresh(ctx context.Context, isFull bool) {
 }
 
 func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) error {
-	bytesRead, now := int64(0), c.store.Now().UnixMilli()
+	bytesRead := int64(0)
+	now := c.store.Now().UnixMilli()
 	o := client.ReadOptions{OmitDefaultTTL: true}
 	return c.store.ScanValues(ctx, c.prefix, frontend.PrefixEnd(c.prefix), 0, o,
 		func(key []byte, v client.Values) error {

@@ -26,7 +26,7 @@ func (c *call) TTL(key []byte) (ttl int64, exists bool) {
 
 func (c *call) countLookup(exists bool) {
 	switch {
-	case c.flags&writes != 0:
+	case c.flags&writes != 0: // INFO counts only the lookups of commands that do not write
 	case exists:
 		c.hits++
 	default:

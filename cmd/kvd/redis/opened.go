@@ -22,11 +22,12 @@ type decoded interface {
 	Save(expiry frontend.Expiry) error
 }
 
+// opened is a decoded collection, together with the stored value that it came from.
 type opened struct {
 	decoded
 	container
 	isWritable bool // the memory for writing it has been reserved
-	isKept     bool // beyond the command that has read it
+	isKept     bool // it has outlasted the command that decoded it
 }
 
 // openedSet keeps lists and sorted sets decoded from one command of a MULTI or a script to the
@@ -38,7 +39,7 @@ type opened struct {
 //     is never a replyError, so it aborts the MULTI or the script.
 type openedSet struct {
 	byKey   map[string]*opened // without the bucket prefix
-	largest int
+	largest int                // size of the largest stored value that has been opened
 }
 
 // bufferedCommands marks the commands that access their keys only through openDecoded.
@@ -85,7 +86,7 @@ func openDecoded[T decoded](c *call, arg []byte, kind byte,
 // the scratch memory of earlier commands, unless collections remain in it.
 func (s *openedSet) prepare(r *request, meter *memory.Meter) (err error) {
 	switch {
-	case len(s.byKey) == 0:
+	case len(s.byKey) == 0: // nothing to save
 	case r.flags&scripted != 0 || meter.Scratch > maxOpenedBytes+decodedGrowth*s.largest:
 		err = s.saveAll()
 	case r.flags&buffered == 0 && !ignoresElements[r.name]:
@@ -99,7 +100,7 @@ func (s *openedSet) prepare(r *request, meter *memory.Meter) (err error) {
 	return err
 }
 
-// settle restores the first invariant after r has run.
+// settle restores the first invariant of openedSet after r has run.
 func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 	if len(s.byKey) == 0 {
 		return nil
@@ -107,10 +108,12 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 
 	for _, key := range r.keys.of(r.args) {
 		switch o := s.byKey[string(key)]; {
-		case o == nil:
+		case o == nil: // the key is not open
 		case o.value == nil || o.Len() == 0:
+			// The command may have created the key or removed its last element.
 			err = cmp.Or(err, s.save(string(key)))
 		case r.flags&(buffered|writes) == writes:
+			// A command such as EXPIRE has written directly to the transaction.
 			h := t.Has(o.key)
 			o.expires = h.Expires
 			if h.Version == 0 {

@@ -10,8 +10,8 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// parts are the first n commands of a batch, each by itself. They are pooled so that idle
-// connections hold none.
+// parts are the first n commands of a batch, each as a batch of its own, so that a cluster can run
+// them concurrently. They are pooled so that idle connections hold none.
 type parts struct {
 	n   int
 	all []*part // at least n

@@ -7,6 +7,8 @@
 //	rule.go                    the permissions that commands need, and their check
 //	cmd_*.go                   the commands by group; for example, SET is in cmd_set.go
 //	collections.go score.go    what the commands on lists, sets and sorted sets share
+//	opened.go                  lists and sorted sets that stay decoded between commands
+//	value.go errors.go         stored strings and numbers; error replies
 //	scripthost.go              the commands that a Lua script calls
 //	scriptkeys.go              KEYS and SCAN in a script
 //	batch.go                   execution of a batch of commands in one transaction
@@ -22,6 +24,22 @@
 //
 // A [frontend.Caller] authenticates the client of a connection. An HTTP request closes the
 // connection, because a web page may have sent it.
+//
+// # Execution
+//
+// A session parses the commands that have arrived, and checks the permissions for each. Commands
+// that concern the connection or the server then run in the session. Consecutive commands on keys
+// form a batch, which package executor runs in the store:
+//
+//   - On a standalone node, the batch runs in one native transaction, which is a transaction of the
+//     local store. Each command is a step of it, and fails independently of the others; see
+//     [frontend.Txn].
+//   - In a cluster, the commands may concern different partitions, so the batch is split into parts
+//     of one command each. A part may be sent to the leader of its partition, and run there.
+//
+// A transaction may be retried, so a command may run several times. Each run is an attempt, and
+// first discards the replies of the previous one. A read returns a [replication.Held], whose
+// Version is 0 if the key does not exist.
 //
 // # Keys and scans
 //

@@ -129,8 +129,7 @@ func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
 	}
 
 	r.command = commands[string(name)]
-	if r.command == nil || r.on == nil ||
-		!r.accepts(len(r.args)) {
+	if r.command == nil || r.on == nil || !r.accepts(len(r.args)) {
 		d.Fail(fmt.Sprintf("unknown command %.32q, or wrong number of arguments", name))
 	}
 	return r
@@ -177,7 +176,9 @@ func (b *batch) SetResult(result []byte) error {
 	d := fields.Decoder{Rest: result}
 	b.isStale = d.Byte() == 1
 	b.done = int(min(d.Uvarint(), uint64(len(b.reqs))))
-	b.call.hits, b.call.misses = int(d.Uvarint()), int(d.Uvarint())
+	b.call.hits = int(d.Uvarint())
+	b.call.misses = int(d.Uvarint())
+
 	var placeholders []*request
 	var offsets []uint64
 	for i := range b.reqs {

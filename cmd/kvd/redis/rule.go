@@ -132,19 +132,20 @@ func (s *session) authorize(r *request) error {
 }
 
 func (s *session) authorizeListing(pattern []byte) error {
-	prefix := s.database().StoredKey(literal(pattern))
+	prefix := s.database().StoredKey(literalPrefix(pattern))
 	return denial(s.caller.AllowListing(prefix), errNoListPermission)
 }
 
-// CountAuthorized runs for every pipeline, so it calls authorize only for the requests that scope
-// does not clearly allow.
+// CountAuthorized returns how many requests at the start of reqs are allowed, and why the next one
+// is not. It runs for every pipeline, so it calls authorize only for the requests that scope does
+// not clearly allow.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
 		switch r := &reqs[i]; {
-		case scope.AllowsAll() && r.rule.isDeclared():
+		case scope.AllowsAll() && r.rule.isDeclared(): // allowed, whatever the keys
 		case r.keys.isSingle() && r.rule.byArgs == nil &&
 			scope.Allows(r.rule.need.Rights(), r.args[1]): // isWithin for the most common case
-		case r.isWithin(&scope):
+		case r.isWithin(&scope): // all keys are allowed
 		default:
 			if err := s.authorize(r); err != nil {
 				return i, err

@@ -45,7 +45,8 @@ func (s *scanner) isPartitioned(ctx context.Context) (bool, error) {
 }
 
 // scan calls fn with up to limit keys (0: all) that have the prefix and follow from. It returns the
-// position to continue at, or nil after the last key. It omits companion keys.
+// position to continue at, or nil after the last key. It omits companion keys, in which package
+// hashpages stores the parts of large collections.
 func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, limit int,
 	fn func(key, value []byte)) (next *scanPosition, err error) {
 	if len(prefix) > kv.MaxKeyBytes { // a cluster would send it to every partition in vain
@@ -120,8 +121,8 @@ func lastCompanion(part []byte) []byte {
 	return append(part[:end:end], "hg"...)
 }
 
-// scanFrom visits the keys after from until remaining, which is always 0 without a limit, falls
-// to 0.
+// scanFrom visits the keys after from. remaining returns how many more keys are wanted, and is
+// always 0 for a scan without a limit.
 func (s *scanner) scanFrom(ctx context.Context, from scanPosition, prefix []byte, isCluster bool,
 	remaining func() int, visit func(key []byte, v client.Values) error) error {
 	limit := remaining()

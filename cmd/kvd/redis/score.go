@@ -73,7 +73,9 @@ func appendScore(dst []byte, score float64) []byte {
 	exponent, _ := strconv.Atoi(string(power))
 	_, fraction, _ := bytes.Cut(mantissa, []byte("."))
 	zeros := exponent - len(fraction) // that follow the digits; if negative, the decimal places
-	if (zeros >= 0 && zeros <= 7) || (zeros < 0 && (zeros > -7 || max(exponent, -exponent) < 4)) {
+	isShortInteger := zeros >= 0 && zeros <= 7
+	isShortFraction := zeros < 0 && (zeros > -7 || max(exponent, -exponent) < 4)
+	if isShortInteger || isShortFraction {
 		return strconv.AppendFloat(dst, score, 'f', -1, 64)
 	}
 	dst = append(append(dst, mantissa...), 'e', power[0])

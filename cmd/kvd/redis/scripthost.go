@@ -94,8 +94,10 @@ func (t *scriptTxn) Delete(key []byte) {
 	t.Txn.Delete(key)
 }
 
-// Call lets the script see only the errors that are a command's own fault. A failed read is not
-// among the errors here: it fails the step, whatever the script makes of the missing value.
+// Call executes a command for the script, and returns its reply. The script sees only the errors
+// that are the command's own fault, as error replies. Any other error is returned, and aborts it. A
+// failed read is reported in neither way: it fails the step of the EVAL, whatever the script makes
+// of the missing value.
 func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]byte, error) {
 	h.reply = resp.Writer{Out: h.reply.Out[:0], V3: isResp3, Memory: h}
 	h.txn.hasWritten = false
@@ -111,10 +113,12 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]
 	}
 
 	err = cmp.Or(meter.Err(), h.txn.failure, err)
-	switch _, isRefusal := errors.AsType[replyError](err); {
+	_, isRefusal := errors.AsType[replyError](err)
+	mustAbort := !isRefusal || h.txn.hasWritten || err == errTooLarge
+	switch {
 	case h.reply.Full:
 		return nil, errTooLarge
-	case err != nil && (!isRefusal || h.txn.hasWritten || err == errTooLarge):
+	case err != nil && mustAbort:
 		return nil, err
 	case err != nil:
 		h.reply.Out = h.reply.Out[:0]
@@ -205,9 +209,12 @@ func (h *scriptHost) parse(args [][]byte) (request, error) {
 func (h *scriptHost) authorize(r *request) error {
 	need, rest := r.needs()
 	first, last := r.keys.span(r.args)
-	if first > last && (need == 0 || need == frontend.Admin || r.rule.pattern != nil) {
+	hasKeys := first <= last
+	needsMoreThanUser := need == 0 || need == frontend.Admin || r.rule.pattern != nil
+	if !hasKeys && needsMoreThanUser {
 		return errScriptCommand
 	}
+
 	for i := first; i <= last; i += r.keys.step {
 		key := slices.Concat(h.outer.prefix, r.args[i])
 		if err := h.outer.user.AllowKey(need, key); err != nil {

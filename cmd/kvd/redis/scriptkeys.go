@@ -71,7 +71,7 @@ func (h *scriptHost) storedKey(key []byte) []byte {
 
 // matchingKeys returns the keys that match the pattern of o, as the client names them.
 func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
-	prefix := h.storedKey(literal(o.pattern))
+	prefix := h.storedKey(literalPrefix(o.pattern))
 	// Grants are prefixes, so a user who may read the prefix itself may read every key with it.
 	if err := h.outer.user.AllowKey(frontend.Read, prefix); err != nil {
 		return nil, denial(err, errNoListPermission)
@@ -82,7 +82,10 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 		examined++
 		if examined > maxScriptKeys {
 			err = errScriptKeys
-		} else if key = h.db.ClientKey(key[len(h.outer.prefix):]); o.matches(key) {
+			return false
+		}
+		key = h.db.ClientKey(key[len(h.outer.prefix):])
+		if o.matches(key) {
 			err = h.inner.reserveFor(1, len(key)+2*keyOverhead) // scanStep needs as much
 			keys = append(keys, bytes.Clone(key))
 		}

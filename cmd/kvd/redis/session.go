@@ -35,6 +35,7 @@ var limits = resp.Limits{Args: 128 << 10, ArgBytes: 8 << 20, Bytes: 16 << 20}
 
 func (s *session) IsAuthenticated() bool { return s.caller.IsAuthenticated() }
 
+// Gather reads until at least one command is complete, and parses the input into Requests.
 func (s *session) Gather() error {
 	for {
 		if err := s.take(); err != resp.ErrMore {
@@ -166,7 +167,8 @@ func (s *session) EndBatch() (done int, err error) {
 		s.batch.releaseParts()
 	}
 	s.release(&s.batch)
-	done, s.batch = s.batch.done, batch{} // do not retain values while the client is idle
+	done = s.batch.done
+	s.batch = batch{} // do not retain values while the client is idle
 	return done, nil
 }
 

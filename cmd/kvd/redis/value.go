@@ -36,10 +36,15 @@ func textOf(h replication.Held) ([]byte, error) {
 
 // parseInt parses an integer. Like Redis, it accepts only the canonical decimal form.
 func parseInt(b []byte) (int64, error) {
-	if len(b) == 0 || len(b) > 20 || b[0] == '+' || (b[0] == '0' && len(b) > 1) ||
-		(b[0] == '-' && (len(b) == 1 || b[1] == '0')) {
+	if len(b) == 0 || len(b) > 20 || b[0] == '+' {
 		return 0, errNoInt
 	}
+	hasLeadingZero := b[0] == '0' && len(b) > 1
+	hasStrayMinus := b[0] == '-' && (len(b) == 1 || b[1] == '0')
+	if hasLeadingZero || hasStrayMinus {
+		return 0, errNoInt
+	}
+
 	n, err := strconv.ParseInt(string(b), 10, 64)
 	if err != nil {
 		return 0, errNoInt

@@ -46,14 +46,16 @@ type LimitError struct {
 
 func (e *LimitError) Error() string { return e.Reason }
 
-// Reader parses commands. Next returns the buffered commands, and Fill reads more input.
+// Reader parses commands. Next returns the buffered commands, and Fill reads more input. A command
+// is an array of bulk strings, or an inline command: one line of words. An array may arrive in
+// pieces, so the Reader keeps its position within it between calls.
 type Reader struct {
 	tcp.Buffer
-	Limits Limits // may be changed between two commands
-	args   []span
-	left   int // remaining arguments of the current array
-	bulk   int // length of the next argument, or -1 if not known yet
-	out    [][]byte
+	Limits Limits   // may be changed between two commands
+	args   []span   // the arguments of the current array so far
+	left   int      // remaining arguments of the current array
+	bulk   int      // length of the next argument, or -1 if not known yet
+	out    [][]byte // backing memory for the results of Next
 
 	isRefused bool // the remaining arguments are discarded
 	skipsLine bool // the rest of an inline command is discarded
@@ -238,7 +240,9 @@ func (r *Reader) discard() error {
 
 	for {
 		n := min(r.skip, len(r.Buf)-r.At)
-		r.skip, r.At, r.From = r.skip-n, r.At+n, r.At+n
+		r.skip -= n
+		r.At += n
+		r.From = r.At
 		switch {
 		case r.skip > 0:
 			return ErrMore
@@ -257,8 +261,9 @@ func (r *Reader) discard() error {
 	}
 }
 
-// number reads the number behind the type, up to the end of the line. A number above maxValid is a
-// protocol error, and so is one above limit before authentication.
+// number reads the number behind the type byte, up to the end of the line. A number above maxValid
+// is a protocol error, and so is one above limit before authentication. what and short name the
+// number in error messages.
 func (r *Reader) number(what string, limit, maxValid int, short string) (int, error) {
 	const digits = 32
 	line := r.Buf[r.At:]
