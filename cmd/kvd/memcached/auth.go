@@ -116,8 +116,9 @@ func (q *request) isWithin(scope *access.Scope) bool {
 	return len(q.keys) > 0
 }
 
-// CountAuthorized runs for every pipeline, so it calls authorize only for the requests that scope
-// does not clearly allow.
+// CountAuthorized returns how many requests at the start of reqs are allowed, and why the next one
+// is not. It runs for every pipeline, so it calls authorize only for the requests that scope does
+// not clearly allow.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
 		if q := &reqs[i]; (scope.AllowsAll() && q.server == nil) || q.isWithin(&scope) {

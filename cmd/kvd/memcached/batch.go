@@ -14,6 +14,11 @@ import (
 const maxResults = 1024
 
 // batch is a sequence of pipelined key commands and their replies. It implements frontend.Batch.
+//
+// A batch first computes a result for each key, and then formats the replies from the results. A
+// standalone node computes them in one transaction (Transact), and a cluster key by key (Command
+// and Complete in parts.go). A batch may end early, even between the keys of one command; the
+// session then starts another batch with the rest.
 type batch struct {
 	server *Server
 	ctx    context.Context
@@ -32,15 +37,19 @@ type batch struct {
 
 // progress is what the replies of a batch cover.
 type progress struct {
-	done int // number of completed commands
-	part int // number of completed keys of the next command
-	// lost is an error that only closing the connection can report; see finish.
+	done     int // number of completed commands
+	doneKeys int // number of completed keys of the next command
+	// lost is an error that the client cannot be told in a reply. The session reports it by closing
+	// the connection; see finish.
 	lost           error
 	hasStoreFailed bool // for any of the commands
 	lookups, hits  int  // for stats
 }
 
-func (b *batch) begin(reqs []request) { b.reqs, b.start = reqs, len(b.out) }
+func (b *batch) begin(reqs []request) {
+	b.reqs = reqs
+	b.start = len(b.out)
+}
 
 // end drops all references to values, which must not be retained while the connection is idle.
 func (b *batch) end() {
@@ -87,7 +96,7 @@ func (b *batch) storedKey(key []byte) []byte {
 	return b.keyBuf[at:len(b.keyBuf):len(b.keyBuf)]
 }
 
-// Transact executes a prefix of the batch and records its length in b.done and b.part.
+// Transact executes a prefix of the batch and records its length in b.done and b.doneKeys.
 func (b *batch) Transact() error {
 	needs := frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey, Meter: &b.meter}
 	if !b.Writes() {
@@ -113,6 +122,8 @@ func (b *batch) attempt(t frontend.Txn) error {
 		b.format()
 		return nil
 	}
+
+	// The replies are formatted after the commit, when the values are no longer valid.
 	for i := range b.results {
 		b.results[i].value = bytes.Clone(b.results[i].value)
 	}
@@ -192,7 +203,7 @@ func (b *batch) format() {
 		}
 
 		if err == nil && len(results) < len(q.keys) {
-			b.part = len(results)
+			b.doneKeys = len(results)
 			return
 		}
 
@@ -216,7 +227,8 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 		return true
 	}
 
-	if q.writes() && (q.hasWritten || hasSucceeded) && !frontend.IsInDoubt(err) {
+	mayHaveWritten := q.writes() && (q.hasWritten || hasSucceeded)
+	if mayHaveWritten && !frontend.IsInDoubt(err) {
 		err = frontend.PartlyApplied(err)
 	}
 
@@ -224,7 +236,7 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 	switch {
 	case (q.isNoreply || q.returnsLoss) && isLoss(err):
 		b.lost = err
-	case q.isNoreply:
+	case q.isNoreply: // the command itself was invalid, and noreply suppresses that error
 	case q.isQuiet && q.verb == verbGet:
 		// Clients build a multi-key read from quiet gets, and some take any reply without a key for
 		// its end. They would match the remaining replies with their next commands.
@@ -241,19 +253,23 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 // isLoss reports whether err means that a valid command was not applied. A client that sent
 // noreply is then disconnected.
 func isLoss(err error) bool {
-	_, isRefused := errors.AsType[replyError](err)
-	return err != nil && (!isRefused || err == errTooLarge || err == errWrongPass ||
-		err == errLateLogin)
+	if _, isRefused := errors.AsType[replyError](err); isRefused {
+		return err == errTooLarge || err == errWrongPass || err == errLateLogin
+	}
+	return err != nil
 }
 
 // Fail replaces the replies of the batch with err, after its transaction has failed.
 func (b *batch) Fail(err error) {
 	n := b.done
-	if b.part > 0 || n == 0 {
+	if b.doneKeys > 0 || n == 0 {
 		n++
 	}
 	b.out = b.out[:b.start]
 	b.progress = progress{}
-	for b.done < n && b.finish(&b.reqs[b.done], err, false) {
+	for b.done < n {
+		if !b.finish(&b.reqs[b.done], err, false) {
+			return
+		}
 	}
 }

@@ -119,9 +119,12 @@ func (q *request) readCommand(sizes packetSizes) error {
 	}
 
 	acceptsKey := c.server == nil || c.server == statsCommand || c.server == saslAuthCommand
+	omitsFlushDelay := c.server == flushCommand && sizes.extras == 0
 	switch {
-	case sizes.extras != c.extras && (c.server != flushCommand || sizes.extras != 0),
-		sizes.key > maxKeyBytes, sizes.key > 0 && !acceptsKey, sizes.key == 0 && c.server == nil,
+	case sizes.extras != c.extras && !omitsFlushDelay,
+		sizes.key > maxKeyBytes,
+		sizes.key > 0 && !acceptsKey,
+		sizes.key == 0 && c.server == nil,
 		sizes.value > 0 && !c.hasValue:
 		return errBadPacket
 	}

@@ -13,7 +13,8 @@ const safeValueBytes = 1 << 20
 // isLargeSet reports whether a request is a set that may be refused for its size. The reader has
 // returned it with err.
 func isLargeSet(q *request, err error) bool {
-	return q.size > safeValueBytes && q.isPlainSet() && (err == nil || err == errTooLarge)
+	isWellFormed := err == nil || err == errTooLarge
+	return q.size > safeValueBytes && q.isPlainSet() && isWellFormed
 }
 
 var largeSetCommand = &serverCommand{needs: frontend.Write, do: setLarge}

@@ -1,5 +1,6 @@
 // Package memcached is the front end for memcached's text, meta and binary protocols. Each protocol
-// is parsed into a request, whose operation is executed by the same code, and formats the result.
+// parses a command into a request, and formats its result. In between, the same code executes the
+// request's operation for all three.
 //
 //	memcached.go       the server, and state shared by all connections
 //	reader.go          splits the input into commands

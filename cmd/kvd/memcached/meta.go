@@ -63,7 +63,7 @@ func (q *request) readMeta(words [][]byte) (f metaFlags, err error) {
 
 func (q *request) readFlag(f *metaFlags, flag byte, token []byte) (err error) {
 	switch flag {
-	case 'b', 'c', 'f', 'k', 'q', 's', 't', 'v', 'x':
+	case 'b', 'c', 'f', 'k', 'q', 's', 't', 'v', 'x': // no token; the caller records them in f.seen
 	case 'u', 'L', 'P': // kvd has no LRU list, and the other two are hints for proxies
 	case 'O':
 		if len(token) > maxOpaqueBytes {
@@ -138,11 +138,11 @@ func (q *request) readMetaSet(words [][]byte) error {
 
 	q.options = f.option('c', returnsCAS)
 	switch f.mode {
-	case 0, 'S':
+	case 0, 'S': // set
 		q.options |= f.option('C', comparesCAS)
 	case 'E':
 		q.verb = verbAdd
-	case 'R':
+	case 'R': // replace; a set that compares a CAS value already requires an existing item
 		q.options |= f.option('C', comparesCAS)
 		if !f.has('C') {
 			q.verb = verbReplace
@@ -184,7 +184,7 @@ func (q *request) readMetaArithmetic(words [][]byte) error {
 	}
 
 	switch f.mode {
-	case 0, 'I', '+':
+	case 0, 'I', '+': // the verb is verbIncr already
 	case 'D', '-':
 		q.verb = verbDecr
 	default:
@@ -254,6 +254,7 @@ func (q *request) appendMetaResult(out []byte, r *result) []byte {
 // appendFlag appends what a flag of the request returns, if anything.
 func (q *request) appendFlag(out, word []byte, r *result) []byte {
 	isStorage := q.isStorage()
+	hasCAS := r.status == statusOK || isStorage
 	switch flag := word[0]; {
 	case flag == 'O':
 		return append(append(out, ' '), word...)
@@ -262,9 +263,9 @@ func (q *request) appendFlag(out, word []byte, r *result) []byte {
 		if !bytes.Equal(q.words[0], q.keys[0]) {
 			return append(out, " b"...)
 		}
-	case flag == 'c' && q.has(returnsCAS) && (r.status == statusOK || isStorage):
+	case flag == 'c' && q.has(returnsCAS) && hasCAS:
 		return strconv.AppendUint(append(out, " c"...), r.cas, 10)
-	case r.status != statusOK:
+	case r.status != statusOK: // the remaining flags describe an item, and the result has none
 	case flag == 't' && q.has(returnsTTL):
 		return strconv.AppendInt(append(out, " t"...), r.ttl, 10)
 	case flag == 's' && (q.verb == verbGet || isStorage):

@@ -11,16 +11,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// operation is what a command of any of the three protocols does to one key.
+// operation is what a command of any of the three protocols does to one key. An item is the value
+// of a key with its flags and its expiry. Its CAS (compare-and-swap) value is the version of the
+// key in the store, which is 0 if there is no item.
 type operation struct {
 	verb          verb
 	options       options
-	flags         uint32
-	exptime       int64 // see expiryOf
-	createExptime int64 // for an item that the option creates makes
+	flags         uint32 // opaque to the server, and stored with the value
+	exptime       int64  // see expiryOf
+	createExptime int64  // exptime of a missing item that is created; see the option creates
 	cas           uint64
 	delta         uint64
-	initial       uint64 // the value of a counter that the option creates makes
+	initial       uint64 // value of a missing counter that is created
 	value         []byte
 }
 
@@ -159,7 +161,7 @@ func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 		t.ReportVersion(key, &r.cas)
 	}
 
-	if len(r.value) > 0 && !t.Writes { // otherwise the copies for the write make room
+	if len(r.value) > 0 && !t.Writes { // a write has reserved enough for its copies of the value
 		t.Reserve(len(key) + len(r.value)) // for the reply
 	}
 	r.err = t.Step()
@@ -178,7 +180,7 @@ func (o *operation) matches(h replication.Held) bool {
 	return !o.has(comparesCAS) || (h.Version == o.cas && h.Version != uncommitted)
 }
 
-// get still returns an item that its touch expires.
+// get implements get, gat and touch. It returns the item even if the new exptime has passed.
 func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 	h := t.Get(key)
 	if h.Version == 0 {
@@ -209,12 +211,13 @@ func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 	return statusOK
 }
 
+// store implements set, add, replace and cas.
 func (o *operation) store(t frontend.Txn, key []byte, r *result) status {
 	if !o.isPlainSet() {
 		switch h := t.Has(key); {
 		case o.verb == verbAdd && h.Version > 0:
 			return statusPresent
-		case o.verb == verbAdd:
+		case o.verb == verbAdd: // the key is absent, as add requires
 		case h.Version == 0:
 			return statusMissing
 		case !o.matches(h):
@@ -322,8 +325,8 @@ func (r *result) failure() error {
 
 // isNotStored reports whether memcached describes the status of the operation as "not stored".
 func (o *operation) isNotStored(s status) bool {
-	return s == statusPresent || (s == statusMissing &&
-		(o.verb == verbAppend || o.verb == verbPrepend || o.verb == verbReplace))
+	needsItem := o.verb == verbAppend || o.verb == verbPrepend || o.verb == verbReplace
+	return s == statusPresent || (s == statusMissing && needsItem)
 }
 
 // expiryOf converts an exptime: seconds from now or, beyond 30 days, since 1970. Zero is never, and

@@ -7,8 +7,8 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 )
 
-// parts are the first n operations of a batch, each by itself. They are pooled so that idle
-// connections hold none.
+// parts are the first n operations of a batch, which a cluster runs concurrently. They are pooled
+// so that idle connections hold none.
 type parts struct {
 	n   int
 	all []*part // at least n

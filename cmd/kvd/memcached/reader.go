@@ -10,14 +10,16 @@ import (
 	"kvd/lsm/kv"
 )
 
-// reader parses commands from the input buffer without copying them.
+// reader parses commands from the input buffer without copying them. A command of the text or the
+// meta protocol is a line, which a data block with the value may follow. A binary command is a
+// packet. An incomplete command is parsed again from its start when more input has arrived.
 type reader struct {
 	tcp.Buffer
-	hasProtocol bool // the first byte has arrived
-	isBinary    bool // as in memcached, that byte selects the protocol of the connection
-	need        int  // total size of the incomplete command, if known
-	skipsLine   bool // the rest of a refused line is discarded
-	words       [][]byte
+	hasProtocol bool     // the first byte has arrived
+	isBinary    bool     // as in memcached, that byte selects the protocol of the connection
+	need        int      // total size of the incomplete command, if known
+	skipsLine   bool     // the rest of a refused line is discarded
+	words       [][]byte // backing memory for the keys and words of the parsed requests
 	// skip is the number of remaining bytes of a discarded value, including any CRLF. It can
 	// exceed a 32-bit int.
 	skip int64
@@ -33,8 +35,8 @@ const (
 
 var (
 	errMore = errors.New("incomplete command")
-	// errOther means that the client speaks another protocol.
-	errOther = errors.New("the client does not use the memcached protocol")
+	// errOtherProtocol means that the client speaks another protocol.
+	errOtherProtocol = errors.New("the client does not use the memcached protocol")
 )
 
 func newReader(r io.Reader) *reader { return &reader{Buffer: tcp.NewBuffer(r)} }
@@ -80,8 +82,8 @@ func (r *reader) next(q *request) error {
 	switch {
 	case r.isBinary && held[0] == requestMagic:
 		return r.nextPacket(q, held)
-	case r.isBinary, isOther(held[0]):
-		return errOther
+	case r.isBinary, isOtherProtocol(held[0]):
+		return errOtherProtocol
 	}
 	return r.nextLine(q, held)
 }
@@ -169,7 +171,7 @@ func (r *reader) nextLine(q *request, held []byte) error {
 
 	line := bytes.TrimSuffix(held[:end], []byte("\r"))
 	if tcp.IsHTTP(line) {
-		return errOther
+		return errOtherProtocol
 	}
 
 	size, err := r.parse(line, q)
@@ -232,19 +234,24 @@ func (r *reader) discard() error {
 	return nil
 }
 
+// take consumes n bytes of the input.
 func (r *reader) take(n int) {
 	r.From += n
 	r.At = r.From
 	r.need = 0
 }
 
-// isOther reports whether c cannot begin a text command. It may begin a TLS handshake, for example.
-func isOther(c byte) bool { return c >= 0x80 || (c < ' ' && c != '\r' && c != '\n') }
+// isOtherProtocol reports whether c cannot begin a text command. It may begin a TLS handshake, for
+// example.
+func isOtherProtocol(c byte) bool {
+	isControl := c < ' ' && c != '\r' && c != '\n'
+	return c >= 0x80 || isControl
+}
 
 // lineLimit returns the maximum length of a command line, which depends on the command.
 func (r *reader) lineLimit(line []byte) int {
-	isLook := bytes.HasPrefix(line, []byte("get")) || bytes.HasPrefix(line, []byte("gat"))
-	if isLook && r.IsAuthenticated {
+	isRetrieval := bytes.HasPrefix(line, []byte("get")) || bytes.HasPrefix(line, []byte("gat"))
+	if isRetrieval && r.IsAuthenticated {
 		return maxGetLineBytes
 	}
 	return maxLineBytes

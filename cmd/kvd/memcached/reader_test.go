@@ -59,7 +59,7 @@ func checkSplitting(t *testing.T, in []byte, seed uint64) {
 	if fmt.Sprint(got) != fmt.Sprint(want) || why.Error() != err.Error() {
 		t.Errorf("%q, %v in parts, %q, %v as a whole", got, err, want, why)
 	}
-	if _, hasReply := errors.AsType[fatalError](err); !hasReply && err != errOther && err != io.EOF {
+	if _, hasReply := errors.AsType[fatalError](err); !hasReply && err != errOtherProtocol && err != io.EOF {
 		t.Errorf("ended by %v", err)
 	}
 }

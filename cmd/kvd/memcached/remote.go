@@ -81,8 +81,8 @@ func decodePart(request []byte) (*part, error) {
 		delta: d.Uvarint(), initial: d.Uvarint()}
 	key := d.Field()
 	o.value = d.Rest
-	if d.Reason != "" || frontEnd != frontend.Memcached || o.verb == 0 || o.verb >= verbEnd ||
-		o.options >= optionsEnd || len(key) == 0 {
+	isKnown := o.verb != 0 && o.verb < verbEnd && o.options < optionsEnd
+	if d.Reason != "" || frontEnd != frontend.Memcached || !isKnown || len(key) == 0 {
 		return nil, errBadRequest
 	}
 	return &part{operation: o, key: key, result: new(result)}, nil
@@ -102,7 +102,8 @@ func (p *part) SetResult(encoded []byte) error {
 		size: int(min(d.Uvarint(), math.MaxInt32)), ttl: int64(d.Uvarint()), cas: d.Uvarint()}
 	r.value = d.Rest
 	hasValue := r.status == statusOK && p.has(returnsValue)
-	if d.Reason != "" || r.status >= statusEnd || (hasValue && len(r.value) != r.size) {
+	hasWrongSize := hasValue && len(r.value) != r.size
+	if d.Reason != "" || r.status >= statusEnd || hasWrongSize {
 		return errBadResult
 	}
 	*p.result = r

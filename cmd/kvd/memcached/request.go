@@ -26,9 +26,11 @@ type request struct {
 	isQuiet bool
 	// isNoreply omits every reply. A failure is then returned to the session.
 	isNoreply bool
-	// returnsLoss also returns a failure to the session in place of a reply; see isLoss.
+	// returnsLoss returns a failure for which isLoss is true to the session, in place of a reply.
 	returnsLoss bool
-	hasWritten  bool // the command may have changed keys that have been removed from keys
+	// hasWritten means that an earlier batch has processed some keys of this write, and has removed
+	// them from keys.
+	hasWritten bool
 }
 
 type protocol uint8

@@ -87,7 +87,8 @@ func serverStats(s *session, q *request) (*reply, error) {
 	return &reply{stats: stats, word: "END"}, nil
 }
 
-// errScanAgain ends a scan whose keys have probably been removed by floors.
+// errScanAgain restarts the scan of flushAll after FlushByFloors, which has probably removed the
+// remaining keys without a write for each.
 var errScanAgain = errors.New("the scan must be repeated")
 
 // flushAll implements flush_all. Keys that are written concurrently may survive. It leaves the
@@ -103,20 +104,20 @@ func flushAll(s *session, q *request) (*reply, error) {
 		return nil, errFlushDelay
 	}
 
-	const scanTime, part = 10 * time.Minute, 1000
+	const scanTime, batchKeys = 10 * time.Minute, 1000
 	d := s.server
 	ctx, cancel := context.WithTimeout(d.Context, scanTime)
 	defer cancel()
 
 	var keys [][]byte
-	hasBegun := false
+	hasBegun := false // some keys may have been deleted
 	mayUseFloors := d.o.Cluster != nil
 	wipe := func() error {
 		if err := s.authorize(q); err != nil {
 			return err
 		}
 		hasBegun = true
-		if mayUseFloors && len(keys) == part {
+		if mayUseFloors && len(keys) == batchKeys {
 			mayUseFloors = false
 			keys = nil
 			return cmp.Or(d.o.FlushByFloors(ctx, 0, true), errScanAgain)
@@ -131,7 +132,7 @@ func flushAll(s *session, q *request) (*reply, error) {
 			return nil
 		}
 		keys = append(keys, bytes.Clone(key[len(d.prefix):]))
-		if len(keys) < part {
+		if len(keys) < batchKeys {
 			return nil
 		}
 		return wipe()

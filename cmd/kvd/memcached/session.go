@@ -38,6 +38,7 @@ func (s *session) Shrink() {
 	s.batch.keyBuf = tcp.KeepSmall(s.batch.keyBuf)
 }
 
+// Gather reads until at least one command is complete, and parses the input into Requests.
 func (s *session) Gather() error {
 	for s.forget(); ; {
 		err := s.take()
@@ -66,8 +67,9 @@ func (s *session) TryServe() tcp.Next {
 		return tcp.Replied
 	}
 
+	// Read on while the buffer is full. An error can be dropped, because the next fill repeats it.
 	for s.ReadErr == nil && s.in.IsFull() && s.in.fill() == nil {
-	} // the next fill returns any error again
+	}
 	if s.ReadErr == nil {
 		s.ReadErr = s.take()
 	}
@@ -118,14 +120,16 @@ func (s *session) take() error {
 	return nil
 }
 
-// noteExpectedReplies tells the connection whether the client can time out on Requests.
+// noteExpectedReplies tells the connection whether the client waits for a reply to Requests, and
+// can therefore time out on them.
 func (s *session) noteExpectedReplies() {
 	expects := false
 	for i := range s.Requests {
 		q := &s.Requests[i]
 		s.usesNoop = s.usesNoop || q.server == noopCommand
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
-		expects = expects || (!q.isNoreply && !isUnawaited && q.server != quitCommand)
+		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
+		expects = expects || isAwaited
 		if q.server == quitCommand {
 			s.NoteQuit()
 		}
@@ -133,7 +137,8 @@ func (s *session) noteExpectedReplies() {
 	s.SetExpectsReply(expects)
 }
 
-// divertLogin replaces a storage command that is a login.
+// divertLogin replaces a storage command that is a login, so that its secret is not stored; see
+// isLogin.
 func (s *session) divertLogin(q *request) {
 	switch {
 	case !s.isLogin(q):
@@ -156,7 +161,7 @@ func refused(err error) *serverCommand {
 func (s *session) ReportReadError(err error) {
 	cause, hasReply := errors.AsType[fatalError](err)
 	switch {
-	case err == errOther:
+	case err == errOtherProtocol:
 		// A client library would report only "server down".
 		s.server.Warn("a client sent HTTP, TLS or another unsupported protocol to the memcached "+
 			"port", "client", s.RemoteAddr().String())
@@ -184,7 +189,8 @@ func (s *session) ExecuteOne(q *request) {
 	s.audit(q, err)
 	switch {
 	case q.isNoreply: // a failure can only be reported by disconnecting
-		s.IsClosing = s.IsClosing || isLoss(err) || (err != nil && q.server == flushCommand)
+		hasFlushFailed := err != nil && q.server == flushCommand
+		s.IsClosing = s.IsClosing || isLoss(err) || hasFlushFailed
 	case err != nil:
 		s.batch.out = q.appendError(s.batch.out, err)
 	default:
@@ -216,9 +222,9 @@ func (s *session) EndBatch() (done int, err error) {
 	d.stats.commands.Add(uint64(b.done))
 	done = b.done
 	err = b.lost
-	if b.part > 0 {
+	if b.doneKeys > 0 {
 		q := &b.reqs[done]
-		q.keys = q.keys[b.part:]
+		q.keys = q.keys[b.doneKeys:]
 		q.hasWritten = q.writes()
 	}
 	b.end()
