@@ -38,6 +38,7 @@ func newChart(points []point) *chart {
 	return &chart{Window: period(window(points))}
 }
 
+// label sets the labels of the value axis, and adds a horizontal line for each.
 func (c *chart) label(labels ...string) {
 	c.Labels = labels
 	for i := range labels {
@@ -116,7 +117,7 @@ func roundUp(v float64) float64 {
 
 // timeChart plots the p50 and p99 latencies on a logarithmic axis.
 func timeChart(points []point) *chart {
-	low, high := math.Inf(1), math.Inf(-1)
+	low, high := math.Inf(1), math.Inf(-1) // the ends of the axis, as powers of ten in nanoseconds
 	for _, p := range points {
 		if p.p99 > 0 {
 			low = min(low, math.Floor(math.Log10(float64(p.p50))))

@@ -30,9 +30,9 @@ type point struct {
 // History records the request statistics of the last hour. It is safe for concurrent use.
 type History struct {
 	mu     sync.Mutex
-	points [hour]point
-	next   int
-	at     time.Time // when last was recorded
+	points [hour]point // a circular buffer
+	next   int         // index of the point that is written next
+	at     time.Time   // when last was recorded
 	last   Counts
 	failed [hour]uint64 // by point
 }

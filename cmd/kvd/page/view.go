@@ -170,7 +170,8 @@ type levelView struct {
 
 func makeEngine(m *lsm.Metrics, memtableLimit int64) engineView {
 	var v engineView
-	used, limit := float64(m.MemtableBytes), float64(max(memtableLimit, m.MemtableBytes))
+	used := float64(m.MemtableBytes)
+	limit := float64(max(memtableLimit, m.MemtableBytes))
 	v.Levels = []levelView{{"Memtable", size(used) + " of " + size(limit), barWidth(used, limit)}}
 
 	largest := m.ValueFiles.Bytes

@@ -66,16 +66,16 @@ func (m match) apply(idempotencyKey string,
 
 // matchOf reads If-Match and If-None-Match.
 func matchOf(r *http.Request) (m match, err error) {
-	is := r.Header["If-Match"]
-	isNot := r.Header["If-None-Match"]
+	ifMatch := r.Header["If-Match"]
+	ifNoneMatch := r.Header["If-None-Match"]
 	switch {
-	case len(is) > 0 && len(isNot) > 0:
+	case len(ifMatch) > 0 && len(ifNoneMatch) > 0:
 		return m, badRequest("If-Match and If-None-Match cannot be combined in a write")
-	case len(isNot) > 0 && strings.TrimSpace(strings.Join(isNot, ", ")) != "*":
+	case len(ifNoneMatch) > 0 && strings.TrimSpace(strings.Join(ifNoneMatch, ", ")) != "*":
 		return m, unsupported("a write with If-None-Match other than *")
-	case len(isNot) > 0:
+	case len(ifNoneMatch) > 0:
 		return match{when: client.IfAbsent, isCondition: true}, nil
-	case len(is) == 0:
+	case len(ifMatch) == 0:
 		return m, nil
 	}
 
@@ -110,12 +110,14 @@ func matchOf(r *http.Request) (m match, err error) {
 	return m, nil
 }
 
-// isListed reports whether a conditional header has * or, unless it is empty, the tag.
+// isListed reports whether a conditional header lists the tag or *. An empty tag matches only *.
 func isListed(r *http.Request, header, tag string) bool {
 	tag = bareTag(tag)
 	return slices.ContainsFunc(listOf(r, header), func(listed string) bool {
-		return listed == "*" ||
-			(tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag))
+		if listed == "*" {
+			return true
+		}
+		return tag != "" && (bareTag(listed) == tag || originalTag(listed) == tag)
 	})
 }
 

@@ -42,7 +42,8 @@ func IsLocal(host string) bool {
 	}
 	host = strings.TrimSuffix(strings.TrimPrefix(host, "["), "]")
 	ip := net.ParseIP(host)
-	return host == "" || strings.EqualFold(host, "localhost") || (ip != nil && ip.IsLoopback())
+	isLoopback := ip != nil && ip.IsLoopback()
+	return host == "" || strings.EqualFold(host, "localhost") || isLoopback
 }
 
 // IsForeign reports whether a web page of another origin may have made a request. Browsers indicate

@@ -130,6 +130,8 @@ func writeContext(r *http.Request, m match) (context.Context, context.CancelFunc
 	return r.Context(), func() {}
 }
 
+// written returns a function that takes the results of a write, and responds with its ETag if it
+// has succeeded.
 func written(w http.ResponseWriter) func(client.Written, error) error {
 	return func(done client.Written, err error) error {
 		if err == nil {
@@ -140,7 +142,8 @@ func written(w http.ResponseWriter) func(client.Written, error) error {
 	}
 }
 
-// writtenWithContext is [written] for a write whose If-Match may hold a causal context.
+// writtenWithContext is [written] for a write whose If-Match may hold a causal context. own holds
+// the value of a put, and is empty for a delete.
 func (h handler) writtenWithContext(ctx context.Context, w http.ResponseWriter, m match,
 	own ...[]byte) func(client.Written, error) error {
 	return func(done client.Written, err error) error {

@@ -107,12 +107,14 @@ func (h handler) list(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
+// listPage responds with one page of a listing, and with the cursor of the next page in a header.
 func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) error {
 	l.limit = cmp.Or(l.limit, defaultPageKeys)
 	page := reservedBuffer{ctx: r.Context(), account: h.account, cost: ownCost, limit: math.MaxInt}
 	lines := formats.NewJSONWriter(&page)
 
-	// Values that fill a page are kept as they are, because their line can be much larger.
+	// The JSON line of a value can be much larger than the value. Values that fill a page by
+	// themselves are therefore kept unencoded, and encoded while the response is sent.
 	var lastKey []byte
 	var last client.Values
 	next, err := h.scan(r, l, func(key []byte, v client.Values) error {

@@ -31,6 +31,7 @@ func bodyCost(size int) int64 {
 	return int64(max(copies*size, replicatedCopies*min(size, wire.MaxObjectValueBytes)))
 }
 
+// ownCost is the cost of a buffer that is not copied.
 func ownCost(size int) int64 { return int64(size) }
 
 // evictableWriter is a response whose client is disconnected if it reads slowly while the node is
@@ -56,7 +57,8 @@ func (w *evictableWriter) Write(p []byte) (int, error) {
 	}
 }
 
-// noteProgress is called when the last n bytes have brought a transfer to total bytes.
+// noteProgress tells the account each time a transfer passes a multiple of budget.ProgressBytes.
+// The last n bytes have brought the transfer to total bytes.
 func noteProgress(account *budget.Account, total, n int) {
 	if total%budget.ProgressBytes < n {
 		account.NoteProgress()

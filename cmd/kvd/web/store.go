@@ -94,7 +94,9 @@ func (s checkedStore) deleteRange(ctx context.Context, lower, upper []byte,
 
 	var end time.Time
 	deleted, err := s.unchecked.DeleteRangeFunc(ctx, lower, upper, o, func([][]byte) error {
-		if end.IsZero() { // after the tombstones of earlier requests, so that each makes progress
+		if end.IsZero() {
+			// The scan first skips the tombstones of earlier requests. The time limit starts only
+			// after them, so that each request makes progress.
 			end = time.Now().Add(bulkTimeout)
 		} else if time.Now().After(end) {
 			return errTimeIsUp
@@ -168,9 +170,10 @@ func (s checkedStore) transact(ctx context.Context, t client.Txn) (client.TxnRes
 	return s.unchecked.Transact(ctx, t)
 }
 
-// scan calls fn for the keys of a listing, except for companion keys, until fn returns errPageFull.
-// It returns the cursor for the remaining keys. It checks the rights again for each key, so that a
-// revocation ends a listing that is in progress.
+// scan calls fn for the keys of a listing until fn returns errPageFull. It omits companion keys, in
+// which package hashpages stores the parts of large Redis collections. It returns the cursor for
+// the remaining keys. It checks the rights again for each key, so that a revocation ends a listing
+// that is in progress.
 func (s checkedStore) scan(ctx context.Context, l listing,
 	fn func(key []byte, v client.Values) error) (next []byte, err error) {
 	if err := s.caller.AllowRange(frontend.Read, l.lower, l.upper); err != nil {
@@ -181,7 +184,7 @@ func (s checkedStore) scan(ctx context.Context, l listing,
 	visit := func(key []byte, v client.Values) error {
 		switch {
 		case s.caller.AllowKey(frontend.Read, key) != nil:
-			// The error for the key would name it.
+			// The error of AllowKey would reveal the name of the key, so report that of the range.
 			return cmp.Or(s.caller.AllowRange(frontend.Read, l.lower, l.upper), access.ErrDenied)
 		case l.limit > 0 && count == l.limit:
 			return errPageFull
