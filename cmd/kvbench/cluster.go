@@ -88,7 +88,8 @@ func (c *cluster) describe(w bench.Workload) *bench.Cluster {
 		n, _ := l.Need(d.N) // 0 if l exceeds N, which the requests report as an error
 		return cmp.Or(n, int(l))
 	}
-	d.R, d.W = need(c.read.Level), need(c.write.Level)
+	d.R = need(c.read.Level)
+	d.W = need(c.write.Level)
 	for _, m := range c.ring.Members {
 		d.Nodes = append(d.Nodes, string(m.ID))
 	}
@@ -143,6 +144,8 @@ func (c *cluster) Scan(start []byte, limit int, fn func(key, value []byte) bool)
 // atomicKey maps key into the linearizable bucket, which Swap and Add require.
 func atomicKey(key []byte) []byte { return append([]byte("atomic/bench/"), key...) }
 
+// Swap replaces a value by compare-and-swap on its last known version, and retries after a
+// conflict.
 func (c *cluster) Swap(key, value []byte) error {
 	key = atomicKey(key)
 	for {

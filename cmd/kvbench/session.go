@@ -29,6 +29,8 @@ type store interface {
 	withDurability(d lsm.Durability) bench.Target
 }
 
+// open opens the target. A kvd:// target is tried as a cluster first, and as a standalone node if
+// its only address is not a member of one.
 func open(ctx context.Context, s *settings) (store, error) {
 	if dir, ok := strings.CutPrefix(s.target, "embedded:"); ok {
 		return openEmbedded(ctx, dir, lsm.Durability(s.durability), int64(s.cacheMB)<<20)

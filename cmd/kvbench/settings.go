@@ -50,6 +50,7 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	s.valueBytes = 100
 	s.flags = f
 	f.SortFlags = false
+
 	f.StringVar(&s.target, "target", defaultTarget(),
 		"kvd://HOST[:PORT][,...][?OPTIONS] (the URL of the Go client; flags override its "+
 			"options), quic://HOST:PORT (one node), cluster://HOST:PORT[,...] or embedded:DIR "+
@@ -58,10 +59,12 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.StringVar(&s.zone, "zone", "", "prefer the replicas in this zone (cluster targets only)")
 	f.Var(&s.r, "r", "read quorum (cluster targets only)")
 	f.Var(&s.w, "w", "write quorum (cluster targets only)")
+
 	f.Var(&s.keys, "keys", "number of keys, such as 500k or 10M")
 	f.Var((*sizeFlag)(&s.keyBytes), "key-size", "bytes per key")
 	f.Var((*sizeFlag)(&s.valueBytes), "value-size",
 		"bytes per value, such as 100, 1k (1,000) or 1KiB (1,024)")
+
 	f.IntVar(&s.workers, "workers", 16, "number of concurrent operations")
 	f.DurationVar(&s.duration, "duration", 0,
 		"how long each workload runs (default 10s, unless --ops is given; a fill writes every "+
@@ -70,6 +73,7 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.Float64Var(&s.rate, "rate", 0, "operations to start per second; latency is measured from "+
 		"the time at which each operation was due to start (default: as fast as possible)")
 	f.DurationVar(&s.warmup, "warmup", 0, "warm-up time before each workload is measured")
+
 	f.Var(&s.durability, "durability", "what an acknowledged write survives: "+
 		"sync (power loss), async (process crash), nosync (a clean shutdown)")
 	f.Float64Var(&s.readRatio, "read-ratio", 0.5, "fraction of reads in the mixed workload")
@@ -79,6 +83,7 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 		"check every value read; fail on the first wrong or missing value")
 	f.BoolVar(&s.noLoad, "no-load", false, "skip loading the keys before a read workload; with "+
 		"this flag, --verify ignores keys that were already missing when the workload started")
+
 	f.StringVar(&s.json, "json", "", "write the results to this file as JSON (- = stdout)")
 	f.StringVar(&s.html, "html", "", "write the results to this file as an HTML report with charts")
 	f.IntVar(&s.cacheMB, "cache", 64, "block cache size of an embedded target, in MiB")

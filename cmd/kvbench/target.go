@@ -43,16 +43,17 @@ func (s *settings) parseTarget() error {
 		}
 		host, port, err := net.SplitHostPort(addr)
 		n, portErr := net.LookupPort("udp", port)
-		if err != nil || portErr != nil || host == "" || strings.ContainsAny(host, "/=# ") ||
-			(s.scheme == "kvd" && n == 0) {
+		isValidHost := host != "" && !strings.ContainsAny(host, "/=# ")
+		isValidPort := portErr == nil && (n != 0 || s.scheme != "kvd")
+		if err != nil || !isValidHost || !isValidPort {
 			return invalid
 		}
 		s.addrs = append(s.addrs, addr)
 	}
 
 	options, err := url.ParseQuery(query)
-	isKnown := s.scheme == "kvd" || s.scheme == "cluster" ||
-		(s.scheme == "quic" && len(s.addrs) == 1)
+	isSingleNode := s.scheme == "quic" && len(s.addrs) == 1
+	isKnown := s.scheme == "kvd" || s.scheme == "cluster" || isSingleNode
 	if err != nil || !isKnown || strings.Contains(query, "#") {
 		return invalid
 	}

@@ -6,7 +6,7 @@ type suite struct {
 	pkg         string // "" runs all fuzz targets
 	run         string // regular expression that selects the tests
 	share       int    // of the budget, relative to the other suites
-	tests       int    // number of tests that run sequentially and divide the share, or repeated
+	tests       int    // number of tests that divide the share among them, or the constant repeated
 	tags        string // build tags
 	description string
 }

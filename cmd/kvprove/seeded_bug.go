@@ -78,7 +78,7 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 		what, value, _ := strings.Cut(line, ": ")
 		var err error
 		switch what {
-		case "":
+		case "": // a blank line
 		case "tests":
 			x.pkg, x.run, _ = strings.Cut(value, " ")
 			_, err = regexp.Compile(x.run)

@@ -121,7 +121,7 @@ func (p *Proxy) forward(sender netip.AddrPort, k packet) {
 	switch delay := time.Duration(p.ClientDelay.Load()); {
 	case isPeer:
 		p.forwardForPeer(link.(*Link), k)
-	case p.AreClientsCut.Load():
+	case p.AreClientsCut.Load(): // drop the packet
 	case delay == 0:
 		k.send()
 	default:
