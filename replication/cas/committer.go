@@ -93,7 +93,7 @@ func (c *committer) add(name []byte, r *Request) bool {
 // beginRound is called when a quorum has promised the round. If none of its members stores a commit
 // record, none was ever chosen, and therefore none with writes was ever proposed.
 func (c *committer) beginRound(l *Leader) {
-	c.isRecovering = c.isReported && !l.off.commitIgnored
+	c.isRecovering = c.isReported
 	c.isDue = c.isDue || c.isRecovering
 	c.isDirty = c.isBusy()
 	if !c.isReported {
@@ -155,7 +155,7 @@ func (c *committer) step(l *Leader) {
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
 	// The first commit record of a partition has no writes. Once it is chosen, every later leader
 	// finds a commit record in the promises, whether or not it knows the cluster's feature level.
-	mayWrite := mayPropose && (c.isChosen || l.off.firstHasWrites)
+	mayWrite := mayPropose && c.isChosen
 	hasWriters := false
 	size := 0
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
@@ -202,11 +202,7 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	r.addsData = writes && c.txnAddsData(r)
 	writes = writes && !l.refuses(r)
 	isWritten := func(k *keyLock) bool { return k.isWritten }
-	if r.IsRead || (!writes && (!slices.ContainsFunc(t.locks, isWritten) || l.off.dirtyFailure)) {
-		if l.off.snapshotAlone {
-			l.Done = append(l.Done, r)
-			return
-		}
+	if r.IsRead || (!writes && !slices.ContainsFunc(t.locks, isWritten)) {
 		l.confirm("", r)
 		return
 	}
@@ -219,7 +215,7 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	}
 
 	for _, k := range t.locks {
-		if !k.isHeld && (k.isWritten || !l.off.readsUnlocked) {
+		if !k.isHeld {
 			k.isHeld, c.held = true, append(c.held, k)
 		}
 	}
@@ -239,7 +235,7 @@ func (c *committer) propose(l *Leader) {
 	c.entries = emptied(c.entries)
 	c.isDue = false
 	for _, k := range c.named {
-		if !k.isApplied && !k.isWritten && !l.off.notCarried {
+		if !k.isApplied && !k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.rec)
 			c.entries = append(c.entries, k)
 		}
@@ -276,9 +272,6 @@ func (c *committer) take(l *Leader, from ring.NodeID, m *Message) {
 func (c *committer) finishRecord(l *Leader, result ballotResult) {
 	c.isDirty = c.isDirty || result != undecided
 	switch {
-	case result == learned && l.off.noFence:
-		c.record.next = c.record.rec
-		c.recovered(l)
 	// A later commit record may be on a minority. Proposing this one again ensures that the other
 	// can never be chosen, when the keys that its transactions have read may have changed.
 	case result == learned:
@@ -352,14 +345,6 @@ func (c *committer) failRecord(l *Leader) {
 	}
 	if !c.isChosen {
 		c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
-	}
-
-	if l.off.freeWhenFailed {
-		for _, k := range c.held {
-			k.isHeld = false
-			c.touch(k)
-		}
-		c.held = nil
 	}
 }
 

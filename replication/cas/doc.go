@@ -58,5 +58,7 @@
 //     replicas while a partition moves;
 //   - replicate the commit record like any other record, and never purge its tombstone.
 //
-// TestRules and TestTransactionRules show the failure that results from breaking each rule.
+// TestRules, TestTransactionRules, TestOwnStoreRules and TestFloorRules run scripted schedules that
+// depend on these rules. They break the requirements on the caller to show the resulting failures.
+// The seeded bugs in cmd/kvprove/museum do the same for the rules of the leader.
 package cas

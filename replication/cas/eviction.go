@@ -68,7 +68,7 @@ func (e *eviction) step(l *Leader, now int64) bool {
 // begin starts the first survey, once the store is known to be complete or the proof has failed.
 func (e *eviction) begin(l *Leader) bool {
 	switch {
-	case !e.usesFloor || l.store.proof.isComplete || l.off.floorUnproven:
+	case !e.usesFloor || l.store.proof.isComplete:
 	case e.compare != 0:
 		return false
 	case e.compares < maxCompares:
@@ -83,16 +83,13 @@ func (e *eviction) begin(l *Leader) bool {
 	}
 
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
-	s.At = s.UpTo
+	s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	s.Removed = s.UpTo
-	if !l.off.floorInEarlierRound {
-		s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
-	}
 
 	// The store may lack the latest records of these keys, so they count as survivors.
 	for _, name := range slices.Concat(slices.Sorted(maps.Keys(l.keys)),
 		slices.Sorted(maps.Keys(l.commits.locks)), slices.Sorted(maps.Keys(l.store.outdated))) {
-		if key := []byte(name); s.Contains(key) && !l.off.floorOnlySurveyed {
+		if key := []byte(name); s.Contains(key) {
 			e.values = append(e.values, floor.Value{Key: key})
 		}
 	}
@@ -181,7 +178,7 @@ func (s *evictionStep) apply(l *Leader, old Record) Record {
 		s.hasEvicted = true
 		return l.reproposal(Record{})
 	case s.IsVictim:
-	case isAffected, l.store.hasFailed(string(s.Key)) && !l.off.floorOverFailures:
+	case isAffected, l.store.hasFailed(string(s.Key)):
 		return l.reproposal(old)
 	}
 	return old

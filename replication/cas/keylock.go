@@ -248,11 +248,6 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result ballotResult) {
 		if len(k.line) > 0 || (wasOver && c.unappliedBytes <= maxCarriedBytes) {
 			c.isDirty = true
 		}
-		if l.off.freeWhenApplied {
-			c.named = slices.DeleteFunc(c.named, func(o *keyLock) bool { return o == k })
-			k.isNamed = false
-			c.touch(k)
-		}
 
 	case failed: // committer.again repeats it
 		why := k.apply.failure(l)

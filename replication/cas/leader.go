@@ -72,32 +72,12 @@ type Leader struct {
 	confirms     confirmBatch
 	commits      committer
 	removals     remover
-	off          ruleSwitches
 }
 
 // cachedKey is the current record of an idle key. It owns the memory of the value.
 type cachedKey struct {
 	name string // the key in Leader.cache, so that activating it allocates no new string
 	rec  Record
-}
-
-// ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
-type ruleSwitches struct {
-	readAlone, refuseAlone, noWriteBack, staleKnown, gensMix bool
-	earlierConfirm                                           bool
-
-	// The rules for reads of the leader's own store.
-	rootsIgnored, missedWriteIgnored, failedWriteIgnored, localCopyTrusted, localReadAlone bool
-	staleStore, earlierCompare                                                             bool
-
-	// The rules for transactions.
-	commitIgnored, noFence, firstHasWrites, readsUnlocked, notCarried bool
-	freeWhenApplied, freeWhenFailed, snapshotAlone, dirtyFailure      bool
-
-	// The rules for floors.
-	floorUnblocked, floorUndrained, floorFailureIgnored, floorOverFailures bool
-	floorInEarlierRound, floorUnproven, floorOnlySurveyed, floorKeepsCache bool
-	firstHasFloor                                                          bool
 }
 
 // Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
@@ -156,13 +136,9 @@ func (l *Leader) End() {
 	l.promised = nil
 	l.count = 0
 	l.lagging = nil
-	if !l.off.staleKnown {
-		l.cache = nil
-		l.cacheBytes = 0
-	}
-	if !l.off.staleStore {
-		l.store = ownStore{}
-	}
+	l.cache = nil
+	l.cacheBytes = 0
+	l.store = ownStore{}
 
 	c := l.confirms
 	l.confirms = confirmBatch{}
@@ -446,11 +422,6 @@ func (l *Leader) caughtUp(acceptor ring.NodeID) {
 // no later leader had completed a write when r was evaluated, so the result is not stale.
 func (l *Leader) confirm(name string, r *Request) {
 	c := &l.confirms
-	if l.off.earlierConfirm && c.id != 0 {
-		c.sent = append(c.sent, r)
-		c.sentKeys = append(c.sentKeys, name)
-		return
-	}
 	c.next = append(c.next, r)
 	c.nextKeys = append(c.nextKeys, name)
 	l.sendConfirm()

@@ -54,9 +54,7 @@ func (k *activeKey) endRound(l *Leader) {
 	k.queue = append(l.abandon(k.inFlight), k.queue...)
 	k.inFlight = nil
 	k.isWanted = false
-	if k.state != known || !l.off.staleKnown {
-		k.state = unknown
-	}
+	k.state = unknown
 }
 
 // advance calls start, or ends the round if it has too few positions left.
@@ -202,10 +200,10 @@ func (k *activeKey) handleRejection(l *Leader, from ring.NodeID, m *Message) (ha
 // an acceptor that has since purged the tombstone, and the value would be resurrected.
 func (k *activeKey) handleLearned(l *Leader, from ring.NodeID, m *Message) {
 	switch {
-	case m.Gen < k.gen && !l.off.gensMix:
+	case m.Gen < k.gen:
 		k.repeatLearn(l, from) // which raises its generation
 		return
-	case m.Gen > k.gen && !l.off.gensMix:
+	case m.Gen > k.gen:
 		l.gen = max(l.gen, m.Gen)
 		for _, earlier := range k.responded {
 			k.repeatLearn(l, earlier)
@@ -282,7 +280,7 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 		next = made
 	}
 
-	if next.At != k.rec.At || (!isChosen && !l.off.noWriteBack) || needsFence {
+	if next.At != k.rec.At || !isChosen || needsFence {
 		if next.At == k.rec.At {
 			next = l.reproposal(next)
 		}
@@ -292,7 +290,7 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 	}
 
 	for _, r := range queue {
-		if r.precedesLearn || l.off.readAlone || (l.off.refuseAlone && r.Err != nil) {
+		if r.precedesLearn {
 			l.Done = append(l.Done, r)
 		} else {
 			l.confirm(k.name, r)
@@ -371,7 +369,7 @@ func (k *activeKey) fail(l *Leader) {
 // reject fails all queued requests with why, or with an unknown outcome if their writes have been
 // proposed, and invalidates the state of the key.
 func (k *activeKey) reject(l *Leader, why error) {
-	if k.state == accepting && !l.off.failedWriteIgnored {
+	if k.state == accepting {
 		l.store.markOutdated(l, k.name, 0)
 	}
 	for _, r := range k.queue {

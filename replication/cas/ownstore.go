@@ -93,7 +93,7 @@ func (s *ownStore) isCompareDue() bool {
 // combined, because the votes of earlier rounds no longer change.
 func (s *ownStore) noteRoot(l *Leader, from ring.NodeID, m *Message) {
 	p := &s.proof
-	if p.isComplete || (m.ID <= p.after && !l.off.earlierCompare) {
+	if p.isComplete || m.ID <= p.after {
 		return
 	}
 
@@ -108,7 +108,7 @@ func (s *ownStore) noteRoot(l *Leader, from ring.NodeID, m *Message) {
 	}
 
 	for id, root := range p.roots {
-		if root.hash == own.hash || l.off.rootsIgnored {
+		if root.hash == own.hash {
 			p.equal = appendUnique(p.equal, id)
 			s.copied = max(s.copied, root.copied)
 		}
@@ -121,7 +121,7 @@ func (s *ownStore) noteRoot(l *Leader, from ring.NodeID, m *Message) {
 
 // noteChosen records that the outstanding proposal of k has been chosen.
 func (s *ownStore) noteChosen(l *Leader, k *activeKey) {
-	if slices.Contains(k.responded, l.Self) || l.off.missedWriteIgnored {
+	if slices.Contains(k.responded, l.Self) {
 		s.markCurrent(k.name)
 		return
 	}
@@ -204,17 +204,15 @@ func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 		k.learn(l)
 		return
 	}
-	if m.Verdict != Done || (!l.store.isChosen(m) && !l.off.localCopyTrusted) {
+	if m.Verdict != Done || !l.store.isChosen(m) {
 		k.askOthers(l)
 		k.handleResponse(l, l.Self, m, now)
 		return
 	}
 
 	k.handleLearned(l, l.Self, m)
-	if !l.off.localReadAlone {
-		for _, r := range k.queue {
-			r.precedesLearn = false // one acceptor cannot confirm the round
-		}
+	for _, r := range k.queue {
+		r.precedesLearn = false // one acceptor cannot confirm the round
 	}
 	k.decide(l, true, now)
 }

@@ -31,25 +31,25 @@ var ownStoreRules = []struct {
 	rules
 	scene func(w *world)
 }{
-	{rules{name: "a store is taken for complete too early", lead: ruleSwitches{rootsIgnored: true}}, func(w *world) {
+	{rules{name: "a store is taken for complete too early"}, func(w *world) {
 		w.do(0, oPut, 0b011, 0)
 		w.gone(0)
 		w.lead(2, 0b110)
 		w.do(2, oRead, 0b110, 0)
 	}},
-	{rules{name: "a store stays complete in the next round", lead: ruleSwitches{staleStore: true}}, func(w *world) {
+	{rules{name: "a store stays complete in the next round"}, func(w *world) {
 		w.lead(0, 0b111)
 		w.do(1, oPut, 0b110, 0)
 		w.pool = nil
 		w.do(0, oRead, 0b111, 0)
 	}},
-	{rules{name: "a deposed leader serves a read", lead: ruleSwitches{localReadAlone: true}}, func(w *world) {
+	{rules{name: "a deposed leader serves a read"}, func(w *world) {
 		w.lead(0, 0b111)
 		w.do(1, oPut, 0b110, 0)
 		w.pool = nil
 		w.do(0, oRead, 0b111, 0)
 	}},
-	{rules{name: "a read uses an earlier Confirm", lead: ruleSwitches{earlierConfirm: true}}, func(w *world) {
+	{rules{name: "a read uses an earlier Confirm"}, func(w *world) {
 		w.lead(0, 0b111)
 		w.do(0, oRead, 0b001, 0)
 		w.let(0b111, Confirmed, 0b001)
@@ -57,14 +57,14 @@ var ownStoreRules = []struct {
 		w.do(0, oRead, 0b001, 0)
 		w.let(0b111, Accept, 0)
 	}},
-	{rules{name: "a write that the leader has not stored", lead: ruleSwitches{missedWriteIgnored: true}},
+	{rules{name: "a write that the leader has not stored"},
 		func(w *world) {
 			w.lead(0, 0b111)
 			w.full = 0b001
 			w.do(0, oPut, 0b111, 0)
 			w.do(0, oRead, 0b111, 0)
 		}},
-	{rules{name: "roots from before a forgotten write", lead: ruleSwitches{earlierCompare: true}}, func(w *world) {
+	{rules{name: "roots from before a forgotten write"}, func(w *world) {
 		w.lead(0, 0b111)
 		l := &w.ns[0].lead
 		l.send(Send{Message: Message{Kind: Compare, ID: l.lastID}})
@@ -78,7 +78,7 @@ var ownStoreRules = []struct {
 		w.let(0b111, Accept, 0)
 		w.do(0, oRead, 0b111, 0)
 	}},
-	{rules{name: "a write that only the leader has stored", lead: ruleSwitches{failedWriteIgnored: true}},
+	{rules{name: "a write that only the leader has stored"},
 		func(w *world) {
 			w.lead(0, 0b111)
 			w.full = 0b110
@@ -88,7 +88,7 @@ var ownStoreRules = []struct {
 			w.gone(0)
 			w.do(1, oRead, 0b110, 0)
 		}},
-	{rules{name: "a repaired record on the leader", lead: ruleSwitches{localCopyTrusted: true}}, func(w *world) {
+	{rules{name: "a repaired record on the leader"}, func(w *world) {
 		w.diverge()
 		w.lead(1, 0b011)
 		w.do(1, oRead, 0b011, 0)
@@ -104,15 +104,15 @@ var ownStoreRules = []struct {
 	}},
 }
 
+// Every scene for reads of the leader's own store passes with all rules, and fails with its switch,
+// if it has one.
 func TestOwnStoreRules(t *testing.T) {
 	for _, r := range ownStoreRules {
-		if fault := play(r.scene, rules{readsOwnStore: true}); fault != "" {
-			t.Errorf("%s: the scene fails with the rule: %s", r.name, fault)
+		passes := func(rules rules) bool {
+			rules.readsOwnStore = true
+			return play(r.scene, rules) == ""
 		}
-		r.readsOwnStore = true
-		if play(r.scene, r.rules) == "" {
-			t.Errorf("%s: the scene passes without the rule", r.name)
-		}
+		t.Run(r.name, func(t *testing.T) { checkRule(t, r.rules, passes) })
 	}
 }
 

@@ -57,7 +57,7 @@ func (m *remover) add(l *Leader, name []byte, r *Request) bool {
 	case r.Removal != nil:
 		m.queue = append(m.queue, r)
 		l.commits.isDirty = true // a failed recovery is repeated on demand
-	case (m.phase == draining || m.phase == raising) && !l.off.floorUnblocked:
+	case m.phase == draining || m.phase == raising:
 		m.blocked = append(m.blocked, blockedRequest{name, r})
 	default:
 		return false
@@ -75,7 +75,7 @@ func (m *remover) advance(l *Leader, now int64) {
 // step reports whether it has made progress.
 func (m *remover) step(l *Leader, now int64) bool {
 	switch r := m.queue[0]; {
-	case m.phase == raising && m.err != nil && !l.off.floorFailureIgnored:
+	case m.phase == raising && m.err != nil:
 		l.End()
 	case m.phase == announced || m.err != nil || (r.IsGone && m.phase < raising):
 		m.finish(l, now)
@@ -130,21 +130,21 @@ func (m *remover) prepare(l *Leader, now int64) bool {
 // drain proposes the floor as soon as nothing else is in progress.
 func (m *remover) drain(l *Leader, r *Request) bool {
 	c := &l.commits
-	needsRecord := (!c.isChosen && !l.off.firstHasFloor) || c.isClearable()
+	needsRecord := !c.isChosen || c.isClearable()
 	switch {
 	case c.isDue || c.record.isOutstanding():
 		return false
 	case needsRecord:
 		c.requestRecord()
 		return true
-	case c.isBusy() || (len(l.keys) > 0 && !l.off.floorUndrained):
+	case c.isBusy() || len(l.keys) > 0:
 		return false
 	}
 
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
 	next.Removed = next.At
 	if !next.IsFlush {
-		if l.store.hasFailedIn(&next.Scope) && !l.off.floorOverFailures {
+		if l.store.hasFailedIn(&next.Scope) {
 			m.err = errUnsettled // the next eviction supersedes those proposals
 			return true
 		}
@@ -182,10 +182,8 @@ func (m *remover) committed(l *Leader) {
 	case raising:
 		m.phase = raised
 		m.adopt(m.proposed)
-		if !l.off.floorKeepsCache {
-			l.cache = nil
-			l.cacheBytes = 0
-		}
+		l.cache = nil
+		l.cacheBytes = 0
 	case announcing:
 		m.phase = announced
 	}

@@ -107,9 +107,9 @@ func (o *op) after(val int) (next int, fits bool) {
 	return val, o.res == val
 }
 
-// ruleSets lists the protocol rules, each with the switch that disables it. seen is the approximate
-// number of failures in 100,000 random schedules without the rule. It is 0 if the rule has a scene,
-// or if other rules almost always mask its absence.
+// ruleSets lists the protocol rules, each with the switch that disables it, if it has one. seen is
+// the approximate number of failures in 100,000 random schedules without the rule. It is 0 if the
+// rule has a scene, or if other rules almost always mask its absence.
 var ruleSets = []struct {
 	rules
 	seen int
@@ -119,9 +119,9 @@ var ruleSets = []struct {
 	{rules{name: "a record is told before the promise is synced", learnUnsynced: true}, 0},
 	{rules{name: "a restarted node may use its round again", holderIsNode: true}, 0},
 	{rules{name: "an acceptance below the promise", lateAccept: true}, 3000},
-	{rules{name: "a read asks nobody", lead: ruleSwitches{readAlone: true}}, 6000},
-	{rules{name: "a condition is refused without asking", lead: ruleSwitches{refuseAlone: true}}, 100},
-	{rules{name: "a read returns what is not on a majority", lead: ruleSwitches{noWriteBack: true}}, 400},
+	{rules{name: "a read skips the Confirm"}, 0},
+	{rules{name: "a failed condition skips the Confirm"}, 0},
+	{rules{name: "a read returns what is not on a majority"}, 0},
 	{rules{name: "a copy counts as a vote", copiesVote: true}, 0},
 	{rules{name: "a lost disk votes at once", lostVotes: true}, 300},
 	{rules{name: "a lost disk covers without a promise", lostUnfenced: true}, 0},
@@ -137,8 +137,8 @@ var ruleSets = []struct {
 	{rules{name: "forgotten when a majority holds the deletion", forgetAtMajority: true}, 90},
 	{rules{name: "a late acceptance after forgetting", acceptNoGen: true}, 0},
 	{rules{name: "a late copy after forgetting", pushNoGen: true}, 0},
-	{rules{name: "answers from before and after a forgetting", lead: ruleSwitches{gensMix: true}}, 0},
-	{rules{name: "what was known in an earlier round", lead: ruleSwitches{staleKnown: true}}, 8000},
+	{rules{name: "responses from before and after a purge"}, 0},
+	{rules{name: "what was known in an earlier round"}, 0},
 	{rules{name: "copies below the promise are refused", mergeRefused: true}, 0},
 }
 
@@ -169,16 +169,19 @@ func TestSchedules(t *testing.T) {
 	t.Logf("%d seeds: %+v", seeds, st)
 }
 
-// Every protocol rule is necessary: without it, a scene or a random schedule fails.
+// Every scene passes with all rules. Every rule with a switch is necessary: without it, a scene or a
+// random schedule fails.
 func TestRules(t *testing.T) {
 	for _, r := range ruleSets {
 		if scenes[r.name] != nil {
-			if fault := scene(r.name, rules{}); fault != "" {
-				t.Errorf("%s: the scene is wrong with the rule: %s", r.name, fault)
-			}
-			if scene(r.name, r.rules) == "" {
-				t.Errorf("%s: the scene is right without the rule", r.name)
-			}
+			t.Run(r.name, func(t *testing.T) {
+				if fault := scene(r.name, rules{}); fault != "" {
+					t.Errorf("the scene fails with the rule: %s", fault)
+				}
+				if r.hasSwitch() && scene(r.name, r.rules) == "" {
+					t.Error("the scene passes without the rule")
+				}
+			})
 			continue
 		}
 		if r.seen == 0 || r.seen < 1000 && *budget == 0 {

@@ -51,10 +51,33 @@ func (w *world) purgeThenDeliver(late []msg) {
 	w.do(2, oRead, 0b110, 0)
 }
 
-// scenes are scripted schedules for failures that random search finds about once in a million runs.
-// Nodes 0, 1 and 2 are the owners. Each scene must pass with all rules, and fail without the rule
-// that it is named after.
+// readAtDeposedLeader lets node 0 cache a value, and then read it after node 1 has replaced it.
+func (w *world) readAtDeposedLeader() {
+	w.do(0, oPut, 0b111, 0)
+	w.do(1, oPut, 0b110, 0)
+	w.pool = nil
+	w.do(0, oRead, 0b111, 0)
+}
+
+// scenes are scripted schedules, most of them for failures that random search finds about once in a
+// million runs. Nodes 0, 1 and 2 are the owners. Each scene must pass with all rules, and fail
+// without the rule that it is named after.
 var scenes = map[string]func(w *world){
+	"a read skips the Confirm":           (*world).readAtDeposedLeader,
+	"what was known in an earlier round": (*world).readAtDeposedLeader,
+	"a failed condition skips the Confirm": func(w *world) {
+		w.do(0, oPut, 0b111, 0)
+		w.do(1, oDel, 0b110, 0)
+		w.pool = nil
+		w.do(0, oCas, 0b111, 0) // requires the key to be absent
+	},
+	"a read returns what is not on a majority": func(w *world) {
+		w.do(0, oPut, 0b111, 0b110)
+		w.gone(0)
+		w.do(0, oRead, 0b011, 0)
+		w.gone(0)
+		w.do(1, oRead, 0b110, 0)
+	},
 	"a record is told before the promise is synced": func(w *world) {
 		w.do(0, oRead, 0b011, 0)
 		w.lazy = 0b010
@@ -165,7 +188,7 @@ var scenes = map[string]func(w *world){
 		w.settle(400)
 		w.purgeThenDeliver(append([]msg(nil), w.pool...))
 	},
-	"answers from before and after a forgetting": func(w *world) {
+	"responses from before and after a purge": func(w *world) {
 		w.do(2, oPut, 0b111, 0)
 		w.do(2, oDel, 0b110, 0)
 		w.pool = nil

@@ -79,19 +79,14 @@ func (w *world) strandCommit() {
 	w.transact(0, 0, 0, 0b011, nil, 0)
 }
 
-// txnRules lists the rules for transactions, each with the switch that disables it. Without the rule,
-// its scene fails or, if it has none, one of the first random schedules does.
+// txnRules lists the rules for transactions that have a scene, which fails without the rule.
+// TestTransactionSchedules covers the others.
 var txnRules = []struct {
 	rules
 	scene func(w *world)
 }{
-	{rules{name: "a new leader learns the commit record", lead: ruleSwitches{commitIgnored: true}}, nil},
-	{rules{name: "a key is named until a record omits it", lead: ruleSwitches{freeWhenApplied: true}}, nil},
-	{rules{name: "a snapshot is confirmed", lead: ruleSwitches{snapshotAlone: true}}, nil},
-	{rules{name: "a failed check waits for the writes it saw", lead: ruleSwitches{dirtyFailure: true}}, nil},
-	{rules{name: "the first commit record has no writes", lead: ruleSwitches{firstHasWrites: true}},
-		(*world).strandCommit},
-	{rules{name: "a new leader proposes the commit record again", lead: ruleSwitches{noFence: true}}, func(w *world) {
+	{rules{name: "the first commit record has no writes"}, (*world).strandCommit},
+	{rules{name: "a new leader proposes the commit record again"}, func(w *world) {
 		w.transact(0, 0b10, 0, 0b111, nil, 0)
 		w.clearCommit()
 		w.strandCommit()
@@ -103,14 +98,14 @@ var txnRules = []struct {
 		w.let(0b111, Accept, 0)
 		w.strandCommit()
 	}},
-	{rules{name: "checked keys are locked", lead: ruleSwitches{readsUnlocked: true}}, func(w *world) {
+	{rules{name: "checked keys are locked"}, func(w *world) {
 		w.transact(0, 0b10, 0, 0b111, nil, 0)
 		w.transact(0, 0b10, 0b01, 0b111, CommitKey(0), 0b110)
 		w.do(0, oPut, 0b111, 0b110)
 		w.transact(0, 0, 0, 0b111, CommitKey(0), 0b110)
 		w.let(0b111, Accept, 0)
 	}},
-	{rules{name: "keys stay locked after a failure", lead: ruleSwitches{freeWhenFailed: true}}, func(w *world) {
+	{rules{name: "keys stay locked after a failure"}, func(w *world) {
 		w.transact(0, 0b10, 0, 0b111, nil, 0)
 		w.clearCommit()
 		w.full = 0b110
@@ -121,7 +116,7 @@ var txnRules = []struct {
 		w.gone(0)
 		w.transact(0, 0, 0, 0b011, nil, 0)
 	}},
-	{rules{name: "unapplied writes are carried over", lead: ruleSwitches{notCarried: true}}, func(w *world) {
+	{rules{name: "unapplied writes are carried over"}, func(w *world) {
 		w.transact(0, 0b11, 0, 0b111, keyNames[0], 0b111)
 		w.transact(0, 0b10, 0, 0b111, keyNames[0], 0b111)
 		w.gone(0)
@@ -140,28 +135,25 @@ func sceneWorld(r rules) *world {
 	return w
 }
 
-// Every rule for transactions is necessary.
+// Every scene for transactions passes with all rules, and fails with its switch, if it has one.
 func TestTransactionRules(t *testing.T) {
 	for _, r := range txnRules {
-		if r.scene != nil {
-			with, without := sceneWorld(rules{}), sceneWorld(r.rules)
-			if r.scene(with); with.checkHistory() != "" {
-				t.Errorf("%s: the scene fails with the rule", r.name)
-			}
-			if r.scene(without); without.checkHistory() == "" {
-				t.Errorf("%s: the scene passes without the rule", r.name)
-			}
-			continue
+		passes := func(rules rules) bool {
+			w := sceneWorld(rules)
+			r.scene(w)
+			return w.checkHistory() == ""
 		}
-		const most = 2000
-		seed := uint64(1)
-		for r.transacts = true; seed < most; seed++ {
-			if run(seed, r.rules, new(stats)) != "" || story(seed, r.rules, new(stats)) != "" {
-				break
-			}
-		}
-		if seed == most {
-			t.Errorf("%s: %d schedules pass without the rule", r.name, most)
-		}
+		t.Run(r.name, func(t *testing.T) { checkRule(t, r.rules, passes) })
+	}
+}
+
+// checkRule checks that a scene passes with all rules, and that it fails with the switch of r, if r
+// has one.
+func checkRule(t *testing.T, r rules, passes func(rules) bool) {
+	if !passes(rules{}) {
+		t.Error("the scene fails with the rule")
+	}
+	if r.hasSwitch() && passes(r) {
+		t.Error("the scene passes without the rule")
 	}
 }

@@ -127,7 +127,8 @@ type op struct {
 	removal     *floor.Floor // the operation is an eviction or a flush, and txn is its effect
 }
 
-// rules holds the switches that disable protocol rules. Tests set one at a time.
+// rules holds the switches with which the world breaks a protocol rule. Tests set one at a time. The
+// rules that the Leader implements have no switch: seeded bugs in cmd/kvprove/museum break them.
 type rules struct {
 	name string
 
@@ -142,7 +143,6 @@ type rules struct {
 	stampsIgnored, keepRound                       bool
 	forgetAtMajority, acceptNoGen, pushNoGen       bool
 	mergeRefused                                   bool
-	lead                                           ruleSwitches
 
 	transacts    bool // not a rule: the schedules have transactions, expiry and full disks
 	purgesCommit bool
@@ -153,6 +153,9 @@ type rules struct {
 	removes                          bool // not a rule: the schedules have evictions and flushes
 	sweepsUnchosen, survivorsIgnored bool
 }
+
+// hasSwitch reports whether an entry in a table of rules sets a switch.
+func (r rules) hasSwitch() bool { return r != rules{name: r.name} }
 
 type conf struct{ from, to set }
 
@@ -259,7 +262,7 @@ func (w *world) newLead(i int8) {
 	if w.r.holderIsNode {
 		actor = version.MakeActor(uint32(i)+1, 1)
 	}
-	n.lead = Leader{Proposer: actor, off: w.r.lead, IsQuorum: func(ids []ring.NodeID) bool {
+	n.lead = Leader{Proposer: actor, IsQuorum: func(ids []ring.NodeID) bool {
 		return w.enough(setOf(ids), n.live.epoch)
 	}, Owners: func() []ring.NodeID { return list(w.all(n.live.epoch)) }}
 	n.lead.Self = names[i]

@@ -36,7 +36,7 @@ func (p *Proposal) choose() Value {
 		v.Turn++
 		v.Voters = withDisks(v.Voters, p.responded)
 		return v
-	case len(v.Before) > 0 && (isChosen || p.off.confirm):
+	case len(v.Before) > 0 && isChosen:
 		v.Turn++
 		v.Before = nil
 		return v
@@ -56,7 +56,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		return b.Node == p.ballot.Node && b.Proposal == p.ballot.Proposal
 	})
 	switch {
-	case isMade && !p.off.made:
+	case isMade:
 		p.isReady = true
 		p.err = nil
 		return v
@@ -91,7 +91,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	next.Turn = v.Turn + 1
 	next.Before = v.Before
 	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
-	if !isSame && !p.off.before {
+	if !isSame {
 		next.Before = v.Voters
 	}
 	return next

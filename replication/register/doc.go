@@ -55,5 +55,6 @@
 // Record, whatever it had promised or accepted. No message of the old register may be delivered to
 // the new one.
 //
-// TestRules and TestMistakes show how the register diverges if a rule is broken.
+// TestRules and TestMistakes show how the register diverges if the caller or an acceptor breaks a
+// rule. The seeded bugs in cmd/kvprove/museum do the same for the rules of the proposer.
 package register

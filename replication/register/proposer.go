@@ -46,11 +46,7 @@ type Proposal struct {
 	isRetry      bool   // this round is an immediate retry after a refusal
 	chosenAt     Ballot // ballot of the last value that this proposal saw chosen
 	outcome
-	off ruleSwitches
 }
-
-// ruleSwitches disable individual protocol rules, so that tests can show that each is necessary.
-type ruleSwitches struct{ found, all, confirm, before, made bool }
 
 // NewProposal returns a proposal of the change c. number must differ from that of every other
 // proposal of the node, past or present, which makes its ballots unique. known is the last value
@@ -136,9 +132,7 @@ func (p *Proposal) Answer(m *Message) []Message {
 // bootstrap has finished. One of those voters may have lost its disk since, and would block the
 // proposal forever.
 func (p *Proposal) quorumLists() (all [][]Voter) {
-	if !p.off.found {
-		all = append(all, p.found.Voters, p.found.Before)
-	}
+	all = append(all, p.found.Voters, p.found.Before)
 	if p.expected == Promised {
 		all = append(all, p.newVoters)
 		if isBootstrap(p.known.Voters) && p.found.isAfterBootstrap() {
@@ -154,7 +148,7 @@ func (p *Proposal) quorumLists() (all [][]Voter) {
 func (p *Proposal) hasQuorum() bool {
 	for _, list := range p.quorumLists() {
 		n := missing(list, p.responded)
-		if n > 0 && (n*2 >= len(list) || (isBootstrap(list) && !p.off.all)) {
+		if n > 0 && (n*2 >= len(list) || isBootstrap(list)) {
 			return false
 		}
 	}

@@ -59,8 +59,6 @@ func TestMistakes(t *testing.T) {
 		name  string
 		wrong mistakes
 	}{
-		{"the voters of the value that was found are not asked", mistakes{off: ruleSwitches{found: true}}},
-		{"a change that another proposal has finished is made again", mistakes{off: ruleSwitches{made: true}}},
 		{"a voter accepts what is below its promise", mistakes{breaksPromises: true}},
 		{"what was accepted last is not told", mistakes{hidesAccepted: true}},
 		{"a voter answers before its record is durable", mistakes{syncsLate: true}},

@@ -14,7 +14,6 @@ import (
 type scene struct {
 	disks     map[string]*sceneDisk
 	proposals []*sceneProposal
-	off       ruleSwitches
 }
 
 type sceneDisk struct {
@@ -57,7 +56,6 @@ func (s *scene) propose(letter string, number uint64, known Value, voters string
 		}
 		return v, nil
 	})}
-	p.off = s.off
 	p.out = p.Next()
 	s.proposals = append(s.proposals, p)
 	return p
@@ -107,33 +105,47 @@ func (s *scene) isSplit() bool {
 	return false
 }
 
-// Every protocol rule is necessary: without it, the register diverges in the rule's scene.
+// The register does not diverge in any scene. Each scene depends on one rule. If that is a
+// requirement on the caller, the test also breaks it, and the register must then diverge.
 func TestRules(t *testing.T) {
+	for _, c := range []struct {
+		rule string
+		play func() *scene
+	}{
+		{"Before is cleared only on a chosen value", playConfirm},
+		{"the previous voters count until the change is chosen", playBefore},
+		{"bootstrap needs promises from all nodes", playAll},
+		{"all nodes accept the disk IDs", playAccept},
+	} {
+		t.Run(c.rule, func(t *testing.T) {
+			if c.play().isSplit() {
+				t.Error("the register diverges")
+			}
+		})
+	}
+
 	for _, c := range []struct {
 		rule string
 		play func(isLeftOut bool) *scene
 	}{
-		{"the voters before go only when the new ones were seen chosen", playConfirm},
-		{"the voters before have a say until the new ones are chosen", playBefore},
-		{"a cluster is founded by all its nodes", playAll},
-		{"all of them accept the numbers of the disks", playAccept},
-		{"an emptied disk takes no part in a founding that is over", playLate},
+		{"an erased disk takes no part in a finished bootstrap", playLate},
 		{"no two proposals have one number", playNumber},
 	} {
-		if c.play(false).isSplit() {
-			t.Errorf("%s: the register splits", c.rule)
-		}
-		if !c.play(true).isSplit() {
-			t.Errorf("%s: without this rule the scene does not split the register: it shows nothing", c.rule)
-		}
+		t.Run(c.rule, func(t *testing.T) {
+			if c.play(false).isSplit() {
+				t.Error("the register diverges")
+			}
+			if !c.play(true).isSplit() {
+				t.Error("the register does not diverge without the rule, so the scene shows nothing")
+			}
+		})
 	}
 }
 
 // Proposal x makes d the only voter, which reaches c and d. It then clears Before, which reaches
 // only d. From then on d decides alone, and a and b do not know that.
-func playConfirm(isLeftOut bool) *scene {
+func playConfirm() *scene {
 	s := newScene("abcd", Record{})
-	s.off.confirm = isLeftOut
 	known := Value{Turn: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "d")
 	s.deliver(x, Prepare, "abc")
@@ -150,9 +162,8 @@ func playConfirm(isLeftOut bool) *scene {
 
 // Proposal x replaces voter a with e, which reaches c and e. These are a majority of the new
 // voters, while a and b are a majority of the old voters.
-func playBefore(isLeftOut bool) *scene {
+func playBefore() *scene {
 	s := newScene("abce", Record{})
-	s.off.before = isLeftOut
 	known := Value{Turn: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "bce")
 	s.deliver(x, Prepare, "abc")
@@ -170,10 +181,9 @@ func playBefore(isLeftOut bool) *scene {
 
 // Proposal x bootstraps a cluster with a, b and c. The disk of a is then erased, and a bootstraps a
 // second cluster with d and e.
-func playAll(isLeftOut bool) *scene {
+func playAll() *scene {
 	founding := Founding([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
 	s := newScene("abcde", Record{Value: founding})
-	s.off.all = isLeftOut
 	x, y := s.propose("x", 1, founding, ""), s.propose("y", 2, founding, "")
 	s.deliver(x, Prepare, "abc")
 	s.deliver(x, Accept, "abc")
@@ -185,10 +195,9 @@ func playAll(isLeftOut bool) *scene {
 
 // All nodes promise, but c does not receive the disk IDs. The disks of the other nodes are then
 // erased.
-func playAccept(isLeftOut bool) *scene {
+func playAccept() *scene {
 	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
-	s.off.all = isLeftOut
 	x := s.propose("x", 1, founding, "")
 	s.deliver(x, Prepare, "abc")
 	s.rounds(x, "ab")

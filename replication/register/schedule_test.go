@@ -10,11 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// mistakes lists the rules that a schedule disables: rules of the proposer, and requirements on the
-// caller of this package.
+// mistakes lists the rules that a schedule breaks: rules of the acceptors, and requirements on the
+// caller of this package. Seeded bugs in cmd/kvprove/museum break the rules of the proposer.
 type mistakes struct {
-	off ruleSwitches
-
 	breaksPromises bool // an acceptor ignores its promise when it receives an Accept
 	hidesAccepted  bool // an acceptor does not report the ballot of its value
 	syncsLate      bool // a response is sent before the record is durable
@@ -174,7 +172,6 @@ func (s *schedule) begin(slot, i int) {
 	}
 	s.changes++
 	p := NewProposal("k", n.self.Node, uint64(s.changes), n.known, s.change(s.changes))
-	p.off = s.wrong.off
 	s.works[slot] = &work{Proposal: p, node: i, begun: s.ended}
 	s.send(s.works[slot], p.Next())
 }
