@@ -178,11 +178,11 @@ func (p *AcceptorState) Complete(round uint64) {
 // Encoding of an AcceptorState. Numbers are uvarints, and holder is 8 bytes little-endian:
 //
 //	format u8 = 1 | promised | holder | copied | gen | whole u8
-const pledgeFormat = 1
+const acceptorStateFormat = 1
 
 // AppendTo appends the stored encoding of p.
 func (p *AcceptorState) AppendTo(dst []byte) []byte {
-	dst = binary.AppendUvarint(append(dst, pledgeFormat), p.Promised)
+	dst = binary.AppendUvarint(append(dst, acceptorStateFormat), p.Promised)
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Holder))
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, p.Copied), p.Gen)
 	if p.Whole {
@@ -194,7 +194,7 @@ func (p *AcceptorState) AppendTo(dst []byte) []byte {
 // DecodeAcceptorState decodes the output of [AcceptorState.AppendTo].
 func DecodeAcceptorState(b []byte) (p AcceptorState, err error) {
 	d := fields.Decoder{Rest: b}
-	if d.Byte() != pledgeFormat {
+	if d.Byte() != acceptorStateFormat {
 		d.Fail("unknown format")
 	}
 	p = AcceptorState{Promised: d.Uvarint(), Holder: version.Actor(d.Fixed64()),

@@ -18,23 +18,23 @@ type committer struct {
 	arrivals []*Request // transactions that are not in the lines of their keys yet
 	now      int64      // wall clock of the latest event, in Unix milliseconds
 
-	isReported   bool // an acceptor has reported a commit record in its promise
-	isRecovering bool // nothing may be served until the commit record has been chosen again
-	isChosen     bool // a commit record has been chosen in this round
-	isDue        bool // a commit record must be proposed even if no request needs one
-	isDirty      bool // advance has work to do
-	ticks        int  // calls of again
+	isRecordReported bool // an acceptor has reported a commit record in its promise
+	isRecovering     bool // nothing may be served until the commit record has been chosen again
+	isRecordChosen   bool // a commit record has been chosen in this round
+	isRecordDue      bool // a commit record must be proposed even if no request needs one
+	isDirty          bool // advance has work to do
+	ticks            int  // calls of again
 
-	version At         // of the last commit record that was chosen in this round
-	record  ballot     // of the commit record
-	batch   []*Request // the transactions that are done when record is chosen
-	entries []*keyLock // the keys that record names
+	version         At         // of the last commit record that was chosen in this round
+	record          exchange   // of the commit record
+	batch           []*Request // the transactions that are done when record is chosen
+	proposedEntries []*keyLock // the keys that record names
 
 	locks          map[string]*keyLock
 	waiting        []*Request // transactions in the lines, in order of arrival
 	touched        []*keyLock // locks that need advanceLock
 	held           []*keyLock // locks with isHeld
-	named          []*keyLock // locks with isNamed
+	chosenEntries  []*keyLock // locks with isNamed
 	unappliedBytes int        // size of the entries of named that are not applied
 
 	fetches, applies window
@@ -62,15 +62,15 @@ func (l *Leader) CompleteCommit(now int64) {
 }
 
 // requestRecord makes the next call of advance propose a commit record.
-func (c *committer) requestRecord() { c.isDue, c.isDirty = true, true }
+func (c *committer) requestRecord() { c.isRecordDue, c.isDirty = true, true }
 
 // isClearable reports whether another commit record would release keys.
 func (c *committer) isClearable() bool {
-	return len(c.held) > 0 || (len(c.named) > 0 && c.unappliedBytes == 0)
+	return len(c.held) > 0 || (len(c.chosenEntries) > 0 && c.unappliedBytes == 0)
 }
 
 func (c *committer) isBusy() bool {
-	return len(c.locks)+len(c.arrivals) > 0 || c.isDue || c.record.isOutstanding()
+	return len(c.locks)+len(c.arrivals) > 0 || c.isRecordDue || c.record.isOutstanding()
 }
 
 // add queues a request and returns true, unless it is for the register of a key without a lock.
@@ -82,7 +82,7 @@ func (c *committer) add(name []byte, r *Request) bool {
 		return true
 	}
 	if k := c.locks[string(name)]; k != nil {
-		k.line = append(k.line, r)
+		k.queue = append(k.queue, r)
 		c.touch(k)
 		return true
 	}
@@ -93,10 +93,10 @@ func (c *committer) add(name []byte, r *Request) bool {
 // beginRound is called when a quorum has promised the round. If none of its members stores a commit
 // record, none was ever chosen, and therefore none with writes was ever proposed.
 func (c *committer) beginRound(l *Leader) {
-	c.isRecovering = c.isReported
-	c.isDue = c.isDue || c.isRecovering
+	c.isRecovering = c.isRecordReported
+	c.isRecordDue = c.isRecordDue || c.isRecovering
 	c.isDirty = c.isBusy()
-	if !c.isReported {
+	if !c.isRecordReported {
 		l.removals.adopt(floor.Set{})
 	}
 }
@@ -104,15 +104,15 @@ func (c *committer) beginRound(l *Leader) {
 // endRound dissolves the locks, because another leader may now change their keys.
 func (c *committer) endRound(l *Leader, hadRound bool) {
 	for _, k := range c.sortedLocks() {
-		for _, r := range k.line {
+		for _, r := range k.queue {
 			if !r.spansKeys {
 				active := l.activate([]byte(k.name))
 				active.queue = append(active.queue, r)
 			}
 		}
 	}
-	*c = committer{arrivals: slices.Concat(l.abandon(c.batch), c.waiting, c.arrivals), now: c.now,
-		isDue: c.isDue && !hadRound}
+	*c = committer{arrivals: slices.Concat(l.failProposedWrites(c.batch), c.waiting, c.arrivals), now: c.now,
+		isRecordDue: c.isRecordDue && !hadRound}
 }
 
 // advance takes all steps that are possible.
@@ -120,12 +120,12 @@ func (c *committer) advance(l *Leader, now int64) {
 	for c.now = now; c.isDirty && l.IsLeading; {
 		c.isDirty = false
 		switch {
-		case l.count >= maxRecordsPerRound:
+		case l.sequence >= maxRecordsPerRound:
 			l.End()
 		case !c.isRecovering:
 			c.step(l)
 		case !c.record.isOutstanding() && l.IsBusy():
-			c.isDue = false
+			c.isRecordDue = false
 			c.record.name = string(CommitKey(l.Partition))
 			c.record.learn(l)
 		}
@@ -155,7 +155,7 @@ func (c *committer) step(l *Leader) {
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
 	// The first commit record of a partition has no writes. Once it is chosen, every later leader
 	// finds a commit record in the promises, whether or not it knows the cluster's feature level.
-	mayWrite := mayPropose && c.isChosen
+	mayWrite := mayPropose && c.isRecordChosen
 	hasWriters := false
 	size := 0
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) bool {
@@ -170,7 +170,7 @@ func (c *committer) step(l *Leader) {
 				return false
 			}
 		}
-		c.leaveLines(r)
+		c.leaveQueues(r)
 		if !r.IsGone {
 			c.evaluate(l, r)
 		}
@@ -178,7 +178,7 @@ func (c *committer) step(l *Leader) {
 	})
 	// A record with transactions replaces an outstanding one that only omits entries.
 	if mayPropose && (len(c.batch) > 0 ||
-		(!c.record.isOutstanding() && (c.isDue || (hasWriters && !c.isChosen) || c.isAwaited()))) {
+		(!c.record.isOutstanding() && (c.isRecordDue || (hasWriters && !c.isRecordChosen) || c.wouldUnblockRequest()))) {
 		c.propose(l)
 	}
 }
@@ -186,7 +186,7 @@ func (c *committer) step(l *Leader) {
 // evaluate executes a transaction that is ready. It joins the batch if it writes, or if it has seen
 // a write of the batch. Otherwise it has seen only committed state, and needs only a Confirm.
 func (c *committer) evaluate(l *Leader, r *Request) {
-	if l.refusesTicket(r) {
+	if l.failIfOtherRound(r) {
 		return
 	}
 
@@ -200,10 +200,10 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	}, l.Round) && !r.IsRead
 
 	r.addsData = writes && c.txnAddsData(r)
-	writes = writes && !l.refuses(r)
+	writes = writes && !l.refuseIfFull(r)
 	isWritten := func(k *keyLock) bool { return k.isWritten }
 	if r.IsRead || (!writes && !slices.ContainsFunc(t.locks, isWritten)) {
-		l.confirm("", r)
+		l.completeAfterConfirm("", r)
 		return
 	}
 
@@ -211,7 +211,7 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 		k := c.locks[string(t.Writes[i].Key)]
 		k.next = t.write(i, l.nextAt())
 		k.isWritten = true
-		l.count++
+		l.sequence++
 	}
 
 	for _, k := range t.locks {
@@ -222,30 +222,30 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 	r.IsSent, c.batch = writes, append(c.batch, r)
 }
 
-// isAwaited reports whether a request waits for a key that the next commit record would free.
-func (c *committer) isAwaited() bool {
-	isAwaited := func(k *keyLock) bool { return (k.isApplied || !k.isNamed) && k.isAwaited(c.now) }
-	return slices.ContainsFunc(c.named, isAwaited) || slices.ContainsFunc(c.held, isAwaited)
+// wouldUnblockRequest reports whether a request waits for a key that the next commit record would free.
+func (c *committer) wouldUnblockRequest() bool {
+	isAwaited := func(k *keyLock) bool { return (k.isApplied || !k.hasEntry) && k.blocksRequest(c.now) }
+	return slices.ContainsFunc(c.chosenEntries, isAwaited) || slices.ContainsFunc(c.held, isAwaited)
 }
 
 // propose proposes a commit record with the writes of the batch, and with the entries of the
 // previous record that are neither applied nor replaced.
 func (c *committer) propose(l *Leader) {
 	var value, notes []byte
-	c.entries = emptied(c.entries)
-	c.isDue = false
-	for _, k := range c.named {
+	c.proposedEntries = emptied(c.proposedEntries)
+	c.isRecordDue = false
+	for _, k := range c.chosenEntries {
 		if !k.isApplied && !k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.rec)
-			c.entries = append(c.entries, k)
+			c.proposedEntries = append(c.proposedEntries, k)
 		}
 	}
 
 	for _, k := range c.held {
 		if k.isWritten {
 			value = appendCommitEntry(value, k.name, &k.next)
-			c.entries = append(c.entries, k)
-			notes = l.note(notes, k.next.Version, l.stateOf(&k.rec), nil)
+			c.proposedEntries = append(c.proposedEntries, k)
+			notes = l.appendVersionNote(notes, k.next.Version, l.stateOf(&k.rec), nil)
 		}
 	}
 
@@ -253,30 +253,30 @@ func (c *committer) propose(l *Leader) {
 		c.record.name = string(CommitKey(l.Partition))
 	}
 
-	c.record.notes = l.note(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
+	c.record.notes = l.appendVersionNote(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
 	value = l.removals.commitValue(value)
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
 }
 
-// take processes a response to one of the committer's ballots.
-func (c *committer) take(l *Leader, from ring.NodeID, m *Message) {
+// receive processes a response to one of the committer's ballots.
+func (c *committer) receive(l *Leader, from ring.NodeID, m *Message) {
 	if IsCommitKey(m.Key) {
-		c.finishRecord(l, c.record.take(l, from, m))
+		c.finishRecord(l, c.record.receive(l, from, m))
 	} else if k := c.locks[string(m.Key)]; k != nil {
-		c.finishApply(l, k, k.apply.take(l, from, m))
+		c.finishApply(l, k, k.apply.receive(l, from, m))
 	}
 }
 
 // finishRecord handles the end of a ballot of the commit record.
-func (c *committer) finishRecord(l *Leader, result ballotResult) {
+func (c *committer) finishRecord(l *Leader, result exchangeResult) {
 	c.isDirty = c.isDirty || result != undecided
 	switch {
 	// A later commit record may be on a minority. Proposing this one again ensures that the other
 	// can never be chosen, when the keys that its transactions have read may have changed.
 	case result == learned:
 		next := l.reproposal(c.record.rec)
-		c.record.notes = l.note(nil, next.Version, KeyState{Version: c.record.rec.Version}, nil)
+		c.record.notes = l.appendVersionNote(nil, next.Version, KeyState{Version: c.record.rec.Version}, nil)
 		c.record.propose(l, next, nil)
 	case result == chosen && c.isRecovering:
 		c.recovered(l)
@@ -292,8 +292,8 @@ func (c *committer) finishRecord(l *Leader, result ballotResult) {
 // committed completes the batch, starts to apply its writes, and releases the keys that the chosen
 // record does not name. No earlier commit record can be chosen any more.
 func (c *committer) committed(l *Leader) {
-	for _, k := range c.named {
-		k.isNamed = false
+	for _, k := range c.chosenEntries {
+		k.hasEntry = false
 		c.touch(k)
 	}
 
@@ -309,9 +309,9 @@ func (c *committer) committed(l *Leader) {
 		c.touch(k)
 	}
 
-	c.named, c.entries, c.unappliedBytes = c.entries, emptied(c.named), 0
-	for _, k := range c.named {
-		k.isNamed = true
+	c.chosenEntries, c.proposedEntries, c.unappliedBytes = c.proposedEntries, emptied(c.chosenEntries), 0
+	for _, k := range c.chosenEntries {
+		k.hasEntry = true
 		if !k.isApplied {
 			c.unappliedBytes += k.entryBytes()
 		}
@@ -319,7 +319,7 @@ func (c *committer) committed(l *Leader) {
 
 	l.Done = append(l.Done, c.batch...)
 	c.version = c.record.next.Version
-	c.isChosen = true
+	c.isRecordChosen = true
 	c.batch = emptied(c.batch)
 	c.held = emptied(c.held)
 	l.removals.committed(l)
@@ -340,10 +340,10 @@ func (c *committer) failRecord(l *Leader) {
 		k.isWritten = false
 		k.next = Record{}
 	}
-	for _, k := range slices.Concat(c.held, c.named) {
-		c.failLine(l, k, why)
+	for _, k := range slices.Concat(c.held, c.chosenEntries) {
+		c.failBlocked(l, k, why)
 	}
-	if !c.isChosen {
+	if !c.isRecordChosen {
 		c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
 	}
 }
@@ -360,7 +360,7 @@ func (c *committer) recovered(l *Leader) {
 	}
 
 	c.isRecovering = false
-	c.isChosen = true
+	c.isRecordChosen = true
 	c.version = rec.Version
 	floors, _, _ := floor.Cut(rec.Value) // DecodeCommit has decoded them
 	l.removals.adopt(floors)
@@ -372,11 +372,11 @@ func (c *committer) recovered(l *Leader) {
 		k := c.lockOf(e.Key)
 		k.rec = e.Record
 		k.isKnown = true
-		k.isNamed = true
-		c.named = append(c.named, k)
+		k.hasEntry = true
+		c.chosenEntries = append(c.chosenEntries, k)
 		c.unappliedBytes += k.entryBytes()
 		if active := l.keys[k.name]; active != nil {
-			k.line = active.queue
+			k.queue = active.queue
 			active.queue = nil
 			l.releaseIfIdle(active)
 		}
@@ -385,41 +385,41 @@ func (c *committer) recovered(l *Leader) {
 	}
 
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		l.start(l.keys[name], c.now)
+		l.startKey(l.keys[name], c.now)
 	}
 }
 
 // failRecovery fails all requests, because none can be served without the commit record.
 func (c *committer) failRecovery(l *Leader, why error) {
-	c.isDue = false
+	c.isRecordDue = false
 	c.failTxns(l, why, func(*Request) bool { return true })
 	for _, r := range l.removals.takeWaiting() {
 		l.fail(r, why)
 	}
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		l.keys[name].reject(l, why)
+		l.keys[name].failQueue(l, why)
 	}
 }
 
-// again is the committer's part of [Leader.Again]. It also clears the commit record. Doing so only
+// resend is the committer's part of [Leader.Again]. It also clears the commit record. Doing so only
 // now saves a write per transaction, because a busy partition replaces the record anyway.
-func (c *committer) again(l *Leader) {
+func (c *committer) resend(l *Leader) {
 	if !c.isBusy() {
 		return
 	}
 
 	c.ticks++
-	c.finishRecord(l, c.record.again(l))
-	for _, k := range c.named {
+	c.finishRecord(l, c.record.resend(l))
+	for _, k := range c.chosenEntries {
 		if !k.isApplied && !k.apply.isOutstanding() && c.ticks%applyRetryTicks == 0 {
 			c.startApply(l, k)
 		} else {
-			c.finishApply(l, k, k.apply.again(l))
+			c.finishApply(l, k, k.apply.resend(l))
 		}
 	}
 
 	if !c.record.isOutstanding() && c.isClearable() {
-		c.isDue = true
+		c.isRecordDue = true
 	}
 	for _, k := range c.sortedLocks() {
 		c.touch(k)
@@ -439,7 +439,7 @@ func (c *committer) drop(l *Leader, isDropped func(key string) bool, why error) 
 	})
 	for _, k := range c.sortedLocks() {
 		if isDropped(k.name) {
-			c.failSingles(l, k, why)
+			c.failSingleKeyRequests(l, k, why)
 		}
 	}
 	c.advance(l, c.now)

@@ -33,9 +33,9 @@ func (c *committer) txnAddsData(r *Request) bool {
 	return false
 }
 
-// refuses fails a request that adds data if no quorum has room for it. Proposing it would leave its
+// refuseIfFull fails a request that adds data if no quorum has room for it. Proposing it would leave its
 // outcome unknown, and would fail the deletions that share the proposal.
-func (l *Leader) refuses(r *Request) bool {
+func (l *Leader) refuseIfFull(r *Request) bool {
 	if !r.addsData || l.SpaceFault == nil {
 		return false
 	}

@@ -17,9 +17,9 @@ type eviction struct {
 	isDone    bool
 	err       error
 
-	compare  uint64 // ID of the outstanding Compare, or 0
-	compares int
-	compared []ring.NodeID // the acceptors that have responded to it
+	compareID       uint64 // ID of the outstanding Compare, or 0
+	compareAttempts int
+	compared        []ring.NodeID // the acceptors that have responded to it
 
 	survey      *floor.Survey // of the current page
 	isSurveying bool
@@ -69,14 +69,14 @@ func (e *eviction) step(l *Leader, now int64) bool {
 func (e *eviction) begin(l *Leader) bool {
 	switch {
 	case !e.usesFloor || l.store.proof.isComplete:
-	case e.compare != 0:
+	case e.compareID != 0:
 		return false
-	case e.compares < maxCompares:
+	case e.compareAttempts < maxCompares:
 		l.lastID++
-		e.compare = l.lastID
+		e.compareID = l.lastID
 		e.compared = nil
-		e.compares++
-		l.send(Send{Message: Message{Kind: Compare, ID: e.compare}})
+		e.compareAttempts++
+		l.send(Send{Message: Message{Kind: Compare, ID: e.compareID}})
 		return false
 	default:
 		e.usesFloor = false
@@ -99,12 +99,12 @@ func (e *eviction) begin(l *Leader) bool {
 
 // noteCompared counts a response to a Compare.
 func (e *eviction) noteCompared(l *Leader, from ring.NodeID, id uint64) {
-	if id != e.compare {
+	if id != e.compareID {
 		return
 	}
 	e.compared = appendUnique(e.compared, from)
 	if l.IsQuorum(e.compared) && slices.Contains(e.compared, l.Self) {
-		e.compare = 0
+		e.compareID = 0
 	}
 }
 

@@ -12,20 +12,20 @@ import (
 // key wait in its line. A transaction joins the lines of all its keys at once, so the lines agree
 // on the order of transactions, and no deadlock is possible.
 type keyLock struct {
-	name string
-	line []*Request // waiting transactions and single-key requests, in order of arrival
+	name  string
+	queue []*Request // waiting transactions and single-key requests, in order of arrival
 	// isKnown is set while rec is the committed state of the key. The key then has no activeKey
 	// with pending work.
 	isKnown bool
 	rec     Record
 	err     error // why the record could not be learned
 
-	isHeld    bool   // a transaction in a commit record that may still be chosen uses the key
-	isWritten bool   // the outstanding commit record changes the key to next
-	next      Record // valid if isWritten
-	isNamed   bool   // the last chosen commit record has an entry for the key
-	isApplied bool   // that entry has been chosen in the key's own register
-	apply     ballot // writes that entry to the key's own register
+	isHeld    bool     // a transaction in a commit record that may still be chosen uses the key
+	isWritten bool     // the outstanding commit record changes the key to next
+	next      Record   // valid if isWritten
+	hasEntry  bool     // the last chosen commit record has an entry for the key
+	isApplied bool     // that entry has been chosen in the key's own register
+	apply     exchange // writes that entry to the key's own register
 
 	isTouched            bool // the lock is in committer.touched
 	fetchSlot, applySlot windowSlot
@@ -44,7 +44,7 @@ var errValuesTooLarge = fmt.Errorf("%w: the current values of its keys exceed %d
 func (k *keyLock) entryBytes() int { return len(k.name) + len(k.rec.Value) + entryOverhead }
 
 // isFree reports whether the key's own register may be changed directly.
-func (k *keyLock) isFree() bool { return !k.isHeld && !k.isNamed }
+func (k *keyLock) isFree() bool { return !k.isHeld && !k.hasEntry }
 
 // latest returns the state of the key after the transactions that have been evaluated.
 func (k *keyLock) latest() *Record {
@@ -54,9 +54,9 @@ func (k *keyLock) latest() *Record {
 	return &k.rec
 }
 
-// isAwaited reports whether a request cannot continue until the key is free.
-func (k *keyLock) isAwaited(now int64) bool {
-	return len(k.line) > 0 && (!k.line[0].spansKeys || k.rec.hasExpired(now))
+// blocksRequest reports whether a request cannot continue until the key is free.
+func (k *keyLock) blocksRequest(now int64) bool {
+	return len(k.queue) > 0 && (!k.queue[0].spansKeys || k.rec.hasExpired(now))
 }
 
 // lockOf returns the lock of a key, and creates it if necessary.
@@ -99,19 +99,19 @@ func (c *committer) admit(r *Request) {
 	t.blocker = 0
 	t.fetchedBytes = 0
 	for key := range t.Keys() {
-		if k := c.lockOf(key); len(k.line) == 0 || k.line[len(k.line)-1] != r {
-			k.line, t.locks = append(k.line, r), append(t.locks, k)
+		if k := c.lockOf(key); len(k.queue) == 0 || k.queue[len(k.queue)-1] != r {
+			k.queue, t.locks = append(k.queue, r), append(t.locks, k)
 			c.touch(k)
 		}
 	}
 	c.waiting = append(c.waiting, r)
 }
 
-// leaveLines removes a transaction from the lines of its keys.
-func (c *committer) leaveLines(r *Request) {
+// leaveQueues removes a transaction from the lines of its keys.
+func (c *committer) leaveQueues(r *Request) {
 	for _, k := range r.Txn.locks {
-		i := slices.Index(k.line, r)
-		k.line = slices.Delete(k.line, i, i+1)
+		i := slices.Index(k.queue, r)
+		k.queue = slices.Delete(k.queue, i, i+1)
 		c.touch(k)
 	}
 }
@@ -126,7 +126,7 @@ func (c *committer) isReady(r *Request) bool {
 		if r.IsRead {
 			rec = &k.rec
 		}
-		if !k.isKnown || (!r.IsRead && k.line[0] != r) {
+		if !k.isKnown || (!r.IsRead && k.queue[0] != r) {
 			return false
 		}
 
@@ -147,43 +147,43 @@ func (c *committer) isReady(r *Request) bool {
 func (c *committer) advanceLock(l *Leader, k *keyLock) {
 	if err := k.err; err != nil {
 		k.err = nil
-		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.line, r) })
+		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.queue, r) })
 	}
-	if len(k.line) > 0 && k.line[0].spansKeys && k.line[0].Txn.fetchedBytes > maxFetchedBytes {
-		first := k.line[0]
+	if len(k.queue) > 0 && k.queue[0].spansKeys && k.queue[0].Txn.fetchedBytes > maxFetchedBytes {
+		first := k.queue[0]
 		c.failTxns(l, errValuesTooLarge, func(r *Request) bool { return r == first })
 	}
 
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
-	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
+	k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool {
 		// Unless a commit record has written it, the record may come from the cache.
-		isReadable := r.IsRead && isCurrent && (!r.IsFresh || (k.isNamed && !k.isWritten))
+		isReadable := r.IsRead && isCurrent && (!r.IsFresh || (k.hasEntry && !k.isWritten))
 		if r.spansKeys || (!r.IsGone && !isReadable) {
 			return false
 		}
 		if !r.IsGone {
 			r.prepare(l, c.now)
 			r.apply(k.rec, 0, l.Round)
-			l.confirm(k.name, r)
+			l.completeAfterConfirm(k.name, r)
 		}
 		return true
 	})
 
 	n := 0
-	for n < len(k.line) && !k.line[n].spansKeys {
+	for n < len(k.queue) && !k.queue[n].spansKeys {
 		n++
 	}
-	if !k.isFree() || (isCurrent && n == 0 && len(k.line) > 0) {
+	if !k.isFree() || (isCurrent && n == 0 && len(k.queue) > 0) {
 		return
 	}
 
-	if n == len(k.line) {
+	if n == len(k.queue) {
 		c.fetches.leave(&k.fetchSlot)
 	} else if !c.fetches.enter(k, &k.fetchSlot) && n == 0 {
 		return
 	}
 
-	if slices.ContainsFunc(k.line[:n], func(r *Request) bool { return r.IsFresh }) {
+	if slices.ContainsFunc(k.queue[:n], func(r *Request) bool { return r.IsFresh }) {
 		l.uncache([]byte(k.name))
 		k.isKnown = false
 	}
@@ -196,27 +196,27 @@ func (c *committer) advanceLock(l *Leader, k *keyLock) {
 		k.isKnown = false
 	}
 
-	active.queue = append(active.queue, k.line[:n]...)
-	k.line = slices.Delete(k.line, 0, n)
-	active.isWanted = len(k.line) > 0
-	if !active.isWanted {
+	active.queue = append(active.queue, k.queue[:n]...)
+	k.queue = slices.Delete(k.queue, 0, n)
+	active.isWantedByTxn = len(k.queue) > 0
+	if !active.isWantedByTxn {
 		delete(c.locks, k.name)
 	}
-	l.start(active, c.now)
+	l.startKey(active, c.now)
 	l.releaseIfIdle(active)
 }
 
 // fetched passes the record of a key to its lock. The record is chosen and has not expired, and the
 // key has no pending work. If err is set, the record could not be learned.
 func (c *committer) fetched(active *activeKey, err error) {
-	active.isWanted = false
+	active.isWantedByTxn = false
 	if k := c.locks[active.name]; k != nil {
 		k.rec = active.rec
 		k.isKnown = err == nil
 		k.err = err
 		c.fetches.leave(&k.fetchSlot)
-		if len(k.line) > 0 && k.line[0].spansKeys {
-			k.line[0].Txn.fetchedBytes += len(k.rec.Value)
+		if len(k.queue) > 0 && k.queue[0].spansKeys {
+			k.queue[0].Txn.fetchedBytes += len(k.rec.Value)
 		}
 		c.touch(k)
 	}
@@ -233,7 +233,7 @@ func (c *committer) startApply(l *Leader, k *keyLock) {
 }
 
 // finishApply handles the end of the ballot that startApply has started.
-func (c *committer) finishApply(l *Leader, k *keyLock, result ballotResult) {
+func (c *committer) finishApply(l *Leader, k *keyLock, result exchangeResult) {
 	if result == undecided {
 		return
 	}
@@ -245,13 +245,13 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result ballotResult) {
 		wasOver := c.unappliedBytes > maxCarriedBytes
 		k.isApplied = true
 		c.unappliedBytes -= k.entryBytes()
-		if len(k.line) > 0 || (wasOver && c.unappliedBytes <= maxCarriedBytes) {
+		if len(k.queue) > 0 || (wasOver && c.unappliedBytes <= maxCarriedBytes) {
 			c.isDirty = true
 		}
 
-	case failed: // committer.again repeats it
+	case failed: // committer.resend repeats it
 		why := k.apply.failure(l)
-		c.failLine(l, k, why)
+		c.failBlocked(l, k, why)
 		if c.unappliedBytes > maxCarriedBytes {
 			c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
 		}
@@ -265,20 +265,20 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result ballotResult) {
 	}
 }
 
-// failLine fails the requests that wait for a key to become free.
-func (c *committer) failLine(l *Leader, k *keyLock, why error) {
-	if !k.isAwaited(c.now) {
+// failBlocked fails the requests that wait for a key to become free.
+func (c *committer) failBlocked(l *Leader, k *keyLock, why error) {
+	if !k.blocksRequest(c.now) {
 		return
 	}
 	if k.rec.hasExpired(c.now) {
-		c.failTxns(l, why, func(r *Request) bool { return slices.Contains(k.line, r) })
+		c.failTxns(l, why, func(r *Request) bool { return slices.Contains(k.queue, r) })
 	}
-	c.failSingles(l, k, why)
+	c.failSingleKeyRequests(l, k, why)
 }
 
-// failSingles fails the single-key requests in a line.
-func (c *committer) failSingles(l *Leader, k *keyLock, why error) {
-	k.line = slices.DeleteFunc(k.line, func(r *Request) bool {
+// failSingleKeyRequests fails the single-key requests in a line.
+func (c *committer) failSingleKeyRequests(l *Leader, k *keyLock, why error) {
+	k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool {
 		if !r.spansKeys {
 			l.fail(r, why)
 		}
@@ -293,7 +293,7 @@ func (c *committer) failTxns(l *Leader, why error, matches func(*Request) bool) 
 		if !matches(r) {
 			return false
 		}
-		c.leaveLines(r)
+		c.leaveQueues(r)
 		l.fail(r, why)
 		return true
 	})

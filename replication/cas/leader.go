@@ -60,7 +60,7 @@ type Leader struct {
 
 	gen          uint64                // highest purge generation that an acceptor has reported
 	highestRound uint64                // highest round that this node has seen
-	count        uint32                // positions used in this round
+	sequence     uint32                // positions used in this round
 	lastID       uint64                // ID of the last request to the acceptors
 	promised     []ring.NodeID         // acceptors that have promised Round
 	lagging      []ring.NodeID         // acceptors that lacked that promise for a request
@@ -107,7 +107,7 @@ type confirmBatch struct {
 const (
 	// maxRecordsPerRound ends a round before its sequence numbers overflow. The margin is for
 	// requests that are already queued.
-	maxRecordsPerRound = 1<<countBits - 1<<16
+	maxRecordsPerRound = 1<<sequenceBits - 1<<16
 	maxCacheBytes      = 64 << 10 // total size of the keys and values in Leader.cache
 	maxCacheEntryBytes = 4 << 10  // size of one key and its value
 	cacheEntryOverhead = 160      // memory of an entry, apart from its key and value
@@ -134,7 +134,7 @@ func (l *Leader) End() {
 	l.Round = 0
 	l.IsLeading = false
 	l.promised = nil
-	l.count = 0
+	l.sequence = 0
 	l.lagging = nil
 	l.cache = nil
 	l.cacheBytes = 0
@@ -184,7 +184,7 @@ func (l *Leader) Add(name []byte, r *Request, now int64) {
 
 // enqueue passes a request to its key, or to the committer, which the caller must then advance.
 func (l *Leader) enqueue(name []byte, r *Request, now int64) {
-	if l.IsLeading && l.refusesTicket(r) {
+	if l.IsLeading && l.failIfOtherRound(r) {
 		return
 	}
 	if !l.commits.add(name, r) {
@@ -193,12 +193,12 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 		}
 		k := l.activate(name)
 		k.queue = append(k.queue, r)
-		l.advance(k, now)
+		l.advanceKey(k, now)
 	}
 }
 
-// refusesTicket fails a request that may not run in this round, and reports whether it has.
-func (l *Leader) refusesTicket(r *Request) bool {
+// failIfOtherRound fails a request that may not run in this round, and reports whether it has.
+func (l *Leader) failIfOtherRound(r *Request) bool {
 	if r.fitsRound(l) {
 		return false
 	}
@@ -210,10 +210,10 @@ func (l *Leader) refusesTicket(r *Request) bool {
 // generation. Together they are a ticket.
 func (l *Leader) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
 
-func (l *Leader) lastAt() At { return makeAt(l.Round, l.count) }
+func (l *Leader) lastAt() At { return makeAt(l.Round, l.sequence) }
 
-// note appends the note of a proposal that replaces old, unless it has the same version.
-func (l *Leader) note(dst []byte, version At, old KeyState, requests []*Request) []byte {
+// appendVersionNote appends the note of a proposal that replaces old, unless it has the same version.
+func (l *Leader) appendVersionNote(dst []byte, version At, old KeyState, requests []*Request) []byte {
 	if l.AppendNote == nil || version == old.Version {
 		return dst
 	}
@@ -222,9 +222,9 @@ func (l *Leader) note(dst []byte, version At, old KeyState, requests []*Request)
 
 func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
-// abandon fails the writes of a proposal whose round has ended. It returns the other requests of
+// failProposedWrites fails the writes of a proposal whose round has ended. It returns the other requests of
 // the proposal, which have changed nothing.
-func (l *Leader) abandon(requests []*Request) []*Request {
+func (l *Leader) failProposedWrites(requests []*Request) []*Request {
 	return slices.DeleteFunc(requests, func(r *Request) bool {
 		if r.IsSent {
 			r.Err = ErrRoundEnded
@@ -250,7 +250,7 @@ func (l *Leader) Unsent() (requests []*Request) {
 
 // GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
 // round.
-func (l *Leader) GiveUp() { l.commits.isDue = false }
+func (l *Leader) GiveUp() { l.commits.isRecordDue = false }
 
 // Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
 // returns true. The caller uses it for keys whose bucket is no longer linearizable.
@@ -260,7 +260,7 @@ func (l *Leader) Drop(isDropped func(key string) bool, why error) {
 		if k := l.keys[name]; isDropped(name) {
 			k.queue = append(k.inFlight, k.queue...)
 			k.inFlight = nil
-			k.reject(l, why)
+			k.failQueue(l, why)
 		}
 	}
 	maps.DeleteFunc(l.cache, func(name string, _ cachedKey) bool { return isDropped(name) })
@@ -270,7 +270,7 @@ func (l *Leader) Drop(isDropped func(key string) bool, why error) {
 // IsAsked reports whether a key has pending work.
 func (l *Leader) IsAsked(key []byte) bool {
 	k := l.commits.locks[string(key)]
-	return l.keys[string(key)] != nil || (k != nil && len(k.line) > 0)
+	return l.keys[string(key)] != nil || (k != nil && len(k.queue) > 0)
 }
 
 // Learner returns a request that waits for the record of a key to be learned, or nil.
@@ -281,7 +281,7 @@ func (l *Leader) Learner(key []byte) *Request {
 	}
 	waiting := k.queue
 	if lock := l.commits.locks[string(key)]; lock != nil && len(waiting) == 0 {
-		waiting = lock.line
+		waiting = lock.queue
 	}
 	if i := slices.IndexFunc(waiting, func(r *Request) bool { return !r.IsGone }); i >= 0 {
 		return waiting[i]
@@ -299,7 +299,7 @@ func (l *Leader) IsBusy() bool {
 // that have not responded. It also discards cancelled requests, and fails the keys for which no
 // quorum is possible.
 func (l *Leader) Resend() {
-	l.removals.again()
+	l.removals.tick()
 	for _, k := range l.keys {
 		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
 		l.releaseIfIdle(k)
@@ -316,7 +316,7 @@ func (l *Leader) Resend() {
 		switch k := l.keys[name]; {
 		case k.retryWithReserve(l):
 		case k.quorumImpossible(l):
-			k.fail(l)
+			k.failWithoutQuorum(l)
 		case k.justSent:
 			k.justSent = false
 		default:
@@ -330,7 +330,7 @@ func (l *Leader) Resend() {
 	} else if c.id != 0 {
 		l.resendConfirm()
 	}
-	l.commits.again(l)
+	l.commits.resend(l)
 	l.removals.advance(l, l.commits.now)
 }
 
@@ -349,7 +349,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		l.End()
 	// The acceptor has already learned of this round from a record.
 	case m.Verdict == Later && m.Kind == Promised:
-		l.caughtUp(from)
+		l.repeatIfLagging(from)
 	// The acceptor missed phase 1 and still has an earlier promise.
 	case m.Verdict == Later:
 		l.lagging = appendUnique(l.lagging, from)
@@ -357,7 +357,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 	// The promise was requested by a recovery or an earlier incarnation of this node.
 	case m.Kind == Promised && m.Holder != l.Proposer:
 	case m.Kind == Promised:
-		l.caughtUp(from)
+		l.repeatIfLagging(from)
 		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:
 		l.handleConfirmed(from, m)
@@ -379,7 +379,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
 			k.handleResponse(l, from, m, now)
 		} else {
-			l.commits.take(l, from, m)
+			l.commits.receive(l, from, m)
 		}
 	}
 	l.commits.advance(l, now)
@@ -389,21 +389,21 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
-	l.commits.isReported = l.commits.isReported || m.Record.At != 0
+	l.commits.isRecordReported = l.commits.isRecordReported || m.Record.At != 0
 	if l.IsLeading || !l.IsQuorum(l.promised) {
 		return
 	}
 	l.IsLeading = true
 	l.commits.beginRound(l)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		l.advance(l.keys[name], now)
+		l.advanceKey(l.keys[name], now)
 	}
 }
 
-// caughtUp repeats the requests that an acceptor may have rejected before it promised the round.
+// repeatIfLagging repeats the requests that an acceptor may have rejected before it promised the round.
 // If another acceptor is down, they would otherwise wait for the second call of Again. An Accept
 // needs no promise.
-func (l *Leader) caughtUp(acceptor ring.NodeID) {
+func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 	i := slices.Index(l.lagging, acceptor)
 	if i < 0 {
 		return
@@ -418,9 +418,9 @@ func (l *Leader) caughtUp(acceptor ring.NodeID) {
 	}
 }
 
-// confirm completes r once a quorum has confirmed that the round is still current. This proves that
+// completeAfterConfirm completes r once a quorum has confirmed that the round is still current. This proves that
 // no later leader had completed a write when r was evaluated, so the result is not stale.
-func (l *Leader) confirm(name string, r *Request) {
+func (l *Leader) completeAfterConfirm(name string, r *Request) {
 	c := &l.confirms
 	c.next = append(c.next, r)
 	c.nextKeys = append(c.nextKeys, name)
@@ -532,7 +532,7 @@ func (l *Leader) uncache(name []byte) (c cachedKey, ok bool) {
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does
 // nothing if k has been released already. The next call of activate may reuse k for another key.
 func (l *Leader) releaseIfIdle(k *activeKey) {
-	isBusy := k.state == learning || k.state == accepting || k.isWanted
+	isBusy := k.state == learning || k.state == accepting || k.isWantedByTxn
 	if isBusy || len(k.queue) > 0 || l.keys[k.name] != k {
 		return
 	}
@@ -573,7 +573,7 @@ func (l *Leader) cacheRecord(k *activeKey) {
 }
 
 // nextAt returns the position for the next record. A caller that uses it must increment l.count.
-func (l *Leader) nextAt() At { return makeAt(l.Round, l.count+1) }
+func (l *Leader) nextAt() At { return makeAt(l.Round, l.sequence+1) }
 
 // appendUnique appends id unless nodes already contains it.
 func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {

@@ -34,8 +34,8 @@ type activeKey struct {
 	// borrowsValue is set if rec.Value may be part of a request. Caching it would then retain more
 	// memory than the cache accounts for.
 	borrowsValue bool
-	// isWanted is set while a transaction waits for the record; see committer.fetched.
-	isWanted bool
+	// isWantedByTxn is set while a transaction waits for the record; see committer.fetched.
+	isWantedByTxn bool
 	// isLocal is set if only the local acceptor has received the outstanding Learn.
 	isLocal bool
 }
@@ -51,25 +51,25 @@ const (
 
 // endRound invalidates the state of the key, because another leader may now change it.
 func (k *activeKey) endRound(l *Leader) {
-	k.queue = append(l.abandon(k.inFlight), k.queue...)
+	k.queue = append(l.failProposedWrites(k.inFlight), k.queue...)
 	k.inFlight = nil
-	k.isWanted = false
+	k.isWantedByTxn = false
 	k.state = unknown
 }
 
-// advance calls start, or ends the round if it has too few positions left.
-func (l *Leader) advance(k *activeKey, now int64) {
-	if l.count >= maxRecordsPerRound && k.hasWork() {
+// advanceKey calls start, or ends the round if it has too few positions left.
+func (l *Leader) advanceKey(k *activeKey, now int64) {
+	if l.sequence >= maxRecordsPerRound && k.hasWork() {
 		l.End() // a new round restarts the sequence numbers
 		return
 	}
-	l.start(k, now)
+	l.startKey(k, now)
 }
 
-func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWanted }
+func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWantedByTxn }
 
-// start starts the next step for a key that has work, unless a message for the key is outstanding.
-func (l *Leader) start(k *activeKey, now int64) {
+// startKey starts the next step for a key that has work, unless a message for the key is outstanding.
+func (l *Leader) startKey(k *activeKey, now int64) {
 	if !l.IsLeading || l.commits.isRecovering || !k.hasWork() {
 		return
 	}
@@ -80,7 +80,7 @@ func (l *Leader) start(k *activeKey, now int64) {
 		}
 		k.fetch(l)
 	case known:
-		k.decide(l, true, now)
+		k.evaluateQueue(l, true, now)
 	}
 }
 
@@ -139,14 +139,14 @@ func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now 
 
 	case m.Verdict != Done:
 		if k.handleRejection(l, from, m) {
-			k.fail(l)
+			k.failWithoutQuorum(l)
 		}
 
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
 		if l.IsQuorum(k.responded) {
 			l.store.gen = max(l.store.gen, k.gen)
-			k.decide(l, l.IsQuorum(k.votes), now)
+			k.evaluateQueue(l, l.IsQuorum(k.votes), now)
 		}
 
 	case m.Kind == Accepted && k.state == accepting:
@@ -162,7 +162,7 @@ func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now 
 				k.queue = emptied(k.inFlight)
 			}
 			k.inFlight = nil
-			l.advance(k, now)
+			l.advanceKey(k, now)
 			l.releaseIfIdle(k)
 		}
 	}
@@ -226,26 +226,26 @@ func (k *activeKey) handleLearned(l *Leader, from ring.NodeID, m *Message) {
 	}
 }
 
-// decide evaluates all queued requests in order, starting from k.rec, and proposes the result as
+// evaluateQueue evaluates all queued requests in order, starting from k.rec, and proposes the result as
 // one record. isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader
 // may have left it on a minority, where a later read could miss it. It is therefore proposed again
 // before any client sees it.
-func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
+func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 	k.state = known
 	next := k.rec
 	if next.hasExpired(now) {
 		// Expiry is a deletion that the leader proposes. A leader that distrusts the time must not
 		// propose it, because the value may still be live according to the other nodes.
 		if err := l.clockFault(); err != nil {
-			k.reject(l, err)
+			k.failQueue(l, err)
 			return
 		}
 		next = Record{At: l.nextAt(), Version: l.nextAt(), Deleted: true}
-		l.count++
+		l.sequence++
 	}
 
 	queue := slices.DeleteFunc(k.queue, func(r *Request) bool {
-		return r.IsGone || l.refusesTicket(r)
+		return r.IsGone || l.failIfOtherRound(r)
 	})
 	k.queue = nil
 
@@ -271,11 +271,11 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 		}
 
 		r.addsData = !made.Deleted && addsData(&next, made.Value, r.isConditional())
-		if l.refuses(r) {
+		if l.refuseIfFull(r) {
 			continue
 		}
 
-		l.count++
+		l.sequence++
 		r.IsSent = true
 		next = made
 	}
@@ -284,7 +284,7 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 		if next.At == k.rec.At {
 			next = l.reproposal(next)
 		}
-		k.notes = l.note(k.notes[:0], next.Version, l.stateOf(&k.rec), queue)
+		k.notes = l.appendVersionNote(k.notes[:0], next.Version, l.stateOf(&k.rec), queue)
 		k.propose(l, next, queue)
 		return
 	}
@@ -293,12 +293,12 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 		if r.precedesLearn {
 			l.Done = append(l.Done, r)
 		} else {
-			l.confirm(k.name, r)
+			l.completeAfterConfirm(k.name, r)
 		}
 	}
 
 	k.queue = emptied(queue)
-	if k.isWanted {
+	if k.isWantedByTxn {
 		l.commits.fetched(k, nil)
 	}
 	l.releaseIfIdle(k)
@@ -308,7 +308,7 @@ func (k *activeKey) decide(l *Leader, isChosen bool, now int64) {
 func (l *Leader) reproposal(r Record) Record {
 	isAbsent := r.At == 0
 	r.At = l.nextAt()
-	l.count++
+	l.sequence++
 	if isAbsent { // the absence of a record is proposed as a tombstone
 		r.Version = r.At
 		r.Deleted = true
@@ -353,8 +353,8 @@ func (k *activeKey) isRefusedByAll(l *Leader) bool {
 	return len(k.failed) == len(l.Owners()) && !k.resent
 }
 
-// fail fails all requests for the key when a quorum is impossible.
-func (k *activeKey) fail(l *Leader) {
+// failWithoutQuorum fails all requests for the key when a quorum is impossible.
+func (k *activeKey) failWithoutQuorum(l *Leader) {
 	why := k.failure(l)
 	if k.state == accepting && k.isRefusedByAll(l) {
 		for _, r := range k.inFlight {
@@ -363,19 +363,19 @@ func (k *activeKey) fail(l *Leader) {
 	}
 	k.queue = append(k.inFlight, k.queue...)
 	k.inFlight = nil
-	k.reject(l, why)
+	k.failQueue(l, why)
 }
 
-// reject fails all queued requests with why, or with an unknown outcome if their writes have been
+// failQueue fails all queued requests with why, or with an unknown outcome if their writes have been
 // proposed, and invalidates the state of the key.
-func (k *activeKey) reject(l *Leader, why error) {
+func (k *activeKey) failQueue(l *Leader, why error) {
 	if k.state == accepting {
 		l.store.markOutdated(l, k.name, 0)
 	}
 	for _, r := range k.queue {
 		l.fail(r, why)
 	}
-	if k.isWanted {
+	if k.isWantedByTxn {
 		l.commits.fetched(k, why)
 	}
 	k.queue = nil

@@ -205,7 +205,7 @@ func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 		return
 	}
 	if m.Verdict != Done || !l.store.isChosen(m) {
-		k.askOthers(l)
+		k.learnFromOthers(l)
 		k.handleResponse(l, l.Self, m, now)
 		return
 	}
@@ -214,11 +214,11 @@ func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 	for _, r := range k.queue {
 		r.precedesLearn = false // one acceptor cannot confirm the round
 	}
-	k.decide(l, true, now)
+	k.evaluateQueue(l, true, now)
 }
 
-// askOthers extends a local Learn to all acceptors.
-func (k *activeKey) askOthers(l *Leader) {
+// learnFromOthers extends a local Learn to all acceptors.
+func (k *activeKey) learnFromOthers(l *Leader) {
 	k.isLocal = false
 	learn := Message{Kind: Learn, ID: k.id, Key: []byte(k.name)}
 	l.send(Send{Message: learn, Except: []ring.NodeID{l.Self}})
@@ -231,7 +231,7 @@ func (l *Leader) Hedge(upTo uint64) (later uint64) {
 		switch k := l.keys[name]; {
 		case !k.isLearningLocally():
 		case k.id <= upTo:
-			k.askOthers(l)
+			k.learnFromOthers(l)
 		default:
 			later = max(later, k.id)
 		}

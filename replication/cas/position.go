@@ -8,17 +8,17 @@ import "fmt"
 // resulting value.
 type At uint64
 
-// countBits is the width of the sequence number in an At. A JSON number has 53 exact bits, which
+// sequenceBits is the width of the sequence number in an At. A JSON number has 53 exact bits, which
 // leaves 29 bits for the round: enough for 500 million leader changes.
-const countBits = 24
+const sequenceBits = 24
 
 // Round returns the round in which the record was proposed.
-func (a At) Round() uint64 { return uint64(a) >> countBits }
+func (a At) Round() uint64 { return uint64(a) >> sequenceBits }
 
 // String formats the position as "round.sequence".
-func (a At) String() string { return fmt.Sprintf("%d.%d", a.Round(), uint64(a)&(1<<countBits-1)) }
+func (a At) String() string { return fmt.Sprintf("%d.%d", a.Round(), uint64(a)&(1<<sequenceBits-1)) }
 
 // EndOf returns the last position in a round.
-func EndOf(round uint64) At { return makeAt(round, 1<<countBits-1) }
+func EndOf(round uint64) At { return makeAt(round, 1<<sequenceBits-1) }
 
-func makeAt(round uint64, n uint32) At { return At(round<<countBits | uint64(n)) }
+func makeAt(round uint64, n uint32) At { return At(round<<sequenceBits | uint64(n)) }

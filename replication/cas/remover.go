@@ -130,9 +130,9 @@ func (m *remover) prepare(l *Leader, now int64) bool {
 // drain proposes the floor as soon as nothing else is in progress.
 func (m *remover) drain(l *Leader, r *Request) bool {
 	c := &l.commits
-	needsRecord := !c.isChosen || c.isClearable()
+	needsRecord := !c.isRecordChosen || c.isClearable()
 	switch {
-	case c.isDue || c.record.isOutstanding():
+	case c.isRecordDue || c.record.isOutstanding():
 		return false
 	case needsRecord:
 		c.requestRecord()
@@ -241,13 +241,13 @@ func (m *remover) takeWaiting() (waiting []*Request) {
 	return waiting
 }
 
-// again is the remover's part of [Leader.Again].
-func (m *remover) again() {
+// tick is the remover's part of [Leader.Again].
+func (m *remover) tick() {
 	switch m.phase {
 	case idle:
 		m.queue = slices.DeleteFunc(m.queue, func(r *Request) bool { return r.IsGone })
 	case preparing:
-		m.eviction.compare = 0 // it may have been lost
+		m.eviction.compareID = 0 // it may have been lost
 	case draining:
 		m.ticks++
 		if m.ticks > maxDrainTicks {

@@ -17,7 +17,7 @@ func Read(v Value) (Value, error) { return v, nil }
 type outcome struct {
 	isProposed bool     // an Accept with the change was sent, so the change may be chosen
 	base       []Ballot // Made of the value to which the change was last applied
-	isReady    bool     // choosing the value of this round decides the change
+	isDeciding bool     // choosing the value of this round decides the change
 	isDecided  bool     // the change has been applied or rejected
 	isDone     bool     // isDecided, and Before is empty in the chosen value
 	err        error    // why the change was rejected, or ErrInDoubt
@@ -30,7 +30,7 @@ type outcome struct {
 func (p *Proposal) choose() Value {
 	v := p.found
 	isChosen := p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
-	p.isReady = false
+	p.isDeciding = false
 	switch {
 	case isBootstrap(v.Voters):
 		v.Turn++
@@ -57,11 +57,11 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	})
 	switch {
 	case isMade:
-		p.isReady = true
+		p.isDeciding = true
 		p.err = nil
 		return v
 	case p.isProposed && !v.remembersSince(p.base):
-		p.isReady = true
+		p.isDeciding = true
 		p.err = ErrInDoubt
 		return v
 	}
@@ -80,7 +80,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		return v
 	}
 
-	p.isReady = true
+	p.isDeciding = true
 	p.err = err
 	if err != nil || (isSame && bytes.Equal(next.Data, v.Data)) {
 		return v // a rejection or a no-op is valid only once v is chosen
@@ -101,8 +101,8 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 func (p *Proposal) handleChosen() {
 	p.known = p.next
 	p.chosenAt = p.ballot
-	p.tries = 0
-	p.isDecided = p.isDecided || p.isReady
+	p.attempts = 0
+	p.isDecided = p.isDecided || p.isDeciding
 	p.isDone = p.isDecided && len(p.known.Before) == 0
 }
 

@@ -42,7 +42,7 @@ type Proposal struct {
 	newVoters []Voter
 
 	highestRound uint64 // highest round seen so far
-	tries        int    // calls of Next since a value was last chosen, for the backoff
+	attempts     int    // calls of Next since a value was last chosen, for the backoff
 	isRetry      bool   // this round is an immediate retry after a refusal
 	chosenAt     Ballot // ballot of the last value that this proposal saw chosen
 	outcome
@@ -61,7 +61,7 @@ func (p *Proposal) Next() []Message {
 	if p.isDone {
 		return nil
 	}
-	p.tries++
+	p.attempts++
 	p.isRetry = false
 	return p.startRound()
 }
@@ -81,7 +81,7 @@ func (p *Proposal) startRound() []Message {
 func (p *Proposal) Pause(jitter float64) time.Duration {
 	const minPause, maxPause = 50 * time.Millisecond, 200 * time.Millisecond
 	pause := minPause + time.Duration(jitter*float64(maxPause-minPause))
-	return pause << min(max(p.tries, 1)-1, 3)
+	return pause << min(max(p.attempts, 1)-1, 3)
 }
 
 // Answer processes a response from an acceptor and returns the messages to send next.

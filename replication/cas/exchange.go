@@ -2,34 +2,34 @@ package cas
 
 import "kvd/replication/ring"
 
-// ballot is a Learn or an Accept that the committer has sent. It counts responses like an
+// exchange is a Learn or an Accept that the committer has sent. It counts responses like an
 // activeKey, but has no requests and is not in Leader.keys.
-type ballot struct{ activeKey }
+type exchange struct{ activeKey }
 
-type ballotResult uint8
+type exchangeResult uint8
 
 const (
-	undecided ballotResult = iota
-	learned                // a quorum has responded to the Learn; rec is the latest record
-	chosen                 // a quorum has accepted next
-	failed                 // no quorum is possible
+	undecided exchangeResult = iota
+	learned                  // a quorum has responded to the Learn; rec is the latest record
+	chosen                   // a quorum has accepted next
+	failed                   // no quorum is possible
 )
 
-func (b *ballot) isOutstanding() bool { return b.state == learning || b.state == accepting }
+func (b *exchange) isOutstanding() bool { return b.state == learning || b.state == accepting }
 
 // proposeNew proposes rec at a new position, in place of any outstanding proposal. A record without
 // a version gets that position as its version.
-func (b *ballot) proposeNew(l *Leader, rec Record) {
+func (b *exchange) proposeNew(l *Leader, rec Record) {
 	rec.At = l.nextAt()
-	l.count++
+	l.sequence++
 	if rec.Version == 0 {
 		rec.Version = rec.At
 	}
 	b.propose(l, rec, nil)
 }
 
-// take counts a response.
-func (b *ballot) take(l *Leader, from ring.NodeID, m *Message) ballotResult {
+// receive counts a response.
+func (b *exchange) receive(l *Leader, from ring.NodeID, m *Message) exchangeResult {
 	switch {
 	case m.ID != b.id || !b.isOutstanding():
 	case m.Verdict != Done:
@@ -54,8 +54,8 @@ func (b *ballot) take(l *Leader, from ring.NodeID, m *Message) ballotResult {
 	return undecided
 }
 
-// again is the part of [Leader.Again] for one ballot.
-func (b *ballot) again(l *Leader) ballotResult {
+// resend is the part of [Leader.Again] for one ballot.
+func (b *exchange) resend(l *Leader) exchangeResult {
 	switch {
 	case !b.isOutstanding(), b.retryWithReserve(l):
 	case b.quorumImpossible(l):
