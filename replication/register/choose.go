@@ -13,7 +13,8 @@ type Change func(Value) (Value, error)
 // Read is the identity Change. Proposing it performs a linearizable read.
 func Read(v Value) (Value, error) { return v, nil }
 
-// outcome tracks the progress of a proposal's change across rounds.
+// outcome tracks the progress of a proposal's change across rounds. Not every round decides the
+// change: a round may instead finish bootstrap, get the found value chosen, or clear Before.
 type outcome struct {
 	isProposed bool     // an Accept with the change was sent, so the change may be chosen
 	base       []Ballot // Made of the value to which the change was last applied
@@ -31,6 +32,7 @@ func (p *Proposal) choose() Value {
 	v := p.found
 	isChosen := p.foundAt == p.chosenAt && p.chosenAt != Ballot{}
 	p.isDeciding = false
+
 	switch {
 	case isBootstrap(v.Voters):
 		v.Turn++
@@ -41,7 +43,7 @@ func (p *Proposal) choose() Value {
 		v.Before = nil
 		return v
 	case p.isDecided:
-		return v
+		return v // only Before remains to be cleared, for which v must be seen chosen first
 	}
 
 	return p.apply(v, isChosen)
@@ -51,6 +53,8 @@ func (p *Proposal) choose() Value {
 // only a minority may have been found and completed by another proposer, in which case v.Made lists
 // it. If v.Made no longer reaches back far enough to tell, the outcome is ErrInDoubt. isChosen
 // reports whether this proposal has seen v chosen.
+//
+// apply returns the value to propose. If it sets p.newVoters, phase 1 must continue instead.
 func (p *Proposal) apply(v Value, isChosen bool) Value {
 	isMade := slices.ContainsFunc(v.Made, func(b Ballot) bool {
 		return b.Node == p.ballot.Node && b.Proposal == p.ballot.Proposal
@@ -71,18 +75,20 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		err = checkVoters(next.Voters)
 	}
 
-	isSame := slices.Equal(next.Voters, v.Voters)
-	if err == nil && !isSame && !isChosen {
-		return v // get v chosen first: the voters change only on a chosen value
-	}
-	if err == nil && !isSame && !isQuorum(next.Voters, p.responded) {
-		p.newVoters = next.Voters
-		return v
+	changesVoters := !slices.Equal(next.Voters, v.Voters)
+	if err == nil && changesVoters {
+		if !isChosen {
+			return v // get v chosen first: the voters change only on a chosen value
+		}
+		if !isQuorum(next.Voters, p.responded) {
+			p.newVoters = next.Voters
+			return v
+		}
 	}
 
 	p.isDeciding = true
 	p.err = err
-	if err != nil || (isSame && bytes.Equal(next.Data, v.Data)) {
+	if err != nil || (!changesVoters && bytes.Equal(next.Data, v.Data)) {
 		return v // a rejection or a no-op is valid only once v is chosen
 	}
 
@@ -91,7 +97,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 	next.Turn = v.Turn + 1
 	next.Before = v.Before
 	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
-	if !isSame {
+	if changesVoters {
 		next.Before = v.Voters
 	}
 	return next
@@ -123,6 +129,7 @@ func (p *Proposal) Result() (Value, error) {
 	return p.known, ErrNoMajority
 }
 
+// checkVoters returns an error unless voters is a valid, non-empty list of voters with disk IDs.
 func checkVoters(voters []Voter) error {
 	fault := validateVoters(voters)
 	if fault == "" && (len(voters) == 0 || isBootstrap(voters)) {

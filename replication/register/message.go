@@ -86,20 +86,22 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	}
 
 	m.Key = string(d.Field())
-	m.Ballot, m.Voter = d.ballot(), d.voter()
+	m.Ballot = d.ballot()
+	m.Voter = d.voter()
 	if m.Kind == Promised || m.Kind == Refused {
 		m.Last = d.ballot()
 	}
 	if m.Kind == Promised || m.Kind == Accept {
 		m.Value = d.value()
 	}
+
 	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isBootstrap(m.Value.Voters)) {
 		d.Fail("value has no voters")
 	}
-
 	if m.Kind != Prepare && m.Kind != Ask && m.Voter.Disk == 0 {
 		d.Fail("voter has no disk ID")
 	}
+
 	if err := d.end("message"); err != nil {
 		return Message{}, err
 	}

@@ -88,7 +88,8 @@ func (p *Proposal) Pause(jitter float64) time.Duration {
 func (p *Proposal) Answer(m *Message) []Message {
 	if m.Kind == Refused {
 		p.highestRound = max(p.highestRound, m.Last.Round)
-		if !p.isDone && m.Ballot == p.ballot && p.expected == Promised && !p.isRetry {
+		isCurrentPrepare := m.Ballot == p.ballot && p.expected == Promised
+		if isCurrentPrepare && !p.isDone && !p.isRetry {
 			// Other proposers have raised the ballot during the pause. Retry once immediately,
 			// because they would raise it again during another pause.
 			p.isRetry = true
@@ -108,19 +109,21 @@ func (p *Proposal) Answer(m *Message) []Message {
 		p.foundAt = m.Last
 	}
 
-	switch {
-	case !p.hasQuorum():
+	if !p.hasQuorum() {
 		return p.pendingRequests() // the found value may name additional voters
-	case m.Kind == Promised:
-		p.newVoters = nil
-		p.next = p.choose()
-		if p.newVoters != nil {
-			return p.pendingRequests()
-		}
-		return p.startPhase(Accepted)
 	}
-	p.handleChosen()
-	return p.Next() // nil if the proposal is done
+	if m.Kind == Accepted {
+		p.handleChosen()
+		return p.Next() // nil if the proposal is done
+	}
+
+	// Phase 1 has its quorum, unless the change turns out to name new voters that must promise too.
+	p.newVoters = nil
+	p.next = p.choose()
+	if p.newVoters != nil {
+		return p.pendingRequests()
+	}
+	return p.startPhase(Accepted)
 }
 
 // quorumLists returns the voter lists that must each supply a majority in the current phase. Phase
@@ -147,16 +150,16 @@ func (p *Proposal) quorumLists() (all [][]Voter) {
 // responses from all of its voters.
 func (p *Proposal) hasQuorum() bool {
 	for _, list := range p.quorumLists() {
-		n := missing(list, p.responded)
-		if n > 0 && (n*2 >= len(list) || isBootstrap(list)) {
+		if !isQuorum(list, p.responded) {
 			return false
 		}
 	}
 	return true
 }
 
-func (p *Proposal) startPhase(k Kind) []Message {
-	p.expected = k
+// startPhase starts the phase whose responses have the kind expected, and returns its requests.
+func (p *Proposal) startPhase(expected Kind) []Message {
+	p.expected = expected
 	p.responded = nil
 	p.contacted = nil
 	return p.pendingRequests()
@@ -170,6 +173,7 @@ func (p *Proposal) pendingRequests() (out []Message) {
 		m.Kind = Accept
 		m.Value = p.next
 	}
+
 	for _, v := range slices.Concat(p.quorumLists()...) {
 		if v.isOneOf(p.contacted) || (m.Kind == Accept && v.Disk == 0) {
 			continue // a voter without a disk ID appears in p.next with its disk ID

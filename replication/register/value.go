@@ -35,7 +35,8 @@ func (v Voter) isOneOf(list []Voter) bool {
 	})
 }
 
-// Value is the content of a register. Values are immutable.
+// Value is the content of a register: the caller's Data, and the voters that must accept the next
+// change. Values are immutable.
 type Value struct {
 	Turn   uint64   // version: of two chosen values, the later one has the higher Turn
 	Made   []Ballot // ballots of the latest changes, newest first; prevents applying one twice
@@ -55,11 +56,11 @@ func (v *Value) lastMade() (b Ballot) {
 	return b
 }
 
-// remembersSince reports whether v.Made lists every change that can have followed the value whose
-// Made was made. This holds if v.Made has never been truncated or still overlaps made.
-func (v *Value) remembersSince(made []Ballot) bool {
+// remembersSince reports whether v.Made lists every change since an earlier value. earlier is the
+// Made of that value. This holds if v.Made has never been truncated, or still overlaps earlier.
+func (v *Value) remembersSince(earlier []Ballot) bool {
 	return len(v.Made) < MaxMade ||
-		slices.ContainsFunc(made, func(b Ballot) bool { return slices.Contains(v.Made, b) })
+		slices.ContainsFunc(earlier, func(b Ballot) bool { return slices.Contains(v.Made, b) })
 }
 
 // Founding returns the bootstrap value of a cluster, which must be the same on all its nodes.
