@@ -38,7 +38,7 @@ type Verdict uint8
 
 const (
 	Done      Verdict = 0 // the request succeeded
-	Later     Verdict = 1 // the acceptor has promised another round or another proposer
+	Later     Verdict = 1 // another round (not always a later one) or proposer has the promise
 	NotWhole  Verdict = 2 // the acceptor has not recovered, and does not vote
 	Forgotten Verdict = 3 // tombstones were purged; resend the Accept with the response's Gen
 	Failed    Verdict = 4 // storage error, such as a full disk or corruption
@@ -55,6 +55,7 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 	resp Message, next Record, needsSync bool) {
 	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
 	next = stored
+
 	switch m.Kind {
 	case Promise:
 		resp.Verdict = p.promise(m.Round, m.Holder)
@@ -67,7 +68,8 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 		if resp.Verdict == Done {
 			p.Gen = max(p.Gen, m.Gen) // the leader counts only responses of the same generation
 			resp.Record = stored
-			resp.IsVote = stored.At == 0 || stored.At.Round() > p.Copied
+			mayBeCopy := stored.At != 0 && stored.At.Round() <= p.Copied
+			resp.IsVote = !mayBeCopy
 		}
 	case Accept:
 		resp.Verdict = p.accept(m, stored.At)
@@ -90,8 +92,8 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 
 // promise grants a round to a proposer, unless a later round was promised or the same round was
 // promised to another proposer. Each round therefore has at most one leader. Repeating a request is
-// harmless. A non-voting acceptor promises only to Closed. It must do that much, because it may
-// have recovered by the time a delayed Accept arrives.
+// harmless. A non-voting acceptor promises only to Closed. It must make that promise, because it
+// may have recovered by the time a delayed Accept of an earlier round arrives.
 func (p *AcceptorState) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
@@ -115,14 +117,17 @@ func (p *AcceptorState) checkRound(round uint64) Verdict {
 	return Done
 }
 
+// accept decides whether the acceptor votes for the record of an Accept, whose round it need not
+// have promised before. stored is the position of its own record of the key.
 func (p *AcceptorState) accept(m *Message, stored At) Verdict {
 	switch {
 	case !p.Whole:
 		return NotWhole
 	case m.Round < p.Promised:
 		return Later
-	// The Accept may predate a deletion whose tombstone was purged, and would resurrect the key.
 	case stored == 0 && m.Gen < p.Gen:
+		// The Accept may predate a deletion whose tombstone was purged. Storing it would resurrect
+		// the key.
 		return Forgotten
 	}
 	p.raise(m.Round)
@@ -147,9 +152,11 @@ func (p *AcceptorState) raise(round uint64) {
 // includes a tombstone: once the key has a record, the generation of a late Accept is not checked.
 func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
-	if !p.Whole || at <= stored || (stored == 0 && gen < p.Gen) {
+	mayPredatePurge := stored == 0 && gen < p.Gen
+	if !p.Whole || at <= stored || mayPredatePurge {
 		return false
 	}
+
 	if at.Round() >= p.Promised {
 		p.raise(at.Round())
 	} else {
@@ -182,9 +189,11 @@ const acceptorStateFormat = 1
 
 // AppendTo appends the stored encoding of p.
 func (p *AcceptorState) AppendTo(dst []byte) []byte {
-	dst = binary.AppendUvarint(append(dst, acceptorStateFormat), p.Promised)
+	dst = append(dst, acceptorStateFormat)
+	dst = binary.AppendUvarint(dst, p.Promised)
 	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Holder))
-	dst = binary.AppendUvarint(binary.AppendUvarint(dst, p.Copied), p.Gen)
+	dst = binary.AppendUvarint(dst, p.Copied)
+	dst = binary.AppendUvarint(dst, p.Gen)
 	if p.Whole {
 		return append(dst, 1)
 	}
@@ -197,6 +206,7 @@ func DecodeAcceptorState(b []byte) (p AcceptorState, err error) {
 	if d.Byte() != acceptorStateFormat {
 		d.Fail("unknown format")
 	}
+
 	p = AcceptorState{Promised: d.Uvarint(), Holder: version.Actor(d.Fixed64()),
 		Copied: d.Uvarint(), Gen: d.Uvarint()}
 	whole := d.Byte()
@@ -204,6 +214,7 @@ func DecodeAcceptorState(b []byte) (p AcceptorState, err error) {
 	if whole > 1 || len(d.Rest) > 0 {
 		d.Fail("trailing bytes")
 	}
+
 	if d.Reason != "" {
 		return AcceptorState{}, errors.New("cannot decode the stored Paxos promise: " + d.Reason)
 	}

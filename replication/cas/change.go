@@ -17,9 +17,10 @@ type Request struct {
 	Ends   uint64      // expiry time in Unix milliseconds; 0 means never
 	Txn    *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
 	Of     any         // opaque to this package; lets the caller identify the request
-	// IsFresh makes a read of one key settle the proposals that acceptors have stored. It waits for
-	// an outstanding commit record that writes the key. It also ignores the cache, because repair
-	// may have spread a proposal that had failed.
+	// IsFresh makes a read of one key take account of proposals that acceptors have stored, but
+	// that the leader has not seen chosen. It waits for an outstanding commit record that writes
+	// the key. It also ignores the cache, because repair may have spread a proposal that had
+	// failed.
 	IsFresh bool
 	// KeepsExpiry makes an increment use Ends only if the counter has no visible expiry.
 	KeepsExpiry bool
@@ -28,22 +29,26 @@ type Request struct {
 	// ShowsExpiry makes the request treat the hidden expiry times that it finds as ordinary ones.
 	ShowsExpiry bool
 	// Ticket, unless it is 0, restricts the request to the round of that position, and to later
-	// positions. A request that cannot run there fails with ErrOtherRound.
+	// positions. A request that cannot run there fails with ErrOtherRound. Once that round is over,
+	// the sender can thus be sure that a delayed request will not run; see package attempt.
 	Ticket At
 	// IsFence makes the request change nothing, and complete once the record of its key has been
-	// chosen in this round. No proposal of an earlier round can take effect afterwards. The round
-	// must be later than that of Ticket.
+	// chosen in this round. No proposal of an earlier round can take effect afterwards, so the
+	// fence settles the outcome of an earlier write with the same Ticket. The round must be later
+	// than that of Ticket.
 	IsFence bool
 	// For a fence that is done: the state of the key, and the version of the commit record.
 	Fenced       KeyState
 	FencedCommit At
-	// MayBeRemoved means that a floor may have removed a record of the key after the ticket.
+	// MayBeRemoved is set for a fence if a floor may have removed a record of the key after the
+	// ticket.
 	MayBeRemoved bool
 	// Removal, unless it is nil, makes the request an eviction or a flush, which has no key.
 	Removal *floor.Removal
 
-	// Generation replaces the tombstone in the revision of a key that has no record. It must differ
-	// from all its earlier values once a record of the key has been purged. A Leader sets it.
+	// Generation is part of the revision of a key that has no record; see [Record.Revision]. It
+	// must differ from all its earlier values once a record of the key has been purged. A Leader
+	// sets it.
 	Generation uint64
 
 	Outcome  wire.Outcome // valid once the request is done
@@ -79,7 +84,7 @@ type KeyState struct {
 	Gen     uint64
 }
 
-// fitsRound reports whether the ticket of r lets it run now.
+// fitsRound reports whether the ticket of r lets it run in the leader's round at the next position.
 func (r *Request) fitsRound(l *Leader) bool {
 	if r.IsFence {
 		return r.Ticket.Round() < l.Round
@@ -117,10 +122,12 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	if old.Exists() {
 		r.Outcome.Version = uint64(old.Version)
 	}
+
 	if r.IsRead {
 		r.reportValue(old)
 		return old
 	}
+
 	if r.Make.If == wire.IfVersion && At(r.Make.At).Round() > round {
 		r.Err = wire.ErrFuture
 		return old
@@ -135,6 +142,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	next := Record{At: at, Version: at, Expires: r.Ends, HidesExpiry: r.HidesExpiry}
 	switch r.Make.Do {
 	case wire.DoDelete:
+		// Deleting an absent key is a change only under the condition wire.IfRevision.
 		if !old.Exists() && r.Make.If != wire.IfRevision {
 			return old
 		}
@@ -153,7 +161,9 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 			return old
 		}
 		next.Value = strconv.AppendInt(nil, sum, 10)
-		if old.Exists() && old.VisibleExpiry(r.ShowsExpiry) != 0 && (r.Ends == 0 || r.KeepsExpiry) {
+
+		hasVisibleExpiry := old.Exists() && old.VisibleExpiry(r.ShowsExpiry) != 0
+		if hasVisibleExpiry && (r.Ends == 0 || r.KeepsExpiry) {
 			next.Expires = old.Expires
 			next.HidesExpiry = false
 		}
@@ -163,6 +173,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	return next
 }
 
+// reportValue copies the value of rec, if it has one, to the outcome of r.
 func (r *Request) reportValue(rec Record) {
 	if rec.Exists() {
 		r.Outcome.Version = uint64(rec.Version)
@@ -172,6 +183,8 @@ func (r *Request) reportValue(rec Record) {
 	}
 }
 
+// conditionHolds evaluates the condition of r. The caller must have set r.Outcome.Version and
+// r.Revision to those of old.
 func (r *Request) conditionHolds(old *Record) bool {
 	switch c := &r.Make; c.If {
 	case wire.IfAbsent:
@@ -199,6 +212,7 @@ func addToCounter(old Record, by int64, canonical bool) (int64, error) {
 			return 0, wire.ErrNoNumber
 		}
 	}
+
 	sum := have + by
 	if (sum > have) != (by > 0) && by != 0 {
 		return 0, wire.ErrOverflow

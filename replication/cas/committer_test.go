@@ -14,16 +14,16 @@ import (
 // lockstep is a leader with one acceptor. Each round trip delivers all messages that have been sent.
 type lockstep struct {
 	Leader
-	pledge  AcceptorState
-	records map[string]Record
-	commits int // Accepts of the commit record
-	now     int64
+	acceptor AcceptorState
+	records  map[string]Record
+	commits  int // Accepts of the commit record
+	now      int64
 
 	mostSends int // messages in one round trip
 }
 
 func newLockstep() *lockstep {
-	s := &lockstep{pledge: AcceptorState{Whole: true}, records: map[string]Record{}}
+	s := &lockstep{acceptor: AcceptorState{Whole: true}, records: map[string]Record{}}
 	s.Leader = Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 0 }}
 	s.Begin(0)
 	return s
@@ -40,7 +40,7 @@ func (s *lockstep) roundTrip() {
 		if m.Kind == Accept && IsCommitKey(key) {
 			s.commits++
 		}
-		resp, next, _ := s.pledge.Respond(&m.Message, s.records[string(key)])
+		resp, next, _ := s.acceptor.Respond(&m.Message, s.records[string(key)])
 		s.records[string(key)] = next
 		s.Receive(names[0], &resp, s.now)
 	}

@@ -2,11 +2,12 @@ package cas
 
 import "kvd/replication/wire"
 
-// An acceptor with a full disk stores promises and deletions, and refuses values. Some values must
-// nevertheless be stored: a record that is proposed again before it is read, the writes of a
-// committed transaction, and a conditional write that replaces a value with one that is no larger.
-// If such a proposal finds no quorum, the leader repeats it with Message.UsesReserve. A full
-// acceptor therefore spends its reserve only if the others cannot do without it.
+// An acceptor with a full disk still has a reserve of free space. It stores promises and deletions,
+// and refuses values. Some values must nevertheless be stored: a record that is proposed again
+// before it is read, the writes of a committed transaction, and a conditional write that replaces a
+// value with one that is no larger. If such a proposal finds no quorum, the leader repeats it with
+// Message.UsesReserve. A full acceptor therefore spends its reserve on a value only if the others
+// cannot do without it.
 
 // addsData reports whether replacing old with value needs more space. An unconditional write always
 // counts, so that a full disk stops a load of overwrites too.
@@ -33,8 +34,9 @@ func (c *committer) txnAddsData(r *Request) bool {
 	return false
 }
 
-// refuseIfFull fails a request that adds data if no quorum has room for it. Proposing it would leave its
-// outcome unknown, and would fail the deletions that share the proposal.
+// refuseIfFull sets r.Err if the request adds data and no quorum has room for it, and reports
+// whether it has done so. Proposing the request would leave its outcome unknown, and would fail the
+// deletions that share the proposal.
 func (l *Leader) refuseIfFull(r *Request) bool {
 	if !r.addsData || l.SpaceFault == nil {
 		return false
@@ -59,9 +61,11 @@ func (k *activeKey) retryWithReserve(l *Leader) bool {
 	if k.state != accepting || len(k.failed) == 0 || !k.mayUseReserve || k.usesReserve {
 		return false
 	}
+
 	if len(k.responded)+len(k.failed) < len(l.Owners()) {
 		k.resent = true // the first copy may still be accepted
 	}
+
 	l.lastID++ // so that no failure of the first copy is counted
 	k.id = l.lastID
 	k.failed = nil

@@ -5,19 +5,34 @@
 // the topology, which determines the replicas. The package serves kvd itself; applications use the
 // conditional writes of [kvd/replication/client].
 //
+// # Terms
+//
+//   - An acceptor is a replica of the partition in its Paxos role. The acceptors are also called
+//     the owners of the partition.
+//   - A round is a Paxos ballot. An acceptor promises a round to one node, and from then on rejects
+//     earlier rounds. An [AcceptorState] holds that promise.
+//   - The leader is the node to which a quorum has promised its round; see [Leader].
+//   - A [Record] is a state of one key: a value or a tombstone. Its position, an [At], consists of
+//     the round in which it was proposed and a sequence number. The later position wins.
+//   - An acceptor votes for a record by storing the leader's proposal of it. A record is chosen
+//     once a quorum has voted for it.
+//   - To purge a tombstone is to remove it once every owner has it. Each purge raises the purge
+//     generation, by which acceptors recognize messages that were delayed past it.
+//   - A floor is a position at or below which all records with one key prefix count as deleted; see
+//     package floor.
+//
 // # Protocol
 //
-// A replica promises a round to one node, the partition leader, and from then on rejects earlier
-// rounds. A [AcceptorState] is that promise, and a [Leader] is the state of the leader. Only the
-// leader proposes in its round, so it knows which values were chosen. A write therefore takes one
-// round trip. A read only has to confirm that the round is still current.
+// Only the leader proposes in its round, so it knows which values were chosen. A write therefore
+// takes one round trip. A read only has to confirm that the round is still current. [Leader]
+// describes the steps, and [Kind] lists the messages.
 //
 // A leader learns the record of a key from a majority, until a majority has reported the same
 // Merkle root as its own replica. From then on it reads its own store; see ownstore.go.
 //
 // A record that arrives through repair does not count as a vote, because it may never have been
 // chosen. A replica that has lost its disk does not vote until it has copied all records from
-// enough replicas that every majority includes one of them.
+// enough replicas that every majority includes one of them; see [Cover].
 //
 // # Transactions
 //
@@ -30,8 +45,9 @@
 //   - A transaction is evaluated on records that are chosen and have not expired. All its keys stay
 //     locked until its commit record, or a later one, is chosen.
 //   - The next commit record carries over every write that is neither applied nor replaced.
-//   - While the chosen commit record names a key, that entry is the state of the key, and only
-//     another commit record may change it. Applying an entry again is therefore always safe.
+//   - While the chosen commit record has an entry for a key, that entry is the state of the key,
+//     and only another commit record may change it. Applying an entry again is therefore always
+//     safe.
 //   - A new leader proposes the commit record again before it serves any request. This completes a
 //     transaction that a minority has stored, or ensures that it never takes effect.
 //   - The first commit record of a partition is a tombstone, and the record is never purged.
@@ -51,8 +67,8 @@
 // are not safe for concurrent use. The caller must:
 //
 //   - make the promise and the records durable before a replica responds, whenever
-//     [AcceptorState.Answer] requires it;
-//   - use a different [Leader.Holder] for each incarnation of a node, even after the loss of a
+//     [AcceptorState.Respond] requires it;
+//   - use a different [Leader.Proposer] for each incarnation of a node, even after the loss of a
 //     disk;
 //   - end the round when the replicas change, and require majorities of both the old and the new
 //     replicas while a partition moves;

@@ -9,8 +9,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// eviction surveys the leader's own store. It then proposes either the survivors again, so that a
-// floor can be raised, or a tombstone for each victim.
+// eviction is the part of an evicting removal that works on single keys. It surveys the leader's
+// own store page by page, which divides the values into victims, which are to be evicted, and
+// survivors. It then proceeds in one of two ways:
+//
+//   - With a floor, it proposes each survivor again, which moves it above the floor that the
+//     remover raises afterwards. A survivor that the survey missed would be lost, so this requires
+//     a store that is known to be complete; see ownStore.
+//   - Without a floor, it proposes a tombstone for each victim.
 type eviction struct {
 	request   *floor.Removal
 	usesFloor bool
@@ -19,13 +25,13 @@ type eviction struct {
 
 	compareID       uint64 // ID of the outstanding Compare, or 0
 	compareAttempts int
-	compared        []ring.NodeID // the acceptors that have responded to it
+	compared        []ring.NodeID // the acceptors that have responded to the outstanding Compare
 
 	survey      *floor.Survey // of the current page
-	isSurveying bool
-	values      []floor.Value // that need a step
-	steps       []*Request    // in progress
-	stepBytes   int
+	isSurveying bool          // the result of that survey has not arrived
+	values      []floor.Value // the keys that still need a step
+	steps       []*Request    // the steps in progress
+	stepBytes   int           // the size of their keys and values
 }
 
 // evictionStep is the work of an eviction on one key. It is queued like a write.
@@ -43,14 +49,19 @@ const (
 	maxSteps, maxStepBytes = 32, 128 << 10
 )
 
-// step reports whether it has made progress.
+// step takes the next step of the eviction, and reports whether it has made progress.
 func (e *eviction) step(l *Leader, now int64) bool {
-	switch {
-	case e.survey == nil:
+	if e.survey == nil {
 		return e.begin(l)
-	case e.isSurveying:
+	}
+	if e.isSurveying {
 		return false
-	case e.collectStep(l):
+	}
+	if isCollected := e.collectStep(l); isCollected {
+		return true
+	}
+
+	switch {
 	case len(e.values) > 0 && len(e.steps) < maxSteps && e.stepBytes < maxStepBytes:
 		e.startStep(l, now)
 	case len(e.steps) > 0:
@@ -61,43 +72,50 @@ func (e *eviction) step(l *Leader, now int64) bool {
 	default:
 		e.isDone = true
 	}
-
 	return true
 }
 
-// begin starts the first survey, once the store is known to be complete or the proof has failed.
+// begin starts the first survey. For a floor, it first tries to prove that the store is complete,
+// and falls back to tombstones if that fails. It returns false while it waits for a Compare.
 func (e *eviction) begin(l *Leader) bool {
-	switch {
-	case !e.usesFloor || l.store.proof.isComplete:
-	case e.compareID != 0:
-		return false
-	case e.compareAttempts < maxCompares:
-		l.lastID++
-		e.compareID = l.lastID
-		e.compared = nil
-		e.compareAttempts++
-		l.send(Send{Message: Message{Kind: Compare, ID: e.compareID}})
-		return false
-	default:
+	if e.usesFloor && !l.store.proof.isComplete {
+		if e.compareID != 0 {
+			return false
+		}
+		if e.compareAttempts < maxCompares {
+			l.lastID++
+			e.compareID = l.lastID
+			e.compared = nil
+			e.compareAttempts++
+			l.send(Send{Message: Message{Kind: Compare, ID: e.compareID}})
+			return false
+		}
 		e.usesFloor = false
 	}
 
+	// Victims lie at or below UpTo. The floor itself must lie in this round, so that it also covers
+	// any proposal that an earlier leader has left on a minority.
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
 	s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	s.Removed = s.UpTo
 
 	// The store may lack the latest records of these keys, so they count as survivors.
-	for _, name := range slices.Concat(slices.Sorted(maps.Keys(l.keys)),
-		slices.Sorted(maps.Keys(l.commits.locks)), slices.Sorted(maps.Keys(l.store.outdated))) {
+	recent := slices.Concat(
+		slices.Sorted(maps.Keys(l.keys)),
+		slices.Sorted(maps.Keys(l.commits.locks)),
+		slices.Sorted(maps.Keys(l.store.outdated)))
+	for _, name := range recent {
 		if key := []byte(name); s.Contains(key) {
 			e.values = append(e.values, floor.Value{Key: key})
 		}
 	}
+
 	e.startSurvey(l, s)
 	return true
 }
 
-// noteCompared counts a response to a Compare.
+// noteCompared counts a response to a Compare. The attempt is over when the local acceptor and a
+// quorum have responded, whether or not their roots are equal.
 func (e *eviction) noteCompared(l *Leader, from ring.NodeID, id uint64) {
 	if id != e.compareID {
 		return
@@ -124,22 +142,28 @@ func (l *Leader) Surveyed(s *floor.Survey, now int64) {
 	}
 	e.isSurveying = false
 	e.err = s.Err
+
+	// The survey of the first page counts the whole scope, which shows whether a floor pays off.
 	if s.From == nil {
 		e.usesFloor = e.usesFloor && s.FavorsFloor()
 		if e.usesFloor {
 			e.request.Evicted = s.Victims
 		}
 	}
-	e.values = slices.DeleteFunc(append(e.values, s.Values...),
-		func(v floor.Value) bool { return v.IsVictim == e.usesFloor })
+
+	// With a floor only the survivors need a step, and without one only the victims.
+	needsNoStep := func(v floor.Value) bool { return v.IsVictim == e.usesFloor }
+	e.values = slices.DeleteFunc(append(e.values, s.Values...), needsNoStep)
 	l.removals.advance(l, now)
 }
 
+// startStep queues the step for the next value.
 func (e *eviction) startStep(l *Leader, now int64) {
 	step := &evictionStep{Value: e.values[0], upTo: At(e.survey.At)}
 	if step.IsVictim {
 		step.upTo = At(e.survey.UpTo)
 	}
+
 	r := &Request{step: step}
 	e.values = e.values[1:]
 	e.steps = append(e.steps, r)
@@ -153,6 +177,7 @@ func (e *eviction) collectStep(l *Leader) bool {
 	if i < 0 {
 		return false
 	}
+
 	done := l.Done[i]
 	l.Done = slices.Delete(l.Done, i, i+1)
 	e.steps = slices.DeleteFunc(e.steps, func(r *Request) bool { return r == done })
@@ -170,15 +195,21 @@ func (e *eviction) cancel() {
 	}
 }
 
-// apply returns the record that replaces old, or old if the step has nothing to do.
+// apply returns the record that replaces old, or old if the step has nothing to do. The key may
+// have been written since the survey, so the step checks the record again.
 func (s *evictionStep) apply(l *Leader, old Record) Record {
 	isAffected := old.At != 0 && old.At <= s.upTo
-	switch {
-	case s.IsVictim && isAffected && old.Exists() && old.Expires != 0:
-		s.hasEvicted = true
-		return l.reproposal(Record{})
-	case s.IsVictim:
-	case isAffected, l.store.hasFailed(string(s.Key)):
+	if s.IsVictim {
+		if isAffected && old.Exists() && old.Expires != 0 {
+			s.hasEvicted = true
+			return l.reproposal(Record{}) // a tombstone
+		}
+		return old
+	}
+
+	// A survivor must move above the floor. A failed proposal may be on a minority, from where it
+	// could bring a value back, so a new proposal must supersede it too.
+	if isAffected || l.store.hasFailed(string(s.Key)) {
 		return l.reproposal(old)
 	}
 	return old

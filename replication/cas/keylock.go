@@ -8,9 +8,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// keyLock is the state of a key that transactions use. While it exists, all new requests for the
-// key wait in its line. A transaction joins the lines of all its keys at once, so the lines agree
-// on the order of transactions, and no deadlock is possible.
+// keyLock is the state of a key that transactions on several keys use; see committer for the
+// stages. While the lock exists, all new requests for the key wait in its queue. A transaction
+// joins the queues of all its keys at once, so the queues agree on the order of transactions, and
+// no deadlock is possible.
+//
+// The lock does not learn records or execute single-key writes itself. It hands both to the key's
+// activeKey while the key is free, that is, while no commit record depends on it.
 type keyLock struct {
 	name  string
 	queue []*Request // waiting transactions and single-key requests, in order of arrival
@@ -54,7 +58,9 @@ func (k *keyLock) latest() *Record {
 	return &k.rec
 }
 
-// blocksRequest reports whether a request cannot continue until the key is free.
+// blocksRequest reports whether the first request in the queue cannot continue until the key is
+// free. A single-key request needs the key's own register. A transaction needs it only if the value
+// has expired, because the deletion is proposed there.
 func (k *keyLock) blocksRequest(now int64) bool {
 	return len(k.queue) > 0 && (!k.queue[0].spansKeys || k.rec.hasExpired(now))
 }
@@ -92,22 +98,26 @@ func (c *committer) touch(k *keyLock) {
 	}
 }
 
-// admit puts a transaction in the lines of its keys.
+// admit puts a transaction in the queues of its keys.
 func (c *committer) admit(r *Request) {
 	t := r.Txn
 	t.locks = nil
 	t.blocker = 0
 	t.fetchedBytes = 0
+
 	for key := range t.Keys() {
-		if k := c.lockOf(key); len(k.queue) == 0 || k.queue[len(k.queue)-1] != r {
-			k.queue, t.locks = append(k.queue, r), append(t.locks, k)
-			c.touch(k)
+		k := c.lockOf(key)
+		if isRepeatedKey := len(k.queue) > 0 && k.queue[len(k.queue)-1] == r; isRepeatedKey {
+			continue
 		}
+		k.queue = append(k.queue, r)
+		t.locks = append(t.locks, k)
+		c.touch(k)
 	}
 	c.waiting = append(c.waiting, r)
 }
 
-// leaveQueues removes a transaction from the lines of its keys.
+// leaveQueues removes a transaction from the queues of its keys.
 func (c *committer) leaveQueues(r *Request) {
 	for _, k := range r.Txn.locks {
 		i := slices.Index(k.queue, r)
@@ -116,8 +126,9 @@ func (c *committer) leaveQueues(r *Request) {
 	}
 }
 
-// isReady reports whether a transaction can be evaluated. One that only reads need not be first in
-// line, because it uses the committed state.
+// isReady reports whether a transaction can be evaluated: the records of all its keys are known and
+// have not expired, and it is first in all their queues. One that only reads need not be first,
+// because it uses the committed state. The check starts at the lock that stopped the previous one.
 func (c *committer) isReady(r *Request) bool {
 	t := r.Txn
 	for range t.locks {
@@ -130,7 +141,8 @@ func (c *committer) isReady(r *Request) bool {
 			return false
 		}
 
-		if rec.hasExpired(c.now) { // the deletion must be chosen first
+		// The deletion of an expired value must be chosen first. advanceLock starts it.
+		if rec.hasExpired(c.now) {
 			if k.isFree() && !k.fetchSlot.isWaiting {
 				c.touch(k)
 			}
@@ -142,47 +154,86 @@ func (c *committer) isReady(r *Request) bool {
 	return true
 }
 
-// advanceLock serves the reads in a line, passes the single-key requests at its head to the key's
-// own register, and fetches the record for the first transaction.
+// advanceLock does what is possible for the queue of a lock. It serves the single-key reads. If the
+// key is free, it also passes the single-key requests at the head of the queue to the key's own
+// register, and fetches the record for the first transaction.
 func (c *committer) advanceLock(l *Leader, k *keyLock) {
 	if err := k.err; err != nil {
 		k.err = nil
 		c.failTxns(l, err, func(r *Request) bool { return slices.Contains(k.queue, r) })
 	}
-	if len(k.queue) > 0 && k.queue[0].spansKeys && k.queue[0].Txn.fetchedBytes > maxFetchedBytes {
-		first := k.queue[0]
+	if first := k.firstTxn(); first != nil && first.Txn.fetchedBytes > maxFetchedBytes {
 		c.failTxns(l, errValuesTooLarge, func(r *Request) bool { return r == first })
 	}
 
 	isCurrent := k.isKnown && !k.rec.hasExpired(c.now)
-	k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool {
-		// Unless a commit record has written it, the record may come from the cache.
-		isReadable := r.IsRead && isCurrent && (!r.IsFresh || (k.hasEntry && !k.isWritten))
-		if r.spansKeys || (!r.IsGone && !isReadable) {
+	c.serveReads(l, k, isCurrent)
+	if !k.isFree() {
+		return
+	}
+	if isCurrent && k.firstTxn() != nil {
+		return // the transaction has the record, and waits for something else
+	}
+
+	singles := 0 // single-key requests ahead of the first transaction
+	for singles < len(k.queue) && !k.queue[singles].spansKeys {
+		singles++
+	}
+
+	// A fetch for a transaction needs a place in the window, but single-key requests never wait
+	// for one.
+	if hasTxn := singles < len(k.queue); hasTxn {
+		hasPlace := c.fetches.enter(k, &k.fetchSlot)
+		if !hasPlace && singles == 0 {
+			return
+		}
+	} else {
+		c.fetches.leave(&k.fetchSlot)
+	}
+	c.passToRegister(l, k, singles)
+}
+
+// firstTxn returns the head of the queue if that is a transaction on several keys, or else nil.
+func (k *keyLock) firstTxn() *Request {
+	if len(k.queue) > 0 && k.queue[0].spansKeys {
+		return k.queue[0]
+	}
+	return nil
+}
+
+// serveReads evaluates the single-key reads in the queue against the committed state of the key, if
+// isCurrent says that k.rec is that state. They need not wait for the requests ahead of them. It
+// also discards the cancelled single-key requests.
+func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
+	// A fresh read must not use a record from the cache, which k.rec may be unless a commit record
+	// has written it. It must also wait for an outstanding commit record that writes the key.
+	allowsFreshRead := k.hasEntry && !k.isWritten
+
+	k.queue = slices.DeleteFunc(k.queue, func(r *Request) (isRemoved bool) {
+		if r.spansKeys {
 			return false
 		}
-		if !r.IsGone {
-			r.prepare(l, c.now)
-			r.apply(k.rec, 0, l.Round)
-			l.completeAfterConfirm(k.name, r)
+		if r.IsGone {
+			return true
 		}
+		if !r.IsRead || !isCurrent {
+			return false
+		}
+		if r.IsFresh && !allowsFreshRead {
+			return false
+		}
+
+		r.prepare(l, c.now)
+		r.apply(k.rec, 0, l.Round)
+		l.completeAfterConfirm(k.name, r)
 		return true
 	})
+}
 
-	n := 0
-	for n < len(k.queue) && !k.queue[n].spansKeys {
-		n++
-	}
-	if !k.isFree() || (isCurrent && n == 0 && len(k.queue) > 0) {
-		return
-	}
-
-	if n == len(k.queue) {
-		c.fetches.leave(&k.fetchSlot)
-	} else if !c.fetches.enter(k, &k.fetchSlot) && n == 0 {
-		return
-	}
-
+// passToRegister hands a free key to its activeKey, together with the first n requests of the
+// queue, which are single-key requests. If a transaction follows them, the activeKey returns the
+// resulting record through committer.fetched. Otherwise the lock is removed.
+func (c *committer) passToRegister(l *Leader, k *keyLock, n int) {
 	if slices.ContainsFunc(k.queue[:n], func(r *Request) bool { return r.IsFresh }) {
 		l.uncache([]byte(k.name))
 		k.isKnown = false
@@ -202,6 +253,7 @@ func (c *committer) advanceLock(l *Leader, k *keyLock) {
 	if !active.isWantedByTxn {
 		delete(c.locks, k.name)
 	}
+
 	l.startKey(active, c.now)
 	l.releaseIfIdle(active)
 }
@@ -215,24 +267,26 @@ func (c *committer) fetched(active *activeKey, err error) {
 		k.isKnown = err == nil
 		k.err = err
 		c.fetches.leave(&k.fetchSlot)
-		if len(k.queue) > 0 && k.queue[0].spansKeys {
-			k.queue[0].Txn.fetchedBytes += len(k.rec.Value)
+		if first := k.firstTxn(); first != nil {
+			first.Txn.fetchedBytes += len(k.rec.Value)
 		}
 		c.touch(k)
 	}
 }
 
-// startApply writes the committed state of a named key to its own register. No Learn is needed,
-// because the register has nothing newer for as long as the commit record names the key.
+// startApply writes the entry of a key to the key's own register. No Learn is needed, because the
+// register has nothing newer for as long as the commit record has that entry.
 func (c *committer) startApply(l *Leader, k *keyLock) {
-	// An outstanding Accept has a place in the window, so it is always replaced and never resent.
-	if c.applies.enter(k, &k.applySlot) {
+	// If the Accept of an older entry is outstanding, the key already has a place in the window.
+	// That Accept is therefore always replaced here, and never resent.
+	if hasPlace := c.applies.enter(k, &k.applySlot); hasPlace {
 		k.apply.name = k.name
 		k.apply.proposeNew(l, k.rec)
 	}
 }
 
-// finishApply handles the end of the ballot that startApply has started.
+// finishApply acts on the result of the Accept that startApply has sent, and passes its place in
+// the window on to the next entry.
 func (c *committer) finishApply(l *Leader, k *keyLock, result exchangeResult) {
 	if result == undecided {
 		return
@@ -242,14 +296,20 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result exchangeResult) {
 	switch result {
 	case chosen:
 		l.store.noteChosen(l, &k.apply.activeKey)
-		wasOver := c.unappliedBytes > maxCarriedBytes
+		wasOverLimit := c.unappliedBytes > maxCarriedBytes
 		k.isApplied = true
 		c.unappliedBytes -= k.entryBytes()
-		if len(k.queue) > 0 || (wasOver && c.unappliedBytes <= maxCarriedBytes) {
+
+		// The next commit record may omit the entry. That matters at once if a request waits for
+		// the key, or if the unapplied entries have kept that record from being proposed.
+		isBackUnderLimit := wasOverLimit && c.unappliedBytes <= maxCarriedBytes
+		if len(k.queue) > 0 || isBackUnderLimit {
 			c.isDirty = true
 		}
 
-	case failed: // committer.resend repeats it
+	case failed:
+		// The write is committed, so committer.resend tries again. The requests that depend on it
+		// fail in the meantime.
 		why := k.apply.failure(l)
 		c.failBlocked(l, k, why)
 		if c.unappliedBytes > maxCarriedBytes {
@@ -276,7 +336,7 @@ func (c *committer) failBlocked(l *Leader, k *keyLock, why error) {
 	c.failSingleKeyRequests(l, k, why)
 }
 
-// failSingleKeyRequests fails the single-key requests in a line.
+// failSingleKeyRequests fails the single-key requests in the queue of a lock.
 func (c *committer) failSingleKeyRequests(l *Leader, k *keyLock, why error) {
 	k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool {
 		if !r.spansKeys {
@@ -297,6 +357,7 @@ func (c *committer) failTxns(l *Leader, why error, matches func(*Request) bool) 
 		l.fail(r, why)
 		return true
 	})
+
 	c.arrivals = slices.DeleteFunc(c.arrivals, func(r *Request) bool {
 		if !matches(r) {
 			return false

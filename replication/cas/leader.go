@@ -12,14 +12,34 @@ import (
 )
 
 // Leader is the Paxos proposer of one partition: the state of a node that is the partition leader
-// or is trying to become it. The caller passes client requests to [Leader.Add] and the responses of
-// acceptors to [Leader.Take]. It then drains Sends and Done. Because messages can be lost, it must
-// also call [Leader.Again] periodically.
+// or is trying to become it. The package documentation defines the terms that are used here.
+//
+// A node becomes the leader once for all keys of the partition. [Leader.Begin] picks a new round
+// and sends a Promise message to the acceptors, and the node leads as soon as a quorum has promised
+// that round. It then serves a request in up to three steps:
+//
+//  1. Unless it knows the key's current record, it sends a Learn, and takes the latest record that
+//     a quorum reports.
+//  2. It evaluates the request against that record.
+//  3. If the request changes the key, the leader sends the new record in an Accept, and the request
+//     is done when a quorum has stored it. Otherwise it sends a Confirm, and the request is done
+//     when a quorum has reported that the round is still the promised one.
 //
 // No other node proposes in the leader's round. A record that the leader has seen chosen in that
-// round therefore remains current for as long as a majority has promised no later round. One
-// Confirm establishes this for all waiting reads.
+// round therefore remains current for as long as a majority has promised no later round. This is
+// why the leader may cache records and skip step 1, and why one Confirm serves all waiting reads.
+// When an acceptor reports a later round, [Leader.End] discards all that the leader knows.
+//
+// The three steps for one key are in leaderkey.go. Transactions on several keys go to the committer
+// instead, and evictions and flushes to the remover.
+//
+// A Leader is a state machine without I/O. The caller passes client requests to [Leader.Add] and
+// the responses of acceptors to [Leader.Receive]. It then sends the messages in Sends, responds to
+// the requests in Done, and calls [Leader.Drained]. It calls Begin whenever the Leader has work but
+// no round. Because messages can be lost, it must also call [Leader.Resend] periodically.
 type Leader struct {
+	// The caller sets these fields.
+
 	Partition ring.Partition // selects the key of the commit record
 	Proposer  version.Actor  // this node in its current incarnation
 	Self      ring.NodeID    // the local acceptor
@@ -34,83 +54,66 @@ type Leader struct {
 	// SpaceFault returns an error if no quorum has room for new data. It may be nil.
 	SpaceFault func() error
 	// MayReadOwnStore reports whether the local acceptor alone should be asked for a record,
-	// where that is safe. It may be nil, which means never.
+	// where that is safe; see ownstore.go. It may be nil, which means never.
 	MayReadOwnStore func() bool
 	// CacheLimit is the memory that the cached records may take, in bytes, or 0 for no limit other
 	// than the size of their keys and values. A negative limit disables the cache.
 	CacheLimit int
 	// AppendNote, unless it is nil, is called for each new version before it is proposed. The
 	// version replaces base, and contains the writes of those requests that have IsSent set. What
-	// the function appends is in Send.Notes of each Accept for that version.
+	// the function appends is in Send.Notes of each Accept for that version. From such notes, a
+	// later leader can tell whether a write took effect; see package attempt.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
-	// Survey starts a survey of the local acceptor's records, for an eviction. The caller passes
-	// the result to [Leader.Surveyed] after this function has returned.
+	// Survey starts to list the local acceptor's records, for an eviction. The caller passes the
+	// result to [Leader.Surveyed] after this function has returned.
 	Survey func(*floor.Survey)
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
 	// It receives the records of a transaction within one call of a method of the Leader.
 	Chosen func(key string, rec *Record)
-	// Failure is the cause of the next response that is passed to Take, if its verdict is Failed
-	// and the caller knows why. It is reported if no quorum is possible.
+	// Failure is the cause of the next response that is passed to Receive, if its verdict is Failed
+	// and the caller knows why. Requests fail with it if no quorum is possible.
 	Failure error
 
-	Round     uint64     // the current ballot; 0 if there is none
+	// The caller reads these fields.
+
+	Round     uint64     // the current round (Paxos ballot); 0 if there is none
 	IsLeading bool       // a quorum has promised Round
 	Sends     []Send     // messages for the caller to send
 	Done      []*Request // completed requests for the caller to respond to
 
 	gen          uint64                // highest purge generation that an acceptor has reported
 	highestRound uint64                // highest round that this node has seen
-	sequence     uint32                // positions used in this round
-	lastID       uint64                // ID of the last request to the acceptors
+	sequence     uint32                // sequence number of the last position used in this round
+	lastID       uint64                // Message.ID of the last request to the acceptors
 	promised     []ring.NodeID         // acceptors that have promised Round
-	lagging      []ring.NodeID         // acceptors that lacked that promise for a request
+	lagging      []ring.NodeID         // acceptors that rejected a request for lack of that promise
 	keys         map[string]*activeKey // keys with pending work
 	spare        []*activeKey          // released keys, kept for their buffers
 	cache        map[string]cachedKey  // records of idle keys; valid for this round only
 	cacheBytes   int                   // size of the keys and values added to cache
-	store        ownStore
-	confirms     confirmBatch
-	commits      committer
-	removals     remover
+	store        ownStore              // which keys can be learned from the local acceptor alone
+	confirms     confirmBatch          // requests that wait for a Confirm
+	commits      committer             // transactions on several keys
+	removals     remover               // evictions and flushes
 }
 
-// cachedKey is the current record of an idle key. It owns the memory of the value.
-type cachedKey struct {
-	name string // the key in Leader.cache, so that activating it allocates no new string
-	rec  Record
-}
-
-// Send is an outgoing message. It is addressed to To or, if To is empty, to all owners except those
-// in But.
+// Send is an outgoing message. It is addressed to To or, if To is empty, to all owners that are not
+// in Except.
 type Send struct {
 	Message
 	To     ring.NodeID
 	Except []ring.NodeID
 	Notes  []byte // see Leader.AppendNote
-	// NeedsHedge is set for a Learn of the local acceptor, and for a new Confirm, which the caller
-	// may send to just a quorum. The caller should call [Leader.Hedge] if a response is late.
+	// NeedsHedge is set for a message that need not reach all acceptors at first: a Learn of the
+	// local acceptor, and a new Confirm, which the caller may send to just a quorum. If a response
+	// is late, the caller should call [Leader.Hedge], which sends the message to the others.
 	NeedsHedge bool
-}
-
-// confirmBatch holds requests that change nothing and whose results are valid only if the round is
-// still current. A Confirm proves this only for requests that were evaluated before it was sent, so
-// later requests wait for the next Confirm.
-type confirmBatch struct {
-	id                 uint64 // ID of the outstanding Confirm; 0 if there is none
-	justSent           bool   // sent since the last Leader.Resend, so not yet due for a resend
-	isHedged           bool   // see Leader.Hedge
-	responded          []ring.NodeID
-	sent, next         []*Request // requests of the outstanding and of the next Confirm
-	sentKeys, nextKeys []string   // the keys of those requests
 }
 
 const (
 	// maxRecordsPerRound ends a round before its sequence numbers overflow. The margin is for
 	// requests that are already queued.
 	maxRecordsPerRound = 1<<sequenceBits - 1<<16
-	maxCacheBytes      = 64 << 10 // total size of the keys and values in Leader.cache
-	maxCacheEntryBytes = 4 << 10  // size of one key and its value
-	cacheEntryOverhead = 160      // memory of an entry, apart from its key and value
 
 	// A node has a Leader for each partition, so each keeps only small buffers for reuse.
 	maxSpareKeys      = 4
@@ -127,8 +130,9 @@ func (l *Leader) Begin(promised uint64) {
 	l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}})
 }
 
-// End abandons the round and invalidates all cached records. Requests that wait for a Confirm are
-// queued again. The writes of a proposal that was not seen chosen fail with ErrRoundEnded.
+// End abandons the round. Another leader may change any key from then on, so End discards all
+// records that this one knows. The writes of a proposal that was not seen chosen fail with
+// ErrRoundEnded. Requests that have changed nothing wait for the next round.
 func (l *Leader) End() {
 	hadRound := l.Round != 0
 	l.Round = 0
@@ -136,202 +140,50 @@ func (l *Leader) End() {
 	l.promised = nil
 	l.sequence = 0
 	l.lagging = nil
-	l.cache = nil
-	l.cacheBytes = 0
+	l.clearCache()
 	l.store = ownStore{}
-
-	c := l.confirms
+	unconfirmed := l.confirms
 	l.confirms = confirmBatch{}
+
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]
 		k.endRound(l)
 		l.releaseIfIdle(k)
 	}
-
 	l.commits.endRound(l, hadRound)
-	all := slices.Concat(c.sent, c.next)
-	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
-		if all[i].spansKeys {
-			l.commits.arrivals = append(l.commits.arrivals, all[i])
-			continue
-		}
-		k := l.activate([]byte(name))
-		k.queue = append(k.queue, all[i])
-	}
+	l.requeue(&unconfirmed)
 	l.removals.endRound(l)
-}
-
-// NotePromise discards the cached records if the local acceptor has promised a later round. A write
-// that is proposed from an outdated record would fail with ErrRoundEnded, whereas one that
-// begins with a Learn finds the new leader first, and can be forwarded. Keys that a transaction
-// has locked keep their records, but only until the commit record is cleared.
-func (l *Leader) NotePromise(promised uint64) {
-	if promised > l.Round {
-		l.cache = nil
-		l.cacheBytes = 0
-	}
 }
 
 // Add queues a request for the key name, or a transaction with that first key. The request runs as
 // soon as this node is the leader. now is the wall clock in Unix milliseconds.
 func (l *Leader) Add(name []byte, r *Request, now int64) {
-	if !l.removals.add(l, name, r) {
+	isQueued := l.removals.add(l, name, r)
+	if !isQueued {
 		l.enqueue(name, r, now)
 	}
 	l.commits.advance(l, now)
 	l.removals.advance(l, now)
 }
 
-// enqueue passes a request to its key, or to the committer, which the caller must then advance.
+// enqueue passes a request to the committer if it is a transaction on several keys, or if such a
+// transaction has locked its key. The caller must then advance the committer. Any other request
+// goes to the queue of its key.
 func (l *Leader) enqueue(name []byte, r *Request, now int64) {
-	if l.IsLeading && l.failIfOtherRound(r) {
+	if l.IsLeading && !r.fitsRound(l) {
+		l.fail(r, ErrOtherRound)
 		return
 	}
-	if !l.commits.add(name, r) {
-		if r.IsFresh {
-			l.uncache(name)
-		}
-		k := l.activate(name)
-		k.queue = append(k.queue, r)
-		l.advanceKey(k, now)
-	}
-}
-
-// failIfOtherRound fails a request that may not run in this round, and reports whether it has.
-func (l *Leader) failIfOtherRound(r *Request) bool {
-	if r.fitsRound(l) {
-		return false
-	}
-	l.fail(r, ErrOtherRound)
-	return true
-}
-
-// Position returns the last position that this round has used, and the highest known purge
-// generation. Together they are a ticket.
-func (l *Leader) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
-
-func (l *Leader) lastAt() At { return makeAt(l.Round, l.sequence) }
-
-// appendVersionNote appends the note of a proposal that replaces old, unless it has the same version.
-func (l *Leader) appendVersionNote(dst []byte, version At, old KeyState, requests []*Request) []byte {
-	if l.AppendNote == nil || version == old.Version {
-		return dst
-	}
-	return l.AppendNote(dst, version, old, requests)
-}
-
-func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
-
-// failProposedWrites fails the writes of a proposal whose round has ended. It returns the other requests of
-// the proposal, which have changed nothing.
-func (l *Leader) failProposedWrites(requests []*Request) []*Request {
-	return slices.DeleteFunc(requests, func(r *Request) bool {
-		if r.IsSent {
-			r.Err = ErrRoundEnded
-			l.Done = append(l.Done, r)
-		}
-		return r.IsSent
-	})
-}
-
-// Unsent removes and returns the queued requests, which are not part of an outstanding proposal, so
-// that the caller can forward them to another node.
-func (l *Leader) Unsent() (requests []*Request) {
-	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		k := l.keys[name]
-		requests = append(requests, k.queue...)
-		k.queue = nil
-		l.releaseIfIdle(k)
-	}
-	requests = append(requests, l.commits.arrivals...)
-	l.commits.arrivals = nil
-	return append(requests, l.removals.takeWaiting()...)
-}
-
-// GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
-// round.
-func (l *Leader) GiveUp() { l.commits.isRecordDue = false }
-
-// Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
-// returns true. The caller uses it for keys whose bucket is no longer linearizable.
-func (l *Leader) Drop(isDropped func(key string) bool, why error) {
-	l.commits.drop(l, isDropped, why)
-	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		if k := l.keys[name]; isDropped(name) {
-			k.queue = append(k.inFlight, k.queue...)
-			k.inFlight = nil
-			k.failQueue(l, why)
-		}
-	}
-	maps.DeleteFunc(l.cache, func(name string, _ cachedKey) bool { return isDropped(name) })
-	l.removals.advance(l, l.commits.now)
-}
-
-// IsAsked reports whether a key has pending work.
-func (l *Leader) IsAsked(key []byte) bool {
-	k := l.commits.locks[string(key)]
-	return l.keys[string(key)] != nil || (k != nil && len(k.queue) > 0)
-}
-
-// Learner returns a request that waits for the record of a key to be learned, or nil.
-func (l *Leader) Learner(key []byte) *Request {
-	k := l.keys[string(key)]
-	if k == nil || k.state != learning {
-		return nil
-	}
-	waiting := k.queue
-	if lock := l.commits.locks[string(key)]; lock != nil && len(waiting) == 0 {
-		waiting = lock.queue
-	}
-	if i := slices.IndexFunc(waiting, func(r *Request) bool { return !r.IsGone }); i >= 0 {
-		return waiting[i]
-	}
-	return nil
-}
-
-// IsBusy reports whether any key or the commit record has pending work, or any request waits for a
-// Confirm or is a removal.
-func (l *Leader) IsBusy() bool {
-	return len(l.keys)+len(l.confirms.sent)+len(l.removals.queue) > 0 || l.commits.isBusy()
-}
-
-// Resend resends each message that has been outstanding since the previous call to the acceptors
-// that have not responded. It also discards cancelled requests, and fails the keys for which no
-// quorum is possible.
-func (l *Leader) Resend() {
-	l.removals.tick()
-	for _, k := range l.keys {
-		k.queue = slices.DeleteFunc(k.queue, func(r *Request) bool { return r.IsGone })
-		l.releaseIfIdle(k)
-	}
-
-	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals,
-		func(r *Request) bool { return r.IsGone })
-	if l.Round != 0 && !l.IsLeading {
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, Except: l.promised})
+	if isQueued := l.commits.add(name, r); isQueued {
 		return
 	}
 
-	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		switch k := l.keys[name]; {
-		case k.retryWithReserve(l):
-		case k.quorumImpossible(l):
-			k.failWithoutQuorum(l)
-		case k.justSent:
-			k.justSent = false
-		default:
-			k.resent = true
-			k.sendRequest(l)
-		}
+	if r.IsFresh {
+		l.uncache(name)
 	}
-
-	if c := &l.confirms; c.justSent {
-		c.justSent = false
-	} else if c.id != 0 {
-		l.resendConfirm()
-	}
-	l.commits.resend(l)
-	l.removals.advance(l, l.commits.now)
+	k := l.activate(name)
+	k.queue = append(k.queue, r)
+	l.advanceKey(k, now)
 }
 
 // Receive processes a response from an acceptor, and retains no part of it. Responses for other
@@ -344,18 +196,15 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 	}
 
 	switch {
-	case m.Verdict == NotWhole, m.Verdict == Failed && len(m.Key) == 0:
-	case m.Verdict == Later && (m.Last > l.Round || (m.Kind == Promised && !l.IsLeading)):
-		l.End()
-	// The acceptor has already learned of this round from a record.
-	case m.Verdict == Later && m.Kind == Promised:
-		l.repeatIfLagging(from)
-	// The acceptor missed phase 1 and still has an earlier promise.
+	case m.Verdict == NotWhole:
+		// The acceptor is recovering from the loss of its disk, and does not vote.
+	case m.Verdict == Failed && len(m.Key) == 0:
+		// Failures are counted only for the Learn or Accept of a key. For any other message, a
+		// failure is the same as a lost response.
 	case m.Verdict == Later:
-		l.lagging = appendUnique(l.lagging, from)
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, To: from})
-	// The promise was requested by a recovery or an earlier incarnation of this node.
+		l.handleOtherPromise(from, m)
 	case m.Kind == Promised && m.Holder != l.Proposer:
+		// The promise was requested by a recovery or an earlier incarnation of this node.
 	case m.Kind == Promised:
 		l.repeatIfLagging(from)
 		l.handlePromised(from, m, now)
@@ -365,34 +214,25 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		l.store.noteRoot(l, from, m)
 		l.removals.eviction.noteCompared(l, from, m.ID)
 	default:
-		if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
-			swept := *m // the response of an acceptor that has deleted the record
-			swept.Record = Record{}
-			swept.IsVote = true
-			m = &swept
-		}
-
-		if m.Kind == Accepted && m.Verdict == Done && from == l.Self {
-			l.store.noteStored(m)
-		}
-
-		if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
-			k.handleResponse(l, from, m, now)
-		} else {
-			l.commits.receive(l, from, m)
-		}
+		l.handleKeyResponse(from, m, now)
 	}
+
 	l.commits.advance(l, now)
 	l.removals.advance(l, now)
 }
 
+// handlePromised counts a promise. With the one that completes a quorum, this node becomes the
+// leader and starts the requests that have been waiting.
 func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
-	l.commits.isRecordReported = l.commits.isRecordReported || m.Record.At != 0
+	if hasCommitRecord := m.Record.At != 0; hasCommitRecord {
+		l.commits.isRecordReported = true
+	}
 	if l.IsLeading || !l.IsQuorum(l.promised) {
 		return
 	}
+
 	l.IsLeading = true
 	l.commits.beginRound(l)
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
@@ -400,15 +240,39 @@ func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// repeatIfLagging repeats the requests that an acceptor may have rejected before it promised the round.
-// If another acceptor is down, they would otherwise wait for the second call of Again. An Accept
-// needs no promise.
+// handleOtherPromise processes the verdict Later, with which an acceptor says that it has not
+// promised this round to this node. m.Last is the round that it has promised instead. In spite of
+// the verdict's name, that may be a later round, the same round or an earlier one.
+func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
+	switch {
+	case m.Last > l.Round:
+		// Another proposer has begun a later round.
+		l.End()
+	case m.Kind == Promised && !l.IsLeading:
+		// Another proposer has picked the same round, and was first at this acceptor.
+		l.End()
+	case m.Kind == Promised:
+		// A quorum has promised the round to this node, so no other can lead in it. The acceptor
+		// has already learned of the round, for example from a record, and will serve it.
+		l.repeatIfLagging(from)
+	default:
+		// The acceptor missed phase 1 and still has an earlier promise.
+		l.lagging = appendUnique(l.lagging, from)
+		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, To: from})
+	}
+}
+
+// repeatIfLagging is called when an acceptor has promised the round. If it has rejected a request
+// for lack of that promise, it receives the outstanding Learns and the Confirm again. Otherwise,
+// with another acceptor down, they would find no quorum until the second call of Resend. Accepts
+// are not repeated, because an acceptor stores them without a promise.
 func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 	i := slices.Index(l.lagging, acceptor)
 	if i < 0 {
 		return
 	}
 	l.lagging = slices.Delete(l.lagging, i, i+1)
+
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		l.keys[name].repeatLearn(l, acceptor)
 	}
@@ -418,51 +282,153 @@ func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 	}
 }
 
-// completeAfterConfirm completes r once a quorum has confirmed that the round is still current. This proves that
-// no later leader had completed a write when r was evaluated, so the result is not stale.
-func (l *Leader) completeAfterConfirm(name string, r *Request) {
-	c := &l.confirms
-	c.next = append(c.next, r)
-	c.nextKeys = append(c.nextKeys, name)
-	l.sendConfirm()
+// handleKeyResponse passes the response to a Learn or an Accept to the sender of that request,
+// which is an active key or the committer.
+func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
+	// A record below a floor has been evicted or flushed, but acceptors delete it only later.
+	// Substitute the response that this acceptor would give after the deletion.
+	if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
+		absent := *m
+		absent.Record = Record{}
+		absent.IsVote = true
+		m = &absent
+	}
+
+	if m.Kind == Accepted && m.Verdict == Done && from == l.Self {
+		l.store.noteStored(m)
+	}
+
+	if k := l.keys[string(m.Key)]; k != nil && k.id == m.ID {
+		k.handleResponse(l, from, m, now)
+	} else {
+		l.commits.receive(l, from, m)
+	}
 }
 
-func (l *Leader) sendConfirm() {
-	c := &l.confirms
-	if c.id != 0 || len(c.next) == 0 {
+// Resend resends each message that has been outstanding since the previous call to the acceptors
+// that have not responded. It also discards cancelled requests, and fails the keys for which no
+// quorum is possible.
+func (l *Leader) Resend() {
+	l.removals.tick()
+	for _, k := range l.keys {
+		k.queue = slices.DeleteFunc(k.queue, isCancelled)
+		l.releaseIfIdle(k)
+	}
+	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals, isCancelled)
+
+	if isInPhase1 := l.Round != 0 && !l.IsLeading; isInPhase1 {
+		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, Except: l.promised})
 		return
 	}
-	l.lastID++
-	c.id = l.lastID
-	c.justSent = true
-	c.responded = c.responded[:0]
-	c.sent, c.next, c.sentKeys, c.nextKeys = c.next, c.sent, c.nextKeys, c.sentKeys
-	c.isHedged = false
-	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, NeedsHedge: true})
-}
 
-func (l *Leader) resendConfirm() {
-	l.send(Send{Message: Message{Kind: Confirm, ID: l.confirms.id}, Except: l.confirms.responded})
-}
-
-func (l *Leader) handleConfirmed(from ring.NodeID, m *Message) {
-	c := &l.confirms
-	if m.ID != c.id || c.id == 0 {
-		return
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		k := l.keys[name]
+		if hasFailed := k.resendIfDue(l); hasFailed {
+			k.failWithoutQuorum(l)
+		}
 	}
-	c.responded = appendUnique(c.responded, from)
-	if !l.IsQuorum(c.responded) {
-		return
+
+	if c := &l.confirms; c.justSent {
+		c.justSent = false
+	} else if c.id != 0 {
+		l.resendConfirm()
 	}
-	l.Done = append(l.Done, c.sent...)
-	c.id = 0
-	c.justSent = false
-	c.sent = emptied(c.sent)
-	c.sentKeys = emptied(c.sentKeys)
-	l.sendConfirm()
+	l.commits.resend(l)
+	l.removals.advance(l, l.commits.now)
 }
 
-// fail fails a request with why, or with an unknown outcome if its writes have been proposed.
+func isCancelled(r *Request) bool { return r.IsGone }
+
+// Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
+func (l *Leader) Drained() {
+	l.Sends = emptied(l.Sends)
+	l.Done = emptied(l.Done)
+}
+
+// Unsent removes and returns the queued requests, which are not part of an outstanding proposal, so
+// that the caller can forward them to another node.
+func (l *Leader) Unsent() (requests []*Request) {
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		k := l.keys[name]
+		requests = append(requests, k.queue...)
+		k.queue = nil
+		l.releaseIfIdle(k)
+	}
+
+	requests = append(requests, l.commits.arrivals...)
+	l.commits.arrivals = nil
+	return append(requests, l.removals.takeWaiting()...)
+}
+
+// Drop fails the pending requests, and discards the cached records, of the keys for which isDropped
+// returns true. The caller uses it for keys whose bucket is no longer linearizable.
+func (l *Leader) Drop(isDropped func(key string) bool, why error) {
+	l.commits.drop(l, isDropped, why)
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		if k := l.keys[name]; isDropped(name) {
+			k.queue = append(k.inFlight, k.queue...)
+			k.inFlight = nil
+			k.failQueue(l, why)
+		}
+	}
+
+	maps.DeleteFunc(l.cache, func(name string, _ cachedKey) bool { return isDropped(name) })
+	l.removals.advance(l, l.commits.now)
+}
+
+// IsBusy reports whether any key or the commit record has pending work, or any request waits for a
+// Confirm or is a removal.
+func (l *Leader) IsBusy() bool {
+	return len(l.keys)+len(l.confirms.sent)+len(l.removals.queue) > 0 || l.commits.isBusy()
+}
+
+// IsAsked reports whether a key has pending work.
+func (l *Leader) IsAsked(key []byte) bool {
+	lock := l.commits.locks[string(key)]
+	return l.keys[string(key)] != nil || (lock != nil && len(lock.queue) > 0)
+}
+
+// Learner returns a request that waits for the record of a key to be learned, or nil.
+func (l *Leader) Learner(key []byte) *Request {
+	k := l.keys[string(key)]
+	if k == nil || k.state != learning {
+		return nil
+	}
+
+	waiting := k.queue
+	if lock := l.commits.locks[string(key)]; lock != nil && len(waiting) == 0 {
+		waiting = lock.queue // the record is being learned for a transaction
+	}
+	if i := slices.IndexFunc(waiting, func(r *Request) bool { return !r.IsGone }); i >= 0 {
+		return waiting[i]
+	}
+	return nil
+}
+
+// Position returns the last position that this round has used, and the highest known purge
+// generation. Together they are a ticket; see [Request.Ticket].
+func (l *Leader) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
+
+func (l *Leader) lastAt() At { return makeAt(l.Round, l.sequence) }
+
+// nextAt returns the position for the next record. A caller that uses it must increment l.sequence.
+func (l *Leader) nextAt() At { return makeAt(l.Round, l.sequence+1) }
+
+// appendVersionNote appends the note for a proposal of version that replaces old; see
+// Leader.AppendNote. A record that is only proposed again keeps its version, and needs no note.
+func (l *Leader) appendVersionNote(
+	dst []byte, version At, old KeyState, requests []*Request,
+) []byte {
+	if l.AppendNote == nil || version == old.Version {
+		return dst
+	}
+	return l.AppendNote(dst, version, old, requests)
+}
+
+func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
+
+// fail completes a request with the error why. If its writes have been proposed, they may still be
+// chosen, so it reports an unknown outcome instead.
 func (l *Leader) fail(r *Request, why error) {
 	r.Err = why
 	if r.IsSent {
@@ -471,15 +437,42 @@ func (l *Leader) fail(r *Request, why error) {
 	l.Done = append(l.Done, r)
 }
 
+// failIfOtherRound fails a request whose ticket does not let it run in this round, and reports
+// whether it has done so.
+func (l *Leader) failIfOtherRound(r *Request) bool {
+	if r.fitsRound(l) {
+		return false
+	}
+	l.fail(r, ErrOtherRound)
+	return true
+}
+
+// failProposedWrites fails the writes among the requests of a proposal whose round has ended. It
+// returns the other requests, which have changed nothing and can be evaluated again.
+func (l *Leader) failProposedWrites(requests []*Request) []*Request {
+	return slices.DeleteFunc(requests, func(r *Request) bool {
+		if r.IsSent {
+			r.Err = ErrRoundEnded
+			l.Done = append(l.Done, r)
+		}
+		return r.IsSent
+	})
+}
+
+// send queues a message, and adds the round and the purge generation to it.
 func (l *Leader) send(s Send) {
 	s.Round = l.Round
 	s.Gen = l.gen
-	s.Except = append([]ring.NodeID(nil), s.Except...) // the lists of acceptors are reused
+	s.Except = append([]ring.NodeID(nil), s.Except...) // a copy, because the lists are reused
 	l.Sends = append(l.Sends, s)
 }
 
-// Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
-func (l *Leader) Drained() { l.Sends, l.Done = emptied(l.Sends), emptied(l.Done) }
+func (l *Leader) clockFault() error {
+	if l.ClockFault == nil {
+		return nil
+	}
+	return l.ClockFault()
+}
 
 // emptied returns an empty slice that reuses the memory of s, unless s is large.
 func emptied[T any](s []T) []T {
@@ -489,6 +482,113 @@ func emptied[T any](s []T) []T {
 	clear(s)
 	return s[:0]
 }
+
+// appendUnique appends id unless nodes already contains it.
+func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
+	if slices.Contains(nodes, id) {
+		return nodes
+	}
+	return append(nodes, id)
+}
+
+// confirmBatch holds requests that change nothing, such as reads and writes whose condition is not
+// met. The leader has evaluated them against records that it knows, but a later leader may have
+// replaced those records. The results are therefore valid only if a quorum confirms afterwards that
+// it has promised no later round. etcd calls this check ReadIndex.
+//
+// One Confirm is outstanding at a time. It proves nothing for a request that was evaluated after it
+// was sent, so such requests wait together for the next Confirm.
+type confirmBatch struct {
+	id                 uint64 // ID of the outstanding Confirm; 0 if there is none
+	justSent           bool   // sent since the last Leader.Resend, so not yet due for a resend
+	isHedged           bool   // Leader.Hedge has sent it to the remaining acceptors
+	responded          []ring.NodeID
+	sent, next         []*Request // requests of the outstanding and of the next Confirm
+	sentKeys, nextKeys []string   // the key of each of those requests, for Leader.requeue
+}
+
+// completeAfterConfirm completes r once a quorum has confirmed that the round is still current.
+// This proves that no later leader had completed a write when r was evaluated, so the result is not
+// stale. name is the key of r, and is unused for a transaction on several keys.
+func (l *Leader) completeAfterConfirm(name string, r *Request) {
+	c := &l.confirms
+	c.next = append(c.next, r)
+	c.nextKeys = append(c.nextKeys, name)
+	l.sendConfirm()
+}
+
+// sendConfirm sends a Confirm for the waiting requests, unless one is outstanding.
+func (l *Leader) sendConfirm() {
+	c := &l.confirms
+	if c.id != 0 || len(c.next) == 0 {
+		return
+	}
+
+	l.lastID++
+	c.id = l.lastID
+	c.justSent = true
+	c.isHedged = false
+	c.responded = c.responded[:0]
+
+	// The lists of sent requests are empty. Swapping reuses their memory for the next Confirm.
+	c.sent, c.next = c.next, c.sent
+	c.sentKeys, c.nextKeys = c.nextKeys, c.sentKeys
+	l.send(Send{Message: Message{Kind: Confirm, ID: c.id}, NeedsHedge: true})
+}
+
+func (l *Leader) resendConfirm() {
+	l.send(Send{Message: Message{Kind: Confirm, ID: l.confirms.id}, Except: l.confirms.responded})
+}
+
+// handleConfirmed counts a response to a Confirm. A quorum completes the requests of that Confirm.
+func (l *Leader) handleConfirmed(from ring.NodeID, m *Message) {
+	c := &l.confirms
+	if m.ID != c.id || c.id == 0 {
+		return
+	}
+	c.responded = appendUnique(c.responded, from)
+	if !l.IsQuorum(c.responded) {
+		return
+	}
+
+	l.Done = append(l.Done, c.sent...)
+	c.id = 0
+	c.justSent = false
+	c.sent = emptied(c.sent)
+	c.sentKeys = emptied(c.sentKeys)
+	l.sendConfirm()
+}
+
+// requeue queues the requests of c again, because their round has ended before it was confirmed.
+// Their results may be stale, so the next round evaluates them again.
+func (l *Leader) requeue(c *confirmBatch) {
+	requests := slices.Concat(c.sent, c.next)
+	for i, name := range slices.Concat(c.sentKeys, c.nextKeys) {
+		r := requests[i]
+		if r.spansKeys {
+			l.commits.arrivals = append(l.commits.arrivals, r)
+			continue
+		}
+		k := l.activate([]byte(name))
+		k.queue = append(k.queue, r)
+	}
+}
+
+// A key is active while it has pending work, and its state is then an activeKey in Leader.keys.
+// When the work is done, the key is released, and its record moves to Leader.cache. The next
+// request for the key then needs no Learn.
+
+// cachedKey is the current record of an idle key. It owns the memory of the value.
+type cachedKey struct {
+	name string // the key in Leader.cache, so that activating it allocates no new string
+	rec  Record
+}
+
+const (
+	maxCacheBytes      = 64 << 10 // total size of the keys and values in Leader.cache
+	maxCacheEntryBytes = 4 << 10  // size of one key and its value
+	cacheEntryOverhead = 160      // memory of an entry, apart from its key and value
+)
 
 // activate returns the state of a key. It creates the state if necessary, from the cache if
 // possible.
@@ -505,10 +605,10 @@ func (l *Leader) activate(name []byte) *activeKey {
 		k = new(activeKey)
 	}
 
-	if c, ok := l.uncache(name); ok {
-		k.name = c.name
+	if cached, ok := l.uncache(name); ok {
+		k.name = cached.name
 		k.state = known
-		k.rec = c.rec
+		k.rec = cached.rec
 	} else {
 		k.name = string(name)
 	}
@@ -520,20 +620,10 @@ func (l *Leader) activate(name []byte) *activeKey {
 	return k
 }
 
-// uncache removes a key from the cache, and returns its entry.
-func (l *Leader) uncache(name []byte) (c cachedKey, ok bool) {
-	if c, ok = l.cache[string(name)]; ok {
-		delete(l.cache, c.name)
-		l.cacheBytes -= len(name) + len(c.rec.Value)
-	}
-	return c, ok
-}
-
 // releaseIfIdle discards the state of a key without pending work and caches its record. It does
 // nothing if k has been released already. The next call of activate may reuse k for another key.
 func (l *Leader) releaseIfIdle(k *activeKey) {
-	isBusy := k.state == learning || k.state == accepting || k.isWantedByTxn
-	if isBusy || len(k.queue) > 0 || l.keys[k.name] != k {
+	if k.isOutstanding() || k.hasWork() || l.keys[k.name] != k {
 		return
 	}
 
@@ -559,12 +649,14 @@ func (l *Leader) cacheRecord(k *activeKey) {
 	if size > maxCacheEntryBytes || l.CacheLimit < 0 {
 		return
 	}
+
 	l.cacheBytes += size
 	isOverLimit := l.CacheLimit > 0 && l.cacheBytes+len(l.cache)*cacheEntryOverhead > l.CacheLimit
 	if l.cacheBytes > maxCacheBytes || isOverLimit || l.cache == nil {
 		l.cache = make(map[string]cachedKey)
 		l.cacheBytes = size
 	}
+
 	rec := k.rec
 	if k.borrowsValue {
 		rec.Value = bytes.Clone(rec.Value)
@@ -572,20 +664,27 @@ func (l *Leader) cacheRecord(k *activeKey) {
 	l.cache[k.name] = cachedKey{k.name, rec}
 }
 
-// nextAt returns the position for the next record. A caller that uses it must increment l.count.
-func (l *Leader) nextAt() At { return makeAt(l.Round, l.sequence+1) }
-
-// appendUnique appends id unless nodes already contains it.
-func appendUnique(nodes []ring.NodeID, id ring.NodeID) []ring.NodeID {
-	if slices.Contains(nodes, id) {
-		return nodes
+// uncache removes a key from the cache, and returns its entry.
+func (l *Leader) uncache(name []byte) (c cachedKey, ok bool) {
+	if c, ok = l.cache[string(name)]; ok {
+		delete(l.cache, c.name)
+		l.cacheBytes -= len(name) + len(c.rec.Value)
 	}
-	return append(nodes, id)
+	return c, ok
 }
 
-func (l *Leader) clockFault() error {
-	if l.ClockFault == nil {
-		return nil
+func (l *Leader) clearCache() {
+	l.cache = nil
+	l.cacheBytes = 0
+}
+
+// NotePromise tells the Leader which round the local acceptor has promised. If that is a later
+// round, there may be a new leader, and NotePromise discards the cached records. A write that is
+// proposed from a cached record would fail with ErrRoundEnded, whereas one that begins with a Learn
+// finds the new leader before it has proposed anything, and can be forwarded. Keys that a
+// transaction has locked keep their records, but only until the commit record is cleared.
+func (l *Leader) NotePromise(promised uint64) {
+	if promised > l.Round {
+		l.clearCache()
 	}
-	return l.ClockFault()
 }

@@ -106,7 +106,7 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 	}
 }
 
-// With the third acceptor down, a read needs both others. It must not wait for Again if one of them
+// With the third acceptor down, a read needs both others. It must not wait for Resend if one of them
 // has missed the promise or a purge.
 func TestLaggingAcceptorIsAskedAgainAtOnce(t *testing.T) {
 	for name, lag := range map[string]func(owners *[2]AcceptorState){

@@ -8,8 +8,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// activeKey is the leader's state for a key with pending work. At most one Learn or Accept is
-// outstanding for a key, and client requests queue behind it.
+// activeKey is the leader's state for a key with pending work. It runs CASPaxos for that key: it
+// learns the current record, evaluates the queued requests against it, and proposes the result.
+//
+//	unknown ── Learn ──▶ learning ── quorum ──▶ known ── Accept ──▶ accepting
+//	                                              ▲                     │
+//	                                              └─────── quorum ──────┘
+//
+// A key whose record is cached starts as known. It returns to unknown when the round ends, or when
+// a Learn or an Accept can find no quorum.
+//
+// At most one Learn or Accept is outstanding for a key, and client requests queue behind it. The
+// whole queue is then evaluated in order, and only the last resulting record is proposed. Many
+// writes of a contended key thus share one round trip.
 type activeKey struct {
 	name      string
 	state     keyState
@@ -29,14 +40,17 @@ type activeKey struct {
 	// resent is set once the message has been sent again. An acceptor that failed to store one copy
 	// of an Accept may still accept the other.
 	resent bool
-	// mayUseReserve is set if next adds no data, and usesReserve once the Accept says so.
+	// mayUseReserve is set if next adds no data, so that an acceptor with a full disk may store it
+	// in its reserved space. usesReserve is set once the Accept asks for that; see diskfull.go.
 	mayUseReserve, usesReserve bool
-	// borrowsValue is set if rec.Value may be part of a request. Caching it would then retain more
-	// memory than the cache accounts for.
+	// borrowsValue is set if rec.Value may be part of a request. Caching it without a copy would
+	// then retain more memory than the cache accounts for.
 	borrowsValue bool
-	// isWantedByTxn is set while a transaction waits for the record; see committer.fetched.
+	// isWantedByTxn is set while a transaction on several keys waits for the record; see
+	// committer.fetched.
 	isWantedByTxn bool
-	// isLocal is set if only the local acceptor has received the outstanding Learn.
+	// isLocal is set if only the local acceptor has received the outstanding Learn; see
+	// ownstore.go.
 	isLocal bool
 }
 
@@ -49,15 +63,21 @@ const (
 	accepting                 // an Accept for next is outstanding
 )
 
+func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWantedByTxn }
+
+// isOutstanding reports whether a Learn or an Accept waits for its quorum.
+func (k *activeKey) isOutstanding() bool { return k.state == learning || k.state == accepting }
+
 // endRound invalidates the state of the key, because another leader may now change it.
 func (k *activeKey) endRound(l *Leader) {
-	k.queue = append(l.failProposedWrites(k.inFlight), k.queue...)
+	unaffected := l.failProposedWrites(k.inFlight)
+	k.queue = append(unaffected, k.queue...)
 	k.inFlight = nil
 	k.isWantedByTxn = false
 	k.state = unknown
 }
 
-// advanceKey calls start, or ends the round if it has too few positions left.
+// advanceKey calls startKey, or ends the round if it has too few positions left.
 func (l *Leader) advanceKey(k *activeKey, now int64) {
 	if l.sequence >= maxRecordsPerRound && k.hasWork() {
 		l.End() // a new round restarts the sequence numbers
@@ -66,13 +86,14 @@ func (l *Leader) advanceKey(k *activeKey, now int64) {
 	l.startKey(k, now)
 }
 
-func (k *activeKey) hasWork() bool { return len(k.queue) > 0 || k.isWantedByTxn }
-
-// startKey starts the next step for a key that has work, unless a message for the key is outstanding.
+// startKey starts the next step for a key that has work, unless a message for the key is
+// outstanding. A new leader starts no key before it has recovered the commit record, which may hold
+// a later state of the key than its register does.
 func (l *Leader) startKey(k *activeKey, now int64) {
 	if !l.IsLeading || l.commits.isRecovering || !k.hasWork() {
 		return
 	}
+
 	switch k.state {
 	case unknown:
 		for _, r := range k.queue {
@@ -80,7 +101,8 @@ func (l *Leader) startKey(k *activeKey, now int64) {
 		}
 		k.fetch(l)
 	case known:
-		k.evaluateQueue(l, true, now)
+		const isChosen = true
+		k.evaluateQueue(l, isChosen, now)
 	}
 }
 
@@ -90,6 +112,7 @@ func (k *activeKey) learn(l *Leader) {
 	k.sendRequest(l)
 }
 
+// beginLearn prepares k to count the responses to a new Learn, which the caller sends.
 func (k *activeKey) beginLearn(l *Leader) {
 	l.lastID++
 	k.state = learning
@@ -124,6 +147,26 @@ func (k *activeKey) sendRequest(l *Leader) {
 	l.send(s)
 }
 
+// resendIfDue is the part of [Leader.Resend] for one key. It resends the outstanding Learn or
+// Accept if that was sent before the previous call. It reports whether so many acceptors have
+// failed that no quorum is possible.
+func (k *activeKey) resendIfDue(l *Leader) (hasFailed bool) {
+	if isRetried := k.retryWithReserve(l); isRetried {
+		return false
+	}
+
+	switch {
+	case k.quorumImpossible(l):
+		return true
+	case k.justSent:
+		k.justSent = false
+	default:
+		k.resent = true
+		k.sendRequest(l)
+	}
+	return false
+}
+
 // repeatLearn sends the outstanding Learn, if there is one, to one acceptor again.
 func (k *activeKey) repeatLearn(l *Leader, to ring.NodeID) {
 	if k.state == learning && (!k.isLocal || to == l.Self) {
@@ -138,7 +181,7 @@ func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now 
 		k.handleLocalResponse(l, m, now)
 
 	case m.Verdict != Done:
-		if k.handleRejection(l, from, m) {
+		if hasFailed := k.handleRejection(l, from, m); hasFailed {
 			k.failWithoutQuorum(l)
 		}
 
@@ -146,64 +189,32 @@ func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now 
 		k.handleLearned(l, from, m)
 		if l.IsQuorum(k.responded) {
 			l.store.gen = max(l.store.gen, k.gen)
-			k.evaluateQueue(l, l.IsQuorum(k.votes), now)
+			isChosen := l.IsQuorum(k.votes)
+			k.evaluateQueue(l, isChosen, now)
 		}
 
 	case m.Kind == Accepted && k.state == accepting:
 		k.responded = appendUnique(k.responded, from)
 		if l.IsQuorum(k.responded) {
-			l.store.noteChosen(l, k)
-			k.rec = k.next
-			k.state = known
-			k.borrowsValue = true
-			l.reportChosen(k.name, &k.rec)
-			l.Done = append(l.Done, k.inFlight...)
-			if k.queue == nil {
-				k.queue = emptied(k.inFlight)
-			}
-			k.inFlight = nil
-			l.advanceKey(k, now)
-			l.releaseIfIdle(k)
+			k.handleChosen(l, now)
 		}
 	}
 }
 
-func (l *Leader) reportChosen(key string, rec *Record) {
-	if l.Chosen != nil {
-		l.Chosen(key, rec)
-	}
-}
-
-// handleRejection processes an unsuccessful response. It reports whether all acceptors have
-// responded and no quorum is possible. If some have not responded yet, Leader.Resend notices
-// instead.
-func (k *activeKey) handleRejection(l *Leader, from ring.NodeID, m *Message) (hasFailed bool) {
-	switch {
-	case m.Verdict == Forgotten && k.state == accepting:
-		l.gen = max(l.gen, m.Gen)
-		accept := Message{Kind: Accept, ID: k.id, Key: []byte(k.name), Record: k.next,
-			UsesReserve: k.usesReserve}
-		l.send(Send{Message: accept, To: from})
-	case m.Verdict == Failed:
-		if len(k.failed) == 0 || k.cause == nil {
-			k.cause = l.Failure
-		}
-		k.failed = appendUnique(k.failed, from)
-		isLast := len(k.responded)+len(k.failed) >= len(l.Owners())
-		return k.quorumImpossible(l) && isLast && !k.retryWithReserve(l)
-	}
-	return false
-}
-
-// handleLearned counts a response to a Learn. All counted responses must have the same purge
-// generation. Otherwise a delayed response with a deleted value could outrank the empty response of
-// an acceptor that has since purged the tombstone, and the value would be resurrected.
+// handleLearned counts a response to a Learn. It keeps the latest record in k.rec, and the
+// acceptors that have voted for that record in k.votes.
+//
+// All counted responses must have the same purge generation. Otherwise a delayed response with a
+// deleted value could outrank the empty response of an acceptor that has since purged the
+// tombstone, and the value would be resurrected. An acceptor adopts the generation of a Learn, so
+// the leader repeats the Learn to those that are behind.
 func (k *activeKey) handleLearned(l *Leader, from ring.NodeID, m *Message) {
 	switch {
 	case m.Gen < k.gen:
-		k.repeatLearn(l, from) // which raises its generation
+		k.repeatLearn(l, from)
 		return
 	case m.Gen > k.gen:
+		// The responses that were counted so far are behind, so counting starts over.
 		l.gen = max(l.gen, m.Gen)
 		for _, earlier := range k.responded {
 			k.repeatLearn(l, earlier)
@@ -217,19 +228,20 @@ func (k *activeKey) handleLearned(l *Leader, from ring.NodeID, m *Message) {
 	k.responded = appendUnique(k.responded, from)
 	if m.Record.At > k.rec.At {
 		k.rec = m.Record
-		k.votes = k.votes[:0]
 		k.rec.Value = bytes.Clone(m.Record.Value)
+		k.votes = k.votes[:0]
 	}
-
 	if m.Record.At == k.rec.At && m.IsVote {
 		k.votes = appendUnique(k.votes, from)
 	}
 }
 
-// evaluateQueue evaluates all queued requests in order, starting from k.rec, and proposes the result as
-// one record. isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader
-// may have left it on a minority, where a later read could miss it. It is therefore proposed again
-// before any client sees it.
+// evaluateQueue evaluates all queued requests in order, starting from k.rec, and proposes the
+// result as one record. If there is nothing to propose, the requests need at most a Confirm.
+//
+// isChosen reports whether k.rec is known to be chosen. If it is not, an earlier leader may have
+// left it on a minority, where a later read could miss it. It is therefore proposed again before
+// any client sees it.
 func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 	k.state = known
 	next := k.rec
@@ -244,52 +256,72 @@ func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 		l.sequence++
 	}
 
-	queue := slices.DeleteFunc(k.queue, func(r *Request) bool {
-		return r.IsGone || l.failIfOtherRound(r)
+	requests := slices.DeleteFunc(k.queue, func(r *Request) bool {
+		if r.IsGone {
+			return true
+		}
+		return l.failIfOtherRound(r)
 	})
 	k.queue = nil
 
 	needsFence := false
-	for _, r := range queue {
-		if r.IsFence {
-			r.Fenced = l.stateOf(&k.rec)
-			r.FencedCommit = l.commits.version
-			r.MayBeRemoved = At(l.removals.floors.LastRemoved([]byte(k.name))) > r.Ticket
+	for _, r := range requests {
+		switch {
+		case r.IsFence:
+			// A fence needs a record that was chosen in this round, because that outranks every
+			// proposal that an earlier round has left on a minority.
+			k.setFenceResult(l, r)
 			needsFence = k.rec.At.Round() != l.Round
-			continue
-		}
-
-		if r.step != nil {
+		case r.step != nil:
 			next = r.step.apply(l, next)
-			continue
+		default:
+			l.evaluateRequest(r, &next, now)
 		}
-
-		r.prepare(l, now)
-		made := r.apply(next, l.nextAt(), l.Round)
-		if made.At == next.At {
-			continue
-		}
-
-		r.addsData = !made.Deleted && addsData(&next, made.Value, r.isConditional())
-		if l.refuseIfFull(r) {
-			continue
-		}
-
-		l.sequence++
-		r.IsSent = true
-		next = made
 	}
 
-	if next.At != k.rec.At || !isChosen || needsFence {
-		if next.At == k.rec.At {
+	isChanged := next.At != k.rec.At
+	if isChanged || !isChosen || needsFence {
+		if !isChanged {
 			next = l.reproposal(next)
 		}
-		k.notes = l.appendVersionNote(k.notes[:0], next.Version, l.stateOf(&k.rec), queue)
-		k.propose(l, next, queue)
+		k.notes = l.appendVersionNote(k.notes[:0], next.Version, l.stateOf(&k.rec), requests)
+		k.propose(l, next, requests)
+		return
+	}
+	k.completeUnchanged(l, requests)
+}
+
+// evaluateRequest evaluates a read or a write against rec, and sets the result of r. If r changes
+// the key, evaluateRequest replaces rec with the new record, which the caller must propose.
+func (l *Leader) evaluateRequest(r *Request, rec *Record, now int64) {
+	r.prepare(l, now)
+	written := r.apply(*rec, l.nextAt(), l.Round)
+	if written.At == rec.At {
+		return // a read, or a write that changes nothing
+	}
+
+	r.addsData = !written.Deleted && addsData(rec, written.Value, r.isConditional())
+	if isRefused := l.refuseIfFull(r); isRefused {
 		return
 	}
 
-	for _, r := range queue {
+	l.sequence++
+	r.IsSent = true
+	*rec = written
+}
+
+// setFenceResult sets the result of a fence; see Request.IsFence.
+func (k *activeKey) setFenceResult(l *Leader, r *Request) {
+	r.Fenced = l.stateOf(&k.rec)
+	r.FencedCommit = l.commits.version
+	r.MayBeRemoved = At(l.removals.floors.LastRemoved([]byte(k.name))) > r.Ticket
+}
+
+// completeUnchanged completes requests that have left the chosen record k.rec as it is. Their
+// results are valid only if the round was still current after they arrived. The responses to a
+// Learn prove that for the requests that preceded it. The others need a Confirm.
+func (k *activeKey) completeUnchanged(l *Leader, requests []*Request) {
+	for _, r := range requests {
 		if r.precedesLearn {
 			l.Done = append(l.Done, r)
 		} else {
@@ -297,19 +329,20 @@ func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 		}
 	}
 
-	k.queue = emptied(queue)
+	k.queue = emptied(requests)
 	if k.isWantedByTxn {
 		l.commits.fetched(k, nil)
 	}
 	l.releaseIfIdle(k)
 }
 
-// reproposal gives a record a position in this round. It keeps its version.
+// reproposal gives a record a position in this round, so that it can be proposed again. It keeps
+// its version. The absence of a record is proposed as a new tombstone.
 func (l *Leader) reproposal(r Record) Record {
 	isAbsent := r.At == 0
 	r.At = l.nextAt()
 	l.sequence++
-	if isAbsent { // the absence of a record is proposed as a tombstone
+	if isAbsent {
 		r.Version = r.At
 		r.Deleted = true
 	}
@@ -323,19 +356,80 @@ func (k *activeKey) propose(l *Leader, next Record, requests []*Request) {
 	k.id = l.lastID
 	k.next = next
 	k.inFlight = requests
+
 	k.responded = k.responded[:0]
 	k.failed = nil
 	k.justSent = true
 	k.resent = false
+
+	// A full acceptor stores tombstones anyway, so only a value can need its reserve.
 	k.mayUseReserve = !next.Deleted && !anyAddsData(requests)
 	k.usesReserve = false
 	k.sendRequest(l)
 }
 
+// handleChosen completes the requests of a proposal that a quorum has accepted, and continues with
+// those that have queued behind it.
+func (k *activeKey) handleChosen(l *Leader, now int64) {
+	l.store.noteChosen(l, k)
+	k.rec = k.next
+	k.state = known
+	k.borrowsValue = true
+	l.reportChosen(k.name, &k.rec)
+
+	l.Done = append(l.Done, k.inFlight...)
+	if k.queue == nil {
+		k.queue = emptied(k.inFlight) // reuse the memory
+	}
+	k.inFlight = nil
+
+	l.advanceKey(k, now)
+	l.releaseIfIdle(k)
+}
+
+func (l *Leader) reportChosen(key string, rec *Record) {
+	if l.Chosen != nil {
+		l.Chosen(key, rec)
+	}
+}
+
+// handleRejection processes an unsuccessful response. It reports whether all acceptors have
+// responded and no quorum is possible. If some have not responded yet, Leader.Resend notices
+// instead.
+func (k *activeKey) handleRejection(l *Leader, from ring.NodeID, m *Message) (hasFailed bool) {
+	switch {
+	case m.Verdict == Forgotten && k.state == accepting:
+		// The Accept had an old purge generation, so the acceptor could not tell it from one that
+		// was delayed past a purge. Send it again with the acceptor's generation.
+		l.gen = max(l.gen, m.Gen)
+		accept := Message{Kind: Accept, ID: k.id, Key: []byte(k.name), Record: k.next,
+			UsesReserve: k.usesReserve}
+		l.send(Send{Message: accept, To: from})
+
+	case m.Verdict == Failed:
+		// If this is the first failure, k.cause still belongs to an earlier message.
+		if len(k.failed) == 0 || k.cause == nil {
+			k.cause = l.Failure
+		}
+		k.failed = appendUnique(k.failed, from)
+
+		isLastResponse := len(k.responded)+len(k.failed) >= len(l.Owners())
+		if k.quorumImpossible(l) && isLastResponse {
+			isRetried := k.retryWithReserve(l)
+			return !isRetried
+		}
+	}
+	return false
+}
+
 // quorumImpossible reports whether so many acceptors have failed that the rest are not a quorum.
 func (k *activeKey) quorumImpossible(l *Leader) bool {
-	failed := func(id ring.NodeID) bool { return slices.Contains(k.failed, id) }
-	return len(k.failed) > 0 && !l.IsQuorum(slices.DeleteFunc(slices.Clone(l.Owners()), failed))
+	if len(k.failed) == 0 {
+		return false
+	}
+	hasFailed := func(id ring.NodeID) bool { return slices.Contains(k.failed, id) }
+	remaining := slices.DeleteFunc(slices.Clone(l.Owners()), hasFailed)
+	return !l.IsQuorum(remaining)
 }
 
 // failure returns the reason why a quorum is impossible.
@@ -357,27 +451,32 @@ func (k *activeKey) isRefusedByAll(l *Leader) bool {
 func (k *activeKey) failWithoutQuorum(l *Leader) {
 	why := k.failure(l)
 	if k.state == accepting && k.isRefusedByAll(l) {
+		// No acceptor has the record, so the outcome is known: the writes have had no effect.
 		for _, r := range k.inFlight {
 			r.IsSent = false
 		}
 	}
+
 	k.queue = append(k.inFlight, k.queue...)
 	k.inFlight = nil
 	k.failQueue(l, why)
 }
 
-// failQueue fails all queued requests with why, or with an unknown outcome if their writes have been
-// proposed, and invalidates the state of the key.
+// failQueue fails all queued requests with why, or with an unknown outcome if their writes have
+// been proposed, and invalidates the state of the key.
 func (k *activeKey) failQueue(l *Leader, why error) {
 	if k.state == accepting {
+		// The local acceptor may have stored the proposal although it was not chosen.
 		l.store.markOutdated(l, k.name, 0)
 	}
+
 	for _, r := range k.queue {
 		l.fail(r, why)
 	}
 	if k.isWantedByTxn {
 		l.commits.fetched(k, why)
 	}
+
 	k.queue = nil
 	k.state = unknown
 	l.releaseIfIdle(k)

@@ -81,24 +81,29 @@ func (m *Message) AppendTo(dst []byte) []byte {
 	}
 
 	// Encode the object in place and then insert its length, which avoids a temporary buffer.
-	at := len(dst)
+	start := len(dst)
 	dst = m.Record.Object().AppendTo(dst)
 	var length [binary.MaxVarintLen64]byte
-	return slices.Insert(dst, at, binary.AppendUvarint(length[:0], uint64(len(dst)-at))...)
+	return slices.Insert(dst, start, binary.AppendUvarint(length[:0], uint64(len(dst)-start))...)
 }
 
 // DecodeMessage decodes the output of [Message.AppendTo]. Key and Record.Value alias b.
 func DecodeMessage(b []byte) (m Message, err error) {
 	d := fields.Decoder{Rest: b}
-	m.Kind, m.Verdict = Kind(d.Byte()), Verdict(d.Byte())
+	m.Kind = Kind(d.Byte())
+	m.Verdict = Verdict(d.Byte())
 	vote := d.Byte()
 	m.IsVote = vote == 1 && m.Kind != Accept
 	m.UsesReserve = vote == 1 && m.Kind == Accept
-	m.Round, m.ID = d.Uvarint(), d.Uvarint()
+
+	m.Round = d.Uvarint()
+	m.ID = d.Uvarint()
 	m.Holder = version.Actor(d.Fixed64())
-	m.Gen, m.Last = d.Uvarint(), d.Uvarint()
+	m.Gen = d.Uvarint()
+	m.Last = d.Uvarint()
 	if m.Kind == Compared {
-		m.Root, m.Copied = d.Uvarint(), d.Uvarint()
+		m.Root = d.Uvarint()
+		m.Copied = d.Uvarint()
 	}
 
 	m.Key = d.Field()

@@ -9,20 +9,24 @@ import (
 	"kvd/replication/ring"
 )
 
-// ownStore decides when a leader may learn a record from its own acceptor alone. Its state is valid
-// for one round.
+// ownStore decides when a leader may learn a record from its own acceptor alone, which saves asking
+// the others. That is safe if a Learn of a quorum would find the same record. Three things could
+// make the results differ:
 //
 // Records of earlier rounds: once an acceptor has promised the round, it casts no further vote in
-// an earlier one. If a quorum has reported the same Merkle root as the local acceptor since then,
-// a Learn would have found the local record on all of them. The store is then complete. The local
-// record is known to be chosen, unless one of these acceptors may have received it through repair.
+// an earlier one. The leader asks the acceptors for their Merkle roots with a Compare. If a quorum
+// has reported the same root as the local acceptor since it promised, a Learn would have found the
+// local record on all of them. The store is then called complete. The local record is known to be
+// chosen, unless one of these acceptors may have received it through repair.
 //
 // Records of this round: the leader has proposed them all. It remembers each key whose last
 // proposal has failed, or was chosen without the local acceptor, and asks a quorum for that key.
 //
-// A purge removes only tombstones that every owner has. But its generation becomes the revision of
-// absent keys, so a quorum must know it before a client does. A restart, a lost disk or a change of
-// the owners ends the round.
+// Purges: a purge removes only tombstones that every owner has. But its generation becomes the
+// revision of absent keys, so a quorum must know it before a client does.
+//
+// The state of an ownStore is valid for one round. A restart, a lost disk or a change of the owners
+// ends the round.
 type ownStore struct {
 	proof  storeProof
 	copied uint64 // highest AcceptorState.Copied of the acceptors in any proof
@@ -67,7 +71,7 @@ func (s *ownStore) hasFailed(name string) bool {
 	return isOutdated && id == 0
 }
 
-// hasFailedIn reports whether that may be so for any key of a scope.
+// hasFailedIn reports whether the last proposal may have failed for any key of a scope.
 func (s *ownStore) hasFailedIn(scope *floor.Scope) bool {
 	for name := range s.outdated {
 		if s.hasFailed(name) && scope.Contains([]byte(name)) {
@@ -82,11 +86,15 @@ func (s *ownStore) isChosen(m *Message) bool {
 	return m.IsVote && (m.Record.At == 0 || m.Record.At.Round() > s.copied)
 }
 
-// isCompareDue implements an exponential backoff that is counted in Learns, so that it needs no
-// clock and an idle partition sends nothing.
+// isCompareDue reports whether the current Learn should be accompanied by a Compare. It implements
+// an exponential backoff that is counted in Learns, so that it needs no clock and an idle partition
+// sends nothing.
 func (s *ownStore) isCompareDue() bool {
-	return !s.proof.isComplete && !s.isAbandoned &&
-		(bits.OnesCount64(s.learns) == 1 || s.learns%maxCompareInterval == 0)
+	if s.proof.isComplete || s.isAbandoned {
+		return false
+	}
+	isPowerOfTwo := bits.OnesCount64(s.learns) == 1
+	return isPowerOfTwo || s.learns%maxCompareInterval == 0
 }
 
 // noteRoot processes the response to a Compare. The responses to different Compares may be
@@ -142,6 +150,9 @@ func (s *ownStore) markCurrent(name string) {
 	}
 }
 
+// markOutdated adds a key to s.outdated, which describes id. If that map grows too large, the
+// leader stops reading its own store: until the next proof if dropping the chosen proposals frees
+// enough memory, and otherwise for the rest of the round.
 func (s *ownStore) markOutdated(l *Leader, name string, id uint64) {
 	if s.isAbandoned {
 		return
@@ -199,11 +210,15 @@ func (k *activeKey) isLearningLocally() bool { return k.state == learning && k.i
 
 // handleLocalResponse processes the response to a Learn that only the local acceptor has received.
 func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
+	// If the local acceptor knows of a purge that no quorum has reported, a Learn of all acceptors
+	// must spread the new generation first.
 	if m.Gen > l.store.gen {
 		l.gen = max(l.gen, m.Gen)
 		k.learn(l)
 		return
 	}
+
+	// If the response does not suffice, it counts as the first one of an ordinary Learn.
 	if m.Verdict != Done || !l.store.isChosen(m) {
 		k.learnFromOthers(l)
 		k.handleResponse(l, l.Self, m, now)
@@ -214,7 +229,8 @@ func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 	for _, r := range k.queue {
 		r.precedesLearn = false // one acceptor cannot confirm the round
 	}
-	k.evaluateQueue(l, true, now)
+	const isChosen = true
+	k.evaluateQueue(l, isChosen, now)
 }
 
 // learnFromOthers extends a local Learn to all acceptors.
@@ -228,21 +244,25 @@ func (k *activeKey) learnFromOthers(l *Leader) {
 // ID is at most upTo. It returns the highest ID of any later such message, or 0.
 func (l *Leader) Hedge(upTo uint64) (later uint64) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
-		switch k := l.keys[name]; {
-		case !k.isLearningLocally():
-		case k.id <= upTo:
+		k := l.keys[name]
+		if !k.isLearningLocally() {
+			continue
+		}
+		if k.id <= upTo {
 			k.learnFromOthers(l)
-		default:
+		} else {
 			later = max(later, k.id)
 		}
 	}
 
-	switch c := &l.confirms; {
-	case c.id == 0 || c.isHedged:
-	case c.id <= upTo:
+	c := &l.confirms
+	if c.id == 0 || c.isHedged {
+		return later
+	}
+	if c.id <= upTo {
 		c.isHedged = true
 		l.resendConfirm()
-	default:
+	} else {
 		later = max(later, c.id)
 	}
 	return later

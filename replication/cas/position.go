@@ -16,7 +16,9 @@ const sequenceBits = 24
 func (a At) Round() uint64 { return uint64(a) >> sequenceBits }
 
 // String formats the position as "round.sequence".
-func (a At) String() string { return fmt.Sprintf("%d.%d", a.Round(), uint64(a)&(1<<sequenceBits-1)) }
+func (a At) String() string {
+	return fmt.Sprintf("%d.%d", a.Round(), uint64(a)&(1<<sequenceBits-1))
+}
 
 // EndOf returns the last position in a round.
 func EndOf(round uint64) At { return makeAt(round, 1<<sequenceBits-1) }

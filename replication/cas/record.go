@@ -16,8 +16,10 @@ type Record struct {
 // Exists reports whether the key has a value.
 func (r *Record) Exists() bool { return r.At != 0 && !r.Deleted }
 
-// Revision identifies the state of a key, including each period of absence. A tombstone has the
-// version of its deletion. Purging it raises the generation, which then takes its place.
+// Revision identifies the state of a key. Unlike a version, it also distinguishes each period of
+// absence, so that a client can detect that a key was created and deleted again. A tombstone has
+// the version of its deletion. Purging it raises the generation, which then takes its place. The
+// two highest bits keep these three kinds of number apart.
 func (r *Record) Revision(generation uint64) uint64 {
 	const absent, unrecorded = 1 << 63, 1 << 62
 	switch {
@@ -67,6 +69,7 @@ func RecordOf(o version.Object) (r Record, ok bool) {
 		o.Siblings[0].Dot != o.Clock[0] || o.Siblings[0].Emptied {
 		return Record{}, false
 	}
+
 	s := &o.Siblings[0]
 	return Record{At: At(s.Dot.Seq), Version: At(s.Stamp), Deleted: s.Tombstone, Value: s.Value,
 		Expires: s.Expires, HidesExpiry: s.HidesExpiry}, true

@@ -14,7 +14,7 @@ import (
 //     rounds.
 //   - It copies all records from the owners that [Cover.Sources] returns.
 //
-// The first step must come first. Otherwise an earlier leader could form a majority from a vote
+// The order matters. Otherwise an earlier leader could form a majority from a vote
 // that this acceptor cast before the loss and a vote that another owner casts after its records
 // were copied. The chosen record would then be stored on less than a majority.
 type Cover struct {
@@ -46,9 +46,9 @@ func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
 func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring.NodeID) bool) (
 	from []ring.NodeID, keepsOwn, ok bool,
 ) {
-	voting := 0
-	closed := 0
-	remaining := 0
+	remaining := 0 // other owners that have not been declared dead
+	closed := 0    // those of them that have closed the round
+	voting := 0    // those that have closed it as voting acceptors
 	for _, id := range owners {
 		if id == self || isLost(id) {
 			continue
@@ -62,8 +62,9 @@ func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring
 		}
 	}
 
+	needed := len(owners) - len(owners)/2 // so many owners intersect every majority
 	switch {
-	case voting > 0 && voting >= min(len(owners)-len(owners)/2, remaining):
+	case voting > 0 && voting >= min(needed, remaining):
 		return c.voting, false, true
 	case closed == remaining:
 		return slices.Concat(c.voting, c.nonVoting), true, true

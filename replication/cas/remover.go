@@ -8,9 +8,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// remover executes the evictions and flushes of a [Leader], one at a time. Package floor describes
-// the protocol. As in the committer, events only record what has happened, and advance takes the
-// steps.
+// remover executes the evictions and flushes of a [Leader], one at a time. Both remove many keys at
+// once by raising a floor: a position, stored in the commit record, at or below which the records
+// of those keys count as deleted. Package floor describes the protocol.
+//
+// A removal passes through the values of removalPhase in order. A flush has no survivors, and skips
+// preparing. An eviction that uses tombstones instead of a floor is complete after preparing.
+//
+// As in the committer, events only record what has happened, and advance takes the steps.
 type remover struct {
 	floors floor.Set  // the last that are known to be chosen; current once a round serves requests
 	queue  []*Request // the first is in progress, unless the phase is idle
@@ -21,10 +26,10 @@ type remover struct {
 type removal struct {
 	phase    removalPhase
 	eviction eviction
-	proposed floor.Set
-	blocked  []blockedRequest
-	ticks    int   // calls of Leader.Resend while draining
-	err      error // why the removal cannot continue
+	proposed floor.Set        // the floors of the commit record in the phase raising
+	blocked  []blockedRequest // requests that have arrived while draining or raising
+	ticks    int              // calls of Leader.Resend while draining
+	err      error            // why the removal cannot continue
 }
 
 type removalPhase uint8
@@ -36,7 +41,7 @@ const (
 	raising                 // a commit record with the proposed floors is outstanding
 	raised                  // that record has been chosen
 	announcing              // a commit record that tells the replicas so is outstanding
-	announced
+	announced               // nothing remains to be done
 )
 
 // blockedRequest holds the arguments of a call of Leader.Add.
@@ -51,7 +56,7 @@ const maxDrainTicks = 5
 var errUnsettled = fmt.Errorf("%w: earlier writes of the partition have not been completed",
 	wire.ErrOverloaded)
 
-// add takes a removal, or a request that must wait for one, and reports whether it has.
+// add queues a removal, or a request that must wait for one, and reports whether it has done so.
 func (m *remover) add(l *Leader, name []byte, r *Request) bool {
 	switch {
 	case r.Removal != nil:
@@ -67,17 +72,25 @@ func (m *remover) add(l *Leader, name []byte, r *Request) bool {
 
 // advance takes all steps that are possible. Each of them may end the round.
 func (m *remover) advance(l *Leader, now int64) {
-	for len(m.queue) > 0 && l.IsLeading && !l.commits.isRecovering && m.step(l, now) {
+	for len(m.queue) > 0 && l.IsLeading && !l.commits.isRecovering {
+		if hasProgressed := m.step(l, now); !hasProgressed {
+			return
+		}
 		l.commits.advance(l, now)
 	}
 }
 
-// step reports whether it has made progress.
+// step takes the next step of the first removal, and reports whether it has made progress.
 func (m *remover) step(l *Leader, now int64) bool {
-	switch r := m.queue[0]; {
+	r := m.queue[0]
+	isWithdrawn := r.IsGone && m.phase < raising // a proposed floor cannot be withdrawn
+
+	switch {
 	case m.phase == raising && m.err != nil:
+		// A minority may have stored the floor, and the next leader may still find it. This leader
+		// cannot tell whether the keys are removed, so it must not serve them.
 		l.End()
-	case m.phase == announced || m.err != nil || (r.IsGone && m.phase < raising):
+	case m.phase == announced || m.err != nil || isWithdrawn:
 		m.finish(l, now)
 	case m.phase == idle:
 		m.begin(l, r.Removal)
@@ -96,6 +109,7 @@ func (m *remover) step(l *Leader, now int64) bool {
 	return true
 }
 
+// begin selects the first phase of a removal.
 func (m *remover) begin(l *Leader, r *floor.Removal) {
 	mayRaise := !r.NeedsTombstones && m.floors.HasRoomFor(r.Scope)
 	switch {
@@ -104,15 +118,18 @@ func (m *remover) begin(l *Leader, r *floor.Removal) {
 	case r.IsFlush:
 		m.phase = draining
 	case m.floors.Includes(r.Floor):
-		m.phase = announced
+		m.phase = announced // an earlier floor has removed these records already
 	case mayRaise && l.store.isAbandoned:
-		l.End() // only the floor of a later round covers all proposals that have failed
+		// The leader has lost track of which proposals have failed. Only the floor of a later round
+		// covers all of them.
+		l.End()
 	default:
 		m.phase = preparing
 		m.eviction = eviction{request: r, usesFloor: mayRaise}
 	}
 }
 
+// prepare advances the eviction, and reports whether it has made progress.
 func (m *remover) prepare(l *Leader, now int64) bool {
 	switch e := &m.eviction; {
 	case e.err != nil:
@@ -127,8 +144,12 @@ func (m *remover) prepare(l *Leader, now int64) bool {
 	return true
 }
 
-// drain proposes the floor as soon as nothing else is in progress.
+// drain proposes the floor as soon as nothing else is in progress, and reports whether it has made
+// progress.
 func (m *remover) drain(l *Leader, r *Request) bool {
+	// Another commit record must come first in two cases. The first record of a partition must have
+	// no floor, just as it must have no writes; see committer.step. And the committer stays busy
+	// until a record has released its keys.
 	c := &l.commits
 	needsRecord := !c.isRecordChosen || c.isClearable()
 	switch {
@@ -141,11 +162,14 @@ func (m *remover) drain(l *Leader, r *Request) bool {
 		return false
 	}
 
+	// A flush covers every position that has been used. An eviction uses the floor of its survey.
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
 	next.Removed = next.At
 	if !next.IsFlush {
 		if l.store.hasFailedIn(&next.Scope) {
-			m.err = errUnsettled // the next eviction supersedes those proposals
+			// A failed proposal could bring a value back from a minority. The next eviction
+			// supersedes it.
+			m.err = errUnsettled
 			return true
 		}
 		next = m.eviction.survey.Floor
@@ -182,8 +206,7 @@ func (m *remover) committed(l *Leader) {
 	case raising:
 		m.phase = raised
 		m.adopt(m.proposed)
-		l.cache = nil
-		l.cacheBytes = 0
+		l.clearCache() // the floor may cover cached records
 	case announcing:
 		m.phase = announced
 	}
@@ -208,12 +231,14 @@ func (m *remover) finish(l *Leader, now int64) {
 	m.reset(l, now)
 }
 
+// reset returns to the phase idle.
 func (m *remover) reset(l *Leader, now int64) {
 	m.eviction.cancel()
 	m.removal = removal{blocked: m.blocked}
 	m.unblock(l, now)
 }
 
+// unblock queues the requests that the removal has blocked.
 func (m *remover) unblock(l *Leader, now int64) {
 	blocked := m.blocked
 	m.blocked = nil
@@ -241,13 +266,13 @@ func (m *remover) takeWaiting() (waiting []*Request) {
 	return waiting
 }
 
-// tick is the remover's part of [Leader.Again].
+// tick is the remover's part of [Leader.Resend].
 func (m *remover) tick() {
 	switch m.phase {
 	case idle:
 		m.queue = slices.DeleteFunc(m.queue, func(r *Request) bool { return r.IsGone })
 	case preparing:
-		m.eviction.compareID = 0 // it may have been lost
+		m.eviction.compareID = 0 // the Compare may have been lost, so allow another
 	case draining:
 		m.ticks++
 		if m.ticks > maxDrainTicks {

@@ -12,13 +12,13 @@ import (
 
 // pairOfAcceptors responds to the messages of a Leader about one key.
 type pairOfAcceptors struct {
-	lead    Leader
-	pledges [2]AcceptorState
-	records [2]Record
+	lead      Leader
+	acceptors [2]AcceptorState
+	records   [2]Record
 }
 
 func newPairOfAcceptors() *pairOfAcceptors {
-	p := &pairOfAcceptors{pledges: [2]AcceptorState{{Whole: true}, {Whole: true}},
+	p := &pairOfAcceptors{acceptors: [2]AcceptorState{{Whole: true}, {Whole: true}},
 		lead: Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}}
 	p.lead.Begin(0)
 	p.settle()
@@ -27,7 +27,7 @@ func newPairOfAcceptors() *pairOfAcceptors {
 
 func (p *pairOfAcceptors) respond(i int, m *Message) {
 	var response Message
-	response, p.records[i], _ = p.pledges[i].Respond(m, p.records[i])
+	response, p.records[i], _ = p.acceptors[i].Respond(m, p.records[i])
 	p.lead.Receive(names[i], &response, 0)
 }
 

@@ -54,17 +54,18 @@ var errReadsTooLarge = fmt.Errorf("%w: the values that it reads exceed %d bytes;
 // be applied. Otherwise it sets r.Err. recordOf must not return an expired value.
 func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool {
 	t := r.Txn
-	size := int64(0)
+
 	// Discard the result of an evaluation in an earlier round.
 	r.Err = nil
 	t.Result.Reads = nil
 	t.Result.Writes = nil
+
+	size := int64(0)
 	for _, key := range t.Reads {
 		rec := recordOf(key)
 		t.Result.Reads = append(t.Result.Reads, rec.state(r.Generation, r.ShowsExpiry))
 		size += int64(len(rec.Value))
 	}
-
 	if size > maxReadBytes {
 		r.Err = errReadsTooLarge
 		return false
@@ -75,6 +76,8 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 			r.Err = wire.ErrFuture
 			return false
 		}
+
+		// A check has the same meaning as the condition of a single-key write.
 		rec := recordOf(c.Key)
 		state := rec.state(r.Generation, r.ShowsExpiry)
 		probe := Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At},

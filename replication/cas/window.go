@@ -5,19 +5,21 @@ package cas
 // once, a busy acceptor would receive the resent copies faster than it could respond.
 const maxWindow = 128
 
-// window limits the number of keys for which a message is outstanding.
+// window limits the number of keys for which a message is outstanding. It is a semaphore with
+// maxWindow places and a queue.
 type window struct {
 	open    int        // keys with an outstanding message
 	waiting []*keyLock // keys that wait for a place, in order
 }
 
-// windowSlot is the state of one key in a window.
+// windowSlot is the state of one key in a window: it has a place, or it is in window.waiting.
 type windowSlot struct{ isOpen, isWaiting bool }
 
 // enter reports whether a message for k may be sent now. Otherwise next returns k later.
 func (w *window) enter(k *keyLock, s *windowSlot) bool {
 	switch {
 	case s.isOpen:
+		// The key has a place already.
 	case w.open < maxWindow:
 		w.open++
 		s.isOpen = true
