@@ -111,14 +111,20 @@ func (c *Change) checkFields() error {
 	hasToken := !c.Token.IsZero()
 	switch c.Do {
 	case AddUsers, RemoveUser, GrantRights, RevokeRights, RotateToken, Enable, Disable, Reset:
+		// The action is known.
 	default:
 		return refuse("unknown change of users %.40q", c.Do)
 	}
 
 	needsName := c.Do != AddUsers && c.Do != Enable && c.Do != Disable && c.Do != Reset
-	if (c.Do != Reset && len(c.Users) > 0 != (c.Do == AddUsers)) || (c.Name != "" && !needsName) ||
-		hasRights != (c.Do == GrantRights || c.Do == RevokeRights) ||
-		hasToken != (c.Do == RotateToken) || (c.Overlap != 0 && !hasToken) {
+	hasUsers := len(c.Users) > 0
+	usersFit := c.Do == Reset || hasUsers == (c.Do == AddUsers)
+	nameFits := c.Name == "" || needsName
+	rightsFit := hasRights == (c.Do == GrantRights || c.Do == RevokeRights)
+	tokenFits := hasToken == (c.Do == RotateToken)
+	overlapFits := c.Overlap == 0 || hasToken
+	argumentsFit := usersFit && nameFits && rightsFit && tokenFits && overlapFits
+	if !argumentsFit {
 		return refuse("the change %q lacks an argument, or has one that does not apply", c.Do)
 	}
 	if c.Overlap < 0 || c.Overlap > MaxOverlap {
@@ -130,6 +136,8 @@ func (c *Change) checkFields() error {
 	return nil
 }
 
+// add adds users to p. It skips a user who is identical in before, so that the change can be
+// repeated.
 func (p *Policy) add(before *Policy, users []NewUser) error {
 	for _, n := range users {
 		if err := CheckName(n.Name); err != nil {
@@ -161,8 +169,8 @@ func (p *Policy) changeUser(c *Change) (err error) {
 	}
 
 	old := p.users[i]
-	if isDemoted := c.Do == RemoveUser || (c.Do == RevokeRights && c.Admin); isDemoted &&
-		old.isAdmin && p.enabled && p.Admins() == 1 {
+	isDemoted := c.Do == RemoveUser || (c.Do == RevokeRights && c.Admin)
+	if isDemoted && old.isAdmin && p.enabled && p.Admins() == 1 {
 		return refuse("user %q is the last administrator; add another one first, or run "+
 			"`kvd auth disable`", c.Name)
 	}

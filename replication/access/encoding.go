@@ -84,7 +84,8 @@ func DecodePolicy(b []byte) (*Policy, error) {
 	}
 
 	p := &Policy{version: d.Uvarint()}
-	enabled, n := d.Byte(), d.Uvarint()
+	enabled := d.Byte()
+	n := d.Uvarint()
 	p.enabled = enabled == 1
 	if enabled > 1 || n > MaxUsers {
 		d.Fail("invalid header")
@@ -135,8 +136,9 @@ func decodeUser(d *fields.Decoder) *user {
 	for n := d.Uvarint(); n > 0 && d.Reason == ""; n-- {
 		g := Grant{Prefix: d.Field(), Rights: Right(d.Byte())}
 		last := len(u.grants) - 1
-		if n > MaxGrants || len(g.Prefix) > MaxPrefixBytes || !g.Rights.isValid() ||
-			(last >= 0 && bytes.Compare(u.grants[last].Prefix, g.Prefix) >= 0) {
+		exceedsLimit := n > MaxGrants || len(g.Prefix) > MaxPrefixBytes
+		isOutOfOrder := last >= 0 && bytes.Compare(u.grants[last].Prefix, g.Prefix) >= 0
+		if exceedsLimit || !g.Rights.isValid() || isOutOfOrder {
 			d.Fail("invalid grant")
 		}
 		u.grants = append(u.grants, g)

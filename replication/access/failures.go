@@ -24,7 +24,8 @@ const (
 	logWindow = 10 * time.Second
 )
 
-// failures records failed logins.
+// failures records failed logins. The response to each one is delayed, for longer with every
+// failure from the same source, which is the client's address as sourceOf reduces it.
 type failures struct {
 	mu       sync.Mutex
 	counts   map[string]uint64 // by protocol
@@ -94,7 +95,10 @@ func (g *Guard) LoginFailed(protocol, addr, user string) time.Duration {
 }
 
 func (g *Guard) loginFailed(protocol, addr, user string, reason error) time.Duration {
-	f, now, from := &g.failures, g.now(), sourceOf(addr)
+	f := &g.failures
+	now := g.now()
+	from := sourceOf(addr)
+
 	f.mu.Lock()
 	if f.sources == nil {
 		f.counts = map[string]uint64{}

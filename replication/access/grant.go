@@ -67,12 +67,18 @@ func (gs grants) allowRange(r Right, lower, upper []byte) bool {
 	if len(upper) > 0 && bytes.Compare(lower, upper) >= 0 {
 		return true // the range has no keys
 	}
-	return r.isValid() && (r&Read == 0 || gs.cover(Read, lower, upper)) &&
-		(r&Write == 0 || gs.cover(Write, lower, upper))
+	if !r.isValid() {
+		return false
+	}
+	if r&Read != 0 && !gs.cover(Read, lower, upper) {
+		return false
+	}
+	return r&Write == 0 || gs.cover(Write, lower, upper)
 }
 
-// cover advances lower past each grant that contains it. One pass suffices, because a grant sorts
-// before all grants that it contains or precedes.
+// cover reports whether the grants with the right r together contain all keys in [lower, upper). It
+// advances lower past each grant that contains it. One pass suffices, because a grant sorts before
+// all grants that it contains or precedes.
 func (gs grants) cover(r Right, lower, upper []byte) bool {
 	var buffer [MaxPrefixBytes]byte
 	for _, g := range gs {
@@ -80,6 +86,7 @@ func (gs grants) cover(r Right, lower, upper []byte) bool {
 			continue
 		}
 
+		// Advance lower to the first key after those with the grant's prefix.
 		n := len(g.Prefix)
 		for n > 0 && g.Prefix[n-1] == 0xff {
 			n--

@@ -158,8 +158,11 @@ func CheckName(name string) error {
 	isValid := name != "" && len(name) <= MaxNameBytes
 	for i := 0; isValid && i < len(name); i++ {
 		c := name[i]
-		isValid = ('a' <= c && c <= 'z') || ('A' <= c && c <= 'Z') || ('0' <= c && c <= '9') ||
-			(i > 0 && strings.IndexByte("._-@", c) >= 0)
+		isLower := 'a' <= c && c <= 'z'
+		isUpper := 'A' <= c && c <= 'Z'
+		isDigit := '0' <= c && c <= '9'
+		isInnerPunctuation := i > 0 && strings.IndexByte("._-@", c) >= 0
+		isValid = isLower || isUpper || isDigit || isInnerPunctuation
 	}
 	if !isValid {
 		return refuse("invalid user name %.80q; use 1 to %d letters, digits and the characters "+

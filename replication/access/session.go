@@ -57,8 +57,11 @@ func newSession(g *Guard, protocol, addr string, c Credentials) *Session {
 func (s *Session) identify() *identity {
 	id := s.last.Load()
 	p := s.guard.policy.Load()
-	if id != nil && id.policy == p && (id.end == 0 || s.guard.now().UnixMilli() < id.end) {
-		return id
+	if id != nil && id.policy == p {
+		// The cached identity holds until the Policy changes or the token expires.
+		if id.end == 0 || s.guard.now().UnixMilli() < id.end {
+			return id
+		}
 	}
 
 	next := s.authenticate(p, s.guard.now)
@@ -95,6 +98,7 @@ func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 		u := p.tokens[s.token]
 		switch {
 		case u == nil || (c.User != "" && c.User != u.name):
+			// The token is unknown, or belongs to another user than the one that was named.
 		case s.token == u.token:
 			return identity{name: u.name, user: u}
 		case now().UnixMilli() < u.previousEnd:

@@ -40,7 +40,9 @@ func CheckToken(token string) error {
 		return errMalformedToken
 	}
 	for _, c := range []byte(token[len(TokenPrefix):]) {
-		if (c < '0' || c > '9') && (c < 'a' || c > 'f') {
+		isDigit := '0' <= c && c <= '9'
+		isHexLetter := 'a' <= c && c <= 'f'
+		if !isDigit && !isHexLetter {
 			return errMalformedToken
 		}
 	}

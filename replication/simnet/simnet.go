@@ -134,7 +134,8 @@ func (q *events) push(e event) {
 	for ; i > 0 && e.before(&h[(i-1)/2]); i = (i - 1) / 2 {
 		h[i] = h[(i-1)/2]
 	}
-	h[i], *q = e, h
+	h[i] = e
+	*q = h
 }
 
 func (q *events) pop() event {
@@ -153,6 +154,7 @@ func (q *events) pop() event {
 	}
 
 	h[i] = last
-	h[n], *q = event{}, h[:n]
+	h[n] = event{}
+	*q = h[:n]
 	return first
 }

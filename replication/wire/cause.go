@@ -85,8 +85,8 @@ func Cause(err error) error {
 	}
 
 	for _, c := range causes {
-		isInClass := c.class == nil || errors.Is(err, c.class) ||
-			(c.class == ErrBadRequest && isChange)
+		isRejectedChange := c.class == ErrBadRequest && isChange
+		isInClass := c.class == nil || errors.Is(err, c.class) || isRejectedChange
 		if isInClass && strings.Contains(text, c.phrase) {
 			return c.cause
 		}

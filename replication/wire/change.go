@@ -190,6 +190,7 @@ func (d *Decoder) outcome() (o Outcome) {
 	o.Node = d.Fixed32()
 	switch d.Byte() {
 	case 0:
+		// No value follows.
 	case 1:
 		o.HasValue = true
 		o.Value = d.Field()

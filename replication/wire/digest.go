@@ -31,7 +31,8 @@ func DecodeDigestRequest(msg []byte) (epoch uint64, keys [][]byte, err error) {
 	if Kind(d.Byte()) != KindDigest {
 		d.Fail(unknownKind)
 	}
-	epoch, keys = d.Uvarint(), d.fieldList()
+	epoch = d.Uvarint()
+	keys = d.fieldList()
 	for _, key := range keys {
 		if len(key) == 0 || len(key) > MaxObjectKeyBytes {
 			d.Fail("invalid key size")

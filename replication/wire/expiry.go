@@ -25,7 +25,12 @@ func (e *ExpiryError) Unwrap() error { return ErrBadRequest }
 var ErrClock = errors.New("the node's clock is not synchronized with the cluster")
 
 // Ends reports whether the write, or a write of the transaction, has a TTL or an expiry time.
-func (o *Op) Ends() bool { return o.TTL > 0 || o.Expires > 0 || (o.Txn != nil && o.Txn.Ends()) }
+func (o *Op) Ends() bool {
+	if o.TTL > 0 || o.Expires > 0 {
+		return true
+	}
+	return o.Txn != nil && o.Txn.Ends()
+}
 
 // SeesDefaultTTL reports whether a request with keys sees the expiry times that come from a default
 // TTL. A synced read does, so that the copies of watchers and mirrors expire. So does a request for

@@ -85,8 +85,15 @@ func (d *Decoder) members(o *Op) {
 // Changes reports whether the request may modify state. Such a request is not retried if its
 // response is lost.
 func (o *Op) Changes() bool {
-	return o.Kind == KindWrite || o.Kind == KindBatch || o.Kind == KindChange ||
-		o.Kind == KindMultiWrite || (o.Kind == KindInvoke && !o.OnlyPlan) ||
-		(o.Kind == KindTransact && o.Txn != nil && len(o.Txn.Writes) > 0) ||
-		((o.Kind == KindMembers || o.Kind == KindUsers) && len(o.Change) > 0 && !o.OnlyPlan)
+	switch o.Kind {
+	case KindWrite, KindBatch, KindChange, KindMultiWrite:
+		return true
+	case KindInvoke:
+		return !o.OnlyPlan
+	case KindTransact:
+		return o.Txn != nil && len(o.Txn.Writes) > 0
+	case KindMembers, KindUsers:
+		return len(o.Change) > 0 && !o.OnlyPlan
+	}
+	return false
 }

@@ -11,10 +11,11 @@ import (
 	"kvd/replication/version"
 )
 
-// Op is a request to a cluster.
+// Op is a request to a cluster. Kind determines which fields are used. A field comment that begins
+// with kinds, such as "write:", applies to requests of those kinds.
 type Op struct {
-	Kind       Kind // from KindRead on
-	Epoch      uint64
+	Kind       Kind   // from KindRead on
+	Epoch      uint64 // of the ring by which the sender has routed the request
 	Level      ring.Level
 	Strict     bool // strict quorum: do not count fallback replicas
 	Durability kv.Durability
@@ -29,13 +30,13 @@ type Op struct {
 	TellExpiry bool           // read, page: the response includes expiry times
 	TellDetail bool           // read: the response has a Detail; implies TellExpiry
 	Part       ring.Partition // page
-	Lower      []byte
-	Upper      []byte
-	Limit      uint64
-	OnlyPlan   bool   // members: the change is not made; invoke: the payload only reads
-	Change     []byte // members: a ring.Change as JSON, or nothing
-	Make       Change // change
-	Txn        *Txn   // transact; see NewTransact
+	Lower      []byte         // page: the first key of the range
+	Upper      []byte         // page: the end of the range, which is exclusive
+	Limit      uint64         // page: the maximum number of keys; 0 lets the node choose
+	OnlyPlan   bool           // members: the change is not made; invoke: the payload only reads
+	Change     []byte         // members: a ring.Change as JSON, or nothing
+	Make       Change         // change
+	Txn        *Txn           // transact; see NewTransact
 
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
 	// for the other responsive replicas. It does not affect the outcome.
@@ -84,6 +85,7 @@ type Op struct {
 	Patient bool
 }
 
+// The bits of the flags byte. From bit 3 on, their meaning depends on the kind of the request.
 const (
 	opStrict      = 1 << 0
 	opTombstone   = 1 << 1
@@ -228,15 +230,20 @@ func DecodeOp(msg []byte) (o Op, err error) {
 		o.TellDetail = flags&opDetail != 0
 		o.Synced = flags&opSynced != 0
 		o.IsCapture = flags&opCapture != 0
-		if (o.TellDetail && !o.TellExpiry) || (o.Synced && !o.TellDetail) ||
-			(o.IsCapture && !o.Synced) {
+
+		// Each of these flags requires the one before it.
+		lacksExpiry := o.TellDetail && !o.TellExpiry
+		lacksDetail := o.Synced && !o.TellDetail
+		lacksSync := o.IsCapture && !o.Synced
+		if lacksExpiry || lacksDetail || lacksSync {
 			d.Fail(unknownFlags)
 		}
 
 		o.Level = ring.Level(d.Byte())
 		o.Key = d.Field()
 		if o.IsCapture {
-			o.Lower, o.Value = d.Field(), d.Field()
+			o.Lower = d.Field()
+			o.Value = d.Field()
 		}
 		if !bytes.HasPrefix(o.Key, o.Lower) {
 			d.Fail("the key is outside the prefix")
@@ -269,6 +276,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 	case KindJournal, KindAwait:
 		o.Key, o.Value = d.Field(), d.Field()
 	case KindRing:
+		// No arguments.
 	default:
 		d.Fail(unknownKind)
 	}

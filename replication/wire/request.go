@@ -109,8 +109,8 @@ func (e *MessageError) Error() string {
 	return fmt.Sprintf("%s %s message: %s", malformedPrefix, e.Kind, e.Reason)
 }
 
-// Request is a decoded request. Kind determines which fields are used. After DecodeRequest, the
-// slices alias the message.
+// Request is a decoded basic request: one to a single node, as opposed to an [Op]. Kind determines
+// which fields are used. After DecodeRequest, the slices alias the message.
 //
 // The encoding is canonical: encoding a decoded request reproduces the message.
 type Request struct {
@@ -179,6 +179,7 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 	d := Decode(msg[1:])
 	switch r.Kind {
 	case KindPing, KindStatus, KindFlush, KindScrub:
+		// No arguments.
 	case KindGet:
 		r.Key = d.Field()
 	case KindPut:
@@ -198,7 +199,8 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 		}
 		r.KeysOnly = flags&flagKeysOnly != 0
 		r.Lower, r.Upper = d.Field(), d.Field()
-		r.Entries, r.Bytes = d.Uvarint(), d.Uvarint()
+		r.Entries = d.Uvarint()
+		r.Bytes = d.Uvarint()
 	case KindCompact:
 		r.Lower, r.Upper = d.Field(), d.Field()
 	case KindCheckpoint:

@@ -171,6 +171,7 @@ func (t *Txn) CheckTag() error {
 	for key := range t.Keys() {
 		switch {
 		case ring.IsCompanion(key):
+			// Only its partition matters, which is checked below.
 		case first == nil:
 			first = key
 		case !bytes.Equal(ring.Tag(key), ring.Tag(first)):

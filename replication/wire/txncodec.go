@@ -121,6 +121,7 @@ func (d *Decoder) txnCheck() Check {
 	c := Check{If: If(d.Byte()), Key: d.Field()}
 	switch c.If {
 	case Always, IfAbsent, IfPresent:
+		// These conditions have no operand.
 	case IfValue:
 		c.Have = d.Field()
 	case IfVersion, IfRevision:
@@ -210,6 +211,7 @@ func (d *Decoder) keyStates() []KeyState {
 func (d *Decoder) invoke(o *Op) {
 	switch d.Byte() {
 	case 0:
+		// No flag is set: the payload may write.
 	case invokeOnlyRead:
 		o.OnlyPlan = true
 	case invokeRemoval:
