@@ -11,6 +11,13 @@ import (
 )
 
 // This file drives a sender.Call, which decides whether, when and where a request is sent again.
+// The call performs no I/O: the client reports the result of each attempt to it, and gets the next
+// action.
+//
+// A write that gets no response may have been applied, so it carries what makes a retry safe. In a
+// siblings or lww bucket that is a ceiling, the highest timestamp that the attempt may get; see
+// package sender. In a linearizable bucket it is a ticket, a position in the partition's order of
+// writes from which its outcome can be traced; see package attempt.
 
 // call sends op to the nodes of its route, one at a time, until one succeeds, an error rules out a
 // retry, or the deadline passes. It passes deadlines as values instead of deriving contexts:

@@ -47,12 +47,12 @@ type ClusterClient struct {
 	inDoubt error
 	seeds   []string
 
-	closing context.Context // canceled by Close
-	close   context.CancelFunc
-	probes  sync.WaitGroup
-	scans   atomic.Int32 // scans in progress
-	dense   denseRange
-	link    *linkWindow
+	closing    context.Context // canceled by Close
+	close      context.CancelFunc
+	background sync.WaitGroup // goroutines for probes of failed nodes, and ring fetches
+	scans      atomic.Int32   // scans in progress
+	dense      denseRange
+	link       *linkWindow
 	// withoutMulti maps the address of a node that does not support multi-key requests to the time
 	// until which it receives none.
 	withoutMulti sync.Map
@@ -88,12 +88,12 @@ func NewClusterClient(addrs []string, dial func(addr string) (Caller, error),
 // Close closes all connections.
 func (c *ClusterClient) Close() error {
 	c.mu.Lock()
-	c.close() // under mu, so that no probe starts after probes.Wait
+	c.close() // under mu, so that no probe starts after background.Wait
 	if c.refresh != nil {
 		c.refresh.Stop()
 	}
 	c.mu.Unlock()
-	c.probes.Wait()
+	c.background.Wait()
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var errs []error

@@ -311,7 +311,7 @@ func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 		}
 		return nil
 	})
-	if err != stop || len(c.table().bad) > 0 || c.scans.Load() != 0 {
-		t.Errorf("%v; blamed: %v; %d scans are left", err, c.table().bad, c.scans.Load())
+	if err != stop || len(c.table().failed) > 0 || c.scans.Load() != 0 {
+		t.Errorf("%v; blamed: %v; %d scans are left", err, c.table().failed, c.scans.Load())
 	}
 }

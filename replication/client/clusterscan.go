@@ -89,6 +89,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	hasLargePages := false
 	began := time.Now()
 	for running, count := 0, 0; len(queue) > 0; {
+		// Request the first span, and as many of the following ones as the window allows.
 		for i := 0; i == 0 || (i < len(queue) && running < window); i++ {
 			if queue[i].pages != nil {
 				continue
@@ -103,6 +104,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 			})
 		}
 
+		// Pass the keys of the first span to fn.
 		for page := range queue[0].pages {
 			if page.err != nil {
 				return cmp.Or(ctx.Err(), page.err)
@@ -226,8 +228,9 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		}
 
 		got += count
+		hasReachedLimit := s.limit > 0 && got >= s.limit
 		switch {
-		case !hasMore || (s.limit > 0 && got >= s.limit) || isEmptyRange(op.Lower, op.Upper):
+		case !hasMore || hasReachedLimit || isEmptyRange(op.Lower, op.Upper):
 			return
 		case count == 0:
 			// Tombstones count toward the limit on a replica, and a range delete leaves many.

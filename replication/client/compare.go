@@ -138,8 +138,8 @@ func (t *routingTable) digestQuorum(dst []int, key []byte) []int {
 // isOrdinary reports whether key is valid in a cluster, and in a bucket that uses quorums.
 func (t *routingTable) isOrdinary(key []byte) bool {
 	policy, _ := t.rules.Of(key)
-	return len(key) > 0 && len(key) <= wire.MaxObjectKeyBytes &&
-		(policy == version.KeepSiblings || policy == version.LastWriterWins)
+	usesQuorums := policy == version.KeepSiblings || policy == version.LastWriterWins
+	return len(key) > 0 && len(key) <= wire.MaxObjectKeyBytes && usesQuorums
 }
 
 // hasDigest reports whether the node at addr has exactly the values of a subset of pairs.

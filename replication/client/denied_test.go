@@ -49,7 +49,7 @@ func TestDeniedProbeClearsFailedMark(t *testing.T) {
 		c, _ := refusingCluster(t, ErrDenied)
 		c.markFailed("a", nil)
 		time.Sleep(lastProbePause)
-		if c.table().bad["a"] {
+		if c.table().failed["a"] {
 			t.Error("the node is still marked as failed")
 		}
 	})

@@ -111,9 +111,9 @@ func explainUnsupported(op *wire.Op, err error) error {
 // Equal values get the latest of their expiry times, where 0 means never. expires may be nil.
 func distinct(values [][]byte, expires []uint64) (v Values) {
 	ends := make([]uint64, 0, len(expires))
-	some := false
+	anyExpires := false
 	for i := range values {
-		same := -1
+		same := -1 // index of an equal value in v.All
 		for j := range v.All {
 			if string(values[i]) == string(v.All[j]) {
 				same = j
@@ -126,15 +126,16 @@ func distinct(values [][]byte, expires []uint64) (v Values) {
 
 		switch {
 		case expires == nil:
+			// The response has no expiry times.
 		case same < 0:
 			ends = append(ends, expires[i])
-			some = some || expires[i] > 0
+			anyExpires = anyExpires || expires[i] > 0
 		case expires[i] == 0 || (ends[same] > 0 && expires[i] > ends[same]):
 			ends[same] = expires[i]
 		}
 	}
 
-	if some {
+	if anyExpires {
 		for _, end := range ends {
 			at := time.Time{}
 			if end > 0 {

@@ -67,6 +67,7 @@ func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 	known := c.table().ring
 	switch {
 	case known == nil || known.Alone:
+		// The client knows no cluster yet, so any ring is acceptable.
 	case r.Cluster != known.Cluster:
 		return fmt.Errorf("%w: %s at %s is in cluster %s, and this client uses cluster %s",
 			ErrOtherCluster, r.Self, addr, r.Cluster, known.Cluster)
@@ -83,8 +84,10 @@ func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 // later generation is the same cluster after a recovery. A node's incarnation never decreases, so
 // a lower one is the original of a clone that was started later.
 func isOtherCopy(known, r *wire.Ring) bool {
-	return onlyOneIsRestored(known, r) || r.Incarnation(r.Self) < known.Incarnation(r.Self) ||
-		(known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation)
+	if onlyOneIsRestored(known, r) || r.Incarnation(r.Self) < known.Incarnation(r.Self) {
+		return true
+	}
+	return known.Generation != nil && r.Generation != nil && *r.Generation < *known.Generation
 }
 
 // onlyOneIsRestored reports whether one ring comes from a restored copy and the other from the

@@ -84,6 +84,7 @@ func (f *inFlight) begin(a *exchange, key []byte) time.Time {
 	f.newest = a
 	switch {
 	case f.isArmed:
+		// The timer is set for an earlier attempt, and expire sets it for the next one.
 	case f.timer == nil:
 		f.timer = time.AfterFunc(slowAfter, f.expire)
 	default:

@@ -16,7 +16,7 @@ import (
 
 // markBad marks an address as failed without starting a probe.
 func markBad(c *ClusterClient, addr string) {
-	c.update(func(t *routingTable) { t.bad = withEntry(t.bad, addr, true) })
+	c.update(func(t *routingTable) { t.failed = withEntry(t.failed, addr, true) })
 }
 
 // The shared timer reports the same attempts, at the same times, as one timer per attempt would.

@@ -12,22 +12,29 @@ import (
 const (
 	minLinkWindow = multiByteLimit
 	maxLinkWindow = 64 << 20
-	// promptDelay leaves room for bursts, and for a fall of the bandwidth.
+	// promptDelay is the delay below which the window tries to keep the requests. It is half the
+	// time by which a write may miss its ceiling, which leaves room for bursts and for a fall of
+	// the bandwidth.
 	promptDelay = sender.MaxLateness / 2
 	// After stalledAfter, a request probably waits for a disk or a quorum. It leaves the window, so
 	// that it does not hold up the requests to other nodes.
 	stalledAfter = sender.MaxLateness * 3 / 2
 )
 
-// linkWindow limits the bytes of the multi-key writes that all calls of a client have in flight. A
-// write with a ceiling is refused if it waits too long behind others on a slow link. The window
-// therefore follows the delay on the way to the nodes. Replication and syncs count only as far as
-// they grow with the load, because a write also fails if it waits for them until its deadline.
+// linkWindow is a congestion window for the multi-key writes of a client: it limits the bytes that
+// all of its calls have in flight.
+//
+// A write with a ceiling (see call.go) is refused if it waits too long behind others on a slow
+// link. The window therefore shrinks when the delay on the way to the nodes is high, and grows when
+// it is low. Replication and syncs count toward that delay only as far as they grow with the load,
+// because a write also fails if it waits for them until its deadline.
 type linkWindow struct {
 	turn     chan struct{} // has an element while a request is the first in line
 	released chan struct{} // wakes that request
 	inFlight atomic.Int64
-	bytes    atomic.Int64 // an update that is lost to a concurrent one only delays the adaptation
+	// bytes is the size of the window. An update that is lost to a concurrent one only delays the
+	// adaptation.
+	bytes atomic.Int64
 
 	fastestBounded, fastestOther atomic.Int64 // response times, with and without a ceiling
 }
@@ -60,15 +67,19 @@ func (w *linkWindow) acquire(ctx context.Context, size int64) (
 	isFull := 2*w.inFlight.Add(size) > w.bytes.Load()
 	stalled := time.AfterFunc(stalledAfter, func() { w.release(size, -size) })
 	return func(delay time.Duration) {
-		if change := windowChange(size, delay, isFull); stalled.Stop() {
+		change := windowChange(size, delay, isFull)
+		if stalled.Stop() {
 			w.release(size, change)
 		} else {
-			w.release(0, change+size) // the link may not have been the cause
+			// The timer has released the request and shrunk the window. Undo the shrinking, because
+			// the link may not have been the cause.
+			w.release(0, change+size)
 		}
 	}, nil
 }
 
-// windowChange makes a full window settle below promptDelay. It grows at most fourfold in a round
+// windowChange returns the bytes by which the window changes after a request with the given size
+// and delay. It makes a full window settle below promptDelay, and grow at most fourfold in a round
 // trip.
 func windowChange(size int64, delay time.Duration, wasFull bool) int64 {
 	switch {
@@ -103,6 +114,7 @@ func queueTime(fastest *atomic.Int64, took time.Duration) time.Duration {
 	return took - least
 }
 
+// release ends a request of the given size, and adds change to the size of the window.
 func (w *linkWindow) release(size, change int64) {
 	w.bytes.Store(min(max(w.bytes.Load()+change, minLinkWindow), maxLinkWindow))
 	w.inFlight.Add(-size)

@@ -121,7 +121,9 @@ func (m *multiCall) run(n int) {
 			continue
 		}
 
-		r, keys, size := filling[addr], 1+len(op.Others), sizeOf(&op)
+		r := filling[addr]
+		keys := 1 + len(op.Others)
+		size := sizeOf(&op)
 		if r != nil && (r.keys+keys > multiKeyLimit || r.bytes+size > multiByteLimit) {
 			m.start(r)
 			r = nil
@@ -156,10 +158,16 @@ func sizeOf(op *wire.Op) int {
 // "" if a multi-key request cannot carry the item. That includes invalid keys, for which the single
 // request returns the error.
 func (m *multiCall) prepare(i int, ring *wire.Ring, op *wire.Op) (addr string) {
-	if !m.items.request(i, op) || (ring.Alone && op.CheckAlone() != nil) ||
-		m.c.checkFor(ring, op) != nil {
+	if !m.items.request(i, op) {
 		return ""
 	}
+	if ring.Alone && op.CheckAlone() != nil {
+		return ""
+	}
+	if m.c.checkFor(ring, op) != nil {
+		return ""
+	}
+
 	order := m.c.route(ring, op)
 	return order.next()
 }

@@ -244,7 +244,7 @@ func TestSlowPutAllDoesNotMarkItsCoordinatorAsFailed(t *testing.T) {
 		var isMarked bool
 		n.replace = func(resp []byte) ([]byte, error) {
 			time.Sleep(slowAfter + time.Millisecond)
-			isMarked = c.table().bad["a"]
+			isMarked = c.table().failed["a"]
 			return resp, nil
 		}
 		pairs, _ := selfPairs("{t}%d", 2)

@@ -215,17 +215,17 @@ func (c *ClusterClient) conn(addr string) (*nodeConn, error) {
 func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.IsLocal || c.table().bad[addr] || c.closing.Err() != nil {
+	if c.IsLocal || c.table().failed[addr] || c.closing.Err() != nil {
 		return
 	}
-	c.updateLocked(func(t *routingTable) { t.bad = withEntry(t.bad, addr, true) })
+	c.updateLocked(func(t *routingTable) { t.failed = withEntry(t.failed, addr, true) })
 	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
 	// The probe is still sent, because it makes a node that has restarted reset the connection.
 	if r := c.table().ring; len(key) == 0 || (r != nil && r.Alone) {
 		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)
-	c.probes.Go(func() { c.probe(addr, probe) })
+	c.background.Go(func() { c.probe(addr, probe) })
 }
 
 // probe repeats request until it succeeds at addr, and then clears the mark of markFailed. A denial
@@ -238,7 +238,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 			return
 		}
 
-		if !c.table().bad[addr] {
+		if !c.table().failed[addr] {
 			return // closeDepartedLocked has removed the address
 		}
 
@@ -254,7 +254,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 			_, err = wire.DecodeAnswer(resp)
 		}
 		if err == nil || sender.IsAccessError(transportError(err)) {
-			c.update(func(t *routingTable) { t.bad = withoutEntry(t.bad, addr) })
+			c.update(func(t *routingTable) { t.failed = withoutEntry(t.failed, addr) })
 			return
 		}
 	}

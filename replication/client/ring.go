@@ -149,7 +149,7 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	c.fetching = fetch
 	addrs := c.addresses()
 	isFirst := c.table().ring == nil
-	c.probes.Go(func() {
+	c.background.Go(func() {
 		ctx, cancel := context.WithTimeout(c.closing, max(c.Timeout, wire.DefaultTimeout))
 		defer cancel()
 
@@ -182,6 +182,7 @@ func (c *ClusterClient) refreshLaterLocked() {
 	}
 	switch {
 	case c.closing.Err() != nil:
+		// Close has stopped the timer, and it must stay stopped.
 	case c.refresh == nil:
 		c.refresh = time.AfterFunc(every, func() { c.startRingFetch() })
 	default:
@@ -198,17 +199,18 @@ func (c *ClusterClient) closeDepartedLocked() {
 	for addr, conn := range c.table().conns {
 		switch {
 		case slices.Contains(members, addr):
+			// The address is still in use.
 		case !before[addr]:
 			c.departed[addr] = true
 		default:
 			c.updateLocked(func(t *routingTable) {
 				t.conns = withoutEntry(t.conns, addr)
-				t.bad = withoutEntry(t.bad, addr)
+				t.failed = withoutEntry(t.failed, addr)
 				if t.feedAddr == addr {
 					t.feedAddr = ""
 				}
 			})
-			c.probes.Go(func() { conn.Close() })
+			c.background.Go(func() { conn.Close() })
 		}
 	}
 }
@@ -227,7 +229,7 @@ func (c *ClusterClient) addresses() (addrs []string) {
 	seen := make(map[string]bool, len(all))
 	for _, bad := range []bool{false, true} {
 		for _, addr := range all {
-			if addr != "" && (t.bad[addr] || addr == t.slow.Node) == bad && !seen[addr] {
+			if addr != "" && (t.failed[addr] || addr == t.slow.Node) == bad && !seen[addr] {
 				seen[addr] = true
 				addrs = append(addrs, addr)
 			}
@@ -270,19 +272,23 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	startNext := func() {
 		addr := addrs[started]
 		started++
-		c.probes.Go(func() {
+		c.background.Go(func() {
 			r, err := c.ringOf(ctx, addr)
 			responses <- ringResponse{addr, r, err}
 		})
 	}
 
-	for started < len(addrs) && (started == 0 || (compare && started < comparedSeeds)) {
+	concurrent := 1
+	if compare {
+		concurrent = comparedSeeds
+	}
+	for started < min(len(addrs), concurrent) {
 		startNext()
 	}
 
 	errs := []error{errNoNode}
-	final := len(addrs) > 0
-	var refusal error // of the client's credentials
+	final := len(addrs) > 0 // all failures so far are permanent
+	var refusal error       // of the client's credentials
 	hedge := time.NewTimer(ringHedge)
 	began := time.Now()
 	defer hedge.Stop()

@@ -11,9 +11,9 @@ import (
 )
 
 // route iterates over the addresses at which a request is attempted: the replicas of the key, the
-// spare address, the other members from a random starting point, and the seeds. Further passes
-// return the slow and the silent ones. Addresses are computed lazily, because the first one almost
-// always succeeds.
+// spare address (see routingTable.spare), the other members from a random starting point, and the
+// seeds. The first pass over them returns only the healthy ones, and further passes return the slow
+// and the silent ones. Addresses are computed lazily, because the first one almost always succeeds.
 type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
@@ -57,8 +57,8 @@ func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partit
 
 	t := c.table()
 	policy, _ := t.rules.Of(op.Key)
-	needsLeader := op.Kind == wire.KindChange || op.Kind == wire.KindTransact ||
-		(len(op.Key) > 0 && policy == version.Linearizable)
+	isLinearizable := len(op.Key) > 0 && policy == version.Linearizable
+	needsLeader := op.Kind == wire.KindChange || op.Kind == wire.KindTransact || isLinearizable
 	return max(0, slices.IndexFunc(owners, func(i int) bool {
 		m := &r.Members[i]
 		if needsLeader {

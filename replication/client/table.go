@@ -19,7 +19,7 @@ type routingTable struct {
 	rules    ring.Rules             // bucket rules of ring
 	stale    bool                   // ring may be out of date: see markStale
 	conns    map[string]*nodeConn
-	bad      map[string]bool // addresses that are tried last: see markFailed
+	failed   map[string]bool // addresses that are tried last: see markFailed
 	feedAddr string          // tried first by watchers, if set: see moveWatchers
 	spare    string          // the address that responded when others did not
 	slow     verdict.Evidence
@@ -31,7 +31,7 @@ func (t *routingTable) verdict(addr string) verdict.Verdict {
 	conn := t.conns[addr]
 	v := t.slow.Of(addr, conn != nil && conn.failover != nil && conn.failover.IsSuspect())
 	switch {
-	case !t.bad[addr]:
+	case !t.failed[addr]:
 		return v
 	case conn.isConnected():
 		return max(v, verdict.Slow)

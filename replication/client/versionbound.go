@@ -41,7 +41,8 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 				bound = max(bound, member.VersionBound)
 			}
 		}
-		if (m.Standalone && bound > 0) || (!r.Alone && meetsEveryMajority(r, reported)) {
+		hasStandaloneBound := m.Standalone && bound > 0
+		if hasStandaloneBound || (!r.Alone && meetsEveryMajority(r, reported)) {
 			return bound, nil
 		}
 	}

@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// Each member records in a journal which keys have changed. A watcher proceeds in rounds: it
+// fetches the journal entries that follow its cursor, reads the current values of their keys, and
+// returns those as one batch. Between rounds it waits at a node until a journal has a new entry.
+// Package feed decides what a round reads, and this file sends the requests.
+
 // Changes is one batch of a change feed.
 type Changes struct {
 	// Reset lists partitions whose history the watcher may have missed. Forget their keys before
@@ -51,16 +56,16 @@ type Change struct {
 }
 
 const (
-	// watchPatience is how long a watcher retries before it falls back on a reset.
-	watchPatience = time.Minute
+	// watchResetTimeout is how long a watcher retries before it falls back on a reset.
+	watchResetTimeout = time.Minute
 	// A watcher that finds no work, but cannot wait at the nodes either, pauses between its rounds.
 	// The pause doubles from firstWatchPause to lastWatchPause.
 	firstWatchPause = 10 * time.Millisecond
 	lastWatchPause  = 250 * time.Millisecond
 	// watchRetryPause follows a request that has failed.
 	watchRetryPause = time.Second
-	// cutOffPatience is how long a local client watches while its node reaches no majority.
-	cutOffPatience = 2 * time.Second
+	// cutOffTimeout is how long a local client watches while its node reaches no majority.
+	cutOffTimeout = 2 * time.Second
 )
 
 // Watch calls fn with the keys that have a prefix, and then with the new state of each key that
@@ -100,7 +105,7 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 			cutOffAt = time.Time{}
 		} else if cutOffAt.IsZero() {
 			cutOffAt = time.Now()
-		} else if c.IsLocal && time.Since(cutOffAt) >= cutOffPatience {
+		} else if c.IsLocal && time.Since(cutOffAt) >= cutOffTimeout {
 			return batch.Obstacle
 		}
 
@@ -114,8 +119,8 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 
 // endsWatch reports whether repeating a request cannot help.
 func (c *ClusterClient) endsWatch(err error) bool {
-	return (errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported)) ||
-		sender.IsAccessError(err) || c.closing.Err() != nil
+	isRejected := errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, errFeedUnsupported)
+	return isRejected || sender.IsAccessError(err) || c.closing.Err() != nil
 }
 
 // NextChanges returns the batch that follows cursor; see [ClusterClient.Watch]. It waits for at
@@ -157,15 +162,17 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 			return Changes{}, behind, err
 		}
 
-		// The empty cursor repeats a reset as well as a saved one does.
+		// The caller must save the cursor that precedes a reset. A new watcher need not, because
+		// the empty cursor repeats a reset as well as a saved one does.
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
-		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved ||
-			(batch.Cursor.IsCurrent && !at.IsCurrent)
+		hasBecomeCurrent := batch.Cursor.IsCurrent && !at.IsCurrent
+		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved || hasBecomeCurrent
 		isOver := !time.Now().Before(until) && !(at.IsNew() && batch.HasMore)
+		isStuck := batch.Obstacle != nil && pause == lastWatchPause
 		at = batch.Cursor
 
 		switch {
-		case hasNews || isOver || (batch.Obstacle != nil && pause == lastWatchPause):
+		case hasNews || isOver || isStuck:
 			return changesOf(w.prefix, &batch, values), batch.Behind, nil
 		case waitErr != nil:
 			return Changes{}, behind, waitErr
@@ -219,7 +226,7 @@ func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Curso
 		return feed.Batch{}, nil, err
 	}
 
-	options := feed.Options{Patience: watchPatience, IsHidden: w.omits}
+	options := feed.Options{Patience: watchResetTimeout, IsHidden: w.omits}
 	maxBytes := maxBatchBytes
 	if w.isLarge {
 		options.MaxKeys = feed.MaxLargeKeys

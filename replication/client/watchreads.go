@@ -30,10 +30,10 @@ const (
 	// Within a node, a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
 	// A bulk call has up to 1,024 keys in flight, so a distant watcher divides a large wave among
-	// several: one for each laneInterval of the round trip. They start at that interval, so that
-	// the additional reads are on the link instead of queueing ahead of those of applications.
-	laneInterval = 20 * time.Millisecond
-	maxLanes     = 4
+	// several calls: one for each callInterval of the round trip. They start at that interval, so
+	// that the additional reads are on the link instead of queueing ahead of those of applications.
+	callInterval    = 20 * time.Millisecond
+	maxCallsPerWave = 4
 )
 
 // roundReads performs the reads of one round of a watcher.
@@ -61,7 +61,8 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 		wave := keys[:min(n, len(keys))]
 		keys = keys[len(wave):]
 		began := time.Now()
-		r.readWave(ctx, wave, level, first, min(max(int(roundTrip/laneInterval), 1), maxLanes))
+		calls := min(max(int(roundTrip/callInterval), 1), maxCallsPerWave)
+		r.readWave(ctx, wave, level, first, calls)
 		roundTrip = cmp.Or(roundTrip, time.Since(began))
 		if r.bytes >= r.maxBytes || r.fatal != nil {
 			return
@@ -71,8 +72,10 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 	}
 }
 
+// readWave reads the keys of a wave, divided among at most the given number of bulk calls. The
+// values of the key first are kept even if the batch is full.
 func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Level, first []byte,
-	lanes int) {
+	calls int) {
 	ctx, cancel := context.WithTimeout(ctx, r.c.Timeout)
 	defer cancel()
 
@@ -84,10 +87,10 @@ func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Lev
 	}
 
 	var running sync.WaitGroup
-	for n := max(len(wave)/lanes+1, feed.MaxKeys); len(wave) > n; wave = wave[n:] {
+	for n := max(len(wave)/calls+1, feed.MaxKeys); len(wave) > n; wave = wave[n:] {
 		keys := wave[:n]
 		running.Go(func() { read(keys) })
-		sleep(ctx, laneInterval)
+		sleep(ctx, callInterval)
 	}
 	read(wave)
 	running.Wait()
@@ -130,7 +133,8 @@ func (r *recentEvents) dropRepeats(batch *Changes) {
 	}
 
 	batch.Keys = slices.DeleteFunc(batch.Keys, func(c Change) bool {
-		key, state := xxhash.Sum64(c.Key), c.hash()
+		key := xxhash.Sum64(c.Key)
+		state := c.hash()
 		last, isKnown := r.current[key]
 		if !isKnown {
 			last, isKnown = r.previous[key]
