@@ -54,6 +54,7 @@ func (b *addressBook) setFound(found map[string]string) {
 	for name, recorded := range b.recorded(b.members) {
 		switch addr := found[name]; {
 		case b.connected[name], addr == b.found[name]:
+			// The present address works, or the search has found the same one.
 		case addr == "" || addr == recorded:
 			delete(b.found, name)
 		default:
@@ -78,6 +79,7 @@ func (b *addressBook) addresses(members []ring.Member) map[string]string {
 	for name, recorded := range addrs {
 		switch found := b.found[name]; found {
 		case "":
+			// The member has not been found elsewhere.
 		case recorded:
 			delete(b.found, name)
 		default:
@@ -118,9 +120,9 @@ func (b *addressBook) isAnyMissing() bool {
 	return false
 }
 
-// unansweredCallers returns the source addresses of members that have connected to this node, but
+// unreachableCallers returns the source addresses of members that have connected to this node, but
 // that this node cannot reach.
-func (b *addressBook) unansweredCallers() (addrs []string) {
+func (b *addressBook) unreachableCallers() (addrs []string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	for name := range b.recorded(b.members) {

@@ -62,6 +62,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 	next, err := t.With(ring.Change{Do: ring.Buckets, Buckets: s.Buckets})
 	switch {
 	case s.Buckets == "":
+		// The settings have no rules to compare.
 	case err != nil:
 		add("kvd bucket set", "the bucket rules of the cluster are %q, not %q", t.Buckets,
 			s.Buckets)

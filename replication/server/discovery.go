@@ -212,6 +212,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 		empty, reason := confirmEmpty(results)
 		switch {
 		case reason != nil:
+			// A cluster may exist, so keep polling.
 		case !isFirst:
 			reason = fmt.Errorf("%s has not bootstrapped the cluster yet", listed[0].ID)
 		case hasListened && maps.Equal(empty, previous) && len(session.callers()) == len(callers):

@@ -72,7 +72,7 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 	if err := awaitHostName(ctx, s.Listen, c.log); err != nil {
 		return nil, err
 	}
-	if err := c.acquire(ctx); err != nil {
+	if err := c.bind(ctx); err != nil {
 		return nil, err
 	}
 

@@ -15,7 +15,8 @@ import (
 // They may all have left it, or have lost their disks too. The node then starts with the list, and
 // learns of the cluster only when a member calls it; see replication.Cluster.FormerCluster.
 
-// rejoinWhenCalled tries to rejoin after each call of a stranger, which keeps calling until then.
+// rejoinWhenCalled tries to rejoin each time that a member of the former cluster connects. That
+// member keeps connecting until this node has rejoined.
 func (c *memberStartup) rejoinWhenCalled(ctx context.Context, n *servedNode,
 	called <-chan struct{}) {
 	lastFailure := ""

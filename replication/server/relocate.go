@@ -48,7 +48,7 @@ func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 			continue
 		}
 
-		candidates := append(resolveAll(ctx, seeds), c.book.unansweredCallers()...)
+		candidates := append(resolveAll(ctx, seeds), c.book.unreachableCallers()...)
 		if found := c.membersAmong(ctx, n.cluster.Ring(), candidates); ctx.Err() == nil {
 			c.book.setFound(found)
 		}
@@ -83,8 +83,10 @@ func (c *memberStartup) membersAmong(ctx context.Context, own wire.Ring,
 	queries.Wait()
 	found := map[string]string{}
 	for i, r := range rings {
-		if r != nil && r.Cluster == own.Cluster && r.Restored == own.Restored &&
-			(r.Generation == nil || *r.Generation == *own.Generation) {
+		if r == nil || r.Cluster != own.Cluster || r.Restored != own.Restored {
+			continue
+		}
+		if r.Generation == nil || *r.Generation == *own.Generation { // older versions omit it
 			found[string(r.Self)] = addrs[i]
 		}
 	}
@@ -127,18 +129,21 @@ func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
 	}
 }
 
-// checkNoOriginal fails if another process with this node's name and disk answers at the recorded
+// checkNoOriginal fails if another process with this node's name and disk responds at the recorded
 // address. A cluster of one has no peers that its clone could disturb.
 func (c *memberStartup) checkNoOriginal(ctx context.Context, own *wire.Ring) error {
-	recorded := c.listed()
+	recorded := c.listedAddress()
 	if len(own.Members) == 1 || recorded == c.addr {
 		return nil
 	}
 	r := c.ringAt(ctx, recorded)
-	if r == nil || r.Cluster != own.Cluster || r.Self != own.Self || isSameProcess(r, own) ||
-		(r.Generation != nil && *r.Generation != *own.Generation) {
+	if r == nil || r.Cluster != own.Cluster || r.Self != own.Self || isSameProcess(r, own) {
 		return nil
 	}
+	if r.Generation != nil && *r.Generation != *own.Generation {
+		return nil // a forced recovery has separated the two
+	}
+
 	return &ConfigError{
 		fmt.Errorf("%s is running at %s, and %s is a copy of its data", own.Self, recorded,
 			c.s.Dir),

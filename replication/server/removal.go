@@ -17,8 +17,8 @@ type peerHandler struct {
 	refused chan struct{}
 	called  chan struct{} // by a member of the cluster that this node should rejoin
 	book    *addressBook
-	// Until then a restored copy at a new address ignores rejections: it looks for the other
-	// copies, and meanwhile dials the recorded addresses, where the originals may be running.
+	// A restored copy at a new address ignores rejections until searchesUntil. It looks for the
+	// other copies, and meanwhile dials the recorded addresses, where the originals may be running.
 	searchesUntil time.Time
 }
 

@@ -53,7 +53,8 @@ func (s *settings) hasBootstrapped() bool {
 // or has run with Config.Secure.
 func (s *settings) isSecureStandalone(db *lsm.DB) bool {
 	_, err := os.Stat(filepath.Join(s.ownCertificates(), netquic.CertFile))
-	return (s.Secure || err == nil) && !s.hasBootstrapped() && replication.CheckUnowned(db) == nil
+	isOrWasSecure := s.Secure || err == nil
+	return isOrWasSecure && !s.hasBootstrapped() && replication.CheckUnowned(db) == nil
 }
 
 // checkSecure rejects settings that contradict Config.Secure.
@@ -84,7 +85,8 @@ func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err er
 		return o, err
 	}
 
-	n.pin, n.certify = o.Identity.Pin(), s.certifyStandalone
+	n.pin = o.Identity.Pin()
+	n.certify = s.certifyStandalone
 	n.certificates, err = filepath.Abs(cmp.Or(s.secureDir, s.ownCertificates()))
 	if err != nil || !s.Secure {
 		return o, err

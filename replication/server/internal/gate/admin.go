@@ -182,8 +182,9 @@ func describeChange(change ring.Change, onlyPlan bool) command {
 	cmd := command{name: memberCommands[change.Do],
 		isQuery: onlyPlan || change.Do == ring.Holding}
 	if cmd.name == "" {
+		cmd.name = "members"
 		// wire.Cause matches `no change "NAME"`, as in the error of ring.Topology.With.
-		cmd.name, cmd.invalid = "members", &ring.ChangeError{
+		cmd.invalid = &ring.ChangeError{
 			Reason: fmt.Sprintf("this version supports no change %.64q", change.Do)} // wire value
 	}
 
@@ -220,6 +221,7 @@ func (c *conn) serveUsers(ctx context.Context, req, dst []byte) ([]byte, error) 
 	cmd := command{name: "users", invalid: err}
 	switch {
 	case err != nil:
+		// The request is malformed, which cmd.invalid records.
 	case !r.NeedsAdmin():
 		if err := c.allow(anyUser, req); err != nil {
 			return c.deny(dst, err), nil

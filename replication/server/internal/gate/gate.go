@@ -57,8 +57,9 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	}
 
 	c := &conn{guard: g.Guard, session: session, node: g.Node}
-	c.isUsersOnly = !who.Operator && !who.Node && (g.Unprotected == OperatorOnly ||
-		(g.Unprotected == CertificateHolders && who.Certificate == ""))
+	lacksCertificate := g.Unprotected == CertificateHolders && who.Certificate == ""
+	isOutsideAudience := g.Unprotected == OperatorOnly || lacksCertificate
+	c.isUsersOnly = !who.Operator && !who.Node && isOutsideAudience
 	if who.Token != "" {
 		c.caller = &access.Caller{Token: access.HashToken(who.Token), UsersOnly: c.isUsersOnly}
 	} else if !who.Operator && !who.Node {
@@ -86,8 +87,8 @@ type conn struct {
 	guard   *access.Guard
 	session *access.Session
 	caller  *access.Caller // is added to administrative changes
-	// isUsersOnly means that only a user account lets the caller in. Such a caller must not gain
-	// full access when authentication is disabled.
+	// isUsersOnly means that the caller has access only through a user account. Such a caller must
+	// not gain full access when authentication is disabled.
 	isUsersOnly bool
 
 	node     netquic.Handler

@@ -63,6 +63,7 @@ func redactStatus(status map[string]any) {
 		switch name {
 		case "version", "time", "uptime_seconds", "draining", "requests", "disk_free_bytes",
 			"transport", "cluster", "health":
+			// Every user may see these fields.
 		case "engine", "backup":
 			status[name] = hideText(value)
 		default:
@@ -115,6 +116,7 @@ func redactMembers(members map[string]any) {
 		switch name {
 		case "turn", "epoch", "line", "paused", "replicas", "members", "progress", "waits",
 			"buckets", "standalone", "legacy_layout":
+			// Every user may see these fields.
 		default:
 			delete(members, name)
 		}
