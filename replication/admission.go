@@ -14,7 +14,11 @@ import (
 // connection delivers a message or displaces the original's connection. To the membership protocol
 // a rejected node is indistinguishable from an unreachable one.
 //
-// This file holds the decision; admission_gate.go connects it to the transport.
+// This file holds the decision; admission_gate.go connects it to the transport. It uses two terms:
+//
+//   - A disk is a data directory, identified by its disk number. The topology records one for each
+//     member, which is that member's recorded disk.
+//   - The generation of a topology increases with each forced recovery; see [Cluster.Line].
 
 // peerClaim is what a node states about itself when it connects to a peer:
 //
@@ -72,7 +76,7 @@ const (
 
 // caller is a node that is about to send on a new connection, which either side may have dialed.
 type caller struct {
-	claim    *peerClaim // nil: none
+	claim    *peerClaim // nil if the node has made none
 	addr     string
 	hasRival bool // a connection with the same name is open from another address
 	// isReached says that the caller is at the member's address, or that the member is connected.
@@ -91,16 +95,18 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 	if p != nil && p.cluster == own.cluster && onRecordedDisk && p.disk != m.Disk {
 		switch {
 		case p.generation > own.generation:
-			// It is the member if it is at the member's address: the receiver then has yet to
-			// learn of a recovery that recorded a new disk, and may have no other way to.
+			// The caller comes from a later recovery. If it is at the member's address, it is the
+			// member: the receiver has yet to learn that the recovery recorded a new disk, and may
+			// have no other way to learn it.
 			if !c.isReached || c.hasRival {
 				return rejectForked
 			}
 		case p.restored:
 			return rejectReplaced
-		case p.fresh, m.Disk == 0: // not recorded yet
+		case p.fresh, m.Disk == 0:
+			// The topology has not recorded the caller's disk yet.
 		case p.generation == own.generation && p.version > own.version:
-			// A later topology may record it.
+			// The caller has a later topology than the receiver, and that one may record its disk.
 		default:
 			return rejectReplaced
 		}

@@ -27,20 +27,20 @@ func (e *rejectedError) Error() string {
 
 func (e *rejectedError) Unwrap() error { return wire.ErrDraining }
 
-// closed returns the reason why client requests are rejected, or nil if they are served.
-func (c *Cluster) closed() error {
-	if err := c.closedToAll(); err != nil {
+// checkServing returns the reason why client requests are rejected, or nil if they are served.
+func (c *Cluster) checkServing() error {
+	if err := c.checkServingWithoutDisk(); err != nil {
 		return err
 	}
 	return c.replica.StallError()
 }
 
-// closedToAll is closed for requests that do not need the local disk.
-func (c *Cluster) closedToAll() error {
+// checkServingWithoutDisk is checkServing for requests that do not need the local disk.
+func (c *Cluster) checkServingWithoutDisk() error {
 	if c.node.draining.Load() {
 		return wire.ErrDraining
 	}
-	if e := c.outside.Load(); e != nil {
+	if e := c.rejected.Load(); e != nil {
 		return e
 	}
 	return c.secondCluster()
@@ -61,7 +61,7 @@ func (c *Cluster) updateRejection() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	was, is := c.outside.Load(), c.core.Env.IsRejected()
+	was, is := c.rejected.Load(), c.core.Env.IsRejected()
 	x := &c.exclusion
 	switch {
 	case is && was == nil:
@@ -76,9 +76,9 @@ func (c *Cluster) updateRejection() {
 
 	switch {
 	case is && (was == nil || len(was.by) != c.core.Env.Standings[env.Rejecting]):
-		c.outside.Store(&rejectedError{c.core.Env.RejectedBy()})
+		c.rejected.Store(&rejectedError{c.core.Env.RejectedBy()})
 	case !is && was != nil:
-		c.outside.Store(nil)
+		c.rejected.Store(nil)
 	}
 }
 

@@ -8,21 +8,24 @@ import (
 	"kvd/replication/wire"
 )
 
-// A node that has lost its disk starts as it did on its first day, and so begins a new cluster.
-// Clients would mistake that for the real one. The evidence is a stranger: a node with a valid
-// certificate that is no member here, but connects to this node as its peer.
+// A node that has lost its disk starts as it did at its very first start, and so bootstraps a
+// second cluster. Clients would mistake that for the real one. The node detects this when a
+// non-member connects: a node with a valid certificate that is not in the topology here, but treats
+// this node as its peer. There are two cases:
 //
-//   - A single node has begun a cluster with a random ID. It refuses clients for as long as the
-//     stranger keeps calling.
-//   - Nodes with a member list have begun a cluster with the ID of the real one. They refuse
+//   - A single node has bootstrapped a cluster with a random ID. It refuses clients for as long as
+//     the non-member keeps connecting.
+//   - Nodes with a member list have bootstrapped a cluster with the ID of the real one. They refuse
 //     clients until they have rejoined it, or until all of them have completed the bootstrap. The
 //     latter is how an operator rebuilds a cluster on purpose.
 
 // WatchesStrangers reports whether this node may have begun a second cluster: it is the only member
 // that its cluster has ever had, or has not completed the bootstrap.
-func (c *Cluster) WatchesStrangers() bool { return c.hasAlwaysBeenAlone() || c.isBootstrapping() }
+func (c *Cluster) WatchesStrangers() bool {
+	return c.hasAlwaysBeenOnlyMember() || c.isBootstrapping()
+}
 
-func (c *Cluster) hasAlwaysBeenAlone() bool {
+func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
 	place := c.placement()
 	return place.Epoch == 1 && len(place.Members) == 1
 }
@@ -34,10 +37,10 @@ func (c *Cluster) isBootstrapping() bool {
 
 // secondClusterError refuses clients of a node that another cluster counts as its member.
 type secondClusterError struct {
-	self, by, addr string
-	seen           time.Time
-	hasList        bool
-	hasData        bool
+	self, by, addr string    // this node, and the name and address of the non-member
+	seen           time.Time // when it last connected
+	hasList        bool      // this node was bootstrapped from a member list
+	hasData        bool      // this node may have stored data
 }
 
 func (e *secondClusterError) Error() string {
@@ -60,12 +63,13 @@ func (e *secondClusterError) Error() string {
 
 func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
 
-// calledByStranger handles a non-member that takes this node for its peer.
-func (c *Cluster) calledByStranger(name string, own peerClaim, from caller) {
+// handleNonMember handles a connection from a non-member that treats this node as its peer. If that
+// shows that this node has bootstrapped a second cluster, the node starts to refuse clients.
+func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
 	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
 	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
 		c.isBootstrapping()
-	if !hasOutdatedList && (hasSameID || !c.hasAlwaysBeenAlone()) {
+	if !hasOutdatedList && (hasSameID || !c.hasAlwaysBeenOnlyMember()) {
 		return
 	}
 
@@ -81,10 +85,12 @@ func (c *Cluster) hasNoData() bool {
 	return c.beganWithoutData && c.replica.ObjectsWritten() == 0
 }
 
-// secondCluster returns why clients are refused because of a stranger, or nil.
+// secondCluster returns an error while the node refuses clients because it has bootstrapped a
+// second cluster, and otherwise nil.
 func (c *Cluster) secondCluster() error {
 	switch err := c.second.Load(); {
 	case err == nil:
+		// No member of another cluster has connected.
 	case err.hasList && c.isBootstrapping(), !err.hasList && time.Since(err.seen) < redialInterval:
 		return err
 	}
@@ -113,7 +119,7 @@ func (c *Cluster) Rejoin(topology []byte) {
 		}
 	}
 
-	s := c.newStepping()
+	s := c.newStepBatch()
 	s.AddTasks([]env.Task{{Shard: env.Control, Run: adopt}})
 	c.drive(s)
 }

@@ -85,6 +85,7 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 	for _, m := range e.Place.Members {
 		switch l := e.Links[m.ID]; {
 		case l == nil || !l.Up || m.ID == e.Self || m.State == ring.Lost:
+			// Only the other members that are connected count.
 		case e.PeerSupports(m.ID, ring.Transactions):
 			p.Supporting = append(p.Supporting, m.ID)
 		case !l.ReleaseStale && (l.Older || l.Level > 0):

@@ -12,7 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// The shell delays the writes to full caches; see core.FullCaches.
+// A write to a cache bucket waits while a node that would store it has a full cache, so that
+// eviction can catch up. The core never blocks, so the Cluster delays the write before it passes it
+// to the core; see core.FullCaches.
 
 // isAnyCacheFull is cheap enough to precede every request.
 func (c *Cluster) isAnyCacheFull() bool {
@@ -48,9 +50,10 @@ func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited 
 	return hasWaited
 }
 
-// afterDelay adapts the response to a write that has waited for eviction. A client would count that
-// time as an outage, and give up at the first refusal, which may be due to a change of leader. It
-// repeats a write that was refused for overload.
+// afterDelay adapts the response to a write that has waited for eviction. If that write finds too
+// few replicas, which may be due to a change of leader, a client would count the wait as an outage
+// and give up at once. The error is therefore reported as an overload, after which a client
+// retries.
 func afterDelay(response []byte) []byte {
 	_, err := wire.DecodeAnswer(response)
 	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); !isUnavailable {

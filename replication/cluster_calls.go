@@ -27,7 +27,7 @@ type answeredCall struct {
 //
 // The use count ensures that a token never matches a later request in the same slot.
 type callTable struct {
-	turn    atomic.Uint32
+	turn    atomic.Uint32 // selects the stripes in round robin
 	stripes [callStripes]callStripe
 }
 

@@ -15,12 +15,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file sends evictions and flushes to the partition leaders; see package floor.
+// This file sends evictions and flushes to the partition leaders. Both remove many keys of a
+// linearizable bucket at once by raising a floor: a position in the partition's order of writes, at
+// or below which the records with a prefix count as absent. Each replica deletes those records
+// later, in a sweep. Package floor has the rules.
 
 // remove executes a removal in one partition. Unlike a write, it never waits for eviction.
 func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	r floor.Removal) (floor.Count, error) {
-	if err := errors.Join(ctx.Err(), c.closed()); err != nil {
+	if err := errors.Join(ctx.Err(), c.checkServing()); err != nil {
 		return floor.Count{}, err
 	}
 
@@ -67,7 +70,7 @@ func (c *Cluster) awaitSweeps(ctx context.Context) error {
 	const poll = 2 * time.Millisecond
 	for part := range ring.Partition(ring.Partitions) {
 		for replica.NeedsSweep(c.replica, part) {
-			if err := errors.Join(ctx.Err(), c.closed()); err != nil {
+			if err := errors.Join(ctx.Err(), c.checkServing()); err != nil {
 				return err
 			}
 			time.Sleep(poll)

@@ -14,6 +14,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// An invocation is an opaque payload, such as a Redis script, that is sent to the leader of a key's
+// partition. The leader passes it to a handler that the embedding program has registered, and
+// returns the handler's result.
+
 // InvokeHandler executes the payload of [Cluster.Invoke] at the partition leader, on a goroutine of
 // its own. It should return by the deadline, with a result of at most wire.MaxInvokeBytes. It may
 // retain the payload. ctx is canceled when the node stops. Requests that the handler sends to its
@@ -32,10 +36,10 @@ const (
 // invocations is the state of the callers of Invoke and of the handler's goroutines.
 type invocations struct {
 	handler atomic.Pointer[InvokeHandler]
-	callers atomic.Int64 // calls of Invoke on this node
-	count   atomic.Int64
-	bytes   atomic.Int64
-	ctx     context.Context
+	callers atomic.Int64    // calls of Invoke on this node
+	count   atomic.Int64    // handlers that are running
+	bytes   atomic.Int64    // of their payloads
+	ctx     context.Context // of the handlers; canceled when the node stops
 	stop    context.CancelFunc
 }
 
@@ -89,7 +93,7 @@ func (c *Cluster) HasMemberWithoutTransactions() bool {
 // fails, but at most one call commits. Without mayWrite, it may be called on several nodes. Invoke
 // returns wire.ErrTxnUnsupported if the leader may run an older version.
 func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool) ([]byte, error) {
-	if err := c.closed(); err != nil {
+	if err := c.checkServing(); err != nil {
 		return nil, err
 	}
 
@@ -101,7 +105,7 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	}
 
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
-	body, err := wire.DecodeAnswer(c.ask(ctx, op.AppendTo(nil)))
+	body, err := wire.DecodeAnswer(c.callCore(ctx, op.AppendTo(nil)))
 	_, isMalformed := errors.AsType[*wire.MessageError](err)
 	switch {
 	case isMalformed && mayWrite:
@@ -116,9 +120,9 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	return body[1:], nil
 }
 
-// closedFor is like closed, for a request with the given context and kind.
-func (c *Cluster) closedFor(ctx context.Context, kind wire.Kind) error {
-	err := c.closedToAll()
+// checkServingFor is like checkServing, for a request with the given context and kind.
+func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
+	err := c.checkServingWithoutDisk()
 	switch {
 	case err == wire.ErrDraining && (kind == wire.KindRing || c.invocations.isHandler(ctx)):
 		return nil
@@ -132,7 +136,7 @@ func (c *Cluster) closedFor(ctx context.Context, kind wire.Kind) error {
 }
 
 // invoke performs an EffectInvoke.
-func (c *Cluster) invoke(s *stepping, e *Effect) {
+func (c *Cluster) invoke(s *stepBatch, e *Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
 	v := &c.invocations
 	token := e.Token
@@ -160,7 +164,7 @@ func (c *Cluster) invoke(s *stepping, e *Effect) {
 		if tracked != nil && tracked.isVoid.Load() {
 			response = nil
 		}
-		s := c.newStepping()
+		s := c.newStepBatch()
 		c.invoked(s, token, response)
 		c.drive(s)
 	}()
@@ -173,7 +177,7 @@ func appendInvoked(dst, result []byte) []byte {
 }
 
 // invoked queues the response to an invocation for its shard.
-func (c *Cluster) invoked(s *stepping, token uint64, response []byte) {
+func (c *Cluster) invoked(s *stepBatch, token uint64, response []byte) {
 	number := env.ShardOfID(token)
 	s.Post(number, func() {
 		linear.Invoked(c.core.Shards[number].Env, token, response)

@@ -13,7 +13,8 @@ type LocalCaller struct{ Cluster *Cluster }
 
 func (l LocalCaller) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if out, ok := l.Cluster.TryCall(req, dst); ok {
-		return l.Cluster.node.keep(budget.LeaseOf(ctx), wire.KindRead, dst, out, len(out)), nil
+		lease := budget.LeaseOf(ctx)
+		return l.Cluster.node.reserveResponse(lease, wire.KindRead, dst, out, len(out)), nil
 	}
 	m := l.Cluster.localMemory
 	if n := m.weigh(ctx, req); n > 0 {

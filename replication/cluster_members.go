@@ -23,8 +23,9 @@ var ErrGivenUp = errors.New("this node was declared dead and its replicas were r
 // removal.
 const removalPause = 2 * time.Second
 
-// followed is the member list that the transport was last given.
-type followed struct {
+// publishedMembers is the member list that the transport was last given. It includes a removed
+// member until removalPause has passed.
+type publishedMembers struct {
 	mu      sync.Mutex
 	members []ring.Member
 }
@@ -33,35 +34,36 @@ type followed struct {
 // The value is nil if the node was decommissioned and holds no data, and otherwise the reason.
 func (c *Cluster) Gone() <-chan error { return c.gone }
 
-// follow passes the current members to the transport, and signals Gone if this node must stop.
-func (c *Cluster) follow() {
-	c.logRises()
+// followMembers passes the current members to the transport, and signals Gone if this node must
+// stop.
+func (c *Cluster) followMembers() {
+	c.logFeatureLevelRises()
 	switch m, isMember := c.placement().Member(c.options.Self); {
 	case !isMember && !c.isDeclaredDead():
-		c.end(nil)
+		c.signalGone(nil)
 	case !isMember, m.State == ring.Lost:
-		c.end(ErrGivenUp)
+		c.signalGone(ErrGivenUp)
 	case c.isReplaced():
-		c.end(ErrReplaced)
+		c.signalGone(ErrReplaced)
 	}
 
-	c.followed.mu.Lock()
-	defer c.followed.mu.Unlock()
+	c.published.mu.Lock()
+	defer c.published.mu.Unlock()
 
 	present := c.Members()
-	gone := notAmong(c.followed.members, present)
+	gone := notAmong(c.published.members, present)
 	if len(gone) > 0 {
 		time.AfterFunc(removalPause, func() {
-			c.followed.mu.Lock()
-			defer c.followed.mu.Unlock()
+			c.published.mu.Lock()
+			defer c.published.mu.Unlock()
 			gone = notAmong(gone, c.Members()) // the members may have changed again
-			c.publish(notAmong(c.followed.members, gone))
+			c.publish(notAmong(c.published.members, gone))
 		})
 	}
 	c.publish(append(present, gone...))
 }
 
-func (c *Cluster) logRises() {
+func (c *Cluster) logFeatureLevelRises() {
 	c.mu.Lock()
 	rises := c.core.Topology.Manager.TakeRises()
 	c.mu.Unlock()
@@ -126,15 +128,16 @@ func (c *Cluster) Buckets() string {
 	return c.core.Env.Topology.Buckets
 }
 
-// publish passes a member list to the transport. The caller holds followed.mu.
+// publish passes a member list to the transport. The caller holds published.mu.
 func (c *Cluster) publish(members []ring.Member) {
-	c.followed.members = members
+	c.published.members = members
 	if c.options.Members != nil {
 		c.options.Members(members)
 	}
 }
 
-func (c *Cluster) end(why error) {
+// signalGone signals Gone with the given reason. Only one reason is kept until it is received.
+func (c *Cluster) signalGone(why error) {
 	select {
 	case c.gone <- why:
 	default: // already signaled

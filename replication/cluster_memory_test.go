@@ -76,7 +76,7 @@ func paxosWork(from ring.NodeID, m cas.Message) *Work {
 // submit executes w as far as that is possible without a sync.
 func (r *slowReplica) submit(w *Work) {
 	r.submitted = append(r.submitted, weak.Make(w))
-	s, shard := r.newStepping(), env.ShardOf(slowPart)
+	s, shard := r.newStepBatch(), env.ShardOf(slowPart)
 	s.Post(shard, func() { r.core.Shards[shard].Env.Do(w) })
 	r.drive(s)
 	synctest.Wait()

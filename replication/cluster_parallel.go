@@ -19,11 +19,11 @@ func parallelism(size, processors, busy int) int {
 // runInParallel processes the inputs of s on n goroutines, divided by shard. It then performs all
 // their sends and responses together, so that these still share packets. The control shard must
 // have run already.
-func (c *Cluster) runInParallel(s *stepping, n int) {
-	parts := make([]*stepping, n)
+func (c *Cluster) runInParallel(s *stepBatch, n int) {
+	parts := make([]*stepBatch, n)
 	batches := make([]*core.Batch, n)
 	for i := range parts {
-		parts[i] = c.newStepping()
+		parts[i] = c.newStepBatch()
 		batches[i] = &parts[i].Batch
 	}
 
@@ -64,7 +64,7 @@ func (c *Cluster) sendTopologies(effects []Effect) {
 
 // runWithoutSending runs the shards and their Work until s has no inputs left. The responses, and
 // all messages except topologies, remain in s.out.
-func (c *Cluster) runWithoutSending(s *stepping) {
+func (c *Cluster) runWithoutSending(s *stepBatch) {
 	for s.Pending() != 0 {
 		first := len(s.Out.Effects)
 		c.react(s, allShards)

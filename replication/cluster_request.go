@@ -19,7 +19,7 @@ const readBufferBytes = 16 << 10
 // TryCall serves a request that needs no other node and does not block: a read with R = 1 of a key
 // that is stored here.
 func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
-	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.closed() != nil {
+	if len(req) < 2 || wire.Kind(req[0]) != wire.KindRead || c.checkServing() != nil {
 		return dst, false
 	}
 
@@ -60,7 +60,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	kind := wire.Kind(req[0])
 	switch kind {
 	case wire.KindGet, wire.KindPut, wire.KindDelete, wire.KindApply:
-		return c.plain(ctx, req, dst), nil
+		return c.serveBasic(ctx, req, dst), nil
 	case wire.KindMultiRead, wire.KindMultiWrite:
 		return c.serveMulti(ctx, req, dst), nil
 	case wire.KindDigest:
@@ -71,11 +71,12 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindPage, wire.KindExplain,
 		wire.KindRing, wire.KindMembers, wire.KindChange, wire.KindTransact,
 		wire.KindJournal, wire.KindAwait:
+		// The core serves these; see below.
 	default:
 		return c.node.Call(ctx, req, dst)
 	}
 
-	if err := c.closedFor(ctx, kind); err != nil {
+	if err := c.checkServingFor(ctx, kind); err != nil {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false), nil
 	}
@@ -90,19 +91,20 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	}
 
 	began := time.Now()
-	resp := c.ask(ctx, req)
+	resp := c.callCore(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
 		c.node.yieldPage(ctx, began, len(resp))
 	}
 	return append(dst, resp...), nil
 }
 
-// ask passes a request to the core and waits for the response, which arrives by the deadline.
-func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
+// callCore passes a request to the core and waits for the response, which arrives by the deadline.
+func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
 	hasWaited := c.awaitEviction(ctx, req)
-	answer, lease := make(chan []byte, 1), budget.LeaseOf(ctx)
+	answer := make(chan []byte, 1)
+	lease := budget.LeaseOf(ctx)
 	deliver := func(resp []byte) {
-		answer <- c.node.keep(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
+		answer <- c.node.reserveResponse(lease, wire.Kind(req[0]), nil, resp, env.SmallBytes)
 	}
 	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
@@ -115,7 +117,7 @@ func (c *Cluster) ask(ctx context.Context, req []byte) []byte {
 // Starts reports whether Start accepts req. It accepts reads and writes, unless the work queue is
 // so long that Start might block, or a write must wait for eviction. The transport then uses Call.
 func (c *Cluster) Starts(req []byte) bool {
-	if len(req) == 0 || c.closed() != nil || len(c.work) > workQueue/2 {
+	if len(req) == 0 || c.checkServing() != nil || len(c.work) > workQueue/2 {
 		return false
 	}
 	switch wire.Kind(req[0]) {
@@ -135,7 +137,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	areAccepted bool) {
 	now := time.Now()
 	reads := c.node.watch.NoteRequests(reqs)
-	s := c.newStepping()
+	s := c.newStepBatch()
 	for i, req := range reqs {
 		s.calls = append(s.calls, pendingCall{kind: wire.Kind(req[0]), began: now,
 			answer: answers[i]})
@@ -158,7 +160,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
 		default:
 			if call, ok := c.calls.take(s.tokens[i]); ok {
-				c.answer([]answeredCall{
+				c.deliverResponses([]answeredCall{
 					{call, wire.AppendError(nil, context.DeadlineExceeded, false)}})
 			}
 		}
@@ -166,9 +168,9 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	c.drive(s)
 }
 
-// plain serves a basic request, from a client that is unaware of clusters, at QUORUM. Of several
-// siblings, a get returns the most recently written.
-func (c *Cluster) plain(ctx context.Context, req, dst []byte) []byte {
+// serveBasic serves a basic request, from a client that is unaware of clusters, at QUORUM. Of
+// several siblings, a get returns the most recently written.
+func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeRequest(req)
 	if err != nil {
 		c.node.malformed.Add(1)

@@ -14,9 +14,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// stepping holds the events, effects and responses of one call of drive. It is pooled with its
+// This file runs the core. The core is divided into shards, which package core describes. An input
+// passes through these stages:
+//
+//  1. The goroutine that has received it adds it to a stepBatch, and calls drive.
+//  2. react runs the shards that have inputs, and collects their effects.
+//  3. respondAndSend delivers the responses and the peer messages.
+//  4. execute performs the Work, which are the storage operations. Work that does not block runs at
+//     once, and its result is an input of the next round. Other Work goes to a worker, which drives
+//     a new batch with the result.
+//  5. When no inputs are left, the Work that must become durable goes to a syncer. After the sync,
+//     that reports the Work to the core a second time.
+
+// stepBatch holds the events, effects and responses of one call of drive. It is pooled with its
 // buffers.
-type stepping struct {
+type stepBatch struct {
 	core.Batch
 	counts   CoreCounts // of the stateless shard, since the last call of react
 	calls    []pendingCall
@@ -26,25 +38,25 @@ type stepping struct {
 	uncached []*Work // used only within execute
 }
 
-func (c *Cluster) newStepping() *stepping {
-	s, _ := c.steppings.Get().(*stepping)
+func (c *Cluster) newStepBatch() *stepBatch {
+	s, _ := c.stepBatches.Get().(*stepBatch)
 	if s == nil {
-		s = new(stepping)
+		s = new(stepBatch)
 		s.Batch = c.core.NewBatch(&s.counts)
 		s.Out.Recycles = true
 	}
 	return s
 }
 
-func (c *Cluster) release(s *stepping) {
+func (c *Cluster) release(s *stepBatch) {
 	clear(s.unsynced)
 	s.unsynced = s.unsynced[:0]
-	c.steppings.Put(s)
+	c.stepBatches.Put(s)
 }
 
 // step passes events to the core and performs the resulting effects.
 func (c *Cluster) step(events ...Event) {
-	s := c.newStepping()
+	s := c.newStepBatch()
 	now := c.instant()
 	for i := range events {
 		s.Add(now, &events[i])
@@ -56,7 +68,7 @@ func (c *Cluster) step(events ...Event) {
 // that completes inline becomes a further input. Requests that arrived in one packet stay batched
 // through their writes, peer messages, acknowledgments and responses, whichever shards they belong
 // to, because packets and system calls dominate their cost.
-func (c *Cluster) drive(s *stepping) {
+func (c *Cluster) drive(s *stepBatch) {
 	busy := int(c.busy.Add(1))
 	processors := cmp.Or(int(c.processors.Load()), procs.Now())
 	if n := parallelism(s.Size(), processors, busy); n > 1 {
@@ -82,10 +94,11 @@ func (c *Cluster) drive(s *stepping) {
 	c.release(s)
 }
 
+// allShards is a set of shards, with one bit for each.
 const allShards = 1<<env.Shards - 1
 
 // round runs one step of the given shards, and performs the effects.
-func (c *Cluster) round(s *stepping, shards uint32) {
+func (c *Cluster) round(s *stepBatch, shards uint32) {
 	c.react(s, shards)
 	c.respondAndSend(s)
 	c.execute(s, s.Out.Effects)
@@ -93,7 +106,7 @@ func (c *Cluster) round(s *stepping, shards uint32) {
 }
 
 // react runs one step of each of the given shards that has inputs.
-func (c *Cluster) react(s *stepping, shards uint32) {
+func (c *Cluster) react(s *stepBatch, shards uint32) {
 	if c.stopped.Load() { // writes would not be synced, and would invalidate the stored trees
 		s.Discard()
 		return
@@ -122,23 +135,23 @@ func (c *Cluster) tickBy(at time.Duration) {
 }
 
 // respondAndSend performs the effects of s that concern clients and the transport.
-func (c *Cluster) respondAndSend(s *stepping) {
+func (c *Cluster) respondAndSend(s *stepBatch) {
 	for i := range s.Out.Effects {
 		if e := &s.Out.Effects[i]; e.Kind == EffectAnswer {
 			if call, ok := c.calls.take(e.Token); ok {
 				s.answered = append(s.answered, answeredCall{call, e.Answer})
 			}
-			e.Answer = nil // so that answer drops the last reference
+			e.Answer = nil // so that deliverResponses drops the last reference
 		}
 	}
 
-	c.answer(s.answered)
+	c.deliverResponses(s.answered)
 	clear(s.answered)
 	s.answered = s.answered[:0]
 	for i := range s.Out.Effects {
 		switch e := &s.Out.Effects[i]; e.Kind {
 		case EffectMembers:
-			c.follow()
+			c.followMembers()
 		case EffectSend:
 			if !c.options.Send(e.To, e.Class, e.Message) {
 				c.sendRefused(e)
@@ -147,8 +160,8 @@ func (c *Cluster) respondAndSend(s *stepping) {
 	}
 }
 
-// answer delivers responses and counts them in the statistics.
-func (c *Cluster) answer(all []answeredCall) {
+// deliverResponses delivers responses and counts them in the statistics.
+func (c *Cluster) deliverResponses(all []answeredCall) {
 	if len(all) == 0 {
 		return
 	}
@@ -170,7 +183,7 @@ func (c *Cluster) answer(all []answeredCall) {
 
 // execute performs the effects that respondAndSend leaves. It hands Work that would block to the
 // workers.
-func (c *Cluster) execute(s *stepping, effects []Effect) {
+func (c *Cluster) execute(s *stepBatch, effects []Effect) {
 	for i := range effects {
 		switch e := &effects[i]; e.Kind {
 		case env.EffectInvoke:
@@ -241,7 +254,7 @@ func (c *Cluster) complete(w *Work, sync bool) {
 	if w.For == env.ForNothing {
 		return
 	}
-	s := c.newStepping()
+	s := c.newStepBatch()
 	c.executed(s, w, sync)
 	c.drive(s)
 }
@@ -249,7 +262,7 @@ func (c *Cluster) complete(w *Work, sync bool) {
 // executed queues the event for Work that has become visible. The core owns w until it has handled
 // that event. If w needs a sync, it then goes to a syncer, which delivers a second event. A read
 // is refused instead if there is no memory to keep its result until then.
-func (c *Cluster) executed(s *stepping, w *Work, sync bool) {
+func (c *Cluster) executed(s *stepBatch, w *Work, sync bool) {
 	switch {
 	case !sync:
 		c.workMemory.finish(w)

@@ -32,7 +32,7 @@ func (c *Cluster) syncAll(all []*Work) {
 		for n < len(all) && all[n].Durability == d {
 			n++
 		}
-		c.synced[d].add(all[:n])
+		c.syncers[d].add(all[:n])
 		all = all[n:]
 	}
 }

@@ -13,8 +13,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// An InvokeHandler runs outside the core. This file ties its commit to the attempt of its
-// invocation, so that an inquiry can find it; see package attempt.
+// If a partition leader fails during a write, the sender must find out whether the write was
+// applied. It therefore marks the write as an attempt with a unique ID, and sends the next leader
+// an inquiry about that ID; see package attempt. An InvokeHandler runs outside the core, and writes
+// through a transaction of its own. This file ties that transaction to the attempt of the
+// invocation, so that an inquiry can find it.
 
 // TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
 // repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
@@ -105,16 +108,16 @@ func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool
 func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 	results, _ := ctx.Value(resultsKey{}).(*invocationResult)
 	if results == nil {
-		return c.ask(ctx, req)
+		return c.callCore(ctx, req)
 	}
 
 	op, err := wire.DecodeOp(req)
 	if err != nil || !op.Changes() {
-		return c.ask(ctx, req)
+		return c.callCore(ctx, req)
 	}
 
 	if a, ok := results.commitAttempt(op.Key); ok {
-		_, response, _ := attempt.Unwrap(c.ask(ctx, a.AppendTo(slices.Clip(req))))
+		_, response, _ := attempt.Unwrap(c.callCore(ctx, a.AppendTo(slices.Clip(req))))
 		if len(response) > 0 && !isAttemptRejected(response) {
 			return response
 		}

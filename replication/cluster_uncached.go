@@ -78,7 +78,7 @@ func (c *Cluster) doUncached(batch []*Work) {
 	}
 
 	replica.Prefetch(c.node.db, timely)
-	s := c.newStepping()
+	s := c.newStepBatch()
 	for _, w := range timely {
 		if sync, done := c.replica.TryDo(w); done {
 			c.executed(s, w, sync)

@@ -87,7 +87,7 @@ func TestUncachedRequestsOfAMemberOverlap(t *testing.T) {
 			reqs = append(reqs, op.AppendTo(nil))
 		}
 		resps = make([][]byte, coldKeys)
-		l.nodes[0].askAll(time.Now().Add(hangTimeout), reqs, resps, nil)
+		l.nodes[0].callCoreAll(time.Now().Add(hangTimeout), reqs, resps, nil)
 		return resps
 	}
 	put := func(prefix string) {

@@ -20,7 +20,7 @@ func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 		c.node.malformed.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
-	if err := c.closed(); err != nil {
+	if err := c.checkServing(); err != nil {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
@@ -52,9 +52,12 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		part := ring.PartitionOf(key)
 		policy := c.replica.Policy(key)
 		move := place.Move(part)
-		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch ||
-			(move != nil && move.Moving()) ||
-			(policy != version.KeepSiblings && policy != version.LastWriterWins) {
+		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch {
+			return digest, false
+		}
+		isMoving := move != nil && move.Moving()
+		usesQuorums := policy == version.KeepSiblings || policy == version.LastWriterWins
+		if isMoving || !usesQuorums {
 			return digest, false
 		}
 

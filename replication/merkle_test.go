@@ -306,7 +306,7 @@ func TestCorruptionRebuildsMerkleTrees(t *testing.T) {
 		time.Sleep(time.Millisecond)
 	}
 	n.build()
-	n.trustTrees()
+	n.recordTreeValidity()
 	n.close()
 	n.open(treesRebuilt)
 }

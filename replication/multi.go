@@ -91,21 +91,21 @@ func readInWaves(ctx context.Context, reqs, resps [][]byte, read executeFunc) {
 
 // serveMulti serves a multi-key request on a cluster member.
 func (c *Cluster) serveMulti(ctx context.Context, msg, dst []byte) []byte {
-	if err := c.closed(); err != nil {
+	if err := c.checkServing(); err != nil {
 		c.node.refused.Add(1)
 		return wire.AppendError(dst, err, false)
 	}
 	deadline := wire.DeadlineOf(ctx, wire.DefaultTimeout)
 	execute := func(ctx context.Context, reqs, resps [][]byte, room *responseRoom) {
 		c.awaitEviction(ctx, reqs...)
-		c.askAll(deadline, reqs, resps, room)
+		c.callCoreAll(deadline, reqs, resps, room)
 	}
 	return c.node.serveMulti(ctx, msg, dst, execute, execute)
 }
 
-// askAll passes requests to the core as one batch, and waits for their responses, which arrive by
-// the deadline.
-func (c *Cluster) askAll(deadline time.Time, reqs, resps [][]byte, room *responseRoom) {
+// callCoreAll passes requests to the core as one batch, and waits for their responses, which arrive
+// by the deadline.
+func (c *Cluster) callCoreAll(deadline time.Time, reqs, resps [][]byte, room *responseRoom) {
 	var pending sync.WaitGroup
 	started := make([][]byte, 0, len(reqs))
 	deadlines := make([]time.Time, 0, len(reqs))

@@ -68,6 +68,11 @@ type Backups interface {
 // Node serves client requests from one database. It implements the transport's handler interfaces.
 // TryCall, TryDefer, Settle and Call are safe for concurrent use.
 //
+// A Node serves two families of requests. The basic requests (wire.Request), such as get and put,
+// know nothing of clusters. The cluster requests (wire.Op) have consistency levels and causal
+// contexts. A standalone node serves both. The Node of a [Cluster] serves only what involves no
+// other member.
+//
 // The node does not own the database. The caller closes it after the transport has finished its
 // last request.
 type Node struct {
@@ -88,16 +93,16 @@ type Node struct {
 	member  *Cluster          // likewise
 	caches  func() ring.CacheBuckets
 
-	// Own synchronisation.
+	// These fields are safe for concurrent use.
 	draining      atomic.Bool
-	drained       context.Context // done once draining is set
-	endWaits      context.CancelFunc
+	drained       context.Context             // done once draining is set
+	endWaits      context.CancelFunc          // cancels drained
 	conversionErr atomic.Pointer[error]       // why the conversion is stalled
 	cacheFull     atomic.Pointer[func() bool] // see DelayCacheWrites
-	malformed     atomic.Uint64
-	refused       atomic.Uint64
+	malformed     atomic.Uint64               // see Metrics
+	refused       atomic.Uint64               // see Metrics
 	ops           [wire.Kinds]stats.Counters
-	watch         stats.KeyWatch
+	watch         stats.KeyWatch // finds hot keys and large keys
 }
 
 // NewNode returns a node that serves db, and loads its users. It starts no goroutines.
@@ -150,7 +155,7 @@ func (n *Node) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 		case wire.KindRead, wire.KindWrite, wire.KindBatch, wire.KindChange, wire.KindTransact,
 			wire.KindJournal, wire.KindAwait:
 			out := n.serveOp(ctx, req, dst)
-			return n.keep(budget.LeaseOf(ctx), wire.Kind(req[0]), dst, out,
+			return n.reserveResponse(budget.LeaseOf(ctx), wire.Kind(req[0]), dst, out,
 				replica.MaxInlineBytes), nil
 		case wire.KindPage:
 			return n.serveOp(ctx, req, dst), nil
@@ -209,7 +214,7 @@ func (n *Node) execute(ctx context.Context, r *wire.Request, dst []byte) ([]byte
 		out, err := n.store.AppendGetResponse(ctx, dst, r.Key)
 		n.evictor.Touch(r.Key)
 		n.watch.Note(r.Key, len(out)-len(dst))
-		return n.keep(budget.LeaseOf(ctx), r.Kind, dst, out, replica.MaxInlineBytes), err
+		return n.reserveResponse(budget.LeaseOf(ctx), r.Kind, dst, out, replica.MaxInlineBytes), err
 	}
 
 	dst = append(dst, byte(wire.StatusOK))

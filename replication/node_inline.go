@@ -130,6 +130,8 @@ func peekRequest(req []byte) (wire.Kind, lsm.Durability) {
 // syncTag marks the tags of writes that have to survive a power loss.
 const syncTag = 1 << 7
 
+// tagOf returns the tag of a deferred write. The transport passes it back to Settle, which needs
+// the kind for the metrics and the durability for the sync.
 func tagOf(kind wire.Kind, d lsm.Durability) byte {
 	if d == lsm.Sync {
 		return byte(kind) | syncTag

@@ -16,10 +16,11 @@ import (
 // standalone.readMemory, Cluster.doWithinBudget and env.Env.Retain. The response is then added to
 // the caller's budget.Lease, where it stays until the caller has sent it.
 
-// keep adds the response in out[len(dst):] to a lease, and returns out. It replaces the response to
-// a read with an error if it does not fit, unless it is larger than reservedAbove. The read has
-// then had a reservation, which the lease takes over.
-func (n *Node) keep(l *budget.Lease, kind wire.Kind, dst, out []byte, reservedAbove int) []byte {
+// reserveResponse adds the response in out[len(dst):] to a lease, and returns out. It replaces the
+// response to a read with an error if it does not fit, unless it is larger than reservedAbove. The
+// read has then had a reservation, which the lease takes over.
+func (n *Node) reserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
+	reservedAbove int) []byte {
 	size := len(out) - len(dst)
 	isRead := kind == wire.KindGet || kind == wire.KindRead || kind == wire.KindPage
 	isKept := true

@@ -32,7 +32,7 @@ func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
 func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
 	var sent []env.Kind
 	c := idleMember(t, func(kind env.Kind) { sent = append(sent, kind) })
-	s, e := c.newStepping(), c.core.Shards[1].Env
+	s, e := c.newStepBatch(), c.core.Shards[1].Env
 	s.Post(1, func() {
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgTopology})
 		e.Send("n2", env.ClassRequest, &env.Message{Kind: env.MsgForwarded})

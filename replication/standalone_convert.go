@@ -27,6 +27,7 @@ func (n *Node) changeConversion(ctx context.Context, change ring.Change,
 			n.wakeConversion()
 		}
 	case onlyPlan && n.store.IsConverting():
+		// The conversion has started, so there is nothing left to check.
 	case onlyPlan:
 		err = n.store.CheckConversion(ctx)
 	default:

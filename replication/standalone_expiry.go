@@ -27,7 +27,8 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	for done := int64(0); ; { // the last minute that has been swept
 		n.background.Observe()
 		minute := passed() / replica.MinuteMillis
-		// Else retried; the disk may be full.
+		// A sweep can fail, for example on a full disk. It is then repeated after the next
+		// interval.
 		if minute != done && n.store.Sweep(ctx, passed) == nil {
 			done = minute
 		}

@@ -242,9 +242,11 @@ func (n *Node) serveAdmin(ctx context.Context, req, dst []byte) []byte {
 
 	isConversion := change.Do == ring.Grow || change.Do == ring.Abort
 	isSetting := change.Do == ring.Bucket || change.ChangesOnlyBucketSettings()
+	isUnsupported := len(op.Change) > 0 && !isConversion && !isSetting
+
 	var result any
 	switch {
-	case err != nil || (len(op.Change) > 0 && !isConversion && !isSetting):
+	case err != nil || isUnsupported:
 		return n.serveRequest(ctx, req, dst) // rejects it as malformed
 	case n.draining.Load():
 		err = wire.ErrDraining

@@ -61,6 +61,8 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		return known, nil, err
 
 	case known.Turn > 0:
+		// The node has stored a topology.
+
 	case o.Topology != nil:
 		if known, err = register.DecodeValue(o.Topology); err != nil {
 			return known, nil, err
@@ -71,6 +73,7 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 			"contain neither a placement nor a topology")
 
 	case o.Placement.Epoch != 1:
+		// The placement is fixed.
 		return known, nil, nil
 
 	default:

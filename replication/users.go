@@ -45,7 +45,8 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	case r.NeedsAdmin():
 		resp, err = n.listUsers(&r)
 	default:
-		p, caller := n.Guard().Policy(), access.FromContext(ctx)
+		p := n.Guard().Policy()
+		caller := access.FromContext(ctx)
 		resp = wire.UsersResponse{Enabled: p.Enabled(), Version: p.Version(),
 			Caller: new(caller.Identity())}
 		if caller.AllowAdmin() == nil {
@@ -82,7 +83,8 @@ func (n *Node) listUsers(r *wire.UsersRequest) (wire.UsersResponse, error) {
 	grants := 0
 	for i, u := range resp.Users {
 		if i == usersPerPage || grants >= grantsPerPage {
-			resp.Users, resp.Next = resp.Users[:i], resp.Users[i-1].Name
+			resp.Next = resp.Users[i-1].Name
+			resp.Users = resp.Users[:i]
 			break
 		}
 		grants += len(u.Grants)
@@ -122,7 +124,7 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 	err error) {
 	c := m.c
 	left := min(time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout)), core.MaxRequestTime)
-	if err := c.closed(); err != nil {
+	if err := c.checkServing(); err != nil {
 		return resp, err
 	}
 
@@ -130,7 +132,8 @@ func (m memberUsers) change(ctx context.Context, change access.Change) (resp wir
 		resp wire.UsersResponse
 		err  error
 	}
-	done, s := make(chan outcome, 1), c.newStepping()
+	done := make(chan outcome, 1)
+	s := c.newStepBatch()
 	s.Post(env.Control, func() {
 		e := c.core.Env
 		c.core.Topology.Users.Change(change, e.InnerDeadline(e.Now.Since+left),
