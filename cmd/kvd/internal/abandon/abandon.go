@@ -43,15 +43,16 @@ const (
 	minClientTimeout = 1500 * time.Millisecond
 )
 
-// Detector notices the pauses of this process. A nil *Detector notices none.
+// Detector notices the pauses of this process. A timer records a heartbeat every heartbeatInterval,
+// and a gap of at least minPause between two heartbeats is a pause. A nil *Detector notices none.
 type Detector struct {
 	started time.Time
 	log     *slog.Logger
 	// These are durations since started. resumed is the end of the last pause, or 0. It is stored
 	// before the heartbeat that ends the pause, so one of the two always reveals that pause.
 	heartbeat, resumed atomic.Int64
-	paused             atomic.Int64 // the last heartbeat before resumed
-	abandoned          atomic.Uint64
+	paused             atomic.Int64  // the last heartbeat before resumed
+	abandoned          atomic.Uint64 // connections whose writes have been refused
 	isStopped          atomic.Bool
 }
 
@@ -77,6 +78,7 @@ func (d *Detector) Abandoned() uint64 {
 	return d.abandoned.Load()
 }
 
+// beat records a heartbeat and the pause that it ends, if any, and schedules the next heartbeat.
 func (d *Detector) beat() {
 	now := time.Since(d.started)
 	paused, resumed := d.lastPause(now)

@@ -14,7 +14,8 @@ const (
 	// maxWakeTime is how long after a pause a blocked read may return the data that has waited.
 	maxWakeTime = time.Second
 
-	// A round lasts one round trip and roundMargin. maxRounds limits the delay of a waiting client.
+	// awaitBacklog measures the input in rounds. A round lasts one round trip and roundMargin.
+	// maxRounds limits the delay of a waiting client.
 	roundMargin  = 50 * time.Millisecond
 	maxRounds    = 40
 	pollInterval = 2 * time.Millisecond
@@ -23,8 +24,8 @@ const (
 
 // stall is the point at which a pause stopped the reading of a connection.
 type stall struct {
-	began    time.Duration
-	consumed uint64 // the bytes that had been read by then
+	began    time.Duration // since the detector started
+	consumed uint64        // the bytes that had been read by then
 }
 
 // hasCaughtUp reports whether a backlog has ended, given the bytes that have arrived in the last
@@ -49,6 +50,7 @@ func (c *Conn) awaitBacklog() {
 	s := inspect(c.Conn)
 	limit := s.received + maxBacklogBytes
 	round := s.roundTrip + roundMargin
+
 	var previous uint64
 	for range maxRounds {
 		before := s.received
@@ -68,8 +70,9 @@ func (c *Conn) awaitBacklog() {
 
 		last := s.received - before
 		average := c.averageBytes(s.received, round)
-		if s.received >= limit ||
-			(s.unread < minWindowBytes && hasCaughtUp(last, previous, average)) {
+		isTooLong := s.received >= limit
+		isWindowOpen := s.unread < minWindowBytes
+		if isTooLong || (isWindowOpen && hasCaughtUp(last, previous, average)) {
 			break
 		}
 		previous = last
@@ -78,6 +81,7 @@ func (c *Conn) awaitBacklog() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	// The client counts as waiting, so its next data proves that it has survived the pause.
 	if !s.isClosed {
 		c.horizon = time.Since(c.detector.started)
 	}
@@ -105,7 +109,7 @@ func (c *Conn) ReadAhead(reserve func(bytes int64) bool) bool {
 	}
 
 	chunk := make([]byte, size)
-	n, _ := c.Conn.Read(chunk) // the next Read fails too
+	n, _ := c.Conn.Read(chunk) // after an error, the next Read fails too and reports it
 	c.account.Release(int64(size - n))
 	if n > 0 {
 		c.buffered = append(c.buffered, chunk[:n])
