@@ -236,13 +236,13 @@ func pairSum(key, value []byte) uint64 {
 // Report counts the results of an import or export. Its methods may be called concurrently.
 type Report struct {
 	mu       sync.Mutex
-	Pairs    int64 // written
-	Bytes    int64 // of their values
-	equal    int64 // pairs that were already present
-	Sum      uint64
-	verified int64
+	Pairs    int64  // pairs that were written
+	Bytes    int64  // the size of their values
+	present  int64  // pairs that were already present
+	Sum      uint64 // the checksum of both kinds of pairs; see pairSum
+	verified int64  // pairs that were read back and compared
 	Notes    []note // at most maxNotes, failures first
-	passed   int64  // skipped items that are not failures
+	omitted  int64  // skipped items that are not failures
 	Failed   int64  // skipped items that make the command fail
 }
 
@@ -273,7 +273,7 @@ func (r *Report) Found(key, value []byte) {
 	sum := pairSum(key, value)
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.equal++
+	r.present++
 	r.Sum += sum
 }
 
@@ -294,7 +294,7 @@ func (r *Report) skip(name, reason string, failure bool) {
 		at = r.Failed
 		r.Failed++
 	} else {
-		r.passed++
+		r.omitted++
 	}
 	if at < maxNotes {
 		kept := r.Notes[:min(len(r.Notes), maxNotes-1)]
@@ -313,16 +313,17 @@ func (r *Report) printNotes(env *cli.Env, command string) {
 		}
 		fmt.Fprintf(env.Stderr, "%s: skipped: %v\n", command, n)
 	}
-	if more := r.Failed + r.passed - shown; more > 0 && env.Output != cli.OutputJSON {
+	if more := r.Failed + r.omitted - shown; more > 0 && env.Output != cli.OutputJSON {
 		fmt.Fprintf(env.Stderr, "%s: skipped: %d more\n", command, more)
 	}
 }
 
-// Conclude prints the skipped items and the summary. If err is not nil, the summary is appended to
-// the returned error instead, except with JSON output.
+// Conclude prints the skipped items and the summary, which begins with the words in did, such as
+// "imported". If err is not nil, the summary is appended to the returned error instead, except with
+// JSON output.
 func (r *Report) Conclude(env *cli.Env, command, did string, err error) error {
 	r.printNotes(env, command)
-	if err != nil && r.done() {
+	if err != nil && r.hasWritten() {
 		err = &cli.PartialError{Err: err}
 	}
 	if err != nil && env.Output != cli.OutputJSON {
@@ -331,14 +332,14 @@ func (r *Report) Conclude(env *cli.Env, command, did string, err error) error {
 	return errors.Join(err, r.Print(env, did))
 }
 
-// done reports whether anything was written.
-func (r *Report) done() bool {
+// hasWritten reports whether anything was written.
+func (r *Report) hasWritten() bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	return r.Pairs > 0
 }
 
-// Print prints the result.
+// Print prints the result. As text, it begins with the words in did.
 func (r *Report) Print(env *cli.Env, did string) error {
 	if env.Output != cli.OutputJSON {
 		line := r.summary(did)
@@ -359,7 +360,7 @@ func (r *Report) Print(env *cli.Env, did string) error {
 		Checksum string `json:"checksum"`
 		Passed   int64  `json:"left_out"`
 		Failed   int64  `json:"failed"`
-	}{r.Pairs, r.Bytes, r.equal, r.verified, fmt.Sprintf("%016x", r.Sum), r.passed, r.Failed})
+	}{r.Pairs, r.Bytes, r.present, r.verified, fmt.Sprintf("%016x", r.Sum), r.omitted, r.Failed})
 }
 
 // summary returns the result as one line.
@@ -367,13 +368,13 @@ func (r *Report) summary(did string) string {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	line := fmt.Sprintf("%s %s, %s", did, display.Plural(r.Pairs, "pair"), display.Bytes(r.Bytes))
-	if r.equal > 0 {
-		line += fmt.Sprintf("; %d already present", r.equal)
+	if r.present > 0 {
+		line += fmt.Sprintf("; %d already present", r.present)
 	}
 	if r.verified > 0 {
 		line += fmt.Sprintf("; %d verified", r.verified)
 	}
-	if n := r.Failed + r.passed; n > 0 {
+	if n := r.Failed + r.omitted; n > 0 {
 		line += fmt.Sprintf("; %d skipped", n)
 	}
 	return line

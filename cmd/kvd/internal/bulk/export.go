@@ -100,7 +100,8 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 		return errors.Join(err, s.Close())
 	}
 
-	to = hashSink{to, fetchFrom(ctx, s), report, o.dir != "", map[hashpages.ID]bool{}}
+	to = hashSink{sink: to, fetch: fetchFrom(ctx, s), report: report, isDirectory: o.dir != "",
+		hasOwner: map[hashpages.ID]bool{}}
 	show := env.StartProgress("export", -1)
 	write := func(key []byte, v client.Values) error {
 		if others := len(v.All) - 1; others > 0 {

@@ -19,12 +19,12 @@ import (
 // directorySink writes one file per key. Each file appears under its name atomically. os.Root
 // prevents writes outside the directory, including through symbolic links.
 type directorySink struct {
-	root   *os.Root
-	lock   *os.File // holds the lock on the directory
-	resume bool
-	report *Report
-	temp   string          // staging file; no key so far starts with this name
-	made   map[string]bool // directories that are known to exist; bounded by maxKnownDirs
+	root      *os.Root
+	lock      *os.File // holds the lock on the directory
+	resume    bool
+	report    *Report
+	temp      string          // staging file; no key so far starts with this name
+	knownDirs map[string]bool // directories that are known to exist; bounded by maxKnownDirs
 }
 
 const (
@@ -60,7 +60,7 @@ func newDirectorySink(dir string, resume bool, report *Report) (*directorySink, 
 		return nil, errors.Join(err, lock.Close(), root.Close())
 	}
 	return &directorySink{root: root, lock: lock, resume: resume, report: report, temp: tempName(),
-		made: map[string]bool{}}, nil
+		knownDirs: map[string]bool{}}, nil
 }
 
 func tempName() string { return ".kvd-export-" + rand.Text() }
@@ -94,10 +94,11 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 		return nil
 	}
 
+	// The staging file must not get in the way of a key, even on a case-insensitive file system.
 	if first, _, _ := strings.Cut(name, "/"); strings.EqualFold(first, s.temp) {
 		s.temp = tempName()
 	}
-	if s.resume && s.holds(name, value) {
+	if s.resume && s.hasContent(name, value) {
 		s.report.Found(key, value)
 		return nil
 	}
@@ -119,9 +120,9 @@ func (s *directorySink) write(key, value []byte, end time.Time) error {
 	return nil
 }
 
-// holds reports whether the file already contains value. It opens only regular files, because
+// hasContent reports whether the file already contains value. It opens only regular files, because
 // opening a named pipe would block.
-func (s *directorySink) holds(name string, value []byte) bool {
+func (s *directorySink) hasContent(name string, value []byte) bool {
 	info, err := s.root.Lstat(name)
 	if err != nil || !info.Mode().IsRegular() || info.Size() != int64(len(value)) {
 		return false
@@ -148,6 +149,7 @@ func notAPath(key string) string {
 	return ""
 }
 
+// writeFile writes value to the staging file, and renames that to name.
 func (s *directorySink) writeFile(name string, value []byte) error {
 	if !s.resume {
 		// On a case-insensitive file system, two keys could map to one file.
@@ -156,14 +158,14 @@ func (s *directorySink) writeFile(name string, value []byte) error {
 		}
 	}
 
-	if dir := path.Dir(name); dir != "." && !s.made[dir] {
+	if dir := path.Dir(name); dir != "." && !s.knownDirs[dir] {
 		if err := s.root.MkdirAll(dir, 0o755); err != nil {
 			return err
 		}
-		if len(s.made) > maxKnownDirs {
-			clear(s.made)
+		if len(s.knownDirs) > maxKnownDirs {
+			clear(s.knownDirs)
 		}
-		s.made[dir] = true
+		s.knownDirs[dir] = true
 	}
 
 	f, err := s.createTemp()

@@ -44,6 +44,7 @@ func scanStrictFirst(scan func(client.ReadOptions, cli.ScanFunc) error,
 		return true, err
 	}
 
+	// The sloppy scan starts at the beginning again, so it skips the keys that fn already has.
 	return false, scan(client.ReadOptions{}, func(key []byte, v client.Values) error {
 		if last != nil && compareInScanOrder(key, last) <= 0 {
 			return nil

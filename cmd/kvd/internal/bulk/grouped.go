@@ -25,10 +25,13 @@ const groupedChunkBytes = 12 << 20
 // groupedLoader imports pairs into a cluster. It collects them in chunks and writes each chunk in
 // the order of the partitions, because a cluster replicates the pairs of one partition together.
 //
-// A chunk is written while the next is being read, which ends with that write. Slow input therefore
-// makes small chunks, and no pair waits for further input. Within a chunk, only the last pair of
-// each key is written. Chunks never overlap in time, so the last pair with a given key wins. The
-// report counts the earlier pairs too, because it must not depend on the boundaries of the chunks.
+// One chunk is written while the next is being filled. As soon as that write ends, the next chunk
+// is written, however little it holds. Slow input therefore makes small chunks, and no pair waits
+// for further input.
+//
+// Within a chunk, only the last pair of each key is written. Chunks never overlap in time, so the
+// last pair with a given key wins. The report counts the earlier pairs too, because it must not
+// depend on the boundaries of the chunks.
 type groupedLoader struct {
 	im *Importer
 
@@ -76,9 +79,12 @@ func (c *groupedChunk) appendLatest(dst []latestPair, part int) []latestPair {
 	var replaced [][]byte
 	encoded := c.parts[part]
 	c.order = c.order[:0]
-	for d := (fields.Decoder{Rest: encoded}); len(d.Rest) > 0; d.Uvarint() {
-		c.order = append(c.order, keyAt{offset: len(encoded) - len(d.Rest)})
-		c.order[len(c.order)-1].key, _ = d.Field(), d.Field()
+	for d := (fields.Decoder{Rest: encoded}); len(d.Rest) > 0; {
+		offset := len(encoded) - len(d.Rest)
+		key := d.Field()
+		d.Field()   // skips the value
+		d.Uvarint() // skips the expiry time
+		c.order = append(c.order, keyAt{key: key, offset: offset})
 	}
 
 	slices.SortFunc(c.order, func(a, b keyAt) int {
@@ -117,7 +123,7 @@ func newGroupedLoader(im *Importer) *groupedLoader {
 
 // add imports a pair. It waits while the chunk is full, and returns the error of an earlier chunk.
 func (l *groupedLoader) add(it formats.Pair) error {
-	value, ok := l.im.fetch(it)
+	value, ok := l.im.loadOrSkip(it)
 	if !ok {
 		return nil
 	}

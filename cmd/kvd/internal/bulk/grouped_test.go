@@ -113,7 +113,7 @@ func TestClusterImportKeepsTheLastValidDuplicateAndResumes(t *testing.T) {
 			t.Fatalf("the interrupted import: %v", err)
 		}
 		o.Resume = true
-		if report, err := importPairs(t, s, o, pairs); err != nil || report.equal == 0 {
+		if report, err := importPairs(t, s, o, pairs); err != nil || report.present == 0 {
 			t.Fatalf("the resumed import: %v; %s", err, report.summary("wrote"))
 		}
 		for key, p := range want {
@@ -159,7 +159,7 @@ func TestClusterImportReportDoesNotDependOnChunks(t *testing.T) {
 		}
 		for _, isResumed := range []bool{false, true} {
 			got, err := importPairs(t, s, ImportOptions{Verify: true, Resume: isResumed}, pairs)
-			if err != nil || got.Pairs+got.equal != want.Pairs || got.verified != got.Pairs || got.Sum != want.Sum {
+			if err != nil || got.Pairs+got.present != want.Pairs || got.verified != got.Pairs || got.Sum != want.Sum {
 				t.Errorf("resumed %v: %v; %s; checksum %x, want %x", isResumed, err, got.summary("wrote"), got.Sum,
 					want.Sum)
 			}

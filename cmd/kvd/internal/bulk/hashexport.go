@@ -15,7 +15,7 @@ import (
 
 // hashSink exports each large Redis hash or set as a whole when its root arrives, and drops the
 // stored parts. Those may lie outside the exported range, belong to deleted hashes, or change
-// during the export.
+// during the export. Package hashpages defines the root, the parts and the owner record.
 type hashSink struct {
 	sink
 	fetch       hashpages.Fetch
@@ -61,8 +61,12 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 		return s.sink.write(key, value, end)
 	}
 
+	// The key is a root. It is read again together with its pages, and may have changed since the
+	// scan.
 	fields, held, err := hashpages.Read(s.fetch, key)
-	// Only the scan reports an expiry time that comes from the default TTL of a cache.
+
+	// Only the scan reports an expiry time that comes from the default TTL of a cache, so its time
+	// is kept for a root that was read without one.
 	if held.Expires != 0 || !hashpages.IsRoot(held.Value) {
 		end = TimeOf(uint64(held.Expires))
 	}
@@ -97,7 +101,8 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 	})
 }
 
-// fetchFrom returns a function that reads keys of a store.
+// fetchFrom returns a function that reads keys of a store. The version in a result only says
+// whether the key exists: it is 1 if so, and otherwise 0.
 func fetchFrom(ctx context.Context, s Store) hashpages.Fetch {
 	return func(keys [][]byte) ([]replication.Held, error) {
 		states := make([]replication.Held, len(keys))

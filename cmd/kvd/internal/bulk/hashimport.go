@@ -27,6 +27,10 @@ const maxSingleHashBytes = 256 << 10
 // hashLoader takes the pairs of large Redis hashes out of the input of an import, in whatever order
 // they come, and stores each hash through a hashpages.Claim. It writes the roots after all other
 // pairs, so a hash appears either complete or not at all.
+//
+// Package hashpages defines the root of a large hash and its parts: the owner record, the pages and
+// the blobs. Only a linearizable bucket can store parts. For any other bucket, the loader joins the
+// parts into a single value if that fits.
 type hashLoader struct {
 	im     *Importer
 	hashes map[hashpages.ID]*importedHash  // by their ID in the input
@@ -34,15 +38,16 @@ type hashLoader struct {
 	roots  map[string]formats.Pair         // by key; only while no later pair has that key
 
 	refusals       map[string]error // by bucket: why it cannot store pages, or nil
-	records, parts []client.Pair
-	bytes          int // of records and parts
+	records, parts []client.Pair    // owner records and other parts that wait for flush
+	bytes          int              // of the values in parts
 }
 
+// importedHash is the state of one large hash of the input.
 type importedHash struct {
 	*hashpages.Claim
-	err         error // why it is not imported
-	input       Report
-	isUnsettled bool // its owner record is pending
+	err         error  // why it is not imported
+	input       Report // its pairs, which the report of the import counts once the root is written
+	isUnsettled bool   // its owner record is pending
 
 	// If the bucket cannot store pages, the parts are collected here for hashpages.Join.
 	parts map[string][]byte
@@ -137,7 +142,7 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 
 	if err != nil {
 		if h != nil && err == h.err {
-			err = nil
+			err = nil // the hash cannot be stored in pages, so the caller writes the single value
 		}
 		return false, err
 	}
@@ -150,6 +155,7 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 	return true, nil
 }
 
+// addPart queues a part for the next flush, and flushes if a batch is full.
 func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 	id, suffix, _ := hashpages.ParsePart(it.Key)
 	if len(suffix) == 0 {
@@ -189,6 +195,7 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 	return l.flush(ctx)
 }
 
+// addOwner begins a hash with its owner record, and then adds the parts that preceded the record.
 func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.Pair) error {
 	h := new(importedHash)
 	l.hashes[id] = h
@@ -270,7 +277,8 @@ func (l *hashLoader) flush(ctx context.Context) error {
 	return nil
 }
 
-// finish writes the roots, and abandons the parts that got none to the sweeper.
+// finish writes the roots. It then settles the owner records of the hashes that got no root, so
+// that the sweeper removes their parts.
 func (l *hashLoader) finish(ctx context.Context) error {
 	if err := l.flush(ctx); err != nil {
 		return err
@@ -343,6 +351,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	return nil
 }
 
+// writeRoot atomically writes the root and settles the owner record: step 3 of hashpages.Claim.
 func (l *hashLoader) writeRoot(ctx context.Context, c *hashpages.Claim, root []byte,
 	end time.Time) error {
 	remote, ok := l.im.Store.(Remote)

@@ -22,7 +22,7 @@ type ImportOptions struct {
 	read            formats.Options
 	Prefix          string
 	Durability      cli.DurabilityFlag
-	chosen          bool // durability was given
+	hasDurability   bool // the user has set --durability
 	Resume          bool
 	Verify          bool
 	skipLarge       bool
@@ -77,8 +77,8 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 	f.BoolVar(&o.skipLarge, "skip-large", false,
 		"with --dir, do not fail because of files that exceed the maximum value size")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		o.chosen = cmd.Flags().Changed("durability")
-		if err := o.from(args, jsonl); err != nil {
+		o.hasDurability = cmd.Flags().Changed("durability")
+		if err := o.setSource(args, jsonl); err != nil {
 			return err
 		}
 		return runImport(cmd.Context(), env, o)
@@ -86,8 +86,8 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// from sets the source of the import from the arguments and --jsonl.
-func (o *ImportOptions) from(args []string, jsonl string) error {
+// setSource sets the source of the import from the arguments and --jsonl.
+func (o *ImportOptions) setSource(args []string, jsonl string) error {
 	if jsonl != "" {
 		if o.read.Format != "" {
 			return cli.Usagef("--jsonl and --form cannot be used together")
@@ -124,7 +124,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	}
 
 	if isCluster(s) {
-		if o.chosen && lsm.Durability(o.Durability) != lsm.Sync {
+		if o.hasDurability && lsm.Durability(o.Durability) != lsm.Sync {
 			return errors.Join(cli.Usagef("--durability %v requires a standalone node; a cluster "+
 				"syncs every write of an import", &o.Durability), s.Close())
 		}
@@ -143,13 +143,13 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 		err = &cli.PartialError{Err: err}
 	}
 
-	closed := s.Close()
+	closeErr := s.Close()
 	did := "imported"
 	what := "files"
-	if err = errors.Join(err, closed); err != nil {
+	if err = errors.Join(err, closeErr); err != nil {
 		did = "import incomplete and not synced to disk: wrote"
 		// Synced batches are durable on a node, and closing an offline database syncs it.
-		if lsm.Durability(o.Durability) == lsm.Sync || (o.data != "" && closed == nil) {
+		if lsm.Durability(o.Durability) == lsm.Sync || (o.data != "" && closeErr == nil) {
 			did = "import incomplete: durably wrote"
 		}
 	}
@@ -167,8 +167,8 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 // source is the input of an import.
 type source struct {
 	file  string // its name, when it is a file of pairs
-	walk  func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
-	load  func(it formats.Pair) ([]byte, error)
+	walk  walkFunc
+	load  func(it formats.Pair) ([]byte, error) // see Importer.Load
 	close func()
 }
 

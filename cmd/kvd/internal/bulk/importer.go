@@ -45,10 +45,12 @@ type Importer struct {
 	Options  ImportOptions
 	Report   *Report
 	Progress *cli.Progress
-	Load     func(it formats.Pair) ([]byte, error)
-	file     string              // see source.file
-	window   *semaphore.Weighted // see importWindowBytes
-	hasSent  atomic.Bool         // a batch has been sent, so the store may have changed
+	// Load returns the value of a pair. For a directory, it reads the file that the pair names.
+	Load func(it formats.Pair) ([]byte, error)
+
+	file    string              // see source.file
+	window  *semaphore.Weighted // see importWindowBytes
+	hasSent atomic.Bool         // a batch has been sent, so the store may have changed
 }
 
 // walkFunc calls emit for each pair of the input. The importer retains the value.
@@ -77,7 +79,7 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 		}()
 
 		sorted := newSortedLoader(im)
-		return sorted.finish(running, walk(running, func(it formats.Pair) error {
+		dispatch := func(it formats.Pair) error {
 			if im.Options.Dir == "" {
 				it.Key = append([]byte(im.Options.Prefix), it.Key...)
 			}
@@ -94,7 +96,10 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 			case <-running.Done():
 				return running.Err()
 			}
-		}, im.Report))
+		}
+
+		readErr := walk(running, dispatch, im.Report)
+		return sorted.finish(running, readErr)
 	})
 
 	if err := group.Wait(); err != nil {
@@ -119,7 +124,7 @@ func (im *Importer) work(ctx context.Context, queue <-chan formats.Pair,
 	for it := range queue {
 		// Release before writing: the batch may need more pairs, which wait for this quota.
 		waiting.Release(queued(it))
-		value, ok := im.fetch(it)
+		value, ok := im.loadOrSkip(it)
 		if !ok {
 			continue
 		}
@@ -144,13 +149,15 @@ func (im *Importer) work(ctx context.Context, queue <-chan formats.Pair,
 	return im.write(ctx, &b)
 }
 
-// fetch returns the value of a pair. It returns false, and reports the pair, if it is skipped.
-func (im *Importer) fetch(it formats.Pair) ([]byte, bool) {
+// loadOrSkip returns the value of a pair. It returns false, and reports the pair, if it is skipped.
+func (im *Importer) loadOrSkip(it formats.Pair) ([]byte, bool) {
 	value, err := im.loadChecked(it)
 	if err != nil {
-		_, large := errors.AsType[*lsm.ValueSizeError](err)
-		failure := !large || it.File == "" || !im.Options.skipLarge
-		im.skip(it, err, failure && !errors.Is(err, errExpired))
+		// An expired pair does not fail the import, and with --skip-large neither does a large
+		// file.
+		_, isTooLarge := errors.AsType[*lsm.ValueSizeError](err)
+		isExcused := isTooLarge && it.File != "" && im.Options.skipLarge
+		im.skip(it, err, !isExcused && !errors.Is(err, errExpired))
 	}
 	return value, err == nil
 }
@@ -263,11 +270,11 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 
 	b.batch.Reset()
 	for i, key := range b.keys {
-		if takesBatches && b.ends[i].IsZero() {
+		if takesBatches && b.expiries[i].IsZero() {
 			b.batch.Put(key, b.values[i])
 		} else {
 			pairs = append(pairs,
-				client.Pair{Key: key, Value: b.values[i], Expires: b.ends[i]})
+				client.Pair{Key: key, Value: b.values[i], Expires: b.expiries[i]})
 		}
 	}
 
@@ -290,20 +297,20 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 
 	kept := 0
 	for i, key := range b.keys {
-		if equal[i] && b.ends[i].IsZero() {
+		if equal[i] && b.expiries[i].IsZero() {
 			im.count(b, i, im.Report.Found)
 			continue
 		}
 		b.keys[kept] = key
 		b.values[kept] = b.values[i]
-		b.ends[kept] = b.ends[i]
+		b.expiries[kept] = b.expiries[i]
 		kept++
 	}
 
 	clear(b.values[kept:])
 	b.keys = b.keys[:kept]
 	b.values = b.values[:kept]
-	b.ends = b.ends[:kept]
+	b.expiries = b.expiries[:kept]
 	return nil
 }
 
@@ -351,7 +358,7 @@ func (im *Importer) unconfirmed(ctx context.Context, b *importBatch) (*importBat
 	rest := new(importBatch)
 	for i, key := range b.keys {
 		if !equal[i] {
-			rest.addNew(key, b.values[i], b.ends[i])
+			rest.addNew(key, b.values[i], b.expiries[i])
 		}
 	}
 	return rest, nil
@@ -370,13 +377,13 @@ func (im *Importer) unscanned(ctx context.Context, b *importBatch) *importBatch 
 		return nil
 	}
 	_ = im.Store.ScanValues(ctx, b.keys[0], upper, 2*b.pairs(), see) // the lookups report errors
-	return &importBatch{keys: b.keys[n:], values: b.values[n:], ends: b.ends[n:]}
+	return &importBatch{keys: b.keys[n:], values: b.values[n:], expiries: b.expiries[n:]}
 }
 
 // readBack compares what the store has with the batch.
 func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 	return im.readAll(ctx, b, func(i int, there []byte, err error) error {
-		if hasExpired(b.ends[i]) {
+		if hasExpired(b.expiries[i]) {
 			return nil
 		}
 		if err != nil {
@@ -415,13 +422,13 @@ func (im *Importer) readAll(ctx context.Context, b *importBatch,
 
 // importBatch holds the pairs of a batch. Each key occurs once.
 type importBatch struct {
-	batch  lsm.Batch
-	keys   [][]byte
-	values [][]byte
-	ends   []time.Time    // expiry times
-	place  map[string]int // key -> index
-	bytes  int            // sum of pairBytes over all added pairs
-	sorted bool           // there are keys, and they ascend
+	batch    lsm.Batch
+	keys     [][]byte
+	values   [][]byte
+	expiries []time.Time    // expiry times
+	indexOf  map[string]int // key -> index
+	bytes    int            // sum of pairBytes over all added pairs
+	sorted   bool           // there are keys, and they ascend
 
 	replaced map[string][][]byte // by key; see latestPair
 }
@@ -432,16 +439,16 @@ func pairBytes(key, value []byte) int { return len(key) + len(value) + importPai
 func (b *importBatch) pairs() int { return len(b.keys) }
 
 func (b *importBatch) add(key, value []byte, end time.Time) {
-	if b.place == nil {
-		b.place = map[string]int{}
+	if b.indexOf == nil {
+		b.indexOf = map[string]int{}
 	}
-	if i, ok := b.place[string(key)]; ok {
+	if i, ok := b.indexOf[string(key)]; ok {
 		b.bytes += pairBytes(key, value)
 		b.values[i] = value
-		b.ends[i] = end
+		b.expiries[i] = end
 		return
 	}
-	b.place[string(key)] = len(b.keys)
+	b.indexOf[string(key)] = len(b.keys)
 	b.addNew(key, value, end)
 }
 
@@ -450,12 +457,12 @@ func (b *importBatch) addNew(key, value []byte, end time.Time) {
 	if b.keys == nil {
 		b.keys = make([][]byte, 0, importBatchPairs)
 		b.values = make([][]byte, 0, importBatchPairs)
-		b.ends = make([]time.Time, 0, importBatchPairs)
+		b.expiries = make([]time.Time, 0, importBatchPairs)
 	}
 	b.bytes += pairBytes(key, value)
 	b.keys = append(b.keys, key)
 	b.values = append(b.values, value)
-	b.ends = append(b.ends, end)
+	b.expiries = append(b.expiries, end)
 }
 
 // setReplaced records the values that the pair of key has replaced.
@@ -474,9 +481,9 @@ func (b *importBatch) reset() {
 	clear(b.values) // release the memory
 	b.keys = b.keys[:0]
 	b.values = b.values[:0]
-	b.ends = b.ends[:0]
+	b.expiries = b.expiries[:0]
 	b.bytes = 0
-	clear(b.place)
+	clear(b.indexOf)
 }
 
 // putUnexpired writes pairs to s, skipping those that have expired, including any that expire while

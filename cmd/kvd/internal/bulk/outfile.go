@@ -106,8 +106,10 @@ func checkLeftover(f *os.File, name, begins string) error {
 
 	start := make([]byte, len(begins))
 	n, err := io.ReadFull(io.NewSectionReader(f, 0, int64(len(begins))), start)
-	ours := opened.Mode().IsRegular() && bytes.HasPrefix([]byte(begins), start[:n])
-	if !ours || (err != nil && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF)) {
+	// The earlier run may have ended before it wrote all of begins, so a shorter file is accepted.
+	isShort := errors.Is(err, io.EOF) || errors.Is(err, io.ErrUnexpectedEOF)
+	isLeftover := opened.Mode().IsRegular() && bytes.HasPrefix([]byte(begins), start[:n])
+	if !isLeftover || (err != nil && !isShort) {
 		return fmt.Errorf("%s already exists and was not left by an earlier run; rename it, or "+
 			"choose another output file", name)
 	}

@@ -38,10 +38,10 @@ type sortedLoader struct {
 	scratch string // empty if the destination is not a data directory
 	active  bool   // pairs may be taken
 
-	last    []byte // the previous key of the input
-	chunk   *importBatch
-	loading chan error // receives the result of the chunk in progress; nil if there is none
-	refused int        // consecutive chunks that needed batches; valid while loading is nil
+	last        []byte // the previous key of the input
+	chunk       *importBatch
+	loading     chan error // receives the result of the chunk in progress; nil if there is none
+	notIngested int        // consecutive chunks that needed batches; valid while loading is nil
 }
 
 func newSortedLoader(im *Importer) *sortedLoader {
@@ -73,7 +73,7 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 	c := l.chunk
 	c.keys = append(c.keys, it.Key)
 	c.values = append(c.values, it.Value)
-	c.ends = append(c.ends, time.Time{})
+	c.expiries = append(c.expiries, time.Time{})
 	c.bytes += len(it.Key) + len(it.Value) + sortedPairBytes
 	if c.bytes < sortedChunkBytes {
 		return true, nil
@@ -83,7 +83,9 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		return true, err
 	}
 
-	if l.refused > 1 { // not just a few versioned keys, and the workers write batches faster
+	// A few keys of linearizable buckets can prevent the ingestion of one chunk. If the next chunk
+	// also needs batches, the rest of the input goes to the workers, which write batches faster.
+	if l.notIngested > 1 {
 		return true, l.stop(ctx)
 	}
 
@@ -136,20 +138,21 @@ func (l *sortedLoader) finish(ctx context.Context, readErr error) error {
 func (l *sortedLoader) load(ctx context.Context, c *importBatch) error {
 	ctx = context.WithoutCancel(ctx)
 	if c.bytes-c.pairs()*sortedPairBytes < sortedMinBytes {
-		l.refused++
+		l.notIngested++
 	} else {
 		switch err := l.store.Pairs.Ingest(ctx, l.scratch, c.keys, c.values); err {
 		case nil:
-			l.refused = 0
+			l.notIngested = 0
 			c.sorted = true
 			return l.im.confirm(ctx, c)
 		case errors.ErrUnsupported:
-			l.refused++
+			l.notIngested++
 		default:
 			return fmt.Errorf("write batch: %w (continue with --resume)", err)
 		}
 	}
 
+	// The chunk is too small or cannot be ingested, so it is written in ordinary batches.
 	var b importBatch
 	for i, key := range c.keys {
 		b.add(key, c.values[i], time.Time{})
