@@ -112,11 +112,12 @@ func (c Client) Get(ctx context.Context, key []byte,
 // never reads the old value, so it also replaces one that is corrupt.
 func (c Client) Write(ctx context.Context, key, value []byte, isDelete bool,
 	o client.WriteOptions) (w client.Written, err error) {
-	isPlain := o.Context == nil && o.IdempotencyKey == ""
-	isBasic := c.Standalone != nil && isPlain && o.TTL == 0 && o.Expires.IsZero()
-	if c.Standalone == nil && isPlain {
+	isBlindWrite := o.Context == nil && o.IdempotencyKey == ""
+	isBasic := c.Standalone != nil && isBlindWrite && o.TTL == 0 && o.Expires.IsZero()
+	if c.Standalone == nil && isBlindWrite {
 		o.Context = c.readContext(ctx, key, o)
 	}
+
 	switch {
 	case isBasic && isDelete:
 		return w, c.Standalone.Delete(ctx, key, o.Durability)

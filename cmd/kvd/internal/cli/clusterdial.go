@@ -15,11 +15,11 @@ import (
 // Consistency holds the flags that apply only to a cluster: consistency levels, sloppy quorums and
 // the causal context of a write.
 type Consistency struct {
-	r, w, both levelFlag
+	r, w, both levelFlag // -r, -w and --consistency
 	sloppy     bool
 	context    string
-	names      []string
-	given      func(name string) bool
+	names      []string               // of the flags that a standalone node does not accept
+	given      func(name string) bool // reports whether the user has set a flag
 }
 
 // levelFlag is a flag whose value is a consistency level.
@@ -111,6 +111,6 @@ func (env *Env) ClusterClient(n *Connection) *client.ClusterClient {
 			}
 			return env.Caller(addr)
 		}, netquic.ErrInDoubt)
-	c.Timeout = cmp.Or(env.Client.step, env.Client.Timeout)
+	c.Timeout = cmp.Or(env.Client.requestTimeout, env.Client.Timeout)
 	return c
 }

@@ -19,6 +19,7 @@ import (
 // environment, file, default. Other flags, such as --prefix and --limit, apply to a single run.
 const SettingAnnotation = "kvd_setting"
 
+// These are two of the sources that Resolve returns. The others name a variable or a file.
 const (
 	OriginFlag    = "flag"
 	OriginDefault = "default"

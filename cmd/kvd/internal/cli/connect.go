@@ -56,7 +56,7 @@ func HalfDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 // UseBulkTimeout raises the timeout of each request to BulkTimeout, unless the user set --timeout.
 func (env *Env) UseBulkTimeout() {
 	if env.Origins["timeout"] == OriginDefault {
-		env.Client.step = BulkTimeout
+		env.Client.requestTimeout = BulkTimeout
 	}
 }
 

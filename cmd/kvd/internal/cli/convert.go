@@ -17,8 +17,8 @@ const FirstNode = "n1"
 // waits for the conversion. Unless agreed is set, it asks for confirmation. It returns the
 // cluster's certificate directory, or "" if the node was already a member.
 func (env *Env) ConvertToCluster(ctx context.Context, agreed bool) (tls string, err error) {
-	env.Client.step = CompactTimeout // the node checks all its pairs before it responds
-	defer func() { env.Client.step = 0 }()
+	env.Client.requestTimeout = CompactTimeout // the node checks all its pairs before it responds
+	defer func() { env.Client.requestTimeout = 0 }()
 
 	n, err := env.Connect(ctx)
 	if err != nil {
@@ -78,15 +78,15 @@ func (env *Env) reportConversion(ctx context.Context, n *Connection) error {
 // awaitConversion polls until the node is a cluster member.
 func (env *Env) awaitConversion(ctx context.Context, n *Connection) error {
 	const pause = 100 * time.Millisecond
-	told := time.Now()
+	reportedAt := time.Now()
 	for {
 		_, err := n.Client().Ring(ctx)
 		if err == nil {
 			return nil
 		}
 
-		if time.Since(told) > ProgressInterval {
-			told = time.Now()
+		if time.Since(reportedAt) > ProgressInterval {
+			reportedAt = time.Now()
 			if err := env.reportConversion(ctx, n); err != nil {
 				return err
 			}

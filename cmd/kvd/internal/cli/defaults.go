@@ -195,6 +195,7 @@ func (env *Env) defaultsHint(err error) string {
 	case errors.Is(err, netquic.ErrRefused):
 		return env.connectHint
 	case env.hasCredentials():
+		// The user has chosen credentials, so the advice on how to obtain some does not apply.
 	case isUnknown, isOtherKey, errors.Is(err, netquic.ErrCertRefused),
 		errors.Is(err, client.ErrUnauthenticated):
 		return env.loginHint

@@ -28,13 +28,13 @@ const (
 
 // ClientSettings are the settings of the commands that connect to a node.
 type ClientSettings struct {
-	Addr       string
-	knownNodes string
-	pin        string
-	Timeout    time.Duration
-	step       time.Duration // timeout of each request; 0 means Timeout
-	TLS, Name  string        // the certificate directory, and this client's name in it
-	TokenFile  string        // the file with this client's token; it overrides KVD_TOKEN
+	Addr           string
+	knownNodes     string
+	pin            string
+	Timeout        time.Duration
+	requestTimeout time.Duration // timeout of each request; 0 means Timeout
+	TLS, Name      string        // the certificate directory, and this client's name in it
+	TokenFile      string        // the file with this client's token; it overrides KVD_TOKEN
 
 	IgnoresToken  bool   // TokenFile and KVD_TOKEN do not apply
 	operatorToken string // see Env.UseNode
@@ -127,8 +127,8 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 	ctx, cancel := context.WithTimeout(ctx, env.Client.Timeout)
 	defer cancel()
 
-	var last error
-	starting := false
+	var last error // the last failure that the end of ctx has not caused, or else the first
+	isStarting := false
 	for {
 		err := c.Connect(ctx)
 		if err == nil {
@@ -139,13 +139,13 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 			last = err
 		}
 
-		_, unknown := errors.AsType[*net.DNSError](err)
-		starting = starting || unknown
-		over := (errors.Is(err, netquic.ErrRefused) && !starting) || c.Final(err)
+		_, isUnresolved := errors.AsType[*net.DNSError](err)
+		isStarting = isStarting || isUnresolved
+		isFinal := (errors.Is(err, netquic.ErrRefused) && !isStarting) || c.Final(err)
 		if isUnauthenticated(err) {
 			return nil, errors.Join(err, c.Close())
 		}
-		if over || !Sleep(ctx, dialPause) {
+		if isFinal || !Sleep(ctx, dialPause) {
 			err = fmt.Errorf("cannot reach the node at %s: %w", addr, last)
 			return nil, errors.Join(err, c.Close())
 		}
@@ -174,7 +174,7 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 	if s.HasToken() {
 		o.Reload.Token = s.TokenFile
 	}
-	o.CallTimeout = cmp.Or(s.step, s.Timeout)
+	o.CallTimeout = cmp.Or(s.requestTimeout, s.Timeout)
 	return netquic.NewClient(addr, o)
 }
 

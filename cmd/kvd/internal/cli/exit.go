@@ -58,7 +58,8 @@ type exitCoder interface {
 	CommandExitCode() int
 }
 
-// PartialError wraps the error of a command that had already done part of its work.
+// PartialError wraps the error of a command that had already done part of its work. Its exit code
+// is always ExitFailed, because the more specific codes promise that nothing was done.
 type PartialError struct{ Err error }
 
 func (e *PartialError) Error() string { return e.Err.Error() }

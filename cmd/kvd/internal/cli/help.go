@@ -83,6 +83,7 @@ func SplitUngroupedFlags(cmd *cobra.Command) (own, global []*pflag.Flag) {
 	cmd.Flags().VisitAll(func(f *pflag.Flag) {
 		switch {
 		case f.Hidden || flagGroupOf(f) != "":
+			// The flag is not shown, or the section of its group lists it.
 		case f.Annotations[cobra.FlagSetByCobraAnnotation] != nil,
 			cmd.Root().PersistentFlags().Lookup(f.Name) == f:
 			global = append(global, f)

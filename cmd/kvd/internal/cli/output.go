@@ -44,9 +44,9 @@ func (env *Env) PrintJSON(v any) error {
 // Table prints rows in the format of --output: aligned under a heading, as one JSON object per row,
 // or as tab-separated fields.
 type Table struct {
-	env  *Env
-	w    *tabwriter.Writer
-	fail error
+	env *Env
+	w   *tabwriter.Writer
+	err error
 }
 
 // NewTable returns a table that prints to stdout. Only the table format shows the heading.
@@ -69,8 +69,8 @@ func (t *Table) Add(object any, fields ...string) {
 	case OutputJSON:
 		err = t.env.PrintJSON(object)
 	}
-	if t.fail == nil {
-		t.fail = err
+	if t.err == nil {
+		t.err = err
 	}
 }
 
@@ -79,7 +79,7 @@ func (t *Table) Flush() error {
 	if err := t.w.Flush(); err != nil {
 		return err
 	}
-	return t.fail
+	return t.err
 }
 
 // IsTerminal reports whether stream is a terminal.

@@ -16,12 +16,13 @@ import (
 type Progress struct {
 	bar   *progressbar.ProgressBar // nil without a terminal
 	items atomic.Int64
-	bytes atomic.Int64
-	keys  int64 // the total, if keys are counted instead of bytes
-	quit  chan struct{}
-	ended chan struct{}
+	bytes atomic.Int64  // or keys, if those are counted
+	keys  int64         // the total, if keys are counted instead of bytes
+	quit  chan struct{} // closed to stop the goroutine that prints lines
+	ended chan struct{} // closed when that goroutine has returned
 }
 
+// ProgressInterval is the time between two lines of progress.
 const ProgressInterval = 5 * time.Second
 
 // StartProgress starts a progress display. total is the expected number of bytes, or -1 if unknown.

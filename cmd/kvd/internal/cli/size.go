@@ -18,8 +18,8 @@ func (s *ByteSize) Set(text string) error {
 	number := strings.TrimRight(text, "KMGTkiB")
 	n, err := strconv.ParseInt(strings.TrimSpace(number), 10, 64)
 	unit, unitErr := humanize.ParseBytes("1" + text[len(number):])
-	if err != nil || unitErr != nil || (unit > 1 && !strings.HasSuffix(text, "B")) ||
-		n < 0 || n > math.MaxInt64/int64(unit) {
+	hasClearUnit := unitErr == nil && (unit <= 1 || strings.HasSuffix(text, "B"))
+	if err != nil || !hasClearUnit || n < 0 || n > math.MaxInt64/int64(unit) {
 		return errors.New("must be a size such as 64MiB")
 	}
 	*s = ByteSize(n * int64(unit))
