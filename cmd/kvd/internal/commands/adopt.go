@@ -79,7 +79,8 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	if err == nil {
 		bulk.SyncDir(partial)
 		err = os.Rename(partial, to)
-		bulk.SyncDir(filepath.Dir(to)) // who has read that it is there may remove the other one
+		// The user may delete the original after a reported success, so the rename must be durable.
+		bulk.SyncDir(filepath.Dir(to))
 	}
 
 	if err != nil {

@@ -102,8 +102,9 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 	}
 	defer s.Close()
 
+	// The clock of this machine may be wrong, so the store provides the timestamp.
 	from.Moment, err = backup.StoreTime(ctx, s)
-	if err != nil { // this clock may be wrong
+	if err != nil {
 		return err
 	}
 
@@ -129,13 +130,14 @@ func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
 func withProgress(env *cli.Env, what string, show *backup.Progress, do func() error) error {
 	g := env.StartProgress(what, -1)
 	defer g.Stop()
-	stop := follow(env, g, show.Done.Load)
+	stop := followProgress(g, show.Done.Load)
 	defer stop()
 	return do()
 }
 
-// follow polls figure, which must not decrease, and adds its growth to g until stop is called.
-func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
+// followProgress polls total, which must not decrease, and adds its growth to g until stop is
+// called.
+func followProgress(g *cli.Progress, total func() int64) (stop func()) {
 	quit := make(chan struct{})
 	ended := make(chan struct{})
 	go func() {
@@ -149,7 +151,7 @@ func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 				return
 			case <-tick.C:
 			}
-			if now := figure(); now > shown {
+			if now := total(); now > shown {
 				g.AddBytes(now - shown)
 				shown = now
 			}
@@ -165,11 +167,11 @@ func follow(env *cli.Env, g *cli.Progress, figure func() int64) (stop func()) {
 // printBackup prints the reports. It returns an error if the backup contains a corrupt SSTable.
 func printBackup(env *cli.Env, all []nodebackup.Report) error {
 	t := env.NewTable("NODE", "TIMESTAMP", "SIZE", "UPLOADED", "DURATION")
-	damaged := 0
+	corruptTables := 0
 	for _, r := range all {
 		t.Add(r, r.Node, r.Moment.Format(time.RFC3339), display.Bytes(r.Bytes),
 			display.Bytes(r.Sent), display.Duration(time.Duration(r.Seconds*float64(time.Second))))
-		damaged += len(r.Damaged)
+		corruptTables += len(r.Damaged)
 		for _, what := range r.Damaged {
 			fmt.Fprintf(env.Stderr, "kvd backup: SSTable is corrupt on %s and in the backup: %s\n",
 				r.Node, display.Escape(what))
@@ -179,8 +181,9 @@ func printBackup(env *cli.Env, all []nodebackup.Report) error {
 	if err := t.Flush(); err != nil {
 		return err
 	}
-	if damaged > 0 {
-		return fmt.Errorf("the backup contains %s", display.Plural(damaged, "corrupt SSTable"))
+	if corruptTables > 0 {
+		return fmt.Errorf("the backup contains %s",
+			display.Plural(corruptTables, "corrupt SSTable"))
 	}
 	return nil
 }
@@ -221,15 +224,15 @@ func lostKeys(part *backup.Part, d *backup.Damage) string {
 		return "all entries of the file are still readable"
 	}
 
-	const most = 10
+	const maxRanges = 10
 	var lost []string
-	for _, r := range d.Lost[:min(len(d.Lost), most)] {
+	for _, r := range d.Lost[:min(len(d.Lost), maxRanges)] {
 		f := d.File
 		f.From, f.To = r.From, r.To
 		lost = append(lost, keysIn(part, &f))
 	}
 
-	if n := len(d.Lost) - most; n > 0 {
+	if n := len(d.Lost) - maxRanges; n > 0 {
 		lost = append(lost, fmt.Sprintf("and %d more ranges", n))
 	}
 	return fmt.Sprintf("lost: %s for %s", display.Plural(d.LostEntries, "entry"),

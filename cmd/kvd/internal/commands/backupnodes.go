@@ -52,7 +52,8 @@ func unreachableAdvice(targets []backupTarget, errs []error) error {
 	return errors.Join(lines...)
 }
 
-// backupNodes requests a backup from every node, and succeeds only if one store has all parts.
+// backupNodes requests a backup from every node. Each node saves its own part under a common
+// timestamp, the moment of the backup. The command succeeds only if one store has all parts.
 func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	targets, moment, err := backupTargets(ctx, env)
 	if err != nil {
@@ -138,9 +139,10 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	// If the member states are unavailable, all members are asked.
 	states, _ := client.Members(ctx, nil, false)
 	for _, m := range s.Cluster.Members {
-		if !slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
+		holdsNoData := slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {
 			return x.ID == m.ID && (x.State == "lost" || x.State == "joining")
-		}) {
+		})
+		if !holdsNoData {
 			all = append(all, backupTarget{name: string(m.ID), addr: m.Addr, isMember: true})
 		}
 	}
@@ -150,10 +152,10 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 // checkBackupComplete checks, after every node has saved its part, that one store has them all.
 func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 	parts []nodebackup.SavedPart) error {
-	if (len(parts) == 1 && !parts[0].Listed) ||
-		slices.ContainsFunc(parts, func(x nodebackup.SavedPart) bool {
-			return x.Listed && len(x.Missing) == 0
-		}) {
+	// A node lists the backup after it has saved its part, so the last one to finish sees all
+	// parts.
+	seesAllParts := func(x nodebackup.SavedPart) bool { return x.Listed && len(x.Missing) == 0 }
+	if (len(parts) == 1 && !parts[0].Listed) || slices.ContainsFunc(parts, seesAllParts) {
 		return nil
 	}
 
@@ -215,7 +217,7 @@ func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, m
 	ctx, cancel := context.WithTimeout(ctx, nodebackup.Timeout)
 	defer cancel()
 
-	stop := follow(env, g, func() int64 {
+	stop := followProgress(g, func() int64 {
 		s, err := status.Fetch(ctx, c)
 		if err != nil || s.Backup == nil || !s.Backup.Running {
 			return 0

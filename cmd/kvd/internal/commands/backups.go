@@ -102,8 +102,11 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 }
 
 // chooseBackup returns the backup that --at selects and, if there is one, a later incomplete
-// backup. at may be empty. See lastBackup. If the choice is between several histories, it fails if
-// isStrict is set, and otherwise warns. command is the result of commandWithoutMoment.
+// backup. at may be empty. See lastBackup.
+//
+// A history is the series of backups of one database; see backup.Histories. If the choice is
+// between several histories, chooseBackup fails if isStrict is set, and otherwise warns. command is
+// the result of commandWithoutMoment.
 func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at string,
 	isStrict bool) (b, newer *backup.Backup, err error) {
 	var until time.Time
@@ -148,7 +151,8 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at s
 }
 
 // checkOneHistory returns an error that lists the histories if several have a backup up to until,
-// unless until is the timestamp of a backup. The latest one may be that of an empty database.
+// unless until is the timestamp of a backup. The latest backup would be no safe choice, because it
+// may be that of an empty database.
 func checkOneHistory(all []backup.Backup, until time.Time, command string) error {
 	if slices.ContainsFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(until) }) {
 		return nil
@@ -201,6 +205,7 @@ func lastBackup(all []backup.Backup, until time.Time) (chosen, newer *backup.Bac
 		b := &all[i]
 		switch {
 		case !until.IsZero() && b.Moment.After(until):
+			// The backup is too recent.
 		case b.Moment.Equal(until), len(b.Missing()) == 0:
 			return b, newer
 		case newer == nil:
@@ -246,8 +251,8 @@ intact.`,
 	return cmd
 }
 
-// backupDamage is the JSON form of a corrupt file in a backup.
-type backupDamage struct {
+// corruptFileJSON is the JSON form of a corrupt file in a backup.
+type corruptFileJSON struct {
 	Node   string `json:"node"`
 	File   string `json:"file"`
 	Object string `json:"object"`
@@ -256,8 +261,8 @@ type backupDamage struct {
 }
 
 func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup) error {
-	damages := 0
-	again := ""
+	corruptFiles := 0
+	advice := ""
 	show := new(backup.Progress)
 	for _, x := range b.Parts {
 		part, err := b.Load(ctx, s, x.Node)
@@ -274,13 +279,13 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 			return err
 		}
 
-		damages += len(found)
+		corruptFiles += len(found)
 		for _, d := range found {
-			if d.File.Damaged == "" {
-				again = "; the next backup uploads these files again if the nodes still have them"
+			if d.File.Damaged == "" { // the file was intact when it was backed up
+				advice = "; the next backup uploads these files again if the nodes still have them"
 			}
 
-			row := backupDamage{part.Node, d.File.Name, d.File.Object, d.Reason,
+			row := corruptFileJSON{part.Node, d.File.Name, d.File.Object, d.Reason,
 				lostKeys(&part, &d)}
 			if env.Output == cli.OutputJSON {
 				err = env.PrintJSON(row)
@@ -299,16 +304,15 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 		return fmt.Errorf("the backup from %s is incomplete: it is missing %s",
 			b.Moment.Format(time.RFC3339), strings.Join(missing, ", "))
 	}
-	if damages > 0 {
+	if corruptFiles > 0 {
 		return fmt.Errorf("the backup from %s has %s%s", b.Moment.Format(time.RFC3339),
-			display.Plural(damages, "corrupt file"), again)
+			display.Plural(corruptFiles, "corrupt file"), advice)
 	}
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"moment": b.Moment, "bytes": b.Bytes(), "damages": 0})
 	}
 
-	_,
-		err := fmt.Fprintf(env.Stdout, "ok: backup from %s, %s\n", b.Moment.Format(time.RFC3339),
+	_, err := fmt.Fprintf(env.Stdout, "ok: backup from %s, %s\n", b.Moment.Format(time.RFC3339),
 		display.Bytes(b.Bytes()))
 	return err
 }
@@ -345,15 +349,18 @@ again at least one week later.`,
 		if keep < 1 && !removesHistory {
 			return cli.Usagef("--keep is required: the number of backups to keep, at least 1")
 		}
+
 		s, err := nodebackup.OpenStore(args[0])
 		if err != nil {
 			return err
 		}
 		defer s.Close()
+
 		r, err := backup.PruneHistory(cmd.Context(), s, moment, keep)
 		if err != nil {
 			return err
 		}
+
 		if env.Output == cli.OutputJSON {
 			return env.PrintJSON(map[string]any{"kept": r.Kept, "given_up": r.GivenUp,
 				"deleted_bytes": r.Freed, "waiting_bytes": r.Waiting})

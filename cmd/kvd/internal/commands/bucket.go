@@ -32,8 +32,8 @@ its bucket "atomic" is always linearizable.`,
 	return cmd
 }
 
-// meanings describes each bucket rule.
-var meanings = map[string]string{
+// ruleDescriptions describes each bucket rule.
+var ruleDescriptions = map[string]string{
 	"siblings":     "concurrent writes are all kept as siblings until a later write replaces them",
 	"lww":          "only the latest of concurrent writes is kept (last-write-wins)",
 	"linearizable": "strongly consistent; supports conditional writes and counters",
@@ -79,14 +79,17 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 }
 
 func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegacy bool) error {
-	feeds, caches := settings.Feeds(), settings.Caches() // a cache always has a rule
+	feeds := settings.Feeds()
+	caches := settings.Caches()
+
+	// A bucket with a feed may have no rule, but a cache always has one.
 	names := slices.AppendSeq(slices.Clone(rules.Buckets()), maps.Keys(feeds))
 	slices.Sort(names)
 	t := env.NewTable("BUCKET", "RULE", "DESCRIPTION")
 	for _, name := range slices.Compact(names) {
 		rule := rules.Rule(name)
 		j := bucketJSON{Bucket: name, Rule: rule.Policy.String()}
-		meaning := meanings[j.Rule]
+		meaning := ruleDescriptions[j.Rule]
 		if rule.Changes() {
 			j.Next = rule.Next.String()
 			meaning = fmt.Sprintf("changing to %s; unavailable until the change completes", j.Next)
@@ -105,10 +108,11 @@ func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegac
 
 	switch {
 	case env.Output != cli.OutputTable:
+		// Only a table gets the row for the remaining keys.
 	case isLegacy:
 		t.Add(nil, "all keys", "lww", "the legacy data layout has no other rule; see: kvd adopt")
 	default:
-		t.Add(nil, "all others", "siblings", meanings["siblings"])
+		t.Add(nil, "all others", "siblings", ruleDescriptions["siblings"])
 	}
 	return t.Flush()
 }
@@ -119,9 +123,9 @@ func bucketSetCommand(env *cli.Env) *cobra.Command {
 		Short: "Change the rule of a bucket",
 		Long: `Change how the bucket NAME handles concurrent writes. The rules are:
 
-  siblings      ` + meanings["siblings"] + `
-  lww           ` + meanings["lww"] + `
-  linearizable  ` + meanings["linearizable"] + `
+  siblings      ` + ruleDescriptions["siblings"] + `
+  lww           ` + ruleDescriptions["lww"] + `
+  linearizable  ` + ruleDescriptions["linearizable"] + `
 
 A bucket can be changed to or from linearizable only while it is empty and all nodes are up. An
 empty NAME ('') selects the keys that contain no slash.`,
@@ -131,13 +135,14 @@ empty NAME ('') selects the keys that contain no slash.`,
 	}
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		name := strings.TrimSuffix(args[0], "/") // as keys have it
+		name := strings.TrimSuffix(args[0], "/") // the name may be typed as a key prefix
 		if err := ring.CheckBucket(name); err != nil {
 			return &cli.UsageError{Err: err}
 		}
-		if meanings[args[1]] == "" {
+		if ruleDescriptions[args[1]] == "" {
 			return cli.Usagef("rule %q: must be siblings, lww or linearizable", args[1])
 		}
+
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
@@ -150,6 +155,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 			if err != nil {
 				return err
 			}
+
 			rules, err := ring.ParseRules(m.Buckets)
 			if err != nil {
 				return err
@@ -159,7 +165,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 				return env.PrintJSON(bucketJSON{Bucket: name, Rule: rule.Policy.String()})
 			}
 			_, err = fmt.Fprintf(env.Stdout, "%s: %s\n", bucketName(name),
-				meanings[rule.Policy.String()])
+				ruleDescriptions[rule.Policy.String()])
 			return err
 		})
 	}

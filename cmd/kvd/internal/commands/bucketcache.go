@@ -53,7 +53,7 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 	f.Var(&size, "size", "bytes of keys and values on each node; 0 leaves the limit to the disk")
 	f.BoolVar(&isOff, "off", false, "stop evicting; the keys keep their TTLs")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		name := strings.TrimSuffix(args[0], "/") // as keys have it
+		name := strings.TrimSuffix(args[0], "/") // the name may be typed as a key prefix
 		err := errors.Join(ring.CheckBucket(name),
 			ring.Cache{TTL: time.Duration(ttl), Bytes: int64(size)}.Check())
 		if err != nil {

@@ -43,7 +43,7 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 	cmd.Flags().Var(&keep, "keep", "how long the nodes retain changes, from 1m to 30d")
 	cmd.Flags().BoolVar(&isOff, "off", false, "turn the feed off, which ends its watchers")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		name := strings.TrimSuffix(args[0], "/") // as keys have it
+		name := strings.TrimSuffix(args[0], "/") // the name may be typed as a key prefix
 		if err := ring.CheckBucket(name); err != nil {
 			return &cli.UsageError{Err: err}
 		}

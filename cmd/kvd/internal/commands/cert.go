@@ -144,6 +144,7 @@ column of "kvd cert ls") does not change.`, role),
 		cmd.Flags().StringSliceVar(&hosts, "host", nil,
 			"DNS names and IP addresses at which clients reach the node, comma-separated")
 	}
+
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
 		if err := checkTLS(dir); err != nil {
 			return err
@@ -153,6 +154,7 @@ column of "kvd cert ls") does not change.`, role),
 				return cli.Usagef("--host: %v", err)
 			}
 		}
+
 		name := args[0]
 		if err := issue(dir, name); err != nil {
 			if bad, ok := errors.AsType[*netquic.NameError](err); ok {
@@ -160,6 +162,7 @@ column of "kvd cert ls") does not change.`, role),
 			}
 			return err
 		}
+
 		if env.Output == cli.OutputJSON {
 			return showMember(env, dir, name)
 		}

@@ -61,7 +61,7 @@ command then lists them and exits with code 1.`,
 			} else {
 				_, err = fmt.Fprintln(env.Stdout, dir)
 			}
-			return errors.Join(err, checkpointDamage(ctx, c, dir))
+			return errors.Join(err, checkCheckpointCorruption(ctx, c, dir))
 		})
 	}
 	return cmd
@@ -75,8 +75,9 @@ func (corruptCheckpointError) Hint() string {
 		"kvd debug salvage"
 }
 
-// checkpointDamage fails if the node knows of corrupt SSTables, which the checkpoint shares.
-func checkpointDamage(ctx context.Context, c *client.Client, dir string) error {
+// checkCheckpointCorruption fails if the node knows of corrupt SSTables, which the checkpoint
+// shares.
+func checkCheckpointCorruption(ctx context.Context, c *client.Client, dir string) error {
 	s, err := status.Fetch(ctx, c)
 	if err != nil || s.Engine.Damaged == 0 {
 		return err

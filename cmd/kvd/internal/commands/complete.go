@@ -31,6 +31,7 @@ func completeValues(cmd *cobra.Command) {
 
 	switch cli.ArgumentOf(cmd) {
 	case "FILE":
+		// Cobra's default is right.
 	case "DIR":
 		cmd.ValidArgsFunction = cobra.FixedCompletions(nil, cobra.ShellCompDirectiveFilterDirs)
 	default:

@@ -151,6 +151,7 @@ Concurrent increments are never lost.`,
 	env.AddClientFlags(cmd)
 	e.addFlags(cmd)
 	once.addFlag(cmd)
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		key := []byte(args[0])
 		by := int64(1)
@@ -160,6 +161,7 @@ Concurrent increments are never lost.`,
 				return cli.Usagef("increment %q: must be a signed 64-bit integer", args[1])
 			}
 		}
+
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {

@@ -41,6 +41,7 @@ the settings of a node in the environment. A KVD_ variable that is not a setting
 	var isStrict bool
 	cmd.Flags().BoolVar(&isStrict, "check", false,
 		"exit with code 2 unless a node would start with the file and no flags")
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		path, values, err := env.ReadConfig(cmd)
 		if err != nil {
@@ -51,12 +52,14 @@ the settings of a node in the environment. A KVD_ variable that is not a setting
 			return cli.Usagef("--check requires a file, or the settings of a node in the " +
 				"environment; set --config or KVD_CONFIG")
 		}
+
 		if err := showConfig(env, cmd, path, values); err != nil {
 			return err
 		}
 		if !isStrict && !daemon.ConfiguresNode(values) {
 			return nil
 		}
+
 		err = checkNode(env, cmd.Root(), path, values)
 		source := cmp.Or(path, "the environment")
 		switch {
@@ -68,6 +71,7 @@ the settings of a node in the environment. A KVD_ variable that is not a setting
 		default:
 			err = cli.InvalidConfig(source, err)
 		}
+
 		if isStrict {
 			return err
 		}

@@ -34,7 +34,7 @@ never modify the files that they read. See docs/operations.md.`,
 	return cmd
 }
 
-func someFiles(_ *cobra.Command, args []string) error {
+func requireFiles(_ *cobra.Command, args []string) error {
 	if len(args) == 0 {
 		return cli.Usagef("takes one or more files")
 	}
@@ -99,7 +99,7 @@ func levelName(level int) string {
 
 // valueColumn formats a value, truncated to fit on a line.
 func valueColumn(kind sstable.Kind, value []byte) string {
-	const most = 60
+	const maxBytes = 60
 	switch {
 	case kind == sstable.KindDelete:
 		return ""
@@ -115,8 +115,8 @@ func valueColumn(kind sstable.Kind, value []byte) string {
 		return "up to " + display.Printable(value)
 	}
 
-	if len(value) > most {
-		return display.Printable(value[:most]) + fmt.Sprintf("... (%d bytes)", len(value))
+	if len(value) > maxBytes {
+		return display.Printable(value[:maxBytes]) + fmt.Sprintf("... (%d bytes)", len(value))
 	}
 	return display.Printable(value)
 }
@@ -125,7 +125,7 @@ func debugWalCommand(env *cli.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "wal FILE...",
 		Short: "Print every write in write-ahead log (WAL) segments",
-		Args:  someFiles,
+		Args:  requireFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
 			return eachFile(args, func(name string) error { return debugWal(env, name) })
 		},
@@ -134,9 +134,11 @@ func debugWalCommand(env *cli.Env) *cobra.Command {
 
 func debugWal(env *cli.Env, name string) error {
 	t := env.NewTable("OFFSET", "SEQ", "KIND", "KEY", "VALUE")
+	// The application ID tells how to translate stored keys and values to those of the user. If it
+	// is unknown, the writes are shown as they are stored.
 	var whose lsm.ApplicationID
 	if layout, err := lsm.InspectLayout(vfs.OS, filepath.Dir(name)); err == nil {
-		whose = layout.Whose // else the writes are shown as they are
+		whose = layout.Whose
 	}
 
 	info, err := lsm.InspectLog(vfs.OS, name, func(w lsm.LogWrite) error {
@@ -169,7 +171,7 @@ func debugTableCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "sst FILE...",
 		Short: "Verify SSTables and print their properties",
-		Args:  someFiles,
+		Args:  requireFiles,
 	}
 	cmd.Flags().BoolVar(&entries, "entries", false, "also list the entries of each SSTable")
 	cmd.RunE = func(_ *cobra.Command, args []string) error {
@@ -256,7 +258,7 @@ func debugManifestCommand(env *cli.Env) *cobra.Command {
 	return &cobra.Command{
 		Use:   "manifest FILE...",
 		Short: "Print every edit in manifest files",
-		Args:  someFiles,
+		Args:  requireFiles,
 		RunE: func(_ *cobra.Command, args []string) error {
 			return eachFile(args, func(name string) error { return debugManifest(env, name) })
 		},

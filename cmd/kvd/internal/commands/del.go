@@ -32,12 +32,14 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 			"  kvd del --prefix 'chat/{room7}' --dry-run",
 		Args: checkDelArgs,
 	}
+
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)
 	cli.AddConsistencyFlags(cmd, &o, false, true)
 	only.addFlags(cmd)
 	once.addFlag(cmd)
 	many.addFlags(cmd)
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		when, isConditional, err := only.when()
 		if err != nil {
@@ -52,6 +54,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 			}
 			return many.run(cmd, env, &o, durability)
 		}
+
 		key := []byte(args[0])
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()

@@ -71,7 +71,8 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 		return err
 	}
 
-	o.Strict = o.Strict || !cmd.Flags().Changed("sloppy") // a fallback replica lacks most keys
+	// A fallback replica lacks most keys, so a sloppy quorum could miss keys of the range.
+	o.Strict = o.Strict || !cmd.Flags().Changed("sloppy")
 	ctx := cmd.Context()
 	return env.WithAnyNode(ctx, flags, func(c cli.Client) error {
 		selected, err := selectRange(ctx, env, c, lower, upper, o)

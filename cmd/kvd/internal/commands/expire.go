@@ -14,7 +14,7 @@ import (
 // expiry holds the flags --ttl and --expires.
 type expiry struct {
 	ttl     cli.Lifetime
-	expires moment
+	expires futureTime
 }
 
 func (e *expiry) addFlags(cmd *cobra.Command) {
@@ -32,19 +32,19 @@ func (e *expiry) apply(o client.WriteOptions) client.WriteOptions {
 	return o
 }
 
-// moment is a flag for a time in the future.
-type moment time.Time
+// futureTime is a flag for a time in the future.
+type futureTime time.Time
 
-func (m *moment) String() string {
+func (m *futureTime) String() string {
 	if time.Time(*m).IsZero() {
 		return ""
 	}
 	return time.Time(*m).Format(time.RFC3339Nano)
 }
 
-func (m *moment) Type() string { return "time" }
+func (m *futureTime) Type() string { return "time" }
 
-func (m *moment) Set(s string) error {
+func (m *futureTime) Set(s string) error {
 	t, err := time.Parse(time.RFC3339Nano, s)
 	if err != nil {
 		return errors.New("must be a time such as 2030-01-31T18:00:00Z or " +
@@ -53,7 +53,7 @@ func (m *moment) Set(s string) error {
 	if !t.After(time.Now()) {
 		return errors.New("must be in the future")
 	}
-	*m = moment(t)
+	*m = futureTime(t)
 	return nil
 }
 
@@ -75,11 +75,13 @@ and tokens in a linearizable bucket such as atomic.`,
 			"  kvd expire atomic/session --never    # remove the expiry time",
 		Args: cli.ExactArgs(1, "a key"),
 	}
+
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)
 	cli.AddConsistencyFlags(cmd, &o, false, true)
 	e.addFlags(cmd)
 	cmd.Flags().BoolVar(&never, "never", false, "remove the expiry time of the value")
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		if never == e.isGiven() {
 			return cli.Usagef("specify exactly one of --ttl, --expires and --never")
@@ -88,6 +90,7 @@ and tokens in a linearizable bucket such as atomic.`,
 		if err != nil {
 			return err
 		}
+
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		key := []byte(args[0])

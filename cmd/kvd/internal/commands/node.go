@@ -247,6 +247,8 @@ func changeCommand(env *cli.Env, cmd *cobra.Command,
 	return cmd
 }
 
+// applyChange takes two requests. The first returns the plan, which the user confirms. The second
+// carries the basis of that plan, so the cluster rejects it if the topology has changed meanwhile.
 func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient,
 	c ring.Change, agreed, onlyPlan bool) error {
 	before, err := client.Members(ctx, &c, true)

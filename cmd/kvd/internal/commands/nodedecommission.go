@@ -53,7 +53,7 @@ func decommission(ctx context.Context, env *cli.Env, c *client.ClusterClient, no
 		}
 	}
 
-	if err := watch(ctx, env, c); err != nil {
+	if err := watchRebalance(ctx, env, c); err != nil {
 		return err
 	}
 

@@ -46,12 +46,14 @@ See docs/operations.md. For nodes that are installed from a package, see kvd set
 	var hosts []string
 	cmd.Flags().StringSliceVar(&hosts, "host", nil,
 		"host names and IP addresses for the new node's certificate")
+
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		for _, host := range hosts {
 			if err := netquic.CheckHost(host); err != nil {
 				return &cli.UsageError{Err: err}
 			}
 		}
+
 		if env.Client.TLS == "" {
 			if args[0] == cli.FirstNode {
 				return cli.Usagef(
@@ -67,6 +69,7 @@ See docs/operations.md. For nodes that are installed from a package, see kvd set
 				return err
 			}
 		}
+
 		if err := checkTLS(env.Client.TLS); err != nil {
 			return err
 		}
@@ -156,6 +159,8 @@ func convertSecure(ctx context.Context, env *cli.Env, name string, agreed bool) 
 	return err
 }
 
+// invite issues the certificate of a new node, converts the node at --addr to a cluster if
+// necessary, and writes the invitation file.
 func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 	agreed bool) (err error) {
 	issue := func() error { // the command may need the certificate to connect
@@ -173,10 +178,12 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 	if err != nil {
 		return err
 	}
+
 	env.Client.Name = cmp.Or(env.Client.Name, name)
 	if err := convertSecure(ctx, env, name, agreed); err != nil {
 		return err
 	}
+
 	var addrs []string
 	err = env.WithCluster(ctx, func(c *client.ClusterClient) error {
 		m, err := c.Members(ctx, nil, false)
@@ -190,6 +197,7 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 	if err != nil {
 		return err
 	}
+
 	file := name + ".invite"
 	if err := writeInvitation(file, env.Client.TLS, name, addrs, hosts); err != nil {
 		return err
@@ -197,6 +205,7 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(invitationJSON{file, name, addrs})
 	}
+
 	_, err = fmt.Fprintf(env.Stdout, `created %s, the invitation for %s.
 The file contains the node's private key. Copy it to the new machine over a
 secure channel, delete it here, and then run on the new machine:
@@ -204,6 +213,7 @@ secure channel, delete it here, and then run on the new machine:
   kvd --join %[1]s --data DIR
 
 `, file, name)
+
 	for _, addr := range addrs {
 		if netquic.IsLoopback(addr) {
 			fmt.Fprintf(env.Stderr, "warning: %s is a loopback address, so the invitation works "+

@@ -32,7 +32,8 @@ func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.Mov
 		t := env.NewTable("NODE", "GAINS", "LOSES")
 		for _, id := range slices.Sorted(maps.Keys(plan.Nodes)) {
 			f := plan.Nodes[id]
-			t.Add(nil, string(id), flow(f.In, f.BytesIn), flow(f.Out, f.BytesOut))
+			t.Add(nil, string(id), formatTransfer(f.In, f.BytesIn),
+				formatTransfer(f.Out, f.BytesOut))
 		}
 		if err := t.Flush(); err != nil {
 			return err
@@ -46,7 +47,8 @@ func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.Mov
 	return nil
 }
 
-func flow(partitions int, bytes int64) string {
+// formatTransfer formats the partitions that a node gains or loses.
+func formatTransfer(partitions int, bytes int64) string {
 	switch {
 	case partitions == 0:
 		return "-"
@@ -75,9 +77,10 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 			"zones have too few nodes.", display.Plural(plan.Crowded, "partition")))
 	}
 
+	movesOffNode := c.Do == ring.Drain || c.Do == ring.Remove || c.Do == ring.Replace
+	needsNode := movesOffNode && !c.Dead
 	for _, x := range m.Members {
-		if x.ID == c.Node && x.Alive == "down" && !c.Dead && (c.Do == ring.Drain ||
-			c.Do == ring.Remove || c.Do == ring.Replace) {
+		if needsNode && x.ID == c.Node && x.Alive == "down" {
 			all = append(all, fmt.Sprintf("%s is down, so its partitions will not move until it "+
 				"is back. If it is permanently lost, run: kvd node remove %[1]s --dead", x.ID))
 		}

@@ -70,7 +70,7 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 
 	isNeeded := m.Plan != nil
 	if isNeeded && env.Output != cli.OutputJSON {
-		fmt.Fprintf(env.Stdout, "Voters after recovery: %s.\n", voting(&m))
+		fmt.Fprintf(env.Stdout, "Voters after recovery: %s.\n", voterNames(&m))
 		if err := showPlan(env, &c, &m, status.MoveRate{}); err != nil {
 			return err
 		}
@@ -98,14 +98,14 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 		_, err = fmt.Fprintln(env.Stdout, "the cluster is recovered; to follow rebalancing, run: "+
 			"kvd node watch")
 	default:
-		_, err = fmt.Fprintf(env.Stdout, "no recovery is needed; voters: %s\n", voting(&m))
+		_, err = fmt.Fprintf(env.Stdout, "no recovery is needed; voters: %s\n", voterNames(&m))
 	}
 
 	return err
 }
 
-// voting returns the names of the voters.
-func voting(m *wire.ClusterMembers) string {
+// voterNames returns the names of the voters.
+func voterNames(m *wire.ClusterMembers) string {
 	var names []string
 	for _, x := range m.Members {
 		if x.Voter {

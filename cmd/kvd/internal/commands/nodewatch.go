@@ -135,20 +135,20 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 		return err
 	}
 
-	troubles := v.ReplicaIssues()
+	issues := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
-		// otherwise printMoves has reported it
+		// printMoves has already reported a node that is down and awaited.
 		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
-			troubles = append(troubles, v.StuckIssue(s))
+			issues = append(issues, v.StuckIssue(s))
 		}
 	}
 
-	for i, t := range troubles {
+	for i, issue := range issues {
 		gap := ""
 		if i == 0 {
 			gap = "\n"
 		}
-		if _, err := fmt.Fprintf(env.Stdout, "%s%s: %s\n", gap, t.Severity, t); err != nil {
+		if _, err := fmt.Fprintf(env.Stdout, "%s%s: %s\n", gap, issue.Severity, issue); err != nil {
 			return err
 		}
 	}
@@ -213,7 +213,7 @@ does not respond.`,
 	env.AddClientFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		return env.WithCluster(cmd.Context(), func(c *client.ClusterClient) error {
-			return watch(cmd.Context(), env, c)
+			return watchRebalance(cmd.Context(), env, c)
 		})
 	}
 	return cmd
@@ -232,42 +232,47 @@ type movesJSON struct {
 // seconds to move.
 const rateSamples = 10
 
-func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
-	type look struct {
+// watchRebalance polls the cluster and shows the progress of rebalancing until it is complete or
+// paused.
+func watchRebalance(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
+	type sample struct {
 		at   time.Time
 		left ring.Progress
 	}
-	var looks []look
-	var told time.Time
-	for quiet := 0; ; {
+	var samples []sample
+	var printedAt time.Time
+	settledPolls := 0 // consecutive polls that found no change in progress
+
+	for {
 		m, err := c.Members(ctx, nil, false)
 		if err != nil {
 			return err
 		}
 
-		if len(looks) > 0 && looks[len(looks)-1].left.Copies < m.Progress.Copies {
-			looks = nil // more moves were planned
+		if len(samples) > 0 && samples[len(samples)-1].left.Copies < m.Progress.Copies {
+			samples = nil // more moves were planned
 		}
+		samples = append(samples, sample{time.Now(), m.Progress})
+		samples = samples[max(0, len(samples)-rateSamples):]
+		r := status.RateBetween(samples[0].left, m.Progress, time.Since(samples[0].at))
 
-		looks = append(looks, look{time.Now(), m.Progress})
-		looks = looks[max(0, len(looks)-rateSamples):]
-		r := status.RateBetween(looks[0].left, m.Progress, time.Since(looks[0].at))
-		quiet++
+		// Completed moves may be followed by others that are planned a moment later, so a second
+		// poll must confirm that the cluster has settled.
+		settledPolls++
 		if !status.IsSettled(&m) {
-			quiet = 0
+			settledPolls = 0
 		}
+		isDone := settledPolls == 2
 
-		// Completed moves may be followed by others that are planned a moment later.
-		isDone := quiet == 2
-		if err := showMoves(env, &m, r, isDone, &told); err != nil || isDone {
+		if err := showMoves(env, &m, r, isDone, &printedAt); err != nil || isDone {
 			return err
 		}
-		if m.Paused && quiet == 0 {
+		if m.Paused && settledPolls == 0 {
 			return errors.New("rebalancing is paused; to resume it, run: kvd node resume")
 		}
 
 		pause := PollInterval
-		if quiet > 0 {
+		if settledPolls > 0 {
 			pause = quietPause
 		}
 
@@ -282,7 +287,7 @@ func watch(ctx context.Context, env *cli.Env, c *client.ClusterClient) error {
 // showMoves prints the progress. On a terminal it overwrites the previous line; elsewhere it prints
 // a line every few seconds.
 func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone bool,
-	told *time.Time) error {
+	printedAt *time.Time) error {
 	left := m.Progress
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(movesJSON{left, int64(r.Bytes),
@@ -311,10 +316,10 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 			text += "\n"
 		}
 	} else {
-		if !isDone && time.Since(*told) < cli.ProgressInterval {
+		if !isDone && time.Since(*printedAt) < cli.ProgressInterval {
 			return nil
 		}
-		*told = time.Now()
+		*printedAt = time.Now()
 		text += "\n"
 	}
 	_, err := fmt.Fprint(env.Stdout, text)

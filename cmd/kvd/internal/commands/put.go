@@ -57,6 +57,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 	only.addFlags(cmd)
 	once.addFlag(cmd)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		// A value of "-" stands for stdin, unless it follows the argument "--".
 		value := []byte(args[1])
 		if dash := cmd.ArgsLenAtDash(); args[1] == "-" && (dash < 0 || dash > 1) {
 			var err error

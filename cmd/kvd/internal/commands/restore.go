@@ -82,7 +82,8 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 			return cli.Usagef("specify either --data, to create a data directory, or --running, " +
 				"to restore into the node or cluster at --addr")
 		}
-		if !o.running && (o.prefix != "" || o.resume || o.keepRules) {
+		needsRunning := o.prefix != "" || o.resume || o.keepRules
+		if needsRunning && !o.running {
 			return cli.Usagef("--prefix, --resume and --keep-rules require --running")
 		}
 		if o.running && o.onDemand {
@@ -130,6 +131,7 @@ func choosePart(ctx context.Context, s tier.Store, b *backup.Backup, node string
 	return b.Load(ctx, s, node)
 }
 
+// restore creates the data directory o.data from one node's part of a backup.
 func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 	o restoreOptions) error {
 	part, err := choosePart(ctx, s, b, o.node)
@@ -150,7 +152,6 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		}
 		return backup.Restore(ctx, s, &part, o.data, show)
 	})
-
 	if err != nil {
 		return err
 	}
@@ -161,19 +162,19 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		}
 	}
 
-	damaged := 0
+	corruptTables := 0
 	for _, f := range part.Files {
 		if f.Damaged != "" {
-			damaged++
+			corruptTables++
 			fmt.Fprintf(env.Stderr,
 				"kvd restore: %s (%s) was already corrupt when it was backed up: %s\n", f.Name,
 				keysOf(&part, &f), display.Escape(f.Damaged))
 		}
 	}
 
-	if damaged > 0 {
+	if corruptTables > 0 {
 		return fmt.Errorf("%s was restored, but it contains %s; an earlier backup may be intact "+
-			"(select it with --at TIME)", o.data, display.Plural(damaged, "corrupt SSTable"))
+			"(select it with --at TIME)", o.data, display.Plural(corruptTables, "corrupt SSTable"))
 	}
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"data": o.data, "moment": part.Moment,
@@ -188,8 +189,7 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		return err
 	}
 
-	_,
-		err = fmt.Fprintf(env.Stdout, "restored %s from the backup of %s at %s (%s)\n", o.data,
+	_, err = fmt.Fprintf(env.Stdout, "restored %s from the backup of %s at %s (%s)\n", o.data,
 		part.Node, moment, display.Bytes(part.Bytes))
 	return err
 }

@@ -67,7 +67,7 @@ func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, isKnown
 		return rules, false, err
 	}
 	policy := versions.KeepSiblings
-	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0")
+	lower, upper := []byte(ring.Atomic+"/"), []byte(ring.Atomic+"0") // '0' follows '/'
 	err = bulk.Offline{DB: db, Pairs: pairs}.ScanValues(ctx, lower, upper, 1,
 		func([]byte, client.Values) error {
 			policy = versions.Linearizable
@@ -93,12 +93,15 @@ func (d ruleDifference) String() string {
 // Changes to or from linearizable come first, because they are refused unless the bucket is empty.
 func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 	var first, others []ruleDifference
+	// A prefix with a slash nests all keys in the bucket outer. Any other prefix renames the
+	// buckets.
 	outer, _, isNested := strings.Cut(prefix, "/")
 	add := func(bucket string, saved versions.Policy, mayChange bool) {
 		d := ruleDifference{bucket: bucket, saved: saved, has: target.Rule(bucket).Policy}
 		d.isRestored = mayChange && saved != versions.KeepSiblings
 		switch {
 		case d.saved == d.has:
+			// There is no difference.
 		case d.saved == versions.Linearizable || d.has == versions.Linearizable:
 			first = append(first, d)
 		default:
@@ -117,10 +120,12 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 		}
 	}
 
+	// A bucket of the target also differs if it has a rule and receives keys that had none.
 	for _, name := range target.Buckets() {
-		original, isTarget := strings.CutPrefix(name, prefix)
-		if (isNested && name == outer) ||
-			(!isNested && (isTarget || name == "") && saved.Rule(original) == (ring.Rule{})) {
+		original, hasPrefix := strings.CutPrefix(name, prefix)
+		receivesKeys := hasPrefix || name == ""
+		hadNoRule := !isNested && receivesKeys && saved.Rule(original) == (ring.Rule{})
+		if hadNoRule || (isNested && name == outer) {
 			add(name, versions.KeepSiblings, false)
 		}
 	}

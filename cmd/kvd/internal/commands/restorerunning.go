@@ -77,7 +77,9 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 	show := env.StartProgress("restore", -1)
 	im := bulk.Importer{Store: bulk.Remote{Client: to}, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
-			Verify:     !inCluster, // a quorum has synced it; --resume compares
+			// In a cluster, a quorum has synced each write. A run with --resume compares the
+			// values.
+			Verify:     !inCluster,
 			Durability: cli.DurabilityFlag(durability)},
 		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
 

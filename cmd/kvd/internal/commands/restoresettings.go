@@ -34,10 +34,13 @@ type bucketSetting struct{ bucket, name, value, description string }
 func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 	m, targetErr := r.to.Members(ctx, nil, false)
 	r.target = m.Settings
+
+	// plan queues s for finish if prepare succeeds, and otherwise reports why s is not restored.
 	plan := func(s bucketSetting, prepare func() error) {
 		err := targetErr
 		switch {
 		case err != nil:
+			// The settings of the target are unknown, which is reported below.
 		case r.target[s.name] == s.value:
 			return
 		case r.options.keepRules:
@@ -90,7 +93,7 @@ func (r *settingsRestorer) checkUnset(name string) error {
 func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error {
 	name := ring.CacheSetting(bucket)
 	unlimited := ring.Cache{}.String()
-	if r.options.resume && r.target[name] == unlimited { // by the interrupted restore
+	if r.options.resume && r.target[name] == unlimited { // the interrupted restore created it
 		return nil
 	}
 	if err := r.checkUnset(name); err != nil {

@@ -99,7 +99,7 @@ func printRing(env *cli.Env, r *wire.Ring) error {
 		}
 		t.Add(m, string(m.ID), m.Addr, cmp.Or(m.Zone, "-"), fmt.Sprint(m.Weight), state,
 			fmt.Sprint(m.Partitions), fmt.Sprint(m.Primaries), display.Count(int64(m.Hints)),
-			holdings(r, i))
+			partitionChart(r, i))
 	}
 
 	err := t.Flush()
@@ -111,23 +111,25 @@ func printRing(env *cli.Env, r *wire.Ring) error {
 
 // replicasOf formats the current number of replicas, and the configured number if that is higher.
 func replicasOf(r *wire.Ring) string {
-	least := r.Replicas
+	fewest := r.Replicas
 	for _, owners := range r.Owners {
-		least = min(least, len(owners))
+		fewest = min(fewest, len(owners))
 	}
-	if least == r.Replicas {
-		return display.Plural(least, "replica")
+	if fewest == r.Replicas {
+		return display.Plural(fewest, "replica")
 	}
-	return fmt.Sprintf("%s (%d configured)", display.Plural(least, "replica"), r.Replicas)
+	return fmt.Sprintf("%s (%d configured)", display.Plural(fewest, "replica"), r.Replicas)
 }
 
-func holdings(r *wire.Ring, member int) string {
-	const each = 16
+// partitionChart returns the bar chart of a member. Heights are rounded up, so that a single
+// partition is visible.
+func partitionChart(r *wire.Ring, member int) string {
+	const perBar = 16
 	marks := []rune(" ▁▂▃▄▅▆▇█")
 	var line strings.Builder
-	for from := 0; from < len(r.Owners); from += each {
+	for from := 0; from < len(r.Owners); from += perBar {
 		n := 0
-		group := r.Owners[from:min(from+each, len(r.Owners))]
+		group := r.Owners[from:min(from+perBar, len(r.Owners))]
 		for _, owners := range group {
 			for _, o := range owners {
 				if o == member {

@@ -96,6 +96,7 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		checkpointCommand(env))
 	cli.AddCommandGroup(root, "Storage maintenance", compactCommand(env), scrubCommand(env),
 		debugCommand(env), adoptCommand(env))
+
 	const other = "Other"
 	cli.AddCommandGroup(root, other, configCommand(env), versionCommand(env))
 	root.SetHelpCommandGroupID(other)
@@ -106,11 +107,13 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		c.Long = completionHelp
 		cli.RequireSubcommand(c)
 	}
+
 	// These commands change keys, files, members or users. The server is not among them, because a
 	// node must start with the same command line after an upgrade.
 	cli.MarkWriting(root, "put", "del", "incr", "expire", "txn", "import", "export", "watch",
 		"node", "bucket", "mirror", "user", "auth", "cert", "trust", "setup", "backup", "restore",
 		"checkpoint", "compact", "scrub", "debug", "adopt")
+
 	completeValues(root)
 	return root
 }

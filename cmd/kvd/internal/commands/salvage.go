@@ -165,7 +165,8 @@ func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) err
 			err = env.PrintJSON(map[string]any{"note": n.Reason, "file": n.File,
 				"offset": n.Offset})
 		} else {
-			_, err = fmt.Fprintf(env.Stdout, "note: %s: %s\n", place(n.File, n.Offset), n.Reason)
+			_, err = fmt.Fprintf(env.Stdout, "note: %s: %s\n", fileLocation(n.File, n.Offset),
+				n.Reason)
 		}
 		if err != nil {
 			return err
@@ -192,7 +193,7 @@ func printSalvage(env *cli.Env, r *lsm.SalvageReport, to string, wrote bool) err
 	return err
 }
 
-func place(file string, offset int64) string {
+func fileLocation(file string, offset int64) string {
 	if offset < 0 {
 		return file
 	}
@@ -246,8 +247,8 @@ func printLoss(env *cli.Env, l *lsm.Loss) error {
 			display.Plural(l.MayBeOld, "key"))
 	}
 
-	_, err := fmt.Fprintf(env.Stdout, "lost: %s: %s: %s%s\n", place(l.File, l.Offset), l.Reason,
-		entries, keys)
+	_, err := fmt.Fprintf(env.Stdout, "lost: %s: %s: %s%s\n", fileLocation(l.File, l.Offset),
+		l.Reason, entries, keys)
 	return err
 }
 

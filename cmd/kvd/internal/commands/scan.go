@@ -83,13 +83,13 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 	out := bufio.NewWriterSize(env.Stdout, 64<<10)
 	encoder := json.NewEncoder(out)
 	encoder.SetEscapeHTML(false)
-	several := 0
-	first := ""
+	keysWithSiblings := 0
+	first := "" // the first of those keys
 	print := func(key []byte, v client.Values) error {
 		value := v.All[0]
 		if len(v.All) > 1 && !keysOnly && env.Output != cli.OutputJSON {
-			several++
-			if several == 1 {
+			keysWithSiblings++
+			if keysWithSiblings == 1 {
 				first = display.Printable(key)
 			}
 		}
@@ -116,9 +116,9 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 	if flush := out.Flush(); !errors.Is(err, flush) {
 		err = errors.Join(err, flush)
 	}
-	if several > 0 {
+	if keysWithSiblings > 0 {
 		fmt.Fprintf(env.Stderr, "kvd scan: found %s with sibling values that are not shown; see: "+
-			"kvd get %s\n", display.Plural(several, "key"), first)
+			"kvd get %s\n", display.Plural(keysWithSiblings, "key"), first)
 	}
 	return err
 }

@@ -94,8 +94,8 @@ func scrubMetrics(ctx context.Context, c *client.Client) (lsm.ScrubMetrics, erro
 	return s.Engine.Scrub, err
 }
 
-// damageRow is the JSON form of one corruption.
-type damageRow struct {
+// corruptionJSON is the JSON form of one corruption.
+type corruptionJSON struct {
 	File   string `json:"file"`
 	Offset int64  `json:"offset"` // -1: the whole file
 	Reason string `json:"damaged"`
@@ -105,7 +105,7 @@ type damageRow struct {
 func printScrub(env *cli.Env, r *lsm.ScrubReport) error {
 	for _, d := range r.Damages {
 		if env.Output == cli.OutputJSON {
-			if err := env.PrintJSON(damageRow(d)); err != nil {
+			if err := env.PrintJSON(corruptionJSON(d)); err != nil {
 				return err
 			}
 			continue
@@ -114,7 +114,7 @@ func printScrub(env *cli.Env, r *lsm.ScrubReport) error {
 		if d.Healed {
 			outcome = "repaired"
 		}
-		fmt.Fprintf(env.Stdout, "%s: %s: %s\n", outcome, place(d.File, d.Offset),
+		fmt.Fprintf(env.Stdout, "%s: %s: %s\n", outcome, fileLocation(d.File, d.Offset),
 			display.Escape(d.Reason))
 	}
 

@@ -195,14 +195,15 @@ func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 	add("scrub", "%s; %s of %s left in the current pass; %s found, %d repaired", passes,
 		display.Bytes(s.BytesLeft), display.Bytes(s.BytesTotal), display.Plural(s.Damages,
 			"corruption"), s.Healed)
-	damage := "none"
+
+	corruption := "none"
 	if m.Damaged > 0 {
-		damage = display.Plural(m.Damaged, "SSTable") + ": " + strings.Join(m.DamagedFiles, " ")
+		corruption = display.Plural(m.Damaged, "SSTable") + ": " + strings.Join(m.DamagedFiles, " ")
 		if m.Damaged > len(m.DamagedFiles) {
-			damage += " ..."
+			corruption += " ..."
 		}
 	}
-	add("corruption", "%s", damage)
+	add("corruption", "%s", corruption)
 }
 
 // medianGroup returns the range that the median number of records per sync lies in.

@@ -125,7 +125,7 @@ type txnFlags struct {
 
 // repeatedFlag is a flag that calls set for each occurrence.
 type repeatedFlag struct {
-	form string
+	form string // of its value, such as KEY or KEY=VALUE
 	set  func(key []byte, value string) error
 }
 

@@ -90,7 +90,9 @@ func (w *watcher) run(ctx context.Context, c cli.Client, prefix []byte) error {
 
 // apply prints a batch, and then advances the cursor.
 func (w *watcher) apply(batch client.Changes) error {
-	// Only the previous cursor repeats the reset if the process is killed while it prints the keys.
+	// If the process is killed while it prints the keys of a reset, the next run must repeat the
+	// reset. Only the cursor that precedes this batch makes it do so, so that cursor is saved
+	// first.
 	if len(batch.Reset) > 0 {
 		if err := w.cursor.save(); err != nil {
 			return err
@@ -130,7 +132,8 @@ func printBatchJSON(out io.Writer, batch *client.Changes) {
 	_ = lines.Object(formats.MakeBatchEndJSON(batch))
 }
 
-// printBatch prints a batch for a person, who has nothing to forget at the first reset.
+// printBatch prints a batch as text. It omits the reset that begins a watch without a cursor,
+// because no earlier output exists that the reset could invalidate.
 func (w *watcher) printBatch(batch *client.Changes) {
 	text := display.Printable
 	if w.env.Output == cli.OutputRaw {
@@ -157,8 +160,8 @@ func (w *watcher) printBatch(batch *client.Changes) {
 	}
 }
 
-// obstacleDelay is how long an obstacle must last to be reported. Shorter ones are normal during a
-// restart or a topology change.
+// An obstacle is an error that delays a watcher without ending it. obstacleDelay is how long one
+// must last to be reported. Shorter ones are normal during a restart or a topology change.
 const obstacleDelay = 3 * time.Second
 
 // obstacleReporter decides when to tell the user that a watcher is delayed, and has recovered.
@@ -174,6 +177,7 @@ func (o *obstacleReporter) observe(batch *client.Changes, now time.Time) string 
 		*o = obstacleReporter{}
 		return "the output is current again"
 	case o.isReported:
+		// The user already knows of the delay, which lasts until the watcher is current.
 	case batch.Obstacle == nil:
 		o.since = time.Time{}
 	case o.since.IsZero():
