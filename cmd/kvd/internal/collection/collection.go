@@ -55,7 +55,7 @@ func ValueBytes(n, size int) int {
 	return headerBytes + uvarintBytes(n) + size
 }
 
-// begin returns the start of a value with n elements, and has room for valueBytes.
+// begin returns the start of a value with n elements, in a slice with the capacity valueBytes.
 func begin(kind byte, n, valueBytes int) []byte {
 	b := append(make([]byte, 0, valueBytes), frontend.HeadOf(kind)...)
 	return binary.AppendUvarint(b, uint64(n))

@@ -14,8 +14,8 @@ type Change struct {
 
 // Ranking is a sorted set in memory.
 type Ranking struct {
-	Members []Member // in order
-	scores  map[string]float64
+	Members []Member           // in order
+	scores  map[string]float64 // by name; nil until IndexNames
 }
 
 // IndexNames makes Score take constant time from now on.
@@ -56,6 +56,7 @@ func (r *Ranking) Remove(from, to int) {
 // Replace removes existing members, and then adds members with new names. Both must be in order.
 // Each of the two steps moves a member at most once.
 func (r *Ranking) Replace(removed, added []Member) {
+	// Close the gaps from left to right. rest holds the members that have not moved yet.
 	kept := r.Members[:0]
 	rest := Ranking{Members: r.Members}
 	for _, m := range removed {
@@ -65,6 +66,8 @@ func (r *Ranking) Replace(removed, added []Member) {
 		delete(r.scores, string(m.Name))
 	}
 
+	// Extend the slice, and open the gaps from right to left. A member moves by the number of new
+	// members that precede it.
 	rest.Members = append(kept, rest.Members...)
 	r.Members = append(rest.Members, added...)
 	for i, m := range slices.Backward(added) {

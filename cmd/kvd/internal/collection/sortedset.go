@@ -129,11 +129,11 @@ func EncodeInOrder(members []Member) []byte {
 // fewer.
 const SearchedLookups = 8
 
-// Index finds members by name.
+// Index finds members by name. Its first SearchedLookups lookups are linear searches.
 type Index struct {
-	Members []Member
-	lookups int
-	places  map[string]int
+	Members   []Member
+	lookups   int
+	positions map[string]int // positions in Members, by name
 }
 
 // Find returns the position of a name in Members, or -1.
@@ -142,13 +142,13 @@ func (x *Index) Find(name []byte) int {
 	if x.lookups <= SearchedLookups {
 		return slices.IndexFunc(x.Members, func(m Member) bool { return bytes.Equal(m.Name, name) })
 	}
-	if x.places == nil {
-		x.places = make(map[string]int, len(x.Members))
+	if x.positions == nil {
+		x.positions = make(map[string]int, len(x.Members))
 		for i, m := range x.Members {
-			x.places[string(m.Name)] = i
+			x.positions[string(m.Name)] = i
 		}
 	}
-	if i, ok := x.places[string(name)]; ok {
+	if i, ok := x.positions[string(name)]; ok {
 		return i
 	}
 	return -1
@@ -156,8 +156,8 @@ func (x *Index) Find(name []byte) int {
 
 // Add appends a member with a new name.
 func (x *Index) Add(m Member) {
-	if x.places != nil {
-		x.places[string(m.Name)] = len(x.Members)
+	if x.positions != nil {
+		x.positions[string(m.Name)] = len(x.Members)
 	}
 	x.Members = append(x.Members, m)
 }

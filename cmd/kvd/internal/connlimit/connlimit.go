@@ -25,7 +25,7 @@ import (
 const (
 	// adminReserve is the number of connections beyond the limit that only the admin port gets.
 	adminReserve = 8
-	// maxRefusing limits the refused connections that are still being told so.
+	// maxRefusing limits the refused connections that are still open to receive their error.
 	maxRefusing = 16
 	// Overhead is the number of descriptors that a Pool can use beyond its limit.
 	Overhead = adminReserve + maxRefusing
@@ -49,12 +49,12 @@ const (
 	InUse
 )
 
-// Pool is the connections of one node.
+// Pool holds the connections of one node, each in a Slot. The package comment describes its limits.
 type Pool struct {
-	limit    int
-	memory   int64
+	limit    int           // connections
+	memory   int64         // bytes
 	permits  chan struct{} // semaphore; see permitShare
-	refusing chan struct{} // semaphore
+	refusing chan struct{} // semaphore; see maxRefusing
 	reserve  *Pool         // for admin connections that do not fit
 
 	refused atomic.Uint64
@@ -64,9 +64,9 @@ type Pool struct {
 	open     int
 	idle     [InUse]list.List // of *Slot, by state, longest idle first
 	evicted  uint64
-	share    int64 // see BorrowAbove
-	lender   *budget.Account
-	borrowed int64
+	share    int64           // see BorrowAbove
+	lender   *budget.Account // in the budget for requests
+	borrowed int64           // the bytes beyond share, which are charged to lender
 }
 
 // Slot is the place of one connection in a Pool.
@@ -76,10 +76,10 @@ type Slot struct {
 
 	// These fields belong to the goroutine that serves the connection.
 	isSuspended bool
-	hasPermit   bool
+	hasPermit   bool // the connection is active although the pool was full; see Activate
 
 	// The remaining fields are guarded by pool.mu.
-	bytes      int64
+	bytes      int64 // the memory that the connection is charged
 	state      State
 	since      time.Time     // when the state was entered, unless it is InUse
 	position   *list.Element // in pool.idle, or nil
@@ -108,7 +108,7 @@ func (p *Pool) Metrics() Metrics {
 	}
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return Metrics{Limit: p.open + p.roomLocked(), Open: p.open, Refused: p.refused.Load(),
+	return Metrics{Limit: p.open + p.freeSlotsLocked(), Open: p.open, Refused: p.refused.Load(),
 		Evicted: p.evicted}
 }
 
@@ -121,8 +121,8 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 	}
 
 	p.mu.Lock()
-	victims := p.releaseIdleLocked(Anonymous, func() bool { return p.roomLocked() > 0 })
-	if p.roomLocked() > 0 {
+	victims := p.releaseIdleLocked(Anonymous, func() bool { return p.freeSlotsLocked() > 0 })
+	if p.freeSlotsLocked() > 0 {
 		s = &Slot{pool: p, evict: evict}
 		p.open++
 		s.chargeLocked(ActiveBytes)
@@ -179,6 +179,7 @@ func (p *Pool) Refuse(conn net.Conn, config *tls.Config, message string) {
 	select {
 	case p.refusing <- struct{}{}:
 	default:
+		// Too many refusals are in progress, so this one gets no goroutine and no TLS handshake.
 		if config == nil {
 			_, _ = io.WriteString(conn, message) // fits the empty buffer of the socket
 		}
@@ -257,7 +258,7 @@ func (s *Slot) Release() {
 
 func (s *Slot) releaseLocked() {
 	if !s.isReleased {
-		s.enterLocked(InUse)
+		s.enterLocked(InUse) // removes the slot from the idle lists
 		s.chargeLocked(0)
 		s.isReleased = true
 		s.pool.open--

@@ -84,6 +84,7 @@ func (c *httpConn) Read(p []byte) (int, error) {
 	if c.isActive.Load() {
 		return n, err
 	}
+
 	if refusal := c.reserveHeaders(int64(n)); refusal != nil {
 		if c.listener.TLS == nil {
 			_ = c.SetWriteDeadline(time.Now().Add(refusalTimeout))

@@ -13,8 +13,8 @@ const (
 	permitShare = 8
 )
 
-// roomLocked returns how many more connections fit, even if all of them are active.
-func (p *Pool) roomLocked() int {
+// freeSlotsLocked returns how many more connections fit, even if all of them are active.
+func (p *Pool) freeSlotsLocked() int {
 	byMemory := max(p.memory-p.used.Load(), 0) / ActiveBytes
 	return int(min(int64(p.limit-p.open), byMemory))
 }
@@ -90,7 +90,9 @@ func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.lender.Close()
-	p.share, p.lender, p.borrowed = share, requests.NewLoan(p.repay), 0
+	p.lender = requests.NewLoan(p.repay)
+	p.share = share
+	p.borrowed = 0
 	p.borrowLocked()
 }
 
@@ -105,6 +107,7 @@ func (p *Pool) repay() {
 	}
 }
 
+// borrowLocked adjusts the loan to the memory that connections use beyond their share.
 func (p *Pool) borrowLocked() {
 	excess := max(p.used.Load()-p.share, 0)
 	if excess > p.borrowed {

@@ -27,11 +27,11 @@ func Printable(b []byte) string {
 
 // Abbreviate is like Printable, but truncates b to 60 bytes.
 func Abbreviate(b []byte) string {
-	const most = 60
-	if len(b) <= most {
+	const maxBytes = 60
+	if len(b) <= maxBytes {
 		return Printable(b)
 	}
-	return Printable(b[:most]) + "..."
+	return Printable(b[:maxBytes]) + "..."
 }
 
 // Escape formats a message on one line. If it contains unprintable characters, it is escaped like a
