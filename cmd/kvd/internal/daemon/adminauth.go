@@ -100,8 +100,16 @@ func (a *admin) auditProfile(session *access.Session, r *http.Request, result er
 // port, because authentication is disabled.
 func (a *admin) needsNoCredentials(r *http.Request) bool {
 	n := a.monitor.node.Load()
-	return n != nil && !n.guard.Enabled() && !a.isUsersOnly &&
-		(a.isOpenToNetwork || page.IsFromLoopback(r))
+	if n == nil || n.guard.Enabled() || a.isUsersOnly {
+		return false
+	}
+	return a.admitsAddress(r)
+}
+
+// admitsAddress reports whether r comes from an address that may use the whole port while
+// authentication is disabled.
+func (a *admin) admitsAddress(r *http.Request) bool {
+	return a.isOpenToNetwork || page.IsFromLoopback(r)
 }
 
 // login returns the session of a request, which is nil until the node is open.
@@ -126,7 +134,7 @@ func (a *admin) login(r *http.Request) (*access.Session, error) {
 		c.Token = strings.TrimSpace(token)
 	} else if user, password, ok := r.BasicAuth(); ok {
 		c.Token = password
-		if user != frontend.DefaultUser { // which goes with every token
+		if user != frontend.DefaultUser { // the default name is valid with every token
 			c.User = user
 		}
 	}
@@ -135,7 +143,9 @@ func (a *admin) login(r *http.Request) (*access.Session, error) {
 
 // authorize applies a rule other than forEveryone to the session in the context of r.
 func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
-	n, session := a.monitor.node.Load(), access.FromContext(r.Context())
+	n := a.monitor.node.Load() // nil while the database, which contains the users, is being opened
+	session := access.FromContext(r.Context())
+
 	// A session allows everything while authentication is disabled, so its decision is sufficient
 	// only if authentication was enabled both before and after it.
 	wasEnabled := n != nil && n.guard.Enabled()
@@ -154,11 +164,12 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 
 	switch {
 	case wasEnabled && n.guard.Enabled():
-	case n == nil && (a.isUsersOnly || (!a.isOpenToNetwork && !page.IsFromLoopback(r))):
+	// The session decides alone. In the other cases, the flags of the port must admit r too.
+	case n == nil && (a.isUsersOnly || !a.admitsAddress(r)):
 		return errStillOpening
 	case a.isUsersOnly:
 		return errUsersOnly
-	case !a.isOpenToNetwork && !page.IsFromLoopback(r):
+	case !a.admitsAddress(r):
 		return errRemoteAdmin
 	}
 	return err
@@ -169,10 +180,13 @@ func (a *admin) viewer(r *http.Request) (v page.Viewer, ok bool) {
 	if a.authorize(forUsers, r) != nil {
 		return v, false
 	}
-	n, session := a.monitor.node.Load(), access.FromContext(r.Context())
+
+	n := a.monitor.node.Load()
+	session := access.FromContext(r.Context())
 	if n == nil || session == nil { // the request arrived before the users were known
 		return page.Viewer{IsRedacted: true}, n == nil
 	}
+
 	v.IsRedacted = session.AllowAdmin() != nil
 	if n.guard.Enabled() || page.IsFromLoopback(r) {
 		v.MayRead = func(key []byte) bool { return session.Allow(access.Read, key) == nil }

@@ -63,7 +63,9 @@ func (n *servedNode) openCaches(ctx context.Context) error {
 	if n.cluster == nil {
 		return n.makeCaches(ctx)
 	}
-	// A key that a client wrote first would have no TTL, and would look like durable data.
+
+	// A member needs a quorum to create a cache, so its front ends wait for awaitCaches. A key that
+	// a client wrote first would have no TTL, and would look like durable data.
 	for _, bucket := range s.frontEndBuckets() {
 		_, isCache := n.node.Caches()[bucket]
 		n.awaitsCaches = n.awaitsCaches || !isCache

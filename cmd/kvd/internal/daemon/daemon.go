@@ -40,16 +40,19 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	if err != nil {
 		return err
 	}
+
 	d.admin = newAdmin(&d.monitor, log)
 	d.admin.connections = d.resources.connections
 	d.admin.isOpenToNetwork = s.anyAdmin
 	d.admin.isUsersOnly = s.Secure
+
 	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {
 			return err
 		}
 	}
+
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
 	if s.withStdin {
@@ -63,6 +66,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 		return fmt.Errorf("open %s: %w", s.Dir, err)
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
+
 	restore, err := openRestoring(s.Dir, log)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", s.Dir, err)
@@ -70,12 +74,15 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	defer func() { err = errors.Join(err, restore.close()) }()
 
 	c := s.Config
-	c.Logger, c.Version, c.Hooks = log, release.Version(), d.hooks(ctx)
+	c.Logger = log
+	c.Version = release.Version()
+	c.Hooks = d.hooks(ctx)
 	c.TLSHosts = s.certificateHosts()
-	c.DrainTimeout = cmp.Or(s.drain, -1)
+	c.DrainTimeout = cmp.Or(s.drain, -1) // in Config, 0 would select the default
 	c.Engine.ScrubPeriod = scrubOption(s.scrub)
 	c.Engine.Tier = s.tier.options()
 	c.Engine.Restore = restore.source
+
 	node, err := server.Open(ctx, c)
 	if errors.Is(err, lsm.ErrNoTier) {
 		err = fmt.Errorf("%w; set --tier to the URL of the object store", err)
@@ -151,6 +158,7 @@ func (d *nodeDaemon) checkPorts(ctx context.Context, addr string) error {
 }
 
 // attach binds the ports that depend on the node's address, and points the admin port at the node.
+// It runs when the node has been opened, and again after a conversion to a cluster.
 func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	s := d.s
 	n := &servedNode{daemon: d, addr: c.Addr, node: c.Node, pin: c.Pin, cluster: c.Cluster,
@@ -160,6 +168,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	n.setPhase(status.Starting)
 	d.resources.connections.BorrowAbove(connectionShare(d.resources.memory), c.Requests)
 	n.backups = nodebackup.NewManager(c, &s.backupAllow, d.log)
+
 	wasMember := s.isMember
 	s.Config = c.Config
 	s.isMember = c.Cluster != nil

@@ -9,7 +9,8 @@ import (
 	"kvd/netquic"
 )
 
-// describeExposure returns the part of the exposure that is fixed while n is open.
+// describeExposure returns the part of the exposure that is fixed while n is open. The exposure
+// lists the node's ports and how each is protected; "kvd health" and "kvd auth" report on it.
 func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 	s := d.s
 	native := status.Listener{Flag: "listen", Addr: n.addr, Network: !netquic.IsLoopback(n.addr),

@@ -24,7 +24,10 @@ import (
 func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *slog.Logger) error {
 	redis.LimitScripts(n.requests) // a member runs scripts even without a Redis port
 	n.executeCommands(log)
-	if n.cluster != nil { // only there can other nodes accept writes during a pause
+
+	// A write that has waited during a pause can replace a newer one only if other nodes accept
+	// writes meanwhile, so a standalone node needs no detector.
+	if n.cluster != nil {
 		n.pauses = abandon.StartDetector(log)
 	}
 	if err := s.openHTTP(ctx, n, log); err != nil {
@@ -87,7 +90,10 @@ func (n *servedNode) auth(addr string) frontend.Auth {
 
 // encrypts reports whether a front end that listens on addr uses TLS.
 func (s *serveSettings) encrypts(addr string) bool {
-	return addr != "off" && (s.Secure || (s.isMember && !netquic.IsLoopback(addr)))
+	if addr == "off" {
+		return false
+	}
+	return s.Secure || (s.isMember && !netquic.IsLoopback(addr))
 }
 
 // frontEndTLS returns the TLS configuration of a front end. Without users, a client needs the

@@ -46,7 +46,7 @@ func (h *httpSettings) addFlags(f *pflag.FlagSet) {
 }
 
 // check reads the token, and rejects an address that other machines could use without
-// authentication.
+// authentication. hasCA says that the node can require client certificates.
 func (h *httpSettings) check(hasCA bool) error {
 	if h.addr == "off" {
 		return nil

@@ -64,7 +64,9 @@ func CheckJoiner(data string) error {
 	}
 
 	last, err := replication.PairsOf(db).Last()
-	// On a read-only database, the claim fails either way, but only a refusal has this type.
+
+	// ClaimJoiner serves only as a check. It always fails on a read-only database, but returns an
+	// IdentityError only if it would refuse the directory.
 	_, claimErr := replication.ClaimJoiner(db, cli.FirstNode)
 	_, isRefused := errors.AsType[*replication.IdentityError](claimErr)
 	if err = errors.Join(err, db.Close()); err == nil && (last != nil || isRefused) {

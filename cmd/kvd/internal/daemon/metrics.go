@@ -47,6 +47,7 @@ const (
 	expiredHelp  = "Expired values that were purged from storage."
 )
 
+// emitter sends the samples of one scrape. Each group of metrics has a method.
 type emitter struct{ out chan<- prometheus.Metric }
 
 // descriptors caches the *prometheus.Desc of each metric by name. Creating them would be a large

@@ -45,7 +45,8 @@ func (n *servedNode) status() (s status.Node) {
 		Requests: n.node.Metrics()}
 	s.Local.MemtableLimit = n.memtableLimit
 	if n.cluster != nil {
-		s.Local.Counts, s.Local.Peers = n.cluster.Counts(), n.peerMetrics()
+		s.Local.Counts = n.cluster.Counts()
+		s.Local.Peers = n.peerMetrics()
 	}
 	return s
 }
@@ -56,6 +57,7 @@ func (m *monitor) pageStatus(ctx context.Context) status.Node {
 	s := n.status()
 	switch {
 	case n == nil || s.Draining:
+		// A node that is opening or shutting down is not queried for more.
 	case n.cluster == nil:
 		s.Local.StandaloneKeys = n.node.EstimateKeys()
 	default:

@@ -28,7 +28,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 		return k
 	}
 
-	isOpen := n.guard.Enabled() || (n.http != nil && n.http.IsOpen())
+	showsValues := n.guard.Enabled() || (n.http != nil && n.http.IsOpen())
 	if err := access.FromContext(ctx).Allow(access.Read, key); err != nil {
 		k.Error = err.Error()
 		return k
@@ -51,7 +51,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 
 	for i, data := range v.All {
 		x := page.Value{Bytes: len(data)}
-		if isOpen {
+		if showsValues {
 			x.Data = bytes.Clone(data[:min(len(data), page.PreviewBytes)])
 		}
 		if v.Expires != nil {
@@ -60,7 +60,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 		k.Values = append(k.Values, x)
 	}
 
-	k.IsHidden = !isOpen
+	k.IsHidden = !showsValues
 	if n.cluster != nil {
 		n.explainOn(ctx, key, &k)
 	}

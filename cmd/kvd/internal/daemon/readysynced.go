@@ -19,13 +19,18 @@ const peerWait = 10 * time.Second
 // syncGate is the additional check of /readyz?synced, which paces rolling updates: a restarted
 // member is ready only when it has received the writes that it missed. Once passed, the check stays
 // passed, so that the return of a peer does not make the other members unready.
-type syncGate struct{ isConnected, passed atomic.Bool }
+type syncGate struct {
+	isConnected atomic.Bool // the node has reached its peers while its disk was full
+	passed      atomic.Bool
+}
 
 // checks returns the readiness checks that r asks for.
 func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 	checks := s.Readiness()
 	query := r.URL.Query()
-	// Replicas fill together. If all were unready, nothing could reach them to delete data.
+
+	// The disks of replicas fill up together. If that made all of them unready, no client could
+	// reach them to delete data. With ?allow-full, a full node therefore stays ready.
 	isFull := query.Has("allow-full") && s.EngineState() == status.DiskFull
 	if isFull {
 		isAboutWrites := func(c status.Check) bool { return c.Name == status.TakesWrites }
@@ -52,6 +57,7 @@ func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 func (g *syncGate) whyNotPassed(s *status.Node, isFull bool) (why string) {
 	switch {
 	case g.passed.Load(), isFull && g.isConnected.Load():
+		// A check that has passed once is not repeated.
 	case isFull:
 		why = whyNotConnected(s)
 		g.isConnected.CompareAndSwap(false, why == "")
@@ -76,6 +82,7 @@ func whyNotConnected(s *status.Node) string {
 	for _, m := range s.Cluster.Members {
 		switch {
 		case m.ID == s.Cluster.Self:
+			// The node is not its own peer.
 		case m.Connected:
 			reachesPeer = true
 		case s.Uptime() < peerWait:

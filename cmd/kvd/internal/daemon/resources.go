@@ -22,7 +22,7 @@ type resources struct {
 	memory      server.MemoryPlan
 	files       int // the limit on open files
 	connections *connlimit.Pool
-	recent      atomic.Pointer[status.Refusals]
+	recent      atomic.Pointer[status.Refusals] // within status.RefusalWindow; see watch
 }
 
 // newResources divides the resources of the process, and sets Go's memory limit.
@@ -81,8 +81,9 @@ func connectionMemory(total int64) int64 {
 	return max((total-baseBytes)/2, minConnections*connlimit.ActiveBytes)
 }
 
-// connectionShare returns the memory that the other shares leave to TCP connections. If the
-// operator has oversized the engine, it is raised so that connections cannot starve small requests.
+// connectionShare returns the memory that the other shares leave to TCP connections, which borrow
+// the rest from the budget for requests. If the operator has oversized the engine, the share is
+// raised so that connections borrow at most 13/16 of that budget, and cannot starve small requests.
 func connectionShare(p server.MemoryPlan) int64 {
 	return max(p.Total-p.Engine-p.Indexes-p.Requests, connectionMemory(p.Total)-p.Requests/16*13, 0)
 }

@@ -26,8 +26,8 @@ type serveSettings struct {
 	drain, scrub     time.Duration
 	logLevel         string
 	compression      string
-	anyAdmin         bool
-	withStdin        bool
+	anyAdmin         bool // --insecure-any-admin
+	withStdin        bool // shut down when stdin is closed
 	http             httpSettings
 	redis, memcached tcpSettings
 	asCache          cacheFlag
@@ -93,6 +93,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 		"UDP address for the native QUIC protocol, used by clients and other nodes")
 	f.StringVar(&s.admin, "admin", cli.DefaultAdmin,
 		`HTTP address for the web page, metrics, health checks and profiles, or "off"`)
+
 	s.http.addFlags(f)
 	s.redis.addFlags(f, "redis", "Redis", "FLUSHALL and FLUSHDB")
 	s.memcached.addFlags(f, "memcached", "memcached", "flush_all")
@@ -102,20 +103,25 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 		"default TTL (or never) and an optional size, such as 24h or 24h,10GB; the bucket must be "+
 		"empty, or a cache already")
 	cli.MarkSettings(f, "memcached-plaintext", "as-cache")
+
 	s.backups.AddFlags(f)
 	s.backupAllow.AddFlag(f)
 	s.tier.addFlags(f)
+
 	f.Var(&s.memory, "memory", "memory of the node, at least 128MiB; requests beyond it are "+
 		"delayed or refused (default: the limit of the container, or else the machine's memory)")
 	f.Var(&s.memtable, "memtable", "size of one memtable, 64KiB to 4GiB; a node keeps up to five "+
 		"in memory (default: 64MiB, or less if --memory is below 1.5GiB)")
 	f.Var(&s.cache, "cache", "size of the SSTable block cache, at least 64KiB; 0 disables it "+
 		"(default: depends on --memory, at most a quarter of it)")
-	f.Lookup("memtable").DefValue, f.Lookup("cache").DefValue = "", "" // see applyDefaults
+	// These defaults depend on the memory, so the help must not show fixed ones; see applyDefaults.
+	f.Lookup("memtable").DefValue = ""
+	f.Lookup("cache").DefValue = ""
 	f.StringVar(&s.compression, "compression", "snappy", "compression of new SSTables: snappy, "+
 		"none, zstd, or zstd-bottom for zstd in only the bottom level and the tier")
 	f.BoolVar(&s.Engine.SeparateValues, "separate-values", false, "store new large values in "+
 		"value files, which saves disk writes but takes more space; cannot be combined with --tier")
+
 	f.DurationVar(&s.drain, "drain-timeout", 10*time.Second,
 		"how long to wait for requests in progress when the node shuts down")
 	f.DurationVar(&s.scrub, "scrub-period", 7*24*time.Hour,
@@ -128,6 +134,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	f.BoolVar(&s.withStdin, "with-stdin", false, "shut down when stdin is closed")
 	_ = f.MarkHidden("with-stdin") // fails only for a flag that does not exist
 	env.AddInvalidSettingsFlag(cmd)
+
 	addClusterFlags(cmd, &s)
 	env.AddKnownNodesFlag(cmd, "file in which a node on a loopback address records its public key "+
 		"for local clients")
@@ -135,6 +142,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	cli.MarkSettings(f, "data", "listen", "admin", "memory", "memtable", "cache", "compression",
 		"separate-values", "drain-timeout", "scrub-period", "log-level", "insecure-any-client",
 		"insecure-any-admin")
+
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		if err := platform.CheckServer(); err != nil {
 			return err
@@ -174,9 +182,13 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 // hasInvalidValue reports whether a setting is invalid whatever the machine's files contain.
 func (s *serveSettings) hasInvalidValue() bool {
 	_, levelErr := parseLevel(s.logLevel)
-	return levelErr != nil || s.checkValues() != nil ||
-		(s.memory != 0 && s.memory < server.MinMemory) ||
-		(s.Listen != "" && cli.CheckAddress("listen", s.Listen) != nil)
+	if levelErr != nil || s.checkValues() != nil {
+		return true
+	}
+	if s.memory != 0 && s.memory < server.MinMemory {
+		return true
+	}
+	return s.Listen != "" && cli.CheckAddress("listen", s.Listen) != nil
 }
 
 // checkAll validates the settings and changes nothing. needsTLS reports that the node has no
@@ -206,12 +218,14 @@ func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 		s.Engine.CacheBytes = cacheOption(s.cache)
 	}
 
-	s.isMember, s.http.isSet = s.IsMember(), !isDefault("http")
+	s.isMember = s.IsMember()
+	s.http.isSet = !isDefault("http")
 	if s.isMember && isDefault("listen") {
 		s.Listen = ""
 	}
-	if (s.isMember || s.Secure) && isDefault("admin") && s.Cluster == "" {
-		s.admin = ""
+	adminFollowsNode := (s.isMember || s.Secure) && s.Cluster == ""
+	if adminFollowsNode && isDefault("admin") {
+		s.admin = "" // the port after that of the node
 	}
 	if !s.isMember && s.Listen == "" && s.InsecureAnyClient {
 		s.Listen = ":0" // released versions accept an empty --listen as any address and port
@@ -363,6 +377,7 @@ func (n *servedNode) printReady() error {
 	if s.Secure {
 		return n.printSecureReady()
 	}
+
 	addr := ""
 	if listen != cli.DefaultListen || cli.HasDefaultNode() {
 		addr = " --addr " + listen
@@ -376,6 +391,7 @@ func (n *servedNode) printReady() error {
 	if isService() {
 		addr = "" // see publish
 	}
+
 	byHTTP := ""
 	if url := n.httpURL(); strings.HasPrefix(url, "http:") {
 		byHTTP = "  curl " + url + "/\n"
@@ -383,6 +399,7 @@ func (n *servedNode) printReady() error {
 	if admin != "off" {
 		byHTTP += "\nWeb page: " + pageURL(admin) + "\n"
 	}
+
 	_, err := fmt.Fprintf(env.Stdout, `kvd is serving %s at %s (HTTP: %s).
 Try these commands in another terminal:
 

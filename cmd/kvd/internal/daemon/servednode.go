@@ -44,7 +44,7 @@ type servedNode struct {
 	http             *web.Server       // nil if disabled
 	redis, memcached tcpFrontEnd       // nil if disabled
 	pauses           *abandon.Detector // nil for a standalone node
-	window           *frontend.Window
+	window           *frontend.Window  // shared by the Redis and memcached front ends
 	backups          backupRunner
 	exposure         status.Exposure
 	memtableLimit    int64

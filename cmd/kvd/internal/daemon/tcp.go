@@ -44,7 +44,7 @@ func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 }
 
 // check reads the password, and rejects an address that other machines could use without
-// authentication.
+// authentication. hasCA says that the node can require client certificates.
 func (s *tcpSettings) check(hasCA bool) error {
 	if s.addr == "off" {
 		return nil
