@@ -23,7 +23,7 @@ type demoCounter struct {
 
 const (
 	demoCounterKey = ring.Atomic + "/visits"
-	demoCounting   = 2 // concurrent clients of the counter
+	counterClients = 2 // concurrent clients of the counter
 )
 
 // makeCounter makes the counter's bucket linearizable, so that no increment is lost.
@@ -37,11 +37,14 @@ func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Durati
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
 		_, err := nodes.next().Add(step, []byte(demoCounterKey), 1, client.WriteOptions{})
 		cancel()
-		if _, isRefused := errors.AsType[*wire.UnavailableError](err); err == nil {
+
+		_, isUnavailable := errors.AsType[*wire.UnavailableError](err)
+		switch {
+		case err == nil:
 			d.counter.confirmed.Add(1)
-		} else if isRefused || errors.Is(err, wire.ErrOverloaded) {
+		case isUnavailable || errors.Is(err, wire.ErrOverloaded):
 			d.counter.refused.Add(1)
-		} else {
+		default:
 			d.counter.inDoubt.Add(1)
 		}
 		time.Sleep(pause)
@@ -52,10 +55,11 @@ func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Durati
 // check compares the stored counter with the confirmed and in-doubt increments.
 func (c *demoCounter) check(value []byte) error {
 	sum, err := strconv.ParseInt(string(value), 10, 64)
-	least, most := c.confirmed.Load(), c.confirmed.Load()+c.inDoubt.Load()
-	if err != nil || sum < least || sum > most {
+	minSum := c.confirmed.Load()
+	maxSum := c.confirmed.Load() + c.inDoubt.Load()
+	if err != nil || sum < minSum || sum > maxSum {
 		return fmt.Errorf("counter %s is %q, but must be between %d and %d", demoCounterKey, value,
-			least, most)
+			minSum, maxSum)
 	}
 	c.sum = sum
 	return nil

@@ -28,6 +28,7 @@ import (
 	"kvd/replication/wire"
 )
 
+// Command returns the command "kvd demo".
 func Command(env *cli.Env) *cobra.Command {
 	var o demoOptions
 	cmd := &cobra.Command{
@@ -88,18 +89,20 @@ func (o demoOptions) maxFileBytes() int64 {
 	return wire.MaxObjectValueBytes
 }
 
-// demo is the state of one run.
+// demo is the state of one run. The run is a series of phases, which runDemo lists. They record
+// what the clients have written, and the last phase compares that record with the disks of the
+// nodes.
 type demo struct {
 	env     *cli.Env
 	options demoOptions
-	source  string
-	temp    string
+	source  string // the directory that is imported
+	temp    string // the directory with the nodes' data and certificates
 	nodes   []*demoNode
 	members []string        // the initial nodes, as ID=ADDRESS
 	owners  [][]ring.NodeID // by partition
 	client  *client.ClusterClient
 	files   []string // keys, which are paths below source, ascending
-	bytes   int64
+	bytes   int64    // the total size of files
 	written []writtenPair
 	deleted map[string]bool // keys of the overwrite phase; true if the delete was acknowledged
 	counter demoCounter
@@ -125,8 +128,8 @@ func runDemo(ctx context.Context, env *cli.Env, o demoOptions) (err error) {
 
 	env.Client = cli.ClientSettings{TLS: filepath.Join(d.temp, "tls"), Timeout: time.Minute}
 	for _, phase := range []func(context.Context) error{
-		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.grow,
-		d.overwrite, d.prove,
+		d.startNodes, d.load, d.readBack, d.writeThroughFailure, d.restartAndRepair, d.scaleOut,
+		d.overwrite, d.verifyDisks,
 	} {
 		err := phase(ctx)
 		if ctx.Err() != nil {
@@ -175,8 +178,8 @@ func (d *demo) say(format string, args ...any) {
 	fmt.Fprintf(out, format+"\n", args...)
 }
 
-// figure prints the measurements of a phase if the output is JSON.
-func (d *demo) figure(name string, facts map[string]any) error {
+// printMeasurements prints the measurements of a phase if the output is JSON.
+func (d *demo) printMeasurements(name string, facts map[string]any) error {
 	if d.env.Output != cli.OutputJSON {
 		return nil
 	}
@@ -277,8 +280,8 @@ func (d *demo) load(ctx context.Context) error {
 		display.Count(report.Pairs), d.source,
 		display.Bytes(report.Bytes), display.Duration(took), display.Rate(report.Bytes, took),
 		leftOut(large, other, limit))
-	return d.figure("import", map[string]any{"files": report.Pairs, "bytes": report.Bytes,
-		"seconds": took.Seconds(), "too_large": large, "other": other})
+	return d.printMeasurements("import", map[string]any{"files": report.Pairs,
+		"bytes": report.Bytes, "seconds": took.Seconds(), "too_large": large, "other": other})
 }
 
 func leftOut(large, other int, limit int64) string {
@@ -317,13 +320,13 @@ func (d *demo) readBack(ctx context.Context) error {
 				}
 
 				name := d.files[i]
-				asked := time.Now()
+				sentAt := time.Now()
 				v, err := nodes.get(ctx, name, client.ReadOptions{})
 				if err != nil {
 					return fmt.Errorf("%s: %w", name, err)
 				}
 
-				times[r] = append(times[r], time.Since(asked))
+				times[r] = append(times[r], time.Since(sentAt))
 				want, err := root.ReadFile(name)
 				if err != nil {
 					return err
@@ -350,7 +353,7 @@ func (d *demo) readBack(ctx context.Context) error {
 		display.Duration(Percentile(all, 50)),
 		display.Duration(Percentile(all, 99)))
 
-	return d.figure("read", map[string]any{"files": len(all), "bytes": d.bytes,
+	return d.printMeasurements("read", map[string]any{"files": len(all), "bytes": d.bytes,
 		"seconds": took.Seconds(), "p50_seconds": Percentile(all, 50).Seconds(),
 		"p99_seconds": Percentile(all, 99).Seconds()})
 }

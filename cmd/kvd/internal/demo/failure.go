@@ -25,8 +25,9 @@ type writtenPair struct {
 	acknowledged bool
 }
 
-// demoLoad is what the clients observed during a phase. puts covers only acknowledged writes.
-type demoLoad struct {
+// loadResult is what the clients observed during a phase. puts and gets are latencies, and puts
+// covers only acknowledged writes.
+type loadResult struct {
 	mu             sync.Mutex
 	puts, gets     []time.Duration
 	inDoubt        int // writes with an unknown outcome
@@ -59,7 +60,7 @@ func (d *demo) writeThroughFailure(ctx context.Context) error {
 	d.say("\nKilled n4 too. Each request now goes to the next running node, as behind a load "+
 		"balancer.\n%s\n  Sloppy quorum: %s writes were stored on a fallback replica.", during,
 		display.Count(int64(during.fallbackWrites)))
-	return d.figure("failure", during.facts())
+	return d.printMeasurements("failure", during.facts())
 }
 
 // killOneNode shows that the Go client hides the failure of a node.
@@ -80,20 +81,20 @@ func (d *demo) killOneNode(ctx context.Context) error {
 	}
 
 	d.say("\nKilled n2 with SIGKILL while the clients continued. %s.\n%s", outcome, during)
-	if err := d.figure("load", before.facts()); err != nil {
+	if err := d.printMeasurements("load", before.facts()); err != nil {
 		return err
 	}
 
 	facts := during.facts()
 	facts["failed"] = failed
-	return d.figure("failover", facts)
+	return d.printMeasurements("failover", facts)
 }
 
-func (l *demoLoad) share() float64 {
+func (l *loadResult) share() float64 {
 	return float64(len(l.puts)) / float64(max(len(l.written), 1))
 }
 
-func (l *demoLoad) String() string {
+func (l *loadResult) String() string {
 	return fmt.Sprintf("  Writes: %s of %s acknowledged (%.1f%%), %d rejected, %d with an unknown "+
 		"outcome; p50 %s, p99 %s.%s\n  Reads: %s, all correct; p50 %s, p99 %s.\n"+
 		"  Slowest request: %s.", display.Count(int64(len(l.puts))),
@@ -107,7 +108,7 @@ func (l *demoLoad) String() string {
 
 // explainInDoubt returns a line that gives the reason for the unknown outcomes, as far as it is
 // known.
-func (l *demoLoad) explainInDoubt() string {
+func (l *loadResult) explainInDoubt() string {
 	if l.inDoubtAtKill == 0 {
 		return ""
 	}
@@ -115,7 +116,7 @@ func (l *demoLoad) explainInDoubt() string {
 		"the node that was killed, and so got no response.", l.inDoubtAtKill)
 }
 
-func (l *demoLoad) facts() map[string]any {
+func (l *loadResult) facts() map[string]any {
 	return map[string]any{"writes": len(l.written), "acknowledged": len(l.puts),
 		"acknowledged_share": l.share(), "in_doubt": l.inDoubt, "refused": l.refused,
 		"stand_ins": l.fallbackWrites, "reads": len(l.gets), "reads_share": 1.0,
@@ -135,10 +136,10 @@ type load struct {
 	hasTwoFailures bool // some writes may then lack a quorum
 }
 
-// runLoad runs eight clients and calls strike after a third of the load's length. It returns
+// runLoad runs eight clients and calls disrupt after a third of the load's length. It returns
 // separate results for the requests that ended before and after that.
-func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
-	before, after *demoLoad, err error,
+func (d *demo) runLoad(ctx context.Context, l load, disrupt func()) (
+	before, after *loadResult, err error,
 ) {
 	const clients = 8
 	root, err := os.OpenRoot(d.source)
@@ -147,10 +148,10 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	}
 	defer root.Close()
 
-	before = new(demoLoad)
-	after = new(demoLoad)
+	before = new(loadResult)
+	after = new(loadResult)
 	refusedIncrements := d.counter.refused.Load()
-	var current atomic.Pointer[demoLoad]
+	var current atomic.Pointer[loadResult]
 	current.Store(before)
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
@@ -162,7 +163,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 		group.Go(func() error { return d.loadLoop(ctx, c, nodes, l.pause, root, &current) })
 	}
 
-	for c := range demoCounting {
+	for c := range counterClients {
 		nodes := d.newRotation(c)
 		nodes.fixed = l.through
 		group.Go(func() error { return d.countLoop(ctx, nodes, l.pause) })
@@ -174,7 +175,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 	}
 
 	current.Store(after)
-	strike()
+	disrupt()
 	after.await(ctx, 2*l.length/3)
 	stop()
 	if err := group.Wait(); err != nil {
@@ -194,7 +195,7 @@ func (d *demo) runLoad(ctx context.Context, l load, strike func()) (
 
 // await waits for length, and then until at least one write is acknowledged. On a busy machine, the
 // first write of each client may still be waiting for a node that was killed.
-func (l *demoLoad) await(ctx context.Context, length time.Duration) {
+func (l *loadResult) await(ctx context.Context, length time.Duration) {
 	const maxWait = 30 * time.Second
 	for began := time.Now(); time.Since(began) < length+maxWait && ctx.Err() == nil; {
 		l.mu.Lock()
@@ -213,27 +214,28 @@ func (l *demoLoad) await(ctx context.Context, length time.Duration) {
 // loadLoop alternately writes a pair and reads a file until ctx is canceled. A failed write is
 // counted; a read that does not return the file is an error.
 func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause time.Duration,
-	root *os.Root, current *atomic.Pointer[demoLoad]) error {
+	root *os.Root, current *atomic.Pointer[loadResult]) error {
 	run := len(d.written) // makes the keys differ from those of earlier phases
 	for i := 0; ctx.Err() == nil; i++ {
 		w := writtenPair{key: fmt.Sprintf("%s%d/%d/%06d", demoKeys, run, worker, i),
 			value: fmt.Sprintf("pair %d of client %d, %s", i, worker, strings.Repeat("x", 100))}
-		asked := time.Now()
+		sentAt := time.Now()
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
 		done, err := nodes.next().Put(step, []byte(w.key), []byte(w.value), client.WriteOptions{})
 		cancel()
-		current.Load().wrote(w, &done, err, time.Since(asked), d.owns, nodes.wasKilled())
+		current.Load().wrote(w, &done, err, time.Since(sentAt), d.owns, nodes.wasKilled())
 
 		name := d.files[(worker*7919+i*31)%len(d.files)]
-		asked = time.Now()
+		sentAt = time.Now()
 		// A read can be slow on a busy machine. That is reported, but is not a failure.
 		step, cancel = context.WithTimeout(context.WithoutCancel(ctx), d.env.Client.Timeout)
 		v, err := nodes.get(step, name, client.ReadOptions{})
 		cancel()
-		took := time.Since(asked)
+		took := time.Since(sentAt)
 		if err != nil {
 			return fmt.Errorf("cannot read %s: %w", name, err)
 		}
+
 		want, err := root.ReadFile(name)
 		if err != nil {
 			return err
@@ -250,7 +252,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 // demoKeys is the prefix of the keys that the clients write.
 const demoKeys = "kvd-demo/"
 
-func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
+func (l *loadResult) wrote(w writtenPair, done *client.Written, err error,
 	took time.Duration, owns func(ring.NodeID, ring.Partition) bool, wasNodeKilled bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -280,7 +282,7 @@ func (l *demoLoad) wrote(w writtenPair, done *client.Written, err error,
 	}
 }
 
-func (l *demoLoad) read(took time.Duration) {
+func (l *loadResult) read(took time.Duration) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.gets = append(l.gets, took)

@@ -24,8 +24,8 @@ import (
 // demoNode is one of the nodes of the demo.
 type demoNode struct {
 	id, addr, data string
-	child          *childNode // nil while it is down
-	asker          *client.Client
+	child          *childNode     // nil while it is down
+	ringClient     *client.Client // for demo.ring; nil until its first use
 	// direct sends every request to this node. It is nil while the node is down.
 	direct atomic.Pointer[client.ClusterClient]
 }
@@ -73,7 +73,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 	}
 
 	d.say("Started five nodes at %s. Each key has three replicas.", strings.Join(addrs, ", "))
-	return d.figure("start", map[string]any{"nodes": addrs, "replicas": demoReplicas,
+	return d.printMeasurements("start", map[string]any{"nodes": addrs, "replicas": demoReplicas,
 		"seconds": time.Since(start).Seconds()})
 }
 
@@ -103,7 +103,7 @@ func (d *demo) startNodesOnce() error {
 	}
 
 	for _, n := range d.nodes {
-		if err := d.startFounder(n); err != nil {
+		if err := d.startInitialNode(n); err != nil {
 			return fmt.Errorf("%s: %w", n.id, err)
 		}
 	}
@@ -130,8 +130,8 @@ func (d *demo) startNode(n *demoNode, flags ...string) (err error) {
 	return err
 }
 
-// startFounder starts one of the initial nodes, whose data directory may be empty.
-func (d *demo) startFounder(n *demoNode) error {
+// startInitialNode starts one of the initial nodes, whose data directory may be empty.
+func (d *demo) startInitialNode(n *demoNode) error {
 	return d.startNode(n, "--id", n.id, "--cluster", strings.Join(d.members, ","))
 }
 
@@ -145,14 +145,14 @@ func (n *demoNode) kill() {
 
 // forget releases the resources of a node whose process has exited.
 func (n *demoNode) forget() {
-	if n.asker != nil {
-		_ = n.asker.Close() // the node is gone
+	if n.ringClient != nil {
+		_ = n.ringClient.Close() // the node is gone
 	}
 	if direct := n.direct.Swap(nil); direct != nil {
 		_ = direct.Close() // this also fails its requests in flight
 	}
 	n.child = nil
-	n.asker = nil
+	n.ringClient = nil
 }
 
 // FreePorts returns n unused UDP addresses on loopback. They are below the ephemeral range, so that
@@ -176,16 +176,16 @@ func FreePorts(n int) (addrs []string, err error) {
 
 // ring returns the ring as n sees it.
 func (d *demo) ring(ctx context.Context, n *demoNode) (wire.Ring, error) {
-	if n.asker == nil {
+	if n.ringClient == nil {
 		c, err := d.env.Caller(n.addr)
 		if err != nil {
 			return wire.Ring{}, err
 		}
-		n.asker = client.NewClient(c, netquic.ErrInDoubt)
+		n.ringClient = client.NewClient(c, netquic.ErrInDoubt)
 	}
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
-	return n.asker.Ring(ctx)
+	return n.ringClient.Ring(ctx)
 }
 
 // awaitConnected waits until all nodes are connected to each other.
@@ -203,11 +203,13 @@ func (d *demo) awaitConnected(ctx context.Context) error {
 // awaitEqual waits until no hints are pending and anti-entropy has found every pair of nodes equal
 // since the call.
 func (d *demo) awaitEqual(ctx context.Context) error {
-	asked := time.Now()
+	began := time.Now()
 	return d.await(ctx, func(r *wire.Ring, at time.Time) bool {
+		elapsed := at.Sub(began).Seconds()
 		for _, m := range r.Members {
-			if m.ID != r.Self && (m.Hints > 0 || m.EqualSeconds == nil ||
-				*m.EqualSeconds > at.Sub(asked).Seconds()) {
+			// EqualSeconds is the age of the last comparison that found no difference.
+			wasFoundEqual := m.EqualSeconds != nil && *m.EqualSeconds <= elapsed
+			if m.ID != r.Self && (m.Hints > 0 || !wasFoundEqual) {
 				return false
 			}
 		}
@@ -307,10 +309,10 @@ func (d *demo) keep(ctx context.Context) error {
 		"  kvd explain greeting           show the replicas of the key\n"+
 		"  kill -9 %-22d take a node down for %s; reads and writes still work\n\n"+
 		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "), self,
-		d.nodes[0].addr, d.env.Client.TLS, d.nodes[4].child.cmd.Process.Pid, keptDown)
+		d.nodes[0].addr, d.env.Client.TLS, d.nodes[4].child.cmd.Process.Pid, restartDelay)
 
-	if err := d.figure("keep", map[string]any{"addr": d.nodes[0].addr, "tls": d.env.Client.TLS,
-		"process": d.nodes[4].child.cmd.Process.Pid}); err != nil {
+	if err := d.printMeasurements("keep", map[string]any{"addr": d.nodes[0].addr,
+		"tls": d.env.Client.TLS, "process": d.nodes[4].child.cmd.Process.Pid}); err != nil {
 		return err
 	}
 
@@ -322,8 +324,8 @@ func (d *demo) keep(ctx context.Context) error {
 	return nil
 }
 
-// keptDown is the delay before a node that the user killed is restarted.
-const keptDown = 20 * time.Second
+// restartDelay is the delay before a node that the user killed is restarted.
+const restartDelay = 20 * time.Second
 
 func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 	pause := func(t time.Duration) bool {
@@ -347,8 +349,8 @@ func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 			return
 		}
 
-		d.say("%s has stopped. Restarting it in %s.", n.id, keptDown)
-		if !pause(keptDown) {
+		d.say("%s has stopped. Restarting it in %s.", n.id, restartDelay)
+		if !pause(restartDelay) {
 			return
 		}
 

@@ -53,7 +53,8 @@ func (d *demo) overwrite(ctx context.Context) error {
 
 	d.say("\nRan put, put, get, delete, get on %d keys in %s, each request through another node.\n"+
 		"  No read returned a sibling or a deleted value.", checked, display.Duration(took))
-	return d.figure("overwrite", map[string]any{"keys": checked, "seconds": took.Seconds()})
+	return d.printMeasurements("overwrite",
+		map[string]any{"keys": checked, "seconds": took.Seconds()})
 }
 
 // overwriteKey runs put, put, get, delete, get on a new key. It uses strict quorums, because a busy

@@ -37,7 +37,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 
 	start := time.Now()
 	for _, n := range []*demoNode{survivor, empty} {
-		if err := d.startFounder(n); err != nil {
+		if err := d.startInitialNode(n); err != nil {
 			return err
 		}
 	}
@@ -72,7 +72,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 		display.Bytes(after.bytes-before.bytes),
 		display.Count(int64(due[empty])), display.Duration(took))
 
-	return d.figure("repair", map[string]any{"hints": pendingHints,
+	return d.printMeasurements("repair", map[string]any{"hints": pendingHints,
 		"hints_seconds": hinted.Seconds(), "sent_by_trees": after.objects - before.objects,
 		"sent_by_trees_bytes": after.bytes - before.bytes,
 		"keys_of_empty_node":  due[empty], "seconds": took.Seconds()})

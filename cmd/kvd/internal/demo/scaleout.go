@@ -12,9 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// grow adds a sixth node, and then replaces a killed node with a seventh, while clients write and
-// read.
-func (d *demo) grow(ctx context.Context) error {
+// scaleOut adds a sixth node, and then replaces a killed node with a seventh, while clients write
+// and read.
+func (d *demo) scaleOut(ctx context.Context) error {
 	var joined, replaced time.Duration
 	var failed error
 	// Clients that never pause would use all processors of the machine, slow the moves down, and
@@ -49,7 +49,7 @@ func (d *demo) grow(ctx context.Context) error {
 	facts := during.facts()
 	facts["join_seconds"] = joined.Seconds()
 	facts["replace_seconds"] = replaced.Seconds()
-	return d.figure("grow", facts)
+	return d.printMeasurements("grow", facts)
 }
 
 // join starts a new node and waits until rebalancing is complete.
@@ -70,7 +70,7 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 	for {
 		m, err := d.client.Members(ctx, nil, false)
 		switch {
-		case err == nil && m.Waits == "" && m.Progress.Partitions == 0 && d.isWhole(m):
+		case err == nil && m.Waits == "" && m.Progress.Partitions == 0 && d.isFullyJoined(m):
 			return time.Since(start), nil
 		case ctx.Err() != nil:
 			return 0, ctx.Err()
@@ -84,8 +84,8 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 	}
 }
 
-// isWhole reports whether the members are exactly the running nodes, and each has partitions.
-func (d *demo) isWhole(m wire.ClusterMembers) bool {
+// isFullyJoined reports whether the members are exactly the running nodes, and each has partitions.
+func (d *demo) isFullyJoined(m wire.ClusterMembers) bool {
 	for _, x := range m.Members {
 		if x.State != "full" || x.Partitions == 0 {
 			return false

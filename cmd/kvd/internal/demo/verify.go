@@ -17,9 +17,9 @@ import (
 	"kvd/replication/version"
 )
 
-// prove stops the nodes and verifies their disks: all replicas must be byte for byte identical, and
-// every file and acknowledged write must have the value that was written.
-func (d *demo) prove(ctx context.Context) error {
+// verifyDisks stops the nodes and verifies their disks: all replicas must be byte for byte
+// identical, and every file and acknowledged write must have the value that was written.
+func (d *demo) verifyDisks(ctx context.Context) error {
 	// Wait until each write that was in doubt is on all replicas or on none.
 	if err := d.awaitEqual(ctx); err != nil {
 		return err
@@ -44,12 +44,13 @@ func (d *demo) prove(ctx context.Context) error {
 		"  The watcher followed the change feed through all failures: its copy of %s keys is "+
 		"exact.",
 		display.Duration(time.Since(start)), display.Count(c.keys),
-		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.doubtful, c.came,
-		&d.counter, display.Count(c.watched))
+		display.Count(int64(c.files)), display.Count(int64(c.acknowledged)), c.inDoubt,
+		c.inDoubtApplied, &d.counter, display.Count(c.watched))
 
-	return d.figure("proof", map[string]any{"keys": c.keys, "objects": c.keys * int64(demoReplicas),
-		"files": c.files, "acknowledged": c.acknowledged, "lost": 0, "different": 0,
-		"in_doubt": c.doubtful, "in_doubt_came": c.came, "counter": d.counter.sum,
+	return d.printMeasurements("proof", map[string]any{"keys": c.keys,
+		"objects": c.keys * int64(demoReplicas), "files": c.files,
+		"acknowledged": c.acknowledged, "lost": 0, "different": 0,
+		"in_doubt": c.inDoubt, "in_doubt_came": c.inDoubtApplied, "counter": d.counter.sum,
 		"counter_confirmed": d.counter.confirmed.Load(),
 		"counter_in_doubt":  d.counter.inDoubt.Load(),
 		"watched":           c.watched, "watch_events": d.watcher.events})
@@ -63,9 +64,9 @@ type diskComparison struct {
 	pending  map[string]*writtenPair // writes that have not been found yet
 	expected map[string]bool         // files that have not been found yet
 
-	keys, watched       int64
-	files, acknowledged int
-	doubtful, came      int // writes in doubt, and how many of them were applied
+	keys, watched           int64 // all keys, and those that were compared with the watcher's copy
+	files, acknowledged     int
+	inDoubt, inDoubtApplied int // writes in doubt, and how many of them were applied
 }
 
 // disk is the database of a stopped node, with an iterator over its objects.
@@ -73,7 +74,7 @@ type disk struct {
 	node *demoNode
 	db   *lsm.DB
 	it   *lsm.Iter
-	more bool
+	more bool // the iterator is at an object
 }
 
 // compareDisks iterates over all disks together, in key order.
@@ -207,8 +208,8 @@ func (c *diskComparison) check(key string, data []byte) error {
 		if w.acknowledged {
 			c.acknowledged++
 		} else {
-			c.doubtful++
-			c.came++
+			c.inDoubt++
+			c.inDoubtApplied++
 		}
 	} else {
 		return fmt.Errorf("%s is on disk but was never written", display.Printable([]byte(key)))
@@ -234,7 +235,7 @@ func (c *diskComparison) missing() error {
 		if w.acknowledged {
 			return fmt.Errorf("data loss: %s was acknowledged but is on no node", w.key)
 		}
-		c.doubtful++
+		c.inDoubt++
 	}
 	if extra := c.d.watcher.keys() - c.watched; extra != 0 {
 		return fmt.Errorf("the watcher's copy has %d keys that are on no node", extra)
