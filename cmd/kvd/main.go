@@ -12,14 +12,14 @@ import (
 
 func main() {
 	netquic.NoBufferWarning()
-	if serves(os.Args[1:]) {
+	if mayRunNode(os.Args[1:]) {
 		go procs.Follow(context.Background())
 	}
 	os.Exit(commands.Run(os.Args[1:], os.Stdin, os.Stdout, os.Stderr))
 }
 
-// serves reports whether these arguments may run a node: the other commands end too soon to gain
-// by a second start.
-func serves(args []string) bool {
+// mayRunNode reports whether these arguments may run a node. Only a node adjusts GOMAXPROCS to its
+// load, because the other commands end too soon to gain from that.
+func mayRunNode(args []string) bool {
 	return len(args) == 0 || args[0] == "serve" || strings.HasPrefix(args[0], "-")
 }

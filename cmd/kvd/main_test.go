@@ -10,7 +10,7 @@ func TestServes(t *testing.T) {
 		"": true, "serve": true, "serve --data d": true, "--data d": true, "-o json": true,
 		"get k": false, "demo": false, "put serve v": false,
 	} {
-		if got := serves(strings.Fields(line)); got != want {
+		if got := mayRunNode(strings.Fields(line)); got != want {
 			t.Errorf("kvd %s: serves is %v", line, got)
 		}
 	}
