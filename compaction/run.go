@@ -53,9 +53,9 @@ type Env struct {
 	Workers int
 	// Read, if not nil, is periodically updated with the number of entries read.
 	Read *atomic.Uint64
-	// Rest, if not nil, is called periodically with the working time since the previous call. It
-	// may sleep to throttle the job.
-	Rest func(worked time.Duration)
+	// Throttle, if not nil, is called periodically with the working time since the previous call.
+	// It may sleep to throttle the job.
+	Throttle func(worked time.Duration)
 	// Open returns an iterator over an input table. Run closes it. See also TableInput.
 	Open func(*sstable.Meta) (sstable.Iterator, error)
 	// Create starts an output table for a level.
@@ -277,7 +277,7 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 // copy writes the surviving entries of m to the outputs. It leaves the last output open.
 func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 	untilYield := 0       // bytes
-	yields := 0           // since the last call of Env.Rest
+	yields := 0           // since the last call of Env.Throttle
 	reported := uint64(0) // entries added to Env.Read
 	isFirstKept := true   // no version of the current user key has been written
 	var yielder procs.Yielder
@@ -303,9 +303,9 @@ func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 			yielder.Yield()
 			untilYield += yieldBytes
 			yields++
-			if r.env.Rest != nil {
+			if r.env.Throttle != nil {
 				if worked := time.Since(began); worked >= pauseInterval || yields >= pauseYields {
-					r.env.Rest(worked)
+					r.env.Throttle(worked)
 					began = time.Now()
 					yields = 0
 				}

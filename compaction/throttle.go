@@ -112,10 +112,10 @@ const (
 	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
 )
 
-// Rest returns how long a garbage compaction pauses after working for the given time, to leave CPU
-// and disk bandwidth for requests. There is no pause at a pressure above 0, because other
+// PauseAfter returns how long a garbage compaction pauses after working for the given time, to
+// leave CPU and disk bandwidth for requests. There is no pause at a pressure above 0, because other
 // compactions may be waiting for the job's tables or its worker.
-func Rest(worked time.Duration, pressure float64) time.Duration {
+func PauseAfter(worked time.Duration, pressure float64) time.Duration {
 	if pressure > 0 {
 		return 0
 	}

@@ -248,7 +248,7 @@ func TestRest(t *testing.T) {
 		{5 * time.Millisecond, 0.001, 0},
 		{time.Minute, 0, 30 * time.Millisecond}, // a stalled disk
 	} {
-		if got := Rest(c.worked, c.pressure); got != c.want {
+		if got := PauseAfter(c.worked, c.pressure); got != c.want {
 			t.Errorf("after %v at pressure %g: %v, want %v", c.worked, c.pressure, got, c.want)
 		}
 	}

@@ -62,7 +62,7 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	}
 
 	// dir may be on the disk of the database. If that is full, release the ballast and try again.
-	if diskFull(err) && db.disk.Measure().Room < 0 {
+	if diskFull(err) && db.disk.Measure().CompactionSpace < 0 {
 		if isReleased := db.disk.Release(err); isReleased {
 			err = db.checkpoint(ctx, dir, s, last)
 		}

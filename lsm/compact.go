@@ -427,9 +427,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	began := time.Now()
 	mark := cp.db.dirSync.Mark()
 	env := compaction.Env{
-		Workers: m.maxWorkers,
-		Rest:    cp.throttleFor(ctx, m),
-		Read:    &m.read,
+		Workers:  m.maxWorkers,
+		Throttle: cp.throttleFor(ctx, m),
+		Read:     &m.read,
 		Open: func(meta *sstable.Meta) (sstable.Iterator, error) {
 			return inputs[meta.Num].newIter()
 		},
@@ -487,7 +487,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		e.Removed = append(e.Removed, RemovedTable{Level: job.Level, Num: meta.Num})
 		e.Added = append(e.Added, LevelTable{Level: job.Target, Meta: meta})
 	}
-	if err := cp.installOutputs(e, env.Rest); err != nil {
+	if err := cp.installOutputs(e, env.Throttle); err != nil {
 		return err
 	}
 
@@ -613,8 +613,8 @@ func (cp *compactor) runManualLocked(ctx context.Context, m *compactionRun) erro
 	need := int64(m.InputBytes())
 	skipsCheck := m.Move || m.Drop || m.purgeShare != 0
 	err := errNoSpace
-	if skipsCheck || need <= cp.db.disk.State().Room ||
-		need <= cp.db.disk.measureAfterCleanup().Room {
+	if skipsCheck || need <= cp.db.disk.State().CompactionSpace ||
+		need <= cp.db.disk.measureAfterCleanup().CompactionSpace {
 		err = cp.runJobContext(ctx, m)
 	}
 	cp.endJob(m, err)

@@ -103,7 +103,7 @@ func (cp *compactor) fixedThrottleFor(ctx context.Context, m *compactionRun) fun
 		if m.Idle && m.unread == nil && !requests.isRecent() {
 			return
 		}
-		pause := compaction.Rest(worked, cp.urgency())
+		pause := compaction.PauseAfter(worked, cp.urgency())
 		if pause == 0 {
 			return
 		}

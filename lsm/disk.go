@@ -64,8 +64,9 @@ func (db *DB) Disk() DiskMetrics {
 // goroutine measures the free space and frees what it can when space is low.
 //
 // disk.Space divides the free space into budgets; see disk.Plan. As the disk fills, they run out in
-// this order: Available for new data, Room for the outputs of compactions, Spare for deletes, and
-// Last for the rewrite of one SSTable. The disk is called full as soon as new data is rejected.
+// this order: Available for new data, CompactionSpace for the outputs of compactions, DeleteSpace
+// for deletes, and Last for the rewrite of one SSTable. The disk is called full as soon as new data
+// is rejected.
 type diskManager struct {
 	*disk.Space
 	db *DB
@@ -209,7 +210,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	s := d.State()
 	need := 2 * int64(len(c.Record)) // in the WAL and in an SSTable
 	hasOnlyRanges := c.Ranges == c.Count
-	if need <= s.Spare || hasOnlyRanges {
+	if need <= s.DeleteSpace || hasOnlyRanges {
 		return nil
 	}
 
@@ -222,7 +223,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 		last -= min(last, unsweptDeletes)
 	}
 
-	for began := time.Now(); s.Full != nil && need > s.Spare; s = d.State() {
+	for began := time.Now(); s.Full != nil && need > s.DeleteSpace; s = d.State() {
 		if ctx.Err() != nil {
 			return fmt.Errorf("%w: request ended while it waited for disk space", ErrTooLate)
 		}
@@ -234,7 +235,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 		time.Sleep(measurePause)
 	}
 
-	if need <= s.Spare {
+	if need <= s.DeleteSpace {
 		return nil
 	}
 
@@ -306,7 +307,7 @@ func (d *diskManager) shouldFlushDeletes(s *disk.State, flushed time.Time) bool 
 	if s.Full == nil {
 		return false
 	}
-	if s.Spare < s.WriteLimit {
+	if s.DeleteSpace < s.WriteLimit {
 		return true
 	}
 	return time.Since(flushed) >= fullFlushInterval && !d.db.compactor.isSweepBehind()

@@ -361,7 +361,7 @@ func (rs *restorer) mayFetch(t *table, inFlight int64) error {
 	space := rs.db.disk.Measure()
 	leavesSpaceForWrites := inFlight+space.MemtableBytes <= space.Available
 	canFinish := rs.remainingBytes() <= space.Restore
-	if inFlight > space.Room || (!leavesSpaceForWrites && !canFinish) {
+	if inFlight > space.CompactionSpace || (!leavesSpaceForWrites && !canFinish) {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)
 	}
 	return nil

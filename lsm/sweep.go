@@ -75,7 +75,7 @@ func purgeShare(s *disk.State) uint64 {
 	switch {
 	case s.Full == nil:
 		return purgeWhenLow
-	case s.Spare < s.MemtableBytes:
+	case s.DeleteSpace < s.MemtableBytes:
 		return purgeAll
 	}
 	return purgeWhenFull
@@ -390,7 +390,9 @@ func (cp *compactor) checkOutputSpace(m *compactionRun) error {
 		return nil
 	}
 	rest := max(int64(m.InputBytes())-m.written.Load(), 0)
-	fits := func(s *disk.State) bool { return s.Room-s.Outputs >= min(rest, int64(m.TableBytes)) }
+	fits := func(s *disk.State) bool {
+		return s.CompactionSpace-s.Outputs >= min(rest, int64(m.TableBytes))
+	}
 	if !fits(cp.db.disk.Measure()) && !fits(cp.db.disk.measureAfterCleanup()) {
 		return errNoSpace
 	}
@@ -400,7 +402,7 @@ func (cp *compactor) checkOutputSpace(m *compactionRun) error {
 // outputSpaceLocked returns the space for the outputs of a new job. Each running job is assumed to
 // write as much as it reads.
 func (cp *compactor) outputSpaceLocked(s *disk.State) int64 {
-	space := s.Room
+	space := s.CompactionSpace
 	for m := range cp.running {
 		if !m.Move && !m.Drop {
 			space -= int64(m.InputBytes())

@@ -44,7 +44,7 @@ type (
 // DurationBuckets is the number of buckets of a DurationHistogram.
 const DurationBuckets = stats.DurationBuckets
 
-// BucketBound returns the upper bound of bucket i: 1 µs, 2 µs, 4 µs and so on to 16.8 s. The last
+// BucketBound returns the upper bound of bucket i: 1 µs, 2 µs, 4 µs and so on to 8.39 s. The last
 // bucket has no bound; 0 is returned for it.
 func BucketBound(i int) time.Duration { return stats.BucketBound(i) }
 

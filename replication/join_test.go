@@ -32,7 +32,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	value := topology.BootstrapValue(ring.Found(place, 7, "a=lww"))
+	value := topology.BootstrapValue(ring.Bootstrap(place, 7, "a=lww"))
 	newMember(t, db, ClusterOptions{Self: "n2", Topology: value.AppendTo(nil)})
 	self, known, err := StoredCluster(db)
 	if err != nil || self != "n2" || known == nil || known.Birth != 7 || known.Buckets != "a=lww" {

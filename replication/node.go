@@ -447,7 +447,7 @@ func (n *Node) Health() *NodeHealth {
 func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
 
 // Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
-// its owner, as [ClaimAlone] requires.
+// its owner, as [ClaimStandalone] requires.
 func (n *Node) Checkpoint(dir string) error {
 	return n.CheckpointContext(context.Background(), dir)
 }

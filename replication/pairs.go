@@ -18,7 +18,7 @@ import (
 //     with this layout can be converted to a cluster.
 type Pairs standalone.Store
 
-// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone]. While
+// PairsOf returns the user data in the database of a standalone node. See [ClaimStandalone]. While
 // a [Node] has the database, write through that Node, whose change feeds would miss other writes.
 func PairsOf(db *lsm.DB) *Pairs { return (*Pairs)(standalone.Open(db, standalone.Options{})) }
 
@@ -94,7 +94,7 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error { return becomeMember(p.sto
 // FoundAlone initializes an empty database for a standalone node that can later be converted to a
 // cluster. Versions that predate this layout refuse to open it. A database that already has keys or
 // an application ID is left unchanged.
-func FoundAlone(db *lsm.DB) error { return standalone.FoundAlone(db) }
+func FoundAlone(db *lsm.DB) error { return standalone.InitStandalone(db) }
 
 // CheckRecords returns an error while the internal records of a standalone node are in a backup
 // that is unreachable. PairsOf would treat such records as corrupt.
@@ -112,7 +112,7 @@ func CheckUnowned(db *lsm.DB) error { return standalone.CheckUnowned(db) }
 // ClaimAlone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
 // again before closing or copying the database. If a user key equals the key that marks a cluster
 // member, older versions would misread the database, and ClaimAlone then locks them out.
-func ClaimAlone(db *lsm.DB) error { return standalone.ClaimAlone(db) }
+func ClaimAlone(db *lsm.DB) error { return standalone.ClaimStandalone(db) }
 
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
 // This is needed because the record of the last round may have been lost. The bucket rules may have

@@ -212,7 +212,7 @@ func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, no
 		return dst, err
 	}
 
-	r := cas.Request{IsRead: op.Kind == wire.KindRead, Make: change, Ends: end,
+	r := cas.Request{IsRead: op.Kind == wire.KindRead, Write: change, Expires: end,
 		ShowsExpiry: op.SeesDefaultTTL(n.store.Caches())}
 	err = n.store.Change(ctx, op.Key, &r, now, op.TellDetail || change.If == wire.IfRevision)
 	if err = cmp.Or(err, r.Err); err != nil {

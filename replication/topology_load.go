@@ -77,7 +77,8 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 		return known, nil, nil
 
 	default:
-		first := ring.Found(o.Placement, clusterID(o.Authority, o.Placement, o.Policies), o.Buckets)
+		first := ring.Bootstrap(o.Placement, clusterID(o.Authority, o.Placement, o.Policies),
+			o.Buckets)
 		first.Level = max(first.Level, o.level)
 		first.Users = o.users
 		first.Settings = o.settings

@@ -24,7 +24,7 @@ type AcceptorState struct {
 	// messages from resurrecting a key that no longer has a tombstone.
 	Gen uint64
 	// Whole reports whether the acceptor has every record that it may have voted for. It votes only
-	// if so; see [Cover].
+	// if so; see [AcceptorRecovery].
 	Whole bool
 }
 

@@ -12,11 +12,11 @@ import (
 // Request is a read or a conditional write of one key, or a transaction. It also receives the
 // result. The caller must not modify its keys and values while the request is in progress.
 type Request struct {
-	IsRead bool
-	Make   wire.Change // the write, unless IsRead is set
-	Ends   uint64      // expiry time in Unix milliseconds; 0 means never
-	Txn    *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
-	Of     any         // opaque to this package; lets the caller identify the request
+	IsRead  bool
+	Write   wire.Change // the write, unless IsRead is set
+	Expires uint64      // expiry time in Unix milliseconds; 0 means never
+	Txn     *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
+	Of      any         // opaque to this package; lets the caller identify the request
 	// IsFresh makes a read of one key take account of proposals that acceptors have stored, but
 	// that the leader has not seen chosen. It waits for an outstanding commit record that writes
 	// the key. It also ignores the cache, because repair may have spread a proposal that had
@@ -54,11 +54,11 @@ type Request struct {
 	Outcome  wire.Outcome // valid once the request is done
 	Revision uint64       // revision of the record that the request found; see wire.Detail
 	Err      error        // why nothing was changed, or that the outcome is unknown
-	// IsSent is set once a record that contains this write has been proposed. That record may still
-	// be chosen, so a caller that abandons the request must report an unknown outcome.
-	IsSent bool
-	// IsGone is set by the caller to cancel a request whose client no longer waits.
-	IsGone bool
+	// IsProposed is set once a record that contains this write has been proposed. That record may
+	// still be chosen, so a caller that abandons the request must report an unknown outcome.
+	IsProposed bool
+	// IsCanceled is set by the caller to cancel a request whose client no longer waits.
+	IsCanceled bool
 
 	// precedesLearn is set if the request was queued before a Learn was sent for its key. The
 	// responses to that Learn then confirm the round, and the request needs no Confirm.
@@ -128,7 +128,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		return old
 	}
 
-	if r.Make.If == wire.IfVersion && At(r.Make.At).Round() > round {
+	if r.Write.If == wire.IfVersion && At(r.Write.At).Round() > round {
 		r.Err = wire.ErrFuture
 		return old
 	}
@@ -139,11 +139,11 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		return old
 	}
 
-	next := Record{At: at, Version: at, Expires: r.Ends, HidesExpiry: r.HidesExpiry}
-	switch r.Make.Do {
+	next := Record{At: at, Version: at, Expires: r.Expires, HidesExpiry: r.HidesExpiry}
+	switch r.Write.Do {
 	case wire.DoDelete:
 		// Deleting an absent key is a change only under the condition wire.IfRevision.
-		if !old.Exists() && r.Make.If != wire.IfRevision {
+		if !old.Exists() && r.Write.If != wire.IfRevision {
 			return old
 		}
 		next.Deleted = true
@@ -151,11 +151,11 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		return next
 
 	case wire.DoPut:
-		next.Value = r.Make.Value
+		next.Value = r.Write.Value
 		r.Outcome.Version = uint64(at)
 
 	case wire.DoAdd:
-		sum, err := addToCounter(old, r.Make.By, r.Make.Canonical)
+		sum, err := addToCounter(old, r.Write.By, r.Write.Canonical)
 		if err != nil {
 			r.Err = err
 			return old
@@ -163,7 +163,7 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 		next.Value = strconv.AppendInt(nil, sum, 10)
 
 		hasVisibleExpiry := old.Exists() && old.VisibleExpiry(r.ShowsExpiry) != 0
-		if hasVisibleExpiry && (r.Ends == 0 || r.KeepsExpiry) {
+		if hasVisibleExpiry && (r.Expires == 0 || r.KeepsExpiry) {
 			next.Expires = old.Expires
 			next.HidesExpiry = false
 		}
@@ -186,7 +186,7 @@ func (r *Request) reportValue(rec Record) {
 // conditionHolds evaluates the condition of r. The caller must have set r.Outcome.Version and
 // r.Revision to those of old.
 func (r *Request) conditionHolds(old *Record) bool {
-	switch c := &r.Make; c.If {
+	switch c := &r.Write; c.If {
 	case wire.IfAbsent:
 		return !old.Exists()
 	case wire.IfPresent:

@@ -81,9 +81,9 @@ func (l *Leader) CompleteCommit(now int64) {
 	l.removals.advance(l, now)
 }
 
-// GiveUp withdraws a call of CompleteCommit. The caller uses it when this node will not start a
-// round.
-func (l *Leader) GiveUp() { l.commits.isRecordDue = false }
+// CancelCompleteCommit withdraws a call of CompleteCommit. The caller uses it when this node will
+// not start a round.
+func (l *Leader) CancelCompleteCommit() { l.commits.isRecordDue = false }
 
 // requestRecord makes the next call of advance propose a commit record.
 func (c *committer) requestRecord() {
@@ -225,7 +225,7 @@ func (c *committer) advanceLocks(l *Leader) {
 func (c *committer) evaluateWaiting(l *Leader, mayWrite bool) (hasWriters bool) {
 	batchBytes := 0
 	c.waiting = slices.DeleteFunc(c.waiting, func(r *Request) (isRemoved bool) {
-		if r.IsGone {
+		if r.IsCanceled {
 			c.leaveQueues(r)
 			return true
 		}
@@ -305,7 +305,7 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 			c.held = append(c.held, k)
 		}
 	}
-	r.IsSent = doesWrite
+	r.IsProposed = doesWrite
 	c.batch = append(c.batch, r)
 }
 
@@ -455,7 +455,7 @@ func (c *committer) failRecord(l *Leader) {
 	isRefusedByAll := c.record.isRefusedByAll(l)
 	for _, r := range c.batch {
 		if isRefusedByAll {
-			r.IsSent = false // no acceptor has the record, so the outcome is known
+			r.IsProposed = false // no acceptor has the record, so the outcome is known
 		}
 		l.fail(r, why)
 	}

@@ -191,8 +191,8 @@ func TestTransactionOnLargeValuesIsRefused(t *testing.T) {
 	s.Add([]byte("a"), r, 0)
 	r.Txn.fetchedBytes = maxFetchedBytes
 	s.roundTrip()
-	if !errors.Is(r.Err, wire.ErrTxnTooLarge) || r.IsSent || s.IsBusy() {
-		t.Errorf("error %v, sent %v, busy %v", r.Err, r.IsSent, s.IsBusy())
+	if !errors.Is(r.Err, wire.ErrTxnTooLarge) || r.IsProposed || s.IsBusy() {
+		t.Errorf("error %v, sent %v, busy %v", r.Err, r.IsProposed, s.IsBusy())
 	}
 }
 

@@ -20,7 +20,7 @@ func (r *Request) isConditional() bool {
 	if r.Txn != nil {
 		return len(r.Txn.Checks) > 0
 	}
-	return r.Make.If != wire.Always
+	return r.Write.If != wire.Always
 }
 
 // txnAddsData is addsData for a transaction whose keys are locked.

@@ -32,7 +32,7 @@
 //
 // A record that arrives through repair does not count as a vote, because it may never have been
 // chosen. A replica that has lost its disk does not vote until it has copied all records from
-// enough replicas that every majority includes one of them; see [Cover].
+// enough replicas that every majority includes one of them; see [AcceptorRecovery].
 //
 // # Transactions
 //

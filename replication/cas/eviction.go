@@ -173,7 +173,7 @@ func (e *eviction) startStep(l *Leader, now int64) {
 
 // collectStep takes a completed step out of Leader.Done, and reports whether there was one.
 func (e *eviction) collectStep(l *Leader) bool {
-	i := slices.IndexFunc(l.Done, func(r *Request) bool { return r.step != nil && !r.IsGone })
+	i := slices.IndexFunc(l.Done, func(r *Request) bool { return r.step != nil && !r.IsCanceled })
 	if i < 0 {
 		return false
 	}
@@ -191,7 +191,7 @@ func (e *eviction) collectStep(l *Leader) bool {
 
 func (e *eviction) cancel() {
 	for _, r := range e.steps {
-		r.IsGone = true
+		r.IsCanceled = true
 	}
 }
 

@@ -187,7 +187,7 @@ func (w *world) upkeep(i int8) {
 	if !n.live.Whole {
 		if n.cover == nil || !w.exact && w.rng.IntN(6) == 0 {
 			n.lead.highestRound = max(n.lead.highestRound, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
-			n.cover = &Cover{Round: n.lead.highestRound}
+			n.cover = &AcceptorRecovery{Round: n.lead.highestRound}
 			n.streams.restart()
 		}
 		if n.streams.hasSources {

@@ -213,7 +213,7 @@ func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
 		if r.spansKeys {
 			return false
 		}
-		if r.IsGone {
+		if r.IsCanceled {
 			return true
 		}
 		if !r.IsRead || !isCurrent {

@@ -59,9 +59,9 @@ type Leader struct {
 	// than the size of their keys and values. A negative limit disables the cache.
 	CacheLimit int
 	// AppendNote, unless it is nil, is called for each new version before it is proposed. The
-	// version replaces base, and contains the writes of those requests that have IsSent set. What
-	// the function appends is in Send.Notes of each Accept for that version. From such notes, a
-	// later leader can tell whether a write took effect; see package attempt.
+	// version replaces base, and contains the writes of those requests that have IsProposed set.
+	// What the function appends is in Send.Notes of each Accept for that version. From such notes,
+	// a later leader can tell whether a write took effect; see package attempt.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Survey starts to list the local acceptor's records, for an eviction. The caller passes the
 	// result to [Leader.Surveyed] after this function has returned.
@@ -336,7 +336,7 @@ func (l *Leader) Resend() {
 	l.removals.advance(l, l.commits.now)
 }
 
-func isCancelled(r *Request) bool { return r.IsGone }
+func isCancelled(r *Request) bool { return r.IsCanceled }
 
 // Drained empties Sends and Done and keeps their memory, which the caller must no longer use.
 func (l *Leader) Drained() {
@@ -381,8 +381,8 @@ func (l *Leader) IsBusy() bool {
 	return len(l.keys)+len(l.confirms.sent)+len(l.removals.queue) > 0 || l.commits.isBusy()
 }
 
-// IsAsked reports whether a key has pending work.
-func (l *Leader) IsAsked(key []byte) bool {
+// HasWork reports whether a key has pending work.
+func (l *Leader) HasWork(key []byte) bool {
 	lock := l.commits.locks[string(key)]
 	return l.keys[string(key)] != nil || (lock != nil && len(lock.queue) > 0)
 }
@@ -398,7 +398,7 @@ func (l *Leader) Learner(key []byte) *Request {
 	if lock := l.commits.locks[string(key)]; lock != nil && len(waiting) == 0 {
 		waiting = lock.queue // the record is being learned for a transaction
 	}
-	if i := slices.IndexFunc(waiting, func(r *Request) bool { return !r.IsGone }); i >= 0 {
+	if i := slices.IndexFunc(waiting, func(r *Request) bool { return !r.IsCanceled }); i >= 0 {
 		return waiting[i]
 	}
 	return nil
@@ -430,7 +430,7 @@ func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen}
 // chosen, so it reports an unknown outcome instead.
 func (l *Leader) fail(r *Request, why error) {
 	r.Err = why
-	if r.IsSent {
+	if r.IsProposed {
 		r.Err = &wire.InDoubtError{Need: 1}
 	}
 	l.Done = append(l.Done, r)
@@ -450,11 +450,11 @@ func (l *Leader) failIfOtherRound(r *Request) bool {
 // returns the other requests, which have changed nothing and can be evaluated again.
 func (l *Leader) failProposedWrites(requests []*Request) []*Request {
 	return slices.DeleteFunc(requests, func(r *Request) bool {
-		if r.IsSent {
+		if r.IsProposed {
 			r.Err = ErrRoundEnded
 			l.Done = append(l.Done, r)
 		}
-		return r.IsSent
+		return r.IsProposed
 	})
 }
 

@@ -33,13 +33,13 @@ func TestCancelledWriteLeavesNoValue(t *testing.T) {
 	for i := range owners {
 		owners[i].promise(2, 8) // to another node
 	}
-	put := &Request{Make: wire.Change{Value: []byte("v")}}
+	put := &Request{Write: wire.Change{Value: []byte("v")}}
 	l.Add(keyNames[0], put, 0)
 	settle()
-	if !put.IsSent || l.Round != 0 {
+	if !put.IsProposed || l.Round != 0 {
 		t.Fatal("the round goes on")
 	}
-	put.IsGone = true
+	put.IsCanceled = true
 	l.Begin(2)
 	settle()
 	for i := range recs {
@@ -56,7 +56,7 @@ func TestPromiseToAnotherHolderDoesNotElectLeader(t *testing.T) {
 	for _, other := range []version.Actor{Closed, 8} {
 		l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
 		l.Begin(4)
-		l.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("v")}}, 0)
+		l.Add(keyNames[0], &Request{Write: wire.Change{Value: []byte("v")}}, 0)
 		l.Drained()
 		promise := func(holder version.Actor) {
 			for _, from := range names[:2] {

@@ -257,7 +257,7 @@ func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 	}
 
 	requests := slices.DeleteFunc(k.queue, func(r *Request) bool {
-		if r.IsGone {
+		if r.IsCanceled {
 			return true
 		}
 		return l.failIfOtherRound(r)
@@ -306,7 +306,7 @@ func (l *Leader) evaluateRequest(r *Request, rec *Record, now int64) {
 	}
 
 	l.sequence++
-	r.IsSent = true
+	r.IsProposed = true
 	*rec = written
 }
 
@@ -453,7 +453,7 @@ func (k *activeKey) failWithoutQuorum(l *Leader) {
 	if k.state == accepting && k.isRefusedByAll(l) {
 		// No acceptor has the record, so the outcome is known: the writes have had no effect.
 		for _, r := range k.inFlight {
-			r.IsSent = false
+			r.IsProposed = false
 		}
 	}
 

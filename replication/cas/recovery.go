@@ -6,25 +6,25 @@ import (
 	"kvd/replication/ring"
 )
 
-// Cover tracks the recovery of an acceptor whose disk is new, was lost, or was restored from a
-// copy. Such an acceptor may have forgotten promises and votes, so it must not vote until it has
-// recovered:
+// AcceptorRecovery tracks the recovery of an acceptor whose disk is new, was lost, or was restored
+// from a copy. Such an acceptor may have forgotten promises and votes, so it must not vote until it
+// has recovered:
 //
 //   - It asks the other owners to promise Round to [Closed], after which they reject all earlier
 //     rounds.
-//   - It copies all records from the owners that [Cover.Sources] returns.
+//   - It copies all records from the owners that [AcceptorRecovery.Sources] returns.
 //
 // The order matters. Otherwise an earlier leader could form a majority from a vote
 // that this acceptor cast before the loss and a vote that another owner casts after its records
 // were copied. The chosen record would then be stored on less than a majority.
-type Cover struct {
+type AcceptorRecovery struct {
 	Round             uint64
 	voting, nonVoting []ring.NodeID // the owners that have closed Round, by AcceptorState.Whole
 }
 
 // HasClosed records that an owner has closed the round, and whether that owner is a voting
 // acceptor.
-func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
+func (c *AcceptorRecovery) HasClosed(id ring.NodeID, isVoting bool) {
 	c.nonVoting = slices.DeleteFunc(c.nonVoting, func(o ring.NodeID) bool { return o == id })
 	if isVoting {
 		c.voting = appendUnique(c.voting, id)
@@ -43,8 +43,8 @@ func (c *Cover) HasClosed(id ring.NodeID, isVoting bool) {
 // If there are too few voting acceptors, no record can be chosen. This happens when the cluster is
 // new, was restored from copies, or has lost a majority of its disks. Then all remaining owners are
 // sources, and keepsOwn is true because the local records may be the only copies.
-func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring.NodeID) bool) (
-	from []ring.NodeID, keepsOwn, ok bool,
+func (c *AcceptorRecovery) Sources(self ring.NodeID, owners []ring.NodeID,
+	isLost func(ring.NodeID) bool) (from []ring.NodeID, keepsOwn, ok bool,
 ) {
 	remaining := 0 // other owners that have not been declared dead
 	closed := 0    // those of them that have closed the round
@@ -74,4 +74,4 @@ func (c *Cover) Sources(self ring.NodeID, owners []ring.NodeID, isLost func(ring
 
 // Has reports whether an owner has closed the round as a voting acceptor. An owner that has closed
 // it as a non-voting acceptor may finish its own recovery soon.
-func (c *Cover) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }
+func (c *AcceptorRecovery) Has(id ring.NodeID) bool { return slices.Contains(c.voting, id) }

@@ -11,7 +11,7 @@ import (
 // exist on only one of the other three, so recovery must copy from all three.
 func TestRecoveryWithDeadOwner(t *testing.T) {
 	isLost := func(id ring.NodeID) bool { return id == names[0] }
-	c := Cover{Round: 1}
+	c := AcceptorRecovery{Round: 1}
 	for i, isEnough := range []bool{false, false, true} {
 		c.HasClosed(names[i+2], true)
 		from, keepsOwn, ok := c.Sources(names[1], names[:], isLost)

@@ -83,7 +83,7 @@ func (m *remover) advance(l *Leader, now int64) {
 // step takes the next step of the first removal, and reports whether it has made progress.
 func (m *remover) step(l *Leader, now int64) bool {
 	r := m.queue[0]
-	isWithdrawn := r.IsGone && m.phase < raising // a proposed floor cannot be withdrawn
+	isWithdrawn := r.IsCanceled && m.phase < raising // a proposed floor cannot be withdrawn
 
 	switch {
 	case m.phase == raising && m.err != nil:
@@ -111,7 +111,7 @@ func (m *remover) step(l *Leader, now int64) bool {
 
 // begin selects the first phase of a removal.
 func (m *remover) begin(l *Leader, r *floor.Removal) {
-	mayRaise := !r.NeedsTombstones && m.floors.HasRoomFor(r.Scope)
+	mayRaise := !r.NeedsTombstones && m.floors.CanRaise(r.Scope)
 	switch {
 	case r.IsFlush && !mayRaise:
 		m.err = floor.ErrUnsupported
@@ -177,7 +177,7 @@ func (m *remover) drain(l *Leader, r *Request) bool {
 
 	m.phase = raising
 	m.proposed = m.floors.With(next)
-	r.IsSent = true
+	r.IsProposed = true
 	c.requestRecord()
 	return true
 }
@@ -270,7 +270,7 @@ func (m *remover) takeWaiting() (waiting []*Request) {
 func (m *remover) tick() {
 	switch m.phase {
 	case idle:
-		m.queue = slices.DeleteFunc(m.queue, func(r *Request) bool { return r.IsGone })
+		m.queue = slices.DeleteFunc(m.queue, func(r *Request) bool { return r.IsCanceled })
 	case preparing:
 		m.eviction.compareID = 0 // the Compare may have been lost, so allow another
 	case draining:
@@ -280,5 +280,5 @@ func (m *remover) tick() {
 		}
 	}
 	m.blocked = slices.DeleteFunc(m.blocked,
-		func(b blockedRequest) bool { return b.request.IsGone })
+		func(b blockedRequest) bool { return b.request.IsCanceled })
 }

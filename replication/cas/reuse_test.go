@@ -45,7 +45,7 @@ func (p *pairOfAcceptors) settle() {
 // A value may be a small part of a large request, which the cache must not keep alive.
 func TestCacheDoesNotRetainRequests(t *testing.T) {
 	p, value := newPairOfAcceptors(), []byte("value")
-	p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: value}}, 0)
+	p.lead.Add(keyNames[0], &Request{Write: wire.Change{Value: value}}, 0)
 	p.settle()
 	cached := p.lead.cache[string(keyNames[0])].rec.Value
 	if !bytes.Equal(cached, value) || &cached[0] == &value[0] {
@@ -57,7 +57,7 @@ func TestCacheDoesNotRetainRequests(t *testing.T) {
 func TestFreshReadIgnoresTheCache(t *testing.T) {
 	for isFresh, want := range map[bool]Kind{false: Confirm, true: Learn} {
 		p := newPairOfAcceptors()
-		p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("value")}}, 0)
+		p.lead.Add(keyNames[0], &Request{Write: wire.Change{Value: []byte("value")}}, 0)
 		p.settle()
 		p.lead.Add(keyNames[0], &Request{IsRead: true, IsFresh: isFresh}, 0)
 		if got := p.lead.Sends[0].Kind; got != want {
@@ -69,7 +69,7 @@ func TestFreshReadIgnoresTheCache(t *testing.T) {
 // A transaction takes the cached record into the lock of its key.
 func TestFreshReadIgnoresTheRecordOfALock(t *testing.T) {
 	p := newPairOfAcceptors()
-	p.lead.Add(keyNames[0], &Request{Make: wire.Change{Value: []byte("value")}}, 0)
+	p.lead.Add(keyNames[0], &Request{Write: wire.Change{Value: []byte("value")}}, 0)
 	p.settle()
 	txn := &Txn{Txn: &wire.Txn{Reads: keyNames[:2]}}
 	p.lead.Add(keyNames[0], &Request{IsRead: true, Txn: txn}, 0)

@@ -29,7 +29,7 @@ func TestRevisionNoticesCreateAndDelete(t *testing.T) {
 		return r
 	}
 	putIf := func(revision uint64) error {
-		return do(Request{Make: wire.Change{If: wire.IfRevision, At: revision}}).Err
+		return do(Request{Write: wire.Change{If: wire.IfRevision, At: revision}}).Err
 	}
 	l.Begin(0)
 	for _, purges := range []bool{true, true, false, false} {
@@ -37,7 +37,7 @@ func TestRevisionNoticesCreateAndDelete(t *testing.T) {
 		if err := putIf(revision); err != nil {
 			t.Fatalf("write at the current revision: %v", err)
 		}
-		do(Request{Make: wire.Change{Do: wire.DoDelete}})
+		do(Request{Write: wire.Change{Do: wire.DoDelete}})
 		if purges {
 			recs, l.cache = [2]Record{}, nil
 			owners[0].Gen++

@@ -19,7 +19,7 @@ func (w *world) checkHistory() string {
 	for k := range int8(keys) {
 		var h []*op
 		for _, o := range w.ops {
-			if o.key == k && (o.done || o.r.IsSent) {
+			if o.key == k && (o.done || o.r.IsProposed) {
 				h = append(h, o)
 				w.stats.ops++
 				if o.done {
@@ -32,7 +32,7 @@ func (w *world) checkHistory() string {
 				if !a.done || !b.done || a.end >= b.begin || a.ver == 0 || b.ver == 0 {
 					continue
 				}
-				if b.ver < a.ver || b.ver == a.ver && b.r.IsSent && b.ok {
+				if b.ver < a.ver || b.ver == a.ver && b.r.IsProposed && b.ok {
 					return "version"
 				}
 			}

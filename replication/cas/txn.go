@@ -80,7 +80,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 		// A check has the same meaning as the condition of a single-key write.
 		rec := recordOf(c.Key)
 		state := rec.state(r.Generation, r.ShowsExpiry)
-		probe := Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At},
+		probe := Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At},
 			Outcome: wire.Outcome{Version: state.Version}, Revision: state.Revision}
 		if !probe.conditionHolds(&rec) {
 			r.Err = &wire.CheckError{Index: i, TxnResult: t.Result}

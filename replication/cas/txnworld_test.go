@@ -148,7 +148,7 @@ func (w *world) checkSerializable() string {
 			must |= 1 << len(history)
 			w.stats.done++
 		}
-		if o.done || o.r.IsSent {
+		if o.done || o.r.IsProposed {
 			history = append(history, o)
 			w.stats.ops++
 		}

@@ -89,7 +89,7 @@ type node struct {
 	copied      bool
 	held        []msg // responses that wait for the next sync
 	lead        Leader
-	cover       *Cover // non-nil while the acceptor recovers
+	cover       *AcceptorRecovery // non-nil while the acceptor recovers
 	streams     streams
 	checked     set
 	checkKey    int8
@@ -471,21 +471,21 @@ func (w *world) advance(o *op) {
 		o.over = true
 		return
 	case w.all(n.live.epoch)&(1<<o.node) == 0 || !n.live.Whole:
-		if o.r.IsSent {
+		if o.r.IsProposed {
 			o.over = true // outcome unknown
 			return
 		}
-		o.r.IsGone = true
+		o.r.IsCanceled = true
 		o.node, o.given = int8(w.rng.IntN(nodes)), false
 		o.incarnation, o.r = w.ns[o.node].incarnation, w.request(o)
 		return
 	}
 	l := &n.lead
-	if l.Round == 0 && !o.r.IsSent {
+	if l.Round == 0 && !o.r.IsProposed {
 		for j := range w.ns { // forward it to a leader
 			isThere := w.ns[j].up && w.side>>j&1 == w.side>>o.node&1
 			if !w.exact && isThere && w.ns[j].lead.IsLeading && w.rng.IntN(4) != 0 {
-				o.r.IsGone = true
+				o.r.IsCanceled = true
 				o.node, o.incarnation, o.given, o.r = int8(j), w.ns[j].incarnation, false, w.request(o)
 				return
 			}
@@ -518,18 +518,18 @@ func (w *world) request(o *op) *Request {
 	if o.txn != nil {
 		return o.txnRequest()
 	}
-	r := &Request{IsRead: o.kind == oRead, Of: o, Ends: expiryOf(o.y)}
-	r.Make.Value = strconv.AppendInt(nil, int64(o.y), 10)
+	r := &Request{IsRead: o.kind == oRead, Of: o, Expires: expiryOf(o.y)}
+	r.Write.Value = strconv.AppendInt(nil, int64(o.y), 10)
 	switch o.kind {
 	case oCas:
-		r.Make.If, r.Make.Have = wire.IfValue, strconv.AppendInt(nil, int64(o.x), 10)
+		r.Write.If, r.Write.Have = wire.IfValue, strconv.AppendInt(nil, int64(o.x), 10)
 		if o.x == 0 {
-			r.Make.If = wire.IfAbsent
+			r.Write.If = wire.IfAbsent
 		}
 	case oAdd:
-		r.Make.Do, r.Make.By = wire.DoAdd, 1
+		r.Write.Do, r.Write.By = wire.DoAdd, 1
 	case oDel:
-		r.Make.Do = wire.DoDelete
+		r.Write.Do = wire.DoDelete
 	}
 	return r
 }

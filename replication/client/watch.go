@@ -226,7 +226,7 @@ func (c *ClusterClient) watchRound(ctx context.Context, w *watch, at *feed.Curso
 		return feed.Batch{}, nil, err
 	}
 
-	options := feed.Options{Patience: watchResetTimeout, IsHidden: w.omits}
+	options := feed.Options{StuckTimeout: watchResetTimeout, IsHidden: w.omits}
 	maxBytes := maxBatchBytes
 	if w.isLarge {
 		options.MaxKeys = feed.MaxLargeKeys

@@ -9,7 +9,7 @@ import (
 // An acceptor responds only to messages that are addressed to it.
 func TestVote(t *testing.T) {
 	self, other := Voter{"a", 1}, Voter{"a", 2}
-	founding := Record{Value: Founding([]ring.NodeID{"a"}, nil)}
+	founding := Record{Value: BootstrapValue([]ring.NodeID{"a"}, nil)}
 	for _, c := range []struct {
 		record Record
 		kind   Kind

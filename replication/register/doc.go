@@ -38,7 +38,7 @@
 // # Bootstrap
 //
 // The nodes of a new cluster know each other's node IDs, but not their disk IDs. Each node puts the
-// same [Founding] value into its Record, and the first proposal collects the disk IDs. That
+// same [BootstrapValue] value into its Record, and the first proposal collects the disk IDs. That
 // proposal needs responses from all nodes, because the one disk that two majorities share may have
 // been erased between them.
 //

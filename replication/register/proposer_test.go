@@ -230,7 +230,7 @@ func TestVoters(t *testing.T) {
 // bootstrap value. It can proceed with a and b, because their values show that bootstrap has
 // finished.
 func TestProposerWithOnlyBootstrapValue(t *testing.T) {
-	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
+	founding := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
 	s.rounds(s.propose("x", 1, founding, ""), "abc")
 	s.eraseDisk("c", Record{})

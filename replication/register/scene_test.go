@@ -182,7 +182,7 @@ func playBefore() *scene {
 // Proposal x bootstraps a cluster with a, b and c. The disk of a is then erased, and a bootstraps a
 // second cluster with d and e.
 func playAll() *scene {
-	founding := Founding([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
+	founding := BootstrapValue([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
 	s := newScene("abcde", Record{Value: founding})
 	x, y := s.propose("x", 1, founding, ""), s.propose("y", 2, founding, "")
 	s.deliver(x, Prepare, "abc")
@@ -196,7 +196,7 @@ func playAll() *scene {
 // All nodes promise, but c does not receive the disk IDs. The disks of the other nodes are then
 // erased.
 func playAccept() *scene {
-	founding := Founding([]ring.NodeID{"a", "b", "c"}, nil)
+	founding := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
 	s := newScene("abc", Record{Value: founding})
 	x := s.propose("x", 1, founding, "")
 	s.deliver(x, Prepare, "abc")
@@ -209,7 +209,7 @@ func playAccept() *scene {
 
 // Node a bootstraps a cluster, b becomes the only voter, and then the disk of a is erased.
 func playLate(isLeftOut bool) *scene {
-	founding := Founding([]ring.NodeID{"a"}, nil)
+	founding := BootstrapValue([]ring.NodeID{"a"}, nil)
 	s := newScene("ab", Record{Value: founding})
 	s.rounds(s.propose("x", 1, founding, "b"), "ab")
 	s.eraseDisk("a", Record{})

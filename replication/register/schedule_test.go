@@ -105,7 +105,7 @@ func newSchedule(seed uint64, wrong mistakes) *schedule {
 		}
 	}
 	if rng.IntN(3) == 0 {
-		s.founding = Founding(names, nil)
+		s.founding = BootstrapValue(names, nil)
 		first = s.founding
 	}
 	for i := range s.nodes {

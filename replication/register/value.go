@@ -63,8 +63,8 @@ func (v *Value) remembersSince(earlier []Ballot) bool {
 		slices.ContainsFunc(earlier, func(b Ballot) bool { return slices.Contains(v.Made, b) })
 }
 
-// Founding returns the bootstrap value of a cluster, which must be the same on all its nodes.
-func Founding(nodes []ring.NodeID, data []byte) Value {
+// BootstrapValue returns the bootstrap value of a cluster, which must be the same on all its nodes.
+func BootstrapValue(nodes []ring.NodeID, data []byte) Value {
 	v := Value{Turn: 1, Data: data}
 	for _, id := range nodes {
 		v.Voters = append(v.Voters, Voter{Node: id})

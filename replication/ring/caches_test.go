@@ -15,7 +15,7 @@ func TestCacheSettings(t *testing.T) {
 		return Change{Do: Configure, Settings: Settings{CacheSetting(bucket): value}}
 	}
 	cache := Cache{TTL: time.Hour, Bytes: 5e6}
-	top, err := Found(place, 0, "c=linearizable,w=lww").With(set("c", cache.String()))
+	top, err := Bootstrap(place, 0, "c=linearizable,w=lww").With(set("c", cache.String()))
 	if err != nil || top.Level != Caches {
 		t.Fatal(top, err)
 	}

@@ -85,7 +85,7 @@ func steerUntilIdle(t *testing.T, topo *Topology, v View) (*Topology, string) {
 // founded returns a balanced cluster of n members with a replication factor of 3.
 func founded(t *testing.T, n int) *Topology {
 	t.Helper()
-	topo := Found(mustPlace(t, []Member{{ID: "n1", Addr: "n1:1"}}, 1), 1, "")
+	topo := Bootstrap(mustPlace(t, []Member{{ID: "n1", Addr: "n1:1"}}, 1), 1, "")
 	topo.Replicas = 3
 	for i := 2; i <= n; i++ {
 		topo = must(t, topo, joining(i))

@@ -268,7 +268,7 @@ func founding(copies int) func() *Topology {
 		if err != nil {
 			panic(err)
 		}
-		return Found(p, 1, "")
+		return Bootstrap(p, 1, "")
 	})
 }
 

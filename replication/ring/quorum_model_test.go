@@ -57,7 +57,8 @@ type moveRules struct {
 func rulesOf(t *testing.T, m move) *moveRules {
 	t.Helper()
 	r := &moveRules{}
-	topo := Found(mustPlace(t, []Member{{ID: "A"}, {ID: "B"}, {ID: "C"}, {ID: "D"}, {ID: "E"}, {ID: "F"}}, 1), 1, "")
+	six := []Member{{ID: "A"}, {ID: "B"}, {ID: "C"}, {ID: "D"}, {ID: "E"}, {ID: "F"}}
+	topo := Bootstrap(mustPlace(t, six, 1), 1, "")
 	o := &topo.Parts[0]
 	for step := stepBefore; step <= stepDone; step++ {
 		switch step {

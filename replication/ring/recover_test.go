@@ -14,7 +14,7 @@ func disksFrom(n uint64) func(NodeID) uint64 {
 
 // Three of seven nodes are lost. The others take over their partitions, and the cluster continues.
 func TestRecover(t *testing.T) {
-	topo := Found(mustPlace(t, someMembers(7, 1), 3), 1, "")
+	topo := Bootstrap(mustPlace(t, someMembers(7, 1), 3), 1, "")
 	r := Recovery{Line: 5, Dead: []NodeID{"n1", "n2", "n3"}, Disk: disksFrom(10)}
 	if _, err := topo.Recover(r); err == nil || !strings.Contains(err.Error(), "accept the loss") {
 		t.Errorf("most copies of some partitions are gone: %v", err)
@@ -52,7 +52,7 @@ func TestRecover(t *testing.T) {
 
 // If all disks were restored from copies, recovery moves no partition.
 func TestRecoverWithoutDeadMembers(t *testing.T) {
-	topo := Found(mustPlace(t, someMembers(3, 1), 3), 1, "")
+	topo := Bootstrap(mustPlace(t, someMembers(3, 1), 3), 1, "")
 	next, err := topo.Recover(Recovery{Line: 1, Disk: disksFrom(20)})
 	if err != nil {
 		t.Fatal(err)
@@ -63,7 +63,7 @@ func TestRecoverWithoutDeadMembers(t *testing.T) {
 }
 
 func TestRecoverRefuses(t *testing.T) {
-	topo := Found(mustPlace(t, someMembers(2, 1), 1), 1, "")
+	topo := Bootstrap(mustPlace(t, someMembers(2, 1), 1), 1, "")
 	topo = must(t, topo, Change{Do: Join, Node: "new", Addr: "h:1", Disk: 3, Empty: true})
 	for reason, dead := range map[string][]NodeID{
 		`"n9" is not a member`:              {"n9"},

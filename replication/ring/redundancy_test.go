@@ -23,7 +23,7 @@ func TestPlanReportsLessRedundancy(t *testing.T) {
 		{3, 1, joining(4), "- - -"},
 		{3, 1, Change{Do: Replace, Node: "n3", By: "n4", Dead: true, Disk: 4, Empty: true, Zone: new("z0")}, "- - -"},
 	} {
-		before := Found(mustPlace(t, someMembers(x.nodes, x.zones), 3), 1, "")
+		before := Bootstrap(mustPlace(t, someMembers(x.nodes, x.zones), 3), 1, "")
 		p := PlanOf(before, must(t, before, x.change), func(Partition) int64 { return 0 })
 		show := func(r *Reduction) string {
 			if r == nil {

@@ -24,7 +24,7 @@ func configured(t *testing.T, topo *Topology, changes Settings) *Topology {
 }
 
 func TestSettingsChangeTheFormatOnlyWhenUsed(t *testing.T) {
-	first := Found(mustPlace(t, someMembers(3, 1), 3), 1, "")
+	first := Bootstrap(mustPlace(t, someMembers(3, 1), 3), 1, "")
 	if next := configured(t, first, Settings{MoveRateMin: ""}); next != first {
 		t.Errorf("removing a setting that has no value raised the level to %d", next.Level)
 	}
@@ -82,7 +82,7 @@ func TestMoveRates(t *testing.T) {
 
 // A restore drill must not write to, or prune, the backups of the original cluster.
 func TestRestoredClusterSuspendsBackupSchedule(t *testing.T) {
-	topo := configured(t, Found(mustPlace(t, someMembers(3, 1), 3), 1, ""), Settings{BackupURL: "s3://b"})
+	topo := configured(t, Bootstrap(mustPlace(t, someMembers(3, 1), 3), 1, ""), Settings{BackupURL: "s3://b"})
 	disks := map[NodeID]uint64{"n1": 1, "n2": 2, "n3": 3}
 	topo = topo.WithDisks(func(id NodeID) uint64 { return disks[id] })
 	recovered := func() *Topology {

@@ -57,10 +57,10 @@ const (
 	Switching              // writes go to the old and new owners, reads to the new owners
 )
 
-// Found returns the bootstrap topology of a cluster, whose ID is birth. It is deterministic, so all
-// nodes derive the same topology from the same member list. The caller may raise Replicas, which
-// takes effect once there are enough members.
-func Found(p *Placement, birth uint64, buckets string) *Topology {
+// Bootstrap returns the bootstrap topology of a cluster, whose ID is birth. It is deterministic, so
+// all nodes derive the same topology from the same member list. The caller may raise Replicas,
+// which takes effect once there are enough members.
+func Bootstrap(p *Placement, birth uint64, buckets string) *Topology {
 	t := &Topology{Turn: 1, Epoch: 1, Birth: birth, Replicas: p.N, Buckets: buckets,
 		Members: slices.Clone(p.Members)}
 	for i := range t.Members { // a member list specifies neither state nor disk

@@ -14,7 +14,7 @@ import (
 // aTopology returns a topology in which every field is set.
 func aTopology(t testing.TB) *Topology {
 	t.Helper()
-	topo := Found(mustPlace(t, someMembers(6, 3, 1, 2), 3), 0xb1, "a=lww")
+	topo := Bootstrap(mustPlace(t, someMembers(6, 3, 1, 2), 3), 0xb1, "a=lww")
 	topo.Epoch, topo.Line, topo.Level, topo.Paused, topo.Replan = 9, 0x11, 1, true, true
 	topo.Fork = Fork{Line: 0x10, Turn: 4}
 	topo.Members[4].State, topo.Members[4].Disk = Draining, 0xd15c
@@ -26,7 +26,7 @@ func aTopology(t testing.TB) *Topology {
 
 func TestTopologyBytes(t *testing.T) {
 	members := []Member{{ID: "b", Zone: "z", Weight: 300}, {ID: "a", Addr: "h:1", ClientAddr: "c:2"}}
-	topo := Found(mustPlace(t, members, 1), 0xb1, "x")
+	topo := Bootstrap(mustPlace(t, members, 1), 0xb1, "x")
 	topo.Epoch, topo.Members[0].Disk = 7, 9
 	topo.Parts[0] = Ownership{Since: 7, From: []NodeID{"a"}, To: []NodeID{"a", "b"}, Phase: Copying}
 	want, err := hex.DecodeString(strings.ReplaceAll(
@@ -59,9 +59,9 @@ func TestTopologyBytes(t *testing.T) {
 func TestBootstrapTopology(t *testing.T) {
 	members := someMembers(7, 3, 1, 2, 3)
 	p := mustPlace(t, members, 3)
-	first := Found(p, 1, "")
+	first := Bootstrap(p, 1, "")
 	members[0], members[4] = members[4], members[0]
-	if !bytes.Equal(first.AppendTo(nil), Found(mustPlace(t, members, 3), 1, "").AppendTo(nil)) {
+	if !bytes.Equal(first.AppendTo(nil), Bootstrap(mustPlace(t, members, 3), 1, "").AppendTo(nil)) {
 		t.Error("the order of the list shows in the bytes")
 	}
 	again, err := first.Placement()
@@ -119,7 +119,8 @@ func sealed(b []byte) []byte { return binary.LittleEndian.AppendUint64(b, xxhash
 // are assigned to the first member, which keeps the inputs small.
 func FuzzDecodeTopology(f *testing.F) {
 	others := bytes.Repeat([]byte{1, byte(Rest), 1, 0, 0, 0}, Partitions-1)
-	for _, topo := range []*Topology{aTopology(f), withSettings(f), Found(mustPlace(f, someMembers(1, 1), 1), 1, "")} {
+	for _, topo := range []*Topology{aTopology(f), withSettings(f),
+		Bootstrap(mustPlace(f, someMembers(1, 1), 1), 1, "")} {
 		for part := 1; part < Partitions; part++ {
 			topo.Parts[part] = Ownership{Since: 1, From: []NodeID{"n1"}}
 		}

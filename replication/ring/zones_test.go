@@ -76,7 +76,7 @@ func TestMembersWithoutAZoneDoNotEndTheUseOfZones(t *testing.T) {
 		for i, zone := range []string{"a", "a", "b", "b", third, third} {
 			members = append(members, Member{ID: NodeID(fmt.Sprint("n", i+1)), Zone: zone})
 		}
-		topo := Found(mustPlace(t, members, 3), 1, "")
+		topo := Bootstrap(mustPlace(t, members, 3), 1, "")
 		if err := topo.replan("", ""); err != nil || topo.Progress(func(Partition) int64 { return 1 }).Partitions > 0 {
 			t.Fatalf("planning again moves partitions, or fails: %v", err)
 		}

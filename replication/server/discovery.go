@@ -96,7 +96,7 @@ func firstTopology(members []ring.Member, replicas int, buckets string,
 	if err != nil {
 		return nil, err
 	}
-	t := ring.Found(place, clusterID, buckets)
+	t := ring.Bootstrap(place, clusterID, buckets)
 	t.Replicas = replicas
 	return t, nil
 }

@@ -117,7 +117,7 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 			caches[ring.CacheSetting(bucket)] = ring.Cache{}.String()
 		}
 	}
-	topology := ring.Found(place, 1, strings.Join(rules, ","))
+	topology := ring.Bootstrap(place, 1, strings.Join(rules, ","))
 	failure := func(_ any, err error) error { return err }
 	change := func(c ring.Change) error { return failure(topology.With(c)) }
 	for _, c := range []struct {

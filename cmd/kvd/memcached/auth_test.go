@@ -227,7 +227,7 @@ func TestLoginIsNeverStored(t *testing.T) {
 	const password = "0123456789abcdef"
 	synctest.Test(t, func(t *testing.T) { // failed logins are delayed
 		users, token := storetest.NewUsers(t), storetest.Token("updater")
-		store := frontend.Alone(storetest.Node(t))
+		store := frontend.Standalone(storetest.Node(t))
 		open := New(Options{Store: store, Auth: users.Auth()})
 		defer open.Server.Close()
 		shared := New(Options{Store: store, Auth: users.Auth(), Password: password})

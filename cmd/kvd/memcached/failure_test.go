@@ -44,7 +44,7 @@ func (s *unreadableStore) PutIf(ctx context.Context, key, value []byte, when cli
 
 func TestErrorAfterFailedReadIsTrue(t *testing.T) {
 	t.Parallel()
-	store := &unreadableStore{Store: frontend.Alone(storetest.Node(t))}
+	store := &unreadableStore{Store: frontend.Standalone(storetest.Node(t))}
 	d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
@@ -94,7 +94,7 @@ func (s *slowlyFailingStore) Put(ctx context.Context, key, value []byte,
 func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := &slowlyFailingStore{Store: frontend.Alone(storetest.Node(t))}
+		store := &slowlyFailingStore{Store: frontend.Standalone(storetest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 		defer d.Close()
 		conn, served := net.Pipe()

@@ -55,7 +55,7 @@ func (s byPartition) ScanValues(ctx context.Context, lower, upper []byte, limit 
 func serve(t testing.TB, o Options, asCluster bool) *Server {
 	t.Helper()
 	node := storetest.Node(t)
-	o.Store, o.Logger = frontend.Alone(node), slog.New(slog.DiscardHandler)
+	o.Store, o.Logger = frontend.Standalone(node), slog.New(slog.DiscardHandler)
 	if o.Node = node; asCluster {
 		o.Node, o.Store = nil, byPartition{o.Store}
 	}

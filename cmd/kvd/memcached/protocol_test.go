@@ -93,7 +93,7 @@ func (s *limitedStore) DeleteIf(ctx context.Context, key []byte, when client.Con
 }
 
 func serveLimited(t *testing.T, deletions int64) *Server {
-	s := &limitedStore{Store: frontend.Alone(storetest.Node(t))}
+	s := &limitedStore{Store: frontend.Standalone(storetest.Node(t))}
 	s.deletions.Store(deletions)
 	d := New(Options{Store: s, Flush: true, Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {

@@ -27,7 +27,7 @@ func serveDisk(t *testing.T) (*Server, *lsm.DB) {
 		t.Fatal(err)
 	}
 	node := replication.NewNode(db, replication.NodeOptions{})
-	d := New(Options{Node: node, Store: frontend.Alone(node), Logger: slog.New(slog.DiscardHandler)})
+	d := New(Options{Node: node, Store: frontend.Standalone(node), Logger: slog.New(slog.DiscardHandler)})
 	if err := d.Listen("127.0.0.1:0"); err != nil {
 		t.Fatal(err)
 	}

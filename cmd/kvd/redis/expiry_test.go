@@ -59,8 +59,8 @@ func TestFrontEndClockDoesNotJudgeExpiry(t *testing.T) {
 	t.Parallel()
 	for _, skew := range []time.Duration{time.Hour, -time.Hour} {
 		node := storetest.Node(t)
-		good := dial(t, serveStore(t, frontend.Alone(node)))
-		c := dial(t, serveStore(t, skewedStore{frontend.Alone(node), skew}))
+		good := dial(t, serveStore(t, frontend.Standalone(node)))
+		c := dial(t, serveStore(t, skewedStore{frontend.Standalone(node), skew}))
 		storeNow := time.Now().Add(-skew).Unix()
 		story(t, good, "SET lock A NX EX 1000 => +OK\nHSET h f 1 => :1\nEXPIRE h 1000 => :1")
 		story(t, c, fmt.Sprintf(`
@@ -106,7 +106,7 @@ func (s *expiringStore) Get(ctx context.Context, key []byte, o client.ReadOption
 
 func TestKeyExpiresBetweenReadAndWrite(t *testing.T) {
 	t.Parallel()
-	store := &expiringStore{Store: frontend.Alone(storetest.Node(t))}
+	store := &expiringStore{Store: frontend.Standalone(storetest.Node(t))}
 	c := dial(t, serveStore(t, store))
 	story(t, c, `HINCRBY limit calls 5 => :5`)
 	store.isArmed.Store(true)

@@ -114,7 +114,7 @@ func serveStore(t *testing.T, store frontend.Store) *Server {
 
 func serveHooked(t *testing.T) (*Server, *hookedStore) {
 	t.Helper()
-	store := &hookedStore{Store: frontend.Alone(storetest.Node(t))}
+	store := &hookedStore{Store: frontend.Standalone(storetest.Node(t))}
 	return serveStore(t, store), store
 }
 

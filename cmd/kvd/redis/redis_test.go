@@ -48,7 +48,7 @@ func serve(t testing.TB, o Options) *Server {
 
 func serveNode(t testing.TB, node *replication.Node, o Options) *Server {
 	t.Helper()
-	o.Store, o.Logger = frontend.Alone(node), slog.New(slog.DiscardHandler)
+	o.Store, o.Logger = frontend.Standalone(node), slog.New(slog.DiscardHandler)
 	if o.Bucket != asCluster {
 		o.Node = node
 	}

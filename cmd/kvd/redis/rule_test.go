@@ -317,7 +317,7 @@ func (s interruptedStore) ScanValues(ctx context.Context, lower, upper []byte, l
 func TestRevocationDuringAScanDiscardsItsResult(t *testing.T) {
 	for _, line := range []string{"KEYS *", "SCAN 0", "DBSIZE", "FLUSHDB"} {
 		users := storetest.NewUsers(t).Enable()
-		store := interruptedStore{frontend.Alone(storetest.Node(t)), func() { users.Remove("revoked") }}
+		store := interruptedStore{frontend.Standalone(storetest.Node(t)), func() { users.Remove("revoked") }}
 		isUnchanged := storetest.Seed(t, store)
 		story(t, dialAs(t, start(t, Options{Store: store}, users), "revoked"), line+" => "+noAuth)
 		if !isUnchanged() {
@@ -523,7 +523,7 @@ func TestLoginsAreQueuedInATransaction(t *testing.T) {
 
 func TestAuditOfFlushNamesTheDatabase(t *testing.T) {
 	users := storetest.NewUsers(t).Enable()
-	c := dialAs(t, start(t, Options{Store: frontend.Alone(storetest.Node(t))}, users), "root")
+	c := dialAs(t, start(t, Options{Store: frontend.Standalone(storetest.Node(t))}, users), "root")
 	story(t, c, "SELECT 3 => +OK\nFLUSHDB => +OK")
 	if log := users.TakeLog(); !strings.Contains(log, " database=3 ") {
 		t.Errorf("the audit log has %q", log)

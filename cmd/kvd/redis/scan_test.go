@@ -82,7 +82,7 @@ func dialStore(t *testing.T, store frontend.Store) *terminal {
 // storeWithKeys returns a standalone store and its keys, sorted. Half of them share a partition.
 func storeWithKeys(t *testing.T, n int) (frontend.Store, []string) {
 	t.Helper()
-	store := frontend.Alone(storetest.Node(t))
+	store := frontend.Standalone(storetest.Node(t))
 	t.Cleanup(func() { _ = store.Close() })
 	keys, pairs := make([]string, n), make([]client.Pair, n)
 	for i := range n {

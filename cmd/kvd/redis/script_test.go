@@ -193,7 +193,7 @@ func TestMediumScriptGetsTheLockAfterAConflict(t *testing.T) {
 	const increment = `EVAL "local n = redis.call('get', KEYS[1]) string.rep('x', 6e5) ` +
 		`return redis.call('set', KEYS[1], n + 1)" 1 n`
 	node := storetest.Node(t)
-	store := meddler{frontend.Alone(node), []byte("atomic/n")}
+	store := meddler{frontend.Standalone(node), []byte("atomic/n")}
 	story(t, dial(t, start(t, Options{Store: store, Node: node}, storetest.NewUsers(t))), `
 		SET n 0 => +OK
 		`+increment+` => +OK

@@ -221,7 +221,7 @@ func TestWatchOfAKeyOnDisk(t *testing.T) {
 func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		store := &hookedStore{Store: frontend.Alone(storetest.Node(t))}
+		store := &hookedStore{Store: frontend.Standalone(storetest.Node(t))}
 		d := New(Options{Store: store, Logger: slog.New(slog.DiscardHandler)})
 		defer d.Close()
 		conn, served := net.Pipe()

@@ -26,7 +26,7 @@ func (s *largeValueStore) Start(requests []*frontend.Request) {
 }
 
 func TestShortRepliesToLargeValuesDoNotWidenAPipeline(t *testing.T) {
-	store := &largeValueStore{Store: frontend.Alone(storetest.Node(t)), value: make([]byte, 1<<20)}
+	store := &largeValueStore{Store: frontend.Standalone(storetest.Node(t)), value: make([]byte, 1<<20)}
 	c := dial(t, serveStore(t, store))
 	const commands = 6 * frontend.MaxConcurrent
 	var pipeline strings.Builder

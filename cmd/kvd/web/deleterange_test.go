@@ -81,7 +81,7 @@ func (s slowDeleter) DeleteRangeFunc(ctx context.Context, lower, upper []byte, o
 func TestLongRangeDeleteAsksForARepetition(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, _ := testServer(Options{})
-		d.o.Store, d.listener = slowDeleter{frontend.Alone(storetest.Node(t))}, fixedAddr{}
+		d.o.Store, d.listener = slowDeleter{frontend.Standalone(storetest.Node(t))}, fixedAddr{}
 		defer d.o.Store.Close()
 		c := connect(d, "")
 		for i := range 600 {

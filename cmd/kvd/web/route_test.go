@@ -298,7 +298,7 @@ func TestWriteOnlyUserLearnsNothingFromETags(t *testing.T) {
 	users.Change(access.Change{Do: access.GrantRights, Name: "writer",
 		Grants: []access.Grant{{Prefix: []byte("app/"), Rights: access.Write}}})
 	d, _ := testServer(Options{Auth: users.Enable().Auth()})
-	d.o.Store, d.listener = frontend.Alone(storetest.Node(t)), fixedAddr{}
+	d.o.Store, d.listener = frontend.Standalone(storetest.Node(t)), fixedAddr{}
 	defer d.o.Store.Close()
 	root, writer := connect(d, bearer("root")), connect(d, bearer("writer"))
 	const key = "/v1/kv/app/pin"

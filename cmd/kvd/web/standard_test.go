@@ -17,7 +17,7 @@ type requester func(want int, method, target, body string, header ...string) *ht
 
 // standalone returns a requester for a front end of a real standalone node.
 func standalone(t *testing.T) requester {
-	d := New(Options{Store: frontend.Alone(storetest.Node(t)), Logger: slog.New(slog.DiscardHandler)})
+	d := New(Options{Store: frontend.Standalone(storetest.Node(t)), Logger: slog.New(slog.DiscardHandler)})
 	t.Cleanup(func() { _ = d.Close() })
 	return func(want int, method, target, body string, header ...string) *httptest.ResponseRecorder {
 		t.Helper()

@@ -41,11 +41,14 @@ func (u Usage) Used() int64 { return max(u.Capacity-u.Free-u.Ballast, 0) }
 type Plan struct {
 	Reserve   int64 // free space that new data must leave for flushes and compactions
 	Available int64 // limit for new data
-	Room      int64 // limit for the outputs of compactions, including those written so far
-	Restore   int64 // limit for the rest of a restore, if all of it fits: all but the flush space
-	Spare     int64 // limit for deletes, which leaves enough to flush once and rewrite one SSTable
-	Last      int64 // limit for that last-resort rewrite: all but the space for a manifest edit
-	Margin    int64 // space for the manifest and the padding of the WAL
+	// CompactionSpace is the limit for the outputs of compactions, including those written so far.
+	CompactionSpace int64
+	// Restore is the limit for the rest of a restore, if all of it fits: all but the flush space.
+	Restore int64
+	// DeleteSpace is the limit for deletes. It leaves enough to flush once and rewrite one SSTable.
+	DeleteSpace int64
+	Last        int64 // limit for that last-resort rewrite: all but the space for a manifest edit
+	Margin      int64 // space for the manifest and the padding of the WAL
 
 	Bulk          int64 // for compaction.Config.BulkBytes; 0 if the capacity is unknown
 	MaxBallast    int64
@@ -62,7 +65,7 @@ const (
 	tableShare    = 256
 	rewriteShare  = 16 // part of the reserve that is for compactions
 	ballastShare  = 8
-	bulkShare     = 8 // of Plan.Room rather than the span
+	bulkShare     = 8 // of Plan.CompactionSpace rather than the span
 
 	minUnitBytes = 16 << 10 // of memtables and SSTables; each file takes whole pages
 	// The reserve for compactions levels off at the size of the largest jobs.
@@ -77,8 +80,9 @@ const (
 // Plan divides the space of u. It imposes no limit if the capacity is unknown.
 func (c Config) Plan(u Usage) Plan {
 	if u.Capacity == 0 {
-		return Plan{Available: unlimited, Room: unlimited, Spare: unlimited, Last: unlimited,
-			Restore: unlimited, MemtableBytes: unlimited, Compaction: c.compaction()}
+		return Plan{Available: unlimited, CompactionSpace: unlimited, DeleteSpace: unlimited,
+			Last: unlimited, Restore: unlimited, MemtableBytes: unlimited,
+			Compaction: c.compaction()}
 	}
 
 	span := u.Free + u.Ballast + u.Tables + u.Obsolete + u.Outputs + u.Unflushed
@@ -112,11 +116,12 @@ func (c Config) Plan(u Usage) Plan {
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
 	p.Available = min(unreserved, free-flush+oneMemtable)
 	p.Restore = free + u.Outputs - flush
-	p.Room = p.Restore - min(max(unreserved, 0), oneMemtable)
-	p.Bulk = max(p.Room, 0) / bulkShare
+	p.CompactionSpace = p.Restore - min(max(unreserved, 0), oneMemtable)
+	p.Bulk = max(p.CompactionSpace, 0) / bulkShare
 
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
-	p.Spare = p.Last + u.Outputs - u.LargestMemtable - min(u.LargestTable, 2*span/memtableShare)
+	p.DeleteSpace = p.Last + u.Outputs - u.LargestMemtable -
+		min(u.LargestTable, 2*span/memtableShare)
 	return p
 }
 

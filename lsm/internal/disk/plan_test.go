@@ -24,7 +24,7 @@ func TestCompactionsDoNotRejectWritesUntilFlushesAreAtRisk(t *testing.T) {
 	config := Config{MemtableBytes: 64 << 20, PrewriteBytes: 1 << 20}
 	u := Usage{Capacity: 400 << 20, Free: 150 << 20, Tables: 250 << 20}
 	idle := config.Plan(u)
-	u.Free, u.Outputs = u.Free-idle.Room, idle.Room
+	u.Free, u.Outputs = u.Free-idle.CompactionSpace, idle.CompactionSpace
 	// A memtable takes its space twice, in the WAL and in an SSTable, until its flush has ended.
 	if p := config.Plan(u); p.Available <= 2*p.MemtableBytes || p.Available > 3*p.MemtableBytes {
 		t.Errorf("%d bytes are available beside the largest compaction", p.Available)

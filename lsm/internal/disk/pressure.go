@@ -3,8 +3,8 @@ package disk
 import "kvd/compaction"
 
 // Pressure expresses the lack of space as write pressure, on the scale of Levels.Pressure.
-// unclaimed is the part of Room that running compactions do not need. Those compactions fail if
-// writes take more than that. For isStoreUnreachable, see Levels.Pressure.
+// unclaimed is the part of CompactionSpace that running compactions do not need. Those compactions
+// fail if writes take more than that. For isStoreUnreachable, see Levels.Pressure.
 func (p *Plan) Pressure(
 	l *compaction.Levels, sizes compaction.Sizes, unclaimed int64, isStoreUnreachable bool,
 ) float64 {
@@ -25,19 +25,22 @@ func lowSpacePressure(memtables float64) float64 {
 }
 
 const (
-	// ampleRoom is the Room, in target sizes of level 0, that suffices for the largest backlog.
-	ampleRoom = 7
+	// ampleSpace is the CompactionSpace, in target sizes of level 0, that suffices for the largest
+	// backlog.
+	ampleSpace = 7
 	// maxBacklogPressure admits writes at a ninth of the drain rate. They must not stop, because
 	// level 0 may not fit until space is low and a sweep has run.
 	maxBacklogPressure = 2
 )
 
 // backlogPressure weights the compaction backlog by the lack of space for it. If level 0 outgrew
-// Room, its SSTables would be compacted singly, and each would rewrite the whole base level.
+// CompactionSpace, its SSTables would be compacted singly, and each would rewrite the whole base
+// level.
 func (p *Plan) backlogPressure(
 	l *compaction.Levels, sizes compaction.Sizes, isStoreUnreachable bool,
 ) float64 {
-	shortage := ampleRoom * float64(p.Compaction.Targets(&sizes).Bytes[0]) / float64(max(p.Room, 1))
+	shortage := ampleSpace * float64(p.Compaction.Targets(&sizes).Bytes[0]) /
+		float64(max(p.CompactionSpace, 1))
 	weight := max(shortage*shortage-1, 0)
 	return min(weight*l.Pressure(sizes, p.Compaction, nil, isStoreUnreachable), maxBacklogPressure)
 }

@@ -236,7 +236,7 @@ func (s *Space) measureLocked() *State {
 	p := s.config.Plan(u)
 	if s.ballast.released > 0 {
 		// Under a quota, the reported free space may not exist. Only the released space is certain.
-		p.Room = min(p.Room, s.ballast.released)
+		p.CompactionSpace = min(p.CompactionSpace, s.ballast.released)
 	}
 
 	// A full disk accepts new data again only when a whole memtable fits, so that the state does
@@ -254,7 +254,7 @@ func (s *Space) measureLocked() *State {
 		limit = unlimited
 	case p.Available < needed || s.ballast.released > 0:
 		full = errFull
-		limit = min(limit, max(p.Spare/2, minUnitBytes))
+		limit = min(limit, max(p.DeleteSpace/2, minUnitBytes))
 	default:
 		s.wanted = 0
 	}
@@ -312,7 +312,7 @@ func (s *Space) adjustBallast(u *Usage) {
 	}
 
 	// Determine how much of the free space the ballast may take.
-	spare := p.Room - u.Outputs
+	spare := p.CompactionSpace - u.Outputs
 	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
 		spare = u.Free - min(p.Margin, u.Free/8)
 	}

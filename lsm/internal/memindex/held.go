@@ -6,10 +6,10 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// HeldRuns measures the memory of the runs of a memtable that open iterators retain. A new run
+// RetainedRuns measures the memory of the runs of a memtable that open iterators retain. A new run
 // replaces the previous one, but an iterator, called a holder, keeps the run with which it began.
-// HeldRuns does not retain the runs itself. It is not safe for concurrent use.
-type HeldRuns struct{ runs []heldRun }
+// RetainedRuns does not retain the runs itself. It is not safe for concurrent use.
+type RetainedRuns struct{ runs []heldRun }
 
 type heldRun struct {
 	holders *rcu.Counter
@@ -20,7 +20,7 @@ type heldRun struct {
 const minWatchedItems = 1024
 
 // Watch counts the holders of r from now on. It must be called before r is shared.
-func (h *HeldRuns) Watch(r *Run) {
+func (h *RetainedRuns) Watch(r *Run) {
 	if len(r.Items) < minWatchedItems {
 		return
 	}
@@ -32,7 +32,7 @@ func (h *HeldRuns) Watch(r *Run) {
 
 // Bytes returns the size of the latest run, and of the earlier ones that had holders when it was
 // made.
-func (h *HeldRuns) Bytes() (total int) {
+func (h *RetainedRuns) Bytes() (total int) {
 	for _, r := range h.runs {
 		total += r.bytes
 	}

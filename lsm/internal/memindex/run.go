@@ -28,7 +28,7 @@ type Run struct {
 	Final  bool           // later entries are in the skip list
 	Memory offheap.Memory // backs Items; empty if they are on the Go heap
 
-	holders *rcu.Counter // see HeldRuns; nil for a small run
+	holders *rcu.Counter // see RetainedRuns; nil for a small run
 }
 
 // Covers reports whether r and the skip list together have every entry up to seq. r may be nil.

@@ -12,8 +12,8 @@ import (
 
 // Options adapt a watcher to its caller.
 type Options struct {
-	// Patience is how long an entry is retried before its partition is marked as unread.
-	Patience time.Duration
+	// StuckTimeout is how long an entry is retried before its partition is marked as unread.
+	StuckTimeout time.Duration
 	// IsHidden reports whether the changes of a key are omitted. It may be nil.
 	IsHidden func(key []byte) bool
 	// MaxKeys limits the keys of a batch. 0 means the constant [MaxKeys].
@@ -259,9 +259,9 @@ func (r *Round) awaitSource(j *journal) {
 	j.stuck = 0
 }
 
-// hasTimedOut reports whether something has been stuck for Options.Patience.
+// hasTimedOut reports whether something has been stuck for Options.StuckTimeout.
 func (r *Round) hasTimedOut(since stuckSince) bool {
-	return since != 0 && r.response.Millis-int64(since) >= r.options.Patience.Milliseconds()
+	return since != 0 && r.response.Millis-int64(since) >= r.options.StuckTimeout.Milliseconds()
 }
 
 // continued returns the time since which something is stuck, given that it is stuck now.

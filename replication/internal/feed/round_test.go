@@ -52,7 +52,7 @@ func (s *story) round(pages []Page) Batch {
 	if err != nil {
 		s.t.Fatal(err)
 	}
-	r := NewRound(&s.cursor, response, Options{Patience: time.Minute})
+	r := NewRound(&s.cursor, response, Options{StuckTimeout: time.Minute})
 	for keys, level := r.NextReads(); len(keys) > 0; keys, level = r.NextReads() {
 		for _, key := range keys {
 			r.Succeeded(key, nil, level == ring.All)

@@ -10,8 +10,8 @@ import (
 )
 
 // queue is a list of entries that a round settles in order. It is stuck while its next entry cannot
-// be settled. Once that has lasted for Options.Patience, the round gives up on such entries, and
-// marks their partitions as unread.
+// be settled. Once that has lasted for Options.StuckTimeout, the round gives up on such entries,
+// and marks their partitions as unread.
 type queue struct {
 	entries     []Entry
 	since       stuckSince // as of the previous round

@@ -69,7 +69,7 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 	case !isKnown:
 		// A Learn makes the acceptor read the record, so the next check will know it. The acceptor
 		// rejects round 0, and nothing waits for the response.
-		lm.AskAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
+		lm.SendToAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
 
 	case p.version != version:
 		if w.pending == nil {

@@ -123,7 +123,7 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 
 		default:
 			delete(ma.awaited, a.acceptID)
-			if e.Hintable(a.to) && !e.DiskOf(e.Self).LacksRoom() {
+			if e.Hintable(a.to) && !e.DiskOf(e.Self).LacksSpace() {
 				hints.add(a.to.Number(), a.part, key)
 			}
 		}

@@ -89,9 +89,9 @@ func (lm *Mode) Tick() time.Duration {
 	return lm.nextAcceptorRecovery()
 }
 
-// Leads iterates over the leader state of this node's partitions, for tests. The second value
+// Leaders iterates over the leader state of this node's partitions, for tests. The second value
 // reports whether the leader is registered as an operation.
-func Leads(lm *Mode) iter.Seq2[*cas.Leader, bool] {
+func Leaders(lm *Mode) iter.Seq2[*cas.Leader, bool] {
 	return func(yield func(*cas.Leader, bool) bool) {
 		for _, l := range lm.leaderOps {
 			if l != nil && !yield(&l.leader, l.isRegistered) {

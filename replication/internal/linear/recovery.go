@@ -12,8 +12,8 @@ import (
 )
 
 // An acceptor must not vote until it has recovered every record that it may have accepted; see
-// cas.Cover. Recovery runs after a disk is lost or restored from a copy, and once for each
-// partition when a cluster gets its first linearizable bucket. It has these steps:
+// cas.AcceptorRecovery. Recovery runs after a disk is lost or restored from a copy, and once for
+// each partition when a cluster gets its first linearizable bucket. It has these steps:
 //
 //  1. Close a round: the other owners promise it to cas.Closed, so that no earlier leader can
 //     choose further records (begin, closed).
@@ -35,14 +35,14 @@ type acceptorRecoveryOp struct {
 	mode         *Mode
 	id           uint64
 	part         ring.Partition
-	epoch        uint64        // partition epoch at which the recovery began
-	cover        cas.Cover     // Round is 0 during the pause before another round is closed
-	highestRound uint64        // highest round that another owner has reported
-	gen          uint64        // highest purge generation of any source
-	isClean      bool          // every local record came from a voting acceptor, under gen
-	isEmpty      bool          // no stream has run since the records were dropped
-	unused       []ring.NodeID // owners that have closed the round with env.FlagUnused
-	sources      []ring.NodeID // sources whose records have yet to be fetched
+	epoch        uint64               // partition epoch at which the recovery began
+	cover        cas.AcceptorRecovery // Round is 0 during the pause before another round is closed
+	highestRound uint64               // highest round that another owner has reported
+	gen          uint64               // highest purge generation of any source
+	isClean      bool                 // every local record came from a voting acceptor, under gen
+	isEmpty      bool                 // no stream has run since the records were dropped
+	unused       []ring.NodeID        // owners that have closed the round with env.FlagUnused
+	sources      []ring.NodeID        // sources whose records have yet to be fetched
 	// hasSources is set once the sources are chosen. From then on, a Work or a stream is always in
 	// progress, and only its end may restart the recovery.
 	hasSources bool
@@ -135,7 +135,7 @@ func (o *acceptorRecoveryOp) begin(e *env.Env) {
 		o.isClean = false
 	}
 	round := max(o.highestRound, e.Replica.PromisedRound(o.part), 1)
-	o.cover = cas.Cover{Round: round}
+	o.cover = cas.AcceptorRecovery{Round: round}
 	o.unused = nil
 	o.requestClose(e)
 }

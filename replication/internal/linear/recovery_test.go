@@ -134,7 +134,7 @@ func TestFailingRecoveryRarelyDeposesTheLeader(t *testing.T) {
 	}
 	s.RunFor(time.Second)
 	s.ReplaceDisk(full)
-	full.Disk.LeaveRoom(0)
+	full.Disk.LimitFreeSpace(0)
 	s.RunFor(5 * time.Second)
 
 	closed := 0

@@ -125,7 +125,7 @@ func TestLeaderWithoutMajorityReleasesRequests(t *testing.T) {
 	}
 	s.RunFor(time.Minute)
 	kept := 0
-	for l := range linear.Leads(n.ShardOf("atomic/k").Linear) {
+	for l := range linear.Leaders(n.ShardOf("atomic/k").Linear) {
 		kept += len(l.Unsent())
 	}
 	if kept > 0 {
@@ -327,7 +327,7 @@ func TestRuleChangeEndsInFlightProposals(t *testing.T) {
 		_ = s.ChangeMembers(s.Nodes[0], ring.Change{Do: ring.Bucket, Bucket: "atomic", Rule: "siblings"})
 		s.RunFor(time.Minute)
 		for _, n := range s.Nodes {
-			for _, isOp := range n.Leads {
+			for _, isOp := range n.Leaders {
 				if isOp {
 					t.Errorf("%d: %s still has a busy partition leader", seed, n.ID)
 				}

@@ -72,14 +72,14 @@ func (l *leaderOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*c
 	e := l.mode.env
 	note := attempt.Note{Version: uint64(at), Base: stateOf(base)}
 	for _, q := range all {
-		if q.IsSent {
+		if q.IsProposed {
 			note.Writes += 1 + attempt.CountInvocations(q.Of.(*casOp).attempt.Invocations)
 		}
 	}
 
 	dst = note.AppendTo(dst)
 	for _, q := range all {
-		if !q.IsSent {
+		if !q.IsProposed {
 			continue
 		}
 

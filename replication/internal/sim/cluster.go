@@ -87,7 +87,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	s.Place = fixture.Placement(s.Setup.Nodes, s.Setup.Replicas, s.Setup.Zones)
 
 	if s.Setup.Bootstraps {
-		t := ring.Found(s.Place, ClusterID, "")
+		t := ring.Bootstrap(s.Place, ClusterID, "")
 		if s.Setup.CAS {
 			t.Buckets = "atomic=linearizable"
 			t.Level = ring.Linearizable

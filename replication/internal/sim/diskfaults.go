@@ -98,7 +98,7 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 		s.Counters["disks of limited size"]++
 		for _, n := range s.Nodes {
 			if d := n.Disk; n.Up && (n == one || kind == 1) {
-				d.LeaveRoom([]int64{0, 2000, simdisk.ReserveBytes/4 + 1000}[rng.IntN(3)])
+				d.LimitFreeSpace([]int64{0, 2000, simdisk.ReserveBytes/4 + 1000}[rng.IntN(3)])
 				s.Net.After(length, func() { d.Space.Limit = 0 })
 			}
 		}

@@ -19,7 +19,7 @@ type ScriptedCluster struct {
 // NewScriptedCluster returns a QuietCluster whose nodes have a topology, but no voters.
 func NewScriptedCluster(t testing.TB, nodes int, off env.Switches) *ScriptedCluster {
 	m := &ScriptedCluster{Cluster: QuietCluster(t, nodes, off)}
-	m.Topology = ring.Found(m.Place, ClusterID, "")
+	m.Topology = ring.Bootstrap(m.Place, ClusterID, "")
 	m.Known = m.Value()
 	for _, n := range m.Nodes {
 		n.Core.Env.Topology = m.Topology

@@ -180,10 +180,10 @@ func (n *Node) ShardOf(key string) *core.Shard {
 	return n.Core.Shards[env.ShardOf(ring.PartitionOf([]byte(key)))]
 }
 
-// Leads is linear.Leads for all shards.
-func (n *Node) Leads(yield func(*cas.Leader, bool) bool) {
+// Leaders is linear.Leaders for all shards.
+func (n *Node) Leaders(yield func(*cas.Leader, bool) bool) {
 	for _, s := range n.Core.Shards {
-		for l, isOp := range linear.Leads(s.Linear) {
+		for l, isOp := range linear.Leaders(s.Linear) {
 			if !yield(l, isOp) {
 				return
 			}

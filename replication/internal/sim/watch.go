@@ -45,7 +45,7 @@ type Watcher struct {
 // Watch starts a watcher of a bucket that keeps up with the changes.
 func (s *Cluster) Watch(bucket string) *Watcher {
 	w := &Watcher{sim: s, rng: rand.New(rand.NewPCG(s.seed, 6)), prefix: []byte(bucket + "/"),
-		options: feed.Options{Patience: time.Minute}, copy: map[string]wire.Answer{},
+		options: feed.Options{StuckTimeout: time.Minute}, copy: map[string]wire.Answer{},
 		history: map[string]*keyHistory{}, Resets: -ring.Partitions, currentSince: -1}
 	s.Net.After(0, w.next)
 	return w
@@ -74,7 +74,7 @@ func (s *Cluster) startWatcher() {
 	s.watcher = w
 	w.isErratic = w.rng.IntN(3) > 0
 	if w.rng.IntN(2) == 0 {
-		w.options.Patience = time.Second
+		w.options.StuckTimeout = time.Second
 	}
 
 	at := func() time.Duration { return time.Duration(w.rng.Int64N(int64(s.Setup.Length))) }

@@ -227,7 +227,7 @@ func (w *Watcher) CheckCopy() {
 func (w *Watcher) awaitCurrent() {
 	s := w.sim
 	for began := s.Net.Now(); s.Failure == "" && w.currentSince < began; {
-		if s.Net.Now() > began+w.options.Patience+90*time.Second {
+		if s.Net.Now() > began+w.options.StuckTimeout+90*time.Second {
 			s.Failf("F4: the watcher does not become current")
 		}
 		// A request that turns the feed off can take effect long after it was sent.

@@ -27,10 +27,10 @@ const (
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
 )
 
-// FoundAlone initializes an empty database for a standalone node that can later be converted to a
-// cluster. Versions that predate this layout refuse to open it. A database that already has keys or
-// an application ID is left unchanged.
-func FoundAlone(db *lsm.DB) error {
+// InitStandalone initializes an empty database for a standalone node that can later be converted to
+// a cluster. Versions that predate this layout refuse to open it. A database that already has keys
+// or an application ID is left unchanged.
+func InitStandalone(db *lsm.DB) error {
 	if db.ApplicationID() != 0 || !IsEmpty(db) {
 		return nil
 	}
@@ -152,10 +152,10 @@ func CheckUnowned(db *lsm.DB) error {
 	return &OwnedError{ring.NodeID(id)}
 }
 
-// ClaimAlone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
+// ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
 // again before closing or copying the database. If a user key equals the key that marks a cluster
 // member, older versions would misread the database, and ClaimAlone then locks them out.
-func ClaimAlone(db *lsm.DB) error {
+func ClaimStandalone(db *lsm.DB) error {
 	if err := CheckUnowned(db); err != nil {
 		return err
 	}

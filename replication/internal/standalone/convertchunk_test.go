@@ -43,7 +43,7 @@ func must(t *testing.T, err error) {
 func openChunkStore(t *testing.T, fs vfs.FS) (*lsm.DB, *Store) {
 	db, err := lsm.Open("data", lsm.Options{FS: fs, MemtableBytes: 64 << 10, CacheBytes: 64 << 10, ScrubPeriod: -1})
 	must(t, err)
-	must(t, FoundAlone(db))
+	must(t, InitStandalone(db))
 	return db, Open(db, Options{})
 }
 

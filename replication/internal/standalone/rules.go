@@ -227,7 +227,7 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 		return nil, err
 	}
 
-	t := ring.Found(place, 0, rules.String())
+	t := ring.Bootstrap(place, 0, rules.String())
 	t.Settings = s.Settings()
 	t.Level = ring.Features // With compares encodings, and that of a low level has no settings
 	return t, nil

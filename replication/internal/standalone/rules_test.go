@@ -17,7 +17,7 @@ func TestWriteAfterScanPreventsRuleChange(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := FoundAlone(db); err != nil {
+	if err := InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	s := Open(db, Options{})
@@ -62,7 +62,7 @@ func testWriteIsSynced(t *testing.T, key []byte, write func(s *Store) error) {
 		t.Fatal(err)
 	}
 	defer db.Close()
-	if err := FoundAlone(db); err != nil {
+	if err := InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	if err := write(Open(db, Options{})); err != nil {

@@ -148,7 +148,7 @@ func (x *transaction) check(to *writeBatch) error {
 			return err
 		}
 
-		r := cas.Request{Make: wire.Change{If: c.If, Have: c.Have, At: c.At}}
+		r := cas.Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At}}
 		if c.If == wire.IfRevision && !rec.Exists() {
 			r.Generation = to.absences.of(c.Key)
 		}

@@ -26,7 +26,7 @@ func openStore(t testing.TB) *Store {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { _ = db.Close() })
-	if err := FoundAlone(db); err != nil {
+	if err := InitStandalone(db); err != nil {
 		t.Fatal(err)
 	}
 	return Open(db, Options{Watch: new(stats.KeyWatch)})

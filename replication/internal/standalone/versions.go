@@ -267,7 +267,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	var m readMemory
 	defer m.release()
 
-	m.countWrite(r.Make.Value)
+	m.countWrite(r.Write.Value)
 	old, err := s.fetch(ctx, &m, key) // warms the cache before the lock is taken
 	if err != nil {
 		return err
@@ -312,7 +312,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 			values.Siblings = []version.Sibling{{Value: next.Value, Expires: next.Expires}}
 		}
 
-		to.isConditional = r.Make.If != wire.Always
+		to.isConditional = r.Write.If != wire.Always
 		to.write(key, &old, &values)
 		return nil
 	})

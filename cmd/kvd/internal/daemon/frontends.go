@@ -79,7 +79,7 @@ func (n *servedNode) store() frontend.Store {
 	if n.cluster != nil {
 		return frontend.InCluster(n.cluster)
 	}
-	return frontend.Alone(n.node)
+	return frontend.Standalone(n.node)
 }
 
 // auth returns how the front end that listens on addr identifies its clients.

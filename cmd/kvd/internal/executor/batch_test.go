@@ -30,7 +30,7 @@ type fixture struct {
 func withFixture(t *testing.T, test func(t *testing.T, f *fixture)) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		f := &fixture{Store: frontend.Alone(storetest.Node(t)), t: t}
+		f := &fixture{Store: frontend.Standalone(storetest.Node(t)), t: t}
 		defer f.Close()
 		f.runner = runner{snapshot: newSnapshot(f, false), isSupported: func() bool { return true },
 			log: slog.New(slog.DiscardHandler)}

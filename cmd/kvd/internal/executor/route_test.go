@@ -121,11 +121,11 @@ func TestOnlyIndependentCommandsAreConcurrent(t *testing.T) {
 func TestNativeTransactionChecksTheRuleAgain(t *testing.T) {
 	node := storetest.Node(t)
 	x := New(&frontend.Options{Node: node, Bucket: "app"})
-	storetest.SetRule(t, frontend.Alone(node), "app", "linearizable")
+	storetest.SetRule(t, frontend.Standalone(node), "app", "linearizable")
 	if !x.HasNativeTxns() {
 		t.Fatal("a linearizable bucket has no native transactions")
 	}
-	storetest.SetRule(t, frontend.Alone(node), "app", "lww")
+	storetest.SetRule(t, frontend.Standalone(node), "app", "lww")
 	do := func(frontend.Txn) error { return errors.New("the transaction has run") }
 	for _, o := range []frontend.TxnOptions{{}, {IsReadOnly: true, Atomicity: frontend.AtomicityNone}} {
 		if err := x.Transact(t.Context(), o, do); err != client.ErrNotLinearizable {

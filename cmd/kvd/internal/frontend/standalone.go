@@ -15,8 +15,8 @@ type standaloneStore struct {
 	node *replication.Node
 }
 
-// Alone returns the Store of a standalone node.
-func Alone(n *replication.Node) Store {
+// Standalone returns the Store of a standalone node.
+func Standalone(n *replication.Node) Store {
 	here := func(string) (client.Caller, error) { return nodeCaller{n}, nil }
 	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
 }

@@ -19,7 +19,7 @@ const secondBucket = "app"
 // standaloneIn returns the options for a front end of a standalone node, in the second bucket.
 func standaloneIn(t *testing.T, rule string) frontend.Options {
 	node := storetest.Node(t)
-	o := frontend.Options{Node: node, Store: frontend.Alone(node), Bucket: secondBucket}
+	o := frontend.Options{Node: node, Store: frontend.Standalone(node), Bucket: secondBucket}
 	t.Cleanup(func() { _ = o.Store.Close() })
 	storetest.SetRule(t, o.Store, secondBucket, rule)
 	return o

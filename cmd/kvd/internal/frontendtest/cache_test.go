@@ -82,7 +82,7 @@ func (r *cacheRig) attach(i int) {
 		db, err := lsm.Open("/db", lsm.Options{FS: r.disk, MemtableBytes: 1 << 20, CacheBytes: 1 << 20})
 		r.must(errors.Join(err, replication.FoundAlone(db)))
 		n.node = replication.NewNode(db, replication.NodeOptions{})
-		n.store = frontend.Alone(n.node)
+		n.store = frontend.Standalone(n.node)
 		n.frontEnds = startFrontEnds(r.t, frontend.Options{Store: n.store, Node: n.node})
 		closeNode = func() error { return errors.Join(n.close(), db.Close()) }
 	}

@@ -184,7 +184,8 @@ func newBench(t *testing.T, bucket string, isCluster bool) *bench {
 		p := startCluster(t, 1, 1, b.inject).process(0)
 		o.Store, o.Cluster = p.store, p.node
 	} else { // without Options.Node the front ends use this store as they use a cluster without transactions
-		o.Store = &faultyStore{frontend.Alone(storetest.Node(t)), func(c storeCall) *fault { return b.inject(0, c) }}
+		o.Store = &faultyStore{frontend.Standalone(storetest.Node(t)),
+			func(c storeCall) *fault { return b.inject(0, c) }}
 		t.Cleanup(func() { _ = o.Store.Close() })
 	}
 	b.attach(startFrontEnds(t, o))

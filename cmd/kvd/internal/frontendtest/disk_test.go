@@ -57,7 +57,7 @@ func (s *standalone) open() {
 		s.t.Fatal(err)
 	}
 	node := replication.NewNode(s.db, replication.NodeOptions{})
-	s.store = frontend.Alone(node)
+	s.store = frontend.Standalone(node)
 	if s.bucket != atomicBucket {
 		storetest.SetRule(s.t, s.store, s.bucket, "linearizable")
 	}

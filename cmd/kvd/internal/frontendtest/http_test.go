@@ -75,14 +75,14 @@ func TestETagOfAWriteCoversNoUnseenSibling(t *testing.T) {
 			check(t, c.process(i%5).frontEnds, key, []string{"ONE", "QUORUM", "ALL"}[i%3])
 		}
 	})
-	f := startFrontEnds(t, frontend.Options{Store: frontend.Alone(storetest.Node(t))})
+	f := startFrontEnds(t, frontend.Options{Store: frontend.Standalone(storetest.Node(t))})
 	defer f.close()
 	check(t, f, "/cart", "QUORUM")
 }
 
 func TestClientThatNeverReadsKeepsWritingAfterAConflict(t *testing.T) {
 	t.Parallel()
-	f := startFrontEnds(t, frontend.Options{Store: frontend.Alone(storetest.Node(t))})
+	f := startFrontEnds(t, frontend.Options{Store: frontend.Standalone(storetest.Node(t))})
 	defer f.close()
 	for size, writes := range map[int]int{10: 150, 100_000: 30, 1_000_000: 4} {
 		key, value := fmt.Sprint("/key", size), strings.Repeat("v", size)

@@ -39,7 +39,7 @@ func startLimited(t *testing.T, fs vfs.FS, o frontend.Options) limited {
 		t.Fatal(err)
 	}
 	o.Node = replication.NewNode(db, replication.NodeOptions{Memory: o.Memory})
-	o.Store = frontend.Alone(o.Node)
+	o.Store = frontend.Standalone(o.Node)
 	f := startFrontEnds(t, o)
 	t.Cleanup(func() {
 		if err := errors.Join(f.close(), o.Store.Close(), db.Close()); err != nil {

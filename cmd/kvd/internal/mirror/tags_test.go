@@ -442,7 +442,7 @@ func TestPartsOfADeletedCollectionAreNotCopiedAgain(t *testing.T) {
 		sweep := func(at *site, after time.Duration) int {
 			w.await()
 			node := at.node.Load()
-			sweeper := hashpages.Sweeper{Store: frontend.Alone(node), Node: node}
+			sweeper := hashpages.Sweeper{Store: frontend.Standalone(node), Node: node}
 			deleted, err := sweeper.Pass(w.t.Context(), time.Now().Add(after))
 			at.must(nil, err)
 			return deleted

@@ -66,7 +66,7 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
 	isTooLate := func(f finding) bool {
-		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.ForwardPatience)
+		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.MinForwardTimeout)
 		if e.Now.Since <= p.began+limit {
 			return false
 		}

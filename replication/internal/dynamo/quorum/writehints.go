@@ -102,6 +102,6 @@ func (p *putOp) finish(e *env.Env) {
 // disk that is short of space, the hints for an unreachable owner could take more space than the
 // deletions free. Anti-entropy delivers these tombstones instead, which are kept until it has.
 func (p *putOp) needsHint(e *env.Env, owner ring.NodeID) bool {
-	savesSpace := p.onlyDeletes && e.Replica.DiskState().LacksRoom() && !e.Reachable(owner)
+	savesSpace := p.onlyDeletes && e.Replica.DiskState().LacksSpace() && !e.Reachable(owner)
 	return e.Hintable(owner) && !savesSpace
 }

@@ -48,7 +48,7 @@ const (
 )
 
 // onlyDeletions reports whether a node is so short of disk space that it accepts only deletions.
-func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksRoom() }
+func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksSpace() }
 
 // isActive reports whether anti-entropy must skip a node. It also stops waiting for acknowledgments
 // that are lost or overdue.

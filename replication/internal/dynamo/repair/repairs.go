@@ -105,7 +105,7 @@ func (rp *Repairs) mayStartOrdinary() bool {
 func (rp *Repairs) isNeeded(at peerPartition) bool {
 	e := rp.env
 	_, differs := rp.catchUp.antiEntropy.differsSince[at] // a change of the owners clears it too
-	if e.DiskOf(e.Self).LacksRoom() && !rp.streams.supportsSelection(at.peer) {
+	if e.DiskOf(e.Self).LacksSpace() && !rp.streams.supportsSelection(at.peer) {
 		return false // an older release would send its values too
 	}
 	if !differs || !e.Reachable(at.peer) || e.Now.Since < rp.resumeAt {
@@ -127,7 +127,7 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 	if e.Replica.CanVote(at.part) { // an acceptor takes no repairs until it has recovered
 		t.Flags |= replica.WithRecords
 	}
-	if e.DiskOf(e.Self).LacksRoom() {
+	if e.DiskOf(e.Self).LacksSpace() {
 		t.Flags |= replica.OnlyDeletions
 		t.isNew = false
 	}

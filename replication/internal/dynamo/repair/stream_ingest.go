@@ -48,10 +48,10 @@ func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
 // can be ingested. Otherwise they would wait in vain, and then be written in one burst.
 func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
 	maxRate float64) bool {
-	if l.Enough <= 0 || now < q.retryAt {
+	if l.TargetBytes <= 0 || now < q.retryAt {
 		return false
 	}
-	return maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.Least)
+	return maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.MinBytes)
 }
 
 type queuedPage struct {
@@ -70,15 +70,15 @@ func (st *Streams) mayIngest() bool {
 // while the pages of the next are collected.
 func (st *Streams) ingestLimits() replica.IngestLimits {
 	l := st.env.Replica.IngestLimits(st.env.Now.Since < st.queue.busyUntil)
-	if maxBytes := st.env.Config.BackgroundBytes() / 2; l.Enough > maxBytes {
-		l.Enough = maxBytes
-		l.Least = min(l.Least, maxBytes/2)
+	if maxBytes := st.env.Config.BackgroundBytes() / 2; l.TargetBytes > maxBytes {
+		l.TargetBytes = maxBytes
+		l.MinBytes = min(l.MinBytes, maxBytes/2)
 	}
 	return l
 }
 
 func (st *Streams) isQueueFull() bool {
-	return st.queue.bytes > 0 && st.queue.bytes >= st.queue.limits.Enough
+	return st.queue.bytes > 0 && st.queue.bytes >= st.queue.limits.TargetBytes
 }
 
 // restartQueue sets the limits for the pages that are collected next.
@@ -132,7 +132,7 @@ func (st *Streams) tickIngest(hasMore bool) time.Duration {
 		return min(q.due, first.progress+maxGapWait)
 	}
 
-	minBytes := q.limits.Least // less is not worth an ingestion
+	minBytes := q.limits.MinBytes // less is not worth an ingestion
 	st.restartQueue()
 	if size >= minBytes && st.mayIngest() {
 		q.running = true

@@ -52,7 +52,7 @@ func TestOneWriteDoesNotKeepNodeBusy(t *testing.T) {
 func TestPagesAreNotQueuedIfTheyCannotBeIngested(t *testing.T) {
 	st := Streams{env: &env.Env{Now: env.Instant{Since: time.Minute}}}
 	q, now := &st.queue, st.env.Now.Since
-	limits := replica.IngestLimits{Least: 32, Enough: 64, Wait: 4 * time.Second}
+	limits := replica.IngestLimits{MinBytes: 32, TargetBytes: 64, Wait: 4 * time.Second}
 	for rate, want := range map[float64]bool{0: true, 7: false, 8: true} {
 		if q.isWorthFilling(now, limits, rate) != want {
 			t.Errorf("at a maximum rate of %v, isWorthFilling is %v", rate, !want)

@@ -199,7 +199,7 @@ func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 		size := p.streams.share()
 		// Ask for little if the request mainly compares the Merkle roots, or if this node will
 		// refuse the values for lack of space.
-		if !p.isActive || e.DiskOf(e.Self).LacksRoom() {
+		if !p.isActive || e.DiskOf(e.Self).LacksSpace() {
 			size = min(size, minPullBytes)
 		}
 		p.sendPull(e, 0,

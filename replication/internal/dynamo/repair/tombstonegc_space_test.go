@@ -27,7 +27,7 @@ func TestDeletingSmallValuesLeavesTheReserve(t *testing.T) {
 	}
 	s.RunFor(time.Second)
 	for _, n := range s.Nodes {
-		n.Disk.LeaveRoom(0)
+		n.Disk.LimitFreeSpace(0)
 	}
 	for i := 0; i < keys; i += 2 {
 		mustDelete(t, s, keyOf(i))

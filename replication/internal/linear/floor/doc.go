@@ -36,6 +36,6 @@
 //   - A scan of a majority waits until those floors are known to be chosen. A flush would otherwise
 //     skip keys that the next leader still has.
 //
-// TestFloorRules in package cas shows the failures that result from breaking the rules of the
-// leader.
+// The seeded bugs whose names begin with "floor" in cmd/kvprove/museum show the failures that
+// result from breaking the rules of the leader.
 package floor

@@ -78,8 +78,8 @@ func (s *Set) Of(scope Scope) uint64 {
 // Includes reports whether the set has a floor for the scope of f that is at least as high.
 func (s *Set) Includes(f Floor) bool { return s.Of(f.Scope) >= f.At }
 
-// HasRoomFor reports whether the floor of a scope can be raised.
-func (s *Set) HasRoomFor(scope Scope) bool {
+// CanRaise reports whether the floor of a scope can be raised.
+func (s *Set) CanRaise(scope Scope) bool {
 	return len(s.Floors) < MaxFloors || s.indexOf(scope) >= 0
 }
 

@@ -23,7 +23,7 @@ type nodeFault struct {
 
 var nodeFaults = []nodeFault{
 	{"full disk", func(_ *sim.Cluster, n *sim.Node) func() {
-		n.Disk.LeaveRoom(0)
+		n.Disk.LimitFreeSpace(0)
 		return func() { n.Disk.Space.Limit = 0 }
 	}},
 	{"disk without a reserve", func(s *sim.Cluster, n *sim.Node) func() {

@@ -39,7 +39,7 @@ func withStandby(t *testing.T) (s *sim.Cluster, dataNode, standby *sim.Node) {
 	t.Helper()
 	s = sim.ChangingCluster(t, 1, 1)
 	dataNode, standby = s.Nodes[0], s.AddSpare("n2")
-	first := ring.Found(s.Place, sim.ClusterID, "")
+	first := ring.Bootstrap(s.Place, sim.ClusterID, "")
 	first.Replicas = 3 // as in a cluster that was started with one node
 	dataNode.Crash()
 	s.Known, dataNode.Disk = topology.BootstrapValue(first), s.NewDisk()

@@ -88,7 +88,7 @@ func (r *recovery) loseDisk() int64 {
 func (r *recovery) interruptJoin() int64 {
 	n, size := r.AddSpare("n4"), r.Nodes[0].DataBytes()
 	n.Disk.IngestBytes = 256 << 10
-	n.Disk.LeaveRoom(simdisk.ReserveBytes + r.rng.Int64N(size/4))
+	n.Disk.LimitFreeSpace(simdisk.ReserveBytes + r.rng.Int64N(size/4))
 	if err := r.Join(n, r.Nodes[0]); err != nil {
 		r.t.Fatal(err)
 	}

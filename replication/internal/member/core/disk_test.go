@@ -24,7 +24,7 @@ import (
 // fillDisks makes the disks refuse new data, and waits until all nodes know.
 func fillDisks(s *sim.Cluster, nodes ...*sim.Node) {
 	for _, n := range nodes {
-		n.Disk.LeaveRoom(0)
+		n.Disk.LimitFreeSpace(0)
 	}
 	s.RunFor(2 * time.Second)
 }
@@ -55,7 +55,7 @@ func TestDeletingHalfMakesFullClusterWritable(t *testing.T) {
 		s := sim.AtomicCluster(t, 3+int(seed%3), 3)
 		anyNode := func() *sim.Node { return s.Nodes[rng.IntN(len(s.Nodes))] }
 		for _, n := range s.Nodes {
-			n.Disk.LeaveRoom(int64(300+rng.IntN(100)) << 10)
+			n.Disk.LimitFreeSpace(int64(300+rng.IntN(100)) << 10)
 		}
 		var keys, values []string
 		for i, refused := 0, 0; refused < 20; i++ {
@@ -111,7 +111,7 @@ func TestFullMemberReceivesMissedDeletes(t *testing.T) {
 		write("{t}z%d", 100)
 		full.Crash()
 		s.RunFor(20 * time.Second)
-		full.Disk.LeaveRoom(0)
+		full.Disk.LimitFreeSpace(0)
 		write("{t}a%d", 20<<10)
 		for i := range 30 {
 			if err := s.Delete(s.Nodes[1], fmt.Sprint("{t}z", i)); err != nil {
@@ -142,7 +142,7 @@ func TestRepairStopsBeforeClientWrites(t *testing.T) {
 	if _, err := s.Put(s.Nodes[0], "missed", "1", ring.Quorum, false); err != nil {
 		t.Fatal(err)
 	}
-	low.Disk.LeaveRoom(simdisk.ReserveBytes / 8)
+	low.Disk.LimitFreeSpace(simdisk.ReserveBytes / 8)
 	low.Start()
 	s.RunFor(20 * time.Second)
 	if _, err := s.Put(s.Nodes[0], "new", "2", ring.All, true); err != nil || low.Has("missed") {
@@ -308,7 +308,7 @@ func TestPlanThatDoesNotFitIsRefused(t *testing.T) {
 		{Do: ring.Replicas, Replicas: 4}, {Do: ring.Set, Node: "n3", Weight: 100}}
 	for _, room := range []int64{0, 2e6, 20e6} { // a disk without a size is like an older member
 		if room > 0 {
-			s.Nodes[2].Disk.LeaveRoom(room + simdisk.ReserveBytes/4)
+			s.Nodes[2].Disk.LimitFreeSpace(room + simdisk.ReserveBytes/4)
 		}
 		for _, change := range changes {
 			err := plan(change, room != 2e6)

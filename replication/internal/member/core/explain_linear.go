@@ -22,7 +22,7 @@ func (ex *explainOp) askRound(e *env.Env) {
 	m := cas.Message{Kind: cas.Confirm, ID: ex.id} // round 0 is rejected with the promised round
 	for _, id := range e.Place.Writers(ex.part) {
 		if id == e.Self {
-			ex.shard.Linear.AskAcceptor(id, ex.part, m)
+			ex.shard.Linear.SendToAcceptor(id, ex.part, m)
 			continue
 		}
 		e.Send(id, env.ClassRequest, &env.Message{Kind: env.MsgPaxos, Part: ex.part,

@@ -257,14 +257,14 @@ func TestRelayStopsIfTooFewDisksHaveRoom(t *testing.T) {
 	last.Degrade(sim.Slowness{Reads: 5 * time.Millisecond}) // so that the relay prefers the others
 	s.PutAll(t, relay, 100, ring.Quorum)
 	for _, n := range []*sim.Node{owners[0], owners[1], relay} {
-		n.Disk.LeaveRoom(0)
+		n.Disk.LimitFreeSpace(0)
 	}
 	for _, c := range []struct {
 		fill  *sim.Node
 		level ring.Level
 		want  error
 	}{{relay, ring.Quorum, nil}, {others[1], ring.Quorum, lsm.ErrDiskFull}, {relay, ring.One, nil}} {
-		c.fill.Disk.LeaveRoom(0)
+		c.fill.Disk.LimitFreeSpace(0)
 		s.RunFor(2 * env.DiskReportInterval)
 		if _, err := s.Put(relay, "k", "v", c.level, false); !errors.Is(err, c.want) {
 			t.Errorf("at %v: got %v, want %v", c.level, err, c.want)
@@ -278,7 +278,7 @@ func TestRelayCountsNoDeadMemberAsHavingRoom(t *testing.T) {
 	owners[2].Degrade(sim.Slowness{Reads: 5 * time.Millisecond})
 	s.PutAll(t, others[0], 100, ring.Quorum)
 	for _, n := range []*sim.Node{owners[0], owners[1], others[0]} {
-		n.Disk.LeaveRoom(0)
+		n.Disk.LimitFreeSpace(0)
 	}
 	others[1].Crash()
 	s.RunFor(30 * time.Second)
@@ -302,7 +302,7 @@ func TestRelayStopsForBatchWithAnyPut(t *testing.T) {
 		owners[2].Degrade(sim.Slowness{Reads: 5 * time.Millisecond}) // so that the relay prefers the others
 		s.PutAll(t, others[0], 100, ring.Quorum)
 		for _, n := range []*sim.Node{owners[0], owners[1], others[0], others[1]} {
-			n.Disk.LeaveRoom(0)
+			n.Disk.LimitFreeSpace(0)
 		}
 		s.RunFor(2 * env.DiskReportInterval)
 		batch := wire.Op{Kind: wire.KindBatch, Level: ring.Quorum, Durability: lsm.Sync,

@@ -116,7 +116,7 @@ func (c *Core) Health() NodeHealth {
 		VoteLost: c.hasLostVote(), DiskIsCopy: c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk,
 			c.Env.StartedEmpty),
 		LostPartitions: c.Topology.Incarnation.LostPartitions,
-		LowDiskSpace:   c.Env.Replica.DiskState().LacksRoom(),
+		LowDiskSpace:   c.Env.Replica.DiskState().LacksSpace(),
 		Tombstones:     c.Repair.TombstoneGC.Report(),
 		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
 

@@ -44,8 +44,8 @@ var outages = map[string]outage{
 		}
 	},
 	"full disk": func(_ *sim.Cluster, n *sim.Node) func() {
-		n.Disk.LeaveRoom(0)
-		return func() { n.Disk.LeaveRoom(1 << 30) }
+		n.Disk.LimitFreeSpace(0)
+		return func() { n.Disk.LimitFreeSpace(1 << 30) }
 	},
 }
 

@@ -251,7 +251,7 @@ func TestDifferentVerdictsDelayNoRequest(t *testing.T) {
 func TestSlowNodeForwardsNoWritesToAFullDisk(t *testing.T) {
 	s := sim.AtomicCluster(t, 3, 3)
 	n := s.Nodes[0]
-	s.Nodes[1].Disk.LeaveRoom(0)
+	s.Nodes[1].Disk.LimitFreeSpace(0)
 	s.RunFor(2 * env.DiskReportInterval)
 	n.Do(func(c *sim.Core) { env.DeclareSlow(c.Env, n.ID) })
 	for i := range 20 {

@@ -69,7 +69,7 @@ func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 	missing, _ := op.Level.Need(len(e.Place.Owners(part))) // an owner rejects an invalid level
 	for _, m := range e.Place.Members {
 		disk := e.DiskOf(m.ID)
-		hasRoom := !op.Strict && !disk.LacksRoom() // as a fallback replica
+		hasRoom := !op.Strict && !disk.LacksSpace() // as a fallback replica
 		if e.Place.Owns(m.ID, part) {
 			hasRoom = disk != replica.DiskFull
 		}

@@ -8,9 +8,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// ForwardPatience is the minimum timeout of a forwarded write. It begins at the latest time at
+// MinForwardTimeout is the minimum timeout of a forwarded write. It begins at the latest time at
 // which the write can arrive; see Transit.
-const ForwardPatience = time.Second
+const MinForwardTimeout = time.Second
 
 // forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
 // to the rebalance coordinator.
@@ -62,7 +62,7 @@ func (f *forwardOp) Wake(e *Env) {
 
 	// A write must not be given up while it may still begin; see forwardtiming.go.
 	isLost := e.IsResponseLost(f.to, f.transit.Sent) &&
-		(f.doubt == nil || f.transit.IsOver(e.Now.Since-ForwardPatience))
+		(f.doubt == nil || f.transit.IsOver(e.Now.Since-MinForwardTimeout))
 	if e.Now.Since < f.deadline && !isLost {
 		f.wakeLater(e)
 		return

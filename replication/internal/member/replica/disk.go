@@ -41,11 +41,11 @@ const (
 	DiskStalled DiskState = 4 // the disk does not complete operations
 )
 
-// LacksRoom reports whether the node refuses the values that repair sends.
-func (s DiskState) LacksRoom() bool { return s == DiskLow || s == DiskFull }
+// LacksSpace reports whether the node refuses the values that repair sends.
+func (s DiskState) LacksSpace() bool { return s == DiskLow || s == DiskFull }
 
-// RoomForRepair returns how many bytes repair and streams may add, or -1 if that is unknown.
-func RoomForRepair(d lsm.DiskMetrics) int64 {
+// SpaceForRepair returns how many bytes repair and streams may add, or -1 if that is unknown.
+func SpaceForRepair(d lsm.DiskMetrics) int64 {
 	if d.AvailableBytes < 0 {
 		return -1
 	}
@@ -53,7 +53,7 @@ func RoomForRepair(d lsm.DiskMetrics) int64 {
 }
 
 func diskStateOf(d lsm.DiskMetrics) DiskState {
-	switch repairBytes := RoomForRepair(d); {
+	switch repairBytes := SpaceForRepair(d); {
 	case d.Stalled > 0:
 		return DiskStalled
 	case d.IsFull:
@@ -90,7 +90,7 @@ var errLowSpace = fmt.Errorf("%w: the remaining space is kept for the writes of 
 
 // checkRoomForRepair returns an error if background work must not add values.
 func (st *objectStore) checkRoomForRepair() error {
-	if RoomForRepair(st.disk()) == 0 {
+	if SpaceForRepair(st.disk()) == 0 {
 		return errLowSpace
 	}
 	return nil

@@ -239,7 +239,7 @@ func TestIngestionMergesLiveWrites(t *testing.T) {
 // Beside other writes, small ingestions would rewrite the base level again and again.
 func TestIngestionsGrowBesideOtherWrites(t *testing.T) {
 	s := newMoveStory(t, 1)
-	if idle, busy := s.r.IngestLimits(false), s.r.IngestLimits(true); idle.Enough > busy.Least {
+	if idle, busy := s.r.IngestLimits(false), s.r.IngestLimits(true); idle.TargetBytes > busy.MinBytes {
 		t.Errorf("limits %+v without other writes, and %+v with them", idle, busy)
 	}
 	live, all := s.r.LiveWrites(), s.r.ObjectsWritten()

@@ -24,7 +24,7 @@ func IsPromotionRecord(key []byte) bool {
 // on the free space holds across restarts. It is below that of MayRewrite, because the mirror's own
 // writes may have reached that one.
 func (r *PromotionReserve) Take(d lsm.DiskMetrics, b *lsm.Batch) bool {
-	if RoomForRepair(d) != 0 || d.FreeBytes < d.ReserveBytes/8 || b.Bytes() > promotionBytes {
+	if SpaceForRepair(d) != 0 || d.FreeBytes < d.ReserveBytes/8 || b.Bytes() > promotionBytes {
 		return false
 	}
 	return r.requested.Add(int64(b.Bytes())) <= promotionBytes

@@ -122,9 +122,9 @@ type Ingester interface {
 
 // IngestLimits bound the data that is collected for one ingestion.
 type IngestLimits struct {
-	Least  int           // bytes below which Apply is cheaper
-	Enough int           // bytes beyond which a larger ingestion gains little; 0: cannot ingest
-	Wait   time.Duration // maximum time to collect them
+	MinBytes    int           // bytes below which Apply is cheaper
+	TargetBytes int           // bytes beyond which more gains little; 0: cannot ingest
+	Wait        time.Duration // maximum time to collect them
 }
 
 // TableWriter writes pairs in ascending key order; see lsm.IngestWriter.
@@ -149,9 +149,9 @@ func (s engineIngester) Ingest(build func(TableWriter) error,
 // triggers a compaction of the whole base level.
 func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
 	if isBusy {
-		return IngestLimits{Least: 32 << 20, Enough: 128 << 20, Wait: 8 * time.Second}
+		return IngestLimits{MinBytes: 32 << 20, TargetBytes: 128 << 20, Wait: 8 * time.Second}
 	}
-	return IngestLimits{Least: 2 << 20, Enough: 16 << 20, Wait: time.Second}
+	return IngestLimits{MinBytes: 2 << 20, TargetBytes: 16 << 20, Wait: time.Second}
 }
 
 // ingester returns the store as an Ingester, or nil if streams must use ordinary writes. That is so

@@ -27,7 +27,7 @@ func TestRefusedPageKeepsTheStoredTree(t *testing.T) {
 	target.RestoreTrees(&start)
 	target.Do(&replica.Work{Kind: replica.WorkHashObjects, Part: part, Limit: replica.FirstHashes}) // stores the tree
 
-	disk.LeaveRoom(1000) // only for clients
+	disk.LimitFreeSpace(1000) // only for clients
 	take := &replica.Work{Kind: replica.WorkMergePage, Part: part,
 		Entries: []replica.Entry{{Part: part, Key: key, Object: write.Result.Encoded}}}
 	if target.Do(take); !errors.Is(take.Result.Err, lsm.ErrDiskFull) {

@@ -19,7 +19,7 @@ const (
 	OnlyDeletions StreamFlags = 1 << 2 // the receiver has no room for values
 	OnlyLeaves    StreamFlags = 1 << 3 // respond with Merkle leaves instead of objects
 	// ForRepair marks a stream between two owners. Its records are applied with
-	// cas.AcceptorState.Copy, and those of any other stream with cas.AcceptorState.Cover.
+	// cas.AcceptorState.Copy, and those of any other stream with cas.AcceptorState.MergeFrom.
 	ForRepair StreamFlags = 1 << 4
 	// Urgent marks a stream for which clients wait, because too few acceptors vote. It is not
 	// throttled, and its sender need not vote.

@@ -182,5 +182,5 @@ func (tm *Manager) bootstrapValueStored(w *replica.Work) {
 func BootstrapValue(t *ring.Topology) register.Value {
 	voters := ring.WantedVoters(t, nil, func(ring.NodeID) bool { return true },
 		func(ring.NodeID) bool { return false })
-	return register.Founding(voters, t.AppendTo(nil))
+	return register.BootstrapValue(voters, t.AppendTo(nil))
 }

@@ -61,7 +61,7 @@ func (dr *diskReporter) tick() {
 	}
 
 	dr.nextCheck = e.Now.Since + diskCheckInterval
-	free := replica.RoomForRepair(e.Replica.CheckDisk())
+	free := replica.SpaceForRepair(e.Replica.CheckDisk())
 	current := diskReport{e.Replica.DiskState(), max(free, 0)}
 	isDue := e.Now.Since >= dr.nextReport && (current.isImpaired() || current.hasDriftedFrom(*sent))
 	if current.state == sent.state && !isDue {

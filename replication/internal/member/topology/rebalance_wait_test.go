@@ -49,7 +49,7 @@ func TestJoinFinishesWithSlowVoters(t *testing.T) {
 func TestJoinWithoutProgressNamesItsCause(t *testing.T) {
 	testform.Slow(t)
 	for want, inject := range map[string]func(s *sim.Cluster, n *sim.Node){
-		"n4 has too little disk space": func(_ *sim.Cluster, n *sim.Node) { n.Disk.LeaveRoom(0) },
+		"n4 has too little disk space": func(_ *sim.Cluster, n *sim.Node) { n.Disk.LimitFreeSpace(0) },
 		"the disk of n4 is stalled":    func(_ *sim.Cluster, n *sim.Node) { n.Hang() },
 		"n4 cannot reach n3": func(s *sim.Cluster, n *sim.Node) {
 			s.Net.Cut("n4", "n3")

@@ -210,13 +210,13 @@ func appendBatch(to, from *lsm.Batch) {
 
 // IngestLimits are small enough for the few keys of a simulation, and differ between disks.
 func (d *Disk) IngestLimits(isBusy bool) replica.IngestLimits {
-	l := replica.IngestLimits{Least: int(d.Number%3) * 40, Enough: 100 << (d.Number % 4),
+	l := replica.IngestLimits{MinBytes: int(d.Number%3) * 40, TargetBytes: 100 << (d.Number % 4),
 		Wait: time.Second}
 	if d.IngestBytes > 0 {
-		l.Least = d.IngestBytes / 8
-		l.Enough = d.IngestBytes
+		l.MinBytes = d.IngestBytes / 8
+		l.TargetBytes = d.IngestBytes
 	} else if isBusy {
-		l.Enough *= 2
+		l.TargetBytes *= 2
 	}
 	return l
 }

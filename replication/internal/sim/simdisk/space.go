@@ -34,8 +34,8 @@ func (d *Disk) usedBytes() (n int64) {
 	return n
 }
 
-// LeaveRoom limits the disk so that it accepts this much more new data.
-func (d *Disk) LeaveRoom(bytes int64) {
+// LimitFreeSpace limits the disk so that it accepts this much more new data.
+func (d *Disk) LimitFreeSpace(bytes int64) {
 	d.Space.Limit = d.usedBytes() + bytes
 	d.Space.isFull = false
 }

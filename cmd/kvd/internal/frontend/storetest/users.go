@@ -203,7 +203,7 @@ var discard = slog.New(slog.DiscardHandler)
 var stores = map[string]func(t testing.TB) frontend.Options{
 	"standalone": func(t testing.TB) frontend.Options {
 		node := Node(t)
-		store := closeAtEnd(t, frontend.Alone(node))
+		store := closeAtEnd(t, frontend.Standalone(node))
 		return frontend.Options{Store: store, Node: node, Logger: discard}
 	},
 	"cluster": func(t testing.TB) frontend.Options {
