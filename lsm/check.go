@@ -82,6 +82,10 @@ func (db *DB) checkFiles(v *version) error {
 		return err
 	}
 
+	for _, num := range db.tiering.linked.numbers() {
+		audit.tables[num] = true
+	}
+
 	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
 	var needed, taken []uint64
 	var resume func()

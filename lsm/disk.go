@@ -277,6 +277,7 @@ func (d *diskManager) loop() {
 	flushed := time.Time{}
 	probed := time.Now()
 	for s := d.State(); d.await(s); {
+		d.db.tiering.removeLinkedFiles(false)
 		s = d.Measure()
 		d.sleep.end()
 		d.db.observeRejections()

@@ -40,7 +40,8 @@ func (d *diskManager) sleepIfIdle() bool {
 
 	d.sleep.seq = seq
 	isMonitored := db.opts.RejectWhenStalled || db.opts.OnEvent != nil
-	if isBusy || d.State().IsLow || db.failure.Load() != nil || isMonitored {
+	watchesLinks := db.tiering.linked.bytes.Load() > 0
+	if isBusy || d.State().IsLow || db.failure.Load() != nil || isMonitored || watchesLinks {
 		return true
 	}
 

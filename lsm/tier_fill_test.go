@@ -231,3 +231,22 @@ func TestCostTableOfMovesBesideOverwrites(t *testing.T) {
 			costs.Counts{"uploaded": v.uploaded() - before})
 	})
 }
+
+// Each new checkpoint shared all SSTables again, so none ever moved, and the disk filled.
+func TestRotatingCheckpointsDoNotStopTheTier(t *testing.T) {
+	withSharedVolume(t, 0.5, func(v *sharedVolume) {
+		const excess = sharedBytes / 4
+		deleteFirst := retainers["a checkpoint"](v)
+		v.fillTo(sharedCapacity/2 + excess)
+		time.Sleep(3 * maxCheckInterval)
+		check(v.t, v.checkFiles(v.state.Load().version)) // Check would fill the cache of the tier
+
+		check(v.t, v.Checkpoint("second"))
+		deleteFirst()
+		time.Sleep(5 * time.Second)
+		if over := v.disk.UsedBytes() - sharedCapacity/2; over > excess/10 || v.uploaded() > 0.4 {
+			v.t.Errorf("the volume is %d bytes above the threshold, and %.2f has moved", over, v.uploaded())
+		}
+		check(v.t, v.Check())
+	})
+}

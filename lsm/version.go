@@ -28,6 +28,7 @@ type table struct {
 
 	db            *DB
 	sawCorruption atomic.Bool // a read has found corruption since Open
+	hasMovedOut   atomic.Bool // a remote SSTable has replaced this local one
 
 	samples atomic.Int64 // of recent reads; see indexBalancer
 
