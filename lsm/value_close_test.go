@@ -320,3 +320,23 @@ func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
 		}
 	})
 }
+
+// A range between two keys counted half a block of their large values as garbage.
+func TestFlushCountsOnlyTheValuesInAShortRange(t *testing.T) {
+	withBriefRuns(t, func(b *briefRuns) {
+		for _, name := range []string{"\xf0a", "\xf0c", "\xf0e"} {
+			b.must(b.Put([]byte(name), make([]byte, separatedBytes), NoSync))
+		}
+		b.must(b.Flush())
+		b.reopen()
+
+		for values, bounds := range [][2]string{{"\xf0b", "\xf0c"}, {"\xf0c", "\xf0d"}} {
+			b.must(b.DeleteRange([]byte(bounds[0]), []byte(bounds[1]), NoSync))
+			b.must(b.Flush())
+			if got := b.valueGarbage.obsoleted.Load(); got != uint64(values*separatedBytes) {
+				t.Errorf("after deleting %q, %d bytes are obsolete, want %d", bounds, got, values*separatedBytes)
+			}
+		}
+		b.must(b.DeleteRange([]byte("\xf0a"), []byte("\xf0f"), NoSync)) // the model lacks these keys
+	})
+}

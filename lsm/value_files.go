@@ -198,8 +198,45 @@ func (s *readState) deletedValueBytes(after sstable.Seq) (bytes uint64) {
 	return bytes
 }
 
-// valueBytesIn estimates the size of the separated values of the keys in [lower, upper).
+// valueBytesIn estimates the size of the separated values of the keys in [lower, upper). It uses
+// only the indexes that are in memory.
 func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
+	v.eachOverlapping(lower, upper, func(level, i int) {
+		m := v.tables[level][i].meta
+		share := min(float64(v.between(level, i, lower, upper))/float64(m.Bytes), 1)
+		bytes += uint64(share * float64(m.ReferencedBytes))
+	})
+	return bytes
+}
+
+// maxRangeEntries limits the entries of one SSTable that readValueBytesIn reads.
+const maxRangeEntries = 256
+
+// readValueBytesIn is like valueBytesIn for a short range, but reads the entries. As in
+// separatedCount.isWorthALookup, it skips the SSTables that refer to little. It ignores errors.
+func (v *version) readValueBytesIn(lower, upper []byte) (bytes uint64) {
+	v.eachOverlapping(lower, upper, func(level, i int) {
+		t := v.tables[level][i]
+		if t.remote != nil || t.meta.ReferencedBytes < t.meta.Bytes {
+			return
+		}
+
+		it := t.reader.Load().NewIter(sstable.IterOptions{Lower: lower, Upper: upper})
+		defer it.Close()
+		for n, ok := 0, it.SeekGE(lower); ok && n < maxRangeEntries; n, ok = n+1, it.Next() {
+			if upper != nil && string(it.Key().User) >= string(upper) {
+				break // the iterator goes on to the end of its block
+			}
+			if it.Key().Kind() == sstable.KindReference {
+				bytes += uint64(sstable.ReferencedBytes(it.Value()))
+			}
+		}
+	})
+	return bytes
+}
+
+// eachOverlapping visits the SSTables of the tree that overlap [lower, upper).
+func (v *version) eachOverlapping(lower, upper []byte, visit func(level, i int)) {
 	for level, tables := range v.tree() {
 		i := 0
 		if level > 0 {
@@ -207,19 +244,11 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 		}
 
 		for ; i < len(tables) && (level == 0 || tables[i].overlaps(lower, upper)); i++ {
-			t := tables[i]
-			m := tables[i].meta
-			if !t.overlaps(lower, upper) {
-				continue
+			if tables[i].overlaps(lower, upper) {
+				visit(level, i)
 			}
-			// An index cannot locate a range within a block, which may refer to large values.
-			covered := max(v.between(level, i, lower, upper), uint64(t.db.opts.BlockBytes)/2)
-			share := min(float64(covered)/float64(m.Bytes), 1)
-			bytes += uint64(share * float64(m.ReferencedBytes))
 		}
 	}
-
-	return bytes
 }
 
 // separatedBytes returns the size of the newest value of user if that is separated, and otherwise
