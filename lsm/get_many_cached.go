@@ -47,6 +47,8 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 		case t == nil:
 			g.noteAbsent(from + i)
 			resolved++
+		case t.meta.Expiry.First != 0 || t.meta.ReferencedBytes > 0:
+			return resolved // its entries may not be ordinary puts, so probes would be in vain
 		case t.remote == nil:
 			t.noteRead()
 			probes[i] = t.reader.Load().Probe(key)
