@@ -52,17 +52,24 @@ func TestOutdatedListRejoinsWhenAMemberCalls(t *testing.T) {
 	}
 }
 
-// The second node found the cluster at the first, and then waited for voters such as itself.
-func TestLostVotersRejoinOneAfterTheOther(t *testing.T) {
+// Two of three members had lost their disks. They rejoined without a vote, and the cluster served
+// the outdated values of the third, although no operator had accepted a loss.
+func TestLostMajorityOfVotersDoesNotRejoinByItself(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
-	p, _ := outgrownList(t)
-	p.wipe(0)
-	p.wipe(1)
+	p := newPodSet(t, 3)
+	for i, pod := range p.bootstrap()[1:] {
+		pod.stop()
+		p.wipe(i + 1)
+	}
 
-	for i := range 2 {
-		s := p.opened(p.start(i))
-		p.await("the rejoin", func() bool { return len(s.Status().Cluster.Members) == 5 })
+	for _, pod := range []*testPod{p.start(1), p.start(2)} {
+		p.await("an attempt to join", func() bool { return pod.hasLogged("kvd node recover") })
+		select {
+		case <-pod.opened:
+			t.Errorf("the node has rejoined, or has failed with %v", pod.err)
+		case <-time.After(requestTimeout):
+		}
 	}
 }
 
