@@ -15,10 +15,11 @@ import (
 // repeats the reads that may be out of order.
 
 const (
-	// minSharedReads is the fewest steps for which concurrent reads save round trips.
-	minSharedReads = 4
+	// minSharedReads is the fewest steps that run concurrently. The comparison reads each key once
+	// more, which is worth its CPU time only if it saves several round trips.
+	minSharedReads = 8
 	// maxComparedBytes limits the values, because reading a revision also transfers the value.
-	maxComparedBytes = 1 << 20
+	maxComparedBytes = 256 << 10
 )
 
 // revisions has the revision of each key at some earlier time.
