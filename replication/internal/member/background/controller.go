@@ -7,6 +7,16 @@ import (
 	"kvd/replication/internal/member/stats"
 )
 
+// The controller is a feedback loop that decides how much CPU time background work may take. Once
+// per interval it compares the p99 latency of requests beside background work with the baseline,
+// which is their p99 in quiet intervals. An interval is quiet if hardly any background work ran,
+// and the controller pauses the work regularly to obtain such intervals. It lowers the total CPU
+// share if the latency has risen too far, and raises it otherwise. It then divides that share among
+// the classes, some of which have a guaranteed minimum.
+//
+// Partition transfers also have a minimum rate in bytes per second. The bytes by which they lag
+// behind it are the deficit, and their guaranteed share grows until they have made it up.
+
 // Class is a kind of background work. Each class has its own queue and its own CPU share, so that a
 // backlog in one does not delay the others.
 type Class int
@@ -27,7 +37,7 @@ const (
 // disk time of its work.
 const (
 	minShare     = 0.1  // of all classes together, whatever the latency
-	initialShare = 0.4  // at the start of a job
+	initialShare = 0.4  // when work begins after a quiet period; see jobEndsAfter
 	maxFraction  = 0.75 // of the processors, while there are requests
 	reclaimShare = 0.2  // upper bound for Reclaim
 	repairShare  = 0.1  // lower bound for Repair, and for Handoff
@@ -53,10 +63,12 @@ const (
 	allowedSlack  = 5 * time.Millisecond
 	aimFraction   = 0.6
 
-	maxDecrease = 0.7 // per decision
+	// One decision multiplies the share by a factor between maxDecrease and maxIncrease.
+	maxDecrease = 0.7
 	maxIncrease = 1.2 // smaller, because the compactions that work causes come later
-	// bulkIncrease applies beside work that can use up the quota of a volume. Latency gives no
-	// warning of that, and an excess of 5% already stalls the volume for 5 ms in every 100.
+	// bulkIncrease replaces maxIncrease while Bulk or Scan is active and Transfer is not. Such work
+	// can use up the I/O quota of a disk volume. Latency gives no warning of that, and exceeding
+	// the quota by 5% already stalls the volume for 5 ms in every 100 ms.
 	bulkIncrease = 1.05
 
 	minRequests      = 20  // needed for a baseline
@@ -71,11 +83,12 @@ const (
 	// rate is capped, so that a node is idle about two seconds after its last request.
 	idleRate       = 3
 	maxRequestRate = 8 * idleRate
-	rateMemory     = time.Second
+	rateMemory     = time.Second // the time constant of the moving average
 
-	// rateMargin keeps the average transfer rate above the minimum, although a deficit is made up
-	// only afterwards. That is planned to take catchUpSeconds. The deficit is bounded by
-	// maxDeficitSeconds at the minimum rate.
+	// A deficit is made up only after it has arisen. Transfers therefore aim at rateMargin times
+	// the minimum rate, which keeps their average above the minimum. Their share is chosen to make
+	// up a deficit in catchUpSeconds. The deficit is capped at the bytes of maxDeficitSeconds at
+	// the minimum rate.
 	rateMargin        = 1.15
 	catchUpSeconds    = 2
 	maxDeficitSeconds = 6
@@ -101,12 +114,6 @@ type limits struct {
 	guaranteed [classes]float64 // the part of share that also holds when the CPU is saturated
 }
 
-// The controller is a feedback loop. Once per interval it compares the p99 latency of requests
-// beside background work with the baseline, which is their p99 in quiet intervals. An interval is
-// quiet if hardly any background work ran, and the controller pauses the work regularly to obtain
-// such intervals. It lowers the total CPU share if the latency has risen too far, and raises it
-// otherwise. It then divides that share among the classes, some of which have a guaranteed minimum.
-
 // controller is the state from which limits are derived. The zero value is that of an idle node.
 type controller struct {
 	requestRate float64 // per second
@@ -117,8 +124,8 @@ type controller struct {
 	deficit     float64       // bytes by which transfers lag behind the minimum rate
 	cost        float64       // CPU seconds per transferred byte
 
-	quiet [baselineIntervals]stats.RequestTimes // latest first
-	busy  stats.RequestTimes                    // since the share was last adjusted
+	quiet [baselineIntervals]stats.RequestTimes // of the quiet intervals, latest first
+	busy  stats.RequestTimes                    // beside work, since the last adjustment
 }
 
 // next returns the state after a sample and the limits for the following interval. It is a pure
@@ -149,11 +156,13 @@ func (c controller) next(s *sample) (controller, limits) {
 		c.quietFor = 0
 	}
 
+	// The node was idle, or the work has ended. The next work begins with the initial share.
 	if c.share == 0 || c.quietFor >= jobEndsAfter {
 		c.share = initialShare
 		c.busy = stats.RequestTimes{}
 	}
 
+	// An idle node has no requests to protect, so its work is not limited.
 	if c.requestRate < idleRate {
 		c.share = 0
 		c.deficit = 0
@@ -212,7 +221,8 @@ func (c *controller) followLatency(used float64) (hasBaseline bool) {
 		change = min(change, bulkIncrease)
 	}
 
-	// An unused share does not grow. Otherwise it would take long to reduce it to any effect.
+	// The share grows to at most twice what the work has used. A share far above that would take
+	// many decisions to shrink to where it has any effect.
 	c.share = min(c.share*change, max(c.share, 2*used))
 	c.busy = stats.RequestTimes{}
 	return true
@@ -225,7 +235,8 @@ func shareChange(baseline, busy float64) float64 {
 	return min(max(math.Sqrt(aim/busy), maxDecrease), maxIncrease)
 }
 
-// baseline returns the latencies of the latest quiet intervals that have enough requests together.
+// baseline returns the combined latencies of the latest quiet intervals. It adds intervals until it
+// has the number of requests given by the argument, or until none is left.
 func (c *controller) baseline(enough uint64) (t stats.RequestTimes) {
 	for i := 0; i < len(c.quiet) && count(&t) < enough; i++ {
 		add(&t, &c.quiet[i])
@@ -266,6 +277,7 @@ func (c *controller) divide(minRate, maxShare float64) limits {
 	return l
 }
 
+// count returns the number of requests in a histogram.
 func count(t *stats.RequestTimes) (n uint64) {
 	for _, requests := range t {
 		n += requests

@@ -29,11 +29,13 @@ func openPipe() *pipe {
 	return p
 }
 
-// roundTrip writes a byte, and reads it only once the runtime has reported it. It returns false if
-// that fails.
+// roundTrip writes a byte, and reads it only once the runtime's poller has reported the pipe as
+// readable. It returns false if that fails.
 func (p *pipe) roundTrip() bool {
 	var failed error
 	isWritten := false
+	// If the callback returns false, Read parks the goroutine until the pipe is reported as
+	// readable, and then repeats the call. The first call writes, and the second reads.
 	err := p.raw.Read(func(fd uintptr) (isDone bool) {
 		if !isWritten {
 			_, failed = p.w.Write(p.buf[:])

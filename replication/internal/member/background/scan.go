@@ -5,21 +5,27 @@ import (
 	"time"
 )
 
+// A client that scans many keys competes with other requests as background work does. The node
+// therefore delays its pages according to the CPU share of class Scan. A short listing is not
+// delayed.
+
 const (
 	// Full pages wait only once they exceed this burst and this rate, in bytes per second.
 	freeScanBytes, freeScanRate = 4 << 20, 2 << 20
-	// maxReadTime bounds the charge for reading a byte. A slower page has waited for other pages or
-	// for distant replicas. sendTime covers the response and its garbage, which come later.
+	// Both are times per byte of a page. maxReadTime bounds the charge for reading, because a
+	// slower page has waited for other pages or for distant replicas. sendTime is charged in
+	// advance for sending the response and for collecting its garbage.
 	maxReadTime, sendTime = 8 * time.Nanosecond, 6 * time.Nanosecond
 )
 
 // scanVolume is a leaky bucket that tells long scans from listings. A node does not know which
-// pages belong to one scan.
+// pages belong to one scan, so all full pages fill the same bucket, which drains at freeScanRate.
 type scanVolume struct {
 	bytes float64
 	at    time.Time
 }
 
+// add adds a page, and reports whether the earlier pages had already exceeded the burst.
 func (v *scanVolume) add(now time.Time, bytes int) (isLong bool) {
 	left := max(v.bytes-now.Sub(v.at).Seconds()*freeScanRate, 0)
 	v.bytes = min(left+float64(bytes), 2*freeScanBytes)

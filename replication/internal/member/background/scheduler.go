@@ -20,8 +20,13 @@ type Sources struct {
 
 // Scheduler holds the CPU budget of one node. It is safe for concurrent use.
 //
-// It enforces a share by spacing out the slices of a class. Work of duration d at a share of s
-// advances the class's time in paid by d/s, and the class waits while that time is in the future.
+// A slice is the time for which a task runs between two polls of the network; see task.go. The
+// scheduler enforces a share by spacing out the slices of a class. Work of duration d at a share of
+// s advances paid[class] by d/s, and the class waits while that time is in the future. At a share
+// of 0.25, for example, a class can run one slice of 1 ms every 4 ms.
+//
+// The work and the requests of one interval form a sample, from which the controller derives the
+// shares for the next interval; see controller.go.
 type Scheduler struct {
 	sources Sources
 	queues  [classes]chan func(*Task)
@@ -51,6 +56,8 @@ const (
 )
 
 // workers is the number of goroutines of each class. Several let disk reads overlap.
+// Compaction, Bulk and Scan have none, because their work runs on the goroutines of the engine or
+// of a request.
 var workers = [classes]int{Transfer: 4, Repair: 8, Handoff: 4, Reclaim: 4, Overdue: 1}
 
 // New returns a scheduler. It starts no goroutines.
@@ -108,6 +115,7 @@ func (s *Scheduler) Run(ctx context.Context) {
 	}
 }
 
+// serve is the loop of one worker of a class.
 func (s *Scheduler) serve(ctx context.Context, class Class) {
 	t := &Task{scheduler: s, ctx: ctx, class: class}
 	for {
@@ -174,7 +182,8 @@ func (s *Scheduler) decideLocked(now time.Time) {
 	s.begin(now)
 }
 
-// charge accounts for a slice that has just ended.
+// charge accounts for a slice that has just ended. Once the work of the class becomes substantial,
+// charge also makes all processors available for three intervals; see procs.Begin.
 func (s *Scheduler) charge(class Class, now time.Time, worked time.Duration) {
 	if s.account(class, now, min(worked, maxCharge)) {
 		// Some steps cannot yield, such as the sorting of a memtable for an iterator, and the
@@ -198,7 +207,8 @@ func (s *Scheduler) account(class Class, now time.Time, worked time.Duration) bo
 			s.paid[class] = earliest
 		}
 		s.paid[class] = s.paid[class].Add(time.Duration(float64(worked) / share))
-		// Classes without workers limit their waits, so their debt could grow without bound.
+		// A class without workers waits for at most maxCompactionWait and then continues, so its
+		// paid time could run ahead without bound.
 		if latest := now.Add(interval); workers[class] == 0 && s.paid[class].After(latest) {
 			s.paid[class] = latest
 		}

@@ -15,8 +15,8 @@ const (
 	// longer slice, up to the 10 ms after which Go would preempt it.
 	starvedPoll = 2 * time.Millisecond
 	maxSlice    = 10 * time.Millisecond
-	// maxCompactionWait bounds the delay of a write or an ingestion that begins to need a
-	// compaction during a pause.
+	// maxCompactionWait bounds one wait of a class without workers. A write or an ingestion may
+	// begin to need a compaction during a pause, and is then delayed for at most this long.
 	maxCompactionWait = 50 * time.Millisecond
 )
 
@@ -80,6 +80,8 @@ func (s *Scheduler) YieldBulk(ctx context.Context, worked time.Duration) {
 	s.waitOnce(ctx, Bulk, now)
 }
 
+// waitOnce sleeps briefly if the class has exceeded its share or is paused. Otherwise it lets the
+// process poll the network, unless the node is idle and guaranteed is therefore 0.
 func (s *Scheduler) waitOnce(ctx context.Context, class Class, now time.Time) {
 	switch wait, guaranteed := s.admit(class, now); {
 	case wait > 0:
@@ -96,6 +98,8 @@ type sharedSlice struct {
 	ends time.Time
 }
 
+// await waits for a poll and begins a new slice, if the current one has ended. It returns
+// immediately if another goroutine of the class is doing so.
 func (s *sharedSlice) await(p *poller, guaranteed float64) {
 	if !s.mu.TryLock() {
 		return
@@ -122,8 +126,10 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // sliceAfter returns the length of a slice that follows a poll of the given duration. guaranteed is
 // the share to which the task is entitled, or 0 on an idle node.
 //
-// A slice stays shorter than the poll that earned it. A poll may have waited for the slice of
-// another task, so tasks would otherwise keep earning long slices from each other.
+// A slow poll shows that the CPU is saturated. The slice then grows in proportion to the poll, so
+// that the task still gets its guaranteed share. It stays shorter than the poll, because that poll
+// may have waited for the slice of another task. Tasks would otherwise keep lengthening each
+// other's slices.
 func sliceAfter(polled time.Duration, guaranteed float64) time.Duration {
 	const maxRatio = 0.9
 	normal := slice
