@@ -72,6 +72,8 @@ const (
 // KeyWatch detects hot keys and large keys. Most requests cost only a random number. A sampled
 // request (one in sampleEvery) or a large value also takes the mutex. Each request must be noted
 // exactly once, or the estimated rates are wrong.
+//
+// Hot keys are estimated from the samples of the current and the previous minute; see hotCount.
 type KeyWatch struct {
 	mu                sync.Mutex
 	current, previous hotCount // the current period and the one before it
@@ -114,9 +116,10 @@ func (w *KeyWatch) noteSampled(op *wire.Op, responseBytes int, isSample bool) {
 	}
 }
 
-// NoteRequests is NoteOp for encoded requests whose responses are not available yet. For each
-// sampled read it returns the key at the index of the request; the caller passes that key to Record
-// with the size of the response. reads is nil if no read was sampled.
+// NoteRequests is NoteOp for encoded requests whose responses are not available yet. It records
+// everything but reads, whose size is known only from the response. If request i is a sampled read,
+// reads[i] is its key, which the caller passes to Record with the size of the response. reads is
+// nil if no read was sampled.
 func (w *KeyWatch) NoteRequests(reqs [][]byte) (reads [][]byte) {
 	for i, req := range reqs {
 		isSample := isSampled()
@@ -189,6 +192,7 @@ func (w *KeyWatch) NoteSet(set *KeySet) {
 	set.seen = set.seen[:0]
 }
 
+// watchedWrites receives the writes of a request from wire.Request.Fill, and records each key.
 type watchedWrites struct {
 	w        *KeyWatch
 	isSample bool
@@ -260,6 +264,7 @@ func (h *hotCount) reset(began time.Time) {
 	h.used = 0
 }
 
+// add counts one sample of a key.
 func (h *hotCount) add(hash uint64, key []byte) {
 	h.total++
 	i := slices.Index(h.hashes[:h.used], hash)
@@ -325,6 +330,7 @@ func hottest(previous, current *hotCount, now time.Time) (hot []HotKey) {
 	return hot[:min(len(hot), hotShown)]
 }
 
+// largeValue is the size of a key's value, and the time at which it was last seen.
 type largeValue struct {
 	hash  uint64
 	bytes int
@@ -337,6 +343,7 @@ func (w *KeyWatch) recordLarge(hash uint64, key []byte, bytes int, now time.Time
 	if bytes < largeBytes && len(w.large) == 0 {
 		return
 	}
+	// The key's earlier entry is removed even if the value is no longer large.
 	w.large = slices.DeleteFunc(w.large, func(l largeValue) bool { return l.hash == hash })
 	if bytes < largeBytes {
 		return
@@ -347,6 +354,7 @@ func (w *KeyWatch) recordLarge(hash uint64, key []byte, bytes int, now time.Time
 	w.large = w.large[:min(len(w.large), largeShown)]
 }
 
+// dropOld forgets the large values that have not been seen for largePeriod.
 func (w *KeyWatch) dropOld(now time.Time) {
 	w.large = slices.DeleteFunc(w.large, func(l largeValue) bool {
 		return now.Sub(l.at) > largePeriod

@@ -73,8 +73,9 @@ func bucketOf(d time.Duration) int {
 	return min(bits.Len64(uint64((d-1)/time.Microsecond)), DurationBuckets-1)
 }
 
-// partOf returns the part of its bucket that d is in. That is the value of the bits that follow the
-// leading 1 of d in microseconds.
+// partOf returns the part of its bucket that d is in. That is the value of the two bits that follow
+// the leading 1 of d in microseconds. For example, 21 µs is in the bucket from 16 to 32 µs, and in
+// its part 1, which extends from 20 to 24 µs.
 func partOf(d time.Duration) int {
 	micros := uint64(max(d-1, 0) / time.Microsecond)
 	return int(micros*2*bucketParts>>bits.Len64(micros)) % bucketParts

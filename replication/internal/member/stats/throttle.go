@@ -12,8 +12,11 @@ import (
 // scheduler of background work, which provides the minimum rate. One rate covers all that a node
 // sends and receives. The zero value has the default limits.
 //
-// Transfers may be called concurrently with the other methods, which are not safe for concurrent
-// use.
+// Each transferred byte advances the time in the field paid by 1/maxRate, and the caller waits
+// while that time is in the future. Points in time are durations on the caller's monotonic clock.
+//
+// [Throttle.Transfers] may be called concurrently with the other methods, which are not safe for
+// concurrent use.
 type Throttle struct {
 	maxRate float64       // bytes per second; 0: no maximum
 	paid    time.Duration // when the bytes so far are covered by maxRate
@@ -35,7 +38,8 @@ func (t Transfers) Since(earlier Transfers) Transfers {
 }
 
 const (
-	// BurstDuration is the duration's worth of bytes that is requested at once.
+	// BurstDuration limits one request for data to the bytes that the maximum rate allows in this
+	// time.
 	BurstDuration = 50 * time.Millisecond
 	// maxCredit is the unused time that may be made up at the maximum rate.
 	maxCredit = 4 * BurstDuration
