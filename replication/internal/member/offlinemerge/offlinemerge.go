@@ -1,6 +1,10 @@
 // Package offlinemerge merges the stores of the stopped nodes of a cluster, partition by partition.
 // A restore into a running cluster reads a backup in this way. The result includes every write that
 // any of the stores has, and the writes of transactions that are only in a commit record.
+//
+// A commit record lists the writes of a partition's committed transactions until they have reached
+// their keys; see package cas. It also holds the partition's floors, below which the Paxos records
+// with a key prefix count as deleted; see package floor.
 package offlinemerge
 
 import (
@@ -37,8 +41,9 @@ func (s *Source) next() error {
 	return it.Close()
 }
 
-// mergeInto merges an encoded object of this source into o. It ignores a Paxos record that a
-// previous owner has not deleted yet, because the owners may have purged its tombstone already.
+// mergeInto merges an encoded object of this source into o. It ignores a Paxos record if the
+// partition has moved away from this source. The owners may since have deleted the key and purged
+// its tombstone, and the record would then resurrect the key.
 func (s *Source) mergeInto(o *version.Object, part ring.Partition, encoded []byte) error {
 	own, err := version.DecodeObject(bytes.Clone(encoded))
 	if err != nil {
@@ -62,6 +67,7 @@ type merge struct {
 }
 
 // Each calls fn for each key, with the values that have not expired at now, in Unix milliseconds.
+// The keys are ordered by partition, and then by key.
 func Each(sources []*Source, now int64,
 	fn func(key []byte, values []version.Sibling) error) (err error) {
 	for _, s := range sources {
@@ -75,6 +81,8 @@ func Each(sources []*Source, now int64,
 	}
 
 	for _, s := range sources {
+		// After a complete merge every iterator is at its end. One that is not has stopped at a key
+		// that belongs to no partition.
 		if s.it == nil {
 			continue
 		}
@@ -109,6 +117,7 @@ func (s *Source) keyIn(part ring.Partition) []byte {
 	return nil
 }
 
+// mergePartition merges the copies of each key of a partition, and passes their values to m.fn.
 func (m *merge) mergePartition(part ring.Partition) error {
 	if m.nextKey(part) == nil {
 		return nil
@@ -146,7 +155,9 @@ func (m *merge) mergePartition(part ring.Partition) error {
 		}
 
 		values := merged.ValuesAt(m.now)
-		if cas.IsCommitKey(key) { // only the values of a legacy object belong to a client
+		// The commit record is internal. Values under its key belong to a client only if a release
+		// without transactions has stored them; see replica.IsLegacy.
+		if cas.IsCommitKey(key) {
 			values = slices.DeleteFunc(values,
 				func(s version.Sibling) bool { return s.Dot.Actor == cas.Actor })
 		}
@@ -175,7 +186,7 @@ func (m *merge) loadCommitted(part ring.Partition) (err error) {
 	}
 
 	record, _ := cas.RecordOf(merged)
-	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports an error
+	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports a malformed value
 	m.committed, err = cas.DecodeCommit(record.Value)
 	byKey := func(a, b cas.CommitEntry) int { return bytes.Compare(a.Key, b.Key) }
 	slices.SortFunc(m.committed, byKey)
