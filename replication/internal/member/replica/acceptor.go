@@ -20,6 +20,10 @@ import (
 //
 // Numbers are big endian. disk is the ID of the disk on which the promise was made. A store that
 // was restored from a copy has lost its later promises, so it must not vote.
+//
+// The "promise" in this file is the whole cas.AcceptorState. Besides the promised round, it has the
+// purge generation (Gen), and the flag Whole, which says that the acceptor has all its records and
+// may vote. See acceptorrecovery.go for how an acceptor regains that flag.
 var promisePrefix = []byte{MetaPrefix, 'o'}
 
 // PromiseKey returns the storage key of the Paxos promise of a partition.
@@ -59,6 +63,7 @@ type promiseState struct {
 	isStoredWhole bool
 }
 
+// set replaces the promise in memory, and its atomic mirrors. The caller holds partition.mu.
 func (s *promiseState) set(p cas.AcceptorState) {
 	s.promise = p
 	s.promised.Store(p.Promised)
@@ -80,6 +85,7 @@ func (s *promiseState) markDurable(round, gen uint64) {
 	raiseTo(&s.syncedGen, gen)
 }
 
+// raiseTo atomically sets v to n, unless v is greater.
 func raiseTo(v *atomic.Uint64, n uint64) {
 	for last := v.Load(); last < n && !v.CompareAndSwap(last, n); {
 		last = v.Load()
@@ -162,6 +168,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		state.accepts.Add(1)
 	}
 
+	// A backup briefly pauses commit records, and the leader resends them; see commitpause.go.
 	q.IsDeferred = a.defers(m)
 	if q.IsDeferred {
 		return false, nil
@@ -198,6 +205,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 
 	// Apply the rules of Paxos to a copy of the promise, which is adopted once it may be stored.
 	promise := state.promise
+	// isBinding means that the response is a promise or a vote, on which the leader will rely.
 	response, next, isBinding := promise.Respond(m, have)
 	if next.At != have.At {
 		// Decoding places the object in the Scratch; next.Object() would escape to the heap.
@@ -226,6 +234,8 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 
 	state.update(promise) // a promise that may be in the store is binding
 
+	// A Compare asks for the Merkle root, from which the leader learns whether its own replica has
+	// the same records as a majority.
 	if m.Kind == cas.Compare {
 		response.Root = a.trees.parts[w.Part].currentRoot()
 		if response.Root == UnknownRoot {
@@ -233,11 +243,13 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 		}
 	}
 
+	// A recovering acceptor has the other owners close a round before it copies their records; see
+	// cas.Closed. The response tells it whether this replica has ever stored or purged any.
 	if m.Holder == cas.Closed {
 		q.IsUnused = promise.Gen == 0 && a.trees.parts[w.Part].isUnused
 	}
 
-	response.Record.Value = q.keep(response.Record.Value) // it is in the Scratch
+	response.Record.Value = q.keep(response.Record.Value) // the Scratch is released on return
 	q.Response = response
 	q.NeedsSync = needsSync
 	return q.NeedsSync, err
@@ -254,11 +266,14 @@ func (a *acceptor) store(w *Work, c *change, promise cas.AcceptorState,
 	}
 
 	if c.object == nil {
+		// A promise alone adds no data, so a full disk accepts it; see disk.go.
 		b.AllowWhenFull()
 		err = a.objects.applyFor(w, b)
 	} else {
 		name := AppendDataKey(w.scratch.alloc(DataHeadBytes+len(w.Key)), w.Part, w.Key)
 		b.Put(name, c.object)
+		// updateIndexes counts the tombstones that do not fit in their index. A write that will be
+		// repeated must not count them twice; see tombstonespace.go.
 		overflow := &a.objects.parts[w.Part].overflow
 		omitted := overflow.omitted.Load()
 		a.objects.updateIndexes(b, w.Part, w.Key, &c.old, &c.next)
@@ -267,6 +282,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.AcceptorState,
 		a.noteAccepted(w.Part, w.Question.Request.Record.At)
 	}
 
+	// A large batch is not recycled, so that the pool does not retain its memory.
 	if b.Bytes() <= MaxInlineBytes {
 		writeBatches.Put(b)
 	}

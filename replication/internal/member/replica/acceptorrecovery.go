@@ -17,6 +17,12 @@ import (
 //     owner, does not vote yet. It receives the records of other owners together with their
 //     promises, and then stores that it may vote.
 //   - Repair (WorkTakeCopies). An acceptor that votes receives records that it has missed.
+//
+// An acceptor votes only while the flag Whole of its promise is set. At the start of a recovery,
+// the other owners close a round: they promise it to no proposer, so that no earlier round can
+// still choose a record; see cas.Closed. The acceptor deletes its own records (dropRecords),
+// receives theirs (receiveRecords), stores the flag (completeRecovery), and votes once that is
+// durable (EnableVoting).
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
@@ -37,6 +43,7 @@ func (a *acceptor) promiseInGeneration(part ring.Partition, gen uint64) cas.Acce
 }
 
 // receiveStreamed applies the records of a page, unless its stream excludes them.
+// If a repair rejects records because of the purge generation, the stream is marked as incomplete.
 func (a *acceptor) receiveStreamed(page *Work, records []Entry) error {
 	s := page.stream
 	w := *page
@@ -68,6 +75,8 @@ func (a *acceptor) receiveRecords(w *Work) error {
 			return ErrStale
 		}
 
+		// The received records must not count as votes. MergeFrom ensures that for all rounds up to
+		// that of the highest position among them.
 		last := cas.At(0)
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			last = max(last, rec.At)
@@ -82,6 +91,7 @@ func (a *acceptor) receiveRecords(w *Work) error {
 			if err := a.objects.admit(w, b, changes); err != nil {
 				return err
 			}
+			// A bulk write stores the Merkle tree once at its end, instead of a leaf per record.
 			if err := a.trees.unpersist(w.Part); err != nil {
 				return err
 			}
@@ -106,7 +116,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 		}
 
 		promise := state.promise
-		if !promise.Whole {
+		if !promise.Whole { // an acceptor that does not vote gets its records through recovery
 			return nil
 		}
 		if len(entries) == 0 {
@@ -129,8 +139,8 @@ func (a *acceptor) repairRecords(w *Work) error {
 	})
 }
 
-// mergeRecords adds to b the entries for which replaces reports that they replace the local
-// record.
+// mergeRecords adds received records to b. The callback decides for each whether it replaces the
+// local record, whose position is the callback's second argument.
 func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 	replaces func(rec *cas.Record, have cas.At) bool) (changes []change, err error) {
 	for _, e := range entries {
@@ -148,9 +158,9 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 			return nil, err
 		}
 
-		// Repair skips a record that a floor has removed. A new owner stores it, because the sweep
-		// that deletes it tells the watchers of the change feed. The sender may drop the partition
-		// without such a sweep.
+		// A record below a floor counts as deleted (see floor.go), so repair skips it. A new owner
+		// stores it nevertheless. Watchers of the change feed learn of the deletion only when a
+		// sweep removes the record, and the sender may drop the partition without such a sweep.
 		if w.Kind == WorkTakeCopies && a.objects.floorsOf(w.Part).Covers(e.Key, uint64(rec.At)) {
 			continue
 		}
@@ -160,7 +170,8 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 			return nil, err
 		}
 
-		// A recovering acceptor may have been restored from before its legacy object was deleted.
+		// A legacy object normally blocks a commit record. A recovering acceptor overwrites it,
+		// because its disk may have been restored from before that object was deleted.
 		isObsolete := w.Kind == WorkTakeRecords && IsLegacy(e.Key, old)
 		have, err := RecordOf(old, e.Key)
 		if err != nil && !isObsolete {
@@ -209,6 +220,7 @@ func (a *acceptor) dropRecords(w *Work) error {
 	}
 }
 
+// dropEntries deletes the records of the keys in w.Entries.
 func (a *acceptor) dropEntries(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		promise := a.parts[w.Part].promise
@@ -247,10 +259,13 @@ func (a *acceptor) completeRecovery(w *Work) error {
 	return applyMetadata(a.objects.store, &b) // EnableVoting follows once this is durable
 }
 
-// EnableVoting lets the acceptor vote, after w, a WorkStartVoting, has become durable. It does
-// nothing and returns false if the partition is locked, because the holder may wait for the disk.
-// It also does so if a later promise has overwritten that of w, because the acceptor would lose its
-// vote at the next restart.
+// EnableVoting lets the acceptor vote, after w, a WorkStartVoting, has become durable. In two cases
+// it does nothing and returns false:
+//
+//   - The partition is locked. The holder of the lock may be waiting for the disk, and the caller
+//     must not block.
+//   - A later write of the promise has overwritten the flag that w has stored. The acceptor would
+//     then lose its right to vote at the next restart.
 func (r *Replica) EnableVoting(w *Work) bool {
 	p := &r.objects.parts[w.Part]
 	if !p.mu.TryLock() {

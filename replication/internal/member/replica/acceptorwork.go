@@ -7,12 +7,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// PaxosRequest is a partition leader's request to this acceptor, and its response.
+// PaxosRequest is a partition leader's request to this acceptor, and its response; see
+// acceptor.respond. It is pooled together with its Work, which refers to it as Work.Question.
 type PaxosRequest struct {
 	Request, Response cas.Message
 	NeedsSync         bool // the response must wait for a sync of the store
 	IsDeferred        bool // there is no response; see Replica.PauseCommits
-	IsUnused          bool // for a closed round: see env.FlagUnused
+	IsUnused          bool // the partition has never had an object here; see env.FlagUnused
 
 	work Work   // its Question is this request
 	kept []byte // the bytes that keep has copied
@@ -33,8 +34,10 @@ func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 	w.Part = part
 	w.Key = m.Key
 	w.Question = q
+	// A new leader must complete pending transactions, so a promise tells it whether the partition
+	// has a commit record. A closed round has no leader; see cas.Closed.
 	if m.Kind == cas.Promise && m.Holder != cas.Closed {
-		w.Key = cas.CommitKey(part) // the response reports whether this record exists
+		w.Key = cas.CommitKey(part)
 	}
 	return w
 }
@@ -59,9 +62,10 @@ func (q *PaxosRequest) keep(b []byte) []byte {
 	return q.kept[at:len(q.kept):len(q.kept)]
 }
 
-// ReusePaxosWork recycles a Work from NewPaxosWork if the event that has just been handled was its
-// last. The caller must not use w afterwards. The memory is zeroed, so that such a use fails in
-// tests.
+// ReusePaxosWork recycles a Work from NewPaxosWork after the event loop has handled its result. A
+// Work that needs a sync is delivered twice, when it is visible and when it is durable, and is
+// recycled only the second time. The caller must not use w afterwards. The memory is zeroed, so
+// that such a use fails in tests.
 func ReusePaxosWork(w *Work) {
 	q := w.Question
 	if q.NeedsSync && !w.Result.Durable {

@@ -10,8 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// isAtomicBatch reports whether w may write an atomic batch, which has several keys with the same
-// hash tag. The writes of any other batch are independent; see wire.Op.Independent.
+// isAtomicBatch reports whether w must be treated as a client's atomic batch, because it has
+// several keys and all have the same hash tag (see ring.Tag). The writes of any other batch are
+// independent; see wire.Op.Independent.
 func isAtomicBatch(w *Work) bool {
 	for _, other := range w.Others {
 		if !bytes.Equal(ring.Tag(other.Key), ring.Tag(w.Key)) {
@@ -71,16 +72,20 @@ func (wr *writer) deferIfUnsynced(w *Work) bool {
 	return w.awaitsSync
 }
 
-// needsDurableResult is true for a result that goes to other nodes and may contain an object of a
-// batch that is not yet durable. It is also true for the page of a stream while there is a journal.
-// The receiver journals only a marker that refers watchers to this node's entries, so a crash must
-// not lose those entries once the page has been sent.
+// needsDurableResult reports whether the result of w must wait for a sync. There are three reasons:
+//
+//   - The caller has asked for it with SetSynced.
+//   - The result goes to other nodes, and may contain an object of an atomic batch that is not yet
+//     durable.
+//   - The result is a page of a stream, and the change feed is on. The receiver does not journal
+//     the keys of the page, but only a marker that refers watchers to this node's journal; see
+//     journal.go. A crash must not lose those entries once the page has been sent.
 func (wr *writer) needsDurableResult(w *Work) bool {
 	switch w.Kind {
 	case WorkRead:
 		return w.isSynced || wr.unsynced.has(w.Key)
 	case WorkUpdate:
-		// A blind result contains no earlier value.
+		// A blind write replaces all stored values, so its result has none of an earlier batch.
 		return !w.Blind && wr.unsynced.hasAnyKeyOf(w)
 	case WorkHintScan, WorkObjects:
 		return wr.unsynced.has(nil)

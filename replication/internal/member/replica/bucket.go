@@ -10,11 +10,17 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file looks up the policy of a bucket, and supports changing it. Objects that were written
+// under one policy may be invalid under another. A bucket is therefore first closed, which rejects
+// its writes, and each node then counts its objects to check that it is empty.
+
 // policy returns the conflict resolution policy of the key's bucket.
 func (st *objectStore) policy(key []byte) version.Policy {
 	return st.policyUnder(st.rules.Load(), key)
 }
 
+// policyUnder is like policy, but applies the given rules. A commit record belongs to no bucket,
+// and is always a Paxos record.
 func (st *objectStore) policyUnder(rules *ring.Rules, key []byte) version.Policy {
 	if cas.IsCommitKey(key) {
 		return version.Linearizable
@@ -50,7 +56,7 @@ func (st *objectStore) countBucket(w *Work) error {
 				case err != nil:
 					return false, err
 				case !st.retains(part):
-					h.Others++
+					h.Others++ // held only as a fallback replica
 				case o.Deleted():
 					h.Deletions++
 				default:
@@ -76,9 +82,10 @@ func (st *objectStore) countBucket(w *Work) error {
 // maxExampleKeyBytes limits the length of the key that countBucket reports as an example.
 const maxExampleKeyBytes = 64
 
-// eachInBucket calls fn for the objects of a bucket in one partition, starting at the key from,
-// until fn returns false. The keys of the unnamed bucket are interleaved with the named buckets,
-// which the iteration seeks past.
+// eachInBucket calls fn for the objects of a bucket in one partition until fn returns false. It
+// starts at the user key in the argument from. The keys of the unnamed bucket are interleaved with
+// the named buckets. A StoreIter cannot seek, so a named bucket is skipped by opening a new
+// iterator after it.
 func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	lower, upper := DataRange(part)
@@ -116,8 +123,8 @@ func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []b
 }
 
 // CheckLinearizableBuckets returns an error if a linearizable bucket contains an object that is not
-// a Paxos record. A node that starts from a member list may have run with other rules before its
-// cluster was bootstrapped.
+// a Paxos record. A node that is configured with a list of members may have accepted writes under
+// other rules before its cluster was bootstrapped.
 func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 	r := objectStore{store: store}
 	for _, name := range rules.Buckets() {

@@ -7,9 +7,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// AwaitEviction delays a write of a cache bucket while isFull returns true, but only for a part of
-// the time until its deadline. The write is then executed all the same, so a delay slows its writer
-// down but does not fail it. The caller holds no lock, because evictions need them.
+// AwaitEviction applies backpressure to a cache bucket, which evicts keys to stay within its size
+// limit. It delays a write while isFull returns true, but for at most a third of the time until the
+// deadline of ctx. The write is then executed all the same, so a delay slows its client down but
+// does not fail it. The caller must hold no lock, because the eviction may need it.
 func AwaitEviction(ctx context.Context, isFull func() bool) {
 	const poll, maxDelay = 10 * time.Millisecond, 3 * time.Second
 	left := time.Until(wire.DeadlineOf(ctx, wire.DefaultTimeout))

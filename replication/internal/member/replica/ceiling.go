@@ -8,8 +8,9 @@ import (
 )
 
 // A write can be delayed between its admission and the lock of its partition, while its client
-// gives up and writes a newer value through another node. A ceiling on the timestamp keeps the
-// write from replacing or outranking that value.
+// gives up and writes a newer value through another node. The write must not replace or outrank
+// that value. It therefore carries a ceiling, an upper bound on its timestamp that was fixed before
+// the delay. A stored value whose timestamp has reached the ceiling may be newer than the write.
 
 // SetCeiling makes the update of one key fail with a *CeilingError if the key has a value with the
 // given timestamp or a later one. Otherwise the update gets at most that timestamp. A ceiling must
@@ -23,7 +24,8 @@ func (e *CeilingError) Error() string {
 	return fmt.Sprintf("the key has a value with the later timestamp %d", e.Found)
 }
 
-// checkCeilings returns the highest ceiling of w, or a *CeilingError.
+// checkCeilings returns a *CeilingError if the stored object of any key of w has reached that key's
+// ceiling. Otherwise it returns the highest ceiling of the keys.
 func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error) {
 	for i := range changes {
 		ceiling := w.KeyAt(i).ceiling
@@ -35,10 +37,13 @@ func checkCeilings(w *Work, changes []change) (highest version.Stamp, err error)
 	return highest, nil
 }
 
-// limitTimestamp returns the timestamp of a write: the given one if it respects the ceiling, and
-// otherwise one above newest that does. The latter comes from the wall clock, because the hybrid
-// logical clock is ahead of the ceiling. If each write simply took its ceiling, its timestamp would
-// exceed the ceilings of concurrent writes, and make them fail.
+// limitTimestamp returns the timestamp of a write. The first argument is the reading of the node's
+// hybrid logical clock, which is used unless it exceeds the ceiling. Otherwise the result is the
+// wall clock, raised above newest (the latest timestamp that the write has seen) and capped at the
+// ceiling. If each write simply took its ceiling, its timestamp would exceed the ceilings of
+// concurrent writes, and make them fail.
+//
+// The low 16 bits of a timestamp are a logical counter; see writer.nextTimestamp.
 func limitTimestamp(timestamp, ceiling, newest version.Stamp, wallMillis int64) version.Stamp {
 	if ceiling == 0 || timestamp <= ceiling {
 		return timestamp

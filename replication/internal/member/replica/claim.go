@@ -11,6 +11,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// A store records the node and the placement to which it belongs. The first start claims the store
+// by writing these records, and later starts verify them, so that a node does not run on the wrong
+// data directory.
+
 // IdentityError means that a data directory belongs to a different node or cluster than the one
 // being started on it. Nothing was changed.
 type IdentityError struct{ What, Have, Want string }
@@ -20,9 +24,9 @@ func (e *IdentityError) Error() string {
 }
 
 var (
-	IdentityKey    = []byte{MetaPrefix, 'i', 'd'}
-	PlacementKey   = []byte{MetaPrefix, 'p'} // big-endian digest, then a description
-	IncarnationKey = []byte{MetaPrefix, 'n'}
+	IdentityKey    = []byte{MetaPrefix, 'i', 'd'} // the node ID
+	PlacementKey   = []byte{MetaPrefix, 'p'}      // big-endian digest, then a description
+	IncarnationKey = []byte{MetaPrefix, 'n'}      // big-endian u32
 )
 
 // ClaimStore verifies that the store belongs to self, or claims it if it has no data. It returns
@@ -96,9 +100,10 @@ func ClaimPlacement(s Store, p *ring.Placement) error {
 // noPlacement is a digest that matches no member list.
 var noPlacement = make([]byte, 8)
 
-// InvalidatePlacement makes versions that support only fixed member lists reject the store. It is
-// needed once the members have changed, because those versions would assume the original owners of
-// each partition. It is idempotent.
+// InvalidatePlacement replaces the digest under PlacementKey with one that never matches. Older
+// releases, which support only fixed member lists, then reject the store. That is needed once the
+// members have changed, because those releases would assume the original owners of each partition.
+// The call is idempotent.
 func InvalidatePlacement(s Store, p *ring.Placement) error {
 	have, err := s.Get(nil, PlacementKey)
 	if err != nil && !errors.Is(err, lsm.ErrNotFound) {

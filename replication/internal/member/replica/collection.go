@@ -6,7 +6,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// The root of a sorted set in pages has this prefix and at least this size; see package hashpages.
+// The Redis front end stores a collection as a value that begins with "\x00kvd\x00" and a type
+// byte: 'u' for a set, 'z' for a sorted set and 'l' for a list. Older releases do not know these
+// types. Each therefore requires a feature level, which is a version number that all members of the
+// cluster must support; see ring.Features.
+
+// A large sorted set is split into pages, and its own key holds only their root; see package
+// hashpages. That root has this prefix and at least this size.
 const (
 	sortedRootPrefix   = "\x00kvd\x00z\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"
 	minSortedRootBytes = 88

@@ -7,9 +7,13 @@ import (
 	"kvd/replication/version"
 )
 
-// The commit record of a partition is stored like the record of any linearizable key, under
-// cas.CommitKey, and repair and recovery copy it in the same way. It belongs to no bucket, is
-// hidden from scans and counts, and its tombstone is never purged.
+// A transaction on several keys is committed by one Paxos record that lists its writes: the commit
+// record of the partition; see package cas. The leader then applies the writes to their keys, and
+// clears the record. The record also holds the partition's floors; see floor.go.
+//
+// It is stored like the record of any linearizable key, under cas.CommitKey, and repair and
+// recovery copy it in the same way. It belongs to no bucket, is hidden from scans and counts, and
+// its tombstone is never purged.
 
 // Values of promiseState.commit. Any other value is the version of a commit record that a
 // leader has yet to replace.
@@ -54,8 +58,10 @@ func (r *Replica) AcceptCount(part ring.Partition) uint32 {
 	return r.acceptor.parts[part].accepts.Load()
 }
 
-// respondWithStubs is respond, except that a cleared commit record is read from its stub if it is
-// in the object store. Every change of leader reads that record, and must not depend on the store.
+// respondWithStubs is respond, except that it first tries the stub of a remote commit record; see
+// stub.go. Every change of leader reads that record, and must not depend on an object store such as
+// S3. A stub lacks the value, so the request is repeated with the full record unless that is a
+// tombstone.
 func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
 	if cas.IsCommitKey(w.Key) && a.objects.mayUseStubs(w) {
 		w.useStubs = true
@@ -68,7 +74,8 @@ func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
 	return a.respond(w)
 }
 
-// readRecord sets c.old to the stored object of w.Key. Only the stub of a tombstone is sufficient.
+// readRecord sets c.old to the stored object of w.Key. If w uses stubs and finds the stub of
+// anything but a tombstone, it fails with errNeedsValues.
 func (a *acceptor) readRecord(w *Work, c *change) (err error) {
 	if !w.useStubs {
 		c.old, c.stored, err = a.objects.readFor(w, w.Key)

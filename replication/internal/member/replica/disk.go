@@ -29,6 +29,8 @@ import (
 //  4. The record that ends a mirror, once only an eighth of it is free. See PromotionReserve.
 //
 // Deletions and metadata are refused only if the engine has no space at all.
+//
+// A stalled disk is one that does not complete operations; see Replica.refuseIfStalled.
 
 // DiskState summarizes the condition of a node's disk. These are wire values.
 type DiskState uint8
@@ -105,6 +107,7 @@ func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 		return nil
 	}
 
+	// Promoting a mirror, which is a copy of another cluster, must succeed on a full disk.
 	if len(changes) == 1 && IsPromotionRecord(changes[0].key) {
 		if isGranted := st.promotions.Take(st.disk(), b); isGranted {
 			b.AllowWhenFull()
@@ -114,7 +117,7 @@ func (st *objectStore) admit(w *Work, b *lsm.Batch, changes []change) error {
 
 	switch {
 	case w.Kind == WorkPaxos:
-		if w.Question.Request.UsesReserve && MayRewrite(st.disk()) {
+		if w.Question.Request.UsesReserve && MayRewrite(st.disk()) { // step 3 of the order above
 			b.AllowWhenFull()
 		}
 	case st.isBackground(w):

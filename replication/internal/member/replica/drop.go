@@ -9,6 +9,13 @@ import (
 	"kvd/replication/ring"
 )
 
+// After a partition has moved to other nodes, its previous owner deletes it. Usually a few range
+// tombstones suffice. An object with a pending hint must stay until it has been delivered, however,
+// so a partition with hints is deleted key by key, one page for each WorkDropPartition.
+//
+// Deleting an object loses the dots that this node has assigned to it. Both paths therefore set
+// partition.handedOffIn, which makes later writes use a new actor; see actor.go.
+
 const (
 	// maxDroppedKeys and maxDroppedReadBytes limit the data that one WorkDropPartition reads.
 	maxDroppedKeys      = 1024
@@ -19,6 +26,7 @@ const (
 // pending hints. w.Lower is the storage key at which the page starts, and w.After is set to the
 // start of the next page.
 func (r *Replica) dropPartitionPage(w *Work) error {
+	// The commit record may be deleted too, so its state in memory becomes unknown.
 	defer r.acceptor.parts[w.Part].commit.Store(commitUnread)
 	if isDone, err := r.dropWholePartition(w); isDone || err != nil {
 		return err
@@ -44,6 +52,7 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 		for _, e := range entries {
 			if e.Key[0] == DataPrefix {
 				key := e.Key[DataHeadBytes:]
+				// No hint targets this node itself, so this finds a hint for any node.
 				hasHints, err := r.hints.hasOtherTarget(w.Part, key, r.objects.self.Number())
 				if err != nil {
 					return err
@@ -85,7 +94,7 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 		}
 	}
 
-	if tree := TreeKey(w.Part); b.Len() > 0 { // cheaper than a deletion per leaf
+	if tree := TreeKey(w.Part); b.Len() > 0 { // a range is cheaper than a deletion per leaf
 		b.DeleteRange(tree, PrefixEnd(tree))
 	} else { // range tombstones would change the format of an empty database
 		r.trees.deleteStored(&b, w.Part)
@@ -142,8 +151,9 @@ func (r *Replica) listKeysToDrop(w *Work) error {
 }
 
 // A deleted partition has a record of the partition epoch in which it was deleted, big endian. The
-// node may act as a fallback replica for it, then or later. Without the record, delivering the last
-// hint of a key after a restart would leave the object behind. For partition 27 and epoch 22:
+// node may hold hinted objects of that partition, then or later as a fallback replica. Without the
+// record, a restarted node would assume that it has yet to delete the partition, and would keep
+// such an object after delivering its last hint. For partition 27 and epoch 22:
 //
 //	6d 64 00 1b | 00 00 00 00 00 00 00 16
 var droppedPrefix = []byte{MetaPrefix, 'd'}

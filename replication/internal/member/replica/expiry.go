@@ -16,9 +16,10 @@ import (
 // the expiry time. An object without any remaining value is then a tombstone, and is
 // garbage-collected like any other.
 //
-// Replicas find expired values through an index by minute. An object has one entry, for the first
-// of its values to expire, which is written and removed in the same batch as the object. Values
-// that never expire, or have not expired yet, therefore cost the sweep nothing.
+// A sweep is one pass that purges the values that are due. It finds them through an index by
+// minute. An object has one entry, for the first of its values to expire, which is written and
+// removed in the same batch as the object. Values that never expire, or have not expired yet,
+// therefore cost the sweep nothing.
 //
 //	'x' minute u32, partition u16, key   nothing
 //
@@ -69,8 +70,9 @@ func indexExpiry(b *lsm.Batch, part ring.Partition, key []byte, old, next *versi
 }
 
 // ExpiryCursor walks the expiry index up to a wall clock time. It reads many entries at once,
-// because each iterator makes the engine sort its memtable, which does not yield, and frequent
-// iterators make it keep the memtable sorted, which slows down all writes.
+// because iterators are expensive. Each one makes the engine sort its memtable, a step that cannot
+// yield to requests. Frequent ones make the engine keep the memtable sorted, which slows down all
+// writes.
 type ExpiryCursor struct {
 	Until           int64    // Unix milliseconds
 	entries         [][]byte // index keys that were read but not yet returned
@@ -129,7 +131,9 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 	}
 
 	err := it.Close()
-	if n := len(entries); err != nil && n > 0 { // return what precedes the corruption first
+	// Return the entries that precede an error first. The next read resumes directly after them,
+	// and reports the error if it persists.
+	if n := len(entries); err != nil && n > 0 {
 		next = append(bytes.Clone(entries[n-1]), 0)
 		err = nil
 	}
@@ -137,7 +141,9 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 		return err
 	}
 
-	if c.byKey { // avoids one block read per object
+	// The index is ordered by minute and partition, but a standalone node stores its objects by
+	// key. Visiting them in that order avoids one block read per object.
+	if c.byKey {
 		compared := 0
 		slices.SortFunc(entries, func(a, b []byte) int {
 			compared++
@@ -226,6 +232,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 		}
 
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
+		// A Paxos record may change only by consensus, so it is reported instead of purged.
 		if isIndexed && st.isPaxos(e.Key) && !IsLegacy(e.Key, old) {
 			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
 			continue
@@ -235,6 +242,7 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 			continue
 		}
 
+		// Emptied removes the bytes of the expired values, and keeps their dots.
 		next := old.Emptied(w.Due.Until)
 		object = next.AppendTo(object[:0])
 		b.Put(name, object)

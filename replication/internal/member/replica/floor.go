@@ -86,9 +86,12 @@ func (s *floorState) afterChanges(changes []change) *floorState {
 	return s
 }
 
-// afterCommit returns the state after the commit record has been replaced or deleted.
+// afterCommit returns the state after the commit record has been replaced or deleted. It adopts the
+// record's floors only if they are known to be chosen, and marks the new or raised ones as unswept.
 func (s *floorState) afterCommit(commit *cas.Record) *floorState {
 	set, _, _ := floor.Cut(commit.Value) // checkCommit has decoded it
+	// Set.Changes counts how often a floor has been raised. The state must not be ahead of the
+	// stored commit record, so it starts over if that record was deleted or has earlier floors.
 	if set.Changes < s.Changes || len(set.Floors) < len(s.Floors) {
 		s = noFloors
 	}
@@ -106,6 +109,7 @@ func (s *floorState) afterCommit(commit *cas.Record) *floorState {
 
 // afterIngestion returns the state after arbitrary records have been stored. commit is the commit
 // record, if it is among them.
+// Any of the records may be below a floor, so all floors become unswept.
 func (s *floorState) afterIngestion(commit *cas.Record) *floorState {
 	if commit.At != 0 {
 		s = s.afterCommit(commit)
@@ -157,10 +161,11 @@ func (st *objectStore) dropFloors(part ring.Partition) error {
 	return st.replaceFloors(part, old, noFloors)
 }
 
-// floorMark returns the entry that ends each page of a scan in a partition with floors. It tells
-// the coordinator whether this replica has applied later floors than the scan, and may therefore
-// have swept records. It has the key of the commit record, and floor.Set.Changes as its position.
-// It must be taken after the page has been read.
+// floorMark returns the entry that ends each page of a scan in a partition with floors. A replica
+// that has applied later floors than the scan may have swept records that the scan still expects,
+// and the mark lets the coordinator detect that. It is encoded as a tombstone under the key of the
+// commit record, with floor.Set.Changes in place of a position. It must be taken after the page has
+// been read.
 func (st *objectStore) floorMark(part ring.Partition) (mark Entry, ok bool) {
 	rec := cas.Record{At: cas.At(st.floorsOf(part).Changes), Deleted: true}
 	if rec.At == 0 {
@@ -169,7 +174,8 @@ func (st *objectStore) floorMark(part ring.Partition) (mark Entry, ok bool) {
 	return Entry{Part: part, Key: cas.CommitKey(part), Object: rec.Object().AppendTo(nil)}, true
 }
 
-// CutFloorMark returns the keys of a page, and floor.Set.Changes of the replica that has read it.
+// CutFloorMark returns the entries of a page without its floor mark, and floor.Set.Changes of the
+// replica that has read it, or 0 if the page has no mark.
 func CutFloorMark(page []Entry) (entries []Entry, changes uint64) {
 	last := len(page) - 1
 	if last < 0 || !cas.IsCommitKey(page[last].Key) {

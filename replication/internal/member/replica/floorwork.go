@@ -13,8 +13,14 @@ import (
 	"kvd/replication/version"
 )
 
-// Recency knows which keys have been read recently. Its methods must be safe for concurrent use,
-// and must not block.
+// This file has the storage operations for floors, with which cache eviction and commands such as
+// FLUSHDB remove many keys at once; see floor.go. Before the leader raises a floor, a Survey lists
+// the values that the floor would cover, so that the leader can propose those that must survive
+// again, above the floor. Once a floor is chosen, a Sweep on each replica deletes the records below
+// it.
+
+// Recency knows which keys have been read recently, so that an eviction can spare them. Its methods
+// must be safe for concurrent use, and must not block.
 type Recency interface {
 	// Touch is called at the partition leader for each key that a client reads.
 	Touch(key []byte)
@@ -158,8 +164,9 @@ func (s *Sweep) Run(Store) (err error) {
 	return objects.replaceFloors(s.part, s.state, &floorState{Set: s.state.Set})
 }
 
-// deleteCovered deletes the keys that have not been written since they were listed. It also deletes
-// their hints, which would otherwise fill the disk while a member is down.
+// deleteCovered deletes the listed keys that are still below a floor. A key that has been written
+// since it was listed is kept. It also deletes the hints of the deleted keys, which would otherwise
+// fill the disk while a member is down.
 func (s *Sweep) deleteCovered(entries []Entry, b *lsm.Batch) error {
 	r := s.replica
 	floors := r.objects.floorsOf(s.part)

@@ -17,6 +17,9 @@ import (
 // stored under its normal key, whether this node is an owner or a fallback replica, and hinted
 // handoff sends the current object. A key that was written many times during an outage is therefore
 // sent once.
+//
+// A target is identified by its node number (ring.NodeID.Number). A Replica has one hintStore for
+// objects, and one for Paxos records; see recordhint.go.
 
 // HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
 // drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the
@@ -48,6 +51,7 @@ type HintCounts struct {
 	dropped       atomic.Uint64
 }
 
+// load counts the stored hints.
 func (hs *hintStore) load() error {
 	h := &hs.counts
 	h.count = make(map[uint32]int)
@@ -147,6 +151,8 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, tar
 			continue
 		}
 
+		// An owner may drop the hint, because anti-entropy compares its copy with the target's. The
+		// copy of a fallback replica reaches the owners only through the hint.
 		if hs.counts.Of(node) >= HintsMax {
 			if !hs.objects.placement.Load().Writes(hs.objects.self, part) {
 				return nil, ErrHintsFull
@@ -239,7 +245,7 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	if err != nil {
 		return err
 	}
-	if o.Digest() != w.Digest {
+	if o.Digest() != w.Digest { // the target lacks the latest write, so the hint is still needed
 		return nil
 	}
 
@@ -251,6 +257,9 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	var b lsm.Batch
 	b.Delete(hint)
 	var dropped []change
+	// A node that holds the object only for its hints deletes it with the last one. It thereby
+	// forgets the dots that it has assigned to the key, which handedOffIn records; see
+	// writer.update.
 	if hs.kind == ObjectHints && !hs.objects.retains(w.Part) {
 		more, err := hs.hasOtherTarget(w.Part, w.Key, w.Target)
 		if err != nil {

@@ -9,6 +9,9 @@ import (
 	"kvd/replication/ring"
 )
 
+// A partition can move while hints for its previous owners are pending. The writes must then reach
+// the nodes that have taken over, so a WorkRetargetHints gives those hints new targets.
+
 // retarget replaces each hint whose target is no longer a replica with hints for the nodes that
 // are, in the partitions of w.Entries. It holds a partition's lock for only a few hints at a time.
 func (hs *hintStore) retarget(w *Work) (err error) {
@@ -32,7 +35,7 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	defer p.mu.Unlock()
 
 	targets := hs.targetsFor(part, node)
-	if slices.Contains(targets, node) {
+	if slices.Contains(targets, node) { // the node is still a replica, so its hints stay
 		return nil, nil
 	}
 
@@ -40,7 +43,8 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	var b lsm.Batch
 	var added []uint32
 	// adopted has the keys that this node may have stored as a fallback replica, and now owns. A
-	// fallback replica does not journal its writes, so they get their journal entries here.
+	// fallback replica does not record its writes for the change feed, so they get their journal
+	// entries here; see journal.go.
 	var adopted []Entry
 	deleted := 0
 	for it.Next() {
@@ -81,10 +85,13 @@ func (hs *hintStore) retargetChunk(w *Work, node uint32, part ring.Partition, fr
 	return next, err
 }
 
-// targetsFor returns the nodes that must receive a write that was meant for node: node itself if
-// it still receives the partition's writes, and otherwise all other nodes that do. A hint does not
-// record which node replaced its target, and delivering it only to an owner that already has the
-// write would lose a replica. A record hint is never passed on, because a move copies all records.
+// targetsFor returns the nodes that must receive a write that was meant for the given node. That is
+// the node itself if it still receives the partition's writes, and otherwise all other nodes that
+// do. A hint does not record which node replaced its target, and delivering it only to an owner
+// that already has the write would leave one replica without it.
+//
+// A hint for a Paxos record (see recordhint.go) gets no new target, because a move copies all
+// records. It is also dropped once this node no longer replicates the partition.
 func (hs *hintStore) targetsFor(part ring.Partition, node uint32) (all []uint32) {
 	place := hs.objects.placement.Load()
 	if hs.kind == RecordHints && !place.Writes(hs.objects.self, part) {

@@ -11,6 +11,12 @@ import (
 	"kvd/replication/version"
 )
 
+// An incarnation is a number that increases with each start of a node. It is part of every dot that
+// the node assigns, so a repeated incarnation could give two writes the same dot. The number is
+// therefore durable before it is used. A node that starts with an empty disk cannot know its
+// earlier numbers. It takes one from the wall clock, and confirms it with its peers before it
+// writes.
+
 // These markers are set in a store that starts empty, and survive restarts. freshKey remains until
 // the node has confirmed its incarnation with its peers. catchingUpKey remains until it has
 // received the data that it may have lost.
@@ -44,6 +50,7 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	if start.treeState.since > 0 {
 		start.Trees = ReadTrees(s, []byte{TreePrefix}, start.treeState.since)
 	}
+	// Without valid trees, persisting starts anew in this incarnation; see merklestore.go.
 	if len(start.Trees) == 0 {
 		start.treeState.since = start.Incarnation
 	}
@@ -51,7 +58,7 @@ func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (
 	var b lsm.Batch
 	start.treeState.putIn(&b, start.Incarnation)
 	b.Put(IncarnationKey, binary.BigEndian.AppendUint32(nil, start.Incarnation))
-	if last == 0 {
+	if last == 0 { // a first start, or the disk was lost
 		b.Put(freshKey, nil)
 		b.Put(catchingUpKey, nil)
 		start.Fresh = true
@@ -104,8 +111,9 @@ func (in *incarnation) setTreesSince(since uint32) error {
 	return err
 }
 
-// confirm durably raises the incarnation to n, which no earlier run has used, and
-// deletes freshKey.
+// confirm executes a WorkIncarnation, after the node has asked its peers for its earlier
+// incarnations. It durably raises the incarnation to n, which no earlier run has used, and deletes
+// freshKey.
 func (in *incarnation) confirm(n uint32) error {
 	in.lostUpTo.Store(n - 1) // the disk is new, or older than the peers remember
 	if err := in.raise(n); err != nil {
@@ -178,6 +186,7 @@ func (wr *writer) stageIncarnations(b *lsm.Batch, c version.Clock) (actors []ver
 	return actors
 }
 
+// learn adds the result of stageIncarnations to the incarnations in memory.
 func (p *peerIncarnations) learn(actors []version.Actor) {
 	if len(actors) == 0 {
 		return
@@ -199,8 +208,9 @@ func nextIncarnation(last uint32, wallMillis int64) uint32 {
 }
 
 // IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
-// and was still catching up. Such a copy must not pass for a new disk, which may take a member's
-// place. The catch-up marker therefore records the disk on which it was set.
+// and was still catching up. A new disk may take a member's place, and such a copy must not be
+// mistaken for one. The first call therefore stores the disk ID as the value of catchingUpKey, and
+// later calls compare it.
 func IsCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
 	if !start.CatchingUp || disk == 0 {
 		return false, nil

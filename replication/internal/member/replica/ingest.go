@@ -27,8 +27,9 @@ import (
 // A page that is unusual in any way is left to a WorkMergePage, which also reports its errors.
 
 const (
-	// A page is ingested only if its key range has at most minLocalBytes of local data, or the
-	// fraction 1/localShare of the page. That data is read while the partitions are locked.
+	// A page is ingested only if the local data in its key range is small: at most minLocalBytes,
+	// or the fraction 1/localShare of the page. The reason is that this data is read while the
+	// partitions are locked.
 	minLocalBytes, localShare = 16 << 10, 8
 	// maxTables limits the tables of objects, each of which is synced while the partitions are
 	// locked.
@@ -94,13 +95,14 @@ func (r *Replica) ingestPages(w *Work) error {
 	if len(in.pages) == 0 {
 		return nil
 	}
+	// The journal marker of a stream must be written before its data; see Journal.Mark.
 	if err := wr.objects.markStreamed(w.WallMillis, pages...); err != nil {
 		return err
 	}
 	defer in.unlock()
 
 	switch err := wr.objects.ingester().Ingest(in.writeTables, in.writeOverlay); {
-	case errors.Is(err, errOutdated):
+	case errors.Is(err, errOutdated): // nothing was stored; the pages are left to WorkMergePage
 		return nil
 	case err != nil:
 		return err
@@ -221,8 +223,8 @@ func (in *ingestion) isSparse(page *Work, size int) bool {
 	return it.Close() == nil && left >= 0
 }
 
-// writeTables writes the objects and their entries of the expiry index. The errors of t are
-// permanent, so it checks them only at the end of each page.
+// writeTables writes the objects and their entries of the expiry index. Once a call of t has
+// failed, all later calls fail too, so it suffices to check the last error of each page.
 func (in *ingestion) writeTables(t TableWriter) (err error) {
 	var key []byte
 	for i, isLast := range in.tableEnds() {
@@ -285,6 +287,8 @@ func (in *ingestion) areAdjacent(a, b *Work) bool {
 		return bytes.Equal(a.Upper, b.Lower)
 	}
 	place := in.objects.placement.Load()
+	// No partition between the two may be one that this node replicates or is about to receive. In
+	// addition, a must end its partition and b must begin its own.
 	for part := a.Part + 1; part < b.Part; part++ {
 		if o := place.Move(part); place.Writes(in.objects.self, part) ||
 			(o != nil && slices.Contains(o.To, in.objects.self)) {

@@ -35,7 +35,8 @@ func (i Inspector) DroppedEpoch(part ring.Partition) uint64 {
 	return i.r.objects.parts[part].dropped
 }
 
-// MarkHandedOff acts as if an object of the partition had been deleted after hinted handoff.
+// MarkHandedOff acts as if an object of the partition had been deleted after hinted handoff. The
+// next write to the partition then raises the incarnation; see writer.update.
 func (i Inspector) MarkHandedOff(part ring.Partition) {
 	i.r.objects.parts[part].handedOffIn = i.r.Incarnation()
 }

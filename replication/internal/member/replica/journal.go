@@ -223,6 +223,7 @@ func (j *Journal) IsRecording() bool {
 	if j.IsOn() {
 		return true
 	}
+	// Every write gets here while the journal is off, so the flag is stored only once.
 	if !j.hasOmitted.Load() {
 		j.hasOmitted.Store(true)
 	}

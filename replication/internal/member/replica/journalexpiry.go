@@ -13,10 +13,14 @@ import (
 	"kvd/replication/version"
 )
 
+// This file tells the watchers of the change feed when a value expires; see journal.go for its
+// terms.
+//
 // A value expires without a write, and is purged minutes later. The journal therefore keeps a timer
 // for each value that expires soon, and then adds an entry, which makes the watchers read the key.
-// Timers come from writes and from the expiry index. The purge has an entry too, so a missing timer
-// only delays the event.
+// Timers come from writes and from the expiry index (see expiry.go). The purge has an entry too, so
+// a missing timer only delays the event. A step is one call of [Journal.RecordExpiries], which
+// checks the timers once per second.
 //
 // An entry must never come early: a watcher would drop the value, and the watcher's read would
 // delete a linearizable one. The wall clock may be ahead, so it alone fires no timer. A timer also
@@ -35,8 +39,9 @@ const (
 	// theirs from the index. The two ranges overlap, because the reader of the index misses the
 	// writes that are in progress.
 	timerHorizon = MinuteMillis + 2*indexLead
-	// While the lower bound lags by more than maxBoundLag, the timers from the index are late.
-	// Writes then set timers for as long as a clock takes to become trusted.
+	// While the lower bound lags behind the wall clock by more than maxBoundLag, the timers from
+	// the index fire late. Writes then set timers for TTLs of up to untrustedHorizon, which covers
+	// the time that a clock takes to become trusted.
 	maxBoundLag, untrustedHorizon = 2000, timerHorizon + 10*MinuteMillis
 
 	maxTimerBytes, timerOverheadBytes = 8 << 20, 96
@@ -91,6 +96,8 @@ type expiryTimers struct {
 	horizon int64 // later expiry times get no timer; 0 before the first step
 }
 
+// add sets or replaces a timer. It drops a new one if the set is full, which only delays the event
+// until the value is purged.
 func (ts *expiryTimers) add(t expiryTimer) {
 	ts.mu.Lock()
 	defer ts.mu.Unlock()
@@ -131,6 +138,7 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 	}
 
 	for id, t := range ts.byID {
+		// The watcher's read must find the value expired even if its coordinator's clock is behind.
 		at := t.expires + c.Skew
 		isDue := at <= bound || (at <= c.Now && t.deadline <= c.Uptime)
 		if isDue {
@@ -152,6 +160,8 @@ func (ts *expiryTimers) takeDue(c ExpiryClock, bound int64) (due []expiryTimer) 
 // leave the timers of the stored value in place.
 func (j *Journal) NoteWritten(key []byte, o *version.Object) { j.setTimers(key, o, unscheduled) }
 
+// setTimers sets a timer for each value of o that expires. deadline is unscheduled or noDeadline.
+// Idempotency records get no timer; they are internal keys, which scans omit too.
 func (j *Journal) setTimers(key []byte, o *version.Object, deadline int64) {
 	if !j.Covers(key) {
 		return
@@ -183,8 +193,9 @@ func (p *expiryProgress) lowerBound(c ExpiryClock) int64 {
 	return bound
 }
 
-// unknownStart is expiryProgress.startedAfter if the node has started without a feed. The wall
-// clock is used instead. The first scan of each watcher reads all keys by that clock anyway.
+// unknownStart is the value of expiryProgress.startedAfter if the node has started without a feed,
+// and thus without a last entry. The lower bound then starts from ExpiryClock.Passed or, failing
+// that, from the wall clock. The first scan of each watcher reads all keys by that clock anyway.
 const unknownStart = math.MinInt64
 
 // RecordExpiries adds entries for some of the values that have expired, or reads a part of the

@@ -8,13 +8,18 @@ import (
 	"kvd/lsm"
 )
 
-// Each run of a node begins by jumping over many positions; see journal.go. The jumps are stored in
-// order to detect a disk that has been reverted to a snapshot.
+// The journal numbers its entries with positions, and a watcher of the change feed remembers the
+// last position that it has passed. A crash loses the latest entries, so each run of a node begins
+// at a base far above the last stored position; see journal.go. The positions in between are a
+// jump. The jumps are stored in order to detect a disk that has been reverted to a snapshot.
 //
 // A watcher receives only positions that are durable, and a jump begins after the last stored
 // position. A crash therefore never leaves a watcher within a jump. A watcher that is there has
-// seen writes that the store no longer has, so the disk has been reverted. The jumps are kept when
-// entries are deleted, so that trimming does not hide a revert.
+// seen writes that the store no longer has, so the disk has been reverted. For example, a watcher
+// is at 150 when the disk is reverted to a snapshot that ends at 100. The next run jumps from 100,
+// and its jump contains 150.
+//
+// The jumps are kept when entries are deleted, so that trimming does not hide a revert.
 //
 //	'm' 'k'   ( from u64 | to u64 )*
 
@@ -34,6 +39,8 @@ type jump struct{ from, to uint64 }
 // jumps are in ascending order.
 type jumps []jump
 
+// loadJumps returns the stored jumps. A corrupt record counts as missing, so that it does not keep
+// the node from starting.
 func loadJumps(store Store) (all jumps, err error) {
 	b, err := store.Get(nil, JournalJumpsKey)
 	if errors.Is(err, lsm.ErrNotFound) || isJournalCorrupt(err) {

@@ -10,6 +10,12 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file serves the journal to the watchers of the change feed; see journal.go for the terms
+// position, gap, floor and tail. A watcher asks for the entries after its position that concern its
+// key prefix. The page comes from the tail in memory if possible, and otherwise from the store. Its
+// Head is the latest position that watchers may read, and its End is the position up to which it is
+// complete. End is below Head only if the page is full.
+
 // maxExamined limits the entries that one page reads from the store, whatever their keys.
 const maxExamined = 64 << 10
 
@@ -52,6 +58,8 @@ func (j *Journal) beginPageLocked(r *PageRequest) (p feed.Page, after uint64, er
 
 	after, _ = r.After(j.state.disk)
 	p.Disk = j.state.disk
+	// A watcher must pass neither a pending write nor a position that a restart would not find; see
+	// journalTail.
 	p.Head = min(j.tail.stored, j.tail.head)
 	p.End = p.Head
 	p.IsGap = after < max(since, j.state.floor)
@@ -117,6 +125,7 @@ func (j *Journal) Page(r *PageRequest) (feed.Page, error) {
 	return p, err
 }
 
+// fillFromTailLocked adds the entries that follow the watcher's position to p, from memory.
 func (j *Journal) fillFromTailLocked(p *feed.Page, r *PageRequest, after uint64) {
 	var list PageList
 	j.tail.each(after, func(e *feed.Entry) bool {
@@ -129,6 +138,7 @@ func (j *Journal) fillFromTailLocked(p *feed.Page, r *PageRequest, after uint64)
 	p.Entries = list.Entries
 }
 
+// fillFromStore is like fillFromTailLocked, but reads the store.
 func (j *Journal) fillFromStore(p *feed.Page, r *PageRequest, after uint64) error {
 	var list PageList
 	it := j.store.Iter(entryKey(nil, after+1), entryKey(nil, p.Head+1))

@@ -14,6 +14,9 @@ import (
 
 // This file connects the writes of a cluster member to its Journal, and lists its keys for the scan
 // of a watcher. Purging a tombstone and dropping a partition change no value, and have no entry.
+//
+// journal.go defines the terms watcher and marker. A stream has a source if it stores a partition
+// in bulk, as in a move; see StreamStep.Source.
 
 // JournalOf returns the journal of a replica.
 func JournalOf(r *Replica) *Journal { return &r.objects.journal }
@@ -44,6 +47,8 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 		return st.applyFor(w, b)
 	}
 
+	// The marker replaces the entries of the changes, but the values still need their expiry
+	// timers; see journalexpiry.go.
 	if w.usesMarker() {
 		for i := range changes {
 			st.journal.setTimers(changes[i].key, &changes[i].next, noDeadline)
@@ -84,6 +89,8 @@ func (st *objectStore) appendEntries(dst []feed.Entry, wallMillis int64, c *chan
 	return dst
 }
 
+// entryOf returns the journal entry for a new object of key. It names the dots that the change has
+// added, which a watcher's read must then include. The entry of a Paxos record names none.
 func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
 	next *version.Object) feed.Entry {
 	if st.isPaxos(key) {
@@ -124,7 +131,9 @@ const (
 	MaxListedReadBytes        = 8 << 20
 )
 
-// ListKeys adds the keys of a watcher's scan to p, from the partitions that the replica owns.
+// ListKeys adds the keys of a watcher's scan to p, from the partitions that the replica owns. A
+// watcher scans the keys when it starts, and after a gap. A partition that cannot be read is added
+// to p.Incomplete. If the page is full, p.ListNext is where the next one starts.
 func ListKeys(replica *Replica, r *PageRequest, p *feed.Page) {
 	st := &replica.objects
 	l := keyLister{objects: st, request: r}
@@ -167,7 +176,8 @@ type keyLister struct {
 	read    int // bytes of objects
 }
 
-// listPartition lists keys from the key from on. If the page is full, it returns the next key.
+// listPartition lists the keys of a partition, starting at the key in the argument from. If the
+// page is full, it returns the first key that did not fit.
 func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte, err error) {
 	prefix := l.request.Prefix
 	lower := []byte(max(string(prefix), string(from)))
@@ -205,6 +215,7 @@ func (l *keyLister) listPartition(part ring.Partition, from []byte) (next []byte
 	return nil, it.Close()
 }
 
+// withoutFirst removes the first element of keys if it equals key.
 func withoutFirst(keys [][]byte, key []byte) [][]byte {
 	if len(keys) > 0 && bytes.Equal(keys[0], key) {
 		return keys[1:]

@@ -7,6 +7,10 @@ import (
 	"kvd/replication/internal/feed"
 )
 
+// This file has the parts of a Journal that exist only in memory: its latest entries, and the
+// watchers that wait for new ones. See journal.go for the terms position, run, jump and marker.
+// Journal.mu guards both types.
+
 // maxTailBytes limits the finished entries that a journal keeps in memory. A watcher that keeps up
 // reads only those, because an iterator would make the engine sort its memtable.
 const maxTailBytes = 1 << 20
@@ -50,7 +54,7 @@ func (t *journalTail) add(e *feed.Entry) []byte {
 	return value
 }
 
-// skip assigns a position to no entry.
+// skip uses up one position without an entry; see Journal.Configure.
 func (t *journalTail) skip(notify func(value []byte)) {
 	t.entries = append(t.entries, tailEntry{})
 	t.finish(Staged{}, false, notify)
@@ -114,8 +118,9 @@ func concerns(e *feed.Entry, prefix []byte) bool {
 // other keys.
 const maxWaitPrefixBytes = 256
 
-// journalWaiters are the requests that wait for entries. The cost of an entry grows with the number
-// of different prefix lengths, and not with the number of waiters.
+// journalWaiters are the requests that wait for entries, by the key prefix that they watch. An
+// entry finds its waiters by looking up its key, cut to each prefix length in use. Its cost
+// therefore grows with the number of different lengths, and not with the number of waiters.
 type journalWaiters struct {
 	byPrefix map[string][]*journalWaiter
 	lengths  []int // of the keys of byPrefix, ascending, and perhaps of former keys

@@ -8,11 +8,16 @@ import (
 	"kvd/lsm"
 )
 
+// Trimming deletes the oldest entries of the journal. The position up to which they are deleted is
+// the journal's floor. A watcher that is below the floor finds a gap, and must scan the keys again;
+// see journal.go.
+
 const (
 	// A journal may take 1/journalDiskShare of the disk.
 	journalDiskShare = 10
-	// A journal is trimmed when it exceeds its retention by 1/trimSlack, and to 1/trimSlack below
-	// its size limit. This keeps iterators and range tombstones rare.
+	// A journal is trimmed only once its oldest entry exceeds the retention by the fraction
+	// 1/trimSlack. One that exceeds its size limit is trimmed to that fraction below the limit.
+	// This keeps iterators and range tombstones rare.
 	trimSlack = 8
 )
 
@@ -74,6 +79,8 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	// The floor is raised in memory before the entries are deleted. A page that is read meanwhile
 	// then reports a gap instead of silently lacking entries.
 	next.floor = floor
+	// All entries may be deleted, so the state must tell the next run how far the positions had
+	// advanced.
 	next.base = max(next.base, head)
 	j.mu.Lock()
 	j.state = next
@@ -83,7 +90,7 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	b.Put(JournalKey, next.encode())
 	b.DeleteRange([]byte{JournalPrefix}, entryKey(nil, floor+1))
 	if err := applyMetadata(j.store, &b); err != nil {
-		j.oldest = 0
+		j.oldest = 0 // unknown, so the next call reads the store
 		return err
 	}
 	return nil

@@ -25,6 +25,7 @@ import (
 //	    'i' 'd'             the node ID
 //	    'a'                 the last round of key versions of a standalone node
 //	    'c'                 the progress of a conversion to a cluster: package standalone
+//	    'e'                 the feature levels of the peers: peerlevels.go
 //	    'j'                 the state of the journal: journal.go
 //	    'k'                 the positions that the journal has jumped over: journaljumps.go
 //	    'n'                 the incarnation
@@ -93,6 +94,9 @@ func ObjectKey(k []byte) (part ring.Partition, key []byte, ok bool) {
 
 // RoundKey holds the last round of key versions that the node assigned while it was standalone.
 var RoundKey = []byte{MetaPrefix, 'a'}
+
+// The following functions test whether a pair, which is a storage key and its value, has the form
+// of one of the records above. They tell the data of a node from foreign data in the same database.
 
 // IsObject reports whether a pair is a well-formed object.
 func IsObject(k, value []byte) bool {

@@ -7,12 +7,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// Releases up to 06f193e9 fetch Paxos records separately. Their transfer can outlast an upgrade of
-// the sender, so its pages must keep their order, which is by bucket name and not by key.
+// A stream normally includes the Paxos records of its partition. Releases up to commit 06f193e9
+// fetch them separately, with the requests that this file serves. Such a transfer can outlast an
+// upgrade of the sender, so the pages must keep the order of those releases: the commit record
+// first, and then the buckets by name, which differs from the order of the keys. This file is
+// unrelated to the legacy objects of legacyobject.go.
 
 // recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
 // the start of the next page, if there is one.
 func (a *acceptor) recordPage(w *Work) error {
+	// The promise must be read before the records; see RecordTransfer.
 	w.Copies.Promise = a.promiseInGeneration(w.Part, w.Copies.Gen)
 	size := 0
 	mem := Arena{}
@@ -31,8 +35,9 @@ func (a *acceptor) recordPage(w *Work) error {
 }
 
 // eachRecord calls fn for the commit record of a partition and then for the objects of all its
-// linearizable buckets, starting at the key from, until fn returns false. fn must accept the first
-// object that it is given, because from cannot name the commit record.
+// linearizable buckets, until fn returns false. The argument from is the key at which to resume, or
+// empty for the first page. A page cannot resume at the commit record, so fn must accept the first
+// object that it is given.
 func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	fn func(key, object []byte) (more bool, err error)) error {
 	if len(from) == 0 {

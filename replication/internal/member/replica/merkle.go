@@ -29,7 +29,7 @@ type merkleState struct {
 	changedAt int64 // wall clock of the last change, in Unix milliseconds
 	isUnused  bool  // the store was empty at Open, and no object was written since
 
-	pendingReindexes atomic.Int32 // WorkRelist operations that have not yet succeeded
+	pendingReindexes atomic.Int32 // unfinished WorkRelist rebuilds of the tombstone index
 }
 
 // buildTrees builds the Merkle trees of the partitions that the entries name.
@@ -41,9 +41,9 @@ func (r *Replica) buildTrees(w *Work) error {
 	return errors.Join(errs...)
 }
 
-// buildTree builds the Merkle tree of a partition without blocking writes. From the moment of the
-// snapshot, the tree tracks changes. The contents of the snapshot are added at the end, which is
-// correct because tree updates commute.
+// buildTree builds the Merkle tree of a partition without blocking writes. Under the partition's
+// lock, it opens an iterator, which is a snapshot, and starts to track later writes in the tree.
+// The objects of the snapshot are added at the end, which is correct because tree updates commute.
 func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 	p := r.objects.lock(part)
 	state := &r.trees.parts[part]

@@ -20,10 +20,13 @@ import (
 //	                             endian; no value if the leaf is empty
 //	'm' 's'                      format u8, since u32, incarnation u32, database u64
 //
-// The last record validates all trees. They are valid only for the start that directly follows the
-// recorded incarnation, because a version that does not maintain them raises the incarnation before
-// it writes anything else. They are also valid only in the recorded database and its checkpoints; a
-// salvaged database has another ID.
+// A header whose field since differs from that of the last record is left over from an earlier
+// period of persisting, and its tree is ignored.
+//
+// The last record thus validates all trees. They are valid only for the start that directly follows
+// the recorded incarnation, because a version that does not maintain them raises the incarnation
+// before it writes anything else. They are also valid only in the recorded database and its
+// checkpoints; a salvaged database has another ID.
 const (
 	TreePrefix    = 's'
 	treeHeadBytes = 3
@@ -223,6 +226,7 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 	}
 }
 
+// putLeaf adds the record of one changed leaf to b.
 func putLeaf(b *lsm.Batch, part ring.Partition, leaf int, sum ring.LeafSum) {
 	var buf [treeHeadBytes + 1]byte
 	key := append(binary.BigEndian.AppendUint16(append(buf[:0], TreePrefix), uint16(part)),
@@ -323,8 +327,10 @@ func (r *Replica) SetTreesTrusted(trusted bool) error {
 	return r.incarnation.setTreesSince(r.trees.since)
 }
 
-// unpersistUnindexed invalidates the persisted trees of partitions whose tombstone index
-// awaits a rebuild. It must precede storing the topology that makes this node their first owner.
+// unpersistUnindexed invalidates the persisted trees of partitions whose tombstone index awaits a
+// rebuild. The first owner of a partition keeps that index, and a start rebuilds it only together
+// with a missing tree; see tombstone.go. The call must therefore precede storing the topology that
+// makes this node the first owner. Otherwise a crash could leave the index incomplete.
 func (ts *treeStore) unpersistUnindexed() error {
 	for part := range ring.Partition(ring.Partitions) {
 		s := &ts.parts[part]

@@ -10,8 +10,19 @@ import (
 	"kvd/replication/wire"
 )
 
-// MaxInlineBytes limits the size of a write that is executed inline, while other requests on the
-// stream wait. It also limits the memory that a pooled batch retains.
+// Besides Replica.Do, there are two restricted ways to execute a Work:
+//
+//   - TryDo executes it inline, on the caller's goroutine, which saves the handover to a worker. It
+//     sets Work.noWait. Each step that would block then fails with errWouldWait before it has any
+//     effect, and the caller passes the Work to a worker.
+//   - DoSmall may block, but sets Work.onlySmall. Reading a large object then fails with a
+//     *lsm.LimitError, so that the caller can first reserve memory for it.
+//
+// The functions lockFor, readFor and applyFor lock, read and write as these flags require.
+
+// MaxInlineBytes is the size above which an object or a write is large. It limits a write that is
+// executed inline, while other requests on the same network stream wait. It also limits the memory
+// that a pooled batch retains.
 const MaxInlineBytes = 64 << 10
 
 // errWouldWait is the result of non-blocking work that would have to block.
@@ -146,6 +157,8 @@ func (st *objectStore) lockFor(w *Work) (*partition, error) {
 }
 
 // prefetchKeys prefetches the objects of w, or their stubs if w uses stubs.
+// If w may read only small objects, it returns a *lsm.LimitError with the total size of the large
+// ones.
 func (st *objectStore) prefetchKeys(w *Work) error {
 	fetch := st.prefetch
 	if w.useStubs {

@@ -14,6 +14,7 @@ import (
 
 // objectStore reads the objects in a Store, and holds what all components of a Replica share: the
 // placement, the bucket rules, the locks of the partitions and the journal.
+// It is unrelated to an object store such as S3, which holds remote SSTables.
 type objectStore struct {
 	// Fixed after Open.
 	self          ring.NodeID
@@ -29,7 +30,7 @@ type objectStore struct {
 	parts      [ring.Partitions]partition
 	journal    Journal
 
-	promotions PromotionReserve
+	promotions PromotionReserve // lets a full disk end a mirror; see promotion.go
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and
@@ -51,8 +52,8 @@ type partition struct {
 	dropped uint64
 
 	floors     atomic.Pointer[floorState] // replaced under mu; see objectStore.floorsOf
-	isSweeping atomic.Bool
-	overflow   indexOverflow
+	isSweeping atomic.Bool                // a Sweep is in progress; see floorwork.go
+	overflow   indexOverflow              // of the tombstone index; see tombstonespace.go
 }
 
 // isLeaving reports whether this node is a member that must no longer store data.
@@ -70,6 +71,8 @@ func (st *objectStore) retains(part ring.Partition) bool {
 	if place.Writes(st.self, part) {
 		return true
 	}
+	// Left lists the previous owners that the topology still expects to delete the partition, and
+	// Since is its partition epoch. If dropped equals that epoch, this node has already done so.
 	hasLeft := move != nil && slices.Contains(move.Left, st.self)
 	return hasLeft && st.parts[part].dropped != move.Since
 }
@@ -142,7 +145,8 @@ func (st *objectStore) updateIndexes(b *lsm.Batch, part ring.Partition, key []by
 }
 
 // inLockedChunks calls fn with successive chunks of w.Entries and an empty batch, holding the
-// partition's lock for each call. It calls fn once if there are no entries.
+// partition's lock for each call. Between chunks it releases the lock and yields, so that
+// background work delays requests only briefly. It calls fn once if there are no entries.
 func (st *objectStore) inLockedChunks(w *Work, fn func(entries []Entry, b *lsm.Batch) error) error {
 	doChunk := func(entries []Entry) error {
 		if w.Kind != WorkDropPartition && w.Kind != WorkAgreed { // these read no objects

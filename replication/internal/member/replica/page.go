@@ -19,6 +19,8 @@ const minPageBuffer = 4 << 10
 
 var pageBuffers [7]sync.Pool
 
+// pageClass returns the index in pageBuffers of the smallest buffer that holds size bytes, or of
+// the largest buffer if none does.
 func pageClass(size int) int {
 	return min(bits.Len(uint(max(size, 1)-1)/minPageBuffer), len(pageBuffers)-1)
 }

@@ -11,6 +11,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// A feature level is a version number for the features and formats that a release supports; see
+// ring.Features. The level of a cluster may rise only to what all of its members support, including
+// those that are down.
+
 // peerLevelsKey holds a JSON object from node IDs to feature levels. Older versions ignore it,
 // whereas a new field of the topology would prevent a downgrade.
 var peerLevelsKey = []byte{MetaPrefix, 'e'}
@@ -28,8 +32,9 @@ func (r *Replica) PeerLevels() *PeerLevels { return &r.peerLevels }
 // Of returns the recorded level of a peer, or 0. It is safe for concurrent use.
 func (p *PeerLevels) Of(id ring.NodeID) uint64 { return (*p.of.Load())[id] }
 
-// Set records a level in memory, and reports whether Run has to persist it. Only
-// the control shard calls it.
+// Set records a level in memory, or forgets the peer if level is 0. It reports whether Run has to
+// persist the change. Calls must not be concurrent; only the control shard of the event loop makes
+// them (see package core).
 func (p *PeerLevels) Set(id ring.NodeID, level uint64) (hasChanged bool) {
 	if p.Of(id) == level {
 		return false
@@ -45,8 +50,8 @@ func (p *PeerLevels) Set(id ring.NodeID, level uint64) (hasChanged bool) {
 }
 
 // Run implements Operation by storing the levels. It reads them when it runs, so two reordered
-// operations both store the latest ones. It syncs, because a forgotten limit would let the level
-// rise while that peer is down.
+// operations both store the latest ones. It syncs, because if a crash lost the low level of a peer,
+// the level of the cluster could rise beyond it while that peer is down.
 func (p *PeerLevels) Run(s Store) error {
 	p.storing.Lock()
 	defer p.storing.Unlock()

@@ -8,9 +8,10 @@ type storageRules struct {
 	// merges is true if client writes and copies from other replicas are merged into the stored
 	// object. Otherwise writer rejects them with ErrBucketClosed.
 	merges bool
-	// paxos is true if the objects are Paxos records, which only acceptor writes. The partition
-	// leader deletes an expired record. A tombstone passes its check only if the acceptor's state
-	// is complete, and purging it advances the acceptor's purge generation.
+	// paxos is true if the objects are Paxos records, which only the acceptor writes. Such records
+	// differ in three more ways. The partition leader, not each replica, deletes an expired one.
+	// Garbage collection gets a replica's confirmation of a tombstone only if its acceptor may
+	// vote. And purging the tombstone advances the acceptor's purge generation; see tombstone.go.
 	paxos bool
 }
 
@@ -18,7 +19,7 @@ var policyRules = [...]storageRules{
 	version.KeepSiblings:   {merges: true},
 	version.LastWriterWins: {merges: true},
 	version.Linearizable:   {paxos: true},
-	version.Closed:         {},
+	version.Closed:         {}, // the bucket's rule is being changed, so nothing is written
 }
 
 // rulesOf returns the storage rules of a policy. It treats an unknown policy like Closed.

@@ -7,6 +7,11 @@ import (
 	"kvd/lsm"
 )
 
+// A mirror is a cluster that copies the writes of another; see docs/mirrors.md. The command kvd
+// mirror promote ends the copying by writing a final record. That must succeed even if the mirror
+// has filled its disk, so the record may use the disk reserve, which is the free space that the
+// engine keeps for deletions and compactions; see disk.go.
+
 // promotionBytes is how much of the disk reserve a process spends on the final records of mirrors.
 const promotionBytes = 1 << 20
 
@@ -20,9 +25,11 @@ func IsPromotionRecord(key []byte) bool {
 		bytes.HasSuffix(key, []byte("/promoted"))
 }
 
-// Take reports whether b, which stores such a record, needs the reserve and may use it. The limit
-// on the free space holds across restarts. It is below that of MayRewrite, because the mirror's own
-// writes may have reached that one.
+// Take reports whether b, which stores such a record, needs the reserve and may use it. b needs it
+// once no space is left for repair. There are two limits. The budget of promotionBytes starts anew
+// with each process. The other limit holds across restarts: an eighth of the reserve must be free.
+// That is less than the quarter that MayRewrite requires, because the mirror's own writes may have
+// used the reserve down to that quarter.
 func (r *PromotionReserve) Take(d lsm.DiskMetrics, b *lsm.Batch) bool {
 	if SpaceForRepair(d) != 0 || d.FreeBytes < d.ReserveBytes/8 || b.Bytes() > promotionBytes {
 		return false

@@ -32,6 +32,7 @@ func (k HintKind) Key(node uint32, part ring.Partition, key []byte) []byte {
 }
 
 // NewWork returns a WorkHint, WorkHintScan or WorkHintDone for the hints of a target.
+// Work has no field for the kind of hint, so a non-nil Work.Copies marks work on record hints.
 func (k HintKind) NewWork(kind WorkKind, target uint32) *Work {
 	w := &Work{Kind: kind, Target: target}
 	if k == RecordHints {

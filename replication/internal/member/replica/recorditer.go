@@ -8,8 +8,12 @@ import (
 	"kvd/replication/ring"
 )
 
-// recordIter visits the keys of a partition that may hold Paxos records, in ascending order. It
-// seeks past the other buckets, which may be much larger, or in an object store.
+// recordIter visits the keys of a partition that may hold Paxos records, in ascending order: those
+// of the linearizable buckets, and the commit record. It seeks past the other buckets, which may be
+// much larger, or in an object store.
+//
+// It reads the first FirstHashes keys with an ordinary iterator. If there are more, it switches to
+// one that reads ahead; see objectStore.scanOnce.
 type recordIter struct {
 	StoreIter // over spans[0]; nil between spans
 	objects   *objectStore

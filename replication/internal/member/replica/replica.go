@@ -60,6 +60,7 @@ func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	objects.placement.Store(p)
 	objects.rules.Store(new(ring.Rules))
 	in.current.Store(number)
+	// Any earlier incarnation may have lost writes, until RestoreActors finds a clean shutdown.
 	in.lostUpTo.Store(number - 1)
 	if err := errors.Join(r.writer.peers.load(store), r.voter.load(), objects.loadDropped(),
 		r.acceptor.load(), r.peerLevels.load(store), objects.loadFloors(),
@@ -76,6 +77,7 @@ func (r *Replica) Do(w *Work) (sync bool) {
 		w.KeyAt(i).Result = Result{}
 	}
 	sync, w.Result.Err = r.do(w)
+	// Even a read needs a sync if its result must not be sent before it is durable; see batch.go.
 	return r.writer.deferIfUnsynced(w) || sync
 }
 
@@ -140,6 +142,8 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkReadMissing:
 		return r.objects.checkRead(w, r.readPage(w))
 	case WorkDigests, WorkObjects:
+		// The purge generation is read first, so that it is not later than the Paxos records that
+		// are sent with it; see acceptorrecovery.go.
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
 		return r.objects.leafPage(w)
 	case WorkHashObjects:

@@ -48,8 +48,9 @@ func growReserve(s Store, topologyBytes int) {
 var errNoReserve = errors.New("the topology cannot be stored in the reserved disk space")
 
 // reserveTopology stores a topology in the reserve after the engine has failed to store it. That
-// attempt has already raised the fences. A new generation is never stored here, because the votes
-// must be deleted atomically with it.
+// attempt has already raised the fences, which reject Work for the previous owners; see
+// topology.go. A forced recovery starts a new generation of the topology. Such a topology is never
+// stored here, because the votes of the previous generation must be deleted atomically with it.
 func (v *voter) reserveTopology(a *TopologyUpdate) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -57,7 +58,7 @@ func (v *voter) reserveTopology(a *TopologyUpdate) error {
 	if reserve == nil || a.Generation != v.generation {
 		return errNoReserve
 	}
-	if a.Version <= v.reserved {
+	if a.Version <= v.reserved { // the reserve already has this topology or a later one
 		return nil
 	}
 	err := reserve.Write(a.Value)
@@ -86,7 +87,7 @@ func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
 	}
 
 	stored, err := register.DecodeValue(inEngine)
-	if err != nil || reserved.Turn <= stored.Turn {
+	if err != nil || reserved.Turn <= stored.Turn { // Turn is the version of a topology
 		return nil, err
 	}
 	return b, nil

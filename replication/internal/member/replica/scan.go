@@ -11,6 +11,11 @@ import (
 	"kvd/replication/version"
 )
 
+// This file reads pages of a partition for two purposes. leafPage serves anti-entropy, which needs
+// the keys in the Merkle leaves that differ between two replicas. scan serves the range scans of
+// clients. A replica can also return only a digest of its page, with which the coordinator compares
+// replicas without transferring their objects.
+
 // PageBytes limits the size of the objects in a page, except that a page has at least one entry.
 // See wire.MaxPageBytes.
 const PageBytes = 192 << 10
@@ -122,7 +127,7 @@ func (st *objectStore) scan(w *Work) error {
 	for it.Next() {
 		key := it.Key()[DataHeadBytes:]
 		object := it.Value()
-		if cas.IsCommitKey(key) && !IsEncodedLegacy(key, object) {
+		if cas.IsCommitKey(key) && !IsEncodedLegacy(key, object) { // the commit record is internal
 			continue
 		}
 
@@ -146,6 +151,7 @@ func (st *objectStore) scan(w *Work) error {
 		})
 	}
 
+	// The page ends with an entry that says which floors this replica has applied; see floorMark.
 	switch mark, hasFloors := st.floorMark(w.Part); {
 	case !hasFloors: // the page needs no mark
 	case w.Kind == WorkScanDigest:
@@ -171,6 +177,7 @@ func NewPageDigest() (s PageDigest) {
 	return s
 }
 
+// Add adds an entry to the digest.
 func (s *PageDigest) Add(key, object []byte) {
 	var digest [8]byte
 	if version.MayExpire(object) {

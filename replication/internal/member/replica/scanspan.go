@@ -13,6 +13,11 @@ import (
 	"kvd/replication/version"
 )
 
+// A scan visits all 1,024 partitions, and most of them may have only a few keys in its range. A
+// span therefore reads several partitions in one operation, so that the coordinator needs only one
+// message for each owner; see quorum.spanOp. A partition that fills a page by itself is left to an
+// ordinary scan.
+
 // maxSpanTime limits the reads of a Span from the engine. They are sequential, so on a slow disk or
 // with an object store it is faster if the client requests short spans concurrently.
 const maxSpanTime = 50 * time.Millisecond
@@ -23,7 +28,7 @@ type Span struct {
 	Lower, Upper []byte
 	MaxKeys      int // not counting tombstones
 	MaxBytes     int
-	WithCommits  bool
+	WithCommits  bool // the range has linearizable keys, so the commit records are read too
 
 	// Pages is the result: an encoded SpanPage for each of the first partitions in Wanted, or nil
 	// if that partition could not be read.
@@ -38,13 +43,14 @@ type Span struct {
 type SpanItem struct {
 	Part  ring.Partition
 	Epoch uint64 // of the partition
-	Data  []byte
+	Data  []byte // the digest of a page in a request, or an encoded SpanPage in a response
 }
 
 // SpanPage is the first page of a partition on one replica.
 type SpanPage struct {
-	// Commit is the commit record, which was read before the entries. It has only its position,
-	// its floors and, if it writes to the range, its writes.
+	// Commit is the commit record, which was read before the entries. The coordinator needs it
+	// because the writes of a committed transaction may not have reached their keys. It has only
+	// its position, its floors and, if it writes to the range, its writes.
 	Commit  cas.Record
 	Entries []Entry
 	More    bool
@@ -91,6 +97,7 @@ func (s *Span) Run(store Store) (firstErr error) {
 	return firstErr
 }
 
+// readPage reads up to limit entries of one partition, and its commit record if s needs that.
 func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
 	w := Work{Kind: WorkScan, Part: item.Part, Stamp: item.Epoch, Key: cas.CommitKey(item.Part),
 		Lower: s.Lower, Upper: s.Upper, Limit: limit}
@@ -100,6 +107,7 @@ func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
 		}
 		p.Commit, _ = cas.RecordOf(w.Result.Object)
 		writes, err := cas.DecodeCommit(p.Commit.Value)
+		// If none of the writes is in the range, only the floors of the record are sent.
 		if err == nil && !slices.ContainsFunc(writes, s.contains) {
 			floors, _, _ := floor.Cut(p.Commit.Value)
 			p.Commit.Value = floors.AppendTo(nil)
@@ -117,6 +125,7 @@ func (s *Span) contains(w cas.CommitEntry) bool {
 	return key >= string(s.Lower) && (len(s.Upper) == 0 || key < string(s.Upper))
 }
 
+// countLive returns the number of entries that have no deletion. A malformed one counts as live.
 func countLive(entries []Entry) (n int) {
 	for i := range entries {
 		if o, err := version.DecodeObject(entries[i].Object); err != nil || !HasDeletion(&o) {

@@ -11,9 +11,10 @@ import (
 // write of a small object allocates nothing. What does not fit is allocated on the heap, and so is
 // everything if the Scratch is nil.
 //
-// A Scratch is recycled when its Work and the operation that has retained it, if any, have both
-// released it. Until then the Result of the Work is valid. A program that drives a Core itself
-// never releases a Work, and may therefore keep its Result.
+// A Scratch has a reference count. Its Work holds one reference, and a request that still needs the
+// Result takes another with RetainScratch. The Result is valid until both have been released, and
+// the Scratch is then recycled. A program that runs the event loop itself, through
+// replication.Core, never releases a Work, and may therefore keep its Result.
 //
 // The functions in this file are not methods of Work, because Work is part of the public API.
 type Scratch struct {
@@ -23,8 +24,9 @@ type Scratch struct {
 	bytes   [scratchBytes]byte
 }
 
-// scratchBytes holds a short key with its old and its new object for values of up to 1 KiB. It
-// keeps a Scratch out of the size class of 4 KiB, whose objects compete for the same cache sets.
+// scratchBytes is enough for a short key with its old and its new object, for values of up to 1
+// KiB. It keeps a Scratch out of the Go allocator's size class of 4 KiB, whose objects compete for
+// the same sets of the CPU cache.
 const scratchBytes = 2400
 
 var scratches = sync.Pool{New: func() any { return new(Scratch) }}
@@ -109,6 +111,7 @@ func (s *Scratch) tryGet(store Store, key []byte) (value []byte, done bool, err 
 		return store.TryGet(nil, key)
 	}
 	value, done, err = store.TryGet(s.bytes[s.used:s.used], key)
+	// TryGet appends to the free part of s. A value that did not fit is on the heap.
 	if len(value) <= len(s.bytes)-s.used {
 		s.used += len(value)
 	}

@@ -34,8 +34,9 @@ func (r *Replica) Policy(key []byte) version.Policy { return r.objects.policy(ke
 // IsCatchingUp returns the value of the last SetCatchingUp.
 func (r *Replica) IsCatchingUp() bool { return r.catchingUp.Load() }
 
-// SetCatchingUp records whether any partition is still catching up, so that its reads do not count
-// toward a quorum. The flag is for readers that bypass the event loop; Replica does not use it.
+// SetCatchingUp records whether any partition is still catching up. Such a partition lacks data
+// after a start with an empty disk, so its reads do not count toward a quorum. The flag is for
+// readers that bypass the event loop; Replica does not use it.
 func (r *Replica) SetCatchingUp(catchingUp bool) { r.catchingUp.Store(catchingUp) }
 
 // Incarnation returns the node's current incarnation, which is durable.
@@ -71,7 +72,8 @@ func (r *Replica) ExpectReindex(part ring.Partition) { r.trees.parts[part].pendi
 // CanVote reports whether this node's Paxos acceptor for a partition has complete state.
 func (r *Replica) CanVote(part ring.Partition) bool { return r.acceptor.parts[part].canVote.Load() }
 
-// PromisedTo returns the holder of the round that PromisedRound returns, or of a later one.
+// PromisedTo returns the leader to which the acceptor has promised the round that PromisedRound
+// returns, or a later round; see cas.AcceptorState.Holder.
 func (r *Replica) PromisedTo(part ring.Partition) version.Actor {
 	return version.Actor(r.acceptor.parts[part].holder.Load())
 }
@@ -94,6 +96,7 @@ func (r *Replica) MarkResponseDurable(w *Work) {
 }
 
 // InitGeneration sets the generation of the stored topology. It must be called before any Work.
+// A forced recovery starts a new generation; see voter.go. It is unrelated to the purge generation.
 func (r *Replica) InitGeneration(generation uint64) { r.voter.generation = generation }
 
 // RecoveryFence returns the lowest topology generation that this node may accept, or 0 if no forced

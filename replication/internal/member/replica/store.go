@@ -144,9 +144,10 @@ func (s engineIngester) Ingest(build func(TableWriter) error,
 	})
 }
 
-// IngestLimits asks for the size of two memtables if other objects are being written. Their flushed
-// table overlaps the ingested ones, which therefore enter level 0, and every second ingestion
-// triggers a compaction of the whole base level.
+// IngestLimits asks for the size of two memtables if other objects are being written. The table
+// that is flushed with those objects overlaps the ingested tables, which therefore enter level 0.
+// Every second ingestion then triggers a compaction of the whole base level, so ingestions must be
+// few and large.
 func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
 	if isBusy {
 		return IngestLimits{MinBytes: 32 << 20, TargetBytes: 128 << 20, Wait: 8 * time.Second}
@@ -154,8 +155,9 @@ func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
 	return IngestLimits{MinBytes: 2 << 20, TargetBytes: 16 << 20, Wait: time.Second}
 }
 
-// ingester returns the store as an Ingester, or nil if streams must use ordinary writes. That is so
-// with remote SSTables, because only flushes and compactions separate the data that is marked cold.
+// ingester returns the store as an Ingester, or nil if streams must use ordinary writes. A store
+// with remote SSTables must use them. A stream marks some of its data for upload to the object
+// store (see tiering.go), and only flushes and compactions separate the marked data from the rest.
 func (st *objectStore) ingester() Ingester {
 	if st.hasRemote {
 		return nil
@@ -188,6 +190,7 @@ func (st *objectStore) countWrites(w *Work, n int) {
 	}
 }
 
+// engineIter implements StoreIter on an iterator of the engine, in ascending order.
 type engineIter struct {
 	it      *lsm.Iter
 	started bool

@@ -15,6 +15,9 @@ import (
 // one key range after another, the receiver hashes the objects that it has (WorkHashObjects), and
 // the sender reads the objects whose hashes are not in that list (WorkReadMissing). This file has
 // those reads. See streamreceive.go for the writes.
+//
+// Both reads take their range from Work.Lower and Work.Upper, and their other parameters from a
+// [StreamStep], whose Selection says which objects the stream delivers.
 
 const (
 	HashBytes = 8
@@ -49,6 +52,7 @@ func (r *Replica) hashObjects(w *Work) error {
 // hashObjects appends the hashes of the objects from w.Lower on to w.Value. It sets w.Upper to the
 // end of the hashed range, which is nil at the end of the partition.
 func (st *objectStore) hashObjects(w *Work) error {
+	// The receiver requests no more data while its uploads are behind; see tiering.go.
 	w.Result.Later = st.isTieringBacklogged()
 	if w.Result.Later {
 		return nil
@@ -78,8 +82,11 @@ func (st *objectStore) hashObjects(w *Work) error {
 	}
 
 	err := it.Close()
+	// An unreachable object store does not fail the first request. That request also has the
+	// receiver's Merkle root, and needs no hashes if the sender has the same root. Missing hashes
+	// only make the sender send more.
 	if len(w.Lower) == 0 && errors.Is(err, lsm.ErrTierAway) {
-		return nil // the first request also has the root, which suffices if the roots match
+		return nil
 	}
 	return err
 }
@@ -127,6 +134,8 @@ func DecodeHashes(b []byte) HashSet {
 // readPage executes the request of a stream on the sender.
 func (r *Replica) readPage(w *Work) error {
 	s := StreamOf(w)
+	// The receiver of Paxos records needs the promise from before they were read; see
+	// acceptorrecovery.go.
 	s.Header.Promise = r.acceptor.promiseInGeneration(w.Part, s.Gen)
 	tree, _ := r.Tree(w.Part)
 	if tree != nil {
@@ -153,6 +162,7 @@ func (r *Replica) readPage(w *Work) error {
 	return nil
 }
 
+// leavesExcept returns the leaves of a tree, in which those of the given set are empty.
 func leavesExcept(tree *ring.Tree, except *LeafSet) []ring.LeafSum {
 	if tree == nil {
 		return nil
@@ -210,7 +220,8 @@ func (st *objectStore) missingPage(w *Work) error {
 }
 
 // MayFreeSpace reports whether an encoded object has a deletion, or is a commit record that has
-// only floors.
+// only floors, which delete records too. A receiver that is short of disk space is sent only such
+// objects.
 func MayFreeSpace(key, object []byte) bool {
 	o, err := version.DecodeObject(object)
 	if rec, _ := cas.RecordOf(o); rec.Exists() && cas.IsCommitKey(key) {

@@ -10,6 +10,13 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file stores the pages that a stream delivers; see stream.go. Ordinary objects are merged
+// with the stored ones, and Paxos records go to the acceptor.
+//
+// A stream with a source (see StreamStep.Source) stores a partition in bulk, as in a move. The
+// journal of the change feed then gets one marker instead of an entry for each key, and the Merkle
+// tree is stored once at the end instead of a leaf with each object.
+
 // receivePage stores a page of a stream. If a page with a source changes anything, the partition's
 // Merkle tree is not persisted until the next WorkKeepTree.
 func (r *Replica) receivePage(w *Work) error {
@@ -24,7 +31,7 @@ func (r *Replica) receivePage(w *Work) error {
 		err = r.receiveEach(w)
 	}
 	if err == nil {
-		r.objects.markCold(w.Part, w.Cold)
+		r.objects.markCold(w.Part, w.Cold) // what was remote on the sender becomes remote here
 	}
 	return err
 }
@@ -109,6 +116,7 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		if err != nil {
 			return 0, err
 		}
+		// A legacy object is never merged with a commit record; see legacyobject.go.
 		if cas.IsCommitKey(e.Key) && !mergesAsLegacy(e.Key, old, theirs) {
 			continue
 		}
@@ -119,7 +127,7 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		case !next.Fits():
 			return 0, wire.ErrTooManySiblings
 		case len(old.Clock) == 0: // new key: store the received encoding
-		case digests[0] == digests[1]:
+		case digests[0] == digests[1]: // the merge changes nothing
 			continue
 		default:
 			e.Object = next.AppendTo(nil)

@@ -10,6 +10,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file defines the parameters that the two nodes of a stream exchange; see stream.go. The
+// receiver sends a Selection with its request, and the sender responds with a PageHeader and a page
+// of objects.
+
 // StreamFlags say what a stream delivers, and why. These are wire values.
 type StreamFlags uint8
 
@@ -18,8 +22,9 @@ const (
 	WithRecords   StreamFlags = 1 << 1 // include the Paxos records
 	OnlyDeletions StreamFlags = 1 << 2 // the receiver has no room for values
 	OnlyLeaves    StreamFlags = 1 << 3 // respond with Merkle leaves instead of objects
-	// ForRepair marks a stream between two owners. Its records are applied with
-	// cas.AcceptorState.Copy, and those of any other stream with cas.AcceptorState.MergeFrom.
+	// ForRepair marks a stream between two owners, as opposed to a move or a recovery. Its Paxos
+	// records are applied with cas.AcceptorState.Copy, and those of any other stream with
+	// cas.AcceptorState.MergeFrom; see acceptorrecovery.go.
 	ForRepair StreamFlags = 1 << 4
 	// Urgent marks a stream for which clients wait, because too few acceptors vote. It is not
 	// throttled, and its sender need not vote.
@@ -47,7 +52,7 @@ func (s *LeafSet) Has(leaf int) bool { return s[leaf/8]&(1<<(leaf%8)) != 0 }
 type Selection struct {
 	Flags    StreamFlags
 	Gen      uint64  // the receiver's purge generation, which the sender adopts
-	Complete LeafSet // the leaves of which the receiver has everything
+	Complete LeafSet // Merkle leaves to skip, because the receiver has all their objects
 }
 
 // AppendTo appends the encoding of s to dst.

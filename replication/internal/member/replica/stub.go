@@ -60,6 +60,7 @@ func (st *objectStore) readOne(w *Work) (err error) {
 		}
 	}
 
+	// The stub of a deleted commit record is as good as the record; see readClearedCommit.
 	if cas.IsCommitKey(w.Key) && st.mayUseStubs(w) && st.readClearedCommit(w) {
 		return nil
 	}
@@ -104,7 +105,7 @@ func (st *objectStore) readStub(part ring.Partition, c *change) error {
 	}
 	stub, err := version.DecodeStub(data)
 	if err != nil {
-		return errNeedsValues // another version's stub format
+		return errNeedsValues // the stub has the format of another release, so read the object
 	}
 	c.old = stub.Object
 	c.stub = &stub
@@ -119,7 +120,8 @@ func (c *change) oldDigest() uint64 {
 	return digestOf(&c.old, c.stored)
 }
 
-// updated returns the object after a write. ok is false if the stub is not sufficient.
+// updated returns the object after a write of s with the causal context seen. ok is false if the
+// result would keep an old value, which a stub lacks.
 func (c *change) updated(seen version.Clock, s version.Sibling) (next version.Object, ok bool) {
 	if c.stub != nil {
 		return c.stub.Update(seen, s, c.policy)

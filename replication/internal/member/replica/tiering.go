@@ -7,6 +7,8 @@ import "kvd/replication/ring"
 // object. The receiver finds ranges of flagged objects, marks them in its engine, and requests no
 // more data while the uploads are behind. This affects only where objects are kept, never which
 // objects a replica has.
+//
+// The engine calls data cold if it is in the object store, or is marked to be moved there.
 
 // tieredStore is a Store that moves marked key ranges to an object store; see lsm.DB.MarkCold.
 type tieredStore interface {

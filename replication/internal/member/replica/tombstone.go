@@ -100,10 +100,12 @@ func (ti *tombstoneIndex) reindexKeys(part ring.Partition, keys ...[]byte) error
 func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	part := w.Part
 	p := ti.objects.lock(part) // a write in progress may have seen the previous first owner
+	// A full disk omits index entries and counts them; see tombstonespace.go. The index is complete
+	// only if this count does not grow during the rebuild.
 	omitted := p.overflow.omitted.Load()
 	p.mu.Unlock()
 
-	hasRoom := ti.objects.indexIsBelow(100)
+	hasRoom := ti.objects.indexIsBelow(100) // percent of its limit
 	if hasRoom {
 		it := ti.objects.scanOnce(DataRange(part))
 		err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
@@ -132,9 +134,9 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	return nil
 }
 
-// reindexFrom calls visit for each object of it, an iterator over a partition, and closes it. The
-// keys that visit reports as tombstones are added to the index if they are missing. The first error
-// ends the iteration. It yields on behalf of w.
+// reindexFrom calls visit for each object of an iterator over a partition, and closes the iterator.
+// The keys that visit reports as tombstones are added to the index if they are missing. The first
+// error ends the iteration. It yields on behalf of w.
 func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter,
 	visit func(key, object []byte) (isTombstone bool, err error)) (err error) {
 	var keys [][]byte
@@ -154,10 +156,17 @@ func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter
 }
 
 // page reads a page of the tombstone index, starting at w.Lower. The page holds the tombstones of
-// one partition that are due for a check. Those with an agreement up to w.Latest are marked Agreed
-// and are due for their second check. Those with a later agreement are skipped, as are keys that
-// one of the unavailable members in w.Targets can hold. For the keys of w.Caches, w.CacheLatest
-// takes the place of w.Latest. On return w.Lower is the start of the next page, or nil at the end.
+// one partition that are due for a check. On return w.Lower is the start of the next page, or nil
+// at the end.
+//
+// w.Latest is the time on the GraceClock one grace period ago. For the keys of w.Caches,
+// w.CacheLatest takes its place. The agreement of a tombstone decides whether it is due:
+//
+//   - Without an agreement, it is due for its first check.
+//   - With an agreement up to w.Latest, it is due for its second check, and is marked Agreed.
+//   - With a later agreement, it is skipped.
+//
+// A key is also skipped if one of the unavailable members in w.Targets can hold it.
 func (ti *tombstoneIndex) page(w *Work) error {
 	due, err := ti.dueEntries(w)
 	if err != nil {
@@ -171,7 +180,7 @@ func (ti *tombstoneIndex) page(w *Work) error {
 			continue // a corrupt object must not block other tombstones
 		}
 
-		if !isPurgeable(e.Key, &o) {
+		if !isPurgeable(e.Key, &o) { // the index entry is outdated
 			if err := ti.reindexKeys(e.Part, e.Key); err != nil {
 				return err
 			}
@@ -305,10 +314,11 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 	})
 }
 
-// check returns those of w.Entries that this node cannot resurrect: it has an identical tombstone,
-// or it is not an owner and lacks the key. A hint for such a key is harmless, because handoff sends
-// the current object. Without entries, check sets Result.Any if the partition has pending hints.
-// The result holds durably only after a sync.
+// check confirms tombstones to the coordinator of the collection. It returns those of w.Entries
+// whose value this node cannot resurrect: it has an identical tombstone, or it is not an owner and
+// lacks the key. A hint for such a key is harmless, because handoff sends the current object.
+// Without entries, check sets Result.Any if the partition has pending hints. The result holds
+// durably only after a sync.
 func (ti *tombstoneIndex) check(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) (err error) {
 		if len(entries) == 0 {
@@ -321,7 +331,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 		w.Result.Gen = max(w.Result.Gen, promise.Gen)
 		for _, e := range entries {
 			if isOwner && !promise.Whole && ti.objects.isPaxos(e.Key) {
-				continue // the acceptor's state is incomplete
+				continue // the acceptor's state is incomplete until it has recovered
 			}
 			o, _, err := ti.objects.read(w.Part, e.Key)
 			if err != nil {
@@ -342,6 +352,7 @@ func (ti *tombstoneIndex) check(w *Work) error {
 // purge deletes those tombstones of w.Entries that are unchanged.
 func (ti *tombstoneIndex) purge(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
+		// Nothing is purged while a backup takes its checkpoints; see Replica.PauseCommits.
 		if ti.acceptor.isPaused.Load() {
 			return nil // like a lost request, which a later collection repeats
 		}

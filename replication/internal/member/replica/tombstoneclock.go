@@ -5,9 +5,12 @@ import (
 	"time"
 )
 
-// GraceClock measures the grace period of tombstones. It adds up the running time of the node's
-// incarnations, so it survives a restart, and unlike a wall clock it never runs ahead. A restart
-// sets it back to its last stored reading, which only lengthens the period.
+// GraceClock measures the grace period of tombstones. A tombstone is purged only one grace period
+// after its agreement, which records that every owner had it; see tombstone.go.
+//
+// The clock adds up the running time of the node's incarnations, so it survives a restart, and
+// unlike a wall clock it never runs ahead. A restart sets it back to its last stored reading, which
+// only lengthens the period.
 //
 //	'm' 'q'   origin u32 | disk u64 | nanoseconds u64, all big endian
 type GraceClock struct {
@@ -18,7 +21,8 @@ type GraceClock struct {
 
 var graceClockKey = []byte{MetaPrefix, 'q'}
 
-// loadGraceClock returns the zero value if no clock is readable. A new clock is always correct.
+// loadGraceClock returns the zero value if no clock is readable. Starting a new clock is always
+// safe, because it only makes the grace periods begin again.
 func loadGraceClock(s Store) GraceClock {
 	v, err := s.Get(nil, graceClockKey)
 	if err != nil || len(v) != 4+8+8 {

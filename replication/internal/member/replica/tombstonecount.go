@@ -2,6 +2,11 @@ package replica
 
 import "kvd/replication/ring"
 
+// The first owner of a partition keeps an index of its tombstones; see tombstone.go. Counting that
+// index gives the number of tombstones, and the Merkle tree gives the number of all objects. If
+// entries did not fit on the disk, the index has an overflow marker, which is an entry with an
+// empty key; see tombstonespace.go.
+
 // KeyCount describes the keys of a partition whose tombstones this node collects.
 type KeyCount struct {
 	Part             ring.Partition
@@ -58,7 +63,7 @@ func (c *TombstoneCount) Run(Store) error {
 
 	ti.objects.indexBytes.Add(correction)
 	// A rebuild reads a whole partition, so it waits until there is room for many entries.
-	hasRoom := ti.objects.indexIsBelow(50)
+	hasRoom := ti.objects.indexIsBelow(50) // percent of its limit
 	for part := range ring.Partition(ring.Partitions) {
 		n, isBuilt := c.replica.countObjects(part)
 		isIndexed := isBuilt && ti.trees.parts[part].pendingReindexes.Load() == 0
@@ -80,6 +85,7 @@ func (r *Replica) countObjects(part ring.Partition) (n int, isBuilt bool) {
 	if s.tree != nil && s.built {
 		n = s.tree.Entries()
 	}
+	// The values from commitCleared on mean that a commit record is stored; see commitrecord.go.
 	if n > 0 && r.acceptor.parts[part].commit.Load() >= commitCleared {
 		n--
 	}

@@ -7,9 +7,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// A tombstone is hardly smaller than a small value, and its index entry repeats the key. If every
-// delete added an entry, deleting would fill the disk. The tombstone index therefore takes at most
-// as much space as is left for new data, but may always take a quarter of the reserve, so that
+// The tombstone index lists the deleted keys for garbage collection; see tombstone.go. A tombstone
+// is hardly smaller than a small value, and its index entry repeats the key. If every delete added
+// an entry, deleting would fill the disk. The index therefore takes at most as much space as is
+// left for new data. It may always take a quarter of the disk reserve (see disk.go), so that
 // purging continues on a full disk.
 //
 // In place of an entry that does not fit, the batch writes the partition's overflow marker, which
@@ -24,8 +25,9 @@ type indexOverflow struct {
 	revisited atomic.Int64 // value of omitted at the start of the latest finished rebuild
 }
 
-// rollBack restores the count from before a write that ended with err, if that write will be
-// repeated by a worker. The caller has held partition.mu since then.
+// rollBack resets the count to omitted, its value before a write that ended with err, if that write
+// would have blocked. A worker repeats such a write, and would count its entries a second time. The
+// caller has held partition.mu since it read the count.
 func (o *indexOverflow) rollBack(omitted int64, err error) {
 	if err == errWouldWait {
 		o.omitted.Store(omitted)
@@ -41,6 +43,7 @@ func indexEntryBytes(key []byte) int64 {
 }
 
 // indexIsBelow reports whether the tombstone index takes less than a percentage of its limit.
+// There is no limit if the size of the disk is unknown.
 func (st *objectStore) indexIsBelow(percent int64) bool {
 	d := st.disk()
 	limit := max(d.AvailableBytes, d.ReserveBytes/4)

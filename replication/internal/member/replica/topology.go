@@ -12,6 +12,9 @@ import (
 // partition's replicas last changed. Applying a topology raises a fence in each changed partition,
 // and Work with an earlier epoch is rejected from then on. A write for the previous replicas is
 // therefore either rejected, or visible to every read in the new epoch.
+//
+// The topology describes the members and the owners of each partition. It is the value of a Paxos
+// register, and each forced recovery starts a new generation of it; see voter.go.
 
 // ErrStale rejects Work with an outdated partition epoch. The work has had no effect.
 var ErrStale = errors.New("the replicas of the partition have changed")
@@ -20,9 +23,9 @@ var ErrStale = errors.New("the replicas of the partition have changed")
 type TopologyUpdate struct {
 	Gained     []ring.Partition // partitions that are new to this node
 	Value      []byte           // the encoded register value
-	Version    uint64
-	Generation uint64
-	Epoch      uint64
+	Version    uint64           // ring.Topology.Turn, which increases with every change
+	Generation uint64           // ring.Topology.Line
+	Epoch      uint64           // version of the last change that nodes must act on
 	Placement  *ring.Placement
 	Users      uint64 // version of the user policy that the topology names
 
@@ -50,6 +53,7 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 		p.mu.Unlock()
 	}
 
+	// Both steps precede the topology in the WAL, so a crash cannot keep it without them.
 	err := errors.Join(r.acceptor.startVoting(a.Gained), r.trees.unpersistUnindexed())
 	if err != nil {
 		return err

@@ -11,8 +11,12 @@ import (
 	"kvd/replication/ring"
 )
 
-// UsersKey holds the user policy of a standalone node. A member stores each policy under this
-// prefix, followed by its version and hash. Only the topology says which of them is valid.
+// UsersKey holds the user policy of a standalone node, which lists the users and their permissions;
+// see package access.
+//
+// In a cluster, the topology holds only a reference to the valid policy: its version and its hash.
+// A member stores each policy under this prefix, followed by that version and hash. It may have
+// several, because a policy is stored before the topology that names it is chosen.
 var UsersKey = []byte{MetaPrefix, 'u'}
 
 // UsersRecord is the policy that a Work stores or loads.
@@ -45,6 +49,7 @@ func isUsersKey(k []byte) bool {
 }
 
 // LoadUsers sets r.Data to the stored policy that r.Ref names, or to nil if there is none.
+// A policy with the wrong hash counts as missing.
 func LoadUsers(s Store, r *UsersRecord) (err error) {
 	r.Data, err = s.Get(nil, r.Key())
 	if err != nil || !r.IsValid() {
@@ -64,8 +69,9 @@ func storeUsers(s Store, r *UsersRecord) error {
 	return put(s, r.Key(), r.Data)
 }
 
-// pruneUsers deletes the policies that no topology can name any more, once one that names r is
-// durable. Later versions are kept, because a proposal may rely on them.
+// pruneUsers deletes the policies up to the version of r, except r itself. It is called once a
+// topology that names r is durable, so no later topology can name them. Later versions are kept,
+// because a proposed topology may rely on them.
 func pruneUsers(s Store, r *UsersRecord) error {
 	var b lsm.Batch
 	keep := r.Key()

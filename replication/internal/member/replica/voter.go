@@ -11,6 +11,15 @@ import (
 	"kvd/replication/register"
 )
 
+// The topology of a cluster is the value of a Paxos register, whose acceptors are called voters;
+// see package register. This file stores the node's promises and accepted values as such a voter.
+// It is separate from acceptor.go, which serves linearizable keys.
+//
+// If a majority of the voters is lost, an operator can force a recovery. That starts a new
+// generation of the topology, with a new register, and the votes of the previous generation are
+// deleted. While a recovery is in progress, the recovery fence is the lowest generation that the
+// node may accept.
+
 // Ballot is a request to this node as a voter of the topology register, and its response.
 type Ballot struct {
 	Voter       register.Voter
@@ -26,8 +35,8 @@ func (b *Ballot) NeedsSync() bool {
 }
 
 var (
-	VoteKey     = []byte{MetaPrefix, 'r'}
-	TopologyKey = []byte{MetaPrefix, 'v'}
+	VoteKey     = []byte{MetaPrefix, 'r'} // the disk ID, then a register.Record
+	TopologyKey = []byte{MetaPrefix, 'v'} // the latest chosen register.Value
 )
 
 // voter stores the node's votes in the topology register, and the latest chosen topology. mu is
@@ -41,7 +50,7 @@ type voter struct {
 	generation    uint64        // of the stored topology
 	recoveryFence atomic.Uint64 // see Replica.RecoveryFence
 
-	reserved uint64 // version of the topology last written to the reserve
+	reserved uint64 // version of the topology last written to the reserve; see reserve.go
 }
 
 // vote handles a ballot. A promise must be durable before the response is sent. That includes a
@@ -50,6 +59,8 @@ func (v *voter) vote(w *Work) (sync bool, err error) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	b := w.Ballot
+	// The stored votes belong to the register of one generation. A ballot for another register must
+	// neither see nor change them, so it gets no response.
 	if b.Generation != v.generation {
 		return false, nil
 	}
@@ -58,6 +69,7 @@ func (v *voter) vote(w *Work) (sync bool, err error) {
 		return false, err
 	}
 	record, b.Response, b.HasResponse = record.Vote(b.Voter, &b.Request)
+	// Only a promise or an acceptance has to be stored.
 	if !b.HasResponse || !b.NeedsSync() {
 		return false, nil
 	}
@@ -81,6 +93,7 @@ func LoadVotes(s Store, disk uint64) (r register.Record, err error) {
 	return register.DecodeRecord(b[DiskIDBytes:])
 }
 
+// DiskIDBytes is the size of the disk ID at the start of a stored vote or promise.
 const DiskIDBytes = 8
 
 // SaveVotes stores the record of the voter with this disk ID. It does not sync.
@@ -88,7 +101,8 @@ func SaveVotes(s Store, disk uint64, r *register.Record) error {
 	return put(s, VoteKey, r.AppendTo(binary.BigEndian.AppendUint64(nil, disk)))
 }
 
-// storeBootstrapValue stores the bootstrap value in the record of a voter that has no value yet.
+// storeBootstrapValue stores w.Known, the first topology of a new cluster, in the record of a voter
+// that has no value yet.
 func (v *voter) storeBootstrapValue(w *Work) error {
 	v.mu.Lock()
 	defer v.mu.Unlock()
@@ -120,6 +134,7 @@ func (v *voter) storeRecoveryFence(w *Work) error {
 	return put(v.store, recoveryFenceKey, binary.BigEndian.AppendUint64(nil, w.Result.Digest))
 }
 
+// load loads the recovery fence.
 func (v *voter) load() error {
 	b, err := v.store.Get(nil, recoveryFenceKey)
 	if errors.Is(err, lsm.ErrNotFound) {
@@ -139,6 +154,7 @@ func (v *voter) storeTopology(a *TopologyUpdate) error {
 		return nil
 	}
 	err := SaveTopology(v.store, a.Value, a.Generation != v.generation)
+	// After the first epoch, the owners may differ from those that follow from a member list.
 	if err == nil && a.Epoch > 1 {
 		err = InvalidatePlacement(v.store, a.Placement)
 	}

@@ -10,7 +10,7 @@ import (
 	"kvd/replication/wire"
 )
 
-// WorkKind is the type of a storage operation that the core requests.
+// WorkKind is the type of a storage operation that the core, the member's event loop, requests.
 type WorkKind uint8
 
 const (
@@ -65,11 +65,12 @@ type Work struct {
 	ID   uint64
 	From ring.NodeID
 	For  Purpose
-	// Shard is the part of the core that receives the result.
+	// The core is divided into shards, and Shard is the one that receives the result; see package
+	// core.
 	Shard uint8
 
 	Part       ring.Partition
-	Stamp      uint64 // partition epoch known to the core
+	Stamp      uint64 // partition epoch known to the core; not a timestamp
 	Key        []byte
 	Durability lsm.Durability
 	WallMillis int64 // wall clock, for write timestamps
@@ -78,9 +79,10 @@ type Work struct {
 	Value  []byte
 	Seen   version.Clock // the causal context: the writes that this one replaces
 	Newest version.Stamp // latest timestamp in the causal context
-	// Blind marks a write that also replaces the values that its client has not read. An update
-	// replaces all local values. A merge reports the stored objects that have values which the
-	// write does not replace, as stubs in Result.Entries; see package overwrite.
+	// Blind marks a write that also replaces the values that its client has not read; see package
+	// overwrite. A blind update replaces all local values. A blind merge reports each stored object
+	// with values that the write does not replace. It returns the object in Result.Entries as a
+	// stub, which is an object without the bytes of its values.
 	Blind     bool
 	Tombstone bool
 	Expires   uint64 // expiry time in Unix milliseconds; 0 means never
@@ -95,7 +97,7 @@ type Work struct {
 	Target  uint32         // hint scan and done
 	Digest  uint64         // hint done: digest of the delivered object
 	After   []byte         // pages: start after this key
-	Lower   []byte         // scan
+	Lower   []byte         // scan, streams: the key range [Lower, Upper)
 	Upper   []byte
 	Limit   int                // entries of a page
 	Adopt   *TopologyUpdate    // apply topology: the topology to store
@@ -107,14 +109,14 @@ type Work struct {
 	page    *pageBuffer        // read missing, merge page: the memory of the entries
 	Number  uint32             // incarnation: the number to store
 	Gen     uint64             // purge tombstones: new generation of the Paxos records
-	Due     *ExpiryCursor      // purge expired: Limit values are purged
+	Due     *ExpiryCursor      // purge expired: yields the Limit entries to purge
 	Ballot  *Ballot            // vote, bootstrap
 	Known   *register.Value    // bootstrap: the first value of the topology register
 	Users   *UsersRecord       // load, store and prune users
 	// Question is the partition leader's request, for WorkPaxos.
 	Question *PaxosRequest
-	// Copies describes the Paxos records for WorkRecords and the kinds after it. It also marks the
-	// work on record hints; see HintKindOf.
+	// Copies describes the Paxos records for WorkRecords, WorkTakeRecords, WorkTakeCopies and
+	// WorkStartVoting. It also marks the work on record hints; see HintKindOf.
 	Copies *RecordTransfer
 	// Latest is a time on the GraceClock; see tombstoneIndex.page. Earliest is no longer used.
 	Earliest, Latest time.Duration
@@ -165,7 +167,8 @@ func NewOperationWork(op Operation, purpose Purpose) *Work {
 }
 
 // NewUnsyncedWork is NewOperationWork for an operation after which the store is not synced. Its
-// result is delivered once.
+// result is delivered only once, whereas that of synced Work is delivered when it is visible and
+// again when it is durable.
 func NewUnsyncedWork(op Operation, purpose Purpose) *Work {
 	return &Work{Kind: WorkOperation, For: purpose, operation: op, Durability: lsm.NoSync}
 }
@@ -243,11 +246,11 @@ type Entry struct {
 	Part    ring.Partition
 	Key     []byte
 	Digest  uint64
-	Stamp   version.Stamp
-	Object  []byte // encoded; nil if only digests were requested
-	Corrupt bool   // WorkHintScan: the object cannot be read
-	Remote  bool   // WorkReadMissing: the object is in a remote SSTable
-	Agreed  bool   // WorkScanTombstones: all owners had it one grace period ago
+	Stamp   version.Stamp // WorkDigests, WorkObjects: see recencyOf
+	Object  []byte        // encoded; nil if only digests were requested
+	Corrupt bool          // WorkHintScan: the object cannot be read
+	Remote  bool          // WorkReadMissing: the object is in a remote SSTable
+	Agreed  bool          // WorkScanTombstones: all owners had it one grace period ago
 }
 
 // Arena allocates the keys and objects of a page in chunks. Together with presized responses, it

@@ -57,12 +57,15 @@ func (wr *writer) update(w *Work) error {
 		return err
 	}
 
+	// A delayed write must not replace a value that is newer than the write; see ceiling.go.
 	ceiling, err := checkCeilings(w, changes)
 	if err != nil {
 		return err
 	}
 
-	// The timestamp must exceed that of every value that the write has seen or finds here.
+	// The timestamp must exceed that of every value that the write has seen or finds here. For an
+	// atomic batch that includes all its keys. Otherwise this loop covers only the first key, and
+	// the next loop gives each further key its own timestamp.
 	newest := version.Stamp(0)
 	isAtomic := isAtomicBatch(w)
 	for i := 0; i < len(changes) && (i == 0 || isAtomic); i++ {
@@ -162,8 +165,10 @@ type change struct {
 	oldHash, newHash uint64
 }
 
-// ErrTooManyMarkers refuses the repeat of a write. The repeat has written nothing, but the outcome
-// of the write is unknown, because its abandoned attempt remains valid without a marker.
+// ErrTooManyMarkers refuses the repeat of a write whose first attempt was not confirmed. A repeat
+// supersedes that attempt by adding a marker to the key's vector clock (see package version), and
+// the number of markers is limited. The refused repeat has written nothing, but the outcome of the
+// write is unknown, because the first attempt remains valid without a marker.
 var ErrTooManyMarkers = fmt.Errorf("%w: an attempt of the write was not confirmed and may still "+
 	"take effect; it was not repeated, because the key has reached the limit of %d markers of "+
 	"repeated writes; send the write again", wire.ErrInDoubt, version.MaxMarkers)
@@ -260,6 +265,8 @@ func (wr *writer) merge(w *Work) error {
 	for i := range all {
 		x := w.KeyAt(i)
 		c := &all[i]
+		// Only a legacy object may be merged under the key of a commit record. Anything else is
+		// ignored.
 		if cas.IsCommitKey(c.key) && !mergesAsLegacy(c.key, c.old, x.Object) {
 			continue // an error would make the peer send it forever
 		}
@@ -309,6 +316,7 @@ func isSameVersion(a, b *version.Object) bool {
 }
 
 // writeOnce calls writeLocked with a pooled batch.
+// A large batch is not recycled, so that the pool does not retain its memory.
 func (wr *writer) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
 	overflow := &wr.objects.parts[w.Part].overflow
@@ -343,6 +351,8 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	}
 
 	wr.trees.stage(b, w.Part, changes)
+	// An atomic batch must not be sent to other nodes until it is durable; see unsyncedKeys.
+	// Replica.Finish removes its keys again.
 	if len(changes) > 0 && isAtomicBatch(w) {
 		wr.unsynced.add(w, 1)
 		w.unsynced = true

@@ -2,6 +2,7 @@ package replica
 
 // SetYield makes w call yield between its steps, or never if yield is nil. yield may park the
 // goroutine; see background.Task.Yield.
+// Background work thus pauses regularly, so that it does not delay client requests.
 func SetYield(w *Work, yield func()) { w.yieldFunc = yield }
 
 // yield ends a step of background work. A step covers one object, or the objects of one acquisition
