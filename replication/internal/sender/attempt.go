@@ -9,12 +9,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file makes the attempts of a Call, and reads their responses.
+// This file makes the attempts of a Call, and reads their responses. The package comment explains
+// ceilings, floors, tickets and inquiries.
 
 // Peer is what a sender remembers about one node. It is safe for concurrent use.
 type Peer struct {
-	Clock   Clock
-	Tickets attempt.Refresh
+	Clock   Clock           // the estimate from which ceilings are computed
+	Tickets attempt.Refresh // when to ask the node for all of its tickets
 }
 
 // Target describes the node that gets an attempt, and its cluster.
@@ -24,11 +25,11 @@ type Target struct {
 	// TakesAttempts is set if writes may have a ceiling or a ticket. The remaining fields are
 	// needed only then, or while the call is in doubt.
 	TakesAttempts  bool
-	IsLinearizable bool // the bucket of the key
+	IsLinearizable bool // the key is in a linearizable bucket
 	// SharedBytes is the size of the rest of a multi-key request that contains the attempt, or 0.
 	SharedBytes int
 	Peer        *Peer
-	Tickets     *attempt.Table
+	Tickets     *attempt.Table // the latest ticket of each partition
 }
 
 // method is the way in which an attempt is sent. It determines what the sender can do if the
@@ -41,6 +42,8 @@ const (
 	tracked               // with a ticket or as an inquiry, so that its outcome can be determined
 )
 
+// chooseMethod returns the method of the next attempt. While an earlier attempt may have been
+// applied, the call keeps the method of that attempt, whatever the next node is known to support.
 func (c *Call) chooseMethod(op *wire.Op) method {
 	switch isWrite := op.Kind == wire.KindWrite; {
 	case c.attempt.IsInquiry:
@@ -73,6 +76,7 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 	case bounded:
 		c.write.Prepare(&sent, to.SharedBytes, &to.Peer.Clock, now)
 	case tracked:
+		// An inquiry keeps the ID and the ticket of the attempt that it asks about.
 		if a := &c.attempt; !a.IsInquiry {
 			a.ID = c.random.Uint64() | 1 // never 0
 			a.Ticket = to.Tickets.Get(ring.PartitionOf(op.Key))
@@ -86,7 +90,8 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 // MayAbandon reports whether a prepared attempt can continue elsewhere if its node is silent. Any
 // other request must keep waiting.
 func MayAbandon(sent *wire.Op) bool {
-	// A journal read is patient with a slow node, but any other node can serve it.
+	// A read with Op.Patient must normally stay at its node. A read of the journal (the change
+	// feed) is the exception, because any other node can serve it.
 	isRead := !sent.Changes() && (!sent.Patient || sent.Kind == wire.KindJournal)
 	return isRead || sent.Attempt != nil || sent.Ceiling != 0
 }
@@ -98,12 +103,13 @@ func (c *Call) RepeatAt() time.Duration { return c.write.RepeatAt() }
 func (c *Call) abandon() {
 	if c.method == bounded {
 		c.write.Abandon()
-	} else if c.attempt.At != 0 { // without a ticket it cannot run
+	} else if c.attempt.At != 0 { // an attempt without a ticket cannot run, so it needs no inquiry
 		c.attempt.IsInquiry = true
 	}
 }
 
-// Responded handles the response to the last attempt. The result aliases it.
+// Responded handles the response to the last attempt. The slices of the returned Action alias
+// response.
 func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action {
 	// Remove what the method has added to the response.
 	isFinal := true    // the node has not asked for another attempt
@@ -117,6 +123,7 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 		if isOutcome {
 			c.to.Tickets.Merge(tickets)
 			c.attempt.IsInquiry = false
+			// An empty response says that the attempt was not applied, so a new one must follow.
 			isFinal = len(response) > 0
 		}
 	}
@@ -130,14 +137,19 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	case err == nil:
 		return Action{Step: Finish, Response: response, Body: body}
 	case !isOutcome && c.mayLeaveNode(err):
+		// The node may be cut off from its peers, so the write continues at another one.
 		c.hasLeftNode = true
 		return c.Failed(op, err, now)
 	case isOutcome || c.limits.IsRelay || !c.isMethodRejected(err):
+		// The error is handled like that of a plain request. Below this case, the node has rejected
+		// the ceiling or the ticket instead.
 		return c.fail(op, response, err, now)
 	case c.IsInDoubt(): // another node may accept the floor or the inquiry
 		return c.fail(op, nil, &ConnError{c.to.Addr, err}, now)
 	}
-	c.isPlain = true // the ring is outdated, or the write fails without a ceiling or ticket too
+	// The sender's ring may be outdated, so that the node or the bucket does not support this
+	// method. A plain attempt then succeeds. Otherwise it fails too, and shows the real error.
+	c.isPlain = true
 	return Action{Step: SameNode}
 }
 
@@ -148,8 +160,9 @@ func (c *Call) mayLeaveNode(err error) bool {
 	return ok && doubt.Got <= 1 && c.method != plain && !c.limits.IsRelay && !c.hasLeftNode
 }
 
-// Delay returns how much later than expected the last attempt has reached its node. Only the
-// success of an attempt with a ceiling shows that.
+// Delay returns how much later than expected the last attempt has reached its node. The expected
+// time is the ceiling less the margin. The actual time is known only from a successful response to
+// an attempt with a ceiling.
 func (c *Call) Delay(response []byte) (delay time.Duration, isKnown bool) {
 	_, began, ok := splitClock(response)
 	return time.Duration(began-c.write.ceiling)*time.Millisecond + c.write.margin,

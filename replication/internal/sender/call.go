@@ -13,6 +13,15 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file decides what follows a failed attempt: another one at the same node, at the next node
+// of the route, or on a new route, or else the end of the call. attempt.go builds the attempts and
+// reads their responses. It sends each attempt by one of three methods, on which the decision
+// depends:
+//
+//   - plain: the request is unchanged. A write without a response has an unknown outcome.
+//   - bounded: the write has a ceiling, so it can be abandoned and repeated.
+//   - tracked: the write has a ticket, so an inquiry can determine its outcome.
+
 // Limits are the parameters of a Call.
 type Limits struct {
 	Began, Deadline time.Duration
@@ -44,16 +53,21 @@ type Action struct {
 	At   time.Duration // the request must not be sent or finished earlier
 
 	IsRingStale bool              // the sender should fetch the ring
-	Leader      *wire.HolderError // if not nil, the route should begin with this node
+	Leader      *wire.HolderError // if not nil, the route should begin with this partition leader
 
-	// The result of a call that is finished. Response is that of the node as if the request had
-	// been sent plainly, or nil if the result does not come from the last attempt.
+	// The result of a call that is finished. Response is the node's encoded response, without the
+	// clock reading or the tickets that the method of the attempt has added. It is nil if the
+	// result does not come from the last attempt. Body is the payload of a successful Response.
 	Response, Body []byte
 	Err            error
 }
 
-// Call is the state of one request. Prepare gets that request as op; the other methods also accept
-// a multi-key request that contains it.
+// Call is the state of one request. For each attempt, the sender calls [Call.Prepare], transmits
+// the result, and reports the outcome to [Call.Responded] or [Call.Failed].
+//
+// A Call does not store its request, so its methods take that as the argument op. If the request
+// travels as an element of a multi-key request, Prepare needs the element, whereas the other
+// methods also accept the whole.
 type Call struct {
 	limits Limits
 	random rand.PCG
@@ -61,8 +75,8 @@ type Call struct {
 	// The last attempt.
 	to       Target
 	method   method
-	sent     time.Duration
-	hasEpoch bool
+	sent     time.Duration // when it was prepared
+	hasEpoch bool          // it carried the epoch of the sender's ring
 
 	write   Write           // for the method bounded
 	attempt attempt.Attempt // for the method tracked
@@ -71,9 +85,9 @@ type Call struct {
 
 	failures    int  // failed attempts, in all rounds
 	round       int  // rounds that have ended
-	rejections  int  // error responses in this round
-	refusals    int  // of ceilings or tickets, by this node
-	omitsEpoch  bool // until this round ends
+	rejections  int  // error responses in this round, as opposed to connection errors
+	refusals    int  // responses of the current node that demand a new ceiling or ticket
+	omitsEpoch  bool // attempts carry no epoch until this round ends; see fail
 	isPlain     bool // a node has rejected a ceiling or a ticket, so the write has neither
 	hasLeftNode bool // see mayLeaveNode
 }
@@ -92,7 +106,8 @@ func (c *Call) IsInDoubt() bool { return c.attempt.IsInquiry || c.write.IsInDoub
 func (c *Call) HasFailed() bool { return c.failures > 0 }
 
 const (
-	// ReadTimeout limits the first attempt of a read.
+	// ReadTimeout limits the first attempt of a read, unless Limits.IsLocal is set; see
+	// readTimeout.
 	ReadTimeout = 400 * time.Millisecond
 	// MaxRefusals limits the refusals of ceilings or tickets that a sender accepts from one node.
 	MaxRefusals = 4
@@ -104,8 +119,9 @@ const (
 )
 
 // Timeout returns how long the attempt may take before the request goes to the next node, or 0 if
-// it has until the deadline. A standalone node has no alternative, and a repeated read would queue
-// behind the abandoned response, which the node still transmits.
+// it has until the deadline. A write has no timeout, and neither has a read with Op.Patient, whose
+// node must wait for other nodes. The same holds at a standalone node: it has no alternative, and a
+// repeated read would queue behind the abandoned response, which the node still transmits.
 func (c *Call) Timeout(op *wire.Op) time.Duration {
 	if op.Changes() || op.Patient || c.to.IsStandalone {
 		return 0
@@ -113,9 +129,11 @@ func (c *Call) Timeout(op *wire.Op) time.Duration {
 	return c.readTimeout()
 }
 
-// readTimeout doubles with each failure. A local client repeats a read at the same node. That helps
-// only if a message between nodes was dropped, and otherwise queues another copy of the value
-// behind the one in transit.
+// readTimeout returns the timeout of a read attempt, which doubles with each failure.
+//
+// A local client can repeat a read only at the same node. That helps if a message between nodes was
+// dropped, but otherwise queues another copy of the value behind the one in transit. Its first
+// timeout is therefore four times as long.
 func (c *Call) readTimeout() time.Duration {
 	doublings := c.failures
 	if c.limits.IsLocal {
@@ -128,6 +146,9 @@ func (c *Call) readTimeout() time.Duration {
 // multi-key request around it has failed. err matches wire.ErrInDoubt if it may have been applied.
 func (c *Call) Failed(op *wire.Op, err error, now time.Duration) Action {
 	if c.method != plain && errors.Is(err, wire.ErrInDoubt) {
+		// The next attempt will supersede this one or inquire about it. The error is therefore
+		// replaced by one that CanRetry accepts, and finish restores the unknown outcome if
+		// necessary.
 		c.abandon()
 		c.doubt = err
 		err = &ConnError{c.to.Addr, &lostResponse{err}}
@@ -141,13 +162,15 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 	isStale := has[*wire.EpochError](err)
 	switch {
 	case c.limits.IsRelay && !isBroken:
-		// After a long wait, the client may have given up and written newer values.
+		// A relay tries another owner only after a fault of this one, and only if the error has
+		// come promptly. After a long wait, the client may have given up and written newer values.
 		if !isFaultOfNode(err) || now-c.sent >= MaxLateness {
 			return c.finish(response, err)
 		}
-	case isStale && c.hasEpoch && op.Kind != wire.KindMembers: // there it is a condition
-		// Without an epoch, the node passes the request on to the current owners, so no request has
-		// to wait for the new ring.
+	case isStale && c.hasEpoch && op.Kind != wire.KindMembers:
+		// The sender's ring is outdated. A request without an epoch is passed on to the current
+		// owners, so it need not wait for the new ring. In a KindMembers request, the epoch is a
+		// precondition instead (the node must have stored it), and must not be omitted.
 		c.omitsEpoch = true
 		return Action{Step: SameNode, IsRingStale: true}
 	case isCutShort(c.last, err, c.limits.Deadline-now):
@@ -173,6 +196,7 @@ func (c *Call) fail(op *wire.Op, response []byte, err error, now time.Duration) 
 	next := Action{Step: NextNode, At: now + c.write.Pause(now)}
 	switch leader, isRedirected := errors.AsType[*wire.HolderError](err); {
 	case next.At >= c.limits.Deadline:
+		// The wait for the ceiling of an abandoned attempt leaves no time for another one.
 		return c.Abort(nil)
 	case isStale || c.rejections >= maxRejections:
 		next = c.RouteEnded(op, now)
@@ -199,11 +223,15 @@ func (c *Call) isOutage(op *wire.Op, err error, now time.Duration) bool {
 	if l.Unavailable == 0 || now-l.Began < l.Unavailable || !has[*wire.UnavailableError](err) {
 		return false
 	}
+	// A read counts as having used up its time from three quarters of its timeout on.
 	return op.Changes() || op.Patient || now-c.sent < c.readTimeout()*3/4
 }
 
 // RouteEnded handles the end of a round, in which every node has failed.
 func (c *Call) RouteEnded(op *wire.Op, now time.Duration) Action {
+	// The call ends instead of beginning another round if the pause would pass the deadline, if the
+	// sender is a relay, which makes only one round, or if the last error will persist. A full disk
+	// counts as such an error only if Limits.Unavailable is set.
 	pause := max(BackOff(c.round, c.random.Uint64()), c.write.Pause(now))
 	next := Action{Step: NewRoute, At: now + pause}
 	switch {
@@ -240,12 +268,14 @@ func (c *Call) Abort(cause error) Action {
 // Until its ceiling or its deadline has passed, an abandoned attempt could outrank the caller's
 // next write, so the call does not end earlier.
 func (c *Call) finish(response []byte, err error) Action {
+	// The pause from time 0 is the point in time at which the wait ends.
 	end := Action{Step: Finish, At: min(c.write.Pause(0), c.limits.Deadline)}
 	switch lost, isLost := errors.AsType[*lostResponse](err); {
 	case !c.IsInDoubt() || errors.Is(err, wire.ErrInDoubt):
 		end.Response = response
 		end.Err = err
 	case isLost:
+		// Report the original error of the transport, which matches wire.ErrInDoubt.
 		end.Err = lost.err
 	default: // the cause is not wrapped, because it would say that nothing was changed
 		end.Err = fmt.Errorf("%w; the next request failed too: %v",

@@ -9,6 +9,14 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file makes it safe to repeat a write in a siblings or last-write-wins (lww) bucket. Each
+// attempt has a ceiling, an upper bound on its timestamp, and each repeat has a floor, which puts
+// its timestamp above those of the abandoned attempts; see the package comment.
+//
+// For example, the sender estimates that the node's clock shows 5000 ms, and adds a margin of 100
+// ms, so the first attempt has the ceiling 5100. If no response arrives, the sender waits until
+// those 100 ms have passed, and sends a repeat with the floor 5100 and a margin of 200 ms.
+
 const (
 	// baseMargin equals the silence after which a node counts as failed, so that the first repeat
 	// of a small write has no further wait.
@@ -27,13 +35,14 @@ const (
 // the margin, so a write is sent at most eight times in ten seconds.
 type Write struct {
 	floor, ceiling uint64        // in Unix milliseconds
-	needed         uint64        // the highest timestamp in a refusal
+	needed         uint64        // the highest Refusal.Needed so far
 	doublings      uint8         // of baseMargin
 	isShared       bool          // the last attempt was part of a multi-key request
 	sent, margin   time.Duration // of the last attempt
 }
 
-// Prepare makes op the next attempt, for a node with the given clock; see Target.SharedBytes.
+// Prepare sets the floor and the ceiling of op for the next attempt, which goes to a node with the
+// given clock. sharedBytes is Target.SharedBytes.
 func (w *Write) Prepare(op *wire.Op, sharedBytes int, clock *Clock, now time.Duration) {
 	size := ValueBytes(op) + sharedBytes
 	w.isShared = sharedBytes > 0

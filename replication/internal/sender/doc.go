@@ -5,6 +5,9 @@
 //
 // An attempt is one transmission of the request. A route lists the nodes to try, in order, and a
 // round is one pass over a route.
+// The ring is the sender's copy of the cluster's members and partition owners. A request may carry
+// the epoch of the ring by which it was routed, so that a node can report that this ring is
+// outdated.
 //
 // A request that certainly had no effect continues at the next node of its route, if the error is
 // temporary; see [CanRetry]. After the last node, a new round begins after a random pause. A node

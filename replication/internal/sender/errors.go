@@ -9,7 +9,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// ConnError is a failure to reach a node, after which the request certainly had no effect.
+// This file classifies the errors of attempts: whether the request may be sent again, whether
+// another node may do better, and which of several errors the caller should see.
+
+// ConnError is a failure to communicate with a node, after which the request may be sent again. A
+// transport reports it only if the request certainly had no effect. A [Call] also uses it for an
+// attempt that may have been applied, if a ceiling or a ticket makes the next attempt safe.
 type ConnError struct {
 	Addr string
 	Err  error
@@ -40,12 +45,15 @@ func has[E error](err error) bool {
 func CanRetry(op *wire.Op, err error) bool {
 	switch {
 	case errors.Is(err, wire.ErrInDoubt):
-		// A node that is shutting down judges a request only by its kind.
+		// A node that is shutting down reports all its pending transactions as in doubt, without
+		// checking whether they write. One that only reads cannot have had an effect. An ordinary
+		// read does not get this error; see Cluster.failPending in package replication.
 		return op.Kind == wire.KindTransact && !op.Changes()
 	case IsAccessError(err):
 		return false
 	case has[*ConnError](err):
-		return true // nothing was written, even if connecting timed out
+		return true // even if it wraps a timeout; see ConnError
+	// KindMembers is a request to list or change the members of the cluster.
 	case op.Kind == wire.KindMembers && IsUnsupported(err):
 		return true // during a rolling upgrade, another node may support it
 	case errors.Is(err, context.Canceled):
@@ -71,9 +79,12 @@ func IsAccessError(err error) bool {
 }
 
 // IsUnsupported reports whether a node could not decode a request, as when it runs an older
-// version.
+// version. wire.Cause recovers the error that the node has reported. A MessageError in err itself
+// means instead that the sender could not decode the response; see InDoubtIfUnreadable.
 func IsUnsupported(err error) bool { return has[*wire.MessageError](wire.Cause(err)) }
 
+// isRedirect reports whether a request has gone to the wrong node: the sender's ring is outdated
+// (EpochError), or another node is the partition leader (HolderError).
 func isRedirect(err error) bool { return has[*wire.EpochError](err) || has[*wire.HolderError](err) }
 
 // isDiskError reports whether a node's storage engine currently rejects writes. Another node may

@@ -6,6 +6,10 @@ import (
 	"time"
 )
 
+// Long work, such as a scan of many pages, yields to other requests: the node delays its responses,
+// so that it does not slow them down. This file lets the sender decide for how long it can afford
+// that.
+
 // YieldingLimit is the entry limit of a page that may yield to other requests. Only the client can
 // allow that, because the node knows neither the start nor the deadline of the whole scan. Every
 // release treats it as no limit.
