@@ -29,6 +29,6 @@ func AckOf(err error) Ack {
 	return AckFailed
 }
 
-// DurabilityOfRepair is the strongest class, because a repair does not know the durability of the
-// original write.
+// DurabilityOfRepair is the durability with which repaired objects are stored. It is the strongest
+// class, because a repair does not know the durability of the original write.
 const DurabilityOfRepair = lsm.Sync

@@ -37,7 +37,8 @@ func (e *Env) isInAuthGrace() bool {
 	return max(age, -age) < AuthGrace.Milliseconds()
 }
 
-// NoteDeadline records the deadline of a client request for Quarantine.
+// NoteDeadline records the deadline of a client request that is admitted while authentication is
+// disabled. Quarantine lasts until the latest of these deadlines.
 func (e *Env) NoteDeadline(deadline time.Duration) {
 	if !e.isAuthEnabled() {
 		e.shared.anonymousDeadline.raise(deadline.Truncate(deadlineStep) + deadlineStep)

@@ -34,7 +34,8 @@ type Clocks struct {
 	unopposedAt time.Duration // the last time at which no running member was far behind
 
 	readAt map[ring.NodeID]time.Duration // when each reading was taken
-	// compared is the value of origin when a majority last had readings from after Steady.
+	// compared is the value that origin had when this node last held readings of a majority that
+	// were taken after Steady. If origin is far above it, the clock has jumped forward since.
 	compared int64
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.

@@ -11,6 +11,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file holds queries about the current topology, and helpers for lists of nodes. The topology
+// records a disk ID for each member (ring.Member.Disk, or 0 while it is unknown). A copy of a disk
+// gets another ID, so a member that returns with an empty or a restored disk is recognized.
+
 // IsRestored reports whether this node runs on a copy of a member's disk that no recovery has
 // recorded in the topology yet.
 func (e *Env) IsRestored() bool {
@@ -28,10 +32,12 @@ func (e *Env) OnRecordedDisk() bool {
 	return m.Disk != 0 && m.Disk == e.Config.Disk
 }
 
-// SourceOf returns a member and the disk that the topology records for it, for a marker in the
-// journal. A stream must call it when it begins. If the source's disk is replaced meanwhile, a
-// marker with the old disk merely makes watchers scan, whereas one with the new disk would hide
-// that entries were lost.
+// SourceOf returns a member and the disk that the topology records for it. A partition stream names
+// its source in this way in the journal of the change feed; see package feed.
+//
+// A stream must call SourceOf when it begins. If the source's disk is replaced meanwhile, a marker
+// with the old disk merely makes watchers scan, whereas one with the new disk would hide that
+// entries were lost.
 func (e *Env) SourceOf(id ring.NodeID) feed.Source {
 	m, _ := e.Place.Member(id)
 	return feed.Source{Node: id.Number(), Disk: m.Disk}
@@ -53,9 +59,10 @@ func (e *Env) NotLinearizable() error {
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())
 }
 
-// IsReplaced reports whether disk has data but is not the disk that the topology records for the
-// member. This is tolerated before the first membership change, because all members may have been
-// restored from copies.
+// IsReplaced reports whether the member id runs on a disk that has data, but is not the one that
+// the topology records for it. isFresh says that the disk started empty, and is thus a legitimate
+// replacement. The result is false before the first membership change (epoch 1), because all
+// members may have been restored from copies.
 func (e *Env) IsReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 	m, _ := e.Place.Member(id)
 	return e.Place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
@@ -98,7 +105,7 @@ func (e *Env) HasLeft(id ring.NodeID, part ring.Partition) bool {
 	return move != nil && slices.Contains(move.Left, id)
 }
 
-// Pick returns a new slice of the nodes for which is returns true.
+// Pick returns a new slice of the nodes that satisfy the predicate.
 func Pick(nodes []ring.NodeID, is func(ring.NodeID) bool) []ring.NodeID {
 	return slices.DeleteFunc(slices.Clone(nodes), func(id ring.NodeID) bool { return !is(id) })
 }

@@ -12,7 +12,7 @@ import (
 	"kvd/replication/version"
 )
 
-// Config configures a Core. A zero duration selects the default.
+// Config configures the logic of a cluster member (core.Core). A zero duration selects the default.
 type Config struct {
 	Self      ring.NodeID
 	Placement *ring.Placement

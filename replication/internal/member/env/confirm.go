@@ -18,7 +18,7 @@ import (
 type Confirm struct {
 	Part        ring.Partition
 	Epoch       uint64 // of the partition
-	Round, ID   uint64 // of the cas.Message
+	Round, ID   uint64 // the leader's Paxos round, and the ID of its cas.Message
 	IsConfirmed bool   // responses only
 }
 

@@ -1,6 +1,6 @@
 package env
 
-// Counts are the counters of a Core, since it was created.
+// Counts are the counters of a cluster member (core.Core), since it was created.
 type Counts struct {
 	Malformed       uint64     // messages that could not be decoded
 	Strangers       uint64     // messages from non-members

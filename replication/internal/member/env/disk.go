@@ -19,8 +19,8 @@ const (
 
 // peerDisk is what a peer has last reported about its disk.
 type peerDisk struct {
-	diskState atomic.Uint32
-	diskUntil atomicDuration
+	diskState atomic.Uint32  // a replica.DiskState
+	diskUntil atomicDuration // when the report expires
 }
 
 // NoteDisk records a report of the peer.
@@ -63,8 +63,8 @@ func (e *Env) IsFull(part ring.Partition) bool {
 	return !isEnough
 }
 
-// lacksRoomFor reports whether the members that could store a write are too few for its level, even
-// with the fallback replicas that it may use. A full disk still accepts a delete.
+// lacksRoomFor reports whether the members that could store a write are too few for its consistency
+// level, even with the fallback replicas that it may use. A full disk still accepts a delete.
 func (e *Env) lacksRoomFor(op *wire.Op, part ring.Partition) bool {
 	missing, _ := op.Level.Need(len(e.Place.Owners(part))) // an owner rejects an invalid level
 	for _, m := range e.Place.Members {

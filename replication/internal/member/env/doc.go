@@ -12,6 +12,22 @@
 // request. Unless a name says otherwise, a time.Duration that denotes a point in time is the
 // monotonic time since the node started. Package replica defines the terms of storage.
 //
+// # Terms
+//
+//   - A shard is a part of a member's logic that runs independently of the others. The control
+//     shard runs gossip, the topology and all background work. Each of 16 data shards coordinates
+//     the client requests for some partitions. Stateless shards serve the requests of other
+//     coordinators. See shard.go.
+//   - The topology lists the members, the owners of each partition and the cluster's settings.
+//     [Env.Place] is the placement that follows from it. A cluster with a fixed member list has a
+//     placement but no topology. Package topology defines the version (Turn), epoch, generation
+//     (Line), feature level and disk IDs of a topology.
+//   - The partition epoch (Place.Stamp) is the epoch in which the owners of a partition last
+//     changed. The writers of a partition (Place.Writers) are its owners or, during a move, both
+//     its old and its new owners.
+//   - An incarnation is a number that increases with each start of a node.
+//   - Work is a storage operation (replica.Work). Its result arrives as an event of a later step.
+//
 // # Adding a replication mode
 //
 // The interface is internal, so a mode must be part of this repository. A minimal example is in

@@ -22,7 +22,7 @@ type Env struct {
 	Self    ring.NodeID
 	Replica *replica.Replica // only for in-memory state; I/O goes through Do
 	Counts  *Counts
-	Shard   uint8
+	Shard   uint8 // the number of this shard; see shard.go
 	shared  *shared
 	initial Config // for NewShard, because the control shard changes Config
 
@@ -118,11 +118,13 @@ func (e *Env) Begin(id uint64, op Operation) { e.Ops[id] = op }
 // End unregisters an operation. Its timers are then ignored.
 func (e *Env) End(id uint64) { delete(e.Ops, id) }
 
+// runs reports whether an operation has begun and not yet ended.
 func (e *Env) runs(id uint64) bool { return e.Ops[id] != nil }
 
 // Send emits a message, which the network may lose.
 func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 	epoch, _, isAbout := e.epochOf(m)
+	// isAbout is set if the message concerns one partition; see epoch.go.
 	if isAbout && e.Place.Epoch > 1 && e.Links[to] != nil {
 		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
 		e.SendTopology(to)
@@ -176,7 +178,7 @@ func (e *Env) RespondJSON(o Origin, v any) {
 // Origin is the source of a request: a client of this node, or a node that has forwarded it.
 type Origin struct {
 	Node  ring.NodeID // "" for a client
-	Token uint64
+	Token uint64      // Event.Token, or the ID of the MsgForward
 	// IsWrite and IsAdmin are set for a request that changes data, and for one that describes or
 	// changes the cluster.
 	IsWrite, IsAdmin bool
@@ -216,8 +218,9 @@ func (e *Env) Reject(from Origin, err error) {
 	e.Respond(from, wire.AppendOpError(nil, err, false))
 }
 
-// InnerDeadline returns a deadline early enough for the cause of a failure to reach the client by
-// its own deadline. The client would otherwise be left in doubt.
+// InnerDeadline returns the deadline for the work on a request, which is three quarters of the time
+// left. The cause of a failure then reaches the client by its own deadline. The client would
+// otherwise be left in doubt.
 func (e *Env) InnerDeadline(deadline time.Duration) time.Duration {
 	return deadline - (deadline-e.Now.Since)/4
 }

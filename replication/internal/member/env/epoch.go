@@ -15,6 +15,7 @@ const askPause = 50 * time.Millisecond
 
 // epochOf returns the epoch for a message's header: the partition epoch if the message concerns one
 // partition, and otherwise this node's topology epoch.
+// isAbout is true in the first case, and part is then that partition.
 func (e *Env) epochOf(m *Message) (epoch uint64, part ring.Partition, isAbout bool) {
 	part, isAbout = m.about()
 	if isAbout {
@@ -57,8 +58,9 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	case MsgPull:
 		response.Kind = MsgPulled
 	case MsgPaxos:
-		// The request is dropped, but its notes are kept. The sender has stored its proposal, so a
-		// move can still bring it to the new owners, and an inquiry then needs the notes.
+		// The request is dropped, but its notes are kept (see attempts.go). The sender has stored
+		// its proposal, so a move can still bring it to the new owners. A client that then asks for
+		// the outcome of its write needs the notes.
 		e.KeepNotes(from, part, m.Notes)
 		return false
 	default:

@@ -26,7 +26,8 @@ const (
 	EventLink                         // a peer connected or disconnected
 )
 
-// Event is an input of a Core. Request and Message need to be valid only during the call to Step.
+// Event is an input of a cluster member (core.Core). The comment of each field names the kinds of
+// event that use it. Request and Message need to be valid only during the call to Core.Step.
 type Event struct {
 	Kind     EventKind
 	Token    uint64        // request: identifies it in the response

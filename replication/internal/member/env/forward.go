@@ -8,19 +8,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// MinForwardTimeout is the minimum timeout of a forwarded write. It begins at the latest time at
-// which the write can arrive; see Transit.
+// MinForwardTimeout is the least time for which a node waits for the response to a forwarded write.
+// It is counted from the latest time at which the write can arrive; see Transit.
 const MinForwardTimeout = time.Second
 
 // forwardOp is a request that this node has forwarded: a write to an owner, or a membership change
 // to the rebalance coordinator.
+// It relays the response, or reports a failure if the response is lost. forwardwrite.go adds the
+// failover of writes, and forwardtiming.go keeps a delayed write from being executed.
 type forwardOp struct {
 	id       uint64
 	from     Origin
 	to       ring.NodeID
 	raw      []byte          // a membership change
 	write    *forwardedWrite // or a write
-	transit  Transit
+	transit  Transit         // of the latest transmission
 	deadline time.Duration
 	doubt    error // error to report if the response is lost; nil if a retry is safe
 }
@@ -33,6 +35,8 @@ func (e *Env) ForwardTo(to ring.NodeID, from Origin, raw []byte, deadline time.D
 	f.send(e)
 }
 
+// send transmits the request under a new ID, so that a response to an earlier transmission is
+// ignored.
 func (f *forwardOp) send(e *Env) {
 	f.id = e.NewID()
 	e.Begin(f.id, f)
@@ -44,6 +48,8 @@ func (f *forwardOp) send(e *Env) {
 	f.wakeLater(e)
 }
 
+// wakeLater schedules the next check for a lost response. A write that can be repeated at another
+// owner is checked more often, so that it fails over as soon as its owner is silent.
 func (f *forwardOp) wakeLater(e *Env) {
 	next := e.Now.Since + CheckInterval
 	if f.isRepeatable() {
@@ -110,6 +116,7 @@ func (f *forwardOp) Forwarded(e *Env, _ ring.NodeID, m *Message) {
 	e.End(f.id)
 	e.RequestDone(f.to, e.Now.Since-f.transit.Sent)
 	if m.Timing.IsLate && f.transit.MayRepeat(m.Timing, e.Now.Since) && e.Now.Since < f.deadline {
+		// The peer has refused the request as late, without executing it.
 		f.send(e)
 		return
 	}

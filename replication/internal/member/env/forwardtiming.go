@@ -114,6 +114,7 @@ func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 func (t Transit) MayRepeat(refusal Timing, now time.Duration) bool {
 	oneWay := refusal.Clock - t.peerClock
 	roundTrip := now - t.Sent
+	// The times are similar if the request has taken between 1/4 and 3/4 of the round trip.
 	isPathSlow := roundTrip < probeTimeout && oneWay > roundTrip/4 && oneWay < roundTrip*3/4
 	return !t.IsOver(now) || isPathSlow
 }
@@ -137,6 +138,8 @@ func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Durat
 	e.RequestSent(to)
 	e.Counts.Forwarded++
 	e.Send(to, ClassRequest, &m)
+	// The bound on the peer's clock has been lowered for drift. Transit needs an estimate instead
+	// of a bound, so that amount is added back.
 	allowedDrift := (e.Now.Since - l.clock.readAt.get()) / driftShare
 	return Transit{e.Now.Since, e.Now.Since + m.Timing.Margin, m.Timing.Clock + allowedDrift}
 }
@@ -151,6 +154,8 @@ func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration
 
 	// The steps of different shards can be out of order by much less than the tolerance.
 	const tolerance = 20 * time.Millisecond
+	// The request is timely if its sender has read the clock of this process, and the reading is
+	// neither in the future nor older than the margin or the time left.
 	transit := e.Now.Since - m.Timing.Clock
 	if m.Timing.Incarnation == e.Config.Incarnation && transit >= -tolerance &&
 		transit < min(m.Timing.Margin, left) {
@@ -164,6 +169,7 @@ func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration
 	return 0, false
 }
 
+// clockReading returns the Timing of a response, from which the peer learns this node's clock.
 func (e *Env) clockReading() Timing {
 	return Timing{IsPresent: true, Incarnation: e.Config.Incarnation, Clock: e.Now.Since}
 }

@@ -17,7 +17,8 @@ const (
 	handOverAcks = 2
 )
 
-// handOverOp runs in the control shard.
+// handOverOp sends MsgStopping to the peers until they have acknowledged it and no forwarded
+// request is left. It runs in the control shard.
 type handOverOp struct {
 	id       uint64
 	deadline time.Duration

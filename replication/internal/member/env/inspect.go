@@ -58,7 +58,8 @@ func UnpublishedLink(e *Env, r RepairState) ring.NodeID {
 	return ""
 }
 
-// DeclareSlow gives a node a verdict without evidence. e belongs to its control shard.
+// DeclareSlow makes the node of e regard the member id as slow, without any measurement. e must be
+// the Env of a control shard.
 func DeclareSlow(e *Env, id ring.NodeID) {
 	e.shared.detector.Declare(e.Now.Since, verdict.Evidence{Node: string(id)})
 }

@@ -10,11 +10,11 @@ import (
 )
 
 // Link is this node's state for one peer. Only the control shard changes its fields. The other
-// shards have copies, which share its traffic.
+// shards have copies from the latest [View], which point to the same traffic statistics.
 type Link struct {
 	*traffic
 	State        PeerState
-	Up           bool
+	Up           bool          // the peer is connected
 	Since        time.Duration // when it connected, disconnected or joined
 	EqualAt      time.Duration // when the Merkle trees were last equal; 0: never
 	Standing     Standing      // whether the peer accepts this node
@@ -127,10 +127,13 @@ func (e *Env) markRemoteLinks() {
 // preferred. Traffic between zones often costs money, even where it adds little latency.
 const remotePenalty = 10 * time.Millisecond
 
-// slowPenalty ranks a slow node between the healthy ones and those that Cost takes for silent.
+// slowPenalty ranks a slow node (see verdict.go) after the healthy ones, but before those that
+// traffic.Cost takes for silent or suspect.
 const slowPenalty = 30 * time.Second
 
-// RequestCost is Cost for choosing the replica that serves a client's request.
+// RequestCost ranks a node as the replica that serves a client's request; lower is better. It is
+// the expected response time (traffic.Cost), plus the penalties for another zone and for a slow
+// node.
 func (e *Env) RequestCost(id ring.NodeID) (cost time.Duration) {
 	if l := e.Links[id]; l != nil {
 		cost = l.Cost(e.Now.Since)

@@ -13,6 +13,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file defines the messages between cluster members, and their encoding. All kinds share the
+// struct Message, and each uses only some of its fields. Message.AppendTo shows which, and the
+// subsystem that handles a kind defines what they mean.
+
 // Kind is the first byte of a peer message. These are wire values, and must not be renumbered.
 type Kind uint8
 
@@ -149,8 +153,9 @@ const (
 	FlagLeaves = FlagDigest
 )
 
-// These are the Digest of a MsgWriteAck from a replica that has followed FlagCompare. Its entries
-// are the stubs of the objects that have such values. Older releases send 0 or 1.
+// A replica that has followed FlagCompare puts one of these values in the Digest of its
+// MsgWriteAck. The entries of that message are then stubs of the objects with values that the write
+// does not replace; see witness.go in package quorum. Older releases send 0 or 1.
 const (
 	WriteCompared = 2
 	// WriteComparedWhileCatchingUp comes from a replica that may lack acknowledged writes.

@@ -15,7 +15,7 @@ import (
 // owners reply to the forwarder, it treats the one that has resigned like a silent one. Otherwise
 // it keeps waiting, as the owner does in any case.
 
-// resignation is the latest one that this node has received for a partition.
+// resignation records the latest resignation that this node has received for a partition.
 type resignation struct {
 	owner ring.NodeID
 	at    time.Duration
@@ -23,13 +23,14 @@ type resignation struct {
 
 // Nominate asks a node to replace the leader of a partition. The message is a Paxos response for
 // round 0, which no leader uses, so that the earliest releases ignore it.
+// Its field Holder names the leader. A node resigns by naming itself.
 func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) {
 	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
 	e.Send(to, ClassRequest, &Message{Kind: MsgPaxos, Part: part, Body: m.AppendTo(nil)})
 }
 
-// ResignIfCutOff tells the node that has forwarded a request if this node reaches no majority of
-// the owners.
+// ResignIfCutOff resigns if a request was forwarded by a node that this node can reach, while it
+// reaches no majority of the owners. The request continues on this node in either case.
 func (e *Env) ResignIfCutOff(from Origin, part ring.Partition) {
 	isCutOffFrom := func(id ring.NodeID) bool { return !e.Reachable(id) || e.IsSilent(id) }
 	if from.Node == "" || !slices.ContainsFunc(e.Place.Writers(part), isCutOffFrom) {

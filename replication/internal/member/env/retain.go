@@ -10,6 +10,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file charges the large objects and responses of requests in flight to the node's memory
+// budget. A request accumulates reservations with Retain. They are released together, after its
+// response has been delivered. A request whose data does not fit gets an error.
+
 // SmallBytes is the largest object or response that a request holds without a reservation.
 // Config.MaxPending bounds the sum of those.
 const SmallBytes = budget.FreeBytes
@@ -43,7 +47,8 @@ func (e *Env) Retain(o Origin, n int) bool {
 	return e.shared.retention.reserve(o, func(int) int { return n })
 }
 
-// reserve reserves the bytes that missing returns, given what the request holds.
+// reserve adds to the reservation of a request, and reports whether the budget allows that. The
+// function missing computes the bytes to add from those that the request holds already.
 func (r *retention) reserve(o Origin, missing func(held int) int) bool {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -80,6 +85,7 @@ func (e *Env) fitResponse(o Origin, response []byte) []byte {
 
 	if size > SmallBytes && !r.reserve(o, func(held int) int { return size - held }) {
 		err := budget.ErrExhausted
+		// The write has been applied, so its client must not be told that it had no effect.
 		if o.IsWrite && attempt.StatusOf(response) == wire.StatusOK {
 			err = errResponseDropped
 		}

@@ -58,12 +58,13 @@ type shared struct {
 
 	retention retention
 
-	detector         verdict.Detector // belongs to the control shard
+	detector         verdict.Detector // belongs to the control shard; see verdict.go
 	samples          verdict.Samples  // of the local replica
 	syncedAt, hungAt atomicDuration   // see Env.NotePendingWrite
 
 	expiryOrigin atomic.Int64 // Clocks.ExpiryTime at the start of the node; 0 below ring.Expiry
 
+	// See attempts.go.
 	tracksInvocations atomic.Bool
 	tickets           attempt.Table
 	notes             [DataShards]attempt.Store
@@ -94,7 +95,8 @@ func (e *Env) NewShard(shard uint8, counts *Counts, random *rand.Rand) *Env {
 	return s
 }
 
-// Output collects what the steps of a batch produce.
+// Output collects what the steps of a batch produce. A batch is a set of events that one goroutine
+// passes through the shards together; see core.Batch.
 type Output struct {
 	Effects []Effect
 	Tasks   []Task

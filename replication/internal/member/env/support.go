@@ -8,6 +8,12 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file tells what the other members support, which matters while a cluster runs several
+// releases. There are two measures. The protocol version concerns only the messages between two
+// nodes. The feature level is part of the topology, and says which stored formats the whole cluster
+// may use. Each member sends its protocol version, and the highest level that it allows, in its
+// reports; see topology.Reports.
+
 // Versions of the peer protocol. Unlike a feature level, a version leaves no trace in the stored
 // data. Two nodes use it as soon as both have it, and either may be downgraded afterwards.
 const (
@@ -17,7 +23,8 @@ const (
 	ReverseScans = 2
 	// TimedForwards is the first version with Message.Timing.
 	TimedForwards = 3
-	// Failover is the first version with MsgPing, MsgStopping, and the packages attempt and repeat.
+	// Failover is the first version with MsgPing, MsgStopping, and writes that have a ticket or a
+	// ceiling; see package sender.
 	Failover = 4
 	// ScanSpans is the first version with MsgScanSpan.
 	ScanSpans = 5
@@ -39,8 +46,8 @@ func (e *Env) LacksProtocol(id ring.NodeID, version uint8) bool {
 	return l.Older || (hasReported && l.Protocol < version)
 }
 
-// TakesAttempts reports whether writes may be sent as attempts, because no member is known to lack
-// the protocol version Failover.
+// TakesAttempts reports whether writes may be sent with a ticket or a ceiling (see package sender),
+// because no member is known to lack the protocol version Failover.
 func (e *Env) TakesAttempts() bool {
 	isOlder := func(m ring.Member) bool { return e.LacksProtocol(m.ID, Failover) }
 	return e.Topology != nil && !slices.ContainsFunc(e.Place.Members, isOlder)

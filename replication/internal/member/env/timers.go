@@ -16,8 +16,8 @@ type timer struct {
 // a timer first waits in an unsorted list for its period. When the period begins, only the timers
 // of operations that are still running move into the heap.
 type timers struct {
-	near   timerHeap
-	far    []periodTimers // by period
+	near   timerHeap      // timers of the current period and earlier ones
+	far    []periodTimers // timers of later periods, sorted by period
 	spare  [][]timer      // recycled lists
 	period int64          // the current period
 }
@@ -50,7 +50,8 @@ func (t *timers) add(n timer) {
 	t.far[i].all = append(t.far[i].all, n)
 }
 
-// due removes and returns an expired timer of an operation for which runs returns true.
+// due removes an expired timer, and returns the ID of its operation. It discards the timers of
+// operations that have ended, which the predicate runs identifies by returning false.
 func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, ok bool) {
 	t.period = max(t.period, int64(now)>>periodBits)
 	for len(t.far) > 0 && t.far[0].period <= t.period {
@@ -80,6 +81,7 @@ func (t *timers) due(now time.Duration, runs func(id uint64) bool) (id uint64, o
 	return 0, false
 }
 
+// sparePeriods limits the number of lists that are kept for reuse.
 const sparePeriods = 8
 
 // next returns the latest time at which due must be called.
@@ -124,7 +126,7 @@ func (t *timerHeap) pop() {
 	*t = h
 }
 
-// WakeAt schedules a call of the operation's wake method.
+// WakeAt schedules a call of the operation's Wake method.
 func (e *Env) WakeAt(id uint64, at time.Duration) { e.timers.add(timer{at, id}) }
 
 // Alarm is the time of an operation's next relevant wakeup, or 0. Timers cannot be canceled, so the

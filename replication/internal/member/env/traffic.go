@@ -19,14 +19,14 @@ type traffic struct {
 	// Confirms is separate, because a Confirm says nothing about the peer's disk.
 	Confirms latency
 
-	outstanding atomic.Int32   // requests without a response
-	burst       atomic.Int32   // requests that were sent at burstAt
-	burstAt     atomicDuration // time of the latest request
-	heardAt     atomicDuration // last message outside the control shard
-	sentVersion atomic.Uint64  // topology version that the peer is known to have
-	clock       peerClock
-	samples     verdict.Samples
-	Sender      sender.Peer
+	outstanding atomic.Int32    // requests without a response
+	burst       atomic.Int32    // requests that were sent at burstAt
+	burstAt     atomicDuration  // time of the latest request
+	heardAt     atomicDuration  // last message outside the control shard
+	sentVersion atomic.Uint64   // topology version that the peer is known to have
+	clock       peerClock       // see forwardtiming.go
+	samples     verdict.Samples // see verdict.go
+	Sender      sender.Peer     // for the writes that this node forwards to the peer
 	probeState
 	peerDisk
 }
@@ -102,7 +102,8 @@ func (t *traffic) MinRoundTrip() time.Duration {
 }
 
 // silent reports whether requests or probes have gone without a response for too long, or the peer
-// has reported a stalled disk.
+// has reported a stalled disk. It differs from Env.IsSilent (probe.go), which is false for a peer
+// that still returns pings.
 func (t *traffic) silent(now time.Duration) bool {
 	limit := SilentAfter + t.slack.get()
 	timeout := max(limit, silentRoundTrips*t.MinRoundTrip())
@@ -112,13 +113,13 @@ func (t *traffic) silent(now time.Duration) bool {
 	return t.silence.get() > limit || t.diskAt(now) == replica.DiskStalled
 }
 
-// IsFailing reports whether a node is unreachable, is silent or has a stalled disk.
+// IsFailing reports whether a node is unreachable, returns no pings or has a stalled disk.
 func (e *Env) IsFailing(id ring.NodeID) bool {
 	return !e.Reachable(id) || e.IsSilent(id) ||
 		e.Link(id).diskAt(e.Now.Since) == replica.DiskStalled
 }
 
-// IsResponsive reports whether a node is reachable and not silent.
+// IsResponsive reports whether a node is reachable and responds to requests; see traffic.silent.
 func (e *Env) IsResponsive(id ring.NodeID) bool {
 	return e.Reachable(id) && (id == e.Self || !e.Links[id].silent(e.Now.Since))
 }
@@ -138,6 +139,8 @@ const MaxBurst = 32
 // instant do not count: one more would share their packet, whereas another replica would need its
 // own.
 func (t *traffic) Cost(now time.Duration) time.Duration {
+	// These two times are not estimates. They rank a silent peer last, and a suspect one (see
+	// probe.go) before it.
 	if t.silent(now) {
 		return time.Hour
 	}

@@ -2,13 +2,15 @@ package env
 
 import "kvd/replication/ring"
 
-// RecordFetch asks the partition streams for all Paxos records of another owner, on behalf of a
-// recovering acceptor.
+// RecordFetch is a request to stream all Paxos records of a partition from another owner. A Paxos
+// acceptor that is new or has lost its state needs these records before it may vote. Package linear
+// makes the request, and package repair executes it.
 type RecordFetch struct {
 	Peer  ring.NodeID
 	Part  ring.Partition
 	Epoch uint64 // of the partition
-	// Gen is the purge generation of the records. The fetch fails if the peer has a later one.
+	// Gen is the purge generation of the records, which increases whenever tombstones are purged;
+	// see cas.AcceptorState. The fetch fails if the peer has a later one.
 	Gen uint64
 	// LacksQuorum is set if too few acceptors vote. The fetch is then not throttled, and succeeds
 	// even if the peer cannot vote.

@@ -10,6 +10,8 @@ import (
 
 // All shards measure how long each replica takes for the work of requests, including the local one.
 // The control shard compares these times by the rules of package verdict, and publishes the result.
+// The result is a verdict on each member: healthy, slow or silent. It affects only which nodes are
+// preferred for a request.
 
 // NoteLatency records how long a node has taken for a request, or has taken so far.
 func (e *Env) NoteLatency(id ring.NodeID, k verdict.Kind, part ring.Partition, took time.Duration) {
@@ -23,21 +25,24 @@ func (e *Env) NoteLatency(id ring.NodeID, k verdict.Kind, part ring.Partition, t
 	}
 }
 
-// NoteWork records the latency of the local replica. A jump of the wall clock spoils only a single
-// window.
+// NoteWork records how long the local replica has taken for w. The time is measured by the wall
+// clock, but a jump of that clock spoils only a single window of samples.
 func (e *Env) NoteWork(w *replica.Work) {
 	took := time.Duration(e.Now.WallMillis-w.WallMillis) * time.Millisecond
 	switch {
 	case w.Result.Durable:
 		e.shared.syncedAt.raise(e.Now.Since)
-		// Only the writes that this node has sent to its peers too are comparable. A slow node has
-		// none, and observes its recovery as a replica.
+		// A local write is comparable with those of the peers only if this node has sent it to them
+		// too, as its coordinator or leader. A slow node is not chosen for these roles. It
+		// therefore also measures the writes that it receives as a replica, in order to notice its
+		// recovery.
 		isOwn := w.For == ForPut || (w.For == ForPaxos && w.From == e.Self)
 		isReplicated := w.For == ForPaxos || (w.For == ForPeerWrite && ShardOfID(w.ID) != Control)
 		if isOwn || (isReplicated && e.IsSuspect(e.Self)) {
 			e.NoteLatency(e.Self, verdict.Write, w.Part, took)
 		}
-	// Unlike the digests of the peers, a value may come from an object store.
+	// The peers are measured by reads of digests. A local read of a value is comparable only if the
+	// value cannot come from an object store.
 	case w.For == ForPeerRead && w.OnlyDigest, w.For == ForGet && !e.Replica.HasRemoteTables():
 		e.NoteLatency(e.Self, verdict.Read, w.Part, took)
 	}

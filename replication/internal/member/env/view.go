@@ -37,10 +37,10 @@ type viewKey struct {
 	topology   *ring.Topology
 	place      *ring.Placement
 	rules      *ring.Rules
-	stored     uint64
-	mark       uint64
+	stored     uint64 // see Env.Stored
+	mark       uint64 // see Env.Mark
 	ready      bool
-	clockRound time.Duration
+	clockRound time.Duration // see Clocks.round
 	catchingUp ring.PartitionSet
 	slow       verdict.Evidence
 }
@@ -162,6 +162,7 @@ func (e *Env) linksToPublish(old map[ring.NodeID]*Link,
 	return links, hasChanged
 }
 
+// copyLink returns a link as a View publishes it.
 func (e *Env) copyLink(id ring.NodeID, l *Link, r RepairState) Link {
 	c := *l
 	c.isTouched = false

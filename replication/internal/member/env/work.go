@@ -14,8 +14,9 @@ var spareWork = sync.Pool{New: func() any { return new(replica.Work) }}
 // NewWork returns a zero Work. It is safe for concurrent use.
 func (*Env) NewWork() *replica.Work { return spareWork.Get().(*replica.Work) }
 
-// Reuse recycles the Work of a request and its replica.Scratch, if its final event has just been
-// handled. The caller must not use w or its Result afterwards. It is safe for concurrent use.
+// Reuse is called after each event of w has been handled. If w belongs to a read or a write and
+// that event was its last, Reuse recycles w and its buffers (replica.Scratch). The caller must not
+// use w or its Result afterwards. It is safe for concurrent use.
 func (*Env) Reuse(w *replica.Work) {
 	isOver := w.Result.Durable || (w.Kind == replica.WorkRead && !w.AwaitsSync())
 	switch w.For {
@@ -26,6 +27,7 @@ func (*Env) Reuse(w *replica.Work) {
 			}
 			recycle(w)
 		} else if w.For == ForPeerWrite && len(w.Others) == 0 {
+			// The write still awaits its sync, but its buffers can be released already.
 			// The acknowledgment needs neither key nor object, and the memory is still cached.
 			replica.ReleaseScratch(w)
 			// The result is dropped too, because no memory is reserved for it.
