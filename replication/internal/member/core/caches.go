@@ -15,6 +15,7 @@ type parsedCaches struct {
 	buckets  ring.CacheBuckets
 }
 
+// of returns the cache buckets of t. It parses the settings only if t differs from the last call.
 func (p *parsedCaches) of(t *ring.Topology) ring.CacheBuckets {
 	if t != p.topology {
 		*p = parsedCaches{topology: t, buckets: t.Settings.Caches()}
@@ -36,8 +37,9 @@ func (c *Core) Caches() ring.CacheBuckets {
 	return parsed.buckets
 }
 
-// CacheWriters returns the members that a request may add keys of a cache bucket to. It is safe for
-// concurrent use.
+// CacheWriters returns the members that store a request's keys, if the request may add keys to a
+// cache bucket, and otherwise nil. The request is delayed while one of their caches is full; see
+// FullCaches. It is safe for concurrent use.
 func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 	op, err := wire.DecodeOp(req)
 	if err != nil || !op.Changes() {
@@ -45,6 +47,8 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 	}
 	caches := c.Caches()
 	_, isCached := caches.Of(op.Key)
+	// op is a private copy, so only the result of applyDefaultTTL matters. The writes of an
+	// invocation are not known in advance.
 	if applyDefaultTTL(caches, &op, false) || (op.Kind == wire.KindInvoke && isCached) {
 		return c.Env.Replica.Placement().Writers(ring.PartitionOf(op.Key))
 	}
@@ -52,7 +56,7 @@ func (c *Core) CacheWriters(req []byte) []ring.NodeID {
 }
 
 // applyDefaultTTL gives the puts of op that have no expiry the TTL of their bucket. It reports
-// whether op puts a key of a cache bucket. isHidden sets HidesExpiry in those puts.
+// whether op puts a key of a cache bucket. If isHidden is set, clients will not see that TTL.
 func applyDefaultTTL(caches ring.CacheBuckets, op *wire.Op, isHidden bool) (addsToCache bool) {
 	switch {
 	case len(caches) == 0: // no bucket has a default TTL

@@ -26,7 +26,7 @@ type Core struct {
 	Topology   *topology.Services
 	Repair     *repair.Services
 	feed       feedserver.Service
-	duplicates map[ring.NodeID]duplicateID // duplicate node IDs
+	duplicates map[ring.NodeID]duplicateID // IDs that several nodes use; see NoteDuplicate
 	health     healthState
 	FullCaches FullCaches
 
@@ -52,7 +52,7 @@ type Options struct {
 	IsConcurrent bool
 }
 
-// New returns a core for a replica that has claimed its store.
+// New returns a core for a replica that has claimed its store for this node and cluster.
 func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c := &Core{Topology: new(topology.Services), Repair: new(repair.Services),
 		duplicates: make(map[ring.NodeID]duplicateID), modes: allModes(o.Modes)}
@@ -136,6 +136,7 @@ func (c *Core) stepControl(now env.Instant, inputs []input, out *env.Output) {
 
 // runControl is the first half of stepControl. The other shards still have the previous view.
 func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
+	// The lateness of this step shows whether the node is short of CPU time; see Env.NoteTimer.
 	due := max(c.wakeAt.Get(), c.Env.Now.Since) // 0 in the first step
 	c.begin(now, out)
 	if due > 0 {
@@ -212,16 +213,19 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 		c.Topology.Manager.HandleRecovery(from, m)
 		return false
 	case e.Links[from] == nil:
+		// The sender is not a member.
 		c.Counts.Strangers++
 		c.Topology.Manager.NotifyFormerMember(from)
 		return false
 	case m.Cluster != e.Mark:
+		// The sender belongs to another cluster, or to another generation of this one.
 		c.Topology.Manager.OtherMark(from)
 		return false
 	}
 
-	// This node's topology may be the outdated one, so reports and topologies are still accepted. A
-	// chosen topology is valid whichever node sends it.
+	// A member is excluded if it runs on a replaced disk, or on a release that is too old for the
+	// topology. This node's topology may be the outdated one, so reports and topologies are still
+	// accepted. A chosen topology is valid whichever node sends it.
 	if e.Links[from].IsExcluded() && m.Kind != env.MsgReport && m.Kind != env.MsgTopology {
 		e.SendTopology(from) // so that it learns that it must stop
 		return false
@@ -248,13 +252,15 @@ func (c *Core) cacheFull(from ring.NodeID, _ *env.Message) {
 	c.FullCaches.announced(from, c.Env.Now.Since)
 }
 
-// checkpoint passes a validated message to the shell, because checkpoints are file operations.
+// checkpoint passes a validated message to the shell (replication.Cluster), because checkpoints are
+// file operations.
 func (c *Core) checkpoint(from ring.NodeID, m *env.Message) {
 	c.Env.Effects = append(c.Env.Effects,
 		env.Effect{Kind: env.EffectCheckpoint, To: from, Message: bytes.Clone(m.Body)})
 }
 
-// serveAgain returns a request that has waited in the control shard to its data shard.
+// serveAgain returns a request to its data shard, after it has waited in the control shard for a
+// feature level; see topology.Gate.
 func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
 	op, err := wire.DecodeOp(raw)
 	number := shardOfOp(&op)

@@ -14,7 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// explainOp queries every node that may have a key, for kvd explain.
+// explainOp serves kvd explain. It reads a key from every node that may have it, owners and
+// fallback replicas alike, and reports what each one has and what results from merging their
+// objects. It repairs nothing.
 type explainOp struct {
 	shard    *Shard
 	id       uint64
@@ -32,7 +34,7 @@ type explainOp struct {
 const explainTimeout = 500 * time.Millisecond
 
 func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration) {
-	if cas.IsCommitKey(op.Key) { // its value holds the writes of other keys
+	if cas.IsCommitKey(op.Key) { // a commit record would reveal the values of other keys
 		s.Env.Reject(from, replica.ErrReservedKey)
 		return
 	}
@@ -66,6 +68,7 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 	for i := range ex.nodes {
 		r := &ex.nodes[i]
 		if r.Node != node || r.Answer != "none" {
+			// This is another node, or the response is a duplicate.
 			continue
 		}
 
@@ -91,6 +94,8 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 	}
 }
 
+// dotName formats the ID of a write as node.incarnation:sequence or, for a linearizable write, as
+// its Paxos position.
 func (s *Shard) dotName(d version.Dot) string {
 	if d.Actor == cas.Actor {
 		return cas.At(d.Seq).String()
@@ -104,6 +109,8 @@ func (s *Shard) dotName(d version.Dot) string {
 
 func (s *Shard) explainSiblings(siblings []version.Sibling) (all []wire.ExplainedItem) {
 	for _, x := range siblings {
+		// Above its low 16 bits, a timestamp holds Unix milliseconds. In a linearizable bucket, the
+		// field holds the version of the key instead.
 		item := wire.ExplainedItem{Dot: s.dotName(x.Dot), Tombstone: x.Tombstone,
 			Written: time.UnixMilli(int64(x.Stamp >> 16)).UTC().Format(time.RFC3339Nano),
 			Bytes:   len(x.Value)}

@@ -16,10 +16,12 @@ type explainRound struct {
 	asked []ring.NodeID // owners that have not responded
 }
 
+// askRound sends the query of an explainRound to the acceptors. It asks them to confirm round 0,
+// which no leader uses. Each rejects that, and reports the round that it has promised.
 func (ex *explainOp) askRound(e *env.Env) {
 	ex.round = &explainRound{asked: slices.Clone(e.Place.Writers(ex.part))}
 	ex.waiting += len(ex.round.asked)
-	m := cas.Message{Kind: cas.Confirm, ID: ex.id} // round 0 is rejected with the promised round
+	m := cas.Message{Kind: cas.Confirm, ID: ex.id}
 	for _, id := range e.Place.Writers(ex.part) {
 		if id == e.Self {
 			ex.shard.Linear.SendToAcceptor(id, ex.part, m)
@@ -30,7 +32,8 @@ func (ex *explainOp) askRound(e *env.Env) {
 	}
 }
 
-// Promised records an owner's promise.
+// Promised records an owner's response: m.Last is the round that it has promised, and m.Holder is
+// the leader of that round. The explanation shows the highest round, and the owners that report it.
 func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	r := ex.round
 	at := slices.Index(r.asked, from)

@@ -19,8 +19,8 @@ const (
 // A replica or a partition leader must not delay a write itself: its peers would take it for slow
 // and replace it as the leader, which leaves writes in doubt.
 type FullCaches struct {
-	// IsOwnFull is set by the shell before each tick. While writes arrive, a tick is due at least
-	// every controlInterval.
+	// IsOwnFull says that this node's eviction is behind. replication.Cluster sets it before each
+	// tick. While writes arrive, a tick is due at least every controlInterval.
 	IsOwnFull atomic.Bool
 	next      time.Duration // the earliest time of this node's next announcement
 
@@ -46,6 +46,7 @@ func (f *FullCaches) tick(e *env.Env, hasCaches bool) time.Duration {
 	return f.next
 }
 
+// announced records a peer's announcement that its cache is full.
 func (f *FullCaches) announced(from ring.NodeID, now time.Duration) {
 	f.until.Store(from, now+cacheFullLifetime)
 	f.anyUntil.Store(int64(now + cacheFullLifetime))

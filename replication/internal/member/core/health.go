@@ -12,6 +12,15 @@ import (
 	"kvd/replication/version"
 )
 
+// This file computes the health report of a node, including whether it is ready. A node can lack
+// three things, each of which it regains from its peers:
+//
+//   - The objects of its partitions. It catches up on them after a start with an empty disk.
+//   - Its vote in a partition, as a Paxos acceptor for linearizable keys. It abstains until it has
+//     recovered the records of the other owners.
+//   - Its vote on the topology, if it is a voter. That vote belongs to a disk; see package
+//     register.
+
 // NodeHealth is what a node of a cluster knows about its own ability to serve as a replica and as a
 // voter. Readiness probes and cluster-wide health checks are built on it.
 type NodeHealth struct {
@@ -95,6 +104,7 @@ type healthState struct {
 
 const healthCheckInterval = 250 * time.Millisecond
 
+// tickHealth samples the epoch for stuckMoves, and sets wasComplete once the node lacks nothing.
 func (c *Core) tickHealth() {
 	h := &c.health
 	h.epochs.observe(c.Env.Now.Since, c.Env.Place.Epoch)
@@ -121,7 +131,8 @@ func (c *Core) Health() NodeHealth {
 		BuildingTrees:  c.Repair.AntiEntropy.IsBuilding()}
 
 	for _, m := range c.Env.Place.Members {
-		// A released version does not report that it has caught up; equal trees prove it.
+		// isFresh says that the peer was catching up at its last report. An older release does not
+		// report that it has finished, so equal Merkle trees since it connected count as proof.
 		_, isFresh, _ := c.Topology.Reports.LastDisk(m.ID)
 		if l := c.Env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
 			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
@@ -137,6 +148,8 @@ func (c *Core) Health() NodeHealth {
 
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
+	// In version 1 of the topology, the bootstrap has not yet recorded the disks of the voters.
+	// Before holds the previous voters while a change of voters is unfinished.
 	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
 	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
 		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil
@@ -145,7 +158,8 @@ func (c *Core) Health() NodeHealth {
 	return h
 }
 
-// whyNotReady returns NodeHealth.NotReady.
+// whyNotReady returns NodeHealth.NotReady. isReceiving says that the node lacks data that running
+// nodes can supply.
 func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
 	case c.Env.Replica.StallError() != nil:
@@ -260,6 +274,7 @@ func (c *Core) isUnavailable(id ring.NodeID) bool {
 	return c.Env.Now.Since >= c.Env.Config.FreshWait && c.Env.Liveness(id) == gossip.Down
 }
 
+// areUnavailable reports whether all of the peers are unavailable. That is true if there are none.
 func (c *Core) areUnavailable(ids []ring.NodeID) bool {
 	return !slices.ContainsFunc(ids, func(id ring.NodeID) bool { return !c.isUnavailable(id) })
 }
@@ -269,6 +284,7 @@ func (c *Core) isJoining() bool {
 	return c.Env.Topology != nil && self.State == ring.Joining
 }
 
+// hasLostVote reports whether this node is a current or previous voter, but with another disk.
 func (c *Core) hasLostVote() bool {
 	isOldDisk := func(v register.Voter) bool {
 		return v.Node == c.Env.Self && v.Disk != 0 && v.Disk != c.Env.Config.Disk

@@ -29,7 +29,8 @@ type clientRequest struct {
 	raw      []byte
 	op       wire.Op // aliases raw
 	err      error   // of decoding
-	// isAccepted is set if the request is a step of a command that this node has accepted.
+	// isAccepted is set if the request is part of a front end's command that this node has already
+	// admitted. Overload then does not reject it; see Shard.request.
 	isAccepted bool
 }
 
@@ -212,7 +213,9 @@ func shardOfMessage(m *env.Message) uint8 {
 		op, _ := wire.DecodeOp(m.Body)
 		return shardOfOp(&op)
 	case env.MsgPaxos:
-		// A promise may end the round of the leader that the data shard knows.
+		// Responses go to the data shard, which has the partition's leader. So does a request for a
+		// promise, because it may end the round of the leader that this shard knows. The other
+		// requests need only the acceptor.
 		if kind := paxosKind(m); kind.IsAnswer() || kind == cas.Promise {
 			return env.ShardOf(m.Part)
 		}

@@ -9,7 +9,7 @@ import (
 	"kvd/replication/version"
 )
 
-// modes lists the replication modes that take precedence over the quorum mode.
+// modes lists the replication modes (see env.Mode) that take precedence over the quorum mode.
 var modes = modeList{
 	linear.Spec,
 }

@@ -13,6 +13,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file admits the requests of clients and those that peers have forwarded, checks them, and
+// passes each to the replication mode of its key (see env.Mode) or to the subsystem for its kind.
+
 // MaxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
 // stay in memory until the deadline, even after the response.
 // It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
@@ -27,8 +30,9 @@ func originOf(node ring.NodeID, token uint64, op *wire.Op) env.Origin {
 		IsAdmin: op.Kind == wire.KindRing || op.Kind == wire.KindMembers}
 }
 
-// request admits a client request, or rejects it if too many are in flight. The steps of accepted
-// commands always continue. They count too, so that new requests are rejected in their place.
+// request admits a client request, or rejects it if too many are in flight. A request that is part
+// of a command that has already been admitted (isAccepted) is never rejected. It counts toward the
+// limit too, so that new requests are rejected in its place.
 func (s *Shard) request(r *clientRequest) {
 	from := originOf("", r.token, &r.op)
 	isAdmitted := s.Env.Admit(from)
@@ -38,7 +42,10 @@ func (s *Shard) request(r *clientRequest) {
 		return
 	}
 	deadline := min(r.deadline, s.Env.Now.Since+MaxRequestTime)
-	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait { // they get no data from peers
+	// If authentication is enabled later, the node must outwait the requests that it has admitted
+	// without it; see env.Env.Quarantine. Two kinds are exempt, because they get no data from
+	// peers.
+	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait {
 		s.Env.NoteDeadline(deadline)
 	}
 	s.serve(from, &r.op, r.err, r.raw, deadline)
@@ -56,10 +63,12 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	if err == nil && s.isMisrouted(op) {
 		err = &wire.EpochError{Have: op.Epoch, Want: s.Env.Place.Epoch}
 	}
+	// A bucket is closed while it is being changed to or from linearizable.
 	if err == nil && op.Kind != wire.KindExplain && len(op.Key) > 0 &&
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
+	// Attempts with a ticket (package attempt) and captures of writes exist only in such buckets.
 	needsLinearizable := op.Attempt != nil || op.IsCapture
 	if err == nil && needsLinearizable && !s.Env.IsLinearizable(op.Key) {
 		err = s.Env.NotLinearizable()
@@ -73,7 +82,8 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 	applyDefaultTTL(caches, op, s.Env.Level() >= ring.LRUCaches)
 	op.ShowsExpiry = op.SeesDefaultTTL(caches)
 	if mayAccessLegacyObject(op) {
-		// Every owner must see the deletion: one that kept the value would reject commit records.
+		// The quorum mode serves this request, although the bucket may be linearizable. Every owner
+		// must see a deletion: one that kept the value would reject commit records.
 		if op.Tombstone {
 			op.Level = ring.All
 		}
@@ -111,7 +121,9 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 	index := s.modeIndex(op.Key)
 	if op.Ceiling != 0 && s.router.modes[index] != s.lastMode() {
-		// The client has outdated bucket rules. It sends the write again without a ceiling.
+		// Only the quorum mode supports a ceiling on the timestamp (see package sender), so the
+		// client has outdated bucket rules. After this error, it sends the write again without a
+		// ceiling.
 		return nil, &wire.MessageError{Kind: op.Kind, Reason: "the bucket takes no ceiling"}
 	}
 
@@ -150,10 +162,13 @@ func (s *Shard) modeIndex(key []byte) int {
 	return s.core.modes.indexOf(key, s.Env.Config.Policy(key))
 }
 
+// lastMode returns the quorum mode; see modeList.
 func (s *Shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-1] }
 
-// mayAccessLegacyObject reports whether a request reads or deletes the key of a commit record.
-// Such a request succeeds only if the key has a client's value; see replica.IsLegacy.
+// mayAccessLegacyObject reports whether a request reads or deletes the key of a commit record,
+// which is reserved for the multi-key transactions of a partition. A legacy object is a value that
+// a client stored under such a key before it was reserved. The request succeeds only if the key has
+// such a value; see replica.IsLegacy.
 func mayAccessLegacyObject(op *wire.Op) bool {
 	isDelete := op.Kind == wire.KindWrite && op.Tombstone
 	return cas.IsCommitKey(op.Key) && (op.Kind == wire.KindRead || isDelete)
@@ -184,6 +199,7 @@ func (s *Shard) forwardedHere(from ring.NodeID, m *env.Message) {
 
 	deadline, isTimely := s.Env.ForwardedDeadline(from, m, left)
 	if !isTimely {
+		// ForwardedDeadline has sent the refusal.
 		return
 	}
 

@@ -15,7 +15,8 @@ import (
 // sooner, but moving clients to another node breaks their connections.
 const reportedSilence = time.Second - env.CheckInterval
 
-// Ring describes the cluster as this node sees it.
+// Ring describes the cluster as this node sees it: the members, their state, and the owners of each
+// partition. Clients route their requests by it.
 func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.Env.Place.Epoch, Cluster: fmt.Sprintf("%016x", c.Env.Config.Cluster),
 		Replicas: c.Env.Place.N, Self: c.Env.Self, Objects: c.Env.Replica.ObjectCount(),
@@ -47,6 +48,7 @@ func (c *Core) Ring() wire.Ring {
 		if l := c.Env.Links[m.ID]; l != nil {
 			rm.Connected = l.Up
 			rm.Refuses = l.Standing == env.Rejecting
+			// The peer's last reply must be at least a second old.
 			rm.Silent = c.Env.IsSilent(m.ID) && !l.HasJustReplied(c.Env.Now.Since-reportedSilence)
 			rm.TooOld = l.IsTooOld
 			if l.EqualAt > 0 {

@@ -10,9 +10,9 @@ import (
 
 // router holds the dispatch tables, which are built from the env.Routes of the subsystems.
 type router struct {
-	modes    []env.Mode // in the order of Core.modes
-	messages [256]func(from ring.NodeID, m *env.Message)
-	work     [256]func(w *replica.Work)
+	modes    []env.Mode                                  // in the order of Core.modes
+	messages [256]func(from ring.NodeID, m *env.Message) // by env.Kind
+	work     [256]func(w *replica.Work)                  // by replica.Purpose
 }
 
 // add registers handlers. It panics if an input has a handler already.

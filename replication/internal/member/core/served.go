@@ -38,6 +38,7 @@ type servedBlock struct {
 
 // add records a request, and reports whether it is new.
 func (s *servedRequests) add(e *env.Env, from ring.NodeID, id uint64, deadline time.Duration) bool {
+	// The IDs of one shard are env.IDStep apart. index is the position of id in its range.
 	index := id / env.IDStep % 64
 	ids := idRange{from, id - index*env.IDStep}
 	block := s.blocks[ids]
@@ -54,6 +55,7 @@ func (s *servedRequests) add(e *env.Env, from ring.NodeID, id uint64, deadline t
 	return true
 }
 
+// Wake forgets the blocks that have expired, and ends the operation when none is left.
 func (s *servedRequests) Wake(e *env.Env) {
 	maps.DeleteFunc(s.blocks, func(_ idRange, b servedBlock) bool { return b.until <= e.Now.Since })
 	if len(s.blocks) > 0 {

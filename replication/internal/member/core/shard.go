@@ -12,9 +12,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// Shard is a part of a Core that runs independently of the others. Package env describes the three
-// kinds. The control shard may lock a data shard while it holds its own lock; no other step holds
-// two locks.
+// Shard is a part of a Core that runs independently of the others. The package comment describes
+// the three kinds. A step is one call into a shard, which handles some inputs at a single instant.
+// The control shard may lock a data shard while it holds its own lock; no other step holds two
+// locks.
 type Shard struct {
 	wakeAt WakeTime // when the shard needs its next step
 
@@ -79,8 +80,8 @@ func (s *Shard) stepStateless(now env.Instant, inputs []input, out *env.Output) 
 	s.end(inputs, out)
 }
 
-// begin starts a step. The caller has read the clock before it waited for the shard, so an earlier
-// step may have had a later time.
+// begin starts a step, and lends out to the Env. The caller has read the clock before it waited for
+// the shard, so an earlier step may have had a later time. The shard then keeps that later time.
 func (s *Shard) begin(now env.Instant, out *env.Output) {
 	if now.Since >= s.Env.Now.Since {
 		s.Env.Now = now
@@ -89,6 +90,8 @@ func (s *Shard) begin(now env.Instant, out *env.Output) {
 	s.Env.Output = *out
 }
 
+// end returns the output that begin has lent, with the effects of the step, and recycles the Work
+// among the inputs.
 func (s *Shard) end(inputs []input, out *env.Output) {
 	*out = s.Env.Output
 	s.Env.Output = env.Output{}
@@ -154,6 +157,7 @@ func (s *Shard) message(from ring.NodeID, m *env.Message) {
 	e := s.Env
 	handle := s.router.messages[m.Kind]
 	if m.Kind >= env.FirstModeKind && handle == nil {
+		// The message belongs to a replication mode that this node does not have.
 		e.Counts.Malformed++
 		return
 	}
@@ -165,6 +169,7 @@ func (s *Shard) message(from ring.NodeID, m *env.Message) {
 		e.Counts.Received[m.Kind]++
 	}
 	if e.MayBeAnonymous(m) {
+		// The sender may not know yet that authentication is enabled. The topology tells it.
 		e.SendTopology(from)
 		return
 	}
@@ -183,6 +188,8 @@ func (s *Shard) confirmed(from ring.NodeID, m *env.Message) {
 	}
 }
 
+// isFromMember reports whether a message comes from a member of this cluster and generation that is
+// not excluded. Unlike acceptsSender, it has no side effects.
 func (s *Shard) isFromMember(from ring.NodeID, m *env.Message) bool {
 	l := s.Env.Links[from]
 	return l != nil && m.Cluster == s.Env.Mark && !l.IsExcluded()
@@ -211,6 +218,7 @@ func (s *Shard) acceptsSender(from ring.NodeID, m *env.Message) bool {
 // is durable. The first is withheld while the Work awaits the sync of a multi-key batch, because no
 // object of a batch may leave the node before it is durable; see batch.go in package quorum.
 func (s *Shard) workDone(w *replica.Work) {
+	// A write may have added to the change feed, whose watchers wait in the control shard.
 	if s.core.feed.ClaimWoken() {
 		s.Env.Post(env.Control, s.core.feed.RespondToWoken)
 	}
@@ -236,6 +244,8 @@ func (s *Shard) workDone(w *replica.Work) {
 
 // deliver passes the result of a Work to the subsystem that requested it.
 func (s *Shard) deliver(w *replica.Work) {
+	// A write that is refused because of its ceiling (see package sender) is no failure of the
+	// store.
 	if _, isRefusal := w.Result.Err.(*replica.CeilingError); w.Result.Err != nil && !isRefusal {
 		s.Env.Counts.StoreErrors++
 	}

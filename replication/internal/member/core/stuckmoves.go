@@ -8,6 +8,11 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file finds the nodes that keep partitions from moving, for the health report. Each phase of
+// a move (see ring.Phase) waits for certain nodes to stream the partition, to store a topology, or
+// to delete their replica. A move is stuck if so many of these nodes are failing that the rest do
+// not suffice.
+
 // StuckMove identifies a node that blocks rebalancing.
 type StuckMove struct {
 	Node       ring.NodeID `json:"node"`
@@ -74,7 +79,7 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 type stuckFinder struct {
 	ring.View
 	isLost   func(ring.NodeID) bool
-	oldEpoch uint64
+	oldEpoch uint64 // a working member has stored this epoch by now; see epochAge
 }
 
 // blockers returns the nodes that prevent the next step of one move.
@@ -85,8 +90,9 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		}
 	}
 
-	// need describes a step that requires n of the nodes. If fewer than n are done or can still get
-	// done, it adds the failing ones.
+	// need describes a step that requires n of the nodes, of which those declared dead are left
+	// out. If fewer than n have finished or can still finish, it adds the failing ones to the
+	// result.
 	need := func(nodes []ring.NodeID, n int, isDone func(ring.NodeID) bool) {
 		nodes = env.Pick(nodes, func(id ring.NodeID) bool { return !f.isLost(id) })
 		failing := env.Pick(nodes, func(id ring.NodeID) bool {
@@ -107,6 +113,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 			}
 		}
 		need(o.Left, len(o.Left), func(id ring.NodeID) bool { return f.Dropped(part, id) })
+		// They may do so only after a majority of the owners has streamed it from them.
 		need(o.From, len(o.From)/2+1, func(id ring.NodeID) bool {
 			return f.Covered(part, id, o.Left[0])
 		})
@@ -116,6 +123,8 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		need(nodes, len(nodes), func(id ring.NodeID) bool { return !f.Down(id) })
 
 	case o.Phase == ring.Copying:
+		// A duty names a receiver (Who), which must stream the partition from all of Whom and from
+		// at least Least of Others.
 		for _, d := range o.Duties(f.isLost) {
 			isCovered := func(whom ring.NodeID) bool { return f.Covered(part, d.Who, whom) }
 			if d.IsDone(isCovered) {
@@ -130,6 +139,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 		}
 
 	case o.Phase == ring.Switching:
+		// The outgoing owners, and a majority of the old owners, must have stored this phase.
 		hasStored := func(id ring.NodeID) bool { return f.Stored(id) >= o.Since }
 		leaving := env.Pick(o.From, func(id ring.NodeID) bool { return !slices.Contains(o.To, id) })
 		need(leaving, len(leaving), hasStored)

@@ -5,7 +5,8 @@ import (
 	"time"
 )
 
-// WakeTime is a time that is read without a lock.
+// WakeTime is the time at which a shard needs its next step. It is safe for concurrent use, so it
+// can be read without the shard's lock.
 type WakeTime struct{ ns atomic.Int64 }
 
 // Get returns the time.
