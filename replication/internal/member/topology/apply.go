@@ -33,6 +33,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 		if t, err = replica.DecodeTopology(v); err != nil {
 			return err
 		}
+		// A topology that conflicts with a forced recovery is ignored; see recovery_generation.go.
 		if !tm.mayFollow(t) {
 			return nil
 		}
@@ -81,6 +82,7 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 func (tm *Manager) FollowPlacement(before *ring.Placement) {
 	if _, isMember := tm.env.Place.Member(tm.env.Self); !isMember {
 		was, _ := before.Member(tm.env.Self)
+		// A member that was leaving or had not finished joining is removed in the normal way.
 		tm.DeclaredDead = was.State != ring.Leaving && was.State != ring.Joining
 	}
 	tm.hooks.PlacementChanged(before)
@@ -111,8 +113,9 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 	switch a := *w.Adopt; {
 	case w.Result.Err != nil && !a.ToReserve:
 		// The database has refused the write, but Work of earlier partition epochs is already
-		// rejected. Store the topology in the reserve instead (reserve.go of package replica), and
-		// try the database again later.
+		// rejected. Store the topology instead in the reserve, a preallocated record that stays
+		// writable on a full disk (reserve.go of package replica), and try the database again
+		// later.
 		tm.storeNext = tm.env.Now.Since + StorePause
 		a.ToReserve = true
 		tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology, Adopt: &a})
@@ -126,6 +129,7 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 
 // NotifyFormerMember sends the topology to a non-member, so that a removed node learns of its
 // removal.
+// In epoch 1, no member has been removed yet.
 func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
 	if tm.env.Place.Epoch > 1 {
 		tm.sendTopologyAcross(to)

@@ -35,12 +35,14 @@ type bootstrapOp struct {
 const (
 	bootstrapPause    = 100 * time.Millisecond
 	MaxBootstrapPause = 15 * time.Second
-	// resumedPause limits the pause once the voters are recorded. It grew while one was down.
+	// resumedPause limits the pause once the voters are recorded, because the pause may have grown
+	// long while one of them was down.
 	resumedPause = time.Second
 )
 
 // startBootstrap starts a bootstrapOp, unless the bootstrap is complete.
 func (tm *Manager) startBootstrap() {
+	// Version (Turn) 1 is the first value of the register. Every later one has recorded the voters.
 	if tm.env.Known.Turn != 1 || tm.env.Place.Epoch != 1 {
 		return
 	}
@@ -54,13 +56,15 @@ func (tm *Manager) startBootstrap() {
 	tm.env.WakeAt(o.id, 0)
 }
 
+// Wake ends the operation if the bootstrap is complete, and otherwise repeats the current step.
 func (o *bootstrapOp) Wake(e *env.Env) {
 	switch {
 	case o.isComplete(e):
 		e.End(o.id)
 		return
 	case e.Known.Turn > 1 && !o.manager.reports.AllSupport(0):
-		// The level is unknown until every member has reported.
+		// The level is unknown until every member has reported. Every release supports level 0, so
+		// AllSupport(0) only tests for these reports.
 	case e.Ready:
 		if o.ballot.Proposal == 0 {
 			o.ballot = register.Ballot{Node: e.Self, Proposal: o.manager.proposalNumber()}
@@ -161,6 +165,8 @@ func (o *bootstrapOp) query(e *env.Env, id ring.NodeID) {
 		Voter: register.Voter{Node: id}})
 }
 
+// responded records a member's response that it knows of no completed bootstrap. A member that does
+// know of one sends its topology instead; see Manager.vote.
 func (o *bootstrapOp) responded(e *env.Env, m *register.Message) {
 	if m.Kind == register.Open && m.Ballot == o.ballot && o.isVoter && !o.open[m.Voter.Node] {
 		o.open[m.Voter.Node] = true
@@ -180,6 +186,8 @@ func (tm *Manager) bootstrapValueStored(w *replica.Work) {
 
 // BootstrapValue returns the bootstrap value of the register for topology t.
 func BootstrapValue(t *ring.Topology) register.Value {
+	// There are no current voters. All nodes must derive the same value, so every member counts as
+	// alive, and none as down.
 	voters := ring.WantedVoters(t, nil, func(ring.NodeID) bool { return true },
 		func(ring.NodeID) bool { return false })
 	return register.BootstrapValue(voters, t.AppendTo(nil))

@@ -122,6 +122,7 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 	}
 
 	e.SendTopology(node)
+	// The member serves this request in startHolding.
 	op := wire.Op{Kind: wire.KindMembers, Epoch: epoch, OnlyPlan: true, Change: change}
 	e.Send(node, env.ClassRequest, &env.Message{Kind: env.MsgForward, ID: id,
 		Millis: uint64(bucketQueryTimeout / time.Millisecond), Body: op.AppendTo(nil)})
@@ -154,15 +155,18 @@ func (b *bucketOp) evaluate(e *env.Env) {
 
 	b.queries = nil
 	b.manager.rebalancer.isChangingBucket = false
+	// The users may have changed during the queries, so the caller is authorized again.
 	fault := cmp.Or(b.manager.users.authorize(b.change.Caller, e.Topology), b.fault(e))
 	switch {
 	case b.closed != nil:
+		// The second round of queries, on the closed bucket, has ended.
 		b.open(e, fault)
 
 	case fault != nil:
 		b.done(nil, nil, fault)
 
 	default:
+		// The first round has found the bucket empty. Close it, and query the members again.
 		b.manager.proposeChange(b.change, e.Now.Since+proposalTimeout,
 			func(before, after *ring.Topology, err error) {
 				if err != nil {
@@ -254,6 +258,9 @@ type holdingOp struct {
 // Wake implements env.Operation. A holdingOp ends when its Work completes.
 func (*holdingOp) Wake(*env.Env) {}
 
+// startHolding serves the query of a bucketOp: it counts what this node holds of the named bucket.
+// It rejects the query until the node has stored op.Epoch, the epoch that closes the bucket,
+// because the bucket could otherwise accept writes again after a restart.
 func (tm *Manager) startHolding(from env.Origin, op *wire.Op, name string) {
 	if op.Epoch > tm.env.Stored {
 		tm.env.Reject(from, &wire.EpochError{Have: op.Epoch, Want: tm.env.Stored})

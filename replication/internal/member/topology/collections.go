@@ -9,8 +9,11 @@ import (
 
 // collectionLevel returns the feature level of the Redis sets, sorted sets and lists that op stores
 // in linearizable buckets, or 0. The check is here, and not in the Redis front end, because imports
-// and mirrors write such values too. Other buckets have no pages that an older member could
-// separate from their set.
+// and mirrors write such values too.
+//
+// In a linearizable bucket, a large collection keeps its elements in further keys, its pages, which
+// an older member could separate from the collection. Other buckets have no pages, and need no
+// level.
 func collectionLevel(e *env.Env, op *wire.Op) (level uint64) {
 	note := func(key, value []byte) {
 		if need := replica.CollectionLevel(value); need > level {

@@ -10,9 +10,15 @@ import (
 	"kvd/replication/ring"
 )
 
+// Members tell each other the state and the free space of their disks, as part of their reports
+// (see rebalance_report.go). This file produces that part, and uses it to refuse a membership
+// change whose data would not fit.
+
 // diskReport is the part of a report that describes the member's disk. Its encoding is:
 //
 //	free << 3 | state
+//
+// It travels in the ID of the report's message, in the bits below protocolShift.
 type diskReport struct {
 	state replica.DiskState
 	free  int64 // bytes that moves may add; 0 if the state is DiskUnknown
@@ -31,7 +37,8 @@ func decodeDiskReport(id uint64) diskReport {
 	return diskReport{replica.DiskState(id % (1 << diskStateBits)), int64(id >> diskStateBits)}
 }
 
-// isImpaired reports whether the peers must treat the member differently.
+// isImpaired reports whether the disk is low on space, full or stalled. Peers rely on such a report
+// only briefly, so it is repeated every env.DiskReportInterval.
 func (d diskReport) isImpaired() bool { return d.state >= replica.DiskLow }
 
 // hasDriftedFrom reports whether the free space has changed enough to be worth a report to all

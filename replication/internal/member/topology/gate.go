@@ -7,8 +7,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Gate implements env.Gate in a data shard. It hands a write that cannot begin at once to the
-// control shard, which rejects the write or passes it to Hooks.Serve.
+// Gate implements env.Gate in a data shard. A write cannot begin while it needs a higher feature
+// level than the cluster has or, if its value expires, until this node has compared its clock with
+// those of the other members. Gate hands such a write to the control shard, which waits for both
+// (see levelOp), and then rejects the write or passes it to Hooks.Serve.
 type Gate struct {
 	env     *env.Env
 	manager *Manager // only for use in a task of the control shard

@@ -61,11 +61,14 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		ic.env.AskTopology(from)
 		ic.heardVersion = max(ic.heardVersion, m.ID)
 	}
+	// A peer that cannot have any write from this node's earlier incarnations is not needed for
+	// catching up.
 	if gossip.HasNoEarlierData(rows, from.Number(), ic.env.Self.Number()) {
 		ic.catchUp.MarkAllInSync(from)
 	}
 
-	reported := ic.env.Members.Receive(ic.env.Now.Since, from, rows) // this node's incarnation
+	// reported is the latest incarnation of this node that the peer knows, or 0.
+	reported := ic.env.Members.Receive(ic.env.Now.Since, from, rows)
 	if wantReply {
 		ic.env.SendGossip(from, false)
 	} else {
@@ -114,6 +117,8 @@ func (ic *Incarnation) confirmIncarnation() {
 		Number: max(ic.minIncarnation, ic.env.Replica.Incarnation())})
 }
 
+// incarnationRaised handles the result of a WorkIncarnation. A peer may have reported a later
+// incarnation meanwhile. The node is then still not ready, and stores a higher one.
 func (ic *Incarnation) incarnationRaised(w *replica.Work) {
 	ic.raising = false
 	if w.Result.Err != nil {

@@ -24,12 +24,12 @@ type Manager struct {
 	bootstrapID  uint64        // ID of the bootstrapOp, which may have ended
 	proposals    uint32        // proposal numbers used in this incarnation
 	storeNext    time.Duration // when to retry storing the topology; 0: not needed
-	levelAttempt levelAttempt
-	rises        []Rise // increases of the feature level, not yet passed to TakeRises
+	levelAttempt levelAttempt  // see featurelevel.go
+	rises        []Rise        // increases of the feature level, not yet passed to TakeRises
 	// DeclaredDead is set if the node was removed from the topology without being decommissioned.
 	DeclaredDead bool
 
-	// See recovery_generation.go.
+	// The state of a forced recovery; see recovery_generation.go.
 	fence        uint64        // lowest generation that the node may enter; 0: no fence
 	fenceExpires time.Duration // when the fence is lifted, unless renewed
 	graceEnds    time.Duration // until then, peers may still be in the old generation

@@ -9,7 +9,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// proposeOp is a pending proposal to change the topology register.
+// proposeOp is a pending proposal to change the topology register. register.Proposal implements
+// Paxos without I/O or a clock. proposeOp sends its messages, and begins a new round if the
+// responses do not arrive in time. voter.go is the other side.
 type proposeOp struct {
 	manager  *Manager
 	id       uint64
@@ -40,8 +42,9 @@ func (tm *Manager) Propose(deadline time.Duration, change register.Change,
 // proposePoll is the interval between checks whether this node may propose yet.
 const proposePoll = 100 * time.Millisecond
 
-// retryAt returns when the current round is abandoned. A vote may have included a pause of a node,
-// so the wait leaves time for another round.
+// retryAt returns when the current round is abandoned: after the backoff, plus twice the time that
+// a majority of the voters last took. That time may have included a pause of a node, so the second
+// part is limited to half of the time left, which leaves time for another round.
 func (p *proposeOp) retryAt(e *env.Env) time.Duration {
 	expected := p.manager.voteTimes.ofMajority(e.Known.Voters, e.Reachable)
 	return p.lastSent + p.pause + min(2*expected, (p.deadline-p.lastSent)/2)
@@ -57,13 +60,14 @@ func (p *proposeOp) Wake(e *env.Env) {
 	case p.manager.proposing[0] != p:
 	// It is queued, and its predecessor wakes it.
 	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
-		// This node may not propose yet. In particular, until it is ready, its proposal numbers may
-		// repeat those of an earlier incarnation.
+		// This node may not propose while it knows no topology, or takes part in a forced recovery.
+		// Until it is ready, its proposal numbers may also repeat those of an earlier incarnation.
 		next = e.Now.Since + proposePoll
 	case p.proposal != nil && e.Now.Since < p.retryAt(e):
 		next = p.retryAt(e)
 	default:
 		if p.proposal == nil {
+			// The topology register has the empty key.
 			p.proposal = register.NewProposal("", e.Self, p.manager.proposalNumber(), e.Known,
 				p.change)
 		}

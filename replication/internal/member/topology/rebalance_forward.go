@@ -28,7 +28,9 @@ func (tm *Manager) probeCoordinator(o *coordinatorOp) {
 	tm.env.Begin(o.id, o)
 	tm.env.WakeAt(o.id, min(o.deadline, tm.env.Now.Since+env.SilentAfter))
 
-	// Any query serves as a probe. Without a fence, that of a recovery has no effect.
+	// Any request with a response serves as a probe. This one is the query of a forced recovery,
+	// which has no effect if it asks for no fence. Manager.positionReceived gets the response, and
+	// calls forward.
 	probe := tm.position(RecoveryQuery)
 	probe.Fence = 0
 	tm.sendRecovery(o.coordinator, o.id, &probe)
@@ -37,8 +39,8 @@ func (tm *Manager) probeCoordinator(o *coordinatorOp) {
 // forward forwards the request once the coordinator has responded to the probe.
 func (o *coordinatorOp) forward(e *env.Env) {
 	e.End(o.id)
-	// A coordinator of an older release ignores the caller. Its response has brought the topology
-	// of this node up to date.
+	// A coordinator of an older release does not authorize the caller, so this node does it. The
+	// coordinator's response to the probe has brought this node's topology up to date.
 	if err := o.manager.users.authorize(o.change.Caller, e.Topology); err != nil {
 		e.Reject(o.from, err)
 		return

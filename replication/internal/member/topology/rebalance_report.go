@@ -14,6 +14,7 @@ import (
 // A report is a member's progress with the partitions that are moving. It goes to the rebalance
 // coordinator, which takes the next step when all members are ready for it, and to previous owners
 // that wait to delete a partition. Each report is complete, so any of them may be lost.
+// A report also describes the member's disk and release, so every peer gets one when it connects.
 //
 //	disk u64 | stored uvarint | flags u8 | n × (part u16 | what u8 | epoch uvarint | node u32)
 //
@@ -42,14 +43,17 @@ type progress struct {
 }
 
 const (
+	// The bits of report.flags. In their comments, "it" is the member that reports.
 	reportsHints = 1 << 0 // it has pending hints
 	reportsFresh = 1 << 1 // it started empty and is catching up
 	reportsTier  = 1 << 2 // it may have an object store, and reads MsgPulledCold
 	reportsHeld  = 1 << 3 // the level is a limit set by the operator; the version supports more
 	reportsLevel = 4      // shift of the feature level that it supports
 
+	// protocolShift is the position of the protocol version in the ID of the message.
 	protocolShift = 60
 
+	// The values of the field "what" in the encoding.
 	entryStreamed = 1
 	entryDropped  = 2
 	entryFailed   = 3
@@ -146,7 +150,7 @@ type Reports struct {
 	sent   time.Duration           // time of the last report
 	repeat time.Duration           // when an unchanged report is repeated
 
-	transfers transferClock
+	transfers transferClock // see ExplainStreams
 }
 
 // NoteStreamed records that this node has durably streamed a partition from a current or previous
@@ -161,7 +165,7 @@ func (rs *Reports) NoteStreamed(part ring.Partition, source ring.NodeID) {
 }
 
 // noteProgress schedules a report. A report lists all moving partitions, and many of them make
-// progress at about the same time.
+// progress at about the same time, so it waits briefly for further progress.
 func (rs *Reports) noteProgress() {
 	rs.transfers.at = rs.env.Now.Since
 	rs.due = true
@@ -325,7 +329,10 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	}
 }
 
-// checkExclusion decides whether a peer's report disqualifies it in the current topology.
+// checkExclusion decides whether a peer's report disqualifies it in the current topology, so that
+// its messages are dropped: it runs on a disk that has been replaced, or its release does not
+// support the feature level. A peer whose operator limits its level (IsHeld) reports that limit,
+// and its release supports more.
 func (rs *Reports) checkExclusion(id ring.NodeID, r *report) {
 	l := rs.env.Link(id)
 	l.Replaced = rs.env.IsReplaced(id, r.disk, r.flags&reportsFresh != 0)

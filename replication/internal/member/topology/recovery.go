@@ -28,9 +28,9 @@ type recoverOp struct {
 	change    ring.Change
 	onlyPlan  bool
 	deadline  time.Duration
-	until     time.Duration // end of the wait for responses in this phase
-	fence     uint64        // the new generation; 0 in the query phase
-	positions map[ring.NodeID]*RecoveryMessage
+	until     time.Duration                    // end of the wait for responses in this phase
+	fence     uint64                           // the new generation; 0 in the query phase
+	positions map[ring.NodeID]*RecoveryMessage // the responses in the current phase
 	result    RecoveryResult
 	hasBegun  bool // the new generation has been applied
 	done      func(r RecoveryResult, err error)
@@ -96,7 +96,9 @@ func (tm *Manager) positionReceived(from ring.NodeID, id uint64, m *RecoveryMess
 	}
 }
 
-// isReady reports whether a member has completed the current phase.
+// isReady reports whether a member has completed the current phase. Before the new generation
+// begins, it must know no later topology than this node and, in phase 2, have raised the fence.
+// Afterwards it must have stored the new topology.
 func (o *recoverOp) isReady(e *env.Env, id ring.NodeID) bool {
 	m := o.positions[id]
 	switch {
@@ -108,6 +110,7 @@ func (o *recoverOp) isReady(e *env.Env, id ring.NodeID) bool {
 	return m.Version <= e.Known.Turn && (o.fence == 0 || m.Fence == o.fence)
 }
 
+// isDead reports whether the operator has asked this recovery to declare a member dead.
 func (o *recoverOp) isDead(id ring.NodeID) bool { return slices.Contains(o.change.Lost, id) }
 
 // next ends the current phase when all expected members have completed it, or when it times out.
@@ -139,7 +142,8 @@ func (o *recoverOp) next(e *env.Env) {
 	}
 }
 
-// decide checks whether the recovery may proceed, and starts its next phase or ends it.
+// decide checks whether the recovery may proceed, and starts its next phase or ends it. late lists
+// the members that have not completed the phase, other than those to be declared dead.
 func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 	o.result = RecoveryResult{e.Topology, e.Topology, e.Known.Voters}
 	// The remaining members have reported no later topology, so this one has their latest users.
@@ -154,6 +158,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		for _, m := range o.positions { // exceed the fence of any abandoned recovery
 			generation = max(generation, m.Fence)
 		}
+		// The random step makes it unlikely that two recoveries choose the same generation.
 		generation += 1 + e.Config.Rand.Uint64N(1<<40)
 	}
 
@@ -202,6 +207,7 @@ func (o *recoverOp) begin(e *env.Env) {
 	}
 }
 
+// end reports the result. If the recovery is abandoned in phase 2, it lifts the fences.
 func (o *recoverOp) end(e *env.Env, err error) {
 	if o.fence != 0 && !o.hasBegun {
 		for _, m := range e.Place.Members {
@@ -329,6 +335,7 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 
 	names := o.change.Voters
 	if len(names) == 0 {
+		// Every member counts as alive, and none as down.
 		names = ring.WantedVoters(t, can, func(ring.NodeID) bool { return true },
 			func(ring.NodeID) bool { return false })
 	}
@@ -340,6 +347,7 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 		}
 		voters = append(voters, register.Voter{Node: id, Disk: o.positions[id].Disk})
 	}
+	// This call only validates the list of voters.
 	_, err = register.Recovery(t.Turn, voters, nil)
 	return voters, err
 }

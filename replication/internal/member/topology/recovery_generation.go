@@ -31,7 +31,7 @@ import (
 // generation cannot. It rejects clients, and can rejoin only with an empty disk.
 
 const (
-	FenceTimeout   = time.Minute
+	FenceTimeout   = time.Minute     // until a fence that is not renewed is lifted
 	followTime     = 5 * time.Second // for the peers to follow this node into a new generation
 	nonMemberPause = time.Second     // between topologies sent to one non-member
 )
@@ -46,6 +46,8 @@ func generationMark(cluster, generation uint64) uint64 {
 	return ring.KeyHash(binary.LittleEndian.AppendUint64(b, generation))
 }
 
+// initGeneration restores the state of this file after a start: the mark, a stored fence, and the
+// version of the last value that this voter has accepted.
 func (tm *Manager) initGeneration() {
 	tm.env.Mark = generationMark(tm.env.Config.Cluster, tm.env.Generation())
 	tm.env.Replica.InitGeneration(tm.env.Generation())
@@ -59,7 +61,8 @@ func (tm *Manager) initGeneration() {
 	}
 }
 
-// mayFollow reports whether this node may apply topology t.
+// mayFollow reports whether this node may apply topology t. It must descend from the current one,
+// must not be below the fence, and must not belong to a recovered copy of this cluster.
 func (tm *Manager) mayFollow(t *ring.Topology) bool {
 	isFencedOff := tm.fence != 0 && t.Line < tm.fence
 	return t.Follows(tm.env.Topology) && !isFencedOff && !tm.isRecoveryOfCopies(t)
@@ -96,6 +99,8 @@ func (tm *Manager) raiseFence(generation uint64, from ring.NodeID, id uint64) {
 		Durability: lsm.Sync})
 }
 
+// fenceStored responds to the query that has raised the fence, once the fence is durable.
+// Result.Digest is the fence that was stored, which another recovery may have replaced since.
 func (tm *Manager) fenceStored(w *replica.Work) {
 	if w.Result.Err == nil && w.Result.Durable && w.Result.Digest == tm.fence {
 		tm.sendPosition(w.From, w.ID)
@@ -155,7 +160,8 @@ func (tm *Manager) sendTopologyAcross(to ring.NodeID) {
 	tm.sendRecovery(to, 0, &m)
 }
 
-// OtherMark handles a message from another generation or another cluster.
+// OtherMark handles a message whose header has another mark than this node's (see generationMark),
+// and so comes from another generation or another cluster.
 func (tm *Manager) OtherMark(from ring.NodeID) {
 	if tm.env.Generation() > 0 {
 		tm.sendTopologyAcross(from)
@@ -203,6 +209,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 
 	// The remaining cases handle a RecoveryQuery.
 	case isSameGeneration && peer.Fence > peer.Generation && peer.Fence >= tm.fence:
+		// The query asks for a fence, and this node has no higher one.
 		tm.raiseFence(peer.Fence, from, m.ID) // responds once the fence is durable
 
 	case isBehind:

@@ -8,11 +8,16 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file encodes the messages of a forced recovery, which replaces a lost majority of the voters
+// by starting a new generation of topologies; see recovery_generation.go. The recovering node asks
+// each member for its position: its generation, topology version, epoch, disk and fence. A fence is
+// a member's durable promise to take no further part in generations below the given one.
+
 // recoveryStep is the type of a RecoveryMessage. These are wire values.
 type recoveryStep uint8
 
 const (
-	RecoveryQuery    recoveryStep = 1 // requests the position, and raises the fence if one is set
+	RecoveryQuery    recoveryStep = 1 // requests the position; a nonzero Fence is raised first
 	recoveryLift     recoveryStep = 2 // lifts the fence
 	RecoveryPosition recoveryStep = 3 // reports the sender's position
 )
@@ -22,14 +27,14 @@ const (
 	recoveryStored = 1 << 1 // the sender has stored its topology
 )
 
-// RecoveryMessage is exchanged between nodes of any generation (recovery_generation.go). Its header
-// therefore has the plain cluster ID.
+// RecoveryMessage is exchanged between nodes of any generation. Its header therefore has the
+// cluster ID, whereas that of other messages also identifies the generation; see generationMark.
 //
 //	step u8 | flags u8 | fence u64 | generation u64 | version uvarint | epoch uvarint |
 //	disk u64 | value field: a register value, or empty
 //
-// Fixed-size numbers are little endian. For example, disk 9, at version 5 and epoch 4 of generation
-// 0, with a fence for generation 7:
+// Fixed-size numbers are little endian. For example, this RecoveryPosition (03) comes from disk 9,
+// which has stored (02) version 5 and epoch 4 of generation 0, and has a fence for generation 7:
 //
 //	03 02 07 00 00 00 00 00 00 00  00 00 00 00 00 00 00 00  05 04  09 00 00 00 00 00 00 00  00
 type RecoveryMessage struct {
@@ -40,7 +45,7 @@ type RecoveryMessage struct {
 	Version    uint64
 	Epoch      uint64
 	Disk       uint64
-	value      []byte
+	value      []byte // the sender's topology, if the receiver may be behind
 }
 
 // AppendTo appends the encoding of m to dst.

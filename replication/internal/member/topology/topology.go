@@ -20,6 +20,12 @@
 // thus which releases may be members. A member that has been declared dead is in the state
 // ring.Lost. A disk ID identifies a data directory, so that a member that returns with an empty or
 // a restored disk is recognized.
+//
+// A voter is a node together with its disk ID. While the voters change, Known.Before lists the
+// previous ones, and a quorum (Known.CanChange) needs a majority of both lists. A node is ready
+// (Env.Ready) once it knows its incarnation; see incarnation.go. A node that takes part in a forced
+// recovery has a recovery fence, and neither votes nor proposes meanwhile. Members describe their
+// disk, release and progress to each other in reports; see rebalance_report.go.
 package topology
 
 import (
@@ -39,7 +45,9 @@ type Hooks struct {
 
 // CatchUp tracks whether this node has all the data of its partitions. See repair.CatchUp.
 type CatchUp interface {
+	// MarkAllInSync records that a peer has no data that this node still needs.
 	MarkAllInSync(id ring.NodeID)
+	// Finish ends the catch-up if the node has all its data, and the topology records its disk.
 	Finish()
 }
 

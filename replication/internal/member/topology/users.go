@@ -59,6 +59,8 @@ const (
 	slowLinkRate = 2 << 20
 )
 
+// pauseAfter returns how long to wait for a response after the given number of attempts, if a
+// policy of the given size has to be transferred.
 func pauseAfter(attempts, bytes int) time.Duration {
 	return min(usersPause<<min(attempts, 8), maxUsersPause) +
 		time.Duration(bytes)*time.Second/slowLinkRate
@@ -102,6 +104,7 @@ func (u *Users) IsCurrent() bool { return u.held.Ref == u.wanted }
 
 // authorize checks that caller is an administrator in the policy that t names. If this node lacks
 // that policy it returns access.ErrStale, which makes the client retry.
+// A nil caller is a node or the operator, and is always allowed.
 func (u *Users) authorize(caller *access.Caller, t *ring.Topology) error {
 	now := time.UnixMilli(u.env.Now.WallMillis)
 	switch {
@@ -113,7 +116,8 @@ func (u *Users) authorize(caller *access.Caller, t *ring.Topology) error {
 	return caller.AllowAdmin(u.policy, now)
 }
 
-// withdraw takes an outdated policy away from the guard.
+// withdraw takes an outdated policy away from the guard. If authentication is enabled, the guard
+// then refuses all clients until it has the current policy.
 func (u *Users) withdraw() {
 	u.graceEnds = env.Never
 	if u.wanted.Enabled {
@@ -144,6 +148,7 @@ func (u *Users) topologyChanged() {
 
 	u.next = u.env.Now.Since
 	u.graceEnds = min(u.graceEnds, u.env.Now.Since+UsersGrace)
+	// The previous policy admits anonymous clients, so it gets no grace period.
 	if u.wanted.Enabled && !u.guard.Enabled() {
 		u.withdraw()
 	}
@@ -171,8 +176,9 @@ func (u *Users) adopt(r replica.UsersRecord) bool {
 	return true
 }
 
-// enforce gives the current policy to the guard. During a quarantine the node could not complete
-// requests, so it sends clients to other nodes.
+// enforce gives the current policy to the guard. During a quarantine, the peers drop this node's
+// requests, because it has recently admitted anonymous ones; see env.Env.Quarantine. The node could
+// not complete requests then, so it sends clients to other nodes.
 func (u *Users) enforce() {
 	if u.resumeAt != env.Never && u.wanted.Enabled {
 		u.guard.SetStale()
@@ -212,6 +218,8 @@ func (u *Users) tick() {
 	}
 }
 
+// workDone handles the result of loading or storing a policy. A store has a second result when it
+// is durable.
 func (u *Users) workDone(w *replica.Work) {
 	isStore := w.Kind == replica.WorkStoreUsers
 	if isStore && w.Result.Err == nil && !w.Result.Durable {
@@ -279,7 +287,8 @@ func (u *Users) noteDurable() {
 	}
 }
 
-// confirm tells a peer which version is durable here, and does so again until that reaches version.
+// confirm tells a peer which version of the policy is durable here. While that is below the version
+// that the peer waits for, the peer stays in unconfirmed, and noteDurable tells it again.
 func (u *Users) confirm(to ring.NodeID, version uint64) {
 	u.send(to, usersApplied, replica.UsersRecord{Ref: u.durable})
 	if u.durable.Version >= version {
@@ -303,6 +312,7 @@ func (u *Users) LinkUp(peer ring.NodeID) {
 	}
 }
 
+// message handles a MsgUsers; users_message.go lists the steps.
 func (u *Users) message(from ring.NodeID, msg *env.Message) {
 	m, err := decodeUsersMessage(msg.Body)
 	if err != nil {
@@ -315,7 +325,9 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 		if m.Ref.Version > u.wanted.Version {
 			u.stage(from, m.UsersRecord)
 		} else {
-			u.exchangeTopology(from, 0) // the proposal is based on an outdated policy
+			// The proposal is based on an outdated policy. Version 0 makes this node send its
+			// topology.
+			u.exchangeTopology(from, 0)
 		}
 	case usersStaged:
 		u.stagedOn(from, m.disk, m.Ref)

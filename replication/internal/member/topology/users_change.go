@@ -18,6 +18,12 @@ import (
 // on a majority of the voters, and replaces the reference in the topology by compare-and-set. If
 // another change wins, it starts again. Finally it waits briefly for the members to apply the
 // change, so that a new token works on every node when the client receives the response.
+//
+// The policy is the list of users and their rights (access.Policy). The topology holds only a
+// reference to it, with its version, its hash, and whether authentication is enabled. Users.wanted
+// is the reference in this node's topology, and Users.IsCurrent reports whether the node has that
+// policy; see users.go. To stage a policy is to store it on the voters before it is proposed, so
+// that a chosen reference never names a policy that is lost with a minority.
 type usersOp struct {
 	users       *Users
 	id          uint64
@@ -86,6 +92,8 @@ func (u *Users) active() *usersOp {
 	return nil
 }
 
+// wakeChanges wakes the active change, which may have waited for its turn or for the current
+// policy.
 func (u *Users) wakeChanges() {
 	if o := u.active(); o != nil {
 		u.env.WakeAt(o.id, u.env.Now.Since)
@@ -115,6 +123,8 @@ func (o *usersOp) Wake(e *env.Env) {
 		}
 		o.requestConfirmations(e)
 	case o.isAnonymous && u.wanted.Enabled && o.change.Do != access.Enable:
+		// This node has learned that authentication is enabled, so an anonymous client must not
+		// change the users any more. Enable is exempt, because it has no effect in that state.
 		o.end(errNowProtected)
 	case isOver && o.phase == usersQueued && !u.IsCurrent():
 		o.end(errUsersMissing)
@@ -135,7 +145,9 @@ func (o *usersOp) Wake(e *env.Env) {
 }
 
 // replacesLostUsers reports whether the change can be authorized and applied without the current
-// policy.
+// policy. A reset discards all users, so it needs the policy only to authorize its caller. That is
+// unnecessary if authentication is disabled, or if Caller is nil, which stands for a node or the
+// operator; see access.Caller.
 func (o *usersOp) replacesLostUsers() bool {
 	return o.change.Do == access.Reset && (o.change.Caller == nil || !o.users.wanted.Enabled)
 }
@@ -153,11 +165,15 @@ func (o *usersOp) prepare(e *env.Env) {
 	o.stagedOn = nil
 	o.result, o.refusal = before.Apply(o.change)
 	if o.refusal != nil || o.result == before {
+		// The change is refused or has no effect, but that result is valid only if base is still
+		// current. Only the voters know that, so a proposal that changes nothing asks them.
 		o.record = replica.UsersRecord{Ref: o.base}
-		o.propose() // only the voters know whether base is still current
+		o.propose()
 		return
 	}
 
+	// The first user raises the cluster to the feature level ring.Users, which all members must
+	// support.
 	if e.Level() < ring.Users {
 		if err := u.manager.canRaise(ring.Users); err != nil {
 			o.end(&access.ChangeError{Reason: "users are not available yet: " + err.Error()})
@@ -170,8 +186,9 @@ func (o *usersOp) prepare(e *env.Env) {
 	o.stage(e)
 }
 
-// stage sends the policy to the voters that have not stored it, and proposes it once a majority
-// has.
+// stage sends the policy to the voters that have not stored it, and proposes it once a quorum has.
+// CanChange tests for a quorum. During a change of voters, that takes a majority of the previous
+// voters (Known.Before) too.
 func (o *usersOp) stage(e *env.Env) {
 	if e.Known.CanChange(o.stagedOn) {
 		o.propose()
@@ -220,11 +237,14 @@ func (u *Users) stagedOn(node ring.NodeID, disk uint64, ref ring.UsersRef) {
 
 func (o *usersOp) propose() {
 	o.enter(usersProposing)
+	// If the proposal is chosen, Users.topologyChanged takes the policy from here, without reading
+	// it from the disk.
 	o.users.staged = o.record
 	o.users.manager.Propose(o.deadline, o.replace, o.proposed)
 }
 
-// replace is the register.Change. The fields that it reads are fixed while the proposal runs.
+// replace is the register.Change of the proposal: it makes the topology in v name the new policy.
+// The fields that it reads are fixed while the proposal runs.
 func (o *usersOp) replace(v register.Value) (register.Value, error) {
 	t, err := replica.DecodeTopology(v)
 	switch {
@@ -233,14 +253,20 @@ func (o *usersOp) replace(v register.Value) (register.Value, error) {
 	case t.Users == o.record.Ref: // also if another node has made the same change
 		return v, nil
 	case t.Users != o.base, !v.CanChange(o.stagedOn), t.Level < ring.Users && t.Epoch != o.epoch:
-		// The policy, the voters, or the members whose support was checked have changed.
+		// The change must start again for one of three reasons, in the order of the conditions:
+		//   - Another change has replaced the policy.
+		//   - The voters have changed, and those that have stored the new policy are no quorum.
+		//   - The feature level has yet to rise, and the members may have changed since prepare
+		//     checked that they support it.
 		return v, errConcurrentChange
 	}
 	next := t.WithUsers(o.record.Ref, o.users.env.Clocks.ExpiryTime())
+	// If this raises the feature level, fenceAbsent isolates the members that may not support it.
 	v.Data = o.users.manager.fenceAbsent(t, next).AppendTo(nil)
 	return v, nil
 }
 
+// proposed handles the outcome of the proposal.
 func (o *usersOp) proposed(_ register.Value, err error) {
 	u := o.users
 	e := o.users.env
@@ -253,6 +279,8 @@ func (o *usersOp) proposed(_ register.Value, err error) {
 	case err != nil:
 		o.end(err)
 	case o.refusal != nil || o.record.Ref.Version == 0:
+		// The change was refused, or it had no effect in a cluster that has never had users. The
+		// latter is a success, but there is no policy for the members to confirm.
 		o.end(o.refusal)
 	default:
 		u.adopt(o.record)

@@ -9,16 +9,20 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
+// This file encodes the messages that replicate the user policy. Each request is followed by its
+// response in the list below. users_change.go stages a new policy on the voters and has the members
+// confirm it, and users.go fetches a policy that the node lacks.
+
 // usersStep is the type of a usersMessage. These are wire values.
 type usersStep uint8
 
 const (
 	usersStage   usersStep = 1 // store this proposed policy
-	usersStaged  usersStep = 2 // it is durable on the disk
+	usersStaged  usersStep = 2 // that policy is durable on the sender's disk
 	usersFetch   usersStep = 3 // send this policy, which the topology names
 	usersFetched usersStep = 4 // the policy
 	usersConfirm usersStep = 5 // respond once this version or a later one is applied and durable
-	usersApplied usersStep = 6 // this version is
+	usersApplied usersStep = 6 // this version is applied and durable on the sender
 )
 
 // usersMessage is the body of a MsgUsers:

@@ -7,6 +7,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// The version of a linearizable key is a position in a Paxos round. No version can therefore exceed
+// the end of the highest round that has been promised. A cluster that takes over from this one,
+// such as a promoted mirror, uses that bound to continue with higher versions; see
+// ring.Settings.VersionsAbove.
+
 // membersWithBound returns the member list with this node's version bound.
 func (tm *Manager) membersWithBound() wire.ClusterMembers {
 	m := tm.clusterMembers()

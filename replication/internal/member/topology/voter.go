@@ -8,11 +8,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// This file implements the node's role as a voter of the topology register. propose.go implements
-// the proposer.
+// This file implements the node's role as a voter of the topology register, that is, as a Paxos
+// acceptor. It also receives the responses of other voters, and passes them to the proposer
+// (propose.go) or to the bootstrap (bootstrap.go).
+//
+// The requests are Prepare and Accept, as in Paxos, and Ask, with which a node of a new cluster
+// asks whether the bootstrap has finished. The vote itself is computed and stored by a WorkVote;
+// see register.Record.Vote.
 
-// proposalNumber returns a number that this node has not used in any incarnation. The node must be
-// ready.
+// proposalNumber returns a number that this node has not used in any incarnation. The node must
+// know its incarnation (Env.Ready).
 func (tm *Manager) proposalNumber() uint64 {
 	tm.proposals++
 	return uint64(tm.env.Replica.Incarnation())<<32 | uint64(tm.proposals)
@@ -24,6 +29,8 @@ func (tm *Manager) registerMessage(from ring.NodeID, m *env.Message) {
 	isRequest := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
 	switch {
 	case err != nil, r.Key != "", !isRequest && r.Voter.Node != from:
+		// The topology is the only register, and has the empty key. A voter may respond only for
+		// itself.
 		tm.env.Counts.Malformed++
 	case isRequest:
 		tm.vote(from, m.ID, r)
@@ -50,10 +57,14 @@ func (tm *Manager) voter() register.Voter {
 func (tm *Manager) vote(from ring.NodeID, id uint64, request register.Message) {
 	switch {
 	case request.Kind == register.Ask && tm.env.Known.Turn > 1: // the bootstrap is complete
-		tm.env.Link(from).ForgetVersion() // the peer has missed the topology
+		// The peer has missed the topology, so it is sent even if the peer should have it already.
+		tm.env.Link(from).ForgetVersion()
 		tm.env.SendTopology(from)
 		return
 	case tm.env.Config.Disk == 0 || tm.fence != 0:
+		// The request is dropped, as if the node were down. Votes belong to a disk ID, so a node
+		// without one cannot vote. A node with a recovery fence has promised to take no further
+		// part in this generation; see recovery_generation.go.
 		return
 	}
 	tm.env.Do(&replica.Work{Kind: replica.WorkVote, For: env.ForVote, From: from, ID: id,
@@ -72,6 +83,8 @@ func (tm *Manager) voted(w *replica.Work) {
 	}
 
 	if b.Response.Kind == register.Accepted {
+		// The proposer may stop before it announces the outcome. If this node does not learn it
+		// soon, Rebalancer.tick reads the register.
 		tm.rebalancer.voted = b.Request.Value.Turn
 		tm.rebalancer.votedAt = tm.env.Now.Since
 	}

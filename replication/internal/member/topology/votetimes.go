@@ -30,7 +30,8 @@ func (v voteTimes) ofMajority(voters []register.Voter,
 	return times[len(voters)/2]
 }
 
-// phase identifies the requests of one phase of a proposal, and their responses.
+// phase identifies the requests of one Paxos phase of a proposal, and their responses: the prepare
+// or the accept phase of one round.
 type phase struct {
 	round    uint64
 	isAccept bool
