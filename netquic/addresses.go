@@ -88,6 +88,7 @@ func (h handshaker) dialAny(ctx context.Context, addrs []*net.UDPAddr) (*quic.Co
 	results := make(chan result)
 	started := 0
 	running := 0
+	// Stop the handshakes that are still running, and close any that succeeds nevertheless.
 	defer func() {
 		cancel()
 		for range running {
@@ -133,6 +134,7 @@ func isRefusal(err error) bool {
 	return ok && (e.Remote || e.ErrorCode.IsCryptoError())
 }
 
+// dialOne runs the handshake with one address. It ends early if probe finds the port closed.
 func (h handshaker) dialOne(ctx context.Context, addr *net.UDPAddr) (*quic.Conn, error) {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)

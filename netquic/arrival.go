@@ -5,9 +5,14 @@ import "time"
 // This file is the server's half of timed requests, which the package documentation describes under
 // "Deadlines". The server sends clock reports, and refuses requests that arrive too late. The
 // client's half is in serverclock.go.
+//
+// A timed request carries a stamp, which is its send time on the server's clock. Its transit time
+// is the time from that stamp to its arrival. A clock report gives the client a reading of the
+// server's clock, for later stamps, and a recent transit time, for later margins.
 
 const (
-	// reportInterval limits the time that a client's deadlines lose to the allowance for drift.
+	// reportInterval is the time between periodic clock reports. A client assumes that the server's
+	// clock runs slightly slow (see driftShare), so its stamps fall behind until the next report.
 	reportInterval = 5 * time.Second
 	// reportStep is the change in the transit time that a client learns of at once, so that its
 	// margin grows before requests are refused.
@@ -24,8 +29,11 @@ func isTimely(f frame, transit time.Duration) bool {
 }
 
 // checkArrival returns when the timeout of a request began, and whether the request may be
-// executed. read is when its batch was read. A clock report precedes every refusal, including that
-// of the greeting, so the client's next attempt has a current reading.
+// executed. The argument read is the time at which the request was read from the stream.
+//
+// On a connection with timed requests, a clock report precedes every refusal, so the client's next
+// attempt has a current reading. The greeting (see session.greet) has a zero timeout and is always
+// refused, which gives the client its first report.
 func (stream *serverStream) checkArrival(f frame, read time.Time) (began time.Time, ok bool) {
 	began = read
 	ok = f.millis != 0

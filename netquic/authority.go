@@ -67,8 +67,10 @@ func expiryOf(leaf *x509.Certificate) time.Time {
 	return leaf.NotAfter
 }
 
-// hasWrongExpiry reports whether kvd issued a certificate while the clock was wrong. Such a
-// certificate never expires.
+// hasWrongExpiry reports whether a certificate was issued by kvd, which NotBefore shows, but
+// expires before kvd existed. Its expiry time was then computed from a wrong clock, which
+// certificateExpiry avoids for new certificates. Such a certificate is treated as one that never
+// expires.
 func hasWrongExpiry(leaf *x509.Certificate) bool {
 	return leaf.NotBefore.Equal(validFrom) && leaf.NotAfter.Before(minPlausibleTime)
 }
@@ -103,12 +105,14 @@ func LoadAuthority(path string) (*Authority, error) {
 		return nil, err
 	}
 
+	// In a Kubernetes Secret without ca.crt, the file tls.crt must be the CA; see certdir.go.
 	if filepath.Base(path) == secretCertFile {
 		if !certs[0].IsCA {
 			return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +
 				" is missing or empty; put the CA certificate into that file"}
 		}
-		// The others are its issuers. Trusting them would admit the certificates of all their CAs.
+		// The other certificates are the issuers of this CA. Trusting them would also admit the
+		// certificates of every other CA that they have issued.
 		certs = certs[:1]
 	}
 	return newAuthority(path, certs)
@@ -204,8 +208,9 @@ type certRequest struct {
 // automaticUnit is the organizational unit of a certificate with certRequest.isAutomatic.
 const automaticUnit = "automatic hosts"
 
-// hasAutomaticHosts reports whether a node may replace the hosts in its certificate. That includes
-// the certificates of versions that recorded no hosts.
+// hasAutomaticHosts reports whether a node may replace the hosts in its certificate, because no
+// operator has chosen them. That includes the certificates from older versions of kvd, whose only
+// host is plainServerName.
 func hasAutomaticHosts(leaf *x509.Certificate) bool {
 	if !leaf.NotBefore.Equal(validFrom) { // kvd has not issued it
 		return false
@@ -259,7 +264,7 @@ func issueNew(dir string, r certRequest) error {
 	if err != nil {
 		return err
 	}
-	return s.issue(dir, r, false)
+	return s.issue(dir, r, false) // false: do not replace an existing certificate
 }
 
 // signer is a CA with its private key.
@@ -304,7 +309,8 @@ func (s *signer) intermediates() []*x509.Certificate {
 	return slices.DeleteFunc(slices.Clone(s.chain), pki.IsRoot)
 }
 
-// issue writes the certificate for r to dir, and its key if there is none.
+// issue writes the certificate for r to dir, and its key if there is none. An existing certificate
+// is an error unless replace is set.
 func (s *signer) issue(dir string, r certRequest, replace bool) error {
 	unlock, err := lockDir(dir)
 	if err != nil {
@@ -344,6 +350,7 @@ func (s *signer) write(path string, template *x509.Certificate, public crypto.Pu
 	return writeFile(path, pki.EncodeCertificates(chain...), 0o644)
 }
 
+// newTemplate returns the fields that all certificates have, with a random 120-bit serial number.
 func newTemplate(name string) (*x509.Certificate, error) {
 	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 120))
 	if err != nil {

@@ -39,8 +39,8 @@ const (
 
 // batchClock decides when the requests that are queued on a stream are written. As in Nagle's
 // algorithm, requests are held while an earlier batch awaits its responses, so that batches grow
-// with the load. One request of that batch, the marker, stands for all of them. A slow request or a
-// lost response therefore affects at most one hold.
+// with the load. The last request of that batch is called the marker, and only its response is
+// awaited. A slow request or a lost response therefore affects at most one hold.
 //
 // Holding trades latency for CPU time, which pays only if CPU time is short. The measure of that
 // is the queueing delay: the excess of QUIC's smoothed round-trip time over its minimum. It grows
@@ -99,6 +99,7 @@ func (c *batchClock) take(now time.Time, limit time.Duration) {
 	}
 
 	if !c.isAwaiting && c.requests > 0 && limit > 0 {
+		// The previous round trip shows the current load only if its deadline has not passed.
 		c.previous = 0
 		if now.Before(c.deadline) {
 			c.previous = c.sent
@@ -121,6 +122,7 @@ func (c *batchClock) noteResponse(now time.Time, id uint64) {
 	}
 }
 
+// endRoundTrip stops waiting for the marker, and scores the round trip as timely or late.
 func (c *batchClock) endRoundTrip(now time.Time) {
 	c.isAwaiting = false
 	if now.Before(c.deadline) {

@@ -18,7 +18,7 @@ type callSlot struct {
 	done chan struct{} // receives one token each time the call is claimed
 
 	state        atomic.Uint64 // id while a response is awaited, else callFree or callClaimed
-	isRepeatable atomic.Bool   // the call ends when the server is silent; set before state
+	isRepeatable atomic.Bool   // ends if the server is silent (silence.go); set before state
 	timer        *time.Timer   // stopped between uses
 
 	id     uint64        // of the request; see slotBits
@@ -81,8 +81,9 @@ func (slot *callSlot) wait(ctx context.Context, deadline time.Time, needsTimer b
 	return nil
 }
 
-// awaitDeadline returns the error of a call that gets no response, when wait would return it. The
-// server's deadline is slightly earlier than the caller's, but a call must not time out early.
+// awaitDeadline waits until ctx is done or the deadline passes, and returns the error that wait
+// returns in that case. It is for a call that the server has reported as expired. The server's
+// deadline is slightly earlier than the caller's, and a call must not time out early.
 func awaitDeadline(ctx context.Context, deadline time.Time, needsTimer bool) error {
 	return new(callSlot).wait(ctx, deadline, needsTimer)
 }

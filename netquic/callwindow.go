@@ -11,9 +11,10 @@ import (
 const (
 	// minWindowCalls is the lowest limit.
 	minWindowCalls = 16
-	// sampleInterval selects the calls that are timed while there is no limit.
+	// While there is no limit, the latency of only one in sampleInterval calls is measured.
 	sampleInterval = 8
-	// backlogTimeouts is how many timeouts abandoned calls are assumed to occupy the server.
+	// After a call has timed out, abandoned calls are assumed to occupy the server for
+	// backlogTimeouts times its timeout.
 	backlogTimeouts = 5
 )
 
@@ -25,7 +26,7 @@ const (
 //
 // The window learns of the server's queue only from the latency of calls. The base latency is that
 // of a call that does not queue. What the timeout leaves beyond it is the call's spare time. A call
-// has queued if it has used at least an eighth of its spare time.
+// has queued if it has used at least an eighth of its spare time, and is prompt otherwise.
 type callWindow struct {
 	limit atomic.Int64 // of the calls in flight; 0 means none; written under mu
 
@@ -43,7 +44,8 @@ type callSample struct {
 	took, timeout time.Duration
 }
 
-// spare returns the part of the timeout that is left for queueing, given the base latency.
+// spare returns the part of the timeout that is left for queueing, given the base latency. It is at
+// least a quarter of the timeout.
 func (s callSample) spare(base time.Duration) time.Duration {
 	return max(s.timeout-base, s.timeout/4)
 }
@@ -108,8 +110,9 @@ func (w *callWindow) hasCapacity(inFlight int64) bool {
 	return limit == 0 || inFlight < limit
 }
 
-// isSampled reports whether the call with an id must be passed to observe. The choice rotates with
-// each use of a slot: prompt calls keep reusing one slot, and if none of them were timed, the slow
+// isSampled reports whether the call with this ID must be passed to observe. An ID consists of the
+// index of a callSlot and the number of its uses, and the choice depends on both. The index alone
+// would not do, because prompt calls keep reusing one slot. If none of them were measured, the slow
 // calls that they overtake would appear to be queueing.
 func (w *callWindow) isSampled(id uint64, inFlight int64) bool {
 	slot := id % maxSlots
@@ -128,7 +131,8 @@ func (w *callWindow) observe(s callSample) {
 	if !s.hasQueued(w.base) && s.began.After(w.promptBegan) {
 		w.promptBegan = s.began
 	}
-	// A call that began after every prompt call has queued, and no later call has overtaken it.
+	// If this call began after the latest prompt call, it is not prompt itself, and no later call
+	// has overtaken it. Only such a call is evidence of a queue.
 	showsQueue := s.began.After(w.promptBegan)
 	switch limit := w.limit.Load(); {
 	case showsQueue:

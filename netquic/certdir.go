@@ -19,8 +19,13 @@ import (
 	"kvd/netquic/internal/pki"
 )
 
-// A certificate directory may also have the layout of a Kubernetes TLS Secret. Its certificate is
-// that of a node, a client or a CA. Files in kvd's own layout take precedence.
+// A certificate directory holds the credentials of a cluster's nodes and clients. In kvd's own
+// layout, it has ca.pem, optionally ca.key, and NAME.pem and NAME.key for each node or client; see
+// authority.go. This file finds and loads those files.
+//
+// The directory may also have the layout of a Kubernetes TLS Secret, to which "secret" refers in
+// the names here. Its certificate is that of a node, a client or a CA. Files in kvd's own layout
+// take precedence.
 const (
 	secretAuthorityFile = "ca.crt"  // the trusted CAs; optional if secretCertFile is a CA
 	secretCertFile      = "tls.crt" // a certificate, followed by its intermediates
@@ -131,8 +136,9 @@ func LoadCluster(dir, name string) (*ClusterIdentity, error) {
 }
 
 // LoadNode is like LoadCluster, but does not write to a directory that [IsProvided]. If the node
-// needs a certificate from the CA in such a directory, the certificate, its key and a copy of the
-// CA certificates go to the directory own. [ClusterIdentity.Renew] keeps them up to date.
+// needs a certificate from the CA in such a directory, LoadNode uses a second directory, given by
+// the argument own. It writes the certificate, its key and a copy of the CA certificates there.
+// [ClusterIdentity.Renew] keeps them up to date.
 func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
@@ -141,8 +147,9 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 		return LoadCluster(dir, name)
 	}
 
-	// issueOwn replaces the CA certificates in own. If own has the key of its CA, it may be the
-	// only copy of a CA that can still issue, so the new certificates must include that one.
+	// issueOwn replaces the CA certificates in the node's directory. If that directory has the key
+	// of a CA, it may hold the only copy of a CA that can still issue certificates. The new CA
+	// certificates must then include that CA.
 	var current *Authority
 	if canSign(own) {
 		current, _ = LoadAuthority(AuthorityPath(own)) // an unusable one may be replaced
@@ -162,8 +169,9 @@ func LoadNode(dir, own, name string) (*ClusterIdentity, error) {
 // period in which health checks warn.
 const reissueMargin = 60 * 24 * time.Hour
 
-// issueOwn makes own a certificate directory of the named node, with a certificate from the CA in
-// the directory issuer. If current is not nil, the new CA certificates must include one of its CAs.
+// issueOwn brings the named node's own certificate directory up to date, with a certificate from
+// the CA in the directory issuer. If current is not nil, the new CA certificates must include one
+// of its CAs.
 func issueOwn(issuer, own, name string, current *Authority) error {
 	s, err := loadSigner(issuer)
 	if err != nil {
@@ -201,7 +209,7 @@ func issueOwn(issuer, own, name string, current *Authority) error {
 		}
 		r.hosts = pki.Hosts(leaf)
 	}
-	return s.issue(own, r, true)
+	return s.issue(own, r, true) // true: replace the existing certificate
 }
 
 // LoadClient reads the identity of the named client from a certificate directory. The name may also
@@ -256,13 +264,14 @@ func signInMemory(dir, name string) (*ClientIdentity, error) {
 type loadedMember struct {
 	authority     *Authority
 	cert          tls.Certificate
-	holder        string // the name or pattern in cert
-	issuersExpire time.Time
+	holder        string    // the name or pattern in cert; see isShared
+	issuersExpire time.Time // when the CA certificates on which cert depends expire
 }
 
 // connectionSecret returns the secret from which a node derives its QUIC reset and token keys. It
 // survives a restart, and differs between nodes that share a private key.
 func (m *loadedMember) connectionSecret(name string) ([]byte, error) {
+	// The node's name is added below, unless the key is an ECDSA key of this node alone.
 	if key, ok := m.cert.PrivateKey.(*ecdsa.PrivateKey); ok && !isShared(m.holder) {
 		return key.Bytes()
 	}
@@ -304,6 +313,7 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	role, holder, err := a.check(chain, now)
 	if fault, ok := errors.AsType[*CertError](err); ok {
 		reason := fault.reason()
+		// The advice applies only if the leaf itself has expired, and kvd has issued it.
 		if now.After(chain[0].NotAfter) && chain[0].NotBefore.Equal(validFrom) &&
 			fault.Fault == CertExpired {
 			reason += "; delete the certificate and issue it again (the key is kept)"

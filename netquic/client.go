@@ -51,7 +51,7 @@ func NewClient(addr string, o Options) (*Client, error) {
 		return nil, fmt.Errorf("invalid token: %w", err)
 	}
 
-	o = o.withDefaults(15 * time.Second)
+	o = o.withDefaults(15 * time.Second) // the default IdleTimeout of a client
 	transport, err := o.clientTransport()
 	if err != nil {
 		return nil, err
@@ -122,7 +122,8 @@ func (c *Client) callBy(ctx context.Context, deadline time.Time, req, dst []byte
 }
 
 // call sends a request, and retries it until the deadline while it is known to have had no effect.
-// needsTimer means that ctx does not enforce the deadline.
+// needsTimer means that ctx does not enforce the deadline. The call waits for a new connection only
+// if persist is untilDeadline; see persistence.
 func (c *Client) call(ctx context.Context, deadline time.Time, needsTimer bool, req, dst []byte,
 	persist persistence) ([]byte, error) {
 	if n := requestBytes + len(req); n > c.o.MaxFrameBytes {
@@ -147,6 +148,7 @@ func (c *Client) call(ctx context.Context, deadline time.Time, needsTimer bool, 
 			return dst, &CallError{Addr: c.addr, Err: err}
 		}
 
+		// A new connection must first pass the check of CheckServer, if there is one.
 		retry, err := s.verify(ctx, deadline, needsTimer, persist)
 		if retry {
 			continue

@@ -81,12 +81,19 @@ func (a *Authority) verify(cs tls.ConnectionState) (Role, string, error) {
 // the leaf.
 func (a *Authority) check(chain []*x509.Certificate, now time.Time) (Role, string, error) {
 	leaf := chain[0]
+	// A certificate that kvd issued on a machine with a wrong clock has an expiry time in the
+	// distant past, and was never valid at the real time. It is treated as one that never expires,
+	// by verifying the chain as of its last valid moment. The CA's signature covers the dates and
+	// is still checked, so the holder of an ordinary expired certificate cannot claim this
+	// exception.
 	if hasWrongExpiry(leaf) {
 		now = leaf.NotAfter
 	}
 
-	// A CA or a profile that is limited to client certificates must not be able to issue a node's.
 	role, name, ok := memberOf(leaf)
+
+	// The chain of a node must also allow server authentication. Otherwise a CA that is limited to
+	// client certificates could issue one that acts as a node.
 	_, err := a.bundle.Load().Verify(chain, now, role == RoleNode)
 	if expired, ok := errors.AsType[*pki.ExpiredError](err); ok {
 		return "", "", &CertError{CertExpired, expired.Error()}
@@ -179,7 +186,8 @@ func (a *Authority) verifyDialed(cs tls.ConnectionState, name string) error {
 	return err
 }
 
-// verifyCaller checks that an incoming connection is from a node with one of the given names.
+// verifyCaller checks that the dialer of an incoming connection is a node with one of the given
+// names.
 func (a *Authority) verifyCaller(cs tls.ConnectionState, names []string) error {
 	holder, err := a.verifyNode(cs)
 	if err != nil {
@@ -201,7 +209,9 @@ type ClusterIdentity struct {
 	Identity
 	authority *Authority
 	dir, name string
-	issuer    string // the directory of a CA that issues the certificate into dir, or ""
+	// issuer is usually "". If the CA is in a directory that the node must not write to, issuer is
+	// that directory, and the node issues its certificate from there into dir; see LoadNode.
+	issuer string
 
 	renewing      *sync.Mutex                // serializes reloads
 	issuersExpire *atomic.Pointer[time.Time] // when the CA certificates of the chain expire
@@ -236,7 +246,8 @@ func (id *ClusterIdentity) Expires() time.Time {
 	return own
 }
 
-// expiry is like Expires, but returns zero if the certificate never expires.
+// expiry is like Expires, but returns zero if the certificate never expires. That is the case if it
+// was issued while the clock was wrong; see certificateExpiry and hasWrongExpiry.
 func (id *ClusterIdentity) expiry() time.Time {
 	leaf := id.cert.Load().Leaf
 	if end := id.Expires(); end.Before(leaf.NotAfter) {
@@ -253,9 +264,9 @@ func (id *ClusterIdentity) isShared() bool {
 
 // Renew reloads the node's certificate and key, and the CA certificates. If they have changed, all
 // later handshakes use them. Existing connections are not affected. If the files are unusable, for
-// example because only one of them has been replaced so far, the identity stays unchanged. That
-// includes CA certificates of which none is trusted now, because the other nodes would reject this
-// one.
+// example because only one of them has been replaced so far, the identity stays unchanged. The
+// same applies if the new CA certificates include none of the current CAs, because the other nodes
+// would then reject this node.
 func (id *ClusterIdentity) Renew() (changed bool, err error) {
 	id.renewing.Lock()
 	defer id.renewing.Unlock()
@@ -296,8 +307,9 @@ func checkSuccessor(current, next *Authority, dir string) error {
 }
 
 // CoverHosts makes the node's certificate valid for the given DNS names and IP addresses. If one is
-// missing, it reissues the certificate with the same key, provided that the CA's key is available
-// and that no operator has chosen the hosts. It returns the hosts that are still missing.
+// missing, it reissues the certificate with the same key. That requires that the CA's key is
+// available, that no operator has chosen the hosts, and that no other program manages the node's
+// directory (see [IsProvided]). It returns the hosts that are still missing.
 func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err error) {
 	leaf := id.cert.Load().Leaf
 	missing = pki.Missing(leaf, hosts)
@@ -315,7 +327,7 @@ func (id *ClusterIdentity) CoverHosts(hosts []string) (missing []string, err err
 
 	s, err := loadSigner(from)
 	if err == nil {
-		err = s.issue(id.dir, r, true)
+		err = s.issue(id.dir, r, true) // true: replace the existing certificate
 	}
 	if err == nil {
 		_, err = id.Renew()

@@ -86,8 +86,8 @@ func (s *datagramSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	return s.finish(ms)
 }
 
-// finish completes a read that prepare has set up. It waits for packets unless polling has already
-// received some.
+// finish completes a read that prepare has set up. It waits for packets unless a pollingSocket has
+// already received some.
 func (s *datagramSocket) finish(ms []ipv4.Message) (int, error) {
 	if !s.in.ready {
 		if err := s.raw.Read(s.in.try); err != nil {
@@ -106,6 +106,7 @@ func (s *datagramSocket) failed(op, call string, to net.Addr, errno syscall.Errn
 		Err: os.NewSyscallError(call, errno)}
 }
 
+// prepare points the arguments of recvmmsg at the buffers of ms.
 func (in *incoming) prepare(ms []ipv4.Message, flags int) {
 	if len(in.headers) < len(ms) {
 		in.headers = make([]multiMessage, len(ms))
@@ -149,6 +150,7 @@ func (in *incoming) receive(fd uintptr) bool {
 	}
 }
 
+// deliver copies the sizes, flags and source addresses of the received packets to ms.
 func (in *incoming) deliver(ms []ipv4.Message) {
 	for i := range ms[:in.n] {
 		h := &in.headers[i]

@@ -18,9 +18,10 @@ const (
 	maxBackoff = time.Second
 )
 
-// link maintains one of a client's connections. It holds the current session and dials a new one
-// when needed. A single goroutine, dialLoop, dials for all callers. They wait on the channel
-// changed, and read the result of the attempt from the link.
+// link maintains one of a client's connections. It holds the current session, which is the
+// established connection, and dials a new one when that is retired, that is, accepts no more calls.
+// A single goroutine, dialLoop, dials for all callers. They wait until it closes link.changed, and
+// then read the result of the attempt from the link.
 type link struct {
 	client  *Client
 	current atomic.Pointer[session]
@@ -190,6 +191,8 @@ func (l *link) dialLoop() {
 	}
 }
 
+// replaceLocked makes s the current session. The previous one may still have calls in flight, so it
+// is kept in l.replaced until it has closed.
 func (l *link) replaceLocked(s *session) {
 	l.since = time.Now()
 	l.replaced = slices.DeleteFunc(l.replaced, (*session).isClosed)
@@ -258,7 +261,7 @@ func (c *Client) dialFromNewPort() (*session, error) {
 	return s, err
 }
 
-// tryDial reloads the credentials, completes the QUIC handshake, and logs in with the greeting.
+// tryDial reloads the credentials, completes the QUIC handshake, and logs in; see session.greet.
 func (c *Client) tryDial(transport *quic.Transport) (*session, error) {
 	conf := c.o.quicConfig()
 	conf.KeepAlivePeriod = c.o.IdleTimeout / 3
@@ -271,6 +274,7 @@ func (c *Client) tryDial(transport *quic.Transport) (*session, error) {
 	if err != nil {
 		return nil, c.dialError(err)
 	}
+	// Record the pin of a server that is trusted on first use.
 	if err := c.verifier.remember(qc.ConnectionState().TLS); err != nil {
 		qc.CloseWithError(quic.ApplicationErrorCode(ReasonDone), "")
 		return nil, err

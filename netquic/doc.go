@@ -54,11 +54,15 @@
 // transit, and an expired request is not executed. The clocks need not be synchronized, but the
 // server's must not be slower than the client's by more than 0.1%.
 //
-// A caller can also give up before its deadline, so a timed request has a second limit, its margin:
-// the longest time that it may spend in transit. The margin is 200 ms, plus twice the recent
-// transit time, plus an allowance for the size of the request and of those ahead of it. The server
-// refuses a later arrival, and a client that is still waiting repeats the request with at least
-// twice the margin. A request that has arrived in time may run until its deadline.
+// A caller can also give up before its deadline, and move on to other requests. The server does not
+// learn of that, so a request that was stuck in the network could take effect long afterwards. To
+// bound that delay, a timed request has a second limit, its margin: the longest time that it may
+// spend in transit. The server refuses a later arrival. A client that is still waiting repeats the
+// request with at least twice the margin, and one that has given up does not. A request that has
+// arrived in time may run until its deadline.
+//
+// The margin is 200 ms, plus twice the recent transit time, plus an allowance for the size of the
+// request and of those ahead of it.
 //
 // If either side supports only [Protocol], the older version of the client protocol, requests are
 // not timed. The timeout then starts when the server reads the request.
@@ -68,7 +72,8 @@
 // A server with [Options].Memory reserves its connections, requests and unsent responses from that
 // budget, and sizes its buffers and receive windows by it. A large request waits briefly for its
 // memory, and is otherwise refused with [ErrOverloaded] without being buffered. Slow clients are
-// disconnected when others lack memory. See also [Weigher].
+// disconnected when others lack memory. A handler that is a [Weigher] tells the server how much
+// memory each request needs.
 //
 // The server never refuses a response that the handler has produced. Instead, the context of
 // Handler.Call carries a budget.Lease, so that the handler can reserve the memory of a read in
@@ -90,10 +95,10 @@
 // at once. If a handshake does time out, the client dials from a new port, because a NAT may still
 // map the old one to a host that is gone.
 //
-// A server is silent while it sends no packet although a response is due. If it stays silent for 2
-// s after a [Client.CallOnce], new calls use a new connection, for which the address is resolved
-// again. Calls that have been sent keep waiting on the old connection. That closes when it has no
-// calls left other than long polls (see [Client.CallIdle]).
+// A client calls a server silent if a response is due but no packet at all arrives. If the server
+// stays silent for two seconds after a [Client.CallOnce], new calls use a new connection, for which
+// the address is resolved again. Calls that have been sent keep waiting on the old connection,
+// which closes when it has no calls left other than long polls (see [Client.CallIdle]).
 //
 // Some errors are permanent, and fail the request immediately: a wrong pin or an unknown server
 // (see "Authentication"), a wrong protocol, a failed login and a rejected certificate. After a
@@ -122,8 +127,10 @@
 // [PeerOptions].Classify identifies them as requests.
 //
 // The server first offers each request to the handler's TryCall method, on the goroutine that reads
-// the stream. A request that would block goes to Call on a pooled goroutine, unless the handler
-// accepts it as a [Deferrer] or a [Starter].
+// the stream. A request that would block goes to Call on a pooled goroutine. Two optional
+// interfaces avoid that goroutine. A [Deferrer] executes the request at once, and delays only the
+// response, for example until a disk sync. A [Starter] starts the request, and responds later
+// through a callback.
 //
 // # Authentication
 //
@@ -168,9 +175,9 @@
 //	0a000000 02 0300100000000000 02
 //
 // A frame between nodes consists of the length, the kind and a body. Kind 3 carries a message. Kind
-// 4 is the welcome, with which a node admits a connection of [PeerProtocol]. Kind 5 is a probe,
-// which the receiver ignores. The next section explains both. The following frames are a message
-// "hi", the welcome, and a probe of two bytes:
+// 4 is the welcome, with which a node admits a connection that uses the older version of the peer
+// protocol. Kind 5 is a probe, which the receiver ignores. The next section explains both. The
+// following frames are a message "hi", the welcome, and a probe of two bytes:
 //
 //	03000000 03 6869
 //	01000000 04
@@ -204,21 +211,25 @@
 // drops further messages. The limits on the size and the transfer time of a frame are those of
 // clients. A node that shuts down writes its queued messages and then ends both streams.
 //
-// Before any frame, the nodes complete a handshake on the second stream, within 5 s. A copy of a
-// node has the same certificate, so the first two steps let each node's [PeerGate] decide on the
-// other. Both nodes may have dialed at once, so the last two steps select one connection.
+// Before any frame, the nodes complete a handshake on the second stream, within 5 s. It solves two
+// problems. First, a copy of a node, such as a restored backup, has the same certificate as the
+// original. Each node therefore sends a claim: bytes that the application supplies and judges
+// through its [PeerGate]. In kvd, the claim identifies the node's cluster, disk and topology, so
+// that a copy on another disk can be rejected. Second, both nodes may have dialed at once, so the
+// last two steps select one connection.
 //
 //  1. The dialer sends its hello: 16 random bytes that identify its process, a u8 length, and its
-//     claim, which is what its PeerGate states about it.
+//     claim.
 //  2. The other node admits the dialer and sends its own hello. The dialer then admits or rejects
 //     that node.
 //  3. The node with the larger name sends the byte 1.
 //  4. The node with the smaller name closes the connection if it has another to the same process.
 //     Otherwise it responds with the byte 1, and the connection replaces any older one.
 //
-// The dialer also offers [PeerProtocol], which older releases select. Only the dialer sends on such
-// a connection, so a pair needs two. The claim is part of the TLS server name. In place of the
-// handshake above, the dialer waits up to 5 s for the welcome on a unidirectional stream.
+// The dialer also offers the older version, [PeerProtocol] (kvd-peer/1), which older releases
+// select. Such a connection is one-way: only the dialer sends on it, so a pair of nodes needs two.
+// The claim is part of the TLS server name. In place of the handshake above, the dialer waits up to
+// 5 s for the welcome on a unidirectional stream.
 //
 // When a peer opens a new connection, it may have restarted, and a message on the old connection
 // would be lost. The node therefore sends a 32-byte probe on the old connection. A peer that has
@@ -260,7 +271,8 @@
 //	requests in flight per connection    one per 64 KiB
 //	unread responses per connection      1/8
 //	initial window of a connection       1/2,048, at least 64 KiB
-//	growth of all windows, and of one    1/4 and 1/64
+//	growth of all windows together       1/4
+//	growth of one client's window        1/64
 //	data queued for a peer, per stream   1/12
 //
 // # Guide to the source

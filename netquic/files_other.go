@@ -7,6 +7,9 @@ import (
 	"os"
 )
 
+// These platforms get no checks of ownership or access, and no lock. files_unix.go describes what
+// the functions do elsewhere.
+
 const syncDirFlags = os.O_RDONLY
 
 func ownedByRoot(fs.FileInfo) bool { return false }

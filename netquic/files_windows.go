@@ -12,6 +12,9 @@ import (
 // syncDirFlags opens a directory with write access, which Windows requires for a sync.
 const syncDirFlags = os.O_WRONLY | windows.O_FILE_FLAG_BACKUP_SEMANTICS
 
+// Windows has no Unix owners and modes, so the next three functions check nothing. files_unix.go
+// describes what they do elsewhere.
+
 func ownedByRoot(fs.FileInfo) bool { return false }
 
 func isGroupTrusted(fs.FileInfo) bool { return false }

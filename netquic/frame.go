@@ -13,7 +13,7 @@ const (
 	kindMessage  = 3 // peer to peer; has no response
 	kindWelcome  = 4 // to the peer that dialed: its connection was admitted
 	kindProbe    = 5 // peer to peer; ignored
-	kindTimed    = 6 // client to server: a request with a timing
+	kindTimed    = 6 // client to server: a timed request, which has a timing before its body
 )
 
 // Response statuses. The values are part of the wire format and are never renumbered.
@@ -29,8 +29,8 @@ const (
 	statusCount      = 8
 )
 
-// The sizes of the parts of a frame. The first five are headers: each extends the one before it,
-// except that both a request and a response extend prefixBytes.
+// The sizes of the parts of a frame. The first five are the sizes of headers. The comment on each
+// names the field that it adds to a shorter header.
 const (
 	lengthBytes   = 4                // u32 length of everything after itself
 	messageBytes  = lengthBytes + 1  // ... and the kind
@@ -83,7 +83,8 @@ type frame struct {
 	timing
 }
 
-// timing places a request on the server's clock.
+// timing is the part of a timed request that lets the server detect a late arrival. Its times are
+// on the server's clock; see "Deadlines" in the package documentation.
 type timing struct {
 	sent   time.Duration // no later than when the request was sent; the timeout starts here
 	margin uint32        // the request must arrive within this many milliseconds of sent

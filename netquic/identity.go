@@ -95,6 +95,8 @@ func keyPair(chain []*x509.Certificate, key crypto.Signer) tls.Certificate {
 	return cert
 }
 
+// newIdentity derives the keys for stateless resets and address tokens from secret, so that they
+// are the same after a restart.
 func newIdentity(secret []byte, cert tls.Certificate) (*Identity, error) {
 	id := &Identity{cert: new(atomic.Pointer[tls.Certificate])}
 	id.cert.Store(&cert)
@@ -125,6 +127,7 @@ func ensureSecret(path string) ([]byte, error) {
 	return b, err
 }
 
+// ensureKey reads the key at path, or creates it. certPath is its certificate; see createKey.
 func ensureKey(path, certPath string) (crypto.Signer, error) {
 	key, err := readKey(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -160,6 +163,7 @@ func createKey(path, certPath string) (crypto.Signer, error) {
 	return key, writeFile(path, b, 0o600)
 }
 
+// ensureCert reads the certificate of key at path, or creates it. It returns the DER encoding.
 func ensureCert(path string, key crypto.Signer) ([]byte, error) {
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -5,11 +5,13 @@ import (
 	"time"
 )
 
-// An idle call waits on the server for an event, as a long poll does. Neither side may count it as
-// load: a few such calls would otherwise hold back all others on their connection.
+// An idle call waits on the server for an event, as a long poll does. A client takes slow calls for
+// a sign of overload (see callWindow), and a server reserves memory for the response of each
+// running call (see responseGate). Both must exempt idle calls, because a few of them would
+// otherwise hold back all other calls on their connection.
 
-// CallIdle is like CallBy, for a request whose handler calls [MarkIdle]. Its duration does not
-// count as queueing.
+// CallIdle is like CallBy, for a request whose handler calls [MarkIdle]. The client does not take
+// its duration for a sign of overload.
 func (c *Client) CallIdle(ctx context.Context, deadline time.Time, req, dst []byte) (
 	[]byte, error) {
 	return c.CallBy(idleContext{ctx}, deadline, req, dst)

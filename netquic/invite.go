@@ -113,7 +113,7 @@ func addHosts(dir, name string, hosts []string) error {
 		return err
 	}
 	r.hosts = append(pki.Hosts(m.cert.Leaf), hosts...)
-	return s.issue(dir, r, true)
+	return s.issue(dir, r, true) // true: replace the existing certificate
 }
 
 // checkInvitationAddrs rejects addresses that another machine cannot dial, such as ":7400", and
@@ -265,8 +265,9 @@ func parseInvitation(file string, b []byte) (*Invitation, error) {
 	return i, nil
 }
 
-// splitAtKey returns the PEM blocks of an invitation as the three parts of Invitation.files, and
-// their number.
+// splitAtKey divides the PEM blocks of an invitation into the three parts of Invitation.files: the
+// CA certificates before the key, the key, and the node's chain after it. It also returns the
+// number of blocks.
 func splitAtKey(text []byte) (parts [3][]byte, blocks int) {
 	const beforeKey, atKey = 0, 1 // indexes in parts
 	at := beforeKey

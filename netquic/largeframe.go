@@ -10,6 +10,11 @@ import (
 	"kvd/lsm/budget"
 )
 
+// A request that exceeds the read buffer of its stream must reserve memory from Options.Memory
+// before the server receives it. The amount is its weight, the memory that serving it needs (see
+// Weigher). If that is not available in time, the server refuses the request and discards its bytes
+// as they arrive. See "Memory accounting" in the package documentation.
+
 // A request is slow once it falls behind senderBytesPerSecond by more than senderGrace.
 const (
 	senderGrace          = 100 * time.Millisecond
@@ -18,10 +23,11 @@ const (
 
 // largeFrame is the reservation of a request that exceeds the read buffer.
 //
-// Each such request has an account of its own, so it waits in line behind those of other
-// connections, and the small requests of its connection keep their priority. It reserves all that
-// it will need at once, because requests that each held a part would block each other. A slow one
-// then gives back what it has not filled, so that announcing a size does not tie up memory.
+// Each such request has an account of its own, so it waits in line behind the large requests of
+// other connections, and the small requests of its connection keep their priority. It reserves its
+// whole weight at once, because requests that each held a part would block each other. If it then
+// arrives slowly, it releases what it has not filled, so that announcing a size does not tie up
+// memory.
 type largeFrame struct {
 	account  *budget.Account
 	reserved int       // reserved bytes
@@ -52,7 +58,7 @@ func (r *largeFrame) release() {
 }
 
 // isLargeFrameNext reports whether the incomplete frame must be read with receiveLarge. Anonymous
-// clients get no reservation; checkPartial limits their frames.
+// clients (see Anonymous) get no reservation; checkPartial limits their frames.
 func (stream *serverStream) isLargeFrameNext() bool {
 	if stream.conn.account == nil || stream.in.need <= stream.in.busyBytes {
 		return false
@@ -63,7 +69,9 @@ func (stream *serverStream) isLargeFrameNext() bool {
 		return false
 	}
 
-	// If this is the first frame, it is too large to be a greeting, so the client has no token.
+	// Only the login shows whether the client is anonymous. If this is the first frame, it is too
+	// large to be the greeting that carries a token, so the client logs in without one. If the
+	// login fails, handleBatch gets the same error and reports it.
 	if err := stream.login(frame{}); err != nil {
 		return false
 	}
@@ -118,6 +126,7 @@ func (stream *serverStream) fillLarge(ctx context.Context, weight int) error {
 		}
 
 		stream.frameTimer.update(stream.in.partial())
+		// A budget that is short of memory evicts clients for which it waits without progress.
 		await := stream.large.account.AwaitClient()
 		n, err := stream.in.fill()
 		await.Resume()

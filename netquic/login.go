@@ -45,9 +45,10 @@ type Authenticator interface {
 	Login(c Credentials) (Handler, error)
 }
 
-// Anonymous is an optional interface of the Handler of a connection, and of an [Authenticator],
-// which stands for the connections that have not logged in. The server limits what anonymous
-// clients can hold, so that they cannot exhaust its connections or its memory.
+// Anonymous is an optional interface of the Handler of a connection. An [Authenticator] may
+// implement it too, and its result then applies to the connections that have not logged in yet.
+// The server limits what anonymous clients can hold, so that they cannot exhaust its connections or
+// its memory.
 type Anonymous interface {
 	// IsAnonymous reports whether the client lacks credentials that it needs. The result may change
 	// at any time. IsAnonymous is called concurrently, and must not block.
@@ -191,7 +192,8 @@ func (stream *serverStream) checkPartial() error {
 	if stream.in.partial() <= maxAnonymousPartialBytes {
 		return nil
 	}
-	// If this is the first frame, it is too large to be a greeting, so the client has no token.
+	// Only the login shows whether the client is anonymous. If this is the first frame, it is too
+	// large to be a greeting, so the client logs in without a token.
 	if err := stream.login(frame{}); err != nil || !stream.conn.isAnonymous() {
 		return err
 	}
@@ -228,9 +230,10 @@ func (c *serverConn) refuse(err error) {
 	}
 }
 
-// refusalLocked returns the error of the last dial attempt, if that was a recent failed login. The
-// server delays each refusal, and a caller that waits only briefly for a connection would otherwise
-// see nothing but timeouts. It also limits the failed logins of a busy client.
+// refusalLocked belongs to the client. It returns the error of the last dial attempt, if that was a
+// recent failed login. The server delays each refusal, so a caller that waits only briefly for a
+// connection would otherwise see nothing but timeouts. Reusing the error also limits the failed
+// logins of a busy client.
 func (l *link) refusalLocked() error {
 	if _, ok := errors.AsType[*LoginError](l.err); ok && time.Since(l.ended) < maxBackoff {
 		return l.err

@@ -91,6 +91,7 @@ func NodeNames(dir string) ([]string, error) {
 		}
 	}
 
+	// LoadCluster is called only for its error, which names the file and the problem.
 	if len(names) == 0 && len(bad) > 0 {
 		_, err = LoadCluster(dir, bad[0])
 	}

@@ -25,8 +25,9 @@ const (
 	defaultCopies   = 3        // without a Weigher, a request weighs this many times its size
 )
 
-// sizes are the limits that follow from the budget. The buffers and the receive windows that they
-// bound are not reserved, so each kind takes only a small share.
+// sizes are the limits that follow from the budget, Options.Memory. Buffers and receive windows are
+// not reserved from the budget, so these limits keep each kind to a small share of it. The package
+// documentation lists the shares under "Memory accounting".
 type sizes struct {
 	connections   int   // default of Options.MaxConnections
 	calls         int   // default of Options.MaxInFlight

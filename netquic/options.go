@@ -10,7 +10,8 @@ import (
 )
 
 // The ALPN names of the client protocol and the peer protocol. They are part of the wire format: a
-// changed format gets a new name.
+// changed format gets a new name. The two exported names are the first versions, which are used
+// only with older releases.
 const (
 	Protocol     = "kvd-client/1"
 	PeerProtocol = "kvd-peer/1"
@@ -21,7 +22,8 @@ const (
 	twoWayProtocol = "kvd-peer/2"
 )
 
-// Options configure a Server or a Client. A zero field selects the default.
+// Options configure a Server or a Client. A zero field selects the default. The first two fields
+// apply to both, those from Identity to FrameTimeout to a server, and the others to a client.
 type Options struct {
 	// MaxFrameBytes limits the size of a frame, including its header, in both directions. The
 	// default of 9 MiB fits an 8 MiB value and a 64 KiB key.
@@ -113,6 +115,8 @@ func orDefault[T int | int64 | time.Duration](v *T, def T) {
 	}
 }
 
+// withDefaults fills in the zero fields. The default IdleTimeout differs between servers and
+// clients, so it is an argument.
 func (o Options) withDefaults(idle time.Duration) Options {
 	orDefault(&o.MaxFrameBytes, 9<<20)
 	orDefault(&o.IdleTimeout, idle)
@@ -139,7 +143,7 @@ func (o *Options) quicConfig() *quic.Config {
 		MaxStreamReceiveWindow:         maxStreamWindowBytes,
 		InitialConnectionReceiveWindow: connectionWindowBytes,
 		MaxConnectionReceiveWindow:     maxConnectionWindowBytes,
-		MaxIncomingStreams:             -1,
+		MaxIncomingStreams:             -1, // none, unless the caller raises the limit
 		MaxIncomingUniStreams:          -1,
 	}
 }

@@ -11,7 +11,8 @@ import (
 )
 
 // peerConn is the receiving half of a connection with a peer. It passes the peer's messages to the
-// PeerHandler.
+// PeerHandler. The connection is two-way (see peerhandshake.go) or, with the older PeerProtocol,
+// one-way. peers.go describes how the types fit together.
 type peerConn struct {
 	// Immutable.
 	peers    *Peers
@@ -23,7 +24,7 @@ type peerConn struct {
 	// Set by the handshake of a two-way connection, before it is registered.
 	process     processID
 	streams     []*quic.Stream
-	predecessor *registration // peer.latest, if that connection had closed before the handshake
+	predecessor *registration // an earlier connection that had already closed; see isRedundant
 
 	// Safe for concurrent use.
 	ended atomic.Int64 // number of streams that the peer has closed cleanly
@@ -66,6 +67,8 @@ func (c *peerConn) run() {
 			wg.Go(newPeerStream(c, stream).read)
 		}
 
+		// The handshake of a two-way connection has accepted both streams, so any further one is an
+		// error. The streams of a one-way connection are accepted here.
 		for n := len(c.streams); ; n++ {
 			stream, err := c.qc.AcceptStream(context.Background())
 			if err != nil {
@@ -127,7 +130,7 @@ func (c *peerConn) readDatagrams() {
 			c.fail(err)
 			return
 		}
-		if f.probe {
+		if f.probe { // it carries no message; see peerLink.probe
 			continue
 		}
 
@@ -186,6 +189,7 @@ func (s *peerStream) deliver() error {
 
 	if len(s.batch) > 0 {
 		s.conn.peers.handler.HandlePeer(s.conn.name, s.batch)
+		// A response may release requests that this node holds back for a batch; see batchClock.
 		s.conn.peers.noteResponses(s.conn.name, s.batch)
 		s.conn.peers.counters.received.Add(uint64(len(s.batch)))
 		clear(s.batch) // it may be the last reference to a large buffer

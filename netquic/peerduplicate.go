@@ -75,8 +75,9 @@ func (c *peerConn) replacedBy(next *peerConn) {
 	}
 }
 
-// linkEnded checks whether a connection was replaced by that of another process with this node's
-// name, and notifies the TwinHandler if that keeps happening.
+// linkEnded is called with the reason why a connection to a peer has ended. ReasonReplaced means
+// that the peer has accepted another process under this node's name. If that keeps happening,
+// linkEnded notifies the TwinHandler.
 func (p *Peers) linkEnded(err error) {
 	ce, ok := errors.AsType[*CloseError](err)
 	if !ok || !ce.Remote || ce.Reason != ReasonReplaced {

@@ -7,30 +7,37 @@ import (
 )
 
 // PeerGate is a PeerHandler that decides which process may connect under the name of a peer. A
-// certificate cannot decide that, because a copy of a node has the same one. A rejected connection
-// delivers no message and leaves the peer's existing connection open.
+// certificate cannot decide that, because a copy of a node, such as a restored backup, has the same
+// one. Each node therefore sends a claim, which is a description of itself that only the gates
+// interpret. A rejected connection delivers no message and leaves the peer's existing connection
+// open. See "Peer protocol" in the package documentation.
 type PeerGate interface {
 	PeerHandler
-	// PeerClaim returns what this node states about itself when it connects: at most 39 bytes,
-	// sent without encryption.
+	// PeerClaim returns this node's claim, which may be sent without encryption. It must not exceed
+	// 39 bytes, because with PeerProtocol its base32 form is one label of the TLS server name.
 	PeerClaim() []byte
 	// AdmitPeer returns "" to admit a connection from addr, or the reason for rejecting it. The
-	// claim is nil if the caller sent none. If the peer already has an open connection from
-	// another address, rival is that address. The caller may be a non-member (see
+	// claim is nil if the remote node sent none. If the peer already has an open connection from
+	// another address, rival is that address. The remote node may be a non-member (see
 	// WatchesStrangers); it is then rejected whatever the result.
 	//
-	// AdmitPeer is also called for a node that this one has dialed, after that node has admitted
-	// this one, if it will send on the same connection. addr is then its address in the peer list.
+	// On a two-way connection, the dialed node sends messages too. AdmitPeer is therefore also
+	// called for a node that this one has dialed, after that node has admitted this one. addr is
+	// then its address in the peer list.
 	AdmitPeer(name, addr, rival string, claim []byte) (rejection string)
-	// PeerRejected reports each attempt to connect that a peer has rejected, with its reason.
+	// PeerRejected reports that this node has dialed a peer, and that the peer's gate has rejected
+	// it for the given reason. It is called for each such attempt, but not for connections that the
+	// other node has dialed.
 	PeerRejected(name, rejection string)
-	// WatchesStrangers reports whether nodes that are not peers may complete the handshake, so
-	// that AdmitPeer learns of them after they have proved their identity.
+	// WatchesStrangers reports whether non-members, which have a valid certificate but are not in
+	// the peer list, may complete the TLS handshake. AdmitPeer then learns of them after they have
+	// proved their identity.
 	WatchesStrangers() bool
 }
 
-// For PeerProtocol, the claim travels in the TLS server name, as CLAIM.kvd. Versions without claims
-// send "kvd" and ignore the name that they receive, so both kinds of node work together.
+// plainServerName is the TLS server name without a claim. The older PeerProtocol has no handshake
+// of its own, so the claim travels in the server name, as CLAIM.kvd. Versions without claims send
+// "kvd" and ignore the name that they receive, so both kinds of node work together.
 const plainServerName = "kvd"
 
 var claimEncoding = base32.StdEncoding.WithPadding(base32.NoPadding)
@@ -54,7 +61,7 @@ func (p *Peers) serverName() string {
 
 // claimIn returns the claim in a TLS server name, or nil.
 func claimIn(serverName string) []byte {
-	_, serverName = cutCaller(serverName)
+	_, serverName = cutCaller(serverName) // the dialer's name may precede the claim
 	label, ok := strings.CutSuffix(serverName, "."+plainServerName)
 	claim, err := claimEncoding.DecodeString(label)
 	if !ok || err != nil {
@@ -75,7 +82,10 @@ func (c *peerConn) rejection(claim []byte) string {
 	}
 	rival := c.rival()
 	if c.peer != nil {
-		// While a peer is up, the gate may assume that a caller without a rival is that peer.
+		// If the handler regards the peer as up and there is no rival, the gate may conclude that
+		// this connection leads to the same process. That would be wrong if the peer's connection
+		// has just closed and PeerDown has not been called yet. In that case only, wait for
+		// PeerDown.
 		c.peer.awaitPeerDown(c.qc.Context())
 	}
 	return gate.AdmitPeer(c.name, addr, rival, claim)
@@ -89,11 +99,16 @@ func (p *Peers) watchesNonMember(err error) bool {
 	return ok && fault.Fault == CertUnknownName && isGate && gate.WatchesStrangers()
 }
 
-// reportRejection calls PeerRejected if a dial failed because the remote PeerGate rejected it. A
-// rejection by a caller is not reported, because the caller may belong to a copy of the cluster.
+// reportRejection calls PeerRejected if a dial failed because the remote PeerGate rejected it.
+//
+// A node that has dialed this one can reject it too, but that is not reported. Such a node need not
+// be at the peer's address, and may belong to a copy of the cluster, whose decisions do not apply
+// to this one.
 func (p *Peers) reportRejection(name string, err error) {
 	closed, ok := errors.AsType[*CloseError](err)
 	gate, isGate := p.handler.(PeerGate)
+	// A gate's rejection arrives as ReasonRemoved with the gate's text as the detail. With the
+	// default detail, that code means only that this node is not in the remote peer list.
 	if ok && isGate && closed.Remote && closed.Reason == ReasonRemoved &&
 		closed.Detail != ReasonRemoved.String() {
 		gate.PeerRejected(name, closed.Detail)

@@ -14,7 +14,8 @@ import (
 // Two nodes share one connection, which either of them may have dialed. It carries no message until
 // both have admitted each other and the node with the smaller name has selected it. If both dial at
 // the same time, the connection that is not selected therefore closes without a loss. The package
-// documentation specifies the handshake.
+// documentation specifies the handshake under "Peer protocol". Such a connection is called two-way,
+// in contrast to the one-way connections of the older PeerProtocol.
 
 // processID is random for each Peers. Addresses cannot tell a second connection of one process from
 // that of a restarted node or a copy, because NAT may give a process several of them.
@@ -121,7 +122,8 @@ type registration struct {
 }
 
 // isRedundant reports whether another connection to the same process was open at any time during
-// the handshake. If that one has closed since, the process may be stopping.
+// the handshake. That connection counts even if it has closed since, because the process may then
+// be stopping, and must not appear to be back.
 func (c *peerConn) isRedundant() bool {
 	latest := c.peer.latest.Load()
 	return latest != nil && c.leadsTo(latest.process) && latest != c.predecessor
@@ -177,6 +179,7 @@ func (c *peerConn) admit(claim []byte) error {
 			l.probe() // the peer may have restarted since l was opened
 		}
 	}
+	// A non-member has no c.peer. It is always rejected, but the gate still learns of it.
 	if rejection := c.rejection(claim); rejection != "" || c.peer == nil {
 		return &CloseError{Reason: ReasonRemoved, Detail: rejection}
 	}
@@ -191,8 +194,9 @@ func (c *peerConn) rival() string {
 	}
 
 	if old.isDialed {
-		// Behind NAT, a restarted peer calls from another address than the one that was dialed.
-		// It is not its own rival, so give it time to reset the connection that admit has probed.
+		// Behind NAT, a restarted peer dials from another address than the one that this node has
+		// dialed, so its dead connection would look like a rival. admit has sent a probe on that
+		// connection, which a restarted peer resets. Wait for that reset.
 		select {
 		case <-old.qc.Context().Done():
 		case <-time.After(roundtrip.SilenceLimit(old.qc.ConnectionStats().MinRTT)):

@@ -9,9 +9,10 @@ import (
 // maxPeerBackoff apart at most, and one starts immediately when the peer connects to this node.
 const maxHoldTime = maxPeerBackoff
 
-// heldQueue buffers messages for a peer that has an incoming connection but no outgoing one. With
-// PeerProtocol, that happens if the peer connected first or the outgoing connection broke.
-// Such messages are typically responses, whose requests would time out if they were dropped.
+// heldQueue buffers messages for a peer that has an incoming connection but no outgoing one. The
+// older PeerProtocol uses one connection for each direction, so that happens if the peer connected
+// first or the outgoing connection broke. Such messages are typically responses, whose requests
+// would time out if they were dropped.
 type heldQueue struct {
 	messages []heldMessage
 	bytes    int
@@ -42,6 +43,7 @@ func (pr *peer) hold(class Class, msg []byte) bool {
 	}
 
 	h := &pr.held
+	// Start a new queue if there is none, or if its messages have waited too long.
 	if len(h.messages) == 0 || time.Since(h.since) > maxHoldTime {
 		pr.peers.counters.lost.Add(uint64(len(h.messages)))
 		*h = heldQueue{since: time.Now()}
@@ -76,6 +78,7 @@ func (pr *peer) dropHeld() {
 	pr.mu.Unlock()
 }
 
+// incomingFrom returns the connection on which the named peer sends, or nil.
 func (p *Peers) incomingFrom(name string) *peerConn {
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -21,7 +21,8 @@ const (
 )
 
 // peer maintains the connection on which this node sends to one other node. It dials while there
-// is none.
+// is none. An established connection is a peerLink, and may also be one that the other node has
+// dialed. peers.go describes how the types fit together.
 type peer struct {
 	// Immutable.
 	peers        *Peers
@@ -41,7 +42,7 @@ type peer struct {
 	mu    sync.Mutex
 	since time.Time // time of the last state change
 	err   error     // of the last attempt or connection
-	held  heldQueue
+	held  heldQueue // messages that wait for a connection
 }
 
 func newPeer(p *Peers, name, addr string, previousDone <-chan struct{}) *peer {
@@ -52,6 +53,7 @@ func newPeer(p *Peers, name, addr string, previousDone <-chan struct{}) *peer {
 	return pr
 }
 
+// wake ends the backoff, so that the next dial starts at once.
 func (pr *peer) wake() {
 	select {
 	case pr.woken <- struct{}{}:
@@ -67,6 +69,7 @@ func (pr *peer) run() {
 	defer pr.peers.ended(pr)
 	defer pr.dropHeld()
 
+	// PeerUp and PeerDown must alternate, so an earlier peer with this name has to finish first.
 	if pr.previousDone != nil {
 		<-pr.previousDone
 	}
@@ -90,7 +93,7 @@ func (pr *peer) run() {
 }
 
 // connect dials after a pause, and returns the first connection that either node establishes. If
-// the peer is faster, the dial continues, and its failure is ignored.
+// the other node's connection comes first, this dial continues, and its failure is ignored.
 func (pr *peer) connect(pause time.Duration) (*peerLink, error) {
 	select {
 	case l := <-pr.links:
@@ -176,7 +179,8 @@ func (pr *peer) use(l *peerLink) error {
 	return err
 }
 
-// awaitPeerDown waits until the handler knows that the last connection has closed, if it has.
+// awaitPeerDown waits for PeerDown to return, if the last connection has closed but the handler has
+// not been told yet. Otherwise it returns at once.
 func (pr *peer) awaitPeerDown(ctx context.Context) {
 	if l := pr.up.Load(); l != nil && l.qc.Context().Err() != nil {
 		select {
@@ -221,7 +225,7 @@ func (pr *peer) dial() error {
 // establishOneWay completes a dialed connection with PeerProtocol. It waits for the welcome frame,
 // because a TLS 1.3 client finishes its handshake before the server has seen its certificate.
 func (pr *peer) establishOneWay(qc *quic.Conn) error {
-	streams, err := peerStreamsOf(qc, true)
+	streams, err := peerStreamsOf(qc, true) // true: this node has dialed
 	if err != nil {
 		return err
 	}
@@ -292,10 +296,11 @@ func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peer
 		queueLimit: [...]int{pr.peers.o.RequestBytes, pr.peers.o.BulkBytes}}
 	for i, stream := range streams {
 		if Class(i) == Bulk {
-			stream.SetPriority(bulkUrgency, true)
+			stream.SetPriority(bulkUrgency, true) // true: incremental, in the terms of RFC 9218
 		}
 		l.streams[i] = newGroupWriter(&countedStream{stream, &pr.peers.counters.bytesOut}, nil)
 		l.streams[i].memory = pr.peers.server.account.NewLease()
+		// A budget can make the queues small, so small messages get 1 MiB of extra space.
 		if pr.peers.server.o.Memory != nil {
 			l.streams[i].controlExtraBytes = 1 << 20
 		}
@@ -344,6 +349,7 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 		return l.streams[Bulk].tryMessage(kindMessage, msg, l.queueLimit[Bulk])
 	case class == Request || l.gossip == nil || messageBytes+len(msg) > gossipBytes:
 		// Gossip also takes this stream if it cannot be a datagram.
+		// The type tells the writer whether it may hold the message for a batch; see batchClock.
 		t, id := l.peer.peers.o.Classify(msg)
 		return l.streams[Request].tryTyped(kindMessage, msg, l.queueLimit[Request], t, id)
 	}

@@ -113,8 +113,9 @@ func (p *Peers) changeLocked(addrs map[string]string) (removed []*peerConn) {
 	return removed
 }
 
-// endLocked stops a peer. A later peer with the same name starts only after this one has finished,
-// so that PeerUp and PeerDown alternate.
+// endLocked stops a peer, which is the goroutine that maintains the connection to one node. A later
+// peer with the same name starts only after this one has finished, so that PeerUp and PeerDown
+// alternate.
 func (p *Peers) endLocked(pr *peer, why *CloseError) {
 	p.ending[pr.name] = pr.done
 	pr.cancel(why)

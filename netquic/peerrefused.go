@@ -15,9 +15,10 @@ type refusals struct {
 	reported map[refusal]struct{}
 }
 
+// refusal is one kind of failure to connect with the named node.
 type refusal struct {
 	name   string
-	byPeer bool
+	byPeer bool      // the peer rejected this node's certificate
 	noHost bool      // the peer's host name could not be resolved
 	fault  CertFault // used if neither byPeer nor noHost is set
 }
@@ -55,7 +56,7 @@ func (p *Peers) refuse(name string, err error) {
 	}
 }
 
-// refuseCaller is like refuse for an incoming connection.
+// refuseCaller is like refuse, for the dialer of an incoming connection.
 func (p *Peers) refuseCaller(cs tls.ConnectionState, err error) {
 	name := ""
 	fault, ok := errors.AsType[*CertError](err)

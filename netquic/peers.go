@@ -165,8 +165,9 @@ func (p *Peers) Send(to string, class Class, msg []byte) bool {
 	return sent
 }
 
-// noteResponses releases the requests that are held for a peer if msgs, which came from that peer,
-// include the awaited response.
+// noteResponses is called with the messages that have arrived from a peer. A busy connection holds
+// requests back until the response to one earlier request, the marker, arrives; see batchClock. If
+// msgs include that response, noteResponses releases the held requests.
 func (p *Peers) noteResponses(from string, msgs [][]byte) {
 	pr := p.list.Load().byName[from]
 	if pr == nil {
@@ -208,7 +209,7 @@ func (p *Peers) register(c *peerConn) error {
 	switch {
 	case old == nil:
 		// There was no previous connection, or c was refused.
-	case c.leadsTo(old.process):
+	case c.leadsTo(old.process): // the same process, so this is no sign of a duplicate name
 		old.close(ReasonDone, "the peer has selected another connection")
 	default:
 		old.replacedBy(c)
@@ -226,6 +227,7 @@ func (p *Peers) swapIncoming(c *peerConn) (old *peerConn, err error) {
 	if c.peer.ctx.Err() != nil {
 		return nil, context.Cause(c.peer.ctx)
 	}
+	// If both nodes have dialed, the one with the smaller name keeps the first connection.
 	if c.isSelector() && c.isRedundant() {
 		return nil, &CloseError{Reason: ReasonDone, Detail: "another connection was selected"}
 	}

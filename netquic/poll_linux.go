@@ -18,9 +18,10 @@ import (
 // from the socket.
 //
 // Polling delays the other sockets of the process: while goroutines are runnable, only the
-// runtime's monitor thread checks them, at least every 10 ms. A node uses this socket for all
-// requests. Its metrics endpoint responded 0.5 ms later in the worst of 20 trials. Several clients
-// in one program delay each other by at most that interval.
+// runtime's monitor thread checks them, at least every 10 ms. A node receives all native requests
+// on this one socket, so they are not affected. Its metrics endpoint, which has another socket,
+// responded 0.5 ms later in the worst of 20 trials. Several clients in one program delay each other
+// by at most those 10 ms.
 //
 // The socket polls only if [procs.Idle] reports a spare CPU. It yields to other goroutines after
 // each attempt, and stops polling when another thread needs the CPU.
@@ -34,7 +35,8 @@ type pollingSocket struct {
 // contendedYield is the duration above which sched_yield is assumed to have run another thread.
 const contendedYield = 10 * time.Microsecond
 
-// tuneSocket wraps c for raw system calls, polling and GRO, as far as they are available.
+// tuneSocket wraps c for raw system calls (datagramSocket), polling (pollingSocket) and generic
+// receive offload (groSocket), as far as they are available.
 func tuneSocket(c *net.UDPConn) net.PacketConn {
 	d, err := newDatagramSocket(c)
 	if err != nil {
@@ -58,6 +60,7 @@ func (s *pollingSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	start := time.Now()
 	s.in.prepare(ms, flags)
 
+	// Polling during asynchronous disk I/O would keep the runtime from noticing its completion.
 	isWorthPolling := s.expected.soon() && procs.Idle() && !procs.InAsync()
 	if isWorthPolling {
 		if isSkipped := s.backoff.skip(); !isSkipped {
@@ -103,7 +106,8 @@ func (s *pollingSocket) poll(start time.Time) (crowded bool) {
 // Their polling iterations do not overlap, because the process polls with a single processor.
 var pollTimes pollClock
 
-// pollClock reports the time between consecutive polling iterations to [procs.Polled].
+// pollClock reports the time between consecutive polling iterations to [procs.Polled], so that this
+// time does not count as load when the process chooses its number of processors.
 type pollClock struct{ last atomic.Int64 } // nanoseconds since pollEpoch
 
 var pollEpoch = time.Now()

@@ -2,6 +2,9 @@ package netquic
 
 import "time"
 
+// This file holds the estimates by which a pollingSocket (poll_linux.go) decides whether to
+// busy-poll for the next packet instead of sleeping.
+
 // maxPoll is the longest time to busy-poll for a packet. With one caller making durable writes,
 // packets arrive 200 to 400 us apart. Throughput with 1 and 16 callers, in thousands of PUTs per
 // second, was 2.1 and 31 without polling, 2.4 and 34 with 200 us (Seastar's value), and 4.2 and 49
@@ -28,7 +31,7 @@ func (e waitEstimate) soon() bool { return time.Duration(e) < maxPoll }
 // doubles, up to maxSkippedPolls, after each poll that detects contention, and halves after each
 // poll that does not. Wake-ups are cheap on a busy CPU: without this backoff, three nodes and a
 // client on two CPUs lost 4 to 10% of their throughput.
-type pollBackoff struct{ last, left int }
+type pollBackoff struct{ last, left int } // waits to skip: the last number, and what remains of it
 
 const maxSkippedPolls = 63
 

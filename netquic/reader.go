@@ -70,7 +70,8 @@ func (r *frameReader) resize(n int) {
 	r.buf = b
 }
 
-// isBufferSpent reports whether the next fill replaces the buffer. Its frames then stay valid.
+// isBufferSpent reports whether the buffer is fully consumed and too large to keep. The next fill
+// then replaces it instead of overwriting it, so the frames that point into it stay valid.
 func (r *frameReader) isBufferSpent() bool { return r.r == r.w && len(r.buf) > r.retainBytes }
 
 // header parses the header of the incomplete request. At least that much must have arrived.

@@ -68,6 +68,7 @@ func (c *Client) tlsConfig(credentials *clientCredentials) *tls.Config {
 		InsecureSkipVerify: true, // VerifyConnection checks the pin or the CA instead
 		VerifyConnection:   verifier.verify,
 	}
+	// A client in the process of a node may present that node's certificate instead of its own.
 	if credentials.cert != nil {
 		conf.Certificates = []tls.Certificate{credentials.cert.cert}
 	} else if c.o.ClientNode != nil {
@@ -95,9 +96,11 @@ func (c *Client) watchToken() {
 	}
 }
 
-// switchTo replaces the current session if it has another token. The session stays in use if the
-// login fails, because the server may not know the new token yet.
+// switchTo replaces the current session if it has logged in with another token. The token is not
+// passed on, because dial reads the file again. The session stays in use if the new login fails,
+// because the server may not know the new token yet.
 func (l *link) switchTo(token string) {
+	// A retired session accepts no calls, so the next call dials with the new token anyway.
 	if s := l.current.Load(); s == nil || s.retired.Load() || s.token == token {
 		return
 	}
@@ -114,7 +117,8 @@ func (l *link) switchTo(token string) {
 	l.replaceLocked(s)
 }
 
-// closeReplaced closes the earlier sessions whose calls have ended, so that none is left in doubt.
+// closeReplaced closes the sessions that a newer one has replaced, once their calls have ended.
+// Closing one earlier would leave the outcome of its calls unknown.
 func (l *link) closeReplaced() {
 	l.mu.Lock()
 	replaced := slices.Clone(l.replaced)

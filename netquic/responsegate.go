@@ -17,9 +17,9 @@ const (
 //
 // The size of a response is not known in advance, so a call reserves the recent mean for its kind
 // of request. Thousands of calls with small responses can then run concurrently, but only 16 that
-// each read a page of 1 MiB. The kind is the first byte of the request. This is a heuristic, and a
-// wrong guess only worsens the estimate. A single mean for all kinds would admit hundreds of pages
-// at once after a run of small responses.
+// each return a scan page of 1 MiB. The kind is the first byte of the request. This is a heuristic,
+// and a wrong guess only worsens the estimate. A single mean for all kinds would admit hundreds of
+// scan pages at once after a run of small responses.
 //
 // One call may always run. Waiting calls are admitted in FIFO order, those with small responses
 // first. All methods are safe for concurrent use, and allocate only when a call has to wait.
@@ -34,7 +34,7 @@ type responseGate struct {
 	ended        bool     // the connection has closed, so calls no longer wait
 }
 
-// jobQueue is a FIFO queue of jobs, linked by job.next.
+// jobQueue is a FIFO queue of jobs, linked by job.next. A job is the state of one call (worker.go).
 type jobQueue struct{ first, last *job }
 
 func (q *jobQueue) push(j *job) {

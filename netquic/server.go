@@ -85,7 +85,7 @@ func Listen(addr string, o Options) (*Server, error) {
 		return nil, errors.New("cannot listen: Options.RequireClientCert needs Options.Cluster")
 	}
 
-	o = o.withDefaults(30 * time.Second)
+	o = o.withDefaults(30 * time.Second) // the default IdleTimeout of a server
 	socket, err := o.listenSocket(addr)
 	if err != nil {
 		return nil, fmt.Errorf("listen %s: %w", addr, err)
@@ -207,6 +207,7 @@ func (s *Server) Serve(ctx context.Context, h Handler) error {
 	s.mu.Unlock()
 
 	stop := context.AfterFunc(ctx, func() {
+		// With a context that is already canceled, Shutdown does not wait for requests.
 		now, cancel := context.WithCancel(context.Background())
 		cancel()
 		s.Shutdown(now)
@@ -347,8 +348,9 @@ func (s *Server) drain(ctx context.Context) error {
 }
 
 // awaitZeroConnections waits until the connection gauge is zero. A separate goroutine decrements
-// the gauge after each connection has closed; see admit. The wait is bounded, because quic-go never
-// ends a connection whose ID is already in use, although that does not happen by chance.
+// the gauge after each connection has closed; see admit. The wait is bounded, because the gauge can
+// stay above zero: if a client reuses a connection ID, which does not happen by chance, quic-go
+// admits the connection but never ends it.
 func (s *Server) awaitZeroConnections() {
 	linger := time.NewTimer(lingerTimeout)
 	defer linger.Stop()

@@ -25,14 +25,15 @@ func (id *ClusterIdentity) HTTPS(clientCert bool) *tls.Config {
 	c := id.baseConfig("http/1.1")
 	if clientCert {
 		c.ClientAuth = tls.RequireAnyClientCert
+		// A certificate is required, and there are no Users to notify of a refusal.
 		c.VerifyConnection = id.clientVerifier(true, nil, "", nil)
 	}
 	return c
 }
 
-// TLSConfig is like HTTPS while users is not enabled. While it is, a client certificate is
-// optional, and is verified if it is presented. Refused certificates are reported to users under
-// the name of the protocol.
+// TLSConfig is like HTTPS, for a listener whose clients may also log in as users. While
+// users.Enabled returns true, a client certificate is optional, and is verified if it is presented.
+// Refused certificates are reported to users.LoginFailed under the name of the protocol.
 func (id *ClusterIdentity) TLSConfig(protocol string, users Users, clientCert bool) *tls.Config {
 	conf := id.HTTPS(clientCert)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
@@ -99,7 +100,7 @@ func (s *Server) tlsConfig() *tls.Config {
 		if err != nil {
 			p.refuseCaller(cs, err)
 		}
-		if p.watchesNonMember(err) {
+		if p.watchesNonMember(err) { // the PeerGate wants to learn of nodes that are not listed
 			s.counters.certs[CertUnknownName].Add(1)
 			return nil // Peers.accept closes the connection
 		}
@@ -109,7 +110,10 @@ func (s *Server) tlsConfig() *tls.Config {
 	conf := s.o.Identity.baseConfig(Protocol)
 	conf.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) {
 		switch {
+		// Every version of a peer offers PeerProtocol, so that identifies a peer.
 		case slices.Contains(hello.SupportedProtos, PeerProtocol) && s.peers.Load() != nil:
+			// With a shared certificate, the dialer cannot tell whether it has reached the right
+			// node, so this node checks that; see dialedPrefix.
 			if id := s.o.Cluster; id.isShared() &&
 				!slices.Contains(hello.SupportedProtos, dialedPrefix+id.name) {
 				s.counters.certs[CertWrongName].Add(1)
@@ -131,11 +135,12 @@ func (s *Server) tlsConfig() *tls.Config {
 	return conf
 }
 
-// A certificate that several nodes share does not say which node has presented it. The caller
-// therefore states both names in its ClientHello, which the handshake authenticates. It names the
-// dialed node in an extra ALPN entry, so that a node that has taken over the address of another
-// refuses the connection. If its own certificate is shared, it puts its name in front of the TLS
-// server name. Versions without shared certificates ignore the entry and reject such certificates.
+// A certificate that several nodes share does not say which node has presented it. The dialer,
+// which the names here call the caller, therefore states both names in its ClientHello, which the
+// handshake authenticates. It names the dialed node in an extra ALPN entry, so that a node that has
+// taken over the address of another refuses the connection. If its own certificate is shared, it
+// puts its name in front of the TLS server name, which may also hold a claim (see peergate.go).
+// Versions without shared certificates ignore the entry and reject such certificates.
 const (
 	dialedPrefix = "kvd-node/"
 	callerSuffix = "-caller." // follows the name in hexadecimal; a claim contains no "-"

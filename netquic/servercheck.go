@@ -9,9 +9,9 @@ import (
 // including connections that are already open. The client reconnects automatically, and the process
 // at the address may then be a different one with an equally valid certificate.
 //
-// The check uses call to send its requests on the connection being checked. If the check fails, the
-// request that needed the connection fails without being executed. The check runs again before each
-// request until it returns final as true.
+// The check receives a function with which it sends its requests on the connection being checked.
+// If the check fails, the request that needed the connection fails without being executed. The
+// check runs again before each request, until it succeeds with the result final set to true.
 func (c *Client) CheckServer(
 	check func(call func(req []byte) ([]byte, error)) (final bool, err error)) {
 	c.check.Store((*serverCheck)(&check))
@@ -51,8 +51,9 @@ func (s *session) runCheck(ctx context.Context, deadline time.Time, needsTimer b
 		return false, nil
 	}
 
-	// If the server fell silent during the previous check, the calls that have waited for that one
-	// fail too. They would otherwise each wait for a check of their own.
+	// If the server stopped responding (see silence.go) while this call waited for the check of
+	// another call, this call fails too. The waiting calls would otherwise each run a check of
+	// their own, one after the other.
 	if persist == untilSilent && s.detector.silences.Load() != silences {
 		return false, errSilent
 	}

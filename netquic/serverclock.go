@@ -14,8 +14,9 @@ const (
 
 	// baseMargin covers scheduling delays and a retransmission.
 	baseMargin = 200 * time.Millisecond
-	// The margin lets a request cross a link of 128 kbit/s, because sending a large one twice could
-	// exceed its timeout. Earlier requests count less, because most of them have usually arrived.
+	// The margin is how long a request may be in transit. It lets a request cross a link of
+	// 128 kbit/s, because sending a large one twice could exceed its timeout. The bytes of earlier
+	// requests that await a response count less, because most of them have usually arrived.
 	marginPerByte        = time.Second / 16_000
 	marginPerPendingByte = marginPerByte / 8
 
@@ -60,9 +61,10 @@ func arrivalMargin(transit time.Duration, bytes int, pendingBytes int64) time.Du
 		time.Duration(pendingBytes)*marginPerPendingByte
 }
 
-// timeRequest returns the timeout field and the timing of a request whose caller waits for left,
-// when the server's clock shows at least bound. The timeout is rounded up and the send time moves
-// back by as much, so their sum is never later than the caller's deadline.
+// timeRequest returns the timeout field and the timing of a request. The argument left is the time
+// until the caller's deadline, and bound is the current lower bound on the server's clock. The
+// timeout is rounded up to milliseconds and the send time moves back by as much, so their sum is
+// never later than the caller's deadline.
 func timeRequest(bound, left, margin time.Duration) (millis uint32, t timing) {
 	left = min(lessDrift(left), maxTimeout)
 	millis = ceilMillis(left)

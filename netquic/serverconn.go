@@ -23,7 +23,7 @@ type serverConn struct {
 	admission *admission
 	account   *budget.Account
 	memory    *budget.Lease // of account; holds requests in flight and unsent responses
-	isTimed   bool          // the protocol is timedProtocol
+	isTimed   bool          // the protocol has timed requests; see arrival.go
 	epoch     time.Time     // the zero of the clock that the client sees
 	reports   *time.Timer   // calls reportClock
 
@@ -122,7 +122,7 @@ func (c *serverConn) endStreams() bool {
 
 // admit counts a call as in flight. It returns false if the call would exceed MaxInFlight or
 // MaxInFlightBytes, unless it is the only call of the connection. Anonymous clients have a lower
-// limit. It also returns false if the budget has no room for weight.
+// limit. It also returns false if the budget has no room for the request's weight; see Weigher.
 func (c *serverConn) admit(bytes, weight int) bool {
 	if !c.memory.TryAdd(callBytes + weight) {
 		return false
@@ -147,6 +147,7 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	return false
 }
 
+// release undoes admit when a call has ended.
 func (c *serverConn) release(bytes, weight int) {
 	c.memory.Remove(callBytes + weight)
 	c.calls.Add(-1)
@@ -200,6 +201,7 @@ func newServerStream(c *serverConn, qs *quic.Stream) *serverStream {
 	return stream
 }
 
+// stoppedTimer returns a timer that does not run f until it is reset.
 func stoppedTimer(f func()) *time.Timer {
 	t := time.AfterFunc(time.Hour, f)
 	t.Stop()
@@ -366,7 +368,8 @@ func (stream *serverStream) handleBatch(now time.Time) error {
 	return stream.checkPartial()
 }
 
-// admit counts a request as in flight, or returns false.
+// admit counts a request as in flight, or returns false. A large request has already reserved its
+// weight; see largeframe.go.
 func (stream *serverStream) admit(f frame) bool {
 	stream.weight = 0
 	if stream.large.account == nil {
@@ -375,8 +378,8 @@ func (stream *serverStream) admit(f frame) bool {
 	return stream.conn.admit(len(f.body), stream.weight)
 }
 
-// expire responds to a request that checkArrival has refused. It does not count a greeting as
-// expired.
+// expire responds to a request that checkArrival has refused. Greetings and pings have a zero
+// timeout on purpose, so they are not counted as expired. Their body is empty or holds a token.
 func (stream *serverStream) expire(f frame) {
 	if _, hasToken := tokenOf(f); len(f.body) > 0 && !hasToken {
 		stream.conn.server.counters.expired.Add(1)

@@ -30,13 +30,13 @@ type session struct {
 	streams []*clientStream
 
 	// Safe for concurrent use.
-	next     atomic.Uint32 // round-robin counter for streams
-	retired  atomic.Bool   // accepts no new calls, because it is draining, silent or closed
-	draining atomic.Bool   // the server has announced that it executes no new requests
-	inFlight atomic.Int64  // number of calls in flight, not counting long polls
-	window   callWindow    // limits the calls in flight while the server is overloaded
-	clock    serverClock   // estimates the server's clock, for timed requests
-	detector silenceDetector
+	next     atomic.Uint32   // round-robin counter for streams
+	retired  atomic.Bool     // accepts no new calls, because it is draining, silent or closed
+	draining atomic.Bool     // the server has announced that it executes no new requests
+	inFlight atomic.Int64    // number of calls in flight, not counting long polls
+	window   callWindow      // limits the calls in flight while the server is overloaded
+	clock    serverClock     // estimates the server's clock, for timed requests
+	detector silenceDetector // notices a server that stops responding
 
 	verified  atomic.Bool   // the session has passed the check of Client.CheckServer
 	verifying chan struct{} // a semaphore that is held while that check runs
@@ -73,9 +73,10 @@ func newSession(c *Client, qc *quic.Conn, token string) (*session, error) {
 // greeting has a zero timeout, so the server does not execute it. It carries the client's token,
 // which is safe because the handshake has already authenticated the server.
 //
-// No call is made before the response has arrived. A server that stops before it has served a
-// connection closes it with ReasonUnstarted, but that packet may be lost or overtaken by the next
-// server's stateless reset. Any call that had been sent would then be in doubt.
+// No call is made before the response has arrived, so that no call is in doubt on a connection that
+// the server has never served. A server that stops closes such a connection with ReasonUnstarted,
+// but that packet may be lost or overtaken by the next server's stateless reset. The client could
+// then not tell that its calls had no effect.
 func (s *session) greet(ctx context.Context) error {
 	ctx, cancel := context.WithTimeoutCause(ctx, handshakeTimeout, ErrTimeout)
 	defer cancel()
@@ -159,7 +160,8 @@ type clientStream struct {
 
 // enqueue takes a slot for a request, and queues the request for the writer goroutine. It waits for
 // send quota until ctx is done or the deadline passes. It returns errDraining if the stream accepts
-// no more calls. After a success, the caller must release the slot.
+// no more calls. After a success, the caller must release the slot. minMargin is the lowest margin
+// of a timed request, which call raises after a late arrival.
 func (stream *clientStream) enqueue(ctx context.Context, deadline time.Time,
 	minMargin time.Duration, req, dst []byte, persist persistence) (*callSlot, error) {
 	w := stream.out
@@ -397,6 +399,7 @@ func (stream *clientStream) attempt(ctx context.Context, deadline time.Time, nee
 		}
 		return dst, false, stream.notExecuted(errExpired)
 	default: // statusTooLarge
+		// The request was executed, so the error must not say that it had no effect.
 		return dst, false, stream.inDoubt(ErrAnswerTooLarge)
 	}
 }
@@ -506,7 +509,7 @@ func (stream *clientStream) handleReadError(err error) {
 			&FrameError{ReasonTruncated, "the stream ended inside a frame"})
 	case errors.Is(err, io.EOF):
 		stream.session.drain()
-		stream.fail(errDraining, true)
+		stream.fail(errDraining, true) // none of its calls was executed
 		stream.session.closeIfDrained()
 	default:
 		stream.session.close(ReasonDone, "", stream.closeError(err))

@@ -12,8 +12,8 @@ type Deferrer interface {
 	Handler
 	// TryDefer receives the requests that TryCall has declined. It runs on the goroutine that reads
 	// the stream and must not block. If ok is true, it has executed the request and appended the
-	// response to dst. The response is sent after a later call to Settle that includes tag. If ok
-	// is false, the request goes to Call.
+	// response to dst. The response is sent after a later call to Settle that includes tag, a byte
+	// whose meaning the handler defines. If ok is false, the request goes to Call.
 	TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool)
 	// Settle blocks until the responses to the requests with the given tags and arrival times may
 	// be sent. A non-nil result replaces all of these responses. Calls are sequential for each
@@ -152,14 +152,15 @@ func (s *settler) run() {
 		c.server.counters.bytesOut.Add(uint64(len(group.responses)))
 		group.responses = s.stream.out.sendSwap(group.responses, len(group.ids))
 		for range group.ids {
-			c.release(0, 0)
+			c.release(0, 0) // tryDefer has already released the request's size and weight
 		}
 	}
 }
 
-// setTarget sets the size that the next group waits for: the calls of group, whose Settle lasted
-// took, plus those that have accumulated since. It must run before the responses of group are sent,
-// or callers that return quickly would be counted twice.
+// setTarget sets the size that the next group waits for: the calls of the group that has just been
+// settled, plus those that have accumulated since. The argument took is the duration of that
+// Settle. setTarget must run before the responses of the group are sent, or callers that return
+// quickly would be counted twice.
 func (s *settler) setTarget(group *deferred, took time.Duration) {
 	s.mu.Lock()
 	s.target = 0

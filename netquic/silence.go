@@ -19,7 +19,7 @@ import (
 // checks. The server is silent after roundtrip.SilenceLimit without a packet. It then remains
 // suspect for a while, even if packets arrive again, and callers prefer other servers.
 const (
-	// suspectChecks is for how many checks, or 2 s, a server that was silent remains suspect.
+	// A server that was silent remains suspect for suspectChecks checks, which is 2 s.
 	suspectChecks = 100
 	// idleChecks is how many checks are omitted after a packet from a suspect server, if no call
 	// waits for it. The pings of many clients would otherwise keep a slow server busy.
@@ -92,9 +92,10 @@ type silenceDetector struct {
 	hasGivenUp  bool             // the session is retired, and closes when its last call has ended
 }
 
-// noteRoundTrip takes the latest sample of QUIC, whose own minimum never expires. That sample stays
-// the same until the next acknowledgment, and must count only once. An equal sample that is new
-// still moves the smoothed estimate.
+// noteRoundTrip adds QUIC's latest round-trip sample to minRTT. QUIC's own minimum is not used,
+// because it never expires. The latest sample stays the same until the next acknowledgment, and
+// must count only once. A new sample with an equal value is recognized because it still moves the
+// smoothed estimate.
 func (d *silenceDetector) noteRoundTrip(latest, smoothed time.Duration) {
 	if now, rtts := time.Since(d.epoch), [2]time.Duration{latest, smoothed}; rtts != d.lastRTTs {
 		d.lastRTTs = rtts
@@ -148,8 +149,9 @@ func (s *session) checkSilence() {
 	d.suspectLeft = max(d.suspectLeft-checks, 0)
 	d.wasSuspect = d.wasSuspect && d.suspectLeft > 0
 
-	// Repeatable calls fail at the end of each period of limit quiet checks, so those that began
-	// while the server was silent fail after a further period.
+	// limit is the number of checks without a packet after which the server is silent. Repeatable
+	// calls (see CallOnce) fail at every multiple of it, so those that began while the server was
+	// already silent fail after a further period.
 	minRTT, _ := d.minRTT.Get()
 	limit := int(roundtrip.SilenceLimit(minRTT) / roundtrip.CheckInterval)
 	if d.quietChecks >= limit {

@@ -32,7 +32,8 @@ type starting struct {
 }
 
 // tryStart adds an admitted request to stream.starting. It returns false if the Starter declines
-// the request or the responseGate is full. The request must then go to a worker, which can wait.
+// the request, or if the connection has no room for another response (see responseGate). The
+// request must then go to a worker, which can wait. began is when the request's timeout started.
 func (stream *serverStream) tryStart(f frame, began time.Time) bool {
 	s := stream.conn.starter
 	if s == nil || !s.Starts(f.body) {

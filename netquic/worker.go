@@ -60,11 +60,11 @@ func (w *workers) stop() {
 type job struct {
 	stream  *serverStream
 	id      uint64
-	kind    byte // see kindOf
-	bytes   int  // size of the request
-	weight  int  // what the call has reserved of serverConn.memory, apart from callBytes
-	large   largeFrame
-	req     []byte // for Handler.Call
+	kind    byte       // see kindOf
+	bytes   int        // size of the request
+	weight  int        // what the call has reserved of serverConn.memory, apart from callBytes
+	large   largeFrame // the reservation of a request that exceeds the read buffer
+	req     []byte     // for Handler.Call
 	resp    []byte
 	ctx     *callContext
 	respond func(resp []byte) // the method value of respondAsync, allocated once
@@ -113,6 +113,7 @@ func (j *job) serve() {
 func (j *job) responded() {
 	c := j.stream.conn
 	c.gate.recordResponse(j, int64(len(j.resp)))
+	// Every call has reserved callBytes, which covers a small response.
 	if len(j.resp) > callBytes {
 		c.memory.Add(len(j.resp))
 		j.weight += len(j.resp)
@@ -157,7 +158,8 @@ func (j *job) recycle() {
 func (j *job) callHandler() []byte {
 	s := j.stream.conn.server
 	head := openResponse(j.resp[:0], j.id, statusOK)
-	// When a connection closes, its streams fail before its context is done.
+	// A request whose client is gone is not executed. When a connection closes, its streams fail
+	// before its context is done, so both are checked.
 	if j.ctx.Err() != nil || j.stream.out.isAborted.Load() {
 		s.counters.expired.Add(1)
 		return appendStatus(head[:0], j.id, statusExpired)
@@ -168,6 +170,8 @@ func (j *job) callHandler() []byte {
 	if err == nil {
 		return finishResponse(resp, 0, j.id, s.o.MaxFrameBytes)
 	}
+	// The deadline of a timed request is slightly earlier than the caller's. This status lets the
+	// client report its own timeout instead of the handler's error. Older clients do not know it.
 	if j.stream.conn.isTimed && j.ctx.Err() == context.DeadlineExceeded {
 		return appendStatus(head[:0], j.id, statusTimedOut)
 	}

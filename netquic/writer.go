@@ -16,8 +16,8 @@ const (
 	// groupWriter.writeTimeout.
 	writeBytes = 256 << 10
 
-	// controlBytes bounds the acknowledgments and other messages that large ones must not
-	// displace from a send queue.
+	// controlBytes is the size up to which a peer message, such as an acknowledgment, may use extra
+	// queue space, so that large messages cannot displace it.
 	controlBytes = 1 << 10
 
 	gatherYields = 2 // maximum number of yields before a batch is taken
@@ -59,7 +59,7 @@ type groupWriter struct {
 	batchesTaken   uint64    // also the number of the batch in out, whose frames are still unsent
 	batchesWritten uint64
 	state          writerState
-	hold           holdState
+	hold           holdState // see writerhold.go
 
 	small, large sendQuota // bound the size of out; see quotaFor
 }
@@ -207,6 +207,8 @@ func (w *groupWriter) write(b []byte) error {
 		}
 
 		b = b[n:]
+		// The end of a batch also counts as progress. await is zero if the account holds too little
+		// to be evicted, and the report is then unnecessary.
 		isLast := len(b) == 0 && await != budget.Await{}
 		written += n
 		if written%budget.ProgressBytes == 0 || isLast {

@@ -7,7 +7,9 @@ import (
 	"github.com/quic-go/quic-go"
 )
 
-// holdState applies a batchClock to a groupWriter. It is guarded by groupWriter.mu.
+// holdState lets a groupWriter hold requests back on a busy connection, so that they are sent in
+// larger batches. The batchClock decides when to hold: until the response to an earlier request,
+// the marker, arrives or is late. holdState is guarded by groupWriter.mu.
 type holdState struct {
 	clock    batchClock
 	queueing func() time.Duration // nil if the writer never holds frames

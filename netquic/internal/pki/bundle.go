@@ -15,7 +15,8 @@ type Bundle struct {
 	pool  *x509.CertPool
 }
 
-// NewBundle returns the bundle of certs, which must all be CA certificates.
+// NewBundle returns the bundle of certs, which must all be CA certificates. The caller must pass at
+// least one.
 func NewBundle(certs []*x509.Certificate) (*Bundle, error) {
 	b := &Bundle{Certs: certs, pool: x509.NewCertPool()}
 	for _, c := range certs {
@@ -87,7 +88,9 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 		return until, err
 	}
 
-	if isServer { // VerifyOptions.KeyUsages is satisfied by any one of its entries
+	// x509 accepts a path that allows any one of VerifyOptions.KeyUsages, so it cannot require two
+	// usages. Server authentication is therefore checked here.
+	if isServer {
 		paths = slices.DeleteFunc(paths, func(path []*x509.Certificate) bool {
 			return slices.ContainsFunc(path, excludesServers)
 		})
@@ -97,7 +100,8 @@ func (b *Bundle) Verify(chain []*x509.Certificate, now time.Time,
 		}
 	}
 
-	// A path lasts until its first issuer expires, and the chain as long as its best path.
+	// A path is valid until the earliest expiry among its issuers. The chain is valid for as long
+	// as any of its paths is.
 	for _, path := range paths {
 		end := path[len(path)-1].NotAfter
 		for _, c := range path[1:] {
