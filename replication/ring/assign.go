@@ -59,6 +59,7 @@ func (s *PartitionSet) each(f func(part int) bool) {
 	}
 }
 
+// newAssignment returns an empty assignment of n replicas for each partition.
 func newAssignment(members []Member, n int) *assignment {
 	a := &assignment{shares: computeShares(members, n), n: n}
 	a.holds = make([]PartitionSet, len(members))
@@ -75,6 +76,7 @@ func newAssignment(members []Member, n int) *assignment {
 	return a
 }
 
+// add makes member i an owner of a partition, and updates all counts. remove does the opposite.
 func (a *assignment) add(part, i int) {
 	zone := a.zoneOf[i]
 	a.owners[part] = append(a.owners[part], i)
@@ -169,8 +171,8 @@ func (a *assignment) solve() {
 	a.balanceFirsts()
 }
 
-// fill fills the empty slots of a partition. If no member with a deficit fits, it calls otherwise,
-// and stops if that fails too.
+// fill fills the empty slots of a partition. If no member with a deficit fits, it tries the
+// function passed as its last argument, and stops if that fails too.
 func (a *assignment) fill(part int, otherwise func() bool) {
 	for len(a.owners[part]) < a.n {
 		if y := a.neediest(part, noMember); y != noMember {
@@ -260,6 +262,7 @@ func (a *assignment) transferSurplus() bool {
 			}
 		}
 
+		// The member with the largest surplus gives first. The lowest rendezvous hash breaks a tie.
 		slices.SortFunc(givers, func(x, y int) int {
 			return cmp.Or(cmp.Compare(a.surplus(y), a.surplus(x)),
 				cmp.Compare(rendezvous(part, a.hashes[x]), rendezvous(part, a.hashes[y])))
@@ -401,7 +404,7 @@ func (a *assignment) firstSurplus(i int) int { return a.firstCount[i] - a.firsts
 //
 // No such member may be reachable, if the weights are disproportionate to what the zones allow or
 // if the members share few partitions. The giver is then the reachable member with the weakest
-// claim, provided that its claim is weaker than that of y.
+// claim (see claims), provided that its claim is weaker than that of y.
 func (a *assignment) takeFirst(y int) bool {
 	// The search is breadth-first, from y. reachedBy records for each member the partition whose
 	// first ownership it would pass on, and the member that would take it.

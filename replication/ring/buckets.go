@@ -7,6 +7,10 @@ import (
 	"kvd/replication/version"
 )
 
+// A bucket is the set of keys with the same text before the first slash. Its rule selects how
+// concurrent writes are resolved; see [Rules]. The rules are stored as text in Topology.Buckets,
+// and this file changes them.
+
 // MaxBucketsBytes is the maximum length of the bucket rules as text. Nodes exchange the whole
 // topology at each step of a move, so the rules should not be larger than its partition table.
 const MaxBucketsBytes = 4096
@@ -146,7 +150,7 @@ func (t *Topology) setRule(c Change) error {
 // Closed returns the buckets that are closed while the cluster checks that they are empty and can
 // change their policy.
 func (t *Topology) Closed() (names []string) {
-	if !strings.Contains(t.Buckets, ">") {
+	if !strings.Contains(t.Buckets, ">") { // only the rule of a closed bucket has the form OLD>NEW
 		return nil
 	}
 	b := t.Rules()

@@ -5,8 +5,9 @@ import (
 	"strings"
 )
 
-// The name of a bucket's setting is a prefix for its kind, followed by the name of the bucket. The
-// kinds are change feeds and caches.
+// Some [Settings] belong to one bucket. The name of such a setting is a prefix for its kind,
+// followed by the name of the bucket, as in "feed.orders". The kinds are change feeds (feeds.go)
+// and caches (caches.go).
 
 const maxSettingBucketBytes = 256
 

@@ -66,8 +66,8 @@ func parseCache(value string) (c Cache, err error) {
 // Caches returns the cache buckets, or nil if there is none.
 func (s Settings) Caches() CacheBuckets { return ofBuckets(s, cachePrefix, parseCache) }
 
-// Of returns the settings that apply to a key. They apply to no companion key, because that lives
-// as long as the key that it belongs to.
+// Of returns the settings that apply to a key. None apply to a [Companion] key, which holds
+// auxiliary data of another key and must live as long as that key.
 func (all CacheBuckets) Of(key []byte) (c Cache, isCached bool) {
 	if len(all) == 0 {
 		return Cache{}, false

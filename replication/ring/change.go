@@ -56,7 +56,8 @@ type Change struct {
 	Weight     int     `json:"weight,omitempty"`
 	Disk       uint64  `json:"disk,omitempty,string"` // Join, or Set by Node: its disk ID
 	Empty      bool    `json:"empty,omitempty"`       // Join: the disk holds no data
-	// Swap, for a Set, gives a member that has Addr the previous address of Node.
+	// Swap applies to a Set. If another member is recorded at Addr, that member gets the previous
+	// address of Node, so that two members can exchange addresses.
 	Swap bool `json:"swap,omitempty"`
 
 	Dead       bool `json:"dead,omitempty"`        // Remove, Replace: declare Node dead
@@ -129,7 +130,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	}
 
 	// Compare the encodings to see whether anything other than Paused has changed. The epoch always
-	// differs, so it is left out too. Turn is not encoded.
+	// differs, so it is left out too. Turn, which counts all changes, is not encoded.
 	masked := *next
 	masked.Epoch = t.Epoch
 	masked.Paused = t.Paused
@@ -185,6 +186,8 @@ func (t *Topology) findNotLost(id NodeID) (*Member, error) {
 	return m, err
 }
 
+// set applies a [Set]. Like the functions for the other verbs, it modifies t, which is the copy
+// that With has made.
 func (t *Topology) set(c Change) error {
 	m, err := t.findNotLost(c.Node)
 	if err != nil {
@@ -207,7 +210,7 @@ func (t *Topology) set(c Change) error {
 
 	switch {
 	case c.Zone != nil || c.Weight != 0:
-		return t.replan("", "")
+		return t.replan("", "") // no member is being replaced
 	case c.Addr == "" && c.ClientAddr == nil:
 		return refusef("nothing to set for %s; specify a weight, a zone or an address", c.Node)
 	}
@@ -237,10 +240,10 @@ func (t *Topology) pause(c Change) error {
 	return nil
 }
 
-// abort cancels the moves that have not reached Switching, except those that restore the replicas
-// of dead members. A draining or leaving member whose move is cancelled becomes Full again, and
-// keeps the partitions that it still has. The next change that replans rebalances the whole
-// cluster.
+// abort cancels the moves that have not reached the [Phase] Switching, in which reads already use
+// the new owners. It keeps the moves that restore the replicas of dead members. A draining or
+// leaving member whose move is cancelled becomes Full again, and keeps the partitions that it still
+// has. The next change that replans rebalances the whole cluster.
 func (t *Topology) abort(Change) error {
 	stays := map[NodeID]bool{}
 	anyCancelled := false
@@ -278,6 +281,7 @@ func (t *Topology) abort(Change) error {
 			m.State = Full
 		}
 	}
+	// A pending replan would plan the cancelled moves again. Only a restore still needs it.
 	t.Replan = t.Replan && anyRestoring
 	return nil
 }

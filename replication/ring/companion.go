@@ -18,7 +18,8 @@ const companionMark = "\x00kvd\x00{"
 // therefore change key together with its companions, such as the pages of a large Redis hash.
 //
 // bucketPrefix must be a prefix of key. The result depends on key only through its partition, so
-// suffix must identify the owner. If bucketPrefix has no '/', a '/' in suffix changes the bucket.
+// suffix must identify the key to which the companion belongs. If bucketPrefix has no '/', a '/' in
+// suffix changes the bucket.
 func Companion(bucketPrefix, key, suffix []byte) []byte {
 	part := PartitionOf(key)
 	out := make([]byte, 0, len(bucketPrefix)+len(companionMark)+8+len(suffix))

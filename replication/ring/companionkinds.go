@@ -5,16 +5,18 @@ import (
 	"encoding/hex"
 )
 
-// The suffix of a [Companion] key begins with a letter for its kind and an ID in hexadecimal. The
-// letters are part of the stored data. No request rejects a key of these forms, because older
-// versions accepted every key, and the ID keeps clients from naming one by accident.
+// A [Companion] key holds auxiliary data in the partition of another key. Its suffix begins with a
+// letter for its kind and an ID in hexadecimal. The letters are part of the stored data. No request
+// rejects a key of these forms, because older versions accepted every key, and the ID keeps clients
+// from naming one by accident.
 const (
 	hashLetter        = 'h'
 	idempotencyLetter = 'i'
 )
 
-// ParseHashPart decodes the key of a stored part of a large Redis hash. The suffix follows the key
-// of the hash's owner record. It is empty for that record, and otherwise names a page or a blob.
+// ParseHashPart decodes the key of a stored part of a large Redis hash. All parts of a hash have
+// the same ID, and the result suffix is what follows it. It is empty for the hash's owner record,
+// "p" and a number for a page, and "v" and a number for a blob.
 func ParseHashPart(key []byte) (id [16]byte, suffix []byte, ok bool) {
 	id, suffix, ok = parseCompanion(key[bytes.IndexByte(key, '/')+1:], hashLetter)
 	if len(suffix) == 0 {

@@ -2,6 +2,10 @@ package ring
 
 import "slices"
 
+// This file applies the changes that take data off a member: [Drain], [Remove] and [Replace]. Each
+// sets the [MemberState] and plans the moves, which [Steer] then carries out. The methods modify t,
+// which is the copy that [Topology.With] has made.
+
 func (t *Topology) drain(c Change) error {
 	m, err := t.findNotLost(c.Node)
 	switch {
@@ -21,7 +25,7 @@ func (t *Topology) remove(c Change) error {
 		return err
 	case c.Dead:
 		return t.decommission(m, Lost, c.AcceptLoss, "")
-	case m.State == Leaving || m.State == Lost:
+	case m.State == Leaving || m.State == Lost: // its removal is already in progress
 		return nil
 	}
 	return t.decommission(m, Leaving, false, "")
@@ -81,7 +85,11 @@ func (t *Topology) holds(id NodeID) bool {
 }
 
 // decommission puts m into the given state and plans the moves of its partitions to other members.
-// If by is not empty, that member inherits them. A joining member is removed immediately.
+// If the argument by names a member, that member inherits them. A joining member is removed
+// immediately.
+//
+// If m is declared dead, a partition may lose a majority of its replicas, and with them
+// acknowledged writes. That is refused unless acceptLoss is set.
 func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, by NodeID) error {
 	if m.State == Joining { // it never held data
 		id := m.ID
@@ -107,7 +115,7 @@ func (t *Topology) decommission(m *Member, state MemberState, acceptLoss bool, b
 			"including writes that no other node has. Bring one of the lost nodes back, or "+
 			"accept the loss", m.ID, t.countMajorityLost()) // wire value
 	case t.countMajorityLost() > lostBefore:
-		t.noteLoss()
+		t.noteLoss() // tells the watchers of change feeds; see LastLoss
 	}
 
 	t.cancelInvalidMoves()

@@ -1,8 +1,8 @@
 package ring
 
 // WithDisks returns a topology that records the disk IDs that diskOf reports, or t itself if none
-// has changed. diskOf returns 0 for an unknown disk. The owners do not change: a new disk catches
-// up as after any data loss.
+// has changed. A disk ID identifies a member's data directory, and diskOf returns 0 for an unknown
+// one. The owners do not change: a new disk catches up as after any data loss.
 //
 // Nodes reject disks that they do not know, so the epoch advances to distribute the change. The
 // exception is a cluster that is still in its bootstrap epoch, 1.
@@ -27,7 +27,8 @@ func (t *Topology) WithDisks(diskOf func(NodeID) uint64) *Topology {
 	return next
 }
 
-// setDisk records the disk of a member. Partitions that only its previous disk had are lost.
+// setDisk records the disk of a member. Partitions that only its previous disk had are lost, which
+// it records in [LastLoss].
 func (t *Topology) setDisk(m *Member, disk uint64) {
 	if m.Disk != 0 && m.Disk != disk && t.hasOnlyReplica(m.ID) {
 		t.noteLoss()

@@ -15,14 +15,15 @@ const (
 	// ClusterSettings is the first level at which the topology has [Settings].
 	ClusterSettings = 4
 	// Ingestion is the first level whose versions can open a data directory with ingested SSTables.
-	// Members only report it. The topology is never raised to it, so that a downgrade stays
-	// possible.
+	// Members report that they support it, but ingestion does not raise Topology.Level, so that a
+	// downgrade stays possible.
 	Ingestion = 5
 	// Users is the first level at which the topology has a [UsersRef].
 	Users = 6
-	// Transactions is the first level at which a partition may have a commit record.
+	// Transactions is the first level with transactions on several linearizable keys, for which a
+	// partition stores a commit record.
 	Transactions = 7
-	// ChangeFeeds is the first level at which members keep a journal; see [FeedSetting].
+	// ChangeFeeds is the first level at which members keep a journal of changes; see [FeedSetting].
 	ChangeFeeds = 8
 	// Caches is the first level at which a bucket may be a cache, and at which the Redis front end
 	// stores sets, sorted sets and lists.

@@ -37,11 +37,13 @@ func checkFeed(bucket, value string) error {
 	return nil
 }
 
-// LastLoss is a setting that only the cluster changes: the Turn at which a partition last lost a
-// majority of its replicas. It informs the watchers that were stopped at that time.
+// LastLoss is a setting that only the cluster changes: the Topology.Turn at which a partition last
+// lost a majority of its replicas. From it, a client that resumes a change feed learns of a loss
+// that happened while it was not watching.
 const LastLoss = "last-loss"
 
-// noteLoss sets LastLoss, unless the cluster has never had a change feed.
+// noteLoss sets LastLoss. It does nothing if the feature level is too low for change feeds, or if
+// there is no room for another setting.
 func (t *Topology) noteLoss() {
 	next := t.Settings.with(Settings{LastLoss: strconv.FormatUint(t.Turn, 10)})
 	if t.Level >= ChangeFeeds && len(next) <= maxSettings {

@@ -7,14 +7,14 @@ import (
 )
 
 // join adds a new member, or readmits an existing member with its recorded disk or with an empty
-// replacement disk.
+// replacement disk. A disk is a data directory, and the topology records its ID in Member.Disk.
 //
 // It rejects a non-empty disk that was replaced or whose member was removed. Such a disk has missed
 // deletions whose tombstones may have been purged, and would resurrect those keys. It also rejects
 // the disk ID of another member, which indicates a copied data directory.
 func (t *Topology) join(c Change) error {
 	switch {
-	case c.Level < t.Level:
+	case c.Level < t.Level: // feature levels; see features.go
 		return refusef("%s runs a version that is too old to read the data of this cluster; "+
 			"upgrade it", c.Node)
 	case c.Disk == 0:

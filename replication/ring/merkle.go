@@ -17,7 +17,8 @@ import (
 //  3. A leaf ([LeafSum]) summarizes the entries of the keys that [LeafOf] assigns to it.
 //  4. An entry is one key with its stored object, represented by its [EntryHash].
 //
-// The tree holds no keys. The nodes list the keys of a differing leaf from their stores.
+// A Tree stores only levels 2 and 3. The summary is computed from the roots when it is needed, and
+// the keys are not in the tree. The nodes list the keys of a differing leaf from their stores.
 
 // Leaves is the number of leaves of a [Tree].
 const Leaves = 1 << leafBits
@@ -52,8 +53,8 @@ type LeafSum struct {
 	Count uint32
 }
 
-// With returns the sum after a key's [EntryHash] has changed from before to after. before is 0 for
-// a new key, and after is 0 for a key that is removed. XOR is its own inverse, so the same
+// With returns the sum in which a key's new [EntryHash] replaces its old one. The old hash is 0 for
+// a new key, and the new hash is 0 for a key that is removed. XOR is its own inverse, so the same
 // operation removes the old hash and adds the new one.
 func (l LeafSum) With(before, after uint64) LeafSum {
 	l.Hash ^= before ^ after
@@ -72,8 +73,10 @@ func (l LeafSum) AppendTo(dst []byte) []byte {
 	return binary.LittleEndian.AppendUint32(dst, l.Count)
 }
 
-// DecodeLeaf decodes a non-empty leaf from the first LeafBytes of b. It returns a [*LeavesError] if
-// b is too short, or if the leaf is empty, has a hash but no entries, or has one entry but no hash.
+// DecodeLeaf decodes a leaf from the first LeafBytes of b. Encodings omit the empty leaves, and
+// mark the others in a bitmap (see [AppendLeaves]), so the leaf must not be empty. DecodeLeaf
+// returns a [*LeavesError] if b is too short, or if the leaf is empty, has a hash but no entries,
+// or has one entry but no hash.
 func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
 		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}
@@ -94,8 +97,9 @@ func DecodeLeaf(b []byte) (LeafSum, error) {
 	return LeafSum{}, &LeavesError{Leaf: -1, Reason: reason}
 }
 
-// Tree is the two-level Merkle tree of one partition (Merkle, 1987). Two nodes compare their trees
-// to determine whether their entries are equal and, if not, which of the 256 leaves differ.
+// Tree is the Merkle tree of one partition (Merkle, 1987): a root directly above 256 leaves. Two
+// nodes compare their trees to determine whether their entries are equal and, if not, which leaves
+// differ.
 //
 // A leaf is an XOR of entry hashes, so entries can be added and removed in constant time and in any
 // order. The count distinguishes cases that the XOR cannot, such as no entry and the same entry
@@ -109,7 +113,8 @@ type Tree struct {
 	leaves [LeavesBytes]byte
 }
 
-// Update replaces the entry hash before with after in a leaf. See [LeafSum.With] and [LeafOf].
+// Update replaces the old entry hash of a key with its new one in the key's leaf. See
+// [LeafSum.With] and [LeafOf].
 func (t *Tree) Update(leaf int, before, after uint64) {
 	t.SetLeaf(leaf, t.Leaf(leaf).With(before, after))
 }
@@ -141,13 +146,13 @@ func (t *Tree) Root() uint64 {
 	return 0
 }
 
-// Leaf returns leaf i.
+// Leaf decodes the leaf with index i, from 0 to Leaves-1.
 func (t *Tree) Leaf(i int) LeafSum {
 	b := t.leaves[i*LeafBytes:][:LeafBytes]
 	return LeafSum{binary.LittleEndian.Uint64(b), binary.LittleEndian.Uint32(b[8:])}
 }
 
-// SetLeaf overwrites leaf i.
+// SetLeaf overwrites a whole leaf. To change one entry, use [Tree.Update].
 func (t *Tree) SetLeaf(i int, l LeafSum) {
 	// Appending to an empty slice at the leaf's offset encodes the leaf in place.
 	l.AppendTo(t.leaves[i*LeafBytes:][:0])

@@ -8,8 +8,9 @@ import "slices"
 //	Switching to Rest        [Ownership.Sealed]
 //	deleting an old replica  [Ownership.Relieved]
 //
-// See [Phase] for the phases, and for outgoing and incoming owners. The argument lost reports
-// whether a node was declared dead.
+// See [Phase] for the phases, and for outgoing and incoming owners. The functions passed as
+// arguments state facts about a node: lost, that it was declared dead; stored, that it has stored
+// the current phase; and covered and pulled, that streaming is complete, as defined at [Duty].
 
 // Duty lists the owners from which a node must stream a partition in phase Copying, before reads
 // switch to the new owners.
@@ -40,6 +41,7 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 	outgoing := without(o.From, o.To)
 	incoming := without(o.To, o.From)
 	receivers := incoming
+	// If an outgoing owner has no successor, the owners that stay must receive its writes.
 	if len(incoming) < len(outgoing) {
 		receivers = o.To
 	}

@@ -13,10 +13,22 @@ import (
 	"kvd/replication/fields"
 )
 
+// kvd uses consistent hashing with fixed partitions. Unlike Cassandra, it has no token ring on
+// which nodes take positions. A key finds its replicas in two steps:
+//
+//  1. [PartitionOf] (ring.go) hashes the key to one of 1,024 partitions of equal size. This step
+//     does not depend on the members, so a key never changes its partition.
+//  2. A [Placement], defined in this file, is a table that lists the owners of each partition.
+//
+// When the members change, [Placement.Reassign] starts from the previous table, and changes only as
+// many entries as the balance requires. For example, three nodes with three replicas each own all
+// 1,024 partitions. A fourth node takes over 256 from each of them, and no other data moves.
+// shares.go computes how many replicas each member should have, and assign.go chooses which.
+
 // Limits of a placement.
 const (
-	// MaxMembers is the number of partitions, so that with equal weights every member is the first
-	// owner of at least one; see [Placement].
+	// MaxMembers equals the number of partitions, so that with equal weights every member is the
+	// first owner of at least one; see [Placement].
 	MaxMembers  = Partitions
 	MaxReplicas = 16
 	MaxWeight   = 1_000_000
@@ -75,7 +87,9 @@ type Placement struct {
 	owners   [Partitions][]NodeID // in preference order
 	held     [][]Partition        // partitions that each member owns, ascending
 
-	// Only a placement that comes from a Topology has moves and stamps.
+	// Only a placement that comes from a Topology has these two. moves holds the partitions whose
+	// owners are changing. stamps holds each partition's stamp, also called its partition epoch:
+	// the epoch in which its ownership last changed.
 	moves  map[Partition]*Ownership // see Move
 	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
 
@@ -317,7 +331,8 @@ func (p *Placement) Owns(id NodeID, part Partition) bool {
 // Owned returns the partitions that a member owns, in ascending order.
 func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
-// HoldsData reports whether a member owns at least one partition. A standby node owns none.
+// HoldsData reports whether a member owns at least one partition. A member may own none, for
+// example while it joins, or in a cluster of two members that keeps only one replica.
 func (p *Placement) HoldsData(id NodeID) bool {
 	i, isMember := p.index[id]
 	return isMember && len(p.held[i]) > 0
@@ -342,12 +357,12 @@ func (p *Placement) Shared(a, b NodeID) []Partition {
 // Fallbacks returns the fallback replicas of a partition, in preference order. In a sloppy quorum,
 // a fallback replica accepts a write for an owner that is unreachable, and hands it off later.
 // Every member in state [Full] qualifies, unless it is among the [Placement.Writers] of the
-// partition.
+// partition: its owners or, during a move, its old and new owners.
 //
-// The list starts with one member from each zone that has no owner, so that those fallback replicas
-// fail independently of the owners and of each other. Both parts of the list are ordered by
-// rendezvous hash. That order differs for each partition, which spreads the load of a failed node
-// over the cluster. The list is cached, and the caller must not modify it.
+// The list starts with one member from each zone that has no writer, so that those fallback
+// replicas fail independently of the writers and of each other. Both parts of the list are ordered
+// by rendezvous hash. That order differs for each partition, which spreads the load of a failed
+// node over the cluster. The list is cached, and the caller must not modify it.
 func (p *Placement) Fallbacks(part Partition) []NodeID {
 	if cached := p.fallbacks[part].Load(); cached != nil {
 		return *cached

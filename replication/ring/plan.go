@@ -2,7 +2,8 @@ package ring
 
 import "slices"
 
-// Plan summarizes the effects of a change. Its JSON encoding is part of the client protocol.
+// Plan summarizes the effects of a [Change], so that an operator can approve it before it is
+// applied. Its JSON encoding is part of the client protocol.
 type Plan struct {
 	Basis      uint64          `json:"basis,string"` // pass as Change.Basis to apply this plan
 	Partitions int             `json:"partitions"`   // partitions whose owners change
@@ -33,7 +34,8 @@ type Reduction struct {
 	Partitions int `json:"partitions,omitempty"` // that are affected; 0 for voters
 }
 
-// add returns r with one more affected partition if to is less than from. r may be nil.
+// add accounts for a partition whose redundancy changes between the two given numbers. If that is a
+// decrease, it returns r with one more affected partition. r may be nil.
 func (r *Reduction) add(from, to int) *Reduction {
 	switch {
 	case to >= from:
@@ -120,6 +122,7 @@ func (t *Topology) withJoinersAdmitted() *Topology {
 		return t
 	}
 
+	// If the joining members cannot be given a share, the plan describes t without them.
 	if err := next.replan("", ""); err != nil {
 		return t
 	}

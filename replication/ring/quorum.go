@@ -56,12 +56,12 @@ func (p *Placement) Writes(id NodeID, part Partition) bool {
 	return slices.Contains(p.Writers(part), id)
 }
 
-// IsQuorum reports whether holds is a quorum at level l, so that a write may be acknowledged or a
-// read may return what it found. It also returns the nodes that count.
+// IsQuorum reports whether the given responses are a quorum at level l, so that a write may be
+// acknowledged or a read may return what it found. It also returns the nodes that count.
 //
 // During a move, the level must be met among both the old and the new owners, so that a read sees
 // the write whichever of the two it uses. Within each list, every node and every owner counts at
-// most once, for its first entry in holds. In particular, a slow owner and its fallback replica
+// most once, for its first response. In particular, a slow owner and its fallback replica
 // count as one, because the fallback replica deletes its copy after handoff.
 func (p *Placement) IsQuorum(part Partition, l Level, holds []Held) (nodes []NodeID, ok bool) {
 	// This wrapper is inlined, so the slice stays on the stack if the caller does not retain it.

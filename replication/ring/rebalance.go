@@ -6,8 +6,9 @@ import (
 	"slices"
 )
 
-// View is the rebalance coordinator's knowledge of the members. When a fact is unknown, each
-// function must return the value that makes Steer wait: normally false or 0.
+// View is what the rebalance coordinator, the one node that calls [Steer], knows of the members.
+// When a fact is unknown, each function must return the value that makes Steer wait: normally false
+// or 0.
 type View struct {
 	Self       NodeID // the coordinator, for messages
 	Alive      func(NodeID) bool
@@ -15,13 +16,14 @@ type View struct {
 	Stored     func(NodeID) uint64 // last epoch that the member reports as durable
 	KeepsHints func(NodeID) bool   // has pending hints as of that epoch; true if unknown
 	Votes      func(NodeID) bool   // is a current voter, or a previous one during a voter change
-	// Covered reports whether who has streamed all of whom's data of the partition (see [Duty]),
-	// and Dropped whether who has deleted the partition. Only reports for the current partition
-	// epoch and from the member's current disk may count.
+	// Covered reports whether the first node has streamed all of the second node's data of the
+	// partition; see [Duty]. Dropped reports whether a node has deleted the partition. Only reports
+	// for the current partition epoch (Ownership.Since) and from the member's current disk may
+	// count.
 	Covered func(part Partition, who, whom NodeID) bool
 	Dropped func(part Partition, who NodeID) bool
-	// Faulty returns the node whose storage errors keep who from receiving or deleting the
-	// partition.
+	// Faulty returns the node whose storage errors keep the given node from receiving or deleting
+	// the partition, or "".
 	Faulty func(part Partition, who NodeID) NodeID
 	Bytes  func(Partition) int64 // size of the partition; negative if unknown
 }
@@ -35,8 +37,8 @@ const (
 )
 
 // Steer returns the topology after all rebalancing steps whose preconditions hold. If there is no
-// such step, next is nil and why tells the operator what rebalancing is waiting for. why is empty
-// if there is nothing to rebalance.
+// such step, it returns nil and a message that tells the operator what rebalancing is waiting for.
+// The message is empty if there is nothing to rebalance.
 //
 // The rebalance coordinator calls Steer repeatedly, and proposes each result to the voters. A step
 // gives a joining member its share, takes a partition to the next [Phase] of its move, or removes a
@@ -80,7 +82,7 @@ type rebalancer struct {
 	waits   [numWaitReasons]string // the first message for each wait reason
 	in, out map[NodeID]load        // the moves that each node receives and sends
 
-	restoring map[NodeID]bool // nodes that restore replicas, or are about to
+	restoring map[NodeID]bool // nodes that rebuild missing replicas, or are about to
 	isStuck   bool            // a copy waits for a node that is down or whose store fails
 }
 
@@ -150,10 +152,11 @@ func (s *rebalancer) advanceMoves() {
 		}
 
 		if o.Phase == Copying {
-			s.reserve(part, o, true)
+			s.reserve(part, o, true) // true: a running move counts even beyond the limits
 			s.noteRestore(o)
 		}
 
+		// A move cannot start until the former owners, in Left, have deleted their replicas.
 		if o.Phase == Planned && len(o.Left) == 0 {
 			planned = append(planned, part)
 		} else if next, isDue := s.step(part, o); isDue {
@@ -288,6 +291,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 				id, part, s.downSuffix(id))
 			return next, false
 		}
+		// The move ends in phase Rest, and the outgoing owners have yet to delete their replicas.
 		next = Ownership{From: o.To, Left: s.t.notLost(without(o.From, o.To))}
 
 	default: // Rest or Planned: wait for the former owners to delete their replicas
@@ -331,6 +335,8 @@ func (s *rebalancer) isBlocked(o *Ownership) bool {
 	return !atLeast(o.To, isUp, majority(o.To)) && atLeast(o.From, isUp, majority(o.From))
 }
 
+// downSuffix returns the end of a wait message about a node: why it is absent, or "" if it is
+// alive.
 func (s *rebalancer) downSuffix(id NodeID) string {
 	if s.Alive(id) {
 		return ""

@@ -20,10 +20,12 @@ type Recovery struct {
 	Basis      uint64              // see Change.Basis
 }
 
-// Recover returns the first topology of a new generation (Line). Surviving voters of the old
-// generation may still choose further topologies, so the generations must stay separate. Nodes of
-// different generations do not communicate, and a node switches to a new generation only if that
-// includes everything that the node knows; see [Topology.Follows].
+// Recover returns the first topology of a new generation (Topology.Line). An operator forces it
+// when a majority of the voters is lost, so that they can no longer agree on a topology.
+//
+// Surviving voters of the old generation may still choose further topologies, so the generations
+// must stay separate. Nodes of different generations do not communicate, and a node switches to a
+// new generation only if that includes everything that the node knows; see [Topology.Follows].
 func (t *Topology) Recover(r Recovery) (*Topology, error) {
 	if err := t.checkBasis(r.Basis); err != nil {
 		return nil, err
@@ -59,7 +61,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		}
 	}
 	if isCopy {
-		next.Settings = t.Settings.Restored()
+		next.Settings = t.Settings.Restored() // suspends backups to the original's destination
 	}
 
 	if len(r.Dead) == 0 {
@@ -84,7 +86,7 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 
 // Follows reports whether a node whose latest topology is o may apply t. Within a generation, t
 // must be newer. Otherwise t must have forked from the generation of o, at o or later. Every
-// generation follows the bootstrap topology.
+// generation follows the bootstrap topology, whose Turn is 1.
 func (t *Topology) Follows(o *Topology) bool {
 	if t.Line == o.Line {
 		return t.Turn > o.Turn

@@ -3,8 +3,9 @@ package ring
 import "slices"
 
 // replan recomputes the owners of all partitions, and plans the necessary moves. The result is as
-// balanced as a placement from scratch, and copies close to the minimum. If replaced is not empty,
-// successor inherits its replicas before balancing.
+// balanced as a placement from scratch, and copies close to the minimum. If one member replaces
+// another, the arguments name the two, and the successor inherits the replicas before balancing.
+// Otherwise both are empty.
 //
 // Moves in progress continue unchanged. If one of them does not lead to the computed owners, replan
 // sets Replan, so that Steer plans again after they have finished.
@@ -65,6 +66,8 @@ func (t *Topology) ignoresZones() bool {
 	if !slices.ContainsFunc(t.Members, lacksZone) {
 		return false
 	}
+
+	// The owners are spread if they use several zones, and each partition uses as many as it can.
 	var all []NodeID
 	for part := range t.Parts {
 		all = append(all, t.Parts[part].target()...)
@@ -76,11 +79,12 @@ func (t *Topology) ignoresZones() bool {
 }
 
 // dataMembers returns the members that receive partitions, and the effective replication factor.
+// A full member is one in the state [Full].
 //
 // With fewer full members than Replicas, the factor is the largest odd number that fits, because an
 // even number tolerates no more failures and needs a larger majority. However, it is never lowered
 // below the number of replicas that exist on full members. With a single replica, the data stays on
-// the members that have it, and the others are standby nodes.
+// the members that have it, and the others are standby nodes, which own no partition.
 func (t *Topology) dataMembers(owners func(Partition) []NodeID) (members []Member, n int) {
 	for _, m := range t.Members {
 		if m.State == Full {

@@ -166,6 +166,7 @@ func (r Rules) String() string {
 func (r Rules) Digest() uint64 {
 	items := r.Buckets()
 	for i, name := range items {
+		// A last-writer-wins bucket is represented by its name alone.
 		if rule := r.of[name]; rule != Steady(version.LastWriterWins) {
 			items[i] += "=" + rule.String()
 		}

@@ -128,8 +128,8 @@ func (s Settings) with(changes Settings) Settings {
 	return next
 }
 
-// configure changes settings. The first one raises the feature level; the caller has checked that
-// every member can read it.
+// configure applies a [Configure]. It raises the feature level to the one that the new settings
+// need (see features.go); the caller has checked that every member supports that level.
 func (t *Topology) configure(c Change) error {
 	next := t.Settings.with(c.Settings)
 	for _, name := range slices.Sorted(maps.Keys(c.Settings)) {
@@ -158,6 +158,7 @@ func (t *Topology) configure(c Change) error {
 		}
 	}
 
+	// VersionsAbove must never decrease.
 	next = t.raiseVersions(next)
 	switch low, high := next.rate(MoveRateMin), next.rate(MoveRateMax); {
 	case high > 0 && low > high:

@@ -1,8 +1,9 @@
 package ring
 
-// shares holds the target numbers of replicas and first ownerships for each member. It uses only
-// integer arithmetic, because floating-point results can differ between machines and all nodes must
-// compute the same placement.
+// shares holds the targets of the placement algorithm (assign.go): how many replicas each member
+// should store, and of how many partitions it should be the first owner, which heads the preference
+// list. It uses only integer arithmetic, because floating-point results can differ between machines
+// and all nodes must compute the same placement.
 type shares struct {
 	*claims
 	replicas []int // target number of replicas of each member

@@ -19,11 +19,14 @@ import (
 //	birth u64 | epoch | level | replicas | buckets field
 //	from level 4 on: n, n × setting in the order of their names: name field | value field
 //	from level 6 on: version of the users | they are enabled u8 | their SHA-256 hash
-//	    when they were enabled u64
+//	    when they were last enabled or disabled u64
 //	n, n × member: id field | addr field | client addr field | zone field | weight
 //	    state u8 | disk u64
 //	1024 × partition: since | phase u8 | from | to | left
 //	xxhash64 of all before, u64
+//
+// The names are those of the fields of [Topology] and [Ownership]. In particular, line is the
+// generation, birth is the cluster ID, and level is the feature level.
 //
 // A list of nodes (from, to, left) is a length followed by zero-based indexes into the members.
 // Turn is not encoded, because the enclosing register value has it. The format is 1 at feature
@@ -216,7 +219,7 @@ func (d *topologyDecoder) settings() Settings {
 		s[name] = value
 		previous = name
 	}
-	return s.with(nil)
+	return s.with(nil) // turns an empty map into nil
 }
 
 // list reads a list of nodes; nil if it is empty.

@@ -36,6 +36,8 @@ func (t *Topology) validate() string {
 	return ""
 }
 
+// validate returns the invariant that o violates, as the rest of a sentence that begins with the
+// partition, or "". The Placement serves only to look up members.
 func (o *Ownership) validate(epoch uint64, members *Placement) string {
 	for _, list := range [][]NodeID{o.From, o.To, o.Left} {
 		if len(list) > MaxReplicas {
@@ -55,6 +57,7 @@ func (o *Ownership) validate(epoch uint64, members *Placement) string {
 		}
 	}
 
+	// New owners must be Full, except in Switching, when the move can no longer be cancelled.
 	for _, id := range o.To {
 		if m, _ := members.Member(id); o.Phase != Switching && m.State != Full {
 			return fmt.Sprintf("is moving to %q, which must not receive data", id)

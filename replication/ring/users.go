@@ -36,9 +36,10 @@ func (r *UsersRef) Decode(d *fields.Decoder) {
 	}
 }
 
-// WithUsers returns the topology that names another user policy. The first one raises the feature
-// level; the caller must have checked that all members support it. Later ones keep the epoch, so
-// that they affect neither repair nor which backups can be restored together.
+// WithUsers returns the topology that refers to another user policy. The first policy of a cluster
+// raises the feature level; the caller must have checked that all members support it. Later
+// policies keep Topology.Epoch, so that they affect neither repair nor which backups can be
+// restored together.
 func (t *Topology) WithUsers(r UsersRef, nowMillis int64) *Topology {
 	next := t.next()
 	if r.Enabled != t.Users.Enabled {

@@ -5,8 +5,9 @@ import (
 	"strconv"
 )
 
-// VersionsAbove is the setting for a version that all new versions of linearizable keys exceed.
-// The promotion of a mirror sets it. It only increases: a change to a lower value, or a removal,
+// VersionsAbove is the setting for a number that all new versions of linearizable keys exceed. It
+// is set when a mirror, a cluster that copies another, is promoted to take its place, so that
+// clients do not see versions decrease. It only increases: a change to a lower value, or a removal,
 // has no effect.
 const VersionsAbove = "versions-above"
 
@@ -30,9 +31,10 @@ func checkVersion(value string) error {
 	return nil
 }
 
-// raiseVersions returns next with a VersionsAbove that is at least that of t. An increase gives
-// every partition a new partition epoch. This ends the rounds of all leaders, and keeps a member
-// that has missed the change from serving the requests of the others.
+// raiseVersions returns the new settings, with a VersionsAbove that is at least that of t. An
+// increase gives every partition a new partition epoch (Ownership.Since). This ends the Paxos
+// rounds of all leaders of linearizable keys, and keeps a member that has missed the change from
+// serving the requests of the others.
 func (t *Topology) raiseVersions(next Settings) Settings {
 	if next.VersionsAbove() <= t.Settings.VersionsAbove() {
 		return next.with(Settings{VersionsAbove: t.Settings[VersionsAbove]})

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// WantedVoters returns the members that should be the voters, given the current voters. It
-// selects one voter, three if there are at least three full members, or five if there are at least
-// seven, from different zones if possible. It does not select two or four, which would tolerate no
-// more failures than one or three.
+// WantedVoters returns the members that should be the voters, which agree on each new topology,
+// given the current voters. It selects one voter, three if at least three members are [Full], or
+// five if at least seven are, from different zones if possible. It does not select two or four,
+// which would tolerate no more failures than one or three.
 //
 // A current voter is kept unless it is no longer a full member, has been down for a long time while
 // another member could vote, or shares a zone that another candidate would not. A new voter must be
