@@ -32,10 +32,12 @@ import (
 //
 //	02 01 0100000002000000 01 01 00 01 00 03 e807 c17ef14136d493a2
 //
-// fields.AppendExpiry describes how a hidden expiry time is marked.
+// An expiry time may be hidden from clients; see [Sibling.VisibleExpiry]. fields.AppendExpiry
+// describes how that is marked.
 //
-// The digest is computed as if all expiring values had been purged. Purging therefore does not
-// change it, and replicas that purge at different times still have equal digests.
+// Replicas compare objects by [Object.Digest]. It is computed as if all expiring values had been
+// purged. Purging therefore does not change it, and replicas that purge at different times still
+// have equal digests.
 const expiringFormat = 2
 
 const (
@@ -50,9 +52,10 @@ func MayExpire(encoding []byte) bool {
 	return len(encoding) > 0 && encoding[0] == expiringFormat
 }
 
-// VisibleExpiry returns the expiry time that clients see, or 0 for none. The default TTL of a cache
-// is hidden from them. A client that preserves the expiry of a key therefore writes it without one,
-// and the default TTL begins again. Copies of the key get Expires instead.
+// VisibleExpiry returns the expiry time that clients see, or 0 for none. A cache bucket gives a
+// default TTL to values that were written without one, and that expiry time is hidden from clients.
+// A client that rewrites a key and preserves its expiry therefore writes it without one, and the
+// default TTL begins again. Code that copies the key must use Expires instead.
 func (s *Sibling) VisibleExpiry() uint64 {
 	if s.HidesExpiry {
 		return 0
@@ -93,8 +96,8 @@ func (o Object) NextExpiry() (first uint64) {
 	return first
 }
 
-// Emptied returns a copy of the object in which the values that have expired at until, in Unix
-// milliseconds, are purged.
+// Emptied returns a copy of the object in which the values that have expired by the given time, in
+// Unix milliseconds, are purged.
 func (o Object) Emptied(until int64) Object {
 	o.Siblings = slices.Clone(o.Siblings)
 	for i := range o.Siblings {

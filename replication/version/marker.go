@@ -20,8 +20,9 @@ import (
 // node that has applied the marker.
 //
 // A marker is no longer needed once the clock covers the dots of all attempts that it could
-// concern. Such a clock is given a retirement: the entry with the hash 0, which removes all markers
-// up to its timestamp.
+// concern. Simply deleting it would not work, because a merge with another replica would restore
+// it. The clock is given a retirement instead: the entry with the reserved node number and the hash
+// 0, which removes all markers up to its timestamp.
 const (
 	markerNode = math.MaxUint32
 	retirement = Actor(markerNode) << 32 // markers sort after it, at the end of a clock

@@ -83,8 +83,9 @@ const (
 const MaxBytes = 8 << 20
 
 // ShareBytes returns the maximum size of a key's siblings after a write on one of n replicas. With
-// up to three replicas, a share holds the largest permitted value. With more replicas, a single
-// value may exceed the share, so that the value limit for clients does not depend on n.
+// up to three replicas, a share holds the largest permitted value. With more replicas the share is
+// smaller, so callers apply it only if there are several siblings. The value limit for clients thus
+// does not depend on n.
 func ShareBytes(n int) int { return (MaxBytes - reservedClockBytes) / max(n, 3) }
 
 // SiblingsBytes returns an upper bound on the encoded size of the siblings.
@@ -153,13 +154,14 @@ func (ar *Arena) Merge(a, b Object, p Policy) Object {
 		}
 	}
 
-	o.applyMarkers()
+	o.applyMarkers() // drops earlier attempts of a repeated write; see marker.go
 	o.applyPolicy(p)
 	return o
 }
 
-// Update returns the object after the write s, whose causal context is seen. The write replaces the
-// siblings that seen covers, and becomes a sibling of the others. The dot of s must be new.
+// Update returns the object after the write s. The clock seen is the write's causal context: what
+// its client had read. The write replaces the siblings that this clock covers, and becomes a
+// sibling of the others. The dot of s must be new.
 func (o Object) Update(seen Clock, s Sibling, p Policy) Object {
 	return (*Arena)(nil).Update(o, seen, s, p)
 }

@@ -12,8 +12,9 @@ import (
 //
 //	format u8 = 3 | n × (hash u64) | checksum u64, all little endian
 //
-// The checksum is computed as for contextFormat, with cluster ID 0. After the node has been
-// converted to a cluster, it treats such a context as empty, so the write replaces no value.
+// The checksum is computed as for a cluster's context (contextFormat in object.go), with cluster ID
+// 0. After the node has been converted to a cluster, it treats such a context as empty, so the
+// write replaces no value.
 const seenFormat = 3
 
 // Seen is the causal context of a standalone node: the hashes of the values that a client has seen.
@@ -27,6 +28,7 @@ func SeenAll(values []Sibling) (s Seen) {
 	return s
 }
 
+// hashOf identifies a value by its bytes and its expiry time.
 func hashOf(v *Sibling) uint64 {
 	var d xxhash.Digest
 	d.ResetWithSeed(v.Expires)

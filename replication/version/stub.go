@@ -43,8 +43,9 @@ func DecodeStub(b []byte) (Stub, error) {
 	return Stub{o, binary.LittleEndian.Uint64(b[1:])}, err
 }
 
-// Merge applies [Merge] to the stubbed object and other. ok is false if the result contains a value
-// whose bytes only the stubbed object has. The caller must then read the full object.
+// Merge applies [Merge] to the stubbed object and another object. ok is false if the result
+// contains a value whose bytes only the stubbed object has, or may be wrong (see seemsVoid). The
+// caller must then read the full object.
 func (s Stub) Merge(other Object, p Policy) (next Object, ok bool) {
 	next = Merge(other, s.Object, p) // for a shared sibling, Merge takes the bytes from other
 	return next, !s.needsRemoteValue(next, other) && !s.seemsVoid(other.Clock)
@@ -65,8 +66,9 @@ func (s Stub) needsRemoteValue(next, other Object) bool {
 	})
 }
 
-// seemsVoid reports whether a marker matches a value of the stub; see marker.go. A stub's values
-// all appear empty, so a marker for the empty value would void them wrongly.
+// seemsVoid reports whether a marker matches a value of the stub. A marker is a clock entry that
+// drops the siblings with a given value; see marker.go. A stub's values all appear empty, so a
+// marker for the empty value would drop them wrongly, and only the full object can decide.
 func (s Stub) seemsVoid(other Clock) bool {
 	return slices.ContainsFunc(s.Object.Siblings, other.voids) ||
 		slices.ContainsFunc(s.Object.Siblings, s.Object.Clock.voids)

@@ -20,9 +20,12 @@ import (
 // number, and the low 32 bits are the incarnation.
 //
 // A node that loses its disk or its unsynced writes forgets which dots it has issued. If it reused
-// one, replicas would discard the new write as already seen (see riak_kv#679). Such a node
-// therefore continues as a new actor. After a clean shutdown nothing is forgotten, so a node
-// continues its earlier actor for the keys that this actor has written.
+// one, replicas would discard the new write as already seen. Each start of a node is therefore a
+// new incarnation, and so a new actor.
+//
+// Every restart could then add an entry to the clock of a key. After a clean shutdown nothing is
+// forgotten, so a node avoids that: if the clock of a key already has an earlier actor of the node,
+// a write continues that actor. Any other key needs a new entry anyway, and gets the current actor.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
@@ -106,6 +109,7 @@ func (c Clock) Compare(o Clock) Order {
 }
 
 // Merge returns the smallest clock that covers both c and o. The result may alias either of them.
+// It is allocated on the heap, for which a nil [Arena] stands.
 func (c Clock) Merge(o Clock) Clock { return (*Arena)(nil).mergeClocks(c, o) }
 
 // mergeClocks implements [Clock.Merge]. It takes memory from the arena, or from the heap if a is
