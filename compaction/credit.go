@@ -7,11 +7,13 @@ import "time"
 // earned, or paid for, if the benefits reach the cost. The package comment has a table of the
 // rates.
 type Credit struct {
-	// Wasted is the credit from reads: the work that they would have saved if the job had run.
+	// Wasted is the credit from reads, in bytes: the work that they would have saved if the job had
+	// run. It measures wasted work, not wasted space. See BlockCredit for the rates.
 	Wasted uint64
 	// IsIdle is set if no write competes with the job, and an Account allows it.
 	IsIdle bool
-	// IsAtRest is the result of Account.IsAtRest.
+	// IsAtRest is set if there has been no write for five minutes, so that no further one is
+	// expected; see Account.IsAtRest.
 	IsAtRest bool
 }
 
@@ -27,8 +29,8 @@ const (
 )
 
 // cachedDiscount divides the credit of reads if level 0 is small relative to the level below it.
-// Its blocks are then mostly cached, and the next flush undoes the benefit of the job. It does not
-// apply to a database at rest.
+// The blocks of level 0 are then mostly in the block cache, and the next flush undoes the benefit
+// of the job. The discount does not apply to a database at rest.
 const cachedDiscount = 32
 
 // Pays is the rule for all optional work. It reports whether a job has earned its cost, given the

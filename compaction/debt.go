@@ -6,6 +6,10 @@ import (
 	"kvd/sstable"
 )
 
+// This file measures how far compaction is behind. The debt is that backlog in bytes. The pressure
+// scales it to a number that throttle.go turns into write delays. (The debt of an [Account] is
+// unrelated.)
+
 // Debt estimates the bytes that compactions must read and write to bring every level within its
 // target. The excess of each level moves down one level, rewrites a proportional part of that
 // level, and adds to its size. Debt is 0 if and only if no level exceeds its target. For a fixed
@@ -57,8 +61,9 @@ func (c Config) Pressure(s *Sizes, l0Tables float64) float64 {
 	return max(byTables, byDebt, 0)
 }
 
-// subtractBlockedByRemote subtracts from s the tables that overlap a remote table in the level into
-// which they would be compacted. It returns how many of them are in L0.
+// subtractBlockedByRemote subtracts from s the tables that overlap a remote table, one whose data
+// is in an object store, in the level into which they would be compacted. It returns how many of
+// them are in L0.
 func (l *Levels) subtractBlockedByRemote(t *Targets, s *Sizes) (l0Tables int) {
 	for level := range bottomLevel {
 		target := max(level+1, t.Base)
@@ -84,8 +89,8 @@ type Progress struct {
 
 // Pressure returns Config.Pressure for the current tree and its running jobs. Input that a job has
 // read counts as part of the target level. Most of a large L0 is compacted in one job, and if the
-// pressure fell only when that job ended, writes would alternately stall and surge. running may
-// include a job that has just been installed. s holds the sizes of l.
+// pressure fell only when that job ended, writes would alternately stall and surge. The list of
+// running jobs may include one that has just been installed. s holds the sizes of l.
 //
 // If remoteUnavailable is set, tables that cannot be compacted without the object store are not
 // counted. Otherwise an outage of the store would stall writes.
@@ -98,6 +103,7 @@ func (l *Levels) Pressure(s Sizes, c Config, running []Progress, remoteUnavailab
 	}
 
 	for _, p := range running {
+		// Value files are outside the tree, so their jobs change the size of no level.
 		if p.Job.Level == ValueLevel {
 			continue
 		}

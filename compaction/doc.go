@@ -8,10 +8,10 @@
 // Level 0 holds flushed memtables, which may overlap. Each deeper level is one sorted run, ten
 // times as large as the one above ([Config.Targets]). A level that exceeds its target is merged
 // into the next, and adjacent small SSTables are joined. The target of level 0 is higher while
-// there are few reads (Config.BulkBytes). Value files are rewritten when their garbage exceeds a
-// share of their size ([ValueFiles.Pick]). A nearly full disk also forces work
-// ([Picker.PickReclaim], [Picker.InPlace]). If required work falls behind, writes are delayed
-// ([Levels.Pressure], [Delay]).
+// there are few reads (Config.BulkBytes). Value files, which hold large values outside the tree,
+// are rewritten when their garbage exceeds a share of their size ([ValueFiles.Pick]). A nearly full
+// disk also forces work ([Picker.PickReclaim], [Picker.InPlace]). If required work falls behind,
+// writes are delayed ([Levels.Pressure], [Delay]).
 //
 // # Optional work
 //
@@ -24,6 +24,9 @@
 //	the same, if level 0 is under a tenth of the job      32              1 KiB at rest
 //	a tombstone that an iterator has stepped over         16              16
 //	an SSTable in level 0 that a program has opened       32 KiB, at Open
+//
+// The rates are in bytes. A database is idle during a pause in its writes, and at rest once that
+// pause has lasted five minutes.
 //
 // The work of an idle period is a debt, which a tenth of all other bytes written repays
 // ([Account]). In debt, only a pause that is much longer than usual, or lasts five minutes, counts

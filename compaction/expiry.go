@@ -7,12 +7,19 @@ import (
 	"kvd/sstable"
 )
 
+// Expired entries are garbage, which can pay for the rewrite of their table; see garbage.go. A
+// table records only a few expiry times ([sstable.Expiry]), so its garbage is taken to grow in
+// three steps: when a tenth of its data has expired, when a quarter has, and when its last expiring
+// entry has. The first two steps are delayed by a grace period, because a table whose entries have
+// all expired can be dropped without a rewrite.
+
 const (
 	// expiryGrace is how long the rewrite of a table waits for its remaining entries to expire. The
 	// entries of one table are often written, and therefore expire, within seconds.
 	expiryGrace = int64(time.Minute)
-	// A remote table waits remoteGraceFactor times as long as its first quarter took to expire. If
-	// the rest follows at a similar rate, the table is dropped without a download.
+	// A remote table, whose data is in an object store, waits remoteGraceFactor times as long as
+	// its first quarter took to expire. If the rest follows at a similar rate, the table is dropped
+	// without a download.
 	remoteGraceFactor = 8
 )
 
@@ -83,7 +90,8 @@ func (o *Limits) nextExpiry(l *Levels) int64 {
 }
 
 // NextExpiry returns the value of Limits.Expired at which the tree next gains garbage without a
-// write, if there is one. Call it after PickDrop has found no job.
+// write, if there is one. Call it after PickDrop has found no job, because that search
+// computes the result.
 func (p *Picker) NextExpiry() (at int64, ok bool) {
 	return p.noDrop.until, p.noDrop.until != 0 && p.noDrop.until != math.MaxInt64
 }

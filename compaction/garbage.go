@@ -23,8 +23,11 @@ import (
 //
 // There are two ways to reclaim garbage. A table is pushed down, that is, merged into the next
 // level, so that its tombstones meet the data that they delete. Or it is rewritten in place, within
-// its level, which drops the garbage that it contains itself. Either job must be paid for; see
-// [Credit].
+// its level, which drops the garbage that it contains itself. Either job is optional, and runs
+// only if the garbage that it reclaims pays for the bytes that it rewrites; see [Credit].
+//
+// A snapshot pins the versions that it can see: no job may drop them until it is closed. A remote
+// table is one whose data is in an object store, and has to be downloaded for a job.
 
 // Garbage is the Reason of jobs whose only purpose is to reclaim disk space.
 const Garbage = "garbage"
@@ -40,6 +43,8 @@ func hasGarbage(m *sstable.Meta) bool {
 	if m.Expiry.First != 0 {
 		return true
 	}
+
+	// Meta.Buried counts only if it pays for rewriting m at the best rate, that of an idle period.
 	return !m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
 }
 
@@ -178,8 +183,8 @@ func (p *Picker) Clean(l *Levels) bool {
 	return len(l[0]) == 0 && p.sizes.withGarbage == [NumLevels]int{}
 }
 
-// pickGarbage picks a job that the garbage it reclaims pays for. c.Wasted must be 0. Data that a
-// snapshot pins stays until the snapshot is closed.
+// pickGarbage picks a job that reclaims enough garbage to pay for itself. c must have no credit
+// from reads (Credit.Wasted). Data that a snapshot pins stays until the snapshot is closed.
 //
 // A job within one level always drops an entry or an expired value, and any other job moves
 // tombstones down, so the sequence of jobs terminates.
@@ -203,8 +208,8 @@ func (p *Picker) pickGarbage(l *Levels, t *Targets, c Credit, o *Limits) (Job, b
 				continue
 			}
 
-			// Expired entries can also be dropped in place, so they need not wait for a blocked
-			// job.
+			// Pushing m down is tried first. Expired entries can also be dropped in place, so they
+			// need not wait if that job has a conflict.
 			j, ok := p.pushDownJob(l, t, level, m, c, o)
 			if !ok || (o.expiredBytes(m) > 0 && o.conflicts(&j)) {
 				j, ok = p.inPlaceJob(l, t, level, m, c, o)
@@ -367,7 +372,8 @@ func (p *Picker) inPlaceJob(
 }
 
 // isExpiringSteadily reports whether m has begun to expire, and its remaining entries expire at a
-// rate similar to that of its first quarter.
+// rate similar to that of its first quarter: they take at most remoteGraceFactor times as long.
+// Despite its name, that factor applies to local tables here.
 func (o *Limits) isExpiringSteadily(m *sstable.Meta) bool {
 	e := m.Expiry
 	return o.hasExpired(m) && o.Expired < e.Last &&

@@ -11,8 +11,11 @@ import (
 // Job is one compaction. It merges tables of Level, and all overlapping tables of Target, into new
 // tables of Target. A Job is valid as long as its input tables are in the tree and no other job
 // that shares an input is started, so the caller must mark the Inputs busy until the job is
-// installed or abandoned. Before running the job, the caller may remove an input of Target in whose
-// range the other inputs have no keys, provided that it adds the first key of that table to Cuts.
+// installed or abandoned.
+//
+// If the other inputs have no keys within the range of an input from Target, that table need not be
+// rewritten. Before running the job, the caller may remove it from Inputs. It must then add the
+// table's first key to Cuts, so that no output spans the table.
 type Job struct {
 	Level, Target int
 	// Inputs are the input tables of Level and of Target. L0 tables are ordered newest first.
@@ -21,7 +24,7 @@ type Job struct {
 	Inputs [2][]*sstable.Meta
 	// Below lists the overlapping tables of each level under Target, sorted by key, starting with
 	// Target+1. They may contain older versions of the input keys. Outputs are aligned with
-	// Below[0], the grandparents. Below is empty for an intra-L0 compaction.
+	// Below[0], the grandparents; see outputSplitter. Below is empty for a compaction within L0.
 	Below [][]*sstable.Meta
 	// TableBytes is the target size of an output table.
 	TableBytes uint64
@@ -30,8 +33,8 @@ type Job struct {
 	Cuts [][]byte
 	// Move marks a trivial move: the single input changes level without being rewritten.
 	Move bool
-	// Drop marks a delete-only compaction: range tombstones cover all inputs, which are in one
-	// level and are removed without being read.
+	// Drop marks a delete-only compaction: every entry of the inputs is range-deleted, expired or
+	// otherwise obsolete. The inputs are in one level, and are removed without being read.
 	Drop bool
 	// Idle marks an optional job of an idle period; see Credit.
 	Idle bool
@@ -210,7 +213,7 @@ func (j *Job) omitsTable(tables []*sstable.Meta) bool {
 	return len(unmatched) > 0
 }
 
-// String prints the job as in "L0->L5 [9 8 7]+[3 4] (level 0 tables)".
+// String prints the job as in "L0->L5 [9 8 7]+[3 4] (level 0)".
 func (j Job) String() string {
 	var b bytes.Buffer
 	fmt.Fprintf(&b, "L%d->L%d %v", j.Level, j.Target, nums(j.Inputs[0]))

@@ -93,12 +93,15 @@ func groupByOverlap(tables []*sstable.Meta) []l0Group {
 	return groups
 }
 
-// pickL0 returns a job that compacts an L0 group overlapping [lo, hi] into the base level. It
-// chooses the unblocked group with the most tables, and the oldest in a tie.
+// pickL0 returns a job that compacts an L0 group into the base level, or false if every group is
+// blocked (see [Picker]). It considers the groups that overlap the user keys [lo, hi], where a nil
+// bound is unbounded. It chooses the group with the most tables, and the oldest in a tie.
 //
-// A table may leave L0 only together with every older table that overlaps it, directly or
-// transitively, so tables must contain all L0 tables up to some age. Newer tables are included up
-// to the job's limits, because leaving them would rewrite the same part of the base level twice.
+// The argument tables is the part of L0 to choose from. A table may leave L0 only together with
+// every older table that overlaps it, directly or transitively, because newer versions must not
+// move below older ones. That part must therefore be all of L0, or its oldest tables. Newer tables
+// are included up to the job's limits, because leaving them would rewrite the same part of the base
+// level twice.
 func (c Config) pickL0(l *Levels, t *Targets, tables []*sstable.Meta, lo, hi []byte, o *Limits) (
 	Job, bool,
 ) {

@@ -8,8 +8,9 @@ import (
 
 var errForward = errors.New("compaction inputs support only forward iteration")
 
-// TableInput is an optional interface of the iterators that Env.Open returns. A compaction reads
-// such an input directly, and limits its memory; see [sstable.MergeInput].
+// TableInput is an optional interface of the iterators that Env.Open returns. It exposes the
+// underlying TableIter, so that the merge can call it directly and limit the memory that large
+// values take; see [sstable.MergeInput].
 type TableInput interface {
 	Table() *sstable.TableIter
 }
@@ -32,7 +33,8 @@ func (s *levelIter) SeekGE(user []byte) bool {
 	return s.start(func(it sstable.Iterator) bool { return it.SeekGE(user) })
 }
 
-// start moves to the first entry that begin finds in a table.
+// start restarts the iteration at the first table. The function begin positions the iterator of a
+// table, and reports whether it has found an entry.
 func (s *levelIter) start(begin func(sstable.Iterator) bool) bool {
 	s.err = errors.Join(s.err, s.closeCurrent())
 	if s.err != nil {
@@ -56,7 +58,7 @@ func (s *levelIter) Next() bool {
 	return s.advance(sstable.Iterator.First)
 }
 
-// advance opens tables until begin finds an entry in one.
+// advance opens the following tables in turn, until the function begin finds an entry in one.
 func (s *levelIter) advance(begin func(sstable.Iterator) bool) bool {
 	for s.next < len(s.tables) {
 		s.err = s.closeCurrent()

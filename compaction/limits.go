@@ -54,7 +54,8 @@ type Limits struct {
 	LacksSpace bool
 }
 
-// unjoinable reports whether l[level][i] must not be joined with adjacent tables.
+// unjoinable reports whether l[level][i] must not be joined with adjacent small tables (see
+// small_tables.go), because it is remote, that is, in the object store, or is about to move there.
 func (o *Limits) unjoinable(l *Levels, level, i int) bool {
 	if l[level][i].IsRemote() {
 		return true

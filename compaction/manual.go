@@ -48,7 +48,8 @@ func NewManual(l *Levels, lo, hi []byte) *Manual {
 	return m
 }
 
-// NewManualBefore is like NewManual, but excludes a table below L0 that starts at upper.
+// NewManualBefore is like NewManual, but treats upper as exclusive: in the levels below L0, it
+// leaves out a table whose first key is upper.
 func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 	m := NewManual(l, lower, upper)
 	m.hiExclusive = true
@@ -57,6 +58,7 @@ func NewManualBefore(l *Levels, lower, upper []byte) *Manual {
 
 // Next returns the next job, if the step is Ready. It ignores Limits.FreeSpace.
 func (m *Manual) Next(l *Levels, c Config, o *Limits) (Job, Step) {
+	// Tables that are entirely deleted or expired are dropped first, so that no job rewrites them.
 	inRange := func(t *sstable.Meta) bool { return t.MaxSeq <= m.newest && t.Overlaps(m.lo, m.hi) }
 	if j, ok := o.dropJob(l, inRange); ok {
 		return j, Ready
@@ -134,8 +136,9 @@ func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 }
 
 // nextLevelJob returns a job of bounded size that compacts the tables after the cursor into the
-// next level. It adds another input if that table starts within the job's inputs from the next
-// level, or if all inputs together fit in one table.
+// next level. The job starts with one table. It takes each following table that starts within
+// the key range of the job's inputs from the next level, which are rewritten anyway, or with which
+// all inputs together still fit in one output table.
 func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	tables := m.remaining(l)
 	if len(tables) == 0 {
@@ -222,8 +225,8 @@ func (m *Manual) finishJob(l *Levels, c Config, j Job) Job {
 	return j
 }
 
-// needsRewrite reports whether rewriting m into the level may make it smaller, or returns it to the
-// format that versions without ingestion or zstd can read.
+// needsRewrite reports whether rewriting m into the level may make it smaller, or converts it to
+// a format that older releases can read. Those support neither ingested tables nor zstd.
 func (c Config) needsRewrite(l *Levels, level int, m *sstable.Meta) bool {
 	if m.Ingested || obsoleteEntries(m) > 0 {
 		return true

@@ -8,41 +8,60 @@ import (
 )
 
 const (
-	// pickWindow is the number of candidate tables considered, starting at the cursor. In
+	// pickWindow is the number of tables of a level among which cheapestTable chooses. In
 	// TestSimulate with skewed keys, a window of 1 (round robin) writes 13% more than 32, and
 	// larger windows save nothing more. With uniform keys, round robin would write 6% less.
 	pickWindow = 32
-	// maxJobTables limits input expansion, as a multiple of the target level's table size.
+	// maxJobTables limits the size to which expandInputs enlarges a job, as a multiple of the size
+	// of a table in the job's target level.
 	maxJobTables = 25
 	// maxGrandparentTables limits the overlap of a table with the next level, as a multiple of the
 	// table size. The overlap determines the cost of compacting that table later.
 	maxGrandparentTables = 10
 )
 
-// Picker chooses the next job of leveled compaction. A job merges tables of one level with the
-// tables of a deeper level that they overlap. The picker tries three kinds of work, in this order:
+// Picker chooses the next job of leveled compaction. Level 0 (L0) holds flushed memtables, newest
+// first, and its tables may overlap. In each deeper level, the tables are sorted by key and do not
+// overlap. A [Job] merges tables of one level (its upper inputs, Inputs[0]) with the tables that
+// they overlap in a deeper level (its lower inputs, Inputs[1]). The outputs replace the inputs, and
+// go to that deeper level, the job's target level.
+//
+// The picker tries three kinds of work, in this order:
 //
 //  1. A level exceeds its target size. Its score, the ratio of its size to that target, is then at
-//     least 1, and the level with the highest score goes first. Level 0 (L0) merges into the base
-//     level, which is the first level below it that is in use; see [Targets].
+//     least 1, and the level with the highest score goes first. L0 is also scored by the number of
+//     its tables, and is called full if its score is at least 1. L0 merges into the base level,
+//     which is the first level below it that is in use; see [Targets].
 //  2. A level has too many small tables. Adjacent ones are joined: merged within their level.
-//  3. An optional job is earned: the reads that it speeds up and the garbage that it reclaims are
-//     worth more than the bytes that it rewrites; see [Credit].
+//  3. An optional job is earned. The read work that it would save and the garbage that it would
+//     reclaim are converted to bytes, which are its credit. The job is earned if that credit pays
+//     for the bytes that it rewrites; see [Credit], and the rates in the package comment.
 //
-// Several jobs may run at once. A table is busy while a running job uses it. A job is blocked, and
-// is not picked, if one of its inputs is busy or if it overlaps a running job with the same target
-// level; see [Limits].
+// Several jobs may run at once. A table is busy while a running job uses it. A job is blocked if
+// one of its inputs is busy, or if it overlaps a running job with the same target level. A job has
+// a conflict, and is not picked, if it is blocked or the disk has no space for its outputs.
+//
+// A table is remote if its data has been moved to an object store. A job has to download it, so the
+// picker avoids remote tables, and treats them as busy while the store is unreachable.
 //
 // The picker keeps a cursor per level, so that compactions rotate through the key space, and caches
 // level sizes between calls. Both are only optimizations, and a new Picker also makes correct
 // choices. A Picker is not safe for concurrent use.
+//
+// The methods share three parameters:
+//
+//   - l, the [Levels], lists the tables of each level.
+//   - t, the [Targets], has the target size of each level, and the number of the base level.
+//   - o, the [Limits], describes the running jobs, the free disk space and the credit. It may be
+//     nil, which means no limits and no credit.
 type Picker struct {
 	config Config
-	cursor [NumLevels][]byte // largest user key of the last table picked
+	cursor [NumLevels][]byte // per level, the largest user key of the last table picked
 	sizes  sizeCache
 
-	noGarbage failedSearch // last failed search of pickGarbage
-	noDrop    failedSearch // last failed search of PickDrop
+	// These record searches that found no job, so that they are not repeated in the same state.
+	noGarbage failedSearch // of pickGarbage, in garbage.go
+	noDrop    failedSearch // of PickDrop, in range_deletion.go
 }
 
 // NewPicker returns a Picker that uses the given configuration.
@@ -112,8 +131,8 @@ func (p *Picker) pickByScore(l *Levels, t *Targets, scores [NumLevels]float64,
 			if ok {
 				return j, true
 			}
-			// A blocked L0 is waiting for tables of the base level. A succession of other jobs on
-			// that level could starve L0, so none may start.
+			// A blocked L0 is waiting for tables of the base level. A succession of other jobs out
+			// of that level could starve L0, so this loop picks none of them.
 			if isBlocked {
 				reservedLevel = t.Base
 			}
@@ -127,20 +146,29 @@ func (p *Picker) pickByScore(l *Levels, t *Targets, scores [NumLevels]float64,
 	}
 }
 
-// pickFullL0 picks a job for an L0 that exceeds its target. If it finds none, isBlocked tells
-// whether the cause is a conflict with other tables. Otherwise the cause is a lack of disk space,
-// and compacting the base level may help, because that makes the job of L0 smaller.
+// pickFullL0 picks a job for a full L0. There are three outcomes:
+//
+//   - ok is true: j can start.
+//   - isBlocked is true: L0 has to wait for busy tables or running jobs. The caller then keeps the
+//     base level free for it.
+//   - Both are false: the disk has no space for any job of L0. The caller may then compact the base
+//     level, because a smaller base level makes the job of L0 smaller.
 func (p *Picker) pickFullL0(l *Levels, t *Targets, o *Limits) (j Job, ok, isBlocked bool) {
+	// pickL0 (l0.go) builds a job from L0 into the base level, and fails if all such jobs are
+	// blocked. Here it may choose among all tables of L0, and the nil bounds allow any key range.
 	j, ok = p.config.pickL0(l, t, l[0], nil, nil, o)
 	if !ok {
 		// Remote tables of the base level block L0 for as long as the object store is unreachable.
-		// Every table in L0 slows reads, so they are joined in the meantime.
+		// Every table in L0 slows reads, so pickIntraL0 joins some of them into one L0 table in the
+		// meantime.
 		if o != nil && o.IsStoreUnreachable {
 			j, ok = p.pickIntraL0(l, t, o)
 		}
 		return j, ok, !ok
 	}
 
+	// L0 can be full because of the number of its tables, even if they hold little data. A join
+	// within L0 then reduces that number without rewriting much of the base level.
 	if p.tooExpensive(&j) {
 		if join, ok := p.pickIntraL0(l, t, o); ok {
 			return join, true, false
@@ -156,11 +184,13 @@ func (p *Picker) pickFullL0(l *Levels, t *Targets, o *Limits) (j Job, ok, isBloc
 }
 
 // pickSmallerL0 picks a job for an L0 that lacks the disk space to be compacted as a whole. It
-// compacts only the oldest tables, or else joins some, which at least limits their number.
+// tries the oldest half of the tables, then the oldest quarter, and so on. They must be the oldest,
+// because newer versions must not move below older ones. If no such job is possible, it joins some
+// tables within L0, which at least limits their number.
 func (p *Picker) pickSmallerL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	for n := len(l[0]) / 2; n > 0; n /= 2 {
-		oldest := l[0][len(l[0])-n:]
-		j, ok := p.config.pickL0(l, t, oldest, nil, nil, o)
+		oldest := l[0][len(l[0])-n:]                        // L0 is ordered newest first
+		j, ok := p.config.pickL0(l, t, oldest, nil, nil, o) // in any key range
 		if ok && !p.tooExpensive(&j) && o.fits(&j) {
 			j.Move = p.isTrivialMove(&j)
 			j.Reason = "level 0"
@@ -170,17 +200,22 @@ func (p *Picker) pickSmallerL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	return p.pickIntraL0(l, t, o)
 }
 
-// PickReclaim returns a job that frees disk space, for a disk that is nearly full.
+// PickReclaim returns a job that frees disk space, for a disk that is nearly full. It values
+// garbage at the higher rate of an idle period, even if writes are in progress.
 func (p *Picker) PickReclaim(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)
 	return p.pickGarbage(l, &targets, Credit{IsIdle: true}, o)
 }
 
-// preferRangeDeletion replaces j, if it would download remote tables, with a job that reclaims
-// range-deleted data in the same level. A range deletion drops the tables that it covers in deeper
-// levels, which lowers the targets. The level may therefore exceed its target only because of data
-// that is already deleted, and the download would be wasted.
+// preferRangeDeletion returns j, unless j would download remote tables and its level has data that
+// a range deletion has deleted. It then returns a job that reclaims this data instead, provided
+// that the job is earned at the rate of an idle period.
+//
+// The reason is that target sizes are proportional to the size of the tree. After a range deletion,
+// the tables that it covers entirely are dropped at once, so the tree and all targets shrink. A
+// level may then exceed its target only because of deleted data in its remaining tables, and the
+// download would be wasted.
 func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Job {
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).IsRemote) {
 		if reclaim, ok := p.pickDeletedIn(l, t, j.Level, Credit{IsIdle: true}, o); ok {
@@ -190,15 +225,16 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 	return j
 }
 
-// tooExpensive reports whether an L0 job rewrites too much of its target level. A job of any other
-// level rewrites about Multiplier bytes of its target for each byte that it moves down, and the
-// usual job of a full L0 about one. An L0 job is too expensive if it exceeds even the former.
+// tooExpensive reports whether a job from L0 rewrites more than Config.Multiplier bytes of the base
+// level for each byte that it moves down. That is the usual cost of a job from a deeper level,
+// because each level is Multiplier times as large as the one above. A job from a full L0 normally
+// rewrites only about one byte for each, so it is usually well within this limit.
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
 
-// pickEarned returns an optional job that the credit pays for. It prefers to compact L0, which also
-// speeds up reads.
+// pickEarned returns an optional job that the credit in o pays for. It prefers to compact L0, which
+// also speeds up reads. Otherwise it looks for a job that reclaims garbage.
 func (p *Picker) pickEarned(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	var c Credit
 	if o != nil {
@@ -206,20 +242,26 @@ func (p *Picker) pickEarned(l *Levels, t *Targets, o *Limits) (Job, bool) {
 	}
 	j, ok := p.pickEarnedL0(l, t, c, o)
 	if !ok {
+		// The credit from reads was earned in L0, so this job must be paid for by garbage alone.
 		j, ok = p.pickGarbage(l, t, Credit{IsIdle: c.IsIdle}, o)
 	}
 	j.Idle = ok && c.IsIdle
 	return j, ok
 }
 
-// pickEarnedL0 returns a job for an L0 that is below its target, if the credit c pays for it. Such
-// credit comes from seeks that had to read L0, or from an idle period.
+// pickEarnedL0 returns a job that compacts L0 before it is full, if the credit c pays for it. There
+// are two sources of such credit:
+//
+//   - Seeks. Each seek reads a block from every table of L0 in its range, which it would not have
+//     to do after the job. c.Wasted is that avoidable read work, converted to bytes.
+//   - An idle period, which is a pause in the writes (c.IsIdle). Each byte that the job moves out
+//     of L0 then earns credit.
 func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, bool) {
 	if c.Wasted == 0 && !c.IsIdle {
 		return Job{}, false
 	}
 
-	j, ok := p.config.pickL0(l, t, l[0], nil, nil, o)
+	j, ok := p.config.pickL0(l, t, l[0], nil, nil, o) // among all tables, in any key range
 	if !ok {
 		return Job{}, false
 	}
@@ -228,9 +270,17 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	if slices.ContainsFunc(j.Inputs[1], (*sstable.Meta).IsRemote) {
 		c.Wasted = 0
 	}
+
+	// If the job is too expensive, L0 is small relative to the base level. Its blocks are then
+	// mostly in the block cache, where seeks read them cheaply, and the next flush would undo the
+	// benefit of the job. The credit of seeks is therefore reduced. The exception is a database at
+	// rest, which has had no write for five minutes, so that no flush is expected.
 	if p.tooExpensive(&j) && !c.IsAtRest {
 		c.Wasted /= cachedDiscount
 	}
+
+	// The cost is the size of all inputs. The job claims no credit for garbage (0), only for seeks
+	// and for the bytes that it moves out of L0.
 	if !c.Pays(j.InputBytes(), 0, tablesBytes(j.Inputs[0])) || !o.fits(&j) {
 		return Job{}, false
 	}
@@ -250,8 +300,8 @@ func (p *Picker) IsLevelZeroFull(l *Levels) bool {
 	return p.config.Scores(&sizes, &targets, float64(len(l[0])))[0] >= 1
 }
 
-// pickTable picks a job that compacts a table of level, and those of its neighbors that add little
-// cost, into the next level.
+// pickTable picks a job from the given level, which is not L0, into the next level. The job takes
+// the cheapest table, and those of its neighbors that add little cost.
 func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bool) {
 	tables := l[level]
 	best, lower := p.cheapestTable(l, level, o)
@@ -262,29 +312,35 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 	limit := maxJobTables * p.config.tableBytes(t, level+1)
 	upper := expandInputs(tables, best, lower, l[level+1], limit, o)
 	j := makeJob(l, p.config, t, level, level+1, upper, lower)
-	// Only the table itself is known to have no conflict.
+	// The best table is known to have no conflict, but the job with its neighbors may have one. It
+	// then goes ahead without them.
 	if len(upper) > 1 && o.conflicts(&j) {
 		j = makeJob(l, p.config, t, level, level+1, tables[best:best+1:best+1], lower)
 	}
 
 	j.Move = p.isTrivialMove(&j)
 	j.Reason = "size"
-	if level < t.Drain {
+	if level < t.Drain { // the tree has shrunk, and this level is being emptied
 		j.Reason = "drain"
 	}
 
+	// The next search in this level starts after the tables of this job.
 	last := j.Inputs[0][len(j.Inputs[0])-1]
 	p.cursor[level] = append(p.cursor[level][:0], last.Largest.User...)
 	return j, true
 }
 
-// cheapestTable returns the index of the table of level that is cheapest to compact, and the tables
-// of the next level that it overlaps. The index is -1 if every table has a conflict.
+// cheapestTable finds the table that is cheapest to compact from the given level into the next. It
+// returns the index of that table, and the tables of the next level that it overlaps. The index is
+// -1 if the job of every table would have a conflict.
 //
 // The candidates are the first pickWindow tables after the cursor that have no conflict. The cost
-// of one is the ratio of the overlapping bytes to its own size. Tombstones count double in that
-// size, because the data that they delete is also reclaimed. Otherwise the workload "churn" of the
-// table of costs writes 12% more with pauses.
+// of a candidate is the number of bytes that it overlaps in the next level, divided by its own
+// size.
+//
+// A tombstone counts double in that size, because compacting it also reclaims the data that it
+// deletes. Without this weight, the engine writes 12% more in a workload that deletes an old key
+// for each new one and pauses between batches ("churn" in bench/steady).
 func (p *Picker) cheapestTable(l *Levels, level int, o *Limits) (int, []*sstable.Meta) {
 	tables := l[level]
 	next := l[level+1]
@@ -348,9 +404,11 @@ func rewriteCost(tables []*sstable.Meta) uint64 {
 	return cost
 }
 
-// expandInputs returns tables[at] and the adjacent tables that overlap lower but no other table of
-// next, the level to which lower belongs. The job rewrites lower anyway, so each added table costs
-// only its own size. The job may grow to limit bytes.
+// expandInputs returns the upper inputs of a job: tables[at], and the neighbors that are cheap to
+// add. The slice named next is the whole target level, and lower is the part of it that tables[at]
+// overlaps. A neighbor is added if it overlaps lower and no other table of the target level. The
+// job rewrites lower anyway, so such a neighbor costs only its own size. Neighbors are added only
+// while all inputs together have at most limit bytes.
 func expandInputs(tables []*sstable.Meta, at int, lower, next []*sstable.Meta, limit uint64,
 	o *Limits) []*sstable.Meta {
 	from, to := at, at+1
@@ -392,8 +450,9 @@ func (p *Picker) isTrivialMove(j *Job) bool {
 	}
 	m := j.Inputs[0][0]
 
-	// With no data below it, the table may never be compacted again. It is therefore rewritten now
-	// if that drops tombstones or compresses it.
+	// If no level below the target level has data in its key range, the table may never be
+	// compacted again. It is therefore rewritten now if that drops tombstones or compresses it
+	// better.
 	hasDataBelow := false
 	for _, run := range j.Below {
 		hasDataBelow = hasDataBelow || len(run) > 0
@@ -402,7 +461,8 @@ func (p *Picker) isTrivialMove(j *Job) bool {
 		return m.Tombstones == 0 && !p.config.wouldShrink(&p.sizes.sizes, j.Target, m)
 	}
 
-	// A table that overlaps much of the level below its target, the grandparent level, would be
-	// expensive to compact later. A rewrite splits it.
+	// j.Below[0] holds the tables that m overlaps in the level below the target level, which are
+	// called its grandparents. If they are too large, m would be expensive to compact later. It is
+	// then rewritten instead of moved, which splits it into tables with less overlap.
 	return tablesBytes(j.Below[0]) <= maxGrandparentTables*max(j.TableBytes, m.Bytes)
 }

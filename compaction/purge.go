@@ -8,12 +8,14 @@ import (
 	"kvd/sstable"
 )
 
-// Purge is the Reason of a job that rewrites one table within its level. With Env.Obsolete, it
-// reclaims the garbage of that table and needs no more space than the table keeps.
+// Purge is the Reason of a job that rewrites one table within its level. The engine purges tables
+// when the disk has no space for an ordinary job. It sets Env.Obsolete, so that the job also drops
+// the entries that other tables have superseded. The job thus reclaims the garbage of its table,
+// and needs space only for the entries that remain.
 const Purge = "purge"
 
-// InPlace returns the job that purges m, whatever the value of Limits.FreeSpace. The step is Done
-// if m is no longer in the tree.
+// InPlace returns the job that purges m, whatever the value of Limits.FreeSpace. The step is Ready
+// if there is a job, Blocked if it must wait for another, and Done if m is no longer in the tree.
 func (p *Picker) InPlace(l *Levels, m *sstable.Meta, o *Limits) (Job, Step) {
 	for level := range l {
 		if !slices.Contains(l.Overlaps(level, m.Smallest.User, m.Largest.User), m) {

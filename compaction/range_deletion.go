@@ -6,10 +6,14 @@ import (
 	"kvd/sstable"
 )
 
+// This file picks the jobs that reclaim data deleted by range tombstones; see [RangeTombstones]. A
+// table that is deleted entirely is dropped without being read. One that is deleted in part is
+// rewritten if the deleted bytes pay for the job; see [Credit].
+
 // rangeTombstoneCost is the benefit, in bytes, of removing a range tombstone, in addition to the
 // data that it deletes. Every read checks the range tombstones, and one is removed only when all
-// tables that it affects have been rewritten. This cost limits them to a small number per megabyte
-// of the tree. It is not garbage, so only the picker counts it.
+// tables that it affects have been rewritten. Counting this benefit limits them to a small number
+// per megabyte of the tree. It is not disk space, so the estimates of garbage leave it out.
 const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
@@ -117,8 +121,9 @@ func (o *Limits) mayDeleteFrom(m *sstable.Meta) bool {
 const (
 	// exactTombstones is the number of tombstones over one table up to which each is examined.
 	exactTombstones = 64
-	// With more, consecutive tombstones that together span at most 1/sampledParts of the table are
-	// represented by one of them. A tombstone that deletes more than that is never missed.
+	// If there are more, they are sampled: consecutive tombstones that together span at most
+	// 1/sampledParts of the table are represented by one of them. A tombstone that deletes more
+	// than that is never missed.
 	sampledParts = 16
 )
 

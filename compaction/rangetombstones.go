@@ -139,7 +139,9 @@ func (r RangeTombstones) Newest() (newest sstable.Seq) {
 	return newest
 }
 
-// mayDeleteFrom reports whether t may delete an entry of m.
+// mayDeleteFrom reports whether t may delete an entry of m: their key ranges overlap, m has an
+// entry that is older than t, and no compaction has already applied t to m (see
+// sstable.Meta.Cleared).
 func (t *RangeTombstone) mayDeleteFrom(m *sstable.Meta) bool {
 	return m.MinSeq < t.Seq && m.Cleared < t.Seq && before(m.Smallest.User, t.Upper) &&
 		bytes.Compare(t.Lower, m.Largest.User) <= 0

@@ -36,20 +36,23 @@ type Output interface {
 	Abort()
 }
 
-// Copier is an optional interface of an Output; see [sstable.Writer.Copy]. The name of the method
-// differs, so that an Output that embeds a Writer and overrides Add is not bypassed.
+// Copier is an optional interface of an Output. CopyEntry adds the current entry of the iterator,
+// and reuses its compressed block if possible; see [sstable.Writer.Copy]. The method is not named
+// Copy, because an Output that embeds a Writer would then inherit it, and its own Add would be
+// bypassed.
 type Copier interface {
 	CopyEntry(*sstable.TableIter) error
 }
 
-// minCopyBytes is the smallest value that is passed to a Copier. It excludes tombstones, and thus
-// entries that have just expired.
+// minCopyBytes is the smallest value that is passed to a Copier. An entry that the job has turned
+// into a tombstone because it has expired has no value, so its old block is never copied.
 const minCopyBytes = 512
 
 // Env provides a job's I/O and its view of the database. With more than one worker, its functions
 // are called concurrently.
 type Env struct {
-	// Workers is the maximum number of subcompactions. 0 means 1.
+	// Workers is the maximum number of subcompactions, which merge disjoint key ranges of the job
+	// concurrently. 0 means 1.
 	Workers int
 	// Read, if not nil, is periodically updated with the number of entries read.
 	Read *atomic.Uint64
@@ -110,8 +113,9 @@ func (e *CountError) Error() string {
 }
 
 // Run merges the inputs of the job into new tables and returns them without installing them. If it
-// fails or ctx is canceled, it removes all outputs. For a trivial move, the result is the input
-// table. For a delete-only job, the result is empty.
+// fails or ctx is canceled, it removes all outputs. For a trivial move (Job.Move), the result is
+// the input table. For a delete-only job (Job.Drop), the result is empty. The rules for which
+// entries survive are in version_filter.go.
 func Run(ctx context.Context, j Job, c Config, e Env) (Result, error) {
 	if j.Move {
 		return Result{Added: []sstable.Meta{*j.Inputs[0][0]}}, nil

@@ -7,13 +7,15 @@ import (
 )
 
 // smallTableSlack is the number of tables that a level may have beyond those expected for its size.
-// Above that, adjacent tables are joined, smallest first. With a steady trickle of n equal tables,
-// data is thus rewritten about n^(1/6) times rather than once per new table.
+// Above that, adjacent tables are joined, that is, merged into one table of the same level,
+// smallest first. With a steady trickle of n equal tables, data is thus rewritten about n^(1/6)
+// times rather than once per new table.
 const smallTableSlack = 6
 
 // maxJoinBytes returns the maximum total size of tables that are joined in the level. The
 // outputSplitter must produce a single table from them, or they would be joined again forever.
-// Above the bottom level, it may end an output at half the target size.
+// Above the bottom level, it may end an output at half the target size. A further eighth is left
+// as a margin.
 func (c Config) maxJoinBytes(t *Targets, level int) uint64 {
 	size := c.tableBytes(t, level)
 	if level < bottomLevel {
@@ -62,7 +64,8 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 // pickIntraL0 picks L0 tables that are adjacent in age, to merge into one L0 table. This avoids
 // rewriting much of the base level for every few small tables.
 func (p *Picker) pickIntraL0(l *Levels, t *Targets, o *Limits) (Job, bool) {
-	// The free space must also suffice to rewrite the result later; see Purge.
+	// The join takes at most a quarter of the free space, because that space must also suffice to
+	// rewrite the result later; see Purge.
 	r := joinLimits{
 		maxBytes:    min(t.Bytes[0], o.freeSpace()/4),
 		jobOverhead: p.config.TableBytes / 64,

@@ -6,7 +6,8 @@ import (
 	"kvd/sstable"
 )
 
-// part is the user key range [lo, hi) of a subcompaction. A nil bound is unbounded.
+// part is the user key range [lo, hi) of a subcompaction. [Run] divides a large job into such
+// parts, and merges each in its own goroutine. A nil bound is unbounded.
 type part struct {
 	lo, hi []byte
 }
@@ -38,6 +39,7 @@ func (j *Job) split(n int) []part {
 	parts := make([]part, 1, max(n, 1))
 	var passed uint64
 	for _, m := range lower {
+		// The next part starts at m once the tables before m fill their share of the total.
 		if len(parts) < n && passed*uint64(n) >= total*uint64(len(parts)) {
 			parts[len(parts)-1].hi = m.Smallest.User
 			parts = append(parts, part{lo: m.Smallest.User})
@@ -61,7 +63,7 @@ func (p part) overlapping(run []*sstable.Meta) []*sstable.Meta {
 	return run
 }
 
-// seekFirst positions it at the first entry at or after p.lo.
+// seekFirst moves the iterator to the first entry at or after p.lo.
 func (p part) seekFirst(it sstable.Iterator) bool {
 	if p.lo == nil {
 		return it.First()

@@ -41,7 +41,8 @@ type Targets struct {
 	// level is never compacted for its size.
 	Bytes [NumLevels]uint64
 
-	// What Config.BulkBytes has added to Base and to Bytes[0].
+	// The amounts by which Base and Bytes[0] are higher than they would be without
+	// Config.BulkBytes.
 	skippedLevels int
 	extraL0Bytes  uint64
 }

@@ -27,9 +27,10 @@ const (
 // compaction runs, or idle time would look like a slow disk.
 //
 // The delay is 0 up to slowdownPressure and grows with the square of the excess. At pressure 1,
-// writes are admitted at the drain rate, so a sustained overload converges there (but see Drain).
-// At higher pressures they are admitted more slowly, so that the backlog shrinks. The delay is
-// continuous and monotonic in pressure and bytes, and never stops writes completely.
+// writes are admitted at the drain rate, so a sustained overload converges there, or somewhat
+// lower if L0 is compressed (see [Drain]). At higher pressures they are admitted more slowly, so
+// that the backlog shrinks. The delay is continuous and monotonic in pressure and bytes, and never
+// stops writes completely.
 //
 // The delays of concurrent writers must be served one after another, as in a single-server queue.
 func Delay(pressure float64, bytes int, drain float64) time.Duration {
@@ -107,14 +108,16 @@ func (d *Drain) Rate() float64 {
 }
 
 const (
+	// A job calls Env.Throttle, which may pause it, at the intervals that the first two constants
+	// set.
 	pauseInterval  = 500 * time.Microsecond // working time between pauses
 	pauseYields    = 256 << 10 / yieldBytes // or this many yields, because jobs also use the disk
 	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
 )
 
-// PauseAfter returns how long a garbage compaction pauses after working for the given time, to
-// leave CPU and disk bandwidth for requests. There is no pause at a pressure above 0, because other
-// compactions may be waiting for the job's tables or its worker.
+// PauseAfter returns how long a job that only reclaims garbage (see [Garbage]) pauses after working
+// for the given time, to leave CPU and disk bandwidth for requests. There is no pause at a pressure
+// above 0, because other compactions may be waiting for the job's tables or its worker.
 func PauseAfter(worked time.Duration, pressure float64) time.Duration {
 	if pressure > 0 {
 		return 0

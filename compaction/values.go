@@ -10,7 +10,8 @@ import (
 // ValueLevel stands for the value files wherever a level is expected. It is not part of Levels.
 const ValueLevel = NumLevels
 
-// isSortedRun reports whether the tables of a level have disjoint keys.
+// isSortedRun reports whether the tables of a level have disjoint keys. That is true of all levels
+// except L0 and ValueLevel. In those two, the files are ordered by age.
 func isSortedRun(level int) bool { return level != 0 && level != ValueLevel }
 
 // ValueFiles describes the value files of a database to the picker. A value file is an SSTable
@@ -42,7 +43,9 @@ const (
 )
 
 // ValueJob returns a job that merges adjacent value files into one, so that the ranges of sequence
-// numbers stay disjoint. Env.Obsolete must identify the values to drop.
+// numbers stay disjoint. The job cannot tell by itself which values are garbage, so the caller of
+// [Run] must set the function Env.Obsolete, which decides that for each value. (It is unrelated to
+// ValueFiles.Obsolete, which lists whole files.)
 func ValueJob(files ...*sstable.Meta) Job {
 	return Job{Level: ValueLevel, Target: ValueLevel, Inputs: [2][]*sstable.Meta{files},
 		TableBytes: maxConfigBytes, Reason: "value files"}
@@ -72,7 +75,10 @@ func (v *ValueFiles) mostGarbage(o *Limits) []*sstable.Meta {
 		if o.anyBusy(m) {
 			continue
 		}
-		if m.Bytes > o.freeSpace() { // a purge may still fit
+		if m.Bytes > o.freeSpace() {
+			// A job is assumed to need as much space as its inputs, so this file is skipped. If it
+			// has garbage, LacksSpace tells the engine so. The engine can then purge the file, that
+			// is, rewrite it alone, with space only for its live values; see [Purge].
 			o.LacksSpace = o.LacksSpace || v.Garbage[i] > 0
 			continue
 		}
@@ -118,6 +124,9 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 		if to-from == maxValueJobFiles || v.fraction(i) < similarGarbage*v.fraction(at) {
 			return false
 		}
+
+		// The inputs must fit in the free space, and their live bytes, which are the inputs minus
+		// their garbage, must fit in FileBytes.
 		maxInput := min(o.freeSpace(), v.FileBytes+garbage+v.Garbage[i])
 		if input+m.Bytes > maxInput || o.anyBusy(m) {
 			return false
@@ -140,6 +149,8 @@ func (v *ValueFiles) withNeighbors(at int, o *Limits) []*sstable.Meta {
 // join rewrites the fewest bytes per file eliminated. Only half of FileBytes is used, so that the
 // files of ordinary flushes are not joined.
 func (v *ValueFiles) pickSmallFiles(o *Limits) (best []*sstable.Meta) {
+	// The expected number of files is that of files with a quarter of maxBytes each. No join is
+	// needed until there are more than smallValueFiles beyond that.
 	maxBytes := max(v.FileBytes/2, 1)
 	if uint64(len(v.Files)) <= 4*tablesBytes(v.Files)/maxBytes+smallValueFiles {
 		return nil

@@ -53,7 +53,8 @@ var errOrder = errors.New("compaction input keys out of order")
 //     at or after the put: all open snapshots do, as do readers that start later, and earlier
 //     readers have pinned the inputs. No older version of the key remains that could be ordered
 //     before it. This rule is optional, and is not applied to blocks that can be copied. It must
-//     not be applied to a reference, whose sequence number identifies its value.
+//     not be applied to a reference, an entry whose value is in a value file, because the sequence
+//     number identifies that value.
 //   - Entries deleted by a range tombstone are dropped. No snapshot is older than these tombstones,
 //     so the deleted entries and their older versions are all in stripe 0.
 type versionFilter struct {
@@ -144,7 +145,7 @@ func (r *versionFilter) step(k sstable.Key) (trailer uint64, v decision, newKey 
 	if k.Kind() == sstable.KindReference || isInDeletedRange {
 		return k.Trailer, keep, newKey, nil
 	}
-	return uint64(k.Kind()), keep, newKey, nil
+	return uint64(k.Kind()), keep, newKey, nil // a trailer with sequence number 0
 }
 
 // stripeOf returns how many snapshots are older than s.
