@@ -1,5 +1,9 @@
 package wal
 
+// A synced group normally takes two operations, a write and a sync. This file combines them where
+// the file allows it. See [Writer] for groups, and flush.go for prewriting, which fills a segment
+// with zeros ahead of its frames.
+
 // durableWriter is a File that can write and sync a range in one operation, such as a file of
 // package vfs. If done is false, the caller must use WriteAt and Sync instead.
 type durableWriter interface {

@@ -183,9 +183,12 @@ func (w *Writer) leadLocked() {
 // pending: on saturated processors, an asynchronously written log would spend half of its time
 // here.
 func (w *Writer) gatherLocked() {
+	// The records already fill a frame, and no caller is waiting for a sync.
 	if w.end-w.groupEnd >= targetFrameBytes && w.syncTarget <= Pos(w.durable.Load()) {
 		return
 	}
+
+	// Gathering has added no records in recent flushes, and it is not yet time to try again.
 	if w.gatherCredit == 0 && w.flushNumber%gatherProbeInterval != 0 {
 		return
 	}
@@ -392,9 +395,9 @@ func (s *segment) sync(g *group) error {
 	return nil
 }
 
-// closeRotated closes rotated segments. Released segments are closed without a sync. The others are
-// synced and closed only if the group syncs. Segments are processed oldest first, so that durable
-// never advances past an unsynced segment that is still needed.
+// closeRotated closes rotated segments. Released ones (see Writer.Release) are closed without a
+// sync. The others are synced and closed only if the group syncs. Segments are processed oldest
+// first, so that durable never advances past an unsynced segment that is still needed.
 func (w *Writer) closeRotated(g *group) error {
 	for len(w.unsynced) > 0 {
 		s := w.unsynced[0]

@@ -21,8 +21,9 @@ type File interface {
 // prefix included. It is contiguous across segments and never reset.
 type Pos uint64
 
-// NoPos is a sentinel position. For Recover it means the position of the first frame, and for Write
-// and Sync it means all records appended so far. Append returns it if the writer has failed.
+// NoPos is the largest position, and serves as a sentinel. For Recover it means the position of the
+// first frame, and for Write and Sync it means all records appended so far. Append returns it if
+// the writer has failed.
 const NoPos Pos = 1<<64 - 1
 
 // Header identifies a segment. A recycled file gets a new Header.

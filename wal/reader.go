@@ -34,10 +34,10 @@ func (f Frame) End() Pos { return f.Pos + Pos(len(f.Payload)) }
 const (
 	readBytes = 1 << 20 // size of the read window
 
-	// Resync checksums every candidate frame header. A false header can claim a long payload, and a
-	// client could embed many of them in a value. The work is therefore limited to resyncBytes plus
-	// resyncFactor times the rest of the file. Beyond that limit, only frames of up to
-	// resyncSmallBytes are tried.
+	// Resync, which searches for the next valid frame after corruption, checksums every candidate
+	// frame header. A false header can claim a long payload, and a client could embed many of them
+	// in a value. The work is therefore limited to resyncBytes plus resyncFactor times the rest of
+	// the file. Beyond that limit, only frames of up to resyncSmallBytes are tried.
 	resyncBytes      = 64 << 20
 	resyncFactor     = 4
 	resyncSmallBytes = 4 << 10

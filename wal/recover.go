@@ -78,7 +78,7 @@ type recovery struct {
 // frameSummary summarizes the valid frames that replay did not reach.
 type frameSummary struct {
 	any            bool   // there is such a frame
-	low, high      Pos    // lowSegment start position and highest end position
+	low, high      Pos    // lowest start position and highest end position
 	lowSegment     uint64 // segment of the frame at low
 	bytesBeforeLow int64  // bytes of frames that precede it in that segment
 	durable        Pos    // highest durable position recorded in a frame
@@ -98,6 +98,7 @@ func (c *recovery) replayNextSegment() (bool, error) {
 			continue
 		}
 
+		// Without a known start, the segments before this one may have held the start of the log.
 		if c.pos == NoPos && i > 0 {
 			if err := c.checkSkipped(i); err != nil {
 				return false, err
@@ -201,6 +202,7 @@ func (c *recovery) scanUnreplayed(i int) error {
 	for r.Next() || r.Resync() {
 		f := r.Frame()
 		startsLaterSegment := c.lastSegment >= 0 && i > c.lastSegment && f.Offset == HeaderBytes
+		// A new segment starts where the log ended, so it never repeats a replayed position.
 		if startsLaterSegment && f.Pos < c.pos {
 			return &CorruptError{c.segs[i].Number, f.Offset, fmt.Sprintf(
 				"the segment starts at position %d, but the previous segments end at %d",

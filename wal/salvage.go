@@ -18,11 +18,11 @@ type Gap struct {
 
 // Salvage calls fn for every valid frame from position start on, in position order. Unlike Recover,
 // it continues after corruption and does not distinguish it from a torn tail. The payload is valid
-// only during the call. lost is called for each gap, before the frame that follows it.
+// only during the call. The function lost is called for each gap, before the frame that follows it.
 //
 // segments must be sorted by number and have valid headers. If start is NoPos, Salvage begins with
-// the first valid frame. Frames at or after end are omitted, unless end is NoPos. Salvage returns
-// the position after the last frame, or start if there is none.
+// the first valid frame. Frames at or after position end are omitted, unless end is NoPos. Salvage
+// returns the position after the last frame, or start if there is none.
 //
 // Stale frames in a recycled file fail their checksums. A frame that an earlier crash left after a
 // torn frame is still valid. It is omitted if a later segment starts at or before its position,
@@ -45,7 +45,7 @@ func Salvage(
 
 	// A frame may show that the log was synced beyond the last frame that was found.
 	if end == NoPos && s.pos != NoPos && s.durable > s.pos {
-		at := s.segs[s.lastSegment].Number // s.durable was set by a frame, so s.at is valid
+		at := s.segs[s.lastSegment].Number // valid, because a frame has set s.durable
 		return s.pos, lost(Gap{Segment: at, Offset: s.stopped, From: s.pos, To: s.durable})
 	}
 	return s.pos, nil
@@ -83,6 +83,7 @@ func (s *salvage) limits(end Pos) ([]Pos, error) {
 	return limits, nil
 }
 
+// open moves the reader to the start of segment i.
 func (s *salvage) open(i int) error {
 	if err := s.r.reset(s.segs[i]); err != nil {
 		return err
@@ -105,6 +106,8 @@ func (s *salvage) segment(i int, limit Pos) error {
 		if f.Pos >= limit && (len(f.Payload) > 0 || f.Pos > limit) {
 			return nil
 		}
+
+		// The frame is before the start position, or its position has already been passed to fn.
 		if s.pos != NoPos && f.Pos < s.pos {
 			continue
 		}

@@ -5,6 +5,9 @@ import (
 	"slices"
 )
 
+// A segment file is usually longer than its frames, because it has been prewritten with zeros (see
+// flush.go), or is recycled from an older segment. This file lets the caller free that space.
+
 // truncater is a File that can release the space after its frames.
 type truncater interface{ Truncate(size int64) error }
 
@@ -41,6 +44,7 @@ func (w *Writer) Extents() []Extent {
 // does not fail the Writer.
 func (w *Writer) Trim() (err error) {
 	w.mu.Lock()
+	// Header.Prewritten is 0 unless the file is recycled.
 	if w.flushing || w.err != nil || w.seg.Prewritten == 0 {
 		w.mu.Unlock()
 		return nil

@@ -29,14 +29,17 @@ const (
 // so concurrent callers share it. This is group commit:
 //
 //  1. Append copies a record to a memory buffer, and returns its position in the log.
-//  2. The caller passes that position to Write or Sync. The first such caller becomes the leader,
-//     and takes all buffered records, its own and those of others, as one group.
+//  2. The caller passes that position to Write or Sync. The first such caller becomes the leader.
+//     It may briefly yield the processor, so that other goroutines that are ready to run can append
+//     their records too, which is called gathering. It then takes all buffered records, its own
+//     and those of others, as one group.
 //  3. The leader flushes the group: it writes the records, and syncs them if any caller has
 //     requested that. Callers that arrive meanwhile wait, and their records form the next group.
 //  4. The leader wakes the callers that it has served, and one other to lead the next flush.
 //
-// There is no background goroutine or timer: the next group accumulates for as long as the current
-// flush takes. This file has the operations of callers, and flush.go has the work of the leader.
+// There is no background goroutine or timer. Apart from gathering, the next group accumulates only
+// for as long as the current flush takes. This file has the operations of callers, and flush.go has
+// the work of the leader.
 //
 // On disk, the log is a sequence of files, called segments. A segment is a sequence of frames, each
 // of which holds records under one checksum. A group is usually one frame. See the package comment
@@ -83,7 +86,7 @@ type Writer struct {
 	flushNumber  uint64 // number of the current or last flush
 	flushing     bool   // there is a leader
 	gathering    bool   // the leader has not yet formed its group; see gatherLocked
-	gatherCredit int    // remaining flushes that will try gathering
+	gatherCredit int    // flushes that will still gather; renewed when that adds records
 	groupEnd     Pos    // end of the last group formed
 	syncing      bool   // the current flush syncs
 	trimResult   *error // set by Trim, to request a trim from the flush and receive its result
@@ -151,8 +154,11 @@ func NewFailedWriter(end Pos, err error) *Writer {
 func (w *Writer) newBuffer() []byte { return make([]byte, frameHeadroom, w.bufferBytes) }
 
 // Append buffers a copy of rec, and returns the position after it for use with Write or Sync. The
-// record is atomic: recovery returns all of it or none. Append never waits for I/O. If the Writer
-// has failed, Append returns NoPos, for which Write and Sync return the error.
+// record is atomic: recovery returns all of it or none. Append never waits for I/O.
+//
+// A record that exceeds MaxFrame, including its length prefix, fails the whole Writer permanently.
+// If the Writer has failed, for that or any other reason, Append returns NoPos. That is the largest
+// position, which the log never reaches, so Write and Sync return the Writer's error for it.
 func (w *Writer) Append(rec []byte) Pos {
 	size := recordBytes(len(rec))
 
@@ -210,7 +216,7 @@ func (w *Writer) startFrameLocked(size int) bool {
 // header h and no frames, and h.Segment must exceed the current segment number. Earlier records
 // still go to the old segment. That segment is closed by the next syncing flush, by Release or by
 // Close, always before any record in a later segment counts as durable. Rotate does no I/O. It
-// takes ownership of f even if the Writer has failed.
+// takes ownership of f even if the Writer has failed. After Close, it closes f and returns NoPos.
 func (w *Writer) Rotate(f File, h Header) Pos {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -248,8 +254,10 @@ func (w *Writer) Release(number uint64) error {
 	w.releasedBelow = max(w.releasedBelow, number+1)
 	for w.oldestOpen <= number && w.err == nil {
 		if w.flushing {
-			// Only one waiter for the next flush is woken, and it must lead that flush. This call
-			// might return instead, so it waits for the current flush, whose waiters all wake.
+			// Of the callers that wait for the next flush, only one is woken, and the others rely
+			// on it to lead that flush. Release must not be that caller, because it returns without
+			// leading if the current flush has closed its files. It therefore waits for the current
+			// flush, whose waiters are all woken.
 			w.conds[w.flushNumber&1].Wait()
 		} else {
 			w.leadLocked()
@@ -266,7 +274,8 @@ func (w *Writer) Release(number uint64) error {
 }
 
 // Write waits until all records before p have been passed to the operating system, after which they
-// survive a process crash. Concurrent callers share one write.
+// survive a process crash. Concurrent callers share one write. NoPos, the largest position, means
+// all records appended so far.
 func (w *Writer) Write(p Pos) error {
 	if Pos(w.written.Load()) >= p {
 		return nil
@@ -275,7 +284,7 @@ func (w *Writer) Write(p Pos) error {
 }
 
 // Sync waits until all records before p are synced, after which they survive a power loss.
-// Concurrent callers share one sync.
+// Concurrent callers share one sync. As for Write, NoPos means all records appended so far.
 func (w *Writer) Sync(p Pos) error {
 	if Pos(w.durable.Load()) >= p {
 		return nil
@@ -353,6 +362,7 @@ func (w *Writer) Close() error {
 // a flush whenever mu is unlocked.
 func (w *Writer) drainAndLock() {
 	for {
+		// NoPos is the largest position, so this syncs all records appended so far.
 		_ = w.Sync(NoPos) // any error is permanent, and is kept in w.err
 
 		w.mu.Lock()
