@@ -5,6 +5,10 @@ import (
 	"encoding/binary"
 )
 
+// This file validates the payload of a data block, and builds its search table, which has one word
+// for each entry. The package comment has the format of the payload. See block.go for the search
+// table, and for the terms head, suffix and sequence code.
+
 // searchTableBytes returns the size of the search table for the payload data.
 func searchTableBytes(data []byte) int {
 	if len(data) < blockHeaderBytes {
@@ -35,7 +39,8 @@ const oneEntryTableBytes = 16
 // search table would be wasted. b gets a single entry: the first one at or after target, or else
 // the last. A search of b for target thus has the same outcome as one of the whole block.
 //
-// stamp is the sequence number that the Reader adds to those in the block.
+// stamp is the sequence number that the Reader adds to those in the block. It is 0 unless the table
+// was ingested; see stamp.go.
 func decodeEntryFor(b *block, data, table []byte, target Key, stamp Seq) (reason string) {
 	var ends entryEnds
 	if reason := b.decodeHeader(data, &ends); reason != "" {
@@ -159,9 +164,10 @@ func (b *block) decodeEntries(ends *entryEnds, from, to int, table []byte) (reas
 // The largest suffix length that takes one byte, and the largest sequence code that takes four.
 const maxCommonSuffix, maxCommonCode = 1<<7 - 1, 1<<28 - 1
 
-// checkCommonEntry is like checkEntry for a put or a tombstone whose suffix and sequence code are
-// within the limits above, and returns false for any other entry. Its branches do not depend on the
-// lengths, which vary unpredictably from one entry to the next.
+// checkCommonEntry is a fast path for the usual entry. It is like checkEntry for a put or a
+// tombstone whose suffix and sequence code are within the limits above, and returns false for any
+// other entry. Its branches do not depend on the lengths, which vary unpredictably from one entry
+// to the next.
 func checkCommonEntry(e []byte) (head uint64, ok bool) {
 	const headBytes = 4
 	if len(e) < 1+4+headBytes {

@@ -40,8 +40,9 @@ func (b *blockWriter) reset() {
 const fixedEntryBytes = 2 + 1
 
 // sizeWith estimates the payload size after adding an entry whose key and value total entryBytes,
-// and whose key shares common bytes with the previous key. The prefix is stored once and removed
-// from every entry. Each sequence code is assumed to be as long as the longest.
+// where common is the length of the prefix that its key shares with the previous key. The prefix is
+// stored once and removed from every entry. Each sequence code, the varint with an entry's sequence
+// number and kind, is assumed to be as long as the longest.
 func (b *blockWriter) sizeWith(trailer uint64, entryBytes, common int) int64 {
 	seq := trailer >> 8
 	n := len(b.entries) + 1
@@ -61,8 +62,8 @@ func (b *blockWriter) size() int {
 		int(b.omitted+int64(len(b.entries))*int64(fixedEntryBytes+codeBytes-b.prefix))
 }
 
-// add appends an entry whose key shares common bytes with the key before it. It returns the copy of
-// the key, valid until the next call.
+// add appends an entry. common is the length of the prefix that its key shares with the key before
+// it. It returns the copy of the key, valid until the next call.
 func (b *blockWriter) add(k Key, value []byte, common int) []byte {
 	seq := k.Trailer >> 8
 	if len(b.entries) == 0 {

@@ -24,14 +24,15 @@ const (
 //	free .. tail  evicted: unreachable from slots, but possibly still being read
 //	tail .. head  cached blocks, mixed with removed blocks and padding
 //
-// The remaining memory is free. A lap ends early if enough memory at the start is free again, so
-// that space left by closed tables is reused before new pages are touched.
+// New frames are added at the head, and [Cache] evicts the frame at the tail. The remaining memory
+// is free. A lap ends early if enough memory at the start is free again, so that space left by
+// closed tables is reused before new pages are touched.
 //
 // Evicted frames are retired in batches. Each batch waits for one RCU grace period, after which no
 // read section can still see its frames, and is then reclaimed.
 //
-// A frame that is still pinned after its grace period stays in place. The head skips it, and the
-// tail reaches it again on the next lap.
+// An iterator pins the frame in which it is positioned. A frame that is still pinned after its
+// grace period stays in place. The head skips it, and the tail reaches it again on the next lap.
 type cacheLog struct {
 	memory           offheap.Memory
 	size             uint64         // of memory
@@ -72,6 +73,7 @@ func (l *cacheLog) frame(offset uint64) *block {
 }
 
 // frameBytes returns the size of a frame whose payload and search table total the given bytes.
+// One frameUnit is added for the block struct, and the sum is rounded up to whole units.
 func frameBytes(bytes int) int64 {
 	return (int64(bytes) + 2*frameUnit - 1) / frameUnit * frameUnit
 }

@@ -7,8 +7,10 @@ import (
 	"github.com/klauspost/compress/zstd"
 )
 
-// A compressed payload is a header and a body. The bodies of consecutive pieces of a payload can be
-// concatenated, because each is a sequence of Snappy elements or of zstd frames.
+// The payload of a data block is its encoded entries. In compressed form, it is a header, which has
+// its uncompressed size, and a body. A large payload is compressed in pieces (see large_block.go).
+// The bodies of those pieces can be concatenated, because each is a sequence of Snappy elements or
+// of zstd frames.
 
 // zstdMagic begins every zstd frame.
 const zstdMagic = "\x28\xb5\x2f\xfd"
@@ -24,6 +26,7 @@ type compressor struct {
 func (c *compressor) body(p []byte) []byte {
 	if c.kind == blockSnappy {
 		c.buffer = snappy.Encode(c.buffer[:cap(c.buffer)], p)
+		// Snappy's output starts with the uncompressed size, which belongs in the header.
 		return c.buffer[uvarintLen(uint64(len(p))):]
 	}
 	if c.zstd == nil {
@@ -39,7 +42,7 @@ func (c *compressor) body(p []byte) []byte {
 // appendHeader appends the header for a payload of size bytes whose body has bodyBytes.
 func (c *compressor) appendHeader(dst []byte, size, bodyBytes int) []byte {
 	dst = binary.AppendUvarint(dst, uint64(size))
-	if c.kind == blockZstd { // salvage finds the end of the block with this
+	if c.kind == blockZstd { // lets a Salvager find the end of the block without the index
 		dst = binary.AppendUvarint(dst, uint64(bodyBytes))
 	}
 	return dst

@@ -9,8 +9,8 @@ import "encoding/binary"
 func (m *Merge) Table() *TableIter { return m.children[m.tree[0]].Table }
 
 // IsCopyable reports whether the entry has a compressed block of its own that Writer.Copy can
-// reuse. The cache holds only decompressed blocks, and the blocks of an ingested table lack their
-// sequence number.
+// reuse. A cached block is not copyable, because the cache holds only decompressed blocks. Nor is a
+// block of an ingested table, because it lacks the sequence number of its entry; see stamp.go.
 func (it *TableIter) IsCopyable() bool {
 	if it.block != &it.scratch.block || it.block.entries() != 1 || it.r.stamp.seq != 0 {
 		return false

@@ -13,9 +13,9 @@
 //
 // A [Writer] packs sorted entries into data blocks of about 4 KiB, and adds an index and a bloom
 // filter. A [Reader] shares a [Cache] of data blocks with other readers. It keeps the index and the
-// filter in memory, or reads them in pages through that cache; see [NewReaderWithin]. A [TableIter]
-// iterates over one SSTable in either direction, and [Merge] combines several iterators. A
-// [Salvager] reads the intact blocks of a corrupt SSTable.
+// filter in memory, or reads them in pages through that cache, in which case the table is called
+// paged; see [NewReaderWithin]. A [TableIter] iterates over one SSTable in either direction, and
+// [Merge] combines several iterators. A [Salvager] reads the intact blocks of a corrupt SSTable.
 //
 // Unless the table is paged, a lookup that the filter rejects touches one CPU cache line, and that
 // of an existing key needs at most one read. The exception is an old version of a key that spans

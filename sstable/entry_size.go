@@ -16,6 +16,7 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 		return 0, 0
 	}
 
+	// In a paged table, an iterator loads the page of the index that covers the key; see paged.go.
 	x := &r.index
 	if r.paged != nil {
 		var it TableIter
@@ -38,7 +39,9 @@ func (r *Reader) StoredBytes(user []byte, largeBytes int, data io.ReaderAt) (
 	}
 
 	// A large block need not hold a single entry if the table was written with a larger block size.
-	// Its blocks then have several entries on average, and none is much larger than the others.
+	// Its blocks then have several entries on average, and none is much larger than the others. The
+	// block therefore counts as one entry only if the table averages fewer than two entries per
+	// block, or if the block is more than twice as large as a small one.
 	if length > largeBytes && (r.props.Entries < 2*r.props.Blocks || length > 2*x.smallBlock()) {
 		return length, 0
 	}

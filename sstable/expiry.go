@@ -15,10 +15,10 @@ type Expiry struct {
 	Tenth, Quarter int64 // when a tenth and a quarter of Meta.RawBytes have expired
 }
 
-// HasBegun reports whether an entry has expired at the time now.
+// HasBegun reports whether an entry has expired at the given time.
 func (e Expiry) HasBegun(now int64) bool { return e.First != 0 && e.First <= now }
 
-// Expire returns the entry as a reader sees it from the time now on: an expired put becomes a
+// Expire returns the entry as a reader sees it at the given time or later: an expired put becomes a
 // tombstone, which still hides older versions.
 func Expire(k Key, value []byte, now int64) (Key, []byte) {
 	if k.Kind() != KindExpiring {
@@ -39,6 +39,7 @@ type expiringBytes struct {
 // expiryCollector computes the Expiry of a table that is being written.
 type expiryCollector []expiringBytes
 
+// add records an entry of the given size. stored is its value, which ends with the expiry time.
 func (c *expiryCollector) add(stored []byte, bytes int) {
 	_, at := kv.SplitExpiry(stored)
 	if n := len(*c); n > 0 && (*c)[n-1].at == at {

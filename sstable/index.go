@@ -7,9 +7,10 @@ import (
 	"slices"
 )
 
-// index maps a user key to a data block. The keys of block i are at or before separator i, and
-// those of block i+1 are after it. The exception is a user key whose versions continue from block i
-// into block i+1, in which case the separator is that key.
+// index maps a user key to a data block. For each block it has a separator, which is a short key
+// that marks the end of the block. The keys of block i are at or before separator i, and those of
+// block i+1 are after it. The exception is a user key whose versions continue from block i into
+// block i+1, in which case the separator is that key.
 //
 // An index covers a whole table or one page of it; see paged.go. Its methods count blocks from its
 // own start. It consists of flat arrays without pointers, which the garbage collector need not
@@ -23,7 +24,7 @@ type index struct {
 	ends    []uint32 // end of separator i in keys
 	keys    []byte   // separators without the prefix
 	offsets []uint64 // start of each block, followed by the end of the last block
-	first   int      // number of the first block in the table
+	first   int      // the number, in the table, of the first block that x covers
 }
 
 const indexHeaderBytes = 8

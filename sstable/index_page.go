@@ -5,7 +5,9 @@ import (
 	"encoding/binary"
 )
 
-// The Cache holds an index page in a compact form, which has about half the stored size:
+// A paged Reader reads its index in pages; see paged.go. For each of a range of data blocks, a page
+// has the length of the block and its separator, the key that bounds it (see the type index). The
+// Cache holds an index page in a compact form, which has about half the stored size:
 //
 //	page   = string: common prefix of the separators, after that of the whole index | entries
 //	entry  = uvarint stored length of the block | string: rest of its separator
@@ -13,8 +15,10 @@ import (
 //
 // This form exists only in memory, and is built from bytes that decodeIndex has validated.
 
-// appendIndexPage appends the compact form of an index page with the given number of blocks. stored
-// is the concatenation of its extents.
+// appendIndexPage appends the compact form of an index page with the given number of blocks. The
+// argument stored is the page as it is read from the file: the block lengths, the end offsets of
+// the separators, and the separators. Those offsets count from the first separator of the whole
+// index, and keysStart is the offset of the first one of this page.
 func appendIndexPage(p, stored []byte, blocks int, keysStart uint32) []byte {
 	le := binary.LittleEndian
 	ends := stored[4*blocks:]
@@ -60,6 +64,8 @@ func (d *directory) decodePage(x *index, page int, p, user []byte) {
 		length, n := binary.Uvarint(p)
 		var separator []byte
 		separator, p = cutString(p[n:])
+
+		// Leave out a block that ends before the key.
 		if hasPrefix && bytes.Compare(separator, rest) < 0 {
 			x.first++
 			x.offsets[0] += length
@@ -70,6 +76,8 @@ func (d *directory) decodePage(x *index, page int, p, user []byte) {
 		x.keys = append(x.keys, separator...)
 		x.ends = append(x.ends, uint32(len(x.keys)))
 		x.heads = append(x.heads, Head(separator))
+
+		// The versions of the key continue in the next block only if the key is the separator.
 		if len(user) > 0 && !x.isSeparator(x.blocks()-1, user) {
 			return
 		}

@@ -10,8 +10,9 @@ import (
 )
 
 // A large value has a block of its own, which is written in pieces, straight from the caller's
-// memory. Staging, building and compressing it would take three times its size in every flush and
-// compaction. Only its key is staged, until the next key determines the block's index entry.
+// memory. An ordinary entry is staged (copied into the blockWriter), encoded and compressed, each
+// in a buffer of its own. For a large value, that would take three times its size in every flush
+// and compaction. Only its key is staged, until the next key determines the block's index entry.
 const (
 	largeBlockBytes = 1 << 20
 	// pieceBytes is the size of the pieces that snappy compresses independently anyway.
@@ -24,18 +25,19 @@ func (b *blockWriter) largeHead(valueBytes int) (head []byte) {
 	le := binary.LittleEndian
 	e := &b.entries[0]
 	suffix := b.staged[b.prefix:]
-	head = le.AppendUint32(head, 1)
+	head = le.AppendUint32(head, 1) // the number of entries
 	head = le.AppendUint16(head, uint16(b.prefix))
 	head = append(head, offsetsWide, 0)
 	head = le.AppendUint64(head, b.minSeq)
 	head = append(head, b.staged[:b.prefix]...)
 	head = le.AppendUint32(head, uint32(len(head)+4+b.overhead(e)+len(suffix)+valueBytes))
 	head = binary.AppendUvarint(head, uint64(int(e.keyBytes)-b.prefix))
-	head = binary.AppendUvarint(head, e.trailer&7)
+	head = binary.AppendUvarint(head, e.trailer&7) // only the kind, because seq equals the base
 	return append(head, suffix...)
 }
 
-// writeLargeBlock writes a block with the staged key and value, and returns its stored size.
+// writeLargeBlock writes a block with the staged key and the given value, and returns its stored
+// size. If a write fails, it returns 0 and leaves the error in w.err.
 func (w *Writer) writeLargeBlock(value []byte) int {
 	head := w.block.largeHead(len(value))
 	size := len(head) + len(value)

@@ -2,10 +2,11 @@ package sstable
 
 import "cmp"
 
-// Every child of a Merge is at an entry, so a merge of n tables of large values would hold n of
-// them. Instead, only the child that most recently read one keeps it. The others keep their keys,
-// and read their values again when they win or seek. The winner always has its value, even if the
-// caller skips it, because Value cannot report an error.
+// Every child of a Merge is at an entry, so a merge of n tables of large values (largeBlockBytes or
+// more) would hold n such values in memory. Instead, only the child that most recently read one
+// keeps it. The values of the others are evicted: those children keep their keys, and read their
+// values again when they seek or become the winner, the child with the current entry. The winner
+// always has its value, even if the caller skips it, because Value cannot report an error.
 
 // moved records the result of moving c, and may evict the value of another child.
 func (m *Merge) moved(c *mergeChild, ok bool) {
@@ -66,8 +67,8 @@ func (it *TableIter) evictValue() (stored, plain []byte) {
 	return stored, plain
 }
 
-// restoreValue undoes evictValue, and may use the given buffers. It does not count as a move for
-// the lifetime of keys.
+// restoreValue undoes evictValue, and may use the given buffers. It does not count as a move, so
+// the previous key stays valid; see TableIter.Key.
 func (it *TableIter) restoreValue(stored, plain []byte) bool {
 	if it.scratch.stored == nil {
 		it.scratch.stored = stored

@@ -23,7 +23,8 @@ type Meta struct {
 	Zstd bool
 	// Expiry is zero unless the table has expiring entries.
 	Expiry Expiry
-	// ReferencedBytes is the total length of the values to which KindReference entries refer.
+	// ReferencedBytes is the total length of the values to which KindReference entries refer. Those
+	// values are stored apart from their keys; see reference.go.
 	ReferencedBytes uint64
 	// IsValueFile marks a table that holds such values and is not part of the LSM tree.
 	IsValueFile bool

@@ -3,7 +3,9 @@ package sstable
 import "bytes"
 
 // This file relates the keys of a table to its file offsets. The results only guide compaction and
-// tiering, so an index page that cannot be read makes them coarse. A lookup reports the error.
+// the moves of tables to an object store. If a page of the index (see paged.go) cannot be read, the
+// functions therefore return a coarser result rather than an error. A lookup that needs the same
+// page reports the error.
 
 // Between estimates the bytes that the table holds for keys in [lower, upper). The estimate may be
 // off by one block at each end. A nil upper is unbounded.
@@ -78,8 +80,8 @@ func (r *Reader) KeyAt(offset uint64) []byte {
 	return append(it.x.separator(it.x.blockAt(last)), 0) // the first key after the separator
 }
 
-// Used calls fn with the offset of each cached block whose reference bit is set, and clears the
-// bit. Each such block has had a cache hit since the previous call.
+// Used calls fn with the offset of each cached block whose reference bit (see [Cache]) is set, and
+// clears the bit. Each such block has had a cache hit since the previous call.
 func (r *Reader) Used(fn func(offset uint64)) {
 	var it TableIter
 	it.Init(r, IterOptions{})

@@ -10,9 +10,10 @@ import (
 // A paged Reader does not keep its filter and index in memory. It reads them in pages of a few KiB,
 // which the Cache keeps in preference to data blocks.
 //
-// The file has only one checksum for each of the two sections. The first use of a section therefore
-// reads all of it once, and keeps the checksum and the position of each page. That takes about a
-// hundredth of the memory of the section.
+// The file has only one checksum for each of the two sections, so a page cannot be verified on its
+// own. The first use of a section therefore reads and verifies all of it, and then computes and
+// keeps the checksum and the position of each page. That takes about a hundredth of the memory of
+// the section.
 
 const (
 	filterPageBytes = 4 << 10
@@ -84,13 +85,14 @@ func (d *directory) extents(page int) [3]section {
 	}
 }
 
-// maxBuilders limits the sections that the Readers of one Cache have in memory for their first use.
-// Files without TryReadAt may be remote. They have their own limit, so that an unavailable object
-// store cannot block the reads of local files.
+// maxBuilders limits how many whole sections the Readers of one Cache read at a time for their
+// first use, and thus the memory that this takes. Files without TryReadAt may be remote. They have
+// their own limit, so that an unavailable object store cannot block the reads of local files.
 const maxBuilders = 2
 
-// buildOnce returns the value of p. If there is none and mode allows that, it stores the result of
-// build, which also returns its size. After an error, the next call tries again.
+// buildOnce returns the value of p. If there is none, it calls build, which returns the value and
+// its size in memory, and stores the value in p. Building waits for the disk, so a mode that must
+// not wait gets ErrNotCached instead. After an error, the next call tries again.
 func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 	build func(readMode) (*T, int, error)) (*T, error) {
 	if v := p.Load(); v != nil {
@@ -121,6 +123,7 @@ func buildOnce[T any](r *Reader, p *atomic.Pointer[T], mode readMode,
 	return v, err
 }
 
+// directory returns the top-level index, and builds it on first use.
 func (r *Reader) directory(mode readMode) (*directory, error) {
 	return buildOnce(r, &r.paged.directory, mode, r.buildDirectory)
 }
@@ -303,6 +306,7 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	return matches, err
 }
 
+// indexRequest returns the request for the given page of the index.
 func (r *Reader) indexRequest(d *directory, page int) pageRequest {
 	about := d.indexPages[page]
 	return pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
@@ -381,8 +385,9 @@ func (r *Reader) searchPages(dst, user []byte, at Seq, mode readMode, limit int)
 	return dst, kind, seq, ok, err
 }
 
-// enterPage makes the index page that find selects the iterator's current one, and reports whether
-// it could be read. The table must be paged.
+// enterPage loads the index page whose number the function find returns, and makes it the
+// iterator's current page, it.x. It reports whether the page could be read. The table must be
+// paged.
 func (it *TableIter) enterPage(find func(d *directory) int) bool {
 	it.valid = false
 	if it.err != nil {

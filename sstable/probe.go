@@ -2,14 +2,16 @@ package sstable
 
 // Probe is a lookup in a cached block that is divided into three steps. Each step prefetches the
 // memory of the next, so the CPU cache misses of several lookups overlap if their steps alternate.
-// All steps must be in one read section of Cache.Readers. The zero value finds nothing.
+// All steps must be in one read section of [Cache.Readers], and must be given the same key. The
+// zero value finds nothing. (This type is unrelated to the probes of a Bloom filter.)
 type Probe struct {
 	r      *Reader
 	number int    // of the block
 	block  *block // nil until SearchBlock has found it
 }
 
-// Probe takes the first step, which searches the index.
+// Probe takes the first step, which searches the index. It returns the zero Probe if the key is
+// beyond the last block, or if the index is not in memory because the table is paged.
 func (r *Reader) Probe(user []byte) Probe {
 	if r.paged != nil {
 		return Probe{}
@@ -23,7 +25,8 @@ func (r *Reader) Probe(user []byte) Probe {
 	return Probe{r: r, number: number}
 }
 
-// SearchBlock takes the second step, which reads only the search table of the block.
+// SearchBlock takes the second step, which reads only the search table of the block; see the type
+// block. If the block is not cached, the Probe finds nothing.
 func (p *Probe) SearchBlock(user []byte) {
 	if p.r == nil {
 		return
@@ -40,8 +43,9 @@ func (p *Probe) SearchBlock(user []byte) {
 	}
 }
 
-// Value takes the last step. If the block has a version of user up to at, and the newest of those
-// is a put, it returns the value, which points into the block. Otherwise the caller must use Get.
+// Value takes the last step. Among the versions of the key whose sequence numbers do not exceed
+// the argument at, it looks for the newest. If the block has that version and it is a put, Value
+// returns its value, which points into the block. Otherwise the caller must use Get.
 func (p *Probe) Value(user []byte, at Seq) (value []byte, ok bool) {
 	if p.block == nil {
 		return nil, false

@@ -176,9 +176,12 @@ func decodeProperties(b []byte) (p Properties, reason string) {
 		return p, "invalid properties"
 	}
 
+	// Shadowed is not stored. Every entry beyond the first of its user key is shadowed.
 	if p.FilterKeys > 0 {
 		p.Shadowed = p.Entries - p.FilterKeys
 	}
+
+	// A table without propCompress still counts as compressed if its blocks have shrunk.
 	p.Raw = p.Raw && p.DataBytes >= p.BlockBytes // with trailers, uncompressed data is larger
 	return p, ""
 }

@@ -30,7 +30,7 @@ type Lost struct {
 type Salvager struct {
 	window
 	lookahead window  // for peek, which must not move the main window
-	r         *Reader // decodes blocks; its index holds one at a time
+	r         *Reader // has no index or filter; holds the ID and stamp, and decodes blocks
 	lost      func(Lost)
 
 	// What is known about the table.
@@ -66,10 +66,10 @@ type Salvager struct {
 	err           error
 }
 
-// NewSalvager returns a Salvager for table id in the first size bytes of f. known is the table's
-// metadata from another source, or nil. If it is nil, id.UID may be 0, and the UID in the footer is
-// then used. Next calls lost for each unreadable range, before returning the entry that follows it.
-// lost may retain the slices.
+// NewSalvager returns a Salvager for table id in the first size bytes of f. The argument known is
+// the table's metadata from another source, or nil. If it is nil, id.UID may be 0, and the UID in
+// the footer is then used. Next calls the function lost for each unreadable range, before returning
+// the entry that follows it. That function may retain the slices.
 //
 // NewSalvager returns a *CorruptError if nothing can be read, because f contains another table or
 // the UID cannot be determined.
@@ -166,8 +166,10 @@ func (s *Salvager) readMetadata(known *Meta) error {
 	return s.readSections(foot, end)
 }
 
-// guessStamp uses the sequence number in an invalid footer if the checksum of a section confirms
-// it. Otherwise it assumes that the table was not ingested.
+// guessStamp determines the stamp of a table with an invalid footer. The stamp is the sequence
+// number of an ingested table, on which the seed of its checksums depends; see stamp.go. guessStamp
+// uses the number in the footer if the checksum of a section confirms it. Otherwise it assumes that
+// the table was not ingested.
 func (s *Salvager) guessStamp(foot footer) error {
 	s.r.stamp = stampOf(s.r.id, 0)
 	if foot.seq == 0 || foot.seq > SeqMax {

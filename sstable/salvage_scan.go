@@ -7,6 +7,9 @@ import (
 	"github.com/golang/snappy"
 )
 
+// This file finds the data blocks of a table whose index is corrupt, for a [Salvager]. The package
+// comment has the format of a block.
+//
 // Data blocks are contiguous, and each encodes its own length. The last end offset of a raw payload
 // is its length, and a snappy stream ends when it has produced its declared size. A table can
 // therefore be scanned without its index. After a corrupt range, the next block is found by trying
@@ -148,6 +151,8 @@ func lastEndAt(p []byte) (at int64, width int) {
 	n := int64(le.Uint32(p))
 	prefix := int64(le.Uint16(p[4:]))
 	flags := p[6]
+	// An entry takes at least four bytes. Byte 7 is always zero, and byte 15 is the top byte of a
+	// sequence number, which has only 56 bits.
 	if n == 0 || n > MaxBlockBytes/4 || flags > offsetsWide || p[7] != 0 || p[15] != 0 {
 		return 0, 0
 	}
@@ -189,6 +194,8 @@ func (s *Salvager) snappyLength(off, end int64) int64 {
 		return 0 // a stream must start with a literal
 	}
 
+	// A first literal of 8 bytes or more shows the start of the block header: the top byte of the
+	// number of entries, the flags, and the zero byte.
 	if literal, lead := snappyLiteral(p[used:]); literal >= 8 {
 		q := p[used+lead:]
 		if len(q) < 8 || q[3] != 0 || q[6] > offsetsWide || q[7] != 0 {

@@ -19,6 +19,7 @@ func (r *Reader) Verify() error {
 // Failures is like Verify, but continues after a bad block and returns up to limit errors,
 // including I/O errors.
 func (r *Reader) Failures(limit int) (failed []error) {
+	// The checks need the whole index and filter in memory, which a paged Reader does not have.
 	if r.paged != nil {
 		whole, err := NewReader(r.f, int64(r.props.Bytes), r.id, nil)
 		if err != nil {
@@ -151,10 +152,12 @@ func (v *verifier) add(prefix, suffix []byte, trailer uint64, value []byte) (rea
 func (v *verifier) compareProperties() error {
 	want := v.p
 	got := v.r.props
+	// A table without a filter may not record the number of its keys; see Properties.FilterKeys.
 	if v.r.filter.lines == 0 {
 		want.FilterKeys = got.FilterKeys
 	}
 
+	// The blocks do not determine the identity or the size of the file.
 	want.Num = got.Num
 	want.UID = got.UID
 	want.Bytes = got.Bytes

@@ -21,8 +21,8 @@ const (
 // the index as large as the data.
 //
 // If its separator would exceed longPrefixBytes, a block may therefore grow to blockPerSeparator
-// times the length of that separator. This also spreads the cost of the prefix that each block
-// stores.
+// times the length of that separator. Larger blocks have a second benefit. Each block stores the
+// common prefix of its keys once, so fewer blocks store a long prefix fewer times.
 const (
 	longPrefixBytes   = defaultBlockBytes / blockPerSeparator
 	blockPerSeparator = 16
@@ -51,15 +51,19 @@ type WriterOptions struct {
 // Finish writes everything after the data blocks. The Writer writes in chunks of 256 KiB. It holds
 // one chunk, one block, the index, and 8 to 16 bytes per key for the filter in memory.
 //
+// Entries normally pass through a buffer, the field block, until their block is full. Two kinds of
+// entry bypass it, and are written at once as a block of their own, called a direct block: a very
+// large value (large_block.go), and an entry whose compressed block is copied from another table
+// (copy_block.go).
+//
 // A block exceeds BlockBytes if a single entry does, or if adjacent keys share more than 256 bytes.
 // In that case it may grow to 16 times the shared length, which keeps the index small.
 //
 // The first error is permanent, and every later call returns it. A Writer is not safe for
 // concurrent use. It can be reused after Reset.
 type Writer struct {
-	// A direct block has a single entry, and is written as soon as that entry is added. It either
-	// holds a very large value (large_block.go), or is copied from another table (copy_block.go).
-	// Like any block, it enters the index only when the next key is known.
+	// These two fields serve only direct blocks; see above. Like any block, a direct block enters
+	// the index only when the next key is known, because its separator depends on that key.
 	directBlockBytes int        // stored size of a direct block that is not yet indexed, or 0
 	source           *TableIter // during Copy, the iterator whose block can be copied
 
@@ -200,7 +204,7 @@ func (w *Writer) Add(k Key, value []byte) error {
 	case KindExpiring:
 		w.expiry.add(value, entryBytes)
 		props.ExpiringBytes += uint64(entryBytes)
-	case KindReference:
+	case KindReference: // the value is in a separate value file; see reference.go
 		props.ReferencedBytes += uint64(ReferencedBytes(value))
 	}
 	return w.err
@@ -256,13 +260,15 @@ func (w *Writer) splitBeforeRun() error {
 	return w.err
 }
 
-// AddReclaimable adds to Meta.Buried, the estimated bytes by which older versions in other tables
-// exceed the entries of this table that shadow them. Compacting those tables together reclaims
-// these bytes.
+// AddReclaimable adds to the estimate of the space that a compaction would reclaim by merging this
+// table with older ones. For example, if an entry of 100 bytes overwrites one of 1,000 bytes in an
+// older table, 900 bytes are reclaimable. The total is stored in the table as Meta.Buried, and
+// guides the choice of compactions.
 func (w *Writer) AddReclaimable(bytes uint64) { w.props.Buried += bytes }
 
-// Clear sets Meta.Cleared, which records that all range tombstones up to seq have been applied to
-// the table's entries.
+// Clear records that the table is clear of range-deleted entries: the caller has applied all range
+// tombstones up to seq, and adds no entry that they delete. It only sets the property Meta.Cleared.
+// To discard the Writer's state, use Reset.
 func (w *Writer) Clear(seq Seq) { w.props.Cleared = seq }
 
 // check rejects an entry that would violate the format. shared is the length of the prefix shared

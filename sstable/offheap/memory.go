@@ -52,13 +52,15 @@ func Alloc(bytes, mappedMin int64) (Memory, error) {
 	return m, nil
 }
 
+// view returns a Memory whose Words and Bytes both refer to words.
 func view(words []uint64) Memory {
 	bytes := unsafe.Slice((*byte)(unsafe.Pointer(unsafe.SliceData(words))), len(words)*8)
 	return Memory{Words: words, Bytes: bytes}
 }
 
-// StartSmall disables huge pages for the first 2 MiB of memory that is filled in order, so that it
-// takes no more than it holds. Call it before the first access.
+// StartSmall disables huge pages for the first 2 MiB. It is meant for memory that is filled from
+// the start, whose first byte would otherwise commit a whole huge page. Call it before the first
+// access.
 func (m *Memory) StartSmall() {
 	const hugePage = 2 << 20
 	if m.mapped != nil {

@@ -9,6 +9,11 @@ import (
 // Domain tracks the readers of a set of shared objects. The zero value is ready to use, and a
 // Domain is safe for concurrent use.
 //
+// A reader accesses the objects only in a read section, between Enter and Exit. An object that has
+// been unlinked can be freed after a grace period, which lasts until all read sections that were
+// active at the time have ended. The Domain measures it in phases, which are numbered
+// consecutively.
+//
 // Readers register in a sharded Counter, which avoids the two contended atomic operations of a
 // reference count. There is one Counter for even phases and one for odd phases, and a reader uses
 // the one for the phase that it observed. The phase advances only when the Counter of the previous
