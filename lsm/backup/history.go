@@ -6,15 +6,21 @@ import (
 )
 
 // Histories groups the result of [List] by the standalone database or cluster that was backed up.
-// The histories are ordered by their first backups, and each keeps the order of the list.
+// Each group is a history. The histories are ordered by their first backups, and each keeps the
+// order of the list. Three rules connect backups:
 //
-// Backups that have a Part.Database in common are in one history. A database keeps its ID when it
-// is restored or becomes a cluster member. If all members were replaced between two backups,
-// Part.Cluster and Part.Joined connect them. A backup without a readable part is assigned to the
-// history of its predecessor, or else to the first history.
+//   - Backups that have a Part.Database in common are in one history. A database keeps its ID when
+//     its files are restored, or when it becomes a cluster member.
+//   - If all members of a cluster were replaced between two backups, these have no database in
+//     common. The later one continues the history if it has the same Part.Cluster, and all of its
+//     members have joined a running cluster (Part.Joined). The cluster ID alone is not enough,
+//     because a cluster that is bootstrapped again on empty disks may get the same one.
+//   - A backup without a readable part is assigned to the history of its predecessor, or else to
+//     the first history.
 //
-// A database into which the keys of a backup were written has a history of its own, because nothing
-// tells a successor from a copy.
+// Instead of restoring the files of a backup, one can write its keys into another database. That
+// database has its own ID and a history of its own, because nothing tells whether it succeeds the
+// original or is a copy beside it.
 func Histories(all []Backup) (histories [][]Backup) {
 	sets := linkBackups(all)
 	position := map[int]int{}
@@ -34,8 +40,9 @@ func Histories(all []Backup) (histories [][]Backup) {
 func linkBackups(all []Backup) disjointSets {
 	sets := linkByDatabase(all)
 
-	// An incomplete backup may lack the very members that bootstrapped the cluster. The first
-	// complete backup of a set, if there is one, therefore decides whether all members have joined.
+	// A set in which some member has bootstrapped the cluster must not continue an earlier history.
+	// An incomplete backup may lack that very member, and then seem to have only members that
+	// joined. The first complete backup of each set, if there is one, therefore decides.
 	firstComplete := map[int]*Backup{}
 	for i := range slices.Backward(all) {
 		if len(all[i].Missing()) == 0 {
@@ -56,8 +63,10 @@ func linkBackups(all []Backup) disjointSets {
 		}
 		hasReadable = hasReadable || isReadable
 
-		// A set that begins here has only new databases. If all of them have joined a known
-		// cluster, they have replaced its members, and continue its history.
+		// If b is the first backup of its set, none of its databases has appeared before. If its
+		// cluster ID has appeared, and all members have joined, they have replaced the earlier
+		// members, and continue their history. The members are those of the set's first complete
+		// backup or, without one, those of b.
 		if ids := b.clusters(); len(ids) == 1 {
 			previous, isKnown := latest[ids[0]]
 			if isKnown && sets.first(i) == i && cmp.Or(firstComplete[i], b).haveAllJoined() {
@@ -81,6 +90,8 @@ func linkByDatabase(all []Backup) disjointSets {
 		if len(all[i].clusters()) > 1 {
 			continue
 		}
+
+		// For the same reason, ownParts leaves out a standalone node's part in a cluster's backup.
 		for _, p := range all[i].ownParts() {
 			if previous, isKnown := latest[p.Database]; isKnown && !p.Damaged {
 				sets.merge(i, previous)
@@ -102,7 +113,8 @@ func (b *Backup) clusters() (ids []string) {
 	return ids
 }
 
-// haveAllJoined reports whether every part has Part.Joined set.
+// haveAllJoined reports whether every node of the backup was started with the address of a cluster
+// to join. It ignores the part of a standalone node that has the same timestamp; see ownParts.
 func (b *Backup) haveAllJoined() bool {
 	return !slices.ContainsFunc(b.ownParts(), func(p Part) bool { return !p.Joined })
 }

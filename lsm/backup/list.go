@@ -60,7 +60,8 @@ func (b *Backup) Missing() (nodes []string) {
 }
 
 // ownParts returns the parts, except for one that a standalone node has saved under the timestamp
-// of a cluster's backup. Equal schedules cause that, because neither knows of the other.
+// of a cluster's backup. That happens if both use the same store and the same schedule, because
+// neither knows of the other.
 func (b *Backup) ownParts() []Part {
 	isOfCluster := slices.ContainsFunc(b.Parts, func(p Part) bool { return len(p.Members) > 0 })
 	isForeign := func(p Part) bool {

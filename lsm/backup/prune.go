@@ -356,7 +356,9 @@ func (p *pruner) sweep(ctx context.Context) error {
 			continue
 		}
 
-		// Prune never removes the last backup, so a store with files and no backup is suspect.
+		// Keep a file that a marked part still references, or that is recent, because a running
+		// Save may reuse it. Also keep all files if no backup remains: Prune never removes the last
+		// one, so the listing of such a store is suspect.
 		if f.isReferenced || !p.isOld(f.Written) || p.result.Kept == 0 {
 			p.result.Waiting += f.Size
 			continue

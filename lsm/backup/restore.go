@@ -156,6 +156,8 @@ func checkTarget(p *Part, dir string) error {
 		return err
 	}
 
+	// Besides the files of the restore, dir may hold a node's certificates, and the lost+found
+	// directory of a mount point.
 	ours := map[string]bool{"tls": true, "lost+found": true, lockName: true, restoreName: true,
 		restoreName + tempSuffix: true, lsm.RestoringName + tempSuffix: true}
 	for _, f := range p.Files {
@@ -202,6 +204,7 @@ func checkUnfinished(p *Part, dir string) error {
 
 // restore downloads one file into dir, unless dir already has a matching copy.
 func restore(ctx context.Context, s tier.Store, f *File, dir string, progress *Progress) error {
+	// The name comes from the store, and must not lead outside dir.
 	if f.Name != filepath.Base(f.Name) || strings.HasPrefix(f.Name, ".") {
 		return fmt.Errorf("the backup contains an invalid file name %q", f.Name)
 	}

@@ -18,6 +18,11 @@ import (
 	"kvd/lsm/tier"
 )
 
+// This file implements a restore during which the database already serves requests. [Prepare]
+// writes the small files, such as the manifest, and records the backup in the file RESTORE.
+// [Resume] reads that record at each start of the node. The engine then reads the missing SSTables
+// from the store, through a restoreSource, while it downloads them in the background.
+
 // restoreName is the file that records where to fetch the SSTables that a directory still lacks. It
 // holds a restoreHeader as one line of JSON, followed by the encoded part. Prepare writes it last.
 const restoreName = "RESTORE"
@@ -173,6 +178,8 @@ type restoreSource struct {
 
 func (r *restoreSource) Bytes() int64 { return r.bytes }
 
+// ReadAt reads from the object of an SSTable that has not been downloaded yet. It counts the reads
+// other than those of compactions, for AwaitReaders.
 func (r *restoreSource) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
 	if len(p) < compactionReadBytes {
 		r.reads.Add(1)
@@ -221,6 +228,7 @@ func (r *restoreSource) AwaitReaders(ctx context.Context) {
 	}
 }
 
+// Done ends the restore, once the engine has all SSTables.
 func (r *restoreSource) Done() error { return os.Remove(filepath.Join(r.dir, restoreName)) }
 
 func (r *restoreSource) file(name string) (*File, error) {

@@ -54,8 +54,9 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	isLocked := s.lock()
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
 
-	// A writer starts a WAL segment when it opens the database, and records the end of the WAL when
-	// it closes it. In any other state, the holder of the lock can only be a reader.
+	// If the lock is held, find out whether by a writer. A writer starts a WAL segment when it
+	// opens the database (LogSegment), and records the end of the WAL when it closes it (LogEnd).
+	// In any other state, the holder of the lock can only be a reader.
 	mayHaveWriter := err != nil || (s.layout.LogSegment != 0 && s.layout.LogEnd == 0)
 	if isLocked && !isReader && mayHaveWriter {
 		return nil, fmt.Errorf("cannot back up %s: it is open for writing (use SaveDB, or save a "+
@@ -65,6 +66,8 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 	if err == nil {
 		err = s.localize()
 	}
+
+	// checkLog opens the database, which is unnecessary if this process has it open already.
 	if err == nil && !isReader {
 		err = s.checkLog()
 	}

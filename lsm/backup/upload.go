@@ -176,8 +176,10 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	return err
 }
 
-// reread paces a further pass over a file. For a directory it is charged as disk time, because the
-// copy may be written and synced on the disk of the database.
+// reread returns a reader for a further pass over a file, which a server may slow down; see package
+// pacing. The file is in the page cache by then, so the pass normally counts only as processor
+// time. If the store is a directory, it counts as disk time, because the copy may be written and
+// synced on the disk of the database.
 func (u *upload) reread(ctx context.Context, file io.ReaderAt) io.ReaderAt {
 	if _, isDirectory := u.store.(*tier.Dir); isDirectory {
 		return pacing.Reader(ctx, file)
@@ -238,6 +240,8 @@ func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 	}
 
 	paced := pacing.Reader
+
+	// Only SSTables have a UID. Their check reads the file, so the hash is a second pass.
 	if f.UID != "" {
 		f.Damaged = u.source.checkTable(ctx, f.Name, file)
 		paced = u.reread
