@@ -143,9 +143,13 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 	return m.refusalLocked(a, n)
 }
 
-// refusalLocked returns the error for n more bytes that a did not get. Even an idle node uses some
-// memory for its connections, so a request that grows in small steps fails before it reaches its
-// level. Waiting would not give it that memory.
+// refusalLocked returns the error for n more bytes that the account did not get: ErrTooLarge if a
+// retry cannot help, and otherwise ErrExhausted.
+//
+// Even an idle node uses some memory for its connections, so a request that grows in small steps
+// fails before it reaches its level (see the package comment). Waiting would not give it that
+// memory. If other accounts hold at most 1/idleShare of the limit, the node therefore counts as
+// idle, and what they hold is deducted from the level.
 func (m *Memory) refusalLocked(a *Account, n int64) error {
 	const idleShare = 8
 	level := m.levelLocked(a, n)

@@ -113,8 +113,8 @@ func (m *Memory) levelLocked(a *Account, n int64) int64 {
 	return m.fractionLocked(3, 4)
 }
 
-// fractionLocked returns the total at which the given fraction of the memory that is not on loan
-// is in use.
+// fractionLocked returns a level as a value of m.used: the loan (see NewLoan), plus the given
+// fraction of the rest of the limit.
 func (m *Memory) fractionLocked(numerator, denominator int64) int64 {
 	var lent int64
 	if m.loan != nil {
@@ -207,8 +207,9 @@ func (m *Memory) grantLocked() {
 	}
 }
 
-// evictLocked disconnects the clients that hold much memory and have kept the node waiting for too
-// long, and recalls the loan, if that can help needy to reserve n bytes.
+// evictLocked makes room after the account needy has failed to reserve n bytes. It disconnects the
+// clients that hold much memory and have kept the node waiting for too long, and recalls the loan
+// (see NewLoan). It does nothing if the reservation could not succeed even then.
 func (m *Memory) evictLocked(needy *Account, n int64) {
 	if level := m.levelLocked(needy, n); needy.held+n > level || needy.isClosed {
 		return

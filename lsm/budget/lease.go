@@ -96,7 +96,8 @@ func (l *Lease) missingLocked() int64 {
 	return reservationFor(used) - reserved
 }
 
-// reservationFor returns how much a lease reserves when it holds used bytes.
+// reservationFor returns how much a lease reserves when it holds used bytes: the part above
+// FreeBytes, plus some slack for the next additions.
 func reservationFor(used int64) int64 {
 	if used <= 0 {
 		return 0
