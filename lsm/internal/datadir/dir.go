@@ -12,10 +12,12 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// MakeDir durably creates dir and any missing parents. dir is accessible only to its owner, and to
-// its group as described by vfs.MkdirPrivate. On failure, MakeDir removes what it created: a failed
-// sync may have lost the directory entry, and a later sync covers the entry only if it is created
-// again.
+// MakeDir durably creates dir and any missing parents. dir is accessible only to its owner, and
+// perhaps to its group: the argument like, which may be nil, is an open directory whose group
+// permissions dir takes; see vfs.MkdirPrivate.
+//
+// On failure, MakeDir removes what it created: a failed sync may have lost the directory entry, and
+// a later sync covers the entry only if it is created again.
 func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 	var missing, created []string // missing is ordered deepest first
 	for at := dir; ; at = filepath.Dir(at) {

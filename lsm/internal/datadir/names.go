@@ -154,7 +154,8 @@ func FirstDataFile(names []string) string {
 // is used only in memory and is never written to a manifest.
 const BackupOwner = math.MaxUint64
 
-// ReserveNames are the two files of lsm.Reserve.
+// ReserveNames are the two files of lsm.Reserve, which holds a small record that can be overwritten
+// while the disk is full. They are unrelated to the ballast.
 var ReserveNames = [2]string{"reserve-0", "reserve-1"}
 
 // BallastName is the file that holds space back for the time when the disk is full.

@@ -72,7 +72,9 @@ func (d *Syncer) lostLocked(since SyncMark) error {
 	return nil
 }
 
-// SyncLogs makes the WAL segments and manifests in dir durable as they are. It needs no space.
+// SyncLogs makes the WAL segments and manifests in dir durable as they are. It needs no space. Open
+// uses it on a full disk, where it cannot flush what it has recovered, so that readers still see
+// only durable data.
 func SyncLogs(fsys vfs.FS, dir string) error {
 	names, err := fsys.List(dir)
 	if err != nil {
