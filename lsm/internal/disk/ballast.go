@@ -60,7 +60,8 @@ func (b *ballast) shrink(bytes int64) {
 	}
 }
 
-// release frees the space, and reports whether there was any.
+// release frees the space, and reports whether there was any. [Space.Release] calls it when a write
+// lacks space, and Space.adjustBallast later grows the file again.
 func (b *ballast) release() bool {
 	if b.bytes == 0 {
 		return false

@@ -8,12 +8,16 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// FS is a file system whose operations a Watchdog observes.
+// FS is a file system that registers reads, writes, syncs, opens and renames with a [Watchdog]
+// while they are pending, so that a hung disk is noticed. It also repeats an operation that has
+// failed for lack of space, once the ballast has been released.
 type FS struct {
 	vfs.FS
 	Watchdog *Watchdog
-	// Release, if not nil, is called when an operation lacks space. If it returns true, the
-	// operation is repeated once. A failed sync is never repeated.
+
+	// Release, if not nil, is called when an operation lacks space; see [Space.Release]. If it
+	// returns true, the operation is repeated once. A failed sync is never repeated, because it may
+	// have dropped data that a second sync would not write.
 	Release func(cause error) bool
 }
 
@@ -139,6 +143,8 @@ func (f *file) WriteAt(p []byte, off int64) (int, error) {
 	return n, err
 }
 
+// TryWriteDurably writes and syncs p in one step, if the underlying file can. The Watchdog counts
+// it as a sync. If done is false, the caller uses WriteAt and Sync instead.
 func (f *file) TryWriteDurably(p []byte, off int64) (done bool, err error) {
 	if f.tryWrite == nil {
 		return false, nil
@@ -147,6 +153,7 @@ func (f *file) TryWriteDurably(p []byte, off int64) (done bool, err error) {
 	return f.tryWrite.TryWriteDurably(p, off)
 }
 
+// Sync allows the Watchdog extra time, in proportion to the bytes that the sync has to write.
 func (f *file) Sync() error {
 	grace := time.Duration(f.unsynced.Swap(0)/syncBytesPerSecond) * time.Second
 	f.sync.grace.Store(int64(min(grace, maxSyncGrace)))

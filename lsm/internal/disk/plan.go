@@ -36,14 +36,19 @@ func (u Usage) Used() int64 { return max(u.Capacity-u.Free-u.Ballast, 0) }
 
 // Plan divides the free space. An LSM tree needs space in order to free space: a delete is a write
 // that must be flushed, and a compaction writes its outputs before it deletes its inputs. Each kind
-// of write therefore has its own limit. New data is stopped first, and the writes that reclaim
-// space last. The amounts are bytes, and may be negative.
+// of write therefore has its own limit. The amounts are bytes, and may be negative.
+//
+// As the disk fills, new data is stopped first (Available), and the writes that reclaim space are
+// stopped last (DeleteSpace and Last). The last resort is to rewrite a single SSTable without its
+// garbage; see sweep.go in package lsm.
 type Plan struct {
 	Reserve   int64 // free space that new data must leave for flushes and compactions
 	Available int64 // limit for new data
 	// CompactionSpace is the limit for the outputs of compactions, including those written so far.
 	CompactionSpace int64
-	// Restore is the limit for the rest of a restore, if all of it fits: all but the flush space.
+
+	// Restore is the free space that flushes do not need. A restore from a backup may use all of
+	// it, if the SSTables that it still has to download fit in it.
 	Restore int64
 	// DeleteSpace is the limit for deletes. It leaves enough to flush once and rewrite one SSTable.
 	DeleteSpace int64
@@ -68,13 +73,16 @@ const (
 	bulkShare     = 8 // of Plan.CompactionSpace rather than the span
 
 	minUnitBytes = 16 << 10 // of memtables and SSTables; each file takes whole pages
-	// The reserve for compactions levels off at the size of the largest jobs.
+
+	// The reserve for compactions levels off at the size of the largest jobs: it is at most
+	// largeRewriteBytes plus span/largeRewriteShare, and never more than maxRewriteBytes.
 	largeRewriteBytes, largeRewriteShare, maxRewriteBytes = 1 << 30, 256, 16 << 30
 
-	// Memtables shrink to fit in Config.ReserveBytes, down to a size that is still efficient.
+	// If Config.ReserveBytes is set, memtables shrink until reserveMemtables of them fit in it, but
+	// not below minReserveMemtableBytes, a size that is still efficient.
 	reserveMemtables, minReserveMemtableBytes = 8, 1 << 20
 
-	unlimited = math.MaxInt64 / 4
+	unlimited = math.MaxInt64 / 4 // stands for no limit, and leaves room for sums
 )
 
 // Plan divides the space of u. It imposes no limit if the capacity is unknown.

@@ -29,6 +29,7 @@ func (q *quota) learn() {
 	}
 }
 
+// usedBytes returns the total size of the files in the data directory, including the ballast.
 func (q *quota) usedBytes() (sum int64, err error) {
 	names, err := q.fs.List(q.dir)
 	for _, name := range names {

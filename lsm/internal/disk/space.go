@@ -21,13 +21,15 @@ type State struct {
 	Plan
 
 	Full  error // why new data is rejected; nil while it is accepted
-	Stall Stall
+	Stall Stall // the last report of the Watchdog
 	// IsLow means that space is worth more than speed: nothing is cached or kept for reuse, and
 	// garbage is reclaimed eagerly.
 	IsLow bool
-	// WriteLimit is the size of the active memtable above which a commit must call Space.Grant.
+
+	// WriteLimit is the size of the active memtable above which a commit must call Space.Grant,
+	// which measures the space again. Below it, commits rely on this measurement.
 	WriteLimit int64
-	Growth     float64 // bytes per second
+	Growth     float64 // rate at which the disk fills, in bytes per second
 }
 
 const (
@@ -56,8 +58,9 @@ type Space struct {
 	state   atomic.Pointer[State]
 	refused atomic.Uint64 // number of rejected writes
 
-	// token is held for measurements and guards the fields below. It is a channel because its
-	// holder performs I/O, and simulated time stands still while a goroutine waits for a mutex.
+	// token is the lock that is held for measurements, and guards the fields below. It is a channel
+	// because its holder performs I/O, and the simulated time of tests stands still while a
+	// goroutine waits for a mutex.
 	token       chan struct{}
 	ballast     ballast
 	quota       quota
@@ -239,8 +242,8 @@ func (s *Space) measureLocked() *State {
 		p.CompactionSpace = min(p.CompactionSpace, s.ballast.released)
 	}
 
-	// A full disk accepts new data again only when a whole memtable fits, so that the state does
-	// not change with every write.
+	// Decide whether the disk is full. A full disk accepts new data again only when a whole
+	// memtable fits, so that the state does not change with every write.
 	needed := max(s.wanted, 1)
 	if old.Full != nil {
 		needed = max(needed, p.MemtableBytes)
@@ -260,6 +263,8 @@ func (s *Space) measureLocked() *State {
 	}
 
 	refused := s.refused.Load()
+
+	// Space also counts as low if a write has been rejected since the last measurement.
 	isLow := full != nil || refused != s.lastRefused || p.Available/lowMemtables < p.MemtableBytes
 	s.lastRefused = refused
 

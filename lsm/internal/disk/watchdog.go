@@ -51,9 +51,10 @@ func (s *slot) end() {
 	}
 }
 
-// Watchdog notices operations that stay pending. An operation only occupies a slot, and reads no
-// clock. A timer, which runs only while there is I/O, counts how often it finds the same operation
-// there. A suspended process therefore does not look like a stalled disk.
+// Watchdog notices disk operations that stay pending. An operation reads no clock: it only occupies
+// one of the slots, from begin to end. A timer, which runs only while there is I/O, checks the
+// slots every watchInterval and counts how often it finds the same operation there. A suspended
+// process makes no checks, and therefore does not look like a stalled disk.
 type Watchdog struct {
 	slots   [watchSlots]slot
 	isArmed atomic.Bool // the timer is set
