@@ -168,6 +168,8 @@ func (c *Cache) freeSlot() {
 	c.changed.Broadcast()
 }
 
+// limitLocked returns the number of slots that may be in use now. A contested cache ignores the
+// reduced limit, which would make it close another file.
 func (c *Cache) limitLocked() int {
 	if c.reduced > 0 && !c.isContested && time.Since(c.reducedAt) < reduceFor {
 		return c.reduced
@@ -175,8 +177,9 @@ func (c *Cache) limitLocked() int {
 	return c.limit
 }
 
-// reduce lowers the limit to three quarters of the descriptors in use, which also leaves room for
-// the rest of the process. failedLimit is the limit under which the open of f failed. reduce
+// reduce is called when opening f has failed because the process is out of descriptors. It lowers
+// the limit to three quarters of the descriptors in use, which also leaves room for the rest of the
+// process. failedLimit and evicted are the results of takeSlot for the failed attempt. reduce
 // reports whether another attempt may succeed.
 //
 // At the floor, the cache only trades one file for another, and only for a read. A new file can

@@ -19,7 +19,8 @@ func DefaultLimit() int {
 	return int(min(max(uint64(limit.Cur)/4, 1), math.MaxInt32))
 }
 
-// hasAddressSpace reports whether mappings cannot take the address space that the heap needs.
+// hasAddressSpace reports whether the address space is practically unlimited. Only then are files
+// mapped, because mappings could otherwise take the address space that the heap needs.
 var hasAddressSpace = sync.OnceValue(func() bool {
 	var limit syscall.Rlimit
 	return bits.UintSize == 64 && syscall.Getrlimit(syscall.RLIMIT_AS, &limit) == nil &&

@@ -31,10 +31,12 @@ func isInPageCache(data []byte) bool {
 	return true
 }
 
+// dropPageTables removes the pages of a mapping from the process, but not from the page cache.
 func dropPageTables(data []byte) {
 	_ = unix.Madvise(data, unix.MADV_DONTNEED) // only a hint
 }
 
+// adviseRandomAccess turns off readahead for the page faults of a mapping.
 func adviseRandomAccess(data []byte) {
 	_ = unix.Madvise(data, unix.MADV_RANDOM) // only a hint
 }

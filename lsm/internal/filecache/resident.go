@@ -31,10 +31,11 @@ const (
 	// from a disk.
 	slowRead = 50 * time.Microsecond
 
-	// The costs of a mapping grow with the file, so a check takes place only after system calls
-	// have cost several times as much: one for each bytesPerFirstCheck of the file before its pages
-	// are mapped, and one for each bytesPerRecheck afterward. A run that ends just then loses
-	// only a few percent.
+	// Checking a file and mapping its pages cost time in proportion to its size. A check therefore
+	// takes place only after reads by system call have cost several times as much: one read for
+	// each bytesPerFirstCheck of the file before its pages are mapped, and one for each
+	// bytesPerRecheck afterward. A program that stops reading just after a check loses only a few
+	// percent.
 	bytesPerFirstCheck = 8 << 10
 	bytesPerRecheck    = 512 << 10
 	minReadsPerCheck   = 64
