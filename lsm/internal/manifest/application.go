@@ -13,8 +13,8 @@ import (
 // stored in the manifest header, in the field that a WAL segment uses for its log ID.
 type ApplicationID uint64
 
-// ApplicationOnly is the bit of an ApplicationID that selects a format which versions without
-// application IDs refuse.
+// ApplicationOnly is a flag in an ApplicationID. If it is set, the database uses at least the
+// format kvd-2, so that old versions, which do not check application IDs, refuse to open it.
 const ApplicationOnly ApplicationID = 1 << 63
 
 // ReadApplicationID returns the ID in the header of a manifest.

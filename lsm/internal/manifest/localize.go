@@ -42,6 +42,7 @@ func Localize(fsys vfs.FS, dir string) (remote []Elsewhere, err error) {
 		return nil, nil
 	}
 
+	// The result uses no object store, so clear the owner and the other records of one.
 	Objects{}.AddTo(snapshot)
 	id, err := ReadApplicationID(fsys, dir, num)
 	if err != nil {

@@ -11,9 +11,11 @@ import (
 // Objects is the manifest's record of the database's use of the object store, apart from the object
 // IDs of live SSTables. It is immutable: Apply returns a new value.
 //
-// Only the owner of an object may delete it. A copy or checkpoint of the directory has the same
-// Owner in its manifest, so Owner is valid only while LOCK has the recorded Inode. Otherwise the
-// database chooses a new owner ID. It still reads the old owner's objects but never deletes them.
+// The name of each object begins with an owner ID, a random number that the database has chosen,
+// and only the owner of an object may delete it. A copy or checkpoint of the directory has the same
+// Owner in its manifest, but another LOCK file. Owner is therefore valid only while LOCK has the
+// recorded Inode. Otherwise the database chooses a new owner ID. It still reads the old owner's
+// objects but never deletes them.
 type Objects struct {
 	Owner   uint64 // 0 if the database has never used an object store
 	Inode   uint64 // of LOCK when Owner was chosen; if 0, each Open chooses a new owner
@@ -22,7 +24,7 @@ type Objects struct {
 	// Age is the total time for which the database has been open, in seconds. It replaces the wall
 	// clock, which can jump and cause objects to be deleted early. A crash sets it back slightly.
 	Age   int64
-	Reads []TableRead
+	Reads []TableRead // decide which SSTables are cold after a restart
 }
 
 // TableRead records when an SSTable was last in use.
@@ -32,8 +34,8 @@ type TableRead struct {
 }
 
 // DroppedObject is an object that no SSTable refers to and that awaits deletion. The tail file of
-// its SSTable is kept until then, because another hard link to the tail shows that a checkpoint
-// still needs the object.
+// its SSTable, the local copy of the filter and the index, is kept until then, because another hard
+// link to the tail shows that a checkpoint still needs the object.
 type DroppedObject struct {
 	Table  uint64
 	Object uint64

@@ -48,6 +48,9 @@ func (s *State) Apply(e *Edit) (err error) {
 		}
 		s.Tables[a.Meta.Num] = a
 	}
+
+	// Add the new range tombstones, and remove those that no longer cover any data. No reader needs
+	// an earlier state, so With gets no cuts.
 	s.Ranges = s.Ranges.With(e.Deleted, nil).Without(e.Ended)
 	return err
 }

@@ -22,6 +22,8 @@ type Writer struct {
 	PrewriteBytes int64 // step in which the file is extended ahead of syncs; 0 for no padding
 	Remover       *datadir.Remover
 
+	// These fields decide what is written to CURRENT, in particular the format, which keeps older
+	// versions from opening a database whose features they lack. See datadir.FormatName.
 	Application ApplicationID // written to the header of the next manifest
 	HasRanges   bool          // the manifest or the WAL may contain range tombstones
 	HasObjects  bool          // the current manifest uses the format kvd-4
@@ -31,7 +33,7 @@ type Writer struct {
 	HasValues   bool          // the current manifest uses the format kvd-8
 	Restoring   bool          // CURRENT is named datadir.RestoringName
 
-	Num          uint64
+	Num          uint64      // file number of the current manifest
 	Log          *wal.Writer // nil if the next Append must start a new manifest
 	bytes        int64       // appended since the snapshot
 	Limit        int64       // size at which a new manifest is started
@@ -196,6 +198,7 @@ func (m *Writer) rotate(snapshot *Edit, num uint64) error {
 	return nil
 }
 
+// create creates a manifest file with the header h, and returns a writer at position 0.
 func create(fsys vfs.FS, name string, h wal.Header) (*wal.Writer, error) {
 	f, err := fsys.Create(name)
 	if err != nil {
