@@ -30,6 +30,7 @@ func NewArena(bytes int64, entries uint64) (*Arena, error) {
 		slots *= 2
 	}
 
+	// The second argument is the size from which the memory is mapped outside the Go heap.
 	m, err := offheap.Alloc((words+slots)*8, 1<<20)
 	if err != nil {
 		return nil, err
@@ -59,8 +60,9 @@ type ArenaPool struct {
 }
 
 // MaxArenas bounds the arenas in use plus the spare ones. It covers the active memtable, two frozen
-// ones and two that await the cleaner. With three, every second memtable touched fresh memory while
-// flushes were behind.
+// ones that await their flush, and two flushed ones that the engine's cleaner goroutine has not
+// freed yet. With a bound of three, every second memtable touched fresh memory while flushes were
+// behind.
 const MaxArenas = 5
 
 // Get returns an arena with at least the given size and with slots for at least the given entries.

@@ -7,6 +7,10 @@ import (
 	"kvd/sstable"
 )
 
+// A [Run] is immutable, and its memtable keeps growing. This file derives a new run that also has
+// the nodes written since the last sort, if possible without sorting all nodes again. Each item of
+// a run holds a head, eight bytes of its key that decide most comparisons; see runItem in run.go.
+
 const (
 	// New nodes are merged into a run by binary search if they are at most 1/mergeFraction of it.
 	// Otherwise all nodes are sorted again.
@@ -36,8 +40,10 @@ func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work in
 	return &extended, work
 }
 
-// Extend returns a run with the items of r and the nodes that follow them, up to word offset to. It
-// also returns the work done, in entries sorted. n and isLongLived are as for NewRun.
+// Extend returns a run with the items of r and the nodes that follow them in the arena, up to the
+// word offset to. It also returns the work done, in entries sorted. n is the expected number of
+// nodes in the result. isLongLived marks a run that lives as long as its memtable, such as that of
+// a flush. See [NewRun] for both, and for step.
 //
 // If there are few new nodes, only those are sorted. With isLongLived set, all nodes are, because a
 // flush must detect a node that was corrupted since the previous sort.

@@ -19,7 +19,8 @@ type heldRun struct {
 // minWatchedItems excludes the runs that are not much larger than their counter would be.
 const minWatchedItems = 1024
 
-// Watch counts the holders of r from now on. It must be called before r is shared.
+// Watch counts the holders of r, the memtable's latest run, from now on. It forgets the earlier
+// runs that have no holders left. It must be called before r is shared.
 func (h *RetainedRuns) Watch(r *Run) {
 	if len(r.Items) < minWatchedItems {
 		return
