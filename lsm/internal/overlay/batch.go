@@ -56,6 +56,7 @@ func (b *Batch) takeError() (err error) {
 
 // Reset empties the batch. It keeps the memory unless an iterator may still read it.
 func (b *Batch) Reset() {
+	// Each new iterator increments the generation; see index in tree.go.
 	if b.index.generation > 0 { // an iterator has been created
 		b.writes = kv.Batch{}
 		b.gaps.Advance()

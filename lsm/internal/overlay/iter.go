@@ -139,7 +139,8 @@ func (it *Iter) passPoint() {
 	}
 }
 
-// passRange seeks base past a range that the batch deletes.
+// passRange seeks base past a range that the batch deletes. The key of r is the start of the range,
+// and its value is the end, or empty if the range is unbounded.
 func (it *Iter) passRange(r *node) {
 	if it.backward {
 		it.hasBase = it.base.SeekLT(it.index.bytes(r.key))
@@ -148,7 +149,7 @@ func (it *Iter) passRange(r *node) {
 	}
 }
 
-// passGap seeks base and point past a gap.
+// passGap seeks base and point past a gap, a range that is known to have no pair; see [Gaps].
 func (it *Iter) passGap(g *spans.Span) {
 	switch {
 	case it.backward:
@@ -227,6 +228,7 @@ func (it *Iter) recordGap(first, found []byte, steps int) {
 	}
 }
 
+// successor returns the smallest key after key.
 func successor(key []byte) []byte { return append(bytes.Clone(key), 0) }
 
 // comesFirst reports whether the key of a point is within the bounds and not beyond that of base.
