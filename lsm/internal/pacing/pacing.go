@@ -1,6 +1,10 @@
-// Package pacing connects the bulk work of the engine and of backups to the scheduler of a server.
+// Package pacing lets a server slow down the bulk work of the engine and of backups, so that it
+// does not delay client requests. The work proceeds in small steps, and after each one calls the
+// server's scheduler, a [Yield], which may block.
+//
 // The scheduler travels in the context of a call, because the same call can be urgent for another
-// caller: a full cache compacts to free space. Without a scheduler, nothing is delayed.
+// caller. For example, a node that serves as a cache compacts to free space when it is full.
+// Without a scheduler, nothing is delayed.
 package pacing
 
 import (
@@ -27,9 +31,10 @@ func From(ctx context.Context) Yield {
 	return yield
 }
 
-// DiskTime returns the charge for a transfer, which the clock does not show: writes are buffered,
-// the kernel reads ahead, and a cloud volume responds at once until its quota is used up. The rate
-// of 250 MB/s only weighs the disk against the processor. The scheduler finds the actual limit.
+// DiskTime returns the disk time to report to a Yield for a transfer of the given size. The clock
+// does not show that time: writes are buffered, the kernel reads ahead, and a cloud volume responds
+// at once until its quota is used up. The assumed rate of 250 MB/s, or 4 ns per byte, only weighs
+// the disk against the processor. The scheduler finds the actual limit.
 func DiskTime(bytes int64) time.Duration { return time.Duration(4 * bytes) }
 
 // StepBytes is the most that one step transfers, so that no request queues behind more.
