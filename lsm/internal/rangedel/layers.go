@@ -74,8 +74,9 @@ func (l *layer) pruned(cuts Cuts) *layer {
 	return l
 }
 
-// With returns r with list added as the newest layer. All tombstones in r must be visible, so that
-// no new cut can separate them. Those in list need not be visible.
+// With returns r with list added as the newest layer, and merges the older layers as needed. The
+// commits of all tombstones in r must be visible to readers already, so that no new snapshot can
+// fall between them and add a cut. The commit of list need not be visible yet.
 func (r Layers) With(list compaction.RangeTombstones, cuts Cuts) Layers {
 	if len(list) == 0 {
 		return r
@@ -99,8 +100,10 @@ func merge(older, newer *layer, cuts Cuts) *layer {
 	return merged
 }
 
-// Merged returns r with the layers between two cuts merged, except for the newest layer, which need
-// not be visible. A merge across a cut would keep its parts, and so add a copy with each call.
+// Merged returns r with as few layers as the cuts allow, so that readers search fewer lists. It
+// merges all layers between two cuts, except for the newest layer, whose commit may not be visible
+// yet. It does not merge across a cut, because such a merge would keep its parts, and so add a copy
+// of the tombstones with each call.
 func (r Layers) Merged(cuts Cuts) (merged Layers) {
 	for _, l := range slices.Backward(r) {
 		if n := len(merged); n > 1 && !cuts(l.oldest, merged[n-1].newest) {
@@ -121,7 +124,8 @@ func (r Layers) Weight() (sum int) {
 	return sum
 }
 
-// Without returns r without the tombstones in ended. It copies only the lists that overlap them.
+// Without returns r without the tombstones in ended, which no longer cover any data. It copies only
+// the lists that overlap them.
 func (r Layers) Without(ended compaction.RangeTombstones) (remaining Layers) {
 	if len(ended) == 0 {
 		return r

@@ -9,8 +9,10 @@ import (
 	"kvd/compaction"
 )
 
-// indexedList is a list of tombstones with the indexes for its readers. Each is built at its first
-// use, because most lists are merged into others before anything reads them.
+// indexedList is a sorted list of disjoint tombstones with two indexes for its readers: abbreviated
+// bounds, which speed up a search, and a runIndex (runs.go), which skips adjacent tombstones. Each
+// index is built at its first use, because most lists are merged into others before anything reads
+// them; see [Layers].
 type indexedList struct {
 	list     compaction.RangeTombstones
 	*indexes // nil for a short list

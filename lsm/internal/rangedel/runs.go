@@ -8,8 +8,11 @@ import (
 	"kvd/sstable"
 )
 
-// runIndex finds the ends of a run of adjacent tombstones in logarithmic time. A log that is
-// truncated step by step leaves one long run.
+// runIndex finds the ends of a run of adjacent tombstones in a sorted list, in logarithmic time, so
+// that an iterator can skip the whole run. Two tombstones are adjacent if one ends where the other
+// begins. For example, an application that keeps a log and deletes its oldest part step by step
+// leaves one long run. A tombstone hides only older entries, so each search takes a minSeq, and a
+// tombstone with a lower sequence number ends the run.
 //
 // It is a segment tree: a complete binary tree in an array, with the root at index 1, in which each
 // node is the minimum of its children. Leaf i is the lower of the sequence numbers of tombstones

@@ -20,7 +20,7 @@ type View struct {
 	seeks     int // calls of seek
 }
 
-// View returns a View of all tombstones in r.
+// View returns a View of all tombstones in r. Its cached range is empty at first.
 func (r Layers) View() View { return View{layers: r, to: []byte{}} }
 
 // ViewAt returns a View for a reader at seq, or nil if no tombstone is visible.
@@ -57,7 +57,8 @@ func (v *View) Over(user []byte) sstable.Seq {
 // Deletes reports whether a range tombstone deletes the entry with key k.
 func (v *View) Deletes(k sstable.Key) bool { return k.Seq() < v.Over(k.User) }
 
-// Hides reports whether a range tombstone deletes all versions of user up to newest.
+// Hides reports whether a range tombstone deletes all versions of user whose sequence numbers are
+// at most newest. The lower limit of 1 is needed because Over returns 0 for no tombstone.
 func (v *View) Hides(user []byte, newest sstable.Seq) bool { return v.Over(user) >= max(newest, 1) }
 
 // find searches the list of a layer, beginning at the previous result.
@@ -146,8 +147,9 @@ func (v *View) SkipForward(user, last []byte, newest sstable.Seq) (next []byte, 
 	return nil, false
 }
 
-// SkipBackward lowers the exclusive bound upper past the keys before it for which Hides is true. ok
-// is false if that leaves no key from first on.
+// SkipBackward is the mirror image of SkipForward. It lowers the exclusive bound upper for as long
+// as Hides is true for the keys just below it, and returns the new bound. ok is false if all keys
+// in [first, upper) are hidden.
 func (v *View) SkipBackward(upper, first []byte, newest sstable.Seq) (next []byte, ok bool) {
 	minSeq := max(newest, 1)
 	for moved := true; bytes.Compare(first, upper) < 0; {
