@@ -43,9 +43,9 @@ type Cache struct {
 	// MayGrow, if not nil, reports whether the file may take more disk space.
 	MayGrow func() bool
 
-	chunkLimit, bulkLimit limiter
+	chunkLimit, bulkLimit limiter // for chunks, and for reads that bypass the cache
 
-	Requests, Failures, Fetched atomic.Uint64
+	Requests, Failures, Fetched atomic.Uint64 // totals for metrics; Fetched is in bytes
 	// Failed holds a signal if a request has failed since the previous signal was received.
 	Failed chan struct{}
 
@@ -61,8 +61,8 @@ type Cache struct {
 
 	mu           sync.Mutex
 	chunks       map[chunkID]*chunk // cached or being fetched
-	disk, memory clock
-	fileSlots    int // slots that the file has space for
+	disk, memory clock              // the slots of the file and of memory; see clock.go
+	fileSlots    int                // slots that the file has space for
 }
 
 // objectReader is the part of tier.Store that the cache uses.
@@ -239,6 +239,8 @@ func (c *Cache) claimLocked(
 	const present, missing = true, false
 
 	needed := (off+int64(n)-1)/ChunkBytes + 1 - first // a block may span several chunks
+
+	// Readahead extends a request to at most a quarter of the cache.
 	maxCount := min(maxRequestChunks, int64(max(len(c.disk.slots), len(c.memory.slots))/4))
 	if c.isUnresponsive() { // keep the probe small
 		needed = min(needed, 2)
@@ -373,6 +375,7 @@ func (c *Cache) DropCorrupt(
 	corrupt := map[int64]bool{}
 	for _, err := range found {
 		if e, ok := errors.AsType[*sstable.CorruptError](err); ok {
+			// The error gives only the start of the block, so assume the largest size it can have.
 			end := e.Offset + int64(max(largeBlocks[e.Offset], ChunkBytes))
 			for at := e.Offset / ChunkBytes; at*ChunkBytes < end; at++ {
 				corrupt[at] = true

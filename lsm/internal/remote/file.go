@@ -15,12 +15,13 @@ type File struct {
 	Tail       io.ReaderAt
 	TailOffset int64 // where the tail begins; no read spans this offset
 
-	// LargeReads, if not nil, receives the size of each read from Data above ChunkBytes, by offset.
-	// Reads must then not be concurrent.
+	// LargeReads, if not nil, receives the size of each read from Data above ChunkBytes, by offset,
+	// for [Cache.DropCorrupt]. Reads must then not be concurrent.
 	LargeReads map[int64]int
 }
 
-// NewReader opens the SSTable that m describes. For limit, see sstable.NewReaderWithin.
+// NewReader opens the SSTable that m describes, with c as its block cache, which may be nil. limit
+// bounds the memory of filters and indexes; see sstable.NewReaderWithin.
 func (f *File) NewReader(m *sstable.Meta, c *sstable.Cache, limit int64) (*sstable.Reader, error) {
 	id := sstable.ID{Num: m.Num, UID: m.UID}
 	r, err := sstable.NewReaderWithin(f, int64(m.Bytes), id, c, limit)

@@ -6,7 +6,8 @@ import (
 	"time"
 )
 
-// probeInterval is the minimum time between two probes outside a limit.
+// probeInterval is the minimum time between two probes, the requests that bypass a limiter to find
+// out whether a hung store has recovered.
 const probeInterval = 30 * time.Second
 
 // limiter bounds the total size of the requests in flight, and thereby their number and memory.

@@ -11,13 +11,23 @@ import (
 	"kvd/lsm/tier"
 )
 
+// This file sends the requests of a [Cache] to the object store, and keeps readers from piling up
+// behind a store that hangs. Two mechanisms do that:
+//
+//   - Each request needs a permit from a limiter, which bounds the requests in flight (limiter.go).
+//   - The store counts as unresponsive once requests have gone without a response for
+//     unresponsiveAfter. One request at a time, the probe, is then sent, and the other short
+//     requests fail at once with errSkipped. The first response ends this state.
+
 const (
 	// RequestTimeout is how long a read may take before it fails with tier.ErrAway.
 	RequestTimeout = 10 * time.Second
 	// unresponsiveAfter is how long requests may go without any response before the store counts as
 	// unresponsive.
 	unresponsiveAfter = 2 * time.Second
-	// refusalBackoff is how long a store that responds only with errors counts as unresponsive.
+
+	// refusalBackoff is how long a store that responds only with errors counts as unresponsive
+	// after the last of them.
 	refusalBackoff = 5 * time.Second
 	// MinTransferRate is the slowest transfer, in bytes per second, that timeouts allow for in
 	// addition to RequestTimeout.
@@ -86,7 +96,10 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		p.release()
 		return err
 	}
-	if p.wasQueued && c.isUnresponsive() { // as the probe, it would wait for a second timeout
+
+	// The store is unresponsive, and this request has already waited in the queue. If it were sent
+	// as the probe, it would wait for a second timeout.
+	if p.wasQueued && c.isUnresponsive() {
 		p.release()
 		return errSkipped
 	}
@@ -192,7 +205,9 @@ func (c *Cache) RecordFailure() {
 	}
 }
 
-// recordOutcome updates the state from which isUnresponsive decides.
+// recordOutcome updates the state from which isUnresponsive decides, after a request that started
+// at began has ended with err. An error about the object itself, such as tier.ErrNotFound, counts
+// as a response.
 func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
 	now := int64(time.Since(c.epoch))
 	switch isUnavailable := errors.Is(err, tier.ErrAway); {
@@ -223,6 +238,8 @@ func (c *Cache) isUnresponsive() bool {
 	return since != 0 && now-since >= int64(unresponsiveAfter)
 }
 
+// errSkipped is the error of a request that was not sent, because the store is unresponsive or hung
+// requests hold the permits.
 var errSkipped = fmt.Errorf("%w: request skipped because a recent request failed", tier.ErrAway)
 
 // AsUnavailable wraps in tier.ErrAway every error that says nothing about the object itself.

@@ -7,10 +7,12 @@ import (
 )
 
 // Usage tracks when a local SSTable was last in use, which decides when it moves to the object
-// store. Hot and cold keys are often neighbors, especially if keys are hashed, so a single read
-// does not count as a use. A use is recorded when more than 1/UsedFraction of the chunks have been
-// read since the previous use, or when the bytes read reach half of the size, which is also the
-// threshold for moving a remote SSTable back. Times are database ages in seconds.
+// store. Reads are tracked in chunks of ChunkBytes. Hot and cold keys are often neighbors,
+// especially if keys are hashed, so a single read does not count as a use. A use is recorded when
+// more than 1/UsedFraction of the chunks have been read since the previous use, or when the bytes
+// read reach half of the size, which is also the threshold for moving a remote SSTable back.
+//
+// Times are ages of the database: the total number of seconds for which it has been open.
 type Usage struct {
 	LastUsed atomic.Int64
 	Bytes    atomic.Int64    // bytes read from disk since LastUsed
@@ -92,8 +94,9 @@ const (
 type Span struct{ From, To int64 }
 
 // Unread returns the long spans of a frequently used SSTable that have not been read since the
-// returned time. It returns nil unless that time is earlier than before, and the spans add up to
-// half of size.
+// returned time. The engine splits the SSTable at these spans, so that they can move to the object
+// store on their own. Unread returns nil unless that time is earlier than the argument before, and
+// the spans add up to half of the SSTable's size.
 func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
