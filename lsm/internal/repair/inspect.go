@@ -29,14 +29,14 @@ type Layout struct {
 	DatabaseID uint64
 	Whose      manifest.ApplicationID // the application that owns the database
 	LogSegment uint64                 // oldest WAL segment that recovery needs; 0 means all
-	LogStart   wal.Pos
-	LogEnd     wal.Pos     // end of the WAL after a clean Close; otherwise 0
-	LastSeq    sstable.Seq // highest sequence number in any SSTable
+	LogStart   wal.Pos                // position of the first record of LogSegment
+	LogEnd     wal.Pos                // end of the WAL after a clean Close; otherwise 0
+	LastSeq    sstable.Seq            // highest sequence number in any SSTable
 	NextFile   uint64
-	Tables     []manifest.LevelTable // sorted by level, then by file number
-	Deleted    compaction.RangeTombstones
-	Logs       []string // paths of the WAL segments that recovery needs, in order
-	OldLogs    []string // paths of obsolete WAL segments, kept for reuse
+	Tables     []manifest.LevelTable      // sorted by level, then by file number
+	Deleted    compaction.RangeTombstones // the live range tombstones
+	Logs       []string                   // paths of the WAL segments that recovery needs, in order
+	OldLogs    []string                   // paths of obsolete WAL segments, kept for reuse
 
 	objects manifest.Objects
 }

@@ -16,6 +16,14 @@ import (
 	"kvd/wal"
 )
 
+// This file is the first phase of a salvage (see salvage.go): it determines which SSTables and WAL
+// segments hold the live data. If the current manifest can be read completely, it decides.
+// Otherwise salvage applies every valid edit of all manifests, and uses every file that they do not
+// show to be obsolete. That may bring back old data, so it is reported as a loss.
+//
+// A value file holds large values that the SSTables of the tree refer to (salvage_values.go). A
+// tail is the local part of a remote SSTable, whose data is in an object store.
+
 // catalog is the state of the source, as far as its manifests can be read.
 type catalog struct {
 	// isComplete is set if one manifest was read completely. Otherwise edits are missing, and every
@@ -206,7 +214,8 @@ func (s *salvage) readApplicationID(files dirFiles) error {
 	return nil
 }
 
-// allKeys is a value of Loss.MayBeOld that Salvage finally limits to the number of keys.
+// allKeys is the Loss.MayBeOld of a loss that may affect any key. At the end, Salvage replaces it
+// with the number of keys in the new database.
 const allKeys = ^uint64(0)
 
 // reportUnknownTables reports, as a loss, that the set of live SSTables is unknown.
@@ -226,6 +235,8 @@ func (s *salvage) readManifests(files dirFiles) error {
 		current = filepath.Join(s.dir, datadir.RestoringName)
 		num, err = datadir.ReadRestoring(s.fs, s.dir)
 	}
+
+	// A format of a newer version is not corruption, and this version could misread the files.
 	if errors.Is(err, datadir.ErrFormat) && s.isOwnFormat(current) {
 		return err
 	}
@@ -233,7 +244,8 @@ func (s *salvage) readManifests(files dirFiles) error {
 		return err
 	}
 
-	// Only the first two formats rule out range tombstones.
+	// Only the first two formats rule out range tombstones. Without them, a lost WAL write can
+	// affect only one key; see salvageLog.resolvePending.
 	line, _ := datadir.ReadSmall(s.fs, current)
 	format, _, _ := strings.Cut(line, " ")
 	predatesRanges := format == datadir.FormatName || format == datadir.FormatApplication
@@ -287,6 +299,7 @@ func isCorruption(err error) bool {
 		errors.Is(err, datadir.ErrFormat) || errors.Is(err, wal.ErrVersion)
 }
 
+// reasonOf returns the text of err for the report, without the file name of a corruption error.
 func reasonOf(err error) string {
 	if e, ok := errors.AsType[*kv.CorruptError](err); ok {
 		return e.Reason

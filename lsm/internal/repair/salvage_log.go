@@ -13,10 +13,13 @@ import (
 	"kvd/wal"
 )
 
-// salvageLog applies the readable batches of the WAL to the new database.
+// salvageLog applies the readable batches of the WAL to the new database, which is the third phase
+// of a salvage (see salvage.go). The WAL stores batches in frames, each with its own checksum.
 //
 // An unreadable region does not tell which writes it held. Its loss therefore stays pending until
-// the next valid batch, whose sequence number shows how many writes are missing, if any.
+// the next valid batch, whose sequence number shows how many writes are missing, if any. For
+// example, if the batch before the region ended at 10 and the one after it begins at 14, three
+// writes are lost.
 type salvageLog struct {
 	s        *salvage
 	segments []wal.Segment
@@ -60,8 +63,11 @@ func (s *salvage) writeLog() error {
 	switch {
 	case err == nil && len(l.absent) == 0 && result.End >= c.state.LogEnd:
 		end = result.End
-		// An SSTable that no edit lists may be only one of the two of an interrupted flush. It is
-		// harmless to apply batches again if all later ones follow.
+
+		// l.last comes from the SSTables on disk. A flush may write two SSTables, and without a
+		// complete manifest, salvage may have found only one of an interrupted flush. Writes up to
+		// l.last may then be missing, so apply the whole last run of batches. It is harmless to
+		// apply a batch again if all later ones follow.
 		if !c.isComplete && suffix.after < l.last && l.last <= suffix.last {
 			l.last = max(suffix.after, c.state.LastSeq)
 		}
@@ -93,6 +99,7 @@ func (s *salvage) writeLog() error {
 // takes numbers without writing to the WAL, so it ends a run.
 type seqRun struct{ after, last sstable.Seq }
 
+// extend adds the next record of the WAL to the run, or begins a new run with it.
 func (r *seqRun) extend(record []byte) error {
 	if _, base, count, err := walfile.OpenBatch(record); err == nil { // applyFrame reports errors
 		if base != r.last+1 {

@@ -12,6 +12,11 @@ import (
 	"kvd/sstable"
 )
 
+// This file is the second phase of a salvage (see salvage.go). It merges the readable entries of
+// the SSTables in s.catalog, and writes the live ones to the new database. An unreadable region
+// becomes a [Loss] with a key range. An older version of a key in that range may then take the
+// place of a lost one, so the merge counts such keys in Loss.MayBeOld.
+
 // writeTables writes the newest version of every key in the SSTables, unless it is a tombstone.
 //
 // It groups the SSTables into as few non-overlapping runs as possible and merges the runs. Memory
@@ -211,6 +216,8 @@ func (m *salvageMerge) run() error {
 
 		r := m.runs[0]
 		k := r.reader.Key()
+
+		// The replay of the WAL skips the writes up to flushedSeq.
 		if r.tables[0].provesFlush() {
 			m.s.flushedSeq = max(m.s.flushedSeq, k.Seq())
 		}
@@ -219,6 +226,8 @@ func (m *salvageMerge) run() error {
 		if !started || !bytes.Equal(k.User, m.user) {
 			m.user = append(m.user[:0], k.User...)
 			started = true
+
+			// m.deleted.Over is the sequence number of the range tombstone over the key, or 0.
 			if k.Kind().IsPut() && k.Seq() >= m.deleted.Over(k.User) {
 				m.countIfStale(k, r.tables[0])
 				if err := m.put(k, r); err != nil {
@@ -242,7 +251,8 @@ func (m *salvageMerge) run() error {
 	return nil
 }
 
-// put writes the current entry of r, whose key is k.
+// put writes the current entry of r, whose key is k. If its value is in a value file, the write is
+// deferred; see salvageValues.
 func (m *salvageMerge) put(k sstable.Key, r *salvageRun) error {
 	if k.Kind() == sstable.KindReference {
 		return m.values.add(k, r.tables[0])

@@ -15,8 +15,11 @@ const (
 	referenceOverhead = 64       // memory of a reference, without its key
 )
 
-// salvageValues writes the values of the references that survive the merge of the tree. Value files
-// also contain dead values, so nothing else is ever taken from them.
+// salvageValues salvages separated values. A large value may be stored in a value file, an SSTable
+// outside the LSM tree. The tree then has a reference in its place: an entry with the same key and
+// sequence number. salvageValues writes the values of the references that survive the merge of the
+// tree (salvage_tables.go). Value files also contain dead values, so nothing else is ever taken
+// from them.
 //
 // The key ranges of all value files may overlap. References are therefore resolved in large groups,
 // with one file open at a time. Their keys are distinct, so the order of the writes is irrelevant.
@@ -100,6 +103,7 @@ func unresolvedIn(t *salvageTable, refs []*reference) []*reference {
 
 // read writes the values of refs that are intact in t.
 func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
+	// The sequence numbers of t cover refs, so a loss of their values is attributed to t.
 	if t.meta != nil {
 		for _, ref := range refs {
 			ref.file = t
@@ -168,6 +172,7 @@ func (v *salvageValues) addLoss(ref *reference) {
 		return
 	}
 
+	// t has too many losses to list, so widen its last one.
 	last := &report.Losses[v.lastLoss[t]]
 	last.Reason = "too many lost values to list separately; cause of the last: " + reason
 	last.To = ref.key.User

@@ -41,7 +41,8 @@ type Verification struct {
 // maxErrorsPerFile bounds the errors reported for one file.
 const maxErrorsPerFile = 16
 
-// Verify reads and checks the whole database in dir. lsm.Verify documents the checks.
+// Verify reads and checks the whole database in dir. lsm.Verify documents the checks. seen, if not
+// nil, is called with the path of each SSTable and WAL segment before it is checked.
 func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, error) {
 	c := &checker{dir: dir, seen: seen}
 	fsys, closer, err := datadir.OpenToRead(fsys, dir)
@@ -89,7 +90,8 @@ func Verify(fsys vfs.FS, dir string, seen func(name string)) (Verification, erro
 	return c.result, nil
 }
 
-// checkValueFiles checks that each sequence number selects at most one value file.
+// checkValueFiles checks that the sequence number ranges of the value files are disjoint. Value
+// files hold large values outside the tree, and a reader finds the right one by sequence number.
 func checkValueFiles(files []*sstable.Meta) error {
 	slices.SortFunc(files, func(a, b *sstable.Meta) int { return cmp.Compare(a.MinSeq, b.MinSeq) })
 	for i := 1; i < len(files); i++ {

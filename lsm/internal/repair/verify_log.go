@@ -13,6 +13,11 @@ import (
 	"kvd/wal"
 )
 
+// This file is the part of [Verify] that checks logs: the WAL, and a manifest that is corrupt. A
+// log is a sequence of checksummed frames (see package wal). Each frame records its position in the
+// log, and the position up to which the log had been synced. A gap between frames is corruption
+// only if it lies before a synced position. Otherwise a crash may have left it.
+
 // logFile is an open WAL segment or manifest. Both have the same format.
 type logFile struct {
 	name    string
