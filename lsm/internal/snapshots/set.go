@@ -102,7 +102,7 @@ func (s *Set) AnyIn(from, to sstable.Seq) bool {
 	return i < len(s.entries) && s.entries[i].seq < to
 }
 
-// FirstIn returns the oldest snapshot in [from, to).
+// FirstIn returns the oldest snapshot in [from, to), and makes Released report its removal.
 func (s *Set) FirstIn(from, to sstable.Seq) (seq sstable.Seq, ok bool) {
 	i := s.search(from)
 	if i == len(s.entries) || s.entries[i].seq >= to {
@@ -113,7 +113,8 @@ func (s *Set) FirstIn(from, to sstable.Seq) (seq sstable.Seq, ok bool) {
 }
 
 // Released returns a number that changes when the last snapshot at a sequence number that FirstIn
-// has returned is removed.
+// has returned is removed. A caller that has put off work because of that snapshot can thus tell
+// when to look again.
 func (s *Set) Released() uint64 { return s.released }
 
 // Separating returns, in ascending order, the snapshots that a flush or a compaction of entries
