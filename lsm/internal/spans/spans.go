@@ -59,7 +59,7 @@ const (
 	// each new span copies the list. One commit adds at most maxDeletedPerCommit.
 	maxDeletedSpans     = 64
 	maxDeletedPerCommit = 4
-	deletedCredit       = 1 << 10
+	deletedCredit       = 1 << 10 // the Span.credit of a range deletion
 )
 
 // CommitLock is the lock under which commits take their sequence numbers.
@@ -113,8 +113,8 @@ func (l *List) Over(key []byte, seq sstable.Seq) *Span {
 	return nil
 }
 
-// Put cuts the keys that record puts out of the spans. last is the record's last sequence number,
-// which must not be visible yet.
+// Put cuts the keys that an encoded batch puts out of the spans. last is the batch's last sequence
+// number, which must not be visible yet.
 func (s *Set) Put(record []byte, last sstable.Seq) {
 	if l := s.list.Load(); l != nil {
 		s.cutAll(l, record, last)
@@ -179,10 +179,10 @@ func (s *Set) Cut(key []byte) {
 	s.list.Store(&List{next, l.until})
 }
 
-// RecordDeleted records the ranges that a visible commit has deleted and not written to again. last
-// is its last sequence number. Iterators skip an SSTable or a part of one by its sequence numbers,
-// but only a span lets them skip deleted keys in a memtable, or in an SSTable that also has newer
-// entries.
+// RecordDeleted records the ranges that a visible commit, the encoded batch in record, has deleted
+// and not written to again. last is its last sequence number. Iterators skip an SSTable or a part
+// of one by its sequence numbers, but only a span lets them skip deleted keys in a memtable, or in
+// an SSTable that also has newer entries.
 func (s *Set) RecordDeleted(record []byte, last sstable.Seq, commits CommitLock) {
 	if l := s.list.Load(); l != nil && len(l.spans) >= maxDeletedSpans {
 		return
