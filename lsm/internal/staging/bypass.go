@@ -8,18 +8,23 @@ import (
 	"kvd/sstable"
 )
 
-// Bypass removes from job the tables that it need not rewrite. If no other input has a key in the
-// range of a table, merging would only copy it.
+// Bypass removes from job the tables that it need not rewrite, and returns the remaining job as
+// rest. If no other input has a key in the range of a table, merging would only copy that table.
+// There are two such cases:
 //
-// Such a table of the target level stays in place, unless it is small. An ingested one of the
-// source level is returned in moved, and the caller moves it to the target level in the edit that
-// installs the job. The job's outputs are cut at each of these tables, so that the target level
-// remains sorted.
+//   - A table of the target level stays in place, unless it is small and was not ingested.
+//   - An ingested table of the source level is returned in moved. The caller moves it to the target
+//     level in the manifest edit that installs the job.
 //
-// hasKeys reports whether the table in may have a key within the bounds of the table of.
+// The start of each of these tables is added to rest.Cuts, the keys at which outputs are split, so
+// that no output spans the table and the target level remains sorted. A table that one of the job's
+// own cuts divides is still rewritten.
+//
+// hasKeys(a, b) reports whether table a may have a key within the bounds of table b.
 func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	rest compaction.Job, moved []*sstable.Meta,
 ) {
+	// Moves and drops rewrite nothing, and only jobs between two levels are reduced.
 	if job.Move || job.Drop || job.Level == job.Target {
 		return job, nil
 	}
@@ -48,7 +53,7 @@ func Bypass(job compaction.Job, hasKeys func(in, of *sstable.Meta) bool) (
 	}
 
 	slices.SortFunc(rest.Cuts, bytes.Compare)
-	if rest.InputBytes() == 0 { // a job needs an input
+	if rest.InputBytes() == 0 { // a job needs an input, so it becomes the move of one table
 		rest.Inputs[0] = moved[:1]
 		rest.Move = true
 		moved = moved[1:]

@@ -11,6 +11,10 @@ import (
 	"kvd/sstable"
 )
 
+// The overlay is a batch of further writes that is ingested atomically with the caller's tables,
+// and is newer than they are. Get lets the caller read those tables while it builds the batch, and
+// AddOverlay turns the batch into one more table. [Set] lists the steps of an ingestion.
+
 // Get returns a copy of the value that the caller's tables have for key, or kv.ErrNotFound if they
 // lack or delete the key. It may be called only between Bring and Stamp.
 func (s *Set) Get(key []byte) ([]byte, error) {
@@ -22,6 +26,8 @@ func (s *Set) Get(key []byte) ([]byte, error) {
 	}
 
 	f := s.files[i]
+
+	// Keep at most maxOpen readers open, by closing the oldest.
 	if f.reader == nil {
 		s.readers = append(s.readers, f)
 	}
@@ -33,7 +39,7 @@ func (s *Set) Get(key []byte) ([]byte, error) {
 		return nil, fileError(err, f.source.path)
 	}
 
-	// The reader caches nothing, so it needs no read section.
+	// The reader has no block cache, so the lookup needs no RCU read section (see package rcu).
 	value, kind, _, ok, err := f.reader.Get([]byte{}, key, sstable.Hash(key), sstable.SeqMax)
 	switch {
 	case err != nil:

@@ -8,13 +8,14 @@ import (
 	"kvd/sstable"
 )
 
-// Place assigns each table the deepest level that it can enter. The tables are ordered oldest
-// first, and are newer than everything in levels.
+// Place assigns each ingested table the deepest level that it can enter. The tables are ordered
+// oldest first, and are newer than everything in levels. running lists the compactions in progress.
 //
-// A table must stay above every table that it overlaps. It also cannot enter the target level of a
-// running job whose key range it overlaps, because an output of the job may span a gap between the
-// inputs. It may pass that level: the job has no keys in its range, or an input would have stopped
-// it earlier.
+// A table must stay above every table that it overlaps, because reads take the higher level for the
+// newer one. It also cannot enter the target level of a running job whose key range it overlaps,
+// because an output of the job may span a gap between the inputs. The table may still go below that
+// level: if the job had keys in the table's range, the table would have overlapped one of the job's
+// inputs, and stopped above it.
 func Place(levels *compaction.Levels, running []*compaction.Job,
 	tables []*sstable.Meta) []manifest.LevelTable {
 	placed := make([]manifest.LevelTable, 0, len(tables))

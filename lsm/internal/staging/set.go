@@ -127,7 +127,8 @@ func (f *file) closeUnlessHeld() {
 	}
 }
 
-// withSource runs call with a handle of the caller's file, which must have its spare link.
+// withSource runs call with a handle of the caller's file. If the file has been closed, withSource
+// opens it through its spare link (see file.spare), which must exist.
 func (s *Set) withSource(f *file, call func(vfs.File) error) error {
 	if f.source.handle != nil {
 		return call(f.source.handle)
@@ -212,6 +213,8 @@ func (s *Set) link(f *file) error {
 
 	err := vfs.Link(s.Outside, src.path, s.FS, s.name(f))
 	f.linked = err == nil
+
+	// If the file system refuses the link, Bring copies the file instead.
 	if datadir.IsRefused(err) {
 		return nil
 	}
@@ -416,8 +419,9 @@ func (s *Set) stampGroup(files []*file, first sstable.Seq, metas []*sstable.Meta
 	return errors.Join(errs...)
 }
 
-// Consume removes the caller's files that were copied. A file that remains after an error or a
-// crash shares nothing with the database.
+// Consume ends a successful ingestion. It removes the caller's files that were copied; Detach has
+// removed the names of the linked ones. A file that remains after an error or a crash shares
+// nothing with the database.
 func (s *Set) Consume() error {
 	defer s.release()
 	var errs []error
@@ -451,6 +455,8 @@ func (s *Set) Restore() error {
 	return errors.Join(errs...)
 }
 
+// restore undoes the stamp and the change of mode of one detached file, and links it under its
+// original name again.
 func (s *Set) restore(f *file) error {
 	src := &f.source
 	if f.linked && f.stamped {
@@ -467,6 +473,7 @@ func (s *Set) restore(f *file) error {
 	return vfs.Link(s.FS, datadir.TableName(s.Dir, f.spare), s.Outside, src.path)
 }
 
+// release closes and unlocks all files.
 func (s *Set) release() {
 	for _, f := range s.files {
 		f.closeReader()

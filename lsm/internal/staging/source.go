@@ -12,9 +12,10 @@ import (
 	"kvd/sstable"
 )
 
-// source is a file of the caller. Its path may come to refer to another file at any time, so its
-// contents are accessed through the handle that was inspected. If that handle was closed to save
-// descriptors, the table's UID identifies the file.
+// source is a table file that the caller has passed for ingestion; see [Set]. Its path may come to
+// refer to another file at any time, so its contents are accessed through the handle that was
+// inspected. If that handle was closed to save descriptors, the table's UID, a random number in its
+// footer, identifies the file.
 type source struct {
 	fs   vfs.FS
 	path string
@@ -86,7 +87,8 @@ func (s *source) open() (*sstable.External, error) {
 	return table, err
 }
 
-// isAtPath reports whether the path is known to still refer to the file, which must not be stamped.
+// isAtPath reports whether the path is known to still refer to the file. It must be called before
+// [Set.Stamp] has changed the ID in the file's footer.
 //
 // The inode number decides where that is reliable. Otherwise the UID of the table does.
 func (s *source) isAtPath() bool {
