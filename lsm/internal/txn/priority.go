@@ -12,6 +12,15 @@ import (
 	"kvd/sstable"
 )
 
+// This file keeps frequent writes from starving a transaction that conflicts again and again. Such
+// a transaction gets a [Priority] for its next attempt: a place in the queue of the [Arbiter]. A
+// priority protects a set of keys, which means that later writers of those keys wait until the
+// priority ends. It ends when the attempt does, or when its lease, a time limit, expires.
+//
+// [Retries] decides when an attempt gets priority. If an earlier writer has still written a
+// protected key, the priority is breached, and the following attempts are strict: they wait until
+// they are first in the queue.
+
 // Scope is the set of keys that others may not write during an attempt.
 type Scope uint8
 
@@ -60,8 +69,8 @@ func (r *Retries) Scope() Scope {
 	return CurrentKeys
 }
 
-// Conflict records a failed attempt and reports whether another one is allowed. p is the priority
-// of that attempt, or nil, and has not been released.
+// Conflict records a failed attempt, which lasted for took, and reports whether another one is
+// allowed. p is the priority of that attempt, or nil, and has not been released.
 func (r *Retries) Conflict(took time.Duration, p *Priority) bool {
 	if r.Scope() == NoKeys {
 		r.took = took
@@ -80,7 +89,8 @@ func (r *Retries) lease(grace time.Duration) time.Duration {
 	return (grace + leaseFactor*r.took) << r.expired
 }
 
-// Writes reports whether a commit or an ingestion writes a key of a sorted read set.
+// Writes stands for the writes of a commit or an ingestion. It reports whether they include a key
+// of the given read set, which must be sorted.
 type Writes func(*ReadSet) bool
 
 // WritesOf returns the writes of b, which must not change while they are in use.

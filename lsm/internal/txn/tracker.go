@@ -18,7 +18,8 @@ type Tracker struct {
 	err     error
 }
 
-// NewTracker returns a Tracker for it, which must stay within bounds.
+// NewTracker returns a Tracker that wraps the given iterator and adds its ranges to reads. The
+// iterator must stay within bounds.
 func NewTracker(it sstable.Iterator, reads *ReadSet, bounds Range) *Tracker {
 	return &Tracker{Iterator: it, reads: reads, bounds: bounds}
 }
@@ -31,8 +32,9 @@ func (t *Tracker) flush() {
 	t.hasSeen = false
 }
 
-// restart begins a new range, of which a seek fixes one end at key. It returns false if the read
-// set is full.
+// restart begins a new range for a seek to key. end points to the bound of t.seen that the seek
+// fixes: the lower one for a forward seek, and the upper one for a backward seek. restart returns
+// false if the read set is full.
 func (t *Tracker) restart(end *[]byte, key []byte) bool {
 	t.flush()
 	if len(key) > MaxReadBytes-2*entryBytes-t.reads.size {
@@ -44,7 +46,8 @@ func (t *Tracker) restart(end *[]byte, key []byte) bool {
 	return t.err == nil
 }
 
-// forward extends the range to include the current key, or to the bound if there is none.
+// forward extends the range after a forward move, whose result is ok. The range then includes the
+// current key or, if there is none, reaches the iterator's upper bound. It returns ok.
 func (t *Tracker) forward(ok bool) bool {
 	t.hasSeen = true
 	if ok {
@@ -55,7 +58,8 @@ func (t *Tracker) forward(ok bool) bool {
 	return ok
 }
 
-// backward extends the range to the bound if there is no current key.
+// backward extends the range to the iterator's lower bound if a backward move, whose result is ok,
+// has found no key. It returns ok.
 func (t *Tracker) backward(ok bool) bool {
 	if !ok {
 		t.hasSeen = true
