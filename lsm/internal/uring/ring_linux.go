@@ -118,8 +118,8 @@ func TryWriteDurably(fd int, p []byte, off int64) (done bool, err error) {
 	return outcome(shared.ring.await(), len(p))
 }
 
-// outcome interprets the result of a write of size bytes. An I/O error is final, because the kernel
-// reports a failed sync only once.
+// outcome interprets the result of a write of size bytes. An I/O error is final, and sets done: the
+// kernel reports a failed sync only once, so a retry by the caller could wrongly succeed.
 func outcome(result int32, size int) (done bool, err error) {
 	if result >= 0 {
 		return int(result) == size, nil
