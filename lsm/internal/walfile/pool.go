@@ -160,6 +160,8 @@ func (p *Pool) create() (*Segment, error) {
 			// The file has either this name or temp.
 			_ = p.Remover.Remove(datadir.LogName(p.Dir, old.num))
 		}
+
+		// The blocks of a recycled file have been written, so the WAL need not extend it.
 		h.Prewritten = old.bytes
 	} else {
 		f, err = p.FS.Create(temp)

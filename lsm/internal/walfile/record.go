@@ -25,8 +25,8 @@ func OpenBatch(record []byte) (ops kv.Writes, base sstable.Seq, count uint32, er
 	return kv.WritesOf(record), base, count, nil
 }
 
-// CheckBatch decodes a WAL record and returns its last sequence number. If follows is set, the
-// record must begin directly after last.
+// CheckBatch decodes a WAL record and returns its last sequence number. If the argument follows is
+// true, the first sequence number of the record must be last+1.
 func CheckBatch(rec []byte, last sstable.Seq, follows bool) (sstable.Seq, error) {
 	ops, base, count, err := OpenBatch(rec)
 	if err == nil && follows && base != last+1 {

@@ -13,7 +13,7 @@ import (
 // created, never those of an earlier run, to which a copy of the directory may have hard links.
 
 // Trim releases the recycled space of an idle database. It removes the spare files and truncates
-// the ready segments to their headers. A concurrent Take waits for it.
+// the ready segments to their headers; [Pool] defines these states. A concurrent Take waits for it.
 func (p *Pool) Trim() error {
 	p.Files.Lock()
 	defer p.Files.Unlock()
@@ -37,9 +37,10 @@ func (p *Pool) Trim() error {
 	return errors.Join(errs...)
 }
 
-// Shrink leaves only what recovery needs, after the WAL has been closed. It removes the spare and
-// ready segments and those below needed, which the durable manifest must have made obsolete. It
-// truncates the others to their extents. An error means only that some space remains in use.
+// Shrink leaves only what recovery needs, after the WAL has been closed. needed is the number of
+// the oldest segment that the durable manifest still needs. Shrink removes the segments below it,
+// and the spare and ready ones. It truncates the others to their extents, the lengths that their
+// records take. An error means only that some space remains in use.
 func (p *Pool) Shrink(needed uint64, extents []wal.Extent) error {
 	p.Files.Lock()
 	defer p.Files.Unlock()
