@@ -104,9 +104,10 @@ func (c *Content) Weigh(keyBytes, valueBytes int) {
 // Put adds a key-value pair, copying both. A pair outside the size limits makes Apply fail.
 func (b *Batch) Put(key, value []byte) { PutUnder(b, nil, key, nil, value) }
 
-// PutUnder adds a pair with the key under+key and the value head+value. under may be at most
-// [KeyRoom] bytes long, and head at most [ValueRoom] bytes. The size limits apply to key and value
-// without these prefixes. Like [ContentOf], it is intended for layers above the engine.
+// PutUnder adds a pair whose key and value each have a prefix: the key is under+key, and the value
+// is head+value. The key prefix may be at most [KeyRoom] bytes long, and the value prefix at most
+// [ValueRoom] bytes. The size limits apply to key and value without these prefixes. Like
+// [ContentOf], it is intended for layers above the engine.
 func PutUnder(b *Batch, under, key, head, value []byte) {
 	if len(value) > MaxValueBytes {
 		b.fail(&ValueSizeError{Bytes: len(value)})
@@ -209,6 +210,8 @@ func (b *Batch) start(kind Kind, under, key []byte, valueBytes int) bool {
 // large.
 func (b *Batch) add(kind Kind, under, key []byte, valueBytes int) bool {
 	c := &b.content
+
+	// The 16 bytes leave room for the kind and the two lengths.
 	if size := len(c.Record) + len(under) + len(key) + valueBytes + 16; size > MaxBatchBytes {
 		b.fail(&BatchSizeError{size})
 	}
