@@ -23,9 +23,9 @@ func SilenceLimit(roundTrip time.Duration) time.Duration {
 	return 100*time.Millisecond + 2*roundTrip
 }
 
-// Minimum is the shortest recent round trip. A smoothed estimate would learn to tolerate a process
-// that stutters. Its times are readings of the caller's monotonic clock. It is safe for concurrent
-// use.
+// Minimum is the shortest recent round trip. It is a minimum because an average would grow with the
+// delays of a process that keeps pausing, and that process would then no longer count as silent.
+// Its times are readings of the caller's monotonic clock. It is safe for concurrent use.
 type Minimum struct {
 	value, expiry atomic.Int64 // durations; see Get
 
@@ -47,8 +47,9 @@ func (m *Minimum) Set(roundTrip, now time.Duration) {
 
 // Add takes a sample: a request that was sent at the time sent has been responded to at now.
 //
-// A sample may include a pause of either process. It can therefore only about double the estimate,
-// which then stays expired, so that it is sampled again.
+// A sample may include a pause of either process, such as a garbage collection. Add therefore caps
+// it at about twice the estimate. A capped sample does not renew the expiry, so that the caller
+// soon takes another one.
 func (m *Minimum) Add(sent, now time.Duration) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
