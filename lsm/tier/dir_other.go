@@ -4,6 +4,9 @@ package tier
 
 import "os"
 
+// These functions control the page cache on Linux; see dir_linux.go. Elsewhere they do nothing, and
+// the final sync of [Dir.Put] writes the whole object.
+
 func dropCache(*os.File) {}
 
 func startWriteback(*os.File, int64, int64) error { return nil }
