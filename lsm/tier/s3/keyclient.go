@@ -17,6 +17,11 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
+// This file has the HTTP client with which temporary credentials are fetched from a provider, such
+// as the AWS token service or a container's agent (see keysources.go). Requests and responses carry
+// secrets, so the client follows no redirect, and errors are shown only if they are known to be
+// safe.
+
 // route says whether requests to a provider of credentials honor HTTPS_PROXY and HTTP_PROXY.
 type route bool
 

@@ -47,8 +47,10 @@ func noAccessKey(path, profile string) error {
 	return safef("%s has no access key for profile %q", path, profile)
 }
 
-// tooOpen reports whether a key file with these permissions is refused. Kubernetes mounts secrets
-// read-only and owned by root, with mode 0644 by default, and the process cannot change that.
+// tooOpen reports whether a key file with these permissions is refused. Normally only its owner may
+// have access. If root owns it, the group may read it too. If it is also on a read-only mount, all
+// users may read it: Kubernetes mounts secrets that way, with mode 0644 by default, and the process
+// cannot change that.
 func tooOpen(perm fs.FileMode, ownedByRoot, readOnlyMount bool) bool {
 	switch {
 	case readOnlyMount && ownedByRoot:

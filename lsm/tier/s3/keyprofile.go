@@ -20,6 +20,14 @@ import (
 	"gopkg.in/ini.v1"
 )
 
+// This file finds the credentials of an AWS profile, which is one of the sources of [Keys]. A
+// profile has keys, a command that prints them (credential_process), a login to IAM Identity Center
+// (sso_role_name), or a role to assume (role_arn). A role needs other credentials in turn, which
+// may come from another profile (source_profile), so profiles can form a chain.
+//
+// Simple profiles in the credentials file are left to keyFile (keyfile.go), so that they keep the
+// behavior of earlier releases. resolveProfile handles all others.
+
 // profile is a section of the AWS credentials file or config file. The zero value is a profile that
 // does not exist.
 type profile struct {
@@ -71,8 +79,9 @@ func (p profile) inheritedKeys() credentials.Value {
 }
 
 // suitsKeyFile reports whether [keyFile] finds credentials in this profile of the credentials file.
-// It cannot run a credential_process that has no arguments or has quotes. Other commands are left
-// to it, because a shell would interpret their arguments differently than released versions do.
+// keyFile cannot run a credential_process that has no arguments or has quotes, so processFetch runs
+// those with a shell. Other commands are left to keyFile, because a shell would interpret their
+// arguments differently than released versions do.
 func (p profile) suitsKeyFile() bool {
 	command := p.get("credential_process")
 	isPlainCommand := len(strings.Fields(command)) > 1 && !strings.ContainsAny(command, `"'`)
@@ -167,6 +176,7 @@ func (e environment) profileSource() (*source, error) {
 		return &source{local: &keyFile{path: p.path, profile: name}}, nil
 
 	case p.hasCredentials() || p.get("role_arn") != "":
+		// Report a misconfigured profile now, rather than at the first request.
 		if _, err := e.resolveProfile(name, nil); err != nil {
 			return nil, err
 		}
@@ -181,6 +191,7 @@ func (e environment) profileSource() (*source, error) {
 		return &source{name: fmt.Sprintf("profile %q", name), fetch: fetch}, nil
 	}
 
+	// The profile has no credentials. An unconfiguredError lets Keys try the next source.
 	missing := noAccessKey(cmp.Or(p.path, "~/.aws/credentials"), name)
 	if e.profile != "" && p.section == nil { // a misspelled name must not select another identity
 		return nil, missing

@@ -134,6 +134,9 @@ func lifetimes(expiration, now time.Time) (refreshAfter, usableFor time.Duration
 	if expiration.IsZero() {
 		return keyReloadInterval, keyReloadInterval
 	}
+
+	// Refresh at half of the lifetime. Stop using the credentials a tenth of it, but at most a
+	// minute, before they expire.
 	left := max(expiration.Sub(now), 0)
 	return max(left/2, fetchPause), max(left-min(left/10, time.Minute), fetchPause)
 }

@@ -14,6 +14,11 @@ import (
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
 
+// This file defines the sources of credentials that [Keys] lists, except for profiles
+// (keyprofile.go). Each method checks the environment and returns a source, without sending a
+// request. It returns an unconfiguredError if its variables are not set, so that Keys tries the
+// next source.
+
 // source is a configured source of credentials. Either local or fetch is set.
 type source struct {
 	local credentials.Provider // keys in the environment or in the credentials file

@@ -34,7 +34,7 @@ type Options struct {
 	// leaves it to the bucket's default.
 	Encryption string
 
-	// KMSKeyID selects the key for "aws:kms", and implies that Encryption.
+	// KMSKeyID selects the key for "aws:kms". If it is set, Encryption defaults to "aws:kms".
 	KMSKeyID string
 
 	// StorageClass is the class of new objects, such as STANDARD_IA. Archive classes are refused.
@@ -85,6 +85,7 @@ var headerValue = regexp.MustCompile(`^[!-~]*$`)
 
 // putOptions checks the options for uploads and converts them.
 func (o *Options) putOptions() (put minio.PutObjectOptions, err error) {
+	// One request makes the object appear atomically, and the MD5 lets the server verify it.
 	put = minio.PutObjectOptions{DisableMultipart: true, SendContentMd5: true,
 		StorageClass: o.StorageClass}
 	switch {
