@@ -14,8 +14,8 @@ import (
 	"kvd/lsm/tier/s3"
 )
 
-// Contains reports whether the store at the URL where is the store at the URL root, or lies below
-// it. The result is false if either URL is invalid or ambiguous, so where may be untrusted.
+// Contains reports whether the second URL names the same store as root, or a location below it. The
+// result is false if either URL is invalid or ambiguous, so the second one may be untrusted.
 //
 // A directory must be below root both as written and after symbolic links are resolved. Neither
 // directory needs to exist. A location in S3 must have the same bucket, endpoint and options as
@@ -34,13 +34,15 @@ func Contains(root, where string) bool {
 	if outer.dir != "" || inner.dir != "" {
 		return outer.dir != "" && inner.dir != "" && containsDir(outer.dir, inner.dir)
 	}
+
+	// A URL that gives an option twice is ambiguous.
 	return !inner.hasRepeats && bucketOf(outer.s3) == bucketOf(inner.s3) &&
 		containsPrefix(outer.s3.Prefix, inner.s3.Prefix)
 }
 
-// containsDir removes ".." before it resolves links, as tier.OpenDir and checkpoints do. It rejects
-// a link that leads into root from outside, because the link's owner could redirect it after the
-// check.
+// containsDir reports whether dir is root or lies below it. It removes ".." before it resolves
+// links, as tier.OpenDir and checkpoints do. It rejects a link that leads into root from outside,
+// because the link's owner could redirect it after the check.
 func containsDir(root, dir string) bool {
 	root = filepath.Clean(root)
 	dir = filepath.Clean(dir)
@@ -101,7 +103,8 @@ func lowerASCII(s string) string {
 	return string(b)
 }
 
-// containsPrefix compares prefixes without leading and trailing slashes.
+// containsPrefix reports whether prefix equals root, or continues it with plain segments. Neither
+// has a leading or trailing slash.
 func containsPrefix(root, prefix string) bool {
 	if prefix == root {
 		return true
