@@ -6,6 +6,12 @@ import (
 	"slices"
 )
 
+// This file is the part of [Mem.Crash] that decides the size and the contents of one file. crash.go
+// has the modes and the directories. Each page of a file has a live block, which reads see, and a
+// durable one (inode.go). The crash starts from the durable block, and decides for each sector that
+// differs whether the live contents have reached the disk. Some modes decide by comparing the time
+// of a write with c.pivot, the time of one chosen operation.
+
 // rebuildContent returns a new inode with the surviving size and contents of old.
 func (c *crash) rebuildContent(old *inode) *inode {
 	old.mu.RLock()
@@ -147,7 +153,7 @@ func (c *crash) fate(written uint64, old *inode) fate {
 	return fateLost
 }
 
-// changed returns the span of bytes in which two sectors differ.
+// changed returns the span of bytes in which the old and the new contents of a sector differ.
 func changed(was, is []byte) (from, to int) {
 	to = len(is)
 	for from < to && was[from] == is[from] {

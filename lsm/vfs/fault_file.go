@@ -2,7 +2,8 @@ package vfs
 
 import "io"
 
-// faultFile is an open file of a Fault.
+// faultFile is an open file of a [Fault]. Each method first calls Fault.before, which lets the
+// test's inject function fail the operation, or limit a read or write to its first short bytes.
 type faultFile struct {
 	f    *Fault
 	file File
@@ -55,6 +56,7 @@ func (f *faultFile) Truncate(size int64) error {
 
 func (f *faultFile) Sync() error {
 	if _, err := f.f.before(Op{Kind: OpSync, Name: f.name}); err != nil {
+		// The injected error may also ask for the unsynced changes to be dropped; see LostSync.
 		return loseFileChanges(f.file, err)
 	}
 	return f.file.Sync()
@@ -75,6 +77,7 @@ func (l *faultLock) Close() error {
 	return closeAs(l.f, Op{Kind: OpUnlock, Name: l.name}, l.lock)
 }
 
+// closeAs closes c even if an error is injected for the operation o, as the kernel does.
 func closeAs(f *Fault, o Op, c io.Closer) error {
 	_, err := f.before(o)
 	if closeErr := c.Close(); err == nil {

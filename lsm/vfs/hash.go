@@ -16,6 +16,7 @@ func (m *Mem) Hash(seed maphash.Seed) uint64 {
 	return h.sum.Sum64()
 }
 
+// diskHash is the state of Mem.Hash, which walks the tree in the order of the names.
 type diskHash struct {
 	sum   maphash.Hash
 	files map[*inode]uint64 // visited files, numbered from 1, to hash hard links

@@ -9,6 +9,12 @@ import (
 	"syscall"
 )
 
+// This file implements the directories of a [Mem]. Each has live entries, which lookups see, and
+// durable ones, which survive a crash. An operation changes the live entries at once, and is
+// appended to Mem.pending as a change. SyncDir applies pending changes to the durable entries, and
+// [Mem.Crash] applies a selection of them. A failed sync can drop a change, so that later syncs
+// skip it; see lostsync.go.
+
 // entry is the target of a name: a file or a directory. The zero value means that there is none.
 type entry struct {
 	file *inode

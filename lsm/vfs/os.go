@@ -87,6 +87,9 @@ func (s osFS) openFile(name string, flag int) (*osFile, error) {
 		return nil, err
 	}
 	of := &osFile{file: f, raw: raw}
+
+	// In a pinned directory, such as that of a database, a sync must not report success for a file
+	// that another program has removed; see errRemoved.
 	if s.in != nil && flag&os.O_RDWR != 0 {
 		of.checkLinked = of.control("stat", checkLinked) == nil // some file systems count no links
 	}

@@ -16,6 +16,8 @@ func (f *osFile) TryWriteDurably(p []byte, off int64) (done bool, err error) {
 	return f.writeThroughRing(p, off)
 }
 
+// writeThroughRing makes the durable write with io_uring; see package uring. Like Sync, it fails if
+// the file has been unlinked meanwhile.
 func (f *osFile) writeThroughRing(p []byte, off int64) (done bool, err error) {
 	err = f.control("sync", func(fd int) (err error) {
 		f.probeDsync.Do(func() { f.honorsDsync = uring.HonorsDsync(fd) })

@@ -20,6 +20,7 @@ func (f *osFile) Sync() error {
 	return asPathError("sync", f.file.Name(), f.control("sync", sync))
 }
 
+// syncLinked syncs a file, and then fails if it has been unlinked; see errRemoved.
 func syncLinked(fd int) error {
 	if err := unix.Fdatasync(fd); err != nil {
 		return err
@@ -151,11 +152,14 @@ func (s osFS) StatInode(name string) (Inode, error) {
 	in := Inode{Links: int(info.Nlink)}
 	if info.Mask&unix.STATX_BTIME != 0 && info.Btime.Sec > 0 {
 		born := uint64(info.Btime.Sec)*1e9 + uint64(info.Btime.Nsec)
+
+		// The odd multiplier spreads the inode number over all 64 bits.
 		in.ID = born ^ info.Ino*0x9e3779b97f4a7c15
 	}
 	return in, nil
 }
 
+// statfs implements Usage for the file system of the path base, which is relative to dirfd.
 func statfs(dirfd int, base string) (used, capacity int64, err error) {
 	// A pinned directory is already open, so this works even if the process is out of descriptors.
 	fd := dirfd

@@ -9,6 +9,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// This file has the parts of [OS] for Unix systems other than Linux. They lack direct reads,
+// writeback hints and fallocate here, so those methods fall back or do nothing; see os_linux.go.
+
 // Sync is os.File.Sync: F_FULLFSYNC on macOS, fsync elsewhere.
 func (f *osFile) Sync() error {
 	err := f.file.Sync()

@@ -4,6 +4,8 @@ package vfs
 
 import "golang.org/x/sys/unix"
 
+// statfs implements osFS.Usage for the file system of the path base, which is relative to dirfd. It
+// returns bytes. A pinned directory (see [OpenDir]) is passed as its own descriptor and ".".
 func statfs(dirfd int, base string) (used, capacity int64, err error) {
 	// A pinned directory is already open, so this works even if the process is out of descriptors.
 	fd := dirfd

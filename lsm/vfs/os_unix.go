@@ -12,6 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// This file has the methods of [OS] that all Unix systems share. If s.in is set, the file system is
+// pinned to a directory (see [OpenDir]), and names are resolved through that directory's descriptor
+// (os_dir_unix.go). Otherwise the methods use package os.
+
 func (s osFS) open(name string, flag int) (*os.File, error) {
 	if s.in != nil {
 		return s.in.open(name, flag, 0o644)
