@@ -23,8 +23,8 @@ type AcceptorState struct {
 	// Gen is the purge generation, which increases whenever tombstones are purged. It keeps delayed
 	// messages from resurrecting a key that no longer has a tombstone.
 	Gen uint64
-	// Whole reports whether the acceptor has every record that it may have voted for. It votes only
-	// if so; see [AcceptorRecovery].
+	// Whole reports whether the acceptor has every record that it may have voted for. That is false
+	// after the loss of its disk, and it then does not vote; see [AcceptorRecovery].
 	Whole bool
 }
 
@@ -143,13 +143,15 @@ func (p *AcceptorState) raise(round uint64) {
 	}
 }
 
-// Copy reports whether a record received through repair should replace the local record, whose
-// position is stored, and updates p if so. gen is the sender's purge generation.
+// Copy reports whether a record received through repair should replace the local record, and
+// updates p if so. The parameter stored is the position of the local record, or 0 if there is none,
+// and gen is the sender's purge generation.
 //
 // The record counts as a vote only if the acceptor could have accepted it, that is, if its round is
 // at least Promised. Otherwise Copy raises Copied. A record from an earlier generation is rejected
-// if there is no local record, because it may precede a deletion that has been purged. That
-// includes a tombstone: once the key has a record, the generation of a late Accept is not checked.
+// if there is no local record, because it may precede a deletion that has been purged. Even a
+// tombstone is rejected then. The generation of an Accept is checked only for a key without a
+// record, so storing an old tombstone would let a delayed Accept resurrect the key.
 func (p *AcceptorState) Copy(r *Record, gen uint64, stored At) bool {
 	at := r.At
 	mayPredatePurge := stored == 0 && gen < p.Gen
@@ -175,7 +177,8 @@ func (p *AcceptorState) MergeFrom(o AcceptorState, last At) {
 }
 
 // Complete ends recovery, so that the acceptor votes. The acceptor must have copied all records
-// from its sources after they closed round. None of those records counts as a vote.
+// from its sources after they promised the given round to [Closed]; see [AcceptorRecovery]. None of
+// those records counts as a vote.
 func (p *AcceptorState) Complete(round uint64) {
 	p.raise(round)
 	p.Copied = max(p.Copied, round)

@@ -15,16 +15,17 @@ type Request struct {
 	IsRead  bool
 	Write   wire.Change // the write, unless IsRead is set
 	Expires uint64      // expiry time in Unix milliseconds; 0 means never
-	Txn     *Txn        // replaces Make and Ends; IsRead must be set if it has no writes
+	Txn     *Txn        // replaces Write and Expires; IsRead must be set if it has no writes
 	Of      any         // opaque to this package; lets the caller identify the request
 	// IsFresh makes a read of one key take account of proposals that acceptors have stored, but
 	// that the leader has not seen chosen. It waits for an outstanding commit record that writes
 	// the key. It also ignores the cache, because repair may have spread a proposal that had
 	// failed.
 	IsFresh bool
-	// KeepsExpiry makes an increment use Ends only if the counter has no visible expiry.
+	// KeepsExpiry makes an increment use Expires only if the counter has no visible expiry.
 	KeepsExpiry bool
-	// HidesExpiry hides Ends from clients; see [Record.VisibleExpiry].
+	// HidesExpiry hides Expires from clients, as for the default TTL of a cache bucket; see
+	// [Record.VisibleExpiry].
 	HidesExpiry bool
 	// ShowsExpiry makes the request treat the hidden expiry times that it finds as ordinary ones.
 	ShowsExpiry bool
@@ -43,7 +44,8 @@ type Request struct {
 	// MayBeRemoved is set for a fence if a floor may have removed a record of the key after the
 	// ticket.
 	MayBeRemoved bool
-	// Removal, unless it is nil, makes the request an eviction or a flush, which has no key.
+	// Removal, unless it is nil, makes the request remove many keys at once; see remover.go. Such a
+	// request has no key of its own.
 	Removal *floor.Removal
 
 	// Generation is part of the revision of a key that has no record; see [Record.Revision]. It
@@ -77,8 +79,9 @@ var (
 	ErrRoundEnded error = &wire.InDoubtError{Need: 1}
 )
 
-// KeyState identifies the state of a key: its version or, if that is 0 because the key has no
-// record, a purge generation that is at least the one in which it had none.
+// KeyState identifies the state of a key. Normally that is its Version. A key without a record has
+// the Version 0 both before its first write and after its tombstone was purged, so Gen tells such
+// states apart: it is at least the purge generation in which the key had no record.
 type KeyState struct {
 	Version At
 	Gen     uint64
@@ -92,7 +95,8 @@ func (r *Request) fitsRound(l *Leader) bool {
 	return r.Ticket == 0 || (r.Ticket.Round() == l.Round && r.Ticket < l.nextAt())
 }
 
-// prepare records the state of the leader with which the request is evaluated.
+// prepare must precede each evaluation of r. Both a purge and a floor can leave a key without a
+// record, so the generation that becomes the revision of such a key counts both.
 func (r *Request) prepare(l *Leader, now int64) {
 	r.Generation = l.store.gen + l.removals.floors.Generation()
 	r.addsData = false
@@ -142,7 +146,8 @@ func (r *Request) apply(old Record, at At, round uint64) Record {
 	next := Record{At: at, Version: at, Expires: r.Expires, HidesExpiry: r.HidesExpiry}
 	switch r.Write.Do {
 	case wire.DoDelete:
-		// Deleting an absent key is a change only under the condition wire.IfRevision.
+		// Deleting an absent key normally changes nothing. Under the condition wire.IfRevision it
+		// writes a new tombstone, which gives the key a new revision.
 		if !old.Exists() && r.Write.If != wire.IfRevision {
 			return old
 		}

@@ -45,7 +45,7 @@ type committer struct {
 	isDirty          bool // advance has work to do
 	ticks            int  // calls of resend
 
-	version         At         // of the last commit record that was chosen in this round
+	version         At         // version of the last commit record that was chosen in this round
 	record          exchange   // the Learn or Accept of the commit record
 	batch           []*Request // the transactions that are done when record is chosen
 	proposedEntries []*keyLock // the keys that have an entry in record
@@ -189,8 +189,9 @@ func (c *committer) step(l *Leader) {
 
 	// Only one batch is in flight at a time, and its record must repeat all unapplied entries.
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
-	// The first commit record of a partition has no writes. Once it is chosen, every later leader
-	// finds a commit record in the promises, whether or not it knows the cluster's feature level.
+	// Writes wait until a commit record has been chosen, so the first one of a partition has none.
+	// Every later leader then finds a commit record in the promises of its quorum, and knows that
+	// it must recover, whether or not it knows that the cluster has enabled transactions.
 	mayWrite := mayPropose && c.isRecordChosen
 	hasWriters := c.evaluateWaiting(l, mayWrite)
 
@@ -312,8 +313,9 @@ func (c *committer) evaluate(l *Leader, r *Request) {
 // needsRecord reports whether there is a reason to propose a commit record. hasWriters is the
 // result of evaluateWaiting.
 func (c *committer) needsRecord(hasWriters bool) bool {
-	// An outstanding record has no transactions at this point, and only omits entries. A record
-	// with a batch replaces it, whereas all other reasons can wait for it.
+	// A batch is proposed at once. If another commit record is outstanding, that one has no
+	// transactions and only omits applied entries, so the new record may replace it. All other
+	// reasons can wait until the outstanding record is decided.
 	if len(c.batch) > 0 {
 		return true
 	}
@@ -366,6 +368,7 @@ func (c *committer) propose(l *Leader) {
 	c.record.notes = l.appendVersionNote(notes, l.nextAt(), KeyState{Version: c.version}, c.batch)
 	value = l.removals.commitValue(value)
 	c.record.proposeNew(l, Record{Deleted: value == nil, Value: value})
+	// An acceptor with a full disk may store the record if it adds no data; see diskfull.go.
 	c.record.mayUseReserve = value != nil && !anyAddsData(c.batch)
 }
 
@@ -562,6 +565,7 @@ func (c *committer) resend(l *Leader) {
 		c.isRecordDue = true
 	}
 
+	// Let advanceLock look at every lock again, for example to discard cancelled requests.
 	for _, k := range c.sortedLocks() {
 		c.touch(k)
 	}

@@ -14,12 +14,17 @@
 //   - The leader is the node to which a quorum has promised its round; see [Leader].
 //   - A [Record] is a state of one key: a value or a tombstone. Its position, an [At], consists of
 //     the round in which it was proposed and a sequence number. The later position wins.
+//   - The version of a record is the position at which it was first proposed. A leader may propose
+//     the same record again, which gives it a later position but keeps its version. The conditions
+//     of writes compare versions.
 //   - An acceptor votes for a record by storing the leader's proposal of it. A record is chosen
 //     once a quorum has voted for it.
 //   - To purge a tombstone is to remove it once every owner has it. Each purge raises the purge
 //     generation, by which acceptors recognize messages that were delayed past it.
 //   - A floor is a position at or below which all records with one key prefix count as deleted; see
-//     package floor.
+//     package floor. Floors serve the evictions of a cache bucket, and flushes. A flush is a
+//     command such as FLUSHDB that deletes all keys with a prefix, and is unrelated to a memtable
+//     flush.
 //
 // # Protocol
 //

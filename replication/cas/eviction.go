@@ -9,9 +9,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// eviction is the part of an evicting removal that works on single keys. It surveys the leader's
-// own store page by page, which divides the values into victims, which are to be evicted, and
-// survivors. It then proceeds in one of two ways:
+// eviction is the part of a cache eviction that works on single keys; remover.go has the rest. It
+// first surveys the leader's own store, which means that the caller lists the records page by page
+// (see Leader.Survey). The survey divides the values into victims, which are to be evicted, and
+// survivors. The eviction then proceeds in one of two ways:
 //
 //   - With a floor, it proposes each survivor again, which moves it above the floor that the
 //     remover raises afterwards. A survivor that the survey missed would be lost, so this requires
@@ -93,8 +94,8 @@ func (e *eviction) begin(l *Leader) bool {
 		e.usesFloor = false
 	}
 
-	// Victims lie at or below UpTo. The floor itself must lie in this round, so that it also covers
-	// any proposal that an earlier leader has left on a minority.
+	// Victims lie at or below s.UpTo. The floor itself, s.At, must lie in this round, so that it
+	// also covers any proposal that an earlier leader has left on a minority.
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
 	s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	s.Removed = s.UpTo
@@ -200,6 +201,7 @@ func (e *eviction) cancel() {
 func (s *evictionStep) apply(l *Leader, old Record) Record {
 	isAffected := old.At != 0 && old.At <= s.upTo
 	if s.IsVictim {
+		// A value without an expiry time is exempt from eviction.
 		if isAffected && old.Exists() && old.Expires != 0 {
 			s.hasEvicted = true
 			return l.reproposal(Record{}) // a tombstone

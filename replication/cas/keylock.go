@@ -128,7 +128,8 @@ func (c *committer) leaveQueues(r *Request) {
 
 // isReady reports whether a transaction can be evaluated: the records of all its keys are known and
 // have not expired, and it is first in all their queues. One that only reads need not be first,
-// because it uses the committed state. The check starts at the lock that stopped the previous one.
+// because it uses the committed state. A transaction may have thousands of keys, so the loop starts
+// at Txn.blocker, the lock at which the previous call has stopped.
 func (c *committer) isReady(r *Request) bool {
 	t := r.Txn
 	for range t.locks {
@@ -180,8 +181,8 @@ func (c *committer) advanceLock(l *Leader, k *keyLock) {
 		singles++
 	}
 
-	// A fetch for a transaction needs a place in the window, but single-key requests never wait
-	// for one.
+	// A window limits the fetches in flight; see window.go. A fetch for a transaction needs a place
+	// in it, but single-key requests never wait for one.
 	if hasTxn := singles < len(k.queue); hasTxn {
 		hasPlace := c.fetches.enter(k, &k.fetchSlot)
 		if !hasPlace && singles == 0 {
@@ -205,8 +206,9 @@ func (k *keyLock) firstTxn() *Request {
 // isCurrent says that k.rec is that state. They need not wait for the requests ahead of them. It
 // also discards the cancelled single-key requests.
 func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
-	// A fresh read must not use a record from the cache, which k.rec may be unless a commit record
-	// has written it. It must also wait for an outstanding commit record that writes the key.
+	// A fresh read (see Request.IsFresh) must not use a record from the leader's cache. k.rec may
+	// have come from there, unless a commit record has written it. Such a read must also wait for
+	// an outstanding commit record that writes the key.
 	allowsFreshRead := k.hasEntry && !k.isWritten
 
 	k.queue = slices.DeleteFunc(k.queue, func(r *Request) (isRemoved bool) {
@@ -224,7 +226,7 @@ func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
 		}
 
 		r.prepare(l, c.now)
-		r.apply(k.rec, 0, l.Round)
+		r.apply(k.rec, 0, l.Round) // a read creates no record, so it needs no position
 		l.completeAfterConfirm(k.name, r)
 		return true
 	})

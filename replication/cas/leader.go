@@ -30,7 +30,10 @@ import (
 // When an acceptor reports a later round, [Leader.End] discards all that the leader knows.
 //
 // The steps for one key are in leaderkey.go, the Confirm in confirm.go and the cache in cache.go.
-// Transactions on several keys go to committer.go instead, and evictions and flushes to remover.go.
+// Step 1 may ask the local acceptor alone once a Compare message has shown that a quorum stores the
+// same records as it does; see ownstore.go. Transactions on several keys go to committer.go
+// instead. Removals of many keys at once go to remover.go: the evictions of a cache bucket, and
+// flushes, which here means commands such as FLUSHDB that delete all keys with a prefix.
 //
 // A Leader is a state machine without I/O. The caller passes client requests to [Leader.Add] and
 // the responses of acceptors to [Leader.Receive]. It then sends the messages in Sends, responds to
@@ -55,13 +58,16 @@ type Leader struct {
 	// MayReadOwnStore reports whether the local acceptor alone should be asked for a record,
 	// where that is safe; see ownstore.go. It may be nil, which means never.
 	MayReadOwnStore func() bool
-	// CacheLimit is the memory that the cached records may take, in bytes, or 0 for no limit other
-	// than the size of their keys and values. A negative limit disables the cache.
+	// CacheLimit limits the memory of the cached records in bytes, including the overhead of each
+	// entry. Their keys and values never exceed maxCacheBytes, which is the only limit if
+	// CacheLimit is 0. A negative CacheLimit disables the cache.
 	CacheLimit int
-	// AppendNote, unless it is nil, is called for each new version before it is proposed. The
-	// version replaces base, and contains the writes of those requests that have IsProposed set.
-	// What the function appends is in Send.Notes of each Accept for that version. From such notes,
-	// a later leader can tell whether a write took effect; see package attempt.
+	// AppendNote, unless it is nil, lets the caller attach a note to each new version of a key
+	// before it is proposed. From such notes, a later leader can tell whether a write took effect;
+	// see package attempt. The parameter version is the position at which the new record is first
+	// proposed, and base is the state that it replaces. The record contains the writes of those
+	// requests that have IsProposed set. What the function appends to dst is in Send.Notes of each
+	// Accept for that version.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Survey starts to list the local acceptor's records, for an eviction. The caller passes the
 	// result to [Leader.Surveyed] after this function has returned.
@@ -69,8 +75,9 @@ type Leader struct {
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
 	// It receives the records of a transaction within one call of a method of the Leader.
 	Chosen func(key string, rec *Record)
-	// Failure is the cause of the next response that is passed to Receive, if its verdict is Failed
-	// and the caller knows why. Requests fail with it if no quorum is possible.
+	// Failure is an optional argument of the next call of Receive, which resets it. A response with
+	// the verdict Failed does not say why the acceptor has failed, so a caller that knows the cause
+	// sets Failure first. If no quorum is possible, the requests fail with that error.
 	Failure error
 
 	// The caller reads these fields.
@@ -93,7 +100,7 @@ type Leader struct {
 	store        ownStore              // which keys can be learned from the local acceptor alone
 	confirms     confirmBatch          // requests that wait for a Confirm
 	commits      committer             // transactions on several keys
-	removals     remover               // evictions and flushes
+	removals     remover               // evictions and flushes, which remove many keys at once
 }
 
 // Send is an outgoing message. It is addressed to To or, if To is empty, to all owners that are not
@@ -120,8 +127,8 @@ const (
 	maxSpareNoteBytes = 256
 )
 
-// Begin starts Paxos phase 1 with a round higher than any that this node has seen. promised is the
-// round that the local acceptor has promised.
+// Begin starts Paxos phase 1 with a round higher than any that this node has seen. The argument is
+// the round that the local acceptor has promised.
 func (l *Leader) Begin(promised uint64) {
 	l.End()
 	l.highestRound = max(l.highestRound, promised) + 1
@@ -196,20 +203,24 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 
 	switch {
 	case m.Verdict == NotWhole:
-		// The acceptor is recovering from the loss of its disk, and does not vote.
+		// The acceptor has lost its disk, and does not vote until it has copied all records from
+		// the others; see AcceptorRecovery.
 	case m.Verdict == Failed && len(m.Key) == 0:
 		// Failures are counted only for the Learn or Accept of a key. For any other message, a
 		// failure is the same as a lost response.
 	case m.Verdict == Later:
 		l.handleOtherPromise(from, m)
 	case m.Kind == Promised && m.Holder != l.Proposer:
-		// The promise was requested by a recovery or an earlier incarnation of this node.
+		// The acceptor has promised a round with the same number, but to a recovering acceptor or
+		// to an earlier incarnation of this node. That promise does not count for this Leader.
 	case m.Kind == Promised:
 		l.repeatIfLagging(from)
 		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:
 		l.handleConfirmed(from, m)
 	case m.Kind == Compared:
+		// The response has the Merkle root of the acceptor's records. Both the reads of the local
+		// acceptor and an eviction wait for proof that the local records equal those of a quorum.
 		l.store.noteRoot(l, from, m)
 		l.removals.eviction.noteCompared(l, from, m.ID)
 	default:
@@ -239,9 +250,9 @@ func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// handleOtherPromise processes the verdict Later, with which an acceptor says that it has not
-// promised this round to this node. m.Last is the round that it has promised instead. In spite of
-// the verdict's name, that may be a later round, the same round or an earlier one.
+// handleOtherPromise processes a response from an acceptor whose promise does not match the request
+// (the verdict Later). m.Last is the round that the acceptor has promised. There are three cases: a
+// later round, the same round but not to this node, and an earlier round.
 func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 	switch {
 	case m.Last > l.Round:
@@ -251,8 +262,10 @@ func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 		// Another proposer has picked the same round, and was first at this acceptor.
 		l.End()
 	case m.Kind == Promised:
-		// A quorum has promised the round to this node, so no other can lead in it. The acceptor
-		// has already learned of the round, for example from a record, and will serve it.
+		// The acceptor has the same round, but not as a promise to this node. For example, it has
+		// adopted the round from an Accept that overtook the Promise. That is harmless: a quorum
+		// has promised the round to this node, so no other node can lead in it. Learns and Confirms
+		// check only the number of the round, so the acceptor will serve them.
 		l.repeatIfLagging(from)
 	default:
 		// The acceptor missed phase 1 and still has an earlier promise.
@@ -263,8 +276,9 @@ func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 
 // repeatIfLagging is called when an acceptor has promised the round. If it has rejected a request
 // for lack of that promise, it receives the outstanding Learns and the Confirm again. Otherwise,
-// with another acceptor down, they would find no quorum until the second call of Resend. Accepts
-// are not repeated, because an acceptor stores them without a promise.
+// with another acceptor down, they would find no quorum until Resend repeats them, which it does
+// only after they have been outstanding for a whole interval between two calls. Accepts are not
+// repeated, because an acceptor stores them without a promise.
 func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 	i := slices.Index(l.lagging, acceptor)
 	if i < 0 {
@@ -304,9 +318,9 @@ func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// Resend resends each message that has been outstanding since the previous call to the acceptors
-// that have not responded. It also discards cancelled requests, and fails the keys for which no
-// quorum is possible.
+// Resend repeats each message that was already outstanding at the previous call, and sends it to
+// the acceptors that have not responded. It also discards cancelled requests, and fails the
+// requests of the keys for which no quorum is possible.
 func (l *Leader) Resend() {
 	l.removals.tick()
 	for _, k := range l.keys {
@@ -405,7 +419,8 @@ func (l *Leader) Learner(key []byte) *Request {
 }
 
 // Position returns the last position that this round has used, and the highest known purge
-// generation. Together they are a ticket; see [Request.Ticket].
+// generation. Together they are a ticket, with which a sender restricts a later request to this
+// round; see [Request.Ticket].
 func (l *Leader) Position() (at At, gen uint64) { return l.lastAt(), l.gen }
 
 func (l *Leader) lastAt() At { return makeAt(l.Round, l.sequence) }
@@ -413,8 +428,8 @@ func (l *Leader) lastAt() At { return makeAt(l.Round, l.sequence) }
 // nextAt returns the position for the next record. A caller that uses it must increment l.sequence.
 func (l *Leader) nextAt() At { return makeAt(l.Round, l.sequence+1) }
 
-// appendVersionNote appends the note for a proposal of version that replaces old; see
-// Leader.AppendNote. A record that is only proposed again keeps its version, and needs no note.
+// appendVersionNote appends the note for a proposal that replaces the state old with a new version;
+// see Leader.AppendNote. A record that is only proposed again keeps its version, and needs no note.
 func (l *Leader) appendVersionNote(
 	dst []byte, version At, old KeyState, requests []*Request,
 ) []byte {
@@ -426,11 +441,13 @@ func (l *Leader) appendVersionNote(
 
 func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
-// fail completes a request with the error why. If its writes have been proposed, they may still be
-// chosen, so it reports an unknown outcome instead.
+// fail completes a request with the given error. If its writes have been proposed, they may still
+// be chosen, so it reports an unknown outcome instead.
 func (l *Leader) fail(r *Request, why error) {
 	r.Err = why
 	if r.IsProposed {
+		// No count of acknowledgments is reported. While Got is 0, the text of the error omits both
+		// numbers, so Need is only a placeholder.
 		r.Err = &wire.InDoubtError{Need: 1}
 	}
 	l.Done = append(l.Done, r)

@@ -28,7 +28,7 @@ type activeKey struct {
 	gen       uint64        // learning: the purge generation of the counted responses
 	responded []ring.NodeID // acceptors that have responded successfully
 	failed    []ring.NodeID // acceptors that have responded with Failed
-	cause     error         // the first known reason of those in failed
+	cause     error         // why the first of those has failed, if known; see Leader.Failure
 	justSent  bool          // sent since the last Leader.Resend, so not yet due for a resend
 	votes     []ring.NodeID // learning: acceptors that have voted for rec
 	rec       Record        // learning: the latest record found; else the last chosen
@@ -188,7 +188,7 @@ func (k *activeKey) handleResponse(l *Leader, from ring.NodeID, m *Message, now 
 	case m.Kind == Learned && k.state == learning:
 		k.handleLearned(l, from, m)
 		if l.IsQuorum(k.responded) {
-			l.store.gen = max(l.store.gen, k.gen)
+			l.store.gen = max(l.store.gen, k.gen) // a quorum now knows this purge generation
 			isChosen := l.IsQuorum(k.votes)
 			k.evaluateQueue(l, isChosen, now)
 		}
@@ -268,12 +268,13 @@ func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 	for _, r := range requests {
 		switch {
 		case r.IsFence:
-			// A fence needs a record that was chosen in this round, because that outranks every
-			// proposal that an earlier round has left on a minority.
+			// A fence must ensure that no proposal of an earlier round can still take effect; see
+			// Request.IsFence. It therefore needs a record that was chosen in this round, which
+			// outranks every proposal that an earlier round has left on a minority.
 			k.setFenceResult(l, r)
 			needsFence = k.rec.At.Round() != l.Round
 		case r.step != nil:
-			next = r.step.apply(l, next)
+			next = r.step.apply(l, next) // the request is part of an eviction; see eviction.go
 		default:
 			l.evaluateRequest(r, &next, now)
 		}
@@ -462,11 +463,12 @@ func (k *activeKey) failWithoutQuorum(l *Leader) {
 	k.failQueue(l, why)
 }
 
-// failQueue fails all queued requests with why, or with an unknown outcome if their writes have
-// been proposed, and invalidates the state of the key.
+// failQueue fails all queued requests with the given error, or with an unknown outcome if their
+// writes have been proposed, and invalidates the state of the key.
 func (k *activeKey) failQueue(l *Leader, why error) {
 	if k.state == accepting {
-		// The local acceptor may have stored the proposal although it was not chosen.
+		// The local acceptor may have stored the proposal although it was not chosen, so the next
+		// Learn of this key must ask a quorum. The ID 0 marks a failed proposal.
 		l.store.markOutdated(l, k.name, 0)
 	}
 

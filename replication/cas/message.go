@@ -80,7 +80,8 @@ func (m *Message) AppendTo(dst []byte) []byte {
 		return fields.AppendField(dst, nil)
 	}
 
-	// Encode the object in place and then insert its length, which avoids a temporary buffer.
+	// The record is encoded as its version.Object. Encode that in place and then insert its length,
+	// which avoids a temporary buffer.
 	start := len(dst)
 	dst = m.Record.Object().AppendTo(dst)
 	var length [binary.MaxVarintLen64]byte

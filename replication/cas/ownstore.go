@@ -22,8 +22,9 @@ import (
 // Records of this round: the leader has proposed them all. It remembers each key whose last
 // proposal has failed, or was chosen without the local acceptor, and asks a quorum for that key.
 //
-// Purges: a purge removes only tombstones that every owner has. But its generation becomes the
-// revision of absent keys, so a quorum must know it before a client does.
+// Purges: a purge removes only tombstones that every owner has, so it changes no value. But the
+// purge generation is part of the revision that clients see for a key without a record (see
+// Record.Revision). A quorum must therefore know a generation before a client does.
 //
 // The state of an ownStore is valid for one round. A restart, a lost disk or a change of the owners
 // ends the round.
@@ -150,9 +151,9 @@ func (s *ownStore) markCurrent(name string) {
 	}
 }
 
-// markOutdated adds a key to s.outdated, which describes id. If that map grows too large, the
-// leader stops reading its own store: until the next proof if dropping the chosen proposals frees
-// enough memory, and otherwise for the rest of the round.
+// markOutdated adds a key to s.outdated. id is that of the chosen Accept, or 0 if the proposal has
+// failed. If the map grows too large, the leader stops reading its own store: until the next proof
+// if dropping the chosen proposals frees enough memory, and otherwise for the rest of the round.
 func (s *ownStore) markOutdated(l *Leader, name string, id uint64) {
 	if s.isAbandoned {
 		return

@@ -8,7 +8,7 @@ type Record struct {
 	At          At // position of the latest proposal of this record
 	Version     At // position of its first proposal; a re-proposal does not change it
 	Deleted     bool
-	HidesExpiry bool // see version.Sibling
+	HidesExpiry bool // Expires is from the default TTL of a cache, which clients do not see
 	Value       []byte
 	Expires     uint64 // expiry time in Unix milliseconds; 0 means never
 }
@@ -17,9 +17,10 @@ type Record struct {
 func (r *Record) Exists() bool { return r.At != 0 && !r.Deleted }
 
 // Revision identifies the state of a key. Unlike a version, it also distinguishes each period of
-// absence, so that a client can detect that a key was created and deleted again. A tombstone has
-// the version of its deletion. Purging it raises the generation, which then takes its place. The
-// two highest bits keep these three kinds of number apart.
+// absence, so that a client can detect that a key was created and deleted again. It is one of three
+// kinds of number, which the two highest bits keep apart: the version of a value, the version of a
+// tombstone or, for a key without a record, the given generation. Purging a tombstone raises the
+// generation, so the key never returns to an earlier revision.
 func (r *Record) Revision(generation uint64) uint64 {
 	const absent, unrecorded = 1 << 63, 1 << 62
 	switch {
@@ -31,7 +32,8 @@ func (r *Record) Revision(generation uint64) uint64 {
 	return absent | unrecorded | generation
 }
 
-// VisibleExpiry is like [version.Sibling.VisibleExpiry], unless showsHidden is set.
+// VisibleExpiry returns the expiry time that clients see. That is 0 for a hidden expiry, unless
+// showsHidden is set. [version.Sibling.VisibleExpiry] explains why an expiry is hidden.
 func (r *Record) VisibleExpiry(showsHidden bool) uint64 {
 	if r.HidesExpiry && !showsHidden {
 		return 0
@@ -48,8 +50,9 @@ func (r *Record) hasExpired(now int64) bool {
 // whose incarnation is at least 1.
 const Actor version.Actor = 0
 
-// Object converts the record to the form in which replicas store it. At becomes the sequence number
-// of the only dot, so [version.Merge] keeps the later of two records.
+// Object converts the record to the form in which replicas store the keys of all buckets: an object
+// with a vector clock. At becomes the counter of the clock's only entry (its dot), so
+// [version.Merge] keeps the later of two records.
 func (r *Record) Object() version.Object {
 	if r.At == 0 {
 		return version.Object{}

@@ -10,8 +10,8 @@ import (
 // from a copy. Such an acceptor may have forgotten promises and votes, so it must not vote until it
 // has recovered:
 //
-//   - It asks the other owners to promise Round to [Closed], after which they reject all earlier
-//     rounds.
+//   - It asks the other owners to promise Round to [Closed], which is called closing the round.
+//     They then reject all earlier rounds.
 //   - It copies all records from the owners that [AcceptorRecovery.Sources] returns.
 //
 // The order matters. Otherwise an earlier leader could form a majority from a vote

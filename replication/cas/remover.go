@@ -8,16 +8,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// remover executes the evictions and flushes of a [Leader], one at a time. Both remove many keys at
-// once by raising a floor: a position, stored in the commit record, at or below which the records
-// of those keys count as deleted. Package floor describes the protocol.
+// remover executes the evictions and flushes of a [Leader], one at a time. An eviction removes the
+// unused keys of a cache bucket and spares the others, the survivors; see eviction.go. A flush,
+// such as FLUSHDB, removes all keys with a prefix. Both work by raising a floor: a position, stored
+// in the commit record, at or below which the records of those keys count as deleted. Package floor
+// describes the protocol.
 //
 // A removal passes through the values of removalPhase in order. A flush has no survivors, and skips
 // preparing. An eviction that uses tombstones instead of a floor is complete after preparing.
 //
 // As in the committer, events only record what has happened, and advance takes the steps.
 type remover struct {
-	floors floor.Set  // the last that are known to be chosen; current once a round serves requests
+	floors floor.Set  // the last floors known to be chosen; current once a round serves requests
 	queue  []*Request // the first is in progress, unless the phase is idle
 	removal
 }
@@ -61,7 +63,7 @@ func (m *remover) add(l *Leader, name []byte, r *Request) bool {
 	switch {
 	case r.Removal != nil:
 		m.queue = append(m.queue, r)
-		l.commits.isDirty = true // a failed recovery is repeated on demand
+		l.commits.isDirty = true // restarts the recovery of the commit record if that has failed
 	case m.phase == draining || m.phase == raising:
 		m.blocked = append(m.blocked, blockedRequest{name, r})
 	default:
@@ -167,8 +169,9 @@ func (m *remover) drain(l *Leader, r *Request) bool {
 	next.Removed = next.At
 	if !next.IsFlush {
 		if l.store.hasFailedIn(&next.Scope) {
-			// A failed proposal could bring a value back from a minority. The next eviction
-			// supersedes it.
+			// A failed proposal may be on a minority and above the floor, from where it could bring
+			// a value back. This eviction therefore fails. The next one proposes that key again,
+			// which supersedes the failed proposal.
 			m.err = errUnsettled
 			return true
 		}

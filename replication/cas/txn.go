@@ -13,7 +13,9 @@ type Txn struct {
 	Expiries []uint64       // expiry time of each write in Unix milliseconds; nil if none has one
 	Result   wire.TxnResult // valid once the request is done without an error; Node is not set
 
-	UsesCommitRecord bool // even if it has only one key
+	// UsesCommitRecord makes a transaction use the commit record even if it has only one key. That
+	// determines where a later leader finds the note of its outcome; see package attempt.
+	UsesCommitRecord bool
 
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
 	blocker int        // index of the lock that was last found not to be ready
@@ -99,7 +101,7 @@ func (t *Txn) write(i int, at At) Record {
 		rec.Expires = t.Expiries[i]
 		rec.HidesExpiry = w.HidesExpiry
 	}
-	state := rec.state(0, false)
+	state := rec.state(0, false) // a record that exists or is a tombstone needs no generation
 	state.Value = nil
 	t.Result.Writes = append(t.Result.Writes, state)
 	return rec

@@ -12,10 +12,12 @@ type window struct {
 	waiting []*keyLock // keys that wait for a place, in order
 }
 
-// windowSlot is the state of one key in a window: it has a place, or it is in window.waiting.
+// windowSlot is the state of one key in a window: it has a place (isOpen), it is in window.waiting
+// (isWaiting), or neither.
 type windowSlot struct{ isOpen, isWaiting bool }
 
-// enter reports whether a message for k may be sent now. Otherwise next returns k later.
+// enter reports whether a message for k may be sent now. Otherwise k is queued, and window.next
+// returns it once there is a place.
 func (w *window) enter(k *keyLock, s *windowSlot) bool {
 	switch {
 	case s.isOpen:
