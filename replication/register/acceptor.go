@@ -22,7 +22,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 	resp = Message{Key: m.Key, Ballot: m.Ballot, Voter: self}
 	switch {
 	case m.Kind == Ask:
-		resp.Kind = Open
+		resp.Kind = Open // as far as this acceptor knows, bootstrap has not finished
 	case m.Ballot.Compare(r.Promised) < 0:
 		resp.Kind = Refused
 		resp.Last = r.Promised

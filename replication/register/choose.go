@@ -13,11 +13,15 @@ type Change func(Value) (Value, error)
 // Read is the identity Change. Proposing it performs a linearizable read.
 func Read(v Value) (Value, error) { return v, nil }
 
+// This file decides what a [Proposal] proposes in phase 2 of each round. The found value is the one
+// with the highest ballot among the promises of phase 1. While the voters change, Value.Before
+// holds the old ones, and a later round clears it; see the package comment.
+
 // outcome tracks the progress of a proposal's change across rounds. Not every round decides the
 // change: a round may instead finish bootstrap, get the found value chosen, or clear Before.
 type outcome struct {
 	isProposed bool     // an Accept with the change was sent, so the change may be chosen
-	base       []Ballot // Made of the value to which the change was last applied
+	base       []Ballot // Value.Made of the value to which the change was last applied
 	isDeciding bool     // choosing the value of this round decides the change
 	isDecided  bool     // the change has been applied or rejected
 	isDone     bool     // isDecided, and Before is empty in the chosen value
@@ -50,9 +54,9 @@ func (p *Proposal) choose() Value {
 }
 
 // apply applies the change to v, at most once across all rounds. An earlier attempt that reached
-// only a minority may have been found and completed by another proposer, in which case v.Made lists
-// it. If v.Made no longer reaches back far enough to tell, the outcome is ErrInDoubt. isChosen
-// reports whether this proposal has seen v chosen.
+// only a minority may have been found and completed by another proposer, in which case its ballot
+// is in v.Made, the list of the latest changes. If v.Made no longer reaches back far enough to
+// tell, the outcome is ErrInDoubt. isChosen reports whether this proposal has seen v chosen.
 //
 // apply returns the value to propose. If it sets p.newVoters, phase 1 must continue instead.
 func (p *Proposal) apply(v Value, isChosen bool) Value {
@@ -81,6 +85,8 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 			return v // get v chosen first: the voters change only on a chosen value
 		}
 		if !isQuorum(next.Voters, p.responded) {
+			// Voters whose disks are lost would block the register, so a quorum of the new voters
+			// must promise first.
 			p.newVoters = next.Voters
 			return v
 		}

@@ -4,8 +4,8 @@
 //
 // The protocol is CASPaxos (Rystsov, "CASPaxos: Replicated State Machines without logs", 2018). It
 // has no log and no leader, and any node may propose a change for any key.
-//
-// A [Value] lists its own voters. A voter is identified by its node ID together with its disk ID.
+// The voters are the Paxos acceptors. A value is chosen once a quorum of them has accepted it. A
+// [Value] lists its own voters. A voter is identified by its node ID together with its disk ID.
 // Each voter stores a [Record] and responds to messages with [Record.Vote]. A [Proposal] is a
 // change in progress: it sends messages and collects responses until a value is chosen.
 //
@@ -38,14 +38,15 @@
 // # Bootstrap
 //
 // The nodes of a new cluster know each other's node IDs, but not their disk IDs. Each node puts the
-// same [BootstrapValue] value into its Record, and the first proposal collects the disk IDs. That
+// same [BootstrapValue] into its Record, and the first proposal collects the disk IDs. That
 // proposal needs responses from all nodes, because the one disk that two majorities share may have
 // been erased between them.
 //
 // A node whose disk was erased or restored from a copy may take part only if no other node knows
 // that bootstrap has finished. A node knows this if it has seen a chosen value, or if its Record
-// holds a value with Turn 3 or higher. A node cannot tell whether its own disk was erased, so it
-// must always query the others with [Ask] before it stores the first value.
+// holds a value with [Value.Turn] 3 or higher: Turn 1 is the bootstrap value, and Turn 2 adds the
+// disk IDs. A node cannot tell whether its own disk was erased, so it must always query the others
+// with [Ask] before it stores the first value.
 //
 // # Recovery
 //

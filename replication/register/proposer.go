@@ -157,7 +157,8 @@ func (p *Proposal) hasQuorum() bool {
 	return true
 }
 
-// startPhase starts the phase whose responses have the kind expected, and returns its requests.
+// startPhase starts phase 1 if expected is Promised, or phase 2 if it is Accepted, and returns the
+// requests of that phase.
 func (p *Proposal) startPhase(expected Kind) []Message {
 	p.expected = expected
 	p.responded = nil

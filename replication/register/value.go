@@ -56,8 +56,8 @@ func (v *Value) lastMade() (b Ballot) {
 	return b
 }
 
-// remembersSince reports whether v.Made lists every change since an earlier value. earlier is the
-// Made of that value. This holds if v.Made has never been truncated, or still overlaps earlier.
+// remembersSince reports whether v.Made lists every change since an earlier value, whose Made is
+// the argument. That holds if v.Made has never been truncated, or if the two lists still overlap.
 func (v *Value) remembersSince(earlier []Ballot) bool {
 	return len(v.Made) < MaxMade ||
 		slices.ContainsFunc(earlier, func(b Ballot) bool { return slices.Contains(v.Made, b) })
@@ -81,8 +81,8 @@ func Recovery(turn uint64, voters []Voter, data []byte) (Value, error) {
 // isBootstrap reports whether voters is a bootstrap list, which has no disk IDs yet.
 func isBootstrap(voters []Voter) bool { return len(voters) > 0 && voters[0].Disk == 0 }
 
-// isAfterBootstrap reports whether v proves that bootstrap has finished. Turn 2 adds the disk IDs,
-// so any later value has a predecessor that contains them.
+// isAfterBootstrap reports whether v proves that bootstrap has finished. Turn 1 is the bootstrap
+// value and Turn 2 adds the disk IDs, so any later value has a predecessor that contains them.
 func (v *Value) isAfterBootstrap() bool { return v.Turn > 2 }
 
 // missing returns the number of voters that have not responded.
