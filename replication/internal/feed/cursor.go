@@ -13,12 +13,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// Cursor is everything that a watcher needs to resume. The zero Cursor begins with all keys.
+// Cursor is everything that a watcher needs to resume: its position in the journal of each member,
+// and the state of its scans. A watcher with the zero Cursor first receives all existing keys. The
+// package comment defines current, reset, marker and pending source.
 type Cursor struct {
 	History
 	IsCurrent bool // the round that has produced the cursor was current
 
-	epoch    uint64 // of the latest layout
+	epoch    uint64 // the highest topology epoch that the watcher has seen
 	journals []journal
 
 	// The package comment describes scans.
@@ -29,8 +31,8 @@ type Cursor struct {
 	// scanStuck is since when the scan has been stuck or, between scans, since when the next one
 	// has been postponed.
 	scanStuck stuckSince
-	// rescanned is when a scan without a reset last began, or ended and left partitions
-	// unconfirmed.
+	// rescanned spaces out the scans of unconfirmed partitions. It is the time at which such a scan
+	// last began, or ended and left partitions unconfirmed.
 	rescanned stuckSince
 }
 
@@ -56,7 +58,8 @@ func (c *Cursor) MayWait() bool {
 }
 
 // NextReset returns the partitions for which the next round will announce a reset. Unless the set
-// is empty, the cursor must reach the program first.
+// is empty, the program must receive this cursor before that round. If it crashes after the reset,
+// it then resumes from a cursor that announces the reset again.
 func (c *Cursor) NextReset() Set {
 	if len(c.scanFrom) > 0 {
 		return Set{}
@@ -125,7 +128,8 @@ func withChecksum(prefix, body []byte) []byte {
 	return binary.LittleEndian.AppendUint64(body, checksum(prefix, body))
 }
 
-// NotCurrent returns a valid encoded cursor with IsCurrent cleared.
+// NotCurrent returns the encoded cursor with IsCurrent cleared. It returns an invalid or zero
+// cursor unchanged.
 func NotCurrent(prefix, cursor []byte) []byte {
 	c, err := DecodeCursor(prefix, cursor)
 	if err != nil || c.IsNew() {
@@ -135,6 +139,7 @@ func NotCurrent(prefix, cursor []byte) []byte {
 	return c.Encode(prefix)
 }
 
+// checksum includes the watched prefix, so that a watcher of another prefix rejects the cursor.
 func checksum(prefix, body []byte) uint64 {
 	return xxhash.Sum64(append(fields.AppendField(nil, prefix), body...))
 }

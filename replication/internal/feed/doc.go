@@ -7,9 +7,21 @@
 // (package feedserver), reads the keys in those pages, and returns their states with a new
 // [Cursor]. The nodes keep nothing for a watcher, and no rule depends on a clock.
 //
+// # Terms
+//
+//   - An [Entry] of a journal is a change, which names a key, or a marker; see Moves below.
+//   - The program is the application that receives the watcher's batches and saves its cursor.
+//   - A reset tells the program to forget the keys of some partitions, which a scan then delivers
+//     again.
+//   - The coordinator is the node through which the watcher sends a request.
+//   - A partition is at rest if it is not moving, and no former owner still has its data.
+//   - A dot identifies one write, and siblings are the concurrent values of a key; see package
+//     version.
+//
 // # Settling an entry
 //
-// The cursor passes an entry once it is settled. All reads are strict, and the replicas sync before
+// An entry is settled once the watcher has read a state of its key that reflects the change. Only
+// then does the cursor pass the entry. All reads use strict quorums, and the replicas sync before
 // they respond; a power failure could otherwise undo a value that the watcher keeps forever. Read
 // repair makes these reads monotonic.
 //
@@ -32,11 +44,11 @@
 // # Scans
 //
 // A partition is unread if the watcher may have missed its history: a journal has been trimmed, a
-// pending source is gone, or an entry could not be settled for a minute. The
-// watcher then announces a reset and scans the partition. Marking a partition as unread is always
-// safe. The reset is announced only if the previous cursor has the partition as unread, so that a
-// program that crashes after applying the reset receives it again. A watcher that is behind first
-// reads on for up to a minute, so that one reset covers all markers of its backlog.
+// pending source is gone, or an entry could not be settled for a minute. The watcher then announces
+// a reset and scans the partition. Marking a partition as unread is always safe. The reset is
+// announced only if the previous cursor has the partition as unread, so that a program that crashes
+// after applying the reset receives it again. A watcher that is behind first continues to read the
+// journals for up to a minute, so that one reset covers all markers of its backlog.
 //
 // In a scan, each owner lists its keys, including tombstones, as if they were journal entries, and
 // the watcher settles them in the same way. Unless all owners of a partition at rest have taken

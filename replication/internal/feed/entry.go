@@ -7,8 +7,9 @@ import (
 	"kvd/replication/version"
 )
 
-// Entry is an entry of a journal, or a key that a scan has listed. It is a change if it has a key,
-// and otherwise a marker. Its encoding, on disk and in a page, is one of:
+// Entry is an entry of a journal, or a key that a scan has listed. If it has a key, it is a change
+// of that key. Otherwise it is a marker, which says that the node has copied partitions from
+// another node, whose journal has their changes. Its encoding, on disk and in a page, is one of:
 //
 //	millis uvarint | key as a field | ( actor u64 | sequence number u64 )* as a field
 //	millis uvarint | 00 | node u32 | disk u64 | partitions as a field
@@ -33,8 +34,9 @@ type Source struct {
 
 const dotBytes = 16
 
-// NewChange returns the entry for a write that has replaced an object with the clock old by one
-// with the given siblings. The entry aliases key.
+// NewChange returns the entry for a write of a key. old is the vector clock of the key before the
+// write, and siblings are its values afterwards. The entry records the dots of those siblings that
+// are new. It aliases key.
 func NewChange(millis int64, key []byte, old version.Clock, siblings []version.Sibling) Entry {
 	e := Entry{Millis: millis, Key: key}
 	for i := range siblings {
@@ -71,7 +73,8 @@ func (e *Entry) isCoveredBy(c version.Clock) bool {
 	return true
 }
 
-// MaxBytes returns an upper bound on the size of the entry in a page.
+// MaxBytes returns an upper bound on the size of the entry in a page. The constant covers its
+// numbers and the lengths of its fields.
 func (e *Entry) MaxBytes() int { return 48 + len(e.Key) + len(e.dots) + len(e.parts) }
 
 // AppendTo appends the encoding of e to dst.

@@ -7,11 +7,12 @@ import (
 )
 
 // A page has a gap if its journal no longer has the entries after the requested position. That
-// normally causes a reset, with one exception.
+// normally causes a reset, after which the program receives all keys again. There is one exception.
 //
 // A watcher that begins while a member is down has no position in that member's journal, and later
-// finds a gap there. Another scan recovers everything in the gap except the deletions that were
-// purged. A purge needs the tombstone on all owners, so the journals of the others have those.
+// finds a gap there. It is then enough to scan the member's partitions again, without a reset. That
+// scan recovers everything in the gap except the deletions whose tombstones were purged. A purge
+// needs the tombstone on all owners, so the journals of the other owners have those deletions.
 
 // needsReset reports whether a page has a gap that only a reset can repair.
 func (r *Round) needsReset(p Page) bool {
@@ -21,10 +22,11 @@ func (r *Round) needsReset(p Page) bool {
 
 	j := r.cursor.find(p.Node)
 	if j == nil || j.Disk != 0 || j.missed.IsEmpty() {
-		return true // the first scan has not missed this member
+		return true // not the exception: the member was not down since the watcher began
 	}
 
-	// No stream may depend on the skipped entries, so all markers must be known.
+	// A marker in another journal may refer to the skipped entries, as the source of a move. To
+	// rule that out, every member must have sent its journal up to the end, and without a marker.
 	mayHaveMarker := func(p Page) bool {
 		return p.Layout != r.layout.ID || p.End != p.Head ||
 			slices.ContainsFunc(p.Entries, func(e Entry) bool { return e.IsMarker() })

@@ -22,7 +22,7 @@ type Layout struct {
 type replicas struct {
 	owners   []uint32 // the nodes that serve reads
 	others   []uint32 // during a move, the other list in which a write needs a quorum
-	isAtRest bool
+	isAtRest bool     // no other node has data of the partition; see IsAtRest
 }
 
 // LayoutID returns the ID of the layout of a topology.
@@ -61,7 +61,8 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 	return l
 }
 
-// IsAtRest reports whether only the owners have data of a partition, given its Placement.Move.
+// IsAtRest reports whether only the owners have data of a partition, given its Placement.Move. That
+// is so if the partition is not moving, and no former owner has yet to give up its data.
 func IsAtRest(move *ring.Ownership) bool {
 	return move == nil || (!move.Moving() && len(move.Left) == 0)
 }
@@ -85,7 +86,8 @@ var StandaloneLayout = func() *Layout {
 
 func (l *Layout) isMember(node uint32) bool { return slices.Contains(l.members, node) }
 
-// hasMajority reports whether counts is true for a majority of nodes. An empty list has one.
+// hasMajority reports whether the function counts returns true for a majority of the nodes. It
+// returns true for an empty list.
 func hasMajority(nodes []uint32, counts func(node uint32) bool) bool {
 	n := 0
 	for _, node := range nodes {

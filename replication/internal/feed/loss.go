@@ -8,6 +8,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file detects that a cluster may have lost acknowledged writes, so that a copy of its data
+// need not follow the loss. The caller keeps a baseline: a Cursor that records the disk of each
+// member and a position in its journal. CheckLoss compares that with the members' current pages.
+
 // ErrDataLost means that writes that were acknowledged at a quorum may be gone.
 var ErrDataLost = errors.New("data may have been lost")
 
@@ -24,6 +28,8 @@ const (
 // diskStates has the states by node.
 type diskStates map[uint32]diskState
 
+// compareDisks returns the state of each member's disk. A member that the layout lacks counts as
+// lost, unless the layout is older than the cursor and may just not have it yet.
 func compareDisks(c *Cursor, response *Response) diskStates {
 	states := diskStates{}
 	for _, j := range c.journals {
@@ -56,8 +62,9 @@ func (d diskStates) withMajority(l *Layout, states ...diskState) (parts Set) {
 	return parts
 }
 
-// CheckLoss compares the disks that baseline records with the response to its request. It returns
-// the next baseline, and the partitions of which too few owners have responded to rule out a loss.
+// CheckLoss compares the disks that baseline records with the response to baseline.Request. It
+// returns the next baseline, and the partitions of which too few owners have responded to rule out
+// a loss. It returns ErrDataLost if a partition has lost a majority of its disks.
 func CheckLoss(baseline *Cursor, response *Response) (next Cursor, unknown Set, err error) {
 	if !baseline.IsNew() && baseline.Identity() != response.Identity() {
 		return next, unknown, badCursor("the data has been restored or replaced")

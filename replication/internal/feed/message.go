@@ -16,7 +16,7 @@ import (
 // docs/reference/protocol.md specifies the encodings in this file.
 
 const (
-	// MaxKeys limits the keys of a batch, and the entries in each part of a page.
+	// MaxKeys limits the keys of a batch, and each of Page.Entries and Page.Listed.
 	MaxKeys = 1024
 	// MaxLargeKeys replaces MaxKeys after Request.SetLarge.
 	MaxLargeKeys = 8 * MaxKeys
@@ -62,12 +62,12 @@ type Request struct {
 	Wait      time.Duration // for wire.KindAwait; see also SetLarge
 	Layout    uint64        // the ID of the Layout that the watcher has
 	Positions []Position
-	Scanning  Set
-	ScanFrom  ScanKey
+	Scanning  Set     // partitions whose keys the members must list, in Page.Listed
+	ScanFrom  ScanKey // where that listing begins
 }
 
-// largeMark is a Wait that asks for large pages. Released nodes reject further fields, but ignore
-// this one in a request for pages.
+// largeMark is the value of Request.Wait that asks for large pages. Earlier releases would reject a
+// request with a new field, but they ignore Wait in a request for pages.
 const largeMark = time.Millisecond
 
 // SetLarge asks for large pages, with which a distant watcher needs fewer round trips.
@@ -146,7 +146,7 @@ func (k ScanKey) Split() (ring.Partition, []byte) {
 	return ring.Partition(binary.BigEndian.Uint16(k)), k[2:]
 }
 
-// Page is the response of one member.
+// Page is the response of one member: a part of its journal and, during a scan, of its keys.
 type Page struct {
 	Source
 	Layout uint64 // the ID of the member's Layout; 0 if it changed while the page was read
@@ -163,8 +163,8 @@ type Page struct {
 }
 
 // SetReverted reports that the disk has been reverted to a state before the requested position.
-// It is encoded as a gap with an End of 0, whereas other gaps end at the head. Older watchers
-// ignore the end of a gap, and reset as for any other.
+// It is encoded as a gap with an End of 0, whereas other gaps end at the head. Watchers of earlier
+// releases ignore the end of a gap, and treat this one like any other.
 func (p *Page) SetReverted() {
 	p.IsGap = true
 	p.End = 0
@@ -255,8 +255,8 @@ type Response struct {
 // Reach returns how many members have sent a page, and how many there are.
 func (r *Response) Reach() (reached, members int) { return len(r.Pages), len(r.Layout.members) }
 
-// AppendResponse appends a response, up to its pages, to dst. It omits the layout if the watcher
-// has it. Each encoded page follows as it is.
+// AppendResponse appends a response without its pages to dst. It omits the layout if the watcher
+// has it. The caller then appends the result of Page.Encode for each page.
 func AppendResponse(dst []byte, r *Response, request *Request) []byte {
 	dst = r.History.appendTo(append(dst, byte(wire.StatusOK)))
 	dst = binary.AppendUvarint(dst, uint64(max(r.Millis, 0)))

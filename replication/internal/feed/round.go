@@ -50,7 +50,8 @@ type Batch struct {
 	Obstacle error
 }
 
-// NewRound begins a round. A cursor of other data, such as the source of a mirror, causes a reset.
+// NewRound begins a round. If the cursor belongs to other data than the response (see [History]),
+// or a journal has lost entries that the watcher needs, the round only prepares a reset.
 func NewRound(c *Cursor, response *Response, o Options) *Round {
 	r := &Round{options: o, response: response, layout: response.Layout, cursor: *c,
 		pages: make(map[uint32]*Page, len(response.Pages))}
@@ -93,7 +94,8 @@ func (r *Round) startOver() {
 }
 
 // followMembers gives the cursor a journal for each member and each page, with the current disk. If
-// a disk is gone, so are the entries of the partitions that were streamed from it.
+// a disk is gone, so is its journal. The partitions for which it was a pending source then become
+// unread, as do those that have lost a majority of their disks.
 func (r *Round) followMembers() {
 	c := &r.cursor
 	disks := compareDisks(c, r.response)
@@ -137,6 +139,7 @@ func (r *Round) followMembers() {
 func (r *Round) queueJournals() {
 	until := int64(math.MaxInt64)
 	for _, p := range r.response.Pages {
+		// A stuck journal sets no limit, because it would hold back all the others.
 		if p.End == p.Head || len(p.Entries) == 0 || r.cursor.find(p.Node).stuck != 0 {
 			continue
 		}
@@ -200,7 +203,7 @@ func (r *Round) endJournals() (isAtEnd bool) {
 			j.After = p.Entries[n].Position - 1
 		}
 		if j.After == p.Head {
-			j.streamed = Set{}
+			j.streamed = Set{} // read to its end, so it is no longer a pending source
 			continue
 		}
 
@@ -229,10 +232,12 @@ func (r *Round) endJournals() (isAtEnd bool) {
 	return isAtEnd
 }
 
-// noteMarker records a marker in the journal of the member receiver.
+// noteMarker processes a marker, which says that the member of the journal receiver has copied
+// partitions from a source. That source becomes pending for them.
 func (r *Round) noteMarker(receiver *journal, e *Entry) {
 	c := &r.cursor
 	parts := e.partitions()
+	// The copied data may have keys that the last scan, or the one in progress, has not seen.
 	receiver.missed = receiver.missed.union(parts.intersect(c.unconfirmed.union(c.scanning)))
 	source := c.find(e.Source.Node)
 	if source != nil && source.Disk == 0 {

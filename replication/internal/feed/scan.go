@@ -7,12 +7,17 @@ import (
 	"kvd/replication/ring"
 )
 
+// A scan delivers all keys of some partitions, because the journals may lack their changes. Each
+// round, the members list their keys from Cursor.scanFrom on, and the watcher reads those keys like
+// the keys of journal entries. The section Scans of the package comment defines unread, unconfirmed
+// and reset.
+
 // scanStep is the part of a scan that falls into one round.
 type scanStep struct {
 	*queue
 	places []ScanKey // the position of each entry in the scan
 	end    ScanKey   // the keys before it are listed; empty at the end of the scan
-	// isBlocked means that the partition at end has no quorum.
+	// isBlocked means that the step ends early, because the next partition has no quorum.
 	isBlocked bool
 }
 
@@ -32,8 +37,9 @@ func (r *Round) beginScan() {
 	}
 }
 
-// queueScan queues the listed keys, as far as all pages reach. The scan pauses for a round if the
-// members disagree on the owners.
+// queueScan queues the keys that the members have listed. It stops where the shortest listing ends,
+// because later keys may be missing. The scan pauses for a round if the members disagree on the
+// owners.
 func (r *Round) queueScan() {
 	disagrees := func(p Page) bool { return p.Layout != r.layout.ID }
 	if r.cursor.scanning.IsEmpty() || slices.ContainsFunc(r.response.Pages, disagrees) {
@@ -80,7 +86,8 @@ func (r *Round) placeOf(key []byte) ScanKey {
 	return NewScanKey(ring.PartitionOf(key), key)
 }
 
-// scannedUpTo returns the partitions of the scan that may have keys between its position and end.
+// scannedUpTo returns the partitions of the scan that may have keys from Cursor.scanFrom up to the
+// given end.
 func (r *Round) scannedUpTo(end ScanKey) (parts []ring.Partition) {
 	first, _ := r.cursor.scanFrom.Split()
 	last, key := end.Split()
@@ -177,8 +184,8 @@ func (r *Round) noteMissed(part ring.Partition) {
 	}
 }
 
-// scheduleScan chooses the partitions of the next scan, unless one is in progress. lacking has
-// those without a quorum of members that count.
+// scheduleScan chooses the partitions of the next scan, unless one is in progress. The argument is
+// the result of Round.withoutQuorum.
 func (r *Round) scheduleScan(lacking Set) {
 	c := &r.cursor
 	if !c.scanning.IsEmpty() {
@@ -223,8 +230,9 @@ func (r *Round) scheduleScan(lacking Set) {
 	r.batch.HasMore = r.batch.HasMore || !c.scanning.IsEmpty()
 }
 
-// hasBacklog reports whether the cursor is advancing through entries that were written before the
-// scan was postponed, and further ones follow.
+// hasBacklog reports whether the cursor is advancing through a journal that has further entries.
+// Only entries that were written before the scan was postponed count, because new writes could
+// otherwise keep postponing it.
 func (r *Round) hasBacklog() bool {
 	since := int64(r.cursor.scanStuck.continued(r.response.Millis))
 	return slices.ContainsFunc(r.response.Pages, func(p Page) bool {

@@ -9,9 +9,11 @@ import (
 	"kvd/replication/version"
 )
 
-// queue is a list of entries that a round settles in order. It is stuck while its next entry cannot
-// be settled. Once that has lasted for Options.StuckTimeout, the round gives up on such entries,
-// and marks their partitions as unread.
+// queue is a list of entries that a round settles in order: those of one journal, or of the scan.
+// An entry is settled once a read of its key reflects the change; see the package comment. The
+// queue is stuck while its next entry cannot be settled. Once that has lasted for
+// Options.StuckTimeout, the round gives up on such entries, and marks their partitions as unread,
+// so that they are scanned.
 type queue struct {
 	entries     []Entry
 	since       stuckSince // as of the previous round
@@ -26,8 +28,8 @@ func (r *Round) newQueue(entries []Entry, since stuckSince) *queue {
 	return &queue{entries: entries, since: since, hasTimedOut: r.hasTimedOut(since)}
 }
 
-// canAdvance reports whether another round would make progress at once, after this one has passed
-// some of total entries.
+// canAdvance reports whether another round would make progress at once. The arguments are the
+// number of entries that this round has passed, and the number that it has received.
 func (q *queue) canAdvance(passed, total int) bool {
 	return !q.isStuck && (passed > 0 || total == 0)
 }
@@ -67,7 +69,9 @@ type keyState struct {
 	isEvent   bool // the key is in the batch
 }
 
-// settles reports whether the reads of the key let the cursor pass e.
+// settles reports whether the reads of the key let the cursor pass e. Normally their clock must
+// cover the change. If all owners have been read and none has the change, it has been lost or
+// purged, and there is nothing to wait for.
 func (k *keyState) settles(e *Entry) bool {
 	return k.isRead && (k.isAtRest || e.isCoveredBy(k.clock))
 }
@@ -146,11 +150,12 @@ func (k *keyState) settlesAll() bool {
 	return true
 }
 
-// Succeeded records a read that has returned a causal context. isAtRest is that of its wire.Answer.
+// Succeeded records a successful read, and the causal context that it has returned. isAtRest is
+// from its response, and means that the read has included all owners of a partition at rest.
 func (r *Round) Succeeded(key, context []byte, isAtRest bool) {
 	k := r.reads.byKey[string(key)]
-	// The context of a linearizable key or of a standalone node has no clock, and its entries have
-	// no dots.
+	// The error is ignored: the context of a linearizable key or of a standalone node has no clock,
+	// and none is needed, because the entries of such keys have no dots.
 	clock, _, _ := version.DecodeContext(context, r.response.Cluster, key)
 	k.clock = k.clock.Merge(clock)
 	k.isAtRest = isAtRest

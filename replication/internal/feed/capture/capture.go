@@ -1,13 +1,16 @@
-// Package capture records the writes to a hash tag of a linearizable bucket during a short time.
+// Package capture records the writes to a hash tag of a linearizable bucket during a short time. A
+// hash tag is the part of a key in braces. Keys with the same tag share a partition, and can change
+// together in a transaction.
 //
-// A mirror reads the changed keys of a tag at different moments, and learns of further changes a
-// round trip later. For a busy tag, it would therefore never have the state of one moment. So it
-// begins a capture, lets its change feed become current, and ends the capture. Each key is then
-// either in the capture or has not changed since the feed read it, and together they are the state
-// at the end of the capture. No writer waits for this.
+// A mirror, which copies a bucket by following its change feed, needs the keys of a tag as of one
+// moment. But it reads the changed keys at different moments, and learns of further changes a round
+// trip later. For a busy tag, it would therefore never have such a state. So it begins a capture,
+// lets its change feed become current, and ends the capture. Each key is then either in the capture
+// or has not changed since the feed read it, and together they are the state at the end of the
+// capture. No writer waits for this.
 //
-// Captures are in the memory of the partition leader, or of the standalone node, and are lost with
-// its round. docs/reference/protocol.md specifies the messages.
+// Captures are in the memory of the partition leader, or of the standalone node, and are lost when
+// the leader's Paxos round ends. docs/reference/protocol.md specifies the messages.
 package capture
 
 import (
@@ -49,8 +52,9 @@ type capture struct {
 
 func (c *capture) ownBytes() int { return overheadBytes + len(c.prefix) + len(c.tag) }
 
-// includes reports whether a key of the partition may belong to the tag. A companion key does not
-// show which tag it belongs to, so all of them are included.
+// includes reports whether a key of the partition may belong to the tag. A companion key is an
+// internal key that belongs to a client's key, such as a page of a large Redis collection. It does
+// not show which tag it belongs to, so all of them are included.
 func (c *capture) includes(key []byte) bool {
 	return bytes.HasPrefix(key, c.prefix) &&
 		(bytes.Equal(ring.Tag(key), c.tag) || ring.IsCompanion(key))
@@ -60,7 +64,7 @@ func (c *capture) includes(key []byte) bool {
 func (r *Recorder) IsActive() bool { return len(r.captures) > 0 }
 
 // Record adds a committed write to the captures of its tag. The caller records all writes of a
-// transaction before it serves a request. now is by a monotonic clock.
+// transaction before it serves a request. The time now is that of a monotonic clock.
 func (r *Recorder) Record(w Write, now time.Duration) {
 	r.sweep(now)
 	for _, c := range r.captures[ring.PartitionOf(w.Key)] {
@@ -74,6 +78,7 @@ func (r *Recorder) Record(w Write, now time.Duration) {
 		}
 
 		if c.writeBytes+growth > wire.MaxTxnBytes || r.bytes+growth > r.MaxBytes {
+			// An incomplete capture is useless, so free all its writes. Its end reports TooLarge.
 			growth = -c.writeBytes
 			c.writes = nil
 		} else {

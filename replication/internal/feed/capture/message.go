@@ -8,7 +8,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// ID identifies a capture within its partition. A request with the zero ID begins one.
+// ID identifies a capture within its partition: Round is the leader's Paxos round, and Number
+// counts the captures of the node. A request with the zero ID begins a capture.
 type ID struct{ Round, Number uint64 }
 
 func (id ID) appendTo(b []byte) []byte {
@@ -16,7 +17,8 @@ func (id ID) appendTo(b []byte) []byte {
 }
 
 // Request returns the request that begins or ends a capture of the keys that have a prefix and a
-// tag. It is a read of key, which leads it to the partition leader and confirms the leader's round.
+// tag. It has the form of a read of the given key, which must be in the tag's partition. Like any
+// such read, it is routed to the partition leader, which confirms that it still leads.
 func Request(prefix, tag, key []byte, id ID) *wire.Op {
 	return &wire.Op{Kind: wire.KindRead, Key: key, Synced: true, IsCapture: true, Lower: prefix,
 		Value: append(id.appendTo(nil), tag...)}
@@ -35,6 +37,7 @@ type Write struct {
 	Expires    uint64 // in Unix milliseconds; 0 means never
 }
 
+// size estimates the memory of a captured write. Its key is stored twice: in w and as a map key.
 func (w Write) size() int { return overheadBytes + 2*len(w.Key) + len(w.Value) }
 
 func (w Write) clone() Write {

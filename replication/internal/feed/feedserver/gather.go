@@ -15,8 +15,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// gatherOp collects a page from each member. A member that fails or is late has no page in the
-// response; the watcher decides what that means.
+// gatherOp is a watcher's request that this node coordinates. It collects a page of the journal
+// from each member. A member that fails or is late has no page in the response; the watcher decides
+// what that means.
 type gatherOp struct {
 	id       uint64
 	from     env.Origin
@@ -30,8 +31,9 @@ type gatherOp struct {
 	pagesToMajority int // pages still needed for a majority of the members that were asked
 }
 
-// readingNotice is the body with which a member announces that it reads its page from the store. It
-// then has until the deadline, because a later request would need the same slow read.
+// readingNotice is the body with which a member announces that it must read its page from the
+// store, which is slow. The coordinator then waits for it until the deadline, because a later
+// request would need the same slow read.
 const readingNotice = "\x00"
 
 // minStragglerWait is how long a request waits at least for the remaining pages once it has a
@@ -45,9 +47,13 @@ func (s *Service) startGather(from env.Origin, prefix []byte, r feed.Request,
 		s.layout = feed.NewLayout(id, e.Place)
 	}
 
+	// A watcher starts over when the history differs from that of its cursor. The generation must
+	// therefore change whenever acknowledged writes may have disappeared.
 	history := feed.History{Cluster: e.Config.Cluster, Generation: e.Generation(),
 		Policy: e.Config.Policy(prefix)}
-	if e.IsRestored() { // a recovery will give the copy a generation of its own
+	if e.IsRestored() {
+		// A restored copy gets a generation of its own only with its recovery. Until then, the disk
+		// ID distinguishes it from the original.
 		history.Generation = e.Config.Disk
 	}
 	if loss := e.Topology.Settings[ring.LastLoss]; loss != "" {
@@ -77,12 +83,14 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 	}
 
 	g.awaited = env.Without(g.awaited, from)
+	// The pages count against the node's memory budget for requests.
 	if !e.Retain(g.from, len(page)) {
 		e.End(g.id)
 		e.Reject(g.from, budget.ErrExhausted)
 		return
 	}
 
+	// A page that does not fit into the response is omitted, like that of a late member.
 	if len(page) > 0 && len(g.response)+len(page) < wire.MaxMessageBytes {
 		g.response = append(g.response, page...)
 		g.pagesToMajority--
@@ -96,7 +104,9 @@ func (g *gatherOp) received(e *env.Env, from ring.NodeID, page []byte) {
 	}
 }
 
-// limitWait keeps a slow member from delaying every round.
+// limitWait is called once a majority has sent pages. It shortens the wait for the other members,
+// so that a slow one does not delay every round. The wait scales with the time that the majority
+// has taken, and with the usual response times of the others.
 func (g *gatherOp) limitWait(e *env.Env) {
 	wait := max(minStragglerWait, 3*(e.Now.Since-g.began))
 	for _, id := range g.awaited {
@@ -153,6 +163,7 @@ const (
 
 // readPage responds to a coordinator with a page.
 func (s *Service) readPage(to requestID, r *replica.PageRequest) {
+	// The member has no page while its journal is being configured or its storage is stalled.
 	if !s.upkeep.isSettled() || s.env.Replica.StallError() != nil {
 		s.sendPage(to, nil, replica.ErrJournalNotReady)
 		return
@@ -189,7 +200,9 @@ func (s *Service) readPage(to requestID, r *replica.PageRequest) {
 
 	done := func(err error) {
 		s.reads.finish()
-		if layout == s.layoutID() { // otherwise a listed partition may have been deleted
+		// If the topology has changed during the read, a listed partition may have been deleted.
+		// The page then has the layout 0, with which the watcher does not count it.
+		if layout == s.layoutID() {
 			page.Layout = layout
 		}
 		s.sendPage(to, &page, err)
@@ -224,7 +237,8 @@ func (p *pageReads) finish() {
 }
 
 // incomplete returns the partitions in which this node's data of a bucket may lack acknowledged
-// writes.
+// writes: those that it is still copying from its peers and, in a linearizable bucket, those in
+// which it does not vote yet.
 func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 	r := s.env.Replica
 	isCatchingUp := r.IsCatchingUp()
@@ -244,8 +258,9 @@ func (s *Service) incomplete(prefix []byte) (parts feed.Set) {
 	return parts
 }
 
-// sendPage sends a page once its head is durable. Otherwise a power failure could undo a position
-// that the watcher has saved, which would look as if the disk had been reverted.
+// sendPage sends a page once the journal is durable up to page.Head, its last position. Otherwise a
+// power failure could undo a position that the watcher has saved, which would look as if the disk
+// had been reverted. If err is set, it sends an empty body, which means that there is no page.
 func (s *Service) sendPage(to requestID, page *feed.Page, err error) {
 	if err == nil && page.Head > s.durable {
 		afterSync(s.env, func(err error) {

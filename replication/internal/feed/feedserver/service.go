@@ -1,5 +1,6 @@
 // Package feedserver is the part of a cluster member that serves the change feed; see package feed.
-// It runs in the control shard.
+// It runs in the control shard, the one of a member's event loops that also handles membership and
+// the topology; see env.View.
 //
 // Any member coordinates the requests of a watcher. It passes a request to all members, and
 // responds with their pages (gather.go), or when the first of them has a new entry (wait.go). The
@@ -24,7 +25,7 @@ type Service struct {
 	catchUp env.CatchUp
 	journal *replica.Journal
 
-	layout *feed.Layout // of the current topology, or outdated
+	layout *feed.Layout // cached for responses; startGather replaces it if the topology has changed
 	upkeep upkeep
 	reads  pageReads
 	waits  waits
@@ -75,9 +76,11 @@ func (s *Service) Start(from env.Origin, op *wire.Op, deadline time.Duration) {
 func (s *Service) checkFeed(op *wire.Op) error {
 	s.upkeep.followTopology()
 	err := feed.CheckFeed(op.Key, s.upkeep.feeds)
+	// This node may not have heard of the feed yet: the client knows a later topology, or the node
+	// has started with an empty disk and still has the bootstrap topology, whose Turn is 1.
 	mayBeOutdated := op.Epoch > s.env.Place.Epoch || (s.env.StartedEmpty && s.env.Known.Turn == 1)
 	if err != nil && mayBeOutdated {
-		return &wire.UnavailableError{Need: 1} // a refusal would end the watch
+		return &wire.UnavailableError{Need: 1} // the watcher retries this, but would stop at err
 	}
 	return err
 }
@@ -92,8 +95,8 @@ type requestID struct {
 	id   uint64
 }
 
-// broadcast sends a request to each responsive member, and returns them. The responses arrive after
-// broadcast has returned, also that of this node.
+// broadcast sends a request to each responsive member, and returns those members. All responses,
+// including that of this node, arrive after broadcast has returned.
 func (s *Service) broadcast(kind env.Kind, id uint64, prefix []byte, r feed.Request) []ring.NodeID {
 	var asked []ring.NodeID
 	for _, m := range s.env.Place.Members {
@@ -125,7 +128,8 @@ func (s *Service) decode(m *env.Message) *replica.PageRequest {
 		s.env.Counts.Malformed++
 		return nil
 	}
-	// Each member has a share of the keys, so the pages together fill about one batch.
+	// Each member stores about N/members of the keys, where N is the number of replicas. With that
+	// share of the limits, the distinct keys of all pages together fill about one batch.
 	place := s.env.Place
 	members := max(len(place.Members), place.N)
 	maxEntries, maxBytes := request.PageLimits()
@@ -145,7 +149,7 @@ type job struct {
 // Run implements replica.Operation.
 func (j *job) Run(replica.Store) error { return j.run() }
 
-// do calls run outside the shards, and then done in the control shard.
+// do calls run on a storage worker, where it may block, and then done in the control shard.
 func do(e *env.Env, run func() error, done func(err error)) {
 	e.Do(replica.NewUnsyncedWork(&job{run, done}, env.ForJournal))
 }
@@ -155,7 +159,8 @@ func afterSync(e *env.Env, done func(err error)) {
 	e.Do(replica.NewOperationWork(&job{func() error { return nil }, done}, env.ForJournal))
 }
 
-// workDone ends a job. Work that is synced has an earlier result too, when it has been applied.
+// workDone ends a job. Work that is synced is reported twice: when it has been applied, and when it
+// is durable. Only the second report ends the job, unless the first has an error.
 func (s *Service) workDone(w *replica.Work) {
 	if w.Durability == lsm.NoSync || w.Result.Durable || w.Result.Err != nil {
 		replica.OperationOf(w).(*job).done(w.Result.Err)

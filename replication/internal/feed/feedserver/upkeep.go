@@ -11,21 +11,23 @@ import (
 	"kvd/replication/ring"
 )
 
-// upkeep makes the journal follow the topology, trims it, and has it record expiries. It runs one
-// job at a time.
+// upkeep maintains this member's journal. It configures the journal for the buckets that have a
+// feed according to the topology, trims old entries, and has it record the keys whose values
+// expire. It runs one job at a time.
 type upkeep struct {
 	env     *env.Env
 	journal *replica.Journal
 
-	topology *ring.Topology // the last one that followTopology has seen
-	feeds    map[string]time.Duration
+	topology *ring.Topology           // the last one that followTopology has seen
+	feeds    map[string]time.Duration // the retention of each bucket with a feed
 
-	// mayBeComplete means that all data of the store has arrived in ways that the journal notices.
-	// That ends when a node that started empty has caught up. Its Merkle trees then equal those of
-	// its peers, but it has never seen the deletions that they have purged.
+	// mayBeComplete means that all data of the store has arrived in ways that the journal notices,
+	// so that a new journal need not begin with a gap. That ends when a node that started empty has
+	// caught up. Its Merkle trees then equal those of its peers, but it has never seen the
+	// deletions that they have purged.
 	mayBeComplete bool
-	marked        feed.Set     // partitions for which markers of a lost disk have been made
-	markers       []feed.Entry // those that have yet to be written
+	marked        feed.Set     // partitions that markLostPartitions has handled
+	markers       []feed.Entry // its markers that have yet to be written to the journal
 
 	isDue         bool // the journal must be configured
 	isConfiguring bool
@@ -50,6 +52,8 @@ func (u *upkeep) followTopology() {
 		return
 	}
 
+	// The node is not catching up, and has been running without a journal. Its store may thus have
+	// writes that no journal has recorded.
 	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
 		u.mayBeComplete = false
 	}
@@ -78,8 +82,9 @@ func (u *upkeep) announce() {
 }
 
 // markLostPartitions makes markers for the partitions that this node owns although it has started
-// empty. Repair gives each key that it delivers an entry, but only the journals of the other owners
-// have the deletions that have been purged.
+// empty. A marker tells a watcher to read the journal of another member too; see package feed. That
+// is necessary because repair delivers only the keys that still exist. The deletions that have been
+// purged are only in the journals of the other owners.
 func (u *upkeep) markLostPartitions() {
 	e := u.env
 	bySource := make(map[ring.NodeID]feed.Set)
@@ -149,14 +154,16 @@ func (u *upkeep) trim() {
 	retention := replica.Retention(u.feeds)
 	u.isBusy = true
 	do(u.env, func() error { return u.journal.Trim(now, retention) }, func(error) {
-		u.isBusy = false // the next one repeats what has failed
+		u.isBusy = false // an error is ignored, because the next trim repeats the work
 		u.trimAt = u.env.Now.Since + min(retention, replica.TrimInterval)
 	})
 }
 
+// recordExpiries adds journal entries for the keys whose values have expired. An expiry changes
+// what a read returns without any write, so watchers would otherwise not learn of it.
 func (u *upkeep) recordExpiries() {
 	e := u.env
-	// Two clocks that agree with a majority can differ by twice the tolerance.
+	// A clock may differ from a majority by env.ClockOff, so two clocks can differ by twice that.
 	clock := replica.ExpiryClock{Uptime: e.Now.Since.Milliseconds(), Now: e.Clocks.ExpiryTime(),
 		Passed: e.Clocks.Passed(), Skew: 2 * env.ClockOff.Milliseconds()}
 	store := e.Replica

@@ -16,9 +16,10 @@ import (
 // A waiting request is a long poll. Its coordinator (waitOp) passes it to all members, each of
 // which holds it (heldWait) until its journal has a new entry. The first response ends the request.
 //
-// This only saves the watcher from polling. The request may end early, and a lost message delays
-// the watcher until the wait ends, but a round always follows. A MsgAwait with a wait of 0 cancels
-// the earlier one with its ID.
+// This only saves the watcher from polling. The response has no data, and the watcher always
+// requests the journal pages afterwards. It is therefore harmless if the request ends early, and a
+// lost message only delays the watcher until the wait ends. A MsgAwait with a wait of 0 cancels the
+// earlier one with its ID.
 
 // maxHeld limits the waits that a member holds for all coordinators together.
 const maxHeld = 4 * feed.MaxWaiting
@@ -48,13 +49,14 @@ const majorityCheckInterval = time.Second
 func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	deadline time.Duration) {
 	e := s.env
+	// Long polls may take at most half of the places for pending requests.
 	if e.LongPolls() >= min(feed.MaxWaiting, e.Config.MaxPending/2) {
 		e.Counts.Overloaded++
 		e.Reject(from, feed.ErrTooManyWatchers)
 		return
 	}
 	e.AddLongPolls(1)
-	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond)
+	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond) // 0 would mean a cancellation
 	w := &waitOp{service: s, id: e.NewID(), from: from, until: e.Now.Since + r.Wait}
 	w.asked = s.broadcast(env.MsgAwait, w.id, prefix, r)
 	e.Begin(w.id, w)
@@ -90,7 +92,8 @@ func (w *waitOp) reachesMajority(e *env.Env) bool {
 	return responsive > unresponsive
 }
 
-// woken ends the request, and the waits of all members but the one that has responded.
+// woken ends the request, and cancels the waits of all members but the one that has responded. The
+// ID of that member is empty if none has.
 func (w *waitOp) woken(by ring.NodeID, ack env.Ack) {
 	cancel := new(feed.Request).Encode()
 	for _, id := range env.Without(w.asked, by) {
@@ -161,6 +164,8 @@ func (h *heldWait) end() {
 	delete(h.service.waits.held, h.request)
 }
 
+// noteWoken is the journal's callback for a new entry. It may run in any goroutine, so it only
+// queues h for RespondToWoken.
 func (h *heldWait) noteWoken() {
 	ws := &h.service.waits
 	ws.mu.Lock()
