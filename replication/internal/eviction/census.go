@@ -21,10 +21,10 @@ type census struct {
 	footprint   int64 // estimate of the uncompressed size of all records, with tombstones
 	collections collections
 
-	floors     [ring.Partitions]cas.At // before the scan
+	floors     [ring.Partitions]cas.At // the floor of each partition before the scan
 	candidates int                     // evictable keys and tombstones
-	// samples has all evictable collections, and a uniform sample of the other candidates. A single
-	// collection may outweigh all of those.
+	// samples has a uniform sample of the candidates, and in addition every evictable collection,
+	// because a single collection may outweigh all other keys.
 	samples []sample
 }
 
@@ -96,16 +96,19 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 		s := &c.samples[i]
 		s.written = e.writtenBy(s.part, s.at, now)
 		if s.read == 0 && s.at <= b.requested[s.part] {
-			// The key has survived an eviction of its position, so the leader knows of a read.
+			// This node has asked to evict the key's position before, and the key has survived. The
+			// partition leader must thus know of a read that this node has not seen.
 			s.read = now
 		}
 	}
 	return c, err
 }
 
+// count adds a record to the sizes of the census.
 func (c *census) count(r *Record) {
 	c.footprint += r.Bytes + recordOverhead
-	// An idempotency record cannot be evicted, and must not displace keys.
+	// An idempotency record, which holds the result of a request for its retries, cannot be
+	// evicted. It does not count toward the size, or keys would be evicted to make room for it.
 	if r.IsTombstone || ring.IsIdempotencyRecord(r.Key) {
 		return
 	}
@@ -129,8 +132,9 @@ func (c *census) nextSample() *sample {
 	return nil
 }
 
-// warmUpStart returns the time since which the newest warmUpShare of the keys have been written. A
-// leader that has served since before then has seen a read of each key that is in constant use.
+// warmUpStart returns the time since which the newest 5% (warmUpShare) of the keys have been
+// written. A partition leader knows only the reads that it has served. If it has served since
+// before that time, it is assumed to have seen a read of each key that is in constant use.
 func (c *census) warmUpStart() time.Duration {
 	var times []time.Duration
 	for _, s := range c.samples {
@@ -145,16 +149,17 @@ func (c *census) warmUpStart() time.Duration {
 	return times[int((1-warmUpShare)*float64(len(times)))]
 }
 
-// selection describes the keys to evict: those that have expired, and those up to a position of
-// their partition that have not been read after a time.
+// selection describes the keys to evict: those that have expired, and those at or below the
+// position upTo of their partition that have not been read after cutoff.
 type selection struct {
 	upTo       [ring.Partitions]cas.At
 	hasExpired [ring.Partitions]bool
 	cutoff     time.Duration
 }
 
-// idle returns the time within which a read spares a key. If the cutoff precedes the start of this
-// node, that is any read of which the leader knows.
+// idle converts the cutoff to an age: a key is spared if it has been read within the result. A
+// cutoff of 0 precedes the start of this node, so any read of which the leader knows then spares a
+// key.
 func (s *selection) idle(now time.Duration) time.Duration {
 	const year = 365 * 24 * time.Hour
 	if s.cutoff == 0 {
@@ -163,7 +168,8 @@ func (s *selection) idle(now time.Duration) time.Duration {
 	return now - s.cutoff
 }
 
-// weight is 0 for a tombstone, because only a floor removes it, and there may be none.
+// weight returns the bytes that evicting the sample frees. That is 0 for a tombstone, because only
+// a floor removes it, and the node may be unable to use floors.
 func (s *sample) weight() float64 {
 	if s.isTombstone {
 		return 0

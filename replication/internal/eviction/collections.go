@@ -11,13 +11,14 @@ import (
 const pageWorkers = 4
 
 // CollectionID identifies a large Redis collection. Such a collection is stored as several records:
-// a root under the client's key, and an owner record and pages under companion keys. The ID is in
-// the value of the root, and in the keys of the others.
+// a root under the client's key, pages with the elements, and an owner record that names the key of
+// the root. Pages and owner record have companion keys, which are internal keys in the root's
+// partition. The ID is in the value of the root, and in the keys of the others.
 type CollectionID [16]byte
 
 // CollectionOf returns the ID of the collection whose root is the given value, or else the zero ID.
-// The Redis front end defines the format. A wrong result would only distort the weights, because
-// the front end reads the root itself before it deletes any page.
+// The Redis front end defines the format. A wrong result would only distort the sizes in the
+// census, because the front end reads the root itself before it deletes any page.
 func CollectionOf(value []byte) (id CollectionID) {
 	const typeOffset, idOffset = 5, 17
 	const head, rootMark = "\x00kvd\x00", "\xff\xff\xff\xff\xff\xff\xff\xff\xff\xff\x01"
@@ -57,7 +58,7 @@ func (all collections) add(r Record) bool {
 	case isPage:
 		c.pages++
 		c.bytes += r.Bytes
-		if len(suffix) == 0 {
+		if len(suffix) == 0 { // the owner record has the key of a page, without a suffix
 			c.ownerKey = r.Key
 		}
 	case c.root == nil:
@@ -69,7 +70,8 @@ func (all collections) add(r Record) bool {
 	return true
 }
 
-// reclaimPages deletes the pages of the chosen collections, if they have lost their root.
+// reclaimPages deletes the pages of the chosen collections, if they have lost their root. The Redis
+// front end checks that and deletes them, through the function that was passed to Evictor.Run.
 func (e *Evictor) reclaimPages(ctx context.Context, all collections,
 	isChosen func(root *Record) bool) error {
 	var owners [][]byte

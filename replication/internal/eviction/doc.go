@@ -11,13 +11,17 @@
 //   - The size of a bucket limits its keys and values.
 //   - The disk limits the space that all caches would take without their garbage.
 //
+// Only keys with a TTL are evictable. Garbage is the disk space of deleted and overwritten records
+// that no compaction has reclaimed yet.
+//
 // The evictor repeats a scan only when the node has written enough that a limit may have been
 // reached. The engine accounts for the garbage when it flushes the deletes, and decides when to
 // reclaim it. Writers that are faster than eviction are delayed; see [Evictor.IsBehind]. A
 // compaction is forced only while they wait for disk space, or if nothing is left to evict.
 //
-// A large Redis collection counts as one key with the size of its pages. The pages of a deleted
-// collection do not count, and each pass begins by deleting them.
+// A large Redis collection is stored as a root record and many pages; see [CollectionID]. It counts
+// as one key with the size of its pages. The pages of a deleted collection do not count, and each
+// pass begins by deleting them.
 //
 // Only a partition's leader sees its reads, and keeps them in memory. After a restart or a change
 // of leader, a pass therefore defers the partition until the leader has observed some traffic.

@@ -31,7 +31,7 @@ type Evictor struct {
 	*Recency
 	store Store
 
-	evicted    atomic.Uint64
+	evicted    atomic.Uint64          // number of keys that have been evicted
 	cacheBytes atomic.Int64           // disk space of all caches
 	problem    atomic.Pointer[string] // never nil
 	isOutrun   atomic.Bool            // writers are outrunning a pass
@@ -46,8 +46,9 @@ type Evictor struct {
 	measuredAt time.Time // when cacheBytes was updated
 	// spaceHistory has the last measurements of the space that the caches have or could get.
 	spaceHistory [4]int64
-	// diskBound, plus all that the node has written, estimates the disk space of the caches without
-	// their garbage.
+	// diskBound + Store.WrittenBytes() estimates the disk space of the caches without their
+	// garbage. It is the estimate of the last pass minus WrittenBytes at that time, so the sum
+	// grows with each write.
 	diskBound int64
 	// relievedAt is when the disk was last found not to be critical, or a pass for it ended.
 	relievedAt time.Time
@@ -63,16 +64,16 @@ type leaderTerm struct {
 type bucket struct {
 	name   string
 	prefix []byte
-	since  time.Duration // no earlier reads are known
+	since  time.Duration // when the evictor found it to be a cache; no earlier reads are known
 
 	size outcome // of the last pass for the size
-	// bound, plus all that the node has written, is at least the size of the keys and values. It is
-	// valid if isMeasured is set.
+	// bound + Store.WrittenBytes() is at least the size of the keys and values, like
+	// Evictor.diskBound. It is valid if isMeasured is set.
 	bound        int64
 	isMeasured   bool
 	futilePasses int // consecutive passes for the size that have evicted nothing
 
-	diskBytes int64
+	diskBytes int64 // the last measurement of its disk space, with garbage
 	// compression is the lowest ratio of diskBytes to census.footprint since the last forced
 	// compaction. Garbage only raises that ratio.
 	compression float64
@@ -135,6 +136,7 @@ func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
 	e.canFree.Store(false)
 }
 
+// repeat calls step periodically until ctx is canceled.
 func (e *Evictor) repeat(ctx context.Context, step func()) {
 	for {
 		step()
@@ -150,6 +152,8 @@ func (e *Evictor) repeat(ctx context.Context, step func()) {
 	}
 }
 
+// noteLeaders records when each partition got its current leader. A new leader knows no earlier
+// reads; see pass.deferIfLeaderIsNew.
 func (e *Evictor) noteLeaders() {
 	for part := range ring.Partition(ring.Partitions) {
 		if round := e.store.Round(part); round != e.terms[part].round {
@@ -175,7 +179,7 @@ func (e *Evictor) check(ctx context.Context) {
 		if e.buckets[name] == nil {
 			e.buckets[name] = &bucket{name: name, prefix: []byte(name + "/"), since: e.now(),
 				compression: 1}
-			e.diskBound = unknownBytes
+			e.diskBound = unknownBytes // the estimate does not include the new cache
 		}
 		e.enforceSize(ctx, e.buckets[name], caches[name].Bytes)
 		problem = cmp.Or(problem, e.buckets[name].size.problem)

@@ -12,8 +12,9 @@ import (
 	"kvd/lsm/procs"
 )
 
-// A few passes may evict nothing because another member was first, or because the leaders have
-// spared keys whose reads this node has not seen.
+// maxFutilePasses is the number of consecutive passes that may evict nothing before the evictor
+// backs off. A few such passes are normal: another member may have been first, or the leaders may
+// have spared keys whose reads this node has not seen.
 const maxFutilePasses = 4
 
 // enforceSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
@@ -27,6 +28,7 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 		return
 	}
 
+	// A pass computes for a long time, so restore GOMAXPROCS if it was lowered for a light load.
 	procs.Begin()
 	defer procs.End()
 
@@ -46,7 +48,9 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
 
-	// The bound determines how much may be written before the next pass.
+	// b.bound + WrittenBytes is the size that the bucket may have from now on, so the bound
+	// determines how much may be written before the next pass. A deferred pass has spared the
+	// partitions of new leaders, and the next one must give those time to observe reads.
 	freed := p.freed.Load()
 	b.bound = c.bytes - freed - written
 	b.size = outcome{}
@@ -138,7 +142,8 @@ func (e *Evictor) enforceDiskLimit(ctx context.Context) {
 
 	written := e.store.WrittenBytes()
 	mustCompact := began.Sub(e.relievedAt) >= reclaimWait
-	if mustCompact || disk.IsFull { // the loss of space is not temporary
+	// steadyDisk ignores a brief loss of space, but this one has lasted or has filled the disk.
+	if mustCompact || disk.IsFull {
 		clear(e.spaceHistory[:])
 	}
 
@@ -190,8 +195,9 @@ func (e *Evictor) measureDisk() (err error) {
 	return nil
 }
 
-// steadyDisk returns the state of the disk without the space that a large compaction takes for a
-// moment. Keys would otherwise be evicted for that space.
+// steadyDisk returns the state of the disk, with the most available space of the last few
+// measurements. A large compaction takes space for a moment, and keys would otherwise be evicted
+// for that space.
 func (e *Evictor) steadyDisk() lsm.DiskMetrics {
 	disk := e.store.Disk()
 	recentlyAvailable := slices.Max(e.spaceHistory[:]) - e.cacheBytes.Load()
@@ -199,8 +205,9 @@ func (e *Evictor) steadyDisk() lsm.DiskMetrics {
 	return disk
 }
 
-// freeDisk evicts the same share of each cache, and returns it. It is 1 if no evictable key is
-// left. The engine learns of the garbage from the deletes, and normally reclaims it by itself.
+// freeDisk evicts the same share of each cache, and returns that share, which is 1 if no evictable
+// key is left. The engine learns of the garbage from the deletes, and normally reclaims it by
+// itself. The parameter written is Store.WrittenBytes at the start of the pass.
 func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	mustCompact bool) (share float64, err error) {
 	procs.Begin()
@@ -241,7 +248,8 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	// The flush is needed even if this pass has evicted nothing, because other members may have.
 	err = cmp.Or(err, e.store.FlushDeletes(ctx))
 
-	// While writers wait, one compaction costs less than the engine's repeated sweeps would.
+	// While writers wait, one forced compaction costs less than the repeated compactions with which
+	// the engine would reclaim the garbage.
 	mustCompact = mustCompact || share == 1 || e.isOutrun.Load()
 	for _, b := range e.buckets {
 		if mustCompact && b.diskBytes > disk.ReserveBytes/minReclaimShare {
@@ -252,8 +260,8 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 	return share, err
 }
 
-// A cache is compacted only if it takes 1/minReclaimShare of the disk's reserve. Less is not worth
-// rewriting the data of other buckets.
+// A cache is compacted only if it takes 1/minReclaimShare of the disk's reserve, which is the free
+// space that the engine keeps for itself. Less is not worth rewriting the data of other buckets.
 const minReclaimShare = 16
 
 // liveBytes estimates the disk space that the bucket needs after a compaction. Without it, a member

@@ -13,8 +13,9 @@ const (
 	// The same thresholds for the disk are fractions of the space that the caches have or could
 	// get. They leave room for garbage, and for the writes that arrive during the pass.
 	diskHigh, diskLow = 0.85, 0.66
-	// A new leader observes reads until warmUpShare of the keys have been written. Passes leave its
-	// partitions alone meanwhile, unless the bucket exceeds sizeUrgent of its size.
+	// A new partition leader knows no earlier reads, so it cannot tell which keys are in use. It
+	// observes reads until warmUpShare of the keys have been written. Passes leave its partitions
+	// alone meanwhile, unless the bucket exceeds sizeUrgent of its size.
 	warmUpShare, sizeUrgent = 0.05, 1.15
 )
 
@@ -27,7 +28,8 @@ func shareForSize(bytes, pinned, size int64) float64 {
 	return min((float64(bytes)-sizeLow*float64(size))/float64(max(bytes-pinned, 1)), 1)
 }
 
-// diskLimit returns the disk space that the caches may take, given that they take cacheBytes.
+// diskLimit returns the disk space that the caches may take, given that they take cacheBytes. It
+// leaves at least the reserve, the free space that the engine keeps for its own work.
 func diskLimit(d lsm.DiskMetrics, cacheBytes int64) int64 {
 	space := cacheBytes + d.AvailableBytes
 	return min(int64(diskHigh*float64(space)), space-d.ReserveBytes)
@@ -38,16 +40,17 @@ func isDiskLow(d lsm.DiskMetrics, cacheBytes int64) bool {
 	return d.CapacityBytes > 0 && cacheBytes > diskLimit(d, cacheBytes)
 }
 
-// isDiskCritical reports whether writers must wait for a pass. What is left then covers the writes
-// in flight, and those of other buckets. The reserve is the measure because it scales with the
-// memtables, and the engine measures the disk once for each of those.
+// isDiskCritical reports whether writers must wait for a pass. The space that is left at that point
+// covers the writes in flight, and those of other buckets. The engine measures the free space only
+// once per memtable, so the threshold must scale with the size of a memtable, as the reserve does.
 func isDiskCritical(d lsm.DiskMetrics) bool {
 	return d.CapacityBytes > 0 && d.AvailableBytes < d.ReserveBytes*3/4
 }
 
 // shareForDisk returns the share of their evictable keys that the caches must lose. liveBytes is
-// the part of cacheBytes that a compaction would keep. Caches that are less than halfway to their
-// limit lose nothing, because another member has probably just evicted keys.
+// the part of cacheBytes that a compaction would keep. If it is less than halfway from the target
+// of a pass to the limit, the caches lose nothing, because another member has probably just evicted
+// keys.
 func shareForDisk(d lsm.DiskMetrics, cacheBytes, liveBytes int64) float64 {
 	space := cacheBytes + d.AvailableBytes
 	keep := max(min(int64(diskLow*float64(space)), space-2*d.ReserveBytes), 0)

@@ -16,8 +16,9 @@ import (
 // Recency knows approximately when keys were last written and read, in a fixed amount of memory.
 // Times are durations since the node started, and 0 stands for any earlier or unknown time.
 //
-// The time of a write follows from its position, so it takes no memory for each key. Positions are
-// ordered only within a partition, and a history of their progress makes them comparable.
+// The time of a write follows from its position (see cas.At), so it takes no memory for each key.
+// A history records the latest position of each partition at various times. A record was written by
+// the first of those times at which its partition had reached its position.
 //
 // Reads are kept in a hash table without collision handling: a key replaces the other key in its
 // slot. That one counts as unread until its next read, which comes soon if the key is hot.
@@ -71,7 +72,8 @@ func (r *Recency) Touch(key []byte) {
 		return
 	}
 	slot, fingerprint := table.slotOf(key)
-	// The readers of a hot key share its cache line as long as none of them writes it.
+	// Skip the store if nothing changes. The CPUs that read a hot key can then share the cache
+	// line.
 	if entry := fingerprint | uint64(r.now().Milliseconds()); slot.Load() != entry {
 		slot.Store(entry)
 	}
@@ -109,7 +111,8 @@ func (r *Recency) Accepted(part ring.Partition, at cas.At) {
 	}
 }
 
-// writtenBy returns a time by which the record at a position had been written.
+// writtenBy returns a time by which the record at a position had been written, or 0 if that was
+// before the node started.
 func (r *Recency) writtenBy(part ring.Partition, at cas.At, now time.Duration) time.Duration {
 	if first := r.first[part].Load(); first == 0 || uint64(at) < first {
 		return 0
@@ -149,7 +152,8 @@ type mark struct {
 // history is an immutable list of marks, the oldest first.
 type history []*mark
 
-// with adds a mark. A full history loses the mark that leaves the smallest gap relative to its age.
+// with returns the history with a mark added. A full history loses the mark that leaves the
+// smallest gap relative to its age, so that recent times stay more exact than old ones.
 func (h history) with(m *mark) history {
 	h = append(slices.Clip(h), m)
 	if len(h) <= maxMarks {

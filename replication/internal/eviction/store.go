@@ -38,7 +38,8 @@ type Store interface {
 	// Round returns the latest Paxos round of a partition that the local replica knows. Each change
 	// or restart of the leader begins a new one, but only with the next request.
 	Round(part ring.Partition) uint64
-	// ConfirmLeader sends such a request, which changes no key of the bucket.
+	// ConfirmLeader sends a request to the partition that changes no key of the bucket, so that
+	// Round reveals a new leader.
 	ConfirmLeader(ctx context.Context, bucket string, part ring.Partition) error
 	// Floor returns the local replica's floor. Records up to it have been evicted.
 	Floor(bucket string, part ring.Partition) cas.At
@@ -59,7 +60,8 @@ type Record struct {
 	RootOf      CollectionID // see CollectionOf
 }
 
-// isEvictable is false for a companion key, which lives as long as the key that it belongs to.
+// isEvictable reports whether the record is a value with a TTL under a client's key. A companion
+// key, such as a page of a collection, lives as long as the key that it belongs to.
 func (r *Record) isEvictable() bool {
 	return !r.IsTombstone && r.Expires != 0 && !ring.IsCompanion(r.Key)
 }

@@ -14,13 +14,15 @@ import (
 )
 
 const (
-	// Concurrent requests share syncs and messages, but those of clients wait behind them. The
-	// leader of a partition may propose dozens of records for one request.
+	// partitionWorkers is the number of partitions that are evicted concurrently. Concurrent
+	// requests share syncs and messages, but those of clients wait behind them, and the leader of a
+	// partition may propose dozens of records for one request.
 	partitionWorkers = 8
 	// maxFailures is the number of failed requests after which a pass is abandoned. Fewer may
 	// concern only a few partitions.
 	maxFailures = 128
-	// A transaction reads the values that it deletes, while other writes wait.
+	// These limit one transaction of deletes. It reads the values that it deletes, while other
+	// writes wait.
 	batchKeys, batchBytes = 256, 256 << 10
 )
 
@@ -62,6 +64,7 @@ func (p *pass) deferIfLeaderIsNew(ctx context.Context, part ring.Partition) (err
 	t := p.evictor.terms[part]
 	isNew := max(t.since, p.bucket.since) >= p.warmUpStart
 	if !isNew {
+		// A change of leader shows in the round only after a request.
 		err = store.ConfirmLeader(ctx, p.bucket.name, part)
 	}
 	if isNew || store.Round(part) != t.round {
@@ -77,6 +80,8 @@ func (p *pass) isCache() bool {
 	return isCache
 }
 
+// evictPartition evicts the selected keys of a partition by raising its floor, or with deletes if
+// the node cannot use floors.
 func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
 	if p.hasVictims(part) && !p.isUrgent {
 		if err := p.deferIfLeaderIsNew(ctx, part); err != nil {
@@ -124,6 +129,7 @@ func (p *pass) raiseFloor(ctx context.Context, part ring.Partition) error {
 	return nil
 }
 
+// isUnused reports whether the pass has selected a record for its age.
 func (p *pass) isUnused(r *Record) bool {
 	return r.isEvictable() && r.At <= p.upTo[r.Partition] && p.evictor.lastRead(r.Key) <= p.cutoff
 }
@@ -182,6 +188,8 @@ func (p *pass) deleteUnchanged(ctx context.Context, batch []Record) error {
 	return nil
 }
 
+// deletionOf returns a transaction that deletes the keys of a batch if none of them has changed. An
+// expired key reads as absent, so that is its condition. liveKeys counts the other keys.
 func deletionOf(batch []Record, now time.Time) (txn *wire.Txn, liveKeys uint64, bytes int64) {
 	txn = new(wire.Txn)
 	for _, r := range batch {
