@@ -10,9 +10,10 @@ import (
 // tombstone that could record that. An absent key is therefore assigned a number when its revision
 // is first requested, and loses it with the next write.
 //
-// Memory is bounded by keeping two generations of key hashes. An evicted key, like a hash
-// collision, is reported as changed although it is not; a change is never missed. The caller holds
-// versions.mu.
+// Memory is bounded by keeping two generations of key hashes. When the recent one is full, the
+// older one is discarded. A key that is forgotten in this way, or whose hash collides with that of
+// a written key, is reported as changed although it is not; a change is never missed. The caller
+// holds versions.mu.
 type absences struct {
 	seed          maphash.Seed
 	last          uint64            // the last number assigned
@@ -24,7 +25,8 @@ const absencesPerGeneration = 64 << 10
 // of returns the number of the current absence of a key.
 func (a *absences) of(key []byte) uint64 {
 	if a.recent == nil {
-		// A random start keeps the numbers from repeating after a restart.
+		// A random start keeps the numbers from repeating after a restart. It leaves room below the
+		// two highest bits, which cas.Record.Revision uses.
 		a.seed = maphash.MakeSeed()
 		a.last = rand.Uint64N(1 << 61)
 		a.recent = map[uint64]uint64{}
@@ -48,7 +50,7 @@ func (a *absences) of(key []byte) uint64 {
 	return n
 }
 
-// end records a write of a key.
+// end records a write of a key, which ends its absence. A later absence gets a new number.
 func (a *absences) end(key []byte) {
 	if len(a.recent)+len(a.older) == 0 {
 		return

@@ -13,9 +13,11 @@ import (
 	"kvd/replication/ring"
 )
 
-// In the plain layout, the keys of a database are user keys. On a cluster member they are internal
-// records (see package replica). The two can look alike: "mid" and "mn" are metadata keys, and also
-// language codes. A database therefore records its kind in its application ID.
+// In the plain layout (see layout.go), the keys of a database are user keys. On a cluster member
+// they are internal records (see package replica). The two can look alike: "mid" and "mn" are
+// metadata keys, and also language codes. A database therefore records its kind in its application
+// ID, a number in its manifest. With the bit lsm.ApplicationOnly, releases that predate application
+// IDs refuse to open the database.
 //
 // A database without an application ID was created by another program, or last opened by an older
 // release. It belongs to a cluster member if it has a well-formed node ID, incarnation and
@@ -23,8 +25,8 @@ import (
 const (
 	plainID   lsm.ApplicationID = 0x6f6c6f732d64766b // "kvd-solo", little endian: plain pairs
 	objectsID lsm.ApplicationID = 0x7379656b2d64766b // "kvd-keys": the object layout
-	guardedID lsm.ApplicationID = 0x687475612d64766b // "kvd-auth": likewise; see Users
-	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring"
+	guardedID lsm.ApplicationID = 0x687475612d64766b // "kvd-auth": the same, with authentication
+	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring": a cluster member
 )
 
 // InitStandalone initializes an empty database for a standalone node that can later be converted to
@@ -37,8 +39,9 @@ func InitStandalone(db *lsm.DB) error {
 	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
 }
 
-// CheckRecords returns an error while the internal records of a standalone node are in a backup
-// that is unreachable. Open would treat such records as corrupt.
+// CheckRecords returns an error while an internal record of a standalone node is in an object store
+// that is unreachable, as it can be during a restore from a backup. Open would treat such a record
+// as corrupt.
 func CheckRecords(db *lsm.DB) error {
 	for _, key := range [][]byte{ConversionKey, replica.RoundKey, replica.UsersKey,
 		replica.JournalKey, replica.JournalJumpsKey} {
@@ -57,13 +60,14 @@ func hasObjects(db *lsm.DB) bool { return layoutOf(db.ApplicationID()).isObjects
 func RecognizeObjects(db *lsm.DB) error {
 	_, err := db.Get(ConversionKey)
 	isConverting := err == nil
+	// A converted node has a member's metadata, and may still have records of the standalone node.
 	if hasMemberMetadata(db) && (isConverting || hasUnconvertedObjects(db)) {
 		return db.SetApplicationID(memberID)
 	}
 
 	it := db.NewIter(lsm.IterOptions{})
 	ok := it.First()
-	found := false
+	found := false // there is a user key, a conversion or a user policy
 	for ; ok; ok = it.Next() {
 		k, v := it.Key(), it.Value()
 		_, err := decodeValues(v, nil)
@@ -154,7 +158,7 @@ func CheckUnowned(db *lsm.DB) error {
 
 // ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
 // again before closing or copying the database. If a user key equals the key that marks a cluster
-// member, older versions would misread the database, and ClaimAlone then locks them out.
+// member, older versions would misread the database, and ClaimStandalone then locks them out.
 func ClaimStandalone(db *lsm.DB) error {
 	if err := CheckUnowned(db); err != nil {
 		return err
@@ -170,7 +174,8 @@ func ClaimStandalone(db *lsm.DB) error {
 }
 
 // ClaimForCluster marks db as the database of the cluster member self. It returns the node's last
-// incarnation, as replica.ClaimStore does.
+// incarnation, as replica.ClaimStore does. It refuses a database that has data of a standalone
+// node.
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	isOurs := false
 	id := memberID
@@ -181,7 +186,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
 			return 0, err
 		}
-	case guardedID: // joining would discard its users
+	case guardedID: // refused even without data, because joining a cluster would discard its users
 	case memberID:
 		isOurs = true
 		id = db.ApplicationID()
@@ -210,6 +215,7 @@ func hasMemberMetadata(db *lsm.DB) bool {
 	if errors.Join(idErr, incarnationErr, placeErr) != nil || len(incarnation) != incarnationBytes {
 		return false
 	}
+	// The placement record is a digest, followed by a text such as "n1 n2 n3, 3 replicas".
 	return len(place) > digestBytes && bytes.Contains(place[digestBytes:], id) &&
 		strings.HasSuffix(string(place), " replicas")
 }
@@ -251,8 +257,8 @@ func onlyClusterRecordsFrom(db *lsm.DB, from []byte) bool {
 	return !hasKeys(db, from, nil)
 }
 
-// samplesMatch reports whether is returns true for the first n pairs of a range and for its last
-// pair.
+// samplesMatch reports whether the first n pairs of a range, and its last pair, satisfy the given
+// predicate. It returns true for an empty range.
 func samplesMatch(db *lsm.DB, lower, upper []byte, n int, is func(key, value []byte) bool) bool {
 	it := db.NewIter(lsm.IterOptions{Lower: lower, Upper: upper})
 	defer it.Close() // only read
@@ -265,8 +271,8 @@ func samplesMatch(db *lsm.DB, lower, upper []byte, n int, is func(key, value []b
 	return !it.Last() || is(it.Key(), it.Value())
 }
 
-// hasKeys reports whether a range has a readable key. Only an empty range passes a test that no
-// pair can pass.
+// hasKeys reports whether a range has a readable key. It uses a predicate that rejects every pair,
+// so that only an empty range matches.
 func hasKeys(db *lsm.DB, lower, upper []byte) bool {
 	return !samplesMatch(db, lower, upper, 1, func(_, _ []byte) bool { return false })
 }

@@ -9,8 +9,10 @@ import (
 	"kvd/replication/version"
 )
 
-// The keys of cache buckets are versioned, so every write of one passes writeBatch.write in an
-// ordered commit. That is where it gets the default TTL, and where it is delayed.
+// A cache bucket is a linearizable bucket whose keys may be evicted; see package eviction. It can
+// have a default TTL for the values that are written without one, and its writes are delayed while
+// eviction is behind. Its keys are versioned, so every write passes through writeBatch.write in an
+// ordered commit, which implements both.
 
 // Caches returns the cache buckets. The caller must not modify them.
 func (s *Store) Caches() ring.CacheBuckets { return s.conversion.cacheBuckets() }
@@ -22,6 +24,8 @@ func (conv *conversion) cacheBuckets() ring.CacheBuckets {
 	return nil
 }
 
+// hidesDefaultTTL reports whether an expiry time from a default TTL is stored as hidden, so that
+// clients do not see it; see version.Sibling.VisibleExpiry. Earlier releases do not support that.
 func (s *Store) hidesDefaultTTL() bool { return s.Level() >= ring.LRUCaches }
 
 // applyDefaultTTL is called for each put of a versioned key, and may set the expiry time of next.
@@ -38,14 +42,16 @@ func (b *writeBatch) applyDefaultTTL(key []byte, old *version.Object,
 	if len(old.Siblings) > 0 {
 		return old
 	}
-	// A write without an expiry is blind. It would leave an outdated entry in the expiry index for
-	// as long as the default TTL. After an error, the sweep removes that entry later.
+	// The caller has not read the old object, because the write had no expiry time. The old value's
+	// entry in the expiry index would then remain for as long as the default TTL, so read the
+	// object here. An error is ignored, because the sweep eventually removes such an entry.
 	stored, _ := b.store.Object(key)
 	return new(stored)
 }
 
-// admitToCache returns the expiry time of a put. A transaction needs the default before its commit,
-// because it reads its own writes.
+// admitToCache returns the expiry time of a put, which is the given one or else that of the default
+// TTL. A transaction needs the default before its commit, because it reads its own writes. A step
+// that must not block fails if the put would have to wait for eviction.
 func (t *Txn) admitToCache(key []byte, expires int64) (at int64, isHidden bool) {
 	c, isCached := t.s.Caches().Of(key)
 	if isCached && t.noWait && t.s.isCacheFull() {

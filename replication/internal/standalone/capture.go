@@ -10,8 +10,9 @@ import (
 
 const maxCaptureBytes = 4 * wire.MaxTxnBytes
 
-// captureState records the writes of versioned keys for the captures that clients have begun; see
-// package capture. It is guarded by versions.mu, which every write of a versioned key holds.
+// captureState holds the captures that clients have begun. A capture records the writes to a group
+// of versioned keys for a short time, so that a mirror gets their state at one moment; see package
+// capture. It is guarded by versions.mu, which every write of a versioned key holds.
 type captureState struct {
 	capture.Recorder
 	began time.Time // of the first capture; it distinguishes the runs of the node
@@ -30,6 +31,8 @@ func (s *Store) AppendCapture(dst []byte, op *wire.Op) ([]byte, error) {
 		c.began = time.Now()
 		c.MaxBytes = maxCaptureBytes
 	}
+	// A cluster passes the leader's round. Here c.began takes its place, so that the ID of a
+	// capture from before a restart matches no later one.
 	return c.Serve(dst, op, uint64(c.began.UnixNano()), time.Since(c.began)), nil
 }
 

@@ -11,12 +11,14 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
-// isolation selects the writes that a transaction excludes while it reads and applies its batch.
+// isolation selects the writes that a commit excludes while it reads and applies its batch. There
+// are two locks. versions.mu serializes the assignment of versions. conversion.mu is a read-write
+// lock that every write holds, whether or not the node is being converted.
 type isolation int
 
 const (
-	// blind excludes only exclusive transactions and the pages of a conversion. It is for writes of
-	// unversioned keys that do not depend on stored data.
+	// blind excludes only exclusive transactions and the steps of a conversion, by read-locking
+	// conversion.mu. It is for writes of unversioned keys that do not depend on stored data.
 	blind isolation = iota
 	// ordered also excludes other ordered transactions, by holding versions.mu. Only an ordered
 	// transaction may assign versions.
@@ -34,7 +36,8 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	}
 	// The sync runs outside the locks, so that other writes can share it.
 	if level == ordered && d == lsm.Sync {
-		// syncVersioned would not do: after a rule change, the batch may have assigned no version.
+		// syncVersioned syncs only if a version is not durable yet. That is not enough here: if the
+		// bucket has just ceased to be linearizable, the batch may have assigned no version.
 		return s.syncAll()
 	}
 	return Sync(s.db, d)
@@ -101,8 +104,8 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 		return s.applyBatch(ctx, b)
 	}
 
-	// Readers compare begun with durable to decide whether they must sync, so begun has to advance
-	// before the batch becomes visible.
+	// A reader syncs if v.durable is below v.begun, because it may have seen a change that is not
+	// durable. v.begun therefore has to advance before the batch becomes visible.
 	v.begun.Store(uint64(b.last))
 	err := s.applyBatch(ctx, b)
 	if replica.IsVisible(err) {
@@ -112,7 +115,9 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	switch {
 	case err == nil:
 		v.last = b.last
-	case errors.Is(err, lsm.ErrInDoubt): // the round's record is in doubt too, so start a new round
+	case errors.Is(err, lsm.ErrInDoubt):
+		// The batch is visible, but may be lost, and so may the record of a round that it has
+		// begun. Skip the rest of the round, so that the next change records a new one.
 		v.last = cas.EndOf(b.last.Round())
 	}
 
@@ -128,7 +133,8 @@ func Sync(db *lsm.DB, d lsm.Durability) error {
 		return nil
 	}
 	err := db.Apply(barrier, d)
-	if err != nil && !errors.Is(err, lsm.ErrInDoubt) { // it describes the barrier, not the writes
+	// The engine's error may say that nothing was written, but that refers to the empty batch.
+	if err != nil && !errors.Is(err, lsm.ErrInDoubt) {
 		err = fmt.Errorf("%w: %w", lsm.ErrInDoubt, err)
 	}
 	return err
@@ -148,7 +154,7 @@ func (s *Store) newBatch() *writeBatch {
 	return b
 }
 
-// release returns b to the pool, unless it is larger than the batch of any inline request.
+// release returns b to the pool, unless it has grown so large that the pool would waste memory.
 func (b *writeBatch) release() {
 	if b.b.Bytes() <= 2*replica.MaxInlineBytes {
 		b.b.Reset()

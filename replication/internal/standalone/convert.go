@@ -32,9 +32,10 @@ import (
 // nothing to compare or undo, and the pass resumes at its cursor. An aborted conversion moves the
 // cursor back to the start under the same invariants.
 //
-// All copies use the same dots, even when their values change. That is safe because no reader has
-// seen them, and because the node's first incarnation in the cluster is later than FirstIncarnation
-// and so assigns other dots. Expiring values keep their expiry times and their index entries.
+// A cluster identifies each write by a dot: a node, its incarnation and a counter. All copies use
+// the same dots, even when their values change. That is safe because no reader has seen them, and
+// because the node's first incarnation in the cluster is later than FirstIncarnation and so assigns
+// other dots. Expiring values keep their expiry times and their entries in the expiry index.
 //
 // The pass advances in pages, which are small batches that block user writes, or in chunks, which
 // are ingested as SSTables (see convertchunk.go). The stateRecord also holds the bucket rules and
@@ -47,14 +48,14 @@ type conversion struct {
 	copied atomic.Int64 // pairs copied since Open
 	moved  atomic.Int64 // bytes written and not yet charged to the throttle
 
-	// For CollectionLevel.
-	copiedLevels atomic.Uint64 // a bit for each level
+	// For Store.CollectionLevel.
+	copiedLevels atomic.Uint64 // a bit for each feature level that a copied value needs
 	isResumed    bool          // the pass began before Open
 
 	// rules are the stored bucket rules, or nil for DefaultRules. They determine the form of an
 	// object and of its copy, and are therefore replaced only under mu.
 	rules atomic.Pointer[ring.Rules]
-	// publishedErr is err for Store.Rules, which takes no lock.
+	// publishedErr is a copy of the field err for Store.Rules, which takes no lock.
 	publishedErr atomic.Pointer[error]
 	// caches are the parsed settings of the cache buckets.
 	caches atomic.Pointer[ring.CacheBuckets]
@@ -132,8 +133,9 @@ func (conv *conversion) record() stateRecord {
 		conv.level.Load()}
 }
 
-// needsCopy reports whether key must have a copy. Every write of an object calls it, so it also
-// records the other keys for a chunk in progress. The caller holds conv.mu.
+// needsCopy reports whether key must have a copy. It has a side effect: every write of an object
+// calls it, so it also tells a chunk in progress about the written keys that have no copy yet. The
+// caller holds conv.mu.
 func (conv *conversion) needsCopy(key []byte) bool {
 	isCopied := conv.self != "" && (conv.phase == allCopied || conv.isBehindCursor(key))
 	if !isCopied && conv.chunk != nil {
@@ -147,8 +149,8 @@ func (conv *conversion) isBehindCursor(key []byte) bool {
 	return len(conv.cursor) > 0 && bytes.Compare(key, conv.cursor) <= 0
 }
 
-// iterAfter returns an iterator over the keys after cursor. It includes expired values, because the
-// clock may be wrong.
+// iterAfter returns an iterator over the keys after cursor. It passes the time 0, which includes
+// expired values, because the clock may be wrong.
 func (s *Store) iterAfter(cursor []byte) *PairIter {
 	if len(cursor) == 0 {
 		return s.IterAt(nil, nil, 0)
@@ -171,6 +173,8 @@ func (conv *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 		conv.copyValues(b, key, []version.Sibling{{Value: value}})
 		return
 	}
+	// The copy is conv.head, the length of the value and the value. The length is shifted because
+	// its lowest bit would mark a tombstone.
 	var under [replica.DataHeadBytes]byte
 	var head [kv.ValueRoom]byte
 	kv.PutUnder(b, replica.AppendDataKey(under[:0], ring.PartitionOf(key), nil), key,
@@ -248,7 +252,7 @@ func (s *Store) StartConversion(ctx context.Context, self ring.NodeID,
 	// pair that is too large behind the scan.
 	conv.mu.Lock()
 	storedID := conv.self
-	isCopying := conv.enforceLimits
+	isCopying := conv.enforceLimits // set from the start of a conversion until an abort
 	unreadable := cmp.Or(conv.err, s.versions.err)
 	if storedID == "" || storedID == self {
 		conv.enforceLimits = true
@@ -301,7 +305,8 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 // Convert copies the data to the cluster layout, resuming where it last stopped. It returns true
 // when all data is copied, and false when the conversion was aborted and the copies are deleted.
 func (s *Store) Convert(ctx context.Context) (isConverted bool, err error) {
-	pagedBytes := 0 // still to be copied in pages, after a canceled chunk
+	// Chunks are faster. If one is canceled, pages copy as much data before the next one is tried.
+	pagedBytes := 0 // still to be copied in pages
 	for task := s.background.NewTask(ctx, background.Transfer); ; task.Yield() {
 		n := 0
 		if pagedBytes > 0 {
@@ -393,12 +398,12 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 // CopiedCount returns the number of pairs that Convert has copied, less those it has deleted again.
 func (s *Store) CopiedCount() int64 { return s.conversion.copied.Load() }
 
-// CollectionLevel returns the feature level of the Redis sets, sorted sets and lists that the
-// conversion has copied in linearizable buckets, or 0. After a restart during the conversion, it
-// has to read those buckets.
+// CollectionLevel returns the feature level that the cluster needs for the Redis sets, sorted sets
+// and lists that the conversion has copied in linearizable buckets, or 0. The levels are noted only
+// in memory, so after a restart during the conversion it has to read those buckets.
 func (s *Store) CollectionLevel() (uint64, error) {
 	conv := &s.conversion
-	level := uint64(bits.Len64(conv.copiedLevels.Load()|1) - 1)
+	level := uint64(bits.Len64(conv.copiedLevels.Load()|1) - 1) // the highest bit that is set
 	if !conv.isResumed {
 		return level, nil
 	}
@@ -409,6 +414,7 @@ func (s *Store) CollectionLevel() (uint64, error) {
 			continue
 		}
 		it := s.Iter(prefix, replica.PrefixEnd(prefix))
+		// No collection needs a level above ring.LRUCaches, so the scan can stop there.
 		for level < ring.LRUCaches && it.Next() {
 			level = max(level, replica.CollectionLevel(it.Value()))
 		}
@@ -428,9 +434,10 @@ func (s *Store) HasCopy(key []byte) bool {
 }
 
 // FinishConversion turns the database into that of the cluster member self, after all data has been
-// copied. bootstrap returns the encoded first value of the topology register; its argument expiry
-// says whether the expiry index has entries, and users names the node's users. The caller must not
-// write to the database during the call, or use s afterward.
+// copied. The function bootstrap returns the encoded first value of the topology register. Its
+// parameter expiry says whether the expiry index has entries, and its parameter users refers to the
+// node's user policy. The caller must not write to the database during the call, or use s
+// afterward.
 func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	bootstrap func(db *lsm.DB, expiry bool, users ring.UsersRef) ([]byte, error)) error {
 	if conv := &s.conversion; !s.isCopied() || conv.self != self {
@@ -457,6 +464,7 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	if err := replica.ClaimPlacement(store, placement); err != nil {
 		return err
 	}
+	// The last argument is false because only a recovery begins a new generation of the topology.
 	if err := replica.SaveTopology(store, topology, false); err != nil {
 		return err
 	}

@@ -12,6 +12,7 @@ import (
 	"kvd/replication/ring"
 )
 
+// Errors of AbortConversion.
 var (
 	ErrNotConverting = errors.New("nothing to abort: the node is standalone and is not being " +
 		"converted to a cluster")
@@ -56,12 +57,14 @@ func (conv *conversion) checkAbort() error {
 	return nil
 }
 
-// rollBackPage deletes the copies of the last page of keys up to the cursor, and moves the cursor
-// back. The caller holds conversion.mu.
+// rollBackPage deletes the copies of the last page of keys up to the cursor, which is the last key
+// copied, and moves the cursor back. It returns their number as a negative count. When the cursor
+// reaches the start, the conversion is over. The caller holds conversion.mu.
 func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	conv := &s.conversion
 	var b lsm.Batch
 	was := conv.cursor
+	// The upper bound is exclusive, so a zero byte is appended to include the key at the cursor.
 	it := s.db.NewIter(lsm.IterOptions{Lower: s.lower(nil), Upper: append(s.lower(was), 0)})
 	ok := len(was) > 0 && it.Last()
 	for ; ok && pairs < maxPagePairs; ok = it.Prev() {
@@ -91,6 +94,7 @@ func (s *Store) rollBackPage(ctx context.Context) (pairs int, err error) {
 	conv.moved.Add(int64(b.Bytes()))
 	b.AllowWhenFull()
 	err = s.db.ApplyContext(ctx, &b, lsm.NoSync)
+	// A batch that is in doubt is visible, so the state in memory must follow it.
 	switch {
 	case err != nil && !errors.Is(err, lsm.ErrInDoubt):
 		conv.cursor = was

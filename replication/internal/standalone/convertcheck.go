@@ -39,6 +39,8 @@ func (e *TooLargeError) Error() string {
 
 const maxNamedKeys = 10
 
+// findTooLarge scans all pairs, including expired ones, and returns a *TooLargeError if any exceed
+// the size limits of a cluster.
 func (s *Store) findTooLarge(ctx context.Context) error {
 	var large TooLargeError
 	const slice = time.Millisecond

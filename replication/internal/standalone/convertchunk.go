@@ -12,12 +12,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// A conversion copies most data in chunks, which it ingests as SSTables, so that the copies bypass
-// the WAL and the memtable. The cursor advances with the ingestion, in the same manifest edit,
-// which maintains the invariants of the conversion.
+// A conversion (see convert.go) copies most data in chunks, which it ingests as SSTables, so that
+// the copies bypass the WAL and the memtable. The alternative is pages, which are small ordinary
+// batches. The cursor of the conversion, which is the last key copied, advances in the same
+// manifest edit as the ingestion. Exactly the keys up to the cursor therefore have copies, even
+// after a crash.
 //
-// A key that is written after the chunk has read it has no copy yet, so the write only records the
-// key. The overlay of the ingestion copies the recorded keys again, and overrides the tables.
+// Clients keep writing while a chunk is built. A key that is written after the chunk has read it
+// has no stored copy to update yet, so the write only records the key. The recorded keys are copied
+// again into the overlay, a batch that the engine applies atomically with the ingested tables and
+// that overrides them; see lsm.IngestOptions.
 
 const (
 	// chunkBytes is the size of the copies in one chunk. Less than 1/minChunkShare of that is
@@ -164,8 +168,8 @@ func (c *chunk) writeTables(w lsm.IngestWriter) (err error) {
 	return nil
 }
 
-// writeOverlay adds the current copies of the written keys and the new cursor to b. It returns with
-// conversion.mu locked.
+// writeOverlay adds the current copies of the written keys and the new cursor to b. If it succeeds,
+// it returns with conversion.mu locked, so that no further write precedes the end of the ingestion.
 func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error {
 	conv := &c.store.conversion
 	for round := 1; !c.locked; round++ {
@@ -204,12 +208,13 @@ func (c *chunk) writeOverlay(b *lsm.Batch, _ func([]byte) ([]byte, error)) error
 func (c *chunk) copyAgain(b *lsm.Batch, key []byte) error {
 	conv := &c.store.conversion
 	if b.Bytes() > chunkBytes {
-		return errChunkCanceled // the chunk is being overwritten
+		return errChunkCanceled // clients have rewritten more data than a whole chunk holds
 	}
 	if !c.locked {
 		conv.mu.RLock()
 		defer conv.mu.RUnlock()
 	}
+	// The range holds only key. The time 0 includes expired values.
 	it := c.store.IterAt(key, append(key[:len(key):len(key)], 0), 0)
 	if it.Next() {
 		conv.copyCurrent(b, it)

@@ -24,12 +24,14 @@ var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 //
 //	'm' 'c'   node ID | phase | cursor [| rules, in text form [| name of a setting | its value]*]
 //
-// All but the phase are fields. Rules and settings share this record because every release
-// with the object layout rejects writes and conversions if it cannot decode the record, but still
-// reads the data correctly. An older release would ignore a separate record. It would write the
-// keys of a linearizable bucket without versions, convert them in the wrong form, and write no
-// journal entries. A new application ID would not stop "kvd restore --running" of release ac710e0,
-// which takes an unknown layout for the plain one.
+// The phase is one byte, and each other part is a length followed by that many bytes.
+//
+// Rules and settings share this record in order to stop older releases. Every release with the
+// object layout rejects writes and conversions if it cannot decode the record, but still reads the
+// data correctly. An older release would ignore a separate record. It would write the keys of a
+// linearizable bucket without versions, convert them in the wrong form, and write no journal
+// entries. A new application ID would not be enough: "kvd restore --running" of release ac710e0
+// takes an unknown layout for the plain one.
 type stateRecord struct {
 	self     ring.NodeID // "" if there is no conversion
 	phase    phase
@@ -90,6 +92,7 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 
 	if len(d.Rest) > 0 && d.Reason == "" {
 		r.settings, r.level = decodeSettings(&d)
+		// Settings follow the rules, so encode has written the rules even if they are the default.
 		if r.rules.String() == DefaultRules.String() {
 			r.rules = nil
 		}
@@ -103,7 +106,7 @@ func decodeStateRecord(b []byte) (r stateRecord, err error) {
 }
 
 // decodeSettings decodes the rest of a stateRecord. Anything but a feed, a cache or a known level
-// is from a later version.
+// is from a later release, whose settings this one could not respect, so it fails the decoding.
 func decodeSettings(d *fields.Decoder) (settings ring.Settings, level uint64) {
 	settings = ring.Settings{}
 	for len(d.Rest) > 0 && d.Reason == "" {

@@ -17,8 +17,9 @@ import (
 // Name takes the place of a node ID, which a standalone node does not have.
 const Name ring.NodeID = "standalone"
 
-// Members describes the node as the only member, with one partition that holds all keys. The
-// address is left to the client.
+// Members describes the node as the only member, with one partition that holds all keys. It omits
+// the address, which the client fills in. With withBound, it also reports an upper bound on all
+// versions that the node has assigned.
 func (s *Store) Members(withBound bool) (wire.ClusterMembers, error) {
 	self := wire.MemberState{ID: Name, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
 		Bytes: s.diskBytes(), DiskFull: s.db.Disk().IsFull}

@@ -9,10 +9,13 @@ import (
 	"kvd/replication/version"
 )
 
-// On a full disk the engine accepts a batch that only deletes. A deletion may also have to write: a
-// new round of versions, the siblings that it does not cover, or their entry in the expiry index.
-// As in a cluster, a conditional write may also replace a value with one that is no larger, which
-// is how a front end removes a part of a value or changes its expiry time.
+// On a full disk the engine keeps a reserve of free space, and accepts only batches that consist of
+// deletes or have AllowWhenFull set. This file decides which other batches may use the reserve.
+//
+// A client's deletion may also have to put records: the record of a new round of versions, the
+// siblings that it does not cover, or their entry in the expiry index. As in a cluster, a
+// conditional write may also replace a value with one that is no larger, which is how a front end
+// removes a part of a value or changes its expiry time.
 
 // applyBatch applies b without a sync. If the disk is full and b adds no data, it uses the reserve.
 // The caller holds the locks of the commit.
@@ -29,13 +32,16 @@ func (s *Store) applyBatch(ctx context.Context, b *writeBatch) error {
 
 // addsData reports whether b puts an object that may not use the reserve.
 func (s *Store) addsData(b *writeBatch) (adds bool) {
+	// Conditional writes must leave the last part of the reserve to deletions; see
+	// replica.MayRewrite.
 	mayRewrite := b.isDeletion || (b.isConditional && replica.MayRewrite(s.db.Disk()))
 	b.b.Each(func(kind lsm.Kind, key, object []byte) bool {
 		switch {
 		case kind != lsm.KindPut || key[0] != objectPrefix:
 		// A deletion or an internal record adds no user data.
 		case replica.IsPromotionRecord(key[1:]) && s.promotions.Take(s.db.Disk(), b.b):
-			// The record that promotes a mirror has a small allowance of its own in the reserve.
+			// "kvd mirror promote" must be able to end a mirror on a full disk, so its record has a
+			// small allowance of its own in the reserve.
 		default:
 			adds = !mayRewrite || s.grows(key[1:], object)
 		}
@@ -54,8 +60,9 @@ func (s *Store) grows(key, object []byte) bool {
 	return err != nil || next.SiblingsBytes() > old.SiblingsBytes()
 }
 
-// checkFreeSpace fails the current step if the disk is full and the put would add data. Failing the
-// commit instead would also fail the deletions of the other steps.
+// checkFreeSpace is called for each put of a transaction on a full disk. It fails the current step
+// (see Txn.Step) if the put would add data. Failing the commit instead would also fail the
+// deletions of the other steps. A put counts as conditional if its step has read a key.
 func (t *Txn) checkFreeSpace(key, value []byte) {
 	if t.hasRead && replica.MayRewrite(t.s.db.Disk()) {
 		at := len(t.buf)

@@ -21,10 +21,11 @@ const SweepChunkSize = 64
 
 var errClockBack = errors.New("the system clock was set back")
 
-// Sweep purges expired values. passed returns a wall clock time that has certainly passed, in Unix
-// milliseconds, or 0 if the clock cannot be trusted.
+// Sweep purges expired values. The function passed returns a wall clock time that has certainly
+// passed, in Unix milliseconds, or 0 if the clock cannot be trusted.
 func (s *Store) Sweep(ctx context.Context, passed func() int64) error {
 	task := s.background.NewTask(ctx, background.Reclaim)
+	// The argument true says that objects are stored in key order, not by partition.
 	for d := replica.NewExpiryCursor(passed(), true); !d.IsDone(); task.Yield() {
 		d.Observe(passed())
 		if d.IsOverdue() {
@@ -65,7 +66,9 @@ func (s *Store) sweepChunk(ctx context.Context, d *replica.ExpiryCursor, limit i
 	})
 	purged := uint64(0)
 	err = s.apply(ctx, exclusive, func(b *writeBatch) error {
-		if passed() < d.Until { // new values may expire before d.Until
+		// The sweep purges what has expired by d.Until. If the clock has been set back, a value
+		// that was written since may expire before d.Until and still be live.
+		if passed() < d.Until {
 			return errClockBack
 		}
 

@@ -17,12 +17,13 @@ import (
 	"kvd/replication/version"
 )
 
-// changeFeed is the change feed of a standalone node; see package feed. The node has one journal,
-// whose entries need no dots, and no markers. Its settings are in the stateRecord, so that releases
+// changeFeed is the change feed of a standalone node. The node keeps a journal of the keys that
+// have changed, which watchers read; see package feed. With one replica and no moves of partitions,
+// the entries need only the key. The settings of the feeds are in the stateRecord, so that releases
 // without a journal refuse to write.
 type changeFeed struct {
 	journal    replica.Journal
-	waiting    atomic.Int64
+	waiting    atomic.Int64  // calls of AwaitJournal in progress
 	configured chan struct{} // wakes RecordExpiries
 	captures   captureState
 
@@ -31,16 +32,19 @@ type changeFeed struct {
 	disk         uint64     // the ID of the disk; set when the journal is configured
 }
 
-// openFeed resumes the journal. Programs that only write need nothing else: watchers find a gap for
-// whatever an unconfigured journal has omitted.
+// openFeed resumes the journal. A program that only writes to the database need not configure it
+// afterwards: if the journal omits changes for that reason, watchers find a gap and start over.
 func (s *Store) openFeed() {
 	s.feed.configured = make(chan struct{}, 1)
 	conv := &s.conversion
+	// Every write holds conv.mu, so locking it waits for the writes in progress.
 	barrier := func() {
 		conv.mu.Lock()
 		defer conv.mu.Unlock()
 	}
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
+	// Watchers would miss the writes that are not recorded, so with a feed, an error fails all
+	// writes.
 	if len(conv.settings.Feeds()) > 0 {
 		conv.err = cmp.Or(conv.err, err)
 		conv.publishedErr.Store(new(conv.err))
@@ -65,7 +69,8 @@ func (s *Store) stageJournal(b *lsm.Batch) replica.Staged {
 	return j.Stage(b, entries)
 }
 
-// configureJournal makes the journal follow the settings, unless it does. The caller holds feed.mu.
+// configureJournal makes the journal record the buckets that have a feed, unless it is configured
+// already. The caller holds feed.mu.
 func (s *Store) configureJournal() (err error) {
 	f := &s.feed
 	if f.isConfigured {
@@ -181,8 +186,9 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 		return dst, err
 	}
 
-	// A power failure must neither undo the position of the page, which would look like a revert,
-	// nor bring back a deleted key that the scan has not listed.
+	// Sync before responding. A power failure must not undo the position of the page, which would
+	// look to the watcher as if the disk had been reverted to a snapshot. Nor may it bring back a
+	// deleted key that the scan has not listed.
 	if err := s.SyncReads(); err != nil {
 		return dst, err
 	}
@@ -195,7 +201,8 @@ func (s *Store) AppendJournalResponse(dst, prefix, body []byte) ([]byte, error) 
 	return append(feed.AppendResponse(dst, &head, &r.Request), page.Encode()...), nil
 }
 
-// listKeys adds the keys of a watcher's scan to p.
+// listKeys adds to p the keys for a watcher that scans, which means that it reads all existing
+// keys.
 func (s *Store) listKeys(r *replica.PageRequest, p *feed.Page) error {
 	_, from := r.ScanFrom.Split()
 	lower := []byte(max(string(r.Prefix), string(from)))

@@ -12,8 +12,9 @@ import (
 
 // Ingest atomically and durably sets keys, which must be in strictly ascending order, to values. It
 // builds SSTables in the directory scratch of the operating system's file system and ingests them.
-// The result is that of blind writes. If a blind write would not do for some pair, Ingest writes
-// nothing and returns errors.ErrUnsupported.
+// The result is that of blind writes, without versions, journal entries or copies for a conversion.
+// If a pair needs any of those, or is too large once it is encoded, Ingest writes nothing and
+// returns errors.ErrUnsupported. The caller must then use ordinary writes.
 func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byte) error {
 	if len(keys) != len(values) {
 		return fmt.Errorf("ingest pairs: %d keys, but %d values", len(keys), len(values))
@@ -23,6 +24,8 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 	conv.mu.RLock() // as for a blind write: the rules and the phase must not change
 	defer conv.mu.RUnlock()
 
+	// Ordinary writes must handle an unreadable state, a conversion, and a change of a bucket's
+	// rule.
 	if conv.err != nil || conv.self != "" || conv.enforceLimits || conv.watched != nil {
 		return errors.ErrUnsupported
 	}
@@ -43,6 +46,7 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 		return err
 	}
 
+	// This process has just written the tables, so their checksums are not verified again.
 	if err = s.db.Ingest(ctx, paths, lsm.IngestOptions{SkipChecksums: true}); err != nil {
 		for _, path := range paths {
 			_ = os.Remove(path) // report the first error

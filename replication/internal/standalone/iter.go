@@ -16,7 +16,7 @@ func (s *Store) Iter(lower, upper []byte) *PairIter {
 }
 
 // IterAt is like Iter, but judges expiry by now, in Unix milliseconds. With now 0 it also returns
-// expired values, and those that the rule of their bucket hides.
+// expired values, and the older siblings that a last-writer-wins bucket hides; see Store.Resolve.
 func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
 	return &PairIter{now: now, s: s,
 		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}

@@ -17,8 +17,8 @@ import (
 //   - The object layout stores objects in key order, and leaves key space for other records. A node
 //     with this layout can be converted to a cluster.
 //
-// A cluster stores objects too. An object that was written without reading the previous one
-// consists of only a value, and has a compact format:
+// An object is the stored form of all values of a key. One that was written blindly, that is,
+// without reading the previous one, consists of only a value. It has the compact blind format:
 //
 //	'a' key   00 | value
 //

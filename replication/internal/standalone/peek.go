@@ -5,8 +5,8 @@ import "errors"
 // maxNoWaitPeekKeys is the largest number of keys that a non-blocking step peeks at once.
 const maxNoWaitPeekKeys = 64
 
-// maxGrownBytes is the size from which Peek does not grow Txn.buf, because the values that it has
-// returned keep each outgrown copy alive.
+// maxGrownBytes is the size from which Peek does not append to Txn.buf. Growing the buffer copies
+// it, and the values that were returned earlier keep each old copy alive.
 const maxGrownBytes = 1 << 20
 
 // errTorn fails a step of a read-only transaction whose keys changed between two of its reads.
@@ -15,11 +15,12 @@ var errTorn = errors.New("the keys must be read from a snapshot")
 // IsAtomic reports that the writes to several keys are atomic.
 func (t *Txn) IsAtomic() bool { return true }
 
-// Peek returns the states of keys that are guarded by the key which Get has read last: every write
-// of them also writes that key. The states are consistent with that of the guard.
+// Peek returns the states of keys that belong to another key, the guard, as the pages of a large
+// Redis collection belong to its root. The guard is the key that Get has read last, and every write
+// of the other keys must also write it. The states are consistent with that of the guard.
 //
-// A read-only transaction takes no lock, so Peek reads the guard again. If it has changed, the step
-// fails, and View repeats the transaction on a snapshot.
+// A read-only transaction takes no lock, so Peek reads the guard again. If it has changed, the read
+// is torn: the step fails, and View repeats the transaction on a snapshot.
 func (t *Txn) Peek(keys ...[]byte) []Held {
 	states := make([]Held, len(keys))
 	guard := t.lastRead

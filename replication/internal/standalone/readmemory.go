@@ -14,8 +14,9 @@ import (
 // decompressed block, and in the result. The response later takes the place of a block.
 const readCopies = 3
 
-// readMemory is what one request has reserved to read large values, one after the other. The zero
-// value holds nothing, and a request that meets only small values never touches the budget.
+// readMemory is what one request has reserved from the node's memory budget to read large values.
+// It reads them one after the other, so the reservation need only cover the largest. The zero value
+// holds nothing, and a request that meets only small values never touches the budget.
 //
 // Reads under the commit lock reserve nothing, because they cannot wait. Only one of them runs at a
 // time, and its request has read the same key with a readMemory before it took the lock.
@@ -36,8 +37,9 @@ type ReadMemory interface {
 // keep that memory for the values, without competing for it a second time.
 func (t *Txn) SetReadMemory(m ReadMemory) { t.readMemory = m }
 
-// countWrite counts what the caller has reserved for writing a value. The copies for the write are
-// made only after the old value has been read, so the two share that memory.
+// countWrite adds to m the memory that the caller has already reserved for writing a value. The
+// copies for the write are made only after the old value has been read, so the read can use that
+// memory first.
 func (m *readMemory) countWrite(value []byte) { m.held += readCopies * int64(len(value)) }
 
 // cover waits until m holds at least n bytes.
@@ -68,7 +70,8 @@ func WithReadLimit(ctx context.Context, limit int) context.Context {
 	return context.WithValue(ctx, readLimitKey{}, limit)
 }
 
-// get is lsm.DB.GetTo, but reserves the memory for a large value before it reads the value.
+// get is lsm.DB.GetTo, but reserves the memory for a large value before it reads the value. The
+// engine reports the size of a value that exceeds the limit, and get then reserves and tries again.
 func (s *Store) get(ctx context.Context, m *readMemory, dst, storageKey []byte) ([]byte, error) {
 	for limit := max(replica.MaxInlineBytes, int(m.held/readCopies)); ; {
 		value, err := s.db.GetAtMost(dst, storageKey, limit)

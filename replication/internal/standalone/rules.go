@@ -20,11 +20,12 @@ import (
 // On a single node the policies have these meanings:
 //
 //   - siblings: a write with a causal context keeps the values that the context does not cover.
-//   - lww: every write replaces all values, because the node applies writes in one order.
+//   - lww (last writer wins): every write replaces all values, because the node applies writes in
+//     one order.
 //   - linearizable: the keys are versioned; see versions.go.
 //
-// The bucket atomic is always linearizable, because Txn depends on its versions. The rules are
-// stored in the stateRecord.
+// The bucket named "atomic" is always linearizable, because Txn depends on its versions. The rules
+// are stored in the stateRecord.
 
 // DefaultRules are the rules of a node on which no rule has been changed.
 var DefaultRules = ring.Rules{}.With(ring.Atomic, ring.Steady(version.Linearizable))
@@ -101,8 +102,8 @@ func (conv *conversion) watch(w *bucketWatch) {
 // syncs. They follow the new rule before it is durable, which is safe because they come after it in
 // the WAL.
 //
-// A conversion in any phase is unaffected. Only a change to or from linearizable alters the form of
-// the copies, and that requires an empty bucket, which has no copies.
+// A conversion to a cluster may be in any phase. Only a change to or from linearizable alters the
+// form in which it copies the keys, and that change requires an empty bucket, which has no copies.
 func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) error {
 	conv := &s.conversion
 	conv.changing.Lock()
@@ -125,7 +126,7 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 	if next.String() != rules.String() {
 		if rules.Rule(w.bucket).Policy != version.Linearizable &&
 			next.Rule(w.bucket).Policy != version.Linearizable {
-			w = new(bucketWatch) // the bucket need not be empty
+			w = new(bucketWatch) // the bucket need not be empty, so use a watch that sees no writes
 		}
 		if err := s.saveRules(ctx, next, w, change.Caller); err != nil {
 			return err
@@ -148,12 +149,16 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 		return &ring.ChangeError{Reason: mustBeEmpty + "a client is writing to it"}
 	}
 
-	// Once a bucket is no longer linearizable, its readers do not wait for its last deletion.
+	// Readers of a linearizable bucket wait until what they have seen is durable, and other readers
+	// do not. The deletions that have emptied the bucket must thus be durable before its rule
+	// changes.
 	if err := s.syncVersioned(); err != nil {
 		return causeOf(err)
 	}
 
-	s.versions.absences = absences{} // writes outside linearizable buckets do not end an absence
+	// Writes outside linearizable buckets do not update the revisions of absent keys. Forget all of
+	// them, so that none is reused if a bucket becomes linearizable again.
+	s.versions.absences = absences{}
 	r := conv.record()
 	r.rules = &rules
 	if rules.String() == DefaultRules.String() {
@@ -180,8 +185,9 @@ func (s *Store) saveRecord(ctx context.Context, r stateRecord, caller *access.Ca
 }
 
 // recoverRules makes the given buckets of a salvaged database linearizable, without a sync. They
-// have objects with versions, but no such rule. A bucket that also has an object without a version
-// is left unchanged: it has had both kinds of rule, and either object may be a deleted one.
+// have objects with versions, but the salvage has lost their rule. A bucket that also has an object
+// without a version is left unchanged. It has had both kinds of rule, and a salvage can bring back
+// deleted objects, so either kind may be the outdated one.
 func (s *Store) recoverRules(buckets map[string]bool) error {
 	rules, err := s.Rules()
 	if len(buckets) == 0 || err != nil { // an unreadable record stops all writes, and must remain
@@ -207,7 +213,8 @@ func (s *Store) recoverRules(buckets map[string]bool) error {
 }
 
 // asTopology returns the topology of a cluster with one member and the given rules. Applying a
-// change to it gives the checks of a cluster. It fails if the node cannot change a feature now.
+// change to it validates the change as a cluster would. It fails if the node cannot change its
+// rules or settings at present. feature names the subject of the change for that error.
 func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, error) {
 	if !s.isObjects {
 		return nil, &ring.ChangeError{Reason: "the data directory has the legacy layout, which " +
@@ -222,6 +229,8 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 			"cluster; retry when the conversion has finished"}
 	}
 
+	// The epoch is 1, and there is one replica. The address, and the cluster ID below, are not
+	// used.
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: Name, Addr: "localhost:1"}}, 1)
 	if err != nil {
 		return nil, err
@@ -229,7 +238,8 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 
 	t := ring.Bootstrap(place, 0, rules.String())
 	t.Settings = s.Settings()
-	t.Level = ring.Features // With compares encodings, and that of a low level has no settings
+	// Topology.With compares encodings, and at a low feature level those omit the settings.
+	t.Level = ring.Features
 	return t, nil
 }
 
@@ -239,6 +249,8 @@ func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, err
 	if err == nil {
 		t, err = t.With(change)
 	}
+	// A cluster closes a bucket that changes to or from linearizable, checks that it is empty, and
+	// reopens it with the new policy. This node takes those steps at once.
 	switch {
 	case err != nil:
 		return rules, err
@@ -267,6 +279,7 @@ func (s *Store) checkEmpty(bucket string) error {
 	for ok := it.First(); ok; {
 		key := it.Key()[len(objectKeyPrefix):]
 		if other := ring.BucketOf(key); string(other) != bucket {
+			// Skip all keys of the other bucket.
 			ok = it.SeekGE(replica.PrefixEnd(s.lower(key[:len(other)+1])))
 			continue
 		}

@@ -17,9 +17,10 @@ func (s *Store) Settings() ring.Settings {
 	return s.conversion.settings
 }
 
-// Level is the counterpart of a cluster's feature level. It is ring.LRUCaches once a version that
-// supports that level has configured a default TTL, and 0 before. It never decreases, because
-// values with a hidden expiry time can outlast their cache.
+// Level is the counterpart of a cluster's feature level, which says which formats the data may
+// have. It is 0 until a default TTL is configured, and ring.LRUCaches from then on, which allows
+// expiry times that are hidden from clients. It never decreases, because such values can remain
+// after their bucket has ceased to be a cache.
 func (s *Store) Level() uint64 { return s.conversion.level.Load() }
 
 // adoptSettings makes the stored settings and level take effect. The caller holds conv.mu.
@@ -51,11 +52,12 @@ func (s *Store) Configure(ctx context.Context, change ring.Change, onlyPlan bool
 		return err
 	}
 
+	// The promotion of a mirror sets a version that all new versions must exceed.
 	if above := t.Settings.VersionsAbove(); above > 0 {
 		if err := s.skipVersions(ctx, cas.At(above), change.Caller); err != nil {
 			return err
 		}
-		delete(t.Settings, ring.VersionsAbove) // the record of the last round takes its place
+		delete(t.Settings, ring.VersionsAbove) // the stored round now guarantees that
 	}
 
 	s.feed.isConfigured = false

@@ -32,11 +32,11 @@ type Store struct {
 	conversion conversion
 	versions   versionState
 	feed       changeFeed
-	promotions replica.PromotionReserve
-	users      *Users          // see OpenUsers
-	expired    atomic.Uint64   // see ExpiredCount
-	watch      *stats.KeyWatch // see Options
-	memory     *budget.Memory  // see Options
+	promotions replica.PromotionReserve // see Store.addsData
+	users      *Users                   // see OpenUsers
+	expired    atomic.Uint64            // see ExpiredCount
+	watch      *stats.KeyWatch          // see Options
+	memory     *budget.Memory           // see Options
 
 	isCacheFull  func() bool       // see Options
 	recency      *eviction.Recency // see Options
@@ -58,7 +58,7 @@ type Options struct {
 	Memory *budget.Memory
 	// IsCacheFull reports whether writes of cache buckets must wait for eviction. It may be nil.
 	IsCacheFull func() bool
-	// HoldsLevel keeps Store.Level from rising.
+	// HoldsLevel keeps Store.Level from rising, so that the data stays usable by earlier releases.
 	HoldsLevel bool
 	// Recency receives the new versions, and the reads of a Txn. It may be nil.
 	Recency *eviction.Recency
@@ -107,6 +107,8 @@ func (s *Store) AppendGetResponse(ctx context.Context, dst, key []byte) ([]byte,
 
 	var buf [keyBufferBytes]byte
 	resp, err := s.get(ctx, &m, dst, append(append(buf[:0], objectPrefix), key...))
+	// A client must not see a state of a versioned key that a power failure could undo. That
+	// includes its absence.
 	isRead := err == nil || errors.Is(err, lsm.ErrNotFound)
 	if isRead && s.IsVersioned(key) && !s.versions.isDurableObject(resp[len(dst):]) {
 		err = cmp.Or(s.syncVersioned(), err)
@@ -191,7 +193,9 @@ func (s *Store) Get(dst, key []byte) ([]byte, error) {
 
 // Apply applies the writes of a batch atomically.
 func (s *Store) Apply(b *lsm.Batch, d lsm.Durability) error {
-	// The plain layout supports range deletions, but a node would not preserve expiry times.
+	// In the plain layout the engine can apply the batch as it is, even with range deletions. A
+	// batch with expiry times is left for CheckBatch to reject, because a node would not preserve
+	// them.
 	if !s.isObjects && !kv.ContentOf(b).HasExpiring {
 		return s.db.Apply(b, d)
 	}
@@ -223,7 +227,7 @@ func (s *Store) TryWrite(r *wire.Request) (done bool, err error) {
 
 	r.Fill(&b.convertingBatch)
 	if s.conversion.err != nil || b.err != nil {
-		return false, nil
+		return false, nil // Write reports the error
 	}
 
 	staged := s.stageJournal(b.b)
@@ -243,7 +247,8 @@ func (s *Store) Write(ctx context.Context, r *wire.Request) error {
 	return s.write(ctx, userWrites{request: r}, r.Durability)
 }
 
-// write commits w in the object layout.
+// write commits w in the object layout. It first tries a blind commit, which runs concurrently with
+// other writes, and falls back to an ordered one if a key is versioned.
 func (s *Store) write(ctx context.Context, w userWrites, d lsm.Durability) error {
 	err := s.commit(ctx, blind, d, func(b *writeBatch) error {
 		if s.hasVersionedKey(w) {
@@ -317,7 +322,7 @@ func (s *Store) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteO
 		if at := cmp.Or(pair.Expires, o.Expires); !at.IsZero() {
 			op.Expires = uint64(max(at.UnixMilli(), 1))
 		} else if o.TTL > 0 {
-			op.TTL = uint64((o.TTL-1)/time.Millisecond + 1)
+			op.TTL = uint64((o.TTL-1)/time.Millisecond + 1) // rounded up
 		}
 		end, err := op.EndsAt(now)
 		if err != nil {

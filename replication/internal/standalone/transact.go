@@ -12,8 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// Transact executes a transaction on any versioned keys. It returns when its writes and the data
-// that it has read are durable. A check that is not met yields a *wire.CheckError.
+// Transact executes a transaction that a client has sent as a list of reads, checks and writes on
+// any versioned keys. It returns when its writes and the data that it has read are durable. A check
+// that is not met yields a *wire.CheckError. For a transaction that is a function, see [Txn].
 func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, error) {
 	if err := s.checkVersioned(txn); err != nil {
 		return wire.TxnResult{}, err
@@ -33,7 +34,7 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 
 	if err := s.syncVersioned(); err != nil {
 		if len(x.result.Writes) == 0 {
-			err = causeOf(err)
+			err = causeOf(err) // nothing was written, so the outcome is not in doubt
 		}
 		return wire.TxnResult{}, err
 	}
@@ -103,7 +104,9 @@ func (x *transaction) run(to *writeBatch) error {
 	}
 
 	x.result.Now = time.Now().UnixMilli()
-	for i := range x.txn.Writes { // before the first write, which changes a revision
+	// Validate all expiry times before the first write. That write changes the revision of its key,
+	// even if the batch is then discarded.
+	for i := range x.txn.Writes {
 		if _, err := x.txn.Writes[i].EndsAt(x.result.Now); err != nil {
 			return err
 		}
@@ -140,7 +143,8 @@ func (x *transaction) read(to *writeBatch) error {
 	return nil
 }
 
-// check evaluates each check as the condition of a change, and discards that change.
+// check sets x.unmet if a check is not met. A check has the meaning of the condition of a
+// single-key write, so it is evaluated as such a write, whose result is discarded.
 func (x *transaction) check(to *writeBatch) error {
 	for i, c := range x.txn.Checks {
 		rec, err := x.record(c.Key)
@@ -190,6 +194,8 @@ func (x *transaction) write(to *writeBatch) error {
 	return nil
 }
 
+// stateOf returns a record as the transaction reports it. An absent key gets its revision from a. A
+// hidden expiry time stays hidden only while the bucket is a cache.
 func (x *transaction) stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
 	if !rec.Exists() {
 		return wire.KeyState{Revision: rec.Revision(a.of(key))}

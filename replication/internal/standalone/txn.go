@@ -25,7 +25,8 @@ import (
 // linearizable buckets, and it reads its own writes. The slices that it returns are valid until the
 // transaction ends, and the slices passed to it must remain valid as long.
 //
-// A transaction consists of steps that fail independently of each other. See [Txn.Step].
+// A transaction consists of steps that fail independently of each other, such as the commands of a
+// Redis client that are executed together. See [Txn.Step].
 //
 // A read-write transaction runs under the lock that all writes of versioned keys need, so it avoids
 // reading from disk. A key that is not in memory appears to be absent and is noted in uncached. The
@@ -33,10 +34,10 @@ import (
 // runs again; see [Store.Update].
 type Txn struct {
 	s            *Store
-	now          int64            // Unix milliseconds
+	now          int64            // the time by which values expire, in Unix milliseconds
 	mayBlock     bool             // reads may block on disk I/O
 	noWait       bool             // a step that would block fails with ErrWouldBlock
-	ordered      bool             // the transaction holds versions.mu
+	ordered      bool             // the transaction is read-write, and holds versions.mu
 	uncached     [][]byte         // keys that this attempt could not read without disk I/O
 	unreachable  map[string]error // keys in an unreachable object store
 	writes       []txnWrite
@@ -48,10 +49,10 @@ type Txn struct {
 	dropped      int            // bytes of the values that later writes have replaced
 	lastRead     lastRead
 	readUnsynced bool // a read returned data that is not yet durable
-	isDiskFull   bool // when the transaction began
+	isDiskFull   bool // the disk was full when the transaction began
 	hasRead      bool // the current step has read a key
 
-	isTorn   bool          // see Peek
+	isTorn   bool          // a write has come between two reads that must be consistent; see Peek
 	snapshot *lsm.Snapshot // what a repeated View reads; otherwise nil
 
 	readMemory ReadMemory // see SetReadMemory
@@ -107,8 +108,8 @@ func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
 	t.keys.Reset()
 }
 
-// release reports the keys of t, which may never have begun, and returns t to the pool, unless its
-// buffers are large.
+// release adds the keys of t to the hot key statistics, and returns t to the pool, unless its
+// buffers are large. t need not have begun.
 func (s *Store) release(t *Txn) {
 	s.watch.NoteSet(&t.keys)
 	const maxPooledWrites = 1024
@@ -186,6 +187,9 @@ func (t *Txn) read(key []byte) storedState {
 	err := error(nil)
 	t.buf = withKey
 
+	// There are four ways to read. A repeated View reads its snapshot. A read-only transaction that
+	// may block reserves memory for a large value. A read-write one that may block cannot wait for
+	// memory under the lock. All others read only what is in memory.
 	if t.snapshot != nil {
 		var object []byte
 		object, err = t.snapshot.Get(storageKey)
@@ -208,7 +212,7 @@ func (t *Txn) read(key []byte) storedState {
 			t.buf = t.buf[:at]
 			return storedState{}
 		case !done && tierErr == nil:
-			t.uncached = append(t.uncached, key)
+			t.uncached = append(t.uncached, key) // the attempt is repeated once the key is cached
 			return storedState{}
 		case !done:
 			t.err = cmp.Or(t.err, tierErr)
@@ -260,6 +264,7 @@ func (t *Txn) Revision(key []byte) uint64 {
 		t.Fail(errors.New("revisions are not available in a read-only transaction"))
 		return 0
 	}
+	// If the step has failed or the attempt will be repeated, the key may only appear to be absent.
 	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.uncached) > 0 {
 		return h.Version
 	}
@@ -348,7 +353,7 @@ func (t *Txn) write(w txnWrite) {
 		t.err = &kv.BatchSizeError{Bytes: t.size + w.size()}
 		return
 	}
-	if t.replace(&w) {
+	if t.replace(&w) { // w has overwritten an earlier put of the key; see txnreplace.go
 		return
 	}
 
@@ -492,7 +497,9 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 	var unreachable map[string]error
 	for try := 0; ; try++ {
 		err := s.apply(ctx, ordered, func(to *writeBatch) error {
-			to.mayDelay = to.mayDelay && !noWait // its puts fail with ErrWouldBlock instead
+			// With noWait, the commit does not wait for eviction. Its puts fail with ErrWouldBlock
+			// instead.
+			to.mayDelay = to.mayDelay && !noWait
 			t.begin(s, time.Now(), try > maxPrefetchTries)
 			t.unreachable = unreachable
 			t.noWait = noWait
@@ -506,7 +513,8 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 				return err
 			}
 
-			to.isConditional = t.isDiskFull // checkFreeSpace has admitted every put
+			// On a full disk, checkFreeSpace has admitted only puts that may use the reserve.
+			to.isConditional = t.isDiskFull
 			t.fill(to)
 			return nil
 		})
@@ -514,7 +522,9 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 		switch {
 		case err == errUncached:
 			t.prefetch()
-			for _, key := range t.uncached { // also the large and the remote ones
+			// prefetch skips large values and those in an object store, so read each key as well. A
+			// key whose store is unreachable fails its step in the next attempt.
+			for _, key := range t.uncached {
 				_, err := t.getOnce(ctx, nil, s.lower(key))
 				if errors.Is(err, budget.ErrExhausted) {
 					return err
@@ -569,15 +579,16 @@ func (t *Txn) fill(to *writeBatch) {
 	}
 }
 
-// putWithoutExpiry is a fast path of write for the common case in which neither the new nor the old
-// value expires. It builds no version.Object. It returns false, and does nothing, for a key that is
-// not versioned or that a conversion has already copied.
+// putWithoutExpiry is a fast path of writeBatch.write for the common case in which neither the new
+// nor the old value expires. It builds no version.Object. It returns false, and does nothing, for a
+// key that is outside the bucket "atomic" or that a conversion has already copied.
 func (b *writeBatch) putWithoutExpiry(key, value []byte) bool {
 	if !bytes.HasPrefix(key, versionedPrefix) || b.conv.needsCopy(key) {
 		return false
 	}
 	b.check(key, value)
 	b.absences.end(key)
+	// The head of the object is its format, its version, and the expiry time 0; see versions.go.
 	var buf [1 + 2*binary.MaxVarintLen64]byte
 	head := binary.AppendUvarint(append(buf[:0], versionedFormat), uint64(b.next()))
 	kv.PutUnder(b.b, objectKeyPrefix, key, binary.AppendUvarint(head, 0), value)

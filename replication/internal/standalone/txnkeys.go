@@ -19,10 +19,13 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 		t.Fail(errors.New("keys cannot be listed in a read-only transaction"))
 	}
 
+	// With uncached keys, this attempt will be discarded and repeated; see Store.Update.
 	if t.err != nil || len(t.uncached) > 0 {
 		return
 	}
 
+	// First list the keys that the transaction has put, and then the stored keys that it has not
+	// written.
 	for i := range t.writes {
 		w := &t.writes[i]
 		isListed := w.Version > 0 && bytes.HasPrefix(w.key, prefix) && t.indexOf(w.key) == i

@@ -6,17 +6,20 @@ package standalone
 const (
 	// minReplacedBytes is the size from which dropping a value is worth the search for it.
 	minReplacedBytes = 128
-	// maxDroppedBytes keeps MaxTxnBytes a limit on the time for which a transaction holds the lock.
+	// maxDroppedBytes limits the replaced values. They do not count toward MaxTxnBytes, which would
+	// otherwise no longer limit the time for which a transaction holds the lock.
 	maxDroppedBytes = MaxTxnBytes
 )
 
-// replace reports whether w has taken the place of a put of the current step. A put of an earlier
-// step must remain until this step has succeeded, so replace only records it in w.
+// replace overwrites an earlier put of the same key in the current step (see Txn.Step) with w, and
+// reports whether it has done so. A put of an earlier step must remain until this step has
+// succeeded, so replace only notes it in w.replaces, and dropReplaced discards it later.
 func (t *Txn) replace(w *txnWrite) bool {
 	if !t.hasRead || len(w.Value) < minReplacedBytes || t.dropped > maxDroppedBytes {
 		return false
 	}
 
+	// Keep a deletion, whose version is 0, and a put whose version the caller wants to learn.
 	i := t.indexOf(w.key)
 	if i < 0 || t.writes[i].Version == 0 || len(t.writes[i].reports) > 0 {
 		return false

@@ -26,20 +26,23 @@ type Users struct {
 	err    error // why the stored policy is unknown
 }
 
-// OpenUsers loads the stored policy into guard. The store authorizes its own administrative changes
-// against the result.
+// OpenUsers loads the stored policy into guard, which authorizes requests. The store also uses the
+// result to authorize its own administrative changes, such as those of bucket rules.
 func (s *Store) OpenUsers(guard *access.Guard) *Users {
 	u := &Users{db: s.db, guard: guard}
 	s.users = u
 	u.load()
 	if u.policy.Enabled() {
-		// A crash may have interrupted a change, which then was not acknowledged. If this fails
-		// too, the next change tries again.
+		// A crash may have come between storing the policy and setting the application ID. That
+		// change was not acknowledged, so an error is ignored here, and the next change tries
+		// again.
 		_ = setGuarded(u.db, true)
 	}
 	return u
 }
 
+// load reads the stored policy and passes it to the guard. If authentication is enabled but the
+// policy cannot be read, the guard refuses all callers except nodes and the operator.
 func (u *Users) load() {
 	u.policy, u.err = LoadUsers(u.db)
 	if u.err != nil && isGuarded(u.db) {
@@ -52,7 +55,7 @@ func (u *Users) load() {
 // LoadUsers returns the policy of a standalone node, which is nil if it has never had users.
 func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	if !hasObjects(db) {
-		return nil, nil // any key may be a user's
+		return nil, nil // in the plain layout, replica.UsersKey could be an ordinary user key
 	}
 
 	data, err := db.Get(replica.UsersKey)
@@ -63,6 +66,8 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 		err = nil
 	}
 
+	// The application ID says that authentication is enabled, which overrides a stored policy that
+	// says otherwise. If that policy cannot be enabled, it is not the one that was in effect.
 	if err == nil && isGuarded(db) {
 		if p, err = p.Apply(access.Change{Do: access.Enable}); err != nil {
 			err = errors.New("the record is missing or outdated")
@@ -95,8 +100,8 @@ func (u *Users) Policy() (*access.Policy, error) {
 	return u.policy, u.err
 }
 
-// commitAs calls commit if caller is an administrator. The users cannot change meanwhile, so commit
-// should do no more than one write.
+// commitAs calls commit if caller is an administrator, or is nil, which means that there is no user
+// to check. The users cannot change meanwhile, so commit should do no more than one write.
 func (u *Users) commitAs(caller *access.Caller, commit func() error) error {
 	if caller == nil {
 		return commit()
@@ -135,6 +140,8 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 	}
 
 	before := u.policy
+	// Only a reset can replace a policy that cannot be read. Its version is unknown, and taken as
+	// 0.
 	if u.err != nil {
 		if c.Do != access.Reset {
 			return nil, u.err
@@ -144,11 +151,12 @@ func (u *Users) Change(c access.Change) (*access.Policy, error) {
 
 	c.Now = time.Now()
 	p, err := before.Apply(c)
-	if err != nil || p.Version() == 0 {
+	if err != nil || p.Version() == 0 { // a node that has never had users stores no policy
 		return p, err
 	}
 
-	// A change without effect is stored too, because an earlier one may have ended in doubt.
+	// A change without effect is stored too, because an earlier one may have ended in doubt. The
+	// application ID is reset before a disabled policy is stored; see Users.
 	if !p.Enabled() {
 		if err := setGuarded(u.db, false); err != nil {
 			return nil, err

@@ -17,7 +17,7 @@ import (
 )
 
 // An object that has an expiry time, or siblings from concurrent writes, does not fit the blind
-// format. Its format lists the values, the most recently written first:
+// format of layout.go. Its format lists the values, the most recently written first:
 //
 //	'a' key   01 | ( expires uvarint | length uvarint | value )+
 //
@@ -39,7 +39,7 @@ const valuesFormat = 1
 // appendValues appends the encoding of an object to dst. values must not be empty.
 func appendValues(dst []byte, values []version.Sibling) []byte {
 	switch {
-	case values[0].Stamp > 0:
+	case values[0].Stamp > 0: // Stamp holds the version of a versioned key; see versions.go
 		return appendVersioned(dst, &values[0])
 	case len(values) == 1 && values[0].Expires == 0:
 		return append(append(dst, blindFormat), values[0].Value...)
@@ -110,7 +110,8 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 			b.check(key, values[i].Value)
 		}
 		object := appendValues(nil, values)
-		head := min(len(object), kv.ValueRoom) // the object may exceed the value size limit
+		// The object may exceed the engine's limit for a value, which does not count a short head.
+		head := min(len(object), kv.ValueRoom)
 		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
 		if b.conv.needsCopy(key) {
 			b.conv.copyValues(b.b, key, values)
@@ -163,7 +164,7 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 			var err error
 			w.old, err = s.fetch(ctx, &m, w.Key) // on an error, the sweep removes the entry later
 			if errors.Is(err, budget.ErrExhausted) {
-				break
+				break // the reads only keep the index tidy, so the writes proceed without them
 			}
 			dropValues(&w.old)
 		}
@@ -262,6 +263,7 @@ func (s *Store) Replace(ctx context.Context, w ExpiringWrite, context []byte, no
 			}
 		}
 
+		// Apply the limits of a cluster, so that the node can still be converted.
 		if n := len(next.Siblings); n > version.MaxSiblings ||
 			(n > 1 && next.SiblingsBytes() > version.ShareBytes(1)) {
 			return wire.ErrTooManySiblings

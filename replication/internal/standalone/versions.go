@@ -32,8 +32,8 @@ import (
 // version firstVersion.
 //
 // Versions come from one counter for the whole node, in the order in which changes are applied.
-// They therefore increase across deletions without a tombstone. The database records the last
-// round, which is the high part of a version:
+// They therefore increase across deletions without a tombstone. As in a cluster, the high part of a
+// version is called its round. The database records only the last round, not the last version:
 //
 //	'm' 'a'   round uvarint
 //
@@ -79,8 +79,8 @@ func (vs *versionState) load(db *lsm.DB) {
 }
 
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
-// This is needed because the record of the last round may have been lost. It also calls
-// recoverRules.
+// This is needed because the record of the last round may have been lost. It also restores the
+// rules of the buckets that have versioned objects; see recoverRules.
 func RaiseVersions(db *lsm.DB) error {
 	s := Open(db, Options{})
 	if !s.isObjects || s.versions.err != nil {
@@ -104,7 +104,7 @@ func RaiseVersions(db *lsm.DB) error {
 		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
 }
 
-// skipVersions makes all later versions exceed above, without a sync.
+// skipVersions makes all later versions exceed the given one, without a sync.
 func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.Caller) error {
 	v := &s.versions
 	v.mu.Lock()
@@ -162,6 +162,7 @@ func (s *Store) hasVersionedKey(w userWrites) bool {
 	return f.found
 }
 
+// versionedKeyFinder is a wire.Writes that only notes whether any of the keys is versioned.
 type versionedKeyFinder struct {
 	conv  *conversion
 	found bool
@@ -196,7 +197,7 @@ func (b *writeBatch) next() cas.At {
 		b.b.Put(replica.RoundKey, binary.AppendUvarint(nil, next.Round()))
 	}
 	b.last = next
-	b.store.recency.Accepted(0, next)
+	b.store.recency.Accepted(0, next) // for eviction, all keys of the node are in partition 0
 	return next
 }
 
@@ -260,7 +261,8 @@ func recordAt(o *version.Object, now int64) cas.Record {
 }
 
 // Change executes a read or a conditional change of a versioned key. The outcome, including a
-// failed condition, is stored in r. The revision of an absent key is valid only with needsRevision.
+// failed condition, is stored in r. The revision of an absent key is valid only if needsRevision is
+// set, because assigning one takes the lock and memory; see absences.
 // Change returns ErrRuleChanged if the key is not versioned.
 func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
@@ -276,6 +278,8 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 		return ErrRuleChanged
 	}
 
+	// A read needs no lock, unless it must assign a revision to an absent key. It only has to wait
+	// until what it has seen is durable.
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
 		r.Change(rec, 0)
 		if rec.At > 0 && uint64(rec.At) <= s.versions.durable.Load() {
@@ -295,7 +299,9 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 			return err
 		}
 
-		now := max(now, time.Now().UnixMilli()) // others may already have seen it expired
+		// Time has passed while waiting for the lock, and others may have seen the value as
+		// expired.
+		now := max(now, time.Now().UnixMilli())
 		rec := recordAt(&old, now)
 		if needsRevision && !rec.Exists() {
 			r.Generation = to.absences.of(key)
@@ -349,7 +355,7 @@ func appendVersioned(dst []byte, v *version.Sibling) []byte {
 
 // copyVersioned adds the copy of a versioned key to b, as the Paxos record that a cluster stores.
 func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
-	rec := recordAt(&version.Object{Siblings: values}, 0)
+	rec := recordAt(&version.Object{Siblings: values}, 0) // the time 0 keeps an expired value
 	o := rec.Object()
 	kv.PutUnder(b, replica.AppendDataKey(nil, ring.PartitionOf(key), nil), key, nil,
 		o.AppendTo(nil))
@@ -381,6 +387,7 @@ func (s *Store) promiseRounds(b *lsm.Batch) {
 	if promise.Promised == 0 {
 		return
 	}
+	// A stored promise begins with the ID of the disk on which it was made, which is zero here.
 	noDisk := make([]byte, replica.DiskIDBytes)
 	for part := range ring.Partition(ring.Partitions) {
 		b.Put(replica.PromiseKey(part), promise.AppendTo(slices.Clone(noDisk)))
