@@ -19,8 +19,9 @@ import (
 type Auth struct {
 	Guard *access.Guard
 	// RejectAnonymous refuses clients that have neither the shared secret nor a certificate while
-	// users are disabled. Without it, disabling users would give full access to the connections
-	// that a TLS listener has admitted for their token.
+	// users are disabled. While users are enabled, a TLS listener accepts clients without a
+	// certificate, because they can send a token. Without this option, disabling users would give
+	// those connections full access.
 	RejectAnonymous bool
 	// UsersOnly refuses all clients while users are disabled.
 	UsersOnly bool
@@ -105,6 +106,8 @@ func (c *Caller) LogOut() {
 	c.useCertificate()
 }
 
+// useCertificate starts a new session with the client's certificate, or an anonymous one if the
+// client has none or the certificate names no user.
 func (c *Caller) useCertificate() {
 	guard := c.auth.Guard
 	credentials := c.certificate
@@ -119,9 +122,10 @@ func (c *Caller) useCertificate() {
 	c.account.SetUser(c.Name())
 }
 
-// Expects reports whether credentials mean anything to the front end. If no authentication is
-// configured, only the valid token of a user does. Clients can thus be given their tokens before
-// users are enabled, and their connections keep working afterwards.
+// Expects reports whether the front end should treat the given credentials as a login. It always
+// should if there is a shared secret or users are enabled. Otherwise only the valid token of a user
+// counts as a login. Clients can thus be given their tokens before users are enabled, and their
+// connections keep working afterwards.
 func (c *Caller) Expects(user, secret string) bool {
 	if c.secret != "" || c.auth.Guard.Enabled() {
 		return true
@@ -180,7 +184,7 @@ func (c *Caller) LogIn(user, secret string) (delay time.Duration, err error) {
 			return 0, nil
 		}
 
-	case isEnabled || (c.isTrusted() && c.Expects(user, secret)):
+	case isEnabled || (c.isTrusted() && c.Expects(user, secret)): // a token; see Expects
 		session, err := guard.Login(c.protocol, c.addr, credentialsOf(user, secret))
 		if refusal, ok := errors.AsType[*access.LoginError](err); ok {
 			return refusal.Delay, err
@@ -214,9 +218,10 @@ func (c *Caller) ensureOpen() {
 	}
 }
 
-// check returns the result of ask, which consults the session. A session allows everything while
-// users are disabled, so its result for an untrusted caller counts only if users were enabled
-// throughout.
+// check returns the result of ask, which consults the session. While users are disabled, a session
+// allows everything, and only isTrusted protects the data. For an untrusted caller, the result of
+// ask therefore counts only if users were enabled throughout the call. If the policy has changed
+// meanwhile, ask is repeated.
 func (c *Caller) check(ask func() error) error {
 	c.ensureOpen()
 	if c.isTrusted() {
@@ -238,7 +243,8 @@ func (c *Caller) allowUser() error {
 }
 
 // IsAuthenticated reports whether the connection gets the input limits and timeouts of a known
-// client. A connection keeps them while the node waits for the current users.
+// client. While the node's list of users may be outdated (access.ErrStale), the check has no
+// result, and IsAuthenticated repeats its previous one.
 func (c *Caller) IsAuthenticated() bool {
 	if c.hasUnknownCertificate {
 		c.useCertificate() // its user may have been added
@@ -265,6 +271,7 @@ func (c *Caller) Allow(need Need) error {
 	case need == Nothing:
 		return nil
 	case err != nil && c.hasUnknownCertificate:
+		// The client has sent a command instead of a token, so make the postponed login now.
 		c.hasUnknownCertificate = false
 		c.session, _ = c.auth.Guard.Login(c.protocol, c.addr, c.certificate)
 		return c.Allow(need)
@@ -272,7 +279,7 @@ func (c *Caller) Allow(need Need) error {
 		return err
 	case need == Admin:
 		return c.check(func() error { return c.session.AllowAdmin() })
-	case need == 0:
+	case need == 0: // the command has not declared a need; see Need
 		return access.ErrDenied
 	}
 

@@ -36,13 +36,15 @@ type Counter interface {
 	SetSum(sum int64)
 }
 
-// Multi is the commands of a MULTI, each by itself.
+// Multi gives access to the individual commands of a Redis MULTI, for a cluster that cannot run
+// them as one transaction. The executor first simulates the commands of the plan, then runs them in
+// steps, and finally calls Reply.
 type Multi interface {
 	// Plan returns the commands for a simulation. Their Do reserves the memory of the replies in
 	// the Meter of the MULTI, but does not keep them.
 	Plan() []Command
-	// Run passes the commands from index from up to index to of the plan to execute, as one, and
-	// keeps their replies and their error. It may be called concurrently for different commands.
+	// Run combines the commands plan[from:to] into one Command, passes that to execute, and keeps
+	// their replies and their error. It may be called concurrently for different commands.
 	Run(from, to int, execute func(c Command) error) error
 	// Forget discards what Run has kept for those commands.
 	Forget(from, to int)
@@ -77,7 +79,8 @@ type Job struct {
 // Decoder decodes what Remote.AppendRequest has appended. The Job may retain request.
 type Decoder func(request []byte, g *access.Guard) (Job, error)
 
-// Group is a prefix of a Batch whose commands are one request each; see Executor.Prepare.
+// Group is a prefix of a Batch whose commands are one request to the store each. An event loop can
+// start those requests without waiting for them; see Executor.Prepare and eventloop.go.
 type Group interface {
 	// Start queues the requests for tcp.Options.Submit, and resumes w after the last response.
 	Start(w Waiter)

@@ -12,8 +12,9 @@ import (
 // Database 0 does not list the keys of the others, but accepts their stored names, because older
 // versions accepted every key there.
 //
-// The databases from 16 on are on one partition each. Their prefix is "@kvd/db{N}/", whose braces
-// give all keys the same hash tag.
+// The databases from 16 on are on one partition each, so that even in a cluster a transaction can
+// use any of their keys. Their prefix is "@kvd/db{N}/", whose braces give all keys the same hash
+// tag.
 //
 // The keys that the methods of Database accept and return do not include the bucket prefix.
 type Database uint8
@@ -41,8 +42,8 @@ var databasePrefixes = func() (all [Databases][]byte) {
 // IsOnePartition reports whether all keys of the database have the same hash tag.
 func (db Database) IsOnePartition() bool { return db >= firstOnePartition }
 
-// GuardOf returns the guard of the database of a key, or nil unless that is on one partition. Both
-// keys include the bucket prefix.
+// GuardOf returns the guard key of the database that contains key, or nil unless that database is
+// on one partition. The argument and the result include the bucket prefix.
 //
 // A guard never has a value. Every transaction that writes a key of the database also deletes the
 // guard, which changes its revision. A transaction that lists keys is conditional on that revision,

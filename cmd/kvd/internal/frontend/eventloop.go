@@ -6,8 +6,13 @@ import (
 	"kvd/cmd/kvd/internal/frontend/tcp"
 )
 
+// This file is the part of a Pipeline that runs on an event loop, and therefore must not block. In
+// a cluster, Dispatch starts the requests of plain commands and returns. After their last response,
+// the loop calls Flush, which sends the replies. Whatever might block is left to Pipeline.Serve, on
+// a goroutine of its own; the result tcp.Dedicated asks for that.
+
 // started is a batch that an event loop has started. Its commands may have taken effect, so they
-// must be neither authorized nor executed again. Its replies are provisional until it is finished.
+// must be neither authorized nor executed again. Its replies are provisional until finishStarted.
 type started struct {
 	batch Batch
 	group Group
@@ -16,6 +21,7 @@ type started struct {
 // Dispatch is the part of tcp.Shared.TryServe that follows the parsing of all input. It calls
 // tryNative if the store has native transactions, and otherwise starts the first plain commands.
 func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
+	// Only Serve handles read errors, and admits the first commands of a connection; see Admit.
 	if p.ReadErr != nil || len(p.Requests) == 0 || !p.IsInUse() {
 		return tcp.Dedicated
 	}
@@ -29,7 +35,7 @@ func (p *Pipeline[R]) Dispatch(tryNative func() tcp.Next) tcp.Next {
 	}
 
 	if _, refusal := p.protocol.CountAuthorized(p.Requests, p.caller.Scope()); refusal != nil {
-		return tcp.Dedicated
+		return tcp.Dedicated // Serve repeats the check, and replies with the refusal
 	}
 	if isNative {
 		return tryNative()

@@ -3,8 +3,8 @@ package frontend
 import "kvd/replication/wire"
 
 // Expiry is when a value expires, in the form in which the client gave it. A front end does not
-// convert one form to the other, because only the store's clock is checked. The zero Expiry is
-// never.
+// convert one form to the other, because that needs a clock, and only the store's clock is checked
+// for errors. The zero Expiry means that the value never expires.
 type Expiry struct {
 	At  int64 // in milliseconds since 1970
 	TTL int64 // in milliseconds from now; a negative TTL has already expired

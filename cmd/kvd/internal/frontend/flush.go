@@ -9,8 +9,9 @@ import (
 )
 
 // FlushByFloors tries to delete the keys of a database, or of all databases, without a write for
-// each key; see replication.Cluster.FlushKeys. It needs a cluster, and pays off from about one key
-// for each partition.
+// each key. Each partition instead records a floor for the key prefix, which hides the values that
+// were written before it; see replication.Cluster.FlushKeys. It needs a cluster, and is faster than
+// single deletes if there is at least about one key for each partition.
 //
 // The caller must then delete the keys that remain, which may be all of them. An error means that
 // the flush may still take effect, so the caller must not report success.
@@ -19,13 +20,14 @@ func (o *Options) FlushByFloors(ctx context.Context, db Database, allDatabases b
 	var except []byte
 	switch {
 	case allDatabases: // the whole bucket
-	case db.IsOnePartition(): // its deletions must change its guard
+	case db.IsOnePartition(): // a floor would not change the guard, as deletes must; see GuardOf
 		return nil
 	case db == 0:
 		except = slices.Concat(prefix, []byte(commonPrefix))
 	default:
 		prefix = slices.Concat(prefix, databasePrefixes[db])
 	}
+	// After any other error the flush has no further effect, so the caller's deletes suffice.
 	if err := o.Cluster.FlushKeys(ctx, prefix, except); errors.Is(err, client.ErrInDoubt) {
 		return err
 	}

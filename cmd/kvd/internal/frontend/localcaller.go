@@ -12,8 +12,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// localCaller is the transport from the client of a clusterStore to its node. It refuses each
-// attempt of a write whose client has given up.
+// localCaller is the transport from the client of a clusterStore to the node in the same process.
+// It gathers small concurrent requests in a Queue, so that they reach the node as one batch.
+//
+// An HTTP, Redis or memcached client that has timed out may have written a newer value through
+// another node. localCaller therefore refuses each attempt of a write whose client has given up;
+// see package abandon.
 type localCaller struct {
 	replication.LocalCaller
 	store    *clusterStore
@@ -45,7 +49,8 @@ func (l *localCaller) CallBy(ctx context.Context, deadline time.Time, req, dst [
 	return l.Call(ctx, req, dst)
 }
 
-// tryCall returns nil if the request has had no effect and needs Call, which can wait.
+// tryCall serves a request at once or through the queue, and returns the response. It returns nil
+// if the request has had no effect and needs Call, which can wait for memory and for the node.
 func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst []byte) []byte {
 	kind := wire.Kind(req[0])
 	lease := budget.LeaseOf(ctx)
@@ -53,6 +58,7 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 		return nil
 	}
 
+	// TryCall serves only reads, so a response that lacks memory can be dropped.
 	if response, ok := l.Cluster.TryCall(req, dst); ok {
 		if !lease.TryAdd(len(response) - len(dst)) {
 			return nil
@@ -75,8 +81,10 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	isAlone := l.inFlight.Add(1) == 1
 	defer l.inFlight.Add(-1)
 
+	// The call that finds the queue empty submits it. Gather first yields the processor, so that
+	// other calls can join.
 	switch isFirst := l.queue.Add(&c.Request); {
-	case isFirst && isAlone: // a yield would only delay it
+	case isFirst && isAlone: // no other call is in flight, so a yield would only add delay
 		l.queue.Submit(l.store)
 	case isFirst:
 		l.queue.Gather(l.store)
@@ -99,8 +107,9 @@ var queuedCalls = sync.Pool{New: func() any {
 	return c
 }}
 
-// keep copies the response. Only a small response to a read can be refused for lack of memory: a
-// large one has a reservation, which the lease takes over.
+// keep copies the response, and charges it to the lease. Only a small response to a read is dropped
+// for lack of memory. A write may have been applied, so its response must be delivered, and the
+// node has already reserved the memory of a large response.
 func (c *queuedCall) keep(response []byte) {
 	defer c.ended.Done()
 	if wire.Kind(c.encoded[0]) == wire.KindWrite || len(response) > budget.FreeBytes {

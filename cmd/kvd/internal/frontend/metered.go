@@ -5,16 +5,17 @@ import (
 	"kvd/replication"
 )
 
-// Metered is a Txn that reserves memory for the values that a command reads. Once memory is short,
-// the step has failed and nothing more is read. It also adds the guards of the keys that a command
-// writes; see GuardOf.
+// Metered is a Txn that reserves memory for the values that a command reads; see package memory.
+// If a reservation fails, the current step fails with memory.ErrShort, and later reads return
+// absent keys. For each key that a command writes, Metered also deletes the guard of the key's
+// database, if there is one; see GuardOf.
 type Metered struct {
 	Txn
 	Meter *memory.Meter
 	// Writes means that the command may store a changed copy of what it reads.
 	Writes bool
 
-	reads int
+	reads int             // the number of calls of Get and Peek
 	bytes int             // Txn.Bytes after the last read
 	seen  map[string]bool // the keys that were read without making the transaction grow
 }
@@ -69,8 +70,9 @@ func (t *Metered) touchGuard(key []byte) {
 	}
 }
 
-// hasGrown reports whether the transaction has grown since the previous read. The first few reads
-// always count.
+// hasGrown reports whether the transaction has grown since the previous read. If it has not, the
+// read may have returned a value that the transaction already holds; see cost. For the first few
+// reads, hasGrown returns true without checking.
 func (t *Metered) hasGrown() bool {
 	const few = 8
 	t.reads++
@@ -116,5 +118,5 @@ func (t *Metered) Reserve(bytes int) bool {
 	return true
 }
 
-// IsAtomic implements the function of the same name.
+// IsAtomic forwards the optional method that the function [IsAtomic] looks for.
 func (t *Metered) IsAtomic() bool { return IsAtomic(t.Txn) }

@@ -67,8 +67,9 @@ func (o *Options) Prefix() []byte {
 }
 
 // TCP returns the options of the front end's server, as far as they do not depend on the protocol.
-// Its event loops use executeGroup, which may be nil, for native transactions, and submit in a
-// cluster. A standalone node has event loops only if its bucket has native transactions now.
+// executeGroup and submit become the fields of tcp.Options with those names, which enable event
+// loops. A cluster uses submit. A standalone node uses executeGroup, which may be nil, but only if
+// its bucket has native transactions at the time of this call.
 func (o *Options) TCP(protocol string, x Executor, executeGroup func([]tcp.Session) int,
 	submit func()) tcp.Options {
 	options := tcp.Options{Protocol: protocol, TLS: o.TLS, Logger: o.Logger, Memory: o.Memory,

@@ -86,8 +86,9 @@ type Batch interface {
 	HasStoreFailed() bool
 }
 
-// Executor is package executor, as a Pipeline sees it. A width limits how much of a batch one step
-// takes. Each step returns the width for the next, and the time that its slowest command took.
+// Executor is package executor, as a Pipeline sees it. One call of Run is a step of the pipeline,
+// and its width limits how many commands or keys of the batch it takes. Each step returns the width
+// for the next, and the time that its slowest command took.
 type Executor interface {
 	// Run executes or fails a non-empty prefix of b.
 	Run(ctx context.Context, b Batch, width int) (next int, slowest time.Duration)
@@ -137,6 +138,7 @@ func (p *Pipeline[R]) Serve() (isIdle bool) {
 	return true
 }
 
+// executeAll executes Requests in order, until they are done or the session has to close.
 func (p *Pipeline[R]) executeAll() {
 	if p.started.batch != nil {
 		p.finishStarted()
@@ -181,8 +183,10 @@ func (p *Pipeline[R]) Shrink() {
 	*p.out = tcp.KeepSmall(*p.out)
 }
 
-// Admit is called when commands have arrived. It returns false if they must not be executed,
-// because the connection has been closed for another.
+// Admit is called when commands have arrived. At the connection limit, the node closes anonymous
+// connections to make room for new ones; see package connlimit. Admit exempts the connection of an
+// authenticated client from that. It returns false if the connection has been closed already, in
+// which case the commands must not be executed.
 func (p *Pipeline[R]) Admit() bool {
 	return p.IsInUse() || !p.caller.IsAuthenticated() || p.Use()
 }
@@ -237,7 +241,8 @@ func (p *Pipeline[R]) Run(b Batch) {
 func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
 	p.width = nextWidth
 	p.settle()
-	if b.HasStoreFailed() && !p.Memory.HasTimedOut() { // small commands go on without memory
+	// A timeout for memory is not a stall, because small commands still succeed; see ErrStalled.
+	if b.HasStoreFailed() && !p.Memory.HasTimedOut() {
 		p.hasStalled = p.hasStalled || slowest >= StallTime
 	}
 }

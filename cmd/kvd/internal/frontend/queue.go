@@ -6,15 +6,15 @@ import (
 )
 
 // Queue gathers the requests of all connections, so that they reach a store as one batch. They then
-// share the steps of the core, the packets to other nodes, and the syncs.
+// share the work of the node's replication core, the packets to other nodes, and the syncs.
 type Queue struct {
 	mu       sync.Mutex
 	requests []*Request
 	unused   []*Request // an empty buffer, or nil
 }
 
-// Add queues a request, and reports whether the queue was empty. If it was not, a call of Submit is
-// due already.
+// Add queues a request, and reports whether the queue was empty. If it was, the caller must arrange
+// for a call of Submit or Gather. Otherwise the caller that added the first request does so.
 func (q *Queue) Add(r *Request) (isFirst bool) {
 	q.mu.Lock()
 	defer q.mu.Unlock()

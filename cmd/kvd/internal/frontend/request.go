@@ -37,6 +37,8 @@ type startArgs struct {
 
 var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 
+// Start implements Store. It declines a request with client.ErrOverloaded, which tells the caller
+// to use Get or Put instead.
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
@@ -48,11 +50,13 @@ func (c *clusterStore) Start(requests []*Request) {
 		at := len(a.encoded)
 		if r.encoded == nil {
 			a.encoded = r.Op.AppendTo(a.encoded)
-		} else { // a node that stops may respond before it has read the request
+		} else { // copy it, because a node that stops may respond before it has read the request
 			a.encoded = append(a.encoded, r.encoded...)
 		}
 
 		req := a.encoded[at:]
+		// Decline a request for which the node might block, and an early write with an expiry; see
+		// clusterStore.knowsExpiry.
 		if !c.cluster.Starts(req) || (r.Op.Ends() && !c.knowsExpiry.Load()) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
@@ -119,7 +123,8 @@ func decodeResponse(resp []byte, kind wire.Kind) (h replication.Held, err error)
 	case kind == wire.KindWrite:
 		h.Version = version
 	case values > 0:
-		h.Version = max(version, 1) // only a linearizable bucket has versions
+		// Only a linearizable bucket has versions, but version 0 would mean that there is no value.
+		h.Version = max(version, 1)
 	}
 	return h, nil
 }

@@ -10,19 +10,23 @@ import (
 	"kvd/replication/wire"
 )
 
-// A client that writes without reading adds a sibling each time while it keeps its old context.
+// In a bucket with vector clocks, concurrent writes of a key leave several values, called siblings.
+// A write carries a causal context, and replaces the values that this context covers.
+//
+// A client that keeps its old context and writes without reading adds a sibling with each write.
 // These limits end that growth far below the number and the size at which a write is refused.
 const (
 	maxUnreadSiblings     = 8
 	maxUnreadSiblingBytes = 256 << 10
 )
 
-// NextContext returns the causal context for the next write of a client that has just written with
-// the context sent, and whether that write may have left siblings. own holds the value of a put,
-// and is empty for a delete.
+// NextContext returns the causal context that a client should use for its next write of key, and
+// whether its last write may have left siblings. The parameter sent is the context of that write,
+// and w its result. The parameter own holds the value of a put, and is empty for a delete.
 //
-// The context in w covers the siblings, which the client has not read, and a vector clock cannot
-// cover the write alone. The client therefore keeps its old context, within the limits above.
+// The context in w also covers any siblings, so a write with it would replace values that the
+// client has never read. A vector clock cannot cover the client's write alone. If there may be
+// siblings, the client therefore keeps its old context, until the siblings reach the limits above.
 func NextContext(ctx context.Context, s Store, key, sent []byte, w client.Written,
 	own ...[]byte) (next []byte, mayHaveSiblings bool) {
 	if _, isVersion := wire.VersionOf(sent); isVersion || len(sent) == 0 {
@@ -39,10 +43,12 @@ func NextContext(ctx context.Context, s Store, key, sent []byte, w client.Writte
 	return w.Context, mayHaveSiblings
 }
 
-// readAfterWrite returns the values of a key, and whether w may cover some of other clients.
+// readAfterWrite returns the values of a key, and whether the context of w may cover values that
+// other clients have written. After an error it assumes so.
 //
-// The response to a write does not say so, and only a replica that has the write can. The first
-// read usually reaches one without a message, because an owner coordinates its own writes.
+// The response to a write does not tell that, and only a replica that has stored the write can. The
+// function therefore reads at increasing consistency levels until such a replica responds. The
+// first read usually reaches one without a message, because an owner coordinates its own writes.
 func readAfterWrite(ctx context.Context, s Store, key []byte, w client.Written,
 	own [][]byte) (values [][]byte, mayHaveSiblings bool) {
 	ctx, cancel := context.WithTimeout(ctx, 2*UnavailableTimeout)

@@ -6,7 +6,23 @@
 // All front ends authenticate and authorize a client through a [Caller].
 //
 // The Redis and memcached front ends share more: a [Pipeline] is the command loop of a connection,
-// and package executor runs a [Command] on either kind of node.
+// and package executor runs a [Command] on either kind of node. A command reads and writes keys
+// through a [Txn].
+//
+// # Terms
+//
+//   - A key command reads or writes keys, unlike a command on the connection or on the server.
+//     Consecutive key commands of a pipeline form a [Batch].
+//   - A native transaction is a transaction of the local store of a standalone node
+//     (replication.Txn). One such transaction can run a whole batch.
+//   - A step of a transaction is one command; see Txn.Step. A step of a pipeline is the part of a
+//     batch that one call of the [Executor] runs.
+//   - A plain command usually needs one request to the store for each key, as GET and SET do; see
+//     TxnOptions.IsPlain.
+//   - The hash tag of a key is the part in braces, as in "cart/{alice}". Keys with the same hash
+//     tag are in one partition, so a cluster can change them in one transaction.
+//   - An event loop serves many connections on one goroutine, so its code must not block; see
+//     package tcp.
 package frontend
 
 import (
@@ -76,11 +92,14 @@ func InCluster(c *replication.Cluster) Store {
 // before the client gives up and repeats the command, or both might be executed later.
 const UnavailableTimeout = time.Second
 
+// clusterStore is the Store of a cluster member. Its client sends every request to the member in
+// the same process, through a localCaller.
 type clusterStore struct {
 	*client.ClusterClient
 	cluster *replication.Cluster
-	// knowsExpiry is set once ClusterClient has written a value that expires. Until then Start
-	// refuses such writes, because ClusterClient learns from them to request expiry times.
+	// ClusterClient requests expiry times only once it has learned that values expire, for example
+	// by writing such a value. Start bypasses ClusterClient, so it refuses writes with an expiry
+	// until one has gone through Put, which sets knowsExpiry.
 	knowsExpiry atomic.Bool
 }
 

@@ -7,13 +7,14 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
-// StoreTimeout bounds a transaction. One that is atomic only for each key gets it anew whenever it
-// makes progress, so that its size alone cannot leave it half applied.
+// StoreTimeout bounds a transaction. If a transaction runs key by key, the timeout restarts
+// whenever it makes progress, so that its size alone cannot leave it half applied.
 const StoreTimeout = 10 * time.Second
 
-// Atomicity states what a command needs across its keys. A command gets a transaction wherever one
-// is available, so the levels differ mainly in what happens elsewhere. They are ordered by
-// decreasing strictness, so that a command cannot lose atomicity by omission.
+// Atomicity states what a command needs across its keys. Wherever it is possible, a command runs in
+// one atomic transaction. The levels differ mainly in what happens where it is not, as for keys
+// with different hash tags in a cluster. They are ordered by decreasing strictness, so that the
+// zero value is the safest.
 type Atomicity uint8
 
 const (

@@ -18,9 +18,11 @@ type Txn interface {
 	Get(key []byte) replication.Held
 	Has(key []byte) replication.Held // like Get, but omits the value
 	// Peek reads keys in one request, without making the transaction conditional on them. It is for
-	// keys that another key guards: every write of them also writes that key, which the transaction
-	// has read with Get before. The result may be newer than the guard. If a step then fails, it is
-	// repeated because the guard has changed, so the caller must only tolerate the mismatch.
+	// keys that another key protects, as the root of a large hash protects its pages: every write
+	// of a page also writes the root, which the transaction has read with Get before. A page may
+	// then be newer than the root that was read. In that case the root has changed, and the
+	// transaction is repeated even if its step has failed, so the caller need only tolerate the
+	// mismatch.
 	Peek(keys ...[]byte) []replication.Held
 	// Keys calls visit with the keys that have a prefix, in no particular order, until it returns
 	// false. The prefix must lie in a database that is on one partition; see GuardOf.

@@ -21,9 +21,9 @@ import (
 // Nothing waits for the window, because slow partitions could fill it: a step always starts at
 // least one request.
 //
-// A burst may reach all members at once, and their whole windows together would queue for longer
-// than they wait for each other. Like TCP, a member therefore begins a burst with a part of its
-// window, which grows while the steps are prompt.
+// A burst may reach all members of a cluster at once. If each started a whole window, the requests
+// between them would queue until they time out. As in the slow start of TCP, a member therefore
+// begins a burst with a smaller window, which grows while the steps complete quickly.
 type Window struct {
 	// These are the parts of windowSize that one request takes.
 	Plain    int // a read or a write of one key
@@ -34,9 +34,10 @@ type Window struct {
 	steps    atomic.Int64 // of pipelines, between BeginStep and EndStep
 	withheld atomic.Int64 // the part by which the window has shrunk; see adapt
 
+	// These fields detect the beginning of a burst; see Take.
 	cluster  *replication.Cluster // may be nil
 	created  time.Time
-	burstEnd atomic.Int64 // since created: burstGap after used last fell below burstPart
+	burstEnd atomic.Int64 // burstGap after used last fell below burstPart, as a time since created
 
 	delays atomic.Uint64 // see NoteDelay
 }
@@ -47,10 +48,10 @@ const (
 	// slowStep exceeds what distance explains, and is far below StoreTimeout.
 	slowStep = time.Second
 
-	// A burst begins when burstPart is used, after less has been used for burstGap.
+	// A burst begins when the used units reach burstPart, after staying below it for burstGap.
 	burstPart = windowSize / 16
 	burstGap  = 500 * time.Millisecond
-	// initialRequests is the size of a member's window at that time.
+	// initialRequests is the number of plain requests that a member's window holds at that time.
 	initialRequests = 2048
 )
 
@@ -61,8 +62,9 @@ func NewWindow(m *budget.Memory, c *replication.Cluster) *Window {
 	const requestBytes, defaultAdmitted, maxAdmitted = 32 << 10, 4096, 8192
 	admitted := min(cmp.Or(m.Limit()/requestBytes, defaultAdmitted), maxAdmitted)
 	requests := max(int(admitted), MaxTogether)
-	// A node admits only half as many commands for leaders. The smallest nodes exceed that by a few
-	// hundred, whose retries cost less than another step of their pipelines.
+	// A node admits only half as many commands that run at a partition leader. On the smallest
+	// nodes the window allows a few hundred more, because retrying those that are refused costs
+	// less than another step of their pipelines.
 	commands := max(requests/2, min(requests, 1024))
 	return &Window{Plain: windowSize / requests, Command: windowSize / commands,
 		BulkRead: windowSize / (2 * requests), cluster: c, created: time.Now()}
@@ -89,7 +91,7 @@ func (w *Window) EndStep(part int, took time.Duration) {
 
 func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
 
-// Take takes a part of the window for a step.
+// Take takes a part of the window for a step, or returns it if part is negative.
 func (w *Window) Take(part int) {
 	used := w.used.Add(int64(part))
 	isBusy := used >= burstPart
@@ -102,6 +104,7 @@ func (w *Window) Take(part int) {
 	}
 }
 
+// beginBurst shrinks the window to at most initialRequests, if the node has other members.
 func (w *Window) beginBurst() {
 	if w.cluster != nil && len(w.cluster.Members()) > 1 {
 		w.withheld.Store(max(w.withheld.Load(), windowSize-int64(initialRequests*w.Plain)))
@@ -114,10 +117,10 @@ func (w *Window) Release(part int, took time.Duration) {
 	w.Take(-part)
 }
 
-// adapt shrinks a full window by the part of a slow step, and grows it by that of a prompt one. On
-// a starved cluster, the whole window would be more work than fits in the timeout of a request. The
-// growth fades as the steps approach slowStep, so that it does not overshoot. A lost update only
-// delays the change.
+// adapt shrinks a full window by the part of a slow step, and grows it by that of a fast one. The
+// window must shrink because an overloaded cluster cannot complete a whole window of requests
+// within their timeout. The growth fades as the steps approach slowStep, so that it does not
+// overshoot. Concurrent calls may overwrite each other's update, which only delays the change.
 func (w *Window) adapt(part int, took time.Duration) {
 	n := int64(part)
 	withheld := w.withheld.Load()
@@ -130,8 +133,9 @@ func (w *Window) adapt(part int, took time.Duration) {
 	}
 }
 
-// Widen runs a step of a command, which already counts as one request. It calls send with the
-// number of requests that the step may send at once, from 1 to wanted, and returns that number.
+// Widen runs one step of a command with many keys. The command already counts as one request, and
+// Widen takes partEach from the window for each additional one. It calls send with the number of
+// requests that the step may send at once, from 1 to wanted, and returns that number.
 func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n int)) int {
 	extra := min(wanted-1, w.Allowance()/partEach)
 	if 1+extra < wanted {

@@ -36,8 +36,8 @@ const (
 type Reservation struct {
 	account *budget.Account
 	lease   budget.Lease
-	// hasTimedOut ends all waiting until Resume, so that a pipeline does not wait once for each of
-	// its commands.
+	// hasTimedOut is set when a command has waited for memory in vain. Later commands then do not
+	// wait until Resume is called, so that a pipeline does not time out once for each command.
 	hasTimedOut atomic.Bool
 }
 
@@ -91,9 +91,9 @@ func (r *Reservation) adopt(n int) {
 	r.account.Release(int64(n))
 }
 
-// Meter is the memory of one command, or of a batch of commands that run in sequence. The caller
-// raises a field before it allocates, and then calls Cover. What a Meter has reserved stays in its
-// Reservation until the owner of that calls Set.
+// Meter is the memory of one command, or of a batch of commands that run in sequence. An attempt is
+// one run of those commands. Before it allocates, the caller raises a field of Usage and calls
+// Cover. What a Meter has reserved stays in its Reservation until Reservation.Set is called.
 type Meter struct {
 	Reservation *Reservation
 	Usage
@@ -147,6 +147,8 @@ func (m *Meter) CoverRead(n int) error {
 	return m.Err()
 }
 
+// cover reserves the Usage and temporary more bytes. Once it has failed in an attempt, it only
+// records the largest total, for which Retry then waits.
 func (m *Meter) cover(temporary int) bool {
 	total := m.Total() + temporary
 	if m.wanted == 0 {
@@ -210,7 +212,9 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 		}
 	}
 
-	// A command that is too large may get its memory, and leave none for its own reads.
+	// A command that is too large may get its own memory, and leave none for the store to serve its
+	// reads. It then fails with an error that looks temporary, so report the real cause. An unknown
+	// outcome must not be replaced, because a refusal means that nothing was written.
 	isStarved := errors.Is(err, budget.ErrExhausted) || errors.Is(err, context.DeadlineExceeded)
 	isInDoubt := errors.Is(err, kv.ErrInDoubt) || errors.Is(err, wire.ErrInDoubt)
 	if isStarved && !isInDoubt && errors.Is(refusal, budget.ErrTooLarge) {

@@ -24,8 +24,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Caller is a row of an authorization matrix. The samples of a matrix use keys that begin with
-// "atomic/a/", and state what they need with one of the words that May lists.
+// Caller is a row of an authorization matrix: a test that sends a sample of each command as each
+// kind of client. The samples use keys that begin with "atomic/a/", and state what they need with
+// one of the words that May lists.
 type Caller struct {
 	Name   string
 	prefix string
@@ -100,7 +101,7 @@ func (u *Users) Enable() *Users {
 // Remove removes a user.
 func (u *Users) Remove(name string) { u.Change(access.Change{Do: access.RemoveUser, Name: name}) }
 
-// LogIn makes a connection that of c. It calls send to present a token.
+// LogIn authenticates a connection as the caller c. It calls send to present a token.
 func (u *Users) LogIn(c Caller, send func(token string)) {
 	switch c.Name {
 	case "anonymous": // it has no token

@@ -8,9 +8,10 @@ import (
 	"kvd/lsm/budget"
 )
 
-// Buffer is the input buffer of a connection. When a command exceeds the connection's free bytes,
-// the Buffer reserves all that the client has announced, so that commands which have arrived in
-// part do not wait for each other's memory. It grows only with the bytes received.
+// Buffer is the input buffer of a connection. Up to Conn.FreeBytes it needs no reservation. For a
+// larger command, it reserves at once the whole size that the client has announced. Otherwise
+// several commands that have arrived in part could each hold some memory and wait for the rest. The
+// buffer itself grows only with the bytes received.
 type Buffer struct {
 	Buf  []byte
 	From int // start of the command that is being parsed
@@ -23,10 +24,10 @@ type Buffer struct {
 	Refusal error
 
 	r       io.Reader
-	conn    *Conn // nil if there is no memory limit
-	free    int
+	conn    *Conn     // nil if there is no memory limit
+	free    int       // the bytes that need no reservation
 	wanted  inputSize // see Expect
-	granted inputSize // what memory covers
+	granted inputSize // what the free bytes and the reservation cover together
 }
 
 // inputSize is the size of a buffer, and the number of arguments that are parsed from it.
@@ -93,6 +94,7 @@ func (b *Buffer) Fill() error {
 		wanted.bytes = 2 * held
 	}
 
+	// If the command has outgrown its memory, this call only reserves more, and the next one reads.
 	if held == b.granted.bytes || wanted.args > b.granted.args {
 		b.resize(cap(b.Buf))
 		b.Refusal = b.reserve(wanted)
@@ -134,8 +136,9 @@ func (b *Buffer) reserve(wanted inputSize) error {
 	return nil
 }
 
-// cost includes the copies of a value on its way to the engine. A cluster writes only a part of a
-// large command at a time, and keeps one copy of the rest.
+// cost returns the memory to reserve for input of a size, including the copies of a value on its
+// way to the engine. A cluster writes only a part of a large command at a time, and keeps one copy
+// of the rest.
 func (b *Buffer) cost(s inputSize) int64 {
 	bytes := s.bytes - b.free
 	copies := memory.WriteCopies * bytes
@@ -148,6 +151,7 @@ func (b *Buffer) cost(s inputSize) int64 {
 // Trim releases the memory of the commands that have been executed or refused. It invalidates all
 // slices of Buf.
 func (b *Buffer) Trim() {
+	// The reservation is still needed if the buffer begins with an incomplete command.
 	if (b.From == 0 && b.Pending()) || b.granted == b.freeSize() {
 		return
 	}

@@ -44,7 +44,7 @@ type Conn struct {
 	isNonBlocking bool          // Read and Write return ErrIdle instead of blocking
 	replaced      chan struct{} // closed when another connection has taken the slot
 	received      progress
-	largestRead   int
+	largestRead   int  // in bytes; see idleBytes
 	hasDeadline   bool // the CommandTimeout read deadline is set
 	hasNewCommand bool // a command has been completed since the deadline was set
 }
@@ -66,8 +66,9 @@ func (c *Conn) SetExpectsReply(expects bool) { c.watched.SetExpectsReply(expects
 // NoteQuit records that the commands that have arrived end with QUIT; see package abandon.
 func (c *Conn) NoteQuit() { c.watched.NoteQuit() }
 
-// Use protects the connection from being closed for another, because its client has sent a command
-// that it may send. It returns false if that has happened already.
+// Use marks the connection as in use, because its client has sent a command that it may send. The
+// connection is then no longer closed to admit another. Use returns false if it has been closed
+// already.
 func (c *Conn) Use() bool {
 	if !c.isInUse {
 		c.isInUse = c.slot.Set(connlimit.InUse)
@@ -97,9 +98,13 @@ func (c input) Read(p []byte) (int, error) {
 	return n, err
 }
 
-// readAhead accepts more input from a client that may not read its replies before it has sent its
-// whole pipeline. It uses the quarter of the budget between spare memory and the level of large
-// requests. Using that memory for replies would leave none for the commands that produce them.
+// readAhead buffers more input when the outbox is full, and reports whether there was any. Some
+// clients read no reply before they have sent their whole pipeline, so both sides would otherwise
+// wait for each other.
+//
+// Queued replies get memory only while half of the budget is free, and large requests until three
+// quarters are used; see package budget. readAhead uses the quarter in between. Using that memory
+// for replies instead would leave none for the commands that produce them.
 func (c *Conn) readAhead() bool {
 	return c.watched.ReadAhead(func(n int64) bool {
 		m := c.server.o.Memory.Metrics() // a failed TryReserve could evict this client
@@ -125,6 +130,8 @@ func (p *progress) add(n int, account *budget.Account) {
 // Await returns io.EOF if the server is shutting down, and ErrIdle if Serve should return the
 // connection to its event loop.
 func (c *Conn) Await(isPartial, isAuthenticated bool) error {
+	// Each command of an authenticated client gets a new deadline. An unauthenticated client keeps
+	// its first one, so that it cannot stay connected by sending commands.
 	switch {
 	case isPartial && c.hasNewCommand && isAuthenticated,
 		!c.hasDeadline && (isPartial || !isAuthenticated):
@@ -212,10 +219,13 @@ func (c *Conn) endReading() {
 	}
 }
 
+// release ends a connection whose session is over: it delivers the queued replies, closes the
+// socket, and frees the memory and the slot.
 func (c *Conn) release() {
 	defer c.slot.Release()
 	defer c.Account.Close()
-	// The client may not read the last replies before it has sent the rest of its pipeline.
+	// Some clients read the last replies only after they have sent the rest of their pipeline, so
+	// keep consuming input while replies are queued.
 	for c.outbox.isSending() && errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
 	}
 	c.outbox.wait()

@@ -39,7 +39,7 @@ type loop struct {
 
 	mu          sync.Mutex
 	sockets     map[int]*socket
-	group       []*Conn
+	group       []*Conn // the connections that wait for runGroups
 	executing   []*Conn // the previous group, whose buffer the next one reuses
 	isExecuting bool    // a runGroups goroutine is running
 	isClosing   bool    // the loop exits when its last socket closes
@@ -89,6 +89,8 @@ func newLoop(s *Server) (*loop, error) {
 
 // run serves the ready connections, a round at a time, until the loop is closed.
 func (l *loop) run() {
+	// In each round, the ready connections are sorted by the result of TryServe into those whose
+	// replies can be sent, and a group for runGroups. n is the number of events of the round.
 	var ready, replied, group []*Conn
 	n := 0
 	hasWaited := true
@@ -152,8 +154,9 @@ func (l *loop) run() {
 }
 
 // maxBusyTime is roughly how long a loop runs before it parks in the Go poller. If no processor is
-// idle, the scheduler checks the sockets of other goroutines only then. Parking can take 10 ms
-// beside CPU-bound work, so the loop then runs for as long as it was parked.
+// idle, the scheduler checks the sockets of other goroutines only when the loop parks. A loop that
+// competes with CPU-bound work can stay parked for 10 ms, so it then runs for as long as it was
+// parked.
 const maxBusyTime = time.Millisecond
 
 // wake makes the epoll descriptor readable, so that the Go poller resumes the loop.
@@ -268,6 +271,7 @@ func (l *loop) send(replied []*Conn) {
 	}
 }
 
+// flush calls Shared.Flush. After a panic it returns false, which leaves the connection to Serve.
 func (l *loop) flush(c *Conn) (isAll bool) {
 	defer func() { isAll = recover() == nil && isAll }()
 	return c.session.(Shared).Flush()
@@ -315,7 +319,7 @@ func (l *loop) runGroups() {
 // their outcome is unknown, so it closes all the connections.
 func (l *loop) executeGroup(all []*Conn) (done int) {
 	if l.server.o.ExecuteGroup == nil {
-		return len(all)
+		return len(all) // the connections were Started, and have only replies to send
 	}
 	defer func() {
 		if fault := recover(); fault != nil {

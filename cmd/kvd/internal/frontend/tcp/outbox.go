@@ -70,7 +70,8 @@ func (o *outbox) Write(p []byte) (n int, err error) {
 		}
 	}
 
-	// A client whose commands are still being executed is not expected to read yet.
+	// A client whose commands are still being executed is not expected to read yet, so each write
+	// restarts ReplyTimeout.
 	o.armed = time.Time{}
 	_ = o.SetWriteDeadline(now.Add(ReplyTimeout))
 	if err := o.enqueue(p[n:]); err != nil {
@@ -102,7 +103,7 @@ func (o *outbox) enqueue(p []byte) error {
 			o.changed.Wait()
 		case !o.isMinimal && o.account.TrySpare(chunkBytes):
 			o.addChunk(chunkBytes)
-		case o.chunks == 0:
+		case o.chunks == 0: // without memory, the replies still advance one small chunk at a time
 			o.addChunk(freeChunkBytes)
 		case o.onBlocked != nil && time.Since(o.movedAt) >= blockedTime && o.onBlocked():
 			// Input has been read ahead, which may have unblocked the client, so try again.
@@ -136,8 +137,9 @@ func (o *outbox) drain() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	// Releasing memory postpones the eviction of the client, as NoteProgress does. The memory of
-	// sent chunks is therefore released only after as many bytes as that requires, or at the end.
+	// Each release of memory counts as progress of the client, which postpones its eviction. So
+	// that a client cannot avoid eviction by reading a little at a time, the memory of sent chunks
+	// is released only after budget.ProgressBytes, or at the end.
 	sent := 0
 	reserved := int64(0)
 	for o.chunks > 0 {

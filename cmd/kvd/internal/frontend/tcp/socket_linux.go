@@ -148,7 +148,8 @@ func (s *socket) await(event uint32, deadline *atomic.Int64) error {
 	}
 
 	var late <-chan time.Time
-	if by := deadline.Load(); by != 0 { // after a later change, wake finds the channel
+	// If the deadline changes after this point, wake closes ready and the caller checks again.
+	if by := deadline.Load(); by != 0 {
 		late = time.After(time.Duration(by) - time.Since(deadlineEpoch))
 	}
 	select {
