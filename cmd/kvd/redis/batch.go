@@ -30,9 +30,9 @@ type batch struct {
 	start         int           // offset of the batch's replies in w.Out
 	done          int           // number of requests that have a reply
 	isTransaction bool          // reqs are the commands between MULTI and EXEC
-	watched       []watched
-	isStale       bool  // a watched key has changed, so nothing was executed
-	err           error // why the batch as a whole failed
+	watched       []watched     // the keys of WATCH, for a MULTI
+	isStale       bool          // a watched key has changed, so nothing was executed
+	err           error         // why the batch as a whole failed
 
 	hasStoreFailed bool   // the reply of a request is a store failure
 	parts          *parts // set from the first call of Command until Complete
@@ -146,7 +146,7 @@ func (b *batch) discardReplies() {
 // DropAttempt implements the Owner of a memory.Meter.
 func (b *batch) DropAttempt() {
 	b.discardReplies()
-	b.w.Out = bytes.Clone(b.w.Out)
+	b.w.Out = bytes.Clone(b.w.Out) // frees the capacity that the discarded replies have used
 	b.call.Txn = nil
 }
 
@@ -167,8 +167,8 @@ func (b *batch) work(t frontend.Txn) error {
 
 	for b.done = 0; b.done < len(b.reqs); {
 		// Earlier commands may have left changes in decoded collections, which this request needs
-		// in the store. Saving them is a step of its own, so that a failure of the request does not
-		// undo it.
+		// in the store; see openedSet. Saving them is a step of its own, so that a failure of the
+		// request does not undo it.
 		hasOpened := len(b.call.opened.byKey) > 0
 		if err := b.call.opened.prepare(&b.reqs[b.done], b.meter); hasOpened {
 			if err = cmp.Or(t.Step(), err); err != nil {
@@ -185,6 +185,8 @@ func (b *batch) work(t frontend.Txn) error {
 			exceedsTxn {
 			// The request remains unexecuted. A pipeline keeps the replies so far, but a MULTI
 			// cannot end early, and a batch that has executed nothing must report why.
+			// ErrWouldBlock is never reported: it occurs on an event loop, which leaves the
+			// remaining requests to the connection's own goroutine.
 			b.w.Out = b.w.Out[:before]
 			b.call.hits = hits
 			b.call.misses = misses
@@ -223,6 +225,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 	b.call.Metered.Writes = r.flags&writes != 0
 
 	err := r.on(&b.call)
+	// Decoded collections stay open between the commands of a MULTI. Any other command saves them.
 	if b.isTransaction {
 		err = cmp.Or(b.call.opened.settle(r, t), err)
 	} else if len(b.call.opened.byKey) > 0 {
@@ -239,6 +242,7 @@ func (b *batch) step(t frontend.Txn, r *request) error {
 	}
 
 	t.Fail(err)
+	// A reply that is too large fails only its command. In a MULTI, work fails the whole batch.
 	if b.w.Full && !b.isTransaction {
 		b.w.Full = false
 		t.Fail(errTooLarge)

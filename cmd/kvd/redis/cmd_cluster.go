@@ -37,8 +37,9 @@ import (
 // cluster is the cluster layout that is reported to clients.
 type cluster struct {
 	nodes []clusterNode // the primary, which is this node, then the other live nodes by name
-	// isDown means that commands need a quorum, and that most members are unreachable. If only half
-	// of them are, no other node can be in a better position.
+	// isDown means that the bucket is linearizable, so that commands need a quorum, and that most
+	// members are unreachable. If exactly half of them are, it is false, because no other node can
+	// be in a better position.
 	isDown bool
 }
 
@@ -65,8 +66,9 @@ func (d *Server) describe() (*cluster, error) {
 	return d.clusterOf(&known), nil
 }
 
-// clusterOf returns the cluster layout, or nil if clients could not reach the other nodes. It
-// assumes that every node's Redis port has the same offset from its node port as this node's.
+// clusterOf returns the cluster layout, or nil if clients could not reach the other nodes. Members
+// do not tell each other their Redis ports, so it assumes that every node's Redis port has the same
+// offset from its node port as this node's.
 func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	self := slices.IndexFunc(known.Members, func(m wire.RingMember) bool {
 		return m.ID == known.Self

@@ -48,7 +48,7 @@ const (
 	difference
 )
 
-// Other writes wait for an operation, so the size of its workload is limited.
+// An operation runs in a transaction for which other writes wait, so its workload is limited.
 const (
 	maxCombinedMembers = 250_000
 	maxCombinedBytes   = 16 << 20
@@ -146,6 +146,7 @@ func filter(first hashpages.Hash, others []hashpages.Hash, isInAll bool) ([]hash
 	return members, err
 }
 
+// sets implements SUNION, SINTER and SDIFF.
 func (op operation) sets(c *call) error {
 	members, err := op.combineSets(c, c.args[1:])
 	c.Set(len(members))
@@ -153,6 +154,7 @@ func (op operation) sets(c *call) error {
 	return err
 }
 
+// storeSets implements SUNIONSTORE, SINTERSTORE and SDIFFSTORE.
 func (op operation) storeSets(c *call) error {
 	members, err := op.combineSets(c, c.args[2:])
 	if err != nil {
@@ -206,7 +208,8 @@ type input struct {
 }
 
 // sortedSets implements commands such as ZUNION numkeys key ... [options], and those that store
-// their result; see keys.hasTarget for their arguments.
+// their result. For the latter, keys.arrange has swapped the first two arguments, which are now
+// numkeys and the target.
 func (op operation) sortedSets(c *call) error {
 	first := 2
 	isStored := c.keys.hasTarget
@@ -244,6 +247,8 @@ func (op operation) sortedSets(c *call) error {
 	return nil
 }
 
+// readInputs reads the operands, each of which may be a sorted set or a set. It checks their total
+// size before it reads their members.
 func (c *call) readInputs(keys [][]byte) ([]input, error) {
 	sets := make([]hashpages.Hash, len(keys))
 	sorted := make([]container, len(keys))

@@ -126,7 +126,8 @@ func echo(c *call) error {
 	return nil
 }
 
-// timeCommand returns the local clock, which is more precise than the store's, unless it is wrong.
+// timeCommand replies with the local clock, which is more precise than the store's. If the two
+// differ by more than a second, it trusts the store's.
 func timeCommand(c *call) error {
 	now := time.UnixMilli(c.Now())
 	if local := time.Now(); local.Sub(now).Abs() <= time.Second {

@@ -29,7 +29,7 @@ func dump(c *call) error {
 	return err
 }
 
-// payloadOf serializes a value that has been read from key.
+// payloadOf serializes a value that has been read from key, in the format of DUMP.
 func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 	const growth = 2 // the payload is built by appending
 	kind, _, content := frontend.TypeOf(h.Value)

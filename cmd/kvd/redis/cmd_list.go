@@ -66,7 +66,8 @@ func (c *call) list(arg []byte) (*decodedList, error) {
 	return l, err
 }
 
-// searchedList is list for a command that compares all elements.
+// searchedList is like call.list for the command's key. It also counts the comparison of all
+// elements as work; see maxWorkBytes.
 func (c *call) searchedList() (*decodedList, error) {
 	l, err := c.list(c.args[1])
 	if err != nil {
@@ -75,7 +76,8 @@ func (c *call) searchedList() (*decodedList, error) {
 	return l, l.addWork(l.bytes)
 }
 
-// addWork accounts for a pass over the list, unless the command has been charged for decoding it.
+// addWork counts a pass over the list toward maxWorkBytes. The command that has decoded the list is
+// exempt, because the decoding has been counted.
 func (l *decodedList) addWork(amount int) error {
 	if l.commands == 1 {
 		return nil
@@ -192,6 +194,7 @@ func (c *call) bulkArray(elements [][]byte) {
 	}
 }
 
+// push returns LPUSH or RPUSH, or without mayCreate their variants that need an existing list.
 func push(to side, mayCreate bool) func(c *call) error {
 	return func(c *call) error {
 		l, err := c.list(c.args[1])
@@ -330,6 +333,7 @@ func lrem(c *call) error {
 		return nil
 	}
 
+	// found holds all occurrences between its two ends, so remove all within that range.
 	first, last := slices.Min(found), slices.Max(found)
 	kept := slices.DeleteFunc(l.elements[first:last+1],
 		func(e []byte) bool { return bytes.Equal(e, c.args[3]) })

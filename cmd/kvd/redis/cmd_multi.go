@@ -33,8 +33,8 @@ type multi struct {
 	db        frontend.Database
 }
 
-// size returns the memory to reserve for the queued commands, the watched keys, and more additional
-// bytes. The first few KiB need no reservation.
+// size returns the memory to reserve for the queued commands and the watched keys, after they have
+// grown by the given number of bytes. The first few KiB need no reservation.
 func (m *multi) size(more int) int {
 	const free = 8 << 10
 	return max(m.cost+m.watchedBytes+more-free, 0)
@@ -115,13 +115,14 @@ func (s *session) queue(r request) error {
 
 // checkQueued returns why a command cannot be queued, or else reserves its memory.
 func (s *session) checkQueued(r request) error {
-	if r.name == "" {
+	if r.name == "" { // it stands for a command that could not be parsed
 		return r.do(s, r) // returns the parse error; see refused
 	}
+	// FLUSHDB and FLUSHALL write, but not through a transaction of the store.
 	if r.on == nil && r.flags&writes != 0 {
 		return refuse("ERR '%s' is not allowed inside a transaction", r.name)
 	}
-	if s.multi.isBroken {
+	if s.multi.isBroken { // the command is not kept, so it needs no memory
 		return nil
 	}
 
@@ -179,7 +180,7 @@ func exec(s *session, _ request) error {
 		return abortedBy(err)
 	}
 	if m.hasFailedWatch {
-		s.NullArray()
+		s.NullArray() // the same reply as for a watched key that has changed
 		return nil
 	}
 
@@ -282,6 +283,8 @@ func discard(s *session, _ request) error {
 	return nil
 }
 
+// watch records the current revisions of keys, which EXEC compares. It reads them by running an
+// internal key command.
 func watch(s *session, r request) error {
 	if s.multi.isOpen {
 		return replyError("ERR WATCH inside MULTI is not allowed")

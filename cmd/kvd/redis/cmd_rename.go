@@ -59,7 +59,9 @@ func copyValue(c *call) error {
 			replaces = true
 		case is(c.args[i], "db") && i+1 < len(c.args):
 			i++
-			if _, err := parseDatabase(c.args[i]); err != nil { // qualify has applied it
+			// request.qualify has already put the destination in this database, so only validate
+			// it.
+			if _, err := parseDatabase(c.args[i]); err != nil {
 				return err
 			}
 		default:
@@ -75,7 +77,8 @@ func copyValue(c *call) error {
 	copies := h.Version > 0 && (replaces || c.Has(c.key(c.args[2])).Version == 0)
 	if copies && hashpages.IsRoot(h.Value) && hashpages.KindOf(h.Value) == hashpages.SortedKind {
 		// The copy of a sorted set in pages may be a single value. The size of the transaction then
-		// does not limit how often a script or a MULTI repeats the copy, so it counts as work.
+		// does not limit how often a script or a MULTI repeats the copy, so the copy counts toward
+		// maxWorkBytes.
 		if err := c.addWork(hashpages.StoredBytes(h.Value)); err != nil {
 			return err
 		}

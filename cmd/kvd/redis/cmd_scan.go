@@ -15,6 +15,10 @@ import (
 	"kvd/replication"
 )
 
+// The commands in this file visit many keys: SCAN, KEYS, DBSIZE, FLUSHDB and FLUSHALL. They run in
+// the session, outside any transaction, and use the scanner of scanner.go. They check the caller's
+// rights again after or during the scan, because those may be revoked while it runs.
+
 // scanOptions are those of SCAN, HSCAN, SSCAN and ZSCAN.
 type scanOptions struct {
 	cursor   uint64
@@ -106,8 +110,9 @@ func scan(s *session, r request) error {
 	return nil
 }
 
-// resume returns the position at which a SCAN continues. After a long search for that position it
-// raises o.count, so that a client which changes nodes at every step does not take quadratic time.
+// resume returns the position at which a SCAN continues. A node that has not cached the cursor must
+// search for the position; see cursor. After a long search, resume raises o.count, so that a client
+// which changes nodes at every step does not take quadratic time.
 func (s *session) resume(ctx context.Context, o *scanOptions) (*scanPosition, error) {
 	if o.cursor == 0 {
 		return &scanPosition{}, nil
@@ -260,10 +265,11 @@ func flushKeys(s *session, r request) error {
 	o := scanOptions{allDatabases: r.name == "flushall"}
 	mayUseFloors := s.server.o.Cluster != nil
 	for at := (&scanPosition{}); at != nil; {
+		// Release the memory of the previous batch.
 		s.Pipeline.Memory.Set(0)
 		s.meter = memory.Meter{Reservation: s.Pipeline.Memory}
 		keys, next, err := s.scan(at, &o, batchKeys)
-		if errors.Is(err, budget.ErrExhausted) && batchKeys > 1 {
+		if errors.Is(err, budget.ErrExhausted) && batchKeys > 1 { // try again with fewer keys
 			batchKeys /= 10
 			continue
 		}

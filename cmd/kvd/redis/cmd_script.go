@@ -37,8 +37,10 @@ func LimitScripts(m *budget.Memory) { scripts.SetMaxBytes(cacheBytes(m.Limit()))
 // cacheScript makes a script available to EVALSHA on the node of the connection.
 func cacheScript(r *request) { _, _ = scripts.Add(r.args[1]) } // eval reports the error
 
-// resolveHash returns a function that replaces a request by the named command with the text of the
-// script, if that is cached.
+// resolveHash returns the prepare function of EVALSHA or EVALSHA_RO. The command may run on another
+// node, which has its own cache. The function therefore replaces the request by the named command
+// with the text of the script. If the script is not cached, the request stays, and runs
+// unknownHash.
 func resolveHash(name string) func(r *request) {
 	return func(r *request) {
 		if s := scripts.Find(bytes.ToLower(r.args[1])); s != nil {
@@ -90,10 +92,11 @@ func eval(c *call) error {
 	return scriptError(err)
 }
 
-// prepaidBytes returns the memory that the connection's input has reserved for copies of args. A
-// script accounts for its copies itself, so they would count twice. The script may also be running
-// at a partition leader, without a connection. An argument is therefore known to be such input only
-// if it is too large to be sent to a leader.
+// prepaidBytes returns the memory that the connection's input buffer has already reserved for
+// copies of args. A script reserves memory for its copies itself, so eval subtracts this amount. A
+// script that runs at a partition leader has no connection, and nothing is prepaid there.
+// prepaidBytes cannot tell where it runs, so it counts only arguments that are too large to be sent
+// to a leader.
 func prepaidBytes(args [][]byte) (bytes int) {
 	for _, a := range args {
 		if len(a) > wire.MaxInvokeBytes {
@@ -151,9 +154,12 @@ var errScriptConflict = errors.New("the keys of the script have changed while it
 // script normally runs under the store's lock, and gives up with that error instead of delaying all
 // other writes for long.
 //
-// finishSlowScript runs the first command, or the whole transaction, without the lock. The commit
-// then depends on the keys that were read being unchanged. After a conflict, a script that has not
-// proved to be slow gets the lock, under which it cannot conflict again.
+// finishSlowScript runs the first command, or the whole MULTI, in up to three ways:
+//
+//  1. Without the lock. The commit then depends on the keys that were read being unchanged.
+//  2. After a conflict, under the lock with a larger budget, where it cannot conflict again. A
+//     script that has proved to be slow skips this, and keeps retrying without the lock.
+//  3. If the script exceeds that budget too, without the lock again.
 func (b *batch) finishSlowScript() error {
 	if !b.isTransaction {
 		b.reqs = b.reqs[:1]

@@ -7,6 +7,9 @@ import (
 	"kvd/replication"
 )
 
+// This file implements SET and its variants, whose entries of the command table are in
+// cmd_string.go. The commands on the data type "set" are in cmd_sets.go.
+
 // setOptions are the options of SET, which GETEX and MSETEX also use.
 type setOptions struct {
 	isGet, ifAbsent, ifPresent, keepTTL bool

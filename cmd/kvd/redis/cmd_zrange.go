@@ -9,7 +9,8 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on a range of a sorted set.
+// Commands on a range of a sorted set. A traversal from the side left ascends, and one from the
+// side right descends.
 var rangeCommands = bufferedCommands([]command{
 	{name: "zrange", arity: -4, keys: one, rule: canRead, on: zrange},
 	{name: "zrevrange", arity: -4, keys: one, rule: canRead, on: byRank.list(right)},
@@ -85,8 +86,9 @@ func rangeFrom(z *hashpages.SortedSet, from, to int, start side) ([]collection.M
 	return members, err
 }
 
-// find returns the sorted set at key, and the positions from and to of the range between the limits
-// first and last. Those are given in the order of a traversal from one side.
+// find returns the sorted set at key, and the half-open range of ranks [from, to) that lies between
+// the limits first and last. The limits are in the order of a traversal from the side start, so
+// first is the higher one if start is right. The ranks always count from the left.
 func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *hashpages.SortedSet,
 	from, to int, err error) {
 	if kind == byRank {
@@ -237,7 +239,8 @@ func zrangeStore(c *call) error {
 	before := c.workBytes
 	members, err := q.members(c, c.args[2:])
 	if err == nil {
-		// Opening a sorted set in pages counts only its root as work, so add the rest of the range.
+		// Opening a sorted set in pages counts only its root toward maxWorkBytes, so add the rest
+		// of the range.
 		err = c.addWork(max(int64(collection.SortedSetBytes(members))-(c.workBytes-before), 0))
 	}
 	if err != nil {

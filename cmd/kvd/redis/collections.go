@@ -30,8 +30,8 @@ func collectionError(err error) error {
 	return err
 }
 
-// These batches fit in a transaction of a cluster at any size of the collection, although each of
-// their elements rewrites other pages.
+// A large collection is stored in pages, and each changed element may rewrite other pages. Changes
+// of these sizes nevertheless fit in a transaction of a cluster, however large the collection is.
 const (
 	fieldBatchAdvice  = "change at most 500 elements and 256 KiB of a large hash or set at a time"
 	memberBatchAdvice = "change at most 100 members and 16 KiB of a large sorted set at a time"

@@ -21,10 +21,11 @@ type call struct {
 
 	hits, misses   int          // lookups of keys by the batch, for INFO
 	workBytes      int64        // of the batch; see maxWorkBytes
-	opened         openedSet    // of the MULTI, the script, or else the command
+	opened         openedSet    // the decoded collections of the MULTI, the script or the command
 	scriptUsage    script.Usage // of the batch's scripts
 	scriptMayBlock bool         // see script.Invocation.MayBlock
 
+	// A command may access only the keys whose rights have been checked; see call.key.
 	authorized *request // the request as it was checked
 	nextKey    int      // the offset from the first key at which isAuthorized begins to search
 }
@@ -71,8 +72,8 @@ type command struct {
 	name  string
 	arity int // number of arguments, including the name; -n means at least n
 	flags flags
-	keys  keys
-	rule  rule
+	keys  keys                               // which arguments are keys
+	rule  rule                               // the rights that the caller needs; see rule.go
 	on    func(c *call) error                // executes a command inside a transaction
 	add   func(args [][]byte) (int64, error) // parses the delta of a pure increment; else nil
 	do    func(s *session, r request) error  // executes a command that has no on function
@@ -140,8 +141,8 @@ var (
 	targetAndInputs = keys{first: 2, last: -1, step: 1, isCounted: true, hasTarget: true}
 )
 
-// arrange moves the target behind the number of keys, so that all keys are adjacent. It must be
-// called once, before span.
+// arrange swaps the target key and the number of keys, so that all keys are adjacent: "ZUNIONSTORE
+// target 2 a b" becomes "ZUNIONSTORE 2 target a b". It must be called once, before span.
 func (k *keys) arrange(args [][]byte) {
 	if k.hasTarget {
 		args[1], args[2] = args[2], args[1]

@@ -10,8 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// cursor is the number that represents a scanPosition to a client. It is computed from the last key
-// visited, so any node can find the position again, even after a restart:
+// cursor is the number that represents a scanPosition to a client of SCAN. It is computed from the
+// last key visited, so any node can find the position again, even after a restart; see
+// scanner.locate. Its bits are, from the highest:
 //
 //	standalone node   0 1 | hash of the key, 51 bits
 //	cluster           1   | hash of the key and, in the low bits, its partition: 52 bits

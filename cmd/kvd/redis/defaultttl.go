@@ -8,13 +8,15 @@ import (
 )
 
 // renewDefaultTTL rewrites the key of a command that has changed nothing, where that matters in a
-// cache. A cache may give keys without an expiry a default TTL, which starts again with each write.
-// store is the transaction of the batch.
+// cache bucket. Such a bucket may give a default TTL to keys that are written without an expiry.
+// That TTL starts again with each write, and a read reports the key as having no expiry. The
+// parameter store is the transaction of the batch. These commands need the write:
 //
-//   - SADD and ZADD: applications keep the keys of related entries in a set, called a tag. One that
-//     stores an entry again also adds it to its tag again, and the tag must then live as long as
-//     the entry.
-//   - PERSIST: it also removes a default TTL that the cache no longer has.
+//   - SADD and ZADD: applications keep the keys of related cache entries in a set, called a tag. An
+//     application that stores an entry again also adds it to its tag again. That changes no member,
+//     but the tag must live as long as the entry.
+//   - PERSIST and GETEX PERSIST: the key may still have a default TTL from earlier settings of the
+//     cache, and only a write removes it.
 func (c *call) renewDefaultTTL(store frontend.Txn) {
 	hasPersistOption := c.name == "getex" && len(c.args) > 2 &&
 		bytes.EqualFold(c.args[2], []byte("persist"))

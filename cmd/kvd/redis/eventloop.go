@@ -10,9 +10,17 @@ import (
 	"kvd/lsm/kv"
 )
 
-// Most commands take microseconds of CPU time, so connections share an event loop. A command that
-// would delay other connections is executed again on its connection's own goroutine. So is a
-// command that panics, which then closes only its own connection.
+// Most commands take microseconds of CPU time, so connections share an event loop; see package tcp.
+// The loop calls TryServe, whose result says how the commands continue. On a standalone node:
+//
+//   - tcp.Replied: they were short reads of data in memory, and have been executed.
+//   - tcp.Grouped: executeShared runs them in one transaction with the commands of other
+//     connections, so that all share one sync.
+//   - tcp.Dedicated: they run on the connection's own goroutine.
+//
+// For a cluster, see frontend.Pipeline.Dispatch. A command that turns out to delay other
+// connections is abandoned, and executed again on its connection's own goroutine. So is a command
+// that panics, which then closes only its own connection.
 
 // TryServe implements tcp.Shared.
 func (s *session) TryServe() tcp.Next {
@@ -132,6 +140,7 @@ func (d *Server) executeShared(all []tcp.Session) int {
 	})
 
 	if err == errFault {
+		// A panic has aborted the transaction, so every session repeats its commands by itself.
 		done = len(all)
 	}
 	for _, s := range all[:done] {

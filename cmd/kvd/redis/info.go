@@ -15,7 +15,8 @@ import (
 
 // INFO reports only what kvd measures. It omits the other fields of Redis instead of reporting 0.
 
-// infoSections are the sections of INFO. isNamed is false for INFO without arguments.
+// infoSections are the sections of INFO. isNamed means that the client has asked for the section,
+// or for all sections. Only then may a section be expensive to compute; see keyCounter.
 var infoSections = []struct {
 	name  string
 	write func(s *session, w *infoWriter, isNamed bool)
@@ -63,8 +64,8 @@ func (d *Server) settings() [][2]string {
 	}
 }
 
-// evictionPolicy names the order of eviction. With a default TTL, every key that is written can be
-// evicted.
+// evictionPolicy returns the Redis name for the eviction of a bucket. A cache evicts only keys that
+// expire, but with a default TTL that is every key that is written.
 func evictionPolicy(c frontend.Cache) string {
 	switch {
 	case !c.IsOn:

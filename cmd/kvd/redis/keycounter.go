@@ -50,8 +50,9 @@ const (
 
 var errCountLimit = errors.New("the bucket is too large for a limited scan")
 
-// get returns the latest count, or nil if there is none. It starts a scan if one is due, which runs
-// until it completes or ctx is canceled.
+// get returns the latest count, or nil if there is none. It starts a scan if one is due: a full
+// scan if isFull is set, and otherwise a limited one. The scan runs until it completes or ctx is
+// canceled. get waits briefly for a full scan, and for the first count.
 func (c *keyCounter) get(ctx context.Context, isFull bool) *keyCount {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -114,7 +115,7 @@ func (c *keyCounter) scan(ctx context.Context, count *keyCount, isFull bool) err
 			if !isFull && bytesRead > limitedCountBytes {
 				return errCountLimit
 			}
-			if hashpages.IsPart(key) {
+			if hashpages.IsPart(key) { // a hidden key that holds a part of a large collection
 				return nil
 			}
 

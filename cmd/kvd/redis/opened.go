@@ -35,8 +35,9 @@ type opened struct {
 //
 //   - Only the elements may be outdated in the transaction. Whether the key exists, its type and
 //     its expiry are current.
-//   - A command that was refused has changed no elements, or else Save fails. A failure of Save
-//     is never a replyError, so it aborts the MULTI or the script.
+//   - If a command has failed after it changed some elements, Save fails too, so that the partial
+//     change is never stored. A failure of Save is never a replyError, so it aborts the MULTI or
+//     the script.
 type openedSet struct {
 	byKey   map[string]*opened // without the bucket prefix
 	largest int                // size of the largest stored value that has been opened
@@ -50,7 +51,8 @@ func bufferedCommands(all []command) []command {
 	return collectionCommands(all)
 }
 
-// ignoresElements has the commands that need no current elements, and often accompany writes.
+// ignoresElements has the commands that do not look at the elements of a collection, so it need not
+// be saved before them. They often accompany writes.
 var ignoresElements = map[string]bool{"expire": true, "pexpire": true, "expireat": true,
 	"pexpireat": true, "persist": true, "ttl": true, "pttl": true, "exists": true, "type": true}
 
@@ -82,8 +84,9 @@ func openDecoded[T decoded](c *call, arg []byte, kind byte,
 	return d, err
 }
 
-// prepare saves the collections that r is going to access in their stored form. It also releases
-// the scratch memory of earlier commands, unless collections remain in it.
+// prepare is called before r runs. It saves the collections that r is going to access in their
+// stored form, and all of them if r is a script or they take too much memory. If no collection
+// remains open, it also releases the scratch memory of earlier commands.
 func (s *openedSet) prepare(r *request, meter *memory.Meter) (err error) {
 	switch {
 	case len(s.byKey) == 0: // nothing to save
@@ -135,8 +138,8 @@ func (s *openedSet) save(key string) error {
 	}
 	delete(s.byKey, key)
 	if o.isKept && o.isWritable {
-		// A standalone node drops the earlier writes of a key only in a step that reads. They would
-		// otherwise all count toward the size of the transaction.
+		// A transaction of a standalone node drops its earlier writes of a key only in a step that
+		// reads. Without this read, they would all count toward the size of the transaction.
 		o.c.Txn.Has(o.key)
 	}
 	return o.Save(frontend.Expiry{At: o.expires})

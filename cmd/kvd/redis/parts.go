@@ -54,7 +54,9 @@ func (p *part) command() frontend.Command {
 		c.Keys = p.storeKeys()
 	}
 
-	if !c.Options.IsLinearizable { // WATCH records its result in the session
+	// WATCH, the only command with this option, records its result in the session, so it cannot run
+	// at the partition leader.
+	if !c.Options.IsLinearizable {
 		c.Remote = &p.batch
 	}
 	if r.add != nil {

@@ -41,22 +41,29 @@
 // first discards the replies of the previous one. A read returns a [replication.Held], whose
 // Version is 0 if the key does not exist.
 //
+// A key command is a function of a call c, which offers the arguments (c.args), the transaction
+// (c.Get, c.Put) and the reply (c.Int, c.Bulk). c.key adds the bucket prefix to an argument. If the
+// function returns an error, that replaces its reply, and its writes are discarded. The cmd_*.go
+// files begin with their entries of the command table, whose fields and flags command.go explains.
+//
 // # Keys and scans
 //
 // In database 0, the key @kvd/db1/k is another name for the key k of database 1, and likewise up to
 // database 31. Listings of database 0 read these keys in order to skip them, unless the pattern has
 // a literal prefix.
 //
-// A standalone node scans in key order. A node that has not cached a cursor searches the partition
-// for the cursor's key. After a long search it returns more keys than COUNT, so that the scan needs
-// fewer searches. If the key was deleted or more than a million keys precede it, the scan restarts
-// at the beginning of the partition.
+// A standalone node scans in key order, and a cluster partition by partition. A cursor is a hash of
+// the last key visited. A node that has not cached a cursor searches the partition for that key.
+// After a long search it returns more keys than COUNT, so that the scan needs fewer searches. If
+// the key was deleted or more than a million keys precede it, the scan restarts at the beginning of
+// the partition.
 //
 // After a scan for the key counts of INFO, the node pauses for 100 times its duration, but at least
 // 10 s. INFO without arguments abandons its scan after 16 MiB or about 60,000 keys.
 //
-// A node reports only one primary because clients send keyspace commands to every primary and merge
-// the replies. Every node replies for the whole cluster, so they would count each key repeatedly.
+// To clients in cluster mode, a node reports only one primary. They send commands such as SCAN and
+// DBSIZE to every primary and merge the replies. Every node replies for the whole cluster, so with
+// several primaries they would count each key repeatedly.
 //
 // # Transactions
 //

@@ -21,14 +21,17 @@ import (
 //	          | count | ( name field | count | argument field... )...
 //	result:   is stale | done | hits | misses | offset of each placeholder... | replies
 //
-// A placeholder has an empty name and no arguments.
+// The user is a frontend.Principal, and the keys with revisions are those of WATCH. "is stale"
+// means that one of them has changed. A placeholder stands for a command of a MULTI that runs in
+// the session (see multi), and is encoded as an empty name without arguments.
 
 // The options of a request.
 const (
 	remoteV3          = 1 << iota // wire value
 	remoteTransaction             // wire value
-	// remoteOnePartition makes a leader refuse the request if it is too old to write the guard of a
-	// database on one partition. The command then runs on the node of its connection.
+	// remoteOnePartition marks a request for a database on one partition. A leader of an older
+	// release would not write the guard of that database (see frontend.GuardOf), and refuses the
+	// unknown option. The command then runs on the node of its connection.
 	remoteOnePartition // wire value
 
 	remoteOptions = 1<<iota - 1
@@ -86,7 +89,7 @@ type remoteBatch struct {
 func Decode(encoded []byte, g *access.Guard) (frontend.Job, error) {
 	d := fields.Decoder{Rest: encoded}
 	b := new(remoteBatch)
-	d.Byte()
+	d.Byte() // 'r'
 	options := d.Byte()
 	b.w = &b.writer
 	b.writer.V3 = options&remoteV3 != 0

@@ -17,11 +17,14 @@ type rule struct {
 	// pattern is set for a command that lists keys. The need then applies to all keys that begin
 	// with the literal prefix of the pattern.
 	pattern func(args [][]byte) ([]byte, error)
-	// ignoresStale admits a command while the node waits for the current users. If MULTI failed
-	// only for that moment, the commands that follow it in a pipeline would run one by one.
+	// ignoresStale admits a command while the node's list of users may be outdated
+	// (access.ErrStale). If MULTI were refused in that moment, the commands that follow it in a
+	// pipeline could be admitted again, and would run outside a transaction.
 	ignoresStale bool
 }
 
+// The rules of the command table. A command that reveals or tests the old value also needs the
+// right to read, so canUpdate is the usual rule for a write.
 var (
 	anyone    = rule{need: frontend.Nothing}
 	anyUser   = rule{need: frontend.User}
@@ -95,6 +98,7 @@ func testsValue(options [][]byte) bool {
 	return false
 }
 
+// needs returns what the caller needs for the first key of the request, and for the others.
 func (r *request) needs() (first, rest frontend.Need) {
 	if r.rule.byArgs != nil {
 		return r.rule.byArgs(r.args)

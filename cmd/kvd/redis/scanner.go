@@ -70,6 +70,7 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 	visit := func(key []byte, v client.Values) error {
 		visited.Add(1)
 		if hashpages.IsPart(key) {
+			// Restart the scan after all companion keys of this hash tag.
 			from = positionAfter(bytes.Clone(key), isCluster)
 			from.after = lastCompanion(from.after)
 			return errCompanions
@@ -93,7 +94,7 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 }
 
 // cancelIfStarved ends a scan that makes no progress while the node refuses requests for lack of
-// memory. The store would repeat its page until the deadline of the whole scan.
+// memory. The store would otherwise retry its current request until the deadline of the whole scan.
 func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCauseFunc,
 	visited *atomic.Int64) {
 	for {
@@ -115,7 +116,8 @@ func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCaus
 var errCompanions = errors.New("companion keys follow")
 
 // lastCompanion returns a key that sorts after all parts of hashes with the same hash tag as the
-// given part. Those continue the tag with 'h' and a hexadecimal ID.
+// given part. The keys of those parts continue after the tag with 'h' and a hexadecimal ID, and 'g'
+// follows all hexadecimal digits.
 func lastCompanion(part []byte) []byte {
 	end := bytes.LastIndexByte(part, '}') + 1
 	return append(part[:end:end], "hg"...)

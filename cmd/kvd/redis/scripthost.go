@@ -19,8 +19,9 @@ const (
 	errScriptWrites  replyError = "ERR Write commands are not allowed from read-only scripts."
 )
 
-// scriptHost executes the commands of one script in the step of its EVAL. It implements
-// script.Host.
+// scriptHost executes the commands that one script sends with redis.call. It implements
+// script.Host. They all belong to one step of the transaction, that of the EVAL, and so are
+// committed or discarded together.
 type scriptHost struct {
 	outer    *call // the EVAL
 	inner    call  // the current command
@@ -38,8 +39,9 @@ func newScriptHost(c *call, db frontend.Database, mayWrite bool) *scriptHost {
 	return h
 }
 
-// scriptTxn observes one command of a script. Steps do not nest, so a command that fails after it
-// has written cannot be undone alone, and has to abort the script.
+// scriptTxn is the transaction as the commands of a script see it. It records whether the current
+// command has written or failed. A transaction can discard only a whole step, so a command that
+// fails after it has written cannot be undone alone, and has to abort the script.
 type scriptTxn struct {
 	frontend.Txn
 	hasWritten bool
@@ -138,6 +140,7 @@ func (h *scriptHost) ReserveReply(size int) bool {
 	return h.txn.memory.Hold(more)
 }
 
+// execute parses, authorizes and runs one command of the script.
 func (h *scriptHost) execute(args [][]byte) error {
 	r, err := h.parse(args)
 	if err == nil {
@@ -226,6 +229,7 @@ func (h *scriptHost) authorize(r *request) error {
 	return nil
 }
 
+// Allows implements script.Host.
 func (h *scriptHost) Allows(args [][]byte) (isAllowed, isValid bool) {
 	r, err := h.parse(args)
 	return err == nil && h.authorize(&r) == nil, r.command != nil

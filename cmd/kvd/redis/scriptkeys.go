@@ -13,13 +13,14 @@ import (
 )
 
 // KEYS and SCAN in a script see one state of the database, with the script's own writes. That is
-// possible only if the database is on one partition.
+// possible only if the database is on one partition; see frontend.GuardOf.
 
 const (
 	// maxScriptKeys limits the keys that one command of a script examines.
 	maxScriptKeys = 100_000
-	// minScriptScan is the smallest number of keys that a step of SCAN returns, because each step
-	// examines all of them. A script can still pass that many to unpack.
+	// minScriptScan is the smallest COUNT of a step of SCAN. Each step examines all matching keys,
+	// so small steps would be slow. A script can still pass this many keys to the Lua function
+	// unpack.
 	minScriptScan = 5000
 
 	errScriptListing replyError = "ERR KEYS and SCAN are not allowed from a script in this " +
@@ -35,7 +36,8 @@ func (h *scriptHost) listKeys(r *request) error {
 		return errScriptListing
 	}
 
-	// A listing may read from disk, so a standalone node first tries it without the lock.
+	// A listing may read from disk, which should not happen under the lock of a standalone node.
+	// ErrSlow makes the script start again without the lock; see batch.finishSlowScript.
 	if frontend.IsNative(h.outer.Txn) && !h.outer.scriptMayBlock {
 		return script.ErrSlow
 	}
@@ -100,7 +102,8 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 
 // scanStep returns about count keys that follow a cursor, and the next cursor. The cursors of
 // scripts are positions in the order of the hashes of the keys, so they need no state, and a scan
-// can continue in a later script. Any other cursor restarts the scan.
+// can continue in a later script. They are below standaloneCursors, and thus distinct from the
+// cursors of a SCAN outside a script, which restart the scan.
 func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor) {
 	type placed struct {
 		position cursor

@@ -21,7 +21,7 @@ type session struct {
 	caller frontend.Caller
 	db     frontend.Database // set by SELECT
 
-	dedicatedRuns int    // number of times that TryServe will still defer to Serve
+	dedicatedRuns int    // how many more times TryServe defers to Serve; see maxDedicatedRuns
 	batch         batch  // the current batch, kept here to avoid an allocation
 	keyBuf        []byte // reused as call.keyBuf
 	multi         multi
@@ -228,6 +228,7 @@ func (s *session) executeOne(r *request) {
 		s.audit(r, err)
 	}
 
+	// The Writer has dropped a part of the reply, so an error must replace it.
 	if s.Full {
 		s.Full = false
 		if s.meter.Err() != nil {

@@ -210,7 +210,8 @@ func (r *Reader) refuse(format string, args ...any) error {
 	return r.drop(&LimitError{Reason: fmt.Sprintf(format, args...)})
 }
 
-// drop drops the current command. A client that has not authenticated is disconnected instead.
+// drop refuses the current command, whose rest Next then discards as it arrives. A client that has
+// not authenticated gets a ProtocolError instead, which disconnects it.
 func (r *Reader) drop(reason *LimitError) error {
 	if r.Limits == BeforeAuth {
 		return &ProtocolError{reason.Reason}
@@ -262,8 +263,8 @@ func (r *Reader) discard() error {
 }
 
 // number reads the number behind the type byte, up to the end of the line. A number above maxValid
-// is a protocol error, and so is one above limit before authentication. what and short name the
-// number in error messages.
+// is a protocol error, and so is one above limit before authentication. The two string parameters
+// are the long and the short name of the number in error messages.
 func (r *Reader) number(what string, limit, maxValid int, short string) (int, error) {
 	const digits = 32
 	line := r.Buf[r.At:]
