@@ -9,12 +9,15 @@ import (
 	"kvd/replication/access"
 )
 
-// logIn is memcached's text protocol authentication: a storage command whose value is "USER
-// SECRET". It executes every command of a client that is not authenticated, except those of SASL.
+// logIn handles a command of a client that is not authenticated. In memcached's text protocol, a
+// client logs in with a storage command whose value is "USER SECRET". logIn refuses any other
+// command. Commands that need no authentication, such as those of SASL, do not reach it.
 func logIn(s *session, q *request) (*reply, error) {
 	if !q.isTextStorage() {
+		// The client may have gained access since the command was parsed. The command is still
+		// refused, because it was parsed with the limits of an unauthenticated client.
 		err := s.caller.Allow(frontend.User)
-		if err == nil { // the command was parsed with the limits of an unauthenticated client
+		if err == nil {
 			err = access.ErrUnauthenticated
 		}
 		return nil, err
@@ -60,7 +63,7 @@ func saslLogIn(s *session, q *request) (*reply, error) {
 	identity, rest, _ := strings.Cut(string(q.value[:min(len(q.value), maxPasswordBytes)]), "\x00")
 	user, secret, _ := strings.Cut(rest, "\x00")
 	if identity != "" && identity != user { // a user cannot act as another one
-		secret = ""
+		secret = "" // makes the login fail
 	}
 	return &reply{data: "Authenticated"}, s.checkSecret(user, secret)
 }
@@ -73,7 +76,7 @@ func (s *session) isLogin(q *request) bool {
 		return false
 	}
 	user, secret, _ := bytes.Cut(q.value, []byte(" "))
-	// An application may cache the Authorization header of an HTTP request.
+	// "Bearer TOKEN" is data: an application may cache the Authorization header of an HTTP request.
 	return string(user) != "Bearer" && s.caller.ResemblesSecret(bytes.TrimSpace(secret))
 }
 

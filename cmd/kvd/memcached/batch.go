@@ -113,7 +113,7 @@ func (b *batch) Transact() error {
 // attempt is the function of a transaction, which may be retried.
 func (b *batch) attempt(t frontend.Txn) error {
 	b.work(t)
-	if len(b.results) == 0 {
+	if len(b.results) == 0 { // work has lacked the memory even for the first key
 		b.progress = progress{}
 		b.txn.Txn = nil // it holds what was read
 		return memory.ErrShort
@@ -139,7 +139,8 @@ func (b *batch) work(t frontend.Txn) {
 	}
 
 	clear(b.results)
-	// The store keeps pointers into results, so they are allocated in advance.
+	// The store keeps pointers into results (see result.awaitsCAS), so the slice must not grow
+	// later.
 	b.results = slices.Grow(b.results[:0], min(keys, maxResults))
 	b.keyBuf = b.keyBuf[:0]
 	b.awaitsCAS = false
@@ -186,6 +187,7 @@ func (b *batch) format() {
 		for i := range results {
 			r := &results[i]
 			if failure := r.failure(); failure != nil {
+				// Report the first failure, unless a later key has an unknown outcome.
 				if err == nil || frontend.IsInDoubt(failure) {
 					err = failure
 				}
@@ -202,7 +204,7 @@ func (b *batch) format() {
 			}
 		}
 
-		if err == nil && len(results) < len(q.keys) {
+		if err == nil && len(results) < len(q.keys) { // the next batch continues this command
 			b.doneKeys = len(results)
 			return
 		}

@@ -139,6 +139,8 @@ func (q *request) readCommand(sizes packetSizes) error {
 		q.options |= returnsCAS
 	}
 
+	// As in memcached, a CAS value makes a write conditional, and takes the place of the condition
+	// of add or replace.
 	if q.cas != 0 && c.verb != verbGet && c.verb != verbTouch {
 		q.options |= comparesCAS
 		if c.verb == verbAdd || c.verb == verbReplace {
@@ -160,7 +162,7 @@ func (q *request) readArguments(extras []byte, key [][]byte) error {
 	case counterExtras:
 		q.delta = binary.BigEndian.Uint64(extras)
 		q.initial = binary.BigEndian.Uint64(extras[8:])
-		if q.exptime != math.MaxUint32 {
+		if q.exptime != math.MaxUint32 { // this exptime means that a missing counter is not created
 			q.options |= creates
 			q.createExptime = q.exptime
 		}
@@ -202,6 +204,7 @@ func (q *request) appendBinaryResult(out, key []byte, r *result) []byte {
 	case r.status != statusOK:
 		return q.appendPacket(out, binaryExists, "", "Data exists for key.")
 	case q.verb == verbGet, q.verb == verbTouch:
+		// The extras are the 4 bytes of the flags.
 		out = q.appendHeader(out, binaryOK, r.cas, packetSizes{4, len(key), int64(len(r.value))})
 		return append(append(binary.BigEndian.AppendUint32(out, r.flags), key...), r.value...)
 	case q.verb == verbIncr, q.verb == verbDecr:

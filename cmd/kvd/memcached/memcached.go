@@ -25,11 +25,18 @@
 // A [frontend.Caller] authenticates the client of a connection. An HTTP request closes the
 // connection, because a web page may have sent it.
 //
+// A key command applies one operation to each of its keys. Consecutive key commands form a batch,
+// which package executor runs in the store; package frontend defines the terms. Any other command
+// is a server command, which the session executes itself.
+//
 // # Items
 //
-// Items are in Redis database 0, except for keys with the prefix of another database. The Redis
-// commands INCR and APPEND preserve the flags. If a partition leader replaces a value before it has
-// committed it, the write of that value returns the CAS value 2^63-1, which matches no item.
+// An item is a value with its flags and its expiry. Items are in Redis database 0, except for keys
+// with the prefix of another database. The Redis commands INCR and APPEND preserve the flags.
+//
+// The CAS value of an item is the version of its key, which the commit assigns. If a partition
+// leader replaces a value before it has committed it, that value gets no version. Its write then
+// returns the CAS value 2^63-1, which matches no item.
 //
 // # Errors that close the connection
 //

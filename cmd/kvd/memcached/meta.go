@@ -76,7 +76,7 @@ func (q *request) readFlag(f *metaFlags, flag byte, token []byte) (err error) {
 		f.mode = token[0]
 	case 'T':
 		q.exptime, err = strconv.ParseInt(string(token), 10, 64)
-		q.options |= f.option('t', returnsOldTTL) // flags take effect in order
+		q.options |= f.option('t', returnsOldTTL) // a flag t before T returns the previous TTL
 	case 'N':
 		q.createExptime, err = strconv.ParseInt(string(token), 10, 64)
 	case 'C':
@@ -130,7 +130,7 @@ func (q *request) readMetaSet(words [][]byte) error {
 		return err
 	}
 
-	words[1] = words[0]
+	words[1] = words[0] // drops the size, so that the flags follow the key
 	f, err := q.readMeta(words[1:])
 	if err != nil {
 		return err
@@ -191,7 +191,7 @@ func (q *request) readMetaArithmetic(words [][]byte) error {
 		return errBadMode
 	}
 
-	q.flags = 0
+	q.flags = 0 // ma ignores the flag F
 	q.options |= f.option('v', returnsValue) | f.option('c', returnsCAS) |
 		f.option('t', returnsTTL) | f.option('T', setsExpiry) | f.option('N', creates) |
 		comparesUnlessZero(q.cas)
@@ -223,8 +223,8 @@ func (q *request) appendMetaResult(out []byte, r *result) []byte {
 		return q.appendMetaDebug(out, r)
 	}
 
-	// The flag C of mg omits a value that the client already has. In a bucket that is not
-	// linearizable, every value has the CAS value 1.
+	// The flag C of mg omits a value that the client already has. Two CAS values do not identify a
+	// value: 1, which every value has in a bucket that is not linearizable, and obsoleteCAS.
 	isCached := q.verb == verbGet && q.cas == r.cas && q.cas > 1 && q.cas < obsoleteCAS
 	hasValue := r.status == statusOK && q.has(returnsValue) && !isCached
 	switch {
@@ -260,7 +260,7 @@ func (q *request) appendFlag(out, word []byte, r *result) []byte {
 		return append(append(out, ' '), word...)
 	case flag == 'k':
 		out = append(append(out, " k"...), q.words[0]...)
-		if !bytes.Equal(q.words[0], q.keys[0]) {
+		if !bytes.Equal(q.words[0], q.keys[0]) { // the key was sent in base64
 			return append(out, " b"...)
 		}
 	case flag == 'c' && q.has(returnsCAS) && hasCAS:

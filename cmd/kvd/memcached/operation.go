@@ -155,6 +155,7 @@ func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 		r.ttl = ttlOf(t, key)
 	}
 
+	// The version of a new value is known only at the commit, which then overwrites r.cas.
 	if r.status == statusOK && o.has(returnsCAS) && r.cas == uncommitted {
 		r.cas = obsoleteCAS
 		r.awaitsCAS = true
@@ -200,6 +201,8 @@ func (o *operation) get(t frontend.Txn, key []byte, r *result) status {
 	}
 
 	if o.has(setsExpiry) {
+		// Write only if the expiry changes. In a cache bucket with a default TTL, an item without
+		// an expiry has that TTL, and the write restarts it.
 		cache, _ := frontend.CacheOf(t, key)
 		e := expiryOf(o.exptime)
 		renewsDefault := e.At == 0 && cache.TTL > 0

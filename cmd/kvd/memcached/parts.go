@@ -7,8 +7,9 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 )
 
-// parts are the first n operations of a batch, which a cluster runs concurrently. They are pooled
-// so that idle connections hold none.
+// parts are the first n operations of a batch, each on one key; see part in remote.go. Their keys
+// may be in different partitions, so a cluster runs them separately and concurrently. They are
+// pooled so that idle connections hold none.
 type parts struct {
 	n   int
 	all []*part // at least n

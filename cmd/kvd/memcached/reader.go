@@ -70,6 +70,7 @@ func (r *reader) next(q *request) error {
 	}
 
 	held := r.Buf[r.From:]
+	// Wait for the rest of the command and for its memory, unless that has been refused.
 	if r.Refusal == nil && (!r.Expect(r.need, 0) || len(held) < max(r.need, 1)) {
 		return errMore
 	}
@@ -88,8 +89,9 @@ func (r *reader) next(q *request) error {
 	return r.nextLine(q, held)
 }
 
-// unfinished returns a request whose reply tells the client why its input cannot be read. A binary
-// response needs the header of the request.
+// unfinished returns a request in whose reply the session can tell the client why its input cannot
+// be read. A binary response needs the header of the request, so ok is false if that is not
+// available.
 func (r *reader) unfinished() (q request, ok bool) {
 	if held := r.Buf[r.From:]; r.isBinary {
 		if r.skip > 0 || len(held) < headerBytes {
@@ -150,7 +152,7 @@ func (r *reader) nextPacket(q *request, held []byte) error {
 
 // nextLine parses a command of the text or the meta protocol.
 func (r *reader) nextLine(q *request, held []byte) error {
-	end := bytes.IndexByte(r.Buf[r.At:], '\n')
+	end := bytes.IndexByte(r.Buf[r.At:], '\n') // earlier calls have searched up to At
 	isWhole := end >= 0
 	end += r.At - r.From
 	if !isWhole {
@@ -160,7 +162,9 @@ func (r *reader) nextLine(q *request, held []byte) error {
 	if end > r.lineLimit(held) {
 		return errLongLine
 	}
-	if r.Refusal != nil && r.need == 0 { // only a retrieval command has so long a line
+	// There is no memory for the line itself. Only a retrieval command can have so long a line, and
+	// no data block follows it, so skipping the line skips the command.
+	if r.Refusal != nil && r.need == 0 {
 		r.skipsLine = true
 		return r.Refuse()
 	}
@@ -202,8 +206,8 @@ func (r *reader) nextLine(q *request, held []byte) error {
 	return nil
 }
 
-// discard consumes a value that is not needed. If it does not end where its command line said, the
-// size was wrong, and what follows may still be data.
+// discard consumes what remains of a rejected command. If its data block does not end where the
+// command line said, the size was wrong, and what follows may still be data. That error is fatal.
 func (r *reader) discard() error {
 	if r.skipsLine && !r.SkipLine() {
 		return errMore

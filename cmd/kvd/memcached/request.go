@@ -24,9 +24,11 @@ type request struct {
 	isDebug    bool // the meta command me
 	// isQuiet omits the usual reply: that of a miss for a get, and of a success otherwise.
 	isQuiet bool
-	// isNoreply omits every reply. A failure is then returned to the session.
+	// isNoreply omits every reply. If a valid command fails, the session closes the connection
+	// instead; see isLoss.
 	isNoreply bool
-	// returnsLoss returns a failure for which isLoss is true to the session, in place of a reply.
+	// returnsLoss makes ExecuteBatches return the failure of a valid command, instead of replying
+	// with it; see setLarge.
 	returnsLoss bool
 	// hasWritten means that an earlier batch has processed some keys of this write, and has removed
 	// them from keys.

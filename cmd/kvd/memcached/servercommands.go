@@ -16,7 +16,7 @@ import (
 	"kvd/replication/client"
 )
 
-// serverVersion is the memcached version that the server reports, and that it is compared with.
+// serverVersion is the memcached version that the server reports, and whose behavior it follows.
 const serverVersion = "1.6.18"
 
 var (
@@ -112,6 +112,8 @@ func flushAll(s *session, q *request) (*reply, error) {
 	var keys [][]byte
 	hasBegun := false // some keys may have been deleted
 	mayUseFloors := d.o.Cluster != nil
+	// wipe deletes the collected keys, unless the caller's rights have been revoked meanwhile. If a
+	// cluster has a whole batch of keys, the first call tries FlushByFloors instead.
 	wipe := func() error {
 		if err := s.authorize(q); err != nil {
 			return err

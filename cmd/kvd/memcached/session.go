@@ -79,6 +79,7 @@ func (s *session) TryServe() tcp.Next {
 	if s.in.isPartial() {
 		return tcp.Dedicated
 	}
+	// Native transactions do not run on the event loop; see New.
 	return s.Dispatch(func() tcp.Next { return tcp.Dedicated })
 }
 
@@ -120,8 +121,9 @@ func (s *session) take() error {
 	return nil
 }
 
-// noteExpectedReplies tells the connection whether the client waits for a reply to Requests, and
-// can therefore time out on them.
+// noteExpectedReplies tells the connection whether the client waits for a reply to Requests. Only
+// such a client can time out, so only its writes may be refused after it has closed the connection;
+// see package abandon.
 func (s *session) noteExpectedReplies() {
 	expects := false
 	for i := range s.Requests {

@@ -59,7 +59,7 @@ func updateCommand(v verb, o options, read func(*request, [][]byte) error) *line
 // parse parses the words after the command's name into q.
 func (c *lineCommand) parse(q *request, words [][]byte) error {
 	last := len(words) - 1
-	isKey := c.server == nil && last == 0
+	isKey := c.server == nil && last == 0 // "noreply" is a valid key
 	if c.acceptsNoreply && last >= 0 && !isKey && string(words[last]) == "noreply" {
 		words = words[:last]
 		q.isNoreply = true
