@@ -104,7 +104,9 @@ func feedQueryOf(q url.Values, header http.Header) (f feedQuery, err error) {
 	return f, nil
 }
 
-// changes responds with one batch of a change feed, or with an event stream of all batches.
+// changes serves a change feed: the keys with a prefix that have changed since a cursor. It
+// responds with one batch of changes, or with an event stream of all batches. Each batch ends with
+// the cursor for the next.
 func (h handler) changes(w http.ResponseWriter, r *http.Request) error {
 	q, err := h.parameters(r)
 	if err != nil {
@@ -160,7 +162,7 @@ func (h handler) streamChanges(w http.ResponseWriter, r *http.Request, f feedQue
 		})
 	})
 
-	if !s.to.begun {
+	if !s.to.begun { // nothing has been sent, so the error can still have its own status
 		return err
 	}
 
@@ -179,8 +181,9 @@ type eventStream struct {
 	out        *bufio.Writer // to s.to; its errors are sticky, so Flush reports them
 }
 
-// send writes a batch. Only its last event has an ID, so a client that reconnects in the middle of
-// a batch resumes from the previous cursor, which repeats the reset.
+// send writes a batch. Only its last event has an ID, which is the cursor. A client that reconnects
+// in the middle of a batch thus resumes from the previous cursor, and receives the whole batch
+// again, including its reset; see client.Changes.
 func (s *eventStream) send(batch *client.Changes) error {
 	if !s.to.begun {
 		s.to.w.Header().Set("Content-Type", eventsType)
@@ -209,7 +212,7 @@ func (s *eventStream) send(batch *client.Changes) error {
 	if err := s.to.control.Flush(); err != nil {
 		return err
 	}
-	return s.to.control.SetWriteDeadline(time.Time{})
+	return s.to.control.SetWriteDeadline(time.Time{}) // the wait for the next batch has no limit
 }
 
 func (s *eventStream) event(writeLine func() error) {

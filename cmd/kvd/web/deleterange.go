@@ -11,7 +11,8 @@ import (
 // rangeDeleteBytes is the memory for one group of keys and its requests.
 const rangeDeleteBytes = 2 << 20
 
-// rangeDeleted is the response to a range delete. More says that its time was up.
+// rangeDeleted is the response to a range delete. More means that the request has reached its time
+// limit, and must be repeated for the remaining keys.
 type rangeDeleted struct {
 	Deleted int  `json:"deleted"`
 	More    bool `json:"more"`
@@ -32,7 +33,8 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 	}
 
 	for _, name := range []string{"prefix", "from", "to"} {
-		if q.Has(name) && q.Get(name) == "" { // an unset variable must not widen the range
+		// An unset variable in the client's script must not widen the range.
+		if q.Has(name) && q.Get(name) == "" {
 			return badRequest("%s is empty; nothing was deleted", name)
 		}
 		if q.Has(name) && !strings.HasPrefix(q.Get(name), q.Get("prefix")) {
@@ -67,7 +69,8 @@ func (h handler) deleteRange(w http.ResponseWriter, r *http.Request) error {
 		return err
 	}
 
-	// The scan of earlier tombstones has no time limit, and must not cost the client its response.
+	// The scan first has to skip the tombstones of earlier deletes, which has no time limit. The
+	// write deadline is lifted meanwhile, so that the client still gets its response.
 	control := http.NewResponseController(w)
 	_ = control.SetWriteDeadline(time.Time{})
 	var result any

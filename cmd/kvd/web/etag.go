@@ -45,9 +45,10 @@ type match struct {
 	versions    []uint64 // listed in If-Match, ascending; when holds the first
 }
 
-// apply makes a conditional write. The store checks one version at a time, so if it reports another
-// version that is listed, the write is made on that one. Each version is tried at most once.
-// These are different requests, so each gets an idempotency key of its own.
+// apply makes a conditional write. If-Match may list several versions, but the store checks one at
+// a time. If it fails and reports another version that is listed, the write is repeated on that
+// one. Each version is tried at most once. The attempts are different requests, and the store
+// refuses an idempotency key that is reused for another request, so each gets a key of its own.
 func (m match) apply(idempotencyKey string,
 	write func(client.Condition, string) (client.Written, error)) (client.Written, error) {
 	done, err := write(m.when, idempotencyKey)

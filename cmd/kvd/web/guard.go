@@ -6,7 +6,8 @@ import (
 	"strings"
 )
 
-// admit checks the host and the origin of a request.
+// admit checks the host and the origin of a request, so that a web page cannot use its visitor's
+// browser to reach the node. IsLocal explains DNS rebinding.
 func (d *Server) admit(r *http.Request) error {
 	if d.IsOpen() && !IsLocal(r.Host) {
 		return refuse(http.StatusForbidden, "host %q is not allowed without authentication: "+
@@ -16,8 +17,9 @@ func (d *Server) admit(r *http.Request) error {
 		return nil // the usage page reveals no data
 	}
 
-	// A reverse proxy may replace Host, so the browser's statement takes precedence over Origin.
-	// Without authentication it does not: behind such a proxy, only Origin reveals DNS rebinding.
+	// A reverse proxy may replace Host, which then differs from Origin. The browser's statement in
+	// Sec-Fetch-Site therefore takes precedence. Without authentication it must not: the browser
+	// also says same-origin after DNS rebinding, and behind such a proxy only Origin reveals that.
 	if !d.IsOpen() && r.Header.Get("Sec-Fetch-Site") == "same-origin" {
 		return nil
 	}

@@ -16,9 +16,10 @@ func idempotencyKeyOf(r *http.Request) string {
 	return strings.Trim(strings.Join(r.Header.Values("Idempotency-Key"), ", "), `"`)
 }
 
-// withIdempotencyKey calls write with the idempotency key of the request. Older versions ignored
-// the header, and the requests that they executed must still succeed. So if the store refuses the
-// key, the write is made without it, and the response says so.
+// withIdempotencyKey calls write with the idempotency key of the request, with which the store
+// applies a repeated request only once. Older versions ignored the header, and the requests that
+// they executed must still succeed. So if the store cannot use the key, the write is made without
+// it, and the response says so.
 func withIdempotencyKey(w http.ResponseWriter, r *http.Request,
 	write func(idempotencyKey string) error) error {
 	key := idempotencyKeyOf(r)
@@ -34,7 +35,7 @@ func withIdempotencyKey(w http.ResponseWriter, r *http.Request,
 // key, or "" if it would not.
 func refusalOfKey(r *http.Request, err error) string {
 	switch {
-	case frontend.IsInDoubt(err):
+	case frontend.IsInDoubt(err): // the write may have been applied, so it must not be repeated
 		return ""
 	case errors.Is(err, client.ErrNotLinearizable):
 		return "the bucket is not linearizable"

@@ -36,6 +36,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusNotFound, "key not found")
 	case r.Header["If-Match"] != nil && !isListed(r, "If-Match", tag):
 		return refuse(http.StatusPreconditionFailed, "If-Match does not list the ETag of the key")
+		// A causal context in If-None-Match never causes 304; only a version or * does.
 	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
 		w.WriteHeader(http.StatusNotModified)
 	case len(v.All) == 1:
@@ -48,6 +49,7 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 	return nil
 }
 
+// put stores the request body as the value of a key. etag.go explains its conditional headers.
 func (h handler) put(w http.ResponseWriter, r *http.Request) error {
 	o, err := h.writeOptions(r)
 	if err != nil {
@@ -121,8 +123,8 @@ func (h handler) delete(w http.ResponseWriter, r *http.Request) error {
 	})
 }
 
-// writeContext limits the total time of a write that may take several requests to the store. A
-// single request has the same limit without a timer, as the default of the store.
+// writeContext limits the total time of a write that may take several requests to the store. For a
+// single request, the store applies the same limit by default, which saves a timer.
 func writeContext(r *http.Request, m match) (context.Context, context.CancelFunc) {
 	if m.isCondition || idempotencyKeyOf(r) != "" {
 		return context.WithTimeout(r.Context(), storeTimeout)
@@ -142,7 +144,8 @@ func written(w http.ResponseWriter) func(client.Written, error) error {
 	}
 }
 
-// writtenWithContext is [written] for a write whose If-Match may hold a causal context. own holds
+// writtenWithContext is [written] for a write whose If-Match may hold a causal context. The ETag is
+// then the context for the client's next write; see frontend.NextContext. The parameter own holds
 // the value of a put, and is empty for a delete.
 func (h handler) writtenWithContext(ctx context.Context, w http.ResponseWriter, m match,
 	own ...[]byte) func(client.Written, error) error {

@@ -35,7 +35,8 @@ func (h handler) putLines(w http.ResponseWriter, r *http.Request) error {
 		return badRequest("If-Match and If-None-Match apply to a single key: use PUT /v1/kv/KEY")
 	}
 
-	body, err := h.readBody(w, r, kv.MaxValueBytes) // which fits one batch
+	// With this limit, all pairs fit in one batch of the storage engine.
+	body, err := h.readBody(w, r, kv.MaxValueBytes)
 	if err != nil {
 		return err
 	}

@@ -20,7 +20,8 @@ import (
 	"kvd/replication/client"
 )
 
-// A page is buffered, because its cursor goes in a header.
+// A listing is streamed as a whole, unless the request has the parameter cursor. The response is
+// then one page, which is buffered, because the cursor of the next page goes in a header.
 const (
 	defaultPageKeys = 1000
 	maxPageBytes    = 1 << 20 // a page ends with the line that reaches this size

@@ -15,6 +15,12 @@ import (
 	"kvd/replication/wire"
 )
 
+// Each request has an account in the node's memory budget (see package budget), and reserves memory
+// before it allocates a body or a response. Server.serve releases it all when the request ends.
+// While memory is short, the budget disconnects a client that holds much of it and keeps the node
+// waiting. AwaitClient marks those waits, and NoteProgress excuses a client that is slow but
+// advancing.
+
 const (
 	// The memory that a parsed line and a parsed transaction entry take besides their text.
 	parsedLineBytes, parsedEntryBytes = 160, 256
@@ -119,7 +125,9 @@ func (h handler) readBody(w http.ResponseWriter, r *http.Request, limit int64) (
 	from := http.MaxBytesReader(w, r.Body, limit)
 	body, err := h.readAll(r, from, int(limit))
 	if errors.Is(err, budget.ErrExhausted) {
-		// Many clients read no response before they have sent the whole body.
+		// Many clients read no response before they have sent the whole body, so release the memory
+		// and discard the rest. A client that has sent Expect with a length is still waiting for
+		// permission to send the body.
 		h.account.Close()
 		if r.Header.Get("Expect") == "" || r.ContentLength < 0 {
 			_, _ = io.Copy(io.Discard, from)

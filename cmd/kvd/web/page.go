@@ -56,6 +56,7 @@ func (d *Server) curl(r *http.Request, addr net.Addr) string {
 	if d.o.TLS != nil {
 		command += " --cacert ca.pem"
 	}
+	// The client has verified the node under the name "kvd", which does not resolve; see base.
 	if r.TLS != nil && r.TLS.ServerName == "kvd" {
 		_, port, _ := net.SplitHostPort(addr.String())
 		command += " --connect-to kvd:" + port + ":" + addr.String()

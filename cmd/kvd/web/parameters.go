@@ -62,7 +62,8 @@ func boundsOf(q url.Values) (lower, upper []byte) {
 	return frontend.Bounds(q.Get("prefix"), q.Get("from"), q.Get("to"))
 }
 
-// quorumOf parses a consistency level and the parameter sloppy. The default is a sloppy QUORUM.
+// quorumOf parses the consistency level in the parameter with the given name, and the parameter
+// "sloppy", which lets fallback replicas count toward that level. The default is a sloppy QUORUM.
 func quorumOf(q url.Values, name string) (level ring.Level, isStrict bool, err error) {
 	isSloppy, err := switchOf(q, "sloppy")
 	isStrict = q.Has("sloppy") && !isSloppy

@@ -32,8 +32,9 @@ func (s checkedStore) get(ctx context.Context, key []byte,
 	return s.unchecked.Get(ctx, key, o)
 }
 
-// needOfWrite returns what a put or delete needs. With a causal context, its effect and its
-// response depend on the stored values, of which a standalone node returns hashes.
+// needOfWrite returns the rights that a put or delete needs. With a causal context, the effect and
+// the response of the write depend on the stored values, and the context that a standalone node
+// returns consists of their hashes. Such a write therefore also needs the right to read.
 func needOfWrite(o client.WriteOptions) frontend.Need {
 	if len(o.Context) > 0 {
 		return frontend.ReadWrite
@@ -57,8 +58,8 @@ func (s checkedStore) delete(ctx context.Context, key []byte,
 	return s.unchecked.Delete(ctx, key, o)
 }
 
-// nextContext completes a write that was permitted. It needs no right to read, as it returns no
-// value.
+// nextContext is frontend.NextContext for a write that was permitted. It reads the key, but needs
+// no right to do so, because it returns no value.
 func (s checkedStore) nextContext(ctx context.Context, key, sent []byte, w client.Written,
 	own ...[]byte) (next []byte, mayHaveSiblings bool) {
 	return frontend.NextContext(ctx, s.unchecked, key, sent, w, own...)

@@ -1,6 +1,7 @@
 // Package web is the HTTP front end, for curl and for programs in any language.
 //
 //	GET|PUT|DELETE /v1/kv/KEY         one value, as raw bytes (key.go)
+//	DELETE         /v1/kv             a range of keys (deleterange.go)
 //	GET|POST       /v1/kv             many pairs, as JSON Lines (listing.go, lines.go)
 //	POST           /v1/txn            a transaction, as JSON (txn.go)
 //	POST           /v1/counter/KEY    an atomic addition (txn.go)
@@ -201,6 +202,9 @@ func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
 	}
 	defer d.running.RUnlock()
 
+	// At the connection limit, the node closes idle connections to admit new ones; see package
+	// connlimit. The connection of an authenticated client is exempt while it has a request. If it
+	// has been closed already, the request must not be executed.
 	slot, evict := connlimit.SlotOf(r)
 	if caller.IsAuthenticated() {
 		if !slot.Set(connlimit.InUse) {
