@@ -16,7 +16,7 @@ type chart struct {
 	Curves []curve
 }
 
-// curve is a path. Its class picks the colour.
+// curve is an SVG path. Its CSS class selects the color.
 type curve struct{ Class, Path string }
 
 // The size of the viewBox in page.html.
@@ -46,8 +46,8 @@ func (c *chart) label(labels ...string) {
 	}
 }
 
-// draw adds a curve of the values from 0 at the bottom to 1 at the top, and breaks it where a value
-// is negative.
+// draw adds a curve through the points. The function height returns a value from 0 for the bottom
+// to 1 for the top, or a negative value to leave a gap.
 func (c *chart) draw(class string, points []point, height func(*point) float64) {
 	var path strings.Builder
 	verb := "M"

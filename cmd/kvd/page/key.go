@@ -40,7 +40,7 @@ type Copy struct {
 	Node    string
 	IsOwner bool   // false for a fallback replica
 	State   string // of the node
-	Has     string
+	Has     string // a description of the node's copy
 }
 
 // keyView is a Key formatted for the template.
@@ -50,6 +50,7 @@ type keyView struct {
 	Values []valueView
 }
 
+// valueView is a Value formatted for the template. More says how much of it Text omits.
 type valueView struct{ Size, Expires, Text, More string }
 
 // explain looks up the key that the user has entered.

@@ -11,6 +11,8 @@ import (
 	"kvd/replication/wire"
 )
 
+// ringView is the membership of a cluster, formatted for the template. The page draws it as a ring
+// in which each member has one arc, whose length is its part of all replicas.
 type ringView struct {
 	Count   string
 	Summary string
@@ -25,8 +27,8 @@ type memberView struct {
 	Note     string // see noteOf
 	Share    string // percentage of all keys that the member stores
 	Arc      string // the member's part of all replicas, as an SVG path
-	Data     string
-	Hints    string
+	Data     string // the size of the member's data
+	Hints    string // the hints that this node has yet to deliver to the member
 	Equal    string // see syncStatus
 }
 
@@ -127,7 +129,7 @@ func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 // arc returns the SVG path of a segment of the ring. from and to are fractions of a full circle.
 func arc(from, to float64) string {
 	const middle, radius, gap = 50.0, 42.0, 0.004
-	if to-from > 1-gap {
+	if to-from > 1-gap { // a full circle, whose ends must differ, or SVG would draw nothing
 		return "M50 8A42 42 0 1 1 49.99 8"
 	}
 

@@ -20,10 +20,10 @@ type view struct {
 	Waits     string // why the node is not serving; if set, the page shows only its header
 	Issues    []status.Issue
 	Notices   []status.Notice
-	Moves     string
-	Keys      []keyNote
-	At        string
-	Up        string
+	Moves     string    // the partitions that are moving between members
+	Keys      []keyNote // the hottest and the largest keys
+	At        string    // the time of this view
+	Up        string    // the uptime
 	Ring      *ringView
 	Traffic   trafficView
 	KeyCount  keyCountView
@@ -31,7 +31,7 @@ type view struct {
 	Resources []resourceView
 	Backup    string
 	BackupErr string
-	Tier      string
+	Tier      string   // the data in the object store
 	Key       *keyView // nil if the viewer may not look up keys
 }
 
@@ -158,9 +158,9 @@ func makeTraffic(h *History, now time.Time) trafficView {
 
 type engineView struct {
 	Levels []levelView
-	Debt   string
-	Waited string
-	Cache  string
+	Debt   string // the bytes that compaction has yet to process
+	Waited string // the time for which writes were stalled or slowed down
+	Cache  string // the hit rate of the block cache
 }
 
 type levelView struct {
