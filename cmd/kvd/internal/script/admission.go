@@ -5,8 +5,9 @@ import (
 	"time"
 )
 
-// class is how much work a script has done. Each class is admitted separately, so that a script
-// never waits long for those of a higher class.
+// class is how much work a script has done so far. A script begins as quick. When it is promoted,
+// it waits for a place among the few running scripts of its new class; see machine.tryPromote. Each
+// class is admitted separately, so that a script never waits long for those of a higher class.
 type class int
 
 const (

@@ -92,7 +92,7 @@ func (c *Cache) Add(text []byte) (*Script, error) {
 	}
 
 	s := &Script{Hash: Hash(text), Text: []byte(source), Flags: flags}
-	if collision := c.byHash[s.Hash]; collision != nil {
+	if collision := c.byHash[s.Hash]; collision != nil { // another text with the same SHA-1 hash
 		c.remove(collision)
 	}
 

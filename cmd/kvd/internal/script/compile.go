@@ -17,14 +17,15 @@ const sourceName = "user_script"
 var isGlobal func(name string) bool
 
 func init() {
-	lua.CompatVarArg = false // the implicit table "arg" would escape accounting; see opArg
+	lua.CompatVarArg = false // the implicit table "arg" would escape accounting; see declareArg
 	globals := sync.OnceValue(func() *lua.LTable { return newMachine(nil).globals })
 	isGlobal = func(name string) bool {
 		return name == "KEYS" || name == "ARGV" || globals().RawGetString(name) != lua.LNil
 	}
 }
 
-// compile returns the instrumented code of a chunk, and an estimate of its size in memory.
+// compile parses a Lua chunk, rewrites its syntax tree (instrument.go) and compiles it. It returns
+// the code, and an estimate of its size in memory.
 func compile(source, name string) (proto *lua.FunctionProto, size int64, err error) {
 	defer func() {
 		if fault := recover(); fault != nil { // the instrumenter reports its errors in this way
@@ -32,8 +33,8 @@ func compile(source, name string) (proto *lua.FunctionProto, size int64, err err
 		}
 	}()
 
-	// The parser keeps its stack on the heap. The compiler is recursive, but the instrumenter has
-	// then checked the depth.
+	// Deep nesting must not overflow the Go stack. The parser keeps its stack on the heap. The
+	// compiler is recursive, but runs only after the instrumenter has checked the depth.
 	chunk, err := parse.Parse(strings.NewReader(source), name)
 	if e, ok := errors.AsType[*parse.Error](err); ok {
 		if e.Pos.Line == parse.EOF {
@@ -62,8 +63,9 @@ func compileBytes(source string) int {
 	return 64*len(source) + (1+strings.Count(source, "function"))*(20<<10)
 }
 
-// finish diverts the instructions of compiled code, releases its spare capacity, which is 16 KiB
-// per function, and returns the remaining size.
+// finish completes a compiled function and those nested in it, and returns their size in memory. It
+// replaces the instructions that this package executes itself (see instructions.go), and releases
+// the spare capacity that the compiler leaves, which is 16 KiB per function.
 func finish(p *lua.FunctionProto) int64 {
 	if len(p.DbgUpvalues) > maxUpvalues {
 		panic(fmt.Sprintf("%d: a function has more than %d upvalues", p.LineDefined, maxUpvalues))

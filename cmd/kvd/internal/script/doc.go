@@ -16,6 +16,14 @@
 // A script affects the outside only through its [Host]. All tables that outlive a script are
 // read-only, so an interpreter can be reused for another user.
 //
+// # Accounting
+//
+// A script runs on a machine, which is one interpreter (machine.go). A library function is a
+// builtin: it takes its arguments from the Lua stack, pushes its results, and returns their number.
+// It calls machine.step for the work that it does, where a step is about one instruction, and
+// machine.charge before it allocates memory. Both abort a script that exceeds a limit (limits.go).
+// Like machine.raise and throw, which raise Lua errors, they then panic and do not return.
+//
 // # Slow scripts
 //
 // A script begins as quick, and becomes medium and then slow as it uses more steps, time or memory;

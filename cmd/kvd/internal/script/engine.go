@@ -13,9 +13,9 @@ import (
 // Host connects a script to the store.
 type Host interface {
 	// Call executes a command and returns its reply in RESP2 or RESP3. The reply may be an error
-	// reply, and is valid until the next call. args stay unchanged. An error aborts the script.
-	// memory is nil for a quick script under a lock, whose short time
-	// bounds what the commands can allocate.
+	// reply, and is valid until the next call. Call must not modify args. An error aborts the
+	// script. The parameter memory is nil for a quick script under a lock, whose short time bounds
+	// what the commands can allocate.
 	Call(args [][]byte, isResp3 bool, memory Memory) (reply []byte, err error)
 	// Allows reports whether the user may execute a command, and whether the command is valid.
 	Allows(args [][]byte) (isAllowed, isValid bool)
@@ -37,8 +37,9 @@ type Invocation struct {
 	Reply      *resp.Writer
 	// Usage accumulates the usage of the scripts of one transaction, which share the time limit.
 	Usage *Usage
-	// IsLocked is set if the caller holds a lock or runs on an event loop. The scripts then share
-	// the quick budget.
+	// IsLocked is set if the caller holds the store's lock or runs on an event loop, so that other
+	// clients wait for the script. All scripts of the transaction together may then do only the
+	// work of one quick script (see class), and fail with ErrSlow beyond that.
 	IsLocked bool
 	// MayBlock raises the budget under a lock to that of a medium script.
 	MayBlock bool
@@ -84,7 +85,8 @@ type Limits struct {
 // DefaultLimits are the limits of a node.
 var DefaultLimits = Limits{Time: 2 * time.Second, Bytes: 64 << 20}
 
-// machineBytes is the memory of an interpreter. Only a few run under a lock or on an event loop.
+// machineBytes is the memory of an interpreter. Run does not reserve it under a lock or on an event
+// loop, because only a few scripts can run there at a time.
 const machineBytes = 160 << 10
 
 // Engine compiles, caches and runs scripts. It is safe for concurrent use.

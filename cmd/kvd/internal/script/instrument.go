@@ -105,6 +105,7 @@ func nameOf(e ast.Expr) string {
 // single limits an expression to one value.
 func single(e ast.Expr) ast.Expr {
 	switch e := e.(type) {
+	// Only calls and "..." can have several values. AdjustRet has the effect of parentheses.
 	case *ast.FuncCallExpr:
 		e.AdjustRet = true
 	case *ast.Comma3Expr:
@@ -165,9 +166,10 @@ func (r *instrumenter) appendLocal(out []ast.Stmt, s *ast.LocalAssignStmt) []ast
 	return append(out, s)
 }
 
-// recursiveFunction returns the function that s declares, if that can refer to itself. In Lua only
-// "local function f" can, which the parser marks with a last line. Earlier releases also allowed it
-// for "local f = function", and it remains allowed where any other use of the name would fail.
+// recursiveFunction returns the function that s declares, if that can refer to itself by its name.
+// In Lua only "local function f" can, and only for that form does the parser set LastLine. Earlier
+// releases of kvd also allowed it for "local f = function". That remains so unless the name already
+// denotes another variable, because a use of the name would then be an error in Lua anyway.
 func (r *instrumenter) recursiveFunction(s *ast.LocalAssignStmt) *ast.FunctionExpr {
 	if len(s.Names) != 1 || len(s.Exprs) != 1 {
 		return nil

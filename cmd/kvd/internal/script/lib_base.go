@@ -9,6 +9,7 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// baseLibrary has the global functions of Lua 5.1. Each is a builtin; see the package comment.
 var baseLibrary = library{
 	"assert": baseAssert, "error": baseError, "pcall": basePcall, "xpcall": baseXpcall,
 	"getmetatable": baseGetMetatable, "setmetatable": baseSetMetatable, "select": baseSelect,
@@ -64,6 +65,8 @@ func baseXpcall(m *machine) int {
 	return m.protectedResults(failure)
 }
 
+// protectedResults returns the results of pcall or xpcall, given the result of machine.protect. It
+// passes on a fatal error, which a script must not be able to catch.
 func (m *machine) protectedResults(failure lua.LValue) int {
 	if m.fatal != nil {
 		m.abort(m.fatal)
@@ -76,6 +79,8 @@ func (m *machine) protectedResults(failure lua.LValue) int {
 	return m.push(lua.LFalse, failure)
 }
 
+// baseGetMetatable hides the metatables that newMachine gives to libraries, nil and booleans, which
+// have none in Lua.
 func baseGetMetatable(m *machine) int {
 	v := m.anyArg(1)
 	meta := m.state.GetMetatable(v)

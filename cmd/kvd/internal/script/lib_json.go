@@ -10,6 +10,8 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// This file implements cjson, the JSON library that Redis offers to scripts.
+
 const maxJSONDepth = 1000
 
 // jsonOptions are the settings of cjson. Unlike in Redis, they last for one invocation.
@@ -109,7 +111,8 @@ func (e *jsonEncoder) encodeString(s string) {
 	e.writeByte('"')
 }
 
-// arrayLength returns the length of the JSON array for a table, or 0 if the table is an object.
+// arrayLength returns the length of the JSON array for a table, or 0 if the table is an object. As
+// in cjson, an array of more than 10 elements is too sparse if more than half of them are missing.
 func (e *jsonEncoder) arrayLength(t *lua.LTable) int {
 	length := 0.0
 	count := 0.0

@@ -9,6 +9,8 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// This file implements the libraries math and bit.
+
 var mathConstants = map[string]lua.LValue{
 	"pi": lua.LNumber(math.Pi), "huge": lua.LNumber(math.Inf(1)),
 }

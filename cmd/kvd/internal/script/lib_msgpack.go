@@ -49,8 +49,8 @@ func (p *packer) header(kind byte, n uint64, size int) {
 	p.writeUint(n, size, true)
 }
 
-// sized writes a number in the smallest of the sizes from size to 8 bytes, whose types are
-// consecutive.
+// sized writes a type byte and n in as few bytes as possible: size, twice that, and so on up to 8.
+// The parameter kind is the type byte for size bytes, and each doubling adds 1 to it.
 func (p *packer) sized(kind byte, n uint64, size int) {
 	for size < 8 && n>>(8*size) != 0 {
 		kind++
@@ -59,7 +59,8 @@ func (p *packer) sized(kind byte, n uint64, size int) {
 	p.header(kind, n, size)
 }
 
-// length writes the header of a string, an array or a map, in its short form if n is below limit.
+// length writes the header of a string, an array or a map of length n. Below limit, n is part of
+// the type byte short. Otherwise it follows the type byte long, as in packer.sized.
 func (p *packer) length(n, limit int, short, long byte, size int) {
 	if n < limit {
 		p.writeByte(short | byte(n))

@@ -15,6 +15,9 @@ var redisConstants = map[string]lua.LValue{
 	"REDIS_VERSION": lua.LString("7.2.0"), "REDIS_VERSION_NUM": lua.LNumber(0x070200),
 }
 
+// redisLibrary is the table "redis", through which a script sends commands to its Host. The
+// functions for debugging and for the replication of Redis exist only so that scripts which call
+// them can run.
 var redisLibrary = library{
 	"call": redisCall, "error_reply": redisErrorReply, "status_reply": redisStatusReply,
 	"sha1hex": redisSHA1, "log": redisLog, "setresp": redisSetResp, "set_repl": redisSetRepl,

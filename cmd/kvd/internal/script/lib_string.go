@@ -9,6 +9,8 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// stringLibrary is the library "string" of Lua 5.1. Positions in its arguments count from 1, or
+// from the end if they are negative. pattern.go has the matcher for find, match, gmatch and gsub.
 var stringLibrary = library{
 	"byte": stringByte, "char": stringChar, "rep": stringRep, "format": stringFormat,
 	"gmatch": stringGmatch, "gfind": stringGmatch, "gsub": stringGsub,
@@ -237,6 +239,8 @@ func (m *machine) find(withPositions bool) int {
 	from := min(max(absolute(m.optionalInt(3, 1), s)-1, 0), len(s))
 	m.chargeScan(pattern)
 
+	// string.find searches for plain text if its fourth argument says so, or if the pattern has no
+	// special characters.
 	if withPositions && (m.state.ToBool(4) || !strings.ContainsAny(pattern, "^$*+?.([%-")) {
 		for i := from; i+len(pattern) <= len(s); i++ {
 			m.step(1 + len(pattern)/256)
@@ -352,6 +356,8 @@ func (p *matcher) replace(out *buffer, replacement lua.LValue, start, end int) {
 	out.write(s)
 }
 
+// expand writes a replacement string of gsub, in which %0 is the match and %1 to %9 are its
+// captures.
 func (p *matcher) expand(out *buffer, template string, start, end int) {
 	for {
 		p.m.step(1)

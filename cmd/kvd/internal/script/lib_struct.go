@@ -7,8 +7,15 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// structLibrary converts between values and C structures, with the sizes of a 64-bit little-endian
-// machine on every architecture.
+// structLibrary is the library "struct" of Redis. It converts between values and C structures, with
+// the sizes of a 64-bit little-endian machine on every architecture. A format string lists the
+// fields:
+//
+//	b h l iN   a signed integer of 1, 2, 8 or N bytes; unsigned in upper case, as is T (8 bytes)
+//	f d        a float32 or a float64
+//	cN s       a string of N bytes; a string that ends with a zero byte
+//	x          a byte of padding
+//	< > !N     little-endian, big-endian, or an alignment of at most N bytes for the next fields
 var structLibrary = library{"pack": structPack, "unpack": structUnpack, "size": structSize}
 
 func (b *buffer) writeUint(n uint64, size int, isBigEndian bool) {
@@ -45,6 +52,8 @@ type layout struct {
 
 func (m *machine) layoutArg() layout { return layout{m: m, rest: m.stringArg(1), alignment: 1} }
 
+// number consumes the decimal number that follows a letter, or returns its argument if there is
+// none.
 func (l *layout) number(otherwise int) (n int) {
 	if l.rest == "" || !isDigit(l.rest[0]) {
 		return otherwise

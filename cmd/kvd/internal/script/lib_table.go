@@ -2,6 +2,8 @@ package script
 
 import lua "github.com/yuin/gopher-lua"
 
+// tableLibrary is the library "table" of Lua 5.1. Its functions access tables through the helpers
+// of table.go, which charge for their growth.
 var tableLibrary = library{
 	"concat": tableConcat, "insert": tableInsert, "remove": tableRemove, "sort": tableSort,
 	"maxn": tableMaxN,

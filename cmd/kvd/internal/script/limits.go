@@ -39,12 +39,12 @@ type meter struct {
 	steps    int64         // up to the last check
 	began    time.Time     // the origin of its running time; see tryPromote
 	inHost   time.Duration // spent in the commands of a script that is not slow and has no lock
-	class    class
-	admitted class  // the class whose semaphore the script holds; quick if none
-	kills    uint32 // Engine.kills when the script ceased to be quick
+	class    class         // see admission.go
+	admitted class         // the class whose semaphore the script holds; quick if none
+	kills    uint32        // Engine.kills when the script ceased to be quick
 
 	bytes     int64 // charged so far, including garbage
-	pinned    int64 // the part of bytes that a measurement cannot find
+	pinned    int64 // the part of bytes that is not in Lua values, which measure thus cannot find
 	reserved  int64 // in Invocation.Meter; at least bytes
 	measureAt int64 // the value of bytes above which the next measurement is due
 }
@@ -88,6 +88,8 @@ func (m *machine) check() {
 		used = Usage{used.steps + earlier.steps, used.time + earlier.time}
 	}
 
+	// The time limit applies only once a script has been admitted to a class above quick, unless
+	// the earlier scripts of the transaction have used it up.
 	switch {
 	case !m.IsLocked && earlier.time > limit, m.admitted != quick && earlier.time+used.time > limit:
 		m.abort(errTime)
@@ -104,6 +106,9 @@ func (m *machine) promote(c class) {
 	}
 }
 
+// tryPromote is promote that returns its error. Under a lock, a script cannot wait for admission,
+// so it fails with ErrSlow unless it may stay there; see Invocation.MayBlock. Otherwise the script
+// gives up its place in the old class, and waits for one in the new class.
 func (m *machine) tryPromote(c class) error {
 	switch {
 	case c <= m.class:
@@ -166,7 +171,8 @@ func (m *machine) tryCharge(bytes int64) error {
 	return nil
 }
 
-// Hold implements Memory. It does not panic, because the host is in the middle of a command.
+// Hold implements Memory. Unlike charge, it only records a failure and does not panic, because the
+// host is in the middle of a command.
 func (m *machine) Hold(bytes int) bool {
 	if m.fatal == nil {
 		m.pinned += int64(bytes)
@@ -200,7 +206,7 @@ func (m *machine) measure() {
 	limit := m.engine.limits.Bytes
 	m.bytes = c.bytes + m.pinned
 	m.measureAt = m.bytes + max((limit-m.bytes)/4, limit/16)
-	m.charge(0)
+	m.charge(0) // checks the new total against the limits
 }
 
 // census adds up the sizes of the reachable values, as the mark phase of a garbage collector would.
@@ -304,7 +310,8 @@ func (b *buffer) value() lua.LValue {
 	return lua.LString(b.data)
 }
 
-// whilePinned calls fn, which runs Lua code, and keeps the buffer charged meanwhile.
+// whilePinned calls fn, which runs Lua code. That may cause a measurement, which cannot find the
+// buffer, so its memory counts as pinned meanwhile; see meter.
 func (b *buffer) whilePinned(fn func()) {
 	size := int64(cap(b.data))
 	b.m.pinned += size

@@ -125,8 +125,8 @@ func (m *machine) fill(t *lua.LTable, functions library, constants map[string]lu
 	}
 }
 
-// isReadOnly spares most tables the lookup in the map, because every read-only table has a
-// metatable.
+// isReadOnly reports whether scripts must not modify t. Every read-only table has a metatable, so
+// most tables need no lookup in the map.
 func (m *machine) isReadOnly(t *lua.LTable) bool { return t.Metatable != lua.LNil && m.readOnly[t] }
 
 // run executes one invocation, and returns its fatal error, if any.
@@ -170,7 +170,8 @@ func (m *machine) runScript() int {
 
 // reset drops all references to the last invocation, and reports whether the machine can be reused.
 func (m *machine) reset() bool {
-	// The dead call frames of a larger script may refer to much memory.
+	// The call frames that a larger script has left in the state may still refer to much memory, so
+	// its machine is dropped.
 	wasSmall := len(*m.stack) == initialStackSlots && m.class == quick
 	isReusable := wasSmall && (m.fatal == nil || m.fatal == ErrSlow)
 
@@ -270,7 +271,7 @@ func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
 	m.state.Call(0, 0)
 	m.state.Insert(m.guard, m.state.GetTop()-args)
 	err := m.state.PCall(args+1, lua.MultRet, nil)
-	*keepsUpvalues.of(m.state) = true
+	*keepsUpvalues.of(m.state) = true // PCall has cleared it; see keepsUpvalues
 	if err == nil {
 		return nil
 	}
@@ -302,8 +303,9 @@ func (m *machine) chargeFailure(failure lua.LValue) {
 	}
 }
 
-// guardedCall is the outermost frame of a protected call. It handles an error while the frames that
-// the error unwinds still exist.
+// guardedCall is the outermost frame of a protected call. It handles an error before PCall unwinds
+// the Lua frames, because it needs them to find the line of the error and to close their upvalues
+// (see internals.go). A Go panic and a stack overflow become fatal errors.
 func (m *machine) guardedCall() int {
 	base := *m.top - m.state.GetTop()
 	*keepsUpvalues.of(m.state) = true

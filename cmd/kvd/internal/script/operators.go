@@ -7,7 +7,9 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// operators are the functions that instrumented code calls.
+// operators are the functions that a script calls after instrument.go has rewritten it. This file
+// also has the operations that executeDiverted performs in place of the interpreter (index, assign,
+// lengthOf and compute), and the metamethods that newMachine installs.
 var operators = library{opConcat: concat, opClosure: closure, opForNumber: forNumber,
 	opClose: closeVariables, opArg: argTable}
 

@@ -8,6 +8,11 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// This file converts between RESP and Lua by the rules of Redis: readReply for the reply to a
+// command that a script has called, and writeReply for the result of the script. A type of RESP
+// that Lua lacks is a table with one field that names the type, such as {ok = "OK"}, {err = "ERR
+// ..."} or {map = {...}}.
+
 const (
 	maxReplyDepth       = 1000
 	errBadReply   Error = "ERR internal error: a command in the script has a malformed reply"

@@ -88,7 +88,8 @@ func (m *machine) asNumber(value lua.LValue) (float64, bool) {
 	return 0, false
 }
 
-// The methods below return the argument at position i of a library function.
+// The methods below concern the argument at position i of a library function, counted from 1. If it
+// is missing or has the wrong type, they raise a Lua error and do not return.
 
 func (m *machine) badArgument(i int, reason string) {
 	name := "?"
@@ -131,7 +132,8 @@ func (m *machine) numberArg(i int) float64 {
 	return n
 }
 
-// intArg saturates at a value that exceeds every length, but whose sums do not overflow.
+// intArg clamps the argument to a limit that exceeds every length, but is small enough that the sum
+// of two arguments does not overflow.
 func (m *machine) intArg(i int) int {
 	const limit = 1<<30 - 1
 	n := m.numberArg(i)
