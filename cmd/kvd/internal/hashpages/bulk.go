@@ -12,12 +12,12 @@ import (
 	"kvd/replication"
 )
 
-// Pairs calls emit with the stored pairs of a hash of any size, which must have a field. A small
-// hash is one pair. A large hash is its owner record, its pages and blobs, and last its root. Only
-// the pair that has the given key may get an expiry.
+// Pairs calls emit with the key-value pairs in which a hash is stored. The hash must have at least
+// one field. A small hash is one pair. A large hash is its owner record, its pages and blobs, and
+// last its root. The caller may give an expiry only to the pair with the given key.
 //
-// The result depends only on the arguments, so the ID is not unique to one write of the hash. An
-// import therefore stores the pairs through a [Claim].
+// The ID of a large hash is derived from the arguments, so two writes of the same hash would share
+// their parts. An import therefore stores the pairs through a [Claim], which gives them a new ID.
 func Pairs(kind Kind, key []byte, fields []Field, emit func(key, value []byte) error) error {
 	if !IsLarge(kind, fields) {
 		return emit(key, encodeSingle(kind, fields))
@@ -107,9 +107,9 @@ func (f *fetcher) scan(key []byte, held replication.Held, cursor uint64, count i
 // bulkCount is the number of fields for which a step of Read or Check asks.
 const bulkCount = 10_000
 
-// Read reads a large hash while clients may write it. The result has every field that exists
-// throughout, once, with a value that it had meanwhile. held is the last state of the key; if that
-// is no longer a root, there are no fields.
+// Read reads a large hash in several steps, while clients may write it. Every field that exists
+// throughout the call occurs in the result exactly once, with a value that it had during the call.
+// The result held is the last state of the key. If that is no longer a root, there are no fields.
 func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err error) {
 	const maxAttempts = 50 // of one step, whose pages may be split or whose blobs may be replaced
 	f := fetcher{fetch: fetch}
@@ -206,8 +206,8 @@ func NewClaim(prefix string, record []byte, now time.Time) (*Claim, error) {
 // PartKey returns the key for the page or blob with a suffix that ParsePart has returned.
 func (c *Claim) PartKey(suffix []byte) []byte { return slices.Concat(c.OwnerKey, suffix) }
 
-// Settled returns the owner record for the end of the import. Without the root, it abandons the
-// parts to the sweeper.
+// Settled returns the owner record for the end of the import, which no longer protects the parts.
+// If it is written without the root, the sweeper deletes them.
 func (c *Claim) Settled() []byte { return owner{key: c.Key, kind: c.kind}.encode() }
 
 // IDOf returns the ID in a root.
@@ -216,14 +216,16 @@ func IDOf(rootValue []byte) (ID, error) {
 	return r.id, err
 }
 
-// Root returns a root of the input with the ID of the claim.
+// Root returns the root to write at Key: the original root from the imported data, with the ID of
+// the claim.
 func (c *Claim) Root(original []byte) ([]byte, error) {
 	r, err := decodeRoot(original)
 	r.id = c.id
 	return r.encode(), err
 }
 
-// Check reads all parts of the result of Root, and returns ErrCorrupt unless the hash is complete.
+// Check reads all parts of the hash, and returns ErrCorrupt unless it is complete. rootValue is the
+// result of Root.
 func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 	r, err := decodeRoot(rootValue)
 	if err != nil {

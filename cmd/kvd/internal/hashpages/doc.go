@@ -29,8 +29,9 @@
 // hash tag. The Sweeper checks every 5 minutes for unused parts, and deletes them at least 10
 // minutes later.
 //
-// A large [SortedSet] is a large hash from names to scores, with a B+ tree in further blobs that
-// orders the members. Whatever moves or deletes the parts of a hash thus needs no knowledge of it.
+// A large [SortedSet] is a large hash from names to scores, with a B+ tree that orders the members.
+// The nodes of the tree are stored as further blobs, so the code that moves or deletes the parts of
+// a hash needs no knowledge of the tree.
 // A small sorted set has the format of package collection.
 //
 // The files are:

@@ -37,7 +37,7 @@ var headers = [...][]byte{HashKind: frontend.HeadOf(frontend.HashType),
 
 const headerBytes = 6
 
-// KindOf returns the kind of a stored value that has one.
+// KindOf returns the kind of a stored value, or HashKind if its header is not that of any Kind.
 func KindOf(value []byte) Kind {
 	for kind, header := range headers {
 		if bytes.HasPrefix(value, header) {
@@ -132,9 +132,9 @@ func NewID() (id ID) {
 //	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64 |
 //	range tombstones, only in a sorted set
 //
-// The ten bytes ff are not a valid length. A version of kvd that has no pages therefore recognizes
-// a hash, and refuses to read or change its fields. Eviction reads the ID too, to count the size of
-// the pages.
+// The ten bytes ff are not a valid length in a single value. A version of kvd that has no pages
+// therefore recognizes the type, but refuses to read or change the fields. The eviction of cache
+// buckets also reads the ID from this format, to count the size of the pages.
 type root struct {
 	kind       Kind
 	id         ID
@@ -257,8 +257,9 @@ func decodeOwner(b []byte) (owner, error) {
 		kind: Kind(b[0] - 1)}, nil
 }
 
-// maxInlineBytes is the size of the longest name or value that a page holds itself. It is large
-// enough that the largest single value of a cluster converts within maxTxnWrites.
+// maxInlineBytes is the size of the longest name or value that a page holds itself. Each longer one
+// takes a write of its own. The limit is large enough that the largest single value of a cluster
+// can be converted to pages with at most maxTxnWrites writes.
 const maxInlineBytes = 1024
 
 // item is a name or a value in a page:
@@ -420,8 +421,8 @@ func RootKeyOf(key, value []byte) []byte {
 	return nil
 }
 
-// WithoutDeadline returns an owner record as it was before a sweeper found its root gone. The value
-// of any other pair is returned unchanged.
+// WithoutDeadline returns an owner record with keepUntil reset to 0, as it was before a sweeper
+// found its root gone. The value of any other pair is returned unchanged.
 func WithoutDeadline(key, value []byte) []byte {
 	if !IsPart(key) || !IsOwner(key, value) {
 		return value

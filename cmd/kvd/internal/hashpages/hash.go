@@ -56,8 +56,9 @@ const (
 	minPagedBytes     = 4 << 10
 )
 
-// IsLarge reports whether Create and Pairs divide fields into pages. They divide a sorted set only
-// if it does not fit in a single value, so that they raise no feature level without need.
+// IsLarge reports whether Create and Pairs divide fields into pages. Older releases cannot read the
+// pages of a sorted set, so writing them raises the feature level. These functions therefore divide
+// a sorted set only if it does not fit in a single value.
 func IsLarge(kind Kind, fields []Field) bool {
 	size := singleBytes(fields)
 	if kind == SortedKind {
@@ -266,7 +267,8 @@ func (h *Hash) Delete(names [][]byte) (removed int64, err error) {
 }
 
 // Create replaces the value of a key with fields, which have distinct names, in the format that
-// suits their size. Without fields it deletes the key.
+// suits their size. Without fields it deletes the key. Pages must be written together with their
+// root, so a transaction that is not atomic always gets a single value.
 func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
 	switch {
 	case len(fields) == 0:
@@ -296,8 +298,9 @@ func (h *Hash) saveTable() error {
 	}
 
 	if t.totalBytes <= wire.MaxObjectValueBytes && t.maxWrites() > maxTxnWrites {
-		// A cluster must accept every command whose result would fit in a single value. A new hash
-		// of that size fits in one transaction, and the sweeper deletes the old parts.
+		// The changes may exceed the writes of one transaction, but a cluster must accept every
+		// command whose result would fit in a single value. A new hash of that size fits in one
+		// transaction, so create one, and leave the old parts to the sweeper.
 		fields, err := t.all(true)
 		if err == nil {
 			Create(h.txn, h.kind, h.key, fields, h.expiry)
@@ -358,8 +361,9 @@ func copySorted(h *Hash, to []byte) error {
 }
 
 // Move is like Copy, but also deletes the first key. Within a partition, the parts of a large hash
-// stay where they are. Otherwise they are copied even on a standalone node, because the node may be
-// converted to a cluster.
+// stay where they are, and only the owner record changes. Between partitions they are copied,
+// because parts must be in the partition of their root. That holds even on a standalone node, which
+// may be converted to a cluster.
 func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
 	if IsRoot(held.Value) && !frontend.IsAtomic(t) {
 		return frontend.ErrSeveralKeys

@@ -8,7 +8,10 @@ import (
 	"kvd/cmd/kvd/internal/collection"
 )
 
-// The operations in this file keep the pages and the tree of a large sorted set in agreement.
+// A large sorted set stores each member twice: in a page, which finds its score by name (table.go),
+// and as a link in a leaf of the tree, which finds it by score or by rank (tree.go). The operations
+// in this file keep the two in agreement. The rank of a member is the number of members that
+// precede it.
 
 func openTree(t *table) *tree { return &tree{t, map[int64]*node{}} }
 
@@ -75,7 +78,7 @@ func (t *tree) countThrough(targets ...collection.Member) ([]int, error) {
 }
 
 // replaceMembers is like collection.Ranking.Replace. A member whose score changes is in both
-// removed and added. gone has the names that are removed and not added again.
+// removed and added. The parameter gone has the names that are removed and not added again.
 func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte) error {
 	ranks, err := t.countThrough(slices.Concat(removed, added)...)
 	if err != nil {
@@ -111,7 +114,8 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 	return t.apply(edits...)
 }
 
-// removeRange removes the members from one rank to before another. At least one member must remain.
+// removeRange removes the members with the ranks [from, to). At least one member must remain. For a
+// large range it does not rewrite the pages, but adds a range tombstone; see tombstones.
 func (t *tree) removeRange(from, to int) error {
 	const pointerBytes = 16 // in links, and in tied or covered
 	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {

@@ -10,8 +10,8 @@ import (
 )
 
 const (
-	// maxAllBytes limits what All reads. A transaction could not read much more, and the check
-	// spares the attempt.
+	// maxAllBytes limits what All reads. A transaction could not read much more, so All fails at
+	// once instead of trying.
 	maxAllBytes = 48 << 20
 	// maxScanBytes is the amount of data after which a step of a scan ends.
 	maxScanBytes = 1 << 20
@@ -136,9 +136,10 @@ func (t *table) fieldsOf(entries []*entry, withValues bool) ([]Field, error) {
 	return fields, nil
 }
 
-// cursorTag is the part of a cursor above the position. It is derived from the seed, because
-// positions mean nothing in a hash that has been rebuilt with another seed. A cursor is below 2^53
-// because some clients keep it in a floating-point number.
+// cursorTag returns the high bits of a cursor, whose low maxDepth bits are a position; see
+// table.go. The tag is derived from the seed, because positions mean nothing in a hash that has
+// been rebuilt with another seed. A cursor is below 2^53 because some clients keep it in a
+// floating-point number.
 func (r *root) cursorTag() uint64 {
 	return binary.BigEndian.Uint64(r.seed[:]) >> (64 - 53 + maxDepth) << maxDepth
 }
@@ -170,8 +171,8 @@ func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, 
 	return fields, next, err
 }
 
-// scan returns about count entries. They are all that have a position from the given one to before
-// the returned one, which is greater.
+// scan returns about count entries, and a position end that is greater than from. The entries are
+// all those with a position in [from, end).
 func (t *table) scan(from position, count int, withValues bool) ([]*entry, position, error) {
 	// Load, in the order of their positions, the pages that hold count entries on average.
 	wanted := min(int64(count)*int64(t.pages)/t.fields+1, maxPeekKeys)

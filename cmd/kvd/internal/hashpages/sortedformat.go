@@ -10,6 +10,9 @@ import (
 	"kvd/replication/fields"
 )
 
+// This file has the stored formats that a large sorted set adds to those of format.go: scores, the
+// nodes of its tree (tree.go), and its range tombstones (tombstones.go).
+
 // A score is stored as a float64 in little-endian order. It is the value of a member's field.
 const scoreBytes = 8
 
@@ -47,6 +50,8 @@ func (n *node) storedBytes() (size int64) {
 	return size
 }
 
+// nodeChecksum also covers the seed and the blob number, so that a node of another sorted set, or
+// from another place in the tree, is not accepted.
 func (r *root) nodeChecksum(number int64, content []byte) uint64 {
 	return xxhash.Sum64(content) ^ xxhash.Sum64(r.seed[:]) ^ uint64(number)
 }

@@ -14,8 +14,9 @@ import (
 
 // A change divides a sorted set into pages above maxSingleSortedBytes, and makes it one value again
 // at minPagedSortedBytes. Up to collection.MaxBytes, pages are only an optimization, which must not
-// make a command exceed the limits of memory or of a transaction. It is therefore omitted above
-// maxConvertedMembers, and in a transaction that has used maxConvertingTxnBytes.
+// make a command exceed the limits of memory or of a transaction. A sorted set of that size
+// therefore stays a single value if it has more than maxConvertedMembers, or if the transaction has
+// already used maxConvertingTxnBytes.
 const (
 	maxSingleSortedBytes  = 64 << 10
 	minPagedSortedBytes   = 16 << 10
@@ -118,8 +119,9 @@ func (z *SortedSet) Rank(m collection.Member) (int, error) {
 	return counts[0] - 1, nil
 }
 
-// Search returns, for each of n limits, the number of members that precede it. Without withNames,
-// precedes may get only the score of a member.
+// Search makes n binary searches, one for each limit from 0 to n-1, and returns for each the number
+// of members for which the function precedes returns true. Without withNames, that function may get
+// only the score of a member.
 func (z *SortedSet) Search(n int, withNames bool,
 	precedes func(m collection.Member, limit int) bool) ([]int, error) {
 	if z.tree != nil {
@@ -145,7 +147,7 @@ func (z *SortedSet) estimateBytes(n int) int64 {
 	return z.tree.totalBytes / z.tree.fields * int64(n)
 }
 
-// Range returns the members from one rank to before another, in a new slice.
+// Range returns the members with the ranks [from, to), in a new slice.
 func (z *SortedSet) Range(from, to int) ([]collection.Member, error) {
 	if z.tree != nil && z.estimateBytes(to-from) > maxAllBytes {
 		return nil, ErrRangeTooLarge
@@ -238,7 +240,7 @@ func (z *SortedSet) Apply(changes []collection.Change) error {
 	return z.failure
 }
 
-// Remove removes the members from one rank to before another.
+// Remove removes the members with the ranks [from, to).
 func (z *SortedSet) Remove(from, to int) error {
 	if from == to {
 		return nil

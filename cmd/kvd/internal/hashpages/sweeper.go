@@ -21,12 +21,12 @@ const (
 	// sweepInterval is the pause between two passes of the sweeper.
 	sweepInterval = 5 * time.Minute
 	// gracePeriod is how long the parts of a hash are kept after the sweeper has found its root
-	// gone. It is for programs that copy raw keys in any order. Imports do not rely on it; see
-	// Claim.
+	// gone. It protects the parts from programs that copy raw keys in any order, and so write the
+	// root later. Imports do not rely on it; see Claim.
 	gracePeriod = 10 * time.Minute
 	// sweepBatch is the number of parts that one transaction deletes.
 	sweepBatch = 256
-	// pauseFactor is how many times as long as it has worked the sweeper pauses after each step.
+	// After each step, the sweeper pauses for pauseFactor times the duration of that step.
 	pauseFactor = 4
 )
 
@@ -95,8 +95,8 @@ func (s *Sweeper) Pass(ctx context.Context, now time.Time) (deleted int, err err
 func PartsPrefix(bucket string) []byte { return []byte(bucket + "/" + companionMark) }
 
 // Reclaim deletes the parts of a hash that has no root, without the grace period and without
-// pauses, because a cache needs their space now. key is that of the owner record. Reclaim leaves
-// the parts of an import alone.
+// pauses, because a cache bucket needs their space now. The parameter key is the key of the owner
+// record. Reclaim leaves the parts of an import alone.
 func Reclaim(ctx context.Context, store frontend.Store, key []byte) (err error) {
 	id, _, _ := ParsePart(key)
 	p := pass{store: store, began: time.Now(), start: store.Now(), hasNoGrace: true, isCache: true}
@@ -273,7 +273,8 @@ func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, 
 // hasRoot reports whether key holds the root of the hash with the ID, and returns the
 // version of the key.
 func (p *pass) hasRoot(ctx context.Context, key []byte, id ID) (bool, uint64, error) {
-	// An ordinary read would count as a use of the key, and keep it from being evicted.
+	// In a cache bucket, an ordinary read would count as a use of the key, and keep it from being
+	// evicted. A synced read does not.
 	v, err := p.store.Get(ctx, key, client.ReadOptions{Synced: p.isCache})
 	if err != nil || len(v.All) == 0 || !IsRoot(v.All[0]) {
 		return false, v.Version, err

@@ -424,6 +424,8 @@ func (t *table) shrink() error {
 	}
 
 	pages := min(t.pages, maxPagesFor(t.pageBytes))
+	// A range tombstone can remove most members at once, and one transaction could not merge all
+	// the pages that become too empty.
 	if t.kind == SortedKind && t.storedPages > maxMergedPages {
 		pages = max(pages, t.storedPages-maxMergedPages)
 	}

@@ -9,7 +9,8 @@ import (
 const (
 	// minTombstoneMembers is the size of the smallest removal that gets a range tombstone.
 	minTombstoneMembers = 128
-	maxTombstones       = 1024
+	// While a sorted set has maxTombstones, members are removed from their pages one by one.
+	maxTombstones = 1024
 	// Each write purges purgedPages pages while there are range tombstones. One that adds a
 	// tombstone purges minTombstoneMembers pages, which limits how many tombstones accumulate.
 	purgedPages = 4
@@ -62,7 +63,9 @@ func (s *tombstones) decodeLive(dst []entry, b []byte) ([]entry, error) {
 	return entries, err
 }
 
-// addTombstone removes members, which are in order and are all that have a score in their range.
+// addTombstone removes members from the pages and the totals by adding a range tombstone. They must
+// be in order, and must include every member whose score lies between those of the first and the
+// last.
 func (t *table) addTombstone(members []*link) {
 	r := scoreRange{members[0].score, members[len(members)-1].score}
 	t.removed.ranges = append(t.removed.ranges, r)

@@ -50,7 +50,7 @@ func countOf(links []link) (count int) {
 	return count
 }
 
-// branch is a node on the way of a search, with the ranks of its members.
+// branch is a node that a search visits, with the ranks of the members below it.
 type branch struct {
 	number       int64
 	first, count int // the rank of its first member, and the number of its members
@@ -135,7 +135,7 @@ func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) (
 	return ranks, nil
 }
 
-// selection reports whether any rank from one to before another is wanted.
+// selection reports whether any of the ranks [from, to) is wanted.
 type selection func(from, to int) bool
 
 func between(first, end int) selection {
@@ -174,7 +174,8 @@ func (t *tree) collect(isWanted selection) (found []*link, err error) {
 	return found, nil
 }
 
-// edit either removes the members from one rank to before another, or inserts members at a rank.
+// edit either removes the members with the ranks [from, to), or inserts members at a rank. For an
+// insertion, both ends of the range are that rank.
 type edit struct {
 	from, to int
 	inserted []link
