@@ -12,7 +12,7 @@ type Change struct {
 	Old, New float64
 }
 
-// Ranking is a sorted set in memory.
+// Ranking is a sorted set in memory. The rank of a member is its index in Members.
 type Ranking struct {
 	Members []Member           // in order
 	scores  map[string]float64 // by name; nil until IndexNames
@@ -45,7 +45,7 @@ func (r *Ranking) Rank(m Member) int {
 	return rank
 }
 
-// Remove removes the members from one rank to before another.
+// Remove removes Members[from:to].
 func (r *Ranking) Remove(from, to int) {
 	for _, m := range r.Members[from:to] {
 		delete(r.scores, string(m.Name))

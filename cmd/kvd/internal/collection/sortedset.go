@@ -65,14 +65,14 @@ func DecodeSortedSet(content []byte) ([]Member, error) {
 	return members, nil
 }
 
-// firstMember decodes the member at the start of b. Its size is 0 if it is corrupt. Commands call
-// this for every member, which takes several times as long through a fields.Decoder.
+// firstMember decodes the member at the start of b, and returns size 0 if that is corrupt. Commands
+// call it for every member, so it avoids fields.Decoder, which takes several times as long.
 func firstMember(b []byte) (m Member, size int) {
 	if len(b) <= scoreBytes {
 		return Member{}, 0
 	}
 	length, n := binary.Uvarint(b[scoreBytes:])
-	isPadded := n > 1 && b[scoreBytes+n-1] == 0
+	isPadded := n > 1 && b[scoreBytes+n-1] == 0 // the length is not in its shortest encoding
 	if n <= 0 || isPadded || length > uint64(len(b)-scoreBytes-n) {
 		return Member{}, 0
 	}

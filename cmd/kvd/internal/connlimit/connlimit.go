@@ -64,8 +64,8 @@ type Pool struct {
 	open     int
 	idle     [InUse]list.List // of *Slot, by state, longest idle first
 	evicted  uint64
-	share    int64           // see BorrowAbove
-	lender   *budget.Account // in the budget for requests
+	share    int64           // the bytes that are not charged to lender; see BorrowAbove
+	lender   *budget.Account // an account in the node's budget for requests
 	borrowed int64           // the bytes beyond share, which are charged to lender
 }
 
@@ -136,8 +136,9 @@ func (p *Pool) Admit(evict func()) (s *Slot, ok bool) {
 	return s, s != nil
 }
 
-// releaseIdleLocked releases idle slots in the state from or a later one, until isEnough is true or
-// none is left. It returns them.
+// releaseIdleLocked releases idle slots whose State is at least the given one, until isEnough
+// returns true or none is left. It returns them, and the caller must evict them after it has
+// unlocked mu.
 func (p *Pool) releaseIdleLocked(from State, isEnough func() bool) (victims []*Slot) {
 	for !isEnough() {
 		victim := p.victimLocked(from)

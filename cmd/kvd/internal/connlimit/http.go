@@ -19,7 +19,8 @@ import (
 const (
 	// freeHeaderBytes of a request's headers, or of a TLS handshake, need no reservation.
 	freeHeaderBytes = 4 << 10
-	// Beyond usualHeaderBytes, headers get only spare memory, because the client is not known yet.
+	// The client is not authenticated before its headers are complete. Beyond usualHeaderBytes,
+	// they therefore get memory only if the budget has plenty; see budget.Account.TrySpare.
 	usualHeaderBytes = 16 << 10
 	// headerCost is the memory that parsing takes for each byte, if the header lines are short.
 	headerCost = 16
@@ -77,6 +78,8 @@ type httpConn struct {
 	headerBytes atomic.Int64 // read for the current request before it became active
 }
 
+// Read reserves memory for the bytes of headers as they arrive. If there is none, it refuses the
+// request. It lies beneath TLS, so it can send the status 503 only on a port without TLS.
 func (c *httpConn) Read(p []byte) (int, error) {
 	wait := c.headers.AwaitClient()
 	n, err := c.Conn.Read(p)
@@ -99,6 +102,7 @@ func (c *httpConn) Read(p []byte) (int, error) {
 // reserveHeaders reserves the memory for n more bytes of headers.
 func (c *httpConn) reserveHeaders(n int64) error {
 	total := c.headerBytes.Add(n)
+	// Only the bytes beyond freeHeaderBytes count. Until then, the cost is not positive.
 	cost := min(total-freeHeaderBytes, n) * headerCost
 	if total <= usualHeaderBytes {
 		return c.headers.Reserve(context.Background(), cost)

@@ -53,8 +53,9 @@ func (s *Slot) TryActivate() bool {
 	return true
 }
 
-// Activate lets the connection use ActiveBytes again. If the pool is full, it waits in line for a
-// permit, which another connection returns when it has sent its replies or has timed out.
+// Activate lets a suspended connection use ActiveBytes again. If the pool is full, it waits for one
+// of a few permits to exceed the pool's memory; see permitShare. A connection returns its permit
+// when it has sent its replies and is suspended again, or when it ends, as after a timeout.
 func (s *Slot) Activate() {
 	if s.TryActivate() {
 		return
@@ -80,9 +81,9 @@ func (s *Slot) chargeLocked(bytes int64) {
 	}
 }
 
-// BorrowAbove charges the memory that connections use beyond share to the budget for requests. The
-// charge cannot fail, so it never refuses a connection. When a request needs that memory, idle HTTP
-// connections are closed, as they are for a new connection at the limit.
+// BorrowAbove lets connections borrow from the node's budget for requests: the memory that they use
+// beyond share bytes is charged to that budget. The charge cannot fail, so it never refuses a
+// connection. When a request needs the borrowed memory, repay closes idle HTTP connections.
 func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
 	if p == nil {
 		return
