@@ -19,13 +19,14 @@ import (
 //   - The coordinator's own ceiling lies shortly after the arrival of the write. It protects the
 //     later writes of a client that gives up while the write waits for the local store.
 
-// stampAt returns the lowest timestamp of a wall clock time.
+// stampAt returns the lowest timestamp of a wall clock time. A version.Stamp has the milliseconds
+// in its high bits, and a counter in its low 16 bits.
 func stampAt(wallMillis int64) version.Stamp { return version.Stamp(wallMillis) << 16 }
 
-// senderCeiling returns 0 if the write is not an attempt.
+// senderCeiling returns the sender's ceiling as a timestamp, or 0 if the write is not an attempt.
 func (p *putOp) senderCeiling() version.Stamp { return stampAt(int64(p.op.Ceiling)) }
 
-// floor returns 0 unless the write repeats an abandoned attempt.
+// floor returns the floor as a timestamp, or 0 unless the write repeats an abandoned attempt.
 func (p *putOp) floor() version.Stamp { return stampAt(int64(p.op.Floor)) }
 
 // exceedsSenderCeiling reports whether a timestamp is above the sender's ceiling.
@@ -44,7 +45,11 @@ func (p *putOp) chooseCeiling(e *env.Env) bool {
 	}
 
 	p.ceiling = p.senderCeiling()
-	// With a context, a write to a siblings bucket replaces only what its client has read.
+
+	// The coordinator's ceiling is needed only if the write could replace a newer value. A write
+	// with a causal context to a bucket that keeps siblings cannot: it replaces only what its
+	// client has read. The ceiling must also leave room for a timestamp above the context and the
+	// floor.
 	mayReplaceNewer := !p.op.HasContext || e.Config.Policy(p.op.Key) == version.LastWriterWins
 	limit := stampAt(e.Now.WallMillis + env.SilentAfter.Milliseconds()) // the coordinator's ceiling
 	if mayReplaceNewer && limit > max(p.newest, p.floor()) && !p.exceedsSenderCeiling(limit) {
@@ -61,22 +66,24 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 	}
 	x.Newest = max(x.Newest, p.floor())
 
-	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat, so the
-	// repeat adds a marker that cancels it; see package version. An abandoned delete needs no
-	// marker, because a tombstone hides no sibling.
+	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat. The
+	// repeat therefore adds a marker, a clock entry that cancels the attempt; see package version.
+	// An abandoned delete needs no marker, because a tombstone hides no sibling.
 	if !x.Tombstone && e.Config.Policy(x.Key) == version.KeepSiblings {
 		abandoned := version.Sibling{Value: x.Value, Expires: x.Expires, Stamp: p.floor()}
 		x.Seen = x.Seen.WithMarker(abandoned)
 	}
 }
 
-// ceilingExceeded handles a local write that has written nothing, because the key has a value with
-// the timestamp found, at or above the ceiling.
+// ceilingExceeded handles a local write that has written nothing, because the key has a value at or
+// above the ceiling. The parameter found is the timestamp of that value.
 func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	isAttempt := p.op.Ceiling != 0
 	switch {
 	case p.second != nil:
-		// The value may have seen the first round, and must then survive. Keep the dot instead.
+		// This is the second round of a blind write; see secondround.go. The value may have been
+		// written by a client that has read the first round, and must then survive. A new dot would
+		// replace it, so the round begins again in the form that keeps the dot.
 		p.second.hasNewDot = false
 		p.begin(e)
 	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):
@@ -97,7 +104,7 @@ func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	}
 }
 
-// refusal returns the response that asks the sender for a ceiling above a timestamp.
+// refusal returns the response that asks the sender to repeat the write with a ceiling above stamp.
 func (p *putOp) refusal(e *env.Env, stamp version.Stamp) []byte {
 	return sender.Refusal{MayBeApplied: p.written, Needed: uint64(stamp >> 16),
 		WallMillis: e.Now.WallMillis}.Encode()

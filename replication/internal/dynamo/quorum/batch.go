@@ -15,7 +15,12 @@ import (
 // could copy one object of a batch from a node that then loses power, and with it the other
 // objects. No object of a batch therefore leaves a node before the batch is durable there.
 
-// checkBatch returns an error if op is a batch that a replica may be unable to decode.
+// checkBatch returns an error if op is a batch that a replica may be unable to decode, because it
+// runs an older release.
+//
+// That can happen only to an independent batch, which groups writes for efficiency and promises no
+// atomicity. An atomic batch first raises the cluster's feature level to ring.Batches, which
+// ensures that all members can decode it.
 func (qm *Mode) checkBatch(op *wire.Op) error {
 	if op.Kind != wire.KindBatch {
 		return nil
@@ -27,8 +32,8 @@ func (qm *Mode) checkBatch(op *wire.Op) error {
 	return nil
 }
 
-// addOthers adds the further keys of a batch to its local write w, and removes the expiry time from
-// its deletes.
+// addOthers adds the further keys of a batch to its local write w. The expiry time of the batch
+// applies to all values, but not to deletes.
 func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
 	w.Others = slices.Grow(w.Others, len(p.others))
 	for i := range p.others {
@@ -47,9 +52,9 @@ func (p *putOp) addOthers(e *env.Env, w *replica.Work) {
 	}
 }
 
-// peersReadBatches reports whether all nodes that a write may be sent to can read a batch. An
-// independent batch does not raise the feature level to ensure that: a node that is down now
-// receives its objects one by one, and nothing stored depends on the level.
+// peersReadBatches reports whether all reachable nodes that a write may be sent to can decode a
+// batch. An independent batch needs no more than that, and so does not raise the feature level. A
+// node that is down receives the objects one by one later, and nothing stored depends on the level.
 func (qm *Mode) peersReadBatches(part ring.Partition) bool {
 	e := qm.env
 	if e.Level() >= ring.Batches {
@@ -75,8 +80,8 @@ func readsBatches(e *env.Env, id ring.NodeID) bool {
 	return !l.Older && !l.ReleaseStale && l.Level >= ring.Batches
 }
 
-// isReadableBy reports whether a node can read the messages of the write. The result of checkBatch
-// does not last, because peers may connect or become replicas while the write is in progress.
+// isReadableBy reports whether a node's release can decode the messages of the write. checkBatch
+// has checked that once, but peers may reconnect or become replicas while the write is in progress.
 func (p *putOp) isReadableBy(id ring.NodeID) bool {
 	return !p.op.Independent || readsBatches(p.mode.env, id)
 }

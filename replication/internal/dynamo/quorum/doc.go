@@ -9,7 +9,15 @@
 // takes the place of an unavailable owner. A sloppy quorum counts fallback replicas, and a strict
 // one does not. A node is silent if it is connected but leaves requests without a response. An
 // object is all that a replica stores for a key: its vector clock and its concurrent values, the
-// siblings. The partition epoch increases whenever the owners change.
+// siblings. Each value has a dot, its unique ID in that clock. A causal context is the clock that a
+// client has read, and says which values its write replaces. A hint records that an owner lacks the
+// current object of a key. The partition epoch (Place.Stamp) increases whenever the owners change.
+// While a partition moves, its writers (Place.Writers) are both its old and its new owners.
+//
+// A feature level (Env.Level) is a cluster-wide number that says which features all members
+// support. It is unrelated to the consistency level of a request (Op.Level), which determines R and
+// W. The keys of linearizable buckets are stored as Paxos records (package cas), and concern this
+// package only in scans.
 //
 // Each request is a small state machine: putOp in write.go, getOp in read.go, and scanOp in
 // scan.go. It sends messages, passes storage operations to the local replica as a replica.Work, and

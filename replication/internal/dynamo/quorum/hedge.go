@@ -16,9 +16,10 @@ import (
 // halfTime returns the time halfway between the start of the write and its deadline.
 func (p *putOp) halfTime() time.Duration { return (p.began + p.deadline) / 2 }
 
-// isOverdue reports whether a target needs a fallback replica: it is silent, or half of the time
-// has passed. One that is merely slow does not. Reads go to the owners, so if fallback replicas
-// completed the quorum, the next read or write could miss this one although all owners respond.
+// isOverdue reports whether a target needs a fallback replica: it is silent, or half of the write's
+// time has passed. A target that is merely slow gets none, because reads go to the owners. If
+// fallback replicas completed the quorum, the next read or write could miss this write although all
+// owners respond.
 func (p *putOp) isOverdue(e *env.Env, t *target) bool {
 	if t.state != targetWaiting || t.node == e.Self || p.onlyAwaits(e, t) {
 		return false
@@ -38,7 +39,8 @@ func (p *putOp) nextCheck(e *env.Env) time.Duration {
 }
 
 // addFallback sends the write to a fallback replica for the owner of a failed or overdue target.
-// After the response it does nothing, and hints take over.
+// It does nothing unless the write has been sent and the client still waits. After the response,
+// hints take over.
 func (p *putOp) addFallback(e *env.Env, t *target) {
 	if p.object == nil || t.hasFallback || !p.isSloppy(e) {
 		return
@@ -60,16 +62,21 @@ func (p *putOp) nextFallback(e *env.Env) ring.NodeID {
 	return ""
 }
 
-// prefersOtherOwner reports whether this node is slow, and another owner is a better coordinator.
+// prefersOtherOwner reports whether this node is suspect, which means slow or silent (see package
+// verdict), and another owner is a better coordinator.
 func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
 	e := qm.env
 	return e.IsSuspect(e.Self) && slices.ContainsFunc(e.Place.Owners(part),
 		func(id ring.NodeID) bool { return e.IsResponsive(id) && !e.IsSuspect(id) })
 }
 
-// notePending reports the targets that have not responded to the detector of slow nodes. It learns
-// from response times, so a very slow target would otherwise leave no evidence. If the local disk
-// hangs, notePending makes a client repeat its attempt, which this node then forwards.
+// notePending reports the targets that have not responded to the detector of slow nodes (package
+// verdict). The detector learns from response times, so a very slow target would otherwise leave no
+// evidence. The time that it has taken so far is recorded instead, in the write's second
+// CheckInterval.
+//
+// notePending also detects that the local disk hangs. It then asks the client to repeat the write
+// (see attempt.go), and this node forwards the repeat to another owner.
 func (p *putOp) notePending(e *env.Env) {
 	age := e.Now.Since - p.began
 	isFirstInterval := age >= env.CheckInterval && age < 2*env.CheckInterval

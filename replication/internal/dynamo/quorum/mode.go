@@ -13,14 +13,15 @@ import (
 // Mode serves all buckets that no other mode claims. It implements env.Mode.
 type Mode struct {
 	env     *env.Env
-	catchUp env.CatchUp
-	backoff env.Backoff
-	gate    env.Gate
+	catchUp env.CatchUp // says whether this node has caught up after the loss of its disk
+	backoff env.Backoff // is told of acknowledgments, by which it paces the repair of each peer
+	gate    env.Gate    // delays a write until all members support its features
 
-	completeCommit func(ring.NodeID, *env.Message) // see env.Guards
+	completeCommit func(ring.NodeID, *env.Message) // see scanOp.awaitFloor
 
 	reads map[readHash]*getOp // reads in flight, behind which identical reads queue
-	// commits holds the position of the commit record that the last scan of a partition has seen.
+	// commits holds the position of the commit record that the last scan of a partition has seen;
+	// see scancommit.go.
 	commits map[ring.Partition]cas.At
 	// nextRetire is the earliest start of a retireOp.
 	nextRetire time.Duration
@@ -86,6 +87,8 @@ func (*Mode) RulesChanged() {}
 // Tick implements env.Mode. The mode has no periodic task.
 func (*Mode) Tick() time.Duration { return env.Never }
 
+// putWork, getWork and repairWork pass a result of the local store to the operation that requested
+// it. The result is dropped if that operation has ended.
 func (qm *Mode) putWork(w *replica.Work) {
 	if op, ok := qm.env.Ops[w.ID].(*putOp); ok {
 		op.localWriteDone(qm.env, w)

@@ -17,20 +17,21 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	w := qm.env.NewWork()
 	*w = replica.Work{Kind: replica.WorkMerge, For: env.ForPeerWrite, From: from, ID: m.ID,
 		Part: ring.PartitionOf(m.Key), Durability: m.Durability}
-	// SetMerge copies its arguments, because the message's memory is reused after Step.
+	// SetMerge copies its arguments, because the message's memory is reused after this call.
 	if err := replica.SetMerge(w, m.Key, m.Object); err != nil {
 		qm.env.Counts.Malformed++
 		return
 	}
 
-	// Hinted handoff and anti-entropy are background work. Read repair is not, because a client
-	// waits for it. It has the same flag as anti-entropy, but a message ID other than 0.
+	// Hinted handoff and anti-entropy are background work, which the store refuses before it
+	// refuses the writes of clients. Read repair is not, because a client waits for it. It has the
+	// same flag as anti-entropy, but a message ID other than 0.
 	isAntiEntropy := m.Flags&env.FlagRepair != 0 && m.ID == 0
 	if m.Flags&env.FlagHandoff != 0 || isAntiEntropy {
 		replica.SetRepair(w)
 	}
 
-	w.Blind = m.Flags&env.FlagCompare != 0
+	w.Blind = m.Flags&env.FlagCompare != 0 // this node is to act as a witness; see witness.go
 	if m.Flags&env.FlagRepair != 0 {
 		qm.env.Counts.RepairsReceived++
 	}
@@ -58,8 +59,9 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 	qm.env.Do(w)
 }
 
-// peerWritten acknowledges a write when it is durable or has failed. If a blind write has findings,
-// it also sends those as soon as the write is applied.
+// peerWritten acknowledges a write when it is durable or has failed. A write without a causal
+// context may have findings, stored values that it does not replace (witness.go). Those are sent in
+// an additional response as soon as the write is applied.
 func (qm *Mode) peerWritten(w *replica.Work) {
 	isOver := w.Result.Err != nil || w.Result.Durable
 	if !isOver && len(w.Result.Entries) == 0 {
@@ -75,6 +77,8 @@ func (qm *Mode) peerWritten(w *replica.Work) {
 // peerRead responds with the object of a key, or with only its digest if that was requested.
 func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
 	part := ring.PartitionOf(m.Key)
+	// A node that is catching up after the loss of its disk may lack writes that it has
+	// acknowledged, so its response must not count toward a quorum.
 	if !qm.catchUp.ReadsCount(part) {
 		qm.env.Send(from, env.ClassRequest,
 			&env.Message{Kind: env.MsgReadAck, ID: m.ID, Ack: env.AckFailed})
@@ -90,6 +94,7 @@ func (qm *Mode) peerRead(from ring.NodeID, m *env.Message) {
 	qm.env.Do(w)
 }
 
+// peerHasRead sends the result of the local read that peerRead has started.
 func (qm *Mode) peerHasRead(w *replica.Work) {
 	m := env.Message{Kind: env.MsgReadAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
 	if w.Result.Err == nil {
@@ -116,6 +121,7 @@ func (qm *Mode) writeAck(from ring.NodeID, m *env.Message) {
 	}
 }
 
+// readAck passes a response to the operation that sent the read.
 func (qm *Mode) readAck(from ring.NodeID, m *env.Message) {
 	switch op := qm.env.Ops[m.ID].(type) {
 	case *getOp:

@@ -28,6 +28,9 @@ import (
 // read hedges: it queries the next one too, and uses the responses that arrive first.
 //
 // Identical reads share a getOp, which is one round of queries; see startGet.
+//
+// A synced read (wire.Op.Synced) is one that a watcher of a change feed makes. Its replicas sync
+// before they respond, so that a power failure cannot undo the result.
 type getOp struct {
 	mode        *Mode
 	id          uint64
@@ -252,7 +255,7 @@ func (g *getOp) query(e *env.Env, q *replicaQuery, full bool) {
 		if g.op.Synced {
 			replica.SetSynced(w)
 		}
-		if len(g.waiters) == 1 {
+		if len(g.waiters) == 1 { // several waiters have no common deadline
 			replica.SetDeadline(w, g.waiters[0].deadline)
 		}
 		e.Do(w)
@@ -441,6 +444,7 @@ func (g *getOp) check(e *env.Env) {
 		return
 	}
 
+	// If the replicas agree, repair is needed only during a move; see isOnQuorum in readrepair.go.
 	g.merged = merged
 	needsNoRepair := agree && g.isOnQuorum(e, queryResponded)
 	if needsNoRepair || e.Off.ReadRepair || g.isReserved() {
@@ -521,7 +525,8 @@ func (g *getOp) ownerResponded(e *env.Env) bool {
 }
 
 // isReserved reports whether the read is for the key of a partition's commit record (see
-// scancommit.go), which clients may not read, and has found no client's value there.
+// scancommit.go), which clients may not read. The exception is a legacy object: a value that a
+// client has stored under that key in a release without transactions.
 func (g *getOp) isReserved() bool {
 	return cas.IsCommitKey(g.op.Key) && !replica.IsLegacy(g.op.Key, g.merged)
 }
@@ -545,6 +550,7 @@ func (g *getOp) success(e *env.Env) []byte {
 	}
 
 	response := wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
+	// Tell a watcher if the read has included all owners, and no move has left data elsewhere.
 	if g.op.Synced && g.hasAllData(e, nodes) {
 		response = wire.AppendAtRest(response)
 	}

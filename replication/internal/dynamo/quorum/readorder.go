@@ -8,10 +8,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// readOrder returns the nodes to read from, best first: this node unless it is catching up, the
-// other reachable owners by zone and expected latency, and then, unless strict, one fallback
-// replica for each missing owner. This node loses its place if its reads are slow. readOrder reuses
-// the memory of buf.
+// readOrder returns the nodes to read from, best first:
+//
+//  1. This node, if it is an owner. It is left out while it is catching up after the loss of its
+//     disk, and loses its place if its reads are slow.
+//  2. The other reachable owners, by zone and expected latency.
+//  3. Unless the read is strict, one fallback replica for each owner that was left out.
+//
+// It reuses the memory of buf.
 func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) []ring.NodeID {
 	owners := qm.env.Place.Owners(part)
 	order := buf[:0]
@@ -24,7 +28,9 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 	move := qm.env.Place.Move(part)
 	cost := func(id ring.NodeID) time.Duration {
 		if move != nil && move.Moving() && !move.Stays(id) {
-			return time.Hour // last, because it counts for only the old or the new replica set
+			// During a move, a quorum is needed among both the old and the new owners. This node
+			// counts for only one of the two sets, so it comes last.
+			return time.Hour
 		}
 		return qm.env.ReadCost(id)
 	}

@@ -7,10 +7,12 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file handles the deadlines and the hedge delays of a read.
+// This file handles the timers of a read; see getOp. Besides the deadlines, each query has a hedge
+// delay, the time within which its replica normally responds. When that has passed, the read
+// hedges: it queries one more replica, and uses the responses that arrive first.
 
-// expire fails the reads whose deadline has passed. It reports whether this round still has
-// waiters.
+// expire fails the client reads whose deadline has passed, both those that share this getOp and
+// those that are queued for the next. It reports whether any of the former remain.
 func (g *getOp) expire(e *env.Env) bool {
 	responses := g.countedResponses(e)
 	if !g.isRepairing && !g.ownerResponded(e) {
@@ -40,6 +42,7 @@ func (g *getOp) Wake(e *env.Env) {
 		return
 	}
 
+	// begin has set only the earliest timer. The read has outlasted that one, so set the others.
 	if !g.hasTimers {
 		g.hasTimers = true
 		g.eachTimer(func(at time.Duration) {
@@ -54,6 +57,8 @@ func (g *getOp) Wake(e *env.Env) {
 		return
 	}
 
+	// Replace the queries whose response is lost, and hedge those that are late. The argument true
+	// requests the whole object instead of its digest.
 	for i := range len(g.queries) {
 		q := &g.queries[i]
 		if q.state == queryWaiting && e.IsResponseLost(q.node, q.sent) {
@@ -76,6 +81,8 @@ func (g *getOp) Wake(e *env.Env) {
 	}
 
 	g.check(e)
+	// If the read goes on, check it again soon: a fallback replica's response counts as soon as the
+	// slow owner has become silent; see countedResponses.
 	if e.Ops[g.id] == g && !g.isRepairing && e.Now.Since >= g.recheck {
 		g.recheck = e.Now.Since + recheckPause
 		e.WakeAt(g.id, g.recheck)

@@ -11,18 +11,22 @@ import (
 	"kvd/replication/version"
 )
 
-// retireOp removes the old markers of one key. A marker is a clock entry with which a repeated
-// write cancels its abandoned attempts; see package version. It is needed as long as such an
-// attempt may still arrive. Only a write adds a marker, so only a write starts a retireOp: a key
-// that is not written again keeps its markers.
+// retireOp retires the old markers of one key, which removes them from its vector clock.
 //
-// The operation reads the key from all members in turn, the owners last, because a fallback replica
-// deletes its copy after an owner has stored it. If only owners have the key, and each has a
-// timestamp above the markers, then no abandoned attempt can still run, and the merged clock covers
-// those that did. The markers are retired together with that clock, at all owners.
+// A client may abandon an attempt to write, and repeat the write. The repeat adds a marker to the
+// clock, an entry that cancels the abandoned attempts; see attempt.go and package version. A marker
+// is needed as long as such an attempt may still arrive. Only a write adds a marker, so only a
+// write starts a retireOp: a key that is not written again keeps its markers.
 //
-// The markers must also be older than any message, however many the key has. No read shows an
-// attempt that is on its way to a fallback replica, or from a coordinator that has lost it.
+// The operation reads the key from all members in turn. The owners come last, because a fallback
+// replica deletes its copy after an owner has stored it, and the copy could otherwise be missed. If
+// only owners have the key, and each has a timestamp above the markers, then no abandoned attempt
+// can still run, and the merged clock covers those that did. All owners are then sent that clock,
+// with the markers retired.
+//
+// These reads cannot show an attempt that is in flight, to a fallback replica or from a coordinator
+// that has lost its own copy. Markers are therefore retired only when they are older than any
+// message can be (Config.CollectGrace), however many the key has.
 type retireOp struct {
 	id     uint64
 	key    []byte
@@ -34,7 +38,8 @@ type retireOp struct {
 }
 
 const (
-	// retirePause separates two operations in a shard. retireTimeout limits one.
+	// retirePause is the shortest time between the starts of two operations of one Mode.
+	// retireTimeout limits the duration of one.
 	retirePause   = 100 * time.Millisecond
 	retireTimeout = 10 * time.Second
 )
@@ -50,7 +55,7 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 	r := &retireOp{part: ring.PartitionOf(key)}
 	limit := stampAt(e.Now.WallMillis - e.Config.CollectGrace.Milliseconds())
 	for _, marker := range markers {
-		if stamp := version.Stamp(marker.Seq); stamp < limit {
+		if stamp := version.Stamp(marker.Seq); stamp < limit { // a marker's Seq is a timestamp
 			r.upTo = max(r.upTo, stamp)
 		}
 	}
@@ -96,7 +101,8 @@ func (r *retireOp) proceed(e *env.Env) {
 	w := &replica.Work{Kind: replica.WorkMerge, For: env.ForNothing, Part: r.part, Key: r.key,
 		Object: r.merged, Durability: env.DurabilityOfRepair}
 
-	// If the owners differed, anti-entropy would read the whole partition to find this key.
+	// Send the result to the other owners too. If their objects differed from the local one,
+	// anti-entropy would read the whole partition to find this key.
 	repair := env.Message{Kind: env.MsgWrite, Flags: env.FlagRepair,
 		Durability: env.DurabilityOfRepair, Key: r.key, Object: r.merged.AppendTo(nil)}
 	for _, id := range env.Without(e.Place.Owners(r.part), e.Self) {

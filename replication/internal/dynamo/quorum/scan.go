@@ -16,9 +16,14 @@ import (
 
 // scanOp reads one page of a partition from R replicas and merges the results. At least one of them
 // must be an owner, because a page of only fallback replicas would lack older keys and yet look
-// complete. One replica, this node if possible, sends its page, and the other R-1 send digests. A
-// page is fetched only if its digest matches no page that the coordinator has. With digests one
-// client scans 116 to 141 MB/s, against 55 to 73 MB/s when two replicas send pages.
+// complete. One replica, this node if possible, sends its page, and the other R-1 send digests,
+// which are hashes of their pages. A page is fetched only if its digest matches no page that the
+// coordinator has. With digests one client scans 116 to 141 MB/s, against 55 to 73 MB/s when two
+// replicas send pages. scanmerge.go merges the pages.
+//
+// A range may include linearizable buckets. Their latest writes may still be in the partition's
+// commit record, and that record also has the floors, which delete many keys at once. The scan then
+// reads that record too; scancommit.go explains how.
 //
 // The response, after the status byte, has the pairs in scan order with all their values, an empty
 // key, and the bound of the next page, which is empty at the end of the partition:
@@ -51,19 +56,22 @@ type page struct {
 	awaitsCommit bool // the replica's commit record has been requested, and has not arrived
 }
 
+// maxScanEntries limits the keys of a page.
 const maxScanEntries = 4096
 
+// startScan begins to read a page of one partition.
 func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 	if op.Part >= ring.Partitions {
 		qm.env.Reject(from, &wire.MessageError{Kind: op.Kind, Reason: "no such partition"})
 		return
 	}
 	s := &scanOp{mode: qm, from: from, op: op, deadline: deadline}
-	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper)
+	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper) // of the keys
 	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
 
-	// A fallback replica has no linearizable keys, so it must not take the place of an owner that
-	// is only slow. Without a majority of the owners, only the other buckets can be scanned.
+	// A fallback replica has no linearizable keys, so a scan of such keys is strict. The exception
+	// is a range that also has other buckets, while no majority of the owners is reachable. Only
+	// those other buckets can be scanned then, and fallback replicas may serve them.
 	if all || (some && qm.canReadOwnerMajority(op.Part)) {
 		s.op.Strict = true
 	}
@@ -108,8 +116,9 @@ func (s *scanOp) begin(e *env.Env) {
 	}
 }
 
-// dropOlderReplicas removes the replicas that cannot serve a reverse scan. It returns an error if
-// too few others remain. A fallback replica must not take the place of an owner that is up.
+// dropOlderReplicas removes the replicas whose release cannot serve a reverse scan. It returns an
+// error if too few owners remain. It removes the fallback replicas too, because they must not take
+// the place of an owner that is up.
 func (s *scanOp) dropOlderReplicas(e *env.Env) error {
 	isOlder := func(id ring.NodeID) bool { return e.LacksProtocol(id, env.ReverseScans) }
 	if !s.op.Reverse || !slices.ContainsFunc(s.left, isOlder) {
@@ -152,6 +161,7 @@ func (s *scanOp) queryNext(e *env.Env, full bool) bool {
 	return true
 }
 
+// query requests a replica's page or, unless full, its digest.
 func (s *scanOp) query(e *env.Env, p *page, full bool) {
 	p.state = queryWaiting
 	p.full = full
@@ -280,7 +290,9 @@ func (s *scanOp) pageOf(node ring.NodeID) *page {
 // without that response, or ends the scan.
 func (s *scanOp) acceptResponse(e *env.Env, p *page, a env.Ack, size int) bool {
 	switch {
-	case e.Now.Since >= s.deadline: // a later page may lack tombstones that have been purged
+	case e.Now.Since >= s.deadline:
+		// Tombstones may have been purged since the first page was read. A late page would lack
+		// them, and the merge would return the values that they had deleted.
 		s.fail(e)
 	case s.epoch != e.Place.Stamp(s.op.Part): // the owners have changed
 		e.End(s.id)
@@ -342,10 +354,11 @@ func (s *scanOp) check(e *env.Env) {
 	}
 
 	switch {
-	case s.isMajority(e) && s.commit.hasProposedFloor():
+	case s.isMajority(e) && s.commit.hasProposedFloor(): // it is undecided which keys are deleted
 		s.awaitFloor(e)
 	case s.commit.isWanted && s.commit.latest.At != s.commit.known:
-		// The commit record is new to this node, so the pages may be older than it.
+		// The commit record is new to this node, so the pages may be older than it. Read them
+		// again, and keep the record.
 		s.mode.commits[s.op.Part] = s.commit.latest.At
 		s.commit.isWanted = false
 		e.End(s.id)
@@ -400,6 +413,7 @@ func (p *page) sum() uint64 {
 	return sum.Finish(p.more)
 }
 
+// fail ends the scan as unavailable.
 func (s *scanOp) fail(e *env.Env) {
 	responses := 0
 	for _, p := range s.pages {

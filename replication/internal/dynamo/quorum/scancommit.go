@@ -15,12 +15,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// A transaction is acknowledged once its writes are in the partition's commit record, and before
-// they are in the registers of their keys; see package cas. A scan of a linearizable bucket
-// therefore also reads the commit record from its replicas. The latest record of a majority either
-// has an acknowledged write, or was proposed after that write had been applied on a majority. The
-// pages are therefore complete together with that record, provided that they were read after it was
-// proposed.
+// This file makes a scan see the acknowledged transactions of linearizable buckets.
+//
+// Each partition has a commit record, a reserved key that lists the writes of recent transactions.
+// A transaction is acknowledged once its writes are in that record, and before they are stored
+// under their own keys; see package cas. The pages of a scan could thus miss them, so the scan also
+// reads the commit record from its replicas, and takes the latest one.
+//
+// For any acknowledged write, the latest record of a majority either contains the write, or was
+// proposed after a majority had stored the write under its key. The pages are therefore complete
+// together with that record, provided that they were read after it was proposed.
 //
 // To save a round trip, the record and the pages are requested together. The pages are read again
 // unless this node had seen the same record before it requested them.
@@ -31,8 +35,8 @@ import (
 // scanCommit is what a scanOp knows of the commit record.
 type scanCommit struct {
 	isWanted bool       // the replicas are asked for it together with their pages
-	known    cas.At     // the record that this node had seen before the scan
-	latest   cas.Record // of the responses
+	known    cas.At     // position of the record that this node had seen before the scan
+	latest   cas.Record // the latest record among the responses
 	waits    int        // calls of awaitFloor
 }
 
@@ -53,8 +57,9 @@ func linearizableRange(rules *ring.Rules, lower, upper []byte) (some, all bool) 
 	return some, false
 }
 
-// mayLackRecords reports whether a range is in a linearizable bucket, and this replica has lost or
-// not yet received the writes that it is counted for.
+// mayLackRecords reports whether this replica must not serve a scan of a range, because the range
+// is in a linearizable bucket and the local Paxos acceptor cannot vote. It may then lack
+// acknowledged writes, which it has lost or has not received yet.
 func (qm *Mode) mayLackRecords(part ring.Partition, lower, upper []byte) bool {
 	if qm.env.Replica.CanVote(part) {
 		return false
@@ -103,16 +108,16 @@ func (s *scanOp) ReadAcked(e *env.Env, from ring.NodeID, m *env.Message) {
 	s.check(e)
 }
 
-// hasProposedFloor reports whether the latest record has a floor that is not known to be chosen. A
-// scan can neither apply that floor, which the next leader may never find, nor ignore it, because
-// its flush may have been acknowledged.
+// hasProposedFloor reports whether the latest record has a floor that is not known to be chosen,
+// that is, accepted by a majority. A scan cannot apply that floor, because the next leader may
+// never find it. Nor can it ignore the floor, because its flush may have been acknowledged.
 func (c *scanCommit) hasProposedFloor() bool {
 	floors, _, _ := floor.Cut(c.latest.Value) // scanCommit.page reports an error
 	return floors.Changes > 0 && !floors.IsChosen
 }
 
-// isMajority reports whether the scan needs a majority of the owners. Any other scan must succeed
-// without a leader.
+// isMajority reports whether the scan needs a majority of the owners. Only such a scan waits for
+// the leader to decide a floor. Any other must succeed even if there is no leader.
 func (s *scanOp) isMajority(e *env.Env) bool {
 	return s.op.Strict && s.need > len(e.Place.Owners(s.op.Part))/2
 }
@@ -120,7 +125,8 @@ func (s *scanOp) isMajority(e *env.Env) bool {
 // firstFloorPause doubles with each further wait of a scan.
 const firstFloorPause = 5 * time.Millisecond
 
-// awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause.
+// awaitFloor asks the leader to decide a proposed floor, and repeats the scan after a pause. The
+// request goes to all owners, and only the leader acts on it.
 func (s *scanOp) awaitFloor(e *env.Env) {
 	e.End(s.id)
 	s.id = e.NewID()
@@ -143,8 +149,9 @@ func (s *scanOp) awaitFloor(e *env.Env) {
 // know. The older records of another replica would then seem current.
 var errFloorRaised = errors.New("a floor was raised during the scan")
 
-// takeFloors returns the floors that apply to the pages. It removes the mark with which each page
-// says how many changes of the floors its replica had applied.
+// takeFloors returns the floors that apply to the pages. A page may have an extra entry, the floor
+// mark, which says how many changes of the floors its replica had applied. takeFloors removes those
+// entries, and returns errFloorRaised if a replica was ahead of the commit record.
 func (s *scanOp) takeFloors(e *env.Env) (floor.Set, error) {
 	floors, _, _ := floor.Cut(s.commit.latest.Value) // scanCommit.page reports an error
 	isRaised := false

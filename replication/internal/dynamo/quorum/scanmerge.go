@@ -12,6 +12,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file builds the response of a scanOp (scan.go). It merges the sorted pages of the replicas
+// key by key, and omits the keys that are deleted or have expired. For linearizable buckets, the
+// partition's commit record adds two things: recent writes, which are merged like a further page,
+// and floors, which make older records count as deleted; see scancommit.go.
+
 // compareInScan compares two keys by the order in which the page request op returns them.
 func compareInScan(op *wire.Op, a, b []byte) int {
 	if op.Reverse {
@@ -27,7 +32,7 @@ func (s *scanOp) finish(e *env.Env) {
 	merging.pages = append(make([]page, 0, len(s.pages)+1), s.pages...)
 	head := appendPageHead(make([]byte, 0, s.responseBytes()), &s.op, s.op.Part)
 	merged, corrupt, err := merging.merge(e, mergedPage{pairs: head})
-	if err == errFloorRaised {
+	if err == errFloorRaised { // the commit record is outdated, so read it and the pages again
 		s.commit.isWanted = true
 		e.End(s.id)
 		s.begin(e)
@@ -51,7 +56,7 @@ func (s *scanOp) finish(e *env.Env) {
 		return
 	}
 	p.entries = nil
-	s.acceptResponse(e, p, env.AckCorrupt, 0)
+	s.acceptResponse(e, p, env.AckCorrupt, 0) // treats the replica as failed, and queries another
 }
 
 // appendPageHead appends what precedes the pairs in a response. last is the partition in which the
@@ -66,15 +71,17 @@ func appendPageHead(dst []byte, op *wire.Op, last ring.Partition) []byte {
 
 // mergedPage is a response under construction.
 type mergedPage struct {
-	pairs []byte
-	count uint64
+	pairs []byte // the encoded keys and values
+	count uint64 // the number of keys
 	next  []byte // the bound of the next page, or nil at the end of a partition
 }
 
 // merge appends the merged pages to out, or returns a page that is corrupt.
 func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page, _ error) {
 	committed, err := s.commit.page(&s.op)
-	if err != nil && e.Level() >= ring.Transactions { // below that level, the key is a client's
+	// Before the cluster supports transactions, the key of the commit record may hold a client's
+	// value, which need not decode.
+	if err != nil && e.Level() >= ring.Transactions {
 		return out, nil, err
 	}
 
@@ -88,6 +95,8 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 	var previous []byte
 	for {
 		key := s.nextKey()
+		// Stop at the end of the merged range, or at the limit on keys. The next page has an
+		// exclusive upper bound in a reverse scan, and otherwise an inclusive lower bound.
 		switch {
 		case key == nil || (end != nil && compareInScan(&s.op, key, end) > 0):
 			out.next = s.boundAfter(end)
@@ -109,7 +118,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 		}
 
 		if rec, _ := cas.RecordOf(o); floors.Covers(key, uint64(rec.At)) {
-			o = version.Object{}
+			o = version.Object{} // a floor has deleted the key
 		}
 		if values := o.ValuesAt(e.Clocks.ExpiryTime()); len(values) > 0 {
 			out.count++

@@ -16,8 +16,13 @@ import (
 )
 
 // spanOp reads a page that spans consecutive partitions, with one message to each of their owners.
+// With few keys in each partition, that saves many requests over a scanOp (scan.go), which reads
+// one partition at a time.
+//
 // It reads the local replica first, which shows how many partitions fit in the page. The other
-// owners get the digests of the local pages, and send only the pages that differ.
+// owners get the digests (hashes) of the local pages, and send only the pages that differ. These
+// two steps are a round. For linearizable buckets, each page comes with its partition's commit
+// record, and a second round follows if the replicas disagree on it; see scancommit.go.
 //
 // The response ends before the first partition that lacks a strict quorum of intact pages. If it
 // would be empty, a scanOp takes over, so fallback replicas and errors are handled only there.
@@ -51,7 +56,8 @@ const (
 	minSpanBytes = 16 << 10
 )
 
-// startPage serves a request for a page.
+// startPage serves a request for a page. It uses a scanOp if the request is for one partition
+// (LastPart is 0), or if there is no memory for a spanOp.
 func (qm *Mode) startPage(from env.Origin, op wire.Op, deadline time.Duration) {
 	if op.Limit == 0 || op.Limit > maxScanEntries {
 		op.Limit = maxScanEntries
@@ -79,6 +85,7 @@ func (s *spanOp) begin(e *env.Env) {
 	s.mode.readSpan(e.Self, s.request(nil), wanted)
 }
 
+// startWait sets the timer for the next step; see maxSpanWait.
 func (s *spanOp) startWait(e *env.Env) {
 	s.until = e.Now.Since + min((s.deadline-e.Now.Since)/2, maxSpanWait)
 	e.WakeAt(s.id, s.until)
@@ -89,6 +96,7 @@ func (s *spanOp) request(wanted []replica.SpanItem) *env.Message {
 		Limit: s.op.Limit, Body: replica.EncodeSpanItems(wanted)}
 }
 
+// peerSpan handles the request of another coordinator.
 func (qm *Mode) peerSpan(from ring.NodeID, m *env.Message) {
 	qm.readSpan(from, m, replica.DecodeSpanItems(bytes.Clone(m.Body)))
 }
@@ -96,6 +104,7 @@ func (qm *Mode) peerSpan(from ring.NodeID, m *env.Message) {
 // readSpan reads the wanted partitions in which this replica counts toward a quorum.
 func (qm *Mode) readSpan(from ring.NodeID, m *env.Message, wanted []replica.SpanItem) {
 	e := qm.env
+	// A replica has about N in every len(Members) partitions, and fills that share of the page.
 	share := replica.PageBytes * e.Place.N / max(len(e.Place.Members), e.Place.N)
 	some, all := linearizableRange(e.Replica.Rules(), m.Key, m.Upper)
 	span := &replica.Span{Lower: bytes.Clone(m.Key), Upper: bytes.Clone(m.Upper), WithCommits: some,
@@ -166,7 +175,7 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 	if n < len(span.Wanted) {
 		end = span.Wanted[n].Part
 	}
-	if (n == 0 && len(span.Wanted) > 0) || e.Now.Since >= s.until {
+	if (n == 0 && len(span.Wanted) > 0) || e.Now.Since >= s.until { // it has failed, or is too late
 		s.finish(e)
 		return
 	}
@@ -269,6 +278,7 @@ func (s *spanOp) complete(e *env.Env) []spanPart {
 	return s.parts
 }
 
+// check ends the round when all peers have responded, or all partitions have their quorum.
 func (s *spanOp) check(e *env.Env) {
 	if len(s.awaited) == 0 || len(s.complete(e)) == len(s.parts) {
 		s.finish(e)
@@ -281,8 +291,9 @@ func (s *spanOp) Wake(e *env.Env) {
 	}
 }
 
-// finish ends a round. Pages must be read after the latest commit record was proposed; see
-// scanCommit. That holds if each replica had that record, and otherwise takes a second round.
+// finish ends a round, and responds unless a second one is needed. Pages must be read after the
+// latest commit record was proposed; see scancommit.go. That is so if each replica already had that
+// record. Otherwise the records are kept, and the pages are read again.
 func (s *spanOp) finish(e *env.Env) {
 	e.End(s.id)
 	s.parts = s.complete(e)

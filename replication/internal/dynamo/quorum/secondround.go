@@ -12,17 +12,21 @@ import (
 	"kvd/replication/wire"
 )
 
-// secondRound replaces the values that the witnesses of a blind write have found; see witness.go.
-// It takes one of the two forms that package overwrite describes. If all those values have earlier
-// timestamps than the write, the write keeps its dot, and its clock is extended to cover them.
-// Otherwise the value is written again, with a new dot and a timestamp above theirs.
+// secondRound completes a blind write, which is one without a causal context. In the first round,
+// the replicas act as witnesses, and report the values that the write has failed to replace because
+// its coordinator lacked them. These are the findings; see witness.go. The second round replaces
+// those values, in one of the two forms that package overwrite describes:
+//
+//   - If they all have earlier timestamps than the write, the write keeps its dot, and its clock is
+//     extended to cover them.
+//   - Otherwise the value is written again, with a new dot and a timestamp above theirs.
 //
 // The round is a putOp of its own, which responds to the client. The putOp of the first round
 // continues until it has stored its hints.
 type secondRound struct {
 	first     []version.Object    // the objects of the first round; indexed like putOp.keyAt
 	findings  []overwrite.Finding // of all witnesses together; indexed like first
-	hasNewDot bool
+	hasNewDot bool                // the round takes the second form
 }
 
 // minWitnessCheck is when a write first checks whether the witness that it awaits has stopped.
@@ -34,18 +38,19 @@ const minWitnessCheck = 10 * time.Millisecond
 func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 	const keepDot, allowNewDot = true, false
 	switch {
-	case p.hasWitnessQuorum(e, keepDot):
+	case p.hasWitnessQuorum(e, keepDot): // a majority has found no later value
 		p.replaceFound(e, keepDot)
 	case p.hasWitnessQuorum(e, allowNewDot):
-		// A witness of the majority has a later value. A further witness often shows that this
-		// value is concurrent, which saves the new dot.
+		// A majority has compared the write, but one of them has a later value. A further witness
+		// often completes a majority without that value. The value is then concurrent with the
+		// write, and no new dot is needed.
 		if p.awaitsWitness(e, env.SilentAfter) {
 			return false
 		}
 		p.replaceFound(e, allowNewDot)
-	case !isEnough:
+	case !isEnough: // neither a majority of witnesses nor W acknowledgments yet
 		return false
-	case p.awaitsWitness(e, maxAwaitTime):
+	case p.awaitsWitness(e, maxAwaitTime): // W nodes have it, and a witness may still report
 		p.resendToReconnected(e)
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
@@ -55,13 +60,14 @@ func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 	return true
 }
 
-// replaceFound starts the second round if one is needed.
+// replaceFound starts the second round if the findings require one. With keepingDot, it ignores the
+// values that only a new dot could replace.
 //
 // If the client has given up, the values that were found may be its own later writes, which must
-// not be replaced. The write then reports an unknown outcome instead. A client without a deadline
-// may give up at any time, so a value with a later timestamp is replaced only soon after the write
-// began. For a forwarded write that holds for all values, because the node that forwarded it does
-// not wait for the deadline.
+// not be replaced. A client without a deadline may give up at any time, so a value with a later
+// timestamp is replaced only soon after the write began. For a forwarded write, that time limit
+// applies to all values, because the forwarding node does not wait until the deadline. When it is
+// too late, the write reports an unknown outcome, or asks its sender to repeat it (attempt.go).
 func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
@@ -91,6 +97,7 @@ func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	}
 }
 
+// planSecondRound combines the findings of all witnesses, separately for each key.
 func (p *putOp) planSecondRound(hasNewDot bool) *secondRound {
 	r := &secondRound{findings: make([]overwrite.Finding, 1+len(p.others)), hasNewDot: hasNewDot}
 	for i := range r.findings {
@@ -112,6 +119,7 @@ func (r *secondRound) highestStamp() (highest version.Stamp) {
 	return highest
 }
 
+// startSecondRound starts the putOp of the round, and hands the client's request over to it.
 func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 	q := p.mode.newPut()
 	q.from = p.from
@@ -158,8 +166,10 @@ func (r *secondRound) fill(w *replica.Work) {
 	}
 }
 
-// sentObject returns the object that the local write w has for the replicas, for its i-th key.
-// A merge sends what it was given, because the local object may contain part of an unsynced batch.
+// sentObject returns the object to send to the replicas for the i-th key of the local write w, and
+// its encoding. That is normally the result of the write. A second round that keeps the dot is a
+// merge, and sends its input instead: the merged local object may contain part of a batch that is
+// not durable yet, and must not leave this node; see batch.go.
 func sentObject(w *replica.Work, i int) (version.Object, []byte) {
 	x := w.KeyAt(i)
 	if w.Kind == replica.WorkMerge {

@@ -58,7 +58,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 		return
 	}
 
-	// In the response to a write, the field Digest says whether the replica has compared it.
+	// In the response to a write, the field Digest is not a hash. It says whether the replica has
+	// compared the write, and whether it was catching up at the time; see ackOfWrite.
 	if m.Digest < env.WriteCompared {
 		p.readFrom(e, t)
 		return
@@ -69,7 +70,8 @@ func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
 		t.comparison = inconclusive
 	}
 
-	// There is an entry for each key that has a finding, in the order of the keys.
+	// There is an entry for each key that has a finding, in the order of the keys. It holds a stub:
+	// the stored object without the bytes of its values. An entry that is left over is malformed.
 	entries := m.Entries
 	for i := 0; i <= len(p.others) && len(entries) > 0; i++ {
 		if key, _ := p.keyAt(i); bytes.Equal(key, entries[0].Key) {
@@ -128,8 +130,9 @@ func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 	return isEnough
 }
 
-// awaitsWitness reports whether a responsive target has yet to compare the write, and is worth
-// waiting for at most limit. A read has its own time limit.
+// awaitsWitness reports whether it is worth waiting for another witness. A responsive target that
+// has yet to compare the write is awaited until the write has run for the given limit, or for half
+// of its time. A target that is being read is always awaited, because the read has its own timeout.
 func (p *putOp) awaitsWitness(e *env.Env, limit time.Duration) bool {
 	return slices.ContainsFunc(p.targets, func(t target) bool {
 		if t.comparison == notCompared && t.state == targetWaiting {
@@ -193,6 +196,7 @@ func (r *witnessRead) Wake(e *env.Env) {
 	r.end(e, version.Object{}, false)
 }
 
+// end passes the result of the read to its write, if that still waits for it.
 func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 	e.End(r.id)
 	p, isRunning := e.Ops[r.put].(*putOp)
@@ -219,13 +223,15 @@ func (r *witnessRead) end(e *env.Env, stored version.Object, ok bool) {
 	p.check(e)
 }
 
-// isConclusiveWitness reports whether this node counts toward a majority of witnesses. Without such
-// a majority, a write waits for all responsive targets, but still succeeds with W of them.
+// isConclusiveWitness reports whether this node counts toward a majority of witnesses. It does not
+// if it may lack acknowledged writes, for example after the loss of its disk or an outage. Without
+// such a majority, a write waits for all responsive targets, but still succeeds with W of them.
 func (qm *Mode) isConclusiveWitness(part ring.Partition) bool {
 	return qm.catchUp.ReadsCount(part) && !qm.env.MayHaveMissedWrites(part)
 }
 
-// ackOfWrite returns a replica's response to the write w.
+// ackOfWrite returns a replica's response to the write w. For a blind write it includes the
+// findings, unless they are too large. The coordinator then reads the keys instead; see readFrom.
 func (qm *Mode) ackOfWrite(w *replica.Work) env.Message {
 	m := env.Message{Kind: env.MsgWriteAck, ID: w.ID, Ack: env.AckOf(w.Result.Err)}
 	if w.Result.Err != nil {

@@ -14,7 +14,9 @@ import (
 
 // refuse responds with an error that occurred before the local write was applied.
 func (p *putOp) refuse(e *env.Env, err error) {
-	if p.second != nil { // the first round has been written, so the request has had an effect
+	// A second round (secondround.go) follows a first one that has been written, so its request has
+	// had an effect.
+	if p.second != nil {
 		p.replyInDoubt(e, 0)
 		return
 	}
@@ -40,12 +42,14 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 		p.begin(e) // the owners have changed since the targets were chosen
 		return
 	}
-	if above, ok := err.(*replica.CeilingError); ok {
+	if above, ok := err.(*replica.CeilingError); ok { // the key has a newer value; see attempt.go
 		p.ceilingExceeded(e, above.Found)
 		return
 	}
 	if err == replica.ErrTooManyMarkers {
-		// The other owners have about as many markers, so forwarding would not help.
+		// The key's clock has no room for another marker, with which a repeated write cancels its
+		// earlier attempts (attempt.go). The other owners have about as many markers, so forwarding
+		// would not help.
 		e.Counts.InDoubt++
 		p.refuse(e, err)
 		return
@@ -61,7 +65,8 @@ func (p *putOp) localWriteFailed(e *env.Env, err error) {
 	}
 
 	// An error without a status of its own, such as that of a failed read, would reach the client
-	// as an unknown outcome. If nothing was written, the client is told so, and can retry.
+	// as an unknown outcome. If nothing was written, the client is told "unavailable" instead, and
+	// can retry. The same applies if the object store cannot be reached (ErrTierAway).
 	lacksStatus := wire.Status(wire.AppendOpError(nil, err, false)[0]) == wire.StatusFailed
 	if (lacksStatus && !mayBeStored) || errors.Is(err, lsm.ErrTierAway) {
 		err = &wire.UnavailableError{Need: p.need}

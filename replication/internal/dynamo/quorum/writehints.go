@@ -31,8 +31,9 @@ func (p *putOp) hintTime() time.Duration {
 }
 
 // hasLostPendingTargets reports whether the connection to each pending target has ended since the
-// write was sent. Hints are then stored before hintTime: such a node may be restarting, and if it
-// got no hint, anti-entropy would scan the whole partition to find the write.
+// write was sent. Hints are then stored at once, and not at hintTime. Such a node may be
+// restarting, and if no hint awaited it, anti-entropy would read the whole partition to find the
+// write.
 func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
 	mayStillRespond := func(t target) bool {
 		return t.state == targetWaiting && (t.node == e.Self || e.Link(t.node).Since <= t.sent)
@@ -40,8 +41,8 @@ func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
 	return !slices.ContainsFunc(p.targets, mayStillRespond)
 }
 
-// linger frees all of a write that has responded except what its hints need, because the number of
-// such writes is unbounded while an owner is silent.
+// linger is called while a write that has responded waits for its remaining targets. It frees all
+// memory that the hints do not need, because such writes accumulate while an owner is silent.
 func (p *putOp) linger() {
 	p.scratch.Release()
 	p.object = nil
@@ -98,9 +99,12 @@ func (p *putOp) finish(e *env.Env) {
 	e.Do(w)
 }
 
-// needsHint reports whether the coordinator stores a hint for an owner that misses the write. On a
-// disk that is short of space, the hints for an unreachable owner could take more space than the
-// deletions free. Anti-entropy delivers these tombstones instead, which are kept until it has.
+// needsHint reports whether the coordinator stores a hint for an owner that misses the write. It
+// does not if that owner has been away for too long; see Env.Hintable.
+//
+// Nor does it for a deletion, if the local disk is short of space and the owner is unreachable. The
+// hints could then take more space than the deletions free. Anti-entropy delivers the tombstones
+// instead, and they are not purged before it has.
 func (p *putOp) needsHint(e *env.Env, owner ring.NodeID) bool {
 	savesSpace := p.onlyDeletes && e.Replica.DiskState().LacksSpace() && !e.Reachable(owner)
 	return e.Hintable(owner) && !savesSpace

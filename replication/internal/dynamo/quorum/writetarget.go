@@ -7,15 +7,16 @@ import (
 	"kvd/replication/ring"
 )
 
-// target is a node that must store the write. It is either the owner itself or that owner's
-// fallback replica.
+// target is a node that must store a write; see putOp. Each target represents one owner of the
+// key's partition. It is either that owner itself, or a fallback replica: a node that stores the
+// write in place of an unavailable owner.
 type target struct {
 	node, owner  ring.NodeID // equal, unless node is a fallback replica
 	state        targetState
 	sent         time.Duration // when the write was last sent to it
 	hasFallback  bool          // a fallback replica has been added for it
 	staleRetries int           // resends after it has rejected the write for its epoch
-	comparison   comparison    // its progress as a witness of a blind write
+	comparison   comparison    // its progress as a witness of a blind write; see witness.go
 	reads        int           // witnessReads in flight
 }
 
