@@ -24,8 +24,9 @@ const (
 	maxOutlier = 4
 )
 
-// expectedInterval returns the mean interval, but at least half of the gossip interval due, so that
-// a burst of heartbeats does not make the detector oversensitive.
+// expectedInterval returns the mean interval, but at least half of the configured one, so that a
+// burst of heartbeats does not make the detector oversensitive. Here and below, the parameter due
+// is the configured gossip interval.
 func (d *detector) expectedInterval(due time.Duration) time.Duration { return max(d.mean, due/2) }
 
 // beat records that the member's heartbeat has advanced. Only heartbeats affect the mean; other
@@ -41,8 +42,8 @@ func (d *detector) beat(now, due time.Duration) {
 // heard records any evidence that the member is alive.
 func (d *detector) heard(now time.Duration) { d.last = now }
 
-// skip discounts a period of length stopped in which this node was not running. The timestamps are
-// capped at now, because a message may have been recorded just after that period.
+// skip discounts a period in which this node was not running; stopped is its length. The timestamps
+// are capped at the present, because a message may have been recorded just after that period.
 func (d *detector) skip(now, stopped time.Duration) {
 	d.last = min(d.last+stopped, now)
 	d.beatAt = min(d.beatAt+stopped, now)

@@ -13,9 +13,12 @@ import (
 type Verdict uint8
 
 const (
-	Alive   Verdict = iota
-	Suspect         // silent for longer than usual
-	Down            // confirmed by another member; no requests are sent to it
+	Alive Verdict = iota
+	// A Suspect member has been silent for longer than usual.
+	Suspect
+	// A suspect is Down if another live member suspects it too, or if no other member is alive to
+	// confirm that. No requests are sent to it.
+	Down
 )
 
 func (v Verdict) String() string { return [...]string{"alive", "suspect", "down"}[v] }
@@ -89,16 +92,20 @@ func New(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.
 // It is on by default. Only tests turn it off, to show that it is needed.
 func (m *Membership) SetConfirmation(on bool) { m.skipConfirmation = !on }
 
-// SetUndecided sets whether this node has yet to determine its incarnation, for which it must learn
-// from its peers which ones it has had. Until then, it
-// gossips with all members and reports neither its incarnation nor its heartbeat.
+// SetUndecided sets whether this node has yet to determine its incarnation. A node keeps that
+// number on its disk, so one that starts with an empty disk may have run before without knowing it.
+// An incarnation must never be used twice. The node therefore first learns from its peers' tables
+// the latest one that they have seen of it, and then takes a higher one. While it is undecided, it
+// gossips with all members, and sends zeros for its own incarnation and heartbeat.
 func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
 
-// SetEmpty sets whether this node's store is empty. An empty node whose incarnation is undecided
-// omits its own row, which tells its peers that it has no data from an earlier incarnation.
+// SetEmpty sets whether this node's store is empty. A node that is both empty and undecided omits
+// its own row from the table that it sends. Its peers conclude from the missing row that it has no
+// data from an earlier incarnation; see [HasNoEarlierData].
 func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
 
-// SetIncarnation sets the incarnation of this node.
+// SetIncarnation replaces the incarnation that was passed to New, after this node has had to take a
+// higher one; see SetUndecided.
 func (m *Membership) SetIncarnation(n uint32) { m.table[m.self].incarnation = n }
 
 // index returns the position of a member in the table, or -1.
@@ -197,7 +204,7 @@ func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	for i := range m.table {
 		switch {
 		case i == m.self:
-			// A node does not gossip with itself.
+			// This node's own row belongs to neither list.
 		case m.table[i].verdict == Down:
 			down = append(down, m.table[i].id)
 		default:
@@ -282,7 +289,8 @@ func (m *Membership) confirmed(x *member, now time.Duration) bool {
 	return false
 }
 
-// Heard records that a message arrived from a member.
+// Heard records that a message of any kind has arrived from a member. Like a heartbeat, that ends
+// the member's silence. Unlike one, it does not affect the detector's mean heartbeat interval.
 func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	if i := m.index(id); i >= 0 {
 		m.table[i].detector.heard(now)
@@ -290,7 +298,9 @@ func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 	}
 }
 
-// HeardEarlier is like Heard, but does nothing if the member was heard at that time or later.
+// HeardEarlier is like Heard, for a message that is reported some time after its arrival. Other
+// goroutines of the node receive messages too, and their arrival times are passed on only before
+// the verdicts are updated. It does nothing if the member has been heard at that time or later.
 func (m *Membership) HeardEarlier(at time.Duration, id ring.NodeID) {
 	if i := m.index(id); i >= 0 && at > m.table[i].detector.last {
 		m.Heard(at, id)
@@ -298,7 +308,9 @@ func (m *Membership) HeardEarlier(at time.Duration, id ring.NodeID) {
 }
 
 // Lived records that a member has had the given incarnation, even if no heartbeat of that
-// incarnation was received.
+// incarnation was received. A node also learns of incarnations from the objects that it stores,
+// whose vector clocks name them. A member that has lost its disk must be told of those too, so that
+// it does not use one again; see SetUndecided.
 func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 	m.NoteIncarnation(id.Number(), incarnation)
 }
@@ -337,7 +349,7 @@ func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (o
 		if order > 0 {
 			x.incarnation = r.Incarnation
 			x.heartbeat = r.Heartbeat
-			x.detector.beat(now, m.interval)
+			x.detector.beat(now, m.interval) // ends the silence, and updates the mean interval
 			x.verdict = Alive
 		}
 

@@ -23,7 +23,7 @@ func (m *Membership) Gossip(dst []byte, wantReply bool) []byte {
 	for i := range m.table {
 		x := &m.table[i]
 		r := Row{x.number, x.incarnation, x.heartbeat, x.verdict != Alive}
-		if i == m.self && m.undecided {
+		if i == m.self && m.undecided { // see SetUndecided and SetEmpty
 			if m.empty {
 				continue
 			}
@@ -80,11 +80,14 @@ func Decode(b []byte) (rows []Row, wantReply bool, err error) {
 	return rows, flag == 1, nil
 }
 
-// HasNoEarlierData reports whether the table sent by node from shows that it cannot hold a write
-// that node other acknowledged in an earlier incarnation. That is so if the sender's store is
-// empty, or if the sender started empty and knows neither its own incarnation nor any incarnation
-// of other. The second case occurs in a new cluster, where the first nodes to become ready write to
-// nodes that are still determining their incarnations.
+// HasNoEarlierData is for a node that has started with an empty disk, and must find out whether a
+// peer may have writes from its earlier incarnations. rows is the table that the peer has sent. The
+// parameters from and other are the numbers of the peer and of the node.
+//
+// It reports whether the table shows that the peer cannot have such a write. That is so if the
+// peer's store is empty, or if the peer started empty too, and knows neither its own incarnation
+// nor any incarnation of the node. The second case occurs in a new cluster, where the first nodes
+// to become ready write to nodes that are still determining their incarnations.
 func HasNoEarlierData(rows []Row, from, other uint32) bool {
 	row := func(number uint32) (r Row, found bool) {
 		i := slices.IndexFunc(rows, func(r Row) bool { return r.Number == number })
