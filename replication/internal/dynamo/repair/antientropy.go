@@ -28,9 +28,10 @@ import (
 // A round repairs only its initiator, so each node decides what it receives and how fast. Lost
 // messages are not resent, because the next round finds the same differences.
 //
-// A repair reads the whole partition on both nodes, and many differences disappear without one: the
-// write is still in flight, or a hint is about to deliver it. isRepairDue decides which ones are
-// worth a repair.
+// Although a repair sends little, it is expensive: to find the objects that differ, both nodes read
+// the whole partition from disk. Many differences also disappear without a repair, because the
+// write is still in flight, or a hint is about to deliver it. isRepairDue decides which differences
+// are worth a repair.
 type AntiEntropy struct {
 	env     *env.Env
 	handoff *Handoff
@@ -66,8 +67,9 @@ type peerPartition struct {
 // of these reuse a bit that has another meaning in other kinds of messages.
 const (
 	flagResponse = env.FlagReply
-	// flagCurrentRelease means that the sender repairs by partition streams, as described here. An
-	// older release uses the exchange of antientropy_legacy.go, and ignores the flags below.
+	// flagCurrentRelease means that the sender repairs by partition streams, as all releases after
+	// commit 06f193e9 do. In this file, an older release is one that does not set the flag. It uses
+	// the exchange of antientropy_legacy.go, and ignores the flags below.
 	flagCurrentRelease = env.FlagStreams
 	// flagHintsPending means that the responder has hints for the initiator, or may soon have some.
 	flagHintsPending = env.FlagHandoff
@@ -175,6 +177,9 @@ func (ae *AntiEntropy) handleMessage(from ring.NodeID, m *env.Message) {
 	if len(ae.unbuilt) > 0 || ae.env.Off.Trees {
 		return // without its trees, this node has nothing to compare
 	}
+
+	// The flag also shows whether the peer understands the current form of stream requests; see
+	// Streams.supportsSelection.
 	ae.streams.announced[from] = m.Flags&flagCurrentRelease != 0
 
 	switch {
@@ -278,7 +283,11 @@ func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Dur
 	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
 	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
-		// The peer is so old that it may have no streams. Its own rounds repair this node too.
+		// Both conditions on the release are needed. isOlderRelease means that the peer repairs by
+		// the exchange of antientropy_legacy.go, though it may still serve a stream. Link.Older
+		// marks the earliest releases, which may not even do that. No stream is requested from
+		// those, because their own rounds repair this node too. But those rounds postpone a
+		// partition that is being written, so such a partition is left to the cases below.
 		return false
 
 	case len(ae.catchUp.awaited[at.part]) > 0 && ae.catchUp.isUnreceived(at):
@@ -291,12 +300,14 @@ func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Dur
 		return false
 
 	case ae.catchUp.isInDoubt(at):
-		// After a restart or an outage, this node needs evidence that it has missed no writes. The
-		// roots cannot give it, but a complete stream can; see Verification.
+		// This node has had a restart or an outage, and cannot tell whether it has missed any of
+		// the peer's writes; that is what isInDoubt means. Roots that differ cannot settle the
+		// question, but a complete stream can; see Verification.
 		return true
 
 	case isOlderRelease:
-		// Its own rounds repair this node too, and no evidence is needed.
+		// The peer's own rounds repair this node too, and the cases above have shown that this node
+		// has no other need for a stream.
 		return false
 
 	case flags&flagCatchingUp != 0 || ae.handoff.isActive(at.peer):
@@ -328,8 +339,8 @@ func announceHints(e *env.Env, to ring.NodeID) {
 		Flags: flagResponse | flagCurrentRelease | flagHintsFollow})
 }
 
-// followOwners updates the shared partitions after the owners of a partition have changed from was
-// to is.
+// followOwners updates the shared partitions after the owners of a partition have changed. The
+// parameters list the previous owners (was) and the new ones (is).
 func (ae *AntiEntropy) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	for _, id := range slices.Concat(was, is) {
 		if id != ae.env.Self && ae.env.Links[id] != nil {

@@ -8,8 +8,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// legacyExchange responds in the anti-entropy rounds of releases up to 06f193e9, which repair both
-// nodes. After the roots, such an initiator, on the left, continues as follows:
+// legacyExchange responds in the anti-entropy rounds of older releases, those up to commit
+// 06f193e9. Such a round begins as [AntiEntropy] describes, with the roots of the Merkle trees. It
+// then repairs both nodes without a stream, by comparing the leaves of the trees, and then the keys
+// in the leaves that differ. The initiator is on the left:
 //
 //	leaves  ──►            of a partition whose roots differ
 //	        ◄── writes     the objects of leaves that are empty on the initiator
@@ -65,6 +67,8 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 		lx.readObjects(from, m.Part, &emptyThere, nil)
 	}
 
+	// The Work only carries After and Value to workDone, which returns them to the initiator: the
+	// key from which it compares, and the two sets of leaves.
 	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
 		Part: m.Part, Leaves: &compareKeys}
 	w.After = append([]byte(nil), m.Key...)
@@ -72,6 +76,7 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 	lx.env.Do(w)
 }
 
+// appendLeafSet appends a set of leaves as a bitmap.
 func appendLeafSet(dst []byte, set *[ring.Leaves]bool) []byte {
 	var b replica.LeafSet
 	for i, in := range set {
@@ -87,6 +92,7 @@ func (lx *legacyExchange) want(from ring.NodeID, m *env.Message) {
 	lx.readObjects(from, m.Part, nil, cloneKeys(m.Entries))
 }
 
+// workDone sends the objects or the digests that have been read.
 func (lx *legacyExchange) workDone(w *replica.Work) {
 	switch failed := w.Result.Err != nil; {
 	case w.Kind == replica.WorkObjects && failed: // the next round retries
@@ -118,7 +124,8 @@ func (lx *legacyExchange) readObjects(to ring.NodeID, part ring.Partition,
 		Leaves: leaves, Entries: keys, OnlyDeletions: lx.backoff.onlyDeletions(to)})
 }
 
-// push sends objects to a node, up to its repair credit. The next round finds the remainder again.
+// push sends objects to a node, as many as [Backoff] allows. The next round finds the remainder
+// again. gen is the purge generation from before the objects were read.
 func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
 	if lx.backoff.isWindowFull(to) {
 		return
@@ -127,6 +134,8 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 	isRecord := func(e replica.Entry) bool {
 		return lx.env.IsLinearizable(e.Key) && !replica.IsEncodedLegacy(e.Key, e.Object)
 	}
+	// An acceptor that cannot vote may still have records that were deleted and purged elsewhere,
+	// and must not spread them.
 	entries = slices.DeleteFunc(entries, func(e replica.Entry) bool {
 		return isRecord(e) && !lx.env.Replica.CanVote(e.Part)
 	})
@@ -151,7 +160,8 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 	}
 }
 
-// sendCopy sends a Paxos record, with the purge generation from before it was read.
+// sendCopy sends a Paxos record. The field Digest carries the purge generation from before the
+// record was read; see acceptorState.
 func (lx *legacyExchange) sendCopy(to ring.NodeID, e replica.Entry, gen uint64) {
 	lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: e.Part, Digest: gen,
 		Entries: []replica.Entry{e}})

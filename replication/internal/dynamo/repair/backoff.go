@@ -21,9 +21,10 @@ type Backoff struct {
 //
 // While anti-entropy writes to the node are unacknowledged, no new round starts, because it would
 // send the same objects again. A node that rejects writes, usually because its disk is full, is
-// probed with a single object after exponentially growing pauses. Each write that it accepts,
-// including a client's, earns it credit for two more. It therefore catches up soon after it has
-// space again, and little is sent in vain.
+// probed with a single object after exponentially growing pauses. Its credit is the number of
+// repair writes that it may be sent. Each write that it accepts, including a client's, earns it
+// credit for two more. It therefore catches up soon after it has space again, and little is sent in
+// vain.
 //
 // A node that reports that it is short of disk space is not probed. It is sent all deletions, and
 // nothing else.
@@ -50,15 +51,16 @@ const (
 // onlyDeletions reports whether a node is so short of disk space that it accepts only deletions.
 func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksSpace() }
 
-// isActive reports whether anti-entropy must skip a node. It also stops waiting for acknowledgments
-// that are lost or overdue.
+// isActive reports whether anti-entropy must skip a node, because writes to it are unacknowledged
+// or it is in a pause. It also stops waiting for acknowledgments that are lost or overdue.
 func (bo *Backoff) isActive(id ring.NodeID) bool {
 	r := bo.of[id]
 	if r == nil {
 		return false
 	}
 
-	// Writes that were sent on an earlier connection were lost with it.
+	// Wait for the acknowledgments only if the connection is still the same. Writes that were sent
+	// on an earlier one were lost with it.
 	if r.waiting > 0 && bo.env.Link(id).Since <= r.heard {
 		if bo.env.Now.Since < r.heard+repairAckTimeout {
 			return true
@@ -71,7 +73,7 @@ func (bo *Backoff) isActive(id ring.NodeID) bool {
 	return r.pause > 0 && r.credit == 0 && bo.env.Now.Since < r.until && !bo.onlyDeletions(id)
 }
 
-// stop begins a pause.
+// stop begins a pause, unless the node is in one already.
 func (r *repairBackoff) stop(now time.Duration) {
 	if r.pause == 0 || r.credit > 0 {
 		r.pause = max(r.pause, minBackoff)
@@ -80,7 +82,8 @@ func (r *repairBackoff) stop(now time.Duration) {
 	}
 }
 
-// repairCredit returns the number of repair writes that may be sent to a node now.
+// repairCredit returns the number of repair writes that may be sent to a node now. When a pause has
+// ended, it grants one write as the probe, and doubles the next pause.
 func (bo *Backoff) repairCredit(id ring.NodeID) int {
 	r := bo.of[id]
 	if r == nil || r.pause == 0 || bo.onlyDeletions(id) {

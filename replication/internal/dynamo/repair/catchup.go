@@ -33,12 +33,13 @@ type CatchUp struct {
 	// awaitedSet caches the keys of awaited. Every change of awaited must reset it to nil.
 	awaitedSet *ring.PartitionSet
 	// unreceived is like awaited, but is filled at every start, also with a disk that has data. It
-	// affects no request, and only makes anti-entropy repair sooner. Both cover
-	// only ordinary objects, because an acceptor recovers its Paxos records before it votes.
+	// affects no request, and only makes anti-entropy repair sooner. Both lists cover only ordinary
+	// objects, because an acceptor recovers its Paxos records separately; see [Recoveries].
 	unreceived awaitedReplicas
 	// peerKeys is the number of keys that another replica has of a partition in awaited.
 	peerKeys map[ring.Partition]int
-	// announcedDisk is the disk that peers know to be complete; 0 while a new disk catches up.
+	// announcedDisk is the ID of the local disk once peers have been told that it is complete. It
+	// is 0 while a new disk catches up.
 	announcedDisk uint64
 }
 
@@ -77,8 +78,9 @@ func (a awaitedReplicas) received(from ring.NodeID, parts []ring.Partition) {
 	}
 }
 
-// follow applies a change of owners. New owners have everything that the previous ones had, so if
-// an awaited owner has left, they are awaited in its place.
+// follow applies a change of owners. The parameters list the previous owners (was) and the new ones
+// (is). New owners have everything that the previous ones had, so if an awaited owner has left,
+// they are awaited in its place.
 func (a awaitedReplicas) follow(self ring.NodeID, part ring.Partition, was, is []ring.NodeID) {
 	remaining := env.Pick(a[part], func(id ring.NodeID) bool { return slices.Contains(is, id) })
 	if len(remaining) < len(a[part]) {
@@ -136,7 +138,8 @@ func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	}
 }
 
-// ReadsCount reports whether this node's reads of a partition count toward a quorum.
+// ReadsCount reports whether this node's reads of a partition count toward a quorum. They do if no
+// owner is awaited, or if all awaited owners are down and the others are a majority.
 func (cu *CatchUp) ReadsCount(part ring.Partition) bool {
 	left := cu.awaited[part]
 	if len(left) == 0 {
@@ -152,8 +155,8 @@ func (cu *CatchUp) isInDoubt(at peerPartition) bool {
 	return cu.isUnreceived(at) || cu.verification.wantsStream(at)
 }
 
-// streamed records that a stream has delivered all that a peer had at the time began. hasRecords
-// means that it included the Paxos records.
+// streamed records that a stream has delivered all that a peer had when the stream began.
+// hasRecords means that it included the Paxos records.
 func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bool) {
 	if l := cu.env.Link(at.peer); !l.Up || l.Since > began {
 		return // writes may have been missed meanwhile
@@ -197,9 +200,10 @@ func (cu *CatchUp) markInSync(id ring.NodeID, parts ...ring.Partition) {
 	cu.Finish()
 }
 
-// Finish deletes the catch-up marker once the node has caught up and the topology records
-// its disk. The order matters: a node that has data on a disk that the topology does not name is
-// treated as replaced.
+// Finish ends the catch-up, if it can. A node that starts empty stores a catch-up marker, so that
+// it continues to catch up after a restart. Finish deletes that marker once the node has caught up
+// and the topology records the ID of its new disk. It must wait for the topology, because a node
+// that has data on a disk that the topology does not name is treated as replaced.
 func (cu *CatchUp) Finish() {
 	m, _ := cu.env.Place.Member(cu.env.Self)
 	hasCaughtUp := cu.env.StartedEmpty && len(cu.awaited) == 0

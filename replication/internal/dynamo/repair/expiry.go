@@ -10,23 +10,26 @@ import (
 )
 
 const (
-	MaxSweepEntries  = 128             // index entries per step
-	SweepInterval    = 5 * time.Second // between checks while nothing is due
-	sweepVoteTimeout = time.Second     // that a step waits for the previous step's Paxos rounds
+	MaxSweepEntries = 128             // index entries per step
+	SweepInterval   = 5 * time.Second // between checks while nothing is due
+	// A step waits for the Paxos deletions of the previous one for at most sweepVoteTimeout, and
+	// checks them every sweepVotePoll.
+	sweepVoteTimeout = time.Second
 	sweepVotePoll    = 50 * time.Millisecond
 )
 
-// Expiry purges expired values. About once a minute it sweeps the expiry index (see package
-// replica), in steps of MaxSweepEntries. A linearizable key can change only by consensus, so a step
-// passes such keys to package linear, which deletes them with Paxos.
+// Expiry purges expired values. The expiry index lists the keys by the minute in which they expire;
+// see package replica. About once a minute, Expiry sweeps the entries that are due, in steps of
+// MaxSweepEntries. A linearizable key can change only by consensus, so a step passes such keys to
+// package linear, which deletes them with Paxos.
 type Expiry struct {
 	env    *env.Env
 	linear Linear
 
-	next     time.Duration
-	began    time.Duration // start of the current step
-	busy     bool
-	due      *replica.ExpiryCursor // nil if no sweep is in progress
+	next     time.Duration         // when the next step or check is due
+	began    time.Duration         // start of the current step
+	busy     bool                  // a step is in progress
+	due      *replica.ExpiryCursor // the position of the sweep; nil if none is in progress
 	done     int64                 // last minute that has been swept
 	expiring []replica.Entry       // linearizable keys of the last step, being deleted by Paxos
 }
@@ -62,7 +65,7 @@ func (ex *Expiry) Tick() {
 	}
 
 	ex.next = ex.env.Now.Since + SweepInterval
-	until := ex.env.Clocks.Passed()
+	until := ex.env.Clocks.Passed()            // values may be purged up to this time
 	if ex.due != nil && until < ex.due.Until { // a clock was set back
 		ex.due = nil
 	}

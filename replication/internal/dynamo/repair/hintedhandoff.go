@@ -26,7 +26,7 @@ type Handoff struct {
 	backoff *Backoff
 
 	targets map[hintQueue]*targetHandoff
-	active  []*targetHandoff // those with pending hints or work in progress
+	active  []*targetHandoff // those that tick visits: they have hints or a window in progress
 
 	toRetarget   []ring.Partition // partitions whose hints may need new targets
 	nextRetarget time.Duration    // earliest time of the next WorkRetargetHints
@@ -91,8 +91,8 @@ const (
 	handoffStallTimeout = 30 * time.Second
 )
 
-// tick starts and advances one handoff for each node with pending hints. It runs after every
-// event, so it must not iterate over all members.
+// tick starts and advances a targetHandoff for each node and kind with pending hints. It runs after
+// every event, so it must not iterate over all members.
 func (hh *Handoff) tick() {
 	if hh.env.Off.Hints {
 		return
@@ -168,7 +168,8 @@ func (h *targetHandoff) tick(e *env.Env) {
 		h.passBegan = e.Now.Since
 	}
 
-	// A target that has been rejecting writes gets only a few, or none; see repairBackoff.
+	// If the target has been rejecting writes, the window shrinks to a few hints, or to none during
+	// a pause; see repairBackoff.
 	window := min(h.window, h.handoff.backoff.repairCredit(h.node))
 	if window == 0 {
 		return
@@ -184,12 +185,19 @@ func (h *targetHandoff) tick(e *env.Env) {
 	e.Do(w)
 }
 
-// acceptorState is the state of this node's Paxos acceptor for a partition. It is taken before the
-// records of a window are read, so that a record from before a purge of tombstones is never sent
-// with the generation from after it. The target would accept that, and resurrect a deleted key.
+// acceptorState is the state of this node's Paxos acceptor for a partition, which is needed to send
+// its records.
+//
+// A record is sent with the partition's purge generation, a number that increases whenever
+// tombstones are purged; see package cas. The target rejects a record of an earlier generation,
+// because its key may have been deleted and purged since. The generation is therefore noted before
+// the records of a window are read. If it were noted afterwards, a purge in between would give an
+// old record the new generation, and the target would resurrect the deleted key.
 type acceptorState struct {
-	canVote bool   // if not, it may still have records that were deleted and purged elsewhere
-	gen     uint64 // the purge generation, which increases with each purge; see package cas
+	// canVote is false while the acceptor is recovering. It may then still have records that were
+	// deleted and purged elsewhere.
+	canVote bool
+	gen     uint64 // the purge generation
 }
 
 func appendAcceptors(dst []acceptorState, r *replica.Replica) []acceptorState {
@@ -246,14 +254,15 @@ func (h *targetHandoff) sendWindow(e *env.Env, w *replica.Work) {
 			h.finished = append(h.finished, hint)
 		case h.handoff.backoff.onlyDeletions(h.node) &&
 			!replica.MayFreeSpace(hint.Key, hint.Object):
-		// The target would reject the value. The hint stays until it has space again.
+		// The target is short of disk space, and would reject the value. The hint stays.
+
 		default:
 			h.send(e, hint)
 		}
 	}
 
 	if h.more && h.handoff.isActive(h.node) {
-		announceHints(e, h.node)
+		announceHints(e, h.node) // so that the target postpones anti-entropy
 	}
 }
 
@@ -270,14 +279,19 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 	// dropped whenever it cannot simply be delivered.
 	switch {
 	case !e.IsLinearizable(hint.Key) || replica.IsEncodedLegacy(hint.Key, hint.Object):
-		return true // the key has no Paxos record
+		// The key has no Paxos record. Its bucket is not linearizable, or it holds a legacy object:
+		// a client's value from before the key was reserved for the partition's commit record.
+		return true
 	case !h.acceptors[hint.Part].canVote:
 		return true // the local record may be outdated; see acceptorState
 	case !e.Place.Writes(e.Self, hint.Part) || !e.Place.Writes(h.node, hint.Part):
 		return true // one of the two nodes is no longer a replica
 	}
-	// An older release cannot acknowledge a record. ReleaseStale means that the node may have been
-	// upgraded since it last reported its release.
+
+	// A hint is deleted when a response with the ID of its message arrives. Before the protocol
+	// version SelectiveStreams, the response to a record lacks that ID, so the hint would stay
+	// forever. It is kept only if the target has reconnected since it reported its release
+	// (ReleaseStale), because it may have been upgraded.
 	return e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale
 }
 
@@ -286,6 +300,7 @@ func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
 	m := env.Message{Kind: env.MsgWrite, Flags: env.FlagHandoff,
 		Durability: env.DurabilityOfRepair, Key: hint.Key, Object: hint.Object}
 	if h.kind == replica.RecordHints {
+		// In a MsgCopies, the field Digest carries the purge generation; see acceptorState.
 		m = env.Message{Kind: env.MsgCopies, Part: hint.Part, Digest: h.acceptors[hint.Part].gen,
 			Entries: []replica.Entry{hint}}
 	}
@@ -363,8 +378,8 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	h.tick(e)
 }
 
-// isActive reports whether hinted handoff to a node is making progress. Anti-entropy then
-// waits, because it would send the same objects.
+// isActive reports whether hinted handoff to a node is making progress, which is more than being
+// listed in Handoff.active. Anti-entropy then waits, because it would send the same objects.
 func (hh *Handoff) isActive(id ring.NodeID) bool {
 	if replica.PendingHints(hh.env.Replica, id.Number()) == 0 || hh.env.Off.Hints ||
 		hh.backoff.onlyDeletions(id) {

@@ -9,9 +9,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// When a hint's target no longer owns the partition, the hint is retargeted to all current owners.
-// A hint does not record which node replaced its target, and delivering it only to an owner that
-// already has the write would lose a replica.
+// A hint records that a node, its target, has missed a write; see [Handoff]. When the target no
+// longer owns the partition, the hint is retargeted: replaced by one for each current owner. All of
+// them are needed, because a hint does not record which node has replaced its target. If it went
+// only to an owner that already has the write, the write would have one replica too few.
 
 // retargetRetry is the delay after a storage error.
 const retargetRetry = time.Second
@@ -42,6 +43,7 @@ func (hh *Handoff) tickRetarget() {
 	hh.env.Do(w)
 }
 
+// hintsRetargeted handles the result of tickRetarget, and schedules a retry after an error.
 func (hh *Handoff) hintsRetargeted(w *replica.Work) {
 	hh.nextRetarget = 0
 	if w.Result.Err != nil {

@@ -8,9 +8,9 @@ import (
 
 // Internals exposes state of the subsystems to the tests of other packages.
 type Internals struct {
-	Unbuilt  []ring.Partition // partitions whose Merkle tree is not built yet
-	Awaited  map[ring.Partition][]ring.NodeID
-	PeerKeys map[ring.Partition]int
+	Unbuilt  []ring.Partition                 // partitions whose Merkle tree is not built yet
+	Awaited  map[ring.Partition][]ring.NodeID // see CatchUp.awaited
+	PeerKeys map[ring.Partition]int           // see CatchUp.peerKeys
 	// When anti-entropy and tombstone garbage collection run next.
 	NextSync, NextGC *time.Duration
 }

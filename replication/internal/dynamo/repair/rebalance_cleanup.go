@@ -12,9 +12,9 @@ import (
 
 // After a partition moves, the previous owner retains its data until a majority of the new owners
 // have streamed it again (rebalance_stream.go), because a late write may exist only here. It then
-// deletes the partition at once or, if it has hints for it, a few objects at a time. It keeps the
-// hinted objects, as any fallback replica does. Only the completion is reported, so after a crash
-// the deletion simply starts again.
+// deletes the partition at once or, if it has hints for it, a page of objects at a time. It keeps
+// the objects that those hints name, because hinted handoff has yet to deliver them. Only the
+// completion is reported, so after a crash the deletion simply starts again.
 
 // Cleanup tracks the partitions that this node must delete after they have moved away.
 type Cleanup struct {
@@ -26,15 +26,16 @@ type Cleanup struct {
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
 	running  int                       // WorkDropPartition in progress
-	// While isSending, more partitions are about to move away, and deletions start only once per
-	// dropInterval. Neighbouring partitions share SSTables, which compactions then rewrite once.
+	// isSending means that more partitions are about to move away. Deletions then start in rounds,
+	// only once per dropInterval. Neighboring partitions share SSTables, and if they are deleted
+	// together, compactions rewrite those SSTables only once.
 	isSending bool
-	nextRound time.Duration
+	nextRound time.Duration // earliest start of the next such round
 }
 
 const (
-	maxConcurrentDrops = 64 // they share one sync
-	leavePause         = 20 * time.Millisecond
+	maxConcurrentDrops = 64                    // they share one sync
+	leavePause         = 20 * time.Millisecond // between checks of the waiting partitions
 	dropInterval       = 5 * time.Second
 	// leaveRetry is the delay after a storage error.
 	leaveRetry = time.Second
@@ -106,6 +107,7 @@ func (cl *Cleanup) list() {
 	}
 }
 
+// deletePage starts to delete a partition from the key lower on, or from its start if that is nil.
 func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
 	cl.running++
 	cl.env.Do(&replica.Work{Kind: replica.WorkDropPartition, For: env.ForLeaving, Part: part,

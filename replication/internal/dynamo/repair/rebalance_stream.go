@@ -10,10 +10,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// During the copying phase of a move, the future owners stream the partition from the nodes that
-// ring.Ownership.Duties names. After the move, the owners stream once more from the previous
-// owners, to pick up late hints and in-doubt writes. A node reports each completed source
-// (topology.Reports), which lets the move proceed.
+// When a node joins or leaves, partitions move to other owners. The topology describes each move as
+// a ring.Ownership, and this file copies the data, with partition streams (stream.go). A node
+// streams a partition at two points:
+//
+//  1. During the copying phase, each future owner streams it from the sources that
+//     ring.Ownership.Duties assigns to it.
+//  2. After the move, the owners stream it once more from the previous owners. Those may have
+//     received late hints, or writes that never reached a quorum.
+//
+// A node reports each source that it has completed ([Reports]). These reports let the move proceed,
+// and finally let the previous owners delete their copies (rebalance_cleanup.go).
 
 // Incoming tracks the partitions that this node must stream during rebalancing.
 type Incoming struct {
@@ -36,9 +43,9 @@ func (in *Incoming) isNew(part ring.Partition) bool {
 }
 
 const (
-	sourceRetryPause = 250 * time.Millisecond
-	failedPause      = 2 * time.Second
-	startupWait      = time.Second // for the members to connect to this node
+	sourceRetryPause = 250 * time.Millisecond // while a partition has no available source
+	failedPause      = 2 * time.Second        // before a source is tried again after a failure
+	startupWait      = time.Second            // for the members to connect to this node
 )
 
 // tick starts streams up to the concurrency limit.
@@ -53,8 +60,9 @@ func (in *Incoming) tick() {
 		in.next = env.Never
 	}
 
-	// A member reports once it has connected to this node. Until then its pages would be lost, and
-	// this node could not tell whether it may ingest.
+	// Just after a start, wait for the members to connect. Until a member has, its pages would be
+	// lost, and this node could not tell whether it may ingest pages (see mayIngest). AllSupport(0)
+	// is true once every member has sent a report on its new connection.
 	if len(in.todo) > 0 && in.env.Now.Since < startupWait && !in.reports.AllSupport(0) {
 		in.next = min(in.next, startupWait)
 		return
@@ -76,15 +84,16 @@ func (in *Incoming) tick() {
 	}
 }
 
-// takesRecords reports whether the streams of a partition include its Paxos records. A previous
-// owner may have records that have been purged since.
+// takesRecords reports whether the streams of a partition include its Paxos records. They do only
+// during the move. Afterwards, a previous owner may have records that the owners have since deleted
+// and purged, and that must not return.
 func (in *Incoming) takesRecords(part ring.Partition) bool {
 	move := in.env.Place.Move(part)
 	return in.env.Level() >= ring.Linearizable && move != nil && move.Moving()
 }
 
-// lacksVote reports whether a stream must wait for the recovery of the acceptor, which would drop
-// its records.
+// lacksVote reports whether a stream must wait until the local acceptor has recovered and can vote.
+// The recovery begins by dropping the local records, which would include those of the stream.
 func (in *Incoming) lacksVote(part ring.Partition) bool {
 	return in.takesRecords(part) && !in.env.Replica.CanVote(part)
 }
@@ -112,12 +121,14 @@ func (in *Incoming) list() {
 		}
 	}
 
-	slices.SortStableFunc(in.todo, func(a, b ring.Partition) int { // lost replicas first
+	// The partitions that have lost the most replicas come first.
+	slices.SortStableFunc(in.todo, func(a, b ring.Partition) int {
 		e := in.env
 		return e.Place.Move(b).Missing(e.IsLost) - e.Place.Move(a).Missing(e.IsLost)
 	})
 }
 
+// streamFrom streams a partition from one source, and reports the outcome.
 func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
 	t := transfer{peer: from, part: part, isNew: in.isNew(part)}
 	if in.takesRecords(part) {
@@ -129,7 +140,8 @@ func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
 		delete(in.pulls, part)
 		// Finish this partition first, so that its move can proceed.
 		in.todo = slices.Insert(in.todo, 0, part)
-		// The first linearizable bucket may have been created meanwhile.
+		// If the first linearizable bucket was created meanwhile, the stream lacks records that are
+		// needed now, and counts as failed.
 		if o.hasAll && in.takesRecords(part) == t.Flags.Has(replica.WithRecords) {
 			in.reports.NoteStreamed(part, from)
 		} else {
@@ -152,6 +164,7 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 	case o == nil:
 	// The move is complete.
 	case o.Phase == ring.Copying:
+		// The node d.Who must stream from all of d.Whom, and from at least d.Least of d.Others.
 		for _, d := range o.Duties(in.env.IsLost) {
 			if d.Who != in.env.Self {
 				continue
@@ -162,7 +175,9 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 				others = nil
 			}
 		}
-	case !o.Moving() && slices.Contains(o.From, in.env.Self): // after the move
+	case !o.Moving() && slices.Contains(o.From, in.env.Self):
+		// After the move, From lists the new owners, and Left the previous ones that still have
+		// data.
 		must = env.Pick(o.Left, isPending)
 	}
 

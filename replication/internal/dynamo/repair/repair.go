@@ -6,6 +6,20 @@
 // ([TombstoneGC]) and expired values ([Expiry]). Each of these types owns its state; [Services]
 // connects them.
 //
+// # Terms
+//
+// The owners of a partition are the nodes that store it, and its epoch (Place.Stamp) increases
+// whenever they change. An object is all that a replica stores for an ordinary key. A key of a
+// linearizable bucket has a Paxos record instead, and each owner is an acceptor of those records.
+// An acceptor that may have lost records cannot vote until it has recovered them. The purge
+// generation of a partition increases whenever tombstones of such keys are purged, so that records
+// from before a purge can be rejected; see package cas.
+//
+// The feature level (Env.Level) says which features all members support. A replica.Work is an
+// asynchronous storage operation, whose result arrives at a handler of [Services.Routes]. A write
+// has two results, one when it is applied and one when it is durable. Everything here runs in the
+// control shard, the part of a node that does the background work; see env.Control.
+//
 // # Hinted handoff
 //
 // A hint contains only the key, so a key that was written many times during an outage is sent once.
@@ -137,6 +151,7 @@ func (s *Services) Routes() env.Routes {
 	}
 }
 
+// syncWorkDone dispatches the results of anti-entropy's storage work.
 func (s *Services) syncWorkDone(w *replica.Work) {
 	if w.Kind == replica.WorkBuild {
 		s.AntiEntropy.buildDone(w)
@@ -145,6 +160,7 @@ func (s *Services) syncWorkDone(w *replica.Work) {
 	}
 }
 
+// streamWorkDone dispatches the results of a stream's storage work to its sender or its receiver.
 func (s *Services) streamWorkDone(w *replica.Work) {
 	switch w.Kind {
 	case replica.WorkReadMissing:
@@ -168,7 +184,8 @@ func (s *Services) tickStreams() {
 	s.Incoming.tick()
 }
 
-// Tick runs the periodic tasks, except that of Expiry, which follows the clock comparison.
+// Tick runs the periodic tasks. The caller runs Expiry.Tick separately, after it has compared the
+// clocks of the members.
 func (s *Services) Tick() {
 	s.Handoff.tickRetarget()
 	s.Handoff.tick()
@@ -209,13 +226,14 @@ func (s *Services) MembersChanged(removed []ring.NodeID, anyAdded bool) {
 	}
 }
 
-// OwnersChanged updates the state of a partition whose owners have changed from was to is. After
-// the last such partition of a topology, the caller must call PlacementApplied.
+// OwnersChanged updates the state of a partition whose owners have changed. The parameters list the
+// previous owners (was) and the new ones (is). After the last such partition of a topology, the
+// caller must call PlacementApplied.
 func (s *Services) OwnersChanged(part ring.Partition, was, is []ring.NodeID) {
 	s.Handoff.toRetarget = append(s.Handoff.toRetarget, part)
 	s.AntiEntropy.followOwners(part, was, is)
 	s.CatchUp.followOwners(part, was, is)
-	if is[0] == s.env.Self && was[0] != s.env.Self {
+	if is[0] == s.env.Self && was[0] != s.env.Self { // the first owner collects the tombstones
 		s.TombstoneGC.reindex(part)
 	}
 }

@@ -13,18 +13,19 @@ import (
 // Repairs streams the partitions that anti-entropy has found to differ. A partition has one source
 // at a time, so what several replicas have is sent only once.
 //
-// A fill is the first stream of a partition to an empty disk, which copies all of it. Other repairs
-// are small, and go first, because the reads of a filled partition count only after it has been
-// compared with the remaining replicas.
+// A node that has started with an empty disk awaits the data of every other owner, and its reads of
+// a partition do not count until it has that; see [CatchUp]. A fill is the first stream of such a
+// partition, which copies all of it. All other repairs are small, and go first, because they
+// include the streams from the remaining owners, after which the reads of a filled partition count.
 type Repairs struct {
 	env     *env.Env
 	streams *Streams
 	catchUp *CatchUp
 
 	todo, fills []peerPartition // the queues of ordinary repairs and of fills
-	// pending has the queued and running partitions. The value is true for those that count for
-	// isCatchingUp: this node may have missed writes, and nothing suggests that the stream will
-	// fail.
+	// pending has the queued and running partitions. The value says whether the partition counts
+	// for isCatchingUp. It does if this node may have missed writes to it, and nothing suggests
+	// that the stream will fail.
 	pending map[ring.Partition]bool
 	running int                             // streams other than fills
 	filled  map[ring.Partition]bool         // awaited partitions that have had a complete stream
@@ -34,7 +35,8 @@ type Repairs struct {
 	fruitless map[peerPartition]time.Duration
 
 	hintsUntil time.Duration // until when hints are expected
-	// While the disk refuses writes, one stream probes it after exponentially growing pauses.
+	// While the local disk refuses writes, one stream probes it after exponentially growing pauses.
+	// pause is the length of the latest one, or 0 if the disk accepts writes. It ends at resumeAt.
 	pause, resumeAt time.Duration
 }
 
@@ -49,6 +51,7 @@ const (
 	maxFruitlessPause = 10 * time.Minute
 )
 
+// awaitHints postpones repairs, because a peer has announced hints that may make them needless.
 func (rp *Repairs) awaitHints() { rp.hintsUntil = rp.env.Now.Since + hintsPause }
 
 func (rp *Repairs) awaitsHints() bool { return rp.env.Now.Since < rp.hintsUntil }
@@ -64,8 +67,10 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 	e := rp.env
 	_, isPending := rp.pending[at.part]
 	retryAt, hasFailed := rp.failed[at]
+	// After a restart or an outage, this node needs evidence that it has missed no writes. Even a
+	// stream that copies nothing gives that, so the pause after a fruitless stream does not apply.
 	isInDoubt := rp.catchUp.isInDoubt(at)
-	if !isInDoubt { // otherwise even a stream that copies nothing is useful, as evidence
+	if !isInDoubt {
 		retryAt = max(retryAt, rp.fruitless[at])
 	}
 	if isPending || e.Now.Since < max(retryAt, rp.resumeAt) {
@@ -81,7 +86,8 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 	return true
 }
 
-// tick starts streams up to the concurrency limit, of which it leaves half to fills and moves.
+// tick starts streams up to the concurrency limit. Ordinary repairs leave half of that limit to
+// fills and moves. The Boolean arguments say whether the stream is a fill.
 func (rp *Repairs) tick() {
 	for len(rp.todo) > 0 && rp.streams.mayStart(false) && rp.mayStartOrdinary() {
 		at := rp.todo[0]
@@ -115,6 +121,7 @@ func (rp *Repairs) isNeeded(at peerPartition) bool {
 	return !rp.awaitsHints() || isAwaited
 }
 
+// start starts the stream of a queued repair, unless it is no longer needed.
 func (rp *Repairs) start(at peerPartition, isFill bool) {
 	if !rp.isNeeded(at) {
 		delete(rp.pending, at.part)
@@ -150,7 +157,7 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 
 	rp.catchUp.notePeerKeys(at.part, o.peerKeys)
 	switch {
-	case o.faulty == rp.env.Self && o.cause == env.AckFull:
+	case o.faulty == rp.env.Self && o.cause == env.AckFull: // the local disk is full
 		if now >= rp.resumeAt {
 			rp.pause = min(max(2*rp.pause, minBackoff), maxBackoff)
 			rp.resumeAt = now + rp.pause
@@ -168,7 +175,7 @@ func (rp *Repairs) ended(t *transfer, began time.Duration, o outcome) {
 		}
 		rp.filled[at.part] = true
 		rp.catchUp.streamed(at, began, t.Flags.Has(replica.WithRecords))
-	default:
+	default: // the stream was interrupted, or is incomplete
 		rp.failed[at] = now + failedPause
 	}
 

@@ -16,8 +16,9 @@ import (
 // Later writes arrive by normal replication.
 //
 // The receiver drives the stream with requests, its pulls, and the sender responds with pages of
-// objects. A leaf of the Merkle tree is complete if the receiver has all that the sender has in it.
-// The receiver is on the left:
+// objects. Each object belongs to one leaf of the partition's Merkle tree. A leaf is complete if
+// the receiver has all that the sender has in it, and is then left out of the stream. The receiver
+// is on the left:
 //
 //	pull  ──►          the receiver's Merkle root
 //	      ◄── pulled   the end of the stream if the roots are equal, or else the sender's leaves
@@ -28,6 +29,10 @@ import (
 // An empty receiver omits the first step and is sent everything, and an interrupted one only what
 // it still lacks. Each of the sender's objects is in a complete leaf, among the hashes or sent, so
 // no final verification is needed.
+//
+// A stream is new if the receiver has almost nothing of the partition. The pages of a new stream
+// may be ingested: stored as SSTables, instead of through the memtable (stream_ingest.go). A stream
+// is active once it expects objects, and the active streams share the bytes that may be in flight.
 
 // Streams receives partition streams, and divides memory and bandwidth among them.
 type Streams struct {
@@ -42,19 +47,20 @@ type Streams struct {
 	pageBytes  int       // decaying maximum of the pages received
 	queue      ingestQueue
 
-	// announced has the peers that have sent env.FlagStreams on their current connection. Nodes
-	// with a fixed placement report no protocol version.
+	// announced has the peers that have sent env.FlagStreams on their current connection, and so
+	// understand a replica.Selection. The protocol version shows that too, but nodes that run with
+	// a fixed placement instead of a topology report none.
 	announced map[ring.NodeID]bool
 	lastPage  map[ring.NodeID]time.Duration // when a peer last sent objects, in any stream
 }
 
 // transfer describes a stream.
 type transfer struct {
-	peer ring.NodeID
-	part ring.Partition
-	replica.Selection
-	isNew      bool // this node should have almost nothing of the selection
-	isRecovery bool // the sender's purge generation must be Gen
+	peer              ring.NodeID
+	part              ring.Partition
+	replica.Selection      // which objects and Paxos records to deliver
+	isNew             bool // this node should have almost nothing of the selection
+	isRecovery        bool // it recovers an acceptor, so the sender's purge generation must be Gen
 }
 
 // outcome is the result of a stream.
@@ -75,8 +81,8 @@ const (
 	// minPullBytes is the smallest request size per stream. It limits the number of streams beyond
 	// minPulls.
 	minPullBytes = 64 << 10
-	// minPulls streams may run at any rate limit. A stream of a small partition mostly waits: one
-	// at a time, a thousand of them took half an hour on a busy machine.
+	// minPulls streams may run at any rate limit, because the stream of a small partition mostly
+	// waits. When they ran one at a time, a thousand of them took half an hour on a busy machine.
 	minPulls = 8
 	// assumedPageBytes is the size of a page until pages have been received.
 	assumedPageBytes = 2 << 20
@@ -89,7 +95,7 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 	p := &pullOp{streams: st, transfer: t, id: e.NewID(), epoch: e.Place.Stamp(t.part),
 		isLegacy: !st.supportsSelection(t.peer), progress: e.Now.Since,
 		arrived: make(map[string]pageEnd), ingests: t.isNew && st.mayIngest(), ended: ended}
-	if p.isLegacy {
+	if p.isLegacy { // the peer runs an older release; see stream_legacy.go
 		p.splitLegacy()
 	} else if tree, _ := e.Replica.Tree(t.part); t.needsComparison(tree) {
 		p.comparisons = maxComparisons
@@ -152,8 +158,9 @@ func (st *Streams) mayStart(isNew bool) bool {
 }
 
 // adapt adjusts the number of active streams after p has received the page m. These streams share
-// PullAhead, so their number grows only while one request suffices for a partition. It returns to
-// the minimum when a sender is throttled, which is unknown before its first page.
+// PullAhead, so more of them means smaller requests. Their number therefore grows only while one
+// request suffices for a partition. It returns to the minimum when a sender is throttled, which is
+// unknown before its first page.
 func (st *Streams) adapt(p *pullOp, m *env.Message) {
 	st.pageBytes = max(env.EntriesBytes(m.Entries), st.pageBytes-st.pageBytes/16)
 	switch {
@@ -192,8 +199,9 @@ func (st *Streams) nextPullSlot(p *pullOp) time.Duration {
 		return now
 	}
 
-	// free is when the throttles of both nodes allow a request. A stream keeps a slot that it has
-	// been given, unless they have imposed a long delay since.
+	// free is when the throttles of both nodes allow a request. A slot is a time that is reserved
+	// for the request of one stream. A stream keeps its slot, unless the throttles have imposed a
+	// long delay since it was given.
 	free := max(now+st.env.Throttle.Delay(now), l.PullAt)
 	if p.hasSlot && free < now+stats.BurstDuration {
 		return max(free, p.requestAt)
@@ -231,6 +239,7 @@ func (st *Streams) pulled(from ring.NodeID, m *env.Message) {
 	if !ok || from != p.peer || p.atEnd {
 		return
 	}
+	// A page has a header in its Notes, except for a page of objects from an older release.
 	var header replica.PageHeader
 	if m.Ack == env.AckOK && (!p.isLegacy || p.Flags.Has(replica.WithRecords)) {
 		var err error

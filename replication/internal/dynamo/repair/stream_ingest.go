@@ -12,14 +12,16 @@ import (
 const (
 	// maxGapWait limits how long an ingestion waits for a page that would close a gap in its keys.
 	maxGapWait = 100 * time.Millisecond
-	// busyMemory is how long after a live write the limits of a busy node apply.
+	// A live write is one that does not come from a stream. For busyMemory after the last one, the
+	// node counts as busy, and uses the replica.IngestLimits for that case.
 	busyMemory = 4 * time.Second
 	// ingestRetryPause is how long streams use ordinary writes after an ingestion has failed.
 	ingestRetryPause = 30 * time.Second
 )
 
-// ingestQueue collects the pages of partitions that are new to this node, and stores them as
-// SSTables with one WorkIngest at a time. An ingestion costs several syncs and a flush, and a
+// ingestQueue collects the pages that streams (stream.go) receive for partitions that are new to
+// this node. It ingests them: it stores them directly as SSTables, which bypasses the log and the
+// memtable. One WorkIngest runs at a time. An ingestion costs several syncs and a flush, and a
 // partition may be small, so one ingestion covers many streams.
 //
 // The queue is in memory. A stream ends only when all its pages are durable, so a crash loses
@@ -44,8 +46,9 @@ func (q *ingestQueue) noteWrites(now time.Duration, liveWrites uint64) {
 	}
 }
 
-// isWorthFilling reports whether pages that arrive at up to maxRate, or at any rate if that is 0,
-// can be ingested. Otherwise they would wait in vain, and then be written in one burst.
+// isWorthFilling reports whether enough pages for an ingestion can arrive within the time that they
+// may wait. maxRate is the limit on bytes per second, or 0 if there is none. With too few, the
+// pages would wait in vain, and then be written in one burst.
 func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
 	maxRate float64) bool {
 	if l.TargetBytes <= 0 || now < q.retryAt {
@@ -59,8 +62,8 @@ type queuedPage struct {
 	bytes         int
 }
 
-// mayIngest reports whether streams may be ingested. A version that cannot open ingested SSTables
-// must not be a member, because the operator may still return all members to it.
+// mayIngest reports whether streams may be ingested. No member may run a release that cannot open
+// ingested SSTables, because the operator may still downgrade all members to that release.
 func (st *Streams) mayIngest() bool {
 	return st.queue.isWorthFilling(st.env.Now.Since, st.ingestLimits(),
 		st.env.Throttle.MaxRate()) && st.reports.AllSupport(ring.Ingestion)
@@ -161,9 +164,12 @@ func (st *Streams) firstIncomplete() (first *pullOp) {
 	return first
 }
 
-// take removes and returns the pages to store next. So that the tables of consecutive ingestions do
-// not overlap, it prefers to keep the partitions from the first incomplete one on. If that would
-// keep most pages, it takes them all, or none if it may wait for a page that is on its way.
+// take removes and returns the pages to store next. incomplete is the result of firstIncomplete.
+//
+// The SSTables of consecutive ingestions should not overlap. take therefore prefers to return only
+// the partitions below the incomplete one, and to leave the others in the queue. If that would
+// leave half of the bytes or more, it returns all pages instead, or none if it may wait for a page
+// that is on its way.
 func (q *ingestQueue) take(incomplete *pullOp, mayWait bool) (pages []*replica.Work, size int) {
 	first := ring.Partition(ring.Partitions)
 	isAwaited := false

@@ -9,11 +9,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// Releases up to 06f193e9 know no replica.Selection. Their MsgPull delivers all objects except the
-// Paxos records, and their MsgRecords delivers all records, one page for each request. This file
-// translates between these messages and streams.
+// A partition stream (stream.go) says with a replica.Selection whether it wants ordinary objects,
+// Paxos records or both. Older releases, up to commit 06f193e9, know no Selection. Their MsgPull
+// delivers all objects except the Paxos records, and their MsgRecords delivers all records, one
+// page for each request. This file translates between these messages and streams.
 
-// splitLegacy leaves the records of a stream that also has objects to a second stream.
+// splitLegacy splits a stream that wants both objects and records. p then copies only the objects.
+// If it succeeds, a second stream copies the records, and reports the outcome.
 func (p *pullOp) splitLegacy() {
 	if !p.Flags.Has(replica.WithRecords) || p.Flags.Has(replica.NoObjects) {
 		return
@@ -32,13 +34,15 @@ func (p *pullOp) splitLegacy() {
 	}
 }
 
-// requestLegacyRecords requests the next page of Paxos records.
+// requestLegacyRecords requests the next page of Paxos records. The field Digest carries the purge
+// generation.
 func (p *pullOp) requestLegacyRecords(e *env.Env) {
 	e.Send(p.peer, env.ClassRequest,
 		&env.Message{Kind: env.MsgRecords, ID: p.id, Part: p.part, Key: p.next, Digest: p.Gen})
 }
 
-// legacyRecords handles a MsgRecords.
+// legacyRecords handles a MsgRecords. It serves a request, and passes a response to its stream as
+// if it were an ordinary page.
 func (s *Services) legacyRecords(from ring.NodeID, m *env.Message) {
 	if m.Flags&env.FlagReply == 0 {
 		s.sender.readLegacyRecords(from, m)
@@ -54,15 +58,18 @@ func (s *Services) legacyRecords(from ring.NodeID, m *env.Message) {
 		Notes: header.AppendTo(nil), Entries: m.Entries})
 }
 
-// readLegacyRecords is urgent, because the peer starts over if a page takes two seconds.
+// readLegacyRecords reads a page of records for an older release. The work is urgent, and so is not
+// throttled, because the peer starts over if a page takes two seconds.
 func (ss *streamSender) readLegacyRecords(from ring.NodeID, m *env.Message) {
 	if ss.env.Stored < ss.env.Place.Stamp(m.Part) {
-		return // the peer retries
+		return // too early, as in streamSender.pull; the peer retries
 	}
 	ss.env.Do(&replica.Work{Kind: replica.WorkRecords, For: env.ForUrgentPull, From: from, ID: m.ID,
 		Part: m.Part, Lower: bytes.Clone(m.Key), Copies: &replica.RecordTransfer{Gen: m.Digest}})
 }
 
+// sendLegacyRecords sends the page that has been read. After an error or a change of the owners it
+// sends nothing, and the peer times out.
 func (ss *streamSender) sendLegacyRecords(w *replica.Work) {
 	if w.Result.Err != nil || w.Stamp != ss.env.Place.Stamp(w.Part) {
 		return

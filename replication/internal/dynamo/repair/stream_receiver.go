@@ -36,8 +36,8 @@ type pullOp struct {
 	arrived     map[string]pageEnd // pages that arrived out of order, by first key
 	hashing     int                // WorkHashObjects in progress, which the scheduler may delay
 	merging     int                // pages that are not durable yet
-	queued      int                // those of them that await an ingestion
-	size        int                // bytes of the others
+	queued      int                // those of them that await an ingestion; see stream_ingest.go
+	size        int                // bytes of the other pages that are not durable yet
 	runs        runFinder          // see stream_tiering.go
 
 	ingests      bool // pages go to the ingestQueue
@@ -71,6 +71,7 @@ const (
 // isStale reports whether the partition has other owners than when the pull began.
 func (p *pullOp) isStale(e *env.Env) bool { return p.epoch != e.Place.Stamp(p.part) }
 
+// activate gives the stream a share of PullAhead.
 func (p *pullOp) activate() {
 	if !p.isActive {
 		p.isActive = true
@@ -96,7 +97,8 @@ func (p *pullOp) fail(e *env.Env) {
 	p.advance(e)
 }
 
-// failWithFault is fail for the storage error of a node.
+// failWithFault is like fail, and also records the node whose storage error is the cause. A stale
+// epoch is no node's fault.
 func (p *pullOp) failWithFault(e *env.Env, faulty ring.NodeID, cause env.Ack) {
 	if cause != env.AckStale {
 		p.outcome.faulty = faulty
@@ -105,6 +107,7 @@ func (p *pullOp) failWithFault(e *env.Env, faulty ring.NodeID, cause env.Ack) {
 	p.fail(e)
 }
 
+// end removes the stream, and reports its outcome.
 func (p *pullOp) end(e *env.Env) {
 	st := p.streams
 	e.End(p.id)
@@ -167,9 +170,10 @@ func (p *pullOp) hash(e *env.Env) {
 	w := p.newWork(replica.WorkHashObjects)
 	w.Lower = p.next
 	switch isFirst := len(p.next) == 0; {
-	case isFirst && p.isNew && p.compared == nil:
+	case isFirst && p.isNew && p.compared == nil: // this node should have almost nothing
 		w.Limit = replica.FirstHashes
-	case isFirst && p.isLegacy: // an empty list compares only the Merkle roots
+	case isFirst && p.isLegacy:
+		// The limit stays 0. With an empty list of hashes, the peer compares only the Merkle roots.
 	default:
 		w.Limit = replica.MaxHashes
 		p.activate()
@@ -190,7 +194,7 @@ func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 		p.fail(e)
 	case w.Result.Err != nil:
 		p.failWithFault(e, e.Self, env.AckOf(w.Result.Err))
-	case w.Result.Later:
+	case w.Result.Later: // tiering must first catch up with the data that has arrived
 		p.awaitsPages = false
 		p.scheduleRequest(e, sourceRetryPause)
 	default:
@@ -256,8 +260,9 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	}
 }
 
-// acceptsSender reports whether the acceptor that h describes is a valid source. It may have lost
-// its disk, or purged tombstones, since it was chosen.
+// acceptsSender reports whether the sender is still a valid source of Paxos records, given the
+// state of its acceptor in h. Since it was chosen, it may have lost its disk, and then cannot vote
+// (Promise.Whole is false). It may also have purged tombstones, which raises its generation.
 func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
 	needsVote := t.Flags.Has(replica.WithRecords) && !t.Flags.Has(replica.ForRepair|replica.Urgent)
 	if needsVote && !h.Promise.Whole {
@@ -266,9 +271,10 @@ func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
 	return !t.isRecovery || h.Promise.Gen == t.Gen
 }
 
-// compareLeaves excludes the leaves that are equal from the stream. A leaf is chosen by hash, so a
-// single one that differs makes both nodes read the partition. In a partition that is being
-// written, it may differ only by a write in flight, and is therefore compared again after a pause.
+// compareLeaves excludes the leaves that are equal from the stream. Keys are assigned to leaves by
+// hash, so the keys of one leaf are scattered, and a single leaf that differs makes both nodes read
+// the whole partition. In a partition that is being written, a leaf may differ only by a write in
+// flight. It is therefore compared again after a pause.
 func (p *pullOp) compareLeaves(e *env.Env, h *replica.PageHeader) {
 	if p.comparisons == 0 || p.requestAt > 0 {
 		return // a duplicate
@@ -303,7 +309,8 @@ func completeLeaves(complete *replica.LeafSet, theirs []ring.LeafSum, ours ...*r
 	return left
 }
 
-// receivePage stores a page, and records which part of the key range has arrived.
+// receivePage stores a page, and records which part of the key range has arrived. The page covers
+// the keys from m.Key to m.Upper, which is empty in the last page.
 func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	p.progress = e.Now.Since
 	p.timeouts = 0
@@ -330,6 +337,7 @@ func (p *pullOp) receivePage(e *env.Env, m *env.Message, h *replica.PageHeader) 
 	}
 
 	e.Throttle.ChargeTransfer(e.Now.Since, env.EntriesBytes(m.Entries))
+	// The sender's throttle asks for this delay before the next request.
 	wait := time.Duration(min(m.Millis, maxSenderWaitMillis)) * time.Millisecond
 	e.Link(p.peer).PullAt = e.Now.Since + wait
 	p.streams.adapt(p, m)
@@ -375,6 +383,7 @@ func (p *pullOp) stored(e *env.Env, w *replica.Work) {
 	p.size -= env.EntriesBytes(w.Entries)
 	p.progress = e.Now.Since
 	p.isIncomplete = p.isIncomplete || replica.StreamOf(w).IsIncomplete
+	// For a page, Result.Changed means that it was ingested instead of merged; see finishPages.
 	p.outcome.hasWritten = p.outcome.hasWritten || (len(w.Entries) > 0 && !w.Result.Changed)
 	switch {
 	case p.isStale(e):

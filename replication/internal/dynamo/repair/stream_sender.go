@@ -8,7 +8,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// streamSender responds to the requests of partition streams. It keeps no state between requests.
+// streamSender is the sending side of partition streams; stream.go describes the protocol. It
+// responds to each request (a pull) with pages of the objects that the receiver lacks, and keeps no
+// state between requests.
 type streamSender struct {
 	env     *env.Env
 	reports Reports
@@ -23,8 +25,13 @@ type streamID struct {
 	id       uint64
 }
 
-// pull handles a request. It refuses until the partition's current epoch is stored, because until
-// then this node may still accept writes for the previous owners, which the receiver would miss.
+// pull handles a request. It refuses until the topology with the partition's current epoch is
+// durable here (Env.Stored). Until then this node may still accept writes for the previous owners,
+// which the receiver would miss.
+//
+// In the request, Digest is the receiver's Merkle root, Key and Upper bound the key range, Body has
+// the hashes of the receiver's objects in it, and Notes has a replica.Selection. An older release
+// sends no Notes, and expects no header in the response.
 func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 	step := replica.StreamStep{Root: m.Digest, OmitHeader: len(m.Notes) == 0}
 	if !step.OmitHeader {
@@ -59,6 +66,7 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 	ss.env.Send(from, env.ClassRequest, &response)
 }
 
+// read starts to read a page. The result arrives at sendPage.
 func (ss *streamSender) read(step replica.StreamStep, w *replica.Work) {
 	ss.reading[streamID{w.From, w.ID}] = true
 	w.Kind = replica.WorkReadMissing
@@ -82,7 +90,7 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 
 	if m.Ack != env.AckOK {
 		m.Entries = nil
-	} else if ss.flagsRemote(w) {
+	} else if ss.flagsRemote(w) { // flag the tiered objects; see stream_tiering.go
 		m.Kind = env.MsgPulledCold
 		m.Body = coldBits(m.Entries)
 	}
@@ -106,6 +114,7 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 		e.Counts.SyncBytesSent += uint64(sent - len(m.Entries)*replica.MaxEntryOverhead)
 	}
 
+	// Charge the work to the rate limit, and tell the receiver how long to delay its next request.
 	e.Throttle.ChargeTransfer(e.Now.Since, sent)
 	e.Throttle.ChargeScan(e.Now.Since, max(w.Result.Read-sent, 0))
 	m.Millis = uint64(e.Throttle.Delay(e.Now.Since).Milliseconds())

@@ -12,7 +12,8 @@ const (
 	rateCheckInterval   = time.Second
 )
 
-// followRateSettings passes the cluster-wide rate limits to the throttle.
+// followRateSettings passes the cluster's settings for the lowest and the highest transfer rate to
+// the throttle, which paces this node's partition streams.
 func (s *Services) followRateSettings() {
 	e := s.env
 	if e.Now.Since < s.nextRateCheck {

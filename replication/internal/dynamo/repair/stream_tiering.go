@@ -7,9 +7,10 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
-// With tiering, a node keeps cold SSTables in an object store; their objects are remote. The sender
-// of a stream flags these objects. The receiver finds runs, key ranges that are mostly remote, so
-// that it can keep the same ranges remote.
+// With tiering, a node keeps cold SSTables in an object store such as S3. The keys and values in
+// those SSTables are called remote. When a partition is streamed (stream.go), the same data should
+// become remote on the receiver. The sender therefore flags the remote entries of each page. The
+// receiver finds runs, key ranges that are mostly remote, and keeps those ranges remote too.
 
 // flagsRemote reports whether a page should flag its remote objects. A page that omits most of the
 // data that was read does not, because it says nothing about the keys between its entries.
@@ -29,8 +30,9 @@ func coldBits(entries []replica.Entry) []byte {
 	return bits
 }
 
-// A run ends when objects of the other kind lead by twice runBound bytes. Each run becomes an
-// SSTable, so a remote run must not end at a single recently written object.
+// A run ends only once the local entries that follow it outweigh the remote ones by 2 × runBound
+// bytes, and it begins by the opposite rule. Each run becomes an SSTable, so it must not end at a
+// single recently written entry.
 const runBound = 32 << 10
 
 // runFinder finds runs of remote objects in the pages of a stream. It keeps the balance of remote
@@ -39,7 +41,7 @@ const runBound = 32 << 10
 // the start of a partition.
 type runFinder struct {
 	next     []byte // where the next page begins
-	balance  int
+	balance  int    // remote bytes minus local bytes, clamped
 	side     int    // last bound reached: 1 remote, -1 local, 0 none yet
 	boundary []byte // key at which the balance left that bound
 	from     []byte // all keys before it have been reported
@@ -73,7 +75,7 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 			side = 1
 			f.bytes += size
 		}
-		if f.balance == f.side*runBound && side == -f.side {
+		if f.balance == f.side*runBound && side == -f.side { // the balance leaves its bound
 			f.boundary = bytes.Clone(e.Key)
 		}
 
@@ -83,11 +85,11 @@ func (f *runFinder) page(m *env.Message) (runs []replica.RemoteRange) {
 		}
 
 		switch {
-		case f.side == 1 && side == -1:
+		case f.side == 1 && side == -1: // a run has ended
 			report(f.boundary)
-		case f.side == -1 && side == 1:
+		case f.side == -1 && side == 1: // a run has begun
 			f.from = f.boundary
-		case side == -1:
+		case side == -1: // the remote entries so far belong to no run
 			f.bytes = 0
 		}
 		f.side = side

@@ -24,14 +24,16 @@ import (
 // For any other key, they are all members: each can be a fallback replica, and can even accept a
 // write that no other node knows of, which only the tombstone would supersede.
 //
-// A cache has a shorter grace period, because it evicts a key for each new one and would fill its
-// disk with tombstones. A cache is linearizable, so its purge generation rejects late messages; see
-// package cas. The period only has to outlast a scan, which would return a deleted value if it
-// merged a page from before the first check with one from after the purge.
+// The time between the checks is the grace period. A cache bucket has a shorter one, because it
+// evicts a key for each new one and would fill its disk with tombstones. That is safe because a
+// cache is linearizable, so late messages are rejected by their purge generation. The period then
+// only has to outlast a scan, which would return a deleted value if it merged a page from before
+// the first check with one from after the purge.
 //
-// The collector walks the tombstone index (see package replica) page by page. Each page is one
-// round of requests, which is the first check for some of its tombstones and the
-// second for others. The scheduler of background work limits the load that the rounds cause.
+// The first owner keeps an index of its tombstones (see package replica), and walks through it page
+// by page. Each page is one round of requests, which is the first check for some of its tombstones
+// and the second for others. After a successful first check, the index records an agreement with
+// its time. The scheduler of background work limits the load that the rounds cause.
 type TombstoneGC struct {
 	env *env.Env
 
@@ -44,7 +46,10 @@ type TombstoneGC struct {
 	busy      bool          // a page is being read
 	round     *collectRound
 
-	clock   replica.GraceClock             // measures grace periods; as of the start of the node
+	// clock measures grace periods. It counts only the time for which this node has run, and
+	// continues across restarts. The field holds its reading at the start of the node; see
+	// readClock.
+	clock   replica.GraceClock
 	upSince map[ring.NodeID]time.Duration  // of the peers that are alive and connected
 	lagging map[ring.Partition]ring.NodeID // see Tombstones.Lagging
 	counter tombstoneCounter
@@ -93,7 +98,7 @@ func (gc *TombstoneGC) start() {
 
 // tick ends a round that has timed out, and reads the next page of tombstones when it is due.
 func (gc *TombstoneGC) tick() {
-	if gc.nextCheck == 0 {
+	if gc.nextCheck == 0 { // the first tick
 		gc.start()
 	}
 	if gc.env.Now.Since < min(gc.next, gc.nextCheck) {
@@ -133,6 +138,8 @@ func (gc *TombstoneGC) tick() {
 		}
 	}
 
+	// An agreement is ready for its second check if it was recorded no later than Latest, or than
+	// CacheLatest in a cache. Targets lists the members that cannot take part in a check.
 	w := &replica.Work{Kind: replica.WorkScanTombstones, For: env.ForCollect, Lower: gc.from,
 		Limit: gc.page, Latest: clock.Reading - gc.env.Config.CollectGrace,
 		Caches: caches, CacheLatest: clock.Reading - shortestGrace}
@@ -143,6 +150,7 @@ func (gc *TombstoneGC) tick() {
 	gc.env.Do(w)
 }
 
+// readClock returns the grace clock with its current reading.
 func (gc *TombstoneGC) readClock() replica.GraceClock {
 	clock := gc.clock
 	clock.Reading += gc.env.Now.Since
@@ -150,9 +158,9 @@ func (gc *TombstoneGC) readClock() replica.GraceClock {
 }
 
 // caches returns the buckets that have the shorter grace period. There are none while rebalancing
-// is paused, because an operator may then be taking checkpoints of one member after another, and
-// relies on the full period. A backup does not rely on it, because at the feature level of caches
-// the members take their checkpoints together.
+// is paused. An operator may then be taking checkpoints of one member after another, and relies on
+// no tombstone being purged within the full period. The built-in backup does not rely on that: in a
+// cluster that supports caches, the members take their checkpoints together.
 func (gc *TombstoneGC) caches() ring.CacheBuckets {
 	if t := gc.env.Topology; t != nil && !t.Paused {
 		return t.Settings.Caches()
@@ -169,8 +177,9 @@ func (gc *TombstoneGC) endCollectRound() {
 	}
 }
 
-// abandonRound is called when a response may be lost, or when the round has not queried a new
-// member.
+// abandonRound gives up the current round without a result. It is called when a connection has
+// ended, because a response may be lost, and when a member has joined that the round has not
+// queried.
 func (gc *TombstoneGC) abandonRound() { gc.round = nil }
 
 // ObserveMembers records since when each peer has been alive and connected.
@@ -202,12 +211,13 @@ func (gc *TombstoneGC) membersWhere(matches func(ring.NodeID) bool) (ids []ring.
 	return ids
 }
 
+// workDone handles the results of storage work, both for this node's rounds and for those of peers.
 func (gc *TombstoneGC) workDone(w *replica.Work) {
 	switch w.Kind {
 	case replica.WorkScanTombstones:
 		gc.startCollectRound(w)
 
-	case replica.WorkOperation:
+	case replica.WorkOperation: // the index has been counted; see tombstonegc_report.go
 		gc.counter.done(gc.env.Now.Since, replica.OperationOf(w).(*replica.TombstoneCount))
 		for _, n := range gc.counter.counts {
 			if n.NeedsReindex {
@@ -215,13 +225,13 @@ func (gc *TombstoneGC) workDone(w *replica.Work) {
 			}
 		}
 
-	case replica.WorkCheck:
+	case replica.WorkCheck: // this node's part of a check
 		if w.Result.Err == nil && !w.Result.Durable {
-			return
+			return // a tombstone may be confirmed only once it is durable
 		}
 		m := env.Message{Kind: env.MsgCollected, ID: w.ID, Part: w.Part,
 			Ack: env.AckOf(w.Result.Err), Entries: w.Result.Entries, Body: appendGen(w.Result.Gen)}
-		if w.Result.Any {
+		if w.Result.Any { // this node has hints that prevent a purge in the partition
 			m.Flags = env.FlagAny
 		}
 		if w.From == gc.env.Self {
@@ -283,6 +293,8 @@ func (gc *TombstoneGC) query(r *collectRound, id ring.NodeID) {
 		Entries: entries})
 }
 
+// message handles a request to check tombstones, its response, or an order to purge them. Only the
+// first owner of the partition may give that order.
 func (gc *TombstoneGC) message(from ring.NodeID, m *env.Message) {
 	switch m.Kind {
 	case env.MsgCollect:
@@ -338,8 +350,9 @@ func (gc *TombstoneGC) skipPartition(part ring.Partition) {
 	gc.endCollectRound()
 }
 
-// collected handles a node's response. A fallback replica with hints is queried again, about each
-// key. An earlier release reports its hints even then, which ends the round, as an error does.
+// collected handles a node's response. A node that is not an owner was asked only whether it has
+// hints. If so, it is a fallback replica, and is queried again about each key. An earlier release
+// responds to that second query too by reporting hints, which ends the round, as an error does.
 func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	r := gc.round
 	if r == nil || r.id != m.ID || !r.waiting[from] {
@@ -374,6 +387,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 		return
 	}
 
+	// All nodes have responded. If a full page was checked quickly, the next may be larger.
 	if len(r.entries) >= gc.page && gc.env.Now.Since < gc.began+collectTimeout/4 {
 		gc.page = min(2*gc.page, MaxCollectPage)
 	}
@@ -381,7 +395,8 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	gc.applyChecks(r)
 }
 
-// count tallies the tombstones that a node has confirmed. They are in the order of the request.
+// count tallies the tombstones that a node has confirmed. They are listed in same, in the order of
+// the request.
 func (r *collectRound) count(same []replica.Entry) {
 	for i := range r.entries {
 		if len(same) > 0 && bytes.Equal(r.entries[i].Key, same[0].Key) {
@@ -445,6 +460,7 @@ func (gc *TombstoneGC) relist(part ring.Partition) {
 // relistPause is the delay before a failed relist is retried.
 const relistPause = time.Second
 
+// relisted handles the result of relist, and schedules a retry after an error.
 func (gc *TombstoneGC) relisted(w *replica.Work) {
 	if w.Result.Err != nil {
 		again := &relistOp{gc: gc, id: gc.env.NewID(), part: w.Part}

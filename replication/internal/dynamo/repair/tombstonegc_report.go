@@ -10,8 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Tombstones describes the partitions whose tombstones a node collects, which are those that have
-// it as their first owner. The sum over all nodes therefore counts each key once.
+// Tombstones is a node's report on tombstone garbage collection; see [TombstoneGC]. It covers the
+// partitions whose tombstones the node collects, which are those that have it as their first owner.
+// The sum over all nodes therefore counts each key once.
 type Tombstones struct {
 	Partitions int `json:"partitions"`
 	LiveKeys   int `json:"live_keys"`
@@ -38,8 +39,8 @@ const (
 
 // tombstoneCounter keeps a recent count of the tombstone index.
 type tombstoneCounter struct {
-	next, began time.Duration
-	counts      []replica.KeyCount
+	next, began time.Duration      // when the next count is due, and when the last one began
+	counts      []replica.KeyCount // the last result, for each partition
 }
 
 func (c *tombstoneCounter) tick(e *env.Env) {

@@ -12,8 +12,9 @@ import (
 )
 
 // Verification tracks the partitions in which this node may have missed writes of any bucket type.
-// Health checks depend on it, and so does env.Env.MayHaveMissedWrites. Pending hints are not enough
-// evidence, because writes leave none after a long outage, or if their coordinator fails.
+// Health checks depend on it, and so does env.Env.MayHaveMissedWrites. That no peer has hints for
+// this node is not enough evidence, because a write leaves no hint after a long outage, or if its
+// coordinator fails.
 //
 // Every outage makes partitions unverified: a restart, a pause of the process, a disk that refused
 // writes, or the loss of contact with a running peer. A partition is verified against a peer when
@@ -24,8 +25,8 @@ type Verification struct {
 	antiEntropy *AntiEntropy
 
 	unverified map[ring.NodeID]ring.PartitionSet // by peer
-	// lostContact has the incarnation that a peer had when contact was lost. A peer that returns
-	// with another one was down, and has accepted no writes meanwhile.
+	// lostContact has the incarnation, or restart count, that a peer had when contact was lost. A
+	// peer that returns with another one was down itself, and has accepted no writes meanwhile.
 	lostContact map[ring.NodeID]uint32
 	outageEnd   time.Duration // of the latest outage
 
@@ -39,8 +40,9 @@ const (
 	// drop the messages that their send queues cannot hold.
 	minPause          = 3 * time.Second
 	peerCheckInterval = 250 * time.Millisecond
-	// incarnationRounds is the number of gossip intervals after which the incarnation of a
-	// reconnected peer is taken as current. If it is not, the verification is merely needless.
+	// incarnationRounds is the number of gossip intervals after which this node assumes that it
+	// knows the current incarnation of a reconnected peer. A wrong assumption only causes a
+	// needless verification.
 	incarnationRounds = 3
 )
 
@@ -81,7 +83,7 @@ func (v *Verification) mark(id ring.NodeID, isUnverified bool, parts ...ring.Par
 		if set == (ring.PartitionSet{}) {
 			delete(v.unverified, id)
 		}
-		v.env.Touch(id)
+		v.env.Touch(id) // publishes the change to the other shards
 	}
 }
 
@@ -123,7 +125,8 @@ func (v *Verification) tick() {
 	}
 }
 
-// checkPeers notes the peers that are down, and resets those that have returned without a restart.
+// checkPeers notes the peers that are down. If one has returned without a restart, it may have
+// accepted writes meanwhile, so the partitions that are shared with it become unverified.
 func (v *Verification) checkPeers() {
 	for _, m := range v.env.Place.Members {
 		switch l := v.env.Links[m.ID]; {
@@ -156,8 +159,8 @@ func (v *Verification) reset(id ring.NodeID) {
 	v.mark(id, true, v.antiEntropy.shared[id]...)
 }
 
-// foundEqual records that a peer has the same Merkle root. That of an unreadable partition proves
-// nothing.
+// foundEqual records that a peer has the same Merkle root. An unreadable partition has UnknownRoot
+// on any node, so that root proves nothing.
 func (v *Verification) foundEqual(id ring.NodeID, part ring.Partition) {
 	if v.isUnverified(id, part) && v.env.Replica.Root(part) != replica.UnknownRoot {
 		v.mark(id, false, part)
@@ -171,7 +174,8 @@ func (v *Verification) wantsStream(at peerPartition) bool {
 		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))
 }
 
-// streamed records that a stream has delivered all that a peer had at the time began.
+// streamed records that a stream has delivered all that a peer had when the stream began. That
+// verifies the partition, unless another outage has ended since.
 func (v *Verification) streamed(at peerPartition, began time.Duration) {
 	if v.outageEnd <= began {
 		v.mark(at.peer, false, at.part)

@@ -8,12 +8,17 @@ import (
 	"kvd/replication/ring"
 )
 
+// The subsystems of this package run in the control shard. Requests run concurrently in other
+// shards, and must not touch their state. The control shard therefore publishes what requests need
+// in an env.View. This file supplies that part of the View, and gives requests access to it.
+
 // CatchingUp implements env.RepairState. It returns the partitions for which the reads of this node
-// do not count, and runs after every step of the control shard.
+// do not count toward a quorum, because it still awaits the data of other replicas; see [CatchUp].
+// It runs after every step of the control shard.
 func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 	isDown := func(m ring.Member) bool { return s.env.Liveness(m.ID) == gossip.Down }
-	// While a replica is awaited, reads count only if it is down. If no node is down, the cached
-	// set of all awaited partitions is therefore the result.
+	// While a replica is awaited, local reads can count only if that replica is down. If no node is
+	// down, the cached set of all awaited partitions is therefore the result.
 	if len(s.CatchUp.awaited) == 0 || !slices.ContainsFunc(s.env.Place.Members, isDown) {
 		return s.CatchUp.awaitedPartitions()
 	}
@@ -25,7 +30,8 @@ func (s *Services) CatchingUp() (parts ring.PartitionSet) {
 	return parts
 }
 
-// DescribePeer implements env.RepairState.
+// DescribePeer implements env.RepairState. It adds whether [Backoff] limits the repair traffic to a
+// peer, and in which partitions that peer may have writes that this node lacks; see [Verification].
 func (s *Services) DescribePeer(id ring.NodeID, state env.PeerState) env.PeerState {
 	r := s.Backoff.of[id]
 	state.LimitsRepair = r != nil && (r.pause > 0 || r.failures > 0)
@@ -46,7 +52,8 @@ func (s *Services) Proxy(e *env.Env) *Proxy { return &Proxy{e, s} }
 // ReadsCount is CatchUp.ReadsCount.
 func (p *Proxy) ReadsCount(part ring.Partition) bool { return !p.env.IsCatchingUp(part) }
 
-// NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write.
+// NoteWriteAck is Backoff.NoteWriteAck for the response to a client's write. Such a response
+// matters only if it is a success from a peer whose repair traffic is limited.
 func (p *Proxy) NoteWriteAck(id ring.NodeID, m *env.Message) {
 	if m.Ack == env.AckOK && p.env.Link(id).State.LimitsRepair {
 		ack := &env.Message{Kind: m.Kind, ID: m.ID, Ack: m.Ack}
