@@ -24,7 +24,8 @@ func (k Kind) String() string {
 
 const buckets = 36
 
-// bounds holds the lowest response time of each bucket: 0, and then from 0.25 ms to about 20 s.
+// bounds holds the lowest response time of each bucket of a histogram: 0, and then from 0.25 ms to
+// about 20 s in steps of 40%.
 var bounds = func() (b [buckets + 1]time.Duration) {
 	for i := range buckets {
 		b[i+1] = max(b[i]*7/5, 250*time.Microsecond)
@@ -43,7 +44,8 @@ func (s *Samples) Add(k Kind, part ring.Partition, took time.Duration) {
 	s[k][i].partitions.Or(1 << (part % 32))
 }
 
-// histogram also has a hash set of the partitions in each bucket.
+// histogram counts the samples in each bucket. It also records roughly which partitions they belong
+// to, with one bit for each partition number modulo 32; see minPartitions.
 type histogram [buckets]struct{ count, partitions atomic.Uint32 }
 
 // atLeast counts the samples that are certainly not below limit, and returns their partitions.

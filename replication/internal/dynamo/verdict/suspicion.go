@@ -5,20 +5,26 @@ import (
 	"time"
 )
 
+// This file scores the node that seems slowest, the suspect. In each window of time, its responses
+// are compared with the reference: the highest 95th percentile of the other nodes. More late
+// responses than usual raise the score, and fewer lower it. A high score makes the node slow.
+
 const (
-	// A response is late if it takes slowFactor times the highest 95th percentile of the other
-	// nodes, plus slowMargin, plus slowFactor round trips.
+	// A response is late if it takes slowFactor times the reference, plus slowMargin, plus
+	// slowFactor round trips.
 	slowFactor = 3
 	slowMargin = 2 * time.Millisecond
-	// A node may have a share of usualLate late responses, plus lateFactor times that of another.
+	// The share of late responses that is still normal is usualLate, plus lateFactor times the
+	// highest share of any other node.
 	usualLate  = 0.03
 	lateFactor = 4
-	// Each further one adds to its score. At slowScore, chance is no explanation. A window adds at
-	// most maxGain, so that a single stall is not enough.
+	// Each late response beyond that share adds 1 to the score. At slowScore, chance is no
+	// explanation. A window adds at most maxGain, so that a single stall is not enough.
 	slowScore, maxGain = 13, 5
-	// The late responses must belong to minPartitions.
+	// The late responses must belong to at least minPartitions partitions.
 	minPartitions = 3
-	// Above maxReference, the samples of peers may be only the ages of pending requests.
+	// A node does not judge itself by a reference above maxReference. Such samples of its peers may
+	// be only the ages of pending requests, and not response times.
 	maxReference = 150 * time.Millisecond
 	// A node with a round trip above maxLocalRoundTrip is in another region.
 	maxLocalRoundTrip = 25 * time.Millisecond
@@ -38,7 +44,8 @@ func (s *suspicion) isConclusive() bool {
 	return s.score >= slowScore && bits.OnesCount32(s.partitions) >= minPartitions
 }
 
-// add evaluates a window. Once the suspect is cleared, the slowest node takes its place.
+// add updates the score with the samples of a window. When the score has fallen to 0, the slowest
+// node becomes the new suspect. slow describes the node that is currently declared slow, if any.
 func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 	var suspect, slowest *Node
 	for i := range nodes {
@@ -93,8 +100,9 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 	s.partitions |= partitions
 }
 
-// hasDistantSuccessor reports whether a member's verdict could move the work of suspect to another
-// region. Slow writes of a replica do not justify that, because a quorum hides slow syncs.
+// hasDistantSuccessor reports whether the observer is a member of the cluster, and declaring the
+// suspect slow could move its work to a node in another region. Slow writes of a replica do not
+// justify that, because a quorum hides slow syncs.
 func hasDistantSuccessor(suspect *Node, nodes []Node) bool {
 	isMember := false
 	isDistant := false

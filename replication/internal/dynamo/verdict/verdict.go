@@ -5,10 +5,11 @@
 // A node is silent if it does not return pings; see package roundtrip. It is slow if, for a second
 // or more, some of its responses take several times as long as those of every other node at the
 // same kind of work. So at most one node is slow, and none is when all are overloaded. The time
-// that its distance explains does not count, and neither do the requests of two busy partitions.
+// that its distance explains does not count. The late responses must also belong to at least three
+// partitions, so that one or two busy partitions do not make their node look slow.
 //
-// A node without load looks healthy. The verdict therefore outlasts its evidence by a time that
-// doubles with each relapse.
+// Requests avoid a slow node, and a node without load looks healthy. The verdict therefore outlasts
+// its evidence, by a time that doubles with each relapse.
 package verdict
 
 import (
@@ -46,7 +47,8 @@ type Node struct {
 	Samples   *Samples
 	RoundTrip time.Duration // the minimum
 	IsSilent  bool
-	// IsSelf marks the observer. Its samples include no network, so they alone are no reference.
+	// IsSelf marks the observer. Its own response times include no network delay, so other nodes
+	// are never judged by comparison with it alone.
 	IsSelf bool
 }
 
@@ -71,8 +73,9 @@ func (e *Evidence) Of(node string, isSilent bool) Verdict {
 }
 
 // Detector finds the slow node. Response times are collected in windows of time, separately for
-// each Kind. At the end of a window, a suspicion scores the node that seems slowest, and the node
-// is declared slow once that score is conclusive. Only ClaimUpdate is safe for concurrent use.
+// each Kind. At the end of a window, the node that seems slowest gains or loses points
+// (suspicion.go), and it is declared slow once its score is conclusive. Only ClaimUpdate is safe
+// for concurrent use.
 type Detector struct {
 	nextUpdate atomic.Int64
 
@@ -130,7 +133,7 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 }
 
 // isIndispensable reports whether fewer than two nodes respond besides a peer. That peer may then
-// be the only leader that all others can reach.
+// be the only leader that all others can reach, so it must not be avoided as slow.
 func isIndispensable(peer string, nodes []Node) bool {
 	others := 0
 	for _, n := range nodes {
@@ -144,6 +147,8 @@ func isIndispensable(peer string, nodes []Node) bool {
 	return others < min(2, len(nodes)-1)
 }
 
+// endWindow scores the samples of one kind, starts a new window, and declares a node slow if the
+// evidence suffices.
 func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 	s := &d.suspicions[k]
 	slow := d.Slow(now)
@@ -157,7 +162,8 @@ func (d *Detector) endWindow(now time.Duration, k Kind, nodes []Node) {
 	case !s.isConclusive() || now < d.suspendedUntil:
 		// There is no new verdict.
 	case slow.Node != "" && slow.Node != s.Node:
-		// The load may have moved there, and would move again. No node is slow for a while.
+		// Another node than the slow one looks slow now. The load may have moved there because of
+		// the verdict, and would move again with a new one. No node is therefore slow for a while.
 		d.suspendedUntil = d.until
 		d.until = now
 	default:
