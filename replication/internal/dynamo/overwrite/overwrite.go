@@ -14,8 +14,8 @@
 //     this one has a later timestamp, and is not affected.
 //   - A value with a later timestamp is either concurrent or comes from a clock that is ahead, and
 //     no node can tell which. The write is then repeated with a new dot, which no other write can
-//     have covered yet. That needs a replica that had not seen the write replaced, because the
-//     later value might otherwise be the one that has replaced it.
+//     have covered yet. That is done only if the replica that reports the value has not seen the
+//     write replaced. Otherwise the later value might be the very one that has replaced it.
 package overwrite
 
 import (
@@ -85,9 +85,10 @@ func Compare(write, stored version.Object, policy version.Policy) (f Finding) {
 	return f
 }
 
-// IsInconclusive reports whether a replica cannot be a witness of write, because it has discarded
-// it before, as when the write arrives twice. Its value may have seen the write, or may merely have
-// a later timestamp. Such a replica counts like one that has not responded.
+// IsInconclusive reports whether a replica's comparison proves nothing. That is so in a
+// last-write-wins bucket if the replica has already received the write and discarded it, as when
+// the write arrives twice. The value that has won may have seen the write, or may merely have a
+// later timestamp. Such a replica counts like one that has not responded.
 func IsInconclusive(write, stored version.Object, policy version.Policy) bool {
 	return policy == version.LastWriterWins && len(write.Siblings) > 0 &&
 		isReplaced(Value(write).Dot, stored)
