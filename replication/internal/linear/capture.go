@@ -7,13 +7,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// newRecorder returns the recorder for the leaders of one shard; see package capture.
+// A capture records the writes to one hash tag for a short time, so that a mirror of the bucket can
+// obtain the state of one moment; see package capture. The partition leader keeps it in memory.
+// This file passes the leader's writes to the recorder, and serves the requests for captures.
+
+// newRecorder returns the recorder for the leaders of one shard. All shards together use at most
+// half of the memory for background work.
 func newRecorder(e *env.Env) capture.Recorder {
 	share := e.Config.BackgroundBytes() / 2 / env.DataShards
 	return capture.Recorder{MaxBytes: min(share, 2*wire.MaxTxnBytes)}
 }
 
-// recordChosen implements cas.Leader.Chosen.
+// recordChosen implements cas.Leader.Chosen, which is called when a majority has accepted a write.
 func (lm *Mode) recordChosen(key string, rec *cas.Record) {
 	if !lm.captures.IsActive() {
 		return

@@ -9,9 +9,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// commitWatch finds the commit records that their leader has not completed, because it has died or
-// lost its round. A request would complete such a record, but until then its writes would not
-// expire, and every scan would have to read it. Each data shard watches its own partitions.
+// commitWatch completes the transactions of a leader that has died or lost its round.
+//
+// A transaction is committed once its writes are in the partition's commit record. The leader then
+// completes the record: it applies each write to its key, and clears the record; see package cas.
+// If the leader fails in between, the next request for the partition would do that. But until then
+// the writes would not expire, and every scan would have to read them from the record. Each data
+// shard therefore watches its own partitions, and takes over a record that stays for too long.
 type commitWatch struct {
 	next    time.Duration
 	pending map[ring.Partition]pendingCommit
@@ -35,8 +39,9 @@ const (
 	maxCommitBackoff = 4
 )
 
-// watchCommits checks the commit records of the shard's partitions, and starts the sweeps that are
-// due. It returns when it must be called again.
+// watchCommits checks the commit records of the shard's partitions. It also starts the sweeps that
+// are due, which delete evicted and flushed records; see floor.go. It returns when it must be
+// called again.
 func (lm *Mode) watchCommits() time.Duration {
 	e := lm.env
 	w := &lm.commits
@@ -55,6 +60,7 @@ func (lm *Mode) watchCommits() time.Duration {
 	return w.next
 }
 
+// watchCommit checks the commit record of one partition, and completes it if no leader does.
 func (lm *Mode) watchCommit(part ring.Partition) {
 	e := lm.env
 	w := &lm.commits
@@ -71,7 +77,7 @@ func (lm *Mode) watchCommit(part ring.Partition) {
 		// rejects round 0, and nothing waits for the response.
 		lm.SendToAcceptor(e.Self, part, cas.Message{Kind: cas.Learn, Key: cas.CommitKey(part)})
 
-	case p.version != version:
+	case p.version != version: // a new record; the wait begins
 		if w.pending == nil {
 			w.pending = make(map[ring.Partition]pendingCommit)
 		}

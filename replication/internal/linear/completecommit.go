@@ -2,8 +2,12 @@ package linear
 
 import "kvd/replication/ring"
 
-// CompleteCommit proposes the commit record of a partition again, if this node should lead it. A
-// scan that depends on the outcome cannot wait for watchCommits.
+// CompleteCommit proposes the commit record of a partition again, if this node should lead it. That
+// decides a record that may have reached only a minority.
+//
+// A scan requests this when it finds an undecided floor in the record (see package floor), because
+// it cannot tell which keys are deleted. watchCommits would complete the record too, but only after
+// ten seconds. Floors exist only from the feature level LRUCaches on.
 func (lm *Mode) CompleteCommit(part ring.Partition) {
 	e := lm.env
 	if e.Level() < ring.LRUCaches || lm.leaderOf(part) != e.Self {

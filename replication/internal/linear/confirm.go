@@ -13,12 +13,15 @@ import (
 // Before a leader responds to a read, it sends a Confirm to check that a quorum still honors its
 // round. Otherwise a newer leader could have changed the key.
 //
-// Concurrent reads rarely share a partition, so the Confirms of all partitions and shards travel in
-// one message per peer, at the end of their batch. Each entry keeps its own round and ID. Sharing
-// a message therefore changes nothing for a cas.Leader, and each partition fails separately.
+// Concurrent reads rarely share a partition, so one message per partition would be expensive. The
+// Confirms of all partitions and shards are therefore queued while the node processes a batch of
+// events, and then travel in one MsgConfirm per peer. Each entry keeps its own round and ID.
+// Sharing a message therefore changes nothing for a cas.Leader, and each partition fails
+// separately.
 //
-// At first, only the fastest quorum is asked. After a rejection or a delay, all acceptors receive
-// an ordinary Confirm, whose response also names the new leader or fetches the new topology.
+// At first, only the fastest quorum is asked. After a rejection or a delay, the leader hedges: all
+// acceptors receive an ordinary Confirm, whose response also names the new leader or fetches the
+// new topology.
 
 // minHedgeDelay keeps the timers of reads from waking a busy node all the time.
 const minHedgeDelay = 10 * time.Millisecond
@@ -109,7 +112,8 @@ func (lm *Mode) SendConfirms() {
 	}
 }
 
-// confirmMessage handles a MsgConfirm in a stateless shard.
+// confirmMessage responds to a MsgConfirm, or records the round-trip time of a response. It runs in
+// a stateless shard, which has no leaders. The entries of a response therefore go to Confirmed too.
 func (lm *Mode) confirmMessage(from ring.NodeID, m *env.Message) {
 	e := lm.env
 	if m.Flags&env.FlagReply != 0 {
@@ -163,7 +167,7 @@ func (lm *Mode) Confirmed(from ring.NodeID, m *env.Message) {
 // hedgeTimer schedules the calls of cas.Leader.Hedge.
 type hedgeTimer struct {
 	alarm env.Alarm
-	upTo  uint64        // argument of the next call
+	upTo  uint64        // argument of the next call: the last message ID to hedge
 	delay time.Duration // how long the quorum of the last Confirm may take
 }
 
@@ -175,6 +179,7 @@ func (l *leaderOp) scheduleHedge(e *env.Env, id uint64) {
 	}
 }
 
+// hedgeIfDue hedges the messages that are late, and sets the timer for any later one.
 func (l *leaderOp) hedgeIfDue(e *env.Env) {
 	if l.hedge.alarm == 0 || !l.hedge.alarm.IsDue(e) {
 		return

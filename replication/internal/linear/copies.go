@@ -9,15 +9,21 @@ import (
 	"kvd/replication/ring"
 )
 
-// copiesMessage handles records from hinted handoff, or from the anti-entropy of an older release.
-// Such copies do not count as votes, so their acknowledgment does not wait for a sync.
+// copiesMessage handles a MsgCopies, which repairs this node with Paxos records that it has missed.
+// They come from hinted handoff, or from the anti-entropy of an older release. Such copies do not
+// count as votes, so their acknowledgment does not wait for a sync.
+//
+// The field Digest carries the sender's purge generation. The store rejects records from before its
+// last purge of tombstones, because they could resurrect a deleted key.
 func (lm *Mode) copiesMessage(from ring.NodeID, m *env.Message) {
 	lm.env.Do(&replica.Work{Kind: replica.WorkTakeCopies, For: env.ForCopies, From: from, ID: m.ID,
 		Part: m.Part, Entries: keepObjects(m.Entries),
 		Copies: &replica.RecordTransfer{Promise: cas.AcceptorState{Gen: m.Digest}}})
 }
 
-// copiesTaken acknowledges repaired records, or rejects them by sending the local purge generation.
+// copiesTaken acknowledges repaired records. If the store has rejected them, Result.Gen is its
+// purge generation. The sender is then told that generation, in a MsgCopies without records. Such a
+// message is not acknowledged in turn.
 func (lm *Mode) copiesTaken(w *replica.Work) {
 	if w.ID != 0 { // only hinted handoff sends an ID
 		lm.env.Counts.HintsReceived++

@@ -7,6 +7,17 @@
 // sender of a write finds out its outcome after a leader has failed. A write is in doubt while that
 // outcome is unknown.
 //
+// In short: each partition has one leader, which has obtained the promise of a majority of the
+// owners for its round, a Paxos ballot. It reads a key's record from them with a Learn, writes it
+// with an Accept, and checks with a Confirm that it still leads. An attempt is one transmission of
+// a write. Its ticket restricts it to one round, and the acceptors keep a note of each write. An
+// inquiry reads those notes to find out whether the attempt was applied.
+//
+// The partition epoch (Place.Stamp) increases whenever the owners change. A node is divided into
+// shards that run concurrently: data shards serve the requests for some partitions each, and the
+// control shard does the background work; see env.Control. The feature level (Env.Level) says which
+// features all members support.
+//
 // The code is event-driven. A type whose name ends in Op is an operation: a state machine that is
 // registered with env.Env under an ID, and is advanced by messages, by the results of storage work
 // and by calls of its method Wake. Times of type time.Duration are readings of Env.Now.Since.

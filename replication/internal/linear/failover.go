@@ -33,7 +33,9 @@ const (
 	nominationInterval = time.Second
 )
 
-// mayLead reports whether this node can be the leader of a partition.
+// mayLead reports whether this node can be the leader of a partition. It must know its incarnation
+// (Ready), have a disk ID to vote under, and be an owner whose acceptor can vote. Its peers must
+// also accept its requests, which they drop while it is quarantined.
 func (lm *Mode) mayLead(part ring.Partition) bool {
 	return lm.env.Ready && lm.env.Config.Disk != 0 && lm.env.Place.Writes(lm.env.Self, part) &&
 		lm.env.Replica.CanVote(part) && !lm.env.IsQuarantined()
@@ -142,14 +144,17 @@ func (l *leaderOp) beginRound(e *env.Env) {
 	l.leader.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
 	last := e.Replica.PromisedRound(l.part)
 	if e.Topology != nil {
-		// A version is a position within a round, so a later round has higher versions.
+		// After the promotion of a mirror, all new versions must exceed the setting VersionsAbove.
+		// A version is a position within a round, so it suffices to begin a later round than that
+		// one's.
 		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
 	}
 	l.leader.Begin(last)
 }
 
 // lost records the winner of a lost round, and backs off for a random time so that two nodes do not
-// preempt each other forever.
+// preempt each other forever. The pause is 50 to 200 ms, and doubles with each of the next three
+// consecutive losses.
 func (l *leaderOp) lost(e *env.Env, leader version.Actor) {
 	if m, ok := e.Place.ByNumber(leader.Node()); ok {
 		l.mode.knownLeaders[l.part] = m.ID
@@ -162,13 +167,16 @@ func (l *leaderOp) lost(e *env.Env, leader version.Actor) {
 	l.lostRounds++
 }
 
-// isNomination recognizes the message of Env.Nominate, which is a response for round 0. The
-// response to the query of an explanation has round 0 too, but it has an ID.
+// isNomination recognizes the message of Env.Nominate, which has the form of a response for round
+// 0, a round that no leader uses. A diagnostic query of the acceptors (see promiseWaiter) gets
+// responses for round 0 too, but those have an ID.
 func isNomination(m *cas.Message) bool {
 	return m.Kind == cas.Confirmed && m.Round == 0 && m.ID == 0
 }
 
-// nominated takes over from the given leader, unless that has been replaced already.
+// nominated handles a nomination of this node: it begins a round to take over from the given
+// leader. It ignores the nomination if that leader has been replaced already, if it has just
+// accepted another, or if it is pausing after repeated losses.
 func (lm *Mode) nominated(part ring.Partition, leader version.Actor) {
 	e := lm.env
 	l := lm.leaderOpOf(part)

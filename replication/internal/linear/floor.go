@@ -11,7 +11,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file connects evictions and flushes to the local replica; see package floor.
+// This file serves removals: the eviction of keys from a cache bucket, and a flush, which deletes
+// all keys with a prefix. Neither writes a tombstone for each key. The leader instead raises a
+// floor, a position at or below which the records of those keys count as deleted; see package
+// floor. Before an eviction, it makes a survey of its own replica to find the keys that must
+// survive. Afterwards, each replica runs a sweep, which deletes the covered records from its disk.
 
 // remove queues an eviction or a flush at this node's partition leader.
 func (r *casOp) remove(e *env.Env) {
@@ -24,6 +28,7 @@ func (r *casOp) remove(e *env.Env) {
 	r.submit(e, r.mode.leaderOpOf(r.part), &r.local)
 }
 
+// newRemoval decodes a removal, and checks that its bucket permits it.
 func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 	r, ok := floor.DecodeRemoval(op.Value)
 	bucket := ring.BucketOf([]byte(r.Prefix))
@@ -36,21 +41,23 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 	if !r.IsFlush && !isCache {
 		return nil, floor.ErrUnsupported
 	}
-	// A watcher that is current must have seen every acknowledged flush, but it learns of a floor
-	// only as the replicas sweep.
+	// A watcher of a change feed that is up to date must have seen every acknowledged flush. It
+	// would learn of a floor only later, as the replicas sweep, so such a bucket cannot be flushed
+	// this way.
 	if r.IsFlush && hasFeed {
 		return nil, floor.ErrUnsupported
 	}
 
-	// A commit record that is tiered to an object store leaves only a stub on the local disk, from
-	// which its floors cannot be read. A change of leader needs them, and must not depend on the
-	// object store.
+	// Floors are stored in the commit record. If that record is tiered to an object store, the
+	// local disk keeps only a stub, from which the floors cannot be read. A new leader needs them,
+	// and must not depend on the object store. A node with tiered data therefore uses tombstones
+	// instead.
 	r.NeedsTombstones = e.Replica.HasRemoteTables()
 	return r, nil
 }
 
-// noteReads protects the keys that a request reads from the next eviction. The reads of a watcher
-// do not count.
+// noteReads protects the keys that a request reads from the next eviction. Synced reads do not
+// count, because they come from the watcher of a change feed.
 func noteReads(e *env.Env, op *wire.Op) {
 	switch {
 	case op.Txn != nil:
@@ -62,7 +69,7 @@ func noteReads(e *env.Env, op *wire.Op) {
 	}
 }
 
-// survey implements cas.Leader.Survey.
+// survey implements cas.Leader.Survey. The result arrives at floorWorkDone.
 func (l *leaderOp) survey(s *floor.Survey) {
 	e := l.mode.env
 	w := replica.NewUnsyncedWork(&replica.Survey{Survey: s, Replica: e.Replica, Part: l.part},
@@ -71,6 +78,7 @@ func (l *leaderOp) survey(s *floor.Survey) {
 	e.Do(w)
 }
 
+// floorWorkDone passes a finished survey to the leader, or continues a sweep with its next step.
 func (lm *Mode) floorWorkDone(w *replica.Work) {
 	switch op := replica.OperationOf(w).(type) {
 	case *replica.Survey:

@@ -12,8 +12,9 @@ import (
 )
 
 // missedAccepts stores a hint for each Accept of a shard's leaders that a peer has not
-// acknowledged. A leader forgets a proposal as soon as a majority has accepted it, so the remaining
-// responses are awaited here. It reuses its memory, because every write passes through it.
+// acknowledged. Hinted handoff later sends that peer the key's record; see package repair. A leader
+// forgets a proposal as soon as a majority has accepted it, so the remaining responses are awaited
+// here. It reuses its memory, because every write passes through it.
 type missedAccepts struct {
 	id      uint64                     // operation ID; 0 while there are no accepts
 	accepts []sentAccept               // the oldest first
@@ -70,8 +71,8 @@ func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m
 	ma.keys = append(ma.keys, m.Key...)
 }
 
-// responded handles the response to an Accept. An acceptor that is recovering needs no hint,
-// because it will stream all records.
+// responded handles the response to an Accept. An acceptor that is recovering (cas.NotWhole) needs
+// no hint, because it will stream all records.
 func (ma *missedAccepts) responded(e *env.Env, from ring.NodeID, part ring.Partition,
 	m *cas.Message) {
 	id := acceptID{from, part, m.ID}
@@ -86,6 +87,7 @@ func (ma *missedAccepts) responded(e *env.Env, from ring.NodeID, part ring.Parti
 	}
 }
 
+// Wake stores the hints that are due, and ends the operation when no accept remains.
 func (ma *missedAccepts) Wake(e *env.Env) {
 	ma.storeHints(e, e.Now.Since-hintDelay)
 	if len(ma.accepts) > 0 {
@@ -96,8 +98,8 @@ func (ma *missedAccepts) Wake(e *env.Env) {
 	ma.id = 0
 }
 
-// storeHints replaces with hints the awaited accepts that were sent up to the time latest, or whose
-// connection has failed. It also removes the acknowledged ones.
+// storeHints stores a hint for each unacknowledged accept that was sent no later than the given
+// time, or whose connection has failed. It removes those accepts, and the acknowledged ones.
 func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 	var hints hintBatch
 	accepts := ma.accepts
@@ -114,7 +116,8 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 
 		case a.at > latest && e.Reachable(a.to) && e.Link(a.to).Since <= a.at:
 			// Keep waiting. A very slow peer may not respond before the hint is stored, and would
-			// then leave no latency sample. The time so far is therefore recorded instead.
+			// then leave no sample for the detector of slow nodes. The time so far is therefore
+			// recorded instead, in the accept's third hintCheckInterval.
 			if age := e.Now.Since - sent; sent != rejected && age/hintCheckInterval == 2 {
 				e.NoteLatency(a.to, verdict.Write, a.part, age)
 			}

@@ -25,9 +25,10 @@ type holdTable struct {
 	nextPurge time.Duration // when the holds that have ended are next removed
 }
 
+// keyHold is the hold on one key.
 type keyHold struct {
 	since, until time.Duration
-	deferred     []uint64 // IDs of casOps
+	deferred     []uint64 // IDs of the casOps that wait for it
 }
 
 // holdRoundTrips extends holdTime between distant nodes, so that a hold outlasts the read, its
@@ -104,7 +105,8 @@ func (t *holdTable) release(e *env.Env, txn *wire.Txn) {
 }
 
 // txnDone updates the holds for a transaction that is done. One with Hold that has written nothing
-// keeps them, because its client is about to write on the basis of what it has read.
+// keeps them, because its client is about to write on the basis of what it has read. One with Hold
+// that has written lets the deferred writes proceed, and then holds its keys anew.
 func (t *holdTable) txnDone(e *env.Env, txn *wire.Txn, hasWritten bool) {
 	if txn.Hold && !hasWritten {
 		return

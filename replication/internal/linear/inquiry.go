@@ -10,12 +10,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// The partition leader decides an inquiry in two steps; see package attempt. A fence ensures that
-// the attempt can no longer take effect, and a search through the notes shows whether it has.
+// An inquiry asks whether an attempt to write was applied, after its leader has failed; see package
+// attempt. The new leader decides it in two steps:
 //
-// A fence is a request that has the key's record chosen again in a round after the ticket's. Each
-// note names the version that a write has replaced, so the notes of a key form a chain. A missing
-// note is a gap in that chain.
+//  1. A fence ensures that the attempt can no longer take effect. An attempt may run only in the
+//     round of its ticket, and the fence has the key's record chosen again in a later round.
+//  2. A search through the acceptors' notes shows whether it has taken effect already. Each note
+//     names the writes that made a version, and the version that they replaced. The notes of a key
+//     thus form a chain, which the search follows back to the ticket. A missing note is a gap, and
+//     leaves the outcome unknown unless another owner has that note.
 
 // search is an attempt.Search, with the owners that have been asked to advance it.
 type search struct {
@@ -24,7 +27,9 @@ type search struct {
 	// commit is the version of the commit record, if its chain remains to be searched.
 	commit uint64
 	hasGap bool // a chain that has been searched cannot rule out that the attempt was applied
-	// mayBeRemoved is cas.Request.MayBeRemoved while the chain of the key is searched.
+	// mayBeRemoved means that an eviction or a flush may have removed the key after the ticket. A
+	// chain that ends without a record then proves nothing. It applies only to the chain of the
+	// key.
 	mayBeRemoved bool
 }
 
@@ -45,7 +50,7 @@ const maxFenceRounds = 3
 func (r *casOp) fenced(e *env.Env, q *cas.Request) {
 	r.request = nil
 	switch {
-	case q.Err == cas.ErrOtherRound && r.fences < maxFenceRounds:
+	case q.Err == cas.ErrOtherRound && r.fences < maxFenceRounds: // try again in a later round
 		r.fences++
 		r.wakeIn(e, 0)
 		return
@@ -150,8 +155,9 @@ func (lm *Mode) searchMessage(from ring.NodeID, m *env.Message) {
 	}
 
 	switch s := r.search; {
-	case theirs.From != s.At.Version: // it responds to an earlier state of the search
-	case s.IsBehind(&theirs):
+	case theirs.From != s.At.Version:
+	// It responds to an earlier state of the search.
+	case s.IsBehind(&theirs): // the peer had further notes
 		s.Search = theirs
 		r.advanceSearch(e)
 	default:

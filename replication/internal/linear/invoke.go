@@ -11,8 +11,10 @@ import (
 )
 
 // invokeOp is an invocation, such as a Redis script, that this node executes as the partition
-// leader. The handler runs outside the core, and changes keys only through ordinary requests. The
-// routing of an invocation therefore affects only performance, and not safety.
+// leader. This package only routes it. Its handler, for example the script interpreter, runs
+// outside the event loop: an EffectInvoke starts it, and Invoked returns its response. The handler
+// changes keys only through ordinary requests, so the routing affects only performance, and not
+// safety.
 type invokeOp struct {
 	id      uint64
 	request *casOp
@@ -21,10 +23,12 @@ type invokeOp struct {
 // invoke ends the routing of a KindInvoke request, and passes it to the handler.
 func (r *casOp) invoke(e *env.Env) {
 	request := r.raw
-	if r.isFromSender {
+	if r.isFromSender { // the sender has made an attempt, whose ticket restricts it to one round
 		l := r.mode.leaderOps.get(r.part)
-		// The commit of an earlier ticket would be refused. A later ticket suggests that this node
-		// has been deposed, which the requests of the handler will show.
+		// If the ticket is for an earlier round, the handler's commit would be refused. Report at
+		// once that the attempt was not applied, together with a current ticket. A ticket for a
+		// later round suggests that this node has been deposed, which the requests of the handler
+		// will show.
 		if l != nil && l.leader.IsLeading && l.leader.Round > cas.At(r.attempt.At).Round() {
 			e.Tickets().Set(r.part, l.ticket()) // a late response may have replaced it
 			r.conclude(e, nil)
@@ -44,7 +48,8 @@ func (r *casOp) invoke(e *env.Env) {
 		Message: request, Deadline: r.deadline - early})
 }
 
-// refusesInvoke rejects a KindInvoke request unless its leader is known to support it.
+// refusesInvoke rejects a KindInvoke request unless its leader is known to support it. It reports
+// whether it has done so.
 func (r *casOp) refusesInvoke(e *env.Env, leader ring.NodeID) bool {
 	if r.op.Kind != wire.KindInvoke || e.PeerSupports(leader, ring.Transactions) {
 		return false

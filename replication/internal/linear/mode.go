@@ -15,17 +15,17 @@ import (
 // shards. The control shard recovers acceptors.
 type Mode struct {
 	env  *env.Env
-	gate env.Gate
+	gate env.Gate // delays a write until all members support its features
 
 	leaderOps    leaderOpTable                  // this node's own leader state
 	knownLeaders map[ring.Partition]ring.NodeID // last reported leader of each partition
-	slow         slowLeader
-	acceptors    acceptorRecovery
-	commits      commitWatch
-	missed       missedAccepts
-	captures     capture.Recorder
-	body         []byte // see encode
-	response     []byte // buffer of appendNote
+	slow         slowLeader                     // moves the leadership away from a slow node
+	acceptors    acceptorRecovery               // the local acceptors that cannot vote yet
+	commits      commitWatch                    // transactions that a failed leader may have left
+	missed       missedAccepts                  // writes for which a peer may need a hint
+	captures     capture.Recorder               // recent writes that a mirror has asked for
+	body         []byte                         // reused buffer for messages; see encode
+	response     []byte                         // reused buffer of appendNote
 }
 
 // leaderOpTable holds the leaders by partition. An entry is nil until its partition has had a
@@ -80,7 +80,8 @@ func (lm *Mode) Routes() env.Routes {
 	}
 }
 
-// Tick implements env.Mode.
+// Tick implements env.Mode. It runs the periodic tasks of the shard, and returns when they are next
+// due.
 func (lm *Mode) Tick() time.Duration {
 	if lm.env.Shard != env.Control {
 		return min(lm.followVerdict(), lm.watchCommits())

@@ -32,17 +32,21 @@ import (
 
 // acceptorRecoveryOp recovers this node's acceptor for one partition.
 type acceptorRecoveryOp struct {
-	mode         *Mode
-	id           uint64
-	part         ring.Partition
-	epoch        uint64               // partition epoch at which the recovery began
-	cover        cas.AcceptorRecovery // Round is 0 during the pause before another round is closed
-	highestRound uint64               // highest round that another owner has reported
-	gen          uint64               // highest purge generation of any source
-	isClean      bool                 // every local record came from a voting acceptor, under gen
-	isEmpty      bool                 // no stream has run since the records were dropped
-	unused       []ring.NodeID        // owners that have closed the round with env.FlagUnused
-	sources      []ring.NodeID        // sources whose records have yet to be fetched
+	mode  *Mode
+	id    uint64
+	part  ring.Partition
+	epoch uint64 // partition epoch at which the recovery began
+	// cover tracks the owners that have closed the round, until they cover every majority. Its
+	// Round is 0 during the pause before another round is closed.
+	cover        cas.AcceptorRecovery
+	highestRound uint64 // highest round that another owner has reported
+	gen          uint64 // highest purge generation of any source
+	// isClean means that every local record was fetched by this recovery from a voting acceptor, in
+	// the generation gen. Such records need not be dropped when the recovery begins again.
+	isClean bool
+	isEmpty bool          // no stream has run since the records were dropped
+	unused  []ring.NodeID // owners that have closed the round, and have never used the partition
+	sources []ring.NodeID // sources whose records have yet to be fetched
 	// hasSources is set once the sources are chosen. From then on, a Work or a stream is always in
 	// progress, and only its end may restart the recovery.
 	hasSources bool
@@ -53,13 +57,13 @@ type acceptorRecoveryOp struct {
 // acceptorRecovery tracks the partitions in which this node cannot vote yet.
 type acceptorRecovery struct {
 	ops    map[ring.Partition]*acceptorRecoveryOp
-	todo   []ring.Partition
+	todo   []ring.Partition // partitions whose recovery has yet to start
 	epoch  uint64           // topology epoch for which todo was made
 	next   time.Duration    // when the next recoveries start
 	gained []ring.Partition // partitions assigned to this node in this incarnation
 
-	fetch    func(env.RecordFetch)
-	fetching int // ops that wait for a stream
+	fetch    func(env.RecordFetch) // see UseStreams
+	fetching int                   // ops that wait for a stream
 }
 
 // UseStreams sets the function that starts the streams of recoveries, in the control shard.
@@ -73,6 +77,9 @@ const (
 	maxRecoveryBackoff   = 4 // doublings of recoveryRetry after failed streams
 )
 
+// nextAcceptorRecovery returns when tickAcceptorRecovery has work. It has none until the cluster
+// has had a linearizable bucket, and this node knows its incarnation and has a disk ID to vote
+// under.
 func (lm *Mode) nextAcceptorRecovery() time.Duration {
 	if lm.env.Level() < ring.Linearizable || !lm.env.Ready || lm.env.Config.Disk == 0 {
 		return env.Never
@@ -181,8 +188,8 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 		o.chooseSources(e)
 
 	case m.Verdict == cas.Later:
-		// Two recoveries may share a round, but not with a leader. Close a higher one after a
-		// pause.
+		// The acceptor has promised this round to a leader, or has promised a higher one. Two
+		// recoveries may share a round, but not with a leader. Close a higher one after a pause.
 		o.highestRound++
 		pause := time.Duration(e.Config.Rand.Int64N(int64(recoveryRetry / 10)))
 		o.alarm.Set(e, o.id, e.Now.Since+pause)
@@ -207,11 +214,13 @@ func (o *acceptorRecoveryOp) chooseSources(e *env.Env) {
 		return
 	}
 
+	// keepsOwn means that the local records may be the only copies, and so must not be dropped.
 	o.hasSources = true
 	o.isEmpty = !keepsOwn && !o.isClean // clean records are those of an interrupted recovery
 	o.isClean = !keepsOwn
 	o.sources = env.Without(from, e.Self)
 
+	// If no source has ever used the partition, there is nothing to fetch.
 	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
 	if o.gen == 0 && !slices.ContainsFunc(o.sources, mayHaveRecords) {
 		o.sources = nil
@@ -280,7 +289,8 @@ func (lm *Mode) acceptorRecoveryWork(w *replica.Work) {
 			op.end(lm.env)
 			return
 		}
-		// Repeating the Work waits for the partition's lock, and stores the promise again.
+		// The partition is locked, or the stored promise has been overwritten. Repeating the Work
+		// waits for the partition's lock, and stores the promise again.
 		lm.env.Do(&replica.Work{Kind: w.Kind, For: w.For, ID: w.ID, Part: w.Part, Copies: w.Copies})
 	}
 }
@@ -292,6 +302,7 @@ func (o *acceptorRecoveryOp) end(e *env.Env) {
 	}
 }
 
+// Wake repeats the request to close the round, or begins again after a pause or a change of owners.
 func (o *acceptorRecoveryOp) Wake(e *env.Env) {
 	if !o.alarm.IsDue(e) {
 		return

@@ -12,8 +12,10 @@ const (
 	maxResendDelay     = 3 * time.Second
 )
 
-// resendPacer postpones the resends of a partition while large records are in transit. Their copies
-// would fill the peers' send queues and displace the responses, so that nothing ever completes.
+// resendPacer postpones the resends of a partition's leader while large records are in transit. A
+// leader resends its Paxos messages when responses are late, but a large record is late merely
+// because of its size. Its copies would fill the peers' send queues and displace the responses, so
+// that nothing ever completes.
 type resendPacer struct {
 	// All fields describe the time since the last resend.
 	transfer time.Duration // how long the largest record takes to transfer

@@ -58,8 +58,9 @@ func (lm *Mode) followVerdict() time.Duration {
 
 func isHealthy(e *env.Env, id ring.NodeID) bool { return isUsableLeader(e, id) && !e.IsSuspect(id) }
 
-// moveLeaders nominates the first healthy owner of each partition of the shard, provided that
-// isWanted approves the change from the current leader to that owner.
+// moveLeaders nominates the first healthy owner of each partition of the shard, which asks that
+// owner to take over (failover.go). It does so only if isWanted approves the change from the
+// current leader to that owner.
 func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 	e := lm.env
 	for part := range ring.Partition(ring.Partitions) {

@@ -10,6 +10,11 @@ import (
 )
 
 // This file makes attempts, notes them and states their outcomes; see package attempt.
+//
+// An attempt is made by the client (casOp.isFromSender), or else by the node that forwards or leads
+// the write. It carries a ticket: a recent position in the leader's order of proposals. It may run
+// only in that round and after that position, which bounds the search of a later inquiry. The
+// response to an attempt brings new tickets, and each node keeps the latest in Env.Tickets.
 
 // noTicket replaces the zero ticket of an attempt, which cas.Request would read as "no
 // restriction". It is a position of round 0, in which nothing runs, so the leader refuses the
@@ -25,8 +30,9 @@ func (l *leaderOp) ticket() attempt.Ticket {
 // newAttemptID returns a random ID. It is never 0, which means no attempt.
 func newAttemptID(e *env.Env) uint64 { return e.Config.Rand.Uint64() | 1 }
 
-// encodeFor returns the request as it is forwarded to a leader, in the buffer of Mode.encode. ok is
-// false if it belongs to an attempt, which that leader would not understand.
+// encodeFor returns the request as it is forwarded to a leader, in the buffer of Mode.encode. It
+// appends an attempt to a write, if that leader's release supports attempts. ok is false if the
+// request belongs to an existing attempt, and that leader would not understand it.
 func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	// Unless the sender has made the attempt or its outcome is in doubt, each forward is a new one.
 	isOwn := !r.isFromSender && !r.isInDoubt
@@ -66,8 +72,10 @@ func (r *casOp) refuseAttempt(e *env.Env) {
 	r.respond(e, wire.AppendOpError(nil, err, false))
 }
 
-// appendNote implements cas.Leader.AppendNote. A write whose sender has made no attempt gets one
-// here, so that this node can ask about it if it loses its round.
+// appendNote implements cas.Leader.AppendNote. It appends the note for a proposal: its position
+// (at), the state that it replaces (base), and the ID and response of each of its writes. A write
+// whose sender has made no attempt gets one here, so that this node can ask about it if it loses
+// its round.
 func (l *leaderOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*cas.Request) []byte {
 	e := l.mode.env
 	note := attempt.Note{Version: uint64(at), Base: stateOf(base)}
@@ -86,7 +94,7 @@ func (l *leaderOp) appendNote(dst []byte, at cas.At, base cas.KeyState, all []*c
 		r := q.Of.(*casOp)
 		if !r.isFromSender {
 			r.attempt = attempt.Attempt{ID: newAttemptID(e), Ticket: l.ticket()}
-			r.attempt.At = uint64(at) - 1
+			r.attempt.At = uint64(at) - 1 // the position just before this proposal
 		}
 
 		response := r.appendResponse(e, l.mode.response[:0], q)
@@ -160,10 +168,11 @@ func (lm *Mode) appendAllTickets(dst []byte) []byte {
 		promised := e.Replica.PromisedRound(part)
 		switch owners := e.Place.Owners(part); {
 		case e.Replica.PromisedTo(part) == self && cas.At(t.At).Round() == promised:
-			// The leader itself learns of a purge only with the next request for the partition.
+			// This node leads. Its ticket may have an old generation, because a leader learns of a
+			// purge only with the next request for the partition.
 			t.Gen = max(t.Gen, e.Replica.PurgeGeneration(part))
 			dst = attempt.AppendTicket(dst, part, t)
-		case len(owners) > 0 && owners[0] == e.Self:
+		case len(owners) > 0 && owners[0] == e.Self: // it would lead, as the first owner
 			t = attempt.Ticket{At: uint64(cas.EndOf(promised)) + 1,
 				Gen: e.Replica.PurgeGeneration(part)}
 			dst = attempt.AppendTicket(dst, part, t)

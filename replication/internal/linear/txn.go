@@ -31,7 +31,8 @@ func checkKeys(e *env.Env, op *wire.Op) error {
 	return nil
 }
 
-// newTxn prepares a transaction for the local leader, whose clock determines the expiry times.
+// newTxn prepares a transaction for the local leader, whose clock determines the expiry times. If a
+// write has one (Txn.Ends), newTxn fails while this node's clock cannot be trusted.
 func newTxn(e *env.Env, t *wire.Txn, a *attempt.Attempt) (txn *cas.Txn, err error) {
 	txn = &cas.Txn{Txn: t, UsesCommitRecord: a.UsesCommitRecord}
 	if !t.Ends() {
