@@ -1,5 +1,6 @@
 // Package floor removes many keys of a linearizable bucket without a tombstone for each. Eviction
-// and the flush commands use it. The package performs no I/O.
+// and the flush commands use it. A flush deletes all keys with a prefix. An eviction frees space in
+// a cache, but spares some keys, the survivors. The package performs no I/O.
 //
 // A [Floor] is a position in a partition's order of proposals, for the keys with one prefix. It
 // acts like a tombstone at that position for all of them: a record at or below it counts as absent.

@@ -13,8 +13,10 @@ import (
 type Scope struct {
 	Prefix string
 	Except string // unless it is empty, keys with this prefix are left out
-	// IsFlush distinguishes a flush from an eviction. A flush has no survivors, so it leaves out
-	// the companion keys, such as the records of idempotent requests.
+	// IsFlush distinguishes a flush from an eviction. The difference concerns companion keys, which
+	// are internal keys such as the records of idempotent requests; see ring.Companion. They must
+	// not be removed. An eviction keeps them as survivors. A flush has no survivors, so its scope
+	// leaves them out.
 	IsFlush bool
 }
 
@@ -105,9 +107,11 @@ func (s *Set) LastRemoved(key []byte) (at uint64) {
 	return at
 }
 
-// Generation is added to the purge generation in the revision of a key without a record. A key that
-// was written and then evicted thus has a new revision. The factor 2^24 exceeds any difference
-// between the purge generations of two acceptors.
+// Generation returns a number that changes with each raise of a floor.
+//
+// A key without a record has no version, so its revision is derived from the purge generation, plus
+// this number. A key that was written and then evicted thus has another revision than before. The
+// factor 2^24 exceeds any difference between the purge generations of two acceptors.
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
 // A set precedes the writes in the value of a commit record, which begin with a lower format

@@ -16,16 +16,17 @@ type Removal struct {
 	Floor
 	Idle time.Duration // an eviction spares the keys that were read within this time
 
-	// These fields belong to the leader.
-	NeedsTombstones bool // no floor may be raised, so a flush fails with ErrUnsupported
-	Evicted         Count
+	// The leader sets these fields. They are not part of the request.
+	NeedsTombstones bool  // no floor may be raised, so a flush fails with ErrUnsupported
+	Evicted         Count // the result
 }
 
 // ErrUnsupported refuses a flush. The caller must delete each key instead.
 var ErrUnsupported = fmt.Errorf("%w: these keys cannot be removed by a floor", wire.ErrBadRequest)
 
-// Request returns the request for the removal in the partition of the key inPartition. Its payload
-// is the floor, followed by Idle in milliseconds as a uvarint.
+// Request returns the request for the removal in one partition. inPartition is any key of that
+// partition, from which a key that routes the request there is derived. The payload is the floor,
+// followed by Idle in milliseconds as a uvarint.
 func (r *Removal) Request(inPartition []byte) *wire.Op {
 	bucket := append(ring.BucketOf([]byte(r.Prefix)), '/')
 	return &wire.Op{Kind: wire.KindInvoke, IsRemoval: true,

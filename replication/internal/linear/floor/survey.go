@@ -12,7 +12,7 @@ import (
 //
 // Each value is a victim, which is to be evicted, or a survivor, which the leader must propose
 // again to lift it above the floor. A value survives if it was read recently, or if it is pinned:
-// it has no expiry, lies after UpTo, or belongs to a companion key.
+// it has no expiry, lies after UpTo, or belongs to an internal key (see ring.Companion).
 type Survey struct {
 	Floor                 // the new floor
 	UpTo    uint64        // the last position that may be evicted; at most At
@@ -27,8 +27,8 @@ type Survey struct {
 	IsShortOfSpace bool // the replica has little free space for copies of the survivors
 	Err            error
 
-	recent, pinned, tombstones Count
-	listedBytes                int // memory of Values
+	recent, pinned, tombstones Count // the two kinds of survivors, and the covered tombstones
+	listedBytes                int   // memory of Values
 }
 
 // Value is a key with a value.
@@ -56,12 +56,13 @@ const (
 	recentDiscount = 4
 )
 
-// Add examines the next record in key order, and reports whether further ones are needed.
+// Add examines the next record in key order, and reports whether further ones are needed. isRecent
+// reports whether a key was read within a given time.
 func (s *Survey) Add(r Record, isRecent func([]byte, time.Duration) bool) (wantsMore bool) {
 	isVictim := false
 	switch {
 	case r.At > s.At || !s.Contains(r.Key) || s.Current.Covers(r.Key, r.At):
-		return true
+		return true // the new floor does not cover it, or an existing one does already
 	case r.IsDeleted:
 		s.tombstones.Add(r.Bytes)
 		s.Removed = max(s.Removed, r.At)
