@@ -10,10 +10,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Ticket is the state of a partition before an attempt. With the zero Ticket, an attempt is
-// refused, and so only fetches one.
+// Ticket is the state of a partition at some time before an attempt. It bounds how far back an
+// inquiry must search. With the zero Ticket, an attempt is refused, and so only fetches a ticket.
 type Ticket struct {
-	At  uint64 // a cas.At
+	At  uint64 // a position in the order of proposals; see cas.At
 	Gen uint64 // a purge generation that the partition has had
 }
 
@@ -32,8 +32,9 @@ type Attempt struct {
 	// holds the ID and response (see AppendWrite) of each invocation that this transaction commits,
 	// and is noted with it. The ticket of the transaction is the latest of their tickets.
 	Invocations []byte
-	// UsesCommitRecord makes a transaction on one key use the commit record. It is set if that key
-	// is not the key of an invocation, because an inquiry would not find the note there.
+	// UsesCommitRecord makes a transaction on one key use the commit record, as one on several keys
+	// does. An inquiry about an invocation searches only the notes of the invocation's key and of
+	// the commit record. The flag is therefore set if the transaction writes some other key.
 	UsesCommitRecord bool
 }
 
@@ -148,8 +149,9 @@ func (t *Table) Set(part ring.Partition, ticket Ticket) {
 }
 
 // Merge stores the tickets of a response. The first one is for the partition of the request, and
-// always applies. The others may come from a node that has been deposed meanwhile, so each replaces
-// only an earlier position, or none. A later generation is valid from any node.
+// always applies. The others may come from a node that has been deposed meanwhile. Each of them
+// therefore applies only if no ticket is known, or if it is no earlier and is not a guess. A later
+// generation is valid from any node.
 func (t *Table) Merge(tickets []byte) {
 	d := wire.Decode(tickets)
 	for isFirst := true; len(d.Rest) > 0; isFirst = false {
@@ -172,7 +174,8 @@ func (t *Table) Merge(tickets []byte) {
 // sequenceMask selects the part of a position that counts within its round; see cas.At.
 const sequenceMask = 1<<24 - 1
 
-// isGuess reports whether the ticket may be for a round that has not begun.
+// isGuess reports whether the ticket may be for a round that has not begun. A node that expects to
+// lead a partition issues a ticket for the start of the next round.
 func (t Ticket) isGuess() bool { return t.At&sequenceMask == 0 }
 
 // refreshInterval keeps tickets so recent that the acceptors still have all notes since then.

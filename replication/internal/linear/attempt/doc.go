@@ -1,6 +1,8 @@
 // Package attempt lets the sender of a linearizable write find out what became of it after the
 // partition leader has failed. The sender is the Go client, or the node that received the write. It
-// never repeats an attempt. It asks about it, and makes a new one if it was not applied.
+// never repeats an attempt, which is one transmission of the write. It asks about it, and makes a
+// new one if it was not applied. See package cas for the Paxos terms, such as round, position and
+// Accept.
 //
 //   - An attempt has a unique ID and a [Ticket], which is a position in the partition's order of
 //     proposals. It may run only in the ticket's round and after that position, wherever it is

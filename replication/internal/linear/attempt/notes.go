@@ -77,7 +77,7 @@ type Store struct {
 }
 
 // Add keeps the notes of an Accept. When the recent notes reach limit bytes, they replace the older
-// ones, so the store takes about twice that.
+// ones, so the store takes about twice that. Notes above the limit are dropped, which leaves a gap.
 func (s *Store) Add(part ring.Partition, notes []byte, limit int) {
 	if len(notes) == 0 || len(notes) > limit {
 		return
@@ -113,7 +113,7 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 		}
 	}
 
-	results.addLinks(links, part, search) // they replace their abridged copies
+	results.addLinks(links, part, search) // complete notes replace their copies from Abridge
 
 	for !search.IsOver() {
 		l, ok := links[search.At.Version]

@@ -9,9 +9,10 @@ import (
 )
 
 // Search goes back through the versions of one key, from the current one to the ticket of an
-// attempt. Notes never change, so any acceptor can advance it at any time.
+// attempt. Each step needs the [Note] of one version; see [Store.Follow]. Notes never change, so
+// any acceptor can advance the search at any time.
 type Search struct {
-	ID       uint64
+	ID       uint64 // of the attempt
 	Ticket   Ticket
 	At       State  // the next state to examine; the attempt has made none of the later ones
 	From     uint64 // the version at which it was sent to other nodes, which identifies the chain
@@ -22,8 +23,9 @@ type Search struct {
 // IsOver reports whether further notes cannot change the result.
 func (s *Search) IsOver() bool { return s.IsFound || s.At.Version <= s.Ticket.At }
 
-// IsNotApplied reports whether the search proves that the attempt was not applied. A key without a
-// record may have lost the attempt's version through a purge.
+// IsNotApplied reports whether the search proves that the attempt was not applied. It does not if
+// the chain ends at a key without a record, and tombstones have been purged since the ticket. The
+// attempt may then have been applied, and its value deleted and purged.
 func (s *Search) IsNotApplied() bool {
 	mayBePurged := s.At.Version == 0 && s.At.Gen > s.Ticket.Gen
 	return s.IsOver() && !s.IsFound && !mayBePurged

@@ -8,9 +8,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// The response to an invocation can contain the versions of the writes of its transaction, which
-// only the leader assigns. The transaction then carries a template as a write with templateID,
-// before the invocation's own write, whose response is empty:
+// An invocation, such as a Redis script, commits its changes with a transaction. That transaction
+// carries the invocation's response, so that the leader can put it in the note for a later inquiry.
+// But the response can contain the versions of the transaction's writes, which only the leader
+// assigns. It is then sent as a template, in which the leader fills in the versions.
+//
+// Attempt.Invocations is a list of entries, each an ID and a response, which are called writes here
+// as in a note (see AppendWrite). A template is an entry with templateID. It precedes the
+// invocation's own entry, whose response is empty:
 //
 //	template: places field | response
 //	place:    offset in the response uvarint | index of the write uvarint
@@ -20,9 +25,9 @@ import (
 // as they are, which leaves the outcome unknown.
 const templateID = 0 // no attempt has it
 
-// AppendInvocation appends the write of an invocation to Attempt.Invocations. response returns the
-// invocation's response, given the version of each write of the transaction. It must encode
-// versions as uvarints. The transaction must run in the round of the ticket.
+// AppendInvocation appends the entry of an invocation to Attempt.Invocations. The function response
+// builds the invocation's response, given the version of each write of the transaction. It must
+// encode versions as uvarints. The transaction must run in the round of the ticket.
 func AppendInvocation(dst []byte, id uint64, t Ticket,
 	response func(versionOf func(write int) uint64) []byte) []byte {
 	round := t.At &^ sequenceMask
@@ -37,7 +42,7 @@ func AppendInvocation(dst []byte, id uint64, t Ticket,
 	// differs.
 	marked := response(func(write int) uint64 { return round | uint64(write)<<1 | 1 })
 	if len(marked) != len(plain) {
-		return AppendWrite(dst, id, nil)
+		return AppendWrite(dst, id, nil) // no template is possible, so the response is omitted
 	}
 
 	var places []byte
