@@ -16,8 +16,8 @@ import (
 var ErrTooLate = errors.New("the other members have already taken their checkpoints for this " +
 	"backup; start a new backup")
 
-// pauseLeases has the longest pause of each attempt. A disk that is too slow for the first one must
-// not prevent backups for ever.
+// pauseLeases has the longest permitted pause of the acceptors, for each successive attempt. It
+// grows, because a disk that is too slow for the first one must not prevent backups forever.
 var pauseLeases = []time.Duration{2 * time.Second, 2 * time.Second, 5 * time.Second,
 	5 * time.Second, 20 * time.Second}
 
@@ -45,10 +45,12 @@ func (e *stepError) Error() string {
 		e.reason)
 }
 
-// Use calls upload with this member's checkpoint for the backup at moment, and the ID of its set.
-// If the members have no checkpoints for that backup yet, Use has them taken first. The checkpoint
-// is then deleted, unless upload fails and willRetry is set. Without a retry it must not be kept:
-// another backup within the same second would get it, and lack the writes since.
+// Use calls upload with this member's checkpoint for a backup, and the ID of its set. The backup is
+// identified by its time, moment, in whole seconds. If the members have no checkpoints for it yet,
+// Use has them taken first.
+//
+// The checkpoint is then deleted, unless upload fails and willRetry is set. Without a retry it must
+// not be kept: another backup within the same second would get it, and lack the writes since.
 func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	upload func(dir string, set uint64) error) error {
 	a, err := s.obtain(ctx, moment.Unix())
@@ -152,6 +154,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 		case stepPause:
 			var current []ring.NodeID
 			m.epoch, current = s.node.Topology()
+			// A member that has joined since the reservation would be missing from the set.
 			isNew := func(id ring.NodeID) bool { return !slices.Contains(members, id) }
 			if slices.ContainsFunc(current, isNew) {
 				m.epoch = 0 // no topology has this epoch, so the attempt is repeated
@@ -183,8 +186,9 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 	return err
 }
 
-// reserveAll returns the members that have granted a reservation. It asks one member before all
-// others, so that exactly one of several coordinators proceeds.
+// reserveAll returns the members that have granted a reservation, and skips those that do not
+// respond. It asks the members one by one until the first has granted it, and then all others at
+// once. All coordinators use the same order, so exactly one of them proceeds.
 func (s *Service) reserveAll(ctx context.Context, members []ring.NodeID, m message) (
 	present []ring.NodeID, err *stepError) {
 	for len(members) > 0 && err == nil {
@@ -226,6 +230,7 @@ type call struct {
 	step step
 }
 
+// ask sends a request to one member, which may be this one, and waits for its response.
 func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
 	if to == s.self {
 		return s.serve(m)
@@ -252,6 +257,7 @@ func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
 	return message{verdict: noResponse, reason: "the node does not respond"}
 }
 
+// deliver passes a response to the call of ask that waits for it.
 func (s *Service) deliver(from ring.NodeID, m message) {
 	s.mu.Lock()
 	defer s.mu.Unlock()

@@ -1,11 +1,14 @@
 // Package checkpoint takes the checkpoints of all members for a backup of a cluster that uses
 // transactions.
 //
-// A restore keeps the latest record of each key from all checkpoints. That yields whole
-// transactions only if no commit record changes between the first checkpoint and the last, and no
-// tombstone is purged. Members therefore take their checkpoints as a set, within one pause of all
-// their acceptors. The first member that needs its checkpoint coordinates these steps, and starts
-// each one only when all members have completed the previous one:
+// A checkpoint is a copy of one member's database at one moment. A restore keeps the latest record
+// of each key from all checkpoints. That yields whole transactions only if nothing is committed
+// between the first checkpoint and the last, and no tombstone is purged. A transaction commits by
+// changing the commit record of its partition; see package cas. Members therefore take their
+// checkpoints as a set, within one pause of all their acceptors.
+//
+// The first member that needs its checkpoint coordinates an attempt, which has these steps. It
+// starts each one only when all members have completed the previous one:
 //
 //  1. reserve: the member takes part in no other attempt.
 //  2. flush: the member flushes its memtables, which keeps the pause short.

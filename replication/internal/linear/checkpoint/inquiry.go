@@ -11,7 +11,7 @@ import (
 
 // Peers is a member's view of its cluster, for [Service.MayHaveTransactions].
 type Peers struct {
-	Voters []ring.NodeID // of the topology register
+	Voters []ring.NodeID // the members that decide changes of the topology, by majority
 	// Supporting has this member, and the connected ones that are known to support this protocol.
 	Supporting []ring.NodeID
 	// IsLevelFixed is set if the feature level cannot be raised, for example because a connected
@@ -19,11 +19,14 @@ type Peers struct {
 	IsLevelFixed bool
 }
 
-// MayHaveTransactions reports false if no transaction has run anywhere in the cluster before the
-// call. This member's own topology cannot show that, because a replica stores the writes of the
-// first transactions whether or not it has learned of the new feature level. However, a majority of
-// the voters accepts that level before any transaction runs. If half of the voters have not
-// accepted it, none can have run.
+// MayHaveTransactions reports false only if no transaction has run anywhere in the cluster before
+// the call.
+//
+// Before the first transaction, the cluster raises its feature level, a number in the topology.
+// This member's own topology may not show that yet, although its replica already stores the writes
+// of transactions. However, a majority of the voters accepts the new level before any transaction
+// runs. The voters are therefore asked. If half of them have not accepted it, none can have run.
+// Without enough responses, the result is true.
 func (s *Service) MayHaveTransactions(ctx context.Context) bool {
 	// The retries are for a member that has just started, and is still connecting.
 	for end := time.Now().Add(stepTimeout); ; {

@@ -44,19 +44,20 @@ type Service struct {
 	calls    map[call]chan message
 }
 
-// attempt is a member's state of one attempt. Service.mu guards the fields that change.
+// attempt is a member's state of one run through the steps in the package documentation. Service.mu
+// guards the fields that change.
 type attempt struct {
-	set    uint64 // see message
-	moment int64
-	dir    string
+	set    uint64          // ID of the attempt, and of its set of checkpoints
+	moment int64           // time of the backup in Unix seconds, which identifies it
+	dir    string          // of the checkpoint
 	ctx    context.Context // ends when the attempt is discarded
 	cancel context.CancelFunc
 
-	step    step        // the last one that was completed
-	lease   *time.Timer // discards the attempt
-	users   int         // its writer and its uploaders; the last one deletes dir
-	written chan struct{}
-	err     error // of the checkpoint; valid once written is closed
+	step    step          // the last one that was completed
+	lease   *time.Timer   // discards the attempt
+	users   int           // its writer and its uploaders; the last one deletes dir
+	written chan struct{} // closed when writing the checkpoint has ended
+	err     error         // of the checkpoint; valid once written is closed
 }
 
 const (
@@ -112,6 +113,7 @@ var (
 		"kvd node pause before the backup")
 )
 
+// execute performs one step. The steps of an attempt must arrive in order, and within its lease.
 func (s *Service) execute(m *message) (verdict, error) {
 	if m.step == stepInquire {
 		return s.inquire()
@@ -131,6 +133,7 @@ func (s *Service) execute(m *message) (verdict, error) {
 		return interrupt, errLeaseEnded
 	}
 
+	// The topology must not change from the pause to its end. The other two steps lie outside it.
 	epoch, _ := s.node.Topology()
 	if epoch != m.epoch && m.step != stepFlush && m.step != stepKeep {
 		return interrupt, errMoved
@@ -166,6 +169,8 @@ func (s *Service) execute(m *message) (verdict, error) {
 	return done, nil
 }
 
+// reserve begins an attempt, unless this member has had its checkpoint for that backup already, or
+// is reserved for another attempt.
 func (s *Service) reserve(m *message) verdict {
 	switch {
 	case m.step == stepReserve && slices.Contains(s.moments, m.moment):
@@ -186,8 +191,8 @@ func (s *Service) reserve(m *message) verdict {
 	return done
 }
 
-// take starts the checkpoint, and releases s.mu until its contents are fixed. Without hard links,
-// copying the files takes much longer than that.
+// take starts the checkpoint, and waits only until its contents are fixed, with s.mu released. The
+// files are written in the background, because without hard links, copying them takes much longer.
 func (s *Service) take(a *attempt) error {
 	a.users++
 	s.mu.Unlock()
@@ -210,6 +215,7 @@ func (s *Service) take(a *attempt) error {
 	}
 }
 
+// keep makes a successful attempt the one whose checkpoint awaits its upload.
 func (s *Service) keep(a *attempt) {
 	if old := s.kept; old != nil {
 		s.discard(old)
