@@ -16,6 +16,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file implements the group commit of a partition leader; see runner. A job that is abandoned
+// has a waiter that has given up on it. A result is noted if the commit carries a copy of it, from
+// which the next leader can respond after a failover. A transaction holds a key by asking the
+// leader to defer other writes to it for a short time; see client.Txn.Hold.
+
 const (
 	// maxBatchJobs, maxBatchTime and maxBatchResults end a batch, so that the commands that have
 	// run do not wait long for their commit, and their results take bounded memory.
@@ -127,7 +132,8 @@ type runner struct {
 	holdsLevel bool                 // see Executor
 }
 
-// runBatch executes some of the jobs, and returns those that remain or have to run again.
+// runBatch executes a prefix of the jobs as one batch, and returns those that remain or have to run
+// again. It drops the jobs that have been abandoned.
 func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 	jobs = slices.DeleteFunc(jobs, func(j *job) bool { return j.state.Load() == abandonedJob })
 	if len(jobs) == 0 {
@@ -176,6 +182,7 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 
 		err = r.commit()
 		for _, j := range batch {
+			// If the commit has certainly written nothing, the waiter may abandon the job again.
 			if err != nil && !frontend.IsInDoubt(err) {
 				j.state.CompareAndSwap(committingJob, pendingJob)
 			}
@@ -197,6 +204,7 @@ func (r *runner) choose(jobs []*job) []*job {
 		}
 	}
 	r.wasSlow = false
+	// The batch ends before a job that must run alone, or after it if that job is the first.
 	if i := slices.IndexFunc(jobs[:limit], func(j *job) bool { return j.runsAlone }); i >= 0 {
 		limit = max(i, 1)
 	}
@@ -218,6 +226,8 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 		before := time.Now()
 		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster, r.holdsLevel)}
 		size := r.runJob(j)
+		// If optional pages of a sorted set have made the first job too large, it runs again
+		// without them; see sortedpages.go. A later job is instead moved to the next batch below.
 		if i == 0 && !r.isStandalone && r.needsSingleValues() {
 			r.rollBack(commandStart)
 			r.pages = sortedPages{}
@@ -313,6 +323,7 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	for _, u := range r.marks[commandStart].undo {
 		written += len(u.k.next.Value)
 	}
+	// Replication makes several copies of everything that the commit carries.
 	if r.isNoted && r.hasCommandWritten() && size <= maxNotedResult {
 		j.meter.Commit += memory.ReplicationCopies * size // the commit carries the result
 	}
@@ -386,6 +397,8 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 		r.isContended = true
 	}
 
+	// The jobs in again run next. Those in last are slow, and go to the end of the queue. After an
+	// unknown outcome, only a job that has written nothing is safe to repeat.
 	var again, last []*job
 	for _, j := range batch {
 		switch isInDoubt := frontend.IsInDoubt(err); {

@@ -5,6 +5,9 @@ import (
 	"kvd/replication/client"
 )
 
+// A command that runs key by key (see eachKey) normally sends one request for each write. Blind
+// puts, such as those of MSET, need no condition, so they can share requests.
+
 // isBlindPut reports whether the buffered write sets a key that the transaction has not read.
 func (k *entry) isBlindPut() bool { return !k.isRead && k.next.Version > 0 }
 
@@ -32,6 +35,7 @@ func (t *eachKey) putTogether(all []*entry) []error {
 		}
 	}
 
+	// The method send turns each of these puts into a delete.
 	frontend.Concurrently(len(past), func(j int) {
 		errs[past[j]] = writeError(t.send(all[past[j]]))
 	})

@@ -10,6 +10,11 @@ import (
 	"kvd/replication/client"
 )
 
+// This file has two remedies for scripts that meet conflicts. A script without declared keys moves
+// to the queue of a partition leader. A slow command holds its keys, which means that the leader
+// defers other writes to them; see client.Txn.Hold. A hold expires soon, so it is renewed while the
+// command runs.
+
 // runKeyless executes a script that declares no keys. Its first access selects the hash tag. After
 // a conflict it goes to the leader of that tag, because a queue is the only place where scripts do
 // not conflict with each other.
@@ -21,6 +26,7 @@ func (x *Executor) runKeyless(ctx context.Context, c *frontend.Command, j *job) 
 	if len(r.runBatch(ctx, []*job{j})) == 0 {
 		return j.err
 	}
+	// The job has to run again. r.home is the first key that it has accessed, if there is one.
 	if r.home == nil {
 		return r.runAlone(ctx, j)
 	}
@@ -80,12 +86,14 @@ func (h *holdRenewal) begin() []client.Check {
 	return slices.Clone(h.checks)
 }
 
+// end records that a renewal is no longer in flight.
 func (h *holdRenewal) end() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.inFlight--
 }
 
+// add includes keys in all later renewals.
 func (h *holdRenewal) add(keys []*entry) {
 	h.mu.Lock()
 	defer h.mu.Unlock()

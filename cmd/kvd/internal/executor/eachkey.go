@@ -25,6 +25,11 @@ const sendBytes = wire.MaxObjectValueBytes
 // eachKey runs one command on this node with a request for each key, so it is atomic only for each
 // key. It serves the commands that need no transaction, and those that cannot have one: their keys
 // span hash tags, their bucket is not linearizable, or a member runs an older version.
+//
+// It is the source of its embedded txn; see txn.go. It begins offline, which means that it may not
+// send reads, so a caller can find out cheaply whether a command needs any. It sends its requests
+// in steps, each as wide as the node's frontend.Window allows. A dry run is the simulation in
+// check.go.
 type eachKey struct {
 	txn
 	parent, ctx context.Context // ctx adds frontend.StoreTimeout
@@ -52,6 +57,7 @@ func (x *Executor) newEachKey(ctx context.Context, needs frontend.TxnOptions) *e
 	return t
 }
 
+// init makes t an offline transaction. It keeps the embedded txn, whose buffers may be reused.
 func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptions) {
 	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, window: x.window, isOffline: true,
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
@@ -119,6 +125,8 @@ func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
 		return err
 	}
 
+	// Writes that are sent key by key can succeed in part. The second case below therefore refuses
+	// a command that needs atomic writes, if it has several and one of them is conditional.
 	isLinearizable := !slices.ContainsFunc(t.checked, func(k *entry) bool {
 		return !k.isLinearizable
 	})
@@ -181,6 +189,7 @@ func (t *eachKey) isStandalone() bool {
 	return errors.Is(err, client.ErrNoCluster)
 }
 
+// admit implements source. It enforces isOneKey.
 func (t *eachKey) admit(k *entry) {
 	if t.first == nil {
 		t.first = k
@@ -263,6 +272,7 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 		t.rememberValues(k, &v)
 	}
 
+	// The revision is used only if this read agrees with the first on whether the key exists.
 	if withDetail && (len(v.All) == 0) == (k.was.Version == 0) {
 		k.hasRevision = true
 		k.revision = v.Revision
@@ -354,6 +364,8 @@ func clockOf(v *client.Values) int64 {
 	return v.ReadAt.UnixMilli()
 }
 
+// rememberValues stores the result of a read in k. Of several siblings, it keeps only the first,
+// which is the most recently written.
 func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	t.bytes -= len(k.was.Value)
 	k.isRead = true
@@ -460,6 +472,8 @@ const expiryPause = 2 * time.Millisecond
 // isConflict reports whether a write was refused because the key is no longer as it was read, and
 // prepares the key for the next attempt.
 func (t *eachKey) isConflict(k *entry, err error) bool {
+	// A failed condition reports the current state of the key, which saves reading it again. That
+	// state lacks the revision, so a key whose revision is needed is forgotten instead.
 	other, isOther := errors.AsType[*client.ConditionError](err)
 	switch {
 	case frontend.IsInDoubt(err):
@@ -481,6 +495,8 @@ func (t *eachKey) isConflict(k *entry, err error) bool {
 // send writes one key. An expiry that the store finds to be in the past makes the write a delete,
 // unless it is the expiry that was read: then the value has expired under the command.
 func (t *eachKey) send(k *entry) (err error) {
+	// A bucket that is not linearizable has no conditional writes. If the command allows it, such a
+	// key is written with the causal context of its read, which replaces the values that were seen.
 	isBlind := !k.isRead || (t.needs.AllowsBlindWrite && !k.isLinearizable)
 	var seen []byte
 	if isBlind && k.isRead {

@@ -59,7 +59,8 @@ func Lead(o frontend.Options, decoders map[byte]frontend.Decoder) {
 	context.AfterFunc(o.Cluster.HandleInvocations(l.handle), func() { _ = o.Store.Close() })
 }
 
-// handle implements replication.InvokeHandler.
+// handle implements replication.InvokeHandler. It decodes a request (see message.go), queues its
+// command as a job, and responds with the result once the batch of the job has committed.
 func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte) (response []byte) {
 	mayHaveRun := false
 	defer func() {
@@ -107,6 +108,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 			return err
 		}
 		err := j.wait(ctx, deadline)
+		// A command that needs more than a quarter of the memory budget is returned to its sender.
 		if errors.Is(err, memory.ErrShort) && int64(meter.Total()) > l.memory.Limit()/4 {
 			return errRunAtCoordinator
 		}
@@ -119,6 +121,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	return l.results.respond(command.Result())
 }
 
+// decode decodes a sequence, or the command of the front end that the first byte selects.
 func (l *leader) decode(command []byte) (frontend.Job, error) {
 	if command[0] == sequenceCommand {
 		return l.decodeSequence(command)
@@ -130,6 +133,7 @@ func (l *leader) decode(command []byte) (frontend.Job, error) {
 	return decode(command, l.guard)
 }
 
+// enqueue adds j to the queue for the hash tag of key. For a new queue, it starts the goroutine.
 func (l *leader) enqueue(ctx context.Context, key []byte, j *job) error {
 	bucket, _, _ := bytes.Cut(key, []byte("/"))
 	name := queueName{string(bucket), string(ring.Tag(key))}

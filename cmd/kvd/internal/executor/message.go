@@ -64,6 +64,8 @@ func (m jobMode) admitsResult(size int) bool {
 	return n == 0 || size>>n == 0
 }
 
+// request is a decoded request to a leader. It asks either for the execution of a command or, if
+// isFetch is set, for the next chunk of a large result; see results.go.
 type request struct {
 	mode    jobMode
 	keys    [][]byte // at least one; the first selects the queue
@@ -122,6 +124,8 @@ func appendChunk(dst []byte, id uint64, chunk []byte) []byte {
 	return append(binary.AppendUvarint(dst, id), chunk...)
 }
 
+// appendFailure appends the response for an error. An unknown outcome takes precedence over its
+// cause, which on its own would tell the sender that the command was not executed.
 func appendFailure(dst []byte, err error) []byte {
 	if frontend.IsInDoubt(err) {
 		return wire.AppendText(append(dst, errorResponse), wire.StatusInDoubt, err)

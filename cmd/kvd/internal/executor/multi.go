@@ -13,6 +13,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// A Redis MULTI is atomic if it fits in one transaction. This file runs one that does not, for
+// example because its keys have different hash tags. The plan of a MULTI is the list of its
+// commands. The plan is first simulated (see check.go), and then applied in steps.
+
 // Limits of a MULTI that is not atomic.
 const (
 	// MaxSequential commands run strictly in order. A longer MULTI is a bulk load, which keeps the
@@ -100,6 +104,8 @@ func (m *multi) keysOf(s step) (keys [][]byte) {
 	return keys
 }
 
+// apply runs the steps of the plan. A short MULTI runs them in order, except that consecutive reads
+// may run concurrently; see multireads.go.
 func (m *multi) apply() {
 	steps := stepsOf(m.plan, m.x.hasLeaders())
 	if len(m.plan) > MaxSequential {
@@ -146,6 +152,7 @@ func (m *multi) runConcurrently(steps []step) {
 	drain()
 }
 
+// runQueues runs the queues concurrently, and the steps of each queue in order.
 func (m *multi) runQueues(queues [][]step) {
 	frontend.Concurrently(len(queues), func(worker int) {
 		for _, s := range queues[worker] {
@@ -181,6 +188,7 @@ func (m *multi) executeAlone(c frontend.Command) error {
 	return m.x.execute(m.ctx, &c)
 }
 
+// executeTogether runs c, which combines the commands of a step, in one transaction.
 func (m *multi) executeTogether(c frontend.Command) error {
 	return c.Options.Meter.Retry(m.ctx, func() error {
 		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true))

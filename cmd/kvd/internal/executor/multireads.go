@@ -93,6 +93,9 @@ func (m *multi) findChanged(steps []step) []bool {
 
 // countOrdered returns how many of the first steps have results that they could have had in order.
 // Those with unchanged keys would have had the same at any time, so one other may be among them.
+//
+// For example, if changed is [false, true, false, true], the first three steps count: they all
+// could have run, in order, at the moment at which the second one ran.
 func countOrdered(changed []bool) int {
 	first := slices.Index(changed, true)
 	if second := slices.Index(changed[first+1:], true); first >= 0 && second >= 0 {

@@ -11,6 +11,10 @@ import (
 	"kvd/replication/client"
 )
 
+// This file runs commands on a standalone node, in native transactions; see the package comment.
+// They are available only while the rule of the bucket, which sets its consistency policy, is
+// linearizable. A view is a transaction that only reads, and an update may also write.
+
 // transactBatch executes a prefix of b in a native transaction. If the disk has no room for all its
 // writes, the first command runs alone, so that reads and deletes still succeed.
 func (x *Executor) transactBatch(ctx context.Context, b frontend.Batch) error {
@@ -88,6 +92,7 @@ func (x *Executor) runNative(t *replication.Txn, meter *memory.Meter,
 	if meter != nil {
 		t.SetReadMemory(meter)
 	}
+	// If --max-feature-level rules out sorted sets in pages, HeldTxn makes commands avoid them.
 	if x.holdsLevel {
 		return do(frontend.HeldTxn{Txn: t})
 	}

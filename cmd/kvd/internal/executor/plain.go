@@ -42,6 +42,7 @@ func newPlainCommand(g *group) *plainCommand {
 	return p
 }
 
+// reset drops the references to the last command, and keeps the buffers for the next one.
 func (p *plainCommand) reset() {
 	p.txn = eachKey{txn: p.txn.emptied()}
 	p.key = entry{}
@@ -70,6 +71,7 @@ func (p *plainCommand) prepare(index int) bool {
 		return r.Op.Check() == nil
 	}
 
+	// The transaction is offline (see eachKey), so a write that needs a read fails here.
 	if t.run(c.Do) != nil || len(t.writes) != 1 || !p.key.isBlindPut() {
 		return false
 	}

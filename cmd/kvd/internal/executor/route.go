@@ -43,7 +43,9 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 	return x.newGroup(ctx, b, width).Finish()
 }
 
-// Prepare implements frontend.Executor.
+// Prepare implements frontend.Executor. It returns a group that an event loop can start without
+// blocking, or nil unless the node is a member of a cluster and the first round has only plain
+// commands.
 func (x *Executor) Prepare(ctx context.Context, b frontend.Batch, width int) frontend.Group {
 	if x.cluster == nil {
 		return nil
@@ -93,6 +95,8 @@ const (
 	routeRefused                // it must be atomic, and cannot be
 )
 
+// chooseRoute returns the route of c. isMember says whether the node belongs to a cluster. A
+// command without c.Remote cannot be sent to a leader.
 func chooseRoute(c *frontend.Command, isMember bool) route {
 	switch hasOneTag := frontend.HaveOneTag(c.Keys); {
 	case hasOneTag && isMember && c.Remote != nil:

@@ -48,6 +48,8 @@ func (s *sequence) do(t frontend.Txn) error {
 		s.done++
 		replyBytes += size
 		s.bytes = max(replyBytes, t.Bytes())
+		// The commit carries the replies of a sequence that may write, so that the next leader can
+		// respond after a failover. That limits their size; see maxNotedResults.
 		if own, ok := t.(*txn); ok && own.isNoted && replyBytes > maxNotedResults {
 			// This size keeps group.complete from making the next sequence any longer.
 			s.bytes = max(s.bytes, frontend.MaxBatchBytes/2)
@@ -201,6 +203,7 @@ func (l *leader) decodeSequence(command []byte) (frontend.Job, error) {
 	return frontend.Job{Do: s.do, Result: s.result, Meter: &s.meter}, nil
 }
 
+// result encodes the results of the commands that have run; see message.go for the format.
 func (s *sequence) result() []byte {
 	dst := binary.AppendUvarint(nil, uint64(s.bytes))
 	for _, c := range s.commands[:s.done] {

@@ -33,6 +33,10 @@ const (
 // condition and changes whenever they do. They are valid as long as their guards are, so the
 // snapshot only ever forgets all keys at once. A guard says nothing about the time before it was
 // read, so Peek reads older keys again.
+//
+// A snapshot is the source of its embedded txn; see txn.go. It numbers its read requests, so that
+// entry.readAt and entry.seenAt can tell in which order keys were read and confirmed. A key is held
+// while the leader defers other writes to it; see client.Txn.Hold.
 type snapshot struct {
 	txn
 	ctx context.Context // of the current batch
@@ -89,6 +93,7 @@ func (t *snapshot) forgetAll() {
 	t.keptBytes = 0
 }
 
+// admit implements source. It fails the command if k cannot be in the transaction of this batch.
 func (t *snapshot) admit(k *entry) {
 	switch {
 	case t.home == nil:
@@ -113,6 +118,8 @@ func isSameTag(a, b []byte) bool {
 	return hasCompanion && ring.PartitionOf(a) == ring.PartitionOf(b)
 }
 
+// load implements source. It reads the upcoming keys of the batch together with k, and tries again
+// with fewer of them if that request fails.
 func (t *snapshot) load(k *entry, _ bool) {
 	if k.seenAt < t.firstRequest && k.was.Expires > 0 && k.was.Expires <= t.now {
 		t.failRead(errConflict) // it has expired since an earlier batch
@@ -170,6 +177,7 @@ func (t *snapshot) peek(keys []*entry) {
 
 var errScanEnded = errors.New("the caller needs no more keys")
 
+// scan implements source.
 func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 	if t.readErr != nil {
 		return
@@ -194,6 +202,8 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 	}
 }
 
+// readClock implements source. Every response has the store's clock, so it reads some key of the
+// batch. For the last accessed key it uses a temporary entry, which leaves the snapshot unchanged.
 func (t *snapshot) readClock() {
 	switch {
 	case t.readErr != nil: // the command has failed already
@@ -258,6 +268,7 @@ func (t *snapshot) isConfirmed() bool {
 // commit confirms the reads and applies the writes. It returns errConflict if a key has changed or
 // expired since it was read.
 func (t *snapshot) commit() error {
+	// Reads that one request has confirmed need no commit, unless held keys must be released.
 	if len(t.writes) == 0 && len(t.held) == 0 && t.isConfirmed() {
 		t.isContended = false
 		return nil
@@ -274,6 +285,7 @@ func (t *snapshot) commit() error {
 	case errors.Is(err, client.ErrCondition):
 		return errConflict
 	case isPast(err):
+		// The store has refused a write whose expiry time has passed, so the batch runs again.
 		time.Sleep(expiryPause)
 		t.clock = 0 // the next attempt reads it again
 		return errConflict
@@ -314,6 +326,8 @@ func (t *snapshot) conditions() []*entry {
 	return keys
 }
 
+// requestWrites returns the buffered writes for the commit. A value whose expiry time has passed
+// becomes a delete. Judging that may need the store's clock, so the caller must check t.readErr.
 func (t *snapshot) requestWrites() []client.TxnWrite {
 	t.readErr = nil
 	writes := make([]client.TxnWrite, len(t.writes))

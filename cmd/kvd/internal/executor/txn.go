@@ -22,6 +22,12 @@ const uncommitted = math.MaxUint64
 
 // txn implements frontend.Txn. It reads through a source and buffers writes; its owner commits
 // them. It never judges expiry by the local clock: a value that the store returns has not expired.
+//
+// The owner, which is also the source, is a snapshot or an eachKey. A key is checked if the command
+// has read it, so that the commit is conditional on it. A key that is read with Peek is not
+// checked, but relies on a guard: a checked key that changes whenever it does. A job may contain
+// several commands of a client, as a MULTI does. Each of them is a step, whose writes can be rolled
+// back separately. The exported methods are described at frontend.Txn.
 type txn struct {
 	source  source
 	store   frontend.Store
@@ -152,12 +158,14 @@ func (t *txn) run(do func(t frontend.Txn) error) error {
 	return err
 }
 
+// mark sets the savepoint at level, which is stepStart or commandStart, to the current state.
 func (t *txn) mark(level int) {
 	m := &t.marks[level]
 	clear(m.undo)
 	*m = savepoint{id: m.id + 1, writes: len(t.writes), undo: m.undo[:0]}
 }
 
+// rollBack discards the writes since the savepoint at level. The conditions remain.
 func (t *txn) rollBack(level int) {
 	m := &t.marks[level]
 	for _, u := range m.undo {
@@ -197,6 +205,7 @@ func (t *txn) find(key []byte) *entry {
 	return t.keys[string(key)]
 }
 
+// entryOf returns the entry of a key, which it creates if necessary. It does not read the key.
 func (t *txn) entryOf(key []byte) *entry {
 	k := t.find(key)
 	if k == nil {
@@ -371,6 +380,7 @@ func (t *txn) Delete(key []byte) {
 	t.write(k, replication.Held{}, 0)
 }
 
+// write buffers a write. The first write of a key after a savepoint records how to undo it.
 func (t *txn) write(k *entry, next replication.Held, ttl int64) {
 	for level := range t.marks {
 		if m := &t.marks[level]; k.savedAt[level] != m.id {
@@ -393,6 +403,7 @@ func (t *txn) ReportVersion(key []byte, dst *uint64) {
 	}
 }
 
+// report delivers the version of a committed write to the callers of ReportVersion.
 func (p *pending) report(version uint64) {
 	for _, dst := range p.reports {
 		*dst = version
