@@ -49,6 +49,8 @@ type backlog struct {
 	bytes   int                      // of retries
 }
 
+// backlogEntry is the state of one key in the backlog. Its field isInDoubt means that an earlier
+// write of the key has an unknown outcome, and may still be applied; see task.isInDoubt.
 type backlogEntry struct {
 	since     *position // before the batch that first named the key
 	retryAt   time.Time
@@ -62,7 +64,9 @@ func newBacklog() backlog {
 	return backlog{entries: map[string]*backlogEntry{}, retries: map[string]*backlogEntry{}}
 }
 
-// update records the result of a task that has run at the given position.
+// update records the result of a task that has run at the given position. A success removes the
+// key. A key that is held (see held.go) stays without a retry, one that is postponed is retried at
+// once, and one that has failed is retried after a growing pause.
 func (b *backlog) update(t *task, at *position, now time.Time) {
 	key := string(t.key)
 	if b.needsRetry(t) {
@@ -115,6 +119,8 @@ func (u unreadKeys) isEmpty() bool { return len(u.tags)+len(u.parts) == 0 }
 
 func (u unreadKeys) affects(g *heldTag) bool { return u.tags[g.name] || u.parts[g.part] }
 
+// unread returns the hash tags of the keys that wait for a retry. The changes of such a tag are not
+// yet known completely.
 func (b *backlog) unread() unreadKeys {
 	u := unreadKeys{map[string]bool{}, map[ring.Partition]bool{}}
 	for key, e := range b.retries {

@@ -67,6 +67,8 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 		return nil, err
 	}
 
+	// A side has a new identity (see side.identify), which the checks above have accepted. The
+	// saved cursors do not apply to it, so all keys are compared again.
 	if r.Source != fresh.Source || r.Target != fresh.Target {
 		r.Source = fresh.Source
 		r.Target = fresh.Target
@@ -118,6 +120,7 @@ func (m *mirror) checkRules(ctx context.Context) (isLinearizable bool, err error
 	return source.Policy == version.Linearizable, nil
 }
 
+// checkRecord refuses to resume a mirror that has been promoted, or that has another prefix.
 func (m *mirror) checkRecord(r *record) error {
 	switch {
 	case r.isPromoted():
@@ -132,6 +135,7 @@ func (m *mirror) checkRecord(r *record) error {
 
 // checkSource starts the guard. It refuses a source that has been replaced or has lost data since
 // the record was saved, unless the operator has accepted that. present is the source's identity.
+// See guard.go for the guard and its baseline.
 func (m *mirror) checkSource(ctx context.Context, r *record, present string) error {
 	switch {
 	case r.Source != present && m.acceptedSource != idToAccept(r.Source, present):
@@ -161,6 +165,8 @@ func (m *mirror) refuseSource(ctx context.Context, r *record, present string, ca
 		"equal to this source, add --accept-source " + idToAccept(r.Source, present)}
 }
 
+// checkTargetIsEmpty refuses a target with keys under the prefix, which the mirror would replace or
+// delete, unless --overwrite is given.
 func (m *mirror) checkTargetIsEmpty(ctx context.Context) error {
 	if m.overwrites {
 		return nil

@@ -11,7 +11,12 @@ import (
 	"kvd/replication/access"
 )
 
-// inspect returns the record of a mirror, without a time that no longer holds.
+// This file implements the commands status, wait and promote. They need only the target, where they
+// read the mirror's record. Its field CompleteAt is the time before which the target has every
+// write. A promotion ends the mirror for good, so that applications can write the target.
+
+// inspect returns the record of a mirror. It clears CompleteAt if the target has been restored or
+// replaced since that time was recorded.
 func inspect(ctx context.Context, target side, name string) (*record, error) {
 	r, err := loadRecord(ctx, target, name)
 	if err != nil || r.isPromoted() {
@@ -55,8 +60,9 @@ func (r *record) validate(ctx context.Context, target side) error {
 // progress with each record that is not sufficient.
 //
 // The clock of the mirror may be ahead of this one, so the time to reach is also read from the
-// records. The first new record may have been in flight, but the second was saved after the call.
-// That time must be passed by maxEventAge, so that no second process still holds an older event.
+// records. Of three different records, the first may be old and the second may have been in flight,
+// but the third was saved after the call. CompleteAt must pass its time by maxEventAge, so that no
+// second mirror process still holds an older event.
 func await(ctx context.Context, target side, name string, progress func(*record)) (*record, error) {
 	goal := time.Now()
 	var lastSave time.Time
@@ -99,6 +105,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 	}
 
 	if r.isPromoted() {
+		// An earlier promotion has recorded a problem with the versions, so only that step is
+		// repeated; see versions.go.
 		r.Problem, err = raiseVersions(ctx, target, r)
 		if err != nil && !force {
 			return nil, err

@@ -83,6 +83,8 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 	return tasks
 }
 
+// isCached reports whether the cache has the given state for a key; see sourceCache. It compares
+// the version in a linearizable bucket, and otherwise the digest.
 func (c *copier) isCached(key []byte, d digest, version uint64) bool {
 	if c.isLinearizable {
 		d = digest(version)
@@ -152,7 +154,8 @@ func filter(tasks []*task, keep func(*task) bool) []*task {
 	})
 }
 
-// readSource supplies the source's state for tasks that no event has given one.
+// readSource supplies the source's state for tasks that no event has given one. It reads in waves,
+// which are groups of concurrent reads, and postpones the tasks whose values exceed maxSourceBytes.
 func (c *copier) readSource(ctx context.Context, tasks []*task) {
 	var kept atomic.Int64
 	var anyDiffers atomic.Bool
@@ -182,6 +185,8 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 		t.err = postponed{}
 	}
 
+	// A difference leads to a write, so the guard must first rule out that the source has lost
+	// data; see guard.go.
 	var unknown unknownPartitions
 	var err error
 	if anyDiffers.Load() && c.guard != nil {

@@ -80,6 +80,7 @@ func (c *copier) findDifferences(ctx context.Context, tasks []*task,
 	return nil
 }
 
+// kindOf returns the kind of difference of a task whose sides differ.
 func kindOf(t *task) string {
 	switch {
 	case len(t.source.All) == 0:
@@ -102,7 +103,9 @@ func (c *copier) compareOnly(ctx context.Context, t *task) {
 	}
 }
 
-// compareFields compares a large collection, whose root does not identify its fields.
+// compareFields compares a large collection, whose root does not identify its fields. Package
+// hashpages defines the root, which is the value of the key itself, and the pages that hold the
+// fields.
 func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, err error) {
 	want, root, err := readHash(ctx, c.source, key)
 	if err != nil {

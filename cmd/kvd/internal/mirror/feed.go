@@ -24,7 +24,8 @@ const (
 	promptRounds = 2
 )
 
-// batch is the result of one request to a feed.
+// batch is the result of one request to a feed. A check is a call of guard.check, which rules out
+// that the source has lost data.
 type batch struct {
 	client.Changes
 	from        side
@@ -45,6 +46,8 @@ type checkResult struct {
 	err     error
 }
 
+// isCurrentFor reports whether the feed has caught up with a partition as of this batch, and a loss
+// of data in that partition has been ruled out.
 func (b *batch) isCurrentFor(part ring.Partition) bool {
 	_, isBehind := slices.BinarySearch(b.behind, part)
 	return !isBehind && !slices.Contains(b.unknown, part)
@@ -66,6 +69,7 @@ func (f feed) run(ctx context.Context, cursor []byte, g *guard, out chan<- batch
 	var checks sync.WaitGroup
 	defer checks.Wait()
 
+	// The variable prompt counts the remaining rounds that do not wait; see promptRounds.
 	for prompt := 0; ; prompt-- {
 		wait := pollWait
 		if prompt > 0 {

@@ -26,6 +26,10 @@ var (
 
 // guard keeps a mirror from copying a loss. A state of the source may be written to the target only
 // if a check that began after its read has succeeded. A guard is safe for concurrent use.
+//
+// A source that has lost data looks like one whose keys were deleted or reverted, and copying that
+// would destroy the last good copy. The guard therefore keeps a baseline, the disks of the source
+// and their journal positions, and each check compares the source with it.
 type guard struct {
 	source side
 	prefix []byte

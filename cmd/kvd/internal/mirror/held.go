@@ -14,6 +14,13 @@ import (
 	"kvd/replication/ring"
 )
 
+// In a linearizable bucket, the changed keys of a hash tag are held in memory until they are known
+// to form a state that the source had at one moment, which is called a snapshot. The tag is then
+// written in one transaction. A tag is inconsistent if the target may have a state of it that the
+// source never had. The record names a limited number of such tags, and otherwise says only that
+// there are more. See "Hash tags" in the package comment for quiet tags and captures, and parts.go
+// for parts.
+
 const (
 	// maxHeldBytes limits the changes that wait for a consistent state of their hash tags.
 	maxHeldBytes = 64 << 20
@@ -94,6 +101,7 @@ func newHeldTags(r *record) heldTags {
 	return h
 }
 
+// touch returns the tag with the given name, which it adds if necessary, and updates touchedAt.
 func (h *heldTags) touch(name string) *heldTag {
 	g := h.byName[name]
 	if g == nil {
@@ -112,7 +120,8 @@ func (h *heldTags) add(t *task) {
 	t.key = slices.Clone(t.key)
 	t.source = cloneValues(t.source)
 	for i, data := range t.source.All {
-		// The target's sweeper must not overtake the source's, or the parts would be copied again.
+		// The sweeper of each side deletes unused parts after a deadline. If the target's did so
+		// before the source's, the parts would be copied again, so the deadline is removed.
 		t.source.All[i] = hashpages.WithoutDeadline(t.key, data)
 	}
 
@@ -170,7 +179,8 @@ func (h *heldTags) release(tags []*heldTag) {
 }
 
 // nameAll is called when every key outside the held tags is known to be equal on both sides. Only
-// those tags can then be inconsistent.
+// those tags can then be inconsistent. It marks them all, which replaces the statement that unnamed
+// tags may be inconsistent.
 func (h *heldTags) nameAll() {
 	for _, g := range h.byName {
 		g.isInconsistent = true
@@ -189,7 +199,7 @@ func (h *heldTags) problem() error {
 	return nil
 }
 
-// inconsistent returns the fields of a record.
+// inconsistent returns the values of record.Inconsistent and record.HasMoreInconsistent.
 func (h *heldTags) inconsistent() (names [][]byte, hasMore bool) {
 	hasMore = !h.unnamedAt.IsZero()
 	for _, g := range h.byName {

@@ -19,6 +19,10 @@ var errNoParts = errors.New("it is a large Redis collection; give the mirror's u
 
 // collections relates the stored parts of large Redis collections to their roots; see package
 // hashpages. The mirror copies parts unchanged, as keys of the root's hash tag.
+//
+// The root is the value under the key of the collection. The parts are further keys that hold its
+// content. One of them, the owner record, names the key of the root, and its own key is a prefix of
+// the keys of the other parts. The sweeper of a node deletes parts that have no root.
 type collections struct {
 	source side
 	prefix []byte

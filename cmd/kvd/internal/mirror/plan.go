@@ -12,6 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file turns the held tasks of one hash tag (see held.go) into transactions for the target.
+// The type collections defines the root, the parts and the owner record of a large collection, and
+// the sweeper.
+
 const (
 	// expiryMargin is how long before its expiry a value is no longer written. If it expired on the
 	// way, the target would refuse the whole transaction.
@@ -35,7 +39,9 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 	}
 
 	// Clients reach a part only through its root. The parts of a new collection can therefore be
-	// written before the visible changes, and those of a dropped one deleted afterwards.
+	// written before the visible changes, and those of a dropped one deleted afterwards. The maps
+	// hold the owner records of the collections that have a root in the target before and after the
+	// writes.
 	before := map[string]bool{}
 	after := map[string]bool{}
 	for _, t := range tasks {
@@ -108,6 +114,8 @@ func (t *task) txnBytes() int {
 	return 2*len(t.key) + bytesOf(*t.source)
 }
 
+// wantAt returns the values of the source, without those that expire within expiryMargin by the
+// target's clock.
 func (t *task) wantAt(now time.Time) []value {
 	return valuesOf(*t.source, t.target.clockAt(now).Add(expiryMargin))
 }

@@ -79,6 +79,9 @@ func isPermanent(err error) bool {
 
 // session applies the batches of both feeds, from one pair of cursors until a full reset. A single
 // goroutine compares all keys, so the process never races with itself.
+//
+// A full reset means that a feed has lost the history of all partitions. An obstacle is an error
+// that delays the mirror without ending it, and the record reports it as the problem.
 type session struct {
 	*mirror
 	record  *record
@@ -132,7 +135,7 @@ func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
 	return hasParts, nil
 }
 
-// follow returns only with an error.
+// follow starts both feeds and applies their batches. It returns only with an error.
 func (s *session) follow(ctx context.Context) error {
 	var running sync.WaitGroup
 	defer running.Wait()
@@ -232,6 +235,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		other = s.source
 	}
 
+	// The field b.Source is the identity of the side that has sent the batch, here the target.
 	if b.from == s.target && b.Source != s.record.Target {
 		check := func() error { return s.checkNewTarget(ctx, s.record.Target, b.Source) }
 		if err := s.retry(ctx, s.target.name, check); err != nil {
@@ -242,6 +246,7 @@ func (s *session) apply(ctx context.Context, b batch) error {
 		return fmt.Errorf("%w: the target has been restored or recovered", errFullReset)
 	}
 
+	// A reset in the first batch of a feed only begins the first copy, and loses nothing.
 	if len(b.Reset) == ring.Partitions && !b.isFirst {
 		return fmt.Errorf("%w in the %s", errFullReset, b.from.name)
 	}
@@ -321,7 +326,8 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 	return err
 }
 
-// retry calls step until it succeeds or fails permanently.
+// retry calls step until it succeeds or fails permanently. Meanwhile it records the error as the
+// obstacle with the given name, and does the periodic work.
 func (s *session) retry(ctx context.Context, name string, step func() error) error {
 	for {
 		err := step()
@@ -350,6 +356,8 @@ func (s *session) execute(ctx context.Context, tasks []*task) error {
 	return ctx.Err()
 }
 
+// compare runs tasks. It writes the keys that differ at once, except in a linearizable bucket,
+// where it holds them for their hash tags; see tags.go.
 func (s *session) compare(ctx context.Context, tasks []*task) {
 	s.compared += int64(len(tasks))
 	if s.tags == nil {
@@ -387,6 +395,7 @@ func (s *session) tick(ctx context.Context) error {
 	return nil
 }
 
+// save writes the record, or returns errPromoted if the target has been promoted.
 func (s *session) save(ctx context.Context) error {
 	s.savedAt = time.Now()
 	s.updateRecord()
@@ -403,6 +412,8 @@ func (s *session) save(ctx context.Context) error {
 	return err
 }
 
+// updateRecord copies the state of the session to the record. The cursors stay before every key in
+// the backlog, so that a restart finds those keys again.
 func (s *session) updateRecord() {
 	r := s.record
 	at := s.backlog.limit(s.applied)

@@ -27,6 +27,12 @@ var errUnreadKeys = errors.New("it has further keys that must be read first")
 
 // tagCopier copies a linearizable bucket by hash tags; see the package documentation. It is not
 // safe for concurrent use.
+//
+// The method hold keeps changed keys in memory (see held.go), and settle writes a tag once its keys
+// form a snapshot, a state that the source had at one moment. That is so if the tag is quiet, which
+// means that a current round of the source has no event for it. A tag that stays busy needs a
+// capture, in which the source records its writes. If memory runs short, spill writes tags without
+// a snapshot. See parts.go for roots and parts.
 type tagCopier struct {
 	*copier
 	feed        client.MirrorFeed // of the source
@@ -98,6 +104,7 @@ func (c *tagCopier) heldIn(parts []ring.Partition) (tasks []*task) {
 
 // settle writes the tags whose state at one moment is known after a batch of the source.
 func (c *tagCopier) settle(ctx context.Context, b *batch) {
+	// If the feed is behind in every partition, the batch proves nothing about any tag.
 	if len(b.behind) == ring.Partitions {
 		return
 	}
@@ -107,11 +114,14 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 		unread.parts[part] = true
 	}
 
+	// Once the feed is current and no key is unread, only the held tags can still be inconsistent.
 	at := c.held.unnamedAt
 	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
 		c.held.nameAll()
 	}
 
+	// A tag is ready if this round began after all its reads, or if it needs no write. A busy tag
+	// begins a capture, and ends it after a round that began later than the capture.
 	var ready, busy []*heldTag
 	for _, g := range c.held.byName {
 		switch {
@@ -131,7 +141,8 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 
 	c.write(ctx, ready, true)
 	c.write(ctx, c.capture(ctx, busy), true)
-	// A tag that stays busy must not be withheld forever.
+	// A tag that stays busy must not be withheld forever. If it cannot be captured at all, it is
+	// written without a snapshot after captureTimeout.
 	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
 		isTransient := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
 			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
