@@ -2,6 +2,11 @@ package abandon
 
 import "time"
 
+// While the node is paused, its receive window fills, and further requests wait in the client's
+// kernel. If the client then gives up, its FIN waits behind this backlog, so the connection still
+// looks open when the node resumes. Before the first write, this file therefore reads the input
+// into memory, until either the FIN arrives or the client proves to be waiting.
+
 const (
 	// minWindowBytes is a lower bound on the size of a full receive window, and on the data that
 	// arrives in one round while the client's kernel is sending a backlog.
