@@ -132,6 +132,7 @@ func OpenOffline(dir string, readOnly bool) (*lsm.DB, error) {
 	}
 
 	if err == nil && !readOnly {
+		// A new database is initialized as that of a standalone node.
 		err = replication.FoundAlone(db)
 	}
 

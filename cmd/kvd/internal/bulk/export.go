@@ -116,6 +116,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	hadQuorum, err := scanForExport(ctx, s, lower, upper, write)
 	show.Stop()
 	err = errors.Join(err, to.finish(err == nil), s.Close())
+	// The data is on stdout, so no summary may be printed there.
 	if o.jsonl == "-" {
 		report.printNotes(env, "kvd export")
 	} else {
@@ -142,6 +143,8 @@ func openSink(env *cli.Env, o exportOptions, report *Report) (sink, error) {
 	case o.jsonl == "-":
 		return newLineSink(env.Stdout, report), nil
 	}
+	// Every line of an export begins with this text, by which an earlier partial file is
+	// recognized.
 	f, err := createOutput(o.jsonl, `{"key`)
 	if err != nil {
 		return nil, err

@@ -31,6 +31,10 @@ const maxSingleHashBytes = 256 << 10
 // Package hashpages defines the root of a large hash and its parts: the owner record, the pages and
 // the blobs. Only a linearizable bucket can store parts. For any other bucket, the loader joins the
 // parts into a single value if that fits.
+//
+// The owner record of a hash is pending while its parts are written, and is settled together with
+// the root. The sweeper, a background task of a node, deletes the parts of a settled record that
+// has no root, and those of a record that has been pending for too long.
 type hashLoader struct {
 	im     *Importer
 	hashes map[hashpages.ID]*importedHash  // by their ID in the input
@@ -78,6 +82,7 @@ func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 	return im.syncStore(ctx)
 }
 
+// storedKey returns a key of the input with the prefix of the import.
 func (l *hashLoader) storedKey(key []byte) []byte {
 	return append([]byte(l.im.Options.Prefix), key...)
 }
@@ -107,6 +112,7 @@ func (l *hashLoader) offer(ctx context.Context, it formats.Pair) (taken bool, er
 		l.roots[string(it.Key)] = it
 		return true, nil
 	}
+	// The last pair of a key wins, so this pair replaces an earlier root.
 	delete(l.roots, string(it.Key))
 	if len(it.Value) <= maxSingleHashBytes || hasExpired(it.Expires) {
 		return false, nil
@@ -236,7 +242,9 @@ func (l *hashLoader) addOwner(ctx context.Context, id hashpages.ID, it formats.P
 	return nil
 }
 
-// probe returns the reason why the bucket of a claim cannot store pages, or nil.
+// probe returns the reason why the bucket of a claim cannot store pages, or nil. On a running node,
+// it finds that out by writing the pending owner record in a transaction. err is set if the probe
+// itself has failed.
 func (l *hashLoader) probe(ctx context.Context, c *hashpages.Claim) (refusal, err error) {
 	switch s := l.im.Store.(type) {
 	case Offline:

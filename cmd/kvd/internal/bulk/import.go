@@ -267,6 +267,8 @@ func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.D
 			}
 			return nil
 		case d.IsDir() && servesData(root, name):
+			// Its files change while they are read. Skipping it is a failure only if it is the
+			// directory that the user asked for.
 			skip(name, "data directory of a running kvd", name == ".")
 			return fs.SkipDir
 		case d.IsDir():

@@ -383,6 +383,7 @@ func (im *Importer) unscanned(ctx context.Context, b *importBatch) *importBatch 
 // readBack compares what the store has with the batch.
 func (im *Importer) readBack(ctx context.Context, b *importBatch) error {
 	return im.readAll(ctx, b, func(i int, there []byte, err error) error {
+		// A pair that has expired since it was written may be missing.
 		if hasExpired(b.expiries[i]) {
 			return nil
 		}

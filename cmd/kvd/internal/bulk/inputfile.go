@@ -58,7 +58,8 @@ func (f *inputFile) open(ctx context.Context) (walkFunc, error) {
 }
 
 // defaultBucket returns the prefix that the keys of an RDB file need in addition to --prefix, so
-// that the Redis front end finds them.
+// that the Redis front end finds them. That is the bucket atomic, unless --prefix names a bucket
+// itself.
 func defaultBucket(prefix string) (string, error) {
 	switch {
 	case prefix == "":

@@ -32,6 +32,9 @@ const (
 // While the keys ascend, no key occurs twice, so the workers may write the pairs that the loader
 // rejects in any order. When a key is out of order, the loader finishes its pending writes and
 // rejects all further pairs. The last pair with a given key therefore still wins.
+//
+// An ingestion builds SSTables and adds them to the database directly. The alternative is ordinary
+// write batches, which the workers of the Importer use.
 type sortedLoader struct {
 	im      *Importer
 	store   Offline
@@ -65,6 +68,7 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 	}
 
 	l.last = it.Key
+	// The workers handle a pair that expires, and one that reaches a size limit.
 	if !it.Expires.IsZero() || len(it.Key) >= lsm.MaxKeyBytes ||
 		max(it.Size, int64(len(it.Value))) >= lsm.MaxValueBytes {
 		return false, nil
