@@ -62,9 +62,10 @@ func (b *Manager) names() (self string, members []string) {
 // a restored copy. Checkpoints and backups do not include it, and older versions ignore it.
 func (b *Manager) suspendedMarker() string { return filepath.Join(b.data, "backup-suspended") }
 
-// suspendCopy keeps a restored copy from following its own --backup flags, which are likely those
-// of the original. The topology suspends only what it knows, and a recovery ends the state of being
-// a copy, so the URL is recorded in the data directory.
+// suspendCopy keeps a node that runs on a restored copy of a member's data from following its own
+// --backup flags. They are likely those of the original, whose location the copy must not write.
+// The cluster-wide settings can suspend only a location that they contain, and after a recovery the
+// ring no longer marks the node as restored. The URL is therefore recorded in the data directory.
 func (b *Manager) suspendCopy(flags Schedule) {
 	saved, err := os.ReadFile(b.suspendedMarker())
 	if errors.Is(err, os.ErrNotExist) {
@@ -102,6 +103,8 @@ func (b *Manager) settings() ring.Settings {
 	return suspended
 }
 
+// schedule implements scheduledNode. It combines the node's flags with the cluster-wide settings,
+// and updates the status to match the result.
 func (b *Manager) schedule(flags Schedule) Schedule {
 	s := flags
 	settings := ring.Settings(nil)
@@ -145,6 +148,7 @@ type observedMoves struct {
 	isCopy bool
 }
 
+// facts implements scheduledNode. It takes any change of the ring's epoch for a move of partitions.
 func (b *Manager) facts() backupFacts {
 	if b.cluster == nil {
 		return backupFacts{}
@@ -162,6 +166,7 @@ func (b *Manager) facts() backupFacts {
 		started: b.started.Truncate(time.Second)}
 }
 
+// inspect implements scheduledNode. It also records a failure of the listing in the status.
 func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
 	seen, err := b.listScheduled(ctx, url, since)
@@ -176,7 +181,8 @@ func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
 	return seen, err
 }
 
-// listScheduled lists the backups in a store, and those that other members have announced.
+// listScheduled lists the backups in a store, and those that other members have announced. See
+// announce.go for announcements.
 func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
 	s, err := b.open(url)
@@ -207,6 +213,9 @@ func (b *Manager) listURL(ctx context.Context, url string, since time.Time) (
 	return b.list(ctx, s, since)
 }
 
+// saveAndPrune implements scheduledNode. It saves this node's part, and then deletes the old
+// backups that the schedule does not keep. A failure to delete them appears only in the status,
+// because the part has been saved.
 func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error {
 	to, err := b.open(s.url)
 	if err != nil {
@@ -287,6 +296,7 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 		merged := ring.Settings{}
 		maps.Copy(merged, settings)
 		maps.Copy(merged, wanted)
+		// Nothing is left to do if the flags are published already, or their location is suspended.
 		if maps.Equal(merged, settings) || settings[ring.BackupSuspended] == flags.url {
 			return
 		}

@@ -23,7 +23,8 @@ func StoreURL(typed string) (string, error) {
 	return typed, nil
 }
 
-// OpenStore opens an existing backup location with the credentials of this process.
+// OpenStore opens an existing backup location with the credentials of this process. The argument is
+// the URL or path as the user has typed it.
 func OpenStore(typed string) (tier.Store, error) {
 	where, err := StoreURL(typed)
 	if err != nil {

@@ -90,12 +90,15 @@ type awaitedBackup struct {
 }
 
 // saveListing is what the store held when this node saved its last part. It is kept until that
-// backup is complete, because the parts of other members can decide which history it belongs to.
+// backup is complete, because the parts of other members can decide which history it belongs to. A
+// history is a series of backups of the same data; see backup.Histories.
 type saveListing struct {
 	moment time.Time
 	all    []backup.Backup
 }
 
+// countHistories returns the number of histories in the listing, with the complete backup in place
+// of the partial one that was listed.
 func (l saveListing) countHistories(complete backup.Backup) int {
 	others := slices.DeleteFunc(slices.Clone(l.all),
 		func(b backup.Backup) bool { return b.Moment.Equal(l.moment) })
@@ -264,7 +267,8 @@ func (b *Manager) saveCheckpoint(ctx context.Context, s tier.Store, moment time.
 }
 
 // withCheckpoint calls upload with a temporary checkpoint. Members take theirs independently until
-// the cluster uses transactions.
+// the cluster uses transactions. From then on they must take them together, as a set, whose ID
+// upload receives; see replication.BackupCheckpoints. The ID is 0 for an independent checkpoint.
 func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time, willRetry bool,
 	upload func(dir string, set uint64) error) (err error) {
 	if b.checkpoints == nil || !b.checkpoints.AreRequired() {
@@ -278,6 +282,7 @@ func (b *Manager) withCheckpoint(ctx context.Context, moment time.Time, willRetr
 		if err := b.node.CheckpointContext(ctx, dir); err != nil {
 			return err
 		}
+		// If a set has become required meanwhile, the independent checkpoint is discarded.
 		if b.checkpoints == nil || !b.checkpoints.WereRequired(ctx) {
 			return upload(dir, 0)
 		}
@@ -335,8 +340,10 @@ func (b *Manager) list(ctx context.Context, s tier.Store, since time.Time) (
 	return seen, nil
 }
 
-// stateOf judges a backup for the node self. Unless isEarlier, the backup needs a part of that very
-// database: otherwise those of another node or cluster in the same location would pass for its own.
+// stateOf judges a backup for the node self. The node's part counts only if it is of the given
+// database, because that of another node or cluster in the same location could have the same name.
+// The exception is a backup that predates this process, which isEarlier says: the member may have
+// had another disk then.
 func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupState {
 	s := backupState{moment: b.Moment, missing: b.Missing()}
 	isSaved := slices.ContainsFunc(b.Parts, func(p backup.Part) bool {
@@ -363,6 +370,7 @@ func ReportOf(p *backup.Part, progress *backup.Progress, start time.Time) Report
 	return r
 }
 
+// begin records in the status that a part is being saved to url.
 func (b *Manager) begin(url string, progress *backup.Progress) {
 	b.log.Info("backup started", "to", url)
 	b.mu.Lock()
@@ -389,6 +397,7 @@ func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	case err != nil:
 		b.failed++
 		b.status.Error = err.Error()
+		// The upload itself has failed, so a later listing may still find the part; see list.
 		if r.Node == "" {
 			b.failedAt = moment
 		}

@@ -29,8 +29,10 @@ func CreateStore(url, source string) (tier.Store, error) {
 	return s, err
 }
 
-// ownerOf returns a file of the user who writes to a location, or nil for root. The owner of an
-// empty location does not count, because that user may have no right to read the source.
+// ownerOf returns a file whose owner is the user who should write to the location dir, or nil for
+// root. That is the owner of the existing backups, or else of the source or of the service's state
+// directory. The owner of an empty location does not count, because that user may have no right to
+// read the source.
 func ownerOf(dir, source string) fs.FileInfo {
 	if info, err := os.Stat(filepath.Join(dir, "backups")); err == nil {
 		return info

@@ -75,6 +75,8 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		}
 	}
 
+	// The window is how long after the moment of a backup a node may still add its part. It is
+	// short if there is no other member to wait for, or if partitions have moved; see movedAt.
 	window := status.BackupWindow
 	if len(facts.members) < 2 || facts.movedAt.After(latest.moment) {
 		window = backupOnTime
@@ -103,6 +105,7 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		facts.started.After(moment) {
 		moment = now.Truncate(time.Second)
 	}
+	// A new backup needs a later moment than the latest one.
 	if !moment.After(latest.moment) {
 		return backupWait, time.Time{}
 	}

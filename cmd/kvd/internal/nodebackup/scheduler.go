@@ -89,6 +89,7 @@ func pollDelay(waited time.Duration) time.Duration {
 	return min(max(waited/2, backupPollMin), backupPollMax)
 }
 
+// run takes each step when it is due, until ctx ends. It starts afresh if the schedule changes.
 func (s *backupScheduler) run(ctx context.Context) {
 	for pause := time.Duration(0); cli.Sleep(ctx, pause); {
 		if schedule := s.node.schedule(s.flags); schedule != s.current {
@@ -113,6 +114,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 	period := time.Now().Truncate(every)
 	action := backupWait
 	err := error(nil)
+	// A restored copy saves nothing, because the location belongs to the original.
 	if !facts.isCopy {
 		action, err = s.attempt(ctx, &facts)
 	}
@@ -133,6 +135,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 	}
 }
 
+// attempt lists the store, and saves a part if planBackup asks for one and the backoff allows it.
 func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (backupAction, error) {
 	seen, err := s.node.inspect(ctx, s.current.url, s.since)
 	if err != nil {
