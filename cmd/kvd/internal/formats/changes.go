@@ -8,6 +8,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file defines the JSON Lines form of a change feed. A batch has one line for each changed
+// key, and a last line with the cursor from which to continue. See client.Changes for the meaning
+// of a reset, a current batch and an obstacle.
+
 // ResetJSON is the line of a change feed that tells a watcher to forget the keys of partitions.
 type ResetJSON struct {
 	Reset []ring.Partition `json:"reset,omitempty"`

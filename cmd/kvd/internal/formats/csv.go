@@ -151,7 +151,8 @@ func (r *rowReader) inQuotes() (last bool, err error) {
 	}
 }
 
-// afterQuote reads from a closing quote to the end of the field.
+// afterQuote reads from a closing quote to the end of the field. After an error in the row, it
+// skips the rest of the line.
 func (r *rowReader) afterQuote() (last bool, err error) {
 	for {
 		b, err := r.text.read()
@@ -183,6 +184,8 @@ func (r *rowReader) backslash() {
 	line := r.text.line
 	column := r.text.column - 1
 	next, err := r.text.peek()
+	// Without --escapes, the backslash is literal. If the flag was not given at all, a possible
+	// escape is an error, because either guess could import a wrong value.
 	if r.escapes != "true" || err != nil {
 		if r.escapes == "" && err == nil && strings.IndexByte(`\"ntrN`, next) >= 0 {
 			r.fail(line, column, fmt.Sprintf(`\%c may be an escape or literal text; specify `+
@@ -223,6 +226,8 @@ func (r *rowReader) add(b ...byte) {
 	}
 }
 
+// trim removes spaces around the unquoted field that begins at offset start, if the header has
+// shown that the fields are padded.
 func (r *rowReader) trim(start int) {
 	if r.trimAfter {
 		r.bytes = r.bytes[:start+len(bytes.TrimRight(r.bytes[start:], " "))]

@@ -29,6 +29,7 @@ type PairJSON struct {
 	Expires     string  `json:"expires,omitempty"` // absent if the value does not expire
 }
 
+// KeyJSON returns the JSON form of a key without a value.
 func KeyJSON(key []byte) (p PairJSON) {
 	if s := string(key); utf8.ValidString(s) {
 		p.Key = &s
@@ -38,6 +39,7 @@ func KeyJSON(key []byte) (p PairJSON) {
 	return p
 }
 
+// MakePairJSON returns the JSON form of a pair that does not expire.
 func MakePairJSON(key, value []byte) PairJSON {
 	p := KeyJSON(key)
 	if s := string(value); utf8.ValidString(s) {
@@ -311,6 +313,7 @@ type ValuesJSON struct {
 	Siblings []PairJSON `json:"siblings,omitempty"` // values besides the first
 }
 
+// MakeValuesJSON returns the JSON form of a read that has found at least one value.
 func MakeValuesJSON(key []byte, v client.Values) ValuesJSON {
 	j := ValuesJSON{PairJSON: ExpiringPairJSON(key, v.All[0], cli.ExpiryOf(v, 0))}
 	for i := 1; i < len(v.All); i++ {

@@ -197,6 +197,8 @@ func detectObjectFormat(start []byte) string {
 // pair, Read returns an error instead.
 func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) error,
 	skip func(place, reason string, failed bool)) error {
+	// Errors are withheld until the first valid pair, because a file without one probably has
+	// another format, and then gets a single error.
 	var before []*pairError // errors before the first pair
 	failures := 0
 	found := false

@@ -74,6 +74,8 @@ func OpenDump(ctx context.Context, name string, source io.Reader, in *bufio.Read
 	return nil, fmt.Errorf("%s: %w", name, err)
 }
 
+// copyWhileReading returns a reader of in that also fills a temporary file, which the later passes
+// read.
 func (d *Dump) copyWhileReading(in io.Reader) (*bufio.Reader, error) {
 	spool, err := platform.CreateTemp("kvd-import-*.rdb")
 	if err != nil {
@@ -185,6 +187,8 @@ func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 			return emit(it)
 		}
 
+		// Such a collection may become several pairs: its root, which alone has the expiry time,
+		// and its pages; see package hashpages.
 		if r.Fields != nil {
 			return hashpages.Pairs(r.Kind(), root, r.Fields, put)
 		}

@@ -103,6 +103,7 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 		possible = "\t"
 	}
 
+	// Each possible separator is tried on the beginning of the file, and exactly one must fit.
 	var fitting []byte
 	for _, separator := range []byte(possible) {
 		sample := newTable(bufio.NewReader(bytes.NewReader(window)), separator, c, o.escapes)
@@ -251,6 +252,7 @@ func (t *tableReader) isHeader() (bool, error) {
 		if t.names[0] == "" && j != t.at[0] && j != t.at[1] {
 			t.note("unused column " + display.Abbreviate(name))
 		}
+		// Spaces around the names in the header show that the other rows are padded too.
 		t.rows.trimBefore = t.rows.trimBefore || (j > 0 && field[0] == ' ')
 		t.rows.trimAfter = t.rows.trimAfter || field[len(field)-1] == ' '
 	}
@@ -258,6 +260,7 @@ func (t *tableReader) isHeader() (bool, error) {
 	return true, nil
 }
 
+// note queues a remark about the current row, which next returns as a harmless error.
 func (t *tableReader) note(reason string) {
 	t.notes = append(t.notes, &pairError{line: t.rows.line, reason: reason, harmless: true})
 }

@@ -156,6 +156,7 @@ func (e *txnEntry) flag(name string) (bool, error) {
 	return text == "true", nil
 }
 
+// check converts the entry to a check, which must have exactly one condition.
 func (e *txnEntry) check() (c client.Check, err error) {
 	c.Key, err = e.key()
 	if err != nil {
