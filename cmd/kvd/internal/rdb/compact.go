@@ -100,6 +100,8 @@ func (c *compactReader) finish(recorded uint64, count int) error {
 	return c.err
 }
 
+// listpackEntry reads an entry, whose first byte selects a string or an integer and the width of
+// its length or value. It returns an integer as decimal text.
 func (c *compactReader) listpackEntry() []byte {
 	switch first := c.unsigned(1); {
 	case first < 0x80:
@@ -140,6 +142,7 @@ func (c *compactReader) listpackTrailer(size int) {
 // ziplistIntegerBytes has the width of each integer encoding of a ziplist.
 var ziplistIntegerBytes = map[uint64]uint64{0xfe: 1, 0xc0: 2, 0xf0: 3, 0xd0: 4, 0xe0: 8}
 
+// ziplistEntry is like listpackEntry for the encodings of a ziplist.
 func (c *compactReader) ziplistEntry() []byte {
 	switch first := c.unsigned(1); {
 	case first < 0x40:
@@ -174,6 +177,7 @@ func (c *compactReader) take(n uint64) []byte {
 	return c.data[start:c.offset:c.offset]
 }
 
+// expect fails unless the number that the data records equals the actual one.
 func (c *compactReader) expect(what string, recorded uint64, actual int) {
 	if recorded != uint64(actual) {
 		c.fail("the %s is %d, but is recorded as %d", what, actual, recorded)

@@ -90,7 +90,8 @@ const (
 	opEnd        = 255
 )
 
-// metadata has the layouts of the opcodes that an import ignores.
+// metadata has the layouts of the opcodes that an import ignores. See scanner.skip for the
+// notation.
 var metadata = map[byte]string{opModuleAux: "nm", opIdle: "n", opFrequency: "1",
 	opResize: "nn"}
 
@@ -179,6 +180,7 @@ func (s *scanner) readHeader() {
 	}
 }
 
+// readTrailer verifies the checksum, which exists since version 5, and that no data follows it.
 func (s *scanner) readTrailer() {
 	if s.version >= 5 {
 		want := s.crc.Sum64()
@@ -201,6 +203,8 @@ func (s *scanner) readTrailer() {
 	}
 }
 
+// readRecord reads the key and the value of a record with the given type code. It decodes them only
+// if keep is set.
 func (s *scanner) readRecord(r *Record, code byte, keep bool) {
 	if _, ok := types[code]; !ok {
 		s.fail("a record has the type %d, which is invalid or newer than kvd", code)
@@ -321,6 +325,8 @@ func (s *scanner) admit(size uint64) bool {
 	return s.size <= s.maxSize && (s.reserve == nil || s.reserve(int(size)+stringOverhead))
 }
 
+// skipModuleFields skips the value of a Redis module. Each field begins with a code for its type,
+// and the code 0 ends the value.
 func (s *scanner) skipModuleFields() {
 	layouts := [...]string{1: "n", 2: "n", 3: "1111", 4: "8", 5: "s"}
 	for code := s.length(); code != 0; code = s.length() {
@@ -380,6 +386,8 @@ func (s *scanner) length() uint64 {
 	return n
 }
 
+// lengthOrEncoding reads a length, whose first byte selects its width. If isEncoded is set, n is
+// instead the number of a special encoding of a string; see readString.
 func (s *scanner) lengthOrEncoding() (n uint64, isEncoded bool) {
 	switch first := s.fixed(1)[0]; {
 	case first < 0x40:
