@@ -38,6 +38,7 @@ type application struct {
 
 // DrawApplications adapts a random setup to applications. It keeps the faults that the guarantee
 // covers: all but lost disks for strict quorums, and only delays and wrong clocks for sloppy ones.
+// A strict quorum consists of owners only, and a sloppy one may include fallback replicas.
 func DrawApplications(s *Setup) {
 	choice := s.Faults.Delay.Microseconds() // a source of variation; see drawSetup
 	s.Bootstraps = true
@@ -83,6 +84,7 @@ func startApplication(s *Cluster, number int) *application {
 			key = ring.Atomic + "/" + key
 		}
 		a.keys = append(a.keys, key)
+		// The arguments are hasSiblings and hasWrongClocks.
 		a.known[key] = s.Setup.NewHistory(!s.Setup.CAS && !s.Setup.LWW,
 			s.Setup.LWW && s.Setup.Clocks)
 	}
@@ -90,6 +92,7 @@ func startApplication(s *Cluster, number int) *application {
 	return a
 }
 
+// next sends one random read or write, whose end schedules the following call.
 func (a *application) next() {
 	if a.sim.Ending {
 		return
@@ -118,6 +121,7 @@ func (a *application) next() {
 
 // proceed usually sends the next request at once, while a replica may still lack the last write.
 func (a *application) proceed() {
+	// IntN(4)/3 is 0 in three of four cases, and 1 otherwise.
 	a.sim.Net.After(time.Duration(a.rng.IntN(4)/3*a.rng.IntN(400))*time.Millisecond, a.next)
 }
 
@@ -201,6 +205,8 @@ func (a *application) read(key string, done func()) {
 	})
 }
 
+// check verifies S17 for the response to a read: the application sees its last acknowledged write,
+// and never an earlier one.
 func (a *application) check(key string, body []byte) {
 	answer, err := wire.DecodeOpAnswer(body, true)
 	if err == nil {

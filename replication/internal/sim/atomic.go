@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file is the workload and the checker for the linearizable bucket "atomic". Clients send
+// reads and conditional changes, and record each call with its response. After the run, the
+// Porcupine checker searches the history of each key for an order that casModel allows. A request
+// is in doubt if the client cannot know whether it has taken effect.
+
 // Change applies m to key through n and returns the outcome.
 func (s *Cluster) Change(n *Node, key string, m wire.Change) (wire.Outcome, error) {
 	body, err := s.CallRaw(n, &wire.Op{Kind: wire.KindChange, Key: []byte(key), Make: m})
@@ -174,11 +179,13 @@ func (c *client) atomic(node *Node) {
 		case out.isKnown:
 			s.Counters["atomic requests"]++
 			s.atomics.last[key] = out.Outcome
+		// The request has changed nothing and returned nothing, so the history omits it.
 		case isDefinite || in.isRead:
 			s.Counters["atomic requests that failed"]++
 			return
 		default:
 			s.Counters["atomic requests in doubt"]++
+			// The request may take effect at any later time.
 			h.Return = math.MaxInt64
 		}
 		s.atomics.byKey[key] = append(s.atomics.byKey[key], h)
@@ -263,6 +270,7 @@ func (a *atomicHistory) check(s *Cluster) {
 		if r != porcupine.Ok {
 			r = porcupine.CheckOperationsTimeout(casModel, h, time.Second)
 		}
+		// A search that times out proves nothing, so it is only counted.
 		if r == porcupine.Unknown {
 			s.Counters["histories that take too long to judge"]++
 		}

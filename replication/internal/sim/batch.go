@@ -67,6 +67,7 @@ func (k *Checker) checkBatchAtomicity() {
 			s.Counters["batches left"]++
 		case lost != nil && left == nil:
 			s.Counters["batches lost"]++
+		// A lost disk may have held the only copy of a write, so such a run is exempt.
 		case lost != nil && !s.AnyWiped():
 			s.Failf("S15: batch is partial: write %v of %s survived, but write %v of %s is lost",
 				left.dot, left.key, lost.dot, lost.key)
@@ -74,7 +75,8 @@ func (k *Checker) checkBatchAtomicity() {
 	}
 }
 
-// BulkTags are different hash tags of one partition.
+// BulkTags are different hash tags of one partition. An independent batch (Setup.Bulk) needs only a
+// common partition, so its keys use these.
 var BulkTags = sync.OnceValue(func() (tags []string) {
 	for i := 0; len(tags) < 10; i++ {
 		tag := fmt.Sprintf("{t%d}", i)

@@ -97,7 +97,8 @@ func (k *Checker) beforeWork(n *Node, w *replica.Work, key []byte) version.Objec
 	return n.Disk.Live.Object(w.Part, key)
 }
 
-// afterWork records the writes for which w issued dots, and the writes that they supersede.
+// afterWork records the writes for which w issued dots, and the writes that they supersede. old has
+// the result of beforeWork for each key of w.
 func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	if w.Result.Err != nil {
 		return
@@ -158,11 +159,14 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 	}
 
 	name := fmt.Sprint(key, x.dot)
+	// Peers reject the writes of a node that was declared dead, so its dots may be issued again.
 	if other := k.byDot[name]; other != nil && !other.fromDeadNode {
 		k.sim.Failf("S4: dot %v of %s was issued twice", x.dot, key)
 		return x
 	}
 
+	// A write supersedes what its causal context covers. A blind write also supersedes everything
+	// that its coordinator stored for the key.
 	seen := one.Seen
 	if w.Blind {
 		seen = old.Clock.Merge(seen)
@@ -184,8 +188,9 @@ func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object)
 	return x
 }
 
-// recordSecondRound records the further writes that a write supersedes without a new dot. They must
-// be older, or two writes could supersede each other.
+// recordSecondRound records the second round of a write without a causal context, in which it
+// supersedes, under the same dot, values that its coordinator lacked (see package overwrite). Those
+// must be older, or two writes could supersede each other.
 func (k *Checker) recordSecondRound(w *replica.Work) {
 	x := k.byDot[fmt.Sprint(string(w.Key), overwrite.Value(w.Object).Dot)]
 	for _, y := range k.writes[x.key] {
@@ -222,6 +227,9 @@ func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Ans
 	}
 }
 
+// acknowledgedOne is acknowledged for the write x of the request op. The response a names the nodes
+// that have stored x. If partitions can move, s.Place may be outdated, so checkDurableQuorum
+// applies instead.
 func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
 	s := k.sim
 	key := x.key
@@ -300,7 +308,9 @@ func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
 
 // checkAttempts checks that an acknowledged write outranks its abandoned attempts, and that none of
 // them is left. That does not hold for an application that repeats a write by itself, nor if the
-// network duplicates a forwarded write later than a node remembers it.
+// network duplicates a forwarded write later than a node remembers it. An attempt is an earlier
+// send of the same value, which has a dot of its own. left has the writes that the replicas still
+// store.
 func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
 	if x.followsUnknownCall || k.sim.Setup.Late > core.ServedFor {
 		return

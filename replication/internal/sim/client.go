@@ -50,6 +50,8 @@ func (c *client) next() {
 	if node.IsSpare() {
 		node = c.sim.AnyMember()
 	}
+	// The workloads for transactions (txn.go) and linearizable keys (atomic.go) choose their own
+	// keys.
 	if c.sim.bank != nil {
 		c.bankRequest(node)
 		return
@@ -82,7 +84,8 @@ func (s *Cluster) responseCheck(n *Node, deadline time.Duration) func() {
 	}
 }
 
-// call sends a request and checks its response.
+// call sends a request and checks its response. It passes the response to done, or nil if the
+// connection broke, and then schedules the client's next request.
 func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response []byte)) {
 	s := c.sim
 	check := s.responseCheck(node, s.Net.Now()+Timeout)
@@ -99,6 +102,8 @@ func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response 
 	token = s.Send(node, op, Timeout, func(response []byte) { end(token, response) })
 }
 
+// read reads key through node, keeps the causal context, and checks that the values were written
+// and have not expired.
 func (c *client) read(node *Node, key string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: c.sim.Setup.ReadLevel,
 		Strict: c.sim.Setup.Strict}
@@ -132,6 +137,8 @@ func (c *client) read(node *Node, key string) {
 	})
 }
 
+// write sends a put, a delete or a batch through node. It checks that an acknowledged write is
+// durable, and that a refused one was not applied.
 func (c *client) write(node *Node, key string) {
 	c.writes++
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Level: c.sim.Setup.WriteLevel,

@@ -73,6 +73,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	s := &Cluster{seed: seed, Setup: drawSetup(rng), Rand: rng,
 		stops: rand.New(rand.NewPCG(seed, 2)), Net: simnet.New(seed),
 		ByID: map[ring.NodeID]*Node{}, Counters: map[string]int64{}}
+	// These have generators of their own, so that they do not shift the draws from rng.
 	s.Setup.Cold = rand.New(rand.NewPCG(seed, 3)).IntN(3) == 0
 	s.Setup.Exhausts = rand.New(rand.NewPCG(seed, 4)).IntN(4) == 0
 	s.atomics = atomicHistory{map[string][]porcupine.Operation{}, map[string]wire.Outcome{}}
@@ -81,6 +82,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		change(&s.Setup)
 	}
 
+	// Off lists the disabled mechanisms; see env.Switches.
 	s.Setup.Off.InitialLevel = !s.Setup.IsNew
 	s.Setup.Off.LeaderCache = s.Setup.Off.LeaderCache || seed%2 == 0
 	s.Net.Faults = s.Setup.Faults
@@ -135,6 +137,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	}
 
 	for _, n := range s.Nodes {
+		// Such a clock gains or loses up to 2%.
 		if s.Setup.Expires && n.mayHaveBadClock() {
 			n.drift = (rng.Float64() - 0.5) / 25
 		}
@@ -178,8 +181,9 @@ func (s *Cluster) policy([]byte) version.Policy {
 	return version.KeepSiblings
 }
 
-// Send sends a client request to n. Its timeout begins when n reads it, as for a released client.
-// done receives nil if the connection breaks.
+// Send sends a client request to n without waiting, and returns the token that identifies it. The
+// timeout begins when n reads the request, as with the client of an earlier release. done receives
+// nil if the connection breaks.
 func (s *Cluster) Send(n *Node, op *wire.Op, timeout time.Duration, done func([]byte)) uint64 {
 	return s.sendUntil(n, op, func() time.Duration { return s.Net.Now() + timeout }, done)
 }

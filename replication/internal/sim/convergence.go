@@ -25,7 +25,8 @@ const (
 	topologyCopies = 12
 )
 
-// Convergence measures the time and the traffic since the end of the faults.
+// Convergence measures the time and the traffic since the end of the faults. Replicas that converge
+// only slowly, or by sending too much, fail the test; see Await.
 type Convergence struct {
 	sim        *Cluster
 	began      time.Duration

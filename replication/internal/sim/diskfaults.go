@@ -11,8 +11,14 @@ import (
 	"kvd/replication/internal/sim/simdisk"
 )
 
+// This file injects three kinds of disk faults: a disk fills up, hangs, or fails. A full disk still
+// has a reserve, which only deletions and metadata may use. A hang becomes a stall once the disk
+// has detected it, and the replica then fails work at once. See simdisk.Space and simdisk.Failure.
+
 // watchReserve returns a function that checks, after w has been executed, that w has added values
-// only to the space that is meant for them.
+// only to the space that is meant for them. No work may add values to a full disk, and work that is
+// not for a client must also leave a quarter of simdisk.ReserveBytes available. A Paxos request
+// with UsesReserve is exempt.
 func (n *Node) watchReserve(w *replica.Work) func() {
 	if n.Disk.Space.Limit == 0 || (w.Kind == replica.WorkPaxos && w.Question.Request.UsesReserve) {
 		return func() {}
@@ -88,6 +94,7 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 		defer s.exhaustDisks(rng, until)
 
 		one := s.Nodes[rng.IntN(len(s.Nodes))]
+		// 0 makes one disk hang, 1 limits all disks, and 2 limits one.
 		kind := rng.IntN(3)
 		if kind == 0 && one.Up {
 			s.Counters["stalled disks"]++

@@ -12,6 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file adds the requests of a cache to the workload of atomic.go. An eviction removes values
+// with a TTL up to a position in the history of their partition (cas.At). A flush removes all keys
+// with a prefix, and is unrelated to the flush of a memtable. See package floor.
+
 // cacheTTL, in milliseconds, outlasts every simulation, so only eviction removes such a value.
 const cacheTTL = 24 * 3600 * 1000
 

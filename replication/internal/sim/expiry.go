@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file checks S14: values expire on time and never return, even if a minority of the clocks is
+// wrong. A node compares its clock with those of the members that keep time, which are its
+// reference; see env.Env.Clocks. Purging an expired value removes its bytes, and leaves a sibling
+// that is marked as Emptied.
+
 // Simulated values have a TTL of up to simTTL. Those of the first client have simLongTTL, which is
 // longer than the replicas take to converge after the faults end.
 const (
@@ -92,6 +97,7 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 	if x.expires == 0 || !k.sim.Setup.Expires {
 		return
 	}
+	// The guarantee does not cover a node whose reference is wrong.
 	if !n.hasCorrectReference() {
 		return
 	}
@@ -131,6 +137,8 @@ func (k *Checker) checkPurged(n *Node, w *replica.Work) {
 					k.sim.Failf("S14: %s purges %q, which has not expired at %s", n.ID, e.Key, m.ID)
 				}
 			}
+			// If no member that keeps time has a correct clock, the early purge is allowed. The
+			// checker must then not report the value as lost.
 			if x := k.byDot[fmt.Sprint(string(e.Key), sib.Dot)]; x != nil {
 				x.purgedEarly = true
 			}

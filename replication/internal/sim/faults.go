@@ -218,7 +218,7 @@ func (s *Cluster) Heal() {
 }
 
 // maybeCrashDuringStart occasionally simulates a start that crashes, before or after its first
-// write is durable.
+// write is durable. That write records the node's new incarnation.
 func (n *Node) maybeCrashDuringStart() {
 	if n.Cluster.stops.IntN(4) > 0 {
 		return

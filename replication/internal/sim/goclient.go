@@ -17,6 +17,10 @@ import (
 // goClient sends requests by the rules of the Go client; see package sender. It has no failure
 // detector. It abandons every attempt that has no response after a short time, so it often suspects
 // a healthy node.
+//
+// A call consists of attempts, each of which sends the request to one node. sender.Call decides
+// what follows an attempt, and this file carries that out on the simulated network. A route is the
+// list of nodes that the call tries in turn.
 type goClient struct {
 	sim     *Cluster
 	rng     *rand.Rand
@@ -96,8 +100,10 @@ func (c *goCall) attempt() {
 // abandonAt returns the time at which the call stops waiting for an attempt that is sent now.
 func (c *goCall) abandonAt(sent *wire.Op, now time.Duration) time.Duration {
 	switch {
+	// A quorum write with an upper bound on its timestamp, which makes it safe to repeat.
 	case sent.Ceiling != 0:
 		return c.call.RepeatAt()
+	// A linearizable write that the leader can recognize if it is repeated.
 	case sent.Attempt != nil:
 		return now + c.abandonAfter
 	case sender.MayAbandon(sent):

@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file changes the membership of a simulated cluster, and checks the moves of partitions that
+// follow. The topology is stored in a Paxos register (package register), whose acceptors are called
+// voters. Env.Known is the latest value of that register that a node knows, and its Turn is the
+// version. A spare is a node that is not a member, but may join.
+
 // ChangeMembers proposes change at n and runs the simulation until it is committed or rejected.
 func (s *Cluster) ChangeMembers(n *Node, change ring.Change) error {
 	done := false
@@ -183,7 +188,8 @@ func (s *Cluster) drawChange() {
 }
 
 // declareDead crashes n and proposes to remove it as dead, or to replace it with a spare. The node
-// may later restart with its old disk.
+// may later restart with its old disk. It does nothing if the loss of n could destroy acknowledged
+// data, which no guarantee covers.
 func (s *Cluster) declareDead(n, at *Node, spares []*Node) {
 	if n == at || !n.Up || s.AnyWiped() || !s.allUp() || !s.toleratesDiskLoss() {
 		return
@@ -283,7 +289,9 @@ func (k *Checker) hasSingleCopyHint() bool {
 	return false
 }
 
-// RetryChange proposes change until it is committed or rejected.
+// RetryChange proposes change until it is committed or rejected. It is meant for the removal or
+// replacement of a node that was declared dead. After a rejection, that node is restarted as a
+// member, and after a replacement, the new node is started.
 func (s *Cluster) RetryChange(change ring.Change) {
 	at := s.AnyMember()
 	again := func() { s.Net.After(500*time.Millisecond, func() { s.RetryChange(change) }) }
@@ -366,7 +374,8 @@ func (s *Cluster) JoinSoon(n *Node) {
 	s.onCrashBeforeResponse(at, &responded, again)
 }
 
-// onCrashBeforeResponse calls do if the node at stops before it has responded.
+// onCrashBeforeResponse polls a request to a node, and calls the given function if the node stops
+// before *responded is set.
 func (s *Cluster) onCrashBeforeResponse(at *Node, responded *bool, do func()) {
 	var look func()
 	process := at.Process
@@ -383,7 +392,8 @@ func (s *Cluster) onCrashBeforeResponse(at *Node, responded *bool, do func()) {
 }
 
 // Unsettled describes a topology change that is in progress or pending. If there is none, it
-// updates s.Place and returns "".
+// updates s.Place and returns "". It also resumes paused moves and drives a pending recovery, so
+// that a caller that polls it makes progress.
 func (s *Cluster) Unsettled() string {
 	if !s.Setup.Moves {
 		return ""

@@ -131,7 +131,8 @@ func (n *Node) Start() {
 	n.Step(env.Event{Kind: env.EventTick})
 }
 
-// Known returns the register value with which the node starts.
+// Known returns the value of the topology register with which the node starts: the one on its disk,
+// or else the one that it received when it joined, or else the initial one of the cluster.
 func (n *Node) Known() register.Value {
 	b, err := replica.LoadTopology(n.Disk)
 	if err == nil && b == nil && n.joinTopology.Turn > 0 {
@@ -324,6 +325,7 @@ func (n *Node) schedule(at time.Duration) {
 	n.nextTick = at
 	process := n.Process
 	n.Cluster.Net.After(n.startedAt+at-n.Cluster.Net.Now(), func() {
+		// The tick is obsolete after a restart, or if an earlier one has replaced it.
 		if n.Process != process || n.nextTick != at {
 			return
 		}
@@ -336,6 +338,8 @@ func (n *Node) schedule(at time.Duration) {
 	})
 }
 
+// send passes a message of the core to the simulated network. A message that arrives while its
+// recipient is down is lost.
 func (n *Node) send(f env.Effect) {
 	s := n.Cluster
 	m := n.Cluster.ByID[f.To]
@@ -366,7 +370,9 @@ func (n *Node) send(f env.Effect) {
 	})
 }
 
-// work executes w after a simulated disk delay, and makes it durable after a further delay.
+// work executes w after a simulated disk delay, and makes it durable after a further delay. The
+// core thus receives up to two events for w: one when its result is visible, and one after the
+// sync, if w needs one and an operation waits for it.
 func (n *Node) work(w *replica.Work) {
 	process := n.Process
 	rng := n.Cluster.Net.Rand

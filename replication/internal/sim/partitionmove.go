@@ -11,7 +11,9 @@ import (
 	"kvd/replication/version"
 )
 
-// PartitionMove is a scenario in which one partition moves from one node to another.
+// PartitionMove is a scenario in which one partition moves from one node to another. The test
+// commits each phase of the move (see ring.Ownership) itself, so it can inject a fault between any
+// two.
 type PartitionMove struct {
 	*ScriptedCluster
 	T                  *testing.T
@@ -67,7 +69,8 @@ func (e *PartitionMove) Copying(o *ring.Ownership) {
 	o.To = []ring.NodeID{e.OtherOwners[0].ID, e.OtherOwners[1].ID, e.NewOwner.ID}
 }
 
-// IsStreamed reports whether the new owner has received enough data to serve reads.
+// IsStreamed reports whether the new owner has received enough data to serve reads. That takes a
+// quorum of the previous owners: here OldOwner and one of the others.
 func (e *PartitionMove) IsStreamed() bool {
 	c := e.NewOwner.Core
 	hasStreamed := func(from *Node) bool { return c.Topology.Reports.HasStreamed(e.Part, from.ID) }

@@ -8,7 +8,8 @@ import (
 	"kvd/replication/simnet"
 )
 
-// QuietCluster returns a cluster without faults and without simulated clients.
+// QuietCluster returns a cluster without faults and without simulated clients. Its members are
+// fixed, and each key has three replicas. off selects mechanisms to disable.
 func QuietCluster(t testing.TB, nodes int, off env.Switches) *Cluster {
 	setup := Setup{Nodes: nodes, Replicas: 3, Off: off}
 	return startQuiet(t, setup)
@@ -19,7 +20,8 @@ func ZonedCluster(t testing.TB) *Cluster {
 	return startQuiet(t, Setup{Nodes: 6, Replicas: 3, Zones: 3})
 }
 
-// CommitCluster returns a cluster of three nodes, and the owners of CommitA and CommitB.
+// CommitCluster returns a cluster of three nodes, and the owners of CommitA and CommitB. The
+// cluster is an AtomicCluster.
 func CommitCluster(t *testing.T) (*Cluster, []*Node) {
 	s := AtomicCluster(t, 3, 3)
 	owners, _ := s.Owners(CommitA)

@@ -56,7 +56,8 @@ func (s *Cluster) CheckRanges() {
 
 const rangeTag = "{range}"
 
-// rangeCheck is the state of CheckRanges.
+// rangeCheck is the state of CheckRanges. Its values are the model: what a scan must return, apart
+// from the keys in isUnknown.
 type rangeCheck struct {
 	sim       *Cluster
 	rng       *rand.Rand
@@ -151,6 +152,7 @@ func (r *rangeCheck) write(prefix string) {
 			value = fmt.Sprint("range-", r.writes)
 		}
 		r.replace(key, value)
+		// If the write has failed, the key is in isUnknown, and compare ignores it.
 		r.values[key] = value
 	}
 }

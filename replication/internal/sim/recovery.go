@@ -10,6 +10,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// The topology is stored in a Paxos register, whose acceptors are called voters. If a majority of
+// them is lost, an operator forces a recovery, which continues the topology in a new generation;
+// see ring.Topology.Recover. A cluster that was never recovered has generation 0.
+
 // Recover starts a cluster recovery at n and runs the simulation until n responds.
 func (s *Cluster) Recover(n *Node, change ring.Change) (topology.RecoveryResult, error) {
 	change.Do = ring.Recover
@@ -28,8 +32,8 @@ func (s *Cluster) Recover(n *Node, change ring.Change) (topology.RecoveryResult,
 	return r, err
 }
 
-// LoseVoters crashes lost voters, and wipes their disks unless comeBack is set. It returns their
-// IDs and the remaining nodes.
+// LoseVoters crashes the given number of voters, and wipes their disks unless comeBack is set. It
+// returns their IDs and the remaining nodes.
 func (s *Cluster) LoseVoters(lost int, comeBack bool) (dead []ring.NodeID, left []*Node) {
 	voters := s.Nodes[0].Core.Env.Known.Voters
 	for _, n := range s.Nodes {
@@ -51,8 +55,9 @@ func (s *Cluster) LoseVoters(lost int, comeBack bool) (dead []ring.NodeID, left 
 	return dead, left
 }
 
-// loseMajority destroys a majority of the voters with their disks, once. Later calls start a
-// recovery at a random node. It reports whether the recovery is complete.
+// loseMajority takes the next step of a simulation with Setup.Recovers. The first step destroys up
+// to three voters, a majority, with their disks. Later calls start a recovery at a random node. It
+// reports whether the recovery is complete.
 func (s *Cluster) loseMajority() bool {
 	var dead []ring.NodeID
 	var up []*Node

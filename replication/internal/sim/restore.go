@@ -10,7 +10,8 @@ import (
 	"kvd/replication/simnet"
 )
 
-// snapshot is a copy of the disks of all members.
+// snapshot is a copy of the disks of all members. It serves as a backup, from which restore starts
+// a second cluster. disks[i] belongs to members[i].
 type snapshot struct {
 	place   *ring.Placement
 	members []*Node
@@ -18,6 +19,8 @@ type snapshot struct {
 }
 
 // takeSnapshot copies the disks, if all members are running and agree on a topology without moves.
+// Each member must also have its own data on its recorded disk, and a change feed must be enabled,
+// because the snapshot is for checkRestoredWatcher. Otherwise it returns nil.
 func (s *Cluster) takeSnapshot() *snapshot {
 	if !s.allUp() {
 		return nil
@@ -43,7 +46,8 @@ func (s *Cluster) takeSnapshot() *snapshot {
 }
 
 // restore starts a new simulation, without faults, on a snapshot, and recovers that cluster. After
-// a failure it returns nil.
+// a failure it returns nil. The nodes get disks with new IDs, and clocks that are a day ahead. See
+// recovery.go for the recovery.
 func (s *Cluster) restore(from *snapshot, rng *rand.Rand) *Cluster {
 	r := &Cluster{seed: s.seed, Setup: s.Setup, Rand: rng, stops: rng, Net: simnet.New(s.seed),
 		Place: from.place, Known: s.Known, Disks: s.Disks, ByID: map[ring.NodeID]*Node{},

@@ -58,6 +58,7 @@ func (s *Cluster) Run() {
 	s.Heal()
 	convergence := s.BeginConvergence()
 	missing := s.maxMissingBytes()
+	// Let the last requests time out, and the delayed messages arrive.
 	s.Net.Run(s.Setup.Length + s.Setup.scaled(Timeout+2*time.Second) + s.Setup.Late)
 	if s.Setup.NewHistory != nil {
 		s.RunFor(maxApplicationTimeout)
@@ -89,6 +90,7 @@ func (s *Cluster) Run() {
 	}
 
 	s.finishWatching()
+	// A node remembers a forwarded request for ServedFor, so it is idle only after that time.
 	s.RunFor(core.ServedFor + Timeout)
 	s.Checker.Idle()
 }
@@ -160,7 +162,9 @@ func (s *Cluster) String() string {
 }
 
 // RunSeeds simulates seeds, repeats those that are multiples of repeatEvery, and logs the summed
-// counters. Seeds run on all processors, so change must not modify anything but its argument.
+// counters. Seeds run on all processors, so change must not modify anything but its argument. A
+// repeated seed must give the same trace. label names the simulation in the log lines that begin
+// with "proof:", which cmd/kvprove reads.
 func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func(*Setup)) {
 	if *Seed != 0 {
 		s := Simulate(Concurrent(t), *Seed, withLinks(*Seed, withFailedDisks(*Seed, change)))
@@ -212,7 +216,9 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 		t.FailNow()
 	}
 
-	// Only quorum writes read stubs.
+	// A fault that no seed reaches tests nothing, so check that the seeds have covered tiering and
+	// batches of events. A stub is the local part of an object whose values are in the object
+	// store. Only quorum writes read stubs, so a linearizable workload needs none.
 	lacksStubs := total["stubs read"] == 0 && total["atomic requests"]+total["transfers"] == 0
 	if total["seeds"] >= LongSeeds && (lacksStubs || total["object stores away"] == 0) {
 		t.Error("no cluster had an object store")

@@ -196,7 +196,7 @@ func (s *Cluster) Until(t *testing.T, what string, holds func() bool) {
 	}
 }
 
-// PutAll writes keys through a node.
+// PutAll writes the given number of keys, k0, k1 and so on, through n at the consistency level w.
 func (s *Cluster) PutAll(t *testing.T, n *Node, keys int, w ring.Level) {
 	t.Helper()
 	for i := range keys {
@@ -244,7 +244,8 @@ func (s *Cluster) Scan(n *Node, key string, r ring.Level, limit int, strict bool
 // Received counts the messages of a kind that a node got.
 func (n *Node) Received(k env.Kind) uint64 { return n.Core.Counts.Received[k] }
 
-// Do calls fn on the node's core, in a step of its own.
+// Do calls fn on the node's core, in a step of its own. A direct call would not do, because only a
+// step executes the effects that fn produces.
 func (n *Node) Do(fn func(c *Core)) {
 	c := n.Core
 	id := c.Env.NewID()
@@ -256,6 +257,7 @@ func (n *Node) Do(fn func(c *Core)) {
 	n.Step(env.Event{Kind: env.EventTick})
 }
 
+// stepOp is an operation of the core that calls a function when its timer fires.
 type stepOp func()
 
 func (fn stepOp) Wake(*env.Env) { fn() }

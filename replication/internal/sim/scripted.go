@@ -10,7 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// ScriptedCluster is a fault-free cluster in which the test assigns the partitions.
+// ScriptedCluster is a fault-free cluster in which the test assigns the partitions. In a real
+// cluster, the voters of the topology register choose each topology. Here the test creates it with
+// Decide, and delivers it to each node with Tell, so it controls which node knows which version.
 type ScriptedCluster struct {
 	*Cluster
 	Topology *ring.Topology
@@ -36,7 +38,8 @@ func (m *ScriptedCluster) Value() register.Value {
 	return register.Value{Turn: m.Topology.Turn, Data: m.Topology.AppendTo(nil)}
 }
 
-// Decide creates the next topology without sending it to any node.
+// Decide creates the next topology without sending it to any node. It calls change for each
+// partition.
 func (m *ScriptedCluster) Decide(
 	t *testing.T, change func(part ring.Partition, o *ring.Ownership),
 ) {

@@ -9,7 +9,9 @@ import (
 	"kvd/replication/simnet"
 )
 
-// Setup is the shape of the cluster, the workload and the enabled faults.
+// Setup is the shape of the cluster, the workload and the enabled faults. The topology register is
+// the Paxos register that stores the membership (package register), and its acceptors are the
+// voters. Without it, the members are fixed.
 type Setup struct {
 	Nodes, Replicas, Zones int
 	Clients, Keys          int
@@ -62,7 +64,7 @@ func (c *Setup) grace() time.Duration {
 	return 20 * time.Second
 }
 
-// scaled shortens the duration of a fault, or the time until the next one, for a dense simulation.
+// scaled divides the duration of a fault, or the time until the next one, by Denser.
 func (c *Setup) scaled(d time.Duration) time.Duration { return d / time.Duration(max(c.Denser, 1)) }
 
 // drawSetup returns a random setup without a topology register. The exported Draw functions adapt

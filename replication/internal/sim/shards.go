@@ -17,6 +17,10 @@ import (
 // and are handled in batches, the shards run in any order, and some fall behind the others. A step
 // of the control shard may take time, during which the other shards continue with the previous
 // view.
+//
+// A node has one control shard, which handles membership, and several data shards, which divide the
+// partitions. After a step, the control shard publishes a view: the topology and the state of the
+// links, as the data shards see them. See package core.
 type interleaver struct {
 	node        *Node
 	process     int
@@ -55,12 +59,14 @@ func (n *Node) Deliver(e env.Event) {
 
 func (sh *interleaver) isStopped() bool { return sh.node.Process != sh.process }
 
+// after calls fn after a random delay of at most limit, unless the process has ended by then.
 func (sh *interleaver) after(limit time.Duration, fn func()) {
 	sh.node.Cluster.Net.After(time.Duration(1+sh.rng.Int64N(int64(limit))), func() {
 		sh.node.arrivesInProcess(sh.process, fn)
 	})
 }
 
+// runSoon schedules runSome, if there is something to handle or to send.
 func (sh *interleaver) runSoon() {
 	if !sh.isScheduled && (sh.batch.Pending() != 0 || len(sh.batch.Out.Confirms) > 0) {
 		sh.isScheduled = true
@@ -102,12 +108,15 @@ func (sh *interleaver) runSome() {
 	sh.perform(&b.Out)
 }
 
+// hasNewTopology reports whether the control shard has a topology that the data shards, of which
+// shard 1 is the first, have not received yet.
 func (sh *interleaver) hasNewTopology() bool {
 	c := sh.core
 	return c.Env.Topology != c.Shards[1].Env.Topology
 }
 
-// beginControl runs a step of the control shard. It often delays the second half of the step.
+// beginControl runs a step of the control shard. It delays the publication of the view (see
+// finishControl) in one of eight steps, and in every step that may change the topology.
 func (sh *interleaver) beginControl() {
 	b := &sh.batch
 	out := &env.Output{Recycles: true}
@@ -157,6 +166,8 @@ func (sh *interleaver) handleNow(w *replica.Work) {
 	}
 }
 
+// perform queues the tasks in out for their shards, and executes its effects. It copies the effects
+// first, because the buffers of out are reused.
 func (sh *interleaver) perform(out *env.Output) {
 	sh.batch.AddTasks(out.Tasks)
 	effects := slices.Clone(out.Effects)

@@ -42,7 +42,9 @@ func (s *bankState) total() (sum int) {
 	return sum
 }
 
-// bankTag is the history of the keys of one hash tag.
+// bankTag is the history of the keys of one hash tag. txn_check.go checks that it is strictly
+// serializable (T1), and that no transfer is visible in part (T2). T3 demands that, after the
+// faults, every request ends and every key is readable.
 type bankTag struct {
 	keys    [bankKeys][]byte
 	last    [bankKeys]wire.KeyState // what a client has last seen; conditions are based on it
@@ -106,7 +108,8 @@ func (b *bank) loses(n *Node, message []byte) bool {
 	return isLagging && isPaxos && b.sim.Net.Rand.IntN(2) == 0
 }
 
-// bankRequest builds a request, and what it does if it succeeds.
+// bankRequest builds a request, and what it does if it succeeds. Its methods take a key as an index
+// into bankTag.keys.
 type bankRequest struct {
 	client *client
 	tag    *bankTag
@@ -116,6 +119,7 @@ type bankRequest struct {
 	intent bankEffect
 }
 
+// read adds a key to those whose state the response returns.
 func (r *bankRequest) read(key int) {
 	r.txn.Reads = append(r.txn.Reads, r.tag.keys[key])
 	r.keys = append(r.keys, key)
@@ -171,6 +175,8 @@ func (r *bankRequest) write(key, balance int) {
 	r.intent.wrote[key] = string(w.Value)
 }
 
+// balance returns the balance that a client has last seen for a key. It may be outdated, so a write
+// that is based on it needs a check.
 func (r *bankRequest) balance(key int) int { return balanceOf(string(r.tag.last[key].Value)) }
 
 func (r *bankRequest) transfer(from, to, amount int) {
@@ -310,6 +316,7 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 	result, failed, err := r.decode(kind, response)
 	switch {
 	case errors.Is(err, wire.ErrInDoubt):
+		// o.end stays 0, which marks the outcome as unknown.
 		s.Counters["requests in doubt"]++
 		return
 	case errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, wire.ErrTxnUnsupported) &&
@@ -329,6 +336,7 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 	} else {
 		s.Counters["conditions not met"]++
 		key := r.keys[failed]
+		// check adds each checked key to the reads, so failed is an index into both lists.
 		if r.txn.Checks[failed].If != wire.IfRevision &&
 			string(result.Reads[failed].Value) == r.intent.saw[key] {
 			s.Failf("T1: the check of %s failed, although the key is unchanged", r.tag.keys[key])
@@ -447,6 +455,8 @@ func (b *bank) finish() {
 	for _, t := range b.tags {
 		part := ring.PartitionOf(t.keys[0])
 		for _, id := range s.Place.Owners(part) {
+			// The commit record of a partition holds the writes of a transaction until they have
+			// reached their keys, so it must be empty in an idle cluster; see package cas.
 			rec, _ := cas.RecordOf(s.ByID[id].Disk.Live.Object(part, cas.CommitKey(part)))
 			if writes, err := cas.DecodeCommit(rec.Value); len(writes) > 0 || err != nil {
 				s.Failf("T3: %s still has a commit record with writes", id)

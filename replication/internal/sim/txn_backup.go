@@ -17,6 +17,10 @@ import (
 // backup takes checkpoints during the faults, with the steps of package checkpoint: it pauses all
 // members, copies their disks, and resumes them, one member at a time. It repeats the attempt if a
 // member has restarted or has another topology.
+//
+// The pause holds back the commits of transactions only (Replica.PauseCommits), not the process.
+// The invariant T4 is that the checkpoints together have a state that the history of the bank
+// workload (see txn.go) allows, and so no partial transaction.
 type backup struct {
 	sim *Cluster
 	rng *rand.Rand
@@ -108,6 +112,7 @@ func (b *backup) step(i int) {
 			b.first = b.last
 		}
 		b.checkpoints = append(b.checkpoints, slices.Clone(n.Disk.Live))
+		// Delay the last checkpoint, so that the disks are copied at different times.
 		if i == 2*count-2 {
 			delay = 500 * time.Millisecond
 		}

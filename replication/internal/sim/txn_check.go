@@ -8,6 +8,11 @@ import (
 	"time"
 )
 
+// This file checks the history of one hash tag of the bank workload; see txn.go. T1: the history is
+// strictly serializable, that is, some serial order of the requests respects real time and explains
+// every response. T2: the balances add up to 0, so no transfer is visible in part. A request is in
+// doubt if its outcome is unknown.
+
 // bankEffect is what a request reads and writes, all at one instant.
 type bankEffect struct {
 	reads, writes [bankKeys]bool
@@ -171,6 +176,7 @@ func (t *bankTag) check(s *Cluster, what string, history []*bankOp, last *bankOp
 	case x.extend(0, bankState{}):
 		s.Counters["histories checked"]++
 		return
+	// A search that was cut short proves nothing, so it is only counted.
 	case len(x.visited) >= maxSerialPositions:
 		s.Counters["histories that take too long to judge"]++
 		return

@@ -15,7 +15,8 @@ import (
 //
 // The handler follows the protocol of the front ends' executor, which this package cannot import:
 // it reads with a hold, commits on the condition that nothing has changed, and repeats both after a
-// conflict. Package frontendtest runs the executor itself under faults.
+// conflict. Package frontendtest runs the executor itself under faults. A hold (wire.Txn.Hold) only
+// makes such conflicts rarer. See txn.go for the accounts.
 type bankCommand struct {
 	client            *client
 	tag               *bankTag
@@ -48,7 +49,8 @@ func (c *client) sendCommand(node *Node, tag *bankTag) {
 		})
 }
 
-// invoke performs an EffectInvoke.
+// invoke performs an EffectInvoke, with which the core of the leader n asks its runtime to execute
+// a command. The request and the response both consist of the command's index in b.commands.
 func (b *bank) invoke(n *Node, f env.Effect) {
 	op, _ := wire.DecodeOp(f.Message)
 	number, _ := binary.Uvarint(op.Value)
@@ -94,6 +96,7 @@ func (c *bankCommand) run(n *Node, deadline time.Duration, done func()) {
 	read.read(accounts[0])
 	read.read(accounts[1])
 	send(read, "reads of commands", func(o *bankOp) {
+		// The read has failed, or its outcome is unknown.
 		if !o.effect.reads[accounts[0]] {
 			done()
 			return
@@ -102,6 +105,7 @@ func (c *bankCommand) run(n *Node, deadline time.Duration, done func()) {
 		commit := &bankRequest{client: c.client, tag: c.tag}
 		commit.transfer(accounts[0], accounts[1], 1)
 		send(commit, "commits of commands", func(o *bankOp) {
+			// A commit that has read the account without writing it has failed its check.
 			if hasConflict := o.effect.reads[accounts[0]] &&
 				!o.effect.writes[accounts[0]]; hasConflict {
 				c.run(n, deadline, done)

@@ -9,13 +9,16 @@ import (
 	"kvd/replication/wire"
 )
 
-// AtomicPage returns a request for a page of the bucket "atomic" in the partition of key.
+// AtomicPage returns a request for a page of the bucket "atomic" in the partition of key. The upper
+// bound is the end of the prefix, because '0' follows '/'.
 func AtomicPage(key []byte) *wire.Op {
 	return &wire.Op{Kind: wire.KindPage, Part: ring.PartitionOf(key), Lower: []byte("atomic/"),
 		Upper: []byte("atomic0")}
 }
 
-// scanTag scans the keys of a tag. It must see every write that was acknowledged before it (T5).
+// scanTag scans the keys of one hash tag of the bank workload; see txn.go. The scan must see every
+// write that was acknowledged before it (T5). Some scans run in reverse, and some extend into the
+// next partition.
 func (c *client) scanTag(node *Node, tag *bankTag) {
 	s := c.sim
 	began := c.sim.Net.Now()
@@ -50,8 +53,10 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 	})
 }
 
-// mayBeCurrent reports whether a key can have had a value at the given time or later. It cannot if
-// the write of that value had ended before a write began that was acknowledged by then.
+// mayBeCurrent reports whether a key can have had a value at the time since or later. That is
+// impossible if the value was certainly replaced: another write of the key began after the write of
+// the value had ended, and was acknowledged before since. The value "" means that the key is
+// absent.
 func (t *bankTag) mayBeCurrent(key int, value string, since time.Duration) bool {
 	var replaced time.Duration // when the last such write began
 	for _, o := range t.history {

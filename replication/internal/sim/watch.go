@@ -13,6 +13,11 @@ import (
 
 // Watcher follows the change feed of the simulated clients' bucket as the Go client does, and keeps
 // a copy of the keys. watch_check.go checks that copy.
+//
+// It works in rounds, as package feed describes. A round requests a page of each node's journal of
+// changed keys, reads those keys, and yields a batch: their states, called events, and a new
+// cursor. A batch may also reset partitions whose history the watcher may have missed. Their keys
+// are then dropped from the copy and scanned again.
 type Watcher struct {
 	sim     *Cluster
 	rng     *rand.Rand
@@ -44,6 +49,7 @@ type Watcher struct {
 
 // Watch starts a watcher of a bucket that keeps up with the changes.
 func (s *Cluster) Watch(bucket string) *Watcher {
+	// The first scan resets every partition, so Resets starts below zero.
 	w := &Watcher{sim: s, rng: rand.New(rand.NewPCG(s.seed, 6)), prefix: []byte(bucket + "/"),
 		options: feed.Options{StuckTimeout: time.Minute}, copy: map[string]wire.Answer{},
 		history: map[string]*keyHistory{}, Resets: -ring.Partitions, currentSince: -1}
@@ -175,6 +181,8 @@ func (w *Watcher) next() {
 
 const watcherWait = 3 * time.Second
 
+// beginRound runs one round from a cursor: it requests the journals, reads the keys, applies the
+// batch and checks the copy. If the request fails, it schedules another round.
 func (w *Watcher) beginRound(at *feed.Cursor) {
 	began := w.sim.Net.Now()
 	acknowledged := w.sampleAcknowledged()
@@ -270,6 +278,8 @@ func (w *Watcher) apply(batch *feed.Batch, events map[string]wire.Answer) {
 	w.cursor = batch.Cursor.Encode(w.prefix)
 }
 
+// endRound saves the cursor and schedules the next round. An erratic watcher saves it in only a
+// third of the rounds, and sometimes returns to the saved one, as after a crash.
 func (w *Watcher) endRound(batch *feed.Batch) {
 	switch k := w.rng.IntN(32); {
 	case !w.isErratic || k > 20:

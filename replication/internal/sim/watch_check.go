@@ -34,7 +34,9 @@ func (w *Watcher) keys() []string {
 	return slices.Compact(all)
 }
 
-// objectIn returns the object of a key on a disk, including a write of the commit record.
+// objectIn returns the object of a key on a disk. A transaction first stores its writes in the
+// commit record of the partition (see package cas), so a newer write in that record takes
+// precedence.
 func (w *Watcher) objectIn(pairs simdisk.Pairs, key string) version.Object {
 	part := ring.PartitionOf([]byte(key))
 	o := pairs.Object(part, []byte(key))
@@ -102,7 +104,8 @@ func (w *Watcher) isLatest(key string, o version.Object) (isHeld bool) {
 }
 
 // checkCurrent checks F2 for the states that were acknowledged before the round, and still are the
-// latest. It ignores values with a TTL, for which the clocks of the nodes decide.
+// latest. It ignores values with a TTL, for which the clocks of the nodes decide. The caller has
+// just completed a current round; see feed.Cursor.IsCurrent.
 func (w *Watcher) checkCurrent(acknowledged map[string]version.Object) {
 	for _, key := range slices.Sorted(maps.Keys(acknowledged)) {
 		o := acknowledged[key]
@@ -128,6 +131,7 @@ func lasting(a wire.Answer) (values []string) {
 	return values
 }
 
+// lastingIn is lasting for a stored object.
 func lastingIn(o version.Object) (values []string) {
 	for _, s := range o.Siblings {
 		if !s.Tombstone && s.Expires == 0 {
@@ -138,7 +142,8 @@ func lastingIn(o version.Object) (values []string) {
 	return values
 }
 
-// checkReverts checks that no other fault looks like a revert, which would stop a mirror.
+// checkReverts checks that a node reports a revert, the return of its disk to an earlier snapshot,
+// only if the test causes one. A false report would stop a program that mirrors the feed.
 func (w *Watcher) checkReverts(response *feed.Response) {
 	for _, p := range response.Pages {
 		if p.IsReverted() && !w.ExpectsReverts {
@@ -155,7 +160,9 @@ type keyHistory struct {
 	values  []string      // of the last event
 }
 
-// checkOrder checks F3.
+// checkOrder checks F3 for the event a. In a linearizable bucket, versions must not decrease.
+// Elsewhere, a value that an earlier event has replaced must not return, and the clock of a must
+// cover the values of the previous event that are still stored.
 func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	if w.history[key] == nil {
 		w.history[key] = new(keyHistory)

@@ -165,8 +165,9 @@ func (d *Disk) apply(b *lsm.Batch) error {
 	return nil
 }
 
-// Ingest writes the tables and the overlay as one durable batch. Every fifth call fails after the
-// overlay, as if the manifest could not be written.
+// Ingest writes the tables that build produces, and the batch that overlay puts on top of them, as
+// one durable batch. Unless IngestBytes is set, every fifth call fails after the overlay, as if the
+// manifest could not be written.
 func (d *Disk) Ingest(build func(replica.TableWriter) error, overlay func(*lsm.Batch) error) error {
 	var t tableWriter
 	var above lsm.Batch
@@ -265,6 +266,7 @@ func (t *tableWriter) ingestInto(db *lsm.DB, overlay *lsm.Batch) error {
 // checkTrees checks that the stored Merkle trees, if they are valid, match the stored objects. It
 // runs after every write, because a crash can happen after any of them.
 func (d *Disk) checkTrees(written []Pair) {
+	// Without a readable record of their state, there are no valid trees to check.
 	record, err := d.Get(nil, replica.TreeStateKey)
 	if err != nil {
 		return
@@ -345,6 +347,7 @@ func (d *Disk) ReverseIter(lower, upper []byte) replica.StoreIter {
 	return d.iterate(pairs)
 }
 
+// iterate returns an iterator that ends, with an error, before the first pair that cannot be read.
 func (d *Disk) iterate(pairs Pairs) replica.StoreIter {
 	it := &iterator{pairs: pairs, cold: d.Cold}
 	for i, w := range pairs {

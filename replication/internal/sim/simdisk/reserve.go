@@ -7,7 +7,8 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
-// reserveFile is the reserve of a Disk: it survives crashes and works while the disk is full.
+// reserveFile implements [replica.Reserve], a preallocated file for one record. It survives crashes
+// and works while the disk is full. It is unrelated to ReserveBytes.
 type reserveFile struct {
 	size   int
 	record []byte

@@ -58,7 +58,8 @@ func (d *Disk) Disk() lsm.DiskMetrics {
 	return m
 }
 
-// checkSpace refuses a batch as the engine does.
+// checkSpace refuses a batch as the engine does. New data must fit below the limit. Other puts may
+// use the reserve, and deletions always succeed.
 func (d *Disk) checkSpace(b *lsm.Batch) error {
 	if d.Space.Limit == 0 {
 		return nil

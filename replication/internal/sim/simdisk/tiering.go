@@ -5,8 +5,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Tier is the object store of a Disk. Two thirds of the objects are tiered as soon as they
-// are written, unless the store is unavailable.
+// Tier is the object store of a Disk. Two thirds of the objects are tiered as soon as they are
+// written, unless the store is unavailable. No data moves: the hash of a key decides whether it
+// counts as tiered, or cold. A nil Tier has no cold keys.
 type Tier struct {
 	Unavailable bool
 	Local       map[string]bool // keys written during the outage, which stay local
@@ -37,7 +38,9 @@ func (t *Tier) Restore() {
 	}
 }
 
-// GetStub is Get, except that it returns the stub of a value that is in the object store.
+// GetStub is Get, except that it returns the stub of a value that is in the object store. A stub is
+// an object without the bytes of its values. It is stored locally, so it is readable during an
+// outage.
 func (d *Disk) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 	if value, err = d.get(nil, key); err != nil || !d.Cold.Has(key) {
 		return append(dst, value...), false, err
@@ -48,7 +51,8 @@ func (d *Disk) GetStub(dst, key []byte) (value []byte, isStub bool, err error) {
 
 func (it *iterator) IsCold() bool { return it.cold.Has(it.Key()) }
 
-// MarkCold occasionally makes the disk report that its uploads lag behind.
+// MarkCold is called for a key range that belongs in the object store. For a quarter of the ranges,
+// it makes the next three calls of IsBehindMarks report that the uploads lag behind.
 func (d *Disk) MarkCold(lower, _ []byte, _ int) {
 	d.Cold.Counters["cold runs marked"]++
 	if ring.KeyHash(lower)%4 == 0 {
