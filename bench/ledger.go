@@ -31,7 +31,8 @@ func NewLedger(keys uint64, epoch uint32) *Ledger {
 	}
 }
 
-// begin issues the version for the next write of key i.
+// begin issues the version for the next write of key i. Here and below, i is the index of a loaded
+// key (Number.Slot).
 func (l *Ledger) begin(i uint64) uint64 { return l.epoch | uint64(l.issued[i].Add(1)) }
 
 // acknowledge notes that the write of that version succeeded.

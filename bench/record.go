@@ -46,6 +46,9 @@ type interval struct {
 // recorder collects the samples of all workers. It is safe for concurrent use, and workers take its
 // lock only once per maxBufferedSamples operations. Histograms per worker and kind would cost the
 // same 10 ns per sample, but need 220 KB each and a merge every second.
+//
+// late holds the delays of the open loop's dispatcher (see lag), and first is the error of the
+// first operation that failed.
 type recorder struct {
 	mu     sync.Mutex
 	kinds  [kindCount]tally

@@ -65,7 +65,8 @@ func (w *Workload) writes() bool {
 	return w.Writer || w.Changes() || w.Share[Update]+w.Share[Insert]+w.Share[ReadModifyWrite] > 0
 }
 
-// runner is the state of one run, shared by its workers.
+// runner is the state of one run, shared by its workers. A run has up to two phases: the warm-up,
+// and the measured phase. See the package comment for open and closed loops.
 type runner struct {
 	// Fixed after newRunner.
 	target  Target
@@ -148,6 +149,7 @@ func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
 	return w
 }
 
+// reset discards the results of the warm-up.
 func (r *runner) reset() {
 	r.rec.reset()
 	r.late = 0
@@ -240,6 +242,8 @@ func (r *runner) dispatch(ctx context.Context, ops uint64) {
 		}
 
 		if r.until > 0 && now >= r.until {
+			// The time is up, but the dispatcher is behind its schedule. Count the operations that
+			// will never start.
 			r.late = uint64(float64(r.until-due) / gap)
 			return
 		}

@@ -9,6 +9,8 @@ import (
 // require a copy of the ledger per scan. This is correct because no workload both scans and writes
 // loaded keys, so the floors do not change (TestNoWorkloadScansWhatItUpdates).
 
+// beginScan resets the state of the scan. A floor is the lowest version of a key that a read may
+// return, or 0 if the key may be missing; see Ledger.floor. For slots and layers, see Number.
 func (w *worker) beginScan() {
 	w.seen = 0
 	w.last = w.last[:0]

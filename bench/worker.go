@@ -77,7 +77,8 @@ func (w *worker) open() {
 	}
 }
 
-// prepare chooses the next operation and makes its key and value.
+// prepare chooses the next operation and makes its key and value. It returns false when a fill is
+// complete.
 func (w *worker) prepare() bool {
 	op := &w.op
 	if !w.choose.next(op) {
@@ -252,6 +253,9 @@ func (w *worker) verify() error {
 	return err
 }
 
+// checkRead verifies a read. A key may be missing if it is never written, if the ledger has no
+// acknowledged version of it, or if it is an inserted key and some insert has failed. The layer of
+// a key tells which kind it is; see the package comment.
 func (w *worker) checkRead() error {
 	n := w.op.number
 	if w.outcome.missing {

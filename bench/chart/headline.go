@@ -20,8 +20,9 @@ const (
 	writeRow  = "PUT at W=2, synced"
 )
 
-// withHeadline returns readme with the cluster's throughput from page. Only the results of one
-// table are comparable, so all four come from the same.
+// withHeadline returns readme with its paragraph on the cluster's throughput regenerated from page,
+// the text of docs/benchmarks.md. Only the results of one table are comparable, so all four rates
+// come from the same table.
 func withHeadline(readme, page string) (string, error) {
 	reads, readErr := clusterRate(page, diskHeading, readRow, smallData)
 	writes, writeErr := clusterRate(page, diskHeading, writeRow, smallData)

@@ -8,8 +8,8 @@ import (
 	"time"
 )
 
-// ingestedTableBytes is the size of the SSTables that are built for an ingestion. It is kvd's
-// default.
+// ingestedTableBytes is the size of the SSTables that the stores of Pebble and RocksDB build in
+// LoadSorted. It is kvd's default.
 const ingestedTableBytes = 64 << 20
 
 // bulkReads are the rows that read the database after the bulk load.
@@ -18,6 +18,7 @@ var bulkReads = treeRows{
 	scan: rowBulkScan, reverse: rowBulkReverse,
 }
 
+// bulkLines returns the rows of the bulk stage. The last field is row.cost: lower is better.
 func bulkLines() []row {
 	return []row{
 		{rowBulkLoad, "sorted bulk load (pairs)", false},
@@ -60,17 +61,20 @@ func (s *session) stageBulk(open opener) error {
 // loadBulk times the load until the data is durable and background work has finished.
 func (s *session) loadBulk(t store, dir string) error {
 	o, err := parallel(1, func(int, time.Time) (uint64, error) {
+		// The pairs have version 1, and begin at position 0. s.Keys is s.keys as an int.
 		return s.keys, t.LoadSorted(s.Keys, s.pairs(s.ascending(), 1, 0))
 	})
 	if err != nil {
 		return err
 	}
 
+	// Add the duration and the CPU time of the background work to those of the load.
 	used := usedNow()
 	o.took += s.settleLarge(dir)
 	o.used = o.used.plus(usedNow().minus(used))
 
-	// A load that loses pairs must not be reported, and only a full scan finds every loss.
+	// A load that loses pairs must not be reported, and only a full scan finds every loss. It has
+	// one reader, and accepts only version 1.
 	if _, err := s.scanAll(t, 1, 1, 1, forward); err != nil {
 		return err
 	}
@@ -78,6 +82,8 @@ func (s *session) loadBulk(t store, dir string) error {
 	return nil
 }
 
+// readBulk verifies that a sample of the keys has version 1, and then measures the disk space and
+// the reads.
 func (s *session) readBulk(t store, dir string) error {
 	s.settleLarge(dir)
 	if err := s.verify(t, s.ascending(), s.keys, 1, 1); err != nil {

@@ -162,6 +162,7 @@ func (m *measured) collect(out io.Reader, progress func(record)) error {
 		if err := json.Unmarshal(lines.Bytes(), &r); err != nil {
 			return fmt.Errorf("peers: %s said %q: %w", m.Engine, lines.Text(), err)
 		}
+		// The records that control the monitoring of pauses are not results; see hiccup.go.
 		if watch.hear(r, m.Cells) {
 			continue
 		}

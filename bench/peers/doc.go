@@ -1,11 +1,11 @@
 // Peers runs the same workload on kvd's engine, Pebble, Badger, goleveldb, bbolt, LMDB and
-// RocksDB, and prints one table:
+// RocksDB, and prints tables that compare them:
 //
 //	go run . --rounds 2
 //
 // README.md describes the rows and the settings that make the comparison fair.
 //
-// A row is one measurement, and a line of the table. A fact is a supplementary figure. A session
+// A row is one measurement, and a line of a table. A fact is a supplementary figure. A session
 // runs one engine for one round, in stages that each use a new database and produce several rows.
 // The state "left" is a database as its load has left it, before a full compaction.
 //

@@ -24,6 +24,10 @@ const clockEvery = 64
 const sampleEvery = 64
 
 // data is the data set that every engine receives. It is generated deterministically from the seed.
+//
+// Each value contains a version; see package bench. A load writes version 1, and each later phase
+// of overwrites a higher one. Functions that read take the range of versions that they accept, as
+// low and top.
 type data struct {
 	keys       uint64
 	space      *bench.Keyspace
@@ -69,6 +73,8 @@ func (d *data) overwriting() order {
 	return func(i uint64) bench.Number { return d.space.Loaded(d.second.At(i)) }
 }
 
+// random returns a generator that depends only on the seed and salt. Salts are arbitrary numbers,
+// which give goroutines and rows different sequences.
 func (d *data) random(salt uint64) *rand.Rand { return bench.NewRand(d.seed, salt) }
 
 // buffers returns a key buffer and a value buffer for one goroutine.

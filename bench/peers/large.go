@@ -93,6 +93,7 @@ func (s *session) loadPaged(open opener, dir string) error {
 	if err != nil {
 		return err
 	}
+	// rest writes the keys of an order, here with version 1, from the given position to the end.
 	if err = s.rest(t, s.ascending(), 1, 0); err == nil {
 		err = s.rest(t, s.shuffled(), 1, s.keys-s.keys/100)
 	}
@@ -140,7 +141,7 @@ func (s *session) finishLoad(t store, dir string, done uint64) error {
 }
 
 // readLarge warms the caches with random reads for s.Cell, and then measures each number of
-// readers.
+// readers. All values must have version 1, which is the range 1, 1 in the calls of readFor.
 func (s *session) readLarge(t store, dir string) error {
 	if !s.wants(rowLargeRead1, rowLargeRead16, rowLargeRead64, rowLargeMultiGet) {
 		return nil
@@ -217,6 +218,8 @@ func (s *session) multiGetLarge(t store) error {
 	return nil
 }
 
+// overwriteLarge overwrites random keys with version 2 for s.Sustain. Meanwhile the parent process
+// records the pauses of the machine, so that slow writes can be attributed; see hiccup.go.
 func (s *session) overwriteLarge(t store, dir string) error {
 	before := writeCostNow(dir)
 	unwatch := s.watch()

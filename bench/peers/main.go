@@ -264,6 +264,7 @@ func (p *plan) rotate(ctx context.Context, r *report) (failures []error) {
 			}
 
 			r.Measured = append(r.Measured, m)
+			// With --paged, all rounds read the database that loadOnce has written.
 			if !p.Paged || c.Round == p.rounds {
 				failures = append(failures, os.RemoveAll(c.Dir))
 			}

@@ -21,7 +21,9 @@ type raftLog interface {
 	DeleteRange(lower, upper []byte) error
 }
 
-// stageRaftLog appends s.DataBytes to a log whose head is truncated periodically.
+// stageRaftLog appends s.DataBytes to a log whose head is truncated periodically. That is how a
+// Raft implementation uses an engine: synced batches at the end, and range deletions of the oldest
+// entries.
 func (s *session) stageRaftLog(open opener) error {
 	if !s.wants(rowNames(raftLines())...) {
 		return nil

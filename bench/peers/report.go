@@ -31,7 +31,8 @@ func (r *report) cpuOf(engine, name string) (spread, bool) {
 	return r.over(engine, func(m measured) (float64, bool) { v, ok := m.CPU[name]; return v, ok })
 }
 
-// over summarizes, over the rounds of an engine, the figure that of selects.
+// over summarizes one figure across the rounds of an engine. The function argument extracts that
+// figure from a round, and reports whether the round has it.
 func (r *report) over(engine string, of func(measured) (float64, bool)) (spread, bool) {
 	var all []float64
 	for _, m := range r.Measured {
@@ -78,11 +79,13 @@ func (r *report) ratiosOf(line row) ratios {
 
 	for _, e := range r.Engines {
 		peer, ok := r.spreadOf(e, line.name)
+		// A variant of kvd, such as kvd-blob, is not a peer.
 		if !ok || strings.HasPrefix(e, ours) || peer.median == 0 {
 			continue
 		}
 
 		ratio := own.median / peer.median
+		// For a cost, such as a latency, lower is better.
 		if line.cost {
 			ratio = 1 / ratio
 		}
@@ -145,7 +148,8 @@ func (r *report) main() table {
 	return t
 }
 
-// heading adds an asterisk to engines that load with stronger durability than ours.
+// heading adds an asterisk to engines that load with stronger durability than ours. Such an engine
+// lacks the class buffered, in which a crash of the process may lose writes; see class.
 func (r *report) heading(name string) string {
 	if e, err := engineNamed(name); err == nil && e.loadClass() != buffered {
 		return name + "*"
@@ -153,6 +157,7 @@ func (r *report) heading(name string) string {
 	return name
 }
 
+// cell formats a median: a cost as it is, and a rate in thousands per second.
 func (r *report) cell(engine string, line row) string {
 	v, ok := r.spreadOf(engine, line.name)
 	if !ok {
@@ -164,6 +169,7 @@ func (r *report) cell(engine string, line row) string {
 	return significant(v.median / 1e3)
 }
 
+// spreads returns the table of the lowest and highest round, as percentages of the median.
 func (r *report) spreads() table {
 	head := []string{"min..max, % of the median"}
 	t := table{append(head, r.Engines...)}
@@ -225,6 +231,7 @@ func (r *report) collected() table {
 	return t
 }
 
+// factsTable returns the table of the supplementary figures, such as sizes; see facts.
 func (r *report) factsTable() table {
 	t := table{append([]string{"beside the rows"}, r.Engines...)}
 	for _, f := range facts() {
@@ -362,6 +369,8 @@ func (r *report) notes() []string {
 			if m.Failed != "" {
 				add(fmt.Sprintf("%s FAILED in round %d: %s", name, m.Round, m.Failed))
 			}
+			// factForeign is the CPU time of other programs during the session, in percent of a
+			// core.
 			if f := m.Cells[factForeign]; f > 10 {
 				add(fmt.Sprintf("%s, round %d: other programs used %.0f %% of a core: "+
 					"the figures are unsafe", name, m.Round, f))

@@ -38,6 +38,9 @@ type config struct {
 }
 
 // session runs one engine for one round, in its own process.
+//
+// Its stages write values with a version, which is 1 for a load, and read them with the range of
+// versions that is valid; see data. A call that ends in 1, 1 thus accepts only loaded values.
 type session struct {
 	config
 	*data
@@ -192,6 +195,8 @@ func (s *session) stageSystem(open opener) error {
 	})
 }
 
+// stageWriters loads the keys with 16 writers. A load that is cut off is not verified, because the
+// keys that several writers have written are not a prefix of the order.
 func (s *session) stageWriters(open opener) error {
 	if !s.wants(rowManyWriters) {
 		return nil
@@ -296,6 +301,8 @@ func (s *session) stageTree(open opener) error {
 	return nil
 }
 
+// load measures a load in random order, and the background work that follows it. If the load
+// reaches s.Cap, the remaining keys are written without being timed.
 func (s *session) load(t store, dir string) error {
 	o, err := s.write(t, 1, s.shuffled(), 1, s.Cap)
 	if err != nil {
@@ -330,6 +337,8 @@ func (s *session) load(t store, dir string) error {
 	return s.verify(t, s.shuffled(), s.keys, 1, 1)
 }
 
+// compact runs a full compaction, and reports its duration and the resulting size. The duration
+// excludes the idle windows that settle needs to detect the end.
 func (s *session) compact(t store, dir string, longest time.Duration) error {
 	start := time.Now()
 	if err := t.Compact(); err != nil {
@@ -370,6 +379,7 @@ func (r treeRows) all() []string {
 // readers is the number of goroutines in the read-only rows.
 const readers = 2
 
+// readTree warms the caches, and measures the requested rows that read a loaded database.
 func (s *session) readTree(t store, rows treeRows) error {
 	if !s.wants(rows.all()...) {
 		return nil
@@ -377,6 +387,8 @@ func (s *session) readTree(t store, rows treeRows) error {
 	if err := s.warm(t); err != nil {
 		return err
 	}
+	// Pebble's Get skips the Bloom filters of the last level, so this row uses a read that checks
+	// them. The other engines repeat their ordinary read of a missing key.
 	filtered := readMissing
 	if p, ok := t.(*pebbleStore); ok {
 		filtered = func(r *reader) error { return r.miss(p.getFiltered) }

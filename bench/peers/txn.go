@@ -32,7 +32,8 @@ type txnRow struct {
 	writers int
 }
 
-// txnRows are in the durability classes that all transactors have.
+// txnRows are in the durability classes that all transactors have: system, which survives a crash
+// of the process, and synced, which survives power loss.
 var txnRows = []txnRow{
 	{rowTxnOne, system, 1}, {rowTxnSixteen, system, 16},
 	{rowTxnSyncOne, synced, 1}, {rowTxnSyncSixteen, synced, 16},
@@ -78,6 +79,7 @@ func (s *session) stageTransactions(open opener) error {
 		return errors.Join(fn(t), t.Close())
 	}
 
+	// Load all keys, from position 0 on, with version 1.
 	err = with(s.base, func(t store) error { return d.rest(t, d.ascending(), 1, 0) })
 	if err != nil {
 		return fmt.Errorf("load for transactions: %w", err)
@@ -201,6 +203,8 @@ func (s *badgerStore) Modify(key, _ []byte, change func([]byte) ([]byte, error))
 	}
 }
 
+// Modify uses Batch if there are several writers, because it joins their transactions in one
+// commit. A single writer has no others to wait for.
 func (s *bboltStore) Modify(key, _ []byte, change func([]byte) ([]byte, error)) error {
 	fn := func(tx *bolt.Tx) error {
 		b := tx.Bucket(bboltBucket)

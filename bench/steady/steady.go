@@ -163,6 +163,7 @@ func (w *runner) write() error {
 	case "uniform":
 		return w.put(w.existingKey(), 0)
 	case "zipf":
+		// Knuth's multiplicative hash scatters the hot keys over the key space.
 		return w.put(key(int(w.zipf.Uint64()*2654435761%uint64(w.loaded)), 0), 0)
 	case "hash":
 		w.live++
@@ -220,6 +221,7 @@ func (w *runner) loadedKey(i int) []byte {
 	return key(i, 0)
 }
 
+// existingKey returns a random key that the workload has not deleted.
 func (w *runner) existingKey() []byte {
 	switch w.Workload {
 	case "queue":
@@ -232,6 +234,7 @@ func (w *runner) existingKey() []byte {
 	return w.loadedKey(w.random.IntN(w.loaded))
 }
 
+// key returns a key that sorts by prefix, and then by suffix.
 func key(prefix, suffix int) []byte {
 	k := make([]byte, keyBytes)
 	binary.BigEndian.PutUint64(k, uint64(prefix))

@@ -79,7 +79,8 @@ func (k Keyspace) Check(name string) {
 	Check(name+", FLUSHDB", err == nil && !isLeft, err)
 }
 
-// Dies writes while the last node is killed, and then reads back every acknowledged write.
+// Dies writes keys, kills the last node of the cluster in the middle of that, and then reads back
+// every acknowledged write. The script passes the process IDs of the nodes in $PIDS.
 func Dies(set func(k, v string) error, get func(k string) (string, error)) {
 	DiesAt(Cluster()[len(Cluster())-1], set, get)
 }

@@ -57,7 +57,7 @@ type burst func(d time.Duration) (requests float64, _ []figure, _ error)
 const drainTime = 10 * time.Millisecond
 
 // runBursts records the figures of each burst, and returns the total number of requests. A subject
-// that runs alone gets a single burst for the whole duration.
+// that runs alone gets a single burst for the whole duration. what names the rows of the table.
 func (t *turn) runBursts(what string, serverCPU func() time.Duration, run burst) (float64, error) {
 	count := 1
 	if t.yield != nil {

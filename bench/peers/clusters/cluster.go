@@ -90,6 +90,7 @@ func (t *turn) withCluster(ctx context.Context, l layout, use func(*cluster) err
 	return cmp.Or(context.Cause(g.ctx), err)
 }
 
+// bootstrap starts the members of a new cluster, waits until it is healthy, and starts the driver.
 func (c *cluster) bootstrap(l layout) error {
 	tls := filepath.Join(c.dir, "tls")
 	if _, err := netquic.CreateAuthority(tls); err != nil {
@@ -140,6 +141,8 @@ func (c *cluster) bootstrap(l layout) error {
 	return c.startDriver()
 }
 
+// startStandalone starts one node, which creates its own certificate, and a driver that trusts the
+// node by its pinned public key.
 func (c *cluster) startStandalone(l layout) (err error) {
 	x := c.addNode()
 	x.process, err = c.start(x.id, c.serveCommand(x))

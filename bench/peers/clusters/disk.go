@@ -10,7 +10,8 @@ import (
 // diskRequests is the number of GETs and of PUTs at each size. It fills several memtables.
 const diskRequests = 100_000
 
-// measureDisk runs the same requests on -keys values, which fit in memory, and then on -mb.
+// measureDisk runs the same requests on two data sets: the number of values in the flag -keys,
+// which fit in memory, and then the megabytes in the flag -mb, which do not.
 func measureDisk(ctx context.Context, t *turn) error {
 	return t.withCluster(ctx, layout{nodes: 3, memoryMiB: t.memoryMiB}, func(c *cluster) error {
 		for _, keys := range []int{t.keys, t.bulk().Pairs} {

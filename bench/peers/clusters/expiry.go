@@ -9,7 +9,8 @@ import (
 	"kvd/bench/peers/clusters/driver"
 )
 
-// measureExpiry lets values expire on three nodes at one moment, beside the steady load.
+// measureExpiry lets values expire on three nodes at one moment, beside the steady load. That is a
+// constant rate of reads and writes, whose latency shows the cost of the purge; see steady.go.
 func measureExpiry(ctx context.Context, t *turn) error {
 	return t.withCluster(ctx, layout{nodes: 3}, func(c *cluster) error {
 		if err := t.loadKeys(c, true); err != nil {
@@ -69,6 +70,8 @@ func (t *turn) chooseExpiry(c *cluster) (time.Time, error) {
 	began := time.Now()
 	probe.Pairs = t.pairs / fraction
 	err = t.fill(c, probe)
+	// Allow twice the extrapolated time of the fill, and the measurement of the idle latency. A
+	// node also purges nothing for clockGrace after its start.
 	setUp := max(t.clockGrace, time.Since(began)*fraction*2+t.window+10*time.Second)
 	return time.Now().Add(setUp + time.Minute).Truncate(time.Minute), err
 }

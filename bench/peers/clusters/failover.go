@@ -43,6 +43,8 @@ var faults = []struct {
 	{"slow", (*failoverTest).throttle},
 }
 
+// measureFailover injects each fault into a new store under load, and records the requests that
+// fail and the longest wait. failover_stores.go adapts kvd, etcd and Redis Cluster.
 func measureFailover(ctx context.Context, t *turn) error {
 	for _, fault := range faults {
 		err := t.withFailing(ctx, func(f *failoverTest) error {

@@ -15,6 +15,7 @@ import (
 // others, which must forward the writes of the keys that they do not store. Only root can mount the
 // small volume.
 func (t *turn) measureFullDisk(ctx context.Context) error {
+	// The subject is a peer, and only kvd is measured with a full disk.
 	if t.build == nil {
 		return nil
 	}
@@ -72,6 +73,8 @@ type failingHTTP struct {
 	entries []httpTarget
 }
 
+// entry returns the front end for a key. The parity of a key selects its bucket, so key/2 sends
+// both buckets to each front end.
 func (f *failingHTTP) entry(key int) httpTarget { return f.entries[key/2%len(f.entries)] }
 
 func (f *failingHTTP) put(_ context.Context, key int) error {

@@ -62,6 +62,8 @@ type redisJob struct {
 	loaded         [][][]byte // keys, by primary
 }
 
+// redisCommands loads the keys, runs closed loops of GET and SET with pipelines of 1 and 16
+// commands, and ends with one burst of writes.
 func (t *turn) redisCommands(s *redisService) error {
 	job := redisJob{loaded: make([][][]byte, len(s.primaries))}
 	for i := range t.keys {

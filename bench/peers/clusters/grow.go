@@ -13,7 +13,7 @@ import (
 )
 
 // measureGrowth grows a cluster from one node to three beside the steady load, and checks that the
-// new nodes alone have all data.
+// new nodes alone have all data. See steady.go for that load.
 func measureGrowth(ctx context.Context, t *turn) error {
 	return t.withCluster(ctx, layout{nodes: 1, standalone: t.standalone}, func(c *cluster) error {
 		if err := t.loadKeys(c, true); err != nil {
@@ -34,6 +34,7 @@ func measureGrowth(ctx context.Context, t *turn) error {
 					return err
 				}
 			}
+			// Two nodes join, without a time limit.
 			return t.join(c, what, 2, 0)
 		})
 		if err != nil {

@@ -120,7 +120,8 @@ func (t *turn) join(c *cluster, what string, n int, limit time.Duration) error {
 	return nil
 }
 
-// isBalanced reports whether n members have their shares and no partition is moving.
+// isBalanced reports whether n members have their shares and no partition is moving. A member has
+// its share if it stores at least 90% of the mean number of partitions.
 func isBalanced(m *wire.ClusterMembers, n int) bool {
 	return len(m.Members) == n && m.Progress.Partitions == 0 &&
 		!slices.ContainsFunc(m.Members, func(x wire.MemberState) bool {

@@ -30,6 +30,8 @@ func measureLatency(ctx context.Context, t *turn) error {
 			if err := t.openLoops(c, title); err != nil || l.syncDelay == 0 {
 				return err
 			}
+			// A seccomp filter simulates the slow disk (see slowdisk.go). The result is valid only
+			// if that filter has caught the syncs of the WAL.
 			synced, err := c.metric(walSyncs, c.nodes[0])
 			if err == nil && float64(c.delayedSyncs.Load()) < synced/2 {
 				err = errors.New("the node syncs its WAL with calls that the filter does not delay")
@@ -49,6 +51,8 @@ func measureLatency(ctx context.Context, t *turn) error {
 // waits, and its latency includes that time.
 const openLoopCallers = 2048
 
+// openLoops measures the peak throughput in a closed loop, and then the latency at each percentage
+// in -loads. All builds get the same rates, which derive from the first peak that was measured.
 func (t *turn) openLoops(c *cluster, title string) error {
 	if err := t.loadKeys(c, false); err != nil {
 		return err

@@ -28,6 +28,8 @@ func measureOverload(ctx context.Context, t *turn) error {
 	return nil
 }
 
+// overload limits the CPU time of the nodes, finds their peak rate in closed loops, and then offers
+// each percentage of it in -loads, and records what becomes of the requests.
 func (t *turn) overload(c *cluster) error {
 	g, err := newGenerator(c, t.keys, t.deadline)
 	if err != nil {

@@ -160,6 +160,8 @@ func (g *group) serverCPU() (total time.Duration) {
 // counts ticks of 10 ms.
 func cpuTime(pid int) time.Duration {
 	var t unix.Timespec
+	// Linux encodes the ID of that clock as the complement of the PID, followed by three bits for
+	// the type. Type 2 is CPUCLOCK_SCHED.
 	_ = unix.ClockGettime(int32(^pid<<3|2), &t) // fails only after an exit, which start reports
 	return time.Duration(t.Nano())
 }

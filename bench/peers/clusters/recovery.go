@@ -32,6 +32,8 @@ func measureRecovery(ctx context.Context, t *turn) error {
 	return nil
 }
 
+// deliverHints measures hinted handoff: the first node misses writes while it is down, and receives
+// them after its restart.
 func (t *turn) deliverHints(c *cluster, bucket string) error {
 	c.nodes[0].kill()
 	if err := c.importInto(bucket, missedWrites); err != nil {
@@ -41,6 +43,7 @@ func (t *turn) deliverHints(c *cluster, bucket string) error {
 		distantRoundTrip))
 }
 
+// refill measures how the first node gets all data back after a restart with an empty disk.
 func (t *turn) refill(c *cluster, bucket string) error {
 	if err := c.importInto(bucket, t.pairs); err != nil {
 		return err

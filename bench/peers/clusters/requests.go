@@ -35,6 +35,8 @@ type store interface {
 // peerNodes is the cluster size whose rows show the peers.
 const peerNodes = 3
 
+// measureRequests runs a closed loop for each type of request, size of cluster and number of
+// callers. A peer has one size, and skips conditional writes if it does not support them.
 func measureRequests(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return t.withPeer(ctx, func(p *peer) error {
@@ -112,6 +114,8 @@ func (t *turn) warmUp(s store, job driver.Job) error {
 	return err
 }
 
+// closedLoop warms up, measures one job in bursts (see bursts.go), and records the figures under
+// the title what.
 func (t *turn) closedLoop(s store, what string, job driver.Job) error {
 	if err := t.warmUp(s, job); err != nil {
 		return err

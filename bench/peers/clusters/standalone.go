@@ -7,6 +7,8 @@ import (
 	"kvd/bench/peers/clusters/driver"
 )
 
+// measureStandalone measures GET and PUT on one node that is not in a cluster, or on one Redis
+// server if the subject is a peer.
 func measureStandalone(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return withStandaloneRedis(ctx, t.keys, t.readThenWrite)

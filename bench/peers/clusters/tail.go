@@ -62,6 +62,8 @@ func reserveCore(ctx context.Context) (core string, restore func(), _ error) {
 	return cores[0], func() { _ = moveTo(cores) }, moveTo(cores[1:])
 }
 
+// nodeTail records the latency of the steady load (see steady.go) on a kvd node: at rest, during a
+// compaction, and during backups.
 func (t *turn) nodeTail(c *cluster) error {
 	if err := c.limitDisk(c.nodes[0].process, t.diskRate); err != nil {
 		return err
@@ -126,6 +128,7 @@ func (t *turn) duringCompaction(c *cluster, idle *bench.Result) (megabytes int, 
 	return megabytes, err
 }
 
+// redisTail is nodeTail for Redis, whose background work is the rewrite of its append-only file.
 func (t *turn) redisTail(ctx context.Context, core string) error {
 	g, err := newGroup(ctx)
 	if err != nil {
@@ -220,6 +223,8 @@ func (t *turn) whileRepeating(s store, idle *bench.Result, megabytes int,
 	return nil
 }
 
+// recordTail records the tail latencies of busy. Unless that is the idle run itself, it also
+// records their ratio to the latency that background work may cause; see allowance.
 func (t *turn) recordTail(what string, idle, busy *bench.Result) {
 	t.checkResult(what, busy)
 	share := 0.0

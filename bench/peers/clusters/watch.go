@@ -30,6 +30,8 @@ type watchTest struct {
 	servers []*process
 }
 
+// measureWatch measures the change feed: its cost for writes, the delay from a write to its event,
+// and the load that idle watchers cause.
 func measureWatch(ctx context.Context, t *turn) error {
 	if t.build == nil {
 		return t.withPeer(ctx, func(p *peer) error {

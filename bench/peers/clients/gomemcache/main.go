@@ -99,7 +99,8 @@ func many(c *memcache.Client) {
 	clients.Check("2000 keys at once, with flags", equal == keys, equal, err)
 }
 
-// cas increments one counter from concurrent callers with compare-and-swap.
+// cas increments one counter from concurrent callers with compare-and-swap. main has left the
+// counter "a" at 42, so the 50 callers must bring it to 92.
 func cas(c *memcache.Client) {
 	var wg sync.WaitGroup
 	for range callers {
@@ -122,7 +123,8 @@ func cas(c *memcache.Client) {
 	clients.Check("50 callers add by cas", err == nil && string(seen.Value) == "92", seen, err)
 }
 
-// dies checks that a client can continue with the remaining nodes after one is killed.
+// dies checks that a client can continue with the remaining nodes after clients.Dies has killed
+// one. After a failed write, it reduces the server list to the nodes that respond.
 func dies() {
 	servers := strings.Split(os.Getenv("MEMCACHED_CLUSTER"), ",")
 	c, list := dial(servers...)

@@ -9,7 +9,9 @@ import (
 	"kvd/replication/client"
 )
 
-// basicTarget is a standalone node that receives the basic requests of client.Client.
+// basicTarget is a standalone node that is used through client.Client, whose requests have no
+// consistency levels or causal contexts, unlike those of client.ClusterClient. PointTarget supplies
+// the methods of bench.Target that no measurement uses.
 type basicTarget struct {
 	PointTarget
 	client *client.Client
