@@ -171,6 +171,8 @@ func (c *cluster) Swap(key, value []byte) error {
 	}
 }
 
+// Add increments a counter. The suffix keeps its key apart from those of Swap, whose values are not
+// numbers.
 func (c *cluster) Add(key []byte) error {
 	_, err := c.client.Add(c.ctx, append(atomicKey(key), "+"...), 1, client.WriteOptions{})
 	return err
