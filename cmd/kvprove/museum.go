@@ -29,6 +29,8 @@ type bugResult struct {
 	took   time.Duration
 }
 
+// runMuseum implements -museum. It applies each selected seeded bug (see seeded_bug.go), runs the
+// tests that must catch it, and fails if they pass or the patched source does not compile.
 func runMuseum(ctx context.Context, s settings, temp string) error {
 	all, err := readSeededBugs()
 	if err != nil {

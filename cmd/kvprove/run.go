@@ -142,6 +142,8 @@ func printCounters(w io.Writer, f counters) {
 // slack is how long a suite may exceed its budget, to compile and to finish its current seed.
 const slack = 10 * time.Minute
 
+// runFor builds the suite's test binary in temp and runs it for budget. A suite that is marked as
+// repeated runs again until the time is up, and the result has the counters of its last run.
 func (p *suite) runFor(ctx context.Context, budget time.Duration, temp string) (result, error) {
 	if p.pkg == "" {
 		return fuzzAll(ctx, p.name, budget)

@@ -31,6 +31,7 @@ type Key struct {
 // Acknowledged records an attempt to write value that has succeeded.
 func (k *Key) Acknowledged(value string) {
 	k.acknowledged = value
+	// An earlier attempt with an unknown outcome may still win, so it stays in k.later.
 	if k.HasWrongClocks {
 		return
 	}
