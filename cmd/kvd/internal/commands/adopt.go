@@ -59,6 +59,7 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	defer old.Close() // it was only read
 
 	from := replication.PairsOf(old)
+	// CanGrow means that the directory already has the layout that can be converted to a cluster.
 	if from.CanGrow() {
 		return cli.Usagef("%s needs no migration; to convert its node to a cluster, run kvd node "+
 			"invite", data)
@@ -104,6 +105,7 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 	var b lsm.Batch
 	it := from.Iter(nil, nil)
 	for err == nil && it.Next() {
+		// The count and the checksum must also cover the pairs that an earlier run has copied.
 		all.Wrote(it.Key(), it.Value())
 		show.Add(len(it.Value()))
 		if last != nil && string(it.Key()) <= string(last) {

@@ -58,6 +58,8 @@ func withAuthState(ctx context.Context, env *cli.Env,
 	c := env.ClusterClient(n)
 	s := &authState{users: c.Users()}
 	s.UsersResponse, err = s.users.WhoAmI(ctx)
+	// The exposures describe how each listener of each node is protected. Only a caller with full
+	// access receives them.
 	if err == nil && (s.Caller.Admin || !s.Enabled) {
 		s.exposures, err = status.FetchExposures(ctx, env, n)
 	}
@@ -186,6 +188,7 @@ func switchEffects(exposures status.Exposures, enable bool) (lines []string) {
 	return lines
 }
 
+// switchEffect describes how enabling or disabling authentication affects one listener.
 func switchEffect(l status.Listener, enable bool) string {
 	switch {
 	case !enable && l.Admits == status.OnlyOperator:

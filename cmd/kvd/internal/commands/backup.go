@@ -18,6 +18,10 @@ import (
 	"kvd/replication"
 )
 
+// A backup consists of one part for each node. The parts share a timestamp, the moment of the
+// backup. This file backs up a directory that no node has open, and formats results. backupnodes.go
+// backs up running nodes, and backups.go lists, verifies and prunes backups.
+
 const storeHelp = `URL names the backup location:
 
   s3://BUCKET/PREFIX                                      Amazon S3
@@ -190,13 +194,16 @@ func printBackup(env *cli.Env, all []nodebackup.Report) error {
 
 // keysOf describes the user keys in a file of a backup.
 func keysOf(part *backup.Part, f *backup.File) string {
+	// Only SSTables have a UID.
 	if f.UID == "" {
 		return "all keys (the database cannot be opened without this file)"
 	}
 	return display.Plural(f.Entries, "entry") + " for " + keysIn(part, f)
 }
 
-// keysIn describes the key range of an SSTable.
+// keysIn describes the key range of an SSTable. Its bounds are storage keys, which must be
+// translated. On a cluster member, the storage key of user data begins with the partition, so a
+// range of user keys exists only within one partition.
 func keysIn(part *backup.Part, f *backup.File) string {
 	whose := lsm.ApplicationID(part.Whose)
 	first, firstKey, isFirst := replication.ObjectKey(f.From)

@@ -99,8 +99,10 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 	return nil
 }
 
-// noPartSaved returns the error of a backup for which every node failed. One node's refusal means
-// that nothing was done only if all nodes refused: a node that timed out may still save its part.
+// noPartSaved returns the error of a backup for which every node failed. A refusal (ErrBadRequest)
+// causes the exit code of a usage error, which promises that nothing was done. That is true only if
+// all nodes refused, because a node that timed out may still save its part. In a mixed case, a
+// PartialError therefore overrides that exit code.
 func noPartSaved(targets []backupTarget, errs []error) error {
 	all := errors.Join(append(errs, unreachableAdvice(targets, errs))...)
 	isOther := func(err error) bool { return !errors.Is(err, wire.ErrBadRequest) }
@@ -201,6 +203,7 @@ func findBackup(ctx context.Context, url string, moment time.Time) (*backup.Back
 	return &all[at], nil
 }
 
+// backupNode makes one node save its part, and adds the node's progress to g.
 func backupNode(ctx context.Context, env *cli.Env, t backupTarget, url string, moment time.Time,
 	g *cli.Progress) (r nodebackup.SavedPart, err error) {
 	conn, err := env.DialOne(ctx, t.addr)

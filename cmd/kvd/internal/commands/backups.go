@@ -19,6 +19,10 @@ import (
 	"kvd/lsm/tier"
 )
 
+// This file lists, selects, verifies and prunes the backups at a location. A backup has one part
+// for each node, and is identified by its timestamp, the moment. It is complete if no member's part
+// is missing. A history is the series of backups of one database, and a location may hold several.
+
 // backupRow is a backup as -o json prints it.
 type backupRow struct {
 	Moment  time.Time `json:"moment"`
@@ -102,11 +106,11 @@ func addMomentFlag(cmd *cobra.Command, at *string) {
 }
 
 // chooseBackup returns the backup that --at selects and, if there is one, a later incomplete
-// backup. at may be empty. See lastBackup.
+// backup. The parameter at is the value of that flag, and may be empty. See lastBackup.
 //
-// A history is the series of backups of one database; see backup.Histories. If the choice is
-// between several histories, chooseBackup fails if isStrict is set, and otherwise warns. command is
-// the result of commandWithoutMoment.
+// If the choice is between several histories (see backup.Histories), chooseBackup fails if isStrict
+// is set, and otherwise warns. command is the result of commandWithoutMoment, from which the
+// message builds a command line for each choice.
 func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at string,
 	isStrict bool) (b, newer *backup.Backup, err error) {
 	var until time.Time

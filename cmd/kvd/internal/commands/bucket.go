@@ -78,6 +78,8 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
+// listBuckets prints each bucket that has a rule or a change feed. isLegacy means that the node has
+// a data directory of an early version, which supports no rules; see adopt.go.
 func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegacy bool) error {
 	feeds := settings.Feeds()
 	caches := settings.Caches()

@@ -52,7 +52,8 @@ func checkTLS(dir string) error {
 	return nil
 }
 
-// memberJSON is the JSON form of a netquic.Member.
+// memberJSON is the JSON form of a netquic.Member. Despite its name, that is any certificate in the
+// directory: of the CA, a node or a client.
 type memberJSON struct {
 	Name    string    `json:"name"`
 	Role    string    `json:"role"`
@@ -73,6 +74,7 @@ func makeMemberJSON(a *netquic.Authority, m netquic.Member) memberJSON {
 // clusterName formats the ID of a CA for display.
 func clusterName(a *netquic.Authority) string { return fmt.Sprintf("%016x", a.ID()) }
 
+// problem returns the reason why a certificate is unusable, or "".
 func problem(m netquic.Member) string {
 	if m.Err == nil {
 		return ""

@@ -194,7 +194,7 @@ func checkNode(env *cli.Env, root *cobra.Command, path string, values map[string
 		return daemon.CheckService(values)
 	}
 	err := daemon.CheckSettings(withVariables(root, values))
-	// The variables may be for a client.
+	// The variables may be meant for a client, so they must not make a valid file fail the check.
 	if err != nil && path != "" && daemon.CheckSettings(values) == nil {
 		fmt.Fprintf(env.Stderr, "warning: %s is valid, but a node would not start with the "+
 			"current KVD_ environment variables: %v\n", path, err)

@@ -41,6 +41,8 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 
 	t := env.NewTable("SEQ", "KIND", "WHERE", "FILE", "VALUE")
 	found := 0
+	// The engine stores keys and values in an encoding that depends on the database's application
+	// ID, layout.Whose. A reference points into a value file, and has no value to decode.
 	stored := replication.EngineKey(layout.Whose, key)
 	err = layout.Find(vfs.OS, stored, func(at lsm.Place) error {
 		found++

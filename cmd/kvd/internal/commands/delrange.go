@@ -55,6 +55,7 @@ func checkDelArgs(cmd *cobra.Command, args []string) error {
 	return nil
 }
 
+// run reads the range twice: first to count the keys for the confirmation, and then to delete them.
 func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consistency,
 	durability cli.DurabilityFlag) error {
 	lower, upper, err := r.keys.Bounds()
@@ -62,6 +63,7 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 		return err
 	}
 
+	// Keys are never empty, so the range from a single zero byte covers all of them.
 	if len(lower) == 0 && len(upper) == 0 { // --all
 		lower = []byte{0}
 	}
@@ -117,6 +119,7 @@ func selectRange(ctx context.Context, env *cli.Env, c cli.Client, lower, upper [
 	read := client.ReadOptions{Level: o.Level, Strict: o.Strict}
 	err = c.ScanValues(ctx, lower, upper, 0, read, func(key []byte, v client.Values) error {
 		progress.Add(len(key) + len(v.All[0]))
+		// A large Redis hash is stored in several internal keys, which do not count as user keys.
 		if !hashpages.IsPart(key) {
 			selected.Add(key)
 		}
@@ -125,7 +128,8 @@ func selectRange(ctx context.Context, env *cli.Env, c cli.Client, lower, upper [
 	return selected, err
 }
 
-// describeSelection names the buckets too, because an open range extends beyond that of its bound.
+// describeSelection formats the number of selected keys and their buckets. It names the buckets
+// because a range with only one bound extends beyond the bucket of that bound.
 func describeSelection(s frontend.Selection) string {
 	var names []string
 	for _, bucket := range s.Buckets {

@@ -8,7 +8,8 @@ import (
 	"kvd/replication/client"
 )
 
-// idempotencyKey is the flag --idempotency-key.
+// idempotencyKey is the flag --idempotency-key. The node remembers the outcome of a write under
+// that key, so a repetition returns the same outcome and is not applied again.
 type idempotencyKey string
 
 func (k *idempotencyKey) addFlag(cmd *cobra.Command) {

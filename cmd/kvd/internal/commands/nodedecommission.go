@@ -85,8 +85,9 @@ func removeMember(ctx context.Context, env *cli.Env, c *client.ClusterClient, no
 		false)
 }
 
-// withCurrentPlan repeats change while it is rejected because its plan is outdated. That happens
-// when a node that was removed before it leaves the cluster between the plan and the change.
+// withCurrentPlan repeats change while it is rejected because its plan is outdated. The cluster
+// rejects a change if the topology has changed since its plan was made; see applyChange. Here that
+// happens when a node whose removal was requested earlier leaves the cluster between the two.
 func withCurrentPlan(change func() error) (err error) {
 	const attempts = 10
 	for range attempts {

@@ -18,6 +18,13 @@ import (
 	"kvd/replication/client"
 )
 
+// An invitation is a file with all that a new node needs to join: its certificate and private key,
+// the CA certificate, and the addresses of the members.
+//
+// The command may run as root on the certificate directory of the packaged service (see package
+// service). Files that root created there would be unreadable for the service, so the certificate
+// is then issued as the service user.
+
 func nodeInviteCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "invite NAME",
@@ -54,6 +61,7 @@ See docs/operations.md. For nodes that are installed from a package, see kvd set
 			}
 		}
 
+		// Without --tls, the node must be standalone. Its conversion to a cluster provides the CA.
 		if env.Client.TLS == "" {
 			if args[0] == cli.FirstNode {
 				return cli.Usagef(
@@ -127,6 +135,8 @@ func writeInvitation(file, dir, name string, addrs, hosts []string) error {
 	}
 
 	err := service.AsOwner(service.StateDir, func() error {
+		// The draft is written only for its side effect, which is to issue the certificate. Root
+		// then writes the real file, in a directory to which the service user may have no access.
 		draft := filepath.Join(dir, name+".draft")
 		defer os.Remove(draft)
 		return netquic.WriteInvitationFor(draft, dir, name, addrs, hosts)

@@ -12,9 +12,14 @@ import (
 	"kvd/replication/wire"
 )
 
+// Before a topology change is applied, the cluster returns a ring.Plan with its effects; see
+// applyChange. This file formats that plan, and the outcome of the change. The voters that it
+// mentions are the members that agree on topology changes by majority.
+
 // showPlan prints the effects of a change.
 func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.MoveRate) error {
 	plan := m.Plan
+	// Pausing and resuming need no confirmation, so their plan is not shown.
 	if isReversible(c.Do) {
 		return nil
 	}
@@ -94,6 +99,7 @@ func planWarnings(c *ring.Change, m *wire.ClusterMembers) (all []string) {
 
 // redundancyWarnings describes how a change permanently reduces redundancy.
 func redundancyWarnings(plan *ring.Plan) (all []string) {
+	// A majority of n nodes survives (n-1)/2 failures.
 	tolerated := func(n int) string { return display.Plural((n-1)/2, "node failure") }
 	if r := plan.FewerReplicas; r != nil {
 		effect := fmt.Sprintf("QUORUM will tolerate %s.", tolerated(r.To))

@@ -61,6 +61,8 @@ func nodeIDs(names []string) (ids []ring.NodeID) {
 	return ids
 }
 
+// recoverCluster requests the plan of the recovery c, has the user confirm it, and applies it. A
+// cluster that needs no recovery returns no plan.
 func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterClient,
 	c ring.Change, agreed, onlyPlan bool) error {
 	m, err := client.Members(ctx, &c, true)
@@ -82,6 +84,8 @@ func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterCli
 				return err
 			}
 		}
+		// The basis identifies the state that the plan was made for, so the cluster rejects the
+		// change if that state has changed meanwhile.
 		c.Basis = m.Plan.Basis
 		if m, err = client.Members(ctx, &c, false); err != nil {
 			return err

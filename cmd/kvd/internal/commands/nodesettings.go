@@ -163,6 +163,9 @@ func changeSettings(ctx context.Context, c *client.ClusterClient, changes ring.S
 	return m.Settings, err
 }
 
+// printSettings prints the value of each setting and its source. A value that the operator has set
+// takes precedence over one that the cluster has taken from the flags of a node, which is stored
+// under the prefix ring.FromFlags.
 func printSettings(env *cli.Env, settings ring.Settings) error {
 	t := env.NewTable("SETTING", "VALUE", "FROM")
 	for _, s := range clusterSettings {

@@ -67,7 +67,8 @@ type nodeListJSON struct {
 // statusTimeout bounds how long the list waits for a member that is not known to be down.
 const statusTimeout = 2 * time.Second
 
-// viewMembers queries the running members: only a node itself knows how far it has caught up.
+// viewMembers queries the running members: only a node itself knows how far it has caught up. The
+// result has a ring that is built from m, with only the fields that status.QueryNodes needs.
 func viewMembers(ctx context.Context, env *cli.Env, m *wire.ClusterMembers) *status.Cluster {
 	v := &status.Cluster{Ring: new(wire.Ring), Members: m}
 	for _, x := range m.Members {
@@ -82,7 +83,9 @@ func viewMembers(ctx context.Context, env *cli.Env, m *wire.ClusterMembers) *sta
 	return v
 }
 
-// explainWait adds what only the receiving nodes know to the step that the coordinator waits for.
+// explainWait says what the rebalance is waiting for. The coordinator, which is the member that
+// drives the rebalance, reports only the current step. The nodes that receive partitions add why
+// these have not arrived.
 func explainWait(v *status.Cluster) string {
 	var causes []string
 	if v.Members.Waits != "" {

@@ -115,6 +115,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 }
 
 // choosePart returns the part of the named node. node may be empty if the backup has only one part.
+// A part is the data that one node has saved in a backup.
 func choosePart(ctx context.Context, s tier.Store, b *backup.Backup, node string) (
 	part backup.Part, err error) {
 	var names []string
@@ -156,6 +157,8 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 		return err
 	}
 
+	// Check that the restored directory can be read as a database. After an on-demand restore, its
+	// SSTables are not there yet.
 	if !o.onDemand {
 		if _, err := lsm.InspectLayout(vfs.OS, o.data); err != nil {
 			return err

@@ -16,6 +16,12 @@ import (
 	versions "kvd/replication/version"
 )
 
+// A bucket is the set of keys with the same prefix before the first slash. Its rule determines how
+// concurrent writes are handled: siblings (the default), lww or linearizable. A bucket can become
+// linearizable only while it is empty, so "kvd restore --running" gives the target, which is the
+// running node or cluster, the rules of the backup before it writes any key. In this file, dbs are
+// the databases of the nodes in the backup, and "saved" refers to the backup.
+
 // savedTopology returns the latest topology that any node of a backup had, or nil.
 func savedTopology(dbs []*lsm.DB) (latest *ring.Topology, isStandalone bool, err error) {
 	for _, db := range dbs {
@@ -151,6 +157,7 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 		return nil
 	}
 
+	// A standalone node of an older version responds with ErrNoCluster; see fixedRules.
 	r, err := ringOf(ctx, to)
 	if to.Standalone != nil && errors.Is(err, client.ErrNoCluster) {
 		r.Buckets = fixedRules.String()
@@ -172,7 +179,8 @@ func restoreRules(ctx context.Context, env *cli.Env, to cli.Client, dbs []*lsm.D
 
 		change := ring.Change{Do: ring.Bucket, Bucket: d.bucket, Rule: d.saved.String()}
 		_, err := to.Members(ctx, &change, false)
-		// A restore into a standalone node must succeed wherever it does in released versions.
+		// Released versions restore into a standalone node (r.Alone) without changing its rules.
+		// Such a restore must keep succeeding, so a refused change is only reported.
 		if _, isRefused := errors.AsType[*ring.ChangeError](err); isRefused && r.Alone {
 			fmt.Fprintf(env.Stderr, "kvd restore: %v; the rule is not changed: %v\n", d, err)
 			continue

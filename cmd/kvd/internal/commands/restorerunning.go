@@ -22,8 +22,10 @@ import (
 	"kvd/replication/version"
 )
 
-// restoreRunning merges the parts of a backup and imports the result into a running node or
-// cluster.
+// restoreRunning implements "kvd restore --running". A backup has one part for each node. The
+// function opens the parts as read-only databases, merges the replicas of each key, and writes the
+// result into a running node or cluster, the target. The bucket rules are restored first
+// (restorerules.go), and caches and change feeds around the keys (restoresettings.go).
 func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 	o restoreOptions) error {
 	names, err := partsToRead(b, o.node)
@@ -90,6 +92,8 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 				return err
 			}
 			v := r.valuesToWrite(key, values)
+			// The importer writes one value for each key, so siblings (concurrent values) bypass
+			// it.
 			if len(v.All) > 1 {
 				return r.putSiblings(ctx, key, v)
 			}
@@ -154,8 +158,10 @@ func eachPair(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error
 	return it.Close()
 }
 
-// valuesToWrite omits an expiry time that comes from a default TTL if the target applies its own,
-// which its clients do not see.
+// valuesToWrite returns the values of a key with their expiry times. A cache bucket gives a key
+// without a TTL its default TTL, and hides the resulting expiry time from clients. Writing that
+// time explicitly would reveal it, so it is omitted if the bucket in the target has a default TTL
+// of its own.
 func (r *restorer) valuesToWrite(key []byte, values []version.Sibling) (v client.Values) {
 	for _, value := range values {
 		if value.HidesExpiry {

@@ -15,7 +15,9 @@ import (
 )
 
 // settingsRestorer gives the target of a restore the caches and change feeds of the backup. A
-// setting that cannot be restored is only reported, because the keys are correct without it.
+// setting that cannot be restored is only reported, because the keys are correct without it. The
+// target is the running node or cluster. The restore calls begin before it writes the keys, and
+// finish afterwards.
 type settingsRestorer struct {
 	env     *cli.Env
 	to      cli.Client
@@ -28,9 +30,10 @@ type settingsRestorer struct {
 // bucketSetting is a setting of the backup, under its name in the target.
 type bucketSetting struct{ bucket, name, value, description string }
 
-// begin creates the caches while their buckets are empty. It leaves the other settings to finish:
-// a default TTL would make permanent keys expire, a key evicted by a size limit would fail the
-// verification of the restore, and a feed would record every key.
+// begin creates the caches while their buckets are empty, but without a default TTL or a size
+// limit. It leaves those and the feeds to the method finish: during the restore, a default TTL
+// would make permanent keys expire, a key evicted by a size limit would fail the verification, and
+// a feed would record every key.
 func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
 	m, targetErr := r.to.Members(ctx, nil, false)
 	r.target = m.Settings
@@ -100,6 +103,7 @@ func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error
 		return err
 	}
 
+	// '0' follows '/', so the range is the whole bucket. The callback runs only if it has a key.
 	err := r.to.ScanValues(ctx, []byte(bucket+"/"), []byte(bucket+"0"), 1, client.ReadOptions{},
 		func([]byte, client.Values) error {
 			return errors.New("the bucket already has keys, which a cache could evict")

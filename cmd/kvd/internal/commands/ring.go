@@ -174,6 +174,8 @@ partition leader. A standalone node is the only replica of all its keys.`,
 	return cmd
 }
 
+// explain prints what each replica stores for a key. Each value is shown with its dot, which is the
+// actor and counter that identify the write.
 func explain(env *cli.Env, x *wire.Explanation) error {
 	where := fmt.Sprintf("in partition %d (epoch %d, rule %s); reported by %s", x.Partition,
 		x.Epoch, x.Bucket, x.AnsweredBy)

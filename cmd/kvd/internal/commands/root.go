@@ -64,6 +64,7 @@ and flag values. The subcommands are bash, zsh, fish and powershell. The help of
 
 // RootCommand builds the tree of all commands.
 func RootCommand(env *cli.Env) *cobra.Command {
+	// The root is a second instance of "kvd serve", so that kvd without a command runs a node.
 	root := daemon.Command(env)
 	root.Use = "kvd"
 	root.Short = "A distributed key-value store: server and command-line client"

@@ -97,19 +97,25 @@ func debugSalvage(ctx context.Context, env *cli.Env, data, to string, cold tier.
 }
 
 // translateSalvage restores the application ID of the new database, which is unknown if the
-// manifest was lost, and translates the keys in the report to user keys.
+// manifest was lost, and translates the keys in the report to user keys. The application ID tells
+// how the node encodes user keys and values in the engine. from and to are the corrupt directory
+// and the new one.
 func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	db, err := lsm.Open(to, lsm.Options{})
 	if err != nil {
 		return err
 	}
 
-	// Plain pairs can look like objects. CURRENT, if it exists, has a different format for them.
+	// Without a manifest, the encoding must be inferred from the data. A legacy database stores
+	// plain pairs, which can look like the versioned objects of the current layout. Its file
+	// CURRENT begins with "kvd-1 ", so the inference is skipped in that case.
 	current, _ := os.ReadFile(filepath.Join(from, "CURRENT"))
 	if r.Manifest == "" && !strings.HasPrefix(string(current), "kvd-1 ") {
 		err = replication.RecognizeObjects(db)
 	}
 
+	// ClaimAlone marks the database as that of a standalone node, and fails if it belongs to a
+	// cluster member. The remaining steps apply only to a standalone node.
 	err = errors.Join(err, replication.ClaimAlone(db))
 	if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
 		return db.Close()
@@ -129,6 +135,7 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 // if bucket rules may have been lost. The keys in the report must still be storage keys.
 func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 	before, _ := replication.PairsOf(db).Buckets() // the node reports unreadable rules itself
+	// This can change the rules: a bucket whose keys have versions is made linearizable.
 	err := replication.RaiseVersions(db)
 	pairs := replication.PairsOf(db)
 	after, _ := pairs.Buckets()
@@ -252,6 +259,8 @@ func printLoss(env *cli.Env, l *lsm.Loss) error {
 	return err
 }
 
+// boundJSON returns a key as text if it is valid UTF-8, and otherwise as bytes. Both results are
+// nil for an open bound.
 func boundJSON(key []byte) (text *string, binary []byte) {
 	if s := string(key); key != nil && utf8.ValidString(s) {
 		return &s, nil

@@ -113,6 +113,7 @@ func scan(env *cli.Env, keysOnly bool, walk func(print cli.ScanFunc) error) erro
 	}
 
 	err := walk(print)
+	// If a write has failed, Flush returns the same error, which must not be reported twice.
 	if flush := out.Flush(); !errors.Is(err, flush) {
 		err = errors.Join(err, flush)
 	}

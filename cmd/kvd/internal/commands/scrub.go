@@ -71,7 +71,8 @@ func scrub(ctx context.Context, env *cli.Env, c *client.Client) error {
 	return nil
 }
 
-// watchScrub updates the progress display until the scrub has ended.
+// watchScrub updates the progress display until the scrub has ended. The node reports the total of
+// all its scrubs, and bytes is that total before this one began.
 func watchScrub(ctx context.Context, c *client.Client, bytes uint64, show *cli.Progress,
 	ended <-chan struct{}) {
 	tick := time.NewTicker(500 * time.Millisecond)

@@ -206,7 +206,8 @@ func addEngineRows(m *lsm.Metrics, add func(name, format string, args ...any)) {
 	add("corruption", "%s", corruption)
 }
 
-// medianGroup returns the range that the median number of records per sync lies in.
+// medianGroup returns the range that the median number of records per sync lies in. m.Groups is a
+// histogram with powers of two as bounds: element i counts the syncs of 2^(i-1) to 2^i-1 records.
 func medianGroup(m *wal.Metrics) string {
 	total := uint64(0)
 	for _, n := range m.Groups {

@@ -68,6 +68,7 @@ func adviseOfChange(env *cli.Env, resp *wire.UsersResponse) {
 	}
 }
 
+// adviseOfPending warns about the members that have not confirmed a change of users.
 func adviseOfPending(env *cli.Env, resp *wire.UsersResponse) {
 	if len(resp.Pending) > 0 {
 		advise(env, "Warning: the change is stored, but has not been confirmed by %s. A node "+

@@ -106,6 +106,7 @@ func addUsers(ctx context.Context, env *cli.Env, users []access.User, tokens *ne
 		change.Users = append(change.Users, added)
 	}
 
+	// Applying the change to an empty list of users validates it locally.
 	if _, err := new(access.Policy).Apply(change); err != nil { // fail before a file is created
 		return asUsageError(err)
 	}

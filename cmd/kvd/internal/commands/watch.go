@@ -65,7 +65,10 @@ func watchCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// watcher is the state of kvd watch.
+// watcher is the state of kvd watch. The change feed delivers batches of keys, each with a cursor,
+// which is the position from which a later watch can resume. A batch can begin with a reset of some
+// partitions: their history is missing, so all their keys are sent again. The watcher is current
+// when it has received all writes that were acknowledged before it asked.
 type watcher struct {
 	env          *cli.Env
 	untilCurrent bool
@@ -121,6 +124,8 @@ func (w *watcher) apply(batch client.Changes) error {
 	return nil
 }
 
+// printBatchJSON prints a batch as JSON lines. It ignores write errors, because out is a
+// bufio.Writer whose Flush reports them.
 func printBatchJSON(out io.Writer, batch *client.Changes) {
 	lines := formats.NewJSONWriter(out)
 	if len(batch.Reset) > 0 {

@@ -19,7 +19,9 @@ import (
 // next run repeat some keys.
 const cursorSaveInterval = time.Second
 
-// cursorFile is the position of kvd watch. The file is never ahead of the output.
+// cursorFile saves the cursor of kvd watch, which is its position in the change feed, so that a
+// later run can resume there. The file is never ahead of the output, or a resumed watch would skip
+// changes.
 type cursorFile struct {
 	name    string // "" if the position is not saved
 	output  io.Writer
@@ -28,7 +30,8 @@ type cursorFile struct {
 	savedAt time.Time
 }
 
-// load reads the file. One that is missing or empty begins with all keys.
+// load reads the file. If it is missing or empty, the cursor is empty, and the watch begins by
+// printing all keys.
 func (f *cursorFile) load() error {
 	if f.name == "" {
 		return nil
