@@ -127,6 +127,8 @@ func serveLive(w http.ResponseWriter, r *http.Request) {
 func (a *admin) serveReady(w http.ResponseWriter, r *http.Request) {
 	s := a.monitor.node.Load().status()
 	checks := a.monitor.synced.checks(r, &s)
+	// This route is open to every caller, but Detail can contain paths. Only a caller that has full
+	// access to the port anyway receives it.
 	if a.needsNoCredentials(r) {
 		for i, c := range checks {
 			checks[i].Why = cmp.Or(c.Detail, c.Why)

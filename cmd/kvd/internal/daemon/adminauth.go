@@ -17,6 +17,17 @@ import (
 	"kvd/replication/access"
 )
 
+// This file decides who may use a route of the admin port. Each route has an adminRule; see
+// adminroutes.go. The decision depends on the state of the node.
+//
+// While authentication is enabled, the request logs in with the node's access.Guard, which knows
+// the users, and the resulting session decides. While authentication is disabled, the flags of the
+// port decide: it admits local callers, all callers with --insecure-any-admin, and none with
+// --secure.
+//
+// The port also listens before the database is open, when the users are still unknown. Callers that
+// the flags admit then get a redacted web page, and local ones also get profiles.
+
 // adminProtocol names the admin port in the audit log and in metrics.
 const adminProtocol = "admin"
 
@@ -30,7 +41,9 @@ var (
 		"users; retry later")
 )
 
-// guarded serves a route to the callers that its rule admits.
+// guarded serves a route to the callers that its rule admits. It also updates the connection's
+// slot, whose state determines which connections are closed first at the connection limit; see
+// connlimit.State.
 func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 	if route.rule == forEveryone {
 		return func(w http.ResponseWriter, r *http.Request) {
@@ -89,6 +102,7 @@ func (a *admin) untilAuthEnabled(ctx context.Context) (context.Context, context.
 	return ctx, cancel
 }
 
+// auditProfile records a request for a profile, and whether it was allowed, in the audit log.
 func (a *admin) auditProfile(session *access.Session, r *http.Request, result error) {
 	if session == nil { // the node has no guard yet; an empty one accepts every login
 		session, _ = access.NewGuard(a.log).Login(adminProtocol, r.RemoteAddr, access.Credentials{})
@@ -196,6 +210,7 @@ func (a *admin) viewer(r *http.Request) (v page.Viewer, ok bool) {
 
 // refuse responds to a request that login or authorize has rejected.
 func refuse(w http.ResponseWriter, r *http.Request, err error) {
+	// A failed login is delayed, which slows down the guessing of credentials.
 	if e, ok := errors.AsType[*access.LoginError](err); ok {
 		cli.Sleep(r.Context(), e.Delay)
 	}
@@ -217,5 +232,6 @@ func (n *servedNode) adminTLS() *tls.Config {
 	if n == nil || n.identity == nil {
 		return nil
 	}
+	// The argument false makes a client certificate optional.
 	return n.identity.TLSConfig(adminProtocol, n.guard, false)
 }

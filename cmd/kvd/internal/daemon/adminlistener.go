@@ -53,6 +53,7 @@ func newDualListener(inner net.Listener, config func() *tls.Config) *dualListene
 	return l
 }
 
+// deliver hands a result to a caller of Accept. It returns false if the listener is closed first.
 func (l *dualListener) deliver(a accepted) bool {
 	select {
 	case l.accepted <- a:
@@ -66,6 +67,8 @@ func (l *dualListener) deliver(a accepted) bool {
 func (l *dualListener) negotiate(conn net.Conn) (net.Conn, error) {
 	ctx, cancel := context.WithTimeout(l.ctx, adminHeaderTimeout)
 	defer cancel()
+	// The timeout or Close interrupts the reads below by closing conn. The deferred call cancels
+	// that once the negotiation has ended.
 	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
 	peeked := &peekedConn{conn, bufio.NewReaderSize(conn, 16)}
 	first, err := peeked.reader.Peek(1)

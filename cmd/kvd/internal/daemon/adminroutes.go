@@ -63,12 +63,15 @@ func (a *admin) handler() http.Handler {
 	return mux
 }
 
-// fewAtOnce bounds the memory of a handler whose responses take about a megabyte to produce. It
-// buffers them, so that a slow client delays no other.
+// fewAtOnce runs at most four calls of h at a time, which bounds the memory of a handler whose
+// responses take about a megabyte to produce. It buffers each response and sends it afterwards, so
+// that a slow client delays no other.
 func fewAtOnce(h http.Handler) http.HandlerFunc {
 	running := make(chan struct{}, 4)
 	produce := func(w http.ResponseWriter, r *http.Request) {
 		slot, _ := connlimit.SlotOf(r)
+		// The node never closes a connection in the state InUse to admit another one. That
+		// protection ends before the response is sent, which a client could delay.
 		slot.Set(connlimit.InUse) // no client can prolong this wait
 		defer slot.Set(connlimit.Anonymous)
 		running <- struct{}{}

@@ -17,6 +17,12 @@ import (
 	"kvd/replication/wire"
 )
 
+// A bucket is the set of keys with the same prefix before the first slash. A cache is a
+// linearizable bucket whose keys may be evicted and may have a default TTL. The flag --as-cache
+// makes the buckets of the Redis and memcached front ends caches when the node starts. A standalone
+// node does that at once, in openCaches. A cluster member needs a quorum for the change, so it
+// retries in the background, in awaitCaches.
+
 // cacheFlag is the value of --as-cache: a default TTL, and optionally a comma and a size.
 type cacheFlag struct {
 	ring.Cache
@@ -110,8 +116,8 @@ func (n *servedNode) awaitCaches(ctx context.Context) {
 	}
 }
 
-// needsOperator reports whether applying --as-cache again cannot succeed. Most refusals of the
-// change end when the other members have started.
+// needsOperator reports whether an error of makeCaches will persist until the operator acts. Other
+// errors are worth a retry, because most of them end when the other members have started.
 func needsOperator(err error) bool {
 	return errors.Is(err, errUnsuitable) || errors.Is(wire.Cause(err), wire.ErrChangeLimit)
 }
@@ -157,13 +163,16 @@ func (n *servedNode) makeCaches(ctx context.Context) error {
 }
 
 // checkSuitable returns errUnsuitable unless a flag may turn a bucket into a cache. A flag is
-// easily copied to the wrong node, and must not expose stored keys to eviction.
+// easily copied to the wrong node, and must not expose stored keys to eviction. The bucket must
+// therefore be linearizable and empty. The parameter buckets holds the rules of all buckets, in the
+// form that ring.ParseRules reads.
 func checkSuitable(ctx context.Context, c *client.ClusterClient, bucket, buckets string) error {
 	if rules, _ := ring.ParseRules(buckets); rules.Rule(bucket).Next != version.Linearizable {
 		return fmt.Errorf("%w; start without the flag, and run: kvd bucket set %s linearizable",
 			errUnsuitable, bucket)
 	}
 	prefix := []byte(bucket + "/")
+	// The scan has a limit of one key, so the callback runs only if the bucket is not empty.
 	return c.ScanValues(ctx, prefix, frontend.PrefixEnd(prefix), 1, client.ReadOptions{},
 		func([]byte, client.Values) error {
 			return fmt.Errorf("%w, but %s has keys; to allow their eviction, start without the "+

@@ -32,7 +32,8 @@ type nodeDaemon struct {
 	monitor   monitor
 }
 
-// serve runs a node until ctx is canceled or the node stops.
+// serve runs a node until ctx is canceled or the node stops. The node itself is a server.Server,
+// which calls back into the daemon at each stage of its lifecycle; see nodeDaemon.hooks.
 func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger) (err error) {
 	s.Memory = ownedMemory(s.Config)
 	d := &nodeDaemon{env: env, s: &s, log: log}
@@ -192,6 +193,7 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	n.exposure = d.describeExposure(n)
 	d.monitor.node.Store(n)
 	d.monitor.logNotices(d.log)
+	// The two goroutines follow d.monitor.node, so they keep running through a conversion.
 	if !n.isConverted {
 		s.recordKey(n.addr, n.pin, d.log)
 		go d.monitor.sample(ctx, d.log)

@@ -16,6 +16,7 @@ func DerivedDefaults(values map[string]string) map[string]string {
 	}
 
 	s.applyDefaults(func(name string) bool { _, isSet := values[name]; return !isSet })
+	// As in serve, the sizes follow from the memory that the process may use.
 	s.Memory = ownedMemory(s.Config)
 	p := s.MemoryPlan()
 	size := func(bytes int64) string { return new(cli.ByteSize(bytes)).String() }

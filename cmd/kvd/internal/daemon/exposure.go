@@ -57,6 +57,8 @@ func (d *nodeDaemon) describeExposure(n *servedNode) status.Exposure {
 		all = append(all, l)
 	}
 
+	// A secure node serves only users. Until authentication is enabled, it therefore admits only
+	// the operator, who has the node's own credentials.
 	if s.Secure {
 		for i := range all {
 			all[i].Admits = status.OnlyOperator
@@ -78,8 +80,9 @@ func (m *monitor) exposure() *status.Exposure {
 	return &e
 }
 
-// logNotices logs the notices that did not apply at the previous call. They change when
-// authentication is enabled or disabled, and when the node is converted.
+// logNotices logs each notice, which is a warning about a weakly protected port, unless it applied
+// at the previous call too. The notices change when authentication is enabled or disabled, and when
+// the node is converted to a cluster member.
 func (m *monitor) logNotices(log *slog.Logger) {
 	notices := m.exposure().Notices()
 	before := m.notices.Swap(&notices)

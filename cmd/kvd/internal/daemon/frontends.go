@@ -28,6 +28,8 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 	// A write that has waited during a pause can replace a newer one only if other nodes accept
 	// writes meanwhile, so a standalone node needs no detector.
 	if n.cluster != nil {
+		// The detector notices when this process was paused, so that the front ends can drop the
+		// writes of clients that gave up meanwhile; see package abandon.
 		n.pauses = abandon.StartDetector(log)
 	}
 	if err := s.openHTTP(ctx, n, log); err != nil {
@@ -47,8 +49,9 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 	return err
 }
 
-// executeCommands makes a member execute the commands for the partitions that it leads. It does so
-// even if it has no listener for their protocol.
+// executeCommands makes a member execute the Redis and memcached commands that front ends send to
+// it as the leader of a partition; see package executor. It does so even if it has no listener for
+// their protocol, because another member may have one.
 func (n *servedNode) executeCommands(log *slog.Logger) {
 	if n.cluster != nil {
 		o := frontend.Options{Cluster: n.cluster, Store: n.store(), Logger: log, Memory: n.requests}

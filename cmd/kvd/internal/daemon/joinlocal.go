@@ -17,6 +17,11 @@ import (
 	"kvd/replication/server"
 )
 
+// A joining node needs a certificate from the cluster's CA. To make a cluster on one machine easy
+// to start, "kvd serve --join" works without --tls if the seed, which is the node at the --join
+// address, is a local standalone node. The conversion of the seed to a cluster provides a CA, whose
+// directory the joining node can read.
+
 // joinsLocally reports whether --join lists only loopback addresses.
 func (s *serveSettings) joinsLocally() bool {
 	return !slices.ContainsFunc((&cli.ClientSettings{Addr: s.Join}).Addrs(),
@@ -34,6 +39,7 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 
 	env.Client.Addr = s.Join
 	env.Client.Timeout = 3 * time.Second
+	// The argument true skips the confirmation prompt.
 	tls, err := env.ConvertToCluster(ctx, true)
 	if err != nil {
 		return err
@@ -49,7 +55,8 @@ func convertLocalSeed(ctx context.Context, env *cli.Env, s *serveSettings) error
 	return s.takeCertificates(tls, env.Client.Addrs())
 }
 
-// CheckJoiner rejects a data directory that holds the pairs or the users of a standalone node.
+// CheckJoiner returns an error if a node must not join a cluster with the data directory data,
+// because it holds the key-value pairs or the users of a standalone node.
 func CheckJoiner(data string) error {
 	if err := server.CheckDataDir(data); err != nil {
 		return err
@@ -79,8 +86,9 @@ func CheckJoiner(data string) error {
 	return err
 }
 
-// takeCertificates issues an invitation from the directory from and unpacks it into the data
-// directory.
+// takeCertificates gives this node its certificates. It issues an invitation, which is a file with
+// all that a new node needs, with the CA in the directory named by from. It then unpacks the
+// invitation into the data directory. addrs are the addresses of the seed.
 func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 	if s.ID == "" {
 		name, err := netquic.IssueNextNode(from)

@@ -90,6 +90,8 @@ func (e emitter) requests(m replication.Metrics) {
 		m.Refused)
 }
 
+// durations emits the latency histogram of one operation. Prometheus buckets are cumulative, and
+// the last bucket of h, which has no upper bound, is implied by the total count.
 func (e emitter) durations(op string, h *replication.DurationHistogram) {
 	buckets := map[float64]uint64{}
 	below := uint64(0)
@@ -224,6 +226,7 @@ func (e emitter) scrub(m lsm.ScrubMetrics) {
 		m.LastPass.Seconds())
 }
 
+// log emits the metrics of the write-ahead log and of the block cache.
 func (e emitter) log(m lsm.Metrics) {
 	e.counter("kvd_engine_wal_records_total", "Records appended to the write-ahead log.",
 		m.Log.Records)
@@ -243,6 +246,7 @@ func (e emitter) log(m lsm.Metrics) {
 		float64(m.Cache.PinnedBytes))
 }
 
+// seconds emits a counter whose value is a duration.
 func (e emitter) seconds(name, help string, d time.Duration) {
 	e.emit(prometheus.CounterValue, name, help, d.Seconds())
 }

@@ -114,7 +114,8 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 	e.counter(refused, help, c.NotOwned, "reason", "not owned")
 }
 
-// health emits the state of a member as a replica and as a voter.
+// health emits the state of a member as a replica and as a voter, which is one of the members that
+// agree on topology changes.
 func (e emitter) health(h *replication.NodeHealth) {
 	stuck := 0
 	voteLost := 0.0

@@ -28,7 +28,7 @@ type monitor struct {
 	members *client.ClusterClient
 }
 
-// status returns the status of n, which is nil while the database is being opened.
+// status returns the status of the node. The receiver is nil while the database is being opened.
 func (n *servedNode) status() (s status.Node) {
 	if n == nil {
 		s.Version = release.Version()

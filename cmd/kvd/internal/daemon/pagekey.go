@@ -17,6 +17,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// The web page on the admin port has a form that looks up one key. This file provides its result:
+// the values of the key and, in a cluster, what each replica stores.
+
 // key looks up a key for the page. It requires the viewer's right to read the key. Without users,
 // it includes the values only if the HTTP front end would serve them without authentication.
 func (m *monitor) key(ctx context.Context, typed string) page.Key {
@@ -37,6 +40,7 @@ func (m *monitor) key(ctx context.Context, typed string) page.Key {
 	ctx, cancel := context.WithTimeout(ctx, 5*time.Second)
 	defer cancel()
 
+	// The values are charged to the node's memory budget for requests, like those of any read.
 	account := n.requests.NewAccount(nil)
 	defer account.Close()
 
@@ -133,9 +137,12 @@ func (n *servedNode) client() *client.ClusterClient {
 		}
 		return replication.LocalCaller{Cluster: n.cluster}, nil
 	}
+	// The address is a placeholder, because the dial function ignores it.
 	return client.NewClusterClient([]string{"here"}, here, nil)
 }
 
+// standaloneCaller is a client.Caller that calls a standalone node directly. Closing the client
+// must leave the node open.
 type standaloneCaller struct{ *replication.Node }
 
 func (standaloneCaller) Close() error { return nil }

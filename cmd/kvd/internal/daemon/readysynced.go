@@ -19,12 +19,15 @@ const peerWait = 10 * time.Second
 // syncGate is the additional check of /readyz?synced, which paces rolling updates: a restarted
 // member is ready only when it has received the writes that it missed. Once passed, the check stays
 // passed, so that the return of a peer does not make the other members unready.
+//
+// Below, a node is called full if its disk is full and the probe has the parameter allow-full.
 type syncGate struct {
 	isConnected atomic.Bool // the node has reached its peers while its disk was full
 	passed      atomic.Bool
 }
 
-// checks returns the readiness checks that r asks for.
+// checks returns the readiness checks that r asks for. The query parameters synced and majority
+// each add a check on a cluster member, and allow-full removes one.
 func (g *syncGate) checks(r *http.Request, s *status.Node) []status.Check {
 	checks := s.Readiness()
 	query := r.URL.Query()

@@ -17,7 +17,11 @@ import (
 	"kvd/replication/server"
 )
 
-// resources owns the limits of the process: its memory and its file descriptors.
+// resources owns the limits of the process: its memory and its file descriptors. A
+// server.MemoryPlan divides the memory into shares for the storage engine, the filters and indexes
+// of SSTables, and requests. This file derives from it the memory for TCP connections and the limit
+// of the Go heap. A refusal is a request or a connection that the node has rejected at one of its
+// limits.
 type resources struct {
 	memory      server.MemoryPlan
 	files       int // the limit on open files
@@ -56,8 +60,9 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 	return r, nil
 }
 
-// ownedMemory returns the server.Config.Memory of a node that has its process to itself. It stays 0
-// if the sizes that the operator has set exceed the detected limit, which causes only a warning.
+// ownedMemory returns the server.Config.Memory of a node that has its process to itself: --memory
+// if that is set, and otherwise the detected limit. The result stays 0 if the sizes that the
+// operator has set do not fit in the detected limit, so that they cause only a warning.
 func ownedMemory(c server.Config) int64 {
 	if p := c.MemoryPlan(); c.Memory == 0 && p.Fits() && p.Total <= procs.MemoryLimit() {
 		return p.Total

@@ -10,8 +10,8 @@ import (
 	"kvd/lsm/tier"
 )
 
-// restoring is an on-demand restore that continues while the node serves. The zero value means
-// none.
+// restoring is an on-demand restore: the node serves at once, and downloads its SSTables from a
+// backup in the background. The zero value means that there is no such restore.
 type restoring struct {
 	source lsm.RestoreSource
 	store  tier.Store

@@ -8,6 +8,9 @@ import (
 	"kvd/netquic"
 )
 
+// A secure node is one that runs with --secure. It uses TLS on every port and serves only users, so
+// it refuses all clients until the operator has enabled authentication.
+
 // checkSecure rejects the settings that would admit clients other than users to a secure node.
 func (s *serveSettings) checkSecure() error {
 	for _, other := range []struct {

@@ -179,7 +179,8 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 	return serve(cmd.Context(), env, *s, log)
 }
 
-// hasInvalidValue reports whether a setting is invalid whatever the machine's files contain.
+// hasInvalidValue reports whether a setting is invalid regardless of the files on the machine. A
+// restart cannot fix such a failure; see cli.InvalidSettingError.
 func (s *serveSettings) hasInvalidValue() bool {
 	_, levelErr := parseLevel(s.logLevel)
 	if levelErr != nil || s.checkValues() != nil {
@@ -201,6 +202,8 @@ func (s *serveSettings) checkAll() (needsTLS bool, err error) {
 	if err := s.check(); err != nil {
 		return false, err
 	}
+	// Here nodeErr can only be ErrNoTLS. A local seed can provide the missing certificates; see
+	// joinlocal.go.
 	if nodeErr != nil && !s.joinsLocally() {
 		return false, nodeErr
 	}

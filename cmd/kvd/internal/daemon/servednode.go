@@ -26,7 +26,8 @@ import (
 	versions "kvd/replication/version"
 )
 
-// servedNode is an open node with its front ends and backups.
+// servedNode is an open node with its front ends and backups. A conversion from a standalone node
+// to a cluster member replaces it; see nodeDaemon.attach.
 type servedNode struct {
 	daemon *nodeDaemon
 
@@ -49,7 +50,8 @@ type servedNode struct {
 	exposure         status.Exposure
 	memtableLimit    int64
 
-	// awaitsCaches means that the Redis and memcached front ends start after awaitCaches.
+	// awaitsCaches means that the Redis and memcached front ends must not start until --as-cache
+	// has been applied; see ascache.go.
 	awaitsCaches bool
 	tcpStarted   sync.Once
 
@@ -138,7 +140,9 @@ func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
 	cli.MarkSettings(f, "weight", "replicas", "secure", "max-feature-level")
 }
 
-// levelLimit is the value of --max-feature-level. The empty string means no limit.
+// levelLimit is the value of --max-feature-level. The empty string means no limit. A cluster's
+// feature level determines which features it may use, and so which releases can run in it. The
+// field limit points to the setting, which is itself a pointer that is nil for no limit.
 type levelLimit struct{ limit **uint64 }
 
 func (levelLimit) Type() string { return "int" }

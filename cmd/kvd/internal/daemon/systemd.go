@@ -12,6 +12,9 @@ import (
 	"kvd/cmd/kvd/internal/service"
 )
 
+// The packaged service is the node that the kvd package installs and that systemd or OpenRC runs;
+// see package service.
+
 // isService reports whether this process is the packaged service.
 func isService() bool { return os.Getenv("RUNTIME_DIRECTORY") == service.RuntimeDir }
 

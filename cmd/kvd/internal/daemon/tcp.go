@@ -29,8 +29,9 @@ type tcpSettings struct {
 	isPlaintext  bool // no TLS on any address
 }
 
-// addFlags defines the flags of the front end for store. flushes names its commands that delete all
-// keys.
+// addFlags defines the flags of the front end. name is the name of its address flag, and the prefix
+// of the others. The last two parameters are for the help text: store is the name of the protocol,
+// and flushes names its commands that delete all keys.
 func (s *tcpSettings) addFlags(f *pflag.FlagSet, name, store, flushes string) {
 	s.name = name
 	clients := store + " clients"
@@ -52,6 +53,7 @@ func (s *tcpSettings) check(hasCA bool) error {
 	if err := cli.CheckAddress(s.name, s.addr); err != nil {
 		return err
 	}
+	// The name is validated by parsing a bucket rule for it. The choice of "lww" is arbitrary.
 	if _, err := ring.CheckRules(s.bucket + "=lww"); err != nil || s.bucket == "" {
 		return cli.Usagef("--%s-bucket %q: not a valid bucket name", s.name, s.bucket)
 	}
