@@ -12,9 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Client is the client through which commands use a cluster or a standalone node. Its own methods
-// adapt those of ClusterClient to the standalone nodes of release b97497d, which serve only the
-// basic requests of client.Client.
+// Client is the client through which commands use a cluster or a standalone node. Current
+// standalone nodes serve the requests of ClusterClient too. Those of release 0.1 (commit b97497d),
+// called old nodes here, serve only the basic requests of client.Client, so the methods of Client
+// fall back to these.
 type Client struct {
 	*client.ClusterClient
 	// Standalone makes the requests that have no equivalent in a cluster, such as a batch of
@@ -71,7 +72,9 @@ func (env *Env) NotInCluster() error {
 // Close closes all connections of a client that Dial returned.
 func (c Client) Close() error { return errors.Join(c.ClusterClient.Close(), c.first.Conn.Close()) }
 
-// Members is like the method of ClusterClient, but also works with a standalone node.
+// Members is like the method of ClusterClient, but also works with a standalone node. It applies
+// change, or only plans it if onlyPlan is set. If change is nil, it only returns the members, the
+// bucket rules and the settings.
 func (c Client) Members(ctx context.Context, change *ring.Change,
 	onlyPlan bool) (wire.ClusterMembers, error) {
 	return c.MembersOrSelf(ctx, change, onlyPlan)
@@ -130,7 +133,8 @@ func (c Client) Write(ctx context.Context, key, value []byte, isDelete bool,
 }
 
 // readContext returns the causal context that covers the values on all replicas of a quorum. It
-// returns nil if the read fails; the write then replaces the values that its coordinator has.
+// returns nil if the read fails; the write then replaces the values that its coordinator has. A
+// causal context names the values that a write replaces. Other values remain as siblings.
 func (c Client) readContext(ctx context.Context, key []byte, o client.WriteOptions) []byte {
 	ctx, cancel := HalfDeadline(ctx)
 	defer cancel()

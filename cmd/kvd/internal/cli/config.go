@@ -44,6 +44,8 @@ func EnvironmentName(flag string) string {
 // ~ in flags and arguments that are paths.
 func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	path, values, err := env.ReadConfig(cmd)
+	// An unreadable file may become readable without a change of the settings, so that failure is
+	// no InvalidSettingError.
 	if _, isUnreadable := errors.AsType[*fs.PathError](err); isUnreadable {
 		return err
 	}
@@ -88,6 +90,7 @@ func (env *Env) ReadConfig(cmd *cobra.Command) (path string, values map[string]s
 }
 
 // Resolve sets a flag from its source of highest precedence and returns the name of that source.
+// values are the settings of the configuration file at path.
 func Resolve(f *pflag.Flag, values map[string]string, path string) (origin string, err error) {
 	if origin, err = find(f, values, path); err == nil {
 		err = expandFlag(f)
@@ -189,6 +192,8 @@ func parseConfig(path, text string, known []string) (map[string]string, error) {
 // didYouMean returns a suggestion for a misspelt name, or nothing.
 func didYouMean(name string, known []string) string {
 	best := ""
+	// distance is the largest edit distance that is still accepted. After a match, only a closer
+	// name can replace it.
 	distance := 1 + len(name)/3
 	for _, k := range known {
 		d := editDistance(strings.ToLower(strings.ReplaceAll(name, "_", "-")), k)

@@ -87,6 +87,8 @@ func (env *Env) Connect(ctx context.Context) (*Connection, error) {
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel() // stops the other attempts
 
+	// Each attempt runs in its own goroutine. over is closed on return, so that a late attempt
+	// closes its connection. The timer next starts the attempt on the next address.
 	attempts := make(chan attempt)
 	over := make(chan struct{})
 	defer close(over)
@@ -136,6 +138,7 @@ func (env *Env) connectOne(ctx context.Context, addr string) (*Connection, error
 	}
 
 	n := &Connection{Addr: addr, Conn: conn, InCluster: true}
+	// Only a cluster member has a ring. A standalone node refuses the request with ErrNoCluster.
 	_, err = n.Client().Ring(ctx)
 	if errors.Is(err, client.ErrNoCluster) {
 		n.InCluster = false

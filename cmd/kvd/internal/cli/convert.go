@@ -10,6 +10,11 @@ import (
 	"kvd/replication/client"
 )
 
+// A standalone node can be converted to the first member of a new cluster while it runs. The
+// request Grow starts the conversion, in which the node copies its pairs into partitions. If the
+// last argument of Grow is true, the request starts nothing: it only checks that a conversion is
+// possible, and reports the progress of one that is running.
+
 // FirstNode is the ID that a standalone node gets when it is converted to a cluster.
 const FirstNode = "n1"
 

@@ -16,6 +16,11 @@ import (
 	"kvd/replication/server"
 )
 
+// A client command without connection settings chooses its node from the first of these sources
+// that exists: the user's profile, which is a file that "kvd setup client" writes; the packaged
+// service, which is the node that the kvd package runs on this machine (see package service); and
+// DefaultListen.
+
 // defaultSources are the places that select a node for a command that names none.
 type defaultSources struct {
 	profile       string // the user's client.toml; "" if the user has no configuration directory

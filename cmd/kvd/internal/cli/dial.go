@@ -40,7 +40,9 @@ type ClientSettings struct {
 	operatorToken string // see Env.UseNode
 }
 
-// AddClientFlags defines the flags that select a node and authenticate it.
+// AddClientFlags defines the flags that select a node and authenticate it. A client verifies a
+// cluster member with the CA in --tls. It verifies a standalone node by the hash of its public key,
+// the pin, which comes from --pin or from the known-nodes file.
 func (env *Env) AddClientFlags(cmd *cobra.Command) {
 	f := cmd.Flags()
 	f.StringVar(&env.Client.Addr, "addr", DefaultListen,
@@ -171,6 +173,7 @@ func (env *Env) Caller(addr string) (*netquic.Client, error) {
 		return nil, err
 	}
 
+	// With a token file, the client reads the token again later, so that it can be rotated.
 	if s.HasToken() {
 		o.Reload.Token = s.TokenFile
 	}

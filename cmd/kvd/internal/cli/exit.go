@@ -25,6 +25,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file turns the error of a command into what the user sees: a message (errorText), a hint,
+// which is one line that suggests a fix (Env.hint), and an exit code (exitCode). An error can match
+// several cases, so the order of the tests in those functions matters. A parameter named command is
+// the full name of the command, such as "kvd cert init".
+
 // The exit codes. Scripts rely on them.
 const (
 	ExitOK       = 0

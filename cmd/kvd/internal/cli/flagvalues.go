@@ -9,6 +9,11 @@ import (
 	"github.com/spf13/pflag"
 )
 
+// The flag parser takes the argument after a flag as its value, even if that argument is another
+// flag. A script with an unset variable can thus run a different command than was intended. This
+// file detects that mistake for the commands that change something, which are called writing
+// commands.
+
 const writingAnnotation = "kvd_writing"
 
 // MarkWriting marks the named commands of root, with their subcommands, for CheckFlagValues.

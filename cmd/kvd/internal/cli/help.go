@@ -43,7 +43,7 @@ var ServerFlagGroups = []flagGroup{
 	{"Scheduled backup", []string{"backup", "backup-every", "backup-keep", "backup-allow"}},
 }
 
-// ClientFlagGroup lists the flags that AddClientFlags defines.
+// ClientFlagGroup lists the flags that AddClientFlags defines, except for --token-file.
 var ClientFlagGroup = flagGroup{connectionFlags,
 	[]string{"addr", "timeout", "tls", "cert", "pin", "known-nodes"}}
 

@@ -70,6 +70,7 @@ func (g *Progress) AddBytes(bytes int64) {
 // AddKeys records n keys on a Progress from StartCounting.
 func (g *Progress) AddKeys(n int64) { g.AddBytes(n) }
 
+// lines prints a line of progress every ProgressInterval until Stop is called.
 func (g *Progress) lines(w io.Writer, doing string) {
 	defer close(g.ended)
 	start := time.Now()
