@@ -11,7 +11,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Backup is the backup status that a node reports.
+// Backup is the backup status that a node reports. In a cluster, each member saves its own data as
+// one part of a backup. The parts share a timestamp, the moment of the backup, and a backup is
+// complete when the parts of all members exist.
 type Backup struct {
 	URL     string `json:"url"` // of the running backup, or else the last one
 	Running bool   `json:"running"`
@@ -134,6 +136,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 		s := nodes[ring.NodeID(node)]
 		return s == nil || s.Backup == nil || !s.Backup.Running
 	}
+	// If every node with a missing part is running a backup, the backup is merely in progress.
 	if !slices.ContainsFunc(latest.Missing, isIdle) {
 		return all
 	}

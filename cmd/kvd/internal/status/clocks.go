@@ -14,7 +14,9 @@ import (
 // readings are used, so the clock of this machine does not matter.
 type ClockReading struct{ Offset, Uncertainty time.Duration }
 
-// ReadClock estimates the offset of a node that read the time theirs between sent and received.
+// ReadClock estimates the offset of a node's clock from one status request. sent and received are
+// the local times of the request and the response, and theirs is the time that the node reported.
+// The node is assumed to have read its clock halfway between the two.
 func ReadClock(theirs, sent, received time.Time) ClockReading {
 	uncertainty := received.Sub(sent) / 2
 	return ClockReading{theirs.Sub(sent.Add(uncertainty)), uncertainty}
@@ -30,6 +32,8 @@ func (v *Cluster) clockIssues() (all []Issue) {
 	readings := slices.SortedFunc(maps.Values(v.Clocks), func(a, b ClockReading) int {
 		return cmp.Compare(a.Offset, b.Offset)
 	})
+	// A node that has itself detected a skew refuses writes with a TTL. Its own figure takes
+	// precedence over the estimate from the readings.
 	refusing := 0
 	for _, m := range v.Ring.Members {
 		var skew time.Duration

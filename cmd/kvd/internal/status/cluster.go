@@ -57,6 +57,8 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 
 	var members sync.WaitGroup
 	members.Go(func() {
+		// Without a change, Members only reads the membership. A cluster with a fixed list of
+		// members has none to report, which is not an issue.
 		switch m, err := c.Members(statusCtx, nil, false); {
 		case err == nil:
 			v.Members = &m
@@ -188,7 +190,8 @@ func probeNodes(ctx context.Context,
 }
 
 // clusterFromGossip returns the Cluster as one node sees it without querying the others. Members
-// that its failure detector does not consider down are assumed to be healthy.
+// that its failure detector does not consider down are assumed to be healthy. Each of them gets a
+// placeholder Node, in which only the state of the engine is set.
 func clusterFromGossip(own *Node, now time.Time) *Cluster {
 	v := &Cluster{Ring: own.Cluster, Members: own.Local.Members, Now: now,
 		Nodes: map[ring.NodeID]*Node{own.Cluster.Self: own}}

@@ -9,4 +9,10 @@
 // indefinitely is a [Notice].
 //
 // docs/reference/health.md lists the conditions and their thresholds.
+//
+// The ring (wire.Ring) is one node's view of the members and of the owners, that is the replicas,
+// of each partition. The membership (wire.ClusterMembers) adds the progress of rebalancing and the
+// state of each member: "joining", "full", "draining", "leaving", or "lost" once an operator has
+// declared it dead. A node is catching up while it receives data that it lacks, as after a disk
+// loss. The voters are the members that agree on topology changes by majority.
 package status

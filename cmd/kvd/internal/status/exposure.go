@@ -42,7 +42,9 @@ const (
 	AnyClient      Admission = "any"
 	SharedSecret   Admission = "shared-secret"
 	AnyCertificate Admission = "certificate" // any certificate that the CA has signed
-	OnlyOperator   Admission = "operator"
+	// OnlyOperator admits no ordinary client. The operator is a caller with the node's own
+	// credentials: its operator token, or the certificate of a node.
+	OnlyOperator Admission = "operator"
 	// LocalClients is for an admin listener that serves only probes and metrics to other machines.
 	LocalClients Admission = "local"
 )
@@ -91,6 +93,9 @@ func (e *Exposure) Notices() (all []Notice) {
 	add := func(do, format string, args ...any) {
 		all = append(all, Notice{What: fmt.Sprintf(format, args...), Do: do})
 	}
+	// The flags of the listeners, by property: open ones need no credentials, protected ones do,
+	// network ones are reachable from other machines, and plain ones send secrets unencrypted.
+	// secrets has the flags that set shared secrets.
 	var open, protected, network, plain, secrets []string
 	withoutSecrets := "remove the shared secrets from the configuration"
 	for _, l := range e.Listeners {
@@ -143,6 +148,7 @@ func (e *Exposure) Notices() (all []Notice) {
 	return all
 }
 
+// list formats at least one word as "a, b and c".
 func list(words []string) string {
 	last := len(words) - 1
 	if last == 0 {

@@ -8,6 +8,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// Two things limit a downgrade. The feature level of a cluster determines the features that every
+// member must support, and it rises when a newer feature is first used. The storage format of each
+// member determines which releases can open its database. This file compares both with the released
+// versions, so that "kvd health" can say how far back the operator can go.
+
 // release describes what a released version can open.
 type release struct {
 	number, commit  string
@@ -33,6 +38,7 @@ var releases = []release{
 // zero value if there is none.
 func oldestRelease(r *wire.Ring, format int) release {
 	i := slices.IndexFunc(releases, func(x release) bool {
+		// An epoch of 1 means that the placement has not changed since the cluster was created.
 		supportsMembership := r.Epoch == 1 || !x.hasFixedMembers
 		return r.Level <= x.level && format <= x.format && supportsMembership
 	})
@@ -63,6 +69,7 @@ type FeatureLevel struct {
 }
 
 func (v *Cluster) featureLevel() *FeatureLevel {
+	// Every release supports the format 0, so this considers only the topology.
 	byLevel := oldestRelease(v.Ring, 0)
 	f := &FeatureLevel{Level: v.Ring.Level, MaxLevel: v.Ring.MaxLevel,
 		IsRelevant: v.showsUpgrade(), oldestByLevel: byLevel.number}

@@ -50,6 +50,7 @@ func (s *Node) Issues(now time.Time) []Issue {
 // state of the other nodes, and is reported by Cluster.corruptionIssues.
 func (s *Node) localIssues(now time.Time) (all []Issue) {
 	name := s.name()
+	// worst is the severity of an issue that keeps this node from serving.
 	worst := Critical
 	m := &s.Engine
 	if s.Cluster != nil {

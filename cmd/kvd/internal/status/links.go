@@ -29,7 +29,9 @@ func (v *Cluster) linkIssues() (all []Issue) {
 	return all
 }
 
-// unreachableFrom returns the running nodes that a node reports as down or disconnected.
+// unreachableFrom returns the running nodes that the node id reports as down or disconnected. It
+// omits a peer whose version is too old, and the missing connection to one that rejects the node,
+// because peerIssues and IdentityIssues report those causes.
 func (v *Cluster) unreachableFrom(id ring.NodeID) (peers []ring.NodeID) {
 	s := v.Nodes[id]
 	if s == nil || s.Cluster == nil {

@@ -18,7 +18,8 @@ func (v *Cluster) restoredIssues() []Issue {
 			restored = append(restored, m.ID)
 		}
 	}
-	// A copy beside the original cluster stops by itself, and a sole member has no peer to reject.
+	// The issue applies only if every node that responded is a copy. A copy that runs beside the
+	// original cluster stops by itself, and a sole member has no peer that could reject it.
 	if len(restored) == 0 || len(restored) < len(v.Nodes) || len(v.Ring.Members) == 1 {
 		return nil
 	}
@@ -27,7 +28,9 @@ func (v *Cluster) restoredIssues() []Issue {
 		"start all restored nodes, then run kvd node recover"}}
 }
 
-// voters returns the number of voters, those that are down, and those that have a new disk.
+// voters returns the number of voters, those that are down, and those that have a new disk. The
+// voters are the members that agree on topology changes by majority. A voter's promises are on its
+// disk, so one with a new disk cannot vote.
 func (v *Cluster) voters() (n int, down, newDisk []ring.NodeID) {
 	if v.Members == nil {
 		return 0, nil, nil
@@ -72,6 +75,7 @@ func (v *Cluster) voterIssues() []Issue {
 // voterChangeIssues reports a change of the voters in progress. Losing another disk before it
 // completes could cost the majority.
 func (v *Cluster) voterChangeIssues() (all []Issue) {
+	// Without a majority the change cannot complete, and voterIssues reports that cause.
 	if len(v.voterIssues()) > 0 {
 		return nil
 	}
@@ -99,7 +103,8 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 }
 
 // StuckMoves returns the stuck moves that the rebalance coordinator reports. If two nodes consider
-// themselves the coordinator, the first one is used.
+// themselves the coordinator, the first one is used. A move is stuck if a node blocks it, and the
+// coordinator is the member that drives the rebalance.
 func (v *Cluster) StuckMoves() []replication.StuckMove {
 	for _, m := range v.Ring.Members {
 		if h := v.Health(m.ID); h != nil && len(h.StuckMoves) > 0 {

@@ -10,6 +10,10 @@ import (
 	"kvd/replication/wire"
 )
 
+// A rebalance moves partitions between members. Each new owner streams a copy of the partition, and
+// the previous owners then delete theirs. A ring.Progress counts what remains of that work, so its
+// numbers fall to 0. ClusterMembers.Waits describes the step that the rebalance is waiting for.
+
 // Copies formats a number of partition replicas, with their size if that is known.
 func Copies(n int, bytes int64) string {
 	text := display.Plural(n, "replica")

@@ -92,6 +92,8 @@ func (s *Node) EstimateKeys() (n uint64, ok bool) {
 		}
 	}
 
+	// Objects includes tombstones. Their share is known for the partitions of which the node is the
+	// first owner, and is assumed to be the same in the others.
 	live := uint64(s.Cluster.Objects)
 	if h := s.Health; h != nil && h.Tombstones.Count > 0 {
 		t := &h.Tombstones

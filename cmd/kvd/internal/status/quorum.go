@@ -38,6 +38,7 @@ func (v *Cluster) withoutQuorum(works replicaTest) (partitions int, names string
 
 // quorumIssues reports the first cause, if any, for which some partitions lack a quorum.
 func (v *Cluster) quorumIssues() []Issue {
+	// whole adapts a test of a whole node, whose result is the same for every partition.
 	whole := func(works func(ring.NodeID) bool) replicaTest {
 		return func(id ring.NodeID, _ ring.Partition) bool { return works(id) }
 	}
@@ -70,6 +71,8 @@ func (v *Cluster) countsInQuorum(id ring.NodeID, part ring.Partition) bool {
 	if h == nil {
 		return v.IsUp(id)
 	}
+	// NoQuorum is the sorted list of the partitions in which the node does not count toward a
+	// quorum yet, because it is catching up.
 	_, isExcluded := slices.BinarySearch(h.CatchUp.NoQuorum, part)
 	return v.IsUp(id) && !h.Starting && !isExcluded
 }

@@ -10,6 +10,11 @@ import (
 	"kvd/replication/ring"
 )
 
+// A replica can lack data in two ways. After it has started with a new disk, whole partitions are
+// missing (CatchUp.Missing); see ReplicaIssues. After an outage, it has only missed some writes;
+// see MissedWriteIssues. Other nodes then hold hints for it, or anti-entropy has not yet compared
+// its partitions with the other replicas (CatchUp.Unverified).
+
 // keepOthers is the advice while the data has fewer complete replicas than it should.
 const keepOthers = "wait for this to finish before you stop or replace another node"
 
@@ -88,6 +93,7 @@ func (v *Cluster) ReplicaIssues() (all []Issue) {
 			continue
 		}
 
+		// The node has reported no health of its own, but a peer may know that it is catching up.
 		for _, witness := range v.Ring.Members {
 			if h := v.Health(witness.ID); h != nil && slices.Contains(h.PeersCatchingUp, m.ID) {
 				all = append(all, Issue{Warning, string(m.ID), fmt.Sprintf("%s is catching up, "+

@@ -46,7 +46,8 @@ func NewReport(nodes, responded int, issues []Issue) *Report {
 }
 
 // CheckHealth queries the node of n and, in a cluster, all other members. If there are only
-// transient issues, it queries them again for up to healthGrace.
+// transient issues, it queries them again for up to healthGrace. Transient issues are those that
+// usually clear soon after a restart; see Cluster.transientIssues.
 func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report, error) {
 	if !n.InCluster {
 		s, err := Fetch(ctx, n.Client())

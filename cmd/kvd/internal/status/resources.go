@@ -54,8 +54,8 @@ func (s *Node) Refusals() Refusals {
 	return n
 }
 
-// Since returns the refusals after an earlier total. The conversion of a standalone node resets
-// some counters.
+// Since returns the refusals after an earlier total. The conversion of a standalone node to a
+// cluster member resets some counters, so a negative difference counts as 0.
 func (n Refusals) Since(earlier Refusals) Refusals {
 	minus := func(a, b uint64) uint64 { return a - min(a, b) }
 	return Refusals{minus(n.Memory, earlier.Memory), minus(n.Connections, earlier.Connections),

@@ -9,6 +9,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// Each member measures the latency of its peers. If it finds one much slower than the others, it
+// reports a wire.Slowness for that peer in its ring, which this file calls evidence. The evidence
+// says how slow the peer is, for how long it has been slow, and how long ago that was last
+// observed.
+
 // A slow node is a warning only if it meets all of these thresholds. Scripts wait until there is no
 // warning, and a cluster can work indefinitely with one disk that is somewhat slower.
 const (
@@ -18,6 +23,7 @@ const (
 	maxEvidenceAge = 20 * time.Second
 )
 
+// isSevere reports whether the evidence justifies a warning instead of a notice.
 func isSevere(s *wire.Slowness) bool {
 	return s.ForSeconds >= minSlowDuration.Seconds() && s.AgoSeconds <= maxEvidenceAge.Seconds() &&
 		s.LatencySeconds >= minSlowLatency.Seconds()

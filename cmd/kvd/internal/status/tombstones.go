@@ -10,7 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// tombstones adds up the counts of the members that have responded.
+// tombstones adds up the counts of the members that have responded. Each member counts only the
+// partitions of which it is the first owner, so no key is counted twice.
 func (v *Cluster) tombstones() (sum replication.Tombstones) {
 	union := func(a, b []ring.NodeID) []ring.NodeID {
 		return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
@@ -32,7 +33,9 @@ func (v *Cluster) tombstones() (sum replication.Tombstones) {
 	return sum
 }
 
-// DescribeTombstones formats the key counts of some partitions, and what the tombstones wait for.
+// DescribeTombstones formats the key counts of some partitions, and what the tombstones wait for. A
+// tombstone is purged after a grace period, and only when no member can still have the deleted
+// value.
 func DescribeTombstones(t *replication.Tombstones) string {
 	text := display.Plural(t.LiveKeys, "live key") + " and " + display.Plural(t.Count, "tombstone")
 	if t.Partitions < ring.Partitions {

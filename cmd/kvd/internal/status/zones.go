@@ -9,7 +9,10 @@ import (
 	"kvd/cmd/kvd/internal/display"
 )
 
-// zones returns the names of the zones, and the members without one. It ignores dead members.
+// zones returns the names of the zones, and the members without one. It ignores dead members. A
+// zone is a failure domain, such as a rack, and the replicas of a partition are placed in different
+// zones where possible. A zone with few members can therefore get more than its share of the data;
+// see smallZoneNotices.
 func (v *Cluster) zones() (names, without []string) {
 	for _, m := range v.Ring.Members {
 		switch {
@@ -107,6 +110,8 @@ func (v *Cluster) smallZoneNotices() (all []Notice) {
 
 	for _, name := range slices.Sorted(maps.Keys(zones)) {
 		z := zones[name]
+		// The last two conditions compare fractions by cross-multiplication, as in
+		// z.replicas/total.replicas >= 2*z.members/total.members.
 		if z.replicas >= len(v.Ring.Owners) &&
 			z.replicas*total.members >= 2*total.replicas*z.members &&
 			z.replicas*total.weight >= 2*total.replicas*z.weight {
