@@ -37,9 +37,10 @@ func routeSource(host string) netip.Addr {
 	return c.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
 }
 
-// choose returns the address of the node on this machine. That is the value of --address if there
-// is one. Otherwise it is the local address among the node's own hosts, the address that routes to
-// all peers, or the only local address. port applies unless --address has one.
+// choose returns the address of the node on this machine. flag is the value of --address, which
+// takes precedence. Without it, the result is the first of these that exists: a local address among
+// own, which are the hosts in the node's invitation; the local address that routes to the hosts in
+// peers; the only local address. An ambiguous choice is an error. port applies unless flag has one.
 func (n network) choose(flag string, own, peers []string, port uint16) (netip.AddrPort, error) {
 	if flag != "" {
 		return n.parse(flag, port)

@@ -23,7 +23,9 @@ type installedJSON struct {
 	Addrs []string `json:"addrs"`
 }
 
-// installClient makes the cluster in a credentials file the default of the current user.
+// installClient makes the cluster in a credentials file the default of the current user. arg is the
+// path of the file, or "-" for stdin. The default is recorded in the user's profile; see
+// cli.ProfilePath.
 func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.Duration) error {
 	profile, err := cli.ProfilePath()
 	if err != nil {
@@ -108,7 +110,8 @@ func checkProfile(profile, dir string) error {
 
 const profileHeader = "# The cluster that kvd commands use unless --addr, --tls or --pin is set.\n"
 
-// discover returns the addresses of all members, and warns about those that do not respond.
+// discover returns the addresses of all members, and warns about those that do not respond. If none
+// of them responds, it returns the addresses through which it has reached the cluster instead.
 func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error) {
 	r, err := fetchRing(ctx, cluster)
 	if errors.Is(err, client.ErrUnauthenticated) {

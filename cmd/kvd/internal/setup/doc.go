@@ -8,4 +8,10 @@
 // in the invitation. If that is ambiguous, the command lists the addresses. Host names go only into
 // certificates: nodes reach each other by IP address. "join" and "client" change nothing if the
 // cluster is unreachable, and "client" warns about each node that it cannot reach.
+//
+// The packaged service is the node that the kvd package installs; see package service. An
+// invitation is a file with the certificate and private key of a new node, the CA certificate and
+// the addresses of the members. A credentials file has the same for a client. Both are first
+// unpacked into a temporary staging directory, so that they can be tested before anything is
+// installed.
 package setup

@@ -64,6 +64,8 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 		return err
 	}
 
+	// With insecure-any-client, moving the node from loopback to an external address would open it
+	// to every client. If it already listens externally, the setting causes only a warning.
 	if m.acceptsAnyClient() {
 		if netquic.IsLoopback(cmp.Or(m.setting("listen"), node.Addr)) {
 			return errAnyClient
@@ -123,6 +125,7 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 	if o.address != "" || addr == "" || netquic.IsLoopback(addr) {
 		var peers []string
 		for _, x := range o.invitees {
+			// This takes the first host of a node. A client has none.
 			peers = append(peers, x.hosts[:min(1, len(x.hosts))]...)
 		}
 

@@ -67,6 +67,8 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 		return err
 	}
 
+	// If an earlier run has configured the service with this invitation, the node may already have
+	// data of the cluster, so the checks for an unused node do not apply.
 	isRepeated := m.setting("id") == invitation.Name && m.setting("join") != "" &&
 		sameAuthority(staging, m.setting("tls"))
 	if !isRepeated {
@@ -204,6 +206,8 @@ func (m *machine) joinSettings(o joinOptions, invitation *netquic.Invitation, di
 			"%s is already running at %s", old.ID, old.Addr)
 	}
 
+	// The seeds, which become the setting "join", are the addresses in the invitation and those of
+	// the current members, without the node's own.
 	seeds := slices.Clone(invitation.Addrs)
 	for _, x := range list.Members {
 		if x.State != "lost" && !slices.Contains(seeds, x.Addr) {
@@ -251,7 +255,9 @@ func certifiedAddresses(path string) (hosts []string, err error) {
 }
 
 // configure stops the service, and installs the certificates and the settings. If it fails, the
-// configuration is unchanged and a node that was running runs again.
+// configuration is unchanged and a node that was running runs again. node is the zero value if the
+// service was not running, and isRepeated means that an earlier run has configured it with the same
+// invitation.
 func (m *machine) configure(ctx context.Context, node service.Node, invitation *netquic.Invitation,
 	settings map[string]string, isRepeated bool) (err error) {
 	defer func() {
@@ -264,6 +270,7 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 		return err
 	}
 
+	// After a failure, the certificate directory is removed only if this call has created it.
 	_, statErr := os.Lstat(service.TLSDir)
 	err = service.AsOwner(service.StateDir, func() error {
 		if !isRepeated { // only now is it certain that no client writes to the node

@@ -34,7 +34,8 @@ type machine struct {
 	variables map[string]string // the variables in service.EnvironmentFile
 }
 
-// withMachine locks the service against other setup commands and calls fn.
+// withMachine locks the service against other setup commands and calls fn. The lock is a file lock
+// on the configuration directory.
 func withMachine(env *cli.Env, cmd *cobra.Command, fn func(m *machine) error) (err error) {
 	if err := platform.CheckServer(); err != nil {
 		return err
@@ -169,6 +170,8 @@ func (m *machine) start(ctx context.Context,
 	defer slow.Stop()
 
 	err := control(ctx)
+	// The node publishes its address when it serves requests. OpenRC returns before that, so the
+	// address is polled.
 	for err == nil {
 		node, readErr := service.ReadNode(service.RuntimeDir)
 		if !errors.Is(readErr, fs.ErrNotExist) {
