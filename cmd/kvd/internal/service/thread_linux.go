@@ -12,7 +12,8 @@ import (
 func BelongsToRoot(file fs.FileInfo) bool { return file.Sys().(*syscall.Stat_t).Uid == 0 }
 
 // ThreadAsOwner is like AsOwner for the owner of a file, but affects only the goroutine that runs
-// fn. The process must run as root.
+// fn. The process must run as root. On Linux, the user and group IDs for file access belong to each
+// thread, so fn runs on a thread of its own.
 func ThreadAsOwner(file fs.FileInfo, fn func() error) error {
 	owner := file.Sys().(*syscall.Stat_t)
 	result := make(chan error)
