@@ -15,7 +15,8 @@ import (
 )
 
 // demoCounter is a counter that clients increment during the load phases. The responses that they
-// received bound its final value.
+// received bound its final value. A confirmed increment was applied, a refused one was not, and one
+// in doubt may have been.
 type demoCounter struct {
 	confirmed, inDoubt, refused atomic.Int64
 	sum                         int64 // the value found on disk
@@ -34,6 +35,7 @@ func (d *demo) makeCounter(ctx context.Context) error {
 // countLoop increments the counter until ctx is canceled.
 func (d *demo) countLoop(ctx context.Context, nodes *rotation, pause time.Duration) error {
 	for ctx.Err() == nil {
+		// The end of the phase must not cancel a request, which would leave its outcome in doubt.
 		step, cancel := context.WithTimeout(context.WithoutCancel(ctx), 2*time.Second)
 		_, err := nodes.next().Add(step, []byte(demoCounterKey), 1, client.WriteOptions{})
 		cancel()

@@ -284,6 +284,7 @@ func (d *demo) load(ctx context.Context) error {
 		"bytes": report.Bytes, "seconds": took.Seconds(), "too_large": large, "other": other})
 }
 
+// leftOut describes the directory entries that the import has skipped.
 func leftOut(large, other int, limit int64) string {
 	s := ""
 	if large > 0 {

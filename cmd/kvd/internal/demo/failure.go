@@ -90,6 +90,7 @@ func (d *demo) killOneNode(ctx context.Context) error {
 	return d.printMeasurements("failover", facts)
 }
 
+// share returns the fraction of the writes that were acknowledged.
 func (l *loadResult) share() float64 {
 	return float64(len(l.puts)) / float64(max(len(l.written), 1))
 }
@@ -116,6 +117,7 @@ func (l *loadResult) explainInDoubt() string {
 		"the node that was killed, and so got no response.", l.inDoubtAtKill)
 }
 
+// facts returns the measurements for the JSON output.
 func (l *loadResult) facts() map[string]any {
 	return map[string]any{"writes": len(l.written), "acknowledged": len(l.puts),
 		"acknowledged_share": l.share(), "in_doubt": l.inDoubt, "refused": l.refused,
@@ -225,6 +227,7 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 		cancel()
 		current.Load().wrote(w, &done, err, time.Since(sentAt), d.owns, nodes.wasKilled())
 
+		// The two primes spread the reads of the workers over the files.
 		name := d.files[(worker*7919+i*31)%len(d.files)]
 		sentAt = time.Now()
 		// A read can be slow on a busy machine. That is reported, but is not a failure.
@@ -252,6 +255,8 @@ func (d *demo) loadLoop(ctx context.Context, worker int, nodes *rotation, pause 
 // demoKeys is the prefix of the keys that the clients write.
 const demoKeys = "kvd-demo/"
 
+// wrote records the outcome of a write. owns reports whether a node is a replica of a partition,
+// and an acknowledgment from any other node counts as a write to a fallback replica.
 func (l *loadResult) wrote(w writtenPair, done *client.Written, err error,
 	took time.Duration, owns func(ring.NodeID, ring.Partition) bool, wasNodeKilled bool) {
 	l.mu.Lock()

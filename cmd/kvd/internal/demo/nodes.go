@@ -87,6 +87,7 @@ func (d *demo) change(ctx context.Context, change ring.Change) error {
 	}
 }
 
+// startNodesOnce makes one attempt to start the initial nodes on newly chosen ports.
 func (d *demo) startNodesOnce() error {
 	addrs, err := FreePorts(demoNodes)
 	if err != nil {
@@ -110,6 +111,7 @@ func (d *demo) startNodesOnce() error {
 	return nil
 }
 
+// startAll restarts the stopped nodes on their existing data directories.
 func (d *demo) startAll() error {
 	for _, n := range d.nodes {
 		if err := d.startNode(n); err != nil {
@@ -327,6 +329,7 @@ func (d *demo) keep(ctx context.Context) error {
 // restartDelay is the delay before a node that the user killed is restarted.
 const restartDelay = 20 * time.Second
 
+// keepUp restarts n whenever its process exits, until ctx is canceled.
 func (d *demo) keepUp(ctx context.Context, n *demoNode) {
 	pause := func(t time.Duration) bool {
 		select {

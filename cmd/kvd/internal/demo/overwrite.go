@@ -13,7 +13,8 @@ import (
 )
 
 // overwrite checks that a put or delete without a causal context replaces the previous value, even
-// on a node that has not received that value yet.
+// on a node that has not received that value yet. A causal context names the values that a write
+// replaces. A value that a write fails to replace remains as a sibling, and a read returns both.
 func (d *demo) overwrite(ctx context.Context) error {
 	const keys, clients = 200, 32
 	name := func(i int) string { return fmt.Sprint("kvd-demo-deleted/", i) }

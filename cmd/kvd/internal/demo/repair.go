@@ -19,6 +19,7 @@ import (
 // restartAndRepair restarts the killed nodes, one of them with an empty disk, and waits until they
 // have caught up.
 func (d *demo) restartAndRepair(ctx context.Context) error {
+	// writeThroughFailure has killed n2 and n4. The survivor is the one that keeps its disk.
 	survivor := d.nodes[1]
 	empty := d.nodes[3]
 	if err := os.RemoveAll(empty.data); err != nil {
@@ -79,6 +80,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 }
 
 // awaitKeys waits until these nodes hold as many keys as they should, and returns those numbers.
+// doing is the label of the progress display.
 func (d *demo) awaitKeys(ctx context.Context, doing string,
 	nodes ...*demoNode) (map[*demoNode]int, error) {
 	due := map[*demoNode]int{}
@@ -139,7 +141,8 @@ func checkCaughtUp(v *status.Cluster) error {
 	return nil
 }
 
-// follow shows the progress of count until it reaches all. It fails if the count stalls.
+// follow polls count and shows its progress, under the label doing, until it reaches the total
+// given in all. It fails if the count stalls.
 func (d *demo) follow(ctx context.Context, doing string, all int,
 	count func() (int, error)) error {
 	const maxWait = time.Minute

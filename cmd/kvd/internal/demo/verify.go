@@ -178,7 +178,9 @@ func (c *diskComparison) next() (more bool, err error) {
 	return true, nil
 }
 
-// check compares an object with what was written.
+// check compares an object with what was written. An object is the stored form of a key, with its
+// values and their versions. Every key must be the counter, a key of the overwrite phase, an
+// imported file or a write of the clients.
 func (c *diskComparison) check(key string, data []byte) error {
 	o, err := version.DecodeObject(data)
 	if err != nil {

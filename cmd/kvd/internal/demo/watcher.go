@@ -15,6 +15,9 @@ import (
 )
 
 // demoWatcher keeps a copy of the keys that the clients write, from nothing but the change feed.
+// The feed delivers batches of changed keys, each with a cursor from which a watch can resume. A
+// batch can also reset partitions, whose keys are then sent again. The first batch resets all of
+// them.
 type demoWatcher struct {
 	client *client.ClusterClient
 	stop   func() error // ends the background watch and returns its failure; nil before start
@@ -87,6 +90,7 @@ func (w *demoWatcher) finish(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, 2*time.Minute)
 	defer cancel()
 
+	// The callback returns this error to end the watch.
 	errCurrent := errors.New("current")
 	err := w.client.Watch(ctx, []byte(demoKeys), w.cursor, func(batch client.Changes) error {
 		w.apply(&batch)
