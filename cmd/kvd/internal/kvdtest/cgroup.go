@@ -9,14 +9,16 @@ import (
 	"time"
 )
 
-// NewMemoryCgroup creates a cgroup with a memory limit below that of the test, and returns its
-// directory. That needs Linux and root. The processes in it must end before the cleanup removes it.
+// NewMemoryCgroup creates a child of the test's own cgroup, limits its memory to the given bytes,
+// and returns its directory. That needs Linux and root. The processes in it must end before the
+// cleanup removes it.
 func NewMemoryCgroup(t testing.TB, bytes int64) (string, error) {
 	own, err := os.ReadFile("/proc/self/cgroup")
 	if err != nil {
 		return "", err
 	}
 
+	// Try the layout of cgroup v1 first, and then that of v2.
 	root := "/sys/fs/cgroup/memory"
 	limit := "memory.limit_in_bytes"
 	swap := "memory.swappiness"

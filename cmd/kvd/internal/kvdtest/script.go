@@ -23,6 +23,11 @@ import (
 	"kvd/cmd/kvprove/testform"
 )
 
+// A script test is a .txtar file that package testscript runs: a list of commands and assertions,
+// followed by the files that they need. $WORK is the temporary directory of a script. The functions
+// named script... implement the additional commands of kvd's scripts. Their parameter neg is set if
+// the command is negated with "!".
+
 // RunScripts runs each .txtar file in dir as a parallel subtest.
 func RunScripts(t *testing.T, dir string) {
 	testscript.Run(t, testscript.Params{
