@@ -22,8 +22,9 @@ type IndexedBatch struct {
 	db     *DB
 	writes overlay.Batch
 
-	// The gaps of writes are key ranges in which iterators have found no pair, and which later
-	// iterators skip; see overlay.Gaps. A key that another writer puts must be cut out of them.
+	// The field writes also records gaps: key ranges in which iterators have found no pair, and
+	// which later iterators skip; see overlay.Gaps. When another writer puts a key into the
+	// database, that key must be cut out of the gaps. The next two fields track that work.
 	viewed  sstable.Seq // the sequence number at which the newest iterator reads the database
 	scanned commitMark  // the writes to the database up to here have been cut out of the gaps
 }
@@ -176,6 +177,7 @@ type preparedBatch struct {
 	towerBytes int64  // additional space if the entries are linked into the skip list
 }
 
+// prepareBatch computes the memtable space that b needs, with and without the skip list.
 func prepareBatch(b *Batch) preparedBatch {
 	c := kv.ContentOf(b)
 	w := preparedBatch{Content: c, seed: rand.Uint64(), nodeBytes: nodeBytesOf(c)}
@@ -188,7 +190,8 @@ func prepareBatch(b *Batch) preparedBatch {
 // nodeBytesOf returns the arena space of the entries of c, without skip list links.
 func nodeBytesOf(c *kv.Content) int64 { return memindex.NodeHeader*8*int64(c.Count) + 8*c.Words }
 
-// seal writes the batch header, after which Record is a complete WAL record.
+// seal writes the batch header, after which Record is a complete WAL record. base is the sequence
+// number of the first write.
 func (w *preparedBatch) seal(base sstable.Seq) {
 	binary.LittleEndian.PutUint64(w.Record, uint64(base))
 	binary.LittleEndian.PutUint32(w.Record[8:], w.Count)

@@ -47,6 +47,7 @@ func (db *DB) Check() error {
 	return errors.Join(errs...)
 }
 
+// check verifies the checksums of t, and compares its entries with its metadata in the manifest.
 func (t *table) check() error {
 	r, err := t.openReader()
 	if err != nil {
@@ -82,6 +83,7 @@ func (db *DB) checkFiles(v *version) error {
 		return err
 	}
 
+	// These obsolete files are kept on purpose while a checkpoint shares them; see linkedFiles.
 	for _, num := range db.tiering.linked.numbers() {
 		audit.tables[num] = true
 	}
@@ -123,17 +125,18 @@ type fileAudit struct {
 
 	tables   map[uint64]bool // listed by a live version, or being written
 	next     uint64          // SSTables from this number on were created later
-	segments []uint64        // all WAL segments that walfile.Pool knows: taken, ready and spare
+	segments []uint64        // all of walfile.Pool: taken (in use), ready for use, and spare
 
 	removingTails bool // see tierManager.removingTails
 }
 
 // findTables fills in the SSTables and checks the reference counts. The result stays valid, because
-// later SSTables have higher numbers and a file is deleted before its record is.
+// later SSTables have higher numbers, and the DB forgets an SSTable only after deleting its file.
 //
-// The counts are consistent only while the cleaner is idle, and the cleaner may be waiting for a
-// reader. The caller holds installing, which blocks flushes, so findTables releases it while it
-// waits. During back-to-back flushes it may have to wait repeatedly.
+// The counts are consistent only while the cleaner, the goroutine that frees old read states (see
+// readState), is idle. The cleaner may be waiting for a reader. The caller holds DB.installing,
+// which blocks flushes, so findTables releases that lock while it waits. During back-to-back
+// flushes it may have to wait repeatedly.
 func (a *fileAudit) findTables() error {
 	db := a.db
 	db.mu.Lock()
@@ -202,6 +205,7 @@ type stateCounts struct {
 	mems     map[*memtable]int32
 }
 
+// add counts the references that s holds.
 func (c *stateCounts) add(s *readState) {
 	for _, m := range s.heldMemtables() {
 		c.mems[m]++
@@ -279,7 +283,8 @@ func (a *fileAudit) checkLog(needed, taken []uint64, exists map[string]bool) err
 func (a *fileAudit) checkOrphans(names []string) error {
 	db := a.db
 	failedRemovals := db.remover.Leftovers()
-	// After a failed append, the failed manifest and its CURRENT.tmp may exist.
+	// After a failed append, no manifest is open (settled is false), and the failed manifest and
+	// its CURRENT.tmp may exist.
 	settled := db.manifest.Log != nil
 
 	var errs []error
@@ -291,6 +296,7 @@ func (a *fileAudit) checkOrphans(names []string) error {
 		case datadir.FileTable:
 			isOrphan = num < a.next && !a.tables[num]
 		case datadir.FileTail:
+			// The tail file of a remote SSTable stays until its object is deleted; see tier_gc.go.
 			isOrphan = !a.tables[num] && !db.objects.IsPending(num) && !a.removingTails
 		case datadir.FileStubs:
 			isOrphan = !a.tables[num]

@@ -61,7 +61,8 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
 
-	// dir may be on the disk of the database. If that is full, release the ballast and try again.
+	// dir may be on the disk of the database. If that is full, release the ballast (see
+	// Options.Ballast) and try again.
 	if diskFull(err) && db.disk.Measure().CompactionSpace < 0 {
 		if isReleased := db.disk.Release(err); isReleased {
 			err = db.checkpoint(ctx, dir, s, last)
@@ -81,11 +82,12 @@ func OnCheckpointFixed(ctx context.Context, fixed func()) context.Context {
 	return context.WithValue(ctx, checkpointFixedKey{}, fixed)
 }
 
-// checkpoint writes the SSTables of s, and its memtables up to last, to dir.
+// checkpoint writes the SSTables of s to dir, and the entries of its memtables up to the sequence
+// number last.
 func (db *DB) checkpoint(
 	ctx context.Context, dir string, s *readState, last sstable.Seq,
 ) (err error) {
-	outside := db.baseFS
+	outside := db.baseFS // unlike db.opts.FS, it is not bound to the data directory
 	v := s.version
 	if dir, err = datadir.AbsPath(outside, dir); err != nil {
 		return err
@@ -253,10 +255,12 @@ func (c *checkpointFiles) add(ctx context.Context, t *table) error {
 	if err == nil {
 		c.created = append(c.created, name)
 	}
+	// Fall back to a copy only if the file system has refused the link.
 	if !datadir.IsRefused(err) {
 		return err
 	}
-	// A copy of the tail file would not protect the object; see isCheckpointed.
+	// The database keeps the object of a remote SSTable for a checkpoint only while the local part,
+	// the tail file, has a second link. A copy would not protect the object; see isCheckpointed.
 	if t.meta.IsRemote() {
 		return fmt.Errorf("remote SSTables require hard links, which keep their objects from "+
 			"being deleted; use a directory on the same mount as the database, on a file system "+

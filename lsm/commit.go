@@ -52,12 +52,15 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 
 	w := prepareBatch(b)
 	if w.Ranges > 0 || w.HasExpiring {
+		// Older releases cannot read these kinds of writes, so the format must be raised first.
 		if err := db.enableFormats(&w); err != nil {
 			return err
 		}
 	}
 
 	db.commit.Acquire()
+	// A transaction that has conflicted repeatedly may have priority over these keys; see
+	// txn_priority.go. On error, yieldToPriority has released the commit lock.
 	if !db.txns.arbiter.IsIdle() {
 		switch err := db.yieldToPriority(ctx, txn.WritesOf(b)); {
 		case err == ErrClosed:
@@ -146,7 +149,8 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 	mem := db.commit.mem
 	s := db.disk.Grant(mem.used + mem.bytesOf(w))
 	if w.IsNewData() {
-		// The reserve covers one memtable, in the WAL and in an SSTable.
+		// The disk reserve covers one memtable. The part of a larger batch beyond that needs space
+		// twice: in the WAL and in an SSTable.
 		excess := 2 * max(int64(len(w.Record))-s.MemtableBytes, 0)
 		if err := db.disk.Admit(s, excess); err != nil {
 			signal(db.disk.wake)
@@ -161,7 +165,7 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 
 // commitReserved commits a batch whose memtable space is reserved at word offset at, and returns
 // the WAL and the position to wait for. The caller holds the commit lock, which commitReserved
-// releases before it inserts the entries.
+// releases before it inserts the entries. at and links are the results of memtable.reserve.
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem := db.commit.mem
 	log := db.wal.Load()
@@ -177,6 +181,8 @@ func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writ
 	pos := log.Append(w.Record)
 	db.commit.Unlock()
 
+	// Insert the entries, and then publish their sequence numbers, which makes them visible. Scans
+	// skip the key ranges in db.spans as empty, so the new keys must leave those ranges first.
 	mem.apply(w, at, links, first)
 	if w.Ranges > 0 {
 		db.ranges.add(w.Record, first)
@@ -190,7 +196,8 @@ func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writ
 	return log, pos
 }
 
-// The arena pool must cover the active memtable, the frozen ones and two that await the cleaner.
+// The arena pool must cover the active memtable, the frozen ones and two that await the cleaner,
+// which frees flushed memtables (see readState). Otherwise this constant does not compile.
 const _ = uint(memindex.MaxArenas - (3 + maxFrozen))
 
 // rotate freezes the active memtable and starts a new one, with a new WAL segment and with space
@@ -391,6 +398,7 @@ func (w *walFlusher) intactLog() *wal.Writer {
 	return nil
 }
 
+// notice wakes loop after a NoSync commit. buffered is the number of bytes in the WAL buffer.
 func (w *walFlusher) notice(buffered int) {
 	signal(w.wake)
 	if buffered > walFlushBytes {

@@ -41,6 +41,9 @@ const (
 //   - A requested compaction removes tombstones that slow down iterators (compact_reads.go).
 //   - An idle compaction improves the tree while there are no writes (idle.go).
 //
+// A sweep is a series of purges over all SSTables that may have garbage. An SSTable is busy while
+// it is the input of a job, and no other job may use it then.
+//
 // Optional jobs run only if they have earned their cost, through the work that they save readers
 // or the space that they free; see compaction.Credit.
 //
@@ -142,7 +145,7 @@ func (cp *compactor) nextJobLocked() *compactionRun {
 // pickLocked returns the most urgent job for at most the given workers, or nil. It tries the kinds
 // of jobs in the order of their priority.
 func (cp *compactor) pickLocked(workers int) *compactionRun {
-	if workers <= 0 {
+	if workers <= 0 { // only an idle compaction of value files may exceed the limit
 		return cp.pickExtraLocked()
 	}
 
@@ -218,8 +221,8 @@ func (cp *compactor) scheduleExpiryLocked() {
 	}
 }
 
-// limitsLocked returns the constraints under which the next job is picked, and adapts the sizes of
-// the picker to the disk.
+// limitsLocked returns the constraints under which the next job is picked. It also adapts the
+// target sizes of the picker to the disk space and to bulk writes; see bulkDetector.
 func (cp *compactor) limitsLocked() *compaction.Limits {
 	space := cp.db.disk.State()
 	cp.picker.Configure(cp.db.bulk.shapeLocked(space))
@@ -234,7 +237,7 @@ func (cp *compactor) limitsLocked() *compaction.Limits {
 	}
 
 	limits.Credit.IsAtRest = cp.db.writeIdle.account.IsAtRest(cp.db.uptime())
-	if cp.db.ingester.placing { // no compaction may start
+	if cp.db.ingester.placing { // an ingestion is adding SSTables, so no compaction may start
 		limits.Busy = func(uint64) bool { return true }
 	}
 
@@ -329,6 +332,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		time.AfterFunc(cp.retryPause, cp.db.wake)
 	}
 
+	// After an error, abandon the optional work, and reset the state that counted on this job.
 	if err != nil {
 		cp.requested = nil
 		cp.idleSeq = 0
@@ -405,8 +409,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		defer procs.End()
 	}
 
-	// Find out which entries the job may drop. This is one critical section, so that the filters
-	// and the job agree on the snapshots.
+	// Find out which entries the job may drop: versions that no snapshot needs, entries that stable
+	// range tombstones cover, expired entries, and those that a filter finds obsolete by lookups.
+	// This is one critical section, so that the filters and the job agree on the snapshots.
 	cp.db.mu.Lock()
 	snapshots := cp.db.snapshots.Separating(job.Seqs())
 	stable := cp.db.ranges.stableLocked(cp.db.state.Load().flushed())
@@ -441,10 +446,12 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 			if err != nil {
 				return nil, err
 			}
+			// Let w estimate the garbage that its entries cause in deeper levels; see
+			// shadowEstimator.
 			w.shadow.older = s.version
 			w.shadow.from = level + 1
 			w.out.written = &m.written
-			w.Clear(deleted.Newest())
+			w.Clear(deleted.Newest()) // records that these range tombstones have been applied
 			return w, nil
 		},
 		Snapshots: snapshots,
@@ -491,13 +498,15 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		return err
 	}
 
-	// Do this before endJob, after which other compactions may merge the outputs.
+	// Outputs with cold keys must not count as just used. Reset their last use before endJob, after
+	// which other compactions may merge them.
 	cp.db.tiering.backdateUnread(unread)
 	cp.countJob(m, &result, time.Since(began))
 	return nil
 }
 
-// installOutputs is DB.install, but on a server it calls rest after it has opened each SSTable.
+// installOutputs is DB.install, but on a server it calls the function rest, which may pause, after
+// it has opened each SSTable.
 func (cp *compactor) installOutputs(e *manifest.Edit, rest func(time.Duration)) error {
 	if cp.serverYield() == nil {
 		rest = nil

@@ -26,9 +26,10 @@ type bulkDetector struct {
 	inserted map[uint64]uint64 // for SSTables of level 0, by number: the bytes that have new keys
 }
 
-// flushedLocked decides after the flush of a large memtable whether there are bulk writes. A tiered
-// database has none, because the larger compactions would download remote SSTables more often.
-// insertShare is the result of estimateInsertShare for the memtable.
+// flushedLocked decides after the flush of a large memtable whether bulk writes are in progress. m
+// describes the new SSTable, and insertShare is the result of estimateInsertShare for the memtable.
+// A tiered database never has bulk writes, because the larger compactions would download remote
+// SSTables more often.
 func (b *bulkDetector) flushedLocked(m *sstable.Meta, insertShare float64) {
 	inserted := make(map[uint64]uint64)
 	for _, t := range b.db.state.Load().version.levels[0] {
@@ -79,6 +80,7 @@ func (b *bulkDetector) insertedBytes(tables []*sstable.Meta) (inserted, total ui
 	return inserted, total
 }
 
+// endLocked ends the period of bulk writes, if there is one.
 func (b *bulkDetector) endLocked() { b.allowance = 0 }
 
 func (b *bulkDetector) isActiveLocked() bool {
@@ -109,9 +111,10 @@ func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 	return c
 }
 
-// pressureLocked returns the compaction pressure. When reads end a period of bulk writes, level 0
-// is suddenly too large. That is not an overload, so until those SSTables have been compacted, the
-// normal limits apply only to newer ones.
+// pressureLocked returns the compaction pressure, by which writes are throttled; see pacer. When
+// reads end a period of bulk writes, level 0 is suddenly too large. That is not an overload, so
+// until the SSTables of that period have been compacted, the normal limits apply only to newer
+// ones.
 func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress) float64 {
 	l := &v.levels
 	sizes := v.sizes()
@@ -125,7 +128,8 @@ func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress)
 		return normal
 	}
 
-	// Apply the bulk limits to the whole tree, and the normal ones to the tree without them.
+	// Apply the bulk limits to the whole tree, and the normal limits to the tree without the
+	// SSTables of the bulk writes.
 	bulk := l.Pressure(sizes, b.shape(space, true), running, isStoreUnavailable)
 	rest := *l
 	rest[0] = l[0][:firstBulk]
@@ -137,7 +141,8 @@ func (b *bulkDetector) pressureLocked(v *version, running []compaction.Progress)
 }
 
 // areProcessorsFreeLocked reports whether job may use all processors, because neither reads nor
-// writes need them. Beside a fast writer, that would slow down flushes until writes stall.
+// writes need them. If a job took all of them beside a fast writer, it would slow down flushes
+// until writes stall.
 func (b *bulkDetector) areProcessorsFreeLocked(job *compaction.Job) bool {
 	hasWriterPaused := len(b.db.frozen) == 0 && time.Since(b.flushedAt) > time.Second
 	return b.isActiveLocked() && (job.Idle || hasWriterPaused)

@@ -8,7 +8,8 @@ import (
 
 // A short-lived program leaves a new SSTable on every run, and never stays up long enough for a
 // background compaction. Open and Close therefore run overdue compactions themselves. The program
-// waits for those, so they run only if they are worth their cost; see compaction.Credit.
+// waits for those, so they run only if they are worth their cost. The measure of that is credit:
+// the benefit of a job, expressed as the bytes that it may compact; see compaction.Credit.
 const (
 	// minLeftoverTables is the number of SSTables in level 0 from which a compaction in Open is
 	// worth its syncs.
@@ -16,8 +17,8 @@ const (
 	// maxLeftoverTables is the number of SSTables in level 0 from which Close compacts it whatever
 	// the credit, because the next run's writes would be throttled.
 	maxLeftoverTables = 48
-	// Close then reads up to maxLeftoverFactor times BaseBytes, which covers the largest job of
-	// level 0.
+	// Close then reads up to maxLeftoverFactor times Compaction.BaseBytes, which covers the largest
+	// job of level 0.
 	maxLeftoverFactor = 32
 )
 
@@ -50,8 +51,9 @@ func (cp *compactor) compactAtOpen() {
 const maxReplayBytes = 4 << 20
 
 // prepareClose flushes and compacts what the next process would inherit, because that process may
-// be read-only. A server skips this, because its restart continues the work. So does a database
-// whose jobs may need downloads. The result is that of flushAtClose.
+// be read-only. A server, which is recognized by its call of SetCompactionYield, skips this,
+// because its restart continues the work. So does a database whose jobs may need downloads. The
+// result is that of flushAtClose.
 func (db *DB) prepareClose() (synced sstable.Seq) {
 	isServer := db.compactor.yield.Load() != nil
 	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
@@ -145,6 +147,8 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 			return
 		}
 
+		// The cost is all that has been compacted since this call began, including the running
+		// jobs. The 0 in the calls of Pays means that no reclaimed garbage is credited.
 		cost := db.counters.compactedRead.Load() - before
 		for _, job := range limits.Running {
 			cost += job.InputBytes()

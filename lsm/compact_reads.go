@@ -86,6 +86,7 @@ func (cp *compactor) pickRequestedLocked(limits *compaction.Limits) (job compact
 		cost = 0
 	}
 
+	// Only the work of readers pays for this job, so Pays gets no garbage and no written bytes.
 	isAffordable := cost <= limits.FreeSpace && cp.tombstoneCredit.Pays(cost, 0, 0)
 	if step == compaction.Done || !isAffordable {
 		cp.requested = nil

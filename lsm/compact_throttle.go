@@ -42,7 +42,8 @@ func (cp *compactor) serverYield() pacing.Yield {
 	return nil
 }
 
-// yieldUnlessUrgent calls yield, which may be nil, for the part of some work that can wait.
+// yieldUnlessUrgent calls yield, which may be nil, after a step that took the time worked. The more
+// urgent compactions are (see urgency), the less of that time it reports, down to no call at all.
 func (cp *compactor) yieldUnlessUrgent(ctx context.Context, yield pacing.Yield,
 	worked time.Duration) {
 	if yield == nil {
@@ -62,7 +63,8 @@ func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
 
 // throttleFor returns the function that pauses a compaction between its steps, or nil. The pause
 // comes from the yield function of DB.WithYield, or else from that of DB.SetCompactionYield, or
-// else from fixedThrottleFor. A manual compaction pauses only with the first.
+// else from fixedThrottleFor. A manual compaction pauses only with the first. A job that splits an
+// SSTable for tiering (m.unread is set; see tier_split.go) counts as background work.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
 	requested := pacing.From(ctx)
 	if !m.background && m.unread == nil && requested == nil {
@@ -149,8 +151,9 @@ func (a *activity) isRecent() bool {
 	return int64(now) < a.until.Load()
 }
 
-// urgency returns the write pressure. It returns infinity if a caller may be waiting for a
-// compaction, for its SSTables, for disk space or for the memory of a flushed memtable.
+// urgency returns the write pressure, which measures how far compactions are behind; see pacer. It
+// returns infinity if a caller may be waiting for a compaction, for its SSTables, for disk space or
+// for the memory of a flushed memtable.
 func (cp *compactor) urgency() float64 {
 	if cp.db.disk.isTight() {
 		return math.Inf(1)

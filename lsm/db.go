@@ -99,10 +99,10 @@ type DB struct {
 		mem     *memtable   // the active memtable
 		lastSeq sstable.Seq // the last sequence number that was assigned; it may not be visible yet
 
-		// A frame in a WAL segment implies that all earlier records are durable, which is not true
-		// of the records of a failed WAL. The WAL that replaces a failed one must therefore stay
-		// empty until the manifest records that the failed one is obsolete. unproven is its file
-		// during that time, and otherwise nil.
+		// Recovery takes a frame in a WAL segment as proof that the records of all earlier segments
+		// are durable, which is not true of the records of a failed WAL. The WAL that replaces a
+		// failed one must therefore stay empty until the manifest records that the failed one is
+		// obsolete. unproven is the file of the new WAL during that time, and otherwise nil.
 		unproven io.Closer
 	}
 
@@ -112,12 +112,12 @@ type DB struct {
 	manifest   manifest.Writer
 	logSegment uint64 // oldest WAL segment that recovery needs; it begins at logStart
 	logStart   wal.Pos
-	logEnd     wal.Pos     // where the WAL must end after a clean Close
-	crashed    bool        // the previous run did not end with Close
-	lastSeq    sstable.Seq // highest sequence number in any SSTable
-	objects    manifest.Objects
-	inDoubt    []LevelTable // added by failed edits that may still have taken effect
-	leftovers  []string     // files to remove after the first flush; see DB.startFull
+	logEnd     wal.Pos          // where the WAL must end after a clean Close
+	crashed    bool             // the previous run did not end with Close
+	lastSeq    sstable.Seq      // highest sequence number in any SSTable
+	objects    manifest.Objects // the state of tiering; see tierManager
+	inDoubt    []LevelTable     // added by failed edits that may still have taken effect
+	leftovers  []string         // files to remove after the first flush; see DB.startFull
 
 	mu        sync.Mutex
 	work      sync.Cond   // broadcast when a field guarded by mu changes
@@ -236,7 +236,7 @@ func (db *DB) Close() error {
 	// Wait for the commits in progress, and close the WAL.
 	db.published.Wait(last)
 	db.walFlusher.stop()
-	var sealed wal.Pos
+	var sealed wal.Pos // where the WAL ends; 0 unless it was closed cleanly
 	var extents []wal.Extent
 	if unproven != nil {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
@@ -358,6 +358,7 @@ func (db *DB) closeFiles() (errs []error) {
 		}
 	}
 
+	// Each open transaction has a snapshot, which the program did not have to close.
 	snapshots := db.snapshots.Len() - db.txns.open
 	if iterators > 0 || snapshots > 0 {
 		errs = append(errs, fmt.Errorf("database closed with %d iterators and %d snapshots open",

@@ -67,6 +67,9 @@ func (db *DB) Disk() DiskMetrics {
 // this order: Available for new data, CompactionSpace for the outputs of compactions, DeleteSpace
 // for deletes, and Last for the rewrite of one SSTable. The disk is called full as soon as new data
 // is rejected.
+//
+// On a full disk, a sweep reclaims the space of deleted data by rewriting one SSTable at a time
+// (sweep.go). The cleaner is the goroutine that deletes obsolete SSTables (readstate.go).
 type diskManager struct {
 	*disk.Space
 	db *DB
@@ -91,8 +94,8 @@ const (
 	unsweptDeletes = 256
 )
 
-// init routes the file operations of db through the watchdog, and returns the step in which the WAL
-// and the manifest are extended.
+// init routes the file operations of db through a watchdog, which detects a stalled disk. It
+// returns the step in which the WAL and the manifest are extended.
 func (d *diskManager) init(db *DB) (prewriteBytes int64) {
 	o := &db.opts
 	_, capacity, _ := vfs.Usage(o.FS, db.dir) // 0 if it is unknown
@@ -210,6 +213,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	s := d.State()
 	need := 2 * int64(len(c.Record)) // in the WAL and in an SSTable
 	hasOnlyRanges := c.Ranges == c.Count
+	// A batch of range deletions is always accepted: it is small, whatever it frees.
 	if need <= s.DeleteSpace || hasOnlyRanges {
 		return nil
 	}
@@ -219,6 +223,7 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	hasSnapshots := db.snapshots.Len() > db.txns.open
 	db.mu.Unlock()
 
+	// Deletes may run ahead of the sweep by unsweptDeletes writes.
 	if !c.HasPuts {
 		last -= min(last, unsweptDeletes)
 	}

@@ -40,6 +40,7 @@ func (d *diskManager) sleepIfIdle() bool {
 
 	d.sleep.seq = seq
 	isMonitored := db.opts.RejectWhenStalled || db.opts.OnEvent != nil
+	// Only polling reveals that a checkpoint has released its hard links; see linkedFiles.
 	watchesLinks := db.tiering.linked.bytes.Load() > 0
 	if isBusy || d.State().IsLow || db.failure.Load() != nil || isMonitored || watchesLinks {
 		return true

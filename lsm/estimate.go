@@ -123,7 +123,8 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 }
 
 // size returns the storage that t occupies. The object of a remote SSTable is the whole original
-// file, so its tail counts both locally and remotely.
+// file, so its tail (the filter and index, of which there is a local copy) counts both locally and
+// remotely.
 func (t *table) size() Size {
 	switch {
 	case t.remote == nil:

@@ -56,8 +56,9 @@ func (t *Txn) Expiry(key []byte) (time.Time, error) {
 // Unix epoch.
 //
 // A reader must see every write that precedes its time, or a key that was renewed in time could
-// appear to have expired. A reader of several keys must also read the clock after it has loaded the
-// read state, so that all entries that compactions have removed have expired for it.
+// appear to have expired. It therefore reads the clock before the sequence number. A reader of
+// several keys must also read the clock after it has loaded the read state (see readState), so that
+// all entries that compactions have removed have expired for it.
 type readTime struct {
 	now   int64     // 0 if the database had no expiring entries
 	valid *validity // if not nil, it is narrowed by each entry that is found alive
@@ -113,7 +114,8 @@ func (x *expirer) noticeRecovered() {
 	x.isEnabled.Store(true)
 }
 
-// enable must succeed before an expiring entry is committed.
+// enable raises the storage format to one with expiring entries, and starts the clock. It must
+// succeed before an expiring entry is committed.
 func (x *expirer) enable() error {
 	if x.isEnabled.Load() {
 		return nil

@@ -111,6 +111,7 @@ func (db *DB) flushOldest() error {
 	if m.isMostlyUnsynced(db.wal.Load().Durable()) {
 		db.segments.PreventReuse(m.segment)
 	}
+
 	db.published.Wait(m.lastSeq) // until all reserved entries are inserted
 
 	// Write the SSTable, and install it with an edit that makes the WAL segment of m obsolete.
@@ -118,7 +119,7 @@ func (db *DB) flushOldest() error {
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireTables() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
-	insertShare := 1.0
+	insertShare := 1.0 // the fraction of the bytes whose keys are new
 	if len(added) > 0 {
 		insertShare = estimateInsertShare(db.sortMemtable(m, m.lastSeq, nil), s.version)
 	}
@@ -211,14 +212,15 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
 	expired := db.expiry.horizonLocked()
 	ranges := db.ranges.live
-	isBriefRun := !db.valueGarbage.hasKeptUpLocked()
+	isBriefRun := !db.valueGarbage.hasKeptUpLocked() // see value_close.go
 	db.mu.Unlock()
 
 	if m.entries == 0 {
 		return nil, nil
 	}
 
-	// Prepare the output.
+	// Prepare the output. w.shadow estimates the garbage that the new entries cause in older
+	// SSTables and, in a short-lived process, in value files; see shadowEstimator.
 	var yielder procs.Yielder
 	it := m.newIter(db.sortMemtable(m, m.lastSeq, &yielder))
 	mark := db.dirSync.Mark()
@@ -232,7 +234,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	if isBriefRun && w.shadow.older.hasValueFiles() {
 		w.shadow.separated = &separatedCount{older: w.shadow.older}
 	}
-	w.Clear(deleted.Newest())
+	w.Clear(deleted.Newest()) // records that these range tombstones have been applied
 
 	// WAL replay does not separate values, because otherwise each run of a short-lived program
 	// would leave a value file.
@@ -321,11 +323,11 @@ func appendedAfter(it sstable.Iterator, l *compaction.Levels, minBytes uint64) (
 // filterLookBytes is the cost of one bloom filter lookup, counted toward flushYieldBytes.
 const filterLookBytes = 256
 
-// copyNewest copies from it to w the newest version of each key and the newest version that each
-// snapshot sees. It drops entries that the range tombstones in deleted cover. It also drops a
-// tombstone if no snapshot is older and if older, which may be nil, cannot contain the key. An
-// entry that has expired by horizon counts as a tombstone. copyNewest returns the numbers
-// of entries read and written.
+// copyNewest copies entries from the iterator to w: the newest version of each key, and the newest
+// version that each snapshot sees. It drops entries that the range tombstones in deleted cover. It
+// also drops a tombstone if no snapshot precedes it and the SSTables in older, which may be nil,
+// cannot contain the key. An entry that has expired by horizon counts as a tombstone. copyNewest
+// returns the numbers of entries read and written.
 func copyNewest(
 	w *flushOutput, it sstable.Iterator, snapshots []sstable.Seq, horizon int64,
 	deleted rangedel.View, older *version, yielder *procs.Yielder,
@@ -453,7 +455,7 @@ func (db *DB) resumeWrites() error {
 		}
 	}
 
-	db.removeLeftovers()
+	db.removeLeftovers() // the old WAL, if Open had no space to flush it; see DB.startFull
 
 	// A failed edit of an ingestion may have taken effect. Recovery would then expect the WAL to
 	// continue after the sequence numbers of its tables, so revoke the edit before the next write.

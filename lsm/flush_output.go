@@ -12,7 +12,7 @@ import (
 )
 
 // flushOutput writes the files of one flush: an SSTable for level 0, and value files if there are
-// values to separate.
+// values to separate (see value_files.go).
 //
 // treeEnd is the largest key in all existing SSTables, or nil; see appendedAfter. If it is set, the
 // keys after it form a second SSTable, which goes directly to the bottom level. Only flushes and
@@ -101,7 +101,8 @@ func (o *flushOutput) finish() ([]LevelTable, error) {
 		})
 	}
 
-	// The values come first, because salvage takes a complete SSTable as proof of its flush.
+	// Complete the value files before the SSTable, because Salvage takes a complete SSTable as
+	// proof that its whole flush was written.
 	if err := group.Wait(); err != nil {
 		return nil, err
 	}

@@ -100,6 +100,9 @@ func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 // get is the hot path of lookups. It must load the read state before the sequence number. In the
 // opposite order, a flush and a compaction between the two loads could drop the version that is
 // visible at the older sequence number, and the key would appear to be missing.
+//
+// The read state is the set of memtables and SSTables to search; see readState. The parameter wait
+// selects the storage that the lookup may read. limit is the largest value size, or existenceOnly.
 func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
 	// Read the clock first. A key may be renewed in a newer state, and would appear to have expired
 	// if the older state were read at a later time.

@@ -17,6 +17,7 @@ const (
 // all other keys again, which wastes the work done here. readCached therefore gives up after a
 // group in which it has resolved less than half of the keys.
 func (g *batchGet) readCached(values [][]byte) {
+	// probe does not apply range tombstones, so it cannot be used if there are any.
 	if len(g.keys) < minProbedKeys || len(g.state.ranges) > 0 {
 		return
 	}
@@ -41,7 +42,7 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 	var probes [probeGroup]sstable.Probe
 	for i, key := range keys {
 		if g.state.isInMemtable(key, g.seq) {
-			continue
+			continue // readLocal looks it up
 		}
 		switch t := g.state.version.newestCandidate(key, 0); {
 		case t == nil:
@@ -59,6 +60,7 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 		probes[i].SearchBlock(key)
 	}
 
+	// A key without a probe, or whose block is not cached, yields no value here.
 	for i, key := range keys {
 		if value, ok := probes[i].Value(key, g.seq); ok {
 			values[i] = make([]byte, len(value))

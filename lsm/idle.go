@@ -70,6 +70,8 @@ func (d *idleDetector) armLocked() (isArmed bool) {
 		return false
 	}
 
+	// There is no idle work without a recent write, a range tombstone, a value file, an SSTable in
+	// level 0 or any garbage.
 	s := d.db.state.Load()
 	if !d.written.Load() && len(s.ranges) == 0 && !s.version.hasValueFiles() &&
 		d.db.compactor.picker.Clean(&s.version.levels) {
@@ -170,8 +172,9 @@ func (d *idleDetector) onTimer() {
 	}
 }
 
-// poll wakes the compactor if writes have stopped. A result of 0 forbids a flush. Any other allows
-// a flush that reclaims at least 1/treeShare of the tree.
+// poll wakes the compactor if writes have stopped. Its result tells onTimer whether the memtable
+// may be flushed: 0 forbids that, and any other value allows a flush that reclaims at least
+// 1/treeShare of the tree.
 func (d *idleDetector) poll() (treeShare uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
@@ -206,6 +209,7 @@ func (d *idleDetector) poll() (treeShare uint64) {
 	if d.db.compactor.retryPause != 0 || d.db.failure.Load() != nil {
 		return 0
 	}
+	// The pause is not long enough to count as an idle period until wait has passed.
 	if wait := d.account.BeginIdle(d.db.uptime()); wait > 0 {
 		d.checkAfterLocked(wait)
 		return busyFlushShare
@@ -263,7 +267,8 @@ func (d *idleDetector) flushReclaims(treeShare uint64) bool {
 	return m.shadowedBytes(s.version, used) >= minBytes
 }
 
-// consumeLocked reports, once per idle period, that nothing has been written up to now. The caller
+// consumeLocked reports, once per idle period, that the compactor may start idle work. now is the
+// last visible sequence number, which must not have changed since the period began. The caller
 // holds DB.mu.
 func (d *idleDetector) consumeLocked(now sstable.Seq) bool {
 	if !d.idle {

@@ -101,8 +101,9 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, av
 	return claims, available
 }
 
-// runRound reopens the SSTables whose rank has changed. It never exceeds the limit, so the memory
-// that one round releases is used by a later one.
+// runRound reopens the SSTables that must gain or lose their memory. An old reader keeps its memory
+// until no version uses it, and runRound never exceeds the limit. The memory that one round
+// releases is therefore used only by a later round.
 func (b *indexBalancer) runRound(db *DB) {
 	if db.beginCall() != nil {
 		return
@@ -149,8 +150,9 @@ func (b *indexBalancer) runRound(db *DB) {
 	}
 }
 
-// replaceReaders gives SSTables new readers. Every existing version may still use the old ones, so
-// it starts a new version and retires them like obsolete SSTables.
+// replaceReaders gives SSTables new readers. Every existing version (see version) may still use the
+// old readers, so it starts a new version and retires them: like obsolete SSTables, they are closed
+// when the last of those versions is freed.
 func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
 	db.installing.Lock()
 	defer db.installing.Unlock()

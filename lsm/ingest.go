@@ -374,9 +374,11 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 	// would see them without the tables. If rotate fails, it rejects writes until one succeeds.
 	_ = db.rotate(0, 0)
 
-	db.spans.set.Clear() // the spans may contain ingested keys
+	db.spans.set.Clear() // scans skip these key ranges as empty, but they may contain ingested keys
 	db.mu.Lock()
-	db.ranges.writes++ // so that acquireView does not pair an older state with the new numbers
+	// acquireView retries if this counter changes. It must not pair a read state that lacks the
+	// tables with the sequence numbers that are published below.
+	db.ranges.writes++
 	db.setStateLocked(db.commit.mem, db.frozen, db.state.Load().version)
 	db.mu.Unlock()
 
@@ -426,6 +428,8 @@ func (e notInDoubt) Is(target error) bool {
 func (e notInDoubt) As(target any) bool { return errors.As(e.err, target) }
 
 // finish disposes of the files according to the outcome err, and returns the error for the caller.
+// After a definite failure, it puts the source files back. After a success, and if the manifest may
+// list the tables, they stay in the database and the source files are removed.
 func (in *ingestion) finish(err error) error {
 	if err != nil && !in.inDoubt {
 		if errors.Is(err, ErrInDoubt) {

@@ -8,9 +8,10 @@ import (
 	"kvd/lsm/internal/manifest"
 )
 
-// install changes the set of SSTables. It makes the edit e durable in the manifest and then makes
-// the resulting version current. flushed, if not nil, is the memtable whose contents e adds. It
-// must be the oldest frozen memtable.
+// install changes the set of SSTables. An edit lists the SSTables to add and to remove, and a
+// version is the resulting set. install makes the edit e durable in the manifest and then makes the
+// new version current. flushed, if not nil, is the memtable whose contents e adds. It must be the
+// oldest frozen memtable.
 //
 // If the write to the manifest fails, the edit may or may not survive a restart. Its new files are
 // then kept, in DB.inDoubt, until a later edit has started a new manifest.
@@ -18,7 +19,8 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	return db.installPaced(e, flushed, nil)
 }
 
-// installPaced is like install, but calls rest, if not nil, after it has opened each new SSTable.
+// installPaced is like install, but lets the caller pause. After it has opened each new SSTable, it
+// calls the function rest, if not nil, with the time that this took.
 func (db *DB) installPaced(e *manifest.Edit, flushed *memtable, rest func(time.Duration)) error {
 	added, err := db.openAdded(e, rest)
 	if added == nil {
@@ -53,7 +55,8 @@ func (db *DB) installOpened(
 			len(e.Added)+len(e.Removed), err)
 	}
 
-	// Complete the edit with the range tombstones and the objects that it makes obsolete.
+	// Complete the edit with what it makes obsolete: range tombstones that cover nothing anymore,
+	// and the objects of the remote SSTables that it removes (see tier_gc.go).
 	db.ranges.addEnded(e, next, base.byNum)
 	e.NextFile = db.fileNum.Load()
 	drops := objectsDroppedBy(e, db.objects, base.byNum, db.age())
@@ -107,11 +110,13 @@ func (db *DB) installOpened(
 	}
 
 	db.ranges.live = db.ranges.live.Without(e.Ended)
+	// Older versions may still read these objects, so deletion must wait for the cleaner.
 	for _, d := range drops {
 		db.tiering.stillOpen[d.Table] = struct{}{}
 	}
 
 	next.succeedLocked(base, e, added)
+	// Keep the progress estimate of the scrub up to date.
 	for _, t := range added {
 		db.scrub.bytesLeft += db.scrub.bytesDue(t)
 	}

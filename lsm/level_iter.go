@@ -47,6 +47,8 @@ func (l *levelIter) enter(i int) bool {
 	l.tables[i].noteRead()
 	if !l.open || l.at != i {
 		l.leave()
+		// The local copy of the keys of a remote SSTable may show that none is within the bounds,
+		// which saves a request; see tier_stubs.go.
 		if t := l.tables[i]; t.remote != nil && t.stubsExclude(l.opts, &l.it) {
 			return false // t encloses the bounds, so no other SSTable of the level is within them
 		}
@@ -185,11 +187,12 @@ func (l *levelIter) Close() error {
 	return l.err
 }
 
-// The following methods of levelIter move it past keys for which a range tombstone hides the whole
-// SSTable. They never open an SSTable that is covered entirely. Elsewhere they can land on a
-// deleted entry, in the first or last block of a deleted range, so the cursor still checks each
-// entry. Like every move, they change the position of the TableIter at most once, which keeps the
-// previous key valid.
+// The following methods of levelIter skip deleted ranges. A range tombstone hides an SSTable at a
+// key if it covers that key and is at least as new as every visible entry of the SSTable. The
+// methods move past such keys, and never open an SSTable that is covered entirely. Elsewhere they
+// can land on a deleted entry, in the first or last block of a deleted range, so the cursor still
+// checks each entry. Like every move, they change the position of the TableIter at most once, which
+// keeps the previous key valid.
 
 // newest returns the highest sequence number in table i that the reader can see.
 func (l *levelIter) newest(i int) sstable.Seq { return min(l.tables[i].meta.MaxSeq, l.seq) }
@@ -199,7 +202,7 @@ func (l *levelIter) onHidden() bool {
 	return !l.ranges.Empty() && l.ranges.Hides(l.it.Key().User, l.newest(l.at))
 }
 
-// skipForward is SeekGE, starting in table i.
+// skipForward is SeekGE with the skipping of deleted ranges, starting in table i.
 func (l *levelIter) skipForward(i int, user []byte) bool {
 	if bytes.Compare(user, l.opts.Lower) < 0 {
 		user = l.opts.Lower
@@ -224,7 +227,8 @@ func (l *levelIter) skipForward(i int, user []byte) bool {
 	return false
 }
 
-// skipBackward is SeekLT, starting in table i. An empty key is after all keys.
+// skipBackward is SeekLT with the skipping of deleted ranges, starting in table i. An empty key is
+// after all keys.
 func (l *levelIter) skipBackward(i int, user []byte) bool {
 	if len(user) == 0 {
 		user = l.opts.Upper

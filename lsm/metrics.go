@@ -25,9 +25,9 @@ type Metrics struct {
 	// the database has not been writable since Open.
 	Format int
 
-	MemtableBytes   int64 // size of the active memtable
-	MemtablesFrozen int   // immutable memtables waiting to be flushed
-	Sequence        uint64
+	MemtableBytes   int64  // size of the active memtable
+	MemtablesFrozen int    // immutable memtables waiting to be flushed
+	Sequence        uint64 // sequence number of the last visible write
 	Snapshots       int
 
 	Log   wal.Metrics
@@ -160,7 +160,9 @@ func (db *DB) Metrics() Metrics {
 
 	m.OpenFiles, m.FileReopens = db.files.Stats()
 	m.MemtableBytes = int64(len(s.mem.arena.Bytes))
-	if db.commit.TryLock() { // the holder may be in a write stall; report the memtable as full
+	// Do not wait for the commit lock, whose holder may be in a write stall. Without the lock, the
+	// memtable is reported as full.
+	if db.commit.TryLock() {
 		m.MemtableBytes = db.commit.mem.used
 		db.commit.Unlock()
 	}

@@ -149,6 +149,7 @@ func (db *DB) acquireDir() error {
 		return fmt.Errorf("open database: %w", err)
 	}
 
+	// Record the open database for the backups that this process makes; see package opened.
 	if fsys == vfs.OS {
 		db.lock = opened.Register(db, &opened.Database{Dir: db.dir, ReadOnly: db.opts.ReadOnly,
 			Tier: db.opts.Tier.Store}, db.lock)
@@ -222,7 +223,7 @@ func (db *DB) recover() error {
 
 	// Replay the WAL into SSTables, and start a new one. That changes logStart and the range
 	// tombstones, which startFull needs as they were.
-	db.disk.Adopt()
+	db.disk.Adopt() // takes over the ballast file, so that recovery can use its space
 	logStart := db.logStart
 	ranges := db.ranges.live
 	r := &replayer{db: db}
@@ -248,8 +249,8 @@ func (db *DB) recover() error {
 	return err
 }
 
-// create initializes an empty database. It fails if the directory has data files, which means that
-// CURRENT was lost.
+// create initializes an empty database. It is called if there is no CURRENT, the file that names
+// the manifest. It fails if the directory has data files, which means that CURRENT was lost.
 func (db *DB) create(names []string) error {
 	if data := datadir.FirstDataFile(names); data != "" {
 		return datadir.MissingCurrent(db.dir, data)
@@ -284,7 +285,7 @@ func (db *DB) load(num uint64) error {
 	db.logSegment = m.LogSegment
 	db.logStart = m.LogStart
 	db.logEnd = m.LogEnd
-	db.crashed = m.LogEnd == 0
+	db.crashed = m.LogEnd == 0 // only Close records the end of the WAL
 	db.objects = m.Objects
 	db.tiering.droppedCount.Store(int64(len(m.Objects.Dropped)))
 	db.agedAtOpen.Store(m.Objects.Age)
@@ -461,8 +462,8 @@ func (db *DB) start() {
 	db.mu.Unlock()
 
 	compactors := compaction.WorkersMax(procs.All())
-	db.loops.Add(5 + compactors)
-	go db.cleanLoop() // first, because a compaction that lacks space waits for it
+	db.loops.Add(5 + compactors) // cleaner, disk manager, WAL flusher, flush and scrub
+	go db.cleanLoop()            // first, because a compaction that lacks space waits for it
 	db.compactor.compactAtOpen()
 	go db.disk.loop()
 	go db.walFlusher.loop()

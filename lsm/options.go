@@ -193,6 +193,7 @@ func (o Options) withDefaults() Options {
 	o.FilterBitsPerKey = cmp.Or(o.FilterBitsPerKey, 10)
 	o.ScrubPeriod = cmp.Or(o.ScrubPeriod, 7*24*time.Hour)
 	o.Compaction.Compression = o.Compression
+	// The engine sets these three itself; see bulkDetector.shape.
 	o.Compaction.BulkBytes = 0
 	o.Compaction.ValueBytes = 0
 	o.Compaction.InsertedBytes = 0
@@ -226,5 +227,5 @@ func (o Options) bufferBytes() int64 {
 	return max((o.MemtableBytes+max(o.CacheBytes, 0))/4, 4<<20)
 }
 
-// compactionWorkers limits the given number of workers to what their buffers allow.
+// compactionWorkers limits the given number of workers to what bufferBytes allows, at 2 MiB each.
 func (o Options) compactionWorkers(n int) int { return min(n, int(o.bufferBytes()/(2<<20))) }

@@ -10,9 +10,9 @@ import (
 // quarantine ends when a scrub repairs the SSTable or finds it intact, or when it becomes obsolete.
 
 // reportError starts the handling of corruption if err is the first corruption that a read has
-// found in t. It never blocks and takes no lock, because lookups call it inside an RCU section. For
-// an SSTable in a backup it only drops the cached data: one response may have been corrupt, and the
-// download will decide.
+// found in t. It never blocks and takes no lock, because lookups call it inside an RCU section (see
+// readState). For an SSTable that a restore still reads from a backup, it only drops the cached
+// data: one response may have been corrupt, and the download will show whether the SSTable is.
 func (t *table) reportError(err error) {
 	e, ok := errors.AsType[*CorruptError](err)
 	if ok && t.inBackup() {

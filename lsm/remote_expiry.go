@@ -1,8 +1,9 @@
 package lsm
 
-// remoteExpiringBytes reads Meta.ExpiringBytes of a remote SSTable from its tail file, without the
-// filter and the index. After an error it returns 0, which costs at most a download. The first
-// reader or the scrubber reports the error.
+// remoteExpiringBytes returns Meta.ExpiringBytes, the size of the expiring entries, for a remote
+// SSTable. The manifest lacks that field, so it is read from the tail file, the local end of the
+// SSTable (see remote_table.go), without loading the filter and the index. After an error it
+// returns 0, which costs at most a download. The first reader or the scrubber reports the error.
 func (t *table) remoteExpiringBytes() uint64 {
 	if t.meta.Expiry.First == 0 || !t.inStore() {
 		return 0

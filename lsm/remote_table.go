@@ -25,7 +25,10 @@ import (
 // SSTable, or looking up a key that its filter excludes, therefore needs no request.
 //
 // An SSTable becomes remote at most once, and keeps its number and UID. Moving it back writes a new
-// SSTable.
+// SSTable. See tierManager for when SSTables move, and for the terms stub and read window.
+//
+// During a restore, an SSTable that has not been downloaded from the backup is represented in the
+// same way, but has no tail file. table.inBackup and table.inStore tell the two kinds apart.
 
 // remoteTable is the state of a remote SSTable. Its reader is opened on first use, because the
 // SSTable is rarely read, and stays open until the SSTable is closed.
@@ -179,7 +182,7 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 
 	if snap != nil {
 		at = snap.seq
-		if snap.closed.Load() { // after the state; see Snapshot.Get
+		if snap.closed.Load() { // checked after the state is acquired; see Snapshot.getTo
 			return dst, ErrClosed
 		}
 		when = snap.time

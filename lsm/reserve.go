@@ -14,7 +14,11 @@ import (
 
 // Reserve is preallocated space for one small record that a program must be able to make durable
 // while the disk is full and the database refuses writes. Like [DB.DiskNumber], the record belongs
-// to the database in its directory and is in no checkpoint or salvage.
+// to the database in its directory and is in no checkpoint or salvage. Reserve is unrelated to the
+// disk reserve (Options.ReserveBytes) and to the ballast file, which keep space for deletes.
+//
+// For example, a cluster node with a full disk stores a new topology here, so that it can hand its
+// partitions over to other nodes.
 //
 // Two files are overwritten in place, in turn, so a crash leaves the previous record or the new
 // one. A copy-on-write file system may need free space even for that. Each file holds, little
@@ -71,7 +75,8 @@ func (r Reserve) allocate(slot int, size int64) error {
 	return errors.Join(err, f.Close())
 }
 
-// Write durably replaces the record.
+// Write durably replaces the record. It fails unless [Reserve.Allocate] has created the files. A
+// record that exceeds the allocated size extends its file, which may fail on a full disk.
 func (r Reserve) Write(record []byte) error {
 	if r.db.opts.ReadOnly {
 		return ErrReadOnly
@@ -120,7 +125,9 @@ func (r Reserve) Read() ([]byte, error) {
 	}
 	disk, err := r.db.DiskNumber()
 	switch {
-	case errors.Is(err, ErrReadOnly): // the disk has no number, so the record is another disk's
+	case errors.Is(err, ErrReadOnly):
+		// DiskNumber returns this only if the directory has no number and none can be assigned.
+		// Write always assigns one, so the record is treated as a copy from another directory.
 		return nil, nil
 	case err != nil || disk != last.disk:
 		return nil, err

@@ -124,7 +124,7 @@ type backupFile struct{ t *table }
 // ReadAt implements io.ReaderAt.
 func (f backupFile) ReadAt(p []byte, off int64) (int, error) {
 	t := f.t
-	if len(p) < remote.BulkBytes {
+	if len(p) < remote.BulkBytes { // restorer.next prefers the SSTables with many small reads
 		t.remote.fetched.Add(uint64(len(p)))
 	}
 	err := t.db.restore.cache.ReadAt(t.meta.Object, t.remote.object, int64(t.meta.Bytes), p, off,
@@ -326,7 +326,8 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	mark := rs.db.dirSync.Mark()
 	err := rs.fetchTo(part, t)
 	if err == nil {
-		// Resolving the failed edit of an earlier attempt deletes the file, so do it before the
+		// If the manifest edit of an earlier attempt has failed, the next edit deletes the file
+		// that it added (see DB.install). That file has the same name, so make that edit before the
 		// rename.
 		err = rs.db.resolveFailedEdits()
 	}
@@ -354,7 +355,8 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 // bytes, would take the disk space that flushes need. Only a restore that can finish may also take
 // the last space for new data, because the database then no longer depends on the backup.
 func (rs *restorer) mayFetch(t *table, inFlight int64) error {
-	if f := rs.db.failure.Load(); f != nil { // %v, because a corruption error would not concern t
+	// Use %v and not %w. If the failure matched CorruptError, the caller would mark t as corrupt.
+	if f := rs.db.failure.Load(); f != nil {
 		return fmt.Errorf("fetch %s: %v", filepath.Base(t.name), f.err)
 	}
 

@@ -210,7 +210,8 @@ func (r *scrubRun) plan() []scrubItem {
 	items := r.db.scrub.items()
 	sortScrub(items)
 
-	// ahead corrects the sizes of the files to the bytes that the rate has yet to earn.
+	// The rate must earn the sizes of the files plus the correction ahead. That adds the bytes that
+	// were skipped, and subtracts those that are already earned or have been read.
 	ahead := r.skippedBytes - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {
 		ahead -= r.bytesRead

@@ -16,6 +16,8 @@ import (
 	"kvd/wal"
 )
 
+// This file checks each kind of file for the scrub. See scrubber for the schedule and its passes.
+
 // scrubItem is a file to scrub: an SSTable, the WAL segment of a memtable or, if table and mem are
 // both nil, the manifest together with CURRENT.
 type scrubItem struct {
@@ -286,7 +288,8 @@ func (f *scrubFile) hasShrunk() bool {
 }
 
 // readRecords reads the frames of a WAL segment or manifest from position start to end, which must
-// be a frame boundary. It calls fn, if not nil, for every record.
+// be a frame boundary. num is the number of the file, and log is the ID in its header, or 0 for a
+// manifest. It calls fn, if not nil, for every record.
 func (f *scrubFile) readRecords(
 	num, log uint64, start, end wal.Pos, fn func(rec []byte) error,
 ) error {

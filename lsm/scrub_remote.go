@@ -14,6 +14,10 @@ import (
 	"kvd/sstable"
 )
 
+// This file scrubs and repairs remote SSTables. The whole file of such an SSTable is an object in
+// the object store, and its end, with the filter and the index, is also in a local tail file; see
+// remote_table.go.
+
 // fileBytes returns the size of the local file of t.
 func (t *table) fileBytes() int64 {
 	if t.remote != nil {
@@ -77,11 +81,13 @@ func (t *table) findObject() error {
 }
 
 // repairRemote restores the tail file of t from its object and verifies the SSTable again. It
-// overwrites the file in place, because a checkpoint's hard link to it is what protects the object.
+// overwrites the file in place, because a checkpoint's hard link to it is what protects the object
+// from deletion; see tier_gc.go.
 //
 // If the SSTable is still corrupt, repairRemote tries to rewrite it from the data in the caches.
 func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
-	// No claim is needed. A compaction can only drop a corrupt t, and the state keeps it open.
+	// DB.claim is not needed. A compaction cannot rewrite a corrupt t, only drop it, and the read
+	// state keeps it open even then.
 	s := sc.db.acquireState()
 	if s == nil {
 		return ErrClosed

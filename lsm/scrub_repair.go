@@ -43,7 +43,7 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 		err = db.scrub.rewriteTable(ctx, it.table)
 	case it.mem != nil:
 		db.segments.PreventReuse(it.mem.segment)
-		err = db.flush(true)
+		err = db.flush(true) // replaces the segment even if the memtable is empty
 	default:
 		err = db.rotateManifest()
 	}
@@ -82,7 +82,8 @@ func (r *scrubRun) repair(it *scrubItem, found []Damage) {
 func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	defer context.AfterFunc(ctx, sc.db.wake)()
 
-	// Claim t. Unlike DB.claim, this waits for a busy SSTable and accepts a quarantined one.
+	// Mark t as busy, so that no compaction uses it. Unlike DB.claim, this waits for a busy SSTable
+	// and accepts a quarantined one.
 	sc.db.mu.Lock()
 	for sc.db.busy[t.meta.Num] && !sc.db.closing && ctx.Err() == nil {
 		sc.db.work.Wait() // the compaction either removes t or fails
@@ -167,6 +168,7 @@ func (db *DB) copyTable(t *table, level int) error {
 		return err
 	}
 
+	// Carry over the garbage estimate of t, and its record of the applied range tombstones.
 	w.AddReclaimable(t.meta.Buried)
 	w.Clear(t.meta.Cleared)
 	meta, err := w.Finish()

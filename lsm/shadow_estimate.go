@@ -72,6 +72,7 @@ const (
 	minSkewBytes       = 64  // compacting this much takes about as long as a lookup in the indexes
 )
 
+// add accounts for one new entry. value is the length of its value.
 func (b *shadowEstimator) add(k sstable.Key, value int) {
 	if b.separated != nil {
 		b.separated.add(k)
@@ -82,7 +83,7 @@ func (b *shadowEstimator) add(k sstable.Key, value int) {
 		s = &b.deletes
 	}
 	if s.isSkewed {
-		old, _ := b.measure(k.User, false)
+		old, _ := b.measure(k.User, false) // from the indexes only, without I/O
 		s.largeBytes += old
 	}
 	if s.toSkip > 0 {

@@ -29,13 +29,14 @@ const minOverwriteShare = 0.25
 
 // measureLocked returns the term of the write pressure for low disk space. A delay helps only
 // if compactions can free space meanwhile. The term is therefore 0 without garbage, and once a
-// sweep has examined all of it, so that a disk with only live or pinned data fills without delay.
+// sweep (see sweep.go) has examined all of it. A disk that has only live data, or data that
+// snapshots retain, thus fills without delay.
 func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	space := db.disk.State()
 	pressure := space.Pressure(&s.version.levels, s.version.sizes(),
 		db.compactor.outputSpaceLocked(space), db.tiering.isUnavailableLocked())
 	if pressure == 0 || space.Full != nil {
-		return 0
+		return 0 // on a full disk, new data is rejected instead
 	}
 
 	isSwept := len(s.frozen) == 0 && db.compactor.sweep.swept.Load() >= uint64(s.flushed())

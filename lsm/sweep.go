@@ -228,6 +228,7 @@ func (s *readState) purgeCandidates(lo, hi []byte, horizon int64) (all []*sstabl
 	levels := &s.version.levels
 	deleted := s.ranges.Lists()
 	for level, tables := range levels {
+
 		for i, t := range tables {
 			from, to := t.Smallest.User, t.Largest.User
 			mayHaveGarbage := t.Tombstones+t.Shadowed > 0 || t.Expiry.HasBegun(horizon) ||
@@ -363,6 +364,7 @@ func (f *purgeFilter) find(v *version, user []byte, at sstable.Seq) (
 }
 
 // isWorthPurging reads the input of m, and reports whether a purge would free enough and would fit.
+// A purge may use the last budget of disk space, disk.Plan.Last; see diskManager.
 func (cp *compactor) isWorthPurging(ctx context.Context, m *compactionRun, e compaction.Env) (
 	bool, error,
 ) {

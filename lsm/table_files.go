@@ -85,6 +85,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 	return w, nil
 }
 
+// tableOptions returns the format of a new SSTable with the given number, for the given level.
 func (db *DB) tableOptions(num uint64, level int) sstable.WriterOptions {
 	sizes := db.state.Load().version.sizes()
 	o := sstable.WriterOptions{
@@ -229,8 +230,9 @@ func (db *DB) removePending(num uint64) {
 // freeStepBytes takes about 2 ms to free. Freeing 64 MiB at once delays WAL syncs by 35 ms.
 const freeStepBytes = 2 << 20
 
-// removeInSteps deletes an obsolete SSTable. On a server, it frees the space in steps that yield,
-// unless a checkpoint shares the file or a program such as cp has it open.
+// removeInSteps deletes an obsolete SSTable. On a server, it keeps the deleted file open and
+// truncates it in steps, between which it yields to requests; see DB.SetCompactionYield. It does
+// not truncate a file that a checkpoint shares or that a program such as cp has open.
 func (db *DB) removeInSteps(name string, size int64) error {
 	if db.compactor.serverYield() == nil || size <= freeStepBytes {
 		return db.remover.Remove(name)
@@ -271,6 +273,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	}
 
 	cached, err := db.files.Open(t.name)
+	// During a restore, a missing file is read from the backup; see RestoreSource.
 	if errors.Is(err, fs.ErrNotExist) && db.manifest.Restoring {
 		db.restore.initInBackup(t)
 		return t, nil
@@ -291,7 +294,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 		id := sstable.ID{Num: meta.Num, UID: meta.UID}
 		file := io.ReaderAt(t.file)
 		if db.opts.Tier.Store != nil {
-			file = tracked
+			file = tracked // tiering must know which SSTables are read
 		}
 		r, err = sstable.NewReaderWithin(file, size, id, db.cache, db.opts.IndexBytes)
 	}

@@ -101,7 +101,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 				"may need will not be deleted", "object", foreign)
 		tm.removingTails.Store(true)
 		defer tm.removingTails.Store(false)
-		owner := datadir.RandomID() | 1
+		owner := datadir.RandomID() | 1 // never 0, which means that there is no ID
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
 			return err
 		}
@@ -170,7 +170,7 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	return listed, "", nil
 }
 
-// objectNamePattern matches the results of ObjectName.
+// objectNamePattern matches the results of manifest.ObjectName.
 var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
 
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects

@@ -17,7 +17,8 @@ import (
 //
 // Marked ranges are processed in rounds of Compaction.BaseBytes. Each round flushes the keys,
 // compacts them into separate SSTables and uploads those SSTables. A caller that pauses while
-// [DB.IsBehindMarks] is true keeps about three rounds of marked data on the local disk.
+// [DB.IsBehindMarks] is true keeps about three rounds of marked data on the local disk. That is
+// more than one, because the next round fills while earlier data is compacted and uploaded.
 //
 // Marks are advisory. If a compaction fails, or the database is closed before the round runs, the
 // keys are treated like any others. While the object store is unavailable, they remain on the local
@@ -55,6 +56,8 @@ func (db *DB) IsBehindMarks() bool {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 	full := db.tiering.marked.full
+	// The ten minutes are maxCheckInterval, the longest time between two checks of
+	// tierManager.loop.
 	return !full.IsZero() && time.Since(full) < maxCheckInterval
 }
 
@@ -85,10 +88,11 @@ func (m *coldMarks) overlaps(t *sstable.Meta) bool {
 	return len(m.round.within(lo, hi))+len(m.next.within(lo, hi)) > 0
 }
 
-// keyRanges is a sorted list of ranges that neither overlap nor touch.
+// keyRanges is a sorted list of ranges that neither overlap nor touch. It uses only the bounds of
+// unreadRange, which tier_split.go defines.
 type keyRanges []unreadRange
 
-// from returns the number of ranges that end before key.
+// from returns the index of the first range whose upper bound is at or after key.
 func (k keyRanges) from(key []byte) int {
 	i, _ := slices.BinarySearchFunc(k, key, func(r unreadRange, key []byte) int {
 		return bytes.Compare(r.upper, key)
@@ -124,7 +128,8 @@ func (k keyRanges) within(lo, hi []byte) keyRanges {
 	return k[:n]
 }
 
-// markedWithin returns the marked ranges that have keys in [lo, hi].
+// markedWithin returns the marked ranges that have keys in [lo, hi]. It sets their time of last use
+// (since) to Tier.After ago (coldCutoff), so that they count as cold already.
 func (tm *tierManager) markedWithin(lo, hi []byte) []unreadRange {
 	tm.db.mu.Lock()
 	defer tm.db.mu.Unlock()
@@ -137,7 +142,8 @@ func (tm *tierManager) markedWithin(lo, hi []byte) []unreadRange {
 }
 
 // compactMarked runs one round. It compacts the marked keys into separate SSTables in the bottom
-// level and backdates those, so that they are due to move.
+// level. It then backdates those SSTables: it sets their last use to Tier.After ago, so that they
+// are due to move.
 func (tm *tierManager) compactMarked(ctx context.Context) {
 	m := &tm.marked
 	tm.db.mu.Lock()
@@ -179,6 +185,7 @@ func (tm *tierManager) compactMarkedRange(ctx context.Context, r unreadRange) er
 	}
 	defer tm.db.endCall()
 
+	// NewManualBefore plans a manual compaction that ends before r.upper, which is exclusive.
 	if err := tm.db.compactor.compactTables(ctx, r.lower, r.upper,
 		compaction.NewManualBefore); err != nil {
 		return err

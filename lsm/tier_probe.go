@@ -10,6 +10,9 @@ import (
 	"kvd/lsm/internal/remote"
 )
 
+// This file detects when the object store becomes unavailable and when it recovers. A probe is one
+// request that only reads. Its result is kept in tierManager.outage, for the metrics and the log.
+
 const (
 	// storeProbeInterval is how often the store is probed while requests to it fail.
 	storeProbeInterval = 5 * time.Second

@@ -22,7 +22,8 @@ import (
 //   - SSTables that are remote, or have not been read for a while and so are likely to move, are
 //     called leaving. They are not merged with their neighbors (leavingLocked).
 
-// unreadRange is a key range [lower, upper) that has not been used since the age since.
+// unreadRange is a key range [lower, upper) that is not in use. The field since is the time of its
+// last use. Like all times here, it is an age of the database; see tierManager.
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
@@ -98,8 +99,9 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	}
 }
 
-// adjustJob adapts the job of m to tiering, and also returns its unread key ranges. tables contains
-// the job's inputs, which belong to v.
+// adjustJob adapts the job of m to tiering, and also returns its unread key ranges. It adds their
+// bounds to job.Cuts, the keys at which the outputs are split. tables contains the job's inputs,
+// which belong to v.
 func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
@@ -181,8 +183,8 @@ func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*tabl
 	return unread
 }
 
-// bytesOverlapping estimates the bytes of t within the bounds of to. If has is false, t certainly
-// has no key there.
+// bytesOverlapping estimates the bytes of t within the bounds of another SSTable. If the second
+// result is false, t certainly has no key there.
 func (t *table) bytesOverlapping(to *sstable.Meta) (n uint64, has bool) {
 	lo, hi := to.Smallest.User, to.Largest.User
 	switch {

@@ -82,9 +82,9 @@ type txnState struct {
 	arbiter txn.Arbiter
 	sets    sync.Pool // of *txnSets
 
-	// recent is the newest mark that a finished transaction has validated up to. It is visible, so
-	// it precedes the snapshots of later transactions, which can start their validation from it.
-	// Guarded by DB.mu.
+	// recent is the newest position in the order of commits up to which a finished transaction has
+	// validated. It is visible, so it precedes the snapshots of later transactions, which can start
+	// their validation from it. Guarded by DB.mu.
 	recent commitMark
 	open   int // transactions among DB.snapshots; guarded by DB.mu
 }
@@ -482,7 +482,9 @@ func (t *Txn) commit(ctx context.Context) (end commitEnd, err error) {
 	return end, err
 }
 
-// Validation either scans the memtable entries since a mark, or searches the tree for each read.
+// Validation either scans the memtable entries since a mark (a position in the order of commits;
+// see commitMark), or searches the tree for each read (see changeSearch). It works in rounds; see
+// lockValidated.
 const (
 	// lockedScanEntries is the number of entries that may be scanned under the commit lock. After
 	// unlockedRounds, the writers are evidently faster than the scan, and the limit is lifted.

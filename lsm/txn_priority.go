@@ -6,6 +6,10 @@ import (
 	"kvd/lsm/internal/txn"
 )
 
+// A transaction that has conflicted repeatedly gets a priority: a claim on the keys that it reads,
+// which other writers wait for before they write those keys. [DB.UpdateContext] has the rules, and
+// txn.Arbiter keeps the queue of priorities. This file connects that queue to the commit lock.
+
 // awaitCommits returns when all commits that have their sequence numbers are visible.
 func (db *DB) awaitCommits() {
 	db.commit.Acquire()
@@ -14,8 +18,8 @@ func (db *DB) awaitCommits() {
 	db.published.Wait(last)
 }
 
-// yieldToPriority waits until no transaction has priority over writes. The caller holds the commit
-// lock, which is released during the wait, and on error.
+// yieldToPriority waits until no transaction has priority over the given writes. The caller holds
+// the commit lock, which is released during the wait. After an error, the lock is no longer held.
 func (db *DB) yieldToPriority(ctx context.Context, writes txn.Writes) error {
 	arbiter := &db.txns.arbiter
 	if arbiter.Blocking(writes, nil) == nil {

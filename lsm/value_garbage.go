@@ -14,10 +14,11 @@ import (
 	"kvd/sstable"
 )
 
-// garbageEstimator estimates the garbage in the value files. It draws a sample of the keys of each
-// file, and looks up in the tree which of their values are still needed. A pass does that for all
-// files, in the background. The estimates only guide compactions, and are not stored. DB.mu guards
-// the fields after obsoleted.
+// garbageEstimator estimates the garbage in the value files (see value_files.go): the values whose
+// keys have been overwritten or deleted. It draws a sample of the keys of each file, and looks up
+// in the tree which of their values are still needed. A pass does that for all files, in the
+// background. The estimates only guide compactions, and are not stored. DB.mu guards the fields
+// from isRunning on.
 type garbageEstimator struct {
 	db *DB
 
@@ -196,8 +197,8 @@ func (s *valueSample) update(t *table, filter *valueFilter) error {
 	return nil
 }
 
-// sampleKeys returns the size of a sample of a local value file. It has minKeys even if reading
-// them is expensive, unless the file has hardly that many.
+// sampleKeys returns the size of a sample of a local value file. The sample has at least minKeys
+// keys even if reading them is expensive, but at most twice as many as the file has entries.
 func (t *table) sampleKeys(minKeys uint64) uint64 {
 	affordable := sampleReadBytes * t.meta.Entries / t.meta.Bytes
 	return min(max(affordable, minSampleKeys, minKeys), maxSampleKeys, 2*t.meta.Entries)

@@ -19,7 +19,8 @@ import (
 // Garbage collection of value files is a compaction of adjacent files that drops the values to
 // which no visible reference remains. It changes no reference, so it needs no write path of its
 // own. A lookup in the tree decides whether a value is needed. That one test covers overwrites,
-// deletes, range deletions and ingestion, and does not wait for the tree to be compacted.
+// deletes, range deletions and ingestion, and does not wait for the tree to be compacted. See
+// value_files.go for value files and references, and sweep.go for purges and sweeps.
 
 // valueFilter finds the separated values that no reader needs. It considers only flushed writes,
 // which a crash cannot undo. Once a value is obsolete, it stays obsolete.

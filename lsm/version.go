@@ -60,6 +60,8 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 ) {
 	t.noteRead()
 	r := t.reader.Load()
+	// The cases with t.remote == nil read a local SSTable. A remote one is read only in the default
+	// case, which requires readRemote or readStubOrRemote.
 	switch {
 	case wait == readCached && t.remote == nil:
 		value, kind, seq, ok, err = r.GetAtMost(dst, user, hash, at, limit, false)
@@ -350,9 +352,9 @@ func findTable(tables []*table, user []byte) int {
 	return lo
 }
 
-// get finds the newest version of user that is not newer than at. It searches from the newest
-// SSTable to the oldest, so the first match is the result. It skips the SSTables that a range
-// tombstone at over hides.
+// get finds the newest version of the key user, up to the sequence number at. It searches from the
+// newest SSTable to the oldest, so the first match is the result. over is the sequence number of
+// the newest range tombstone that covers the key, or 0. SSTables that it hides are skipped.
 func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait readTier,
 	limit int) (value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error) {
 	for _, t := range v.tables[0] {
@@ -410,7 +412,8 @@ func (v *version) newestWhere(user []byte, from int, admits func(*table, uint64)
 	return nil
 }
 
-// missingFrom returns the elements of added that are not among tables.
+// missingFrom returns the elements of added that are not among tables. The local and the remote
+// form of an SSTable have the same number, but count as different.
 func missingFrom(tables map[uint64]*table, added []LevelTable) []LevelTable {
 	return slices.DeleteFunc(slices.Clone(added), func(a LevelTable) bool {
 		t := tables[a.Meta.Num]

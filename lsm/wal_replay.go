@@ -13,7 +13,8 @@ import (
 	"kvd/wal"
 )
 
-// replay replays the WAL from the position that the manifest records.
+// replay replays the WAL from the position that the manifest records; see replayer. On success, it
+// advances DB.logStart and the last sequence number to the end of the WAL.
 func (r *replayer) replay() error {
 	db := r.db
 	nums, err := datadir.ListFiles(db.opts.FS, db.dir, datadir.FileLog)
@@ -180,9 +181,10 @@ func (r *replayer) apply(record []byte) error {
 	return nil
 }
 
-// hasCut implements rangedel.Cuts during replay, when there are no snapshots. The only cut is
-// between the flushed and the replayed tombstones, and only if the memtable is kept: manifest edits
-// before its flush must be able to find the flushed ones.
+// hasCut implements rangedel.Cuts during replay, when there are no snapshots. A cut is a sequence
+// number at which the older range tombstones must stay separable from the newer ones. The only cut
+// is between the flushed and the replayed tombstones, and only if the memtable is kept: manifest
+// edits before its flush must be able to find the flushed ones.
 func (r *replayer) hasCut(from, to sstable.Seq) bool {
 	return r.isSingleMemtable && from <= r.db.lastSeq && r.db.lastSeq < to
 }

@@ -82,7 +82,9 @@ func (pc *pacer) maxDelay() time.Duration {
 // only 16 of 856 writes were acknowledged.
 func (pc *pacer) wait(ctx context.Context, bytes int) error {
 	if pc.db.disk.State().Full != nil {
-		return nil // compactions may be unable to catch up until these deletes have freed space
+		// New data is rejected on a full disk, so this commit is a delete or is allowed like one.
+		// Compactions may be unable to catch up until such commits have freed space.
+		return nil
 	}
 	if err := pc.awaitSpace(ctx); err != nil {
 		return err
@@ -226,8 +228,9 @@ func (db *DB) isFlushBehindLocked() bool {
 // Two are common under sustained writes; see memindex.MaxArenas.
 const maxUncleaned = 4
 
-// isCleanerBehindLocked reports whether flushed memtables hold too much memory. The cleaner frees
-// them, but it waits for lookups and deletes files, either of which can be slow.
+// isCleanerBehindLocked reports whether flushed memtables hold too much memory. A goroutine, the
+// cleaner (see readState), frees them, but it waits for lookups and deletes files, either of which
+// can be slow.
 func (db *DB) isCleanerBehindLocked() bool {
 	return db.uncleaned >= max(maxUncleaned, db.opts.bufferBytes()/db.opts.MemtableBytes)
 }
