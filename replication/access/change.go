@@ -10,6 +10,7 @@ import (
 // Action is the kind of a Change.
 type Action string
 
+// The actions. The comment beside each names the fields of Change that it uses.
 const (
 	AddUsers     Action = "add"     // Users
 	RemoveUser   Action = "remove"  // Name
@@ -199,6 +200,7 @@ func (p *Policy) changeUser(c *Change) (err error) {
 	return err
 }
 
+// rotate replaces the user's token with c.Token. The old token stays valid for c.Overlap.
 func (u *user) rotate(c *Change) error {
 	switch c.Token {
 	case u.token:

@@ -39,6 +39,7 @@ func (p *Policy) Encode() []byte {
 // encodedBytes is the size of the encoding with the longest version number. Removing something is
 // therefore never refused for its size.
 func (p *Policy) encodedBytes() int {
+	// The format and enabled bytes, the version, and the number of users as a uvarint.
 	n := 2 + binary.MaxVarintLen64 + (bits.Len(uint(p.Len())|1)+6)/7
 	var scratch []byte
 	for _, u := range p.all() {

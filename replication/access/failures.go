@@ -63,6 +63,7 @@ func (l *logLimit) admit(now time.Time) (suppressed uint64, ok bool) {
 	return suppressed, true
 }
 
+// admitRefusal applies the rate limit to an audit line about an unauthenticated caller.
 func (f *failures) admitRefusal(now time.Time) (suppressed uint64, ok bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -66,6 +66,8 @@ func (s *Scope) Allows(r Right, suffix []byte) bool {
 	return r != 0
 }
 
+// search is the slow path of Allows. It adds up the rights of the grants that contain the key until
+// they include r, and then remembers them in s.recent.
 func (s *Scope) search(r Right, suffix []byte) bool {
 	found := Grant{Rights: s.onAllKeys}
 	if r&^found.Rights == 0 {
@@ -73,7 +75,9 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 		return r != 0
 	}
 
-	// A grant that contains the key does not sort after it, and is usually the last such grant.
+	// A grant that contains the key does not sort after it. A binary search therefore sets end
+	// behind the last grant that does not, and the loop below goes backward from there. Its first
+	// grant is usually the one that matches.
 	gs := s.grants
 	end := len(s.grants)
 	for start := 1; start < end; {

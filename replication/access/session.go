@@ -71,6 +71,7 @@ func (s *Session) identify() *identity {
 	if next.name == "" {
 		next.name = s.credentials.Certificate
 	}
+	// An administrator may do everything, and so may every caller while the Policy is not enabled.
 	if (next.user != nil && next.user.isAdmin) || !p.enabled {
 		next.allowAll = true
 		next.err = nil
@@ -81,6 +82,9 @@ func (s *Session) identify() *identity {
 	return &next
 }
 
+// authenticate returns what the session's credentials prove under p, whether or not p is enabled.
+// A token takes precedence over the other credentials. Nodes and the operator do not depend on the
+// users, so they are recognized even if p is stale.
 func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 	c := &s.credentials
 	hasToken := s.isMalformed || !s.token.IsZero()
