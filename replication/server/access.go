@@ -63,7 +63,8 @@ func replaceSecret(path, content string) error {
 	return errors.Join(err, f.Close())
 }
 
-// newGate returns the handler through which clients reach n.
+// newGate returns the handler through which clients reach n. Gate.Unprotected says whom the node
+// serves while authentication is disabled. Each condition below overrides those before it.
 func (s *settings) newGate(n *servedNode, operatorToken string) *gate.Gate {
 	g := &gate.Gate{Guard: s.guard, Node: n.node, OperatorToken: operatorToken,
 		Unprotected: gate.OperatorOnly}

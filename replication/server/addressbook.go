@@ -13,7 +13,8 @@ import (
 
 // addressBook tells the transport where the other members are. That is normally their recorded
 // address. When most voters have moved, no new address can be recorded before they reach each
-// other, so an address at which a member was found takes precedence while it works.
+// other, so an address at which a member was found takes precedence while it works. A recorded
+// address is the one in the topology, and findMembers (relocate.go) searches for the others.
 type addressBook struct {
 	recorded func(members []ring.Member) map[string]string // addresses of the others, by name
 	log      *slog.Logger
@@ -140,6 +141,7 @@ func (b *addressBook) setConnected(name string, isUp bool) {
 	b.signal()
 }
 
+// calledFrom records the address from which a member has connected, as a place to look for it.
 func (b *addressBook) calledFrom(name, addr string) {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -21,7 +21,8 @@ import (
 // bootstrap a second cluster under the same CA. Four things prevent that or contain it: the marker
 // in the CA directory (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a
 // random cluster ID that clients compare (uniqueAuthority), and refusing clients if the former
-// cluster calls later (replication.Cluster.WatchesStrangers).
+// cluster calls later (replication.Cluster.WatchesStrangers). A node "calls" another one when it
+// opens a peer connection to it, which it does only to the members of its own cluster.
 
 // bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.

@@ -130,6 +130,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 		if x.ID != ring.NodeID(c.s.ID) {
 			continue
 		}
+		// At epoch 1 the list is still current, and the node starts from it like the others.
 		if m.Epoch > 1 {
 			c.seeds = withMembers(others, &m, x.ID)
 			c.isEmpty, err = replication.ClaimJoiner(c.db, x.ID)
@@ -143,8 +144,8 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 			c.s.TLSDir, c.s.Dir)}
 }
 
-// withMembers adds the addresses of the members other than self. The listed node that has named
-// them may be leaving the cluster.
+// withMembers adds the addresses of the members other than self to addrs. The addresses from the
+// --cluster list may not suffice for a join, because the node that has responded may be leaving.
 func withMembers(addrs []string, m *wire.ClusterMembers, self ring.NodeID) []string {
 	for _, x := range m.Members {
 		if x.ID != self && x.State != "lost" && x.Addr != "" && !slices.Contains(addrs, x.Addr) {

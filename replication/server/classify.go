@@ -7,9 +7,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// classify implements netquic.PeerOptions.Classify. It reads only the header of an env.Message.
-// Only the kinds that serve client requests are frequent enough to gain from batching. A wrong
-// result for a malformed message can only change when a batch is sent.
+// classify implements netquic.PeerOptions.Classify: it tells the transport whether a peer message
+// is a request or a response, and returns the ID that pairs the two. The transport uses that to
+// send messages in batches. classify reads only the header of an env.Message. Only the kinds that
+// serve client requests are frequent enough to gain from batching. A wrong result for a malformed
+// message can only change when a batch is sent.
 func classify(msg []byte) (netquic.MessageType, uint64) {
 	d := wire.Decode(msg)
 	kind := env.Kind(d.Byte())

@@ -119,6 +119,7 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	if err := replication.CheckRecords(db); err != nil {
 		return err
 	}
+	// If only the presence of certificates has suggested a member (isImplied), the data decides.
 	if s.isImplied && (isStandalone(db) || s.isSecureStandalone(db)) {
 		s.becomeStandalone()
 		if err := s.checkExposure(); err != nil { // check took the node for a member

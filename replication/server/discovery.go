@@ -22,9 +22,13 @@ import (
 // address must confirm that its node has no data. Silence is never evidence, so no timeout leads to
 // a second cluster.
 //
-// The confirmations have to hold at the same moment. A node confirms within a session, and ends the
-// session before it fetches a topology. If two consecutive polls find the same sessions, no node at
-// these addresses had a topology between the polls, and none can have obtained one from the others.
+// The confirmations have to hold at the same moment. A node therefore confirms within a session: a
+// period, identified by a random number, in which it has no topology. It ends the session before it
+// fetches one. If two consecutive polls find the same sessions, no node at these addresses had a
+// topology between the polls, and none can have obtained one from the others.
+//
+// A caller is a member of a running cluster that connects to this node as its peer, which shows
+// that the cluster exists. discoverypoll.go has the sessions and the poll.
 
 const (
 	firstPollPause = 100 * time.Millisecond
@@ -170,6 +174,8 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	at := slices.IndexFunc(m.Members, func(x wire.MemberState) bool {
 		return string(x.ID) == c.s.ID
 	})
+	// Turn is the version of the topology. An initial member of a cluster that still has the first
+	// version reconstructs it; see firstTopologyOf. Any other node joins.
 	if m.Turn > 1 || at < 0 {
 		c.log.Info("found a running cluster; joining it", "address", addr, "cluster", r.Cluster)
 		c.seeds = append([]string{addr}, c.seeds...)
@@ -199,6 +205,7 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 	defer func() { err = errors.Join(err, session.end()) }()
 
 	began := time.Now()
+	// Backdated, so that the first warning comes after firstPollWarning.
 	warned := began.Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
 	for pause := firstPollPause; ; pause = min(2*pause, lastPollPause) {
@@ -216,6 +223,8 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 		case !isFirst:
 			reason = fmt.Errorf("%s has not bootstrapped the cluster yet", listed[0].ID)
 		case hasListened && maps.Equal(empty, previous) && len(session.callers()) == len(callers):
+			// This poll has found the same sessions as the last one, and no member has called
+			// meanwhile.
 			c.log.Info("all nodes have confirmed that they have no data; bootstrapping a cluster",
 				"nodes", len(empty))
 			c.first, err = c.s.newTopology(initialMembers(listed, empty))

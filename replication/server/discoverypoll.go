@@ -203,6 +203,8 @@ func (c *memberStartup) queryEmpty(ctx context.Context, addr string) (n emptyNod
 		return n, err
 	}
 
+	// A member returns its ring. A node that waits for its cluster refuses with ErrDraining, but so
+	// does a member that is not serving, so only the response to emptyQuery is a confirmation.
 	_, err = client.NewClient(conn, netquic.ErrInDoubt).Ring(ctx)
 	if !errors.Is(err, wire.ErrDraining) {
 		return n, cmp.Or(err, errIsMember)

@@ -48,6 +48,7 @@ func planMemory(total int64, engine lsm.Options) MemoryPlan {
 	p.Cache = max(cmp.Or(engine.CacheBytes, min(total/16/mib*mib, defaultEngineBytes)), 0)
 	p.Engine = p.engineBytes()
 	// Oversized memtables rarely fill, and must not leave a large machine the smallest budget.
+	// Requests get two fifths of what the engine leaves; see MemoryPlan.Requests for the rest.
 	p.Requests = max(total-p.Engine, total/4, minHeapBytes) / 5 * 2
 	return p
 }

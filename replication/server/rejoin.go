@@ -58,6 +58,7 @@ func (c *memberStartup) fetchTopology(ctx context.Context, addr string) ([]byte,
 
 	request, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
+	// The join is only planned, so the cluster does not change. The response has its topology.
 	m, err := cluster.Members(request, &change, true)
 	switch {
 	case err != nil:
@@ -70,7 +71,8 @@ func (c *memberStartup) fetchTopology(ctx context.Context, addr string) ([]byte,
 	return m.Topology, nil
 }
 
-// isRunning reports whether several of the members that are not listed respond, and most of them.
+// isRunning reports whether, of the members that are not in this node's --cluster list, more than
+// half and at least two respond.
 // Otherwise the caller may be the remnant of a cluster that the operator is building anew.
 func (c *memberStartup) isRunning(ctx context.Context, m *wire.ClusterMembers) bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check

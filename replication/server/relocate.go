@@ -19,6 +19,12 @@ import (
 
 // A node that starts at a new address has its cluster record that address, and looks for members
 // that have moved as well.
+//
+// The node may also be a copy of a member that has not moved at all. A restored copy knows that its
+// data comes from another disk (wire.Ring.Restored). A clone, such as a copied volume, does not
+// know it, and is detected only if the original still responds. Neither may take the original's
+// place in the topology. The generation of a topology increases with each forced recovery, so
+// nodes of different generations no longer form one cluster.
 
 const (
 	firstRelocatePause = 100 * time.Millisecond
@@ -100,6 +106,7 @@ var errRestored = errors.New("this node runs on restored data; when all nodes ar
 // announceAddress records the node's new address in the topology. It retries until it succeeds, and
 // stops the node if it turns out to be a clone of one that is still running.
 func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
+	// Backdated, so that the first warning comes after lastRelocatePause.
 	warned := time.Now().Add(lastRelocatePause - joinReminder)
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
 		select {
@@ -175,6 +182,9 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 		change.ClientAddr = &c.s.AdvertiseClients
 	}
 
+	// If another member has the new address on record, the two may have exchanged addresses. With
+	// Swap, that member gets this node's previous address. It is set only if this very process
+	// responds at the new one.
 	if slices.ContainsFunc(n.cluster.Members(), func(m ring.Member) bool {
 		return m.ID != own.Self && m.Addr == change.Addr
 	}) { // a mistyped --advertise must not take the address of a running member

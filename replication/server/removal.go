@@ -138,7 +138,8 @@ func (c *memberStartup) membersAt(ctx context.Context, addr string) (m wire.Clus
 
 // isRemoved reports whether m shows that this node was removed or declared dead. The node's
 // absence from m counts only if m is newer than its own topology, because the responder may be
-// stale or excluded by a recovery.
+// stale or excluded by a recovery. Topologies are ordered by their generation (Line), which
+// increases with each forced recovery, and then by their epoch.
 func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
 	line := n.cluster.Line()
 	if m.Line < line {

@@ -19,7 +19,9 @@ import (
 // a converted node the same name, so the certificate stays valid.
 const standaloneName = "n1"
 
-// applySecure completes the settings of a secure node that is not asked to be a member.
+// applySecure completes the settings of a secure node that is not asked to be a member. The node is
+// standalone if it has no CA yet, or neither a database nor a former cluster. Otherwise isImplied
+// leaves the decision to claimDatabase.
 func (s *settings) applySecure() {
 	if !s.Secure || s.ID != "" || s.Join != "" || s.Cluster != "" {
 		return

@@ -29,6 +29,8 @@ type Gate struct {
 // Audience is a set of clients. Each includes the operator and the nodes of the cluster.
 type Audience uint8
 
+// The audiences, from the smallest to the largest. CertificateHolders are the clients that have
+// presented a verified certificate.
 const (
 	OperatorOnly Audience = iota
 	CertificateHolders
@@ -131,6 +133,8 @@ func (c *conn) TryCall(req, dst []byte) ([]byte, bool) {
 	return c.node.TryCall(req, dst)
 }
 
+// TryDefer, Settle, Starts and Start pass data requests to the node's fast paths, if it has them.
+// They check no rights, because TryCall has done so.
 func (c *conn) TryDefer(req, dst []byte) ([]byte, byte, bool) {
 	if c.deferrer == nil || !ruleOf(req).isData {
 		return dst, 0, false

@@ -21,10 +21,11 @@ func (c *conn) User() string {
 	return c.session.Name()
 }
 
-// Weigh implements netquic.Weigher.
+// Weigh implements netquic.Weigher. It estimates the memory that a request of the given size takes
+// until it has been served, which the transport reserves before it admits the request.
 func (c *conn) Weigh(kind byte, size int) int {
 	n := standaloneCopies * size
-	if c.starter != nil {
+	if c.starter != nil { // only a cluster member is a Starter
 		n = clusterCopies * size
 	}
 	switch wire.Kind(kind) {
