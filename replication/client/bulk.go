@@ -63,7 +63,7 @@ func (s *errorSet) add(err error) {
 	}
 }
 
-// multiReads implements multiItems for reads.
+// multiReads implements multiItems (see multi.go) for reads. Each item is one key.
 type multiReads struct {
 	c       *ClusterClient
 	keys    [][]byte

@@ -12,7 +12,8 @@ import (
 
 // This file drives a sender.Call, which decides whether, when and where a request is sent again.
 // The call performs no I/O: the client reports the result of each attempt to it, and gets the next
-// action.
+// action. A route is the order in which the nodes are tried; see route.go. A local client
+// (ClusterClient.IsLocal) runs in the process of a node, and sends everything to that node.
 //
 // A write that gets no response may have been applied, so it carries what makes a retry safe. In a
 // siblings or lww bucket that is a ceiling, the highest timestamp that the attempt may get; see
@@ -43,6 +44,7 @@ func AfterAttempt(ctx context.Context, began time.Time) context.Context {
 	return context.WithValue(ctx, firstAttemptKey{}, began)
 }
 
+// limits returns the time limits of a call that begins now, or that continues after AfterAttempt.
 func (c *ClusterClient) limits(ctx context.Context, deadline time.Time) sender.Limits {
 	now := c.now()
 	l := sender.Limits{Began: now, Deadline: now + min(time.Until(deadline), maxCallTime),
@@ -96,6 +98,7 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 	}
 
 	if call.HasFailed() {
+		// This node has responded after others failed, so later routes try it early.
 		c.setSpare(addr)
 	}
 	return next.Body, nil
@@ -139,8 +142,10 @@ func (c *ClusterClient) target(r *wire.Ring, conn *nodeConn, op *wire.Op) sender
 	if t := c.table(); op.Changes() && !c.IsLocal && t.ring != nil {
 		policy, _ := t.rules.Of(op.Key)
 		to.IsLinearizable = policy == version.Linearizable
-		// The estimate begins with the clock of the node that has sent the ring, because a floor
-		// from the wrong clock of a client would give a write a future timestamp.
+		// The bounds of a write's timestamp come from an estimate of the node's clock. That
+		// estimate begins with the clock of the node that has sent the ring, not with the client's
+		// own: a lower bound from a client whose clock is ahead would give the write a future
+		// timestamp.
 		conn.peer.Clock.Assume(t.ring.WallMillis, t.ringAt)
 	}
 	return to

@@ -168,6 +168,8 @@ func (c *ClusterClient) writeIf(ctx context.Context, op *wire.Op, when Condition
 	return c.written(done), nil
 }
 
+// change sends op, whose Key and Make are set, as a wire.KindChange. With an idempotency key it
+// runs a transaction instead; see idempotency.go.
 func (c *ClusterClient) change(ctx context.Context, op *wire.Op, o WriteOptions) (wire.Outcome,
 	error) {
 	if o.IdempotencyKey != "" {

@@ -51,8 +51,8 @@ type ClusterClient struct {
 	close      context.CancelFunc
 	background sync.WaitGroup // goroutines for probes of failed nodes, and ring fetches
 	scans      atomic.Int32   // scans in progress
-	dense      denseRange
-	link       *linkWindow
+	dense      denseRange     // see scanspan.go
+	link       *linkWindow    // limits the bytes of multi-key writes in flight
 	// withoutMulti maps the address of a node that does not support multi-key requests to the time
 	// until which it receives none.
 	withoutMulti sync.Map
@@ -61,8 +61,8 @@ type ClusterClient struct {
 
 	routing atomic.Pointer[routingTable] // replaced under mu
 	leaders leaderTable
-	tickets attempt.Table
-	born    time.Time // for monotonic times
+	tickets attempt.Table // for writes in linearizable buckets; see call.go
+	born    time.Time     // for monotonic times
 
 	feedLayout atomic.Pointer[feed.Layout] // the last one that a watcher has received
 
@@ -70,7 +70,7 @@ type ClusterClient struct {
 	refresh  *time.Timer      // triggers the periodic fetch of the ring
 	departed map[string]bool  // connected addresses that the last ring did not list
 	fetching *ringFetch       // nil unless a fetch is in flight
-	detector verdict.Detector // its nodes are named by their addresses
+	detector verdict.Detector // finds slow nodes, which it names by address; see slownode.go
 }
 
 // NewClusterClient returns a client that discovers the cluster through any of the seed addresses
@@ -187,6 +187,7 @@ func (c *ClusterClient) Get(ctx context.Context, key []byte, o ReadOptions) (Val
 	op := o.request(key)
 	body, err := c.call(ctx, &op)
 	if op.TellDetail && sender.IsUnsupported(err) {
+		// A node of an older version cannot report details, so read without them.
 		op.TellDetail = false
 		body, err = c.call(ctx, &op)
 	}

@@ -15,6 +15,13 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file scans a cluster. The partitions to scan form a queue of spans, which are runs of
+// consecutive partitions; see scanspan.go. One goroutine fetches the pages of each of the first few
+// spans, and the caller's goroutine consumes them in order. If the first page of a span does not
+// reach its last partition, the remaining partitions return to the queue as new spans.
+//
+// Scans omit idempotency records, which are internal keys; see idempotency.go.
+
 // scanConcurrency is the number of spans that all scans of a client read concurrently. The
 // scans share it equally, but each reads at least one. The limit is per client because, with 16 per
 // scan, 64 concurrent scans of 400 MB had a thousand pages in flight and timed out.
@@ -121,6 +128,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 					return err
 				}
 				if count == limit {
+					// The first partition alone has filled the limit; see denseRange.
 					if len(parts) > 1 && ring.PartitionOf(p.Key) == parts[0] {
 						c.dense.set(upper)
 					}
@@ -128,6 +136,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 				}
 			}
 
+			// Inside a node, the page has been charged to the caller's memory lease until now.
 			budget.LeaseOf(ctx).Remove(1 + len(page.resp)) // with its status
 			if page.consumed != nil {
 				close(page.consumed)

@@ -72,7 +72,8 @@ func digestPrefix(pairs []Pair) int {
 	return len(pairs)
 }
 
-// unconfirmed returns the indexes of the pairs that the digests of a quorum do not confirm.
+// unconfirmed returns the indexes of the pairs that the digests of a quorum do not confirm. It asks
+// each member for one digest of all its keys, so a mismatch leaves all of those unconfirmed.
 func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes []int) {
 	t := c.table()
 	if t.ring == nil || t.stale {

@@ -89,8 +89,8 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	var group [][]byte
 	size := 0
 	err := d.c.Scan(ctx, lower, upper, 0, d.read, func(key []byte, values [][]byte) error {
-		// The key of a large Redis hash may lie outside the range. If it is deleted, the Redis
-		// front end removes the parts.
+		// A large Redis hash is stored as its own key and several parts. That key may lie outside
+		// the range, so the parts are skipped. If it is deleted, the Redis front end removes them.
 		if _, _, isPart := ring.ParseHashPart(key); isPart {
 			return nil
 		}
@@ -116,7 +116,8 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	return d.deleteGroup(ctx, group)
 }
 
-// checkAccess fails unless the user may read and write the whole range.
+// checkAccess fails unless the user may read and write the whole range. It has a node check that,
+// by requesting a page of one key with NeedsWrite.
 func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) error {
 	r, err := d.c.currentRing(ctx, wire.DeadlineOf(ctx, d.c.Timeout))
 	if err != nil {
@@ -132,8 +133,9 @@ func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) erro
 }
 
 // deleteGroup deletes the keys without reading them first, because a read fails if it has to repair
-// a replica whose disk is full. An earlier release then replaces only the values that the
-// coordinator has, so the values that remain are deleted with their causal contexts.
+// a replica whose disk is full. On a node of an earlier release, such a delete replaces only the
+// values that the coordinator has. deleteGroup therefore reads the keys afterward, and deletes the
+// values that remain with their causal contexts.
 func (d *rangeDelete) deleteGroup(ctx context.Context, keys [][]byte) error {
 	if err := d.before(keys); err != nil {
 		return err

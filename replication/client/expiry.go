@@ -39,6 +39,7 @@ func (c *ClusterClient) Expire(ctx context.Context, key []byte, o WriteOptions) 
 		return Written{}, &SeveralError{len(v.All)}
 	}
 
+	// With the caller's own context, a conflict is the caller's to handle, and is not retried.
 	if o.Context != nil {
 		return c.Put(ctx, key, v.All[0], o)
 	}

@@ -19,6 +19,9 @@ import (
 // condition that the record is absent. At most one attempt can therefore commit, however long the
 // others are delayed, and all others read its outcome. A failed condition is recorded too, because
 // a delayed attempt could otherwise succeed after the caller was told that nothing was written.
+//
+// The record is an internal key in the partition of the write; see idempotencyrecord.go. The client
+// implements all of this with ordinary transactions.
 
 // idempotentRequest is a write with an idempotency key, in the form of a transaction.
 type idempotentRequest struct {
@@ -142,6 +145,8 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 		lease.Release() // the responses of earlier attempts have been discarded
 		end := time.Now().Add(min(limit, time.Until(deadline)))
 		o, err := w.attempt(ctx, end)
+		// An attempt that has run into its own time limit is repeated, unless the error is
+		// permanent.
 		isCutShort := time.Until(end) < sender.MaxBackOff && sender.CanRetry(op, err)
 		switch {
 		case err == nil, errors.Is(err, ErrIdempotencyKeyReused):
@@ -203,7 +208,7 @@ type idempotentWrite struct {
 	c *ClusterClient
 	idempotentRequest
 	record       record
-	hasConflicts bool
+	hasConflicts bool // an attempt has ended with errConflict
 }
 
 // attempt returns the recorded outcome, or else executes the request. The reads come first, because
@@ -239,8 +244,11 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 
 	o, err = w.commit(ctx, t, o)
 	if failed, ok := errors.AsType[*CheckError](err); ok && failed.Index < len(w.txn.Checks) {
+		// One of the caller's own checks has failed. That is the outcome, so record it.
 		o, err = w.commit(ctx, Txn{}, outcome{failed.Index, failed.TxnResult})
 	}
+	// Any other failed check means that a read is out of date, or that another attempt has created
+	// the record. The next attempt reads both again.
 	if errors.Is(err, ErrCondition) || w.hasCounterExpired(err) {
 		return outcome{}, errConflict
 	}

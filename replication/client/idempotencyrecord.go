@@ -35,9 +35,11 @@ type outcome struct {
 	TxnResult
 }
 
-// record is the idempotency record of one request. Its value is encrypted with a hash of the
-// idempotency key and the request, because it can hold the values of other keys, which a user who
-// may read the record need not be allowed to read. A different request fails to decrypt it.
+// record is the idempotency record of one request: a key that stores the outcome, so that a
+// repetition can return it; see idempotency.go. The outcome can hold the values of other keys,
+// which a user who may read the record need not be allowed to read. The value is therefore
+// encrypted with a hash of the idempotency key and the request. A different request fails to
+// decrypt it, which reveals a reused idempotency key. The plaintext is:
 //
 //	failedCheck+1 uvarint | for each read: version, revision, expires uvarint | value field
 //

@@ -37,7 +37,8 @@ func (c *ClusterClient) withServerCheck(
 	}
 }
 
-// checkNode checks that the node behind a connection belongs to the client's cluster.
+// checkNode checks that the node behind a connection belongs to the client's cluster. final says
+// that the connection needs no further check.
 func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)) (final bool,
 	err error) {
 	known := c.table().ring
@@ -80,9 +81,12 @@ func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 	return nil
 }
 
-// isOtherCopy reports whether two rings of one cluster ID come from different copies of it. A
-// later generation is the same cluster after a recovery. A node's incarnation never decreases, so
-// a lower one is the original of a clone that was started later.
+// isOtherCopy reports whether two rings of one cluster ID come from different copies of it. known
+// is the client's ring, and r the one that has just arrived.
+//
+// The incarnation of a node increases with each start. If r shows a lower one, its node is the
+// original, and the client knows a clone that was started later. The generation increases with each
+// forced recovery, so a later one is the same cluster, and an earlier one is not.
 func isOtherCopy(known, r *wire.Ring) bool {
 	if onlyOneIsRestored(known, r) || r.Incarnation(r.Self) < known.Incarnation(r.Self) {
 		return true

@@ -15,8 +15,8 @@ type nodeConn struct {
 	addr     string
 	failover failoverCaller // Caller, if it is one
 	inFlight inFlight
-	peer     sender.Peer
-	samples  verdict.Samples
+	peer     sender.Peer     // what calls know about the node, such as its clock
+	samples  verdict.Samples // response times; see slownode.go
 }
 
 // isConnected is false for a nil connection, and for a transport that cannot tell.

@@ -20,8 +20,8 @@ import (
 type MirrorFeed struct {
 	Client *ClusterClient
 	Prefix []byte
-	// HasParts adds the stored parts of all large Redis collections of the bucket. The user must
-	// then be allowed to read the whole bucket.
+	// HasParts adds the parts of all large Redis collections of the bucket, which are the internal
+	// keys that hold their elements. The user must then be allowed to read the whole bucket.
 	HasParts bool
 }
 
@@ -54,9 +54,11 @@ var errCaptureLost = errors.New("the partition leader has changed, or has too ma
 // Capture makes the partition leader record the writes to a hash tag of a linearizable bucket, for
 // up to 30 seconds. key is any key of the feed in the tag's partition.
 //
-// Call end after a current batch that was requested after Capture returned. It returns the last
-// state of each key that has been written meanwhile. Applied on top of the feed, these yield the
-// state of the tag at one moment. They can include parts and records of other tags.
+// The feed has no order across keys, so a capture is needed for a consistent state of the tag.
+// Call end after a batch that was requested after Capture returned, and that is current (see
+// Changes.IsCurrent). It returns the last state of each key that has been written meanwhile.
+// Applied on top of the feed, these yield the state of the tag at one moment. They can include
+// parts and records of other tags.
 //
 // The errors include [errors.ErrUnsupported] if the leader runs an older version, and
 // [ErrTxnTooLarge] if there were too many writes. After any other error, begin again.

@@ -18,7 +18,8 @@ import (
 // The client groups the keys of a bulk call by coordinator, and sends each group as a multi-key
 // request. That is only the first attempt for each key. A key that needs another one is sent as a
 // single request, so retries, redirects and older nodes are handled in one place. Each item has its
-// own sender.Call, and therefore its own ceiling or ticket.
+// own sender.Call, which decides on its retries, and therefore its own ceiling or ticket. These
+// make the retry of a write safe; see call.go.
 
 const (
 	// A multi-key request has at most multiKeyLimit keys, and at most multiByteLimit bytes unless
@@ -97,6 +98,8 @@ func (c *ClusterClient) callMulti(ctx context.Context, n int, items multiItems,
 	(&multiCall{c: c, ctx: ctx, items: items, multiShared: shared}).run(n)
 }
 
+// run fills one request for each coordinator with the n items, and starts a request when it is
+// full. It returns when all have finished.
 func (m *multiCall) run(n int) {
 	m.window = semaphore.NewWeighted(multiWindowBytes)
 	defer m.running.Wait()
@@ -187,6 +190,7 @@ func (m *multiCall) start(r *multiRequest) {
 func (m *multiCall) send(r *multiRequest) {
 	release := func(time.Duration) {}
 	err := error(nil)
+	// Writes that can be refused for arriving late also wait for the client's linkWindow.
 	if r.op.Changes() && m.c.sendsAttempts(r.ring) {
 		if release, err = m.c.link.acquire(m.ctx, int64(r.bytes)); err != nil {
 			for _, i := range r.items {
@@ -197,6 +201,7 @@ func (m *multiCall) send(r *multiRequest) {
 	}
 
 	if m.isStopped.Load() {
+		// Nothing was sent, so there is no delay to report. This one does not let the window grow.
 		release(promptDelay)
 		return
 	}
@@ -252,8 +257,8 @@ func (m *multiCall) resume(r *multiRequest, i int, deadline time.Time, call *sen
 	})
 }
 
-// complete reports the result of item i, unless it must be sent in another form. That gets a
-// timeout of its own.
+// complete reports the result of item i, unless the item must be sent in another form: as a single
+// request, or split into its keys. Those requests get a timeout of their own.
 func (m *multiCall) complete(r *multiRequest, i int, body []byte, err error,
 	group *sync.WaitGroup) {
 	if err == nil {
@@ -322,7 +327,7 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender
 var errNotAttempted = errors.New("the key needs a single request")
 
 // callIfSupported makes one attempt of a multi-key request, unless the node has recently rejected
-// one as unknown. It returns the response body. The parameters are those of exchange.
+// one as unknown. It returns the response body. The parameters are those of ClusterClient.exchange.
 func (c *ClusterClient) callIfSupported(ctx context.Context, deadline time.Time, conn *nodeConn,
 	op *wire.Op, limit time.Duration, mayAbandon bool) ([]byte, error) {
 	if until, ok := c.withoutMulti.Load(conn.addr); ok {

@@ -10,7 +10,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file sends a request to one node, and marks the nodes that fail.
+// This file sends a request to one node, and marks the nodes that fail. A marked node is tried last
+// until a probe succeeds. The spare is a node that has responded when others did not. While it is
+// connected, the client waits less long for a connection to any other node.
 
 var errClientClosed = errors.New("the client is closed")
 
@@ -43,8 +45,8 @@ type failoverCaller interface {
 	IsSuspect() bool
 }
 
-// idleCaller is a Caller that must not take a request that waits for an event for a sign of
-// overload.
+// idleCaller is a Caller with a method for requests that wait for an event, such as that of a
+// watcher. Their long response time must not be taken for a sign of overload.
 type idleCaller interface {
 	CallIdle(ctx context.Context, deadline time.Time, req, dst []byte) ([]byte, error)
 }

@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file fetches and caches the ring, which is a node's description of the cluster: its members,
+// and the owners of each partition (wire.Ring). The client fetches it at its first request, when a
+// response shows that it is stale, and periodically. identity.go checks that all rings come from
+// one cluster.
+
 // ringFetch is a request for the ring that is in flight. All callers that need the ring share one
 // fetch. Otherwise 512 concurrent first requests would fetch it 512 times, and the last responses
 // would arrive after their deadlines.
@@ -85,7 +90,8 @@ func (c *ClusterClient) markStaleBefore(epoch uint64) {
 }
 
 // refreshRing starts to replace a ring that a node has rejected, unless that has happened already.
-// A second fetch would end the grace period of closeDepartedLocked.
+// A needless second fetch would make closeDepartedLocked close connections that still have requests
+// in flight.
 func (c *ClusterClient) refreshRing(rejected *wire.Ring) {
 	if r := c.table().ring; r == nil || r.Epoch <= rejected.Epoch {
 		c.startRingFetch()
@@ -175,6 +181,8 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 	return fetch
 }
 
+// refreshLaterLocked schedules the next periodic fetch. It comes sooner while a node is slow,
+// because the ring tells the client when that node has recovered; see slownode.go.
 func (c *ClusterClient) refreshLaterLocked() {
 	every := cmp.Or(c.refreshEvery, refreshEvery)
 	if c.table().slow.Node != "" {
@@ -293,6 +301,8 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 	began := time.Now()
 	defer hedge.Stop()
 
+	// errs begins with errNoNode and gains one error for each address, so the loop ends when all
+	// addresses have failed.
 	for len(errs) <= len(addrs) {
 		select {
 		case a := <-responses:

@@ -13,12 +13,13 @@ import (
 // route iterates over the addresses at which a request is attempted: the replicas of the key, the
 // spare address (see routingTable.spare), the other members from a random starting point, and the
 // seeds. The first pass over them returns only the healthy ones, and further passes return the slow
-// and the silent ones. Addresses are computed lazily, because the first one almost always succeeds.
+// and the silent ones (see routingTable.verdict). Addresses are computed lazily, because the first
+// one almost always succeeds.
 type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
 	owners []int
-	isFeed bool            // the route begins with routingTable.feedAddr
+	isFeed bool            // for a watcher: the route begins with routingTable.feedAddr
 	first  int             // index in owners of the replica to try first
 	begin  int             // index of the member to try first
 	pass   verdict.Verdict // the worst one that the current pass accepts
@@ -45,7 +46,8 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
 	owners []int) int {
 	if op.LastPart == ring.Partitions-1 && c.Zone == "" {
-		// This may be the only request of a listing, so avoid a handshake with another node.
+		// The page may span all remaining partitions, and so be the only request of a scan. The
+		// node that has sent the ring is connected already, which saves a handshake.
 		sentRing := func(i int) bool { return r.Members[i].ID == r.Self }
 		return max(0, slices.IndexFunc(owners, sentRing))
 	}

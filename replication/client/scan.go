@@ -93,7 +93,9 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 	return ctx.Err()
 }
 
-// pageLimit returns the entry limit for the next page of a scan that began at the given time.
+// pageLimit returns the entry limit for the next page of a scan that began at the given time. A
+// scan that wants full pages sends sender.YieldingLimit, which lets the node delay them in favor of
+// other requests. It stops doing so once it has used a quarter of its time.
 func pageLimit(ctx context.Context, began time.Time, limit uint64) uint64 {
 	if (limit == 0 || limit >= wire.MaxPageEntries) && !sender.IsUrgent(ctx, began, time.Now()) {
 		return sender.YieldingLimit
@@ -122,6 +124,8 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
 
+		// Idempotency records are internal keys that the scan omits, so they do not count toward
+		// the limit.
 		if limit > 0 && len(following) > 0 {
 			for p := wire.ReadPage(resp[1:], r.KeysOnly); p.Next(); {
 				if ring.IsIdempotencyRecord(p.Key) {

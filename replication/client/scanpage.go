@@ -69,6 +69,8 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 		}
 	}
 
+	// Resume after the key of the cursor. In a forward scan, that key bounds only its own
+	// partition, and the later partitions begin at lower again.
 	if len(cursor) > 0 && o.Reverse {
 		upper = cursor[1:]
 	} else if len(cursor) > 0 {

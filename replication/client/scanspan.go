@@ -24,8 +24,9 @@ type span struct {
 const densePartitionBytes = 2 << 10
 
 // denseRange remembers, by the hash of its upper bound, the last range in which a scan has reached
-// its limit in the first partition. A span would make the node read that partition twice, which
-// takes 60% longer in BenchmarkScanSpans.
+// its limit in the first partition. The next scan of that range requests its first partition alone.
+// In a span, the node would read that partition twice, which takes 60% longer in
+// BenchmarkScanSpans.
 type denseRange struct{ hash atomic.Uint64 }
 
 func (d *denseRange) has(upper []byte) bool { return d.hash.Load() == xxhash.Sum64(upper) }
@@ -57,7 +58,8 @@ func splitSpans(parts []ring.Partition, width int) []span {
 	return spans
 }
 
-// widthAfter returns the width of the spans that follow a page of the given partitions and size.
+// widthAfter returns the number of partitions for each of the spans that follow a page, given the
+// number of partitions that the page has covered and its size in bytes.
 func widthAfter(partitions, size int) int {
 	if size/partitions >= densePartitionBytes {
 		return 1

@@ -46,7 +46,9 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 	}
 }
 
-// updateVerdicts reports whether to ask the members about a suspect. They have more samples.
+// updateVerdicts compares the response times of the nodes, and records which one is slow, if any.
+// It reports whether to fetch the ring, because the client only suspects a node so far. The members
+// have more samples, and the ring has their verdict.
 func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldAsk bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()

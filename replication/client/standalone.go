@@ -34,6 +34,7 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 		op.Kind == wire.KindTransact, op.Kind == wire.KindJournal, op.Kind == wire.KindAwait:
 		return nil
 	}
+	// Only a cluster can execute op. The node may have become one since the client last asked.
 	c.forgetStandalone()
 	return ErrNoCluster
 }

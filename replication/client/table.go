@@ -19,14 +19,16 @@ type routingTable struct {
 	rules    ring.Rules             // bucket rules of ring
 	stale    bool                   // ring may be out of date: see markStale
 	conns    map[string]*nodeConn
-	failed   map[string]bool // addresses that are tried last: see markFailed
-	feedAddr string          // tried first by watchers, if set: see moveWatchers
-	spare    string          // the address that responded when others did not
-	slow     verdict.Evidence
+	failed   map[string]bool  // addresses that are tried last: see markFailed
+	feedAddr string           // tried first by watchers, if set: see moveWatchers
+	spare    string           // the address that responded when others did not
+	slow     verdict.Evidence // the slow node, if any; see slownode.go
 }
 
-// verdict ranks the node at an address. One that has failed but still responds counts as slow: no
-// probe succeeds without a quorum, and the last running node must precede the dead ones.
+// verdict ranks the node at an address as healthy, slow or silent, which is the order in which
+// nodes are tried. A node that is marked as failed but still connected counts as slow, not as
+// silent. The probe that clears the mark needs a quorum, so the last running node keeps its mark,
+// and must still be tried before the dead ones.
 func (t *routingTable) verdict(addr string) verdict.Verdict {
 	conn := t.conns[addr]
 	v := t.slow.Of(addr, conn != nil && conn.failover != nil && conn.failover.IsSuspect())

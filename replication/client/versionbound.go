@@ -32,6 +32,9 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 		go func() { responses <- c.membersAt(ctx, addr) }()
 	}
 
+	// Each member reports a bound on the versions that it has accepted. A version was accepted by a
+	// majority of its partition's owners, so the reports suffice once they include a node of every
+	// such majority.
 	reported := map[ring.NodeID]bool{}
 	for range addrs {
 		m := <-responses

@@ -17,7 +17,8 @@ import (
 // Each member records in a journal which keys have changed. A watcher proceeds in rounds: it
 // fetches the journal entries that follow its cursor, reads the current values of their keys, and
 // returns those as one batch. Between rounds it waits at a node until a journal has a new entry.
-// Package feed decides what a round reads, and this file sends the requests.
+// Package feed decides what a round reads, and this file sends the requests. watchreads.go reads
+// the values.
 
 // Changes is one batch of a change feed.
 type Changes struct {
@@ -141,6 +142,8 @@ type watch struct {
 	isLarge bool // see feed.Request.SetLarge
 }
 
+// nextChanges runs rounds until one has something to report, wait has passed, or an obstacle has
+// lasted until the longest pause. behind has the partitions in which the watcher is not current.
 func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte,
 	wait time.Duration) (_ Changes, behind feed.Set, _ error) {
 	at, err := feed.DecodeCursor(w.prefix, cursor)

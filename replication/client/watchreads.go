@@ -18,6 +18,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// A round of a watcher (see watch.go) first learns which keys have changed. This file reads their
+// current values, and removes the events that only repeat an earlier one.
+
 const (
 	// maxBatchBytes limits the values of a batch of changes, apart from those of its first key.
 	// A large batch takes several waves of this size.
@@ -73,7 +76,7 @@ func (r *roundReads) run(ctx context.Context, keys [][]byte, level ring.Level) {
 }
 
 // readWave reads the keys of a wave, divided among at most the given number of bulk calls. The
-// values of the key first are kept even if the batch is full.
+// argument first is the first key of the whole read. Its values are kept even if the batch is full.
 func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Level, first []byte,
 	calls int) {
 	ctx, cancel := context.WithTimeout(ctx, r.c.Timeout)
@@ -96,6 +99,8 @@ func (r *roundReads) readWave(ctx context.Context, wave [][]byte, level ring.Lev
 	running.Wait()
 }
 
+// record reports the result of a read to the round. If the batch is full, it drops the values, and
+// the next round reads the key again.
 func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
