@@ -5,10 +5,12 @@ import "encoding/binary"
 // continues is set in all bytes of a uvarint except the last.
 const continues = 0x80
 
-// AppendExpiry appends the expiry time of a stored value. A hidden one must be in [1, 1<<63).
+// AppendExpiry appends the expiry time of a stored value. If isHidden is set, the time must be in
+// [1, 1<<63).
 //
 // An expiry time is a uvarint in Unix milliseconds, and 0 means never. A hidden one comes from the
-// default TTL of a cache. Its uvarint is padded with one more group of seven zero bits:
+// default TTL of a cache, and ordinary reads do not report it. Its uvarint is padded with one more
+// group of seven zero bits:
 //
 //	e8 07      1000
 //	e8 87 00   1000, hidden
