@@ -17,7 +17,8 @@ import (
 //
 //	flags | level | durability [| floor, ceiling] [| TTL or expiry time] | operations of an Apply
 //
-// The response is that of a write, with an empty context.
+// The response is that of a write, with an empty context. An Op holds the first write of a batch in
+// Key, Value and Tombstone, and the rest in Others. For floor and ceiling, see Op.Floor.
 
 // Write is one write of a batch.
 type Write struct {

@@ -92,8 +92,8 @@ var (
 	ErrFuture = errors.New("the version in the condition has not been assigned yet")
 )
 
-// NotLinearizableAlone returns ErrNotLinearizable with advice for a standalone node, which has a
-// single linearizable bucket.
+// NotLinearizableAlone returns ErrNotLinearizable with advice for a standalone node, whose only
+// linearizable bucket by default is ring.Atomic.
 func NotLinearizableAlone() error {
 	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/, or create "+
 		"another such bucket with: kvd bucket set NAME linearizable",
@@ -255,6 +255,8 @@ func ContextOf(version uint64) []byte {
 	return binary.AppendUvarint([]byte{versionFormat}, version)
 }
 
+// appendVersion appends the context and the list of nodes as in any response to a read or a write.
+// The context is the version, and the list has one node, the partition leader.
 func appendVersion(dst []byte, o *Outcome) []byte {
 	dst = binary.AppendUvarint(fields.AppendField(dst, ContextOf(o.Version)), 1)
 	return binary.LittleEndian.AppendUint32(dst, o.Node)

@@ -23,6 +23,7 @@ func (t Detail) AppendTo(dst []byte, op *Op) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(dst, t.Revision), uint64(max(t.Now, 0)))
 }
 
+// atRestByte follows the Detail in a response that has Answer.IsAtRest.
 const atRestByte = 1
 
 // AppendAtRest sets Answer.IsAtRest in the response to a synced read.

@@ -14,7 +14,7 @@ import (
 //	request:  17 | epoch uvarint | ( key field )+
 //	response: 00 | digest u64, or nothing if the node cannot compute it
 //
-// See [Digest] for the definition.
+// The first bytes are in hexadecimal. See [Digest] for the definition of the digest.
 
 // AppendDigestRequest appends the part of a KindDigest request that follows its kind.
 func AppendDigestRequest(dst []byte, epoch uint64, keys [][]byte) []byte {

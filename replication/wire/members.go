@@ -82,8 +82,8 @@ func (d *Decoder) members(o *Op) {
 	o.Change = d.Field()
 }
 
-// Changes reports whether the request may modify state. Such a request is not retried if its
-// response is lost.
+// Changes reports whether the request may modify state. If the response to such a request is lost,
+// it is not safe to simply send it again; see Op.Attempt and Op.Ceiling.
 func (o *Op) Changes() bool {
 	switch o.Kind {
 	case KindWrite, KindBatch, KindChange, KindMultiWrite:

@@ -35,7 +35,7 @@ type Op struct {
 	Limit      uint64         // page: the maximum number of keys; 0 lets the node choose
 	OnlyPlan   bool           // members: the change is not made; invoke: the payload only reads
 	Change     []byte         // members: a ring.Change as JSON, or nothing
-	Make       Change         // change
+	Make       Change         // change: the condition and the operation
 	Txn        *Txn           // transact; see NewTransact
 
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
@@ -53,8 +53,8 @@ type Op struct {
 	// partition instead of the same hash tag, and it is not atomic.
 	Independent bool
 
-	// IsRemoval marks an invocation whose payload is an eviction or a flush, which the partition
-	// leader executes itself.
+	// IsRemoval marks an invocation (KindInvoke) whose payload removes many keys at once: an
+	// eviction, or the flush of a prefix. The partition leader executes it itself.
 	IsRemoval bool
 
 	// Reverse makes a page begin below Upper and descend. Its continuation is the next Upper.
@@ -67,8 +67,9 @@ type Op struct {
 
 	// Synced makes the replicas of a read sync before they respond. It implies TellDetail.
 	Synced bool
-	// IsCapture makes a synced read in a linearizable bucket begin or end a capture of writes,
-	// instead of returning the value. Lower is the prefix of their keys, and Value is the payload.
+	// IsCapture makes a synced read in a linearizable bucket begin or end a capture, instead of
+	// returning the value. During a capture, the partition leader records writes for a mirror; see
+	// client.MirrorFeed.Capture. Lower is the prefix of their keys, and Value is the payload.
 	IsCapture bool
 
 	// Attempt identifies a write in a linearizable bucket, so that its outcome can be determined
@@ -92,19 +93,19 @@ const (
 	opContext     = 1 << 2
 	opExpires     = 1 << 3
 	opTTL         = 1 << 4
-	opWithExpiry  = 1 << 3 // read, page
-	opDetail      = 1 << 4 // read
-	opFlags       = 1<<5 - 1
-	opCanonical   = 1 << 5 // change
-	opAwait       = 1 << 5 // write, batch
-	opIndependent = 1 << 6 // batch
-	opBounds      = 1 << 7 // write, batch
-	opHidesExpiry = 1 << 4 // page
-	opReverse     = 1 << 5 // page
-	opNeedsWrite  = 1 << 6 // page
-	opSpan        = 1 << 7 // page
-	opSynced      = 1 << 5 // read
-	opCapture     = 1 << 6 // read
+	opWithExpiry  = 1 << 3   // read, page
+	opDetail      = 1 << 4   // read
+	opFlags       = 1<<5 - 1 // all of bits 0 to 4
+	opCanonical   = 1 << 5   // change
+	opAwait       = 1 << 5   // write, batch
+	opIndependent = 1 << 6   // batch
+	opBounds      = 1 << 7   // write, batch
+	opHidesExpiry = 1 << 4   // page
+	opReverse     = 1 << 5   // page
+	opNeedsWrite  = 1 << 6   // page
+	opSpan        = 1 << 7   // page
+	opSynced      = 1 << 5   // read
+	opCapture     = 1 << 6   // read
 )
 
 // AttemptMarker is the first byte of Op.Attempt.
@@ -199,7 +200,8 @@ func (o *Op) appendWriteHeader(dst []byte, flags byte) []byte {
 	return dst
 }
 
-// maxCeiling leaves the timestamps of later writes room above a floor.
+// maxCeiling limits Op.Ceiling, and thereby Op.Floor. A write gets a timestamp above its floor, and
+// later writes need room for still higher ones.
 const maxCeiling = 1 << 47
 
 func (d *Decoder) writeHeader(o *Op, allowed byte) (flags byte) {

@@ -48,7 +48,8 @@ const (
 	// KindInvoke carries an opaque payload to the leader of a key's partition. Only nodes send it.
 	KindInvoke Kind = 26
 
-	// Requests of a watcher of the change feed. Op.Key is the prefix, and Op.Value the rest.
+	// Requests of a watcher of the change feed. A member's journal is its log of changed keys.
+	// Op.Key is the watched prefix, and Op.Value holds the other arguments.
 	KindJournal Kind = 27 // returns a page of each member's journal
 	KindAwait   Kind = 28 // waits until a journal may have a new entry
 

@@ -50,7 +50,7 @@ type RingMember struct {
 	Addr        string      `json:"addr"` // address for clients
 	Zone        string      `json:"zone,omitempty"`
 	Weight      int         `json:"weight"`
-	State       string      `json:"state"`
+	State       string      `json:"state"` // alive, suspect or down
 	Connected   bool        `json:"connected"`
 	Incarnation uint32      `json:"incarnation"`
 	Hints       int         `json:"hints"` // pending for it on the responding node

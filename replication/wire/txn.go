@@ -163,9 +163,10 @@ func (t *Txn) Ends() bool {
 	return slices.ContainsFunc(t.Writes, func(w TxnWrite) bool { return w.Ends() })
 }
 
-// CheckTag returns ErrCrossTag unless all keys have the same hash tag. A [ring.Companion] key
-// counts as having the tag of every key in its partition. Nodes require only one partition; clients
-// apply this stricter rule so that a transaction never works by a coincidence of hashes.
+// CheckTag returns ErrCrossTag unless all keys have the same hash tag. A [ring.Companion] key,
+// which is an internal key that is placed in the partition of another one, counts as having the tag
+// of every key in its partition. Nodes require only one partition; clients apply this stricter rule
+// so that a transaction never works by a coincidence of hashes.
 func (t *Txn) CheckTag() error {
 	var first []byte
 	for key := range t.Keys() {
