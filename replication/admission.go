@@ -18,7 +18,9 @@ import (
 //
 //   - A disk is a data directory, identified by its disk number. The topology records one for each
 //     member, which is that member's recorded disk.
-//   - The generation of a topology increases with each forced recovery; see [Cluster.Line].
+//   - The generation of a topology increases with each forced recovery, by which an operator
+//     restarts a cluster that has lost a majority of its voters; see [Cluster.Line]. Within a
+//     generation, the version of the topology increases with each change.
 
 // peerClaim is what a node states about itself when it connects to a peer:
 //
@@ -92,6 +94,7 @@ type caller struct {
 // none is, and the copies must reach each other in order to recover.
 func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 	p := c.claim
+	// The cases apply to a caller from this cluster whose disk is not the recorded one.
 	if p != nil && p.cluster == own.cluster && onRecordedDisk && p.disk != m.Disk {
 		switch {
 		case p.generation > own.generation:

@@ -30,7 +30,8 @@ func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
 	return place.Epoch == 1 && len(place.Members) == 1
 }
 
-// isBootstrapping reports whether this node still has the topology of its list of several members.
+// isBootstrapping reports whether this node was started with a list of several members, and still
+// has version 1 of the topology, which it has built from that list.
 func (c *Cluster) isBootstrapping() bool {
 	return c.core.Env.PublishedTurn() == 1 && len(c.placement().Members) > 1
 }
@@ -66,6 +67,8 @@ func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
 // handleNonMember handles a connection from a non-member that treats this node as its peer. If that
 // shows that this node has bootstrapped a second cluster, the node starts to refuse clients.
 func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
+	// hasOutdatedList is the second case at the top of this file: the caller's cluster has the same
+	// ID, but has moved past the first topology. The first case needs a caller with another ID.
 	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
 	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
 		c.isBootstrapping()

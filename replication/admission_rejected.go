@@ -56,11 +56,13 @@ type exclusion struct {
 // just joined is rejected until the other members learn of it.
 const exclusionPause = 2 * time.Second
 
-// updateRejection starts or stops rejecting clients, according to Env.IsRejected.
+// updateRejection makes the node reject clients while more peers reject it than accept it.
 func (c *Cluster) updateRejection() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
+	// was is the error with which clients have been rejected so far, or nil. The first switch only
+	// logs. The second one replaces the error, which lists the peers that reject this node.
 	was, is := c.rejected.Load(), c.core.Env.IsRejected()
 	x := &c.exclusion
 	switch {

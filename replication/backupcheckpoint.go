@@ -17,7 +17,11 @@ var ErrBackupTooLate = checkpoint.ErrTooLate
 
 // BackupCheckpoints provides the checkpoints for the backups of a cluster that uses transactions.
 // Checkpoints that members take independently may each hold a different part of a transaction.
-// These are taken by all members within one short pause of transactions.
+// All members therefore take these checkpoints within one short pause of transactions. Package
+// internal/linear/checkpoint has the protocol.
+//
+// A backup is identified by its moment, a time that all members are given. The checkpoints that
+// were taken in the same pause form a set, which has a number.
 type BackupCheckpoints struct {
 	cluster *Cluster
 	service *checkpoint.Service
@@ -89,12 +93,16 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 		case e.PeerSupports(m.ID, ring.Transactions):
 			p.Supporting = append(p.Supporting, m.ID)
 		case !l.ReleaseStale && (l.Older || l.Level > 0):
+			// The member has gossiped on this connection, and is known to lack transactions.
 			p.IsLevelFixed = true
 		}
 	}
 	return p
 }
 
+// IsLevelRaised reports whether the feature level of transactions may be in effect. Besides the
+// current topology it checks the one that this node has accepted as a voter, which may have been
+// chosen without this node knowing it yet.
 func (n checkpointNode) IsLevelRaised() (bool, error) {
 	n.c.mu.Lock()
 	level := n.c.core.Env.Level()

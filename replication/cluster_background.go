@@ -44,6 +44,7 @@ func (c *Cluster) logBackgroundError(w *Work) {
 		c.options.Logger.Warn("cannot ingest streamed partitions; using ordinary writes",
 			"error", w.Result.Err)
 	case w.For == env.ForPut && isIOError:
+		// A failing disk fails every write, so at most one error is logged per minute.
 		minute := int64(time.Since(c.born)/time.Minute) + 1
 		if c.ioErrorMinute.Swap(minute) != minute {
 			c.options.Logger.Error("cannot coordinate a write; check the disk",

@@ -16,7 +16,8 @@ import (
 // eviction can catch up. The core never blocks, so the Cluster delays the write before it passes it
 // to the core; see core.FullCaches.
 
-// isAnyCacheFull is cheap enough to precede every request.
+// isAnyCacheFull reports whether this node has a full cache, or a peer has recently reported one.
+// It is cheap enough to precede every request.
 func (c *Cluster) isAnyCacheFull() bool {
 	until := c.core.FullCaches.AnyUntil()
 	return (until != 0 && time.Since(c.born) < until) || c.node.isCacheFull()
@@ -34,8 +35,9 @@ func (c *Cluster) mustAwaitEviction(req []byte) bool {
 	return c.isAnyCacheFull() && slices.ContainsFunc(c.core.CacheWriters(req), c.isCacheFullAt)
 }
 
-// awaitEviction delays requests while one of them writes to a full cache. The requests of an
-// InvokeHandler have waited already, as their invocation.
+// awaitEviction delays requests while one of them writes to a full cache. It does not delay the
+// requests of an InvokeHandler, because the invocation that the handler executes has waited
+// already.
 func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited bool) {
 	if !c.isAnyCacheFull() || ctx.Value(invocationKey{}) == &c.invocations {
 		return false

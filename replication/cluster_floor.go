@@ -15,10 +15,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file sends evictions and flushes to the partition leaders. Both remove many keys of a
-// linearizable bucket at once by raising a floor: a position in the partition's order of writes, at
-// or below which the records with a prefix count as absent. Each replica deletes those records
-// later, in a sweep. Package floor has the rules.
+// This file sends evictions and flushes to the partition leaders. A flush here is the deletion of
+// all keys with a prefix, not a memtable flush. Both remove many keys of a linearizable bucket at
+// once by raising a floor: a position in the partition's order of writes, at or below which the
+// records with a prefix count as absent. Each replica deletes those records later, in a sweep.
+// Package floor has the rules.
 
 // remove executes a removal in one partition. Unlike a write, it never waits for eviction.
 func (c *Cluster) remove(ctx context.Context, part ring.Partition,
@@ -102,6 +103,8 @@ func (c *Cluster) FlushKeys(ctx context.Context, prefix, except []byte) error {
 	var workers sync.WaitGroup
 	for i := range failures {
 		workers.Go(func() {
+			// The workers share the counter of the next partition. A failure moves it to the end,
+			// which stops all of them.
 			for part := next.Add(1) - 1; part < ring.Partitions; part = next.Add(1) - 1 {
 				failures[i] = c.flushPartition(ctx, ring.Partition(part), scope)
 				if failures[i] != nil {

@@ -111,7 +111,9 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	case isMalformed && mayWrite:
 		return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	case !mayWrite && errors.Is(err, wire.ErrInDoubt):
-		return nil, wire.ErrDraining // see failPending
+		// A node that stops reports every invocation as in doubt (see failPending), but this one
+		// cannot have changed anything.
+		return nil, wire.ErrDraining
 	case err != nil:
 		return nil, err
 	case len(body) == 0 || body[0] != invokeHandled:
@@ -120,7 +122,9 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 	return body[1:], nil
 }
 
-// checkServingFor is like checkServing, for a request with the given context and kind.
+// checkServingFor is like checkServing, with exemptions. A draining node still describes its ring,
+// and serves the requests of an InvokeHandler, whose invocation is in flight already. Those two
+// and requests about the members are also served while the local disk is stalled.
 func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
 	err := c.checkServingWithoutDisk()
 	switch {
@@ -135,7 +139,10 @@ func (c *Cluster) checkServingFor(ctx context.Context, kind wire.Kind) error {
 	return nil
 }
 
-// invoke performs an EffectInvoke.
+// invoke performs an EffectInvoke: it runs the handler on a new goroutine, and passes the response
+// back to the core. An invocation with an attempt is one whose sender may inquire about the
+// outcome; see cluster_tracked.go. A node that does not track invocations could not tell the
+// outcome, and responds as if it had no handler.
 func (c *Cluster) invoke(s *stepBatch, e *Effect) {
 	op, _ := wire.DecodeOp(e.Message) // the core has decoded it before
 	v := &c.invocations
@@ -161,6 +168,8 @@ func (c *Cluster) invoke(s *stepBatch, e *Effect) {
 		ctx, tracked := withAttempt(v.ctx, op.Key, op.Attempt)
 		response := appendInvoked(nil, (*handler)(ctx, deadline, payload))
 		release()
+		// A void invocation can never commit. The empty response tells the core that it was not
+		// applied.
 		if tracked != nil && tracked.isVoid.Load() {
 			response = nil
 		}

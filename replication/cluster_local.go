@@ -37,7 +37,8 @@ const (
 	localFreeShare = 16
 )
 
-// localMemory reserves the requests that a node sends to itself, which no transport has admitted.
+// localMemory charges the node's memory budget for the requests that the node sends to itself,
+// which no transport has admitted.
 //
 // Such a request never waits and is never refused, because its caller may hold the memory that it
 // would wait for. The charge delays new requests of clients instead. One request alone is never
@@ -54,8 +55,9 @@ func newLocalMemory(m *budget.Memory) *localMemory {
 	return &localMemory{account: m.NewPriorityAccount(), free: m.Limit() / localFreeShare}
 }
 
-// weigh returns the memory of req that its caller has not reserved. A caller with a lease is a
-// front end, which reserves the copies of its values, but not the state for each key.
+// weigh returns the memory of req that its caller has not reserved. A caller with a lease (its own
+// reservation in the budget) is a front end, such as that for Redis. It reserves the copies of its
+// values, but not the state for each key.
 func (m *localMemory) weigh(ctx context.Context, req []byte) int64 {
 	if len(req) <= smallLocalBytes || m.free == 0 {
 		return 0

@@ -14,6 +14,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file keeps the storage operations (Work) of a member within the node's memory budget; see
+// package budget. Work that waits in a queue reserves the values that it holds. Work on large
+// objects also takes a share of a semaphore while it runs, which limits how much of it runs at
+// once.
+
 const (
 	// Work on large objects uses at most 1/largeWorkShare of the budget at a time.
 	largeWorkShare = 4
@@ -50,8 +55,9 @@ func newWorkMemory(self ring.NodeID, m *budget.Memory) workMemory {
 // weigh returns the share that Work on objects of the given size takes.
 func (m *workMemory) weigh(size int) int64 { return min(workCopies*int64(size), m.limit) }
 
-// admit reserves the values of a peer's write or of an Accept, and reports whether they fit. Other
-// writes have a request until they are in the WAL, whose buffer limits those that await a sync.
+// admit reserves the values of a peer's write or of a Paxos Accept, and reports whether they fit.
+// Other writes need no reservation: their request is in flight, and counted, until they are in the
+// WAL, and the buffer of the WAL limits those that await a sync.
 func (m *workMemory) admit(w *Work) bool {
 	if w.For != env.ForPeerWrite && w.For != env.ForPaxos {
 		return true
@@ -106,11 +112,13 @@ func (m *workMemory) wait() {
 // gets a goroutine of its own, so that it does not delay small Work.
 func (c *Cluster) doWithinBudget(w *Work) {
 	m := &c.workMemory
+	// A limit of 0 means that the node has no budget.
 	if m.limit == 0 {
 		c.complete(w, c.replica.Do(w))
 		return
 	}
 
+	// DoSmall executes w unless it has large objects, in which case it only returns their size.
 	sync, size := replica.DoSmall(c.replica, w)
 	if size == 0 {
 		c.complete(w, sync)

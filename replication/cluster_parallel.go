@@ -7,6 +7,9 @@ import (
 	"kvd/replication/internal/member/env"
 )
 
+// This file divides a large batch of inputs among several goroutines. See cluster_step.go for the
+// stages that a batch passes through.
+
 // minInputsPerGoroutine is the least work that repays waking another processor.
 const minInputsPerGoroutine = 32
 
@@ -42,6 +45,8 @@ func (c *Cluster) runInParallel(s *stepBatch, n int) {
 		c.respondAndSend(part)
 	}
 
+	// The caller finishes the batch: it sends the Confirms, and passes the unsynced Work to the
+	// syncers.
 	for _, part := range parts {
 		part.Out.Reset()
 		s.Out.Confirms = append(s.Out.Confirms, part.Out.Confirms...)
@@ -52,7 +57,9 @@ func (c *Cluster) runInParallel(s *stepBatch, n int) {
 }
 
 // sendTopologies sends the topology messages among effects, and replaces them with empty effects. A
-// peer is sent a topology only once, and rejects the messages of any goroutine that overtake it.
+// peer is sent a topology only once, and rejects messages that depend on it until it has arrived.
+// It therefore cannot wait for the end of the batch, or the messages of another goroutine could
+// overtake it.
 func (c *Cluster) sendTopologies(effects []Effect) {
 	for i := range effects {
 		if e := &effects[i]; e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
@@ -63,7 +70,7 @@ func (c *Cluster) sendTopologies(effects []Effect) {
 }
 
 // runWithoutSending runs the shards and their Work until s has no inputs left. The responses, and
-// all messages except topologies, remain in s.out.
+// all messages except topologies, remain in s.Out.
 func (c *Cluster) runWithoutSending(s *stepBatch) {
 	for s.Pending() != 0 {
 		first := len(s.Out.Effects)

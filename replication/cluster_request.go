@@ -30,6 +30,7 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 
 	part := ring.PartitionOf(op.Key)
 	place := c.placement()
+	// Only an owner that has received all of its data may serve the read by itself.
 	if !place.Owns(c.options.Self, part) || c.replica.IsCatchingUp() ||
 		!c.core.HasInlineReads(op.Key, c.replica.Policy(op.Key)) {
 		return dst, false
@@ -40,6 +41,8 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	defer readBuffers.Put(buf)
 
 	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
+	// Stamp is the partition epoch. If it has changed during the read, the node may no longer own
+	// the partition.
 	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
 		return dst, false // Call may read from disk, or use another replica
 	}
@@ -93,6 +96,7 @@ func (c *Cluster) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	began := time.Now()
 	resp := c.callCore(ctx, req)
 	if kind == wire.KindPage && isYieldingPage(req, resp) {
+		// A long scan yields to other requests; see node_background.go.
 		c.node.yieldPage(ctx, began, len(resp))
 	}
 	return append(dst, resp...), nil
@@ -132,7 +136,8 @@ func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(res
 	c.start(reqs, deadlines, answers, false)
 }
 
-// start is Start. areAccepted exempts the requests from the limit on those in flight.
+// start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
+// set for the requests of an InvokeHandler, whose invocation the node has accepted already.
 func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte),
 	areAccepted bool) {
 	now := time.Now()
@@ -159,6 +164,7 @@ func (c *Cluster) start(reqs [][]byte, deadlines []time.Time, answers []func(res
 			left -= min(left/20, 20*time.Millisecond) // respond before the client times out
 			s.AddRequest(s.tokens[i], req, now.Sub(c.born)+left, areAccepted)
 		default:
+			// The deadline has passed already.
 			if call, ok := c.calls.take(s.tokens[i]); ok {
 				c.deliverResponses([]answeredCall{
 					{call, wire.AppendError(nil, context.DeadlineExceeded, false)}})

@@ -35,7 +35,7 @@ type stepBatch struct {
 	tokens   []uint64
 	answered []answeredCall
 	unsynced []*Work // visible, but not yet durable
-	uncached []*Work // used only within execute
+	uncached []*Work // has missed the block cache; used only within execute
 }
 
 func (c *Cluster) newStepBatch() *stepBatch {
@@ -82,6 +82,8 @@ func (c *Cluster) drive(s *stepBatch) {
 		c.round(s, allShards)
 	}
 
+	// A Confirm asks a peer whether this node still leads a partition, for a linearizable read.
+	// Reads queue theirs in different rounds, so all are sent at the end, in one message per peer.
 	if len(s.Out.Confirms) > 0 {
 		s.SendConfirms(c.instant())
 		c.respondAndSend(s)
@@ -246,7 +248,8 @@ func (c *Cluster) do(w *Work) {
 	c.doWithinBudget(w)
 }
 
-// complete passes the result of w to the core.
+// complete passes the result of w to the core, unless no operation waits for it (env.ForNothing).
+// sync says that w must become durable before that operation may continue.
 func (c *Cluster) complete(w *Work, sync bool) {
 	if w.Result.Err != nil {
 		c.logBackgroundError(w)

@@ -80,6 +80,8 @@ func (s *syncer) loop(ctx context.Context) {
 			w.Result.Err = err
 			w.Result.Durable = true
 			event := Event{Kind: EventWork, Work: w}
+			// The Work of the control shard goes to controlLoop if possible, because it may lead to
+			// a change of the topology, which would delay the next sync.
 			if w.Shard != env.Control || !s.c.control.tryAdd(event) {
 				events = append(events, event)
 			}

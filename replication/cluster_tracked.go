@@ -17,7 +17,11 @@ import (
 // applied. It therefore marks the write as an attempt with a unique ID, and sends the next leader
 // an inquiry about that ID; see package attempt. An InvokeHandler runs outside the core, and writes
 // through a transaction of its own. This file ties that transaction to the attempt of the
-// invocation, so that an inquiry can find it.
+// invocation, so that an inquiry can find it. For invocations, see cluster_invoke.go.
+//
+// An attempt carries a ticket, which is the state of the partition before the attempt. It includes
+// a position (At), and with it the Paxos round of the leader. The attempt can commit only in that
+// round. An invocation whose round has ended is void.
 
 // TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
 // repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
@@ -85,8 +89,9 @@ func WithVersionedResult(ctx, invocation context.Context,
 	return context.WithValue(ctx, resultsKey{}, r), true
 }
 
-// commitAttempt returns the attempt of a transaction whose first key is key. ok is false if the
-// invocations belong to different rounds.
+// commitAttempt returns the attempt of a transaction that commits the invocations in the list r,
+// and whose first key is key. The attempt has the latest of their positions, and carries their
+// responses for later inquiries. ok is false if the invocations belong to different rounds.
 func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool) {
 	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket}
 	for ; r != nil; r = r.next {
@@ -123,6 +128,7 @@ func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 		}
 	}
 
+	// The transaction has not committed. Void its invocations, so that their senders repeat them.
 	for r := results; r != nil; r = r.next {
 		r.isVoid.Store(true)
 	}

@@ -10,7 +10,8 @@ import (
 	"kvd/replication/internal/member/replica"
 )
 
-// Work that has missed the block cache stays in its batch. A reader prefetches the objects of the
+// Work that has missed the block cache is not handed to the workers one by one, but stays in the
+// batch with which it arrived. A reader (a goroutine in readLoop) prefetches the objects of the
 // whole batch, and then executes it as if it had just arrived, so that its writes share a sync and
 // its messages share packets.
 

@@ -12,8 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// serveDigest serves a wire.KindDigest request from the local store. The digest is only a shortcut
-// for the common case. In any other case the response has none, and the client reads the keys.
+// serveDigest serves a wire.KindDigest request from the local store. The response is one hash of
+// the values of several keys, by which a client verifies them without transferring them. The digest
+// is only a shortcut for the common case, which digestOf defines. In any other case the response
+// has none, and the client reads the keys.
 func (c *Cluster) serveDigest(ctx context.Context, msg, dst []byte) []byte {
 	epoch, keys, err := wire.DecodeDigestRequest(msg)
 	if err != nil {
@@ -52,6 +54,8 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		part := ring.PartitionOf(key)
 		policy := c.replica.Policy(key)
 		move := place.Move(part)
+		// Stamp is the epoch in which the owners of the partition last changed. If it is later than
+		// the client's epoch, the client does not know the current replicas.
 		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch {
 			return digest, false
 		}

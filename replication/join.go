@@ -17,6 +17,7 @@ func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
 	_, err = db.Get(replica.IncarnationKey)
 	isEmpty = errors.Is(err, lsm.ErrNotFound)
+	// A member has claimed the database, but has never started on it, so the claim may be replaced.
 	if owned && isEmpty {
 		var b lsm.Batch
 		b.Put(replica.IdentityKey, []byte(self))

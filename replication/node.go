@@ -83,7 +83,7 @@ type Node struct {
 	options        NodeOptions
 	started        time.Time
 	pageSlots      *semaphore.Weighted // see newPageSlots
-	conversionWake chan struct{}       // signals the start or abort of a conversion
+	conversionWake chan struct{}       // signals the start or abort of a conversion to a cluster
 
 	background *background.Scheduler // that of the store, or of the member
 
@@ -112,7 +112,7 @@ func NewNode(db *lsm.DB, o NodeOptions) *Node {
 	return n
 }
 
-// newNode leaves the guard unchanged, and the users to the caller.
+// newNode returns a node without users: the caller sets Node.users, and thereby fills the guard.
 func newNode(db *lsm.DB, o NodeOptions) *Node {
 	if o.Guard == nil {
 		o.Guard = access.NewGuard(nil)

@@ -19,7 +19,9 @@ func (n *Node) InBackground(ctx context.Context) context.Context {
 	})
 }
 
-// isYieldingPage reports whether a response is a full page of a scan that may yield.
+// isYieldingPage reports whether a response is a full page of a scan that may yield, which means
+// that the node delays its pages in favor of other requests. A client allows that by setting the
+// limit of the page to sender.YieldingLimit.
 func isYieldingPage(req, resp []byte) bool {
 	if len(resp) < wire.MaxPageBytes/4 { // responses lack the clocks that count toward a page
 		return false

@@ -17,7 +17,7 @@ import (
 	"kvd/replication/version"
 )
 
-// Caches returns the cache buckets. The caller must not modify them.
+// Caches returns the cache buckets, whose keys the node may evict. The caller must not modify them.
 func (n *Node) Caches() ring.CacheBuckets { return n.caches() }
 
 // DelayCacheWrites makes the puts of cache buckets wait while isFull returns true, each for a few
@@ -185,8 +185,10 @@ const storagePageBytes = 2 << 20
 // stepsPerYield is the number of entries that a scan reads before it lets requests run.
 const stepsPerYield = 64
 
-// readPage visits the entries with storage keys in [from, end). It skips those that lack the prefix
-// after their first headBytes. next is nil after the last page.
+// readPage visits the entries with storage keys in [from, end). A storage key consists of a head of
+// headBytes, which holds for example the partition, and the user key. Under each head, readPage
+// seeks to the user keys that have the prefix, and skips the others. next is where the next page
+// begins, or nil after the last page.
 func (s Storage) readPage(ctx context.Context, from, end []byte, headBytes int, prefix []byte,
 	visit func(k, value []byte) bool) (next []byte, err error) {
 	it := s.node.db.NewIter(lsm.IterOptions{Lower: from, Upper: end, NoFill: true})

@@ -31,14 +31,17 @@ type EvictionStatus struct {
 // EvictionStatus reports the work of [Node.Evict].
 func (n *Node) EvictionStatus() EvictionStatus { return EvictionStatus(n.evictor.Status()) }
 
-// evictionStore implements eviction.Store.
+// evictionStore implements eviction.Store, which documents the methods, for a standalone node and
+// for a cluster member. Only a member has floors, which evict many keys at once; see
+// cluster_floor.go.
 type evictionStore struct{ Storage }
 
 func (s evictionStore) Caches() ring.CacheBuckets { return s.node.caches() }
 
 func (s evictionStore) Now() time.Time { return s.node.Now() }
 
-// maxSweepWait ends the wait for a sweep that fails, perhaps because it needs the compaction.
+// maxSweepWait limits the wait for the sweeps that delete evicted records. A sweep may keep
+// failing, perhaps for lack of the space that the following compaction would free.
 const maxSweepWait = time.Minute
 
 func (s evictionStore) FlushDeletes(ctx context.Context) (err error) {
@@ -134,6 +137,8 @@ func (s evictionStore) ConfirmLeader(ctx context.Context, bucket string,
 	if s.node.member == nil {
 		return nil
 	}
+	// A new leader begins its round only with its first request, so send it a read. The key only
+	// has to be in the bucket and in the partition.
 	unused := ring.Companion([]byte(bucket+"/"), cas.CommitKey(part), nil)
 	return s.Transact(ctx, &wire.Txn{Reads: [][]byte{unused}})
 }

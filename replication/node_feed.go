@@ -12,6 +12,9 @@ import (
 
 // This file passes the requests of watchers to the store of a standalone node, or to the core of a
 // cluster member. A waiting request must not delay a shutdown, so it ends when the node drains.
+//
+// A watcher is a client that follows the change feed. It reads the journal, which is the stored log
+// of changes, with a KindJournal, and waits for new entries with a KindAwait.
 
 // serveFeed serves a KindJournal or a KindAwait on a standalone node.
 func (n *Node) serveFeed(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
@@ -42,7 +45,8 @@ func (n *Node) trimJournal(ctx context.Context) {
 	}
 }
 
-// await serves a KindAwait on a cluster member.
+// await serves a KindAwait on a cluster member. The response carries no data, so a wait that ends
+// early simply succeeds, and the watcher reads the journal again.
 func (c *Cluster) await(ctx context.Context, req []byte) []byte {
 	answer := make(chan []byte, 1)
 	c.Start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},

@@ -95,7 +95,7 @@ func (n *Node) TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool) {
 }
 
 // tryWriteOp is tryWrite for a write in the cluster protocol that is equivalent to a basic put. The
-// other writes read the old value first.
+// other writes, which have a causal context, a tombstone or an expiry, read the old value first.
 func (n *Node) tryWriteOp(req, dst []byte) ([]byte, bool) {
 	op, err := wire.DecodeOp(req)
 	if err != nil || n.cluster != nil || n.checkOp(&op) != nil {

@@ -13,7 +13,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// changeConversion starts or aborts the conversion to a cluster, and returns its progress.
+// This file converts a standalone node to the first member of a new cluster, which the API calls
+// growing. An administrator starts the conversion (changeConversion), the node copies its data into
+// partitions while it keeps serving (Grow), and the server then stops it and writes the first
+// topology (BecomeMember).
+
+// changeConversion starts or aborts the conversion to a cluster, and returns its progress. With
+// onlyPlan, it only checks that this is possible.
 func (n *Node) changeConversion(ctx context.Context, change ring.Change,
 	onlyPlan bool) (g wire.Growth, err error) {
 	switch {
@@ -114,10 +120,12 @@ func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 // The node must have stopped serving requests.
 func (n *Node) BecomeMember(o ClusterOptions) error { return becomeMember(n.store, o) }
 
-// hasCompanions reports whether the bucket "atomic" has companion keys, which only a node that
-// supports transactions can read and write together with their owners.
+// hasCompanions reports whether the bucket "atomic" has companion keys. These are internal keys in
+// the partition of another key, their owner; see [ring.Companion]. Only a node that supports
+// transactions can read and write them together with their owners.
 func hasCompanions(p *standalone.Store) (bool, error) {
 	const prefix = ring.Atomic + "/\x00kvd\x00"
+	// '|' is the byte after '{', so the range holds the keys that continue with '{'.
 	it := p.Iter([]byte(prefix+"{"), []byte(prefix+"|"))
 	found := it.Next()
 	return found, it.Close()
@@ -148,6 +156,7 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 
 	return p.FinishConversion(o.Self, o.Placement, func(db *lsm.DB, expiry bool,
 		users ring.UsersRef) ([]byte, error) {
+		// The cluster must start at a feature level that covers everything in the converted data.
 		o.users = users
 		if collectionLevel > 0 {
 			o.level = collectionLevel

@@ -40,8 +40,10 @@ func (n *Node) EmptyExpired(ctx context.Context) {
 	}
 }
 
-// standaloneClock decides how far the clock of a standalone node can be trusted. It is safe for
-// concurrent use.
+// standaloneClock decides how far the clock of a standalone node can be trusted. A purge cannot be
+// undone, so a clock that has jumped forward must not cause one. ExpiryClock.Passed, the time up to
+// which values may be purged, is therefore 0 until the clock has run for env.ClockGrace without a
+// jump. It is safe for concurrent use.
 type standaloneClock struct {
 	started time.Time
 	mu      sync.Mutex
@@ -55,6 +57,7 @@ func (k *standaloneClock) read() replica.ExpiryClock {
 	k.clocks.Observe(now)
 	c := replica.ExpiryClock{Uptime: now.Since.Milliseconds(), Now: now.WallMillis}
 	if now.Since >= k.clocks.Steady+env.ClockGrace {
+		// There are no peers, so the clock counts as agreeing with them.
 		c.Passed = k.clocks.LocalPassed(now.Since, true)
 	}
 	return c

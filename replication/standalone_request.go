@@ -20,6 +20,9 @@ import (
 // A standalone node serves the cluster's read and write requests too, so that programs need not
 // know which kind of node they use. It is the only replica, and all its keys are in one partition,
 // wire.AllKeys.
+//
+// A versioned key is one in a linearizable bucket: it has a single value with a version, on which a
+// write can be conditional. Other keys have causal contexts, as in a cluster.
 
 // standaloneError rejects a request that a standalone node cannot serve.
 type standaloneError string
@@ -91,6 +94,8 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 		return out, nil
 	}
 
+	// If the rule of the key's bucket changes during the request, it starts again under the new
+	// one.
 	out, err := n.executeOp(ctx, op, dst, time.Now().UnixMilli())
 	for err == standalone.ErrRuleChanged {
 		out, err = n.executeOp(ctx, op, dst, time.Now().UnixMilli())
@@ -109,7 +114,8 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	return out, nil
 }
 
-// runTxn is runOp for a transaction. Hold has no effect, because a retry costs little here.
+// runTxn is runOp for a transaction. wire.Txn.Hold, which delays conflicting writers, has no
+// effect, because a retry costs little here.
 func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, error) {
 	result, err := n.store.Transact(ctx, op.Txn)
 	if err != nil {
@@ -131,6 +137,7 @@ func (n *Node) countOp(kind wire.Kind, start time.Time, err error) {
 	n.ops[countedAs[kind]].Record(time.Since(start), isDone)
 }
 
+// executeOp executes a read, a page of a scan, a write or a batch. now is in Unix milliseconds.
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
 	if op.IsCapture {
 		return n.store.AppendCapture(dst, op)
@@ -162,6 +169,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		return n.page(ctx, &r, append(dst, byte(wire.StatusOK)), op)
 	}
 
+	// op is a write or a batch. end is its expiry time.
 	end, err := op.EndsAt(now)
 	if err != nil {
 		return dst, err

@@ -13,6 +13,10 @@ import (
 
 // A node starts with the topology in its store. If there is none, it uses the topology that it
 // received when it joined, or else the bootstrap member list.
+//
+// The members agree on the topology through a replicated register (package register), so it is
+// stored as a register.Value. The Turn of that value is the version of the topology, and 0 means
+// that there is none.
 
 // StoredCluster returns the ID of the cluster member that a database belongs to, and the last
 // topology that this member stored. The topology is nil if the database belongs to no cluster, or
@@ -42,6 +46,8 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	if err != nil {
 		return register.Value{}, err
 	}
+	// The reserve, which is kept outside the engine, may hold a later topology; see
+	// replica.LoadReserved.
 	later, err := replica.LoadReserved(EngineStore{DB: db}, b)
 	if later != nil {
 		b = later
@@ -73,7 +79,8 @@ func (o *ClusterOptions) firstTopology(db *lsm.DB) (register.Value, *ring.Topolo
 			"contain neither a placement nor a topology")
 
 	case o.Placement.Epoch != 1:
-		// The placement is fixed.
+		// Only a placement of epoch 1 bootstraps a topology. With any other, the cluster has none,
+		// and its members cannot change.
 		return known, nil, nil
 
 	default:

@@ -45,6 +45,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	case r.NeedsAdmin():
 		resp, err = n.listUsers(&r)
 	default:
+		// The caller asks who it is, which needs no administrator.
 		p := n.Guard().Policy()
 		caller := access.FromContext(ctx)
 		resp = wire.UsersResponse{Enabled: p.Enabled(), Version: p.Version(),
