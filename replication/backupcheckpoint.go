@@ -21,7 +21,7 @@ var ErrBackupTooLate = checkpoint.ErrTooLate
 // internal/linear/checkpoint has the protocol.
 //
 // A backup is identified by its moment, a time that all members are given. The checkpoints that
-// were taken in the same pause form a set, which has a number.
+// were made in the same pause form a set, which has a number.
 type BackupCheckpoints struct {
 	cluster *Cluster
 	service *checkpoint.Service
