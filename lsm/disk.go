@@ -282,7 +282,7 @@ func (d *diskManager) loop() {
 	flushed := time.Time{}
 	probed := time.Now()
 	for s := d.State(); d.await(s); {
-		d.db.tiering.removeLinkedFiles(false)
+		d.db.tiering.removeLinkedFiles(s.IsLow)
 		s = d.Measure()
 		d.sleep.end()
 		d.db.observeRejections()

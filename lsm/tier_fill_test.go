@@ -250,3 +250,22 @@ func TestRotatingCheckpointsDoNotStopTheTier(t *testing.T) {
 		check(v.t, v.Check())
 	})
 }
+
+// The space of a checkpoint that was never deleted counted as about to be freed, even while writes were rejected.
+func TestLowDiskDoesNotWaitForACheckpoint(t *testing.T) {
+	withSharedVolume(t, 0.5, func(v *sharedVolume) {
+		retainers["a checkpoint"](v)
+		v.fillTo(sharedCapacity/2 + sharedBytes/4)
+		time.Sleep(time.Minute)
+		if v.tiering.linked.bytes.Load() == 0 {
+			v.t.Fatal("no shared SSTable has moved")
+		}
+
+		check(v.t, v.disk.Remove("other"))
+		v.fillTo(sharedCapacity - 1<<20)
+		time.Sleep(time.Minute)
+		if kept := v.tiering.linked.numbers(); len(kept) > 0 {
+			v.t.Errorf("the SSTables %v are still kept", kept)
+		}
+	})
+}

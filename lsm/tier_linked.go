@@ -15,6 +15,10 @@ import (
 // SSTables would move for the same excess. Nothing reports the deletion of a checkpoint. The
 // database therefore keeps its own link to the file, which takes no space, and watches the number
 // of links. After a crash, recovery removes such a file like any other that is obsolete.
+//
+// A checkpoint may never be deleted. It may also be opened as a database, which then keeps the same
+// file for the sake of this one. A disk that is about to reject writes therefore does not wait: it
+// removes the kept files, and counts on none of their space.
 type linkedFiles struct {
 	mu     sync.Mutex
 	tables []*table // closed
@@ -27,7 +31,7 @@ type linkedFiles struct {
 func (tm *tierManager) keepsLinkedFile(t *table) bool {
 	space := tm.db.disk.State()
 	isTooFull := float64(space.Used()) > tm.db.opts.Tier.DiskFull*float64(space.Capacity)
-	if !t.hasMovedOut.Load() || !isTooFull || !t.isLinked() {
+	if !t.hasMovedOut.Load() || !isTooFull || space.IsLow || !t.isLinked() {
 		return false
 	}
 
