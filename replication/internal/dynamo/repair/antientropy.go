@@ -30,8 +30,12 @@ import (
 //
 // Although a repair sends little, it is expensive: to find the objects that differ, both nodes read
 // the whole partition from disk. Many differences also disappear without a repair, because the
-// write is still in flight, or a hint is about to deliver it. isRepairDue decides which differences
-// are worth a repair.
+// write is still in flight, or a hint is about to deliver it (see [Handoff]). isRepairDue decides
+// which differences are worth a repair.
+//
+// Rounds have a second purpose. After a restart or an outage, a node cannot tell whether it has
+// missed writes. It knows that it has all of a peer's writes to a partition once their roots are
+// equal, or once it has completed a stream from that peer. [CatchUp] and [Verification] track that.
 type AntiEntropy struct {
 	env     *env.Env
 	handoff *Handoff
@@ -50,9 +54,12 @@ type AntiEntropy struct {
 	isBuilding bool             // a WorkBuild is in progress
 
 	// The rounds that this node initiates.
-	lastPeer     int                             // index in Members of the last round's peer
-	rounds       map[ring.NodeID]uint64          // ID of the open round with each peer
-	differsSince map[peerPartition]time.Duration // when first seen to differ, or last queued
+	lastPeer int                    // index in Members of the last round's peer
+	rounds   map[ring.NodeID]uint64 // ID of the open round with each peer
+	// differsSince has an entry for each unresolved difference: the time when a round first found
+	// it, or when its repair was last queued. CatchUp.foundEqual deletes the entry as soon as a
+	// round finds equal roots, so a later difference counts as a new one.
+	differsSince map[peerPartition]time.Duration
 
 	nextLowSpaceRound map[ring.NodeID]time.Duration // see lowSpaceSyncPause
 }
@@ -67,9 +74,9 @@ type peerPartition struct {
 // of these reuse a bit that has another meaning in other kinds of messages.
 const (
 	flagResponse = env.FlagReply
-	// flagCurrentRelease means that the sender repairs by partition streams, as all releases after
-	// commit 06f193e9 do. In this file, an older release is one that does not set the flag. It uses
-	// the exchange of antientropy_legacy.go, and ignores the flags below.
+	// flagCurrentRelease means that the sender repairs by partition streams, as version 0.5 and
+	// later do. In this file, an older release is version 0.4 or earlier. It does not set this
+	// flag, and ignores the flags below. Its rounds repair both nodes; see antientropy_legacy.go.
 	flagCurrentRelease = env.FlagStreams
 	// flagHintsPending means that the responder has hints for the initiator, or may soon have some.
 	flagHintsPending = env.FlagHandoff
@@ -218,7 +225,8 @@ func (ae *AntiEntropy) respondToSummary(from ring.NodeID, m *env.Message) {
 	}
 
 	// An older release ignores those flags, so the only way to make it wait is not to respond. It
-	// will start another round.
+	// will start another round. It must also wait while its [Backoff] is active, which means that
+	// it has not yet acknowledged the objects of its previous round, or has been rejecting writes.
 	shouldWait := response.Flags&(flagHintsPending|flagCatchingUp) != 0
 	isOlderRelease := m.Flags&flagCurrentRelease == 0
 	if isOlderRelease && (ae.backoff.isActive(from) || shouldWait) {
@@ -235,7 +243,8 @@ func (ae *AntiEntropy) respondToSummary(from ring.NodeID, m *env.Message) {
 	ae.env.Send(from, env.ClassRequest, &response)
 }
 
-// foundAllEqual records that this node and a peer have the same data in all shared partitions.
+// foundAllEqual records that this node and a peer have the same data in all shared partitions. That
+// also deletes their entries in differsSince.
 func (ae *AntiEntropy) foundAllEqual(id ring.NodeID) {
 	ae.env.Link(id).EqualAt = ae.env.Now.Since
 	ae.catchUp.foundEqual(id, ae.shared[id]...)
@@ -253,7 +262,7 @@ func (ae *AntiEntropy) compareRoots(from ring.NodeID, m *env.Message) {
 		ours := ae.env.Replica.Root(part)
 		theirs := binary.LittleEndian.Uint64(m.Body[8*i:])
 		if ours == theirs {
-			ae.catchUp.foundEqual(from, part)
+			ae.catchUp.foundEqual(from, part) // also deletes the entry in differsSince
 			continue
 		}
 		if ours == replica.UnknownRoot {
@@ -274,50 +283,64 @@ func (ae *AntiEntropy) compareRoots(from ring.NodeID, m *env.Message) {
 	}
 }
 
-// isRepairDue reports whether a partition that differs should be repaired now. flags are those of
-// the peer's roots. If an earlier round has found a difference too, hasDiffered is set, and since
-// is the time in differsSince. The first case that applies decides.
+// isRepairDue reports whether a partition that differs should be repaired now. The parameter flags
+// holds the flags of the peer's response. hasDiffered means that the partition already had an entry
+// in differsSince before this round, and the parameter since is the time in that entry.
+//
+// Apart from the two cases for older releases, the rules are, in order of precedence:
+//
+//  1. Repair if this node is refilling an empty disk.
+//  2. Wait if hints are expected.
+//  3. Repair if this node may have missed writes during a restart or an outage.
+//  4. Wait if the peer is the one that is behind.
+//  5. Otherwise, repair once the difference has lasted too long to be a write in flight.
 func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Duration,
 	hasDiffered bool) bool {
 	e := ae.env
 	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
 	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
-		// Both conditions on the release are needed. isOlderRelease means that the peer repairs by
-		// the exchange of antientropy_legacy.go, though it may still serve a stream. Link.Older
-		// marks the earliest releases, which may not even do that. No stream is requested from
-		// those, because their own rounds repair this node too. But those rounds postpone a
-		// partition that is being written, so such a partition is left to the cases below.
+		// The peer runs version 0.1, which may be unable to serve a stream. (Link.Older alone does
+		// not prove that, because it is set for any peer with a fixed member list.) The peer's own
+		// rounds repair this node too, so no stream is needed.
+		//
+		// Those rounds postpone a partition that is being written, so such a partition is left to
+		// the rules below. If they request a stream that the peer cannot serve, the stream times
+		// out, and a later round decides again.
 		return false
 
 	case len(ae.catchUp.awaited[at.part]) > 0 && ae.catchUp.isUnreceived(at):
-		// This node has started with an empty disk. Its reads of the partition do not count until
-		// it has the peer's data; see CatchUp.
+		// Rule 1. The first condition means that this node has started with an empty disk, and
+		// still awaits the partition's data from some owner. Until it has that data, its reads of
+		// the partition do not count toward a quorum. The second condition means that this
+		// particular peer is one whose data it has not received yet.
 		return true
 
 	case flags&flagHintsPending != 0 || ae.repairs.awaitsHints():
-		// Hints, from this peer or from another, will probably deliver the missing writes.
+		// Rule 2. Hints, from this peer or from another, will probably deliver the missing writes.
 		return false
 
 	case ae.catchUp.isInDoubt(at):
-		// This node has had a restart or an outage, and cannot tell whether it has missed any of
-		// the peer's writes; that is what isInDoubt means. Roots that differ cannot settle the
-		// question, but a complete stream can; see Verification.
+		// Rule 3. Since its last restart or outage, this node has not confirmed that it has all of
+		// the peer's writes. Health checks wait for that confirmation (see Verification). The
+		// roots differ, so it has to come from a complete stream.
 		return true
 
 	case isOlderRelease:
-		// The peer's own rounds repair this node too, and the cases above have shown that this node
-		// has no other need for a stream.
+		// The rounds of an older release repair this node too, so only rules 1 and 3 justify a
+		// stream from it.
 		return false
 
 	case flags&flagCatchingUp != 0 || ae.handoff.isActive(at.peer):
-		// The peer is behind, so the difference is probably what the peer lacks.
+		// Rule 4. The peer is catching up, or is receiving this node's hints, so the difference is
+		// probably what the peer lacks.
 		return false
 	}
 
-	// The difference may be a write in flight. It is therefore repaired only if a second round
-	// finds it, at a moment without recent writes. A partition that is written all the time has no
-	// such moment. It is repaired too, but less often.
+	// Rule 5. The difference may be a write in flight. It is therefore repaired only if a second
+	// round finds it, without equal roots in between, and at a moment without recent writes. A
+	// partition that is written all the time has no such moment. It is repaired after
+	// maxSettlePeriods instead.
 	if !hasDiffered {
 		return false
 	}

@@ -8,8 +8,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// legacyExchange responds in the anti-entropy rounds of older releases, those up to commit
-// 06f193e9. Such a round begins as [AntiEntropy] describes, with the roots of the Merkle trees. It
+// legacyExchange responds in the anti-entropy rounds of older releases, those up to version
+// 0.4. Such a round begins as [AntiEntropy] describes, with the roots of the Merkle trees. It
 // then repairs both nodes without a stream, by comparing the leaves of the trees, and then the keys
 // in the leaves that differ. The initiator is on the left:
 //

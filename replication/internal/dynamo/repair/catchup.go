@@ -167,8 +167,9 @@ func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bo
 	}
 }
 
-// foundEqual records that a peer has the same Merkle roots for some partitions. Two unreadable
-// partitions do not count as equal.
+// foundEqual records that a peer has the same Merkle roots for some partitions. Anti-entropy then
+// forgets their earlier differences and the pauses between their repairs. Two unreadable partitions
+// have equal roots too, but that does not count as having the peer's data.
 func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	for _, part := range parts {
 		delete(cu.antiEntropy.differsSince, peerPartition{id, part})

@@ -74,6 +74,7 @@ func (ex *Expiry) Tick() {
 		if until == 0 || until/replica.MinuteMillis == ex.done {
 			return
 		}
+		// The argument false selects the layout of a cluster member, not that of a standalone node.
 		ex.due = replica.NewExpiryCursor(until, false)
 	}
 

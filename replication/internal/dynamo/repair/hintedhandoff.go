@@ -254,8 +254,7 @@ func (h *targetHandoff) sendWindow(e *env.Env, w *replica.Work) {
 			h.finished = append(h.finished, hint)
 		case h.handoff.backoff.onlyDeletions(h.node) &&
 			!replica.MayFreeSpace(hint.Key, hint.Object):
-		// The target is short of disk space, and would reject the value. The hint stays.
-
+			// The target is short of disk space, and would reject the value. The hint stays.
 		default:
 			h.send(e, hint)
 		}
@@ -279,8 +278,9 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 	// dropped whenever it cannot simply be delivered.
 	switch {
 	case !e.IsLinearizable(hint.Key) || replica.IsEncodedLegacy(hint.Key, hint.Object):
-		// The key has no Paxos record. Its bucket is not linearizable, or it holds a legacy object:
-		// a client's value from before the key was reserved for the partition's commit record.
+		// The key has no Paxos record. Either its bucket is not linearizable, or it is the key that
+		// is reserved for the partition's commit record (cas.CommitKey), but still holds an
+		// ordinary value that a client wrote under a release without that reservation.
 		return true
 	case !h.acceptors[hint.Part].canVote:
 		return true // the local record may be outdated; see acceptorState
@@ -288,10 +288,11 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 		return true // one of the two nodes is no longer a replica
 	}
 
-	// A hint is deleted when a response with the ID of its message arrives. Before the protocol
-	// version SelectiveStreams, the response to a record lacks that ID, so the hint would stay
-	// forever. It is kept only if the target has reconnected since it reported its release
-	// (ReleaseStale), because it may have been upgraded.
+	// A hint is normally deleted when a response with the ID of its message arrives. Version 0.4
+	// and earlier, which lack the protocol SelectiveStreams, omit that ID in the response to a
+	// record. A hint for such a target would stay forever, so it is obsolete. The exception is a
+	// target that has not reported its release on its current connection (ReleaseStale), because it
+	// may have been upgraded.
 	return e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale
 }
 
@@ -378,8 +379,9 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	h.tick(e)
 }
 
-// isActive reports whether hinted handoff to a node is making progress, which is more than being
-// listed in Handoff.active. Anti-entropy then waits, because it would send the same objects.
+// isActive reports whether a node has pending hints whose delivery is making progress. Anti-entropy
+// then waits, because it would send the same objects. A stalled handoff does not count, although it
+// stays in the list Handoff.active.
 func (hh *Handoff) isActive(id ring.NodeID) bool {
 	if replica.PendingHints(hh.env.Replica, id.Number()) == 0 || hh.env.Off.Hints ||
 		hh.backoff.onlyDeletions(id) {

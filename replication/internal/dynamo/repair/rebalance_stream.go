@@ -19,8 +19,17 @@ import (
 //  2. After the move, the owners stream it once more from the previous owners. Those may have
 //     received late hints, or writes that never reached a quorum.
 //
-// A node reports each source that it has completed ([Reports]). These reports let the move proceed,
-// and finally let the previous owners delete their copies (rebalance_cleanup.go).
+// The members send each other reports ([Reports]), which list the sources that the sender has
+// completed, and the feature level that it supports. These reports let the move proceed, and
+// finally let the previous owners delete their copies (rebalance_cleanup.go).
+//
+// Place.Move returns the Ownership of a partition, which passes through three states:
+//
+//   - Until the move has ended, From lists the old owners and To the new ones. Moving is true once
+//     copying has begun.
+//   - After the move, Moving is false again. From then lists the new owners, and Left the previous
+//     ones that still have their copies.
+//   - Once those copies are deleted, Place.Move returns nil.
 
 // Incoming tracks the partitions that this node must stream during rebalancing.
 type Incoming struct {
@@ -36,7 +45,9 @@ type Incoming struct {
 	failed  map[peerPartition]time.Duration // when a failed source may be retried
 }
 
-// isNew reports whether this node is about to stream a partition for the first time.
+// isNew reports whether this node is about to stream a partition for the first time. Such a stream
+// copies the whole partition, whereas later ones mostly find nothing to copy. Streams.mayStart
+// therefore has a stricter limit for new streams.
 func (in *Incoming) isNew(part ring.Partition) bool {
 	o := in.env.Place.Move(part)
 	return o != nil && !slices.Contains(o.From, in.env.Self) && !in.reports.HasProgress(part)
@@ -60,9 +71,14 @@ func (in *Incoming) tick() {
 		in.next = env.Never
 	}
 
-	// Just after a start, wait for the members to connect. Until a member has, its pages would be
-	// lost, and this node could not tell whether it may ingest pages (see mayIngest). AllSupport(0)
-	// is true once every member has sent a report on its new connection.
+	// Just after this node has started, wait until every member has connected and sent a report,
+	// for at most startupWait. AllSupport(0) tests just that, because every release supports level
+	// 0. There are two reasons to wait:
+	//
+	//   - A source sends its objects in messages called pages, which are lost if it is not
+	//     connected.
+	//   - A stream may store its pages directly as SSTables (ingest them) only if all members have
+	//     reported that they support that; see Streams.mayIngest.
 	if len(in.todo) > 0 && in.env.Now.Since < startupWait && !in.reports.AllSupport(0) {
 		in.next = min(in.next, startupWait)
 		return
@@ -70,23 +86,33 @@ func (in *Incoming) tick() {
 
 	for len(in.todo) > 0 && in.streams.mayStart(in.isNew(in.todo[0])) {
 		part := in.todo[0]
+		// A stream of Paxos records must wait until the local acceptor can vote; see lacksVote.
+		// There are two cases:
+		//
+		//   - This node has just gained the partition, and the topology that says so is not durable
+		//     here yet (Stored is the latest epoch that is). A new owner has no earlier votes to
+		//     recover, so storing the topology enables its acceptor. That takes only a local write,
+		//     so the queue stays as it is, and the tick after that write continues.
+		//   - Otherwise, the acceptor must recover from its peers, and the partition is deferred
+		//     below.
 		if in.lacksVote(part) && in.env.Stored < in.env.Place.Stamp(part) {
-			return // storing the topology gives a new owner its vote
+			return
 		}
 		in.todo = in.todo[1:]
 		switch from, isDone := in.nextSource(part); {
 		case from != "" && !in.lacksVote(part):
 			in.streamFrom(part, from)
-		case !isDone:
+		case !isDone: // no source is available, or the acceptor cannot vote yet
 			in.waiting = append(in.waiting, part)
 			in.next = min(in.next, in.env.Now.Since+sourceRetryPause)
 		}
 	}
 }
 
-// takesRecords reports whether the streams of a partition include its Paxos records. They do only
-// during the move. Afterwards, a previous owner may have records that the owners have since deleted
-// and purged, and that must not return.
+// takesRecords reports whether the streams of a partition include its Paxos records. Records exist
+// only from the feature level ring.Linearizable, which the first linearizable bucket sets. They are
+// streamed only during the move. Afterwards, a previous owner may have records that the owners have
+// since deleted and purged, and that must not return.
 func (in *Incoming) takesRecords(part ring.Partition) bool {
 	move := in.env.Place.Move(part)
 	return in.env.Level() >= ring.Linearizable && move != nil && move.Moving()
@@ -140,7 +166,9 @@ func (in *Incoming) streamFrom(part ring.Partition, from ring.NodeID) {
 		delete(in.pulls, part)
 		// Finish this partition first, so that its move can proceed.
 		in.todo = slices.Insert(in.todo, 0, part)
-		// If the first linearizable bucket was created meanwhile, the stream lacks records that are
+		// o.hasAll means that this node has durably stored all that the source had, and o.faulty
+		// names the node, if any, whose storage error has ended the stream. If the first
+		// linearizable bucket was created meanwhile, even a complete stream lacks records that are
 		// needed now, and counts as failed.
 		if o.hasAll && in.takesRecords(part) == t.Flags.Has(replica.WithRecords) {
 			in.reports.NoteStreamed(part, from)
@@ -161,8 +189,7 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 	must := []ring.NodeID(nil)   // each of these is needed
 	others := []ring.NodeID(nil) // only some of these are needed
 	switch o := in.env.Place.Move(part); {
-	case o == nil:
-	// The move is complete.
+	case o == nil: // the move has ended, and the previous owners have deleted their copies
 	case o.Phase == ring.Copying:
 		// The node d.Who must stream from all of d.Whom, and from at least d.Least of d.Others.
 		for _, d := range o.Duties(in.env.IsLost) {
@@ -176,8 +203,8 @@ func (in *Incoming) nextSource(part ring.Partition) (from ring.NodeID, isDone bo
 			}
 		}
 	case !o.Moving() && slices.Contains(o.From, in.env.Self):
-		// After the move, From lists the new owners, and Left the previous ones that still have
-		// data.
+		// The move has ended, and this node is among the new owners (From). It streams once more
+		// from the previous owners that still have their copies (Left).
 		must = env.Pick(o.Left, isPending)
 	}
 

@@ -10,7 +10,7 @@ import (
 )
 
 // A partition stream (stream.go) says with a replica.Selection whether it wants ordinary objects,
-// Paxos records or both. Older releases, up to commit 06f193e9, know no Selection. Their MsgPull
+// Paxos records or both. Older releases, up to version 0.4, know no Selection. Their MsgPull
 // delivers all objects except the Paxos records, and their MsgRecords delivers all records, one
 // page for each request. This file translates between these messages and streams.
 
