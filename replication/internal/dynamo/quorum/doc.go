@@ -27,7 +27,8 @@
 //
 // The coordinator locks the partition, merges the new value into the stored object, and sends the
 // result to all other replicas in parallel. A node that is not a replica coordinates a write only
-// if no replica is reachable. A silent replica and its fallback replica count as one node toward W.
+// if it can forward the write to no replica, typically because all are unreachable or silent. A
+// silent replica and its fallback replica count as one node toward W.
 //
 // A write without a causal context also waits until a majority of the responsive replicas has
 // compared it with what they had stored. If they had values that the coordinator lacked, a second

@@ -186,7 +186,7 @@ func (g *getOp) restartIfStale(e *env.Env) bool {
 	return true
 }
 
-// begin queries the first R replicas.
+// begin queries the first R replicas: the first one for its object, and the others for digests.
 func (g *getOp) begin(e *env.Env) {
 	g.id = e.NewID()
 	g.epoch = e.Place.Stamp(g.part)
@@ -355,7 +355,8 @@ func (g *getOp) retain(e *env.Env, n int) bool {
 	return false
 }
 
-// replaceFailed replaces a replica that has failed with the next one, if there is any.
+// replaceFailed replaces a replica that has failed with the next one, if there is any. It asks
+// that replica for the whole object (the argument true), and not for a digest.
 func (g *getOp) replaceFailed(e *env.Env, q *replicaQuery) {
 	q.state = queryFailed
 	if !g.queryNext(e, true) {
@@ -582,7 +583,7 @@ func (g *getOp) cancel(e *env.Env) {
 	e.End(g.id)
 	for i := range g.queries {
 		if q := &g.queries[i]; q.state == queryWaiting && q.node != e.Self {
-			e.RequestDone(q.node, -1)
+			e.RequestDone(q.node, -1) // abandoned, so it has no response time
 		}
 	}
 }

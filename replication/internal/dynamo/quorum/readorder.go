@@ -28,8 +28,8 @@ func (qm *Mode) readOrder(buf []ring.NodeID, part ring.Partition, strict bool) [
 	move := qm.env.Place.Move(part)
 	cost := func(id ring.NodeID) time.Duration {
 		if move != nil && move.Moving() && !move.Stays(id) {
-			// During a move, a quorum is needed among both the old and the new owners. This node
-			// counts for only one of the two sets, so it comes last.
+			// During a move, a quorum is needed among both the old and the new owners. An owner
+			// that is in only one of the two sets counts for only one quorum, so it comes last.
 			return time.Hour
 		}
 		return qm.env.ReadCost(id)

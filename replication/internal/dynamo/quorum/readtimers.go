@@ -38,7 +38,7 @@ func (g *getOp) expire(e *env.Env) bool {
 // Wake hedges the queries to slow replicas, and enforces the deadlines.
 func (g *getOp) Wake(e *env.Env) {
 	if !g.expire(e) {
-		g.end(e, nil)
+		g.end(e, nil) // no waiter is left to receive a response
 		return
 	}
 
@@ -63,7 +63,7 @@ func (g *getOp) Wake(e *env.Env) {
 		q := &g.queries[i]
 		if q.state == queryWaiting && e.IsResponseLost(q.node, q.sent) {
 			q.state = queryFailed
-			e.RequestDone(q.node, -1)
+			e.RequestDone(q.node, -1) // abandoned, so it has no response time
 			g.queryNext(e, true)
 			continue
 		}

@@ -192,7 +192,7 @@ func (r *witnessRead) ReadAcked(e *env.Env, _ ring.NodeID, m *env.Message) {
 
 // Wake abandons the read at its time limit.
 func (r *witnessRead) Wake(e *env.Env) {
-	e.RequestDone(r.node, -1)
+	e.RequestDone(r.node, -1) // abandoned, so it has no response time
 	r.end(e, version.Object{}, false)
 }
 

@@ -27,7 +27,7 @@ func (p *putOp) resendAfterStaleEpoch(e *env.Env, to ring.NodeID) bool {
 		isPending := t.node == to && t.state == targetWaiting
 		if isPending && t.staleRetries < maxStaleRetries && p.object != nil {
 			t.staleRetries++
-			e.RequestDone(to, -1)
+			e.RequestDone(to, -1) // ends the rejected request without recording a response time
 			p.sendTo(e, t)
 			return true
 		}
@@ -57,7 +57,7 @@ func (p *putOp) replanIfStale(e *env.Env) bool {
 		if t.node == e.Self {
 			localState = t.state
 		} else if t.state == targetWaiting {
-			e.RequestDone(t.node, -1)
+			e.RequestDone(t.node, -1) // abandoned, so it has no response time
 		}
 		return t.state != targetAcked && t.node != e.Self
 	})
