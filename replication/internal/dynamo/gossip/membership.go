@@ -24,7 +24,7 @@ const (
 func (v Verdict) String() string { return [...]string{"alive", "suspect", "down"}[v] }
 
 // Membership decides which members of the cluster are alive, by gossip as in Dynamo. It only
-// computes state; the caller sends the messages.
+// computes state; the caller sends the messages, whose encoding is in message.go.
 //
 // It is a table with a row for each member. A row has the member's heartbeat, a counter that the
 // member increments about once per interval, and its incarnation, a number that increases with each
@@ -96,12 +96,13 @@ func (m *Membership) SetConfirmation(on bool) { m.skipConfirmation = !on }
 // number on its disk, so one that starts with an empty disk may have run before without knowing it.
 // An incarnation must never be used twice. The node therefore first learns from its peers' tables
 // the latest one that they have seen of it, and then takes a higher one. While it is undecided, it
-// gossips with all members, and sends zeros for its own incarnation and heartbeat.
+// gossips with all members that are not Down instead of a few (see Tick), and sends zeros for its
+// own incarnation and heartbeat.
 func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
 
 // SetEmpty sets whether this node's store is empty. A node that is both empty and undecided omits
 // its own row from the table that it sends. Its peers conclude from the missing row that it has no
-// data from an earlier incarnation; see [HasNoEarlierData].
+// data from an earlier incarnation; see [Membership.Gossip] and [HasNoEarlierData] in message.go.
 func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
 
 // SetIncarnation replaces the incarnation that was passed to New, after this node has had to take a
@@ -315,7 +316,8 @@ func (m *Membership) Lived(id ring.NodeID, incarnation uint32) {
 	m.NoteIncarnation(id.Number(), incarnation)
 }
 
-// NoteIncarnation is like Lived, but identifies the member by its NodeID.Number.
+// NoteIncarnation is the same operation as Lived, for a caller that has only the member's
+// NodeID.Number, as in a vector clock.
 func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	i, isMember := m.numbers[number]
 	if isMember && i != m.self && incarnation > m.table[i].incarnation {
@@ -324,8 +326,9 @@ func (m *Membership) NoteIncarnation(number, incarnation uint32) {
 	}
 }
 
-// Receive merges the table of another member, keeping the greater incarnation and heartbeat in each
-// row. It returns this node's incarnation as the sender knows it, or 0 if the sender knows none.
+// Receive merges the table of another member, as [Decode] returns it, keeping the greater
+// incarnation and heartbeat in each row. It returns this node's incarnation as the sender knows it,
+// or 0 if the sender knows none.
 func (m *Membership) Receive(now time.Duration, from ring.NodeID, rows []Row) (own uint32) {
 	sender := m.index(from)
 	if sender < 0 {
