@@ -176,6 +176,8 @@ func (l *Leader) Add(name []byte, r *Request, now int64) {
 // transaction has locked its key. The caller must then advance the committer. Any other request
 // goes to the queue of its key.
 func (l *Leader) enqueue(name []byte, r *Request, now int64) {
+	// A request may carry a ticket, with which its sender restricts it to one round, so that a
+	// delayed copy cannot run in a later one; see Request.Ticket.
 	if l.IsLeading && !r.fitsRound(l) {
 		l.fail(r, ErrOtherRound)
 		return
@@ -184,6 +186,8 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 		return
 	}
 
+	// A fresh read must also see a proposal that had failed here, but that repair has since spread
+	// among the acceptors. The cache would hide that, so the record is learned again.
 	if r.IsFresh {
 		l.uncache(name)
 	}
@@ -209,10 +213,13 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		// Failures are counted only for the Learn or Accept of a key. For any other message, a
 		// failure is the same as a lost response.
 	case m.Verdict == Later:
+		// The acceptor has rejected the request, because its promise does not match. Despite the
+		// name of the verdict, that promise may be for a later, the same or an earlier round.
 		l.handleOtherPromise(from, m)
 	case m.Kind == Promised && m.Holder != l.Proposer:
-		// The acceptor has promised a round with the same number, but to a recovering acceptor or
-		// to an earlier incarnation of this node. That promise does not count for this Leader.
+		// The acceptor has granted a Promise, but not one that this Leader has sent. A recovering
+		// acceptor or an earlier incarnation of this node has requested a round with the same
+		// number. The response says nothing about this Leader's own request, so it is ignored.
 	case m.Kind == Promised:
 		l.repeatIfLagging(from)
 		l.handlePromised(from, m, now)
@@ -250,9 +257,10 @@ func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	}
 }
 
-// handleOtherPromise processes a response from an acceptor whose promise does not match the request
-// (the verdict Later). m.Last is the round that the acceptor has promised. There are three cases: a
-// later round, the same round but not to this node, and an earlier round.
+// handleOtherPromise processes the rejection of one of this Leader's requests by an acceptor whose
+// promise does not match it (the verdict Later). m.Last is the round that the acceptor has
+// promised. There are three cases: a later round, the same round but not to this node, and an
+// earlier round.
 func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 	switch {
 	case m.Last > l.Round:
@@ -262,10 +270,11 @@ func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 		// Another proposer has picked the same round, and was first at this acceptor.
 		l.End()
 	case m.Kind == Promised:
-		// The acceptor has the same round, but not as a promise to this node. For example, it has
-		// adopted the round from an Accept that overtook the Promise. That is harmless: a quorum
-		// has promised the round to this node, so no other node can lead in it. Learns and Confirms
-		// check only the number of the round, so the acceptor will serve them.
+		// As above, the acceptor has the same round, but not as a promise to this node. For
+		// example, it has adopted the round from an Accept that overtook the Promise. Here that is
+		// harmless, because this node already leads: a quorum has promised it the round, so no
+		// other node can lead in it. Learns and Confirms check only the number of the round, so the
+		// acceptor will serve them.
 		l.repeatIfLagging(from)
 	default:
 		// The acceptor missed phase 1 and still has an earlier promise.
@@ -299,7 +308,8 @@ func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 // which is an active key or the committer.
 func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
 	// A record below a floor has been evicted or flushed, but acceptors delete it only later.
-	// Substitute the response that this acceptor would give after the deletion.
+	// Substitute the response that this acceptor would give after the deletion. An acceptor reports
+	// the absence of a record as a vote, because only a stored record can be a copy from repair.
 	if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
 		absent := *m
 		absent.Record = Record{}
@@ -442,7 +452,7 @@ func (l *Leader) appendVersionNote(
 func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
 // fail completes a request with the given error. If its writes have been proposed, they may still
-// be chosen, so it reports an unknown outcome instead.
+// be chosen, so it reports an unknown outcome (wire.InDoubtError) instead.
 func (l *Leader) fail(r *Request, why error) {
 	r.Err = why
 	if r.IsProposed {
@@ -465,6 +475,10 @@ func (l *Leader) failIfOtherRound(r *Request) bool {
 
 // failProposedWrites fails the writes among the requests of a proposal whose round has ended. It
 // returns the other requests, which have changed nothing and can be evaluated again.
+//
+// The writes may still be chosen, so their outcome is unknown, as in fail. ErrRoundEnded is a
+// wire.InDoubtError too, but one that the caller can recognize, in order to ask the next leader for
+// the outcome.
 func (l *Leader) failProposedWrites(requests []*Request) []*Request {
 	return slices.DeleteFunc(requests, func(r *Request) bool {
 		if r.IsProposed {
