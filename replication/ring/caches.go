@@ -20,12 +20,15 @@ const (
 
 // Cache holds the settings of a cache bucket, whose keys a node may evict before they expire.
 //
-// A cache bucket is linearizable. Only there can an eviction be conditional on the version of the
-// key, and only there does no read return a value after it has been deleted or overwritten.
+// A cache bucket must be linearizable, for two reasons. Only a linearizable bucket can make an
+// eviction conditional on the version of the key. And only a linearizable bucket guarantees that a
+// value is never read again after it has been deleted or overwritten.
 type Cache struct {
 	// TTL is given to writes without an expiry. If it is 0, they never expire and are not evicted.
 	TTL time.Duration
-	// Bytes limits the keys and values of the bucket on each node. If it is 0, only the disk does.
+	// Bytes is the size of the bucket's keys and values on each node above which keys are evicted.
+	// Keys that cannot be evicted may exceed it. If it is 0, only a lack of disk space causes
+	// evictions.
 	Bytes int64
 }
 
@@ -84,6 +87,7 @@ func (t *Topology) checkCache(bucket, value string) error {
 	if err := checkSettingBucket("a cache", bucket); err != nil {
 		return err
 	}
+	// The rule must be steady, which means that no change of the bucket's policy is pending.
 	if t.Rules().Rule(bucket) != Steady(version.Linearizable) {
 		return fmt.Errorf("a cache bucket must be linearizable; first run: kvd bucket set %s "+
 			"linearizable", bucket)

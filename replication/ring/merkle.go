@@ -17,7 +17,7 @@ import (
 //  3. A leaf ([LeafSum]) summarizes the entries of the keys that [LeafOf] assigns to it.
 //  4. An entry is one key with its stored object, represented by its [EntryHash].
 //
-// A Tree stores only levels 2 and 3. The summary is computed from the roots when it is needed, and
+// A Tree stores only the leaves. The root and the summary are computed when they are needed, and
 // the keys are not in the tree. The nodes list the keys of a differing leaf from their stores.
 
 // Leaves is the number of leaves of a [Tree].
@@ -73,10 +73,9 @@ func (l LeafSum) AppendTo(dst []byte) []byte {
 	return binary.LittleEndian.AppendUint32(dst, l.Count)
 }
 
-// DecodeLeaf decodes a leaf from the first LeafBytes of b. Encodings omit the empty leaves, and
-// mark the others in a bitmap (see [AppendLeaves]), so the leaf must not be empty. DecodeLeaf
-// returns a [*LeavesError] if b is too short, or if the leaf is empty, has a hash but no entries,
-// or has one entry but no hash.
+// DecodeLeaf decodes a non-empty leaf from the first LeafBytes of b. It returns a [*LeavesError] if
+// b is too short, or if the leaf is empty, has a hash but no entries, or has one entry but no hash.
+// An empty leaf is an error because encodings omit those; see [AppendLeaves].
 func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
 		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}

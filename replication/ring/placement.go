@@ -61,8 +61,8 @@ type Member struct {
 // first owner.
 //
 // A placement is computed deterministically (see assign.go), so all nodes derive the same placement
-// from the same member list. Nodes verify this by comparing [Placement.Digest]. The computation
-// follows these rules:
+// from the same inputs: the members, N and, after a membership change, the previous placement.
+// Nodes verify this by comparing [Placement.Digest]. The computation follows these rules:
 //
 //   - Each partition has N distinct owners in N distinct zones. With fewer than N zones, the owners
 //     are spread over the zones as evenly as the zone sizes allow.
@@ -83,13 +83,13 @@ type Placement struct {
 	Members []Member // sorted by ID; a weight of 0 is normalized to 1
 
 	index    map[NodeID]int       // index into Members
-	byNumber map[uint32]int       // index into Members, by NodeID.Number
+	byNumber map[uint32]int       // index into Members, by NodeID.Number, a 32-bit hash of the ID
 	owners   [Partitions][]NodeID // in preference order
 	held     [][]Partition        // partitions that each member owns, ascending
 
 	// Only a placement that comes from a Topology has these two. moves holds the partitions whose
-	// owners are changing. stamps holds each partition's stamp, also called its partition epoch:
-	// the epoch in which its ownership last changed.
+	// owners are changing. stamps holds the partition epoch of each partition: the epoch in which
+	// its ownership last changed. Identifiers abbreviate "partition epoch" to "stamp".
 	moves  map[Partition]*Ownership // see Move
 	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
 
