@@ -23,9 +23,11 @@ import (
 // one, replicas would discard the new write as already seen. Each start of a node is therefore a
 // new incarnation, and so a new actor.
 //
-// Every restart could then add an entry to the clock of a key. After a clean shutdown nothing is
-// forgotten, so a node avoids that: if the clock of a key already has an earlier actor of the node,
-// a write continues that actor. Any other key needs a new entry anyway, and gets the current actor.
+// Every restart could then add an entry to the clock of a key. A clean shutdown forgets nothing,
+// however, and the node records it on disk. If all shutdowns since an earlier incarnation were
+// clean, and the clock of a key already has that incarnation's actor, a write reuses that actor
+// with a higher sequence number. Any other write gets the current actor. The exact conditions are
+// in replication/internal/member/replica/actor.go.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
@@ -109,11 +111,10 @@ func (c Clock) Compare(o Clock) Order {
 }
 
 // Merge returns the smallest clock that covers both c and o. The result may alias either of them.
-// It is allocated on the heap, for which a nil [Arena] stands.
 func (c Clock) Merge(o Clock) Clock { return (*Arena)(nil).mergeClocks(c, o) }
 
-// mergeClocks implements [Clock.Merge]. It takes memory from the arena, or from the heap if a is
-// nil.
+// mergeClocks implements [Clock.Merge]. It takes memory from the [Arena], or from the heap if the
+// receiver is nil.
 func (a *Arena) mergeClocks(c, o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:
