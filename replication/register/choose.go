@@ -17,8 +17,14 @@ func Read(v Value) (Value, error) { return v, nil }
 // with the highest ballot among the promises of phase 1. While the voters change, Value.Before
 // holds the old ones, and a later round clears it; see the package comment.
 
-// outcome tracks the progress of a proposal's change across rounds. Not every round decides the
-// change: a round may instead finish bootstrap, get the found value chosen, or clear Before.
+// outcome tracks the progress of a proposal's change across rounds. A change is decided once its
+// result is final: a quorum has accepted either a value that includes the change, or the value on
+// which it was rejected or had no effect. ErrInDoubt is a final result too. Not every round decides
+// the change: a round may instead finish bootstrap, get the found value chosen, or clear Before.
+//
+// For a successful change, the flags are set in this order: isDeciding and isProposed when the new
+// value is proposed, isDecided when it is chosen, and isDone when no change of voters remains to be
+// finished. Only isDeciding is reset for each round.
 type outcome struct {
 	isProposed bool     // an Accept with the change was sent, so the change may be chosen
 	base       []Ballot // Value.Made of the value to which the change was last applied
@@ -69,6 +75,9 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 		p.err = nil
 		return v
 	case p.isProposed && !v.remembersSince(p.base):
+		// An earlier attempt was sent, and its ballot is not in v.Made. That would prove that v
+		// does not include it only if v.Made listed every change since the value on which the
+		// attempt was based. But the list is bounded, and has dropped some of those.
 		p.isDeciding = true
 		p.err = ErrInDoubt
 		return v
@@ -147,7 +156,8 @@ func checkVoters(voters []Voter) error {
 	return nil
 }
 
-// withDisks returns the bootstrap voters with the disk IDs from their promises.
+// withDisks returns the bootstrap voters with the disk IDs from their promises. It would omit a
+// voter without a promise, but phase 1 waits for all voters of a bootstrap list; see isQuorum.
 func withDisks(voters, promised []Voter) (all []Voter) {
 	for _, v := range voters {
 		for _, p := range promised {
