@@ -78,11 +78,13 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 	s.begin(qm.env)
 }
 
+// canReadOwnerMajority reports whether a strict read, one without fallback replicas, can reach a
+// majority of a partition's owners.
 func (qm *Mode) canReadOwnerMajority(part ring.Partition) bool {
 	return len(qm.readOrder(nil, part, true)) > len(qm.env.Place.Owners(part))/2
 }
 
-// begin queries the current replicas.
+// begin queries R of the current replicas: the first one for its page, and the others for digests.
 func (s *scanOp) begin(e *env.Env) {
 	var err error
 	s.need, err = s.op.Level.Need(len(e.Place.Owners(s.op.Part)))

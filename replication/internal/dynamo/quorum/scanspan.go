@@ -203,7 +203,8 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 }
 
 // chooseReplicas counts the local pages, and returns the partitions to request from each peer. It
-// chooses all owners, so that one that is slow or catching up causes no further round trip.
+// chooses all owners, so that one that is slow or catching up causes no further round trip. It
+// never chooses a fallback replica, and so asks readOrder for a strict order.
 func (s *spanOp) chooseReplicas(e *env.Env) map[ring.NodeID][]replica.SpanItem {
 	wanted := map[ring.NodeID][]replica.SpanItem{}
 	var order []ring.NodeID
