@@ -211,7 +211,8 @@ func (p *pullOp) hashed(e *env.Env, w *replica.Work) {
 	}
 }
 
-// sendPull completes and sends a MsgPull.
+// sendPull completes and sends a MsgPull. The parameter extra holds flags for this request only, in
+// addition to those of the stream.
 func (p *pullOp) sendPull(e *env.Env, extra replica.StreamFlags, m *env.Message) {
 	m.Kind = env.MsgPull
 	m.ID = p.id
