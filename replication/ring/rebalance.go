@@ -134,7 +134,7 @@ func (s *rebalancer) admitJoiners() {
 	isMoving := func(o Ownership) bool { return o.Moving() }
 	hasAdmitted := s.next != nil
 	if hasAdmitted || (s.t.Replan && !slices.ContainsFunc(s.t.Parts[:], isMoving)) {
-		if err := s.mutableNext().replan("", ""); err != nil {
+		if err := s.mutableNext().replan("", ""); err != nil { // no member replaces another
 			s.wait(waitsToSwitch, "cannot assign replicas: %v", err)
 			s.next = nil
 		}
@@ -190,7 +190,7 @@ func (s *rebalancer) startMoves(planned []Partition) {
 			continue
 		}
 
-		isReserved := s.reserve(part, o, false)
+		isReserved := s.reserve(part, o, false) // false: a new move must fit the limits
 		if !isReserved {
 			s.wait(waitsForOthers, "partition %d waits for other partitions to finish streaming",
 				part)
