@@ -16,8 +16,13 @@ import (
 // Each SSTable counts a random sample of its reads. A round ranks the local SSTables by reads per
 // byte of filter and index, and gives the memory to the highest. Only reads of paged SSTables start
 // a round, so the balancer costs nothing while the memory suffices or the database is idle.
+//
+// A version (see the type version) is the set of SSTables at one time. Successive versions have
+// increasing generations, and table.since is the generation of the first one that lists an SSTable.
 type indexBalancer struct {
-	isShort    atomic.Bool  // an SSTable has been paged for lack of memory
+	// isShort enables sampling. It is set when an SSTable is opened as paged for lack of memory,
+	// and is never cleared.
+	isShort    atomic.Bool
 	pagedReads atomic.Int64 // samples since the last round; a round starts at roundSamples
 	generation uint64       // of the version that the last round examined
 }
@@ -80,8 +85,8 @@ func (b *indexBalancer) claims(v *version, limit int64) (claims []indexClaim, av
 			samples = residentFactor * (samples + residentSamples)
 		}
 
-		// Some SSTables keep their state without a rank. A new one has had no time to be read, and
-		// a corrupt one needs its index for the repair.
+		// Some SSTables keep their state without a rank. One that is newer than the last round has
+		// had no time to be read, and a corrupt one needs its index for the repair.
 		isNewInMemory := !isPaged && t.since > b.generation
 		isExempt := t.remote != nil || t.sawCorruption.Load() || isNewInMemory
 		if isExempt && !isPaged {
@@ -118,13 +123,16 @@ func (b *indexBalancer) runRound(db *DB) {
 	claims, available := b.claims(s.version, db.opts.IndexBytes)
 	readers := make(map[*table]*sstable.Reader)
 	for _, c := range claims {
+		// limit is the argument of Reopen, which pages the new reader if its filter and index would
+		// take the total memory above that many bytes. A limit of 0 therefore always pages it.
 		fits := c.bytes <= available
-		limit := int64(0) // makes the new reader paged
+		limit := int64(0)
 		if fits {
 			available -= c.bytes
 			limit = db.opts.IndexBytes
 		}
 
+		// PinnedBytes is the memory that all open readers take now, including retired ones.
 		loads := fits && c.isPaged && db.cache.Metrics().PinnedBytes+c.bytes <= limit
 		unloads := !fits && !c.isPaged
 		if (!loads && !unloads) || db.ctx.Err() != nil {
@@ -166,7 +174,7 @@ func (db *DB) replaceReaders(readers map[*table]*sstable.Reader) {
 		// A job may rely on DB.busy alone to keep its reader open, so a busy SSTable keeps its
 		// reader, as does an obsolete one. The new reader is then retired instead.
 		if base.byNum[t.meta.Num] == t && !db.busy[t.meta.Num] {
-			r = t.reader.Swap(r)
+			r = t.reader.Swap(r) // r is now the old reader
 		}
 		base.retired = append(base.retired, retiredReader{r, t.since})
 	}

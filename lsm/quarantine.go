@@ -19,7 +19,10 @@ func (t *table) reportError(err error) {
 		go t.db.restore.cache.Drop(t.meta.Object)
 		return
 	}
-	if ok && t.inStore() && t.db.opts.ReadOnly { // no scrub will drop a corrupt response
+	// The object store may have sent one corrupt response, which the cache would keep serving. The
+	// scrub that handleReadCorruption requests normally drops it, but a read-only database does not
+	// scrub.
+	if ok && t.inStore() && t.db.opts.ReadOnly {
 		go t.db.tiering.cache.Drop(t.meta.Object)
 	}
 	if ok && t.sawCorruption.CompareAndSwap(false, true) {
@@ -71,8 +74,10 @@ func (sc *scrubber) quarantine(t *table, e *CorruptError) bool {
 	return true
 }
 
-// clearQuarantine removes t from the quarantine. A quarantined SSTable can become obsolete if a
-// range deletion covers it, or if a running compaction had read it before the corruption occurred.
+// clearQuarantine removes t from the quarantine. A restore calls it before it downloads t, and
+// freeTable when t is obsolete. Although no new compaction picks a quarantined SSTable, it can
+// become obsolete: a range deletion may cover it, or a running compaction may have read it before
+// the corruption occurred.
 func (db *DB) clearQuarantine(t *table) {
 	db.mu.Lock()
 	defer db.mu.Unlock()
