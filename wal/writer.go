@@ -15,7 +15,8 @@ var ErrClosed = errors.New("log writer is closed")
 var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
 
 const (
-	// bufferBytes is the initial capacity of a buffer, unless Header.PrewriteBytes is smaller.
+	// bufferBytes is the initial capacity of a buffer. Header.PrewriteBytes, the step in which a
+	// segment's file is extended, also limits it, so that a small log starts with a small buffer.
 	bufferBytes = 64 << 10
 	// targetFrameBytes is the payload size at which a new frame, and with it a new buffer, is
 	// started. If one buffer grew without limit, writes of large values would spend a third of
@@ -86,7 +87,7 @@ type Writer struct {
 	flushNumber  uint64 // number of the current or last flush
 	flushing     bool   // there is a leader
 	gathering    bool   // the leader has not yet formed its group; see gatherLocked
-	gatherCredit int    // flushes that will still gather; renewed when that adds records
+	gatherCredit int    // flushes that will still gather; renewed whenever gathering adds records
 	groupEnd     Pos    // end of the last group formed
 	syncing      bool   // the current flush syncs
 	trimResult   *error // set by Trim, to request a trim from the flush and receive its result
@@ -157,8 +158,8 @@ func (w *Writer) newBuffer() []byte { return make([]byte, frameHeadroom, w.buffe
 // record is atomic: recovery returns all of it or none. Append never waits for I/O.
 //
 // A record that exceeds MaxFrame, including its length prefix, fails the whole Writer permanently.
-// If the Writer has failed, for that or any other reason, Append returns NoPos. That is the largest
-// position, which the log never reaches, so Write and Sync return the Writer's error for it.
+// If the Writer has failed, for that or any other reason, Append returns NoPos. Write and Sync of a
+// failed Writer return its error for NoPos, so the caller need not check the result of Append.
 func (w *Writer) Append(rec []byte) Pos {
 	size := recordBytes(len(rec))
 
@@ -275,7 +276,7 @@ func (w *Writer) Release(number uint64) error {
 
 // Write waits until all records before p have been passed to the operating system, after which they
 // survive a process crash. Concurrent callers share one write. NoPos, the largest position, means
-// all records appended so far.
+// all records appended so far. If the Writer has failed, NoPos gets its error instead.
 func (w *Writer) Write(p Pos) error {
 	if Pos(w.written.Load()) >= p {
 		return nil
