@@ -227,8 +227,9 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 
 // tooExpensive reports whether a job from L0 rewrites more than Config.Multiplier bytes of the base
 // level for each byte that it moves down. That is the usual cost of a job from a deeper level,
-// because each level is Multiplier times as large as the one above. A job from a full L0 normally
-// rewrites only about one byte for each, so it is usually well within this limit.
+// because each level is Multiplier times as large as the one above. The base level is the
+// exception: its target is normally at most twice that of L0 (maxBaseFactor). A job from a full L0
+// therefore rewrites only about one byte for each, and is usually well within this limit.
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
@@ -273,8 +274,9 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 
 	// If the job is too expensive, L0 is small relative to the base level. Its blocks are then
 	// mostly in the block cache, where seeks read them cheaply, and the next flush would undo the
-	// benefit of the job. The credit of seeks is therefore reduced. The exception is a database at
-	// rest, which has had no write for five minutes, so that no flush is expected.
+	// benefit of the job. The credit of seeks is therefore divided by 32 (cachedDiscount, in
+	// credit.go). The exception is a database at rest, which has had no write for five minutes, so
+	// that no flush is expected.
 	if p.tooExpensive(&j) && !c.IsAtRest {
 		c.Wasted /= cachedDiscount
 	}
@@ -336,7 +338,7 @@ func (p *Picker) pickTable(l *Levels, t *Targets, level int, o *Limits) (Job, bo
 //
 // The candidates are the first pickWindow tables after the cursor that have no conflict. The cost
 // of a candidate is the number of bytes that it overlaps in the next level, divided by its own
-// size.
+// size. The bytes of remote tables count remoteCostFactor times.
 //
 // A tombstone counts double in that size, because compacting it also reclaims the data that it
 // deletes. Without this weight, the engine writes 12% more in a workload that deletes an old key
@@ -450,9 +452,9 @@ func (p *Picker) isTrivialMove(j *Job) bool {
 	}
 	m := j.Inputs[0][0]
 
-	// If no level below the target level has data in its key range, the table may never be
-	// compacted again. It is therefore rewritten now if that drops tombstones or compresses it
-	// better.
+	// j.Below has, for each level below the target level, the tables in the job's key range. If
+	// there are none, the table may never be compacted again. It is therefore rewritten now if that
+	// drops tombstones or compresses it better.
 	hasDataBelow := false
 	for _, run := range j.Below {
 		hasDataBelow = hasDataBelow || len(run) > 0
