@@ -47,8 +47,9 @@
 //
 // A request can be delayed in the network or in a buffer. If its timeout started on arrival, the
 // server could execute it long after the caller has given up. The server therefore reports its
-// monotonic clock to the client, which derives a lower bound on that clock. The client stamps each
-// request with that bound, and the timeout starts at the stamp. This is called a timed request.
+// monotonic clock to the client. When the client sends a request, it computes from those reports
+// the earliest time that the server's clock can show at that moment. It stamps the request with
+// that time, and the timeout starts at the stamp. This is called a timed request.
 //
 // The handler's deadline is thus never later than the caller's, however long the request was in
 // transit, and an expired request is not executed. The clocks need not be synchronized, but the
@@ -95,7 +96,7 @@
 // at once. If a handshake does time out, the client dials from a new port, because a NAT may still
 // map the old one to a host that is gone.
 //
-// A client calls a server silent if a response is due but no packet at all arrives. If the server
+// A server counts as silent if a response is due but no packet at all arrives. If the server
 // stays silent for two seconds after a [Client.CallOnce], new calls use a new connection, for which
 // the address is resolved again. Calls that have been sent keep waiting on the old connection,
 // which closes when it has no calls left other than long polls (see [Client.CallIdle]).
@@ -208,8 +209,9 @@
 //   - A datagram (RFC 9221) holds exactly one frame of gossip.
 //
 // A sender queues 8 MiB per stream, 1 MiB more for messages of up to 1 KiB, and 64 datagrams, and
-// drops further messages. The limits on the size and the transfer time of a frame are those of
-// clients. A node that shuts down writes its queued messages and then ends both streams.
+// drops further messages. As between a client and a server, [Options].MaxFrameBytes (9 MiB) limits
+// the size of a frame, and [Options].FrameTimeout (10 s) its transfer time. A node that shuts down
+// writes its queued messages and then ends both streams.
 //
 // Before any frame, the nodes complete a handshake on the second stream, within 5 s. It solves two
 // problems. First, a copy of a node, such as a restored backup, has the same certificate as the
@@ -235,10 +237,11 @@
 // would be lost. The node therefore sends a 32-byte probe on the old connection. A peer that has
 // restarted responds with a QUIC stateless reset, which closes that connection. QUIC's own PING
 // packets are too small to trigger a reset. The keys for resets and address tokens survive a
-// restart, because they are derived with HKDF-SHA256 from secret.bin or, on a cluster member, from
-// the node's private key.
+// restart, because they are derived with HKDF-SHA256 from a stored secret. On a cluster member,
+// that is the node's private key. Otherwise it is the random file secret.bin, which
+// [EnsureIdentity] creates.
 //
-// A member reserves four connections for each peer beyond the limit for clients. It learns who is
+// In addition to its limit on client connections, a member allows four per peer. It learns who is
 // connecting only when the handshake completes, so a flood of unfinished handshakes from addresses
 // that pass validation can block both clients and peers.
 //

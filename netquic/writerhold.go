@@ -8,11 +8,12 @@ import (
 )
 
 // holdState lets a groupWriter hold requests back on a busy connection, so that they are sent in
-// larger batches. The batchClock decides when to hold: until the response to an earlier request,
-// the marker, arrives or is late. holdState is guarded by groupWriter.mu.
+// larger batches. The last request of an earlier batch is called the marker. The batchClock holds
+// new requests until the marker's response arrives or is late. holdState is guarded by
+// groupWriter.mu.
 type holdState struct {
 	clock    batchClock
-	queueing func() time.Duration // nil if the writer never holds frames
+	queueing func() time.Duration // see queueingDelay; nil if the writer never holds frames
 	timer    *time.Timer          // wakes the writer goroutine at the clock's deadline
 	isActive bool                 // the writer goroutine is waiting in holdLocked
 
@@ -63,7 +64,8 @@ func (w *groupWriter) holdLocked() {
 	}
 }
 
-// take records that the queued frames are being written.
+// take records that the queued frames are being written. Later requests may be held for holdLimit,
+// which is a multiple of the queueing delay, at most maxHold, and 0 if that delay is negligible.
 func (h *holdState) take() {
 	if h.queueing != nil {
 		h.clock.take(time.Now(), holdLimit(h.queueing()))
