@@ -5,12 +5,21 @@ import (
 	"fmt"
 )
 
-// A scan is verified against the ledger's current floors, because taking them at its start would
-// require a copy of the ledger per scan. This is correct because no workload both scans and writes
-// loaded keys, so the floors do not change (TestNoWorkloadScansWhatItUpdates).
+// This file verifies scans against the Ledger, which records the acknowledged writes. Its terms:
+//
+//   - A loaded key is one of the data set that is written before a workload. Its slot is its index
+//     in key order. For the other layers of keys, see Number.
+//   - The floor of a key is the lowest version that a read may return, or 0 if the key may be
+//     missing; see Ledger.floor.
+//
+// A scan is verified against the current floors, because taking them at its start would require a
+// copy of the ledger per scan. This is correct because no workload both scans and writes loaded
+// keys, so the floors do not change (TestNoWorkloadScansWhatItUpdates).
 
-// beginScan resets the state of the scan. A floor is the lowest version of a key that a read may
-// return, or 0 if the key may be missing; see Ledger.floor. For slots and layers, see Number.
+// beginScan resets the state of a scan, which starts at the key w.key, whose number is w.op.number.
+// During the scan, w.seen counts the pairs. An ordered scan keeps the previous key in w.last, and
+// the slot of the next loaded key that it expects in w.due. An unordered scan instead adds the
+// hashes of its slots to w.sum; see checkComplete.
 func (w *worker) beginScan() {
 	w.seen = 0
 	w.last = w.last[:0]
@@ -59,7 +68,7 @@ func (w *worker) checkPair(key, value []byte) error {
 // checkScan verifies the number of pairs of a finished scan. If the scan returned fewer than its
 // limit, no acknowledged key may follow the last pair.
 func (w *worker) checkScan() error {
-	count := w.op.count
+	count := w.op.count // the limit of the scan; negative if there is none
 	switch {
 	case w.scanErr != nil || w.interrupted:
 		return w.scanErr

@@ -13,11 +13,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// FillPrefix begins every key of a Fill, and no key of a workload.
+// FillPrefix begins every key of a Fill, and no key of a workload. It opens a hash tag: only the
+// part of a key between "{" and "}" determines its partition.
 const FillPrefix = "{"
 
-// Fill writes pairs with incompressible values. It writes atomic batches to all replicas, which is
-// the fastest way to load every release and leaves nothing for repair to do.
+// Fill writes pairs with incompressible values. It writes atomic batches to all replicas. In each
+// version of kvd that the benchmark compares, that is the fastest way to load data, and it leaves
+// nothing for repair to do.
 type Fill struct {
 	Name       string // distinguishes the keys of different fills
 	Pairs      int
