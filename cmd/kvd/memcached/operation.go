@@ -44,7 +44,7 @@ const (
 	verbIncr
 	verbDecr
 	verbDelete
-	verbClear // replaces an existing item with an empty one
+	verbClear // "md" (meta delete) with the flag x: replaces an existing item with an empty one
 	verbEnd
 )
 
@@ -64,7 +64,7 @@ const (
 	statusMissing
 	statusPresent  // add has found an item
 	statusModified // the item has another CAS value
-	statusNotText
+	statusNotText  // the key holds a Redis type other than a string
 	statusNotNumber
 	statusEnd
 )
@@ -100,7 +100,8 @@ func (o *operation) isStorage() bool { return o.verb >= verbSet && o.verb <= ver
 // isPlainSet reports whether the operation stores its value whatever the key holds.
 func (o *operation) isPlainSet() bool { return o.verb == verbSet && !o.has(comparesCAS) }
 
-// isPlain reports whether the operation has frontend.TxnOptions.IsPlain.
+// isPlain reports whether the operation usually needs only one request to the store: a write that
+// ignores the old item, or a read of just the value and its version; see frontend.TxnOptions.
 func (o *operation) isPlain() bool { return (!o.writes() || o.isPlainSet()) && !o.has(returnsTTL) }
 
 // isRemoval reports whether the operation removes a value whatever it is.
@@ -119,8 +120,9 @@ func (o *operation) rights() frontend.Need {
 	return frontend.ReadWrite
 }
 
-// txnOptions lets touches and removals work in a bucket that is not linearizable, where they can
-// overwrite a concurrent write.
+// txnOptions describes the transaction that the operation needs; frontend.TxnOptions defines the
+// fields. AllowsBlindWrite lets touches and removals work in a bucket that is not linearizable,
+// where they can overwrite a concurrent write.
 func (o *operation) txnOptions() frontend.TxnOptions {
 	isCounter := o.verb == verbIncr || o.verb == verbDecr
 	return frontend.TxnOptions{Atomicity: frontend.AtomicityEachKey, IsReadOnly: !o.writes(),
@@ -130,7 +132,8 @@ func (o *operation) txnOptions() frontend.TxnOptions {
 		IgnoresValues:    o.verb == verbDelete && !o.has(returnsTTL)}
 }
 
-// apply executes the operation as one step of t. key includes the bucket prefix.
+// apply executes the operation as one step of t. key includes the bucket prefix. t reserves memory
+// for the values that it reads, and more if t.Writes is set. If memory is short, t.Step fails.
 func (o *operation) apply(t *frontend.Metered, key []byte, r *result) {
 	t.Writes = o.writes()
 	*r = result{}

@@ -23,8 +23,10 @@ const (
 type route struct {
 	path    string
 	methods []string
-	// need is checked before the body is read, for the key in the path if there is one. A route
-	// without a need is denied. The keys in a query or a body are checked by checkedStore.
+	// need is the permission that the caller must have. frontend.Nothing admits every caller, and
+	// frontend.User every authenticated one. The zero value denies all, so that a route cannot
+	// become public by omission. need is checked before the body is read, for the key in the path
+	// if there is one. The keys in a query or a body are checked by checkedStore.
 	need  frontend.Need
 	serve func(h handler, w http.ResponseWriter, r *http.Request) error
 	// parameters are the names that the query may have. openapi.json must list the same ones.
@@ -58,12 +60,12 @@ var routes = []route{
 // handler serves one request. It can reach the data only through a checkedStore.
 type handler struct {
 	store    checkedStore
-	lines    *Lines
+	lines    *Lines          // parses a body of JSON Lines into pairs
 	account  *budget.Account // the memory that the request holds
 	watchers *watchers
-	page     interface{ usage(r *http.Request) string }
-	key      []byte   // the key in the path
-	allowed  []string // the parameters of the route
+	page     interface{ usage(r *http.Request) string } // provides the help text at "/"
+	key      []byte                                     // the key in the path
+	allowed  []string                                   // the parameters of the route
 }
 
 // route dispatches a request.

@@ -11,11 +11,13 @@ import (
 	"kvd/replication/ring"
 )
 
+// errNoQuorum is the result of an export that has finished, but whose scan had no quorum.
 var errNoQuorum = errors.New("the export may lack acknowledged writes, because most replicas of " +
 	"a partition were unavailable; when kvd health passes, export again to a new destination")
 
-// scanForExport calls fn for the keys in [lower, upper). It reports whether they are known to
-// include every write that a majority of the owners has acknowledged.
+// scanForExport calls fn for all keys in [lower, upper); the limit 0 of ScanValues means no limit.
+// hadQuorum reports whether the keys are known to include every write that a majority of the owners
+// has acknowledged. It has no meaning if there is an error.
 func scanForExport(ctx context.Context, s Store, lower, upper []byte,
 	fn cli.ScanFunc) (hadQuorum bool, _ error) {
 	r, isRemote := s.(Remote)

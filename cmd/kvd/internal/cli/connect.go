@@ -10,12 +10,13 @@ import (
 )
 
 const (
-	dialPause = 100 * time.Millisecond // between attempts
+	dialPause = 100 * time.Millisecond // between the attempts of DialOne on one address
 	dialHedge = 250 * time.Millisecond // delay before the next address is also tried
 )
 
 // timeoutUsage returns the help text of --timeout. For commands that make many requests or start
-// unbounded work on a node, no single limit would suit the whole command.
+// unbounded work on a node, no single limit would suit the whole command. The argument is the last
+// word of the command, such as "drain" for "kvd node drain".
 func timeoutUsage(command string) string {
 	switch command {
 	case "scan", "export":
@@ -67,7 +68,8 @@ type Connection struct {
 	InCluster bool
 }
 
-// Client returns a client that sends its requests over n.Conn, and so to this node only.
+// Client returns a client that sends its requests over n.Conn, and so to this node only. NewClient
+// is told which error of the transport means that a request may have been executed.
 func (n *Connection) Client() *client.Client {
 	return client.NewClient(n.Conn, netquic.ErrInDoubt)
 }

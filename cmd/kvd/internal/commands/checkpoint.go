@@ -15,6 +15,11 @@ import (
 	"kvd/replication/client"
 )
 
+// This file defines "kvd checkpoint" and "kvd compact", which both act on the engine of one node.
+
+// checkpointCommand defines "kvd checkpoint". The restriction on object stores in its help has this
+// reason: a node keeps a small local file for each object, and does not delete the object while a
+// checkpoint has a hard link to that file. The node cannot detect a copy in the same way.
 func checkpointCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "checkpoint DIR",
@@ -89,6 +94,8 @@ func checkCheckpointCorruption(ctx context.Context, c *client.Client, dir string
 	if s.Engine.Damaged > len(names) {
 		names = append(names, "...")
 	}
+	// The note "wire value" marks a text that other programs may compare, so it must not be
+	// reworded.
 	tables := display.Plural(s.Engine.Damaged, "damaged table") // wire value
 	return corruptCheckpointError{fmt.Errorf("checkpoint %s was created, but it contains %s: %s",
 		dir, tables, strings.Join(names, " "))}

@@ -20,6 +20,8 @@ func completeValues(cmd *cobra.Command) {
 			switch {
 			case cli.NamesDirectory(cmd, f.Name):
 				_ = cobra.MarkFlagDirname(flags, f.Name)
+				// NamesFile knows common flags by name. IsPath finds those that their command has
+				// marked.
 			case cli.NamesFile(f.Name), cli.IsPath(f):
 				_ = cobra.MarkFlagFilename(flags, f.Name)
 			default:

@@ -52,6 +52,13 @@ func debugFind(env *cli.Env, dir string, key []byte) error {
 
 		e := makeEntryJSON(at.File, at.Seq, at.Kind, key, at.Value)
 		e.Old = at.Old
+		// A version is in one of these places:
+		//
+		//   - An SSTable, which alone has a level.
+		//   - The manifest, which has no offset either. It holds range tombstones that cover the
+		//     key.
+		//   - An old WAL segment, which recovery no longer needs but which is still on the disk.
+		//   - A current WAL segment.
 		where := levelName(at.Level)
 		switch {
 		case at.Level >= 0:
@@ -106,6 +113,8 @@ The exit code is 1 if any corruption is found. To check a running node, use
 }
 
 func debugVerify(env *cli.Env, dir string) error {
+	// The total size is unknown (-1), so the display only counts the calls of Add, with 0 bytes
+	// each.
 	show := env.StartProgress("verify", -1)
 	v, err := lsm.Verify(vfs.OS, dir, func(string) { show.Add(0) })
 	show.Stop()

@@ -10,10 +10,10 @@ import (
 
 func delCommand(env *cli.Env) *cobra.Command {
 	var durability cli.DurabilityFlag
-	var o cli.Consistency
-	var only condition
-	var once idempotencyKey
-	var many rangeDelete
+	var o cli.Consistency   // --consistency and related flags
+	var only condition      // the --if-* flags
+	var once idempotencyKey // --idempotency-key
+	var many rangeDelete    // the flags that select a range of keys
 	cmd := &cobra.Command{
 		Use:        "del [KEY]",
 		SuggestFor: []string{"delete", "rm"},
@@ -35,7 +35,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)
-	cli.AddConsistencyFlags(cmd, &o, false, true)
+	cli.AddConsistencyFlags(cmd, &o, false, true) // the flags of a write, not those of a read
 	only.addFlags(cmd)
 	once.addFlag(cmd)
 	many.addFlags(cmd)
@@ -58,6 +58,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 		key := []byte(args[0])
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
+		// If the outcome is unknown, explain adds the hint that an idempotency key allows a retry.
 		return once.explain(env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			if isConditional {
 				return deleteIf(ctx, env, c, key, when, once.apply(client.WriteOptions{}))
@@ -66,7 +67,7 @@ that is written meanwhile may or may not be deleted. If the command fails, run i
 			if err != nil {
 				return err
 			}
-			w, err := c.Write(ctx, key, nil, true, once.apply(options))
+			w, err := c.Write(ctx, key, nil, true, once.apply(options)) // true is isDelete
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:
 				return err

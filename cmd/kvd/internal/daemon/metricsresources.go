@@ -2,6 +2,8 @@ package daemon
 
 import "kvd/cmd/kvd/internal/status"
 
+// resources emits the metrics of the disk, refusals, cache buckets, memory and connections. An
+// emitter sends the samples of one Prometheus scrape.
 func (e emitter) resources(s *status.Node) {
 	if free := s.DiskFreeBytes; free != nil {
 		e.gauge("kvd_disk_free_bytes", "Free space on the file system of the data directory.",
@@ -27,7 +29,7 @@ func (e emitter) resources(s *status.Node) {
 	e.counter(refused, refusedHelp, n.Disk, "cause", "disk")
 
 	r := s.Resources
-	if r == nil {
+	if r == nil { // the status has this part only if the node was given the hook Resources
 		return
 	}
 	e.counter("kvd_cache_evicted_keys_total", "Keys that this node has evicted from cache buckets.",

@@ -10,7 +10,8 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// This file implements cjson, the JSON library that Redis offers to scripts.
+// This file implements cjson, the JSON library that Redis offers to scripts. Errors are Lua errors:
+// machine.raise, machine.badArgument and jsonDecoder.expected do not return.
 
 const maxJSONDepth = 1000
 
@@ -72,7 +73,7 @@ func (e *jsonEncoder) encode(value lua.LValue, depth int) {
 		e.encodeNumber(float64(v))
 	case lua.LBool:
 		e.write(v.String())
-	case *lua.LNilType, *lua.LUserData:
+	case *lua.LNilType, *lua.LUserData: // the only userdata is cjson.null
 		e.write("null")
 	case *lua.LTable:
 		if depth > e.m.json.encodeDepth {
@@ -111,8 +112,10 @@ func (e *jsonEncoder) encodeString(s string) {
 	e.writeByte('"')
 }
 
-// arrayLength returns the length of the JSON array for a table, or 0 if the table is an object. As
-// in cjson, an array of more than 10 elements is too sparse if more than half of them are missing.
+// arrayLength returns the length of the JSON array for a table, or 0 if the table is to be encoded
+// as an object. That applies to an empty table, to one with a key that is not a positive integer,
+// and, with convertsSparse, to an array that is too sparse. As in cjson, an array of more than 10
+// elements is too sparse if more than half of them are missing.
 func (e *jsonEncoder) arrayLength(t *lua.LTable) int {
 	length := 0.0
 	count := 0.0
@@ -291,6 +294,8 @@ func (d *jsonDecoder) decodeString() lua.LValue {
 		r := d.decodeCodeUnit()
 		if utf16.IsSurrogate(r) {
 			r = utf16.DecodeRune(r, d.decodeCodeUnit())
+			// A valid pair yields a rune above 0xFFFF. For an invalid one, DecodeRune returns
+			// U+FFFD.
 			if r <= math.MaxUint16 {
 				d.expected("a surrogate pair")
 			}

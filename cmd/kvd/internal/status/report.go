@@ -22,7 +22,9 @@ type Report struct {
 	Notices []Notice `json:"notices,omitempty"`
 	// FeatureLevel is nil for a standalone node.
 	FeatureLevel *FeatureLevel `json:"feature_level,omitempty"`
-	// Tombstones covers the partitions whose first owner has responded.
+	// Tombstones counts the deleted keys that await garbage collection, and says what delays it.
+	// The first owner of each partition reports them, so the partitions of a node that has not
+	// responded are missing.
 	Tombstones replication.Tombstones `json:"tombstones,omitzero"`
 	// IsProbeDenied says that reads were not tested, because the caller may not read ProbeKey.
 	IsProbeDenied bool `json:"probe_denied,omitempty"`
@@ -45,9 +47,11 @@ func NewReport(nodes, responded int, issues []Issue) *Report {
 	return h
 }
 
-// CheckHealth queries the node of n and, in a cluster, all other members. If there are only
-// transient issues, it queries them again for up to healthGrace. Transient issues are those that
-// usually clear soon after a restart; see Cluster.transientIssues.
+// CheckHealth queries the node of n and, in a cluster, all other members. Some issues are
+// transient, which means that they usually clear soon after a restart, and the others are
+// persistent; see Cluster.transientIssues and Cluster.persistentIssues. While there are only
+// transient issues, CheckHealth queries the nodes again, for up to healthGrace or a quarter of
+// --timeout, whichever is shorter.
 func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report, error) {
 	if !n.InCluster {
 		s, err := Fetch(ctx, n.Client())
@@ -75,7 +79,8 @@ func CheckHealth(ctx context.Context, env *cli.Env, n *cli.Connection) (*Report,
 }
 
 // Report returns the health of a standalone node, or that of a cluster as this member sees it
-// without querying the others. The ring of a member must include the owners of the partitions.
+// without querying the others. A member's status omits the owners of the partitions, so the caller
+// must first set s.Cluster to a ring that includes them.
 func (s *Node) Report(now time.Time) *Report {
 	if s.Cluster != nil {
 		return clusterFromGossip(s, now).Report()
@@ -112,8 +117,8 @@ func (e *HealthError) Error() string {
 	return "warnings found; reads and writes work"
 }
 
-// An issue that usually clears quickly is reported only if it outlasts healthGrace.
 const (
+	// healthGrace is how long CheckHealth waits for transient issues to clear.
 	healthGrace = 2 * time.Second
 	// HealthRecheck is the pause between two queries of a cluster that is expected to recover.
 	HealthRecheck = 200 * time.Millisecond
