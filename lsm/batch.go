@@ -96,7 +96,9 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 	hadGaps := gaps.Load() != nil
 
 	// An ingestion takes sequence numbers without adding entries, but makes the memtable full.
+	// Such a memtable therefore does not show all writes, and cannot be scanned.
 	canScan := at.mem == mem && !mem.full.Load() && seq <= at.seq+sstable.Seq(b.Len())
+	// If the mark is beyond the previous view, the scan would miss the writes in between.
 	if !canScan || at.seq > b.viewed {
 		gaps.Clear()
 	}

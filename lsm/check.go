@@ -89,7 +89,7 @@ func (db *DB) checkFiles(v *version) error {
 	}
 
 	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
-	var needed, taken []uint64
+	var needed, taken []uint64 // the segments of the memtables, and those that the pool has in use
 	var resume func()
 	audit.segments, taken, resume = db.segments.Pause(func() { needed = audit.neededSegments() })
 	defer resume()

@@ -45,6 +45,7 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 	}
 	defer db.endCall()
 
+	// s is a read state: the memtables and SSTables at one moment, which it keeps from being freed.
 	// After a successful flush, the SSTables suffice. If the disk had no space for the flush, the
 	// checkpoint also gets the memtables up to last, as SSTables of its own.
 	s, last, _ := db.acquireView()
@@ -217,6 +218,7 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 	}
 	defer func() { err = errors.Join(err, file.Close()) }()
 
+	// The SSTable has the format of level 0, like that of a flush.
 	w := sstable.NewWriter(&tableFile{file: file}, db.tableOptions(num, 0))
 	for ; ok && err == nil; ok = it.Next() {
 		switch k := it.Key(); {

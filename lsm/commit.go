@@ -39,6 +39,8 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 		return db.walFlusher.awaitAll(d)
 	}
 
+	// A full or stalled disk may reject the batch (see diskManager), and flushes or compactions
+	// that have fallen behind may delay it (see pacer). For limit, see commitLocked.
 	limit, err := db.disk.admit(ctx, kv.ContentOf(b))
 	if err != nil {
 		return err
@@ -157,6 +159,8 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 			return err
 		}
 	}
+	// An empty memtable takes the batch even beyond the limit, because a new one would be no
+	// emptier.
 	if mem.staysWithin(w, s.WriteLimit) || (mem.entries == 0 && mem.fits(w)) {
 		return nil
 	}
@@ -370,6 +374,7 @@ func (w *walFlusher) awaitAll(d Durability) error {
 	case f == nil && d == NoSync:
 		return nil
 	case f == nil:
+		// A sync would wait for the stalled disk, which the program has asked to avoid.
 		if stall := w.db.disk.State().Stall.Err; stall != nil && w.db.opts.RejectWhenStalled &&
 			log.Durable() < log.End() {
 			return fmt.Errorf("%w: %w", ErrInDoubt, stall) // the earlier writes were applied
@@ -379,6 +384,7 @@ func (w *walFlusher) awaitAll(d Durability) error {
 		return f.err
 	}
 
+	// The failure is transient, so a sync of the earlier writes may still be possible.
 	log = w.intactLog()
 	if log == nil {
 		return f.err

@@ -160,8 +160,9 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 		cp.scheduleExpiryLocked()
 	}
 
-	// Value files have priority for one worker. If that cannot keep up, the tree falls behind,
-	// which adds workers and then throttles writes.
+	// Value files (value_files.go) have priority for one worker, unless level 0 is large or the
+	// last job has failed. If that worker cannot keep up, the tree falls behind, which adds workers
+	// and then throttles writes.
 	if !ok && !cp.isCompactingValuesLocked() && len(levels[0]) < urgentSweepMaxL0 &&
 		cp.retryPause == 0 {
 		job, ok = cp.pickValuesLocked(space, limits)
@@ -392,8 +393,9 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	}
 	cp.db.mu.Unlock()
 
-	// Leave out the inputs that need no rewrite. moved are ingested SSTables that only change their
-	// level.
+	// Leave out the inputs that need no rewrite. adjustJob (tier_split.go) does so for tiering, and
+	// returns in unread the key ranges that are cold. staging.Bypass returns in moved the ingested
+	// SSTables that only change their level.
 	job, unread := cp.db.tiering.adjustJob(m, s.version, inputs)
 	var moved []*sstable.Meta
 	if m.mayBypass {
@@ -409,8 +411,14 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 		defer procs.End()
 	}
 
-	// Find out which entries the job may drop: versions that no snapshot needs, entries that stable
-	// range tombstones cover, expired entries, and those that a filter finds obsolete by lookups.
+	// Find out which entries the job may drop:
+	//
+	//   - Versions that no snapshot needs.
+	//   - Entries that stable range tombstones cover: those that are flushed and that no snapshot
+	//     precedes.
+	//   - Expired entries.
+	//   - Entries that a filter finds obsolete, by lookups in other SSTables.
+	//
 	// This is one critical section, so that the filters and the job agree on the snapshots.
 	cp.db.mu.Lock()
 	snapshots := cp.db.snapshots.Separating(job.Seqs())
@@ -430,7 +438,7 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 
 	// Merge the inputs.
 	began := time.Now()
-	mark := cp.db.dirSync.Mark()
+	mark := cp.db.dirSync.Mark() // so that the Sync below notices any failed sync meanwhile
 	env := compaction.Env{
 		Workers:  m.maxWorkers,
 		Throttle: cp.throttleFor(ctx, m),
@@ -564,7 +572,8 @@ func (db *DB) Compact(ctx context.Context, lo, hi []byte) error {
 	return db.compactor.compactOrPurge(ctx, lo, hi)
 }
 
-// compactTables is Compact without the flush. The caller is between beginCall and endCall.
+// compactTables is Compact without the flush. newPlan creates the plan that yields the jobs, one
+// after another. The caller is between beginCall and endCall.
 func (cp *compactor) compactTables(ctx context.Context, lo, hi []byte,
 	newPlan func(l *compaction.Levels, lo, hi []byte) *compaction.Manual,
 ) error {

@@ -39,7 +39,7 @@ func (cp *compactor) compactAtOpen() {
 	if n := uint64(len(cp.db.state.Load().version.levels[0])); n >= minLeftoverTables {
 		// If each run has left one SSTable, the n runs have opened about n*n/2 in total.
 		credit := compaction.Credit{Wasted: n * n / 2 * compaction.TableCredit}
-		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0)
+		cp.catchUpLocked(cp.isLevelZeroFullLocked, credit, 0) // this run has written nothing yet
 	}
 
 	cp.hadGarbage = cp.hasExcessGarbageLocked()
@@ -131,6 +131,8 @@ func (cp *compactor) isLevelZeroFullLocked() bool {
 func (cp *compactor) hasExcessGarbageLocked() bool {
 	s := cp.db.state.Load()
 	sizes := s.version.sizes()
+	// deletedBytes(0) counts what all range tombstones cover. Only the garbage pays, so Pays gets
+	// an empty credit and no written bytes.
 	garbage := s.version.garbage(cp.db.expiry.now()) + s.deletedBytes(0)
 	return garbage >= minIdleFlushBytes && compaction.Credit{}.Pays(sizes.Total(), garbage, 0)
 }

@@ -71,10 +71,10 @@ type DB struct {
 	walFlusher walFlusher
 	pace       pacer                  // throttles writes
 	keyPrefix  atomic.Pointer[[]byte] // common key prefix of the most recently sorted memtable
-	spans      tombstoneSpans
-	batches    sync.Pool  // of *Batch, for Put and Delete
-	cursors    sync.Pool  // of *pairBuffer, each with its cursor
-	writers    writerPool // for flushes and compactions
+	spans      tombstoneSpans         // key ranges without a live key, which scans may skip
+	batches    sync.Pool              // of *Batch, for Put and Delete
+	cursors    sync.Pool              // of *pairBuffer, each with its cursor
+	writers    writerPool             // for flushes and compactions
 	counters   counters
 	events     eventQueue
 	scrub      scrubber
@@ -139,7 +139,7 @@ type DB struct {
 	quarantined   map[uint64]string // corrupt SSTables, excluded from compaction: number to file
 	jobs          int               // running compactions and claims on SSTables
 	activeCalls   int               // calls that Close waits for; see beginCall
-	closing       bool
+	closing       bool              // Close has begun
 
 	stopped bool // closing, and no job can queue more work for the cleaner
 

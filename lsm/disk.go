@@ -282,7 +282,7 @@ func (d *diskManager) loop() {
 	flushed := time.Time{}
 	probed := time.Now()
 	for s := d.State(); d.await(s); {
-		d.db.tiering.removeLinkedFiles(s.IsLow)
+		d.db.tiering.removeLinkedFiles(s.IsLow) // all of them if the disk is low
 		s = d.Measure()
 		d.sleep.end()
 		d.db.observeRejections()
@@ -357,6 +357,7 @@ func (d *diskManager) flushDeletes() bool {
 	if db.commit.mem.entries == 0 || mayStall {
 		return false
 	}
+	// The argument false leaves an empty memtable alone.
 	_, err := db.freezeForFlush(false) // the next writer gets the error
 	return err == nil
 }

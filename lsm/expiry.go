@@ -27,6 +27,7 @@ func (db *DB) PutExpiring(key, value []byte, expires time.Time, d Durability) er
 // Expiry returns the time at which key expires, or the zero time if it does not. It returns the
 // same errors as [DB.Get].
 func (db *DB) Expiry(key []byte) (time.Time, error) {
+	// The lookup sets valid.until to the expiry time of the entry that it finds; see validity.
 	var valid validity
 	_, err := db.getRemote(nil, key, nil, readRemote, &valid, existenceOnly)
 	return wallclock.Time(valid.until), err

@@ -144,7 +144,7 @@ func (db *DB) flushOldest() error {
 			raw += a.Meta.RawBytes + a.Meta.ReferencedBytes
 		}
 	}
-	db.writeIdle.account.NoteOutput(event.BytesWritten, false)
+	db.writeIdle.account.NoteOutput(event.BytesWritten, false) // not the output of an idle job
 	db.counters.flushed.Add(event.BytesWritten)
 	db.pace.space.overwriteShare = 1 - insertShare
 	// The time of a small flush is mostly syncs, which would distort the rate.
@@ -207,6 +207,9 @@ var errEntriesLost = errors.New("memtable entries were lost")
 // Like a compaction, the flush checks that it read as many entries as were committed, because an
 // entry that is lost here is lost permanently.
 func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
+	// Collect what decides which entries may be dropped: the open snapshots that tell versions in m
+	// apart, the range tombstones that no snapshot precedes, and the time up to which entries have
+	// expired for all readers.
 	db.mu.Lock()
 	snapshots := db.snapshots.Separating(m.base+1, m.lastSeq)
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
@@ -405,7 +408,7 @@ func (db *DB) freezeForFlush(renew bool) (last sstable.Seq, err error) {
 		return 0, f.err
 	}
 	if db.commit.mem.entries > 0 || renew {
-		err = db.rotate(0, 0)
+		err = db.rotate(0, 0) // no batch is waiting, so the new memtable needs no minimum size
 	}
 	return db.commit.lastSeq, err
 }

@@ -44,12 +44,14 @@ func (g *batchGet) probe(from, to int) (resolved int) {
 		if g.state.isInMemtable(key, g.seq) {
 			continue // readLocal looks it up
 		}
-		switch t := g.state.version.newestCandidate(key, 0); {
+		switch t := g.state.version.newestCandidate(key, 0); { // from level 0 down
 		case t == nil:
 			g.noteAbsent(from + i)
 			resolved++
 		case t.meta.Expiry.First != 0 || t.meta.ReferencedBytes > 0:
 			return resolved // its entries may not be ordinary puts, so probes would be in vain
+			// A remote SSTable (see remote_table.go) gets no probe, and is left to the later
+			// passes.
 		case t.remote == nil:
 			t.noteRead()
 			probes[i] = t.reader.Load().Probe(key)

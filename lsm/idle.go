@@ -241,7 +241,7 @@ func (d *idleDetector) flushReclaims(treeShare uint64) bool {
 	if m != s.mem { // just rotated, so it is nearly empty
 		return false
 	}
-	isIdle := treeShare != busyFlushShare
+	isIdle := treeShare != busyFlushShare // poll returns that value unless an idle period has begun
 	if hasExpiring && used >= minIdleFlushBytes && isIdle &&
 		d.isQuietFor(expiringFlushAfter) {
 		return true

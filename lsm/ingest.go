@@ -101,7 +101,7 @@ func (db *DB) Ingest(ctx context.Context, paths []string, o IngestOptions) error
 	if f := db.failure.Load(); f != nil {
 		return db.disk.failed(f)
 	}
-	if err := db.disk.admitData(0); err != nil {
+	if err := db.disk.admitData(0); err != nil { // the size is not known yet
 		return fmt.Errorf("ingest tables: %w", err)
 	}
 
@@ -372,7 +372,7 @@ func (in *ingestion) install(metas []*sstable.Meta, opened map[uint64]*table) er
 	db.commit.lastSeq = last
 	// Later writes must go to a new memtable, or a reader that still has the previous read state
 	// would see them without the tables. If rotate fails, it rejects writes until one succeeds.
-	_ = db.rotate(0, 0)
+	_ = db.rotate(0, 0) // without a minimum size
 
 	db.spans.set.Clear() // scans skip these key ranges as empty, but they may contain ingested keys
 	db.mu.Lock()

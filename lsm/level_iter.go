@@ -10,7 +10,8 @@ import (
 )
 
 // levelIter iterates over the SSTables of a sorted level, opening each one when it reaches it. It
-// stops at SSTables outside the bounds of opts.
+// stops at SSTables outside the bounds of opts. If there are range tombstones, it also skips the
+// keys that they delete; see the comment above the method newest.
 type levelIter struct {
 	tables []*table
 	seq    sstable.Seq // SSTables with only newer entries are skipped

@@ -149,6 +149,7 @@ func (db *DB) Metrics() Metrics {
 
 	m.ValueFiles = s.version.levelMetrics(ValueLevel)
 	m.Format = requiredFormat(db.manifest.WrittenFormat(), &db.opts)
+	// deletedBytes(0) adds the data that all range tombstones cover.
 	m.GarbageBytes = s.version.garbage(db.expiry.now()) + s.deletedBytes(0)
 	m.Sequence = uint64(db.published.Seq())
 	if w := db.wal.Load(); w != nil {

@@ -439,6 +439,7 @@ func (db *DB) startFull(cause error) error {
 	// become obsolete only with the flush of mem, after which resumeWrites removes them.
 	db.leftovers = db.obsoleteFiles(db.logSegment)
 	db.removeLeftovers()
+	// With the highest possible segment number, obsoleteFiles lists every WAL segment.
 	db.leftovers = slices.DeleteFunc(db.obsoleteFiles(math.MaxUint64), func(base string) bool {
 		kind, _ := datadir.ParseName(base)
 		return kind != datadir.FileLog
@@ -522,6 +523,8 @@ func (db *DB) obsoleteFiles(logSegment uint64) (obsolete []string) {
 		case kind == datadir.FileLog && num < logSegment,
 			kind == datadir.FileTable && !live[datadir.TableName(db.dir, num)],
 			kind == datadir.FileTemp,
+			// Tail and stub files belong to remote SSTables; see tierManager. A tail file stays for
+			// as long as the deletion of its object is pending.
 			kind == datadir.FileTail && !live[datadir.TailName(db.dir, num)] &&
 				!db.objects.IsPending(num),
 			kind == datadir.FileStubs && !live[datadir.TailName(db.dir, num)],

@@ -13,6 +13,8 @@ func (t *table) remoteExpiringBytes() uint64 {
 		return 0
 	}
 	defer tail.Close() // it is only read
+	// The reader needs no block cache (nil), and the limit 0 keeps it from loading the filter and
+	// the index.
 	r, err := t.remoteFile(tail).NewReader(t.meta, nil, 0)
 	if err != nil {
 		return 0

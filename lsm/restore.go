@@ -311,9 +311,10 @@ func (rs *restorer) markCorrupt(t *table, corruption *CorruptError) {
 	}
 }
 
-// fetchTable downloads t. The file gets its final name only when it is complete and durable, so a
-// restart can tell which SSTables are local. The edit does not change the state in the manifest. It
-// only directs readers to the local file.
+// fetchTable downloads t, which the caller has claimed (see DB.claim). The file gets its final name
+// only when it is complete and durable, so a restart can tell which SSTables are local. The
+// manifest lists t as local all along, so the edit at the end changes nothing on disk. It only
+// directs readers to the local file.
 func (rs *restorer) fetchTable(t *table, level int) error {
 	inFlight := rs.inFlightBytes.Add(int64(t.meta.Bytes))
 	defer rs.inFlightBytes.Add(-int64(t.meta.Bytes))

@@ -26,11 +26,13 @@ func (t *table) fileBytes() int64 {
 	return int64(t.meta.Bytes)
 }
 
-// verifyRemote verifies the given tail of a remote SSTable. It reads the object only if a read has
-// found corruption, because a scrub should not download cold data. tierManager.reconcile checks
-// that the object exists.
+// verifyRemote verifies the given tail of a remote SSTable. failed lists the corruption that it
+// finds, other than in the tail. It reads the object only if a read has found corruption, because a
+// scrub should not download cold data. tierManager.reconcile checks that the object exists.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
-	largeBlocks := map[int64]int{} // Failures reads one block at a time
+	// The file records its large reads here, by offset. Failures reads one block at a time, so
+	// these are the sizes of the large blocks, which DropCorrupt needs.
+	largeBlocks := map[int64]int{}
 	file := t.remoteFile(tail)
 	file.LargeReads = largeBlocks
 	fresh, err := file.NewReader(t.meta, nil, math.MaxInt64) // reads and verifies the whole tail

@@ -118,7 +118,7 @@ func (sc *scrubber) rewriteTable(ctx context.Context, t *table) error {
 	defer sc.db.mu.Unlock()
 	sc.db.jobs--
 	delete(sc.db.busy, t.meta.Num)
-	sc.db.compactor.picker.Forget()
+	sc.db.compactor.picker.Forget() // its cached searches have skipped t
 	delete(sc.db.quarantined, t.meta.Num)
 	if err != nil {
 		sc.db.quarantined[t.meta.Num] = t.name

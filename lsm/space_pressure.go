@@ -53,7 +53,9 @@ func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	return pressure
 }
 
-// updateLocked returns the write pressure, given its term for the compaction backlog.
+// updateLocked returns the write pressure, given its term for the compaction backlog. It also
+// begins or ends a stall for disk space; see awaitSpace. Space is limiting if its term is at least
+// 1 and at least the backlog's, and always during a stall.
 func (t *spaceThrottle) updateLocked(db *DB, s *readState, backlog float64) float64 {
 	t.pressure = t.measureLocked(db, s)
 	t.isLimiting.Store(t.pressure >= min(max(backlog, 1), stallPressure))

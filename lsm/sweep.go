@@ -175,6 +175,7 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 
 		w.garbage = s.version.garbage(limits.Expired)
 		w.isUrgent = isUrgent
+		// The nil bounds select all keys.
 		w.queue = s.version.withValueFiles(s.purgeCandidates(nil, nil, limits.Expired), cause.share)
 		w.cause = cause
 		w.began = time.Now()
@@ -354,6 +355,8 @@ func (f *purgeFilter) isObsolete(k sstable.Key) bool {
 	return !found && err == nil
 }
 
+// find returns the sequence number of the newest version of user in v, up to the sequence number
+// at. It ignores range tombstones (0), and fails rather than read the object store (readLocal).
 func (f *purgeFilter) find(v *version, user []byte, at sstable.Seq) (
 	seq sstable.Seq, found bool, err error,
 ) {

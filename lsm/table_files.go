@@ -326,7 +326,8 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 const tablesPerOpener, maxOpeners = 8, 16
 
 // openTables opens SSTables, roughly in the given order, and returns them by number. On error, it
-// also returns those that it has opened. If rest is not nil, it gets the time that each has taken.
+// also returns those that it has opened. The function rest, if not nil, is called after each
+// SSTable with the time that it has taken, and may pause.
 func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint64]*table, error) {
 	tables := make([]*table, len(added))
 	errs := make([]error, len(added))

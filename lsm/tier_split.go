@@ -81,8 +81,13 @@ func (tm *tierManager) isLeaving(t *table, age int64) bool {
 	return t.inStore() || (t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t))
 }
 
-// leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. The last SSTable
-// below Tier.Upper counts as leaving, because it could never move once merged with the next.
+// leavingLocked returns compaction.Limits.Leaving for v. The caller holds DB.mu. Outside level 0,
+// these SSTables count as leaving:
+//
+//   - Those with keys that [DB.MarkCold] has marked.
+//   - In the bottom level, those for which isLeaving is true.
+//   - In the bottom level, the last one below Tier.Upper, because it could never move once merged
+//     with the next.
 func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	age := tm.db.age()
 	bottom := v.levels.Bottom()
@@ -126,6 +131,8 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 	}
 
 	slices.SortFunc(job.Cuts, bytes.Compare)
+	// An SSTable that must be split at a cut has to be rewritten, so it cannot simply change its
+	// level.
 	job.Move = job.Move && !staging.IsCut(job.Inputs[0][0], job.Cuts)
 	return job, unread
 }

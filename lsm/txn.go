@@ -572,10 +572,12 @@ func (t *Txn) validateUnlocked(now commitMark, round int) error {
 
 // validate advances t.checked to now, and returns ErrConflict if a write in between affects the
 // reads. s must contain all writes up to now. If scan is set, now must continue t.checked.
+// It then scans the memtable entries between the two marks. Otherwise it searches the tree.
 func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	search := changeSearch{&t.snap, &t.sets.reads}
 	from := t.checked
 	after := max(from.seq, t.snap.seq)
+	// Range tombstones need a search only if any have been committed since the previous one.
 	found := s.rangeWrites != t.rangeWrites && search.inRanges(s, after)
 	t.checked = now
 	t.rangeWrites = s.rangeWrites

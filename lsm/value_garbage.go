@@ -71,6 +71,7 @@ func (g *garbageEstimator) startLocked() {
 		return
 	}
 
+	// Values become garbage through a flush, or when a snapshot that needed them is closed.
 	flushed := min(s.flushed(), db.published.Seq()) // an ingestion advances both
 	isClosed := func(seq sstable.Seq) bool { return !db.snapshots.AnyIn(seq, seq+1) }
 	if flushed == g.flushed && !g.isStale && len(db.quarantined) == g.quarantined &&
@@ -169,6 +170,7 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	switch {
 	case t.sample.isObsolete.Load(): // an obsolete file stays obsolete
 	case isCorrupt: // it cannot be rewritten, only dropped
+		// The limit MaxUint64 lets the check read any amount of the tree.
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
 	case !t.inBackup():
 		err = t.sample.update(t, filter)

@@ -52,6 +52,9 @@ func (db *DB) newValueFilterLocked(s *readState, visible sstable.Seq) *valueFilt
 // isObsolete implements compaction.Env.Obsolete. A value is needed only if the oldest snapshot at
 // or after its sequence number sees it. After a failed lookup, the value is kept.
 func (f *valueFilter) isObsolete(k sstable.Key) bool {
+	// at is the oldest snapshot that could see k. The value is obsolete if a flushed range
+	// tombstone deletes it for that snapshot, or if a lookup at that snapshot finds another version
+	// or none.
 	stripe, _ := slices.BinarySearch(f.snapshots, k.Seq())
 	at := f.snapshots[stripe]
 	if k.Seq() < f.ranges.Over(k.User, min(at, f.flushed)) {

@@ -16,7 +16,8 @@ import (
 )
 
 // table is an open SSTable, shared by the versions that list it. When the last of them is freed,
-// the cleaner closes and deletes the file.
+// the cleaner (see readState) closes and deletes the file. For remote SSTables and their tail
+// files, see remote_table.go.
 type table struct {
 	meta   *sstable.Meta
 	name   string                         // path of its file, or of its tail file if it is remote
@@ -64,6 +65,7 @@ func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier
 	// case, which requires readRemote or readStubOrRemote.
 	switch {
 	case wait == readCached && t.remote == nil:
+		// The last argument of GetAtMost says whether it may read the file.
 		value, kind, seq, ok, err = r.GetAtMost(dst, user, hash, at, limit, false)
 	case wait == readCached:
 		return dst, 0, 0, false, sstable.ErrNotCached

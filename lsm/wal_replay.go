@@ -48,6 +48,7 @@ func (r *replayer) replay() error {
 	}
 
 	result, err := wal.Recover(r.segments, db.logStart, r.apply)
+	// After a clean Close, the manifest records in logEnd where the WAL must end; see DB.sealLog.
 	if err == nil && result.End < db.logEnd {
 		err = walfile.TruncatedError(db.dir, result, db.logEnd)
 	}
@@ -227,7 +228,8 @@ func (r *replayer) finish() error {
 	}
 
 	r.db.published.Init(r.last) // for this flush only; there are no readers yet
-	// Keep tombstones: the version lacks the SSTables of this replay.
+	// The argument nil makes the flush keep all tombstones. It could not tell which ones delete
+	// nothing, because the current version lacks the SSTables of this replay.
 	added, err := r.db.writeMemtable(m, nil)
 	if err != nil {
 		m.arena.Free()

@@ -173,6 +173,7 @@ func (pc *pacer) updateLocked() {
 		// With two, allow for twice the estimated flush time: on a busy disk flush times vary that
 		// much, which stalled writers for up to 160 ms. No throughput is lost, because the flush
 		// has work until the active memtable is full.
+		// A flush that is still running cannot be faster than one memtable in the time so far.
 		rate := float64(pc.db.opts.MemtableBytes) / max(time.Since(pc.flushBegan).Seconds(), 1e-6)
 		waiting := float64(len(pc.db.frozen)) / maxFrozen
 		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))
