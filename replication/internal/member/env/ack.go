@@ -13,9 +13,12 @@ func AckOf(err error) Ack {
 	if err == nil {
 		return AckOK
 	}
-	if err == replica.ErrStale {
+	if err == replica.ErrStale { // the replica returns it unwrapped
 		return AckStale
 	}
+	// AckFull covers every state in which the node refuses writes for the time being. That includes
+	// suspended writes, as on a stalled disk. The peer then pauses its repair traffic at once; see
+	// repair.Backoff.
 	if errors.Is(err, lsm.ErrDiskFull) || errors.Is(err, lsm.ErrSuspended) ||
 		errors.Is(err, replica.ErrHintsFull) {
 		return AckFull

@@ -25,8 +25,8 @@ const maxResultsBytes = 32 << 20
 // take at most 1/64 of the memory budget, and at most 8 MiB, which is several seconds of writes at
 // the highest rate. The large responses take at most 1/32.
 func (e *Env) KeepNotes(leader ring.NodeID, part ring.Partition, notes []byte) {
-	// short lacks the large responses, which have a store of their own. BackgroundBytes is 1/8 of
-	// the memory budget.
+	// With the limit 0, Abridge omits all large responses, which have a store of their own.
+	// BackgroundBytes is 1/8 of the memory budget.
 	short := attempt.Abridge(notes, 0)
 	if len(short) < len(notes) {
 		limit := min(maxResultsBytes, e.Config.BackgroundBytes()/4)

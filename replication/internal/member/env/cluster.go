@@ -11,18 +11,38 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file holds queries about the current topology, and helpers for lists of nodes. The topology
-// records a disk ID for each member (ring.Member.Disk, or 0 while it is unknown). A copy of a disk
-// gets another ID, so a member that returns with an empty or a restored disk is recognized.
+// This file holds queries about the current topology, and helpers for lists of nodes.
+//
+// Several queries concern disks. Each data directory has a disk ID, and a copy of it gets another
+// one. The topology records one ID for each member (ring.Member.Disk, or 0 while it is unknown). A
+// member therefore runs on one of three kinds of disk:
+//
+//   - The recorded disk. This is the normal case.
+//   - A new disk, which started empty after the recorded one was lost. The node catches up from its
+//     peers (Env.StartedEmpty is set meanwhile), and the cluster records the new ID.
+//   - Any other disk with data: a copy, such as a restored backup, or an earlier disk of the
+//     member. It may lack writes and Paxos promises that the member has acknowledged.
+//
+// IsRestored and IsReplaced both detect the third kind. IsRestored describes this node, in any
+// epoch. IsReplaced decides whether a member, which may be this node, is excluded for that reason.
 
-// IsRestored reports whether this node runs on a copy of a member's disk that no recovery has
-// recorded in the topology yet.
+// IsRestored reports whether this node runs on a copy of a member's disk. It becomes false when the
+// topology records the copy. A forced recovery of the topology does that; see recovery.go in
+// package topology.
 func (e *Env) IsRestored() bool {
 	m, _ := e.Place.Member(e.Self)
 	if m.Disk == e.Config.Disk {
 		return false
 	}
-	// An unrecorded disk that started empty is a replacement, unless it was copied since.
+
+	// The topology does not record this disk. The first case that applies decides:
+	//
+	//   - The store was copied from a new disk that was still catching up (Copied). It is a copy,
+	//     although it has inherited StartedEmpty.
+	//   - The topology records no disk for this node yet (m.Disk is 0), so nothing indicates a
+	//     copy.
+	//   - The disk started empty. It is a new disk.
+	//   - The disk has data, and the topology records another one. It is a copy.
 	return e.Copied || (m.Disk != 0 && !e.StartedEmpty)
 }
 
@@ -32,12 +52,17 @@ func (e *Env) OnRecordedDisk() bool {
 	return m.Disk != 0 && m.Disk == e.Config.Disk
 }
 
-// SourceOf returns a member and the disk that the topology records for it. A partition stream names
-// its source in this way in the journal of the change feed; see package feed.
+// SourceOf identifies a member by its number and its recorded disk, for the change feed.
 //
-// A stream must call SourceOf when it begins. If the source's disk is replaced meanwhile, a marker
-// with the old disk merely makes watchers scan, whereas one with the new disk would hide that
-// entries were lost.
+// Each node lists the keys that change in a journal, which the watchers of the feed read. A node
+// that streams a partition from the member id does not list the keys that it receives. It writes
+// one entry, a marker, which sends the watchers to the journal on the source's disk; see "Moves" in
+// package feed.
+//
+// A stream must call SourceOf when it begins, because the source may get a new disk meanwhile. If
+// the marker names the old disk, the watchers find that its journal is gone, and scan the
+// partition, which is safe. If it named the new disk, they would read a journal that lacks the
+// entries, and would miss those changes.
 func (e *Env) SourceOf(id ring.NodeID) feed.Source {
 	m, _ := e.Place.Member(id)
 	return feed.Source{Node: id.Number(), Disk: m.Disk}
@@ -52,23 +77,29 @@ func JoinIDs(ids []ring.NodeID) string {
 	return strings.Join(names, ", ")
 }
 
-// NotLinearizable rejects a condition or a counter outside a linearizable bucket, and says which
-// buckets support them.
+// NotLinearizable returns the error for a conditional write or a counter outside a linearizable
+// bucket. Its text ends with advice (Rules.WayOut): which bucket to use, or how to create one.
 func (e *Env) NotLinearizable() error {
 	rules := *e.Replica.Rules()
 	return fmt.Errorf("%w: %s", wire.ErrNotLinearizable, rules.WayOut())
 }
 
-// IsReplaced reports whether the member id runs on a disk that has data, but is not the one that
-// the topology records for it. isFresh says that the disk started empty, and is thus a legitimate
-// replacement. The result is false before the first membership change (epoch 1), because all
-// members may have been restored from copies.
+// IsReplaced reports whether the member id runs on an outdated disk, one that has data but is not
+// the recorded one. Its peers then drop its messages; see Link.IsExcluded. The name describes the
+// disk that has been superseded, not its successor: the result is false for a new disk, which
+// isFresh indicates. It is also false while the topology records no disk for the member.
+//
+// All members may have been restored from copies. In epoch 1, that of the bootstrap, no partition
+// has ever moved, so all copies agree on the owners. The result is then false, and the copies serve
+// requests. In a later epoch, a partition may have moved between the times of two copies. They must
+// then wait for a forced recovery, which checks for that; see checkDisks in package topology.
 func (e *Env) IsReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 	m, _ := e.Place.Member(id)
 	return e.Place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
 }
 
-// Level returns the cluster's feature level.
+// Level returns the cluster's feature level, which says which formats and features the members may
+// use; see ring.Features. It is 0 in a cluster with a fixed member list, which has no topology.
 func (e *Env) Level() uint64 {
 	if e.Topology == nil {
 		return 0
@@ -76,7 +107,9 @@ func (e *Env) Level() uint64 {
 	return e.Topology.Level
 }
 
-// Generation returns the generation of the current topology.
+// Generation returns the generation of the topology, which package ring calls its Line. It is 0 at
+// first, and increases whenever an operator forces a recovery because a majority of the topology's
+// voters is lost. Nodes of different generations reject each other's messages.
 func (e *Env) Generation() uint64 {
 	if e.Topology == nil {
 		return 0
@@ -99,7 +132,8 @@ func Without(ids []ring.NodeID, id ring.NodeID) (rest []ring.NodeID) {
 	return rest
 }
 
-// HasLeft reports whether a node has left a partition and may not have dropped it yet.
+// HasLeft reports whether a partition has moved away from a node that may not have deleted its
+// replica yet.
 func (e *Env) HasLeft(id ring.NodeID, part ring.Partition) bool {
 	move := e.Place.Move(part)
 	return move != nil && slices.Contains(move.Left, id)

@@ -50,6 +50,8 @@ func (e *Env) DiskOf(id ring.NodeID) replica.DiskState {
 // IsFull reports whether every quorum of a partition includes a member with a full disk.
 func (e *Env) IsFull(part ring.Partition) bool {
 	writers := e.Place.Writers(part)
+	// A ring.Held says which node holds a write in place of which owner. Fallback replicas do not
+	// count here, so each owner represents itself.
 	withRoom := make([]ring.Held, 0, 4) // on the stack
 	for _, id := range writers {
 		if e.DiskOf(id) != replica.DiskFull {

@@ -18,7 +18,7 @@ type Env struct {
 	// Fixed after New.
 	Config  Config
 	Off     Switches // the mechanisms that a test has disabled
-	Copied  bool     // the store was copied from a disk that was still catching up
+	Copied  bool     // the store was copied from a disk that was still catching up; see cluster.go
 	Self    ring.NodeID
 	Replica *replica.Replica // only for in-memory state; I/O goes through Do
 	Counts  *Counts
@@ -37,7 +37,8 @@ type Env struct {
 	Place    *ring.Placement // the members, and the owners of each partition
 	Stored   uint64          // the epoch of the latest topology that is durable
 	Mark     uint64          // identifies cluster and generation in message headers
-	// Ready is set once the node knows its incarnation, and may therefore assign dots.
+	// Ready is set once the node knows its incarnation, and may therefore assign dots, the IDs of
+	// writes. It is not the readiness that health checks report; see core.NodeHealth.
 	Ready bool
 
 	Links  map[ring.NodeID]*Link // for a deterministic order, iterate over Place.Members
@@ -49,7 +50,8 @@ type Env struct {
 	touched   touchedLinks
 	Standings [3]int         // number of peers with each Standing
 	Throttle  stats.Throttle // limits the rate of partition transfers
-	// StartedEmpty is set while the store has the catch-up marker. Package repair clears it.
+	// StartedEmpty is set from a start with an empty disk until the node has received its data from
+	// its peers and the topology records the disk, even across restarts. repair.CatchUp clears it.
 	StartedEmpty bool
 
 	resignations map[ring.Partition]resignation
@@ -123,8 +125,8 @@ func (e *Env) runs(id uint64) bool { return e.Ops[id] != nil }
 
 // Send emits a message, which the network may lose.
 func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
-	epoch, _, isAbout := e.epochOf(m)
 	// isAbout is set if the message concerns one partition; see epoch.go.
+	epoch, _, isAbout := e.epochOf(m)
 	if isAbout && e.Place.Epoch > 1 && e.Links[to] != nil {
 		// The peer may otherwise reject the message. In epoch 1 all nodes have the same topology.
 		e.SendTopology(to)
@@ -213,7 +215,8 @@ func (e *Env) Jitter(d time.Duration) time.Duration {
 	return d/2 + time.Duration(e.Config.Rand.Int64N(int64(d)))
 }
 
-// Reject responds with an error to a request that has had no effect.
+// Reject responds with an error to a request that has had no effect. It therefore encodes the error
+// as that of a read (the argument false), so that a timeout is not reported as an unknown outcome.
 func (e *Env) Reject(from Origin, err error) {
 	e.Respond(from, wire.AppendOpError(nil, err, false))
 }

@@ -75,6 +75,7 @@ func (f *forwardOp) Wake(e *Env) {
 	}
 
 	e.End(f.id)
+	// The negative time tells RequestDone that the request was abandoned.
 	e.RequestDone(f.to, -1)
 	if f.doubt == nil {
 		e.Counts.Unavailable++
@@ -84,6 +85,8 @@ func (f *forwardOp) Wake(e *Env) {
 	f.reportDoubt(e)
 }
 
+// reportDoubt responds that the outcome is unknown. The argument true encodes the error as that of
+// a write; see wire.AppendError.
 func (f *forwardOp) reportDoubt(e *Env) {
 	e.Counts.InDoubt++
 	e.Respond(f.from, wire.AppendOpError(nil, f.doubt, true))

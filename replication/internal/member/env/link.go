@@ -22,13 +22,13 @@ type Link struct {
 	NextPullSlot time.Duration // earliest free slot for a stream request
 	Level        uint64        // highest feature level that the peer last reported to support
 	Protocol     uint8         // protocol version that the peer last reported
-	Older        bool          // the peer's release supports only fixed member lists
+	Older        bool          // the peer runs version 0.1, which supports only fixed member lists
 	// ReleaseStale is set if the peer has not gossiped since this node started or lost the
 	// connection, so that Older and Protocol may be outdated.
 	ReleaseStale bool
 	isRemote     bool // the peer is in another zone
 	isTouched    bool // it is in Env.touched
-	Replaced     bool // the peer runs on a disk that has been replaced
+	Replaced     bool // the peer runs on a copy or on an earlier disk; see Env.IsReplaced
 	IsHeld       bool // the peer's operator has limited its feature level
 	IsTooOld     bool // the connected peer has reported that it cannot read the current topology
 }
@@ -38,7 +38,7 @@ func (l *Link) IsExcluded() bool { return l.Replaced || l.IsTooOld }
 
 func newLink() *Link { return &Link{traffic: new(traffic), ReleaseStale: true} }
 
-// NoteRelease records which release the peer runs.
+// NoteRelease sets Older, and marks what is known about the peer's release as current.
 func (l *Link) NoteRelease(older bool) {
 	l.Older = older
 	l.ReleaseStale = false

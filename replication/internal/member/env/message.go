@@ -115,7 +115,7 @@ type Ack uint8
 const (
 	AckOK         Ack = 0
 	AckFailed     Ack = 1 // storage error; the outcome is unknown
-	AckFull       Ack = 2 // the disk is full, or there are too many hints
+	AckFull       Ack = 2 // the disk is full, writes are suspended, or there are too many hints
 	AckCorrupt    Ack = 3 // the requested data is corrupt
 	AckOverloaded Ack = 4
 	AckStale      Ack = 5 // the nodes have different partition epochs

@@ -21,9 +21,11 @@ type resignation struct {
 	at    time.Duration
 }
 
-// Nominate asks a node to replace the leader of a partition. The message is a Paxos response for
-// round 0, which no leader uses, so that the earliest releases ignore it.
-// Its field Holder names the leader. A node resigns by naming itself.
+// Nominate asks a node to replace the leader of a partition. A node resigns by passing itself as
+// the leader.
+//
+// The message has the form of a Paxos response, whose field Holder names the leader. It is for
+// round 0, which no leader uses, so a release that does not know nominations ignores it.
 func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) {
 	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
 	e.Send(to, ClassRequest, &Message{Kind: MsgPaxos, Part: part, Body: m.AppendTo(nil)})
@@ -60,7 +62,9 @@ func (e *Env) AcceptResignation(owner ring.NodeID, part ring.Partition, sent tim
 		return false
 	}
 
-	// If the others have been silent here too, the whole network is slow.
+	// An owner that has been silent recently (before steadyAt; see probe.go) does not count toward
+	// the majority. If the others have been silent toward this node too, the whole network is slow,
+	// and another leader would not help.
 	isExcluded := func(id ring.NodeID) bool {
 		if id == owner || e.lacksRecentReply(id) {
 			return true

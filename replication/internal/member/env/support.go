@@ -16,6 +16,8 @@ import (
 
 // Versions of the peer protocol. Unlike a feature level, a version leaves no trace in the stored
 // data. Two nodes use it as soon as both have it, and either may be downgraded afterwards.
+//
+// Version 0.4 of kvd has the protocol versions up to ReverseScans. Version 0.5 has all of them.
 const (
 	// SharedConfirms is the first version with MsgConfirm and cas.Compare.
 	SharedConfirms = 1
@@ -67,8 +69,9 @@ func (e *Env) PeerSupports(id ring.NodeID, level uint64) bool {
 
 func (l *Link) supports(level uint64) bool { return l.Level >= level && !l.Older }
 
-// InitialLevel is the highest feature level at which a cluster starts. The features above it have
-// to be turned on, and until then the cluster can still be downgraded to the last release.
+// InitialLevel is the highest feature level at which a cluster starts. The level rises further only
+// when a feature needs that. Until then, the cluster can still be downgraded to a release that
+// lacks those features; docs/upgrades.md lists the highest level of each release.
 const InitialLevel = ring.Transactions
 
 // OwnLevel returns the highest feature level to which this node lets the cluster rise.

@@ -67,6 +67,8 @@ func (e *Env) Slow() *verdict.Evidence { return &e.slow }
 // Verdict ranks a member, which may be this node. A peer also counts as silent if it has been so
 // recently, or is about to stop.
 func (e *Env) Verdict(id ring.NodeID) verdict.Verdict {
+	// The second argument of Of says whether the member is silent. This node counts as silent if
+	// its disk has hung since it last completed a write; see NotePendingWrite.
 	if id == e.Self {
 		return e.Slow().Of(string(id), e.shared.hungAt.get() > e.shared.syncedAt.get())
 	}
