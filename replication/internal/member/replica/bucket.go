@@ -41,6 +41,7 @@ var ErrBucketClosed = fmt.Errorf(
 // bucket's rule uses it to check that the bucket is empty.
 func (st *objectStore) countBucket(w *Work) error {
 	st.waitForWriters() // they may have begun before the bucket was closed
+	// The Holding counts live keys, tombstones (Deletions), and objects of other owners (Others).
 	h := &w.Result.Holding
 	for part := range ring.Partition(ring.Partitions) {
 		// The commit record is read first, because its writes move from there to their keys.

@@ -144,11 +144,12 @@ func (in *ingestion) add(page *Work) {
 		}
 
 		previous = e.Key
+		// The old hash is 0, because the object is treated as new; mergeObject corrects that.
 		part.change.Update(ring.LeafOf(ring.KeyHash(e.Key)), 0,
 			ring.EntryHash(e.Key, digestOf(&o, e.Object)))
 		if minute := ExpiryMinute(o.NextExpiry()); minute > 0 {
 			expiry[minute] = append(expiry[minute], e)
-			in.objects.journal.setTimers(e.Key, &o, noDeadline)
+			in.objects.journal.setTimers(e.Key, &o, noDeadline) // see journalexpiry.go
 		}
 		if isPurgeable(e.Key, &o) {
 			part.deleted = append(part.deleted, e.Key)
@@ -331,6 +332,7 @@ func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 		}
 
 		in.stageTree(b, p)
+		// An ingested commit record may bring new floors; see floor.go.
 		p.floors = in.objects.floorsOf(p.part).afterIngestion(&p.commit)
 		in.objects.stageFloors(b, p.part, p.floors)
 	}

@@ -76,7 +76,7 @@ type expiryTimer struct {
 
 // timerTime returns expiryTimer.expires for a value, or 0 if it needs no timer.
 func timerTime(s *version.Sibling) int64 {
-	if s.Emptied {
+	if s.Emptied { // the value has expired and has been purged already
 		return 0
 	}
 	return int64(s.Expires+999) / 1000 * 1000
@@ -231,7 +231,7 @@ func (j *Journal) recordDue(now int64, read func(key []byte) version.Object) err
 	for _, t := range p.due[:n] {
 		matches := func(s version.Sibling) bool { return timerTime(&s) == t.expires }
 		if key := []byte(t.key); slices.ContainsFunc(read(key).Siblings, matches) {
-			entries = append(entries, feed.NewChange(now, key, nil, nil))
+			entries = append(entries, feed.NewChange(now, key, nil, nil)) // names only the key
 		}
 	}
 	if err := j.Mark(entries...); err != nil {
@@ -254,7 +254,7 @@ func (j *Journal) readExpiryIndex(bound int64, read func(key []byte) version.Obj
 		p.index = &ExpiryCursor{Until: int64(last) * MinuteMillis, next: ExpiryKey(first, 0, nil)}
 	}
 
-	entries, err := p.index.NextEntries(j.store, maxTimersPerStep, func() {})
+	entries, err := p.index.NextEntries(j.store, maxTimersPerStep, func() {}) // never yields
 	for _, entry := range entries {
 		if key := entry[ExpiryHeadBytes:]; j.Covers(key) {
 			j.setTimers(key, new(read(key)), noDeadline)

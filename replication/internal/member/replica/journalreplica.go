@@ -17,6 +17,10 @@ import (
 //
 // journal.go defines the terms watcher and marker. A stream has a source if it stores a partition
 // in bulk, as in a move; see StreamStep.Source.
+//
+// The last two arguments of feed.NewChange are the previous clock and the new siblings of a key,
+// from which it derives the dots that the entry names. If both are nil, the entry names only the
+// key. The entries of a scan have the time 0.
 
 // JournalOf returns the journal of a replica.
 func JournalOf(r *Replica) *Journal { return &r.objects.journal }

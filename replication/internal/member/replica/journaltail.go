@@ -57,7 +57,7 @@ func (t *journalTail) add(e *feed.Entry) []byte {
 // skip uses up one position without an entry; see Journal.Configure.
 func (t *journalTail) skip(notify func(value []byte)) {
 	t.entries = append(t.entries, tailEntry{})
-	t.finish(Staged{}, false, notify)
+	t.finish(Staged{}, false, notify) // nothing is staged, so this only advances the head
 }
 
 // finish ends the write of staged entries. It passes the entries that watchers can now read to

@@ -7,7 +7,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// A stream normally includes the Paxos records of its partition. Releases up to commit 06f193e9
+// A stream normally includes the Paxos records of its partition. Releases up to version 0.4
 // fetch them separately, with the requests that this file serves. Such a transfer can outlast an
 // upgrade of the sender, so the pages must keep the order of those releases: the commit record
 // first, and then the buckets by name, which differs from the order of the keys. This file is

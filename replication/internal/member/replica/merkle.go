@@ -65,7 +65,7 @@ func (r *Replica) buildTree(w *Work, part ring.Partition) error {
 		if sum == nil {
 			sum = new(ring.Tree)
 		}
-		sum.Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o))
+		sum.Update(ring.LeafOf(ring.KeyHash(key)), 0, EntryHashOf(key, &o)) // 0: no old hash
 		return o.Deleted() && r.objects.collectsTombstones(part), nil
 	})
 

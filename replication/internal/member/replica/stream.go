@@ -38,7 +38,8 @@ func (r *Replica) hashObjects(w *Work) error {
 		return err
 	}
 
-	// The partition is almost empty if a single list of hashes covers all of it.
+	// The partition is almost empty if a single list of hashes covers all of it. Result.Later means
+	// that nothing was hashed, and that the receiver must try again later.
 	hasHashedAll := !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil
 	if !hasHashedAll || StreamOf(w).Flags.Has(NoObjects) || r.objects.hasRemote {
 		return nil
@@ -154,7 +155,8 @@ func (r *Replica) readPage(w *Work) error {
 	}
 
 	// If tombstones were purged while the page was read, it may lack them, although its header has
-	// the purge generation from before. Such a page must not be sent.
+	// the purge generation from before. Such a page must not be sent. With the argument 0,
+	// promiseInGeneration only reads the current generation.
 	if s.Flags.Has(WithRecords) &&
 		r.acceptor.promiseInGeneration(w.Part, 0).Gen != s.Header.Promise.Gen {
 		return ErrStale

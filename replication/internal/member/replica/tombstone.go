@@ -319,6 +319,8 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 // lacks the key. A hint for such a key is harmless, because handoff sends the current object.
 // Without entries, check sets Result.Any if the partition has pending hints. The result holds
 // durably only after a sync.
+//
+// It also returns the acceptor's purge generation in Result.Gen.
 func (ti *tombstoneIndex) check(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) (err error) {
 		if len(entries) == 0 {
@@ -349,7 +351,8 @@ func (ti *tombstoneIndex) check(w *Work) error {
 	})
 }
 
-// purge deletes those tombstones of w.Entries that are unchanged.
+// purge deletes those tombstones of w.Entries that are unchanged, and lists them in Result.Entries.
+// If the entries include Paxos records, it raises the acceptor's purge generation to w.Gen.
 func (ti *tombstoneIndex) purge(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		// Nothing is purged while a backup takes its checkpoints; see Replica.PauseCommits.

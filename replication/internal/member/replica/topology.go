@@ -21,7 +21,7 @@ var ErrStale = errors.New("the replicas of the partition have changed")
 
 // TopologyUpdate is the topology that a WorkApplyTopology stores.
 type TopologyUpdate struct {
-	Gained     []ring.Partition // partitions that are new to this node
+	Gained     []ring.Partition // partitions that are new to this node; see acceptor.startVoting
 	Value      []byte           // the encoded register value
 	Version    uint64           // ring.Topology.Turn, which increases with every change
 	Generation uint64           // ring.Topology.Line
@@ -49,11 +49,13 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 		}
 		p.mu.Lock() // waits for writes of the previous epoch
 		p.fence.Store(max(p.fence.Load(), epoch))
-		p.fencedRoot.Store(r.Root(part))
+		p.fencedRoot.Store(r.Root(part)) // see Replica.FencedRoot
 		p.mu.Unlock()
 	}
 
-	// Both steps precede the topology in the WAL, so a crash cannot keep it without them.
+	// Enable voting in the new partitions, and invalidate the stored Merkle trees of partitions
+	// whose tombstone index must be rebuilt. Both steps precede the topology in the WAL, so a crash
+	// cannot keep it without them.
 	err := errors.Join(r.acceptor.startVoting(a.Gained), r.trees.unpersistUnindexed())
 	if err != nil {
 		return err

@@ -271,6 +271,7 @@ func (wr *writer) merge(w *Work) error {
 			continue // an error would make the peer send it forever
 		}
 
+		// A blind write is meant to replace all stored values of its key; see package overwrite.
 		// Tell the coordinator of a blind write about stored values that it may not have replaced.
 		if w.Blind && (!overwrite.Compare(x.Object, c.old, c.policy).IsEmpty() ||
 			overwrite.IsInconclusive(x.Object, c.old, c.policy)) {
@@ -339,6 +340,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 		c := &changes[i]
 		b.Put(AppendDataKey(name[:0], w.Part, c.key), c.object)
 		wr.objects.updateIndexes(b, w.Part, c.key, &c.old, &c.next)
+		// Record the incarnations of the writers; see Replica.KnownIncarnations.
 		actors = append(actors, wr.stageIncarnations(b, c.next.Clock)...)
 	}
 
@@ -346,7 +348,7 @@ func (wr *writer) writeLocked(w *Work, b *lsm.Batch, changes []change) error {
 	if err != nil || b.Len() == 0 {
 		return err
 	}
-	if err := wr.objects.admit(w, b, changes); err != nil {
+	if err := wr.objects.admit(w, b, changes); err != nil { // checks the free space; see disk.go
 		return err
 	}
 
