@@ -121,6 +121,8 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 		tm.env.Do(&replica.Work{Kind: replica.WorkApplyTopology, For: env.ForTopology, Adopt: &a})
 	case w.Result.Err == nil && (w.Result.Durable || a.ToReserve):
 		tm.env.Stored = max(tm.env.Stored, w.Adopt.Epoch)
+		// The report tells the rebalance coordinator the stored epoch, for which a move may be
+		// waiting.
 		tm.reports.due = true
 		tm.rebalancer.due = true
 		tm.users.topologyStored(w.Adopt.Users)
@@ -128,8 +130,7 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 }
 
 // NotifyFormerMember sends the topology to a non-member, so that a removed node learns of its
-// removal.
-// In epoch 1, no member has been removed yet.
+// removal. It does nothing in epoch 1, in which no member has been removed yet.
 func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
 	if tm.env.Place.Epoch > 1 {
 		tm.sendTopologyAcross(to)

@@ -38,7 +38,7 @@ func (ic *Incarnation) tick() {
 	ic.querying = ic.querying && ic.env.Now.Since < ic.env.Config.FreshWait // the query times out
 	ic.confirmIncarnation()
 	for _, id := range ic.env.Members.Tick(ic.env.Now.Since) {
-		ic.env.SendGossip(id, true)
+		ic.env.SendGossip(id, true) // asks for the peer's table in return
 	}
 }
 
@@ -51,8 +51,8 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		return
 	}
 
-	// The ID of a gossip message is the sender's topology version, or 0 from a release with a fixed
-	// member list.
+	// The ID of a gossip message is the sender's topology version. It is 0 from version 0.1, which
+	// supports only fixed member lists; see env.Link.Older.
 	ic.env.Link(from).NoteRelease(m.ID == 0)
 	if m.ID == 0 { // that release sends no reports
 		ic.env.RecordPeerLevel(from, 0)
@@ -70,7 +70,7 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 	// reported is the latest incarnation of this node that the peer knows, or 0.
 	reported := ic.env.Members.Receive(ic.env.Now.Since, from, rows)
 	if wantReply {
-		ic.env.SendGossip(from, false)
+		ic.env.SendGossip(from, false) // a reply asks for no further one
 	} else {
 		ic.env.Link(from).Replied(ic.env.Now.Since)
 	}
@@ -127,7 +127,7 @@ func (ic *Incarnation) incarnationRaised(w *replica.Work) {
 	ic.env.Ready = w.Number >= ic.minIncarnation
 	ic.env.Config.Fresh = false
 	if ic.env.Ready {
-		ic.env.Members.SetUndecided(false)
+		ic.env.Members.SetUndecided(false) // gossip may announce the incarnation from here on
 	}
 	ic.confirmIncarnation()
 }

@@ -315,7 +315,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	r.space = decodeDiskReport(m.ID % (1 << protocolShift))
 	rs.of[from] = r
 	rs.env.Link(from).NoteDisk(rs.env.Now.Since, r.space.state)
-	rs.env.Link(from).NoteRelease(false)
+	rs.env.Link(from).NoteRelease(false) // it is not Older, because version 0.1 sends no reports
 	rs.env.Link(from).Level = r.level()
 	rs.env.Link(from).Protocol = uint8(m.ID >> protocolShift)
 	rs.env.MeasureRoundTrip(from)
@@ -349,7 +349,8 @@ func (rs *Reports) HasTier(id ring.NodeID) bool {
 }
 
 // AllSupport reports whether this node allows a feature level, and every other member, except those
-// declared dead, has reported on its current connection that it does.
+// declared dead, has reported on its current connection that it does. Every release supports level
+// 0, so AllSupport(0) only tests whether all those reports have arrived.
 func (rs *Reports) AllSupport(level uint64) bool {
 	if rs.env.OwnLevel() < level {
 		return false
@@ -380,8 +381,9 @@ func (rs *Reports) LinkDown(id ring.NodeID) {
 	}
 }
 
-// IsDiskReplaced reports whether this node's disk has been replaced, while some member runs on its
-// recorded disk. If no member does, the whole cluster was restored from copies.
+// IsDiskReplaced reports whether this node runs on a copy or on an earlier disk (see
+// Env.IsReplaced), while some member runs on its recorded disk. If no member does, the whole
+// cluster was restored from copies.
 func (rs *Reports) IsDiskReplaced() bool {
 	return rs.env.IsReplaced(rs.env.Self, rs.env.Config.Disk, rs.env.StartedEmpty) &&
 		slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {

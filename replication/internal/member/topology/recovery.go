@@ -162,6 +162,7 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		generation += 1 + e.Config.Rand.Uint64N(1<<40)
 	}
 
+	// Line is the generation. The new topology records the disk on which each member runs now.
 	after, err := e.Topology.Recover(ring.Recovery{Line: generation, Dead: o.change.Lost,
 		Disk:       func(id ring.NodeID) uint64 { return o.positions[id].Disk },
 		AcceptLoss: o.change.AcceptLoss, Basis: o.change.Basis})
@@ -212,6 +213,7 @@ func (o *recoverOp) end(e *env.Env, err error) {
 	if o.fence != 0 && !o.hasBegun {
 		for _, m := range e.Place.Members {
 			if m.ID != e.Self {
+				// The message has no response, so it needs no operation ID.
 				o.manager.sendRecovery(m.ID, 0,
 					&RecoveryMessage{Step: recoveryLift, Fence: o.fence})
 			}

@@ -13,7 +13,8 @@ import (
 
 // When a majority of the voters is lost, the topology cannot change until an operator forces a
 // recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
-// creates the first one. This file moves a node from one generation to the next.
+// creates the first one. This file moves a node from one generation to the next. In a
+// ring.Topology, Line is the generation and Turn is the version.
 //
 // Every message header identifies the generation, so placements of different generations never
 // meet. A node that was declared dead and keeps running in the old generation is a non-member to
@@ -157,7 +158,7 @@ func (tm *Manager) sendTopologyAcross(to ring.NodeID) {
 	tm.nonMembers[to] = tm.env.Now.Since
 	m := tm.position(RecoveryPosition)
 	m.value = tm.env.Encoded
-	tm.sendRecovery(to, 0, &m)
+	tm.sendRecovery(to, 0, &m) // it responds to no query, so it has no operation ID
 }
 
 // OtherMark handles a message whose header has another mark than this node's (see generationMark),

@@ -258,6 +258,8 @@ func (u *Users) fetch() {
 		add(m.ID)
 	}
 
+	// The pause doubles after each pass over the peers. The size of the previous policy serves as
+	// an estimate for the wanted one.
 	u.next = u.env.Now.Since + pauseAfter(u.fetches/max(len(peers), 1), len(u.held.Data))
 	if len(peers) > 0 {
 		u.send(peers[u.fetches%len(peers)], usersFetch, replica.UsersRecord{Ref: u.wanted})
