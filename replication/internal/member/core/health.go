@@ -93,7 +93,7 @@ type CatchUp struct {
 
 // healthState is what a Core remembers in order to report its health.
 type healthState struct {
-	// isCopy is set if the node started with data on a disk that the topology did not know.
+	// isCopy is set if the node started on a copy of a member's disk; see env.Env.IsRestored.
 	isCopy bool
 	// wasComplete latches readiness. Without it, a cluster-wide event such as the first
 	// linearizable bucket would make all nodes unready at the same moment.
@@ -146,6 +146,7 @@ func (c *Core) Health() NodeHealth {
 		return h
 	}
 
+	// Only the number of partitions is needed, so their sizes are given as 0.
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
 	// In version 1 of the topology, the bootstrap has not yet recorded the disks of the voters.

@@ -56,7 +56,7 @@ func (in *inbox) Add(now env.Instant, e *env.Event) {
 		in.pending |= 1 << env.Control
 		in.addDue(now)
 	case env.EventRequest:
-		in.AddRequest(e.Token, e.Request, e.Deadline, false)
+		in.AddRequest(e.Token, e.Request, e.Deadline, false) // overload may reject it
 	case env.EventMessage:
 		in.AddMessage(e.From, e.Message)
 	case env.EventWork:

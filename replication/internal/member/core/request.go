@@ -78,6 +78,8 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		return
 	}
 
+	// Give the writes of cache buckets their default TTL, which clients do not see from the feature
+	// level LRUCaches on; see caches.go.
 	caches := s.caches.of(s.Env.Topology)
 	applyDefaultTTL(caches, op, s.Env.Level() >= ring.LRUCaches)
 	op.ShowsExpiry = op.SeesDefaultTTL(caches)

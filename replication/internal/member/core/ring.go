@@ -38,7 +38,7 @@ func (c *Core) Ring() wire.Ring {
 			Incarnation: c.Env.Members.Incarnation(m.ID),
 			Hints:       replica.PendingHints(c.Env.Replica, m.ID.Number())}
 
-		rm.Twins = c.duplicatesOf(m.ID)
+		rm.Twins = c.duplicatesOf(m.ID) // the addresses of nodes that use the same ID
 		if s := c.Env.Slow(); s.Node == string(m.ID) {
 			rm.Slow = &wire.Slowness{Work: s.Kind.String(), LatencySeconds: s.Latency.Seconds(),
 				OthersSeconds: s.Others.Seconds(), ForSeconds: (s.Last - s.First).Seconds(),

@@ -75,14 +75,19 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 	return all
 }
 
-// stuckFinder checks the conditions of ring.Steer for nodes that cannot meet them.
+// stuckFinder checks the conditions of ring.Steer for nodes that cannot meet them. Its View holds
+// the members' reports: which epoch a node has made durable (Stored), whether it has streamed a
+// partition from another node (Covered) or has deleted it (Dropped), and whose storage errors keep
+// it from doing so (Faulty).
 type stuckFinder struct {
 	ring.View
 	isLost   func(ring.NodeID) bool
 	oldEpoch uint64 // a working member has stored this epoch by now; see epochAge
 }
 
-// blockers returns the nodes that prevent the next step of one move.
+// blockers returns the nodes that prevent the next step of one move. o.From and o.To are the old
+// and the new owners, and o.Since is the epoch in which the current phase began. After the move,
+// o.From lists the new owners, and o.Left the previous ones that still have their data.
 func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []StuckMove) {
 	add := func(id ring.NodeID, cause string) {
 		if s := (StuckMove{Node: id, Cause: cause}); !slices.Contains(all, s) {
