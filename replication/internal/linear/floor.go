@@ -57,7 +57,7 @@ func newRemoval(e *env.Env, op *wire.Op) (*floor.Removal, error) {
 }
 
 // noteReads protects the keys that a request reads from the next eviction. Synced reads do not
-// count, because they come from the watcher of a change feed.
+// count, because they come from background work, such as the watcher of a change feed.
 func noteReads(e *env.Env, op *wire.Op) {
 	switch {
 	case op.Txn != nil:

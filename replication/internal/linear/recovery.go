@@ -324,5 +324,7 @@ func (lm *Mode) hasStoredOwners(part ring.Partition) bool {
 	return lm.env.Stored >= lm.env.Place.Stamp(part)
 }
 
-// GainedPartitions returns the partitions that were assigned to this node in this incarnation.
+// GainedPartitions returns the partitions that were assigned to this node in this incarnation. The
+// node has never voted with their current owners, so its acceptor needs no recovery. It starts to
+// vote in them when the topology is stored; see replica.TopologyUpdate.
 func (lm *Mode) GainedPartitions() []ring.Partition { return slices.Clone(lm.acceptors.gained) }

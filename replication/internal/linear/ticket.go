@@ -40,6 +40,8 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 		r.attempt = attempt.Attempt{}
 	}
 
+	// An invocation (invoke.go) is forwarded without an attempt if it is a removal (floor.go), or
+	// unless this node tracks invocations and the cluster supports transactions.
 	isUntracked := false
 	if r.op.Kind == wire.KindInvoke && isOwn {
 		isUntracked = r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions

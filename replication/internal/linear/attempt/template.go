@@ -21,8 +21,9 @@ import (
 //	place:    offset in the response uvarint | index of the write uvarint
 //
 // The response has a uvarint at each offset. All versions of a round have the same length in that
-// encoding, so the leader can replace it in place. A leader of an earlier release notes both writes
-// as they are, which leaves the outcome unknown.
+// encoding, so the leader can replace it in place. A leader whose release does not know templates
+// notes both entries as they are. The invocation's response is then empty, which leaves its outcome
+// unknown.
 const templateID = 0 // no attempt has it
 
 // AppendInvocation appends the entry of an invocation to Attempt.Invocations. The function response
@@ -30,7 +31,7 @@ const templateID = 0 // no attempt has it
 // encode versions as uvarints. The transaction must run in the round of the ticket.
 func AppendInvocation(dst []byte, id uint64, t Ticket,
 	response func(versionOf func(write int) uint64) []byte) []byte {
-	round := t.At &^ sequenceMask
+	round := t.At &^ sequenceMask // the first position of the ticket's round
 	hasVersions := false
 	plain := response(func(int) uint64 { hasVersions = true; return round })
 	if !hasVersions || len(plain) > MaxResponseBytes {

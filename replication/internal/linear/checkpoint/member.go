@@ -133,7 +133,8 @@ func (s *Service) execute(m *message) (verdict, error) {
 		return interrupt, errLeaseEnded
 	}
 
-	// The topology must not change from the pause to its end. The other two steps lie outside it.
+	// The topology must not change from the pause to its end. stepFlush precedes that period, and
+	// stepKeep follows it.
 	epoch, _ := s.node.Topology()
 	if epoch != m.epoch && m.step != stepFlush && m.step != stepKeep {
 		return interrupt, errMoved

@@ -90,6 +90,8 @@ func (s *Survey) Add(r Record, isRecent func([]byte, time.Duration) bool) (wants
 func (s *Survey) FavorsFloor() bool {
 	weight := func(c Count) int64 { return c.Keys*proposalBytes + c.Bytes }
 	gain := weight(s.Victims) + weight(s.tombstones)
+	// Proposing the survivors again writes copies of them, which a nearly full disk cannot afford
+	// unless the tombstones that the floor covers make up for them.
 	if s.IsShortOfSpace && s.recent.Bytes+s.pinned.Bytes > weight(s.tombstones) {
 		return false
 	}
