@@ -179,6 +179,7 @@ func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error
 // describeChange describes a change of the members. It removes the secrets from change.Settings.
 func describeChange(change ring.Change, onlyPlan bool) command {
 	change.Caller = nil
+	// ring.Holding only counts the keys of a bucket.
 	cmd := command{name: memberCommands[change.Do],
 		isQuery: onlyPlan || change.Do == ring.Holding}
 	if cmd.name == "" {

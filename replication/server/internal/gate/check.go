@@ -50,13 +50,13 @@ func checkOp(s *access.Session, req []byte) error {
 	switch op, err := wire.DecodeOp(req); {
 	case err != nil:
 		return err
-	case op.NeedsWrite:
+	case op.NeedsWrite: // a page of a scan, before a range delete
 		return s.AllowRange(access.Read|access.Write, op.Lower, op.Upper)
 	case op.Kind == wire.KindPage:
 		return s.AllowRange(access.Read, op.Lower, op.Upper)
-	case op.IsCapture:
+	case op.IsCapture: // records the writes with the prefix op.Lower, for a mirror
 		return s.AllowRange(access.Read, op.Lower, kv.AppendPrefixEnd(nil, op.Lower))
-	case op.Kind == wire.KindJournal || op.Kind == wire.KindAwait:
+	case op.Kind == wire.KindJournal || op.Kind == wire.KindAwait: // the change feed of a prefix
 		return s.AllowRange(access.Read, op.Key, kv.AppendPrefixEnd(nil, op.Key))
 	default:
 		return s.Allow(rightsOf(&op), op.Key)

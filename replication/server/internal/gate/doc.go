@@ -3,8 +3,9 @@
 //
 // It stands between the transport and the node. A request is checked on the node that receives it
 // from the client. Requests that nodes forward to each other use peer connections, which only
-// members can open. An administrative change also gets an access.Caller, by which it is authorized
-// again when it commits.
+// members can open. The users may change while an administrative change waits. The gate therefore
+// attaches the client's credentials to it (an access.Caller), by which it is authorized again when
+// it commits.
 //
 // The tables in rules.go have one rule per request kind and per administrative command. A request
 // without a rule is never executed while authentication is enabled.

@@ -53,6 +53,7 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	}
 
 	session, err := g.Guard.Login(Protocol, from.Addr, who)
+	// ErrStale means that this node lacks the current users, so the token may well be valid.
 	refusal, isRefused := errors.AsType[*access.LoginError](err)
 	if isRefused && who.Token != "" && !errors.Is(err, access.ErrStale) {
 		return nil, &netquic.LoginError{Message: err.Error(), Delay: refusal.Delay}
@@ -171,7 +172,7 @@ func (c *conn) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.node.Call(ctx, req, dst)
 }
 
-// refuse appends the response to a request that was not executed.
+// refuse appends the response to a request that was not executed, and so has written nothing.
 func refuse(dst []byte, err error) []byte { return wire.AppendOpError(dst, err, false) }
 
 // deny counts and refuses a request that has failed its check.

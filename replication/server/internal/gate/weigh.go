@@ -3,8 +3,11 @@ package gate
 import "kvd/replication/wire"
 
 const (
-	// A standalone node holds a write in its frame, its object and its batch. A coordinator also
-	// holds it in the core's request, and in a message and a send queue for each other replica.
+	// These are the numbers of copies of a write that are in memory while it is served. A
+	// standalone node has the received message, the value in its stored form, and the engine's
+	// write batch. A cluster member that coordinates the write also has the request that its state
+	// machine keeps, and for each of the two other replicas a message and its copy in the send
+	// queue.
 	standaloneCopies = 3
 	clusterCopies    = 8
 
@@ -13,7 +16,9 @@ const (
 	maxDecodedBytes = 8 << 20
 )
 
-// User implements netquic.Weigher. Without authentication, clients are not told apart.
+// User implements netquic.Weigher. Each user has a share of the memory budget, and the transport
+// charges the connection's requests to the user named here. Without authentication, clients are not
+// told apart.
 func (c *conn) User() string {
 	if !c.guard.Enabled() {
 		return ""
