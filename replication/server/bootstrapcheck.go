@@ -121,7 +121,7 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
-	m, err := cluster.Members(ctx, nil, false)
+	m, err := cluster.Members(ctx, nil, false) // without a change, this is only a query
 	if err != nil {
 		return nil // no other node is up yet, or none has bootstrapped
 	}

@@ -25,6 +25,7 @@ var errConverted = errors.New("the node is restarting as a cluster member")
 func (n *servedNode) convertWhileServing(ctx context.Context) {
 	const pause = 10 * time.Second
 	for {
+		// Grow returns nil when all data is copied. GrowsInto is the ID of the future member.
 		err := n.node.Grow(ctx)
 		if err == nil { // create the CA now, so that a failure leaves the node serving
 			_, err = n.certify(string(n.node.GrowsInto()))
@@ -48,7 +49,7 @@ func (n *servedNode) convertWhileServing(ctx context.Context) {
 }
 
 // becomeMember completes a conversion: it makes the database that of the cluster's first member,
-// and changes s to the settings of that member.
+// and changes s to the settings of that member. alone is the standalone node, which has stopped.
 func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 	id := alone.node.GrowsInto()
 	tls := cmp.Or(s.secureDir, s.ownCertificates())
@@ -62,6 +63,7 @@ func (s *settings) becomeMember(alone *servedNode, log *slog.Logger) error {
 		return err
 	}
 
+	// The first placement has epoch 1, and one replica.
 	place, err := ring.NewPlacement(1, []ring.Member{{ID: id, Addr: addr}}, 1)
 	if err != nil {
 		return err

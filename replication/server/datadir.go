@@ -68,8 +68,8 @@ func isAllowedEntry(e fs.DirEntry) bool {
 	return lsm.OwnsName(e.Name()) && e.Type().IsRegular()
 }
 
-// reclaimStandalone repeats replication.ClaimAlone, as is required before a standalone database is
-// closed. A read-only database is left unchanged.
+// reclaimStandalone marks the database as that of a standalone node again, which is required before
+// it is closed; see replication.ClaimAlone. A read-only database is left unchanged.
 func reclaimStandalone(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {
@@ -84,7 +84,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o.Logger = cmp.Or(o.Logger, s.Logger)
 	o.RejectWhenStalled = true // clients go to another node
 	o.NoMappedReads = true     // a node must respond while its disk hangs
-	o.Ballast = true
+	o.Ballast = true           // holds back disk space for when the disk is full
 
 	wasMember := s.inCluster()
 	if wasMember {
@@ -129,6 +129,7 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	if s.inCluster() {
 		return nil
 	}
+	// FoundAlone initializes an empty database, and ClaimAlone marks it as a standalone node's.
 	return errors.Join(replication.FoundAlone(db), replication.ClaimAlone(db))
 }
 
@@ -140,6 +141,8 @@ func isStandalone(db *lsm.DB) bool {
 		return false
 	}
 	pairs := replication.PairsOf(db)
+	// The data is a standalone node's if it has a key or a conversion in progress (GrowsInto).
+	// Unreadable data counts as a key.
 	last, err := pairs.Last()
 	return err != nil || last != nil || pairs.GrowsInto() != ""
 }

@@ -24,6 +24,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 		members[m.ID] = m
 	}
 
+	// listed has the nodes as the settings describe them: the whole member list, or only this node.
 	var listed []replication.Member
 	if s.Cluster != "" {
 		listed, _ = parseMembers(s.Cluster) // validated by Config.Check
@@ -59,6 +60,7 @@ func (s *settings) differences(t *ring.Topology) (all []difference) {
 			"the replication factor of the cluster is %d, not %d", t.Replicas, s.Replicas)
 	}
 
+	// Apply the configured rules to a copy of the topology, to see whether they would change it.
 	next, err := t.With(ring.Change{Do: ring.Buckets, Buckets: s.Buckets})
 	switch {
 	case s.Buckets == "":

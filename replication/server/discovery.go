@@ -16,9 +16,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// With both Config.Cluster and Config.Join, all nodes can have the same settings except for their
-// ID. A node without data then polls all addresses in both settings, and joins the cluster of any
-// member that responds. Only the first node of the list may bootstrap, and only on evidence: every
+// This file lets nodes that have the same settings, except for their IDs, find their cluster or
+// create it. It applies if both of these settings are given:
+//
+//   - Config.Cluster is "the list": the IDs and addresses of the initial members of a new cluster.
+//     Its first entry is "the first node".
+//   - Config.Join has the seeds, which are addresses at which running members may be found.
+//
+// A node without data polls all addresses in both settings, and joins the cluster of any member
+// that responds. Only the first node may bootstrap a new cluster, and only on evidence: every
 // address must confirm that its node has no data. Silence is never evidence, so no timeout leads to
 // a second cluster.
 //
@@ -27,8 +33,12 @@ import (
 // fetches one. If two consecutive polls find the same sessions, no node at these addresses had a
 // topology between the polls, and none can have obtained one from the others.
 //
+// A bootstrap begins with the first topology, which has version 1 and names the initial members.
+// The bootstrap is incomplete until all of them have started and have agreed on version 2.
+//
 // A caller is a member of a running cluster that connects to this node as its peer, which shows
-// that the cluster exists. discoverypoll.go has the sessions and the poll.
+// that the cluster exists. discoverypoll.go has the sessions and the poll, and member.go has the
+// rest of the startup (memberStartup).
 
 const (
 	firstPollPause = 100 * time.Millisecond
@@ -38,11 +48,12 @@ const (
 )
 
 // callerWait is how long the first node listens for members that are in neither setting before it
-// bootstraps. Tests shorten it.
+// bootstraps: 4 s (see bootstrap.go). Tests shorten it.
 var callerWait = formerClusterWait
 
-// splitInitial turns a node with both Cluster and Join into a joining node that has a list of
-// initial members. Its entry in the list supplies defaults. checkInitial reports an invalid list.
+// splitInitial moves the list from s.Cluster to s.initial if s.Join is set too, so that the rest of
+// the package treats the node as one that joins. The node's own entry in the list supplies defaults
+// for its address, zone and weight. An invalid list is left for checkInitial to report.
 func (s *settings) splitInitial() {
 	if s.Cluster == "" || s.Join == "" {
 		return
@@ -81,6 +92,8 @@ func (s *settings) checkInitial() error {
 		return &ConfigError{Err: err}
 	}
 
+	// The bucket rules in the settings apply only to a new cluster. A node that restarts uses those
+	// of its stored topology.
 	if !hasDatabase(s.Dir) {
 		_, err = ring.CheckRules(s.Buckets)
 	}
@@ -105,8 +118,9 @@ func firstTopology(members []ring.Member, replicas int, buckets string,
 	return t, nil
 }
 
-// firstTopologyOf reconstructs the topology of a cluster whose bootstrap is incomplete. Such a
-// cluster cannot process a join request, because it needs all initial members to do so.
+// firstTopologyOf reconstructs the first topology of a cluster whose bootstrap is incomplete, from
+// the ring and the members that one of its nodes has reported. An initial member cannot get that
+// topology by a join request, because the cluster needs all initial members to process one.
 func firstTopologyOf(r *wire.Ring, m *wire.ClusterMembers) (*ring.Topology, error) {
 	clusterID, err := strconv.ParseUint(r.Cluster, 16, 64)
 	if err != nil {
@@ -126,9 +140,17 @@ func encodeFirst(t *ring.Topology) []byte {
 	return value.AppendTo(nil)
 }
 
-// discover waits until the node has a cluster. It then either sets c.first and clears c.seeds, or
-// leaves the node to join through c.seeds.
+// discover waits until a node without a stored topology has a cluster. It leaves one of two results
+// for the rest of the startup:
+//
+//   - The node is an initial member of a new cluster. c.first is then the first topology of that
+//     cluster, and c.seeds is nil.
+//   - The node must ask a running cluster to add it. c.first is then nil, and c.seeds has the
+//     addresses to ask.
 func (c *memberStartup) discover(ctx context.Context) error {
+	// A node that has run on this directory without storing a topology was started from a member
+	// list alone, and has not seen the bootstrap complete. It may have stored writes, so it cannot
+	// confirm that it has no data.
 	if !c.isEmpty {
 		return &ConfigError{
 			fmt.Errorf("%s belongs to a cluster whose bootstrap is incomplete", c.s.Dir),
@@ -174,8 +196,8 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	at := slices.IndexFunc(m.Members, func(x wire.MemberState) bool {
 		return string(x.ID) == c.s.ID
 	})
-	// Turn is the version of the topology. An initial member of a cluster that still has the first
-	// version reconstructs it; see firstTopologyOf. Any other node joins.
+	// Turn is the version of the topology, so the bootstrap is complete once it exceeds 1. Until
+	// then, an initial member reconstructs the first topology. In every other case the node joins.
 	if m.Turn > 1 || at < 0 {
 		c.log.Info("found a running cluster; joining it", "address", addr, "cluster", r.Cluster)
 		c.seeds = append([]string{addr}, c.seeds...)
@@ -193,8 +215,8 @@ func (c *memberStartup) enterThrough(ctx context.Context, addr string) error {
 	return nil
 }
 
-// awaitCluster runs one session. It returns the address of a running member, or sets c.first if
-// this node bootstraps the cluster.
+// awaitCluster runs one session, and returns the address of a running member. If this node
+// bootstraps the cluster instead, it returns "" and stores the first topology in c.first.
 func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err error) {
 	listed, _ := parseMembers(c.s.initial) // validated by Config.Check
 	isFirst := string(listed[0].ID) == c.s.ID
@@ -205,7 +227,8 @@ func (c *memberStartup) awaitCluster(ctx context.Context) (member string, err er
 	defer func() { err = errors.Join(err, session.end()) }()
 
 	began := time.Now()
-	// Backdated, so that the first warning comes after firstPollWarning.
+	// Warnings repeat once a minute (joinReminder). The time of the last one is backdated, so that
+	// the first comes after firstPollWarning.
 	warned := began.Add(firstPollWarning - joinReminder)
 	var previous map[ring.NodeID]emptyNode
 	for pause := firstPollPause; ; pause = min(2*pause, lastPollPause) {
@@ -255,7 +278,13 @@ func pauseDiscovery(ctx context.Context, pause time.Duration) error {
 }
 
 // confirmEmpty returns the nodes of a poll by ID if every address has confirmed that its node has
-// no data. Otherwise it returns the first reason why a cluster may exist.
+// no data. Otherwise it returns the first reason why a cluster may exist. A confirmation counts
+// only if it comes from the node that the settings mean. Each result has:
+//
+//   - name, the polled address as the settings spell it;
+//   - id, the node that the list expects at that address, or "" for a seed or a caller;
+//   - isOwnName, which is set if name is a host name that stands for one particular node;
+//   - node, what the responding node has said about itself.
 func confirmEmpty(results []pollResult) (map[ring.NodeID]emptyNode, error) {
 	empty := map[ring.NodeID]emptyNode{}
 	for _, r := range results {
@@ -288,9 +317,12 @@ func initialMembers(listed []ring.Member, empty map[ring.NodeID]emptyNode) (all 
 	return all
 }
 
-// mayAdmitLater reports whether a cluster's refusal of a join request can pass by itself. The first
-// membership change needs all initial members, and a node that was declared dead can return once
-// its replicas have been rebuilt.
+// mayAdmitLater reports whether a cluster with the members m may refuse the join request of node id
+// only temporarily, so that the node should keep asking. There are two such cases:
+//
+//   - The members have never changed (epoch 1). The first change needs all initial members, and
+//     some of them may not have started yet.
+//   - The node was declared dead ("lost"). It can return once its replicas have been rebuilt.
 func mayAdmitLater(m *wire.ClusterMembers, id ring.NodeID) bool {
 	return m.Epoch == 1 || slices.ContainsFunc(m.Members, func(x wire.MemberState) bool {
 		return x.ID == id && x.State == "lost"

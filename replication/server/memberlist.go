@@ -66,6 +66,7 @@ func (s *settings) placement() (*replication.Placement, replication.Member, erro
 		n = min(defaultReplicas, len(members))
 	}
 
+	// The first placement of a cluster has epoch 1.
 	p, err := replication.NewPlacement(1, members, n)
 	if err != nil {
 		return nil, self, &ConfigError{Err: err}

@@ -53,7 +53,8 @@ func planMemory(total int64, engine lsm.Options) MemoryPlan {
 	return p
 }
 
-// engineBytes returns the memory of the memtables and the cache; see lsm.Options.MemtableBytes.
+// engineBytes returns the memory of the memtables and the cache. The memtables take up to five
+// times the size of one, plus an eighth; see lsm.Options.MemtableBytes.
 func (p MemoryPlan) engineBytes() int64 { return 5*(p.Memtable+p.Memtable/8) + p.Cache }
 
 // withLargerEngine gives the memory that requests do not need to the memtables and then to the

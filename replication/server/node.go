@@ -82,7 +82,7 @@ func (n *servedNode) serve(ctx context.Context) error {
 	var tasks sync.WaitGroup
 	if n.cluster == nil {
 		tasks.Go(func() { n.convertWhileServing(ctx) })
-		tasks.Go(func() { n.node.EmptyExpired(ctx) })
+		tasks.Go(func() { n.node.EmptyExpired(ctx) }) // purges expired values
 	} else {
 		tasks.Go(func() { _ = n.cluster.Run(ctx) }) // it returns only when ctx is canceled
 	}
@@ -128,7 +128,7 @@ func (s *settings) run(ctx context.Context, n *servedNode, db *lsm.DB) error {
 		if why == nil {
 			s.Logger.Info("this node is decommissioned and is no longer a member of the cluster")
 			defer s.removeRemoteTables(db)
-		} else if errors.Is(why, replication.ErrGivenUp) {
+		} else if errors.Is(why, replication.ErrGivenUp) { // the node was declared dead
 			why = s.removedError()
 			s.warnOfRemoteTables(db)
 		}

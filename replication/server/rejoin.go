@@ -71,9 +71,10 @@ func (c *memberStartup) fetchTopology(ctx context.Context, addr string) ([]byte,
 	return m.Topology, nil
 }
 
-// isRunning reports whether, of the members that are not in this node's --cluster list, more than
-// half and at least two respond.
-// Otherwise the caller may be the remnant of a cluster that the operator is building anew.
+// isRunning reports whether the cluster with the members m is still in use. It asks the members
+// that are not in this node's --cluster list, of which more than half, and at least two, must
+// respond. Otherwise the member that has called may be the remnant of a cluster that the operator
+// is building anew.
 func (c *memberStartup) isRunning(ctx context.Context, m *wire.ClusterMembers) bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	var unlisted int64

@@ -34,7 +34,8 @@ const (
 )
 
 // findMembers looks for members that are not at their recorded addresses, until ctx ends. It asks
-// at the addresses of --join and where members have called from.
+// at the addresses of --join and at those from which members have connected, and passes its
+// findings to c.book; see addressbook.go.
 func (c *memberStartup) findMembers(ctx context.Context, n *servedNode) {
 	seeds, invitation, _ := parseJoin(c.s.Join)
 	if invitation != nil {
@@ -106,7 +107,8 @@ var errRestored = errors.New("this node runs on restored data; when all nodes ar
 // announceAddress records the node's new address in the topology. It retries until it succeeds, and
 // stops the node if it turns out to be a clone of one that is still running.
 func (c *memberStartup) announceAddress(ctx context.Context, n *servedNode) {
-	// Backdated, so that the first warning comes after lastRelocatePause.
+	// Warnings repeat once a minute (joinReminder). The time of the last one is backdated, so that
+	// the first comes after lastRelocatePause.
 	warned := time.Now().Add(lastRelocatePause - joinReminder)
 	for pause := firstRelocatePause; ; pause = min(2*pause, lastRelocatePause) {
 		select {
@@ -165,9 +167,10 @@ func isSameProcess(a, b *wire.Ring) bool {
 		a.Incarnation(a.Self) == b.Incarnation(b.Self)
 }
 
-// recordAddress makes one attempt to change the address. Older releases respond to the recorded
-// address, so another member has to make the change. Only a member that has admitted this node as
-// a peer is asked, which no member does for a copy.
+// recordAddress makes one attempt to change the address. A peer that runs an older version sends
+// its responses to the recorded address, where this node would not receive them. The node therefore
+// asks another member to make the change. It asks only one that has admitted it as a peer, which no
+// member does for a copy.
 func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
 	disk, err := c.db.DiskNumber()
 	if err != nil {
@@ -212,6 +215,6 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	_, err = via.Members(ctx, &change, false)
+	_, err = via.Members(ctx, &change, false) // false: apply the change instead of only planning it
 	return err
 }

@@ -66,7 +66,9 @@ func signal(to chan<- struct{}) {
 	}
 }
 
-// volumeHint completes the advice to a removed node whose settings are those of a pod template.
+// volumeHint completes the advice to a removed node. A node with both Config.Cluster and
+// Config.Join (s.initial) has the settings of a Kubernetes pod template, so it gets advice for a
+// pod.
 func (s *settings) volumeHint() string {
 	if s.initial == "" {
 		return ""
@@ -133,7 +135,7 @@ func (c *memberStartup) membersAt(ctx context.Context, addr string) (m wire.Clus
 	defer cluster.Close()
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	return cluster.Members(ctx, nil, false)
+	return cluster.Members(ctx, nil, false) // without a change, this is only a query
 }
 
 // isRemoved reports whether m shows that this node was removed or declared dead. The node's

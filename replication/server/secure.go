@@ -20,8 +20,8 @@ import (
 const standaloneName = "n1"
 
 // applySecure completes the settings of a secure node that is not asked to be a member. The node is
-// standalone if it has no CA yet, or neither a database nor a former cluster. Otherwise isImplied
-// leaves the decision to claimDatabase.
+// standalone if it has no CA yet, or neither a database nor a former cluster. Otherwise it could be
+// either, so applySecure sets isImplied, and claimDatabase (datadir.go) decides from the data.
 func (s *settings) applySecure() {
 	if !s.Secure || s.ID != "" || s.Join != "" || s.Cluster != "" {
 		return
@@ -67,6 +67,7 @@ func (s *settings) checkSecure() error {
 	if s.secureDir == "" || s.hasOwnAuthority() {
 		return nil
 	}
+	// Check the certificate directory as for a member: it must be unused, or have a CA certificate.
 	asMember := *s
 	asMember.TLSDir = s.secureDir
 	_, err := asMember.isUnused()
