@@ -15,16 +15,23 @@ import (
 // action. A route is the order in which the nodes are tried; see route.go. A local client
 // (ClusterClient.IsLocal) runs in the process of a node, and sends everything to that node.
 //
-// A write that gets no response may have been applied, so it carries what makes a retry safe. In a
-// siblings or lww bucket that is a ceiling, the highest timestamp that the attempt may get; see
-// package sender. In a linearizable bucket it is a ticket, a position in the partition's order of
-// writes from which its outcome can be traced; see package attempt.
+// A write that gets no response may have been applied, so it carries what makes a retry safe:
+//
+//   - In a siblings or last-write-wins bucket that is a ceiling, the highest timestamp that the
+//     attempt may get. The retry also has a floor, which puts its timestamp above the ceilings of
+//     the earlier attempts. See package sender.
+//   - In a linearizable bucket it is a ticket, a position in the partition's order of writes from
+//     which its outcome can be traced. See package attempt.
+//
+// In identifiers, "Alone" means a standalone node, as opposed to a cluster.
 
 // call sends op to the nodes of its route, one at a time, until one succeeds, an error rules out a
 // retry, or the deadline passes. It passes deadlines as values instead of deriving contexts:
 // contexts for the request, each attempt and each connect cost 26 % more client CPU per put, and 70
 // % more per get at R = 1.
 func (c *ClusterClient) call(ctx context.Context, op *wire.Op) ([]byte, error) {
+	// It may not be known yet which kind of node the client has. A standalone node has the larger
+	// size limits, so a request that exceeds them is invalid everywhere.
 	if err := op.CheckAlone(); err != nil {
 		return nil, err
 	}
@@ -70,6 +77,8 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 	next := sender.Action{Step: sender.NewRoute}
 	for next.Step != sender.Finish {
 		if next.Step == sender.NewRoute {
+			// Check op against the limits and abilities of the cluster or standalone node that the
+			// ring describes; see standalone.go.
 			var err error
 			if r, err = c.currentRing(ctx, deadline); err == nil {
 				err = c.checkFor(r, op)
@@ -94,6 +103,7 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 	}
 
 	if next.Err != nil {
+		// If a standalone node does not support the request, the error must say why.
 		return nil, c.explainStandalone(ctx, deadline, r, next.Err)
 	}
 
@@ -104,7 +114,8 @@ func (c *ClusterClient) drive(ctx context.Context, deadline time.Time, op *wire.
 	return next.Body, nil
 }
 
-// adapt sets the fields of op that depend on the ring.
+// adapt sets the fields of op that depend on the ring. A read asks for the expiry times of its
+// values (TellExpiry) if the cluster's feature level shows that all nodes can report them.
 func adapt(op *wire.Op, r *wire.Ring) {
 	op.Epoch = r.Epoch
 	op.TellExpiry = r.Level >= expiryLevel && !op.Changes()
@@ -129,8 +140,13 @@ func (c *ClusterClient) attempt(ctx context.Context, deadline time.Time, r *wire
 	return call.Responded(op, response, now)
 }
 
-// sendsAttempts reports whether writes have a ceiling or a ticket. The node of a local client hides
-// failures by itself.
+// sendsAttempts reports whether writes carry a ceiling or a ticket. They have neither in these
+// cases:
+//
+//   - A member runs an older version that would reject them (TakesAttempts is false).
+//   - The client is local, so it cannot lose its node. If that node forwards the write to a replica
+//     that fails, the node itself makes the retry.
+//   - There is no second node at which to retry.
 func (c *ClusterClient) sendsAttempts(r *wire.Ring) bool {
 	return r.TakesAttempts && !c.IsLocal && len(r.Members) > 1
 }
@@ -142,10 +158,10 @@ func (c *ClusterClient) target(r *wire.Ring, conn *nodeConn, op *wire.Op) sender
 	if t := c.table(); op.Changes() && !c.IsLocal && t.ring != nil {
 		policy, _ := t.rules.Of(op.Key)
 		to.IsLinearizable = policy == version.Linearizable
-		// The bounds of a write's timestamp come from an estimate of the node's clock. That
-		// estimate begins with the clock of the node that has sent the ring, not with the client's
-		// own: a lower bound from a client whose clock is ahead would give the write a future
-		// timestamp.
+		// A ceiling comes from an estimate of the node's clock. That estimate begins with the clock
+		// of the node that has sent the ring, not with the client's own. If the client's clock were
+		// ahead, the ceiling would lie in the future. It becomes the floor of a retry, which would
+		// then get a future timestamp.
 		conn.peer.Clock.Assume(t.ring.WallMillis, t.ringAt)
 	}
 	return to
@@ -172,6 +188,9 @@ func (c *ClusterClient) await(ctx context.Context, r *wire.Ring, op *wire.Op, ca
 	case next.Step == sender.Finish || (ctx.Err() == nil && c.closing.Err() == nil):
 		return next
 	case next.Step != sender.SameNode:
+		// The call moves on only after a failed attempt. It has recorded that error, which Abort
+		// returns. A repeat at the same node does not count as a failure, so there may be no
+		// error yet, and the cases below supply a cause.
 		return call.Abort(nil)
 	case ctx.Err() != nil:
 		return call.Abort(ctx.Err())

@@ -209,7 +209,7 @@ func explainChange(err error) error {
 }
 
 // notLinearizable returns the error that a node would return for a conditional write outside a
-// linearizable bucket.
+// linearizable bucket. Rules.WayOut adds advice on how to get such a bucket.
 func (c *ClusterClient) notLinearizable() error {
 	t := c.table()
 	if t.ring != nil && t.ring.Alone {

@@ -205,7 +205,7 @@ func (o ReadOptions) request(key []byte) wire.Op {
 
 // decodeValues decodes the response body of a successful read.
 func (c *ClusterClient) decodeValues(key, body []byte, o ReadOptions) (Values, error) {
-	a, err := wire.DecodeOpAnswer(body, true)
+	a, err := wire.DecodeOpAnswer(body, true) // true: the response is that to a read
 	if err != nil {
 		return Values{}, err
 	}
@@ -303,7 +303,7 @@ func (o *WriteOptions) fill(op *wire.Op) error {
 // decodeWritten decodes the response body of the successful write op.
 func (c *ClusterClient) decodeWritten(op *wire.Op, body []byte) (Written, error) {
 	c.noteExpiry(op)
-	a, err := wire.DecodeOpAnswer(body, false)
+	a, err := wire.DecodeOpAnswer(body, false) // false: the response is that to a write
 	if err != nil {
 		return Written{}, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	}
@@ -328,7 +328,7 @@ func (c *ClusterClient) Explain(ctx context.Context, key []byte) (x wire.Explana
 
 // Ring fetches the current view of the cluster from one of its nodes.
 func (c *ClusterClient) Ring(ctx context.Context) (wire.Ring, error) {
-	r, err := c.awaitRing(ctx, wire.DeadlineOf(ctx, c.Timeout), true)
+	r, err := c.awaitRing(ctx, wire.DeadlineOf(ctx, c.Timeout), true) // true: retry
 	if err == nil && r.Alone {
 		err = ErrNoCluster
 	}

@@ -176,6 +176,7 @@ func scanPartitions(lower, upper []byte) []ring.Partition {
 		end = bytes.IndexByte(lower[open:], '}')
 	}
 
+	// If all keys of the range share a nonempty {hash tag}, they are in one partition.
 	if end > 1 && upper != nil && bytes.HasPrefix(upper, lower[:open+end]) {
 		tagged := lower[:open+end+1]
 		// Every key in [tagged, afterTag) begins with tagged, and so has the same hash tag.
@@ -221,6 +222,7 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 			count -= countRecords(body, op.TellExpiry)
 		}
 
+		// Move the bound of the next page past any idempotency records, in the scan's direction.
 		if hasMore && op.Reverse {
 			op.Upper = skipRecords(op.Upper, true)
 		} else if hasMore {

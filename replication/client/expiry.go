@@ -86,8 +86,8 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 	return nil
 }
 
-// noteExpiry is called after a successful write. If the write had an expiry, the cluster has
-// reached expiryLevel, so a ring with a lower level is stale.
+// noteExpiry is called after a successful write. If the write had an expiry (Op.Ends), the cluster
+// has reached expiryLevel, so a ring with a lower level is stale.
 func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	if !op.Ends() {
 		return

@@ -25,7 +25,9 @@ import (
 
 // idempotentRequest is a write with an idempotency key, in the form of a transaction.
 type idempotentRequest struct {
-	kind byte // distinguishes the methods, whose outcomes differ for the same transaction
+	// kind distinguishes the methods, whose outcomes differ for the same transaction: 't' for
+	// Transact, 'c' for a put or a delete, and 'a' for Add.
+	kind byte
 	txn  Txn
 	// failureReads are the keys whose states are reported if a check of txn fails.
 	failureReads [][]byte
@@ -218,7 +220,8 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 	defer cancel()
 
 	n := len(w.txn.Reads)
-	// A hold needs write permission on the reads, which only the caller of Add is sure to have.
+	// A hold delays conflicting writers; see Txn.Hold. It needs write permission on the keys that
+	// are read, which only the caller of Add is sure to have.
 	seen, err := w.c.Transact(ctx, Txn{Reads: append(w.txn.Reads[:n:n], w.record.key),
 		Hold: w.hasConflicts && w.compute != nil})
 	if n > 0 && errors.Is(err, ErrTxnTooLarge) {

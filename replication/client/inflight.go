@@ -53,9 +53,10 @@ func (a *exchange) recycle() {
 	}
 }
 
-// inFlight reports the attempts that a node has not responded to within slowAfter. It lists them in
-// the order in which they began, so one timer for the oldest serves all. The timer keeps running
-// when that attempt ends, so a busy connection resets it about once per slowAfter.
+// inFlight reports the attempts that a node has not responded to within slowAfter (see node.go), so
+// that the client can mark the node as failed. It lists them in the order in which they began, so
+// one timer for the oldest serves all. The timer keeps running when that attempt ends, so a busy
+// connection resets it about once per slowAfter.
 type inFlight struct {
 	onSlow func(key []byte) // called without mu; immutable
 

@@ -201,7 +201,8 @@ func (m *multiCall) send(r *multiRequest) {
 	}
 
 	if m.isStopped.Load() {
-		// Nothing was sent, so there is no delay to report. This one does not let the window grow.
+		// Nothing was sent, so there is no delay to report. promptDelay is passed instead, because
+		// it does not let the window grow.
 		release(promptDelay)
 		return
 	}

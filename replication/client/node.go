@@ -82,6 +82,7 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	if err != nil {
 		return nil, err
 	}
+	// The attempt has no time limit of its own (0), and ends if the node falls silent (true).
 	resp, err := c.exchange(ctx, deadline, conn, op, 0, true)
 	if err != nil {
 		return nil, err
@@ -117,6 +118,7 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 
 	var resp []byte
 	var err error
+	// If there is another node to try, the transport may fail the request early (CallOnce).
 	switch r := c.table().ring; {
 	case op.Kind == wire.KindAwait:
 		resp, err = callIdle(ctx, deadline, conn.Caller, a.request)

@@ -51,7 +51,9 @@ type putAllCall struct {
 const maxGroupBytes = 32 << 10
 
 // groupByPartition divides the indexes of pairs into groups that one batch can write: they have the
-// same partition and expiry time. Any other pair forms a group of its own.
+// same partition and expiry time. A pair forms a group of its own if its key is invalid or is not
+// in a bucket that uses quorums (see isOrdinary), or if the node is standalone. mayGroup is false
+// if the writes have a causal context, which a batch cannot carry. No pairs are grouped then.
 func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]int) {
 	const alone = ring.Partitions // sorts after all partitions
 	mayGroup = mayGroup && t.ring != nil && !t.ring.Alone

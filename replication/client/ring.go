@@ -51,7 +51,7 @@ var errNoNode = errors.New("no node of the cluster can be reached")
 func (c *ClusterClient) currentRing(ctx context.Context, deadline time.Time) (*wire.Ring, error) {
 	t := c.table()
 	if t.ring == nil {
-		return c.awaitRing(ctx, deadline, true)
+		return c.awaitRing(ctx, deadline, true) // true: retry until the deadline
 	}
 	if !t.stale {
 		return t.ring, nil

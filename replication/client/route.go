@@ -18,8 +18,8 @@ import (
 type route struct {
 	c      *ClusterClient
 	ring   *wire.Ring
-	owners []int
-	isFeed bool            // for a watcher: the route begins with routingTable.feedAddr
+	owners []int           // the replicas of the key, as indexes of ring.Members
+	isFeed bool            // a request of the change feed, which begins at routingTable.feedAddr
 	first  int             // index in owners of the replica to try first
 	begin  int             // index of the member to try first
 	pass   verdict.Verdict // the worst one that the current pass accepts
@@ -28,6 +28,8 @@ type route struct {
 	last   string
 }
 
+// route returns the route of op. A page of a scan (KindPage) names its partition instead of a key.
+// KindJournal and KindAwait are the requests of a client that watches a change feed; see watch.go.
 func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	part := op.Part
 	if op.Kind != wire.KindPage {
@@ -41,8 +43,15 @@ func (c *ClusterClient) route(r *wire.Ring, op *wire.Op) route {
 	return w
 }
 
-// firstReplica returns the index in owners of the replica to try first: the partition leader if op
-// needs it, and otherwise a replica in the client's zone that has not failed.
+// firstReplica returns the index in owners of the replica to try first:
+//
+//   - For a page of a scan that may extend to the last partition, the node that has sent the ring,
+//     unless the client has a zone. op.LastPart is 0 in any request but a page of several
+//     partitions; see scanspan.go.
+//   - For a request in a linearizable bucket, the partition leader.
+//   - Otherwise a replica in the client's zone that is neither slow nor silent.
+//
+// If that node is unknown or is not an owner, the result is 0, the first owner.
 func (c *ClusterClient) firstReplica(r *wire.Ring, op *wire.Op, part ring.Partition,
 	owners []int) int {
 	if op.LastPart == ring.Partitions-1 && c.Zone == "" {

@@ -151,7 +151,7 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 			}
 		}
 
-		r.Lower = skipRecords(following, false)
+		r.Lower = skipRecords(following, false) // skips idempotency records; false: forward
 		if isEmptyRange(r.Lower, r.Upper) {
 			return
 		}

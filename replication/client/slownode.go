@@ -9,9 +9,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// The client compares the response times of its coordinators; see package verdict. It sends nothing
-// to a slow one, and so cannot observe its recovery. The members can, because that node remains a
-// replica, and they report their verdict in the ring.
+// This file keeps requests away from a node that is much slower than the others. The client
+// compares the response times of the nodes to which it sends requests, and reaches a verdict on
+// which one is slow, if any; see package verdict. It then avoids that node, and so cannot observe
+// its recovery. The members can, because that node remains a replica, and they report their verdict
+// in the ring.
 
 const (
 	// maxSampleBytes excludes the requests whose time depends on the size of a value.
@@ -32,7 +34,7 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 		return
 	case op.Kind == wire.KindRead:
 		kind = verdict.Read
-	case op.Attempt != nil:
+	case op.Attempt != nil: // a write in a linearizable bucket, which the partition leader serves
 		kind = verdict.Lead
 	case op.Kind == wire.KindWrite || op.Kind == wire.KindBatch:
 		kind = verdict.Write

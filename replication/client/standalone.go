@@ -11,7 +11,8 @@ import (
 
 // A ClusterClient with a single seed may find a standalone node at that address. It then sends
 // requests in the same form as to a cluster. Ring and Members fail with ErrNoCluster, by which
-// programs recognize a standalone node.
+// programs recognize a standalone node. Internally the client has a placeholder ring for such a
+// node, in which Alone is set.
 
 // errConverted aborts a scan of wire.AllKeys, a partition that only a standalone node has.
 var errConverted = errors.New(
@@ -32,6 +33,8 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
 		op.Kind == wire.KindMembers && op.Part == wire.AllKeys, op.Kind == wire.KindUsers,
 		op.Kind == wire.KindTransact, op.Kind == wire.KindJournal, op.Kind == wire.KindAwait:
+		// A standalone node serves these. A request for the members has AllKeys only if its caller
+		// accepts such a node; see MembersOrSelf.
 		return nil
 	}
 	// Only a cluster can execute op. The node may have become one since the client last asked.
@@ -58,6 +61,7 @@ func (c *ClusterClient) explainStandalone(ctx context.Context, deadline time.Tim
 		return err
 	}
 	c.forgetStandalone()
+	// Fetch the ring once, without retries, to see whether the node is now a member.
 	if r, fetchErr := c.awaitRing(ctx, deadline, false); fetchErr == nil && !r.Alone {
 		return errConverted
 	}

@@ -65,7 +65,8 @@ func (c *ClusterClient) membersAt(ctx context.Context, addr string) (m wire.Clus
 	return m
 }
 
-// meetsEveryMajority reports whether each majority of a partition's owners includes one of nodes.
+// meetsEveryMajority reports whether each majority of a partition's owners includes one of the
+// given nodes. That is so if the other owners are never a majority by themselves.
 func meetsEveryMajority(r *wire.Ring, nodes map[ring.NodeID]bool) bool {
 	return !slices.ContainsFunc(r.Owners, func(owners []int) bool {
 		others := 0

@@ -30,7 +30,8 @@ const (
 	// expected to fit, judging by the values so far.
 	firstWaveKeys = 32
 	waveGrowth    = feed.MaxLargeKeys / firstWaveKeys
-	// Within a node, a wave costs no round trip, and discarded values stay in the memory budget.
+	// A watcher that runs inside a node, where ctx has a memory lease, grows its waves more slowly.
+	// There a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
 	// A bulk call has up to 1,024 keys in flight, so a distant watcher divides a large wave among
 	// several calls: one for each callInterval of the round trip. They start at that interval, so
