@@ -50,7 +50,7 @@ func (c *captureState) recordBatch(b *lsm.Batch) {
 		w := capture.Write{Key: key[1:]}
 		if kind == lsm.KindPut {
 			o, _ := decodeValues(object, w.Key) // this process has encoded it
-			rec := recordAt(&o, 0)
+			rec := recordAt(&o, 0)              // the time 0 keeps an expired value
 			w.Value = rec.Value
 			w.Version = uint64(rec.Version)
 			w.Expires = rec.Expires

@@ -47,6 +47,7 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 // unless fill fails. In the object layout, the expiry sweep and all user writes except TryWrite
 // take this path. A write of a cache bucket may have to wait, and fill is then called again.
 func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
+	// Only the first attempt may be delayed (the last argument), so a write waits at most once.
 	err := s.attempt(ctx, level, fill, true)
 	if err == errCacheFull {
 		replica.AwaitEviction(ctx, s.isCacheFull)

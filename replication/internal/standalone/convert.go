@@ -364,7 +364,7 @@ func (s *Store) ConvertPage(ctx context.Context) (pairs int, err error) {
 		return s.rollBackPage(ctx)
 	}
 
-	if err := s.checkDiskSpace(0); err != nil {
+	if err := s.checkDiskSpace(0); err != nil { // 0: only SpareDiskBytes must be free
 		return 0, err
 	}
 

@@ -45,7 +45,7 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 	var large TooLargeError
 	const slice = time.Millisecond
 	began := time.Now()
-	it := s.IterAt(nil, nil, 0)
+	it := s.IterAt(nil, nil, 0) // the time 0 includes expired values
 	for it.Next() {
 		if time.Since(began) > slice { // leave half of the time to client requests
 			time.Sleep(slice)

@@ -127,7 +127,7 @@ func (c *chunk) readPage() (more bool, err error) {
 	if !c.isCurrent() {
 		return false, errChunkCanceled
 	}
-	if err := c.store.checkDiskSpace(0); err != nil {
+	if err := c.store.checkDiskSpace(0); err != nil { // 0: only SpareDiskBytes must be free
 		return false, err
 	}
 

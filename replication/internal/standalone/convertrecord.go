@@ -30,7 +30,7 @@ var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 // object layout rejects writes and conversions if it cannot decode the record, but still reads the
 // data correctly. An older release would ignore a separate record. It would write the keys of a
 // linearizable bucket without versions, convert them in the wrong form, and write no journal
-// entries. A new application ID would not be enough: "kvd restore --running" of release ac710e0
+// entries. A new application ID would not be enough: "kvd restore --running" of version 0.2
 // takes an unknown layout for the plain one.
 type stateRecord struct {
 	self     ring.NodeID // "" if there is no conversion

@@ -24,6 +24,7 @@ func (s *Store) Members(withBound bool) (wire.ClusterMembers, error) {
 	self := wire.MemberState{ID: Name, Weight: 1, State: "full", Alive: "alive", Partitions: 1,
 		Bytes: s.diskBytes(), DiskFull: s.db.Disk().IsFull}
 	if withBound && s.versions.err == nil {
+		// The bound is the last version of the current round; see versions.go.
 		self.VersionBound = uint64(cas.EndOf(cas.At(s.versions.begun.Load()).Round()))
 	}
 	if s.IsConverting() {

@@ -24,8 +24,9 @@ func (s *Store) Ingest(ctx context.Context, scratch string, keys, values [][]byt
 	conv.mu.RLock() // as for a blind write: the rules and the phase must not change
 	defer conv.mu.RUnlock()
 
-	// Ordinary writes must handle an unreadable state, a conversion, and a change of a bucket's
-	// rule.
+	// In these cases every write has more to do, so ordinary writes are needed: the stored state is
+	// unreadable (err), the node is being converted to a cluster (self, enforceLimits), or the rule
+	// of a bucket is being changed (watched). See the type conversion.
 	if conv.err != nil || conv.self != "" || conv.enforceLimits || conv.watched != nil {
 		return errors.ErrUnsupported
 	}

@@ -85,7 +85,8 @@ func (l *layout) decode(stored, key []byte) (version.Object, error) {
 	return decodeValues(stored, key)
 }
 
-// HasObjectLayout reports whether the layout allows converting the node to a cluster.
+// HasObjectLayout reports whether the database has the object layout, which expiry, versioned keys
+// and the conversion to a cluster require.
 func (l *layout) HasObjectLayout() bool { return l.isObjects }
 
 // EngineKey returns the storage key of a user key in a standalone node's database that has the

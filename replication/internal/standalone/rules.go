@@ -84,7 +84,9 @@ func (s *Store) Rules() (ring.Rules, error) {
 // a method by IsVersioned. Nothing was changed, and the caller must choose again.
 var ErrRuleChanged = errors.New("the rule of the bucket changed during the request")
 
-// bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss.
+// bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss. It is kept in
+// the type conversion (see convert.go), which also holds the rules, and whose lock every write
+// takes.
 type bucketWatch struct {
 	bucket    string
 	isWritten atomic.Bool
@@ -194,6 +196,7 @@ func (s *Store) recoverRules(buckets map[string]bool) error {
 		return nil
 	}
 
+	// The time 0 includes expired values. The Stamp of a value is its version, or 0 if it has none.
 	it := s.IterAt(nil, nil, 0)
 	for it.Next() {
 		if it.Values()[0].Stamp == 0 {
@@ -260,6 +263,7 @@ func (s *Store) nextRules(rules ring.Rules, change ring.Change) (ring.Rules, err
 		return rules, &ring.ChangeError{Reason: "on a standalone node, the bucket " + ring.Atomic +
 			" is always linearizable"}
 	}
+	// Reopen the bucket as if it were empty (true). checkEmpty fails the change if it is not.
 	return t.Reopened(change.Bucket, true).Rules(), s.checkEmpty(change.Bucket)
 }
 

@@ -17,7 +17,7 @@ func (s *Store) Settings() ring.Settings {
 	return s.conversion.settings
 }
 
-// Level is the counterpart of a cluster's feature level, which says which formats the data may
+// Level returns the counterpart of a cluster's feature level, which says which formats the data may
 // have. It is 0 until a default TTL is configured, and ring.LRUCaches from then on, which allows
 // expiry times that are hidden from clients. It never decreases, because such values can remain
 // after their bucket has ceased to be a cache.

@@ -27,6 +27,7 @@ func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, er
 		return wire.TxnResult{}, err
 	}
 
+	// An ordered commit holds the lock that all writes of versioned keys need; see commit.go.
 	x := transaction{s: s, txn: txn, unmet: -1}
 	if err := s.apply(ctx, ordered, x.run); err != nil {
 		return wire.TxnResult{}, err
@@ -152,6 +153,8 @@ func (x *transaction) check(to *writeBatch) error {
 			return err
 		}
 
+		// An absent key has no version, so its revision comes from to.absences; see absence.go.
+		// to.last is the last version that has been assigned.
 		r := cas.Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At}}
 		if c.If == wire.IfRevision && !rec.Exists() {
 			r.Generation = to.absences.of(c.Key)

@@ -101,6 +101,7 @@ type txnWrite struct {
 
 var txnPool = sync.Pool{New: func() any { return new(Txn) }}
 
+// begin resets t for an attempt, and keeps its buffers.
 func (t *Txn) begin(s *Store, now time.Time, mayBlock bool) {
 	clear(t.writes) // of an earlier attempt
 	*t = Txn{s: s, now: now.UnixMilli(), mayBlock: mayBlock, writes: t.writes[:0],
@@ -425,7 +426,7 @@ const maxNoWaitValueBytes = 64 << 10
 func (s *Store) TryView(now time.Time, do func(t *Txn)) bool {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
-	t.begin(s, now, false)
+	t.begin(s, now, false) // false: read only what is in memory
 	t.noWait = true
 	do(t)
 	return !t.readUnsynced
@@ -440,7 +441,7 @@ func (s *Store) View(now time.Time, do func(t *Txn)) error {
 }
 
 func (s *Store) view(t *Txn, now time.Time, do func(t *Txn)) error {
-	t.begin(s, now, true)
+	t.begin(s, now, true) // true: reads may block on disk I/O
 	do(t)
 	if t.isTorn {
 		t.begin(s, now, true)
@@ -459,7 +460,7 @@ func (s *Store) view(t *Txn, now time.Time, do func(t *Txn)) error {
 func (s *Store) ViewBatch(now time.Time, do func(t *Txn)) error {
 	t := txnPool.Get().(*Txn)
 	defer s.release(t)
-	t.begin(s, now, false)
+	t.begin(s, now, false) // false: read only what is in memory
 	do(t)
 	switch {
 	case len(t.uncached) > 0 || t.isTorn:

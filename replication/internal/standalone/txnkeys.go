@@ -15,7 +15,7 @@ func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	switch {
 	case t.noWait:
 		t.Fail(ErrWouldBlock)
-	case !t.ordered:
+	case !t.ordered: // only a read-write transaction is ordered
 		t.Fail(errors.New("keys cannot be listed in a read-only transaction"))
 	}
 

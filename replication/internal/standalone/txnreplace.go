@@ -1,7 +1,8 @@
 package standalone
 
 // A script, or a batch of commands on a hot key, may read and rewrite one value many times. The
-// transaction keeps and commits only the last of those values.
+// transaction keeps and commits only the last of those values. Txn.writes lists its writes in
+// order, and those from the index Txn.step on belong to the current step; see txn.go.
 
 const (
 	// minReplacedBytes is the size from which dropping a value is worth the search for it.

@@ -83,6 +83,7 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 
 func isGuarded(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == guardedID }
 
+// setGuarded records in the application ID whether authentication is enabled; see appid.go.
 func setGuarded(db *lsm.DB, isGuarded bool) error {
 	if isGuarded {
 		return db.SetApplicationID(guardedID | lsm.ApplicationOnly)

@@ -89,7 +89,7 @@ func RaiseVersions(db *lsm.DB) error {
 
 	last := s.versions.last
 	withoutRule := map[string]bool{}
-	it := s.IterAt(nil, nil, 0)
+	it := s.IterAt(nil, nil, 0) // all keys, even if they have expired
 	for it.Next() {
 		at := cas.At(it.Values()[0].Stamp)
 		last = max(last, at)
@@ -281,7 +281,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	// A read needs no lock, unless it must assign a revision to an absent key. It only has to wait
 	// until what it has seen is durable.
 	if rec := recordAt(&old, now); r.IsRead && (rec.Exists() || !needsRevision) {
-		r.Change(rec, 0)
+		r.Change(rec, 0) // a read assigns no version, so the next one is not needed
 		if rec.At > 0 && uint64(rec.At) <= s.versions.durable.Load() {
 			return nil
 		}
