@@ -21,6 +21,9 @@ func (r *Round) needsReset(p Page) bool {
 	}
 
 	j := r.cursor.find(p.Node)
+	// In the exceptional case, the cursor knows no disk of the member, which has thus never
+	// responded, and a scan has missed some of its partitions (j.missed); see the type journal in
+	// cursor.go.
 	if j == nil || j.Disk != 0 || j.missed.IsEmpty() {
 		return true // not the exception: the member was not down since the watcher began
 	}
@@ -28,6 +31,7 @@ func (r *Round) needsReset(p Page) bool {
 	// A marker in another journal may refer to the skipped entries, as the source of a move. To
 	// rule that out, every member must have sent its journal up to the end, and without a marker.
 	mayHaveMarker := func(p Page) bool {
+		// A page that ends (End) before its journal does (Head) omits entries.
 		return p.Layout != r.layout.ID || p.End != p.Head ||
 			slices.ContainsFunc(p.Entries, func(e Entry) bool { return e.IsMarker() })
 	}
@@ -43,7 +47,8 @@ func (r *Round) needsReset(p Page) bool {
 		slices.ContainsFunc(r.layout.parts[:], func(x replicas) bool { return !x.isAtRest })
 }
 
-// skipGaps leaves the partitions of each member with a gap to a later scan.
+// skipGaps handles the gaps that need no reset. It marks the partitions of each such member as
+// unconfirmed, so that they are scanned again; see the package comment.
 func (r *Round) skipGaps() {
 	for _, p := range r.response.Pages {
 		for part := ring.Partition(0); p.IsGap && part < ring.Partitions; part++ {

@@ -48,6 +48,8 @@ func NewLayout(id uint64, p *ring.Placement) *Layout {
 		move := p.Move(part)
 		r.owners = numbers(p.Owners(part))
 		r.isAtRest = IsAtRest(move)
+		// While a partition moves, a write also needs a quorum of the nodes that do not serve its
+		// reads: first the future owners, and after the switch the former ones. See ring.Ownership.
 		switch {
 		case move == nil:
 			// Writes go to the owners only.

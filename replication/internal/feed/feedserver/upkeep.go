@@ -52,7 +52,7 @@ func (u *upkeep) followTopology() {
 		return
 	}
 
-	// The node is not catching up, and has been running without a journal. Its store may thus have
+	// If the node is not catching up, and has been running without a journal, its store may have
 	// writes that no journal has recorded.
 	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
 		u.mayBeComplete = false
