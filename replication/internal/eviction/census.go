@@ -14,7 +14,8 @@ import (
 // maxSamples gives each partition about 32 samples, in 2 MiB.
 const maxSamples = 32 << 10
 
-// census is the result of a scan of one bucket. Its sizes omit the pages of deleted collections.
+// census is the result of a scan of one bucket. Its sizes omit the pages of deleted collections;
+// see collections.go. The package comment defines positions and floors.
 type census struct {
 	bytes       int64 // of the keys and values
 	pinned      int64 // the part of bytes that has no TTL

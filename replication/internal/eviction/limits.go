@@ -12,6 +12,11 @@ import (
 	"kvd/lsm/procs"
 )
 
+// This file decides when a pass is needed, for the size of a bucket (enforceSize) or for the disk
+// (enforceDiskLimit). A pass takes a census, which is a scan and a sample of the bucket
+// (census.go), computes the share to evict (plan.go, which also has the thresholds), and removes
+// those keys (victims.go). The state between passes is in evictor.go.
+
 // maxFutilePasses is the number of consecutive passes that may evict nothing before the evictor
 // backs off. A few such passes are normal: another member may have been first, or the leaders may
 // have spared keys whose reads this node has not seen.
@@ -20,6 +25,7 @@ const maxFutilePasses = 4
 // enforceSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
 func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	written := e.store.WrittenBytes()
+	// b.bound + written is an upper bound on the present size of the bucket.
 	if size == 0 || (b.isMeasured && b.bound+written <= size) {
 		b.size = outcome{}
 		return
@@ -40,7 +46,8 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	c, err := e.takeCensus(ctx, b)
 	b.isMeasured = err == nil
 
-	// Tombstones do not count toward the size. A floor still removes older ones.
+	// Tombstones do not count toward the size, so they must not affect the choice of keys. Raising
+	// a floor still removes those below it.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
 	share := shareForSize(c.bytes, c.pinned, size)
 	p := new(pass)

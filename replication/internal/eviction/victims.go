@@ -28,7 +28,9 @@ const (
 
 var errNoCache = errors.New("the bucket is no longer a cache")
 
-// pass removes the selected keys of one bucket.
+// pass removes the keys of one bucket that a selection describes; see census.go. It does so by
+// raising the floor of each partition, the position in its order of writes up to which all records
+// count as evicted, or else with deletes.
 type pass struct {
 	*selection
 	evictor     *Evictor
