@@ -13,8 +13,9 @@ import (
 // delay it past its deadline. Nothing was executed.
 var ErrOverloaded = errors.New("overloaded")
 
-// UnavailableError means that too few replicas responded or are reachable. A write that fails with
-// it was not started. Got is also 0 if the node does not know how many replicas are available.
+// UnavailableError means that too few replicas responded or are reachable: Got instead of Need. A
+// write that fails with it was not started. Got is also 0 if the node does not know how many
+// replicas are available.
 type UnavailableError struct{ Need, Got int }
 
 func (e *UnavailableError) Error() string {
@@ -49,7 +50,8 @@ func (e *InDoubtError) Error() string {
 
 func (e *InDoubtError) Unwrap() error { return ErrInDoubt }
 
-// EpochError rejects a request that was made for a different topology epoch.
+// EpochError rejects a request that was made for a different topology epoch. Have is the epoch of
+// the request, and Want that of the node.
 type EpochError struct{ Have, Want uint64 }
 
 func (e *EpochError) Error() string {
@@ -57,7 +59,8 @@ func (e *EpochError) Error() string {
 		e.Have, e.Want)
 }
 
-// AppendOpError appends the response that reports err for a cluster request.
+// AppendOpError appends the response that reports err for a cluster request. The argument write is
+// as for [AppendError].
 func AppendOpError(dst []byte, err error, write bool) []byte {
 	two := func(s Status, a, b uint64) []byte {
 		return binary.AppendUvarint(binary.AppendUvarint(append(dst, byte(s)), a), b)

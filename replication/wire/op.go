@@ -366,6 +366,7 @@ func (o *Op) Check() error {
 
 // CheckAlone validates the request against the larger limits of a standalone node.
 func (o *Op) CheckAlone() error {
+	// A standalone node supports neither option, and rejects them as a version without them would.
 	if o.Attempt != nil {
 		return &MessageError{Kind: o.Kind, Reason: "trailing bytes"}
 	}

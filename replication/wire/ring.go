@@ -54,7 +54,8 @@ type RingMember struct {
 	Connected   bool        `json:"connected"`
 	Incarnation uint32      `json:"incarnation"`
 	Hints       int         `json:"hints"` // pending for it on the responding node
-	// TooOld means that the member runs a version without the cluster's feature level.
+	// TooOld means that the member runs a version that does not support the cluster's feature
+	// level.
 	TooOld bool `json:"too_old,omitempty"`
 	// EqualSeconds is the time since anti-entropy last found the responding node and this member
 	// equal in their shared partitions. It is nil if that has not happened yet.

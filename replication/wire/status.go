@@ -129,8 +129,9 @@ var textStatuses = []struct {
 	{StatusFuture, ErrFuture},
 }
 
-// AppendError appends the response that reports err. An unrecognized error of a write is reported
-// as an unknown outcome, because the engine cannot tell whether the write took effect.
+// AppendError appends the response that reports err. The argument write says that the request may
+// have written something. An unrecognized error is then reported as an unknown outcome, because the
+// engine cannot tell whether the write took effect.
 func AppendError(dst []byte, err error, write bool) []byte {
 	if resp, ok := appendRefusal(dst, err); ok {
 		return resp
