@@ -31,7 +31,7 @@ func (s *Session) Audit(command string, result error, attrs ...any) {
 		outcome = "failed"
 	}
 
-	r := slog.NewRecord(g.now(), slog.LevelInfo, "audit", 0)
+	r := slog.NewRecord(g.now(), slog.LevelInfo, "audit", 0) // 0: no source position
 	r.Add("user", name, "address", s.addr, "protocol", s.protocol, "command", command,
 		"result", outcome)
 	if result != nil {

@@ -8,6 +8,7 @@ func (g *Guard) AllowNamed(name string, r Right, key []byte) error {
 		return errNoCredentials
 	}
 	p := g.Policy()
+	// stalePolicy means that this node lacks the current users; see Guard.SetStale.
 	if !p.enabled || p == stalePolicy {
 		return ErrStale
 	}
