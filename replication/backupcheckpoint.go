@@ -75,6 +75,8 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 	return place.Epoch, members
 }
 
+// Peers reports the voters, the connected members that support transactions, and whether something
+// keeps the feature level from rising to that of transactions.
 func (n checkpointNode) Peers() checkpoint.Peers {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()
@@ -93,7 +95,8 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 		case e.PeerSupports(m.ID, ring.Transactions):
 			p.Supporting = append(p.Supporting, m.ID)
 		case !l.ReleaseStale && (l.Older || l.Level > 0):
-			// The member has gossiped on this connection, and is known to lack transactions.
+			// The member has gossiped on this connection, so its version is known (ReleaseStale is
+			// false). It lacks transactions, so the feature level cannot rise to theirs.
 			p.IsLevelFixed = true
 		}
 	}

@@ -54,7 +54,8 @@ func (c *Cluster) logBackgroundError(w *Work) {
 }
 
 // backgroundClass returns the class in which w is scheduled. Work for which a client may be
-// waiting, such as the recovery of acceptors without a quorum, is not background work.
+// waiting, such as the recovery of acceptors without a quorum, is not background work. w.For names
+// the operation that has submitted w. Package background describes the classes.
 func backgroundClass(w *Work) (class background.Class, isBackground bool) {
 	switch w.For {
 	case env.ForPull:

@@ -26,7 +26,8 @@ func (q controlQueue) tryAdd(e Event) bool {
 }
 
 // tryAddVote queues a copy of msg if it belongs to the consensus on the topology, which tolerates
-// any order. Topologies and reports must take effect before the later messages of their stream.
+// any order. Other messages about the topology are not queued, because they must take effect before
+// the later messages of the same peer.
 func (q controlQueue) tryAddVote(from ring.NodeID, msg []byte) bool {
 	return len(msg) > 0 && env.Kind(msg[0]) == env.MsgRegister &&
 		q.tryAdd(Event{Kind: EventMessage, From: from, Message: bytes.Clone(msg)})

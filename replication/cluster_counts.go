@@ -23,7 +23,8 @@ func (c *Cluster) Counts() CoreCounts {
 	return n
 }
 
-// lockedCounts sums the counters of the stateless shards, which are created and discarded freely.
+// lockedCounts sums the counters of the stateless shards. Each stepBatch has such a shard of its
+// own (see package core), and may be discarded at any time, so their counts are moved here.
 type lockedCounts struct {
 	mu  sync.Mutex
 	sum CoreCounts

@@ -21,7 +21,9 @@ import (
 // records with a prefix count as absent. Each replica deletes those records later, in a sweep.
 // Package floor has the rules.
 
-// remove executes a removal in one partition. Unlike a write, it never waits for eviction.
+// remove executes an eviction or a flush in one partition. Unlike a write, it never waits for
+// eviction. The request is addressed to the key of the partition's commit record, which routes it
+// to the leader of that partition.
 func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	r floor.Removal) (floor.Count, error) {
 	if err := errors.Join(ctx.Err(), c.checkServing()); err != nil {
@@ -45,8 +47,9 @@ func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 }
 
 // evictUpTo evicts the keys of a cache bucket in one partition whose positions are at most upTo,
-// and returns their number and size. It spares companion keys, keys without an expiry, and keys
-// that were read within idle. The error matches wire.ErrBadRequest if the feature level is too low.
+// and returns their number and size. It spares companion keys (internal keys that belong to another
+// key; see ring.Companion), keys without an expiry, and keys that were read within the period idle.
+// The error matches wire.ErrBadRequest if the feature level is too low.
 func (c *Cluster) evictUpTo(ctx context.Context, bucket string, part ring.Partition,
 	upTo cas.At, idle time.Duration) (keys, bytes int64, err error) {
 	// The request would raise the level. Background work must not make a downgrade impossible.

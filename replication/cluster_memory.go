@@ -166,5 +166,5 @@ func (c *Cluster) doWithinBudget(w *Work) {
 // refuse fails w, which has not been executed, for lack of memory.
 func (c *Cluster) refuse(w *Work, err error) {
 	c.workMemory.setRefused(w, err)
-	c.complete(w, false)
+	c.complete(w, false) // false: there is nothing to sync
 }

@@ -11,6 +11,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file has the three ways in which the transport passes a client request to a member: TryCall
+// responds at once or declines, Start calls back when the response is ready, and Call blocks. The
+// core is the member's state machine; see [Cluster]. The last argument of wire.AppendError says
+// whether the request may have written something.
+
 // readBuffers hold the key and the object of a read in TryCall until the response is encoded.
 var readBuffers = sync.Pool{New: func() any { return new([readBufferBytes]byte) }}
 
@@ -133,7 +138,7 @@ func (c *Cluster) Starts(req []byte) bool {
 
 // Start passes requests to the core. Each request receives a response by its deadline.
 func (c *Cluster) Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte)) {
-	c.start(reqs, deadlines, answers, false)
+	c.start(reqs, deadlines, answers, false) // false: the limit on requests in flight applies
 }
 
 // start implements Start. areAccepted exempts the requests from the limit on those in flight. It is
@@ -201,7 +206,7 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 		return append(dst, byte(wire.StatusOK))
 	}
 
-	a, err := wire.DecodeOpAnswer(body, true)
+	a, err := wire.DecodeOpAnswer(body, true) // true: the response is that to a read
 	if err != nil {
 		return wire.AppendError(dst, err, false)
 	}

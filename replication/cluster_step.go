@@ -72,6 +72,7 @@ func (c *Cluster) drive(s *stepBatch) {
 	busy := int(c.busy.Add(1))
 	processors := cmp.Or(int(c.processors.Load()), procs.Now())
 	if n := parallelism(s.Size(), processors, busy); n > 1 {
+		// The control shard, which handles the topology, must run before the batch is divided.
 		for s.Pending()&(1<<env.Control) != 0 {
 			c.round(s, 1<<env.Control)
 		}
@@ -171,12 +172,14 @@ func (c *Cluster) deliverResponses(all []answeredCall) {
 	now := time.Now()
 	for i := range all {
 		a := &all[i]
+		// A missing key, an unmet condition and a request for another attempt (see sender.Refusal)
+		// are normal outcomes, so they do not count as failures.
 		s := attempt.StatusOf(a.resp)
 		ok := s == wire.StatusOK || s == wire.StatusNotFound || s == wire.StatusCondition ||
 			sender.IsRefusal(a.resp)
 		c.node.ops[a.kind].Record(now.Sub(a.began), ok)
 		if a.read != nil {
-			c.node.watch.Record(a.read, len(a.resp), true, now)
+			c.node.watch.Record(a.read, len(a.resp), true, now) // true: the read was sampled
 		}
 		a.answer(a.resp)
 		a.resp = nil // only the caller's copy has a reservation

@@ -93,7 +93,7 @@ func WithVersionedResult(ctx, invocation context.Context,
 // and whose first key is key. The attempt has the latest of their positions, and carries their
 // responses for later inquiries. ok is false if the invocations belong to different rounds.
 func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool) {
-	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket}
+	a = attempt.Attempt{ID: rand.Uint64() | 1, Ticket: r.Ticket} // the ID is never 0
 	for ; r != nil; r = r.next {
 		if cas.At(r.At).Round() != cas.At(a.At).Round() {
 			return a, false
@@ -135,7 +135,8 @@ func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 	return wire.AppendOpError(nil, &wire.ConditionError{}, true)
 }
 
-// isAttemptRejected reports whether a leader of an earlier release has prevented an attempt.
+// isAttemptRejected reports whether a leader could not decode the request, because it runs an older
+// version that does not know attempts. The transaction has then not been executed.
 func isAttemptRejected(response []byte) bool {
 	_, err := wire.DecodeAnswer(response)
 	_, isRejected := errors.AsType[*wire.MessageError](wire.Cause(err))

@@ -26,6 +26,7 @@ func (n *Node) allowBackupSetting(req []byte) error {
 	if op, err := wire.DecodeOp(req); err != nil || json.Unmarshal(op.Change, &change) != nil {
 		return nil // there is no change, or the core reports that it is malformed
 	}
+	// An operator can set the location directly, or a node can publish it from its own flags.
 	for _, name := range []string{ring.BackupURL, ring.FromFlags + ring.BackupURL} {
 		if url := change.Settings[name]; url != "" && url != "off" {
 			if err := n.allowDestination(url); err != nil {

@@ -318,7 +318,7 @@ func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 		case op != nil:
 			dst = op.AppendPair(dst, it.Key(), it.Values())
 		case r.KeysOnly:
-			dst = wire.AppendEntry(dst, it.Key(), nil, true)
+			dst = wire.AppendEntry(dst, it.Key(), nil, true) // true: only the key
 		default:
 			dst = wire.AppendEntry(dst, it.Key(), it.Value(), false)
 		}

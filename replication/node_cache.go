@@ -89,6 +89,7 @@ func (s Storage) DiskBytes(prefix []byte) (n int64, err error) {
 	for part := range s.partitions() {
 		lower := s.objectKey(part, prefix)
 		withPrefix += sizeOf(lower, replica.PrefixEnd(lower))
+		// These bounds enclose practically all keys of the partition.
 		sample += sizeOf(s.objectKey(part, []byte{0}), s.objectKey(part, []byte{0xff, 0xff}))
 	}
 	if s.node.cluster != nil && withPrefix > 0 {

@@ -89,7 +89,9 @@ func (s evictionStore) Records(ctx context.Context, prefix []byte, first, last r
 	collect := func(k, object []byte) bool {
 		key := bytes.Clone(k[headBytes:])
 		r, err := s.record(key, object)
-		if err != nil || r.At == 0 { // a corrupt value must not block the eviction of the others
+		// Skip an object that has no position in the order of writes (At), or that is corrupt. It
+		// must not block the eviction of the others.
+		if err != nil || r.At == 0 {
 			return true
 		}
 		record := eviction.Record{Key: key, Bytes: int64(len(key) + len(r.Value)), At: r.At,
@@ -138,7 +140,8 @@ func (s evictionStore) ConfirmLeader(ctx context.Context, bucket string,
 		return nil
 	}
 	// A new leader begins its round only with its first request, so send it a read. The key only
-	// has to be in the bucket and in the partition.
+	// has to be in the bucket and in the partition. ring.Companion builds one that is in the
+	// partition of its second argument.
 	unused := ring.Companion([]byte(bucket+"/"), cas.CommitKey(part), nil)
 	return s.Transact(ctx, &wire.Txn{Reads: [][]byte{unused}})
 }

@@ -13,6 +13,9 @@ import (
 
 // The methods here serve the most common requests of a standalone node without a worker. They are
 // only a shortcut: Call serves every request that they decline, including all invalid requests.
+//
+// The last argument of Record says whether a request has succeeded, for the metrics. That of
+// wire.AppendError says whether the request is a write, whose outcome may then be unknown.
 
 // TryCall serves a request that does not block, and returns false for a request that needs Call. It
 // runs on the goroutine that reads the connection, which saves a goroutine switch, but any delay
@@ -95,7 +98,8 @@ func (n *Node) TryDefer(req, dst []byte) (resp []byte, tag byte, ok bool) {
 }
 
 // tryWriteOp is tryWrite for a write in the cluster protocol that is equivalent to a basic put. The
-// other writes, which have a causal context, a tombstone or an expiry, read the old value first.
+// other writes, which have a causal context, a tombstone or an expiry (Op.Ends), read the old value
+// first.
 func (n *Node) tryWriteOp(req, dst []byte) ([]byte, bool) {
 	op, err := wire.DecodeOp(req)
 	if err != nil || n.cluster != nil || n.checkOp(&op) != nil {

@@ -16,9 +16,13 @@ import (
 // standalone.readMemory, Cluster.doWithinBudget and env.Env.Retain. The response is then added to
 // the caller's budget.Lease, where it stays until the caller has sent it.
 
-// reserveResponse adds the response in out[len(dst):] to a lease, and returns out. It replaces the
-// response to a read with an error if it does not fit, unless it is larger than reservedAbove. The
-// read has then had a reservation, which the lease takes over.
+// reserveResponse adds the response in out[len(dst):] to a lease, and returns out, or an error
+// response if there is no memory for it. There are three cases:
+//
+//   - The request is not a read. Its response is always kept.
+//   - The response to a read is larger than reservedAbove. The read has then had a reservation,
+//     which the lease takes over.
+//   - The response to a read is smaller. It is kept only if it fits.
 func (n *Node) reserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
 	reservedAbove int) []byte {
 	size := len(out) - len(dst)

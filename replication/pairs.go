@@ -16,6 +16,9 @@ import (
 //     versions or by other programs have it.
 //   - The object layout stores objects in key order, and leaves key space for other records. A node
 //     with this layout can be converted to a cluster.
+//
+// In the names of the methods, to "grow" means to convert the node to the first member of a
+// cluster.
 type Pairs standalone.Store
 
 // PairsOf returns the user data in the database of a standalone node. See [ClaimStandalone]. While

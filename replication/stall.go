@@ -8,6 +8,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file keeps a slow or hanging disk from stopping a member. A Work is a storage operation,
+// which normally waits in a queue for a worker; see cluster_step.go.
+
 // maxOverflowWait is how long the source of a Work is held up while the workers' queue is full.
 const maxOverflowWait = 100 * time.Millisecond
 
@@ -37,5 +40,5 @@ func (c *Cluster) doUnlessLate(w *Work) {
 		return
 	}
 	w.Result = replica.Result{Err: errQueuedTooLong}
-	c.complete(w, false)
+	c.complete(w, false) // false: there is nothing to sync
 }

@@ -170,8 +170,9 @@ func becomeMember(p *standalone.Store, o ClusterOptions) error {
 
 		o.settings = p.Settings()
 		o.level = max(o.level, o.settings.Level(), p.Level())
+		// A new cluster also starts at env.InitialLevel, unless the operator holds the level lower.
 		initial := min(env.LevelWithin(o.MaxFeatureLevel), env.InitialLevel)
-		o.level = max(o.level, initial) // the cluster is new
+		o.level = max(o.level, initial)
 		o.Buckets = ring.WithAtomic(o.Buckets)
 
 		known, _, err := o.firstTopology(db)

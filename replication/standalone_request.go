@@ -23,6 +23,9 @@ import (
 //
 // A versioned key is one in a linearizable bucket: it has a single value with a version, on which a
 // write can be conditional. Other keys have causal contexts, as in a cluster.
+//
+// The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
+// written something. If so, an unrecognized error is reported as an unknown outcome.
 
 // standaloneError rejects a request that a standalone node cannot serve.
 type standaloneError string
@@ -30,6 +33,7 @@ type standaloneError string
 func (e standaloneError) Error() string { return string(e) }
 func (e standaloneError) Unwrap() error { return wire.ErrBadRequest }
 
+// checkLevel rejects a consistency level that needs more than one replica.
 func checkLevel(l ring.Level) error {
 	if _, err := l.Need(1); err != nil {
 		return standaloneError(fmt.Sprintf("a standalone node has one replica"+ // wire value
@@ -139,6 +143,7 @@ func (n *Node) countOp(kind wire.Kind, start time.Time, err error) {
 
 // executeOp executes a read, a page of a scan, a write or a batch. now is in Unix milliseconds.
 func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte, error) {
+	// A capture records the writes to a prefix for a mirror; see package capture.
 	if op.IsCapture {
 		return n.store.AppendCapture(dst, op)
 	}

@@ -12,8 +12,9 @@ import (
 // linearizable buckets, and it reads its own writes. The slices that it returns are valid until the
 // transaction ends, and the slices passed to it must remain valid as long.
 //
-// The bucket atomic is always linearizable. For any other bucket, the function of the transaction
-// must check [Node.Buckets]. No rule changes while the function of an update runs.
+// A bucket's rule says whether it is linearizable. The bucket "atomic" always is. For any other
+// bucket, the function that runs in the transaction must check the rule with [Node.Buckets]. The
+// rules cannot change while the function of an update runs.
 //
 // A transaction consists of steps that fail independently of each other. See [Txn.Step].
 type Txn = standalone.Txn
@@ -70,13 +71,15 @@ func (n *Node) Update(ctx context.Context, fn func(t *Txn) error) error {
 		return err
 	}
 	start := time.Now()
-	err := n.store.Update(ctx, fn, false)
+	err := n.store.Update(ctx, fn, false) // false: steps may block
 	n.ops[wire.KindChange].Record(time.Since(start), err == nil)
-	return tooLate(err)
+	return tooLate(err) // a write stall that would outlast the deadline becomes ErrOverloaded
 }
 
-// UpdateShared is like Update, but runs the steps of several callers, which then share one sync. A
-// step that would block fails with ErrWouldBlock. fn returns the number of callers for the metrics.
+// UpdateShared is like Update, for a server that has gathered the commands of several clients. fn
+// executes them as steps of one transaction, so that they share one sync, and returns the number of
+// those clients for the metrics. A step that would block, and so delay the other clients, fails
+// with ErrWouldBlock.
 func (n *Node) UpdateShared(ctx context.Context, fn func(t *Txn) (callers int, err error)) error {
 	if err := n.checkTransaction(); err != nil {
 		return err
@@ -86,7 +89,7 @@ func (n *Node) UpdateShared(ctx context.Context, fn func(t *Txn) (callers int, e
 	err := n.store.Update(ctx, func(t *Txn) (err error) {
 		callers, err = fn(t)
 		return err
-	}, true)
+	}, true) // true: steps must not block
 	took := time.Since(start)
 	for range callers {
 		n.ops[wire.KindChange].Record(took, err == nil)
@@ -94,6 +97,9 @@ func (n *Node) UpdateShared(ctx context.Context, fn func(t *Txn) (callers int, e
 	return tooLate(err)
 }
 
+// checkTransaction returns an error if the node is shutting down, or if its database has the legacy
+// layout. That layout stores bare values without versions, so no bucket can be linearizable; see
+// [Pairs].
 func (n *Node) checkTransaction() error {
 	if n.draining.Load() {
 		n.refused.Add(1)
