@@ -55,9 +55,9 @@ func (l *Levels) Bottom() int {
 	return 0
 }
 
-// Overlaps returns, in level order, the tables of a level whose user keys intersect [lo, hi]. A nil
-// bound is unbounded. Below L0, it takes O(log n) time and the result aliases the level, so the
-// caller must not modify it. In L0 it takes O(n) time.
+// Overlaps returns the tables of a level whose user keys intersect [lo, hi], in their order within
+// that level. A nil bound is unbounded. Below L0, it takes O(log n) time and the result aliases the
+// level, so the caller must not modify it. In L0 it takes O(n) time.
 func (l *Levels) Overlaps(level int, lo, hi []byte) []*sstable.Meta {
 	tables := l[level]
 	if level == 0 {
@@ -95,7 +95,7 @@ func searchLargest(tables []*sstable.Meta, user []byte) int {
 }
 
 // searchAfter returns the index of the first table that starts after user. It uses exponential
-// search, because the result is nearly always close to the front.
+// search, because Overlaps nearly always finds the result close to the front.
 func searchAfter(tables []*sstable.Meta, user []byte) int {
 	i := 0
 	j := 0

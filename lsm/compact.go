@@ -210,8 +210,10 @@ func (cp *compactor) pickLocked(workers int) *compactionRun {
 	return &compactionRun{Job: job, maxWorkers: workers}
 }
 
-// scheduleExpiryLocked schedules a check for the next time at which expired entries add garbage. If
-// that time has passed but a snapshot still sees the entries, its Close causes the check instead.
+// scheduleExpiryLocked schedules a check for the next time at which expired entries add garbage.
+// The horizon is the time up to which entries have expired for all readers, and an open snapshot
+// holds it back; see expiry.go. If the expiry time has passed but is still beyond the horizon, the
+// Close of that snapshot causes the check instead.
 func (cp *compactor) scheduleExpiryLocked() {
 	at, ok := cp.picker.NextExpiry()
 	if !ok {
@@ -222,8 +224,9 @@ func (cp *compactor) scheduleExpiryLocked() {
 	}
 }
 
-// limitsLocked returns the constraints under which the next job is picked. It also adapts the
-// target sizes of the picker to the disk space and to bulk writes; see bulkDetector.
+// limitsLocked returns the constraints under which the next job is picked; compaction.Limits
+// describes each of them. It also adapts the target sizes of the picker to the disk space and to
+// bulk writes; see bulkDetector.
 func (cp *compactor) limitsLocked() *compaction.Limits {
 	space := cp.db.disk.State()
 	cp.picker.Configure(cp.db.bulk.shapeLocked(space))

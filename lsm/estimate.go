@@ -34,7 +34,8 @@ func (db *DB) EstimateKeys(prefix []byte) uint64 {
 			first := t.Smallest.User
 			if bytes.Compare(first[:min(len(first), len(prefix))], prefix) <= 0 &&
 				bytes.Compare(t.Largest.User, prefix) >= 0 {
-				// A tombstone is not a key itself, and also deletes one.
+				// Shadowed counts older versions within the table. A tombstone counts twice,
+				// because it is not a key itself, and also deletes one.
 				n += int64(t.Entries) - int64(t.Shadowed) - 2*int64(t.Tombstones)
 			}
 		}
@@ -101,6 +102,7 @@ func (db *DB) EstimateSize(lower, upper []byte) (Size, error) {
 
 	var sum Size
 	for level, tables := range s.version.tables {
+		// The key ranges of level 0 overlap, and so do those of the value files.
 		isSorted := level > 0 && level != ValueLevel
 		if isSorted {
 			tables = tables[findTable(tables, lower):]

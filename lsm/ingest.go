@@ -307,7 +307,8 @@ func (in *ingestion) commit(ctx context.Context) error {
 }
 
 // blockWriters flushes all memtables, and waits for the transactions that have priority over the
-// tables. If it returns nil, the caller holds the commit lock.
+// tables: those that have had repeated conflicts, and have read keys that the tables would
+// overwrite (see txn_priority.go). If it returns nil, the caller holds the commit lock.
 func (in *ingestion) blockWriters(ctx context.Context, metas []*sstable.Meta) error {
 	db := in.db
 	for flushes := 0; ; flushes++ {
@@ -330,7 +331,7 @@ func (in *ingestion) blockWriters(ctx context.Context, metas []*sstable.Meta) er
 		}
 	}
 
-	last, err := db.freezeForFlush(false)
+	last, err := db.freezeForFlush(false) // false: an empty memtable is not replaced
 	if err == nil {
 		err = db.awaitFlushed(last)
 	}

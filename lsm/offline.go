@@ -16,8 +16,9 @@ type Elsewhere = manifest.Elsewhere
 
 // Localize rewrites the manifest of a checkpoint to list all SSTables as local files, and returns
 // the SSTables that the caller must download. The checkpoint is not a valid database until those
-// files are in place. After that it needs no object store. The checkpoint keeps the tail files of
-// the remote SSTables, which protect their objects from deletion.
+// files are in place. After that it needs no object store. The checkpoint keeps the tail file of
+// each remote SSTable, which is the local copy of its filter and index. These files protect the
+// objects from deletion.
 //
 // It is meant for the kvd server; programs that embed the engine do not need it.
 func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {

@@ -11,7 +11,8 @@ import (
 const (
 	// minWindowCalls is the lowest limit.
 	minWindowCalls = 16
-	// While there is no limit, the latency of only one in sampleInterval calls is measured.
+	// While there is no limit, the latency of only one in sampleInterval calls is measured, and of
+	// none if fewer than minWindowCalls are in flight.
 	sampleInterval = 8
 	// After a call has timed out, abandoned calls are assumed to occupy the server for
 	// backlogTimeouts times its timeout.
@@ -28,7 +29,7 @@ const (
 // of a call that does not queue. What the timeout leaves beyond it is the call's spare time. A call
 // has queued if it has used at least an eighth of its spare time, and is prompt otherwise.
 type callWindow struct {
-	limit atomic.Int64 // of the calls in flight; 0 means none; written under mu
+	limit atomic.Int64 // of the calls in flight; 0 means no limit; written under mu
 
 	mu           sync.Mutex
 	waiters      list.List     // of chan struct{}, newest last
@@ -57,6 +58,7 @@ func (s callSample) hasQueued(base time.Duration) bool { return s.took-base >= s
 // which yields the ideal limit. An existing limit approaches that gradually: it rises by 1, or
 // falls by an eighth of the difference.
 func nextLimit(limit int64, s callSample, base time.Duration) int64 {
+	// The timeout is normally base + spare, so this equals base + 2/5 of spare.
 	targetLatency := s.timeout - s.spare(base)/5*3
 	ideal := int64(float64(s.inFlight) * float64(targetLatency) / float64(max(s.took, 1)))
 	ideal = max(ideal, minWindowCalls)
@@ -131,8 +133,9 @@ func (w *callWindow) observe(s callSample) {
 	if !s.hasQueued(w.base) && s.began.After(w.promptBegan) {
 		w.promptBegan = s.began
 	}
-	// If this call began after the latest prompt call, it is not prompt itself, and no later call
-	// has overtaken it. Only such a call is evidence of a queue.
+	// A call is evidence of a queue only if it has queued and no prompt call has overtaken it. One
+	// comparison tests both, because if this call is prompt, promptBegan has just been raised to at
+	// least its start.
 	showsQueue := s.began.After(w.promptBegan)
 	switch limit := w.limit.Load(); {
 	case showsQueue:
@@ -165,7 +168,7 @@ func (w *callWindow) leave(inFlight int64) {
 	if limit := w.limit.Load(); inFlight < limit {
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		w.wakeLocked(min(limit-inFlight, 2)) // the second fills a window that has grown
+		w.wakeLocked(min(limit-inFlight, 2)) // a second waiter can use a limit that has grown
 	}
 }
 

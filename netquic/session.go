@@ -161,7 +161,9 @@ type clientStream struct {
 // enqueue takes a slot for a request, and queues the request for the writer goroutine. It waits for
 // send quota until ctx is done or the deadline passes. It returns errDraining if the stream accepts
 // no more calls. After a success, the caller must release the slot. minMargin is the lowest margin
-// of a timed request, which call raises after a late arrival.
+// of a timed request, which call raises after a late arrival. A timed request states when it was
+// sent, and its margin is how long it may then be in transit; see "Deadlines" in the package
+// documentation.
 func (stream *clientStream) enqueue(ctx context.Context, deadline time.Time,
 	minMargin time.Duration, req, dst []byte, persist persistence) (*callSlot, error) {
 	w := stream.out
@@ -282,7 +284,8 @@ func (stream *clientStream) release(slot *callSlot) {
 
 // call sends one request on this stream and waits for its response. If retry is true, the request
 // had no effect and may be resent on another connection. needsTimer means that ctx does not enforce
-// the deadline.
+// the deadline. The parameter persist says how long the caller keeps trying this server; see
+// silence.go.
 //
 // The server refuses a timed request that was in transit for longer than its margin. Such a request
 // has had no effect, so call repeats it here with twice the margin, until the deadline.
@@ -329,7 +332,7 @@ func (stream *clientStream) attempt(ctx context.Context, deadline time.Time, nee
 	minMargin time.Duration, req, dst []byte, persist persistence) (
 	resp []byte, retry bool, err error) {
 	window := &stream.session.window
-	_, isIdle := ctx.(idleContext)
+	_, isIdle := ctx.(idleContext) // marks a long poll
 	slot, err := stream.enqueue(ctx, deadline, minMargin, req, dst, persist)
 	if err != nil {
 		// The window has let this call start, so another waiting call may start in its place.

@@ -75,8 +75,10 @@ func (n checkpointNode) Topology() (epoch uint64, members []ring.NodeID) {
 	return place.Epoch, members
 }
 
-// Peers reports the voters, the connected members that support transactions, and whether something
-// keeps the feature level from rising to that of transactions.
+// Peers reports the voters, which are the members that decide changes of the topology, and the
+// connected members that support transactions. It also reports whether something keeps the feature
+// level from rising to that of transactions: a fixed member list, a node that runs on a restored
+// copy, or a member with an older version.
 func (n checkpointNode) Peers() checkpoint.Peers {
 	n.c.mu.Lock()
 	defer n.c.mu.Unlock()

@@ -13,8 +13,9 @@ import (
 // all with sequence number 0. A database ingests it by stamping it: it overwrites the footer with
 // one that has a file number and a sequence number, which readers add to that of every entry.
 //
-// Stamping also changes the UID, because two copies of one external table that get different stamps
-// are different tables. The checksums keep the UID of the external table as their seed.
+// Stamping also changes the UID, the number that identifies a table besides its file number,
+// because two copies of one external table that get different stamps are different tables. The
+// checksums keep the UID of the external table as their seed.
 
 // ErrNotExternal means that a table belongs to a database, or has entries that only a database
 // writes.
@@ -47,6 +48,7 @@ func (s stamp) apply(m *Meta) {
 	m.Ingested = true
 	m.MinSeq += s.seq
 	m.MaxSeq += s.seq
+	// A trailer holds the sequence number above one byte for the kind of the entry.
 	m.Smallest.Trailer += uint64(s.seq) << 8
 	m.Largest.Trailer += uint64(s.seq) << 8
 }

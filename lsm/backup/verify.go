@@ -29,8 +29,9 @@ type Damage struct {
 // KeyRange is the range of keys from From to To, inclusive.
 type KeyRange struct{ From, To []byte }
 
-// Verify reads every file of a part and checks it against its hash. The node's next [Save] uploads
-// again any file that is corrupt in the store. An error means that verification could not finish.
+// Verify reads every file of a part, which is one node's share of a backup, and checks it against
+// its hash. The node's next [Save] uploads again any file that is corrupt in the store. An error
+// means that verification could not finish.
 //
 // Verify reads the file list from the store, so p may come from [List]. progress may be nil.
 func Verify(ctx context.Context, s tier.Store, p *Part, progress *Progress) ([]Damage, error) {

@@ -64,13 +64,16 @@ type Leader struct {
 	CacheLimit int
 	// AppendNote, unless it is nil, lets the caller attach a note to each new version of a key
 	// before it is proposed. From such notes, a later leader can tell whether a write took effect;
-	// see package attempt. The parameter version is the position at which the new record is first
-	// proposed, and base is the state that it replaces. The record contains the writes of those
-	// requests that have IsProposed set. What the function appends to dst is in Send.Notes of each
-	// Accept for that version.
+	// see package attempt. What the function appends to dst is in Send.Notes of each Accept for
+	// that version. The other parameters describe the new record:
+	//
+	//   - version is the position at which it is first proposed.
+	//   - base identifies the state of the key that it replaces.
+	//   - requests include the writes that it contains, which have [Request.IsProposed] set.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
-	// Survey starts to list the local acceptor's records, for an eviction. The caller passes the
-	// result to [Leader.Surveyed] after this function has returned.
+	// Survey is a callback with which an eviction asks the caller to list the local acceptor's
+	// records. It only starts that work. The caller passes the result to [Leader.Surveyed] after
+	// the callback has returned.
 	Survey func(*floor.Survey)
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
 	// It receives the records of a transaction within one call of a method of the Leader.
@@ -186,8 +189,11 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 		return
 	}
 
-	// A fresh read must also see a proposal that had failed here, but that repair has since spread
-	// among the acceptors. The cache would hide that, so the record is learned again.
+	// The cache holds the latest record that this leader has seen chosen, which is what an ordinary
+	// read returns. Acceptors may also store a later proposal that has failed with an unknown
+	// outcome, and repair can spread it without the leader's knowledge. A fresh read, such as that
+	// of a watcher of the change feed, must see such a record too (see Request.IsFresh). It
+	// therefore bypasses the cache, and the record is learned again.
 	if r.IsFresh {
 		l.uncache(name)
 	}
@@ -308,8 +314,12 @@ func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 // which is an active key or the committer.
 func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
 	// A record below a floor has been evicted or flushed, but acceptors delete it only later.
-	// Substitute the response that this acceptor would give after the deletion. An acceptor reports
-	// the absence of a record as a vote, because only a stored record can be a copy from repair.
+	// Substitute the response that this acceptor would give after the deletion: no record, and
+	// IsVote set.
+	//
+	// IsVote matters after a Learn. The latest record counts as already chosen only if a quorum
+	// reports it as a vote, as opposed to a copy from repair; see leaderkey.go. The absence of a
+	// record cannot be such a copy, so acceptors always report it as a vote.
 	if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
 		absent := *m
 		absent.Record = Record{}
@@ -329,7 +339,8 @@ func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
 }
 
 // Resend repeats each message that was already outstanding at the previous call, and sends it to
-// the acceptors that have not responded. It also discards cancelled requests, and fails the
+// the acceptors that have not responded. Until a quorum has promised the round, it repeats the
+// Promise instead, however recent that is. It also discards cancelled requests, and fails the
 // requests of the keys for which no quorum is possible.
 func (l *Leader) Resend() {
 	l.removals.tick()
@@ -357,6 +368,8 @@ func (l *Leader) Resend() {
 		l.resendConfirm()
 	}
 	l.commits.resend(l)
+
+	// Resend and Drop are not given the time. commits.now is that of the latest event.
 	l.removals.advance(l, l.commits.now)
 }
 
@@ -411,7 +424,8 @@ func (l *Leader) HasWork(key []byte) bool {
 	return l.keys[string(key)] != nil || (lock != nil && len(lock.queue) > 0)
 }
 
-// Learner returns a request that waits for the record of a key to be learned, or nil.
+// Learner returns a request that waits for the record of a key to be learned, or nil. The caller
+// charges the memory of the records that acceptors return to that request.
 func (l *Leader) Learner(key []byte) *Request {
 	k := l.keys[string(key)]
 	if k == nil || k.state != learning {

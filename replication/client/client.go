@@ -12,6 +12,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// A response begins with a status byte. wire.DecodeAnswer turns it into an error, and the result of
+// a successful request follows it.
+
 // Caller is the transport to one node. Call sends a request and appends the response to dst. It
 // must be safe for concurrent use and must not retain either slice. Close closes the transport and
 // makes requests in flight fail.

@@ -50,8 +50,9 @@ type record struct {
 }
 
 // newRecord returns the record for r, whose encoding is op. The record belongs to the first written
-// key in sort order, and is in its bucket and partition. It begins with as much of that key as a
-// grant can, so the same permissions apply to both.
+// key in sort order, and is in its bucket and partition. Users are granted rights on key prefixes
+// of up to access.MaxPrefixBytes. The record's key begins with that many bytes of the written key,
+// so the same rights apply to both.
 func newRecord(r *idempotentRequest, op *wire.Op) record {
 	byKey := func(a, b TxnWrite) int { return bytes.Compare(a.Key, b.Key) }
 	owner := slices.MinFunc(r.txn.Writes, byKey).Key
@@ -127,7 +128,8 @@ func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool
 }
 
 // writeResultsOf returns the results of the writes that were committed with a record. The record
-// cannot contain them, but it is the last write, and a transaction assigns consecutive versions.
+// cannot contain them, because versions are assigned only at the commit. They follow from its own
+// version, however: it is the last write of the transaction, whose writes get consecutive versions.
 func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
 	// A cluster gives a tombstone this revision. A standalone node never does, so a condition on it
 	// fails there, which IfRevision permits for an absent key.
@@ -150,7 +152,8 @@ func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
 	return statesOf(states)
 }
 
-// commitTimeOf returns when a record was written, by the cluster's clock.
+// commitTimeOf returns when a record was written, by the cluster's clock. A record expires
+// recordTTL after that time.
 func commitTimeOf(stored KeyState) time.Time { return stored.Expires.Add(-recordTTL) }
 
 // millisecondsOf returns an expiry time in Unix milliseconds, or 0 for the zero time.
@@ -168,6 +171,8 @@ func skipRecords(bound []byte, isReverse bool) []byte {
 	if !ring.IsIdempotencyRecord(key) {
 		return bound
 	}
+	// The records of one key differ only in their hexadecimal IDs, which lie between all zeros and
+	// all f.
 	common := key[:len(key)-ring.IdempotencyIDBytes]
 	if isReverse {
 		return slices.Concat(common, bytes.Repeat([]byte{'0'}, ring.IdempotencyIDBytes))

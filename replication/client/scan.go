@@ -76,6 +76,8 @@ func (c *Client) scan(ctx context.Context, r wire.Request, limit int,
 
 		p := wire.ReadPage(page.resp[1:], r.KeysOnly)
 		for p.Next() {
+			// An idempotency record is an internal key that stores the outcome of a write; see
+			// idempotencyrecord.go.
 			if ring.IsIdempotencyRecord(p.Key) {
 				continue
 			}
@@ -124,8 +126,7 @@ func (c *Client) fetchPages(ctx context.Context, r wire.Request, limit int,
 			count, following, err = wire.MeasurePage(resp[1:], r.KeysOnly, r.Lower)
 		}
 
-		// Idempotency records are internal keys that the scan omits, so they do not count toward
-		// the limit.
+		// The scan omits idempotency records, so they do not count toward the limit.
 		if limit > 0 && len(following) > 0 {
 			for p := wire.ReadPage(resp[1:], r.KeysOnly); p.Next(); {
 				if ring.IsIdempotencyRecord(p.Key) {

@@ -10,6 +10,10 @@ import (
 // A bucket is the set of keys with the same text before the first slash. Its rule selects how
 // concurrent writes are resolved; see [Rules]. The rules are stored as text in Topology.Buckets,
 // and this file changes them.
+//
+// Features is the highest feature level that this version supports, and Linearizable is the level
+// that linearizable buckets need. A bucket is closed, which means that it rejects writes, while its
+// rule changes to or from linearizable.
 
 // MaxBucketsBytes is the maximum length of the bucket rules as text. Nodes exchange the whole
 // topology at each step of a move, so the rules should not be larger than its partition table.

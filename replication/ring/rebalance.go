@@ -43,6 +43,10 @@ const (
 // The rebalance coordinator calls Steer repeatedly, and proposes each result to the voters. A step
 // gives a joining member its share, takes a partition to the next [Phase] of its move, or removes a
 // member that has left. The conditions that make a move safe are in moverules.go.
+//
+// A move goes from Planned through Copying and Switching to Rest. In the [Ownership] of a
+// partition, From lists the old owners, To the new ones, and Left the nodes that have yet to delete
+// their replicas. Since is the epoch of its last change.
 func Steer(t *Topology, v View) (next *Topology, why string) {
 	if t.Paused {
 		// The pause is worth reporting only if there would otherwise be work to do.
@@ -275,6 +279,7 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 			next.Left = without(o.To, o.From)
 			return next, true
 		}
+		// A duty says from which nodes (Whom) one receiver (Who) must stream the partition.
 		for _, d := range o.Duties(s.t.isLost) {
 			if !d.IsDone(func(whom NodeID) bool { return s.Covered(part, d.Who, whom) }) {
 				s.waitForCopy(part, o, &d)
@@ -284,6 +289,8 @@ func (s *rebalancer) step(part Partition, o *Ownership) (next Ownership, isDue b
 		next.Phase = Switching
 
 	case Switching:
+		// Wait until so many old owners have stored this phase that they can no longer serve
+		// requests without the new owners; see Ownership.Sealed.
 		stored := func(id NodeID) bool { return s.Stored(id) >= o.Since }
 		if !o.Sealed(stored, s.t.isLost) {
 			id := filter(s.t.notLost(o.From), func(id NodeID) bool { return !stored(id) })[0]

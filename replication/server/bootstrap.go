@@ -17,12 +17,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// A first node that has lost its disk has the same settings as on its very first start, and would
-// bootstrap a second cluster under the same CA. Four things prevent that or contain it: the marker
-// in the CA directory (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a
-// random cluster ID that clients compare (uniqueAuthority), and refusing clients if the former
-// cluster calls later (replication.Cluster.WatchesStrangers). A node "calls" another one when it
-// opens a peer connection to it, which it does only to the members of its own cluster.
+// The first node of a cluster is the one that has created, or bootstrapped, it. If that node loses
+// its disk, it has the same settings as on its very first start, and would bootstrap a second
+// cluster under the same CA. Four things prevent that or contain it: the marker in the CA directory
+// (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a random cluster ID
+// that clients compare (uniqueAuthority), and refusing clients if the former cluster calls later
+// (replication.Cluster.WatchesStrangers). A node "calls" another one when it opens a peer
+// connection to it, which it does only to the members of its own cluster.
 
 // bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
 // with a --cluster list that names only itself.
@@ -95,7 +96,7 @@ func (c *memberStartup) awaitFormerCluster(ctx context.Context) error {
 	go func() { served <- server.Serve(wait, watcher) }()
 	select {
 	case addr := <-watcher.callers:
-		c.seeds = []string{addr}
+		c.seeds = []string{addr} // a node with seeds joins their cluster
 	case <-wait.Done():
 	}
 
@@ -136,6 +137,7 @@ type callWatcher struct{ callers chan string }
 
 var _ netquic.PeerGate = callWatcher{}
 
+// AdmitPeer reports the address of a caller, unless one is waiting already, and admits it.
 func (w callWatcher) AdmitPeer(_, addr, _ string, _ []byte) string {
 	select {
 	case w.callers <- addr:

@@ -12,8 +12,13 @@ import (
 	"kvd/replication"
 )
 
-// With Config.Secure, a standalone node has a CA and a node certificate like a member. Certificates
-// then no longer show that a node is a member, and its database decides.
+// With Config.Secure, a standalone node has a CA and a node certificate like a member. The presence
+// of certificates then no longer shows that a node is a member, so only its database can tell.
+//
+// The settings distinguish the two by where they name the certificate directory: in TLSDir for a
+// member, and in secureDir for a secure standalone node. isImplied means that TLSDir is set
+// although no flag asks for a cluster. ownCertificates is the default directory, inside the data
+// directory.
 
 // standaloneName is the name in the certificate of a secure standalone node. The kvd command gives
 // a converted node the same name, so the certificate stays valid.
@@ -44,8 +49,9 @@ func (s *settings) becomeStandalone() {
 	s.Listen = cmp.Or(s.Listen, DefaultListen)
 }
 
-// hasBootstrapped reports whether the CA may belong to a cluster. A node that has lost the data of
-// that cluster must not serve its clients from an empty database.
+// hasBootstrapped reports whether the CA may belong to a cluster, because its directory has the
+// marker that a bootstrap leaves; see bootstrap.go. A node that has lost the data of that cluster
+// must not serve its clients from an empty database.
 func (s *settings) hasBootstrapped() bool {
 	_, err := os.Stat(filepath.Join(s.TLSDir, bootstrapMarker))
 	return !errors.Is(err, fs.ErrNotExist)

@@ -8,6 +8,15 @@ import (
 	"kvd/replication/version"
 )
 
+// A client scans a key range with a series of requests. The response to each is a page: some of the
+// keys in scan order, with their values, and the key at which the scan continues. There are two
+// formats:
+//
+//   - A page of a standalone node (KindScan) has one value for each key. [AppendEntry] writes it,
+//     and [Page] reads it.
+//   - A page of a cluster (KindPage) may have several concurrent values for a key. [AppendPair]
+//     writes it, and [ClusterPage] reads it.
+//
 // A page of a standalone node has this encoding after the status byte:
 //
 //	( uvarint klen >= 1 | key [ | uvarint vlen | value ] )* | 00 | uvarint nextlen | next
@@ -25,7 +34,8 @@ func AppendEntry(dst, key, value []byte, keysOnly bool) []byte {
 	return dst
 }
 
-// AppendPair appends a key and its values to a page of a cluster.
+// AppendPair appends a key and its values to a page of a cluster. With tellExpiry, it also appends
+// the stored expiry time of each value.
 func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []byte {
 	dst = appendValues(fields.AppendField(dst, key), values)
 	if tellExpiry {
@@ -34,7 +44,13 @@ func AppendPair(dst, key []byte, values []version.Sibling, tellExpiry bool) []by
 	return dst
 }
 
-// AppendPair is like the function [AppendPair], with the expiry times that a page request asks for.
+// AppendPair is like the function [AppendPair], for the page request o. If o has TellExpiry, the
+// expiry times follow the values, in one of two forms:
+//
+//   - Normally they are the stored times.
+//   - With HidesExpiry, a time that comes from the default TTL of a cache bucket is sent as 0,
+//     which means no expiry. A client that rewrites the key then renews that TTL instead of
+//     preserving the old time; see [version.Sibling.VisibleExpiry].
 func (o *Op) AppendPair(dst, key []byte, values []version.Sibling) []byte {
 	dst = AppendPair(dst, key, values, o.TellExpiry && !o.HidesExpiry)
 	if o.TellExpiry && o.HidesExpiry {
@@ -98,8 +114,10 @@ func (p *Page) Err() error {
 	return &MessageError{Kind: KindScan, Reason: p.d.Reason}
 }
 
-// MeasurePage returns the number of entries in a page and a copy of the key that follows it. A page
-// that does not advance the scan is malformed, so a client can never loop forever.
+// MeasurePage returns the number of entries in a page and a copy of the key that follows it, or nil
+// after the last page. The parameter lower is the key at which the request began. Every page but
+// the last must have an entry and advance the scan beyond that key. It is malformed otherwise, so a
+// client can never loop forever.
 func MeasurePage(body []byte, keysOnly bool, lower []byte) (int, []byte, error) {
 	p := ReadPage(body, keysOnly)
 	count := 0
@@ -159,8 +177,10 @@ func (p *ClusterPage) Next() bool {
 	return p.d.Reason == ""
 }
 
-// MeasureClusterPage returns the number of keys in a page and the start of the next page. A page
-// that does not advance the scan is malformed, so a client can never loop forever.
+// MeasureClusterPage returns the number of keys in a page and the start of the next page. The
+// parameter lower is the key at which the request began. A page that does not advance the scan
+// beyond it is malformed, so a client can never loop forever. Unlike in [MeasurePage], a page may
+// advance without any keys, because the range that it covers may hold only tombstones.
 func MeasureClusterPage(body, lower []byte, tellExpiry bool) (count int, following []byte,
 	err error) {
 	p := ReadClusterPage(body, tellExpiry)
@@ -179,6 +199,8 @@ func MeasureClusterPage(body, lower []byte, tellExpiry bool) (count int, followi
 // AdvancePage validates the response body of the page request op, and narrows the range of op to
 // the keys that remain. It returns the number of keys in the page, and whether any may remain.
 func AdvancePage(op *Op, body []byte) (count int, hasMore bool, err error) {
+	// MeasureClusterPage can check the progress only of a forward scan. The nil bound disables that
+	// check, and the cases below make it for both directions.
 	count, next, err := MeasureClusterPage(body, nil, op.TellExpiry)
 	switch {
 	case len(next) == 0:

@@ -66,7 +66,8 @@ func (b *batch) noteFailure(err error) {
 	b.hasStoreFailed = b.hasStoreFailed || (isStoreFailure(err) && frontend.MayStall(err))
 }
 
-// needs returns the requirements of the requests for their transaction.
+// needs returns the requirements of the requests for their transaction. They follow from the flags
+// of the commands, such as loose, plain and timed, which command.go defines.
 func (b *batch) needs() frontend.TxnOptions {
 	var union flags
 	needsSnapshot := b.isTransaction
@@ -126,7 +127,7 @@ func (b *batch) Transact() error {
 	return err
 }
 
-// attempt is the function of the transaction.
+// attempt is the body of the transaction, which runs again for each retry.
 func (b *batch) attempt(t frontend.Txn) error {
 	b.discardReplies()
 	b.isStale = slices.ContainsFunc(b.watched, func(w watched) bool {
@@ -153,6 +154,9 @@ func (b *batch) DropAttempt() {
 // work executes the requests in the transaction t. It stops early at a request that would block
 // (replication.ErrWouldBlock), lacks memory or exceeds the size limit of t, or when the batch is
 // full. It starts over on each call, because the transaction may be retried.
+//
+// Each request is one step of t. t.Step ends a step: if the step has failed, it discards only the
+// writes of that step, and returns its error.
 func (b *batch) work(t frontend.Txn) error {
 	b.meter.Begin()
 	b.meter.Owner = b

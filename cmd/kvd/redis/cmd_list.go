@@ -11,7 +11,9 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
-// Commands on lists. Package collection encodes them.
+// Commands on lists; command.go explains the fields of the table. A list is stored as one value,
+// which package collection encodes. A command decodes the whole list, and the commands of a MULTI
+// share the decoded list until it is saved; see opened.go.
 var listCommands = bufferedCommands([]command{
 	{name: "lpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(left, true)},
 	{name: "rpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(right, true)},
@@ -87,6 +89,7 @@ func (l *decodedList) addWork(amount int) error {
 
 func (l *decodedList) Len() int { return len(l.elements) }
 
+// Save writes a changed list to the transaction, or deletes its key if the list is empty.
 func (l *decodedList) Save(expiry frontend.Expiry) error {
 	switch {
 	case !l.isChanged: // the stored value is current

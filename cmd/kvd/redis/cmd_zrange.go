@@ -9,8 +9,9 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on a range of a sorted set. A traversal from the side left ascends, and one from the
-// side right descends.
+// Commands on a range of a sorted set; command.go explains the fields of the table. The rank of a
+// member is its index in ascending order. The direction of a traversal is given as the side at
+// which it starts, as for a list: from left it ascends, and from right it descends.
 var rangeCommands = bufferedCommands([]command{
 	{name: "zrange", arity: -4, keys: one, rule: canRead, on: zrange},
 	{name: "zrevrange", arity: -4, keys: one, rule: canRead, on: byRank.list(right)},
@@ -120,7 +121,8 @@ func (kind rangeKind) find(c *call, key, first, last []byte, start side) (z *has
 	}
 
 	// Find both ends in one search: end 0 is the first member of the range, and end 1 the first
-	// member after it.
+	// member after it. For each of the 2 ends, Search counts the members that precede it. Its
+	// second argument says whether the comparison needs the names of the members.
 	ends, err := z.Search(2, kind == byName, func(m collection.Member, end int) bool {
 		if end == 0 {
 			return kind.isBelow(m, &low, low.isExclusive)

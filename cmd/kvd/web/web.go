@@ -61,7 +61,7 @@ type Options struct {
 	Token  string      // shared secret required from clients while users are disabled, unless empty
 	TLS    *tls.Config // nil for plain HTTP; may require client certificates
 	Logger *slog.Logger
-	Pauses *abandon.Detector // nil on a standalone node
+	Pauses *abandon.Detector // detects requests abandoned in a process pause; nil if standalone
 
 	// The node shares these among all its ports. Nil means no limit.
 	Memory      *budget.Memory
@@ -213,6 +213,8 @@ func (d *Server) serve(w http.ResponseWriter, r *http.Request) error {
 		defer slot.Set(connlimit.KeepAlive)
 	}
 
+	// The request draws on the node's memory budget through an account. The function evict lets the
+	// budget close the connection to reclaim that memory; see package budget.
 	account := d.o.Memory.NewAccount(evict)
 	defer account.Close()
 

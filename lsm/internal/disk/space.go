@@ -15,6 +15,12 @@ import (
 	"kvd/lsm/vfs"
 )
 
+// The ballast is a preallocated file that is released when the file system refuses a write, so that
+// deletes and compactions can continue. A quota is a limit that the file system does not report,
+// and that shows only as EDQUOT; see the type quota. [Usage] holds the measured sizes, and [Plan]
+// the limits that follow from them, such as Available for new data and the Reserve that such data
+// must leave free.
+
 // State is the result of one measurement. It is immutable.
 type State struct {
 	Usage
@@ -117,7 +123,7 @@ func (s *Space) Activate() {
 	defer s.unlock()
 	s.isActive = true
 	if !s.config.HasBallast {
-		s.ballast.close(false)
+		s.ballast.close(false) // false: do not keep the file
 	}
 	s.measureLocked()
 }
@@ -128,7 +134,7 @@ func (s *Space) Measure() *State {
 	defer s.unlock()
 
 	if s.isActive && s.State().Full != nil {
-		s.quota.probe(&s.ballast)
+		s.quota.probe(&s.ballast) // tests whether a quota has been raised
 	}
 	st := s.measureLocked()
 	if !s.isActive || !isBallastOversized(st) {

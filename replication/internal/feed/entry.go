@@ -35,8 +35,9 @@ type Source struct {
 const dotBytes = 16
 
 // NewChange returns the entry for a write of a key. old is the vector clock of the key before the
-// write, and siblings are its values afterwards. The entry records the dots of those siblings that
-// are new. It aliases key.
+// write, and siblings are its values afterwards. The entry records the dots, which are the IDs of
+// writes, of those siblings that are new. They tell a watcher whether a read reflects this change;
+// see isCoveredBy. The entry aliases key.
 func NewChange(millis int64, key []byte, old version.Clock, siblings []version.Sibling) Entry {
 	e := Entry{Millis: millis, Key: key}
 	for i := range siblings {

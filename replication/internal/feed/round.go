@@ -25,6 +25,15 @@ type Options struct {
 //
 // The package comment describes the rules, and defines settled, marker, pending source, unread,
 // unconfirmed, reset and current.
+//
+// The response has a [Page] from each member that has responded. A page covers that member's
+// journal up to the position End, and Head is the last position of the journal. The cursor has an
+// entry of type journal for each member, with these fields:
+//
+//   - After is the last position that the watcher has passed.
+//   - streamed has the partitions for which the member is a pending source.
+//   - missed has the partitions of which the member may have keys that no scan has seen.
+//   - stuck is the time since which the position has been unable to advance, or 0.
 type Round struct {
 	options  Options
 	response *Response
@@ -347,6 +356,8 @@ func (r *Round) withoutQuorum() (lacking Set) {
 			}
 			return false
 		}
+		// During a move, a write needs a majority of both the old and the new owners. The list that
+		// does not serve reads is in others.
 		lists := &r.layout.parts[part]
 		if !hasMajority(lists.owners, counts) || !hasMajority(lists.others, counts) {
 			lacking.Add(part)

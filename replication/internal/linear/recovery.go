@@ -15,8 +15,8 @@ import (
 // cas.AcceptorRecovery. Recovery runs after a disk is lost or restored from a copy, and once for
 // each partition when a cluster gets its first linearizable bucket. It has these steps:
 //
-//  1. Close a round: the other owners promise it to cas.Closed, so that no earlier leader can
-//     choose further records (begin, closed).
+//  1. Close a round: the other owners promise it to cas.Closed, a holder that is no node, so that
+//     no earlier leader can choose further records (begin, closed).
 //  2. Choose the sources among the owners that have done so. Drop the local records, unless they
 //     may be the only copies (chooseSources).
 //  3. Fetch the records of each source in turn (fetchNext, fetched).
@@ -179,6 +179,7 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 		// The response is outdated, or is no longer needed.
 
 	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
+		// IsVote says whether that acceptor votes, and thus has all its records.
 		o.cover.HasClosed(from, m.IsVote)
 		o.noteGeneration(m.Gen)
 		o.unused = env.Without(o.unused, from)

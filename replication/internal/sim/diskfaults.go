@@ -112,8 +112,9 @@ func (s *Cluster) exhaustDisks(rng *rand.Rand, until time.Duration) {
 	})
 }
 
-// withFailedDisks extends change so that disks fail in a quarter of the seeds. New does not draw
-// that, so that the seeds of regression tests keep their events.
+// withFailedDisks extends change so that disks fail in a quarter of the seeds. New does not make
+// that random choice itself, because the seeds of regression tests would then produce different
+// events.
 func withFailedDisks(seed uint64, change func(*Setup)) func(*Setup) {
 	return func(c *Setup) {
 		c.FailedDisks = rand.New(rand.NewPCG(seed, 18)).IntN(4) == 0

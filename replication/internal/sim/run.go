@@ -43,6 +43,7 @@ var afterRandomFaults = Overhead{Timers: 45 * time.Second, Comparisons: 4}
 // Run injects faults, ends them, waits for the replicas to converge, and checks the invariants.
 func (s *Cluster) Run() {
 	s.InjectFaults(s.Setup.Length)
+	// Each kind of fault has a random generator of its own. The numbers only tell them apart.
 	if s.Setup.Exhausts {
 		s.exhaustDisks(rand.New(rand.NewPCG(s.seed, 5)), s.Setup.Length)
 	}
@@ -82,6 +83,7 @@ func (s *Cluster) Run() {
 		return
 	}
 
+	// A quarter of the seeds also wait for the garbage collection of tombstones.
 	if s.seed%4 == 0 && s.Setup.Deletes && !s.Setup.Off.Collect {
 		s.collect()
 	}

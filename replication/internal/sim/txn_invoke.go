@@ -11,12 +11,14 @@ import (
 )
 
 // bankCommand is a transfer that a client asks the partition leader to execute. It must run at most
-// once, and not at all if the client was told that it was refused (T6).
+// once, and not at all if the client was told that it was refused. Failures name this invariant T6;
+// txn.go has the invariants of other transactions.
 //
 // The handler follows the protocol of the front ends' executor, which this package cannot import:
 // it reads with a hold, commits on the condition that nothing has changed, and repeats both after a
 // conflict. Package frontendtest runs the executor itself under faults. A hold (wire.Txn.Hold) only
-// makes such conflicts rarer. See txn.go for the accounts.
+// makes such conflicts rarer. A transfer moves an amount between two accounts of a bankTag, which
+// are keys with one hash tag; see txn.go.
 type bankCommand struct {
 	client            *client
 	tag               *bankTag
@@ -64,6 +66,7 @@ func (b *bank) invoke(n *Node, f env.Effect) {
 	response := append([]byte{byte(wire.StatusOK)}, op.Value...)
 	command.run(n, n.startedAt+f.Deadline, func() {
 		b.sim.Net.After(0, func() {
+			// Pass the response to the shard that has issued the effect, unless n has crashed.
 			n.arrivesInProcess(process, func() {
 				shard := env.ShardOfID(f.Token)
 				core := n.Core

@@ -18,20 +18,21 @@ import (
 // ConversionKey is the storage key of the stateRecord.
 var ConversionKey = []byte{replica.MetaPrefix, 'c'}
 
-// stateRecord is the stored state that every write must respect: the progress of a conversion, and
-// the rules and the settings of buckets. It is absent if there is no conversion and no setting, and
-// the rules are DefaultRules.
+// stateRecord is the stored state that every write must respect: the progress of a conversion to a
+// cluster member (see convert.go), and the rules and the settings of buckets. It is absent if there
+// is no conversion and no setting, and the rules are DefaultRules.
 //
 //	'm' 'c'   node ID | phase | cursor [| rules, in text form [| name of a setting | its value]*]
 //
 // The phase is one byte, and each other part is a length followed by that many bytes.
 //
 // Rules and settings share this record in order to stop older releases. Every release with the
-// object layout rejects writes and conversions if it cannot decode the record, but still reads the
-// data correctly. An older release would ignore a separate record. It would write the keys of a
-// linearizable bucket without versions, convert them in the wrong form, and write no journal
-// entries. A new application ID would not be enough: "kvd restore --running" of version 0.2
-// takes an unknown layout for the plain one.
+// object layout, which stores metadata with each value, rejects writes and conversions if it cannot
+// decode the record, but still reads the data correctly. An older release would ignore a separate
+// record. It would write the keys of a linearizable bucket without versions, convert them in the
+// wrong form, and write no journal entries. A new application ID, the number by which a database
+// declares its layout, would not be enough: "kvd restore --running" of version 0.2 takes an unknown
+// layout for the plain one.
 type stateRecord struct {
 	self     ring.NodeID // "" if there is no conversion
 	phase    phase

@@ -82,7 +82,9 @@ type Held struct {
 	Version uint64 // increases with every change of the key; 0 if there is no value
 }
 
-// storedState is the state of a key with the expiry time that is stored, even if it is hidden.
+// storedState is the state of a key with the expiry time that is stored, even if it is hidden. An
+// expiry time that comes from the default TTL of a cache bucket is hidden from clients, so Get
+// reports it as 0.
 type storedState struct {
 	Held
 	hidesExpiry bool
@@ -269,6 +271,7 @@ func (t *Txn) Revision(key []byte) uint64 {
 	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.uncached) > 0 {
 		return h.Version
 	}
+	// An absent key has no version, so its revision comes from the type absences.
 	return new(cas.Record).Revision(t.s.versions.absences.of(key))
 }
 
@@ -479,7 +482,7 @@ func (t *Txn) prefetch() {
 	}
 	names := make([][]byte, len(t.uncached))
 	for i, key := range t.uncached {
-		names[i] = t.s.lower(key)
+		names[i] = t.s.lower(key) // its storage key
 	}
 	t.s.db.Prefetch(names, maxNoWaitValueBytes)
 }
@@ -561,12 +564,14 @@ func (t *Txn) fill(to *writeBatch) {
 		if w.isReplaced {
 			continue
 		}
+		// A Version of 0 marks a delete, and any other a put. to.last is the version just assigned.
 		if w.Version > 0 && w.Expires == 0 && w.oldExpires == 0 &&
 			to.putWithoutExpiry(w.key, w.Value) {
 			w.report(to.last)
 			continue
 		}
 
+		// Of the old value, only the expiry time is needed, to update the expiry index.
 		var old, next version.Object
 		if w.oldExpires > 0 {
 			old.Siblings = []version.Sibling{{Expires: uint64(w.oldExpires)}}

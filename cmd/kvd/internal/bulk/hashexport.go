@@ -24,8 +24,9 @@ type hashSink struct {
 	hasOwner    map[hashpages.ID]bool // the hashes whose owner record has been seen
 }
 
-// writePart drops a part of a hash. It exports a key that only has the form of one, which a client
-// may have written.
+// writePart handles a key that has the form of a part. It is a real part, and is dropped, if its
+// hash has an owner record. Otherwise a client may have written it, and it is exported. Here and
+// below, the parameter end is the expiry time.
 func (s hashSink) writePart(key, value []byte, end time.Time) error {
 	id, suffix, _ := hashpages.ParsePart(key)
 	if s.hasOwner[id] || hashpages.IsOwner(key, value) {
@@ -33,8 +34,10 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 		return nil
 	}
 
-	// The owner record is written first and deleted last. The key is read again after it, because
-	// both may have been deleted during the export.
+	// The scan has not seen the owner record, so read it. It is written first and deleted last, so
+	// it exists as long as any real part does. If it is absent, the whole hash may have been
+	// deleted since the scan. The key is therefore read again, and exported only if it still
+	// exists.
 	owner := key[:len(key)-len(suffix)]
 	held, err := s.fetch([][]byte{owner})
 	if err == nil && hashpages.IsOwner(owner, held[0].Value) {
@@ -73,6 +76,7 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 
 	switch {
 	case errors.Is(err, hashpages.ErrCorrupt), errors.Is(err, client.ErrDenied):
+		// The argument true makes the omission count as a failure.
 		s.report.skip(string(key), "cannot read the pages of the hash: "+err.Error(), true)
 		return nil
 	case err != nil:

@@ -41,7 +41,8 @@ func EnvironmentName(flag string) string {
 }
 
 // Configure completes the flags of cmd from the environment and the configuration file, and expands
-// ~ in flags and arguments that are paths.
+// ~ in flags and arguments that are paths. If a client command names no node, it takes the
+// connection settings from the user's profile or from the packaged service.
 func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	path, values, err := env.ReadConfig(cmd)
 	// An unreadable file may become readable without a change of the settings, so that failure is

@@ -61,6 +61,9 @@ func bucketFeedCommand(env *cli.Env) *cobra.Command {
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 
+		// The nil means that this command has no consistency flags. Members applies the change that
+		// it is given, if any, and returns the resulting settings. Its last argument, if true,
+		// would request only a plan.
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			if !isOff && !cmd.Flags().Changed("keep") { // an existing feed keeps its retention
 				m, err := c.Members(ctx, nil, false)
@@ -97,6 +100,7 @@ func printFeed(env *cli.Env, name string, m *wire.ClusterMembers) error {
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(feedJSON{name, feeds[name].Seconds()})
 	}
+	// The first feed prevents a downgrade, so warn of that if no other bucket has a feed.
 	text := describeFeed(feeds[name])
 	switch isOnlyFeed := feeds[name] > 0 && len(feeds) == 1; {
 	case isOnlyFeed && m.Standalone:
@@ -117,7 +121,8 @@ func describeFeed(retention time.Duration) string {
 	return "change feed on, retained for " + shortDuration(retention)
 }
 
-// shortDuration formats a positive duration as an operator would type it.
+// shortDuration formats a positive duration as an operator would type it, such as 90s as "1m30s",
+// one day as "24h" and a week as "7d".
 func shortDuration(d time.Duration) string {
 	const day = 24 * time.Hour
 	switch {

@@ -35,7 +35,7 @@ type bucketSetting struct{ bucket, name, value, description string }
 // would make permanent keys expire, a key evicted by a size limit would fail the verification, and
 // a feed would record every key.
 func (r *settingsRestorer) begin(ctx context.Context, saved ring.Settings) {
-	m, targetErr := r.to.Members(ctx, nil, false)
+	m, targetErr := r.to.Members(ctx, nil, false) // without a change, this only reads
 	r.target = m.Settings
 
 	// plan queues s for finish if prepare succeeds, and otherwise reports why s is not restored.
@@ -114,6 +114,8 @@ func (r *settingsRestorer) createCache(ctx context.Context, bucket string) error
 	return r.set(ctx, name, unlimited)
 }
 
+// set changes one setting of the target. The argument false applies the change instead of only
+// planning it.
 func (r *settingsRestorer) set(ctx context.Context, name, value string) error {
 	change := ring.Change{Do: ring.Configure, Settings: ring.Settings{name: value}}
 	_, err := r.to.Members(ctx, &change, false)

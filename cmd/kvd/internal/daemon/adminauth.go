@@ -17,7 +17,8 @@ import (
 	"kvd/replication/access"
 )
 
-// This file decides who may use a route of the admin port. Each route has an adminRule; see
+// This file decides who may use a route of the admin port. Each route has an adminRule:
+// forEveryone, forUsers (the web page) or forAdministrators (the pprof profiles); see
 // adminroutes.go. The decision depends on the state of the node.
 //
 // While authentication is enabled, the request logs in with the node's access.Guard, which knows
@@ -167,8 +168,9 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	case n == nil && rule == forUsers: // the page shows only the version
 	case n == nil && page.IsFromLoopback(r) && r.URL.Path != commandLinePath:
 		// The users are unknown, but only a profile can explain why a recovery is slow. It shows
-		// stack traces and statistics of a process that has not served any client yet.
-	case n == nil, session == nil && wasEnabled:
+		// stack traces and statistics of a process that has not served any client yet. The command
+		// line is excluded, because it has the node's paths and URLs.
+	case n == nil, session == nil && wasEnabled: // in the latter case, it has opened since login
 		err = errStillOpening
 	case rule == forUsers:
 		err = session.AllowUser()
@@ -189,7 +191,9 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 	return err
 }
 
-// viewer implements page.Options.Viewer.
+// viewer implements page.Options.Viewer: it says what the sender of r may see on the web page. Only
+// an administrator gets the page unredacted. Reading keys needs a user's rights or, while
+// authentication is disabled, a local caller.
 func (a *admin) viewer(r *http.Request) (v page.Viewer, ok bool) {
 	if a.authorize(forUsers, r) != nil {
 		return v, false

@@ -9,10 +9,16 @@ import (
 	"kvd/replication/client"
 )
 
-// Reads that run concurrently could see a later write in one key and miss an earlier one in the
-// next. They are as good as reads in order, however, if their keys have had the same revisions
-// before and after. A MULTI therefore runs its reads concurrently, compares the revisions, and
-// repeats the reads that may be out of order.
+// This file speeds up the reads of a MULTI that cannot be atomic, and that therefore runs as a
+// series of steps; see multi.go. A step is one command of the MULTI's plan, or adjacent ones that
+// take effect together. The revision of a key is a number that changes with every write of it.
+//
+// Steps must appear to run in order. Reads that run concurrently could violate that: the first
+// could see a recent write, while the second misses an earlier write to another key. If a key has
+// the same revision before and after the reads, however, it does not matter when it was read. A
+// MULTI therefore runs its reads concurrently, compares the revisions, and repeats the reads that
+// may be out of order. The earlier revisions are in multi.seen, and initially come from the
+// simulation that precedes the steps (check.go).
 
 const (
 	// minSharedReads is the fewest steps that run concurrently. The comparison reads each key once
@@ -42,8 +48,9 @@ func (m *multi) leadingReads(steps []step) []step {
 	return steps
 }
 
-// shareReads runs steps that only read, and returns how many of the first ones are done. It gives
-// up when their keys change so often that reading in order is faster.
+// shareReads concurrently runs steps that only read, and returns how many of the first ones are
+// done. It gives up when their keys change so often that reading in order is faster. It discards
+// the results of the remaining steps, which the caller must run again.
 func (m *multi) shareReads(steps []step) (done int) {
 	for len(steps)-done >= minSharedReads {
 		rest := steps[done:]
@@ -92,7 +99,8 @@ func (m *multi) findChanged(steps []step) []bool {
 }
 
 // countOrdered returns how many of the first steps have results that they could have had in order.
-// Those with unchanged keys would have had the same at any time, so one other may be among them.
+// A step whose keys are unchanged would have had the same result at any time. One step with changed
+// keys is therefore harmless, and the count ends at the second.
 //
 // For example, if changed is [false, true, false, true], the first three steps count: they all
 // could have run, in order, at the moment at which the second one ran.
@@ -104,7 +112,7 @@ func countOrdered(changed []bool) int {
 	return len(changed)
 }
 
-// readRevisions omits the keys that it cannot read.
+// readRevisions returns the current revisions of keys. It omits the keys that it cannot read.
 func (x *Executor) readRevisions(ctx context.Context, keys [][]byte) revisions {
 	t := x.newEachKey(ctx, frontend.TxnOptions{IgnoresValues: true}).connect()
 	defer t.close()

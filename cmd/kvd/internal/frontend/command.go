@@ -37,8 +37,8 @@ type Counter interface {
 }
 
 // Multi gives access to the individual commands of a Redis MULTI, for a cluster that cannot run
-// them as one transaction. The executor first simulates the commands of the plan, then runs them in
-// steps, and finally calls Reply.
+// them as one transaction. The plan is the list of those commands. The executor first simulates
+// them, then runs them in steps, and finally calls Reply.
 type Multi interface {
 	// Plan returns the commands for a simulation. Their Do reserves the memory of the replies in
 	// the Meter of the MULTI, but does not keep them.
@@ -61,7 +61,8 @@ type Remote interface {
 	SetResult(result []byte) error
 }
 
-// The first byte of an encoded command selects its Decoder. Package executor uses 'q'.
+// The first byte of an encoded command selects its Decoder. Package executor uses 'q' for several
+// commands that share one request.
 const (
 	Redis     = 'r' // wire value
 	Memcached = 'm' // wire value

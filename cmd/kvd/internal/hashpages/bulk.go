@@ -12,6 +12,11 @@ import (
 	"kvd/replication"
 )
 
+// This file reads and writes whole hashes outside a transaction, for exports and imports. A large
+// hash is stored as a root, under the key of the hash, and as parts under other keys: the owner
+// record, which names the root's key, the pages, which hold the fields, and the blobs, which hold
+// long names and values. The sweeper deletes the parts that have no root.
+
 // Pairs calls emit with the key-value pairs in which a hash is stored. The hash must have at least
 // one field. A small hash is one pair. A large hash is its owner record, its pages and blobs, and
 // last its root. The caller may give an expiry only to the pair with the given key.
@@ -75,7 +80,8 @@ func FieldsOf(value []byte) (fields []Field, ok bool) {
 // Fetch reads keys outside a transaction.
 type Fetch func(keys [][]byte) ([]replication.Held, error)
 
-// fetcher is the Reader of a Fetch.
+// fetcher adapts a Fetch to the interface Reader, whose Peek returns no error. After a failure, it
+// keeps the error in err and reports all keys as absent.
 type fetcher struct {
 	fetch Fetch
 	err   error
@@ -96,7 +102,7 @@ func (f *fetcher) scan(key []byte, held replication.Held, cursor uint64, count i
 	fields []Field, next uint64, err error) {
 	h, err := decode(f, KindOf(held.Value), key, held)
 	if err == nil {
-		fields, next, err = h.Scan(cursor, count, true)
+		fields, next, err = h.Scan(cursor, count, true) // true: with the values
 	}
 	if f.err != nil {
 		err = f.err
@@ -151,6 +157,8 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 // Join returns a large hash as a single value of at most maxBytes, for a store that cannot have
 // pages. parts holds the pages and blobs by the suffix that ParsePart returns.
 func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value []byte, ok bool) {
+	// Read the hash from an imitation of a store: a key that is not a part is the root, and the
+	// part without a suffix is the owner record. Any version but 0 says that a key exists.
 	fields, _, err := Read(func(keys [][]byte) ([]replication.Held, error) {
 		states := make([]replication.Held, len(keys))
 		for i, k := range keys {

@@ -153,7 +153,7 @@ func estimatePageBytes(fields []Field) (size int64) {
 	return size
 }
 
-// Limits of one call of Peek.
+// Limits of one call of Reader.Peek, which reads several keys at once.
 const (
 	maxPeekKeys  = 256
 	maxPeekBytes = 1 << 20
@@ -177,6 +177,8 @@ func (t *table) peek(keys [][]byte) ([]replication.Held, error) {
 
 // load reads the pages that are not cached.
 func (t *table) load(numbers []uint32) error {
+	// The pages of a sorted set can still hold members that a range tombstone has removed.
+	// decodeLive omits them.
 	decode := decodeEntries
 	if t.kind == SortedKind {
 		decode = t.removed.decodeLive
@@ -525,7 +527,7 @@ func (t *table) flushTo(txn frontend.Txn) {
 // dissolve prepares the conversion to a single value. It returns all fields, and changes the table
 // so that flush deletes all pages and blobs.
 func (t *table) dissolve() ([]Field, error) {
-	fields, err := t.all(true)
+	fields, err := t.all(true) // true: with the values
 	if err != nil {
 		return nil, err
 	}

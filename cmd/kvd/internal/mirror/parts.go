@@ -47,15 +47,18 @@ func ownerOfRoot(key []byte, v *client.Values) string {
 	return string(hashpages.OwnerKeyOf(key, v.All[0]))
 }
 
-// addsCollection reports whether the source has a root that the target does not have.
+// addsCollection reports whether the source has a root that the target does not have. A task is the
+// comparison of one key, and holds the state of that key on both sides.
 func (t *task) addsCollection() bool {
 	owner := ownerOfRoot(t.key, t.source)
 	return owner != "" && owner != t.target.owner
 }
 
-// assignTags sets the tag or the error of each task. It sets neither for a part that is not to be
-// copied, because its root is outside the prefix or its collection is not in the source. The
-// target's sweeper removes such parts once they have no root.
+// assignTags sets the hash tag with which the key of each task is written, or else the task's
+// error. A part gets the tag of its root, so owner records that are not cached are read from the
+// source. assignTags sets neither for a part that is not to be copied, because its root is outside
+// the prefix or its collection is not in the source. The target's sweeper removes such parts once
+// they have no root.
 func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 	if c.roots == nil || c.bytes > cacheBytes {
 		c.roots = map[string][]byte{}
@@ -105,9 +108,10 @@ func (c *collections) setRoot(owner string, root []byte) {
 	}
 }
 
-// listParts returns a postponed task for each part of a root in the source. It is for a collection
-// that the target lacks. Its parts need not have events: it may have been renamed into the prefix,
-// or an older version may have copied it under another ID.
+// listParts returns a task for each part of a root in the source, marked as postponed so that it is
+// compared later. It is for a collection that the target lacks. The change feed need not report its
+// parts, because the collection may have been renamed into the prefix, or an older version may have
+// copied it under another ID.
 func (c *collections) listParts(ctx context.Context, root *task) (parts []*task, err error) {
 	owner := []byte(ownerOfRoot(root.key, root.source))
 	err = c.source.ScanPartitions(ctx, []ring.Partition{ring.PartitionOf(owner)}, owner,

@@ -62,10 +62,13 @@ func (b *Manager) names() (self string, members []string) {
 // a restored copy. Checkpoints and backups do not include it, and older versions ignore it.
 func (b *Manager) suspendedMarker() string { return filepath.Join(b.data, "backup-suspended") }
 
-// suspendCopy keeps a node that runs on a restored copy of a member's data from following its own
-// --backup flags. They are likely those of the original, whose location the copy must not write.
-// The cluster-wide settings can suspend only a location that they contain, and after a recovery the
-// ring no longer marks the node as restored. The URL is therefore recorded in the data directory.
+// suspendCopy suspends the --backup flags of a node that runs on a restored copy of a member's
+// data. They are likely the flags of the original, whose backup location the copy must not write.
+//
+// The suspension must outlast restarts, and neither of the existing mechanisms ensures that. The
+// cluster-wide settings can suspend only a location that they contain, not one from flags. The ring
+// marks the node as restored only until its cluster is recovered. suspendCopy therefore records the
+// URL in the data directory.
 func (b *Manager) suspendCopy(flags Schedule) {
 	saved, err := os.ReadFile(b.suspendedMarker())
 	if errors.Is(err, os.ErrNotExist) {
@@ -76,6 +79,7 @@ func (b *Manager) suspendCopy(flags Schedule) {
 		url = flags.url
 		err = vfs.ReplaceFile(vfs.OS, b.suspendedMarker(), []byte(flags.url))
 	}
+	// If the marker cannot be read or written, the node may be a copy, so it does not back up.
 	if err != nil {
 		url = flags.url
 		b.log.Error("scheduled backups are suspended", "error", err)
@@ -143,9 +147,9 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 
 // observedMoves is what the node saw of its cluster when it last planned a backup.
 type observedMoves struct {
-	epoch  uint64
+	epoch  uint64    // of the ring; 0 before the first observation
 	at     time.Time // see backupFacts.movedAt
-	isCopy bool
+	isCopy bool      // the node runs on a restored copy; see suspendCopy
 }
 
 // facts implements scheduledNode. It takes any change of the ring's epoch for a move of partitions.
@@ -181,8 +185,8 @@ func (b *Manager) inspect(ctx context.Context, url string, since time.Time) (
 	return seen, err
 }
 
-// listScheduled lists the backups in a store, and those that other members have announced. See
-// announce.go for announcements.
+// listScheduled lists the backups in a store, and those that other members have announced. An
+// announcement says that a member has begun to save its part; see announce.go.
 func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
 	s, err := b.open(url)
@@ -229,7 +233,7 @@ func (b *Manager) saveAndPrune(ctx context.Context, s Schedule, moment time.Time
 		defer a.withdraw(ctx, to)
 	}
 
-	saved, err := b.save(ctx, s.url, moment, true)
+	saved, err := b.save(ctx, s.url, moment, true) // true: a scheduled backup
 	if err != nil {
 		return err
 	}
@@ -274,9 +278,10 @@ func (b *Manager) awaitParts(ctx context.Context) {
 	}
 }
 
-// publish makes the node's --backup flags the schedule of the members that lack them, once. That
-// raises the feature level of the cluster, after which no node can be downgraded. So it waits until
-// there is a reason: a new member, backups that stay incomplete, or other settings in use.
+// publish stores the node's --backup flags in the cluster-wide settings, so that members without
+// such flags follow the same schedule. It returns after one success. Storing them raises the
+// feature level of the cluster, after which no node can be downgraded. So it waits until there is a
+// reason: a new member, backups that stay incomplete, or other settings in use.
 func (b *Manager) publish(ctx context.Context, flags Schedule) {
 	const timeout = 10 * time.Second
 	cluster := b.cluster

@@ -11,6 +11,10 @@ import (
 
 // stringLibrary is the library "string" of Lua 5.1. Positions in its arguments count from 1, or
 // from the end if they are negative. pattern.go has the matcher for find, match, gmatch and gsub.
+//
+// Each function is a builtin (machine.go): it takes its arguments from the Lua stack, numbered from
+// 1, pushes its results, and returns their number. A script has limited time and memory, so the
+// functions report their work with m.step and their allocations with m.charge; see limits.go.
 var stringLibrary = library{
 	"byte": stringByte, "char": stringChar, "rep": stringRep, "format": stringFormat,
 	"gmatch": stringGmatch, "gfind": stringGmatch, "gsub": stringGsub,
@@ -41,6 +45,7 @@ func substring(s string, first, last int) string {
 	return s[first-1 : last]
 }
 
+// transform returns a builtin that applies change to a copy of its string argument.
 func transform(change func([]byte)) builtin {
 	return func(m *machine) int {
 		out := buffer{m: m}
@@ -271,7 +276,7 @@ func (m *machine) find(withPositions bool) int {
 }
 
 // stringGmatch returns the iterator of string.gmatch. The strings are also upvalues of the
-// iterator, so that machine.measure finds them.
+// iterator, so that machine.measure, which counts the memory that the script can reach, finds them.
 func stringGmatch(m *machine) int {
 	s := m.stringArg(1)
 	pattern := m.stringArg(2)

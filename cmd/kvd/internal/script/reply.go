@@ -12,6 +12,8 @@ import (
 // command that a script has called, and writeReply for the result of the script. A type of RESP
 // that Lua lacks is a table with one field that names the type, such as {ok = "OK"}, {err = "ERR
 // ..."} or {map = {...}}.
+//
+// m.charge and m.step count memory and work toward the limits of the script; see limits.go.
 
 const (
 	maxReplyDepth       = 1000
@@ -90,7 +92,7 @@ func (m *machine) readAggregate(kind byte, n int, data []byte, depth int) (lua.L
 // writeReply converts the result of a script. It calls no metamethods. The reply counts as memory
 // of the script, which bounds it even if the same tables occur in it many times.
 func (m *machine) writeReply(value lua.LValue, depth int) {
-	const framing = 24
+	const framing = 24 // the memory that is charged for a value besides its text
 	w := m.Reply
 	m.charge(framing)
 	m.step(1)
@@ -140,6 +142,7 @@ func (m *machine) writeLine(kind byte, s string) {
 
 // writeScalar writes a table that stands for a scalar type of RESP, and reports whether t is one.
 func (m *machine) writeScalar(t *lua.LTable) bool {
+	// RESP2 lacks some types, which then become bulk strings: kind 0 for writeLine.
 	inResp3 := func(kind byte) byte {
 		if m.Reply.V3 {
 			return kind
@@ -183,6 +186,7 @@ func (m *machine) writeVerbatim(t *lua.LTable) bool {
 	return true
 }
 
+// writeAggregate writes a table as a map, a set or an array. An array ends at the first nil.
 func (m *machine) writeAggregate(t *lua.LTable, depth int) {
 	if entries, ok := t.RawGetString("map").(*lua.LTable); ok {
 		m.Reply.Map(m.count(entries))

@@ -15,13 +15,17 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file implements "kvd setup init". A machine (machine.go) is the packaged service on this
+// host. The command converts its standalone node to a cluster of one member, gives that an address
+// that other machines can reach, and writes the invitations for further nodes and clients.
+
 // initOptions are the arguments of "kvd setup init".
 type initOptions struct {
 	address  string
 	zone     string
-	hosts    []string
-	agreed   bool
-	invitees []invitee
+	hosts    []string  // further names for the node's certificate
+	agreed   bool      // --yes: convert a node that has data without asking
+	invitees []invitee // the nodes and clients that get a certificate
 }
 
 // initialize makes the service the first member of a cluster. The node is converted before it gets
@@ -113,7 +117,7 @@ func (m *machine) checkInit(o initOptions) error {
 		return refusef("to add nodes or clients, run kvd setup invite on the first machine",
 			"this machine is configured to join the cluster at %s", m.setting("join"))
 	}
-	return m.check(nil)
+	return m.check(nil) // the node must be able to start with its current settings
 }
 
 // firstSettings returns the address of the first member and the settings that must change for it.
@@ -122,6 +126,8 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 	list wire.ClusterMembers) (addr string, settings map[string]string, err error) {
 	addr = findMember(list, node.ID).Addr
 	settings = map[string]string{}
+	// A member keeps its external address, unless --address is given. Otherwise choose one, by
+	// default the local address that routes to the invited nodes.
 	if o.address != "" || addr == "" || netquic.IsLoopback(addr) {
 		var peers []string
 		for _, x := range o.invitees {
@@ -190,7 +196,7 @@ func (m *machine) changeTopology(ctx context.Context, change *ring.Change) error
 		return err
 	}
 	return env.WithCluster(ctx, func(c *client.ClusterClient) error {
-		_, err := c.Members(ctx, change, false)
+		_, err := c.Members(ctx, change, false) // false: apply the change, not only plan it
 		return err
 	})
 }

@@ -102,7 +102,8 @@ func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
 
 // SetEmpty sets whether this node's store is empty. A node that is both empty and undecided omits
 // its own row from the table that it sends. Its peers conclude from the missing row that it has no
-// data from an earlier incarnation; see [Membership.Gossip] and [HasNoEarlierData] in message.go.
+// data from an earlier incarnation. A peer that has lost its own disk then need not wait for data
+// from this node; see [Membership.Gossip] and [HasNoEarlierData] in message.go.
 func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
 
 // SetIncarnation replaces the incarnation that was passed to New, after this node has had to take a
@@ -186,10 +187,11 @@ func (m *Membership) Incarnation(id ring.NodeID) uint32 {
 // Next returns the time at which Tick must be called next.
 func (m *Membership) Next() time.Duration { return m.next }
 
-// Tick increments this node's heartbeat and returns the members to gossip with: a few that are not
-// down, and one that is, if there is any, so that its return is noticed. When a member has just
-// become suspect, Tick returns all members that are not down. Their responses carry their own view
-// of it, and so confirm or refute the suspicion at once.
+// Tick increments this node's heartbeat, updates all verdicts, and returns the members to gossip
+// with: a few that are not down, and one that is, if there is any, so that its return is noticed.
+// When a member has just become suspect, Tick returns all members that are not down. Their
+// responses carry their own view of it, and so confirm or refute the suspicion at once. Tick also
+// returns them all while this node is undecided; see SetUndecided.
 func (m *Membership) Tick(now time.Duration) (to []ring.NodeID) {
 	late := now - m.next
 	if m.next == 0 { // the first tick
@@ -300,8 +302,9 @@ func (m *Membership) Heard(now time.Duration, id ring.NodeID) {
 }
 
 // HeardEarlier is like Heard, for a message that is reported some time after its arrival. Other
-// goroutines of the node receive messages too, and their arrival times are passed on only before
-// the verdicts are updated. It does nothing if the member has been heard at that time or later.
+// goroutines of the node receive messages too, and their arrival times are passed on in a batch,
+// just before each update of the verdicts. It does nothing if the member has been heard at that
+// time or later.
 func (m *Membership) HeardEarlier(at time.Duration, id ring.NodeID) {
 	if i := m.index(id); i >= 0 && at > m.table[i].detector.last {
 		m.Heard(at, id)

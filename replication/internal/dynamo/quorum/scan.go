@@ -196,6 +196,7 @@ func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
 	if m.Kind == env.MsgScanDigest {
 		w.Kind = replica.WorkScanDigest
 	}
+	// A replica that may lack acknowledged writes must not count toward the quorum.
 	if !qm.catchUp.ReadsCount(m.Part) || qm.mayLackRecords(m.Part, m.Key, m.Upper) {
 		w.Result.Err = errCatchingUp
 		qm.scanWork(w)
@@ -207,6 +208,7 @@ func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
 // scanWork passes a result of the local replica to the scan's coordinator, which is this node or a
 // peer.
 func (qm *Mode) scanWork(w *replica.Work) {
+	// A span reads several partitions at once, and has an operation of its own; see spanOp.
 	if span, ok := replica.OperationOf(w).(*replica.Span); ok {
 		qm.spanWork(w, span)
 		return
@@ -308,7 +310,7 @@ func (s *scanOp) acceptResponse(e *env.Env, p *page, a env.Ack, size int) bool {
 		if !s.queryNext(e, !s.havePage()) {
 			s.check(e)
 		}
-	case !e.Retain(s.from, size):
+	case !e.Retain(s.from, size): // the memory budget has no room for the page
 		e.End(s.id)
 		e.Reject(s.from, budget.ErrExhausted)
 	default:

@@ -300,9 +300,10 @@ func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Dur
 	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
 	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
-		// The peer runs version 0.1, which may be unable to serve a stream. (Link.Older alone does
-		// not prove that, because it is set for any peer with a fixed member list.) The peer's own
-		// rounds repair this node too, so no stream is needed.
+		// The peer appears to run version 0.1, which may be unable to serve a stream. Link.Older is
+		// set for any peer with a fixed member list, which is all that version 0.1 supports.
+		// Current versions can have such a list too, so isOlderRelease excludes them. The peer's
+		// own rounds repair this node too, so no stream is needed.
 		//
 		// Those rounds postpone a partition that is being written, so such a partition is left to
 		// the rules below. If they request a stream that the peer cannot serve, the stream times

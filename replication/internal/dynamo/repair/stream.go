@@ -34,13 +34,14 @@ import (
 // may be ingested: stored as SSTables, instead of through the memtable (stream_ingest.go). A stream
 // is active once it expects objects, and the active streams share the bytes that may be in flight.
 
-// Streams receives partition streams, and divides memory and bandwidth among them.
+// Streams receives partition streams, and divides memory and bandwidth among them. Each stream is a
+// [pullOp].
 type Streams struct {
 	env     *env.Env
 	reports Reports
 
 	running    []*pullOp
-	pulls      int       // streams with isActive set
+	pulls      int       // number of active streams
 	filling    []*pullOp // those of them whose pages are ingested; see ingestQueue
 	parked     int       // streams that only wait for an ingestion
 	extraPulls int       // allowed active streams beyond minPulls; see adapt

@@ -149,8 +149,9 @@ func (c *Core) Health() NodeHealth {
 	// Only the number of partitions is needed, so their sizes are given as 0.
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
 	h.StreamStatus = c.Topology.Reports.ExplainStreams()
-	// In version 1 of the topology, the bootstrap has not yet recorded the disks of the voters.
-	// Before holds the previous voters while a change of voters is unfinished.
+	// Known is the latest chosen topology, and Turn is its version. In version 1, the bootstrap has
+	// not yet recorded the disks of the voters. Before holds the previous voters while a change of
+	// voters is unfinished.
 	h.VotersChanging = c.Env.Known.Turn == 1 || len(c.Env.Known.Before) > 0
 	if c.Topology.Rebalancer.Coordinator() == c.Env.Self {
 		h.VotersChanging = h.VotersChanging || c.Topology.Rebalancer.WantedVoters() != nil
@@ -306,6 +307,8 @@ func (c *Core) canRegainVote() bool {
 		if v.Node == c.Env.Self {
 			disk = c.Env.Config.Disk
 		}
+		// Older marks a peer with a fixed member list, which takes no part in votes on the
+		// topology.
 		if disk == v.Disk && !c.isUnavailable(v.Node) && !c.Env.Link(v.Node).Older {
 			present = append(present, v)
 		}

@@ -99,7 +99,8 @@ type Transit struct {
 }
 
 // IsOver reports whether the request can no longer begin. Its sender must not give up earlier,
-// except at the deadline.
+// except at the deadline, because until then the request could still be executed, and replace a
+// newer write.
 func (t Transit) IsOver(now time.Duration) bool { return now >= t.End }
 
 // MayRepeat reports whether a write that was refused as late may be forwarded again. That is safe
@@ -134,6 +135,8 @@ func (e *Env) SendForward(to ring.NodeID, id uint64, raw []byte, left time.Durat
 	m := Message{Kind: MsgForward, ID: id, Millis: uint64(left / time.Millisecond), Body: raw}
 	l := e.Link(to)
 	if isWrite && l.Protocol >= TimedForwards {
+		// Allow for the peer's usual response time, or for this node's own slowness (Slack) if that
+		// is more, and for the size of the write.
 		usual := max(l.upperEstimate(), e.Slack()) + time.Duration(len(raw))*marginPerByte
 		m.Timing = Timing{IsPresent: true, Margin: baseMargin + usual}
 		m.Timing.Incarnation, m.Timing.Clock = l.clock.at(e.Now.Since)
@@ -155,7 +158,8 @@ func (e *Env) ForwardedDeadline(from ring.NodeID, m *Message, left time.Duration
 		return e.Now.Since + left, true
 	}
 
-	// The steps of different shards can be out of order by much less than the tolerance.
+	// Each shard of this node has its own reading of the clock for a step. A reading that one shard
+	// has reported can thus be ahead of another's e.Now, but by much less than the tolerance.
 	const tolerance = 20 * time.Millisecond
 	// The request is timely if its sender has read the clock of this process, and the reading is
 	// neither in the future nor older than the margin or the time left.

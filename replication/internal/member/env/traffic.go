@@ -10,13 +10,15 @@ import (
 	"kvd/replication/ring"
 )
 
-// traffic describes the messages to and from one peer. All shards share it, so that one slow
-// response warns them all, and so that reads that arrive together choose the same replica and share
-// a packet. The fields are updated one by one: a sample that is lost to a concurrent update only
-// makes an estimate a little less precise.
+// traffic describes the messages to and from one peer. A node is divided into shards that run
+// concurrently (see Control). All of them share this state, so that one slow response warns them
+// all, and so that reads that arrive together choose the same replica and share a packet. The
+// fields are updated one by one: a sample that is lost to a concurrent update only makes an
+// estimate a little less precise.
 type traffic struct {
 	latency // of requests that need the peer's store
-	// Confirms is separate, because a Confirm says nothing about the peer's disk.
+	// Confirms is the latency of the Confirm messages with which a Paxos leader checks that it
+	// still leads. It is separate, because a Confirm says nothing about the peer's disk.
 	Confirms latency
 
 	outstanding atomic.Int32    // requests without a response
@@ -105,6 +107,8 @@ func (t *traffic) MinRoundTrip() time.Duration {
 // has reported a stalled disk. It differs from Env.IsSilent (probe.go), which is false for a peer
 // that still returns pings.
 func (t *traffic) silent(now time.Duration) bool {
+	// slack extends the limit while this node is slow or busy itself, and silence is for how long a
+	// reply has been due; see probe.go.
 	limit := SilentAfter + t.slack.get()
 	timeout := max(limit, silentRoundTrips*t.MinRoundTrip())
 	if t.outstanding.Load() > 0 && now-t.lastResponse.get() > timeout {

@@ -161,7 +161,8 @@ func addsData(w *Work, changes []change) bool {
 // accepted if the siblings do not grow in total. Streams are treated more strictly:
 //
 //   - Anti-entropy can wait, so the bytes of the values alone must not grow either.
-//   - A move gets no exception, because hints and anti-entropy deliver these deletions.
+//   - The stream of a partition move gets no exception, because hints and anti-entropy deliver
+//     these deletions.
 func (c *change) addsData(w *Work) bool {
 	if cas.IsCommitKey(c.key) { // a commit record adds data if any of its writes does
 		rec, _ := cas.RecordOf(c.next)
@@ -176,7 +177,7 @@ func (c *change) addsData(w *Work) bool {
 			continue
 		}
 
-		if w.Kind == WorkMergePage {
+		if w.Kind == WorkMergePage { // a page of a stream
 			isMove := !w.isRepair
 			if isMove || valueBytes(&c.next) > valueBytes(&c.old) {
 				return true

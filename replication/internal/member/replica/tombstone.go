@@ -27,8 +27,9 @@ import (
 //	agreement                origin u32 | nanoseconds u64 | digest u64, all big endian
 //
 // An agreement records that every owner had the tombstone with that digest, at that time on the
-// GraceClock with that origin. For example, key "k" of partition 5, with digest 0x1d agreed one
-// second into incarnation 2:
+// GraceClock with that origin. That clock measures the grace period in the running time of the
+// node, and its readings are comparable only if they have the same origin; see tombstoneclock.go.
+// For example, key "k" of partition 5, with digest 0x1d agreed one second into incarnation 2:
 //
 //	74 0005 6b   00000002 000000003b9aca00 000000000000001d
 const (
@@ -136,7 +137,8 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 
 // reindexFrom calls visit for each object of an iterator over a partition, and closes the iterator.
 // The keys that visit reports as tombstones are added to the index if they are missing. The first
-// error ends the iteration. It yields on behalf of w.
+// error ends the iteration. Between objects, it calls w.yield, which may pause in favor of client
+// requests.
 func (ti *tombstoneIndex) reindexFrom(w *Work, part ring.Partition, it StoreIter,
 	visit func(key, object []byte) (isTombstone bool, err error)) (err error) {
 	var keys [][]byte
@@ -232,7 +234,8 @@ func (ti *tombstoneIndex) dueEntries(w *Work) (due []Entry, err error) {
 }
 
 // canHold reports whether one of the members can hold a key of a partition that is not moving. Any
-// member can be a fallback replica, but linearizable keys have none.
+// member can hold an ordinary key, as a fallback replica. Linearizable keys have no fallback
+// replicas, so only the owners can hold them.
 func (ti *tombstoneIndex) canHold(members []uint32, part ring.Partition, key []byte) bool {
 	isListed := func(id ring.NodeID) bool { return slices.Contains(members, id.Number()) }
 	return len(members) > 0 && (!ti.objects.isPaxos(key) ||
@@ -320,7 +323,9 @@ func (ti *tombstoneIndex) recordAgreement(w *Work) error {
 // Without entries, check sets Result.Any if the partition has pending hints. The result holds
 // durably only after a sync.
 //
-// It also returns the acceptor's purge generation in Result.Gen.
+// It also returns the acceptor's purge generation in Result.Gen. That is a counter which each purge
+// of Paxos records raises, so that messages from before the purge can be recognized; see package
+// cas.
 func (ti *tombstoneIndex) check(w *Work) error {
 	return ti.objects.inLockedChunks(w, func(entries []Entry, _ *lsm.Batch) (err error) {
 		if len(entries) == 0 {

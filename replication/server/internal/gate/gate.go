@@ -63,6 +63,8 @@ func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	lacksCertificate := g.Unprotected == CertificateHolders && who.Certificate == ""
 	isOutsideAudience := g.Unprotected == OperatorOnly || lacksCertificate
 	c.isUsersOnly = !who.Operator && !who.Node && isOutsideAudience
+	// An administrative change is authorized again when it commits, for which it carries the
+	// caller's identity; see access.Caller. Nodes and the operator need none.
 	if who.Token != "" {
 		c.caller = &access.Caller{Token: access.HashToken(who.Token), UsersOnly: c.isUsersOnly}
 	} else if !who.Operator && !who.Node {
