@@ -25,8 +25,8 @@ type Limits struct {
 	// Busy reports whether a table is unavailable as an input, because a running job uses it. If
 	// Busy is nil, all tables are available.
 	Busy func(num uint64) bool
-	// Corrupt reports whether a table cannot be read. It then counts as busy, except for a
-	// delete-only job. Corrupt may be nil.
+	// Corrupt reports whether a table cannot be read. It then counts as busy, except for a job that
+	// deletes whole tables without reading them. Corrupt may be nil.
 	Corrupt func(num uint64) bool
 	// Running lists the jobs in progress. Their outputs may span the gaps between their inputs, so
 	// no other job may write to those key ranges.
@@ -46,7 +46,7 @@ type Limits struct {
 	// Leaving reports whether l[level][i] is about to move to the object store. Such tables, like
 	// remote ones, are not joined with adjacent tables. Leaving may be nil.
 	Leaving func(level, i int) bool
-	// Credit pays for optional jobs.
+	// Credit decides whether a job that no level target requires is worth its cost; see credit.go.
 	Credit Credit
 	// FreeSpace is the disk space for the outputs of a job, which are assumed to be as large as its
 	// inputs. 0 means no limit. The picker sets LacksSpace if it passes over a job for that reason.

@@ -109,7 +109,8 @@ func (d *Drain) Rate() float64 {
 
 const (
 	// A job calls Env.Throttle, which may pause it, at the intervals that the first two constants
-	// set.
+	// set. A job yields to the Go scheduler after every yieldBytes of input, so pauseYields stands
+	// for 256 KiB.
 	pauseInterval  = 500 * time.Microsecond // working time between pauses
 	pauseYields    = 256 << 10 / yieldBytes // or this many yields, because jobs also use the disk
 	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting

@@ -24,7 +24,9 @@ type IndexedBatch struct {
 
 	// The field writes also records gaps: key ranges in which iterators have found no pair, and
 	// which later iterators skip; see overlay.Gaps. When another writer puts a key into the
-	// database, that key must be cut out of the gaps. The next two fields track that work.
+	// database, that key must be cut out of the gaps. The next two fields track that work. A
+	// commitMark is a position among the entries of a memtable, which are stored in commit order;
+	// see memtable.go.
 	viewed  sstable.Seq // the sequence number at which the newest iterator reads the database
 	scanned commitMark  // the writes to the database up to here have been cut out of the gaps
 }
@@ -95,8 +97,9 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 	gaps.Advance()
 	hadGaps := gaps.Load() != nil
 
-	// An ingestion takes sequence numbers without adding entries, but makes the memtable full.
-	// Such a memtable therefore does not show all writes, and cannot be scanned.
+	// An ingestion takes sequence numbers without adding entries to the memtable, so a scan would
+	// miss its keys. It also marks the memtable as full, which is why a full memtable is not
+	// scanned.
 	canScan := at.mem == mem && !mem.full.Load() && seq <= at.seq+sstable.Seq(b.Len())
 	// If the mark is beyond the previous view, the scan would miss the writes in between.
 	if !canScan || at.seq > b.viewed {

@@ -101,7 +101,8 @@ func (b *bulkDetector) shapeLocked(space *disk.State) compaction.Config {
 	return b.shape(space, b.isActiveLocked())
 }
 
-// shape returns the target sizes of the levels, with or without bulk writes.
+// shape returns the target sizes of the levels, with or without bulk writes. See compaction.Config
+// for the fields that let level 0 grow.
 func (b *bulkDetector) shape(space *disk.State, isBulk bool) compaction.Config {
 	c := space.Compaction
 	if isBulk {
@@ -157,8 +158,9 @@ func (b *bulkDetector) isRemainderLocked(job *compaction.Job) bool {
 	return job.Level == 0 && 2*inserted > total && job.InputBytes() > breakEven*total
 }
 
-// pickIdleLocked returns a job for a period without writes. It also ends a period of bulk writes
-// that has no such job left, because nothing would notice when reads begin.
+// pickIdleLocked returns a job for a period without writes. If bulk writes have left no worthwhile
+// job, it ends their period and picks again with the normal target sizes. Nothing would otherwise
+// notice when reads begin in the idle database.
 func (cp *compactor) pickIdleLocked(l *compaction.Levels, o *compaction.Limits) (
 	compaction.Job, bool,
 ) {

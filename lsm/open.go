@@ -182,7 +182,8 @@ func (db *DB) abandonOpen() {
 	db.events.close()
 }
 
-// recover loads the manifest, replays the WAL and starts the database.
+// recover loads the manifest, replays the WAL and starts the database. The manifest is the log of
+// edits to the set of SSTables, and a version is one such set; see DB.install.
 func (db *DB) recover() error {
 	names, err := db.opts.FS.List(db.dir)
 	if err != nil {
@@ -223,7 +224,7 @@ func (db *DB) recover() error {
 
 	// Replay the WAL into SSTables, and start a new one. That changes logStart and the range
 	// tombstones, which startFull needs as they were.
-	db.disk.Adopt() // takes over the ballast file, so that recovery can use its space
+	db.disk.Adopt() // takes over the ballast, a file that reserves space, for use by recovery
 	logStart := db.logStart
 	ranges := db.ranges.live
 	r := &replayer{db: db}
@@ -235,8 +236,10 @@ func (db *DB) recover() error {
 		err = db.startLog(r.added)
 	}
 
-	// Without space for that, keep the WAL in memory instead. This is unsafe after a failed edit,
-	// which may have made the WAL obsolete. Open then fails, and the next Open finds out.
+	// Without space for that, keep the WAL in memory instead. That is unsafe after a failed
+	// manifest edit, which sets db.failure: the edit may be durable nevertheless, and would then
+	// have made the WAL obsolete. Open fails in that case, and the next Open reads whether the edit
+	// has survived.
 	if diskFull(err) && db.failure.Load() == nil {
 		db.logStart = logStart
 		db.ranges.live = ranges
@@ -262,6 +265,7 @@ func (db *DB) create(names []string) error {
 	v := &version{byNum: make(map[uint64]*table)}
 	db.setVersion(v)
 	whole := func() *manifest.Edit { return db.snapshotEdit(v, &manifest.Edit{}) }
+	// There is no manifest yet, so Append starts one with the edit that whole returns.
 	return db.manifest.Append(nil, whole, db.newFileNum)
 }
 

@@ -255,8 +255,9 @@ func (rs *restorer) fetchTables() error {
 	return first
 }
 
-// claimInBackup claims the most urgent SSTable that has not been tried in this round. It returns
-// nil if there is none.
+// claimInBackup claims the most urgent SSTable that has not been tried in this round. A round is
+// one call of fetchTables, and a claim keeps compactions from using the SSTable until release is
+// called. The result is nil if there is no such SSTable.
 func (rs *restorer) claimInBackup() (t *table, level int, release func()) {
 	all := rs.tablesInBackup()
 	for {
@@ -264,8 +265,8 @@ func (rs *restorer) claimInBackup() (t *table, level int, release func()) {
 		if t == nil {
 			return nil, 0, nil
 		}
-		// A compaction may have quarantined t because of one corrupt response. The download will
-		// show whether t itself is corrupt.
+		// A compaction may have quarantined t, that is, marked it as corrupt, because of one
+		// corrupt response. The download will show whether t itself is corrupt.
 		rs.db.clearQuarantine(t)
 		if level, release := rs.db.claim(t); release != nil {
 			return t, level, release

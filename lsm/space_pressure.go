@@ -9,7 +9,12 @@ import (
 
 // spaceThrottle is the part of the pacer that keeps garbage from filling the disk. It raises the
 // write pressure (see pacer) when free space is low, so that compactions can reclaim garbage as
-// fast as writes create it.
+// fast as writes create it. Garbage is overwritten, deleted or expired data.
+//
+// disk.Plan.Pressure computes that pressure. Its main term is 0 while there is space for 8
+// memtables, 1 with space for 4, and reaches stallPressure with space for about 2.6. Its other
+// term, for a compaction backlog that may outgrow the free space, is at most 2. This file decides
+// whether the result applies, and stalls writes if it is high.
 type spaceThrottle struct {
 	isLimiting atomic.Bool  // space, rather than the backlog, limits the write rate
 	stallEnd   atomic.Int64 // DB.uptime at which the stall ends at the latest; 0 without one
@@ -24,13 +29,15 @@ type spaceThrottle struct {
 const stallPressure = 2.5
 
 // minOverwriteShare is the fraction of a flush that must have existing keys for it to count as
-// overwriting. It is above what the false positives of the filters suggest.
+// overwriting. That fraction is estimated from the Bloom filters of the older SSTables (see
+// estimateInsertShare), whose false positives make some new keys look like existing ones. The limit
+// is high enough that those alone do not reach it.
 const minOverwriteShare = 0.25
 
 // measureLocked returns the term of the write pressure for low disk space. A delay helps only
 // if compactions can free space meanwhile. The term is therefore 0 without garbage, and once a
-// sweep (see sweep.go) has examined all of it. A disk that has only live data, or data that
-// snapshots retain, thus fills without delay.
+// sweep (see sweep.go) has examined all of it and no compaction is running. A disk that has only
+// live data, or data that snapshots retain, thus fills without delay.
 func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 	space := db.disk.State()
 	pressure := space.Pressure(&s.version.levels, s.version.sizes(),
@@ -39,13 +46,15 @@ func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 		return 0 // on a full disk, new data is rejected instead
 	}
 
+	// No memtable awaits a flush, and the sweep has covered all flushed writes.
 	isSwept := len(s.frozen) == 0 && db.compactor.sweep.swept.Load() >= uint64(s.flushed())
 	if isSwept && len(db.compactor.running) == 0 {
 		return 0
 	}
 
-	// There is no garbage to wait for if the estimate is small and few keys are overwritten. The
-	// second test is needed because the estimate omits overwrites of equal size.
+	// There is no garbage to wait for if version.garbage estimates less than a memtable of it,
+	// counting the entries that have expired by now. That estimate omits overwrites with values of
+	// equal size, so the last flush must also have overwritten few keys.
 	if t.overwriteShare < minOverwriteShare &&
 		s.version.garbage(db.expiry.horizonLocked()) < uint64(space.MemtableBytes) {
 		return 0
@@ -54,8 +63,10 @@ func (t *spaceThrottle) measureLocked(db *DB, s *readState) float64 {
 }
 
 // updateLocked returns the write pressure, given its term for the compaction backlog. It also
-// begins or ends a stall for disk space; see awaitSpace. Space is limiting if its term is at least
-// 1 and at least the backlog's, and always during a stall.
+// begins or ends a stall for disk space; see awaitSpace. It sets isLimiting in two cases:
+//
+//   - The term for space is at least 1, and at least the term for the backlog.
+//   - The term for space has reached stallPressure, however high the backlog is.
 func (t *spaceThrottle) updateLocked(db *DB, s *readState, backlog float64) float64 {
 	t.pressure = t.measureLocked(db, s)
 	t.isLimiting.Store(t.pressure >= min(max(backlog, 1), stallPressure))
@@ -71,6 +82,8 @@ func (t *spaceThrottle) updateLocked(db *DB, s *readState, backlog float64) floa
 // stall ends after maxReclaimWait. Writes are then only delayed, until the disk is full.
 func (pc *pacer) awaitSpace(ctx context.Context) error {
 	for int64(pc.db.uptime()) < pc.space.stallEnd.Load() && pc.db.failure.Load() == nil {
+		// Fail early if the caller's deadline leaves no time for another sleep and the write; see
+		// paceMargin in write_stall.go.
 		deadline, limited := ctx.Deadline()
 		if ctx.Err() != nil || (limited && time.Until(deadline) < pacePoll+paceMargin) {
 			return fmt.Errorf("%w: compactions must first free disk space", ErrTooLate)

@@ -25,7 +25,7 @@ import (
 //
 // The directory may also have the layout of a Kubernetes TLS Secret, to which "secret" refers in
 // the names here. Its certificate is that of a node, a client or a CA. Files in kvd's own layout
-// take precedence.
+// take precedence. "Member" in a name means a node or a client that has a certificate.
 const (
 	secretAuthorityFile = "ca.crt"  // the trusted CAs; optional if secretCertFile is a CA
 	secretCertFile      = "tls.crt" // a certificate, followed by its intermediates

@@ -61,11 +61,13 @@ func (d *deferred) replace(response []byte, maxBytes int) {
 // settler calls Settle for the deferred calls of one stream. It settles one group at a time while
 // the next group accumulates, as in group commit.
 //
-// Callers that send a new request after each response would stay split into two alternating groups,
-// and every group costs a sync, packets and thread wake-ups. The next group therefore waits briefly
-// for the callers of the previous one to join it, provided that the last Settle was slow and such
-// waits have been succeeding. In two runs of durable PUTs over loopback, this raised the throughput
-// of 8, 16 and 64 callers from about 18, 33 and 95 to 20, 37 and 101 thousand per second.
+// Suppose that each caller sends a new request after each response. Those that arrive during a
+// Settle form the next group, and the callers of the first group return only while that one is
+// being settled. They would thus stay split into two alternating groups, and every group costs a
+// sync, packets and thread wake-ups. The next group therefore waits briefly for the callers of the
+// previous one to join it, provided that the last Settle was slow and such waits have been
+// succeeding. In two runs of durable PUTs over loopback, this raised the throughput of 8, 16 and 64
+// callers from about 18, 33 and 95 to 20, 37 and 101 thousand per second.
 type settler struct {
 	stream *serverStream
 

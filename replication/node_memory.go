@@ -44,9 +44,10 @@ func (n *Node) reserveResponse(l *budget.Lease, kind wire.Kind, dst, out []byte,
 	return out
 }
 
-// takeOver adds a response that has had a reservation to l, ahead of the requests that are waiting.
-// A standalone node has released that reservation already, and any number of other reads may have
-// used it since. It therefore fails if their responses exceed the whole budget.
+// takeOver charges the lease l for a response whose read has had a reservation. It does not wait
+// behind other requests for memory. On a cluster member, it always succeeds. A standalone node has
+// released the reservation already, and any number of other reads may have used that memory since.
+// There, takeOver fails if the whole budget is exceeded.
 func (n *Node) takeOver(l *budget.Lease, size int) bool {
 	l.Add(size)
 	if l == nil || n.cluster != nil {
@@ -71,7 +72,8 @@ func newPageSlots(m *budget.Memory) *semaphore.Weighted {
 	return semaphore.NewWeighted(max(m.Limit()/pageSlotBytes, 1))
 }
 
-// page is readPage within the budget.
+// page reads a page of a scan within the memory budget. If the page is full and the client has
+// allowed it with sender.YieldingLimit, the response is delayed in favor of other requests.
 func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
 	began := time.Now()
 	isFull := false

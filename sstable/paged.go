@@ -14,6 +14,9 @@ import (
 // own. The first use of a section therefore reads and verifies all of it, and then computes and
 // keeps the checksum and the position of each page. That takes about a hundredth of the memory of
 // the section.
+//
+// The index has a separator for each block, a short key that marks the block's end; see index.go. A
+// readMode says whether a lookup may wait for the disk; see diskread.go.
 
 const (
 	filterPageBytes = 4 << 10
@@ -222,7 +225,8 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 		use(b.data)
 	}
 	cell.Exit()
-	// The page is not read in the read section, because those must be short.
+	// Enter and Exit delimit an RCU read section, which protects a cached page; see [Cache]. Such
+	// sections must be short, so a missing page is read from the file outside of it.
 	if b != nil {
 		return nil
 	}
@@ -378,6 +382,7 @@ func (r *Reader) searchPages(dst, user []byte, at Seq, mode readMode, limit int)
 			break
 		}
 		dst, kind, seq, ok, err = r.search(x, dst, user, at, mode, limit)
+		// The versions of a key continue on the next page only if it is the page's last separator.
 		if ok || err != nil || !d.top.isSeparator(page, user) {
 			break
 		}

@@ -15,8 +15,9 @@ var ErrClosed = errors.New("log writer is closed")
 var errRecordSize = fmt.Errorf("log record exceeds %d bytes", MaxFrame)
 
 const (
-	// bufferBytes is the initial capacity of a buffer. Header.PrewriteBytes, the step in which a
-	// segment's file is extended, also limits it, so that a small log starts with a small buffer.
+	// bufferBytes is the initial capacity of a buffer. The capacity is also limited to
+	// Header.PrewriteBytes, the step in which a segment's file is extended, so that a small log
+	// starts with a small buffer.
 	bufferBytes = 64 << 10
 	// targetFrameBytes is the payload size at which a new frame, and with it a new buffer, is
 	// started. If one buffer grew without limit, writes of large values would spend a third of
@@ -40,7 +41,8 @@ const (
 //
 // There is no background goroutine or timer. Apart from gathering, the next group accumulates only
 // for as long as the current flush takes. This file has the operations of callers, and flush.go has
-// the work of the leader.
+// the work of the leader. trim.go has Trim and Extent, which serve to release unused space in the
+// files.
 //
 // On disk, the log is a sequence of files, called segments. A segment is a sequence of frames, each
 // of which holds records under one checksum. A group is usually one frame. See the package comment
@@ -52,8 +54,8 @@ const (
 // The first failed write or sync is permanent. Current waiters, and later calls for positions not
 // yet reached, get an error that wraps the cause, and no further record is acknowledged. This
 // includes a full disk (syscall.ENOSPC). To resume, wait until there is free space and all records
-// before End are durable by other means. Then close this Writer, and create another at End in a new
-// segment.
+// before End are durable by other means, such as a flush to synced tables. Then close this Writer,
+// and create another at End in a new segment.
 type Writer struct {
 	// Immutable.
 	bufferBytes int64 // initial capacity of a buffer
@@ -87,7 +89,7 @@ type Writer struct {
 	flushNumber  uint64 // number of the current or last flush
 	flushing     bool   // there is a leader
 	gathering    bool   // the leader has not yet formed its group; see gatherLocked
-	gatherCredit int    // flushes that will still gather; renewed whenever gathering adds records
+	gatherCredit int    // flushes that will still try gathering; renewed whenever it adds records
 	groupEnd     Pos    // end of the last group formed
 	syncing      bool   // the current flush syncs
 	trimResult   *error // set by Trim, to request a trim from the flush and receive its result

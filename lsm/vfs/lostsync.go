@@ -5,6 +5,12 @@ import (
 	"slices"
 )
 
+// This file simulates a failed sync that loses data, in the in-memory file system [Mem]. An inject
+// function is the callback with which a test makes the operations of a [Fault] fail. A Mem has two
+// states of each file page and directory entry: the live one, which reads see, and the durable one,
+// which survives a power loss. inode.go and mem_entry.go define them, and the lists of unsynced
+// changes: inode.dirty for pages and Mem.pending for entries.
+
 // lostSync is the error that an inject function returns to make a sync fail and drop the unsynced
 // changes. See LostSync and EvictedSync.
 type lostSync struct {

@@ -18,7 +18,9 @@ type AcceptorState struct {
 	// learned of the round in another way.
 	Holder version.Actor
 	// Copied is the highest round of a record that may have arrived through repair or recovery.
-	// Records up to this round are not reported as votes.
+	// Records up to this round are not reported as votes. A vote means that the acceptor has
+	// accepted a record without breaking its promise, and a quorum of votes proves that the record
+	// was chosen. A copy proves nothing, so the leader proposes such a record again.
 	Copied uint64
 	// Gen is the purge generation, which increases whenever tombstones are purged. It keeps delayed
 	// messages from resurrecting a key that no longer has a tombstone.
@@ -53,6 +55,7 @@ const (
 // [Kind.ReportsVotes].
 func (p *AcceptorState) Respond(m *Message, stored Record) (
 	resp Message, next Record, needsSync bool) {
+	// The kind of each response directly follows that of its request; see [Kind].
 	resp = Message{Kind: m.Kind + 1, Round: m.Round, ID: m.ID, Key: m.Key}
 	next = stored
 
@@ -61,7 +64,8 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 		resp.Verdict = p.promise(m.Round, m.Holder)
 		resp.IsVote = p.Whole
 		needsSync = true
-		// The leader needs to know only that there is a commit record.
+		// The leader needs to know only whether there is a commit record, so the value is omitted.
+		// See the package comment for its role in transactions.
 		resp.Record = Record{At: stored.At, Version: stored.Version, Deleted: stored.At != 0}
 	case Learn:
 		resp.Verdict = p.checkRound(m.Round)

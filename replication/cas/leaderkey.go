@@ -21,6 +21,10 @@ import (
 // At most one Learn or Accept is outstanding for a key, and client requests queue behind it. The
 // whole queue is then evaluated in order, and only the last resulting record is proposed. Many
 // writes of a contended key thus share one round trip.
+//
+// The leader also keeps two things that this file uses. Leader.commits executes transactions
+// through the commit record (see the package comment). Leader.store tracks for which keys the local
+// acceptor alone can serve a Learn (see ownstore.go).
 type activeKey struct {
 	name      string
 	state     keyState
@@ -77,7 +81,8 @@ func (k *activeKey) endRound(l *Leader) {
 	k.state = unknown
 }
 
-// advanceKey calls startKey, or ends the round if it has too few positions left.
+// advanceKey calls startKey, or ends the round if it has too few positions left. Every proposed
+// record takes one position, a sequence number within the round; see [At].
 func (l *Leader) advanceKey(k *activeKey, now int64) {
 	if l.sequence >= maxRecordsPerRound && k.hasWork() {
 		l.End() // a new round restarts the sequence numbers
@@ -285,6 +290,8 @@ func (k *activeKey) evaluateQueue(l *Leader, isChosen bool, now int64) {
 		if !isChanged {
 			next = l.reproposal(next)
 		}
+		// The acceptors store these notes with the record. They tell a sender whose response was
+		// lost whether its write was applied; see package attempt.
 		k.notes = l.appendVersionNote(k.notes[:0], next.Version, l.stateOf(&k.rec), requests)
 		k.propose(l, next, requests)
 		return

@@ -62,7 +62,7 @@ type ClusterClient struct {
 	routing atomic.Pointer[routingTable] // replaced under mu
 	leaders leaderTable
 	tickets attempt.Table // for writes in linearizable buckets; see call.go
-	born    time.Time     // for monotonic times
+	born    time.Time     // the origin of the client's monotonic times
 
 	feedLayout atomic.Pointer[feed.Layout] // the last one that a watcher has received
 

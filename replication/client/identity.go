@@ -43,7 +43,10 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 	err error) {
 	known := c.table().ring
 	if known == nil || known.Alone {
-		// Only requests for the ring are sent so far. A sole seed defines the cluster.
+		// The client knows no cluster yet, so there is nothing to compare with, and it sends only
+		// requests for the ring so far. If it has a single seed, that node defines the cluster and
+		// needs no check. With several seeds, the connection is checked again before its next
+		// request.
 		return len(slices.Compact(slices.Clone(c.seeds))) == 1, nil
 	}
 
@@ -58,6 +61,7 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 	}
 	if err != nil {
 		// The request that waits for this check was not sent, so the status is not its outcome.
+		// Only the text of the error is therefore kept.
 		return false, errors.New(err.Error())
 	}
 	return true, c.checkRing(addr, r)

@@ -27,8 +27,9 @@ type routingTable struct {
 
 // verdict ranks the node at an address as healthy, slow or silent, which is the order in which
 // nodes are tried. A node that is marked as failed but still connected counts as slow, not as
-// silent. The probe that clears the mark needs a quorum, so the last running node keeps its mark,
-// and must still be tried before the dead ones.
+// silent. The reason is that the mark is cleared by a background probe, which succeeds only if the
+// node reaches a quorum. The last running node of a cluster thus keeps its mark, but must still be
+// tried before the dead ones.
 func (t *routingTable) verdict(addr string) verdict.Verdict {
 	conn := t.conns[addr]
 	v := t.slow.Of(addr, conn != nil && conn.failover != nil && conn.failover.IsSuspect())

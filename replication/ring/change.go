@@ -217,6 +217,8 @@ func (t *Topology) set(c Change) error {
 	return nil
 }
 
+// setReplicas applies a [Replicas] change. Only members in the state [Full] receive partitions, so
+// only they count.
 func (t *Topology) setReplicas(c Change) error {
 	full := 0
 	for _, m := range t.Members {

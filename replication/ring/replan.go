@@ -8,7 +8,9 @@ import "slices"
 // Otherwise both are empty.
 //
 // Moves in progress continue unchanged. If one of them does not lead to the computed owners, replan
-// sets Replan, so that Steer plans again after they have finished.
+// sets the field Replan, so that [Steer] plans again after they have finished. [Ownership] and
+// [Phase] describe a move: From has the old owners, To the new ones, and Left those that have yet
+// to delete their data.
 func (t *Topology) replan(replaced, successor NodeID) error {
 	before := func(part Partition) []NodeID {
 		owners := t.Parts[part].committedOwners()
@@ -55,9 +57,10 @@ func (t *Topology) replan(replaced, successor NodeID) error {
 	return nil
 }
 
-// ignoresZones reports whether zones are still being introduced: some full members lack one, and
-// the owners are not spread over the zones yet. If the members without a zone counted as one zone,
-// the first or the last member to get a zone would receive a replica of every partition.
+// ignoresZones reports whether zones are still being introduced: some members in the state [Full],
+// those that own their share of the partitions, lack one, and the owners are not spread over the
+// zones yet. If the members without a zone counted as one zone, the first or the last member to get
+// a zone would receive a replica of every partition.
 //
 // They do count as one zone where the owners are already spread accordingly, so that a cluster does
 // not lose that protection when a member without a zone joins.

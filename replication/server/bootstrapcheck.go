@@ -19,7 +19,7 @@ import (
 
 // bootstrapMarker marks the directory of a CA whose cluster was bootstrapped by a single node. A
 // second cluster under the same CA would be trusted by the clients of the first but have none of
-// its data.
+// its data. The file contains the ID and the address of that node.
 const bootstrapMarker = "founded"
 
 // checkBootstrap rejects a bootstrap if the CA already has a cluster, or if the certificate

@@ -138,6 +138,8 @@ func (s *Server) Run(ctx context.Context) error {
 	if err != errConverted {
 		return err
 	}
+	// The standalone node has converted its data for a cluster (see convert.go), so it restarts as
+	// a member within this call.
 	standalone := s.node
 	err = errors.Join(s.closeNode(), s.settings.becomeMember(standalone, s.settings.Logger))
 	if err == nil && s.settings.Engine.Tier.Store != nil {

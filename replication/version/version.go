@@ -23,11 +23,11 @@ import (
 // one, replicas would discard the new write as already seen. Each start of a node is therefore a
 // new incarnation, and so a new actor.
 //
-// Every restart could then add an entry to the clock of a key. A clean shutdown forgets nothing,
-// however, and the node records it on disk. If all shutdowns since an earlier incarnation were
-// clean, and the clock of a key already has that incarnation's actor, a write reuses that actor
-// with a higher sequence number. Any other write gets the current actor. The exact conditions are
-// in replication/internal/member/replica/actor.go.
+// There is one exception, without which every restart could add an entry to the clock of a key. A
+// clean shutdown forgets nothing, and the node records it on disk. If all shutdowns since an
+// earlier incarnation were clean, and the clock of a key already has that incarnation's actor, a
+// write reuses that actor with a higher sequence number. Any other write gets the current actor.
+// The exact conditions are in replication/internal/member/replica/actor.go.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation, which must be at least 1.

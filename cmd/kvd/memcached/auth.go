@@ -30,6 +30,8 @@ func textLogIn(s *session, q *request) (*reply, error) {
 	return &reply{word: "STORED"}, s.checkSecret(user, secret)
 }
 
+// isTextStorage reports whether q is a storage command, such as set, of the text protocol. The
+// field server is nil for a command on keys, and is set for any other, such as stats.
 func (q *request) isTextStorage() bool {
 	return q.server == nil && q.protocol == textProtocol && q.isStorage()
 }

@@ -92,7 +92,11 @@ func serverStats(s *session, q *request) (*reply, error) {
 var errScanAgain = errors.New("the scan must be repeated")
 
 // flushAll implements flush_all. Keys that are written concurrently may survive. It leaves the
-// pages of large Redis hashes to the sweeper, because a hash that survives must keep its pages.
+// pages of large Redis hashes to the sweeper, because a hash that survives must keep its pages. The
+// sweeper is the background task that deletes the pages of hashes that no longer exist.
+//
+// It scans the keys and deletes them in batches. A cluster with many keys first tries floors, which
+// hide all earlier values of a partition with a single write; see frontend.Options.FlushByFloors.
 func flushAll(s *session, q *request) (*reply, error) {
 	if !s.server.o.Flush {
 		return nil, errNoFlush
@@ -122,6 +126,7 @@ func flushAll(s *session, q *request) (*reply, error) {
 		if mayUseFloors && len(keys) == batchKeys {
 			mayUseFloors = false
 			keys = nil
+			// true selects all Redis databases, so the database number 0 is ignored.
 			return cmp.Or(d.o.FlushByFloors(ctx, 0, true), errScanAgain)
 		}
 		reqs := quietDelete(keys)

@@ -14,9 +14,10 @@ import (
 )
 
 // multi holds the commands queued since MULTI, and the keys of WATCH. EXEC runs the commands as one
-// batch, unless a watched key has changed. Commands that run in the session, such as SELECT, cannot
-// be part of a transaction of the store. A placeholder marks the position of their reply, and they
-// run after the batch; see withPlaceholders and fillIn.
+// batch, unless a watched key has changed. Only key commands, which have the function command.on,
+// can be part of a transaction of the store. The others, such as SELECT, run in the session. They
+// run after the batch, in which a placeholder marks the position of each of their replies; see
+// withPlaceholders and fillIn.
 type multi struct {
 	isOpen       bool // MULTI has been received, and EXEC or DISCARD has not
 	isBroken     bool // a command could not be queued, so EXEC will abort
@@ -198,6 +199,7 @@ func exec(s *session, _ request) error {
 	if b.err != nil {
 		return b.err
 	}
+	// A watched key has changed.
 	if b.isStale {
 		s.Out = s.Out[:start]
 		s.NullArray()
@@ -265,7 +267,8 @@ func (s *session) fillIn(reqs []request, at []int) {
 	s.Out = append(s.Out, replies[from:]...)
 }
 
-// forbidRetry applies withoutRetry to the last reply, which begins at start.
+// forbidRetry applies withoutRetry to the last reply, which begins at start. Some clients would
+// otherwise repeat the whole transaction, although its other commands were applied.
 func (s *session) forbidRetry(start int) {
 	if reply := s.Out[start:]; len(reply) > 0 && reply[0] == '-' {
 		text := withoutRetry(string(bytes.TrimSpace(reply[1:])))

@@ -10,7 +10,9 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on the members of a sorted set. Package hashpages stores it.
+// This file has the commands on the members of a sorted set, which package hashpages stores. A
+// score of NaN stands for an absent member, both in the results of lookups and in a
+// collection.Change. command.go explains the fields of the table.
 var sortedSetCommands = bufferedCommands([]command{
 	{name: "zadd", arity: -4, keys: one, flags: writes, rule: canUpdate, on: zadd},
 	{name: "zincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: zadd},

@@ -18,8 +18,8 @@ type rule struct {
 	// with the literal prefix of the pattern.
 	pattern func(args [][]byte) ([]byte, error)
 	// ignoresStale admits a command while the node's list of users may be outdated
-	// (access.ErrStale). If MULTI were refused in that moment, the commands that follow it in a
-	// pipeline could be admitted again, and would run outside a transaction.
+	// (access.ErrStale). If MULTI were refused for that reason, the list might be current again for
+	// the commands that follow it in a pipeline. They would then run outside a transaction.
 	ignoresStale bool
 }
 
@@ -52,6 +52,7 @@ var (
 				return frontend.Read, frontend.Write
 			}
 		}
+		// Without REPLACE, the reply reveals whether the destination exists.
 		return frontend.Read, frontend.ReadWrite
 	}}
 	scriptRule = rule{byArgs: func(args [][]byte) (need, _ frontend.Need) {
@@ -89,6 +90,7 @@ func writeUnless(reads func(args [][]byte) bool) rule {
 // every option except those of the expiry, so that a new option is safe by default.
 func testsValue(options [][]byte) bool {
 	for i := 0; i < len(options); i++ {
+		// An option with a time unit, such as EX, is followed by its number.
 		if unitOf(options[i]).size > 0 {
 			i++
 		} else if !is(options[i], "keepttl") {

@@ -36,7 +36,9 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusNotFound, "key not found")
 	case r.Header["If-Match"] != nil && !isListed(r, "If-Match", tag):
 		return refuse(http.StatusPreconditionFailed, "If-Match does not list the ETag of the key")
-		// A causal context in If-None-Match never causes 304; only a version or * does.
+		// The ETag is a version in a linearizable bucket, and otherwise a causal context; see
+		// etag.go. A causal context in If-None-Match never causes 304; only a version or * does.
+		// An empty tag matches only *.
 	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
 		w.WriteHeader(http.StatusNotModified)
 	case len(v.All) == 1:

@@ -54,7 +54,8 @@ func (s *slot) end() {
 // Watchdog notices disk operations that stay pending. An operation reads no clock: it only occupies
 // one of the slots, from begin to end. A timer, which runs only while there is I/O, checks the
 // slots every watchInterval and counts how often it finds the same operation there. A suspended
-// process makes no checks, and therefore does not look like a stalled disk.
+// process makes no checks, and therefore does not look like a stalled disk. The file system in
+// fs.go calls begin and end around its operations.
 type Watchdog struct {
 	slots   [watchSlots]slot
 	isArmed atomic.Bool // the timer is set

@@ -10,6 +10,10 @@ import (
 // View serves the queries of one iterator or flush. It caches the key range for which the last
 // result holds, so it is not safe for concurrent use. A copy is independent of the original. The
 // zero View has no tombstones.
+//
+// The tombstones are in layers, oldest first, each of which is a sorted list of disjoint ranges;
+// see [Layers]. A run is a sequence of tombstones in one layer in which each ends where the next
+// begins. A runIndex finds the ends of a run without visiting its members; see runs.go.
 type View struct {
 	layers   Layers      // the visible layers
 	from, to []byte      // the cached result applies to the keys in [from, to)
@@ -61,7 +65,8 @@ func (v *View) Deletes(k sstable.Key) bool { return k.Seq() < v.Over(k.User) }
 // at most newest. The lower limit of 1 is needed because Over returns 0 for no tombstone.
 func (v *View) Hides(user []byte, newest sstable.Seq) bool { return v.Over(user) >= max(newest, 1) }
 
-// find searches the list of a layer, beginning at the previous result.
+// find returns the index of the first tombstone of a layer that ends after user, and whether it
+// contains user. The search begins at the previous result.
 func (v *View) find(layer int, user []byte) (i int, in bool) {
 	l := v.layers[layer]
 	if layer >= len(v.positions) {

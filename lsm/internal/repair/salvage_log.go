@@ -50,6 +50,8 @@ func (s *salvage) writeLog() error {
 		return err
 	}
 
+	// The catalog is what could be read of the manifests. If that does not include the start of the
+	// WAL, NoPos marks the start as unknown.
 	c := &s.catalog
 	start := c.state.LogStart
 	if c.state.LogSegment == 0 && !c.isComplete {
@@ -66,8 +68,9 @@ func (s *salvage) writeLog() error {
 
 		// l.last comes from the SSTables on disk. A flush may write two SSTables, and without a
 		// complete manifest, salvage may have found only one of an interrupted flush. Writes up to
-		// l.last may then be missing, so apply the whole last run of batches. It is harmless to
-		// apply a batch again if all later ones follow.
+		// l.last may then be missing, so lower l.last to the start of the last run of batches (see
+		// seqRun), which makes applyFrame apply all of that run. It is harmless to apply a batch
+		// again if all later ones follow.
 		if !c.isComplete && suffix.after < l.last && l.last <= suffix.last {
 			l.last = max(suffix.after, c.state.LastSeq)
 		}
@@ -224,7 +227,8 @@ func (l *salvageLog) close() {
 	}
 }
 
-// recordGap records an unreadable region of the WAL.
+// recordGap records an unreadable region of the WAL. Loss.MayBeOld bounds the number of keys that
+// the loss may have left stale, and allKeys means that any key may be.
 func (l *salvageLog) recordGap(g wal.Gap) error {
 	loss := Loss{File: datadir.LogName(l.s.dir, g.Segment), Offset: g.Offset, Reason: fmt.Sprintf(
 		"no valid frame between WAL positions %d and %d", g.From, g.To)}

@@ -25,6 +25,8 @@ func (p *Pool) Trim() error {
 	p.mu.Unlock()
 
 	for _, r := range ready {
+		// Prewritten is the size of a recycled file, and 0 for a new one, which has only its
+		// header.
 		if r.Header.Prewritten > wal.HeaderBytes {
 			r.Header.Prewritten = 0
 			errs = append(errs, r.File.Truncate(wal.HeaderBytes))
@@ -33,7 +35,7 @@ func (p *Pool) Trim() error {
 
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	p.ready = append(p.ready, ready...) // a segment that was put back meanwhile is older
+	p.ready = append(p.ready, ready...) // one that PutBack has returned meanwhile is older
 	return errors.Join(errs...)
 }
 
@@ -80,5 +82,6 @@ func (p *Pool) removeSpares() (errs []error) {
 	return errs
 }
 
-// Abandon removes the taken segments, which must be closed and unwritten.
+// Abandon removes the spare, ready and taken segments. The taken ones must be closed and unwritten.
+// Recovery calls it if the disk has no space to start a new WAL.
 func (p *Pool) Abandon() error { return p.Shrink(math.MaxUint64, nil) }

@@ -158,9 +158,10 @@ type selection struct {
 	cutoff     time.Duration
 }
 
-// idle converts the cutoff to an age: a key is spared if it has been read within the result. A
-// cutoff of 0 precedes the start of this node, so any read of which the leader knows then spares a
-// key.
+// idle converts the cutoff to an age. The partition leader, which sees the reads, spares a key
+// whose last read is more recent than that age. Times count from the start of this node, and a
+// cutoff of 0 stands for any earlier time. The result is then so large that every read of which the
+// leader knows spares a key.
 func (s *selection) idle(now time.Duration) time.Duration {
 	const year = 365 * 24 * time.Hour
 	if s.cutoff == 0 {
@@ -169,8 +170,8 @@ func (s *selection) idle(now time.Duration) time.Duration {
 	return now - s.cutoff
 }
 
-// weight returns the bytes that evicting the sample frees. That is 0 for a tombstone, because only
-// a floor removes it, and the node may be unable to use floors.
+// weight returns the bytes that evicting the sample frees. That is 0 for a tombstone. Only raising
+// a floor removes a tombstone, and the node may have to evict with deletes instead.
 func (s *sample) weight() float64 {
 	if s.isTombstone {
 		return 0

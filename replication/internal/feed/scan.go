@@ -11,6 +11,11 @@ import (
 // round, the members list their keys from Cursor.scanFrom on, and the watcher reads those keys like
 // the keys of journal entries. The section Scans of the package comment defines unread, unconfirmed
 // and reset.
+//
+// The cursor keeps the state between rounds (see cursor.go). Its field scanning has the partitions
+// of the current scan. For each member's journal, missed has the unconfirmed partitions that the
+// member has not listed. The listed keys form a queue, whose entries are settled in order: an entry
+// is settled once a read of its key reflects it. See settle.go, also for when a queue is stuck.
 
 // scanStep is the part of a scan that falls into one round.
 type scanStep struct {
@@ -23,7 +28,7 @@ type scanStep struct {
 
 // beginScan announces the reset if the cursor is at the beginning of a scan. A program that crashes
 // after a reset must receive it again from its saved cursor. The reset must thus follow from that
-// cursor alone, so beginScan precedes every change of the cursor.
+// cursor alone, so a round calls beginScan before it changes the cursor in any other way.
 func (r *Round) beginScan() {
 	c := &r.cursor
 	if len(c.scanFrom) > 0 {
@@ -164,7 +169,8 @@ func (r *Round) endScan() {
 	}
 }
 
-// isConfirmable reports whether a scan in this round sees all copies of a partition.
+// isConfirmable reports whether a scan in this round sees all copies of a partition. The partition
+// must be at rest, which means that only its owners have data of it.
 func (r *Round) isConfirmable(part ring.Partition) bool {
 	return r.layout.parts[part].isAtRest && r.hasAllOwners(part)
 }
@@ -184,8 +190,9 @@ func (r *Round) noteMissed(part ring.Partition) {
 	}
 }
 
-// scheduleScan chooses the partitions of the next scan, unless one is in progress. The argument is
-// the result of Round.withoutQuorum.
+// scheduleScan chooses the partitions of the next scan, unless one is in progress. The argument has
+// the partitions in which too few members count toward a quorum; see Round.withoutQuorum. An owner
+// that the last scan has missed does not count, so a new scan may restore the quorum.
 func (r *Round) scheduleScan(lacking Set) {
 	c := &r.cursor
 	if !c.scanning.IsEmpty() {

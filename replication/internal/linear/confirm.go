@@ -57,7 +57,8 @@ func (l *leaderOp) confirmWithQuorum(e *env.Env, m *cas.Message) bool {
 		switch {
 		case e.Link(id).Confirms.IsOutdated(e.Now.Since), id == l.rejecter:
 			// A peer without a recent confirmation may have stopped, or may be the fastest by now.
-			// It is asked, but is not counted toward the quorum.
+			// One that has rejected the last Confirm may do so again. Either is asked, but is not
+			// counted toward the quorum.
 		case l.isQuorum(quorum):
 			continue
 		default:
@@ -113,7 +114,8 @@ func (lm *Mode) SendConfirms() {
 }
 
 // confirmMessage responds to a MsgConfirm, or records the round-trip time of a response. It runs in
-// a stateless shard, which has no leaders. The entries of a response therefore go to Confirmed too.
+// a stateless shard (see env.Stateless), which has no leaders. The core therefore also passes a
+// response to Confirmed, in the data shards of its entries.
 func (lm *Mode) confirmMessage(from ring.NodeID, m *env.Message) {
 	e := lm.env
 	if m.Flags&env.FlagReply != 0 {

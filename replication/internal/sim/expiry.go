@@ -14,10 +14,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file checks S14: values expire on time and never return, even if a minority of the clocks is
-// wrong. A node compares its clock with those of the members that keep time, which are its
-// reference; see env.Env.Clocks. Purging an expired value removes its bytes, and leaves a sibling
-// that is marked as Emptied.
+// This file checks the invariant S14 of docs/guarantees.md: values expire on time and never return,
+// even if a minority of the clocks is wrong. A node compares its clock with those of the members
+// that keep time, which are its reference; see env.Env.Clocks. Purging an expired value removes its
+// bytes, and leaves a sibling that is marked as Emptied.
 
 // Simulated values have a TTL of up to simTTL. Those of the first client have simLongTTL, which is
 // longer than the replicas take to converge after the faults end.
@@ -79,6 +79,7 @@ func (n *Node) clockLag() (lag int64) {
 	clocks.Observe(n.Instant())
 	if v, _ := clocks.Assess(); v != env.ClockOK {
 		for _, theirs := range env.PeerClocks(n.Core.Env) {
+			// Both clocks are expressed as the wall time at which n's monotonic clock was 0.
 			ours := n.Instant().WallMillis - n.Instant().Since.Milliseconds()
 			lag = max(lag, ours-theirs+env.ClockJump.Milliseconds())
 		}

@@ -98,6 +98,7 @@ func (s *Cluster) startWatcher() {
 
 	if w.rng.IntN(6) == 0 {
 		off := at()
+		// Disable the feed, and enable it again later with a retention of one hour.
 		s.Net.After(off, func() { w.setFeed("") })
 		s.Net.After(off+at()/4, func() { w.setFeed("1h") })
 	}

@@ -19,8 +19,9 @@ import (
 
 // changeFeed is the change feed of a standalone node. The node keeps a journal of the keys that
 // have changed, which watchers read; see package feed. With one replica and no moves of partitions,
-// the entries need only the key. The settings of the feeds are in the stateRecord, so that releases
-// without a journal refuse to write.
+// the entries need only the key. The settings of the feeds are in the stateRecord
+// (convertrecord.go). A release without a journal cannot decode that record then, and refuses to
+// write, so no change goes unrecorded.
 type changeFeed struct {
 	journal    replica.Journal
 	waiting    atomic.Int64  // calls of AwaitJournal in progress
@@ -37,7 +38,9 @@ type changeFeed struct {
 func (s *Store) openFeed() {
 	s.feed.configured = make(chan struct{}, 1)
 	conv := &s.conversion
-	// Every write holds conv.mu, so locking it waits for the writes in progress.
+	// The state of the conversion to a cluster (convert.go) also holds the settings and the write
+	// lock of a node that is never converted. Every write holds conv.mu, so locking it waits for
+	// the writes in progress.
 	barrier := func() {
 		conv.mu.Lock()
 		defer conv.mu.Unlock()

@@ -13,7 +13,8 @@ import (
 
 // Users stores the user policy of a standalone node under replica.UsersKey.
 //
-// While authentication is enabled, the database has the application ID guardedID, which versions
+// The application ID of a database is a number by which a release recognizes whether it may open
+// the data; see appid.go. While authentication is enabled, the ID is guardedID, which releases
 // without users refuse. The ID is set after an enabled policy is stored, and reset before a
 // disabled one is. A database with that ID therefore never serves anonymous clients, even if its
 // policy has been lost or a salvage has restored an earlier one.

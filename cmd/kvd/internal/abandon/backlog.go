@@ -13,8 +13,9 @@ const (
 	minWindowBytes = 8 << 10
 	// maxBacklogBytes is twice the largest send buffer that Linux gives a client by default.
 	maxBacklogBytes = 8 << 20
-	// backlogLifetime ends the suspicion of a connection that attempts no write. By then, its
-	// replies have made the kernel of a closed client reset it.
+	// backlogLifetime is how long new data may belong to a backlog, if no write makes awaitBacklog
+	// decide that earlier. By then, the node has sent replies, to which the kernel of a closed
+	// client responds with a reset.
 	backlogLifetime = 10 * time.Second
 	// maxWakeTime is how long after a pause a blocked read may return the data that has waited.
 	maxWakeTime = time.Second
@@ -61,6 +62,7 @@ func (c *Conn) awaitBacklog() {
 		before := s.received
 		end := time.Now().Add(round)
 		for isOver := false; !isOver && s.received < limit; s = inspect(c.Conn) {
+			// The 0 is the number of bytes that were just read; see conn.go.
 			if _, hasBacklog := c.examine(0); !hasBacklog {
 				return
 			}
@@ -86,7 +88,8 @@ func (c *Conn) awaitBacklog() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The client counts as waiting, so its next data proves that it has survived the pause.
+	// The client counts as waiting, so its next data proves that it has not given up during the
+	// pause; see Conn.horizon.
 	if !s.isClosed {
 		c.horizon = time.Since(c.detector.started)
 	}

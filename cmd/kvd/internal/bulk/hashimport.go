@@ -24,13 +24,15 @@ import (
 // in pages, so that reading a field is fast even if the hash is never written.
 const maxSingleHashBytes = 256 << 10
 
-// hashLoader takes the pairs of large Redis hashes out of the input of an import, in whatever order
-// they come, and stores each hash through a hashpages.Claim. It writes the roots after all other
-// pairs, so a hash appears either complete or not at all.
+// hashLoader takes the pairs of large Redis hashes out of the input of an import, and stores each
+// hash through a hashpages.Claim. For a bucket that can store pages, the pairs may come in any
+// order. It writes the roots after all other pairs, so a hash appears either complete or not at
+// all.
 //
 // Package hashpages defines the root of a large hash and its parts: the owner record, the pages and
 // the blobs. Only a linearizable bucket can store parts. For any other bucket, the loader joins the
-// parts into a single value if that fits.
+// parts into a single value if that fits. It does so when the root arrives, so a hash whose root
+// precedes any of its parts is skipped and reported.
 //
 // The owner record of a hash is pending while its parts are written, and is settled together with
 // the root. The sweeper, a background task of a node, deletes the parts of a settled record that
@@ -58,7 +60,9 @@ type importedHash struct {
 	bytes int
 }
 
-// Run imports all pairs that walk emits. If it returns nil, all of them are durable.
+// Run imports all pairs that walk emits. If it returns nil, all of them are durable. It passes each
+// pair through a hashLoader, and leaves those that the loader does not take to Importer.run, which
+// writes ordinary pairs; see importer.go.
 func (im *Importer) Run(ctx context.Context, walk walkFunc) error {
 	l := hashLoader{im: im, hashes: map[hashpages.ID]*importedHash{},
 		early: map[hashpages.ID][]formats.Pair{}, roots: map[string]formats.Pair{},
@@ -92,7 +96,7 @@ func (l *hashLoader) storedKey(key []byte) []byte {
 func (l *hashLoader) joined(it formats.Pair) formats.Pair {
 	id, err := hashpages.IDOf(it.Value)
 	if h := l.hashes[id]; err == nil && h != nil && h.parts != nil {
-		_, limit := limits(l.im.Store)
+		_, limit := limits(l.im.Store) // of a value
 		if value, ok := hashpages.Join(it.Key, it.Value, h.parts, limit); ok {
 			it.Value = value
 			it.Size = int64(len(value))
@@ -132,6 +136,9 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 		return false, nil
 	}
 
+	// Pairs emits the owner record, the other parts, and finally the root. Each is offered as if it
+	// came from the input, so the owner record creates h in l.hashes, and the root goes to l.roots.
+	// If h has an error, the callback returns it to stop Pairs.
 	var h *importedHash
 	err = hashpages.Pairs(kind, it.Key, fields, func(key, value []byte) error {
 		part := it
@@ -153,7 +160,8 @@ func (l *hashLoader) offerSingle(ctx context.Context, it formats.Pair) (taken bo
 		return false, err
 	}
 
-	// The report counts the pair of the input in place of the parts and the root.
+	// The report must count the single pair of the input, and not the parts and the root. This
+	// replaces the counts of the parts. It subtracts the root in advance, because commit adds it.
 	root := l.roots[string(it.Key)]
 	key := l.storedKey(it.Key)
 	h.input = Report{Bytes: int64(len(it.Value) - len(root.Value)),
@@ -175,10 +183,11 @@ func (l *hashLoader) addPart(ctx context.Context, it formats.Pair) error {
 		return nil
 	}
 
-	_, limit := limits(l.im.Store)
+	_, limit := limits(l.im.Store) // of a value
 	if h.parts != nil {
 		h.parts[string(suffix)] = it.Value
 		h.bytes += len(it.Value)
+		// This only bounds the memory. Join applies the exact limit.
 		if h.bytes > 2*limit { // it cannot fit into a single value
 			h.parts = nil
 		}
@@ -309,7 +318,9 @@ func (l *hashLoader) finish(ctx context.Context) error {
 	return l.flush(ctx)
 }
 
-// noSortedPages is in the error of a cluster whose feature level cannot rise for a sorted set.
+// noSortedPages is in the error of a cluster whose feature level cannot rise for a sorted set. That
+// happens while a member runs a release without pages for sorted sets. The error has no status of
+// its own, so commit recognizes it by this text.
 const noSortedPages = "sorted sets above 1 MiB are not available yet" // wire value
 
 var errIncompleteHash = errors.New("the input lacks a part of this hash, or it is corrupt")
@@ -317,6 +328,7 @@ var errIncompleteHash = errors.New("the input lacks a part of this hash, or it i
 // commit writes the root of one hash, or reports why the hash is skipped.
 func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	skip := func(reason error) error {
+		// Every reason except expiry counts as a failure of the import.
 		l.im.Report.skip(display.Abbreviate(it.Key), reason.Error(), reason != errExpired)
 		return nil
 	}
@@ -354,6 +366,7 @@ func (l *hashLoader) commit(ctx context.Context, it formats.Pair) error {
 	h.input.Wrote(h.Key, it.Value)
 	l.im.Report.add(&h.input)
 	if l.im.Options.Verify {
+		// Check has read the parts back already, so they only need to be counted as verified.
 		l.im.Report.Verify(int(h.input.Pairs))
 	}
 	return nil

@@ -52,7 +52,7 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 		return err
 	}
 
-	old, err := bulk.OpenOffline(data, true)
+	old, err := bulk.OpenOffline(data, true) // read-only
 	if err != nil {
 		return err
 	}

@@ -65,7 +65,7 @@ func nodeIDs(names []string) (ids []ring.NodeID) {
 // cluster that needs no recovery returns no plan.
 func recoverCluster(ctx context.Context, env *cli.Env, client *client.ClusterClient,
 	c ring.Change, agreed, onlyPlan bool) error {
-	m, err := client.Members(ctx, &c, true)
+	m, err := client.Members(ctx, &c, true) // true: only compute the plan
 	if err != nil {
 		return err
 	}

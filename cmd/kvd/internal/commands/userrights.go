@@ -23,7 +23,7 @@ atomic/x. Give a binary prefix in the quoted form that kvd user ls prints.
 Conditional writes and counters reveal values, so they need both rights. An administrator can read
 and write all keys and run every command.`
 
-// rightsFlags are the flags that name rights.
+// rightsFlags are the flags that name rights: --admin, --read, --write and --read-write.
 type rightsFlags struct {
 	isAdmin bool
 	grants  []access.Grant
@@ -80,6 +80,8 @@ func describeRights(isAdmin bool, grants []access.Grant) string {
 }
 
 // userJSON is one line of kvd user ls, and of the input of kvd user add --from.
+// PreviousTokenExpires is when the token that the last rotation has replaced stops working. Only
+// kvd user ls sets it, and the input ignores it.
 type userJSON struct {
 	Name                 string      `json:"name"`
 	Admin                bool        `json:"admin"`
@@ -119,6 +121,7 @@ func readUsers(r io.Reader) (users []access.User, err error) {
 	d := json.NewDecoder(r)
 	d.DisallowUnknownFields()
 	for {
+		// A user gets a token unless the entry says otherwise.
 		j := userJSON{HasToken: true}
 		if err := d.Decode(&j); errors.Is(err, io.EOF) {
 			return users, nil

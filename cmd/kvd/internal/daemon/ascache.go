@@ -134,6 +134,7 @@ func (n *servedNode) makeCaches(ctx context.Context) error {
 	defer c.Close()
 
 	for _, bucket := range n.daemon.s.frontEndBuckets() {
+		// Without a change, this only reads the current settings and bucket rules.
 		m, err := c.MembersOrSelf(ctx, nil, false)
 		if err != nil {
 			return err

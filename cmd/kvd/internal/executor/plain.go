@@ -22,9 +22,15 @@ const (
 	firstReadTimeout = 1600 * time.Millisecond
 )
 
-// plainCommand is a command on one key that has frontend.TxnOptions.IsPlain. A write runs before
-// its request, and a read after the response. Only the first attempt uses Store.Start; the store's
-// blocking methods make all others, and read the pages of a large hash.
+// plainCommand is a command on one key that usually needs a single request to the store: a read, or
+// a blind put (see frontend.TxnOptions.IsPlain). It belongs to a group, the pipelined commands of
+// one client that run concurrently; see group.go. Its steps are:
+//
+//  1. prepare builds the request. For a write, it runs the command to find out the value.
+//  2. The request is sent with Store.Start, which does not block, and receive gets the response.
+//  3. For a read, tryFinish runs the command on the value that has arrived.
+//  4. If the command needs more, finish continues with the store's blocking methods. They make all
+//     further attempts, and read the pages of a large hash.
 type plainCommand struct {
 	group   *group
 	index   int // in group.commands
@@ -71,7 +77,8 @@ func (p *plainCommand) prepare(index int) bool {
 		return r.Op.Check() == nil
 	}
 
-	// The transaction is offline (see eachKey), so a write that needs a read fails here.
+	// The transaction is offline, which means that it may send no reads (see eachKey). A write that
+	// needs a read therefore fails here.
 	if t.run(c.Do) != nil || len(t.writes) != 1 || !p.key.isBlindPut() {
 		return false
 	}
@@ -109,7 +116,9 @@ func (p *plainCommand) receive(h replication.Held, err error) {
 		p.isFinished = true
 	}
 
-	if err == nil { // a request that is repeated keeps its part
+	// The window limits the requests that the node has in flight; see group. A failed request may
+	// be repeated, so it keeps its part of the window.
+	if err == nil {
 		g.releasePart(g.x.window.Plain)
 	}
 	if g.pending.Add(-1) == 0 {

@@ -18,6 +18,9 @@ import (
 // An HTTP, Redis or memcached client that has timed out may have written a newer value through
 // another node. localCaller therefore refuses each attempt of a write whose client has given up;
 // see package abandon.
+//
+// A response is charged to the lease in the request's context, which holds the caller's share of
+// the node's memory budget; see package budget.
 type localCaller struct {
 	replication.LocalCaller
 	store    *clusterStore
@@ -58,7 +61,8 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 		return nil
 	}
 
-	// TryCall serves only reads, so a response that lacks memory can be dropped.
+	// TryCall serves only reads, which are safe to repeat. If there is no memory for the response,
+	// it can therefore be dropped.
 	if response, ok := l.Cluster.TryCall(req, dst); ok {
 		if !lease.TryAdd(len(response) - len(dst)) {
 			return nil

@@ -65,8 +65,9 @@ func singleBytes(fields []Field) (size int64) {
 	return size
 }
 
-// sortedBytes returns the size of a sorted set as a single value, in which a score has no length.
-// fieldBytes is the result of singleBytes.
+// sortedBytes returns the size of a sorted set as a single value. fieldBytes is the result of
+// singleBytes, which counts a length of one byte for each score. The single value omits those
+// bytes.
 func sortedBytes(members, fieldBytes int64) int64 {
 	return headerBytes + uvarintBytes(uint64(members)) + fieldBytes - members
 }
@@ -130,7 +131,7 @@ func NewID() (id ID) {
 //
 //	header of the kind | ff × 10 | format 01 | ID | seed |
 //	pages u32 | fields u64 | pageBytes u64 | totalBytes u64 | lastBlob u64 |
-//	range tombstones, only in a sorted set
+//	range tombstones, only in a sorted set; see tombstones.go
 //
 // The ten bytes ff are not a valid length in a single value. A version of kvd that has no pages
 // therefore recognizes the type, but refuses to read or change the fields. The eviction of cache
@@ -231,7 +232,8 @@ func (r *root) digestOf(data []byte) digest {
 type owner struct {
 	key []byte
 	// keepUntil is the time, in ms since 1970, until which the sweeper leaves the parts alone even
-	// though they have no root. It is 0 until the sweeper first finds that the root is gone.
+	// though they have no root. It is 0 until the sweeper first finds that the root is gone. The
+	// constant sweeping is a special value.
 	keepUntil int64
 	kind      Kind
 }
@@ -319,8 +321,9 @@ func cutItem(b []byte) (it item, rest []byte, ok bool) {
 const checksumBytes = 8
 
 // checksumOf returns the checksum of a page. Besides the entries, it covers the seed of the hash
-// and the number and the depth of the page. A page that belongs to another hash, or to the time
-// before or after a split, thus cannot make a field appear absent.
+// and the number and the depth of the page, which is how many bits of a digest select it (see
+// table.go). A page that belongs to another hash, or to the time before or after a split, thus
+// cannot make a field appear absent.
 func (r *root) checksumOf(number uint32, entries []byte) uint64 {
 	var b [16 + 4 + 1 + 8]byte
 	copy(b[:], r.seed[:])
@@ -350,7 +353,8 @@ func (r *root) encodePage(number uint32, entries []entry) []byte {
 	return b
 }
 
-// checkPage verifies the checksum of a page and returns its encoded entries.
+// checkPage verifies the checksum of a page and returns the bytes after it. Those are the input of
+// decodeEntries or, in a sorted set, of tombstones.decodeLive.
 func (r *root) checkPage(number uint32, b []byte) ([]byte, error) {
 	if len(b) < checksumBytes ||
 		binary.BigEndian.Uint64(b) != r.checksumOf(number, b[checksumBytes:]) {

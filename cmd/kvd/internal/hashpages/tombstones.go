@@ -18,9 +18,11 @@ const (
 	maxMergedPages = 64
 )
 
-// tombstones are the range tombstones in the root of a sorted set. The members of a range of scores
-// are adjacent in the tree, but scattered over more pages than a transaction can write. They are
-// therefore removed at once only from the tree and from the totals of the root.
+// tombstones are the range tombstones in the root of a sorted set. A large sorted set stores each
+// member twice: in a page, by name, and in a tree that is ordered by score (tree.go). The members
+// of a range of scores are adjacent in the tree, but scattered over more pages than a transaction
+// can write. They are therefore removed at once only from the tree and from the totals of the root,
+// and a tombstone hides them in the pages.
 //
 // Tombstones are numbered in sequence, and a page records the latest number when it is written.
 // Whenever the page is loaded, its entries in the ranges of later tombstones are dropped. To purge
@@ -77,6 +79,7 @@ func (t *table) addTombstone(members []*link) {
 	for _, m := range members {
 		e := entry{m.name, item{size: scoreBytes}}
 		t.addToTotals(&e, -1)
+		// This deletes the blob of a long name.
 		t.setItem(&e.name, nil)
 	}
 }

@@ -59,10 +59,14 @@ func (r *record) validate(ctx context.Context, target side) error {
 // await returns when the target has every write that was acknowledged before the call. It calls
 // progress with each record that is not sufficient.
 //
-// The clock of the mirror may be ahead of this one, so the time to reach is also read from the
-// records. Of three different records, the first may be old and the second may have been in flight,
-// but the third was saved after the call. CompleteAt must pass its time by maxEventAge, so that no
-// second mirror process still holds an older event.
+// CompleteAt is a time on the clock of the mirror process, which may be ahead of the local clock.
+// Comparing it with the local time of the call is thus not enough, and await also needs a time of
+// the mirror's clock that is after the call. It takes the SavedAt of the third different record
+// that it sees. The first may be old, and the second may have been in flight during the call.
+//
+// CompleteAt must pass both times by maxEventAge, the age up to which a mirror writes an event
+// without reading the source again. Otherwise a second mirror process could still write an older
+// state.
 func await(ctx context.Context, target side, name string, progress func(*record)) (*record, error) {
 	goal := time.Now()
 	var lastSave time.Time
@@ -95,9 +99,10 @@ func await(ctx context.Context, target side, name string, progress func(*record)
 }
 
 // promote raises the versions of the target, revokes the mirror's right to write the prefix, and
-// then writes the final record. It can be repeated after a failure, or if that record has a
-// problem. With force, it accepts a target that may be incomplete, a failure to raise the versions,
-// and a revocation that is not in effect on all members.
+// then writes the final record. Applications use versions as fencing tokens, so those of the target
+// must exceed those of the source; see versions.go. promote can be repeated after a failure, or if
+// the final record has a problem. With force, it accepts a target that may be incomplete, a failure
+// to raise the versions, and a revocation that is not in effect on all members.
 func promote(ctx context.Context, target side, name string, force bool) (*record, error) {
 	r, err := loadRecord(ctx, target, name)
 	if err != nil || (r.isPromoted() && r.Problem == "") {
@@ -129,7 +134,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		return nil, err
 	}
 
-	// A member that confirms the revocation has also received this earlier change.
+	// The versions are raised before the revocation, so that a member that confirms the revocation
+	// has also received the raise.
 	problem, err := raiseVersions(ctx, target, r)
 	if err != nil && !force {
 		return nil, err
@@ -150,7 +156,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 			"connected, or add --force if they are down", r.User, strings.Join(pending, ", "))
 	}
 
-	// The mirror may have advanced until the revocation.
+	// The mirror may have saved a later record before the revocation stopped it, so load the record
+	// again.
 	last, err := loadRecord(ctx, target, name)
 	if err != nil {
 		return nil, err

@@ -12,9 +12,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file turns the held tasks of one hash tag (see held.go) into transactions for the target.
-// The type collections defines the root, the parts and the owner record of a large collection, and
-// the sweeper.
+// This file turns the tasks of one hash tag into transactions for the target. A task is the
+// comparison of one key (see copier.go). In a linearizable bucket, tasks are held until all those
+// of their tag can be written together; see held.go.
+//
+// A large Redis collection is stored as a root, which is the user's key, and hidden parts. One
+// part, the owner record, names the root. The sweeper, a background task of a node, deletes parts
+// that have no root. See the type collections, and package hashpages.
 
 const (
 	// expiryMargin is how long before its expiry a value is no longer written. If it expired on the
@@ -32,7 +36,9 @@ func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 		return nil, true
 	}
 
-	// The checks of equal keys detect a second process that has changed only those.
+	// If everything fits into one transaction, it includes the keys that are equal on both sides.
+	// They are only checked, which detects a second mirror process that has changed only those
+	// keys.
 	txns = divide(tasks)
 	if len(txns) == 1 {
 		return txns, true
@@ -91,9 +97,15 @@ func divide(tasks []*task) (txns [][]*task) {
 	return txns
 }
 
-// rankOf orders the writes of a tag. Idempotency records come first: a repeated request reports the
-// versions just below its record's, which must not match later values. The sweeper finds parts
-// through their owner record, so that record is written before them and deleted after them.
+// rankOf orders the writes of a tag. The ranks are:
+//
+//   - 0 for idempotency records, which hold the results of requests for their retries. A retry
+//     reports the versions just below that of its record, which must not match the versions of
+//     values that are written later.
+//   - 1 for parts that are written. The owner record sorts first among them, as it must, because
+//     the sweeper finds the parts through it.
+//   - 2 for ordinary keys, roots, and deleted parts other than owner records.
+//   - 3 for deleted owner records, which must outlast their parts for the same reason.
 func rankOf(t *task) int {
 	switch {
 	case ring.IsIdempotencyRecord(t.key):
@@ -120,7 +132,8 @@ func (t *task) wantAt(now time.Time) []value {
 	return valuesOf(*t.source, t.target.clockAt(now).Add(expiryMargin))
 }
 
-// decide compares the tasks of one hash tag as of now, because values expire while they are held.
+// decide sets want and differs in the tasks of one hash tag. It compares the two sides at the given
+// time, because values may have expired while the tasks were held.
 func decide(tasks []*task, now time.Time) {
 	hasNewParts := map[string]bool{}
 	for _, t := range tasks {
@@ -131,7 +144,8 @@ func decide(tasks []*task, now time.Time) {
 			hasNewParts[owner] = true
 		}
 	}
-	// Readers of a collection detect a change of its parts by the version of its root.
+	// Readers of a collection detect a change of its parts by the version of its root, so the root
+	// is rewritten even if it is equal.
 	for _, t := range tasks {
 		t.differs = t.differs || hasNewParts[t.target.owner]
 	}
@@ -141,7 +155,9 @@ func decide(tasks []*task, now time.Time) {
 func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 	for _, t := range tasks {
 		check := client.Check{Key: t.key, If: client.IfRevision(t.target.revision)}
-		// Expiry changes the revision, and nodes do not keep the revisions of absent keys for long.
+		// The revision cannot serve as the condition for an absent key in two cases. If a value has
+		// expired since the read, that has changed the revision. If the read is old, the nodes may
+		// have forgotten the revision.
 		isOld := now.Sub(t.target.receivedAt) > maxEventAge
 		if t.target.isAbsentAt(now) && (isOld || t.target.digest != 0) {
 			check.If = client.IfAbsent

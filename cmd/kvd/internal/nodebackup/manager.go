@@ -27,7 +27,8 @@ import (
 	"kvd/replication/server"
 )
 
-// Manager backs up the database of a running node and tracks whether the backups are complete.
+// Manager backs up the database of a running node and tracks whether the backups are complete. A
+// backup is complete once the object store has the parts of all members; see the package comment.
 type Manager struct {
 	id      uint64 // of the database
 	node    *replication.Node
@@ -47,14 +48,14 @@ type Manager struct {
 	status    status.Backup
 	progress  *backup.Progress // of the backup in progress, nil without one
 	started   time.Time        // when Run was called
-	database  string           // the database ID as in Part; "" until it is known
+	database  string           // the database ID as in backup.Part; "" until it is known
 	failedAt  time.Time        // moment of the backup that status.Error is about, if it failed
 	listErr   string           // why the store of the schedule could not be listed last time
 	awaited   awaitedBackup
 	listed    saveListing
-	scheduled string // URL of the schedule in force
-	suspended string // URL in suspendedMarker
-	moves     observedMoves
+	scheduled string        // URL of the schedule in force
+	suspended string        // URL in suspendedMarker
+	moves     observedMoves // see cluster.go
 
 	made, failed uint64
 }
@@ -168,7 +169,8 @@ func (b *Manager) Save(ctx context.Context, url string, moment time.Time) (any, 
 }
 
 // checkMoment refuses a moment from a wrong clock, since the age of a backup and the choice of one
-// to restore depend on it. The store is the second opinion in case the node's own clock is wrong.
+// to restore depend on it. The node's own clock may be the wrong one, so a moment that agrees with
+// the clock of the object store is accepted too.
 func (b *Manager) checkMoment(ctx context.Context, url string, moment time.Time) error {
 	if time.Since(moment).Abs() <= status.BackupWindow {
 		return nil
@@ -221,6 +223,8 @@ func (b *Manager) save(ctx context.Context, url string, moment time.Time, isSche
 	}
 
 	at := slices.IndexFunc(seen, func(x backupState) bool { return x.moment.Equal(part.Moment) })
+	// The other members have taken their checkpoints together, without this one; see
+	// withCheckpoint.
 	if at >= 0 && seen[at].isInOtherSet {
 		return r, replication.ErrBackupTooLate
 	}
@@ -350,6 +354,7 @@ func stateOf(b *backup.Backup, self, database string, isEarlier bool) backupStat
 		isOwnDatabase := isEarlier || p.Database == database
 		return p.Node == self && !p.Damaged && isOwnDatabase
 	})
+	// A part that is stored but still counts as missing comes from another set of checkpoints.
 	s.isInOtherSet = isSaved && slices.Contains(s.missing, self)
 	s.hasOwn = isSaved && !s.isInOtherSet
 	if !s.hasOwn && !isEarlier && !slices.Contains(s.missing, self) {
@@ -397,7 +402,8 @@ func (b *Manager) end(moment time.Time, r *SavedPart, err error) {
 	case err != nil:
 		b.failed++
 		b.status.Error = err.Error()
-		// The upload itself has failed, so a later listing may still find the part; see list.
+		// The report is empty, so the upload itself has failed. If only the store's response was
+		// lost, a later listing still finds the part; see list.
 		if r.Node == "" {
 			b.failedAt = moment
 		}

@@ -10,6 +10,10 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
+// Scripts are classed by the work that they have done so far, as quick, medium or slow. A quick
+// script runs at once. The others must wait for admission, which limits how many of them run at a
+// time; see admission.go.
+
 // Host connects a script to the store.
 type Host interface {
 	// Call executes a command and returns its reply in RESP2 or RESP3. The reply may be an error

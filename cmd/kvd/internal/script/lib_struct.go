@@ -110,6 +110,7 @@ func (l *layout) padding(offset int) int {
 	if l.size == 0 || l.kind == 'c' {
 		return 0
 	}
+	// This is the distance to the next multiple of a power of two.
 	return -offset & (min(l.size, l.alignment) - 1)
 }
 

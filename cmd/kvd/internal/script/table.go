@@ -16,6 +16,11 @@ import (
 //
 // The size of the array part is the length of its slice, including any nils. The size of the hash
 // part is the largest power of two within the capacity of its list of keys.
+//
+// The private fields of an LTable are reached through the accessors in internals.go. tableArray is
+// the array part. tableStrings and tableOthers are the maps of the hash part, tableKeys is its list
+// of keys, and tablePositions has their indexes in that list. The methods charge and step count
+// memory and work against the limits of the script; see limits.go.
 
 // arrayIndex returns the position that a key has in an array part of sufficient size, or 0.
 func arrayIndex(key lua.LValue) int {
@@ -260,7 +265,8 @@ func (m *machine) nextEntry(t *lua.LTable, key lua.LValue) (next, value lua.LVal
 	return lua.LNil, lua.LNil
 }
 
-// rebox copies a number out of the interpreter's block of 32, which it would otherwise keep alive.
+// rebox gives a number its own allocation. The interpreter allocates numbers in blocks of 32, and
+// one stored number would otherwise keep its whole block alive.
 func rebox(v lua.LValue) lua.LValue {
 	if n, ok := v.(lua.LNumber); ok {
 		return lua.LNumber(math.Float64frombits(math.Float64bits(float64(n))))

@@ -4,10 +4,11 @@
 // Every value has a dot, its unique ID, and a clock covers the dots of the values that it has seen
 // or replaced; see package version.
 //
-// Such a write first covers only what its coordinator has. Each replica compares it with the object
-// that it had stored. A write that a quorum has acknowledged is on at least one replica of every
-// majority, so the write is complete if a majority has found nothing. Otherwise a second round
-// follows, in one of two forms:
+// A write without a causal context must replace all acknowledged values, but its clock at first
+// covers only those that its coordinator has. Each replica therefore compares the write with the
+// object that it had stored, and reports any other values in a [Finding]. A write that a quorum has
+// acknowledged is on at least one replica of every majority, so the write is complete if a majority
+// has found nothing. Otherwise a second round follows, in one of two forms:
 //
 //   - The write keeps its dot, and its clock is extended over the values with earlier timestamps.
 //     Timestamps are totally ordered, so two writes never erase each other. A write that has seen
@@ -25,9 +26,9 @@ import (
 	"kvd/replication/version"
 )
 
-// MinStep is the least by which the timestamp of a write exceeds those that it has seen. It leaves
-// room for [Repeat], which must not tie with a write that has seen both the first round and what
-// that round has found.
+// MinStep is the least by which the timestamp of a write exceeds those that it has seen. [Repeat]
+// takes the highest timestamp of the first round and its findings, plus 1. Another write that has
+// seen the same values must outrank the repeat, so it adds at least 2.
 const MinStep = 2
 
 // Finding is what a replica had stored beyond a write. The zero value means nothing.

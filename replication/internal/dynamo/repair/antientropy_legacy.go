@@ -67,8 +67,9 @@ func (lx *legacyExchange) compareLeaves(from ring.NodeID, m *env.Message) {
 		lx.readObjects(from, m.Part, &emptyThere, nil)
 	}
 
-	// The Work only carries After and Value to workDone, which returns them to the initiator: the
-	// key from which it compares, and the two sets of leaves.
+	// The Work reads the digests of the keys in the leaves compareKeys. Its fields After and Value
+	// hold what workDone must also send to the initiator: the key from which the comparison starts,
+	// and the two sets of leaves.
 	w := &replica.Work{Kind: replica.WorkDigests, For: env.ForSync, From: from, ID: m.ID,
 		Part: m.Part, Leaves: &compareKeys}
 	w.After = append([]byte(nil), m.Key...)
@@ -125,7 +126,9 @@ func (lx *legacyExchange) readObjects(to ring.NodeID, part ring.Partition,
 }
 
 // push sends objects to a node, as many as [Backoff] allows. The next round finds the remainder
-// again. gen is the purge generation from before the objects were read.
+// again. gen is the purge generation from before the objects were read. It lets the receiver reject
+// a Paxos record, the object of a linearizable key, that may have been deleted and purged since;
+// see acceptorState in hintedhandoff.go.
 func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint64) {
 	if lx.backoff.isWindowFull(to) {
 		return
@@ -160,8 +163,8 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 	}
 }
 
-// sendCopy sends a Paxos record. The field Digest carries the purge generation from before the
-// record was read; see acceptorState.
+// sendCopy sends a Paxos record. Despite its name, the field Digest carries the purge generation;
+// see push.
 func (lx *legacyExchange) sendCopy(to ring.NodeID, e replica.Entry, gen uint64) {
 	lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgCopies, Part: e.Part, Digest: gen,
 		Entries: []replica.Entry{e}})

@@ -10,7 +10,8 @@ import (
 )
 
 const (
-	// maxGapWait limits how long an ingestion waits for a page that would close a gap in its keys.
+	// maxGapWait limits how long an ingestion waits for the next page of a stream that is
+	// incomplete. Without that page, the keys of the ingestion have a gap; see ingestQueue.take.
 	maxGapWait = 100 * time.Millisecond
 	// A live write is one that does not come from a stream. For busyMemory after the last one, the
 	// node counts as busy, and uses the replica.IngestLimits for that case.
@@ -26,6 +27,9 @@ const (
 //
 // The queue is in memory. A stream ends only when all its pages are durable, so a crash loses
 // nothing that was reported. The streams pause while the queue is full.
+//
+// A page is a batch of objects, and a pullOp is the receiving side of the stream of one partition
+// (stream_receiver.go). Streams.filling lists the streams whose pages go to this queue.
 type ingestQueue struct {
 	pages   []queuedPage
 	bytes   int
@@ -227,7 +231,9 @@ func (st *Streams) finishPages(pages []*replica.Work) {
 		case page.Result.Changed: // it was ingested
 			page.Result.Durable = true
 			st.workDone(page)
-		case page.Stamp != st.env.Place.Stamp(page.Part): // Env.Do would give it the new epoch
+		case page.Stamp != st.env.Place.Stamp(page.Part):
+			// The partition epoch has changed since the stream began, so the owners may have
+			// changed. Env.Do would not notice that, because it gives a Work the current epoch.
 			page.Result.Err = replica.ErrStale
 			st.workDone(page)
 		default:

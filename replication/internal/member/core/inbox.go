@@ -35,7 +35,8 @@ type clientRequest struct {
 }
 
 // inbox decodes the events of a batch and sorts them by shard, without any lock. The events of one
-// shard keep their order.
+// shard keep their order. The package comment describes the shards. A step is one run of a shard,
+// in which it handles its inputs.
 type inbox struct {
 	core    *Core
 	inputs  [env.Shards][]input

@@ -11,7 +11,9 @@ import (
 	"kvd/replication/version"
 )
 
-// View is the state of the control shard that the other shards depend on. It is immutable.
+// View is the state of the control shard that the other shards depend on. It is immutable. The
+// package comment defines shards and steps. The fields are copies of those of the control shard's
+// Env, which documents them.
 //
 // The control shard publishes a View at the end of a step, before the effects of that step are
 // performed. Another shard loads the View once per step, after the step's events have arrived. Each

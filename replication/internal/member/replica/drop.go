@@ -13,8 +13,10 @@ import (
 // tombstones suffice. An object with a pending hint must stay until it has been delivered, however,
 // so a partition with hints is deleted key by key, one page for each WorkDropPartition.
 //
-// Deleting an object loses the dots that this node has assigned to it. Both paths therefore set
-// partition.handedOffIn, which makes later writes use a new actor; see actor.go.
+// A dot is the unique ID that a node assigns to a write; see package version. Once an object is
+// deleted, this node no longer knows which dots it has assigned to it, and could reuse one. Both
+// paths therefore set partition.handedOffIn, which makes later writes use a new actor; see
+// actor.go.
 //
 // Stamp is the partition epoch, which changes whenever the owners do. partition.dropped is the
 // partition epoch in which this node has deleted the partition; see droppedPrefix.

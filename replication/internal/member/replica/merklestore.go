@@ -20,13 +20,15 @@ import (
 //	                             endian; no value if the leaf is empty
 //	'm' 's'                      format u8, since u32, incarnation u32, database u64
 //
-// A header whose field since differs from that of the last record is left over from an earlier
-// period of persisting, and its tree is ignored.
+// An incarnation is the number of a start of the node. The third kind of record, under
+// TreeStateKey, is the state record. A header whose field since differs from that of the state
+// record is left over from an earlier period of persisting, and its tree is ignored.
 //
-// The last record thus validates all trees. They are valid only for the start that directly follows
-// the recorded incarnation, because a version that does not maintain them raises the incarnation
-// before it writes anything else. They are also valid only in the recorded database and its
-// checkpoints; a salvaged database has another ID.
+// The state record thus validates all trees. They are valid only for the start that directly
+// follows the recorded incarnation. This detects a release that has run in between without
+// maintaining them, because every release raises the incarnation before it writes anything else.
+// They are also valid only in the recorded database and its checkpoints; a salvaged database has
+// another ID.
 const (
 	TreePrefix    = 's'
 	treeHeadBytes = 3
@@ -44,7 +46,8 @@ var (
 )
 
 // treeStore holds the Merkle trees of all partitions, and keeps their persisted copies consistent
-// with the objects. See merkleState for the locks.
+// with the objects. See merkleState in merkle.go for the locks, and for the states of a tree:
+// tracked (every write updates it), built (it also has the earlier objects) and persisted.
 type treeStore struct {
 	objects *objectStore
 	// since is the incarnation since which trees have been persisted, or 0 if they are not. It is

@@ -50,7 +50,7 @@ type voter struct {
 	generation    uint64        // of the stored topology
 	recoveryFence atomic.Uint64 // see Replica.RecoveryFence
 
-	reserved uint64 // version of the topology last written to the reserve; see reserve.go
+	reserved uint64 // version of the topology last saved in the space for a full disk (reserve.go)
 }
 
 // vote handles a ballot. A promise must be durable before the response is sent. That includes a

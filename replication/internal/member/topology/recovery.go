@@ -22,6 +22,10 @@ import (
 //
 // If this node crashes before it applies that topology, nothing has changed. If it crashes later,
 // the others learn the topology from any node that has it.
+//
+// In this file, Turn is the version of a topology, and is 1 until the bootstrap is complete.
+// Env.Known is the latest topology that this node knows. The state ring.Lost marks a member that
+// was declared dead earlier, whereas Change.Lost lists those that this recovery declares dead.
 type recoverOp struct {
 	manager   *Manager
 	id        uint64
@@ -146,7 +150,8 @@ func (o *recoverOp) next(e *env.Env) {
 // the members that have not completed the phase, other than those to be declared dead.
 func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 	o.result = RecoveryResult{e.Topology, e.Topology, e.Known.Voters}
-	// The remaining members have reported no later topology, so this one has their latest users.
+	// The topology also holds the users. The remaining members have reported no later topology, so
+	// the caller can be authorized against this one.
 	err := cmp.Or(o.refusal(e, late), o.manager.users.authorize(o.change.Caller, e.Topology))
 	if err != nil || o.isNeedless(e) {
 		o.end(e, err)
@@ -326,7 +331,8 @@ func (o *recoverOp) checkDisks(e *env.Env) error {
 	return nil
 }
 
-// chooseVoters returns the voters of the new generation.
+// chooseVoters returns the voters of the new generation. A member is eligible if it has responded
+// and is in the state ring.Full, that of an ordinary member that owns partitions.
 func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err error) {
 	var can []ring.NodeID
 	for _, m := range t.Members {

@@ -15,7 +15,9 @@ import (
 	"kvd/lsm/budget"
 )
 
-// Conn is one connection. It is used by one goroutine at a time.
+// Conn is one connection. It is used by one goroutine at a time. The package comment explains event
+// loops, slots and eviction. Replies pass through the outbox, which queues those that the client is
+// not reading yet; see outbox.go.
 type Conn struct {
 	net.Conn
 	ID int64 // unique within the server
@@ -34,7 +36,7 @@ type Conn struct {
 	IsHolding bool
 
 	slot          *connlimit.Slot
-	isInUse       bool // the slot is not anonymous
+	isInUse       bool // see Use
 	server        *Server
 	session       Session
 	watched       *abandon.Conn // wraps the socket beneath the outbox
@@ -79,8 +81,9 @@ func (c *Conn) Use() bool {
 // IsInUse reports whether Use has succeeded.
 func (c *Conn) IsInUse() bool { return c.isInUse }
 
-// Resume returns a Started connection to its event loop. It does not block, and may be called from
-// any goroutine, even before TryServe has returned.
+// Resume returns a connection to its event loop once the requests that its session has started have
+// ended; see Started in session.go. It does not block, and may be called from any goroutine, even
+// before TryServe has returned.
 func (c *Conn) Resume() { c.loop.enqueue(c) }
 
 // input is a connection whose client can be evicted during a read.
