@@ -13,14 +13,16 @@ import (
 // Debt estimates the bytes that compactions must read and write to bring every level within its
 // target. The excess of each level moves down one level, rewrites a proportional part of that
 // level, and adds to its size. Debt is 0 if and only if no level exceeds its target. For a fixed
-// number of L0 tables, it is continuous in the level sizes.
+// number of L0 tables, it is continuous in the level sizes. That number may be fractional, because
+// Levels.Pressure discounts the tables that a running job has partly read.
 func (c Config) Debt(s *Sizes, l0Tables float64) uint64 {
 	c = c.WithDefaults()
 	t := c.Targets(s)
 	scores := c.Scores(s, &t, l0Tables)
 
-	// carried is the excess that moves into the next level. L0 moves the fraction by which it
-	// exceeds its target, and rewrites the same fraction of the base level.
+	// carried is the excess that moves into the next level. A score is the ratio of a level to its
+	// target (see targets.go), so the excess of L0 is the fraction 1 - 1/score of it. Moving that
+	// rewrites the same fraction of the base level, which is the level that L0 merges into.
 	var debt, carried float64
 	if scores[0] > 1 {
 		carried = float64(s[0]) * (1 - 1/scores[0])
@@ -44,7 +46,7 @@ const (
 	// GiB with the defaults, and 14 GiB in a large tree. That is several seconds of compaction on
 	// any machine, which gives throttling time to react. The L0 term is needed because each L0
 	// compaction leaves a debt of about 7 times its input, which must not throttle a light load.
-	// With only an L0 term, of 32, TestPacingLoop reached 100 tables in L0.
+	// TestPacingLoop reached 100 tables in L0 when the limit was only 32 times the L0 target.
 	softDebtBase, softDebtL0 = 24, 8
 )
 

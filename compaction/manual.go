@@ -180,6 +180,8 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 		// Join as many adjacent tables as fit in one.
 		n := 1
 		size := tables[0].Bytes
+		// at is the index of tables[0] in its level. A table is unjoinable if it is in the object
+		// store, or about to move there.
 		at := searchSmallest(l[m.level], tables[0].Smallest.User)
 		for n < len(tables) && size+tables[n].Bytes <= c.maxJoinBytes(t, m.level) &&
 			!o.unjoinable(l, m.level, at) && !o.unjoinable(l, m.level, at+n) {
@@ -187,7 +189,8 @@ func (m *Manual) nextBottomJob(l *Levels, c Config, t *Targets, o *Limits) (Job,
 			n++
 		}
 
-		// A single table is rewritten only if that would change it.
+		// A single table is rewritten only if that would change it: it needs another format, or may
+		// have entries that are obsolete, deleted by a range tombstone, or expired.
 		if n == 1 && !c.needsRewrite(l, m.level, tables[0]) && !o.mayDeleteFrom(tables[0]) &&
 			!o.hasExpired(tables[0]) {
 			continue

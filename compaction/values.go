@@ -51,7 +51,8 @@ func ValueJob(files ...*sstable.Meta) Job {
 		TableBytes: maxConfigBytes, Reason: "value files"}
 }
 
-// Pick returns a job that reclaims garbage or joins small files.
+// Pick returns a job that reclaims garbage or joins small files, within the limits o. The second
+// result is false if there is none.
 func (v *ValueFiles) Pick(o *Limits) (Job, bool) {
 	if files := slices.DeleteFunc(slices.Clone(v.Obsolete), o.inUse); len(files) > 0 {
 		j := ValueJob(files...)

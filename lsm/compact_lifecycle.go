@@ -9,7 +9,9 @@ import (
 // A short-lived program leaves a new SSTable on every run, and never stays up long enough for a
 // background compaction. Open and Close therefore run overdue compactions themselves. The program
 // waits for those, so they run only if they are worth their cost. The measure of that is credit:
-// the benefit of a job, expressed as the bytes that it may compact; see compaction.Credit.
+// the benefit of a job, expressed as the bytes that it may compact; see compaction.Credit. Its
+// field Wasted is the work that the job would have saved. Credit.Pays(cost, garbage, written) also
+// counts the garbage that the job reclaims and, if IsIdle is set, the newly written bytes.
 const (
 	// minLeftoverTables is the number of SSTables in level 0 from which a compaction in Open is
 	// worth its syncs.
@@ -52,8 +54,8 @@ const maxReplayBytes = 4 << 20
 
 // prepareClose flushes and compacts what the next process would inherit, because that process may
 // be read-only. A server, which is recognized by its call of SetCompactionYield, skips this,
-// because its restart continues the work. So does a database whose jobs may need downloads. The
-// result is that of flushAtClose.
+// because its restart continues the work. A database whose jobs may need downloads from an object
+// store or a backup also skips it. The result is that of flushAtClose.
 func (db *DB) prepareClose() (synced sstable.Seq) {
 	isServer := db.compactor.yield.Load() != nil
 	mayDownload := db.opts.Tier.Store != nil || db.opts.Restore != nil
@@ -104,7 +106,7 @@ func (cp *compactor) compactAtClose() {
 	db.mu.Lock()
 	defer db.mu.Unlock()
 
-	db.bulk.endLocked()
+	db.bulk.endLocked() // bulk writes let level 0 grow larger; see compact_bulk.go
 	v := db.state.Load().version
 	credit := compaction.Credit{IsIdle: true}
 	baseBytes := db.disk.State().Compaction.WithDefaults().BaseBytes
@@ -138,7 +140,8 @@ func (cp *compactor) hasExcessGarbageLocked() bool {
 }
 
 // catchUpLocked runs or awaits compactions while isBehind is true, as long as the credit and the
-// written bytes pay for them. It releases DB.mu meanwhile.
+// written bytes pay for them. It stops after any failure, and does nothing if an SSTable is
+// quarantined as corrupt. It releases DB.mu meanwhile.
 func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credit, written uint64) {
 	db := cp.db
 	before := db.counters.compactedRead.Load()

@@ -28,6 +28,7 @@ func (db *DB) PutExpiring(key, value []byte, expires time.Time, d Durability) er
 // same errors as [DB.Get].
 func (db *DB) Expiry(key []byte) (time.Time, error) {
 	// The lookup sets valid.until to the expiry time of the entry that it finds; see validity.
+	// getRemote serves local keys too, and existenceOnly discards the value.
 	var valid validity
 	_, err := db.getRemote(nil, key, nil, readRemote, &valid, existenceOnly)
 	return wallclock.Time(valid.until), err
@@ -58,8 +59,9 @@ func (t *Txn) Expiry(key []byte) (time.Time, error) {
 //
 // A reader must see every write that precedes its time, or a key that was renewed in time could
 // appear to have expired. It therefore reads the clock before the sequence number. A reader of
-// several keys must also read the clock after it has loaded the read state (see readState), so that
-// all entries that compactions have removed have expired for it.
+// several keys must also read the clock after it has loaded the read state, its set of memtables
+// and SSTables. Otherwise a compaction could already have removed, as expired, an entry that is
+// still alive at the reader's time.
 type readTime struct {
 	now   int64     // 0 if the database had no expiring entries
 	valid *validity // if not nil, it is narrowed by each entry that is found alive
@@ -95,7 +97,7 @@ func (r readTime) isAlive(stored []byte) bool {
 type expirer struct {
 	db *DB
 	// isEnabled is set under DB.mu before the first expiring entry becomes visible, and stays set.
-	// It implies that CURRENT has the format for such entries.
+	// It implies that the file CURRENT names a storage format with such entries; see enable.
 	isEnabled atomic.Bool
 
 	pins list.List // the times of the open snapshots, as ascending int64; guarded by DB.mu
@@ -148,7 +150,8 @@ func (x *expirer) unpinLocked(s *Snapshot) {
 	}
 }
 
-// horizonLocked returns the time up to which entries have expired for all readers of later states.
+// horizonLocked returns the horizon: the time of the oldest snapshot, or else the current time.
+// Other open readers do not matter, because they keep the SSTables that they began with.
 func (x *expirer) horizonLocked() int64 {
 	if oldest := x.pins.Front(); oldest != nil {
 		return min(oldest.Value.(int64), x.now())

@@ -110,7 +110,8 @@ func (db *DB) installOpened(
 	}
 
 	db.ranges.live = db.ranges.live.Without(e.Ended)
-	// Older versions may still read these objects, so deletion must wait for the cleaner.
+	// Readers of older versions may still use these objects. They must not be deleted until the
+	// cleaner, which releases obsolete versions, has removed them from stillOpen.
 	for _, d := range drops {
 		db.tiering.stillOpen[d.Table] = struct{}{}
 	}
@@ -155,7 +156,9 @@ func (db *DB) closeUnlisted(opened map[uint64]*table) {
 // removeTables deletes the files of new SSTables that the manifest does not list.
 func (db *DB) removeTables(added []LevelTable) {
 	for _, a := range added {
-		if a.Meta.IsRemote() { // a failed move: the local SSTable is still in use
+		// A move to the object store has failed. Its only new file is the tail file (see tier.go),
+		// and the local SSTable is still in use.
+		if a.Meta.IsRemote() {
 			_ = db.remover.Remove(datadir.TailName(db.dir, a.Meta.Num)) // the next Open retries
 			continue
 		}
@@ -222,8 +225,8 @@ func (db *DB) rotateManifestLocked() error {
 	return nil
 }
 
-// enableFormats upgrades the format in CURRENT before the first write of a new kind reaches the
-// WAL, so that versions without that kind refuse the database.
+// enableFormats raises the storage format in the file CURRENT before the first range tombstone or
+// expiring entry reaches the WAL, so that releases without that feature refuse the database.
 func (db *DB) enableFormats(w *preparedBatch) error {
 	if w.Ranges > 0 {
 		if err := db.raiseFormat(&db.manifest.HasRanges); err != nil {

@@ -210,8 +210,8 @@ func (r *scrubRun) plan() []scrubItem {
 	items := r.db.scrub.items()
 	sortScrub(items)
 
-	// The rate must earn the sizes of the files plus the correction ahead. That adds the bytes that
-	// were skipped, and subtracts those that are already earned or have been read.
+	// The rate must earn the sizes of the files plus a correction, the variable ahead. It adds the
+	// bytes that were skipped, and subtracts those that are already earned or have been read.
 	ahead := r.skippedBytes - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {
 		ahead -= r.bytesRead
@@ -292,7 +292,8 @@ func (r *scrubRun) endPass() {
 // await blocks until the rate limit allows reading the given number of bytes.
 func (r *scrubRun) await(bytes int64) error {
 	db := r.db
-	// A requested scrub has no rate limit, but yields.
+	// A requested scrub has no rate limit. It only lets the caller's yield function, if there is
+	// one, pause it in favor of other work; see DB.WithYield.
 	if q := r.request; q != nil {
 		runtime.Gosched() // a step takes a millisecond of processor time, so let others run
 		if yield := pacing.From(q.ctx); yield != nil {
@@ -309,7 +310,8 @@ func (r *scrubRun) await(bytes int64) error {
 		}
 	}
 
-	// Whatever the rate, pause in proportion to the work of the previous step.
+	// Whatever the rate, pause in proportion to the work of the previous step. If a server has
+	// called DB.SetCompactionYield, its function decides for how long.
 	pauseEnd := db.uptime()
 	if db.compactor.serverYield() != nil {
 		db.compactor.yieldToServer(db.ctx, pauseEnd-r.stepBegan+pacing.DiskTime(bytes))

@@ -28,14 +28,16 @@ var errNoSpace = fmt.Errorf("%w: no room for the output of a compaction: %w", Er
 // tombstones once their data is gone.
 //
 // A sweep reads all SSTables that may have garbage, so it starts only if space is low or a
-// compaction lacks it. DB.mu guards the fields other than swept.
+// compaction lacks it. A sweep is urgent if much new garbage has started it; it then precedes other
+// compactions. disk.State tells how much space is left for each purpose. DB.mu guards the fields
+// other than swept.
 type sweep struct {
 	queue    []*sstable.Meta // still to be examined
 	cause    sweepCause      // of the running or the last sweep
 	began    time.Time       // zero if no sweep is running
 	freed    bool            // the sweep has rewritten an SSTable
 	resumes  time.Time       // earliest start after a sweep that freed nothing
-	garbage  uint64          // lowest estimate since the last sweep began
+	garbage  uint64          // lowest estimate since the last sweep began; any more is new
 	isUrgent bool            // the running sweep was started by new garbage
 
 	swept atomic.Uint64 // the deletes up to this sequence number have been swept
@@ -53,7 +55,8 @@ type sweepCause struct {
 	estimates uint64      // see garbageEstimator.passes
 }
 
-// An SSTable is purged if that frees 1/share of it. These are the values of share.
+// An SSTable is purged if that frees 1/share of it. These are the values of share while space is
+// low, while new data is rejected, and while even deletes are about to be; see purgeShare.
 const (
 	purgeWhenLow  = 8
 	purgeWhenFull = 64
@@ -110,7 +113,8 @@ func (cp *compactor) isSweepUrgentLocked(space *disk.State) bool {
 }
 
 // isSweepBehind reports whether level 0 has grown large during a sweep. A sweep looks up each entry
-// in all of its SSTables, so further small ones would slow it down until no reserve is left.
+// in all SSTables of level 0, so further small ones would slow it down until the reserve of disk
+// space is used up.
 func (cp *compactor) isSweepBehind() bool {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
@@ -142,7 +146,7 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 			if step == compaction.Ready {
 				return &compactionRun{Job: job, maxWorkers: 1, purgeShare: purgeShare(space)}
 			}
-			if db.quarantined[t.Num] == "" {
+			if db.quarantined[t.Num] == "" { // a corrupt SSTable cannot be purged
 				w.cause.share = 0 // t is busy or has been replaced, so sweep again
 			}
 		}
@@ -212,7 +216,8 @@ func (w *sweep) end(space *disk.State) {
 		pause = 0
 	}
 
-	// What an incomplete sweep has left counts as new garbage, in case compactions lack space.
+	// A share of 0 means that the sweep was abandoned or has skipped an SSTable. The garbage that
+	// it has left then counts as new, so that another sweep starts if compactions lack space.
 	if w.freed && w.cause.share == 0 {
 		w.garbage = 0
 	}
@@ -263,8 +268,9 @@ func (cp *compactor) purgeRange(ctx context.Context, lo, hi []byte) error {
 	})
 }
 
-// purge purges the SSTables that choose returns, which is called with DB.mu held. A value file
-// that keeps its garbage does not stop it, but is reported at the end.
+// purge purges the SSTables that choose returns, which is called with DB.mu held. If a value file
+// (value_files.go) cannot be purged, for example for lack of space, purge continues with the
+// others, and returns the reason at the end.
 func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstable.Meta) error {
 	db := cp.db
 	defer context.AfterFunc(ctx, db.wake)()

@@ -19,8 +19,16 @@ import (
 	"kvd/sstable"
 )
 
-// This file deletes the objects that the database no longer needs. The terms are defined at
-// tierManager. A dropped object is deleted only if all of these hold:
+// This file deletes the objects that the database no longer needs from the object store. The terms
+// are defined at tierManager in tier.go. In short:
+//
+//   - A remote SSTable has its data in an object, and its index and filter in a local tail file.
+//   - The owner ID identifies this database, and is the prefix of the names of its objects.
+//   - An object is dropped if the manifest records it, but no SSTable refers to it. That includes
+//     markers (see markerTable) and objects whose upload is not complete.
+//   - Times are ages of the database: the seconds for which it has been open in total.
+//
+// A dropped object is deleted only if all of these hold:
 //
 //   - It has this database's owner ID, and no clone writes under the same ID. A clone is a copy of
 //     the whole disk, which even has the same inode numbers.
@@ -44,8 +52,9 @@ func (tm *tierManager) keepsTail(t *table) bool {
 	return t.meta.Object.Owner == tm.owner.Load()
 }
 
-// removeDisownedTails deletes the tail files of dropped objects after the owner ID has changed. The
-// tail of an SSTable that still has readers is left to the cleaner.
+// removeDisownedTails deletes the tail files of dropped objects after the owner ID has changed.
+// Those objects will never be deleted, so their link counts no longer matter. The tail of an
+// SSTable that still has readers is left to the cleaner, which deletes obsolete files.
 func (tm *tierManager) removeDisownedTails(dropped []manifest.DroppedObject) {
 	for _, d := range dropped {
 		tm.db.mu.Lock()
@@ -138,7 +147,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 
 // listOwnObjects lists the objects under the owner's prefix. It stops at the first one that has the
 // name of an SSTable or a marker but is not recorded, and returns that name as foreign. Other
-// names, such as folder markers and unfinished uploads, are ignored.
+// names, such as placeholders of folders and unfinished uploads, are ignored.
 func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	recorded map[string]*table) (
 	listed map[string]bool, foreign string, err error,

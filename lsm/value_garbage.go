@@ -22,8 +22,8 @@ import (
 type garbageEstimator struct {
 	db *DB
 
-	// obsoleted estimates the bytes of separated values that the flushes of a brief run have
-	// replaced or deleted; see collectValuesAtClose.
+	// obsoleted estimates the bytes of separated values that the flushes of a short-lived process
+	// have replaced or deleted; see collectValuesAtClose in value_close.go.
 	obsoleted atomic.Uint64
 
 	isRunning bool
@@ -31,10 +31,10 @@ type garbageEstimator struct {
 	passes    uint64 // completed passes over all files
 
 	// The inputs of the last pass. Another pass starts only when one of them has changed.
-	flushed     sstable.Seq
-	snapshots   []sstable.Seq
-	quarantined int
-	isStale     bool // since it began, a value file was installed or a read failed
+	flushed     sstable.Seq   // the last flushed write
+	snapshots   []sstable.Seq // the open snapshots that may need older values
+	quarantined int           // the number of corrupt SSTables
+	isStale     bool          // since it began, a value file was installed or a read failed
 }
 
 // valueSample is the sample of one value file.
@@ -163,7 +163,7 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 
 	t := files[i]
 	db.mu.Lock()
-	filter := db.newValueFilterLocked(s, db.published.Seq())
+	filter := db.newValueFilterLocked(s, db.published.Seq()) // looks up whether values are needed
 	isCorrupt := db.quarantined[t.meta.Num] != ""
 	db.mu.Unlock()
 
@@ -172,7 +172,7 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	case isCorrupt: // it cannot be rewritten, only dropped
 		// The limit MaxUint64 lets the check read any amount of the tree.
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
-	case !t.inBackup():
+	case !t.inBackup(): // otherwise a restore has yet to download the file
 		err = t.sample.update(t, filter)
 		t.reportError(err)
 	}

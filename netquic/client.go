@@ -13,7 +13,8 @@ import (
 )
 
 // Client sends requests to one server. It opens its connections on the first request and reopens
-// them when they break. It is safe for concurrent use.
+// them when they break. Each connection has a link (dial.go), which dials it, and a session
+// (session.go) while it is established. A Client is safe for concurrent use.
 type Client struct {
 	// Immutable after NewClient.
 	addr      string

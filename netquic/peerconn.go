@@ -34,6 +34,7 @@ func (c *peerConn) remoteAddr() string { return c.qc.RemoteAddr().String() }
 
 // serveOneWay serves an incoming connection with PeerProtocol, on which only the peer sends.
 func (c *peerConn) serveOneWay() error {
+	// The peer's claim, its description of itself, is in the TLS server name; see peergate.go.
 	if err := c.admit(claimIn(c.qc.ConnectionState().TLS.ServerName)); err != nil {
 		return err
 	}

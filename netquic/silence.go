@@ -27,8 +27,9 @@ const (
 	// A suspect server gets calls only if the others are suspect too, and repeating a call would
 	// then only add to their load. Such calls tolerate lastResortFactor times the usual silence.
 	lastResortFactor = 7
-	// After redialChecks further checks, or 2 s, new calls use a new connection. The server's name
-	// may have another address by then, and no process at the old one resets the connection.
+	// Once the server has been silent for redialChecks further checks, or 2 s, new calls use a new
+	// connection. The server's name may have another address by then, and there may be no process
+	// at the old address that would reset the connection.
 	redialChecks = 100
 )
 
@@ -73,8 +74,9 @@ const (
 	untilSilent                      // until the connection ends or the server is silent
 )
 
-// silenceDetector watches one session. It counts its own checks instead of time, so that a pause
-// of this process is not taken for a failure of the server.
+// silenceDetector watches one session, which is one established connection; see session.go. It
+// counts its own checks instead of time, so that a pause of this process is not taken for a failure
+// of the server.
 type silenceDetector struct {
 	isArmed   atomic.Bool // the timer is set, or check is running
 	isSuspect atomic.Bool
@@ -89,7 +91,7 @@ type silenceDetector struct {
 	quietChecks int              // consecutive checks without a packet
 	suspectLeft int              // remaining checks for which the server is suspect
 	wasSuspect  bool             // when the last packet arrived
-	hasGivenUp  bool             // the session is retired, and closes when its last call has ended
+	hasGivenUp  bool             // the session takes no new calls, and closes after its last one
 }
 
 // noteRoundTrip adds QUIC's latest round-trip sample to minRTT. QUIC's own minimum is not used,
@@ -199,7 +201,9 @@ func (s *session) checkSilence() {
 // pingID is the request ID of a ping. No call has it.
 const pingID = 0
 
-// failRepeatable fails the calls that wait only until the server is silent.
+// failRepeatable fails the calls that wait only until the server is silent. Each call in flight has
+// a slot, whose state is its request ID. Only the goroutine that claims the slot may end the call;
+// see call.go.
 func (s *session) failRepeatable() {
 	s.detector.silences.Add(1)
 	for _, stream := range s.streams {

@@ -56,8 +56,8 @@ func newWorkMemory(self ring.NodeID, m *budget.Memory) workMemory {
 func (m *workMemory) weigh(size int) int64 { return min(workCopies*int64(size), m.limit) }
 
 // admit reserves the values of a peer's write or of a Paxos Accept, and reports whether they fit.
-// Other writes need no reservation: their request is in flight, and counted, until they are in the
-// WAL, and the buffer of the WAL limits those that await a sync.
+// Other writes need no reservation. Until they are in the WAL, their request is in flight and holds
+// their memory. Afterward, the buffer of the WAL limits those that await a sync.
 func (m *workMemory) admit(w *Work) bool {
 	if w.For != env.ForPeerWrite && w.For != env.ForPaxos {
 		return true

@@ -118,8 +118,9 @@ func CheckUnowned(db *lsm.DB) error { return standalone.CheckUnowned(db) }
 func ClaimAlone(db *lsm.DB) error { return standalone.ClaimStandalone(db) }
 
 // RaiseVersions makes a salvaged database assign versions above all those that it still contains.
-// This is needed because the record of the last round may have been lost. The bucket rules may have
-// been lost too, so it also makes every bucket linearizable in which all keys have versions.
+// This is needed because the record from which the versions of linearizable keys are counted may
+// have been lost. The bucket rules may have been lost too, so it also makes every bucket
+// linearizable in which all keys have versions.
 func RaiseVersions(db *lsm.DB) error { return standalone.RaiseVersions(db) }
 
 // EngineKey returns the storage key of a user key in a standalone node's database that has the

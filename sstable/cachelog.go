@@ -13,7 +13,8 @@ const (
 	// the block struct, and the search table and payload follow.
 	frameUnit     = 128
 	maxBatchBytes = 1 << 20
-	// A slot holds a 32-bit offset in frameUnits. On a 32-bit platform, the limit is 1 GiB.
+	// A slot, through which a table finds a cached block, holds a 32-bit offset in frameUnits. On a
+	// 32-bit platform, the limit is 1 GiB.
 	maxCacheBytes = min(1<<38, math.MaxInt/2+1)
 )
 
@@ -28,8 +29,9 @@ const (
 // is free. A lap ends early if enough memory at the start is free again, so that space left by
 // closed tables is reused before new pages are touched.
 //
-// Evicted frames are retired in batches. Each batch waits for one RCU grace period, after which no
-// read section can still see its frames, and is then reclaimed.
+// Readers take no lock, and instead enter a read section; see package rcu. Evicted frames are
+// therefore retired in batches. Each batch waits for one RCU grace period, after which no read
+// section can still see its frames, and is then reclaimed.
 //
 // An iterator pins the frame in which it is positioned. A frame that is still pinned after its
 // grace period stays in place. The head skips it, and the tail reaches it again on the next lap.

@@ -8,7 +8,8 @@ import (
 
 // Verify reads the whole table, bypassing the cache, and returns the first error. It checks all
 // block checksums and the invariants that lookups assume: the entries are in order, each block lies
-// between its separators, the filter matches every key, and the properties match the data.
+// between its separators (the keys in the index that divide the blocks), the filter matches every
+// key, and the properties match the data.
 func (r *Reader) Verify() error {
 	for _, err := range r.Failures(1) {
 		return err

@@ -26,7 +26,7 @@ type Account struct {
 	held     int64
 	user     string
 	isClosed bool
-	evict    func()        // nil once it has been called
+	evict    func()        // disconnects the client; nil once it has been called
 	awaited  int           // calls of AwaitClient without their Resume
 	delay    time.Duration // how long the client has kept the node waiting; see delayLocked
 	delayAt  time.Time     // when delay was computed
@@ -50,10 +50,10 @@ func (m *Memory) NewPriorityAccount() *Account {
 	return &Account{memory: m, hasPriority: true}
 }
 
-// NewLoan returns an account for memory that is lent to something other than requests. The levels
-// of the budget apply to the remainder. While a reservation lacks memory, recall is called
-// repeatedly, each time on its own goroutine, and should release what it can. The caller must close
-// the account before it takes another loan.
+// NewLoan returns an account for memory that is lent to something other than requests, such as idle
+// connections. The levels in the package comment then apply to the rest of the budget. While a
+// reservation lacks memory, recall is called repeatedly, each time on its own goroutine, and should
+// release what it can. The caller must close the account before it takes another loan.
 func (m *Memory) NewLoan(recall func()) *Account {
 	if m == nil {
 		return nil
@@ -79,7 +79,8 @@ func (a *Account) SetUser(name string) {
 	m.addLocked(a, held)
 }
 
-// TryReserve reserves n bytes if that is possible without waiting.
+// TryReserve reserves n bytes if that is possible without waiting. Otherwise it evicts the clients
+// that have kept the node waiting for too long, so that a later attempt may succeed.
 func (a *Account) TryReserve(n int64) bool {
 	if a == nil || n <= 0 {
 		return true

@@ -29,7 +29,7 @@ type Mem struct {
 	// mu for reading, so that Crash sees a consistent state of the whole disk.
 	mu      sync.RWMutex
 	root    *dirNode
-	pending []*change // not yet durable, oldest first
+	pending []*change // directory changes that are not yet durable, oldest first; see mem_entry.go
 	lost    bool      // a failed sync has dropped a pending change
 	open    int       // see OpenFiles
 }
@@ -108,7 +108,7 @@ func (m *Mem) createLocked(name string) (*inode, error) {
 	}
 	e, ok := d.live[base]
 	switch {
-	case base == "" || e.dir != nil:
+	case base == "" || e.dir != nil: // an empty base name means the root; see locateLocked
 		return nil, syscall.EISDIR
 	case !ok:
 		e.file = &inode{id: lastInodeID.Add(1)}

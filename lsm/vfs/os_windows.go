@@ -49,6 +49,7 @@ func (d *osDir) path(name string) string {
 	return name
 }
 
+// groupAccess returns 0, because Windows has no group permission bits.
 func (*osDir) groupAccess() fs.FileMode { return 0 }
 
 // openHandle opens a file or a directory. Unlike os.OpenFile, it shares delete access, without
@@ -84,6 +85,7 @@ func (s osFS) open(name string, flag int) (*os.File, error) {
 	return os.NewFile(uintptr(handle), name), nil
 }
 
+// openDirect is an ordinary Open. Only on Linux does it bypass the page cache.
 func (s osFS) openDirect(name string) (File, error) { return s.Open(name) }
 
 // Rename requests write-through, which os.Rename does not. Callers must still use SyncDir.
@@ -218,6 +220,7 @@ func checkLinked(fd int) error {
 	return nil
 }
 
+// startWriting and isLastReference are implemented only on Linux; see os_linux.go.
 func (*osFile) startWriting(int64, int64) {}
 
 func (*osFile) isLastReference() bool { return false }

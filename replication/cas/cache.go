@@ -2,9 +2,12 @@ package cas
 
 import "bytes"
 
-// A key is active while it has pending work, and its state is then an activeKey in Leader.keys.
-// When the work is done, the key is released, and its record moves to Leader.cache. The next
-// request for the key then needs no Learn.
+// This file is the leader's cache of records. A key is active while it has pending work, and its
+// state is then an activeKey (leaderkey.go) in Leader.keys. When the work is done, the key is
+// released, and its record moves to Leader.cache. The next request for the key then needs no Learn,
+// the round trip that reads the record from the acceptors. A cached record remains current during
+// the round, because only the leader proposes in it. Leader.spare keeps released activeKeys for
+// reuse.
 
 // cachedKey is the current record of an idle key. It owns the memory of the value.
 type cachedKey struct {
@@ -86,7 +89,7 @@ func (l *Leader) cacheRecord(k *activeKey) {
 	}
 
 	rec := k.rec
-	if k.borrowsValue {
+	if k.borrowsValue { // the value may be part of a larger request, which it would keep in memory
 		rec.Value = bytes.Clone(rec.Value)
 	}
 	l.cache[k.name] = cachedKey{k.name, rec}
@@ -107,10 +110,11 @@ func (l *Leader) clearCache() {
 }
 
 // NotePromise tells the Leader which round the local acceptor has promised. If that is a later
-// round, there may be a new leader, and NotePromise discards the cached records. A write that is
-// proposed from a cached record would fail with ErrRoundEnded, whereas one that begins with a Learn
-// finds the new leader before it has proposed anything, and can be forwarded. Keys that a
-// transaction has locked keep their records, but only until the commit record is cleared.
+// round, there may be a new leader, and NotePromise discards the cached records. With a cached
+// record, a write would be proposed at once, and would fail with ErrRoundEnded. Without one, it
+// begins with a Learn, which finds the new leader before anything is proposed, so the write can be
+// forwarded there. Keys that a transaction has locked keep their records, but only until the commit
+// record is cleared.
 func (l *Leader) NotePromise(promised uint64) {
 	if promised > l.Round {
 		l.clearCache()

@@ -37,7 +37,7 @@ func (k Kind) ReportsVotes() bool { return k == Learn || k == Compare }
 type Message struct {
 	Kind    Kind
 	Verdict Verdict       // responses only
-	IsVote  bool          // Learned: Record is a vote, not a copy; Promised: the acceptor votes
+	IsVote  bool          // Learned: Record is a vote, not from repair; Promised: the sender votes
 	Round   uint64        // round of the request
 	ID      uint64        // ID of the request, which the response repeats
 	Holder  version.Actor // Promise: the proposer; responses: the holder of the current promise
@@ -46,7 +46,7 @@ type Message struct {
 	Key     []byte        // Learn, Accept, and their responses
 	Record  Record        // Accept, Learned; Promised: the commit record, without its value
 	Root    uint64        // Compared: the Merkle root of all records
-	Copied  uint64        // Compared: AcceptorState.Copied
+	Copied  uint64        // Compared: the last round whose records may be from repair
 
 	// UsesReserve lets an acceptor with a full disk store the record of an Accept. It is encoded in
 	// the vote byte, which older acceptors ignore in a request.

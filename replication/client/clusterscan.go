@@ -218,6 +218,7 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		if err == nil {
 			count, hasMore, err = wire.AdvancePage(&op, body)
 		}
+		// Idempotency records are not returned, so they do not count toward the limit.
 		if hasMore && s.limit > 0 {
 			count -= countRecords(body, op.TellExpiry)
 		}
@@ -244,7 +245,8 @@ func (s *partitionScan) run(ctx context.Context, pages chan<- fetched) {
 		case !hasMore || hasReachedLimit || isEmptyRange(op.Lower, op.Upper):
 			return
 		case count == 0:
-			// Tombstones count toward the limit on a replica, and a range delete leaves many.
+			// The page has no key to return. Tombstones count toward the limit on a replica, and a
+			// range delete leaves many, so ask for more.
 			op.Limit = min(4*op.Limit, wire.MaxPageEntries)
 		case s.limit > 0:
 			op.Limit = uint64(s.limit - got)
@@ -272,8 +274,9 @@ func (c *ClusterClient) callPage(ctx context.Context, op *wire.Op) ([]byte, erro
 	return body, err
 }
 
-// deliver sends a page to the consumer, and returns false if ctx is done first. Within the memory
-// budget of a node, it also waits until a large page has been consumed, so that none is prefetched.
+// deliver sends a page to the consumer, and returns false if ctx is done first. If the scan runs
+// inside a node, and so has a lease on its memory budget, deliver also waits until a large page has
+// been consumed, so that the next one is not prefetched.
 func deliver(ctx context.Context, pages chan<- fetched, page fetched) bool {
 	if len(page.resp) > 2*wire.MaxPageBytes && budget.LeaseOf(ctx) != nil {
 		page.consumed = make(chan struct{})

@@ -34,7 +34,7 @@ func (n *nodeConn) Close() error {
 	return n.Caller.Close()
 }
 
-// exchange is one request at one node. It is pooled with its buffer.
+// exchange is one attempt: a request that is sent to one node. It is pooled with its buffer.
 type exchange struct {
 	request []byte // encoded
 

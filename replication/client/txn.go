@@ -110,6 +110,7 @@ func (c *ClusterClient) Transact(ctx context.Context, t Txn) (TxnResult, error) 
 	if err == nil && (len(r.Reads) != len(t.Reads) || len(r.Writes) != len(t.Writes)) {
 		err = errTxnMismatch
 	}
+	// The response is unusable, but the transaction may have been applied.
 	if err != nil && op.Changes() {
 		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	}

@@ -74,7 +74,8 @@ func (t *Topology) replace(c Change) error {
 	return t.decommission(old, Leaving, false, c.By)
 }
 
-// holds reports whether a node has, or may have, data of any partition.
+// holds reports whether a node has, or may have, data of any partition: as an owner (From), as a
+// former owner that has yet to delete it (Left), or as the target of a move in progress (To).
 func (t *Topology) holds(id NodeID) bool {
 	return slices.ContainsFunc(t.Parts[:], func(o Ownership) bool {
 		if slices.Contains(o.From, id) || slices.Contains(o.Left, id) {

@@ -140,7 +140,7 @@ func (r Rules) Buckets() (names []string) {
 // WayOut returns advice for a user who needs conditional writes or counters: which linearizable
 // bucket to use, or how to create one.
 func (r Rules) WayOut() string {
-	if Features < Linearizable {
+	if Features < Linearizable { // the highest feature level of this build; see features.go
 		return errLinearizableUnsupported.Error()
 	}
 	for _, name := range r.Buckets() {

@@ -12,13 +12,16 @@ import (
 )
 
 // A batch writes several keys of a cluster, so that eventually either all writes take effect or
-// none does. The keys have the same hash tag, and therefore the same replicas. The encoding after
-// the epoch is:
+// none does. The keys have the same hash tag, and therefore the same replicas. (A batch with
+// Op.Independent is not atomic, and its keys need only the same partition.) The encoding after the
+// epoch is:
 //
 //	flags | level | durability [| floor, ceiling] [| TTL or expiry time] | operations of an Apply
 //
-// The response is that of a write, with an empty context. An Op holds the first write of a batch in
-// Key, Value and Tombstone, and the rest in Others. For floor and ceiling, see Op.Floor.
+// Apply is the batch request of a standalone node. Each of its operations is opPut with a key and a
+// value, or opDelete with a key. The response to a batch is that of a write, with an empty context.
+// An Op holds the first write of a batch in Key, Value and Tombstone, and the rest in Others. The
+// floor and the ceiling bound the timestamp of a write that may be repeated; see Op.Floor.
 
 // Write is one write of a batch.
 type Write struct {

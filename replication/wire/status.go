@@ -13,7 +13,8 @@ import (
 )
 
 // Status is the first byte of a response. The values are part of the wire format and are never
-// renumbered.
+// renumbered. The comment on each value describes the body that follows it. A field is a length and
+// that many bytes, and text is a field with the error message.
 type Status uint8
 
 const (
@@ -42,7 +43,7 @@ const (
 
 	StatusCondition       Status = 21 // Outcome
 	StatusNotLinearizable Status = 22 // text
-	StatusHolder          Status = 23 // u32: node
+	StatusHolder          Status = 23 // u32: the node that leads the partition
 	StatusNoNumber        Status = 24 // text
 	StatusOverflow        Status = 25 // text
 	StatusFuture          Status = 26 // text

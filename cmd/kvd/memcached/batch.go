@@ -25,10 +25,10 @@ type batch struct {
 	reqs   []request
 	// results has an element for each key that has been processed, in the order of reqs.
 	results   []result
-	awaitsCAS bool   // some of the results are complete only after the commit
+	awaitsCAS bool   // some results lack their CAS value, the version that the commit assigns
 	keyBuf    []byte // backing memory for storedKey
-	out       []byte
-	start     int // offset of the batch's replies in out
+	out       []byte // the session's unsent replies
+	start     int    // offset of the batch's replies in out
 	meter     memory.Meter
 	txn       frontend.Metered // kept here to avoid an allocation
 	parts     *parts           // set by Command
@@ -39,8 +39,8 @@ type batch struct {
 type progress struct {
 	done     int // number of completed commands
 	doneKeys int // number of completed keys of the next command
-	// lost is an error that the client cannot be told in a reply. The session reports it by closing
-	// the connection; see finish.
+	// lost is an error that the client cannot be told in a reply, as after a command with noreply.
+	// The session reports it by closing the connection; see finish.
 	lost           error
 	hasStoreFailed bool // for any of the commands
 	lookups, hits  int  // for stats
@@ -236,7 +236,7 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 
 	b.hasStoreFailed = b.hasStoreFailed || (isLoss(err) && frontend.MayStall(err))
 	switch {
-	case (q.isNoreply || q.returnsLoss) && isLoss(err):
+	case (q.isNoreply || q.returnsLoss) && isLoss(err): // no reply may report it; see request
 		b.lost = err
 	case q.isNoreply: // the command itself was invalid, and noreply suppresses that error
 	case q.isQuiet && q.verb == verbGet:
@@ -261,7 +261,8 @@ func isLoss(err error) bool {
 	return err != nil
 }
 
-// Fail replaces the replies of the batch with err, after its transaction has failed.
+// Fail replaces the replies of the batch with err, after its transaction has failed. It fails the
+// commands that the transaction has completed or begun, and at least one.
 func (b *batch) Fail(err error) {
 	n := b.done
 	if b.doneKeys > 0 || n == 0 {

@@ -9,7 +9,10 @@ import (
 	"kvd/lsm/budget"
 )
 
-// session is the state of one connection. It implements frontend.Protocol.
+// session is the state of one connection. It implements frontend.Protocol, which describes the
+// exported methods: the embedded Pipeline calls them to parse the commands that have arrived, and
+// to execute them. Commands on keys run in batches (batch.go). All others are server commands,
+// which have request.server set and run one at a time.
 type session struct {
 	frontend.Pipeline[request]
 	server   *Server
@@ -79,7 +82,8 @@ func (s *session) TryServe() tcp.Next {
 	if s.in.isPartial() {
 		return tcp.Dedicated
 	}
-	// Native transactions do not run on the event loop; see New.
+	// The argument decides what happens on a node with native transactions, that is, a standalone
+	// one. The connection then gets its own goroutine, which is faster for this protocol; see New.
 	return s.Dispatch(func() tcp.Next { return tcp.Dedicated })
 }
 
@@ -96,6 +100,8 @@ func (s *session) take() error {
 		q := &s.Requests[len(s.Requests)-1]
 		err := s.in.next(q)
 		_, isRefused := err.(replyError)
+		// A command that is refused keeps its place in the pipeline, as a server command that sends
+		// the error. For a set whose value may be too large, see largeset.go.
 		switch {
 		case isLargeSet(q, err):
 			q.server = largeSetCommand
@@ -129,6 +135,7 @@ func (s *session) noteExpectedReplies() {
 	for i := range s.Requests {
 		q := &s.Requests[i]
 		s.usesNoop = s.usesNoop || q.server == noopCommand
+		// A quiet write has no reply if it succeeds, so its client waits only if it sends a no-op.
 		isUnawaited := q.isQuiet && q.verb != verbGet && !s.usesNoop
 		isAwaited := !q.isNoreply && !isUnawaited && q.server != quitCommand
 		expects = expects || isAwaited
@@ -139,8 +146,9 @@ func (s *session) noteExpectedReplies() {
 	s.SetExpectsReply(expects)
 }
 
-// divertLogin replaces a storage command that is a login, so that its secret is not stored; see
-// isLogin.
+// divertLogin is for a client that already has access. In the text protocol, a login has the form
+// of a storage command (see isLogin in auth.go). divertLogin replaces such a command, so that its
+// secret is not stored as a value.
 func (s *session) divertLogin(q *request) {
 	switch {
 	case !s.isLogin(q):

@@ -12,7 +12,10 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Unions, intersections and differences of sets and of sorted sets, and ZRANGESTORE.
+// Unions, intersections and differences of sets and of sorted sets, and ZRANGESTORE. command.go
+// describes the columns of this table, and call, which holds the arguments and the reply of a
+// running command. Package hashpages stores a set as a hash without values, so the members of a set
+// are the names of its fields, and All(false) reads them without values.
 var combineCommands = collectionCommands([]command{
 	{name: "sunion", arity: -2, keys: all, flags: isolated, rule: canRead, on: union.sets},
 	{name: "sinter", arity: -2, keys: all, flags: isolated, rule: canRead, on: intersection.sets},
@@ -60,7 +63,7 @@ const (
 // workload is what an operation reads or looks up.
 type workload struct{ members, bytes int64 }
 
-// admit checks the limits and reserves memory, before the command reads any page.
+// admit checks the limits and reserves memory, before the command reads the members of any set.
 func (w workload) admit(c *call) error {
 	if w.members > maxCombinedMembers || w.bytes > maxCombinedBytes {
 		return errTooManyMembers
@@ -169,6 +172,7 @@ func (op operation) storeSets(c *call) error {
 		return memory.ErrShort
 	}
 
+	// An empty result deletes the target, which needs no write if it does not exist.
 	if key := c.key(c.args[1]); len(members) > 0 || c.Has(key).Version > 0 {
 		hashpages.Create(&c.Metered, hashpages.SetKind, key, members, frontend.Expiry{})
 	}
@@ -250,6 +254,7 @@ func (op operation) sortedSets(c *call) error {
 // readInputs reads the operands, each of which may be a sorted set or a set. It checks their total
 // size before it reads their members.
 func (c *call) readInputs(keys [][]byte) ([]input, error) {
+	// For each key, at most one of sets[i] and sorted[i] is not empty.
 	sets := make([]hashpages.Hash, len(keys))
 	sorted := make([]container, len(keys))
 	var w workload

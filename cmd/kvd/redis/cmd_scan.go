@@ -18,6 +18,9 @@ import (
 // The commands in this file visit many keys: SCAN, KEYS, DBSIZE, FLUSHDB and FLUSHALL. They run in
 // the session, outside any transaction, and use the scanner of scanner.go. They check the caller's
 // rights again after or during the scan, because those may be revoked while it runs.
+//
+// A stored key consists of the front end's bucket prefix, which is Server.prefix, and the client's
+// key in the form for its Redis database, which s.db.StoredKey returns.
 
 // scanOptions are those of SCAN, HSCAN, SSCAN and ZSCAN.
 type scanOptions struct {
@@ -148,7 +151,7 @@ func (s *session) scan(from *scanPosition, o *scanOptions, limit int) (found [][
 		found, next, err = s.tryScan(from, o, limit)
 		return err
 	})
-	s.meter.Data /= 2 // tryScan has counted each key twice; the other half is for the reply
+	s.meter.Data /= 2 // tryScan has counted each key twice, to reserve as much for the reply
 	return found, next, err
 }
 
@@ -249,7 +252,8 @@ func isFlushSyntax(args [][]byte) bool {
 }
 
 // flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. If a cluster has more than
-// one batch, it first tries FlushByFloors, which deletes keys without a write for each. Keys that
+// one batch, it first tries FlushByFloors. That needs no write for each key: it sets a floor in
+// each partition, below which the keys with a prefix count as deleted; see package floor. Keys that
 // are written concurrently may survive.
 func flushKeys(s *session, r request) error {
 	if !s.server.o.Flush {

@@ -9,6 +9,10 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
+// This file has what the commands on collections share. The collections are hashes, sets, sorted
+// sets and lists, and the packages hashpages and collection store them. A call is one running
+// command; see command.go.
+
 // collectionCommands makes commands convert the errors of the packages hashpages and collection.
 // Like all commands, they may write a part of their reply before they fail, because batch.step then
 // replaces that part with the error.
@@ -119,6 +123,8 @@ func (c *call) openContainer(arg []byte, kind byte) (s container, err error) {
 // replyLength returns a command that replies with the length of a list or a sorted set.
 func replyLength(kind byte) func(c *call) error {
 	return func(c *call) error {
+		// An earlier command of the MULTI or the script may have decoded the collection already;
+		// see opened.go. That counts as a hit in the statistics.
 		if o := c.opened.byKey[string(c.args[1])]; o != nil && o.kind == kind {
 			c.countLookup(true)
 			c.Int(int64(o.Len()))

@@ -83,6 +83,7 @@ func (s *scanner) scan(ctx context.Context, from *scanPosition, prefix []byte, l
 		return nil
 	}
 
+	// Scan again from the new position whenever visit has met companion keys.
 	remaining := func() int { return max(limit-count, 0) }
 	for err = errCompanions; errors.Is(err, errCompanions); {
 		err = s.scanFrom(ctx, *from, prefix, isCluster, remaining, visit)
@@ -157,10 +158,11 @@ func positionAfter(key []byte, isCluster bool) *scanPosition {
 	return &scanPosition{after: key}
 }
 
-// locate finds the position of a cursor that is not cached, by searching the cursor's partition for
-// the key that the cursor was computed from. If that key has been deleted, or is too far in, the
-// scan restarts at the beginning of the partition: SCAN may repeat keys, but must not skip any. It
-// also returns the number of keys that it has searched.
+// locate finds the position of a cursor, the number with which a client continues a SCAN, if this
+// node has not cached it. A cursor consists of a partition and a hash of the last key visited (see
+// cursor.go), so locate searches the partition for that key. If the key has been deleted, or is too
+// far in, the scan restarts at the beginning of the partition: SCAN may repeat keys, but must not
+// skip any. locate also returns the number of keys that it has searched.
 func (s *scanner) locate(ctx context.Context, c cursor, prefix []byte) (
 	at *scanPosition, searched int, err error) {
 	const maxSearched = 1 << 20

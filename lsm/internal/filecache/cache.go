@@ -23,6 +23,11 @@ const (
 	floor = 16
 )
 
+// The rest of the process may use up all descriptors, so that an open fails below the limit. The
+// cache then reduces its limit for a while, down to floor. At the floor it can only close one file
+// in order to open another. If another goroutine takes the freed descriptor first, the cache is
+// contested, and stops closing files so that it does not lose them all. See reduce.
+
 // Cache opens files and limits how many of them hold a descriptor. Each descriptor takes a slot.
 // When no slot is free, the cache evicts a file with the CLOCK algorithm: it cycles through the
 // open files, and closes the first that has not been read since the previous cycle. A Cache is safe
@@ -148,7 +153,9 @@ func (c *Cache) takeSlot() (limit int, evicted bool) {
 		d := c.detachLocked(victim)
 		c.mu.Unlock()
 
-		victim.mapping.create(d.file) // in case no descriptor is available to reopen it
+		// A memory mapping keeps the file readable if there is no descriptor to reopen it; see
+		// mapping.go.
+		victim.mapping.create(d.file)
 		d.release()
 		<-d.closed // a close error cannot lose data, because the file was only read
 

@@ -14,9 +14,10 @@ import (
 	"kvd/sstable/rcu"
 )
 
-// Run is an immutable sorted array of the nodes that a memtable had at the time of a sort. When a
+// Run is an immutable sorted array of the nodes that a memtable had at the time of a sort. A node
+// is one entry in the memtable's Arena, and is identified by its offset there, in words. When a
 // reader needs later entries, Extend or ExtendRecent derives a new run from it. A final run is the
-// last one of its memtable.
+// last one of its memtable, which keeps all later entries in a skip list instead.
 type Run struct {
 	Arena  *Arena
 	Prefix []byte // common prefix of all keys; points into the arena
@@ -28,7 +29,7 @@ type Run struct {
 	Final  bool           // later entries are in the skip list
 	Memory offheap.Memory // backs Items; empty if they are on the Go heap
 
-	holders *rcu.Counter // see RetainedRuns; nil for a small run
+	holders *rcu.Counter // counts its users (see RetainedRuns); nil for a small run
 }
 
 // Covers reports whether r and the skip list together have every entry up to seq. r may be nil.

@@ -43,7 +43,7 @@ type Cache struct {
 	// MayGrow, if not nil, reports whether the file may take more disk space.
 	MayGrow func() bool
 
-	chunkLimit, bulkLimit limiter // for chunks, and for reads that bypass the cache
+	chunkLimit, bulkLimit limiter // bytes in flight for chunks, and for uncached reads
 
 	Requests, Failures, Fetched atomic.Uint64 // totals for metrics; Fetched is in bytes
 	// Failed holds a signal if a request has failed since the previous signal was received.
@@ -145,7 +145,8 @@ func (c *Cache) ReadAt(
 	}
 
 	if isScan && len(p) >= BulkBytes {
-		// A request to a hung file server keeps its buffer allocated, so probe with one byte first.
+		// The last argument of Request says whether the read is a bulk one. A request to a hung
+		// file server keeps its buffer allocated, so probe with one byte first.
 		if c.isUnresponsive() {
 			if err := c.Request(name, p[:1], off, false); err != nil {
 				return err
@@ -297,7 +298,8 @@ func (c *Cache) fetch(
 }
 
 // insert caches the data of a claimed chunk, in the file or else in memory, and then wakes the
-// readers that wait for it. In that order, a reader that finds the data corrupt can drop it.
+// readers that wait for it. In that order, a reader that finds the data corrupt can drop it. The
+// argument used marks the chunk as recently read, which delays its eviction.
 func (c *Cache) insert(claimed *chunk, data []byte, used bool) {
 	claimed.data = data
 	defer close(claimed.done)

@@ -47,14 +47,15 @@ type Evictor struct {
 	// spaceHistory has the last measurements of the space that the caches have or could get.
 	spaceHistory [4]int64
 	// diskBound + Store.WrittenBytes() estimates the disk space of the caches without their
-	// garbage. It is the estimate of the last pass minus WrittenBytes at that time, so the sum
-	// grows with each write.
+	// garbage. WrittenBytes only grows, and diskBound is the estimate of the last pass minus
+	// WrittenBytes at that time. The sum is thus that estimate plus all that was written since.
 	diskBound int64
 	// relievedAt is when the disk was last found not to be critical, or a pass for it ended.
 	relievedAt time.Time
 }
 
-// leaderTerm is the round of a partition's leader, and the time of the check that first saw it.
+// leaderTerm is the Paxos round of a partition's leader, which changes with the leader, and the
+// time of the check that first saw it.
 type leaderTerm struct {
 	round uint64
 	since time.Duration
@@ -74,8 +75,9 @@ type bucket struct {
 	futilePasses int // consecutive passes for the size that have evicted nothing
 
 	diskBytes int64 // the last measurement of its disk space, with garbage
-	// compression is the lowest ratio of diskBytes to census.footprint since the last forced
-	// compaction. Garbage only raises that ratio.
+	// compression is the lowest ratio of diskBytes to the size that a pass has counted
+	// (census.footprint) since the last forced compaction. Garbage only raises that ratio, so the
+	// lowest is the best estimate of the compression.
 	compression float64
 
 	// requested has the last floor that this node has asked for in each partition. A key that
@@ -123,8 +125,9 @@ func (e *Evictor) Status() Status {
 		Problem: *e.problem.Load()}
 }
 
-// Run evicts keys until ctx is canceled. It calls reclaim with the key of the owner record of each
-// collection that may have lost its root.
+// Run evicts keys until ctx is canceled. A large Redis collection whose root record is gone leaves
+// its pages behind. Run calls reclaim for each collection that may be in that state, with the key
+// of its owner record, which names the root; see package hashpages.
 func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
 	reclaim func(ctx context.Context, ownerKey []byte) error) {
 	e.log = log

@@ -76,8 +76,8 @@ func (k *keyState) settles(e *Entry) bool {
 	return k.isRead && (k.isAtRest || e.isCoveredBy(k.clock))
 }
 
-// needsRead reports whether e is a change that the watcher must read. A later scan covers the
-// partitions that are unread.
+// needsRead reports whether e is a change that the watcher must read. A marker names no key; see
+// Entry. A later scan covers the partitions that are unread.
 func (r *Round) needsRead(e *Entry) bool {
 	if e.IsMarker() || r.cursor.unread.Has(ring.PartitionOf(e.Key)) {
 		return false
@@ -171,7 +171,8 @@ func (r *Round) Failed(key []byte, err error) {
 }
 
 // Postponed records a read that an overloaded node has refused. The key stays pending however long
-// that lasts, because a reset would only add load.
+// that lasts, so its queue never counts as stuck. Giving up would lead to a scan of the partition,
+// which would only add load.
 func (r *Round) Postponed(key []byte, err error) {
 	r.noteObstacle(fmt.Errorf("cannot read %.100q: %w", key, err))
 }

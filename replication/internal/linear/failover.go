@@ -25,6 +25,9 @@ import (
 //
 // A peer is silent if it has not responded to pings for too long, and suspect if its verdict is not
 // healthy; see package verdict. To nominate a node is to ask it to replace the leader.
+//
+// A leaderOp (leader.go) is this node's role as the leader of one partition. Its leader.Round is 0
+// while this node does not lead. Mode.knownLeaders has the last known leader of each partition.
 
 const (
 	// yieldTime is how long a node that has lost a round leaves the leadership to the other owners.
@@ -35,7 +38,7 @@ const (
 
 // mayLead reports whether this node can be the leader of a partition. It must know its incarnation
 // (Ready), have a disk ID to vote under, and be an owner whose acceptor can vote. Its peers must
-// also accept its requests, which they drop while it is quarantined.
+// also accept its requests, which they drop while it is quarantined; see env.Env.Quarantine.
 func (lm *Mode) mayLead(part ring.Partition) bool {
 	return lm.env.Ready && lm.env.Config.Disk != 0 && lm.env.Place.Writes(lm.env.Self, part) &&
 		lm.env.Replica.CanVote(part) && !lm.env.IsQuarantined()
@@ -144,9 +147,9 @@ func (l *leaderOp) beginRound(e *env.Env) {
 	l.leader.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
 	last := e.Replica.PromisedRound(l.part)
 	if e.Topology != nil {
-		// After the promotion of a mirror, all new versions must exceed the setting VersionsAbove.
-		// A version is a position within a round, so it suffices to begin a later round than that
-		// one's.
+		// If this cluster was the target of a mirror and has taken over from its source, all new
+		// versions must exceed those of the source, which the setting VersionsAbove bounds. A
+		// version is a position within a round, so it suffices to begin a round after that bound's.
 		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
 	}
 	l.leader.Begin(last)

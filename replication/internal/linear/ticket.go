@@ -9,12 +9,20 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file makes attempts, notes them and states their outcomes; see package attempt.
+// This file lets the sender of a write find out whether it was applied after its leader has failed;
+// see package attempt. The terms are:
 //
-// An attempt is made by the client (casOp.isFromSender), or else by the node that forwards or leads
-// the write. It carries a ticket: a recent position in the leader's order of proposals. It may run
-// only in that round and after that position, which bounds the search of a later inquiry. The
-// response to an attempt brings new tickets, and each node keeps the latest in Env.Tickets.
+//   - An attempt is one transmission of a write, with a unique ID. It is made by the client
+//     (casOp.isFromSender), or else by the node that forwards or leads the write.
+//   - An attempt carries a ticket: a recent position in the leader's order of proposals. It may run
+//     only in that round and after that position. The response to an attempt brings new tickets,
+//     and each node keeps the latest in Env.Tickets.
+//   - A note accompanies each proposal to the acceptors, and lists the attempts that it contains.
+//   - An inquiry asks for the outcome of an attempt that is in doubt. It searches the notes back to
+//     the ticket; see inquiry.go.
+//
+// A casOp (request.go) is one request, and a leaderOp (leader.go) is this node's role as the leader
+// of one partition.
 
 // noTicket replaces the zero ticket of an attempt, which cas.Request would read as "no
 // restriction". It is a position of round 0, in which nothing runs, so the leader refuses the
@@ -40,8 +48,9 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 		r.attempt = attempt.Attempt{}
 	}
 
-	// An invocation (invoke.go) is forwarded without an attempt if it is a removal (floor.go), or
-	// unless this node tracks invocations and the cluster supports transactions.
+	// An invocation is a request that runs code at the leader, such as a Redis script; see
+	// invoke.go. It gets an attempt only if this node tracks invocations and the cluster supports
+	// transactions. One that removes keys by a floor (floor.go) never gets one.
 	isUntracked := false
 	if r.op.Kind == wire.KindInvoke && isOwn {
 		isUntracked = r.op.IsRemoval || !e.TracksInvocations() || e.Level() < ring.Transactions
@@ -62,9 +71,10 @@ func (r *casOp) encodeFor(e *env.Env, to ring.NodeID) (raw []byte, ok bool) {
 	return raw, true
 }
 
-// refuseAttempt ends a request for which encodeFor has failed. It responds with the error with
-// which that leader would reject an attempt. The client then repeats the write without one, as it
-// would if it had reached the leader itself.
+// refuseAttempt ends a request for which encodeFor has failed. The older release of that leader
+// would reject the appended attempt as trailing bytes, so refuseAttempt responds with that error.
+// The client then repeats the write without an attempt, as it would if it had reached the leader
+// itself.
 func (r *casOp) refuseAttempt(e *env.Env) {
 	if r.isInDoubt {
 		r.fail(e)

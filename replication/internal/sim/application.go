@@ -205,8 +205,8 @@ func (a *application) read(key string, done func()) {
 	})
 }
 
-// check verifies S17 for the response to a read: the application sees its last acknowledged write,
-// and never an earlier one.
+// check verifies the response to a read: the application sees its last acknowledged write, and
+// never an earlier one. S17 is the name of that guarantee.
 func (a *application) check(key string, body []byte) {
 	answer, err := wire.DecodeOpAnswer(body, true)
 	if err == nil {

@@ -39,6 +39,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 		}
 	}
 
+	// Setup describes each fault. A disk is wiped only once, and only while all members run.
 	add(c.Crashes && n.Up, func() { s.CrashFor(n, end, false) })
 	add(c.Wipes && n.Up && !s.AnyWiped() && s.allUp() && s.toleratesDiskLoss(), func() {
 		s.CrashFor(n, end, true)

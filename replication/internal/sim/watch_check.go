@@ -16,7 +16,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// The guarantees of the change feed:
+// This file checks the change feed. A Watcher follows the feed of the simulated cluster, and
+// applies its events to a copy of the data. It fetches them in rounds, and a round is current if it
+// leaves the watcher caught up; see feed.Cursor.IsCurrent. The guarantees are:
 //
 //   - F1: once the replicas have converged and the watcher has caught up, its copy equals the data.
 //   - F2: after a current round, the copy reflects what was acknowledged before that round.
@@ -161,8 +163,8 @@ type keyHistory struct {
 }
 
 // checkOrder checks F3 for the event a. In a linearizable bucket, versions must not decrease.
-// Elsewhere, a value that an earlier event has replaced must not return, and the clock of a must
-// cover the values of the previous event that are still stored.
+// Elsewhere, a value that an earlier event has replaced must not return, and the clock of the event
+// must cover the values of the previous event that are still stored.
 func (w *Watcher) checkOrder(key string, a wire.Answer) {
 	if w.history[key] == nil {
 		w.history[key] = new(keyHistory)

@@ -49,7 +49,7 @@ type PairIter struct {
 	began     bool
 	now       int64             // values that have expired by then are skipped
 	value     []byte            // the most recently written value
-	values    []version.Sibling // all values; nil for the blind format
+	values    []version.Sibling // all values; nil for one value without expiry (see layout.go)
 	err       error
 }
 

@@ -17,7 +17,8 @@ import (
 )
 
 // An object that has an expiry time, or siblings from concurrent writes, does not fit the blind
-// format of layout.go. Its format lists the values, the most recently written first:
+// format of layout.go, which stores just one value after a format byte. Its format lists the
+// values, the most recently written first:
 //
 //	'a' key   01 | ( expires uvarint | length uvarint | value )+
 //
@@ -30,10 +31,11 @@ import (
 // needs no clock, because there are no other replicas to compare with.
 //
 // Expiring objects are listed in the same expiry index as in a cluster, so the index remains valid
-// after a conversion. An object has an entry for the first of its values to expire. A blind write
-// does not look up the entry of the value that it replaces; that entry stays until its minute is
-// swept. Every batch that changes a key writes the entry that its object needs, and only such a
-// batch removes one. The entry is therefore present whichever of two concurrent writers comes last.
+// after a conversion. An object has an entry for the first of its values to expire. A blind write,
+// one that does not read its key, cannot remove the entry of the value that it replaces; that entry
+// stays until its minute is swept. Every batch that changes a key writes the entry that its object
+// needs, and only such a batch removes one. The entry is therefore present whichever of two
+// concurrent writers comes last.
 const valuesFormat = 1
 
 // appendValues appends the encoding of an object to dst. values must not be empty.
@@ -113,7 +115,7 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 		// The object may exceed the engine's limit for a value, which does not count a short head.
 		head := min(len(object), kv.ValueRoom)
 		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
-		if b.conv.needsCopy(key) {
+		if b.conv.needsCopy(key) { // a conversion to a cluster is in progress; see convert.go
 			b.conv.copyValues(b.b, key, values)
 		}
 	}
@@ -171,6 +173,8 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 	}
 
 	m.release()
+	// Try the isolation level blind first, which lets writes run concurrently. A versioned key, one
+	// in a linearizable bucket, needs the level ordered to get its version; see commit.go.
 	level := blind
 	fill := func(b *writeBatch) error {
 		for i := range writes {

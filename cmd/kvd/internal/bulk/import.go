@@ -118,7 +118,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	defer source.close()
 
 	report := new(Report)
-	s, err := openStore(ctx, env, o.data, false)
+	s, err := openStore(ctx, env, o.data, false) // false: not read-only
 	if err != nil {
 		return err
 	}
@@ -137,7 +137,7 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	err = im.Run(ctx, source.walk)
 	show.Stop()
 
-	// Batches are written concurrently, so a refusal does not mean that nothing has changed.
+	// Batches are written concurrently, so others may have been applied although one was refused.
 	if im.hasSent.Load() &&
 		(errors.Is(err, client.ErrDenied) || errors.Is(err, client.ErrUnauthenticated)) {
 		err = &cli.PartialError{Err: err}
@@ -225,6 +225,7 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 	}
 
 	total = -1
+	// Only the progress display on a terminal needs the total, which costs a walk of its own.
 	if cli.IsTerminal(env.Stderr) {
 		total = 0
 		// Errors are reported by the second walk, which does the import.
@@ -251,7 +252,8 @@ func openDirectory(ctx context.Context, env *cli.Env, o ImportOptions) (s source
 	return s, total, nil
 }
 
-// WalkFiles calls file for every regular file of root and skip for everything else.
+// WalkFiles calls file for every regular file of root and skip for everything else. The last
+// argument of skip tells a failure, such as an unreadable entry, from an expected omission.
 func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.DirEntry) error,
 	skip func(name, reason string, failure bool)) error {
 	return fs.WalkDir(anyNames{root}, ".", func(name string, d fs.DirEntry, err error) error {

@@ -37,7 +37,7 @@ type ClientSettings struct {
 	TokenFile      string        // the file with this client's token; it overrides KVD_TOKEN
 
 	IgnoresToken  bool   // TokenFile and KVD_TOKEN do not apply
-	operatorToken string // see Env.UseNode
+	operatorToken string // used if the user specifies no token; see Env.UseNode
 }
 
 // AddClientFlags defines the flags that select a node and authenticate it. A client verifies a

@@ -21,7 +21,7 @@ type condition struct {
 	absent, present bool
 	value           string
 	version         uint64
-	given           func(name string) bool
+	given           func(name string) bool // reports whether the flag is on the command line
 }
 
 func (c *condition) addFlags(cmd *cobra.Command) {
@@ -35,7 +35,8 @@ func (c *condition) addFlags(cmd *cobra.Command) {
 	c.given = f.Changed
 }
 
-// when returns the condition that the flags describe. ok is false if none was given.
+// when returns the condition that the flags describe. ok is false if none was given. The flag
+// --context, which belongs to cli.Consistency, is no condition but excludes one.
 func (c *condition) when() (when client.Condition, ok bool, err error) {
 	names := slices.DeleteFunc([]string{"if-absent", "if-present", "if-value", "if-version",
 		"context"}, func(name string) bool { return !c.given(name) })
@@ -64,7 +65,9 @@ func (e *notMetError) Error() string {
 	if e.Version == 0 {
 		return fmt.Sprintf("condition not met: %s has no value", display.Printable(e.key))
 	}
-	if !e.HasValue { // an idempotency record omits a large value
+	// The result of a repeated request comes from the record of its idempotency key, which omits a
+	// large value.
+	if !e.HasValue {
 		return fmt.Sprintf("condition not met: %s has version %d", display.Printable(e.key),
 			e.Version)
 	}

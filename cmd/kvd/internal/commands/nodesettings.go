@@ -155,7 +155,7 @@ func changeSettings(ctx context.Context, c *client.ClusterClient, changes ring.S
 	if len(changes) > 0 {
 		change = &ring.Change{Do: ring.Configure, Settings: changes}
 	}
-	m, err := c.Members(ctx, change, false)
+	m, err := c.Members(ctx, change, false) // false: apply it instead of only planning it
 	if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 		err = errors.New("a node runs an older version without cluster-wide settings: upgrade " +
 			"all nodes first")
@@ -189,6 +189,8 @@ func printSettings(env *cli.Env, settings ring.Settings) error {
 		t.Add(row, row.Name, display.Escape(row.Value), row.Origin)
 	}
 
+	// A cluster that was restored from copies no longer uses its backup destination, because the
+	// original cluster may still write there.
 	if url := settings[ring.BackupSuspended]; url != "" {
 		row := configRow{ring.BackupSuspended, url, "restore"}
 		t.Add(row, row.Name, display.Escape(row.Value), row.Origin)

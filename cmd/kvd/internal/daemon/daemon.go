@@ -21,7 +21,9 @@ import (
 )
 
 // nodeDaemon is the part of "kvd serve" that surrounds a server.Server: the admin port, the front
-// ends and backups. It outlives the servedNode, which a conversion to a cluster replaces.
+// ends (HTTP, Redis and memcached) and backups. What belongs to the open node is in a servedNode,
+// which d.monitor.node points to. When a standalone node is converted to a cluster, the servedNode
+// is replaced, and the daemon remains.
 type nodeDaemon struct {
 	env *cli.Env
 	s   *serveSettings
@@ -47,6 +49,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	d.admin.isOpenToNetwork = s.anyAdmin
 	d.admin.isUsersOnly = s.Secure
 
+	// withdraw removes what tells local commands how to reach the service; see systemd.go.
 	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {

@@ -48,6 +48,7 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 	r.limitHeap(0)
 
 	// Above its limit, the garbage collector may take half of the processor time.
+	// The argument -1 only reads the limit.
 	if limit := debug.SetMemoryLimit(-1); limit < r.memory.Requests {
 		log.Warn("GOMEMLIMIT is below the memory for requests, so a heavy load would slow the "+
 			"node down; unset it, and limit the node with --memory", "limit_bytes", limit,
@@ -61,8 +62,9 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 }
 
 // ownedMemory returns the server.Config.Memory of a node that has its process to itself: --memory
-// if that is set, and otherwise the detected limit. The result stays 0 if the sizes that the
-// operator has set do not fit in the detected limit, so that they cause only a warning.
+// if that is set, and otherwise the detected limit. If the sizes that the operator has set, such as
+// --cache, do not fit in the detected limit, the result stays 0, which means unset. Those sizes
+// then cause only a warning.
 func ownedMemory(c server.Config) int64 {
 	if p := c.MemoryPlan(); c.Memory == 0 && p.Fits() && p.Total <= procs.MemoryLimit() {
 		return p.Total

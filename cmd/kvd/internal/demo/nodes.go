@@ -80,7 +80,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 // change makes a topology change in the new cluster.
 func (d *demo) change(ctx context.Context, change ring.Change) error {
 	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
-		_, err := d.client.Members(ctx, &change, false)
+		_, err := d.client.Members(ctx, &change, false) // false: not only a plan
 		if err == nil || ctx.Err() != nil || time.Since(began) > 30*time.Second {
 			return err // retried, since the nodes may not all be connected yet
 		}

@@ -26,10 +26,16 @@ const sendBytes = wire.MaxObjectValueBytes
 // key. It serves the commands that need no transaction, and those that cannot have one: their keys
 // span hash tags, their bucket is not linearizable, or a member runs an older version.
 //
-// It is the source of its embedded txn; see txn.go. It begins offline, which means that it may not
-// send reads, so a caller can find out cheaply whether a command needs any. It sends its requests
-// in steps, each as wide as the node's frontend.Window allows. A dry run is the simulation in
-// check.go.
+// The command works on the embedded txn (txn.go), which remembers its reads and buffers its writes.
+// eachKey performs the reads for that txn, by implementing the interface source, and sends the
+// writes afterward; see execute. Each key has an entry, in which was is the state that was read and
+// next is the state to write. A key is checked if the command has read it, so that its write is
+// conditional.
+//
+// An eachKey begins offline, which means that it may not send reads, so a caller can find out
+// cheaply whether a command needs any. It sends its requests in steps. The node's frontend.Window
+// limits the requests in flight, and so decides how many a step has. A dry run is the simulation
+// of a MULTI before it runs; see check.go.
 type eachKey struct {
 	txn
 	parent, ctx context.Context // ctx adds frontend.StoreTimeout
@@ -82,7 +88,8 @@ func (t *eachKey) progressed() {
 	}
 }
 
-// widen is frontend.Window.Widen for the next keys of the command.
+// widen runs one step: it calls send with the number of requests that the window allows, from 1 to
+// wanted. partEach is the cost of one request; see frontend.Window.Widen.
 func (t *eachKey) widen(wanted, partEach int, send func(n int)) {
 	if t.window.Widen(t.parent, wanted, partEach, send) < wanted {
 		t.isNarrowed = true
@@ -144,13 +151,15 @@ func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
 	return t.reserveCommit()
 }
 
-// needsAtomicWrites reports whether writes that depend on a read must be committed together.
+// needsAtomicWrites reports whether writes that depend on a read must be committed together. That
+// is so for AtomicityRequired and AtomicityPreferred.
 func (t *eachKey) needsAtomicWrites() bool {
 	return t.needs.Atomicity <= frontend.AtomicityPreferred
 }
 
-// reserveCommit reserves memory for replicating the writes. The reservation for the client's input
-// covers sendBytes of the values that the client has sent.
+// reserveCommit reserves memory for replicating the writes. It counts only the values that the
+// command has computed from a read. Those that the client has sent are covered, up to sendBytes, by
+// the reservation for its input.
 func (t *eachKey) reserveCommit() error {
 	meter := t.needs.Meter
 	if meter == nil || t.dry != nil {
@@ -248,8 +257,9 @@ func (t *eachKey) read(key []byte, o client.ReadOptions) (v client.Values, ok bo
 	return v, t.readErr == nil
 }
 
-// load adds only the revision if it reads a key a second time: the command has already acted on the
-// first read, so the write must remain conditional on it.
+// load implements source. It reads k, with its revision if withDetail is set. If it reads a key a
+// second time, it adds only the revision: the command has already acted on the first read, so the
+// write must remain conditional on it.
 func (t *eachKey) load(k *entry, withDetail bool) {
 	if t.dry != nil && t.dry.defers(k.key) {
 		return
@@ -279,8 +289,9 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 	}
 }
 
-// peek reads keys on the condition that their guards, the keys of their partition that the command
-// has read, are unchanged.
+// peek implements source. It reads keys that the commit does not check, such as the pages of a
+// large hash. They rely on a guard, a checked key that changes whenever they do, such as the root
+// of that hash. The read is therefore conditional on the checked keys of their partition.
 func (t *eachKey) peek(keys []*entry) {
 	if len(keys) == 0 || (t.dry != nil && t.dry.isPlanning) {
 		return
@@ -294,7 +305,8 @@ func (t *eachKey) peek(keys []*entry) {
 		}
 	}
 
-	// Keys with different hash tags cannot share a request, and the guard has been accessed last.
+	// Unless the command is atomic, the checked keys may have different hash tags, and cannot share
+	// a request. The actual guard is then the key that the command has accessed last.
 	if !t.isAtomic && slices.Contains(guards, t.last) {
 		guards = []*entry{t.last}
 	}
@@ -390,8 +402,8 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 // commit sends the writes, several at a time, and stops after the first failure. It returns
 // errConflict if a key has changed or expired after it was read.
 func (t *eachKey) commit() (err error) {
-	// Nothing is rolled back any more. In a burst, the undo records of waiting commands would take
-	// a third of their memory.
+	// The savepoints of txn are no longer needed, because nothing is rolled back from here on. In a
+	// burst, their undo records would take a third of the memory of the waiting commands.
 	t.marks[stepStart].undo = nil
 	t.marks[commandStart].undo = nil
 
@@ -503,7 +515,7 @@ func (t *eachKey) send(k *entry) (err error) {
 		seen = k.context
 	}
 
-	if k.next.Version > 0 {
+	if k.next.Version > 0 { // a put; the version 0 means a delete
 		var w client.Written
 		o := k.options()
 		o.Context = seen

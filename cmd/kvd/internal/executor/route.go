@@ -11,13 +11,16 @@ import (
 	"kvd/replication/version"
 )
 
-// The rule of a bucket can change at any time, so a route that was chosen by the rule is only an
-// attempt. If the bucket is no longer linearizable, the attempt fails with
-// client.ErrNotLinearizable before it writes, and the commands take the next route.
+// This file chooses the route of a command, which is how and where it runs. That depends on the
+// rule of its bucket, because only a linearizable bucket has transactions. The rule can change at
+// any time, so the chosen route is only an attempt. If the bucket is no longer linearizable, the
+// attempt fails with client.ErrNotLinearizable before it writes, and the commands take the next
+// route.
 
 // Run implements frontend.Executor. On a standalone node, the commands of a linearizable bucket
 // share a native transaction. Otherwise commands on different hash tags run concurrently, and
-// in a cluster those on one hash tag share a transaction at its leader.
+// in a cluster those on one hash tag share a transaction at its leader. The parameter width limits
+// how much of the batch is executed, and next is the width for the following call; see group.go.
 func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next int,
 	slowest time.Duration) {
 	if x.HasNativeTxns() {
@@ -27,8 +30,10 @@ func (x *Executor) Run(ctx context.Context, b frontend.Batch, width int) (next i
 			return width, time.Since(began)
 		}
 
-		// Outside the bucket atomic, earlier versions ran a command key by key and a MULTI command
-		// by command, so the limits of a native transaction must not refuse them.
+		// Two failures lead to the routes below instead of an error: the bucket is not linearizable
+		// any more, or the commands exceed the limits of a native transaction. Earlier versions
+		// accepted such commands, because they ran a command key by key and a MULTI command by
+		// command. The bucket named "atomic" (isAlwaysNative) has no other route.
 		isTooLarge := exceedsTxn(err)
 		if x.isAlwaysNative || (!isTooLarge && !errors.Is(err, client.ErrNotLinearizable)) {
 			b.Fail(err)
@@ -79,8 +84,9 @@ func (x *Executor) isLinearizable() bool {
 // hasLeaders reports whether partition leaders execute the transactions of the bucket now.
 func (x *Executor) hasLeaders() bool { return x.cluster != nil && x.isLinearizable() }
 
-// mayAccessAnyKey reports whether c is a script whose declared keys do not confine it to their hash
-// tag, as they do at a partition leader. No other command may run concurrently with it.
+// mayAccessAnyKey reports whether c is a script that may access keys other than those of one hash
+// tag. No other command may run concurrently with it. A script is confined to a tag only if a
+// partition leader runs it, which requires that it declares keys and that they all have that tag.
 func mayAccessAnyKey(c *frontend.Command, hasLeaders bool) bool {
 	return c.Options.IsScript && !(hasLeaders && len(c.Keys) > 0 && frontend.HaveOneTag(c.Keys))
 }
@@ -96,7 +102,8 @@ const (
 )
 
 // chooseRoute returns the route of c. isMember says whether the node belongs to a cluster. A
-// command without c.Remote cannot be sent to a leader.
+// command without c.Remote cannot be sent to a leader. Keys with different hash tags cannot share a
+// transaction, so a MULTI on such keys is refused after a WATCH, and is otherwise divided.
 func chooseRoute(c *frontend.Command, isMember bool) route {
 	switch hasOneTag := frontend.HaveOneTag(c.Keys); {
 	case hasOneTag && isMember && c.Remote != nil:

@@ -26,8 +26,9 @@ var (
 		"cluster the current version of kvd on all members")
 )
 
-// Reader reads the parts of a hash; see frontend.Txn. A read that fails returns an absent key, and
-// the Reader reports its own error in place of the resulting ErrCorrupt.
+// Reader reads the parts of a hash; see frontend.Txn. Peek has no error result. A read that fails
+// returns an absent key, which this package takes for a missing part and reports as ErrCorrupt. The
+// Reader must remember the real error, and report that instead.
 type Reader interface {
 	Peek(keys ...[]byte) []replication.Held
 }
@@ -57,8 +58,9 @@ const (
 )
 
 // IsLarge reports whether Create and Pairs divide fields into pages. Older releases cannot read the
-// pages of a sorted set, so writing them raises the feature level. These functions therefore divide
-// a sorted set only if it does not fit in a single value.
+// pages of a sorted set, and writing them raises the feature level, which excludes those releases
+// (see package ring). These functions therefore divide a sorted set only if it does not fit in a
+// single value.
 func IsLarge(kind Kind, fields []Field) bool {
 	size := singleBytes(fields)
 	if kind == SortedKind {
@@ -75,7 +77,7 @@ type Hash struct {
 	key    []byte
 	expiry frontend.Expiry
 	fields []Field // of a single value
-	table  *table  // nil for a single value
+	table  *table  // the pages of a large hash (table.go); nil for a single value
 }
 
 // Open reads the hash or the set at a key, which includes the bucket prefix.
@@ -280,6 +282,7 @@ func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry fronte
 	}
 }
 
+// createPages writes a new large hash: its root, its owner record and its pages.
 func createPages(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
 	built := buildTable(kind, key, NewID(), NewID(), fields)
 	expiry.Put(t, key, built.root.encode())
@@ -301,7 +304,7 @@ func (h *Hash) saveTable() error {
 		// The changes may exceed the writes of one transaction, but a cluster must accept every
 		// command whose result would fit in a single value. A new hash of that size fits in one
 		// transaction, so create one, and leave the old parts to the sweeper.
-		fields, err := t.all(true)
+		fields, err := t.all(true) // with their values
 		if err == nil {
 			Create(h.txn, h.kind, h.key, fields, h.expiry)
 		}
@@ -341,7 +344,7 @@ func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
 		return ErrTooLarge
 	}
 
-	fields, err := h.All(true)
+	fields, err := h.All(true) // with their values
 	if err == nil {
 		Create(t, h.kind, to, fields, h.expiry)
 	}

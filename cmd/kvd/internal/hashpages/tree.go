@@ -18,8 +18,9 @@ const (
 )
 
 // tree is a B+ tree that orders the members of a large sorted set. Inner nodes count the members
-// below them, so it also finds ranks. Its nodes are stored as blobs of the table. Searches read one
-// level at a time, so their round trips do not depend on the number of members that they look for.
+// below them, so it also finds ranks. Its nodes are stored as blobs of the table, which holds the
+// pages of the set (table.go). Searches read one level at a time, so their round trips do not
+// depend on the number of members that they look for.
 //
 // The rank of a member is the number of members that precede it. The root of the tree is called the
 // top node, because "root" is the value of the user's key.
@@ -99,8 +100,9 @@ func (t *tree) loadNodes(branches []branch, height byte) error {
 	return nil
 }
 
-// search returns, for each of n targets, the number of members that precede it. It loads the leaf
-// of the last of those members, or the first leaf.
+// search returns, for each of n targets, the number of members that precede it. The function
+// precedes compares a link with the target of the given index. search loads the leaf of the last of
+// those members, or the first leaf.
 func (t *tree) search(n int, precedes func(l *link, target int) (bool, error)) ([]int, error) {
 	// level holds the current node of each target. The height of the top node is known only once it
 	// has been read.

@@ -13,15 +13,25 @@ import (
 	"kvd/replication/client"
 )
 
+// This file compares keys and corrects the target. Each key is a task. The copier reads the target,
+// takes the source's state from an event or reads it too, and writes the target if the two differ.
+// A task that ends with an error goes to the backlog (backlog.go), and is repeated later.
+//
+// Two other types take part. The sourceCache (state.go) remembers the source's latest states, which
+// saves reading the source again when the mirror's own write returns as an event of the target. The
+// guard (guard.go) checks that the source has not lost data, because such a loss must not be
+// copied.
+
 const (
 	// maxSourceBytes limits the values that one comparison keeps from its own reads of the source.
 	maxSourceBytes = 32 << 20
-	firstWaveKeys  = 32
+	firstWaveKeys  = 32 // see readSource
 	// concurrentWrites limits transactions and deletes, which have no multi-key request.
 	concurrentWrites = 256
-	// maxEventAge is the age at which the state in an event is read again before it is written. The
-	// process may have been paused while another has copied later states, or the round may have
-	// spanned a restore of the source. A linearizable bucket waits for a later round instead.
+	// maxEventAge is the age at which the state in an event is read again before it is written. An
+	// old event may be outdated: this process may have been paused while a second mirror process
+	// has copied later states, or the source may have been restored during the round. A
+	// linearizable bucket waits for a later round instead.
 	maxEventAge = 3 * time.Second
 )
 
@@ -33,8 +43,8 @@ type task struct {
 	target  targetState
 
 	tag string // in a linearizable bucket, the hash tag with which the key is written
-	// isInDoubt makes the key be written even if it is equal, so that an earlier transaction can no
-	// longer commit.
+	// isInDoubt means that an earlier transaction on the key may still commit. The key is then
+	// written even if it is equal, which makes the condition of that transaction fail.
 	isInDoubt bool
 
 	want    []value // what the target must have
@@ -62,7 +72,8 @@ type copier struct {
 func (c *copier) tasksFor(b *batch) (tasks []*task) {
 	for i := range b.Keys {
 		e := &b.Keys[i]
-		// Any event of the source means that its hash tag is not quiet.
+		// In a linearizable bucket, every event of the source is needed. The tagCopier (tags.go)
+		// takes the absence of events as proof that a hash tag has not changed.
 		isNeeded := c.isLinearizable && b.from == c.source
 		if !isNeeded && c.isCached(e.Key, digestOfRead(e.Values), e.Values.Version) {
 			continue
@@ -70,7 +81,9 @@ func (c *copier) tasksFor(b *batch) (tasks []*task) {
 
 		t := &task{key: e.Key}
 		switch {
-		case b.unknown.errorFor(e.Key) != nil: // the task must read the key again
+		case b.unknown.errorFor(e.Key) != nil:
+			// The guard could not rule out a loss in this partition, so the task must read the key
+			// again.
 			c.cache.forget(e.Key)
 		case b.from == c.source:
 			t.source = &e.Values
@@ -101,7 +114,8 @@ func (c *copier) remember(t *task) {
 	c.cache.set(t.key, digestOfRead(*t.source))
 }
 
-// run executes tasks. Afterwards, the key of each task without an error has been equal.
+// run executes tasks. If a task ends without an error, its key was found or made equal on both
+// sides.
 func (c *copier) run(ctx context.Context, tasks []*task) {
 	c.read(ctx, tasks)
 	for _, t := range filter(tasks, func(t *task) bool { return t.source != nil }) {
@@ -115,9 +129,10 @@ func (c *copier) run(ctx context.Context, tasks []*task) {
 
 // read supplies the states that tasks lack. It omits the source if the cache confirms the target.
 func (c *copier) read(ctx context.Context, tasks []*task) {
-	// The target is read first. A write then replaces only values that were there before the source
-	// was read, even if another process is copying a later state. An event precedes that read, so
-	// its age is limited.
+	// The target is read first, and a write replaces only the values of that read. It thus replaces
+	// only values that were there before the source was read, even if another process is copying a
+	// later state. The state in an event is older than the read of the target, so it is used only
+	// up to maxEventAge.
 	unread := filter(tasks, func(t *task) bool { return t.target.receivedAt.IsZero() })
 	c.target.readEach(ctx, unread, func(t *task, v client.Values) {
 		t.target = targetStateOf(v)
@@ -171,7 +186,8 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 		}
 	}
 
-	// Judging by the values so far, each wave fits, so that few values cross the link in vain.
+	// Each further wave has as many keys as would still fit at the mean size so far, so that few
+	// values are transferred only to be discarded.
 	read := 0
 	for n := firstWaveKeys; read < len(tasks) && n > 0; {
 		wave := tasks[read:min(read+n, len(tasks))]
@@ -230,7 +246,8 @@ func (c *copier) writeKeys(ctx context.Context, tasks []*task) {
 	}
 }
 
-// noteWrite records the result of a write. A failed condition is routine with two processes.
+// noteWrite records the result of a write. A failed condition is no failure of the mirror: it is
+// routine if a second mirror process copies the same keys.
 func (t *task) noteWrite(err error) {
 	switch {
 	case errors.Is(err, client.ErrCondition):

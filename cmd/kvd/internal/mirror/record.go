@@ -13,14 +13,15 @@ import (
 )
 
 const (
-	// recordBucket may have any rule, because the newest sibling of a record is as valid as any.
+	// recordBucket holds the records. It may have any conflict resolution rule: after concurrent
+	// writes, the newest of a record's values is as valid as any.
 	recordBucket = "kvd-mirror/"
 	// recordPrefix is followed by the name of a mirror in the key of its record. With the hash tag,
 	// listing the records of the other site takes one request, not one for each partition.
 	recordPrefix = recordBucket + "{all}/"
-	// promotedSuffix ends the key of the final record, which promote writes. It has a key of its
-	// own so that a late write of the mirror cannot replace it. Nodes recognize the key, and store
-	// it even on a full disk.
+	// promotedSuffix ends the key of the final record, which "kvd mirror promote" writes when the
+	// target takes over from the source. It has a key of its own so that a late write of the mirror
+	// cannot replace it. Nodes recognize the key, and store it even on a full disk.
 	promotedSuffix = "/promoted"
 	recordFormat   = 1
 )
@@ -31,10 +32,10 @@ type record struct {
 	Name   string `json:"name"`
 	Prefix []byte `json:"prefix"`
 	User   string `json:"user"`   // of the mirror in the target
-	Source string `json:"source"` // see side.identify and lossID
+	Source string `json:"source"` // its identity; see side.identify and lossID
 	Target string `json:"target"` // CompleteAt is valid only while the target has this identity
 
-	Baseline     []byte `json:"baseline,omitempty"` // see guard
+	Baseline     []byte `json:"baseline,omitempty"` // to detect a loss in the source; see guard.go
 	SourceCursor []byte `json:"source_cursor,omitempty"`
 	TargetCursor []byte `json:"target_cursor,omitempty"`
 	IsCopying    bool   `json:"copying,omitempty"`  // all keys are being compared
@@ -47,7 +48,8 @@ type record struct {
 	Inconsistent        [][]byte `json:"inconsistent_tags,omitempty"`
 	HasMoreInconsistent bool     `json:"more_inconsistent,omitempty"`
 
-	// VersionBound is at least every version that the source issued before VersionBoundAt.
+	// VersionBound is at least every version that the source issued before VersionBoundAt. It
+	// keeps the versions of linearizable keys increasing across a promotion; see versions.go.
 	VersionBound   uint64    `json:"version_bound,omitempty"`
 	VersionBoundAt time.Time `json:"version_bound_at,omitzero"`
 
@@ -62,7 +64,8 @@ var errNoRecord = errors.New("the target has no mirror with this name")
 
 func (r *record) isPromoted() bool { return !r.PromotedAt.IsZero() }
 
-// stop records the error that ends the mirror.
+// stop records the error that ends the mirror. After a loss of data, it also changes the recorded
+// identity of the source, so that the mirror does not resume until the operator accepts the loss.
 func (r *record) stop(err error) {
 	r.Problem = err.Error()
 	r.IsStopped = true

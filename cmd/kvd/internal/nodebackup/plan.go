@@ -10,13 +10,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// The nodes of a cluster coordinate a scheduled backup through the store alone. Each saves its part
-// at the start of a period, and polls the store until the period has a complete backup. A node that
-// is too late to add its part begins a new backup, which the others find and complete. So that they
-// find it in time, a node announces a part before it uploads it: see announce.go.
+// The nodes of a cluster coordinate a scheduled backup through the object store alone. Each saves
+// its part at the start of a period, and polls the store until the period has a complete backup. A
+// node that is too late to add its part begins a new backup, which the others find and complete. So
+// that they find it in time, a node announces a part before it uploads it: see announce.go.
 
 const (
-	// backupOnTime replaces BackupWindow where a late checkpoint is not safe, or not needed.
+	// backupOnTime is how long after the moment of a backup a part still counts as on time. It
+	// replaces the longer status.BackupWindow where a late checkpoint is not safe, or not needed.
 	backupOnTime = 5 * time.Second
 
 	// Off is the backup location that disables scheduled backups.
@@ -83,9 +84,10 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 	}
 
 	isMember := func(node string) bool { return slices.Contains(facts.members, node) }
-	// The parts of an earlier backup may be from a cluster that has since lost its disks. Adding a
-	// part would merge the two histories, and the backups of the lost data would be pruned. For a
-	// standalone node, any existing part is of another database.
+	// A backup is foreign if its parts are from other data than this node's. One that began before
+	// this member started may be from a cluster that has since lost its disks. Adding a part would
+	// merge the two histories, and the backups of the lost data would be pruned. For a standalone
+	// node, any part in an incomplete backup is of another database.
 	mayBeForeign := len(latest.missing) > 0 &&
 		(facts.started.After(latest.moment) || len(facts.members) == 0)
 	isTooLate := now.Sub(latest.moment) > window || latest.moment.Equal(facts.missed) ||
@@ -99,7 +101,9 @@ func planBackup(now time.Time, every time.Duration, seen []backupState, facts *b
 		return backupWait, time.Time{}
 	}
 
-	// A whole minute makes nodes that retry at about the same time choose the same backup.
+	// Begin a new backup. Rounding its moment down to a whole minute makes nodes that retry at
+	// about the same time choose the same backup. Round only to a second if the window is short, or
+	// if the minute would precede the latest backup, a move of partitions or this node's start.
 	moment = now.Truncate(time.Minute)
 	if window == backupOnTime || !moment.After(latest.moment) || facts.movedAt.After(moment) ||
 		facts.started.After(moment) {

@@ -2,8 +2,10 @@ package script
 
 import lua "github.com/yuin/gopher-lua"
 
-// tableLibrary is the library "table" of Lua 5.1. Its functions access tables through the helpers
-// of table.go, which charge for their growth.
+// tableLibrary is the library "table" of Lua 5.1. Each function takes its arguments from the Lua
+// stack (see values.go), and returns the number of results that it has pushed. The functions access
+// tables through the helpers of table.go, which count their growth against the script's memory
+// limit. m.step counts work against its limit on running time; see limits.go.
 var tableLibrary = library{
 	"concat": tableConcat, "insert": tableInsert, "remove": tableRemove, "sort": tableSort,
 	"maxn": tableMaxN,
@@ -78,7 +80,7 @@ func (m *machine) move(t *lua.LTable, to, from, n int) {
 }
 
 // tableSort sorts a copy, because the comparison function may change the table. The copy is on the
-// stack, where machine.measure finds it.
+// Lua stack, so that machine.measure counts it as memory in use.
 func tableSort(m *machine) int {
 	t := m.writableArg(1)
 	less := m.state.Get(2)

@@ -10,8 +10,13 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
+// This file creates and converts Lua values, and reads the arguments of library functions. The
+// calls of m.charge and m.chargeScan count memory and work against the limits of a script; see
+// limits.go.
+
 func sortedKeys[V any](m map[string]V) []string { return slices.Sorted(maps.Keys(m)) }
 
+// push pushes the results of a library function and returns their number, as that function must.
 func (m *machine) push(values ...lua.LValue) int {
 	for _, v := range values {
 		m.state.Push(v)

@@ -41,7 +41,9 @@ type joinedJSON struct {
 	Members int    `json:"members"`
 }
 
-// join makes the service a member of the cluster that issued an invitation.
+// join makes the service, the kvd that the init system of this machine runs, a member of the
+// cluster that issued an invitation. An invitation is a file with the name and the certificates of
+// the new node, and the addresses of members. The command may be repeated after a failure.
 func (m *machine) join(ctx context.Context, o joinOptions) error {
 	staging, err := os.MkdirTemp("", "kvd-setup")
 	if err != nil {
@@ -161,7 +163,7 @@ func (m *machine) checkUnused(ctx context.Context, node service.Node) error {
 		return refusef("set data to an absolute path in "+service.ConfigFile,
 			"cannot locate the data directory of the service")
 	}
-	if node.Addr == "" {
+	if node.Addr == "" { // it is not running; configure checks its data directory
 		return nil
 	}
 

@@ -18,6 +18,11 @@ import (
 //     the abandoned attempts, and gets a timestamp above it; see package sender.
 //   - The coordinator's own ceiling lies shortly after the arrival of the write. It protects the
 //     later writes of a client that gives up while the write waits for the local store.
+//
+// The methods here belong to putOp, the coordinator's state for one write (write.go). The local
+// write is its first step, which stores the write on the coordinator and assigns the timestamp.
+// p.op.Ceiling and p.op.Floor are in wall clock milliseconds, and p.newest is the latest timestamp
+// in the write's causal context.
 
 // stampAt returns the lowest timestamp of a wall clock time. A version.Stamp has the milliseconds
 // in its high bits, and a counter in its low 16 bits.
@@ -67,8 +72,9 @@ func (p *putOp) applyStampBounds(e *env.Env, x *replica.Work) {
 	x.Newest = max(x.Newest, p.floor())
 
 	// In a bucket that keeps siblings, an abandoned attempt would survive beside its repeat. The
-	// repeat therefore adds a marker, a clock entry that cancels the attempt; see package version.
-	// An abandoned delete needs no marker, because a tombstone hides no sibling.
+	// repeat therefore adds a marker to its causal context. That is a clock entry which identifies
+	// the abandoned value, so that a merge drops that value as replaced; see package version. An
+	// abandoned delete needs no marker, because a tombstone hides no sibling.
 	if !x.Tombstone && e.Config.Policy(x.Key) == version.KeepSiblings {
 		abandoned := version.Sibling{Value: x.Value, Expires: x.Expires, Stamp: p.floor()}
 		x.Seen = x.Seen.WithMarker(abandoned)
@@ -81,9 +87,10 @@ func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	isAttempt := p.op.Ceiling != 0
 	switch {
 	case p.second != nil:
-		// This is the second round of a blind write; see secondround.go. The value may have been
-		// written by a client that has read the first round, and must then survive. A new dot would
-		// replace it, so the round begins again in the form that keeps the dot.
+		// A write without a causal context is sent again if it has missed values that it must
+		// replace; see secondround.go. This is such a second round. The newer value may have been
+		// written by a client that has read the first round, and must then survive. A write with a
+		// new dot would replace it, so the round begins again with the dot of the first round.
 		p.second.hasNewDot = false
 		p.begin(e)
 	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):

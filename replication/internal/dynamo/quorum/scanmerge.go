@@ -12,9 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file builds the response of a scanOp (scan.go). It merges the sorted pages of the replicas
-// key by key, and omits the keys that are deleted or have expired. For linearizable buckets, the
-// partition's commit record adds two things: recent writes, which are merged like a further page,
+// This file builds the response of a scanOp (scan.go), which reads one page, a sorted run of keys,
+// from several replicas of a partition. It merges their pages key by key, and omits the keys that
+// are deleted or have expired. For linearizable buckets, the partition's commit record (see package
+// cas) adds two things: the writes of recent transactions, which are merged like a further page,
 // and floors, which make older records count as deleted; see scancommit.go.
 
 // compareInScan compares two keys by the order in which the page request op returns them.
@@ -117,6 +118,7 @@ func (s *scanOp) merge(e *env.Env, out mergedPage) (_ mergedPage, corrupt *page,
 			return out, nil, fmt.Errorf("%w: %q", wire.ErrTooManySiblings, key)
 		}
 
+		// An object that is not a Paxos record yields the position 0, which no floor covers.
 		if rec, _ := cas.RecordOf(o); floors.Covers(key, uint64(rec.At)) {
 			o = version.Object{} // a floor has deleted the key
 		}

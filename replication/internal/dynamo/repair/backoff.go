@@ -59,8 +59,8 @@ func (bo *Backoff) isActive(id ring.NodeID) bool {
 		return false
 	}
 
-	// Wait for the acknowledgments only if the connection is still the same. Writes that were sent
-	// on an earlier one were lost with it.
+	// Wait for the acknowledgments only if the connection is still the same; Link.Since is when it
+	// last changed. Writes that were sent on an earlier one were lost with it.
 	if r.waiting > 0 && bo.env.Link(id).Since <= r.heard {
 		if bo.env.Now.Since < r.heard+repairAckTimeout {
 			return true

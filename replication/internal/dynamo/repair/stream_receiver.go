@@ -11,15 +11,21 @@ import (
 	"kvd/replication/ring"
 )
 
-// pullOp is the receiving side of one stream; stream.go describes the protocol. sendRequest begins
-// a request, receive handles the responses, store makes each page durable, and advance decides
-// whether to request more or to end. Wake repeats a request that was lost.
+// pullOp is the receiving side of one stream, which copies the objects of a partition that this
+// node lacks from a peer, the sender; stream.go describes the protocol. A stream has two phases:
+//
+//  1. It may first compare the leaves of the two Merkle trees, to exclude those that are equal.
+//  2. It then sends the hashes of the local objects in a key range. The sender responds with pages
+//     of the objects that are not among them. That repeats up to the end of the partition.
+//
+// sendRequest begins a request, receive handles the responses, store makes each page durable, and
+// advance decides whether to request more or to end. Wake repeats a request that was lost.
 type pullOp struct {
 	transfer
 	streams   *Streams
 	id        uint64
 	epoch     uint64        // partition epoch at the start
-	isLegacy  bool          // see stream_legacy.go
+	isLegacy  bool          // the sender runs an older release; see stream_legacy.go
 	progress  time.Duration // when a request was last sent, or a page arrived or was merged
 	timeouts  int           // consecutive timeouts
 	waits     int           // those of them at which the sender was still reading
@@ -40,9 +46,9 @@ type pullOp struct {
 	size        int                // bytes of the other pages that are not durable yet
 	runs        runFinder          // see stream_tiering.go
 
-	ingests      bool // pages go to the ingestQueue
-	isActive     bool // it expects objects, and so has a share of PullAhead
-	isParked     bool // see park
+	ingests      bool // pages go to the ingestQueue, which stores many of them as SSTables
+	isActive     bool // it expects objects, and so has a share of PullAhead, the bytes in flight
+	isParked     bool // it has all pages, and only waits for their ingestion
 	isIncomplete bool // some objects were not stored
 
 	outcome outcome
@@ -226,8 +232,9 @@ func (p *pullOp) sendPull(e *env.Env, extra replica.StreamFlags, m *env.Message)
 	e.Send(p.peer, env.ClassRequest, m)
 }
 
-// root returns the local Merkle root to compare with the sender's. A previous owner accepts no more
-// writes, so it is compared with the root that this node had when the owners changed.
+// root returns the local Merkle root to compare with the sender's. A sender that is a previous
+// owner has accepted no writes since the owners changed, so it is compared with the root that this
+// node had at that time.
 func (p *pullOp) root(e *env.Env) uint64 {
 	if e.HasLeft(p.peer, p.part) {
 		return e.Replica.FencedRoot(p.part)
@@ -261,9 +268,10 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 	}
 }
 
-// acceptsSender reports whether the sender is still a valid source of Paxos records, given the
-// state of its acceptor in h. Since it was chosen, it may have lost its disk, and then cannot vote
-// (Promise.Whole is false). It may also have purged tombstones, which raises its generation.
+// acceptsSender reports whether the sender is still a valid source of Paxos records, the objects of
+// linearizable buckets. h has the state of its Paxos acceptor; see cas.AcceptorState. Since the
+// sender was chosen, it may have lost its disk, and then cannot vote (Promise.Whole is false). It
+// may also have purged tombstones, which raises its purge generation (Gen).
 func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
 	needsVote := t.Flags.Has(replica.WithRecords) && !t.Flags.Has(replica.ForRepair|replica.Urgent)
 	if needsVote && !h.Promise.Whole {

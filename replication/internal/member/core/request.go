@@ -16,9 +16,9 @@ import (
 // This file admits the requests of clients and those that peers have forwarded, checks them, and
 // passes each to the replication mode of its key (see env.Mode) or to the subsystem for its kind.
 
-// MaxRequestTime caps the deadline of a request. Timers and the record that detects a duplicate
-// stay in memory until the deadline, even after the response.
-// It must be shorter than the tombstone grace period of a cache; see repair.TombstoneGC.
+// MaxRequestTime caps the deadline of a request, because its timers and the record that detects a
+// duplicate stay in memory until the deadline, even after the response. It must be shorter than the
+// tombstone grace period of a cache; see repair.TombstoneGC.
 const MaxRequestTime = time.Minute
 
 // forwardCopies is the number of copies of a forwarded write in memory: in the request, the object,
@@ -42,9 +42,9 @@ func (s *Shard) request(r *clientRequest) {
 		return
 	}
 	deadline := min(r.deadline, s.Env.Now.Since+MaxRequestTime)
-	// If authentication is enabled later, the node must outwait the requests that it has admitted
-	// without it; see env.Env.Quarantine. Two kinds are exempt, because they get no data from
-	// peers.
+	// If authentication is enabled later, the node must wait until the requests that it has
+	// admitted without it have ended, so it notes their deadlines; see env.Env.Quarantine. Two
+	// kinds are exempt, because they get no data from peers.
 	if r.op.Kind != wire.KindRing && r.op.Kind != wire.KindAwait {
 		s.Env.NoteDeadline(deadline)
 	}
@@ -68,7 +68,8 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		s.Env.Config.Policy(op.Key) == version.Closed {
 		err = replica.ErrBucketClosed
 	}
-	// Attempts with a ticket (package attempt) and captures of writes exist only in such buckets.
+	// Only linearizable buckets support an attempt, whose outcome the sender can ask for later (see
+	// package attempt), and a capture, which records writes for a mirror (see wire.Op.IsCapture).
 	needsLinearizable := op.Attempt != nil || op.IsCapture
 	if err == nil && needsLinearizable && !s.Env.IsLinearizable(op.Key) {
 		err = s.Env.NotLinearizable()
@@ -78,8 +79,8 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 		return
 	}
 
-	// Give the writes of cache buckets their default TTL, which clients do not see from the feature
-	// level LRUCaches on; see caches.go.
+	// Give the writes of cache buckets their default TTL. Once the cluster has the feature level
+	// LRUCaches, that TTL is hidden from clients; see caches.go.
 	caches := s.caches.of(s.Env.Topology)
 	applyDefaultTTL(caches, op, s.Env.Level() >= ring.LRUCaches)
 	op.ShowsExpiry = op.SeesDefaultTTL(caches)
@@ -164,7 +165,8 @@ func (s *Shard) modeIndex(key []byte) int {
 	return s.core.modes.indexOf(key, s.Env.Config.Policy(key))
 }
 
-// lastMode returns the quorum mode; see modeList.
+// lastMode returns the quorum mode. It is last in the list, and serves the keys that no other mode
+// takes; see modeList.
 func (s *Shard) lastMode() env.Mode { return s.router.modes[len(s.router.modes)-1] }
 
 // mayAccessLegacyObject reports whether a request reads or deletes the key of a commit record,

@@ -9,8 +9,10 @@ import (
 	"kvd/replication/ring"
 )
 
-// Link is this node's state for one peer. Only the control shard changes its fields. The other
-// shards have copies from the latest [View], which point to the same traffic statistics.
+// Link is this node's state for one peer. The node has several event loops, called shards. Only the
+// control shard, which handles the membership, changes the fields of a Link. The other shards have
+// copies from the latest [View], which point to the same traffic statistics (traffic.go). Times are
+// values of Env.Now.Since.
 type Link struct {
 	*traffic
 	State        PeerState
@@ -18,8 +20,8 @@ type Link struct {
 	Since        time.Duration // when it connected, disconnected or joined
 	EqualAt      time.Duration // when the Merkle trees were last equal; 0: never
 	Standing     Standing      // whether the peer accepts this node
-	PullAt       time.Duration // earliest stream request that the peer allows
-	NextPullSlot time.Duration // earliest free slot for a stream request
+	PullAt       time.Duration // earliest request for repair data that the peer's throttle allows
+	NextPullSlot time.Duration // earliest free slot for such a request; see repair.Streams
 	Level        uint64        // highest feature level that the peer last reported to support
 	Protocol     uint8         // protocol version that the peer last reported
 	Older        bool          // the peer runs version 0.1, which supports only fixed member lists
@@ -27,7 +29,7 @@ type Link struct {
 	// connection, so that Older and Protocol may be outdated.
 	ReleaseStale bool
 	isRemote     bool // the peer is in another zone
-	isTouched    bool // it is in Env.touched
+	isTouched    bool // it may have changed since the last View, and is in Env.touched
 	Replaced     bool // the peer runs on a copy or on an earlier disk; see Env.IsReplaced
 	IsHeld       bool // the peer's operator has limited its feature level
 	IsTooOld     bool // the connected peer has reported that it cannot read the current topology

@@ -143,20 +143,23 @@ func (m *merge) mergePartition(part ring.Partition) error {
 		if len(m.committed) > 0 && bytes.Equal(m.committed[0].Key, key) {
 			// The commit record's write may not have reached the key yet. Versions are compared
 			// instead of positions, because an older value gets a later position whenever it is
-			// proposed again.
+			// proposed again. If no source has the key, merged is empty. RecordOf then succeeds
+			// with the version 0, so the write applies.
 			if stored, ok := cas.RecordOf(merged); ok && stored.Version < m.committed[0].Version {
 				merged = m.committed[0].Object()
 			}
 			m.committed = m.committed[1:]
 		}
 
+		// An object that is not a Paxos record yields the position 0, which no floor covers.
 		if rec, _ := cas.RecordOf(merged); m.floors.Covers(key, uint64(rec.At)) {
 			continue // evicted or flushed; see package floor
 		}
 
 		values := merged.ValuesAt(m.now)
 		// The commit record is internal. Values under its key belong to a client only if a release
-		// without transactions has stored them; see replica.IsLegacy.
+		// without transactions has stored them; see replica.IsLegacy. The commit record itself has
+		// the actor that is reserved for Paxos records, cas.Actor.
 		if cas.IsCommitKey(key) {
 			values = slices.DeleteFunc(values,
 				func(s version.Sibling) bool { return s.Dot.Actor == cas.Actor })
@@ -186,7 +189,8 @@ func (m *merge) loadCommitted(part ring.Partition) (err error) {
 	}
 
 	record, _ := cas.RecordOf(merged)
-	m.floors, _, _ = floor.Cut(record.Value) // DecodeCommit reports a malformed value
+	// Cut decodes the floors at the start of the value. DecodeCommit reports a malformed one.
+	m.floors, _, _ = floor.Cut(record.Value)
 	m.committed, err = cas.DecodeCommit(record.Value)
 	byKey := func(a, b cas.CommitEntry) int { return bytes.Compare(a.Key, b.Key) }
 	slices.SortFunc(m.committed, byKey)

@@ -232,7 +232,8 @@ func (st *objectStore) purgeExpiredChunk(w *Work, entries [][]byte) ([][]byte, e
 		}
 
 		isIndexed := ExpiryMinute(old.NextExpiry()) == minute
-		// A Paxos record may change only by consensus, so it is reported instead of purged.
+		// A Paxos record may change only by consensus, so it is reported instead of purged. A
+		// legacy object is an ordinary value under a key that is now reserved; see legacyobject.go.
 		if isIndexed && st.isPaxos(e.Key) && !IsLegacy(e.Key, old) {
 			w.Result.Ended = append(w.Result.Ended, e) // the partition leader deletes it
 			continue

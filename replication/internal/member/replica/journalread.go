@@ -10,11 +10,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file serves the journal to the watchers of the change feed; see journal.go for the terms
-// position, gap, floor and tail. A watcher asks for the entries after its position that concern its
-// key prefix. The page comes from the tail in memory if possible, and otherwise from the store. Its
-// Head is the latest position that watchers may read, and its End is the position up to which it is
-// complete. End is below Head only if the page is full.
+// This file serves the journal, the list of changed keys (journal.go), to the watchers of the
+// change feed. Each entry has a position, which increases. The tail is the latest entries, which
+// are also in memory. Older entries are trimmed, up to the floor. A watcher that needs entries that
+// the journal does not have has met a gap.
+//
+// A watcher asks for the entries after its position that concern its key prefix. The page comes
+// from the tail if possible, and otherwise from the store. Its Head is the latest position that
+// watchers may read, and its End is the position up to which it is complete. End is below Head only
+// if the page is full.
 
 // maxExamined limits the entries that one page reads from the store, whatever their keys.
 const maxExamined = 64 << 10
@@ -48,8 +52,9 @@ func (l *PageList) Add(r *PageRequest, e *feed.Entry) bool {
 }
 
 // beginPageLocked returns a page without entries, and the watcher's position. The page reports a
-// gap if that position precedes the complete part of the journal, and a revert if the journal does
-// not know the position; see journaljumps.go.
+// gap if that position precedes the complete part of the journal. If the journal does not know the
+// position, its disk has returned to an earlier state, and the page reports a revert; see
+// journaljumps.go.
 func (j *Journal) beginPageLocked(r *PageRequest) (p feed.Page, after uint64, err error) {
 	since, isRecorded := j.state.since[string(ring.BucketOf(r.Prefix))]
 	if !j.isServing || !isRecorded {

@@ -30,7 +30,7 @@ var errWouldWait = errors.New("the storage operation would block")
 
 // TryDo is the non-blocking form of Do, for work that takes microseconds: reads of data in memory,
 // and small writes that wait for neither the partition lock nor the engine. For any other work it
-// does nothing, and done is false.
+// does nothing, and done is false. As for Do, sync reports whether the store must be synced.
 func (r *Replica) TryDo(w *Work) (sync, done bool) {
 	w.isUncached = false
 	if r.refuseIfStalled(w) {
@@ -136,9 +136,10 @@ func (st *objectStore) readSmall(part ring.Partition, key []byte) (version.Objec
 	return decodeStored(data, err, part, key)
 }
 
-// lockFor locks the partition that w writes, unless w is stale. Non-blocking work fails if the lock
-// is held. Other work first prefetches its keys, and fails if one is in an unreachable object
-// store. After an error the partition is not locked.
+// lockFor locks the partition that w writes. It fails if w is stale, which means that the replicas
+// of the partition have changed since w was created. Non-blocking work also fails if the lock is
+// held. Other work first prefetches its keys, and fails if one is in an unreachable object store.
+// After an error the partition is not locked.
 func (st *objectStore) lockFor(w *Work) (*partition, error) {
 	p := &st.parts[w.Part]
 	if !w.noWait {
@@ -156,9 +157,10 @@ func (st *objectStore) lockFor(w *Work) (*partition, error) {
 	return p, nil
 }
 
-// prefetchKeys prefetches the objects of w, or their stubs if w uses stubs.
-// If w may read only small objects, it returns a *lsm.LimitError with the total size of the large
-// ones.
+// prefetchKeys prefetches the objects of w, or their stubs if w uses stubs. A stub is an object
+// without the bytes of its values, which stays on the local disk when the object moves to an object
+// store. If w may read only small objects, prefetchKeys returns a *lsm.LimitError with the total
+// size of the large ones.
 func (st *objectStore) prefetchKeys(w *Work) error {
 	fetch := st.prefetch
 	if w.useStubs {
@@ -254,8 +256,8 @@ func (st *objectStore) tryGet(w *Work, key []byte) ([]byte, error) {
 }
 
 // tryReadDigest sets the digest of w.Key without blocking. Most objects are hashed as stored, and
-// need not be decoded. An invalid encoding then differs from the objects of the other replicas, and
-// is reported when the coordinator requests it.
+// need not be decoded. A corrupt encoding is still detected: its digest differs from those of the
+// other replicas, so the coordinator requests the object, which is then decoded.
 func (st *objectStore) tryReadDigest(w *Work) error {
 	data, err := st.tryGet(w, w.Key)
 	if err == nil && len(data) > 0 && !version.MayExpire(data) {

@@ -19,7 +19,8 @@ func (r *Replica) HasRemoteTables() bool { return r.objects.hasRemote }
 func (r *Replica) Placement() *ring.Placement { return r.objects.placement.Load() }
 
 // SetPlacement replaces the placement. Work for the previous placement is rejected only after a
-// WorkApplyTopology has raised the fences of the affected partitions.
+// WorkApplyTopology has raised the fences of the affected partitions. A fence is the lowest
+// partition epoch (Work.Stamp) that a partition accepts.
 func (r *Replica) SetPlacement(p *ring.Placement) { r.objects.placement.Store(p) }
 
 // Rules returns the current bucket rules. The caller must not modify them.
@@ -78,7 +79,8 @@ func (r *Replica) PromisedTo(part ring.Partition) version.Actor {
 	return version.Actor(r.acceptor.parts[part].holder.Load())
 }
 
-// PurgeGeneration returns the purge generation of a partition's acceptor.
+// PurgeGeneration returns the purge generation of a partition's acceptor, which increases whenever
+// it purges tombstones; see cas.AcceptorState.Gen.
 func (r *Replica) PurgeGeneration(part ring.Partition) uint64 {
 	return r.acceptor.parts[part].gen.Load()
 }

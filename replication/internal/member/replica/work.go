@@ -130,19 +130,19 @@ type Work struct {
 
 	OnlyDigest bool // read: the Result needs no object
 	IsReverse  bool // scan: in descending order
-	noWait     bool // see Replica.TryDo
-	isUncached bool // see IsUncached
-	onlySmall  bool // see DoSmall
-	useStubs   bool // see writer.withStubs and acceptor.respondWithStubs
-	unsynced   bool // its keys are in writer.unsynced
+	noWait     bool // it must not block; see Replica.TryDo
+	isUncached bool // TryDo has not found its object in memory
+	onlySmall  bool // it must not read a large object; see DoSmall
+	useStubs   bool // it reads stubs; see writer.withStubs and acceptor.respondWithStubs
+	unsynced   bool // it has written a batch that is not durable yet; see Replica.Finish
 	awaitsSync bool // see AwaitsSync
 	isSynced   bool // see SetSynced
 	isRepair   bool // see SetRepair
 
 	deadline time.Duration // see SetDeadline
-	ceiling  version.Stamp // see SetCeiling
+	ceiling  version.Stamp // upper bound on the timestamp of an update; see SetCeiling
 
-	reserved int      // see SetReserved
+	reserved int      // bytes of the node's memory budget; see SetReserved
 	scratch  *Scratch // memory for Result, or nil
 	encoded  []byte   // the encoding of Object, if known; see SetMerge
 

@@ -18,7 +18,7 @@ import (
 //
 //	free << 3 | state
 //
-// It travels in the ID of the report's message, in the bits below protocolShift.
+// It is sent in the field ID of the report's message, in the bits below protocolShift.
 type diskReport struct {
 	state replica.DiskState
 	free  int64 // bytes that moves may add; 0 if the state is DiskUnknown

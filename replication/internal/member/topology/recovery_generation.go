@@ -14,7 +14,8 @@ import (
 // When a majority of the voters is lost, the topology cannot change until an operator forces a
 // recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
 // creates the first one. This file moves a node from one generation to the next. In a
-// ring.Topology, Line is the generation and Turn is the version.
+// ring.Topology, Line is the generation and Turn is the version. The voters are the members that
+// choose each topology by Paxos, and env.Known is the latest that this node knows to be chosen.
 //
 // Every message header identifies the generation, so placements of different generations never
 // meet. A node that was declared dead and keeps running in the old generation is a non-member to
@@ -119,6 +120,9 @@ func (tm *Manager) tickFence() {
 		tm.liftFence()
 	}
 }
+
+// The position of a node is how far it has come in the topologies. A recovery collects it from
+// each member with a RecoveryQuery, to which a RecoveryPosition responds.
 
 // position returns a message with this node's generation, topology version, disk and fence.
 func (tm *Manager) position(step recoveryStep) RecoveryMessage {
@@ -232,8 +236,9 @@ func (tm *Manager) ApplyEncoded(value []byte) error {
 	return tm.ApplyTopology(v)
 }
 
-// isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster: it
-// starts another generation, in which no member has the disk that it has here.
+// isRecoveryOfCopies reports whether t was made by recovering copies of this node's cluster, such
+// as restored backups, which the original must not follow. Such a topology starts another
+// generation, in which no member has the disk that it has here.
 func (tm *Manager) isRecoveryOfCopies(t *ring.Topology) bool {
 	if t.Line == tm.env.Generation() || !tm.env.OnRecordedDisk() {
 		return false

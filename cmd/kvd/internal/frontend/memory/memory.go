@@ -34,8 +34,8 @@ const (
 // Reservation is the memory of the commands that a connection is running, and of their replies. It
 // is safe for concurrent use.
 type Reservation struct {
-	account *budget.Account
-	lease   budget.Lease
+	account *budget.Account // the connection's part of the node's budget
+	lease   budget.Lease    // the reserved bytes, which it takes from account in chunks
 	// hasTimedOut is set when a command has waited for memory in vain. Later commands then do not
 	// wait until Resume is called, so that a pipeline does not time out once for each command.
 	hasTimedOut atomic.Bool
@@ -69,12 +69,13 @@ func (r *Reservation) Resume() {
 	}
 }
 
-// Set releases all memory except n bytes that are allocated already. No command may be running.
+// Set changes the Reservation to n bytes, which the caller has allocated already. It releases the
+// rest, and never waits. No command may be running.
 func (r *Reservation) Set(n int) {
 	if r == nil {
 		return
 	}
-	if n <= budget.FreeBytes {
+	if n <= budget.FreeBytes { // the fixed cost of a connection includes that much
 		r.lease.Release()
 		return
 	}
@@ -190,8 +191,9 @@ func (m *Meter) Retry(ctx context.Context, attempt func() error) error {
 		return err
 	}
 
-	// Only the first attempt tells whether the command can ever fit, because the responses of the
-	// store add up over the attempts.
+	// Keep the error of the first attempt, which alone tells whether the command can ever fit. The
+	// responses of the store stay reserved from one attempt to the next, so later attempts
+	// overstate the need.
 	refusal := cmp.Or(m.refusal, err)
 	timeout := budget.MaxWait
 	if m.Reservation.HasTimedOut() {

@@ -17,16 +17,23 @@ import (
 )
 
 // loop is an epoll event loop. It runs the non-blocking commands of all ready connections in
-// sequence, and then sends all replies. A busy node therefore needs one read per command, avoids
+// sequence, and then sends all replies. A busy node therefore needs only one read per command,
+// where a goroutine for each connection would add a read that finds no input. It also avoids
 // goroutine switches, and wakes clients on the same machine less often.
 //
-// The loop owns a connection while it is idle. It can hand the connection to one of three owners,
-// which has exclusive use of it until giveBack:
+// The loop owns a connection while it is idle. When input arrives, it calls Shared.TryServe. The
+// result says who has exclusive use of the connection until giveBack returns it to the loop:
 //
-//   - the runGroups goroutine, which executes the commands of many connections with one sync;
-//   - the requests that its session has started. The loop does not wait for them: the last response
-//     passes the connection to runGroups, which only sends the replies;
-//   - a dedicated goroutine, for commands that are incomplete or slow.
+//   - Replied: the commands are complete, and the loop itself sends their replies.
+//   - Grouped: on a standalone node, the runGroups goroutine executes the commands of many
+//     connections with one sync (Options.ExecuteGroup), and sends the replies.
+//   - Started: in a cluster, the session has queued requests, which Options.Submit passes to the
+//     store. No goroutine waits for them. After the last response, Conn.Resume passes the
+//     connection to runGroups, which only sends the replies.
+//   - Dedicated: a goroutine of its own serves commands that are incomplete or slow.
+//
+// socket_linux.go has the socket, through which such a goroutine waits for the events of its
+// connection.
 type loop struct {
 	server *Server
 	poll   *os.File // the epoll descriptor, on which the Go poller waits
@@ -93,9 +100,9 @@ func (l *loop) run() {
 	// replies can be sent, and a group for runGroups. n is the number of events of the round.
 	var ready, replied, group []*Conn
 	n := 0
-	hasWaited := true
-	var began, yielded time.Time
-	limit := maxBusyTime
+	hasWaited := true            // the loop has just parked, so a new busy period begins
+	var began, yielded time.Time // when this period began; when the last was cut short, or zero
+	limit := maxBusyTime         // length of this busy period
 
 	// raw.Read calls hasEvents, and parks the goroutine in the Go poller if that returns false. A
 	// loop that has been busy for too long parks although it may have events; see maxBusyTime.
@@ -108,7 +115,7 @@ func (l *loop) run() {
 				yielded = time.Time{}
 			}
 		} else if now := time.Now(); now.Sub(began) > limit {
-			l.wake()
+			l.wake() // without a new event, the Go poller might never resume the loop
 			hasWaited = true
 			yielded = now
 			return false
@@ -125,7 +132,7 @@ func (l *loop) run() {
 		replied = replied[:0]
 		group = group[:0]
 		for _, c := range ready {
-			if !c.slot.TryActivate() {
+			if !c.slot.TryActivate() { // the memory for its next command is not available yet
 				l.server.running.Go(func() { l.activate(c) })
 				continue
 			}
@@ -140,6 +147,7 @@ func (l *loop) run() {
 			}
 		}
 
+		// Pass the requests of all Started connections of this round to the store, as one batch.
 		if submit := l.server.o.Submit; submit != nil {
 			submit()
 		}
@@ -156,7 +164,7 @@ func (l *loop) run() {
 // maxBusyTime is roughly how long a loop runs before it parks in the Go poller. If no processor is
 // idle, the scheduler checks the sockets of other goroutines only when the loop parks. A loop that
 // competes with CPU-bound work can stay parked for 10 ms, so it then runs for as long as it was
-// parked.
+// parked, up to 10 times maxBusyTime.
 const maxBusyTime = time.Millisecond
 
 // wake makes the epoll descriptor readable, so that the Go poller resumes the loop.
@@ -185,8 +193,8 @@ func (l *loop) pollEvents() int {
 }
 
 // take claims the connections of the first n events and appends them to ready. If another goroutine
-// owns a socket, take wakes any waiter and stops watching the socket until its owner calls await or
-// giveBack.
+// owns a socket, the event is for that goroutine, which may be waiting in socket.await. take then
+// wakes it, and stops watching the socket until the owner calls await or giveBack.
 func (l *loop) take(ready []*Conn, n int) []*Conn {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -254,7 +262,7 @@ func (l *loop) watchInput(c *Conn) error {
 		return net.ErrClosed
 	}
 	s := c.Conn.(*socket)
-	s.ready = nil // left over from a wait that timed out
+	s.ready = nil // a socket.await that has timed out leaves its channel behind
 	err := l.watch(s, unix.EPOLLIN)
 	s.isTaken = err != nil
 	return err
@@ -293,7 +301,7 @@ func (l *loop) enqueue(all ...*Conn) {
 
 // runGroups executes shared batches until no connection is queued.
 func (l *loop) runGroups() {
-	memory.GrowStack[memory.RequestFrame](0)
+	memory.GrowStack[memory.RequestFrame](0) // cheaper now than deep inside the store
 	for {
 		l.mu.Lock()
 		all := l.group
@@ -340,7 +348,8 @@ func (l *loop) executeGroup(all []*Conn) (done int) {
 }
 
 // interrupt makes the session of c notice the shutdown. Shutting down the socket for reading would
-// do so too, but input during Conn.linger would then reset the connection.
+// do so too, but input that arrives while Conn.linger waits for the client to close would then
+// reset the connection, and the client would lose the replies that it has not read.
 func (l *loop) interrupt(c *Conn) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
