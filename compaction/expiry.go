@@ -35,6 +35,7 @@ func expirySteps(m *sstable.Meta) [3]expiryStep {
 	e := m.Expiry
 	grace := expiryGrace
 	if m.IsRemote() && e.Quarter != 0 {
+		// The second argument of min keeps the product from overflowing.
 		grace = max(grace, remoteGraceFactor*min(e.Quarter-e.First, e.Last/remoteGraceFactor))
 	}
 
@@ -53,7 +54,8 @@ func expirySteps(m *sstable.Meta) [3]expiryStep {
 	}
 }
 
-// expiredBytes returns a lower bound for the bytes of m that have expired for all readers.
+// expiredBytes returns a lower bound for the bytes of m that have expired for all readers, that is,
+// by the time o.Expired.
 func (o *Limits) expiredBytes(m *sstable.Meta) (bytes uint64) {
 	if !o.hasExpired(m) {
 		return 0

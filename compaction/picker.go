@@ -51,7 +51,8 @@ const (
 // The methods share three parameters:
 //
 //   - l, the [Levels], lists the tables of each level.
-//   - t, the [Targets], has the target size of each level, and the number of the base level.
+//   - t, the [Targets], has the target size of each level, and the number of the base level. The
+//     levels above t.Drain are being emptied, because the tree has shrunk.
 //   - o, the [Limits], describes the running jobs, the free disk space and the credit. It may be
 //     nil, which means no limits and no credit.
 type Picker struct {
@@ -71,7 +72,7 @@ func NewPicker(c Config) *Picker { return &Picker{config: c.WithDefaults()} }
 func (p *Picker) Configure(c Config) { p.config = c.WithDefaults() }
 
 // Pick returns the most urgent job that can start now. It returns false if no compaction is needed
-// or earned, or if all of them are blocked.
+// or earned, or if all such jobs have a conflict.
 func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)
@@ -151,8 +152,9 @@ func (p *Picker) pickByScore(l *Levels, t *Targets, scores [NumLevels]float64,
 //   - ok is true: j can start.
 //   - isBlocked is true: L0 has to wait for busy tables or running jobs. The caller then keeps the
 //     base level free for it.
-//   - Both are false: the disk has no space for any job of L0. The caller may then compact the base
-//     level, because a smaller base level makes the job of L0 smaller.
+//   - Both are false: the disk has no space for the job of L0, and pickSmallerL0 has found no
+//     substitute. The caller may then compact the base level, because a smaller base level makes
+//     the job of L0 smaller.
 func (p *Picker) pickFullL0(l *Levels, t *Targets, o *Limits) (j Job, ok, isBlocked bool) {
 	// pickL0 (l0.go) builds a job from L0 into the base level, and fails if all such jobs are
 	// blocked. Here it may choose among all tables of L0, and the nil bounds allow any key range.
@@ -229,7 +231,7 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 // level for each byte that it moves down. That is the usual cost of a job from a deeper level,
 // because each level is Multiplier times as large as the one above. The base level is the
 // exception: its target is normally at most twice that of L0 (maxBaseFactor). A job from a full L0
-// therefore rewrites only about one byte for each, and is usually well within this limit.
+// therefore normally rewrites at most two bytes for each, which is well within this limit.
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }

@@ -63,8 +63,9 @@ func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
 
 // throttleFor returns the function that pauses a compaction between its steps, or nil. The pause
 // comes from the yield function of DB.WithYield, or else from that of DB.SetCompactionYield, or
-// else from fixedThrottleFor. A manual compaction pauses only with the first. A job that splits an
-// SSTable for tiering (m.unread is set; see tier_split.go) counts as background work.
+// else from fixedThrottleFor. A manual compaction pauses only with the function of DB.WithYield. A
+// job that splits an SSTable for tiering (m.unread is set; see tier_split.go) counts as background
+// work.
 func (cp *compactor) throttleFor(ctx context.Context, m *compactionRun) func(worked time.Duration) {
 	requested := pacing.From(ctx)
 	if !m.background && m.unread == nil && requested == nil {
@@ -162,7 +163,10 @@ func (cp *compactor) urgency() float64 {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 
+	// pacedCalls are the calls that have asked to yield (DB.WithYield), so they do not count.
 	isCallerWaiting := cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load())
+	// marked.round is set while the keys of DB.MarkCold are being compacted. db.uncleaned counts
+	// the flushed memtables whose memory the cleaner has yet to examine.
 	isWorkRequested := cp.requested != nil || cp.db.tiering.marked.round != nil
 	if isCallerWaiting || isWorkRequested || cp.db.failure.Load() != nil || cp.db.uncleaned > 0 {
 		return math.Inf(1)

@@ -29,8 +29,8 @@ const (
 	retryMax = time.Second
 )
 
-// flushLoop writes frozen memtables to level 0, oldest first. After a transient failure, such as a
-// full disk, it retries until writes can resume.
+// flushLoop writes frozen memtables, which take no more writes, to level 0, oldest first. After a
+// transient failure, such as a full disk, it retries until writes can resume.
 func (db *DB) flushLoop() {
 	defer db.loops.Done()
 	pause := retryMin
@@ -108,6 +108,7 @@ func (db *DB) flushOldest() error {
 	db.pace.flushBegan = began
 	db.mu.Unlock()
 
+	// Recycling such a segment would cause needless disk writes; see isMostlyUnsynced.
 	if m.isMostlyUnsynced(db.wal.Load().Durable()) {
 		db.segments.PreventReuse(m.segment)
 	}
@@ -215,7 +216,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
 	expired := db.expiry.horizonLocked()
 	ranges := db.ranges.live
-	isBriefRun := !db.valueGarbage.hasKeptUpLocked() // see value_close.go
+	isBriefRun := !db.valueGarbage.hasKeptUpLocked() // may be short-lived; see value_close.go
 	db.mu.Unlock()
 
 	if m.entries == 0 {
@@ -474,6 +475,7 @@ func (db *DB) resumeWrites() error {
 	}
 
 	// The flushes have made the failed WAL obsolete, so its replacement may get records.
+	// commit.unproven, which replaceLog has set, kept it empty until now.
 	db.commit.Lock()
 	db.commit.unproven = nil
 	db.commit.Unlock()

@@ -16,7 +16,10 @@ import (
 	"kvd/wal"
 )
 
-// This file checks each kind of file for the scrub. See scrubber for the schedule and its passes.
+// This file checks each kind of file for the scrub. See scrubber for the schedule and its passes. A
+// pass reads every file once. A scrubFile (scrub_read.go) reads one file within the rate limit. Its
+// field stopped is the reason why the read was abandoned, such as an obsolete file, and never means
+// corruption. A remote SSTable has a local stub file too; see tier_stubs.go.
 
 // scrubItem is a file to scrub: an SSTable, the WAL segment of a memtable or, if table and mem are
 // both nil, the manifest together with CURRENT.
@@ -122,8 +125,8 @@ const scrubFrameFactor = 17
 // logEndOf returns the position up to which the WAL segment of m has been written to the operating
 // system.
 func (sc *scrubber) logEndOf(m *memtable) wal.Pos {
-	// Read the position before m.isFrozen, or it could be one in the next segment. m.next.start
-	// equals m.end, but drop may clear m.next concurrently.
+	// Read the position before m.isFrozen, or it could be one in the next segment. The code uses
+	// m.end and not m.next.start, which is equal, because drop may clear m.next concurrently.
 	end := sc.db.wal.Load().Written()
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
@@ -267,7 +270,8 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 
 	// Rule out two harmless causes. The segment may have been recycled, but only if its memtable
 	// has left the read state. Or a WAL write has failed, in which case the segment is obsolete by
-	// the time writes resume.
+	// the time writes resume. The empty function only tests the first cause: withFilePinned then
+	// sets f.stopped.
 	err = cmp.Or(f.withFilePinned(func(vfs.FS) error { return nil }), err)
 	if f.stopped != nil {
 		return nil, f.stopped

@@ -262,7 +262,7 @@ func (db *DB) removeInSteps(name string, size int64) error {
 func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	t := &table{meta: meta, name: datadir.LocalName(db.dir, meta), db: db,
 		usage: remote.NewUsage(int64(meta.Bytes), db.age())}
-	t.mark.initNew(db)
+	t.mark.initNew(db) // for the schedule of the scrub; see scrubMark
 	var err error
 	if meta.IsRemote() {
 		if err = db.tiering.initRemote(t); err != nil {
@@ -305,6 +305,8 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	}
 
 	t.reader.Store(r)
+	// A paged index stays on disk and is read in pages. Record that the memory for indexes is
+	// short; see index_memory.go.
 	if _, isPaged := r.IndexBytes(); isPaged && db.opts.IndexBytes > 0 {
 		db.indexes.isShort.Store(true)
 	}
@@ -326,7 +328,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 const tablesPerOpener, maxOpeners = 8, 16
 
 // openTables opens SSTables, roughly in the given order, and returns them by number. On error, it
-// also returns those that it has opened. The function rest, if not nil, is called after each
+// also returns those that it has opened. The parameter named rest, if not nil, is called after each
 // SSTable with the time that it has taken, and may pause.
 func (db *DB) openTables(added []LevelTable, rest func(time.Duration)) (map[uint64]*table, error) {
 	tables := make([]*table, len(added))

@@ -19,8 +19,10 @@ import (
 // Garbage collection of value files is a compaction of adjacent files that drops the values to
 // which no visible reference remains. It changes no reference, so it needs no write path of its
 // own. A lookup in the tree decides whether a value is needed. That one test covers overwrites,
-// deletes, range deletions and ingestion, and does not wait for the tree to be compacted. See
-// value_files.go for value files and references, and sweep.go for purges and sweeps.
+// deletes, range deletions and ingestion, and does not wait for the tree to be compacted. A value
+// file holds large values apart from the tree, which has a reference for each; see value_files.go.
+// Value files are listed in the pseudo-level ValueLevel. See sweep.go for purges and sweeps, which
+// rewrite files in place to remove their garbage.
 
 // valueFilter finds the separated values that no reader needs. It considers only flushed writes,
 // which a crash cannot undo. Once a value is obsolete, it stays obsolete.
@@ -50,7 +52,8 @@ func (db *DB) newValueFilterLocked(s *readState, visible sstable.Seq) *valueFilt
 }
 
 // isObsolete implements compaction.Env.Obsolete. A value is needed only if the oldest snapshot at
-// or after its sequence number sees it. After a failed lookup, the value is kept.
+// or after its sequence number sees it: a write that hides it from that snapshot hides it from all
+// later ones too. After a failed lookup, the value is kept.
 func (f *valueFilter) isObsolete(k sstable.Key) bool {
 	// at is the oldest snapshot that could see k. The value is obsolete if a flushed range
 	// tombstone deletes it for that snapshot, or if a lookup at that snapshot finds another version
@@ -230,9 +233,10 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 	return files
 }
 
-// withValueFiles adds value files to the queue of a sweep for the given purgeShare. Those whose
-// estimated garbage exceeds half of that threshold go first, the best at the front. The others are
-// worth reading only with purgeAll.
+// withValueFiles adds value files to the queue of a sweep whose threshold is 1/share of a file's
+// size; see purgeShare. Those whose estimated garbage exceeds half of that threshold go first, with
+// the most garbage at the front. The others are worth reading only with purgeAll, for which any
+// gain suffices.
 func (v *version) withValueFiles(queue []*sstable.Meta, share uint64) []*sstable.Meta {
 	var first []*sstable.Meta
 	garbage := make(map[*sstable.Meta]uint64)

@@ -84,7 +84,8 @@ type replayer struct {
 	full     []*memtable   // in read-only mode: the filled memtables
 	added    []LevelTable  // otherwise: the SSTables written from them, oldest first
 
-	// DB.startFull replays twice: to count the entries, and into one memtable that takes them all.
+	// On a full disk, DB.startFull replays twice: to count the entries, and then into one memtable
+	// that takes them all. bytes and entries are the result of the count.
 	isCounting, isSingleMemtable bool
 	bytes                        int64
 	entries                      uint64
@@ -157,7 +158,7 @@ func (r *replayer) apply(record []byte) error {
 		return r.corruptRecord(ops.Err)
 	}
 
-	w.nodeBytes = nodeBytesOf(w.Content) // there are no towers, because replay builds no skip list
+	w.nodeBytes = nodeBytesOf(w.Content) // without links, because replay builds no skip list
 	if r.isCounting {
 		r.bytes += w.nodeBytes
 		r.entries += uint64(count)

@@ -77,7 +77,8 @@ func (c *Client) tlsConfig(credentials *clientCredentials) *tls.Config {
 	return conf
 }
 
-// watchToken replaces the connections that have logged in with an earlier token.
+// watchToken replaces the connections that have logged in with an earlier token. A session is one
+// established connection, and a link (dial.go) holds the current session and dials its successor.
 func (c *Client) watchToken() {
 	for {
 		select {

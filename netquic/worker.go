@@ -101,6 +101,8 @@ func newJob(stream *serverStream, f frame) *job {
 func (j *job) serve() {
 	stream := j.stream
 	if !j.async {
+		// This waits while the connection's unsent responses take too much memory; see
+		// responseGate.
 		stream.conn.gate.enter(j)
 		j.resp = j.callHandler()
 		j.responded()
@@ -170,8 +172,9 @@ func (j *job) callHandler() []byte {
 	if err == nil {
 		return finishResponse(resp, 0, j.id, s.o.MaxFrameBytes)
 	}
-	// The deadline of a timed request is slightly earlier than the caller's. This status lets the
-	// client report its own timeout instead of the handler's error. Older clients do not know it.
+	// A timed request (see arrival.go) has a deadline here that is slightly earlier than the
+	// caller's. This status lets the client report its own timeout instead of the handler's error.
+	// Older clients do not know it.
 	if j.stream.conn.isTimed && j.ctx.Err() == context.DeadlineExceeded {
 		return appendStatus(head[:0], j.id, statusTimedOut)
 	}

@@ -33,11 +33,12 @@ const (
 	propFilterKeys
 	propEnd // every table has the properties above; those below are extensions
 
-	// propCompress is optional and empty. It marks a table written with compression enabled.
+	// propCompress is optional and empty. It marks a table written with compression enabled, which
+	// is the opposite of Meta.Raw.
 	propCompress = propEnd
-	// propReclaimable, optional, is Meta.Buried if that is not 0.
+	// propReclaimable, optional, is Meta.Buried if that is not 0; see Writer.AddReclaimable.
 	propReclaimable = propEnd + 1
-	// propCleared, optional, is Meta.Cleared if that is not 0.
+	// propCleared, optional, is Meta.Cleared if that is not 0; see Writer.Clear.
 	propCleared = propEnd + 2
 	// propZstd is empty, and present if Meta.Zstd is set. It is marked as required.
 	propZstd = propEnd + 3

@@ -66,7 +66,7 @@ type Writer struct {
 	// These two fields serve only direct blocks; see above. Like any block, a direct block enters
 	// the index only when the next key is known, because its separator depends on that key.
 	directBlockBytes int        // stored size of a direct block that is not yet indexed, or 0
-	source           *TableIter // during Copy, the iterator whose block can be copied
+	source           *TableIter // during Copy (copy_block.go), the iterator whose block it copies
 
 	dst     io.Writer
 	options WriterOptions

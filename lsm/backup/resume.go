@@ -22,6 +22,10 @@ import (
 // writes the small files, such as the manifest, and records the backup in the file RESTORE.
 // [Resume] reads that record at each start of the node. The engine then reads the missing SSTables
 // from the store, through a restoreSource, while it downloads them in the background.
+//
+// A [Part] is one node's portion of a backup. Among its files, only SSTables have a UID, and a file
+// has no Object if it was unreadable. The directory has no file CURRENT until the restore is
+// complete.
 
 // restoreName is the file that records where to fetch the SSTables that a directory still lacks. It
 // holds a restoreHeader as one line of JSON, followed by the encoded part. Prepare writes it last.

@@ -132,8 +132,9 @@ func (m *Memory) exceedsShareLocked(a *Account, n int64) bool {
 	return hasOtherConnections && isLarge && total+n > m.limit/2
 }
 
-// mustQueueLocked reports whether a reservation must wait for its turn. Only new large requests do:
-// work that has begun goes first, because it releases its memory when it ends.
+// mustQueueLocked reports whether a reservation must wait for its turn. Only new large requests do,
+// which are those that take their account beyond SmallBytes. An account that is already beyond it
+// goes first, because it releases its memory when it ends.
 func (m *Memory) mustQueueLocked(a *Account, n int64) bool {
 	return !a.hasPriority && a.held <= SmallBytes && a.held+n > SmallBytes
 }
@@ -227,6 +228,7 @@ func (m *Memory) evictLocked(needy *Account, n int64) {
 	}
 
 	for a := range m.large {
+		// The node must be waiting for this client right now; see Account.AwaitClient.
 		if a.evict != nil && a.awaited > 0 && a.delayLocked(now) >= EvictAfter {
 			go a.evict() // it may take locks that are held while memory is released
 			a.evict = nil

@@ -11,7 +11,7 @@ type Scope struct {
 	id        *identity
 	allowsAll bool
 	onAllKeys Right
-	grants    grants // those whose prefix extends that of the Scope
+	grants    grants // those whose prefix extends that of the Scope, sorted by prefix
 	skip      int    // the length of the Scope's prefix
 
 	// recent remembers the last successful search, because consecutive keys tend to match the same
@@ -19,7 +19,7 @@ type Scope struct {
 	recent Grant
 }
 
-// nilIdentity is the identity of a nil Session.
+// nilIdentity is the identity of a nil Session, which allows everything; see [Session].
 var nilIdentity = &identity{allowAll: true}
 
 // Scope returns the caller's current rights on the keys that start with prefix. It does not
@@ -57,8 +57,8 @@ func (s *Session) Scope(prefix []byte) Scope {
 // AllowsAll reports whether the caller is an administrator, or the Policy is not enabled.
 func (s *Scope) AllowsAll() bool { return s.allowsAll }
 
-// Allows reports whether the caller has all rights in r on the key that consists of the Scope's
-// prefix and suffix. It returns false if r is empty.
+// Allows reports whether the caller has all rights in r on a key. suffix is the rest of that key
+// after the Scope's prefix. It returns false if r is empty.
 func (s *Scope) Allows(r Right, suffix []byte) bool {
 	if r&^s.recent.Rights != 0 || !bytes.HasPrefix(suffix, s.recent.Prefix) {
 		return s.search(r, suffix)
@@ -77,7 +77,8 @@ func (s *Scope) search(r Right, suffix []byte) bool {
 
 	// A grant that contains the key does not sort after it. A binary search therefore sets end
 	// behind the last grant that does not, and the loop below goes backward from there. Its first
-	// grant is usually the one that matches.
+	// grant is usually the one that matches. The search omits grant 0, which is harmless, because
+	// the loop tests the prefix of every grant itself.
 	gs := s.grants
 	end := len(s.grants)
 	for start := 1; start < end; {

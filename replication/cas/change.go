@@ -18,9 +18,9 @@ type Request struct {
 	Txn     *Txn        // replaces Write and Expires; IsRead must be set if it has no writes
 	Of      any         // opaque to this package; lets the caller identify the request
 	// IsFresh makes a read of one key take account of proposals that acceptors have stored, but
-	// that the leader has not seen chosen. It waits for an outstanding commit record that writes
-	// the key. It also ignores the cache, because repair may have spread a proposal that had
-	// failed.
+	// that the leader has not seen chosen. Such a fresh read waits for an outstanding commit record
+	// that writes the key. It also ignores the leader's cache: a proposal that has failed here may
+	// be on a minority, from which repair can have spread it.
 	IsFresh bool
 	// KeepsExpiry makes an increment use Expires only if the counter has no visible expiry.
 	KeepsExpiry bool
@@ -29,9 +29,10 @@ type Request struct {
 	HidesExpiry bool
 	// ShowsExpiry makes the request treat the hidden expiry times that it finds as ordinary ones.
 	ShowsExpiry bool
-	// Ticket, unless it is 0, restricts the request to the round of that position, and to later
-	// positions. A request that cannot run there fails with ErrOtherRound. Once that round is over,
-	// the sender can thus be sure that a delayed request will not run; see package attempt.
+	// Ticket is a position (see [At]) that the sender has learned before it sent the request.
+	// Unless it is 0, the request may run only in the round of that position, and after it. A
+	// request that cannot run there fails with ErrOtherRound. Once that round is over, the sender
+	// can thus be sure that a delayed request will not run; see package attempt.
 	Ticket At
 	// IsFence makes the request change nothing, and complete once the record of its key has been
 	// chosen in this round. No proposal of an earlier round can take effect afterwards, so the
@@ -41,8 +42,8 @@ type Request struct {
 	// For a fence that is done: the state of the key, and the version of the commit record.
 	Fenced       KeyState
 	FencedCommit At
-	// MayBeRemoved is set for a fence if a floor may have removed a record of the key after the
-	// ticket.
+	// MayBeRemoved is set for a fence if a floor (an eviction or a flush; see package floor) may
+	// have removed a record of the key after the ticket.
 	MayBeRemoved bool
 	// Removal, unless it is nil, makes the request remove many keys at once; see remover.go. Such a
 	// request has no key of its own.
@@ -95,8 +96,9 @@ func (r *Request) fitsRound(l *Leader) bool {
 	return r.Ticket == 0 || (r.Ticket.Round() == l.Round && r.Ticket < l.nextAt())
 }
 
-// prepare must precede each evaluation of r. Both a purge and a floor can leave a key without a
-// record, so the generation that becomes the revision of such a key counts both.
+// prepare must precede each evaluation of r. A key can lose its record when its tombstone is
+// purged, or when a floor is raised above it. The generation becomes the revision of such a key,
+// and must change in both cases, so it is the sum of two counts.
 func (r *Request) prepare(l *Leader, now int64) {
 	r.Generation = l.store.gen + l.removals.floors.Generation()
 	r.addsData = false

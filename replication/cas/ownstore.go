@@ -10,8 +10,9 @@ import (
 )
 
 // ownStore decides when a leader may learn a record from its own acceptor alone, which saves asking
-// the others. That is safe if a Learn of a quorum would find the same record. Three things could
-// make the results differ:
+// the others. A Learn is the request for a key's record, which normally goes to all acceptors. The
+// shortcut is safe if a Learn of a quorum would find the same record. Three things could make the
+// results differ:
 //
 // Records of earlier rounds: once an acceptor has promised the round, it casts no further vote in
 // an earlier one. The leader asks the acceptors for their Merkle roots with a Compare. If a quorum
@@ -82,7 +83,10 @@ func (s *ownStore) hasFailedIn(scope *floor.Scope) bool {
 	return s.isAbandoned
 }
 
-// isChosen reports whether the local acceptor's response to a Learn has a chosen record.
+// isChosen reports whether the local acceptor's response to a Learn has a chosen record. A record
+// is a vote if the acceptor has accepted it from a leader, and has not copied it by repair. Up to
+// the round s.copied, another acceptor of the proof may hold only such a copy, so equal roots do
+// not prove that a quorum has voted for it.
 func (s *ownStore) isChosen(m *Message) bool {
 	return m.IsVote && (m.Record.At == 0 || m.Record.At.Round() > s.copied)
 }

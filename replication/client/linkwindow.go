@@ -24,11 +24,13 @@ const (
 // linkWindow is a congestion window for the multi-key writes of a client: it limits the bytes that
 // all of its calls have in flight.
 //
-// A write may carry a ceiling, which is the highest timestamp that it may get; see call.go. It is
-// refused if it waits too long behind others on a slow link. The window therefore shrinks when the
-// delay on the way to the nodes is high, and grows when it is low. The time for replication and
-// syncs is no fault of the link. The part of it that grows with the load still counts toward the
-// delay, because a write also fails if it waits for them until its deadline.
+// A write may carry a ceiling, which is the highest timestamp that it may get; see call.go. If the
+// write waits too long behind others on a slow link, the node's clock passes the ceiling, and the
+// node refuses the write. The window therefore shrinks when the delay on the way to the nodes is
+// high, and grows when it is low. The response time also includes replication and syncs, which are
+// no fault of the link. Their normal duration does not count as delay. The time by which they grow
+// under load does count, in part, because a write also fails if it waits for them until its
+// deadline.
 type linkWindow struct {
 	turn     chan struct{} // has an element while a request is the first in line
 	released chan struct{} // wakes that request
@@ -93,9 +95,10 @@ func windowChange(size int64, delay time.Duration, wasFull bool) int64 {
 	return size*int64(target)/int64(max(delay, target/4)) - size
 }
 
-// delayOf estimates the delay of a request, by which the window adapts. response is that to its
-// first item, and took is its whole response time. If the node has reported when the write arrived,
-// the delay on the link is known. Otherwise it is inferred from the response time.
+// delayOf estimates the delay of a request, by which the window adapts. response is the response to
+// the request's first item, and took is the response time of the whole request. If the node has
+// reported when the write arrived, the delay on the link is known. Otherwise it is inferred from
+// the response time.
 func (w *linkWindow) delayOf(call *sender.Call, response []byte, took time.Duration) time.Duration {
 	switch delay, isKnown := call.Delay(response); {
 	case sender.IsRefusal(response):

@@ -36,6 +36,7 @@ func (c *Client) Users() Users { return Users{c.callUsers} }
 func (c *Client) callUsers(ctx context.Context, op *wire.Op) ([]byte, error) {
 	resp, err := c.call(ctx, op.Encode(), nil)
 	if err != nil {
+		// The change may have been executed, unless the transport rules that out; see NewClient.
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
 			err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 		}
@@ -52,6 +53,7 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 			"limit is %d; add fewer users at a time", len(msg), wire.MaxMessageBytes)}
 	}
 
+	// msg begins with the kind, which the Op adds itself. OnlyPlan marks a request that only reads.
 	body, err := u.call(ctx, &wire.Op{Kind: wire.KindUsers, Change: msg[1:],
 		OnlyPlan: r.Change == nil})
 	if e, ok := errors.AsType[*wire.RemoteError](err); ok && errors.Is(e, wire.ErrBadRequest) {
@@ -65,6 +67,7 @@ func (u Users) request(ctx context.Context, r wire.UsersRequest) (resp wire.User
 		return resp, err
 	}
 
+	// If the response to a change is unreadable, its outcome is unknown.
 	if err = json.Unmarshal(body, &resp); err != nil && r.Change != nil {
 		err = fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 	}

@@ -49,6 +49,8 @@ func (e *FormatError) Error() string {
 //	voter    node field | disk u64, little endian
 //	value    turn | n, n × ballot made | n, n × voter | n, n × voter before | data field
 //
+// The elements of a value are the fields of [Value]: Turn, Made, Voters, Before and Data.
+//
 // For example, in round 2, proposal 7 of node "a" asks disk 9 of node "b" to accept "hi" for the
 // register "k":
 //
@@ -95,6 +97,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 		m.Value = d.value()
 	}
 
+	// A bootstrap list has no disk IDs yet, so it cannot be the voters of a proposed value.
 	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isBootstrap(m.Value.Voters)) {
 		d.Fail("value has no voters")
 	}

@@ -158,7 +158,7 @@ func (t *Topology) configure(c Change) error {
 		}
 	}
 
-	// VersionsAbove must never decrease.
+	// The setting VersionsAbove (versions.go) must never decrease, so this undoes such a change.
 	next = t.raiseVersions(next)
 	switch low, high := next.rate(MoveRateMin), next.rate(MoveRateMax); {
 	case high > 0 && low > high:

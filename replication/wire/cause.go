@@ -35,9 +35,10 @@ const (
 	whichIsPast     = "which is past"          // wire value
 )
 
-// causes lists the errors that share a status with others, because a released client takes a new
-// status for a corrupt response. Every release sends these phrases and looks for them, so the rest
-// of a message may be reworded, but its phrase may not.
+// causes lists the errors that are recognized by a phrase in their text. They cannot have a status
+// of their own, because a released client takes a new status for a corrupt response. Every release
+// sends these phrases and looks for them, so the rest of a message may be reworded, but its phrase
+// may not.
 var causes = []struct {
 	class  error // the sentinel of the status; nil matches every status
 	phrase string
@@ -79,7 +80,8 @@ func Cause(err error) error {
 	}
 
 	text := err.Error()
-	// A caller may delete the key for this cause, so a key that the text quotes must not match.
+	// A caller may react to ErrExpiryPassed by deleting the key. The phrase must therefore end the
+	// text, so that it does not match within a key that another error quotes.
 	if isBadRequest && strings.HasSuffix(text, whichIsPast) {
 		return ErrExpiryPassed
 	}

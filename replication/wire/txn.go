@@ -18,9 +18,9 @@ type Txn struct {
 	Reads  [][]byte
 	Writes []TxnWrite // each key at most once
 	// Hold asks the partition leader to defer other writes to the transaction's keys until the next
-	// transaction on them, or for 100 ms. One that has only checks renews the hold, up to 500 ms in
-	// total. It reduces conflicts and guarantees nothing. Between distant replicas, it lasts four
-	// round trips.
+	// transaction on them, or for 100 ms. A transaction that has only checks renews the hold, up to
+	// 500 ms in total. Between distant replicas, a hold lasts four round trips. A hold only reduces
+	// conflicts, and guarantees nothing.
 	Hold bool
 }
 

@@ -45,8 +45,9 @@ const (
 	counterExtras = 20 // delta u64 | initial value u64 | exptime u32
 )
 
-// binaryCommand describes an opcode. Every key command has a key, and returns a CAS value unless it
-// is a delete.
+// binaryCommand describes an opcode. A command on the server, such as stats, has the field server.
+// Any other is a key command: it has a verb and a key, and returns a CAS value unless it is a
+// delete. extras is the required length of the extras.
 type binaryCommand struct {
 	server     *serverCommand
 	verb       verb
@@ -152,6 +153,7 @@ func (q *request) readCommand(sizes packetSizes) error {
 
 // readArguments parses the extras, and key, which holds one key or none.
 func (q *request) readArguments(extras []byte, key [][]byte) error {
+	// Every layout of the extras ends with the exptime.
 	if len(extras) > 0 {
 		q.exptime = int64(binary.BigEndian.Uint32(extras[len(extras)-exptimeExtras:]))
 	}

@@ -5,7 +5,9 @@ import (
 	"strconv"
 )
 
-// lineCommand describes a command of the text or the meta protocol, which share a connection.
+// lineCommand describes a command of the text or the meta protocol, which share a connection. A
+// command on the server, such as stats, has the field server, and a command on keys has a verb. The
+// read functions return errUnknown, which is the bare reply "ERROR", for missing arguments too.
 type lineCommand struct {
 	server  *serverCommand
 	verb    verb

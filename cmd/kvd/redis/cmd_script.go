@@ -60,8 +60,9 @@ func (r *request) appendDatabase(db frontend.Database) {
 
 func unknownHash(*call) error { return errNoSuchScript }
 
-// eval runs a script as one step. The script's own error is a reply, not a failure of the step, so
-// the writes before it remain, as in Redis.
+// eval runs a script as one step of its transaction. A step is kept or discarded as a whole. The
+// script's own error is a reply, not a failure of the step, so the writes before it remain, as in
+// Redis.
 func eval(c *call) error {
 	db, keys, args, err := parseEval(c.args)
 	if err != nil {
@@ -78,6 +79,7 @@ func eval(c *call) error {
 
 	c.Meter.Data -= prepaidBytes(args)
 	host := newScriptHost(c, db, c.flags&writes != 0 && !s.NoWrites)
+	// A native transaction is one of a standalone node, and holds the store's lock.
 	isLocked := frontend.IsNative(c.Txn)
 	err = scripts.Run(script.Invocation{Script: s, Keys: keys, Args: args, Host: host,
 		Reply: c.Writer, Usage: &c.scriptUsage, IsLocked: isLocked,

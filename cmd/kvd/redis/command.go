@@ -11,6 +11,9 @@ import (
 
 // call is one execution of a key command, with its transaction and reply writer. It may be repeated
 // from the beginning if the transaction is retried.
+//
+// A key command is one that runs in a transaction; see command. A batch (batch.go) is the pipelined
+// key commands, or the MULTI, that it belongs to.
 type call struct {
 	frontend.Metered
 	*resp.Writer
@@ -92,7 +95,8 @@ const (
 	loose
 	// atomicWrite commands must be atomic across all their keys.
 	atomicWrite
-	// buffered commands leave their changes in call.opened.
+	// buffered commands leave their changes in call.opened, which encodes and writes them later;
+	// see opened.go.
 	buffered
 	// divisible commands run key by key if they are too large for one transaction of a cluster.
 	divisible

@@ -9,8 +9,9 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
-// The collections of an openedSet are saved and dropped when the scratch memory exceeds
-// maxOpenedBytes, plus decodedGrowth times the largest of their stored values.
+// The collections of an openedSet are saved and dropped when the scratch memory, which is reserved
+// for decoded values (memory.Meter.Scratch), exceeds maxOpenedBytes, plus decodedGrowth times the
+// largest of their stored values.
 const (
 	maxOpenedBytes = 4 << 20
 	decodedGrowth  = 16
@@ -56,7 +57,8 @@ func bufferedCommands(all []command) []command {
 var ignoresElements = map[string]bool{"expire": true, "pexpire": true, "expireat": true,
 	"pexpireat": true, "persist": true, "ttl": true, "pttl": true, "exists": true, "type": true}
 
-// openDecoded returns the collection at a key. It calls decode unless an earlier command has.
+// openDecoded returns the collection at a key. It calls decode unless an earlier command has left
+// the collection open.
 func openDecoded[T decoded](c *call, arg []byte, kind byte,
 	decode func(s container) (T, error)) (none T, err error) {
 	if o := c.opened.byKey[string(arg)]; o != nil && o.kind == kind {
@@ -119,6 +121,7 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 			// A command such as EXPIRE has written directly to the transaction.
 			h := t.Has(o.key)
 			o.expires = h.Expires
+			// The version 0 means that the command has deleted the key.
 			if h.Version == 0 {
 				delete(s.byKey, string(key))
 			}
@@ -138,8 +141,9 @@ func (s *openedSet) save(key string) error {
 	}
 	delete(s.byKey, key)
 	if o.isKept && o.isWritable {
-		// A transaction of a standalone node drops its earlier writes of a key only in a step that
-		// reads. Without this read, they would all count toward the size of the transaction.
+		// A transaction of a standalone node drops its earlier writes of a key only in a step (one
+		// command) that reads. The result of this read is not needed, but without it those writes
+		// would all count toward the size of the transaction.
 		o.c.Txn.Has(o.key)
 	}
 	return o.Save(frontend.Expiry{At: o.expires})

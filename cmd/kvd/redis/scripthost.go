@@ -116,6 +116,7 @@ func (h *scriptHost) Call(args [][]byte, isResp3 bool, memory script.Memory) ([]
 
 	err = cmp.Or(meter.Err(), h.txn.failure, err)
 	_, isRefusal := errors.AsType[replyError](err)
+	// A replyError is the command's own fault. After a write, it aborts too; see scriptTxn.
 	mustAbort := !isRefusal || h.txn.hasWritten || err == errTooLarge
 	switch {
 	case h.reply.Full:
@@ -144,6 +145,8 @@ func (h *scriptHost) ReserveReply(size int) bool {
 func (h *scriptHost) execute(args [][]byte) error {
 	r, err := h.parse(args)
 	if err == nil {
+		// Lists and sorted sets stay decoded between commands (see openedSet). prepare writes those
+		// that this command needs in their stored form.
 		err = h.inner.opened.prepare(&r, h.outer.Meter)
 		h.txn.hasWritten = false // those were the writes of earlier commands
 	}
@@ -181,6 +184,7 @@ func (h *scriptHost) execute(args [][]byte) error {
 	h.inner.nextKey = 0
 	h.inner.Metered.Writes = r.flags&writes != 0
 	if err = r.on(&h.inner); err == nil {
+		// In a cache bucket, some commands must rewrite a key that they have not changed.
 		h.inner.renewDefaultTTL(h.outer.Txn)
 	}
 	return cmp.Or(h.inner.opened.settle(&r, &h.txn), err)
@@ -210,6 +214,7 @@ func (h *scriptHost) parse(args [][]byte) (request, error) {
 // authorize checks the keys of a command. A command without keys needs only an authenticated user,
 // which the script has.
 func (h *scriptHost) authorize(r *request) error {
+	// These are the rights for the first key, and for each further key.
 	need, rest := r.needs()
 	first, last := r.keys.span(r.args)
 	hasKeys := first <= last

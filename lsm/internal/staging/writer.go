@@ -96,6 +96,7 @@ func (w *Writer) Put(key, value []byte) error {
 	}
 
 	w.last = append(w.last[:0], key...)
+	// The sequence number 0 is a placeholder. Set.Stamp assigns one to the whole table.
 	w.err = w.table.Add(sstable.MakeKey(key, 0, kv.KindPut), value)
 	if w.out.bytes >= maxTableBytes {
 		return w.EndTable()
@@ -131,7 +132,7 @@ func (w *Writer) EndTable() error {
 		f.table, w.err = sstable.ReadExternal(out, int64(f.meta.Bytes))
 	}
 	if w.err == nil {
-		w.err = out.Sync() // here, because writers may be blocked when Stamp syncs the file
+		w.err = out.Sync() // Set.Stamp syncs again, but may block the database's writers then
 	}
 
 	w.err = errors.Join(w.err, out.Close())

@@ -25,7 +25,9 @@ const maxFutilePasses = 4
 // enforceSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
 func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	written := e.store.WrittenBytes()
-	// b.bound + written is an upper bound on the present size of the bucket.
+	// written is a running count of the bytes that the store has written, and b.bound is the size
+	// after the last pass minus that count at the time. Their sum is an upper bound on the present
+	// size.
 	if size == 0 || (b.isMeasured && b.bound+written <= size) {
 		b.size = outcome{}
 		return
@@ -49,9 +51,11 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	// Tombstones do not count toward the size, so they must not affect the choice of keys. Raising
 	// a floor still removes those below it.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
+	// c.pinned is the bytes of the keys without a TTL, which cannot be evicted.
 	share := shareForSize(c.bytes, c.pinned, size)
 	p := new(pass)
 	if err == nil {
+		// The last argument says whether the pass is urgent.
 		p, err = e.evict(ctx, b, c, share, float64(c.bytes) > sizeUrgent*float64(size))
 	}
 
@@ -271,8 +275,9 @@ func (e *Evictor) freeDisk(ctx context.Context, written int64,
 // space that the engine keeps for itself. Less is not worth rewriting the data of other buckets.
 const minReclaimShare = 16
 
-// liveBytes estimates the disk space that the bucket needs after a compaction. Without it, a member
-// would evict again for the space of the keys that another member has just evicted.
+// liveBytes estimates the disk space that the bucket needs after a compaction. Without this
+// estimate, a member would evict again for the space of the keys that another member has just
+// evicted.
 func (b *bucket) liveBytes(c *census, reserveBytes int64) int64 {
 	// A bucket that is smaller than the reserve may be mostly in memtables.
 	if c.footprint > 0 && b.diskBytes > reserveBytes {

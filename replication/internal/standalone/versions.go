@@ -53,7 +53,7 @@ type versionState struct {
 	last cas.At     // under mu: last version assigned, or the end of an earlier round
 	err  error      // if set, all changes fail with it
 
-	absences absences // under mu
+	absences absences // under mu: the revisions of absent keys; see absence.go
 
 	begun   atomic.Uint64 // no visible change has a later version
 	applied atomic.Uint64 // changes up to this version are in the WAL
@@ -179,7 +179,7 @@ func (f *versionedKeyFinder) Delete(key []byte) {
 type writeBatch struct {
 	convertingBatch
 	store    *Store
-	last     cas.At    // the last version assigned; only in an ordered transaction
+	last     cas.At    // the last version assigned; set only while versions.mu is held
 	absences *absences // likewise
 
 	// These allow a full disk to store objects that do not grow; see Store.addsData.
@@ -213,7 +213,7 @@ func (b *writeBatch) write(key []byte, old, next *version.Object) {
 		old = &version.Object{}
 	}
 	if b.conv.isVersioned(key) {
-		b.absences.end(key)
+		b.absences.end(key) // the revision that the key had while it was absent ends here
 		at := b.next()
 		for i := range next.Siblings {
 			next.Siblings[i].Stamp = version.Stamp(at)
@@ -289,6 +289,7 @@ func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int6
 	}
 
 	isChanged := false
+	// The isolation level ordered makes apply hold versions.mu; see commit.go.
 	err = s.apply(ctx, ordered, func(to *writeBatch) error {
 		if !s.IsVersioned(key) {
 			return ErrRuleChanged

@@ -183,7 +183,7 @@ func (im *Importer) loadChecked(it formats.Pair) ([]byte, error) {
 
 var errExpired = errors.New("the value has already expired")
 
-// skip reports a pair that was not written.
+// skip reports a pair that was not written. failure says whether that makes the import fail.
 func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 	name := it.File
 	reason := err.Error()
@@ -497,6 +497,8 @@ func putUnexpired(ctx context.Context, s Store, pairs []client.Pair, d lsm.Durab
 			return nil
 		}
 		err := s.PutPairs(ctx, pairs, d)
+		// The store rejects an expiry time in the past as a bad request. If a pair has expired
+		// meanwhile, the others are sent again.
 		if !errors.Is(err, wire.ErrBadRequest) || !slices.ContainsFunc(pairs, isOver) {
 			return err
 		}

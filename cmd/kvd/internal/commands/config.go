@@ -106,7 +106,7 @@ func explainDefault(env *cli.Env, name, value string) string {
 // showConfig prints all settings. values are those of the configuration file at path.
 func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 	values map[string]string) (err error) {
-	// Configure resolved only this command's flags, so resolve those of all others here.
+	// cli.Env.Configure resolved only this command's flags, so resolve those of all others here.
 	rows := map[string]configRow{}
 	var visit func(c *cobra.Command)
 	visit = func(c *cobra.Command) {
@@ -137,6 +137,8 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 	table := env.NewTable("SETTING", "VALUE", "SOURCE")
 	for _, name := range cli.SettingNames(cmd.Root()) {
 		row := rows[name]
+		// The row may come from another command's flag of the same name. env.Origins records
+		// whether the setting was given on this command line.
 		if o := env.Origins[name]; o == cli.OriginFlag {
 			row.Origin = cli.OriginFlag
 		}
@@ -154,7 +156,8 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 	return table.Flush()
 }
 
-// isServiceFile reports whether the configuration file at path is for the packaged service.
+// isServiceFile reports whether the configuration file at path is for the packaged service: it is
+// in the service's configuration directory, and the service's state directory exists.
 func isServiceFile(path string) bool {
 	abs, err := filepath.Abs(path)
 	if path == "" || err != nil || filepath.Dir(abs) != service.ConfigDir {
@@ -168,7 +171,7 @@ func isServiceFile(path string) bool {
 func warnOfUnknownVariables(env *cli.Env, root *cobra.Command, path string) {
 	variables := cli.Variables()
 	if isServiceFile(path) {
-		ofService, _ := service.ReadEnvironment(service.EnvironmentFile) // checkNode reports it
+		ofService, _ := service.ReadEnvironment(service.EnvironmentFile) // see checkNode for errors
 		maps.Copy(variables, ofService)
 	}
 	for _, warning := range cli.UnknownVariables(root, variables) {

@@ -37,6 +37,7 @@ func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *s
 		return err
 	}
 
+	// The window limits the requests that the Redis and memcached connections have in flight.
 	n.window = frontend.NewWindow(n.requests, n.cluster)
 	var err error
 	n.redis, err = s.redis.open(ctx, n, log, makeRedis)
@@ -99,9 +100,9 @@ func (s *serveSettings) encrypts(addr string) bool {
 	return s.Secure || (s.isMember && !netquic.IsLoopback(addr))
 }
 
-// frontEndTLS returns the TLS configuration of a front end. Without users, a client needs the
-// shared secret if there is one, and otherwise a certificate. A secure node leaves the refusal to
-// the front end, which can explain it.
+// frontEndTLS returns the TLS configuration of a front end. Without users, a client needs the front
+// end's shared secret (its password or token) if there is one, and otherwise a certificate. With
+// --secure, the handshake requires no certificate, so that the front end can explain a refusal.
 func (n *servedNode) frontEndTLS(protocol, secret string) *tls.Config {
 	return n.identity.TLSConfig(protocol, n.guard, secret == "" && !n.daemon.s.Secure)
 }
@@ -110,6 +111,7 @@ func (n *servedNode) startFrontEnds() {
 	if n.http != nil {
 		n.http.Start()
 	}
+	// Otherwise they start once --as-cache has been applied; see ascache.go.
 	if !n.awaitsCaches {
 		n.startTCPFrontEnds()
 	}

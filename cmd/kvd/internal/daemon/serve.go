@@ -157,7 +157,7 @@ func newCommand(env *cli.Env) (*cobra.Command, *serveSettings) {
 	return cmd, &s
 }
 
-// run validates the settings and runs the node.
+// run validates the settings, and runs the node by calling serve (daemon.go).
 func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 	log, err := newLogger(env, s.logLevel)
 	if err != nil {
@@ -171,6 +171,8 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 
 	needsTLS, err := s.checkAll()
 	if err == nil && needsTLS {
+		// The seed, the node at the --join address, runs on this machine. If it is standalone,
+		// converting it to a cluster provides the certificates; see joinlocal.go.
 		err = convertLocalSeed(cmd.Context(), env, s)
 	}
 	if err != nil {
@@ -194,6 +196,9 @@ func (s *serveSettings) hasInvalidValue() bool {
 
 // checkAll validates the settings and changes nothing. needsTLS reports that the node has no
 // certificates and joins a node on this machine, which can provide them.
+//
+// It combines s.Check, which is server.Config.Check and covers the node itself, with s.check, which
+// covers the settings that only the daemon has.
 func (s *serveSettings) checkAll() (needsTLS bool, err error) {
 	nodeErr := s.Check()
 	if nodeErr != nil && !errors.Is(nodeErr, server.ErrNoTLS) {
@@ -210,8 +215,9 @@ func (s *serveSettings) checkAll() (needsTLS bool, err error) {
 	return nodeErr != nil, nil
 }
 
-// applyDefaults clears the default addresses of a cluster member, which depend on its cluster, and
-// leaves the default sizes of the engine to the server.
+// applyDefaults completes the settings after the flags have been parsed. It copies the sizes that
+// were given to s.Config, and leaves the others to the server. It determines whether the node is a
+// member, and clears the default addresses that depend on its cluster or on its own port.
 func (s *serveSettings) applyDefaults(isDefault func(name string) bool) {
 	s.Memory = int64(s.memory)
 	if !isDefault("memtable") {
@@ -297,6 +303,7 @@ func (s *serveSettings) checkExposure() error {
 	if err := s.checkSecure(); err != nil {
 		return err
 	}
+	// A member or a secure node has a CA, so its front ends can require client certificates.
 	if err := s.http.check(s.isMember || s.Secure); err != nil {
 		return err
 	}
@@ -392,7 +399,7 @@ func (n *servedNode) printReady() error {
 		}
 	}
 	if isService() {
-		addr = "" // see publish
+		addr = "" // publish (systemd.go) tells local commands how to reach the service
 	}
 
 	byHTTP := ""

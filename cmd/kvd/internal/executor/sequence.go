@@ -12,16 +12,19 @@ import (
 	"kvd/replication/fields"
 )
 
-// sequence is pipelined commands on one hash tag that run as one job. They thus keep their order,
-// and share one request to the leader and one commit. A command that is invalid for its key only
-// has an error as its reply. Any other failure concerns the whole transaction.
+// sequence is a list of pipelined commands on one hash tag that run as one job (see the package
+// comment). They thus keep their order, and share one request to the leader and one commit. A
+// command that is invalid for its key only has an error as its reply. Any other failure concerns
+// the whole transaction.
 //
-// A sequence executes a non-empty prefix of its commands. The others remain in their group.
+// A sequence executes a non-empty prefix of its commands. The others remain in their group
+// (group.go), which executes a client's pipeline and runs them later. A chain (chain.go) is the
+// commands of a group on one hash tag.
 type sequence struct {
 	commands []frontend.Job // Result is set only at the leader
 	meter    memory.Meter   // of the commit and the result; the commands share its Reservation
 
-	// Of the last run:
+	// These describe the last run. done is the number of commands that it has executed.
 	done  int
 	bytes int // the size of the replies, or of the values that were read if that is more
 }
@@ -51,7 +54,8 @@ func (s *sequence) do(t frontend.Txn) error {
 		// The commit carries the replies of a sequence that may write, so that the next leader can
 		// respond after a failover. That limits their size; see maxNotedResults.
 		if own, ok := t.(*txn); ok && own.isNoted && replyBytes > maxNotedResults {
-			// This size keeps group.complete from making the next sequence any longer.
+			// group.complete chooses how many commands to take next from s.bytes. Reporting a large
+			// size keeps it from making the next sequence any longer.
 			s.bytes = max(s.bytes, frontend.MaxBatchBytes/2)
 			break
 		}
@@ -75,11 +79,12 @@ type outgoingSequence struct {
 // sequenceShrink divides the length of a sequence that was refused.
 const sequenceShrink = 8
 
-// runSequence executes the first commands of a chain as a sequence, and returns how many have ended
-// with err. That is none if the first must run by itself.
+// runSequence executes the first commands of a chain as a sequence. It returns how many of them
+// have ended, and err is the outcome of all those. It returns 0 if the caller must run the first
+// command by itself.
 //
-// A refusal means that nothing was written, and one command or the size of the transaction may be
-// its cause. Fewer commands are then tried, and finally the first runs by itself. A sequence thus
+// If the sequence is refused, nothing was written. The cause may be one command, or the size of the
+// transaction. Fewer commands are then tried, and finally the first runs by itself. A sequence thus
 // fails no command that would succeed alone. After an unknown outcome, no command is repeated.
 func (g *group) runSequence(ch *chain) (done int, err error) {
 	if len(ch.indexes) == 1 {
@@ -94,7 +99,7 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 		case err == nil:
 			n = s.done
 		case frontend.IsInDoubt(err): // all n commands may have been applied
-		case isOutage(err) && !errors.Is(err, client.ErrOverloaded): // it would only recur
+		case isOutage(err) && !errors.Is(err, client.ErrOverloaded): // a retry would fail too
 			n = 1
 		default:
 			s.meter.Keep(0)
@@ -108,7 +113,8 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 }
 
 // encodeSequence selects and encodes the commands of a sequence. The leader reads their keys in one
-// request, before it knows the size of the values, so the width limits the number of keys.
+// request, before it knows the size of the values, so the width of the group, its limit on how much
+// it takes at once, also limits the number of keys.
 func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 	s := &outgoingSequence{sources: make([]frontend.Command, 0, len(indexes))}
 	// All commands have the same Reservation, but other chains may be using their meters.

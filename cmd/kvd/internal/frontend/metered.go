@@ -5,10 +5,11 @@ import (
 	"kvd/replication"
 )
 
-// Metered is a Txn that reserves memory for the values that a command reads; see package memory.
-// If a reservation fails, the current step fails with memory.ErrShort, and later reads return
-// absent keys. For each key that a command writes, Metered also deletes the guard of the key's
-// database, if there is one; see GuardOf.
+// Metered is a Txn that reserves memory for the values that a command reads; see package memory. If
+// a reservation fails, the current step (one command; see Txn.Step) fails with memory.ErrShort, and
+// later reads return absent keys. For each key that a command writes, Metered also deletes the
+// guard of the key's Redis database, if there is one. The guard is an internal key whose revision
+// then changes, so that a concurrent listing of the keys has a conflict; see GuardOf.
 type Metered struct {
 	Txn
 	Meter *memory.Meter
@@ -84,8 +85,9 @@ func (t *Metered) hasGrown() bool {
 	return t.bytes != previous
 }
 
-// cost returns the memory for a value that has been read. A transaction that keeps one copy of
-// each key needs none for a repeated read, nor for a repeated write.
+// cost returns the memory for a value that has been read. Some transactions keep one copy of each
+// key. A key that is read again without making the transaction grow therefore needs no more memory,
+// even if it is also written again.
 func (t *Metered) cost(key, value []byte, hasGrown bool) int {
 	if !hasGrown && len(value) > 0 {
 		if t.seen[string(key)] {

@@ -11,7 +11,8 @@ import (
 // A large sorted set stores each member twice: in a page, which finds its score by name (table.go),
 // and as a link in a leaf of the tree, which finds it by score or by rank (tree.go). The operations
 // in this file keep the two in agreement. The rank of a member is the number of members that
-// precede it.
+// precede it. A long name is stored once, in a blob that the page and the link both refer to
+// (format.go).
 
 func openTree(t *table) *tree { return &tree{t, map[int64]*node{}} }
 
@@ -78,7 +79,7 @@ func (t *tree) countThrough(targets ...collection.Member) ([]int, error) {
 }
 
 // replaceMembers is like collection.Ranking.Replace. A member whose score changes is in both
-// removed and added. The parameter gone has the names that are removed and not added again.
+// removed and added. The parameter named gone has the names that are removed and not added again.
 func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte) error {
 	ranks, err := t.countThrough(slices.Concat(removed, added)...)
 	if err != nil {
@@ -86,6 +87,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 	}
 
 	var edits []edit
+	// A removed member is in the tree, so its count includes itself, and its rank is end-1.
 	for i, end := range ranks[:len(removed)] {
 		if end == 0 || (i > 0 && end <= ranks[i-1]) {
 			return ErrCorrupt // the pages have a member that the tree lacks
@@ -115,7 +117,8 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 }
 
 // removeRange removes the members with the ranks [from, to). At least one member must remain. For a
-// large range it does not rewrite the pages, but adds a range tombstone; see tombstones.
+// large range it does not rewrite the pages, but adds a range tombstone, which marks a range of
+// scores in them as removed; see the type tombstones.
 func (t *tree) removeRange(from, to int) error {
 	const pointerBytes = 16 // in links, and in tied or covered
 	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {

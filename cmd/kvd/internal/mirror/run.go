@@ -78,7 +78,9 @@ func isPermanent(err error) bool {
 }
 
 // session applies the batches of both feeds, from one pair of cursors until a full reset. A single
-// goroutine compares all keys, so the process never races with itself.
+// goroutine compares all keys, so the process never races with itself. A task (copier.go) is the
+// comparison of one key, and the backlog (backlog.go) has the keys that must be compared again. The
+// guard (guard.go) detects that the source has lost data.
 //
 // A full reset means that a feed has lost the history of all partitions. An obstacle is an error
 // that delays the mirror without ending it, and the record reports it as the problem.
@@ -259,6 +261,8 @@ func (s *session) apply(ctx context.Context, b batch) error {
 
 	tasks := s.copier.tasksFor(&b)
 	for _, t := range tasks {
+		// A transaction of the previous process may still be in flight for these keys. They are
+		// then written even if they are equal, so that it can no longer commit.
 		t.isInDoubt = b.isResumed
 	}
 	if err := s.execute(ctx, tasks); err != nil {
@@ -268,8 +272,10 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	switch {
 	case s.tags == nil: // the bucket is not linearizable, so execute has written the keys
 	case b.from == s.source:
+		// Write the held tags whose state at one moment is known after this batch.
 		s.tags.settle(ctx, &b)
 	default:
+		// The target's feed has finished its scan of the partitions for which it is current.
 		s.tags.unscanned = slices.DeleteFunc(s.tags.unscanned, b.isCurrentFor)
 	}
 
@@ -319,6 +325,7 @@ func (s *session) checkBatch(ctx context.Context, b *batch) error {
 		return result.err
 	})
 
+	// In these partitions, too few replicas have responded to rule out a loss.
 	if len(b.unknown) > 0 {
 		b.IsCurrent = false
 		b.Obstacle = cmp.Or(b.Obstacle, errLossUnknown)
@@ -367,6 +374,8 @@ func (s *session) compare(ctx context.Context, tasks []*task) {
 	}
 	s.tags.collections.assignTags(ctx, tasks)
 	s.tags.hold(ctx, tasks)
+	// If the held keys take too much memory, write some without waiting for a consistent state. The
+	// last argument is true during the first copy.
 	s.tags.spill(ctx, s.record.CompleteAt.IsZero())
 }
 

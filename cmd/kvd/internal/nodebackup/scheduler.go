@@ -57,7 +57,9 @@ type scheduledNode interface {
 	saveAndPrune(ctx context.Context, s Schedule, moment time.Time) error
 }
 
-// backupScheduler makes the scheduled backups of one node. plan.go describes the protocol.
+// backupScheduler makes the scheduled backups of one node. plan.go describes the protocol. A backup
+// is identified by its timestamp, called its moment, and consists of one part from each node. A
+// node saves its part from a checkpoint of its database.
 type backupScheduler struct {
 	node  scheduledNode
 	flags Schedule
@@ -144,6 +146,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 
 	now := time.Now()
 	s.since = now.Add(-backupPeriodsListed * s.current.every)
+	// The next listing need not go back beyond the latest complete backup.
 	for _, b := range seen {
 		if len(b.missing) == 0 && b.moment.After(s.since) && !b.moment.After(now) {
 			s.since = b.moment
@@ -163,6 +166,7 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 		s.beganLast = now
 		s.backoff = min(max(3*s.backoff, backupOnTime), status.BackupWindow, s.current.every)
 	}
+	// The other members have taken the checkpoints of that backup without this node.
 	if errors.Is(err, replication.ErrBackupTooLate) {
 		s.missed = moment
 	}

@@ -29,7 +29,10 @@ const (
 	stepsPerCall = 50 // the cost of a command or of a caught error
 )
 
-// meter accounts for the time and memory of one invocation.
+// meter accounts for the time and memory of one invocation. By what it has used, a script is in the
+// class quick, medium or slow, and the last two must wait for admission; see admission.go. A script
+// is under a lock (IsLocked) if other clients wait for it, because it holds the store's lock or
+// runs on an event loop. The host is the Redis front end, which executes its commands.
 //
 // Every allocation is charged before it is made, and garbage stays charged until a measurement of
 // the reachable values replaces the total. That happens only between instructions, when no Go
@@ -62,7 +65,7 @@ func (h *instructionHook) Done() <-chan struct{} {
 	if m.bytes > m.measureAt {
 		m.measure()
 	}
-	m.executeDiverted()
+	m.executeDiverted() // for the instructions that kvd implements itself; see instructions.go
 	return nil
 }
 
@@ -75,8 +78,8 @@ func (m *machine) step(n int) {
 }
 
 // check enforces the time limit and SCRIPT KILL, and promotes a script that has exceeded the budget
-// of its class. The scripts of one transaction share the time limit, and under a lock also that
-// budget.
+// of its class. The scripts of one transaction share the time limit, and under a lock they also
+// share the budget of the class.
 func (m *machine) check() {
 	m.steps += checkInterval - m.fuel
 	m.fuel = checkInterval
@@ -205,6 +208,7 @@ func (m *machine) measure() {
 
 	limit := m.engine.limits.Bytes
 	m.bytes = c.bytes + m.pinned
+	// Measure again after a quarter of the remaining memory, but at least 1/16 of the limit.
 	m.measureAt = m.bytes + max((limit-m.bytes)/4, limit/16)
 	m.charge(0) // checks the new total against the limits
 }

@@ -73,7 +73,8 @@ func (qm *Mode) Start(from env.Origin, op wire.Op, raw []byte, deadline time.Dur
 const connectTime = 750 * time.Millisecond
 
 // isStrict reports whether a request must do without fallback replicas. A node that is still
-// connecting would use them in place of healthy owners, and so miss acknowledged writes.
+// connecting would use them in place of healthy owners, and so miss acknowledged writes. Tests set
+// e.Off.Sloppy to disable fallback replicas.
 func isStrict(e *env.Env, op *wire.Op) bool {
 	return op.Strict || e.Off.Sloppy || e.Now.Since < connectTime
 }

@@ -187,6 +187,8 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 		}
 	}
 
+	// Retain reserves memory for the request. Without it, no partition is left, and a scanOp takes
+	// over.
 	if !e.Retain(s.from, 2*span.Bytes) { // twice the size, to allow for the decoded entries
 		s.parts = nil
 	}
@@ -337,6 +339,8 @@ func (s *spanOp) merge(e *env.Env) []byte {
 	for i := range min(len(s.parts), len(s.commits)) {
 		one.pages = one.pages[:0]
 		one.commit.latest = s.commits[i]
+		// The partition has a floor (a flush or an eviction) that is not known to be chosen. Only a
+		// scanOp can wait for that, so the response ends here.
 		if one.commit.hasProposedFloor() {
 			break
 		}

@@ -21,7 +21,9 @@ import (
 // a majority, so a cluster that starts with one node missing also serves. A write that only the
 // lost disk and the down node had is then invisible until that node returns.
 
-// CatchUp tracks the partitions in which this node has all the data of the other replicas.
+// CatchUp tracks the partitions in which this node has all the data of the other replicas. It
+// passes its evidence on to [Verification], which tracks the writes that the node may have missed
+// during any outage, for health checks.
 type CatchUp struct {
 	env          *env.Env
 	antiEntropy  *AntiEntropy
@@ -50,6 +52,7 @@ type awaitedReplicas map[ring.Partition][]ring.NodeID
 // allSharedReplicas awaits every other replica of every partition that this node owns.
 func (cu *CatchUp) allSharedReplicas() awaitedReplicas {
 	a := awaitedReplicas{}
+	// A test has disabled Merkle trees, so the node could never catch up.
 	if cu.env.Off.Trees {
 		return a
 	}
@@ -133,7 +136,7 @@ func (cu *CatchUp) followOwners(part ring.Partition, was, is []ring.NodeID) {
 		cu.awaited.set(part, others)
 		cu.unreceived.set(part, slices.Clone(others))
 		for _, id := range others {
-			cu.verification.mark(id, true, part)
+			cu.verification.mark(id, true, part) // true: unverified
 		}
 	}
 }
@@ -162,6 +165,7 @@ func (cu *CatchUp) streamed(at peerPartition, began time.Duration, hasRecords bo
 		return // writes may have been missed meanwhile
 	}
 	cu.markInSync(at.peer, at.part)
+	// Verification covers Paxos records too. Below this feature level, there are none.
 	if hasRecords || cu.env.Level() < ring.Linearizable {
 		cu.verification.streamed(at, began)
 	}
@@ -217,8 +221,8 @@ func (cu *CatchUp) Finish() {
 	}
 }
 
-// announceDisk tells the peers, once per disk, that it is complete and recorded in the topology.
-// Until then they go by the report that they received when they connected.
+// announceDisk tells the peers, once per disk, that this node's disk is complete and recorded in
+// the topology. Until then they rely on the status report that they received when they connected.
 func (cu *CatchUp) announceDisk() {
 	if cu.env.Topology == nil || cu.announcedDisk == cu.env.Config.Disk {
 		return
@@ -272,7 +276,7 @@ func (cu *CatchUp) KeyProgress() (keys, expected int) {
 // MarkAllInSync is markInSync for all partitions that are shared with a peer.
 func (cu *CatchUp) MarkAllInSync(id ring.NodeID) {
 	cu.markInSync(id, cu.antiEntropy.shared[id]...)
-	cu.verification.mark(id, false, cu.antiEntropy.shared[id]...)
+	cu.verification.mark(id, false, cu.antiEntropy.shared[id]...) // false: verified
 }
 
 // Awaited returns the replicas whose data this node needs before its reads of a partition count.

@@ -100,6 +100,8 @@ func (ss *streamSender) sendPage(w *replica.Work) {
 		m.Notes = step.Header.AppendTo(nil)
 	}
 
+	// A response without objects goes ahead of the pages. That is the case if the roots are equal,
+	// or if the receiver has asked only for the leaves of the Merkle tree.
 	class := env.ClassBulk
 	if step.IsEqual || step.Flags.Has(replica.OnlyLeaves) {
 		class = env.ClassRequest // in the queue behind bulk pages, the leaves would become outdated

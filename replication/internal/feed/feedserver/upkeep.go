@@ -11,9 +11,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// upkeep maintains this member's journal. It configures the journal for the buckets that have a
-// feed according to the topology, trims old entries, and has it record the keys whose values
-// expire. It runs one job at a time.
+// upkeep maintains this member's journal, the log of changed keys from which the change feeds are
+// served. It configures the journal for the buckets that have a feed according to the topology,
+// trims old entries, and has it record the keys whose values expire. It runs one job at a time.
 type upkeep struct {
 	env     *env.Env
 	journal *replica.Journal
@@ -22,9 +22,9 @@ type upkeep struct {
 	feeds    map[string]time.Duration // the retention of each bucket with a feed
 
 	// mayBeComplete means that all data of the store has arrived in ways that the journal notices,
-	// so that a new journal need not begin with a gap. That ends when a node that started empty has
-	// caught up. Its Merkle trees then equal those of its peers, but it has never seen the
-	// deletions that they have purged.
+	// so that a new journal need not begin with a gap, which would make watchers scan all keys.
+	// That ends when a node that started empty has caught up. Its Merkle trees then equal those of
+	// its peers, but it has never seen the deletions that they have purged.
 	mayBeComplete bool
 	marked        feed.Set     // partitions that markLostPartitions has handled
 	markers       []feed.Entry // its markers that have yet to be written to the journal

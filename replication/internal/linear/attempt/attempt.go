@@ -90,9 +90,9 @@ func Decode(b []byte) (Attempt, error) {
 	return a, nil
 }
 
-// status begins a response that states the outcome of an attempt, or of the attempt that an inquiry
-// is about. The inner response is empty if the attempt was not applied, and never will be. Any
-// other response to an inquiry says nothing about the attempt.
+// status is the first byte of a response that states the outcome of an attempt, or of the attempt
+// that an inquiry is about. The inner response is empty if the attempt was not applied, and never
+// will be. Any other response to an inquiry says nothing about the attempt.
 //
 //	status | tickets field | inner response
 //	ticket: partition uvarint | at uvarint | gen uvarint

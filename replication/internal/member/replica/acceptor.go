@@ -184,8 +184,9 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 
 		if err = a.readRecord(w, &c); err == nil {
 			have, err = RecordOf(c.old, w.Key)
-			// A legacy object must not be overwritten, but must not keep a leader from taking over
-			// the partition either.
+			// A legacy object is a client's data under the key of a commit record; see
+			// legacyobject.go. It must not be overwritten, but must not keep a leader from taking
+			// over the partition either.
 			if IsLegacy(w.Key, c.old) && m.Kind != cas.Accept {
 				err = nil
 			}

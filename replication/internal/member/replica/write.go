@@ -18,6 +18,11 @@ import (
 // writer writes objects, both those that the node coordinates and those that it receives. The
 // objects of one Work and all records derived from them go into a single batch, which is applied
 // under partition.mu. Its own fields are shared by all partitions and synchronize themselves.
+//
+// A write to a remote object may read only its stub, which has the clock but not the values. If
+// that does not suffice, the write fails with errNeedsValues and is repeated; see stub.go. A legacy
+// object is ordinary data under a key that is now reserved for a commit record; see
+// legacyobject.go.
 type writer struct {
 	objects     *objectStore
 	trees       *treeStore
@@ -38,6 +43,8 @@ func (wr *writer) update(w *Work) error {
 	}
 	defer p.mu.Unlock()
 
+	// In this incarnation, the node has deleted an object that it held for an owner (a handoff).
+	// Raising the incarnation needs a sync, which non-blocking work cannot wait for.
 	if p.handedOffIn == wr.incarnation.current.Load() {
 		if w.noWait {
 			return errWouldWait
@@ -301,6 +308,7 @@ func (wr *writer) merge(w *Work) error {
 		changes = append(changes, *c)
 	}
 
+	// Even without a change, hints may have to be stored for w.Targets.
 	if len(changes) == 0 && len(w.Targets) == 0 {
 		return nil
 	}
@@ -320,6 +328,8 @@ func isSameVersion(a, b *version.Object) bool {
 // A large batch is not recycled, so that the pool does not retain its memory.
 func (wr *writer) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
+	// The write counts the tombstones that do not fit in their index. If it would block, it is
+	// repeated, and must not count them twice; see tombstonespace.go.
 	overflow := &wr.objects.parts[w.Part].overflow
 	omitted := overflow.omitted.Load()
 	err := wr.writeLocked(w, b, changes)

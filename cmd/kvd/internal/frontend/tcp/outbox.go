@@ -15,7 +15,8 @@ const (
 	// the connection executes no more commands until its client reads.
 	maxQueuedBytes = 256 << 20
 	chunkBytes     = 64 << 10
-	// freeChunkBytes is the size of the only chunk of a queue that has no memory.
+	// freeChunkBytes is the size of the free chunk, which is not charged to the budget. A queue
+	// that cannot reserve memory has only that chunk.
 	freeChunkBytes = 4 << 10
 	// maxStall is how long a write waits for the client before the rest of it is queued.
 	maxStall = 100 * time.Millisecond
@@ -34,7 +35,7 @@ type outbox struct {
 	net.Conn
 	account   *budget.Account
 	maxChunks int
-	isMinimal bool   // only the free chunk is queued
+	isMinimal bool   // only the free chunk is queued, as before a login; see Conn.AllowQueue
 	onTimeout func() // the client has not read for ReplyTimeout
 	// onBlocked reads ahead without blocking, and reports whether there was input. It may be nil.
 	onBlocked func() bool
@@ -137,9 +138,10 @@ func (o *outbox) drain() {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 
-	// Each release of memory counts as progress of the client, which postpones its eviction. So
-	// that a client cannot avoid eviction by reading a little at a time, the memory of sent chunks
-	// is released only after budget.ProgressBytes, or at the end.
+	// Each release of memory counts as progress of the client, which postpones its eviction (the
+	// disconnection of a slow client; see package budget). So that a client cannot avoid eviction
+	// by reading a little at a time, the memory of sent chunks is released only after
+	// budget.ProgressBytes, or at the end.
 	sent := 0
 	reserved := int64(0)
 	for o.chunks > 0 {
