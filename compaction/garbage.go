@@ -24,7 +24,9 @@ import (
 // There are two ways to reclaim garbage. A table is pushed down, that is, merged into the next
 // level, so that its tombstones meet the data that they delete. Or it is rewritten in place, within
 // its level, which drops the garbage that it contains itself. Either job is optional, and runs
-// only if the garbage that it reclaims pays for the bytes that it rewrites; see [Credit].
+// only if the garbage that it reclaims pays for the bytes that it rewrites. The call c.Pays(cost,
+// garbage, 0) decides that; see [Credit.Pays]. Its last argument, the newly written bytes that the
+// job merges, is always 0 here.
 //
 // A snapshot pins the versions that it can see: no job may drop them until it is closed. A remote
 // table is one whose data is in an object store, and has to be downloaded for a job.

@@ -8,7 +8,8 @@ import (
 
 // This file picks the jobs that reclaim data deleted by range tombstones; see [RangeTombstones]. A
 // table that is deleted entirely is dropped without being read. One that is deleted in part is
-// rewritten if the deleted bytes pay for the job; see [Credit].
+// rewritten if the deleted bytes pay for the job; see [Credit.Pays]. Limits.Deleted has the range
+// tombstones, as several lists that may overlap each other.
 
 // rangeTombstoneCost is the benefit, in bytes, of removing a range tombstone, in addition to the
 // data that it deletes. Every read checks the range tombstones, and one is removed only when all
@@ -187,7 +188,8 @@ func (o *Limits) sampleDeleted(d *deletion, level, i int, m *sstable.Meta, r Ran
 // deletedBytes estimates the bytes that range tombstones delete from table i of a level. The
 // estimate comes from the index, which shows no bytes for a range within one block. Each tombstone
 // is therefore assumed to delete at least one average entry. That entry is in only one of the
-// sorted runs, so each run counts a share of it in proportion to its size.
+// sorted runs, so each run counts a share of it in proportion to its size. A sorted run is one
+// table of L0, or a whole deeper level.
 func (l *Levels) deletedBytes(level, i int, sizes *Sizes, o *Limits) uint64 {
 	m := l[level][i]
 	runBytes := sizes[level]

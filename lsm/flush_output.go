@@ -15,10 +15,11 @@ import (
 // values to separate (see value_files.go).
 //
 // treeEnd is the largest key in all existing SSTables, or nil; see appendedAfter. If it is set, the
-// keys after it form a second SSTable, which goes directly to the bottom level. Only flushes and
-// ingestions extend the key range of the tree, and they take turns, so nothing can overlap that
-// SSTable. It must not go to level 0, which is ordered by sequence number: a merge there that
-// includes only one of the two SSTables would break that order.
+// keys after it form a second SSTable, the field appended, which goes directly to the bottom level.
+// Only flushes and ingestions extend the key range of the tree, and they take turns, so nothing can
+// overlap that SSTable. It must not go to level 0, which is ordered by sequence number: the two
+// SSTables come from one memtable, so a merge there that includes only one of them would break that
+// order.
 type flushOutput struct {
 	keys       *tableWriter // the SSTable for level 0
 	appended   *tableWriter // nil until the first key after treeEnd
@@ -26,7 +27,7 @@ type flushOutput struct {
 
 	treeEnd   []byte
 	hasKeys   bool            // keys has an entry
-	cleared   sstable.Seq     // see sstable.Writer.Clear
+	cleared   sstable.Seq     // range tombstones up to this one have been applied
 	separates bool            // large values go to value files
 	isBehind  bool            // the memtable had to wait for an earlier flush
 	values    []sstable.Entry // separated values for finish; they point into the memtable

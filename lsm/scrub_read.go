@@ -18,9 +18,10 @@ const (
 	scrubPageBytes = 4096
 )
 
-// scrubFile reads a file in rate-limited steps. It is the io.ReaderAt beneath the ordinary SSTable
-// and WAL readers, so the scrub makes exactly their checks. It reopens the file for each step: an
-// open file would pin the space of a deleted one, and would hide that its name has disappeared.
+// scrubFile reads a file for the scrub, the background verification of all files (scrub.go), in
+// rate-limited steps. It is the io.ReaderAt beneath the ordinary SSTable and WAL readers, so the
+// scrub makes exactly their checks. It reopens the file for each step: an open file would pin the
+// space of a deleted one, and would hide that its name has disappeared.
 type scrubFile struct {
 	r      *scrubRun
 	name   string
@@ -46,7 +47,8 @@ func (e *scrubReadError) Error() string {
 
 func (e *scrubReadError) Unwrap() error { return e.err }
 
-// open waits for the first step and finds the size of the file.
+// open waits until the rate limit admits the first step, judging by the expected size of the file,
+// and then finds its actual size.
 func (f *scrubFile) open(expected int64) error {
 	if err := f.r.await(min(expected, scrubStepBytes)); err != nil {
 		f.stopped = err
@@ -156,7 +158,8 @@ func (f *scrubFile) fill(at, want int64) error {
 	return nil
 }
 
-// load reads n bytes of the file into the window.
+// load reads n bytes of the file into the window. vfs.OpenMedium bypasses the page cache, so that
+// the disk itself is verified, and needs reads of whole pages.
 func (f *scrubFile) load(n int64) error {
 	whole := (n + scrubPageBytes - 1) / scrubPageBytes * scrubPageBytes
 	return f.withFilePinned(func(vfs.FS) error {

@@ -38,7 +38,8 @@ type table struct {
 }
 
 // readTier limits the storage that a lookup may read, and so how long it may wait. table.get relies
-// on the order of the values. Lookups up to readLocalFirst run inside an RCU section, which must
+// on the order of the values. Lookups up to readLocalFirst run inside an RCU read section of
+// DB.readers, which keeps what they read from being freed (see package rcu). Such a section must
 // not wait for an object store.
 type readTier uint8
 
@@ -54,7 +55,8 @@ const (
 	readStubOrRemote                 // like readRemote, but a stub may replace a request
 )
 
-// get finds the newest version of user that is not newer than at, within the limits of wait. It
+// get finds the newest version of the key user whose sequence number does not exceed the argument
+// at. wait says which storage it may read, and limit is the size of the largest value to return. It
 // adds the file name to corruption errors and reports them.
 func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier, limit int) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,

@@ -26,9 +26,9 @@ type pacer struct {
 	nanosPerByte atomic.Uint64 // float64 bits; 0 = no delay
 	nextSlot     atomic.Int64  // end of the last queued delay, in nanoseconds since epoch
 	epoch        time.Time
-	waited       atomic.Int64 // total sleep in nanoseconds, for Metrics
-	lastUpdate   atomic.Int64 // when a writer last recomputed the delay, like nextSlot
-	space        spaceThrottle
+	waited       atomic.Int64  // total sleep in nanoseconds, for Metrics
+	lastUpdate   atomic.Int64  // when a writer last recomputed the delay, like nextSlot
+	space        spaceThrottle // raises the pressure when disk space is low; see space_pressure.go
 
 	// Guarded by DB.mu.
 	pressure   float64          // the larger of Levels.Pressure and space.pressure
@@ -169,11 +169,14 @@ func (pc *pacer) updateLocked() {
 	d := compaction.Delay(pressure, sample, drain)
 
 	if pc.flushRate > 0 && len(pc.db.frozen) > 0 {
-		// With one frozen memtable, the flush can take as long as it takes to fill the next one.
-		// With two, allow for twice the estimated flush time: on a busy disk flush times vary that
-		// much, which stalled writers for up to 160 ms. No throughput is lost, because the flush
-		// has work until the active memtable is full.
-		// A flush that is still running cannot be faster than one memtable in the time so far.
+		// A frozen memtable is a full one that awaits its flush, and each adds to a second
+		// pressure, that of the flushes. With one frozen memtable, the flush can take as long as it
+		// takes to fill the next one. With two, allow for twice the estimated flush time: on a busy
+		// disk flush times vary that much, which stalled writers for up to 160 ms. No throughput is
+		// lost, because the flush has work until the active memtable is full.
+		//
+		// The last flush gives one estimate of the rate. The running flush gives an upper bound: it
+		// cannot be faster than one memtable in the time so far.
 		rate := float64(pc.db.opts.MemtableBytes) / max(time.Since(pc.flushBegan).Seconds(), 1e-6)
 		waiting := float64(len(pc.db.frozen)) / maxFrozen
 		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))

@@ -14,6 +14,10 @@ import (
 // before the server receives it. The amount is its weight, the memory that serving it needs (see
 // Weigher). If that is not available in time, the server refuses the request and discards its bytes
 // as they arrive. See "Memory accounting" in the package documentation.
+//
+// A request is one frame. In stream.in, the reader of the frames (reader.go), need is the size of
+// the incomplete frame, partial() is how much of it has arrived, and busyBytes is the size of the
+// read buffer.
 
 // A request is slow once it falls behind senderBytesPerSecond by more than senderGrace.
 const (

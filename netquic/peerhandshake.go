@@ -16,6 +16,9 @@ import (
 // the same time, the connection that is not selected therefore closes without a loss. The package
 // documentation specifies the handshake under "Peer protocol". Such a connection is called two-way,
 // in contrast to the one-way connections of the older PeerProtocol.
+//
+// Peers is this node's end of all peer connections. In a peerConn, c.peer is the remote member, or
+// nil if the remote node is not a member.
 
 // processID is random for each Peers. Addresses cannot tell a second connection of one process from
 // that of a restarted node or a copy, because NAT may give a process several of them.
@@ -61,7 +64,8 @@ func (c *peerConn) establish() error {
 	stop := context.AfterFunc(ctx, func() { c.close(ReasonDone, "the handshake did not complete") })
 	defer stop()
 
-	// A connection that has closed by now does not make this one redundant; see isRedundant.
+	// Remember the peer's last registered connection if it has closed before this handshake,
+	// because it then does not make this one redundant; see isRedundant.
 	if c.peer != nil {
 		if latest := c.peer.latest.Load(); latest != nil && latest.ctx.Err() != nil {
 			c.predecessor = latest
@@ -186,7 +190,9 @@ func (c *peerConn) admit(claim []byte) error {
 	return nil
 }
 
-// rival returns the address at which another process is connected under the name of c, or "".
+// rival returns the address at which another process is connected under the name of c, or "". Such
+// a process may be a copy of the node. The result helps the PeerGate to decide whether to admit c;
+// see peergate.go.
 func (c *peerConn) rival() string {
 	old := c.peers.incomingFrom(c.name)
 	if old == nil || c.leadsTo(old.process) || old.remoteAddr() == c.remoteAddr() {

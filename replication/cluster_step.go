@@ -14,8 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file runs the core. The core is divided into shards, which package core describes. An input
-// passes through these stages:
+// This file runs the core, the node's state machine, which does no I/O: it receives events, and
+// returns effects for this file to perform. The core is divided into shards, which package core
+// describes. An input passes through these stages:
 //
 //  1. The goroutine that has received it adds it to a stepBatch, and calls drive.
 //  2. react runs the shards that have inputs, and collects their effects.
@@ -198,7 +199,7 @@ func (c *Cluster) execute(s *stepBatch, effects []Effect) {
 		case EffectWork:
 			if sync, done := c.replica.TryDo(e.Work); done {
 				c.executed(s, e.Work, sync)
-			} else if staysInBatch(e.Work) {
+			} else if staysInBatch(e.Work) { // for the readers; see cluster_uncached.go
 				s.uncached = append(s.uncached, e.Work)
 			} else {
 				c.enqueue(e.Work)
@@ -216,7 +217,7 @@ func (c *Cluster) execute(s *stepBatch, effects []Effect) {
 // enqueue hands w to the workers. If their queue is full, the caller waits for w, which
 // applies backpressure to the source of the load.
 func (c *Cluster) enqueue(w *Work) {
-	if c.schedule(w) {
+	if c.schedule(w) { // background work goes to its own scheduler
 		return
 	}
 	if !c.workMemory.admit(w) {

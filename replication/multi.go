@@ -16,6 +16,9 @@ import (
 // A node unpacks a multi-key request and executes each element as an ordinary request, so each key
 // has the guarantees of one, and is counted as one in the metrics. The elements start together, and
 // therefore share peer packets and syncs.
+//
+// The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
+// written something.
 
 // executeFunc executes requests concurrently, and stores their responses at the same indexes. It
 // discards a response that does not fit in room as soon as it arrives.
@@ -46,7 +49,8 @@ type responseRoom struct {
 }
 
 // take reserves room for resp, and reports whether it fits. A read that was refused for overload is
-// omitted like one that does not fit, and no further wave starts.
+// omitted like one that does not fit. In both cases the room becomes negative, so that readInWaves
+// starts no further reads.
 func (r *responseRoom) take(resp []byte) bool {
 	if r == nil {
 		return true
@@ -164,6 +168,7 @@ func (n *Node) serveWrites(ctx context.Context, reqs, resps [][]byte, _ *respons
 	start := time.Now()
 	for i, req := range reqs {
 		op, err := wire.DecodeOp(req)
+		// Anything but a plain write of an unversioned key takes the ordinary path below.
 		if err != nil || op.Kind != wire.KindWrite || op.HasContext || n.store.IsVersioned(op.Key) {
 			others = append(others, req)
 			otherIndexes = append(otherIndexes, i)

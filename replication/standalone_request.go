@@ -137,6 +137,7 @@ func (n *Node) runTxn(ctx context.Context, op *wire.Op, dst []byte) ([]byte, err
 
 // countOp records a request that has ended with err in the metrics.
 func (n *Node) countOp(kind wire.Kind, start time.Time, err error) {
+	// An unmet condition is a normal outcome, so it does not count as a failure.
 	isDone := err == nil || errors.Is(err, wire.ErrCondition)
 	n.ops[countedAs[kind]].Record(time.Since(start), isDone)
 }
@@ -186,7 +187,7 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		writes = append(writes, standalone.ExpiringWrite{Write: w, Expires: end})
 	}
 
-	has := writes[0].Values()
+	has := writes[0].Values() // the values that the key has after the write
 	if op.HasContext {
 		has, err = n.store.Replace(ctx, writes[0], op.Context, now, op.Durability)
 	} else {
@@ -320,6 +321,7 @@ func (n *Node) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOp
 	for _, pair := range pairs {
 		n.watch.Note(pair.Key, len(pair.Value))
 	}
+	// Encoding and decoding the error gives it the form that a client would receive.
 	if err != nil {
 		_, err = wire.DecodeAnswer(wire.AppendOpError(nil, tooLate(err), true))
 	}

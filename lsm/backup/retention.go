@@ -10,8 +10,11 @@ import (
 	"kvd/lsm/tier"
 )
 
-// This file decides the order of backups and which of them Prune keeps. Moment comes from the clock
-// of a client and may be wrong by any amount, so the order is that of Part.Started.
+// This file decides the order of backups and which of them Prune keeps. A backup consists of one
+// part for each node, and a history is the backups of one database or cluster; see history.go.
+//
+// A backup is named by its Moment, which comes from the clock of a client and may be wrong by any
+// amount. The order is therefore that of Part.Started, which comes from the clock of the store.
 
 // A timeEstimator estimates when a part without Part.Started was saved. Such a part was written by
 // an earlier version or is unreadable.
@@ -68,7 +71,9 @@ type candidate struct {
 	isKept     bool
 }
 
-// retainHistory sets isKept as described at PruneHistory. all is in the order of List.
+// retainHistory sets isKept as described at PruneHistory. It prunes the history that contains the
+// backup with the given moment, or the last backup if moment is zero, and keeps the other
+// histories. all is in the order of List.
 func retainHistory(all []*candidate, moment time.Time, keep int) error {
 	chosen := len(all) - 1
 	if !moment.IsZero() {

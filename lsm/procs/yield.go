@@ -11,14 +11,17 @@ import (
 //
 // A CPU-bound goroutine, such as a reader of cached data, runs for 10 ms before it is preempted.
 // With two of them on two processors, a flush that yielded after every step would advance one step
-// per 10 ms and stall writers for seconds. A long yield therefore earns a time slice of the same
-// length, during which Yield does not yield. The slices of other Yielders do not count toward a
-// long yield, because one disturbance would otherwise make them earn slices from each other
-// forever.
+// per 10 ms and stall writers for seconds. A yield that takes longYield or more, a long yield,
+// therefore earns a time slice of the same length, during which Yield does not yield.
+//
+// While one Yielder uses its slice, the yields of the others take long. If that earned them slices
+// in turn, one disturbance would keep them all in slices forever. The time that other Yielders
+// spend in their slices is therefore subtracted from the length of a yield.
 //
 // A slice delays timers, and writers that were throttled or preempted. Slices are therefore granted
-// only while long yields take more than a quarter of the time. Of 9 million overwrites during two
-// compactions and a flush, 144 took more than 20 ms without this rule, and 103 with it.
+// only while long yields take more than a quarter of the time, that is, more than a third of the
+// time spent on work. The field starved accumulates that difference. Of 9 million overwrites during
+// two compactions and a flush, 144 took more than 20 ms without this rule, and 103 with it.
 type Yielder struct {
 	slice     time.Duration // work remaining until the next yield
 	lastCheck time.Time
@@ -49,7 +52,9 @@ func (y *Yielder) Yield() {
 	if now := time.Now(); y.due(now) {
 		before := sliceWork.Load()
 		runtime.Gosched()
-		otherSlices := time.Duration(sliceWork.Load()-before) / time.Duration(Now()) // per CPU
+		// Now is this package's function for the number of processors, on which the slices of other
+		// Yielders run in parallel.
+		otherSlices := time.Duration(sliceWork.Load()-before) / time.Duration(Now())
 		y.resume(now, time.Now(), otherSlices)
 	}
 }

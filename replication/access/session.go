@@ -83,8 +83,9 @@ func (s *Session) identify() *identity {
 }
 
 // authenticate returns what the session's credentials prove under p, whether or not p is enabled.
-// A token takes precedence over the other credentials. Nodes and the operator do not depend on the
-// users, so they are recognized even if p is stale.
+// A token takes precedence over the other credentials. Nodes and the operator, a caller who has
+// proved access to the data directory, do not depend on the users. They are therefore recognized
+// even if p is stalePolicy, which replaces a Policy that is known to be outdated.
 func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 	c := &s.credentials
 	hasToken := s.isMalformed || !s.token.IsZero()
@@ -105,7 +106,7 @@ func (s *Session) authenticate(p *Policy, now func() time.Time) identity {
 			// The token is unknown, or belongs to another user than the one that was named.
 		case s.token == u.token:
 			return identity{name: u.name, user: u}
-		case now().UnixMilli() < u.previousEnd:
+		case now().UnixMilli() < u.previousEnd: // the user's previous token, which is still valid
 			return identity{name: u.name, user: u, end: u.previousEnd}
 		}
 		return identity{err: errInvalidToken}

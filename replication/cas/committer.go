@@ -127,7 +127,8 @@ func (c *committer) add(name []byte, r *Request) (isQueued bool) {
 
 // beginRound is called when a quorum has promised the round. It decides whether the commit record
 // needs recovery. If no member of the quorum stores one, none was ever chosen. Writes and floors
-// are proposed only after a first record has been chosen, so there is then nothing to recover.
+// (with which a leader removes many keys at once; see remover.go) are proposed only after a first
+// record has been chosen, so there is then nothing to recover.
 func (c *committer) beginRound(l *Leader) {
 	c.isRecovering = c.isRecordReported
 	c.isRecordDue = c.isRecordDue || c.isRecovering
@@ -189,9 +190,10 @@ func (c *committer) step(l *Leader) {
 
 	// Only one batch is in flight at a time, and its record must repeat all unapplied entries.
 	mayPropose := len(c.batch) == 0 && c.unappliedBytes <= maxCarriedBytes
-	// Writes wait until a commit record has been chosen, so the first one of a partition has none.
-	// Every later leader then finds a commit record in the promises of its quorum, and knows that
-	// it must recover, whether or not it knows that the cluster has enabled transactions.
+	// Writes wait until a commit record has been chosen, so the first commit record of a partition
+	// has no writes. Once there are writes, every later leader therefore finds a commit record in
+	// the promises of its quorum, and knows that it must recover, whether or not it knows that the
+	// cluster has enabled transactions.
 	mayWrite := mayPropose && c.isRecordChosen
 	hasWriters := c.evaluateWaiting(l, mayWrite)
 
@@ -257,7 +259,8 @@ func (c *committer) evaluateWaiting(l *Leader, mayWrite bool) (hasWriters bool) 
 
 // evaluate executes a transaction that is ready. It joins the batch if it writes, or if it has seen
 // a write of the batch, because its result is then valid only if the batch commits. Otherwise it
-// has seen only committed state, and needs only a Confirm.
+// has seen only committed state, and needs only a Confirm, by which a quorum confirms that the
+// round is still current (confirm.go).
 func (c *committer) evaluate(l *Leader, r *Request) {
 	if hasFailed := l.failIfOtherRound(r); hasFailed {
 		return
@@ -339,7 +342,9 @@ func (c *committer) wouldUnblockRequest() bool {
 }
 
 // propose proposes a commit record with the entries of the previous record that are neither applied
-// nor replaced, and with the writes of the batch.
+// nor replaced, and with the writes of the batch. It attaches a note for each new version, from
+// which a sender can learn the outcome of its write after this leader has failed; see package
+// attempt.
 func (c *committer) propose(l *Leader) {
 	var value, notes []byte
 	c.proposedEntries = emptied(c.proposedEntries)

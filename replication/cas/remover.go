@@ -164,7 +164,8 @@ func (m *remover) drain(l *Leader, r *Request) bool {
 		return false
 	}
 
-	// A flush covers every position that has been used. An eviction uses the floor of its survey.
+	// A flush covers every position that has been used. An eviction uses the floor of its survey,
+	// the listing of the records from which it has chosen the survivors.
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
 	next.Removed = next.At
 	if !next.IsFlush {

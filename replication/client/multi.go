@@ -17,9 +17,12 @@ import (
 
 // The client groups the keys of a bulk call by coordinator, and sends each group as a multi-key
 // request. That is only the first attempt for each key. A key that needs another one is sent as a
-// single request, so retries, redirects and older nodes are handled in one place. Each item has its
-// own sender.Call, which decides on its retries, and therefore its own ceiling or ticket. These
-// make the retry of a write safe; see call.go.
+// single request, so retries, redirects and older nodes are handled in one place.
+//
+// Each item has its own sender.Call, which decides on its retries. It therefore also has its own
+// ceiling, the highest timestamp that a quorum write may get, or its own ticket, with which the
+// outcome of a linearizable write can be found out. These make the retry of a write safe; see
+// call.go.
 
 const (
 	// A multi-key request has at most multiKeyLimit keys, and at most multiByteLimit bytes unless
@@ -190,7 +193,9 @@ func (m *multiCall) start(r *multiRequest) {
 func (m *multiCall) send(r *multiRequest) {
 	release := func(time.Duration) {}
 	err := error(nil)
-	// Writes that can be refused for arriving late also wait for the client's linkWindow.
+	// Writes that can be refused for arriving late also wait for the client's congestion window
+	// (linkwindow.go). release returns their share of it, and reports the delay that they have met,
+	// by which that window adapts.
 	if r.op.Changes() && m.c.sendsAttempts(r.ring) {
 		if release, err = m.c.link.acquire(m.ctx, int64(r.bytes)); err != nil {
 			for _, i := range r.items {

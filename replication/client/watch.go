@@ -170,6 +170,7 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
 		hasBecomeCurrent := batch.Cursor.IsCurrent && !at.IsCurrent
 		hasNews := len(batch.Keys) > 0 || !batch.Reset.IsEmpty() || mustBeSaved || hasBecomeCurrent
+		// A new watcher continues past its time limit while rounds advance without waiting.
 		isOver := !time.Now().Before(until) && !(at.IsNew() && batch.HasMore)
 		isStuck := batch.Obstacle != nil && pause == lastWatchPause
 		at = batch.Cursor

@@ -126,14 +126,15 @@ func (p *Proposal) Answer(m *Message) []Message {
 	return p.startPhase(Accepted)
 }
 
-// quorumLists returns the voter lists that must each supply a majority in the current phase. Phase
-// 1 needs the lists of the known and the found value, and phase 2 those of the found and the
-// proposed value. This joint quorum intersects the quorums of proposers on either side of a change
-// of voters.
+// quorumLists returns the voter lists that must each supply a majority in the current phase. A
+// Value has two lists: its Voters and, while a change of voters is unfinished, the previous ones in
+// Before. Phase 1 needs the lists of the known and the found value, and phase 2 those of the found
+// and the proposed value. This joint quorum intersects the quorums of proposers on either side of a
+// change of voters.
 //
-// The bootstrap list, which requires all of its voters, is omitted once the found value shows that
-// bootstrap has finished. One of those voters may have lost its disk since, and would block the
-// proposal forever.
+// The bootstrap list is the initial list of voters, which has no disk IDs yet and requires all of
+// its voters. It is omitted once the found value shows that bootstrap has finished. One of those
+// voters may have lost its disk since, and would block the proposal forever.
 func (p *Proposal) quorumLists() (all [][]Voter) {
 	all = append(all, p.found.Voters, p.found.Before)
 	if p.expected == Promised {

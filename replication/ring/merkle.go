@@ -20,7 +20,7 @@ import (
 // A Tree stores only the leaves. The root and the summary are computed when they are needed, and
 // the keys are not in the tree. The nodes list the keys of a differing leaf from their stores.
 
-// Leaves is the number of leaves of a [Tree].
+// Leaves is the number of leaves of a [Tree], 256.
 const Leaves = 1 << leafBits
 
 const (
@@ -101,9 +101,9 @@ func DecodeLeaf(b []byte) (LeafSum, error) {
 // differ.
 //
 // A leaf is an XOR of entry hashes, so entries can be added and removed in constant time and in any
-// order. The count distinguishes cases that the XOR cannot, such as no entry and the same entry
-// twice. The tree detects lost writes and divergence, but not values that an attacker has chosen to
-// collide.
+// order. The count gives the number of keys, and distinguishes an empty leaf from one whose hashes
+// cancel out. The tree detects lost writes and divergence, but not values that an attacker has
+// chosen to collide.
 //
 // The zero Tree is empty. A Tree has no lock; the caller's lock on the entries must protect it.
 type Tree struct {

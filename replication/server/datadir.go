@@ -33,8 +33,8 @@ func CheckDataDir(dir string) error {
 		return nil // lsm.Open validates the directory
 	}
 
-	// Next to engine files, "disk" is the engine's disk number, and lsm.Open reports what is
-	// missing.
+	// A file named "disk" holds the engine's disk number, but the name is common, so it is accepted
+	// only next to other engine files. lsm.Open then reports what is missing.
 	hasNumber := slices.ContainsFunc(entries, func(e fs.DirEntry) bool {
 		return lsm.OwnsName(e.Name())
 	})
@@ -122,7 +122,9 @@ func (s *settings) claimDatabase(db *lsm.DB) error {
 	// If only the presence of certificates has suggested a member (isImplied), the data decides.
 	if s.isImplied && (isStandalone(db) || s.isSecureStandalone(db)) {
 		s.becomeStandalone()
-		if err := s.checkExposure(); err != nil { // check took the node for a member
+		// settings.check has validated the configuration as that of a member, and so has not
+		// checked that a standalone node is protected from other machines.
+		if err := s.checkExposure(); err != nil {
 			return err
 		}
 	}

@@ -47,8 +47,9 @@ func planMemory(total int64, engine lsm.Options) MemoryPlan {
 	p.Memtable = cmp.Or(engine.MemtableBytes, min(total/32/mib*mib, defaultEngineBytes))
 	p.Cache = max(cmp.Or(engine.CacheBytes, min(total/16/mib*mib, defaultEngineBytes)), 0)
 	p.Engine = p.engineBytes()
-	// Oversized memtables rarely fill, and must not leave a large machine the smallest budget.
-	// Requests get two fifths of what the engine leaves; see MemoryPlan.Requests for the rest.
+	// Requests get two fifths of what the engine leaves; see MemoryPlan.Requests for the rest. At
+	// least a quarter of the total counts as left, because oversized memtables rarely fill, and
+	// must not reduce a large machine to the smallest budget.
 	p.Requests = max(total-p.Engine, total/4, minHeapBytes) / 5 * 2
 	return p
 }

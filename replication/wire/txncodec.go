@@ -7,7 +7,8 @@ import (
 	"kvd/replication/fields"
 )
 
-// A KindTransact request has this encoding after the epoch:
+// A KindTransact request has this encoding after the ring epoch (Op.Epoch). A field is a uvarint
+// length followed by that many bytes.
 //
 //	flags u8 | n uvarint | n checks | n uvarint | n key fields | n uvarint | n writes
 //	check: if u8 | key field | IfValue: value field; IfVersion, IfRevision: uvarint
@@ -18,7 +19,8 @@ import (
 //	node u32 | now uvarint | n uvarint | n states of reads | n uvarint | n states of writes
 //	state: version uvarint | revision uvarint | expires uvarint | value field
 //
-// A KindInvoke request has this encoding after the epoch, and its response body is opaque:
+// A KindInvoke request, which has the partition leader execute a payload such as a Redis script,
+// has this encoding after the epoch. Its response body is opaque.
 //
 //	flags u8 | key field | payload field
 
@@ -133,6 +135,7 @@ func (d *Decoder) txnCheck() Check {
 }
 
 func (d *Decoder) txnWrite() TxnWrite {
+	// The flags and the expiry are encoded as in an Op, so a temporary Op receives them.
 	var o Op
 	flags := d.opFlags(&o, opTombstone|opExpires|opTTL)
 	w := TxnWrite{Key: d.Field(), Delete: o.Tombstone}

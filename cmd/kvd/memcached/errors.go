@@ -18,7 +18,8 @@ type replyError string
 func (e replyError) Error() string { return string(e) }
 
 // fatalError is an error reply that also closes the connection, because the input that follows
-// cannot be parsed.
+// cannot be parsed. It has no Unwrap method: session.ReportReadError takes out the inner error and
+// formats that.
 type fatalError struct{ error }
 
 const (
@@ -51,6 +52,7 @@ const (
 	errBadPacket     replyError = "CLIENT_ERROR the lengths in the header do not fit the opcode"
 	errMechanism     replyError = "CLIENT_ERROR unsupported SASL mechanism: use PLAIN"
 
+	// errLateLogin keeps a secret from being stored as a value; see session.isLogin in auth.go.
 	errLateLogin replyError = "CLIENT_ERROR the value has the form of a login and was not " +
 		"stored: log in before other commands, or store the value with ms"
 )
@@ -64,8 +66,8 @@ var (
 var oneLine = strings.NewReplacer("\n", " ", "\r", " ")
 
 // formatError formats an error as a memcached reply. A command may have taken effect only if the
-// reply begins with "SERVER_ERROR outcome unknown", except that a set which is too large deletes
-// the key.
+// reply begins with "SERVER_ERROR outcome unknown". The exception is a set that is too large: as in
+// memcached, it deletes the key, so that the old value is no longer served; see largeset.go.
 func formatError(err error) string {
 	if e, ok := errors.AsType[replyError](err); ok {
 		return string(e)
@@ -79,13 +81,15 @@ func formatError(err error) string {
 			strings.TrimPrefix(oneLine.Replace(frontend.ErrorText(err)), unknown+": ")
 	case errors.Is(err, access.ErrUnauthenticated):
 		return string(errNoAuth)
+	// ErrStale matches ErrDenied, but means only that this node cannot check the request yet. It is
+	// therefore reported as a SERVER_ERROR, at the end.
 	case errors.Is(err, access.ErrDenied) && !errors.Is(err, access.ErrStale):
 		return string(errDenied)
 	case errors.Is(err, budget.ErrExhausted):
 		return string(errNoMemory)
-	case isLarge:
+	case isLarge: // one value exceeds the limit of the store
 		return string(errTooLarge)
-	case errors.Is(err, frontend.ErrTooLarge):
+	case errors.Is(err, frontend.ErrTooLarge): // the command as a whole reads too much data
 		return string(errNoReplyMemory)
 	case errors.Is(err, context.DeadlineExceeded):
 		return "SERVER_ERROR timed out"

@@ -50,7 +50,7 @@ func (c *chart) label(labels ...string) {
 // to 1 for the top, or a negative value to leave a gap.
 func (c *chart) draw(class string, points []point, height func(*point) float64) {
 	var path strings.Builder
-	verb := "M"
+	verb := "M" // the SVG command: M starts a new line, and L continues it
 	for i := range points {
 		h := height(&points[i])
 		if h < 0 {

@@ -7,7 +7,8 @@ import (
 	"strings"
 )
 
-// Commands on numbers, which are strings.
+// numberCommands operate on numbers, which are stored as decimal strings. command.go describes the
+// fields of an entry.
 var numberCommands = []command{
 	{name: "incr", arity: 2, keys: one, flags: writes, rule: canUpdate, on: add, add: fixed(1)},
 	{name: "decr", arity: 2, keys: one, flags: writes, rule: canUpdate, on: add, add: fixed(-1)},
@@ -51,7 +52,7 @@ func add(c *call) error {
 		return err
 	}
 
-	c.Put(key, changed(h, strconv.AppendInt(nil, sum, 10)), h.Expires)
+	c.Put(key, changed(h, strconv.AppendInt(nil, sum, 10)), h.Expires) // keeps the memcached flags
 	c.Int(sum)
 	return nil
 }

@@ -6,7 +6,7 @@ import (
 	"slices"
 )
 
-// Commands about the server.
+// serverCommands are the commands about the server. command.go describes the fields of an entry.
 var serverCommands = []command{
 	{name: "info", arity: -1, rule: anyUser, do: info},
 	{name: "config", arity: -2, rule: anyUser, do: config},

@@ -12,6 +12,9 @@ import (
 
 // parts are the first n commands of a batch, each as a batch of its own, so that a cluster can run
 // them concurrently. They are pooled so that idle connections hold none.
+//
+// The executor calls batch.Command for each command, runs the parts, and then calls batch.Complete,
+// which joins their replies in order. A MULTI (isTransaction) is not divided.
 type parts struct {
 	n   int
 	all []*part // at least n
@@ -54,8 +57,8 @@ func (p *part) command() frontend.Command {
 		c.Keys = p.storeKeys()
 	}
 
-	// WATCH, the only command with this option, records its result in the session, so it cannot run
-	// at the partition leader.
+	// Remote lets the command run at the partition leader. WATCH, the only command with the option
+	// IsLinearizable, records its result in the session, so it must run on this node.
 	if !c.Options.IsLinearizable {
 		c.Remote = &p.batch
 	}

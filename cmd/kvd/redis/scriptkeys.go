@@ -12,15 +12,17 @@ import (
 	"kvd/cmd/kvd/internal/script"
 )
 
-// KEYS and SCAN in a script see one state of the database, with the script's own writes. That is
-// possible only if the database is on one partition; see frontend.GuardOf.
+// This file implements KEYS and SCAN for scripts. They see one state of the database, with the
+// script's own writes. That is possible only if the database is on one partition; see
+// frontend.GuardOf. In a scriptHost (scripthost.go), outer is the call of the EVAL, and inner that
+// of the command that the script has sent.
 
 const (
 	// maxScriptKeys limits the keys that one command of a script examines.
 	maxScriptKeys = 100_000
 	// minScriptScan is the smallest COUNT of a step of SCAN. Each step examines all matching keys,
-	// so small steps would be slow. A script can still pass this many keys to the Lua function
-	// unpack.
+	// so small steps would be slow. It is below the limit of the Lua function unpack, so that a
+	// script can still unpack the keys of one step.
 	minScriptScan = 5000
 
 	errScriptListing replyError = "ERR KEYS and SCAN are not allowed from a script in this " +
@@ -103,7 +105,8 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 // scanStep returns about count keys that follow a cursor, and the next cursor. The cursors of
 // scripts are positions in the order of the hashes of the keys, so they need no state, and a scan
 // can continue in a later script. They are below standaloneCursors, and thus distinct from the
-// cursors of a SCAN outside a script, which restart the scan.
+// cursors of a SCAN outside a script (cursor.go). Given such a cursor, scanStep starts from the
+// beginning.
 func scanStep(keys [][]byte, from cursor, count int) (step [][]byte, next cursor) {
 	type placed struct {
 		position cursor

@@ -19,7 +19,8 @@ type Batch struct {
 // Writes returns the writes in their original order. The caller must not add any.
 func (b *Batch) Writes() *kv.Batch { return &b.writes }
 
-// Gaps returns the gaps, which the caller must update if the database below the batch changes.
+// Gaps returns the key ranges in which iterators have found no pair; see [Gaps]. The caller must
+// update them if the database below the batch changes.
 func (b *Batch) Gaps() *Gaps { return &b.gaps }
 
 // Put is like [kv.Batch.Put].
@@ -73,6 +74,7 @@ func (b *Batch) Get(key []byte) (value []byte, deleted, written bool) {
 		return nil, false, false
 	}
 	x := b.indexed()
+	// x.points has the writes of single keys. The argument true also accepts an equal key.
 	if n := x.after(x.points, key, true); n != nil && bytes.Equal(x.bytes(n.key), key) {
 		return x.bytes(n.value), n.deleted, true
 	}
@@ -112,8 +114,9 @@ func (b *Batch) indexed() *index {
 		b.gaps.Put(added, b.gaps.version)
 	}
 
-	// The index stores offsets, but kv.WritesOf returns slices. next therefore advances at over one
-	// field, which consists of its length as a uvarint and its content, and locates the content.
+	// The index stores offsets into the record, but kv.WritesOf returns slices. The variable at
+	// therefore tracks the offset. next moves it past one field, which consists of its length as a
+	// uvarint and its content, and returns the location of the content.
 	next := func(content []byte) field {
 		lengthBytes := (bits.Len(uint(len(content))|1) + 6) / 7
 		at += lengthBytes + len(content)

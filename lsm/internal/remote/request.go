@@ -64,7 +64,9 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 // and consume are done with the buffer, or until a probe shows that the store has recovered without
 // completing the call. No caller holds one permit while it waits for another.
 func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error {
-	// If hung requests hold the capacity, probe the store with one byte; see limiter.
+	// A request that has timed out but still runs keeps its permit, which is then abandoned. If
+	// such permits keep r from fitting, read one byte outside the limit. If the store responds,
+	// they are written off, and no longer count; see limiter.
 	if limit.claimProbe(r.size) {
 		_, _, err := c.read(request{name: r.name, off: r.off, size: min(r.size, 1)})
 		if errors.Is(err, tier.ErrAway) {
@@ -73,8 +75,10 @@ func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error
 		limit.writeOff()
 	}
 
-	// A burst on a slow link can delay the first response beyond unresponsiveAfter. The requests of
-	// that burst get as much time in the queue as they would have had in flight.
+	// A queued request gives up once the store is unresponsive and queueDeadline has passed. A
+	// burst on a slow link can delay the first response beyond unresponsiveAfter. A request that
+	// arrives while the store still counts as responsive therefore gets as much time in the queue
+	// as it would have had in flight.
 	queueDeadline := time.Now()
 	if !c.isUnresponsive() {
 		queueDeadline = queueDeadline.Add(RequestTimeout)
@@ -226,7 +230,9 @@ func (c *Cache) recordOutcome(began int64, err error, hasTimedOut bool) {
 	}
 }
 
-// isUnresponsive reports whether requests should fail fast; see Cache.waitingSince.
+// isUnresponsive reports whether requests should fail fast. waitingSince is the start of the oldest
+// request since the last response, or 0. refusedAt is the time of the last request if that failed
+// without a timeout, and otherwise 0.
 func (c *Cache) isUnresponsive() bool {
 	since := c.waitingSince.Load()
 	now := int64(time.Since(c.epoch))

@@ -149,8 +149,8 @@ func (v *salvageValues) read(t *salvageTable, refs []*reference) error {
 	return r.Err()
 }
 
-// addLoss reports a lost value. The new database omits its key, so that key cannot be stale. Calls
-// are in key order.
+// addLoss reports a lost value. The new database omits its key, and so cannot return an older value
+// for it. Calls are in key order.
 func (v *salvageValues) addLoss(ref *reference) {
 	t := ref.table
 	reason := "no readable value file has the value to which this SSTable refers"

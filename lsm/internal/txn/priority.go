@@ -17,9 +17,25 @@ import (
 // priority protects a set of keys, which means that later writers of those keys wait until the
 // priority ends. It ends when the attempt does, or when its lease, a time limit, expires.
 //
-// [Retries] decides when an attempt gets priority. If an earlier writer has still written a
-// protected key, the priority is breached, and the following attempts are strict: they wait until
-// they are first in the queue.
+// [Retries] decides when an attempt gets priority, and which keys it protects. An ordinary write
+// that meets a protected key joins the same queue, so that later transactions cannot starve it. Its
+// place is a Priority too, but protects nothing. Package lsm drives both in txn_priority.go. A
+// writer takes these steps:
+//
+//   - If the queue is empty (IsIdle), or no priority protects its keys (Blocking), it proceeds.
+//   - Otherwise it takes a place (Enqueue), and waits for each priority ahead that blocks it
+//     (Wait).
+//   - It then gives up its place (Release).
+//
+// A priority is breached if it cannot promise that the ranges which its attempt has added with
+// Protect are unchanged. That happens in two ways:
+//
+//   - A writer that is ahead in the queue, and so does not wait, writes to such a range.
+//   - The attempt reads an unbounded range, which an ordinary priority declines to protect.
+//
+// If an attempt conflicts while its priority is breached but has not expired, all following
+// attempts are strict. A strict priority waits until it is first in the queue, and also protects
+// unbounded ranges, so it cannot be breached.
 
 // Scope is the set of keys that others may not write during an attempt.
 type Scope uint8
@@ -126,8 +142,7 @@ type Arbiter struct {
 // Priority is a place in the queue of an Arbiter. Writers behind it, and writers without a place,
 // wait before they write the keys that it protects.
 //
-// Writers ahead of it do not wait, and may write a range that it has protected since it joined the
-// queue. The priority is then breached: it can no longer promise that its reads are current.
+// Writers ahead of it do not wait, and so may breach it; see the top of this file.
 type Priority struct {
 	arbiter *Arbiter
 	reads   []*ReadSet    // sorted; that of the previous attempt, then those of Protect
@@ -135,8 +150,8 @@ type Priority struct {
 	timer   *time.Timer   // ends the lease; nil until Acquire starts it
 	ended   chan struct{} // closed when it is released or expires
 
-	// A strict priority cannot be breached, at the price of waiting for unrelated transactions and
-	// of protecting unbounded ranges.
+	// isStrict is defined at the top of this file. Its price is that the holder waits for unrelated
+	// transactions, and may block the writes to most of the database.
 	isStrict bool
 	breached atomic.Bool // a range that was passed to Protect may have been written since
 }
@@ -178,8 +193,10 @@ func (a *Arbiter) Acquire(ctx context.Context, closed <-chan struct{}, r *Retrie
 	return p, nil
 }
 
-// Blocking returns a priority that forbids writes, or nil. own is the writer's place, or nil. If
-// the result is nil, the writes may breach the protection of those behind own.
+// Blocking returns a priority that protects one of the given writes, and for which the writer must
+// therefore wait. own is the writer's place in the queue, and only the priorities ahead of it
+// count. If own is nil, all count. A nil result lets the writer proceed, which may breach the
+// priorities behind own.
 func (a *Arbiter) Blocking(writes Writes, own *Priority) *Priority {
 	a.mu.Lock()
 	defer a.mu.Unlock()
@@ -257,7 +274,9 @@ func (p *Priority) Wait(ctx context.Context, closed <-chan struct{}) error {
 	}
 }
 
-// Holds reports whether p has blocked all writes to the ranges that were passed to Protect.
+// Holds reports whether p has blocked all writes to the ranges that were passed to Protect. If so,
+// everything that the attempt has read is still current, and the transaction may move its snapshot
+// forward to avoid a conflict.
 func (p *Priority) Holds() bool { return !p.expired() && !p.breached.Load() }
 
 // expired reports whether p, which has not been released, has expired.

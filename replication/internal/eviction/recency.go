@@ -16,9 +16,10 @@ import (
 // Recency knows approximately when keys were last written and read, in a fixed amount of memory.
 // Times are durations since the node started, and 0 stands for any earlier or unknown time.
 //
-// The time of a write follows from its position (see cas.At), so it takes no memory for each key.
-// A history records the latest position of each partition at various times. A record was written by
-// the first of those times at which its partition had reached its position.
+// A position (cas.At) numbers the proposals of a partition in ascending order, and every record has
+// one. The time of a write follows from its position, so it takes no memory for each key. A history
+// notes the latest position of each partition at various times. If a partition had reached position
+// 100 at 10 s and position 200 at 20 s, a record at position 150 counts as written at 20 s.
 //
 // Reads are kept in a hash table without collision handling: a key replaces the other key in its
 // slot. That one counts as unread until its next read, which comes soon if the key is hot.

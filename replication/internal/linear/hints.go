@@ -11,10 +11,11 @@ import (
 	"kvd/replication/ring"
 )
 
-// missedAccepts stores a hint for each Accept of a shard's leaders that a peer has not
-// acknowledged. Hinted handoff later sends that peer the key's record; see package repair. A leader
-// forgets a proposal as soon as a majority has accepted it, so the remaining responses are awaited
-// here. It reuses its memory, because every write passes through it.
+// missedAccepts stores a hint for each Paxos Accept that a peer has not acknowledged. Hinted
+// handoff later sends that peer the key's record; see package repair. A leader forgets a proposal
+// as soon as a majority has accepted it, so the remaining responses are awaited here. Each shard
+// has one missedAccepts for all partitions that it leads. It reuses its memory, because every write
+// passes through it.
 type missedAccepts struct {
 	id      uint64                     // operation ID; 0 while there are no accepts
 	accepts []sentAccept               // the oldest first
@@ -59,6 +60,8 @@ func (ma *missedAccepts) sent(e *env.Env, to ring.NodeID, part ring.Partition, m
 		e.WakeAt(ma.id, e.Now.Since+hintCheckInterval)
 	}
 
+	// Over the limit, first remove what is acknowledged or due. If that frees too little, stop
+	// waiting for the older half.
 	if ma.bytes() > awaitedBytes(e) {
 		ma.storeHints(e, e.Now.Since-hintDelay)
 		if ma.bytes() > awaitedBytes(e)*3/4 {
@@ -125,6 +128,8 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 			ma.keys = append(ma.keys, key...)
 
 		default:
+			// A peer that has been away for too long gets no hints, and a full disk has no room for
+			// them. Anti-entropy then repairs the record.
 			delete(ma.awaited, a.acceptID)
 			if e.Hintable(a.to) && !e.DiskOf(e.Self).LacksSpace() {
 				hints.add(a.to.Number(), a.part, key)

@@ -20,7 +20,8 @@ import (
 //
 // A call consists of attempts, each of which sends the request to one node. sender.Call decides
 // what follows an attempt, and this file carries that out on the simulated network. A route is the
-// list of nodes that the call tries in turn.
+// list of nodes that the call tries in turn. A token is the simulator's ID of one attempt, under
+// which the Checker records the writes that the attempt has caused.
 type goClient struct {
 	sim     *Cluster
 	rng     *rand.Rand

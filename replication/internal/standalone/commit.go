@@ -12,8 +12,12 @@ import (
 )
 
 // isolation selects the writes that a commit excludes while it reads and applies its batch. There
-// are two locks. versions.mu serializes the assignment of versions. conversion.mu is a read-write
-// lock that every write holds, whether or not the node is being converted.
+// are two locks:
+//
+//   - versions.mu serializes the assignment of versions. Only the keys of linearizable buckets have
+//     versions; see versions.go.
+//   - conversion.mu is a read-write lock that every write holds. It is named for the conversion of
+//     the node to a cluster member (convert.go), but is used whether or not one is in progress.
 type isolation int
 
 const (
@@ -28,7 +32,8 @@ const (
 	exclusive
 )
 
-// commit calls apply and then gives the batch the durability d.
+// commit calls apply and then gives the batch the durability d. The callback fill reads what it
+// needs, and adds the writes to the batch.
 func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	fill func(*writeBatch) error) error {
 	if err := s.apply(ctx, level, fill); err != nil {
@@ -117,8 +122,10 @@ func (s *Store) applyLocked(ctx context.Context, level isolation, b *writeBatch,
 	case err == nil:
 		v.last = b.last
 	case errors.Is(err, lsm.ErrInDoubt):
-		// The batch is visible, but may be lost, and so may the record of a round that it has
-		// begun. Skip the rest of the round, so that the next change records a new one.
+		// A version consists of a round and a sequence number (see cas.At), and the first batch of
+		// a round stores that round. This batch is visible, but may be lost, and with it the record
+		// of a round that it has begun. Skip the rest of the round, so that the next change records
+		// a new one.
 		v.last = cas.EndOf(b.last.Round())
 	}
 

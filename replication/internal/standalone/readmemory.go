@@ -96,7 +96,7 @@ func (t *Txn) getOnce(ctx context.Context, dst, storageKey []byte) ([]byte, erro
 	return t.s.get(ctx, &m, dst, storageKey)
 }
 
-// fetch is Object with a reservation in m.
+// fetch is Store.Object, which returns the values of a key, with a reservation in m.
 func (s *Store) fetch(ctx context.Context, m *readMemory, key []byte) (version.Object, error) {
 	b, err := s.get(ctx, m, []byte{}, s.lower(key))
 	if errors.Is(err, lsm.ErrNotFound) {

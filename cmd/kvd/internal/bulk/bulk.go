@@ -399,8 +399,9 @@ func claimOffline(db *lsm.DB) error {
 	return reclaimStandalone(db)
 }
 
-// reclaimStandalone repeats replication.ClaimAlone, as is required before a standalone database is
-// closed. A read-only database is left unchanged.
+// reclaimStandalone marks db as the database of a standalone node. That must be repeated before db
+// is closed, because the keys written since may require it to lock out older versions; see
+// replication.ClaimAlone. A read-only database is left unchanged.
 func reclaimStandalone(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {

@@ -22,8 +22,9 @@ type outputFile struct {
 	name, partial string
 }
 
-// createOutput creates an outputFile. An existing NAME.partial is overwritten only if it starts
-// with begins, which identifies it as the leftover of an earlier run.
+// createOutput creates an outputFile. The argument begins is the text with which such output always
+// starts. An existing NAME.partial is overwritten only if it starts with that text, which
+// identifies it as the leftover of an earlier run.
 func createOutput(name, begins string) (*outputFile, error) {
 	if err := MustBeNew(name); err != nil {
 		return nil, err
@@ -116,7 +117,8 @@ func checkLeftover(f *os.File, name, begins string) error {
 	return nil
 }
 
-// finish closes the file, and renames it to its final name if it is complete.
+// finish closes the file, and renames it to its final name if it is complete. If it is not, finish
+// returns an error that names the partial file.
 func (o *outputFile) finish(complete bool) error {
 	closeOnce := sync.OnceValue(o.Close)
 	err := o.Sync()

@@ -60,7 +60,7 @@ func backupNodes(ctx context.Context, env *cli.Env, url string) error {
 		return err
 	}
 
-	g := env.StartProgress("backup", -1)
+	g := env.StartProgress("backup", -1) // the total size is unknown
 	var wg sync.WaitGroup
 	parts := make([]nodebackup.SavedPart, len(targets))
 	errs := make([]error, len(targets))
@@ -157,6 +157,8 @@ func checkBackupComplete(ctx context.Context, env *cli.Env, url string,
 	// A node lists the backup after it has saved its part, so the last one to finish sees all
 	// parts.
 	seesAllParts := func(x nodebackup.SavedPart) bool { return x.Listed && len(x.Missing) == 0 }
+	// Listed is false for a node that is too old to list the backup. If there is only one part,
+	// none can be missing.
 	if (len(parts) == 1 && !parts[0].Listed) || slices.ContainsFunc(parts, seesAllParts) {
 		return nil
 	}

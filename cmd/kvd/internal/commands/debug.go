@@ -21,9 +21,10 @@ import (
 )
 
 // A node encodes the keys and values of its users before it stores them in the engine. The
-// application ID of the database, called whose here, identifies the encoding, and
-// replication.UserPair reverses it. An entry of the kind KindReference points to a large value in a
-// separate value file.
+// application ID of the database identifies the encoding, and replication.UserPair reverses it.
+// Variables and fields named "whose" hold that ID.
+//
+// An entry of the kind KindReference points to a large value in a separate value file.
 
 // debugCommand inspects database files. Its subcommands work offline and do not modify their input.
 func debugCommand(env *cli.Env) *cobra.Command {

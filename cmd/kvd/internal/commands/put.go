@@ -52,7 +52,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 
 	env.AddClientFlags(cmd)
 	cli.AddDurabilityFlag(cmd, &durability)
-	cli.AddConsistencyFlags(cmd, &o, false, true)
+	cli.AddConsistencyFlags(cmd, &o, false, true) // only the flags for writes
 	e.addFlags(cmd)
 	only.addFlags(cmd)
 	once.addFlag(cmd)
@@ -86,6 +86,7 @@ func putCommand(env *cli.Env) *cobra.Command {
 				return err
 			}
 
+			// The argument false makes it a put and not a delete.
 			w, err := c.Write(ctx, key, value, false, once.apply(e.apply(options)))
 			switch {
 			case err != nil || env.Output != cli.OutputJSON:

@@ -44,7 +44,7 @@ func scanCommand(env *cli.Env) *cobra.Command {
 
 	env.AddClientFlags(cmd)
 	keys.AddFlags(cmd)
-	cli.AddConsistencyFlags(cmd, &o, true, false)
+	cli.AddConsistencyFlags(cmd, &o, true, false) // only the flags for reads
 	cmd.Flags().IntVar(&limit, "limit", 0, "maximum number of keys to list; 0 means no limit")
 	cmd.Flags().BoolVar(&keysOnly, "keys-only", false, "print keys without their values")
 	cmd.Flags().BoolVar(&isReverse, "reverse", false,

@@ -53,7 +53,7 @@ const (
 type Pool struct {
 	limit    int           // connections
 	memory   int64         // bytes
-	permits  chan struct{} // semaphore; see permitShare
+	permits  chan struct{} // semaphore; see permitShare in memory.go
 	refusing chan struct{} // semaphore; see maxRefusing
 	reserve  *Pool         // for admin connections that do not fit
 

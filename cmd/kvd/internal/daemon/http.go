@@ -106,6 +106,7 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	d := web.New(o)
 	err := server.RetryInUse(ctx, func() error { return d.Listen(addr) })
 	if err != nil && !s.http.isSet {
+		// The default port is unavailable, so any free port will do.
 		err = d.Listen("127.0.0.1:0")
 	}
 	if err == nil {

@@ -68,7 +68,7 @@ func (d *demo) join(ctx context.Context, id string, flags ...string) (time.Durat
 
 	const maxWait = 2 * time.Minute
 	for {
-		m, err := d.client.Members(ctx, nil, false)
+		m, err := d.client.Members(ctx, nil, false) // nil: list the members, and change nothing
 		switch {
 		case err == nil && m.Waits == "" && m.Progress.Partitions == 0 && d.isFullyJoined(m):
 			return time.Since(start), nil

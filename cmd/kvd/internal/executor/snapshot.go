@@ -23,20 +23,25 @@ const (
 	maxKeptKeys  = 4096
 )
 
-// snapshot runs commands on the keys of one hash tag and commits them as one transaction, which is
-// conditional on every key that they have read.
+// snapshot runs commands on the keys of one hash tag and commits them as one optimistic
+// transaction. The embedded txn buffers the writes (txn.go), and the snapshot is its source, the
+// part that reads from the store. A batch is the commands that share one commit.
 //
-// It keeps the states of keys from one batch to the next. They may be outdated at any time, so no
-// result, not even an error, may be delivered before commit has confirmed them.
+// Each key that the commands have read is a condition of the commit (txn.checked): the store
+// applies the writes only if none of these keys has changed. A request that finds a key unchanged
+// confirms it. The snapshot numbers its read requests, so that entry.readAt and entry.seenAt can
+// tell in which order keys were read and confirmed.
 //
-// Keys that were read with Peek are not conditions. Instead each has a guard, another key that is a
-// condition and changes whenever they do. They are valid as long as their guards are, so the
-// snapshot only ever forgets all keys at once. A guard says nothing about the time before it was
-// read, so Peek reads older keys again.
+// The snapshot keeps the states of keys from one batch to the next. They may be outdated at any
+// time, so no result, not even an error, may be delivered before commit has confirmed them.
 //
-// A snapshot is the source of its embedded txn; see txn.go. It numbers its read requests, so that
-// entry.readAt and entry.seenAt can tell in which order keys were read and confirmed. A key is held
-// while the leader defers other writes to it; see client.Txn.Hold.
+// Keys that were read with Peek (see frontend.Txn) are not conditions. Instead each has a guard,
+// another key that is a condition and changes whenever the peeked key does. A peeked key is valid
+// as long as its guard is, so the snapshot only ever forgets all keys at once. A guard says nothing
+// about the time before it was read, so Peek reads a key again if it was read before the guard.
+//
+// After a conflict, the next attempt holds the keys that it reads: the partition leader defers
+// other writes to them; see client.Txn.Hold.
 type snapshot struct {
 	txn
 	ctx context.Context // of the current batch
@@ -64,7 +69,7 @@ func newSnapshot(s frontend.Store, isStandalone bool) *snapshot {
 	return t
 }
 
-// beginBatch starts an attempt.
+// beginBatch starts an attempt to run a batch. upcoming has the keys that its commands declare.
 func (t *snapshot) beginBatch(ctx context.Context, isAtomic bool, upcoming [][]byte) {
 	t.begin()
 	t.ctx = ctx
@@ -109,7 +114,8 @@ func (t *snapshot) admit(k *entry) {
 	}
 }
 
-// isSameTag applies the rule of wire.Txn.CheckTag.
+// isSameTag reports whether two keys may be in one transaction, by the rule of wire.Txn.CheckTag. A
+// companion is an internal key that is placed in the partition of another; see ring.Companion.
 func isSameTag(a, b []byte) bool {
 	if bytes.Equal(ring.Tag(a), ring.Tag(b)) {
 		return true
@@ -157,8 +163,8 @@ func (t *snapshot) withUpcoming(k *entry) []*entry {
 	return keys
 }
 
-// peek sends the conditions of the transaction with its reads. The response thus confirms them, and
-// a batch that only reads needs no request for its commit.
+// peek implements source. It sends the conditions of the transaction with its reads. The response
+// thus confirms them, and a batch that only reads needs no request for its commit.
 func (t *snapshot) peek(keys []*entry) {
 	var guards []*entry
 	if len(t.checked) <= maxGuards && len(t.held) == 0 { // a request would release held keys
@@ -202,8 +208,9 @@ func (t *snapshot) scan(prefix []byte, visit func(key []byte) bool) {
 	}
 }
 
-// readClock implements source. Every response has the store's clock, so it reads some key of the
-// batch. For the last accessed key it uses a temporary entry, which leaves the snapshot unchanged.
+// readClock implements source. Every response has the store's clock, so readClock reads any key of
+// the batch. It prefers the last accessed key, which it reads into a temporary entry so that the
+// snapshot stays unchanged. Otherwise it loads the next upcoming key.
 func (t *snapshot) readClock() {
 	switch {
 	case t.readErr != nil: // the command has failed already
@@ -214,7 +221,8 @@ func (t *snapshot) readClock() {
 	}
 }
 
-// read sends one read request, on the condition that the guards are unchanged.
+// read sends one read request, on the condition that the guards are unchanged. With hold, the
+// leader also holds the keys.
 func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	if t.bytes > maxReadBytes {
 		return frontend.ErrTooLarge
@@ -252,8 +260,9 @@ func (t *snapshot) read(keys, guards []*entry, hold bool) error {
 	return nil
 }
 
-// setClock also advances the clock of the batch. A value that was written after the batch began
-// would otherwise seem to have a longer TTL than it was given.
+// setClock records the store's clock from a response, and advances the clock of the batch to it. A
+// value that was written after the batch began would otherwise seem to have a longer TTL than it
+// was given.
 func (t *snapshot) setClock(now time.Time) {
 	t.clock = now.UnixMilli()
 	t.clockTime = time.Now()

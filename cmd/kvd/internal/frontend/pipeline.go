@@ -12,6 +12,14 @@ import (
 	"kvd/replication/client"
 )
 
+// This file has the command loop that the Redis and memcached front ends share. A Protocol parses
+// commands and formats replies, an Executor runs them on the store, and a Pipeline drives both. A
+// key command is one that reads or writes keys, and consecutive ones form a Batch.
+//
+// The code here may block, and runs on a goroutine of the connection. An event loop, which serves
+// many connections (see package tcp), uses eventloop.go instead, and leaves to Serve what it cannot
+// complete without blocking.
+
 const (
 	// MaxPipeline is the maximum number of commands that are parsed before they are executed.
 	MaxPipeline = 256
@@ -113,7 +121,7 @@ type Pipeline[R any] struct {
 	out        *[]byte // the protocol's buffer of replies that have not been sent
 	hasStalled bool    // see ErrStalled
 	width      int     // for the next step of the executor
-	started    started
+	started    started // the batch that an event loop has started, if any; see eventloop.go
 }
 
 // NewPipeline returns the command loop for a protocol that appends its replies to *out.
@@ -255,7 +263,8 @@ func (p *Pipeline[R]) Finish(b Batch, err error) {
 	p.settle()
 }
 
-// settle releases the memory of the commands that have run, except for that of large replies.
+// settle releases the memory that was reserved for the commands that have run. A reply buffer that
+// exceeds FreeBytes, the size that needs no reservation, stays reserved.
 func (p *Pipeline[R]) settle() {
 	if len(*p.out) > p.FreeBytes {
 		p.Memory.Set(cap(*p.out))

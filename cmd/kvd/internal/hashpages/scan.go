@@ -9,6 +9,13 @@ import (
 	"kvd/cmd/kvd/internal/collection"
 )
 
+// This file reads many fields of a hash: all of them, the next ones of a scan, or a random sample.
+//
+// A small hash is a single value, whose fields are in Hash.fields; Hash.table is then nil. A large
+// one is a table of pages, each of which has one entry for each of its fields (table.go). A long
+// name or value is stored outside its page, as a blob (format.go). A scan visits the entries in the
+// order of their positions, which are derived from the seeded hashes of their names.
+
 const (
 	// maxAllBytes limits what All reads. A transaction could not read much more, so All fails at
 	// once instead of trying.
@@ -247,6 +254,7 @@ func (h *Hash) Random(n int64, isDistinct, withValues bool) ([]Field, error) {
 		return nil, ErrTooLarge
 	}
 
+	// Reserve the memory of the result: a Field and a pointer to its entry for each pick.
 	if err := reserve(h.txn, int(n)*(fieldBytes+8)); err != nil {
 		return nil, err
 	}

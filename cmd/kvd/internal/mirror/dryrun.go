@@ -13,6 +13,10 @@ import (
 	"kvd/replication"
 )
 
+// This file implements --dry-run. It scans both sides, the source and the target, and compares each
+// key as the copier does (copier.go), but writes nothing. A task is the comparison of one key. It
+// is postponed if it has not failed but must be repeated.
+
 // The kinds of differences. They appear in the output of --dry-run.
 const (
 	onlyInSource = "only-in-source"
@@ -35,7 +39,8 @@ func (m *mirror) listDifferences(ctx context.Context,
 		return err
 	}
 
-	// A key that both scans find is reported by the first.
+	// The scan of the source reports the keys that the source has, and the scan of the target only
+	// those that the source lacks. A key that both scans find is thus reported by the first.
 	for _, s := range []side{m.source, m.target} {
 		err := s.scan(ctx, m.prefix, allPartitions(), func(tasks []*task) error {
 			c := copier{source: m.source, target: m.target, isLinearizable: isLinearizable}
@@ -85,7 +90,7 @@ func kindOf(t *task) string {
 	switch {
 	case len(t.source.All) == 0:
 		return onlyInTarget
-	case t.target.digest == 0:
+	case t.target.digest == 0: // the digest of no values
 		return onlyInSource
 	}
 	return inBoth
@@ -95,7 +100,7 @@ func kindOf(t *task) string {
 func (c *copier) compareOnly(ctx context.Context, t *task) {
 	switch {
 	case t.err != nil || t.source == nil: // there are no two states to compare
-	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "":
+	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "": // a large collection
 		t.differs, t.err = c.compareFields(ctx, t.key)
 	default:
 		_, isEqual := compare(*t.source, t.target)
@@ -120,6 +125,7 @@ func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, e
 		return false, fmt.Errorf("read the collection in the target: %w", err)
 	}
 
+	// err can only be ErrCorrupt here, and a corrupt target counts as a difference.
 	return err != nil || root.Expires != old.Expires ||
 		hashpages.KindOf(root.Value) != hashpages.KindOf(old.Value) ||
 		!slices.EqualFunc(want, have, func(a, b hashpages.Field) bool {

@@ -18,15 +18,17 @@ type side struct {
 	name string // "source" or "target"
 }
 
-// settledRead returns only states that no failure of a minority can undo. The mirror would
-// otherwise pass a key that seemed equal, and get no event when the write is lost.
+// settledRead returns only states that no failure of a minority can undo. Otherwise the mirror
+// could skip a key because both sides seemed equal, and the change feed would report no event if
+// one side then lost that write.
 var settledRead = client.ReadOptions{Strict: true, Synced: true}
 
 // scanKeys is the number of keys that a scan collects before it compares them.
 const scanKeys = 1024
 
 // identify returns a string that changes when the data of the side is restored or recreated. It
-// fails unless the prefix has a change feed. It watches a part of the prefix that has no keys.
+// fails unless the prefix has a change feed. The string comes with any batch of the feed, so
+// identify watches a longer prefix that has no keys.
 func (s side) identify(ctx context.Context, prefix []byte) (string, error) {
 	batch, err := s.NextChanges(ctx, slices.Concat(prefix, []byte("\x00kvd-mirror")), nil, 0)
 	if err != nil {
@@ -58,8 +60,10 @@ func (s side) readEach(ctx context.Context, tasks []*task, found func(*task, cli
 	})
 }
 
-// scan calls visit with tasks for the keys that have a prefix and lie in the given partitions. It
-// omits the parts of large collections, unless the prefix is theirs.
+// scan calls visit with tasks (see copier.go) for the keys that have a prefix and lie in the given
+// partitions. A large Redis collection is stored as its own key and several parts, which are
+// internal keys (see ring.Companion). scan omits the parts, unless the prefix itself is that of
+// such keys.
 func (s side) scan(ctx context.Context, prefix []byte, parts []ring.Partition,
 	visit func([]*task) error) error {
 	var isListed [ring.Partitions]bool // a standalone node returns the keys of all partitions

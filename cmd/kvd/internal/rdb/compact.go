@@ -9,6 +9,10 @@ import (
 	"strconv"
 )
 
+// Redis stores a small collection as one string in a compact encoding: an integer set, a listpack
+// or a ziplist. This file decodes those strings. The numbers in the code are those of Redis's
+// formats, and widths are in bytes unless stated otherwise.
+
 // A compactDecoder appends the entries of a compact encoding to entries. It calls admit before each
 // entry, and fails with errNotAdmitted if that reports false.
 type compactDecoder func(entries [][]byte, b []byte, admit func() bool) ([][]byte, error)
@@ -104,17 +108,17 @@ func (c *compactReader) finish(recorded uint64, count int) error {
 // its length or value. It returns an integer as decimal text.
 func (c *compactReader) listpackEntry() []byte {
 	switch first := c.unsigned(1); {
-	case first < 0x80:
+	case first < 0x80: // 0xxxxxxx: an unsigned integer of 7 bits
 		return decimal(first, 8)
-	case first < 0xc0:
+	case first < 0xc0: // 10xxxxxx: a string with a length of 6 bits
 		return c.take(first & 0x3f)
-	case first < 0xe0:
+	case first < 0xe0: // 110xxxxx: an integer of 13 bits
 		return decimal(first<<8|c.unsigned(1), 13)
-	case first < 0xf0:
+	case first < 0xf0: // 1110xxxx: a string with a length of 12 bits
 		return c.take((first&0x0f)<<8 | c.unsigned(1))
-	case first == 0xf0:
+	case first == 0xf0: // a string with a length of 32 bits
 		return c.take(c.unsigned(4))
-	case first <= 0xf3:
+	case first <= 0xf3: // an integer of 2, 3 or 4 bytes
 		return c.integer(first - 0xf1 + 2)
 	case first == 0xf4:
 		return c.integer(8)
@@ -145,14 +149,14 @@ var ziplistIntegerBytes = map[uint64]uint64{0xfe: 1, 0xc0: 2, 0xf0: 3, 0xd0: 4, 
 // ziplistEntry is like listpackEntry for the encodings of a ziplist.
 func (c *compactReader) ziplistEntry() []byte {
 	switch first := c.unsigned(1); {
-	case first < 0x40:
+	case first < 0x40: // a string with a length of 6 bits
 		return c.take(first)
-	case first < 0x80:
+	case first < 0x80: // a string with a length of 14 bits
 		return c.take((first&0x3f)<<8 | c.unsigned(1))
-	case first < 0xc0:
+	case first < 0xc0: // a string with a length of 32 bits
 		bigEndian := bits.ReverseBytes32(uint32(c.unsigned(4)))
 		return c.take(uint64(bigEndian))
-	case first >= 0xf1 && first <= 0xfd:
+	case first >= 0xf1 && first <= 0xfd: // the integers 0 to 12
 		return decimal(first-0xf1, 8)
 	case ziplistIntegerBytes[first] != 0:
 		return c.integer(ziplistIntegerBytes[first])

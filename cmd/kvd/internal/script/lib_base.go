@@ -9,7 +9,10 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// baseLibrary has the global functions of Lua 5.1. Each is a builtin; see the package comment.
+// baseLibrary has the global functions of Lua 5.1. Each is a builtin (machine.go): it takes its
+// arguments from the stack, pushes its results and returns their number. Methods such as anyArg and
+// tableArg raise a Lua error if the argument is missing or has the wrong type (values.go). step and
+// charge count time and memory against the limits of the script (limits.go).
 var baseLibrary = library{
 	"assert": baseAssert, "error": baseError, "pcall": basePcall, "xpcall": baseXpcall,
 	"getmetatable": baseGetMetatable, "setmetatable": baseSetMetatable, "select": baseSelect,
@@ -157,6 +160,7 @@ func baseSelect(m *machine) int {
 	if i < 1 {
 		m.badArgument(1, "index out of range")
 	}
+	// The results are the last arguments, which are on top of the stack already.
 	return max(count-i+1, 0)
 }
 
@@ -203,7 +207,9 @@ func baseToString(m *machine) int {
 	return m.push(m.newString(plainString(v)))
 }
 
-// identify numbers the objects that tostring is applied to. Scripts use the result as a key.
+// identify returns the number that tostring shows in place of the address of a table or a function.
+// Objects are numbered in the order of the calls. Distinct objects get distinct numbers, because
+// scripts use the result as a key.
 func (m *machine) identify(v lua.LValue) string {
 	if m.identities == nil {
 		m.identities = m.newTable(0, 0)

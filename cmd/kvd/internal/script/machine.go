@@ -27,6 +27,9 @@ type library map[string]builtin
 //
 // Errors unwind the Go stack as panics. A script can catch those of raise and throw with pcall. It
 // cannot catch those of abort, which records a fatal error that every protected call passes on.
+//
+// The machine limits the time and memory of a script: step counts work, charge counts memory, check
+// enforces the limits, and promote moves the script to a more expensive class; see limits.go.
 type machine struct {
 	engine   *Engine
 	state    *lua.LState
@@ -48,7 +51,7 @@ type machine struct {
 // execution is the state of a machine that belongs to one invocation.
 type execution struct {
 	Invocation
-	meter
+	meter           // the time and memory that the script has used; see limits.go
 	fatal     error // set once the script has been aborted
 	errorLine int   // where the last error was raised
 	isResp3   bool
@@ -87,9 +90,9 @@ func newMachine(e *Engine) *machine {
 	m.readOnly[m.globals] = true
 	m.readOnly[m.noMeta] = true
 
-	// Scripts reach the globals through a table that has only the operators, whose names they
-	// cannot spell. Every assignment to a global is therefore to a new field, which __newindex
-	// refuses.
+	// The environment of a script is a separate table, which falls back on the globals for reads.
+	// It contains only the operators (operators.go), whose names a script cannot spell. Every
+	// assignment to a global is therefore to a new field, which __newindex refuses.
 	l.Env = l.NewTable()
 	m.fill(l.Env, operators, nil)
 	l.Env.Metatable = m.newLibrary(library{"__newindex": modifyReadOnly},
@@ -171,7 +174,8 @@ func (m *machine) runScript() int {
 // reset drops all references to the last invocation, and reports whether the machine can be reused.
 func (m *machine) reset() bool {
 	// The call frames that a larger script has left in the state may still refer to much memory, so
-	// its machine is dropped.
+	// its machine is dropped. A script is small if it has neither grown the stack nor left the
+	// cheapest class, quick; see admission.go.
 	wasSmall := len(*m.stack) == initialStackSlots && m.class == quick
 	isReusable := wasSmall && (m.fatal == nil || m.fatal == ErrSlow)
 
@@ -261,12 +265,14 @@ func (m *machine) call(fn lua.LValue, args ...lua.LValue) lua.LValue {
 	return result
 }
 
-// protect calls the function on the stack below its arguments, and replaces them with its results.
-// If the function fails, protect returns the error value, which handler has transformed unless it
-// is LNil. The caller must then check m.fatal.
+// protect makes a protected call, which catches errors as Lua's pcall does. The stack must end with
+// a function and its args arguments, and protect replaces them with the results. If the function
+// fails, protect returns the error value, which handler has transformed unless it is LNil. The
+// caller must then check m.fatal.
 func (m *machine) protect(args int, handler lua.LValue) (failure lua.LValue) {
-	// If the call stack has no room for the guard, it must overflow here, inside the enclosing
-	// guard. PCall would build a stack trace; see throw.
+	// The function runs inside m.guard, which is guardedCall. If the call stack has no room for
+	// that frame, it must overflow here, inside the enclosing guard, because PCall would build a
+	// stack trace; see throw. Calling the empty function m.probe tests for that room.
 	m.state.Push(m.probe)
 	m.state.Call(0, 0)
 	m.state.Insert(m.guard, m.state.GetTop()-args)

@@ -100,6 +100,7 @@ func (s *Node) EstimateKeys() (n uint64, ok bool) {
 		live = uint64(float64(live) * float64(t.LiveKeys) / float64(t.LiveKeys+t.Count))
 	}
 
+	// Extrapolate from the partitions that this node owns to all partitions.
 	for _, m := range s.Cluster.Members {
 		if m.ID == s.Cluster.Self && m.Partitions > 0 {
 			return live * ring.Partitions / uint64(m.Partitions), true

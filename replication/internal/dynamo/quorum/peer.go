@@ -10,6 +10,10 @@ import (
 
 // This file handles the read and write requests of other coordinators, and routes the responses to
 // this node's own requests.
+//
+// Handlers do not wait for the disk. peerWrite and peerRead submit a replica.Work, and its field
+// For routes the result to peerWritten or peerHasRead. A write may report twice: when it is
+// visible, and when it is durable.
 
 // peerWrite merges an object, or all objects of a batch atomically, and acknowledges once the write
 // has the requested durability.

@@ -23,6 +23,10 @@ import (
 //
 // The round is a putOp of its own, which responds to the client. The putOp of the first round
 // continues until it has stored its hints.
+//
+// A dot is the unique ID of a write, and a clock covers the dots of the writes that it replaces;
+// see package version. A ceiling is the highest timestamp that the sender allows the write; see
+// attempt.go.
 type secondRound struct {
 	first     []version.Object    // the objects of the first round; indexed like putOp.keyAt
 	findings  []overwrite.Finding // of all witnesses together; indexed like first
@@ -36,6 +40,7 @@ const minWitnessCheck = 10 * time.Millisecond
 // one. It returns false if the write must not report success yet. isEnough means that W nodes
 // have acknowledged the write.
 func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
+	// These name the values of the parameter keepingDot, which selects the first form.
 	const keepDot, allowNewDot = true, false
 	switch {
 	case p.hasWitnessQuorum(e, keepDot): // a majority has found no later value
@@ -159,6 +164,8 @@ func (r *secondRound) fill(w *replica.Work) {
 		x.Tombstone = own.Tombstone
 		x.Expires = own.Expires
 		x.Seen = seen
+		// Newest is the latest timestamp that the write replaces, and the write gets a later one.
+		// Together with the ceiling below, that is exactly stamp.
 		x.Newest = stamp - 1
 		// A value that has arrived here meanwhile may have seen the first round, and must then not
 		// be replaced. The ceiling detects it; see putOp.ceilingExceeded.

@@ -47,7 +47,8 @@ type hintQueue struct {
 //  4. windowDone deletes the acknowledged hints. The others remain for the next pass.
 //
 // The size of the window adapts, much like the congestion window of TCP. It doubles while
-// acknowledgments arrive quickly, and halves when they time out or report a failure.
+// acknowledgments arrive quickly. It halves when they time out or report a failure, and when hints
+// cannot be read.
 type targetHandoff struct {
 	hintQueue
 	handoff   *Handoff
@@ -94,7 +95,7 @@ const (
 // tick starts and advances a targetHandoff for each node and kind with pending hints. It runs after
 // every event, so it must not iterate over all members.
 func (hh *Handoff) tick() {
-	if hh.env.Off.Hints {
+	if hh.env.Off.Hints { // a test has disabled hinted handoff
 		return
 	}
 
@@ -307,7 +308,7 @@ func (h *targetHandoff) send(e *env.Env, hint replica.Entry) {
 	}
 
 	m.ID = e.NewID()
-	e.Begin(m.ID, h)
+	e.Begin(m.ID, h) // routes the response with this ID to h, until e.End
 	e.Send(h.node, env.ClassBulk, &m)
 
 	h.inFlight[m.ID] = hint

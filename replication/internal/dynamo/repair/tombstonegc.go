@@ -28,7 +28,8 @@ import (
 // evicts a key for each new one and would fill its disk with tombstones. That is safe because a
 // cache is linearizable, so late messages are rejected by their purge generation. The period then
 // only has to outlast a scan, which would return a deleted value if it merged a page from before
-// the first check with one from after the purge.
+// the first check with one from after the purge. The purge generation is a counter of the partition
+// that each purge raises; see package cas.
 //
 // The first owner keeps an index of its tombstones (see package replica), and walks through it page
 // by page. Each page is one round of requests, which is the first check for some of its tombstones
@@ -255,6 +256,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 		return
 	}
 
+	// isSloppy: a key of the page is not linearizable, so any member may be its fallback replica.
 	isSloppy := slices.ContainsFunc(w.Result.Entries, func(e replica.Entry) bool {
 		return gc.env.Replica.Policy(e.Key) != version.Linearizable
 	})

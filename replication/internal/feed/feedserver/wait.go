@@ -13,8 +13,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// A waiting request is a long poll. Its coordinator (waitOp) passes it to all members, each of
-// which holds it (heldWait) until its journal has a new entry. The first response ends the request.
+// A watcher that has read all changes sends a waiting request, which is a long poll. Its
+// coordinator (waitOp) passes it to all members. Each of them holds it (heldWait) until its
+// journal, its log of changed keys, has a new entry. The first response ends the request.
 //
 // This only saves the watcher from polling. The response has no data, and the watcher always
 // requests the journal pages afterwards. It is therefore harmless if the request ends early, and a

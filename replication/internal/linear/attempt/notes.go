@@ -10,6 +10,12 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file encodes, stores and follows notes. Each note links a version of a key to the version
+// that it replaced, and lists the attempts whose writes made it. The notes of a key thus form a
+// chain, which a [Search] follows backward to find an attempt. A missing note is a gap in the
+// chain, and leaves the outcome of the attempt unknown. The purge generation is a counter of a
+// partition that rises whenever tombstones are purged; see package cas.
+
 // State identifies the state of a key: its version or, if that is 0 because the key has no record,
 // the purge generation in which it had none.
 type State struct{ Version, Gen uint64 }
@@ -126,7 +132,8 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	}
 }
 
-// addLinks decodes the notes of the versions after the ticket. It stops at a malformed one.
+// addLinks decodes the notes of the versions after the ticket. It stops at a malformed one. That is
+// search.Ticket, the position before which the attempt cannot have run.
 func addLinks(links map[uint64]link, notes []byte, search *Search) {
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0; {
 		note := decodeNote(&d)

@@ -145,8 +145,8 @@ func (s *Scheduler) drain(t *Task) {
 	}
 }
 
-// Observe samples the requests, so that the baseline is recent when work begins. A user that does
-// not call Run calls Observe every few seconds.
+// Observe samples the requests, so that the baseline, their latency without background work, is
+// recent when work begins. A user that does not call Run calls Observe every few seconds.
 func (s *Scheduler) Observe() {
 	s.mu.Lock()
 	defer s.mu.Unlock()

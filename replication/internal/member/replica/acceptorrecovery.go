@@ -9,9 +9,11 @@ import (
 	"kvd/replication/version"
 )
 
-// Paxos records are not copied like other objects. A record from another owner is not a vote, and
-// its key may have been deleted and purged here in the meantime. Streams and hints therefore carry
-// the sender's purge generation. Records arrive in two ways:
+// Paxos records are not copied like other objects, for two reasons. A record from another owner is
+// not a vote of this acceptor. And its key may have been deleted and purged here in the meantime.
+// Streams and hints therefore carry the sender's purge generation, a counter of the partition that
+// each purge of tombstones raises. An acceptor keeps its generation in its promise
+// (cas.AcceptorState), the Paxos state of the partition. Records arrive in two ways:
 //
 //   - Recovery (WorkTakeRecords). An acceptor that has lost its disk, or is about to become an
 //     owner, does not vote yet. It receives the records of other owners together with their
@@ -170,8 +172,10 @@ func (a *acceptor) mergeRecords(w *Work, b *lsm.Batch, entries []Entry,
 			return nil, err
 		}
 
-		// A legacy object normally blocks a commit record. A recovering acceptor overwrites it,
-		// because its disk may have been restored from before that object was deleted.
+		// A legacy object is an ordinary value that an older release has stored under the key that
+		// is reserved for the commit record (legacyobject.go). It normally blocks that record. A
+		// recovering acceptor overwrites it, because its disk may have been restored from before
+		// that object was deleted.
 		isObsolete := w.Kind == WorkTakeRecords && IsLegacy(e.Key, old)
 		have, err := RecordOf(old, e.Key)
 		if err != nil && !isObsolete {

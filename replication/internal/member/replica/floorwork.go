@@ -14,10 +14,13 @@ import (
 )
 
 // This file has the storage operations for floors, with which cache eviction and commands such as
-// FLUSHDB remove many keys at once; see floor.go. Before the leader raises a floor, a Survey lists
-// the values that the floor would cover, so that the leader can propose those that must survive
-// again, above the floor. Once a floor is chosen, a Sweep on each replica deletes the records below
-// it.
+// FLUSHDB remove many keys at once. A floor is a position in the order of a partition's Paxos
+// proposals (cas.At), together with a key prefix. It covers the records with that prefix up to that
+// position, which then count as deleted; see floor.go and package floor.
+//
+// Before the leader raises a floor, a Survey lists the values that the floor would cover, so that
+// the leader can propose those that must survive again, above the floor. Once a floor is chosen, a
+// Sweep on each replica deletes the records below it.
 
 // Recency knows which keys have been read recently, so that an eviction can spare them. Its methods
 // must be safe for concurrent use, and must not block.
@@ -112,7 +115,7 @@ type Sweep struct {
 	part    ring.Partition
 	work    *Work
 	state   *floorState // as of the beginning of the sweep
-	left    uint64      // the floors that remain, like floorState.unswept
+	left    uint64      // the floors still to sweep: bit i stands for state.Floors[i]
 	from    []byte      // the start of the next page under the first of those floors
 }
 

@@ -7,8 +7,9 @@ import (
 	"kvd/replication/internal/feed"
 )
 
-// This file has the parts of a Journal that exist only in memory: its latest entries, and the
-// watchers that wait for new ones. See journal.go for the terms position, run, jump and marker.
+// This file has the parts of a Journal, a node's log of changed keys for the change feeds, that
+// exist only in memory: its latest entries, and the watchers that wait for new ones. Each entry has
+// a position, its number in the journal. See journal.go for the terms run, jump and marker.
 // Journal.mu guards both types.
 
 // maxTailBytes limits the finished entries that a journal keeps in memory. A watcher that keeps up

@@ -12,8 +12,8 @@ import (
 // of the linearizable buckets, and the commit record. It seeks past the other buckets, which may be
 // much larger, or in an object store.
 //
-// It reads the first FirstHashes keys with an ordinary iterator. If there are more, it switches to
-// one that reads ahead; see objectStore.scanOnce.
+// It reads the first FirstHashes keys (a small number; see stream.go) with an ordinary iterator. If
+// there are more, it switches to one that reads ahead; see objectStore.scanOnce.
 type recordIter struct {
 	StoreIter // over spans[0]; nil between spans
 	objects   *objectStore
@@ -41,7 +41,7 @@ func (st *objectStore) records(part ring.Partition, lower, upper []byte) StoreIt
 		if !rulesOf(rules.Rule(name).Policy).paxos {
 			continue
 		}
-		if name == "" { // its keys are interleaved with all other buckets
+		if name == "" { // the default bucket, whose keys are interleaved with all others
 			it.spans = []keySpan{{start, end}}
 			return it
 		}

@@ -17,7 +17,9 @@ import (
 // those reads. See streamreceive.go for the writes.
 //
 // Both reads take their range from Work.Lower and Work.Upper, and their other parameters from a
-// [StreamStep], whose Selection says which objects the stream delivers.
+// [StreamStep], whose Selection says which objects the stream delivers. Among its flags,
+// WithRecords includes the Paxos records of linearizable keys, and NoObjects excludes all other
+// objects.
 
 const (
 	HashBytes = 8
@@ -32,7 +34,8 @@ const (
 )
 
 // hashObjects executes a WorkHashObjects. If the partition is almost empty, it also builds its
-// Merkle tree, which would otherwise read all streamed objects again.
+// Merkle tree. That is cheap at this point, whereas a later build would have to read all the
+// streamed objects again.
 func (r *Replica) hashObjects(w *Work) error {
 	if err := r.objects.hashObjects(w); err != nil {
 		return err

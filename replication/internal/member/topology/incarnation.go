@@ -12,10 +12,14 @@ import (
 // This file connects gossip.Membership to the network, and uses gossip to determine the incarnation
 // of a node that has started with an empty disk.
 //
-// An incarnation is a number that increases with each start of a node. It is part of the dots and
-// the proposal numbers that the node assigns, so it must never repeat. A node that has lost its
-// disk has forgotten it, and is therefore not ready until its peers have reported the latest one
-// that they know.
+// An incarnation is a number that increases with each start of a node. It is part of the dots (the
+// IDs of writes) and the proposal numbers that the node assigns, so it must never repeat. A node
+// that has lost its disk has forgotten it, and therefore queries its peers for the latest one that
+// they know.
+//
+// Config.Fresh is set from a start with an empty disk until the new incarnation is stored.
+// Env.Ready is set once the node may use its incarnation. Env.Known.Turn is the version of the
+// node's topology.
 
 // Incarnation drives gossip, and tracks the query for this node's earlier incarnations.
 type Incarnation struct {
@@ -51,8 +55,8 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 		return
 	}
 
-	// The ID of a gossip message is the sender's topology version. It is 0 from version 0.1, which
-	// supports only fixed member lists; see env.Link.Older.
+	// The ID of a gossip message is the sender's topology version. A peer that runs kvd 0.1, which
+	// supports only fixed member lists, sends 0; see env.Link.Older.
 	ic.env.Link(from).NoteRelease(m.ID == 0)
 	if m.ID == 0 { // that release sends no reports
 		ic.env.RecordPeerLevel(from, 0)

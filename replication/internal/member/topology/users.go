@@ -13,11 +13,13 @@ import (
 
 // Users keeps the user policy of this node equal to the one that the topology names.
 //
-// The topology holds only the version and the hash of the policy, so the register orders all
-// changes, and a copy from any source can be verified. users_change.go stages a policy, which makes
-// it durable on a majority of the voters, before it proposes a topology that names it. This file
+// The topology holds only the version and the hash of the policy, and is said to name that policy.
+// The Paxos register that stores the topology (see package register) thus orders all changes, and a
+// copy from any source can be verified. users_change.go stages a policy, which makes it durable on
+// a majority of the register's voters, before it proposes a topology that names it. This file
 // obtains that policy from the node's own disk or from a peer, gives it to the guard, which
-// authorizes requests, and stores it.
+// authorizes requests, and stores it. It then confirms to the peers that have asked that the policy
+// is durable here.
 //
 // A node never enforces a policy that no chosen topology has named. If it lacks the current one
 // while authentication is enabled, it refuses clients after at most UsersGrace.
@@ -133,6 +135,7 @@ func (u *Users) topologyChanged() {
 		return
 	}
 
+	// Authentication has just been enabled, which may begin a quarantine; see enforce.
 	if u.env.Topology.Users.Enabled && !u.wanted.Enabled {
 		if until := u.env.Quarantine(); until > u.env.Now.Since {
 			u.resumeAt = until

@@ -20,26 +20,26 @@ import (
 )
 
 // Disk is an in-memory Store that may lose unsynced writes in a crash. Reads see Live, which is
-// Durable plus the batches in Log. A sync moves batches from Log into Durable, and a crash resets
-// Live to Durable.
+// Durable plus the batches in Log. A sync moves batches from Log into Durable. A crash moves a
+// random prefix of them there, and loses the rest.
 type Disk struct {
 	Number     uint64 // unique among all disks
 	Live       Pairs
 	Durable    Pairs
-	Log        [][]Pair // batches that are applied but not durable, oldest first
-	base       int      // number of durable batches
-	Full       bool     // every write fails, as if even the reserve were gone
-	Tries      int      // counts TryGet and TryApply calls; every seventh would block
-	WouldBlock bool     // every TryGet and TryApply would block
-	Cold       *Tier    // nil without an object store
-	reserve    reserveFile
-	Space      Space
-	Failure    Failure
+	Log        [][]Pair    // batches that are applied but not durable, oldest first
+	base       int         // number of durable batches
+	Full       bool        // every write fails, even one that may use reserved space
+	Tries      int         // counts TryGet and TryApply calls; every seventh would block
+	WouldBlock bool        // every TryGet and TryApply would block
+	Cold       *Tier       // nil without an object store
+	reserve    reserveFile // a preallocated file for one record; see reserve.go
+	Space      Space       // the capacity and the speed of the disk; see space.go
+	Failure    Failure     // injected defects; see failure.go
 
-	IngestBytes int     // if not 0, the size of an ingestion, and ingestions do not fail
+	IngestBytes int     // if not 0, the size of an ingestion; see also Ingest
 	Ingestions  int     // calls of Ingest
 	Ingested    int     // pairs in ingested tables
-	Mirror      *lsm.DB // if not nil, it receives all writes and ingestions too
+	Mirror      *lsm.DB // a real engine for a test to inspect, or nil; gets all writes too
 }
 
 // Pair is a stored key and its value, or the deletion of a key.
@@ -280,6 +280,7 @@ func (d *Disk) checkTrees(written []Pair) {
 		}
 
 		last = part
+		// The record begins with a format byte and treeState.since, which valid trees must match.
 		kept := replica.ReadTrees(d, replica.TreeKey(part), binary.BigEndian.Uint32(record[1:]))
 		if len(kept) == 0 {
 			continue
@@ -325,8 +326,9 @@ func (d *Disk) DurableTo(mark int) {
 	}
 }
 
-// Sync serves work that syncs inline, such as raising the incarnation. All other writes become
-// durable after a delay that the simulator chooses.
+// Sync makes all applied batches durable at once. Only work that syncs inline calls it, such as
+// raising the incarnation. All other writes become durable after a delay that the simulator
+// chooses.
 func (d *Disk) Sync(lsm.Durability) error {
 	if d.Failure.IsReadOnly {
 		return errFailedSync

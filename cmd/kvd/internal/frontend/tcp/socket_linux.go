@@ -12,7 +12,10 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// socket is a net.Conn that is watched by a loop instead of the Go poller.
+// socket is a net.Conn that is watched by a loop, this package's epoll event loop (loop_linux.go),
+// instead of the Go poller. It has two modes. With Conn.isNonBlocking, a Read or Write that would
+// block returns ErrIdle. Otherwise the calling goroutine waits in await until the loop reports an
+// event.
 type socket struct {
 	fd            int
 	loop          *loop
@@ -27,7 +30,9 @@ type socket struct {
 	ready   chan struct{} // closed at the next event; a reader and a writer may both wait
 }
 
-// share moves a TCP connection to an event loop, if the server has any.
+// share moves a TCP connection to an event loop, if the server has any. It duplicates the
+// descriptor and closes the original. After an error, the connection simply stays with the Go
+// poller.
 func (s *Server) share(c *Conn) {
 	conn, isTCP := c.Conn.(*net.TCPConn)
 	if !isTCP || len(s.loops) == 0 {
