@@ -36,7 +36,7 @@ type Job struct {
 	// Drop marks a delete-only compaction: every entry of the inputs is range-deleted, expired or
 	// otherwise obsolete. The inputs are in one level, and are removed without being read.
 	Drop bool
-	// Idle marks an optional job of an idle period; see Credit.
+	// Idle marks an optional job that was started because writes had stopped; see Credit.
 	Idle bool
 	// Reason says why the job was picked, in a word or two, for the log.
 	Reason string

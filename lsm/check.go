@@ -73,7 +73,8 @@ func (t *table) check() error {
 }
 
 // checkFiles compares the directory with the DB's in-memory state. The SSTables of v, to which the
-// caller holds a reference, must exist.
+// caller holds a reference, must exist. For versions, read states and edits, see the overview in
+// db.go.
 func (db *DB) checkFiles(v *version) error {
 	db.installing.Lock()
 	defer db.installing.Unlock()
@@ -88,7 +89,8 @@ func (db *DB) checkFiles(v *version) error {
 		audit.tables[num] = true
 	}
 
-	// Holding installing excludes edits and new manifests. Pause excludes changes of the WAL files.
+	// The files must not change while they are listed. DB.installing blocks edits and new
+	// manifests, and Pause blocks changes of the WAL files until resume is called.
 	var needed, taken []uint64 // the segments of the memtables, and those that the pool has in use
 	var resume func()
 	audit.segments, taken, resume = db.segments.Pause(func() { needed = audit.neededSegments() })
@@ -259,8 +261,8 @@ func (c *stateCounts) check() error {
 // the current state: one for the next memtable, and one whose memtable was just flushed.
 const maxUnretired = 2
 
-// checkLog checks that the needed WAL segments are taken, that obsolete ones were retired, and that
-// all known segments exist.
+// checkLog checks that the needed WAL segments are taken (in use), that obsolete ones were retired
+// (given back to walfile.Pool), and that all known segments exist.
 func (a *fileAudit) checkLog(needed, taken []uint64, exists map[string]bool) error {
 	db := a.db
 	for _, num := range needed {

@@ -52,7 +52,7 @@ type DB struct {
 	cache      *sstable.Cache
 	files      *filecache.Cache
 	databaseID uint64
-	agedAtOpen atomic.Int64 // the result of age at Open
+	agedAtOpen atomic.Int64 // total seconds for which earlier runs had the database open
 	dirSync    *datadir.Syncer
 	duringView func() // lets tests act between the two loads of acquireView; otherwise nil
 
@@ -82,13 +82,13 @@ type DB struct {
 	loops      sync.WaitGroup // the background goroutines
 	multiGets  sync.RWMutex   // held shared by each batchGet, so that Close can wait for them
 
-	tiering tierManager
-	restore restorer
-	txns    txnState
-	expiry  expirer
-	indexes indexBalancer
+	tiering tierManager   // moves SSTables to and from the object store; see tier.go
+	restore restorer      // downloads the SSTables of an on-demand restore; see restore.go
+	txns    txnState      // see txn.go
+	expiry  expirer       // the clock of expiring entries; see expiry.go
+	indexes indexBalancer // chooses the filters and indexes to keep in memory; see index_memory.go
 
-	ingester ingester
+	ingester ingester // see ingest.go
 
 	isRecovering atomic.Bool // the replayed WAL has not been flushed; see DB.startFull
 
@@ -202,6 +202,8 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
 // memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
+	// prepareClose does the flush and the compactions that are described above. synced is the last
+	// sequence number that it has made durable, or 0.
 	synced := db.prepareClose()
 
 	// Stop the background work.
@@ -236,8 +238,8 @@ func (db *DB) Close() error {
 	// Wait for the commits in progress, and close the WAL.
 	db.published.Wait(last)
 	db.walFlusher.stop()
-	var sealed wal.Pos // where the WAL ends; 0 unless it was closed cleanly
-	var extents []wal.Extent
+	var sealed wal.Pos       // where the WAL ends; 0 unless it was closed cleanly
+	var extents []wal.Extent // the parts of the segment files that recovery needs
 	if unproven != nil {
 		errs = append(errs, unproven.Close()) // bypasses the writer, so no END frame is written
 	} else if w := db.wal.Load(); w != nil {

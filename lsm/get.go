@@ -102,10 +102,12 @@ func (db *DB) GetHere(dst, key []byte) (value []byte, done bool, err error) {
 // visible at the older sequence number, and the key would appear to be missing.
 //
 // The read state is the set of memtables and SSTables to search; see readState. The parameter wait
-// selects the storage that the lookup may read. limit is the largest value size, or existenceOnly.
+// selects the storage that the lookup may read; see readTier in version.go. limit is the largest
+// value size, or existenceOnly.
 func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
-	// Read the clock first. A key may be renewed in a newer state, and would appear to have expired
-	// if the older state were read at a later time.
+	// Read the clock before the state. Otherwise a write could extend the expiry time of the key
+	// after the state is loaded, and the old expiry time could pass before the clock is read. The
+	// key would then appear to have expired, although it never has.
 	when := readTime{now: db.expiry.now()}
 
 	cell := db.readers.Enter() // an RCU section, in which the state is not freed
@@ -117,6 +119,8 @@ func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
 	value, err := s.get(dst, key, db.published.Seq(), when, wait, limit)
 	cell.Exit()
 
+	// An RCU section must not wait for an object store, so a lookup that needs one is repeated
+	// outside it; see remote_table.go.
 	if err == errRemote && wait == readLocalFirst {
 		return db.getRemote(dst, key, nil, readRemote, nil, limit)
 	}

@@ -26,9 +26,10 @@ func (t *table) fileBytes() int64 {
 	return int64(t.meta.Bytes)
 }
 
-// verifyRemote verifies the given tail of a remote SSTable. failed lists the corruption that it
-// finds, other than in the tail. It reads the object only if a read has found corruption, because a
-// scrub should not download cold data. tierManager.reconcile checks that the object exists.
+// verifyRemote verifies the given tail of a remote SSTable. A corrupt tail or an unreachable store
+// is returned in err, and all other corruption in failed. It reads the object only if a read has
+// found corruption, because a scrub should not download cold data. tierManager.reconcile checks
+// that the object exists.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
 	// The file records its large reads here, by offset. Failures reads one block at a time, so
 	// these are the sizes of the large blocks, which DropCorrupt needs.
@@ -88,8 +89,8 @@ func (t *table) findObject() error {
 //
 // If the SSTable is still corrupt, repairRemote tries to rewrite it from the data in the caches.
 func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
-	// DB.claim is not needed. A compaction cannot rewrite a corrupt t, only drop it, and the read
-	// state keeps it open even then.
+	// There is no need to reserve t against compactions with DB.claim. A compaction cannot rewrite
+	// a corrupt SSTable, only drop it, and the read state keeps it open even then.
 	s := sc.db.acquireState()
 	if s == nil {
 		return ErrClosed
@@ -104,6 +105,8 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 		return sc.rewriteTable(ctx, t)
 	}
 
+	// An SSTable in quarantine is excluded from compactions. t stays there if the store was
+	// unreachable, because it is then not known to be repaired.
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
 
@@ -121,6 +124,7 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 func (tm *tierManager) fetchTail(t *table) error {
 	tail := make([]byte, t.remote.bytes)
 	from := int64(t.meta.Bytes) - t.remote.bytes
+	// The argument true marks a bulk request, which may be slow on a healthy store.
 	if err := tm.cache.Request(t.remote.object, tail, from, true); err != nil {
 		return fmt.Errorf("fetch the tail of %s: %w", t.name, err)
 	}

@@ -13,8 +13,8 @@ import (
 )
 
 // SSTables move to the object store whole, so hot and cold keys must be in different SSTables and
-// must stay that way. In a cluster they alternate, because each partition has a part of every key
-// prefix. Therefore:
+// must stay that way. In a cluster, hot and cold key ranges alternate, because keys are stored by
+// partition and each partition has a part of every key prefix. Therefore:
 //
 //   - An SSTable in which the same few parts are read repeatedly is split (splitUnread).
 //   - A compaction skips a bottom-level SSTable for which it has no keys, and adding a few keys
@@ -75,8 +75,8 @@ func (tm *tierManager) bottomTables(r unreadRange) []*table {
 	return tables[:n]
 }
 
-// isLeaving reports whether a bottom-level SSTable is remote, or has been unused for long enough
-// that it is likely to move.
+// isLeaving reports whether a bottom-level SSTable is remote, or has been unused for a read window
+// (see tier.go), so that it is likely to move. age is the current time.
 func (tm *tierManager) isLeaving(t *table, age int64) bool {
 	return t.inStore() || (t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t))
 }
@@ -86,8 +86,8 @@ func (tm *tierManager) isLeaving(t *table, age int64) bool {
 //
 //   - Those with keys that [DB.MarkCold] has marked.
 //   - In the bottom level, those for which isLeaving is true.
-//   - In the bottom level, the last one below Tier.Upper, because it could never move once merged
-//     with the next.
+//   - In the bottom level, one whose successor must stay local, for example because that has keys
+//     at or above Tier.Upper. It could never move once the two were merged.
 func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	age := tm.db.age()
 	bottom := v.levels.Bottom()
@@ -104,9 +104,9 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 	}
 }
 
-// adjustJob adapts the job of m to tiering, and also returns its unread key ranges. It adds their
-// bounds to job.Cuts, the keys at which the outputs are split. tables contains the job's inputs,
-// which belong to v.
+// adjustJob adapts the job of the compaction m to tiering. It also returns the unread key ranges,
+// whose outputs must not count as just used; see backdateUnread. It adds their bounds to job.Cuts,
+// the keys at which the outputs are split. tables contains the job's inputs, which belong to v.
 func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64]*table) (
 	job compaction.Job, unread []unreadRange,
 ) {
@@ -141,8 +141,9 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 // its targets. It removes from job the targets that receive no keys, except for small, hot ones,
 // which are better merged.
 //
-// It returns the ranges of the leaving targets that grow by at most a sixteenth, not counting
-// marked keys. Each of these stays one SSTable and keeps its last use.
+// It returns the ranges of the leaving targets that grow by at most a sixteenth, not counting the
+// keys in the parameter marked, which [DB.MarkCold] has declared cold. Each of these stays one
+// SSTable and keeps its last use.
 func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
 	marked []unreadRange) (
 	unread []unreadRange,

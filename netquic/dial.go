@@ -39,7 +39,8 @@ type link struct {
 	backoff  time.Duration // delay before the next attempt; owned by dialLoop while dialing
 }
 
-// acquire returns a session that accepts calls, waiting for one until the deadline.
+// acquire returns a session that accepts calls, waiting for one until the deadline. It fails at
+// once after a recent failed login; see refusalLocked in login.go.
 func (l *link) acquire(ctx context.Context, deadline time.Time) (*session, error) {
 	if s := l.current.Load(); s != nil && !s.retired.Load() {
 		return s, nil

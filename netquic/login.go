@@ -11,8 +11,9 @@ import (
 )
 
 // A client logs in once per connection, with the first frame that it sends. That frame is the
-// greeting (see session.greet), whose body is then loginPrefix and the token. The greeting has a
-// timeout of zero, so a server of a version without logins responds as to any other greeting.
+// greeting (see session.greet), whose body is then loginPrefix and the token. A greeting is a
+// request with a timeout of zero (frame.millis), which no server executes. A server of a version
+// without logins therefore ignores the token, and responds as to any other greeting.
 const loginPrefix = "\x00login\x00" // wire value
 
 const (

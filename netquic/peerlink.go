@@ -22,7 +22,9 @@ const (
 
 // peer maintains the connection on which this node sends to one other node. It dials while there
 // is none. An established connection is a peerLink, and may also be one that the other node has
-// dialed. peers.go describes how the types fit together.
+// dialed. peers.go describes how the types fit together. A connection carries messages in both
+// directions, except with older releases: their protocol, PeerProtocol, needs one connection for
+// each direction.
 type peer struct {
 	// Immutable.
 	peers        *Peers
@@ -348,8 +350,9 @@ func (l *peerLink) send(class Class, msg []byte) bool {
 	case class == Bulk:
 		return l.streams[Bulk].tryMessage(kindMessage, msg, l.queueLimit[Bulk])
 	case class == Request || l.gossip == nil || messageBytes+len(msg) > gossipBytes:
-		// Gossip also takes this stream if it cannot be a datagram.
-		// The type tells the writer whether it may hold the message for a batch; see batchClock.
+		// Gossip also uses the Request stream if it cannot be a datagram.
+		// The message type t tells the writer whether it may delay the message to fill a batch, and
+		// id matches a request with its response; see batchClock.
 		t, id := l.peer.peers.o.Classify(msg)
 		return l.streams[Request].tryTyped(kindMessage, msg, l.queueLimit[Request], t, id)
 	}
@@ -404,7 +407,7 @@ func (l *peerLink) run() error {
 }
 
 // sendGossip sends datagrams. It runs on its own goroutine, because SendDatagram blocks when many
-// are queued. A message that is too large for a datagram goes to stream 0.
+// are queued. A message that is too large for a datagram goes to the Request stream.
 func (l *peerLink) sendGossip() {
 	for {
 		select {

@@ -44,7 +44,7 @@ const (
 type Server struct {
 	// Immutable after Listen.
 	o         Options
-	sizes     sizes
+	sizes     sizes           // the limits that follow from Options.Memory; see memory.go
 	account   *budget.Account // of the connections and the peers' send queues
 	transport *quic.Transport
 	listener  *quic.Listener
@@ -116,6 +116,7 @@ func Listen(addr string, o Options) (*Server, error) {
 	conf := o.quicConfig()
 	s.limitWindows(conf)
 	conf.MaxIncomingStreams = maxStreams
+	// A client may open another stream only when the server releases the credit of a closed one.
 	conf.RequireStreamCreditRelease = true // never released, so maxStreams is a lifetime limit
 	conf.EnableDatagrams = o.Cluster != nil
 

@@ -15,9 +15,11 @@ import (
 
 // If a partition leader fails during a write, the sender must find out whether the write was
 // applied. It therefore marks the write as an attempt with a unique ID, and sends the next leader
-// an inquiry about that ID; see package attempt. An InvokeHandler runs outside the core, and writes
-// through a transaction of its own. This file ties that transaction to the attempt of the
-// invocation, so that an inquiry can find it. For invocations, see cluster_invoke.go.
+// an inquiry about that ID; see package attempt. An invocation is a request to run a command, such
+// as a Redis script, on the leader. Its InvokeHandler runs outside the core (the member's state
+// machine), and writes through a transaction of its own. This file ties that transaction to the
+// attempt of the invocation, so that an inquiry can find it. For invocations, see
+// cluster_invoke.go.
 //
 // An attempt carries a ticket, which is the state of the partition before the attempt. It includes
 // a position (At), and with it the Paxos round of the leader. The attempt can commit only in that
@@ -99,6 +101,8 @@ func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool
 			return a, false
 		}
 		a.At = max(a.At, r.At)
+		// An inquiry searches only the notes of the invocation's key and of the commit record. If
+		// the transaction begins with another key, it must therefore use the commit record.
 		a.UsesCommitRecord = a.UsesCommitRecord || !bytes.Equal(r.key, key)
 		if len(a.Invocations) > attempt.MaxNotesBytes { // the result would not be noted
 			a.Invocations = attempt.AppendWrite(a.Invocations, r.ID, nil)

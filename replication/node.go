@@ -66,7 +66,7 @@ type Backups interface {
 }
 
 // Node serves client requests from one database. It implements the transport's handler interfaces.
-// TryCall, TryDefer, Settle and Call are safe for concurrent use.
+// Call and the non-blocking methods TryCall, TryDefer and Settle are safe for concurrent use.
 //
 // A Node serves two families of requests. The basic requests (wire.Request), such as get and put,
 // know nothing of clusters. The cluster requests (wire.Op) have consistency levels and causal
@@ -276,8 +276,9 @@ func tooLate(err error) error {
 	return err
 }
 
-// readPage appends one page of a scan, read from a single snapshot. With op it uses the cluster
-// protocol's page format; op is nil for a KindScan. isFull is set if its size has ended the page.
+// readPage appends one page of a scan, read from a single snapshot. For a cluster request, op
+// selects the page format of that protocol; op is nil for a KindScan. isFull reports that the page
+// has ended at its limit of bytes, rather than at its limit of entries or at the end of the range.
 func (n *Node) readPage(ctx context.Context, r *wire.Request, dst []byte,
 	op *wire.Op) (_ []byte, isFull bool, _ error) {
 	entries := uint64(wire.MaxPageEntries)
@@ -447,7 +448,7 @@ func (n *Node) Health() *NodeHealth {
 func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
 
 // Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
-// its owner, as [ClaimStandalone] requires.
+// whether it belongs to a standalone node or to a member, as [ClaimStandalone] requires.
 func (n *Node) Checkpoint(dir string) error {
 	return n.CheckpointContext(context.Background(), dir)
 }

@@ -46,8 +46,8 @@ func loadKnown(db *lsm.DB) (register.Value, error) {
 	if err != nil {
 		return register.Value{}, err
 	}
-	// The reserve, which is kept outside the engine, may hold a later topology; see
-	// replica.LoadReserved.
+	// The reserve is a small record outside the engine that can be written even on a full disk. It
+	// may hold a later topology; see replica.LoadReserved.
 	later, err := replica.LoadReserved(EngineStore{DB: db}, b)
 	if later != nil {
 		b = later

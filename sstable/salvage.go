@@ -30,7 +30,7 @@ type Lost struct {
 type Salvager struct {
 	window
 	lookahead window  // for peek, which must not move the main window
-	r         *Reader // has no index or filter; holds the ID and stamp, and decodes blocks
+	r         *Reader // decodes blocks with the ID and stamp (see guessStamp); no index or filter
 	lost      func(Lost)
 
 	// What is known about the table.
@@ -377,7 +377,7 @@ func (s *Salvager) nextIndexed() bool {
 		if s.err != nil {
 			return false
 		}
-		// No key of the block is after its separator.
+		// No key of the lost block is after its separator, which is the block's key in the index.
 		s.gap.To = append(bytes.Clone(x.prefix), x.suffix(s.next)...)
 	}
 

@@ -23,7 +23,8 @@ type Backup struct {
 }
 
 // Missing returns the cluster members whose part is missing or corrupt, or does not belong to the
-// set that has the most parts; see Part.Set.
+// set that has the most parts. A set consists of the parts whose checkpoints the members have taken
+// together; see Part.Set.
 func (b *Backup) Missing() (nodes []string) {
 	parts := b.ownParts()
 
@@ -99,7 +100,9 @@ func List(ctx context.Context, s tier.Store) ([]Backup, error) {
 
 // ListSince is like [List], but skips backups whose Moment is before since without reading them.
 func ListSince(ctx context.Context, s tier.Store, since time.Time) ([]Backup, error) {
-	marks, err := listPruneMarks(ctx, s) // first, as Prune deletes a mark after its parts
+	// Prune first marks a backup, later deletes its parts, and deletes the mark last. Listing the
+	// marks before the parts therefore keeps a partly deleted backup out of the result.
+	marks, err := listPruneMarks(ctx, s)
 	if err != nil {
 		return nil, err
 	}
@@ -133,7 +136,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 			continue
 		}
 
-		p, err := readListedPart(ctx, s, o, false)
+		p, err := readListedPart(ctx, s, o, false) // false: only the header
 		switch {
 		case errors.Is(err, tier.ErrNotFound):
 			if err := vanished(o); err != nil {
@@ -161,7 +164,8 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 
 // readListedPart is readPart for an object that appeared in a listing. It returns tier.ErrNotFound
 // only if a new listing confirms that the object is gone. While the read and the listing disagree,
-// it treats the store as unavailable and retries.
+// it treats the store as unavailable and retries. Unless the parameter whole is set, it reads only
+// the header.
 func readListedPart(ctx context.Context, s tier.Store, o tier.Object, whole bool) (
 	p Part, err error) {
 	err = withRetry(ctx, func() error {

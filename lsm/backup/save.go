@@ -162,8 +162,9 @@ func findPart(ctx context.Context, s tier.Store, p *Part, isRetry bool) (*Part, 
 	return nil, fmt.Errorf("%w: %s", errMomentTaken, p.Moment)
 }
 
-// commit writes the index entry, checks that the store still has all files, and then writes the
-// part, which makes the backup visible.
+// commit writes the index entry, an empty object by which Prune finds a part that a listing omits.
+// It checks that the store still has all files, and then writes the part, which makes the backup
+// visible.
 func commit(ctx context.Context, s tier.Store, p *Part, start time.Time) error {
 	data, err := p.encode()
 	if err != nil {

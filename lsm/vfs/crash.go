@@ -109,7 +109,9 @@ func (m *Mem) Crash(r *rand.Rand, mode CrashMode) *Mem {
 	return c.disk
 }
 
-// crash holds the state of one call of Mem.Crash.
+// crash holds the state of one call of Mem.Crash. A change is a directory operation that is not
+// durable yet, and consists of edits, each of which sets or removes one name; see mem_entry.go.
+// Times are values of Mem.clock, which orders all operations.
 type crash struct {
 	r     *rand.Rand
 	mode  CrashMode

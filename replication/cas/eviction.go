@@ -9,14 +9,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// eviction is the part of a cache eviction that works on single keys; remover.go has the rest. It
-// first surveys the leader's own store, which means that the caller lists the records page by page
-// (see Leader.Survey). The survey divides the values into victims, which are to be evicted, and
+// eviction is the part of a cache eviction that works on single keys; remover.go has the rest. A
+// floor is a position (see At) at or below which all records of the cache count as deleted, so
+// raising it evicts many keys with one write; see package floor. An eviction first surveys the
+// leader's own store, which means that the caller lists the records page by page (see
+// Leader.Survey). The survey divides the values into victims, which are to be evicted, and
 // survivors. The eviction then proceeds in one of two ways:
 //
 //   - With a floor, it proposes each survivor again, which moves it above the floor that the
 //     remover raises afterwards. A survivor that the survey missed would be lost, so this requires
-//     a store that is known to be complete; see ownStore.
+//     a store that is known to be complete. The leader proves that with a Compare message, which
+//     shows that a quorum has the same Merkle root as its own store; see ownStore.
 //   - Without a floor, it proposes a tombstone for each victim.
 type eviction struct {
 	request   *floor.Removal
@@ -43,8 +46,8 @@ type evictionStep struct {
 }
 
 const (
-	// maxCompares limits the attempts to prove that the store is complete. Roots also differ while
-	// a write is in flight.
+	// maxCompares limits the attempts to prove that the store is complete. One attempt is not
+	// enough, because the Merkle roots also differ while a write is in flight.
 	maxCompares = 4
 	// These limit the steps in progress, each of which holds a value in memory.
 	maxSteps, maxStepBytes = 32, 128 << 10
@@ -100,7 +103,9 @@ func (e *eviction) begin(l *Leader) bool {
 	s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	s.Removed = s.UpTo
 
-	// The store may lack the latest records of these keys, so they count as survivors.
+	// The survey reads only the local store. That may lack the latest records of keys that have a
+	// request or a transaction in progress, or that ownStore lists as outdated. These keys
+	// therefore count as survivors.
 	recent := slices.Concat(
 		slices.Sorted(maps.Keys(l.keys)),
 		slices.Sorted(maps.Keys(l.commits.locks)),

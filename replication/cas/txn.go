@@ -7,14 +7,17 @@ import (
 	"kvd/replication/wire"
 )
 
-// Txn is the transaction of a [Request]. It also receives the result.
+// Txn is the transaction of a [Request]. It also receives the result. This file evaluates its
+// reads, checks and writes. A transaction on several keys commits by writing them all to one Paxos
+// record of the partition, the commit record; see commitrecord.go.
 type Txn struct {
 	*wire.Txn
 	Expiries []uint64       // expiry time of each write in Unix milliseconds; nil if none has one
 	Result   wire.TxnResult // valid once the request is done without an error; Node is not set
 
 	// UsesCommitRecord makes a transaction use the commit record even if it has only one key. That
-	// determines where a later leader finds the note of its outcome; see package attempt.
+	// determines under which key a later leader finds the note that records its outcome; see
+	// package attempt.
 	UsesCommitRecord bool
 
 	locks   []*keyLock // the distinct keys, from admission until the transaction is done
@@ -74,6 +77,7 @@ func (r *Request) checkTxn(recordOf func(key []byte) Record, round uint64) bool 
 	}
 
 	for i, c := range t.Checks {
+		// A version is a position (see At), so no version of a later round can exist yet.
 		if c.If == wire.IfVersion && At(c.At).Round() > round {
 			r.Err = wire.ErrFuture
 			return false
@@ -108,6 +112,7 @@ func (t *Txn) write(i int, at At) Record {
 }
 
 // state returns the record as a transaction reports it.
+// For the arguments, see [Record.Revision] and [Record.VisibleExpiry].
 func (r *Record) state(generation uint64, showsExpiry bool) wire.KeyState {
 	s := wire.KeyState{Revision: r.Revision(generation)}
 	if r.Exists() {

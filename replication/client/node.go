@@ -91,8 +91,9 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 }
 
 // exchange sends op to a node and returns its response. It waits for at most limit unless that is
-// 0, and with mayAbandon only until the node is silent. A transport failure is ErrInDoubt if op may
-// have changed data, and a *sender.ConnError otherwise.
+// 0, and if mayAbandon is set, it stops waiting once the transport's failure detector finds the
+// node silent. A transport failure is ErrInDoubt if op may have changed data, and a
+// *sender.ConnError otherwise.
 func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *nodeConn,
 	op *wire.Op, limit time.Duration, mayAbandon bool) ([]byte, error) {
 	addr := conn.addr
@@ -132,6 +133,8 @@ func (c *ClusterClient) exchange(ctx context.Context, deadline time.Time, conn *
 	a.recycle()
 	if err != nil {
 		failure := c.connFailure(ctx, addr, op.Key, err)
+		// c.inDoubt matches the transport errors after which the request may have been executed. If
+		// it is nil, that applies to all of them; see NewClient.
 		if op.Changes() && (c.inDoubt == nil || errors.Is(err, c.inDoubt)) {
 			return nil, fmt.Errorf("%w: %w", wire.ErrInDoubt, err)
 		}

@@ -22,20 +22,24 @@ import (
 // current values, and removes the events that only repeat an earlier one.
 
 const (
-	// maxBatchBytes limits the values of a batch of changes, apart from those of its first key.
-	// A large batch takes several waves of this size.
+	// maxBatchBytes limits the values of a batch of changes, apart from those of its first key. A
+	// watcher that asks for large batches has the limit maxLargeBatchBytes, but still reads at most
+	// about maxBatchBytes in one wave.
 	maxBatchBytes      = 4 << 20
 	maxLargeBatchBytes = 4 * maxBatchBytes
-	// The size of a value is unknown until it has been read, so a round reads in waves. Each is
-	// expected to fit, judging by the values so far.
+	// The size of a value is unknown until it has been read, so a round reads in waves, which are
+	// groups of keys that are read together. Each wave has up to waveGrowth times as many keys as
+	// the previous one, but no more than are expected to fit in the batch, judging by the mean size
+	// of the values so far.
 	firstWaveKeys = 32
 	waveGrowth    = feed.MaxLargeKeys / firstWaveKeys
 	// A watcher that runs inside a node, where ctx has a memory lease, grows its waves more slowly.
 	// There a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
-	// A bulk call has up to 1,024 keys in flight, so a distant watcher divides a large wave among
-	// several calls: one for each callInterval of the round trip. They start at that interval, so
-	// that the additional reads are on the link instead of queueing ahead of those of applications.
+	// A bulk call (GetEach) has at most 1,024 keys in flight, so a watcher with a long round trip
+	// divides a large wave among several calls: one for each callInterval of the round trip. They
+	// start at that interval, so that the additional reads are on the link instead of queueing
+	// ahead of those of applications.
 	callInterval    = 20 * time.Millisecond
 	maxCallsPerWave = 4
 )
@@ -124,6 +128,7 @@ func (r *roundReads) record(key []byte, v Values, err error, isFirst bool) {
 
 // recentEvents remembers the latest events of a watcher. Each replica records a write in its own
 // journal, so one write can appear in several consecutive rounds.
+// To bound the memory, the map current replaces previous when it is full.
 type recentEvents struct {
 	current, previous map[uint64]uint64 // hashes of states, by the hash of their key
 }
@@ -151,7 +156,8 @@ func (r *recentEvents) dropRepeats(batch *Changes) {
 }
 
 // hash returns a hash of the key and its state. The causal context identifies the values, but does
-// not change when one of them expires.
+// not change when one of them expires. The hash therefore also covers the number of values, as that
+// many zero bytes.
 func (c *Change) hash() uint64 {
 	b := fields.AppendField(nil, c.Key)
 	b = fields.AppendField(b, c.Values.Context)

@@ -18,7 +18,11 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file has both sides of the poll that discovery.go describes.
+// This file has both sides of the poll by which a node without data finds its cluster, or learns
+// that none exists yet; see discovery.go. The polling node asks each configured address whether a
+// member runs there. A node without data responds with a confirmation that names its session: a
+// period, identified by a random number, during which it has no topology. A new cluster is
+// bootstrapped only if all addresses confirm.
 
 // emptyQuery asks a node to confirm that it has no data. A member rejects it as an unknown change.
 var emptyQuery = (&wire.Op{Kind: wire.KindMembers, OnlyPlan: true,
@@ -54,7 +58,8 @@ type emptySession struct {
 }
 
 // startSession binds the node's port and serves emptyQuery on it. If watches is set, the session
-// also records the members that take this node for their peer.
+// also records the members that connect to this node as their peer, which proves that a cluster
+// exists; see callers.
 func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptySession, error) {
 	s := c.s
 	body, err := json.Marshal(emptyNode{Session: rand.Uint64() | 1, ID: ring.NodeID(s.ID),
@@ -170,6 +175,8 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 			}
 			for _, addr := range addrs {
 				tasks.Go(func() {
+					// isOwnName lets confirmEmpty detect a stale DNS record for the host name of a
+					// seed.
 					r := pollResult{name: target.Addr, id: target.ID, isOwnName: target.ID == "" &&
 						hasHostName(target.Addr) && len(addrs) == 1 && len(listed) > 1}
 					r.node, r.err = query(addr)

@@ -32,9 +32,10 @@ func (o *Op) Ends() bool {
 	return o.Txn != nil && o.Txn.Ends()
 }
 
-// SeesDefaultTTL reports whether a request with keys sees the expiry times that come from a default
-// TTL. A synced read does, so that the copies of watchers and mirrors expire. So does a request for
-// a bucket that is no longer a cache, so that a client can remove them.
+// SeesDefaultTTL reports whether a request with keys sees the expiry times that come from the
+// default TTL of a cache bucket. These are normally hidden from clients, with two exceptions. A
+// synced read, which watchers and mirrors make, sees them, so that their copies expire too. So does
+// a request for a bucket that is no longer a cache, so that a client can remove the expiry times.
 func (o *Op) SeesDefaultTTL(caches ring.CacheBuckets) bool {
 	if o.Txn == nil || len(caches) == 0 {
 		_, isCached := caches.Of(o.Key)

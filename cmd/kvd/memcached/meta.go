@@ -10,6 +10,20 @@ import (
 // memcached, a command ignores the flags that only other commands use. The reply repeats the flags
 // that return something, in the order of the request.
 
+// This file parses the meta commands of memcached (mg, ms, md, ma and me) into a request (see
+// request.go), and formats their replies. These flags are supported:
+//
+//   - v, c, t, f, s, k: return the value, CAS value, TTL, client flags, size or key.
+//   - O: an opaque token, which the reply repeats.
+//   - b: the key is in base64.
+//   - q: omit the usual reply.
+//   - T, F: set the TTL or the client flags.
+//   - C: compare the CAS value.
+//   - M: the mode of ms or ma, such as append or decrement.
+//   - N: create a missing item, with this TTL.
+//   - D, J: the delta and the initial value of ma.
+//   - x: md replaces the item with an empty one.
+
 const maxOpaqueBytes = 32
 
 // metaFlags are the flags whose meaning depends on the command.
@@ -218,13 +232,16 @@ func (q *request) flagAt(flag byte) int {
 	return -1
 }
 
+// appendMetaResult appends the reply to a meta command. Its code is VA (a value follows), HD
+// (success), EN (miss), NS (not stored), NF (not found) or EX (the CAS value differs).
 func (q *request) appendMetaResult(out []byte, r *result) []byte {
 	if q.isDebug {
 		return q.appendMetaDebug(out, r)
 	}
 
-	// The flag C of mg omits a value that the client already has. Two CAS values do not identify a
-	// value: 1, which every value has in a bucket that is not linearizable, and obsoleteCAS.
+	// The flag C of mg omits a value that the client already has. That does not apply to two CAS
+	// values, because different values can share them: 1, which every value has in a bucket that is
+	// not linearizable, and obsoleteCAS (see operation.go).
 	isCached := q.verb == verbGet && q.cas == r.cas && q.cas > 1 && q.cas < obsoleteCAS
 	hasValue := r.status == statusOK && q.has(returnsValue) && !isCached
 	switch {

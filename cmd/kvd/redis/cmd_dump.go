@@ -31,7 +31,7 @@ func dump(c *call) error {
 
 // payloadOf serializes a value that has been read from key, in the format of DUMP.
 func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
-	const growth = 2 // the payload is built by appending
+	const growth = 2 // bytes to reserve for each byte, because append may double the payload
 	kind, _, content := frontend.TypeOf(h.Value)
 	if err := c.reserveFor(int64(len(content)), growth); err != nil {
 		return nil, err
@@ -148,8 +148,9 @@ func restore(c *call) error {
 	if v.Fields == nil {
 		expiry.Put(c, key, v.Stored)
 	} else {
-		// The pages must be written in a transaction, but a cluster starts none for a command that
-		// reads nothing.
+		// A value with Fields may be stored in several keys, its pages; see package hashpages. They
+		// must be written in one transaction, but a cluster starts none for a command that reads
+		// nothing. Has is called only to make this command read.
 		c.Has(key)
 		hashpages.Create(&c.Metered, v.Kind(), key, v.Fields, expiry)
 	}

@@ -8,7 +8,9 @@ import (
 )
 
 // This file implements SET and its variants, whose entries of the command table are in
-// cmd_string.go. The commands on the data type "set" are in cmd_sets.go.
+// cmd_string.go. The commands on the data type "set" are in cmd_sets.go. The function stored
+// encodes a string for the store, and textOf decodes it; see value.go. The last argument of c.Put
+// is the expiry time, or 0 for none.
 
 // setOptions are the options of SET, which GETEX and MSETEX also use.
 type setOptions struct {
@@ -19,8 +21,8 @@ type setOptions struct {
 
 // parseSet parses the options in c.args[from:].
 func parseSet(c *call, from int) (o setOptions, err error) {
-	// timed is the unit of the expiry option so far. The same option may be repeated, and the last
-	// one counts.
+	// timed is the unit of the expiry option (EX, PX, EXAT or PXAT) so far. The size of a unit is 0
+	// if there is no such option. The same option may be repeated, and the last one counts.
 	var timed unit
 	for i := from; i < len(c.args); i++ {
 		a := c.args[i]

@@ -11,7 +11,10 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// session is the state of one connection. It implements frontend.Protocol.
+// session is the state of one connection. The embedded Pipeline runs the command loop, and calls
+// the session through frontend.Protocol to parse and execute commands. That interface describes
+// most of the exported methods. The Pipeline provides Requests, the parsed commands, and the Writer
+// provides Out, the replies that have not been sent.
 type session struct {
 	resp.Writer
 	frontend.Pipeline[request]
@@ -24,7 +27,7 @@ type session struct {
 	dedicatedRuns int    // how many more times TryServe defers to Serve; see maxDedicatedRuns
 	batch         batch  // the current batch, kept here to avoid an allocation
 	keyBuf        []byte // reused as call.keyBuf
-	multi         multi
+	multi         multi  // the state of MULTI and WATCH; see cmd_multi.go
 
 	meter memory.Meter // of the current batch or command
 	kept  int          // the bytes that are reserved for multi
@@ -82,10 +85,11 @@ func (s *session) take() error {
 		s.Arrived()
 		r.command, err = find(args)
 		if err == nil {
-			r.qualify(s.database())
+			r.qualify(s.database()) // replaces the keys with their stored names
 		}
 
 		switch {
+		// A WATCH that fails must also abort the next EXEC.
 		case err != nil && r.command != nil && r.name == "watch":
 			r.command = refusedWatch(err)
 		case err != nil:
@@ -228,7 +232,8 @@ func (s *session) executeOne(r *request) {
 		s.audit(r, err)
 	}
 
-	// The Writer has dropped a part of the reply, so an error must replace it.
+	// Full means that the Writer has dropped a part of the reply, because it was too large or
+	// memory was short. An error must then replace the reply.
 	if s.Full {
 		s.Full = false
 		if s.meter.Err() != nil {

@@ -6,6 +6,9 @@ import (
 	"time"
 )
 
+// This file lets small reads copy from a memory mapping of the file, which saves the system call of
+// an ordinary read.
+
 // residency is the evidence that a whole file is in the page cache.
 //
 // A goroutine that waits in a page fault keeps its processor and holds up the garbage collector, so
@@ -119,7 +122,8 @@ func (f *File) checkResidency() {
 	}
 }
 
-// ensureMapping maps the file if it has a descriptor. Without one, the eviction has mapped it.
+// ensureMapping maps the file if it has a descriptor. A file without one needs no action, because
+// the Cache has mapped it when it closed the descriptor.
 func (f *File) ensureMapping() {
 	// Close waits for this reference, so it cannot miss the new mapping.
 	if d := f.open.Load(); d != nil && d.acquire() {

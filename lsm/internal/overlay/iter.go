@@ -40,7 +40,7 @@ type Iter struct {
 
 	key, spare []byte // copies of the current and the previous key
 
-	gaps    *Gaps
+	gaps    *Gaps       // key ranges that are known to have no pair, and can be skipped
 	version sstable.Seq // of gaps, when the iterator was created
 }
 
@@ -51,6 +51,8 @@ var _ sstable.Iterator = (*Iter)(nil)
 func (b *Batch) NewIter(base Base, lower, upper []byte) *Iter {
 	it := &Iter{index: *b.indexed(), base: base, lower: lower, upper: upper}
 	if b.writes.Len() > 0 {
+		// The index is copy-on-write. A new generation keeps later writes to the batch from
+		// changing the nodes that the iterator uses; see tree.go.
 		b.index.generation++
 		it.gaps = &b.gaps
 		it.version = b.gaps.version
@@ -78,6 +80,8 @@ func (it *Iter) SeekGE(key []byte) bool {
 	return it.settle()
 }
 
+// seekGE positions both candidates. The last argument of index.after and index.before says whether
+// a point at the key itself qualifies.
 func (it *Iter) seekGE(key []byte) {
 	it.backward = false
 	it.hasBase = it.base.SeekGE(key)

@@ -10,7 +10,8 @@ import (
 // store. Reads are tracked in chunks of ChunkBytes. Hot and cold keys are often neighbors,
 // especially if keys are hashed, so a single read does not count as a use. A use is recorded when
 // more than 1/UsedFraction of the chunks have been read since the previous use, or when the bytes
-// read reach half of the size, which is also the threshold for moving a remote SSTable back.
+// read from disk reach half of the SSTable's size. The latter is also the threshold for moving a
+// remote SSTable back to the local disk.
 //
 // Times are ages of the database: the total number of seconds for which it has been open.
 type Usage struct {
@@ -85,8 +86,9 @@ const (
 	MinSpanBytes    = 4 * ChunkBytes
 	minSpanFraction = 32
 	// spanMargin separates a span from the chunks that were read. Hot keys that extend into the
-	// next chunk may not have been read yet. They would keep the new SSTable local, and it would be
-	// merged with its neighbor and split again.
+	// next chunk may not have been read yet. If they ended up in the SSTable that is split off for
+	// the span, their reads would keep it local, and it would be merged with its neighbor and split
+	// again.
 	spanMargin = ChunkBytes / 2
 )
 

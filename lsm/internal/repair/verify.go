@@ -205,7 +205,9 @@ func (c *checker) checkManifest(num uint64) *Layout {
 
 	c.report(name, wal.VerifyHeader(f.segment))
 	if err != nil {
-		c.reportGaps([]logFile{f}, &Layout{}, false) // a manifest starts at position 0
+		// A manifest has the format of a WAL segment. The empty Layout says that it starts at
+		// position 0, and false that its records are not batches.
+		c.reportGaps([]logFile{f}, &Layout{}, false)
 		return nil
 	}
 	return l
@@ -254,7 +256,7 @@ func (c *checker) checkWithoutManifest() {
 		}
 		c.result.Segments++
 		c.report(name, wal.VerifyHeader(f.segment))
-		c.reportGaps([]logFile{f}, nil, true)
+		c.reportGaps([]logFile{f}, nil, true) // no layout is known, and the records are batches
 		f.close()
 	}
 }

@@ -21,7 +21,7 @@ type Layout struct {
 // replicas lists the nodes that store one partition.
 type replicas struct {
 	owners   []uint32 // the nodes that serve reads
-	others   []uint32 // during a move, the other list in which a write needs a quorum
+	others   []uint32 // during a move, the old or new owners that do not serve reads
 	isAtRest bool     // no other node has data of the partition; see IsAtRest
 }
 

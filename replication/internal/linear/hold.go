@@ -18,8 +18,8 @@ const (
 // holdTable implements wire.Txn.Hold for one partition. A client that reads keys and then writes
 // them conditionally would never succeed if other clients wrote those keys all the time. Its read
 // can therefore place a hold on them: a short advisory lock that defers the single-key writes of
-// others. A deferred write has not reached the cas.Leader yet, so safety does not depend on this
-// table.
+// others. A deferred write (a casOp) has not reached the cas.Leader yet, so safety does not depend
+// on this table.
 type holdTable struct {
 	keys      map[string]*keyHold
 	nextPurge time.Duration // when the holds that have ended are next removed

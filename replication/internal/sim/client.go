@@ -18,7 +18,7 @@ type client struct {
 	rng      *rand.Rand
 	contexts map[string][]byte // from the last response, by key
 	writes   int
-	sender   *goClient // nil for a client that makes one plain attempt
+	sender   *goClient // retries writes as the Go client does; nil for a single attempt
 }
 
 // Timeout is the timeout of a client request.
@@ -85,7 +85,8 @@ func (s *Cluster) responseCheck(n *Node, deadline time.Duration) func() {
 }
 
 // call sends a request and checks its response. It passes the response to done, or nil if the
-// connection broke, and then schedules the client's next request.
+// connection broke, and then schedules the client's next request. The token identifies the request;
+// Checker.Tokens lists the writes that were applied for it.
 func (c *client) call(node *Node, op *wire.Op, done func(token uint64, response []byte)) {
 	s := c.sim
 	check := s.responseCheck(node, s.Net.Now()+Timeout)
@@ -122,7 +123,7 @@ func (c *client) read(node *Node, key string) {
 			return
 		}
 
-		a, err := wire.DecodeOpAnswer(body, true)
+		a, err := wire.DecodeOpAnswer(body, true) // true: of a read
 		if err != nil {
 			c.sim.Failf("read %s: %v", key, err)
 			return
@@ -176,7 +177,7 @@ func (c *client) write(node *Node, key string) {
 			return
 		}
 
-		a, err := wire.DecodeOpAnswer(body, false)
+		a, err := wire.DecodeOpAnswer(body, false) // false: of a write
 		if err != nil {
 			c.sim.Failf("write %s: %v", key, err)
 			return

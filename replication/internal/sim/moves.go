@@ -17,7 +17,8 @@ import (
 // This file changes the membership of a simulated cluster, and checks the moves of partitions that
 // follow. The topology is stored in a Paxos register (package register), whose acceptors are called
 // voters. Env.Known is the latest value of that register that a node knows, and its Turn is the
-// version. A spare is a node that is not a member, but may join.
+// version. A spare is a node that is not a member, but may join. Labels such as E1 in the messages
+// name a guarantee of docs/guarantees.md.
 
 // ChangeMembers proposes change at n and runs the simulation until it is committed or rejected.
 func (s *Cluster) ChangeMembers(n *Node, change ring.Change) error {
@@ -393,7 +394,8 @@ func (s *Cluster) onCrashBeforeResponse(at *Node, responded *bool, do func()) {
 
 // Unsettled describes a topology change that is in progress or pending. If there is none, it
 // updates s.Place and returns "". It also resumes paused moves and drives a pending recovery, so
-// that a caller that polls it makes progress.
+// that a caller that polls it makes progress. E1 requires that the nodes converge on one topology,
+// and E5 that the moves end with the data only on its replicas.
 func (s *Cluster) Unsettled() string {
 	if !s.Setup.Moves {
 		return ""
@@ -469,8 +471,10 @@ func (k *Checker) checkDurableQuorum(key string, op *wire.Op, x *issuedWrite) {
 		return // a sloppy quorum may consist of fallback replicas
 	}
 
-	// The placement may have changed while the response was in flight. A shard that responds
-	// directly still has the one that it has used, which may be neither its first nor the latest.
+	// The placement may have changed while the response was in flight. x.place is the coordinator's
+	// placement when it made the write. If x.replier is set, it is the shard of the coordinator
+	// that has responded directly. That shard still has the placement under which it counted the
+	// quorum, which may be neither x.place nor the latest one.
 	places := []*ring.Placement{x.place}
 	if x.replier != nil {
 		places[0] = x.replier.Place

@@ -15,7 +15,8 @@ import (
 )
 
 // The bank workload tests transactions with transfers between accounts. The keys of a transaction
-// share a hash tag, and each tag is a separate bank. The note is a key that is not an account.
+// share a hash tag, and each tag is a separate bank. The note is a key that is not an account, and
+// so can be written without a check.
 //
 // A tag has bankAccounts accounts and one note. The balances start at 0, and must always add up to
 // 0. A value is "BALANCE SERIAL", so no value is written twice, and it ends in " ttl" if it has a

@@ -118,7 +118,8 @@ func (conv *conversion) read(db *lsm.DB) (r stateRecord) {
 	return r
 }
 
-// begin sets the member ID, and precomputes the head that the copies of all blind objects share.
+// begin sets the member ID, and precomputes the head that the copies of all objects in the blind
+// format share. Such an object has one value, without an expiry time or a version.
 func (conv *conversion) begin(self ring.NodeID) {
 	conv.self = self
 	dot := version.Dot{Actor: version.MakeActor(self.Number(), FirstIncarnation), Seq: 1}
@@ -175,6 +176,7 @@ func (conv *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 	}
 	// The copy is conv.head, the length of the value and the value. The length is shifted because
 	// its lowest bit would mark a tombstone.
+	// PutUnder joins the parts of the key and of the value directly in the batch.
 	var under [replica.DataHeadBytes]byte
 	var head [kv.ValueRoom]byte
 	kv.PutUnder(b, replica.AppendDataKey(under[:0], ring.PartitionOf(key), nil), key,
@@ -305,7 +307,8 @@ func (s *Store) setPhase(self ring.NodeID, to phase) error {
 // Convert copies the data to the cluster layout, resuming where it last stopped. It returns true
 // when all data is copied, and false when the conversion was aborted and the copies are deleted.
 func (s *Store) Convert(ctx context.Context) (isConverted bool, err error) {
-	// Chunks are faster. If one is canceled, pages copy as much data before the next one is tried.
+	// Chunks are faster. If one is canceled (see errChunkCanceled), pages copy one chunk's worth of
+	// data before the next chunk is tried.
 	pagedBytes := 0 // still to be copied in pages
 	for task := s.background.NewTask(ctx, background.Transfer); ; task.Yield() {
 		n := 0
@@ -324,7 +327,7 @@ func (s *Store) Convert(ctx context.Context) (isConverted bool, err error) {
 		case err != nil || ctx.Err() != nil:
 			return false, errors.Join(err, ctx.Err())
 		case n == 0:
-			return s.isCopied(), s.db.Apply(barrier, lsm.Sync)
+			return s.isCopied(), s.db.Apply(barrier, lsm.Sync) // syncs all earlier writes
 		}
 
 		s.conversion.copied.Add(int64(n))
@@ -472,8 +475,9 @@ func (s *Store) FinishConversion(self ring.NodeID, placement *ring.Placement,
 	var b lsm.Batch
 	b.Put(replica.IdentityKey, []byte(self))
 	b.Put(replica.IncarnationKey, binary.BigEndian.AppendUint32(nil, FirstIncarnation))
-	s.promiseRounds(&b)
+	s.promiseRounds(&b) // so that the cluster assigns versions above those of this node
 
+	// The application ID marks the database as that of a cluster member.
 	id := memberID
 	if users.Data != nil {
 		b.Put(users.Key(), users.Data)

@@ -25,7 +25,9 @@ import (
 //   - linearizable: the keys are versioned; see versions.go.
 //
 // The bucket named "atomic" is always linearizable, because Txn depends on its versions. The rules
-// are stored in the stateRecord.
+// are stored in the stateRecord (convertrecord.go), together with the progress of a conversion to a
+// cluster. The type conversion (convert.go) therefore holds them in memory, even on a node that is
+// never converted.
 
 // DefaultRules are the rules of a node on which no rule has been changed.
 var DefaultRules = ring.Rules{}.With(ring.Atomic, ring.Steady(version.Linearizable))
@@ -47,8 +49,8 @@ func (conv *conversion) isVersioned(key []byte) bool {
 	return conv.policyOf(key) == version.Linearizable
 }
 
-// Policy returns the policy of the bucket that contains key. The plain layout stores only the last
-// write of a key.
+// Policy returns the policy of the bucket that contains key. A database in the legacy plain layout
+// (isObjects is false; see layout.go) stores only the last write of a key.
 func (s *Store) Policy(key []byte) version.Policy {
 	if !s.isObjects {
 		return version.LastWriterWins
@@ -85,8 +87,7 @@ func (s *Store) Rules() (ring.Rules, error) {
 var ErrRuleChanged = errors.New("the rule of the bucket changed during the request")
 
 // bucketWatch detects the writes to a bucket that a concurrent checkEmpty may miss. It is kept in
-// the type conversion (see convert.go), which also holds the rules, and whose lock every write
-// takes.
+// the type conversion, whose lock every write takes.
 type bucketWatch struct {
 	bucket    string
 	isWritten atomic.Bool
@@ -158,8 +159,9 @@ func (s *Store) saveRules(ctx context.Context, rules ring.Rules, w *bucketWatch,
 		return causeOf(err)
 	}
 
-	// Writes outside linearizable buckets do not update the revisions of absent keys. Forget all of
-	// them, so that none is reused if a bucket becomes linearizable again.
+	// Writes outside linearizable buckets do not update the revisions of absent keys, by which
+	// clients detect that a key was created and deleted again; see absence.go. Forget all of them,
+	// so that none is reused if a bucket becomes linearizable again.
 	s.versions.absences = absences{}
 	r := conv.record()
 	r.rules = &rules

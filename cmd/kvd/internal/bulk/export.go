@@ -83,6 +83,7 @@ type sink interface {
 	finish(complete bool) error
 }
 
+// runExport scans the selected keys and writes them to the sink that the flags name.
 func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	lower, upper, err := o.keys.Bounds()
 	if err != nil {
@@ -90,7 +91,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	}
 
 	report := new(Report)
-	s, err := openStore(ctx, env, o.data, true)
+	s, err := openStore(ctx, env, o.data, true) // true: read-only
 	if err != nil {
 		return err
 	}
@@ -100,14 +101,16 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 		return errors.Join(err, s.Close())
 	}
 
+	// A large Redis hash or set is stored in several keys, and hashSink exports it as one value;
+	// see hashexport.go.
 	to = hashSink{sink: to, fetch: fetchFrom(ctx, s), report: report, isDirectory: o.dir != "",
 		hasOwner: map[hashpages.ID]bool{}}
-	show := env.StartProgress("export", -1)
+	show := env.StartProgress("export", -1) // -1: the total size is unknown
 	write := func(key []byte, v client.Values) error {
 		if others := len(v.All) - 1; others > 0 {
 			report.skip(string(key), fmt.Sprintf("%s (only the latest value is exported); "+
 				"see: kvd get %s", display.Plural(others, "sibling value"), display.Printable(key)),
-				true)
+				true) // true: it counts as a failure
 		}
 		show.Add(len(v.All[0]))
 		return to.write(key, v.All[0], cli.ExpiryOf(v, 0))
@@ -116,7 +119,7 @@ func runExport(ctx context.Context, env *cli.Env, o exportOptions) (err error) {
 	hadQuorum, err := scanForExport(ctx, s, lower, upper, write)
 	show.Stop()
 	err = errors.Join(err, to.finish(err == nil), s.Close())
-	// The data is on stdout, so no summary may be printed there.
+	// With --jsonl -, the data is on stdout, so no summary may be printed there.
 	if o.jsonl == "-" {
 		report.printNotes(env, "kvd export")
 	} else {

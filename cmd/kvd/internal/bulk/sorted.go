@@ -87,8 +87,9 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		return true, err
 	}
 
-	// A few keys of linearizable buckets can prevent the ingestion of one chunk. If the next chunk
-	// also needs batches, the rest of the input goes to the workers, which write batches faster.
+	// Keys of linearizable buckets cannot be ingested, so a few of them can force one chunk into
+	// batches. If two chunks in a row have needed batches, the rest of the input goes to the
+	// workers, which write batches faster.
 	if l.notIngested > 1 {
 		return true, l.stop(ctx)
 	}
@@ -124,8 +125,9 @@ func (l *sortedLoader) stop(ctx context.Context) error {
 func (l *sortedLoader) finish(ctx context.Context, readErr error) error {
 	var err error
 	if l.active {
-		// After an error, the workers drop the few pairs that they hold. A larger chunk is written,
-		// so that an interrupted import loses no more progress than it does with them.
+		// After a read error, each worker drops its unfinished batch, and the loader likewise drops
+		// a chunk that is smaller than a batch. It writes a larger chunk, so that an interrupted
+		// import loses no more progress here than it would with the workers.
 		if readErr != nil && l.chunk.pairs() < importBatchPairs &&
 			l.chunk.bytes < importBatchBytes {
 			l.chunk.reset()

@@ -242,7 +242,7 @@ intact.`,
 		}
 		defer s.Close()
 		b, newer, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), at,
-			false)
+			false) // false: only warn if there are several histories
 		if err != nil {
 			return err
 		}

@@ -114,9 +114,10 @@ func (r *rangeDelete) run(cmd *cobra.Command, env *cli.Env, flags *cli.Consisten
 // selectRange summarizes the keys that a range delete would find.
 func selectRange(ctx context.Context, env *cli.Env, c cli.Client, lower, upper []byte,
 	o client.WriteOptions) (selected frontend.Selection, err error) {
-	progress := env.StartProgress("counting", -1)
+	progress := env.StartProgress("counting", -1) // -1: the total size is unknown
 	defer progress.Stop()
 	read := client.ReadOptions{Level: o.Level, Strict: o.Strict}
+	// The limit of the scan is 0, which means no limit.
 	err = c.ScanValues(ctx, lower, upper, 0, read, func(key []byte, v client.Values) error {
 		progress.Add(len(key) + len(v.All[0]))
 		// A large Redis hash is stored in several internal keys, which do not count as user keys.

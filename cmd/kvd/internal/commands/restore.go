@@ -96,6 +96,8 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 		}
 		defer s.Close()
 
+		// The argument true makes it fail, and not just warn, if the backups are of several
+		// databases.
 		b, _, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), o.at, true)
 		if err != nil {
 			return err

@@ -81,6 +81,7 @@ type httpConn struct {
 // Read reserves memory for the bytes of headers as they arrive. If there is none, it refuses the
 // request. It lies beneath TLS, so it can send the status 503 only on a port without TLS.
 func (c *httpConn) Read(p []byte) (int, error) {
+	// While the node waits for the client, the memory budget may evict the connection.
 	wait := c.headers.AwaitClient()
 	n, err := c.Conn.Read(p)
 	wait.Resume()

@@ -62,7 +62,7 @@ func CheckJoiner(data string) error {
 		return err
 	}
 
-	db, err := bulk.OpenOffline(data, true)
+	db, err := bulk.OpenOffline(data, true) // true: read-only
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil // there is no database; one that lacks files is reported as corrupt
 	}
@@ -70,10 +70,11 @@ func CheckJoiner(data string) error {
 		return err
 	}
 
-	last, err := replication.PairsOf(db).Last()
+	last, err := replication.PairsOf(db).Last() // nil if the database has no pair
 
-	// ClaimJoiner serves only as a check. It always fails on a read-only database, but returns an
-	// IdentityError only if it would refuse the directory.
+	// ClaimJoiner normally claims the database for a joining node, but serves only as a check here.
+	// It always fails on a read-only database, but returns an IdentityError only if it would refuse
+	// the directory.
 	_, claimErr := replication.ClaimJoiner(db, cli.FirstNode)
 	_, isRefused := errors.AsType[*replication.IdentityError](claimErr)
 	if err = errors.Join(err, db.Close()); err == nil && (last != nil || isRefused) {

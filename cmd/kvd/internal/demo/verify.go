@@ -17,6 +17,16 @@ import (
 	"kvd/replication/version"
 )
 
+// This file is the last phase of the demo. It compares the disks with what the earlier phases have
+// recorded in the type demo (demo.go):
+//
+//   - files: the files that were imported, each under its path as the key.
+//   - written: the writes of the clients, whose keys begin with demoKeys. One that was not
+//     acknowledged is in doubt, and may or may not have been applied.
+//   - deleted: the keys that were overwritten and then deleted; see overwrite.go.
+//   - counter: one key that the clients have incremented; see counter.go.
+//   - watcher: a copy of the clients' keys, built from the change feed; see watcher.go.
+
 // verifyDisks stops the nodes and verifies their disks: all replicas must be byte for byte
 // identical, and every file and acknowledged write must have the value that was written.
 func (d *demo) verifyDisks(ctx context.Context) error {

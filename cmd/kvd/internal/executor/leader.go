@@ -25,7 +25,9 @@ import (
 const maxQueued = 4096
 
 // leader executes the commands that the members of a cluster send to this node as the leader of
-// their partition.
+// their partition. Such a request is called an invocation. Its command becomes a job in the queue
+// of its hash tag, and one goroutine for each queue commits the jobs in batches; see runner in
+// batch.go.
 type leader struct {
 	cluster  *replication.Cluster
 	store    frontend.Store
@@ -75,6 +77,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	}()
 
 	r, err := decodeRequest(payload)
+	// The request may only ask for the next chunk of a large result; see results.go.
 	if err == nil && r.isFetch {
 		return l.results.fetch(r.resultID, r.offset)
 	}
@@ -101,6 +104,7 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	}()
 
 	mayHaveRun = true
+	// The meter reserves the command's memory, and Retry runs the job again if that was short.
 	err = meter.Retry(ctx, func() error {
 		j := &job{do: command.Do, keys: r.keys[:r.reads], mode: r.mode, meter: meter,
 			result: command.Result, invocation: ctx, done: make(chan struct{})}
@@ -108,7 +112,8 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 			return err
 		}
 		err := j.wait(ctx, deadline)
-		// A command that needs more than a quarter of the memory budget is returned to its sender.
+		// A command that needs more than a quarter of the memory budget is returned to its sender,
+		// which then runs it itself.
 		if errors.Is(err, memory.ErrShort) && int64(meter.Total()) > l.memory.Limit()/4 {
 			return errRunAtCoordinator
 		}
@@ -121,7 +126,8 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	return l.results.respond(command.Result())
 }
 
-// decode decodes a sequence, or the command of the front end that the first byte selects.
+// decode decodes a sequence of several commands (see sequence.go), or one command of the front end
+// that the first byte selects.
 func (l *leader) decode(command []byte) (frontend.Job, error) {
 	if command[0] == sequenceCommand {
 		return l.decodeSequence(command)
@@ -155,9 +161,12 @@ func (l *leader) enqueue(ctx context.Context, key []byte, j *job) error {
 // drain runs batches until the queue is empty. The jobs that arrive during one commit share the
 // next.
 func (l *leader) drain(ctx context.Context, name queueName, q *queue) {
-	memory.GrowStack[memory.LeaderFrame](0)
+	memory.GrowStack[memory.LeaderFrame](0) // cheaper here than deep inside the store
+	// The argument false of newSnapshot says that this is not a standalone node.
 	r := runner{snapshot: newSnapshot(l.store, false), isSupported: l.cluster.HasTransactionLevel,
 		cluster: l.cluster, member: l.cluster.Node(), log: l.log}
+	// The snapshot keeps the values that it has read from one batch to the next. This reservation
+	// covers their memory.
 	reads := memory.NewReservation(l.memory.NewAccount(nil))
 	defer reads.Set(0)
 	ctx = reads.Context(ctx)

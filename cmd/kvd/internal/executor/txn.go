@@ -20,14 +20,20 @@ const maxReadBytes = 64 << 20
 // uncommitted is the version of a buffered write. No stored value has it.
 const uncommitted = math.MaxUint64
 
-// txn implements frontend.Txn. It reads through a source and buffers writes; its owner commits
-// them. It never judges expiry by the local clock: a value that the store returns has not expired.
+// txn implements frontend.Txn, which describes its exported methods. It is an optimistic
+// transaction: it reads through a source and buffers its writes. The source embeds the txn and
+// commits it, and is either a snapshot (snapshot.go), which commits all keys atomically, or an
+// eachKey (eachkey.go), which sends a request for each key. A txn never judges expiry by the local
+// clock: a value that the store returns has not expired.
 //
-// The owner, which is also the source, is a snapshot or an eachKey. A key is checked if the command
-// has read it, so that the commit is conditional on it. A key that is read with Peek is not
-// checked, but relies on a guard: a checked key that changes whenever it does. A job may contain
-// several commands of a client, as a MULTI does. Each of them is a step, whose writes can be rolled
-// back separately. The exported methods are described at frontend.Txn.
+// It uses these terms:
+//
+//   - A key is checked, or is a condition, if a command has read it. The commit succeeds only if
+//     that key is unchanged.
+//   - A key that is read with Peek is not checked. It relies on a guard, which is a checked key
+//     that changes whenever it does. For example, the root of a large hash guards its pages.
+//   - A command is one call of run. It may contain several commands of a client, as a MULTI does.
+//     Each of those is a step, whose writes can be rolled back separately.
 type txn struct {
 	source  source
 	store   frontend.Store
@@ -43,14 +49,14 @@ type txn struct {
 	caches   ring.CacheBuckets // see frontend.CacheOf
 
 	isAtomic bool // see frontend.IsAtomic
-	isNoted  bool // the commit may have to carry the result of the current command
-	guardsAt int  // the highest entry.readAt of the keys that have been conditions
+	isNoted  bool // the commit may have to carry the command's result; see maxNotedResult
+	guardsAt int  // when the latest guard was read: the highest readAt of any condition so far
 
 	pages sortedPages
 
-	readErr error // the first failed read; it fails the whole command
-	stepErr error // fails only the current step
-	marks   [2]savepoint
+	readErr error        // the first failed read; it fails the whole command
+	stepErr error        // fails only the current step
+	marks   [2]savepoint // where the current step and the current command began
 }
 
 // source is how a txn reads. Its methods report a failure in txn.readErr.
@@ -85,7 +91,7 @@ type entry struct {
 	context []byte // the causal context of the read
 	isDone  bool   // the write has been applied, so a retry skips it
 
-	// Only for a snapshot.
+	// Only for a snapshot, which numbers its read requests and uses those numbers as times.
 	readAt int // the request since which the snapshot knows of every change, if was is current
 	seenAt int // the last request that has confirmed was
 }
@@ -293,7 +299,9 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 }
 
 func (t *txn) Keys(prefix []byte, visit func(key []byte) bool) {
-	// The guard is read before the keys, and even if the transaction has written it.
+	// Every write to a Redis database that is on one partition also changes its guard key; see
+	// frontend.GuardOf. A condition on that key therefore detects keys that are created after this
+	// listing. The guard is read before the keys, and even if the transaction has written it.
 	t.load(t.at(frontend.GuardOf(prefix)), true)
 	for _, k := range t.writes {
 		if bytes.HasPrefix(k.key, prefix) && t.written(k).Version > 0 && !visit(k.key) {
@@ -356,8 +364,10 @@ func (t *txn) Put(key, value []byte, expires int64) {
 	k := t.at(key)
 	next := replication.Held{Value: value, Expires: expires, Version: uncommitted}
 	switch {
+	// The command passes back the expiry time that it has read from a buffered PutFor.
 	case k.ttl > 0 && expires > 0 && expires == k.next.Expires: // it keeps the TTL of a PutFor
 		t.write(k, next, k.ttl)
+	// This transaction has created the key, and now gives it an expiry time in the past.
 	case k.next.Version > 0 && k.was.Version == 0 && expires > 0 && expires <= t.Now():
 		t.Delete(key) // which records for WATCH that the key has existed
 	default:
@@ -373,8 +383,9 @@ func (t *txn) PutFor(key, value []byte, ttl int64) {
 func (t *txn) Delete(key []byte) {
 	k := t.at(key)
 	if k.next.Version > 0 && k.was.Version == 0 {
-		// A key that is created and deleted in one transaction has changed for WATCH. Of the
-		// deletes of a single key, only one that is conditional on the revision records that.
+		// A key that is created and deleted in one transaction must count as changed for a WATCH of
+		// Redis, although it is absent before and after. A delete of a single absent key records a
+		// change only if it is conditional on the key's revision, so load the revision (true).
 		t.load(k, true)
 	}
 	t.write(k, replication.Held{}, 0)

@@ -17,7 +17,7 @@ import (
 type Request struct {
 	Op       wire.Op
 	Deadline time.Time
-	Lease    *budget.Lease // receives the size of a value that is read
+	Lease    *budget.Lease // is charged for the memory of a value that is read
 	Writer   *abandon.Conn // the connection that has sent a write; nil for a read
 	// Done receives the value and the version of a read, or the version of a write. It is called
 	// once, by the deadline, on any goroutine, and must not block.
@@ -37,12 +37,14 @@ type startArgs struct {
 
 var startArgsPool = sync.Pool{New: func() any { return new(startArgs) }}
 
-// Start implements Store. It declines a request with client.ErrOverloaded, which tells the caller
-// to use Get or Put instead.
+// Start implements Store. It passes the requests to this cluster member without blocking. It
+// declines a request with client.ErrOverloaded, which tells the caller to use Get or Put instead.
 func (c *clusterStore) Start(requests []*Request) {
 	a := startArgsPool.Get().(*startArgs)
 	for _, r := range requests {
-		if r.Writer.IsSuspect() { // its client may have given up, and only Put can wait to find out
+		// After a pause of this process, the client of a write may have timed out and disconnected,
+		// and the write must then be refused; see package abandon.
+		if r.Writer.IsSuspect() { // only Put can wait to find out
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
 		}
@@ -55,8 +57,8 @@ func (c *clusterStore) Start(requests []*Request) {
 		}
 
 		req := a.encoded[at:]
-		// Decline a request for which the node might block, and an early write with an expiry; see
-		// clusterStore.knowsExpiry.
+		// Decline a request for which the node might block, and a write with an expiry (Op.Ends)
+		// until one such write has gone through Put; see clusterStore.knowsExpiry.
 		if !c.cluster.Starts(req) || (r.Op.Ends() && !c.knowsExpiry.Load()) {
 			r.Done(replication.Held{}, client.ErrOverloaded)
 			continue
@@ -75,6 +77,7 @@ func (c *clusterStore) Start(requests []*Request) {
 		c.cluster.Start(a.reqs, a.deadlines, a.callbacks)
 	}
 
+	// Reuse the buffers unless they have grown large.
 	if cap(a.encoded) <= MaxBatchBytes {
 		clear(a.reqs)
 		clear(a.callbacks)
@@ -83,7 +86,8 @@ func (c *clusterStore) Start(requests []*Request) {
 	}
 }
 
-// receive completes the request. resp is valid only during the call.
+// receive completes the request. resp is valid only during the call, so it copies the value, and
+// charges the copy to r.Lease.
 func (r *Request) receive(resp []byte) {
 	h, err := decodeResponse(resp, r.Op.Kind)
 	if len(resp) > budget.FreeBytes {

@@ -11,7 +11,10 @@ import (
 )
 
 // This file has the stored formats that a large sorted set adds to those of format.go: scores, the
-// nodes of its tree (tree.go), and its range tombstones (tombstones.go).
+// nodes of its tree (tree.go), and its range tombstones (tombstones.go). A sorted set is a hash
+// from member names to scores, with a tree that orders the members by score. Each node of the tree
+// is identified by its blob number, and consists of links: members in a leaf, and children in an
+// inner node. A name is stored as an item, which format.go defines.
 
 // A score is stored as a float64 in little-endian order. It is the value of a member's field.
 const scoreBytes = 8
@@ -50,8 +53,8 @@ func (n *node) storedBytes() (size int64) {
 	return size
 }
 
-// nodeChecksum also covers the seed and the blob number, so that a node of another sorted set, or
-// from another place in the tree, is not accepted.
+// nodeChecksum covers the content, the seed in the root of the sorted set, and the number of the
+// node, so that a node of another sorted set, or from another place in the tree, is not accepted.
 func (r *root) nodeChecksum(number int64, content []byte) uint64 {
 	return xxhash.Sum64(content) ^ xxhash.Sum64(r.seed[:]) ^ uint64(number)
 }
@@ -75,6 +78,7 @@ func (r *root) encodeNode(number int64, n *node) []byte {
 	return b
 }
 
+// decodeNode is the inverse of encodeNode. It returns ErrCorrupt for any invalid encoding.
 func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 	if len(b) < checksumBytes ||
 		binary.BigEndian.Uint64(b) != r.nodeChecksum(number, b[checksumBytes:]) {
@@ -103,6 +107,7 @@ func (r *root) decodeNode(number int64, b []byte) (*node, error) {
 
 		child := d.Uvarint()
 		count := d.Uvarint()
+		// The top node is the child of no node, and no number above lastBlob has been assigned.
 		if child == topNode || child > uint64(r.lastBlob) || count == 0 || count > math.MaxInt32 {
 			return nil, ErrCorrupt
 		}

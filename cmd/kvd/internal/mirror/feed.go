@@ -15,29 +15,33 @@ import (
 const (
 	// pollWait is how long a request waits for changes. It bounds the lag of an idle mirror.
 	pollWait = 500 * time.Millisecond
-	// roundPause follows a current round, so that a stream of writes forms batches.
+	// roundPause follows a round (one request for a batch) that has caught up with the feed, so
+	// that a stream of writes forms batches.
 	roundPause = 50 * time.Millisecond
 	// failurePause follows a request that has failed.
 	failurePause = time.Second
-	// promptRounds is the number of rounds after a change that do not wait. A hash tag is written
-	// only after a round without a change of it.
+	// promptRounds is the number of rounds after a change that do not wait for further changes. The
+	// keys of a hash tag are copied only after a round in which none of them has changed (see "Hash
+	// tags" in the package comment), so waiting in that round would delay the copy.
 	promptRounds = 2
 )
 
-// batch is the result of one request to a feed. A check is a call of guard.check, which rules out
-// that the source has lost data.
+// batch is the result of one request to a feed. Each batch of the source is followed by a check
+// that the source has not lost data, because the mirror would otherwise copy that loss to the
+// target; see guard.check in guard.go.
 type batch struct {
 	client.Changes
 	from        side
 	requestedAt time.Time
 	isFirst     bool              // the cursor was empty
 	err         error             // the request has failed
-	unknown     unknownPartitions // of the check that follows a batch of the source
-	behind      []ring.Partition  // see client.MirrorFeed.Next
-	// isResumed marks the batch after the saved cursor. A transaction of the previous process may
-	// still be on its way for these keys.
+	unknown     unknownPartitions // those in which the check could not rule out a loss
+	behind      []ring.Partition  // those with which the feed has not caught up; sorted
+	// isResumed marks the first batch of the source after a restart from the saved cursor. The
+	// previous process may have sent a transaction for these keys that has yet to reach the target.
 	isResumed bool
-	// checked, unless it is nil, receives the result of a check that has begun after the reads.
+	// checked, unless it is nil, receives the result of the check, which begins after the batch has
+	// been read and runs in the background.
 	checked chan checkResult
 }
 

@@ -57,7 +57,7 @@ type targetState struct {
 	version uint64
 	bytes   int
 	expires time.Time
-	owner   string // see ownerOfRoot
+	owner   string // for a large collection, the key of its owner record; see parts.go
 }
 
 func targetStateOf(v client.Values) targetState {
@@ -106,9 +106,12 @@ const (
 )
 
 // sourceCache has the digests of the latest states that the mirror has read from the source. Each
-// own write returns as an event of the target, which the cache confirms without a request to the
-// other site. It is never the basis of a write. In a linearizable bucket, it has instead the
-// versions that the mirror has last read or written in the target.
+// write of the mirror comes back as an event in the target's feed. If the event matches the cache,
+// the mirror need not read the source again to compare the key. The cache is never the basis of a
+// write. For a key of a linearizable bucket, it has instead the version that the mirror has last
+// read or written in the target.
+//
+// To bound the memory, the map current replaces previous when it is full.
 type sourceCache struct {
 	current, previous map[string]digest
 	bytes             int // of current

@@ -39,7 +39,8 @@ func checksum(b []byte) uint64 {
 }
 
 // DecodePayload decodes the payload of RESTORE. It calls reserve before it allocates memory for a
-// string. If that reports false, the value is too large.
+// string. If that reports false, the value is too large, and the result has IsTooLarge set. A type
+// that kvd does not support is not an error either: the result then has only its Type.
 func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) {
 	if len(payload) <= footerBytes {
 		return Value{}, ErrFooter
@@ -62,7 +63,7 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 
 	s := scanner{in: bufio.NewReader(bytes.NewReader(payload[1:end])), crc: crc64jones.New(),
 		maxSize: maxPayloadMemory, reserve: reserve}
-	v, err := s.readValue(payload[0], true)
+	v, err := s.readValue(payload[0], true) // true: decode the value instead of skipping it
 	switch {
 	case s.err != nil || s.offset != int64(end-1):
 		return Value{}, ErrFormat

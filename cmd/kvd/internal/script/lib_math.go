@@ -9,7 +9,9 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// This file implements the libraries math and bit.
+// This file implements the Lua libraries math and bit. Each function is a builtin (see machine.go):
+// it takes its arguments from the Lua stack, numbered from 1, pushes its results, and returns their
+// number. GetTop is the number of arguments.
 
 var mathConstants = map[string]lua.LValue{
 	"pi": lua.LNumber(math.Pi), "huge": lua.LNumber(math.Inf(1)),
@@ -131,6 +133,7 @@ var bitLibrary = library{
 	"tohex":   bitToHex,
 }
 
+// bitsArg returns argument i, rounded to an integer, modulo 2^32.
 func (m *machine) bitsArg(i int) uint32 {
 	return uint32(truncate(math.Mod(math.RoundToEven(m.numberArg(i)), 1<<32)))
 }

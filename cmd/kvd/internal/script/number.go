@@ -41,12 +41,14 @@ const spaces = " \t\n\v\f\r"
 func parseNumber(s string) (float64, bool) {
 	s = strings.Trim(s, spaces)
 	unsigned := strings.TrimLeft(s, "+-")
+	// strtod accepts at most one sign, and none of the underscores that Go allows between digits.
 	if len(s)-len(unsigned) > 1 || strings.Contains(s, "_") {
 		return 0, false
 	}
 	if strings.EqualFold(unsigned, "nan") {
 		return math.NaN(), true
 	}
+	// Go requires an exponent in a hexadecimal number, and strtod does not.
 	if len(unsigned) > 2 && strings.EqualFold(unsigned[:2], "0x") && !strings.ContainsAny(s, "pP") {
 		s += "p0"
 	}
@@ -54,7 +56,9 @@ func parseNumber(s string) (float64, bool) {
 	return n, err == nil || errors.Is(err, strconv.ErrRange)
 }
 
-// truncate converts a number as Redis does on x86-64, which Go leaves to the architecture.
+// truncate drops the fraction of n. For NaN or a number outside the range of int64, the result of a
+// conversion in Go depends on the architecture. truncate then returns MinInt64, as Redis does on
+// x86-64.
 func truncate(n float64) int64 {
 	if n >= -(1<<63) && n < 1<<63 {
 		return int64(n)

@@ -77,12 +77,14 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 	err = service.UpdateConfig(profile, settings)
 	if errors.Is(err, fs.ErrNotExist) {
 		text, _ := service.WithSettings(profileHeader, settings) // the header is valid
+		// The IDs -1 give the file the user and the group of this process.
 		err = service.ReplaceFile(profile, []byte(text), 0o600, -1, -1)
 	}
 	if err != nil {
 		return err
 	}
 
+	// Invoker is the user who ran sudo, or -1 without sudo.
 	if uid, _ := service.Invoker(); uid > 0 {
 		fmt.Fprintln(env.Stderr, "warning: the credentials are installed for root; to install "+
 			"them for yourself, run the command without sudo")

@@ -57,7 +57,7 @@ func viewCluster(ctx context.Context, env *cli.Env, n *cli.Connection,
 
 	var members sync.WaitGroup
 	members.Go(func() {
-		// Without a change, Members only reads the membership. A cluster with a fixed list of
+		// Without a change (nil), Members only reads the membership. A cluster with a fixed list of
 		// members has none to report, which is not an issue.
 		switch m, err := c.Members(statusCtx, nil, false); {
 		case err == nil:

@@ -134,7 +134,9 @@ func (v *Cluster) isServingVerified() bool {
 	isReported := false // older versions do not report whether they have their data
 	for _, m := range v.Ring.Members {
 		isReported = isReported || v.Health(m.ID) != nil
-		if !v.IsUp(m.ID) && v.isAwaited(m.ID) { // reads may miss what only it and a lost disk had
+		// A node that is catching up needs the data of this member, which is down. Reads may then
+		// miss a write that was stored only on this member and on a disk that was lost.
+		if !v.IsUp(m.ID) && v.isAwaited(m.ID) {
 			return false
 		}
 	}

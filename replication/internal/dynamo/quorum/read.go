@@ -27,7 +27,9 @@ import (
 // If a replica fails, the read queries the next one. If a replica is only slower than usual, the
 // read hedges: it queries the next one too, and uses the responses that arrive first.
 //
-// Identical reads share a getOp, which is one round of queries; see startGet.
+// Identical reads share a getOp, which is one round of queries; see startGet. The getOp is
+// registered with env.Env under its id, by which responses and timers reach it. readrepair.go has
+// the repair.
 //
 // A synced read (wire.Op.Synced) is one that a watcher of a change feed makes. Its replicas sync
 // before they respond, so that a power failure cannot undo the result.
@@ -169,7 +171,7 @@ func (g *getOp) choose(e *env.Env) (err error) {
 }
 
 // restartIfStale restarts the read if the partition's replicas have changed, and reports whether it
-// did.
+// did. Place.Stamp is the partition epoch, which changes with the replicas.
 func (g *getOp) restartIfStale(e *env.Env) bool {
 	if g.epoch == e.Place.Stamp(g.part) {
 		return false
@@ -301,6 +303,7 @@ func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
 		return
 	}
 
+	// FlagFound marks a response to a request for the object, even if the key has none.
 	found := m.Flags&env.FlagFound != 0
 	if m.Ack == env.AckOK && q.full && !found {
 		return // response to the earlier digest request
@@ -446,6 +449,7 @@ func (g *getOp) check(e *env.Env) {
 	}
 
 	// If the replicas agree, repair is needed only during a move; see isOnQuorum in readrepair.go.
+	// e.Off lists the mechanisms that a test has disabled.
 	g.merged = merged
 	needsNoRepair := agree && g.isOnQuorum(e, queryResponded)
 	if needsNoRepair || e.Off.ReadRepair || g.isReserved() {
@@ -551,7 +555,8 @@ func (g *getOp) success(e *env.Env) []byte {
 	}
 
 	response := wire.AppendReadAnswer(nil, &g.op, &g.merged, now, e.Config.Cluster, nodes)
-	// Tell a watcher if the read has included all owners, and no move has left data elsewhere.
+	// Tell a watcher if the read has included all owners, and no move has left data elsewhere; see
+	// wire.Answer.IsAtRest.
 	if g.op.Synced && g.hasAllData(e, nodes) {
 		response = wire.AppendAtRest(response)
 	}

@@ -13,11 +13,11 @@ import (
 )
 
 // A blind write, one without a causal context, must replace every write that a quorum has
-// acknowledged, even if the coordinator lacks it. Its targets therefore act as witnesses: each one
-// compares the write with what it had stored, by the rules of package overwrite. The values that
-// the write does not cover are its findings. An acknowledged write is on at least one owner of
-// every majority, so a majority of witnesses finds them all. This file collects the findings, and
-// secondround.go acts on them.
+// acknowledged, even if the coordinator lacks it. Its targets, the replicas to which the
+// coordinator sends it, therefore act as witnesses: each one compares the write with what it had
+// stored, by the rules of package overwrite. The values that the write does not cover are its
+// findings. An acknowledged write is on at least one owner of every majority, so a majority of
+// witnesses finds them all. This file collects the findings, and secondround.go acts on them.
 
 // comparison is how far a target has got with comparing the write.
 type comparison uint8
@@ -112,15 +112,17 @@ func mustDecode(encoded []byte) version.Object {
 	return o
 }
 
-// hasWitnessQuorum reports whether a majority of the owners has compared the write. With
-// keepingDot, it counts only witnesses whose findings the write can replace with its present dot.
-// If those are a majority, a later value that only the others have was not acknowledged by a
-// quorum. It is then concurrent with the write, and need not be replaced.
+// hasWitnessQuorum reports whether a majority of the owners has compared the write. A dot is the ID
+// that the coordinator has assigned to the write, and some findings can be replaced only under a
+// new one; see overwrite.Finding.NeedsNewDot. If keepingDot is set, only the witnesses without such
+// a finding count. If those are a majority, a later value that only the others have was not
+// acknowledged by a quorum. It is then concurrent with the write, and need not be replaced.
 func (p *putOp) hasWitnessQuorum(e *env.Env, keepingDot bool) bool {
 	witnesses := make([]ring.Held, 0, 4) // on the stack
 	for i := range p.targets {
 		t := &p.targets[i]
 		requiresNewDot := func(f finding) bool { return f.node == t.node && f.NeedsNewDot() }
+		// A fallback replica (node != owner) lacks the earlier writes, so it does not count.
 		isWitness := t.comparison == compared && t.node == t.owner
 		if isWitness && !(keepingDot && slices.ContainsFunc(p.findings, requiresNewDot)) {
 			witnesses = append(witnesses, ring.Held{Node: t.node, Owner: t.owner})

@@ -21,14 +21,15 @@ type Cleanup struct {
 	env     *env.Env
 	reports Reports
 
-	epoch    uint64                    // topology epoch for which the list was made
+	epoch    uint64                    // topology epoch for which list has filled parts
 	parts    []ring.Partition          // deletion not yet started
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
 	running  int                       // WorkDropPartition in progress
-	// isSending means that more partitions are about to move away. Deletions then start in rounds,
-	// only once per dropInterval. Neighboring partitions share SSTables, and if they are deleted
-	// together, compactions rewrite those SSTables only once.
+	// isSending means that this node is an outgoing owner of partitions that are still being
+	// copied, so more deletions will follow soon. Deletions then start in rounds, only once per
+	// dropInterval. Neighboring partitions share SSTables, and if they are deleted together,
+	// compactions rewrite those SSTables only once.
 	isSending bool
 	nextRound time.Duration // earliest start of the next such round
 }
@@ -114,7 +115,9 @@ func (cl *Cleanup) deletePage(part ring.Partition, lower []byte) {
 		Lower: lower, Durability: lsm.Sync})
 }
 
-// pageDeleted continues once the deletion of a page is durable.
+// pageDeleted continues once the deletion of a page is durable. A Work is reported first when it is
+// applied, which pageDeleted ignores, and again when it is durable. w.Stamp is the partition epoch
+// in which the deletion began.
 func (cl *Cleanup) pageDeleted(w *replica.Work) {
 	if w.Result.Err == nil && !w.Result.Durable {
 		return

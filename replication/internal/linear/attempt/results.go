@@ -8,11 +8,16 @@ import (
 	"kvd/replication/ring"
 )
 
+// A note records the writes that made a version of a key, with their responses, so that a later
+// leader can repeat a response that was lost; see [Note] for the encoding. This file limits the
+// memory of large responses.
+
 // smallResponseBytes is the size up to which Abridge keeps every response.
 const smallResponseBytes = 256
 
 // Abridge omits large responses from notes, until these have at most limit bytes or only small
-// ones remain. The chains of versions stay complete. It does not modify notes.
+// ones remain. The argument is a sequence of encoded notes, and is not modified. Every note keeps
+// its versions and the IDs of its writes, so a [Search] can still follow them.
 func Abridge(notes []byte, limit int) []byte {
 	if len(notes) <= max(limit, smallResponseBytes) {
 		return notes
@@ -22,7 +27,7 @@ func Abridge(notes []byte, limit int) []byte {
 	copied := 0 // short is the abridged form of notes[:copied]
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0 && d.Reason == ""; {
 		for n := decodeNote(&d).Writes; n > 0 && d.Reason == ""; n-- {
-			d.Fixed64()
+			d.Fixed64() // skips the ID of the write
 			start := len(notes) - len(d.Rest)
 			isLarge := len(d.Field()) > smallResponseBytes
 			if isLarge && len(short)+len(notes)-copied > limit {
@@ -97,6 +102,8 @@ func (r *Results) of(leader ring.NodeID) *leaderResults {
 	return &r.leaders[len(r.leaders)-1]
 }
 
+// addLinks adds the kept notes of a partition to links, from which a search continues; see
+// notes.go.
 func (r *Results) addLinks(links map[uint64]link, part ring.Partition, search *Search) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

@@ -6,6 +6,11 @@ import (
 	"time"
 )
 
+// Go polls the network only rarely while goroutines are runnable, so background work can leave
+// requests waiting in their sockets. A task therefore runs in short time slices, and after each
+// waits for a poll; see poller.go. It also waits while its [Class] has used up its share of the
+// CPU, or is paused; see [Scheduler].
+
 const (
 	// slice is how long a task runs before it lets the process poll the network.
 	slice = 250 * time.Microsecond
@@ -15,8 +20,9 @@ const (
 	// longer slice, up to the 10 ms after which Go would preempt it.
 	starvedPoll = 2 * time.Millisecond
 	maxSlice    = 10 * time.Millisecond
-	// maxCompactionWait bounds one wait of a class without workers. A write or an ingestion may
-	// begin to need a compaction during a pause, and is then delayed for at most this long.
+	// maxCompactionWait bounds one wait of YieldCompaction or YieldBulk, whose work runs on the
+	// engine's goroutines. A write or an ingestion may begin to need a compaction during a pause,
+	// and is then delayed for at most this long.
 	maxCompactionWait = 50 * time.Millisecond
 )
 

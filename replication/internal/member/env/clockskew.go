@@ -13,9 +13,9 @@ import (
 // values expire. A peer's reading is stored relative to this node's monotonic clock, so it stays
 // valid while the peer is down, and a jump of the local wall clock is noticed at once.
 //
-// The reference is the majority of the members that hold data. A standby node is compared with
-// them and can only delay a purge, so its absence cannot disable expiry. A node whose clock
-// disagrees with the reference sets and judges expiry times by the time of its peers.
+// The reference is the majority of the members that hold data. A standby node, which holds no data,
+// is compared with them and can only delay a purge, so its absence cannot disable expiry. A node
+// whose clock disagrees with the reference sets and judges expiry times by the time of its peers.
 //
 // Each clock is represented by its origin: the wall clock time, in Unix milliseconds, that it
 // implies for the start of this node. The origin of a steady clock is constant, and adding the
@@ -330,6 +330,9 @@ func (k *Clocks) Passed() int64 {
 
 	readings, silent := k.reference(new(readingSpace))
 	state, _ := k.Assess()
+	// Start from the local clock, and lower the result to each reference clock. If a majority
+	// agrees with the local clock, those that are clockLeap or more behind are left to
+	// limitByMinority.
 	passed := k.LocalPassed(since, state == ClockOK)
 	for _, theirs := range readings {
 		if state != ClockOK || k.origin-theirs < clockLeap.Milliseconds() {

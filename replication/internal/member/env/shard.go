@@ -11,7 +11,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// The logic of a node is divided into shards, which may run concurrently. Each has its own Env.
+// The logic of a node is divided into shards, which may run concurrently. Each has its own Env. A
+// step is the handling of one event, such as a message or a timer, by one shard.
 //
 //   - The control shard runs gossip, the topology and all background work. It publishes a [View].
 //   - A data shard coordinates the client requests for some partitions.
@@ -100,7 +101,8 @@ func (e *Env) NewShard(shard uint8, counts *Counts, random *rand.Rand) *Env {
 type Output struct {
 	Effects []Effect
 	Tasks   []Task
-	// Confirms are sent together when the batch has no inputs left. Reset keeps them.
+	// Confirms are the queued Confirm messages of Paxos leaders; see QueuedConfirm. They are sent
+	// together when the batch has no inputs left. Reset keeps them.
 	Confirms []QueuedConfirm
 	// Recycles is set if the caller retains neither the messages of Effects after it has called
 	// Reset, nor a Work after its last event.

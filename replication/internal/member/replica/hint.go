@@ -258,8 +258,9 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 	b.Delete(hint)
 	var dropped []change
 	// A node that holds the object only for its hints deletes it with the last one. It thereby
-	// forgets the dots that it has assigned to the key, which handedOffIn records; see
-	// writer.update.
+	// forgets the dots (the IDs of writes) that it has assigned to the key. handedOffIn records the
+	// incarnation in which that has happened, so that writer.update begins a new one before it
+	// assigns another dot.
 	if hs.kind == ObjectHints && !hs.objects.retains(w.Part) {
 		more, err := hs.hasOtherTarget(w.Part, w.Key, w.Target)
 		if err != nil {
@@ -268,13 +269,13 @@ func (hs *hintStore) removeDelivered(w *Work) error {
 		if !more {
 			b.Delete(AppendDataKey(nil, w.Part, w.Key))
 			p.handedOffIn = hs.incarnation.current.Load()
-			dropped = []change{{key: w.Key, old: o}} // a previous owner has a Merkle tree
+			dropped = []change{{key: w.Key, old: o}} // for the Merkle tree, if the node has one
 			hs.trees.stage(&b, w.Part, dropped)
 		}
 	}
 
 	err = applyMetadata(hs.objects.store, &b)
-	if IsVisible(err) {
+	if IsVisible(err) { // the batch was applied, even if there is an error
 		hs.trees.commit(w.Part, dropped, w.WallMillis)
 		hs.counts.Add([]uint32{w.Target}, -1)
 		w.Result.Changed = true

@@ -8,9 +8,10 @@ import (
 	"kvd/lsm"
 )
 
-// Trimming deletes the oldest entries of the journal. The position up to which they are deleted is
-// the journal's floor. A watcher that is below the floor finds a gap, and must scan the keys again;
-// see journal.go.
+// The journal is the log of changed keys from which change feeds are served, and a position is the
+// sequence number of an entry. Trimming deletes the oldest entries. The position up to which they
+// are deleted is the journal's floor. A watcher that is below the floor finds a gap, and must scan
+// the keys again; see journal.go.
 
 const (
 	// A journal may take 1/journalDiskShare of the disk.
@@ -29,7 +30,7 @@ const (
 	FirstTrimAfter = time.Minute
 )
 
-// Retention returns how long a journal keeps its entries: as long as any feed needs them.
+// Retention returns how long a journal keeps its entries: the longest retention of any change feed.
 func Retention(feeds map[string]time.Duration) time.Duration {
 	return slices.Max(append(slices.Collect(maps.Values(feeds)), 0))
 }
@@ -79,8 +80,8 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	// The floor is raised in memory before the entries are deleted. A page that is read meanwhile
 	// then reports a gap instead of silently lacking entries.
 	next.floor = floor
-	// All entries may be deleted, so the state must tell the next run how far the positions had
-	// advanced.
+	// All entries may be deleted, so the stored state must tell the next start of the node how far
+	// the positions had advanced, which is up to head.
 	next.base = max(next.base, head)
 	j.mu.Lock()
 	j.state = next

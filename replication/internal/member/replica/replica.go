@@ -13,19 +13,20 @@ import (
 // coordinates those that involve several: applying a topology, building a Merkle tree and deleting
 // a partition. Do is safe for concurrent use.
 //
-// It maintains three invariants. No dot is assigned twice. The Merkle tree of a partition reflects
-// the applied writes. A hint is in the store before its write is acknowledged.
+// It maintains three invariants. No dot, the ID of a write (see package version), is assigned
+// twice. The Merkle tree of a partition reflects the applied writes. A hint is in the store before
+// its write is acknowledged.
 type Replica struct {
 	// A component refers only to components that are listed before it.
-	objects     objectStore
-	incarnation incarnation
-	voter       voter
-	trees       treeStore
-	hints       hintStore
-	recordHints hintStore
-	acceptor    acceptor
-	tombstones  tombstoneIndex
-	writer      writer
+	objects     objectStore    // the stored form of each key
+	incarnation incarnation    // the incarnation in which dots are assigned
+	voter       voter          // the Paxos acceptor of the topology
+	trees       treeStore      // the Merkle trees
+	hints       hintStore      // for objects
+	recordHints hintStore      // for Paxos records
+	acceptor    acceptor       // the Paxos acceptor of linearizable keys
+	tombstones  tombstoneIndex // for the garbage collection of tombstones
+	writer      writer         // applies updates and merges
 
 	catchingUp atomic.Bool // see SetCatchingUp
 	disk       diskWatch
@@ -33,7 +34,8 @@ type Replica struct {
 }
 
 // Open returns the replica of node self, whose store must have been claimed with ClaimStore.
-// number is the incarnation from BeginIncarnation. policy applies to buckets without a rule.
+// number is the incarnation from BeginIncarnation, which identifies this start of the node. policy
+// applies to buckets without a rule.
 func Open(self ring.NodeID, store Store, p *ring.Placement, number uint32,
 	policy func(key []byte) version.Policy) (*Replica, error) {
 	r := new(Replica)
@@ -142,8 +144,9 @@ func (r *Replica) doWithoutSync(w *Work) error {
 	case WorkReadMissing:
 		return r.objects.checkRead(w, r.readPage(w))
 	case WorkDigests, WorkObjects:
-		// The purge generation is read first, so that it is not later than the Paxos records that
-		// are sent with it; see acceptorrecovery.go.
+		// The purge generation, which rises when tombstones of the partition are purged, is read
+		// first, so that it is not later than the Paxos records that are sent with it; see
+		// acceptorrecovery.go.
 		w.Result.Gen = r.acceptor.parts[w.Part].gen.Load()
 		return r.objects.leafPage(w)
 	case WorkHashObjects:

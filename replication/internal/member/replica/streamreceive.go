@@ -10,8 +10,9 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file stores the pages that a stream delivers; see stream.go. Ordinary objects are merged
-// with the stored ones, and Paxos records go to the acceptor.
+// A stream sends the objects of a partition from one node to another in pages, for a move or a
+// repair; see stream.go. This file stores the pages that arrive. Ordinary objects are merged with
+// the stored ones, and Paxos records go to the acceptor.
 //
 // A stream with a source (see StreamStep.Source) stores a partition in bulk, as in a move. The
 // journal of the change feed then gets one marker instead of an entry for each key, and the Merkle
@@ -53,7 +54,9 @@ func (r *Replica) receiveEach(w *Work) error {
 // isRefusalOfObject reports whether err concerns a single object, so that the other objects of the
 // page may still be stored.
 func isRefusalOfObject(w *Work, err error) bool {
-	if err == errLowSpace { // among deletions, only those that bring a value along are refused
+	// A node that is short of space refuses new values. In a stream of deletions, that affects only
+	// the objects that also carry a value.
+	if err == errLowSpace {
 		return w.stream.Flags.Has(OnlyDeletions)
 	}
 	_, isMalformed := errors.AsType[*version.ObjectError](err)
@@ -116,7 +119,8 @@ func (wr *writer) receiveChunk(w *Work, b *lsm.Batch, entries []Entry) (taken in
 		if err != nil {
 			return 0, err
 		}
-		// A legacy object is never merged with a commit record; see legacyobject.go.
+		// A client of an older release may have stored a value, a legacy object, under the key of
+		// the partition's commit record. The two are never merged; see legacyobject.go.
 		if cas.IsCommitKey(e.Key) && !mergesAsLegacy(e.Key, old, theirs) {
 			continue
 		}

@@ -60,8 +60,9 @@ func (p *proposeOp) Wake(e *env.Env) {
 	case p.manager.proposing[0] != p:
 	// It is queued, and its predecessor wakes it.
 	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
-		// This node may not propose while it knows no topology, or takes part in a forced recovery.
-		// Until it is ready, its proposal numbers may also repeat those of an earlier incarnation.
+		// This node may not propose while it knows no topology (Turn is 0), or takes part in a
+		// forced recovery (fence is set). Until it is ready, its proposal numbers may also repeat
+		// those of an earlier incarnation.
 		next = e.Now.Since + proposePoll
 	case p.proposal != nil && e.Now.Since < p.retryAt(e):
 		next = p.retryAt(e)
@@ -111,8 +112,9 @@ func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 }
 
 // announce sends the topology to the members that must act on its differences from before: all of
-// them if a member was added, and otherwise the replicas of the partitions that have changed. With
-// gossip alone, each step of a move could wait for a gossip interval.
+// them if a member was added, and otherwise the replicas of the partitions that have changed. A
+// change of a partition shows in its epoch, Placement.Stamp. With gossip alone, each step of a move
+// could wait for a gossip interval.
 func announce(e *env.Env, before *ring.Placement) {
 	if e.Place.Epoch == before.Epoch {
 		return

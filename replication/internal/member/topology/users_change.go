@@ -15,9 +15,10 @@ import (
 )
 
 // usersOp changes the users. It applies the change to the current policy, makes the result durable
-// on a majority of the voters, and replaces the reference in the topology by compare-and-set. If
-// another change wins, it starts again. Finally it waits briefly for the members to apply the
-// change, so that a new token works on every node when the client receives the response.
+// on a majority of the voters, and replaces the reference in the topology by compare-and-set. The
+// voters are the members that store the topology; see package register. If another change wins, it
+// starts again. Finally it waits briefly for the members to apply the change, so that a new token
+// works on every node when the client receives the response.
 //
 // The policy is the list of users and their rights (access.Policy). The topology holds only a
 // reference to it, with its version, its hash, and whether authentication is enabled. Users.wanted
