@@ -28,6 +28,9 @@ type l0Group struct {
 // l0Groups partitions L0 tables into groups, in key order, and returns the groups that are not
 // blocked. Adjacent groups are combined if they fit in one table or overlap the same table of the
 // base level.
+//
+// The base level (t.Base) is the level into which L0 is compacted. A group is blocked if one of its
+// inputs is busy, usually in a running job, or if such a job writes to its key range; see [Limits].
 func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limits) []l0Group {
 	groups := groupByOverlap(tables)
 	unblocked := groups[:0]

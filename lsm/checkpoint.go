@@ -62,8 +62,9 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		err = db.checkpoint(ctx, dir, s, last)
 	}
 
-	// dir may be on the disk of the database. If that is full, release the ballast (see
-	// Options.Ballast) and try again.
+	// dir may be on the disk of the database. If that is full, so that not even compactions have
+	// space, delete the ballast, a file that holds space for this case (see Options.Ballast), and
+	// try again.
 	if diskFull(err) && db.disk.Measure().CompactionSpace < 0 {
 		if isReleased := db.disk.Release(err); isReleased {
 			err = db.checkpoint(ctx, dir, s, last)
@@ -136,6 +137,7 @@ func (db *DB) checkpoint(
 
 	added := v.all()
 	for _, mem := range append([]*memtable{s.mem}, s.frozen...) {
+		// base precedes all sequence numbers of a memtable, so such a one has no entry up to last.
 		if mem.base >= last {
 			continue
 		}
@@ -158,6 +160,7 @@ func (db *DB) checkpoint(
 		return &manifest.Edit{DatabaseID: db.databaseID, NextFile: db.fileNum.Load(),
 			Added: added, LastSeq: max(lastSeq, last), Deleted: s.ranges.Within(0, last)}
 	}
+	// There is no edit to append (nil). The writer starts a new manifest with the whole state.
 	return m.Append(nil, whole, db.newFileNum)
 }
 

@@ -86,7 +86,8 @@ const (
 	measurePause    = 20 * time.Millisecond
 	// fullFlushInterval is how often deletes are flushed while the disk is full.
 	fullFlushInterval = 500 * time.Millisecond
-	// probeInterval lets an idle database notice a hung disk within 10 seconds.
+	// probeInterval is the time between two probes of the disk. They let an idle database notice a
+	// hung disk within 10 seconds.
 	probeInterval = 3 * time.Second
 	// maxReclaimWait bounds how long a delete waits for the space of earlier ones.
 	maxReclaimWait = 5 * time.Second
@@ -219,8 +220,8 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	}
 
 	db.mu.Lock()
-	last := uint64(db.published.Seq()) // the sweep must reach this sequence number
-	hasSnapshots := db.snapshots.Len() > db.txns.open
+	last := uint64(db.published.Seq())                // the sweep must reach this sequence number
+	hasSnapshots := db.snapshots.Len() > db.txns.open // other than those of transactions
 	db.mu.Unlock()
 
 	// Deletes may run ahead of the sweep by unsweptDeletes writes.
@@ -245,7 +246,8 @@ func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	}
 
 	// Deletes are sure to free space later, unless a snapshot retains the deleted data. They may
-	// then take all the space that is left.
+	// then take all the space that is left, including that of the ballast, a file that is deleted
+	// when the file system refuses a write (see Options.Ballast).
 	willFreeSpace := !c.HasPuts && !hasSnapshots
 	if willFreeSpace && need <= s.Free+s.Ballast {
 		return nil
@@ -282,6 +284,7 @@ func (d *diskManager) loop() {
 	flushed := time.Time{}
 	probed := time.Now()
 	for s := d.State(); d.await(s); {
+		// Tiering keeps the files of obsolete SSTables that a checkpoint shares; see linkedFiles.
 		d.db.tiering.removeLinkedFiles(s.IsLow) // all of them if the disk is low
 		s = d.Measure()
 		d.sleep.end()

@@ -11,7 +11,8 @@ import (
 	"kvd/sstable"
 )
 
-// repair reports the corruption of a file and repairs it if possible:
+// repair reports the corruption that a scrub, the verification of the stored files, has found in
+// one file. It then repairs the file if possible:
 //
 //   - WAL segment: the memtable has all records that are needed, so it is flushed.
 //   - Manifest or CURRENT: both are rewritten from the in-memory state.

@@ -14,16 +14,18 @@ import (
 	"kvd/sstable"
 )
 
-// A stub is the small part of a value that Tier.Stub extracts, and that stays on the local disk
-// when the value moves to the object store.
+// Tiering (tier.go) moves the data of cold SSTables to an object store, which makes them remote. A
+// stub is the small part of a value that Tier.Stub extracts, and that stays on the local disk. A
+// caller that needs only that part uses GetStub, and saves a request to the object store.
 //
-// With Tier.Stub, a remote SSTable has a second local file, NNNNNN.stubs. It is an SSTable without
-// a filter that has the same keys, sequence numbers and kinds, and a stub in place of each value.
-// An expiring entry appears as a put without a stub. The UID of the file is the complement of the
-// remote SSTable's, so that neither can be mistaken for the other.
+// If Tier.Stub is set, the stubs of a remote SSTable are in a local file, NNNNNN.stubs. It is an
+// SSTable without a filter that has the same keys, sequence numbers and kinds, and a stub in place
+// of each value. An expiring entry appears as a put without a stub. The UID of the file is the
+// complement of the remote SSTable's, so that neither can be mistaken for the other.
 //
 // The file is a cache and is not recorded in the manifest. While it is missing or corrupt, lookups
-// and scans use the object store, until rebuildStubs has recreated it.
+// and scans use the object store, until rebuildStubs has recreated it. The field stubBytes of the
+// remote SSTable is the size of the file, or 0 during that time.
 
 // stubBlockBytes is large to keep the index small.
 const stubBlockBytes = 16 << 10
@@ -262,7 +264,7 @@ func (tm *tierManager) rebuildStubs(ctx context.Context) (failed error) {
 			break
 		}
 
-		_, release := tm.db.claim(t)
+		_, release := tm.db.claim(t) // nil if t is busy, quarantined or obsolete
 		if release == nil {
 			continue
 		}

@@ -105,7 +105,8 @@ func LoadAuthority(path string) (*Authority, error) {
 		return nil, err
 	}
 
-	// In a Kubernetes Secret without ca.crt, the file tls.crt must be the CA; see certdir.go.
+	// A certificate directory may be a mounted Kubernetes Secret; see certdir.go. If that has no
+	// ca.crt, path is its tls.crt (secretCertFile), which must then be the CA itself.
 	if filepath.Base(path) == secretCertFile {
 		if !certs[0].IsCA {
 			return nil, &IdentityError{path, "not a CA certificate, and " + secretAuthorityFile +

@@ -47,9 +47,9 @@
 //
 // A request can be delayed in the network or in a buffer. If its timeout started on arrival, the
 // server could execute it long after the caller has given up. The server therefore reports its
-// monotonic clock to the client. When the client sends a request, it computes from those reports
-// the earliest time that the server's clock can show at that moment. It stamps the request with
-// that time, and the timeout starts at the stamp. This is called a timed request.
+// monotonic clock to the client. When the client sends a request, it computes from those reports a
+// lower bound on the present time of the server's clock. It stamps the request with that bound, and
+// the timeout starts at the stamp. This is called a timed request.
 //
 // The handler's deadline is thus never later than the caller's, however long the request was in
 // transit, and an expired request is not executed. The clocks need not be synchronized, but the
@@ -155,7 +155,9 @@
 //
 // # Frame format
 //
-// All integers are little-endian. A frame between a client and a server has this layout:
+// All integers are little-endian. A frame between a client and a server has the layout below. A
+// timed request, which is the normal case, has the kind 6 and is specified in
+// docs/reference/protocol.md.
 //
 //	length u32   number of bytes after this field, at most the frame limit
 //	kind   u8    1 request (client to server), 2 response (server to client)
@@ -194,11 +196,12 @@
 // connection is its dialer. The idle timeout is 5 s, and a TLS handshake fails after 2 s without a
 // packet. Both ends require a valid node certificate of the cluster's CA that names a listed peer.
 //
-// Several nodes may share a certificate for kvd://node/PREFIX*, which does not say which node
-// presents it. The TLS handshake therefore carries the names of both nodes. The dialer names the
-// node that it wants in the extra ALPN entry kvd-node/NAME, and a node with a shared certificate
-// refuses a dialer that does not name it. If the dialer's own certificate is shared, it puts its
-// name in hexadecimal, followed by "-caller.", in front of the TLS server name.
+// A certificate normally names one node, in the URI kvd://node/NAME. One with kvd://node/PREFIX* is
+// shared by the nodes whose names have that prefix, and does not say which of them presents it. The
+// TLS handshake therefore carries the names of both nodes. The dialer names the node that it wants
+// in the extra ALPN entry kvd-node/NAME, and a node with a shared certificate refuses a dialer that
+// does not name it. If the dialer's own certificate is shared, it puts its name in hexadecimal,
+// followed by "-caller.", in front of the TLS server name.
 //
 // The dialer opens exactly two streams. Messages travel on them and in datagrams:
 //
@@ -208,10 +211,10 @@
 //     to send.
 //   - A datagram (RFC 9221) holds exactly one frame of gossip.
 //
-// A sender queues 8 MiB per stream, 1 MiB more for messages of up to 1 KiB, and 64 datagrams, and
-// drops further messages. As between a client and a server, [Options].MaxFrameBytes (9 MiB) limits
-// the size of a frame, and [Options].FrameTimeout (10 s) its transfer time. A node that shuts down
-// writes its queued messages and then ends both streams.
+// A sender queues 8 MiB per stream, with a reserve of 1 MiB more for small messages of up to 1 KiB.
+// It also queues 64 datagrams, and drops further messages. As between a client and a server,
+// [Options].MaxFrameBytes (9 MiB) limits the size of a frame, and [Options].FrameTimeout (10 s) its
+// transfer time. A node that shuts down writes its queued messages and then ends both streams.
 //
 // Before any frame, the nodes complete a handshake on the second stream, within 5 s. It solves two
 // problems. First, a copy of a node, such as a restored backup, has the same certificate as the
@@ -243,7 +246,7 @@
 //
 // In addition to its limit on client connections, a member allows four per peer. It learns who is
 // connecting only when the handshake completes, so a flood of unfinished handshakes from addresses
-// that pass validation can block both clients and peers.
+// that pass QUIC's address validation can block both clients and peers.
 //
 // # Memory accounting
 //
@@ -268,7 +271,8 @@
 // been idle longest, if that is at least 5 s, so that the next attempt succeeds.
 //
 // Flow control windows are 1 to 6 MiB per stream and 2 to 12 MiB per connection. A small budget
-// lowers the defaults to these shares of the budget:
+// lowers these and other defaults. The first two rows are counts, and the others are fractions of
+// the budget:
 //
 //	connections                          one per 128 KiB
 //	requests in flight per connection    one per 64 KiB

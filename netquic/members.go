@@ -64,6 +64,8 @@ func ListMembers(dir string) (*Authority, []Member, error) {
 		}
 	}
 
+	// In a mounted Kubernetes Secret, the certificate of a node or client is tls.crt; see
+	// certdir.go.
 	if hasSecretLeaf(dir) {
 		list = append(list, a.readMember("", filepath.Join(dir, secretCertFile),
 			filepath.Join(dir, secretKeyFile)))
@@ -83,7 +85,8 @@ func NodeNames(dir string) ([]string, error) {
 	for _, m := range list {
 		switch {
 		case !m.HasKey || m.Role == RoleAuthority || isShared(m.Name):
-			// This is not the identity of one node.
+			// It has no key, is a CA, or is shared by several nodes, so it does not identify one
+			// node.
 		case m.Err != nil:
 			bad = append(bad, m.Name)
 		case m.Role == RoleNode:

@@ -100,7 +100,8 @@ func (s standaloneUsers) policy() (*access.Policy, error) { return s.users.Polic
 
 func (s standaloneUsers) change(_ context.Context, c access.Change) (wire.UsersResponse, error) {
 	p, err := s.users.Change(c)
-	if errors.Is(err, lsm.ErrInDoubt) { // the cause must not decide the status
+	// Only wire.ErrInDoubt is wrapped, so that the cause cannot give the response another status.
+	if errors.Is(err, lsm.ErrInDoubt) {
 		err = fmt.Errorf("%w: %v", wire.ErrInDoubt, err)
 	}
 	return wire.NewUsersResponse(p), err
@@ -119,8 +120,9 @@ func (m memberUsers) policy() (*access.Policy, error) {
 	return m.c.node.Guard().Policy(), nil
 }
 
-// change passes a change that is already decoded to the core, because decoding a large one would
-// hold up the control shard.
+// change runs the change in the control shard, the part of the core that handles the topology and
+// the users (see Cluster), and waits for the outcome. It passes the change already decoded, because
+// decoding a large one would hold up that shard.
 func (m memberUsers) change(ctx context.Context, change access.Change) (resp wire.UsersResponse,
 	err error) {
 	c := m.c

@@ -63,6 +63,9 @@ func (s *Salvager) nextScanned() bool {
 
 // complete reports whether no data is missing after start, the end of the last valid block.
 func (s *Salvager) complete(start, end int64) bool {
+	// s.entries is the number of entries that the table should have, and s.found counts those
+	// recovered. A gap is a range that could not be read.
+	//
 	// The number of entries decides, if it is known. After an earlier gap, however, missing entries
 	// may have been lost there.
 	if s.entries > 0 {
@@ -74,7 +77,7 @@ func (s *Salvager) complete(start, end int64) bool {
 		}
 	}
 
-	// Otherwise only the padding before the filter may remain.
+	// Otherwise only the padding that aligns the filter to lineBytes may remain.
 	if s.dataEnd == 0 || s.dataEnd > s.size || end-start >= lineBytes {
 		return false
 	}

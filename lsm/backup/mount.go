@@ -16,9 +16,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// Open opens the database of a part directly in the store, for sequential reading. Data is fetched
-// on demand and nothing is written. ctx applies to all later reads. The engine's own checksums
-// detect corruption.
+// Open opens the database of a [Part], one node's portion of a backup, directly in the store, for
+// sequential reading. Data is fetched on demand and nothing is written. ctx applies to all later
+// reads. The engine's own checksums detect corruption.
 func Open(ctx context.Context, s tier.Store, p *Part) (*lsm.DB, error) {
 	p, err := p.withFiles(ctx, s)
 	if err != nil {
@@ -43,8 +43,9 @@ func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
 const (
 	mountDir = "backup"
 
-	// Chunks shrink to keep the cache within mountCacheBytes, because thousands of value files may
-	// be read at once.
+	// Files are fetched and cached in chunks, normally of mountChunkBytes. Thousands of value files
+	// may be read at once, so chunks shrink as far as minChunkBytes to keep the cache within
+	// mountCacheBytes.
 	mountChunkBytes = 1 << 20
 	minChunkBytes   = 16 << 10
 	mountCacheBytes = 256 << 20
@@ -74,7 +75,7 @@ func chunkBudget(tables int) (limit, ahead int) {
 func maxOverlap(files []File) (peak int) {
 	var from, to [][]byte
 	for _, f := range files {
-		if f.UID != "" {
+		if f.UID != "" { // only an SSTable has a UID
 			from, to = append(from, f.From), append(to, f.To)
 		}
 	}

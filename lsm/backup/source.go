@@ -50,8 +50,8 @@ func openSource(dir string, objects tier.Store) (_ *source, err error) {
 		}
 	}()
 
-	isReader := opened.IsReadOnly(dir)
-	isLocked := s.lock()
+	isReader := opened.IsReadOnly(dir) // this process has it open, and only for reading
+	isLocked := s.lock()               // another open database holds the exclusive lock
 	s.layout, err = lsm.InspectLayout(vfs.OS, dir)
 
 	// If the lock is held, find out whether by a writer. A writer starts a WAL segment when it

@@ -18,6 +18,10 @@ import (
 //
 //	name field | flags u8 | [token hash 32] | [previous hash 32 | its expiry uvarint] |
 //	grants uvarint | for each, by prefix: prefix field | rights u8
+//
+// A field is a uvarint length followed by that many bytes. The flags say which of the parts in
+// brackets are present. The previous hash is that of a replaced token, which stays valid until its
+// expiry.
 const (
 	policyFormat = 1
 
@@ -36,8 +40,8 @@ func (p *Policy) Encode() []byte {
 	return b
 }
 
-// encodedBytes is the size of the encoding with the longest version number. Removing something is
-// therefore never refused for its size.
+// encodedBytes is the size of the encoding with the longest possible version number. Every change
+// increases the version, so with the actual number even a removal could exceed the size limit.
 func (p *Policy) encodedBytes() int {
 	// The format and enabled bytes, the version, and the number of users as a uvarint.
 	n := 2 + binary.MaxVarintLen64 + (bits.Len(uint(p.Len())|1)+6)/7

@@ -2,17 +2,22 @@ package cas
 
 import "kvd/replication/ring"
 
-// exchange is a Learn or an Accept that the committer has sent, together with its responses. It
-// counts them like an activeKey, but has no requests and is not in Leader.keys. Its methods return
-// a result instead, on which the committer acts.
+// exchange is one Learn or Accept, together with its responses. It serves the committer
+// (committer.go), the part of a Leader that executes transactions on several keys.
+//
+// It reuses activeKey (leaderkey.go), which runs Paxos for a single key, to send the message and to
+// count the responses. That type supplies the fields used here, and the states unknown, learning,
+// known and accepting. Unlike an ordinary activeKey, an exchange has no client requests and is not
+// in Leader.keys. Its methods return an exchangeResult instead, on which the committer acts.
 type exchange struct{ activeKey }
 
+// exchangeResult says whether a call has ended an exchange, and how.
 type exchangeResult uint8
 
 const (
 	undecided exchangeResult = iota // the call has not ended an exchange
-	learned                         // a quorum has responded to the Learn; rec is the latest record
-	chosen                          // a quorum has accepted next
+	learned                         // a quorum has responded; x.rec is the latest record
+	chosen                          // a quorum has accepted the proposed record, x.next
 	failed                          // no quorum is possible
 )
 
@@ -24,7 +29,7 @@ func (x *exchange) proposeNew(l *Leader, rec Record) {
 	if rec.Version == 0 {
 		rec.Version = rec.At
 	}
-	x.propose(l, rec, nil)
+	x.propose(l, rec, nil) // nil: no client requests wait for it
 }
 
 // receive counts a response.

@@ -93,8 +93,9 @@ func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]
 	return groups
 }
 
-// partitionWrites implements multiItems for PutAll. An item is a group of pairs, which is sent as
-// a batch with wire.Op.Independent, or as a write if it has one pair.
+// partitionWrites implements multiItems (see multi.go) for PutAll. An item is a group of pairs,
+// which is sent as a batch with wire.Op.Independent, or as a write if it has one pair. split and
+// sendAlone are the fallback, which sends the pairs of a group one by one.
 type partitionWrites struct {
 	*putAllCall
 	groups [][]int // indexes of pairs

@@ -89,7 +89,8 @@ type Placement struct {
 
 	// Only a placement that comes from a Topology has these two. moves holds the partitions whose
 	// owners are changing. stamps holds the partition epoch of each partition: the epoch in which
-	// its ownership last changed. Identifiers abbreviate "partition epoch" to "stamp".
+	// its ownership last changed. In the names of fields and methods, a partition epoch is called a
+	// stamp.
 	moves  map[Partition]*Ownership // see Move
 	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
 
@@ -331,8 +332,9 @@ func (p *Placement) Owns(id NodeID, part Partition) bool {
 // Owned returns the partitions that a member owns, in ascending order.
 func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
-// HoldsData reports whether a member owns at least one partition. A member may own none, for
-// example while it joins, or in a cluster of two members that keeps only one replica.
+// HoldsData reports whether a member owns at least one partition. In the placement of a Topology, a
+// member may own none: for example while it joins, or as the standby node of a cluster of two
+// members, whose other member stores all partitions.
 func (p *Placement) HoldsData(id NodeID) bool {
 	i, isMember := p.index[id]
 	return isMember && len(p.held[i]) > 0
@@ -356,8 +358,9 @@ func (p *Placement) Shared(a, b NodeID) []Partition {
 
 // Fallbacks returns the fallback replicas of a partition, in preference order. In a sloppy quorum,
 // a fallback replica accepts a write for an owner that is unreachable, and hands it off later.
-// Every member in state [Full] qualifies, unless it is among the [Placement.Writers] of the
-// partition: its owners or, during a move, its old and new owners.
+// Every regular member (state [Full], as opposed to joining or leaving, for example) qualifies,
+// unless it is among the [Placement.Writers] of the partition: its owners or, during a move, its
+// old and new owners.
 //
 // The list starts with one member from each zone that has no writer, so that those fallback
 // replicas fail independently of the writers and of each other. Both parts of the list are ordered

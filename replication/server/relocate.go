@@ -178,6 +178,7 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	}
 
 	change := ring.Change{Do: ring.Set, Node: own.Self, Disk: disk}
+	// With --cluster, that member list supplies the address for peers; see listedAddress.
 	if c.s.Cluster == "" {
 		change.Addr = c.addr
 	}
@@ -196,7 +197,8 @@ func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *w
 	}
 
 	var via *client.ClusterClient
-	// The recorded address of a member that has dialed this node may be that of its original.
+	// Choose among the connected peers, at the address of their connection. The recorded address of
+	// a peer is not used, because that peer may be a copy, and its original may respond there.
 	peers := slices.DeleteFunc(n.peers.Status(), func(p netquic.PeerStatus) bool {
 		return !p.Connected
 	})

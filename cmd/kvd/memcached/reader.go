@@ -13,6 +13,12 @@ import (
 // reader parses commands from the input buffer without copying them. A command of the text or the
 // meta protocol is a line, which a data block with the value may follow. A binary command is a
 // packet. An incomplete command is parsed again from its start when more input has arrived.
+//
+// The embedded tcp.Buffer holds the input. Buf[From:] begins with the current command, and At is
+// how far that has been searched for the end of its line. A large command needs a reservation of
+// memory. Expect announces its size, and returns false until Fill has reserved that much. If there
+// is no memory, Fill sets Refusal instead. The reader then takes that error with Refuse, rejects
+// the command with it, and discards the rest of the command as it arrives.
 type reader struct {
 	tcp.Buffer
 	hasProtocol bool     // the first byte has arrived

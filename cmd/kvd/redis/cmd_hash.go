@@ -9,7 +9,8 @@ import (
 	"kvd/cmd/kvd/redis/resp"
 )
 
-// Commands on hashes. Package hashpages stores them, and each command is atomic.
+// Commands on hashes. Package hashpages stores them, and each command is atomic. See command.go for
+// the fields of this table, and for call, which holds the arguments and writes the reply.
 var hashCommands = collectionCommands([]command{
 	{name: "hset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
 	{name: "hmset", arity: -4, keys: one, flags: writes, rule: canUpdate, on: hset},
@@ -150,8 +151,9 @@ func (c *call) allFields(withNames, withValues bool) error {
 	}
 
 	return h.Each(withValues, func(fields []hashpages.Field) {
-		// An event loop cannot read many pages, and gives up on a large hash. The reply is
-		// therefore allocated only after the first pages have been read.
+		// If the command runs on an event loop, reading the pages of a large hash fails, and the
+		// command is repeated on its own goroutine; see eventloop.go. The reply is therefore
+		// allocated only here, once the first pages have been read.
 		c.Grow(int(size))
 		size = 0
 		for _, f := range fields {

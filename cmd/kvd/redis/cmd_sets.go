@@ -6,7 +6,9 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on one set, and SMOVE. Package hashpages stores a set as a hash without values.
+// Commands on one set, and SMOVE. Package hashpages stores a set as a hash without values. See
+// command.go for the fields of this table. A command may write its reply before it checks for an
+// error, because a returned error replaces the reply.
 var setCommands = collectionCommands([]command{
 	{name: "sadd", arity: -3, keys: one, flags: writes, rule: canUpdate, on: sadd},
 	{name: "srem", arity: -3, keys: one, flags: writes, rule: canUpdate, on: srem},

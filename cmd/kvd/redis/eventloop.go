@@ -35,6 +35,8 @@ func (s *session) TryServe() tcp.Next {
 	if s.ReadErr == nil {
 		s.ReadErr = s.take()
 	}
+	// take has parsed the input into s.Requests. The connection needs its own goroutine if no
+	// command is complete, if the client has recently sent a slow one, or if input is left over.
 	if s.ReadErr == resp.ErrMore {
 		s.ReadErr = nil
 		return tcp.Dedicated
@@ -50,7 +52,8 @@ func (s *session) TryServe() tcp.Next {
 	return s.Dispatch(s.tryNative)
 }
 
-// tryNative serves reads whose data is in memory and durable, and groups other short commands.
+// tryNative serves the parsed commands on a standalone node. It executes reads whose data is in
+// memory and durable, and groups other short commands.
 func (s *session) tryNative() tcp.Next {
 	kind := s.kind()
 	if kind == tcp.Dedicated {
@@ -64,9 +67,10 @@ func (s *session) tryNative() tcp.Next {
 	return tcp.Replied
 }
 
-// kind chooses how to execute the parsed commands. A single-key read with fixed arity is short,
-// because it makes one pass over the value. Other reads get their own goroutine: they may take
-// arbitrarily long, and a multi-key read should not wait for a batch of writes.
+// kind chooses how to execute the parsed commands. A single-key read with a fixed number of
+// arguments (a positive arity) is short, because it makes one pass over the value. Other reads get
+// their own goroutine: they may take arbitrarily long, and a multi-key read should not wait for a
+// batch of writes.
 func (s *session) kind() tcp.Next {
 	kind := tcp.Replied
 	for _, r := range s.Requests {
@@ -97,9 +101,13 @@ func (s *session) work(t frontend.Txn) error {
 // clients.
 const maxDedicatedRuns = 16
 
-// finishShared completes the session's part of a shared transaction, and leaves unexecuted commands
-// to Serve. After an error, which another client's command may have caused, it leaves all commands
-// to Serve, unless the outcome of this session's write is unknown.
+// finishShared completes the session's part of a shared transaction, which has ended with err.
+// Commands that remain in s.Requests are executed by Serve, on the connection's own goroutine.
+//
+//   - After a success, the commands that have been executed get their replies.
+//   - An error may be due to another client's command, so all commands remain and are repeated.
+//   - If the outcome of the commit is unknown and this session has executed a write, a repeat could
+//     apply it twice. Its commands get the error instead.
 func (s *session) finishShared(err error) {
 	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.Writes() && s.batch.done > 0) {
 		s.batch.discardReplies()
@@ -134,7 +142,8 @@ func (d *Server) executeShared(all []tcp.Session) int {
 			}
 		}()
 		for done = 0; done < len(all) && t.Bytes() < maxSharedBytes; done++ {
-			_ = all[done].(*session).work(t) // only MULTI fails as a whole
+			// A command's error becomes its reply. work itself fails only for a MULTI.
+			_ = all[done].(*session).work(t)
 		}
 		return nil
 	})

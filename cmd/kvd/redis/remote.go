@@ -14,16 +14,22 @@ import (
 	"kvd/replication/wire"
 )
 
-// In a cluster a batch runs at the leader of its partition, so it is encoded together with all that
-// its commands may depend on. Numbers are uvarints, and a field is a length and that many bytes.
+// In a cluster, a batch of commands (batch.go) runs at the leader of its partition, so it is
+// encoded together with all that its commands may depend on. The client's node calls AppendRequest.
+// The leader calls Decode, runs the batch with do, and responds with encodeResult. The client's
+// node passes that to SetResult. Numbers are uvarints, and a field is a length and that many bytes.
 //
 //	request:  'r' | options | prefix field | user | count | ( key field | revision )...
 //	          | count | ( name field | count | argument field... )...
 //	result:   is stale | done | hits | misses | offset of each placeholder... | replies
 //
 // The user is a frontend.Principal, and the keys with revisions are those of WATCH. "is stale"
-// means that one of them has changed. A placeholder stands for a command of a MULTI that runs in
-// the session (see multi), and is encoded as an empty name without arguments.
+// means that one of them has changed. done is the number of commands that have been executed, and
+// hits and misses count their lookups for INFO.
+//
+// A MULTI may contain commands that must run in the client's session, and not at the leader (see
+// multi). A placeholder stands for such a command, and is encoded as an empty name without
+// arguments. The result has the offset in the replies at which the session inserts its reply.
 
 // The options of a request.
 const (
@@ -138,6 +144,7 @@ func (b *remoteBatch) decodeCommand(d *fields.Decoder) (r request) {
 	return r
 }
 
+// do makes one attempt to execute the batch in t. It runs again if the transaction is retried.
 func (b *remoteBatch) do(t frontend.Txn) error {
 	b.result = nil
 	clear(b.offsets)

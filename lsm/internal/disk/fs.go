@@ -10,7 +10,8 @@ import (
 
 // FS is a file system that registers reads, writes, syncs, opens and renames with a [Watchdog]
 // while they are pending, so that a hung disk is noticed. It also repeats an operation that has
-// failed for lack of space, once the ballast has been released.
+// failed for lack of space, once the ballast has been released. The ballast is a file that only
+// holds space, and is deleted in that case; see [Space.Release].
 type FS struct {
 	vfs.FS
 	Watchdog *Watchdog

@@ -41,6 +41,11 @@ import (
 //	19 Meta.Expiry of the preceding added SSTable: first, last, tenth, quarter
 //	20 Meta.ReferencedBytes of the preceding added SSTable
 //
+// Tags 10 to 16 serve tiering. An object holds the data of a remote SSTable in the object store. It
+// is dropped when the database no longer needs it, and is deleted later; see [Objects]. A range
+// tombstone expires (tag 9) when it no longer covers any data, which is unrelated to the expiry
+// times of tag 19. Meta is [sstable.Meta].
+//
 // Tags 10 to 16 need the format kvd-4, and tags 17, 18 and 19 need kvd-5, kvd-6 and kvd-7. Tag 20
 // and level 7, which holds the value files, need kvd-8. An unknown tag is an error.
 //

@@ -52,7 +52,7 @@ type ManifestEdit struct {
 	NextFile   uint64
 	Added      []manifest.LevelTable
 	Removed    []manifest.RemovedTable
-	Deleted    compaction.RangeTombstones
+	Deleted    compaction.RangeTombstones // new range tombstones
 	Ended      compaction.RangeTombstones // range tombstones that no longer cover any data
 }
 
@@ -196,6 +196,7 @@ func InspectLog(fsys vfs.FS, name string, fn func(LogWrite) error) (info LogInfo
 		return info, r.Err()
 	}
 
+	// Count the frames beyond that point. Resync skips invalid bytes up to the next valid frame.
 	for r.Next() || r.Resync() {
 		info.Beyond++
 	}
@@ -278,8 +279,10 @@ func (l *Layout) InspectTable(
 // Place is one version of a key and its location on disk. For a range tombstone that covers the
 // key, Value is the exclusive end of the range.
 type Place struct {
-	File   string
-	Level  int   // level of the SSTable, or compaction.ValueLevel; -1 for the WAL and the manifest
+	File string
+	// Level is the level of the SSTable, compaction.ValueLevel for a file of separated values, or
+	// -1 for the WAL and the manifest.
+	Level  int
 	Offset int64 // file offset of the WAL frame; -1 for other files
 	Seq    sstable.Seq
 	Kind   kv.Kind
@@ -289,7 +292,8 @@ type Place struct {
 
 // Find calls fn for every version of key that is still on disk: the current version, shadowed
 // versions, and versions that remain only in the WAL. If some files are unreadable, Find searches
-// the others and returns the combined errors.
+// the others and returns the combined errors. Find does not read the object store, so a remote
+// SSTable whose filter matches the key counts as unreadable.
 func (l *Layout) Find(fsys vfs.FS, key []byte, fn func(Place) error) error {
 	var errs []error
 	for _, t := range l.Tables {

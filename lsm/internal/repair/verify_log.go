@@ -77,10 +77,10 @@ func (c *checker) checkLog(l *Layout) {
 		}
 	}
 
-	c.reportGaps(files, l, true)
+	c.reportGaps(files, l, true) // true: the records are batches
 
-	// recover has reported err only if it is corruption. Report any other error, unless the search
-	// has found its cause.
+	// If err is corruption, recover has reported it already. Any other error is reported here,
+	// unless reportGaps has found corruption that explains it.
 	if _, ok := errors.AsType[*kv.CorruptError](err); !ok && len(c.result.Damages) == errorsBefore {
 		c.report(files[0].name, err)
 	}
@@ -94,6 +94,7 @@ func (c *checker) recover(l *Layout, files []logFile) error {
 	}
 
 	result, err := wal.Recover(segments, l.LogStart, func(rec []byte) error {
+		// The argument true requires the batch to follow LastSeq without a gap.
 		last, err := walfile.CheckBatch(rec, c.result.LastSeq, true)
 		if err == nil {
 			c.result.LastSeq = last

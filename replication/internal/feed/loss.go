@@ -8,9 +8,14 @@ import (
 	"kvd/replication/ring"
 )
 
-// This file detects that a cluster may have lost acknowledged writes, so that a copy of its data
-// need not follow the loss. The caller keeps a baseline: a Cursor that records the disk of each
-// member and a position in its journal. CheckLoss compares that with the members' current pages.
+// This file detects that a cluster may have lost acknowledged writes, so that a mirror of its data
+// does not copy the loss. A write at a quorum is on a majority of the owners of its partition, so
+// it can be lost only if the disks of a majority are.
+//
+// The caller keeps a baseline: a Cursor that records the disk of each member and a position in its
+// journal. CheckLoss compares that with a Response (message.go). That has a Page from each member
+// that has responded, which names its disk, and a Layout, which lists the members and the owners of
+// each partition. A disk is reverted if it has been set back to an earlier state, as by a snapshot.
 
 // ErrDataLost means that writes that were acknowledged at a quorum may be gone.
 var ErrDataLost = errors.New("data may have been lost")

@@ -19,6 +19,11 @@ import (
 //     names the writes that made a version, and the version that they replaced. The notes of a key
 //     thus form a chain, which the search follows back to the ticket. A missing note is a gap, and
 //     leaves the outcome unknown unless another owner has that note.
+//
+// A ticket is the Paxos position (cas.At) that the sender has obtained before the attempt. A
+// transaction on several keys commits through the partition's commit record (see package cas), so
+// it is noted on the chain of that record instead of the chain of a key. An invocation is a
+// command of a front end, such as Redis, that runs at the leader.
 
 // search is an attempt.Search, with the owners that have been asked to advance it.
 type search struct {
@@ -33,7 +38,8 @@ type search struct {
 	mayBeRemoved bool
 }
 
-// fence begins an inquiry at the local leader, which must be in a later round than the ticket's.
+// fence begins an inquiry at the local leader. The leader must be in a later round than the
+// ticket's, so it ends its round if that is not the case.
 func (r *casOp) fence(e *env.Env, l *leaderOp) {
 	ticket := cas.At(r.attempt.At)
 	if l.leader.Round != 0 && l.leader.Round <= ticket.Round() {

@@ -9,8 +9,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file makes the attempts of a Call, and reads their responses. The package comment explains
-// ceilings, floors, tickets and inquiries.
+// This file makes the attempts of a Call, and reads their responses. An attempt is one transmission
+// of a request. A write whose attempt got no response may have been applied, and is in doubt. It
+// can continue at another node by one of two methods, which the package comment explains in full:
+//
+//   - A quorum write carries a ceiling, an upper bound on its timestamp. A repeat also carries a
+//     floor, the highest ceiling of the abandoned attempts, and gets a timestamp above that.
+//   - A linearizable write carries a ticket, which restricts it to one Paxos round. An inquiry then
+//     asks whether the attempt was applied.
 
 // Peer is what a sender remembers about one node. It is safe for concurrent use.
 type Peer struct {
@@ -153,8 +159,10 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	return Action{Step: SameNode}
 }
 
-// mayLeaveNode reports whether an unknown outcome counts as a lost response. That is so, once, if
-// no other replica has acknowledged the write, because the node may be cut off from its peers.
+// mayLeaveNode reports whether a response that reports an unknown outcome is treated like a lost
+// response, so that the write continues at another node. That happens once per call, and only if no
+// other replica has acknowledged the write, because the node may then be cut off from its peers. A
+// relay, a node that forwards a client's write, leaves that to the client.
 func (c *Call) mayLeaveNode(err error) bool {
 	doubt, ok := errors.AsType[*wire.InDoubtError](err)
 	return ok && doubt.Got <= 1 && c.method != plain && !c.limits.IsRelay && !c.hasLeftNode

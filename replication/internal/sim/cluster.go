@@ -77,7 +77,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	s.Setup.Cold = rand.New(rand.NewPCG(seed, 3)).IntN(3) == 0
 	s.Setup.Exhausts = rand.New(rand.NewPCG(seed, 4)).IntN(4) == 0
 	s.atomics = atomicHistory{map[string][]porcupine.Operation{}, map[string]wire.Outcome{}}
-	s.Setup.IsNew = seed%4 == 3
+	s.Setup.IsNew = seed%4 == 3 // the other seeds simulate a cluster that was upgraded
 	if change != nil {
 		change(&s.Setup)
 	}
@@ -117,7 +117,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 
 		s.Known = topology.BootstrapValue(t)
 		if !s.Setup.Moves {
-			s.Known.Data = nil
+			s.Known.Data = nil // the register exists, but the members are fixed
 		}
 	}
 

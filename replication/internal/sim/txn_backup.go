@@ -46,6 +46,7 @@ func (b *backup) begin() {
 	b.replicas = nil
 	b.checkpoints = nil
 
+	// A random node supplies the topology. If it is down, step finds no members and begins again.
 	if n := s.Nodes[b.rng.IntN(len(s.Nodes))]; n.Up {
 		b.place = n.Replica.Placement()
 		b.members = b.membersIn(s)
@@ -103,10 +104,10 @@ func (b *backup) step(i int) {
 
 	delay := time.Millisecond
 	switch i / count {
-	case 0:
+	case 0: // pause
 		n.Replica.PauseCommits(true)
 		b.replicas = append(b.replicas, n.Replica)
-	case 1:
+	case 1: // copy
 		b.last = s.Net.Now()
 		if i == count {
 			b.first = b.last
@@ -116,7 +117,7 @@ func (b *backup) step(i int) {
 		if i == 2*count-2 {
 			delay = 500 * time.Millisecond
 		}
-	default:
+	default: // resume
 		n.Replica.PauseCommits(false)
 	}
 	s.Net.After(time.Duration(b.rng.Int64N(int64(delay))), func() { b.step(i + 1) })

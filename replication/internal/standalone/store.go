@@ -19,10 +19,14 @@ import (
 	"kvd/replication/wire"
 )
 
-// Store gives access to the user data in the database of a standalone node, in either layout; see
-// [layout]. Reads go straight to the engine. In the object layout, a write takes the locks of its
-// [isolation] level, and its batch also updates the expiry index, the journal of the change feed,
-// and the copies of a conversion.
+// Store gives access to the user data in the database of a standalone node. The database has one of
+// two layouts (layout.go). The plain layout of early versions stores keys and values unchanged. The
+// object layout (isObjects) supports expiry, siblings and versioned keys; the package comment
+// defines these terms.
+//
+// Reads go straight to the engine. In the object layout, a write takes the locks of its [isolation]
+// level, and its batch also updates the expiry index, the journal of the change feed, and the
+// copies of a conversion to a cluster.
 type Store struct {
 	layout
 	db         *lsm.DB
@@ -116,6 +120,8 @@ func (s *Store) AppendGetResponse(ctx context.Context, dst, key []byte) ([]byte,
 	if err != nil {
 		return dst, err
 	}
+	// An object in the blind format is the byte 0 followed by the value. That byte is also
+	// wire.StatusOK, so such an object is the response already.
 	if !s.isBlind(resp[len(dst):]) {
 		return s.toGetResponse(resp, len(dst), key)
 	}

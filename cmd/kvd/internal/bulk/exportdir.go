@@ -81,8 +81,9 @@ func mustBeEmpty(dir string) error {
 	return errors.Join(err, f.Close())
 }
 
-// write writes one file. An error that affects only this key is reported and the export continues;
-// a full disk or a permission error ends it.
+// write writes one file. end is the expiry time of the key, or zero. An error that affects only
+// this key is reported as a failure (the argument true of Report.skip), and the export continues. A
+// full disk or a permission error ends it.
 func (s *directorySink) write(key, value []byte, end time.Time) error {
 	name := string(key)
 	if !end.IsZero() {

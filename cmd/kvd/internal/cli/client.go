@@ -13,9 +13,9 @@ import (
 )
 
 // Client is the client through which commands use a cluster or a standalone node. Current
-// standalone nodes serve the requests of ClusterClient too. Those of release 0.1 (commit b97497d),
-// called old nodes here, serve only the basic requests of client.Client, so the methods of Client
-// fall back to these.
+// standalone nodes serve the requests of ClusterClient too. Those of version 0.1, called old nodes
+// here, serve only the basic requests of client.Client, so the methods of Client fall back to
+// these.
 type Client struct {
 	*client.ClusterClient
 	// Standalone makes the requests that have no equivalent in a cluster, such as a batch of

@@ -247,8 +247,10 @@ func changeCommand(env *cli.Env, cmd *cobra.Command,
 	return cmd
 }
 
-// applyChange takes two requests. The first returns the plan, which the user confirms. The second
-// carries the basis of that plan, so the cluster rejects it if the topology has changed meanwhile.
+// applyChange takes two requests. The first (Members with the argument true) only returns the plan,
+// which the user confirms. The second applies the change. It carries the basis of the plan, which
+// identifies the topology for which that was made, so the cluster rejects it if the topology has
+// changed meanwhile.
 func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient,
 	c ring.Change, agreed, onlyPlan bool) error {
 	before, err := client.Members(ctx, &c, true)
@@ -284,7 +286,7 @@ func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient
 		return err
 	}
 	if env.Output == cli.OutputJSON {
-		after.Topology = nil
+		after.Topology = nil // a binary encoding that is meant for joining nodes
 		return env.PrintJSON(after)
 	}
 	_, err = fmt.Fprintln(env.Stdout, outcomeOf(&c, &after))

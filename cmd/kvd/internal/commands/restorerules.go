@@ -62,11 +62,14 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 	return rules, err == nil, nil // an embedding program may have custom rules
 }
 
-// fixedRules are those of a standalone node whose version cannot change or report its rules.
+// fixedRules are those of a standalone node whose version cannot change or report its rules: only
+// the bucket "atomic" is linearizable. ring.Steady makes a rule that is not in the middle of a
+// change.
 var fixedRules = ring.Rules{}.With(ring.Atomic, ring.Steady(versions.Linearizable))
 
-// standaloneRules returns the rules of a standalone node. The user has not chosen the rule of the
-// bucket atomic, so that rule is included only if the bucket has keys.
+// standaloneRules returns the rules of a standalone node. Such a node always makes the bucket
+// "atomic" linearizable. The user has not chosen that rule, so it is included only if the bucket
+// has keys.
 func standaloneRules(ctx context.Context, db *lsm.DB) (rules ring.Rules, isKnown bool, err error) {
 	pairs := replication.PairsOf(db)
 	if rules, err = pairs.Buckets(); err != nil {

@@ -41,7 +41,8 @@ a whole cluster, use kvd health.`,
 }
 
 func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
-	if env.Output == cli.OutputJSON { // unchanged, with the keys that only a newer node has
+	// The node's JSON is printed unchanged, so that it keeps the fields that only a newer node has.
+	if env.Output == cli.OutputJSON {
 		raw, err := c.Status(ctx)
 		if err != nil {
 			return err
@@ -117,7 +118,7 @@ func addKeyRows(f *replication.KeyFigures, add func(name, format string, args ..
 func addClusterRows(r *wire.Ring, add func(name, format string, args ...any)) {
 	states := map[string]int{}
 	hints := ""
-	equal := 0
+	equal := 0 // members with which anti-entropy has found no difference in the last minute
 	for _, m := range r.Members {
 		states[m.State]++
 		if m.Hints > 0 {

@@ -97,8 +97,9 @@ func (p *Pool) BorrowAbove(share int64, requests *budget.Memory) {
 	p.borrowLocked()
 }
 
-// repay closes idle HTTP connections until nothing is borrowed or none is left. It spares anonymous
-// connections, because the request that needs the memory may be the first of such a connection.
+// repay closes idle HTTP connections until nothing is borrowed or none is left. It spares
+// connections in the state Anonymous, which have had no request admitted yet, because the request
+// that needs the memory may be the first of such a connection.
 func (p *Pool) repay() {
 	p.mu.Lock()
 	victims := p.releaseIdleLocked(KeepAlive, func() bool { return p.borrowed == 0 })

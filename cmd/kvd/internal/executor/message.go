@@ -12,7 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// The payloads of replication.Cluster.Invoke. A field is a uvarint length and that many bytes.
+// In a cluster, a command runs at the leader of its partition. This file encodes the request to
+// that leader and its response, which are the payloads of replication.Cluster.Invoke. A request
+// either executes a command ('x') or fetches the next chunk of a large result ('f'); the type
+// request describes its parts. A field is a uvarint length and that many bytes.
 //
 //	request:   'x' | mode u8 | reads uvarint | count uvarint | key field... | command
 //	           'f' | result ID uvarint | offset uvarint
@@ -21,8 +24,9 @@ import (
 //	           'n' | size of a result that exceeds the limit of the request, uvarint
 //	           'e' | error response of package wire
 //
-// If the upper five bits of the mode are a number n other than 0, the result must be smaller than
-// 1<<n bytes. Older versions ignore them.
+// The lower three bits of the mode hold options of the transaction; see jobMode. If the upper five
+// bits are a number n other than 0, the result must be smaller than 1<<n bytes. Older versions
+// ignore these five bits.
 //
 // A command is that of a front end, or a sequence of them. An older version responds to a sequence
 // with errNotUnderstood, and the sender then executes it.

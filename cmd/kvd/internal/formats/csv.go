@@ -16,7 +16,7 @@ import (
 type rowReader struct {
 	text        *text
 	separator   byte
-	escapes     choice // as in tableOptions
+	escapes     choice // the flag --escapes: "true", "false", or "" if it was not given
 	plainQuotes bool   // quotes have no special meaning
 	trimBefore  bool   // trim leading spaces from unquoted fields
 	trimAfter   bool
@@ -237,6 +237,7 @@ func (r *rowReader) trim(start int) {
 	}
 }
 
+// fail records an error of the current row, unless the row has one already.
 func (r *rowReader) fail(line, column int, reason string) {
 	if r.firstErr == nil {
 		r.firstErr = &pairError{line: line, column: column, reason: reason}

@@ -25,7 +25,8 @@ type Txn interface {
 	// mismatch.
 	Peek(keys ...[]byte) []replication.Held
 	// Keys calls visit with the keys that have a prefix, in no particular order, until it returns
-	// false. The prefix must lie in a database that is on one partition; see GuardOf.
+	// false. The prefix must lie in a Redis database that is stored on one partition; see GuardOf
+	// in database.go.
 	Keys(prefix []byte, visit func(key []byte) bool)
 	// TTL returns the ms until the value of a key expires, 0 if it never does.
 	TTL(key []byte) (ttl int64, exists bool)
@@ -98,6 +99,7 @@ func Concurrently(n int, do func(i int)) {
 					panics.Store(&fault)
 				}
 			}()
+			// Growing the new stack at once is cheaper than growing it deep inside the store.
 			memory.GrowStack[memory.RequestFrame](0)
 			do(i)
 		})

@@ -12,10 +12,17 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
-// A change divides a sorted set into pages above maxSingleSortedBytes, and makes it one value again
-// at minPagedSortedBytes. Up to collection.MaxBytes, pages are only an optimization, which must not
-// make a command exceed the limits of memory or of a transaction. A sorted set of that size
-// therefore stays a single value if it has more than maxConvertedMembers, or if the transaction has
+// A sorted set is stored either as a single value, or in pages with a B+ tree (tree.go) under a
+// root; see the package comment. After a change, Save chooses the format by the size that the
+// sorted set would have as a single value:
+//
+//   - Above collection.MaxBytes (1 MiB), it must have pages.
+//   - Up to minPagedSortedBytes, it is a single value.
+//   - In between, pages are only an optimization, and require frontend.PrefersSortedPages. A sorted
+//     set that has pages keeps them, and a single value is converted above maxSingleSortedBytes.
+//
+// An optional conversion must not make a command exceed the limits of memory or of a transaction.
+// It is therefore omitted if there are more than maxConvertedMembers, or if the transaction has
 // already used maxConvertingTxnBytes.
 const (
 	maxSingleSortedBytes  = 64 << 10
@@ -24,7 +31,9 @@ const (
 	maxConvertingTxnBytes = 8 << 20
 )
 
-// The memory of a member, besides its name.
+// Estimates of the memory of a member, besides its name. They are reserved from the memory budget
+// of the command before an allocation; see reserve in hash.go. builtMemberBytes applies while pages
+// are created, when a member is also a field, an entry of a page and a part of the tree.
 const (
 	memberBytes      = 64 // in a slice with room to grow, or in a map
 	builtMemberBytes = fieldBytes + entryBytes + 2*linkBytes
@@ -112,6 +121,7 @@ func (z *SortedSet) Rank(m collection.Member) (int, error) {
 	if z.tree == nil {
 		return z.single.Rank(m), nil
 	}
+	// countThrough returns one count for each of its arguments, and that includes m itself.
 	counts, err := z.tree.countThrough(m)
 	if err != nil {
 		return 0, err
@@ -119,9 +129,10 @@ func (z *SortedSet) Rank(m collection.Member) (int, error) {
 	return counts[0] - 1, nil
 }
 
-// Search makes n binary searches, one for each limit from 0 to n-1, and returns for each the number
-// of members for which the function precedes returns true. Without withNames, that function may get
-// only the score of a member.
+// Search finds n boundaries in the order of the members, such as the two ends of a range of scores.
+// The boundaries are numbered from 0. The function precedes reports whether a member lies before
+// the boundary with the number limit, and the result has the count of such members for each
+// boundary. Unless withNames is set, that function may get only the score of a member.
 func (z *SortedSet) Search(n int, withNames bool,
 	precedes func(m collection.Member, limit int) bool) ([]int, error) {
 	if z.tree != nil {
@@ -185,10 +196,11 @@ func (z *SortedSet) Random(n int, isDistinct bool) ([]collection.Member, error) 
 	for isTaken := map[int]bool{}; len(ranks) < n; {
 		if rank := rand.IntN(z.Len()); !isTaken[rank] {
 			ranks = append(ranks, rank)
-			isTaken[rank] = isDistinct
+			isTaken[rank] = isDistinct // if repeats are allowed, the rank can be drawn again
 		}
 	}
 
+	// Read each rank once. selectMembers asks, for a range of ranks, whether any of them is wanted.
 	sorted := slices.Compact(slices.Sorted(slices.Values(ranks)))
 	found, err := z.tree.selectMembers(func(from, to int) bool {
 		return sort.SearchInts(sorted, from) < sort.SearchInts(sorted, to)
@@ -204,7 +216,8 @@ func (z *SortedSet) Random(n int, isDistinct bool) ([]collection.Member, error) 
 	return picked, nil
 }
 
-// Apply makes changes, which have distinct names and the old scores that Scores has returned.
+// Apply makes changes, which have distinct names and the old scores that Scores has returned. An
+// old score of NaN means that the member is new, and a new score of NaN removes it.
 func (z *SortedSet) Apply(changes []collection.Change) error {
 	var removed, added []collection.Member
 	var gone [][]byte
@@ -258,7 +271,8 @@ func (z *SortedSet) Remove(from, to int) error {
 }
 
 // convertToSingle keeps only the selected members, and holds them in memory as those of a single
-// value. The sweeper deletes the parts.
+// value. isKept reports whether a range of ranks contains a member to keep. The pages and the tree,
+// called the parts, are then unused, and the sweeper deletes them in the background.
 func (z *SortedSet) convertToSingle(isKept selection) (err error) {
 	z.single.Members, err = z.tree.selectMembers(isKept)
 	z.tree = nil
@@ -294,6 +308,8 @@ func (z *SortedSet) savePages(expiry frontend.Expiry) error {
 	if !frontend.IsAtomic(z.txn) {
 		return ErrNoPages
 	}
+	// The removal of a range of scores leaves its members in the pages. Each write clears a few
+	// pages of such members; see tombstones.go.
 	if err := z.tree.purge(); err != nil {
 		return err
 	}

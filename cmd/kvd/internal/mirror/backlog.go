@@ -20,7 +20,8 @@ const (
 	lastRetryPause  = 10 * time.Second
 )
 
-// position is how far the two feeds have been applied.
+// position is how far the change feeds of the source and the target have been applied. See the
+// package comment for cursors and current rounds.
 type position struct {
 	batches        uint64 // orders the positions of one process
 	source, target feedPosition
@@ -31,8 +32,10 @@ type feedPosition struct {
 	currentAt time.Time // the start of the last current round; zero if there was none
 }
 
-// completeAt returns the time before which the target has all writes, or the zero time. It needs
-// both feeds, because only the target's lists the keys that the source has deleted during a gap.
+// completeAt returns the time before which the target has all writes, or the zero time. That is the
+// earlier of the times of the two feeds. The target's feed counts too, because after a reset the
+// source's feed sends only the keys that exist. A key that the source has deleted in the meantime
+// is found only through the target's feed.
 func (p *position) completeAt() time.Time {
 	if p.target.currentAt.Before(p.source.currentAt) {
 		return p.target.currentAt
@@ -64,9 +67,10 @@ func newBacklog() backlog {
 	return backlog{entries: map[string]*backlogEntry{}, retries: map[string]*backlogEntry{}}
 }
 
-// update records the result of a task that has run at the given position. A success removes the
-// key. A key that is held (see held.go) stays without a retry, one that is postponed is retried at
-// once, and one that has failed is retried after a growing pause.
+// update records the result of a task, the comparison of one key (copier.go), that has run at the
+// given position. A success removes the key. A key that is held (see held.go) stays without a
+// retry. One that is postponed has not failed but had to wait, and is retried at once. One that has
+// failed is retried after a growing pause.
 func (b *backlog) update(t *task, at *position, now time.Time) {
 	key := string(t.key)
 	if b.needsRetry(t) {
@@ -145,7 +149,8 @@ func (b *backlog) due(now time.Time) (tasks []*task) {
 	return tasks
 }
 
-// limit returns the latest position that no key in the backlog precedes.
+// limit returns the position that may be saved. That is applied, or else the earliest position from
+// which a restart would find all keys of the backlog again.
 func (b *backlog) limit(applied *position) *position {
 	for _, e := range b.entries {
 		if e.since.batches < applied.batches {

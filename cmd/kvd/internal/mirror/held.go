@@ -14,12 +14,19 @@ import (
 	"kvd/replication/ring"
 )
 
-// In a linearizable bucket, the changed keys of a hash tag are held in memory until they are known
-// to form a state that the source had at one moment, which is called a snapshot. The tag is then
-// written in one transaction. A tag is inconsistent if the target may have a state of it that the
-// source never had. The record names a limited number of such tags, and otherwise says only that
-// there are more. See "Hash tags" in the package comment for quiet tags and captures, and parts.go
-// for parts.
+// In a linearizable bucket, keys with the same hash tag (the part in braces) can change together in
+// a transaction, and the target should not show half of one. The changed keys of a tag are
+// therefore held in memory until they are known to form a snapshot: a state that the source had at
+// one moment. tags.go decides when that is so, and then writes the tag in one transaction.
+//
+// A tag that had to be written without a snapshot, or in several transactions, is inconsistent: the
+// target may have a state of it that the source never had. The mirror's saved state, its record,
+// lists a limited number of such tags by name. Of the others, the unnamed tags, it says only that
+// they exist.
+//
+// A task (copier.go) is the comparison of one key, and holds the key's state on both sides. A part
+// is an internal key of a large Redis collection; see parts.go. tagCopier defines quiet tags and
+// captures.
 
 const (
 	// maxHeldBytes limits the changes that wait for a consistent state of their hash tags.
@@ -34,8 +41,10 @@ const (
 // errHeld is the error of a task that waits for the other changes of its hash tag.
 var errHeld = errors.New("the key waits for its hash tag")
 
-// tagOf returns the hash tag with which a key other than a part is written. An idempotency record
-// begins with the key of its write, unless that key exceeds access.MaxPrefixBytes.
+// tagOf returns the hash tag with which a key other than a part is written. An idempotency record,
+// which lets a repeated write be recognized, belongs to the tag of the key that was written. The
+// record's key normally consists of that key and a suffix. If the written key exceeds
+// access.MaxPrefixBytes, it does not, so the prefix is used only if it has the same partition.
 func tagOf(key []byte) string {
 	if ring.IsIdempotencyRecord(key) {
 		written := key[:bytes.LastIndex(key, []byte("\x00kvd"))]
@@ -153,7 +162,8 @@ func (h *heldTags) take(g *heldTag, isTaken func(*task) bool) (taken []*task) {
 	return taken
 }
 
-// release removes tags. It keeps as many inconsistent tags as a record can name.
+// release removes tags and their tasks. Inconsistent ones are added again, without tasks, as far as
+// the record has room for their names. The rest become unnamed tags.
 func (h *heldTags) release(tags []*heldTag) {
 	var inconsistent []string
 	for _, g := range tags {

@@ -12,7 +12,8 @@ import (
 )
 
 const (
-	// quietRounds is the number of rounds in which a tag may become quiet, which costs no request.
+	// quietRounds is the number of rounds for which the mirror waits for a tag to become quiet.
+	// Waiting comes first because, unlike a capture, it costs no request.
 	quietRounds        = 3
 	concurrentCaptures = 1024
 	// captureTimeout is how long a busy tag waits if the source cannot capture its writes.
@@ -29,10 +30,19 @@ var errUnreadKeys = errors.New("it has further keys that must be read first")
 // safe for concurrent use.
 //
 // The method hold keeps changed keys in memory (see held.go), and settle writes a tag once its keys
-// form a snapshot, a state that the source had at one moment. That is so if the tag is quiet, which
-// means that a current round of the source has no event for it. A tag that stays busy needs a
-// capture, in which the source records its writes. If memory runs short, spill writes tags without
-// a snapshot. See parts.go for roots and parts.
+// form a snapshot, a state that the source had at one moment. There are two ways to know that:
+//
+//   - The tag is quiet: a current round of the source's feed has begun after all reads of its keys,
+//     and has no event for it.
+//   - A tag that is not quiet is busy. If it stays so, the mirror asks the source for a capture, a
+//     recording of the tag's writes. It waits for a later round, and ends the capture. The captured
+//     writes and the held keys together are then the state at the end of the capture.
+//
+// If memory runs short, spill writes tags without a snapshot, which makes them inconsistent.
+//
+// A task (copier.go) is the comparison of one key. A key that waits for a retry in the backlog is
+// called unread, and its tag cannot be a snapshot meanwhile. A large Redis collection is stored as
+// a root, under its own key, and further keys called parts; see parts.go.
 type tagCopier struct {
 	*copier
 	feed        client.MirrorFeed // of the source
@@ -48,7 +58,8 @@ type tagCopier struct {
 	save   func(context.Context) error
 }
 
-// hold reads both sides for tasks that assignTags has seen, and keeps them until their tags settle.
+// hold reads both sides for tasks, and keeps them until settle or spill writes their tags. The
+// caller has set their tags with collections.assignTags.
 func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 	c.read(ctx, filter(tasks, func(t *task) bool { return t.tag != "" }))
 	complete := filter(tasks, func(t *task) bool { return t.tag != "" && t.source != nil })
@@ -59,6 +70,7 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 		if t.err == nil {
 			t.isInDoubt = t.isInDoubt || c.backlog.isInDoubt(t.key)
 			c.held.add(t)
+			// Remember the target's version; see sourceCache.
 			c.cache.set(t.key, digest(t.target.version))
 		}
 	}
@@ -114,7 +126,8 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 		unread.parts[part] = true
 	}
 
-	// Once the feed is current and no key is unread, only the held tags can still be inconsistent.
+	// The record may say that unnamed tags are inconsistent; see held.go. Once the feed is current
+	// and no key is unread, only the held tags can still be inconsistent.
 	at := c.held.unnamedAt
 	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
 		c.held.nameAll()
@@ -139,7 +152,7 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 		}
 	}
 
-	c.write(ctx, ready, true)
+	c.write(ctx, ready, true) // true: they are snapshots
 	c.write(ctx, c.capture(ctx, busy), true)
 	// A tag that stays busy must not be withheld forever. If it cannot be captured at all, it is
 	// written without a snapshot after captureTimeout.
@@ -230,8 +243,9 @@ func (c *tagCopier) spill(ctx context.Context, isFirstCopy bool) {
 	}
 }
 
-// write writes the changes of tags, and releases them. isSnapshot means that the source has had
-// the state of each tag. A tag becomes inconsistent only after the saved record has said so.
+// write writes the changes of tags, and releases them. isSnapshot means that the source has had the
+// state of each tag. A tag that is not a snapshot, or cannot be written atomically, becomes
+// inconsistent. The record that says so is saved first, and the tag is not written if that fails.
 func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) {
 	var saveErr error
 	for tags := range slices.Chunk(all, tagsPerSave) {
@@ -272,7 +286,8 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) 
 	}
 }
 
-// withholdNewRoots removes the roots whose parts may still be in the backlog, and returns them.
+// withholdNewRoots removes the roots of new collections whose parts may still be in the backlog,
+// and returns them. Clients would otherwise find a collection that lacks some of its parts.
 func (c *tagCopier) withholdNewRoots(tags []*heldTag) (roots []*task) {
 	unread := c.backlog.unread()
 	for _, g := range tags {

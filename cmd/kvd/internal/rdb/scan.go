@@ -44,7 +44,7 @@ type scanner struct {
 	kept      [][]byte // the strings of the current record
 	size      uint64   // the memory that the current record needs
 	maxSize   uint64
-	reserve   func(bytes int) bool // is asked before each allocation; it may be nil
+	reserve   func(bytes int) bool // may refuse the memory for a string; nil means no such check
 }
 
 // Summary is what an RDB file contains besides its keys.

@@ -7,9 +7,17 @@ import (
 	lua "github.com/yuin/gopher-lua"
 )
 
-// operators are the functions that a script calls after instrument.go has rewritten it. This file
-// also has the operations that executeDiverted performs in place of the interpreter (index, assign,
-// lengthOf and compute), and the metamethods that newMachine installs.
+// The operators of gopher-lua do not account for memory, and some differ from those of Lua 5.1.
+// This file has their replacements, which are reached in three ways:
+//
+//   - instrument.go rewrites a script so that it calls the functions in the table operators.
+//   - executeDiverted performs index, assign, lengthOf and compute in place of an instruction.
+//   - newMachine installs missingGlobal, modifyReadOnly and typeErrors as metamethods.
+//
+// A function of the form func(*machine) int takes its arguments from the Lua stack, pushes its
+// results, and returns their number. machine.raise does not return.
+
+// operators are the functions that a rewritten script calls.
 var operators = library{opConcat: concat, opClosure: closure, opForNumber: forNumber,
 	opClose: closeVariables, opArg: argTable}
 
@@ -136,8 +144,9 @@ func closure(m *machine) int {
 	return 1
 }
 
-// closeVariables detaches the caller's last n local variables from their closures. It must be
-// called as a statement, so that its own frame follows those variables.
+// closeVariables closes the upvalues of the caller's last n local variables, where n is its
+// argument: closures that have captured them get their own copy. It must be called as a statement,
+// so that its own frame directly follows those variables on the stack.
 func closeVariables(m *machine) int {
 	frame := *m.top - m.state.GetTop() - 1
 	closeUpvalues(m.state, frame-m.intArg(1))
@@ -155,6 +164,7 @@ func argTable(m *machine) int {
 	return m.push(t)
 }
 
+// forNumber converts the initial value, the limit or the step of a numeric for loop to a number.
 func forNumber(m *machine) int {
 	n, ok := m.asNumber(m.state.Get(1))
 	if !ok {

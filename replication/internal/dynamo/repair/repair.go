@@ -89,9 +89,9 @@ type Services struct {
 	Expiry       Expiry
 
 	sender        streamSender
-	legacy        legacyExchange
-	nextIngest    time.Duration // when Streams.tickIngest must run again
-	nextRateCheck time.Duration // see followRateSettings
+	legacy        legacyExchange // anti-entropy with peers that run an older release
+	nextIngest    time.Duration  // when Streams.tickIngest must run again
+	nextRateCheck time.Duration  // see followRateSettings
 }
 
 // Init connects and starts the subsystems.

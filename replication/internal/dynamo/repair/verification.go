@@ -25,8 +25,9 @@ type Verification struct {
 	antiEntropy *AntiEntropy
 
 	unverified map[ring.NodeID]ring.PartitionSet // by peer
-	// lostContact has the incarnation, or restart count, that a peer had when contact was lost. A
-	// peer that returns with another one was down itself, and has accepted no writes meanwhile.
+	// lostContact has the incarnation, or restart count, that a peer had when contact was lost. If
+	// the peer returns with another incarnation, it was down itself, and has accepted no writes
+	// meanwhile.
 	lostContact map[ring.NodeID]uint32
 	outageEnd   time.Duration // of the latest outage
 
@@ -87,7 +88,8 @@ func (v *Verification) mark(id ring.NodeID, isUnverified bool, parts ...ring.Par
 	}
 }
 
-// followOwners applies a change of owners; see awaitedReplicas.follow.
+// followOwners updates the peers against which a partition is unverified, after its owners have
+// changed from the list was to the list is. The rule is that of awaitedReplicas.follow.
 func (v *Verification) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	awaited := awaitedReplicas{
 		part: env.Pick(was, func(id ring.NodeID) bool { return v.isUnverified(id, part) })}
@@ -152,7 +154,7 @@ func (v *Verification) resetAll() {
 // reset makes all partitions that are shared with a peer unverified.
 func (v *Verification) reset(id ring.NodeID) {
 	v.env.Touch(id)
-	if v.env.Off.Trees {
+	if v.env.Off.Trees { // a test has disabled the Merkle trees, which verification needs
 		return
 	}
 	v.outageEnd = v.env.Now.Since
@@ -167,8 +169,9 @@ func (v *Verification) foundEqual(id ring.NodeID, part ring.Partition) {
 	}
 }
 
-// wantsStream reports whether a stream would verify a partition. An acceptor that cannot vote takes
-// no repairs, and misses writes until it has recovered.
+// wantsStream reports whether a stream would verify a partition. It would not while this node's
+// Paxos acceptor cannot vote, because such an acceptor takes no repairs, and misses writes until it
+// has recovered. Below the feature level Linearizable, there are no acceptors.
 func (v *Verification) wantsStream(at peerPartition) bool {
 	return v.isUnverified(at.peer, at.part) &&
 		(v.env.Level() < ring.Linearizable || v.env.Replica.CanVote(at.part))

@@ -12,6 +12,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file coordinates an attempt, whose steps the package comment lists. message.go defines the
+// steps and the verdicts with which a member responds, and member.go executes the steps. A set is
+// the checkpoints of all members from one attempt, and has a random ID.
+
 // ErrTooLate means that the other members have taken their checkpoints without this one.
 var ErrTooLate = errors.New("the other members have already taken their checkpoints for this " +
 	"backup; start a new backup")
@@ -80,8 +84,9 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 	return err
 }
 
-// obtain returns the kept attempt for a backup, and registers the caller as its user. Until there
-// is one, it coordinates attempts itself, or polls while another member does.
+// obtain returns the attempt that has succeeded for a backup (s.kept), and registers the caller as
+// its user. Until there is one, it coordinates attempts itself, or polls while this member is
+// reserved for the attempt of another.
 func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 	var last error // is returned, unless another coordinator's attempt succeeds meanwhile
 	var retryAt time.Time
@@ -90,6 +95,8 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 		a := s.kept
 		isReserved := s.reserved != nil
 		reserve := stepReserve
+		// If this member has had a checkpoint for the moment already, a second backup has begun
+		// within the same second, and needs a new set.
 		if slices.Contains(s.moments, moment) {
 			reserve = stepReserveAgain
 		}
@@ -117,7 +124,7 @@ func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
 				last = ErrTooLate
 			case err.verdict == failed || tries == len(pauseLeases)-1:
 				last = err
-			default:
+			default: // the attempt was interrupted
 				retryAt = time.Now().Add(firstRetryPause << tries)
 				tries++
 			}

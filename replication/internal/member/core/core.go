@@ -19,7 +19,8 @@ import (
 
 // Core connects the subsystems of a cluster member and dispatches events to them. Step runs the
 // shards one after the other, and is not safe for concurrent use. Goroutines that each have a
-// [Batch] can run the shards concurrently.
+// [Batch] can run the shards concurrently. The package comment describes the shards. A step is one
+// call into a shard, which handles some events and returns effects.
 type Core struct {
 	// The control shard. Its lock also covers the other fields of this group, and Counts.
 	Shard
@@ -205,7 +206,8 @@ func (c *Core) placementChanged(before *ring.Placement) {
 }
 
 // checkSender reports whether the sender of a message is a member of this cluster, and records that
-// it is alive. It handles MsgRecovery itself, which may come from any generation.
+// it is alive. A forced recovery starts a new generation of the cluster, and messages from other
+// generations are rejected. The exception is MsgRecovery, which checkSender handles itself.
 func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 	e := c.Env
 	switch {
@@ -217,7 +219,7 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 		c.Counts.Strangers++
 		c.Topology.Manager.NotifyFormerMember(from)
 		return false
-	case m.Cluster != e.Mark:
+	case m.Cluster != e.Mark: // Mark combines the cluster ID and the generation
 		// The sender belongs to another cluster, or to another generation of this one.
 		c.Topology.Manager.OtherMark(from)
 		return false

@@ -13,6 +13,10 @@ import (
 // nodes. The feature level is part of the topology, and says which stored formats the whole cluster
 // may use. Each member sends its protocol version, and the highest level that it allows, in its
 // reports; see topology.Reports.
+//
+// Env.Links holds what is known about each peer. Link.Older means that the peer runs version 0.1,
+// which sends no reports. Link.ReleaseStale means that it may have restarted with another release
+// since it was last heard from. Link.IsHeld means that its operator has limited its feature level.
 
 // Versions of the peer protocol. Unlike a feature level, a version leaves no trace in the stored
 // data. Two nodes use it as soon as both have it, and either may be downgraded afterwards.

@@ -11,11 +11,11 @@ import (
 	"kvd/replication/version"
 )
 
-// An incarnation is a number that increases with each start of a node. It is part of every dot that
-// the node assigns, so a repeated incarnation could give two writes the same dot. The number is
-// therefore durable before it is used. A node that starts with an empty disk cannot know its
-// earlier numbers. It takes one from the wall clock, and confirms it with its peers before it
-// writes.
+// An incarnation is a number that increases with each start of a node. It is part of every dot, the
+// unique ID that the node assigns to a write, so a repeated incarnation could give two writes the
+// same dot. The number is therefore durable before it is used. A node that starts with an empty
+// disk cannot know its earlier numbers. It takes one from the wall clock, and confirms it with its
+// peers before it writes.
 
 // These markers are set in a store that starts empty, and survive restarts. freshKey remains until
 // the node has confirmed its incarnation with its peers. catchingUpKey remains until it has
@@ -208,9 +208,10 @@ func nextIncarnation(last uint32, wallMillis int64) uint32 {
 }
 
 // IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
-// and was still catching up. A new disk may take a member's place, and such a copy must not be
-// mistaken for one. The first call therefore stores the disk ID as the value of catchingUpKey, and
-// later calls compare it.
+// and was still catching up. A disk that has started empty is allowed to replace the recorded disk
+// of a member, but a copy is not. Such a copy has catchingUpKey too, so that key alone does not
+// tell them apart. The first call therefore stores the disk ID as its value, and later calls
+// compare it.
 func IsCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
 	if !start.CatchingUp || disk == 0 {
 		return false, nil

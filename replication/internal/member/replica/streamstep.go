@@ -10,9 +10,13 @@ import (
 	"kvd/replication/ring"
 )
 
-// This file defines the parameters that the two nodes of a stream exchange; see stream.go. The
-// receiver sends a Selection with its request, and the sender responds with a PageHeader and a page
-// of objects.
+// A stream copies a partition from one node to another, for a repair, a move or a recovery; see
+// stream.go. This file defines the parameters that the two nodes exchange. The receiver sends a
+// Selection with its request, and the sender responds with a PageHeader and a page of objects.
+//
+// A key of a linearizable bucket is stored as a Paxos record, and each owner is an acceptor of
+// these records. An acceptor that may have lost some cannot vote until it has recovered them. Its
+// purge generation increases whenever tombstones of records are purged; see package cas.
 
 // StreamFlags say what a stream delivers, and why. These are wire values.
 type StreamFlags uint8
@@ -80,9 +84,9 @@ func DecodeSelection(b []byte) (Selection, error) {
 type PageHeader struct {
 	Keys    uint64            // in the sender's replica of the partition; 0 if unknown
 	Omitted uint64            // objects that OnlyDeletions has excluded from the page
-	Promise cas.AcceptorState // read before the records
-	// Leaves is the response to OnlyLeaves, in which complete leaves are empty. It is nil if the
-	// sender has no Merkle tree.
+	Promise cas.AcceptorState // of the sender's acceptor; read before the records
+	// Leaves is the response to OnlyLeaves. The leaves in Selection.Complete are empty in it. It is
+	// nil if the sender has no Merkle tree.
 	Leaves []ring.LeafSum
 }
 
@@ -123,8 +127,9 @@ type StreamStep struct {
 	IsEqual    bool   // the sender has the same root, and has read nothing
 	OmitHeader bool   // the receiver runs a release that does not know PageHeader
 
-	// Source is set on a receiver that stores a partition in bulk. The journal then gets one marker
-	// instead of an entry for each key, so that a move does not repeat every key to the watchers.
+	// Source is set on a receiver that stores a partition in bulk, and names the sender's disk. The
+	// journal of the change feed then gets one marker instead of an entry for each key, so that a
+	// move does not repeat every key to the watchers.
 	Source feed.Source
 	// IsIncomplete reports that a repair has skipped objects that it could not store.
 	IsIncomplete bool

@@ -17,9 +17,10 @@ import (
 // partition epoch, and is rejected by a node with another one (Env.CheckEpoch). Partitions whose
 // owners are unchanged are not affected.
 //
-// The node reports an epoch as stored only when the topology is durable and no Work of an earlier
-// partition epoch can change a partition. A write for the previous owners is therefore either
-// rejected or visible to every read in the new epoch.
+// The topology is then stored by a replica.Work, an asynchronous storage operation; see
+// topologyStored. The node reports an epoch as stored only when the topology is durable and no Work
+// of an earlier partition epoch can change a partition. A write for the previous owners is
+// therefore either rejected or visible to every read in the new epoch.
 func (tm *Manager) ApplyTopology(v register.Value) error {
 	if v.Turn <= tm.env.Known.Turn {
 		return nil
@@ -64,7 +65,9 @@ func (tm *Manager) ApplyTopology(v register.Value) error {
 	if tm.env.Generation() != generation {
 		tm.generationChanged()
 	}
-	for id, r := range tm.reports.of { // the topology may now name a reported disk
+	// A member is excluded if it reports a disk that has been replaced, or too low a feature level.
+	// The new topology may change both judgments, so check the reports again.
+	for id, r := range tm.reports.of {
 		tm.reports.checkExclusion(id, r)
 	}
 
@@ -141,7 +144,9 @@ func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
 // topology.
 func (tm *Manager) topologyMessage(from ring.NodeID, m *env.Message) {
 	if len(m.Body) == 0 {
-		tm.env.Link(from).ForgetVersion() // an earlier copy may have been lost
+		// SendTopology skips a peer that has been sent this version, but that copy may have been
+		// lost.
+		tm.env.Link(from).ForgetVersion()
 		tm.env.SendTopology(from)
 		return
 	}

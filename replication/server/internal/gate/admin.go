@@ -26,7 +26,8 @@ type command struct {
 	isQuery bool
 	// hasSecret means that args omit a secret, which an error of the node might quote.
 	hasSecret bool
-	// invalid is why the request has no rule: it is malformed, or its command is unknown.
+	// invalid is set if the request is malformed or its command is unknown. While authentication is
+	// enabled, administer refuses such a request.
 	invalid error
 }
 
@@ -171,6 +172,8 @@ func (c *conn) serveMembers(ctx context.Context, req, dst []byte) ([]byte, error
 		return c.administer(ctx, command{name: "members", invalid: invalid}, req, dst)
 	}
 
+	// The node checks the caller's rights again when the change commits, so the request must name
+	// the caller. Any value that the client has sent is overwritten.
 	change.Caller = c.caller
 	op.Change, _ = json.Marshal(change) // it was decoded from JSON
 	return c.administer(ctx, describeChange(change, op.OnlyPlan), op.AppendTo(nil), dst)
