@@ -40,6 +40,8 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 		}
 
 		size := p.config.tableBytes(t, level)
+		// The overlap with the next level may be half of that at which the outputSplitter ends a
+		// table regardless of its size.
 		r := joinLimits{
 			maxBytes:    p.config.maxJoinBytes(t, level),
 			maxOverlap:  maxGrandparentTables / 2 * size,
@@ -112,7 +114,7 @@ func (r joinLimits) cheapest(l *Levels, level int, o *Limits) (best []*sstable.M
 		}
 
 		// Drop tables from the start until the window is within the limits. If m cannot be joined,
-		// drop all of them, including m.
+		// because it is remote, about to become remote, or busy, drop all of them, including m.
 		isExcluded := o.unjoinable(l, level, to-1) || o.anyBusy(m)
 		for from < to {
 			if !isExcluded && size <= r.maxBytes && overlap <= r.maxOverlap {

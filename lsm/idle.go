@@ -50,7 +50,7 @@ type idleDetector struct {
 	account        compaction.Account // decides how much idle work the writes have earned
 	timer          *time.Timer        // nil in read-only mode
 	seen           sstable.Seq        // the last write when timer was set
-	idle           bool               // no write since seen; the compactor may have idle work
+	idle           bool               // an idle period has begun; consumeLocked clears it
 	snapshotClosed bool               // a snapshot was closed since the timer was set
 
 	alarm   *time.Timer   // see checkAfterLocked; nil if it is not set
@@ -173,8 +173,11 @@ func (d *idleDetector) onTimer() {
 }
 
 // poll wakes the compactor if writes have stopped. Its result tells onTimer whether the memtable
-// may be flushed: 0 forbids that, and any other value allows a flush that reclaims at least
-// 1/treeShare of the tree.
+// may be flushed. A flush must reclaim at least 1/treeShare of the size of all SSTables:
+//
+//   - 0 forbids a flush.
+//   - busyFlushShare applies outside an idle period.
+//   - math.MaxUint64 applies in an idle period, in which any share suffices.
 func (d *idleDetector) poll() (treeShare uint64) {
 	d.db.mu.Lock()
 	defer d.db.mu.Unlock()
@@ -188,7 +191,7 @@ func (d *idleDetector) poll() (treeShare uint64) {
 		d.db.work.Broadcast()
 	}
 
-	d.db.bulk.pollLocked()
+	d.db.bulk.pollLocked() // the detection of bulk writes shares this timer; see bulkDetector
 
 	// Clear written before reading the sequence number, or a commit could be missed.
 	wasWritten := d.written.Swap(false)
@@ -227,7 +230,8 @@ func (d *idleDetector) flushReclaims(treeShare uint64) bool {
 	defer d.db.releaseState(s)
 
 	if !d.db.commit.TryAcquire() {
-		// The holder need not be a writer, and then nothing else would cause another check.
+		// The holder of the commit lock need not be a writer, and then nothing else would cause
+		// another check.
 		d.noticeWrite()
 		return false
 	}
@@ -252,7 +256,8 @@ func (d *idleDetector) flushReclaims(treeShare uint64) bool {
 		total += uint64(level.bytes + level.valueBytes)
 	}
 
-	// Count what the range tombstones of the memtables delete, and then what the entries shadow.
+	// Count what the range tombstones of the memtables delete. If that is too little, estimate the
+	// older versions in SSTables that the entries replace or delete; see shadowEstimator.
 	minBytes := max(minIdleFlushBytes, uint64(used), total/treeShare)
 	if s.deletedBytes(s.flushed())+s.deletedValueBytes(s.flushed()) >= minBytes {
 		return true

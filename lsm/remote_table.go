@@ -25,7 +25,9 @@ import (
 // SSTable, or looking up a key that its filter excludes, therefore needs no request.
 //
 // An SSTable becomes remote at most once, and keeps its number and UID. Moving it back writes a new
-// SSTable. See tierManager for when SSTables move, and for the terms stub and read window.
+// SSTable. See tierManager for when SSTables move. A stub is a short local summary of a remote
+// value (see Tier.Stub), and a read window is the period over which the reads of an SSTable are
+// counted.
 //
 // During a restore, an SSTable that has not been downloaded from the backup is represented in the
 // same way, but has no tail file. table.inBackup and table.inStore tell the two kinds apart.
@@ -164,9 +166,13 @@ func (o objectReader) ReadAt(p []byte, off int64) (int, error) {
 // DB.getRemote.
 var errRemote = errors.New("the SSTable is in an object store")
 
-// getRemote is the slow path of DB.get, for lookups that need a remote SSTable. Like an iterator,
-// it holds a reference to the read state instead of an RCU section, so a slow request does not
-// block the cleaner. See readTime for valid.
+// getRemote is the slow path of DB.get, for lookups that need a remote SSTable. The fast path runs
+// in a read-copy-update (RCU) section, during which flushed memtables cannot be freed; see
+// readState. A request to the store may be slow, so getRemote instead holds a reference to the read
+// state, as an iterator does.
+//
+// The argument wait says which storage the lookup may read. If valid is not nil, it records when
+// the result expires; see readTime.
 func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *validity,
 	limit int) ([]byte, error) {
 	if err := db.beginCall(); err != nil { // Close must wait for the request
@@ -214,8 +220,9 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 		found, err = t.lookUp(dst, user, hash, at, wait)
 	}
 
-	// Even without the store, the stub file can show that the key is deleted, or that the match of
-	// the filter was a false positive.
+	// While the store is unavailable, the stub file can still show that the key is deleted, or that
+	// the match of the filter was a false positive. A result of kindStub lacks the value, so it is
+	// of no use here.
 	if errors.Is(err, ErrTierAway) {
 		if stub, isKnown := t.getStub(dst, user, at); isKnown && stub.kind != kindStub {
 			return stub, nil

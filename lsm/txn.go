@@ -50,7 +50,7 @@ const MaxTxnReadBytes = txn.MaxReadBytes
 // or an ingestion. Reads include keys that were not found, and for each seek of an iterator, the
 // range from the seek key to the last key returned, or to the iterator's bound if it reached the
 // end. Moving backward, the smallest key within the bounds already counts as the end. The expiry of
-// a key counts as a write that no priority can delay.
+// a key counts as a write, which even a transaction with priority cannot delay.
 //
 // A write or read that returns an error leaves the transaction usable. Like a
 // [Snapshot], a transaction keeps compactions from dropping old data until it ends. [DB.Close] does
@@ -68,7 +68,7 @@ type Txn struct {
 
 	checked     commitMark // validation has covered the writes up to it, which are visible
 	rangeWrites uint64     // readState.rangeWrites when the range tombstones were last searched
-	valid       validity   // of the reads of a writable transaction
+	valid       validity   // ends when the first key that a writable transaction has read expires
 }
 
 // txnSets is the write set and the read set of a transaction.
@@ -153,7 +153,7 @@ func (u *update) attempt() (end commitEnd, retry bool, err error) {
 	}
 
 	var p *txn.Priority
-	if u.retries.Scope() != txn.NoKeys {
+	if u.retries.Scope() != txn.NoKeys { // it has conflicted often enough to get priority
 		if p, err = u.db.txns.arbiter.Acquire(u.ctx, u.db.done, &u.retries); err != nil {
 			return end, false, err
 		}
@@ -325,7 +325,7 @@ func (t *Txn) get(dst, key []byte, limit int) ([]byte, error) {
 			return dst, err
 		}
 		if t.protectsReads {
-			t.protect(key, append(slices.Clip(key), 0))
+			t.protect(key, append(slices.Clip(key), 0)) // the range holds only key
 		}
 	}
 

@@ -69,9 +69,10 @@ func (s *Server) limitWindows(conf *quic.Config) {
 	}
 }
 
-// growWindow reports whether the connection's receive window may grow by n bytes. A window never
-// shrinks, so one client gets only a sixteenth of the growth that all may have. It gets none while
-// it is sending a request that has been refused.
+// growWindow reports whether the receive window of the connection that a tracks may grow by n
+// bytes. Peers, the other nodes of the cluster, are not limited. A window never shrinks, so one
+// client gets only a sixteenth of the growth that all may have. It gets none while it is sending a
+// request that has been refused.
 func (a *admission) growWindow(n int64) bool {
 	if a.isPeer.Load() {
 		return true

@@ -87,7 +87,7 @@ type Peers struct {
 	server  *Server
 	o       PeerOptions
 	handler PeerHandler
-	process processID
+	process processID       // random; tells a reconnection from another process with the same name
 	ctx     context.Context // canceled by close with a *CloseError
 	cancel  context.CancelCauseFunc
 
@@ -227,7 +227,8 @@ func (p *Peers) swapIncoming(c *peerConn) (old *peerConn, err error) {
 	if c.peer.ctx.Err() != nil {
 		return nil, context.Cause(c.peer.ctx)
 	}
-	// If both nodes have dialed, the one with the smaller name keeps the first connection.
+	// If both nodes have dialed, the one with the smaller name (the selector) keeps the first
+	// connection, and closes the second.
 	if c.isSelector() && c.isRedundant() {
 		return nil, &CloseError{Reason: ReasonDone, Detail: "another connection was selected"}
 	}

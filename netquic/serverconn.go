@@ -20,7 +20,7 @@ type serverConn struct {
 	qc        *quic.Conn
 	ctx       context.Context // canceled when the connection closes
 	number    uint64          // increases in the order in which connections are accepted
-	admission *admission
+	admission *admission      // its accounting in the server; see server.go
 	account   *budget.Account
 	memory    *budget.Lease // of account; holds requests in flight and unsent responses
 	isTimed   bool          // the protocol has timed requests; see arrival.go
@@ -30,9 +30,9 @@ type serverConn struct {
 	// Set once, by login, which each stream calls before it serves its first request.
 	loginOnce sync.Once
 	loginErr  error
-	handlers
-	user     string      // see Weigher
-	hasLogin atomic.Bool // an Authenticator has returned the handlers
+	handlers              // the connection's Handler and the optional interfaces that it implements
+	user      string      // see Weigher
+	hasLogin  atomic.Bool // an Authenticator has returned the handlers
 
 	// Safe for concurrent use.
 	calls      atomic.Int64 // admitted calls that are queued for or in Call, Settle or Start
@@ -156,10 +156,16 @@ func (c *serverConn) release(bytes, weight int) {
 	c.server.leave()
 }
 
-// serverStream serves one long-lived stream of requests. Its reader goroutine parses each request
-// and offers it to Handler.TryCall, Deferrer.TryDefer and Starter.Starts, in that order. A request
-// that all of them decline goes to a worker. The settler goroutine releases deferred responses, and
-// the writer goroutine sends all responses.
+// serverStream serves one long-lived stream of requests. Its reader goroutine parses each request,
+// and tries these ways to serve it, in order:
+//
+//  1. Handler.TryCall responds immediately.
+//  2. Deferrer.TryDefer executes the call, but its response is deferred until Settle has returned,
+//     for example after a sync. The settler goroutine calls Settle; see settle.go.
+//  3. Starter.Start starts the call, which responds later.
+//  4. A worker goroutine runs Handler.Call.
+//
+// The writer goroutine sends all responses.
 //
 // The requests that one read from the stream yields form a read batch. Their immediate responses,
 // their deferred calls and their started calls are each passed on together.
@@ -365,7 +371,7 @@ func (stream *serverStream) handleBatch(now time.Time) error {
 	if inline > 0 {
 		s.counters.inline.Add(inline)
 	}
-	return stream.checkPartial()
+	return stream.checkPartial() // limits the incomplete frame of an anonymous client
 }
 
 // admit counts a request as in flight, or returns false. A large request has already reserved its
@@ -378,8 +384,9 @@ func (stream *serverStream) admit(f frame) bool {
 	return stream.conn.admit(len(f.body), stream.weight)
 }
 
-// expire responds to a request that checkArrival has refused. Greetings and pings have a zero
-// timeout on purpose, so they are not counted as expired. Their body is empty or holds a token.
+// expire responds to a request that has arrived after its deadline; see checkArrival. Pings and
+// greetings, with which a client logs in, have a zero timeout on purpose, so they are not counted
+// as expired. Their body is empty or holds a token.
 func (stream *serverStream) expire(f frame) {
 	if _, hasToken := tokenOf(f); len(f.body) > 0 && !hasToken {
 		stream.conn.server.counters.expired.Add(1)

@@ -65,10 +65,13 @@ func (e *secondClusterError) Error() string {
 func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
 
 // handleNonMember handles a connection from a non-member that treats this node as its peer. If that
-// shows that this node has bootstrapped a second cluster, the node starts to refuse clients.
+// shows that this node has bootstrapped a second cluster, the node starts to refuse clients. A
+// claim is what a node states about its cluster, disk and topology when it connects; see peerClaim.
+// The argument own is that of this node.
 func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
 	// hasOutdatedList is the second case at the top of this file: the caller's cluster has the same
-	// ID, but has moved past the first topology. The first case needs a caller with another ID.
+	// ID, but has moved past the first topology. The first case needs a caller with another ID. A
+	// node whose data is a copy from another disk (restored) does not count as having the same ID.
 	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
 	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
 		c.isBootstrapping()

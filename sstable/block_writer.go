@@ -25,7 +25,7 @@ type blockWriter struct {
 
 // stagedEntry describes one entry in blockWriter.staged.
 type stagedEntry struct {
-	trailer              uint64
+	trailer              uint64 // sequence number << 8 | kind
 	keyBytes, entryBytes uint32 // of the key, and of key and value; both include omitted
 	omitted              uint32 // leading key bytes that are not staged; the first key has them
 }

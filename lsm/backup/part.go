@@ -75,6 +75,7 @@ type File struct {
 const (
 	format = 1
 
+	// The prefixes of object names; see "Storage format" in the package comment.
 	filesPrefix   = "files/"
 	partsPrefix   = "backups/"
 	prunedPrefix  = "pruned/"

@@ -127,7 +127,8 @@ func (f *Fault) before(o Op) (short int, err error) {
 	if e, ok := errors.AsType[*ShortError](err); ok {
 		return int(min(int64(max(e.Bytes, 0)), o.Len)), e.Err
 	}
-	// Only a sync can lose changes. Other operations fail with the underlying error.
+	// A lostSync (see LostSync) makes a failed sync also drop the unsynced changes. Any other
+	// operation just fails with the underlying error.
 	if lost, ok := errors.AsType[*lostSync](err); ok && o.Kind != OpSync && o.Kind != OpSyncDir {
 		err = lost.err
 	}

@@ -65,7 +65,8 @@ func (f *osFile) startWriting(off, n int64) {
 	})
 }
 
-// isLastReference implements [IsLastReference].
+// isLastReference implements [IsLastReference]. It trusts only ext4 and XFS, because network file
+// systems may not count hard links.
 func (f *osFile) isLastReference() bool {
 	var volume unix.Statfs_t
 	err := f.control("statfs", func(fd int) error { return unix.Fstatfs(fd, &volume) })
@@ -161,7 +162,8 @@ func (s osFS) StatInode(name string) (Inode, error) {
 
 // statfs implements Usage for the file system of the path base, which is relative to dirfd.
 func statfs(dirfd int, base string) (used, capacity int64, err error) {
-	// A pinned directory is already open, so this works even if the process is out of descriptors.
+	// A directory from OpenDir is already open, so its descriptor is used directly. That works even
+	// if the process is out of descriptors.
 	fd := dirfd
 	if dirfd == unix.AT_FDCWD || base != "." {
 		if fd, err = unix.Openat(dirfd, base, unix.O_PATH|unix.O_CLOEXEC, 0); err != nil {

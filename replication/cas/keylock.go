@@ -8,13 +8,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// keyLock is the state of a key that transactions on several keys use; see committer for the
-// stages. While the lock exists, all new requests for the key wait in its queue. A transaction
-// joins the queues of all its keys at once, so the queues agree on the order of transactions, and
-// no deadlock is possible.
+// keyLock is the state of a key that transactions on several keys use. Each key has its own Paxos
+// register. To be atomic, such a transaction is instead committed in one record of the partition,
+// the commit record, which has an entry for each write. The entries are applied to the registers of
+// their keys afterward. The type committer (committer.go) does this, and describes the stages.
+//
+// While the lock exists, all new requests for the key wait in its queue. A transaction joins the
+// queues of all its keys at once, so the queues agree on the order of transactions, and no deadlock
+// is possible.
 //
 // The lock does not learn records or execute single-key writes itself. It hands both to the key's
-// activeKey while the key is free, that is, while no commit record depends on it.
+// activeKey (leaderkey.go), which runs Paxos for one register. It does so only while the key is
+// free, that is, while no commit record depends on it.
 type keyLock struct {
 	name  string
 	queue []*Request // waiting transactions and single-key requests, in order of arrival
@@ -31,8 +36,8 @@ type keyLock struct {
 	isApplied bool     // that entry has been chosen in the key's own register
 	apply     exchange // writes that entry to the key's own register
 
-	isTouched            bool // the lock is in committer.touched
-	fetchSlot, applySlot windowSlot
+	isTouched            bool       // the lock is in committer.touched
+	fetchSlot, applySlot windowSlot // places among the fetches and applies in flight; see window.go
 }
 
 // entryOverhead bounds the size of an entry in a commit record, apart from its key and value.
@@ -206,9 +211,10 @@ func (k *keyLock) firstTxn() *Request {
 // isCurrent says that k.rec is that state. They need not wait for the requests ahead of them. It
 // also discards the cancelled single-key requests.
 func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
-	// A fresh read (see Request.IsFresh) must not use a record from the leader's cache. k.rec may
-	// have come from there, unless a commit record has written it. Such a read must also wait for
-	// an outstanding commit record that writes the key.
+	// A fresh read (Request.IsFresh) must not use a record from the leader's cache, because repair
+	// may since have spread a proposal that had failed. k.rec may have come from that cache, unless
+	// a commit record has written it. Such a read must also wait for an outstanding commit record
+	// that writes the key.
 	allowsFreshRead := k.hasEntry && !k.isWritten
 
 	k.queue = slices.DeleteFunc(k.queue, func(r *Request) (isRemoved bool) {

@@ -138,6 +138,7 @@ func (c *ClusterClient) executeOnce(ctx context.Context, r idempotentRequest) (o
 	}
 
 	w := idempotentWrite{c: c, idempotentRequest: r, record: newRecord(&r, op)}
+	// The lease accounts for the memory of responses, if ctx has a budget; see package budget.
 	lease := budget.LeaseOf(ctx).Fork()
 	defer lease.Release()
 
@@ -230,7 +231,7 @@ func (w *idempotentWrite) attempt(ctx context.Context, end time.Time) (outcome, 
 	if err != nil {
 		return outcome{}, err
 	}
-	if stored := seen.Reads[n]; stored.Version > 0 {
+	if stored := seen.Reads[n]; stored.Version > 0 { // an earlier attempt has left the record
 		return w.record.open(stored, &w.idempotentRequest)
 	}
 

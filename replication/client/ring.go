@@ -16,8 +16,8 @@ import (
 
 // This file fetches and caches the ring, which is a node's description of the cluster: its members,
 // and the owners of each partition (wire.Ring). The client fetches it at its first request, when a
-// response shows that it is stale, and periodically. identity.go checks that all rings come from
-// one cluster.
+// response shows that it is stale, and periodically. The seeds are the addresses with which the
+// client was created. identity.go checks that all rings come from one cluster.
 
 // ringFetch is a request for the ring that is in flight. All callers that need the ring share one
 // fetch. Otherwise 512 concurrent first requests would fetch it 512 times, and the last responses
@@ -168,7 +168,7 @@ func (c *ClusterClient) startRingFetch() *ringFetch {
 			now := time.Since(c.born)
 			c.updateLocked(func(t *routingTable) {
 				t.setRing(fetch.ring, addr, now)
-				t.slow = c.adoptVerdictLocked(fetch.ring, now)
+				t.slow = c.adoptVerdictLocked(fetch.ring, now) // the node to avoid; see slownode.go
 			})
 			c.closeDepartedLocked()
 		}
@@ -307,6 +307,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 		select {
 		case a := <-responses:
 			if a.err == nil && compare {
+				// started-len(errs) is the number of responses that are still outstanding.
 				until := began.Add(compareTime(a.ring, len(addrs)))
 				return a.ring, a.addr, compareSeeds(a, responses, started-len(errs), until)
 			}
@@ -336,7 +337,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 		return &wire.Ring{Alone: true, Level: expiryLevel}, addrs[0], nil
 	}
 
-	if refusal != nil { // the nodes that are down would refuse them too
+	if refusal != nil { // the nodes that are down would refuse the credentials too
 		err = refusal
 		final = true
 	}

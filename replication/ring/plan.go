@@ -26,8 +26,8 @@ type Plan struct {
 	FewerZones    *Reduction `json:"fewer_zones,omitempty"`
 }
 
-// Reduction is a loss of redundancy. If partitions differ, From and To are those of the partition
-// that is left with the least.
+// Reduction is a loss of redundancy. If the partitions lose different amounts, From and To are
+// those of the partition that is left with the least.
 type Reduction struct {
 	From       int `json:"from"`
 	To         int `json:"to"`
@@ -65,6 +65,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		p.FewerVoters = &Reduction{From: from, To: to}
 	}
 
+	// Whether the placement respects zones before the change, and whether it does afterward.
 	usedZones := !before.ignoresZones()
 	usesZones := !after.ignoresZones()
 	for part := range Partition(Partitions) {
@@ -78,8 +79,10 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		if usesZones && after.isCrowded(o) {
 			p.Crowded++
 		}
+		// Skip a partition that does not move, or whose move was planned before this change. Since
+		// is the epoch in which its Ownership last changed.
 		if o.Phase == Rest || o.Since == before.Parts[part].Since {
-			continue // the change plans no move for this partition
+			continue
 		}
 
 		p.Partitions++
@@ -88,6 +91,7 @@ func PlanOf(before, after *Topology, bytes func(Partition) int64) Plan {
 		outgoing := without(o.From, o.To)
 		p.Copies += len(incoming)
 		p.Bytes += size * int64(len(incoming))
+		// The fields of a Flow are In, Out, BytesIn and BytesOut.
 		for _, id := range incoming {
 			f := p.Nodes[id]
 			p.Nodes[id] = Flow{f.In + 1, f.Out, f.BytesIn + size, f.BytesOut}
@@ -122,7 +126,8 @@ func (t *Topology) withJoinersAdmitted() *Topology {
 		return t
 	}
 
-	// If the joining members cannot be given a share, the plan describes t without them.
+	// The empty arguments say that no member replaces another. If the joining members cannot be
+	// given a share, the plan describes t without them.
 	if err := next.replan("", ""); err != nil {
 		return t
 	}

@@ -12,9 +12,10 @@ import (
 )
 
 // addressBook tells the transport where the other members are. That is normally their recorded
-// address. When most voters have moved, no new address can be recorded before they reach each
-// other, so an address at which a member was found takes precedence while it works. A recorded
-// address is the one in the topology, and findMembers (relocate.go) searches for the others.
+// address, the one in the topology. Recording a new address takes a majority of the voters, the
+// members that decide on the topology. If most of them have moved, they must therefore reach each
+// other first. findMembers (relocate.go) searches for them, and an address at which a member was
+// found takes precedence while it works.
 type addressBook struct {
 	recorded func(members []ring.Member) map[string]string // addresses of the others, by name
 	log      *slog.Logger
@@ -96,8 +97,9 @@ func (b *addressBook) addressesOf(members []ring.Member) []string {
 	return slices.Collect(maps.Values(b.addresses(members)))
 }
 
-// inTopology returns a member's address in the topology if Config.Cluster replaces that with addr,
-// and otherwise addr. The admission rules know only the topology.
+// inTopology translates the address of a member for the admission rules, which know only the
+// topology. Config.Cluster may override a member's address. If addr is that override, inTopology
+// returns the address in the topology, and otherwise addr.
 func (b *addressBook) inTopology(name, addr string) string {
 	b.mu.Lock()
 	defer b.mu.Unlock()

@@ -11,7 +11,9 @@ import (
 )
 
 // peerHandler passes transport events to the Cluster and the address book, and signals when a peer
-// refuses this node. The refusal carries no reason, so watchMembership has to query for it.
+// refuses this node's certificate, as peers do after its removal. The refusal carries no reason, so
+// watchMembership has to query for it. A rejection is different: the peer accepts the certificate,
+// but does not admit the node, and says why; see netquic.PeerGate.
 type peerHandler struct {
 	*replication.Cluster
 	refused chan struct{}
@@ -49,7 +51,8 @@ func (h *peerHandler) PeerRejected(name, rejection string) {
 	}
 }
 
-// The transport would otherwise admit every node with a valid certificate, unnoticed.
+// The transport calls AdmitPeer only if its handler implements this optional interface. It would
+// otherwise silently admit every node with a valid certificate.
 var _ netquic.PeerGate = (*peerHandler)(nil)
 
 func (h *peerHandler) PeerRefused(name string, byPeer bool, err error) {

@@ -12,7 +12,8 @@ import (
 )
 
 // Op is a request to a cluster. Kind determines which fields are used. A field comment that begins
-// with kinds, such as "write:", applies to requests of those kinds.
+// with kinds, such as "write:", applies to requests of those kinds. The kind page is one page of a
+// range scan, and change is a conditional write or an addition in a linearizable bucket.
 type Op struct {
 	Kind       Kind   // from KindRead on
 	Epoch      uint64 // of the ring by which the sender has routed the request
@@ -47,7 +48,8 @@ type Op struct {
 	// HidesExpiry means that clients will not see that default TTL. It is encoded only for a page,
 	// which then omits such expiry times.
 	HidesExpiry bool
-	// ShowsExpiry is the result of SeesDefaultTTL on the executing node. It is not encoded.
+	// ShowsExpiry means that the response does show a default TTL. The executing node sets it from
+	// SeesDefaultTTL; it is not encoded.
 	ShowsExpiry bool
 	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
 	// partition instead of the same hash tag, and it is not atomic.

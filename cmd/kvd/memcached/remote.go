@@ -39,7 +39,7 @@ func (p *part) do(t frontend.Txn) error {
 	return p.result.err
 }
 
-// DropAttempt implements the Owner of a memory.Meter.
+// DropAttempt implements the Owner of a memory.Meter. It frees what the last run of do has kept.
 func (p *part) DropAttempt() {
 	p.txn.Txn = nil
 	*p.result = result{}

@@ -10,7 +10,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// Commands on keys of any type.
+// Commands on keys of any type. command.go explains the fields and the flags of this table. In the
+// functions below, Get and Has return the version 0 for a key that does not exist.
 var keyCommands = []command{
 	{name: "del", arity: -2, keys: all, flags: writes | loose | divisible | valueless,
 		rule: canWrite, on: del},

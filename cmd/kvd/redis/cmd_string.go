@@ -8,7 +8,9 @@ import (
 	"kvd/lsm/kv"
 )
 
-// Commands on strings. SET and its variants are implemented in cmd_set.go.
+// Commands on strings. command.go explains the fields and the flags of this table. SET and its
+// variants are implemented in cmd_set.go. The argument of setFor is the unit of the TTL, in
+// milliseconds.
 var stringCommands = []command{
 	{name: "get", arity: 2, keys: one, flags: plain, rule: canRead, on: get},
 	{name: "set", arity: -3, keys: one, flags: writes | plain, rule: setRule, on: set},
@@ -48,7 +50,6 @@ func (c *call) bulkOrNull(s []byte) {
 	c.Bulk(s)
 }
 
-// replyOneOrZero replies with 1 for true and 0 for false.
 func (c *call) replyOneOrZero(is bool) {
 	if is {
 		c.Int(1)
@@ -76,6 +77,7 @@ func getEx(c *call) error {
 	var o setOptions
 	var invalidTime error // as in Redis, it is reported only for a string that exists
 	if !keepsExpiry && !persists {
+		// The options begin at argument 2. parseSet fails with errSyntax, or for an invalid time.
 		o, invalidTime = parseSet(c, 2)
 		lacksExpiry := invalidTime == nil && o.expiry == frontend.Expiry{}
 		hasSetOption := o.isGet || o.ifAbsent || o.ifPresent || o.ifEqual != nil
@@ -110,6 +112,8 @@ func strlen(c *call) error {
 	return err
 }
 
+// appendText implements APPEND. Unlike SETRANGE, it adds only bytes that the request contains, so a
+// short request cannot make it allocate a large value.
 func appendText(c *call) error {
 	key := c.key(c.args[1])
 	h := c.Get(key)
@@ -118,7 +122,7 @@ func appendText(c *call) error {
 		return err
 	}
 	s = slices.Concat(s, c.args[2])
-	c.Put(key, changed(h, s), h.Expires)
+	c.Put(key, changed(h, s), h.Expires) // changed keeps the memcached flags of the old value
 	c.Int(int64(len(s)))
 	return nil
 }

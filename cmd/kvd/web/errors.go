@@ -113,8 +113,8 @@ func respondJSON(w http.ResponseWriter, status int, v any) {
 	respond(w, status, jsonType, body.Bytes())
 }
 
-// respond writes a whole response. net/http would state the length only of a small body, and to
-// HEAD not of an empty one.
+// respond writes a whole response. It sets Content-Length itself, because net/http omits that for a
+// large body, and for an empty one in the response to HEAD.
 func respond(w http.ResponseWriter, status int, contentType string, body []byte) {
 	w.Header().Set("Content-Type", contentType)
 	w.Header().Set("Content-Length", strconv.Itoa(len(body)))

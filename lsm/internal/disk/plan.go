@@ -19,7 +19,7 @@ type Config struct {
 type Usage struct {
 	Capacity int64 // 0 if the file system does not report it
 	Free     int64
-	Ballast  int64
+	Ballast  int64 // a file that holds space back for emergencies; see lsm.Options.Ballast
 
 	Tables       int64 // local SSTables of the current version
 	LargestTable int64
@@ -115,10 +115,12 @@ func (c Config) Plan(u Usage) Plan {
 	rewrite = max(rewrite, min(u.LargestTable, span/4))
 	p.Reserve = flush + rewrite
 
-	// Space that compactions use temporarily does not count against new data, as long as flushes
-	// still fit. Compactions give up first, while up to two memtables of unreserved space remain.
-	// A memtable may be written and flushed between their last check and the deletion of their
-	// inputs, and it then occupies both the WAL and an SSTable.
+	// Obsolete SSTables and the outputs of running compactions take space only temporarily, so they
+	// do not count against new data, as long as flushes still fit.
+	//
+	// If space runs short, compactions give up first, while up to two memtables of unreserved space
+	// remain. The reason is that a memtable may be written and flushed between their last check and
+	// the deletion of their inputs, and it then occupies both the WAL and an SSTable.
 	free := u.Free - u.Buffered
 	oneMemtable := memtables / 3
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
@@ -127,6 +129,8 @@ func (c Config) Plan(u Usage) Plan {
 	p.CompactionSpace = p.Restore - min(max(unreserved, 0), oneMemtable)
 	p.Bulk = max(p.CompactionSpace, 0) / bulkShare
 
+	// The last resort may also release the ballast. Deletes leave it the space to flush the largest
+	// memtable and to rewrite one SSTable.
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.DeleteSpace = p.Last + u.Outputs - u.LargestMemtable -
 		min(u.LargestTable, 2*span/memtableShare)

@@ -22,20 +22,21 @@ type Writer struct {
 	PrewriteBytes int64 // step in which the file is extended ahead of syncs; 0 for no padding
 	Remover       *datadir.Remover
 
-	// These fields decide what is written to CURRENT, in particular the format, which keeps older
-	// versions from opening a database whose features they lack. See datadir.FormatName.
+	// These fields decide what is written to CURRENT, the file that names the current manifest and
+	// the format of the database. The format keeps older versions from opening a database whose
+	// features they lack; see datadir.FormatName.
 	Application ApplicationID // written to the header of the next manifest
 	HasRanges   bool          // the manifest or the WAL may contain range tombstones
-	HasObjects  bool          // the current manifest uses the format kvd-4
-	HasIngested bool          // the current manifest uses the format kvd-5
-	HasZstd     bool          // the current manifest uses the format kvd-6
+	HasObjects  bool          // the current manifest has remote SSTables (format kvd-4)
+	HasIngested bool          // the current manifest has ingested SSTables (format kvd-5)
+	HasZstd     bool          // the current manifest has SSTables with zstd (format kvd-6)
 	HasExpiry   bool          // the SSTables or the WAL may contain expiring entries
-	HasValues   bool          // the current manifest uses the format kvd-8
+	HasValues   bool          // the current manifest has separated values (format kvd-8)
 	Restoring   bool          // CURRENT is named datadir.RestoringName
 
 	Num          uint64      // file number of the current manifest
 	Log          *wal.Writer // nil if the next Append must start a new manifest
-	bytes        int64       // appended since the snapshot
+	bytes        int64       // appended since the first edit, a snapshot of the whole state
 	Limit        int64       // size at which a new manifest is started
 	MayBeCurrent bool        // after a failed Append: the edit may have taken effect
 	stale        []uint64    // obsolete or failed manifests that CURRENT may still name

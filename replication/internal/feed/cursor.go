@@ -17,13 +17,13 @@ import (
 // and the state of its scans. A watcher with the zero Cursor first receives all existing keys. The
 // package comment defines current, reset, marker and pending source.
 type Cursor struct {
-	History
+	History        // identifies the data that the cursor refers to; see message.go
 	IsCurrent bool // the round that has produced the cursor was current
 
 	epoch    uint64 // the highest topology epoch that the watcher has seen
 	journals []journal
 
-	// The package comment describes scans.
+	// A Set is a set of partitions. The package comment describes scans.
 	unread      Set     // partitions whose history the watcher may have missed
 	unconfirmed Set     // partitions that were scanned without all owners, or during a move
 	scanning    Set     // partitions of the scan in progress

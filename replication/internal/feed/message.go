@@ -20,7 +20,8 @@ const (
 	MaxKeys = 1024
 	// MaxLargeKeys replaces MaxKeys after Request.SetLarge.
 	MaxLargeKeys = 8 * MaxKeys
-	// MaxWait limits how long a node holds a request of the kind wire.KindAwait.
+	// MaxWait limits how long a node holds a request of the kind wire.KindAwait, which is a long
+	// poll for new journal entries.
 	MaxWait = 30 * time.Second
 	// MaxWaiting limits the number of such requests that a node holds.
 	MaxWaiting = 4096
@@ -53,8 +54,8 @@ func CheckFeed(prefix []byte, feeds map[string]time.Duration) error {
 
 // Position is a place in the journal of one member.
 type Position struct {
-	Source
-	After uint64 // the last position that has been settled
+	Source        // the member and the ID of its disk
+	After  uint64 // the last position that has been settled
 }
 
 // Request asks for a page of each journal, or waits until there is an entry after the positions.
@@ -148,7 +149,7 @@ func (k ScanKey) Split() (ring.Partition, []byte) {
 
 // Page is the response of one member: a part of its journal and, during a scan, of its keys.
 type Page struct {
-	Source
+	Source        // the member and the ID of its disk
 	Layout uint64 // the ID of the member's Layout; 0 if it changed while the page was read
 	// Incomplete has the partitions of which the member may lack data, or that it could not list.
 	Incomplete Set

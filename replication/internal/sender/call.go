@@ -19,8 +19,10 @@ import (
 // depends:
 //
 //   - plain: the request is unchanged. A write without a response has an unknown outcome.
-//   - bounded: the write has a ceiling, so it can be abandoned and repeated.
+//   - bounded: the write has a ceiling on its timestamp, so it can be abandoned and repeated.
 //   - tracked: the write has a ticket, so an inquiry can determine its outcome.
+//
+// The package comment explains ceilings and inquiries.
 
 // Limits are the parameters of a Call.
 type Limits struct {
@@ -89,7 +91,7 @@ type Call struct {
 	refusals    int  // responses of the current node that demand a new ceiling or ticket
 	omitsEpoch  bool // attempts carry no epoch until this round ends; see fail
 	isPlain     bool // a node has rejected a ceiling or a ticket, so the write has neither
-	hasLeftNode bool // see mayLeaveNode
+	hasLeftNode bool // it has left a node that seemed cut off from its peers; see mayLeaveNode
 }
 
 // New returns a call that draws the IDs of its attempts and its pauses from seed.
@@ -268,7 +270,8 @@ func (c *Call) Abort(cause error) Action {
 // Until its ceiling or its deadline has passed, an abandoned attempt could outrank the caller's
 // next write, so the call does not end earlier.
 func (c *Call) finish(response []byte, err error) Action {
-	// The pause from time 0 is the point in time at which the wait ends.
+	// Pause returns the time left until that ceiling has passed. Measured from time 0, that is the
+	// point in time at which the wait ends.
 	end := Action{Step: Finish, At: min(c.write.Pause(0), c.limits.Deadline)}
 	switch lost, isLost := errors.AsType[*lostResponse](err); {
 	case !c.IsInDoubt() || errors.Is(err, wire.ErrInDoubt):

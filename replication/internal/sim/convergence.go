@@ -30,8 +30,8 @@ const (
 type Convergence struct {
 	sim        *Cluster
 	began      time.Duration
-	sent       [256]int64
-	topologies int
+	sent       [256]int64 // bytes sent before the start, by env.Kind
+	topologies int        // topologies chosen before the start
 }
 
 // BeginConvergence starts the measurement.
@@ -50,6 +50,8 @@ type Overhead struct {
 func (c *Convergence) Await(missing int64, o Overhead, remaining func() string) {
 	s := c.sim
 	limit := o.Timers + convergenceRoundTrips*(2*s.Net.Faults.Delay+s.Net.Faults.Jitter)
+	// An injected disk fault may have postponed the build of a Merkle tree; see
+	// Node.noteFailedBuild.
 	limit += max(s.treesRetriedAt-c.began, 0)
 	if s.Setup.Bandwidth > 0 {
 		limit += time.Duration(copiesSent * missing * int64(time.Second) / s.Setup.Bandwidth)

@@ -19,8 +19,9 @@ type bankEffect struct {
 	saw, wrote    bankState
 }
 
-// applyTo returns the state after e. ok is false if e cannot happen in the state s. A value with a
-// TTL may expire at any time, but must not reappear.
+// applyTo returns the state after e. ok is false if e cannot happen in the state s. The value "" is
+// an absent key. A value that ends in " ttl" has a TTL, so it may expire at any time, but must not
+// reappear.
 func (e *bankEffect) applyTo(s bankState) (next bankState, ok bool) {
 	for key := range s {
 		mayHaveExpired := e.saw[key] == "" && strings.HasSuffix(s[key], " ttl")
@@ -81,8 +82,8 @@ func newSerialSearch(history []*bankOp) *serialSearch {
 		}
 	}
 
-	// A write in doubt can be left out if no request has seen any of its values, and none can lead
-	// to an absent key. That keeps the search small.
+	// A write in doubt can be left out if no request has seen any of its values, and none of them
+	// can lead to an absent key, as a deletion or a TTL can. That keeps the search small.
 	isNeeded := func(e *bankEffect) bool {
 		for key, value := range e.wrote {
 			if e.writes[key] && (isSeen[value] || strings.HasSuffix(value, " ttl")) {
@@ -187,6 +188,7 @@ func (t *bankTag) check(s *Cluster, what string, history []*bankOp, last *bankOp
 			what, t.keys[0], o.begin, o.name, o.effect.saw)
 	}
 
+	// Print the history if a single seed is being replayed.
 	for i := 0; *Seed != 0 && i < len(history); i++ {
 		o := history[i]
 		fmt.Printf("%v..%v %s: meant %q -> %q, did %q -> %q\n",

@@ -12,11 +12,12 @@ import (
 	"kvd/replication/ring"
 )
 
-// A conversion (see convert.go) copies most data in chunks, which it ingests as SSTables, so that
-// the copies bypass the WAL and the memtable. The alternative is pages, which are small ordinary
-// batches. The cursor of the conversion, which is the last key copied, advances in the same
-// manifest edit as the ingestion. Exactly the keys up to the cursor therefore have copies, even
-// after a crash.
+// A conversion makes a standalone node the first member of a cluster, by copying each key to its
+// place in the cluster's layout; see convert.go. It copies most data in chunks, which it ingests as
+// SSTables, so that the copies bypass the WAL and the memtable. The alternative is pages, which are
+// small ordinary batches. The cursor of the conversion, which is the last key copied, advances in
+// the same manifest edit as the ingestion. Exactly the keys up to the cursor therefore have copies,
+// even after a crash.
 //
 // Clients keep writing while a chunk is built. A key that is written after the chunk has read it
 // has no stored copy to update yet, so the write only records the key. The recorded keys are copied
@@ -55,8 +56,8 @@ type chunk struct {
 	writtenBytes int                 // memory of written
 }
 
-// noteWrite records a write of a key after the cursor. The caller holds conversion.mu until the
-// write is visible.
+// noteWrite records a write of a key after the cursor, unless the chunk has yet to read that key.
+// The caller holds conversion.mu until the write is visible.
 func (c *chunk) noteWrite(key []byte) {
 	if bytes.Compare(key, c.last) > 0 {
 		return

@@ -12,9 +12,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// Transact executes a transaction that a client has sent as a list of reads, checks and writes on
-// any versioned keys. It returns when its writes and the data that it has read are durable. A check
-// that is not met yields a *wire.CheckError. For a transaction that is a function, see [Txn].
+// Transact executes a transaction that a client has sent as a list of reads, checks and writes. Its
+// keys must be versioned, that is, in linearizable buckets. It returns when its writes and the data
+// that it has read are durable. A check that is not met yields a *wire.CheckError. For a
+// transaction that is a function, see [Txn].
 func (s *Store) Transact(ctx context.Context, txn *wire.Txn) (wire.TxnResult, error) {
 	if err := s.checkVersioned(txn); err != nil {
 		return wire.TxnResult{}, err
@@ -153,8 +154,9 @@ func (x *transaction) check(to *writeBatch) error {
 			return err
 		}
 
-		// An absent key has no version, so its revision comes from to.absences; see absence.go.
-		// to.last is the last version that has been assigned.
+		// A revision is like a version, but also exists for an absent key, and changes if that key
+		// is created and deleted again. to.absences provides it; see absence.go. to.last is the
+		// last version that has been assigned.
 		r := cas.Request{Write: wire.Change{If: c.If, Have: c.Have, At: c.At}}
 		if c.If == wire.IfRevision && !rec.Exists() {
 			r.Generation = to.absences.of(c.Key)

@@ -67,7 +67,7 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 		defer cancel()
 
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
-			m, err := c.Members(ctx, nil, false)
+			m, err := c.Members(ctx, nil, false) // without a change, this only reads the settings
 			if err != nil {
 				return err
 			}
@@ -88,6 +88,7 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 				value = ""
 			}
 
+			// Members also applies changes. A cache is a setting, which the empty value removes.
 			m, err = c.Members(ctx, &ring.Change{Do: ring.Configure,
 				Settings: ring.Settings{ring.CacheSetting(name): value}}, false)
 			if isSettingUnknown(err) {

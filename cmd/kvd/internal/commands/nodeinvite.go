@@ -105,9 +105,10 @@ func belongsToService(dir, name string) bool {
 	return ok && os.Geteuid() == 0 && ownsKeys(uid, abs, name)
 }
 
-// ownsKeys reports whether a user owns dir, and the keys of the CA and of the named node if they
-// exist. The operator may have reserved any of them for root, and the invitations of earlier
-// versions left keys that only root can read.
+// ownsKeys reports whether the user uid owns dir and, if they exist, the private keys of the CA and
+// of the named node. If not, root must issue the certificate itself. That happens if the operator
+// has reserved one of them for root, or if an earlier version has left a key that only root can
+// read.
 func ownsKeys(uid uint32, dir, name string) bool {
 	for _, file := range []string{"", "ca.key", name + ".key"} {
 		if owner, ok := ownerOf(filepath.Join(dir, file)); ok && owner != uid {
@@ -173,7 +174,9 @@ func convertSecure(ctx context.Context, env *cli.Env, name string, agreed bool) 
 // necessary, and writes the invitation file.
 func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 	agreed bool) (err error) {
-	issue := func() error { // the command may need the certificate to connect
+	// LoadCluster issues the certificate if it does not exist. That comes first, because the
+	// command may need the certificate to connect.
+	issue := func() error {
 		_, err := netquic.LoadCluster(env.Client.TLS, name)
 		return err
 	}
@@ -196,9 +199,9 @@ func invite(ctx context.Context, env *cli.Env, name string, hosts []string,
 
 	var addrs []string
 	err = env.WithCluster(ctx, func(c *client.ClusterClient) error {
-		m, err := c.Members(ctx, nil, false)
+		m, err := c.Members(ctx, nil, false) // without a change, this is only a query
 		for _, x := range m.Members {
-			if x.State != "lost" {
+			if x.State != "lost" { // not declared dead
 				addrs = append(addrs, x.Addr)
 			}
 		}

@@ -25,7 +25,8 @@ import (
 // restoreRunning implements "kvd restore --running". A backup has one part for each node. The
 // function opens the parts as read-only databases, merges the replicas of each key, and writes the
 // result into a running node or cluster, the target. The bucket rules are restored first
-// (restorerules.go), and caches and change feeds around the keys (restoresettings.go).
+// (restorerules.go). Of the settings of caches and change feeds, some are restored before the keys
+// and the others after them (restoresettings.go).
 func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 	o restoreOptions) error {
 	names, err := partsToRead(b, o.node)
@@ -76,11 +77,11 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 		r.caches = m.Settings.Caches()
 	}
 
-	show := env.StartProgress("restore", -1)
+	show := env.StartProgress("restore", -1) // the total is unknown
 	im := bulk.Importer{Store: bulk.Remote{Client: to}, Report: report, Progress: show,
 		Options: bulk.ImportOptions{Prefix: o.prefix, Resume: o.resume,
-			// In a cluster, a quorum has synced each write. A run with --resume compares the
-			// values.
+			// The pairs are not read back from a cluster, because a quorum has synced each write. A
+			// later run with --resume still compares the values.
 			Verify:     !inCluster,
 			Durability: cli.DurabilityFlag(durability)},
 		Load: func(it formats.Pair) ([]byte, error) { return it.Value, nil }}
@@ -118,7 +119,8 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 }
 
 // partsToRead returns the nodes that --node names, or all nodes of the backup if it names none.
-// A standalone node that has used the timestamp of a cluster's backup is not one of its nodes.
+// A backup is identified by its timestamp, so a standalone node that was backed up at the same time
+// as a cluster appears in that cluster's backup. Its part is skipped.
 func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 	if list != "" {
 		return strings.Split(list, ","), nil
@@ -145,6 +147,7 @@ func partsToRead(b *backup.Backup, list string) (names []string, err error) {
 // eachPair calls fn for every user key of a standalone database, or of the merged databases of a
 // cluster.
 func eachPair(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error) error {
+	// CheckUnowned fails with an OwnedError for the database of a cluster member.
 	_, isMember := errors.AsType[*replication.OwnedError](replication.CheckUnowned(dbs[0]))
 	if isMember {
 		return replication.EachMerged(dbs, fn)

@@ -13,7 +13,7 @@ func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 	refusing := 0.0
 	for _, m := range r.Members {
 		states[m.State]++
-		if len(m.Twins) > 0 {
+		if len(m.Twins) > 0 { // several running nodes use the ID of this member
 			duplicates++
 		}
 		if m.Refuses {

@@ -16,10 +16,18 @@ import (
 	"kvd/replication/wire"
 )
 
-// This file implements the group commit of a partition leader; see runner. A job that is abandoned
-// has a waiter that has given up on it. A result is noted if the commit carries a copy of it, from
-// which the next leader can respond after a failover. A transaction holds a key by asking the
-// leader to defer other writes to it for a short time; see client.Txn.Hold.
+// This file implements the group commit of a partition leader; see runner. The goroutine that has
+// queued a job is its waiter. The runner executes the jobs on a snapshot (snapshot.go), which
+// caches the keys that they read and buffers their writes (txn.go). The terms are:
+//
+//   - A job is abandoned once its waiter has given up on it.
+//   - A key is checked if a job has read it. The cache may be outdated, so the commit is
+//     conditional on all checked keys, and confirms those reads by succeeding. No job gets its
+//     result earlier.
+//   - A result is noted if the commit carries a copy of it, from which the next leader can respond
+//     after a failover.
+//   - A transaction holds a key by asking the leader to defer other writes to it for a short time;
+//     see client.Txn.Hold.
 
 const (
 	// maxBatchJobs, maxBatchTime and maxBatchResults end a batch, so that the commands that have
@@ -27,10 +35,10 @@ const (
 	maxBatchJobs    = 512
 	maxBatchTime    = 20 * time.Millisecond
 	maxBatchResults = 8 << 20
-	// The commit carries the results of the commands that write, so that they survive this node;
-	// see noteResults. A result above maxNotedResult is omitted, and a batch or a sequence ends
-	// once its results exceed maxNotedResults. The sum of the two limits is less than what the
-	// replicas accept from one commit.
+	// These two limit the noted results; see noteResults. A single result above maxNotedResult is
+	// not noted. A batch ends once the total of its noted results exceeds maxNotedResults, and so
+	// does a sequence of pipelined commands (sequence.go). The last result may thus add up to
+	// maxNotedResult to that total, and the replicas accept more than this sum from one commit.
 	maxNotedResult  = 120 << 10
 	maxNotedResults = 96 << 10
 	// slowTime is the run time from which a command can outlast a client.Txn.Hold.
@@ -55,19 +63,22 @@ type job struct {
 	// Only the runner uses these.
 	outcome       error    // of the last run
 	hasWritten    bool     // in the last run
-	reported      []*entry // the keys whose new versions belong to the result of the last run
+	reported      []*entry // written keys whose new versions go into the result; see response
 	isSlow        bool     // in the last run
 	runsAlone     bool     // it does not share a batch, because it may make that batch fail
 	slowConflicts int
 }
 
-// jobMode is what the partition leader has to know of frontend.TxnOptions.
+// jobMode is what the partition leader has to know of frontend.TxnOptions. It is sent with the job
+// (message.go), so its bits must not change.
 type jobMode uint8
 
 const (
+	// isScript marks a command that runs a script, which may be slow; see choose.
 	isScript jobMode = 1 << iota // wire value
-	// insists makes a command attempt a transaction although the cluster does not seem to support
-	// it. The attempt waits for the reports of the members, or names those that are missing.
+	// insists makes a command attempt a transaction on several keys although the feature level of
+	// the cluster does not allow that yet; see Executor.insist. The attempt raises the level once
+	// all members have said that they support it, or fails with the names of those that have not.
 	insists
 	// isWriter marks a command that may write. Older versions ignore it.
 	isWriter
@@ -129,7 +140,7 @@ type runner struct {
 	wasSlow     bool // the last batch had a slow job
 
 	cluster    *replication.Cluster // nil on a standalone node
-	holdsLevel bool                 // see Executor
+	holdsLevel bool                 // the feature level must not rise for sorted sets in pages
 }
 
 // runBatch executes a prefix of the jobs as one batch, and returns those that remain or have to run
@@ -171,8 +182,9 @@ func (r *runner) runBatch(ctx context.Context, jobs []*job) (rest []*job) {
 	batch := jobs[:n]
 	rest = jobs[n:]
 	if err == nil {
-		// Both steps fail if a job has been abandoned. Its writes are mixed with those of the
-		// others, so the batch must run again without it.
+		// noteResults abandons a job if the leader has changed, and claim fails if a waiter has
+		// abandoned one. The writes of that job are mixed with those of the others, so the batch
+		// must run again without it.
 		if !r.noteResults(batch) {
 			return jobs
 		}
@@ -222,7 +234,7 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			return i, nil
 		}
 
-		checked := len(r.checked)
+		checked := len(r.checked) // r.uncheck(checked) removes the conditions that this job adds
 		before := time.Now()
 		r.pages = sortedPages{arePreferred: hasSortedPages(r.cluster, r.holdsLevel)}
 		size := r.runJob(j)
@@ -246,9 +258,13 @@ func (r *runner) runJobs(jobs []*job) (n int, err error) {
 			r.uncheck(checked)
 			return i, nil
 		case r.readErr != nil && !r.fits():
-			r.uncheck(checked) // so many conditions cannot be confirmed
+			// The job has failed on a read, and its writes are rolled back. With its conditions,
+			// the commit would be too large. That error is therefore delivered without a
+			// confirmation.
+			r.uncheck(checked)
 		case errors.Is(j.outcome, memory.ErrShort):
-			// The refusal reveals nothing of the keys, and confirming them would need more memory.
+			// The job was refused for lack of memory. That outcome reveals nothing about its keys,
+			// so it needs no confirmation, which would take more memory.
 			r.uncheck(checked)
 		}
 
@@ -274,11 +290,13 @@ func (r *runner) exceedsBatch() bool {
 
 // runJob runs a job on the snapshot, and returns the size of its result.
 func (r *runner) runJob(j *job) (size int) {
+	// Reset the state that the snapshot keeps for each command: the bytes read, the key accessed
+	// last, whether it may use several keys, and whether its result may be noted.
 	r.bytes = 0
 	r.last = nil
 	r.maySpanKeys = r.isAtomic || j.mode&insists != 0
 	r.isNoted = j.mode&isWriter != 0
-	if r.home == nil && len(j.keys) > 0 {
+	if r.home == nil && len(j.keys) > 0 { // the first key of the batch selects its hash tag
 		r.home = r.entryOf(j.keys[0])
 	}
 
@@ -296,6 +314,8 @@ func (r *runner) runJob(j *job) (size int) {
 		return err
 	})
 
+	// The undo log of the savepoint commandStart has an element for each key that the job has
+	// written. In it, u.k is the entry of the key, and u.k.next is the buffered write.
 	j.hasWritten = j.outcome == nil && r.hasCommandWritten()
 	j.reported = nil
 	for _, u := range r.marks[commandStart].undo {
@@ -320,7 +340,7 @@ func (r *runner) reserve(j *job) (size int, err error) {
 	}
 
 	written := 0
-	for _, u := range r.marks[commandStart].undo {
+	for _, u := range r.marks[commandStart].undo { // the keys that the job has written; see runJob
 		written += len(u.k.next.Value)
 	}
 	// Replication makes several copies of everything that the commit carries.
@@ -356,8 +376,9 @@ func (r *runner) noteResults(batch []*job) bool {
 // response returns the leader's response after a commit that gives the writes the given versions,
 // or nil if it is too large.
 func (j *job) response(versionOf func(write int) uint64) []byte {
-	// The commit has not succeeded yet, so the versions are stored only while the result is
-	// encoded.
+	// A command that replies with the new version of a key has left a pointer in k.reports, through
+	// which it expects that version; see frontend.Txn.ReportVersion. The commit has not succeeded
+	// yet, so the versions are stored there only while the result is encoded.
 	for _, k := range j.reported {
 		for _, dst := range k.reports {
 			defer func(before uint64) { *dst = before }(*dst)
@@ -365,7 +386,7 @@ func (j *job) response(versionOf func(write int) uint64) []byte {
 		}
 	}
 	if result := j.result(); len(result) <= maxNotedResult {
-		return appendChunk(nil, 0, result)
+		return appendChunk(nil, 0, result) // the ID 0 marks a complete result; see message.go
 	}
 	return nil
 }
@@ -423,7 +444,8 @@ func (r *runner) settle(batch, rest []*job, err error) []*job {
 	return slices.Concat(again, rest, last)
 }
 
-// runAlone executes a job on the calling goroutine.
+// runAlone executes a job on the calling goroutine, without a queue. It is unrelated to
+// job.runsAlone, which gives a queued job a batch of its own.
 func (r *runner) runAlone(ctx context.Context, j *job) error {
 	ctx, cancel := context.WithTimeout(ctx, frontend.StoreTimeout)
 	defer cancel()

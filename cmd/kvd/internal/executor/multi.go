@@ -38,7 +38,7 @@ type multi struct {
 	ctx        context.Context
 	commands   frontend.Multi
 	plan       []frontend.Command
-	seen       revisions
+	seen       revisions             // of the keys that the simulation has read; see multireads.go
 	failure    atomic.Pointer[error] // the first failure of the store; no command starts after it
 	hasWritten atomic.Bool           // a command has, or may have, changed a key
 }
@@ -66,9 +66,10 @@ func (x *Executor) runMulti(ctx context.Context, c *frontend.Command) error {
 // step is a range of the plan: one command, or adjacent ones that take effect together.
 type step struct{ from, to int }
 
-// stepsOf divides a plan into steps. If the bucket has leaders, adjacent commands on one hash tag
-// form one step. A single step for the whole plan would repeat the transaction that has just
-// failed, so in that case each command becomes a step.
+// stepsOf divides a plan into steps. If hasLeaders is set, partition leaders execute the
+// transactions of the bucket, and adjacent commands on one hash tag form one step. A single step
+// for the whole plan would repeat the transaction that has just failed, so in that case each
+// command becomes a step.
 func stepsOf(plan []frontend.Command, hasLeaders bool) (steps []step) {
 	var stepTag []byte // nil if the last step cannot be continued
 	for i := range plan {
@@ -114,6 +115,7 @@ func (m *multi) apply() {
 	}
 
 	for len(steps) > 0 && m.failure.Load() == nil {
+		// shareReads returns how many of the leading reads it has completed. The others run here.
 		reads := m.leadingReads(steps)
 		end := max(len(reads), 1)
 		for _, s := range steps[m.shareReads(reads):end] {
@@ -184,14 +186,14 @@ func (m *multi) run(s step) {
 }
 
 func (m *multi) executeAlone(c frontend.Command) error {
-	c.Options.IsBestEffort = true
+	c.Options.IsBestEffort = true // run key by key if the feature level cannot rise
 	return m.x.execute(m.ctx, &c)
 }
 
 // executeTogether runs c, which combines the commands of a step, in one transaction.
 func (m *multi) executeTogether(c frontend.Command) error {
 	return c.Options.Meter.Retry(m.ctx, func() error {
-		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true))
+		return m.x.runAtomic(m.ctx, &c, jobOf(&c, true)) // true: read the declared keys ahead
 	})
 }
 

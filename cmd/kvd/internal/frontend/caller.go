@@ -15,7 +15,9 @@ import (
 	"kvd/replication/access"
 )
 
-// Auth configures how a front end identifies its clients. The zero value has no users.
+// Auth configures how a front end identifies its clients. The zero value has no users. Users are
+// enabled by "kvd auth enable", and log in with a token or a certificate; see package access. Until
+// then, a front end may instead require a shared secret, which is one password for all clients.
 type Auth struct {
 	Guard *access.Guard
 	// RejectAnonymous refuses clients that have neither the shared secret nor a certificate while

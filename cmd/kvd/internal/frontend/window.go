@@ -11,9 +11,10 @@ import (
 	"kvd/replication"
 )
 
-// Window limits the requests that the Redis and memcached commands of a node have in flight. Each
-// step of a pipeline, or of a command with many keys, starts only as many as the window allows. The
-// rest of a burst thus stays with its connections, where it has no goroutine and no deadline.
+// Window limits the requests that the Redis and memcached commands of a node have in flight. A
+// pipeline, or a command with many keys, runs in steps, each of which starts a group of requests
+// together, but only as many as the window allows. The rest of a burst thus stays with its
+// connections, where it has no goroutine and no deadline.
 //
 // The window has windowSize units, and each request takes a number of them, its part, until it
 // ends. Kinds of requests that cost more have larger parts.
@@ -83,7 +84,7 @@ func (w *Window) BeginStep(part int) {
 	w.Take(part)
 }
 
-// EndStep follows each BeginStep, and returns what the step has not released yet.
+// EndStep follows each BeginStep. It gives back the part that the step has not released yet.
 func (w *Window) EndStep(part int, took time.Duration) {
 	w.steps.Add(-1)
 	w.Release(part, took)
@@ -91,7 +92,7 @@ func (w *Window) EndStep(part int, took time.Duration) {
 
 func (w *Window) size() int64 { return windowSize - w.withheld.Load() }
 
-// Take takes a part of the window for a step, or returns it if part is negative.
+// Take takes a part of the window for a step, or gives it back if part is negative.
 func (w *Window) Take(part int) {
 	used := w.used.Add(int64(part))
 	isBusy := used >= burstPart
@@ -111,7 +112,7 @@ func (w *Window) beginBurst() {
 	}
 }
 
-// Release returns the part of a step that has ended.
+// Release gives back the part of a step that has ended after the duration took.
 func (w *Window) Release(part int, took time.Duration) {
 	w.adapt(part, took)
 	w.Take(-part)
@@ -149,7 +150,8 @@ func (w *Window) Widen(ctx context.Context, wanted, partEach int, send func(n in
 	return 1 + extra
 }
 
-// NoteDelay records that the window has postponed commands of the connection of ctx.
+// NoteDelay records that the window has postponed commands of the connection of ctx. Their client
+// may time out meanwhile, and its writes must then be dropped; see package abandon.
 func (w *Window) NoteDelay(ctx context.Context) {
 	w.delays.Add(1)
 	abandon.ConnOf(ctx).NoteDelay()

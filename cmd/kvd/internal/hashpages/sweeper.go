@@ -33,9 +33,10 @@ const (
 // Sweeper deletes the parts of large hashes whose root has been deleted, overwritten or has
 // expired. Each member of a cluster sweeps the partitions of which it is the first replica.
 //
-// The sweeper reads an owner record, then the key that it names, and deletes parts only on the
-// condition that the record is unchanged. That is safe because whatever gives existing parts a root
-// also writes their owner record. It does nothing after a read that fails or that it cannot decode.
+// The sweeper reads an owner record, and then the key that it names. If that key has no root, it
+// deletes the parts, on the condition that the record is unchanged. A root cannot appear unnoticed
+// in between, because whatever gives existing parts a root also writes their owner record. The
+// sweeper deletes nothing after a read that fails or that it cannot decode.
 type Sweeper struct {
 	Store  frontend.Store
 	Node   *replication.Node // set on a standalone node; nil in a cluster
@@ -185,6 +186,7 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 			continue
 		}
 
+		// The owner record has an empty suffix, so it sorts before the other parts of its hash.
 		lower = frontend.PrefixEnd(key[:len(key)-len(suffix)])
 		isOwnerRecord := len(suffix) == 0
 		for hasMore := isOwnerRecord; hasMore && err == nil; {
@@ -194,6 +196,8 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 			})
 		}
 
+		// A failed condition means that the hash has changed meanwhile. The next pass sees it
+		// again.
 		if err != nil && !errors.Is(err, client.ErrCondition) {
 			p.err = cmp.Or(p.err, fmt.Errorf("%q: %w", key, err))
 		}
@@ -202,9 +206,9 @@ func (p *pass) sweepPartition(ctx context.Context, bucket string, part ring.Part
 
 // sweepHash makes the next change for one owner record. It reports whether parts remain to delete.
 //
-// When the root is gone, the record's keepUntil goes from 0 to the end of the grace period, and
-// after that time to sweeping. Each call then deletes a batch of parts, and the last one also
-// deletes the record.
+// The record's field keepUntil is 0 while the hash is in use. When the root is gone, it becomes the
+// end of the grace period, and after that time the special value sweeping. Each call then deletes a
+// batch of parts, and the last one also deletes the record.
 func (p *pass) sweepHash(ctx context.Context, key []byte, id ID) (hasMore bool, err error) {
 	record, err := p.store.Get(ctx, key, client.ReadOptions{})
 	if err != nil || len(record.All) == 0 || record.Version == 0 { // 0: not linearizable

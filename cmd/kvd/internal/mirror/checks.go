@@ -16,6 +16,10 @@ import (
 	"kvd/replication/version"
 )
 
+// The two sides of a mirror are its source and its target. The identity of a side changes when its
+// data is restored or replaced; see side.identify. A promotion ends a mirror for good, by revoking
+// the right of its user to write the target; see control.go.
+
 // refuse returns the error of a command that has written nothing, with the way to proceed.
 func refuse(hint, format string, args ...any) error {
 	return &cli.UsageError{Err: fmt.Errorf(format, args...), Hint: hint}
@@ -24,7 +28,7 @@ func refuse(hint, format string, args ...any) error {
 // open checks that the mirror may run, and returns its record. The record is saved before any key,
 // so that a restart does not mistake the copied keys for foreign ones.
 func (m *mirror) open(ctx context.Context) (*record, error) {
-	fresh, err := m.checkSides(ctx)
+	fresh, err := m.checkSides(ctx) // the record of a new mirror, with the present identities
 	if err != nil {
 		return nil, err
 	}
@@ -49,7 +53,7 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 	if err != nil {
 		return nil, err
 	}
-	if r != fresh && r.User != user {
+	if r != fresh && r.User != user { // a saved record names another user
 		return nil, refuse("promote revokes the rights of that user only; use its token",
 			"the mirror %s belongs to the user %s, not to %s", m.name, r.User, user)
 	}
@@ -59,7 +63,9 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 		return nil, err
 	}
 
-	// A process can have saved its record in another node before it noticed the replacement.
+	// The target may have been replaced by an unrelated standalone node. That node can still have
+	// the record, if a mirror saved it there before noticing the replacement. Like any new target,
+	// it is accepted only if it has no keys to lose.
 	if err = m.checkNewTarget(ctx, r.Target, fresh.Target); errors.Is(err, errTargetReplaced) {
 		err = m.checkTargetIsEmpty(ctx)
 	}
@@ -133,9 +139,10 @@ func (m *mirror) checkRecord(r *record) error {
 	return nil
 }
 
-// checkSource starts the guard. It refuses a source that has been replaced or has lost data since
-// the record was saved, unless the operator has accepted that. present is the source's identity.
-// See guard.go for the guard and its baseline.
+// checkSource refuses a source that has been replaced or has lost data since the record was saved,
+// unless the operator has accepted that. The argument present is the source's identity now. It also
+// starts the guard, which detects a loss by comparing the source with a baseline, an earlier cursor
+// of its feed; see guard.go.
 func (m *mirror) checkSource(ctx context.Context, r *record, present string) error {
 	switch {
 	case r.Source != present && m.acceptedSource != idToAccept(r.Source, present):

@@ -17,7 +17,11 @@ import (
 // for which a running mirror can wait for requests with the default timeout.
 const silenceLimit = time.Minute
 
-// status is the output of status, wait and promote.
+// status is the output of the commands status, wait and promote. A promotion ends the mirror for
+// good, so that applications can write the target; see control.go.
+//
+// The target has every write that the source acknowledged before CompleteAt. The lag is the age of
+// that time, and both are absent while it is unknown.
 type status struct {
 	Name       string    `json:"name"`
 	Prefix     string    `json:"prefix"`
@@ -29,6 +33,7 @@ type status struct {
 	PromotedAt time.Time `json:"promoted_at,omitzero"`
 	Problem    string    `json:"problem,omitempty"`
 
+	// Hash tags that the target may have in a state that the source never had; see record.
 	Inconsistent        []string `json:"inconsistent_tags,omitempty"`
 	HasMoreInconsistent bool     `json:"more_inconsistent,omitempty"`
 }
@@ -51,6 +56,7 @@ func statusOf(r *record, now time.Time) status {
 		s.State = "copying"
 	}
 
+	// The lag stops growing at a promotion.
 	if !r.CompleteAt.IsZero() {
 		s.LagSeconds = new(max(cmp.Or(r.PromotedAt, now).Sub(r.CompleteAt), 0).Seconds())
 	}
@@ -84,7 +90,6 @@ func (s status) inconsistency() string {
 	return ""
 }
 
-// joinClauses joins the clauses that are not empty.
 func joinClauses(clauses ...string) string {
 	return strings.Join(slices.DeleteFunc(clauses, func(c string) bool { return c == "" }), "; ")
 }
@@ -110,7 +115,7 @@ func printStatus(env *cli.Env, r *record) error {
 type differenceJSON struct {
 	Key        string `json:"key,omitempty"`
 	Binary     []byte `json:"key_b64,omitempty"`
-	Difference string `json:"difference"`
+	Difference string `json:"difference"` // only-in-source, only-in-target or different
 }
 
 // printDifferences prints each key as it is found, because the list can be as long as the data.

@@ -66,8 +66,10 @@ const nodeListCode = 18
 
 const expiringFields = "hash with field TTLs"
 
-// types describes the value of each type code; see scanner.skip for the layouts. compact decodes
-// each string of the layout, if it is not nil.
+// types describes the value of each type code of an RDB file. A layout lists the elements of the
+// value: for example, "*ss" is a count followed by that many pairs of strings. scanner.skip defines
+// the letters. In a compact encoding, such as a listpack, one string packs many entries, and
+// compact is the function that unpacks it.
 var types = map[byte]struct {
 	name, layout string
 	compact      compactDecoder
@@ -93,7 +95,8 @@ var types = map[byte]struct {
 	24: {expiringFields, "8*nss", nil}, 25: {expiringFields, "8s", nil},
 }
 
-// readValue reads a value with a known type code. With keep, it decodes one of a supported type.
+// readValue reads a value with a known type code. It decodes the value only if keep is set and kvd
+// supports the type, and otherwise skips it.
 func (s *scanner) readValue(code byte, keep bool) (v Value, err error) {
 	t := types[code]
 	if s.isValkey && code == 22 { // Valkey and Redis define this type differently
@@ -108,6 +111,7 @@ func (s *scanner) readValue(code byte, keep bool) (v Value, err error) {
 	}
 
 	if t.compact != nil {
+		// Each unpacked entry counts toward the size limit of the record; see scanner.admit.
 		elements, err = expand(code, elements, func() bool { return s.admit(0) })
 	}
 	if err == nil {
@@ -145,7 +149,7 @@ func expand(code byte, strings [][]byte, admit func() bool) (entries [][]byte, e
 func (v *Value) decode(elements [][]byte, isCompact bool) (err error) {
 	switch v.Type {
 	case String:
-		v.Stored = frontend.Text(elements[0], 0)
+		v.Stored = frontend.Text(elements[0], 0) // 0: no memcached flags
 	case List:
 		v.Stored, err = collection.EncodeList(elements)
 	case Set:

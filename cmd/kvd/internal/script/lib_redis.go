@@ -60,7 +60,10 @@ func (m *machine) command() lua.LValue {
 		return refusal
 	}
 
-	m.step(stepsPerCall + len(args))
+	m.step(stepsPerCall + len(args)) // counts toward the limits of the script; see limits.go
+
+	// A script under a lock (IsLocked) makes other clients wait. Without MayBlock, it may run only
+	// so briefly that its commands need no memory account; see Host.Call.
 	var memory Memory
 	var began time.Time
 	if !m.IsLocked || m.MayBlock {
@@ -73,8 +76,9 @@ func (m *machine) command() lua.LValue {
 		m.abort(err)
 	}
 
-	// The latency of the store does not make a script slow, unless the script holds a lock. The
-	// exemption is limited, because the commands may also be expensive.
+	// Scripts are classified by their running time; see admission.go. The latency of the store must
+	// not make a script slow, so inHost exempts the time of its commands, unless it holds a lock.
+	// The exemption is limited, because the commands may also be expensive.
 	if !m.IsLocked && m.class != slow {
 		m.inHost = min(m.inHost+time.Since(began), m.engine.limits.Time)
 	}

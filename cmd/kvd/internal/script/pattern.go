@@ -10,13 +10,14 @@ const (
 	maxCaptures     = 32
 	maxPatternDepth = 1000
 
-	// Special values of span.end.
+	// Special values of span.end: the capture is still open, or it is "()", which captures a
+	// position.
 	isUnfinished = -1
 	isPosition   = -2
 )
 
 // matcher matches the patterns of Lua 5.1 by backtracking. That can take exponential time, so each
-// attempt counts as a step of the script.
+// attempt counts toward the time limit of the script; see machine.step.
 //
 // Its methods take an index s into the subject and an index i into the pattern, and return the end
 // of the match in the subject, or -1.

@@ -102,6 +102,7 @@ func (c *credentials) unpack(dir string) error {
 		return err
 	}
 	for file, content := range c.files() {
+		// With -1 as the user and the group, the file belongs to those of this process.
 		err := service.ReplaceFile(filepath.Join(dir, file), []byte(*content), 0o600, -1, -1)
 		if err != nil {
 			return err

@@ -118,7 +118,8 @@ func (e *Exposure) Notices() (all []Notice) {
 
 		if l.SecretFlag != "" {
 			secrets = append(secrets, "--"+l.SecretFlag)
-			if l.Network && !l.Encrypted { // the node would not start with neither of them
+			// Such a listener keeps the node from starting unless it has a secret or --secure.
+			if l.Network && !l.Encrypted {
 				withoutSecrets = "replace the shared secrets with --secure"
 			}
 		}

@@ -24,7 +24,8 @@ type Resources struct {
 	Connections      connlimit.Metrics `json:"tcp_connections"`
 	Recent           Refusals          `json:"recent_refusals"` // within RefusalWindow
 	Eviction         Eviction          `json:"eviction,omitzero"`
-	Abandoned        uint64            `json:"abandoned_connections,omitzero"`
+	// Abandoned counts connections whose writes were dropped; see package abandon.
+	Abandoned uint64 `json:"abandoned_connections,omitzero"`
 }
 
 // Eviction describes the cache buckets of a node.
@@ -42,7 +43,8 @@ type Refusals struct {
 	Disk        uint64 `json:"disk"`
 }
 
-// Refusals returns the totals since the node started. They are complete only in its own process.
+// Refusals returns the totals since the node started. They are complete only in the node's own
+// process, because they include counters from s.Local.
 func (s *Node) Refusals() Refusals {
 	n := Refusals{Connections: s.Transport.Refused,
 		Disk:     s.Engine.Disk.Refused + s.Local.Counts.LackedRoom,

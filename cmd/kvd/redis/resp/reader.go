@@ -48,7 +48,8 @@ func (e *LimitError) Error() string { return e.Reason }
 
 // Reader parses commands. Next returns the buffered commands, and Fill reads more input. A command
 // is an array of bulk strings, or an inline command: one line of words. An array may arrive in
-// pieces, so the Reader keeps its position within it between calls.
+// pieces, so the Reader keeps its position within it between calls. In the embedded Buffer, the
+// current command begins at Buf[From], and has been parsed up to Buf[At].
 type Reader struct {
 	tcp.Buffer
 	Limits Limits   // may be changed between two commands
@@ -114,7 +115,7 @@ func (r *Reader) Pending() bool { return r.isRefused || r.Buffer.Pending() }
 // Next returns the name and arguments of the next command, which are valid until Fill. The result
 // is empty for an empty line. If the command is incomplete, Next returns ErrMore.
 func (r *Reader) Next() ([][]byte, error) {
-	if r.Refusal != nil {
+	if r.Refusal != nil { // Fill has found no memory for the incomplete command
 		r.skipsLine = r.Buf[r.From] != '*'
 		err := r.Refuse()
 		return nil, r.drop(&LimitError{Reason: err.Error(),
@@ -127,7 +128,7 @@ func (r *Reader) Next() ([][]byte, error) {
 		}
 	}
 
-	if r.From == r.At {
+	if r.From == r.At { // a new command begins
 		if r.From == len(r.Buf) {
 			return nil, ErrMore
 		}
@@ -168,8 +169,11 @@ func (r *Reader) argument() error {
 		return r.refuse("the command is larger than the limit of %d bytes", r.Limits.Bytes)
 	}
 
+	// Expect returns false if Fill must first reserve memory for the command. The memory for all
+	// arguments is requested only after the first, so that a refusal can name the command. The 2
+	// bytes are the CRLF after the argument.
 	args := len(r.args) + r.left
-	if len(r.args) == 0 { // a refusal needs the name of the command
+	if len(r.args) == 0 {
 		args = 1
 	}
 	if !r.Expect(r.At-r.From+r.bulk+2, args) || len(r.Buf)-r.At < r.bulk+2 {

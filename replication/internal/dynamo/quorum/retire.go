@@ -19,10 +19,15 @@ import (
 // write starts a retireOp: a key that is not written again keeps its markers.
 //
 // The operation reads the key from all members in turn. The owners come last, because a fallback
-// replica deletes its copy after an owner has stored it, and the copy could otherwise be missed. If
-// only owners have the key, and each has a timestamp above the markers, then no abandoned attempt
-// can still run, and the merged clock covers those that did. All owners are then sent that clock,
-// with the markers retired.
+// replica deletes its copy after an owner has stored it, and the copy could otherwise be missed.
+// Two conditions must hold:
+//
+//   - Only owners have the key, so no fallback replica can still deliver an abandoned attempt.
+//   - Each owner has a timestamp above the markers. An attempt may get no timestamp above its
+//     ceiling (see package sender), so no abandoned attempt can still run there.
+//
+// The merged clock then covers the attempts that did run. All owners are sent that clock, with the
+// markers retired.
 //
 // These reads cannot show an attempt that is in flight, to a fallback replica or from a coordinator
 // that has lost its own copy. Markers are therefore retired only when they are older than any
@@ -31,7 +36,7 @@ type retireOp struct {
 	id     uint64
 	key    []byte
 	part   ring.Partition
-	epoch  uint64
+	epoch  uint64         // the partition epoch at the start, which changes with the owners
 	upTo   version.Stamp  // timestamp of the latest marker to retire
 	merged version.Object // of all objects read so far
 	unread []ring.NodeID  // the first one is being read

@@ -13,8 +13,9 @@ import (
 
 // This file has the last phase of a write. The client has its response after W acknowledgments, but
 // the write should reach all N owners. The operation therefore lingers: it waits for the remaining
-// targets, and then stores a hint for each owner that may lack the write. A hint names a key and an
-// owner, and makes hinted handoff send that key's object later; see package repair.
+// targets, which are the owners or the fallback replicas that replace them (see writetarget.go).
+// It then stores a hint for each owner that may lack the write. A hint names a key and an owner,
+// and makes hinted handoff send that key's object later; see package repair.
 
 const (
 	// hintGrace is how long after its deadline a write waits for late acknowledgments before it
@@ -71,12 +72,12 @@ func (p *putOp) finish(e *env.Env) {
 	}
 	for i := range p.targets {
 		if t := &p.targets[i]; p.written && t.node != e.Self && t.state == targetWaiting {
-			e.RequestDone(t.node, -1) // abandons the request, also that to a fallback replica
+			e.RequestDone(t.node, -1) // the negative time marks the request as abandoned
 		}
 	}
 
 	var hintFor []uint32
-	for _, owner := range e.Place.Writers(p.part) {
+	for _, owner := range e.Place.Writers(p.part) { // during a move, the old and the new owners
 		isAcked := false
 		for i := range p.targets {
 			t := &p.targets[i]
@@ -93,7 +94,7 @@ func (p *putOp) finish(e *env.Env) {
 	w := &replica.Work{Kind: replica.WorkHint, For: env.ForNothing, Part: p.part,
 		Key: bytes.Clone(p.op.Key), Targets: hintFor, Durability: p.op.Durability,
 		OnlyDeletions: p.onlyDeletes}
-	for _, o := range p.others {
+	for _, o := range p.others { // the further keys of a batch
 		w.Others = append(w.Others, &replica.Work{Key: o.Key})
 	}
 	e.Do(w)

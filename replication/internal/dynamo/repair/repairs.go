@@ -13,10 +13,11 @@ import (
 // Repairs streams the partitions that anti-entropy has found to differ. A partition has one source
 // at a time, so what several replicas have is sent only once.
 //
-// A node that has started with an empty disk awaits the data of every other owner, and its reads of
-// a partition do not count until it has that; see [CatchUp]. A fill is the first stream of such a
-// partition, which copies all of it. All other repairs are small, and go first, because they
-// include the streams from the remaining owners, after which the reads of a filled partition count.
+// A node that has started with an empty disk awaits the data of every other owner of a partition.
+// Until it has that, its responses do not count toward a read quorum; see [CatchUp]. A fill is the
+// first stream of such a partition, which copies all of it. All other repairs are called ordinary.
+// They are small, and go first, because they include the streams from the remaining owners, which
+// complete a filled partition.
 type Repairs struct {
 	env     *env.Env
 	streams *Streams
@@ -30,8 +31,9 @@ type Repairs struct {
 	running int                             // streams other than fills
 	filled  map[ring.Partition]bool         // awaited partitions that have had a complete stream
 	failed  map[peerPartition]time.Duration // when a stream may be tried again
-	// fruitless is like failed, for a stream that has read much and found nothing to copy. Trees
-	// may differ for long, for example by the records of an acceptor that cannot recover.
+	// fruitless is like failed, for a stream that has read much and found nothing to copy. Merkle
+	// trees may differ for long, for example by the Paxos records of an acceptor that cannot
+	// recover, and the same stream would then be repeated constantly.
 	fruitless map[peerPartition]time.Duration
 
 	hintsUntil time.Duration // until when hints are expected
@@ -78,6 +80,8 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 	}
 
 	rp.pending[at.part] = isInDoubt && !hasFailed && rp.pause == 0
+	// While the disk refuses writes, even a fill goes to todo, which then runs one stream at a
+	// time.
 	if len(rp.catchUp.awaited[at.part]) > 0 && !rp.filled[at.part] && rp.pause == 0 {
 		rp.fills = append(rp.fills, at)
 	} else {
@@ -112,7 +116,7 @@ func (rp *Repairs) isNeeded(at peerPartition) bool {
 	e := rp.env
 	_, differs := rp.catchUp.antiEntropy.differsSince[at] // a change of the owners clears it too
 	if e.DiskOf(e.Self).LacksSpace() && !rp.streams.supportsSelection(at.peer) {
-		return false // an older release would send its values too
+		return false // a full disk takes only deletions, but an older release would send values too
 	}
 	if !differs || !e.Reachable(at.peer) || e.Now.Since < rp.resumeAt {
 		return false
@@ -129,7 +133,7 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 	}
 
 	e := rp.env
-	t := transfer{peer: at.peer, part: at.part, isNew: isFill}
+	t := transfer{peer: at.peer, part: at.part, isNew: isFill} // from here on, isNew marks a fill
 	t.Flags = replica.ForRepair
 	if e.Replica.CanVote(at.part) { // an acceptor takes no repairs until it has recovered
 		t.Flags |= replica.WithRecords

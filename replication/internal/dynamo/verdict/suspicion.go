@@ -7,11 +7,12 @@ import (
 
 // This file scores the node that seems slowest, the suspect. In each window of time, its responses
 // are compared with the reference: the highest 95th percentile of the other nodes. More late
-// responses than usual raise the score, and fewer lower it. A high score makes the node slow.
+// responses than usual raise the score, and fewer lower it. A high score makes the node slow. The
+// observer is the client or the member that takes these samples.
 
 const (
 	// A response is late if it takes slowFactor times the reference, plus slowMargin, plus
-	// slowFactor round trips.
+	// slowFactor network round trips to the suspect.
 	slowFactor = 3
 	slowMargin = 2 * time.Millisecond
 	// The share of late responses that is still normal is usualLate, plus lateFactor times the
@@ -92,7 +93,7 @@ func (s *suspicion) add(k Kind, nodes []Node, slow Evidence) {
 		s.Latency = h.p95()
 		s.Others = s.reference
 	} else if slowest.Samples[k].p95() > slowFactor*h.p95()+slowMargin && h.size() > 0 {
-		s.score -= maxGain // the delays affect the other nodes too
+		s.score -= maxGain // another node is now much slower, so the delays are not the suspect's
 	}
 
 	s.score += min(float64(late)-allowed*float64(max(h.size(), minSamples)), maxGain)

@@ -85,8 +85,8 @@ func (f *forwardOp) Wake(e *Env) {
 	f.reportDoubt(e)
 }
 
-// reportDoubt responds that the outcome is unknown. The argument true encodes the error as that of
-// a write; see wire.AppendError.
+// reportDoubt responds that the outcome is unknown. It encodes the error as that of a write, which
+// is what the last argument of wire.AppendOpError selects.
 func (f *forwardOp) reportDoubt(e *Env) {
 	e.Counts.InDoubt++
 	e.Respond(f.from, wire.AppendOpError(nil, f.doubt, true))

@@ -9,7 +9,8 @@ import (
 
 // A transaction on several keys is committed by one Paxos record that lists its writes: the commit
 // record of the partition; see package cas. The leader then applies the writes to their keys, and
-// clears the record. The record also holds the partition's floors; see floor.go.
+// clears the record. The record also holds the partition's floors, which delete all records with a
+// prefix up to some position, for an eviction or a flush; see floor.go.
 //
 // It is stored like the record of any linearizable key, under cas.CommitKey, and repair and
 // recovery copy it in the same way. It belongs to no bucket, is hidden from scans and counts, and
@@ -58,10 +59,11 @@ func (r *Replica) AcceptCount(part ring.Partition) uint32 {
 	return r.acceptor.parts[part].accepts.Load()
 }
 
-// respondWithStubs is respond, except that it first tries the stub of a remote commit record; see
-// stub.go. Every change of leader reads that record, and must not depend on an object store such as
-// S3. A stub lacks the value, so the request is repeated with the full record unless that is a
-// tombstone.
+// respondWithStubs is respond, except that it first tries the stub of a commit record that has
+// moved to an object store such as S3. A stub is a local copy of an object without its values; see
+// stub.go. Every change of leader reads the commit record, and must not depend on the object store.
+// The stub suffices if the record is a tombstone. Otherwise the request is repeated with the full
+// record.
 func (a *acceptor) respondWithStubs(w *Work) (sync bool, err error) {
 	if cas.IsCommitKey(w.Key) && a.objects.mayUseStubs(w) {
 		w.useStubs = true
@@ -106,7 +108,8 @@ func isPurgeable(key []byte, o *version.Object) bool {
 }
 
 // checkCommit refuses a commit record that writes to a bucket that is not linearizable. Such a
-// write could never be applied, and would escape the check that a closed bucket is empty.
+// write could never be applied. It would also escape the check that a bucket is empty, which
+// follows the closing of the bucket for a change of its rule.
 func (st *objectStore) checkCommit(key []byte, r *cas.Record) error {
 	if !cas.IsCommitKey(key) {
 		return nil

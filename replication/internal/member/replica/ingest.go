@@ -15,13 +15,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// A WorkIngest stores many pages of partition streams as SSTables, so that their objects bypass the
-// WAL, the memtable and most compactions. The result is that of a WorkMergePage per page:
+// A partition stream copies objects from another node in pages. A WorkMergePage merges one page
+// into the store with ordinary writes. A WorkIngest stores many pages as SSTables instead, so that
+// their objects bypass the WAL, the memtable and most compactions. Both have the same result. An
+// ingestion has three steps:
 //
 //  1. Without any lock, the pages are validated and written to tables as if no key existed here.
 //  2. The partitions are locked. The few keys that do exist, mostly from live writes, are merged
 //     with the streamed objects. The results, the corrections of the indexes, the incarnations, the
-//     Paxos promises and the Merkle trees go into an overlay, which overrides the tables.
+//     Paxos promises and the Merkle trees go into an overlay, a batch that overrides the tables.
 //  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
 //
 // A page that is unusual in any way is left to a WorkMergePage, which also reports its errors.
@@ -51,7 +53,7 @@ type ingestion struct {
 	arena    version.Arena
 	dots     version.Clock   // one dot of each actor in the pages; see peerIncarnations
 	locked   int             // parts[:locked] are locked
-	learned  []version.Actor // the incarnations that the overlay records
+	learned  []version.Actor // the incarnations of peers that the overlay records as seen
 }
 
 // ingestedPage is a WorkMergePage that the ingestion has accepted.
@@ -95,7 +97,8 @@ func (r *Replica) ingestPages(w *Work) error {
 	if len(in.pages) == 0 {
 		return nil
 	}
-	// The journal marker of a stream must be written before its data; see Journal.Mark.
+	// The change feed learns of streamed data from a marker in the journal, which must be written
+	// before that data; see Journal.Mark.
 	if err := wr.objects.markStreamed(w.WallMillis, pages...); err != nil {
 		return err
 	}
@@ -117,6 +120,7 @@ func (in *ingestion) add(page *Work) {
 	for i := range page.Entries {
 		size += len(page.Entries[i].Key) + len(page.Entries[i].Object) + MaxEntryOverhead
 	}
+	// A page is stale if the replicas of its partition have changed since it was requested.
 	if in.objects.isStale(page) || !in.isSparse(page, size) {
 		return
 	}
@@ -360,7 +364,7 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 		return err
 	}
 	if _, isRecord := cas.RecordOf(old); !isRecord && in.objects.isPaxos(e.Key) {
-		return errOutdated // a WorkMergePage knows the rules for a legacy object
+		return errOutdated // only a WorkMergePage can merge this; see legacyobject.go
 	}
 
 	theirs, _ := version.DecodeObject(e.Object) // add has validated it

@@ -13,10 +13,13 @@ import (
 // first, and then the buckets by name, which differs from the order of the keys. This file is
 // unrelated to the legacy objects of legacyobject.go.
 
-// recordPage reads a page of a partition's Paxos records, starting at w.Lower. It sets w.After to
-// the start of the next page, if there is one.
+// recordPage reads a page of a partition's Paxos records, starting at w.Lower. If more follow, it
+// sets w.After to the first key of the next page, so here that bound is inclusive.
 func (a *acceptor) recordPage(w *Work) error {
-	// The promise must be read before the records; see RecordTransfer.
+	// w.Copies carries the requester's purge generation in, and this acceptor's promise out; see
+	// acceptorrecovery.go. The promise includes the generation, by which the receiver rejects
+	// records that may have been purged since. It must therefore be read before the records, or a
+	// record could get a generation that began after its purge.
 	w.Copies.Promise = a.promiseInGeneration(w.Part, w.Copies.Gen)
 	size := 0
 	mem := Arena{}
@@ -51,9 +54,10 @@ func (st *objectStore) eachRecord(part ring.Partition, from []byte,
 	}
 
 	rules := st.rules.Load()
-	resume := true
+	resume := true // fn wants more objects
 	first := string(ring.BucketOf(from))
 	for _, name := range rules.Buckets() {
+		// Skip the buckets that are not linearizable, and those that earlier pages have covered.
 		if !rulesOf(rules.Rule(name).Policy).paxos || (len(from) > 0 && name < first) {
 			continue
 		}

@@ -26,7 +26,8 @@ const MaxEntryOverhead = 20
 
 // recencyOf returns a value that is greater for the newer of two objects of a key. A Paxos record
 // is ordered by its proposal, not its version: a re-proposed record keeps its version, which may be
-// from an earlier round than the record that it replaces. A legacy object precedes all records.
+// from an earlier round than the record that it replaces. A legacy object, which is a client's data
+// under the key of the commit record (see legacyobject.go), precedes all records.
 func recencyOf(key []byte, o version.Object) version.Stamp {
 	if IsLegacy(key, o) {
 		return 0
@@ -111,7 +112,7 @@ func (st *objectStore) readNamedObjects(w *Work) error {
 // scan reads a page of a partition in [w.Lower, w.Upper), or computes the digest of that page. It
 // includes tombstones, which the coordinator needs to merge pages.
 func (st *objectStore) scan(w *Work) error {
-	if w.operation != nil { // see NewSpanWork
+	if w.operation != nil { // a scan of several partitions; see scanspan.go
 		return w.operation.Run(st.store)
 	}
 
@@ -151,7 +152,9 @@ func (st *objectStore) scan(w *Work) error {
 		})
 	}
 
-	// The page ends with an entry that says which floors this replica has applied; see floorMark.
+	// A floor deletes many records at once; see floor.go. The page ends with an entry that says
+	// which floors this replica has applied, so that the coordinator notices newer ones; see
+	// floorMark.
 	switch mark, hasFloors := st.floorMark(w.Part); {
 	case !hasFloors: // the page needs no mark
 	case w.Kind == WorkScanDigest:

@@ -10,10 +10,11 @@ import (
 )
 
 // A write needs the vector clock of the object that it replaces, and its digest for the Merkle
-// tree. For an object in a remote SSTable, the engine keeps exactly these on the local disk as a
-// stub. A write that replaces all values of such an object, as almost every write does, therefore
-// makes no request to the object store and succeeds while that store is unreachable. It stores the
-// same bytes as it would after reading the full object.
+// tree. The engine may have moved that object to an object store such as S3, in a remote SSTable.
+// It then keeps exactly these two on the local disk, as a stub. A write that replaces all values of
+// such an object, as almost every write does, therefore makes no request to the object store and
+// succeeds while that store is unreachable. It stores the same bytes as it would after reading the
+// full object.
 
 // ObjectStub is the lsm.Tier.Stub function for the database of a Cluster.
 func ObjectStub(dst, key, value []byte) []byte {
@@ -87,7 +88,8 @@ func (wr *writer) withStubs(w *Work, write func(*writer, *Work) error) error {
 	return write(wr, w)
 }
 
-// prefetchStub is prefetch for a stub-based write.
+// prefetchStub reads a stub into the cache before its partition is locked. Like prefetch, it fails
+// only if the object store is unreachable. The read under the lock reports any other error.
 func (st *objectStore) prefetchStub(part ring.Partition, key []byte) error {
 	_, _, err := st.store.(stubStore).GetStub(nil, DataKey(part, key))
 	if errors.Is(err, lsm.ErrTierAway) {

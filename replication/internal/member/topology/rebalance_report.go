@@ -18,8 +18,9 @@ import (
 //
 //	disk u64 | stored uvarint | flags u8 | n × (part u16 | what u8 | epoch uvarint | node u32)
 //
-// The ID of its message is protocol << 60 | diskReport; see env.Protocol. Older releases neither
-// set nor read it.
+// The ID field of its message carries the sender's protocol version (env.Protocol) in the top four
+// bits, and the state of its disk space (diskReport) in the others. Older releases neither set nor
+// read it.
 //
 // Fixed-size numbers are little endian. For example, disk 7 has stored epoch 5, has pending hints,
 // and has streamed partition 2, in partition epoch 4, from node 0x01020304:
@@ -259,6 +260,7 @@ func (rs *Reports) tick() {
 	}
 
 	self, _ := rs.env.Place.Member(rs.env.Self)
+	// A member that is not ring.Full, such as one that is joining or draining, also repeats it.
 	if rs.env.Place.IsMoving() || len(rs.own.parts) > 0 || self.State != ring.Full {
 		rs.repeat = rs.env.Now.Since + reportEvery
 	}
@@ -315,7 +317,8 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	r.space = decodeDiskReport(m.ID % (1 << protocolShift))
 	rs.of[from] = r
 	rs.env.Link(from).NoteDisk(rs.env.Now.Since, r.space.state)
-	rs.env.Link(from).NoteRelease(false) // it is not Older, because version 0.1 sends no reports
+	// Only version 0.1 sends no reports, so the peer is newer than that; see Link.Older.
+	rs.env.Link(from).NoteRelease(false)
 	rs.env.Link(from).Level = r.level()
 	rs.env.Link(from).Protocol = uint8(m.ID >> protocolShift)
 	rs.env.MeasureRoundTrip(from)
