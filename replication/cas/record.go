@@ -63,7 +63,8 @@ func (r *Record) Object() version.Object {
 		HidesExpiry: r.HidesExpiry}}}
 }
 
-// RecordOf is the inverse of [Record.Object]. ok is false if o does not represent a record.
+// RecordOf is the inverse of [Record.Object]. ok is false if o does not represent a record. An
+// empty object yields the zero Record, that of a key without a value, and ok is true.
 func RecordOf(o version.Object) (r Record, ok bool) {
 	if len(o.Clock) == 0 {
 		return Record{}, true

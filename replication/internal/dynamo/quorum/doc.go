@@ -30,7 +30,7 @@
 // if it can forward the write to no replica, typically because all are unreachable or silent. A
 // silent replica and its fallback replica count as one node toward W.
 //
-// A write without a causal context also waits until a majority of the responsive replicas has
+// A write without a causal context also waits until a majority of the owners, if they respond, has
 // compared it with what they had stored. If they had values that the coordinator lacked, a second
 // round replaces those; see package overwrite.
 //

@@ -129,7 +129,7 @@ const (
 const (
 	FlagDigest  = 1 << 0 // read: send only the digest
 	FlagRepair  = 1 << 1 // write: a repair, not a client's write
-	FlagFound   = 1 << 2 // read ack: there is an object
+	FlagFound   = 1 << 2 // read ack: the object is included; it is empty for an absent key
 	FlagMore    = 1 << 3 // page, digests: there is more
 	FlagHandoff = 1 << 4 // write: hinted handoff
 	FlagAny     = 1 << 5 // collected: the partition has pending hints
