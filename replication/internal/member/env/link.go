@@ -24,7 +24,7 @@ type Link struct {
 	NextPullSlot time.Duration // earliest free slot for such a request; see repair.Streams
 	Level        uint64        // highest feature level that the peer last reported to support
 	Protocol     uint8         // protocol version that the peer last reported
-	Older        bool          // the peer gossips no topology, as in version 0.1 (fixed member lists)
+	Older        bool          // the peer gossips no topology, as version 0.1 does
 	// ReleaseStale is set if the peer has not gossiped since this node started or lost the
 	// connection, so that Older and Protocol may be outdated.
 	ReleaseStale bool
