@@ -139,3 +139,34 @@ func (tm *tierManager) anyRemoteTable() *table {
 	}
 	return nil
 }
+
+// logOutcome logs the result of moveTables or probeStore. It logs an outage only when it begins and
+// when it ends.
+func (tm *tierManager) logOutcome(err error) {
+	switch {
+	case tm.db.ctx.Err() != nil:
+		// Close has canceled the work, which is not a failure.
+	case errors.Is(err, ErrTierAway):
+		if !tm.loggedOutage.Swap(true) {
+			tm.db.log.Warn("object store is unavailable; reads of remote SSTables will fail",
+				"error", err)
+		}
+	case err != nil:
+		tm.db.log.Error("cannot move SSTables to or from the object store; retrying", "error", err)
+	case tm.outage.Load() == nil:
+		if tm.loggedOutage.Swap(false) {
+			tm.db.log.Info("object store is available again")
+		}
+	}
+}
+
+// isUnavailableLocked reports whether compactions must avoid remote SSTables. The caller holds
+// DB.mu.
+func (tm *tierManager) isUnavailableLocked() bool { return time.Now().Before(tm.unavailableUntil) }
+
+// setUnavailableLocked makes compactions avoid remote SSTables for unavailablePause, and wakes them
+// afterward. The caller holds DB.mu.
+func (tm *tierManager) setUnavailableLocked() {
+	tm.unavailableUntil = time.Now().Add(unavailablePause)
+	time.AfterFunc(unavailablePause, tm.db.wake)
+}

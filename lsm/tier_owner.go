@@ -1,0 +1,50 @@
+package lsm
+
+import (
+	"fmt"
+	"path/filepath"
+
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
+	"kvd/lsm/vfs"
+)
+
+// chooseOwner makes sure that no copy of this database shares its owner ID, and initializes the
+// state of loop. The first manifest edit after Open makes the ID durable before any object is
+// written.
+//
+// A copy of the directory has the same manifest, but its lock file has another inode number. The
+// manifest therefore records that number with the ID, and the ID is valid only while it matches.
+func (tm *tierManager) chooseOwner() error {
+	if tm.db.opts.Tier.Store == nil {
+		return nil
+	}
+
+	lock, err := vfs.StatInode(tm.db.opts.FS, filepath.Join(tm.db.dir, datadir.LockName))
+	if err != nil {
+		return fmt.Errorf("stat the lock file: %w", err)
+	}
+
+	recorded := tm.db.objects
+	isOwner := recorded.Owner != 0 && recorded.Inode != 0 && recorded.Inode == lock.ID
+	if !isOwner {
+		if len(recorded.Dropped) > 0 {
+			tm.db.log.Warn("this database is a copy; it will not delete the original's objects")
+		}
+		// The low bit keeps the ID from being 0, which means that there is none.
+		tm.db.objects = manifest.Objects{Owner: datadir.RandomID() | 1, Inode: lock.ID}
+	}
+
+	tm.owner.Store(tm.db.objects.Owner)
+	tm.windowStart = tm.db.age()
+	tm.lastPersisted = tm.db.age()
+	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // reconcile soon
+
+	// Find the newest marker. It is the last dropped object with the SSTable number markerTable.
+	for _, d := range tm.db.objects.Dropped {
+		if d.Table == markerTable {
+			tm.marker.Store(d.Object)
+		}
+	}
+	return nil
+}

@@ -1,0 +1,174 @@
+package lsm
+
+import (
+	"bytes"
+	"cmp"
+	"slices"
+)
+
+// coldTables returns the SSTables that are due to move out, in the order in which to move them.
+// They are the cold ones and, if the disk is too full, further ones; see dueTables.
+func (tm *tierManager) coldTables(age int64) []*table {
+	// retentionOf tells whether an iterator or a checkpoint would keep the local file of an SSTable
+	// on the disk after a move. It recognizes iterators by the read states that they hold. It is
+	// created before acquireState, so that it does not mistake the state s below for that of an
+	// iterator.
+	retentionOf := tm.db.retentionFunc()
+	s := tm.db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer tm.db.releaseState(s)
+
+	var tables []*table
+	for _, t := range s.version.tables[s.version.levels.Bottom()] {
+		if t.remote != nil || tm.mustStayLocal(t) {
+			continue
+		}
+		// Bring the time of last use up to date. Reads of the file are recorded as they happen, but
+		// hits in the block cache are not. Used reports the offset of each block that has had a hit
+		// since its previous call. Each is recorded as a read that took 0 bytes from the disk.
+		t.reader.Load().Used(func(offset uint64) {
+			t.usage.RecordRead(int64(offset), 0, int64(t.meta.Bytes), tm.db.age())
+		})
+		tables = append(tables, t)
+	}
+	if s.version.levels.Bottom() == 0 { // SSTables never move out of level 0
+		return nil
+	}
+
+	slices.SortFunc(tables, func(a, b *table) int {
+		return cmp.Compare(a.usage.LastUsed.Load(), b.usage.LastUsed.Load())
+	})
+
+	need := tm.spaceNeed(tm.db.disk.Measure())
+	coldBefore := age - seconds(tm.db.opts.Tier.After)
+	due, isBlocked := dueTables(tables, coldBefore, need, retentionOf)
+	tm.fill.isBlocked.Store(isBlocked)
+	return due
+}
+
+// mustStayLocal reports whether t must not be remote. That applies if it has keys at or above
+// Tier.Upper. It also applies if t refers to separated values (see value_files.go), because their
+// garbage collection keeps looking up those references.
+func (tm *tierManager) mustStayLocal(t *table) bool {
+	upper := tm.db.opts.Tier.Upper
+	return t.meta.ReferencedBytes > 0 ||
+		(len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0)
+}
+
+// dueTables selects the SSTables to move out. The argument tables is sorted by last use, oldest
+// first. An SSTable with garbage is never selected. Any other is selected for one of two reasons:
+//
+//   - It is cold: it was last used no later than coldBefore.
+//   - The disk is too full, and its move helps to free space.
+//
+// A move does not always free space immediately, because the local file may be retained. The
+// function retentionOf returns one of three cases:
+//
+//   - notRetained: the move deletes the file.
+//   - retainedByReader: the file stays until an open iterator is closed.
+//   - retainedByLink: the file stays until a checkpoint, which has a hard link to it, is deleted.
+//
+// The argument need (a spaceNeed, in tier_fill.go) therefore has two amounts of bytes to free:
+//
+//   - need.eventually brings the disk usage below Tier.DiskFull. That is not urgent, so every move
+//     counts toward it.
+//   - need.atOnce keeps a nearly full disk from rejecting writes. Only the move of a file that is
+//     not retained counts toward it.
+//
+// need.countMove subtracts an SSTable from the amounts toward which it counts. The move helps
+// unless the file is retained and only need.atOnce remains. The need is met when neither amount is
+// positive, as is the case from the start if the disk is not too full.
+//
+// isBlocked reports that the need remains unmet and that a retained SSTable was skipped. The
+// selection is then worth repeating soon, because the file may be released; see fillWatch.
+func dueTables(tables []*table, coldBefore int64, need spaceNeed,
+	retentionOf func(*table) retention) (due []*table, isBlocked bool) {
+	hasSkipped := false
+	var linked []*table // not cold, and shared with a checkpoint; left to the second loop
+	for _, t := range tables {
+		// An SSTable with garbage (tombstones or overwritten versions) stays local, because the
+		// compaction that reclaims the garbage would have to download it.
+		if t.meta.Tombstones+t.meta.Shadowed > 0 {
+			continue
+		}
+
+		// If no more space is needed, only cold SSTables move. The order is by last use, so the
+		// first SSTable that is not cold ends the search.
+		isCold := t.usage.LastUsed.Load() <= coldBefore
+		if need.isMet() {
+			if !isCold {
+				break
+			}
+			due = append(due, t)
+			continue
+		}
+
+		// Space is still needed, so an SSTable that is not cold also moves if that helps.
+		r := retentionOf(t)
+		if r == retainedByLink && !isCold {
+			linked = append(linked, t)
+			continue
+		}
+		if helps := need.countMove(t.meta, r); helps || isCold {
+			due = append(due, t)
+		} else {
+			hasSkipped = true
+		}
+	}
+
+	// A checkpoint may be kept forever, so the SSTables that it shares are the last resort. They
+	// cannot be excluded, because a program that always has a recent checkpoint shares all of its
+	// SSTables. Their moves count only toward need.eventually, so they stop when that is covered.
+	for _, t := range linked {
+		if need.eventually <= 0 {
+			hasSkipped = true
+			break
+		}
+		need.countMove(t.meta, retainedByLink)
+		due = append(due, t)
+	}
+	return due, hasSkipped && !need.isMet()
+}
+
+// hotRemoteTables returns the remote SSTables to move back: those from which lookups have read half
+// of their size in the current read window, and those that must be local. If the window has ended,
+// it also starts the next one.
+func (tm *tierManager) hotRemoteTables(age int64) (back []*table) {
+	s := tm.db.acquireState()
+	if s == nil {
+		return nil
+	}
+	defer tm.db.releaseState(s)
+
+	hasWindowEnded := age-tm.windowStart > tm.readWindow()
+	for _, tables := range s.version.tables {
+		for _, t := range tables {
+			if !t.inStore() {
+				continue
+			}
+			isHot := t.remote.fetched.Load() >= t.meta.Bytes/2
+			if isHot || tm.mustStayLocal(t) {
+				back = append(back, t)
+			}
+			if hasWindowEnded {
+				t.remote.fetched.Store(0)
+			}
+		}
+	}
+
+	if hasWindowEnded {
+		tm.windowStart = age
+	}
+	return back
+}
+
+// canDownload reports whether the disk has space for an SSTable of the given size. It is false if
+// the disk is nearly full (isTight). It is also false above the threshold Tier.DiskFull, where
+// SSTables are being moved out for lack of space.
+func (tm *tierManager) canDownload(bytes int64) bool {
+	s := tm.db.disk.Measure()
+	return !tm.db.disk.isTight() && bytes <= s.Available &&
+		float64(s.Used()) <= tm.db.opts.Tier.DiskFull*float64(s.Capacity)
+}
