@@ -19,27 +19,29 @@ import (
 	"kvd/sstable"
 )
 
-// This file deletes the objects that the database no longer needs from the object store. The terms
-// are defined at tierManager in tier.go. In short:
+// This file deletes the objects that the database no longer needs from the object store. Its terms:
 //
 //   - A remote SSTable has its data in an object, and its index and filter in a local tail file.
-//   - The owner ID identifies this database, and is the prefix of the names of its objects.
-//   - An object is dropped if the manifest records it, but no SSTable refers to it. That includes
-//     markers (see markerTable) and objects whose upload is not complete.
+//   - The owner ID identifies this database, and is the prefix of the names of its objects
+//     (tier_owner.go).
+//   - A marker is a small object that the database writes periodically. If it is missing later,
+//     the store has been replaced or emptied; see markerTable.
+//   - An object is dropped if the manifest records it, but no SSTable refers to it. Besides the
+//     objects of obsolete SSTables, that includes unfinished uploads and markers.
 //   - Times are ages of the database: the seconds for which it has been open in total.
 //
 // A dropped object is deleted only if all of these hold:
 //
 //   - It has this database's owner ID, and no clone writes under the same ID. A clone is a copy of
 //     the whole disk, which even has the same inode numbers.
+//   - It is not the newest marker.
 //   - Tier.Keep has passed, and no reader still uses its SSTable.
 //   - No checkpoint needs it. A checkpoint has a hard link to the tail file, so the link count of
 //     that file shows whether there is one.
 
-// markerTable is the SSTable number in the names of markers. A marker is a small object that the
-// database writes periodically. Its presence shows that the store is still the same one and not,
-// for example, the empty mount point of a disk. It also lets a clone of the whole disk, which has
-// the same owner ID, detect that it is not the only writer.
+// markerTable is the SSTable number in the names of markers. A marker shows that the store is the
+// one that the database has written to and not, for example, the empty mount point of a disk. It
+// also lets a clone, which has the same owner ID, detect that it is not the only writer.
 const markerTable = 0
 
 // keepsTail is called when no version lists the remote SSTable t anymore. It reports whether the

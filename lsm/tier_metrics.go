@@ -6,6 +6,7 @@ import (
 	"kvd/lsm/internal/manifest"
 )
 
+// metrics returns the state of tiering (tier.go), with the sizes of the remote SSTables in v.
 func (tm *tierManager) metrics(v *version) TierMetrics {
 	m := TierMetrics{
 		MovedOut: tm.movedOut.Load(), MovedBack: tm.movedBack.Load(),

@@ -18,6 +18,16 @@ import (
 	"kvd/sstable"
 )
 
+// This file moves one SSTable to the object store or back, for moveTables (tier.go). An SSTable in
+// the store is called remote, and has up to three parts:
+//
+//   - The object is the whole file, in the store.
+//   - The tail file is a local copy of its end, with the filter and the index (remote_table.go).
+//   - The optional stub file keeps a small part of each value on the local disk (tier_stubs.go).
+//
+// The manifest lists the database's objects to which no SSTable refers, whether not yet or no
+// longer. They are called dropped, and reconcile (tier_gc.go) deletes them after Tier.Keep.
+
 // moveOut moves t to the object store, unless t cannot be claimed.
 //
 // The last step is a manifest edit that replaces the local SSTable with the remote one. Until then
@@ -44,15 +54,10 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	// Record the object as dropped before it exists, so that reconcile deletes it if the move is
 	// interrupted.
 	//
-	// This manifest edit also ensures that no earlier, failed move of t can still take effect,
-	// which makes it safe to overwrite the tail file below:
-	//
-	//   - If the last edit of an earlier move returned an error, it may have reached the disk
-	//     anyway. A restart would then make t remote, with the tail file of that move.
-	//   - This move overwrites the same file, and deletes it after an error, so t could be left
-	//     without a valid tail file.
-	//   - But the first edit after a failed one replaces the manifest with a new one, which lacks
-	//     the failed edit (see DB.install). That has happened once recordObject has succeeded.
+	// This edit must also precede any change to the tail file. The final edit of an earlier move of
+	// t may have reached the disk although it failed, and a restart would then need that move's
+	// tail file. The first edit after a failed one writes a new manifest without the failed edit
+	// (see DB.install). Once recordObject succeeds, the old tail file is therefore not needed.
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	if err := tm.recordObject(meta.Num, meta.Object, tm.db.age()); err != nil {
@@ -109,6 +114,8 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 // success but store different data.
 func (tm *tierManager) upload(ctx context.Context, name string, t *table) error {
 	size := int64(t.meta.Bytes)
+	// One deadline covers the upload and the three requests that verify it. It allows a minute,
+	// plus the time to transfer the file at the slowest rate.
 	timeout := 6*remote.RequestTimeout + time.Duration(size/remote.MinTransferRate)*time.Second
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
@@ -179,7 +186,7 @@ func writeAndCloseTail(f vfs.File, tail []byte) error {
 }
 
 // moveBack rewrites a remote SSTable as a local one, unless it cannot be claimed. The manifest edit
-// that replaces t also drops its object.
+// that replaces t, in copyTable (scrub_repair.go), also drops its object.
 func (tm *tierManager) moveBack(t *table) error {
 	level, release := tm.db.claim(t)
 	if release == nil {

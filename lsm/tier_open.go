@@ -6,6 +6,8 @@ import (
 	"kvd/lsm/internal/remote"
 )
 
+// This file opens and closes tierManager (tier.go) and its cache of data from the object store.
+
 // open initializes tm and, if there is an object store, creates the cache.
 func (tm *tierManager) open() (err error) {
 	tm.stillOpen = make(map[uint64]struct{})
@@ -25,9 +27,9 @@ func (tm *tierManager) open() (err error) {
 }
 
 // limitRemoteCache limits the disk space and the memory of c. The file of the cache never shrinks,
-// so it may grow only while it takes neither the disk reserve (see the package comment) nor the
-// space for the SSTables that a restore has yet to download. The memory is kept in proportion to
-// the options.
+// so it must not grow into the disk reserve (see the package comment), or into the space for the
+// SSTables that a restore ([RestoreSource]) has yet to download from a backup. Each of the cache's
+// buffers is limited to Options.bufferBytes, which grows with the memtable and the block cache.
 func (db *DB) limitRemoteCache(c *remote.Cache) {
 	c.MayGrow = func() bool {
 		s := db.disk.State()
@@ -45,8 +47,8 @@ func (db *DB) limitRemoteCache(c *remote.Cache) {
 	}
 }
 
-// closeTier deletes all files that linkedFiles has kept, even those that a checkpoint still shares,
-// and closes the caches of the object store and of a restore.
+// closeTier deletes the local files of moved SSTables, even those that a checkpoint still shares
+// (tier_linked.go), and closes the caches of the object store and of a restore.
 func (db *DB) closeTier() error {
 	db.tiering.removeLinkedFiles(true)
 	return errors.Join(db.tiering.cache.Close(), db.restore.cache.Close())

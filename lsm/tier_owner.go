@@ -9,9 +9,12 @@ import (
 	"kvd/lsm/vfs"
 )
 
+// The owner ID is a random number with which the names of a database's objects begin. A database
+// deletes only objects with its own ID (tier_gc.go), so that a copy cannot delete the original's.
+
 // chooseOwner makes sure that no copy of this database shares its owner ID, and initializes the
-// state of loop. The first manifest edit after Open makes the ID durable before any object is
-// written.
+// state of loop (tier.go). The first manifest edit after Open makes the ID durable before any
+// object is written.
 //
 // A copy of the directory has the same manifest, but its lock file has another inode number. The
 // manifest therefore records that number with the ID, and the ID is valid only while it matches.
@@ -40,7 +43,8 @@ func (tm *tierManager) chooseOwner() error {
 	tm.lastPersisted = tm.db.age()
 	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // reconcile soon
 
-	// Find the newest marker. It is the last dropped object with the SSTable number markerTable.
+	// Find the newest marker, the object by which tier_gc.go recognizes the store. The manifest
+	// lists markers in Dropped, oldest first, under the SSTable number markerTable.
 	for _, d := range tm.db.objects.Dropped {
 		if d.Table == markerTable {
 			tm.marker.Store(d.Object)

@@ -12,6 +12,7 @@ import (
 
 // This file detects when the object store becomes unavailable and when it recovers. A probe is one
 // request that only reads. Its result is kept in tierManager.outage, for the metrics and the log.
+// The file also keeps compactions away from remote SSTables, those in the store, after a failure.
 
 const (
 	// storeProbeInterval is how often the store is probed while requests to it fail.

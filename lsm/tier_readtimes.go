@@ -2,7 +2,11 @@ package lsm
 
 import "kvd/lsm/internal/manifest"
 
-// readWindow returns the length of a read window in seconds.
+// This file saves when each SSTable was last used, which decides when it moves to the object store
+// (tier.go). A few reads do not count as a use; see remote.Usage. Times are values of DB.age.
+
+// readWindow returns the length in seconds of the period over which the reads of an SSTable are
+// counted; see readWindowsPerPeriod in tier.go.
 func (tm *tierManager) readWindow() int64 {
 	return seconds(tm.db.opts.Tier.After / readWindowsPerPeriod)
 }

@@ -6,13 +6,18 @@ import (
 	"slices"
 )
 
+// This file selects the SSTables that moveTables (tier.go) moves to the object store and back.
+// Times are values of DB.age. An SSTable is cold if it has not been used for Tier.After.
+//
+// The field table.remote is nil for a local SSTable. It is set for one in the object store, and
+// also for one that a restore has yet to download from a backup. table.inStore tells them apart.
+
 // coldTables returns the SSTables that are due to move out, in the order in which to move them.
 // They are the cold ones and, if the disk is too full, further ones; see dueTables.
 func (tm *tierManager) coldTables(age int64) []*table {
 	// retentionOf tells whether an iterator or a checkpoint would keep the local file of an SSTable
-	// on the disk after a move. It recognizes iterators by the read states that they hold. It is
-	// created before acquireState, so that it does not mistake the state s below for that of an
-	// iterator.
+	// on the disk after a move (tier_fill.go). It recognizes an iterator by its reference to a
+	// readState. It is created first, so that it does not mistake s for such a reference.
 	retentionOf := tm.db.retentionFunc()
 	s := tm.db.acquireState()
 	if s == nil {
@@ -57,32 +62,13 @@ func (tm *tierManager) mustStayLocal(t *table) bool {
 		(len(upper) > 0 && bytes.Compare(t.meta.Largest.User, upper) >= 0)
 }
 
-// dueTables selects the SSTables to move out. The argument tables is sorted by last use, oldest
-// first. An SSTable with garbage is never selected. Any other is selected for one of two reasons:
+// dueTables selects the SSTables to move out, from tables, which is sorted by last use, oldest
+// first. It takes the cold ones, last used no later than coldBefore, and then further ones until
+// need, the disk space to free, is met. spaceNeed and retention are defined in tier_fill.go.
 //
-//   - It is cold: it was last used no later than coldBefore.
-//   - The disk is too full, and its move helps to free space.
-//
-// A move does not always free space immediately, because the local file may be retained. The
-// function retentionOf returns one of three cases:
-//
-//   - notRetained: the move deletes the file.
-//   - retainedByReader: the file stays until an open iterator is closed.
-//   - retainedByLink: the file stays until a checkpoint, which has a hard link to it, is deleted.
-//
-// The argument need (a spaceNeed, in tier_fill.go) therefore has two amounts of bytes to free:
-//
-//   - need.eventually brings the disk usage below Tier.DiskFull. That is not urgent, so every move
-//     counts toward it.
-//   - need.atOnce keeps a nearly full disk from rejecting writes. Only the move of a file that is
-//     not retained counts toward it.
-//
-// need.countMove subtracts an SSTable from the amounts toward which it counts. The move helps
-// unless the file is retained and only need.atOnce remains. The need is met when neither amount is
-// positive, as is the case from the start if the disk is not too full.
-//
-// isBlocked reports that the need remains unmet and that a retained SSTable was skipped. The
-// selection is then worth repeating soon, because the file may be released; see fillWatch.
+// A file is retained if an iterator or a checkpoint would keep it on the disk after the move.
+// isBlocked reports that the need remains unmet and that such a file was skipped. The selection is
+// then worth repeating soon, because the file may be released.
 func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 	retentionOf func(*table) retention) (due []*table, isBlocked bool) {
 	hasSkipped := false
@@ -105,7 +91,8 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 			continue
 		}
 
-		// Space is still needed, so an SSTable that is not cold also moves if that helps.
+		// Space is still needed, so an SSTable that is not cold also moves if that helps. A
+		// retained file does not help if the only remaining need is for space at once.
 		r := retentionOf(t)
 		if r == retainedByLink && !isCold {
 			linked = append(linked, t)
@@ -120,7 +107,8 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 
 	// A checkpoint may be kept forever, so the SSTables that it shares are the last resort. They
 	// cannot be excluded, because a program that always has a recent checkpoint shares all of its
-	// SSTables. Their moves count only toward need.eventually, so they stop when that is covered.
+	// SSTables. Their moves free no space at once, so they cover only need.eventually, the part of
+	// the need that can wait.
 	for _, t := range linked {
 		if need.eventually <= 0 {
 			hasSkipped = true

@@ -23,7 +23,7 @@ import (
 //     called leaving. They are not merged with their neighbors (leavingLocked).
 
 // unreadRange is a key range [lower, upper) that is not in use. The field since is the time of its
-// last use. Like all times here, it is an age of the database; see tierManager.
+// last use. Like all times here, it is an age of the database; see DB.age.
 type unreadRange struct {
 	lower, upper []byte
 	since        int64
@@ -76,7 +76,7 @@ func (tm *tierManager) bottomTables(r unreadRange) []*table {
 }
 
 // isLeaving reports whether a bottom-level SSTable is remote, or has been unused for a read window
-// (see tier.go), so that it is likely to move. age is the current time.
+// (tier_readtimes.go), so that it is likely to move. age is the current time.
 func (tm *tierManager) isLeaving(t *table, age int64) bool {
 	return t.inStore() || (t.usage.LastUsed.Load() < age-tm.readWindow() && !tm.mustStayLocal(t))
 }

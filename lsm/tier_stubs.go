@@ -16,7 +16,8 @@ import (
 
 // Tiering (tier.go) moves the data of cold SSTables to an object store, which makes them remote. A
 // stub is the small part of a value that Tier.Stub extracts, and that stays on the local disk. A
-// caller that needs only that part uses GetStub, and saves a request to the object store.
+// caller that needs only that part, such as the version of a value that it replaces, uses GetStub,
+// and saves a request to the object store.
 //
 // If Tier.Stub is set, the stubs of a remote SSTable are in a local file, NNNNNN.stubs. It is an
 // SSTable without a filter that has the same keys, sequence numbers and kinds, and a stub in place
