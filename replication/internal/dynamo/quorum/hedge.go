@@ -2,7 +2,6 @@ package quorum
 
 import (
 	"slices"
-	"time"
 
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/member/env"
@@ -13,9 +12,6 @@ import (
 // This file keeps a slow or silent node from delaying a write. A silent target gets a fallback
 // replica beside it, and a slow coordinator leaves the write to another owner.
 
-// halfTime returns the time halfway between the start of the write and its deadline.
-func (p *putOp) halfTime() time.Duration { return (p.began + p.deadline) / 2 }
-
 // isOverdue reports whether a target needs a fallback replica: it is silent, or half of the write's
 // time has passed. A target that is merely slow gets none, because reads go to the owners. If
 // fallback replicas completed the quorum, the next read or write could miss this write although all
@@ -25,17 +21,6 @@ func (p *putOp) isOverdue(e *env.Env, t *target) bool {
 		return false
 	}
 	return !e.IsResponsive(t.node) || e.Now.Since >= p.halfTime()
-}
-
-// nextCheck returns when a write that has not responded must check its targets again.
-func (p *putOp) nextCheck(e *env.Env) time.Duration {
-	next := min(p.deadline, e.Now.Since+env.CheckInterval)
-	for _, at := range []time.Duration{p.halfTime(), p.began + env.SilentAfter + time.Millisecond} {
-		if at > e.Now.Since {
-			next = min(next, at)
-		}
-	}
-	return next
 }
 
 // addFallback sends the write to a fallback replica for the owner of a failed or overdue target.

@@ -4,6 +4,8 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/dynamo/verdict"
+	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )
 
@@ -83,4 +85,46 @@ func heldBy(targets []target, onlyAcked bool) []ring.Held {
 		}
 	}
 	return all
+}
+
+// coordinatesAsReplica reports whether this node stores the write as a regular replica, and not as
+// a fallback replica. An owner always does.
+//
+// A second round is a special case, because this node may have ceased to be an owner since the
+// first round. It remains a regular replica for that round as long as it is one of the writers.
+func (p *putOp) coordinatesAsReplica(e *env.Env) bool {
+	return e.Place.Owns(e.Self, p.part) || (p.second != nil && e.Place.Writes(e.Self, p.part))
+}
+
+// isSloppy reports whether the write may use fallback replicas.
+func (p *putOp) isSloppy(e *env.Env) bool { return !isStrict(e, &p.op) }
+
+// setTargetState records that a node has acknowledged the write or has failed. An acknowledgment is
+// final. A target that has failed gets a fallback replica, if possible.
+func (p *putOp) setTargetState(e *env.Env, node ring.NodeID, state targetState) {
+	for i := range p.targets {
+		t := &p.targets[i]
+		if t.node != node || t.state == targetAcked {
+			continue
+		}
+
+		// Record the peer's response time, by which slow and silent nodes are recognized.
+		if t.state == targetWaiting && node != e.Self {
+			e.RequestDone(node, e.Now.Since-t.sent)
+			if state == targetAcked {
+				e.NoteLatency(node, verdict.Write, p.part, e.Now.Since-t.sent)
+			}
+		}
+		t.state = state
+		if state == targetFailed {
+			p.addFallback(e, t)
+		}
+
+		// A peer's response concerns one target, so the search ends here. This node itself can be
+		// listed twice after a change of the owners, as a fallback replica and as an owner. Its one
+		// local write then counts for both entries.
+		if node != e.Self {
+			return
+		}
+	}
 }
