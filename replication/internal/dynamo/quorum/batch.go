@@ -15,6 +15,12 @@ import (
 // could copy one object of a batch from a node that then loses power, and with it the other
 // objects. No object of a batch therefore leaves a node before the batch is durable there.
 
+// otherWrite is the write of one further key of a batch. The first key is in putOp.op.
+type otherWrite struct {
+	wire.Write
+	object []byte // like putOp.object
+}
+
 // checkBatch returns an error if op is a batch that a replica may be unable to decode, because it
 // runs an older release.
 //
@@ -82,6 +88,7 @@ func readsBatches(e *env.Env, id ring.NodeID) bool {
 
 // isReadableBy reports whether a node's release can decode the messages of the write. checkBatch
 // has checked that once, but peers may reconnect or become replicas while the write is in progress.
+// sendTo withholds a message that its target cannot decode, as if it had been lost.
 func (p *putOp) isReadableBy(id ring.NodeID) bool {
 	return !p.op.Independent || readsBatches(p.mode.env, id)
 }

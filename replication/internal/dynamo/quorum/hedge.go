@@ -47,6 +47,16 @@ func (p *putOp) nextFallback(e *env.Env) ring.NodeID {
 	return ""
 }
 
+// shouldForward reports whether another node should coordinate a write with W = need. The best
+// coordinator is an owner that is ready and is not slow. A node is ready once it knows its
+// incarnation, the restart count that makes its dots unique.
+func (qm *Mode) shouldForward(part ring.Partition, need int, isOwner bool) bool {
+	// A write with W = 1 should not depend on any peer. It therefore avoids a slow node only if the
+	// node's disk hangs, which the verdict Silent indicates.
+	mayAvoidSelf := need > 1 || qm.env.Verdict(qm.env.Self) == verdict.Silent
+	return !isOwner || !qm.env.Ready || (mayAvoidSelf && qm.prefersOtherOwner(part))
+}
+
 // prefersOtherOwner reports whether this node is suspect, which means slow or silent (see package
 // verdict), and another owner is a better coordinator.
 func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
@@ -54,6 +64,11 @@ func (qm *Mode) prefersOtherOwner(part ring.Partition) bool {
 	return e.IsSuspect(e.Self) && slices.ContainsFunc(e.Place.Owners(part),
 		func(id ring.NodeID) bool { return e.IsResponsive(id) && !e.IsSuspect(id) })
 }
+
+// warnForwarderIfCutOff tells the peer that has forwarded the write, if there is one, when this
+// node cannot reach a majority of the owners. That peer can then turn to a better connected owner.
+// The write continues here in any case.
+func (p *putOp) warnForwarderIfCutOff(e *env.Env) { e.ResignIfCutOff(p.from, p.part) }
 
 // notePending reports the targets that have not responded to the detector of slow nodes (package
 // verdict). The detector learns from response times, so a very slow target would otherwise leave no

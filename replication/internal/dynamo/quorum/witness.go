@@ -51,8 +51,37 @@ func (p *putOp) needsWitnesses() bool {
 	return !p.op.HasContext && p.second == nil && p.object != nil && !p.replied
 }
 
-// noteComparison takes the findings from a response that says that the write has been applied.
+// consultWitnesses returns false if the write must wait for its witnesses before it reports
+// success. It may respond to the client, or start a second round; see actOnFindings. hasQuorum
+// means that W nodes have acknowledged the write.
+func (p *putOp) consultWitnesses(e *env.Env, hasQuorum bool) bool {
+	if !p.needsWitnesses() {
+		return true
+	}
+	return p.actOnFindings(e, hasQuorum)
+}
+
+// noteOwnComparison records this node's result as a witness, which is used only if the write is
+// blind. The local write then replaces all values that this node has, so there are no findings, and
+// the comparison is complete at once. However, a node that may have missed acknowledged writes
+// proves nothing by finding none, and does not count toward the majority of witnesses.
+func (p *putOp) noteOwnComparison(e *env.Env) {
+	if t := p.targetOf(e.Self); t != nil {
+		t.comparison = inconclusive
+		if p.mode.isConclusiveWitness(p.part) {
+			t.comparison = compared
+		}
+	}
+}
+
+// noteComparison takes the findings from a response, if it says that the write has been applied.
+// That includes the response to an outdated message: a witness that has merged the write may no
+// longer have the values that it found, so it might not report them again.
 func (p *putOp) noteComparison(e *env.Env, from ring.NodeID, m *env.Message) {
+	if m.Ack != env.AckOK && m.Ack != env.AckApplied {
+		return
+	}
+
 	t := p.targetOf(from)
 	if !p.needsWitnesses() || t == nil || t.comparison != notCompared {
 		return

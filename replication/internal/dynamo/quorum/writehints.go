@@ -26,6 +26,22 @@ const (
 	lingerTime = 10 * time.Second
 )
 
+// addKnownHints adds to the local write w the hints that are known to be needed from the start: for
+// the owners without a target, and for the owner whose fallback replica this node is. w.Targets
+// lists the owners that get a hint.
+func (p *putOp) addKnownHints(e *env.Env, w *replica.Work, isReplica bool) {
+	for _, id := range p.unassigned {
+		if p.needsHint(e, id) || !isReplica { // a fallback replica never omits a hint
+			w.Targets = append(w.Targets, id.Number())
+		}
+	}
+	for _, t := range p.targets {
+		if t.node == e.Self && t.owner != e.Self {
+			w.Targets = append(w.Targets, t.owner.Number())
+		}
+	}
+}
+
 // hintTime returns when a write that has responded stops waiting for the remaining targets.
 func (p *putOp) hintTime() time.Duration {
 	return max(min(p.deadline, p.began+lingerTime), p.repliedAt) + hintGrace

@@ -17,46 +17,23 @@ func (p *putOp) startLocalWrite(e *env.Env, isReplica bool, expires uint64) {
 	*w = replica.Work{Kind: replica.WorkUpdate, For: env.ForPut, ID: p.id, Part: p.part,
 		Key: op.Key, Value: op.Value, Expires: expires, Tombstone: op.Tombstone, Seen: p.seen,
 		Newest: p.newest, Blind: !op.HasContext && p.second == nil, Durability: op.Durability}
-	p.addOthers(e, w) // the further keys of a batch
+	p.addOthers(e, w) // the further keys of a batch; see batch.go
 	if p.second != nil {
-		p.second.fill(w) // a second round derives its write from the findings of the first
+		p.second.fill(w) // from the findings of the first round; see secondround.go
 	} else {
 		for i := range w.NumKeys() {
-			p.applyStampBounds(e, w.KeyAt(i)) // the ceiling and, for a repeat, the marker
+			p.applyStampBounds(e, w.KeyAt(i)) // the ceiling; see attempt.go
 		}
 	}
 
-	// Record this node's result as a witness. That is done for every write, but is used only if the
-	// write is blind. The local write then replaces all values that this node has, so there are no
-	// findings, and the comparison is complete at once. However, a node that may have missed
-	// acknowledged writes proves nothing by finding none. Its comparison is inconclusive, and does
-	// not count toward the majority of witnesses.
-	if t := p.targetOf(e.Self); t != nil {
-		t.comparison = inconclusive
-		if p.mode.isConclusiveWitness(p.part) {
-			t.comparison = compared
-		}
-	}
+	p.noteOwnComparison(e)           // witness.go
+	p.addKnownHints(e, w, isReplica) // writehints.go; fills w.Targets
 
-	// Some hints are known to be needed already, and are stored together with the value: for the
-	// owners without a target, and for the owner whose fallback replica this node is. w.Targets
-	// lists the owners that get these hints, and is not the same list as p.targets.
-	for _, id := range p.unassigned {
-		if p.needsHint(e, id) || !isReplica { // a fallback replica never omits a hint
-			w.Targets = append(w.Targets, id.Number())
-		}
-	}
-	for _, t := range p.targets {
-		if t.node == e.Self && t.owner != e.Self {
-			w.Targets = append(w.Targets, t.owner.Number())
-		}
-	}
-
-	// A fallback replica deletes its copy of the key when it has delivered the hint, so a copy
-	// without a hint would stay forever, and must not be stored. This node has no hint to store if
-	// all owners are usable, so that none needs a fallback replica. That happens, for example, if
-	// the write began here on an owner, the partition has since moved away, and begin has run again
-	// for a retry or for a second round.
+	// A fallback replica deletes its copy of the key when it has delivered the hint, so it must not
+	// store a copy without one. It has no hint if no owner needs a fallback replica, for example if
+	// the partition has moved away from this node before a retry or a second round.
+	// localWriteFailed (writeerrors.go) then forwards the write to an owner if it can, and
+	// otherwise responds with an error.
 	if !isReplica && len(w.Targets) == 0 {
 		p.localWriteFailed(e, replica.ErrStale)
 		return

@@ -40,6 +40,31 @@ func (p *putOp) targetOf(node ring.NodeID) *target {
 
 func (p *putOp) isTarget(id ring.NodeID) bool { return p.targetOf(id) != nil }
 
+// chooseTargets sets p.targets and p.unassigned, and records the partition epoch for which they
+// hold. isReplica is false if this node is a fallback replica.
+//
+// While a partition moves, both its old and its new owners must receive every write. Together they
+// are its writers (Place.Writers and Place.Writes), whereas Place.Owners and Place.Owns cover only
+// the set that serves reads. At all other times, the writers are the owners.
+func (p *putOp) chooseTargets(e *env.Env, fallbacks []ring.NodeID, sloppy, isReplica bool) {
+	// A target must be reachable and, for a batch, run a release that can decode it (batch.go).
+	isUsable := p.canReach
+	if !isReplica {
+		// startPut would have forwarded the write to a responsive owner, so an owner that is still
+		// connected is probably silent. It needs a fallback replica too, so here a target must also
+		// be responsive.
+		isUsable = func(id ring.NodeID) bool { return e.IsResponsive(id) && p.isReadableBy(id) }
+	}
+
+	// A node that is not ready must not assign dots. It chooses no targets, so that begin refuses
+	// the write.
+	if e.Ready {
+		p.targets, p.unassigned = planWrite(p.targetSpace[:0], e.Place.Writers(p.part), fallbacks,
+			sloppy, isUsable)
+	}
+	p.epoch = e.Place.Stamp(p.part)
+}
+
 // planWrite assigns a target to each owner: the owner itself if it is reachable, and otherwise,
 // with a sloppy quorum, the next reachable fallback replica. It returns the owners without a target
 // as unassigned. It appends to targets.

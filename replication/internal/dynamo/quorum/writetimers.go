@@ -22,7 +22,7 @@ func (p *putOp) Wake(e *env.Env) {
 		}
 	}
 	if !p.replied {
-		e.ResignIfCutOff(p.from, p.part) // as in begin; the write continues
+		p.warnForwarderIfCutOff(e)
 	}
 	p.notePending(e) // tells the detector of slow nodes which targets have not responded yet
 	p.check(e)
@@ -36,6 +36,16 @@ func (p *putOp) Wake(e *env.Env) {
 		p.alarm.Set(e, p.id, min(p.hintTime(), e.Now.Since+env.MaxHintDelay/2))
 	} else {
 		p.alarm.Set(e, p.id, p.nextCheck(e))
+	}
+}
+
+// wakeEarlyIfSilent is called when the write has been sent to t. A target that is silent already
+// will probably not respond. If a fallback replica could take its place, Wake should add one before
+// the next regular check. It is therefore also called after the hedge delay, the time within which
+// that node normally responds.
+func (p *putOp) wakeEarlyIfSilent(e *env.Env, t *target) {
+	if !e.IsResponsive(t.node) && p.isSloppy(e) && len(e.Place.Fallbacks(p.part)) > 0 {
+		e.WakeAt(p.id, t.sent+e.HedgeDelay(t.node))
 	}
 }
 
@@ -56,8 +66,8 @@ func (p *putOp) halfTime() time.Duration { return (p.began + p.deadline) / 2 }
 // cannotReachQuorum reports whether the write can no longer get W acknowledgments, because too
 // many targets have failed or their responses are known to be lost.
 func (p *putOp) cannotReachQuorum(e *env.Env) bool {
-	// No response counts as lost during the first CheckInterval (see Env.IsResponseLost), so the
-	// test is skipped until then. If all targets respond sooner, check ends the write without it.
+	// No response counts as lost during the first CheckInterval (see Env.IsResponseLost). Failures
+	// need not be counted that early either, because check responds once no target is pending.
 	if p.object == nil || e.Now.Since < p.began+env.CheckInterval {
 		return false // the write has not been sent yet, or has only just begun
 	}
