@@ -17,7 +17,8 @@ const maxConsecutiveErrors = 100
 // means that the run could not start, was aborted or canceled, or that a verified read was wrong
 // (*ValueError). If the run started, a Result is returned even with an error.
 //
-// Every run inserts the same sequence of keys beyond the loaded ones.
+// Every run inserts the same sequence of keys beyond the loaded ones, so the inserts of a second
+// run on the same store overwrite those of the first.
 func Run(ctx context.Context, t Target, s Spec) (*Result, error) {
 	return run(ctx, t, s, sleep)
 }
@@ -66,7 +67,12 @@ func (w *Workload) writes() bool {
 }
 
 // runner is the state of one run, shared by its workers. A run has up to two phases: the warm-up,
-// and the measured phase. See the package comment for open and closed loops.
+// and the measured phase. See the package comment for open and closed loops. A worker (worker.go)
+// executes the operations, and its chooser (workload.go) selects them and their keys.
+//
+// Two kinds of [Workload] need special handling. A fill (Workload.Fill) writes each of the
+// Spec.Keys initial keys once, and then ends. Workload.Writer adds a background worker, which
+// updates random keys while the others run.
 type runner struct {
 	// Fixed after newRunner.
 	target  Target
@@ -78,7 +84,8 @@ type runner struct {
 	workers []*worker
 	hashing bool // the run is deterministic, so it reports a hash of what it reads
 
-	// Fixed during a phase.
+	// The state of a phase. The workers do not modify it. dispatch sets late and planned, which are
+	// read only after it has returned.
 	base    time.Time // start of the phase
 	until   int64     // ns after base; 0 = no limit
 	elapsed time.Duration
@@ -90,8 +97,8 @@ type runner struct {
 	done    chan struct{}
 
 	// Safe for concurrent use.
-	front    frontier
-	sequence atomic.Uint64
+	front    frontier      // tracks which inserts have finished; see workload.go
+	sequence atomic.Uint64 // the next position of a fill, which all workers take keys from
 	stopped  atomic.Bool
 	rec      recorder
 
@@ -122,7 +129,9 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 		// finish.
 		overwrite, _ := WorkloadByName("overwrite")
 		w := r.newWorker(s.Workers, &overwrite, zipf)
-		// As the only writer, it owns all keys.
+		// With a Ledger, the keys are divided into shards, and each worker updates only its own.
+		// This worker is the only writer, so it gets a single shard with all keys. Without a
+		// Ledger, shards remains 0, which means that the keys are not divided.
 		w.choose.shard = 0
 		w.choose.shards = min(1, w.choose.shards)
 		w.background = true
@@ -131,6 +140,8 @@ func newRunner(t Target, s Spec, load Workload, sleep func(time.Duration)) (*run
 	return r, nil
 }
 
+// newWorker returns worker i. Its random numbers depend on the seed, on i and on Spec.Stream, so
+// that runs with the same keys can make independent choices.
 func (r *runner) newWorker(i int, load *Workload, zipf Zipf) *worker {
 	w := &worker{run: r, samples: make([]sample, 0, maxBufferedSamples), choose: chooser{
 		load: load, space: r.space, front: &r.front, sequence: &r.sequence, limit: r.spec.Ops,
@@ -181,6 +192,8 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 		background.Go(func() { r.report() })
 	}
 
+	// Each worker runs one of two loops. w.open executes an operation for each ticket from
+	// dispatch. w.closed(n) executes n operations back to back, and has no such limit if n is 0.
 	for i, w := range r.workers {
 		quota := share(ops, uint64(i), uint64(r.spec.Workers))
 		switch {
@@ -189,7 +202,7 @@ func (r *runner) phase(ctx context.Context, d time.Duration, ops uint64) {
 		case r.spec.Rate > 0:
 			foreground.Go(w.open)
 		case r.load.Fill || ops == 0:
-			foreground.Go(func() { w.closed(0) }) // the shared sequence ends a fill
+			foreground.Go(func() { w.closed(0) }) // a fill ends when r.sequence runs out of keys
 		case quota > 0:
 			foreground.Go(func() { w.closed(quota) })
 		}

@@ -14,8 +14,9 @@ import (
 // installed or abandoned.
 //
 // If the other inputs have no keys within the range of an input from Target, that table need not be
-// rewritten. Before running the job, the caller may remove it from Inputs. It must then add the
-// table's first key to Cuts, so that no output spans the table.
+// rewritten. Before running the job, the caller may remove it from Inputs, although Check rejects
+// the job from then on. It must then add the table's first key to Cuts, so that no output spans the
+// table.
 type Job struct {
 	Level, Target int
 	// Inputs are the input tables of Level and of Target. L0 tables are ordered newest first.
@@ -41,7 +42,7 @@ type Job struct {
 	// Reason says why the job was picked, in a word or two, for the log.
 	Reason string
 
-	lo, hi []byte // Range, cached because the picker needs it for each L0 group
+	lo, hi []byte // Range, cached because the picker needs it repeatedly; see l0.go
 }
 
 // makeJob returns a Job with the given inputs and the fields derived from them.

@@ -80,7 +80,7 @@ func (p *Picker) Pick(l *Levels, o *Limits) (Job, bool) {
 	if j, ok := p.pickByScore(l, &targets, p.scoresWithoutBusy(l, sizes, &targets, o), o); ok {
 		return j, true
 	}
-	if j, ok := p.pickJoin(l, &targets, &sizes, o); ok {
+	if j, ok := p.pickJoin(l, &targets, &sizes, o); ok { // see small_tables.go
 		return j, true
 	}
 	return p.pickEarned(l, &targets, o)
@@ -133,7 +133,8 @@ func (p *Picker) pickByScore(l *Levels, t *Targets, scores [NumLevels]float64,
 				return j, true
 			}
 			// A blocked L0 is waiting for tables of the base level. A succession of other jobs out
-			// of that level could starve L0, so this loop picks none of them.
+			// of that level could starve L0, so the rest of this loop skips the level. If its score
+			// is higher than that of L0, it has been tried already.
 			if isBlocked {
 				reservedLevel = t.Base
 			}
@@ -228,10 +229,11 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 }
 
 // tooExpensive reports whether a job from L0 rewrites more than Config.Multiplier bytes of the base
-// level for each byte that it moves down. That is the usual cost of a job from a deeper level,
-// because each level is Multiplier times as large as the one above. The base level is the
-// exception: its target is normally at most twice that of L0 (maxBaseFactor). A job from a full L0
-// therefore normally rewrites at most two bytes for each, which is well within this limit.
+// level for each byte that it moves down, which is the usual cost of a job from a deeper level.
+// That happens if L0 holds little data: it is full only by the number of its tables, or it is
+// compacted before it is full. An L0 that has reached its target size normally rewrites at most two
+// bytes for each, because the base level's target is normally at most twice as large
+// (maxBaseFactor).
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }

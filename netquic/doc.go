@@ -77,8 +77,8 @@
 // memory each request needs.
 //
 // The server never refuses a response that the handler has produced. Instead, the context of
-// Handler.Call carries a budget.Lease, so that the handler can reserve the memory of a read in
-// advance, and refuse the read if that fails.
+// Handler.Call carries a [kvd/lsm/budget.Lease], so that the handler can reserve the memory of a
+// read in advance, and refuse the read if that fails.
 //
 // Clients also protect an overloaded server. When calls use much of their timeout, a client limits
 // its calls in flight. Further calls wait, and the newest is sent first, because it has the most
@@ -227,26 +227,27 @@
 //     claim.
 //  2. The other node admits the dialer and sends its own hello. The dialer then admits or rejects
 //     that node.
-//  3. The node with the larger name sends the byte 1.
+//  3. The node with the larger name sends the byte 1, which offers the connection.
 //  4. The node with the smaller name closes the connection if it has another to the same process.
-//     Otherwise it responds with the byte 1, and the connection replaces any older one.
+//     Otherwise it accepts with the byte 1, and the connection replaces any older one. Only this
+//     node decides, so both keep the same connection.
 //
 // The dialer also offers the older version, [PeerProtocol] (kvd-peer/1), which older releases
 // select. Such a connection is one-way: only the dialer sends on it, so a pair of nodes needs two.
 // The claim is part of the TLS server name. In place of the handshake above, the dialer waits up to
 // 5 s for the welcome on a unidirectional stream.
 //
-// When a peer opens a new connection, it may have restarted, and a message on the old connection
-// would be lost. The node therefore sends a 32-byte probe on the old connection. A peer that has
-// restarted responds with a QUIC stateless reset, which closes that connection. QUIC's own PING
-// packets are too small to trigger a reset. The keys for resets and address tokens survive a
-// restart, because they are derived with HKDF-SHA256 from a stored secret. On a cluster member,
-// that is the node's private key. Otherwise it is the random file secret.bin, which
+// With either version, a peer that opens a new connection may have restarted, and a message on the
+// old connection would be lost. The node therefore sends a 32-byte probe on the old connection. A
+// peer that has restarted responds with a QUIC stateless reset, which closes that connection.
+// QUIC's own PING packets are too small to trigger a reset. The keys for resets and address tokens
+// survive a restart, because they are derived with HKDF-SHA256 from a stored secret. On a cluster
+// member, that is the node's private key. Otherwise it is the random file secret.bin, which
 // [EnsureIdentity] creates.
 //
-// In addition to its limit on client connections, a member allows four per peer. It learns who is
-// connecting only when the handshake completes, so a flood of unfinished handshakes from addresses
-// that pass QUIC's address validation can block both clients and peers.
+// In addition to its limit on client connections, a member allows four connections per peer. It
+// learns who is connecting only when the handshake completes, so a flood of unfinished handshakes
+// from addresses that pass QUIC's address validation can block both clients and peers.
 //
 // # Memory accounting
 //

@@ -54,8 +54,8 @@ type WriterOptions struct {
 // Entries normally pass through a buffer, the field block, until their block is full. Two kinds of
 // entry bypass it, and are written at once as a block of their own, called a direct block: a very
 // large value (large_block.go), and an entry whose compressed block is copied from another table
-// (copy_block.go). Either does so only if it starts a block. A very large value normally does,
-// because it does not fit in the current one.
+// (copy_block.go). Such an entry bypasses the buffer only if it is the first of a block. A very
+// large value normally is, because it does not fit in the current block.
 //
 // A block exceeds BlockBytes if a single entry does, or if adjacent keys share more than 256 bytes.
 // In that case it may grow to 16 times the shared length, which keeps the index small.
@@ -226,7 +226,8 @@ func (w *Writer) finishOrExtendBlock(k Key, entryBytes, shared int) error {
 
 	// If k continues a run of keys with a long common prefix, and that run began within this block,
 	// then its beginning is a better place to end the block. runStart is the index, within the
-	// block, of the run's first entry.
+	// block, of the run's first entry. It is 0 if the run begins with the block, which then cannot
+	// be split before it.
 	if shared > longPrefixBytes && w.block.runStart > 0 {
 		if err := w.splitBeforeRun(); err != nil {
 			return err

@@ -50,7 +50,7 @@
 // that identifies this use of the file, and a log ID that distinguishes segments of different logs.
 // It contains no position, because a segment is prepared before its starting position is known.
 //
-// A frame holds the records of one group commit. Integers are little-endian:
+// A frame holds the records of one group commit, or a part of them. Integers are little-endian:
 //
 //	payloadLen u32 | sum u32 | pos u64 | durable u64 | payload | zeros to a multiple of 8
 //

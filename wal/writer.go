@@ -89,7 +89,7 @@ type Writer struct {
 	flushNumber  uint64 // number of the current or last flush
 	flushing     bool   // there is a leader
 	gathering    bool   // the leader has not yet formed its group; see gatherLocked
-	gatherCredit int    // flushes that will still try gathering; renewed whenever it adds records
+	gatherCredit int    // flushes that will still try gathering; renewed if gathering succeeds
 	groupEnd     Pos    // end of the last group formed
 	syncing      bool   // the current flush syncs
 	trimResult   *error // set by Trim, to request a trim from the flush and receive its result
@@ -182,13 +182,14 @@ func (w *Writer) Append(rec []byte) Pos {
 	}
 
 	// A buffer that is too small grows to the size of a full frame in one step, because doubling
-	// creates as much garbage as data. The extra page holds the padding that writePart appends.
+	// creates as much garbage as data. The extra page is for writePart (flush.go), which pads a
+	// frame that enters a new page of the file to the end of that page.
 	const fullBufferBytes = frameHeadroom + targetFrameBytes
 	if need := len(w.buf) + size; need > cap(w.buf) && need <= fullBufferBytes {
 		w.buf = append(make([]byte, 0, fullBufferBytes+pageBytes), w.buf...)
 	}
 
-	// The record follows its length, which is a uvarint. A short length is a single byte.
+	// The record follows its length, which is a uvarint. The first branch is a fast path.
 	if len(rec) < 0x80 {
 		w.buf = append(w.buf, byte(len(rec)))
 	} else {

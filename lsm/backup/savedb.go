@@ -19,7 +19,7 @@ const checkpointName = "backup-checkpoint"
 
 // SaveDB backs up an open database without blocking reads or writes. The backup contains every
 // write that returned before the call, including data in remote SSTables. Give each database its
-// own store or prefix. progress may be nil.
+// own store or prefix. A database that was opened with Options.FS is refused. progress may be nil.
 //
 // SaveDB creates a checkpoint in the subdirectory backup-checkpoint and removes it afterward. If
 // the process crashes first, the next call removes it. Only one call at a time may back up a

@@ -1,6 +1,6 @@
-// Package metamorphic tests kvd/lsm against its documented behavior. The package serves kvd itself;
-// applications test with [kvd/lsm/vfs]. It generates random operation lists, replays each list on
-// databases with very different options, and compares all results. The package contains only tests:
+// Package metamorphic tests kvd/lsm against its documented behavior. It generates random operation
+// lists, replays each list on databases with very different options, and compares all results. The
+// package serves kvd itself; applications test with [kvd/lsm/vfs]. It contains only tests:
 //
 //	go test ./lsm/metamorphic -budget=10m
 //
@@ -38,7 +38,7 @@
 // # List format
 //
 // A list is a text file with one operation per line, so a failing list can be saved and replayed.
-// This list uses every operation and passes:
+// This list uses every operation, has no "options" lines, and passes:
 //
 //	put db "k" 30:7 sync
 //	put db "\x00"*3+"\xff" 70000:8 nosync
@@ -94,8 +94,8 @@
 // Some operations need explanation:
 //
 //   - "take" deletes the given number of pairs from the first or last end, in one batch.
-//   - "ingest" builds tables with the given number of keys each, and ingests them. An even number
-//     sets SkipChecksums. The writes after "overlay" are made by IngestOptions.Overlay.
+//   - "ingest" builds tables with the given number of keys each, and ingests them. If that number
+//     is even, it sets SkipChecksums. The writes after "overlay" are made by IngestOptions.Overlay.
 //   - "begin" takes a kind and the durability of the commit; writes to the handle ignore their own.
 //     The kinds "writable" and "readonly" call Begin, "update" and "view" suspend UpdateContext and
 //     View inside their function, and "indexed" creates an indexed batch.
@@ -105,9 +105,9 @@
 //   - "crash" takes a mode of vfs.Mem.Crash, a seed, and the action before the crash (sync, flush
 //     or none). With "peek", the crashed database is first opened read-only. With "again", the
 //     power fails a second time after recovery.
-//   - "interrupt" copies the disk as a power loss before the nth following file modification would
-//     leave it, usually in the middle of an operation. The copy is recovered and checked, and the
-//     list continues on the original disk.
+//   - "interrupt" takes a mode of vfs.Mem.Crash and a number n. It copies the disk as a power loss
+//     before the nth following file modification would leave it, usually in the middle of an
+//     operation. The copy is recovered and checked, and the list continues on the original disk.
 //   - "options" lines give the plans under which to replay the list.
 //
 // # Failures

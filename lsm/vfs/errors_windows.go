@@ -53,7 +53,8 @@ func portableError(err error) error {
 }
 
 // retryWhileInUse repeats call for about a second while its error may mean that a file is open
-// elsewhere. Virus scanners and indexers briefly open new files without sharing them.
+// elsewhere. Virus scanners and indexers briefly open new files without sharing them. portableError
+// maps a sharing violation to EACCES, which matches fs.ErrPermission.
 func retryWhileInUse(call func() error) error {
 	for delay := time.Millisecond; ; delay *= 2 {
 		err := portableError(call())

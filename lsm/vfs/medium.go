@@ -4,7 +4,7 @@ package vfs
 const MediumAlign = 4096
 
 // OpenMedium opens an existing file for direct reads, which bypass the operating system's page
-// cache and leave it unchanged. Use it to detect corruption on the disk itself.
+// cache and leave it unchanged. Use it to detect corruption on the storage medium itself.
 //
 // The offset, length and buffer address of a read should be multiples of [MediumAlign]. Large
 // slices are suitably aligned. A read that crosses the end of the file returns the available bytes.

@@ -76,7 +76,8 @@ type Leader struct {
 	// the callback has returned.
 	Survey func(*floor.Survey)
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
-	// It receives the records of a transaction within one call of a method of the Leader.
+	// It receives all records of a transaction before the Leader returns to its caller, so the
+	// caller never sees only some of them.
 	Chosen func(key string, rec *Record)
 	// Failure is an optional argument of the next call of Receive, which resets it. A response with
 	// the verdict Failed does not say why the acceptor has failed, so a caller that knows the cause
@@ -249,6 +250,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
+	// A promise carries the acceptor's commit record, if it has one; see the package comment.
 	if hasCommitRecord := m.Record.At != 0; hasCommitRecord {
 		l.commits.isRecordReported = true
 	}
@@ -293,7 +295,8 @@ func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 // for lack of that promise, it receives the outstanding Learns and the Confirm again. Otherwise,
 // with another acceptor down, they would find no quorum until Resend repeats them, which it does
 // only after they have been outstanding for a whole interval between two calls. Accepts are not
-// repeated, because an acceptor stores them without a promise.
+// repeated, because they are not rejected for that reason: in Paxos, an acceptor may accept any
+// round that is not below its promise.
 func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 	i := slices.Index(l.lagging, acceptor)
 	if i < 0 {

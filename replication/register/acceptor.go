@@ -31,7 +31,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 		resp.Last = r.Accepted
 		resp.Value = r.Value
 		r.Promised = m.Ballot
-	default:
+	default: // Accept
 		resp.Kind = Accepted
 		r = Record{Promised: m.Ballot, Accepted: m.Ballot, Value: m.Value}
 	}

@@ -20,7 +20,7 @@ import (
 // A Tree stores only the leaves. The root and the summary are computed when they are needed, and
 // the keys are not in the tree. The nodes list the keys of a differing leaf from their stores.
 
-// Leaves is the number of leaves of a [Tree], 256.
+// Leaves is the number of leaves of a [Tree], 256. leafBits and [LeafOf] are in ring.go.
 const Leaves = 1 << leafBits
 
 const (
@@ -118,7 +118,8 @@ func (t *Tree) Update(leaf int, before, after uint64) {
 	t.SetLeaf(leaf, t.Leaf(leaf).With(before, after))
 }
 
-// Join adds all entries of o to t. The two trees must have no entries in common.
+// Join adds all entries of o to t, such as those of an ingested SSTable. The two trees must have no
+// entries in common.
 func (t *Tree) Join(o *Tree) {
 	for i := range Leaves {
 		a, b := t.Leaf(i), o.Leaf(i)
@@ -126,7 +127,7 @@ func (t *Tree) Join(o *Tree) {
 	}
 }
 
-// Entries returns the number of entries.
+// Entries returns the number of keys that the tree summarizes.
 func (t *Tree) Entries() int {
 	n := 0
 	for i := range Leaves {

@@ -50,8 +50,8 @@ type Member struct {
 	Zone string
 	// Weight is the member's share of the data, relative to the other members. 0 means 1.
 	Weight int
-	// State and Disk are meaningful only in a Topology. Disk is the ID of the member's disk, or 0
-	// until that is known.
+	// State and Disk are set only in a Topology; elsewhere State has its zero value, Full. Disk is
+	// the ID of the member's disk, or 0 until that is known.
 	State MemberState
 	Disk  uint64
 }

@@ -491,7 +491,7 @@ func EncodeContext(c Clock, newest Stamp, cluster uint64, key []byte) []byte {
 
 // AppendContext is like [EncodeContext], but appends the context to dst.
 func AppendContext(dst []byte, c Clock, newest Stamp, cluster uint64, key []byte) []byte {
-	b := appendClock(append(dst, contextFormat), c.Writes())
+	b := appendClock(append(dst, contextFormat), c.Writes()) // without the markers
 	b = binary.AppendUvarint(b, uint64(newest))
 	return binary.LittleEndian.AppendUint64(b, contextSum(b[len(dst):], cluster, key))
 }

@@ -30,7 +30,8 @@ import (
 // The exact conditions are in replication/internal/member/replica/actor.go.
 type Actor uint64
 
-// MakeActor returns the actor for a node number and an incarnation, which must be at least 1.
+// MakeActor returns the actor for a node number and an incarnation. An actor that writes has an
+// incarnation of at least 1.
 func MakeActor(node, incarnation uint32) Actor { return Actor(node)<<32 | Actor(incarnation) }
 
 // Node returns the node number, as computed by ring.NodeID.Number.
@@ -53,6 +54,9 @@ func compareDots(a, b Dot) int {
 // Clock is a version vector. For each actor it holds the highest dot seen, which also covers all
 // earlier dots of that actor. It is sorted by actor, has at most one entry per actor, and has no
 // Seq of 0. Clocks are immutable, so they may share memory.
+//
+// A clock belongs to one key, but dots are numbered per partition, so it also covers dots of writes
+// to other keys. That is harmless, because it is only tested against the dots of its own key.
 type Clock []Dot
 
 // Order is the causal relation of one clock to another.

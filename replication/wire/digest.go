@@ -11,10 +11,11 @@ import (
 // A KindDigest request asks one replica for a digest of its own values of some keys, so that a
 // client can verify a bulk load without reading it back:
 //
-//	request:  17 | epoch uvarint | ( key field )+
-//	response: 00 | digest u64, or nothing if the node cannot compute it
+//	request:  0x17 | epoch uvarint | ( key field )+
+//	response: 0x00 | digest u64, or nothing if the node cannot compute it
 //
-// The first bytes are in hexadecimal. See [Digest] for the definition of the digest.
+// The epoch is that of the ring by which the client has routed the request. A node computes the
+// [Digest] only if each key has exactly one value, and its read would count toward a quorum.
 
 // AppendDigestRequest appends the part of a KindDigest request that follows its kind.
 func AppendDigestRequest(dst []byte, epoch uint64, keys [][]byte) []byte {

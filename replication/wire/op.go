@@ -11,11 +11,22 @@ import (
 	"kvd/replication/version"
 )
 
-// Op is a request to a cluster. Kind determines which fields are used. A field comment that begins
-// with kinds, such as "write:", applies to requests of those kinds. The kind page is one page of a
-// range scan, and change is a conditional write or an addition in a linearizable bucket.
+// Op is a request to a cluster. Kind (request.go) determines which fields are used:
+//
+//   - read and write access one key, and batch writes several.
+//   - page returns one page of a range scan.
+//   - change is a conditional write or an addition, and transact is a transaction. Both are for
+//     linearizable buckets.
+//   - invoke carries an opaque payload from a node to the leader of the partition of Key.
+//   - journal returns a page of the members' journals of changes, and await waits for a new entry.
+//     In both, Key is a key prefix, and Value is the encoded request.
+//   - members lists or changes the members of the cluster, and users does so for its users. The
+//     latter has a UsersRequest in Change, and sets OnlyPlan if it only reads.
+//   - explain returns an [Explanation] of Key, and ring returns the [Ring].
+//
+// A field comment that begins with kinds, such as "write:", applies to requests of those kinds.
 type Op struct {
-	Kind       Kind   // from KindRead on
+	Kind       Kind   // one of the kinds of cluster requests
 	Epoch      uint64 // of the ring by which the sender has routed the request
 	Level      ring.Level
 	Strict     bool // strict quorum: do not count fallback replicas
@@ -26,7 +37,7 @@ type Op struct {
 	Key        []byte         // batch: of its first write; transact: its first key
 	Value      []byte         // multi-key request: all that follows the kind; invoke: the payload
 	Others     []Write        // batch: its other writes
-	TTL        uint64         // write, change: in milliseconds; if 0, Expires applies
+	TTL        uint64         // write, change: in milliseconds; 0 means none; excludes Expires
 	Expires    uint64         // write, change: in Unix milliseconds; 0 means never
 	TellExpiry bool           // read, page: the response includes expiry times
 	TellDetail bool           // read: the response has a Detail; implies TellExpiry
@@ -42,14 +53,19 @@ type Op struct {
 	// AwaitReplicas makes a write that has reached its consistency level wait, for a limited time,
 	// for the other responsive replicas. It does not affect the outcome.
 	AwaitReplicas bool
-	// HasDefaultTTL means that TTL is that of a cache bucket, which does not replace the expiry of
-	// an existing counter. The node that executes the request sets it; it is not encoded.
+
+	// The next three fields concern the default TTL, which a cache bucket gives to a write that has
+	// no expiry. Clients normally do not see the resulting expiry time, so it is stored with a mark
+	// that hides it.
+	//
+	// HasDefaultTTL means that TTL is such a default, which does not replace the expiry of an
+	// existing counter. The node that executes the request sets it; it is not encoded.
 	HasDefaultTTL bool
-	// HidesExpiry means that clients will not see that default TTL. It is encoded only for a page,
-	// which then omits such expiry times.
+	// HidesExpiry makes a write store that mark; the executing node sets it. In a page, it makes
+	// the response omit the marked expiry times. It is encoded only for a page.
 	HidesExpiry bool
-	// ShowsExpiry means that the response does show a default TTL. The executing node sets it from
-	// SeesDefaultTTL; it is not encoded.
+	// ShowsExpiry makes the request treat the marked expiry times that it finds as ordinary ones.
+	// The executing node sets it from [Op.SeesDefaultTTL]; it is not encoded.
 	ShowsExpiry bool
 	// Independent marks a batch that only groups writes for efficiency. Its keys need the same
 	// partition instead of the same hash tag, and it is not atomic.
@@ -78,9 +94,12 @@ type Op struct {
 	// after a failure. It begins with AttemptMarker and ends the encoding; see
 	// docs/reference/protocol.md. It is sent only if Ring.TakesAttempts is set.
 	Attempt []byte
-	// Floor and Ceiling bound the timestamp of a write or batch in a siblings or lww bucket, so
-	// that it can be repeated after a failure. They are in Unix milliseconds, and a Ceiling of 0
-	// means none. They change the response, and are sent under the same condition as Attempt.
+	// Floor and Ceiling bound the timestamp of a write or batch in a siblings or lww bucket. They
+	// are in Unix milliseconds, and a Ceiling of 0 means none. A sender that gets no response
+	// repeats the write with the old ceiling as its floor, so the repetition is newer than the
+	// first attempt; see replication/internal/sender/ceiling.go. With a Ceiling, a successful
+	// response ends with the node's wall clock, from which the sender computes later ceilings. Both
+	// are sent only if Ring.TakesAttempts is set.
 	Floor, Ceiling uint64
 
 	// Patient is used only by the client. It means that the node must wait for other nodes before
@@ -98,7 +117,7 @@ const (
 	opWithExpiry  = 1 << 3   // read, page
 	opDetail      = 1 << 4   // read
 	opFlags       = 1<<5 - 1 // all of bits 0 to 4
-	opCanonical   = 1 << 5   // change
+	opCanonical   = 1 << 5   // change; see Change.Canonical
 	opAwait       = 1 << 5   // write, batch
 	opIndependent = 1 << 6   // batch
 	opBounds      = 1 << 7   // write, batch
@@ -134,6 +153,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 	}
 
 	dst = binary.AppendUvarint(dst, o.Epoch)
+	// opExpires and opWithExpiry are the same bit, so one term sets it for writes and for reads.
 	flags := flagIf(o.Strict, opStrict) | flagIf(o.Tombstone, opTombstone) |
 		flagIf(o.HasContext, opContext) | flagIf(o.TellExpiry || o.Expires > 0, opExpires) |
 		flagIf(o.TTL > 0, opTTL)
@@ -156,7 +176,7 @@ func (o *Op) AppendTo(dst []byte) []byte {
 		if !o.Tombstone {
 			dst = fields.AppendField(dst, o.Value)
 		}
-		if end := max(o.TTL, o.Expires); end > 0 {
+		if end := max(o.TTL, o.Expires); end > 0 { // at most one of them is set
 			dst = binary.AppendUvarint(dst, end)
 		}
 	case KindBatch:
@@ -221,8 +241,9 @@ func (d *Decoder) writeHeader(o *Op, allowed byte) (flags byte) {
 	return flags
 }
 
-// DecodeOp decodes a request without copying. The slices in the result alias msg. It rejects
-// multi-key requests; see DecodeMulti.
+// DecodeOp decodes a request without copying. The slices in the result alias msg. It rejects the
+// kinds that have their own decoders: multi-key requests (see DecodeMulti), KindDigest and
+// KindUsers.
 func DecodeOp(msg []byte) (o Op, err error) {
 	d := Decode(msg)
 	o.Kind = Kind(d.Byte())
@@ -249,7 +270,7 @@ func DecodeOp(msg []byte) (o Op, err error) {
 			o.Lower = d.Field()
 			o.Value = d.Field()
 		}
-		if !bytes.HasPrefix(o.Key, o.Lower) {
+		if !bytes.HasPrefix(o.Key, o.Lower) { // Lower is empty except in a capture
 			d.Fail("the key is outside the prefix")
 		}
 	case KindWrite:
@@ -419,13 +440,12 @@ const (
 //
 // If the request has TellExpiry, each value has an expiry time as a uvarint, 0 for never. A Detail
 // follows if the request asks for one.
-//
-// The response to a write has the context of the written value, then the nodes that stored it.
 func AppendReadAnswer(dst []byte, op *Op, o *version.Object, now int64, cluster uint64,
 	nodes []ring.NodeID) []byte {
 	var scratch [contextScratchBytes]byte
 	context := version.AppendContext(scratch[:0], o.Clock, o.MaxStamp(), cluster, op.Key)
 	values := o.Siblings
+	// A single value that is neither deleted nor expiring needs no filtering.
 	if len(values) != 1 || values[0].Tombstone || values[0].Expires != 0 {
 		values = o.ValuesAt(now)
 	}
@@ -463,7 +483,8 @@ func AppendBatchAnswer(dst []byte, nodes []ring.NodeID) []byte {
 	return AppendWritten(dst, nil, nodes)
 }
 
-// AppendWritten appends the response to a write.
+// AppendWritten appends the response to a write: the causal context of the written value, and then
+// the nodes that stored it.
 func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
 	dst = slices.Grow(dst, responseOverheadBytes+len(context)+4*len(nodes)+clockBytes)
 	return appendNodes(fields.AppendField(append(dst, byte(StatusOK)), context), nodes)
@@ -473,7 +494,7 @@ func AppendWritten(dst, context []byte, nodes []ring.NodeID) []byte {
 // buffer is allocated only once.
 const responseOverheadBytes = 8
 
-// clockBytes is reserved for the clock that ends the response to a write with Op.Ceiling.
+// clockBytes is reserved for the wall clock that ends the response to a write with Op.Ceiling.
 const clockBytes = 8
 
 func appendNodes(dst []byte, nodes []ring.NodeID) []byte {

@@ -74,7 +74,8 @@ func (t *turn) convert(c *cluster, what string) error {
 	return nil
 }
 
-// export runs "kvd export" for the keys of fills, checks their number, and returns their checksum.
+// export runs "kvd export" for the keys that the benchmark has loaded, checks their number, and
+// returns their checksum.
 func (t *turn) export(c *cluster, pairs int) (uint64, error) {
 	t.logf("  exporting")
 	var sum lineSum

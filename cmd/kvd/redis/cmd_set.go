@@ -173,7 +173,7 @@ func msetNX(c *call) error {
 	return nil
 }
 
-// msetEx implements MSETEX numkeys key value ... [NX | XX] [expiry option].
+// msetEx implements MSETEX numkeys key value ... [NX | XX] [expiry option | KEEPTTL].
 func msetEx(c *call) error {
 	n, err := parseInt(c.args[1])
 	if err != nil || n < 1 || n > int64(len(c.args)-2)/2 {
@@ -189,6 +189,7 @@ func msetEx(c *call) error {
 		return errSyntax
 	}
 
+	// With NX, every key must be absent, and with XX, every key must be present.
 	for i := 2; i < end && (o.ifAbsent || o.ifPresent); i += 2 {
 		if isAbsent := c.Get(c.key(c.args[i])).Version == 0; isAbsent != o.ifAbsent {
 			c.Int(0)

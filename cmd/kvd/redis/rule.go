@@ -17,9 +17,10 @@ type rule struct {
 	// pattern is set for a command that lists keys. The need then applies to all keys that begin
 	// with the literal prefix of the pattern.
 	pattern func(args [][]byte) ([]byte, error)
-	// ignoresStale admits a command while the node's list of users may be outdated
-	// (access.ErrStale). If MULTI were refused for that reason, the list might be current again for
-	// the commands that follow it in a pipeline. They would then run outside a transaction.
+	// ignoresStale is set only for MULTI. It admits the command even while the node's list of users
+	// may be outdated (access.ErrStale). If MULTI were refused for that reason, the list might be
+	// current again for the commands that follow it in a pipeline. They would then run outside a
+	// transaction.
 	ignoresStale bool
 }
 
@@ -37,7 +38,7 @@ var (
 	setRule    = writeUnless(func(args [][]byte) bool { return testsValue(args[3:]) })
 	delExRule  = writeUnless(func(args [][]byte) bool { return len(args) > 2 })
 	msetExRule = writeUnless(func(args [][]byte) bool {
-		_, last := counted.span(args)
+		_, last := counted.span(args) // the index of the last key; the options follow its value
 		return testsValue(args[min(last+1, len(args)):])
 	})
 	renameRule = rule{byArgs: func([][]byte) (from, to frontend.Need) {
@@ -76,7 +77,8 @@ func listing(pattern func(args [][]byte) ([]byte, error)) rule {
 	return rule{need: frontend.Read, pattern: pattern}
 }
 
-// writeUnless returns the rule of a write that also needs the right to read if reads returns true.
+// writeUnless returns the rule of a command that needs only the right to write, unless the function
+// reads reports that its arguments make it read too. It then needs both rights.
 func writeUnless(reads func(args [][]byte) bool) rule {
 	return rule{byArgs: func(args [][]byte) (first, rest frontend.Need) {
 		if reads(args) {
@@ -109,8 +111,8 @@ func (r *request) needs() (first, rest frontend.Need) {
 }
 
 // authorize returns the error reply for a request that the caller may not execute now. It checks
-// all keys, so a command is denied as a whole. Every request passes it or CountAuthorized before it
-// is executed, and call.key confines a command to the keys that they have checked.
+// all keys, so a command is denied as a whole. Every request is checked here or by CountAuthorized
+// before it is executed. A command that then uses any other key fails; see call.key in command.go.
 func (s *session) authorize(r *request) error {
 	need, rest := r.needs()
 	err := s.caller.Allow(need)
@@ -143,14 +145,15 @@ func (s *session) authorizeListing(pattern []byte) error {
 }
 
 // CountAuthorized returns how many requests at the start of reqs are allowed, and why the next one
-// is not. It runs for every pipeline, so it calls authorize only for the requests that scope does
-// not clearly allow.
+// is not. It runs for every pipeline, so it first consults scope, a snapshot of the caller's rights
+// on the keys with one prefix, which is cheap to test. The snapshot can only allow a request. Any
+// request that it does not allow goes to authorize, which makes the full check.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
 		switch r := &reqs[i]; {
 		case scope.AllowsAll() && r.rule.isDeclared(): // allowed, whatever the keys
 		case r.keys.isSingle() && r.rule.byArgs == nil &&
-			scope.Allows(r.rule.need.Rights(), r.args[1]): // isWithin for the most common case
+			scope.Allows(r.rule.need.Rights(), r.args[1]): // the common case: one allowed key
 		case r.isWithin(&scope): // all keys are allowed
 		default:
 			if err := s.authorize(r); err != nil {
@@ -183,7 +186,10 @@ func (s *session) authorizeTransaction(m *multi) error {
 		}
 	}
 
-	// A listing is checked against the database that the commands before it will have selected.
+	// A listing is checked against the database that the commands before it will have selected. m
+	// is a copy of the transaction, and EXEC has already cleared s.multi. noteSelect records each
+	// SELECT in s.multi, where s.database finds it. That record is removed at the end, because no
+	// SELECT has been executed yet.
 	defer func() { s.multi.hasSelect = false }()
 	scope := s.caller.Scope()
 	for i := range m.reqs {

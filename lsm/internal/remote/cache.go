@@ -32,9 +32,10 @@ const (
 // disappears with the process. If there is no file or its disk is full, the cache keeps a smaller
 // number of chunks in memory. Otherwise a scan would fetch a whole chunk for each block.
 //
-// Concurrent readers of a chunk share one request, and the requests in flight are limited. The
-// cache does not verify data. Callers check the block checksums and call Drop or DropCorrupt after
-// a mismatch.
+// Concurrent readers of a chunk share one request. The requests in flight are limited, and most
+// fail at once while the store is unresponsive; request.go implements both, in Request, send, await
+// and isUnresponsive. The cache does not verify data. Callers check the block checksums and call
+// Drop or DropCorrupt after a mismatch.
 type Cache struct {
 	store objectReader
 	ctx   context.Context // canceled when the DB closes
@@ -52,7 +53,8 @@ type Cache struct {
 	// The times below are nanoseconds since epoch, and 0 means none. If the store hung, every
 	// reader would soon be blocked on it. The store therefore counts as unresponsive once
 	// waitingSince is unresponsiveAfter old. One request at a time then probes it, and all others
-	// fail immediately.
+	// fail immediately. If the store responds only with errors, this state ends refusalBackoff
+	// after refusedAt.
 	epoch        time.Time
 	waitingSince atomic.Int64 // start of the oldest request since the last response
 	lastResponse atomic.Int64 // time of the last response
@@ -145,14 +147,15 @@ func (c *Cache) ReadAt(
 	}
 
 	if isScan && len(p) >= BulkBytes {
-		// The last argument of Request says whether the read is a bulk one. A request to a hung
-		// file server keeps its buffer allocated, so probe with one byte first.
+		// A store may be a directory on a file server. If that server hangs, a read cannot be
+		// canceled, and its buffer stays allocated. An unresponsive store is therefore probed with
+		// one byte, before a large buffer is committed to it.
 		if c.isUnresponsive() {
 			if err := c.Request(name, p[:1], off, false); err != nil {
 				return err
 			}
 		}
-		return c.Request(name, p, off, true)
+		return c.Request(name, p, off, true) // true marks a bulk request
 	}
 
 	for len(p) > 0 {
@@ -216,9 +219,13 @@ func (c *Cache) readSome(
 // claimLocked chooses the consecutive chunks of one request for n bytes at off, whose first chunk
 // is missing, and registers them as being fetched.
 //
-// Cached chunks next to the read show the direction of a scan and how far it has come. The scan
-// reads ahead half as far, unless other readers need the capacity. Concurrent scans evict each
-// other's old chunks first, which shortens their readahead, so little of it is evicted unread.
+// A scan also reads ahead. It leaves a run of cached chunks behind it, so a run next to the read
+// shows the direction of the scan and how far it has come. The request is extended in that
+// direction to half the length of the run, plus one chunk. For example, after 6 cached chunks it
+// has 4. There is no readahead if other readers need the capacity for requests.
+//
+// If concurrent scans overfill the cache, their oldest chunks are evicted first. That shortens
+// their runs, and thus their readahead, so few chunks are evicted before they are read.
 func (c *Cache) claimLocked(
 	id sstable.ObjectID, size, off int64, n int, isScan bool,
 ) (claimed []*chunk) {
@@ -250,11 +257,13 @@ func (c *Cache) claimLocked(
 
 	count := countRun(first, forward, min(needed, maxRequestChunks), missing)
 	if isScan && count < maxCount && !c.chunkLimit.isBusy() {
+		// A run of 2*maxCount-1 chunks yields a request of maxCount, so counting stops there.
 		if before := countRun(first-1, backward, 2*maxCount-1, present); before > 0 {
 			// A forward scan: extend the request at its end.
 			count = countRun(first, forward, max(count, before/2+1), missing)
 		} else {
-			// A backward scan, if later chunks are cached: extend the request at its start.
+			// A backward scan, if later chunks are cached: extend the request at its start. If it
+			// is long enough already, the limit is not positive, and extra is 0.
 			after := countRun(first+count, forward, 2*maxCount-1, present)
 			extra := countRun(first-1, backward, after/2+1-count, missing)
 			first -= extra
@@ -276,11 +285,12 @@ func (c *Cache) fetch(
 ) (n int, err error) {
 	r := request{name: name, off: claimed[0].id.index * ChunkBytes}
 	r.size = min(int64(len(claimed))*ChunkBytes, size-r.off)
-	r.isLong = r.size >= BulkBytes
+	r.isLong = r.size >= BulkBytes // its duration does not make the store count as unresponsive
 	err = c.send(r, &c.chunkLimit, func(data []byte) {
 		n = copy(p, data[off-r.off:])
 		for i, ch := range claimed {
-			// A scan is about to read its chunks, so they must outlive those that it has left.
+			// The chunks of a scan are inserted as recently used. The scan is about to read them,
+			// so they must not be evicted before the chunks that it has finished.
 			c.insert(ch, data[i*ChunkBytes:min((i+1)*ChunkBytes, len(data))], isScan)
 		}
 	})
@@ -369,8 +379,9 @@ func (c *Cache) Drop(id sstable.ObjectID) {
 }
 
 // DropCorrupt evicts the chunks in which corruption was found, because one response may have been
-// wrong. It keeps the other chunks in case the object itself is corrupt. It reports whether it
-// evicted anything. largeBlocks has the size of each block above ChunkBytes, by offset.
+// wrong. It keeps the other chunks: if the object itself is corrupt, they may be the only intact
+// copy of their data. It reports whether it evicted anything. largeBlocks has the size of each
+// block above ChunkBytes, by offset.
 func (c *Cache) DropCorrupt(
 	id sstable.ObjectID, found []error, largeBlocks map[int64]int,
 ) (dropped bool) {

@@ -14,7 +14,7 @@ import (
 //	millis uvarint | key as a field | ( actor u64 | sequence number u64 )* as a field
 //	millis uvarint | 00 | node u32 | disk u64 | partitions as a field
 //
-// Numbers of a fixed size are little endian.
+// A field is a byte string with a length prefix. Numbers of a fixed size are little endian.
 type Entry struct {
 	Position uint64 // in the journal; it is not part of the encoding
 	Millis   int64  // wall clock of the node; it only decides about retention and page ends

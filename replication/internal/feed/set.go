@@ -60,7 +60,8 @@ func (s Set) All() iter.Seq[ring.Partition] {
 
 const bitmapBytes = ring.Partitions / 8
 
-// encode returns the set as a bitmap or, if that is shorter, as a list of u16.
+// encode returns the set as a bitmap or, if that is shorter, as a list of u16. The decoder tells
+// the two apart by their length, so a list must be shorter than bitmapBytes.
 func (s Set) encode() (b []byte) {
 	for part := range s.All() {
 		b = binary.LittleEndian.AppendUint16(b, uint16(part))

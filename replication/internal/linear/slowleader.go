@@ -24,7 +24,7 @@ type slowLeader struct {
 	returnAt  time.Duration // when they return
 }
 
-// followVerdict acts on a change of the slow node. It returns when it must be called again.
+// followVerdict acts on a change of the slow node. Its result is the time of the next call.
 func (lm *Mode) followVerdict() time.Duration {
 	e := lm.env
 	s := &lm.slow
@@ -74,6 +74,7 @@ func (lm *Mode) moveLeaders(isWanted func(from, to ring.NodeID) bool) {
 		}
 
 		if best == e.Self {
+			// The actor names the leader to replace. Only its node number is compared.
 			lm.nominated(part, version.MakeActor(leader.Number(), 0))
 		} else {
 			e.Nominate(best, part, leader)

@@ -52,7 +52,8 @@ func newSortedLoader(im *Importer) *sortedLoader {
 	if store, ok := im.Store.(Offline); ok && im.Options.data != "" {
 		l.store = store
 		l.scratch = filepath.Join(im.Options.data, scratchName)
-		// Only a file of pairs has its values in memory, and --resume must look up every key.
+		// A file of pairs has its values in memory, but an import with --dir does not. --resume
+		// must look up every key.
 		l.active = im.file != "" && !im.Options.Resume
 	}
 	return l

@@ -156,7 +156,7 @@ func chooseBackup(ctx context.Context, env *cli.Env, s tier.Store, command, at s
 
 // checkOneHistory returns an error that lists the histories if several have a backup up to until,
 // unless until is the timestamp of a backup. The latest backup would be no safe choice, because it
-// may be that of an empty database.
+// may be that of an empty database, such as a cluster that was restarted on empty disks.
 func checkOneHistory(all []backup.Backup, until time.Time, command string) error {
 	if slices.ContainsFunc(all, func(b backup.Backup) bool { return b.Moment.Equal(until) }) {
 		return nil

@@ -19,7 +19,7 @@ import (
 // showPlan prints the effects of a change.
 func showPlan(env *cli.Env, c *ring.Change, m *wire.ClusterMembers, r status.MoveRate) error {
 	plan := m.Plan
-	// Pausing and resuming need no confirmation, so their plan is not shown.
+	// Pausing and resuming are reversible and need no confirmation, so their plan is not shown.
 	if isReversible(c.Do) {
 		return nil
 	}

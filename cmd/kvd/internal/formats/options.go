@@ -37,6 +37,7 @@ type Options struct {
 	table            tableOptions
 }
 
+// AddFlags defines the flags that override what an import detects.
 func (o *Options) AddFlags(f *pflag.FlagSet) {
 	f.StringVar(&o.Format, "form", "",
 		"input format: csv, tsv, json, jsonl, redis or rdb (default: detected from the input)")
@@ -68,7 +69,7 @@ func (c *choice) Set(s string) error {
 
 // Check validates the options. If noFile is set, as for a directory import, none may be given.
 func (o *Options) Check(noFile bool) error {
-	_, isKnownFormat := formatHints[o.Format]
+	_, isKnownFormat := formatHints[o.Format] // it has an entry for every format
 	_, isKnownEncoding := Encodings[o.encoding]
 	separator := strings.ReplaceAll(o.table.separator, `\t`, "\t")
 	_, columnsErr := parseColumns(o.table.columns)

@@ -45,7 +45,7 @@ func openText(name string, in io.Reader, encoding string) (*bufio.Reader, error)
 		return nil, err
 	}
 
-	start, _ := startOf(r) // Decompress has read it
+	start, _ := startOf(r) // Decompress has read these bytes already, so this cannot fail
 	if err := refuseBinary(name, start); err != nil {
 		return nil, err
 	}
@@ -178,7 +178,8 @@ func (d strictDecoder) Transform(dst, src []byte, atEOF bool) (nDst, nSrc int, e
 	if i < 0 {
 		return nDst, nSrc, err
 	}
-	// The decoder stops when dst is full, which reveals the source bytes of this character.
+	// The decoder stops when dst is full. Decoding up to this character, and then through it,
+	// therefore reveals its source bytes.
 	_, start, _ := d.Decoder.Transform(dst[:i], src, atEOF)
 	nDst, nSrc, _ = d.Decoder.Transform(dst[:i+len(replacement)], src, atEOF)
 	if string(src[start:nSrc]) != d.literal {

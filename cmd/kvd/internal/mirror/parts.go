@@ -14,6 +14,8 @@ import (
 	"kvd/replication/ring"
 )
 
+// errNoParts is the error for the key of a large collection if the source's feed does not include
+// parts; see listNewParts in tags.go.
 var errNoParts = errors.New("it is a large Redis collection; give the mirror's users their " +
 	"rights on the whole bucket, and restart the mirror")
 
@@ -21,8 +23,10 @@ var errNoParts = errors.New("it is a large Redis collection; give the mirror's u
 // hashpages. The mirror copies parts unchanged, as keys of the root's hash tag.
 //
 // The root is the value under the key of the collection. The parts are further keys that hold its
-// content. One of them, the owner record, names the key of the root, and its own key is a prefix of
-// the keys of the other parts. The sweeper of a node deletes parts that have no root.
+// content. Their keys contain the unique ID of the collection. One part, the owner record, names
+// the key of the root, and its own key is a prefix of the keys of the other parts. In this file, an
+// owner is always the key of such a record, and never a replica. The sweeper of a node deletes
+// parts that have no root.
 type collections struct {
 	source side
 	prefix []byte
@@ -47,18 +51,23 @@ func ownerOfRoot(key []byte, v *client.Values) string {
 	return string(hashpages.OwnerKeyOf(key, v.All[0]))
 }
 
-// addsCollection reports whether the source has a root that the target does not have. A task is the
-// comparison of one key, and holds the state of that key on both sides.
+// addsCollection reports whether the source has a root that the target does not have. A task
+// (copier.go) is the comparison of one key. t.source holds the values in the source. t.target is
+// only a summary of the value in the target, and includes its owner if that value is a root.
 func (t *task) addsCollection() bool {
 	owner := ownerOfRoot(t.key, t.source)
 	return owner != "" && owner != t.target.owner
 }
 
-// assignTags sets the hash tag with which the key of each task is written, or else the task's
-// error. A part gets the tag of its root, so owner records that are not cached are read from the
-// source. assignTags sets neither for a part that is not to be copied, because its root is outside
-// the prefix or its collection is not in the source. The target's sweeper removes such parts once
-// they have no root.
+// assignTags sets the hash tag with which the key of each task is written. A part gets the tag of
+// its root, so the owner records that are not cached are first read from the source. A part has
+// three possible outcomes:
+//
+//   - Its root is within the prefix: the task gets the tag.
+//   - Its owner record could not be read: the task gets that error.
+//   - Its root is outside the prefix, or its collection is not in the source: the task gets
+//     neither, and the part is not copied. The target's sweeper removes such parts once they have
+//     no root.
 func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 	if c.roots == nil || c.bytes > cacheBytes {
 		c.roots = map[string][]byte{}
@@ -78,12 +87,12 @@ func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 	c.learn(reads)
 	for _, t := range tasks {
 		switch owner := ownerOfPart(t.key); {
-		case owner == "":
+		case owner == "": // not a part
 			t.tag = tagOf(t.key)
 		case bytes.HasPrefix(c.roots[owner], c.prefix):
 			t.tag = string(ring.Tag(c.roots[owner]))
 		case unknown[owner] != nil:
-			t.err = unknown[owner].err
+			t.err = unknown[owner].err // nil if the read has succeeded
 		}
 	}
 }
@@ -93,6 +102,7 @@ func (c *collections) assignTags(ctx context.Context, tasks []*task) {
 func (c *collections) learn(tasks []*task) {
 	for _, t := range tasks {
 		if t.source != nil && len(t.source.All) == 1 && hashpages.IsPart(t.key) {
+			// RootKeyOf returns nil unless the part is an owner record, and setRoot ignores nil.
 			c.setRoot(string(t.key), hashpages.RootKeyOf(t.key, t.source.All[0]))
 		}
 	}
@@ -108,10 +118,10 @@ func (c *collections) setRoot(owner string, root []byte) {
 	}
 }
 
-// listParts returns a task for each part of a root in the source, marked as postponed so that it is
-// compared later. It is for a collection that the target lacks. The change feed need not report its
-// parts, because the collection may have been renamed into the prefix, or an older version may have
-// copied it under another ID.
+// listParts returns a task for each part of a collection that the target lacks. The parts must be
+// listed, because the change feed need not report them: the collection may have been renamed into
+// the prefix, or an older version may have copied it under another ID. The tasks have the error
+// postponed (copier.go), which is not a failure, but queues them for a later comparison.
 func (c *collections) listParts(ctx context.Context, root *task) (parts []*task, err error) {
 	owner := []byte(ownerOfRoot(root.key, root.source))
 	err = c.source.ScanPartitions(ctx, []ring.Partition{ring.PartitionOf(owner)}, owner,

@@ -87,6 +87,7 @@ func (v *Cluster) reachesQuorum() replicaTest {
 			continue
 		}
 		for _, m := range s.Cluster.Members {
+			// m.Refuses means that m rejects the node id.
 			isUnreachable := m.State == "down" || !m.Connected || m.Refuses
 			if m.ID != id && isUnreachable {
 				broken[link{id, m.ID}] = true
@@ -124,8 +125,9 @@ func (v *Cluster) probeIssues() (all []Issue) {
 }
 
 // isServingVerified reports whether there is positive evidence that all keys can be read and
-// written: every node that responded has served a quorum read, and in each partition a majority of
-// the replicas have themselves reported that they can read and write.
+// written: every node that responded has served a quorum read, unless it is down or its disk is
+// stalled, and in each partition a majority of the replicas have themselves reported that they can
+// read and write.
 func (v *Cluster) isServingVerified() bool {
 	if len(v.Probes) == 0 || len(v.probeIssues()) > 0 || len(v.clockIssues()) > 0 {
 		return false

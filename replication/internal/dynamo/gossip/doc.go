@@ -9,5 +9,6 @@
 //
 // Once per second, a node increments its heartbeat and exchanges its table with two random members.
 // A member is suspect when phi reaches 4, and down when another node confirms the suspicion. A node
-// that can reach no other member needs no confirmation.
+// that can reach no other member needs no confirmation. A node whose own ticks are late raises the
+// threshold.
 package gossip

@@ -225,8 +225,9 @@ func (ae *AntiEntropy) respondToSummary(from ring.NodeID, m *env.Message) {
 	}
 
 	// An older release ignores those flags, so the only way to make it wait is not to respond. It
-	// will start another round. It must also wait while its [Backoff] is active, which means that
-	// it has not yet acknowledged the objects of its previous round, or has been rejecting writes.
+	// will start another round. Unlike a current release, it is sent objects during its rounds. It
+	// must therefore also wait while its [Backoff] is active, which means that it has not yet
+	// acknowledged the objects of its previous round, or has been rejecting writes.
 	shouldWait := response.Flags&(flagHintsPending|flagCatchingUp) != 0
 	isOlderRelease := m.Flags&flagCurrentRelease == 0
 	if isOlderRelease && (ae.backoff.isActive(from) || shouldWait) {
@@ -300,10 +301,14 @@ func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Dur
 	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
 	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
-		// The peer appears to run version 0.1, which may be unable to serve a stream. Link.Older is
-		// set for any peer with a fixed member list, which is all that version 0.1 supports.
-		// Current versions can have such a list too, so isOlderRelease excludes them. The peer's
-		// own rounds repair this node too, so no stream is needed.
+		// The peer appears to run version 0.1, which may be unable to serve a stream. No flag
+		// identifies that version, so two are combined:
+		//
+		//   - isOlderRelease: the peer runs version 0.4 or earlier.
+		//   - Link.Older: the peer has a fixed member list. Any version may have one, but version
+		//     0.1 supports nothing else.
+		//
+		// The peer's own rounds repair this node too, so no stream is needed.
 		//
 		// Those rounds postpone a partition that is being written, so such a partition is left to
 		// the rules below. If they request a stream that the peer cannot serve, the stream times

@@ -47,8 +47,8 @@ type hintQueue struct {
 //  4. windowDone deletes the acknowledged hints. The others remain for the next pass.
 //
 // The size of the window adapts, much like the congestion window of TCP. It doubles while
-// acknowledgments arrive quickly. It halves when they time out or report a failure, and when hints
-// cannot be read.
+// acknowledgments arrive quickly, or if there was nothing to send. It halves when they time out or
+// report a failure, and when hints cannot be read.
 type targetHandoff struct {
 	hintQueue
 	handoff   *Handoff
@@ -338,8 +338,9 @@ func (h *targetHandoff) WriteAcked(e *env.Env, from ring.NodeID, m *env.Message)
 	h.windowDone(e)
 }
 
-// windowDone does nothing until a window is complete. It then deletes the delivered hints. When
-// those are deleted, it is called again, adjusts the window size, and starts the next window.
+// windowDone does nothing until a window is complete. It then starts the deletion of the delivered
+// hints. When that has finished, workDone calls it again, and it adjusts the window size and starts
+// the next window.
 func (h *targetHandoff) windowDone(e *env.Env) {
 	if h.busy() {
 		return

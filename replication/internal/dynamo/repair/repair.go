@@ -31,8 +31,9 @@
 //
 // About once per second, a node compares its Merkle trees with those of one peer. They compare one
 // hash over all shared partitions and then the roots, and the node streams each partition that
-// differs. A partition that changed in the last two seconds is skipped, because the difference is
-// probably a write in flight. A continuously written partition is still streamed, but less often.
+// differs. A partition that changed in the last two seconds is normally skipped, because the
+// difference is probably a write in flight; antientropy.go has the exceptions. A continuously
+// written partition is still streamed, but less often.
 //
 // After an outage, matching trees or a complete stream confirm that the node's copy of a partition
 // is complete; see [Verification].
