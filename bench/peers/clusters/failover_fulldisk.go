@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"time"
 
 	"kvd/cmd/kvprove/testaddr"
 )
@@ -42,8 +43,13 @@ func (t *turn) measureFullDisk(ctx context.Context) error {
 			if err := sleep(f.ctx, f.window); err != nil {
 				return err
 			}
-			if c.checkHealth() == nil {
-				return errors.New("the cluster has not noticed a full disk")
+
+			// A node measures its disk about once per second, which can be longer than the window.
+			const maxWait = 15 * time.Second
+			for began := time.Now(); c.checkHealth() == nil; time.Sleep(100 * time.Millisecond) {
+				if time.Since(began) > maxWait {
+					return errors.New("the cluster has not noticed a full disk")
+				}
 			}
 			return nil
 		})
