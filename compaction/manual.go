@@ -136,9 +136,11 @@ func (m *Manual) nextL0Job(l *Levels, c Config, t *Targets, o *Limits) (Job, Ste
 }
 
 // nextLevelJob returns a job of bounded size that compacts the tables after the cursor into the
-// next level. The job starts with one table. It takes each following table that starts within
-// the key range of the job's inputs from the next level, which are rewritten anyway, or with which
-// all inputs together still fit in one output table.
+// next level. The job starts with one table, and takes each following one in two cases:
+//
+//   - The table starts within the job's inputs from the next level, which are rewritten anyway, and
+//     the job is still smaller than maxJobTables output tables.
+//   - It starts after them, but all inputs together still fit in one output table (maxJoinBytes).
 func (m *Manual) nextLevelJob(l *Levels, c Config, t *Targets, o *Limits) (Job, Step) {
 	tables := m.remaining(l)
 	if len(tables) == 0 {

@@ -191,12 +191,16 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // [NoSync] writes, are present at the next Open. Close releases the disk space that the WAL and the
 // manifest had reserved. Call [DB.Flush] first to leave no records in the WAL either.
 //
-// Close first flushes memtables of over 4 MiB, so that the next Open need not replay them. If this
-// process has filled level 0, as a bulk load does, Close compacts it. That takes time in proportion
-// to what the process has written there. Close also compacts a level 0 that many short runs have
-// left with 48 SSTables. If they have left over 25% of garbage and this process has written
-// anything, it starts compactions until the process has compacted Compaction.BaseBytes. The kvd
-// server skips all this, and so does a database that is tiered or being restored.
+// Close first does work that the next process would inherit:
+//
+//   - It flushes memtables of over 4 MiB, so that the next Open need not replay them.
+//   - It compacts level 0 if this process has filled it, as a bulk load does. That takes time in
+//     proportion to what the process has written there.
+//   - It compacts level 0 if many short runs have left 48 SSTables in it.
+//   - If earlier runs have left over 25% of garbage and this process has written anything, it
+//     starts compactions until the process has compacted Compaction.BaseBytes.
+//
+// The kvd server skips all this, and so does a database that is tiered or being restored.
 //
 // Close iterators and snapshots first; otherwise Close returns an error that reports how many are
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
@@ -251,7 +255,8 @@ func (db *DB) Close() error {
 		}
 	}
 	if synced > 0 && synced == last {
-		// prepareClose has made every write durable. The errors stem from its optional flush.
+		// prepareClose has made every write durable, so none of these errors means a loss of data.
+		// They stem from its optional flush.
 		errs = nil
 	}
 
@@ -337,7 +342,7 @@ func (db *DB) closeFiles() (errs []error) {
 	// iterator that is closed from now on may queue it, but the cleaner has stopped.
 	db.mu.Lock()
 	last := db.state.Swap(nil)
-	dead := db.cleanQueue
+	dead := db.cleanQueue // replaced states that the cleaner has not examined
 	db.cleanQueue = nil
 	db.mu.Unlock()
 

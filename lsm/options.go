@@ -32,8 +32,9 @@ type Options struct {
 	// 128 MiB is reduced to 128 MiB. On a small disk, a memtable is flushed as soon as it reaches
 	// 1/64 of the space that the database has or could get.
 	//
-	// A slow lookup or file deletion delays freeing flushed memtables. Writes stall once there are
-	// four of those, or a quarter of MemtableBytes plus CacheBytes if that is more.
+	// A slow lookup or file deletion delays freeing flushed memtables. Writes stall once at least
+	// four are waiting to be freed, and they take about a quarter of MemtableBytes plus CacheBytes
+	// or more.
 	//
 	// The buffers of compactions and of the tier are sized from MemtableBytes plus CacheBytes.
 	MemtableBytes int64
@@ -103,9 +104,10 @@ type Options struct {
 	// ignored if the directory has no unfinished restore.
 	Restore RestoreSource
 	// ReserveBytes is the free disk space that new data must leave for deletes, flushes and
-	// compactions. 0 or less means about a ninth of a small volume and 0.5% of a terabyte; see the
-	// package comment. Memtables are flushed at an eighth of ReserveBytes, or at 1 MiB if that is
-	// more. The reserve is never less than deletes need: three memtables and the largest SSTable.
+	// compactions. 0 or less selects a size from about a ninth of a small volume down to 0.5% of a
+	// volume of one terabyte; see the package comment. Memtables are flushed at an eighth of
+	// ReserveBytes, or at 1 MiB if that is more. The reserve is never less than deletes need: three
+	// memtables and the largest SSTable.
 	ReserveBytes int64
 	// Ballast holds further space back in a file, so that deletes still work after another
 	// program or database has filled the volume. The file takes up to one memtable plus the largest
@@ -221,8 +223,8 @@ func (o Options) maxMappedBytes() int64 {
 	return (memoryLimit() - o.MemtableBytes - max(o.CacheBytes, 0)) / 2
 }
 
-// bufferBytes bounds each of the engine's other uses of memory, so that they follow the options: 32
-// MiB by default, and at least 4 MiB.
+// bufferBytes bounds each use of memory that has no option of its own, such as the buffers of
+// compactions and of the tier. It is 32 MiB by default, and at least 4 MiB.
 func (o Options) bufferBytes() int64 {
 	return max((o.MemtableBytes+max(o.CacheBytes, 0))/4, 4<<20)
 }

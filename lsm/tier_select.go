@@ -11,13 +11,20 @@ import (
 //
 // The field table.remote is nil for a local SSTable. It is set for one in the object store, and
 // also for one that a restore has yet to download from a backup. table.inStore tells them apart.
+//
+// A move does not always free disk space at once. The local file is retained while an older
+// iterator is open (retainedByReader), or while a checkpoint has a hard link to it
+// (retainedByLink). The space to free, a spaceNeed, therefore has two parts, which tier_fill.go
+// computes:
+//
+//   - eventually is what brings the disk usage below Tier.DiskFull. Every move counts toward it.
+//   - atOnce is what keeps the disk accepting writes. Only files that are not retained count.
 
 // coldTables returns the SSTables that are due to move out, in the order in which to move them.
 // They are the cold ones and, if the disk is too full, further ones; see dueTables.
 func (tm *tierManager) coldTables(age int64) []*table {
-	// retentionOf tells whether an iterator or a checkpoint would keep the local file of an SSTable
-	// on the disk after a move (tier_fill.go). It recognizes an iterator by its reference to a
-	// readState. It is created first, so that it does not mistake s for such a reference.
+	// retentionFunc treats any reference to a replaced readState as an open iterator. It must
+	// therefore run before this function acquires a reference of its own.
 	retentionOf := tm.db.retentionFunc()
 	s := tm.db.acquireState()
 	if s == nil {
@@ -64,11 +71,10 @@ func (tm *tierManager) mustStayLocal(t *table) bool {
 
 // dueTables selects the SSTables to move out, from tables, which is sorted by last use, oldest
 // first. It takes the cold ones, last used no later than coldBefore, and then further ones until
-// need, the disk space to free, is met. spaceNeed and retention are defined in tier_fill.go.
+// need is met.
 //
-// A file is retained if an iterator or a checkpoint would keep it on the disk after the move.
-// isBlocked reports that the need remains unmet and that such a file was skipped. The selection is
-// then worth repeating soon, because the file may be released.
+// isBlocked reports that the need remains unmet and that a retained file was skipped. The selection
+// is then worth repeating soon, because the file may be released.
 func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 	retentionOf func(*table) retention) (due []*table, isBlocked bool) {
 	hasSkipped := false
@@ -91,8 +97,9 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 			continue
 		}
 
-		// Space is still needed, so an SSTable that is not cold also moves if that helps. A
-		// retained file does not help if the only remaining need is for space at once.
+		// Space is still needed, so an SSTable that is not cold also moves if that helps. countMove
+		// subtracts it from the parts of the need that it counts toward. A retained file does not
+		// help if only need.atOnce remains.
 		r := retentionOf(t)
 		if r == retainedByLink && !isCold {
 			linked = append(linked, t)
@@ -121,8 +128,9 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 }
 
 // hotRemoteTables returns the remote SSTables to move back: those from which lookups have read half
-// of their size in the current read window, and those that must be local. If the window has ended,
-// it also starts the next one.
+// of their size in the current read window, and those that must be local. A read window is the
+// period over which reads are counted, a fraction of Tier.After (see tier_readtimes.go). If it has
+// ended, hotRemoteTables also starts the next one.
 func (tm *tierManager) hotRemoteTables(age int64) (back []*table) {
 	s := tm.db.acquireState()
 	if s == nil {

@@ -93,7 +93,8 @@ func (e *UnknownServerError) Error() string {
 		"the same key, run:\n%s", e.Addr, e.Pin, trustCommand(e.Addr, e.Pin, e.File))
 }
 
-// verifier authenticates a server by pin, by CA or by the known servers file. It is immutable.
+// verifier authenticates a server by pin, by CA or by the known servers file. A server on a
+// loopback address that the file does not list is trusted on first use. A verifier is immutable.
 type verifier struct {
 	addr      string     // as passed to NewClient; the lookup key in file
 	pin       Pin        // if zero, authority is used

@@ -111,7 +111,9 @@ func (c *Cluster) round(s *stepBatch, shards uint32) {
 
 // react runs one step of each of the given shards that has inputs.
 func (c *Cluster) react(s *stepBatch, shards uint32) {
-	if c.stopped.Load() { // writes would not be synced, and would invalidate the stored trees
+	// After Run has returned, writes would not be synced, and would invalidate the stored Merkle
+	// trees.
+	if c.stopped.Load() {
 		s.Discard()
 		return
 	}
@@ -183,7 +185,7 @@ func (c *Cluster) deliverResponses(all []answeredCall) {
 			c.node.watch.Record(a.read, len(a.resp), true, now) // true: the read was sampled
 		}
 		a.answer(a.resp)
-		a.resp = nil // only the caller's copy has a reservation
+		a.resp = nil // the memory budget covers only the caller's copy, so free this one
 	}
 }
 
@@ -248,6 +250,7 @@ func (c *Cluster) workLoop(ctx context.Context, queue chan *Work) {
 	}
 }
 
+// do executes w, and may first wait for memory; see cluster_memory.go.
 func (c *Cluster) do(w *Work) {
 	c.doWithinBudget(w)
 }

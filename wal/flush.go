@@ -109,7 +109,7 @@ func (w *Writer) wait(p Pos, sync bool) error {
 		} else {
 			// The current flush serves this caller if it has yet to form its group, or if that
 			// group includes p and is synced as requested. Otherwise the caller waits for the next
-			// flush.
+			// flush. conds[n&1] is for the callers that flush number n will serve.
 			flush := w.flushNumber
 			isInGroup := p <= w.groupEnd && (w.syncing || !sync)
 			if !w.gathering && !isInGroup {
@@ -316,6 +316,7 @@ func (w *Writer) flush(g *group) error {
 func (w *Writer) writePart(g *group, p *part) error {
 	s := p.seg
 	payload := len(p.buf) - frameHeadroom
+	// The sealed buffer begins with contextBytes that are hashed but not written; see frame.go.
 	p.buf = sealFrame(p.buf, s.Nonce, s.off, p.end-Pos(payload), Pos(w.durable.Load()))
 	frameBytes := int64(len(p.buf) - contextBytes)
 

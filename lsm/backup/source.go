@@ -276,6 +276,8 @@ func (s *source) download(ctx context.Context, t lsm.Elsewhere, to io.WriterAt) 
 		})
 
 		if err == nil {
+			// The copy to the disk is paced like the backup's other I/O. The wait for the object
+			// store is not charged; see pacing.Reader.
 			fetched := pacing.Reader(ctx, bytes.NewReader(buf))
 			_, err = io.Copy(io.NewOffsetWriter(to, off),
 				io.NewSectionReader(fetched, 0, int64(len(buf))))

@@ -10,7 +10,9 @@ import (
 
 var errNegativeOffset = errors.New("negative offset")
 
-// memFile is a handle on a file of a Mem.
+// memFile is a handle on a file of a Mem. Methods that change or sync the file also hold m.mu for
+// reading, so that Mem.Crash sees a consistent state of the whole disk. They advance the logical
+// clock of the Mem with tick.
 type memFile struct {
 	m        *Mem
 	n        *inode

@@ -107,7 +107,8 @@ func (e *LoginError) Unwrap() error { return e.Err }
 
 // Login starts a session for a caller at the network address addr. It never blocks. Empty
 // credentials give an anonymous session. While the Policy is not enabled, all credentials are
-// accepted; they are checked once it is.
+// accepted; they are checked once it is. A nil Guard returns a nil Session, which allows
+// everything.
 //
 // The error is a [*LoginError]. It is returned together with a session that refuses all requests
 // for as long as the credentials are invalid.

@@ -10,9 +10,14 @@ import (
 
 // remover executes the evictions and flushes of a [Leader], one at a time. An eviction removes the
 // unused keys of a cache bucket and spares the others, the survivors; see eviction.go. A flush,
-// such as FLUSHDB, removes all keys with a prefix. Both work by raising a floor: a position, stored
-// in the commit record, at or below which the records of those keys count as deleted. Package floor
-// describes the protocol.
+// such as FLUSHDB, removes all keys with a prefix. Both work by raising a floor: a position in the
+// partition's order of proposals (see [At]), at or below which the records of those keys count as
+// deleted. Package floor describes the protocol.
+//
+// The floors are stored in the commit record, the one Paxos record per partition that also makes
+// transactions atomic. The committer (l.commits; see committer.go) proposes it, and the remover
+// asks for a proposal with requestRecord. A floor takes two commit records. The first chooses it.
+// The second announces that it was chosen, because only then may replicas delete what it covers.
 //
 // A removal passes through the values of removalPhase in order. A flush has no survivors, and skips
 // preparing. An eviction that uses tombstones instead of a floor is complete after preparing.
@@ -149,9 +154,12 @@ func (m *remover) prepare(l *Leader, now int64) bool {
 // drain proposes the floor as soon as nothing else is in progress, and reports whether it has made
 // progress.
 func (m *remover) drain(l *Leader, r *Request) bool {
-	// Another commit record must come first in two cases. The first record of a partition must have
-	// no floor, just as it must have no writes; see committer.step. And the committer stays busy
-	// until a record has released its keys.
+	// In two cases, a commit record without the new floor must come first:
+	//
+	//   - None has been chosen in this round. The first record of a partition must have no floor,
+	//     just as it must have no writes; see committer.step.
+	//   - Transactions still hold keys that only another record can release (isClearable). The
+	//     committer would stay busy until then.
 	c := &l.commits
 	needsRecord := !c.isRecordChosen || c.isClearable()
 	switch {
@@ -167,7 +175,7 @@ func (m *remover) drain(l *Leader, r *Request) bool {
 	// A flush covers every position that has been used. An eviction uses the floor of its survey,
 	// the listing of the records from which it has chosen the survivors.
 	next := floor.Floor{Scope: r.Removal.Scope, At: uint64(l.lastAt())}
-	next.Removed = next.At
+	next.Removed = next.At // a flush spares nothing, so it may remove a record at any of them
 	if !next.IsFlush {
 		if l.store.hasFailedIn(&next.Scope) {
 			// A failed proposal may be on a minority and above the floor, from where it could bring

@@ -19,10 +19,9 @@ import (
 // request. That is only the first attempt for each key. A key that needs another one is sent as a
 // single request, so retries, redirects and older nodes are handled in one place.
 //
-// Each item has its own sender.Call, which decides on its retries. It therefore also has its own
-// ceiling, the highest timestamp that a quorum write may get, or its own ticket, with which the
-// outcome of a linearizable write can be found out. These make the retry of a write safe; see
-// call.go.
+// Each item has its own sender.Call, which decides on its retries and makes the retry of a write
+// safe (see call.go). A quorum write has a ceiling for that purpose, the highest timestamp that it
+// may get. A linearizable write has a ticket, with which its outcome can be found out.
 
 const (
 	// A multi-key request has at most multiKeyLimit keys, and at most multiByteLimit bytes unless
@@ -43,8 +42,9 @@ const (
 )
 
 // multiItems describes the items of a bulk call. An item is one element of a multi-key request,
-// and usually one key. For an item that is not split, at most one of decode, sendAlone and fail is
-// called, and reports the result to the caller. The first two also return its error.
+// and usually one key. In PutAll, it can be several keys of one partition; see putall.go. For an
+// item that is not split, at most one of decode, sendAlone and fail is called, and reports the
+// result to the caller. The first two also return its error.
 type multiItems interface {
 	kind() wire.Kind
 	// request sets op to the request for item i. It returns false if a multi-key request cannot
@@ -312,7 +312,7 @@ func (m *multiCall) exchange(r *multiRequest, deadline time.Time, calls []sender
 		m.items.request(i, &op)
 		adapt(&op, r.ring)
 		to := m.c.target(r.ring, conn, &op)
-		to.SharedBytes = r.bytes - sender.ValueBytes(&op)
+		to.SharedBytes = r.bytes - sender.ValueBytes(&op) // the size of the rest of the request
 		sent := calls[j].Prepare(&op, to, now)
 		mayAbandon = mayAbandon && sender.MayAbandon(&sent)
 		encoded = sent.AppendTo(encoded[:0])

@@ -22,9 +22,9 @@ import (
 // its data. The file contains the ID and the address of that node.
 const bootstrapMarker = "founded"
 
-// checkBootstrap rejects a bootstrap if the CA already has a cluster, or if the certificate
-// directory holds other files. stored is the node that owns the data directory, or "" if there is
-// none.
+// checkBootstrap rejects a bootstrap if the node has only a wildcard address, if the CA already has
+// a cluster, or if the certificate directory holds other files. stored is the node that owns the
+// data directory, or "" if there is none.
 func (s *settings) checkBootstrap(stored string) error {
 	if isAnyHost(s.Listen) && s.Advertise == "" {
 		return configErrorf("listen %s: other nodes cannot connect to a wildcard address; set "+
@@ -34,7 +34,7 @@ func (s *settings) checkBootstrap(stored string) error {
 	mark := filepath.Join(s.TLSDir, bootstrapMarker)
 	text, err := os.ReadFile(mark)
 	firstNode, addr, _ := strings.Cut(strings.TrimSpace(string(text)), " ")
-	if firstNode == s.ID { // the recorded address is this node's own
+	if firstNode == s.ID { // the advice below must not tell the node to join its own address
 		addr = "HOST:PORT"
 	}
 

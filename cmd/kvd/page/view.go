@@ -82,7 +82,8 @@ func (v *view) redact() {
 	v.BackupErr = ""
 }
 
-// keyNote describes why a key is notable. Typed is what Options.Key takes.
+// keyNote describes why a key is notable. Name is the abbreviated key. Typed is the whole key as a
+// user would type it into the page's lookup form, and is used for the link to that lookup.
 type keyNote struct{ Name, Typed, Why string }
 
 // noteKeys describes the hottest and the largest keys, except those that the viewer may not read.

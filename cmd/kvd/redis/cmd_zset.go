@@ -12,7 +12,8 @@ import (
 
 // This file has the commands on the members of a sorted set, which package hashpages stores. A
 // score of NaN stands for an absent member, both in the results of lookups and in a
-// collection.Change. command.go explains the fields of the table.
+// collection.Change. A command may write its reply before it applies its changes, because an error
+// replaces the reply; see collectionCommands. command.go explains the fields of the table.
 var sortedSetCommands = bufferedCommands([]command{
 	{name: "zadd", arity: -4, keys: one, flags: writes, rule: canUpdate, on: zadd},
 	{name: "zincrby", arity: 4, keys: one, flags: writes, rule: canUpdate, on: zadd},
@@ -91,7 +92,7 @@ func (s *changeSet) add(change collection.Change) {
 func (c *call) storeMembers(arg []byte, members []collection.Member) error {
 	c.Int(int64(len(members)))
 	key := c.key(arg)
-	if len(members) == 0 && c.Has(key).Version == 0 {
+	if len(members) == 0 && c.Has(key).Version == 0 { // version 0: the key does not exist
 		return nil
 	}
 	return hashpages.CreateSorted(&c.Metered, key, members, frontend.Expiry{})
@@ -375,7 +376,8 @@ func zrandMember(c *call) error {
 	return nil
 }
 
-// zscan returns a small sorted set at once, as Redis does.
+// zscan implements ZSCAN. It returns a small sorted set at once, as Redis does, and a large one in
+// pieces.
 func zscan(c *call) error {
 	o, err := parseScan(c.name, c.args[2], c.args[3:])
 	if err != nil {

@@ -112,13 +112,13 @@ func (s *scanner) cancelIfStarved(ctx context.Context, cancel context.CancelCaus
 	}
 }
 
-// errCompanions interrupts a scan so that it can continue after a run of companion keys. The pages
-// of a hash may be far more than the keys that a client has asked for.
+// errCompanions interrupts a scan so that it can continue after a run of companion keys. A large
+// hash may have far more of them than the number of keys that a client has asked for.
 var errCompanions = errors.New("companion keys follow")
 
-// lastCompanion returns a key that sorts after all parts of hashes with the same hash tag as the
-// given part. The keys of those parts continue after the tag with 'h' and a hexadecimal ID, and 'g'
-// follows all hexadecimal digits.
+// lastCompanion takes a companion key (a part, in the terms of package hashpages), and returns a
+// key that sorts after all companion keys with the same hash tag. Those continue after the tag with
+// 'h' and a hexadecimal ID, and 'g' follows all hexadecimal digits.
 func lastCompanion(part []byte) []byte {
 	end := bytes.LastIndexByte(part, '}') + 1
 	return append(part[:end:end], "hg"...)

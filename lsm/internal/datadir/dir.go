@@ -12,9 +12,9 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// MakeDir durably creates dir and any missing parents. dir is accessible only to its owner, and
-// perhaps to its group: the argument like, which may be nil, is an open directory whose group
-// permissions dir takes; see vfs.MkdirPrivate.
+// MakeDir durably creates dir and any missing parents. By default, dir is accessible only to its
+// owner. If the last argument is not nil, it is an open directory, and dir also gets the group
+// permissions of that directory; see vfs.MkdirPrivate.
 //
 // On failure, MakeDir removes what it created: a failed sync may have lost the directory entry, and
 // a later sync covers the entry only if it is created again.

@@ -225,9 +225,9 @@ func (c *checker) listLeftovers(l *Layout) {
 			isObsolete = true
 		case datadir.FileTable:
 			isObsolete = l.Table(name) == nil
-		case datadir.FileTail:
+		case datadir.FileTail: // the local part of a remote SSTable, with its filter and index
 			isObsolete = l.Table(name) == nil && !l.objects.IsPending(num)
-		case datadir.FileStubs:
+		case datadir.FileStubs: // the local parts of a remote SSTable's values; see lsm.Tier.Stub
 			isObsolete = l.Table(datadir.TailName(c.dir, num)) == nil
 		case datadir.FileLog:
 			isObsolete = num < l.LogSegment

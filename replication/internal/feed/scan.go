@@ -12,10 +12,24 @@ import (
 // the keys of journal entries. The section Scans of the package comment defines unread, unconfirmed
 // and reset.
 //
-// The cursor keeps the state between rounds (see cursor.go). Its field scanning has the partitions
-// of the current scan. For each member's journal, missed has the unconfirmed partitions that the
-// member has not listed. The listed keys form a queue, whose entries are settled in order: an entry
-// is settled once a read of its key reflects it. See settle.go, also for when a queue is stuck.
+// The listed keys form a queue, whose entries are settled in order: an entry is settled once a read
+// of its key reflects it. See settle.go, also for when a queue is stuck.
+//
+// The cursor keeps the state between rounds (see cursor.go):
+//
+//   - scanning has the partitions of the current scan, and scanFrom is its position.
+//   - For each member's journal, missed has the unconfirmed partitions that it has not listed.
+//   - scanStuck is the time since which the scan has been stuck or, between scans, since which the
+//     next one has been postponed.
+//   - rescanned is when a repeated scan of unconfirmed partitions last began, or ended without
+//     confirming all of them. The next one is due Options.StuckTimeout later.
+//
+// Both times are of type stuckSince, in which 0 means not set. Its method continued keeps a time
+// that is set, and returns the current time if it is unset or lies in the future.
+//
+// round.go has the tests on responses. A member is complete (isComplete) if it has responded and
+// has all its data of a partition. A partition is readable (isReadable) if a majority of its owners
+// is complete.
 
 // scanStep is the part of a scan that falls into one round.
 type scanStep struct {
@@ -134,7 +148,7 @@ func (r *Round) endAtMissingQuorum(s *scanStep) {
 func (r *Round) endScan() {
 	c := &r.cursor
 	s := r.scan
-	n := r.pass(s.queue)
+	n := r.pass(s.queue) // the number of leading entries that are settled or given up
 	next := s.end
 	if n < len(s.entries) {
 		next = s.places[n]
@@ -155,7 +169,8 @@ func (r *Round) endScan() {
 		return
 	}
 
-	// The scan is complete.
+	// The scan is complete. If it was a repeat and has left partitions unconfirmed, the wait for
+	// the next repeat starts again.
 	c.scanning = Set{}
 	c.scanStuck = 0
 	if c.unconfirmed.IsEmpty() {

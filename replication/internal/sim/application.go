@@ -206,7 +206,7 @@ func (a *application) read(key string, done func()) {
 }
 
 // check verifies the response to a read: the application sees its last acknowledged write, and
-// never an earlier one. S17 is the name of that guarantee.
+// never an earlier one. That is the guarantee S17 of docs/guarantees.md.
 func (a *application) check(key string, body []byte) {
 	answer, err := wire.DecodeOpAnswer(body, true)
 	if err == nil {
@@ -238,8 +238,8 @@ func (a *application) finish() {
 	}
 }
 
-// unreadableReplica names an owner of an application's key that is still catching up. It may have
-// all data already, but serves no reads until anti-entropy has confirmed that.
+// unreadableReplica names a node that is still catching up on the partition of an application's
+// key. It may have all data already, but serves no reads until anti-entropy has confirmed that.
 func (s *Cluster) unreadableReplica() string {
 	for _, a := range s.apps {
 		for _, key := range a.keys {

@@ -57,7 +57,7 @@ type Setup struct {
 func (c *Setup) grace() time.Duration {
 	switch {
 	case c.Caches:
-		return 1600 * time.Millisecond // of which a cache has an eighth
+		return 1600 * time.Millisecond // the tombstones of a cache are kept for an eighth: 200 ms
 	case c.CAS:
 		return 200 * time.Millisecond
 	}
@@ -139,7 +139,7 @@ func DrawWatching(s *Setup) {
 	switch s.Faults.Delay.Microseconds() % 20 {
 	case 0, 1:
 		DrawExpiring(s)
-		s.Length -= time.Minute
+		s.Length -= time.Minute // which DrawExpiring has added
 	case 2, 3, 4:
 		DrawBatches(s)
 	case 5, 6, 7:
@@ -213,7 +213,8 @@ func DrawMoves(s *Setup) {
 	s.Length += 20 * time.Second
 }
 
-// DrawTransactions makes the runs short and dense, so that many seeds fit in a budget.
+// DrawTransactions adapts a random setup to clients that also send transactions. It makes the runs
+// short and dense, so that many seeds fit in a budget.
 func DrawTransactions(s *Setup) {
 	DrawAtomic(s)
 	s.Transactions = true

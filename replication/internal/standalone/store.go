@@ -62,7 +62,8 @@ type Options struct {
 	Memory *budget.Memory
 	// IsCacheFull reports whether writes of cache buckets must wait for eviction. It may be nil.
 	IsCacheFull func() bool
-	// HoldsLevel keeps Store.Level from rising, so that the data stays usable by earlier releases.
+	// HoldsLevel keeps Store.Level, which says which formats the data may have, from rising, so
+	// that the data stays usable by earlier releases.
 	HoldsLevel bool
 	// Recency receives the new versions, and the reads of a Txn. It may be nil.
 	Recency *eviction.Recency
@@ -120,8 +121,9 @@ func (s *Store) AppendGetResponse(ctx context.Context, dst, key []byte) ([]byte,
 	if err != nil {
 		return dst, err
 	}
-	// An object in the blind format is the byte 0 followed by the value. That byte is also
-	// wire.StatusOK, so such an object is the response already.
+	// The blind format stores a single value without an expiry time or a version, as the byte 0
+	// followed by the value. That byte is also wire.StatusOK, so such an object is the response
+	// already.
 	if !s.isBlind(resp[len(dst):]) {
 		return s.toGetResponse(resp, len(dst), key)
 	}

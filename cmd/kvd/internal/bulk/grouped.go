@@ -30,8 +30,8 @@ const groupedChunkBytes = 12 << 20
 // for further input.
 //
 // Within a chunk, only the last pair of each key is written. Chunks never overlap in time, so the
-// last pair with a given key wins. The report counts the earlier pairs too, because it must not
-// depend on the boundaries of the chunks.
+// last pair with a given key wins. The totals of the import (see Importer.count) include the
+// earlier pairs too, because they must not depend on the boundaries of the chunks.
 type groupedLoader struct {
 	im *Importer
 
@@ -56,6 +56,7 @@ type keyAt struct {
 	offset int
 }
 
+// add encodes a pair into the buffer of its partition. end is its expiry time, or zero for none.
 func (c *groupedChunk) add(key, value []byte, end time.Time) {
 	part := &c.parts[ring.PartitionOf(key)]
 	before := len(*part)
@@ -231,7 +232,7 @@ func (im *Importer) runGrouped(ctx context.Context, walk walkFunc) error {
 	l.finish() // the pairs before an unreadable part of the input are still written
 	writeErr := <-written
 	if errors.Is(readErr, writeErr) || errors.Is(readErr, context.Canceled) {
-		return cmp.Or(writeErr, readErr) // both have the same cause
+		return cmp.Or(writeErr, readErr) // both are nil, or have the same cause
 	}
 	return errors.Join(readErr, writeErr)
 }

@@ -62,7 +62,7 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 		defer cancel()
 
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
-			m, err := c.Members(ctx, nil, false)
+			m, err := c.Members(ctx, nil, false) // without a change, this is only a query
 			if err != nil {
 				return err
 			}
@@ -78,8 +78,8 @@ func bucketListCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// listBuckets prints each bucket that has a rule or a change feed. isLegacy means that the node has
-// a data directory of an early version, which supports no rules; see adopt.go.
+// listBuckets prints each bucket that has a rule, a change feed or a cache. isLegacy means that the
+// node has a data directory of an early version, which supports no rules; see adopt.go.
 func listBuckets(env *cli.Env, rules ring.Rules, settings ring.Settings, isLegacy bool) error {
 	feeds := settings.Feeds()
 	caches := settings.Caches()
@@ -149,7 +149,7 @@ empty NAME ('') selects the keys that contain no slash.`,
 		defer cancel()
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
 			change := ring.Change{Do: ring.Bucket, Bucket: name, Rule: args[1]}
-			m, err := c.Members(ctx, &change, false)
+			m, err := c.Members(ctx, &change, false) // false: apply it, not only plan it
 			if errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 				err = errors.New("a cluster member runs an older version that cannot change " +
 					"bucket rules; upgrade all nodes")

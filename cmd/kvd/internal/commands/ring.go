@@ -14,6 +14,9 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file has the two commands that show where data is placed: "kvd ring" for all partitions, and
+// "kvd explain" for one key.
+
 func ringCommand(env *cli.Env) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "ring",

@@ -49,7 +49,8 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	d.admin.isOpenToNetwork = s.anyAdmin
 	d.admin.isUsersOnly = s.Secure
 
-	// withdraw removes what tells local commands how to reach the service; see systemd.go.
+	// A node that runs as a system service publishes its address and pin in a runtime directory,
+	// for the commands on this machine. withdraw removes them; see systemd.go.
 	defer func() { err = logStopped(errors.Join(err, d.admin.close(), withdraw()), log) }()
 	if s.admin != "" { // first, so that liveness probes succeed during a long recovery
 		if err := d.admin.listen(ctx, s.admin); err != nil {
@@ -71,6 +72,7 @@ func serve(ctx context.Context, env *cli.Env, s serveSettings, log *slog.Logger)
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
 
+	// If an on-demand restore is unfinished, the engine needs its backup; see restore.go.
 	restore, err := openRestoring(s.Dir, log)
 	if err != nil {
 		return fmt.Errorf("open %s: %w", s.Dir, err)
@@ -176,7 +178,9 @@ func (d *nodeDaemon) attach(ctx context.Context, c server.Components) error {
 	wasMember := s.isMember
 	s.Config = c.Config
 	s.isMember = c.Cluster != nil
-	if wasMember && !s.isMember { // the data is standalone despite the cluster certificates
+	// The settings were checked for a member, whose CA lets the front ends require client
+	// certificates. If the data has turned out to be standalone, they must be checked again.
+	if wasMember && !s.isMember {
 		if err := s.checkExposure(); err != nil {
 			return fmt.Errorf("open %s: %w", s.Dir, err)
 		}

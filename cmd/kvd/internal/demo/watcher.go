@@ -125,7 +125,7 @@ func (w *demoWatcher) keys() (n int64) {
 
 func (w *demoWatcher) close() {
 	if w.stop != nil {
-		_ = w.stop()         // finish has reported a failure, unless the demo has another one
+		_ = w.stop()         // finish reports this error, unless the demo has failed before it
 		_ = w.client.Close() // the nodes are about to be killed
 	}
 }

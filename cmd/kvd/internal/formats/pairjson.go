@@ -50,7 +50,7 @@ func MakePairJSON(key, value []byte) PairJSON {
 	return p
 }
 
-// ExpiringPairJSON is like MakePairJSON for a value that expires at end, unless end is zero.
+// ExpiringPairJSON is like MakePairJSON for a value with the expiry time end, unless end is zero.
 func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
 	p := MakePairJSON(key, value)
 	if !end.IsZero() {
@@ -59,7 +59,9 @@ func ExpiringPairJSON(key, value []byte, end time.Time) PairJSON {
 	return p
 }
 
-// ParsePair parses one JSON Lines record. end is its expiry time, or zero if it has none.
+// ParsePair parses one JSON Lines record. end is its expiry time, or zero if it has none. It splits
+// the object into its members itself, because json.Unmarshal would silently accept a duplicate
+// field.
 func ParsePair(line []byte) (key, value []byte, end time.Time, err error) {
 	switch {
 	case !utf8.Valid(line):
@@ -270,8 +272,8 @@ func notTime(expires []byte) string {
 		"than the year 9999", display.Abbreviate(expires))
 }
 
-// loneSurrogate returns the first escape in a line of well-formed JSON that is one half of a
-// surrogate pair without the other, which the decoder would replace by U+FFFD; else "".
+// loneSurrogate returns the first escape in well-formed JSON text that is one half of a surrogate
+// pair without the other, or "" if there is none. The decoder would replace it by U+FFFD.
 func loneSurrogate(line []byte) string {
 	const escapeBytes = len(`\uXXXX`)
 	for i := 0; i < len(line); i++ {

@@ -45,7 +45,8 @@ var (
 	anyToken = regexp.MustCompile(access.TokenPrefix + `[0-9a-f]{32}`)
 )
 
-// withTarget completes cmd as a command that takes the name of a mirror and --to.
+// withTarget completes cmd as a command that takes the name of a mirror and --to. The command calls
+// check, if not nil, to validate its other flags, and then connects to the target and calls do.
 func withTarget(cmd *cobra.Command, check func() error,
 	do func(ctx context.Context, target side, name string) error) *cobra.Command {
 	url := cmd.Flags().String("to", "", "`URL` of the target")
@@ -83,6 +84,7 @@ func checkURL(flag, url string) error {
 	return nil
 }
 
+// dial connects to the URL that was given in flag. name is its role, "source" or "target".
 func dial(ctx context.Context, name, flag, url string) (side, error) {
 	if err := checkURL(flag, url); err != nil {
 		return side{}, err

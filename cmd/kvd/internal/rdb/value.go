@@ -26,10 +26,11 @@ const (
 type Value struct {
 	Type       string
 	IsTooLarge bool // the value was not decoded, and the key of its record may be missing
-	// Fields are those of a hash, a set, or a sorted set that needs pages. They are in order of
-	// their names, so that each import stores the same pairs.
+	// Fields are those of a hash, a set, or a sorted set above collection.MaxBytes, which package
+	// hashpages splits into pages. They are in order of their names, so that each import stores the
+	// same pairs.
 	Fields []hashpages.Field
-	// Stored is a string, a list or any other sorted set as the Redis front end stores it.
+	// Stored is a string, a list or a smaller sorted set as the Redis front end stores it.
 	Stored []byte
 }
 
@@ -96,7 +97,8 @@ var types = map[byte]struct {
 }
 
 // readValue reads a value with a known type code. It decodes the value only if keep is set and kvd
-// supports the type, and otherwise skips it.
+// supports the type, and otherwise skips it. A skipped value of a supported type is marked
+// IsTooLarge, whatever the reason for skipping it.
 func (s *scanner) readValue(code byte, keep bool) (v Value, err error) {
 	t := types[code]
 	if s.isValkey && code == 22 { // Valkey and Redis define this type differently

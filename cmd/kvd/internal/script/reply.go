@@ -14,6 +14,9 @@ import (
 // ..."} or {map = {...}}.
 //
 // m.charge and m.step count memory and work toward the limits of the script; see limits.go.
+//
+// Two protocol versions are involved. m.isResp3 is the one that the script has selected for its
+// calls, and m.Reply.V3 is that of the client's connection.
 
 const (
 	maxReplyDepth       = 1000
@@ -210,7 +213,7 @@ func (m *machine) writeAggregate(t *lua.LTable, depth int) {
 		n++
 	}
 
-	m.step(n / bytesPerStep)
+	m.step(n / bytesPerStep) // counting an element is charged like processing a byte
 	m.Reply.Array(n)
 	for i := range n {
 		m.writeReply(element(t, i+1), depth)

@@ -85,7 +85,8 @@ func DescribeMoves(m *wire.ClusterMembers, r MoveRate) string {
 	return text
 }
 
-// AwaitedNode returns the advice for a down node that blocks moves, or "" if there is none.
+// AwaitedNode returns advice on the first node that is down while moves are waiting, or "" if there
+// is none.
 func AwaitedNode(m *wire.ClusterMembers) string {
 	for _, x := range m.Members {
 		if m.Progress.Partitions > 0 && m.Waits != "" && x.Alive == "down" && x.State != "lost" {
@@ -130,7 +131,8 @@ func IsSettled(m *wire.ClusterMembers) bool {
 	return m.Progress.Partitions == 0
 }
 
-// CatchingUp returns the progress of each node that is still missing partitions.
+// CatchingUp returns the progress of each node that is still missing partitions. It omits NoQuorum,
+// the list of the partitions in which the node does not count toward a quorum.
 func (v *Cluster) CatchingUp() map[ring.NodeID]replication.CatchUp {
 	all := map[ring.NodeID]replication.CatchUp{}
 	for id, s := range v.Nodes {

@@ -28,7 +28,8 @@ const (
 
 // addKnownHints adds to the local write w the hints that are known to be needed from the start: for
 // the owners without a target, and for the owner whose fallback replica this node is. w.Targets
-// lists the owners that get a hint.
+// lists the owners that get a hint. isReplica is false if this node coordinates the write as a
+// fallback replica.
 func (p *putOp) addKnownHints(e *env.Env, w *replica.Work, isReplica bool) {
 	for _, id := range p.unassigned {
 		if p.needsHint(e, id) || !isReplica { // a fallback replica never omits a hint
@@ -52,6 +53,7 @@ func (p *putOp) hintTime() time.Duration {
 // restarting, and if no hint awaited it, anti-entropy would read the whole partition to find the
 // write.
 func (p *putOp) hasLostPendingTargets(e *env.Env) bool {
+	// Link.Since is when the peer last connected or disconnected.
 	mayStillRespond := func(t target) bool {
 		return t.state == targetWaiting && (t.node == e.Self || e.Link(t.node).Since <= t.sent)
 	}

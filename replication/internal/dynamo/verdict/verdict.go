@@ -132,8 +132,9 @@ func (d *Detector) Update(now time.Duration, nodes []Node) {
 	}
 }
 
-// isIndispensable reports whether fewer than two nodes respond besides a peer. That peer may then
-// be the only leader that all others can reach, so it must not be avoided as slow.
+// isIndispensable reports whether fewer than two nodes respond besides a peer or, if there are only
+// two nodes, whether the other one is silent. That peer may then be the only leader that all others
+// can reach, so it must not be avoided as slow.
 func isIndispensable(peer string, nodes []Node) bool {
 	others := 0
 	for _, n := range nodes {
@@ -188,7 +189,8 @@ func (d *Detector) Declare(now time.Duration, e Evidence) {
 	d.until = now + RecoveryTime<<d.relapses
 }
 
-// HasSuspect reports whether there is more evidence against a node than a single stall leaves.
+// HasSuspect reports whether there is more evidence against a node than a single stall leaves,
+// which is at most maxGain; see suspicion.go.
 func (d *Detector) HasSuspect() bool {
 	return slices.ContainsFunc(d.suspicions[:], func(s suspicion) bool {
 		return s.score > maxGain && bits.OnesCount32(s.partitions) >= minPartitions

@@ -42,7 +42,7 @@ const (
 	reclaimShare = 0.2  // upper bound for Reclaim
 	repairShare  = 0.1  // lower bound for Repair, and for Handoff
 	overdueShare = 0.5  // lower bound for Overdue
-	bulkShare    = 0.1  // lower bound for Bulk, and for Scan, for each processor and at least two
+	bulkShare    = 0.1  // times max(processors, 2): lower bound for Bulk, and for Scan
 	quietShare   = 0.02 // less work than this is assumed not to affect requests
 )
 
@@ -174,7 +174,8 @@ func (c controller) next(s *sample) (controller, limits) {
 	maxShare := maxFraction * float64(s.processors)
 	c.share = min(max(c.share, minShare), maxShare)
 
-	// A pause is omitted if the transfers could not make up for it.
+	// A pause is omitted if the transfers could not make up for it: the deficit must have room
+	// below its cap for the bytes that are due in one second.
 	isBaselineDue := !hasBaseline || s.number%pauseEvery == 0
 	canAffordPause := c.deficit <= (maxDeficitSeconds-rateMargin)*s.transfers.MinRate
 	c.isPaused = !isQuiet && isBaselineDue && canAffordPause

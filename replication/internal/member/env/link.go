@@ -30,7 +30,7 @@ type Link struct {
 	ReleaseStale bool
 	isRemote     bool // the peer is in another zone
 	isTouched    bool // it may have changed since the last View, and is in Env.touched
-	Replaced     bool // the peer runs on a copy or on an earlier disk; see Env.IsReplaced
+	Replaced     bool // the peer's disk is not the one in the topology; see Env.IsReplaced
 	IsHeld       bool // the peer's operator has limited its feature level
 	IsTooOld     bool // the connected peer has reported that it cannot read the current topology
 }
@@ -58,7 +58,8 @@ func (e *Env) Link(id ring.NodeID) *Link {
 	return newLink()
 }
 
-// MaxHintDelay is the time within which the writes that were lost with a connection have hints.
+// MaxHintDelay bounds the time from the loss of a connection until coordinators store hints for the
+// writes that were in flight on it.
 const MaxHintDelay = time.Second
 
 // Hintable reports whether an owner should store hints for a node. It stops when the node has been

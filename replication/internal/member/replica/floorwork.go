@@ -54,8 +54,8 @@ func (a *acceptor) noteAccepted(part ring.Partition, at cas.At) {
 	}
 }
 
-// recordPageBytes limits the data that one iterator reads. An open iterator keeps the SSTables that
-// compactions have replaced on the disk.
+// recordPageBytes limits the data that one iterator reads, because SSTables that compactions have
+// replaced cannot be deleted while an iterator uses them.
 const recordPageBytes = 1 << 20
 
 // visitRecords visits a page of the Paxos records with a prefix, starting at the key from. It

@@ -19,7 +19,7 @@ import (
 type Replica struct {
 	// A component refers only to components that are listed before it.
 	objects     objectStore    // the stored form of each key
-	incarnation incarnation    // the incarnation in which dots are assigned
+	incarnation incarnation    // the number of this start of the node, which is part of its dots
 	voter       voter          // the Paxos acceptor of the topology
 	trees       treeStore      // the Merkle trees
 	hints       hintStore      // for objects

@@ -13,9 +13,10 @@ import (
 
 // When a cluster is bootstrapped, all nodes derive the same first value of the topology register
 // from the same member list (see package register). It remains to record the disk IDs of the
-// voters, which is possible once all of them are up. A cluster whose members start without data
-// then rises to the highest feature level that they all support. That level cannot be part of the
-// first value, because the members may run different versions.
+// voters, the members that are the register's Paxos acceptors. That is possible once all of them
+// are up. A cluster whose members start without data then rises to the highest feature level that
+// they all support. The level says which formats the data may have. It cannot be part of the first
+// value, because the members may run different versions.
 
 // bootstrapOp takes part in the bootstrap until the node knows that it is complete. A voter first
 // queries all other members, because it could also be a member of an existing cluster that has lost
@@ -43,6 +44,7 @@ const (
 // startBootstrap starts a bootstrapOp, unless the bootstrap is complete.
 func (tm *Manager) startBootstrap() {
 	// Version (Turn) 1 is the first value of the register. Every later one has recorded the voters.
+	// Epoch 1 means that the membership has never changed.
 	if tm.env.Known.Turn != 1 || tm.env.Place.Epoch != 1 {
 		return
 	}

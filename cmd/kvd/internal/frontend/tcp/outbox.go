@@ -15,8 +15,8 @@ const (
 	// the connection executes no more commands until its client reads.
 	maxQueuedBytes = 256 << 20
 	chunkBytes     = 64 << 10
-	// freeChunkBytes is the size of the free chunk, which is not charged to the budget. A queue
-	// that cannot reserve memory has only that chunk.
+	// freeChunkBytes is the size of a small chunk that is not charged to the memory budget. A queue
+	// that cannot reserve memory has one such chunk at a time.
 	freeChunkBytes = 4 << 10
 	// maxStall is how long a write waits for the client before the rest of it is queued.
 	maxStall = 100 * time.Millisecond
@@ -31,16 +31,23 @@ const (
 // Writes go straight to the connection until one stalls. From then on they are queued, and a
 // goroutine sends the queue until it is empty. The outbox lies beneath TLS, because a TLS
 // connection cannot resume a write that has timed out.
+//
+// The queue consists of chunks, whose memory is reserved from the node's budget through account.
+// When memory is short, the budget evicts (disconnects) a slow client. Each write is enclosed in
+// AwaitClient and Resume, which tell the budget how long the server has waited for this client; see
+// package budget.
 type outbox struct {
 	net.Conn
 	account   *budget.Account
 	maxChunks int
-	isMinimal bool   // only the free chunk is queued, as before a login; see Conn.AllowQueue
-	onTimeout func() // the client has not read for ReplyTimeout
-	// onBlocked reads ahead without blocking, and reports whether there was input. It may be nil.
+	isMinimal bool   // only the uncharged chunk is queued, as before a login; see Conn.AllowQueue
+	onTimeout func() // called when the client has not read for ReplyTimeout
+	// onBlocked is called when the queue can neither grow nor be sent. It buffers more of the
+	// client's commands without blocking, so that the client can finish sending and begin to read,
+	// and reports whether there were any. It is Conn.readAhead, or nil.
 	onBlocked func() bool
 	armed     time.Time // when the write deadline of maxStall was last set
-	written   progress  // by drain
+	written   progress  // the bytes that drain has sent, which postpone an eviction
 
 	mu      sync.Mutex
 	changed sync.Cond // signaled when chunks decreases
@@ -88,7 +95,9 @@ func (o *outbox) isSending() bool {
 	return o.chunks > 0
 }
 
-// enqueue copies p to the queue, and waits while that is at its limit.
+// enqueue copies p to the queue. It fills the last chunk, and then adds one from the budget. It
+// waits for drain if the queue has as many chunks as it may have. If the budget has no memory to
+// spare, an empty queue gets the uncharged chunk, and any other waits for drain or for memory.
 func (o *outbox) enqueue(p []byte) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
