@@ -218,6 +218,8 @@ func timeAxis(c *chart, r *Result) scale {
 	for _, v := range r.Series {
 		end = max(end, v.StartSeconds+v.Seconds)
 	}
+	// evenScale only chooses round times for the ticks. The axis itself ends with the run, so the
+	// ticks are placed anew, and one beyond the end is omitted.
 	round, ticks := evenScale(end, 0, 1, 8)
 	x := scale{0, end, c.Left, c.Right, false}
 	for i := range ticks {

@@ -18,7 +18,8 @@ import (
 const rangeTombstoneCost = 16 << 10
 
 // PickDrop returns a delete-only compaction, which removes tables that range tombstones cover
-// entirely, or whose entries have all expired.
+// entirely, or whose entries have all expired. It records a search that finds nothing in p.noDrop,
+// and does not repeat it in the same state.
 func (p *Picker) PickDrop(l *Levels, o *Limits) (Job, bool) {
 	if !o.mayDropTables() || p.noDrop.stillValid(l, Credit{}, o) {
 		return Job{}, false

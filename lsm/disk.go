@@ -110,6 +110,8 @@ func (d *diskManager) init(db *DB) (prewriteBytes int64) {
 
 	d.db = db
 	d.wake = make(chan struct{}, 1)
+	// Both file systems report to the watchdog. That of the DB also releases the ballast when an
+	// operation lacks space. That of Space, which writes the ballast, does not.
 	d.Space = disk.NewSpace(c, &disk.FS{FS: o.FS, Watchdog: watchdog}, db.dir, db.log, d.observe)
 	d.fs = &disk.FS{FS: o.FS, Watchdog: watchdog, Release: d.Release}
 	o.FS = d.fs
@@ -205,10 +207,11 @@ func (d *diskManager) failed(f *failure) error {
 	return f.err
 }
 
-// admitDelete is admit for a batch that may use the reserve. Deletes take space before they free
-// any, so they must not outrun the sweep that reclaims it. Once only the space for rewriting one
-// SSTable is left, they wait for the sweep. If that does not help, only batches that are sure
-// to free space later are accepted.
+// admitDelete is admit for a batch that may use the reserve: one without puts, or one whose puts
+// are marked with Batch.AllowWhenFull, such as an application's own tombstones. Deletes take space
+// before they free any, so they must not outrun the sweep that reclaims it. Once only the space for
+// rewriting one SSTable is left, they wait for the sweep. If that does not help, only batches that
+// are sure to free space later are accepted.
 func (d *diskManager) admitDelete(ctx context.Context, c *kv.Content) error {
 	db := d.db
 	s := d.State()

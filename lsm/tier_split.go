@@ -99,6 +99,7 @@ func (tm *tierManager) leavingLocked(v *version) func(level, i int) bool {
 		if tm.marked.overlaps(tables[i].meta) {
 			return true
 		}
+		// isLast means the last SSTable that may move, before one that must stay local.
 		isLast := i+1 < len(tables) && !tm.mustStayLocal(tables[i]) && tm.mustStayLocal(tables[i+1])
 		return level == bottom && (isLast || tm.isLeaving(tables[i], age))
 	}
@@ -141,9 +142,9 @@ func (tm *tierManager) adjustJob(m *compactionRun, v *version, tables map[uint64
 // its targets. It removes from job the targets that receive no keys, except for small, hot ones,
 // which are better merged.
 //
-// It returns the ranges of the leaving targets that grow by at most a sixteenth, not counting the
-// keys in the parameter marked, which [DB.MarkCold] has declared cold. Each of these stays one
-// SSTable and keeps its last use.
+// It returns the ranges of the leaving targets that grow by at most a sixteenth
+// (1/remote.UsedFraction), not counting the keys in the parameter marked, which [DB.MarkCold] has
+// declared cold. Each of these stays one SSTable and keeps its last use.
 func (tm *tierManager) spareTargets(job *compaction.Job, tables map[uint64]*table,
 	marked []unreadRange) (
 	unread []unreadRange,

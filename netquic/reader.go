@@ -19,7 +19,8 @@ type frameReader struct {
 	src      io.Reader
 	side     side // determines the kinds of frame that are valid
 	maxBytes int
-	// busyBytes and retainBytes are readBufferBytes and retainBufferBytes, or less; see sizes.
+	// busyBytes and retainBytes are readBufferBytes and retainBufferBytes, or less under a small
+	// memory budget; see sizes in memory.go.
 	busyBytes, retainBytes int
 
 	buf  []byte

@@ -24,6 +24,19 @@ import (
 // An attempt carries a ticket, which is the state of the partition before the attempt. It includes
 // a position (At), and with it the Paxos round of the leader. The attempt can commit only in that
 // round. An invocation whose round has ended is void.
+//
+// The replicas keep a note in memory for each new version of a key, with the IDs and responses of
+// the attempts that wrote it. An inquiry searches these notes. A transaction on several keys is
+// noted under the partition's commit record, the Paxos register through which such transactions
+// commit; see cas.CommitKey.
+//
+// The attempt reaches the transaction through two contexts:
+//
+//  1. withAttempt puts it into the context of the handler.
+//  2. The handler calls WithInvocationResult, which adds it and the handler's response to the
+//     context of the transaction. One transaction may commit several invocations.
+//  3. Cluster.transact sends the transaction with an attempt of its own, which carries the IDs and
+//     responses of those invocations into the note.
 
 // TrackInvocations lets Invoke determine the outcome of a write after its leader has failed, and
 // repeat the invocation if it was not applied. The InvokeHandler must then make all changes of an
@@ -49,10 +62,11 @@ func withAttempt(ctx context.Context, key, encoded []byte) (context.Context, *tr
 	return context.WithValue(ctx, trackedKey{}, t), t
 }
 
-// invocationResult is a list of the invocations whose changes a transaction commits.
+// invocationResult is an element of the linked list of invocations whose changes a transaction
+// commits.
 type invocationResult struct {
 	*trackedInvocation
-	write []byte // see attempt.AppendInvocation
+	write []byte // its ID and response, encoded for the note by attempt.AppendInvocation
 	next  *invocationResult
 }
 
@@ -104,7 +118,9 @@ func (r *invocationResult) commitAttempt(key []byte) (a attempt.Attempt, ok bool
 		// An inquiry searches only the notes of the invocation's key and of the commit record. If
 		// the transaction begins with another key, it must therefore use the commit record.
 		a.UsesCommitRecord = a.UsesCommitRecord || !bytes.Equal(r.key, key)
-		if len(a.Invocations) > attempt.MaxNotesBytes { // the result would not be noted
+		// The size of a note is limited. Beyond the limit, a response would not be kept, so only
+		// the ID of the invocation is added.
+		if len(a.Invocations) > attempt.MaxNotesBytes {
 			a.Invocations = attempt.AppendWrite(a.Invocations, r.ID, nil)
 		} else {
 			a.Invocations = append(a.Invocations, r.write...)
@@ -133,6 +149,7 @@ func (c *Cluster) transact(ctx context.Context, req []byte) []byte {
 	}
 
 	// The transaction has not committed. Void its invocations, so that their senders repeat them.
+	// It fails like a write (the argument true) whose condition is not met.
 	for r := results; r != nil; r = r.next {
 		r.isVoid.Store(true)
 	}

@@ -113,7 +113,8 @@ func (n *Node) Grow(ctx context.Context) error {
 	}
 }
 
-// GrowsInto calls [Pairs.GrowsInto] on the node's database.
+// GrowsInto returns the member ID that the node will have after its conversion to a cluster, or ""
+// if no conversion was requested.
 func (n *Node) GrowsInto() ring.NodeID { return n.store.MemberID() }
 
 // BecomeMember completes the conversion after Grow, and bootstraps the cluster that o describes.

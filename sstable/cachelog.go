@@ -80,7 +80,7 @@ func frameBytes(bytes int) int64 {
 	return (int64(bytes) + 2*frameUnit - 1) / frameUnit * frameUnit
 }
 
-// batchBytes returns the amount of evicted frames that share one RCU grace period.
+// batchBytes returns the total size of the evicted frames that share one RCU grace period.
 func (l *cacheLog) batchBytes() int64 { return int64(min(l.size/16, maxBatchBytes)) }
 
 // freeBytes returns the space available for new frames. pendingBytes returns the space that has

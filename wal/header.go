@@ -41,8 +41,9 @@ type Header struct {
 	// written: the size of a recycled file, else 0. It is not stored. Syncing inside this area is
 	// faster because the file system has no metadata to write.
 	Prewritten int64
-	// PrewriteBytes is the largest step by which syncing flushes extend the segment, a multiple of
-	// 4096. 0 means 1 MiB. It is not stored. A smaller segment is doubled instead.
+	// PrewriteBytes is the largest step by which a flush that syncs extends the file ahead of its
+	// frames. A file that is smaller than the step is doubled instead. It is a multiple of 4096,
+	// and 0 means 1 MiB. It is not stored.
 	PrewriteBytes int64
 }
 

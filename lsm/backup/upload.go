@@ -19,9 +19,10 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// upload transfers the files of one Save. It avoids a transfer in two ways. An SSTable that the
-// node's last part lists under the same UID is reused without being read. Any other file is hashed,
-// and may then match a leftover: a recent object, such as one from an interrupted Save.
+// upload transfers the files of one Save, which writes a [Part]: one node's portion of a backup. It
+// avoids a transfer in two ways. An SSTable that the node's last part lists under the same UID is
+// reused without being read. Any other file is hashed, and may then match a leftover: a recent
+// object, such as one from an interrupted Save.
 type upload struct {
 	store    tier.Store
 	source   *source

@@ -10,10 +10,10 @@ import (
 	"syscall"
 )
 
-// OS is the operating system's file system. It returns the errors of package os without wrapping
-// them. On Linux, File.Sync is fdatasync, which also persists the file size. Elsewhere it is
-// os.File.Sync, which on macOS also flushes the drive's cache. For Windows, see the package
-// comment.
+// OS is the operating system's file system. On Unix, it returns the errors of package os without
+// wrapping them. On Windows, it wraps some so that they also match the equivalent Unix error; see
+// the package comment. On Linux, File.Sync is fdatasync, which also persists the file size.
+// Elsewhere it is os.File.Sync, which on macOS also flushes the drive's cache.
 var OS FS = osFS{}
 
 type osFS struct{ in *osDir } // in is the directory pinned by OpenDir; nil for OS

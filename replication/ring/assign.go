@@ -418,6 +418,8 @@ func (a *assignment) takeFirst(y int) bool {
 		if !a.weaker(x, a.firstCount[x], y, a.firstCount[y]) {
 			return false
 		}
+		// weaker compares with the claim of its second member to one more first ownership. With the
+		// count reduced by 1, that is the claim of giver to the last one that it has.
 		return giver == noMember || a.weaker(x, a.firstCount[x], giver, a.firstCount[giver]-1)
 	}
 

@@ -86,6 +86,8 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 	o.NoMappedReads = true     // a node must respond while its disk hangs
 	o.Ballast = true           // holds back disk space for when the disk is full
 
+	// claimDatabase may find from the data that a presumed member is a standalone node. With an
+	// object store, the database must then be reopened without the tier options of a member.
 	wasMember := s.inCluster()
 	if wasMember {
 		// Only objects move to the object store. Their stubs and the node's other records stay on

@@ -50,6 +50,8 @@ func (b *batch) Writes() bool {
 
 func (b *batch) Meter() *memory.Meter { return b.meter }
 
+// KeepFirst reduces a pipeline to its first command, and reports whether there were others. The
+// executor calls it to run that command alone, for example if the disk has no room for all writes.
 func (b *batch) KeepFirst() bool {
 	if b.isTransaction || len(b.reqs) == 1 {
 		return false
@@ -171,8 +173,8 @@ func (b *batch) work(t frontend.Txn) error {
 
 	for b.done = 0; b.done < len(b.reqs); {
 		// Earlier commands may have left changes in decoded collections, which this request needs
-		// in the store; see openedSet. Saving them is a step of its own, so that a failure of the
-		// request does not undo it.
+		// in the store; see openedSet in opened.go. Saving them is a step of its own, so that a
+		// failure of the request does not undo it. Without such collections, prepare cannot fail.
 		hasOpened := len(b.call.opened.byKey) > 0
 		if err := b.call.opened.prepare(&b.reqs[b.done], b.meter); hasOpened {
 			if err = cmp.Or(t.Step(), err); err != nil {

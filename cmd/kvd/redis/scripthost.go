@@ -218,6 +218,7 @@ func (h *scriptHost) authorize(r *request) error {
 	need, rest := r.needs()
 	first, last := r.keys.span(r.args)
 	hasKeys := first <= last
+	// A need of 0 denies the command to everyone; see frontend.Need.
 	needsMoreThanUser := need == 0 || need == frontend.Admin || r.rule.pattern != nil
 	if !hasKeys && needsMoreThanUser {
 		return errScriptCommand

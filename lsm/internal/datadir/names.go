@@ -28,6 +28,8 @@ import (
 //	CURRENT.restoring  CURRENT, until a restore from a backup has written all other files
 //	disk               the disk number, once DB.DiskNumber has been called
 //	reserve-ballast    space that is released when the disk is full; see package disk
+//	reserve-0, -1      a small record that can be overwritten on a full disk; see ReserveNames
+//	objects.tmp        the cache of remote SSTables; unlinked as soon as it is open
 //
 // The engine ignores files with other names and entries that are not regular files. All file
 // numbers come from one counter and are never reused.

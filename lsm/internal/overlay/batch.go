@@ -19,8 +19,10 @@ type Batch struct {
 // Writes returns the writes in their original order. The caller must not add any.
 func (b *Batch) Writes() *kv.Batch { return &b.writes }
 
-// Gaps returns the key ranges in which iterators have found no pair; see [Gaps]. The caller must
-// update them if the database below the batch changes.
+// Gaps returns the key ranges in which iterators have found no pair, and which later iterators
+// skip; see [Gaps]. Every change of the batch calls [Gaps.Advance], which keeps older iterators
+// from recording further gaps. The caller must update the gaps if the database below the batch
+// changes.
 func (b *Batch) Gaps() *Gaps { return &b.gaps }
 
 // Put is like [kv.Batch.Put].

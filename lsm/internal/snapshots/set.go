@@ -119,7 +119,7 @@ func (s *Set) Released() uint64 { return s.released }
 
 // Separating returns, in ascending order, the snapshots that a flush or a compaction of entries
 // with sequence numbers in [from, to] must know: those in [from, to), which can separate two
-// versions, and the oldest.
+// versions, and the oldest snapshot if it is before from.
 func (s *Set) Separating(from, to sstable.Seq) (seqs []sstable.Seq) {
 	if oldest := s.Oldest(); oldest < from {
 		seqs = append(seqs, oldest)

@@ -133,7 +133,8 @@ func (e *Evictor) Run(ctx context.Context, log *slog.Logger,
 	e.log = log
 	e.reclaim = reclaim
 	var ticking sync.WaitGroup
-	ticking.Go(func() { e.repeat(ctx, e.tick) }) // also during a pass
+	// Recency.tick (recency.go) has its own goroutine, so that it also runs during a pass.
+	ticking.Go(func() { e.repeat(ctx, e.tick) })
 	e.repeat(ctx, func() { e.check(ctx) })
 	ticking.Wait()
 	e.canFree.Store(false)

@@ -170,9 +170,9 @@ func (r *Round) Failed(key []byte, err error) {
 	k.isPending = false
 }
 
-// Postponed records a read that an overloaded node has refused. The key stays pending however long
-// that lasts, so its queue never counts as stuck. Giving up would lead to a scan of the partition,
-// which would only add load.
+// Postponed records a read that an overloaded node has refused. Unlike Failed, it leaves the key
+// pending, however long the overload lasts, so its queue never counts as stuck. Giving up would
+// lead to a scan of the partition, which would only add load.
 func (r *Round) Postponed(key []byte, err error) {
 	r.noteObstacle(fmt.Errorf("cannot read %.100q: %w", key, err))
 }

@@ -18,6 +18,9 @@ import (
 // reads and conditional changes, and record each call with its response. After the run, the
 // Porcupine checker searches the history of each key for an order that casModel allows. A request
 // is in doubt if the client cannot know whether it has taken effect.
+//
+// R1, R2, R6 and R7 are the labels by which failure messages identify the checks of this file. They
+// are defined at atomicHistory.check and atomicHistory.divergence.
 
 // Change applies m to key through n and returns the outcome.
 func (s *Cluster) Change(n *Node, key string, m wire.Change) (wire.Outcome, error) {

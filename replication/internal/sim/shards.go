@@ -23,7 +23,7 @@ import (
 // links, as the data shards see them. See package core.
 type interleaver struct {
 	node        *Node
-	process     int
+	process     int // node.Process at the start; a crash or a restart changes that
 	rng         *rand.Rand
 	core        *Core
 	batch       core.Batch

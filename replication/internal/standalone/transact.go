@@ -199,8 +199,9 @@ func (x *transaction) write(to *writeBatch) error {
 	return nil
 }
 
-// stateOf returns a record as the transaction reports it. An absent key gets its revision from a. A
-// hidden expiry time stays hidden only while the bucket is a cache.
+// stateOf returns a record as the transaction reports it. An absent key gets its revision from a.
+// An expiry time that comes from the default TTL of a cache is hidden from clients, but only while
+// the bucket is still a cache.
 func (x *transaction) stateOf(rec *cas.Record, key []byte, a *absences) wire.KeyState {
 	if !rec.Exists() {
 		return wire.KeyState{Revision: rec.Revision(a.of(key))}

@@ -20,7 +20,7 @@ type hashSink struct {
 	sink
 	fetch       hashpages.Fetch
 	report      *Report
-	isDirectory bool                  // a file name cannot be the key of a part
+	isDirectory bool                  // the export has a file per key, which a part cannot have
 	hasOwner    map[hashpages.ID]bool // the hashes whose owner record has been seen
 }
 
@@ -37,7 +37,7 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 	// The scan has not seen the owner record, so read it. It is written first and deleted last, so
 	// it exists as long as any real part does. If it is absent, the whole hash may have been
 	// deleted since the scan. The key is therefore read again, and exported only if it still
-	// exists.
+	// exists. An owner record that the user may not read is treated as absent.
 	owner := key[:len(key)-len(suffix)]
 	held, err := s.fetch([][]byte{owner})
 	if err == nil && hashpages.IsOwner(owner, held[0].Value) {

@@ -67,7 +67,8 @@ func bucketCacheCommand(env *cli.Env) *cobra.Command {
 		defer cancel()
 
 		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
-			m, err := c.Members(ctx, nil, false) // without a change, this only reads the settings
+			// Without a change, Members only reads the settings. Its last argument is onlyPlan.
+			m, err := c.Members(ctx, nil, false)
 			if err != nil {
 				return err
 			}

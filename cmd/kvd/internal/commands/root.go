@@ -109,9 +109,10 @@ func RootCommand(env *cli.Env) *cobra.Command {
 		cli.RequireSubcommand(c)
 	}
 
-	// These commands change keys, files, members or users, so cli.CheckFlagValues rejects a command
-	// line such as "--from --to x", in which a flag would become the value of another. The server
-	// is exempt, because a node must start with the same command line after an upgrade.
+	// These commands change keys, members, users or files (watch writes its --cursor-file), so
+	// cli.CheckFlagValues rejects a command line such as "--from --to x", in which a flag would
+	// become the value of another. The server is exempt, because a node must start with the same
+	// command line after an upgrade.
 	cli.MarkWriting(root, "put", "del", "incr", "expire", "txn", "import", "export", "watch",
 		"node", "bucket", "mirror", "user", "auth", "cert", "trust", "setup", "backup", "restore",
 		"checkpoint", "compact", "scrub", "debug", "adopt")

@@ -22,7 +22,9 @@ import (
 
 // openFrontEnds binds the ports of the front ends. They do not serve until startFrontEnds.
 func (s *serveSettings) openFrontEnds(ctx context.Context, n *servedNode, log *slog.Logger) error {
-	redis.LimitScripts(n.requests) // a member runs scripts even without a Redis port
+	// n.requests is the node's memory budget for requests. It limits scripts here, because a member
+	// runs them even without a Redis port.
+	redis.LimitScripts(n.requests)
 	n.executeCommands(log)
 
 	// A write that has waited during a pause can replace a newer one only if other nodes accept
@@ -111,7 +113,8 @@ func (n *servedNode) startFrontEnds() {
 	if n.http != nil {
 		n.http.Start()
 	}
-	// Otherwise they start once --as-cache has been applied; see ascache.go.
+	// If --as-cache has yet to be applied, the Redis and memcached front ends start only after
+	// that; see ascache.go.
 	if !n.awaitsCaches {
 		n.startTCPFrontEnds()
 	}

@@ -211,6 +211,7 @@ func Read(ctx context.Context, name, form string, pairs Reader, emit func(Pair) 
 			break
 		}
 
+		// isPair means that the error concerns one record, as opposed to the input as a whole.
 		wrong, isPair := errors.AsType[*pairError](err)
 		switch {
 		case isPair && wrong.last && !found:

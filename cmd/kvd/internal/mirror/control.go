@@ -163,6 +163,8 @@ func promote(ctx context.Context, target side, name string, force bool) (*record
 		return nil, err
 	}
 
+	// The validation of r also covers last, unless last describes another target, or r was left
+	// without a time. Only then must last be validated itself.
 	if last.Target != r.Target || r.CompleteAt.IsZero() {
 		_ = last.validate(ctx, target) // a failure leaves the time unknown
 	}

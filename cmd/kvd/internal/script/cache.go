@@ -129,7 +129,9 @@ func (c *Cache) compile(s *Script, meter *memory.Meter) (*lua.FunctionProto, err
 		return nil, memory.ErrShort
 	}
 
-	meter.Data -= needed // the memory is needed only during this call
+	// The memory is needed only during this call. Lowering Data keeps it out of later reservations,
+	// but does not release the one that Use has just made.
+	meter.Data -= needed
 	if s.HasShebang {
 		source = source[strings.IndexByte(source, '\n'):] // the newline preserves line numbers
 	}

@@ -117,7 +117,8 @@ func (m *machine) storeItems(t *lua.LTable, offset int, items []lua.LValue) {
 	}
 }
 
-// hashSize returns the size of the hash part.
+// hashSize returns the size of the hash part: the capacity of its list of keys, rounded down to a
+// power of two, or 0. The shift is evaluated before the division.
 func hashSize(t *lua.LTable) int { return 1 << bits.Len(uint(cap(*tableKeys.of(t)))) / 2 }
 
 // hasHashKey also finds a key that has been deleted since the last call of resize.

@@ -115,8 +115,9 @@ func heldBy(targets []target, onlyAcked bool) []ring.Held {
 // coordinatesAsReplica reports whether this node stores the write as a regular replica, and not as
 // a fallback replica. An owner always does.
 //
-// A second round is a special case, because this node may have ceased to be an owner since the
-// first round. It remains a regular replica for that round as long as it is one of the writers.
+// A write without a causal context may need a second round, to replace values that its coordinator
+// lacked; see secondround.go. This node may have ceased to be an owner since the first round. It
+// remains a regular replica for the second as long as it is one of the writers.
 func (p *putOp) coordinatesAsReplica(e *env.Env) bool {
 	return e.Place.Owns(e.Self, p.part) || (p.second != nil && e.Place.Writes(e.Self, p.part))
 }

@@ -183,13 +183,15 @@ func (s *Scheduler) decideLocked(now time.Time) {
 }
 
 // charge accounts for a slice that has just ended. Once the work of the class becomes substantial,
-// charge also makes all processors available for three intervals; see procs.Begin.
+// charge also makes all processors available; see procs.Begin. They stay available for three
+// intervals. That outlasts a pause, the interval in which the controller stops background work to
+// measure the latency of requests without it.
 func (s *Scheduler) charge(class Class, now time.Time, worked time.Duration) {
 	if s.account(class, now, min(worked, maxCharge)) {
 		// Some steps cannot yield, such as the sorting of a memtable for an iterator, and the
 		// garbage collector has more to do. Requests then need a processor of their own.
 		procs.Begin()
-		time.AfterFunc(3*interval, procs.End) // outlasts a pause
+		time.AfterFunc(3*interval, procs.End)
 	}
 }
 

@@ -95,6 +95,8 @@ const (
 // Kinds is the number of built-in kinds, including the invalid kind 0.
 const Kinds = 43
 
+// kindNames is indexed by Kind. Three names differ from their constants: "forget" is MsgPurge,
+// "line" is MsgRecovery, and "cas" is MsgPaxos.
 var kindNames = [Kinds]string{"invalid", "write", "write-ack", "read", "read-ack",
 	"forward", "forwarded", "gossip", "stale", "summary", "roots", "leaves", "digests", "want",
 	"collect", "collected", "forget", "scan", "page", "scan-digest", "page-digest",
@@ -153,9 +155,9 @@ const (
 	FlagLeaves = FlagDigest
 )
 
-// A replica that has followed FlagCompare puts one of these values in the Digest of its
-// MsgWriteAck. The entries of that message are then stubs of the objects with values that the write
-// does not replace; see witness.go in package quorum. Older releases send 0 or 1.
+// A replica that has made the comparison that FlagCompare requests puts one of these values in the
+// Digest of its MsgWriteAck. The entries of that message are then stubs of the objects with values
+// that the write does not replace; see witness.go in package quorum. Older releases send 0 or 1.
 const (
 	WriteCompared = 2
 	// WriteComparedWhileCatchingUp comes from a replica that may lack acknowledged writes.

@@ -20,6 +20,11 @@ import (
 //
 // A target is identified by its node number (ring.NodeID.Number). A Replica has one hintStore for
 // objects, and one for Paxos records; see recordhint.go.
+//
+// A hint is stored with an empty value, under the following key. Its first three fields are
+// big-endian, and take hintHeadBytes.
+//
+//	kind u8 | target u32 | partition u16 | key of the object
 
 // HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
 // drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the

@@ -114,6 +114,7 @@ func recoverReserved(s Store) error {
 	if err := remove(s, TreeStateKey); err != nil {
 		return err
 	}
+	// If the generation has changed, SaveTopology also deletes the votes of the previous one.
 	return SaveTopology(s, later, generationOf(later) != generationOf(inEngine))
 }
 
@@ -127,5 +128,5 @@ func generationOf(value []byte) uint64 {
 	if err != nil {
 		return 0
 	}
-	return t.Line
+	return t.Line // ring.Topology calls the generation Line
 }

@@ -187,8 +187,7 @@ func (b *bucketOp) fault(e *env.Env) error {
 	for _, m := range e.Place.Members {
 		h, hasResponded := b.responses[m.ID]
 		switch {
-		case m.State == ring.Lost:
-		// The data of a dead member does not count.
+		case m.State == ring.Lost: // the data of a dead member does not count
 		case hasBrokenLink(e, m.ID):
 			reasons = append(reasons, faultOf(e, m.ID))
 		case !e.Reachable(m.ID):
@@ -231,7 +230,8 @@ func (b *bucketOp) open(e *env.Env, fault error) {
 			err = decodeErr
 
 		case err == errConcurrentChange && after.Rules().Rule(name).Changes():
-			// The bucket is closed in a later topology, so it must be found empty again.
+			// In a later topology, the bucket is still changing its policy, and so is closed. It
+			// must be found empty again.
 			b.closed = after
 			b.deadline = e.Now.Since + bucketTime
 			b.begin(e)

@@ -153,7 +153,8 @@ func (s *socket) await(event uint32, deadline *atomic.Int64) error {
 	}
 
 	var late <-chan time.Time
-	// If the deadline changes after this point, wake closes ready and the caller checks again.
+	// Setting a deadline does not end this wait. Conn.endReading therefore also calls
+	// loop.interrupt, which closes ready, so that the caller checks the new deadline.
 	if by := deadline.Load(); by != 0 {
 		late = time.After(time.Duration(by) - time.Since(deadlineEpoch))
 	}
