@@ -278,7 +278,8 @@ func (r *subcompaction) merge(ctx context.Context) (err error) {
 	return r.finish()
 }
 
-// copy writes the surviving entries of m to the outputs. It leaves the last output open.
+// copy is the main loop of a merge. It writes the surviving entries of m to the outputs, with or
+// without a Copier, and leaves the last output open. throttle.go defines how often it pauses.
 func (r *subcompaction) copy(ctx context.Context, m *sstable.Merge) error {
 	untilYield := 0       // bytes
 	yields := 0           // since the last call of Env.Throttle

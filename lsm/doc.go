@@ -18,8 +18,9 @@
 // also reclaim the space of deleted, overwritten and expired data, so there is no garbage
 // collection to call.
 //
-// An idle database wakes only when data expires, for the scrub and for tiering. It watches the disk
-// every second only if space is low, or if Options.OnEvent or Options.RejectWhenStalled is set.
+// An idle database wakes only when data expires, for the scrub (a periodic check of all files) and
+// for tiering. It watches the disk every second only if space is low, or if Options.OnEvent or
+// Options.RejectWhenStalled is set.
 //
 // # Common tasks
 //
@@ -82,9 +83,9 @@
 //
 // # Full and stalled disks
 //
-// New data is rejected with [ErrDiskFull] while there is still room to flush and compact.
-// Deletes and range deletions continue from that reserve, compactions free their space, and puts
-// then resume. A small put that serves to free space can use the reserve too; see
+// New data is rejected with [ErrDiskFull] while there is still room to flush and compact. That room
+// is the reserve. Deletes and range deletions continue from it, compactions free their space, and
+// puts then resume. A small put that serves to free space can use the reserve too; see
 // [kv.Batch.AllowWhenFull]. Options.ReserveBytes sets the size of the reserve. Even without any
 // free space, a database can be opened, read and checkpointed to another disk. If it has less than
 // 4 GiB to grow into, it uses smaller memtables and SSTables.
@@ -92,8 +93,8 @@
 // Before garbage fills the disk, puts are throttled to the rate at which compactions reclaim it.
 // Close to the reserve, they stall for up to 5 seconds at a time. Deletes do not wait behind them.
 //
-// The sizes follow the space that the database has or could get, which on a shared volume is its
-// own size plus the free space. With the default options they are:
+// The sizes of the memtable and the reserve follow the space that the database has or could get,
+// which on a shared volume is its own size plus the free space. With the default options they are:
 //
 //	space     memtable   reserve
 //	16 MiB    256 KiB    2 MiB
@@ -106,10 +107,12 @@
 // the same volume keep deleted data on the disk. Only Linux, macOS and FreeBSD have a reserve.
 //
 // The reserve is free space, which another program or database can take. Deletes then also fail
-// until some space is free, and backup.SaveDB copies the database to TMPDIR first, so point that at
-// a disk. Options.Ballast guards against this, and against a quota that the file system does not
-// report, by holding further space back in the file reserve-ballast. The file follows the size
-// of the data, from about 2 MiB to one memtable plus the largest SSTable. The first write that
+// until some space is free. backup.SaveDB must then copy the database to TMPDIR first, so TMPDIR
+// should be on a disk, not in memory.
+//
+// Options.Ballast guards against the loss of the reserve, and against a quota that the file system
+// does not report, by holding further space back in the file reserve-ballast. The file follows the
+// size of the data, from about 2 MiB to one memtable plus the largest SSTable. The first write that
 // lacks space releases it. It needs a file system with fallocate, and is not part of checkpoints,
 // backups or [DB.Size].
 //

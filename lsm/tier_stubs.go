@@ -165,9 +165,9 @@ func (t *table) loseStubs(size int64, why error) {
 	}
 }
 
-// readStubs scrubs the stub file of t, so that a corrupt one is rebuilt while the object is
-// available. Such corruption loses no data and is not reported. The error is the reason that the
-// scrub stopped, if it did.
+// readStubs is part of the scrub: it reads the whole stub file of t to verify it, so that a corrupt
+// one is rebuilt while the object is available. Such corruption loses no data and is not reported.
+// The error is the reason that the scrub stopped, if it did.
 func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 	size := t.remote.stubBytes.Load()
 	if size == 0 {
@@ -181,8 +181,8 @@ func (r *scrubRun) readStubs(t *table, needed func(*readState) bool) error {
 		stubs, err = sstable.NewReader(f, size, stubsID(t.meta), nil)
 	}
 	if err == nil {
-		err = errors.Join(stubs.Failures(1)...)
-		_ = stubs.Close() // it only frees memory
+		err = errors.Join(stubs.Failures(1)...) // verifies the blocks up to the first failure
+		_ = stubs.Close()                       // it only frees memory
 	}
 	if err != nil && f.stopped == nil {
 		t.loseStubs(size, datadir.WithFile(err, f.name))

@@ -262,7 +262,7 @@ func checkPrivateMode(path string, info fs.FileInfo) error {
 	if !tooOpen(perm, isGroupTrusted(info)) {
 		return nil
 	}
-	right := 0o600
+	right := 0o600 // the mode to recommend
 	if ownedByRoot(info) && os.Geteuid() != 0 {
 		right = 0o640 // this process needs group access to read the file
 	}

@@ -30,7 +30,7 @@ type responseGate struct {
 	held  atomic.Int64      // bytes of reservations and responses; written under mu
 
 	mu           sync.Mutex
-	small, large jobQueue // waiting calls, by expected response size
+	small, large jobQueue // waiting calls, by expected response size; small is up to smallBytes
 	ended        bool     // the connection has closed, so calls no longer wait
 }
 
@@ -108,7 +108,7 @@ func (g *responseGate) reserveLocked(j *job) bool {
 // expired requests do not update the mean, because they say nothing about the usual size: a run of
 // 40 would lower it enough to admit thousands of pages at once.
 func (g *responseGate) recordResponse(j *job, bytes int64) {
-	if j.handled {
+	if j.handled { // the handler has returned a successful response
 		mean := &g.means[j.kind]
 		last := mean.Load()
 		mean.Store(last + (bytes-last)/meanWeight) // losing a concurrent update is harmless

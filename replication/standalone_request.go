@@ -25,7 +25,8 @@ import (
 // write can be conditional. Other keys have causal contexts, as in a cluster.
 //
 // The last argument of wire.AppendError and wire.AppendOpError says whether the request may have
-// written something. If so, an unrecognized error is reported as an unknown outcome.
+// written something. If so, an unrecognized error is reported as an unknown outcome. The error of a
+// write first passes through tooLate (node.go), which reports a long write stall as ErrOverloaded.
 
 // standaloneError rejects a request that a standalone node cannot serve.
 type standaloneError string
@@ -107,7 +108,8 @@ func (n *Node) runOp(ctx context.Context, op *wire.Op, dst []byte) ([]byte, erro
 	if err == nil && op.Synced {
 		err = n.store.SyncReads()
 	}
-	if op.Kind == wire.KindRead && !op.Synced { // watchers and maintenance are not uses of a key
+	// Synced reads come from watchers and maintenance, and so do not count as uses of a cached key.
+	if op.Kind == wire.KindRead && !op.Synced {
 		n.evictor.Touch(op.Key)
 	}
 
@@ -162,7 +164,9 @@ func (n *Node) executeOp(ctx context.Context, op *wire.Op, dst []byte, now int64
 		if err != nil {
 			return dst, err
 		}
-		if n.store.IsVersioned(op.Key) { // o may be a version that is not yet durable
+		// If the bucket has become linearizable since the test above, o may be a version that is
+		// not yet durable.
+		if n.store.IsVersioned(op.Key) {
 			return dst, standalone.ErrRuleChanged
 		}
 		return n.appendValues(dst, op, n.store.Resolve(op.Key, o).ValuesAt(now), now), nil
@@ -221,7 +225,7 @@ func (n *Node) appendWritten(dst, key []byte, values []version.Sibling) []byte {
 func (n *Node) executeVersioned(ctx context.Context, op *wire.Op, dst []byte, now int64) ([]byte,
 	error) {
 	end, err := op.EndsAt(now)
-	change, wrong := linear.ChangeOf(op, 0)
+	change, wrong := linear.ChangeOf(op, 0) // wrong is the error for an invalid request
 	if err = cmp.Or(err, wrong); err != nil {
 		return dst, err
 	}

@@ -263,6 +263,7 @@ func (r *Reader) Resync() bool {
 
 		// The position advances by at most one for each byte of the file, so a frame here has a
 		// position in [low, low+span]. For a lower position, the unsigned difference wraps around.
+		// The position is at byte 8 of the header; see parseFrameHeader.
 		span := Pos(off - start)
 		if r.pos == NoPos {
 			span = resyncSpan

@@ -21,7 +21,7 @@ const (
 	labelWidth   = 85
 	barWidth     = 155 // of the longest bar in a panel
 	rowHeight    = 22
-	top          = 40
+	top          = 40 // pixels above the bars of a panel, for its title
 )
 
 // chart shows the table under a heading, whose columns are stores.
@@ -76,6 +76,8 @@ func main() {
 	}
 }
 
+// run regenerates the charts and the README's figures (see headline.go). It writes no file unless
+// all of them could be generated.
 func run() error {
 	page, pageErr := os.ReadFile(pagePath)
 	readme, readmeErr := os.ReadFile(readmePath)
@@ -153,6 +155,8 @@ font-family="sans-serif" font-size="13" fill="#1f2328">
 	return svg.String() + "</svg>\n", nil
 }
 
+// drawBars draws one bar for each of the compared stores, here called engines, downward from the
+// point (x, top). cells has their results.
 func drawBars(svg *strings.Builder, x, top int, engines, cells []string) error {
 	if len(cells) == 0 || len(cells) != len(engines) {
 		return fmt.Errorf("found %d results for %d engines", len(cells), len(engines))

@@ -76,6 +76,8 @@ func (p *Part) checkObjects(ctx context.Context, s tier.Store) error {
 			continue // the file was unreadable during the backup
 		}
 
+		// An archived object may be readable through a temporary copy, which a listing does not
+		// show.
 		o, ok := findObject(listed, f.Object)
 		if !ok || o.Archived {
 			o.Size, err = sizeOf(ctx, s, f.Object)
@@ -122,6 +124,7 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 // d.Lost, d.LostEntries and d.IsReadable, unless nothing can be read.
 func (d *Damage) findLostRanges(ctx context.Context, s tier.Store) error {
 	f := &d.File
+	// Only an SSTable has a number as its name, and a UID. Other files fail to parse; see below.
 	num, numErr := strconv.ParseUint(strings.TrimSuffix(f.Name, ".sst"), 10, 64)
 	uid, uidErr := strconv.ParseUint(f.UID, 16, 64)
 	if f.Object == "" {

@@ -12,8 +12,9 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// osDir is a directory pinned by OpenDir. The directory and its direct children are resolved
-// through its descriptor. All other paths are resolved as usual.
+// osDir is a directory pinned by OpenDir, so that it stays usable if it is renamed or the process
+// changes its working directory. The directory and its direct children are resolved through its
+// descriptor. All other paths are resolved as usual.
 type osDir struct {
 	*osFile
 	name string // cleaned path at the time of OpenDir
@@ -102,6 +103,7 @@ func (d *osDir) remove(name string) error {
 	}))
 }
 
+// removeFile is like remove, but refuses anything other than a regular file.
 func (d *osDir) removeFile(name string) error {
 	return asPathError("remove", name, d.at("remove", name, func(dirfd int, base string) error {
 		var info unix.Stat_t
@@ -140,7 +142,8 @@ func link(from osFS, oldname string, to osFS, newname string) error {
 		})
 }
 
-// bothAt is osDir.at for a system call that takes two paths.
+// bothAt is osDir.at for a system call that takes two paths. In this file, a and b are the
+// directory descriptors of the old and the new path.
 func bothAt(op string, from *osDir, oldname string, to *osDir, newname string,
 	call func(olddirfd int, oldname string, newdirfd int, newname string) error) error {
 	err := from.at(op, oldname, func(a int, oldbase string) error {

@@ -169,7 +169,8 @@ func deniedAdmin(name string) error {
 	return fmt.Errorf("%w: user %q is not an administrator", ErrDenied, name)
 }
 
-// AllowsAll reports whether AllowAdmin would return nil. Unlike AllowAdmin, it never allocates.
+// AllowsAll reports whether AllowAdmin would return nil. Unlike AllowAdmin, it does not allocate an
+// error for a caller who is denied.
 func (s *Session) AllowsAll() bool { return s == nil || s.identify().allowAll }
 
 // AllowUser checks that the caller is authenticated.

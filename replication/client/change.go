@@ -15,6 +15,8 @@ import (
 // which all clients observe the writes to a key in the same order. In other buckets they fail with
 // ErrNotLinearizable. Only TTL, Expires, Canonical and IdempotencyKey of the WriteOptions apply.
 
+// Each of these requests is a wire.Op whose field Make holds the condition and the change to make.
+
 // Condition is the precondition of a conditional write. The zero Condition is always met.
 type Condition struct{ change wire.Change }
 
@@ -123,7 +125,8 @@ func (c *ClusterClient) Update(ctx context.Context, key []byte,
 		if refused, ok := errors.AsType[*wire.ConditionError](err); ok {
 			old = refused.Outcome
 			err = nil
-		} else if old.Expires > 0 && errors.Is(err, wire.ErrBadRequest) { // it has expired
+		} else if old.Expires > 0 && errors.Is(err, wire.ErrBadRequest) {
+			// The value has expired since the read, and a node rejects an expiry time in the past.
 			old, err = c.outcome(ctx, key)
 		}
 	}

@@ -114,7 +114,7 @@ func (p *partitionWrites) write(i int) Write {
 }
 
 func (p *partitionWrites) request(g int, op *wire.Op) bool {
-	others := op.Others[:0]
+	others := op.Others[:0] // saves the buffer, because the next line resets op
 	if !p.write(p.groups[g][0]).request(op) {
 		return false
 	}

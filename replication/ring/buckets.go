@@ -125,7 +125,7 @@ func (t *Topology) setRule(c Change) error {
 			c.Bucket)
 	}
 
-	b, err := ParseRules(t.Buckets)
+	b, err := ParseRules(t.Buckets) // the rules of all buckets
 	r := b.Rule(c.Bucket)
 	switch {
 	case err != nil:

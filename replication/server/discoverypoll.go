@@ -81,6 +81,7 @@ func (c *memberStartup) startSession(ctx context.Context, watches bool) (*emptyS
 		return nil, err
 	}
 
+	// The session takes over the bound server, and closes it when it ends.
 	server := c.server
 	c.server = nil
 	if watches {
@@ -175,8 +176,9 @@ func (c *memberStartup) poll(ctx context.Context, listed []ring.Member,
 			}
 			for _, addr := range addrs {
 				tasks.Go(func() {
-					// isOwnName lets confirmEmpty detect a stale DNS record for the host name of a
-					// seed.
+					// isOwnName lets confirmEmpty (discovery.go) detect a stale DNS record for the
+					// host name of a seed. That check applies only if the name resolves to one
+					// address, and the initial member list has several nodes.
 					r := pollResult{name: target.Addr, id: target.ID, isOwnName: target.ID == "" &&
 						hasHostName(target.Addr) && len(addrs) == 1 && len(listed) > 1}
 					r.node, r.err = query(addr)

@@ -82,6 +82,7 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 	c := &cluster{nodes: make([]clusterNode, 1)}
 	if reached, all := frontend.ReachedMembers(known); 2*reached < all {
 		rules, _ := ring.ParseRules(known.Buckets) // the node has validated them
+		// Next is the bucket's policy, or the one to which it is being changed.
 		c.isDown = rules.Rule(cmp.Or(d.o.Bucket, ring.Atomic)).Next == version.Linearizable
 	}
 
@@ -177,7 +178,7 @@ func (s *session) slots(c *cluster) {
 	for _, n := range c.nodes {
 		s.Array(3)
 		s.Text(n.host)
-		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port))))
+		s.Int(int64(portOf(net.JoinHostPort(n.host, n.port)))) // n.port as a number
 		s.Text(n.redisID())
 	}
 }
@@ -248,7 +249,8 @@ func (c *cluster) lines() []string {
 	return lines
 }
 
-// SlotOf is the slot of a key in Redis: the CRC16 (XMODEM) of its {hash tag}, if it has one.
+// SlotOf is the slot of a key in Redis. It is derived from the CRC16 (XMODEM) of the key's {hash
+// tag}, or of the whole key if it has none.
 func SlotOf(key []byte) int {
 	crc := uint16(0)
 	for _, b := range ring.Tag(key) {

@@ -111,8 +111,9 @@ const (
 	// plain commands usually need one request to the store for each key (see
 	// frontend.TxnOptions.IsPlain), and are short enough for an event loop.
 	plain
-	// timed commands read the expiry time of their key, which a plain read does not fetch. All
-	// other reads get IsPlain even without the flag plain.
+	// timed commands read the expiry time of their key. Read-only commands normally run with
+	// IsPlain, even without the flag plain, but such a read does not fetch that time. This flag
+	// turns IsPlain off.
 	timed
 	// isolated commands must read and write all their keys in one transaction.
 	isolated
@@ -211,7 +212,7 @@ const longestName = 32
 
 // find looks up the command that args[0] names, and checks its arity.
 func find(args [][]byte) (*command, error) {
-	var keyBuf [longestName]byte
+	var keyBuf [longestName]byte // for the name in lowercase, which is the key of the map commands
 	name := keyBuf[:0]
 	if len(args[0]) <= longestName {
 		for _, c := range args[0] {

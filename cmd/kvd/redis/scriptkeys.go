@@ -38,12 +38,14 @@ func (h *scriptHost) listKeys(r *request) error {
 		return errScriptListing
 	}
 
-	// A listing may read from disk, which should not happen under the lock of a standalone node.
-	// ErrSlow makes the script start again without the lock; see batch.finishSlowScript.
+	// A listing may read from disk, which should not happen in a native transaction, one that holds
+	// the lock of a standalone node. ErrSlow makes the script start again without the lock; see
+	// batch.finishSlowScript.
 	if frontend.IsNative(h.outer.Txn) && !h.outer.scriptMayBlock {
 		return script.ErrSlow
 	}
 	if r.name == "keys" {
+		// shortened (glob.go) removes redundant wildcards from the pattern.
 		keys, err := h.matchingKeys(&scanOptions{pattern: shortened(r.args[1])})
 		h.inner.bulkArray(keys)
 		return err
@@ -90,7 +92,8 @@ func (h *scriptHost) matchingKeys(o *scanOptions) (keys [][]byte, err error) {
 		}
 		key = h.db.ClientKey(key[len(h.outer.prefix):])
 		if o.matches(key) {
-			err = h.inner.reserveFor(1, len(key)+2*keyOverhead) // scanStep needs as much
+			// The overhead counts twice: for this list, and for the one that scanStep builds.
+			err = h.inner.reserveFor(1, len(key)+2*keyOverhead)
 			keys = append(keys, bytes.Clone(key))
 		}
 		return err == nil

@@ -91,7 +91,7 @@ func (s *FS) SyncDir(dir string) error {
 // StatInode implements vfs.InodeStater.
 func (s *FS) StatInode(name string) (vfs.Inode, error) { return vfs.StatInode(s.FS, name) }
 
-// Usage implements vfs.InodeStater.
+// Usage returns the used and total bytes of the disk. It is the second method of vfs.InodeStater.
 func (s *FS) Usage(dir string) (used, capacity int64, err error) {
 	defer s.Watchdog.begin(&operation{verb: "statfs", name: dir}).end()
 	return vfs.Usage(s.FS, dir)

@@ -227,7 +227,7 @@ func (it *Iter) recordGap(first, found []byte, steps int) {
 	}
 	if !it.gaps.record(lower, upper, it.version, steps) {
 		// The batch has changed since the iterator was created, so the iterator's gaps are no
-		// longer valid for others. It keeps them in a set of its own.
+		// longer valid for others. It drops this gap, and records later ones in a new, private set.
 		it.gaps = &Gaps{version: it.version}
 	}
 }

@@ -257,10 +257,10 @@ func (s *Set) Record(
 	}
 }
 
-// with returns the list after a reader at seq has found no live key from lower to upper. If
-// isLatest is set, there was no commit after seq, and the whole range becomes empty. Otherwise only
-// the parts that were already watched at seq do. The other parts are returned in watched, and the
-// caller must set their since field.
+// with returns a copy of l with the result of a scan: a reader at seq has found no live key from
+// lower to upper. If isLatest is set, there was no commit after seq, and the whole range becomes
+// empty. Otherwise only the parts that were already watched at seq do. The other parts are returned
+// in watched, and the caller must set their since field.
 func (l *List) with(
 	lower, upper []byte, seq sstable.Seq, expired int64, isLatest bool, tombstones int,
 ) (next *List, watched []*Span) {
@@ -311,7 +311,7 @@ func (l *List) with(
 
 	addNew(upper)
 	if i < len(l.spans) {
-		next.add(l.spans[i])
+		next.add(l.spans[i]) // only the first span after the range can merge with it
 		next.spans = append(next.spans, l.spans[i+1:]...)
 	}
 

@@ -78,7 +78,9 @@ func (o onlySuccess) RoundTrip(r *http.Request) (*http.Response, error) {
 	}
 	defer response.Body.Close()
 
-	if lacksSessionTokens(r, response.StatusCode) { // an empty token makes minio-go use IMDSv1
+	// An empty token makes minio-go fall back to IMDSv1, the version of the EC2 instance metadata
+	// service that has no session tokens.
+	if lacksSessionTokens(r, response.StatusCode) {
 		return &http.Response{StatusCode: http.StatusOK, Body: http.NoBody, Request: r}, nil
 	}
 

@@ -16,6 +16,17 @@ import (
 // (enforceDiskLimit). A pass takes a census, which is a scan and a sample of the bucket
 // (census.go), computes the share to evict (plan.go, which also has the thresholds), and removes
 // those keys (victims.go). The state between passes is in evictor.go.
+//
+// Each limit has an outcome: b.size for the size of the bucket b, and e.disk for the disk. It holds
+// the problem that the last pass could not solve, and the time before which no further pass is due.
+// Assigning outcome{} clears both.
+//
+// A scan is costly, so each limit also has a bound: b.bound and e.diskBound. It is the usage after
+// the last pass, minus Store.WrittenBytes at that time. Adding the present WrittenBytes gives the
+// most that the usage can be now, and no pass is needed while that is within the limit.
+//
+// The disk is low if the caches, with their garbage, exceed their limit. It is critical if so
+// little space is left that writers must wait for a pass.
 
 // maxFutilePasses is the number of consecutive passes that may evict nothing before the evictor
 // backs off. A few such passes are normal: another member may have been first, or the leaders may
@@ -25,9 +36,7 @@ const maxFutilePasses = 4
 // enforceSize runs a pass if a bucket may have reached its size, which is 0 for no limit.
 func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	written := e.store.WrittenBytes()
-	// written is a running count of the bytes that the store has written, and b.bound is the size
-	// after the last pass minus that count at the time. Their sum is an upper bound on the present
-	// size.
+	// b.bound+written is an upper bound on the present size; see above.
 	if size == 0 || (b.isMeasured && b.bound+written <= size) {
 		b.size = outcome{}
 		return
@@ -48,8 +57,9 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	c, err := e.takeCensus(ctx, b)
 	b.isMeasured = err == nil
 
-	// Tombstones do not count toward the size, so they must not affect the choice of keys. Raising
-	// a floor still removes those below it.
+	// Tombstones do not count toward the size, so they must not affect the choice of keys. They are
+	// still removed if the pass raises a partition's floor above them. A floor is the position in
+	// the order of writes up to which all records count as evicted; see package floor.
 	c.samples = slices.DeleteFunc(c.samples, func(s sample) bool { return s.isTombstone })
 	// c.pinned is the bytes of the keys without a TTL, which cannot be evicted.
 	share := shareForSize(c.bytes, c.pinned, size)
@@ -60,8 +70,11 @@ func (e *Evictor) enforceSize(ctx context.Context, b *bucket, size int64) {
 	}
 
 	// b.bound + WrittenBytes is the size that the bucket may have from now on, so the bound
-	// determines how much may be written before the next pass. A deferred pass has spared the
-	// partitions of new leaders, and the next one must give those time to observe reads.
+	// determines how much may be written before the next pass.
+	//
+	// Only a partition's leader sees its reads, so a new leader cannot tell which keys are in use.
+	// A pass that has spared such partitions is deferred. Its bound is lowered, so that those
+	// leaders have time to observe reads before the next pass.
 	freed := p.freed.Load()
 	b.bound = c.bytes - freed - written
 	b.size = outcome{}
@@ -189,7 +202,8 @@ func (e *Evictor) enforceDiskLimit(ctx context.Context) {
 	e.disk.postpone(began)
 }
 
-// measureDisk updates the disk space of each cache, and of all caches together.
+// measureDisk updates the disk space of each cache, and of all caches together. It also records in
+// spaceHistory how much space the caches have or could get, for steadyDisk.
 func (e *Evictor) measureDisk() (err error) {
 	var sum int64
 	for _, b := range e.buckets {

@@ -31,7 +31,7 @@ type Checker struct {
 	writes  map[string][]*issuedWrite // by key, in the order in which their dots were issued
 	byDot   map[string]*issuedWrite   // by key and dot
 	values  map[string]*issuedWrite   // by value, which is unique to a request
-	Tokens  map[uint64][]*issuedWrite // by request: one write, or the writes of a batch
+	Tokens  map[uint64][]*issuedWrite // by request token: one write, or the writes of a batch
 	batches [][]*issuedWrite
 	chosen  map[[2]uint64]uint64 // hashes of the topologies, by generation and version
 }
@@ -142,7 +142,8 @@ func (k *Checker) afterWork(n *Node, w *replica.Work, old []version.Object) {
 	}
 }
 
-// recordWrite records one write of w and checks S4: no dot is issued twice.
+// recordWrite records one write of w and checks S4: no dot is issued twice. The parameter one is
+// the part of w for that key.
 func (k *Checker) recordWrite(n *Node, w, one *replica.Work, old version.Object) *issuedWrite {
 	key := string(one.Key)
 	x := &issuedWrite{key: key, made: k.sim.Net.Now(), place: n.Core.Shards[w.Shard].Env.Place,
@@ -269,6 +270,7 @@ func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
 // additional replica.
 func (k *Checker) checkFallbacksCount(key string, x *issuedWrite, named []uint32) {
 	for id, owners := range x.hintTargets {
+		// The copy on the node id counts as a replica if one of its hint targets is not named.
 		counts := slices.ContainsFunc(owners, func(o uint32) bool {
 			return !slices.Contains(named, o)
 		})
@@ -308,9 +310,9 @@ func (x *issuedWrite) hasValueOf(y *issuedWrite) bool {
 
 // checkAttempts checks that an acknowledged write outranks its abandoned attempts, and that none of
 // them is left. That does not hold for an application that repeats a write by itself, nor if the
-// network duplicates a forwarded write later than a node remembers it. An attempt is an earlier
-// send of the same value, which has a dot of its own. left has the writes that the replicas still
-// store.
+// network duplicates a forwarded write later (Setup.Late) than a node remembers it
+// (core.ServedFor). An attempt is an earlier send of the same value, which has a dot of its own.
+// left has the writes that the replicas still store.
 func (k *Checker) checkAttempts(x *issuedWrite, left []*issuedWrite) {
 	if x.followsUnknownCall || k.sim.Setup.Late > core.ServedFor {
 		return

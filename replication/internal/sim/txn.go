@@ -208,7 +208,7 @@ func (r *bankRequest) draw() string {
 		} else if k == 1 {
 			r.write(bankNote, 0)
 		}
-		r.txn.Hold = rng.IntN(20) == 0
+		r.txn.Hold = rng.IntN(20) == 0 // asks the leader to defer other writes to these keys
 		return "transfers"
 
 	case k < 10: // write skew is possible if the checked key is not locked
@@ -322,6 +322,7 @@ func (r *bankRequest) end(o *bankOp, kind wire.Kind, response []byte) {
 		return
 	case errors.Is(err, wire.ErrBadRequest) && !errors.Is(err, wire.ErrTxnUnsupported) &&
 		!r.txn.Ends():
+		// Only a request that sets an expiry time (Ends), or is unsupported, may be invalid.
 		s.Failf("a valid request was refused: %v", err)
 	}
 
@@ -411,8 +412,9 @@ func (t *bankTag) audit(s *Cluster) *bankOp {
 
 		var body []byte
 		if body, err = s.CallRaw(n, wire.NewTransact(&wire.Txn{Reads: t.keys[:]})); err != nil {
+			// A leader with a wrong clock refuses to read an expired key, so correct all clocks.
 			for _, n := range s.Nodes {
-				if s.bank != nil { // a leader with a wrong clock refuses to read an expired key
+				if s.bank != nil {
 					n.Clock = 0
 					n.drift = 0
 				}

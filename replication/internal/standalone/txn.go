@@ -31,7 +31,11 @@ import (
 // A read-write transaction runs under the lock that all writes of versioned keys need, so it avoids
 // reading from disk. A key that is not in memory appears to be absent and is noted in uncached. The
 // attempt is then discarded, the keys are read into the cache without the lock, and the transaction
-// runs again; see [Store.Update].
+// runs again; see [Store.Update]. Such a transaction is called ordered, like the mode of
+// Store.apply (commit.go) that takes the lock, versions.mu.
+//
+// A read-only transaction, or view, takes no lock. If it reads the pages of a large collection with
+// Peek (peek.go) and the collection changes meanwhile, it is torn, and runs again on a snapshot.
 type Txn struct {
 	s            *Store
 	now          int64            // the time by which values expire, in Unix milliseconds
@@ -96,9 +100,9 @@ type txnWrite struct {
 	oldExpires int64     // expiry time of the replaced value, for the index
 	reports    []*uint64 // see ReportVersion
 
-	// See txnreplace.go.
-	replaces   int // one more than the index of a write of an earlier step, or 0
-	isReplaced bool
+	// Of several puts of one key, only the last needs to be committed; see txnreplace.go.
+	replaces   int  // 1 + the index of the earlier step's put that this one makes obsolete, or 0
+	isReplaced bool // a later put has made this one obsolete
 }
 
 var txnPool = sync.Pool{New: func() any { return new(Txn) }}
@@ -190,9 +194,15 @@ func (t *Txn) read(key []byte) storedState {
 	err := error(nil)
 	t.buf = withKey
 
-	// There are four ways to read. A repeated View reads its snapshot. A read-only transaction that
-	// may block reserves memory for a large value. A read-write one that may block cannot wait for
-	// memory under the lock. All others read only what is in memory.
+	// The branches below are the four ways to read:
+	//
+	//   - A view that is repeated after a torn read uses its snapshot.
+	//   - A view that may block reads from disk with getOnce (readmemory.go), which reserves memory
+	//     for a large value during the read.
+	//   - A read-write transaction that may block reads from disk without a reservation, because it
+	//     cannot wait for memory under the lock. It skips this for a key whose object store was
+	//     unreachable before the attempt (tierErr).
+	//   - All others read only what is in memory. done is false if that was not enough.
 	if t.snapshot != nil {
 		var object []byte
 		object, err = t.snapshot.Get(storageKey)
@@ -271,7 +281,8 @@ func (t *Txn) Revision(key []byte) uint64 {
 	if h := t.Has(key); h.Version > 0 || t.err != nil || len(t.uncached) > 0 {
 		return h.Version
 	}
-	// An absent key has no version, so its revision comes from the type absences.
+	// An absent key has no version. Its revision comes from a number that the store assigns to it
+	// until its next write; see absence.go.
 	return new(cas.Record).Revision(t.s.versions.absences.of(key))
 }
 
@@ -482,7 +493,7 @@ func (t *Txn) prefetch() {
 	}
 	names := make([][]byte, len(t.uncached))
 	for i, key := range t.uncached {
-		names[i] = t.s.lower(key) // its storage key
+		names[i] = t.s.lower(key) // its storage key, encoded like the lower bound of a range
 	}
 	t.s.db.Prefetch(names, maxNoWaitValueBytes)
 }
@@ -517,7 +528,8 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 				return err
 			}
 
-			// On a full disk, checkFreeSpace has admitted only puts that may use the reserve.
+			// On a full disk, a put may use the reserve if its batch is marked as conditional and
+			// it adds no data. checkFreeSpace (diskfull.go) has admitted only puts that qualify.
 			to.isConditional = t.isDiskFull
 			t.fill(to)
 			return nil
@@ -529,7 +541,7 @@ func (s *Store) Update(ctx context.Context, do func(t *Txn) error, noWait bool) 
 			// prefetch skips large values and those in an object store, so read each key as well. A
 			// key whose store is unreachable fails its step in the next attempt.
 			for _, key := range t.uncached {
-				_, err := t.getOnce(ctx, nil, s.lower(key))
+				_, err := t.getOnce(ctx, nil, s.lower(key)) // by its storage key
 				if errors.Is(err, budget.ErrExhausted) {
 					return err
 				}
@@ -587,13 +599,14 @@ func (t *Txn) fill(to *writeBatch) {
 
 // putWithoutExpiry is a fast path of writeBatch.write for the common case in which neither the new
 // nor the old value expires. It builds no version.Object. It returns false, and does nothing, for a
-// key that is outside the bucket "atomic" or that a conversion has already copied.
+// key that is outside the bucket "atomic". It also does so for a key that has already been copied
+// by a conversion of this node to a cluster member (convert.go), because the copy must be updated.
 func (b *writeBatch) putWithoutExpiry(key, value []byte) bool {
 	if !bytes.HasPrefix(key, versionedPrefix) || b.conv.needsCopy(key) {
 		return false
 	}
 	b.check(key, value)
-	b.absences.end(key)
+	b.absences.end(key) // the key loses the revision that it had while absent
 	// The head of the object is its format, its version, and the expiry time 0; see versions.go.
 	var buf [1 + 2*binary.MaxVarintLen64]byte
 	head := binary.AppendUvarint(append(buf[:0], versionedFormat), uint64(b.next()))

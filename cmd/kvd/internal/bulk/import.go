@@ -16,7 +16,8 @@ import (
 	"kvd/replication/client"
 )
 
-// ImportOptions are the flags of import.
+// ImportOptions are the flags of import. Other commands that run an Importer, such as demo and
+// restore, set the exported fields.
 type ImportOptions struct {
 	Dir, file, data string // source (Dir or file) and destination (data, else a node)
 	read            formats.Options
@@ -144,8 +145,8 @@ func runImport(ctx context.Context, env *cli.Env, o ImportOptions) error {
 	}
 
 	closeErr := s.Close()
-	did := "imported"
-	what := "files"
+	did := "imported" // the words with which the report introduces its counts
+	what := "files"   // the name of the imported items
 	if err = errors.Join(err, closeErr); err != nil {
 		did = "import incomplete and not synced to disk: wrote"
 		// Synced batches are durable on a node, and closing an offline database syncs it.
@@ -190,6 +191,7 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 		name = o.file
 	}
 
+	// The input is opened once: a file here, and stdin only when the walk begins.
 	file := &inputFile{name: name, in: in, options: o, notices: env.Stderr}
 	open := sync.OnceValues(func() (walkFunc, error) { return file.open(reading) })
 	if o.file != "-" { // fail before a data directory is created

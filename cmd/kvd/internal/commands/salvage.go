@@ -135,7 +135,9 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 // if bucket rules may have been lost. The keys in the report must still be storage keys.
 func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 	before, _ := replication.PairsOf(db).Buckets() // the node reports unreadable rules itself
-	// This can change the rules: a bucket whose keys have versions is made linearizable.
+	// The record from which versions are counted may be lost, so new versions must be raised above
+	// the stored ones. This can change the rules: a bucket whose keys have versions is made
+	// linearizable.
 	err := replication.RaiseVersions(db)
 	pairs := replication.PairsOf(db)
 	after, _ := pairs.Buckets()
@@ -147,7 +149,8 @@ func recoverRecords(r *lsm.SalvageReport, db *lsm.DB) error {
 		}
 	}
 
-	// The internal records sort after all user keys.
+	// The internal records, which include the rules, sort after all user keys. That applies to the
+	// current layout, which CanGrow identifies; a legacy database has no rules.
 	userKeysEnd := kv.AppendPrefixEnd(nil, replication.EngineKey(db.ApplicationID(), nil))
 	reachesRecords := func(l lsm.Loss) bool {
 		return l.To == nil || bytes.Compare(l.To, userKeysEnd) >= 0

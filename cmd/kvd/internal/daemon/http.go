@@ -122,14 +122,15 @@ func (s *serveSettings) openHTTP(ctx context.Context, n *servedNode, log *slog.L
 	return err
 }
 
+// parseLine parses a pair and its expiry time from one line of a request in JSON Lines.
 func parseLine(line []byte) (client.Pair, error) {
 	key, value, end, err := formats.ParsePair(line)
 	return client.Pair{Key: key, Value: value, Expires: end}, err
 }
 
 // httpAddress returns the HTTP address of a node that listens on listen, and whether to use TLS
-// with the node's certificate. If the node requires client certificates, HTTP is off by default, so
-// that it does not bypass them.
+// with the node's certificate. If a member requires client certificates, HTTP is off by default, so
+// that it does not bypass them. With --secure it stays on, because it then serves only users.
 func (s *serveSettings) httpAddress(listen string) (addr string, encrypted bool) {
 	switch {
 	case s.http.isSet:

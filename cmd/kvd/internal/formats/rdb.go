@@ -23,7 +23,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// IsRDB reports whether the input is to be read as an RDB file, the snapshot format of Redis.
+// IsRDB reports whether the input is to be read as an RDB file, the snapshot format of Redis. The
+// format is detected from the header only if the user has set none of the options.
 func (o *Options) IsRDB(in *bufio.Reader) bool {
 	start, _ := startOf(in) // the next read repeats any error
 	return o.Format == RDB || (*o == Options{} && rdb.HasHeader(start))
@@ -187,8 +188,8 @@ func (d *Dump) Read(ctx context.Context, prefix string, emit func(Pair) error,
 			return emit(it)
 		}
 
-		// Such a collection may become several pairs: its root, which alone has the expiry time,
-		// and its pages; see package hashpages.
+		// A hash, a set or a large sorted set has Fields, and may become several pairs: its root,
+		// which alone has the expiry time, and its pages; see package hashpages.
 		if r.Fields != nil {
 			return hashpages.Pairs(r.Kind(), root, r.Fields, put)
 		}

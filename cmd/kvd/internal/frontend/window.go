@@ -46,7 +46,7 @@ type Window struct {
 const (
 	windowSize  = 1 << 24
 	maxWithheld = windowSize * 7 / 8
-	// slowStep exceeds what distance explains, and is far below StoreTimeout.
+	// slowStep exceeds the network latency to distant replicas, and is far below StoreTimeout.
 	slowStep = time.Second
 
 	// A burst begins when the used units reach burstPart, after staying below it for burstGap.
@@ -71,9 +71,10 @@ func NewWindow(m *budget.Memory, c *replication.Cluster) *Window {
 		BulkRead: windowSize / (2 * requests), cluster: c, created: time.Now()}
 }
 
-// Allowance returns how much of the window the next step may take: a quarter of what is free, and
-// less if many steps compete. Requests end in batches, and the first connections would otherwise
-// take all that a batch frees, while the others ran one command at a time.
+// Allowance returns how much of the window the next step may take: a quarter of what is free or,
+// with more than 64 steps in flight, 16 times an equal share of it. Requests end in batches, and
+// the first connections would otherwise take all that a batch frees, while the others ran one
+// command at a time.
 func (w *Window) Allowance() int {
 	return int(max(w.size()-w.used.Load(), 0) / max(w.steps.Load()/16, 4))
 }

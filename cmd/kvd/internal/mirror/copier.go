@@ -39,7 +39,7 @@ const (
 type task struct {
 	key     []byte
 	source  *client.Values // nil until an event or a read supplies it
-	eventAt time.Time      // when the event of the source was requested
+	eventAt time.Time      // when the source's change feed was asked for the event; see feed.go
 	target  targetState
 
 	tag string // in a linearizable bucket, the hash tag with which the key is written
@@ -136,7 +136,7 @@ func (c *copier) read(ctx context.Context, tasks []*task) {
 	unread := filter(tasks, func(t *task) bool { return t.target.receivedAt.IsZero() })
 	c.target.readEach(ctx, unread, func(t *task, v client.Values) {
 		t.target = targetStateOf(v)
-		t.target.owner = ownerOfRoot(t.key, &v)
+		t.target.owner = ownerOfRoot(t.key, &v) // only for a large Redis collection; see parts.go
 	})
 	for _, t := range tasks {
 		if !c.isLinearizable && time.Since(t.eventAt) > maxEventAge {
@@ -209,6 +209,7 @@ func (c *copier) readSource(ctx context.Context, tasks []*task) {
 		unknown, err = c.guard.check(ctx)
 	}
 
+	// The guard's verdict applies to every task that has no error yet.
 	for _, t := range filter(tasks, func(*task) bool { return true }) {
 		t.err = cmp.Or(err, unknown.errorFor(t.key))
 		if t.err == nil {

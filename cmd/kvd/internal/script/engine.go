@@ -18,8 +18,8 @@ import (
 type Host interface {
 	// Call executes a command and returns its reply in RESP2 or RESP3. The reply may be an error
 	// reply, and is valid until the next call. Call must not modify args. An error aborts the
-	// script. The parameter memory is nil for a quick script under a lock, whose short time bounds
-	// what the commands can allocate.
+	// script. The parameter memory is nil for a quick script under a lock. Such a script runs only
+	// briefly, which already limits what its commands can allocate.
 	Call(args [][]byte, isResp3 bool, memory Memory) (reply []byte, err error)
 	// Allows reports whether the user may execute a command, and whether the command is valid.
 	Allows(args [][]byte) (isAllowed, isValid bool)
@@ -122,7 +122,7 @@ func (e *Engine) Run(in Invocation) error {
 	if !in.IsLocked {
 		in.Meter.Script = machineBytes
 	}
-	if !in.Meter.Cover() {
+	if !in.Meter.Cover() { // reserves the memory without waiting
 		return memory.ErrShort
 	}
 
@@ -134,7 +134,8 @@ func (e *Engine) Run(in Invocation) error {
 	return err
 }
 
-// Load compiles a script and caches it.
+// Load compiles a script and caches it. Compiling a text longer than quickText is too much work for
+// a quick script, and so needs admission.
 func (e *Engine) Load(text []byte, meter *memory.Meter) (*Script, error) {
 	s, err := e.Add(text)
 	if err != nil || s.compiled.Load() != nil {

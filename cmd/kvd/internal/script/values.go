@@ -173,7 +173,7 @@ func (m *machine) tableArg(i int) *lua.LTable {
 func (m *machine) writableArg(i int) *lua.LTable {
 	t := m.tableArg(i)
 	if m.isReadOnly(t) {
-		modifyReadOnly(m)
+		modifyReadOnly(m) // raises the Lua error for an attempt to modify it
 	}
 	return t
 }

@@ -86,7 +86,7 @@ func (v *Cluster) isAwaited(id ring.NodeID) bool {
 func (v *Cluster) ReplicaIssues() (all []Issue) {
 	for _, m := range v.Ring.Members {
 		if v.isStalled(m.ID) {
-			continue
+			continue // its stalled disk is reported as the cause
 		}
 		if h := v.Health(m.ID); h != nil {
 			all = append(all, catchUpIssues(string(m.ID), h, v.IsUp)...)

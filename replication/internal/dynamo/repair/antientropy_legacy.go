@@ -134,6 +134,9 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 		return
 	}
 
+	// A linearizable key holds a Paxos record, unless it has a client's data under the key that is
+	// reserved for the commit record. Package replica calls that a legacy object (legacyobject.go),
+	// which is unrelated to this protocol.
 	isRecord := func(e replica.Entry) bool {
 		return lx.env.IsLinearizable(e.Key) && !replica.IsEncodedLegacy(e.Key, e.Object)
 	}
@@ -157,6 +160,7 @@ func (lx *legacyExchange) push(to ring.NodeID, entries []replica.Entry, gen uint
 		}
 		lx.env.Counts.SyncSent++
 		lx.env.Counts.SyncBytesSent += uint64(len(e.Key) + len(e.Object))
+		// The ID 0 tells the receiver that this repair comes from anti-entropy.
 		lx.env.Send(to, env.ClassBulk, &env.Message{Kind: env.MsgWrite, ID: 0,
 			Flags: env.FlagRepair, Durability: env.DurabilityOfRepair, Key: e.Key,
 			Object: e.Object})

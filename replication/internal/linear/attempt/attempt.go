@@ -10,6 +10,13 @@ import (
 	"kvd/replication/wire"
 )
 
+// This file encodes attempts and their outcomes, and caches tickets. An attempt is one transmission
+// of a linearizable write, and an inquiry asks whether it was applied. The leader decides that from
+// notes, in which acceptors record the writes behind each version. doc.go explains the protocol.
+//
+// The commit record is the Paxos record through which a partition commits transactions on several
+// keys. The purge generation rises whenever a partition purges tombstones. See package cas.
+
 // Ticket is the state of a partition at some time before an attempt. It bounds how far back an
 // inquiry must search. With the zero Ticket, an attempt is refused, and so only fetches a ticket.
 type Ticket struct {
@@ -30,7 +37,7 @@ type Attempt struct {
 
 	// An invocation, such as a Redis script, commits its changes with a transaction. Invocations
 	// holds the ID and response (see AppendWrite) of each invocation that this transaction commits,
-	// and is noted with it. The ticket of the transaction is the latest of their tickets.
+	// and is copied into its note. The ticket of the transaction is the latest of their tickets.
 	Invocations []byte
 	// UsesCommitRecord makes a transaction on one key use the commit record, as one on several keys
 	// does. An inquiry about an invocation searches only the notes of the invocation's key and of
@@ -83,16 +90,17 @@ func Decode(b []byte) (Attempt, error) {
 
 	isHeadValid := d.Reason == "" && marker == wire.AttemptMarker && a.ID != 0 &&
 		flags&^flagsKnown == 0
-	_, areWritesValid := CountWrites(a.Invocations)
+	_, areWritesValid := CountWrites(a.Invocations) // they are encoded like the writes of a note
 	if !isHeadValid || !areWritesValid || len(a.Invocations) > maxInvocationsBytes {
 		return Attempt{}, &wire.MessageError{Reason: "malformed attempt"}
 	}
 	return a, nil
 }
 
-// status is the first byte of a response that states the outcome of an attempt, or of the attempt
-// that an inquiry is about. The inner response is empty if the attempt was not applied, and never
-// will be. Any other response to an inquiry says nothing about the attempt.
+// status is the wire.Status that marks a wrapped response. Such a response states the outcome of an
+// attempt, or of the attempt that an inquiry is about. The inner response is empty if the attempt
+// was not applied, and never will be. Any other response to an inquiry says nothing about the
+// attempt.
 //
 //	status | tickets field | inner response
 //	ticket: partition uvarint | at uvarint | gen uvarint

@@ -75,7 +75,7 @@ func (t *Task) beginSlice() {
 // compaction has become urgent.
 func (s *Scheduler) YieldCompaction(ctx context.Context, worked time.Duration) {
 	now := time.Now()
-	s.account(Compaction, now, min(worked, maxCharge))
+	s.account(Compaction, now, min(worked, maxCharge)) // unlike charge, never raises GOMAXPROCS
 	s.waitOnce(ctx, Compaction, now)
 }
 
@@ -132,10 +132,10 @@ func sleep(ctx context.Context, d time.Duration) bool {
 // sliceAfter returns the length of a slice that follows a poll of the given duration. guaranteed is
 // the share to which the task is entitled, or 0 on an idle node.
 //
-// A slow poll shows that the CPU is saturated. The slice then grows in proportion to the poll, so
-// that the task still gets its guaranteed share. It stays shorter than the poll, because that poll
-// may have waited for the slice of another task. Tasks would otherwise keep lengthening each
-// other's slices.
+// A slow poll shows that the CPU is saturated. The slice then grows in proportion to the poll, by a
+// factor of twice the guaranteed share, so that the task still gets that share. It stays shorter
+// than the poll, because that poll may have waited for the slice of another task. Tasks would
+// otherwise keep lengthening each other's slices.
 func sliceAfter(polled time.Duration, guaranteed float64) time.Duration {
 	const maxRatio = 0.9
 	normal := slice

@@ -40,6 +40,8 @@ type Startup struct {
 // persisted Merkle trees. database is the ID of the store.
 func BeginIncarnation(s Store, last uint32, database uint64, wallMillis int64) (start Startup,
 	err error) {
+	// A topology that was stored outside the engine on a full disk must be moved back first,
+	// because that invalidates the persisted trees; see reserve.go.
 	if err := recoverReserved(s); err != nil {
 		return start, err
 	}
@@ -209,9 +211,9 @@ func nextIncarnation(last uint32, wallMillis int64) uint32 {
 
 // IsCopiedWhileCatchingUp reports whether the store was copied from a disk that had started empty
 // and was still catching up. A disk that has started empty is allowed to replace the recorded disk
-// of a member, but a copy is not. Such a copy has catchingUpKey too, so that key alone does not
-// tell them apart. The first call therefore stores the disk ID as its value, and later calls
-// compare it.
+// of a member, but a copy is not. Both the original and the copy have catchingUpKey, so its
+// presence does not tell them apart. The first call therefore stores the disk ID as the value of
+// catchingUpKey. A later call that finds the ID of another disk there is running on a copy.
 func IsCopiedWhileCatchingUp(s Store, start Startup, disk uint64) (bool, error) {
 	if !start.CatchingUp || disk == 0 {
 		return false, nil

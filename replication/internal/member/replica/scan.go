@@ -170,8 +170,9 @@ func (st *objectStore) scan(w *Work) error {
 }
 
 // PageDigest computes the xxhash64 of a page: the lengths, key and object of each entry, and
-// whether more entries follow. An object has a unique encoding unless it may expire; such an object
-// is represented by its digest.
+// whether more entries follow. Equal objects have equal encodings, unless they may expire: one
+// replica may already have purged the bytes of an expired value. Such an object is therefore
+// represented by its digest.
 type PageDigest struct{ xxhash.Digest }
 
 // NewPageDigest returns the digest of an empty page.
