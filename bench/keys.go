@@ -12,7 +12,9 @@ const (
 	MaxKeyBytes     = 64 << 10
 )
 
-// Layers of the key space: the last hexadecimal digit of a Number.
+// Each key that is loaded before a run begins a slot of 16 adjacent positions, its layers. The
+// other layers hold keys that a run inserts, and one key that is never written. The layer is the
+// last hexadecimal digit of a Number.
 const (
 	layerLoaded   = 0
 	layerInserted = 1 // to layerMissing-1
@@ -53,17 +55,17 @@ func NewKeyspace(keys uint64, keyBytes int, seed uint64) (*Keyspace, error) {
 	return &Keyspace{keys, keyBytes, digits, NewPermutation(keys, seed)}, nil
 }
 
-// Loaded is the number of loaded key i, in key order.
+// Loaded returns the Number of the i-th loaded key, in key order.
 func (s *Keyspace) Loaded(i uint64) Number { return Number(i * layerCount) }
 
-// Shuffled is the number of the loaded key at position i of the shuffled order.
+// Shuffled returns the Number of the loaded key at position i of the shuffled order.
 func (s *Keyspace) Shuffled(i uint64) Number { return s.Loaded(s.order.At(i)) }
 
-// Missing is the number of a key that no run writes, right after loaded key i.
+// Missing returns the Number of a key that no run writes, right after loaded key i.
 func (s *Keyspace) Missing(i uint64) Number { return Number(i*layerCount + layerMissing) }
 
-// Inserted is the number of the j-th key beyond the loaded ones. They fall between the loaded keys
-// in random order, as the hashed keys of YCSB do; after 14 times the loaded count they repeat.
+// Inserted returns the Number of the j-th key beyond the loaded ones. They fall between the loaded
+// keys in random order, as the hashed keys of YCSB do; after 14 times the loaded count they repeat.
 func (s *Keyspace) Inserted(j uint64) Number {
 	layer := layerInserted + j/s.keys%(layerMissing-layerInserted)
 	return Number(s.order.At(j%s.keys)*layerCount + layer)

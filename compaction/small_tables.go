@@ -14,8 +14,8 @@ const smallTableSlack = 6
 
 // maxJoinBytes returns the maximum total size of tables that are joined in the level. The
 // outputSplitter must produce a single table from them, or they would be joined again forever.
-// Above the bottom level, it may end an output at half the target size. A further eighth is left
-// as a margin.
+// In every level but the bottom one, the splitter may end an output at half the target size. A
+// further eighth is left as a margin.
 func (c Config) maxJoinBytes(t *Targets, level int) uint64 {
 	size := c.tableBytes(t, level)
 	if level < bottomLevel {
@@ -40,8 +40,8 @@ func (p *Picker) pickJoin(l *Levels, t *Targets, sizes *Sizes, o *Limits) (Job, 
 		}
 
 		size := p.config.tableBytes(t, level)
-		// The overlap with the next level may be half of that at which the outputSplitter ends a
-		// table regardless of its size.
+		// The outputSplitter ends a table of any size once it overlaps maxGrandparentTables tables'
+		// worth of the next level. A join is limited to half of that overlap.
 		r := joinLimits{
 			maxBytes:    p.config.maxJoinBytes(t, level),
 			maxOverlap:  maxGrandparentTables / 2 * size,

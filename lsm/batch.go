@@ -94,14 +94,16 @@ func (b *IndexedBatch) NewIter(o IterOptions) *Iter {
 func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 	gaps := b.writes.Gaps()
 	at := &b.scanned
-	gaps.Advance()
+	gaps.Advance() // older iterators miss the new writes, so they may record no more gaps
 	hadGaps := gaps.Load() != nil
 
 	// An ingestion takes sequence numbers without adding entries to the memtable, so a scan would
 	// miss its keys. It also marks the memtable as full, which is why a full memtable is not
 	// scanned.
 	canScan := at.mem == mem && !mem.full.Load() && seq <= at.seq+sstable.Seq(b.Len())
-	// If the mark is beyond the previous view, the scan would miss the writes in between.
+	// The scan starts at the mark, and must cover all writes since the previous view. A mark that
+	// was taken at the end of this function can be beyond that view, and the scan would then miss
+	// the writes in between.
 	if !canScan || at.seq > b.viewed {
 		gaps.Clear()
 	}
@@ -114,8 +116,8 @@ func (b *IndexedBatch) updateGaps(mem *memtable, seq sstable.Seq) {
 		at.offset = mem.arena.NextNode(at.offset)
 	}
 
-	// Let the next call scan from the present. That takes the commit lock, which pays off only if
-	// there are gaps.
+	// If no scan was possible, move the mark to the latest commit, so that the next call can scan
+	// from there. That takes the commit lock, which pays off only if there are gaps.
 	if !canScan && hadGaps && b.db.commit.TryAcquire() {
 		*at = b.db.commit.mem.markAt(b.db.commit.lastSeq)
 		b.db.commit.Unlock()
@@ -174,7 +176,8 @@ func (b *IndexedBatch) Commit(d Durability) error {
 	return err
 }
 
-// preparedBatch is a batch together with the memtable space that it needs.
+// preparedBatch is a batch that is about to be committed (see commit.go), together with the
+// memtable space that it needs.
 type preparedBatch struct {
 	*kv.Content
 	seed       uint64 // determines the skip list heights of the entries

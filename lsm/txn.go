@@ -49,8 +49,9 @@ const MaxTxnReadBytes = txn.MaxReadBytes
 // nothing that it has read has been written since it began, whether by a transaction, a plain write
 // or an ingestion. Reads include keys that were not found, and for each seek of an iterator, the
 // range from the seek key to the last key returned, or to the iterator's bound if it reached the
-// end. Moving backward, the smallest key within the bounds already counts as the end. The expiry of
-// a key counts as a write, which even a transaction with priority cannot delay.
+// end. An iterator that moves backward counts as having reached the end as soon as it returns the
+// smallest key within its bounds. The expiry of a key counts as a write, which even a transaction
+// with priority cannot delay.
 //
 // A write or read that returns an error leaves the transaction usable. Like a
 // [Snapshot], a transaction keeps compactions from dropping old data until it ends. [DB.Close] does
@@ -492,7 +493,7 @@ const (
 	unlockedRounds    = 4
 	// firstScanEntries is the number of entries above which the first round searches instead.
 	firstScanEntries = 4096
-	// maxRounds ends a validation during each round of which the memtable was rotated.
+	// A rotation of the memtable forces another round. After maxRounds, validation gives up.
 	maxRounds = 32
 )
 
@@ -571,8 +572,8 @@ func (t *Txn) validateUnlocked(now commitMark, round int) error {
 }
 
 // validate advances t.checked to now, and returns ErrConflict if a write in between affects the
-// reads. s must contain all writes up to now. If scan is set, now must continue t.checked.
-// It then scans the memtable entries between the two marks. Otherwise it searches the tree.
+// reads. s must contain all writes up to now. If scan is set, validate scans the memtable entries
+// between the two marks, which requires now.continues(t.checked). Otherwise it searches the tree.
 func (t *Txn) validate(s *readState, now commitMark, scan bool) (err error) {
 	search := changeSearch{&t.snap, &t.sets.reads}
 	from := t.checked

@@ -56,7 +56,7 @@ type Server struct {
 	counters   counters
 	workers    workers
 	discards   discardPacer
-	wg         sync.WaitGroup // connections, streams, settlers and calls in Starter.Start
+	wg         sync.WaitGroup // connections, streams, settlers (settle.go), Starter.Start calls
 	inFlight   atomic.Int64   // calls and read batches in progress on all connections
 	draining   atomic.Bool
 	idle       chan struct{} // signaled while draining when inFlight or connections reach zero
@@ -116,8 +116,9 @@ func Listen(addr string, o Options) (*Server, error) {
 	conf := o.quicConfig()
 	s.limitWindows(conf)
 	conf.MaxIncomingStreams = maxStreams
-	// A client may open another stream only when the server releases the credit of a closed one.
-	conf.RequireStreamCreditRelease = true // never released, so maxStreams is a lifetime limit
+	// With this option, a closed stream counts against maxStreams until the server releases it. The
+	// server never does, so maxStreams limits the streams over a connection's lifetime.
+	conf.RequireStreamCreditRelease = true
 	conf.EnableDatagrams = o.Cluster != nil
 
 	s.listener, err = s.transport.Listen(s.tlsConfig(), conf)
@@ -231,6 +232,7 @@ func (s *Server) accept() error {
 			return fmt.Errorf("accept connection: %w", err)
 		}
 
+		// Another node negotiates PeerProtocol, or its extension twoWayProtocol; see options.go.
 		isPeer := isTwoWay(qc) || qc.ConnectionState().TLS.NegotiatedProtocol == PeerProtocol
 		a := admissionOf(qc)
 		a.accepted()

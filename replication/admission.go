@@ -81,8 +81,9 @@ type caller struct {
 	claim    *peerClaim // nil if the node has made none
 	addr     string
 	hasRival bool // a connection with the same name is open from another address
-	// isReached says that the caller is at the member's address, or that the member is connected.
-	// Without a rival, the caller is then taken to be that member.
+	// isReached says that the caller is at the recorded address of the member that it claims to be,
+	// or that this node's link to that member is up. Without a rival, the caller is then taken to
+	// be that member.
 	isReached bool
 }
 
@@ -123,7 +124,7 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 	return ""
 }
 
-// ownClaim returns what this node states about itself.
+// ownClaim returns what this node states about itself. The version of a topology is its Turn.
 func ownClaim(e *env.Env) peerClaim {
 	restored := e.IsRestored()
 	return peerClaim{cluster: e.Config.Cluster, disk: e.Config.Disk, generation: e.Generation(),

@@ -30,7 +30,7 @@ func (n *Node) serveUsers(ctx context.Context, req, dst []byte) []byte {
 	r, err := wire.DecodeUsersRequest(req)
 	if err != nil {
 		n.malformed.Add(1)
-		return wire.AppendError(dst, err, false)
+		return wire.AppendError(dst, err, false) // false: nothing can have been written
 	}
 	if n.draining.Load() {
 		n.refused.Add(1)

@@ -82,6 +82,13 @@ func (s section) end() uint64 { return s.offset + s.length }
 
 // footer is the last footerBytes of a table. The sections are contiguous, in field order, and end
 // at the footer. Zero padding before the filter aligns it to a cache line.
+//
+// Numbers in the footer are little endian. Its offsets are:
+//
+//	  0  UID u64 | Num u64
+//	 16  filter, index and properties, each as: offset u64 | length u64 | sum u64
+//	 88  formatVersion u32 | probes u32 | fileBytes u64 | seq u64
+//	112  checksum u64 of the preceding bytes | footerMagic
 type footer struct {
 	id                        ID
 	filter, index, properties section

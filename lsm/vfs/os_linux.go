@@ -59,6 +59,7 @@ func (s osFS) SyncDir(dir string) error {
 	return err
 }
 
+// startWriting implements [StartWriting]. It is only a hint, so its error is ignored.
 func (f *osFile) startWriting(off, n int64) {
 	_ = f.control("sync_file_range", func(fd int) error {
 		return unix.SyncFileRange(fd, off, n, unix.SYNC_FILE_RANGE_WRITE)
@@ -102,8 +103,9 @@ func (f *osFile) allocate(size int64) error {
 	return asPathError("fallocate", f.file.Name(), err)
 }
 
-// directFile reads with O_DIRECT. Evicting the file with posix_fadvise before and after each read
-// would also reach the disk, but would take the cached pages away from other readers.
+// directFile reads with O_DIRECT, so that its reads reach the disk and not the page cache. Evicting
+// the file with posix_fadvise before and after each read would also reach the disk, but would take
+// the cached pages away from other readers.
 type directFile struct{ *osFile }
 
 func (s osFS) openDirect(name string) (File, error) {

@@ -34,9 +34,11 @@ const (
 	// earlier node is still accepted.
 	ringHedge = 250 * time.Millisecond
 	// staleRingWait is how long requests wait for a new ring before they use the stale one. It
-	// counts from the start of the fetch, which may wait on a connection that has been replaced.
+	// counts from the start of the fetch, so that a fetch that hangs on a dead connection does not
+	// delay every later request.
 	staleRingWait = time.Second
 
+	// The pause after a failed fetch doubles from firstRingPause up to lastRingPause.
 	firstRingPause = 10 * time.Millisecond
 	lastRingPause  = time.Second
 
@@ -334,6 +336,7 @@ func (c *ClusterClient) fetchRing(ctx context.Context, addrs []string, compare b
 
 	err := errors.Join(errs...)
 	if len(addrs) == 1 && errors.Is(err, ErrNoCluster) {
+		// With this feature level, reads ask the node for expiry times; see adapt in call.go.
 		return &wire.Ring{Alone: true, Level: expiryLevel}, addrs[0], nil
 	}
 

@@ -15,7 +15,8 @@ import (
 	"kvd/replication/fields"
 )
 
-// Verb is the operation of a [Change].
+// Verb is the operation of a [Change]. Holding and Grow do not change an existing topology, so the
+// node that receives them handles them without [Topology.With].
 type Verb string
 
 const (
@@ -283,7 +284,8 @@ func (t *Topology) abort(Change) error {
 			m.State = Full
 		}
 	}
-	// A pending replan would plan the cancelled moves again. Only a restore still needs it.
+	// A pending replan would plan the cancelled moves again. It is kept only if replicas of dead
+	// members still have to be rebuilt.
 	t.Replan = t.Replan && anyRestoring
 	return nil
 }

@@ -32,6 +32,7 @@ func cursorOf(p *scanPosition, isCluster bool) cursor {
 	if !isCluster {
 		return standaloneCursors | hash%standaloneCursors
 	}
+	// Multiplying by the number of partitions clears the low bits, which hold p.part.
 	return clusterCursors | hash*ring.Partitions%clusterCursors | cursor(p.part)
 }
 
@@ -84,7 +85,8 @@ func (c *cursorCache) issue(p *scanPosition, isCluster bool) cursor {
 
 	id := cursorOf(p, isCluster)
 	for c.entries[id] != nil && !bytes.Equal(c.entry(id).position.after, p.after) {
-		// Two keys have one hash. Take another number of the same kind and partition.
+		// Two keys have one hash. Take another number of the same kind and partition: keep the two
+		// marker bits, and add 1 to the bits above those of the partition.
 		id = id&^(standaloneCursors-1) | (id+ring.Partitions)%standaloneCursors
 	}
 	if c.entries[id] != nil {

@@ -24,7 +24,7 @@ type session struct {
 	caller frontend.Caller
 	db     frontend.Database // set by SELECT
 
-	dedicatedRuns int    // how many more times TryServe defers to Serve; see maxDedicatedRuns
+	dedicatedRuns int    // remaining turns on a goroutine of its own; see maxDedicatedRuns
 	batch         batch  // the current batch, kept here to avoid an allocation
 	keyBuf        []byte // reused as call.keyBuf
 	multi         multi  // the state of MULTI and WATCH; see cmd_multi.go
@@ -50,7 +50,9 @@ func (s *session) Gather() error {
 	}
 }
 
-// take parses the buffered commands into Requests. If there are none, it returns resp.ErrMore.
+// take parses the buffered commands into Requests. If there are none, it returns resp.ErrMore. It
+// stops early once the parser holds many arguments, whose memory Trim releases after the commands
+// have run. Arrived tells the connection (tcp.Conn) of each complete command.
 func (s *session) take() error {
 	clear(s.Requests) // drop references to the input buffer
 	s.Requests = s.Requests[:0]
@@ -150,6 +152,7 @@ func (s *session) ReportReadError(err error) {
 	}
 }
 
+// IsBatched is true outside MULTI for a command that runs in a transaction; see command.on.
 func (s *session) IsBatched(r *request) bool { return r.on != nil && !s.multi.isOpen }
 
 func (s *session) Deny(_ []request, refusal error) error {

@@ -39,8 +39,9 @@ func (u Usage) Used() int64 { return max(u.Capacity-u.Free-u.Ballast, 0) }
 // of write therefore has its own limit. The amounts are bytes, and may be negative.
 //
 // As the disk fills, new data is stopped first (Available), and the writes that reclaim space are
-// stopped last (DeleteSpace and Last). The last resort is to rewrite a single SSTable without its
-// garbage; see sweep.go in package lsm.
+// stopped last: deletes (DeleteSpace), and finally purges (Last). A purge, the last resort,
+// rewrites a single SSTable without its garbage; see sweep.go in package lsm. Bulk is not a limit,
+// but the amount of data that the disk has ample space to rewrite at once.
 type Plan struct {
 	Reserve   int64 // free space that new data must leave for flushes and compactions
 	Available int64 // limit for new data
@@ -52,11 +53,11 @@ type Plan struct {
 	Restore int64
 	// DeleteSpace is the limit for deletes. It leaves enough to flush once and rewrite one SSTable.
 	DeleteSpace int64
-	Last        int64 // limit for that last-resort rewrite: all but the space for a manifest edit
+	Last        int64 // limit for a purge: all but the space for a manifest edit
 	Margin      int64 // space for the manifest and the padding of the WAL
 
-	Bulk          int64 // for compaction.Config.BulkBytes; 0 if the capacity is unknown
-	MaxBallast    int64
+	Bulk          int64             // the value for compaction.Config.BulkBytes
+	MaxBallast    int64             // limit for Usage.Ballast
 	MemtableBytes int64             // size at which a memtable is flushed
 	Compaction    compaction.Config // with sizes that suit the disk
 }
@@ -85,7 +86,7 @@ const (
 	unlimited = math.MaxInt64 / 4 // stands for no limit, and leaves room for sums
 )
 
-// Plan divides the space of u. It imposes no limit if the capacity is unknown.
+// Plan divides the space of u. If the capacity is unknown, it imposes no limit, and Bulk is 0.
 func (c Config) Plan(u Usage) Plan {
 	if u.Capacity == 0 {
 		return Plan{Available: unlimited, CompactionSpace: unlimited, DeleteSpace: unlimited,
@@ -101,9 +102,11 @@ func (c Config) Plan(u Usage) Plan {
 		Compaction:    scale(c.compaction(), span),
 	}
 
-	// The reserve has a part for flushes, which covers three memtables. Space is checked once per
-	// memtable, so one more may reach the WAL. Its flush needs as much again before its WAL segment
-	// is deleted. The third memtable is for deletes.
+	// The reserve has a part for flushes, which is the size of three memtables:
+	//
+	//  1. Space is checked only once per memtable, so one more memtable may be written to the WAL.
+	//  2. The flush of that memtable writes an SSTable before its WAL segment is deleted.
+	//  3. Deletes need space after new data has been stopped.
 	memtables := min(3*p.MemtableBytes+p.Margin, span/4)
 	flush := memtables + max(u.LargestMemtable-p.MemtableBytes, 0)
 
@@ -118,9 +121,11 @@ func (c Config) Plan(u Usage) Plan {
 	// Obsolete SSTables and the outputs of running compactions take space only temporarily, so they
 	// do not count against new data, as long as flushes still fit.
 	//
-	// If space runs short, compactions give up first, while up to two memtables of unreserved space
-	// remain. The reason is that a memtable may be written and flushed between their last check and
-	// the deletion of their inputs, and it then occupies both the WAL and an SSTable.
+	// A memtable may be written and flushed between the last check of a compaction and the deletion
+	// of its inputs, and it then occupies both the WAL and an SSTable. Compactions must therefore
+	// give up while up to two memtables of space remain for new data. Each of two formulas provides
+	// one: CompactionSpace ends one memtable before the part for flushes, and Available reaches one
+	// memtable into that part.
 	free := u.Free - u.Buffered
 	oneMemtable := memtables / 3
 	unreserved := free + u.Obsolete + u.Outputs - p.Reserve
@@ -129,7 +134,7 @@ func (c Config) Plan(u Usage) Plan {
 	p.CompactionSpace = p.Restore - min(max(unreserved, 0), oneMemtable)
 	p.Bulk = max(p.CompactionSpace, 0) / bulkShare
 
-	// The last resort may also release the ballast. Deletes leave it the space to flush the largest
+	// A purge may also release the ballast. Deletes leave it the space to flush the largest
 	// memtable and to rewrite one SSTable.
 	p.Last = free + u.Ballast - min(p.Margin, span/16)/2
 	p.DeleteSpace = p.Last + u.Outputs - u.LargestMemtable -

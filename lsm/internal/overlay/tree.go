@@ -127,7 +127,8 @@ func (x *index) replace(n *node, lower, upper []byte, add *node) *node {
 	return x.join(x.join(less, add), greater)
 }
 
-// deleteRange removes the points in [lower, upper), and unites the range with its neighbors.
+// deleteRange removes the points in [lower, upper), and unites the range with its neighbors. lower
+// is never empty, because kv.Batch.DeleteRange replaces an empty one with the smallest key.
 func (x *index) deleteRange(lower, upper field) {
 	x.points = x.replace(x.points, x.bytes(lower), x.bytes(upper), nil)
 

@@ -202,7 +202,7 @@ func (s *Set) link(f *file) error {
 		return nil
 	}
 
-	if src.info != nil {
+	if src.info != nil { // the file system has owners and modes
 		if err := s.probe(s.name(f)); err != nil {
 			return err
 		}
@@ -239,7 +239,8 @@ func (s *Set) probe(name string) error {
 
 func (s *Set) name(f *file) string { return datadir.TableName(s.Dir, f.num) }
 
-// interruptible is a file whose reads fail once the Set is interrupted. A table may have any size.
+// interruptible is a file whose reads fail once the Set is interrupted. A table may have any size,
+// so a check between tables would not suffice.
 type interruptible struct {
 	file vfs.File
 	set  *Set

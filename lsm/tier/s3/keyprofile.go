@@ -94,7 +94,8 @@ func (p profile) hasKeys() bool {
 }
 
 // assumesRole reports whether the profile names a role and a way to assume it. For compatibility,
-// the keys of a profile in the credentials file are used if it has only the role.
+// a profile in the credentials file that names a role, but no way to assume it, provides its own
+// keys instead.
 func (p profile) assumesRole() bool {
 	return p.get("role_arn") != "" && cmp.Or(p.get("source_profile"), p.get("credential_source"),
 		p.get("web_identity_token_file")) != ""
@@ -191,7 +192,9 @@ func (e environment) profileSource() (*source, error) {
 		return &source{name: fmt.Sprintf("profile %q", name), fetch: fetch}, nil
 	}
 
-	// The profile has no credentials. An unconfiguredError lets Keys try the next source.
+	// The profile has no credentials. An unconfiguredError lets Keys try the next source. It is
+	// marked as notable if a credentials file exists, because the operator may have meant to use
+	// it.
 	missing := noAccessKey(cmp.Or(p.path, "~/.aws/credentials"), name)
 	if e.profile != "" && p.section == nil { // a misspelled name must not select another identity
 		return nil, missing

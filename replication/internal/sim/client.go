@@ -132,6 +132,8 @@ func (c *client) read(node *Node, key string) {
 		c.sim.Counters["reads"]++
 		c.contexts[key] = a.Context
 		c.sim.Checker.read(key, a)
+		// The node judges expiry by a time that may lag behind its clock (see clockLag), so only
+		// values that had expired that much earlier must be absent.
 		if node.Process == process && node.Clock == clock { // neither a restart nor a clock jump
 			c.sim.Checker.unexpired(node, key, a, began-max(lag, node.clockLag()))
 		}

@@ -172,7 +172,7 @@ func (b *backup) check() {
 	for i, t := range s.bank.tags {
 		t.check(s, "the merged backup", b.historyOf(t), finalRead(states[i]))
 	}
-	if s.seed%4 == 1 && s.Failure == "" {
+	if s.seed%4 == 1 && s.Failure == "" { // only odd seeds have a backup
 		b.checkRestoredCluster()
 	}
 }

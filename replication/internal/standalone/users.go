@@ -67,8 +67,9 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 		err = nil
 	}
 
-	// The application ID says that authentication is enabled, which overrides a stored policy that
-	// says otherwise. If that policy cannot be enabled, it is not the one that was in effect.
+	// If the application ID says that authentication is enabled, the stored policy is enabled too,
+	// whatever it says itself. The policy that was in effect would allow that change, so a failure
+	// shows that the stored one is missing or outdated.
 	if err == nil && isGuarded(db) {
 		if p, err = p.Apply(access.Change{Do: access.Enable}); err != nil {
 			err = errors.New("the record is missing or outdated")

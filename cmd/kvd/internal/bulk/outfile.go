@@ -22,9 +22,9 @@ type outputFile struct {
 	name, partial string
 }
 
-// createOutput creates an outputFile. The argument begins is the text with which such output always
-// starts. An existing NAME.partial is overwritten only if it starts with that text, which
-// identifies it as the leftover of an earlier run.
+// createOutput creates an outputFile. Output of this kind always starts with the same text, which
+// the caller passes in begins. An existing NAME.partial is overwritten only if it starts with that
+// text, which identifies it as the leftover of an earlier run.
 func createOutput(name, begins string) (*outputFile, error) {
 	if err := MustBeNew(name); err != nil {
 		return nil, err
@@ -143,5 +143,5 @@ func (o *outputFile) finish(complete bool) error {
 	return fmt.Errorf("the output so far is in %s", o.partial)
 }
 
-// SyncDir syncs a directory, ignoring file systems that do not support that.
+// SyncDir syncs a directory. It ignores all errors, because some file systems do not support that.
 func SyncDir(name string) { _ = vfs.OS.SyncDir(name) }

@@ -36,7 +36,7 @@ func (c *condition) addFlags(cmd *cobra.Command) {
 }
 
 // when returns the condition that the flags describe. ok is false if none was given. The flag
-// --context, which belongs to cli.Consistency, is no condition but excludes one.
+// --context, which belongs to cli.Consistency, is not a condition, but cannot be combined with one.
 func (c *condition) when() (when client.Condition, ok bool, err error) {
 	names := slices.DeleteFunc([]string{"if-absent", "if-present", "if-value", "if-version",
 		"context"}, func(name string) bool { return !c.given(name) })
@@ -128,6 +128,7 @@ func putIf(ctx context.Context, env *cli.Env, c cli.Client, key, value []byte,
 	return env.PrintJSON(versionedJSON{formats.KeyJSON(key), w.Version})
 }
 
+// incrCommand returns "kvd incr". Like a conditional write, it needs a linearizable key.
 func incrCommand(env *cli.Env) *cobra.Command {
 	var e expiry
 	var once idempotencyKey

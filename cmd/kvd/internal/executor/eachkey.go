@@ -32,10 +32,14 @@ const sendBytes = wire.MaxObjectValueBytes
 // next is the state to write. A key is checked if the command has read it, so that its write is
 // conditional.
 //
-// An eachKey begins offline, which means that it may not send reads, so a caller can find out
-// cheaply whether a command needs any. It sends its requests in steps. The node's frontend.Window
-// limits the requests in flight, and so decides how many a step has. A dry run is the simulation
-// of a MULTI before it runs; see check.go.
+// Three more terms are used in this file:
+//
+//   - Offline: an eachKey may not send reads until connect is called. A caller can thus find out
+//     cheaply whether a command needs any.
+//   - A step is a group of requests that are sent concurrently. The node's frontend.Window limits
+//     the requests in flight, and so decides how many a step has.
+//   - A dry run simulates the commands of a MULTI before they run, and sends no writes; see
+//     check.go. It sets txn.isAtomic for a command that will later run in a real transaction.
 type eachKey struct {
 	txn
 	parent, ctx context.Context // ctx adds frontend.StoreTimeout
@@ -56,14 +60,14 @@ type eachKey struct {
 // errNeedsRead ends an offline run of a command that needs a read.
 var errNeedsRead = errors.New("the command needs a read")
 
-// newEachKey returns an offline transaction. It needs no cleanup unless connect is called.
+// newEachKey returns an eachKey that is offline. It needs no cleanup unless connect is called.
 func (x *Executor) newEachKey(ctx context.Context, needs frontend.TxnOptions) *eachKey {
 	t := new(eachKey)
 	t.init(ctx, x, needs)
 	return t
 }
 
-// init makes t an offline transaction. It keeps the embedded txn, whose buffers may be reused.
+// init resets t and makes it offline. It keeps the embedded txn, whose buffers may be reused.
 func (t *eachKey) init(ctx context.Context, x *Executor, needs frontend.TxnOptions) {
 	*t = eachKey{txn: t.txn, parent: ctx, ctx: ctx, needs: needs, window: x.window, isOffline: true,
 		isOneKey: needs.Atomicity == frontend.AtomicityRequired}
@@ -133,7 +137,8 @@ func (t *eachKey) attempt(do func(t frontend.Txn) error) error {
 	}
 
 	// Writes that are sent key by key can succeed in part. The second case below therefore refuses
-	// a command that needs atomic writes, if it has several and one of them is conditional.
+	// a command that needs atomic writes, if it has several and one of them is conditional. The
+	// exception is a dry run of a command that will have a transaction.
 	isLinearizable := !slices.ContainsFunc(t.checked, func(k *entry) bool {
 		return !k.isLinearizable
 	})
@@ -276,6 +281,7 @@ func (t *eachKey) load(k *entry, withDetail bool) {
 	}
 
 	if !k.isRead {
+		// Only a key that has never been read lacks a causal context, because forget keeps it.
 		if k.context == nil {
 			t.progressed() // a repeated read after a conflict is no progress
 		}
@@ -310,8 +316,10 @@ func (t *eachKey) peek(keys []*entry) {
 	if !t.isAtomic && slices.Contains(guards, t.last) {
 		guards = []*entry{t.last}
 	}
+	// In a dry run, a guard may have been written by an earlier command. The store does not have
+	// that write, so it cannot check the guard.
 	if slices.ContainsFunc(guards, func(k *entry) bool { return k.was.Version == uncommitted }) {
-		t.failRead(errConflict) // the guard exists only in a dry run
+		t.failRead(errConflict)
 	}
 
 	for width := maxReadWidth; len(keys) > 0 && t.mayRead(); {
@@ -358,6 +366,8 @@ func (t *eachKey) scan([]byte, func(key []byte) bool) {
 	}
 }
 
+// readClock implements source. It reads the key that was accessed last, only because read takes the
+// store's clock from the response.
 func (t *eachKey) readClock() {
 	if t.last != nil && t.dry == nil {
 		t.read(t.last.key, client.ReadOptions{Detail: true})
@@ -504,8 +514,9 @@ func (t *eachKey) isConflict(k *entry, err error) bool {
 	return true
 }
 
-// send writes one key. An expiry that the store finds to be in the past makes the write a delete,
-// unless it is the expiry that was read: then the value has expired under the command.
+// send writes one key. If the store refuses a put because its expiry has passed, send deletes the
+// key instead. The exception is a put that only keeps the expiry that was read: the value has then
+// expired while the command ran, so send returns the error, which isConflict treats as a conflict.
 func (t *eachKey) send(k *entry) (err error) {
 	// A bucket that is not linearizable has no conditional writes. If the command allows it, such a
 	// key is written with the causal context of its read, which replaces the values that were seen.

@@ -74,7 +74,8 @@ func parseColumns(s string) (c columns, err error) {
 // separatorDirective matches the "sep=" line that declares the separator to spreadsheets.
 var separatorDirective = regexp.MustCompile(`(?i)^"?sep=([,;|\t])"?(\r\n?|\n)`)
 
-// openTable detects the separator of a table and reads its header.
+// openTable detects the separator of a table and reads its header. form is the name of the file's
+// format, such as TSV.
 func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tableReader, error) {
 	c, err := parseColumns(o.columns)
 	if err != nil {
@@ -86,7 +87,7 @@ func openTable(name string, r *bufio.Reader, form string, o tableOptions) (*tabl
 		return nil, fmt.Errorf("%s: %w", name, err)
 	}
 
-	whole := err != nil
+	whole := err != nil // the window holds the whole file
 	possible := separators
 	firstLine := 1
 	if said := separatorDirective.FindSubmatch(window); said != nil {
@@ -265,6 +266,8 @@ func (t *tableReader) note(reason string) {
 	t.notes = append(t.notes, &pairError{line: t.rows.line, reason: reason, harmless: true})
 }
 
+// next returns the next pair. A *pairError describes a row that has none. If its field last is set,
+// the rest of the file cannot be read.
 func (t *tableReader) next() (Pair, error) {
 	for {
 		if len(t.notes) > 0 {

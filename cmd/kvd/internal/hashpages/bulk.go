@@ -63,7 +63,8 @@ func Single(kind Kind, fields []Field, maxBytes int) (value []byte, ok bool) {
 	return encodeSingle(kind, fields), true
 }
 
-// FieldsOf returns the fields of a stored value, if it has a Kind and no pages.
+// FieldsOf returns the fields of a collection that is stored as a single value. ok is false for a
+// root, and for a value that lacks the header of a Kind.
 func FieldsOf(value []byte) (fields []Field, ok bool) {
 	content, ok := cutHeader(value)
 	if !ok {
@@ -158,7 +159,8 @@ func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err e
 // pages. parts holds the pages and blobs by the suffix that ParsePart returns.
 func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value []byte, ok bool) {
 	// Read the hash from an imitation of a store: a key that is not a part is the root, and the
-	// part without a suffix is the owner record. Any version but 0 says that a key exists.
+	// part without a suffix is the owner record. The root needs a version, because decode takes the
+	// version 0 for an absent key.
 	fields, _, err := Read(func(keys [][]byte) ([]replication.Held, error) {
 		states := make([]replication.Held, len(keys))
 		for i, k := range keys {

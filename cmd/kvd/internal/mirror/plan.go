@@ -29,7 +29,8 @@ const (
 )
 
 // plan divides the tasks of one hash tag into transactions, which must run in order. isAtomic means
-// that clients see the effect of only one of them.
+// that all changes that clients can see are in one transaction. Any others only write or delete
+// parts that no root refers to.
 func plan(tasks []*task) (txns [][]*task, isAtomic bool) {
 	changed := differing(tasks)
 	if len(changed) == 0 {
@@ -99,9 +100,11 @@ func divide(tasks []*task) (txns [][]*task) {
 
 // rankOf orders the writes of a tag. The ranks are:
 //
-//   - 0 for idempotency records, which hold the results of requests for their retries. A retry
-//     reports the versions just below that of its record, which must not match the versions of
-//     values that are written later.
+//   - 0 for idempotency records, which hold the results of requests for their retries. A record
+//     does not store the versions of the request's writes, so a retry reports the versions just
+//     below that of the record; see writeResultsOf in package client. In the target, those are not
+//     the real versions. Writing the record first keeps them from matching the versions of values
+//     that are written later.
 //   - 1 for parts that are written. The owner record sorts first among them, as it must, because
 //     the sweeper finds the parts through it.
 //   - 2 for ordinary keys, roots, and deleted parts other than owner records.
@@ -135,7 +138,7 @@ func (t *task) wantAt(now time.Time) []value {
 // decide sets want and differs in the tasks of one hash tag. It compares the two sides at the given
 // time, because values may have expired while the tasks were held.
 func decide(tasks []*task, now time.Time) {
-	hasNewParts := map[string]bool{}
+	hasNewParts := map[string]bool{} // by owner record: a part is written or deleted
 	for _, t := range tasks {
 		t.want = t.wantAt(now)
 		isGone := len(t.want) == 0 && t.target.isAbsentAt(now)
@@ -151,13 +154,15 @@ func decide(tasks []*task, now time.Time) {
 	}
 }
 
-// txnOf returns the transaction that writes the tasks that differ, if no key has changed.
+// txnOf returns the transaction that writes the tasks that differ. It is conditional: it fails if
+// the key of any task has changed in the target since the mirror read it.
 func txnOf(tasks []*task, now time.Time) (txn client.Txn) {
 	for _, t := range tasks {
 		check := client.Check{Key: t.key, If: client.IfRevision(t.target.revision)}
-		// The revision cannot serve as the condition for an absent key in two cases. If a value has
-		// expired since the read, that has changed the revision. If the read is old, the nodes may
-		// have forgotten the revision.
+		// A revision is like a version, but an absent key has one too. It cannot serve as the
+		// condition for an absent key in two cases. If the read found a value (its digest is not
+		// 0), that value has expired since, which has changed the revision. If the read is old, the
+		// nodes may have forgotten the revision.
 		isOld := now.Sub(t.target.receivedAt) > maxEventAge
 		if t.target.isAbsentAt(now) && (isOld || t.target.digest != 0) {
 			check.If = client.IfAbsent

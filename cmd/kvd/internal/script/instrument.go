@@ -31,7 +31,8 @@ const (
 )
 
 // instrumenter rewrites a syntax tree so that each concatenation and each closure is a call of an
-// operator function. It also avoids the constructs that gopher-lua compiles incorrectly.
+// operator function, which accounts for the memory that it allocates. It also avoids the constructs
+// that gopher-lua compiles incorrectly.
 type instrumenter struct {
 	depth     int      // of the current node in the tree
 	functions int      // the number of functions so far
@@ -167,9 +168,11 @@ func (r *instrumenter) appendLocal(out []ast.Stmt, s *ast.LocalAssignStmt) []ast
 }
 
 // recursiveFunction returns the function that s declares, if that can refer to itself by its name.
-// In Lua only "local function f" can, and only for that form does the parser set LastLine. Earlier
-// releases of kvd also allowed it for "local f = function". That remains so unless the name already
-// denotes another variable, because a use of the name would then be an error in Lua anyway.
+// In Lua only "local function f" can, and only for that form does the parser set LastLine.
+//
+// Earlier releases of kvd also let "local f = function" refer to itself. That still works if no
+// other variable is named f, because such a reference would be an error in Lua. If there is another
+// f, the name denotes that variable, as in Lua.
 func (r *instrumenter) recursiveFunction(s *ast.LocalAssignStmt) *ast.FunctionExpr {
 	if len(s.Names) != 1 || len(s.Exprs) != 1 {
 		return nil
@@ -346,7 +349,8 @@ func (r *instrumenter) expr(expr ast.Expr) ast.Expr {
 		e.Lhs = r.expr(e.Lhs)
 		e.Rhs = r.expr(e.Rhs)
 	case *ast.ArithmeticOpExpr:
-		r.constants[strconv.Itoa(r.work)] = true // it may be folded into a new constant
+		// The operation may be folded into a new constant. r.work serves as a unique name for it.
+		r.constants[strconv.Itoa(r.work)] = true
 		e.Lhs = r.expr(e.Lhs)
 		e.Rhs = r.expr(e.Rhs)
 		return fold(e)

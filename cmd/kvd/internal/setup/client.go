@@ -48,6 +48,7 @@ func installClient(ctx context.Context, env *cli.Env, arg string, timeout time.D
 		err = c.unpack(staging)
 	}
 	if err != nil {
+		// The first argument of refusef is a hint for the user, and the message follows it.
 		return refusef("create credentials with: sudo kvd setup invite --client NAME", "%w", err)
 	}
 

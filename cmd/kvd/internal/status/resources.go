@@ -157,8 +157,10 @@ func (s *Node) fullInText() string {
 	return " (full in about " + text + " at the present rate)"
 }
 
-// lowDisk returns the space for new data, and whether it is running out. A forecast counts only
-// once the data takes more than is left, so that a burst of writes to a large disk is no issue.
+// lowDisk returns the space for new data, and whether it is running out: it is less than a fifth of
+// the data, less than lowDiskBytes (at most a fifth of the disk), or forecast to be used up within
+// fullDiskNotice. A forecast counts only once the data takes more than is left, so that a burst of
+// writes to a large disk is no issue.
 func (s *Node) lowDisk() (available int64, isLow bool) {
 	used := s.LocalBytes()
 	disk := &s.Engine.Disk

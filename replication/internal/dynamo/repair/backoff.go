@@ -28,6 +28,8 @@ type Backoff struct {
 //
 // A node that reports that it is short of disk space is not probed. It is sent all deletions, and
 // nothing else.
+//
+// All times are readings of the node's monotonic clock, Env.Now.Since.
 type repairBackoff struct {
 	waiting  int           // unacknowledged anti-entropy writes
 	bytes    int           // their estimated size
@@ -51,8 +53,9 @@ const (
 // onlyDeletions reports whether a node is so short of disk space that it accepts only deletions.
 func (bo *Backoff) onlyDeletions(id ring.NodeID) bool { return bo.env.DiskOf(id).LacksSpace() }
 
-// isActive reports whether anti-entropy must skip a node, because writes to it are unacknowledged
-// or it is in a pause. It also stops waiting for acknowledgments that are lost or overdue.
+// isActive reports whether the backoff of a node is in effect, so that anti-entropy must skip it:
+// writes to it are unacknowledged, or it is in a pause. It also stops waiting for acknowledgments
+// that are lost or overdue.
 func (bo *Backoff) isActive(id ring.NodeID) bool {
 	r := bo.of[id]
 	if r == nil {

@@ -10,6 +10,10 @@ import (
 	"kvd/replication/ring"
 )
 
+// An attempt is one transmission of a linearizable write. If the leader fails before it responds,
+// the sender asks the next leader whether the attempt was applied. That leader finds out from
+// notes, which travel with each Paxos Accept and which the acceptors keep in memory.
+//
 // This file encodes, stores and follows notes. Each note links a version of a key to the version
 // that it replaced, and lists the attempts whose writes made it. The notes of a key thus form a
 // chain, which a [Search] follows backward to find an attempt. A missing note is a gap in the
@@ -33,8 +37,8 @@ type Note struct {
 // MaxResponseBytes limits a noted response. The outcome of a write with a larger one stays unknown.
 const MaxResponseBytes = 128 << 10
 
-// MaxNotesBytes limits the notes of one Accept. Those that remain larger after Abridge are neither
-// sent nor kept, which leaves a gap.
+// MaxNotesBytes limits the notes of one Accept. Those that remain larger after [Abridge] has
+// omitted their large responses are neither sent nor kept, which leaves a gap.
 const MaxNotesBytes = 256 << 10
 
 // AppendTo appends the beginning of a note. n.Writes calls of AppendWrite must follow.
@@ -103,7 +107,8 @@ type link struct {
 	response []byte // of the attempt, if hasID is set
 }
 
-// Follow advances a search as far as the notes of this store, and those in results, allow.
+// Follow advances a search as far as the notes of this store, and those in results, allow. results
+// holds the notes with large responses; see results.go.
 func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -132,8 +137,8 @@ func (s *Store) Follow(part ring.Partition, search *Search, results *Results) {
 	}
 }
 
-// addLinks decodes the notes of the versions after the ticket. It stops at a malformed one. That is
-// search.Ticket, the position before which the attempt cannot have run.
+// addLinks decodes notes into links, and stops at a malformed note. The attempt can have run only
+// after the position in search.Ticket, so versions up to that position are left out.
 func addLinks(links map[uint64]link, notes []byte, search *Search) {
 	for d := (fields.Decoder{Rest: notes}); len(d.Rest) > 0; {
 		note := decodeNote(&d)

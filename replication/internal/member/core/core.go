@@ -47,7 +47,7 @@ type Options struct {
 	Copied bool // see env.Env.Copied
 	Off    env.Switches
 	Modes  []env.ModeSpec // take precedence over the built-in modes
-	Guard  *access.Guard  // receives the users; nil for one of the core's own
+	Guard  *access.Guard  // receives the users; if nil, New creates a guard
 	// IsConcurrent gives each shard its own counters. Core.Counts then has those of the control
 	// shard only.
 	IsConcurrent bool
@@ -62,6 +62,7 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c.Env = e
 	e.Copied = o.Copied
 
+	// Connect the subsystems of the control shard to each other.
 	gate := c.Topology.Manager.Gate(e)
 	catchUp := &c.Repair.CatchUp
 	c.addModes(env.Guards{Gate: gate, CatchUp: catchUp, Backoff: &c.Repair.Backoff})
@@ -78,6 +79,7 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	c.feed.Init(e, catchUp)
 	c.health.isCopy = e.IsRestored()
 
+	// Register their handlers.
 	c.router.add(env.Routes{Messages: env.MessageHandlers{env.MsgClock: e.Clocks.Message,
 		env.MsgCacheFull: c.cacheFull, env.MsgCheckpoint: c.checkpoint,
 		env.MsgStopping: e.StoppingMessage}})
@@ -144,7 +146,7 @@ func (c *Core) runControl(now env.Instant, inputs []input, out *env.Output) {
 		c.Env.NoteTimer(due)
 	}
 	if c.Env.Now.Since >= c.Env.Members.Next() {
-		c.Env.BeforeGossip()
+		c.Env.BeforeGossip() // tells the failure detector which peers the other shards heard
 	}
 
 	c.dispatch(inputs)

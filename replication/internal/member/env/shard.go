@@ -12,7 +12,7 @@ import (
 )
 
 // The logic of a node is divided into shards, which may run concurrently. Each has its own Env. A
-// step is the handling of one event, such as a message or a timer, by one shard.
+// step is one call into a shard, which handles some events, such as messages or timers.
 //
 //   - The control shard runs gossip, the topology and all background work. It publishes a [View].
 //   - A data shard coordinates the client requests for some partitions.
@@ -105,7 +105,7 @@ type Output struct {
 	// together when the batch has no inputs left. Reset keeps them.
 	Confirms []QueuedConfirm
 	// Recycles is set if the caller retains neither the messages of Effects after it has called
-	// Reset, nor a Work after its last event.
+	// Reset, nor a storage operation (replica.Work) after its last event.
 	Recycles bool
 	buffer   []byte            // holds the messages of Effects
 	accounts []*budget.Account // of the requests to which Effects respond; see Env.Retain
@@ -156,8 +156,9 @@ func (o *Output) encode(m *Message) []byte {
 // adminPending is the number of administrative requests that Config.MaxPending does not reject.
 const adminPending = 256
 
-// Admit counts a client request as in flight until Respond. It returns false if the node has more
-// than Config.MaxPending of them, unless the request fits in the reserve for administration.
+// Admit counts a client request as in flight until Respond, even if it is then rejected. It returns
+// false if the node has more than Config.MaxPending of them, unless the request fits in the reserve
+// for administration.
 func (e *Env) Admit(o Origin) bool {
 	hasPlace := e.shared.pending.Add(1) <= int64(e.Config.MaxPending)
 	hasReserve := o.IsAdmin && e.shared.admin.Add(1) <= adminPending

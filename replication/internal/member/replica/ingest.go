@@ -22,8 +22,9 @@ import (
 //
 //  1. Without any lock, the pages are validated and written to tables as if no key existed here.
 //  2. The partitions are locked. The few keys that do exist, mostly from live writes, are merged
-//     with the streamed objects. The results, the corrections of the indexes, the incarnations, the
-//     Paxos promises and the Merkle trees go into an overlay, a batch that overrides the tables.
+//     with the streamed objects. The results, the corrections of the indexes, the Paxos promises,
+//     the Merkle trees and the incarnations of the writers (see incarnation.go) go into an overlay,
+//     a batch that overrides the tables.
 //  3. The store commits the tables and the overlay atomically, and the partitions are unlocked.
 //
 // A page that is unusual in any way is left to a WorkMergePage, which also reports its errors.
@@ -303,8 +304,9 @@ func (in *ingestion) areAdjacent(a, b *Work) bool {
 	return len(a.Upper) == 0 && len(b.Lower) == 0
 }
 
-// writeOverlay locks the partitions, and adds to b everything that depends on their state. Only an
-// ingestion waits for the lock of a partition while it holds another, in ascending order.
+// writeOverlay locks the partitions, and adds to b everything that depends on their state. This
+// cannot deadlock: only an ingestion waits for the lock of a partition while it holds another, and
+// it takes them in ascending order.
 func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 	for ; in.locked < len(in.parts); in.locked++ {
 		in.objects.lock(in.parts[in.locked].part)
@@ -378,7 +380,9 @@ func (in *ingestion) mergeObject(b *lsm.Batch, p *ingestedPart, e *Entry, stored
 	}
 
 	// The indexes and the tree already account for the stored object, and add has accounted for the
-	// streamed one as if it were new. Both are replaced by the merged object.
+	// streamed one as if it were new. Both are replaced by the merged object, so there are two
+	// updates of each. The tree must count the merged object only once, so its second update only
+	// removes the stored one.
 	b.Put(DataKey(p.part, e.Key), next.AppendTo(nil))
 	in.objects.updateIndexes(b, p.part, e.Key, &theirs, &next)
 	in.objects.updateIndexes(b, p.part, e.Key, &old, &next)

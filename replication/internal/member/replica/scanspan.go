@@ -18,8 +18,9 @@ import (
 // message for each owner; see quorum.spanOp. A partition that fills a page by itself is left to an
 // ordinary scan.
 
-// maxSpanTime limits the reads of a Span from the engine. They are sequential, so on a slow disk or
-// with an object store it is faster if the client requests short spans concurrently.
+// maxSpanTime limits the time for which a Span reads from the engine. Its reads are sequential, so
+// on a slow disk or with an object store it is faster if the client requests short spans
+// concurrently.
 const maxSpanTime = 50 * time.Millisecond
 
 // Span reads the keys in [Lower, Upper) from several partitions, until it reaches a limit.
@@ -30,8 +31,8 @@ type Span struct {
 	MaxBytes     int
 	WithCommits  bool // the range has linearizable keys, so the commit records are read too
 
-	// Pages is the result: an encoded SpanPage for each of the first partitions in Wanted, or nil
-	// if that partition could not be read.
+	// Pages is the result: an encoded SpanPage for each partition in Wanted, up to where the span
+	// stopped. An element is nil if that partition could not be read.
 	Pages [][]byte
 	Bytes int // of Pages
 	Keys  int // in Pages, not counting tombstones
@@ -50,7 +51,8 @@ type SpanItem struct {
 type SpanPage struct {
 	// Commit is the commit record, which was read before the entries. The coordinator needs it
 	// because the writes of a committed transaction may not have reached their keys. It has only
-	// its position, its floors and, if it writes to the range, its writes.
+	// its position, its floors (which delete whole prefixes; see package floor) and, if it writes
+	// to the range, its writes.
 	Commit  cas.Record
 	Entries []Entry
 	More    bool

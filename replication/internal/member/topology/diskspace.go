@@ -92,7 +92,8 @@ func (dr *diskReporter) nextWake() time.Duration {
 }
 
 // freeSpaceOf returns how many bytes moves may add to a member. That is unknown for a member with
-// an object store, which takes the data that its disk cannot hold.
+// an object store, which takes the data that its disk cannot hold. It is also unknown if the
+// member's report came on an earlier connection (isPast), because the disk may have changed since.
 func (rs *Reports) freeSpaceOf(id ring.NodeID) (free int64, isKnown bool) {
 	r := rs.reportOf(id)
 	if r == nil || r.isPast || r.flags&reportsTier != 0 {
