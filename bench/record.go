@@ -44,11 +44,11 @@ type interval struct {
 }
 
 // recorder collects the samples of all workers. It is safe for concurrent use, and workers take its
-// lock only once per maxBufferedSamples operations. Histograms per worker and kind would cost the
-// same 10 ns per sample, but need 220 KB each and a merge every second.
+// lock only once per maxBufferedSamples operations. Separate histograms for each worker and kind
+// would be no faster (10 ns per sample), and would need 220 KB each and a merge every second.
 //
-// late holds the delays of the open loop's dispatcher (see lag), and first is the error of the
-// first operation that failed.
+// In an open loop, a dispatcher starts operations on a schedule (runner.go), and late holds how
+// late it woke up. first is the error of the first operation that failed.
 type recorder struct {
 	mu     sync.Mutex
 	kinds  [kindCount]tally

@@ -19,15 +19,20 @@ package compaction
 // Each byte is thus rewritten about once per level, together with the data that it overlaps there.
 // With sequential keys, most SSTables change level without being rewritten.
 //
-// Level 0 is normally kept small to limit read amplification. While there are few reads and the
-// disk has ample space, the engine sets Config.BulkBytes. Level 0 is then compacted at 32 SSTables
-// or 1 GiB, or at half of the tree if that is less. In a tree of up to 4 GiB it merges directly
-// into the bottom level, but only as long as no other level has data. Value files count toward the
-// size that determines the number of SSTables.
+// Level 0 is normally kept small, because every read checks each of its SSTables. While there are
+// many writes, few reads and ample disk space, write amplification matters more. The engine then
+// sets Config.BulkBytes, and these rules for bulk writes apply:
 //
-// The limit of half of the tree bounds garbage, so new keys (Config.InsertedBytes) do not count
-// toward it. When a load of new keys ends, a small remainder in level 0 is compacted into the
-// normal base level instead of rewriting the bottom level.
+//   - Level 0 is compacted only at 32 SSTables or 1 GiB.
+//   - Level 0 may overwrite the data below it, which is then garbage. To bound that garbage, it is
+//     compacted earlier if it reaches half of the tree. New keys (Config.InsertedBytes) overwrite
+//     nothing, so they do not count toward that limit.
+//   - Large values are stored outside the tree, in value files (Config.ValueBytes). Level 0 may
+//     have as many SSTables as if those values were in the tree.
+//   - In a tree of up to 4 GiB, level 0 merges directly into the bottom level, but only as long as
+//     no other level has data.
+//   - When a load of new keys ends, a small remainder in level 0 is compacted into the normal base
+//     level instead of rewriting the bottom level.
 
 // Targets holds the target size of each level for the current amount of data.
 type Targets struct {
@@ -47,9 +52,11 @@ type Targets struct {
 	extraL0Bytes  uint64
 }
 
-// The table shows the write amplification in TestSimulateSizes, and the size of the tree relative
-// to its bottom level, for trees of 128, 512 and 1500 flushes:
+// The table shows the effect of other values for these constants in TestSimulateSizes, for trees of
+// 128, 512 and 1500 flushes. Space is the size of the tree relative to its bottom level.
 //
+//	                     write amplification   space
+//	flushes                 128   512  1500     128   512  1500
 //	current values          6.0   9.1  12.1    1.20  1.16  1.12
 //	maxL0Factor 1           9.1  13.1  15.9    1.13  1.11  1.11
 //	maxL0Factor 2           7.4  10.7  14.4    1.11  1.12  1.11
@@ -78,7 +85,9 @@ func (c Config) l0TargetBytes(total uint64) uint64 {
 	return min(max(total/l0Divisor, c.BaseBytes), maxL0Factor*c.BaseBytes)
 }
 
-// bulkL0Bytes is like l0TargetBytes, but also takes BulkBytes into account.
+// bulkL0Bytes is like l0TargetBytes, but may be larger during bulk writes. The target is then the
+// lowest of three limits: the one for garbage (half of the tree, plus the new keys), the one for
+// disk space (half of BulkBytes), and the fixed maximum. It is never below the normal target.
 func (c Config) bulkL0Bytes(total uint64) uint64 {
 	bulk := min(total/2+c.InsertedBytes, c.BulkBytes/2, maxL0Factor*c.BaseBytes)
 	return max(c.l0TargetBytes(total), bulk)
@@ -149,8 +158,10 @@ func (c Config) l0Trigger(t *Targets) float64 {
 	return float64(c.LevelZeroTrigger) * float64(c.l0SpanBytes(t)) / float64(c.BaseBytes)
 }
 
-// l0SpanBytes returns the amount of written data that a full L0 represents. That is the L0 target,
-// except during bulk writes, when it includes the values that are stored in value files.
+// l0SpanBytes returns the amount of written data that a full L0 represents, which determines its
+// number of tables. That is normally the L0 target. If most data is in value files, the tree and
+// its L0 target are small. During bulk writes, the result is therefore at least the target that a
+// tree of the size of the value files would have, up to BulkBytes.
 func (c Config) l0SpanBytes(t *Targets) uint64 {
 	return max(t.Bytes[0], min(c.BulkBytes, c.bulkL0Bytes(c.ValueBytes)))
 }
@@ -159,6 +170,9 @@ func (c Config) l0SpanBytes(t *Targets) uint64 {
 // would otherwise reach the trigger long before L0 has its target size.
 func (c Config) bulkL0Trigger(s *Sizes, t *Targets) float64 {
 	span := c.l0SpanBytes(t)
+
+	// Each of the three limits corresponds to one in bulkL0Bytes, and is about twice as high.
+	// Without bulk writes, BulkBytes is 0, and the result is span.
 	bytes := max(span, min(s.Total()+c.ValueBytes+2*c.InsertedBytes, c.BulkBytes, 2*span))
 	return float64(c.LevelZeroTrigger) * float64(bytes) / float64(c.BaseBytes)
 }

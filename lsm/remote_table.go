@@ -31,6 +31,9 @@ import (
 //
 // During a restore, an SSTable that has not been downloaded from the backup is represented in the
 // same way, but has no tail file. table.inBackup and table.inStore tell the two kinds apart.
+//
+// The end of this file concerns local SSTables that may become remote: trackedFile records the
+// reads by which cold SSTables are chosen, and openVerified checks an SSTable before its upload.
 
 // remoteTable is the state of a remote SSTable. Its reader is opened on first use, because the
 // SSTable is rarely read, and stays open until the SSTable is closed.
@@ -171,8 +174,9 @@ var errRemote = errors.New("the SSTable is in an object store")
 // readState. A request to the store may be slow, so getRemote instead holds a reference to the read
 // state, as an iterator does.
 //
-// The argument wait says which storage the lookup may read. If valid is not nil, it records when
-// the result expires; see readTime.
+// The argument wait says which storage the lookup may read, and so how long it may wait; see
+// readTier in version.go. If valid is not nil, it records when the result expires; see readTime.
+// limit is the largest value that the caller accepts, or existenceOnly if it discards the value.
 func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *validity,
 	limit int) ([]byte, error) {
 	if err := db.beginCall(); err != nil { // Close must wait for the request
@@ -195,7 +199,7 @@ func (db *DB) getRemote(dst, key []byte, snap *Snapshot, wait readTier, valid *v
 	}
 
 	when.valid = valid
-	if limit != existenceOnly { // sizes are not limited here; see GetAtMost
+	if limit != existenceOnly { // a size limit does not apply to remote values; see GetAtMost
 		limit = sstable.NoLimit
 	}
 	return s.get(dst, key, at, when, wait, limit)
@@ -209,7 +213,8 @@ type lookup struct {
 	ok    bool
 }
 
-// getRemote finds the newest version of user that is not newer than at.
+// getRemote searches one remote SSTable for the newest version of a user key whose sequence number
+// is not above at. hash is the hash of the key for the bloom filter.
 func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
@@ -231,7 +236,8 @@ func (t *table) getRemote(dst, user []byte, hash uint64, at sstable.Seq, wait re
 	return found, err
 }
 
-// lookUp is one attempt of getRemote.
+// lookUp is one attempt of table.getRemote. It consults the bloom filter, then the stub file if the
+// caller accepts a stub, and only then the data blocks in the object store.
 func (t *table) lookUp(dst, user []byte, hash uint64, at sstable.Seq, wait readTier) (
 	lookup, error,
 ) {
@@ -280,8 +286,9 @@ func (t *table) remoteCache() *remote.Cache {
 }
 
 // readerIfOpen is like openReader, but does no I/O: it returns nil for a remote SSTable whose
-// reader is closed. Flushes consult filters, and writers wait for flushes. Repeatedly opening the
-// tails of 18 GB of data stalled writers for a second.
+// reader is closed. A flush consults the filters of older SSTables through it, and must not open
+// readers, because writers wait for flushes. Repeatedly opening the tails of 18 GB of data stalled
+// writers for a second.
 func (t *table) readerIfOpen() *sstable.Reader {
 	if t.remote == nil {
 		return t.reader.Load()
@@ -322,7 +329,8 @@ func (t *table) newIter() (*namedIter, error) {
 	return it, nil
 }
 
-// restoreReadTimes sets the last use of the SSTables to the times recorded in the manifest.
+// restoreReadTimes sets the last use of the SSTables to the times recorded in the manifest, so that
+// a restart does not change which of them count as cold.
 func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 	at := make(map[uint64]int64, len(reads))
 	for _, r := range reads {
@@ -338,7 +346,7 @@ func (v *version) restoreReadTimes(reads []manifest.TableRead) {
 }
 
 // trackedFile wraps the file of a local SSTable and records its reads, which are the block cache
-// misses, in the SSTable's usage.
+// misses, in the SSTable's usage. That shows the tierManager which SSTables are cold.
 type trackedFile struct {
 	*filecache.File
 	t         *table
@@ -377,8 +385,9 @@ func (f *trackedFile) ReadMapped(p []byte, off int64) bool {
 	return filled
 }
 
-// openVerified verifies all of a local SSTable and returns a copy of t that supports only newIter.
-// The caller closes the copy's reader. Its reads do not count as use, and they yield the processor.
+// openVerified verifies all of a local SSTable before its upload (tier_move.go), and returns a copy
+// of t that supports only newIter. The caller closes the copy's reader. Its reads do not count as
+// use, and they yield the processor.
 func (t *table) openVerified(ctx context.Context) (*table, error) {
 	procs.Begin()
 	defer procs.End()

@@ -65,7 +65,9 @@ func (id *ClusterIdentity) clientVerifier(isRequired bool, users Users, protocol
 }
 
 // clientConfig returns the TLS configuration for one client of the native protocol. A server with
-// a CA always requests a certificate, because the certificate can identify a user.
+// a CA always requests a certificate, because the certificate can identify a user. timedProtocol
+// here, and twoWayProtocol in peerConfig, are the preferred later versions of the two protocols;
+// see options.go.
 func (s *Server) clientConfig(hello *tls.ClientHelloInfo) *tls.Config {
 	conf := s.o.Identity.baseConfig(Protocol)
 	conf.NextProtos = []string{timedProtocol, Protocol}

@@ -279,6 +279,7 @@ func decodeIndex(p []byte) (x index, reason string) {
 		if !isInKeys || uint64(end-start)+prefix > MaxKeyBytes {
 			return x, "invalid separator in index"
 		}
+		// The stored length is that after compression, so it may be less than a block header.
 		if length <= blockHeaderBytes/2 || length > MaxBlockBytes+trailerBytes {
 			return x, "invalid block length in index"
 		}

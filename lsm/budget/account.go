@@ -16,7 +16,7 @@ var ErrExhausted = errors.New("the node is short of memory")
 // be told to retry. It also matches ErrExhausted.
 var ErrTooLarge = fmt.Errorf("%w", ErrExhausted)
 
-// Account is the memory that one connection, or one request, holds.
+// Account is the memory that one connection, or one request, holds. A nil *Account has no limit.
 type Account struct {
 	memory      *Memory
 	hasPriority bool
@@ -147,10 +147,10 @@ func (a *Account) Reserve(ctx context.Context, n int64) error {
 // refusalLocked returns the error for n more bytes that the account did not get: ErrTooLarge if a
 // retry cannot help, and otherwise ErrExhausted.
 //
-// Even an idle node uses some memory for its connections, so a request that grows in small steps
-// fails before it reaches its level (see the package comment). Waiting would not give it that
-// memory. If other accounts hold at most 1/idleShare of the limit, the node therefore counts as
-// idle, and what they hold is deducted from the level.
+// A request may hold memory up to its level (see the package comment). But even an idle node uses
+// some memory for its connections, so a request that grows in small steps fails before it reaches
+// that level, and would fail again on every retry. If other accounts hold at most 1/idleShare of
+// the limit, the node therefore counts as idle, and what they hold is deducted from the level.
 func (m *Memory) refusalLocked(a *Account, n int64) error {
 	const idleShare = 8
 	level := m.levelLocked(a, n)

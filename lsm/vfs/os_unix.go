@@ -14,7 +14,8 @@ import (
 
 // This file has the methods of [OS] that all Unix systems share. If s.in is set, the file system is
 // pinned to a directory (see [OpenDir]), and names are resolved through that directory's descriptor
-// (os_dir_unix.go). Otherwise the methods use package os.
+// (os_dir_unix.go). Otherwise the methods use package os, or osDir.at, which accepts a nil
+// receiver.
 
 func (s osFS) open(name string, flag int) (*os.File, error) {
 	if s.in != nil {

@@ -44,7 +44,7 @@ type ClusterClient struct {
 	IsLocal bool
 
 	dial    func(addr string) (Caller, error)
-	inDoubt error
+	inDoubt error // matches the transport errors that leave an outcome unknown; see NewClient
 	seeds   []string
 
 	closing    context.Context // canceled by Close
@@ -116,10 +116,12 @@ type ReadOptions struct {
 	// within one {hash tag}.
 	Reverse bool
 	// Synced makes the replicas of a Get sync before they respond, so that a power failure cannot
-	// undo the result. It implies Detail. A cluster supports it once it has had a change feed.
-	// Unlike other Gets, it reports an expiry time that comes from the default TTL of a cache.
+	// undo the result. It implies Detail. A cluster rejects it unless a change feed has been turned
+	// on for some bucket, now or earlier. A synced Get also reports an expiry time that comes from
+	// the default TTL of a cache bucket, which other Gets hide.
 	Synced bool
-	// OmitDefaultTTL makes a scan omit such expiry times. Nodes of older versions reject it.
+	// OmitDefaultTTL makes a scan omit the expiry times that come from the default TTL of a cache
+	// bucket. Nodes of older versions reject it.
 	OmitDefaultTTL bool
 }
 

@@ -35,7 +35,7 @@ var errNegativeLimit = errors.New("the scan limit must not be negative")
 
 // fetched is a page or an error that the prefetching goroutine passes to the scan.
 type fetched struct {
-	resp      []byte
+	resp      []byte // a status byte, followed by the page
 	err       error
 	hasExpiry bool          // cluster pages only: see wire.Op.TellExpiry
 	consumed  chan struct{} // if not nil, the consumer closes it when it is done with resp

@@ -11,8 +11,8 @@ import (
 
 // The expiry time of a value is part of its sibling, and is the same on all replicas. The
 // coordinator of a read compares it with its own wall clock. Each replica later purges the bytes of
-// the expired value independently, which sets Sibling.Emptied. An object without remaining values
-// is garbage-collected like a tombstone.
+// the expired value independently; identifiers such as Sibling.Emptied say "emptied" for purged. An
+// object without remaining values is garbage-collected like a tombstone.
 //
 // An object with an expiring sibling uses format 2, which differs from format 1 only in the fields
 // that follow the timestamp of a sibling:

@@ -10,7 +10,9 @@ import (
 	"kvd/replication/access"
 )
 
-// Commands on the connection.
+// Commands on the connection. A function in the field do runs once in the session, and one in the
+// field on runs in a transaction. An unqueued command runs at once, even after MULTI. See
+// command.go.
 var connectionCommands = []command{
 	{name: "hello", arity: -1, flags: unqueued, rule: anyone, do: replyInExec(hello)},
 	{name: "quit", arity: -1, flags: unqueued, rule: anyone, do: quit},

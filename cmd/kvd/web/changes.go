@@ -207,6 +207,8 @@ func (s *eventStream) send(batch *client.Changes) error {
 	if err := s.out.Flush(); err != nil {
 		return err
 	}
+
+	// A node that is short of memory may evict a client that keeps it waiting here.
 	defer s.account.AwaitClient().Resume()
 
 	if err := s.to.control.Flush(); err != nil {

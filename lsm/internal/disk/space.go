@@ -150,6 +150,9 @@ func (s *Space) Measure() *State {
 // space plays no part, because the ballast must stay when another program fills the volume.
 func isBallastOversized(st *State) bool {
 	const dataFactor = 16 // a memtable of tiny entries is several times as large as its WAL records
+
+	// The first term allows for the present data, and the second for twice the ballast of an empty
+	// database; see ballastTarget.
 	return st.Ballast > dataFactor*(st.Tables+st.Unflushed)+2*(firstGrantBytes+st.Margin)
 }
 
@@ -222,8 +225,9 @@ func (s *Space) Release(cause error) bool {
 var errFull = fmt.Errorf("%w: the remaining space is reserved for deletes and compactions; "+
 	"delete data or free disk space: %w", kv.ErrDiskFull, syscall.ENOSPC)
 
-// measureLocked publishes and returns a new state. If the file system cannot be queried, it returns
-// the previous one.
+// measureLocked publishes and returns a new state. It reads the free space, lets the ballast grow,
+// computes the plan, and derives from it whether the disk is full or low, and the WriteLimit. If
+// the file system cannot be queried, it returns the previous state.
 func (s *Space) measureLocked() *State {
 	old := s.State()
 	used, capacity, err := s.quota.usage()
@@ -262,6 +266,8 @@ func (s *Space) measureLocked() *State {
 		s.wanted = 0
 		limit = unlimited
 	case p.Available < needed || s.ballast.released > 0:
+		// A full disk still accepts deletes. They must measure again when they have used half of
+		// the space that is left for them.
 		full = errFull
 		limit = min(limit, max(p.DeleteSpace/2, minUnitBytes))
 	default:
@@ -312,28 +318,38 @@ func (s *Space) ballastTarget(u Usage, p Plan) int64 {
 	return min(p.MemtableBytes, s.granted) + u.LargestTable + p.Margin
 }
 
-// adjustBallast grows the ballast to its target, and updates u. A released ballast must regain its
-// size: under an unknown quota, that is the only sign that there is space again.
+// adjustBallast grows the ballast toward its target, as far as the free space allows, and updates
+// u. After a release, ballast.released is the size that the ballast had. The disk counts as full
+// until this function has restored the ballast and has reset that field to 0.
 func (s *Space) adjustBallast(u *Usage) {
 	b := &s.ballast
 	p := s.config.Plan(*u)
 	target := min(s.ballastTarget(*u, p), p.MaxBallast)
+
+	// Under an unknown quota, the only sign that there is space again is that the ballast regains
+	// its former size. That size is limited to the ballast's share of the capacity.
 	if s.quota.bytes == 0 {
 		target = max(target, min(b.released, u.Capacity/ballastShare))
 	}
 
-	// Determine how much of the free space the ballast may take.
+	// Determine how much of the free space the ballast may take:
+	//
+	//   - Normally, it may take what the running compactions have left of their limit.
+	//   - If no flush or compaction needs the space, it may take all but a margin, which keeps the
+	//     space from other programs.
+	//   - In either case, its growth must not be what fills the disk. While new data is accepted,
+	//     it therefore grows only until it is as large as the space that remains for new data.
 	spare := p.CompactionSpace - u.Outputs
-	if u.Unflushed+u.Outputs == 0 { // nothing needs the space now, so keep it from other programs
+	if u.Unflushed+u.Outputs == 0 {
 		spare = u.Free - min(p.Margin, u.Free/8)
 	}
-	if b.released == 0 && p.Available > 0 { // its growth must not be what fills the disk
+	if b.released == 0 && p.Available > 0 {
 		spare = min(spare, (p.Available-b.bytes)/2)
 	}
 
 	growth := min(target-b.bytes, spare)
 	mayGrow := s.isActive && s.config.HasBallast && !b.unsupported
-	if mayGrow && growth > b.bytes/8 {
+	if mayGrow && growth > b.bytes/8 { // it grows only in steps of more than an eighth
 		if err := b.grow(b.bytes + growth); err != nil {
 			s.log.Debug("cannot allocate the ballast", "error", err)
 			return

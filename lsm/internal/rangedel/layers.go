@@ -218,8 +218,8 @@ func (r Layers) Within(after, upTo sstable.Seq) compaction.RangeTombstones {
 	return r.Slice(after, upTo).Lists().Flatten()
 }
 
-// Over returns the sequence number of the newest tombstone that covers user and is visible at seq,
-// or 0 if there is none.
+// Over returns the sequence number of the newest tombstone that covers a user key and is visible at
+// seq, or 0 if there is none.
 func (r Layers) Over(user []byte, seq sstable.Seq) sstable.Seq {
 	for _, l := range slices.Backward(r) {
 		if over := l.over(user, seq); over > 0 {

@@ -36,14 +36,15 @@ type pass struct {
 	evictor     *Evictor
 	bucket      *bucket
 	census      *census
-	warmUpStart time.Duration
-	isUrgent    bool // the pass cannot wait for new leaders to learn of reads
+	warmUpStart time.Duration // a leader that began after this time is new; see census.warmUpStart
+	isUrgent    bool          // the pass cannot wait for new leaders to learn of reads
 
 	freed      atomic.Int64 // bytes of the keys and values, without the pages of collections
 	isDeferred atomic.Bool  // some keys were left to a later pass, because their leader is new
 }
 
-// evict deletes the pages of deleted collections, and then evicts a share of a bucket.
+// evict deletes the pages of deleted collections, and then evicts a share of a bucket. A large
+// Redis collection is a root record and many pages; see collections.go.
 func (e *Evictor) evict(ctx context.Context, b *bucket, c *census, share float64,
 	isUrgent bool) (*pass, error) {
 	p := &pass{selection: choose(c.samples, share), evictor: e, bucket: b, census: c,
@@ -59,8 +60,13 @@ func (e *Evictor) evict(ctx context.Context, b *bucket, c *census, share float64
 	return p, cmp.Or(err, orphanErr, pagesErr)
 }
 
-// deferIfLeaderIsNew deselects the keys of a partition whose leader cannot tell yet which of them
-// are in constant use. In a full cache those have the oldest writes, and would be evicted first.
+// deferIfLeaderIsNew deselects the keys of a partition whose leader is new. A leader knows only the
+// reads that it has served itself, so a new one cannot tell yet which keys are in constant use. In
+// a full cache those have the oldest writes, and would be evicted first.
+//
+// Each leader has its own Paxos round. Evictor.terms has the round that the evictor last saw in
+// each partition, and since when. The leader is new if that round, or the bucket's use as a cache,
+// began too recently, or if the round has changed again.
 func (p *pass) deferIfLeaderIsNew(ctx context.Context, part ring.Partition) (err error) {
 	store := p.evictor.store
 	t := p.evictor.terms[part]
@@ -104,8 +110,8 @@ func (p *pass) evictPartition(ctx context.Context, part ring.Partition) error {
 
 // hasVictims reports whether keys of a partition are selected, and its floor has not risen since
 // the scan. The replicas of a partition reach their limits together, so another member may have
-// been first. Each begins with its own partitions, and then finds that most other floors have
-// risen.
+// raised the floor first. Each member begins with the partitions that it usually leads (see
+// Store.Partitions), and then finds that most other floors have risen.
 func (p *pass) hasVictims(part ring.Partition) bool {
 	return p.upTo[part] != 0 && p.evictor.store.Floor(p.bucket.name, part) == p.census.floors[part]
 }

@@ -38,7 +38,7 @@ type Cluster struct {
 	atomics  atomicHistory
 	bank     *bank            // nil unless clients send transactions
 	watcher  *Watcher         // nil unless Setup.Watches
-	snapshot *snapshot        // for the restore under that watcher; may be nil
+	snapshot *snapshot        // a backup, restored to test the watcher (restore.go); may be nil
 	Ending   bool             // clients send no more requests
 	Calls    uint64           // the number of client requests; also the token of the last one
 	Counters map[string]int64 // how often each named situation occurred
@@ -137,7 +137,7 @@ func New(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 	}
 
 	for _, n := range s.Nodes {
-		// Such a clock gains or loses up to 2%.
+		// A bad clock gains or loses up to 2%.
 		if s.Setup.Expires && n.mayHaveBadClock() {
 			n.drift = (rng.Float64() - 0.5) / 25
 		}

@@ -83,7 +83,8 @@ func newSerialSearch(history []*bankOp) *serialSearch {
 	}
 
 	// A write in doubt can be left out if no request has seen any of its values, and none of them
-	// can lead to an absent key, as a deletion or a TTL can. That keeps the search small.
+	// can lead to an absent key, as a deletion or a TTL can. That keeps the search small. A
+	// deletion writes "", so isSeen covers it.
 	isNeeded := func(e *bankEffect) bool {
 		for key, value := range e.wrote {
 			if e.writes[key] && (isSeen[value] || strings.HasSuffix(value, " ttl")) {

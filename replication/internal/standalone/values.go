@@ -33,9 +33,11 @@ import (
 // Expiring objects are listed in the same expiry index as in a cluster, so the index remains valid
 // after a conversion. An object has an entry for the first of its values to expire. A blind write,
 // one that does not read its key, cannot remove the entry of the value that it replaces; that entry
-// stays until its minute is swept. Every batch that changes a key writes the entry that its object
-// needs, and only such a batch removes one. The entry is therefore present whichever of two
-// concurrent writers comes last.
+// stays until its minute is swept.
+//
+// Two writers of one key may run concurrently. Each writes the entry that its own object needs, in
+// the same batch as the object, and no other kind of batch removes an entry. The entry of the
+// object that is written last is therefore always present.
 const valuesFormat = 1
 
 // appendValues appends the encoding of an object to dst. values must not be empty.
@@ -112,7 +114,9 @@ func (b *convertingBatch) putValues(key []byte, old, next *version.Object) {
 			b.check(key, values[i].Value)
 		}
 		object := appendValues(nil, values)
-		// The object may exceed the engine's limit for a value, which does not count a short head.
+		// The encoding may make the object exceed the engine's limit for a value. PutUnder exempts
+		// a prefix of up to kv.ValueRoom bytes from that limit, so the object is passed in two
+		// parts.
 		head := min(len(object), kv.ValueRoom)
 		kv.PutUnder(b.b, objectKeyPrefix, key, object[:head], object[head:])
 		if b.conv.needsCopy(key) { // a conversion to a cluster is in progress; see convert.go
@@ -173,8 +177,8 @@ func (s *Store) WriteAll(ctx context.Context, writes []ExpiringWrite, d lsm.Dura
 	}
 
 	m.release()
-	// Try the isolation level blind first, which lets writes run concurrently. A versioned key, one
-	// in a linearizable bucket, needs the level ordered to get its version; see commit.go.
+	// First try the isolation level "blind", which lets writes run concurrently. A versioned key,
+	// one in a linearizable bucket, needs the level "ordered" to get its version; see commit.go.
 	level := blind
 	fill := func(b *writeBatch) error {
 		for i := range writes {

@@ -108,8 +108,9 @@ func (c Client) Get(ctx context.Context, key []byte,
 	return client.Values{All: [][]byte{value}}, err
 }
 
-// Write sets the value of a key, or deletes the key if isDelete is set. Unless o has a causal
-// context, it replaces all values of the key, as a user who types the command expects.
+// Write sets the value of a key, or deletes the key if isDelete is set. A causal context names the
+// values that a write replaces; other values remain as siblings. Unless o has one, Write replaces
+// all values of the key, as a user who types the command expects.
 //
 // A standalone node receives a basic request where that suffices. Every release serves it, and it
 // never reads the old value, so it also replaces one that is corrupt.
@@ -133,8 +134,7 @@ func (c Client) Write(ctx context.Context, key, value []byte, isDelete bool,
 }
 
 // readContext returns the causal context that covers the values on all replicas of a quorum. It
-// returns nil if the read fails; the write then replaces the values that its coordinator has. A
-// causal context names the values that a write replaces. Other values remain as siblings.
+// returns nil if the read fails; the write then replaces the values that its coordinator has.
 func (c Client) readContext(ctx context.Context, key []byte, o client.WriteOptions) []byte {
 	ctx, cancel := HalfDeadline(ctx)
 	defer cancel()

@@ -70,7 +70,7 @@ type entryJSON struct {
 	Kind   string `json:"kind"`
 	formats.PairJSON
 	Bytes int  `json:"bytes"`
-	Old   bool `json:"old,omitempty"`
+	Old   bool `json:"old,omitempty"` // the version is in an obsolete WAL segment
 
 	ExpiresAt time.Time `json:"expires_at,omitzero"`
 }
@@ -300,6 +300,8 @@ func debugManifest(env *cli.Env, name string) error {
 			add("add table %06d to %s: %d entries, %d bytes, %v to %v", a.Meta.Num,
 				levelName(a.Level), a.Meta.Entries, a.Meta.Bytes, a.Meta.Smallest, a.Meta.Largest)
 		}
+
+		// Deleted has the new range tombstones, and Ended those that no longer cover any data.
 		for _, t := range e.Deleted {
 			add("delete %v", t)
 		}

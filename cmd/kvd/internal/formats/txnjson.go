@@ -126,8 +126,8 @@ func (e *txnEntry) set(d *json.Decoder, name string) error {
 	return nil
 }
 
-// either returns the field at index text, or its base64 form, which follows it. It is nil if
-// neither is set.
+// either returns a field that has a plain and a base64 form, or nil if neither is set. The argument
+// is the index of the plain form in pairFields (pairjson.go), and the base64 form follows it.
 func (e *txnEntry) either(text int) ([]byte, error) {
 	plain := e.pairFields[text]
 	encoded := e.pairFields[text+1]
@@ -226,7 +226,7 @@ func (e *txnEntry) write() (w client.TxnWrite, err error) {
 		}
 	}
 
-	w.Expires, err = e.end()
+	w.Expires, err = e.end() // parses the field "expires"
 	if err == nil && w.Expires.IsZero() &&
 		e.pairFields[fieldExpires] != nil { // the zero time would mean never
 		err = errors.New("expires must be in the future")

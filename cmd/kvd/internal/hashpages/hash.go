@@ -13,6 +13,11 @@ import (
 	"kvd/replication/wire"
 )
 
+// A small hash is a single value. A large hash has a root, which is stored at the user's key, and
+// parts, which are hidden keys in the same partition. The parts are the pages that hold the fields,
+// the blobs that hold long names and values, and an owner record that names the key of the root.
+// The [Sweeper] deletes parts whose root is gone. The package comment has the invariants.
+
 // Errors of the operations on a hash. After each of them, nothing has been written.
 var (
 	ErrType    = errors.New("the value has another type")
@@ -35,8 +40,8 @@ type Reader interface {
 
 // The memory of decoded fields, besides their names and values.
 const (
-	fieldBytes = 48
-	entryBytes = 80
+	fieldBytes = 48 // of a Field
+	entryBytes = 80 // of an entry, which is a field in a page; see table.go
 )
 
 // reserve reserves memory that is about to be allocated, if the Reader is a frontend.Metered.
@@ -114,7 +119,7 @@ func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, 
 
 // StoredBytes returns the size of a stored value of any type, including the fields of a large hash.
 func StoredBytes(value []byte) int64 {
-	r, _ := decodeRoot(value) // any other value has no more data
+	r, _ := decodeRoot(value) // a value that is not a root has no parts, and totalBytes is 0
 	return int64(len(value)) + r.totalBytes
 }
 
@@ -284,7 +289,7 @@ func Create(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry fronte
 
 // createPages writes a new large hash: its root, its owner record and its pages.
 func createPages(t frontend.Txn, kind Kind, key []byte, fields []Field, expiry frontend.Expiry) {
-	built := buildTable(kind, key, NewID(), NewID(), fields)
+	built := buildTable(kind, key, NewID(), NewID(), fields) // its ID, and its seed for hashing
 	expiry.Put(t, key, built.root.encode())
 	t.Put(built.ownerKey, built.ownerRecord(key), 0)
 	built.flushTo(t)

@@ -35,11 +35,12 @@ type record struct {
 	Source string `json:"source"` // its identity; see side.identify and lossID
 	Target string `json:"target"` // CompleteAt is valid only while the target has this identity
 
-	Baseline     []byte `json:"baseline,omitempty"` // to detect a loss in the source; see guard.go
+	Baseline []byte `json:"baseline,omitempty"` // to detect a loss in the source; see guard.go
+	// The cursors are the positions from which a restart follows the changes of each site.
 	SourceCursor []byte `json:"source_cursor,omitempty"`
 	TargetCursor []byte `json:"target_cursor,omitempty"`
 	IsCopying    bool   `json:"copying,omitempty"`  // all keys are being compared
-	Compared     int64  `json:"compared,omitempty"` // by the present process, while copying
+	Compared     int64  `json:"compared,omitempty"` // keys that this process has compared so far
 	Problem      string `json:"problem,omitempty"`
 	IsStopped    bool   `json:"stopped,omitempty"` // because of the problem
 

@@ -61,8 +61,10 @@ func basePcall(m *machine) int {
 func baseXpcall(m *machine) int {
 	handler := m.anyArg(2)
 	m.state.SetTop(2)
-	m.state.Push(m.state.Get(1))
+	m.state.Push(m.state.Get(1)) // the function to call must be on top
 	failure := m.protect(0, handler)
+
+	// Remove the two arguments, which leaves the results.
 	m.state.Remove(1)
 	m.state.Remove(1)
 	return m.protectedResults(failure)
@@ -123,6 +125,7 @@ func baseNextItem(m *machine) int {
 }
 
 // pairs iterates over a table in a deterministic order: the array, then by first insertion.
+// tableArray and tableKeys give access to unexported fields of the table; see internals.go.
 func (m *machine) pairs(t *lua.LTable) iter.Seq2[lua.LValue, lua.LValue] {
 	return func(yield func(key, value lua.LValue) bool) {
 		for i, v := range *tableArray.of(t) {
@@ -236,6 +239,8 @@ func baseUnpack(m *machine) int {
 	return max(last-first+1, 0)
 }
 
+// baseLoad compiles the pieces that a Lua function returns. whilePinned keeps the collected text
+// counted against the memory limit while that function runs; see limits.go.
 func baseLoad(m *machine) int {
 	source := buffer{m: m}
 	for {
@@ -257,7 +262,7 @@ func (m *machine) load(source string) int {
 	if len(source) > maxTextBytes {
 		return m.push(lua.LNil, lua.LString("the chunk is longer than 256 KiB"))
 	}
-	m.promote(medium)
+	m.promote(medium) // a script that compiles must wait for admission; see admission.go
 	proto, size, err := compile(source, abridge(m.optionalString(2, "[string]")))
 	m.check()
 	if err != nil {

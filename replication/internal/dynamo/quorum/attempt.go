@@ -9,15 +9,19 @@ import (
 )
 
 // A write can be delayed until its client has given up on it and has written newer values. It must
-// not replace those. Its timestamp therefore has an upper bound, the ceiling, and the local write
-// fails if the key has a value at or above it; see replica.SetCeiling. There are two ceilings, and
-// the lower one normally applies:
+// not replace those. For example, a client sends x=1, times out, and writes x=2 through another
+// node. If x=1 were applied only then, it would get the later timestamp and replace x=2.
+//
+// The timestamp of a write therefore has an upper bound, the ceiling, and the local write fails if
+// the key has a value at or above it; see replica.SetCeiling. In the example, x=2 is above the
+// ceiling of x=1, and survives. There are two ceilings, and the lower one normally applies:
 //
 //   - The sender's ceiling comes with a write that its client or a forwarding node may repeat. Each
 //     transmission of such a write is an attempt. A repeat also has a floor, the highest ceiling of
 //     the abandoned attempts, and gets a timestamp above it; see package sender.
-//   - The coordinator's own ceiling lies shortly after the arrival of the write. It protects the
-//     later writes of a client that gives up while the write waits for the local store.
+//   - The coordinator's own ceiling lies env.SilentAfter after the arrival of the write, which is
+//     how long a node may be silent before others take its place. It protects the later writes of a
+//     client that gives up while the write waits for the local store.
 //
 // The methods here belong to putOp, the coordinator's state for one write (write.go). The local
 // write is its first step, which stores the write on the coordinator and assigns the timestamp.
@@ -87,10 +91,13 @@ func (p *putOp) ceilingExceeded(e *env.Env, found version.Stamp) {
 	isAttempt := p.op.Ceiling != 0
 	switch {
 	case p.second != nil:
-		// A write without a causal context is sent again if it has missed values that it must
-		// replace; see secondround.go. This is such a second round. The newer value may have been
-		// written by a client that has read the first round, and must then survive. A write with a
-		// new dot would replace it, so the round begins again with the dot of the first round.
+		// This is the second round of a write without a causal context, which replaces the values
+		// that its first round has missed; see secondround.go. It has tried to write the value
+		// again under a new dot, which is the unique ID of a write.
+		//
+		// Another client may have read the value of the first round, and then written the newer
+		// value. That value must survive, but a write with a new dot would replace it. The round
+		// therefore begins again, with the dot of the first round.
 		p.second.hasNewDot = false
 		p.begin(e)
 	case isAttempt && (p.ceiling == p.senderCeiling() || found >= p.senderCeiling()):

@@ -21,9 +21,13 @@ import (
 // a majority, so a cluster that starts with one node missing also serves. A write that only the
 // lost disk and the down node had is then invisible until that node returns.
 
-// CatchUp tracks the partitions in which this node has all the data of the other replicas. It
-// passes its evidence on to [Verification], which tracks the writes that the node may have missed
-// during any outage, for health checks.
+// CatchUp tracks the partitions in which this node has all the data of the other replicas. The
+// same evidence, equal Merkle trees or a complete stream, updates three records:
+//
+//   - awaited is filled only if the node starts empty, and decides whether its reads count.
+//   - unreceived is filled at every start, and makes anti-entropy repair sooner.
+//   - [Verification] tracks the writes that the node may have missed during any outage, for health
+//     checks.
 type CatchUp struct {
 	env          *env.Env
 	antiEntropy  *AntiEntropy
@@ -186,8 +190,9 @@ func (cu *CatchUp) foundEqual(id ring.NodeID, parts ...ring.Partition) {
 	}
 }
 
-// isUnreceived reports whether this node has yet to receive a peer's objects of a partition. A peer
-// that has lost the partition and regained it can be awaited again.
+// isUnreceived reports whether this node has yet to receive a peer's objects of a partition. It
+// checks both lists, because a peer that has lost the partition and regained it can be in awaited
+// again after it has left unreceived.
 func (cu *CatchUp) isUnreceived(at peerPartition) bool {
 	return slices.Contains(cu.unreceived[at.part], at.peer) ||
 		slices.Contains(cu.awaited[at.part], at.peer)

@@ -88,7 +88,9 @@ func (s *Service) Use(ctx context.Context, moment time.Time, willRetry bool,
 // its user. Until there is one, it coordinates attempts itself, or polls while this member is
 // reserved for the attempt of another.
 func (s *Service) obtain(ctx context.Context, moment int64) (*attempt, error) {
-	var last error // is returned, unless another coordinator's attempt succeeds meanwhile
+	// last is the error of this member's final attempt. It is returned only after another poll,
+	// because the attempt of another coordinator may succeed meanwhile.
+	var last error
 	var retryAt time.Time
 	for tries := 0; ; {
 		s.mu.Lock()

@@ -26,7 +26,7 @@ type explainOp struct {
 	deadline time.Duration
 	nodes    []wire.ReplicaHas // one report for each node that was asked
 	objects  []version.Object  // of the nodes that have the key
-	round    *explainRound     // nil if the key is in no linearizable bucket
+	round    *explainRound     // Paxos state (explain_linear.go); nil unless linearizable
 	waiting  int               // the number of outstanding responses
 }
 

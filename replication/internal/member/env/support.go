@@ -120,8 +120,9 @@ func (e *Env) MayUse(level uint64) bool {
 	return v.topology != nil && (v.topology.Level >= level || !v.hasMember(lacksLevel))
 }
 
-// IsKnownToLack reports whether waiting would not let the cluster rise to a feature level. A member
-// that is about to send its first report does not count. Like HasLevel, it is safe for concurrent
+// IsKnownToLack reports whether the cluster cannot rise to a feature level, because it has no
+// topology or a member is not recorded to support that level. A member that is about to send its
+// first report does not count, because waiting may help. Like HasLevel, it is safe for concurrent
 // use.
 func (e *Env) IsKnownToLack(level uint64) bool {
 	v := e.shared.view.Load()

@@ -164,7 +164,7 @@ func (j *Journal) Open(store Store, run uint32, barrier func()) error {
 	isStateCorrupt := isJournalCorrupt(stateErr)
 
 	// Find the last position that the store knows of. There are entries only if the journal has
-	// been configured before, which a corrupt state leaves open.
+	// been configured before. With a corrupt state that is unknown, so look for entries then too.
 	last := max(j.state.base, j.state.floor)
 	j.expiry.startedAfter = unknownStart
 	if j.state.disk != 0 || isStateCorrupt {
@@ -259,7 +259,8 @@ func (j *Journal) Stage(b *lsm.Batch, entries []feed.Entry) Staged {
 
 	// Open computes the jump of this run, but does not store it. Once entries follow the jump, the
 	// next run cannot compute it again, because Open looks only at the last entry. Every batch
-	// therefore carries the jumps until one batch of this run is known to be in the store.
+	// therefore carries the jumps until one batch of this run is known to be in the store, which
+	// sets tail.stored.
 	if j.tail.stored == 0 {
 		b.Put(JournalJumpsKey, j.jumps.encode())
 	}

@@ -144,10 +144,10 @@ func (s engineIngester) Ingest(build func(TableWriter) error,
 	})
 }
 
-// IngestLimits asks for the size of two memtables if other objects are being written. The table
-// that is flushed with those objects overlaps the ingested tables, which therefore enter level 0.
-// Every second ingestion then triggers a compaction of the whole base level, so ingestions must be
-// few and large.
+// IngestLimits asks for the size of two memtables if other objects are being written. Those objects
+// are flushed to an SSTable that overlaps the ingested tables, so the ingested tables must enter
+// level 0. Every second ingestion then triggers a compaction of the whole base level, so
+// ingestions must be few and large.
 func (engineIngester) IngestLimits(isBusy bool) IngestLimits {
 	if isBusy {
 		return IngestLimits{MinBytes: 32 << 20, TargetBytes: 128 << 20, Wait: 8 * time.Second}
