@@ -149,7 +149,7 @@ func (r *Result) writeNotes(b *strings.Builder) {
 	if r.FirstError != "" {
 		note("first error: %s", r.FirstError)
 	}
-	if r.Offence != "" {
+	if r.Offence != "" { // the first read that has returned a wrong result
 		note("WRONG: %s", r.Offence)
 	}
 	for _, s := range r.Warnings {

@@ -108,12 +108,13 @@ func (d *Drain) Rate() float64 {
 }
 
 const (
-	// A job calls Env.Throttle, which may pause it, at the intervals that the first two constants
-	// set. A job yields to the Go scheduler after every yieldBytes of input, so pauseYields stands
-	// for 256 KiB.
-	pauseInterval  = 500 * time.Microsecond // working time between pauses
-	pauseYields    = 256 << 10 / yieldBytes // or this many yields, because jobs also use the disk
-	maxCountedWork = 10 * time.Millisecond  // longer intervals are assumed to include waiting
+	// A job calls Env.Throttle, which may pause it, after pauseInterval of work or after 256 KiB of
+	// input, whichever comes first. The second limit exists because jobs also use the disk. It is
+	// counted in yields to the Go scheduler, of which a job makes one for every yieldBytes of
+	// input.
+	pauseInterval  = 500 * time.Microsecond
+	pauseYields    = 256 << 10 / yieldBytes
+	maxCountedWork = 10 * time.Millisecond // longer intervals are assumed to include waiting
 )
 
 // PauseAfter returns how long a job that only reclaims garbage (see [Garbage]) pauses after working

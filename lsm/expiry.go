@@ -14,8 +14,8 @@ import (
 // if there are no further writes.
 //
 // Expiry follows the wall clock. An iterator, a snapshot or a transaction reads the clock once,
-// when it is created. While the database contains expiring keys, releases without expiry refuse to
-// open it.
+// when it is created. While the database contains expiring keys, older versions of kvd that do not
+// support expiry refuse to open it.
 func (db *DB) PutExpiring(key, value []byte, expires time.Time, d Durability) error {
 	b := db.batch()
 	b.PutExpiring(key, value, expires)
@@ -85,7 +85,7 @@ func (r readTime) isAlive(stored []byte) bool {
 	if at <= r.now || (r.valid != nil && at <= r.valid.from) {
 		return false
 	}
-	if r.valid != nil && !r.valid.hasEnded(at) {
+	if r.valid != nil && !r.valid.hasEnded(at) { // this entry is the first to expire so far
 		r.valid.until = at
 	}
 	return true

@@ -328,9 +328,9 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	mark := rs.db.dirSync.Mark()
 	err := rs.fetchTo(part, t)
 	if err == nil {
-		// If the manifest edit of an earlier attempt has failed, the next edit deletes the file
-		// that it added (see DB.install). That file has the same name, so make that edit before the
-		// rename.
+		// An earlier attempt may have added a file of the same name in a manifest edit that failed.
+		// The next edit deletes the files of failed edits (see DB.install), and would thus delete
+		// this download. That cleanup must therefore precede the rename.
 		err = rs.db.resolveFailedEdits()
 	}
 
@@ -353,9 +353,10 @@ func (rs *restorer) fetchTable(t *table, level int) error {
 	}, nil)
 }
 
-// mayFetch fails if t could not be installed, or if the downloads in progress, which total inFlight
-// bytes, would take the disk space that flushes need. Only a restore that can finish may also take
-// the last space for new data, because the database then no longer depends on the backup.
+// mayFetch fails if t could not be installed, or if the disk lacks space for the downloads in
+// progress, which total inFlight bytes. They must always leave the space that flushes need.
+// Normally they must also leave space for new writes. They may use that if all remaining SSTables
+// fit, because the database then no longer depends on the backup.
 func (rs *restorer) mayFetch(t *table, inFlight int64) error {
 	// Use %v and not %w. If the failure matched CorruptError, the caller would mark t as corrupt.
 	if f := rs.db.failure.Load(); f != nil {
@@ -364,6 +365,7 @@ func (rs *restorer) mayFetch(t *table, inFlight int64) error {
 
 	space := rs.db.disk.Measure()
 	leavesSpaceForWrites := inFlight+space.MemtableBytes <= space.Available
+	// space.Restore is the free space that flushes do not need.
 	canFinish := rs.remainingBytes() <= space.Restore
 	if inFlight > space.CompactionSpace || (!leavesSpaceForWrites && !canFinish) {
 		return fmt.Errorf("fetch %s: %w", filepath.Base(t.name), syscall.ENOSPC)

@@ -124,7 +124,8 @@ func (v *valueIters) of(file int) *levelIter {
 	}
 
 	t := v.tables[file]
-	if t.meta.RawBytes > t.meta.Entries*uint64(valueIterBytes/4) { // its values share no blocks
+	// Values that are this large on average have a block each, so keeping a block saves no read.
+	if t.meta.RawBytes > t.meta.Entries*uint64(valueIterBytes/4) {
 		return &v.levelIter
 	}
 
@@ -186,8 +187,8 @@ func (c *cursor) readSeparated() (value []byte, ok bool) {
 	return nil, false
 }
 
-// deletedValueBytes estimates the size of the separated values that range tombstones newer than
-// after cover.
+// deletedValueBytes estimates the size of the separated values that are covered by range
+// tombstones. It considers only the tombstones whose sequence numbers exceed the argument.
 func (s *readState) deletedValueBytes(after sstable.Seq) (bytes uint64) {
 	if !s.version.hasValueFiles() {
 		return 0
@@ -212,8 +213,9 @@ func (v *version) valueBytesIn(lower, upper []byte) (bytes uint64) {
 // maxRangeEntries limits the entries of one SSTable that readValueBytesIn reads.
 const maxRangeEntries = 256
 
-// readValueBytesIn is like valueBytesIn for a short range, but reads the entries. As in
-// separatedCount.isWorthALookup, it skips the SSTables that refer to little. It ignores errors.
+// readValueBytesIn is like valueBytesIn for a short range, but reads the entries. It skips an
+// SSTable that is larger than the values that it refers to, because reading it could cost more than
+// the garbage that it reveals. It ignores errors.
 func (v *version) readValueBytesIn(lower, upper []byte) (bytes uint64) {
 	v.eachOverlapping(lower, upper, func(level, i int) {
 		t := v.tables[level][i]

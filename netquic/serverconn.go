@@ -75,6 +75,7 @@ func (c *serverConn) run() {
 
 		if n > 0 { // connectionBytes includes the first stream
 			c.server.account.Charge(streamBytes)
+			// The charge lasts until the connection closes.
 			defer c.server.account.Release(streamBytes)
 		}
 
@@ -147,7 +148,8 @@ func (c *serverConn) admit(bytes, weight int) bool {
 	return false
 }
 
-// release undoes admit when a call has ended.
+// release undoes admit when a call has ended. For a deferred call, both arguments are 0, because
+// tryDefer has already returned its size and its weight.
 func (c *serverConn) release(bytes, weight int) {
 	c.memory.Remove(callBytes + weight)
 	c.calls.Add(-1)
@@ -175,7 +177,7 @@ type serverStream struct {
 	in   *frameReader
 	out  *groupWriter
 
-	transit atomic.Int64 // the transit time in the last clock report; never negative
+	transit atomic.Int64 // the transit time in the last clock report (arrival.go); never negative
 
 	// Owned by the reader goroutine.
 	responses     []byte   // responses of the current read batch that are not queued yet

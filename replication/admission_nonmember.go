@@ -31,7 +31,7 @@ func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
 }
 
 // isBootstrapping reports whether this node was started with a list of several members, and still
-// has version 1 of the topology, which it has built from that list.
+// has version 1 of the topology, which it has built from that list. A turn is such a version.
 func (c *Cluster) isBootstrapping() bool {
 	return c.core.Env.PublishedTurn() == 1 && len(c.placement().Members) > 1
 }
@@ -69,9 +69,14 @@ func (e *secondClusterError) Unwrap() error { return wire.ErrDraining }
 // claim is what a node states about its cluster, disk and topology when it connects; see peerClaim.
 // The argument own is that of this node.
 func (c *Cluster) handleNonMember(name string, own peerClaim, from caller) {
-	// hasOutdatedList is the second case at the top of this file: the caller's cluster has the same
-	// ID, but has moved past the first topology. The first case needs a caller with another ID. A
-	// node whose data is a copy from another disk (restored) does not count as having the same ID.
+	// The node goes on only in the two cases at the top of this file:
+	//
+	//   - The caller's cluster has another ID, and this node has always been the only member.
+	//   - hasOutdatedList: the caller's cluster has the same ID, but has moved past the first
+	//     topology.
+	//
+	// A node whose data is a copy from another disk (restored) does not count as having the same
+	// ID.
 	hasSameID := from.claim != nil && from.claim.cluster == own.cluster && !own.restored
 	hasOutdatedList := hasSameID && !from.claim.restored && from.claim.version > 1 &&
 		c.isBootstrapping()
@@ -113,8 +118,8 @@ func (c *Cluster) FormerCluster() (addr string) {
 	return ""
 }
 
-// Rejoin adopts the topology with which the former cluster has responded to the plan of a join. It
-// does nothing if FormerCluster no longer returns an address.
+// Rejoin adopts the encoded topology that the caller has fetched from the address that
+// FormerCluster returned. It does nothing if FormerCluster no longer returns an address.
 func (c *Cluster) Rejoin(topology []byte) {
 	adopt := func() {
 		if c.FormerCluster() == "" {

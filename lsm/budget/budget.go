@@ -41,10 +41,10 @@ type Memory struct {
 
 	mu      sync.Mutex
 	used    int64
-	loan    *Account              // see NewLoan; nil if there is none
+	loan    *Account              // memory lent for other purposes (see NewLoan); nil if none is
 	recall  func()                // asks the borrower to return the loan
 	byUser  map[string]int64      // held bytes of each named user that holds any
-	large   map[*Account]struct{} // accounts that hold more than evictionExemptBytes
+	large   map[*Account]struct{} // eviction candidates: those above evictionExemptBytes
 	waiters list.List             // of *waiter, oldest first
 	scanned time.Time             // time of the last search for clients to evict
 	refused uint64                // see Metrics
@@ -197,7 +197,7 @@ func (m *Memory) grantLocked() {
 		mustQueue := m.mustQueueLocked(w.account, w.bytes)
 		switch {
 		case w.account.isClosed, mustQueue && isBlocked, m.exceedsShareLocked(w.account, w.bytes):
-		// Free memory would not help this waiter, so it does not block those behind it.
+			// Free memory would not help this waiter, so it does not block those behind it.
 		case m.used+w.bytes > m.levelLocked(w.account, w.bytes):
 			isBlocked = isBlocked || mustQueue
 		default:

@@ -167,6 +167,7 @@ func (s osFS) StatInode(name string) (Inode, error) {
 	}
 	index := uint64(info.FileIndexHigh)<<32 | uint64(info.FileIndexLow)
 	created := uint64(info.CreationTime.Nanoseconds())
+	// The multiplier, 2^64 divided by the golden ratio, spreads the index over all bits.
 	id := created ^ index*0x9e3779b97f4a7c15 ^ uint64(info.VolumeSerialNumber)<<32
 	return Inode{ID: id, Links: int(info.NumberOfLinks)}, nil
 }

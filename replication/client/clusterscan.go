@@ -92,6 +92,8 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 	// in the first. A fixed window of 16 reduced 64 concurrent scanners of 50 pairs from 800 to 55
 	// scans per second.
 	window := 1
+	// c.dense remembers a range whose first partition alone has filled the limit of a scan. The
+	// next such scan requests that partition by itself; see denseRange in scanspan.go.
 	queue := firstSpans(r, parts, limit > 0 && c.dense.has(upper))
 	hasLargePages := false
 	began := time.Now()
@@ -137,7 +139,7 @@ func (c *ClusterClient) scanParts(ctx context.Context, r *wire.Ring, parts []rin
 			}
 
 			// Inside a node, the page has been charged to the caller's memory lease until now.
-			budget.LeaseOf(ctx).Remove(1 + len(page.resp)) // with its status
+			budget.LeaseOf(ctx).Remove(1 + len(page.resp)) // 1 for the response's status byte
 			if page.consumed != nil {
 				close(page.consumed)
 				hasLargePages = true
@@ -201,7 +203,7 @@ type partitionScan struct {
 	lower, upper []byte
 	limit        int // 0: none
 	o            ReadOptions
-	began        time.Time // the whole scan
+	began        time.Time // when the scan of all partitions began
 }
 
 // run sends validated pages to the channel until the partition or the limit is exhausted, or ctx is

@@ -22,8 +22,8 @@ type Txn struct {
 	// Hold asks the partition leader to defer other writes to the transaction's keys until the next
 	// transaction on them, or for 100 ms. Set it on the read of a read-modify-write cycle that
 	// keeps conflicting. A transaction with Hold that has only checks renews the hold, up to 500 ms
-	// in total. Hold does not replace checks, and it needs write permission. Between distant
-	// replicas, it lasts four round trips.
+	// in total. Hold does not replace checks, and it needs write permission. If four round trips
+	// between the replicas take more than 100 ms, a hold lasts that long instead.
 	Hold bool
 	// IdempotencyKey is as in [WriteOptions], and applies to the first written key in sort order. A
 	// transaction without writes ignores it.

@@ -13,8 +13,8 @@ import (
 
 // A batch writes several keys of a cluster, so that eventually either all writes take effect or
 // none does. The keys have the same hash tag, and therefore the same replicas. (A batch with
-// Op.Independent is not atomic, and its keys need only the same partition.) The encoding after the
-// epoch is:
+// Op.Independent is not atomic, and its keys need only the same partition.) The request
+// begins with its kind and the epoch of the sender's ring. The encoding after those is:
 //
 //	flags | level | durability [| floor, ceiling] [| TTL or expiry time] | operations of an Apply
 //

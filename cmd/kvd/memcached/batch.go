@@ -67,6 +67,7 @@ func (b *batch) end() {
 		out: b.out}
 }
 
+// Writes reports whether any command writes. For Meter and KeepFirst, see frontend.Batch.
 func (b *batch) Writes() bool {
 	for i := range b.reqs {
 		if b.reqs[i].writes() {
@@ -87,6 +88,7 @@ func (b *batch) KeepFirst() bool {
 	return hasOthers
 }
 
+// HasStoreFailed reports whether a command has failed in a way that later ones probably would too.
 func (b *batch) HasStoreFailed() bool { return b.hasStoreFailed }
 
 // storedKey returns key with the bucket prefix. The result is valid until the transaction ends.
@@ -252,8 +254,9 @@ func (b *batch) finish(q *request, err error, hasSucceeded bool) (canContinue bo
 	return true
 }
 
-// isLoss reports whether err means that a valid command was not applied. A client that sent
-// noreply is then disconnected.
+// isLoss reports whether err means that a well-formed command was not applied: the store has
+// failed, the value is too large, or the command was taken for a login and refused. A client that
+// sent noreply is then disconnected.
 func isLoss(err error) bool {
 	if _, isRefused := errors.AsType[replyError](err); isRefused {
 		return err == errTooLarge || err == errWrongPass || err == errLateLogin

@@ -59,12 +59,13 @@ func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
 		return rdb.DumpSortedSet(members), nil
 	}
 
+	// The value is a hash or a set.
 	hash, err := hashpages.Open(&c.Metered, hashpages.KindOf(h.Value), key)
 	if err != nil {
 		return nil, err
 	}
 
-	fields, err := hash.All(true)
+	fields, err := hash.All(true) // true: with their values
 	if err == nil {
 		err = c.reserveFor(hash.Bytes(), growth)
 	}
@@ -135,6 +136,7 @@ func restore(c *call) error {
 	var expiry frontend.Expiry
 	if ttl > 0 {
 		var ok bool
+		// ttl is in units of 1 ms. With ABSTTL, it is a Unix time.
 		if expiry, ok = (unit{size: 1, isTime: isAbsolute}).expiry(ttl); !ok {
 			return invalidExpiry(c)
 		}

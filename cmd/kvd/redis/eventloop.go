@@ -112,7 +112,7 @@ func (s *session) finishShared(err error) {
 	if err != nil && !(errors.Is(err, kv.ErrInDoubt) && s.batch.Writes() && s.batch.done > 0) {
 		s.batch.discardReplies()
 		s.batch = batch{}
-		s.meter.Keep(0)
+		s.meter.Keep(0) // release all memory that the attempt has reserved
 		return
 	}
 	if s.batch.done < len(s.Requests) {
@@ -142,7 +142,8 @@ func (d *Server) executeShared(all []tcp.Session) int {
 			}
 		}()
 		for done = 0; done < len(all) && t.Bytes() < maxSharedBytes; done++ {
-			// A command's error becomes its reply. work itself fails only for a MULTI.
+			// A command's error becomes its reply. If work cannot execute a command, for example
+			// for lack of memory, finishShared leaves it to the connection's own goroutine.
 			_ = all[done].(*session).work(t)
 		}
 		return nil

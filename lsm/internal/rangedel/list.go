@@ -82,8 +82,8 @@ func abbreviation(key []byte) uint64 {
 	return binary.BigEndian.Uint64(head[:])
 }
 
-// find returns the index of the first tombstone that ends after user, and whether it contains user.
-// It is a faster compaction.RangeTombstones.Find.
+// find returns the index of the first tombstone that ends after the given user key, and whether it
+// contains that key. It is a faster compaction.RangeTombstones.Find.
 func (x *indexedList) find(user []byte) (i int, in bool) {
 	if x.indexes == nil {
 		return x.list.Find(user)

@@ -62,7 +62,7 @@ func (s *Set) Build(table *sstable.Writer, o sstable.WriterOptions,
 
 func (w *Writer) close() {
 	if w.out.file != nil {
-		_ = w.out.file.Close() // report the first error
+		_ = w.out.file.Close() // the file is still open only after an earlier failure
 		w.out.file = nil
 	}
 	w.err = errors.New("the table writer was used after Build had returned")

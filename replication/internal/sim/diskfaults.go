@@ -25,6 +25,8 @@ func (n *Node) watchReserve(w *replica.Work) func() {
 	}
 
 	before := n.Disk.Disk()
+	// The ID of a message shows which shard has sent it. The control shard does the background
+	// work.
 	isClientPeerWrite := w.For == env.ForPeerWrite && env.ShardOfID(w.ID) != env.Control
 	isForClient := w.For == env.ForPut || w.For == env.ForPaxos || w.For == env.ForRepair ||
 		isClientPeerWrite

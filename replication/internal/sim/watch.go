@@ -92,6 +92,7 @@ func (s *Cluster) startWatcher() {
 		s.Net.After(at(), func() { w.IsAsleep = false })
 	}
 
+	// Sometimes copy all disks, so that checkRestoredWatcher can restore the cluster from them.
 	if w.rng.IntN(6) == 0 {
 		s.Net.After(at(), func() { s.snapshot = s.takeSnapshot() })
 	}

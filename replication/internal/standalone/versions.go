@@ -28,6 +28,9 @@ import (
 //
 //	'a' key   02 | version uvarint | expires, see fields.AppendExpiry | value
 //
+// Only a database with the object layout (Store.isObjects) has such keys. The bucket rules, which
+// say whether a key is versioned, are kept in Store.conversion; see convert.go.
+//
 // A key under atomic/ in another format, written by a release without versioned keys, has the
 // version firstVersion.
 //
@@ -104,7 +107,8 @@ func RaiseVersions(db *lsm.DB) error {
 		db.Put(replica.RoundKey, binary.AppendUvarint(nil, last.Round()+skippedRounds), lsm.Sync))
 }
 
-// skipVersions makes all later versions exceed the given one, without a sync.
+// skipVersions makes all later versions exceed the given one, without a sync. The promotion of a
+// mirror uses it, so that versions continue above those of the mirror's source.
 func (s *Store) skipVersions(ctx context.Context, above cas.At, caller *access.Caller) error {
 	v := &s.versions
 	v.mu.Lock()
@@ -182,12 +186,15 @@ type writeBatch struct {
 	last     cas.At    // the last version assigned; set only while versions.mu is held
 	absences *absences // likewise
 
-	// These allow a full disk to store objects that do not grow; see Store.addsData.
+	// A full disk still has a reserve. Deletions may use it, and so may conditional writes whose
+	// objects do not grow; see Store.addsData.
 	isConditional bool // the writes depend on the values that they replace
 	isDeletion    bool // the writes only remove values
 
+	// If both are set and the cache is full, the commit fails with errCacheFull, waits for eviction
+	// and is repeated; see commit.go.
 	addsToCache bool // a put is in a cache bucket
-	mayDelay    bool // the commit has not waited for eviction yet
+	mayDelay    bool // the commit may wait for eviction, and has not done so yet
 }
 
 // next assigns the next version. If that begins a round, it adds the round's record to the batch.
@@ -261,9 +268,11 @@ func recordAt(o *version.Object, now int64) cas.Record {
 }
 
 // Change executes a read or a conditional change of a versioned key. The outcome, including a
-// failed condition, is stored in r. The revision of an absent key is valid only if needsRevision is
-// set, because assigning one takes the lock and memory; see absences.
-// Change returns ErrRuleChanged if the key is not versioned.
+// failed condition, is stored in r. Change returns ErrRuleChanged if the key is not versioned.
+//
+// A revision changes with every write of a key. Unlike a version, it also exists while the key is
+// absent. For an absent key it is valid only if needsRevision is set, because assigning one takes
+// the lock and memory; see absence.go.
 func (s *Store) Change(ctx context.Context, key []byte, r *cas.Request, now int64,
 	needsRevision bool) error {
 	var m readMemory
@@ -354,6 +363,9 @@ func appendVersioned(dst []byte, v *version.Sibling) []byte {
 	return append(fields.AppendExpiry(dst, v.Expires, v.HidesExpiry), v.Value...)
 }
 
+// The next three functions serve the conversion of a standalone node to the first member of a
+// cluster, which copies every object to the cluster's layout; see convert.go.
+
 // copyVersioned adds the copy of a versioned key to b, as the Paxos record that a cluster stores.
 func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 	rec := recordAt(&version.Object{Siblings: values}, 0) // the time 0 keeps an expired value
@@ -366,6 +378,7 @@ func copyVersioned(b *lsm.Batch, key []byte, values []version.Sibling) {
 // copied them as ordinary objects.
 func (s *Store) recopyVersioned() error {
 	rules, err := ring.ParseRules(ring.WithAtomic(""))
+	// The check succeeds if all copies under atomic/ are Paxos records already.
 	if err != nil || replica.CheckLinearizableBuckets(replica.EngineStore{DB: s.db}, rules) == nil {
 		return err
 	}

@@ -42,11 +42,13 @@ func EnvironmentName(flag string) string {
 
 // Configure completes the flags of cmd from the environment and the configuration file, and expands
 // ~ in flags and arguments that are paths. If a client command names no node, it takes the
-// connection settings from the user's profile or from the packaged service.
+// connection settings from the user's profile or from the packaged service. It also validates the
+// flags that many commands share, such as those for the expiry and the output format.
 func (env *Env) Configure(cmd *cobra.Command, args []string) error {
 	path, values, err := env.ReadConfig(cmd)
-	// An unreadable file may become readable without a change of the settings, so that failure is
-	// no InvalidSettingError.
+	// An InvalidSettingError can select an exit code which says that a restart will not help. An
+	// unreadable file may become readable, as when a volume is mounted, so it gets an ordinary
+	// error.
 	if _, isUnreadable := errors.AsType[*fs.PathError](err); isUnreadable {
 		return err
 	}
@@ -190,7 +192,8 @@ func parseConfig(path, text string, known []string) (map[string]string, error) {
 	return values, nil
 }
 
-// didYouMean returns a suggestion for a misspelt name, or nothing.
+// didYouMean returns the end of the error message for an unknown key: the closest known name or,
+// if none is close, the list of all.
 func didYouMean(name string, known []string) string {
 	best := ""
 	// distance is the largest edit distance that is still accepted. After a match, only a closer

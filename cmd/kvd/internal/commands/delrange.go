@@ -24,6 +24,7 @@ type rangeDelete struct {
 func (r *rangeDelete) addFlags(cmd *cobra.Command) {
 	r.keys.AddFlags(cmd)
 	f := cmd.Flags()
+	// A range delete uses a strict quorum unless --sloppy is given explicitly; see run.
 	f.Lookup("sloppy").Usage += "; the default shown applies only to a single key"
 	f.Bool("all", false, "select all keys")
 	f.BoolVar(&r.isDryRun, "dry-run", false,

@@ -83,6 +83,7 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 	if r := s.Cluster; r != nil {
 		addClusterRows(r, add)
 	}
+	// The first owner of a partition collects its tombstones, so a node reports only on those.
 	if h := s.Health; h != nil && h.Tombstones.Partitions > 0 {
 		add("as first owner", "%s", status.DescribeTombstones(&h.Tombstones))
 	}

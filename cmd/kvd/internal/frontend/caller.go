@@ -90,8 +90,8 @@ func (o *Options) NewCaller(protocol string, conn *tcp.Conn) Caller {
 		conn: conn, account: conn.Account}
 }
 
-// open relies on the TLS configuration, which package netquic builds, to have verified a
-// certificate in state.
+// open records the client's address and certificate, and starts its first session. It relies on
+// the TLS configuration, which package netquic builds, to have verified a certificate in state.
 func (c *Caller) open(addr string, state *tls.ConnectionState) {
 	c.addr = addr
 	if state != nil {
@@ -268,7 +268,7 @@ func (c *Caller) Scope() (scope access.Scope) {
 
 // Allow checks the part of a need that does not depend on keys.
 func (c *Caller) Allow(need Need) error {
-	err := c.allowUser()
+	err := c.allowUser() // also identifies a new client, whatever the need; see ensureOpen
 	switch {
 	case need == Nothing:
 		return nil

@@ -78,8 +78,9 @@ func (t *tree) countThrough(targets ...collection.Member) ([]int, error) {
 	})
 }
 
-// replaceMembers is like collection.Ranking.Replace. A member whose score changes is in both
-// removed and added. The parameter named gone has the names that are removed and not added again.
+// replaceMembers removes existing members and adds others. Both lists must be sorted, as for
+// collection.Ranking.Replace. A member whose score changes is in both. The parameter named gone has
+// the names that are removed and not added again.
 func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte) error {
 	ranks, err := t.countThrough(slices.Concat(removed, added)...)
 	if err != nil {
@@ -120,7 +121,7 @@ func (t *tree) replaceMembers(removed, added []collection.Member, gone [][]byte)
 // large range it does not rewrite the pages, but adds a range tombstone, which marks a range of
 // scores in them as removed; see the type tombstones.
 func (t *tree) removeRange(from, to int) error {
-	const pointerBytes = 16 // in links, and in tied or covered
+	const pointerBytes = 16 // the slices below hold two pointers for each removed member
 	if err := reserve(t.from, (to-from)*pointerBytes); err != nil {
 		return err
 	}

@@ -16,10 +16,16 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file is the main loop of a mirror. It follows the change feeds of both sides, because a
+// change on either side can make a key differ, and compares each key that a feed names. The record
+// (record.go) is the key of the target in which the mirror saves its cursors and its status. The
+// package comment defines batches, current rounds, resets and promotion.
+
 const (
 	// tickInterval is how often the mirror looks for keys to retry.
 	tickInterval = 100 * time.Millisecond
-	// saveInterval is how often it saves the record, even if nothing has changed; see await.
+	// saveInterval is how often it saves the record. It does so even if nothing has changed,
+	// because await (control.go) learns the mirror's clock from successive records.
 	saveInterval = 500 * time.Millisecond
 )
 
@@ -29,8 +35,9 @@ type mirror struct {
 	source, target side
 	prefix         []byte
 	overwrites     bool // a new mirror may replace keys that the target has
-	// acceptedSource is the identity of a source that may replace the one in the record. It is not
-	// a boolean, because a flag that stays in a service's configuration would accept every loss.
+	// A mirror stops if its source has been restored or recreated. acceptedSource is the identity
+	// of the new source, with which the operator lets it continue. A boolean flag would not do:
+	// left in a service's configuration, it would also accept every later loss of data.
 	acceptedSource string
 	log            *slog.Logger
 	metrics        *Metrics
@@ -88,10 +95,10 @@ type session struct {
 	*mirror
 	record  *record
 	copier  copier
-	tags    *tagCopier // only for a linearizable bucket
+	tags    *tagCopier // writes whole hash tags (tags.go); nil unless the bucket is linearizable
 	backlog backlog
-	applied *position
-	bound   versionBound
+	applied *position    // how far the batches of both feeds have been applied
+	bound   versionBound // on the source's versions, which a promotion must exceed (versions.go)
 
 	obstacles           map[string]error // by the name of a side
 	compared            int64            // keys, while all are being compared
@@ -112,7 +119,10 @@ func (m *mirror) newSession(r *record) *session {
 }
 
 // prepare chooses how to copy the bucket. A change of its rule resets the feeds, and thus begins a
-// new session. hasParts means that both users may watch the parts of large collections.
+// new session.
+//
+// A large Redis collection is stored in several internal keys, its parts (parts.go). Watching them
+// needs rights on the whole bucket. hasParts means that the mirror has those on both sides.
 func (s *session) prepare(ctx context.Context) (hasParts bool, err error) {
 	s.copier.isLinearizable, err = s.checkRules(ctx)
 	if err != nil || !s.copier.isLinearizable {
@@ -172,6 +182,7 @@ func (s *session) follow(ctx context.Context) error {
 		if err != nil {
 			return err
 		}
+		// Mark the source's first batch after a restart from a saved cursor; see its use in apply.
 		b.isResumed = b.from == s.source && !s.record.IsCopying
 		firsts = append(firsts, b)
 	}
@@ -272,7 +283,8 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	switch {
 	case s.tags == nil: // the bucket is not linearizable, so execute has written the keys
 	case b.from == s.source:
-		// Write the held tags whose state at one moment is known after this batch.
+		// The changed keys of a hash tag are held until the mirror knows their states at one common
+		// moment. Write the tags for which this batch establishes that; see tags.go.
 		s.tags.settle(ctx, &b)
 	default:
 		// The target's feed has finished its scan of the partitions for which it is current.
@@ -292,9 +304,12 @@ func (s *session) apply(ctx context.Context, b batch) error {
 	return nil
 }
 
-// compareAfterReset compares the keys that the other side has in some partitions.
+// compareAfterReset handles a feed that has lost its history of the partitions in parts. That feed
+// has no events for the keys deleted meanwhile, so the keys of the other side are compared.
 func (s *session) compareAfterReset(ctx context.Context, other side, parts []ring.Partition) error {
-	s.copier.cache = sourceCache{} // it may have states whose successors had no event
+	// The cached states of the source may be outdated, because the events of later changes are
+	// lost.
+	s.copier.cache = sourceCache{}
 	if s.tags != nil {
 		s.compare(ctx, s.tags.heldIn(parts))
 	}
@@ -308,7 +323,8 @@ func (s *session) compareAfterReset(ctx context.Context, other side, parts []rin
 	})
 }
 
-// checkBatch rules out that a batch of the source reflects a loss.
+// checkBatch fails if the source has been replaced or has lost data. The batch would then show the
+// lost keys as deleted or reverted, and applying it would destroy their copies in the target.
 func (s *session) checkBatch(ctx context.Context, b *batch) error {
 	if b.Source != s.record.Source {
 		return errSourceReplaced

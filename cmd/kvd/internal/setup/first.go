@@ -43,7 +43,7 @@ func (m *machine) initialize(ctx context.Context, o initOptions) error {
 		return err
 	}
 
-	client, err := m.connect(node)
+	client, err := m.connect(node) // a cli.Env with the settings to reach the node
 	if err != nil {
 		return err
 	}
@@ -141,6 +141,7 @@ func (m *machine) firstSettings(o initOptions, node service.Node,
 			flag = node.Addr // the operator has chosen it
 		}
 
+		// The first node has no invitation that names its own hosts, hence nil.
 		chosen, err := m.network.choose(flag, nil, peers, m.port())
 		if err != nil {
 			return "", nil, err

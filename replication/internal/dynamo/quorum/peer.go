@@ -35,7 +35,9 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		replica.SetRepair(w)
 	}
 
-	w.Blind = m.Flags&env.FlagCompare != 0 // this node is to act as a witness; see witness.go
+	// For a blind write, one without a causal context, this node acts as a witness: it reports the
+	// stored values that the write does not replace; see witness.go.
+	w.Blind = m.Flags&env.FlagCompare != 0
 	if m.Flags&env.FlagRepair != 0 {
 		qm.env.Counts.RepairsReceived++
 	}

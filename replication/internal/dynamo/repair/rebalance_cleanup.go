@@ -10,8 +10,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// After a partition moves, the previous owner retains its data until a majority of the new owners
-// have streamed it again (rebalance_stream.go), because a late write may exist only here. It then
+// New owners stream a partition during its move, and once more after it, because a late write may
+// exist only on a previous owner; see rebalance_stream.go. The previous owner retains its data
+// until a majority of the new owners have completed that second stream. It then
 // deletes the partition at once or, if it has hints for it, a page of objects at a time. It keeps
 // the objects that those hints name, because hinted handoff has yet to deliver them. Only the
 // completion is reported, so after a crash the deletion simply starts again.
@@ -21,7 +22,7 @@ type Cleanup struct {
 	env     *env.Env
 	reports Reports
 
-	epoch    uint64                    // topology epoch for which list has filled parts
+	epoch    uint64                    // topology epoch at the last call of the method list
 	parts    []ring.Partition          // deletion not yet started
 	next     time.Duration             // when parts is examined next
 	dropping map[ring.Partition]uint64 // started or finished, with the partition epoch
@@ -94,7 +95,7 @@ func (cl *Cleanup) list() {
 		}
 		switch epoch := cl.env.Place.Stamp(part); {
 		case !cl.env.HasLeft(cl.env.Self, part):
-		// There is nothing to delete.
+			// There is nothing to delete.
 		case before[part] == epoch: // the deletion has started already
 			cl.dropping[part] = epoch
 		default:

@@ -89,8 +89,9 @@ func (r *Recorder) Record(w Write, now time.Duration) {
 	}
 }
 
-// Serve appends the response to a request with wire.Op.IsCapture. round identifies a period in
-// which Record has received every write of the partition.
+// Serve appends the response to a request with wire.Op.IsCapture. A request with the zero ID begins
+// a capture. One with the ID of a capture ends it, and returns its writes. round identifies a
+// period in which Record has received every write of the partition.
 func (r *Recorder) Serve(dst []byte, op *wire.Op, round uint64, now time.Duration) []byte {
 	id, tag, err := decodeRequest(op.Value)
 	if err != nil {

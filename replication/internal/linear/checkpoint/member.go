@@ -13,13 +13,16 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file is a member's side of a backup in which all members take their checkpoints during one
+// pause of commits. The package comment lists the steps, which a coordinator requests in order.
+
 // Node is the local member of the cluster. Its methods must be safe for concurrent use.
 type Node interface {
 	// Topology returns the epoch of the current topology, and the members that may hold data.
 	Topology() (epoch uint64, members []ring.NodeID)
 	Peers() Peers
-	// IsLevelRaised reports whether the member knows a topology that allows transactions, or has
-	// voted for one.
+	// IsLevelRaised reports whether the member knows a topology whose feature level allows
+	// transactions, or has voted for one; see inquiry.go.
 	IsLevelRaised() (bool, error)
 	// Send passes a message to another member's [Service.Handle]. It returns false if the member
 	// is not connected.

@@ -28,8 +28,9 @@ type NodeHealth struct {
 	// ready. Readiness never waits for a node that is down or for an operator, because the nodes of
 	// a cluster must be able to start in any order.
 	NotReady string `json:"not_ready,omitempty"`
-	// Starting is set while a node with a new disk asks its peers for its previous incarnation. It
-	// accepts no writes until then.
+	// Starting is set while a node with a new disk asks its peers for its previous incarnation, a
+	// number that increases with each start and is part of the IDs of its writes. It accepts no
+	// writes until then.
 	Starting bool    `json:"starting,omitempty"`
 	CatchUp  CatchUp `json:"catch_up"`
 	// BuildingTrees is set while the node rebuilds its Merkle trees from its data. Its key count is
@@ -132,7 +133,8 @@ func (c *Core) Health() NodeHealth {
 
 	for _, m := range c.Env.Place.Members {
 		// isFresh says that the peer was catching up at its last report. An older release does not
-		// report that it has finished, so equal Merkle trees since it connected count as proof.
+		// report that it has finished. A peer therefore also counts as finished if its Merkle trees
+		// have been equal to this node's (EqualAt) after it connected (Since).
 		_, isFresh, _ := c.Topology.Reports.LastDisk(m.ID)
 		if l := c.Env.Link(m.ID); isFresh && l.Up && l.EqualAt <= l.Since {
 			h.PeersCatchingUp = append(h.PeersCatchingUp, m.ID)
@@ -160,8 +162,9 @@ func (c *Core) Health() NodeHealth {
 	return h
 }
 
-// whyNotReady returns NodeHealth.NotReady. isReceiving says that the node lacks data that running
-// nodes can supply.
+// whyNotReady returns NodeHealth.NotReady. isReceiving is the result canProgress of catchUp: the
+// node lacks data that running nodes can supply. A join delays readiness for at most
+// Config.FreshWait after the start, which is 10 s by default.
 func (c *Core) whyNotReady(isReceiving bool) string {
 	switch {
 	case c.Env.Replica.StallError() != nil:
@@ -194,8 +197,9 @@ func (c *Core) reachesPeer() bool {
 // catchUp measures what this node lacks. canProgress reports whether some of it can be received
 // from the nodes that are running.
 func (c *Core) catchUp() (p CatchUp, canProgress bool) {
-	// The first user or cluster setting also raises the feature level to where replicas acquire
-	// votes. No request needs those votes unless a bucket is linearizable.
+	// Replicas acquire Paxos votes from the feature level ring.Linearizable on. A cluster can reach
+	// that level without a linearizable bucket, through its first user or cluster setting. No
+	// request needs the votes then.
 	needsVotes := c.hasLinearizableBucket()
 	for part := range ring.Partition(ring.Partitions) {
 		isOwner := c.Env.Place.Owns(c.Env.Self, part)
@@ -204,9 +208,13 @@ func (c *Core) catchUp() (p CatchUp, canProgress bool) {
 		}
 
 		p.Partitions++
-		// Ordinary keys are received from each replica separately, so any source that is running
-		// allows progress. Moves and the recovery of a linearizable vote may need all replicas at
-		// once.
+		// This node owns the partition or, if isOwner is false, the partition is moving to it. It
+		// may wait for two kinds of sources:
+		//
+		//   - separateSources each send their ordinary keys, so any that is running allows
+		//     progress.
+		//   - jointSources serve a move or the recovery of a vote, which may need all of them at
+		//     once.
 		separateSources := c.Repair.CatchUp.Awaited(part)
 		jointSources := []ring.NodeID(nil)
 		if c.health.isCopy {
@@ -268,7 +276,8 @@ func (c *Core) hasLinearizableBucket() bool {
 }
 
 // isUnavailable reports whether there is no point in waiting for a peer. Shortly after a start, a
-// peer that is merely slow to connect can be taken for down, so it is given FreshWait.
+// peer that is merely slow to connect can be taken for down. Gossip therefore counts only once this
+// node has run for Config.FreshWait.
 func (c *Core) isUnavailable(id ring.NodeID) bool {
 	if c.Env.IsLost(id) || c.Env.Link(id).IsExcluded() {
 		return true

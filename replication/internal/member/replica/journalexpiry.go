@@ -41,7 +41,7 @@ const (
 	timerHorizon = MinuteMillis + 2*indexLead
 	// While the lower bound lags behind the wall clock by more than maxBoundLag, the timers from
 	// the index fire late. Writes then set timers for TTLs of up to untrustedHorizon, which covers
-	// the time that a clock takes to become trusted.
+	// the time that a clock takes to become trusted for purges; see clockskew.go in package env.
 	maxBoundLag, untrustedHorizon = 2000, timerHorizon + 10*MinuteMillis
 
 	maxTimerBytes, timerOverheadBytes = 8 << 20, 96
@@ -104,7 +104,7 @@ func (ts *expiryTimers) add(t expiryTimer) {
 	old, exists := ts.byID[t.timerID]
 	switch {
 	case ts.horizon != 0 && t.expires > ts.horizon, t.expires == old.expires:
-	// The index will provide the timer later, or the timer is set already.
+		// The index will provide the timer later, or the timer is set already.
 	case t.deadline == noDeadline && t.expires < old.expires:
 		// A write has replaced the value since the index was read.
 	case exists:

@@ -17,19 +17,29 @@ import (
 // those reads. See streamreceive.go for the writes.
 //
 // Both reads take their range from Work.Lower and Work.Upper, and their other parameters from a
-// [StreamStep], whose Selection says which objects the stream delivers. Among its flags,
-// WithRecords includes the Paxos records of linearizable keys, and NoObjects excludes all other
-// objects.
+// [StreamStep] (streamstep.go), whose Selection says which objects the stream delivers:
+//
+//   - The flag WithRecords includes the Paxos records of linearizable keys, and NoObjects excludes
+//     all other objects.
+//   - Each leaf of the partition's Merkle tree covers some of its keys. Complete lists the leaves
+//     whose objects the receiver already has, and the stream skips those.
+//   - With the flag OnlyLeaves, the sender responds with its leaves instead of objects, so that the
+//     receiver can compare them with its own.
+//
+// Paxos records travel with the sender's promise, its Paxos state for the partition. The promise
+// includes the purge generation, a counter that each purge of tombstones raises. See
+// acceptorrecovery.go for how the receiver uses them.
 
 const (
+	// HashBytes is the size of an object's hash in a list.
 	HashBytes = 8
 	// MaxHashes and maxHashReadBytes limit the objects that are read for one list of hashes. The
 	// first list of a partition that should be almost empty is limited to FirstHashes.
 	MaxHashes        = 8 << 10
 	FirstHashes      = 32
 	maxHashReadBytes = 8 << 20
-	// lockedObjects is the maximum number of objects processed per acquisition of a partition's
-	// lock.
+	// lockedObjects is the maximum number of objects that any work of this package processes per
+	// acquisition of a partition's lock.
 	lockedObjects = 32
 )
 
@@ -42,11 +52,14 @@ func (r *Replica) hashObjects(w *Work) error {
 	}
 
 	// The partition is almost empty if a single list of hashes covers all of it. Result.Later means
-	// that nothing was hashed, and that the receiver must try again later.
+	// that nothing was hashed, and that the receiver must try again later. With NoObjects, the list
+	// has only Paxos records, and says nothing about the size. With hasRemote, a build might have
+	// to read from an object store or a backup.
 	hasHashedAll := !w.Result.Later && len(w.Lower) == 0 && w.Upper == nil
 	if !hasHashedAll || StreamOf(w).Flags.Has(NoObjects) || r.objects.hasRemote {
 		return nil
 	}
+	// Build the tree if there is none, unless the partition's replicas have changed since w began.
 	if !r.objects.isStale(w) && r.Root(w.Part) == UnknownRoot {
 		_ = r.buildTree(w, w.Part) // after an error, anti-entropy builds it
 	}
@@ -138,8 +151,8 @@ func DecodeHashes(b []byte) HashSet {
 // readPage executes the request of a stream on the sender.
 func (r *Replica) readPage(w *Work) error {
 	s := StreamOf(w)
-	// The receiver of Paxos records needs the promise from before they were read; see
-	// acceptorrecovery.go.
+	// The header must have the promise from before the records were read, so it is read first. This
+	// also raises the sender's purge generation to that of the receiver, s.Gen.
 	s.Header.Promise = r.acceptor.promiseInGeneration(w.Part, s.Gen)
 	tree, _ := r.Tree(w.Part)
 	if tree != nil {
@@ -224,9 +237,12 @@ func (st *objectStore) missingPage(w *Work) error {
 	return it.Close()
 }
 
-// MayFreeSpace reports whether an encoded object has a deletion, or is a commit record that has
-// only floors, which delete records too. A receiver that is short of disk space is sent only such
-// objects.
+// MayFreeSpace reports whether storing an encoded object may delete data. A receiver that is short
+// of disk space is sent only such objects. There are two kinds:
+//
+//   - An object that has a deletion.
+//   - The commit record of a partition (see package cas), if it has no writes, but only floors. A
+//     floor acts like a tombstone for all linearizable keys with a prefix; see package floor.
 func MayFreeSpace(key, object []byte) bool {
 	o, err := version.DecodeObject(object)
 	if rec, _ := cas.RecordOf(o); rec.Exists() && cas.IsCommitKey(key) {

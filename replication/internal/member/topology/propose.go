@@ -58,7 +58,7 @@ func (p *proposeOp) Wake(e *env.Env) {
 		p.finish(e)
 		return
 	case p.manager.proposing[0] != p:
-	// It is queued, and its predecessor wakes it.
+		// It is queued, and its predecessor wakes it.
 	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
 		// This node may not propose while it knows no topology (Turn is 0), or takes part in a
 		// forced recovery (fence is set). Until it is ready, its proposal numbers may also repeat

@@ -42,8 +42,8 @@ var errUsersOnly = fmt.Errorf("%w: authentication is disabled, and this node doe
 	"machine", access.ErrUnauthenticated)
 
 // Login implements netquic.Authenticator. It refuses a connection only for an invalid token. Other
-// callers that are not authenticated get an error for each request instead, because released
-// clients, which send no token, would keep reconnecting until their deadline.
+// callers that are not authenticated get an error for each request instead, because clients of
+// older releases, which send no token, would keep reconnecting until their deadline.
 func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	who := access.Credentials{Token: from.Token, Certificate: from.Name,
 		Node: from.Role == netquic.RoleNode}
@@ -101,7 +101,7 @@ type conn struct {
 	starter  netquic.Starter  // likewise
 }
 
-// allow applies the check of a rule to a request.
+// allow applies the check of a rule to a request. Each kind of request has a rule; see rules.go.
 func (c *conn) allow(check check, req []byte) error {
 	for {
 		policy := c.guard.Policy()
