@@ -26,7 +26,7 @@ type Result struct {
 	Rate       float64 `json:"rate,omitempty"` // requested ops/s; 0 = closed loop
 	WarmupSecs float64 `json:"warmup_seconds,omitempty"`
 	Seed       uint64  `json:"seed"`
-	Verified   bool    `json:"verified"`
+	Verified   bool    `json:"verified"` // every read was checked against Spec.Ledger
 
 	Cluster *Cluster `json:"cluster,omitempty"` // set by the caller of Run
 
@@ -36,11 +36,11 @@ type Result struct {
 	Unstarted    uint64      `json:"unstarted,omitempty"`       // due, but never started
 	Operations   []Operation `json:"operations"`
 	Series       []Interval  `json:"series"`
-	Hash         string      `json:"hash,omitempty"`
+	Hash         string      `json:"hash,omitempty"`    // of all data read, in a deterministic run
 	Offence      string      `json:"offence,omitempty"` // the first wrong read
 	FirstError   string      `json:"first_error,omitempty"`
-	ClientBusy   float64     `json:"client_busy"` // CPU utilization, 0 to 1
-	ClientLag    float64     `json:"client_lag_p99_us"`
+	ClientBusy   float64     `json:"client_busy"`       // CPU utilization, 0 to 1
+	ClientLag    float64     `json:"client_lag_p99_us"` // scheduling delay in the load generator
 	AllocsPerOp  float64     `json:"allocs_per_op"`
 	Warnings     []string    `json:"warnings,omitempty"`
 	TargetStats  []Stat      `json:"target_stats,omitempty"`
@@ -178,6 +178,7 @@ func (r *runner) result() *Result {
 	return out
 }
 
+// fill adds the statistics of each kind of operation, and the time series, to out.
 func (r *recorder) fill(out *Result) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -209,6 +210,7 @@ func (r *recorder) fill(out *Result) {
 		out.Series = append(out.Series, v.summary(int64(i)*r.width, width))
 	}
 
+	// In an open loop, the histogram late records how late the dispatcher has woken up.
 	if r.late != nil {
 		out.ClientLag = max(out.ClientLag, micros(r.late.ValueAtQuantile(99)))
 	}

@@ -33,7 +33,7 @@ type decision uint8
 const (
 	keep     decision = iota
 	shadowed          // a newer version in the same snapshot stripe hides this one
-	dropped           // an obsolete tombstone, or an entry deleted by a range tombstone
+	dropped           // a needless tombstone, or deleted by a range tombstone or Env.Obsolete
 )
 
 var errOrder = errors.New("compaction input keys out of order")
@@ -52,9 +52,9 @@ var errOrder = errors.New("compaction input keys out of order")
 //   - A put that meets the same conditions gets sequence number 0. Every reader of the output reads
 //     at or after the put: all open snapshots do, as do readers that start later, and earlier
 //     readers have pinned the inputs. No older version of the key remains that could be ordered
-//     before it. This rule is optional, and is not applied to blocks that can be copied. It must
-//     not be applied to a reference, an entry whose value is in a value file, because the sequence
-//     number identifies that value.
+//     before it. This rule is optional, and is not applied if it would keep a compressed block from
+//     being copied unchanged; see run.go. It must not be applied to a reference, an entry whose
+//     value is in a value file, because the sequence number identifies that value.
 //   - Entries deleted by a range tombstone are dropped. No snapshot is older than these tombstones,
 //     so the deleted entries and their older versions are all in stripe 0.
 type versionFilter struct {

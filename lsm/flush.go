@@ -29,8 +29,9 @@ const (
 	retryMax = time.Second
 )
 
-// flushLoop writes frozen memtables, which take no more writes, to level 0, oldest first. After a
-// transient failure, such as a full disk, it retries until writes can resume.
+// flushLoop writes frozen memtables, which take no more writes, to SSTables, oldest first. These go
+// to level 0, except for appended keys; see appendedAfter. After a transient failure, such as a
+// full disk, flushLoop retries until writes can resume.
 func (db *DB) flushLoop() {
 	defer db.loops.Done()
 	pause := retryMin
@@ -108,7 +109,8 @@ func (db *DB) flushOldest() error {
 	db.pace.flushBegan = began
 	db.mu.Unlock()
 
-	// Recycling such a segment would cause needless disk writes; see isMostlyUnsynced.
+	// Recycling a WAL segment whose records are mostly unsynced would cause needless disk writes;
+	// see isMostlyUnsynced.
 	if m.isMostlyUnsynced(db.wal.Load().Durable()) {
 		db.segments.PreventReuse(m.segment)
 	}
@@ -116,7 +118,7 @@ func (db *DB) flushOldest() error {
 	db.published.Wait(m.lastSeq) // until all reserved entries are inserted
 
 	// Write the SSTable, and install it with an edit that makes the WAL segment of m obsolete.
-	isLarge := 2*m.used > int64(len(m.arena.Bytes))
+	isLarge := 2*m.used > int64(len(m.arena.Bytes)) // m is over half full; for the estimates below
 	e := &manifest.Edit{LogSegment: m.next.segment, LogStart: m.next.start, LastSeq: m.lastSeq}
 	s := db.acquireTables() // this goroutine has installed all older memtables
 	added, err := db.writeMemtable(m, s.version)
@@ -135,7 +137,8 @@ func (db *DB) flushOldest() error {
 		return err
 	}
 
-	// Update the estimates that control throttling and compactions.
+	// Update the estimates that control throttling (db.pace, write_stall.go), the compactions of
+	// idle periods (db.writeIdle, idle.go) and those during bulk writes (db.bulk, compact_bulk.go).
 	event := Event{Kind: EventFlush, Duration: time.Since(began)}
 	db.mu.Lock()
 	raw := uint64(0)
@@ -216,7 +219,7 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	deleted := db.ranges.stableLocked(m.lastSeq).View()
 	expired := db.expiry.horizonLocked()
 	ranges := db.ranges.live
-	isBriefRun := !db.valueGarbage.hasKeptUpLocked() // may be short-lived; see value_close.go
+	isBriefRun := !db.valueGarbage.hasKeptUpLocked()
 	db.mu.Unlock()
 
 	if m.entries == 0 {
@@ -224,7 +227,9 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	}
 
 	// Prepare the output. w.shadow estimates the garbage that the new entries cause in older
-	// SSTables and, in a short-lived process, in value files; see shadowEstimator.
+	// SSTables; see shadowEstimator. isBriefRun means that the database was opened so recently that
+	// it may be closed before background work has collected the garbage in value files. Close then
+	// does that work, so w.shadow estimates that garbage too; see value_close.go.
 	var yielder procs.Yielder
 	it := m.newIter(db.sortMemtable(m, m.lastSeq, &yielder))
 	mark := db.dirSync.Mark()
@@ -240,8 +245,10 @@ func (db *DB) writeMemtable(m *memtable, older *version) ([]LevelTable, error) {
 	}
 	w.Clear(deleted.Newest()) // records that these range tombstones have been applied
 
-	// WAL replay does not separate values, because otherwise each run of a short-lived program
-	// would leave a value file.
+	// WAL replay, in which older is nil, does not separate values, because otherwise each run of a
+	// short-lived program would leave a value file. If m had to wait for an earlier flush, the
+	// output may write two value files at once to catch up. The keys after treeEnd get an SSTable
+	// of their own; see flushOutput in flush_output.go.
 	out := &flushOutput{keys: w, separates: db.opts.SeparateValues && older != nil,
 		isBehind: m.wasQueued, cleared: deleted.Newest()}
 	if older != nil && db.opts.Tier.Store == nil { // tiering chooses its own boundaries
@@ -474,8 +481,8 @@ func (db *DB) resumeWrites() error {
 		return err // still no disk space: the next memtables would have no WAL segment
 	}
 
-	// The flushes have made the failed WAL obsolete, so its replacement may get records.
-	// commit.unproven, which replaceLog has set, kept it empty until now.
+	// The flushes have made the failed WAL obsolete, so its replacement may get records. While
+	// commit.unproven is set (by replaceLog), even Close writes nothing to the new WAL.
 	db.commit.Lock()
 	db.commit.unproven = nil
 	db.commit.Unlock()

@@ -35,7 +35,7 @@ type scrubber struct {
 	manifest scrubMark // of the manifest and CURRENT
 
 	manifestBytes atomic.Int64 // estimated size of the manifest at its last scrub
-	bytesLeft     int64        // sum of bytesDue over the current SSTables; guarded by DB.mu
+	bytesLeft     int64        // SSTable bytes that this pass has yet to read; guarded by DB.mu
 
 	// A pass ends when every file that existed at its start has been scrubbed or deleted.
 	pass        atomic.Uint64 // number of the current pass; 0 during Open
@@ -210,7 +210,7 @@ func (r *scrubRun) plan() []scrubItem {
 	items := r.db.scrub.items()
 	sortScrub(items)
 
-	// The rate must earn the sizes of the files plus a correction, the variable ahead. It adds the
+	// The rate must earn the sizes of the files plus a correction. That correction, ahead, adds the
 	// bytes that were skipped, and subtracts those that are already earned or have been read.
 	ahead := r.skippedBytes - int64(r.earned)
 	if len(items) > 0 && items[0].mark == r.current {

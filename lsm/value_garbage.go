@@ -22,8 +22,9 @@ import (
 type garbageEstimator struct {
 	db *DB
 
-	// obsoleted estimates the bytes of separated values that the flushes of a short-lived process
-	// have replaced or deleted; see collectValuesAtClose in value_close.go.
+	// obsoleted estimates the bytes in value files that flushes have replaced or deleted soon after
+	// Open. If the database is closed before background work has collected them, Close does so; see
+	// collectValuesAtClose in value_close.go.
 	obsoleted atomic.Uint64
 
 	isRunning bool
@@ -124,7 +125,7 @@ func (g *garbageEstimator) pass(last sstable.Seq) {
 	g.isStale = g.isStale || mustRetry
 	g.isRunning = false
 	g.passes++
-	db.writeIdle.armLocked()
+	db.writeIdle.armLocked() // the new estimates may call for work in an idle period; see idle.go
 	db.work.Broadcast()
 }
 

@@ -183,10 +183,11 @@ func (r *replayer) apply(record []byte) error {
 	return nil
 }
 
-// hasCut implements rangedel.Cuts during replay, when there are no snapshots. A cut is a sequence
-// number at which the older range tombstones must stay separable from the newer ones. The only cut
-// is between the flushed and the replayed tombstones, and only if the memtable is kept: manifest
-// edits before its flush must be able to find the flushed ones.
+// hasCut implements rangedel.Cuts during replay. A cut is a sequence number at which the older
+// range tombstones must stay separable from the newer ones. There are no snapshots yet, so replay
+// normally needs no cut. The exception is a full disk, on which the replayed memtable is kept.
+// Manifest edits before its flush must be able to find the tombstones that were already flushed, so
+// there is a cut between those and the replayed ones.
 func (r *replayer) hasCut(from, to sstable.Seq) bool {
 	return r.isSingleMemtable && from <= r.db.lastSeq && r.db.lastSeq < to
 }
@@ -211,11 +212,12 @@ func (r *replayer) rotate() (err error) {
 	return err
 }
 
-// finish flushes the memtable being filled or, in read-only mode, adds it to full.
+// finish flushes the memtable being filled or, in read-only mode, adds it to full. With
+// isSingleMemtable, it stays in r.mem. A memtable that is kept will be read, so it gets an index.
 func (r *replayer) finish() error {
 	m := r.mem
 	if m != nil && (r.isSingleMemtable || r.db.opts.ReadOnly) {
-		m.index.Build(uint32(m.used/8), m.entries)
+		m.index.Build(uint32(m.used/8), m.entries) // offsets in the index count 8-byte words
 		m.isUnindexed = false
 	}
 	if m == nil || r.isSingleMemtable {

@@ -160,10 +160,11 @@ type clientStream struct {
 
 // enqueue takes a slot for a request, and queues the request for the writer goroutine. It waits for
 // send quota until ctx is done or the deadline passes. It returns errDraining if the stream accepts
-// no more calls. After a success, the caller must release the slot. minMargin is the lowest margin
-// of a timed request, which call raises after a late arrival. A timed request states when it was
-// sent, and its margin is how long it may then be in transit; see "Deadlines" in the package
-// documentation.
+// no more calls. After a success, the caller must release the slot.
+//
+// A timed request states when it was sent, and its margin is how long it may then be in transit;
+// see "Deadlines" in the package documentation. minMargin is the lowest margin to use, which call
+// raises after a late arrival.
 func (stream *clientStream) enqueue(ctx context.Context, deadline time.Time,
 	minMargin time.Duration, req, dst []byte, persist persistence) (*callSlot, error) {
 	w := stream.out
@@ -284,8 +285,8 @@ func (stream *clientStream) release(slot *callSlot) {
 
 // call sends one request on this stream and waits for its response. If retry is true, the request
 // had no effect and may be resent on another connection. needsTimer means that ctx does not enforce
-// the deadline. The parameter persist says how long the caller keeps trying this server; see
-// silence.go.
+// the deadline. The parameter persist says whether the caller keeps trying this server until the
+// deadline, until the connection ends, or only until the server falls silent; see silence.go.
 //
 // The server refuses a timed request that was in transit for longer than its margin. Such a request
 // has had no effect, so call repeats it here with twice the margin, until the deadline.

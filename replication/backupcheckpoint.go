@@ -97,8 +97,9 @@ func (n checkpointNode) Peers() checkpoint.Peers {
 		case e.PeerSupports(m.ID, ring.Transactions):
 			p.Supporting = append(p.Supporting, m.ID)
 		case !l.ReleaseStale && (l.Older || l.Level > 0):
-			// The member has gossiped on this connection, so its version is known (ReleaseStale is
-			// false). It lacks transactions, so the feature level cannot rise to theirs.
+			// The member has gossiped on this connection (ReleaseStale is false), and its version
+			// is known: it runs version 0.1 (Older), or has reported its highest feature level. It
+			// lacks transactions, so the feature level cannot rise to theirs.
 			p.IsLevelFixed = true
 		}
 	}

@@ -41,7 +41,7 @@ func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write exec
 	return wire.AppendMultiAnswer(dst, kind, resps)
 }
 
-// responseRoom counts the bytes that remain in the response to a multi-key read. It becomes
+// responseRoom counts the bytes that remain in the response to a multi-key read. The count becomes
 // negative when a read does not fit. A nil responseRoom is unlimited.
 type responseRoom struct {
 	atomic.Int64

@@ -10,7 +10,7 @@ const (
 	// FreeBytes is how much a Lease holds before it uses its account. It belongs to the fixed cost
 	// of a connection, and lets every client make small requests however short memory is.
 	FreeBytes = 16 << 10
-	// A Lease reserves ahead as much as it holds, within these bounds.
+	// A Lease reserves slack for later additions: as many bytes as it holds, within these bounds.
 	minSlackBytes = 16 << 10
 	maxSlackBytes = 128 << 10
 )

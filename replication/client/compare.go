@@ -73,7 +73,8 @@ func digestPrefix(pairs []Pair) int {
 }
 
 // unconfirmed returns the indexes of the pairs that the digests of a quorum do not confirm. It asks
-// each member for one digest of all its keys, so a mismatch leaves all of those unconfirmed.
+// each member for one digest over all keys that are assigned to that member, so a mismatch leaves
+// all of those keys unconfirmed.
 func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes []int) {
 	t := c.table()
 	if t.ring == nil || t.stale {

@@ -47,7 +47,7 @@ const (
 
 // binaryCommand describes an opcode. A command on the server, such as stats, has the field server.
 // Any other is a key command: it has a verb and a key, and returns a CAS value unless it is a
-// delete. extras is the required length of the extras.
+// delete or a quiet write. extras is the required length of the extras.
 type binaryCommand struct {
 	server     *serverCommand
 	verb       verb
@@ -191,6 +191,7 @@ func (q *request) appendPacket(out []byte, status uint16, key, value string) []b
 	return append(append(out, key...), value...)
 }
 
+// appendBinaryResult appends the response to a key command.
 func (q *request) appendBinaryResult(out, key []byte, r *result) []byte {
 	if !q.returnsKey {
 		key = nil
@@ -218,6 +219,7 @@ func (q *request) appendBinaryResult(out, key []byte, r *result) []byte {
 	return q.appendHeader(out, binaryOK, r.cas, packetSizes{})
 }
 
+// appendBinaryReply appends the response to a command on the server.
 func (q *request) appendBinaryReply(out []byte, r *reply) []byte {
 	for _, stat := range r.stats {
 		out = q.appendPacket(out, binaryOK, stat[0], stat[1])

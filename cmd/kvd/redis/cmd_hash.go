@@ -271,7 +271,7 @@ func hincrByFloat(c *call) error {
 	return err
 }
 
-// scanFields returns HSCAN or SSCAN.
+// scanFields returns the handler of HSCAN or SSCAN.
 func scanFields(kind hashpages.Kind) func(c *call) error {
 	return func(c *call) error {
 		o, err := parseScan(c.name, c.args[2], c.args[3:])

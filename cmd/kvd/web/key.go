@@ -36,10 +36,10 @@ func (h handler) get(w http.ResponseWriter, r *http.Request) error {
 		return refuse(http.StatusNotFound, "key not found")
 	case r.Header["If-Match"] != nil && !isListed(r, "If-Match", tag):
 		return refuse(http.StatusPreconditionFailed, "If-Match does not list the ETag of the key")
+	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
 		// The ETag is a version in a linearizable bucket, and otherwise a causal context; see
 		// etag.go. A causal context in If-None-Match never causes 304; only a version or * does.
 		// An empty tag matches only *.
-	case v.Version > 0 && isListed(r, "If-None-Match", tag), isListed(r, "If-None-Match", ""):
 		w.WriteHeader(http.StatusNotModified)
 	case len(v.All) == 1:
 		respond(w, http.StatusOK, typeOf(v.All[0]), v.All[0])

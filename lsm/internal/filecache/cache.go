@@ -99,7 +99,8 @@ func (c *Cache) ReserveWriter() bool {
 // ReleaseWriter ends a reservation of ReserveWriter.
 func (c *Cache) ReleaseWriter() { c.writers.Add(-1) }
 
-// Stats returns the number of descriptors within the limit, and how often a file has been reopened.
+// Stats returns the number of descriptors that count toward the limit, including those of writers,
+// and how often a file has been reopened.
 func (c *Cache) Stats() (open int, reopens uint64) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -141,8 +142,9 @@ func (c *Cache) takeSlot() (limit int, evicted bool) {
 	defer c.mu.Unlock()
 
 	for c.slots >= c.limitLocked() {
-		// Wait if all slots are being opened or closed. A contested cache also waits for those,
-		// because another goroutine could take a descriptor that it closes.
+		// If all slots are being opened or closed, there is no file to evict, so wait. A contested
+		// cache waits while any slot is in that state, because another goroutine could take the
+		// descriptor of a file that it evicts.
 		if c.clock.Len() == 0 || (c.isContested && c.clock.Len() < c.limit) {
 			c.changed.Wait()
 			continue

@@ -47,7 +47,8 @@ func (v *View) Newest() sstable.Seq {
 	return v.layers[len(v.layers)-1].newest
 }
 
-// ExtraSearches returns how many of the searches so far [Layers.Merged] would have saved.
+// ExtraSearches returns how many of the searches so far [Layers.Merged] would have saved. It
+// assumes that two layers remain: the newest one, and all others merged.
 func (v *View) ExtraSearches() int { return v.seeks * max(len(v.layers)-2, 0) }
 
 // Over returns the sequence number of the newest tombstone that covers user, or 0 if there is none.
@@ -86,7 +87,7 @@ func (v *View) find(layer int, user []byte) (i int, in bool) {
 // [v.from, v.to) to the keys around user for which each of them gives the same result.
 func (v *View) seek(user []byte) {
 	if user == nil {
-		user = []byte{} // Find would take nil for the end of the key space
+		user = []byte{} // compaction.RangeTombstones.Find takes nil for the end of the key space
 	}
 
 	v.seq = 0

@@ -28,8 +28,8 @@ type Cursor struct {
 	unconfirmed Set     // partitions that were scanned without all owners, or during a move
 	scanning    Set     // partitions of the scan in progress
 	scanFrom    ScanKey // where that scan continues
-	// scanStuck is since when the scan has been stuck or, between scans, since when the next one
-	// has been postponed.
+	// scanStuck is the time at which the scan became stuck or, between scans, at which the next one
+	// was first postponed.
 	scanStuck stuckSince
 	// rescanned spaces out the scans of unconfirmed partitions. It is the time at which such a scan
 	// last began, or ended and left partitions unconfirmed.
@@ -38,13 +38,13 @@ type Cursor struct {
 
 // journal is the state of a watcher for one member.
 type journal struct {
-	Position     // its disk is 0 until the member has responded or a marker has named it
+	Position     // Disk is 0 until the member has responded or a marker has named its disk
 	streamed Set // partitions for which it is a pending source
 	missed   Set // unconfirmed partitions of which it may have keys that the scan has not seen
 	stuck    stuckSince
 }
 
-// stuckSince is the time in Unix milliseconds since which a part of the cursor has been unable to
+// stuckSince is the time, in Unix milliseconds, at which a part of the cursor became unable to
 // advance, or 0. A wrong clock only makes the watcher give up earlier or later.
 type stuckSince int64
 

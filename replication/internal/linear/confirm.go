@@ -114,8 +114,9 @@ func (lm *Mode) SendConfirms() {
 }
 
 // confirmMessage responds to a MsgConfirm, or records the round-trip time of a response. It runs in
-// a stateless shard (see env.Stateless), which has no leaders. The core therefore also passes a
-// response to Confirmed, in the data shards of its entries.
+// a stateless shard (see env.Stateless), whereas each leader runs in the data shard of its
+// partition. The core therefore also passes a response to Mode.Confirmed, in the data shard of each
+// entry.
 func (lm *Mode) confirmMessage(from ring.NodeID, m *env.Message) {
 	e := lm.env
 	if m.Flags&env.FlagReply != 0 {

@@ -15,9 +15,10 @@ import (
 )
 
 // This file checks the invariant S14 of docs/guarantees.md: values expire on time and never return,
-// even if a minority of the clocks is wrong. A node compares its clock with those of the members
-// that keep time, which are its reference; see env.Env.Clocks. Purging an expired value removes its
-// bytes, and leaves a sibling that is marked as Emptied.
+// even if a minority of the clocks is wrong. The members that keep time are those that hold data
+// and have not been declared dead. Their clocks are the reference with which a node compares its
+// own; see env.Env.Clocks. Purging an expired value removes its bytes, and leaves a sibling that is
+// marked as Emptied.
 
 // Simulated values have a TTL of up to simTTL. Those of the first client have simLongTTL, which is
 // longer than the replicas take to converge after the faults end.
@@ -67,8 +68,8 @@ func (n *Node) mayHaveBadClock() bool {
 }
 
 // clockLag returns how many milliseconds the time by which n judges expiry may lag behind its own
-// clock: zero while a majority confirms that clock, and otherwise back to the earliest peer clock
-// that it knows.
+// clock. While a majority confirms that clock, n uses it, and the lag is zero. Otherwise n may use
+// a time as early as the earliest peer clock that it knows.
 func (n *Node) clockLag() (lag int64) {
 	if !n.Up {
 		return 0
@@ -115,8 +116,9 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 	}
 }
 
-// unexpired checks S14: a node returns no value that had expired by its verified clock when the
-// request arrived.
+// unexpired fails the simulation (S14) if the response a contains a value that had expired when the
+// request arrived. The parameter arrived is that time in Unix milliseconds, by the clock of n minus
+// its clockLag.
 func (k *Checker) unexpired(n *Node, key string, a wire.Answer, arrived int64) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(arrived) {
@@ -155,6 +157,7 @@ func (s *Cluster) checkUnexpiredReadable() {
 		var want []string
 		stored := s.ByID[s.Place.Owners(part)[0]].Disk.Live.Object(part, []byte(key))
 		for _, sib := range stored.Siblings {
+			// The check covers only values that expire more than a minute from now.
 			if sib.Expires > 0 && !s.hasPassed(sib.Expires-uint64(time.Minute.Milliseconds())) {
 				want = append(want, s.Checker.byDot[fmt.Sprint(key, sib.Dot)].value)
 			}
@@ -200,7 +203,7 @@ func (s *Cluster) expire() {
 
 	end := s.Net.Now() + 10*time.Minute
 	for s.Failure == "" {
-		indexed, _, _ := s.CountStored()
+		indexed, _, _ := s.CountStored() // the entries of the expiry indexes on all disks
 		if indexed == 0 {
 			break
 		}

@@ -190,6 +190,8 @@ func (w *Watcher) checkOrder(key string, a wire.Answer) {
 		})
 	}
 
+	// clock belongs to this event, and h.clock to the earlier ones. A write is new if only this
+	// event covers it, and kept if both this event and an earlier one do.
 	isNew := func(d version.Dot) bool { return clock.Covers(d) && !h.clock.Covers(d) }
 	isKept := func(d version.Dot) bool { return clock.Covers(d) && h.clock.Covers(d) }
 	for _, v := range values {
@@ -301,6 +303,7 @@ func (s *Cluster) checkRestoredWatcher() {
 	w := r.Watch(s.Setup.watchBucket())
 	w.cursor = s.watcher.cursor
 	w.copy = s.watcher.copy
+	// The copy can be checked only after the restored replicas have converged.
 	r.BeginConvergence().Await(r.maxMissingBytes(), afterRandomFaults, r.Checker.Converged)
 	w.CheckCopy()
 	s.Counters["watchers of a restored cluster"]++

@@ -58,7 +58,7 @@ func (env *Env) hasCredentials() bool { return env.Client.Name != "" || env.Clie
 
 // applyConnectionDefaults selects the node of a client command from the user's profile, or else
 // selects the packaged service. Each source provides the address, the trust and the credentials
-// together. If the user names a node or a way to verify one, no source applies, so their
+// together. If the user names a node or a way to verify one, no source applies, so the default
 // credentials never reach an address that the user named.
 func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources) error {
 	if cmd.Flags().Lookup("addr") == nil {

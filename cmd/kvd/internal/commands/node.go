@@ -248,8 +248,8 @@ func changeCommand(env *cli.Env, cmd *cobra.Command,
 }
 
 // applyChange takes two requests. The first (Members with the argument true) only returns the plan,
-// which the user confirms. The second applies the change. It carries the basis of the plan, which
-// identifies the topology for which that was made, so the cluster rejects it if the topology has
+// which the user confirms. The second applies the change. It carries Plan.Basis, which identifies
+// the topology on which the plan is based, so the cluster rejects the change if the topology has
 // changed meanwhile.
 func applyChange(ctx context.Context, env *cli.Env, client *client.ClusterClient,
 	c ring.Change, agreed, onlyPlan bool) error {

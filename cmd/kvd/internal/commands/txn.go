@@ -79,7 +79,8 @@ func txnCommand(env *cli.Env) *cobra.Command {
 	return cmd
 }
 
-// txnInDoubtError replaces the hint for a single write.
+// txnInDoubtError is a client.ErrInDoubt with a hint for a transaction. The default hint of package
+// cli concerns a single put or del, and calls a retry safe.
 type txnInDoubtError struct{ error }
 
 func (e txnInDoubtError) Unwrap() error { return e.error }

@@ -62,9 +62,11 @@ func newResources(c server.Config, log *slog.Logger) (*resources, error) {
 }
 
 // ownedMemory returns the server.Config.Memory of a node that has its process to itself: --memory
-// if that is set, and otherwise the detected limit. If the sizes that the operator has set, such as
-// --cache, do not fit in the detected limit, the result stays 0, which means unset. Those sizes
-// then cause only a warning.
+// if that is set, and otherwise the detected limit.
+//
+// The sizes that the operator has set, such as --cache, may not fit in the detected limit. The
+// result is then 0, which means unset: the server refuses to start if the sizes do not fit in
+// Config.Memory, but only warns if that field is unset.
 func ownedMemory(c server.Config) int64 {
 	if p := c.MemoryPlan(); c.Memory == 0 && p.Fits() && p.Total <= procs.MemoryLimit() {
 		return p.Total
@@ -81,16 +83,21 @@ func connectionLimit(files int) int {
 
 const minConnections = 8
 
-// connectionMemory returns the part of a node's memory that its TCP connections may use. What
-// exceeds connectionShare is taken from the budget for requests.
+// Two amounts govern the memory of TCP connections. connectionMemory is the most that they may use.
+// connectionShare is how much they can use without borrowing. The memory that they use beyond it is
+// charged to the budget for requests; see connlimit.Pool.BorrowAbove.
+
+// connectionMemory returns the limit on the memory of all TCP connections: half of the node's
+// memory beyond the first baseBytes, but enough for minConnections.
 func connectionMemory(total int64) int64 {
 	const baseBytes = 96 << 20
 	return max((total-baseBytes)/2, minConnections*connlimit.ActiveBytes)
 }
 
-// connectionShare returns the memory that the other shares leave to TCP connections, which borrow
-// the rest from the budget for requests. If the operator has oversized the engine, the share is
-// raised so that connections borrow at most 13/16 of that budget, and cannot starve small requests.
+// connectionShare returns the memory that TCP connections can use without borrowing. Normally that
+// is what the plan leaves unassigned. If the operator has oversized the engine, little is left. The
+// share is then raised so that connections borrow at most 13/16 of the budget for requests, and
+// cannot starve small requests.
 func connectionShare(p server.MemoryPlan) int64 {
 	return max(p.Total-p.Engine-p.Indexes-p.Requests, connectionMemory(p.Total)-p.Requests/16*13, 0)
 }
@@ -103,8 +110,10 @@ func (r *resources) limitHeap(pinned int64) {
 	}
 }
 
-// heapLimit returns Go's memory limit. It leaves some memory for the program's code, socket buffers
-// and the page cache. It stays above the request budget, or the collector would run all the time.
+// heapLimit returns Go's memory limit. That limit does not count memory outside the Go heap, so the
+// memtables, the block cache and the pinned bytes are subtracted, as is headroom for the program's
+// code, socket buffers and the page cache. The result stays above the request budget, or the
+// collector would run all the time.
 func heapLimit(p server.MemoryPlan, pinned int64) int64 {
 	headroom := 12<<20 + p.Total/8
 	return max(p.Total-headroom-p.Engine-pinned, p.Requests/2*3)

@@ -20,8 +20,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// maxQueued limits the jobs of one queue, so that a hash tag with slow scripts cannot use up the
-// invocations of its node.
+// maxQueued limits the jobs of one queue, so that a hash tag with slow scripts cannot use up its
+// node's capacity for invocations; see leader.
 const maxQueued = 4096
 
 // leader executes the commands that the members of a cluster send to this node as the leader of
@@ -104,7 +104,8 @@ func (l *leader) handle(ctx context.Context, deadline time.Time, payload []byte)
 	}()
 
 	mayHaveRun = true
-	// The meter reserves the command's memory, and Retry runs the job again if that was short.
+	// The meter reserves the command's memory. If the job needs more than it can reserve at once,
+	// Retry waits for that memory and runs the job again.
 	err = meter.Retry(ctx, func() error {
 		j := &job{do: command.Do, keys: r.keys[:r.reads], mode: r.mode, meter: meter,
 			result: command.Result, invocation: ctx, done: make(chan struct{})}

@@ -22,7 +22,7 @@ type Command struct {
 	// Remote lets the command run at the partition leader. If it is nil, a cluster member runs the
 	// command itself, and it is atomic only for each key.
 	Remote Remote
-	// Counter is set if the command may only add to the integer in its one key.
+	// Counter is set for an increment: a command that only adds to the integer in its one key.
 	Counter Counter
 	// Multi is set for a MULTI without WATCH, which runs even if it cannot be atomic.
 	Multi Multi
@@ -80,15 +80,16 @@ type Job struct {
 // Decoder decodes what Remote.AppendRequest has appended. The Job may retain request.
 type Decoder func(request []byte, g *access.Guard) (Job, error)
 
-// Group is a prefix of a Batch whose commands are one request to the store each. An event loop can
-// start those requests without waiting for them; see Executor.Prepare and eventloop.go.
+// Group is a prefix of a Batch in which each command needs one request to the store. An event loop
+// can start those requests without waiting for them; see Executor.Prepare and eventloop.go.
 type Group interface {
 	// Start queues the requests for tcp.Options.Submit, and resumes w after the last response.
 	Start(w Waiter)
 	// TryFinish processes the responses without blocking, and reports whether all commands are
 	// complete.
 	TryFinish() bool
-	// Finish completes the commands as Executor.Run does, and ends the Group. It does not block if
+	// Finish completes the commands as Executor.Run does, and ends the Group. Like Run, it returns
+	// the width for the next call and the time that the slowest command took. It does not block if
 	// TryFinish has succeeded.
 	Finish() (next int, slowest time.Duration)
 }

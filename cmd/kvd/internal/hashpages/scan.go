@@ -24,7 +24,7 @@ const (
 	maxScanBytes = 1 << 20
 )
 
-// All returns all fields. Those of a single value are in insertion order. Without withValues, the
+// All returns all fields. Those of a small hash are in insertion order. Without withValues, the
 // values may be missing.
 func (h *Hash) All(withValues bool) ([]Field, error) {
 	if h.table == nil {
@@ -153,7 +153,7 @@ func (r *root) cursorTag() uint64 {
 
 // Scan returns about count fields and the cursor at which to continue, which is 0 at the end. A
 // scan begins with cursor 0, and returns every field that exists throughout. It returns a field
-// twice only if the hash changes its format meanwhile. A single value is returned at once.
+// twice only if the hash changes its format meanwhile. A small hash is returned in one step.
 func (h *Hash) Scan(cursor uint64, count int, withValues bool) (fields []Field, next uint64,
 	err error) {
 	t := h.table

@@ -44,8 +44,9 @@ func digestOf(values []value) (d digest) {
 
 func digestOfRead(v client.Values) digest { return digestOf(valuesOf(v, time.Time{})) }
 
-// targetState is what a comparison and a write need of a read of the target. It omits the values,
-// whose size has no relation to that of the batch.
+// targetState is what a comparison and a write need of a read of the target. It has a digest in
+// place of the values, because a small batch of events can name keys whose values in the target are
+// large.
 type targetState struct {
 	digest     digest
 	context    []byte
@@ -105,11 +106,14 @@ const (
 	entryBytes = 64
 )
 
-// sourceCache has the digests of the latest states that the mirror has read from the source. Each
-// write of the mirror comes back as an event in the target's feed. If the event matches the cache,
-// the mirror need not read the source again to compare the key. The cache is never the basis of a
-// write. For a key of a linearizable bucket, it has instead the version that the mirror has last
-// read or written in the target.
+// sourceCache lets the mirror skip keys whose state it already knows. Each write of the mirror
+// comes back as an event in the target's feed. If the event matches the cache, the mirror need not
+// read the source again to compare the key; see copier.isCached. The cache is never the basis of a
+// write. What it holds for a key depends on the bucket:
+//
+//   - In an ordinary bucket, it is the digest of the latest state read from the source.
+//   - In a linearizable bucket, it is the version that the mirror has last read or written in the
+//     target, converted to the type digest. An event with that version shows no further change.
 //
 // To bound the memory, the map current replaces previous when it is full.
 type sourceCache struct {

@@ -21,6 +21,8 @@ const (
 	maxUnpackDepth = 1000
 )
 
+// Each function returns how many values on top of the Lua stack are its results. unpack subtracts 1
+// to omit the offset that unpackValues puts below the values.
 var msgpackLibrary = library{
 	"pack":       msgpackPack,
 	"unpack":     func(m *machine) int { return m.unpackValues(0, math.MaxInt32) - 1 },

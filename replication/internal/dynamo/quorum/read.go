@@ -25,7 +25,9 @@ import (
 // repair completes before the response, so that a later read cannot return an older value.
 //
 // If a replica fails, the read queries the next one. If a replica is only slower than usual, the
-// read hedges: it queries the next one too, and uses the responses that arrive first.
+// read hedges: it queries the next one too, and uses the responses that arrive first. Besides the
+// owners of the partition, it may query fallback replicas, which store writes while an owner is
+// down; see countedResponses.
 //
 // Identical reads share a getOp, which is one round of queries; see startGet. The getOp is
 // registered with env.Env under its id, by which responses and timers reach it. readrepair.go has
@@ -349,7 +351,8 @@ func (g *getOp) readAck(e *env.Env, from ring.NodeID, m *env.Message) {
 	g.check(e)
 }
 
-// retain reserves the memory for an object of n bytes, or fails the read and returns false.
+// retain reserves the memory for an object of n bytes, or fails the read and returns false. All
+// waiters share the object, so it is charged once, to the first of them.
 func (g *getOp) retain(e *env.Env, n int) bool {
 	if e.Retain(g.waiters[0].from, n) {
 		return true

@@ -53,7 +53,9 @@ import (
 	"kvd/replication/ring"
 )
 
-// Reports exchanges the progress of rebalancing with the other members. See topology.Reports.
+// Reports exchanges the progress of rebalancing with the other members. The Note methods record
+// this node's progress with a partition, Send sends it to a member, and the others query what this
+// node or its peers have reported. topology.Reports documents each method.
 type Reports interface {
 	NoteStreamed(part ring.Partition, source ring.NodeID)
 	NoteFailed(part ring.Partition, faulty ring.NodeID)
@@ -198,7 +200,7 @@ func (s *Services) Tick() {
 	s.TombstoneGC.tick()
 }
 
-// NextWake returns the latest time at which a subsystem needs a tick.
+// NextWake returns the time by which the next tick must run.
 func (s *Services) NextWake() time.Duration {
 	return min(s.AntiEntropy.next, s.TombstoneGC.next, s.Incoming.next, s.Cleanup.next,
 		s.nextIngest, s.Expiry.nextWake())

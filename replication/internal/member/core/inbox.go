@@ -114,8 +114,8 @@ func (in *inbox) AddMessage(from ring.NodeID, msg []byte) {
 	}
 
 	in.put(shardOfMessage(m), input{from: from, message: m})
-	// Both a partition leader and the recovery of an acceptor collect promises. Each ignores those
-	// for other rounds and other holders.
+	// Both a partition leader and the recovery of an acceptor, which runs in the control shard,
+	// collect promises. Each ignores a promise that is for another round or another proposer.
 	if m.Kind == env.MsgPaxos && paxosKind(m) == cas.Promised {
 		in.put(env.Control, input{task: func() { in.core.promised(from, m) }})
 	}
@@ -223,6 +223,8 @@ func shardOfMessage(m *env.Message) uint8 {
 		return env.Stateless
 	}
 
+	// A replication mode numbers its own message kinds from FirstModeKind, and each of those
+	// messages concerns one key; see mode.go in package env.
 	if m.Kind >= env.FirstModeKind {
 		return env.ShardOf(ring.PartitionOf(m.Key))
 	}

@@ -89,8 +89,8 @@ func (t *latency) HedgeDelay() time.Duration {
 
 func (t *latency) upperEstimate() time.Duration { return t.mean.get() + 4*t.deviation.get() }
 
-// SilentAfter is how long a node may leave requests without a response, although it may return
-// pings, before other nodes take its place.
+// SilentAfter is how long requests to a node can go without a response before other nodes take its
+// place. That applies even if the node still returns pings.
 const SilentAfter = 250 * time.Millisecond
 
 // silentRoundTrips extends SilentAfter for a distant peer. A request that is forwarded to a new
@@ -103,12 +103,21 @@ func (t *traffic) MinRoundTrip() time.Duration {
 	return roundTrip
 }
 
-// silent reports whether requests or probes have gone without a response for too long, or the peer
-// has reported a stalled disk. It differs from Env.IsSilent (probe.go), which is false for a peer
-// that still returns pings.
+// Several predicates judge a peer. They differ in their evidence:
+//
+//   - Env.IsSilent (probe.go): pings have gone without a response for too long. A peer that is only
+//     slow to serve requests is not silent in this sense.
+//   - Env.IsFailing: the peer is unreachable, is silent in that sense, or has a stalled disk.
+//   - traffic.silent: requests or pings have gone without a response for SilentAfter or more, or
+//     the disk is stalled. Env.IsResponsive is its opposite for a reachable peer.
+//   - Env.IsStuck: requests have gone without a response for much longer than is usual for the
+//     peer. It ignores pings.
+
+// silent reports whether requests or pings have gone without a response for too long, or the peer
+// has reported a stalled disk.
 func (t *traffic) silent(now time.Duration) bool {
-	// slack extends the limit while this node is slow or busy itself, and silence is for how long a
-	// reply has been due; see probe.go.
+	// t.slack extends the limit while this node is slow or busy itself. t.silence is the time for
+	// which a reply from the peer has been due. probe.go maintains both.
 	limit := SilentAfter + t.slack.get()
 	timeout := max(limit, silentRoundTrips*t.MinRoundTrip())
 	if t.outstanding.Load() > 0 && now-t.lastResponse.get() > timeout {
@@ -143,8 +152,8 @@ const MaxBurst = 32
 // instant do not count: one more would share their packet, whereas another replica would need its
 // own.
 func (t *traffic) Cost(now time.Duration) time.Duration {
-	// These two times are not estimates. They rank a silent peer last, and a suspect one (see
-	// probe.go) before it.
+	// These two times are not estimates. They rank a silent peer last, and a suspect one, such as a
+	// peer that is shutting down (see probe.go), before it.
 	if t.silent(now) {
 		return time.Hour
 	}
@@ -214,7 +223,7 @@ func (t *traffic) Heard(now time.Duration) { t.heardAt.raise(now) }
 // BeforeGossip must precede every update of the liveness states, in the same step of the control
 // shard. It passes the calls of Heard to the failure detector.
 func (e *Env) BeforeGossip() {
-	e.touched.isAll = true
+	e.touched.isAll = true // the next Publish must examine the state of every peer; see view.go
 	for i := range e.Place.Members {
 		id := e.Place.Members[i].ID
 		if l := e.Links[id]; l != nil {

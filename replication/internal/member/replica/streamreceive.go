@@ -14,9 +14,10 @@ import (
 // repair; see stream.go. This file stores the pages that arrive. Ordinary objects are merged with
 // the stored ones, and Paxos records go to the acceptor.
 //
-// A stream with a source (see StreamStep.Source) stores a partition in bulk, as in a move. The
-// journal of the change feed then gets one marker instead of an entry for each key, and the Merkle
-// tree is stored once at the end instead of a leaf with each object.
+// A receiver that stores a partition in bulk, as in a move, sets StreamStep.Source to the sender's
+// disk. Only such a stream is said to have a source. The journal of the change feed then gets one
+// marker instead of an entry for each key, and the Merkle tree is stored once at the end instead of
+// a leaf with each object.
 
 // receivePage stores a page of a stream. If a page with a source changes anything, the partition's
 // Merkle tree is not persisted until the next WorkKeepTree.
@@ -73,6 +74,7 @@ func (r *Replica) receiveEntries(w *Work, entries []Entry) error {
 		}
 	}
 
+	// Merge the ordinary objects in chunks. The loop is skipped if the page has only records.
 	for rest := entries; len(rest) > 0 && len(records) < len(entries); w.yield() {
 		taken, err := r.writer.receiveChunk(w, &b, rest)
 		if err != nil {
