@@ -243,6 +243,7 @@ func (c *stateCounts) check() error {
 	}
 
 	for t, v := range c.tables {
+		// Only the current version has byNum, so the lookup fails for any older one.
 		if v.byNum[t.meta.Num] != t && !isObsolete[t] {
 			return fmt.Errorf("%s is neither current nor due for removal", t.name)
 		}

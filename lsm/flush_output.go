@@ -14,25 +14,28 @@ import (
 // flushOutput writes the files of one flush: an SSTable for level 0, and value files if there are
 // values to separate (see value_files.go).
 //
-// treeEnd is the largest key in all existing SSTables, or nil; see appendedAfter. If it is set, the
-// keys after it form a second SSTable, the field appended, which goes directly to the bottom level.
-// Only flushes and ingestions extend the key range of the tree, and they take turns, so nothing can
-// overlap that SSTable. It must not go to level 0, which is ordered by sequence number: the two
-// SSTables come from one memtable, so a merge there that includes only one of them would break that
-// order.
+// A queue or a trimmed log changes keys at both ends of the key range, and one SSTable for both
+// ends would overlap all the data in between. For such a memtable, appendedAfter (flush.go)
+// provides treeEnd, the largest key in all existing SSTables. The keys after it form a second
+// SSTable, the field appended.
+//
+// That SSTable goes directly to the bottom level. Nothing can overlap it there, because only
+// flushes and ingestions extend the key range of the tree, and they take turns. It must not go to
+// level 0, which is ordered by sequence number: the two SSTables come from one memtable, so a merge
+// there that includes only one of them would break that order.
 type flushOutput struct {
 	keys       *tableWriter // the SSTable for level 0
 	appended   *tableWriter // nil until the first key after treeEnd
 	valueFiles []*tableWriter
 
-	treeEnd   []byte
-	hasKeys   bool            // keys has an entry
-	cleared   sstable.Seq     // range tombstones up to this one have been applied
+	treeEnd   []byte          // nil if all keys go to level 0
+	hasKeys   bool            // the SSTable for level 0 has an entry
+	cleared   sstable.Seq     // the flush omits what range tombstones up to this one delete
 	separates bool            // large values go to value files
 	isBehind  bool            // the memtable had to wait for an earlier flush
 	values    []sstable.Entry // separated values for finish; they point into the memtable
-	bytes     int             // total size of values
-	reference []byte          // buffer
+	bytes     int             // total size of the separated values
+	reference []byte          // buffer for the reference that replaces a separated value
 }
 
 // isSeparable reports whether separating a value is worthwhile. A scan may read one block for each
@@ -65,7 +68,8 @@ func (o *flushOutput) writerFor(user []byte) (_ *tableWriter, err error) {
 	}
 
 	isAppended := o.treeEnd != nil && bytes.Compare(user, o.treeEnd) > 0
-	if isAppended && !o.hasKeys { // all earlier entries were dropped, so one SSTable will do
+	// If the flush has dropped all entries up to treeEnd as obsolete, one SSTable suffices.
+	if isAppended && !o.hasKeys {
 		o.treeEnd = nil
 		isAppended = false
 	}

@@ -16,19 +16,24 @@ import (
 	"kvd/wal"
 )
 
-// This file checks each kind of file for the scrub. See scrubber for the schedule and its passes. A
-// pass reads every file once. A scrubFile (scrub_read.go) reads one file within the rate limit. Its
-// field stopped is the reason why the read was abandoned, such as an obsolete file, and never means
-// corruption. A remote SSTable has a local stub file too; see tier_stubs.go.
+// The scrub reads all files of the database in the background, to find corruption. It proceeds in
+// passes, each of which reads every file once. This file lists the files, and verifies each kind:
+// SSTables, WAL segments and the manifest. It uses these types:
+//
+//   - scrubber (scrub.go) has the schedule and the progress of the pass.
+//   - scrubRun (scrub.go) is the state of the scrub goroutine, including its rate limit.
+//   - scrubFile (scrub_read.go) reads one file within that limit. If it abandons the read, for
+//     example because the file has become obsolete, its field stopped has the reason. That never
+//     means corruption.
 
 // scrubItem is a file to scrub: an SSTable, the WAL segment of a memtable or, if table and mem are
 // both nil, the manifest together with CURRENT.
 type scrubItem struct {
 	table    *table
 	mem      *memtable
-	mark     *scrubMark
+	mark     *scrubMark    // the file's own record of its last scrub, which visit updates
 	bytes    int64         // estimated size
-	read     time.Duration // DB.uptime when it was last scrubbed, or created
+	read     time.Duration // time of its last scrub, or of its creation, as DB.uptime
 	tiebreak uint64        // orders files with the same read time
 }
 
@@ -80,7 +85,8 @@ func (sc *scrubber) logItems(s *readState) (items []scrubItem) {
 	return append(items, scrubItem{mark: &sc.manifest, bytes: manifestBytes})
 }
 
-// scrubBytes returns the share of t in the progress of a pass. It omits stubs, whose size changes.
+// scrubBytes returns the share of t in the progress of a pass. It omits the local stub file of a
+// remote SSTable (see tier_stubs.go), whose size changes.
 func (t *table) scrubBytes() int64 {
 	if t.inBackup() {
 		return 0
@@ -126,7 +132,8 @@ const scrubFrameFactor = 17
 // system.
 func (sc *scrubber) logEndOf(m *memtable) wal.Pos {
 	// Read the position before m.isFrozen, or it could be one in the next segment. The code uses
-	// m.end and not m.next.start, which is equal, because drop may clear m.next concurrently.
+	// m.end and not m.next.start, which is equal, because memtable.drop may clear m.next
+	// concurrently.
 	end := sc.db.wal.Load().Written()
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
@@ -181,7 +188,8 @@ func (r *scrubRun) visit(it *scrubItem) error {
 		r.db.scrub.unquarantine(it.table)
 	}
 
-	// Record that the file has been scrubbed.
+	// Record that the file has been scrubbed. The rate was planned for its estimated size, so the
+	// next read also waits for the bytes that were not read.
 	r.skippedBytes = max(it.bytes-r.bytesRead, 0)
 	s := &r.db.scrub
 	it.mark.read.Store(int64(r.db.uptime()))
@@ -222,6 +230,7 @@ func (r *scrubRun) readTable(t *table) ([]Damage, error) {
 		}
 	}
 
+	// Neither an unavailable object store nor an abandoned read indicates corruption.
 	if errors.Is(err, ErrTierAway) {
 		return nil, err
 	}
@@ -268,19 +277,22 @@ func (r *scrubRun) readLog(m *memtable) ([]Damage, error) {
 		return nil, nil
 	}
 
-	// Rule out two harmless causes. The segment may have been recycled, but only if its memtable
-	// has left the read state. Or a WAL write has failed, in which case the segment is obsolete by
-	// the time writes resume. The empty function only tests the first cause: withFilePinned then
-	// sets f.stopped.
+	// The read has failed. Before reporting corruption, rule out three harmless causes.
+	//
+	// First, the segment may have been recycled, which is possible only once its memtable has left
+	// the read state. withFilePinned tests that and sets f.stopped, so it is called with a function
+	// that does nothing.
 	err = cmp.Or(f.withFilePinned(func(vfs.FS) error { return nil }), err)
 	if f.stopped != nil {
 		return nil, f.stopped
 	}
+	// Second, a WAL write may have failed. The segment is then obsolete by the time writes resume.
 	if db.failure.Load() != nil {
 		return nil, nil
 	}
+	// Third, memoryTrimmer may have truncated the recycled space during the read.
 	if f.hasShrunk() {
-		return r.readLog(m) // memoryTrimmer has truncated the recycled space during the read
+		return r.readLog(m)
 	}
 	return []Damage{f.describeCorruption(err)}, nil
 }

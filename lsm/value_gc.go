@@ -16,29 +16,33 @@ import (
 	"kvd/sstable"
 )
 
+// A value file holds large values apart from the tree, which has a reference for each; see
+// value_files.go. Value files are listed in the pseudo-level ValueLevel.
+//
 // Garbage collection of value files is a compaction of adjacent files that drops the values to
 // which no visible reference remains. It changes no reference, so it needs no write path of its
 // own. A lookup in the tree decides whether a value is needed. That one test covers overwrites,
-// deletes, range deletions and ingestion, and does not wait for the tree to be compacted. A value
-// file holds large values apart from the tree, which has a reference for each; see value_files.go.
-// Value files are listed in the pseudo-level ValueLevel. See sweep.go for purges and sweeps, which
-// rewrite files in place to remove their garbage.
+// deletes, range deletions and ingestion, and does not wait for the tree to be compacted.
+//
+// This file also adds value files to purges and sweeps, which rewrite files in place to
+// remove their garbage; see sweep.go.
 
 // valueFilter finds the separated values that no reader needs. It considers only flushed writes,
 // which a crash cannot undo. Once a value is obsolete, it stays obsolete.
 type valueFilter struct {
 	db        *DB
-	tree      version
-	ranges    rangedel.Layers
-	flushed   sstable.Seq
-	snapshots []sstable.Seq // ascending; the last is the newest visible sequence number
-	value     []byte
-	err       error // of the first failed lookup
+	tree      version         // the SSTables that may have references
+	ranges    rangedel.Layers // the range tombstones
+	flushed   sstable.Seq     // all writes up to this one are in SSTables
+	snapshots []sstable.Seq   // ascending; the last is the newest visible sequence number
+	value     []byte          // buffer for lookups
+	err       error           // of the first failed lookup
 }
 
 // newValueFilterLocked returns a filter for the value files of s, to which the caller holds a
-// reference. The caller holds DB.mu, and has loaded visible after s. Newer entries are ignored,
-// because an ingestion is installed before it is visible.
+// reference. The caller holds DB.mu. The argument visible is the newest sequence number that
+// readers see, and must have been loaded after s. Newer entries are ignored, because an ingestion
+// is installed before it is visible.
 func (db *DB) newValueFilterLocked(s *readState, visible sstable.Seq) *valueFilter {
 	f := &valueFilter{db: db, ranges: s.ranges, flushed: s.flushed(),
 		snapshots: append(db.snapshots.Separating(0, visible), visible)}
@@ -55,9 +59,9 @@ func (db *DB) newValueFilterLocked(s *readState, visible sstable.Seq) *valueFilt
 // or after its sequence number sees it: a write that hides it from that snapshot hides it from all
 // later ones too. After a failed lookup, the value is kept.
 func (f *valueFilter) isObsolete(k sstable.Key) bool {
-	// at is the oldest snapshot that could see k. The value is obsolete if a flushed range
-	// tombstone deletes it for that snapshot, or if a lookup at that snapshot finds another version
-	// or none.
+	// at is the oldest snapshot that could see k, and stripe is its index. The value is obsolete if
+	// a flushed range tombstone deletes it for that snapshot, or if a lookup at that snapshot finds
+	// another version or none.
 	stripe, _ := slices.BinarySearch(f.snapshots, k.Seq())
 	at := f.snapshots[stripe]
 	if k.Seq() < f.ranges.Over(k.User, min(at, f.flushed)) {
@@ -112,13 +116,14 @@ func (f *valueFilter) mayNeed(t *table, file *sstable.Meta) bool {
 type valueSearch struct {
 	version           *version
 	space             *disk.State
-	estimates         uint64
-	jobs, quarantined int
-	isIdle, isPlacing bool
+	estimates         uint64 // changes whenever the estimates of garbage may have changed
+	jobs, quarantined int    // the numbers of running jobs and of corrupt files
+	isIdle, isPlacing bool   // there are no writes; an ingestion is blocking new compactions
 }
 
-// pickValuesLocked returns a compaction of value files. While there are writes, garbage may take a
-// part of the free space.
+// pickValuesLocked returns a compaction of value files. The longer garbage accumulates, the fewer
+// live values its collection copies. While there are writes, garbage may therefore take a part of
+// the free space.
 func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limits) (
 	compaction.Job, bool,
 ) {
@@ -163,8 +168,9 @@ func (cp *compactor) pickValuesLocked(space *disk.State, limits *compaction.Limi
 	return job, ok
 }
 
-// pickExtraLocked returns a compaction of value files beyond compactor.maxWorkers, or nil. Without
-// writes, these may use all processors, because they pause for reads; see throttleFor.
+// pickExtraLocked returns a compaction of value files for a worker beyond compactor.maxWorkers, or
+// nil. While there are no writes, such compactions may use all processors, because they pause for
+// reads; see throttleFor.
 func (cp *compactor) pickExtraLocked() *compactionRun {
 	db := cp.db
 	if !db.state.Load().version.hasValueFiles() {
@@ -233,10 +239,10 @@ func (v *version) valueFilesIn(lo, hi []byte) (files []*sstable.Meta) {
 	return files
 }
 
-// withValueFiles adds value files to the queue of a sweep whose threshold is 1/share of a file's
-// size; see purgeShare. Those whose estimated garbage exceeds half of that threshold go first, with
-// the most garbage at the front. The others are worth reading only with purgeAll, for which any
-// gain suffices.
+// withValueFiles adds value files to the queue of a sweep. A sweep rewrites a file if that frees at
+// least 1/share of it; see purgeShare. The value files whose estimated garbage exceeds half of that
+// threshold go first, with the most garbage at the front. The others are appended only if share is
+// purgeAll, which means that any gain suffices.
 func (v *version) withValueFiles(queue []*sstable.Meta, share uint64) []*sstable.Meta {
 	var first []*sstable.Meta
 	garbage := make(map[*sstable.Meta]uint64)

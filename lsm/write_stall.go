@@ -39,11 +39,15 @@ type pacer struct {
 
 const (
 	// paceQuantum is the shortest sleep. Shorter delays accumulate, because rare, long sleeps
-	// affect few writes. When overwriting 4 GB of 1 KB values with a quantum of 10 ms, p99 latency
-	// is 1 to 2 us, p99.9 is 98 to 189 us, and p99.99 is 10 ms. With 200 us, which is mostly wakeup
-	// cost, they are 253 us, 830 to 1110 us, and 1.7 to 3.4 ms. With 5 ms, p99.9 is 890 us. When
-	// overwriting 20 GB, where more writers wait, p99.9 is 57 to 160 us with 10 ms and 61 to 99 us
-	// with 15 ms.
+	// affect few writes. These write latencies were measured while overwriting 1 KB values. With 20
+	// GB, more writers wait. A sleep of 200 us is mostly wakeup cost.
+	//
+	//	data   quantum  p99        p99.9           p99.99
+	//	4 GB   200 us   253 us     830 to 1110 us  1.7 to 3.4 ms
+	//	4 GB   5 ms                890 us
+	//	4 GB   10 ms    1 to 2 us  98 to 189 us    10 ms
+	//	20 GB  10 ms               57 to 160 us
+	//	20 GB  15 ms               61 to 99 us
 	paceQuantum = 15 * time.Millisecond
 	// maxCommitDelay bounds the delay that one commit adds to the queue, so that a large batch does
 	// not cause the long wait that throttling is meant to prevent.
@@ -175,8 +179,10 @@ func (pc *pacer) updateLocked() {
 		// disk flush times vary that much, which stalled writers for up to 160 ms. No throughput is
 		// lost, because the flush has work until the active memtable is full.
 		//
-		// The last flush gives one estimate of the rate. The running flush gives an upper bound: it
-		// cannot be faster than one memtable in the time so far.
+		// The last flush gives one estimate of the flush rate. The running flush gives an upper
+		// bound: it cannot be faster than one memtable in the time so far. Two frozen memtables are
+		// a pressure of 1, at which Delay admits writes at the given rate. Halving that rate allows
+		// for twice the flush time.
 		rate := float64(pc.db.opts.MemtableBytes) / max(time.Since(pc.flushBegan).Seconds(), 1e-6)
 		waiting := float64(len(pc.db.frozen)) / maxFrozen
 		d = max(d, compaction.Delay(waiting, sample, min(rate, pc.flushRate)/2))

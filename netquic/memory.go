@@ -69,7 +69,7 @@ func (s *Server) limitWindows(conf *quic.Config) {
 	}
 }
 
-// growWindow reports whether the receive window of the connection that a tracks may grow by n
+// growWindow reports whether the receive window of an admitted connection may grow by n
 // bytes. Peers, the other nodes of the cluster, are not limited. A window never shrinks, so one
 // client gets only a sixteenth of the growth that all may have. It gets none while it is sending a
 // request that has been refused.

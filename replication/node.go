@@ -66,7 +66,7 @@ type Backups interface {
 }
 
 // Node serves client requests from one database. It implements the transport's handler interfaces.
-// Call and the non-blocking methods TryCall, TryDefer and Settle are safe for concurrent use.
+// Call, the non-blocking methods TryCall and TryDefer, and Settle are safe for concurrent use.
 //
 // A Node serves two families of requests. The basic requests (wire.Request), such as get and put,
 // know nothing of clusters. The cluster requests (wire.Op) have consistency levels and causal
@@ -448,7 +448,7 @@ func (n *Node) Health() *NodeHealth {
 func (n *Node) EstimateKeys() uint64 { return n.store.EstimateKeys() }
 
 // Checkpoint writes a checkpoint of the database to dir; see [lsm.DB.Checkpoint]. The copy records
-// whether it belongs to a standalone node or to a member, as [ClaimStandalone] requires.
+// whether it belongs to a standalone node or to a member, as [ClaimAlone] requires.
 func (n *Node) Checkpoint(dir string) error {
 	return n.CheckpointContext(context.Background(), dir)
 }

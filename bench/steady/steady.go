@@ -1,5 +1,6 @@
-// Package steady counts what a storage engine writes and reads in a steady state. It divides all
-// sizes of the engine by a scale, so that megabytes of data have the shape of a large database.
+// Package steady counts what a storage engine writes and reads in a steady state. All sizes of the
+// engine are divided by Run.Scale when it is opened, so that megabytes of data have the shape of a
+// large database.
 //
 // A run loads sorted keys, writes a share of that amount to fill the upper levels, and measures
 // another such share. After each batch it waits for the compactions, so that the counts do not
@@ -16,15 +17,16 @@ import (
 const (
 	keyBytes, valueBytes = 32, 368
 	pairBytes            = keyBytes + valueBytes
-	// batchesPerMemtable also sets the rate of the reads: a batch has one seek and four gets.
+	// batchesPerMemtable sets the size of a batch of writes, as a fraction of a memtable. It also
+	// sets the rate of the reads, because one seek and getsPerBatch gets follow each batch.
 	batchesPerMemtable = 8
-	// A run flushes before a memtable is full, because that depends on the random heights in its
-	// skip list.
+	// The point at which a memtable is full depends on the random heights in its skip list. To be
+	// repeatable, a measurement flushes earlier, after batchesPerFlush batches.
 	batchesPerFlush = 6
 	getsPerBatch    = 4
-	batchesPerRun   = 3
-	timeSeries      = 1000
-	tenants         = 20
+	batchesPerRun   = 3    // batches between two calls of Run.Reopen
+	timeSeries      = 1000 // prefixes of the workload "series"
+	tenants         = 20   // key ranges of the workload "tenants"
 )
 
 // Workloads are the values of Run.Workload. "hash" inserts keys at random places, "series" appends
@@ -58,21 +60,23 @@ type Stats struct {
 // Run describes one measurement.
 type Run struct {
 	Workload  string
-	Scale     int
-	DataBytes int
-	Share     float64       // of the data, that each phase writes
+	Scale     int           // the divisor of the engine's sizes; a memtable has 64 MiB / Scale
+	DataBytes int           // size of the loaded keys and values
+	Share     float64       // the fraction of DataBytes that each phase writes
 	Pause     time.Duration // after each batch
 	Rest      time.Duration // before the resting space is measured
 	// Reopen, if set, closes and opens the engine. It takes the place of the flushes.
 	Reopen func() error
 }
 
-// Result has the bytes of SSTables per byte written, their size per byte of live data between
-// compactions, and the means for a read.
+// Result is the outcome of the measured phase.
 type Result struct {
+	// Written is the write amplification: the bytes of SSTables written per byte of user data.
+	// PeakSpace and RestingSpace are the size of the SSTables per byte of live data: the maximum
+	// after any batch and its compactions, and the value after Run.Rest.
 	Written, PeakSpace, RestingSpace float64
-	BlocksPerGet, BlocksPerSeek      float64
-	Runs                             float64
+	BlocksPerGet, BlocksPerSeek      float64 // mean lookups in the block cache
+	Runs                             float64 // mean number of sorted runs that a seek merges
 }
 
 // runner is the state of a Run.
@@ -82,8 +86,8 @@ type runner struct {
 	source             *rand.ChaCha8
 	random             *rand.Rand
 	zipf               *rand.Zipf
-	loaded, step, live int // numbers of pairs
-	batch              int
+	loaded, step, live int // pairs loaded at the start, writes since then, and pairs that exist
+	batch              int // writes per batch
 }
 
 // Measure executes r on an empty engine.
@@ -189,7 +193,9 @@ func (w *runner) write() error {
 	return errors.New("unknown workload " + w.Workload)
 }
 
-// churnKey returns the nth key of the workload "churn", of which the first ones are loaded.
+// churnKey returns the nth key of the workload "churn". Each generation has w.loaded keys, and
+// generation 0 is the loaded data. The generation is the suffix of a key, and a multiplicative hash
+// scatters its prefix.
 func (w *runner) churnKey(n int) []byte {
 	generation := n / w.loaded
 	return key(int(uint64(n+generation*w.loaded/2)*2654435761%uint64(w.loaded)), generation)

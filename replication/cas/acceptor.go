@@ -48,7 +48,8 @@ const (
 
 // Respond processes a leader's request as an acceptor, and updates p. stored is the acceptor's
 // record of m.Key, and next is the record that it must store afterwards. For a Promise, stored is
-// the partition's commit record. For a Compare, the caller sets resp.Root.
+// the partition's commit record, the register through which transactions on several keys commit.
+// For a Compare, the caller sets resp.Root.
 //
 // If needsSync is true, p, next and all earlier changes must be durable before resp is sent.
 // Otherwise a crash could revoke a promise or a vote that the leader has counted. See also
@@ -64,8 +65,8 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 		resp.Verdict = p.promise(m.Round, m.Holder)
 		resp.IsVote = p.Whole
 		needsSync = true
-		// The leader needs to know only whether there is a commit record, so the value is omitted.
-		// See the package comment for its role in transactions.
+		// The leader needs to know only whether there is a commit record, so the record is sent as
+		// a tombstone, without its value. See the package comment for its role in transactions.
 		resp.Record = Record{At: stored.At, Version: stored.Version, Deleted: stored.At != 0}
 	case Learn:
 		resp.Verdict = p.checkRound(m.Round)

@@ -70,8 +70,8 @@ const (
 	deleteGroupBytes = 1 << 20
 )
 
-// rangeDelete writes ordinary tombstones, because a vector clock cannot order a range tombstone
-// against the writes of single keys.
+// rangeDelete is the state of one DeleteRange. It writes an ordinary tombstone for each key,
+// because a vector clock cannot order a range tombstone against the writes of single keys.
 type rangeDelete struct {
 	c      *ClusterClient
 	read   ReadOptions
@@ -116,8 +116,8 @@ func (d *rangeDelete) run(ctx context.Context, lower, upper []byte) error {
 	return d.deleteGroup(ctx, group)
 }
 
-// checkAccess fails unless the user may read and write the whole range. It has a node check that,
-// by requesting a page of one key with NeedsWrite.
+// checkAccess fails unless the user may read and write the whole range. It requests a page of one
+// key with NeedsWrite, which makes the node check both rights.
 func (d *rangeDelete) checkAccess(ctx context.Context, lower, upper []byte) error {
 	r, err := d.c.currentRing(ctx, wire.DeadlineOf(ctx, d.c.Timeout))
 	if err != nil {

@@ -80,7 +80,7 @@ const (
 //
 // Watch fails if its first request does, and later only if a node rejects the prefix, the cursor or
 // the user. It reports other failures in Changes.Obstacle, and keeps trying. If its node reaches no
-// majority of the members, it moves to another node. A client with IsLocal has none, and fails.
+// majority of the members, it moves to another node. A client with IsLocal cannot move, and fails.
 func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 	fn func(Changes) error) error {
 	var recent recentEvents
@@ -90,7 +90,7 @@ func (c *ClusterClient) Watch(ctx context.Context, prefix, cursor []byte,
 		switch {
 		case ctx.Err() != nil:
 			return ctx.Err()
-		case err != nil && (wait == 0 || c.endsWatch(err)):
+		case err != nil && (wait == 0 || c.endsWatch(err)): // wait is 0 only in the first request
 			return err
 		case err != nil:
 			batch = Changes{Cursor: cursor, Obstacle: err}
@@ -136,8 +136,8 @@ func (c *ClusterClient) NextChanges(ctx context.Context, prefix, cursor []byte,
 
 // watch selects the keys of a feed.
 type watch struct {
-	prefix  []byte // to which the cursors belong
-	scope   []byte // the prefix of the requests
+	prefix  []byte // the watched prefix, to which the cursors belong
+	scope   []byte // the prefix in the requests; for a mirror, it can be the whole bucket
 	omits   func(key []byte) bool
 	isLarge bool // see feed.Request.SetLarge
 }
@@ -165,7 +165,8 @@ func (c *ClusterClient) nextChanges(ctx context.Context, w *watch, cursor []byte
 			return Changes{}, behind, err
 		}
 
-		// The caller must save the cursor that precedes a reset. A new watcher need not, because
+		// If the next round will announce a reset, the caller must first receive and save this
+		// cursor, so that it gets the reset again after a crash. A new watcher need not, because
 		// the empty cursor repeats a reset as well as a saved one does.
 		mustBeSaved := !isNew && !batch.Cursor.NextReset().IsEmpty()
 		hasBecomeCurrent := batch.Cursor.IsCurrent && !at.IsCurrent

@@ -57,10 +57,11 @@ func (t *Topology) replan(replaced, successor NodeID) error {
 	return nil
 }
 
-// ignoresZones reports whether zones are still being introduced: some members in the state [Full],
-// those that own their share of the partitions, lack one, and the owners are not spread over the
-// zones yet. If the members without a zone counted as one zone, the first or the last member to get
-// a zone would receive a replica of every partition.
+// ignoresZones reports whether the placement must ignore zones, because they are still being
+// introduced. That is so while some member in the state [Full] (one that owns its share of the
+// partitions) lacks a zone, and the owners are not spread over the zones yet. If the members
+// without a zone counted as one zone, the first or the last member to get a zone would receive a
+// replica of every partition.
 //
 // They do count as one zone where the owners are already spread accordingly, so that a cluster does
 // not lose that protection when a member without a zone joins.

@@ -43,8 +43,10 @@ const (
 	IfPresent If = 2
 	IfValue   If = 3
 	IfVersion If = 4 // the version is unchanged; version 0 means no value
-	// IfRevision is met while the key has the Revision that a Detail reported. A delete under this
-	// condition counts as a change even if the key is absent.
+	// IfRevision is met while the key has the Revision that a Detail reported. A revision equals
+	// the version if the key has a value. For an absent key, it also reveals that the key has been
+	// created and deleted again. A delete under this condition counts as a change even if the key
+	// is absent.
 	IfRevision If = 5
 )
 

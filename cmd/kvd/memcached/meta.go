@@ -6,12 +6,12 @@ import (
 	"strconv"
 )
 
+// This file parses the meta commands of memcached (mg, ms, md, ma and me) into a request (see
+// request.go), and formats their replies.
+//
 // A meta command is "NAME key flag ...". A flag is a letter that may be followed by a token. As in
 // memcached, a command ignores the flags that only other commands use. The reply repeats the flags
-// that return something, in the order of the request.
-
-// This file parses the meta commands of memcached (mg, ms, md, ma and me) into a request (see
-// request.go), and formats their replies. These flags are supported:
+// that return something, in the order of the request. These flags are supported:
 //
 //   - v, c, t, f, s, k: return the value, CAS value, TTL, client flags, size or key.
 //   - O: an opaque token, which the reply repeats.

@@ -103,7 +103,7 @@ func (u unit) expiry(n int64) (e frontend.Expiry, ok bool) {
 	n *= u.size
 	switch {
 	case n <= 0:
-		e.TTL = -1
+		e.TTL = -1 // already expired
 	case u.isTime:
 		e.At = min(n, wire.MaxExpires)
 	case n > math.MaxInt64-wire.MaxExpires:
@@ -296,7 +296,7 @@ func persist(c *call) error {
 // ttlCommand returns TTL or one of its variants. It rounds to the nearest unit.
 func ttlCommand(u unit) func(c *call) error {
 	return func(c *call) error {
-		const none, never = -2, -1
+		const none, never = -2, -1 // the replies for a missing key, and for one without an expiry
 		key := c.key(c.args[1])
 		switch ttl, exists := c.TTL(key); {
 		case !exists:

@@ -16,7 +16,8 @@ import (
 // demand, and for about 1% of the time at most.
 //
 // Many clients send INFO without arguments whenever they connect. That must not cause a scan of a
-// large bucket, so such a request starts only a limited scan, which gives up after a few MiB.
+// large bucket, so such a request starts only a limited scan, which gives up after
+// limitedCountBytes.
 type keyCounter struct {
 	store  frontend.Store
 	prefix []byte

@@ -115,7 +115,8 @@ func (h handler) listPage(w http.ResponseWriter, r *http.Request, l listing) err
 	lines := formats.NewJSONWriter(&page)
 
 	// The JSON line of a value can be much larger than the value. Values that fill a page by
-	// themselves are therefore kept unencoded, and encoded while the response is sent.
+	// themselves are therefore kept unencoded, in lastKey and last, and encoded while the response
+	// is sent. Such a pair is the last one of its page.
 	var lastKey []byte
 	var last client.Values
 	next, err := h.scan(r, l, func(key []byte, v client.Values) error {

@@ -11,23 +11,39 @@ import (
 )
 
 // This file chooses the leader of a partition. Paxos is safe whichever nodes start rounds, so these
-// rules affect only availability. They move the leadership to an owner that all nodes can reach:
+// rules affect only availability.
+//
+// An owner that is not the leader redirects a forwarded request: it responds with the name of the
+// leader (request.go). To nominate a node is to ask it to replace the leader. Package env
+// classifies a peer in these ways:
+//
+//   - Silent: it has not responded to pings for too long.
+//   - Failing: it is silent or unreachable, or its disk has stalled.
+//   - Stuck: it has completed no request for much longer than usual.
+//   - Suspect: its verdict is not healthy, for example because it is slow; see package verdict.
+//
+// These rules move the leadership to an owner that all nodes can reach:
 //
 //   - The first responsive owner replaces a leader that is silent or slow.
 //   - A node that has just lost a round to a leader that it cannot reach does not take over again,
 //     because the two would keep deposing each other. It turns to another owner. So does a node
 //     that has recently failed to reach most owners, such as one that loses many packets.
 //   - A node that is redirected to a leader that it cannot reach nominates the redirecting owner,
-//     which reaches both. So does a node that is redirected in a circle.
+//     which reaches both. So does a node that is redirected in a circle, because each owner
+//     believes that another one leads.
 //   - A node that cannot reach a majority starts no round. It could not complete one, but
 //     might still depose the leader. Raft's pre-vote has the same purpose. It also resigns to the
 //     nodes that forward requests to it; see Env.ResignIfCutOff.
 //
-// A peer is silent if it has not responded to pings for too long, and suspect if its verdict is not
-// healthy; see package verdict. To nominate a node is to ask it to replace the leader.
-//
 // A leaderOp (leader.go) is this node's role as the leader of one partition. Its leader.Round is 0
 // while this node does not lead. Mode.knownLeaders has the last known leader of each partition.
+// Three timers in a leaderOp limit how often the leader changes:
+//
+//   - nextRoundAt ends the short, random pause after a lost round. The pause can be skipped if
+//     hasLostOnce is set, that is, if no other loss has preceded that one within yieldTime.
+//   - yieldUntil ends the longer period after a lost round in which this node may leave the
+//     leadership to the other owners; see yields.
+//   - nextNomination is the earliest time at which this node accepts another nomination.
 
 const (
 	// yieldTime is how long a node that has lost a round leaves the leadership to the other owners.
@@ -57,7 +73,8 @@ func (lm *Mode) leaderOf(part ring.Partition) ring.NodeID {
 }
 
 // isUsableLeader reports whether a node can serve as a leader. Slow responses alone do not rule it
-// out: a leader waits for the same acceptors as its successor would.
+// out: a leader waits for the same acceptors as its successor would. leaderOf merely prefers a node
+// that is not suspect, if there is one.
 func isUsableLeader(e *env.Env, id ring.NodeID) bool {
 	return id == e.Self || (!e.IsFailing(id) && !e.IsStuck(id))
 }
@@ -149,7 +166,8 @@ func (l *leaderOp) beginRound(e *env.Env) {
 	if e.Topology != nil {
 		// If this cluster was the target of a mirror and has taken over from its source, all new
 		// versions must exceed those of the source, which the setting VersionsAbove bounds. A
-		// version is a position within a round, so it suffices to begin a round after that bound's.
+		// version is a position within a round, so it suffices to begin a later round than the one
+		// that contains that bound.
 		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
 	}
 	l.leader.Begin(last)

@@ -30,6 +30,7 @@ func (s *Cluster) injectFault(until time.Duration) {
 		length += 10 * time.Second // long enough to be marked down
 	}
 
+	// end is the time from now until the fault ends.
 	end := min(s.Net.Now()+s.Setup.scaled(length), until) - s.Net.Now()
 	c := &s.Setup
 	var candidates []func()
@@ -99,7 +100,7 @@ func (s *Cluster) allUp() bool {
 func (s *Cluster) CrashFor(n *Node, down time.Duration, wipe bool) {
 	s.Counters["crashes"]++
 	s.Net.Trace("crash", n.Name)
-	if s.stops.IntN(2) == 0 {
+	if s.stops.IntN(2) == 0 { // stops is the random source for how nodes stop and start
 		n.Stop()
 	} else {
 		n.Crash()
@@ -215,6 +216,8 @@ func (s *Cluster) Heal() {
 			n.Resume()
 		}
 	}
+
+	// HealNetwork connects only running nodes, so repeat it for those that have just started.
 	s.HealNetwork()
 }
 

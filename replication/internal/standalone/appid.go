@@ -13,11 +13,19 @@ import (
 	"kvd/replication/ring"
 )
 
-// In the plain layout (see layout.go), the keys of a database are user keys. On a cluster member
-// they are internal records (see package replica). The two can look alike: "mid" and "mn" are
-// metadata keys, and also language codes. A database therefore records its kind in its application
-// ID, a number in its manifest. With the bit lsm.ApplicationOnly, releases that predate application
-// IDs refuse to open the database.
+// This file keeps a database from being opened by the wrong kind of node. There are three kinds of
+// databases:
+//
+//   - A standalone node with the plain layout stores user keys unchanged.
+//   - A standalone node with the object layout stores them under a prefix, next to internal
+//     records (layout.go). It is convertible: a conversion (convert.go) copies its data into the
+//     records of a cluster member.
+//   - A cluster member stores only internal records; see package replica.
+//
+// The keys alone do not reveal the kind: "mid" and "mn" are metadata keys of a member, but as
+// language codes they are also plausible user keys. A database therefore records its kind in its
+// application ID, a number in its manifest. With the bit lsm.ApplicationOnly, releases that predate
+// application IDs refuse to open the database.
 //
 // A database without an application ID was created by another program, or last opened by an older
 // release. It belongs to a cluster member if it has a well-formed node ID, incarnation and
@@ -156,9 +164,10 @@ func CheckUnowned(db *lsm.DB) error {
 	return &OwnedError{ring.NodeID(id)}
 }
 
-// ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. Call it
-// again before closing or copying the database. If a user key equals the key that marks a cluster
-// member, older versions would misread the database, and ClaimStandalone then locks them out.
+// ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. If a
+// user key equals the key that marks a cluster member, older versions would misread the database,
+// and ClaimStandalone then locks them out. Such a key may be written at any time, so call it again
+// before closing or copying the database.
 func ClaimStandalone(db *lsm.DB) error {
 	if err := CheckUnowned(db); err != nil {
 		return err
@@ -182,7 +191,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	switch db.ApplicationID() &^ lsm.ApplicationOnly {
 	case plainID:
 		isOurs = IsEmpty(db)
-	case objectsID:
+	case objectsID: // accepted if it has only the internal records that deleted values leave behind
 		if isOurs, err = replica.HasIndexOnly(replica.EngineStore{DB: db}); err != nil {
 			return 0, err
 		}
@@ -197,6 +206,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	}
 
 	if !isOurs {
+		// The message reads "belongs to a standalone node, not to node NAME".
 		return 0, &replica.IdentityError{What: "a standalone", Have: "node",
 			Want: "node " + string(self)}
 	}

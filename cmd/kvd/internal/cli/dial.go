@@ -21,6 +21,9 @@ import (
 	"kvd/replication/server"
 )
 
+// This file has the settings with which commands connect to a node, and the code that connects. It
+// ends with other flags and argument checks that several commands share.
+
 const (
 	DefaultListen = server.DefaultListen
 	DefaultAdmin  = "127.0.0.1:7401"
@@ -129,7 +132,8 @@ func (env *Env) DialOne(ctx context.Context, addr string) (*netquic.Client, erro
 	ctx, cancel := context.WithTimeout(ctx, env.Client.Timeout)
 	defer cancel()
 
-	var last error // the last failure that the end of ctx has not caused, or else the first
+	// last is the error to report. A failure after ctx has ended does not replace an earlier one.
+	var last error
 	isStarting := false
 	for {
 		err := c.Connect(ctx)

@@ -93,8 +93,9 @@ type invitationJSON struct {
 	Addrs []string `json:"addrs"`
 }
 
-// belongsToService reports whether root must issue the certificate of the named node in dir as the
-// user of the packaged service.
+// belongsToService reports whether the command must switch to the user of the packaged service to
+// issue the certificate of the named node. That is so if it runs as root, dir is the service's
+// certificate directory or lies in its state directory, and the service user owns the keys.
 func belongsToService(dir, name string) bool {
 	abs, err := filepath.Abs(dir)
 	node, _ := service.ReadNode(service.RuntimeDir) // the service may be stopped
@@ -153,7 +154,8 @@ func writeInvitation(file, dir, name string, addrs, hosts []string) error {
 	return os.Lchown(file, uid, gid)
 }
 
-// convertSecure converts the node at --addr if it is a standalone node that has a CA already.
+// convertSecure converts the node at --addr to a cluster if it is standalone. It covers a node that
+// runs with --secure, and therefore has a CA already.
 func convertSecure(ctx context.Context, env *cli.Env, name string, agreed bool) error {
 	n, err := env.Connect(ctx)
 	if err != nil {

@@ -60,7 +60,8 @@ func advise(env *cli.Env, format string, args ...any) {
 	fmt.Fprintf(env.Stderr, format+"\n", args...)
 }
 
-// adviseOfChange says where a change of users has no effect yet.
+// adviseOfChange warns if a change of users has no effect yet, because some members have not
+// confirmed it or because authentication is disabled.
 func adviseOfChange(env *cli.Env, resp *wire.UsersResponse) {
 	adviseOfPending(env, resp)
 	if !resp.Enabled {

@@ -26,29 +26,32 @@ import (
 	versions "kvd/replication/version"
 )
 
+// This file defines servedNode. From addClusterFlags on, it has the flags with which a node creates
+// or joins a cluster, and checks of the node's settings (serveSettings).
+
 // servedNode is an open node with its front ends and backups. A conversion from a standalone node
 // to a cluster member replaces it; see nodeDaemon.attach.
 type servedNode struct {
 	daemon *nodeDaemon
 
-	// See server.Components.
-	openedIn    time.Duration
-	addr        string
+	// These are copied from server.Components, which describes the open node.
+	openedIn    time.Duration // the time it took to open and recover the database
+	addr        string        // the address of the bound port
 	node        *replication.Node
-	guard       *access.Guard
-	requests    *budget.Memory
-	pin         netquic.Pin
-	cluster     *replication.Cluster // nil for a standalone node, as are the next two fields
-	identity    *netquic.ClusterIdentity
-	peerMetrics func() netquic.PeerMetrics
+	guard       *access.Guard              // has the users, and checks their permissions
+	requests    *budget.Memory             // the memory budget that all protocols share
+	pin         netquic.Pin                // the hash of the node's public key
+	cluster     *replication.Cluster       // nil for a standalone node
+	identity    *netquic.ClusterIdentity   // nil for a standalone node without --secure
+	peerMetrics func() netquic.PeerMetrics // nil for a standalone node
 
 	http             *web.Server       // nil if disabled
 	redis, memcached tcpFrontEnd       // nil if disabled
 	pauses           *abandon.Detector // nil for a standalone node
 	window           *frontend.Window  // shared by the Redis and memcached front ends
 	backups          backupRunner
-	exposure         status.Exposure
-	memtableLimit    int64
+	exposure         status.Exposure // how the listeners are protected
+	memtableLimit    int64           // the memory for memtables, which the status reports
 
 	// awaitsCaches means that the Redis and memcached front ends must not start until --as-cache
 	// has been applied; see ascache.go.
@@ -93,7 +96,8 @@ func (n *servedNode) start() {
 	}
 }
 
-// bucketWarning is a problem with a bucket rule, and the command that fixes it.
+// bucketWarning is a problem with a bucket rule, and the command that fixes it; see
+// unsuitableBuckets.
 type bucketWarning struct{ text, command string }
 
 func addClusterFlags(cmd *cobra.Command, s *serveSettings) {
@@ -178,6 +182,7 @@ func (s *serveSettings) requiresClientCert() bool {
 func (s *serveSettings) unsuitableBuckets(buckets string) (all []bucketWarning) {
 	rules, _ := ring.ParseRules(buckets) // the node has validated them
 	for _, frontEnd := range []*tcpSettings{&s.redis, &s.memcached} {
+		// Next is the bucket's policy once any pending change has completed.
 		if frontEnd.addr == "off" || rules.Rule(frontEnd.bucket).Next == versions.Linearizable {
 			continue
 		}

@@ -29,7 +29,9 @@ import (
 // ignore these five bits.
 //
 // A command is that of a front end, or a sequence of them. An older version responds to a sequence
-// with errNotUnderstood, and the sender then executes it.
+// with errNotUnderstood, and the sender then executes it. The size of the data is that of the
+// replies, or of the values that were read if that is more. The sender chooses the length of its
+// next sequence from it; see sequence.go.
 //
 //	sequence:  'q' | command field...
 //	result:    size of the data uvarint | result field of each command that has run...
@@ -50,7 +52,8 @@ var errNotUnderstood = errors.New("the partition leader cannot decode the comman
 // sentinels are the errors that have no status in package wire. Their indexes are wire values.
 var sentinels = []error{errNotUnderstood, frontend.ErrSeveralKeys, frontend.ErrTooLarge}
 
-// resultSizeError means that a command has not been committed, because its result has this size.
+// resultSizeError means that a command has not been committed, because its result exceeds the limit
+// in the request. Its value is the size of that result.
 type resultSizeError int
 
 func (e resultSizeError) Error() string { return fmt.Sprintf("the result has %d bytes", int(e)) }
@@ -143,7 +146,8 @@ func appendFailure(dst []byte, err error) []byte {
 	return wire.AppendOpError(append(dst, errorResponse), err, false)
 }
 
-// withLimit restores the limit of a cluster in a size error, whose encoding has only the size.
+// withLimit completes a decoded error about a key or value that is too large. The encoding has only
+// the actual size, so withLimit adds the maximum that applies in a cluster.
 func withLimit(err error) error {
 	if e, ok := errors.AsType[*kv.ValueSizeError](err); ok {
 		e.Max = wire.MaxObjectValueBytes

@@ -97,7 +97,9 @@ func (l *localCaller) tryCall(ctx context.Context, deadline time.Time, req, dst 
 	return c.response
 }
 
-// queuedCall is a Request whose caller encodes it and decodes its response.
+// queuedCall is a Request that is already encoded, and whose response is returned undecoded.
+// Exactly one of two callbacks ends it: keep if the node responds, or Done if the store declines
+// it.
 type queuedCall struct {
 	Request
 	dst, response []byte // response is nil if the store has declined the request

@@ -20,7 +20,8 @@ const (
 	captureTimeout = 3 * time.Second
 	// concurrentScans limits the collections whose parts are being listed.
 	concurrentScans = 32
-	// tagsPerSave is the number of tags that are written between two saves of the record.
+	// tagsPerSave is the number of tags that are written between two saves of the record, the key
+	// in the target that holds the mirror's cursors and status (record.go).
 	tagsPerSave = 4096
 )
 
@@ -28,6 +29,9 @@ var errUnreadKeys = errors.New("it has further keys that must be read first")
 
 // tagCopier copies a linearizable bucket by hash tags; see the package documentation. It is not
 // safe for concurrent use.
+//
+// The mirror fetches the source's change feed in rounds, each of which returns a batch of events. A
+// round is current if the batches so far reflect every write that was acknowledged before it began.
 //
 // The method hold keeps changed keys in memory (see held.go), and settle writes a tag once its keys
 // form a snapshot, a state that the source had at one moment. There are two ways to know that:
@@ -38,7 +42,9 @@ var errUnreadKeys = errors.New("it has further keys that must be read first")
 //     recording of the tag's writes. It waits for a later round, and ends the capture. The captured
 //     writes and the held keys together are then the state at the end of the capture.
 //
-// If memory runs short, spill writes tags without a snapshot, which makes them inconsistent.
+// If memory runs short, spill writes tags without a snapshot. Such a tag is inconsistent: the
+// target may have a state of it that the source never had. The record says so until a snapshot has
+// been written.
 //
 // A task (copier.go) is the comparison of one key. A key that waits for a retry in the backlog is
 // called unread, and its tag cannot be a snapshot meanwhile. A large Redis collection is stored as
@@ -61,6 +67,8 @@ type tagCopier struct {
 // hold reads both sides for tasks, and keeps them until settle or spill writes their tags. The
 // caller has set their tags with collections.assignTags.
 func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
+	// A part of a collection that is not copied has no tag. A task is complete if it has a tag and
+	// the state of the source.
 	c.read(ctx, filter(tasks, func(t *task) bool { return t.tag != "" }))
 	complete := filter(tasks, func(t *task) bool { return t.tag != "" && t.source != nil })
 	c.collections.learn(complete)
@@ -75,6 +83,8 @@ func (c *tagCopier) hold(ctx context.Context, tasks []*task) {
 		}
 	}
 
+	// errHeld is not a failure. It keeps a key in the backlog, without retries, until its tag has
+	// been written. The listed parts that are not held yet enter the backlog to be compared later.
 	isHeld := func(t *task) bool { return c.held.byKey[string(t.key)] != nil }
 	for _, t := range tasks {
 		if t.err == nil && isHeld(t) {
@@ -104,7 +114,8 @@ func (c *tagCopier) listNewParts(ctx context.Context, tasks []*task) []*task {
 	return slices.Concat(parts...)
 }
 
-// heldIn returns new tasks for the held keys of some partitions.
+// heldIn returns new tasks for the held keys of some partitions. Here, parts is a sorted list of
+// partitions, not of the parts of a collection.
 func (c *tagCopier) heldIn(parts []ring.Partition) (tasks []*task) {
 	for _, t := range c.held.byKey {
 		if _, isListed := slices.BinarySearch(parts, ring.PartitionOf(t.key)); isListed {
@@ -126,8 +137,9 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 		unread.parts[part] = true
 	}
 
-	// The record may say that unnamed tags are inconsistent; see held.go. Once the feed is current
-	// and no key is unread, only the held tags can still be inconsistent.
+	// The record lists only a limited number of inconsistent tags by name. Of the others, the
+	// unnamed tags, it says only that they exist; see held.go. Once the feed is current and no key
+	// is unread, only the held tags can still be inconsistent.
 	at := c.held.unnamedAt
 	if !at.IsZero() && b.IsCurrent && b.requestedAt.After(at) && unread.isEmpty() {
 		c.held.nameAll()
@@ -154,8 +166,10 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 
 	c.write(ctx, ready, true) // true: they are snapshots
 	c.write(ctx, c.capture(ctx, busy), true)
-	// A tag that stays busy must not be withheld forever. If it cannot be captured at all, it is
-	// written without a snapshot after captureTimeout.
+
+	// A tag that stays busy must not be withheld forever. It is written without a snapshot if it
+	// cannot be captured at all, because the source lacks support or the capture is too large, and
+	// it has been held for captureTimeout. The filter removes all other tags.
 	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
 		isTransient := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
 			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
@@ -255,7 +269,9 @@ func (c *tagCopier) write(ctx context.Context, all []*heldTag, isSnapshot bool) 
 		}
 
 		plans := make([][][]*task, len(tags))
-		mustSave := len(all) > tagsPerSave // the mirror would otherwise appear to have stopped
+		// A mirror whose record is too old counts as stopped (see silenceLimit), so a long series
+		// of writes saves it regularly.
+		mustSave := len(all) > tagsPerSave
 		for i, g := range tags {
 			decide(g.tasks, time.Now())
 			var isAtomic bool

@@ -63,7 +63,8 @@ func (m *machine) command() lua.LValue {
 	m.step(stepsPerCall + len(args)) // counts toward the limits of the script; see limits.go
 
 	// A script under a lock (IsLocked) makes other clients wait. Without MayBlock, it may run only
-	// so briefly that its commands need no memory account; see Host.Call.
+	// so briefly that its commands need no memory account; see Host.Call. All other scripts pass
+	// their account, and note the time for inHost below.
 	var memory Memory
 	var began time.Time
 	if !m.IsLocked || m.MayBlock {

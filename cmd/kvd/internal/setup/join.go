@@ -89,7 +89,8 @@ func (m *machine) join(ctx context.Context, o joinOptions) error {
 		return unreachable(err, cluster.Client.Addr)
 	}
 
-	// Only another member can confirm that the node is reachable.
+	// Only another member can confirm that it is connected to this node, so later requests avoid
+	// the node's own address.
 	others := slices.DeleteFunc(slices.Clone(invitation.Addrs), func(addr string) bool {
 		return addr == findMember(list, invitation.Name).Addr
 	})

@@ -14,10 +14,17 @@ import (
 // at a time, so what several replicas have is sent only once.
 //
 // A node that has started with an empty disk awaits the data of every other owner of a partition.
-// Until it has that, its responses do not count toward a read quorum; see [CatchUp]. A fill is the
-// first stream of such a partition, which copies all of it. All other repairs are called ordinary.
-// They are small, and go first, because they include the streams from the remaining owners, which
-// complete a filled partition.
+// Until it has that, its responses do not count toward a read quorum; see [CatchUp]. There are two
+// kinds of repairs, each with its own queue:
+//
+//   - A fill is the first stream of an awaited partition, and copies all of it.
+//   - All other repairs are ordinary, and are small. They include the streams from the remaining
+//     owners of a filled partition. That partition counts for reads only after these streams, so
+//     ordinary repairs go first.
+//
+// Repairs wait in four cases: after a stream has failed (the field failed), after it has found
+// nothing to copy (fruitless), while hints are expected (hintsUntil), and while the local disk
+// refuses writes (pause is not 0).
 type Repairs struct {
 	env     *env.Env
 	streams *Streams
@@ -79,6 +86,8 @@ func (rp *Repairs) add(at peerPartition) (isAdded bool) {
 		return false
 	}
 
+	// The partition counts for isCatchingUp if this node may have missed writes, unless an earlier
+	// failure or a full disk suggests that the stream will fail.
 	rp.pending[at.part] = isInDoubt && !hasFailed && rp.pause == 0
 	// While the disk refuses writes, even a fill goes to todo, which then runs one stream at a
 	// time.
@@ -111,7 +120,8 @@ func (rp *Repairs) mayStartOrdinary() bool {
 	return rp.running == 0 || (rp.pause == 0 && rp.running < rp.streams.limit()/2)
 }
 
-// isNeeded reports whether a queued repair should still run. If not, a later round decides again.
+// isNeeded reports whether a queued repair should still run. If not, a later round of anti-entropy
+// decides again.
 func (rp *Repairs) isNeeded(at peerPartition) bool {
 	e := rp.env
 	_, differs := rp.catchUp.antiEntropy.differsSince[at] // a change of the owners clears it too
@@ -133,7 +143,9 @@ func (rp *Repairs) start(at peerPartition, isFill bool) {
 	}
 
 	e := rp.env
-	t := transfer{peer: at.peer, part: at.part, isNew: isFill} // from here on, isNew marks a fill
+	// isNew says that this node has almost nothing of the partition. It also tells ended that the
+	// stream is a fill.
+	t := transfer{peer: at.peer, part: at.part, isNew: isFill}
 	t.Flags = replica.ForRepair
 	if e.Replica.CanVote(at.part) { // an acceptor takes no repairs until it has recovered
 		t.Flags |= replica.WithRecords

@@ -23,7 +23,7 @@ type gatherOp struct {
 	from     env.Origin
 	began    time.Duration
 	deadline time.Duration
-	until    time.Duration // earlier deadline for the members that are not reading
+	until    time.Duration // earlier deadline for the members that have sent no readingNotice
 	awaited  []ring.NodeID // members that have yet to send a page
 	reading  []ring.NodeID // those of awaited that have sent readingNotice
 	response []byte
@@ -138,7 +138,8 @@ func (g *gatherOp) end(e *env.Env) {
 	e.Respond(g.from, g.response)
 }
 
-// journalMessage handles the request for a page, or the response to it.
+// journalMessage handles the request for a page, or the response to it. The rest of this file is
+// the side of the member that receives such a request.
 func (s *Service) journalMessage(from ring.NodeID, m *env.Message) {
 	if m.Flags&env.FlagReply == 0 {
 		if r := s.decode(m); r != nil {

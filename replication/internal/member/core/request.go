@@ -124,9 +124,10 @@ func (s *Shard) serve(from env.Origin, op *wire.Op, err error, raw []byte, deadl
 func (s *Shard) modeFor(op *wire.Op) (env.Mode, error) {
 	index := s.modeIndex(op.Key)
 	if op.Ceiling != 0 && s.router.modes[index] != s.lastMode() {
-		// Only the quorum mode supports a ceiling on the timestamp (see package sender), so the
-		// client has outdated bucket rules. After this error, it sends the write again without a
-		// ceiling.
+		// A ceiling is an upper bound on the timestamp of a write, which lets a repetition of the
+		// write supersede it (see package sender). Only the quorum mode, lastMode, supports one, so
+		// the client has outdated bucket rules. After this error, it sends the write again without
+		// a ceiling.
 		return nil, &wire.MessageError{Kind: op.Kind, Reason: "the bucket takes no ceiling"}
 	}
 

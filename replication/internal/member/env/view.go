@@ -200,8 +200,8 @@ func (e *Env) Refresh() bool {
 	return true
 }
 
-// policy is Config.Policy outside the control shard. The rules of the replica may already be those
-// of the next View.
+// policy implements Config.Policy on the shards other than the control shard. It uses the bucket
+// rules of the shard's View, because those of the replica may already belong to the next View.
 func (e *Env) policy(key []byte) version.Policy { return e.Replica.PolicyUnder(e.view.rules, key) }
 
 // IsCatchingUp reports whether, in the shard's View, local reads of a partition do not count toward

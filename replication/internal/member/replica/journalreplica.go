@@ -12,15 +12,19 @@ import (
 	"kvd/replication/version"
 )
 
-// This file connects the writes of a cluster member to its Journal, and lists its keys for the scan
-// of a watcher. Purging a tombstone and dropping a partition change no value, and have no entry.
+// The Journal (journal.go) is a member's log of which keys have changed. A watcher, a client of the
+// change feed, reads it, and scans all keys if it has missed entries. This file adds the journal
+// entries to the writes of a member, and lists the keys for such a scan. Purging a tombstone and
+// dropping a partition change no value, and have no entry.
 //
-// journal.go defines the terms watcher and marker. A stream has a source if it stores a partition
-// in bulk, as in a move; see StreamStep.Source.
+// An entry names a key and, optionally, dots: the IDs of the writes that the change has added,
+// which the watcher's read of the key must include. feed.NewChange derives them from the previous
+// clock and the new siblings, and records none if both are nil. The entries of a scan have the time
+// 0.
 //
-// The last two arguments of feed.NewChange are the previous clock and the new siblings of a key,
-// from which it derives the dots that the entry names. If both are nil, the entry names only the
-// key. The entries of a scan have the time 0.
+// A stream that stores a partition in bulk, as in a move, has a source; see StreamStep.Source.
+// Instead of an entry for each key it writes a marker, one entry that refers watchers to the
+// journal of that source.
 
 // JournalOf returns the journal of a replica.
 func JournalOf(r *Replica) *Journal { return &r.objects.journal }
@@ -52,7 +56,7 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 	}
 
 	// The marker replaces the entries of the changes, but the values still need their expiry
-	// timers; see journalexpiry.go.
+	// timers; see journalexpiry.go. noDeadline says that the age of the values is unknown.
 	if w.usesMarker() {
 		for i := range changes {
 			st.journal.setTimers(changes[i].key, &changes[i].next, noDeadline)
@@ -74,8 +78,9 @@ func (st *objectStore) applyChanges(w *Work, b *lsm.Batch, changes []change) err
 	return err
 }
 
-// appendEntries appends the journal entries of a change. A transaction is acknowledged before its
-// keys are written, so its commit record has an entry for each of them.
+// appendEntries appends the journal entries of a change. A transaction is acknowledged once its
+// writes are listed in the partition's commit record (see package cas), before its keys are
+// written. A change of that record therefore has an entry for each of those keys.
 func (st *objectStore) appendEntries(dst []feed.Entry, wallMillis int64, c *change) []feed.Entry {
 	if !cas.IsCommitKey(c.key) {
 		if st.journal.Covers(c.key) {
@@ -103,7 +108,8 @@ func (st *objectStore) entryOf(wallMillis int64, key []byte, old version.Clock,
 	return feed.NewChange(wallMillis, key, old, next.Siblings)
 }
 
-// applyTouched applies b, which adds no values, with an entry for each of the keys. These entries
+// applyTouched applies b, which adds no values, with an entry for each of the keys. It serves the
+// purge of expired values (expiry.go) and the retargeting of hints (hintretarget.go). These entries
 // name no dots, so any read of the key satisfies a watcher. The caller holds the partition's lock.
 func (st *objectStore) applyTouched(b *lsm.Batch, wallMillis int64, keys []Entry) error {
 	var entries []feed.Entry

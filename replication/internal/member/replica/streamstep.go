@@ -116,8 +116,9 @@ func DecodePageHeader(b []byte) (h PageHeader, err error) {
 	return h, nil
 }
 
-// StreamStep holds the parameters and results of a WorkHashObjects, WorkReadMissing or
-// WorkMergePage.
+// StreamStep holds the parameters and results of the storage operations (Work) of a stream.
+// WorkHashObjects hashes the objects of a partition, WorkReadMissing reads a page of those that the
+// receiver lacks, and WorkMergePage stores such a page.
 type StreamStep struct {
 	Selection
 	Header PageHeader // a result on the sender, and a parameter on the receiver

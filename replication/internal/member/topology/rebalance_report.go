@@ -16,6 +16,11 @@ import (
 // that wait to delete a partition. Each report is complete, so any of them may be lost.
 // A report also describes the member's disk and release, so every peer gets one when it connects.
 //
+// An epoch is a version of the topology. A partition epoch, which Placement.Stamp returns, is the
+// epoch in which the ownership of a partition last changed. Progress is valid only within one
+// partition epoch. A feature level is a set of features that a cluster may use once all members
+// support it. The encoding of a report is:
+//
 //	disk u64 | stored uvarint | flags u8 | n × (part u16 | what u8 | epoch uvarint | node u32)
 //
 // The ID field of its message carries the sender's protocol version (env.Protocol) in the top four
@@ -44,12 +49,14 @@ type progress struct {
 }
 
 const (
-	// The bits of report.flags. In their comments, "it" is the member that reports.
+	// The lower four bits of report.flags. In their comments, "it" is the member that reports.
 	reportsHints = 1 << 0 // it has pending hints
 	reportsFresh = 1 << 1 // it started empty and is catching up
-	reportsTier  = 1 << 2 // it may have an object store, and reads MsgPulledCold
-	reportsHeld  = 1 << 3 // the level is a limit set by the operator; the version supports more
-	reportsLevel = 4      // shift of the feature level that it supports
+	reportsTier  = 1 << 2 // it may have an object store; see HasTier
+	reportsHeld  = 1 << 3 // its operator limits its feature level; its release supports more
+
+	// reportsLevel is the position of the supported feature level in report.flags.
+	reportsLevel = 4
 
 	// protocolShift is the position of the protocol version in the ID of the message.
 	protocolShift = 60
@@ -115,7 +122,7 @@ func decodeReport(b []byte) (*report, error) {
 			p.dropped = true
 		case what == entryFailed && node != 0 && p.faulty == 0:
 			p.faulty = node
-		default:
+		default: // an unknown, invalid or duplicate entry
 			d.Fail("empty report")
 		}
 	}
@@ -317,7 +324,7 @@ func (rs *Reports) message(from ring.NodeID, m *env.Message) {
 	r.space = decodeDiskReport(m.ID % (1 << protocolShift))
 	rs.of[from] = r
 	rs.env.Link(from).NoteDisk(rs.env.Now.Since, r.space.state)
-	// Only version 0.1 sends no reports, so the peer is newer than that; see Link.Older.
+	// Only version 0.1 sends no reports, so the peer is newer than that, and Link.Older is false.
 	rs.env.Link(from).NoteRelease(false)
 	rs.env.Link(from).Level = r.level()
 	rs.env.Link(from).Protocol = uint8(m.ID >> protocolShift)
@@ -345,7 +352,8 @@ func (rs *Reports) checkExclusion(id ring.NodeID, r *report) {
 // HasProgress reports whether this node has reported any progress with a partition.
 func (rs *Reports) HasProgress(part ring.Partition) bool { return rs.own.parts[part] != nil }
 
-// HasTier reports whether a peer may have an object store, and reads MsgPulledCold.
+// HasTier reports whether a peer may have an object store. Only such a peer is sent MsgPulledCold,
+// a page of a stream that marks which of its objects are in an object store.
 func (rs *Reports) HasTier(id ring.NodeID) bool {
 	r := rs.of[id]
 	return r != nil && r.flags&reportsTier != 0
@@ -384,9 +392,9 @@ func (rs *Reports) LinkDown(id ring.NodeID) {
 	}
 }
 
-// IsDiskReplaced reports whether this node runs on a copy or on an earlier disk (see
-// Env.IsReplaced), while some member runs on its recorded disk. If no member does, the whole
-// cluster was restored from copies.
+// IsDiskReplaced reports whether this node runs on a disk other than the one that the topology
+// records, such as a copy of it or an earlier disk (see Env.IsReplaced), while some member runs on
+// its recorded disk. If no member does, the whole cluster was restored from copies.
 func (rs *Reports) IsDiskReplaced() bool {
 	return rs.env.IsReplaced(rs.env.Self, rs.env.Config.Disk, rs.env.StartedEmpty) &&
 		slices.ContainsFunc(rs.env.Place.Members, func(m ring.Member) bool {
