@@ -7,6 +7,11 @@ import (
 
 // worker executes operations sequentially on one goroutine. It does not allocate once its buffers
 // have grown.
+//
+// A key is a [Number], which consists of a slot and a layer. The slot is the index of a loaded key,
+// one that was written before the run. The layer tells whether the key is that loaded key itself,
+// one that a run inserts after it, or one that is never written. In a verified run, the [Ledger]
+// tracks the acknowledged version of each loaded key. The package comment has the details.
 type worker struct {
 	run               *runner
 	choose            chooser
@@ -16,18 +21,18 @@ type worker struct {
 	samples           []sample
 	serial            uint64 // version of the last write that the ledger does not track
 	consecutiveErrors int    // failures since the last success
-	hash              uint64
+	hash              uint64 // of the data read; a deterministic run reports it, to compare stores
 
 	key, value, read []byte
 	op               operation
-	version, floor   uint64 // the version that op writes, and the lowest that it may read
+	version, floor   uint64 // the version that op writes, and Ledger.floor of its key
 	outcome          outcome
 
 	// State of the current scan.
 	visit       func(key, value []byte) bool // visitPair, bound once
 	seen        int                          // pairs visited, also those of other key spaces
 	due         uint64                       // slot of the first loaded key that may still follow
-	sum         uint64                       // if unordered: see checkComplete
+	sum         uint64                       // of key hashes, if unordered; see scancheck.go
 	last        []byte                       // key of the previous pair
 	interrupted bool                         // the run ended before the scan did
 	scanErr     error
@@ -48,8 +53,9 @@ func (w *worker) closed(quota uint64) {
 	r := w.run
 	end := int64(0)
 	for n := uint64(0); quota == 0 || n < quota; n++ {
-		// Check for the end before prepare. A prepared insert has a position in the frontier, which
-		// could not advance if the insert were never executed.
+		// Check for the end before prepare. Reads of the latest key follow the frontier
+		// (workload.go), the position below which all inserts have finished. It could not advance
+		// past an insert that is prepared but never executed.
 		isTimeUp := r.until > 0 && end >= r.until
 		if r.stopped.Load() || isTimeUp {
 			return
@@ -101,7 +107,8 @@ func (w *worker) prepare() bool {
 	return true
 }
 
-// tracked reports whether the ledger tracks the key of the current operation.
+// tracked reports whether the ledger tracks the key of the current operation. It tracks no key in a
+// workload with Swap or Add operations, which is what load.Changes reports.
 func (w *worker) tracked() bool {
 	return w.run.spec.Ledger != nil && w.op.number.layer() == layerLoaded && !w.run.load.Changes()
 }
@@ -164,7 +171,8 @@ func (w *worker) get() {
 }
 
 // visitPair is the callback of a scan. It reads bytes of the key and the value, so that a store
-// cannot avoid loading them.
+// cannot avoid loading them. A scan with a negative count has no limit, so it is interrupted when
+// the run ends.
 func (w *worker) visitPair(key, value []byte) bool {
 	w.seen++
 	w.outcome.bytes += len(key) + len(value)
@@ -253,9 +261,12 @@ func (w *worker) verify() error {
 	return err
 }
 
-// checkRead verifies a read. A key may be missing if it is never written, if the ledger has no
-// acknowledged version of it, or if it is an inserted key and some insert has failed. The layer of
-// a key tells which kind it is; see the package comment.
+// checkRead verifies a read. A key may be missing in three cases:
+//
+//   - It is in the layer that is never written.
+//   - It is a loaded key with the floor 0: the ledger has no acknowledged version of it. The floor
+//     anyVersion instead means that it must exist, with an unknown version.
+//   - It is an inserted key, and some insert has failed.
 func (w *worker) checkRead() error {
 	n := w.op.number
 	if w.outcome.missing {

@@ -57,6 +57,8 @@ func (db *DB) CheckpointContext(ctx context.Context, dir string) error {
 		fixed()
 	}
 
+	// While a restore has left SSTables in the backup, a checkpoint would lack them; see
+	// restore.go.
 	err := s.checkRestored()
 	if err == nil {
 		err = db.checkpoint(ctx, dir, s, last)
@@ -137,7 +139,8 @@ func (db *DB) checkpoint(
 
 	added := v.all()
 	for _, mem := range append([]*memtable{s.mem}, s.frozen...) {
-		// base precedes all sequence numbers of a memtable, so such a one has no entry up to last.
+		// All sequence numbers of a memtable are above its base, so this one has no entry up to
+		// last.
 		if mem.base >= last {
 			continue
 		}
@@ -227,7 +230,9 @@ func (c *checkpointFiles) addMemtable(db *DB, m *memtable, last sstable.Seq) (
 		switch k := it.Key(); {
 		case k.Seq() > last:
 			// The write is newer than the checkpoint.
-		case k.Kind() == sstable.KindDelete: // the value of a range tombstone is its upper bound
+		case k.Kind() == sstable.KindDelete:
+			// A memtable stores a range deletion as the deletion of its first key, with the upper
+			// bound as the value. The checkpoint records the range in its manifest instead.
 			err = w.Add(k, nil)
 		default:
 			err = w.Add(k, it.Value())

@@ -49,7 +49,8 @@ func (db *DB) Has(key []byte) (bool, error) {
 	return exists(value, err)
 }
 
-// existenceOnly is the limit of a lookup that discards its value, and so reads no value file.
+// existenceOnly is the limit of a lookup that discards its value. Such a lookup does not read a
+// large value that is stored apart from its key; see value_files.go.
 const existenceOnly = math.MinInt
 
 // discardedValues holds the buffers into which Has reads values.
@@ -120,7 +121,8 @@ func (db *DB) get(dst, key []byte, wait readTier, limit int) ([]byte, error) {
 	cell.Exit()
 
 	// An RCU section must not wait for an object store, so a lookup that needs one is repeated
-	// outside it; see remote_table.go.
+	// outside it; see remote_table.go. It has no snapshot, and does not record when its result
+	// expires, so those two arguments are nil.
 	if err == errRemote && wait == readLocalFirst {
 		return db.getRemote(dst, key, nil, readRemote, nil, limit)
 	}

@@ -23,7 +23,7 @@ const (
 // scrub makes exactly their checks. It reopens the file for each step: an open file would pin the
 // space of a deleted one, and would hide that its name has disappeared.
 type scrubFile struct {
-	r      *scrubRun
+	r      *scrubRun // the current run, which limits the rate and counts the bytes
 	name   string
 	needed func(*readState) bool // whether the file still belongs to the database
 	size   int64

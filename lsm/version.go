@@ -18,6 +18,9 @@ import (
 // table is an open SSTable, shared by the versions that list it. When the last of them is freed,
 // the cleaner (see readState) closes and deletes the file. For remote SSTables and their tail
 // files, see remote_table.go.
+//
+// A table may also be a value file: an SSTable that holds large values, which are separated from
+// the tree and replaced there by references; see value_files.go.
 type table struct {
 	meta   *sstable.Meta
 	name   string                         // path of its file, or of its tail file if it is remote
@@ -34,13 +37,15 @@ type table struct {
 	samples atomic.Int64 // of recent reads; see indexBalancer
 
 	usage  *remote.Usage // its reads, by which tiering decides whether it is cold
-	sample valueSample   // only for a value file
+	sample valueSample   // estimates the garbage in a value file; see value_garbage.go
 }
 
 // readTier limits the storage that a lookup may read, and so how long it may wait. table.get relies
 // on the order of the values. Lookups up to readLocalFirst run inside an RCU read section of
 // DB.readers, which keeps what they read from being freed (see package rcu). Such a section must
 // not wait for an object store.
+//
+// A stub is a local summary of a remote value, which suffices for some callers; see DB.GetStub.
 type readTier uint8
 
 const (
@@ -52,12 +57,16 @@ const (
 	readLocal                        // memory and the local disk; otherwise errRemote
 	readLocalFirst                   // like readLocal, but DB.get then retries with readRemote
 	readRemote                       // also the object store; outside an RCU section
-	readStubOrRemote                 // like readRemote, but a stub may replace a request
+	readStubOrRemote                 // like readRemote, but returns a stub if that saves a request
 )
 
-// get finds the newest version of the key user whose sequence number does not exceed the argument
-// at. wait says which storage it may read, and limit is the size of the largest value to return. It
-// adds the file name to corruption errors and reports them.
+// get finds the newest version of a user key. It adds the file name to corruption errors and
+// reports them. The parameters are:
+//
+//   - user, hash: the user key, and its sstable.Hash for the bloom filter
+//   - at: the highest sequence number that is visible
+//   - wait: the storage that the lookup may read
+//   - limit: the size of the largest value to return
 func (t *table) get(dst, user []byte, hash uint64, at sstable.Seq, wait readTier, limit int) (
 	value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error,
 ) {
@@ -142,7 +151,9 @@ type version struct {
 
 	// The versions that are in use form a list, in the order of their generations. An SSTable is
 	// listed by consecutive versions, so it needs no reference count, which every edit would have
-	// to update. DB.mu guards the fields after generation.
+	// to update. The same holds for the reader of an SSTable, which is replaced when its filter and
+	// index move into or out of memory; see index_memory.go. DB.mu guards the fields after
+	// generation.
 	generation   uint64
 	older, newer *version
 	obsolete     []*table        // listed by this version, but by no newer one
@@ -356,9 +367,9 @@ func findTable(tables []*table, user []byte) int {
 	return lo
 }
 
-// get finds the newest version of the key user, up to the sequence number at. It searches from the
-// newest SSTable to the oldest, so the first match is the result. over is the sequence number of
-// the newest range tombstone that covers the key, or 0. SSTables that it hides are skipped.
+// get is table.get for the whole version. It searches from the newest SSTable to the oldest, so the
+// first match is the result. The parameter over is the sequence number of the newest range
+// tombstone that covers the key, or 0. SSTables that it hides are skipped.
 func (v *version) get(dst, user []byte, hash uint64, at, over sstable.Seq, wait readTier,
 	limit int) (value []byte, kind sstable.Kind, seq sstable.Seq, ok bool, err error) {
 	for _, t := range v.tables[0] {
@@ -389,7 +400,8 @@ func (v *version) newestCandidate(user []byte, from int) *table {
 	return v.newestWhere(user, from, (*table).mayContain)
 }
 
-// checkFilter is like mayContain, but also reads a page of the filter of a local SSTable.
+// checkFilter consults the bloom filter of t. Whereas mayContain returns true for a filter that is
+// not in memory, checkFilter reads the relevant page of it from the file, if that is local.
 func (t *table) checkFilter(hash uint64) bool {
 	if t.remote != nil {
 		return t.mayContain(hash)

@@ -90,7 +90,7 @@ type silenceDetector struct {
 	packets     uint64           // received by the last check
 	quietChecks int              // consecutive checks without a packet
 	suspectLeft int              // remaining checks for which the server is suspect
-	wasSuspect  bool             // when the last packet arrived
+	wasSuspect  bool             // the server was already suspect at its last packet
 	hasGivenUp  bool             // the session takes no new calls, and closes after its last one
 }
 

@@ -76,9 +76,10 @@ func (s Storage) partitions() ring.Partition {
 
 // DiskBytes estimates the disk space of the keys with a prefix; see [lsm.DB.EstimateSize].
 //
-// The engine attributes a block to the separator that follows it. In an SSTable with few blocks for
-// each partition, most separators lie between partitions. The blocks within partitions therefore
-// serve only as a sample, which gives the share of the prefix in the size of all objects.
+// The engine counts a block toward the range that contains its index key, a separator between that
+// block and the next. In an SSTable with few blocks for each partition, most separators lie between
+// partitions, so a sum over the partitions misses most blocks. That sum therefore serves only as a
+// sample, which gives the share of the prefix in the size of all objects.
 func (s Storage) DiskBytes(prefix []byte) (n int64, err error) {
 	sizeOf := func(lower, upper []byte) float64 {
 		size, sizeErr := s.node.db.EstimateSize(lower, upper)

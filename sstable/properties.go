@@ -36,7 +36,8 @@ const (
 	// propCompress is optional and empty. It marks a table written with compression enabled, which
 	// is the opposite of Meta.Raw.
 	propCompress = propEnd
-	// propReclaimable, optional, is Meta.Buried if that is not 0; see Writer.AddReclaimable.
+	// propReclaimable, optional, is Meta.Buried if that is not 0: the estimated bytes that merging
+	// this table with older ones would reclaim. See Writer.AddReclaimable.
 	propReclaimable = propEnd + 1
 	// propCleared, optional, is Meta.Cleared if that is not 0; see Writer.Clear.
 	propCleared = propEnd + 2

@@ -43,9 +43,10 @@ func mount(ctx context.Context, s tier.Store, p *Part) *partFS {
 const (
 	mountDir = "backup"
 
-	// Files are fetched and cached in chunks, normally of mountChunkBytes. Thousands of value files
-	// may be read at once, so chunks shrink as far as minChunkBytes to keep the cache within
-	// mountCacheBytes.
+	// Files are fetched and cached in chunks, normally of mountChunkBytes. A scan may read
+	// thousands of value files at once, which are the tables that hold large values
+	// (lsm/value_files.go). Chunks therefore shrink as far as minChunkBytes to keep the cache
+	// within mountCacheBytes.
 	mountChunkBytes = 1 << 20
 	minChunkBytes   = 16 << 10
 	mountCacheBytes = 256 << 20
@@ -127,7 +128,7 @@ type chunk struct {
 
 func (m *partFS) file(name string) (*File, error) {
 	f := m.files[filepath.Clean(name)]
-	if f == nil || f.Object == "" {
+	if f == nil || f.Object == "" { // a file that was unreadable during the backup has no object
 		return nil, fmt.Errorf("%s: %w in the backup", name, fs.ErrNotExist)
 	}
 	return f, nil

@@ -11,6 +11,14 @@ import (
 
 // Request is a read or a conditional write of one key, or a transaction. It also receives the
 // result. The caller must not modify its keys and values while the request is in progress.
+//
+// The package comment defines round, position, commit record, purge generation and floor. Three
+// fields serve a sender that has received no response to a write. The write carries a Ticket, which
+// confines it to one round. The sender then has a later round run a fence (IsFence), after which
+// the write either has taken effect or never will. Fenced tells it the resulting state of the key.
+//
+// The results are Outcome, Revision, Err and IsProposed, and for a fence also Fenced, FencedCommit
+// and MayBeRemoved. The other exported fields are inputs.
 type Request struct {
 	IsRead  bool
 	Write   wire.Change // the write, unless IsRead is set
@@ -39,7 +47,8 @@ type Request struct {
 	// fence settles the outcome of an earlier write with the same Ticket. The round must be later
 	// than that of Ticket.
 	IsFence bool
-	// For a fence that is done: the state of the key, and the version of the commit record.
+	// Results of a fence: the state of the key, and the version of the partition's last chosen
+	// commit record.
 	Fenced       KeyState
 	FencedCommit At
 	// MayBeRemoved is set for a fence if a floor (an eviction or a flush; see package floor) may
@@ -63,10 +72,12 @@ type Request struct {
 	// IsCanceled is set by the caller to cancel a request whose client no longer waits.
 	IsCanceled bool
 
-	// precedesLearn is set if the request was queued before a Learn was sent for its key. The
-	// responses to that Learn then confirm the round, and the request needs no Confirm.
+	// A result is valid only if the round was still current after the request arrived. The leader
+	// checks that with a Confirm message to the acceptors. precedesLearn is set if the request was
+	// queued before a Learn, the message that fetches the record of its key. The responses to that
+	// Learn then confirm the round, and the request needs no Confirm.
 	precedesLearn bool
-	spansKeys     bool // Txn has several keys, so the committer executes it
+	spansKeys     bool // Txn has several keys, so the committer (committer.go) executes it
 	addsData      bool // at its last evaluation, it wrote a value that a full disk refuses
 
 	step *evictionStep // set if the leader has made the request for an eviction
@@ -98,7 +109,7 @@ func (r *Request) fitsRound(l *Leader) bool {
 
 // prepare must precede each evaluation of r. A key can lose its record when its tombstone is
 // purged, or when a floor is raised above it. The generation becomes the revision of such a key,
-// and must change in both cases, so it is the sum of two counts.
+// and must change in both cases, so it is the sum of the purge generation and that of the floors.
 func (r *Request) prepare(l *Leader, now int64) {
 	r.Generation = l.store.gen + l.removals.floors.Generation()
 	r.addsData = false

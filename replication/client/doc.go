@@ -67,10 +67,11 @@
 //     standalone node.
 //   - After every node has failed or is overloaded, it pauses for a random time that doubles from
 //     about 15 ms to about 0.5 s. A Client returns an overload error without retrying.
-//   - If a write gets no response, the client repeats it so that the first attempt cannot undo
-//     later writes. In a linearizable bucket, it first asks another node whether the write has
-//     taken effect. The same holds for each write of PutAll, PutEach and DeleteRange.
-//   - It does so once, too, if the node responds that it has reached no other replica.
+//   - If a write gets no response, the client repeats it in such a way that a late first attempt
+//     cannot undo later writes. In a linearizable bucket, it first asks another node whether the
+//     write has taken effect. The same holds for each write of PutAll, PutEach and DeleteRange.
+//   - A node may respond that it has reached no other replica. Once per call, the client treats
+//     that like a missing response.
 //   - A node that is several times slower than all others is tried after them.
 //   - If too few replicas are reachable, the request is retried until its deadline or until
 //     ClusterClient.UnavailableTimeout.
@@ -83,8 +84,9 @@
 // GetAll, GetEach, PutAll and PutEach have at most 1,024 keys or about 4 MiB in flight, and writes
 // have less on a slow link. A node responds to a multi-key request when all of its keys have
 // finished, so a write that stalls until the deadline leaves no time to retry the others. A key
-// that was rejected temporarily then fails with that error, and is safe to send again. In
-// linearizable buckets, PutAll neither replicates pairs together nor waits for the slowest replica.
+// that was rejected temporarily then fails with that error, and is safe to send again. PutAll
+// normally replicates the pairs of one partition together, and proceeds at the speed of the slowest
+// responsive replica. In linearizable buckets it does neither.
 //
 // # Errors
 //

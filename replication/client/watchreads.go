@@ -37,9 +37,9 @@ const (
 	// There a wave costs no round trip, and discarded values stay in the memory budget.
 	waveGrowthInNode = 4
 	// A bulk call (GetEach) has at most 1,024 keys in flight, so a watcher with a long round trip
-	// divides a large wave among several calls: one for each callInterval of the round trip. They
-	// start at that interval, so that the additional reads are on the link instead of queueing
-	// ahead of those of applications.
+	// divides a large wave among several calls: one for each callInterval of the round trip. Their
+	// starts are callInterval apart. The additional reads are thus in transit, instead of waiting
+	// in a queue ahead of the reads of applications.
 	callInterval    = 20 * time.Millisecond
 	maxCallsPerWave = 4
 )

@@ -166,7 +166,8 @@ func (r Rules) String() string {
 func (r Rules) Digest() uint64 {
 	items := r.Buckets()
 	for i, name := range items {
-		// A last-writer-wins bucket is represented by its name alone.
+		// A last-writer-wins bucket is represented by its name alone. Such rules thus keep the
+		// digest that they had when that was the only policy besides the default.
 		if rule := r.of[name]; rule != Steady(version.LastWriterWins) {
 			items[i] += "=" + rule.String()
 		}

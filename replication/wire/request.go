@@ -71,7 +71,8 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind(%d)", uint8(k))
 }
 
-// Writes reports whether a failed request of this kind may have changed data.
+// Writes reports whether a failed basic request (see [Request]) of this kind may have changed data.
+// It is false for all other kinds, including those that write, such as KindWrite.
 func (k Kind) Writes() bool { return k == KindPut || k == KindDelete || k == KindApply }
 
 // Limits of one message. They are part of the protocol.

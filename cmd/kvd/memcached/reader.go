@@ -16,9 +16,10 @@ import (
 //
 // The embedded tcp.Buffer holds the input. Buf[From:] begins with the current command, and At is
 // how far that has been searched for the end of its line. A large command needs a reservation of
-// memory. Expect announces its size, and returns false until Fill has reserved that much. If there
-// is no memory, Fill sets Refusal instead. The reader then takes that error with Refuse, rejects
-// the command with it, and discards the rest of the command as it arrives.
+// memory, as does one with more than FreeArgs arguments. Expect announces its numbers of bytes and
+// arguments, and returns false until Fill has reserved that much. If there is no memory, Fill sets
+// Refusal instead. The reader then takes that error with Refuse, rejects the command with it, and
+// discards the rest of the command as it arrives.
 type reader struct {
 	tcp.Buffer
 	hasProtocol bool     // the first byte has arrived
@@ -286,7 +287,7 @@ func (r *reader) parse(line []byte, q *request) (size int, err error) {
 
 	c := lineCommands[string(words[0])]
 	switch {
-	case c == nil && mayHaveValue(words[0], line):
+	case c == nil && mayHaveValue(words[0], line): // its data block could be taken for commands
 		return -1, fatalError{errUnknown}
 	case c == nil:
 		return -1, errUnknown

@@ -13,7 +13,8 @@ import (
 
 // Commands on lists; command.go explains the fields of the table. A list is stored as one value,
 // which package collection encodes. A command decodes the whole list, and the commands of a MULTI
-// share the decoded list until it is saved; see opened.go.
+// share the decoded list until it is saved; see opened.go. A command may write its reply before a
+// step that can fail, because batch.step replaces the reply with the error.
 var listCommands = bufferedCommands([]command{
 	{name: "lpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(left, true)},
 	{name: "rpush", arity: -3, keys: one, flags: writes, rule: canUpdate, on: push(right, true)},
@@ -114,6 +115,8 @@ func (l *decodedList) replace(from, to int, elements ...[]byte) error {
 	if collection.ValueBytes(l.Len()+len(elements)-(to-from), size) > collection.MaxBytes {
 		return collection.ErrTooLarge
 	}
+	// Reserve the new elements, and for each half of decodedBytes, the estimated overhead of a
+	// decoded element including room to grow.
 	if err := l.c.reserveFor(1, added+len(elements)*decodedBytes/2); err != nil {
 		return err
 	}

@@ -24,14 +24,15 @@ import (
 const (
 	// The memory that a parsed line and a parsed transaction entry take besides their text.
 	parsedLineBytes, parsedEntryBytes = 160, 256
-	// minObjectText is the length of the shortest such object, {"key":"k"}.
+	// minObjectText is the length of the shortest valid JSON line or entry, {"key":"k"}.
 	minObjectText = 11
 	// streamBytes is the size of the buffer through which a large response is sent.
 	streamBytes = 32 << 10
 )
 
-// bodyCost returns the memory that a body takes on its way to the storage engine. A cluster makes
-// further copies for the replicas, but its values are smaller.
+// bodyCost estimates the memory that a body takes on its way to the storage engine, as a number of
+// copies. A cluster makes further copies for the replicas, but only of a value of at most
+// wire.MaxObjectValueBytes. The larger of the two estimates applies.
 func bodyCost(size int) int64 {
 	const copies, replicatedCopies = 3, 8
 	return int64(max(copies*size, replicatedCopies*min(size, wire.MaxObjectValueBytes)))

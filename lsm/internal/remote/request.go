@@ -61,12 +61,13 @@ func (c *Cache) Request(name string, p []byte, off int64, isBulk bool) error {
 
 // send waits for a permit, reads from the store and, on success, calls consume with the data. The
 // buffer is allocated only once the permit is granted, and the permit is held until both the store
-// and consume are done with the buffer, or until a probe shows that the store has recovered without
-// completing the call. No caller holds one permit while it waits for another.
+// and consume are done with the buffer, or until it is written off because the store has recovered
+// without completing the call. No caller holds one permit while it waits for another.
 func (c *Cache) send(r request, limit *limiter, consume func(data []byte)) error {
 	// A request that has timed out but still runs keeps its permit, which is then abandoned. If
 	// such permits keep r from fitting, read one byte outside the limit. If the store responds,
-	// they are written off, and no longer count; see limiter.
+	// they are written off, and no longer count. The limiter also calls this read a probe, but it
+	// is separate from the probe of an unresponsive store in Cache.read.
 	if limit.claimProbe(r.size) {
 		_, _, err := c.read(request{name: r.name, off: r.off, size: min(r.size, 1)})
 		if errors.Is(err, tier.ErrAway) {

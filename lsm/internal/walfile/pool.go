@@ -145,6 +145,8 @@ func (p *Pool) create() (*Segment, error) {
 	num := p.NewFileNum()
 	name := datadir.LogName(p.Dir, num)
 	temp := name + datadir.TempSuffix
+	// A failed sync of the directory by any goroutine may lose the new name. The mark makes Sync
+	// below fail in that case.
 	mark := p.DirSync.Mark()
 	h := wal.Header{Segment: num, Nonce: datadir.RandomID(), Log: p.LogID,
 		PrewriteBytes: p.PrewriteBytes}
@@ -235,7 +237,8 @@ func (p *Pool) keepSpare(old spareSegment) bool {
 	return true
 }
 
-// PreventReuse makes Retire remove the segment instead of recycling it.
+// PreventReuse makes Retire remove the segment instead of recycling it. It is for a corrupt
+// segment, and for a mostly unsynced one, whose reuse would cause needless disk writes.
 func (p *Pool) PreventReuse(num uint64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()

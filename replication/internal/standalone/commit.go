@@ -41,16 +41,18 @@ func (s *Store) commit(ctx context.Context, level isolation, d lsm.Durability,
 	}
 	// The sync runs outside the locks, so that other writes can share it.
 	if level == ordered && d == lsm.Sync {
-		// syncVersioned syncs only if a version is not durable yet. That is not enough here: if the
-		// bucket has just ceased to be linearizable, the batch may have assigned no version.
+		// Sync unconditionally, unlike syncVersioned, which does so only if a version is not
+		// durable yet. If the bucket has just ceased to be linearizable, the batch may have
+		// assigned none.
 		return s.syncAll()
 	}
 	return Sync(s.db, d)
 }
 
 // apply calls fill under the locks of the isolation level, and applies the batch without a sync
-// unless fill fails. In the object layout, the expiry sweep and all user writes except TryWrite
-// take this path. A write of a cache bucket may have to wait, and fill is then called again.
+// unless fill fails. In a database with the object layout (see layout.go), the expiry sweep and all
+// user writes except TryWrite take this path. A write of a cache bucket may have to wait, and fill
+// is then called again.
 func (s *Store) apply(ctx context.Context, level isolation, fill func(*writeBatch) error) error {
 	// Only the first attempt may be delayed (the last argument), so a write waits at most once.
 	err := s.attempt(ctx, level, fill, true)
@@ -73,7 +75,7 @@ func (s *Store) attempt(ctx context.Context, level isolation, fill func(*writeBa
 		s.versions.mu.Lock()
 		defer s.versions.mu.Unlock()
 		b.last = s.versions.last
-		b.absences = &s.versions.absences
+		b.absences = &s.versions.absences // the revisions of absent keys; see absence.go
 	}
 
 	if level == exclusive {

@@ -111,8 +111,9 @@ type InvalidSettingError struct{ Err error }
 func (e *InvalidSettingError) Error() string { return e.Err.Error() }
 func (e *InvalidSettingError) Unwrap() error { return e.Err }
 
-// frozenPrefixes removes the package prefix from the errors that must keep it on the wire, because
-// released clients match the text including the prefix.
+// Released clients match the text of some errors, including its package prefix, so servers must
+// keep sending that prefix. frozenPrefixes removes it for display. The remark "wire value" marks a
+// string that released programs compare, and that therefore cannot be reworded.
 var frozenPrefixes = strings.NewReplacer(
 	"replication: context:", "context:", // wire value
 	"replication: consistency", "consistency", // wire value
@@ -428,7 +429,7 @@ func (env *Env) hint(err error, command string) string {
 	return dataHint(err, command)
 }
 
-// dataHint is hint for errors that concern stored data or its replicas.
+// dataHint returns the hint for an error that concerns stored data or its replicas.
 func dataHint(err error, command string) string {
 	if command == "kvd checkpoint" {
 		if h := checkpointHint(err.Error()); h != "" {

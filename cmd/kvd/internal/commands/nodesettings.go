@@ -135,6 +135,7 @@ func parseSettings(args []string) (ring.Settings, error) {
 			return nil,
 				cli.Usagef("missing value for %s: use %[1]s=VALUE, or %[1]s= for the default", name)
 		case name == ring.MoveRateMax && value == clusterSettings[at].byDefault:
+			// "unlimited" is not a rate. It is the default, which the empty value restores.
 			value = ""
 		case value != "" && clusterSettings[at].parse != nil:
 			var err error

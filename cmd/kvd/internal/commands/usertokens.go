@@ -162,11 +162,11 @@ If a token has leaked, use --overlap 0, which also stops open connections from u
 
 // newTokens delivers the tokens that a command generates. Nodes receive only their hashes.
 type newTokens struct {
-	file      string // --token-out
-	inputFile string // --token-in
-	input     string // the token in that file
-	all       []newToken
-	generated int
+	file      string     // --token-out
+	inputFile string     // --token-in
+	input     string     // the token in that file
+	all       []newToken // one for each user, also if it has no token
+	generated int        // how many of them have a newly generated token
 }
 
 // newToken is one line of the output of kvd user add and kvd user rotate.
@@ -256,7 +256,7 @@ func (t *newTokens) deliver(env *cli.Env, change *access.Change, err error) erro
 	}
 
 	switch {
-	case err != nil && change.Overlap > 0:
+	case err != nil && change.Overlap > 0: // a rotation that keeps the previous token valid
 		advise(env, "The token may have been replaced, so keep the new one. When the nodes "+
 			"respond again, test it with kvd auth status. Do not repeat the command before that: "+
 			"a second rotation would immediately invalidate the token that clients use now.")

@@ -24,9 +24,9 @@ type tcpSettings struct {
 	addr         string // "off" disables it
 	passwordFile string
 	password     string
-	bucket       string
-	flush        bool
-	isPlaintext  bool // no TLS on any address
+	bucket       string // the bucket that clients read and write
+	flush        bool   // clients may delete all keys of that bucket
+	isPlaintext  bool   // no TLS on any address
 }
 
 // addFlags defines the flags of the front end. name is the name of its address flag, and the prefix
@@ -81,7 +81,8 @@ type tcpFrontEnd interface {
 	Close() error
 }
 
-// open binds the port of the front end, or returns nil if it is disabled.
+// open creates the front end with the given constructor, and binds its port. It returns nil if the
+// front end is disabled.
 func (s *tcpSettings) open(ctx context.Context, n *servedNode, log *slog.Logger,
 	make func(o frontend.Options) tcpFrontEnd) (tcpFrontEnd, error) {
 	if s.addr == "off" {

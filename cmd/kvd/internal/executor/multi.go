@@ -26,8 +26,8 @@ const (
 	multiWorkers = 64
 )
 
-// isDivisibleMulti reports whether c is a MULTI that runs in steps whenever it cannot
-// have a transaction. A MULTI on one key needs none to be atomic.
+// isDivisibleMulti reports whether c is a MULTI that is divided into steps if it cannot run as one
+// transaction. That excludes a MULTI on one key, which is atomic even without a transaction.
 func isDivisibleMulti(c *frontend.Command) bool {
 	return c.Multi != nil && !frontend.HaveOneKey(c.Keys)
 }
@@ -127,6 +127,10 @@ func (m *multi) apply() {
 
 // runConcurrently gives the steps on one hash tag to the same worker, which keeps their order. A
 // step that spans workers waits for all steps before it.
+//
+// The node limits the requests that its commands have in flight with a [frontend.Window], so the
+// queues of the workers run in groups. Widen calls its callback with the size of the next group, at
+// least 1, and returns that size.
 func (m *multi) runConcurrently(steps []step) {
 	queues := make([][]step, multiWorkers)
 	window := m.x.window
@@ -186,7 +190,9 @@ func (m *multi) run(s step) {
 }
 
 func (m *multi) executeAlone(c frontend.Command) error {
-	c.Options.IsBestEffort = true // run key by key if the feature level cannot rise
+	// Transactions need a cluster feature level (see ring/features.go), which cannot rise while a
+	// member is unreachable. In that case the command runs key by key instead of failing.
+	c.Options.IsBestEffort = true
 	return m.x.execute(m.ctx, &c)
 }
 
@@ -213,7 +219,7 @@ func (m *multi) try(s step, execute func(frontend.Command) error) error {
 	}
 	err := m.commands.Run(s.from, s.to, execute)
 	if s.to > s.from+1 && isRefusedTogether(err) {
-		m.commands.Forget(s.from, s.to)
+		m.commands.Forget(s.from, s.to) // discard the results, because run repeats the commands
 		return err
 	}
 
@@ -222,8 +228,10 @@ func (m *multi) try(s step, execute func(frontend.Command) error) error {
 	if mayBeApplied && slices.ContainsFunc(m.plan[s.from:s.to], isWriter) {
 		m.hasWritten.Store(true)
 	}
-	// An invalid command fails alone, as in Redis. After a failure of the store, going on would
-	// apply commands out of order, and each might wait for its own timeout.
+	// A command's own error, such as WRONGTYPE, is part of its reply and is not returned here. It
+	// fails only that command, as in Redis, and so does ErrNotLinearizable. Any other error is a
+	// failure of the store. Going on after it would apply commands out of order, and each might
+	// wait for its own timeout.
 	if err != nil && !errors.Is(err, client.ErrNotLinearizable) {
 		m.failure.CompareAndSwap(nil, &err)
 	}

@@ -22,7 +22,7 @@ const (
 	sweepInterval = 5 * time.Minute
 	// gracePeriod is how long the parts of a hash are kept after the sweeper has found its root
 	// gone. It protects the parts from programs that copy raw keys in any order, and so write the
-	// root later. Imports do not rely on it; see Claim.
+	// root later. Imports do not rely on it; see Claim in bulk.go.
 	gracePeriod = 10 * time.Minute
 	// sweepBatch is the number of parts that one transaction deletes.
 	sweepBatch = 256
@@ -135,8 +135,8 @@ func linearizable(rules ring.Rules) []string {
 // pass is the state of one call of Sweeper.Pass.
 type pass struct {
 	store   frontend.Store
-	start   time.Time // of the pass, by the caller's clock
-	began   time.Time // the same moment, for measuring durations
+	start   time.Time // when the pass started by the caller's clock, which dates grace periods
+	began   time.Time // the same moment by time.Now, only for measuring the elapsed time
 	deleted int
 	err     error // the first failure
 

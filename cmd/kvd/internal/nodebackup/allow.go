@@ -21,8 +21,8 @@ type AllowList struct {
 	flag string // empty if there is no restriction
 
 	// Set by Check.
-	roots []string
-	data  string // absolute path of the data directory
+	roots []string // the allowed locations, including that of --backup
+	data  string   // absolute path of the data directory
 }
 
 // allowNone is the value of --backup-allow that allows only the node's own --backup location.
@@ -95,6 +95,7 @@ func (a *AllowList) Allow(destination string) error {
 	}
 
 	// A copy in the data directory could take the name of a file that the database needs later.
+	// Such a destination is allowed only under a root that is itself in the data directory.
 	isInData := a.isInData(destination)
 	reason := "is not allowed"
 	for _, root := range a.roots {

@@ -91,7 +91,7 @@ func stringChar(m *machine) int {
 func stringRep(m *machine) int {
 	s := m.stringArg(1)
 	n := max(m.intArg(2), 0)
-	m.charge(stringBytes + int64(len(s))*int64(n))
+	m.charge(stringBytes + int64(len(s))*int64(n)) // a string's overhead, plus its contents
 	if len(s) == 0 {
 		n = 0
 	}
@@ -340,6 +340,8 @@ func (p *matcher) replace(out *buffer, replacement lua.LValue, start, end int) {
 		return
 	}
 
+	// The replacement may run Lua code, during which the script's memory may be measured. That
+	// measurement cannot find the output buffer, so whilePinned counts it separately.
 	var result lua.LValue
 	out.whilePinned(func() {
 		if replacement.Type() == lua.LTTable {

@@ -36,6 +36,8 @@ type machine struct {
 
 // withMachine locks the service against other setup commands and calls fn. The lock is a file lock
 // on the configuration directory.
+//
+// Its errors come from refusef (commands.go), whose first argument is the hint for the user.
 func withMachine(env *cli.Env, cmd *cobra.Command, fn func(m *machine) error) (err error) {
 	if err := platform.CheckServer(); err != nil {
 		return err
@@ -92,7 +94,7 @@ func (m *machine) setting(name string) string {
 
 // acceptsAnyClient reports whether the service is configured to require no client certificate.
 func (m *machine) acceptsAnyClient() bool {
-	isSet, _ := strconv.ParseBool(m.setting("insecure-any-client")) // check rejects other values
+	isSet, _ := strconv.ParseBool(m.setting("insecure-any-client")) // m.check rejects other values
 	return isSet
 }
 
@@ -207,7 +209,7 @@ func newClientEnv(env *cli.Env, timeout time.Duration) *cli.Env {
 // members returns the members of the cluster that env connects to.
 func members(ctx context.Context, env *cli.Env) (list wire.ClusterMembers, err error) {
 	err = env.WithCluster(ctx, func(c *client.ClusterClient) error {
-		list, err = c.Members(ctx, nil, false)
+		list, err = c.Members(ctx, nil, false) // without a change, it only lists them
 		return err
 	})
 	return list, err

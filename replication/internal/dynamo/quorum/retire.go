@@ -87,7 +87,7 @@ func (qm *Mode) retireMarkers(key []byte, o version.Object) {
 
 	r.id = e.NewID()
 	r.key = bytes.Clone(key)
-	r.epoch = e.Place.Stamp(r.part)
+	r.epoch = e.Place.Stamp(r.part)        // the partition epoch, not a timestamp
 	r.merged = mustDecode(o.AppendTo(nil)) // o is in memory that will be reused
 	e.Begin(r.id, r)
 	e.WakeAt(r.id, e.Now.Since+retireTimeout)

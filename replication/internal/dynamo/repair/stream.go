@@ -35,7 +35,7 @@ import (
 // is active once it expects objects, and the active streams share the bytes that may be in flight.
 
 // Streams receives partition streams, and divides memory and bandwidth among them. Each stream is a
-// [pullOp].
+// [pullOp], so pulls, extraPulls and minPulls count streams, and not their requests.
 type Streams struct {
 	env     *env.Env
 	reports Reports
@@ -61,7 +61,9 @@ type transfer struct {
 	part              ring.Partition
 	replica.Selection      // which objects and Paxos records to deliver
 	isNew             bool // this node should have almost nothing of the selection
-	isRecovery        bool // it recovers an acceptor, so the sender's purge generation must be Gen
+	// isRecovery is set if the stream recovers a Paxos acceptor. The sender must then have the
+	// purge generation Selection.Gen, a counter of the purges of tombstones; see Recoveries.start.
+	isRecovery bool
 }
 
 // outcome is the result of a stream.
@@ -83,7 +85,7 @@ const (
 	// minPulls.
 	minPullBytes = 64 << 10
 	// minPulls streams may run at any rate limit, because the stream of a small partition mostly
-	// waits. When they ran one at a time, a thousand of them took half an hour on a busy machine.
+	// waits. One at a time, a thousand such streams take half an hour on a busy machine.
 	minPulls = 8
 	// assumedPageBytes is the size of a page until pages have been received.
 	assumedPageBytes = 2 << 20
@@ -117,7 +119,9 @@ func (st *Streams) start(t transfer, ended func(outcome)) *pullOp {
 }
 
 // needsComparison reports whether a stream should begin with the Merkle leaves, given the local
-// tree, which may be nil. They do not help a receiver that has almost nothing.
+// tree, which may be nil. They do not help a receiver that has almost nothing. An ordinary stream
+// omits them if it is new and the tree is also almost empty. A recovery copies only Paxos records,
+// whereas the tree covers all objects, so it omits them if either condition holds.
 func (t *transfer) needsComparison(tree *ring.Tree) bool {
 	hasFew := tree == nil || tree.Entries() <= replica.FirstHashes
 	if t.isRecovery {
@@ -207,6 +211,9 @@ func (st *Streams) nextPullSlot(p *pullOp) time.Duration {
 	if p.hasSlot && free < now+stats.BurstDuration {
 		return max(free, p.requestAt)
 	}
+
+	// The current delay of the throttles serves as the time that one request takes. The next slot
+	// follows after that time, but at most after the duration of one burst.
 	slot := max(free, l.NextPullSlot)
 	l.NextPullSlot = slot + min(free-now, stats.BurstDuration)
 	return slot

@@ -110,12 +110,14 @@ func (s *Set) LastRemoved(key []byte) (at uint64) {
 // Generation returns a number that changes with each raise of a floor.
 //
 // A key without a record has no version, so its revision is derived from the purge generation, plus
-// this number. A key that was written and then evicted thus has another revision than before. The
-// factor 2^24 exceeds any difference between the purge generations of two acceptors.
+// this number. A key that was written and then evicted thus has another revision than before. A
+// different purge generation must not cancel out a raise in that sum, so each raise adds 2^24,
+// which exceeds any difference between the purge generations of two acceptors.
 func (s *Set) Generation() uint64 { return s.Changes << 24 }
 
-// A set precedes the writes in the value of a commit record, which begin with a lower format
-// number. An empty set takes no bytes. Numbers are uvarints.
+// The value of a commit record is a set followed by the writes. An empty set takes no bytes. The
+// writes begin with a lower format number, so the first byte tells whether a set is present.
+// Numbers are uvarints.
 //
 //	format u8 = 2 | chosen u8 | changes | n | n floors
 //	floor: prefix field | except field | flush u8 | at | removed

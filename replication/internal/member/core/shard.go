@@ -22,11 +22,11 @@ type Shard struct {
 	Mutex     sync.Mutex // a stateless shard does not use it
 	core      *Core
 	Env       *env.Env
-	Linear    *linear.Mode // also in router; explain queries its acceptor
+	Linear    *linear.Mode // the mode of linearizable buckets, also one of router.modes
 	router    router
-	modesNext time.Duration // when the modes of a data shard need their next tick
-	served    servedRequests
-	caches    parsedCaches
+	modesNext time.Duration  // when the modes of a data shard need their next tick
+	served    servedRequests // detects duplicates of forwarded requests; see served.go
+	caches    parsedCaches   // the cache buckets of the topology; see caches.go
 }
 
 // newShard returns a data shard or a stateless shard. It may be called concurrently.
@@ -40,6 +40,7 @@ func (c *Core) newShard(number uint8, counts *env.Counts, random *rand.Rand) *Sh
 
 // addModes creates the shard's instance of each replication mode.
 func (s *Shard) addModes(g env.Guards) {
+	// A node cannot send MsgCompleteCommit to itself, so the modes also get its handler.
 	g.CompleteCommit = func(_ ring.NodeID, m *env.Message) { s.Linear.CompleteCommit(m.Part) }
 	s.router.add(env.Routes{
 		Messages: env.MessageHandlers{env.MsgForward: s.forwardedHere,

@@ -39,8 +39,8 @@ type acceptor struct {
 	disk    uint64 // disk ID; fixed after Replica.SetDisk
 	parts   [ring.Partitions]promiseState
 
-	isPaused atomic.Bool // see Replica.PauseCommits
-	recency  atomic.Pointer[Recency]
+	isPaused atomic.Bool             // see Replica.PauseCommits
+	recency  atomic.Pointer[Recency] // tracks the use of keys for evictions; see floorwork.go
 }
 
 // promiseState is the in-memory Paxos state of a partition. promise is guarded by partition.mu. The
@@ -228,6 +228,8 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	needsSync := isBinding || (isUnsynced && reportsVotes)
 	storesPromise := needsSync && (isGenUnsynced || promise != state.promise)
 	if storesPromise || c.object != nil {
+		// After lsm.ErrInDoubt the write is visible although it may not be durable. The state in
+		// memory must follow it, so that error is returned only at the end.
 		if err = a.store(w, &c, promise, storesPromise); !IsVisible(err) {
 			return false, err
 		}
@@ -280,7 +282,7 @@ func (a *acceptor) store(w *Work, c *change, promise cas.AcceptorState,
 		a.objects.updateIndexes(b, w.Part, w.Key, &c.old, &c.next)
 		err = a.apply(w, b, []change{*c}, promise)
 		overflow.rollBack(omitted, err)
-		a.noteAccepted(w.Part, w.Question.Request.Record.At)
+		a.noteAccepted(w.Part, w.Question.Request.Record.At) // informs a.recency
 	}
 
 	// A large batch is not recycled, so that the pool does not retain its memory.

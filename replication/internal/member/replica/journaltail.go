@@ -27,8 +27,9 @@ type journalTail struct {
 	start uint64 // the position before the first entry
 	head  uint64 // the writes of all entries up to this position have finished
 	// stored is the last position of this run that Open would find after a sync, or 0. It is below
-	// head if the latest writes have failed. Pages end at stored, because a restart would put the
-	// position of a failed write inside a jump, which would look like a reverted disk.
+	// head if the latest writes have failed. A restart would put the position of a failed write
+	// inside a jump, and a watcher at that position would look like evidence of a reverted disk.
+	// The pages that watchers read therefore end at stored.
 	stored  uint64
 	entries []tailEntry
 	bytes   int // of the entries up to head

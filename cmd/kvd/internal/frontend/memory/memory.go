@@ -20,7 +20,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// ErrShort aborts an attempt of a command whose Meter is short of memory.
+// ErrShort aborts an attempt of a command whose Meter is short of memory. It matches
+// budget.ErrExhausted, but is a distinct value, by which Retry recognizes an attempt to repeat.
 var ErrShort = fmt.Errorf("%w", budget.ErrExhausted)
 
 // The copies of a written value that a reservation accounts for.
@@ -94,7 +95,8 @@ func (r *Reservation) adopt(n int) {
 
 // Meter is the memory of one command, or of a batch of commands that run in sequence. An attempt is
 // one run of those commands. Before it allocates, the caller raises a field of Usage and calls
-// Cover. What a Meter has reserved stays in its Reservation until Reservation.Set is called.
+// Cover. What a Meter has reserved stays in its Reservation until Keep or Reservation.Set
+// releases it.
 type Meter struct {
 	Reservation *Reservation
 	Usage
@@ -141,8 +143,8 @@ func (m *Meter) ReserveReply(size int) bool {
 // ErrShort.
 func (m *Meter) Cover() bool { return m.cover(0) }
 
-// CoverRead reserves n bytes that the store needs while it reads a value. They then serve for the
-// value and the reply.
+// CoverRead reserves n bytes that the store needs while it reads a value. They are not added to
+// the Usage, so they can afterwards cover the value and the reply.
 func (m *Meter) CoverRead(n int) error {
 	m.cover(n)
 	return m.Err()
