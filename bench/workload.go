@@ -12,6 +12,7 @@ import (
 type Kind uint8
 
 // The kinds of operation. A read-modify-write is one operation: a Get, then a Put of a new value.
+// Add atomically increments a counter, and Ping is an empty request.
 const (
 	Read Kind = iota
 	Update
@@ -53,7 +54,7 @@ type Workload struct {
 	NeedsData   bool // requires the loaded keys to exist
 }
 
-// Changes reports whether the workload needs a Changer.
+// Changes reports whether the workload needs a [Changer], a target that supports atomic updates.
 func (w *Workload) Changes() bool { return w.Share[Swap]+w.Share[Add] > 0 }
 
 // Workloads returns all workloads, in the order in which they are usually run. The six YCSB
@@ -83,6 +84,7 @@ func Workloads() []Workload {
 			Share: only(Scan), NeedsData: true},
 		{Name: "fullscan", About: "read every pair in order; one operation is one pass",
 			Order: Sequential, Share: only(Scan), ScanMin: -1, ScanMax: -1, NeedsData: true},
+		// Spec.resolve replaces the shares of mixed according to Spec.ReadRatio.
 		{Name: "mixed", About: "read and update according to --read-ratio, Zipfian",
 			Order: Zipfian, Share: only(Read), NeedsData: true},
 		{Name: "readwhilewriting", About: "read random keys while an extra worker overwrites",
@@ -163,7 +165,7 @@ func (c *chooser) next(op *operation) bool {
 	}
 
 	switch c.load.Order {
-	case Sequential: // of scans: from the first key
+	case Sequential: // fills have returned above, so this is a scan from the first key
 		op.number = 0
 	case Absent:
 		op.number = c.space.Missing(c.random.Uint64N(c.space.keys))
@@ -235,8 +237,8 @@ func (c *chooser) place(i uint64) Number {
 	return c.space.Inserted(i - c.space.keys)
 }
 
-// nearestOwned returns a key near n in this worker's shard. The Ledger requires a single writer per
-// key.
+// nearestOwned returns a key near n in this worker's shard. Each key must have a single writer, so
+// that the [Ledger] can track its versions and verify reads.
 func (c *chooser) nearestOwned(n Number) Number {
 	i := n.Slot()
 	i = i - i%c.shards + c.shard

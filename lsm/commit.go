@@ -40,7 +40,8 @@ func (db *DB) ApplyContext(ctx context.Context, b *Batch, d Durability) error {
 	}
 
 	// A full or stalled disk may reject the batch (see diskManager), and flushes or compactions
-	// that have fallen behind may delay it (see pacer). For limit, see commitLocked.
+	// that have fallen behind may delay it (see pacer). limit is the size up to which the memtable
+	// may grow without another check of the disk space.
 	limit, err := db.disk.admit(ctx, kv.ContentOf(b))
 	if err != nil {
 		return err
@@ -102,6 +103,8 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 		return true, db.Apply(b, NoSync)
 	}
 
+	// A batch that would need disk.admit (see isRoutine in disk.go), throttling or a newer format
+	// might wait, so it is left to Apply.
 	space := db.disk.State()
 	c := kv.ContentOf(b)
 	if db.pace.active() || c.Ranges > 0 || c.HasExpiring || !isRoutine(space, c) {
@@ -169,12 +172,14 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 
 // commitReserved commits a batch whose memtable space is reserved at word offset at, and returns
 // the WAL and the position to wait for. The caller holds the commit lock, which commitReserved
-// releases before it inserts the entries. at and links are the results of memtable.reserve.
+// releases before it inserts the entries. at and links are the results of memtable.reserve; links
+// says whether the entries must also be linked into the skip list.
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem := db.commit.mem
 	log := db.wal.Load()
 	if !mem.index.HasRoom(mem.entries) {
-		db.published.Wait(db.commit.lastSeq) // until all earlier entries are inserted
+		// The hash index cannot grow during an insert, so wait for those of all earlier commits.
+		db.published.Wait(db.commit.lastSeq)
 		mem.index.Grow(mem.entries)
 	}
 	first := db.commit.lastSeq + 1
@@ -394,7 +399,8 @@ func (w *walFlusher) awaitAll(d Durability) error {
 
 // intactLog returns the WAL if syncing it makes all writes durable even though new writes are
 // rejected. That requires that the WAL has not failed and has not replaced a failed WAL whose
-// entries are still unflushed. Otherwise it returns nil.
+// entries are still unflushed, in which case commit.unproven is set (see db.go). Otherwise it
+// returns nil.
 func (w *walFlusher) intactLog() *wal.Writer {
 	w.db.commit.Lock()
 	defer w.db.commit.Unlock()

@@ -26,13 +26,15 @@ func (t *table) fileBytes() int64 {
 	return int64(t.meta.Bytes)
 }
 
-// verifyRemote verifies the given tail of a remote SSTable. A corrupt tail or an unreachable store
-// is returned in err, and all other corruption in failed. It reads the object only if a read has
-// found corruption, because a scrub should not download cold data. tierManager.reconcile checks
+// verifyRemote verifies the given tail of a remote SSTable. A scrub should not download cold data,
+// so it verifies the object too only if a read has found corruption. tierManager.reconcile checks
 // that the object exists.
+//
+// err means that the verification could not be completed, because the tail is corrupt or the store
+// is unreachable. Otherwise failed lists the corruption that was found in the object.
 func (t *table) verifyRemote(tail io.ReaderAt) (failed []error, err error) {
-	// The file records its large reads here, by offset. Failures reads one block at a time, so
-	// these are the sizes of the large blocks, which DropCorrupt needs.
+	// The file records its large reads here, by offset. The method fresh.Failures reads one block
+	// at a time, so these are the sizes of the large blocks, which DropCorrupt needs.
 	largeBlocks := map[int64]int{}
 	file := t.remoteFile(tail)
 	file.LargeReads = largeBlocks
@@ -110,7 +112,7 @@ func (sc *scrubber) repairRemote(ctx context.Context, t *table) error {
 	sc.db.mu.Lock()
 	defer sc.db.mu.Unlock()
 
-	sc.db.compactor.picker.Forget()
+	sc.db.compactor.picker.Forget() // its cached searches may have excluded t
 	delete(sc.db.quarantined, t.meta.Num)
 	if err != nil {
 		sc.db.quarantined[t.meta.Num] = t.name

@@ -181,7 +181,8 @@ func CreateAuthority(dir string) (*Authority, error) {
 func IssueNode(dir, name string) error { return IssueNodeFor(dir, name, nil) }
 
 // IssueNodeFor is like IssueNode, but makes the certificate valid for more DNS names and IP
-// addresses. If hosts is not empty, the node does not change them.
+// addresses. If hosts is not empty, they count as the operator's choice, and
+// [ClusterIdentity.CoverHosts] does not reissue the certificate to add others.
 func IssueNodeFor(dir, name string, hosts []string) error {
 	return issueNew(dir, certRequest{name: name, role: RoleNode, hosts: hosts,
 		isAutomatic: len(hosts) == 0, notAfter: certificateExpiry(time.Now())})
@@ -211,7 +212,7 @@ const automaticUnit = "automatic hosts"
 
 // hasAutomaticHosts reports whether a node may replace the hosts in its certificate, because no
 // operator has chosen them. That includes the certificates from older versions of kvd, whose only
-// host is plainServerName.
+// host is plainServerName ("kvd").
 func hasAutomaticHosts(leaf *x509.Certificate) bool {
 	if !leaf.NotBefore.Equal(validFrom) { // kvd has not issued it
 		return false
@@ -275,7 +276,8 @@ type signer struct {
 	key       crypto.Signer
 }
 
-// loadSigner reads the CA certificate and its private key. In a bundle, the key selects the CA.
+// loadSigner reads the CA certificate and its private key. If the file has several certificates,
+// the signer is the one that matches the key.
 func loadSigner(dir string) (*signer, error) {
 	a, err := LoadAuthority(AuthorityPath(dir))
 	if err != nil {

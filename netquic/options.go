@@ -28,8 +28,8 @@ type Options struct {
 	// MaxFrameBytes limits the size of a frame, including its header, in both directions. The
 	// default of 9 MiB fits an 8 MiB value and a 64 KiB key.
 	MaxFrameBytes int
-	// IdleTimeout closes a connection on which nothing has arrived for this long. The default is 30
-	// s for a server and 15 s for a client. A client sends keep-alives after a third of it.
+	// IdleTimeout closes a connection on which nothing has arrived for this long. The default is
+	// 30 s for a server and 15 s for a client. A client sends keep-alives after a third of it.
 	IdleTimeout time.Duration
 
 	// Identity is the server's key and certificate. A server needs either Identity or Cluster.
@@ -40,8 +40,9 @@ type Options struct {
 	// RequireClientCert makes a server with Cluster accept requests only from clients and nodes
 	// that present a certificate of the cluster.
 	RequireClientCert bool
-	// Users suspends RequireClientCert while it is enabled, and learns of refused certificates. The
-	// Handler must then authenticate the clients that have no certificate.
+	// Users says whether clients authenticate as users, and is told of refused certificates. While
+	// users are enabled, RequireClientCert is suspended, and the Handler must authenticate the
+	// clients that have no certificate.
 	Users Users
 	// Memory is the node's budget, from which a server reserves the memory of connections,
 	// requests, responses and peer messages. If it is nil, only the limits below apply.
@@ -58,8 +59,8 @@ type Options struct {
 	// quarter of the limit. Default 64 MiB.
 	MaxInFlightBytes int64
 	// FrameTimeout limits the time from the first to the last byte of a frame, and the time that a
-	// client may take to read a batch of responses. It is extended by the same amount for every 64
-	// KiB read and every 256 KiB written. Default 10 s.
+	// client may take to read a batch of responses. It is extended by the same amount for every
+	// 64 KiB read and every 256 KiB written. Default 10 s.
 	FrameTimeout time.Duration
 
 	// Pin is the server's public key hash, as returned by Identity.Pin. Pin takes precedence over

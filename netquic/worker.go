@@ -55,14 +55,23 @@ func (w *workers) stop() {
 	w.wg.Wait()
 }
 
-// job is the state of one request in Handler.Call or Starter.Start. Jobs are pooled with their
-// buffers.
+// job is the state of one request. The server executes a request in one of two ways:
+//
+//   - Handler.Call may block, so a worker runs it; see serve.
+//   - Starter.Start returns at once, and the handler later passes its response to respondAsync
+//     (start.go). That must not block, so if the stream cannot take the response yet, it leaves the
+//     sending to a worker.
+//
+// In both cases, responded is called once the response exists, and sent once it is queued on the
+// stream. Meanwhile the job holds a reservation in serverConn.memory (memory.go): a fixed
+// callBytes, plus its weight, which is the estimated memory of the request and later also the size
+// of a large response. Jobs are pooled with their buffers.
 type job struct {
 	stream  *serverStream
 	id      uint64
 	kind    byte       // see kindOf
 	bytes   int        // size of the request
-	weight  int        // what the call has reserved of serverConn.memory, apart from callBytes
+	weight  int        // bytes reserved in addition to callBytes
 	large   largeFrame // the reservation of a request that exceeds the read buffer
 	req     []byte     // for Handler.Call
 	resp    []byte
@@ -136,7 +145,7 @@ func (j *job) sent() {
 	c.release(j.bytes, j.weight)
 	j.recycle()
 	if started {
-		c.server.wg.Done()
+		c.server.wg.Done() // start.go has added the request, so that the server waits for it
 	}
 }
 
@@ -231,6 +240,8 @@ func (c *callContext) Err() error {
 	return nil
 }
 
+// Value returns the call's memory lease; see package budget. Other keys are looked up only once
+// Done has created the inner context.
 func (c *callContext) Value(key any) any {
 	if budget.IsLeaseKey(key) {
 		return &c.lease

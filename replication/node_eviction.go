@@ -64,6 +64,7 @@ func (s evictionStore) Reclaim(ctx context.Context, prefix []byte) error {
 	return s.node.db.Compact(ctx, index, replica.PrefixEnd(index))
 }
 
+// Partitions lists first the partitions that this node usually leads, as their first owner.
 func (s evictionStore) Partitions() []ring.Partition {
 	c := s.node.member
 	if c == nil {
@@ -119,7 +120,7 @@ func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
 	defer cancel()
 	if c := s.node.member; c != nil {
 		request := wire.NewTransact(txn).AppendTo(nil)
-		response, _ := LocalCaller{c}.Call(ctx, request, nil) // it has the error
+		response, _ := LocalCaller{c}.Call(ctx, request, nil) // the response encodes any error
 		_, err := wire.DecodeAnswer(response)
 		return err
 	}

@@ -48,9 +48,10 @@ type Part struct {
 	Cluster string `json:"cluster,omitempty"`
 	Joined  bool   `json:"joined,omitempty"`
 
-	// RestoredFrom is the Database of a part of a backup whose keys were all written to this
-	// database or its cluster by RestoredAt, which is before Moment. Only kvd 0.7 sets these
-	// fields, and they do not affect [Histories].
+	// RestoredFrom and RestoredAt record that the keys of an earlier backup were restored into this
+	// database or its cluster. RestoredFrom is the Database of one part of that backup. RestoredAt,
+	// which is before Moment, is the time by which all its keys had been written. Only kvd 0.7 sets
+	// these fields, and they do not affect [Histories].
 	RestoredFrom string    `json:"restored_from,omitempty"`
 	RestoredAt   time.Time `json:"restored_at,omitzero"`
 

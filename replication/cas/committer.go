@@ -31,6 +31,10 @@ import (
 // A new leader first recovers the commit record: it learns the record, proposes it again, and
 // continues with stage 4 for its entries.
 //
+// Other files define the parts: a keyLock holds the state of one key (keylock.go), an exchange is
+// one Learn or Accept with its responses (exchange.go), and a window is a semaphore that limits the
+// outstanding messages (window.go). A position (At) is a round and a sequence number within it.
+//
 // Responses and new requests only record what has happened and set isDirty. advance then takes all
 // steps that have become possible, so that no method of the committer is entered twice.
 type committer struct {
@@ -43,7 +47,7 @@ type committer struct {
 	isRecordChosen   bool // a commit record has been chosen in this round
 	isRecordDue      bool // a commit record must be proposed even if no request needs one
 	isDirty          bool // advance has work to do
-	ticks            int  // calls of resend
+	ticks            int  // counts the calls of resend; see applyRetryTicks
 
 	version         At         // version of the last commit record that was chosen in this round
 	record          exchange   // the Learn or Accept of the commit record

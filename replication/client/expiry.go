@@ -87,8 +87,8 @@ func (o *WriteOptions) expiry(op *wire.Op) error {
 }
 
 // noteExpiry is called after a successful write. If the write had an expiry (Op.Ends), the cluster
-// has reached expiryLevel. If the client's cached description of the cluster, its ring, shows a
-// lower level, that is stale and must be fetched again.
+// has reached expiryLevel. The client caches a description of the cluster, its ring. A ring that
+// shows a lower level is therefore stale, and must be fetched again.
 func (c *ClusterClient) noteExpiry(op *wire.Op) {
 	if !op.Ends() {
 		return

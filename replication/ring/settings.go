@@ -130,6 +130,9 @@ func (s Settings) with(changes Settings) Settings {
 
 // configure applies a [Configure]. It raises the feature level to the one that the new settings
 // need (see features.go); the caller has checked that every member supports that level.
+//
+// Released programs recognize some errors by their text. Those are marked as wire values below, and
+// must not be reworded.
 func (t *Topology) configure(c Change) error {
 	next := t.Settings.with(c.Settings)
 	for _, name := range slices.Sorted(maps.Keys(c.Settings)) {

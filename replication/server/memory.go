@@ -41,7 +41,8 @@ func (c Config) MemoryPlan() MemoryPlan {
 	return planMemory(c.Memory, c.Engine).withLargerEngine(c.Engine)
 }
 
-// planMemory divides total bytes. Sizes that engine sets are kept, even if they do not fit.
+// planMemory divides total bytes. It keeps any size that is set in the engine options, even if that
+// does not fit.
 func planMemory(total int64, engine lsm.Options) MemoryPlan {
 	p := MemoryPlan{Total: total, Indexes: cmp.Or(engine.IndexBytes, indexBytes(total))}
 	p.Memtable = cmp.Or(engine.MemtableBytes, min(total/32/mib*mib, defaultEngineBytes))
@@ -75,7 +76,7 @@ func (p MemoryPlan) withLargerEngine(engine lsm.Options) MemoryPlan {
 }
 
 // spareBytes returns the memory that remains while the engine, the filters and indexes, and the
-// requests with their garbage are all at their limits.
+// requests are all at their limits. Requests count one and a half times, to include their garbage.
 func (p MemoryPlan) spareBytes(engine lsm.Options) int64 {
 	system := 12*mib + p.Total/16 // the program's code, socket buffers and dirty pages
 	indexes := max(engine.IndexBytes, indexBytes(p.Total))
@@ -94,8 +95,9 @@ func tableBytes(total int64) uint64 {
 // Fits reports whether the memtables and the block cache leave enough memory for the rest.
 func (p MemoryPlan) Fits() bool { return p.Engine+minHeapBytes <= p.Total }
 
-// checkMemory rejects a Config.Memory that is too small. If the limit is only detected, large
-// memtables are the operator's choice, which applyMemory warns of.
+// checkMemory rejects a Config.Memory that is too small. If that is not set, the node uses the
+// limit of the process. Large memtables are then the operator's choice, and applyMemory only warns
+// of them.
 func (s *settings) checkMemory() error {
 	if s.Memory == 0 {
 		return nil

@@ -134,7 +134,7 @@ var textStatuses = []struct {
 // have written something. An unrecognized error is then reported as an unknown outcome, because the
 // engine cannot tell whether the write took effect.
 func AppendError(dst []byte, err error, write bool) []byte {
-	if resp, ok := appendRefusal(dst, err); ok {
+	if resp, ok := appendRefusal(dst, err); ok { // an error of package access; see denied.go
 		return resp
 	}
 	if errors.Is(err, kv.ErrNotFound) {
@@ -247,6 +247,7 @@ func (d *Decoder) failure(s Status) error {
 	return nil
 }
 
+// size decodes a uvarint that is a size or a count.
 func (d *Decoder) size() int {
 	n := d.Uvarint()
 	if n > 1<<40 {
@@ -256,6 +257,7 @@ func (d *Decoder) size() int {
 	return int(min(n, math.MaxInt)) // a 64-bit peer can report more than a 32-bit int holds
 }
 
+// varint decodes a signed integer in zigzag encoding.
 func (d *Decoder) varint() int64 {
 	u := d.Uvarint()
 	return int64(u>>1) ^ -int64(u&1)

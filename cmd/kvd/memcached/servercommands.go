@@ -28,6 +28,7 @@ var (
 	flushCommand     = &serverCommand{name: "flush_all", needs: frontend.Admin, do: flushAll}
 )
 
+// constantCommand returns a command that always replies with r, if the caller has the given rights.
 func constantCommand(needs frontend.Need, r reply) *serverCommand {
 	return &serverCommand{needs: needs,
 		do: func(*session, *request) (*reply, error) { return &r, nil }}

@@ -14,7 +14,7 @@ import (
 )
 
 // multi holds the commands queued since MULTI, and the keys of WATCH. EXEC runs the commands as one
-// batch, unless a watched key has changed. Only key commands, which have the function command.on,
+// batch, unless a watched key has changed. Only key commands, those whose field command.on is set,
 // can be part of a transaction of the store. The others, such as SELECT, run in the session. They
 // run after the batch, in which a placeholder marks the position of each of their replies; see
 // withPlaceholders and fillIn.
@@ -85,6 +85,7 @@ func (m *multi) deny(r *request, reason error) error {
 	return reason
 }
 
+// abortedBy returns the reply to an EXEC that is not authorized.
 func abortedBy(reason error) error {
 	if errors.Is(reason, access.ErrStale) {
 		return reason // the client may repeat the transaction
@@ -141,7 +142,7 @@ func (s *session) checkQueued(r request) error {
 	return nil
 }
 
-// keep raises the reservation for s.multi to size.
+// keep raises s.kept, the memory that is reserved for s.multi, to at least size bytes.
 func (s *session) keep(size int) error {
 	if size <= s.kept {
 		return nil
@@ -166,6 +167,7 @@ func (s *session) releaseKept() {
 	s.IsHolding = s.kept > 0
 }
 
+// exec implements EXEC. It closes the MULTI whether or not the queued commands run.
 func exec(s *session, _ request) error {
 	m := s.multi
 	if !m.isOpen {
@@ -267,8 +269,9 @@ func (s *session) fillIn(reqs []request, at []int) {
 	s.Out = append(s.Out, replies[from:]...)
 }
 
-// forbidRetry applies withoutRetry to the last reply, which begins at start. Some clients would
-// otherwise repeat the whole transaction, although its other commands were applied.
+// forbidRetry rewrites the last reply, which begins at start, if it is an error that invites a
+// retry; see withoutRetry in errors.go. Some clients would otherwise repeat the whole transaction,
+// although its other commands were applied.
 func (s *session) forbidRetry(start int) {
 	if reply := s.Out[start:]; len(reply) > 0 && reply[0] == '-' {
 		text := withoutRetry(string(bytes.TrimSpace(reply[1:])))
@@ -293,7 +296,7 @@ func watch(s *session, r request) error {
 		return replyError("ERR WATCH inside MULTI is not allowed")
 	}
 
-	const limit = 1000
+	const limit = 1000 // one more than the keys, because r.args includes the command's name
 	if len(s.multi.watched)+len(r.args) > limit {
 		s.multi.hasFailedWatch = true
 		return refuse("ERR too many watched keys: the limit is %d", limit-1)

@@ -9,9 +9,13 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 )
 
-// The collections of an openedSet are saved and dropped when the scratch memory, which is reserved
-// for decoded values (memory.Meter.Scratch), exceeds maxOpenedBytes, plus decodedGrowth times the
-// largest of their stored values.
+// A command on a list or a sorted set decodes the stored value, changes it, and encodes it again.
+// This file avoids repeating that for each command of a MULTI or a script. A collection stays open,
+// which means decoded in memory with its changes buffered. It is saved, or encoded and written to
+// the transaction, only when its stored form is needed. See openedSet.
+
+// Open collections take scratch memory (memory.Meter.Scratch). All of them are saved and dropped
+// when that exceeds maxOpenedBytes, plus decodedGrowth times the largest of their stored values.
 const (
 	maxOpenedBytes = 4 << 20
 	decodedGrowth  = 16
@@ -23,7 +27,8 @@ type decoded interface {
 	Save(expiry frontend.Expiry) error
 }
 
-// opened is a decoded collection, together with the stored value that it came from.
+// opened is a decoded collection, together with the key and the stored value that it came from,
+// its container (collections.go).
 type opened struct {
 	decoded
 	container
@@ -34,8 +39,8 @@ type opened struct {
 // openedSet keeps lists and sorted sets decoded from one command of a MULTI or a script to the
 // next, so that each is decoded and encoded once. These invariants hold between commands:
 //
-//   - Only the elements may be outdated in the transaction. Whether the key exists, its type and
-//     its expiry are current.
+//   - The transaction lacks only the buffered changes to the elements. It always shows correctly
+//     whether the key exists, its type and its expiry, so commands such as TTL need no save.
 //   - If a command has failed after it changed some elements, Save fails too, so that the partial
 //     change is never stored. A failure of Save is never a replyError, so it aborts the MULTI or
 //     the script.
@@ -44,7 +49,8 @@ type openedSet struct {
 	largest int                // size of the largest stored value that has been opened
 }
 
-// bufferedCommands marks the commands that access their keys only through openDecoded.
+// bufferedCommands sets the flag buffered on commands that access their keys only through
+// openDecoded. Such a command uses an open collection as it is, and leaves it open.
 func bufferedCommands(all []command) []command {
 	for i := range all {
 		all[i].flags |= buffered
@@ -105,7 +111,8 @@ func (s *openedSet) prepare(r *request, meter *memory.Meter) (err error) {
 	return err
 }
 
-// settle restores the first invariant of openedSet after r has run.
+// settle is called after r has run. It makes the transaction and the open collections of r agree
+// again on whether each key exists, and on its expiry.
 func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 	if len(s.byKey) == 0 {
 		return nil
@@ -115,7 +122,8 @@ func (s *openedSet) settle(r *request, t frontend.Txn) (err error) {
 		switch o := s.byKey[string(key)]; {
 		case o == nil: // the key is not open
 		case o.value == nil || o.Len() == 0:
-			// The command may have created the key or removed its last element.
+			// The key did not exist when it was opened, or has no elements left. The command may
+			// thus have created or deleted it, which the transaction must show at once.
 			err = cmp.Or(err, s.save(string(key)))
 		case r.flags&(buffered|writes) == writes:
 			// A command such as EXPIRE has written directly to the transaction.
@@ -141,9 +149,10 @@ func (s *openedSet) save(key string) error {
 	}
 	delete(s.byKey, key)
 	if o.isKept && o.isWritable {
-		// A transaction of a standalone node drops its earlier writes of a key only in a step (one
-		// command) that reads. The result of this read is not needed, but without it those writes
-		// would all count toward the size of the transaction.
+		// Earlier commands may have written this key too. The transaction of a standalone node can
+		// discard such writes when a later command overwrites the key, but does so only if that
+		// command has read a key; see txnreplace.go in package standalone. Without this read, whose
+		// result is not needed, all those writes would count toward the size of the transaction.
 		o.c.Txn.Has(o.key)
 	}
 	return o.Save(frontend.Expiry{At: o.expires})

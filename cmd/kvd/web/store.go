@@ -12,8 +12,8 @@ import (
 	"kvd/replication/client"
 )
 
-// checkedStore is the store as one caller may use it. It does not embed the store, so it has no
-// method that skips the check.
+// checkedStore wraps the store, and checks the rights of one caller before each operation. It does
+// not embed the store, so it has no method that skips the check.
 type checkedStore struct {
 	unchecked frontend.Store
 	caller    *frontend.Caller
@@ -58,8 +58,9 @@ func (s checkedStore) delete(ctx context.Context, key []byte,
 	return s.unchecked.Delete(ctx, key, o)
 }
 
-// nextContext is frontend.NextContext for a write that was permitted. It reads the key, but needs
-// no right to do so, because it returns no value.
+// nextContext returns the causal context for the client's next write of key, after a write that was
+// permitted; see frontend.NextContext. It reads the key, but needs no right to do so, because it
+// returns no value.
 func (s checkedStore) nextContext(ctx context.Context, key, sent []byte, w client.Written,
 	own ...[]byte) (next []byte, mayHaveSiblings bool) {
 	return frontend.NextContext(ctx, s.unchecked, key, sent, w, own...)

@@ -97,8 +97,8 @@ type Span struct{ From, To int64 }
 
 // Unread returns the long spans of a frequently used SSTable that have not been read since the
 // returned time. The engine splits the SSTable at these spans, so that they can move to the object
-// store on their own. Unread returns nil unless that time is earlier than the argument before, and
-// the spans add up to half of the SSTable's size.
+// store on their own. Unread returns nil unless since < before, and the spans add up to at least
+// half of the SSTable's size.
 func (u *Usage) Unread(size, before int64) (all []Span, since int64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()

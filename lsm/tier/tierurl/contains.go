@@ -77,7 +77,8 @@ func resolve(path string) (string, error) {
 	}
 }
 
-// bucketOf returns valid options without their prefix, in a form that can be compared.
+// bucketOf normalizes o, which must be valid, and clears its prefix. Two results are equal if they
+// name the same bucket with the same endpoint and options.
 func bucketOf(o s3.Options) s3.Options {
 	at, _ := url.Parse(cmp.Or(endpointOf(o), "https://s3.amazonaws.com"))
 	if at == nil { // the environment names an invalid endpoint, so the store cannot be opened
@@ -92,7 +93,8 @@ func bucketOf(o s3.Options) s3.Options {
 	return o
 }
 
-// lowerASCII leaves other letters alone, because Unicode case folding joins distinct host names.
+// lowerASCII converts only ASCII letters to lower case, because Unicode case folding would make
+// distinct host names equal.
 func lowerASCII(s string) string {
 	b := []byte(s)
 	for i, c := range b {

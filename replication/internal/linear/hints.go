@@ -120,7 +120,8 @@ func (ma *missedAccepts) storeHints(e *env.Env, latest time.Duration) {
 		case a.at > latest && e.Reachable(a.to) && e.Link(a.to).Since <= a.at:
 			// Keep waiting. A very slow peer may not respond before the hint is stored, and would
 			// then leave no sample for the detector of slow nodes. The time so far is therefore
-			// recorded instead, in the accept's third hintCheckInterval.
+			// recorded instead. To yield about one sample for each accept, that is done only while
+			// its age is between two and three times hintCheckInterval.
 			if age := e.Now.Since - sent; sent != rejected && age/hintCheckInterval == 2 {
 				e.NoteLatency(a.to, verdict.Write, a.part, age)
 			}

@@ -59,20 +59,22 @@ func (g *goClient) send(first *Node, op *wire.Op, timeout time.Duration,
 	c.attempt()
 }
 
+// attempt sends the request to c.node. It reports to the sender either the response or, if the
+// attempt is abandoned first, a failure.
 func (c *goCall) attempt() {
 	s := c.sim
 	id := c.node.ID
 	now := c.sim.Net.Now()
 	if c.peers[id] == nil {
 		c.peers[id] = new(sender.Peer)
-		c.peers[id].Clock.Assume(fixture.WallMillis, 0)
+		c.peers[id].Clock.Assume(fixture.WallMillis, 0) // a first guess of the node's clock
 	}
 
 	to := sender.Target{Addr: string(id), TakesAttempts: true, Peer: c.peers[id],
 		Tickets: &c.tickets, IsLinearizable: strings.HasPrefix(string(c.op.Key), ring.Atomic+"/")}
 	sent := c.call.Prepare(&c.op, to, now)
 	isOver := false
-	check := s.responseCheck(c.node, c.deadline)
+	check := s.responseCheck(c.node, c.deadline) // the node must respond only once, and in time
 	c.token = s.sendUntil(c.node, &sent, func() time.Duration { return c.deadline },
 		func(response []byte) {
 			check()

@@ -37,6 +37,9 @@ import (
 // because the node's first incarnation in the cluster is later than FirstIncarnation and so assigns
 // other dots. Expiring values keep their expiry times and their entries in the expiry index.
 //
+// The form of a copy depends on the object. One in the blind format has a single value, without an
+// expiry time or a version. A versioned key is one in a linearizable bucket.
+//
 // The pass advances in pages, which are small batches that block user writes, or in chunks, which
 // are ingested as SSTables (see convertchunk.go). The stateRecord also holds the bucket rules and
 // settings, so this type keeps them too, even on a node that is never converted.
@@ -69,7 +72,7 @@ type conversion struct {
 	phase         phase
 	cursor        []byte       // the last key copied
 	head          []byte       // encoding of a copy, up to the length of its value
-	watched       *bucketWatch // nil unless SetRule is running
+	watched       *bucketWatch // detects writes to the bucket of a running SetRule; otherwise nil
 	chunk         *chunk       // nil unless convertChunk is running
 }
 
@@ -118,8 +121,8 @@ func (conv *conversion) read(db *lsm.DB) (r stateRecord) {
 	return r
 }
 
-// begin sets the member ID, and precomputes the head that the copies of all objects in the blind
-// format share. Such an object has one value, without an expiry time or a version.
+// begin sets the member ID, and precomputes conv.head. The encoded copies of all objects in the
+// blind format begin with these same bytes, and differ only in the value that follows.
 func (conv *conversion) begin(self ring.NodeID) {
 	conv.self = self
 	dot := version.Dot{Actor: version.MakeActor(self.Number(), FirstIncarnation), Seq: 1}
@@ -168,7 +171,7 @@ func (conv *conversion) copyCurrent(b *lsm.Batch, it *PairIter) {
 	}
 }
 
-// copyTo adds the copy of an object in the blind format to b.
+// copyTo adds to b the copy of an object in the blind format, given its key and its only value.
 func (conv *conversion) copyTo(b *lsm.Batch, key, value []byte) {
 	if conv.isVersioned(key) {
 		conv.copyValues(b, key, []version.Sibling{{Value: value}})
@@ -327,7 +330,8 @@ func (s *Store) Convert(ctx context.Context) (isConverted bool, err error) {
 		case err != nil || ctx.Err() != nil:
 			return false, errors.Join(err, ctx.Err())
 		case n == 0:
-			return s.isCopied(), s.db.Apply(barrier, lsm.Sync) // syncs all earlier writes
+			// barrier is an empty batch, so applying it only syncs all earlier writes.
+			return s.isCopied(), s.db.Apply(barrier, lsm.Sync)
 		}
 
 		s.conversion.copied.Add(int64(n))

@@ -21,7 +21,7 @@ import (
 
 const (
 	PollInterval = time.Second            // interval between polls of the progress
-	quietPause   = 300 * time.Millisecond // delay before the final poll
+	quietPause   = 300 * time.Millisecond // before the poll that confirms a settled cluster
 )
 
 func nodeListCommand(env *cli.Env) *cobra.Command {
@@ -99,6 +99,7 @@ func explainWait(v *status.Cluster) string {
 	return strings.Join(causes, "; ")
 }
 
+// listNodes prints the table of members, followed by the progress of rebalancing and any issues.
 func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	m := v.Members
 	catchingUp := v.CatchingUp()
@@ -140,7 +141,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 
 	issues := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
-		// printMoves has already reported a node that is down and awaited.
+		// If moves wait for a node that is down, printMoves has already reported that.
 		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
 			issues = append(issues, v.StuckIssue(s))
 		}
@@ -244,7 +245,7 @@ func watchRebalance(ctx context.Context, env *cli.Env, c *client.ClusterClient) 
 	}
 	var samples []sample
 	var printedAt time.Time
-	settledPolls := 0 // consecutive polls that found no change in progress
+	settledPolls := 0 // consecutive polls that found no membership change and no rebalance
 
 	for {
 		m, err := c.Members(ctx, nil, false)

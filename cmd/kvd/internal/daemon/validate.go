@@ -23,7 +23,8 @@ import (
 	"kvd/netquic"
 )
 
-// ConfiguresNode reports whether values, by setting name, include one that only a node uses.
+// ConfiguresNode reports whether values has a setting that only a node uses. Throughout this file,
+// values maps the names of settings to their values.
 func ConfiguresNode(values map[string]string) bool {
 	env := cli.NewEnv(io.Discard, io.Discard)
 	node := Command(env)
@@ -74,7 +75,7 @@ func CheckService(values map[string]string) error {
 	})
 }
 
-// CheckSettings returns the error with which "kvd serve" would refuse values, by setting name. It
+// CheckSettings returns the error with which "kvd serve" would refuse the settings in values. It
 // changes nothing and does not open the database, so the node may be running. It cannot detect a
 // port that is in use, or a conflict with the stored data or the cluster.
 func CheckSettings(values map[string]string) error {
@@ -155,7 +156,8 @@ func (s *serveSettings) checkCertificate() error {
 	return err
 }
 
-// checkHosts rejects a listen address whose IP address does not belong to this machine.
+// checkHosts rejects a listen address whose IP address does not belong to this machine. It tests
+// each IP address by binding a socket to it, on any free port, because the node may be running.
 func (s *serveSettings) checkHosts() error {
 	for _, listener := range [][2]string{{"listen", s.Listen}, {"admin", s.admin},
 		{"http", s.http.addr}, {"redis", s.redis.addr}, {"memcached", s.memcached.addr}} {

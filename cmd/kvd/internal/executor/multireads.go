@@ -31,7 +31,8 @@ const (
 // revisions has the revision of each key at some earlier time.
 type revisions map[string]uint64
 
-// leadingReads returns the first steps, as far as they read only keys whose revisions are known.
+// leadingReads returns the longest prefix of steps that may run concurrently. It ends before the
+// first step that writes, runs a script, or reads a key whose revision is unknown.
 func (m *multi) leadingReads(steps []step) []step {
 	isUnknown := func(key []byte) bool {
 		_, isKnown := m.seen[string(key)]
@@ -121,7 +122,7 @@ func (x *Executor) readRevisions(ctx context.Context, keys [][]byte) revisions {
 	return t.revisions()
 }
 
-// revisions returns those of the keys that t has fetched from a linearizable bucket.
+// revisions returns the revisions of the keys that t has fetched from a linearizable bucket.
 func (t *eachKey) revisions() revisions {
 	all := make(revisions, len(t.keys))
 	for name, k := range t.keys {

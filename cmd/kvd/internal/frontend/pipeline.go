@@ -55,8 +55,8 @@ type Protocol[R any] interface {
 	IsBatched(r *R) bool
 	// ExecuteOne executes any other command.
 	ExecuteOne(r *R)
-	// IsPlain reports whether a key command has TxnOptions.IsPlain, and is short enough for an
-	// event loop.
+	// IsPlain reports whether a key command is short enough for an event loop, and usually needs
+	// only one request for each key, like a blind write; see TxnOptions.IsPlain.
 	IsPlain(r *R) bool
 	// BeginBatch returns the batch for authorized key commands. A session has one at a time.
 	BeginBatch(reqs []R) Batch
@@ -70,7 +70,7 @@ type Protocol[R any] interface {
 // Batch is a sequence of pipelined key commands. The Executor executes a non-empty prefix of them,
 // either with Transact, or with Command and Complete.
 type Batch interface {
-	// Meter returns the memory of the commands.
+	// Meter returns the meter that accounts for the memory that the commands use.
 	Meter() *memory.Meter
 	// Transact executes a prefix of the commands in one native transaction, and writes the replies.
 	Transact() error
@@ -81,7 +81,8 @@ type Batch interface {
 	// Len returns how many units of execution Command can return. A MULTI is one.
 	Len() int
 	// Command returns the unit at index i. It is called in order, and at most once for each index.
-	// Do may be called for a unit that is then not executed, or concurrently with that of others.
+	// The function Command.Do (command.go) may be called for a unit whose effects are then
+	// discarded, or concurrently with that of other units.
 	Command(i int) Command
 	// Complete writes the replies of the first units, which have ended with the given errors, and
 	// returns the size of those replies.
@@ -193,8 +194,8 @@ func (p *Pipeline[R]) Shrink() {
 
 // Admit is called when commands have arrived. At the connection limit, the node closes anonymous
 // connections to make room for new ones; see package connlimit. Admit exempts the connection of an
-// authenticated client from that. It returns false if the connection has been closed already, in
-// which case the commands must not be executed.
+// authenticated client from that, by marking it as in use (tcp.Conn.Use). It returns false if the
+// connection has been closed already, in which case the commands must not be executed.
 func (p *Pipeline[R]) Admit() bool {
 	return p.IsInUse() || !p.caller.IsAuthenticated() || p.Use()
 }
@@ -245,7 +246,8 @@ func (p *Pipeline[R]) Run(b Batch) {
 	p.endStep(b, next, slowest)
 }
 
-// endStep follows each step of the executor.
+// endStep is called after each step of the executor. It records the next width, releases memory,
+// and notes whether the step has failed slowly enough to count as a stall.
 func (p *Pipeline[R]) endStep(b Batch, nextWidth int, slowest time.Duration) {
 	p.width = nextWidth
 	p.settle()

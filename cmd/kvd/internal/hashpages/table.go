@@ -86,6 +86,11 @@ func parentOf(number uint32) uint32 { return number - 1<<(bits.Len32(number)-1) 
 // table is a large hash during one command. It caches the parts that it reads, and buffers its
 // changes until flush, so that a failed read leaves nothing written.
 //
+// The root is the value at the key of the hash. Its parts are hidden keys: the pages, the blobs,
+// each of which holds a name or value that is too long for a page, and the owner record, which
+// names the key of the root; see the package comment. A sorted set can also have range tombstones,
+// which remove a range of scores without rewriting pages; see tombstones.go.
+//
 // Only the methods that return an error read from the store. The others work on the cache, so an
 // operation first loads all pages that it needs, in as few round trips as possible.
 type table struct {
@@ -135,7 +140,8 @@ func buildTable(kind Kind, key []byte, id ID, seed [16]byte, fields []Field) *ta
 	return t
 }
 
-// ownerRecord returns the owner record that gives the parts to the root at key.
+// ownerRecord returns the encoded owner record, which says that the parts belong to the root at
+// key.
 func (r *root) ownerRecord(key []byte) []byte { return owner{key: key, kind: r.kind}.encode() }
 
 // estimatePageBytes returns an upper bound of what fields add to the pages.

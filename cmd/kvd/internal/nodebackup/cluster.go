@@ -17,6 +17,15 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file has the background work of a Manager (manager.go). A backup is identified by its
+// timestamp, called its moment, and consists of one part from each member. The backupScheduler
+// (scheduler.go) decides when this node saves its part. It drives the Manager through the interface
+// scheduledNode, which this file implements.
+//
+// A schedule comes from the node's --backup flags, or from the cluster-wide settings, which
+// override the flags. A node that runs on a restored copy must not write to the backup location of
+// its original, so its schedule is suspended; see suspendCopy.
+
 // Run does the background work of backups until ctx ends: it follows the schedule, publishes the
 // node's flags to its cluster, and waits for the other parts of a backup that a client asked for.
 func (b *Manager) Run(ctx context.Context, flags Schedule) {
@@ -63,7 +72,7 @@ func (b *Manager) names() (self string, members []string) {
 func (b *Manager) suspendedMarker() string { return filepath.Join(b.data, "backup-suspended") }
 
 // suspendCopy suspends the --backup flags of a node that runs on a restored copy of a member's
-// data. They are likely the flags of the original, whose backup location the copy must not write.
+// data. They are likely the flags of the original, and the copy must not write to its location.
 //
 // The suspension must outlast restarts, and neither of the existing mechanisms ensures that. The
 // cluster-wide settings can suspend only a location that they contain, not one from flags. The ring
@@ -89,8 +98,9 @@ func (b *Manager) suspendCopy(flags Schedule) {
 	b.suspended = url
 }
 
-// settings returns the cluster-wide settings. It adds the suspension of suspendCopy until the
-// operator has set a backup location.
+// settings returns the cluster-wide settings. If suspendCopy has suspended a URL, the result
+// includes that URL as ring.BackupSuspended. The suspension ends, and its marker file is deleted,
+// once the operator has set a backup location for the cluster.
 func (b *Manager) settings() ring.Settings {
 	settings := b.cluster.Settings()
 	b.mu.Lock()
@@ -120,7 +130,10 @@ func (b *Manager) schedule(flags Schedule) Schedule {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 
-	if s.url != b.scheduled { // the status must not describe another location
+	// When the location of the schedule changes, the status is cleared, because it describes
+	// another location. The exception is a node that had no schedule, and whose status is already
+	// about the new location, as after a backup that a client asked for.
+	if s.url != b.scheduled {
 		if b.scheduled != "" || b.status.URL != s.url {
 			b.status = status.Backup{}
 			b.failedAt = time.Time{}
@@ -152,7 +165,8 @@ type observedMoves struct {
 	isCopy bool      // the node runs on a restored copy; see suspendCopy
 }
 
-// facts implements scheduledNode. It takes any change of the ring's epoch for a move of partitions.
+// facts implements scheduledNode. It returns what the scheduler must know about the cluster.
+// Whenever the epoch of the ring has changed, it assumes that partitions have moved.
 func (b *Manager) facts() backupFacts {
 	if b.cluster == nil {
 		return backupFacts{}
@@ -207,6 +221,8 @@ func (b *Manager) listScheduled(ctx context.Context, url string, since time.Time
 	return withAnnounced(seen, announced, members), err
 }
 
+// listURL opens the store at url, and lists its backups from the moment since on. Like every call
+// of list (manager.go), it also updates b.status from them.
 func (b *Manager) listURL(ctx context.Context, url string, since time.Time) (
 	[]backupState, error) {
 	s, err := b.open(url)
@@ -267,12 +283,14 @@ func (b *Manager) awaitParts(ctx context.Context) {
 		if !isAwaited || waited > Timeout {
 			continue
 		}
-		// The time next may stem from an earlier backup, so it does not delay the first polls.
+		// Wait until the next listing is due. The variable next may have been set for an earlier
+		// backup, so it is ignored shortly after a part was saved.
 		if time.Now().Before(next) && waited > 2*backupPollMin {
 			continue
 		}
 
-		// After an error the backup is still reported as incomplete, and is listed again.
+		// The listing is needed only to update b.status. After an error the backup is still
+		// reported as incomplete, and is listed again.
 		_, _ = b.listURL(ctx, awaited.url, awaited.moment)
 		next = time.Now().Add(pollDelay(waited))
 	}
@@ -286,9 +304,9 @@ func (b *Manager) publish(ctx context.Context, flags Schedule) {
 	const timeout = 10 * time.Second
 	cluster := b.cluster
 	wanted := flags.asSettings()
-	first := cluster.Members()
-	completeAt := time.Now()
-	refusal := ""
+	first := cluster.Members() // any other member is new
+	completeAt := time.Now()   // when the status last showed no incomplete backup
+	refusal := ""              // the last error that was logged
 	isNew := func(m ring.Member) bool {
 		return !slices.ContainsFunc(first, func(o ring.Member) bool { return o.ID == m.ID })
 	}

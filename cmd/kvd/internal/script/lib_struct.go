@@ -39,7 +39,8 @@ func readUint(s string, isBigEndian bool) (n uint64) {
 
 func signExtend(n uint64, size int) int64 { return int64(n<<(64-8*size)) >> (64 - 8*size) }
 
-// layout iterates over the fields of a format string.
+// layout iterates over the fields of a format string. It charges each character to the script's
+// limit on work; see machine.step in limits.go.
 type layout struct {
 	m           *machine
 	rest        string
@@ -52,8 +53,8 @@ type layout struct {
 
 func (m *machine) layoutArg() layout { return layout{m: m, rest: m.stringArg(1), alignment: 1} }
 
-// number consumes the decimal number that follows a letter, or returns its argument if there is
-// none.
+// number consumes and returns the decimal number that follows a letter. If there is none, it
+// returns the default that the caller has passed.
 func (l *layout) number(otherwise int) (n int) {
 	if l.rest == "" || !isDigit(l.rest[0]) {
 		return otherwise
@@ -114,6 +115,7 @@ func (l *layout) padding(offset int) int {
 	return -offset & (min(l.size, l.alignment) - 1)
 }
 
+// structPack implements struct.pack(format, values...), which returns the encoded string.
 func structPack(m *machine) int {
 	l := m.layoutArg()
 	out := buffer{m: m}
@@ -146,6 +148,8 @@ func structPack(m *machine) int {
 	return m.push(out.value())
 }
 
+// structUnpack implements struct.unpack(format, data [, position]). It returns the values to the
+// script, followed by the position of the first unread byte. Positions count from 1.
 func structUnpack(m *machine) int {
 	l := m.layoutArg()
 	data := m.stringArg(2)
@@ -201,6 +205,7 @@ func (l *layout) decode(field string) lua.LValue {
 	return lua.LNumber(readUint(field, l.isBigEndian))
 }
 
+// structSize implements struct.size(format), which returns the length of the encoded string.
 func structSize(m *machine) int {
 	size := 0
 	for l := m.layoutArg(); l.next(); size += l.padding(size) + l.size {

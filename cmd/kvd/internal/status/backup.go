@@ -24,7 +24,8 @@ type Backup struct {
 	Last  *time.Time `json:"last,omitempty"`
 	Error string     `json:"error,omitempty"` // why the last attempt failed, if it did
 
-	// Verified is false for earlier versions, whose Last is only about their own part.
+	// Verified is false if the node runs an older release, in which Last means only that the node
+	// has saved its own part.
 	Verified bool `json:"verified,omitempty"`
 	// Incomplete is the moment of a later backup that lacks the parts of the nodes in Missing.
 	Incomplete *time.Time `json:"incomplete,omitempty"`
@@ -88,7 +89,8 @@ func (s *Backup) notices() (all []Notice) {
 			"history with kvd backup prune --history TIME --keep 0, and take a backup"})
 }
 
-// backupNotices returns the notices of the member that has the most, because all share a location.
+// backupNotices returns the notices of the member that has the most. All members share a backup
+// location, so the notices of several members would repeat each other.
 func (v *Cluster) backupNotices() (all []Notice) {
 	for _, id := range slices.Sorted(maps.Keys(v.Nodes)) {
 		if s := v.Nodes[id]; s != nil && len(s.Backup.notices()) > len(all) {
@@ -158,6 +160,7 @@ func (s *Backup) supersedes(other *Backup) bool {
 	return s.Incomplete.Equal(*other.Incomplete) && len(s.Missing) < len(other.Missing)
 }
 
-// BackupWindow is the time within which all nodes must take their checkpoints: after ten
-// minutes a deleted key may have left no tombstone on the nodes that come last.
+// BackupWindow is the time within which all nodes must take their checkpoints. Tombstones are
+// purged after a grace period of ten minutes. With a longer window, an early checkpoint could have
+// a key that was then deleted, and a late one no longer have its tombstone.
 const BackupWindow = 9 * time.Minute

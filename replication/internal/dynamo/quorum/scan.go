@@ -66,7 +66,8 @@ func (qm *Mode) startScan(from env.Origin, op wire.Op, deadline time.Duration) {
 		return
 	}
 	s := &scanOp{mode: qm, from: from, op: op, deadline: deadline}
-	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper) // of the keys
+	// Find out whether some or all keys of the range are linearizable.
+	some, all := linearizableRange(qm.env.Replica.Rules(), op.Lower, op.Upper)
 	s.commit = scanCommit{isWanted: some, known: qm.commits[op.Part]}
 
 	// A fallback replica has no linearizable keys, so a scan of such keys is strict. The exception
@@ -208,7 +209,7 @@ func (qm *Mode) peerScan(from ring.NodeID, m *env.Message) {
 // scanWork passes a result of the local replica to the scan's coordinator, which is this node or a
 // peer.
 func (qm *Mode) scanWork(w *replica.Work) {
-	// A span reads several partitions at once, and has an operation of its own; see spanOp.
+	// A span reads several partitions at once, and has an operation of its own; see scanspan.go.
 	if span, ok := replica.OperationOf(w).(*replica.Span); ok {
 		qm.spanWork(w, span)
 		return

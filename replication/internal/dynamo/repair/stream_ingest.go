@@ -9,12 +9,15 @@ import (
 	"kvd/replication/ring"
 )
 
+// This file stores the data of new partitions directly as SSTables, which is called an ingestion;
+// see ingestQueue.
+
 const (
 	// maxGapWait limits how long an ingestion waits for the next page of a stream that is
 	// incomplete. Without that page, the keys of the ingestion have a gap; see ingestQueue.take.
 	maxGapWait = 100 * time.Millisecond
-	// A live write is one that does not come from a stream. For busyMemory after the last one, the
-	// node counts as busy, and uses the replica.IngestLimits for that case.
+	// busyMemory is how long the node counts as busy after a live write, one that does not come
+	// from a stream. A busy node has its own replica.IngestLimits.
 	busyMemory = 4 * time.Second
 	// ingestRetryPause is how long streams use ordinary writes after an ingestion has failed.
 	ingestRetryPause = 30 * time.Second
@@ -61,6 +64,7 @@ func (q *ingestQueue) isWorthFilling(now time.Duration, l replica.IngestLimits,
 	return maxRate == 0 || maxRate*l.Wait.Seconds() >= float64(l.MinBytes)
 }
 
+// queuedPage is a page in the ingestQueue, with the size of its entries.
 type queuedPage struct {
 	*replica.Work // of kind WorkMergePage
 	bytes         int
@@ -120,8 +124,8 @@ func (p *pullOp) park(isParked bool) {
 }
 
 // tickIngest stores the queued pages if there are enough, if they have waited long enough, or if no
-// more are expected. hasMore says whether further streams are about to start. It returns when it
-// must be called again at the latest.
+// more are expected. hasMore says whether further streams are about to start. The result is the
+// latest time for the next call.
 func (st *Streams) tickIngest(hasMore bool) time.Duration {
 	q := &st.queue
 	q.noteWrites(st.env.Now.Since, st.env.Replica.LiveWrites())

@@ -13,7 +13,11 @@ import (
 
 // upkeep maintains this member's journal, the log of changed keys from which the change feeds are
 // served. It configures the journal for the buckets that have a feed according to the topology,
-// trims old entries, and has it record the keys whose values expire. It runs one job at a time.
+// trims old entries, and has it record the keys whose values expire. It runs one job at a time, on
+// a storage worker; see the function do in service.go.
+//
+// Env.StartedEmpty is set only while a node that started with an empty disk is still catching up,
+// that is, receiving its data from its peers.
 type upkeep struct {
 	env     *env.Env
 	journal *replica.Journal
@@ -21,20 +25,21 @@ type upkeep struct {
 	topology *ring.Topology           // the last one that followTopology has seen
 	feeds    map[string]time.Duration // the retention of each bucket with a feed
 
-	// mayBeComplete means that all data of the store has arrived in ways that the journal notices,
-	// so that a new journal need not begin with a gap, which would make watchers scan all keys.
-	// That ends when a node that started empty has caught up. Its Merkle trees then equal those of
-	// its peers, but it has never seen the deletions that they have purged.
+	// mayBeComplete means that the store was empty at the start, and that a journal can still
+	// account for all its data; see replica.JournalConfig.IsEmpty. A new journal then need not
+	// begin with a gap, which would make watchers scan all keys. That ends when the node has caught
+	// up without a journal. Its Merkle trees then equal those of its peers, but it has never seen
+	// the deletions that they have purged.
 	mayBeComplete bool
 	marked        feed.Set     // partitions that markLostPartitions has handled
 	markers       []feed.Entry // its markers that have yet to be written to the journal
 
-	isDue         bool // the journal must be configured
-	isConfiguring bool
-	isBusy        bool // with another job
-	retryAt       time.Duration
-	trimAt        time.Duration
-	expiriesAt    time.Duration
+	isDue         bool          // configure must run, for changed feeds or new markers
+	isConfiguring bool          // configure is in progress
+	isBusy        bool          // trim or recordExpiries is in progress
+	retryAt       time.Duration // when configure may run again after a failure
+	trimAt        time.Duration // when trim is due
+	expiriesAt    time.Duration // when recordExpiries is due
 }
 
 const retryPause = time.Second
@@ -52,8 +57,8 @@ func (u *upkeep) followTopology() {
 		return
 	}
 
-	// If the node is not catching up, and has been running without a journal, its store may have
-	// writes that no journal has recorded.
+	// If the node is no longer catching up, and its journal is neither on nor about to be
+	// configured, its store may have writes that no journal has recorded.
 	if u.topology != nil && !u.env.StartedEmpty && !u.journal.IsOn() && !u.isDue {
 		u.mayBeComplete = false
 	}
@@ -108,7 +113,8 @@ func (u *upkeep) markLostPartitions() {
 	}
 }
 
-// tick starts the job that is due, and returns when the next one is.
+// tick starts the job that is due. It returns the time of the next job, or env.Never if a job is
+// running or none is planned.
 func (u *upkeep) tick() time.Duration {
 	u.followTopology()
 	now := u.env.Now.Since
@@ -132,6 +138,8 @@ func (u *upkeep) tick() time.Duration {
 	return env.Never
 }
 
+// configure tells the journal which buckets to record, and passes it the pending markers. After a
+// failure, it keeps the markers and schedules a retry.
 func (u *upkeep) configure() {
 	config := replica.JournalConfig{Buckets: slices.Sorted(maps.Keys(u.feeds)),
 		Disk: u.env.Config.Disk, IsEmpty: u.mayBeComplete, Markers: u.markers}
@@ -149,6 +157,7 @@ func (u *upkeep) configure() {
 	})
 }
 
+// trim deletes the entries that are older than the longest retention of any feed.
 func (u *upkeep) trim() {
 	now := u.env.Now.WallMillis
 	retention := replica.Retention(u.feeds)

@@ -118,7 +118,8 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 			}
 		}
 		need(o.Left, len(o.Left), func(id ring.NodeID) bool { return f.Dropped(part, id) })
-		// They may do so only after a majority of the owners has streamed it from them.
+		// The previous owners may delete it only after a majority of the new owners (o.From) has
+		// streamed the partition from them.
 		need(o.From, len(o.From)/2+1, func(id ring.NodeID) bool {
 			return f.Covered(part, id, o.Left[0])
 		})
@@ -154,7 +155,8 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 	return all
 }
 
-// fault says why a node cannot take part in the current step of a move; "" if it can.
+// fault says why a node cannot take part in the current step of a move; "" if it can. It does not
+// cover storage errors, which View.Faulty reports.
 func (f *stuckFinder) fault(id ring.NodeID, o *ring.Ownership) string {
 	switch {
 	case f.Down(id):

@@ -25,6 +25,9 @@ import (
 // still choose a record; see cas.Closed. The acceptor deletes its own records (dropRecords),
 // receives theirs (receiveRecords), stores the flag (completeRecovery), and votes once that is
 // durable (EnableVoting).
+//
+// The position of a record (cas.At) is the round in which it was proposed, and its sequence number
+// within that round. Of two records of a key, the one with the higher position is the later.
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
@@ -77,8 +80,9 @@ func (a *acceptor) receiveRecords(w *Work) error {
 			return ErrStale
 		}
 
-		// The received records must not count as votes. MergeFrom ensures that for all rounds up to
-		// that of the highest position among them.
+		// This acceptor has not voted for the received records, so they must not count as its
+		// votes. last is their highest position. MergeFrom notes its round in promise.Copied, which
+		// marks the records up to that round as copies.
 		last := cas.At(0)
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			last = max(last, rec.At)
@@ -106,10 +110,13 @@ func (a *acceptor) receiveRecords(w *Work) error {
 	})
 }
 
-// repairRecords applies records received through repair. If it rejects some because the sender's
-// purge generation is behind, it sets Result.Gen to this acceptor's generation. A transfer without
-// records is such a rejection by another owner: this acceptor adopts its generation, with which the
-// records are then sent again.
+// repairRecords applies records received through repair. A sender whose purge generation is behind
+// may have records that were deleted and purged here. It takes three steps to resolve that:
+//
+//  1. The receiver rejects such records, and sets Result.Gen to its own generation.
+//  2. The sender gets that generation as a transfer without records, and adopts it. That is the
+//     case of this function in which entries is empty.
+//  3. The sender sends its records again, with the new generation.
 func (a *acceptor) repairRecords(w *Work) error {
 	return a.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
 		state := &a.parts[w.Part]
@@ -127,6 +134,7 @@ func (a *acceptor) repairRecords(w *Work) error {
 			return nil
 		}
 
+		// promise.Copy decides whether a record replaces the local one, and updates promise if so.
 		changes, err := a.mergeRecords(w, b, entries, func(rec *cas.Record, have cas.At) bool {
 			return promise.Copy(rec, w.Copies.Promise.Gen, have)
 		})
@@ -232,7 +240,9 @@ func (a *acceptor) dropEntries(w *Work) error {
 			return ErrStale // the acceptor votes, so it must keep its records
 		}
 
-		a.putPromise(b, w.Part, &promise) // the stored promise may still allow voting
+		// The promise on disk may still have the flag Whole. Overwrite it in the batch that deletes
+		// the records, so that the acceptor cannot vote without them after a restart.
+		a.putPromise(b, w.Part, &promise)
 		var changes []change
 		for _, e := range entries {
 			old, _, err := a.objects.read(w.Part, e.Key)
@@ -286,8 +296,10 @@ func (r *Replica) EnableVoting(w *Work) bool {
 	return true
 }
 
-// startVoting enables voting in partitions that were newly assigned to this node. They need no
-// recovery, because the node has never voted with their current owners.
+// startVoting enables voting in partitions that were newly assigned to this node, when the topology
+// is stored. The node has never voted with their current owners, so it has no lost votes to make up
+// for: it needs neither a closed round nor the WorkStartVoting that ends a recovery. See
+// GainedPartitions in package linear.
 func (a *acceptor) startVoting(parts []ring.Partition) error {
 	for _, part := range parts {
 		if err := a.startVotingIn(part); err != nil {

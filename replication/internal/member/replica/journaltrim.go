@@ -26,7 +26,7 @@ const (
 	// TrimInterval is the time between calls of Journal.Trim.
 	TrimInterval = 15 * time.Second
 	// FirstTrimAfter is the time before the first call. After a long outage, it lets watchers read
-	// the last entries that precede it.
+	// the last entries from before the outage, although they may exceed the retention.
 	FirstTrimAfter = time.Minute
 )
 
@@ -42,7 +42,7 @@ func (j *Journal) Trim(nowMillis int64, retention time.Duration) error {
 	defer j.maintenanceMu.Unlock()
 
 	j.mu.Lock()
-	next := j.state
+	next := j.state // a copy, which becomes the new state below
 	head := j.tail.head
 	isServing := j.isServing
 	j.mu.Unlock()

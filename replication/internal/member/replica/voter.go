@@ -161,7 +161,7 @@ func (v *voter) storeTopology(a *TopologyUpdate) error {
 	if err == nil {
 		v.version = a.Version
 		v.generation = a.Generation
-		growReserve(v.store, len(a.Value))
+		growReserve(v.store, len(a.Value)) // so that the topology still fits when the disk is full
 	}
 	return err
 }

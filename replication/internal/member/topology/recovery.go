@@ -20,6 +20,8 @@ import (
 //  3. When all members that are not declared dead have done so, it applies the first topology of
 //     the new generation, and sends it to the others until they have stored it.
 //
+// No field names the phase: fence is 0 in phase 1, and hasBegun is set in phase 3.
+//
 // If this node crashes before it applies that topology, nothing has changed. If it crashes later,
 // the others learn the topology from any node that has it.
 //
@@ -71,8 +73,7 @@ func (o *recoverOp) Wake(e *env.Env) {
 func (o *recoverOp) query(e *env.Env) {
 	for _, m := range e.Place.Members {
 		switch {
-		case m.State == ring.Lost || o.isReady(e, m.ID):
-		// It needs no request.
+		case m.State == ring.Lost || o.isReady(e, m.ID): // it needs no request
 		case m.ID != e.Self:
 			request := o.manager.position(RecoveryQuery)
 			request.Fence = o.fence
@@ -95,7 +96,7 @@ func (tm *Manager) positionReceived(from ring.NodeID, id uint64, m *RecoveryMess
 	case *recoverOp:
 		o.positions[from] = m
 		o.next(tm.env)
-	case *coordinatorOp:
+	case *coordinatorOp: // it probes the coordinator with the same query; see rebalance_forward.go
 		o.forward(tm.env)
 	}
 }
@@ -268,6 +269,7 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 		}
 	}
 
+	// members are the nodes to be declared dead that are not dead already.
 	members := env.Pick(o.change.Lost, func(id ring.NodeID) bool { return !e.IsLost(id) })
 	available := len(o.responders(e))
 	all := len(e.Place.Members)
@@ -307,7 +309,7 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 func (o *recoverOp) checkDisks(e *env.Env) error {
 	var copies []ring.NodeID
 	epochs := map[uint64]bool{}
-	isAnySame := false
+	isAnySame := false // some node runs on the disk that the topology records for it
 	for _, m := range e.Place.Members {
 		switch a := o.positions[m.ID]; {
 		case a == nil:
@@ -334,7 +336,7 @@ func (o *recoverOp) checkDisks(e *env.Env) error {
 // chooseVoters returns the voters of the new generation. A member is eligible if it has responded
 // and is in the state ring.Full, that of an ordinary member that owns partitions.
 func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err error) {
-	var can []ring.NodeID
+	var can []ring.NodeID // the eligible members
 	for _, m := range t.Members {
 		if m.State == ring.Full && o.positions[m.ID] != nil {
 			can = append(can, m.ID)
