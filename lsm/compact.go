@@ -341,7 +341,7 @@ func (cp *compactor) endJob(m *compactionRun, err error) {
 		cp.requested = nil
 		cp.idleSeq = 0
 		cp.db.bulk.endLocked()    // idle detection, which ends bulk writes, is now suspended
-		cp.sweep.cause.share = 0  // so that a failed purge is repeated
+		cp.sweep.cause.share = 0  // forces another sweep, which repeats a failed purge
 		cp.db.pace.updateLocked() // its progress no longer reduces the pressure
 	}
 	cp.db.trimmer.schedule()
@@ -516,8 +516,8 @@ func (cp *compactor) runJob(ctx context.Context, m *compactionRun) error {
 	return nil
 }
 
-// installOutputs is DB.install, but on a server it calls the function rest, which may pause, after
-// it has opened each SSTable.
+// installOutputs is DB.install, but if a server has called DB.SetCompactionYield, it calls the
+// function rest, which may pause, after it has opened each SSTable.
 func (cp *compactor) installOutputs(e *manifest.Edit, rest func(time.Duration)) error {
 	if cp.serverYield() == nil {
 		rest = nil

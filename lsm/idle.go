@@ -141,6 +141,8 @@ func (d *idleDetector) isQuietFor(period time.Duration) bool {
 // holds DB.mu.
 func (d *idleDetector) snapshotClosedLocked() {
 	if !d.snapshotClosed { // otherwise a series of closes would postpone the timer forever
+		// armLocked clears idle. Closing a snapshot does not end an idle period, so idle is
+		// restored unless there has been a write.
 		idle := d.idle
 		seen := d.seen
 		d.snapshotClosed = d.armLocked()
@@ -164,6 +166,8 @@ func (d *idleDetector) onTimer() {
 		return
 	}
 	defer d.db.endCall()
+	// Have diskManager.loop measure the disk now if its capacity is unknown, if space is low, or if
+	// the loop has suspended its measurements (disk_sleep.go).
 	if s := d.db.disk.State(); s.Capacity == 0 || s.IsLow || d.db.disk.sleep.isActive() {
 		signal(d.db.disk.wake)
 	}

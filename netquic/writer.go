@@ -56,7 +56,7 @@ type groupWriter struct {
 	frames         int       // frames in out; after an abort, the frames that were not written
 	lastFrames     int       // frames in the previous batch
 	noYield        int       // batches to take without a yield
-	batchesTaken   uint64    // also the number of the batch in out, whose frames are still unsent
+	batchesTaken   uint64    // batches are numbered from 0, so this is the number of the one in out
 	batchesWritten uint64
 	state          writerState
 	hold           holdState // see writerhold.go

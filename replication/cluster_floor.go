@@ -21,9 +21,9 @@ import (
 // records with a prefix count as absent. Each replica deletes those records later, in a sweep.
 // Package floor has the rules.
 
-// remove executes an eviction or a flush in one partition. Unlike a write, it never waits for
-// eviction. The request is addressed to the key of the partition's commit record, which routes it
-// to the leader of that partition.
+// remove executes an eviction or a flush in one partition. A write to a full cache waits for an
+// eviction (see awaitEviction), but this request never does. It is addressed to the key of the
+// partition's commit record, which routes it to the leader of that partition.
 func (c *Cluster) remove(ctx context.Context, part ring.Partition,
 	r floor.Removal) (floor.Count, error) {
 	if err := errors.Join(ctx.Err(), c.checkServing()); err != nil {

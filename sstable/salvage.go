@@ -107,7 +107,7 @@ func (s *Salvager) Meta() (m Meta, ok bool) {
 	return m, s.known
 }
 
-// Found returns the number of entries that Next has returned or skipped over so far.
+// Found returns the number of entries in the valid blocks that Next has reached so far.
 func (s *Salvager) Found() uint64 { return s.found }
 
 // Harmless returns the corruption found in parts that are not needed to read the entries.
@@ -201,8 +201,8 @@ func (s *Salvager) withoutFooter(reason string) error {
 	return nil
 }
 
-// guessFooter decodes an invalid footer. It keeps only sections that lie within the file, and these
-// must still match their own checksums.
+// guessFooter decodes an invalid footer, whose layout is in the package comment. It keeps only
+// sections that lie within the file, and these must still match their own checksums.
 func guessFooter(p []byte, end int64) (f footer) {
 	le := binary.LittleEndian
 	f.id = ID{UID: le.Uint64(p), Num: le.Uint64(p[8:])}

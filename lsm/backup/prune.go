@@ -67,7 +67,8 @@ func PruneHistory(ctx context.Context, s tier.Store, moment time.Time, keep int)
 //  3. dropExpired deletes the parts of the backups that have been marked for gracePeriod.
 //  4. sweep deletes the old files that no remaining part references.
 //
-// The package comment explains why the grace period makes this safe beside a running Save.
+// The package comment explains why the grace period makes this safe beside a running Save. It also
+// lists the objects, including the probes and index entries with which listParts checks a listing.
 type pruner struct {
 	store tier.Store
 

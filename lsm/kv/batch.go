@@ -80,7 +80,7 @@ type Content struct {
 	Record []byte // encoded header and writes; empty for an empty batch
 	Count  uint32 // number of writes
 	Ranges uint32 // number of range deletions among the writes
-	Words  int64  // size of keys and values in 8-byte words, rounded up per pair
+	Words  int64  // memtable space of keys and values in 8-byte words, rounded up per pair
 	Err    error  // error of the first invalid write; Apply returns it
 
 	HasPuts       bool

@@ -21,6 +21,9 @@ import (
 //     a store that is known to be complete. The leader proves that with a Compare message, which
 //     shows that a quorum has the same Merkle root as its own store; see ownStore.
 //   - Without a floor, it proposes a tombstone for each victim.
+//
+// Either proposal for one key is called a step; see evictionStep. The method step is unrelated to
+// that: it advances the eviction as a whole.
 type eviction struct {
 	request   *floor.Removal
 	usesFloor bool
@@ -53,7 +56,8 @@ const (
 	maxSteps, maxStepBytes = 32, 128 << 10
 )
 
-// step takes the next step of the eviction, and reports whether it has made progress.
+// step advances the eviction by one action, and reports whether it has made progress. It begins the
+// eviction, collects or starts an evictionStep, or surveys the next page.
 func (e *eviction) step(l *Leader, now int64) bool {
 	if e.survey == nil {
 		return e.begin(l)
@@ -97,8 +101,13 @@ func (e *eviction) begin(l *Leader) bool {
 		e.usesFloor = false
 	}
 
-	// Victims lie at or below s.UpTo. The floor itself, s.At, must lie in this round, so that it
-	// also covers any proposal that an earlier leader has left on a minority.
+	// The survey has three positions:
+	//
+	//   - Victims lie at or below s.UpTo: the requested position, but at most the leader's latest.
+	//   - s.At is the floor itself. It must lie in this leader's Paxos round, so that it also
+	//     covers any proposal that an earlier leader has left on a minority.
+	//   - s.Removed is the last position at which the floor may remove a record. The values between
+	//     s.UpTo and s.At are survivors, so it equals s.UpTo.
 	s := &floor.Survey{Floor: e.request.Floor, UpTo: min(e.request.At, uint64(l.lastAt()))}
 	s.At = max(s.UpTo, uint64(makeAt(l.Round, 0)))
 	s.Removed = s.UpTo
@@ -157,7 +166,8 @@ func (l *Leader) Surveyed(s *floor.Survey, now int64) {
 		}
 	}
 
-	// With a floor only the survivors need a step, and without one only the victims.
+	// A floor removes the victims, so with one (usesFloor) they need no step. Without a floor, the
+	// survivors stay as they are, and need none.
 	needsNoStep := func(v floor.Value) bool { return v.IsVictim == e.usesFloor }
 	e.values = slices.DeleteFunc(append(e.values, s.Values...), needsNoStep)
 	l.removals.advance(l, now)

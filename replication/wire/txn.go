@@ -53,7 +53,7 @@ func (w *TxnWrite) EndsAt(now int64) (uint64, error) {
 type KeyState struct {
 	Value    []byte
 	Version  uint64 // 0 if the key has no value
-	Revision uint64 // as in a Detail
+	Revision uint64 // like Version, but also tells the states of an absent key apart; see Detail
 	Expires  uint64 // in Unix milliseconds; 0 means never
 }
 
@@ -208,7 +208,8 @@ func (t *Txn) CheckReadSize(size int64) error {
 	return nil
 }
 
-// messageSpace returns how many bytes of keys and values fit in the request or in its response.
+// messageSpace returns how many bytes of keys and values fit in the request or in its response. It
+// leaves 64 bytes for the fields that occur once; txncodec.go has the encoding.
 func (t *Txn) messageSpace() int64 {
 	return MaxMessageBytes - 64 - maxEntryOverhead*int64(len(t.Checks)+len(t.Reads)+len(t.Writes))
 }

@@ -70,7 +70,8 @@ func (s *session) TryServe() tcp.Next {
 		return tcp.Replied
 	}
 
-	// Read on while the buffer is full. An error can be dropped, because the next fill repeats it.
+	// Read on while the last read has filled the buffer (IsFull), because more input may be
+	// waiting. An error can be dropped, because the next fill repeats it.
 	for s.ReadErr == nil && s.in.IsFull() && s.in.fill() == nil {
 	}
 	if s.ReadErr == nil {
@@ -82,8 +83,9 @@ func (s *session) TryServe() tcp.Next {
 	if s.in.isPartial() {
 		return tcp.Dedicated
 	}
-	// The argument decides what happens on a node with native transactions, that is, a standalone
-	// one. The connection then gets its own goroutine, which is faster for this protocol; see New.
+	// On a standalone node, which has native transactions, Dispatch returns the result of this
+	// function. Dedicated gives the connection its own goroutine, which is faster for this
+	// protocol; see New. On a cluster member, Dispatch starts the plain commands itself.
 	return s.Dispatch(func() tcp.Next { return tcp.Dedicated })
 }
 
@@ -91,7 +93,9 @@ func (s *session) TryServe() tcp.Next {
 const requestBytes = 256
 
 // take appends the commands that have arrived to Requests. It returns errMore when it has taken all
-// complete commands.
+// complete commands. It returns nil if it stops earlier, so that the parsed commands are executed
+// first. It does so when they are many, or have many words (in.isFull, which is unrelated to the
+// buffer's IsFull).
 func (s *session) take() error {
 	defer s.noteExpectedReplies()
 	s.in.IsAuthenticated = s.caller.IsAuthenticated()
@@ -198,7 +202,9 @@ func (s *session) ExecuteOne(q *request) {
 	s.caller.CountDenied(err)
 	s.audit(q, err)
 	switch {
-	case q.isNoreply: // a failure can only be reported by disconnecting
+	case q.isNoreply:
+		// Without a reply, only disconnecting can report that a valid command was not applied
+		// (isLoss).
 		hasFlushFailed := err != nil && q.server == flushCommand
 		s.IsClosing = s.IsClosing || isLoss(err) || hasFlushFailed
 	case err != nil:
@@ -223,7 +229,9 @@ func (s *session) Deny(reqs []request, refusal error) error {
 	return err
 }
 
-// EndBatch removes the keys that have been processed from a command that is not complete.
+// EndBatch returns the number of commands that the batch has completed. If it has processed only
+// some keys of the next command, EndBatch removes those from the command. For a write it also sets
+// hasWritten, so that a failure on the remaining keys is reported as partly applied.
 func (s *session) EndBatch() (done int, err error) {
 	b := &s.batch
 	d := s.server

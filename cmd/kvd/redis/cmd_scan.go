@@ -25,7 +25,7 @@ import (
 // scanOptions are those of SCAN, HSCAN, SSCAN and ZSCAN.
 type scanOptions struct {
 	cursor   uint64
-	pattern  []byte // nil: everything
+	pattern  []byte // without redundant stars (see shortened); nil matches everything
 	count    int
 	kind     string // "": any type
 	noValues bool
@@ -214,7 +214,8 @@ func (s *session) keyArray(keys [][]byte) {
 	}
 }
 
-// maxListBytes limits the total size of the keys that one command lists.
+// maxListBytes limits the total size of the keys that one command lists. tryScan adds 24 bytes for
+// each key, so it also limits their number.
 const maxListBytes = 64 << 20
 
 func listKeys(s *session, r request) error {
@@ -251,10 +252,10 @@ func isFlushSyntax(args [][]byte) bool {
 	return is(args[0], "sync") || is(args[0], "async")
 }
 
-// flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. If a cluster has more than
-// one batch, it first tries FlushByFloors. That needs no write for each key: it sets a floor in
-// each partition, below which the keys with a prefix count as deleted; see package floor. Keys that
-// are written concurrently may survive.
+// flushKeys implements FLUSHDB and FLUSHALL by deleting keys in batches. In a cluster, if the keys
+// do not fit in one batch, it first tries FlushByFloors. That needs no write for each key: it sets
+// a floor in each partition, below which the keys with a prefix count as deleted; see package
+// floor. Keys that are written concurrently may survive.
 func flushKeys(s *session, r request) error {
 	if !s.server.o.Flush {
 		return refuse("ERR %s is disabled: start the node with --redis-flush to allow it",

@@ -65,6 +65,7 @@ func (p *part) command() frontend.Command {
 	if r.add != nil {
 		c.Counter = p
 	}
+	// A write may set its keys without reading them, but one with the flag loose reads them first.
 	if len(c.Keys) > 1 && (r.flags&writes == 0 || r.flags&loose != 0) {
 		c.Options.Prefetch = c.Keys // the command reads all of them
 	}
@@ -150,7 +151,7 @@ func (b *batch) Complete(errs []error) (replyBytes int) {
 			p.Fail(err)
 		}
 		b.w.Out = append(b.w.Out, p.writer.Out...)
-		p.writer.Out = frontend.Recycle(p.writer.Out) // the copy takes over its memory
+		p.writer.Out = frontend.Recycle(p.writer.Out) // its reservation now covers the copy
 		b.hasStoreFailed = b.hasStoreFailed || p.hasStoreFailed
 		b.call.hits += p.call.hits
 		b.call.misses += p.call.misses

@@ -11,7 +11,8 @@ import (
 )
 
 // An inquiry asks whether an attempt to write was applied, after its leader has failed; see package
-// attempt. The new leader decides it in two steps:
+// attempt. Before the attempt, its sender has obtained a ticket, which is a Paxos position
+// (cas.At). The new leader decides the inquiry in two steps:
 //
 //  1. A fence ensures that the attempt can no longer take effect. An attempt may run only in the
 //     round of its ticket, and the fence has the key's record chosen again in a later round.
@@ -20,10 +21,9 @@ import (
 //     thus form a chain, which the search follows back to the ticket. A missing note is a gap, and
 //     leaves the outcome unknown unless another owner has that note.
 //
-// A ticket is the Paxos position (cas.At) that the sender has obtained before the attempt. A
-// transaction on several keys commits through the partition's commit record (see package cas), so
-// it is noted on the chain of that record instead of the chain of a key. An invocation is a
-// command of a front end, such as Redis, that runs at the leader.
+// A transaction on several keys commits through the partition's commit record (see package cas), so
+// it is noted on the chain of that record instead of the chain of a key. An invocation is a command
+// of a front end, such as Redis, that runs at the leader.
 
 // search is an attempt.Search, with the owners that have been asked to advance it.
 type search struct {

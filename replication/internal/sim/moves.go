@@ -237,6 +237,7 @@ func (s *Cluster) toleratesDiskLoss() bool {
 			continue
 		}
 
+		// At Turn 1, the bootstrap of the topology register is not complete.
 		c := n.Core
 		if c.Env.Known.Turn == 1 || len(c.Env.Known.Voters) < 3 || c.Env.Place.IsMoving() ||
 			s.Setup.WriteLevel == ring.One {
@@ -400,6 +401,8 @@ func (s *Cluster) Unsettled() string {
 	if !s.Setup.Moves {
 		return ""
 	}
+	// loseMajority (recovery.go) destroys a majority of the voters at its first call. Later calls
+	// drive the recovery, and return true once it is complete.
 	if s.Setup.Recovers && !s.loseMajority() {
 		return "E5: the cluster is not recovered"
 	}

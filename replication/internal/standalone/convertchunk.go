@@ -148,7 +148,7 @@ func (c *chunk) readPage() (more bool, err error) {
 	c.pairs += pairs
 	c.bytes += size
 	c.last = last
-	c.store.throttle.ChargeTransfer(0, size)
+	c.store.throttle.ChargeTransfer(0, size) // it only counts bytes, so the time can be 0
 	return pairs > 0, it.Close()
 }
 

@@ -4,8 +4,14 @@ import "time"
 
 // While the node is paused, its receive window fills, and further requests wait in the client's
 // kernel. If the client then gives up, its FIN waits behind this backlog, so the connection still
-// looks open when the node resumes. Before the first write, this file therefore reads the input
-// into memory, until either the FIN arrives or the client proves to be waiting.
+// looks open when the node resumes. Before the node executes the first write request of such a
+// connection, Conn.IsAbandoned (conn.go) therefore calls awaitBacklog. That reads the input into
+// memory, until either the FIN arrives or the client proves to be waiting.
+//
+// Normally, data that arrives after a pause proves that its client has not given up. A backlog
+// proves nothing, because it was sent earlier. Conn.horizon is the time from which arriving data
+// counts as proof. Conn.examine moves it into the future when it suspects a backlog, and
+// awaitBacklog moves it back to the present when the backlog has ended.
 
 const (
 	// minWindowBytes is a lower bound on the size of a full receive window, and on the data that
@@ -13,9 +19,9 @@ const (
 	minWindowBytes = 8 << 10
 	// maxBacklogBytes is twice the largest send buffer that Linux gives a client by default.
 	maxBacklogBytes = 8 << 20
-	// backlogLifetime is how long new data may belong to a backlog, if no write makes awaitBacklog
-	// decide that earlier. By then, the node has sent replies, to which the kernel of a closed
-	// client responds with a reset.
+	// backlogLifetime is how far Conn.examine moves the horizon into the future. It matters if no
+	// write request arrives, so that awaitBacklog does not run. By the end of this time, the node
+	// has sent replies, to which the kernel of a closed client responds with a reset.
 	backlogLifetime = 10 * time.Second
 	// maxWakeTime is how long after a pause a blocked read may return the data that has waited.
 	maxWakeTime = time.Second
@@ -62,7 +68,8 @@ func (c *Conn) awaitBacklog() {
 		before := s.received
 		end := time.Now().Add(round)
 		for isOver := false; !isOver && s.received < limit; s = inspect(c.Conn) {
-			// The 0 is the number of bytes that were just read; see conn.go.
+			// Stop if the FIN has arrived or the horizon has passed. The 0 says that no bytes were
+			// just read.
 			if _, hasBacklog := c.examine(0); !hasBacklog {
 				return
 			}
@@ -88,8 +95,8 @@ func (c *Conn) awaitBacklog() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 
-	// The client counts as waiting, so its next data proves that it has not given up during the
-	// pause; see Conn.horizon.
+	// The backlog has ended, so any further data is new, and proves that the client has not given
+	// up.
 	if !s.isClosed {
 		c.horizon = time.Since(c.detector.started)
 	}

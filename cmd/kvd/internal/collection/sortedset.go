@@ -39,8 +39,9 @@ func NamesOf(members []Member) [][]byte {
 	return names
 }
 
-// DecodeSortedSet decodes what follows the header of a sorted set. The names share the memory of
-// content.
+// DecodeSortedSet decodes what follows the header of a sorted set: the number of members, and then
+// the members in order. Each is a little-endian float64 score, a uvarint length and the name. The
+// names share the memory of content.
 func DecodeSortedSet(content []byte) ([]Member, error) {
 	n, rest, err := cutCount(content)
 	if err != nil {

@@ -36,6 +36,8 @@ const putExample = `  kvd put greeting 'hello, world'
   kvd put -- temperature -5                         # a value that starts with "-"`
 
 func putCommand(env *cli.Env) *cobra.Command {
+	// Each variable holds a group of flags. The apply methods add theirs to the options of the
+	// write.
 	var durability cli.DurabilityFlag
 	var o cli.Consistency
 	var e expiry

@@ -6,8 +6,9 @@
 // The pool also bounds the memory of connections. Each is charged ActiveBytes, except while it is
 // suspended: it is then idle, has freed its buffers, and is charged for what remains.
 //
-// A nil *Pool has no limit, and its slots are nil. All methods accept a nil receiver and are safe
-// for concurrent use, but only the goroutine that serves a connection may suspend and activate it.
+// A nil *Pool has no limit, and its slots are nil. All methods accept a nil receiver, except
+// Refuse, which a nil pool never requires. They are safe for concurrent use, but only the goroutine
+// that serves a connection may suspend and activate it.
 package connlimit
 
 import (

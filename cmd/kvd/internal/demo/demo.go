@@ -204,6 +204,7 @@ func demoSource(ctx context.Context, dir string) (string, error) {
 	}
 	defer root.Close()
 
+	// Look for one file that is small enough. The second callback ignores the skipped entries.
 	found := false
 	err = bulk.WalkFiles(ctx, root, func(_ string, e fs.DirEntry) error {
 		info, err := e.Info()

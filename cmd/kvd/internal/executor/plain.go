@@ -95,8 +95,8 @@ func (p *plainCommand) prepare(index int) bool {
 	return len(r.Op.Value) <= maxPlainBytes && r.Op.Check() == nil
 }
 
-// receive records the response. It runs on a goroutine of the node, so it leaves the reply to the
-// connection.
+// receive records the response. It runs on a goroutine of the node and must not block, so the reply
+// to the client is written later, once the group has resumed its waiter.
 func (p *plainCommand) receive(h replication.Held, err error) {
 	g := p.group
 	isRead := p.txn.needs.IsReadOnly

@@ -87,7 +87,8 @@ func (c *clusterStore) Start(requests []*Request) {
 }
 
 // receive completes the request. resp is valid only during the call, so it copies the value, and
-// charges the copy to r.Lease.
+// charges the copy to r.Lease. The node has already reserved the memory of a response above
+// budget.FreeBytes, so only a smaller one can fail for lack of memory.
 func (r *Request) receive(resp []byte) {
 	h, err := decodeResponse(resp, r.Op.Kind)
 	if len(resp) > budget.FreeBytes {

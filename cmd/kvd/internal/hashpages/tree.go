@@ -22,8 +22,9 @@ const (
 // pages of the set (table.go). Searches read one level at a time, so their round trips do not
 // depend on the number of members that they look for.
 //
-// The rank of a member is the number of members that precede it. The root of the tree is called the
-// top node, because "root" is the value of the user's key.
+// The rank of a member is the number of members that precede it. Each member is a field of the
+// table, so t.fields is the number of all members. The root of the tree is called the top node,
+// because "root" is the value of the user's key.
 type tree struct {
 	*table
 	nodes map[int64]*node // the nodes that have been read or created, by blob number

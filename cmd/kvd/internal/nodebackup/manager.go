@@ -28,7 +28,8 @@ import (
 )
 
 // Manager backs up the database of a running node and tracks whether the backups are complete. A
-// backup is complete once the object store has the parts of all members; see the package comment.
+// backup is identified by its moment, the time for which it was taken. It is complete once the
+// object store has the parts of all members; see the package comment.
 type Manager struct {
 	id      uint64 // of the database
 	node    *replication.Node
@@ -435,7 +436,7 @@ func (b *Manager) Snapshot() status.Backup {
 	s.Made = b.made
 	s.Failed = b.failed
 	s.Every = b.every
-	s.Verified = true
+	s.Verified = true // unlike in earlier versions, s.Last refers to the parts of all members
 	s.Error = cmp.Or(s.Error, b.listErr)
 	s.Running = b.progress != nil
 	if s.Running {

@@ -63,7 +63,9 @@ func tableRemove(m *machine) int {
 	return m.push(removed)
 }
 
-// move copies n elements of a table to a range that may overlap with them.
+// move copies n elements of a table to a range that may overlap with them. If both ranges are in
+// the table's array part, which tableArray (internals.go) exposes, that is a single copy, in which
+// each element counts only as much work as one byte.
 func (m *machine) move(t *lua.LTable, to, from, n int) {
 	if array := *tableArray.of(t); min(to, from) >= 1 && max(to, from)-1+n <= len(array) {
 		m.step(n / bytesPerStep)

@@ -30,7 +30,8 @@ import (
 // unless this node had seen the same record before it requested them.
 //
 // The commit record also has the partition's floors. A floor makes all older records of a set of
-// keys count as deleted, as a flush requires; see package floor.
+// keys count as deleted, as a flush requires; see package floor. Their field Changes counts how
+// often one has been raised.
 
 // scanCommit is what a scanOp knows of the commit record.
 type scanCommit struct {

@@ -20,6 +20,14 @@ import (
 //
 // sendRequest begins a request, receive handles the responses, store makes each page durable, and
 // advance decides whether to request more or to end. Wake repeats a request that was lost.
+//
+// The embedded transfer (stream.go) describes the stream. It has the peer and the partition, and:
+//
+//   - Flags, which select the objects and give the purpose of the stream; see replica.StreamFlags.
+//   - Complete, the Merkle leaves that the stream skips.
+//   - Gen, this node's purge generation, which rises when tombstones of Paxos records are purged.
+//   - isNew, which means that this node should have almost nothing of the partition yet.
+//   - isRecovery, which means that the stream restores the records of a Paxos acceptor.
 type pullOp struct {
 	transfer
 	streams   *Streams
@@ -31,7 +39,7 @@ type pullOp struct {
 	waits     int           // those of them at which the sender was still reading
 	alarm     env.Alarm
 	requestAt time.Duration // time of the next request; 0 if it has been sent
-	hasSlot   bool          // requestAt is a slot from Streams.nextPullSlot
+	hasSlot   bool          // requestAt is a time that Streams.nextPullSlot has assigned
 
 	comparisons int        // remaining comparisons of leaves before pages are requested
 	compared    *ring.Tree // the local tree when the sender's leaves were requested
@@ -156,6 +164,8 @@ func (p *pullOp) sendRequest(e *env.Env) {
 	p.awaitsPages = true
 	p.requestAt = 0
 	p.hasSlot = false
+	// The sender adopts this generation before it reads. Paxos records from an earlier one could be
+	// rejected, because they may precede a purged deletion; see cas.AcceptorState.Copy.
 	if p.Flags.Has(replica.ForRepair) {
 		p.Gen = e.Replica.PurgeGeneration(p.part)
 	}
@@ -272,6 +282,9 @@ func (p *pullOp) receive(e *env.Env, m *env.Message, h *replica.PageHeader) {
 // linearizable buckets. h has the state of its Paxos acceptor; see cas.AcceptorState. Since the
 // sender was chosen, it may have lost its disk, and then cannot vote (Promise.Whole is false). It
 // may also have purged tombstones, which raises its purge generation (Gen).
+//
+// The sender need not vote in two cases. Records that arrive through repair are checked one by one;
+// see cas.AcceptorState.Copy. An urgent stream runs because too few acceptors vote.
 func (t *transfer) acceptsSender(h *replica.PageHeader) bool {
 	needsVote := t.Flags.Has(replica.WithRecords) && !t.Flags.Has(replica.ForRepair|replica.Urgent)
 	if needsVote && !h.Promise.Whole {
@@ -444,6 +457,8 @@ func (p *pullOp) Wake(e *env.Env) {
 		p.sendRequest(e)
 	}
 
+	// Wake again at the timeout, but not later than PullTimeout from now. The timeout may have
+	// passed while local work is in progress, so the lower bound prevents a busy loop.
 	next := min(max(p.timeout(), now+PullTimeout/8), now+PullTimeout)
 	if p.requestAt > 0 {
 		next = min(next, p.requestAt)

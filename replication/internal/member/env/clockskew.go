@@ -14,8 +14,9 @@ import (
 // valid while the peer is down, and a jump of the local wall clock is noticed at once.
 //
 // The reference is the majority of the members that hold data. A standby node, which holds no data,
-// is compared with them and can only delay a purge, so its absence cannot disable expiry. A node
-// whose clock disagrees with the reference sets and judges expiry times by the time of its peers.
+// is compared with them but is not one of them, so its absence cannot disable expiry. Its clock can
+// only delay the purge of expired values; see limitByMinority. A node whose clock disagrees with
+// the reference sets and judges expiry times by the time of its peers.
 //
 // Each clock is represented by its origin: the wall clock time, in Unix milliseconds, that it
 // implies for the start of this node. The origin of a steady clock is constant, and adding the
@@ -40,7 +41,7 @@ type Clocks struct {
 
 	// isConfirmed caches the state ClockOK until a reading changes, or the next round.
 	isConfirmed   bool
-	hasNewReading bool // readings has changed since the last View
+	hasNewReading bool // readings has changed since the last View was published; see view.go
 }
 
 const (

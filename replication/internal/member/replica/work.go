@@ -118,7 +118,9 @@ type Work struct {
 	// Copies describes the Paxos records for WorkRecords, WorkTakeRecords, WorkTakeCopies and
 	// WorkStartVoting. It also marks the work on record hints; see HintKindOf.
 	Copies *RecordTransfer
-	// Latest is a time on the GraceClock; see tombstoneIndex.page. Earliest is no longer used.
+	// Latest is a time on the GraceClock. A scan of tombstones checks again those on which the
+	// owners had agreed by then, and WorkAgreed records it as the time of an agreement; see
+	// tombstoneIndex.page. Earliest is unused.
 	Earliest, Latest time.Duration
 	// CacheLatest takes the place of Latest for the tombstones of Caches.
 	CacheLatest time.Duration
@@ -224,7 +226,7 @@ type Result struct {
 	Entries []Entry        // pages
 	Ended   []Entry        // purge expired: expired linearizable keys, for the leader to delete
 	More    bool           // pages: more entries follow
-	Any     bool           // check: pending hints prevent purging in this partition
+	Any     bool           // check: the partition has any pending hint, which prevents purging
 	Digest  uint64         // read; scan digest: see PageDigest
 	Holding wire.Holding   // count keys: what the bucket contains
 	Gen     uint64         // objects: tombstone purge generation before the read

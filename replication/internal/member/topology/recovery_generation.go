@@ -13,7 +13,7 @@ import (
 
 // When a majority of the voters is lost, the topology cannot change until an operator forces a
 // recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
-// creates the first one. This file moves a node from one generation to the next. In a
+// creates its first topology. This file moves a node from one generation to the next. In a
 // ring.Topology, Line is the generation and Turn is the version. The voters are the members that
 // choose each topology by Paxos, and env.Known is the latest that this node knows to be chosen.
 //
