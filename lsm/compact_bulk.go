@@ -11,8 +11,8 @@ import (
 )
 
 // bulkDetector recognizes bulk writes: periods in which requests look up fewer blocks than flushes
-// write. Level 0 may then grow larger, which saves compactions more than it costs the few reads.
-// DB.mu guards its fields.
+// write. Level 0 may then grow larger, because the compactions that this saves outweigh the
+// slowdown of the few reads. DB.mu guards its fields.
 type bulkDetector struct {
 	db *DB
 
@@ -159,8 +159,9 @@ func (b *bulkDetector) isRemainderLocked(job *compaction.Job) bool {
 }
 
 // pickIdleLocked returns a job for a period without writes. If bulk writes have left no worthwhile
-// job, it ends their period and picks again with the normal target sizes. Nothing would otherwise
-// notice when reads begin in the idle database.
+// job, it ends their period and picks again with the normal target sizes. The timer that calls
+// pollLocked (idle.go) stops in an idle database, so nothing would otherwise notice when reads
+// begin.
 func (cp *compactor) pickIdleLocked(l *compaction.Levels, o *compaction.Limits) (
 	compaction.Job, bool,
 ) {

@@ -192,6 +192,9 @@ func (in *ingestion) run(ctx context.Context, paths []string, o IngestOptions) e
 		}
 	}()
 
+	// A failed directory sync of another goroutine may lose the files that prepare creates. With
+	// the mark, Sync detects that, and Explain adds it to an error about a missing file; see
+	// datadir.Syncer.
 	mark := in.db.dirSync.Mark()
 	err := in.db.dirSync.Explain(in.prepare(ctx, paths, o), mark)
 	isPrepared = true
@@ -319,7 +322,7 @@ func (in *ingestion) blockWriters(ctx context.Context, metas []*sstable.Meta) er
 		db.commit.Lock()
 		// This comes first, because the memtables fill during the wait.
 		if err := db.yieldToPriority(ctx, txn.WritesOfTables(metas)); err != nil {
-			return err
+			return err // yieldToPriority has released the commit lock
 		}
 		if flushes == ingestFlushesMax || in.backlogBytes() <= ingestBacklogBytes {
 			break
@@ -443,7 +446,7 @@ func (in *ingestion) finish(err error) error {
 		return err
 	}
 
-	for _, num := range in.set.Spares() {
+	for _, num := range in.set.Spares() { // files that were kept only to put the sources back
 		in.db.removePending(num)
 	}
 	if err := in.set.Consume(); err != nil {

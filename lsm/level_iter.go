@@ -61,7 +61,9 @@ func (l *levelIter) enter(i int) bool {
 		}
 
 		opts := l.opts
-		if l.tables[i].remote != nil { // the cache of the object store has its own readahead
+		// The cache of the object store has its own readahead. A size of 1 reads single blocks,
+		// whereas 0 would let the iterator choose larger reads.
+		if l.tables[i].remote != nil {
 			opts.ReadaheadBytes = max(opts.ReadaheadBytes, 1)
 		}
 
@@ -167,6 +169,7 @@ func (l *levelIter) Next() bool {
 
 func (l *levelIter) Prev() bool {
 	if l.open && l.onHidden() {
+		// No key precedes the empty key, which skipBackward would take for the end of all keys.
 		return len(l.it.Key().User) > 0 && l.skipBackward(l.at, l.it.Key().User)
 	}
 	return l.open && l.backward(l.checkMove(l.it.Prev()))

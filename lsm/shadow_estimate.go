@@ -27,14 +27,20 @@ import (
 //
 // If the versions that were read are much smaller than the average, the sizes are skewed, and the
 // assumed estimate is scaled down to them. The missing bytes are then in rare large values, which
-// no sample finds reliably, so from then on each tombstone is looked up in the indexes.
+// no sample finds reliably, so from then on each tombstone is looked up in the indexes. An index
+// reveals a large value without a read, because such a value makes its block large; see
+// sstable.Reader.StoredBytes.
+//
+// The estimator avoids I/O where it can. It takes table.hasFilter as the sign that the filter and
+// the index of an SSTable are in memory. Where that is false, only a read shows the size of a
+// version, or that the SSTable has the key at all.
 type shadowEstimator struct {
 	older      *version // the SSTables to search; nil disables the estimate
 	from       int      // the first level with older versions
 	withValues bool     // separated values count too; compacting the tree does not free them
 	isFlush    bool     // writers may be waiting, so the tails of remote SSTables are not read
 
-	separated *separatedCount // nil unless the caller needs it
+	separated *separatedCount // see value_close.go; nil unless the caller needs it
 
 	puts, deletes shadowSample // separate, so that many puts cannot hide a few deletes
 }
@@ -106,7 +112,8 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 		return
 	}
 
-	// Update the assumed estimate. stored/raw is the compression ratio of t.
+	// Update the assumed estimate. A tombstone is assumed to have an older version, but a put only
+	// if a filter has confirmed that. stored/raw is the compression ratio of t.
 	raw := float64(max(t.meta.RawBytes, 1))
 	stored := float64(t.meta.Bytes)
 	if b.withValues {
@@ -124,7 +131,8 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 		}
 	}
 
-	// Measure the older version, and compare what was read with the assumption.
+	// Measure the older version, and compare what was read with the assumption. Each SSTable that
+	// is searched postpones the next read by shadowReadInterval samples.
 	s.untilRead--
 	mayRead := s.surplus > 0 || s.untilRead <= 0
 	old, searched := b.measure(k.User, mayRead)
@@ -136,8 +144,10 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 		s.readAverage += average
 		s.isSkewed = s.isSkewed ||
 			(!k.Kind().IsPut() && average >= shadowTolerance*old+minSkewBytes)
+		// The assumption predicts much garbage, but the reads contradict it. A few reads must not
+		// overrule it, so read eight times as often.
 		if s.assumed > 2*s.replaced && s.correction() < 1 {
-			s.untilRead /= 8 // a few reads must not overrule the assumption
+			s.untilRead /= 8
 		}
 	}
 
@@ -149,7 +159,7 @@ func (b *shadowEstimator) sample(s *shadowSample, k sstable.Key, value int) {
 		s.opaqueEntries[t.meta.Num] = t.meta.Entries
 	}
 
-	// Update the measured estimate.
+	// Update the measured estimate. While there is a surplus, every sample may read.
 	expected := shadowTolerance * max(average, own)
 	s.surplus = min(max(s.surplus+old-expected, 0), maxShadowSurplus*expected)
 	s.measured += weight * (old - own)
@@ -226,8 +236,14 @@ func (s *shadowSample) deletesEverything() bool {
 	return entries > 0 && s.seen-s.toSkip >= entries
 }
 
-// bytes returns the larger estimate. It subtracts two standard errors from the measurement, so that
-// a large value that was sampled by chance causes no compaction.
+// bytes returns the larger of the two estimates:
+//
+//   - The assumed sizes are scaled down to the versions that were read. The large versions that the
+//     indexes have revealed are added back, up to the original total, and the new entries are
+//     subtracted. If everything is deleted, the average size is right, and nothing is scaled.
+//   - The measurement is reduced by two standard errors, so that a large value that was sampled by
+//     chance causes no compaction. It is at least the size of the revealed large versions, which
+//     were not sampled but counted.
 func (s *shadowSample) bytes() uint64 {
 	corrected := min(s.assumed*s.correction()+s.largeBytes, s.assumed)
 	if s.deletesEverything() {

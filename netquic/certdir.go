@@ -271,7 +271,8 @@ type loadedMember struct {
 // connectionSecret returns the secret from which a node derives its QUIC reset and token keys. It
 // survives a restart, and differs between nodes that share a private key.
 func (m *loadedMember) connectionSecret(name string) ([]byte, error) {
-	// The node's name is added below, unless the key is an ECDSA key of this node alone.
+	// An ECDSA key of this node alone is the secret by itself. Any other key is combined with the
+	// node's name.
 	if key, ok := m.cert.PrivateKey.(*ecdsa.PrivateKey); ok && !isShared(m.holder) {
 		return key.Bytes()
 	}
@@ -313,7 +314,8 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	role, holder, err := a.check(chain, now)
 	if fault, ok := errors.AsType[*CertError](err); ok {
 		reason := fault.reason()
-		// The advice applies only if the leaf itself has expired, and kvd has issued it.
+		// The advice applies only if the leaf itself has expired, and kvd has issued it, which a
+		// NotBefore of validFrom shows.
 		if now.After(chain[0].NotAfter) && chain[0].NotBefore.Equal(validFrom) &&
 			fault.Fault == CertExpired {
 			reason += "; delete the certificate and issue it again (the key is kept)"
@@ -330,7 +332,8 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	m.issuersExpire, err = a.bundle.Load().Verify(chain, now, role == RoleNode)
 	if err != nil {
 		// check has accepted the chain. It differs from Verify only in that it ignores the expiry
-		// of a certificate that hasWrongExpiry.
+		// of a certificate that kvd has issued with a wrong clock; see hasWrongExpiry in
+		// authority.go.
 		m.issuersExpire = noExpiry
 	}
 	return m, nil

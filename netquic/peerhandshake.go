@@ -17,8 +17,8 @@ import (
 // documentation specifies the handshake under "Peer protocol". Such a connection is called two-way,
 // in contrast to the one-way connections of the older PeerProtocol.
 //
-// Peers is this node's end of all peer connections. In a peerConn, c.peer is the remote member, or
-// nil if the remote node is not a member.
+// Peers is this node's end of all peer connections, and a peerConn is one of them. peerConn.peer is
+// the remote member, or nil if the remote node is not a member.
 
 // processID is random for each Peers. Addresses cannot tell a second connection of one process from
 // that of a restarted node or a copy, because NAT may give a process several of them.

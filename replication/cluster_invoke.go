@@ -78,8 +78,9 @@ func (c *Cluster) HasFeatureLevel(level uint64) bool { return c.core.Env.HasLeve
 func (c *Cluster) SupportsTransactions() bool { return c.core.Env.MayUse(ring.Transactions) }
 
 // HasMemberWithoutTransactions reports whether a member is known to prevent transactions on several
-// keys: it holds the feature level, ran an older version when it was last connected, or is down and
-// has never reported its version. It also reports true if the member list is fixed.
+// keys: it keeps the feature level from being raised, ran an older version when it was last
+// connected, or is down and has never reported its version. It also reports true if the member list
+// is fixed.
 func (c *Cluster) HasMemberWithoutTransactions() bool {
 	return c.core.Env.IsKnownToLack(ring.Transactions)
 }
@@ -104,6 +105,7 @@ func (c *Cluster) Invoke(ctx context.Context, key, payload []byte, mayWrite bool
 		return nil, wire.ErrOverloaded
 	}
 
+	// In an invocation, OnlyPlan means that the payload only reads.
 	op := wire.Op{Kind: wire.KindInvoke, Key: key, Value: payload, OnlyPlan: !mayWrite}
 	body, err := wire.DecodeAnswer(c.callCore(ctx, op.AppendTo(nil)))
 	_, isMalformed := errors.AsType[*wire.MessageError](err)

@@ -21,7 +21,7 @@ import (
 // cluster.
 type Pairs standalone.Store
 
-// PairsOf returns the user data in the database of a standalone node. See [ClaimStandalone]. While
+// PairsOf returns the user data in the database of a standalone node. See [ClaimAlone]. While
 // a [Node] has the database, write through that Node, whose change feeds would miss other writes.
 func PairsOf(db *lsm.DB) *Pairs { return (*Pairs)(standalone.Open(db, standalone.Options{})) }
 
@@ -99,8 +99,9 @@ func (p *Pairs) BecomeMember(o ClusterOptions) error { return becomeMember(p.sto
 // an application ID is left unchanged.
 func FoundAlone(db *lsm.DB) error { return standalone.InitStandalone(db) }
 
-// CheckRecords returns an error while the internal records of a standalone node are in a backup
-// that is unreachable. PairsOf would treat such records as corrupt.
+// CheckRecords returns an error while an internal record of a standalone node is in an object store
+// that is unreachable, as it can be during an on-demand restore. PairsOf would treat such a record
+// as corrupt.
 func CheckRecords(db *lsm.DB) error { return standalone.CheckRecords(db) }
 
 // RecognizeObjects restores the application ID of a database that has lost its manifest. It does so

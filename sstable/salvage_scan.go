@@ -96,7 +96,7 @@ func (s *Salvager) tryBlock(off, end int64) (n int64, ok bool) {
 		if n == 0 || off+n > end {
 			continue
 		}
-		if s.open(off, n) == "" {
+		if s.open(off, n) == "" { // no reason to reject the block
 			return n, true
 		}
 		s.scanWork += n

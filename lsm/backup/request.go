@@ -13,8 +13,8 @@ import (
 	"kvd/lsm/tier"
 )
 
-// This file wraps the requests to a store. All of them are retried while the store is unavailable,
-// because a backup or restore can run for hours and must survive lost connections and throttling.
+// This file wraps the requests to a store, so that they are retried while the store is unavailable.
+// A backup or restore can run for hours and must survive lost connections and throttling.
 
 // maxBackoff is the longest delay between retries. The delays add up to about half a minute.
 const maxBackoff = 16 * time.Second

@@ -137,8 +137,8 @@ func (c *Change) checkFields() error {
 	return nil
 }
 
-// add adds users to p. It skips a user who is identical in before, so that the change can be
-// repeated.
+// add adds users to p. It skips a user who already exists with the same token and rights in the
+// previous Policy (before), so that the change can be repeated.
 func (p *Policy) add(before *Policy, users []NewUser) error {
 	for _, n := range users {
 		if err := CheckName(n.Name); err != nil {

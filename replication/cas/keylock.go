@@ -17,9 +17,19 @@ import (
 // queues of all its keys at once, so the queues agree on the order of transactions, and no deadlock
 // is possible.
 //
-// The lock does not learn records or execute single-key writes itself. It hands both to the key's
-// activeKey (leaderkey.go), which runs Paxos for one register. It does so only while the key is
-// free, that is, while no commit record depends on it.
+// A transaction needs the current record of each key. To learn, or fetch, a record is to read it
+// from a quorum of acceptors with a Learn message. The lock neither learns records nor executes
+// single-key writes itself. It hands both to the key's activeKey (leaderkey.go), which runs Paxos
+// for one register. It does so only while the key is free, that is, while no commit record depends
+// on it.
+//
+// A key that a transaction writes passes through these states:
+//
+//  1. Its record has been fetched (isKnown).
+//  2. The transaction is in a proposed commit record (isHeld and isWritten).
+//  3. That record is chosen, so the write is committed (hasEntry).
+//  4. The entry is in the key's own register too (isApplied).
+//  5. A later commit record omits the entry, and the key is free again.
 type keyLock struct {
 	name  string
 	queue []*Request // waiting transactions and single-key requests, in order of arrival
@@ -211,10 +221,12 @@ func (k *keyLock) firstTxn() *Request {
 // isCurrent says that k.rec is that state. They need not wait for the requests ahead of them. It
 // also discards the cancelled single-key requests.
 func (c *committer) serveReads(l *Leader, k *keyLock, isCurrent bool) {
-	// A fresh read (Request.IsFresh) must not use a record from the leader's cache, because repair
-	// may since have spread a proposal that had failed. k.rec may have come from that cache, unless
-	// a commit record has written it. Such a read must also wait for an outstanding commit record
-	// that writes the key.
+	// A fresh read (Request.IsFresh) must also see proposals that acceptors have stored, but that
+	// the leader has not seen chosen. It can be served here only if both of these hold:
+	//
+	//   - k.rec is from the last chosen commit record. Otherwise it may be from the leader's cache,
+	//     and lack a proposal that had failed, but that repair has since spread.
+	//   - No outstanding commit record writes the key.
 	allowsFreshRead := k.hasEntry && !k.isWritten
 
 	k.queue = slices.DeleteFunc(k.queue, func(r *Request) (isRemoved bool) {
@@ -251,7 +263,7 @@ func (c *committer) passToRegister(l *Leader, k *keyLock, n int) {
 	if k.isKnown {
 		active.state = known
 		active.rec = k.rec
-		active.borrowsValue = true
+		active.borrowsValue = true // the value may be part of a transaction's request
 		k.isKnown = false
 	}
 
@@ -285,8 +297,8 @@ func (c *committer) fetched(active *activeKey, err error) {
 // startApply writes the entry of a key to the key's own register. No Learn is needed, because the
 // register has nothing newer for as long as the commit record has that entry.
 func (c *committer) startApply(l *Leader, k *keyLock) {
-	// If the Accept of an older entry is outstanding, the key already has a place in the window.
-	// That Accept is therefore always replaced here, and never resent.
+	// The Accept of an older entry may be outstanding, and must not be resent. In that case the key
+	// already has a place in the window, so enter succeeds, and proposeNew replaces that Accept.
 	if hasPlace := c.applies.enter(k, &k.applySlot); hasPlace {
 		k.apply.name = k.name
 		k.apply.proposeNew(l, k.rec)
@@ -308,8 +320,9 @@ func (c *committer) finishApply(l *Leader, k *keyLock, result exchangeResult) {
 		k.isApplied = true
 		c.unappliedBytes -= k.entryBytes()
 
-		// The next commit record may omit the entry. That matters at once if a request waits for
-		// the key, or if the unapplied entries have kept that record from being proposed.
+		// Each commit record repeats the unapplied entries, and waits while they exceed
+		// maxCarriedBytes. The next one may omit this entry. That matters at once if a request
+		// waits for the key, or if that limit has kept the record from being proposed.
 		isBackUnderLimit := wasOverLimit && c.unappliedBytes <= maxCarriedBytes
 		if len(k.queue) > 0 || isBackUnderLimit {
 			c.isDirty = true

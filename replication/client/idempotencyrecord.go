@@ -22,8 +22,8 @@ var ErrIdempotencyKeyReused = fmt.Errorf("%w: the idempotency key was already us
 	"different request; repeat that request unchanged, or use a new idempotency key", ErrBadRequest)
 
 const (
-	// recordTTL is how long a request can be repeated. A repetition computes times from it, so it
-	// is part of the stored format.
+	// recordTTL is how long a request can be repeated. commitTimeOf subtracts it from the expiry
+	// time of a record, so it is part of the stored format.
 	recordTTL = 24 * time.Hour
 	// maxRecordedBytes limits the values that a record holds.
 	maxRecordedBytes = 1 << 20
@@ -131,8 +131,9 @@ func decodeOutcome(plain []byte, request *idempotentRequest) (o outcome, ok bool
 // cannot contain them, because versions are assigned only at the commit. They follow from its own
 // version, however: it is the last write of the transaction, whose writes get consecutive versions.
 func writeResultsOf(stored KeyState, writes []TxnWrite) []KeyState {
-	// A cluster gives a tombstone this revision. A standalone node never does, so a condition on it
-	// fails there, which IfRevision permits for an absent key.
+	// In a cluster, the revision of a tombstone is its version with this bit set. A standalone node
+	// has no such revisions, so an IfRevision condition with one fails there. That is allowed,
+	// because for an absent key the condition may fail without a change.
 	const tombstone = 1 << 63
 	states := make([]wire.KeyState, len(writes))
 	for i, w := range writes {

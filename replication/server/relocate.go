@@ -23,8 +23,10 @@ import (
 // The node may also be a copy of a member that has not moved at all. A restored copy knows that its
 // data comes from another disk (wire.Ring.Restored). A clone, such as a copied volume, does not
 // know it, and is detected only if the original still responds. Neither may take the original's
-// place in the topology. The generation of a topology increases with each forced recovery, so
-// nodes of different generations no longer form one cluster.
+// place in the topology.
+//
+// This file also compares the generations of topologies. Each forced recovery begins a new one, so
+// a node of another generation is neither a member to connect to, nor an original to protect.
 
 const (
 	firstRelocatePause = 100 * time.Millisecond

@@ -14,6 +14,8 @@ import (
 //	check: if u8 | key field | IfValue: value field; IfVersion, IfRevision: uvarint
 //	write: flags u8, as in a KindWrite | key field | unless a delete: value field | expiry uvarint
 //
+// A write has an expiry only if its flags include opExpires or opTTL.
+//
 // Its result follows StatusOK, or StatusCheck and the index of the check as a uvarint:
 //
 //	node u32 | now uvarint | n uvarint | n states of reads | n uvarint | n states of writes
@@ -24,10 +26,11 @@ import (
 //
 //	flags u8 | key field | payload field
 
+// The bits of the flags byte of a KindTransact and of a KindInvoke request.
 const (
-	txnHold        = 1 << 0
-	invokeOnlyRead = 1 << 0
-	invokeRemoval  = 1 << 1
+	txnHold        = 1 << 0 // Txn.Hold
+	invokeOnlyRead = 1 << 0 // Op.OnlyPlan
+	invokeRemoval  = 1 << 1 // Op.IsRemoval
 )
 
 func flagIf(isSet bool, flag byte) byte {

@@ -6,8 +6,9 @@ import (
 )
 
 // lineCommand describes a command of the text or the meta protocol, which share a connection. A
-// command on the server, such as stats, has the field server, and a command on keys has a verb. The
-// read functions return errUnknown, which is the bare reply "ERROR", for missing arguments too.
+// command on the server, such as stats, has the field server, and a command on keys has a verb. A
+// command with missing arguments gets the same reply as an unknown command: errUnknown, the bare
+// "ERROR".
 type lineCommand struct {
 	server  *serverCommand
 	verb    verb

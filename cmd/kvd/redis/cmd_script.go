@@ -109,7 +109,8 @@ func prepaidBytes(args [][]byte) (bytes int) {
 }
 
 // parseEval returns the database that appendDatabase has added, and KEYS and ARGV as the client has
-// sent them.
+// sent them. The keys in the request have the prefix of their database (database.go), which it
+// removes.
 func parseEval(all [][]byte) (db frontend.Database, keys, args [][]byte, err error) {
 	last := all[len(all)-1]
 	if len(all) < 4 || len(last) != 1 || last[0] >= frontend.Databases {
@@ -171,6 +172,7 @@ func (b *batch) finishSlowScript() error {
 	unlocked.IsSlow = true
 	hasRun := false
 	err := b.server.executor.Transact(b.ctx, unlocked, func(t frontend.Txn) error {
+		// Transact calls this function again if the commit has had a conflict.
 		if hasRun && !b.call.scriptUsage.IsSlow() {
 			return errScriptConflict
 		}

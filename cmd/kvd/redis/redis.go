@@ -22,8 +22,8 @@
 // The front end serves the keys of one bucket, by default the linearizable bucket "atomic". It
 // prefixes each key with the name of the bucket and a slash.
 //
-// A [frontend.Caller] authenticates the client of a connection. An HTTP request closes the
-// connection, because a web page may have sent it.
+// A [frontend.Caller] authenticates the client of a connection. A web page can make a browser send
+// an HTTP request to the Redis port, so the server closes a connection on which one arrives.
 //
 // # Execution
 //
@@ -83,13 +83,14 @@
 //
 //   - Arguments need 3 times their size and about 200 bytes each. In a cluster, a written value
 //     needs 8 times its size.
-//   - A value that is read needs twice its size, or 3 times while a large value is read and if the
-//     command writes.
+//   - A value that is read needs twice its size. It needs 3 times its size in two cases: during the
+//     read of a large value, and in a command that writes.
 //   - HGETALL, HKEYS and HVALS need the reply and the pages of the hash.
 //   - A script needs its values, and in a cluster 160 KiB for the interpreter.
 //
 // A standalone node with 128 MiB can therefore write and read one value of 8 MiB at a time. In a
-// cluster, a refused read can take 10 s, and the rest of its pipeline then gets TRYAGAIN too.
+// cluster, it can take 10 s until a read is refused for lack of memory, and the rest of its
+// pipeline then gets TRYAGAIN too.
 package redis
 
 import (

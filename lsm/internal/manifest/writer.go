@@ -155,7 +155,7 @@ func (m *Writer) rotate(snapshot *Edit, num uint64) error {
 		return err
 	}
 
-	m.HasRanges = m.HasRanges || len(snapshot.Deleted) > 0
+	m.HasRanges = m.HasRanges || len(snapshot.Deleted) > 0 // Deleted lists range tombstones
 	m.HasObjects = snapshot.hasObjects()
 	m.HasIngested = snapshot.hasIngested()
 	m.HasZstd = snapshot.hasZstd()

@@ -17,7 +17,7 @@ import (
 )
 
 // This file is the first phase of a salvage (see salvage.go): it determines which SSTables and WAL
-// segments hold the live data. If the current manifest can be read completely, it decides.
+// segments hold the live data. If the current manifest can be read completely, salvage follows it.
 // Otherwise salvage applies every valid edit of all manifests, and uses every file that they do not
 // show to be obsolete. That may bring back old data, so it is reported as a loss.
 //
@@ -79,7 +79,8 @@ func (c *catalog) apply(e *manifest.Edit, isSnapshot bool) error {
 		delete(c.obsolete, a.Meta.Num) // moved to another level
 	}
 	if e.LogSegment < c.state.LogSegment {
-		e.LogSegment = 0 // a segment that is known to be obsolete stays obsolete
+		// A segment that is known to be obsolete stays obsolete. Apply ignores the value 0.
+		e.LogSegment = 0
 	}
 	return c.state.Apply(e)
 }

@@ -25,7 +25,8 @@ type replicas struct {
 	isAtRest bool     // no other node has data of the partition; see IsAtRest
 }
 
-// LayoutID returns the ID of the layout of a topology.
+// LayoutID returns the ID of the layout of a topology. The generation changes with a forced
+// recovery, and the epoch with each change that nodes must act on; see ring.Topology.
 func LayoutID(cluster, generation, epoch uint64) uint64 {
 	var b [24]byte
 	binary.LittleEndian.PutUint64(b[0:], cluster)

@@ -20,7 +20,9 @@ import (
 //
 // The core of a node does no I/O. It receives events and returns effects, such as a message to send
 // or disk work to do. Node takes the place of the runtime around it: [Node.Step] passes an event
-// in, and perform turns each effect into later events on the simulated network and disk.
+// in, and perform turns each effect into later events on the simulated network and disk. Most
+// events arrive through [Node.Deliver], which batches them if the simulation interleaves the shards
+// of a core; see shards.go.
 type Node struct {
 	Cluster *Cluster
 	ID      ring.NodeID
@@ -296,7 +298,7 @@ func (n *Node) perform(effects []env.Effect) {
 		case env.EffectWork:
 			n.work(f.Work)
 		case env.EffectInvoke:
-			n.Cluster.bank.invoke(n, f)
+			n.Cluster.bank.invoke(n, f) // bank is the transaction workload; see txn.go
 		case env.EffectMembers:
 			n.Cluster.Checker.topology(n)
 			n.follow(f.Members)
@@ -401,6 +403,7 @@ func (n *Node) work(w *replica.Work) {
 				before[i] = n.Cluster.Checker.beforeWork(n, w, w.KeyAt(i).Key)
 			}
 
+			// durable means that the store must be synced before the operation may continue.
 			durable, done := n.Replica.TryDo(w)
 			if !done {
 				durable = n.Replica.Do(w)

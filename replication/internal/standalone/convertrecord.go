@@ -39,7 +39,7 @@ type stateRecord struct {
 	cursor   []byte      // the last key copied
 	rules    *ring.Rules // nil for DefaultRules
 	settings ring.Settings
-	level    uint64 // see Store.Level
+	level    uint64 // the feature level; see Store.Level
 }
 
 // levelSetting is the name under which a stateRecord stores a level other than 0, in decimal.

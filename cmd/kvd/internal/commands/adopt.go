@@ -91,7 +91,8 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 }
 
 // copyPairs copies the pairs in key order, resuming after the last one that an earlier run copied.
-// It then reads the whole copy and verifies its count and checksum.
+// It records the count and checksum of the original in the report all, and then reads the whole
+// copy to compare them.
 func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 	all *bulk.Report) error {
 	show := env.StartProgress("adopt", -1)
@@ -133,7 +134,7 @@ func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
 		return err
 	}
 
-	all.Verify(int(copied.Pairs))
+	all.Verify(int(copied.Pairs)) // only counts the pairs for the report
 	if copied.Pairs != all.Pairs || copied.Sum != all.Sum {
 		return fmt.Errorf("verification failed: the copy has %d pairs with checksum %016x, but "+
 			"the original has %d with checksum %016x; delete the copy and run the command again",

@@ -78,7 +78,7 @@ func restoreCommand(env *cli.Env) *cobra.Command {
 		"with --data, let the node download the data while it serves")
 	addMomentFlag(cmd, &o.at)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		if (o.data == "") != o.running {
+		if (o.data == "") != o.running { // both or neither
 			return cli.Usagef("specify either --data, to create a data directory, or --running, " +
 				"to restore into the node or cluster at --addr")
 		}

@@ -166,6 +166,7 @@ func ConfigureHTTP(s *http.Server, logger *slog.Logger) {
 			return
 		}
 		if state == http.StateIdle {
+			// Release ignores the negative amount that results from small headers.
 			c.headers.Release((c.headerBytes.Swap(0) - freeHeaderBytes) * headerCost)
 		}
 		c.isActive.Store(state == http.StateActive)

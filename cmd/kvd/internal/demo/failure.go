@@ -117,7 +117,8 @@ func (l *loadResult) explainInDoubt() string {
 		"the node that was killed, and so got no response.", l.inDoubtAtKill)
 }
 
-// facts returns the measurements for the JSON output.
+// facts returns the measurements for the JSON output. The share of successful reads is always 1,
+// because a failed read ends the demo.
 func (l *loadResult) facts() map[string]any {
 	return map[string]any{"writes": len(l.written), "acknowledged": len(l.puts),
 		"acknowledged_share": l.share(), "in_doubt": l.inDoubt, "refused": l.refused,
@@ -185,6 +186,7 @@ func (d *demo) runLoad(ctx context.Context, l load, disrupt func()) (
 	}
 
 	d.written = slices.Concat(d.written, before.written, after.written)
+	// The demo's conclusion reports the refusals that occurred while at most one node was down.
 	d.rejected += before.refused
 	if !l.hasTwoFailures {
 		d.rejected += after.refused + int(d.counter.refused.Load()-refusedIncrements)

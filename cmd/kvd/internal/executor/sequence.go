@@ -51,8 +51,9 @@ func (s *sequence) do(t frontend.Txn) error {
 		s.done++
 		replyBytes += size
 		s.bytes = max(replyBytes, t.Bytes())
-		// The commit carries the replies of a sequence that may write, so that the next leader can
-		// respond after a failover. That limits their size; see maxNotedResults.
+		// The commit carries the replies of a sequence that may write (txn.isNoted), so that the
+		// next leader can respond after a failover. That limits their size; see maxNotedResults in
+		// batch.go.
 		if own, ok := t.(*txn); ok && own.isNoted && replyBytes > maxNotedResults {
 			// group.complete chooses how many commands to take next from s.bytes. Reporting a large
 			// size keeps it from making the next sequence any longer.
@@ -102,7 +103,7 @@ func (g *group) runSequence(ch *chain) (done int, err error) {
 		case isOutage(err) && !errors.Is(err, client.ErrOverloaded): // a retry would fail too
 			n = 1
 		default:
-			s.meter.Keep(0)
+			s.meter.Keep(0) // releases the memory of the refused attempt
 			continue
 		}
 		ch.bytes = s.bytes
@@ -120,7 +121,9 @@ func (g *group) encodeSequence(indexes []int) *outgoingSequence {
 	// All commands have the same Reservation, but other chains may be using their meters.
 	s.meter.Reservation = g.commands[indexes[0]].Options.Meter.Reservation
 	maxKeys := g.width
-	if !g.x.cluster.HasTransactionLevel() { // a shared commit must not raise the feature level
+	// A commit of several keys would raise the cluster's feature level, which determines the
+	// releases that may be members. Merely sharing a commit must not do that.
+	if !g.x.cluster.HasTransactionLevel() {
 		maxKeys = 1
 	}
 

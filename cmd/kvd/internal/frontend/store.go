@@ -97,9 +97,9 @@ const UnavailableTimeout = time.Second
 type clusterStore struct {
 	*client.ClusterClient
 	cluster *replication.Cluster
-	// ClusterClient requests expiry times only once it has learned that values expire, for example
-	// by writing such a value. Start bypasses ClusterClient, so it refuses writes with an expiry
-	// until one has gone through Put, which sets knowsExpiry.
+	// The reads of ClusterClient ask for the expiry times of values only once it has learned that
+	// values expire, for example by writing such a value. Start bypasses ClusterClient, so it
+	// refuses writes with an expiry until one has gone through Put, which sets knowsExpiry.
 	knowsExpiry atomic.Bool
 }
 

@@ -10,6 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
+// A backup is identified by its moment, a timestamp, and has one part with the data of each node.
+//
 // The nodes of a cluster coordinate a scheduled backup through the object store alone. Each saves
 // its part at the start of a period, and polls the store until the period has a complete backup. A
 // node that is too late to add its part begins a new backup, which the others find and complete. So
@@ -136,6 +138,7 @@ func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 
 	value := func(name string) string { return cmp.Or(cluster[name], flags[ring.FromFlags+name]) }
 	schedule := Schedule{url: value(ring.BackupURL), every: DefaultPeriod}
+	// A restored cluster suspends its former location, where the original may still save backups.
 	if schedule.url == Off || schedule.url == cluster[ring.BackupSuspended] {
 		schedule.url = ""
 	}

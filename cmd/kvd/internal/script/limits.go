@@ -29,7 +29,11 @@ const (
 	stepsPerCall = 50 // the cost of a command or of a caught error
 )
 
-// meter accounts for the time and memory of one invocation. By what it has used, a script is in the
+// meter accounts for the time and memory of one invocation. The machine that runs the script
+// (machine.go) embeds both the meter and the Invocation, so the methods in this file use the fields
+// of both.
+//
+// By what it has used, a script is in the
 // class quick, medium or slow, and the last two must wait for admission; see admission.go. A script
 // is under a lock (IsLocked) if other clients wait for it, because it holds the store's lock or
 // runs on an event loop. The host is the Redis front end, which executes its commands.
@@ -85,14 +89,16 @@ func (m *machine) check() {
 	m.fuel = checkInterval
 
 	used := Usage{m.steps, time.Since(m.began) - m.inHost}
-	earlier := *m.Usage
+	earlier := *m.Usage // of the transaction's previous scripts
 	limit := m.engine.limits.Time
 	if m.IsLocked {
 		used = Usage{used.steps + earlier.steps, used.time + earlier.time}
 	}
 
 	// The time limit applies only once a script has been admitted to a class above quick, unless
-	// the earlier scripts of the transaction have used it up.
+	// the earlier scripts of the transaction have used it up. A script under a lock is never
+	// admitted, so none of these cases applies to it. The budget of its class stops it instead, in
+	// promote.
 	switch {
 	case !m.IsLocked && earlier.time > limit, m.admitted != quick && earlier.time+used.time > limit:
 		m.abort(errTime)
@@ -192,7 +198,7 @@ func (m *machine) measure() {
 	c := census{m: m, seen: map[any]bool{}}
 	c.add(m.globals.RawGetString("KEYS"))
 	c.add(m.globals.RawGetString("ARGV"))
-	if m.identities != nil {
+	if m.identities != nil { // the objects that tostring has numbered; see identify in lib_base.go
 		c.add(m.identities)
 	}
 	for _, v := range *m.stack {

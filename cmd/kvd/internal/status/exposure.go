@@ -15,7 +15,7 @@ import (
 type Exposure struct {
 	AuthEnabled bool       `json:"auth_enabled"`
 	Listeners   []Listener `json:"listeners"`
-	// LacksUsers says that the node refuses all users, because it does not have the current ones.
+	// LacksUsers says that the node refuses all users, because it lacks the current list of users.
 	LacksUsers bool `json:"lacks_users,omitempty"`
 	// ExposesCredentials says that the node has object store credentials but no --backup-allow.
 	ExposesCredentials bool `json:"exposes_credentials,omitempty"`

@@ -51,8 +51,8 @@ func (ss *streamSender) pull(from ring.NodeID, m *env.Message) {
 		response.Ack = env.AckOverloaded
 	case len(m.Key) == 0 && !step.Flags.Has(replica.WithRecords) &&
 		m.Digest == ss.env.Replica.Root(m.Part) && m.Digest != replica.UnknownRoot:
-		// The roots are equal, so an empty response ends the stream. A stream with records would
-		// also need the acceptor's Paxos promise, which takes storage work.
+		// The roots are equal, so an empty response ends the stream. A stream that includes Paxos
+		// records would also need the acceptor's promise, which takes storage work.
 		if !step.OmitHeader {
 			response.Flags = env.FlagStreams
 			response.Notes = step.Header.AppendTo(nil)

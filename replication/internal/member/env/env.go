@@ -31,7 +31,7 @@ type Env struct {
 	// The current topology. Only package topology changes these fields, in the control shard. The
 	// other shards copy them from view, as they do Ready and Links.
 	view     *View
-	Known    register.Value  // latest chosen value of the register, or the bootstrap value
+	Known    register.Value  // latest chosen value of the topology register, or the bootstrap value
 	Topology *ring.Topology  // decoded from Known; nil for a fixed placement
 	Encoded  []byte          // encoding of Known
 	Place    *ring.Placement // the members, and the owners of each partition

@@ -43,8 +43,9 @@ func (wr *writer) update(w *Work) error {
 	}
 	defer p.mu.Unlock()
 
-	// In this incarnation, the node has deleted an object that it held for an owner (a handoff).
-	// Raising the incarnation needs a sync, which non-blocking work cannot wait for.
+	// A handoff deletes an object that this node has held for an owner. If the partition has had
+	// one in the current incarnation, the node must raise its incarnation first. That needs a sync,
+	// which non-blocking work cannot wait for.
 	if p.handedOffIn == wr.incarnation.current.Load() {
 		if w.noWait {
 			return errWouldWait
@@ -84,7 +85,7 @@ func (wr *writer) update(w *Work) error {
 	timestamp := wr.nextTimestamp(w.WallMillis, newest)
 	size := 0
 	for i := range changes {
-		x := w.KeyAt(i)
+		x := w.KeyAt(i) // each key of a batch has a Work of its own
 		c := &changes[i]
 		if i > 0 && !isAtomic {
 			newest = max(c.old.MaxStamp(), x.Newest)
@@ -324,8 +325,8 @@ func isSameVersion(a, b *version.Object) bool {
 		})
 }
 
-// writeOnce calls writeLocked with a pooled batch.
-// A large batch is not recycled, so that the pool does not retain its memory.
+// writeOnce makes one attempt of a write: it calls writeLocked with a pooled batch. A large batch
+// is not recycled, so that the pool does not retain its memory.
 func (wr *writer) writeOnce(w *Work, changes []change) error {
 	b := writeBatches.Get().(*lsm.Batch)
 	// The write counts the tombstones that do not fit in their index. If it would block, it is
