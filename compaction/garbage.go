@@ -16,7 +16,7 @@ import (
 // keys. Overwrites of equal size count as zero, because the level targets already bound their
 // number.
 //
-// An entry that has expired for every reader (Env.Expired) is treated as a tombstone. Each SSTable
+// An entry that has expired for every reader (Limits.Expired) counts as a tombstone. Each SSTable
 // records when a tenth, a quarter and the last of its data expire, and those bytes then count as
 // its garbage. [Picker.NextExpiry] returns the next such time, so the caller need not poll. An
 // SSTable that has expired entirely and has no older data below it is dropped without being read.
@@ -46,7 +46,8 @@ func hasGarbage(m *sstable.Meta) bool {
 		return true
 	}
 
-	// Meta.Buried counts only if it pays for rewriting m at the best rate, that of an idle period.
+	// A reclaimed byte pays for rewriting at most idleCredit bytes, the rate of an idle period.
+	// Meta.Buried counts only if it pays for rewriting m at that rate.
 	return !m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
 }
 
@@ -363,7 +364,8 @@ func (p *Picker) inPlaceJob(
 		c.IsIdle = false
 	}
 	// Rewriting a table whenever a quarter of it has expired would write three times its size.
-	// Writes move the tables of the upper levels anyway, and the targets bound their space.
+	// While writes continue, such a table is therefore left alone above the bottom level: they move
+	// it down anyway, and the level targets bound its space.
 	if level < bottomLevel && !c.IsIdle && o.isExpiringSteadily(m) {
 		return Job{}, false
 	}

@@ -25,8 +25,8 @@ const (
 )
 
 // compactAtOpen runs before the background loops start. It removes the SSTables that are all
-// garbage. It also compacts level 0, if earlier runs have wasted that much work on opening its
-// SSTables.
+// garbage. It also compacts level 0, if that costs no more than earlier runs have spent on opening
+// its SSTables.
 func (cp *compactor) compactAtOpen() {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
@@ -74,7 +74,8 @@ func (db *DB) prepareClose() (synced sstable.Seq) {
 }
 
 // flushAtClose flushes large memtables. It first syncs the WAL, so that no failure of the flush can
-// lose a write, and returns the last sequence number that it has synced, or 0.
+// lose a write, and returns the last sequence number that it has synced, or 0 if it has synced
+// nothing. If that number covers all writes, Close ignores the errors that the flush has caused.
 func (db *DB) flushAtClose() (synced sstable.Seq) {
 	db.commit.Lock()
 	last := db.commit.lastSeq
@@ -84,7 +85,7 @@ func (db *DB) flushAtClose() (synced sstable.Seq) {
 	}
 	db.commit.Unlock()
 
-	hasFailed := db.failure.Load() != nil // a result of 0 makes Close report the failure
+	hasFailed := db.failure.Load() != nil // Close must report an earlier failure
 	if used <= maxReplayBytes || hasFailed || db.disk.State().IsLow {
 		return 0
 	}
@@ -95,12 +96,13 @@ func (db *DB) flushAtClose() (synced sstable.Seq) {
 	return last
 }
 
-// compactAtClose compacts a full level 0, for a cost in proportion to the bytes that this process
-// has flushed there.
+// compactAtClose runs the compactions that the next process should not inherit, in two steps:
 //
-// If earlier runs have left too much garbage, Close also starts jobs until this process has
-// compacted BaseBytes. Open could not do that, because it cannot tell a short run from a server.
-// A process that has only read does not wait for those jobs.
+//  1. It compacts level 0 if that is full. The bytes that this process has flushed there pay for
+//     the jobs, so a process that wrote little waits little, until maxLeftoverTables is reached.
+//  2. If there was too much garbage at Open, it starts jobs until this process has compacted
+//     BaseBytes. A process that has written nothing skips this step. The step is not in Open,
+//     because Open cannot tell a short run from a server.
 func (cp *compactor) compactAtClose() {
 	db := cp.db
 	db.mu.Lock()
@@ -140,8 +142,9 @@ func (cp *compactor) hasExcessGarbageLocked() bool {
 }
 
 // catchUpLocked runs or awaits compactions while isBehind is true, as long as the credit and the
-// written bytes pay for them. It stops after any failure, and does nothing if an SSTable is
-// quarantined as corrupt. It releases DB.mu meanwhile.
+// written bytes pay for them. It stops after any failure, of the database or of a compaction (which
+// sets retryPause), and does nothing if an SSTable is quarantined as corrupt. It releases DB.mu
+// meanwhile.
 func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credit, written uint64) {
 	db := cp.db
 	before := db.counters.compactedRead.Load()
@@ -173,7 +176,8 @@ func (cp *compactor) catchUpLocked(isBehind func() bool, credit compaction.Credi
 	}
 }
 
-// runNowLocked runs a job while the caller waits, and reports whether it has succeeded.
+// runNowLocked runs a job while the caller waits, and reports whether it has succeeded. Unlike a
+// manual compaction, the job may leave some of its tables unrewritten; see staging.Bypass.
 func (cp *compactor) runNowLocked(job compaction.Job) bool {
 	workers := cp.db.opts.compactionWorkers(procs.All())
 	m := &compactionRun{Job: job, maxWorkers: workers, workers: job.Workers(workers),

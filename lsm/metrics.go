@@ -60,7 +60,7 @@ type Metrics struct {
 	Tier         TierMetrics
 	Restore      RestoreMetrics // zero if no restore is in progress
 	Scrub        ScrubMetrics
-	Corruptions  uint64   // SSTables found corrupt by reads, plus such compactions
+	Corruptions  uint64   // SSTables found corrupt by reads, plus compactions that found any
 	Damaged      int      // corrupt SSTables, which are excluded from compaction
 	DamagedFiles []string // names of the first 20 corrupt SSTables
 	State        string   // "healthy", or the reason why writes are rejected
@@ -122,7 +122,8 @@ type counters struct {
 	corruptions                     atomic.Uint64
 }
 
-// Metrics returns the current statistics. After Close, only State and WriteError are valid.
+// Metrics returns the current statistics. After Close, it sets only State, WriteError, Disk and
+// OffHeapBytes.
 func (db *DB) Metrics() Metrics {
 	m := Metrics{State: "healthy", Disk: db.Disk(), OffHeapBytes: offheap.Mapped()}
 	if f := db.failure.Load(); f != nil {
@@ -244,7 +245,7 @@ func (sc *scrubber) metrics(s *readState) ScrubMetrics {
 
 	for _, it := range sc.logItems(s) {
 		m.BytesTotal += it.bytes
-		if it.mark.pass.Load() < pass {
+		if it.mark.pass.Load() < pass { // the current pass has not read this file yet
 			m.BytesLeft += it.bytes
 		}
 	}

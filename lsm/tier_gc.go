@@ -110,7 +110,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		tm.db.log.Warn(
 			"a copy of this database writes to the same object store; objects that both "+
 				"may need will not be deleted", "object", foreign)
-		tm.removingTails.Store(true)
+		tm.removingTails.Store(true) // so that DB.Check does not report the tail files as leaked
 		defer tm.removingTails.Store(false)
 		owner := datadir.RandomID() | 1 // never 0, which means that there is no ID
 		if err := tm.db.install(&manifest.Edit{Owner: owner, Inode: known.Inode}, nil); err != nil {
@@ -332,7 +332,7 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker 
 		e.DeletedObjects = append(e.DeletedObjects, d.Object)
 	}
 
-	tm.removingTails.Store(true)
+	tm.removingTails.Store(true) // so that DB.Check does not report the tail files as leaked
 	defer tm.removingTails.Store(false)
 
 	if installErr := tm.db.install(e, nil); installErr != nil {
@@ -413,7 +413,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 
 	tm.stopped.Store(true) // moveTables stops after its current SSTable
 	select {
-	case tm.token <- struct{}{}:
+	case tm.token <- struct{}{}: // a semaphore, which moveTables holds while it runs
 	case <-ctx.Done():
 		return ctx.Err()
 	}
@@ -434,6 +434,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 		return ErrClosed
 	}
 
+	// Treat the objects of the live SSTables as dropped too. Their time At is not used.
 	all := slices.Clone(known.Dropped)
 	for _, tables := range s.version.tables {
 		for _, t := range tables {

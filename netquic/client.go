@@ -30,7 +30,7 @@ type Client struct {
 	next         atomic.Uint32  // round-robin counter for links
 	wg           sync.WaitGroup // goroutines of dials and streams
 	closing      sync.Once
-	changesPorts atomic.Bool                 // a handshake has timed out; see dial
+	changesPorts atomic.Bool                 // each dial uses a new port; see dial
 	check        atomic.Pointer[serverCheck] // set by CheckServer, or nil
 
 	credentials atomic.Pointer[clientCredentials] // of the last connection attempt
@@ -166,7 +166,8 @@ func (c *Client) call(ctx context.Context, deadline time.Time, needsTimer bool, 
 	}
 }
 
-// Connected reports whether the client has a connection, so that Connect would return nil at once.
+// Connected reports whether the client's first connection is established, so that Connect would
+// return nil at once.
 func (c *Client) Connected() bool {
 	s := c.links[0].current.Load()
 	return s != nil && !s.retired.Load()

@@ -202,8 +202,9 @@ func (pr *peer) dial() error {
 	conf.KeepAlivePeriod = pr.peers.o.IdleTimeout / 3
 	conf.HandshakeIdleTimeout = peerHandshakeTimeout
 	conf.EnableDatagrams = true
-	conf.MaxIncomingUniStreams = 1 // the welcome
+	conf.MaxIncomingUniStreams = 1 // for the welcome frame; see readWelcome
 
+	// probes detects closed ports. It is off on a simulated network, which sets o.socket.
 	h := handshaker{transport: s.transport, tls: pr.tlsConfig(), conf: conf,
 		probes: s.o.socket == nil}
 	qc, err := h.dial(pr.ctx, pr.addr)
@@ -310,6 +311,7 @@ func newPeerLink(pr *peer, qc *quic.Conn, streams []*quic.Stream, receiver *peer
 		l.streams[i].stallTimer = stoppedTimer(func() { l.close(ReasonSlowReader, "") })
 	}
 
+	// On a busy connection, requests are held back to form larger batches; see writerhold.go.
 	l.streams[Request].enableHolding(queueingDelay(qc))
 	if qc.ConnectionState().SupportsDatagrams.Remote {
 		l.gossip = make(chan []byte, gossipQueue)
@@ -396,7 +398,7 @@ func (l *peerLink) run() error {
 
 	wg.Wait()
 	for _, w := range l.streams {
-		l.peer.peers.counters.lost.Add(uint64(w.frames))
+		l.peer.peers.counters.lost.Add(uint64(w.frames)) // the frames that were never written
 	}
 
 	// A peer ends both of its streams only when it shuts down.

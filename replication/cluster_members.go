@@ -92,8 +92,8 @@ func (c *Cluster) isReplaced() bool {
 	return c.core.Topology.Reports.IsDiskReplaced()
 }
 
-// Line returns the topology generation. It is 0 until the first forced recovery and increases with
-// each one. A node with a lower generation was excluded by a recovery.
+// Line returns the topology generation, [ring.Topology.Line]. It is 0 until the first forced
+// recovery and increases with each one. A node with a lower generation was excluded by a recovery.
 func (c *Cluster) Line() uint64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -117,8 +117,8 @@ func (c *Cluster) Members() []ring.Member {
 	})
 }
 
-// Buckets returns the bucket rules in the format of ClusterOptions.Buckets. The rules may have
-// changed each time ClusterOptions.Members is called.
+// Buckets returns the bucket rules in the format of ClusterOptions.Buckets. To follow their
+// changes, call it again whenever the callback ClusterOptions.Members has run.
 func (c *Cluster) Buckets() string {
 	c.mu.Lock()
 	defer c.mu.Unlock()

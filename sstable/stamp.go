@@ -76,8 +76,8 @@ func ReadExternal(f io.ReaderAt, size int64) (*External, error) {
 	}
 
 	m := r.props.Meta
-	// An external table has no sequence numbers, older versions, expiring entries or separated
-	// values. Only a database writes those.
+	// An external table has no sequence numbers, older versions, applied range tombstones
+	// (Cleared), expiring entries or separated values. Only a database writes those.
 	hasHistory := m.MaxSeq != 0 || m.Shadowed+m.Buried != 0 || m.Cleared != 0
 	hasEngineEntries := m.Expiry.First != 0 || m.ReferencedBytes != 0 || m.IsValueFile
 	if hasHistory || hasEngineEntries || len(m.Smallest.User) == 0 {
@@ -116,7 +116,8 @@ func writeFooter(f io.WriterAt, foot footer) error {
 // VerifyChecksums reads all data blocks in large steps and checks their checksums. It is much
 // faster than Verify, because it neither decompresses nor decodes the blocks.
 func (r *Reader) VerifyChecksums() error {
-	// A paged Reader does not have the offsets of all blocks in memory.
+	// A paged Reader loads its index in pages (see paged.go), so it does not have the offsets of
+	// all blocks in memory.
 	if r.paged != nil {
 		return r.Verify()
 	}

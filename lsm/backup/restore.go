@@ -64,7 +64,9 @@ func Restore(ctx context.Context, s tier.Store, p *Part, dir string, progress *P
 		return err
 	}
 
-	err = os.Remove(filepath.Join(dir, restoreName)) // obsolete once CURRENT exists
+	// The file restoreName tells a node where to fetch missing SSTables (see resume.go). It is
+	// obsolete once CURRENT exists.
+	err = os.Remove(filepath.Join(dir, restoreName))
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
@@ -194,6 +196,8 @@ func checkUnfinished(p *Part, dir string) error {
 			u.Part.Moment.Format(time.RFC3339))
 	}
 
+	// During the restore, the engine uses lsm.RestoringName as its CURRENT file. If that differs
+	// from the saved one, a node has opened the database and changed it.
 	i := slices.IndexFunc(p.Files, func(f File) bool { return f.Name == currentName })
 	if i >= 0 && !fileMatches(filepath.Join(dir, lsm.RestoringName), &p.Files[i]) {
 		return fmt.Errorf("a node has already started serving from %s; start that node to finish "+

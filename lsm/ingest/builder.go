@@ -159,7 +159,7 @@ func (b *Builder) endTable() error {
 	previous := b.syncing
 	b.syncing = b.current
 	b.current = nil
-	b.syncing.end(true)
+	b.syncing.end(true) // true: sync the file before closing it
 	return previous.wait()
 }
 
@@ -203,11 +203,11 @@ func (b *Builder) fail(err error) error {
 
 func (b *Builder) discard() {
 	if b.current != nil {
-		b.current.end(false)
+		b.current.end(false) // false: close the file without a sync
 	}
 	_ = b.current.wait() // the contents no longer matter
 	_ = b.syncing.wait()
 	for _, path := range b.paths {
-		_ = b.options.FS.Remove(path) // report the first error
+		_ = b.options.FS.Remove(path) // this error must not replace the original one
 	}
 }

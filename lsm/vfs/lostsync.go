@@ -91,7 +91,7 @@ func (n *inode) loseLocked(evict bool) {
 		}
 		d.lost = true
 		kept = append(kept, d)
-		g.dirty = int32(len(kept))
+		g.dirty = int32(len(kept)) // 1 + the page's new index in n.dirty
 	}
 	n.dirty = kept
 	n.sizeLost = n.size != n.durableSize
@@ -113,6 +113,7 @@ func (m *Mem) loseLocked(d *dirNode, evict bool) {
 
 	for _, c := range m.pending {
 		c.edits = slices.DeleteFunc(c.edits, func(e edit) bool {
+			// Keep the edits of other directories, and those whose entry is a directory.
 			if e.dir != d || e.to.dir != nil || d.live[e.name].dir != nil {
 				return false
 			}

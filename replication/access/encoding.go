@@ -40,8 +40,9 @@ func (p *Policy) Encode() []byte {
 	return b
 }
 
-// encodedBytes is the size of the encoding with the longest possible version number. Every change
-// increases the version, so with the actual number even a removal could exceed the size limit.
+// encodedBytes is the size that counts against MaxPolicyBytes: that of the encoding with the
+// longest possible version number. Every change increases the version, so with the actual number
+// even a removal could exceed the limit.
 func (p *Policy) encodedBytes() int {
 	// The format and enabled bytes, the version, and the number of users as a uvarint.
 	n := 2 + binary.MaxVarintLen64 + (bits.Len(uint(p.Len())|1)+6)/7

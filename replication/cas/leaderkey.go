@@ -22,6 +22,9 @@ import (
 // whole queue is then evaluated in order, and only the last resulting record is proposed. Many
 // writes of a contended key thus share one round trip.
 //
+// An acceptor has voted for a record if it got the record from an Accept, and not from a repair.
+// The purge generation is a counter that rises whenever tombstones are purged; see handleLearned.
+//
 // The leader also keeps two things that this file uses. Leader.commits executes transactions
 // through the commit record (see the package comment). Leader.store tracks for which keys the local
 // acceptor alone can serve a Learn (see ownstore.go).
@@ -318,7 +321,8 @@ func (l *Leader) evaluateRequest(r *Request, rec *Record, now int64) {
 	*rec = written
 }
 
-// setFenceResult sets the result of a fence; see Request.IsFence.
+// setFenceResult sets the result of a fence. Request, in change.go, describes fences and the
+// fields.
 func (k *activeKey) setFenceResult(l *Leader, r *Request) {
 	r.Fenced = l.stateOf(&k.rec)
 	r.FencedCommit = l.commits.version

@@ -9,9 +9,10 @@ import (
 	"kvd/replication/wire"
 )
 
-// A certificate proves only that a node shares the cluster's CA. So does a node that lost its disk
-// and bootstrapped a second cluster, and so does a restored copy of the cluster. A client stays
-// with the cluster whose ring it learned first, and checks every connection against that ring.
+// A certificate proves only that a node shares the cluster's CA. That is also true of a node that
+// lost its disk and bootstrapped a second cluster, and of a restored copy of the cluster. A client
+// therefore stays with the cluster whose ring it learned first, and checks every connection against
+// that ring.
 
 // ErrOtherCluster means that a node belongs to a different cluster than the client's other nodes,
 // or to a restored copy of their cluster. The client has sent that node no reads or writes.
@@ -60,8 +61,8 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 		return false, err // the request that waits for this check would be refused too
 	}
 	if err != nil {
-		// The request that waits for this check was not sent, so the status is not its outcome.
-		// Only the text of the error is therefore kept.
+		// The request that waits for this check was not sent, so its caller must not mistake this
+		// error for the outcome of that request. Only the text of the error is therefore kept.
 		return false, errors.New(err.Error())
 	}
 	return true, c.checkRing(addr, r)

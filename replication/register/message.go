@@ -9,7 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// Kind is the type of a Message. The values are part of the wire format and must not change.
+// Kind is the type of a Message. The values are part of the wire format and must not change. Ask
+// and Open serve the bootstrap of a new register; see the package comment.
 type Kind uint8
 
 const (
@@ -40,7 +41,8 @@ func (e *FormatError) Error() string {
 	return fmt.Sprintf("malformed register %s: %s", e.What, e.Reason)
 }
 
-// Encodings. Numbers are minimal uvarints, and a field is a length followed by that many bytes:
+// Encodings. Numbers are minimal uvarints, a field is a length followed by that many bytes, and
+// "n, n × x" is a list: its length, followed by that many x.
 //
 //	message  kind u8 | key field | ballot | voter | last, if Promised or Refused | value, if
 //	         Promised or Accept

@@ -19,14 +19,15 @@ import (
 //	birth u64 | epoch | level | replicas | buckets field
 //	from level 4 on: n, n × setting in the order of their names: name field | value field
 //	from level 6 on: version of the users | they are enabled u8 | their SHA-256 hash
-//	    when they were last enabled or disabled u64
+//	    | when they were last enabled or disabled u64
 //	n, n × member: id field | addr field | client addr field | zone field | weight
 //	    state u8 | disk u64
 //	1024 × partition: since | phase u8 | from | to | left
 //	xxhash64 of all before, u64
 //
 // The names are those of the fields of [Topology] and [Ownership]. In particular, line is the
-// generation, birth is the cluster ID, and level is the feature level.
+// generation, birth is the cluster ID, and level is the feature level. The line before and its last
+// turn are the [Fork], from which a forced recovery has continued.
 //
 // A list of nodes (from, to, left) is a length followed by zero-based indexes into the members.
 // Turn is not encoded, because the enclosing register value has it. The format is 1 at feature

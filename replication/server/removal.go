@@ -16,9 +16,9 @@ import (
 // but does not admit the node, and says why; see netquic.PeerGate.
 type peerHandler struct {
 	*replication.Cluster
-	refused chan struct{}
-	called  chan struct{} // by a member of the cluster that this node should rejoin
-	book    *addressBook
+	refused chan struct{} // wakes watchMembership
+	called  chan struct{} // wakes rejoinWhenCalled (rejoin.go); see AdmitPeer
+	book    *addressBook  // the addresses at which the members are reached
 	// A restored copy at a new address ignores rejections until searchesUntil. It looks for the
 	// other copies, and meanwhile dials the recorded addresses, where the originals may be running.
 	searchesUntil time.Time
@@ -34,11 +34,16 @@ func (h *peerHandler) PeerDown(name string, err error) {
 	h.Cluster.PeerDown(name, err)
 }
 
+// AdmitPeer implements netquic.PeerGate, which describes the parameters. The Cluster decides. It
+// knows only the addresses in the topology, so an address that Config.Cluster overrides is
+// translated first.
 func (h *peerHandler) AdmitPeer(name, addr, rival string, claim []byte) string {
 	rejection := h.Cluster.AdmitPeer(name, h.book.inTopology(name, addr), rival, claim)
 	if rejection == "" {
 		h.book.calledFrom(name, addr)
 	}
+	// A node without data and with an outdated member list learns of its former cluster only when a
+	// member connects to it. It should then rejoin that cluster.
 	if h.FormerCluster() != "" {
 		signal(h.called)
 	}
@@ -69,9 +74,9 @@ func signal(to chan<- struct{}) {
 	}
 }
 
-// volumeHint completes the advice to a removed node. A node with both Config.Cluster and
-// Config.Join (s.initial) has the settings of a Kubernetes pod template, so it gets advice for a
-// pod.
+// volumeHint completes the advice of removedError, which tells a removed node to empty its data
+// directory. s.initial is set if the node has both Config.Cluster and Config.Join. Those are the
+// settings of a Kubernetes pod template, so such a node gets advice for a pod.
 func (s *settings) volumeHint() string {
 	if s.initial == "" {
 		return ""

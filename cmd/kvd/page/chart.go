@@ -133,6 +133,7 @@ func timeChart(points []point) *chart {
 	c := newChart(points)
 	var labels []string
 	for n := high; n >= low; n-- {
+		// span formats a duration, and round removes its trailing zeros; see format.go.
 		labels = append(labels, round(span(time.Duration(math.Pow(10, n)))))
 	}
 

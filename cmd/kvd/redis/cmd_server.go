@@ -18,7 +18,8 @@ var serverCommands = []command{
 	{name: "flushall", arity: -1, flags: writes, rule: adminOnly, do: flushKeys},
 }
 
-// mode returns the server mode that INFO and HELLO report.
+// mode returns the server mode that INFO and HELLO report. describe (cmd_cluster.go) returns
+// neither a layout nor an error on a standalone node.
 func (d *Server) mode() string {
 	if c, err := d.describe(); err != nil || c != nil {
 		return "cluster"
@@ -26,6 +27,7 @@ func (d *Server) mode() string {
 	return "standalone"
 }
 
+// config implements CONFIG, of which only the subcommand GET is supported.
 func config(s *session, r request) error {
 	if !is(r.args[1], "get") {
 		return refuse("ERR CONFIG %.128s is not supported: use the settings of kvd serve",
@@ -52,6 +54,7 @@ func config(s *session, r request) error {
 	return nil
 }
 
+// describeCommands implements COMMAND and its subcommands.
 func describeCommands(s *session, r request) error {
 	names := slices.Sorted(maps.Keys(commands))
 	if len(r.args) == 1 {
@@ -86,7 +89,7 @@ func describeCommands(s *session, r request) error {
 		if err != nil {
 			return err
 		}
-		c.keys.arrange(r.args[2:])
+		c.keys.arrange(r.args[2:]) // makes the keys adjacent
 		keys := c.keys.of(r.args[2:])
 		if len(keys) == 0 {
 			return replyError("ERR The command has no key arguments")

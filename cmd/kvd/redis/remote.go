@@ -31,13 +31,15 @@ import (
 // multi). A placeholder stands for such a command, and is encoded as an empty name without
 // arguments. The result has the offset in the replies at which the session inserts its reply.
 
-// The options of a request.
+// The options of a request. remoteV3 asks for replies in RESP3, and remoteTransaction marks a batch
+// that is a transaction.
 const (
 	remoteV3          = 1 << iota // wire value
 	remoteTransaction             // wire value
-	// remoteOnePartition marks a request for a database on one partition. A leader of an older
-	// release would not write the guard of that database (see frontend.GuardOf), and refuses the
-	// unknown option. The command then runs on the node of its connection.
+	// remoteOnePartition marks a request for a numbered Redis database whose keys are all on one
+	// partition; see frontend.Database. A leader of an older release would not write the guard of
+	// that database (see frontend.GuardOf), and refuses the unknown option. The command then runs
+	// on the node of its connection.
 	remoteOnePartition // wire value
 
 	remoteOptions = 1<<iota - 1
@@ -149,6 +151,7 @@ func (b *remoteBatch) do(t frontend.Txn) error {
 	b.result = nil
 	clear(b.offsets)
 	err := b.attempt(t)
+	// The attempt has made the embedded batch the owner, whose DropAttempt would not free b.result.
 	b.meter.Owner = b
 	if err == errTooLarge {
 		return frontend.ErrTooLarge // which keeps its meaning on another node
@@ -156,6 +159,7 @@ func (b *remoteBatch) do(t frontend.Txn) error {
 	return err
 }
 
+// DropAttempt frees the memory of a failed attempt; see memory.Meter.Owner.
 func (b *remoteBatch) DropAttempt() {
 	b.batch.DropAttempt()
 	b.result = nil

@@ -35,7 +35,7 @@ func NewArena(bytes int64, entries uint64) (*Arena, error) {
 	if err != nil {
 		return nil, err
 	}
-	m.StartSmall()
+	m.StartSmall() // so that the first write does not commit a whole huge page
 	return &Arena{
 		Words:  m.Words[:words:words],
 		Bytes:  m.Bytes[: words*8 : words*8],
@@ -61,8 +61,8 @@ type ArenaPool struct {
 
 // MaxArenas bounds the arenas in use plus the spare ones. It covers the active memtable, two frozen
 // ones that await their flush, and two flushed ones that the engine's cleaner goroutine has not
-// freed yet. With a bound of three, every second memtable touched fresh memory while flushes were
-// behind.
+// freed yet. With a bound of three, every second memtable would touch fresh memory while flushes
+// are behind.
 const MaxArenas = 5
 
 // Get returns an arena with at least the given size and with slots for at least the given entries.

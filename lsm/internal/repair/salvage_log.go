@@ -303,6 +303,8 @@ func (l *salvageLog) recordMalformed(segment uint64, f wal.Frame, reason string)
 // resolvePending assigns sequence numbers to the pending losses, which precede a batch at base. A
 // region whose writes are all in SSTables is not a loss. at is the location of the batch.
 func (l *salvageLog) resolvePending(base sstable.Seq, at Loss) {
+	// Sequence numbers may also be missing without an unreadable region. That counts as a loss only
+	// if a manifest was read completely.
 	if base > l.last+1 && len(l.pending) == 0 && l.s.catalog.isComplete {
 		at.Reason = "gap in the sequence numbers of the WAL"
 		l.pending = append(l.pending, &at)

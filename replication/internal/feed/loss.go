@@ -10,12 +10,13 @@ import (
 
 // This file detects that a cluster may have lost acknowledged writes, so that a mirror of its data
 // does not copy the loss. A write at a quorum is on a majority of the owners of its partition, so
-// it can be lost only if the disks of a majority are.
+// it can be lost only if a majority of those owners lose their disks.
 //
 // The caller keeps a baseline: a Cursor that records the disk of each member and a position in its
-// journal. CheckLoss compares that with a Response (message.go). That has a Page from each member
-// that has responded, which names its disk, and a Layout, which lists the members and the owners of
-// each partition. A disk is reverted if it has been set back to an earlier state, as by a snapshot.
+// journal. CheckLoss compares the baseline with a Response (message.go). The Response has a Page
+// from each member that has responded, which names its disk, and a Layout, which lists the members
+// and the owners of each partition. A disk is reverted if it has been set back to an earlier state,
+// as by a snapshot.
 
 // ErrDataLost means that writes that were acknowledged at a quorum may be gone.
 var ErrDataLost = errors.New("data may have been lost")
@@ -102,8 +103,10 @@ func CheckLoss(baseline *Cursor, response *Response) (next Cursor, unknown Set, 
 // nextBaseline records the present disks and the heads of their journals. A lost disk stays on
 // record until its partitions have been repaired, so that losses in different checks add up.
 func nextBaseline(old *Cursor, response *Response, states diskStates) Cursor {
+	// The baseline moves ahead without reading the changes. All partitions are therefore marked as
+	// unread, so that a watcher that resumes from it does not skip those changes.
 	next := Cursor{History: response.History, epoch: max(old.epoch, response.Layout.epoch),
-		unread: allPartitions()} // a watcher that resumes from it must not skip changes
+		unread: allPartitions()}
 	for _, j := range old.journals {
 		state := states[j.Node]
 		if state == diskSilent || (state == diskLost && !isRepaired(j.Node, response)) {

@@ -15,7 +15,8 @@ import (
 // cas.AcceptorRecovery. Recovery runs after a disk is lost or restored from a copy, and once for
 // each partition when a cluster gets its first linearizable bucket. It has these steps:
 //
-//  1. Close a round: the other owners promise it to cas.Closed, a holder that is no node, so that
+//  1. Close a round. A round is a Paxos ballot, and its holder is the leader to which it is
+//     promised. The other owners promise a round to cas.Closed, which stands for no node, so that
 //     no earlier leader can choose further records (begin, closed).
 //  2. Choose the sources among the owners that have done so. Drop the local records, unless they
 //     may be the only copies (chooseSources).
@@ -30,7 +31,14 @@ import (
 // keeps the records that it has received, so the next stream sends only the rest. Closing a round
 // deposes the leader, so the pause doubles while the streams keep failing, as on a full disk.
 
-// acceptorRecoveryOp recovers this node's acceptor for one partition.
+// acceptorRecoveryOp recovers this node's acceptor for one partition. When the sources are chosen,
+// there are three cases for the local records:
+//
+//   - Normally they are dropped, because their keys may have been deleted and purged meanwhile.
+//     That sets isEmpty and isClean.
+//   - If isClean is still set from an earlier attempt, they are kept, and the streams continue.
+//   - If too few owners vote, they may be the only copies. They are kept, and isClean is false,
+//     which tells the streams that there is no quorum.
 type acceptorRecoveryOp struct {
 	mode  *Mode
 	id    uint64
@@ -66,7 +74,8 @@ type acceptorRecovery struct {
 	fetching int                   // ops that wait for a stream
 }
 
-// UseStreams sets the function that starts the streams of recoveries, in the control shard.
+// UseStreams sets the function that starts the streams of recoveries. Recoveries run in the control
+// shard, the part of the node that does background work; see the package comment.
 func (lm *Mode) UseStreams(fetch func(env.RecordFetch)) { lm.acceptors.fetch = fetch }
 
 const (
@@ -160,8 +169,8 @@ func (o *acceptorRecoveryOp) requestClose(e *env.Env) {
 	o.chooseSources(e)
 }
 
-// Promised handles a response to a Promise in the control shard. It ignores a malformed one, which
-// the data shard of the partition counts.
+// Promised handles a response to a Promise in the control shard. It ignores a malformed one,
+// because the data shard, which serves the partition's requests, counts those.
 func (lm *Mode) Promised(from ring.NodeID, m *env.Message) {
 	msg, err := cas.DecodeMessage(m.Body)
 	if o := lm.acceptors.ops[m.Part]; o != nil && err == nil && len(msg.Key) == 0 {
@@ -178,7 +187,8 @@ func (o *acceptorRecoveryOp) closed(e *env.Env, from ring.NodeID, m *cas.Message
 	case m.Round != o.cover.Round || m.Kind != cas.Promised || o.hasSources:
 		// The response is outdated, or is no longer needed.
 
-	case m.Verdict == cas.Done && m.Holder == cas.Closed: // otherwise a leader has requested it
+	case m.Verdict == cas.Done && m.Holder == cas.Closed:
+		// A promise with another holder responds to this node's leader, and closes nothing.
 		// IsVote says whether that acceptor votes, and thus has all its records.
 		o.cover.HasClosed(from, m.IsVote)
 		o.noteGeneration(m.Gen)
@@ -215,13 +225,14 @@ func (o *acceptorRecoveryOp) chooseSources(e *env.Env) {
 		return
 	}
 
-	// keepsOwn means that the local records may be the only copies, and so must not be dropped.
+	// keepsOwn means that too few owners vote; see the three cases at acceptorRecoveryOp.
 	o.hasSources = true
 	o.isEmpty = !keepsOwn && !o.isClean // clean records are those of an interrupted recovery
 	o.isClean = !keepsOwn
 	o.sources = env.Without(from, e.Self)
 
-	// If no source has ever used the partition, there is nothing to fetch.
+	// If no source has ever used the partition, there is nothing to fetch. A purge generation above
+	// 0 shows that it has been used.
 	mayHaveRecords := func(id ring.NodeID) bool { return !slices.Contains(o.unused, id) }
 	if o.gen == 0 && !slices.ContainsFunc(o.sources, mayHaveRecords) {
 		o.sources = nil

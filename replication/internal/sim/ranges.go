@@ -158,7 +158,7 @@ func (r *rangeCheck) write(prefix string) {
 }
 
 // deleteRange makes the requests of client.ClusterClient.DeleteRange, which cannot run in the
-// simulator. The model does not depend on what the scan finds.
+// simulator. The model deletes the whole range, so a key that the scan misses fails R2.
 func (r *rangeCheck) deleteRange(prefix string) {
 	bounds := r.randomRange(prefix)
 	pairs, ok := r.scan(bounds, false)

@@ -19,32 +19,39 @@ import (
 
 // changeFeed is the change feed of a standalone node. The node keeps a journal of the keys that
 // have changed, which watchers read; see package feed. With one replica and no moves of partitions,
-// the entries need only the key. The settings of the feeds are in the stateRecord
-// (convertrecord.go). A release without a journal cannot decode that record then, and refuses to
-// write, so no change goes unrecorded.
+// the entries need only the key.
+//
+// The settings of the feeds are in the stateRecord (convertrecord.go). A release without a journal
+// cannot decode a record with such settings, and refuses to write, so no change goes unrecorded.
+// Store.conversion holds that record in memory. Although it is named for the conversion to a
+// cluster (convert.go), every node uses its settings, and every write holds its lock.
+//
+// The journal is started in two steps. openFeed resumes recording the buckets that the journal
+// recorded last. configureJournal makes it record those that the settings name, and must succeed
+// before watchers are served.
 type changeFeed struct {
 	journal    replica.Journal
 	waiting    atomic.Int64  // calls of AwaitJournal in progress
 	configured chan struct{} // wakes RecordExpiries
-	captures   captureState
+	captures   captureState  // short recordings of writes, for mirrors; see capture.go
 
 	mu           sync.Mutex // held while the journal is configured; acquired before conversion.mu
 	isConfigured bool       // the journal follows the settings, and is ready to serve
 	disk         uint64     // the ID of the disk; set when the journal is configured
 }
 
-// openFeed resumes the journal. A program that only writes to the database need not configure it
-// afterwards: if the journal omits changes for that reason, watchers find a gap and start over.
+// openFeed resumes the journal. A program that only writes to the database need not call
+// configureJournal afterwards. The journal may then omit the changes of a bucket that it did not
+// record before, but the watchers of that bucket find a gap and start over.
 func (s *Store) openFeed() {
 	s.feed.configured = make(chan struct{}, 1)
 	conv := &s.conversion
-	// The state of the conversion to a cluster (convert.go) also holds the settings and the write
-	// lock of a node that is never converted. Every write holds conv.mu, so locking it waits for
-	// the writes in progress.
+	// Every write holds conv.mu, so locking it waits for the writes in progress.
 	barrier := func() {
 		conv.mu.Lock()
 		defer conv.mu.Unlock()
 	}
+	// The wall clock makes positions increase even if the journal has been lost.
 	err := s.feed.journal.Open(replica.EngineStore{DB: s.db}, uint32(time.Now().Unix()), barrier)
 	// Watchers would miss the writes that are not recorded, so with a feed, an error fails all
 	// writes.

@@ -30,7 +30,7 @@ type Store interface {
 	Get(ctx context.Context, key, dst []byte) ([]byte, error)
 	// ScanValues calls fn for the keys in [lower, upper), at most limit of them unless that is 0.
 	ScanValues(ctx context.Context, lower, upper []byte, limit int, fn cli.ScanFunc) error
-	// Apply applies a batch atomically. A cluster does not support it.
+	// Apply applies a batch atomically. It must not be called for a cluster; see isCluster.
 	Apply(ctx context.Context, b *lsm.Batch, d lsm.Durability) error
 	// PutPairs writes pairs that may have expiry times.
 	PutPairs(ctx context.Context, pairs []client.Pair, d lsm.Durability) error
@@ -399,9 +399,9 @@ func claimOffline(db *lsm.DB) error {
 	return reclaimStandalone(db)
 }
 
-// reclaimStandalone marks db as the database of a standalone node. That must be repeated before db
-// is closed, because the keys written since may require it to lock out older versions; see
-// replication.ClaimAlone. A read-only database is left unchanged.
+// reclaimStandalone marks db as the database of a standalone node. Keys that are written after the
+// call may require a mark that locks out older versions, so the call must be repeated before db is
+// closed; see replication.ClaimAlone. A read-only database is left unchanged.
 func reclaimStandalone(db *lsm.DB) error {
 	err := replication.ClaimAlone(db)
 	if errors.Is(err, lsm.ErrReadOnly) {

@@ -39,7 +39,7 @@ member ID with the certificate directory DIR:
 
 // authState is what the auth commands learn before they act.
 type authState struct {
-	wire.UsersResponse // of WhoAmI
+	wire.UsersResponse // the response to WhoAmI: the caller, and the number of users
 	users              client.Users
 	exposures          status.Exposures
 }
@@ -101,7 +101,7 @@ type authSwitchJSON struct {
 	Enabled bool     `json:"enabled"`
 	Changed bool     `json:"changed"`
 	Effects []string `json:"effects,omitempty"`
-	Pending []string `json:"pending,omitempty"`
+	Pending []string `json:"pending,omitempty"` // members that have not confirmed the change yet
 }
 
 // authSwitchCommand completes cmd as a command that enables or disables authentication.

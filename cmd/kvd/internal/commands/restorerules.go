@@ -20,9 +20,11 @@ import (
 // concurrent writes are handled: siblings (the default), lww or linearizable. A bucket can become
 // linearizable only while it is empty, so "kvd restore --running" gives the target, which is the
 // running node or cluster, the rules of the backup before it writes any key. In this file, dbs are
-// the databases of the nodes in the backup, and "saved" refers to the backup.
+// the databases of the nodes in the backup, and "saved" refers to the backup. The keys without a
+// slash form the bucket "".
 
-// savedTopology returns the latest topology that any node of a backup had, or nil.
+// savedTopology returns the latest topology that any node of a backup had, or nil. The latest has
+// the highest Turn, which increases with every change.
 func savedTopology(dbs []*lsm.DB) (latest *ring.Topology, isStandalone bool, err error) {
 	for _, db := range dbs {
 		self, t, err := replication.StoredCluster(db)
@@ -58,8 +60,10 @@ func savedRules(ctx context.Context, dbs []*lsm.DB) (rules ring.Rules, isKnown b
 	if latest == nil {
 		return rules, false, err
 	}
+	// A program that embeds a node may have custom rules, which cannot be parsed. They count as
+	// unknown, and do not fail the restore.
 	rules, err = ring.ParseRules(latest.Buckets)
-	return rules, err == nil, nil // an embedding program may have custom rules
+	return rules, err == nil, nil
 }
 
 // fixedRules are those of a standalone node whose version cannot change or report its rules: only
@@ -102,9 +106,13 @@ func (d ruleDifference) String() string {
 // Changes to or from linearizable come first, because they are refused unless the bucket is empty.
 func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 	var first, others []ruleDifference
-	// A prefix with a slash nests all keys in the bucket outer. Any other prefix renames the
-	// buckets.
+	// A prefix with a slash, such as "old/", puts all keys into one bucket, outer. Any other prefix
+	// renames the buckets: with "old-", the key "a/k" goes into the bucket "old-a".
 	outer, _, isNested := strings.Cut(prefix, "/")
+
+	// add compares the rule of a bucket of the target with the saved rule of keys that it receives.
+	// mayChange is false if the bucket is not the counterpart of one saved bucket. A difference is
+	// then only reported.
 	add := func(bucket string, saved versions.Policy, mayChange bool) {
 		d := ruleDifference{bucket: bucket, saved: saved, has: target.Rule(bucket).Policy}
 		d.isRestored = mayChange && saved != versions.KeepSiblings
@@ -122,14 +130,17 @@ func ruleDifferences(saved, target ring.Rules, prefix string) []ruleDifference {
 		switch policy := saved.Rule(name).Policy; {
 		case isNested: // all keys go into one bucket, whatever theirs was
 			add(outer, policy, false)
-		case name == "": // with a prefix, these are among the keys without a slash
+		case name == "":
+			// A key without a slash stays in the bucket "", which the prefix does not rename. With
+			// a prefix, the restored keys are only a part of that bucket.
 			add(name, policy, prefix == "")
 		default:
 			add(prefix+name, policy, true)
 		}
 	}
 
-	// A bucket of the target also differs if it has a rule and receives keys that had none.
+	// A bucket of the target also differs if it has a rule and receives keys that had none. The
+	// bucket "" receives the keys without a slash, although its name lacks the prefix.
 	for _, name := range target.Buckets() {
 		original, hasPrefix := strings.CutPrefix(name, prefix)
 		receivesKeys := hasPrefix || name == ""

@@ -88,6 +88,7 @@ func (a *admin) listen(ctx context.Context, addr string) error {
 
 	a.listener = &connlimit.HTTPListener{Listener: a.listener, Pool: a.connections, IsAdmin: true,
 		Memory: budget.NewMemory(adminHeaderMemory)}
+	// The port accepts both TLS and plain HTTP; see adminlistener.go.
 	a.listener = newDualListener(a.listener,
 		func() *tls.Config { return a.monitor.node.Load().adminTLS() })
 	go func() {
@@ -124,6 +125,8 @@ func serveLive(w http.ResponseWriter, r *http.Request) {
 	writeChecks(w, r, []status.Check{{Name: "process", OK: true}})
 }
 
+// serveReady reports whether the node is ready for requests. Query parameters select the checks;
+// see readysynced.go.
 func (a *admin) serveReady(w http.ResponseWriter, r *http.Request) {
 	s := a.monitor.node.Load().status()
 	checks := a.monitor.synced.checks(r, &s)

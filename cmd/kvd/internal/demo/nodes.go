@@ -67,6 +67,7 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 		addrs = append(addrs, n.addr)
 	}
 
+	// feedChange (watcher.go) turns on the change feed of the clients' bucket.
 	err = errors.Join(d.makeCounter(ctx), d.change(ctx, feedChange), d.learnOwners(ctx))
 	if err != nil {
 		return err
@@ -77,12 +78,13 @@ func (d *demo) startNodes(ctx context.Context) (err error) {
 		"seconds": time.Since(start).Seconds()})
 }
 
-// change makes a topology change in the new cluster.
+// change makes a topology change in the new cluster. The nodes may not all be connected yet, so it
+// retries for up to 30 seconds.
 func (d *demo) change(ctx context.Context, change ring.Change) error {
 	for began := time.Now(); ; time.Sleep(50 * time.Millisecond) {
 		_, err := d.client.Members(ctx, &change, false) // false: not only a plan
 		if err == nil || ctx.Err() != nil || time.Since(began) > 30*time.Second {
-			return err // retried, since the nodes may not all be connected yet
+			return err
 		}
 	}
 }

@@ -81,7 +81,8 @@ func (r *rowReader) next() error {
 		from = end
 	}
 
-	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark)) // concatenated files
+	// In concatenated files, any row may begin with a byte order mark.
+	r.fields[0] = bytes.TrimPrefix(r.fields[0], []byte(byteOrderMark))
 	switch {
 	case isTooWide:
 		r.fail(r.line, 0, fmt.Sprintf("row has more than %d fields; check the line endings of "+
@@ -184,8 +185,8 @@ func (r *rowReader) backslash() {
 	line := r.text.line
 	column := r.text.column - 1
 	next, err := r.text.peek()
-	// Without --escapes, the backslash is literal. If the flag was not given at all, a possible
-	// escape is an error, because either guess could import a wrong value.
+	// With --escapes=false, the backslash is literal. If the flag was not given, it is literal too,
+	// but a possible escape is an error, because either guess could import a wrong value.
 	if r.escapes != "true" || err != nil {
 		if r.escapes == "" && err == nil && strings.IndexByte(`\"ntrN`, next) >= 0 {
 			r.fail(line, column, fmt.Sprintf(`\%c may be an escape or literal text; specify `+

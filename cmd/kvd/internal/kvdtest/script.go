@@ -100,7 +100,7 @@ func hasSecondFileSystem() bool {
 var nodes = newNodeTable()
 
 // scriptNode is "node [flags]": it starts a node on $WORK/data unless --data says otherwise, waits
-// until it serves, and sets KVD_ADDR and ADMIN.
+// until it serves, and sets KVD_ADDR, ADMIN and HTTP.
 func scriptNode(ts *testscript.TestScript, neg bool, args []string) {
 	if neg {
 		ts.Fatalf("use exec to see a node fail")
@@ -264,7 +264,7 @@ func scriptAddress(ts *testscript.TestScript, neg bool, args []string) {
 	ts.Setenv(args[0], testaddr.Free())
 }
 
-// scriptContext is "context VAR": it sets VAR to the context in the JSON on stdout.
+// scriptContext is "context VAR": it sets VAR to the causal context in the JSON on stdout.
 func scriptContext(ts *testscript.TestScript, neg bool, args []string) {
 	var got struct{ Context string }
 	ts.Check(json.Unmarshal([]byte(ts.ReadFile("stdout")), &got))

@@ -51,6 +51,7 @@ func (s *Schedule) Check() error {
 type scheduledNode interface {
 	// schedule returns the schedule in force. It is called every second.
 	schedule(flags Schedule) Schedule
+	// facts returns what the node needs to know of its cluster to plan a backup.
 	facts() backupFacts
 	// inspect lists the backups in a store from a moment on.
 	inspect(ctx context.Context, url string, since time.Time) ([]backupState, error)
@@ -67,7 +68,9 @@ type backupScheduler struct {
 	current Schedule
 	due     time.Time // of the next step
 	since   time.Time // earlier backups need not be listed again
-	waiting time.Time // when the node last saved a part, or began to fail; zero if neither
+	// waiting is when the node last saved a part, or began to wait or fail. pollDelay grows from
+	// then on. It is zero once the backup is done.
+	waiting time.Time
 	missed  time.Time // see backupFacts.missed
 
 	// Members that cannot take their checkpoints together, or whose partitions keep moving, would
@@ -101,7 +104,8 @@ func (s *backupScheduler) run(ctx context.Context) {
 		if s.current.url == "" {
 			continue
 		}
-		// A step is overdue, too, if the wall clock was set back.
+		// A step is never scheduled more than a period ahead. If it seems to be, the wall clock was
+		// set back, and the step runs at once.
 		if left := time.Until(s.due); left <= 0 || left > s.current.every {
 			s.step(ctx)
 		}

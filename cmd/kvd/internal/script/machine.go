@@ -134,6 +134,7 @@ func (m *machine) isReadOnly(t *lua.LTable) bool { return t.Metatable != lua.LNi
 
 // run executes one invocation, and returns its fatal error, if any.
 func (m *machine) run(in Invocation) error {
+	// The limits are checked when fuel, a number of steps, runs out; see meter in limits.go.
 	m.execution = execution{Invocation: in, json: defaultJSONOptions, meter: meter{
 		fuel: checkInterval, began: time.Now(), measureAt: m.engine.limits.Bytes / 4}}
 
@@ -175,7 +176,8 @@ func (m *machine) runScript() int {
 func (m *machine) reset() bool {
 	// The call frames that a larger script has left in the state may still refer to much memory, so
 	// its machine is dropped. A script is small if it has neither grown the stack nor left the
-	// cheapest class, quick; see admission.go.
+	// cheapest class, quick; see admission.go. A fatal error also drops the machine, except for
+	// ErrSlow, which only asks the caller to repeat the script without its lock.
 	wasSmall := len(*m.stack) == initialStackSlots && m.class == quick
 	isReusable := wasSmall && (m.fatal == nil || m.fatal == ErrSlow)
 

@@ -55,7 +55,8 @@ type FeatureLevel struct {
 	// MaxLevel is the level above which --max-feature-level keeps it from rising, or nil.
 	MaxLevel *uint64 `json:"max_level,omitempty"`
 	// OldestVersion is the commit of the oldest release that supports the level and all reported
-	// formats, or empty if there is none. Programs compare it, so it cannot become a number.
+	// formats, or empty if there is none. Existing programs compare this field with commits, so it
+	// must not be changed to a version number.
 	OldestVersion string `json:"oldest_version"`
 	// NewerFormat lists the members whose format excludes a release that the level allows.
 	NewerFormat []ring.NodeID `json:"newer_format,omitempty"`
@@ -113,7 +114,7 @@ func (f *FeatureLevel) String() string {
 	case len(f.NewerFormat) > 0:
 		text += fmt.Sprintf("; for version %s, first convert the storage format of %s with %s",
 			f.oldestByLevel, joinNodes(f.NewerFormat), steps)
-	// The versions up to that level also reject some settings.
+		// The versions that support at most the level Linearizable also reject some settings.
 	case len(f.UnknownFormat) > 0 || f.Level <= ring.Linearizable:
 		text += "; nodes may first need " + steps
 	}
@@ -121,7 +122,7 @@ func (f *FeatureLevel) String() string {
 	switch {
 	case f.MaxLevel != nil:
 		return fmt.Sprintf("%s; the level is held at %d", text, max(*f.MaxLevel, f.Level))
-	case f.Level < ring.Features:
+	case f.Level < ring.Features: // the highest level that this version supports
 		return text + "; the level may rise unless you set --max-feature-level"
 	}
 	return text

@@ -43,7 +43,7 @@ type spanOp struct {
 type spanPart struct {
 	missing int                // responses that the quorum lacks
 	local   []byte             // the encoded page of this node, if it counts
-	pages   []replica.SpanPage // without the copies of the local page
+	pages   []replica.SpanPage // the local page, and those of the peers that differ from it
 }
 
 const (
@@ -79,6 +79,8 @@ func (s *spanOp) begin(e *env.Env) {
 	e.Begin(s.id, s)
 	s.startWait(e)
 	wanted := make([]replica.SpanItem, 0, s.op.LastPart-s.op.Part+1)
+	// Stamp is the partition epoch, which changes with the owners. A replica skips a partition for
+	// which it has another one.
 	for part := s.op.Part; part <= s.op.LastPart; part++ {
 		wanted = append(wanted, replica.SpanItem{Part: part, Epoch: e.Place.Stamp(part)})
 	}
@@ -187,8 +189,8 @@ func (s *spanOp) localRead(e *env.Env, span *replica.Span) {
 		}
 	}
 
-	// Retain reserves memory for the request. Without it, no partition is left, and a scanOp takes
-	// over.
+	// Retain reserves memory for the request. If that fails, no partition is left, and a scanOp
+	// takes over.
 	if !e.Retain(s.from, 2*span.Bytes) { // twice the size, to allow for the decoded entries
 		s.parts = nil
 	}

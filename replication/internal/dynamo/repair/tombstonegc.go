@@ -26,10 +26,10 @@ import (
 //
 // The time between the checks is the grace period. A cache bucket has a shorter one, because it
 // evicts a key for each new one and would fill its disk with tombstones. That is safe because a
-// cache is linearizable, so late messages are rejected by their purge generation. The period then
-// only has to outlast a scan, which would return a deleted value if it merged a page from before
-// the first check with one from after the purge. The purge generation is a counter of the partition
-// that each purge raises; see package cas.
+// cache is linearizable. Its messages carry a purge generation, a counter of the partition that
+// each purge raises (see package cas), by which late ones are rejected. The period then only has to
+// outlast a scan, which would return a deleted value if it merged a page from before the first
+// check with one from after the purge.
 //
 // The first owner keeps an index of its tombstones (see package replica), and walks through it page
 // by page. Each page is one round of requests, which is the first check for some of its tombstones
@@ -39,7 +39,7 @@ type TombstoneGC struct {
 	env *env.Env
 
 	next      time.Duration // when to read a page
-	nextCheck time.Duration // next check which members are up
+	nextCheck time.Duration // when to check which members are up
 	from      []byte        // index key of the next page; nil starts a new walk
 	walk      time.Duration // when the next walk may begin
 	began     time.Duration // start of the current round
@@ -354,7 +354,8 @@ func (gc *TombstoneGC) skipPartition(part ring.Partition) {
 
 // collected handles a node's response. A node that is not an owner was asked only whether it has
 // hints. If so, it is a fallback replica, and is queried again about each key. An earlier release
-// responds to that second query too by reporting hints, which ends the round, as an error does.
+// does not support that second query, and only reports its hints again. That ends the round, as an
+// error does.
 func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	r := gc.round
 	if r == nil || r.id != m.ID || !r.waiting[from] {
@@ -453,8 +454,8 @@ func (gc *TombstoneGC) reindex(part ring.Partition) {
 	gc.relist(part)
 }
 
-// relist is one attempt of reindex. A tombstone that is not indexed is never collected, so it is
-// retried until it succeeds.
+// relist makes one attempt to build the index for reindex. A tombstone that is not indexed is never
+// collected, so relisted repeats the attempt until it succeeds.
 func (gc *TombstoneGC) relist(part ring.Partition) {
 	gc.env.Do(&replica.Work{Kind: replica.WorkRelist, For: env.ForRelist, Part: part})
 }

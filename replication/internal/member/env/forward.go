@@ -44,12 +44,15 @@ func (f *forwardOp) send(e *Env) {
 	if f.write != nil {
 		raw = f.write.encode(e, f.to)
 	}
+	// The last argument, isWrite, is set for a request that must not be executed late.
 	f.transit = e.SendForward(f.to, f.id, raw, max(f.deadline-e.Now.Since, 0), f.doubt != nil)
 	f.wakeLater(e)
 }
 
 // wakeLater schedules the next check for a lost response. A write that can be repeated at another
-// owner is checked more often, so that it fails over as soon as its owner is silent.
+// owner is checked more often, so that it fails over as soon as its owner is silent. Its first
+// check comes no sooner than half of SilenceLimit(0), the shortest silence that counts as a
+// failure.
 func (f *forwardOp) wakeLater(e *Env) {
 	next := e.Now.Since + CheckInterval
 	if f.isRepeatable() {

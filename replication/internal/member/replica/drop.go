@@ -101,7 +101,9 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 
 	if tree := TreeKey(w.Part); b.Len() > 0 { // a range is cheaper than a deletion per leaf
 		b.DeleteRange(tree, PrefixEnd(tree))
-	} else { // range tombstones would change the format of an empty database
+	} else {
+		// The first range tombstone raises the storage format of a database, which is not worth it
+		// for a partition without keys.
 		r.trees.deleteStored(&b, w.Part)
 	}
 

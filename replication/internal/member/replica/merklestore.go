@@ -10,8 +10,9 @@ import (
 
 // Merkle trees are persisted: each write puts the new value of its key's leaf into the same batch.
 // The trees therefore match the objects after a crash, and a start does not read the objects, some
-// of which may be remote. The exceptions are the first start, a start after an incarnation that did
-// not persist the trees, and, for partitions that were being streamed, a start after a crash.
+// of which may be remote. An incarnation is the number of a start of the node. The objects are read
+// only at the first start, at a start after an incarnation that did not persist the trees, and, for
+// partitions that were being streamed, at a start after a crash.
 //
 //	's' partition u16            the tree's header: since u32, the incarnation since which the
 //	                             tree is persisted; then its leaves at that time, if any, as
@@ -20,9 +21,9 @@ import (
 //	                             endian; no value if the leaf is empty
 //	'm' 's'                      format u8, since u32, incarnation u32, database u64
 //
-// An incarnation is the number of a start of the node. The third kind of record, under
-// TreeStateKey, is the state record. A header whose field since differs from that of the state
-// record is left over from an earlier period of persisting, and its tree is ignored.
+// The third kind of record, under TreeStateKey, is the state record. A header whose field since
+// differs from that of the state record is left over from an earlier period of persisting, and its
+// tree is ignored.
 //
 // The state record thus validates all trees. They are valid only for the start that directly
 // follows the recorded incarnation. This detects a release that has run in between without
@@ -211,7 +212,7 @@ func (ts *treeStore) stage(b *lsm.Batch, part ring.Partition, changes []change) 
 	for i := range changes {
 		c := &changes[i]
 		c.leaf = ring.LeafOf(ring.KeyHash(c.key))
-		if c.digests == [2]uint64{} {
+		if c.digests == [2]uint64{} { // those of the old and the new object are not computed yet
 			c.digests = [2]uint64{c.oldDigest(), digestOf(&c.next, c.object)}
 		}
 

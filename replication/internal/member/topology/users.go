@@ -330,8 +330,8 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 		if m.Ref.Version > u.wanted.Version {
 			u.stage(from, m.UsersRecord)
 		} else {
-			// The proposal is based on an outdated policy. Version 0 makes this node send its
-			// topology.
+			// The proposal is based on an outdated policy. Passing 0 as the proposer's version
+			// makes exchangeTopology send it this node's topology.
 			u.exchangeTopology(from, 0)
 		}
 	case usersStaged:
@@ -357,8 +357,9 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 	}
 }
 
-// exchangeTopology updates the node whose topology names the earlier version of the policy. A voter
-// serves a policy that it has staged only after it has learned that the policy was chosen.
+// exchangeTopology updates this node or the peer, whichever has the topology that names the earlier
+// version of the policy. A fetch depends on that: a voter serves a policy that it has staged only
+// after a topology has told it that the policy was chosen.
 func (u *Users) exchangeTopology(peer ring.NodeID, version uint64) {
 	if version > u.wanted.Version {
 		u.env.AskTopology(peer)

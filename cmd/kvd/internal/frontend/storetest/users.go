@@ -29,9 +29,9 @@ import (
 // one of the words that May lists.
 type Caller struct {
 	Name   string
-	prefix string
-	rights access.Right
-	may    string
+	prefix string       // of the keys that the user's grant covers
+	rights access.Right // of that grant; a user with 0 is an administrator
+	may    string       // the needs that the caller meets, separated by spaces
 }
 
 // Callers are the rows of every matrix. The caller "revoked" is an administrator who is removed
@@ -149,7 +149,7 @@ func (u *Users) CheckAudit(c Caller, command string, isAdministrative bool) {
 	isNamed := strings.Contains(log, " user="+c.Name+" address=") &&
 		strings.Contains(log, " result="+result)
 	isMissing := c.May("user") && want == 1 && !isNamed
-	revealsToken := strings.Contains(log, "kvd_0")
+	revealsToken := strings.Contains(log, "kvd_0") // the start of every result of Token
 	if n > want || isMissing || revealsToken {
 		u.t.Errorf("%s as %s has logged %q", command, c.Name, log)
 	}
