@@ -48,7 +48,7 @@ func (c Config) l0Groups(l *Levels, t *Targets, tables []*sstable.Meta, o *Limit
 
 			// Compare the bytes of the base level that two jobs would rewrite with those for one.
 			// One job rewrites less if the groups share a table, and more if there are tables
-			// between them.
+			// between them. The difference, together-apart, counts toward the size of the result.
 			apart := tablesBytes(previous.lower) + tablesBytes(g.lower)
 			together := tablesBytes(lower)
 			fitsOneTable := previous.bytes+g.bytes+together-apart <= maxJoinBytes

@@ -10,6 +10,16 @@ import (
 	"kvd/lsm/internal/pacing"
 )
 
+// This file slows down background work, so that it leaves processor and disk time for requests. The
+// work runs in steps, and may pause after each. The pause comes from one of three sources:
+//
+//   - DB.WithYield attaches a yield function to the context of one call. A yield function is a
+//     callback that is told how long a step took, and blocks for as long as the server sees fit.
+//   - DB.SetCompactionYield sets such a function for the work that the database starts itself.
+//   - Without either, fixedThrottleFor pauses optional compactions by a fixed rule.
+//
+// The further compactions fall behind, the shorter their pauses become; see compactor.urgency.
+
 // SetCompactionYield makes background compactions, the background scrub and uploads to the tier
 // yield to the requests of a server. Between their steps they call yield, concurrently, with the
 // processor and disk time that they have used. yield may block in proportion. They do not call it
@@ -56,7 +66,9 @@ func (cp *compactor) yieldUnlessUrgent(ctx context.Context, yield pacing.Yield,
 	}
 }
 
-// yieldToServer is the pacing.Yield of background work that can hold up compactions or writes.
+// yieldToServer is the pacing.Yield of background work other than compactions, such as the scrub
+// and uploads to the tier. That work can hold up compactions or writes, so it also pauses less when
+// compactions are urgent.
 func (cp *compactor) yieldToServer(ctx context.Context, worked time.Duration) {
 	cp.yieldUnlessUrgent(ctx, cp.serverYield(), worked)
 }
@@ -118,8 +130,8 @@ func (cp *compactor) fixedThrottleFor(ctx context.Context, m *compactionRun) fun
 	}
 }
 
-// activityMemory is how long after a read or a write an idle compaction keeps pausing. It is much
-// longer than the time between pauses, in which a lightly loaded database often has no request.
+// activityMemory is how long after a read or a write an idle compaction keeps pausing. Under a
+// light load, one step of a compaction often sees no request, so this period spans many steps.
 const activityMemory = 100 * time.Millisecond
 
 // activity detects the reads and writes of a database. It is safe for concurrent use.
@@ -163,7 +175,8 @@ func (cp *compactor) urgency() float64 {
 	cp.db.mu.Lock()
 	defer cp.db.mu.Unlock()
 
-	// pacedCalls are the calls that have asked to yield (DB.WithYield), so they do not count.
+	// activeCalls counts the calls that Close waits for (see DB.beginCall). Those in pacedCalls
+	// have asked to be slowed down with DB.WithYield, so only the others count as waiting.
 	isCallerWaiting := cp.db.closing || cp.db.activeCalls > int(cp.pacedCalls.Load())
 	// marked.round is set while the keys of DB.MarkCold are being compacted. db.uncleaned counts
 	// the flushed memtables whose memory the cleaner has yet to examine.

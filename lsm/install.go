@@ -19,11 +19,12 @@ func (db *DB) install(e *manifest.Edit, flushed *memtable) error {
 	return db.installPaced(e, flushed, nil)
 }
 
-// installPaced is like install, but lets the caller pause. After it has opened each new SSTable, it
-// calls the function rest, if not nil, with the time that this took.
+// installPaced is like install, but lets the caller pause. The parameter rest, if not nil, is the
+// function that pauses. It is called after each new SSTable is opened, with the time that this
+// took.
 func (db *DB) installPaced(e *manifest.Edit, flushed *memtable, rest func(time.Duration)) error {
 	added, err := db.openAdded(e, rest)
-	if added == nil {
+	if added == nil { // the database is closed; installOpened cleans up after other errors
 		return err
 	}
 	return db.installOpened(e, flushed, added, err)

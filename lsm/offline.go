@@ -123,8 +123,9 @@ type SalvageOptions struct {
 // values may be stale and deleted keys may reappear. Without a readable manifest this applies to
 // all keys, because obsolete SSTables cannot be distinguished from live ones.
 //
-// A separated value is recovered only if its reference in the tree is intact too. If only the value
-// is lost, its key is omitted and listed in Losses.
+// A separated value, which is stored in a value file outside the tree, is recovered only if its
+// reference in the tree is intact too. If only the value is lost, its key is omitted and listed in
+// Losses.
 //
 // A read from dir that fails with EIO is treated as corruption. Other errors stop the salvage and
 // leave the destination unchanged. They include:

@@ -27,17 +27,26 @@ var errNoSpace = fmt.Errorf("%w: no room for the output of a compaction: %w", Er
 // SSTables have replaced. It goes from the oldest SSTable to the newest, so that it can also drop
 // tombstones once their data is gone.
 //
-// A sweep reads all SSTables that may have garbage, so it starts only if space is low or a
-// compaction lacks it. A sweep is urgent if much new garbage has started it; it then precedes other
-// compactions. disk.State tells how much space is left for each purpose. DB.mu guards the fields
-// other than swept.
+// A sweep reads all SSTables that may have garbage, so it runs only when space is short:
+//
+//   - An ordinary sweep starts if free space is low (disk.State.IsLow).
+//   - An urgent sweep starts if the garbage has grown by a large amount since the previous sweep,
+//     and either space is low or a compaction lacks room for its output. It precedes other
+//     compactions.
+//
+// In both cases, something that affects the outcome must have changed; see sweepCause. A sweep that
+// is abandoned or skips an SSTable is incomplete. It records that by setting cause.share to 0. No
+// real cause has that value, so the next sweep is not mistaken for a useless repetition.
+//
+// disk.Plan divides the free space among its uses. A purge may use Plan.Last, which is all free
+// space but that for a manifest edit. DB.mu guards the fields other than swept.
 type sweep struct {
 	queue    []*sstable.Meta // still to be examined
 	cause    sweepCause      // of the running or the last sweep
 	began    time.Time       // zero if no sweep is running
 	freed    bool            // the sweep has rewritten an SSTable
 	resumes  time.Time       // earliest start after a sweep that freed nothing
-	garbage  uint64          // lowest estimate since the last sweep began; any more is new
+	garbage  uint64          // lowest estimate of garbage bytes since a sweep began; more is new
 	isUrgent bool            // the running sweep was started by new garbage
 
 	swept atomic.Uint64 // the deletes up to this sequence number have been swept
@@ -49,14 +58,15 @@ type sweepCause struct {
 	flushed   sstable.Seq // the last flushed write
 	unpinned  sstable.Seq // the last flushed write that no snapshot precedes
 	snapshots int         // open snapshots, without those of transactions
-	share     uint64      // result of purgeShare; set to 0 to force another sweep
+	share     uint64      // result of purgeShare; 0 marks an incomplete sweep
 	spaceBits int         // binary logarithm of the free space
 	expired   int64       // see version.expiredUntil
 	estimates uint64      // see garbageEstimator.passes
 }
 
-// An SSTable is purged if that frees 1/share of it. These are the values of share while space is
-// low, while new data is rejected, and while even deletes are about to be; see purgeShare.
+// A purge share is a divisor: with a share of 8, an SSTable is purged if that frees an eighth of
+// it. These are the shares while space is low, while new data is rejected, and while even deletes
+// are about to be rejected; see purgeShare.
 const (
 	purgeWhenLow  = 8
 	purgeWhenFull = 64
@@ -134,7 +144,7 @@ func (cp *compactor) pickPurgeLocked(space *disk.State, limits *compaction.Limit
 	// Abandon a sweep that is no longer needed.
 	if !space.IsLow && !w.isUrgent && len(w.queue) > 0 {
 		w.queue = nil
-		w.cause.share = 0
+		w.cause.share = 0 // incomplete
 	}
 
 	for {
@@ -289,7 +299,8 @@ func (cp *compactor) purge(ctx context.Context, choose func(*readState) []*sstab
 		}
 
 		job, step := cp.purgeJobLocked(queue[0], cp.limitsLocked())
-		// A purge may take the last free space, and must then be the only compaction.
+		// A purge may take the last free space, and must then be the only compaction. The exception
+		// is a value file that fits in the ordinary space for the outputs of compactions.
 		mustRunAlone := step == compaction.Ready && (job.Level != ValueLevel ||
 			int64(job.InputBytes()) > cp.outputSpaceLocked(db.disk.State()))
 		mustWait := step == compaction.Blocked || (mustRunAlone && len(cp.running) > 0)
@@ -400,7 +411,7 @@ func (cp *compactor) checkOutputSpace(m *compactionRun) error {
 	if m.purgeShare != 0 || cp.db.disk.State().Capacity == 0 {
 		return nil
 	}
-	rest := max(int64(m.InputBytes())-m.written.Load(), 0)
+	rest := max(int64(m.InputBytes())-m.written.Load(), 0) // estimate of the output still to come
 	fits := func(s *disk.State) bool {
 		return s.CompactionSpace-s.Outputs >= min(rest, int64(m.TableBytes))
 	}

@@ -54,10 +54,10 @@ func (tm *tierManager) moveOut(ctx context.Context, t *table) error {
 	// Record the object as dropped before it exists, so that reconcile deletes it if the move is
 	// interrupted.
 	//
-	// This edit must also precede any change to the tail file. The final edit of an earlier move of
-	// t may have reached the disk although it failed, and a restart would then need that move's
-	// tail file. The first edit after a failed one writes a new manifest without the failed edit
-	// (see DB.install). Once recordObject succeeds, the old tail file is therefore not needed.
+	// This edit must also precede any change to the tail file. Suppose that an earlier move of t
+	// has failed in its final edit. That edit may still have reached the disk, and a restart would
+	// then need the tail file of that move. The first edit after a failure writes a new manifest
+	// without the failed edit (see DB.install), so recordObject makes the old tail file unneeded.
 	meta := *t.meta
 	meta.Object = sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
 	if err := tm.recordObject(meta.Num, meta.Object, tm.db.age()); err != nil {

@@ -86,8 +86,8 @@ func (s *datagramSocket) ReadBatch(ms []ipv4.Message, flags int) (int, error) {
 	return s.finish(ms)
 }
 
-// finish completes a read that prepare has set up. It waits for packets unless a pollingSocket has
-// already received some.
+// finish completes a read that prepare has set up. It waits for packets unless a pollingSocket
+// (poll_linux.go) has already received some.
 func (s *datagramSocket) finish(ms []ipv4.Message) (int, error) {
 	if !s.in.ready {
 		if err := s.raw.Read(s.in.try); err != nil {

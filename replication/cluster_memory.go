@@ -22,8 +22,8 @@ import (
 const (
 	// Work on large objects uses at most 1/largeWorkShare of the budget at a time.
 	largeWorkShare = 4
-	// workCopies is how often an object is in memory while Work runs: in two blocks or in the
-	// batch, in the result, and in a message.
+	// workCopies is the number of copies of an object in memory while Work runs: in two blocks or
+	// in the batch, in the result, and in a message.
 	workCopies = 4
 	// pendingBytes is the share of the budget for each request in flight.
 	pendingBytes = 32 << 10
@@ -31,8 +31,9 @@ const (
 	workBytes = 4 << 10
 )
 
-// maxPendingFor returns Config.MaxPending for a budget, or 0 for the default. It is twice what
-// one connection of the native protocol may have in flight, so that none can take all.
+// maxPendingFor returns Config.MaxPending, the limit on requests in flight, for a budget, or 0 for
+// the default. It is twice the limit of one connection of the native protocol, so that a single
+// connection cannot exhaust it.
 func maxPendingFor(m *budget.Memory) int { return int(min(m.Limit()/pendingBytes, 8192)) }
 
 // workMemory bounds the memory of the Work that waits for a worker or for a sync. A request does

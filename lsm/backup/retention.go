@@ -83,6 +83,7 @@ func retainHistory(all []*candidate, moment time.Time, keep int) error {
 		}
 	}
 
+	// Two backups are in the same history if sets.first returns the same index for both.
 	sets := linkCandidates(all)
 	var history []*candidate
 	for i, c := range all {

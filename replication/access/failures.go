@@ -16,7 +16,8 @@ const (
 	// forgetAfter is the time without failures after which a source starts again at firstDelay.
 	forgetAfter = time.Minute
 	// sourceSlots bounds the memory. Sources that share a slot share their delay, which affects
-	// only failed logins. Unlike a cache, the table cannot be flushed from other addresses.
+	// only failed logins. Unlike a cache, the table has no eviction, so an attacker cannot reset a
+	// delay by sending logins from other addresses.
 	sourceSlots = 4096
 
 	// At most logBurst lines of one kind are logged per logWindow.

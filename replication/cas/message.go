@@ -33,11 +33,24 @@ func (k Kind) IsAnswer() bool { return k%2 == 0 }
 // must then wait until the promise of the round is durable, and with it all earlier votes.
 func (k Kind) ReportsVotes() bool { return k == Learn || k == Compare }
 
-// Message is a request from a leader to an acceptor, or the response to it.
+// Message is a request from a leader to an acceptor, or the response to it. A comment that begins
+// with a Kind gives the meaning of a field in that kind of message.
+//
+// An acceptor votes for a record by storing the leader's proposal of it. It can also receive a
+// record as a copy, through repair. Only votes prove that a record was chosen, so the responses
+// tell the two apart:
+//
+//   - In Learned, IsVote means that Record is a vote, and not a copy.
+//   - In Compared, records up to the round Copied may be copies; see AcceptorState.Copied.
+//   - In Promised, IsVote instead means that the acceptor may vote at all. One that has lost its
+//     disk may not until it has recovered; see [AcceptorRecovery].
+//
+// The commit record is the register through which the partition commits transactions; see the
+// package comment.
 type Message struct {
 	Kind    Kind
 	Verdict Verdict       // responses only
-	IsVote  bool          // Learned: Record is a vote, not from repair; Promised: the sender votes
+	IsVote  bool          // Learned, Promised: see above
 	Round   uint64        // round of the request
 	ID      uint64        // ID of the request, which the response repeats
 	Holder  version.Actor // Promise: the proposer; responses: the holder of the current promise
@@ -46,7 +59,7 @@ type Message struct {
 	Key     []byte        // Learn, Accept, and their responses
 	Record  Record        // Accept, Learned; Promised: the commit record, without its value
 	Root    uint64        // Compared: the Merkle root of all records
-	Copied  uint64        // Compared: the last round whose records may be from repair
+	Copied  uint64        // Compared: the last round whose records may be copies
 
 	// UsesReserve lets an acceptor with a full disk store the record of an Accept. It is encoded in
 	// the vote byte, which older acceptors ignore in a request.

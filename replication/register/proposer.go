@@ -118,6 +118,7 @@ func (p *Proposal) Answer(m *Message) []Message {
 	}
 
 	// Phase 1 has its quorum, unless the change turns out to name new voters that must promise too.
+	// In that case choose (choose.go) sets p.newVoters.
 	p.newVoters = nil
 	p.next = p.choose()
 	if p.newVoters != nil {

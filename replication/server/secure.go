@@ -19,14 +19,22 @@ import (
 // member, and in secureDir for a secure standalone node. isImplied means that TLSDir is set
 // although no flag asks for a cluster. ownCertificates is the default directory, inside the data
 // directory.
+//
+// Every standalone node, secure or not, also has an identity in ownCertificates: a key and a
+// certificate. Its pin is the hash of the public key, by which clients authenticate the node.
 
-// standaloneName is the name in the certificate of a secure standalone node. The kvd command gives
-// a converted node the same name, so the certificate stays valid.
+// standaloneName is the name in the certificate of a secure standalone node. When such a node is
+// converted to the first member of a cluster (convert.go), the kvd command gives it the same name,
+// so the certificate stays valid.
 const standaloneName = "n1"
 
-// applySecure completes the settings of a secure node that is not asked to be a member. The node is
-// standalone if it has no CA yet, or neither a database nor a former cluster. Otherwise it could be
-// either, so applySecure sets isImplied, and claimDatabase (datadir.go) decides from the data.
+// applySecure completes the settings of a secure node for which none of ID, Join and Cluster is
+// set:
+//
+//   - Without a CA, the node is standalone.
+//   - With a CA but no database, it is standalone too, unless that CA has bootstrapped a cluster.
+//   - Otherwise it could be standalone or a member. isImplied then stays set, and claimDatabase
+//     (datadir.go) decides from the data.
 func (s *settings) applySecure() {
 	if !s.Secure || s.ID != "" || s.Join != "" || s.Cluster != "" {
 		return
@@ -88,7 +96,8 @@ func (s *settings) hasOwnAuthority() bool {
 // standaloneTransport returns the options for the port of the standalone node n, and gives n its
 // key and certificates. It creates those that are missing.
 func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err error) {
-	// A secure node needs these files too, because they mark the directory as a standalone one.
+	// A secure node uses the certificate from its CA instead of this identity. It still needs the
+	// files of the identity, because they mark the directory as that of a standalone node.
 	o.Identity, err = netquic.EnsureIdentity(s.ownCertificates())
 	if err != nil {
 		return o, err
@@ -116,6 +125,7 @@ func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err er
 // creates the CA if there is none. With a CA in the data directory, the node keeps its key and pin.
 func (s *settings) certifyStandalone(name string) (*netquic.ClusterIdentity, error) {
 	if s.secureDir == "" || s.hasOwnAuthority() {
+		// FoundCluster creates the CA, and issues a certificate for the node's existing key.
 		return netquic.FoundCluster(s.ownCertificates(), name)
 	}
 	if _, err := netquic.CreateAuthority(s.secureDir); err != nil && !errors.Is(err, fs.ErrExist) {

@@ -31,8 +31,8 @@ var templates = template.Must(template.ParseFS(files, "page.html"))
 
 // Options provide the data that a Page shows.
 type Options struct {
-	Status  func(ctx context.Context) status.Node // never called concurrently
-	Key     func(ctx context.Context, typed string) Key
+	Status  func(ctx context.Context) status.Node       // never called concurrently
+	Key     func(ctx context.Context, typed string) Key // looks up a key entered in the form
 	History *History
 	Logger  *slog.Logger
 	// Viewer returns what the sender of r may see, or false if that is nothing. It is called again

@@ -6,9 +6,10 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 )
 
-// Commands on one set, and SMOVE. Package hashpages stores a set as a hash without values. See
-// command.go for the fields of this table. A command may write its reply before it checks for an
-// error, because a returned error replaces the reply.
+// Commands on one set, and SMOVE. Package hashpages stores a set as a hash without values, so the
+// calls of Each, Random and fields pass false for withValues. See command.go for the fields of this
+// table. A command may write its reply before it checks for an error, because a returned error
+// replaces the reply.
 var setCommands = collectionCommands([]command{
 	{name: "sadd", arity: -3, keys: one, flags: writes, rule: canUpdate, on: sadd},
 	{name: "srem", arity: -3, keys: one, flags: writes, rule: canUpdate, on: srem},
@@ -33,7 +34,7 @@ func namesOf(fields []hashpages.Field) [][]byte {
 }
 
 // addMembers adds names to a set. It writes nothing if the set has all of them, so that WATCH sees
-// no change. It must be the last call on s.
+// no change. Like Hash.Set, which it calls, it must be the last call on s.
 func addMembers(s *hashpages.Hash, names [][]byte) (added int64, err error) {
 	found, err := s.Values(names)
 	var missing []hashpages.Field

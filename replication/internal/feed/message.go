@@ -13,7 +13,15 @@ import (
 	"kvd/replication/wire"
 )
 
-// docs/reference/protocol.md specifies the encodings in this file.
+// This file has the messages between a watcher and the nodes. Each member keeps a journal, a log of
+// the keys that change on its disk. A watcher sends a Request with its Position in each journal to
+// one node, the coordinator. That node collects a Page from each member, and returns the pages in a
+// Response, together with the Layout, which says which members own each partition. The watcher then
+// reads the keys that the pages name. An entry is settled once such a read reflects its change.
+//
+// A marker is an entry that stands for the data of a moved partition instead of one key. In a scan,
+// the members also list the keys that they have. The package comment explains both, and
+// docs/reference/protocol.md specifies the encodings.
 
 const (
 	// MaxKeys limits the keys of a batch, and each of Page.Entries and Page.Listed.
@@ -74,7 +82,8 @@ const largeMark = time.Millisecond
 // SetLarge asks for large pages, with which a distant watcher needs fewer round trips.
 func (r *Request) SetLarge() { r.Wait = largeMark }
 
-// PageLimits returns the limits of the page of a node that has all keys.
+// PageLimits returns the limits of a page for a node that stores every key, such as a standalone
+// node. A member that stores a fraction of the keys scales them down by that fraction.
 func (r *Request) PageLimits() (entries, bytes int) {
 	if r.Wait == largeMark {
 		return MaxLargeKeys, 4 * wire.MaxPageBytes
@@ -226,7 +235,8 @@ type History struct {
 	IsStandalone bool
 	// Generation changes when the data is restored or forcibly recovered, and with ring.LastLoss.
 	Generation uint64
-	// Policy is that of the bucket. A new one changes what reads return, without any write.
+	// Policy is how the bucket resolves concurrent writes. A new policy changes what reads return,
+	// without any write.
 	Policy version.Policy
 }
 

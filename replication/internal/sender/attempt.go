@@ -147,8 +147,8 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 		c.hasLeftNode = true
 		return c.Failed(op, err, now)
 	case isOutcome || c.limits.IsRelay || !c.isMethodRejected(err):
-		// The error is handled like that of a plain request. Below this case, the node has rejected
-		// the ceiling or the ticket instead.
+		// The error is handled like that of a plain request. In all remaining cases, the node has
+		// rejected the method itself: the ceiling or the ticket.
 		return c.fail(op, response, err, now)
 	case c.IsInDoubt(): // another node may accept the floor or the inquiry
 		return c.fail(op, nil, &ConnError{c.to.Addr, err}, now)
@@ -168,9 +168,9 @@ func (c *Call) mayLeaveNode(err error) bool {
 	return ok && doubt.Got <= 1 && c.method != plain && !c.limits.IsRelay && !c.hasLeftNode
 }
 
-// Delay returns how much later than expected the last attempt has reached its node. The expected
-// time is the ceiling less the margin. The actual time is known only from a successful response to
-// an attempt with a ceiling.
+// Delay returns how much later than expected the last attempt has reached its node. A ceiling is
+// the expected time on the node's clock plus a margin for delays; see ceiling.go. The actual time
+// is known only from a successful response to an attempt with a ceiling.
 func (c *Call) Delay(response []byte) (delay time.Duration, isKnown bool) {
 	_, began, ok := splitClock(response)
 	return time.Duration(began-c.write.ceiling)*time.Millisecond + c.write.margin,

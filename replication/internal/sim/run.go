@@ -33,7 +33,8 @@ var (
 	Budget       = flag.Duration("budget", 0, "run new random seeds for this duration")
 )
 
-// LongSeeds is the number of seeds of TestSimulation in the long form.
+// LongSeeds is the number of seeds of TestSimulation in the long form of the tests; see package
+// testform.
 const LongSeeds = 500
 
 // afterRandomFaults lets the timeouts and backoffs of overlapping faults end, and anti-entropy then
@@ -148,6 +149,7 @@ func Simulate(t testing.TB, seed uint64, change func(*Setup)) *Cluster {
 		if change != nil {
 			change(c)
 		}
+		// Most seeds run the shards of a node in any order, and in batches; see interleaver.
 		c.interleaves = seed%5 != 0 // the other seeds test Core.Step
 	})
 	s.Run()

@@ -82,7 +82,7 @@ func (i *PairIter) step() bool {
 // hasValue decodes the current object, and reports whether it has an unexpired value.
 func (i *PairIter) hasValue() bool {
 	object := i.it.Value()
-	if i.s.isBlind(object) {
+	if i.s.isBlind(object) { // a single value after a fixed header needs no decoding; see layout.go
 		i.value = object[len(i.s.blindHead):]
 		i.values = nil
 		return true

@@ -162,7 +162,7 @@ type lineSink struct {
 	w      *bufio.Writer
 	e      *json.Encoder
 	report *Report
-	failed bool // write has returned the error that Flush would repeat
+	failed bool // write has already reported an error, so finish omits the same one from Flush
 	close  func(complete bool) error
 }
 

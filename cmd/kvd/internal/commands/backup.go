@@ -81,7 +81,7 @@ to the "kvd backup" process instead.`,
 
 // backupDirectory backs up a database that no process has open.
 func backupDirectory(ctx context.Context, env *cli.Env, dir, url string) error {
-	db, err := bulk.OpenOffline(dir, true) // locks and validates the database
+	db, err := bulk.OpenOffline(dir, true) // true: read-only; locks and validates the database
 	if err != nil {
 		return err
 	}
@@ -205,7 +205,9 @@ func keysOf(part *backup.Part, f *backup.File) string {
 // translated. On a cluster member, the storage key of user data begins with the partition, so a
 // range of user keys exists only within one partition.
 func keysIn(part *backup.Part, f *backup.File) string {
-	whose := lsm.ApplicationID(part.Whose)
+	whose := lsm.ApplicationID(part.Whose) // tells UserPair how the database stores its keys
+	// first and last are the partitions of the two bounds. isFirst and isLast report whether each
+	// bound is the storage key of user data, as opposed to metadata.
 	first, firstKey, isFirst := replication.ObjectKey(f.From)
 	last, lastKey, isLast := replication.ObjectKey(f.To)
 	switch {

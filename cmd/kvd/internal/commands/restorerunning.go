@@ -197,7 +197,7 @@ type restorer struct {
 func (r *restorer) putSiblings(ctx context.Context, key []byte, v client.Values) error {
 	key = append([]byte(r.prefix), key...)
 	to := r.to.ClusterClient
-	there, err := to.Get(ctx, key, client.ReadOptions{})
+	there, err := to.Get(ctx, key, client.ReadOptions{}) // the values that the target has now
 	if err == nil && equalSets(there.All, v.All) {
 		r.report.Found(key, v.All[0])
 		return nil

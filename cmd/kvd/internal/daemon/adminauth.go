@@ -68,7 +68,7 @@ func (a *admin) guarded(route adminRoute) http.HandlerFunc {
 		}
 
 		if err != nil {
-			if isRefused { // only an open node refuses a session
+			if isRefused { // a session is refused only after the node has opened its database
 				a.monitor.node.Load().guard.CountDenied(adminProtocol, err)
 			}
 			refuse(w, r, err)
@@ -178,9 +178,10 @@ func (a *admin) authorize(rule adminRule, r *http.Request) (err error) {
 		err = session.AllowAdmin()
 	}
 
+	// If authentication was enabled throughout, the session decides alone. Otherwise, the flags of
+	// the port must admit r too.
 	switch {
-	case wasEnabled && n.guard.Enabled():
-	// The session decides alone. In the other cases, the flags of the port must admit r too.
+	case wasEnabled && n.guard.Enabled(): // the flags do not apply
 	case n == nil && (a.isUsersOnly || !a.admitsAddress(r)):
 		return errStillOpening
 	case a.isUsersOnly:

@@ -52,7 +52,7 @@ func (d *demo) restartAndRepair(ctx context.Context) error {
 	}
 
 	hinted := time.Since(start)
-	due, err := d.awaitKeys(ctx, "repair", survivor, empty)
+	due, err := d.awaitKeys(ctx, "repair", survivor, empty) // the expected key count of each node
 	if err != nil {
 		return err
 	}
@@ -141,8 +141,8 @@ func checkCaughtUp(v *status.Cluster) error {
 	return nil
 }
 
-// follow polls count and shows its progress, under the label doing, until it reaches the total
-// given in all. It fails if the count stalls.
+// follow polls count until it reaches a total, the parameter all. Meanwhile it shows the progress,
+// with the parameter doing as its label. It fails if the count stalls.
 func (d *demo) follow(ctx context.Context, doing string, all int,
 	count func() (int, error)) error {
 	const maxWait = time.Minute

@@ -19,7 +19,7 @@ import (
 type jsonReader struct {
 	text   *text
 	within byte // the enclosing { or [; 0 at the top level
-	begun  bool // a pair was read in it
+	begun  bool // a pair was just read, so a comma or the closing bracket must follow
 	raw    []byte
 }
 
@@ -73,7 +73,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 		return it, err
 	}
 
-	var wrong error
+	var wrong error // only this pair is invalid, and reading can continue with the next
 	if j.within == '[' {
 		it.Key, it.Value, it.Expires, wrong = parseElement(raw)
 	} else {

@@ -43,9 +43,14 @@ func (p *position) completeAt() time.Time {
 	return p.source.currentAt
 }
 
-// backlog has the keys that must be compared again, or that wait for their hash tag; see errHeld.
-// They do not delay other keys. The saved position stays before their batches, however, so that a
-// restart finds them again.
+// backlog has the changed keys that the mirror has not been able to copy yet. There are two kinds:
+//
+//   - A key whose comparison has failed or was postponed waits for a retry.
+//   - A held key waits for the other changes of its hash tag, with which it is then written in one
+//     transaction. Its task ends with errHeld; see held.go.
+//
+// Neither kind delays unrelated keys. The saved position stays before the batches that named them,
+// however, so that a restart finds them again.
 type backlog struct {
 	entries map[string]*backlogEntry
 	retries map[string]*backlogEntry // the entries that are not held
@@ -113,7 +118,8 @@ func (b *backlog) isInDoubt(key []byte) bool {
 	return e != nil && e.isInDoubt
 }
 
-// unreadKeys says which hash tags have a key that must be read again.
+// unreadKeys identifies the hash tags that have a key waiting for a retry. The held keys of such a
+// tag may be only a part of a transaction, so tags.go does not treat them as a complete state.
 type unreadKeys struct {
 	tags  map[string]bool
 	parts map[ring.Partition]bool // of the keys whose tag is unknown
@@ -149,8 +155,8 @@ func (b *backlog) due(now time.Time) (tasks []*task) {
 	return tasks
 }
 
-// limit returns the position that may be saved. That is applied, or else the earliest position from
-// which a restart would find all keys of the backlog again.
+// limit returns the position that may be saved, given the position that the mirror has applied. It
+// goes back as far as necessary for a restart to find all keys of the backlog again.
 func (b *backlog) limit(applied *position) *position {
 	for _, e := range b.entries {
 		if e.since.batches < applied.batches {

@@ -71,9 +71,9 @@ func decodeZiplist(entries [][]byte, b []byte, admit func() bool) ([][]byte, err
 	return entries, c.finish(count, len(entries)-before)
 }
 
-// compactReader reads a listpack or a ziplist. Both record their sizes redundantly, and every size
-// is checked, so that a misread entry is an error instead of a wrong value. The first error is kept
-// in err, and makes all later reads return zeros.
+// compactReader reads any of the three encodings. They record their sizes redundantly, and every
+// size is checked, so that a misread entry is an error instead of a wrong value. The first error is
+// kept in err, and makes all later reads return zeros.
 type compactReader struct {
 	data   []byte
 	offset int

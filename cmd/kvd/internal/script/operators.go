@@ -11,7 +11,8 @@ import (
 // This file has their replacements, which are reached in three ways:
 //
 //   - instrument.go rewrites a script so that it calls the functions in the table operators.
-//   - executeDiverted performs index, assign, lengthOf and compute in place of an instruction.
+//   - executeDiverted (instructions.go) calls index, assign, lengthOf and compute in place of an
+//     instruction.
 //   - newMachine installs missingGlobal, modifyReadOnly and typeErrors as metamethods.
 //
 // A function of the form func(*machine) int takes its arguments from the Lua stack, pushes its
@@ -220,7 +221,8 @@ func negate(m *machine) int {
 	return m.push(lua.LNumber(-n))
 }
 
-// typeErrors returns metamethods that give the common mistakes with nil and false Lua's messages.
+// typeErrors returns metamethods that raise the error messages of Lua 5.1 for common mistakes, such
+// as indexing or calling nil or false.
 func typeErrors() library {
 	methods := library{"__unm": negate}
 	for event, verb := range map[string]string{"__index": "index", "__call": "call"} {

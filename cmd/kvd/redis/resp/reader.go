@@ -68,7 +68,7 @@ type span struct{ from, to int } // relative to where the command begins
 const (
 	lineBytes = 64 << 10 // maximum length of an inline command
 
-	// Redis itself takes larger lengths for protocol errors.
+	// Like Redis, the Reader treats larger lengths as protocol errors.
 	maxArrayLength = math.MaxInt32
 	maxBulkLength  = 512 << 20
 )
@@ -266,7 +266,7 @@ func (r *Reader) discard() error {
 	}
 }
 
-// number reads the number behind the type byte, up to the end of the line. A number above maxValid
+// number reads the number after the type byte, up to the end of the line. A number above maxValid
 // is a protocol error, and so is one above limit before authentication. The two string parameters
 // are the long and the short name of the number in error messages.
 func (r *Reader) number(what string, limit, maxValid int, short string) (int, error) {

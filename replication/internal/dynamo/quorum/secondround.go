@@ -36,9 +36,10 @@ type secondRound struct {
 // minWitnessCheck is when a write first checks whether the witness that it awaits has stopped.
 const minWitnessCheck = 10 * time.Millisecond
 
-// actOnFindings starts a second round if the findings of the witnesses are complete and require
-// one. It returns false if the write must not report success yet. isEnough means that W nodes
-// have acknowledged the write.
+// actOnFindings decides whether the first round has heard from enough witnesses. If not, it returns
+// false, and the write must not report success yet. If so, it calls replaceFound, which starts a
+// second round if one is needed, and returns true. isEnough means that W nodes have acknowledged
+// the write.
 func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 	// These name the values of the parameter keepingDot, which selects the first form.
 	const keepDot, allowNewDot = true, false
@@ -57,6 +58,7 @@ func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 		return false
 	case p.awaitsWitness(e, maxAwaitTime): // W nodes have it, and a witness may still report
 		p.resendToReconnected(e)
+		// Check again when the age of the write has doubled, in case the witness has stopped.
 		e.WakeAt(p.id, e.Now.Since+max(minWitnessCheck, e.Now.Since-p.began))
 		return false
 	default: // the consistency level allows the write to succeed without a majority
@@ -68,15 +70,24 @@ func (p *putOp) actOnFindings(e *env.Env, isEnough bool) bool {
 // replaceFound starts the second round if the findings require one. With keepingDot, it ignores the
 // values that only a new dot could replace.
 //
-// If the client has given up, the values that were found may be its own later writes, which must
-// not be replaced. A client without a deadline may give up at any time, so a value with a later
-// timestamp is replaced only soon after the write began. For a forwarded write, that time limit
-// applies to all values, because the forwarding node does not wait until the deadline. When it is
-// too late, the write reports an unknown outcome, or asks its sender to repeat it (attempt.go).
+// A late second round is dangerous. The client may have given up on this write and written newer
+// values, which the witnesses then report as findings. Those must not be replaced, so these time
+// limits apply:
+//
+//   - No second round starts after the deadline.
+//   - A client without a deadline may give up at any time, so a value with a later timestamp is
+//     replaced only soon after the write began.
+//   - For a forwarded write, that shorter limit applies to all values, because the forwarding node
+//     does not wait until the deadline.
+//
+// A write has a ceiling if its sender is able to repeat it; see attempt.go. If such a write misses
+// only the shorter limit, it asks for that repeat. Any other late write reports an unknown outcome.
 func (p *putOp) replaceFound(e *env.Env, keepingDot bool) {
 	needsNewDot := func(f finding) bool { return !keepingDot && f.NeedsNewDot() }
 	needsRound := func(f finding) bool { return needsNewDot(f) || len(f.Earlier) > 0 }
 	isTooLate := func(f finding) bool {
+		// The shorter limit grows with the response time of the witness, but never exceeds the
+		// least time for which a forwarding node waits.
 		limit := min(2*env.SilentAfter+e.HedgeDelay(f.node), env.MinForwardTimeout)
 		if e.Now.Since <= p.began+limit {
 			return false
@@ -144,7 +155,8 @@ func (p *putOp) startSecondRound(e *env.Env, r *secondRound) {
 	q.begin(e)
 }
 
-// fill turns the keys of w into the local write of the round.
+// fill sets up w as the local write of the round, the step in which the coordinator stores it
+// (writelocal.go). w already names the keys, and fill adds what to write for each.
 func (r *secondRound) fill(w *replica.Work) {
 	w.Kind = replica.WorkMerge
 	if r.hasNewDot {

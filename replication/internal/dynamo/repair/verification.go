@@ -89,7 +89,8 @@ func (v *Verification) mark(id ring.NodeID, isUnverified bool, parts ...ring.Par
 }
 
 // followOwners updates the peers against which a partition is unverified, after its owners have
-// changed from the list was to the list is. The rule is that of awaitedReplicas.follow.
+// changed. The last two parameters are the previous and the new owners. The rule is that of
+// awaitedReplicas.follow.
 func (v *Verification) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	awaited := awaitedReplicas{
 		part: env.Pick(was, func(id ring.NodeID) bool { return v.isUnverified(id, part) })}

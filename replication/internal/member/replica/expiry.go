@@ -163,6 +163,8 @@ func (c *ExpiryCursor) read(store Store, yield func()) error {
 // object is in an unreachable object store. The caller then leaves it for the next sweep, so that
 // it does not delay other objects.
 func (c *ExpiryCursor) Prefetch(store Store, name []byte) bool {
+	// The engine's GetHere reads the local disk, and declines only an object in the object store.
+	// Other stores have only TryGet, which declines any read that would block.
 	isLocal := false
 	if engine, ok := store.(EngineStore); ok {
 		_, isLocal, _ = engine.DB.GetHere(nil, name)

@@ -80,7 +80,7 @@ func Prefetch(db *lsm.DB, all []*Work) {
 // returns their size, so that the caller can reserve memory before it calls Do.
 func DoSmall(r *Replica, w *Work) (sync bool, largeBytes int) {
 	switch w.Kind {
-	case WorkScan, WorkScanDigest: // an iterator cannot tell the size of an object in advance
+	case WorkScan, WorkScanDigest: // the sizes are unknown in advance, so this is a fixed estimate
 		return false, wire.MaxObjectValueBytes / 2
 	case WorkRead, WorkPaxos, WorkUpdate, WorkMerge:
 		if n := PayloadBytes(w); n > MaxInlineBytes {

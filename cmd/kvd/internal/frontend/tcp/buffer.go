@@ -8,10 +8,18 @@ import (
 	"kvd/lsm/budget"
 )
 
-// Buffer is the input buffer of a connection. Up to Conn.FreeBytes it needs no reservation. For a
-// larger command, it reserves at once the whole size that the client has announced. Otherwise
-// several commands that have arrived in part could each hold some memory and wait for the rest. The
-// buffer itself grows only with the bytes received.
+// Buffer is the input buffer of a connection. Each connection has an allowance, the free bytes
+// (Conn.FreeBytes), which it may use without a reservation in the node's memory budget. For a
+// larger command, the buffer reserves at once the whole size that the client has announced.
+// Otherwise several commands that have arrived in part could each hold some memory and wait for the
+// rest. The buffer itself grows only with the bytes received.
+//
+// A parser uses it as follows:
+//
+//  1. It advances At through the command at From, and calls Expect with each size that it learns.
+//  2. If Expect returns false or the input ends, it stops until Fill has reserved memory or read
+//     more bytes. It then checks Refusal, and continues at At.
+//  3. At the end of the command, it sets From to At. The next Trim or Fill releases the memory.
 type Buffer struct {
 	Buf  []byte
 	From int // start of the command that is being parsed
@@ -63,7 +71,7 @@ func (b *Buffer) freeSize() inputSize { return inputSize{b.free, b.FreeArgs()} }
 func (b *Buffer) Pending() bool { return b.From < len(b.Buf) }
 
 // IsFull reports whether the last read filled the buffer, so that more input may be waiting. It is
-// always false for a buffer that has reached the free bytes.
+// always false once the buffer is as large as its allowance of free bytes.
 func (b *Buffer) IsFull() bool { return len(b.Buf) == cap(b.Buf) && cap(b.Buf) < b.free }
 
 // Expect announces that the command at From has at least the given numbers of bytes and arguments.
@@ -101,10 +109,12 @@ func (b *Buffer) Fill() error {
 		return nil
 	}
 
+	// Double the buffer if the command takes more than half of it, or if the last read filled it.
+	// Beyond the free bytes, grow it eightfold, because each replaced buffer becomes garbage.
 	size := cap(b.Buf)
 	if held > size/2 || len(b.Buf) == size {
 		size = min(2*size, b.granted.bytes)
-		if size > b.free { // few steps, because each leaves garbage
+		if size > b.free {
 			size = min(4*size, b.granted.bytes)
 		}
 	}
@@ -170,7 +180,7 @@ func (b *Buffer) Shrink() {
 	b.resize(SmallBytes)
 }
 
-// resize moves the unparsed bytes to the front of a buffer of the given size.
+// resize moves the bytes that begin at From to the front of a buffer of the given size.
 func (b *Buffer) resize(size int) {
 	held := b.Buf[b.From:]
 	switch {
@@ -183,7 +193,8 @@ func (b *Buffer) resize(size int) {
 	b.From = 0
 }
 
-// SkipLine discards the input up to the next line, and reports whether that has begun.
+// SkipLine discards the input through the next newline. If none has arrived yet, it discards all
+// buffered input and returns false.
 func (b *Buffer) SkipLine() bool {
 	_, rest, isEnded := bytes.Cut(b.Buf[b.From:], []byte("\n"))
 	b.From = len(b.Buf) - len(rest)
@@ -208,7 +219,7 @@ func MaxWords(line []byte) int {
 // IsHTTP reports whether line is an HTTP request line or a Host header. Such input most likely
 // comes from a browser that a web page has directed to this port.
 func IsHTTP(line []byte) bool {
-	const host, versionAt = "host:", len(" HTTP/1.1")
+	const host, versionAt = "host:", len(" HTTP/1.1") // versionAt counts from the end of the line
 	isFirst := len(line) > versionAt &&
 		bytes.HasPrefix(line[len(line)-versionAt:], []byte(" HTTP/"))
 	return isFirst || (len(line) >= len(host) && bytes.EqualFold(line[:len(host)], []byte(host)))
