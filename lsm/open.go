@@ -222,7 +222,7 @@ func (db *DB) recover() error {
 		return db.startReadOnly(r.full)
 	}
 
-	// Replay the WAL into SSTables, and start a new one. That changes logStart and the range
+	// Replay the WAL into SSTables, and start a new WAL. That changes logStart and the range
 	// tombstones, which startFull needs as they were.
 	db.disk.Adopt() // takes over the ballast, a file that reserves space, for use by recovery
 	logStart := db.logStart
@@ -230,7 +230,7 @@ func (db *DB) recover() error {
 	r := &replayer{db: db}
 	err = r.replay()
 	if err == nil {
-		err = db.tiering.chooseOwner()
+		err = db.tiering.chooseOwner() // the ID in the names of remote objects; see tier_owner.go
 	}
 	if err == nil {
 		err = db.startLog(r.added)
@@ -367,6 +367,7 @@ func (db *DB) startLog(added []LevelTable) error {
 		return err
 	}
 
+	// An empty memtable already uses FirstOffset words of 8 bytes, for the head of its skip list.
 	mem, err := db.newMemtable(db.opts.MemtableBytes-memindex.FirstOffset*8, 0)
 	if err != nil {
 		_ = next.File.Close() // nothing was written

@@ -55,7 +55,8 @@ func (f *tableFile) startWriting() {
 }
 
 // tableWriter creates, writes and syncs one SSTable. It is the compaction.Output of flushes and
-// compactions.
+// compactions. It also estimates the shadowed bytes: the space of the older versions, in other
+// SSTables, that its entries replace; see shadow_estimate.go.
 type tableWriter struct {
 	*sstable.Writer
 	db     *DB
@@ -79,7 +80,7 @@ func (db *DB) createTable(level int) (*tableWriter, error) {
 	}
 
 	w.out.file = file
-	w.out.isShared = db.compactor.serverYield() != nil
+	w.out.isShared = db.compactor.serverYield() != nil // a server has called SetCompactionYield
 	w.Writer = db.writers.get()
 	w.Reset(&w.out, db.tableOptions(num, level))
 	return w, nil

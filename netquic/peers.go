@@ -54,7 +54,8 @@ type PeerOptions struct {
 	Peers map[string]string
 	// RequestBytes and BulkBytes limit the send queue of each class for one peer, including frame
 	// headers. An empty queue accepts one message of any size. Default 8 MiB each, or a twelfth
-	// of Options.Memory if that is less. With Memory, messages of up to 1 KiB get 1 MiB more.
+	// of Options.Memory if that is less. That can make the queues small, so if Options.Memory is
+	// set, messages of up to 1 KiB may exceed the limit by 1 MiB.
 	RequestBytes, BulkBytes int
 	// IdleTimeout closes the connection to a peer from which nothing has arrived for this long. An
 	// idle connection sends a keep-alive within a third of it. Default 5 s. The value of the node

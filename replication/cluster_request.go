@@ -118,6 +118,7 @@ func (c *Cluster) callCore(ctx context.Context, req []byte) []byte {
 	c.start([][]byte{req}, []time.Time{wire.DeadlineOf(ctx, wire.DefaultTimeout)},
 		[]func([]byte){deliver}, c.invocations.isHandler(ctx))
 	if hasWaited {
+		// Report a lack of replicas as an overload, which the client retries; see cluster_cache.go.
 		return afterDelay(<-answer)
 	}
 	return <-answer

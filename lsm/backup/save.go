@@ -64,9 +64,10 @@ type Progress struct {
 // errMomentTaken means that a backup needs another Source.Moment.
 var errMomentTaken = errors.New("a backup with this timestamp already exists")
 
-// Save backs up a database directory and returns the new part. It does not modify the directory,
-// and fails with [lsm.ErrLocked] if the database is open for writing. Corrupt SSTables are saved
-// unchanged and flagged in File.Damaged. progress may be nil.
+// Save backs up a database directory. A backup consists of one [Part] for each node, which lists
+// that node's files, and Save returns the new part. It does not modify the directory, and fails
+// with [lsm.ErrLocked] if the database is open for writing. Corrupt SSTables are saved unchanged
+// and flagged in File.Damaged. progress may be nil.
 func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*Part, error) {
 	start := time.Now()
 	if from.Moment.IsZero() {
@@ -93,9 +94,11 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 	defer src.close()
 
 	p.Database = fmt.Sprintf("%016x", src.layout.DatabaseID)
-	p.Whose = uint64(src.layout.Whose)
+	p.Whose = uint64(src.layout.Whose) // the lsm.ApplicationID of the database
 
-	// The timestamp must be unused, unless an earlier attempt has already written this part.
+	// The timestamp must be unused, unless an earlier attempt has already written this part. That
+	// includes pruned backups: Prune first only marks a timestamp, which hides its backup from
+	// listings, and deletes the objects after gracePeriod.
 	marks, err := listPruneMarks(ctx, s)
 	if err != nil {
 		return nil, err
@@ -107,6 +110,7 @@ func Save(ctx context.Context, s tier.Store, from Source, progress *Progress) (*
 		return existing, err
 	}
 
+	// List the backups that have not been pruned, whose files the upload may reuse.
 	all, err := listUnmarked(ctx, s, marks, time.Time{})
 	if err != nil {
 		return nil, err
@@ -162,8 +166,9 @@ func findPart(ctx context.Context, s tier.Store, p *Part, isRetry bool) (*Part, 
 	return nil, fmt.Errorf("%w: %s", errMomentTaken, p.Moment)
 }
 
-// commit writes the index entry, an empty object by which Prune finds a part that a listing omits.
-// It checks that the store still has all files, and then writes the part, which makes the backup
+// commit completes a backup in three steps. It writes the index entry, by which Prune finds a part
+// that a listing omits. (Like a prune mark, that is an empty object, which putMark writes.) It
+// checks that the store still has all files. It then writes the part, which makes the backup
 // visible.
 func commit(ctx context.Context, s tier.Store, p *Part, start time.Time) error {
 	data, err := p.encode()

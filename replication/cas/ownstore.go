@@ -31,7 +31,7 @@ import (
 // ends the round.
 type ownStore struct {
 	proof  storeProof
-	copied uint64 // highest AcceptorState.Copied of the acceptors in any proof
+	copied uint64 // last round of which an acceptor in any proof may hold records from repair
 	gen    uint64 // highest purge generation that a quorum has reported
 	learns uint64 // Learns that were sent to all acceptors
 
@@ -61,7 +61,8 @@ const (
 	outdatedEntryOverhead = 48
 )
 
-// isCurrent reports whether the local acceptor has the latest record of a key without pending work.
+// isCurrent reports whether the local acceptor has the latest record of a key. The result is valid
+// only if no proposal for that key is outstanding.
 func (s *ownStore) isCurrent(name string) bool {
 	_, isOutdated := s.outdated[name]
 	return s.proof.isComplete && !s.isAbandoned && !isOutdated
@@ -84,9 +85,12 @@ func (s *ownStore) hasFailedIn(scope *floor.Scope) bool {
 }
 
 // isChosen reports whether the local acceptor's response to a Learn has a chosen record. A record
-// is a vote if the acceptor has accepted it from a leader, and has not copied it by repair. Up to
-// the round s.copied, another acceptor of the proof may hold only such a copy, so equal roots do
-// not prove that a quorum has voted for it.
+// is a vote if the acceptor has accepted it from a leader, and has not copied it by repair. Only a
+// quorum of votes proves that a record was chosen.
+//
+// Record.At is the position at which the record was proposed, or 0 if the key has no record. Up to
+// the round s.copied, another acceptor of the proof may hold only a copy, so equal roots do not
+// prove that a quorum has voted for the record.
 func (s *ownStore) isChosen(m *Message) bool {
 	return m.IsVote && (m.Record.At == 0 || m.Record.At.Round() > s.copied)
 }
@@ -231,8 +235,11 @@ func (k *activeKey) handleLocalResponse(l *Leader, m *Message, now int64) {
 	}
 
 	k.handleLearned(l, l.Self, m)
+	// A request that changes nothing, such as a read, is valid only if a quorum confirms that no
+	// later round has begun. A Learn of all acceptors does that for the requests that preceded it,
+	// but a local one does not, so they need a Confirm; see confirm.go.
 	for _, r := range k.queue {
-		r.precedesLearn = false // one acceptor cannot confirm the round
+		r.precedesLearn = false
 	}
 	const isChosen = true
 	k.evaluateQueue(l, isChosen, now)
@@ -245,8 +252,11 @@ func (k *activeKey) learnFromOthers(l *Leader) {
 	l.send(Send{Message: learn, Except: []ring.NodeID{l.Self}})
 }
 
-// Hedge sends the outstanding messages with [Send.NeedsHedge] to the remaining acceptors, if their
-// ID is at most upTo. It returns the highest ID of any later such message, or 0.
+// Hedge is called when a response is late. Two messages may at first go to only some acceptors,
+// and have [Send.NeedsHedge] set: a local Learn, and the Confirm with which the leader checks that
+// its round is still current (confirm.go). Hedge sends the outstanding ones to the remaining
+// acceptors, if their ID is at most upTo. It returns the highest ID of any later such message, or
+// 0.
 func (l *Leader) Hedge(upTo uint64) (later uint64) {
 	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
 		k := l.keys[name]

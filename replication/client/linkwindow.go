@@ -98,7 +98,8 @@ func windowChange(size int64, delay time.Duration, wasFull bool) int64 {
 // delayOf estimates the delay of a request, by which the window adapts. response is the response to
 // the request's first item, and took is the response time of the whole request. If the node has
 // reported when the write arrived, the delay on the link is known. Otherwise it is inferred from
-// the response time.
+// the response time. In both cases, the result is at least a third of the time by which took
+// exceeds the fastest response; that is how slow replication and syncs count in part.
 func (w *linkWindow) delayOf(call *sender.Call, response []byte, took time.Duration) time.Duration {
 	switch delay, isKnown := call.Delay(response); {
 	case sender.IsRefusal(response):

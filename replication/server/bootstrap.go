@@ -26,7 +26,8 @@ import (
 // connection to it, which it does only to the members of its own cluster.
 
 // bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
-// with a --cluster list that names only itself.
+// with a --cluster list that names only itself. That is not the case if it has a cluster to join
+// (c.seeds), or has discovered the topology of a new cluster (c.first); see member.go.
 func (c *memberStartup) bootstrapsSingle() bool {
 	listed, _ := parseMembers(c.s.Cluster) // validated by Config.Check
 	return c.isNew && c.seeds == nil && c.first == nil && len(listed) <= 1

@@ -123,6 +123,7 @@ func syncStatus(x *wire.RingMember, self ring.NodeID) string {
 	if ago < recent {
 		return "in sync"
 	}
+	// The age is rounded up to two minutes, below which span could show it in seconds.
 	return "in sync " + span(max(ago, 2*recent)) + " ago"
 }
 

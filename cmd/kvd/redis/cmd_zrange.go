@@ -241,8 +241,9 @@ func zrangeStore(c *call) error {
 	before := c.workBytes
 	members, err := q.members(c, c.args[2:])
 	if err == nil {
-		// Opening a sorted set in pages counts only its root toward maxWorkBytes, so add the rest
-		// of the range.
+		// maxWorkBytes (collections.go) limits the data that a transaction decodes. A large sorted
+		// set is stored as a small root and many pages (package hashpages). Opening it counts only
+		// the root, so add the rest of the range.
 		err = c.addWork(max(int64(collection.SortedSetBytes(members))-(c.workBytes-before), 0))
 	}
 	if err != nil {

@@ -49,7 +49,7 @@ func CurrentText(manifest uint64, format string) string {
 func ReplaceFile(syncer *Syncer, base, text string) (tried bool, err error) {
 	fs := syncer.FS
 	dir := syncer.Dir
-	mark := syncer.Mark()
+	mark := syncer.Mark() // lets Sync detect a directory sync that fails meanwhile; see syncer.go
 	temp := filepath.Join(dir, base+TempSuffix)
 
 	// Do not overwrite temp: a crash during an earlier rename can have left the live file under

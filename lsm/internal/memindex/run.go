@@ -61,7 +61,8 @@ const RunItemBytes = int(unsafe.Sizeof(runItem{}))
 // 8 MB, which would be a third of all garbage when writing 100-byte values.
 //
 // step lets the sort of a flush yield the processor regularly. Without that, timers on its
-// processor fired 12 ms late, and 103 instead of 76 of 9 million overwrites took longer than 20 ms.
+// processor fired 12 ms late. In a run of 9 million overwrites, yielding reduced the number that
+// took longer than 20 ms from 103 to 76.
 func NewRun(a *Arena, from, to uint32, n int, isLongLived bool, step *SortStep) *Run {
 	r := &Run{Arena: a, Start: from, End: to}
 	spare := r.alloc(n, isLongLived)

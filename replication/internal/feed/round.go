@@ -23,13 +23,24 @@ type Options struct {
 // Round turns a cursor and the response to its request into a batch. The caller reads the keys that
 // NextReads returns, until it returns none, and then calls End.
 //
-// The package comment describes the rules, and defines settled, marker, pending source, unread,
-// unconfirmed, reset and current.
+// The package comment describes the rules. In short, the terms are:
+//
+//   - A journal lists the keys that have changed on one member. An entry is settled once a read of
+//     its key reflects the change, and only then does the cursor pass it; see settle.go.
+//   - A marker is an entry that says that the member has copied partitions from another one. That
+//     one is a pending source until its journal has been read to the end.
+//   - A partition is unread if the watcher may have missed changes, for example because a journal
+//     has a gap (gap.go). A reset then tells the program to forget its keys, and a scan delivers
+//     them again (scan.go). Cursor.scanning has the partitions of the scan in progress.
+//   - A partition is unconfirmed if it was scanned without all owners, or during a move.
+//   - A round is current if it has read the journals of a quorum of every partition, and those of
+//     all pending sources, to their ends, and no partition is unread or being scanned.
 //
 // The response has a [Page] from each member that has responded. A page covers that member's
 // journal up to the position End, and Head is the last position of the journal. The cursor has an
 // entry of type journal for each member, with these fields:
 //
+//   - Disk identifies the disk that holds the journal. It is 0 while that is unknown.
 //   - After is the last position that the watcher has passed.
 //   - streamed has the partitions for which the member is a pending source.
 //   - missed has the partitions of which the member may have keys that no scan has seen.

@@ -14,7 +14,8 @@ import (
 //
 //   - An attempt is one transmission of a write, with a unique ID. It is made by the client
 //     (casOp.isFromSender), or else by the node that forwards or leads the write.
-//   - An attempt carries a ticket: a recent position in the leader's order of proposals. It may run
+//   - An attempt carries a ticket: a recent position in the leader's order of proposals, and the
+//     purge generation (Gen), which increases whenever tombstones are purged. The attempt may run
 //     only in that round and after that position. The response to an attempt brings new tickets,
 //     and each node keeps the latest in Env.Tickets.
 //   - A note accompanies each proposal to the acceptors, and lists the attempts that it contains.

@@ -127,9 +127,11 @@ func (s *Store) SetRule(ctx context.Context, change ring.Change, onlyPlan bool) 
 	}
 
 	if next.String() != rules.String() {
+		// Only a change to or from linearizable needs an empty bucket. For any other, concurrent
+		// writes are harmless, so saveRules gets an unregistered watch, which sees none.
 		if rules.Rule(w.bucket).Policy != version.Linearizable &&
 			next.Rule(w.bucket).Policy != version.Linearizable {
-			w = new(bucketWatch) // the bucket need not be empty, so use a watch that sees no writes
+			w = new(bucketWatch)
 		}
 		if err := s.saveRules(ctx, next, w, change.Caller); err != nil {
 			return err

@@ -196,4 +196,6 @@ func (s *directorySink) createTemp() (*os.File, error) {
 	}
 }
 
+// finish releases the directory. Whether the export is complete does not matter, because each file
+// already has its final name.
 func (s *directorySink) finish(bool) error { return errors.Join(s.root.Close(), s.lock.Close()) }

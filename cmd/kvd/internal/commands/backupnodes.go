@@ -138,7 +138,8 @@ func backupTargets(ctx context.Context, env *cli.Env) (all []backupTarget, momen
 	client := env.ClusterClient(n)
 	defer client.Close()
 
-	// If the member states are unavailable, all members are asked.
+	// Without a change (nil), Members only reads the member states. If they are unavailable, all
+	// members are asked.
 	states, _ := client.Members(ctx, nil, false)
 	for _, m := range s.Cluster.Members {
 		holdsNoData := slices.ContainsFunc(states.Members, func(x wire.MemberState) bool {

@@ -168,6 +168,7 @@ func (n *servedNode) makeCaches(ctx context.Context) error {
 // therefore be linearizable and empty. The parameter buckets holds the rules of all buckets, in the
 // form that ring.ParseRules reads.
 func checkSuitable(ctx context.Context, c *client.ClusterClient, bucket, buckets string) error {
+	// Next is the policy that the bucket has once any pending change has completed.
 	if rules, _ := ring.ParseRules(buckets); rules.Rule(bucket).Next != version.Linearizable {
 		return fmt.Errorf("%w; start without the flag, and run: kvd bucket set %s linearizable",
 			errUnsuitable, bucket)

@@ -67,7 +67,7 @@ func (w *JSONWriter) values(key []byte, v client.Values) {
 	}
 }
 
-// Object writes the line of a small value.
+// Object writes any Go value as one line of JSON. It buffers the whole line, so v should be small.
 func (w *JSONWriter) Object(v any) error {
 	w.chunk.Reset()
 	if w.err == nil {

@@ -65,7 +65,7 @@ func (m *mirror) open(ctx context.Context) (*record, error) {
 
 	// The target may have been replaced by an unrelated standalone node. That node can still have
 	// the record, if a mirror saved it there before noticing the replacement. Like any new target,
-	// it is accepted only if it has no keys to lose.
+	// it is accepted only if it has no keys to lose. See newtarget.go for the detection.
 	if err = m.checkNewTarget(ctx, r.Target, fresh.Target); errors.Is(err, errTargetReplaced) {
 		err = m.checkTargetIsEmpty(ctx)
 	}

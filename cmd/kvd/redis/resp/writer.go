@@ -12,8 +12,8 @@ type Writer struct {
 	V3  bool
 	// Memory is asked before Out grows to a size. It may be nil.
 	Memory interface{ ReserveReply(size int) bool }
-	// Full is set when Bulk has dropped a value, because Out would exceed MaxBytes or Memory
-	// refused.
+	// Full is set when a value has been dropped: by Bulk if Out would exceed MaxBytes, or by Grow,
+	// which Bulk and Double call, if Memory refused.
 	Full bool
 }
 

@@ -137,7 +137,8 @@ func (s *suspicion) findReference(suspect *Node, nodes []Node, slow Evidence) bo
 	}
 
 	// A node that finds itself slow has stopped coordinating, and so has no samples of its peers.
-	// It still works as a replica, and for some time compares that work with the last reference.
+	// It still works as a replica, and compares that work with the last reference. It does so until
+	// its first and its latest observation of the slowness are forgetAfter apart (verdict.go).
 	isSlowItself := suspect.IsSelf && suspect.Name == slow.Node
 	hasReference := s.reference > 0 && s.reference < maxReference
 	return isSlowItself && slow.Last < slow.First+forgetAfter && hasReference

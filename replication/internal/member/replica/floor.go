@@ -11,13 +11,17 @@ import (
 	"kvd/replication/ring"
 )
 
-// A floor is a position in a partition's order of Paxos proposals, for the keys with one prefix. It
-// covers their records at or below that position, which then count as absent; see package floor. A
-// sweep later deletes the covered records, and a floor is unswept while some may remain.
+// Eviction and the flush commands remove many linearizable keys at once, without a tombstone for
+// each, by raising a floor. A floor is a position in a partition's order of Paxos proposals, for
+// the keys with one prefix. It covers their records at or below that position, which then count as
+// absent; see package floor. A sweep (floorwork.go) later deletes the covered records, and a floor
+// is unswept while some may remain.
 //
-// Floors are part of the commit record. A replica copies the chosen ones into a record of their
-// own, which also says which of them are unswept. It changes in the same batch as the commit
-// record, so a sweep continues after a restart.
+// Floors are replicated in the commit record: a Paxos register under a reserved key of each
+// partition, which also commits its transactions; see package cas. A replica may store a commit
+// record that is never chosen, so it acts only on floors that are known to be chosen. It copies
+// those into the following local record, which also says which of them are unswept. That changes
+// in the same batch as the commit record, so a sweep continues after a restart.
 //
 //	'm' 'z' partition u16   unswept u64, floor.Set
 //
@@ -183,7 +187,7 @@ func CutFloorMark(page []Entry) (entries []Entry, changes uint64) {
 	}
 	o, _, err := decodeStored(page[last].Object, nil, page[last].Part, page[last].Key)
 	rec, isRecord := cas.RecordOf(o)
-	if err != nil || !isRecord { // a legacy object
+	if err != nil || !isRecord { // a client's value under the reserved key; see legacyobject.go
 		return page, 0
 	}
 	return page[:last], uint64(rec.At)

@@ -30,13 +30,19 @@ type objectStore struct {
 	parts      [ring.Partitions]partition
 	journal    Journal
 
-	promotions PromotionReserve // lets a full disk end a mirror; see promotion.go
+	promotions PromotionReserve // space for ending a mirror on a full disk; see promotion.go
 }
 
 // partition is the in-memory state of one partition. mu guards the fields that are not atomic, and
 // serializes the writes of the partition's objects and of all records derived from them. It is held
 // across a read and a write of the store, which may block on a cache miss or a write stall. It is
 // held across syncs only when writer.update raises the incarnation, and while an ingestion commits.
+//
+// A dot identifies a write by an actor and a sequence number. An actor is one incarnation of a
+// node, and the incarnation is a number that rises at least with each restart; see actor.go.
+//
+// Each topology has a number, its epoch. The partition epoch is the epoch in which the owners of
+// the partition last changed. Each Work, a storage operation, carries it in the field Stamp.
 type partition struct {
 	mu  sync.Mutex
 	seq uint64 // dots assigned since the start

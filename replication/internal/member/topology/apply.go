@@ -9,8 +9,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// ApplyTopology applies a chosen value of the topology register, unless it is not newer than the
-// current one.
+// ApplyTopology applies a chosen value of the topology register, unless its version (Turn) is not
+// newer than the current one.
 //
 // The new topology takes effect immediately, also for operations in progress, which count their
 // quorum by the owners at the time of the response. A message about a partition carries the
@@ -136,7 +136,7 @@ func (tm *Manager) topologyStored(w *replica.Work) {
 // removal. It does nothing in epoch 1, in which no member has been removed yet.
 func (tm *Manager) NotifyFormerMember(to ring.NodeID) {
 	if tm.env.Place.Epoch > 1 {
-		tm.sendTopologyAcross(to)
+		tm.sendTopologyAcross(to) // limits the rate; see recovery_generation.go
 	}
 }
 

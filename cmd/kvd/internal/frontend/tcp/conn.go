@@ -16,16 +16,25 @@ import (
 )
 
 // Conn is one connection. It is used by one goroutine at a time. The package comment explains event
-// loops, slots and eviction. Replies pass through the outbox, which queues those that the client is
-// not reading yet; see outbox.go.
+// loops, slots and eviction.
+//
+// The connection has these layers, from the bottom up:
+//
+//   - The socket.
+//   - watched, which detects a client that has given up (package abandon), and can read ahead.
+//   - outbox, which queues the replies that the client is not reading yet; see outbox.go.
+//   - TLS, if the connection is encrypted.
+//
+// The field stream is the top layer. The embedded net.Conn is the TLS layer if there is one, and
+// otherwise the bare socket.
 type Conn struct {
 	net.Conn
 	ID int64 // unique within the server
 
 	// Account holds all memory that the connection has reserved.
 	Account *budget.Account
-	// FreeBytes is how much the connection can use without a reservation for its input, and for its
-	// replies.
+	// FreeBytes is how much memory the input buffer and the reply buffer may each use without a
+	// reservation.
 	FreeBytes int
 	// Memory is for running commands and their replies. Send releases it.
 	Memory *memory.Reservation
@@ -46,7 +55,7 @@ type Conn struct {
 	isNonBlocking bool          // Read and Write return ErrIdle instead of blocking
 	replaced      chan struct{} // closed when another connection has taken the slot
 	received      progress
-	largestRead   int  // in bytes; see idleBytes
+	largestRead   int  // in bytes; see idleBytes in idle.go
 	hasDeadline   bool // the CommandTimeout read deadline is set
 	hasNewCommand bool // a command has been completed since the deadline was set
 }
@@ -68,7 +77,7 @@ func (c *Conn) SetExpectsReply(expects bool) { c.watched.SetExpectsReply(expects
 // NoteQuit records that the commands that have arrived end with QUIT; see package abandon.
 func (c *Conn) NoteQuit() { c.watched.NoteQuit() }
 
-// Use marks the connection as in use, because its client has sent a command that it may send. The
+// Use marks the connection as in use, because an authenticated client has sent a command. The
 // connection is then no longer closed to admit another. Use returns false if it has been closed
 // already.
 func (c *Conn) Use() bool {
@@ -96,7 +105,10 @@ func (c input) Read(p []byte) (int, error) {
 	c.received.add(n, c.Account)
 	c.largestRead = max(c.largestRead, n)
 	if n > 0 {
-		c.slot.Activate() // an event loop has done so already, and does not wait here
+		// A suspended connection (idle.go) must regain its share of memory before its command is
+		// parsed, which may block. An event loop activates the slot before it reads, so it never
+		// waits here.
+		c.slot.Activate()
 	}
 	return n, err
 }
@@ -152,7 +164,7 @@ func (c *Conn) Await(isPartial, isAuthenticated bool) error {
 	case c.loop != nil && !isPartial && isAuthenticated && c.mayReturnToLoop():
 		return ErrIdle
 	case !isPartial && isAuthenticated:
-		c.suspend()
+		c.suspend() // may free the buffers until the next command; see idle.go
 	}
 	return nil
 }
@@ -197,6 +209,8 @@ func (c *Conn) Send(out []byte) ([]byte, error) {
 		return out, nil
 	}
 
+	// The outbox may wait for the client, which an event loop must not do. The loop therefore
+	// writes directly to the socket.
 	w := c.stream
 	if c.isNonBlocking {
 		w = c.Conn
@@ -228,7 +242,8 @@ func (c *Conn) release() {
 	defer c.slot.Release()
 	defer c.Account.Close()
 	// Some clients read the last replies only after they have sent the rest of their pipeline, so
-	// keep consuming input while replies are queued.
+	// keep consuming input while replies are queued. The queue is checked again after each
+	// maxStall, a short interval that outbox.go defines.
 	for c.outbox.isSending() && errors.Is(c.discardInput(maxStall), os.ErrDeadlineExceeded) {
 	}
 	c.outbox.wait()
