@@ -52,7 +52,7 @@ const (
 //
 //   - l, the [Levels], lists the tables of each level.
 //   - t, the [Targets], has the target size of each level, and the number of the base level. The
-//     levels above t.Drain are being emptied, because the tree has shrunk.
+//     levels with numbers less than t.Drain are being emptied, because the tree has shrunk.
 //   - o, the [Limits], describes the running jobs, the free disk space and the credit. It may be
 //     nil, which means no limits and no credit.
 type Picker struct {
@@ -162,8 +162,8 @@ func (p *Picker) pickFullL0(l *Levels, t *Targets, o *Limits) (j Job, ok, isBloc
 	j, ok = p.config.pickL0(l, t, l[0], nil, nil, o)
 	if !ok {
 		// Remote tables of the base level block L0 for as long as the object store is unreachable.
-		// Every table in L0 slows reads, so pickIntraL0 joins some of them into one L0 table in the
-		// meantime.
+		// Every table in L0 slows reads, so pickIntraL0 (small_tables.go) joins some of them into
+		// one L0 table in the meantime.
 		if o != nil && o.IsStoreUnreachable {
 			j, ok = p.pickIntraL0(l, t, o)
 		}
@@ -211,9 +211,10 @@ func (p *Picker) PickReclaim(l *Levels, o *Limits) (Job, bool) {
 	return p.pickGarbage(l, &targets, Credit{IsIdle: true}, o)
 }
 
-// preferRangeDeletion returns j, unless j would download remote tables and its level has data that
-// a range deletion has deleted. It then returns a job that reclaims this data instead, provided
-// that the job is earned at the rate of an idle period.
+// preferRangeDeletion returns j, unless j would download remote tables of its output level, and its
+// input level has data that a range deletion has deleted. It then returns a job that reclaims this
+// data instead (pickDeletedIn in range_deletion.go), provided that the job is earned at the rate of
+// an idle period.
 //
 // The reason is that target sizes are proportional to the size of the tree. After a range deletion,
 // the tables that it covers entirely are dropped at once, so the tree and all targets shrink. A
@@ -228,12 +229,13 @@ func (p *Picker) preferRangeDeletion(l *Levels, t *Targets, j Job, o *Limits) Jo
 	return j
 }
 
-// tooExpensive reports whether a job from L0 rewrites more than Config.Multiplier bytes of the base
-// level for each byte that it moves down, which is the usual cost of a job from a deeper level.
-// That happens if L0 holds little data: it is full only by the number of its tables, or it is
-// compacted before it is full. An L0 that has reached its target size normally rewrites at most two
-// bytes for each, because the base level's target is normally at most twice as large
-// (maxBaseFactor).
+// tooExpensive reports whether a job from L0 costs more than a job from a deeper level usually
+// does. The cost is the number of bytes that it rewrites in the base level for each byte that it
+// moves down. The limit is Config.Multiplier, the size ratio between adjacent levels.
+//
+// A job is too expensive if L0 holds little data: it is full only by the number of its tables, or
+// it is compacted before it is full. An L0 of its target size normally has a cost of at most two,
+// which is the ratio to which maxBaseFactor (targets.go) limits the targets of the two levels.
 func (p *Picker) tooExpensive(j *Job) bool {
 	return tablesBytes(j.Inputs[1]) > uint64(p.config.Multiplier)*tablesBytes(j.Inputs[0])
 }
@@ -299,7 +301,7 @@ func (p *Picker) pickEarnedL0(l *Levels, t *Targets, c Credit, o *Limits) (Job, 
 	return j, true
 }
 
-// IsLevelZeroFull reports whether L0 has reached its target.
+// IsLevelZeroFull reports whether L0 is due for compaction, by its size or its number of tables.
 func (p *Picker) IsLevelZeroFull(l *Levels) bool {
 	sizes := p.sizes.update(l)
 	targets := p.config.Targets(&sizes)

@@ -8,7 +8,8 @@ import (
 	"kvd/sstable"
 )
 
-// RangeTombstone deletes all versions up to Seq of the keys in [Lower, Upper).
+// RangeTombstone deletes all versions older than Seq of the keys in [Lower, Upper). Seq is the
+// sequence number of the range deletion itself.
 type RangeTombstone struct {
 	Lower, Upper []byte // a nil Upper is unbounded
 	Seq          sstable.Seq
@@ -30,14 +31,16 @@ func (t RangeTombstone) String() string {
 // that:
 //
 //   - a compaction drops deleted entries and records that in its outputs (sstable.Meta.Cleared);
-//   - a put within a tombstone's range keeps its sequence number, which shows that it is newer;
+//   - a put within a tombstone's range keeps its sequence number, which shows that it is newer,
+//     even where a compaction would otherwise replace that number with 0;
 //   - a tombstone is removed only when no table contains an entry that it deletes.
 type RangeTombstones []RangeTombstone
 
 // before reports whether a < b, where each is a key or an upper bound and nil is after all keys.
 func before(a, b []byte) bool { return a != nil && (b == nil || bytes.Compare(a, b) < 0) }
 
-// Find returns the index of the first tombstone that ends after user, and whether it contains user.
+// Find returns the index of the first tombstone that ends after the user key user, and whether it
+// contains that key.
 func (r RangeTombstones) Find(user []byte) (i int, in bool) {
 	lo, hi := 0, len(r)
 	for lo < hi {

@@ -31,6 +31,8 @@ func (tm *tierManager) chooseOwner() error {
 	recorded := tm.db.objects
 	isOwner := recorded.Owner != 0 && recorded.Inode != 0 && recorded.Inode == lock.ID
 	if !isOwner {
+		// Dropped lists the objects that no SSTable refers to, which the owner will delete. A copy
+		// gives up that list together with the ID.
 		if len(recorded.Dropped) > 0 {
 			tm.db.log.Warn("this database is a copy; it will not delete the original's objects")
 		}
@@ -43,8 +45,9 @@ func (tm *tierManager) chooseOwner() error {
 	tm.lastPersisted = tm.db.age()
 	tm.lastReconciled = tm.db.age() - seconds(tm.db.opts.Tier.Keep) // reconcile soon
 
-	// Find the newest marker, the object by which tier_gc.go recognizes the store. The manifest
-	// lists markers in Dropped, oldest first, under the SSTable number markerTable.
+	// Find the newest marker, the object by which tier_gc.go recognizes the store. No SSTable
+	// refers to a marker, so the manifest lists even the current one in Dropped. Markers appear
+	// there oldest first, under the SSTable number markerTable.
 	for _, d := range tm.db.objects.Dropped {
 		if d.Table == markerTable {
 			tm.marker.Store(d.Object)

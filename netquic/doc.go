@@ -37,11 +37,13 @@
 //
 // A response that arrives late is discarded, and is never delivered to another call.
 //
-// A [Server] rejects requests beyond its limits immediately. [Server.Shutdown] finishes running
-// requests and delivers their responses. It tells clients that all other requests were not started.
+// A [Server] rejects requests beyond its limits immediately, except that a large request may wait
+// briefly for memory. [Server.Shutdown] finishes running requests and delivers their responses. It
+// tells clients that all other requests were not started.
 //
-// Invalid input closes the connection with a [Reason], which is counted in [Metrics]. Memory use is
-// bounded by the bytes that have arrived, not by the length that a frame declares.
+// Invalid input closes the connection with a [Reason], which is counted in [Metrics]. The memory
+// that is allocated for a frame is bounded by the bytes that have arrived, not by the length that
+// the frame declares. Only its reservation in the memory budget starts at the declared length.
 //
 // # Deadlines
 //
@@ -65,8 +67,8 @@
 // The margin is 200 ms, plus twice the recent transit time, plus an allowance for the size of the
 // request and of those ahead of it.
 //
-// If either side supports only [Protocol], the older version of the client protocol, requests are
-// not timed. The timeout then starts when the server reads the request.
+// Timed requests need the current client protocol, kvd-client/2. If either side supports only
+// [Protocol] (kvd-client/1), the timeout starts when the server reads the request.
 //
 // # Memory and overload
 //
@@ -99,7 +101,8 @@
 // A server counts as silent if a response is due but no packet at all arrives. If the server
 // stays silent for two seconds after a [Client.CallOnce], new calls use a new connection, for which
 // the address is resolved again. Calls that have been sent keep waiting on the old connection,
-// which closes when it has no calls left other than long polls (see [Client.CallIdle]).
+// which closes when it has no calls left other than long polls: calls that wait at the server for
+// an event (see [Client.CallIdle]).
 //
 // Some errors are permanent, and fail the request immediately: a wrong pin or an unknown server
 // (see "Authentication"), a wrong protocol, a failed login and a rejected certificate. After a
@@ -124,8 +127,8 @@
 // A busy connection enlarges its batches, as in Nagle's algorithm. While an earlier batch awaits
 // its responses, new requests are held back for at most 10 ms, and are then sent together. A
 // connection is busy if a dozen requests are in flight and its packets wait for a CPU at either
-// end. Responses and lone requests are never held. Peer messages are held only if
-// [PeerOptions].Classify identifies them as requests.
+// end, which shows as a round-trip time above its minimum. Responses and lone requests are never
+// held. Peer messages are held only if [PeerOptions].Classify identifies them as requests.
 //
 // The server first offers each request to the handler's TryCall method, on the goroutine that reads
 // the stream. A request that would block goes to Call on a pooled goroutine. Two optional
@@ -155,9 +158,9 @@
 //
 // # Frame format
 //
-// All integers are little-endian. A frame between a client and a server has the layout below. A
-// timed request, which is the normal case, has the kind 6 and is specified in
-// docs/reference/protocol.md.
+// All integers are little-endian. The layout and the examples below show the frames between a
+// client and a server in kvd-client/1. kvd-client/2 has the same frames, but a request is normally
+// a timed request, which has the kind 6 and is specified in docs/reference/protocol.md.
 //
 //	length u32   number of bytes after this field, at most the frame limit
 //	kind   u8    1 request (client to server), 2 response (server to client)
@@ -201,7 +204,8 @@
 // TLS handshake therefore carries the names of both nodes. The dialer names the node that it wants
 // in the extra ALPN entry kvd-node/NAME, and a node with a shared certificate refuses a dialer that
 // does not name it. If the dialer's own certificate is shared, it puts its name in hexadecimal,
-// followed by "-caller.", in front of the TLS server name.
+// followed by "-caller.", in front of the TLS server name. For the node n1, that prefix is
+// "6e31-caller.".
 //
 // The dialer opens exactly two streams. Messages travel on them and in datagrams:
 //
@@ -232,10 +236,11 @@
 //     Otherwise it accepts with the byte 1, and the connection replaces any older one. Only this
 //     node decides, so both keep the same connection.
 //
-// The dialer also offers the older version, [PeerProtocol] (kvd-peer/1), which older releases
-// select. Such a connection is one-way: only the dialer sends on it, so a pair of nodes needs two.
-// The claim is part of the TLS server name. In place of the handshake above, the dialer waits up to
-// 5 s for the welcome on a unidirectional stream.
+// The handshake above is that of kvd-peer/2. The dialer also offers the older version,
+// [PeerProtocol] (kvd-peer/1), which older releases select. Such a connection is one-way: only the
+// dialer sends on it, so a pair of nodes needs two. The claim is part of the TLS server name. In
+// place of the handshake above, the dialer waits up to 5 s for the welcome on a unidirectional
+// stream.
 //
 // With either version, a peer that opens a new connection may have restarted, and a message on the
 // old connection would be lost. The node therefore sends a 32-byte probe on the old connection. A
@@ -272,8 +277,8 @@
 // been idle longest, if that is at least 5 s, so that the next attempt succeeds.
 //
 // Flow control windows are 1 to 6 MiB per stream and 2 to 12 MiB per connection. A small budget
-// lowers these and other defaults. The first two rows are counts, and the others are fractions of
-// the budget:
+// lowers these and other defaults to the values below. The first two rows are counts, and the
+// others are fractions of the budget:
 //
 //	connections                          one per 128 KiB
 //	requests in flight per connection    one per 64 KiB

@@ -10,6 +10,7 @@ import (
 	"syscall"
 )
 
+// syncDirFlags opens a directory in order to sync it. Unlike Windows, Unix needs only read access.
 const syncDirFlags = os.O_RDONLY
 
 // ownedByRoot reports whether root owns the file.
@@ -18,8 +19,8 @@ func ownedByRoot(info fs.FileInfo) bool {
 	return ok && s.Uid == 0
 }
 
-// isGroupTrusted reports whether the group of a private file may have access to it: root has
-// chosen the group, or this process is in it.
+// isGroupTrusted reports whether the group of a private file may have access to it. That is so if
+// this process is in the group, or if root owns the file, since only root can then have chosen it.
 func isGroupTrusted(info fs.FileInfo) bool {
 	s, ok := info.Sys().(*syscall.Stat_t)
 	if !ok {
@@ -35,8 +36,8 @@ func isWritable(dir string) bool {
 	return syscall.Access(dir, write) == nil
 }
 
-// lockDir serializes processes that create files in dir. It has no effect on a file system that
-// does not support flock.
+// lockDir serializes processes that create files in dir. If flock fails, for example on a file
+// system that does not support it, lockDir succeeds without a lock.
 func lockDir(dir string) (unlock func(), err error) {
 	d, err := os.Open(dir)
 	if err != nil {

@@ -15,8 +15,14 @@ import (
 // keeps the checksum and the position of each page. That takes about a hundredth of the memory of
 // the section.
 //
-// The index has a separator for each block, a short key that marks the block's end; see index.go. A
-// readMode says whether a lookup may wait for the disk; see diskread.go.
+// The index has a separator for each block, a short key that marks the block's end; see index.go.
+// The Cache holds a filter page as it is stored, but an index page in a more compact encoding,
+// which appendIndexPage produces and decodePage reads (index_page.go). A readMode says whether a
+// lookup may wait for the disk; see diskread.go.
+//
+// A slot records where a block or a page is in the Cache; see Reader.slot in cache.go. Each page
+// has its own slot, in pagedSections.slots. A slot for each data block would take too much memory,
+// so for those all paged Readers share one array of the Cache, in which a hash selects the slot.
 
 const (
 	filterPageBytes = 4 << 10
@@ -52,10 +58,12 @@ func (r *Reader) initPaged(foot footer) {
 
 // directory is the top-level index, which locates and verifies the index pages. It is immutable.
 type directory struct {
-	// top has one entry for each index page, as if that were a block: its last separator, and the
-	// offset of its first block.
-	top        index
-	indexPages []indexPage // followed by the end of the last one
+	// top has the same type as the index of a table, but its entries describe index pages instead
+	// of blocks. Each has the last separator of the page, and the file offset of its first block.
+	top index
+	// indexPages has an entry for each page, and a sentinel at the end, whose firstBlock is the
+	// number of blocks in the table. Page i thus ends where entry i+1 begins.
+	indexPages []indexPage
 }
 
 // indexPage records where a page of the index starts, and its checksum.
@@ -76,6 +84,8 @@ func (d *directory) pageOf(block int) int {
 // index has three columns: block lengths, separator ends and separators. A page has a part of each.
 func (d *directory) extents(page int) [3]section {
 	from, to := d.indexPages[page], d.indexPages[page+1]
+	// The first two columns have 4 bytes per block. column is the size of each in bytes, and first
+	// and length locate the page within them.
 	column := 4 * uint64(d.indexPages[len(d.indexPages)-1].firstBlock)
 	start := uint64(indexHeaderBytes + len(d.top.prefix))
 	first := 4 * uint64(from.firstBlock)
@@ -89,8 +99,9 @@ func (d *directory) extents(page int) [3]section {
 }
 
 // maxBuilders limits how many whole sections the Readers of one Cache read at a time for their
-// first use, and thus the memory that this takes. Files without TryReadAt may be remote. They have
-// their own limit, so that an unavailable object store cannot block the reads of local files.
+// first use, and thus the memory that this takes. A file without the method TryReadAt, for which
+// Reader.try is nil, may be remote. Such files have their own limit, so that an unavailable object
+// store cannot block the reads of local files.
 const maxBuilders = 2
 
 // buildOnce returns the value of p. If there is none, it calls build, which returns the value and
@@ -174,12 +185,13 @@ func (r *Reader) buildDirectory(mode readMode) (*directory, int, error) {
 		}
 	}
 
-	return d, d.top.memoryBytes() + 12*len(d.indexPages), nil
+	return d, d.top.memoryBytes() + 12*len(d.indexPages), nil // an indexPage takes 12 bytes
 }
 
 func pageSum(page []byte) uint32 { return uint32(checksum(page, 0, 0)) }
 
-// divide divides an index into pages.
+// divide chooses the page boundaries for x, the index of the whole table, and fills d except for
+// the checksums. x.ends[i] is the offset at which the separator of block i ends.
 func (d *directory) divide(x *index) {
 	top := &d.top
 	page := indexPage{}
@@ -194,6 +206,8 @@ func (d *directory) divide(x *index) {
 			continue
 		}
 
+		// Block i ends a page. Start the next one, and copy the separator of block i to top: its
+		// bytes after the common prefix (suffix), and the first eight of those as a number (head).
 		page = indexPage{firstBlock: next, keysStart: end}
 		d.indexPages = append(d.indexPages, page)
 		top.keys = append(top.keys, x.suffix(i)...)
@@ -257,7 +271,9 @@ func (r *Reader) usePage(q *pageRequest, mode readMode, use func(page []byte)) e
 	return nil
 }
 
-// readExtents fills p with the extents of a page. It starts all reads before it waits for any.
+// readExtents fills p with the extents of a page. It starts all reads before it waits for any. The
+// mode readStart fails unless the data is in the operating system's page cache. Its errors are not
+// examined, because the second loop repeats each failed read, and reports a real error.
 func (r *Reader) readExtents(q *pageRequest, p []byte, mode readMode) error {
 	var missing [len(q.extents)][]byte
 	for i, e := range q.extents {
@@ -310,7 +326,7 @@ func (r *Reader) filterMatches(hash uint64, mode readMode) (matches bool, _ erro
 	return matches, err
 }
 
-// indexRequest returns the request for the given page of the index.
+// indexRequest describes an index page for usePage. In the Cache, it follows the filter pages.
 func (r *Reader) indexRequest(d *directory, page int) pageRequest {
 	about := d.indexPages[page]
 	return pageRequest{number: r.blocks + r.filterPages() + page, name: "index",
@@ -325,7 +341,8 @@ func (r *Reader) loadIndexPage(d *directory, page int, user []byte, mode readMod
 	return r.usePage(&q, mode, func(p []byte) { d.decodePage(x, page, p, user) })
 }
 
-// getPaged is get for a paged table.
+// getPaged is Reader.get (reader.go) for a paged table. at is the highest sequence number that the
+// lookup may see, and limit is the size of the largest value to return.
 func (r *Reader) getPaged(dst, user []byte, hash uint64, at Seq, mode readMode, limit int) (
 	val []byte, kind Kind, seq Seq, ok bool, err error,
 ) {
@@ -415,6 +432,8 @@ func (it *TableIter) enterPage(find func(d *directory) int) bool {
 		return true
 	}
 
+	// Release the current data block, and discard the window, the range of blocks that the iterator
+	// has buffered (table_iter.go).
 	it.unpin()
 	it.windowFrom = 0
 	it.windowTo = 0

@@ -51,14 +51,15 @@ type WriterOptions struct {
 // Finish writes everything after the data blocks. The Writer writes in chunks of 256 KiB. It holds
 // one chunk, one block, the index, and 8 to 16 bytes per key for the filter in memory.
 //
-// Entries normally pass through a buffer, the field block, until their block is full. Two kinds of
-// entry bypass it, and are written at once as a block of their own, called a direct block: a very
-// large value (large_block.go), and an entry whose compressed block is copied from another table
+// Entries normally wait in a buffer, Writer.block, until their block is full. Two kinds of entry
+// bypass it, and are written at once as a block of their own, called a direct block: a very large
+// value (large_block.go), and an entry whose compressed block is copied from another table
 // (copy_block.go). Such an entry bypasses the buffer only if it is the first of a block. A very
 // large value normally is, because it does not fit in the current block.
 //
-// A block exceeds BlockBytes if a single entry does, or if adjacent keys share more than 256 bytes.
-// In that case it may grow to 16 times the shared length, which keeps the index small.
+// A block exceeds BlockBytes if a single entry does, or if its separator in the index would exceed
+// 256 bytes. In that case it may grow to 16 times the length of the separator, which keeps the
+// index small; see longPrefixBytes.
 //
 // The first error is permanent, and every later call returns it. A Writer is not safe for
 // concurrent use. It can be reused after Reset.
@@ -84,7 +85,7 @@ type Writer struct {
 	lastKeyBuf  []byte
 	lastTrailer uint64 // sequence number and kind of the entry added last; see Key
 	props       Properties
-	expiry      expiryCollector
+	expiry      expiryCollector // how many bytes expire when, for Properties.Expiry; see expiry.go
 }
 
 // NewWriter starts a table. The caller remains responsible for syncing and closing w.
@@ -404,6 +405,7 @@ func (w *Writer) Finish() (Meta, error) {
 	if w.props.Largest.User == nil {
 		w.props.Largest.User = []byte{} // as a bound of a key range, nil would mean unbounded
 	}
+	// FilterKeys is the number of distinct user keys, whether or not the table has a filter.
 	w.props.FilterKeys = w.props.Entries - w.props.Shadowed
 	w.props.Expiry = w.expiry.summarize(w.props.RawBytes)
 

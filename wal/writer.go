@@ -136,7 +136,7 @@ func NewWriter(f File, h Header, start Pos) *Writer {
 		groupEnd:   start,
 		oldestOpen: h.Segment,
 	}
-	w.bufferBytes = min(bufferBytes, w.seg.PrewriteBytes)
+	w.bufferBytes = min(bufferBytes, w.seg.PrewriteBytes) // the constant is the field's upper limit
 	w.buf = w.newBuffer()
 	w.written.Store(uint64(start))
 	w.durable.Store(uint64(start))
@@ -182,8 +182,9 @@ func (w *Writer) Append(rec []byte) Pos {
 	}
 
 	// A buffer that is too small grows to the size of a full frame in one step, because doubling
-	// creates as much garbage as data. The extra page is for writePart (flush.go), which pads a
-	// frame that enters a new page of the file to the end of that page.
+	// creates as much garbage as data. The extra page is for writePart, which pads a frame with
+	// zeros to a page boundary, so that the file system need not merge a partial write into a page
+	// that it must read first; see pageBytes in flush.go.
 	const fullBufferBytes = frameHeadroom + targetFrameBytes
 	if need := len(w.buf) + size; need > cap(w.buf) && need <= fullBufferBytes {
 		w.buf = append(make([]byte, 0, fullBufferBytes+pageBytes), w.buf...)
@@ -258,10 +259,10 @@ func (w *Writer) Release(number uint64) error {
 	w.releasedBelow = max(w.releasedBelow, number+1)
 	for w.oldestOpen <= number && w.err == nil {
 		if w.flushing {
-			// Of the callers that wait for the next flush, only one is woken, and the others rely
-			// on it to lead that flush. Release must not be that caller, because it returns without
-			// leading if the current flush has closed its files. It therefore waits for the current
-			// flush, whose waiters are all woken.
+			// Wait for the current flush, whose waiters are all woken, and not for the next one. Of
+			// the waiters for the next flush, only one is woken, and it must lead that flush for
+			// the others. Release could not be relied on to do so, because it returns as soon as
+			// its files are closed.
 			w.conds[w.flushNumber&1].Wait()
 		} else {
 			w.leadLocked()
@@ -333,7 +334,8 @@ func (w *Writer) Close() error {
 	wasClosed := w.closed
 	w.closed = true
 
-	// A rotated segment that is still open is in unsynced once a flush has taken its last part.
+	// Collect the rotated segments that are still open. Such a segment is in parts until a flush
+	// takes its last part, and in unsynced afterwards.
 	rotated := append([]*segment(nil), w.unsynced...)
 	for _, p := range w.parts {
 		if p.endsSegment {

@@ -14,10 +14,11 @@ import (
 type KVD struct {
 	db      *lsm.DB
 	options lsm.Options
-	written atomic.Int64 // unlike the metrics, it includes the work of Open and Close
+	written atomic.Int64 // bytes written to SSTables, unlike the metrics also during Open and Close
 }
 
-// OpenKVD opens an empty database whose default sizes are divided by scale.
+// OpenKVD opens an empty database whose default sizes of memtables, levels and tables are divided
+// by scale. The block cache has a fixed size, and the background scrub is disabled.
 func OpenKVD(scale int) (_ *KVD, err error) {
 	s := uint64(scale)
 	k := &KVD{options: lsm.Options{MemtableBytes: int64(64 << 20 / s),
@@ -82,7 +83,8 @@ func (k *KVD) SeekGE(key []byte) error {
 // Flush implements Engine.
 func (k *KVD) Flush() error { return k.db.Flush() }
 
-// Stats implements Engine.
+// Stats implements Engine. Each table of L0 is a sorted run, and so is each other level that has
+// tables. The loop counts one run per level, so Runs starts with the further tables of L0.
 func (k *KVD) Stats() Stats {
 	m := k.db.Metrics()
 	s := Stats{IsBusy: m.MemtablesFrozen+m.CompactionsRunning > 0 || m.CompactionDebtBytes > 0,

@@ -23,9 +23,11 @@ import (
 // [Resume] reads that record at each start of the node. The engine then reads the missing SSTables
 // from the store, through a restoreSource, while it downloads them in the background.
 //
-// A [Part] is one node's portion of a backup. Among its files, only SSTables have a UID, and a file
-// has no Object if it was unreadable. The directory has no file CURRENT until the restore is
-// complete.
+// A [Part] is one node's portion of a backup. The code here relies on three facts about its files:
+//
+//   - Only SSTables have a UID, which is how they are recognized.
+//   - A file has no Object if it was unreadable during the backup.
+//   - The directory has no file CURRENT until the restore is complete, so Prepare omits it.
 
 // restoreName is the file that records where to fetch the SSTables that a directory still lacks. It
 // holds a restoreHeader as one line of JSON, followed by the encoded part. Prepare writes it last.
@@ -45,9 +47,10 @@ type Unfinished struct {
 	dir string
 }
 
-// Prepare restores everything except the SSTables, so that the database can serve requests without
-// waiting for the download. Pass the result of [Unfinished.From] to [lsm.Open] as Options.Restore.
-// where is the URL of s. The requirements on dir are the same as for [Restore].
+// Prepare restores everything except the SSTables and CURRENT, so that the database can serve
+// requests without waiting for the download. Of the SSTables, it fetches only the smallest. Pass
+// the result of [Unfinished.From] to [lsm.Open] as Options.Restore. The argument where gives the
+// URL of s. The requirements on dir are the same as for [Restore].
 func Prepare(ctx context.Context, s tier.Store, where string, p *Part, dir string,
 	progress *Progress) error {
 	progress = cmp.Or(progress, new(Progress))
@@ -183,7 +186,7 @@ type restoreSource struct {
 func (r *restoreSource) Bytes() int64 { return r.bytes }
 
 // ReadAt reads from the object of an SSTable that has not been downloaded yet. It counts the reads
-// other than those of compactions, for AwaitReaders.
+// other than those of compactions, which it recognizes by their large size, for AwaitReaders.
 func (r *restoreSource) ReadAt(ctx context.Context, file string, p []byte, off int64) error {
 	if len(p) < compactionReadBytes {
 		r.reads.Add(1)

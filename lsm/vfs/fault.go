@@ -45,6 +45,7 @@ func (k OpKind) String() string {
 }
 
 // Writes reports whether the operation can change the contents of the disk or their durability.
+// That includes Lock, which may create the lock file.
 func (k OpKind) Writes() bool {
 	switch k {
 	case OpCreate, OpRename, OpLink, OpRemove, OpMkdirAll, OpSyncDir, OpLock,
@@ -88,7 +89,7 @@ func (e *ShortError) Error() string {
 	return fmt.Sprintf("injected short transfer of %d bytes: %v", e.Bytes, e.Err)
 }
 
-// Unwrap returns Err.
+// Unwrap lets errors.Is find the injected error.
 func (e *ShortError) Unwrap() error { return e.Err }
 
 // ShortWrite returns an error for use by an inject function. It makes a WriteAt or ReadAt transfer
@@ -158,7 +159,7 @@ func (f *Fault) openAs(o Op, open func(string) (File, error)) (File, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &faultFile{f: f, file: file, name: o.Name}, nil
+	return &faultFile{f: f, file: file, name: o.Name}, nil // see fault_file.go
 }
 
 // Rename implements FS.
@@ -212,7 +213,7 @@ func (f *Fault) Size(name string) (int64, error) {
 // SyncDir implements FS.
 func (f *Fault) SyncDir(dir string) error {
 	if _, err := f.before(Op{Kind: OpSyncDir, Name: dir}); err != nil {
-		return loseDirChanges(f.fs, dir, err)
+		return loseDirChanges(f.fs, dir, err) // see lostsync.go
 	}
 	return f.fs.SyncDir(dir)
 }
@@ -226,5 +227,5 @@ func (f *Fault) Lock(name string) (io.Closer, error) {
 	if err != nil {
 		return nil, err
 	}
-	return &faultLock{f: f, lock: l, name: name}, nil
+	return &faultLock{f: f, lock: l, name: name}, nil // see fault_file.go
 }

@@ -10,9 +10,11 @@ import (
 	"kvd/lsm/internal/filelock"
 )
 
-// Lock does not need write permission, so that a user who may only read the database also detects
-// the lock. If s is pinned to a directory, Lock also locks that directory where possible, because
-// operators sometimes delete lock files by hand.
+// Lock opens or creates the named file and locks it exclusively. It does not need write permission,
+// so that a user who may only read the database also detects the lock.
+//
+// If s is pinned to a directory (s.in), Lock also locks that directory, because operators sometimes
+// delete lock files by hand. That is not always possible, so only ErrLocked counts as a failure.
 func (s osFS) Lock(name string) (io.Closer, error) {
 	f, err := s.open(name, os.O_RDONLY)
 	if errors.Is(err, fs.ErrNotExist) {

@@ -19,7 +19,8 @@ func statfs(dirfd int, base string) (used, capacity int64, err error) {
 	if err := unix.Fstatfs(fd, &info); err != nil {
 		return 0, 0, err
 	}
-	// On FreeBSD, Bavail is negative while root uses the blocks that are reserved for it.
+	// The capacity excludes the free blocks that are reserved for root, as Bavail does. On FreeBSD,
+	// Bavail is negative while root uses them.
 	used = int64(info.Blocks-info.Bfree) * int64(info.Bsize)
 	return used, used + max(int64(info.Bavail), 0)*int64(info.Bsize), nil
 }

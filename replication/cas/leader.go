@@ -18,7 +18,8 @@ import (
 // that round. It then serves a request in up to three steps:
 //
 //  1. Unless it knows the key's current record, it sends a Learn, and takes the latest record that
-//     a quorum reports.
+//     a quorum reports. That record may be left over from a proposal that reached only a minority.
+//     Unless the responses prove that it was chosen, the leader must propose it again.
 //  2. It evaluates the request against that record.
 //  3. If the request changes the key, the leader sends the new record in an Accept, and the request
 //     is done when a quorum has stored it. Otherwise it sends a Confirm, and the request is done
@@ -30,10 +31,13 @@ import (
 // When an acceptor reports a later round, [Leader.End] discards all that the leader knows.
 //
 // The steps for one key are in leaderkey.go, the Confirm in confirm.go and the cache in cache.go.
-// Step 1 may ask the local acceptor alone once a Compare message has shown that a quorum stores the
-// same records as it does; see ownstore.go. Transactions on several keys go to committer.go
-// instead. Removals of many keys at once go to remover.go: the evictions of a cache bucket, and
-// flushes, which here means commands such as FLUSHDB that delete all keys with a prefix.
+// Step 1 has a shortcut (ownstore.go). With some of its Learns, the leader also sends a Compare,
+// which asks the acceptors for a hash of all their records. Once the hashes of a quorum equal that
+// of the local acceptor, later Learns may go to the local acceptor alone.
+//
+// Transactions on several keys go to committer.go instead. Removals of many keys at once go to
+// remover.go: the evictions of a cache bucket, and flushes, which here means commands such as
+// FLUSHDB that delete all keys with a prefix.
 //
 // A Leader is a state machine without I/O. The caller passes client requests to [Leader.Add] and
 // the responses of acceptors to [Leader.Receive]. It then sends the messages in Sends, responds to
@@ -63,21 +67,24 @@ type Leader struct {
 	// CacheLimit is 0. A negative CacheLimit disables the cache.
 	CacheLimit int
 	// AppendNote, unless it is nil, lets the caller attach a note to each new version of a key
-	// before it is proposed. From such notes, a later leader can tell whether a write took effect;
-	// see package attempt. What the function appends to dst is in Send.Notes of each Accept for
-	// that version. The other parameters describe the new record:
+	// before it is proposed. A note lists the ID and the response of each write in that version. It
+	// travels with each Accept, in Send.Notes, and the nodes keep it in memory, apart from the
+	// record. If this leader fails, its successor can thus tell a client whether a write took
+	// effect; see package attempt. The function appends the note to dst. Its other parameters are:
 	//
-	//   - version is the position at which it is first proposed.
-	//   - base identifies the state of the key that it replaces.
-	//   - requests include the writes that it contains, which have [Request.IsProposed] set.
+	//   - version, the position at which the new record is first proposed.
+	//   - base, the state that the record replaces. That is the previous version together with the
+	//     purge generation, because a key without a record always has the version 0.
+	//   - requests, among which the writes of the record have [Request.IsProposed] set.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Survey is a callback with which an eviction asks the caller to list the local acceptor's
 	// records. It only starts that work. The caller passes the result to [Leader.Surveyed] after
 	// the callback has returned.
 	Survey func(*floor.Survey)
 	// Chosen, unless it is nil, receives each new record of a key before any request can read it.
-	// It receives all records of a transaction before the Leader returns to its caller, so the
-	// caller never sees only some of them.
+	// The caller uses it to capture the writes to a set of keys as they take effect (package
+	// capture). It receives all records of a transaction before the Leader returns to its caller,
+	// so the caller never sees only some of them.
 	Chosen func(key string, rec *Record)
 	// Failure is an optional argument of the next call of Receive, which resets it. A response with
 	// the verdict Failed does not say why the acceptor has failed, so a caller that knows the cause
@@ -203,8 +210,16 @@ func (l *Leader) enqueue(name []byte, r *Request, now int64) {
 	l.advanceKey(k, now)
 }
 
-// Receive processes a response from an acceptor, and retains no part of it. Responses for other
-// rounds are ignored.
+// Receive processes a response from an acceptor, and retains no part of it. Four fields of the
+// response (message.go) determine what happens:
+//
+//   - Kind says only which request it belongs to. The response to a Promise has the kind Promised
+//     even if the acceptor has refused, and likewise for Learned, Accepted and the others.
+//   - Verdict says whether the acceptor has granted the request (Done), or why it has not.
+//   - Round repeats the round of the request.
+//   - Last is the round that the acceptor has promised, which may be another one.
+//
+// The response to a request of another round only raises highestRound, for the next Begin.
 func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 	defer func() { l.Failure = nil }()
 	l.highestRound = max(l.highestRound, m.Last)
@@ -220,14 +235,16 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		// Failures are counted only for the Learn or Accept of a key. For any other message, a
 		// failure is the same as a lost response.
 	case m.Verdict == Later:
-		// The acceptor has rejected the request, because its promise does not match. Despite the
-		// name of the verdict, that promise may be for a later, the same or an earlier round.
+		// The acceptor has rejected the request, of whatever kind, because its promise does not
+		// match. Despite the name of the verdict, that promise may be for a later, the same or an
+		// earlier round.
 		l.handleOtherPromise(from, m)
 	case m.Kind == Promised && m.Holder != l.Proposer:
 		// The acceptor has granted a Promise, but not one that this Leader has sent. A recovering
 		// acceptor or an earlier incarnation of this node has requested a round with the same
 		// number. The response says nothing about this Leader's own request, so it is ignored.
 	case m.Kind == Promised:
+		// The acceptor has granted this Leader's Promise.
 		l.repeatIfLagging(from)
 		l.handlePromised(from, m, now)
 	case m.Kind == Confirmed:
@@ -266,26 +283,31 @@ func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 }
 
 // handleOtherPromise processes the rejection of one of this Leader's requests by an acceptor whose
-// promise does not match it (the verdict Later). m.Last is the round that the acceptor has
-// promised. There are three cases: a later round, the same round but not to this node, and an
-// earlier round.
+// promise does not match it (the verdict Later). The reaction depends on how m.Last, the round that
+// the acceptor has promised, relates to l.Round. An acceptor rejects (see acceptor.go):
+//
+//   - any request, if it has promised a later round;
+//   - a Promise, if it has the same round, but not as a promise to this node;
+//   - a Learn, a Confirm or a Compare, if it has promised only an earlier round.
+//
+// Once a later round is ruled out, the kind of the response thus tells the other two apart.
 func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 	switch {
 	case m.Last > l.Round:
-		// Another proposer has begun a later round.
+		// A later round: another proposer has superseded this one.
 		l.End()
 	case m.Kind == Promised && !l.IsLeading:
-		// Another proposer has picked the same round, and was first at this acceptor.
+		// The same round, while this node still collects promises: another proposer has picked that
+		// round too, and was first at this acceptor.
 		l.End()
 	case m.Kind == Promised:
-		// As above, the acceptor has the same round, but not as a promise to this node. For
-		// example, it has adopted the round from an Accept that overtook the Promise. Here that is
-		// harmless, because this node already leads: a quorum has promised it the round, so no
-		// other node can lead in it. Learns and Confirms check only the number of the round, so the
-		// acceptor will serve them.
+		// The same round, but this node already leads. For example, the acceptor has adopted the
+		// round from an Accept that overtook the Promise. The rejection is harmless: a quorum has
+		// promised the round to this node, so no other node can lead in it. Learns and Confirms
+		// check only the number of the round, so the acceptor will serve them.
 		l.repeatIfLagging(from)
 	default:
-		// The acceptor missed phase 1 and still has an earlier promise.
+		// An earlier round: the acceptor has missed the Promise, so send it again.
 		l.lagging = appendUnique(l.lagging, from)
 		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, To: from})
 	}
@@ -316,16 +338,14 @@ func (l *Leader) repeatIfLagging(acceptor ring.NodeID) {
 // handleKeyResponse passes the response to a Learn or an Accept to the sender of that request,
 // which is an active key or the committer.
 func (l *Leader) handleKeyResponse(from ring.NodeID, m *Message, now int64) {
-	// A record below a floor has been evicted or flushed, but acceptors delete it only later.
-	// Substitute the response that this acceptor would give after the deletion: no record, and
-	// IsVote set.
-	//
-	// IsVote matters after a Learn. The latest record counts as already chosen only if a quorum
-	// reports it as a vote, as opposed to a copy from repair; see leaderkey.go. The absence of a
-	// record cannot be such a copy, so acceptors always report it as a vote.
+	// An eviction or a flush removes records by raising a floor, a position up to which records
+	// count as deleted (package floor). Acceptors delete them only later, and may still report one.
+	// Such a response is replaced by the one that the acceptor would give after the deletion.
 	if m.Kind == Learned && l.removals.floors.Covers(m.Key, uint64(m.Record.At)) {
 		absent := *m
 		absent.Record = Record{}
+		// IsVote says that the record is not a mere copy from repair, so that the response counts
+		// toward the proof that it was chosen. Acceptors always set it if they have no record.
 		absent.IsVote = true
 		m = &absent
 	}
@@ -427,8 +447,8 @@ func (l *Leader) HasWork(key []byte) bool {
 	return l.keys[string(key)] != nil || (lock != nil && len(lock.queue) > 0)
 }
 
-// Learner returns a request that waits for the record of a key to be learned, or nil. The caller
-// charges the memory of the records that acceptors return to that request.
+// Learner returns a request that waits for the record of a key to be learned, or nil. The records
+// in the acceptors' responses take memory, and the caller reserves it on behalf of this request.
 func (l *Leader) Learner(key []byte) *Request {
 	k := l.keys[string(key)]
 	if k == nil || k.state != learning {
@@ -466,6 +486,7 @@ func (l *Leader) appendVersionNote(
 	return l.AppendNote(dst, version, old, requests)
 }
 
+// stateOf returns the state of a key whose current record is r, as the base of a note.
 func (l *Leader) stateOf(r *Record) KeyState { return KeyState{r.Version, l.gen} }
 
 // fail completes a request with the given error. If its writes have been proposed, they may still

@@ -74,8 +74,9 @@ func (l LeafSum) AppendTo(dst []byte) []byte {
 }
 
 // DecodeLeaf decodes a non-empty leaf from the first LeafBytes of b. It returns a [*LeavesError] if
-// b is too short, or if the leaf is empty, has a hash but no entries, or has one entry but no hash.
-// An empty leaf is an error because encodings omit those; see [AppendLeaves].
+// b is too short, or if the hash contradicts the count. Several entries may have the hash 0,
+// because their hashes can cancel out in the XOR. An empty leaf is an error because encodings omit
+// those; see [AppendLeaves].
 func DecodeLeaf(b []byte) (LeafSum, error) {
 	if len(b) < LeafBytes {
 		return LeafSum{}, &LeavesError{Leaf: -1, Reason: "truncated"}

@@ -51,7 +51,8 @@ type Member struct {
 	// Weight is the member's share of the data, relative to the other members. 0 means 1.
 	Weight int
 	// State and Disk are set only in a Topology; elsewhere State has its zero value, Full. Disk is
-	// the ID of the member's disk, or 0 until that is known.
+	// the ID of the member's data directory, or 0 until that is known. It reveals whether a member
+	// has returned with its data or with a replacement disk; see disks.go.
 	State MemberState
 	Disk  uint64
 }
@@ -90,7 +91,7 @@ type Placement struct {
 	// Only a placement that comes from a Topology has these two. moves holds the partitions whose
 	// owners are changing. stamps holds the partition epoch of each partition: the epoch in which
 	// its ownership last changed. In the names of fields and methods, a partition epoch is called a
-	// stamp.
+	// stamp, which is unrelated to the timestamp version.Stamp. Move and Stamp are in quorum.go.
 	moves  map[Partition]*Ownership // see Move
 	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
 
@@ -329,12 +330,13 @@ func (p *Placement) Owns(id NodeID, part Partition) bool {
 	return slices.Contains(p.Owners(part), id)
 }
 
-// Owned returns the partitions that a member owns, in ascending order.
+// Owned returns the partitions that a member owns, in ascending order. Those are exactly the ones
+// that it shares with itself.
 func (p *Placement) Owned(id NodeID) []Partition { return p.Shared(id, id) }
 
 // HoldsData reports whether a member owns at least one partition. In the placement of a Topology, a
-// member may own none: for example while it joins, or as the standby node of a cluster of two
-// members, whose other member stores all partitions.
+// member may own none: for example while it joins, or in a cluster of two members in which the
+// other member stores all partitions. The member without data is then called the standby node.
 func (p *Placement) HoldsData(id NodeID) bool {
 	i, isMember := p.index[id]
 	return isMember && len(p.held[i]) > 0

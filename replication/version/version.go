@@ -23,11 +23,12 @@ import (
 // one, replicas would discard the new write as already seen. Each start of a node is therefore a
 // new incarnation, and so a new actor.
 //
-// There is one exception, without which every restart could add an entry to the clock of a key. A
-// clean shutdown forgets nothing, and the node records it on disk. If all shutdowns since an
-// earlier incarnation were clean, and the clock of a key already has that incarnation's actor, a
-// write reuses that actor with a higher sequence number. Any other write gets the current actor.
-// The exact conditions are in replication/internal/member/replica/actor.go.
+// A new actor adds an entry to the clock of each key that it writes, so clocks could grow with
+// every restart. To limit that, there is one exception. A clean shutdown forgets nothing, and the
+// node records it on disk. If all shutdowns since an earlier incarnation were clean, and the clock
+// of a key already has that incarnation's actor, a write reuses that actor with a higher sequence
+// number. Any other write gets the current actor. The exact conditions are in
+// replication/internal/member/replica/actor.go.
 type Actor uint64
 
 // MakeActor returns the actor for a node number and an incarnation. An actor that writes has an
@@ -117,8 +118,8 @@ func (c Clock) Compare(o Clock) Order {
 // Merge returns the smallest clock that covers both c and o. The result may alias either of them.
 func (c Clock) Merge(o Clock) Clock { return (*Arena)(nil).mergeClocks(c, o) }
 
-// mergeClocks implements [Clock.Merge]. It takes memory from the [Arena], or from the heap if the
-// receiver is nil.
+// mergeClocks implements [Clock.Merge]. It takes memory from the [Arena], a reusable allocator
+// (arena.go), or from the heap if the receiver is nil.
 func (a *Arena) mergeClocks(c, o Clock) Clock {
 	switch c.Compare(o) {
 	case Equal, After:

@@ -36,7 +36,7 @@ func (t *turn) overload(c *cluster) error {
 		return err
 	}
 
-	g.closedLoop(slices.Max(t.callers), time.Second) // writes the keys
+	g.closedLoop(slices.Max(t.callers), time.Second) // its random writes populate the keys
 	for _, x := range c.nodes {
 		if err := c.limitCPU(x, t.cpuPercent); err != nil {
 			return fmt.Errorf("cannot limit the CPU time of a node; run as root: %w", err)
@@ -84,8 +84,9 @@ func (t *turn) overload(c *cluster) error {
 	return nil
 }
 
-// generator sends GETs and synced PUTs in equal numbers. It uses the transport directly, because
-// the retries of a client would hide the refusals and change the offered rate.
+// generator sends GETs and PUTs in equal numbers. The PUTs have the default durability, so they are
+// synced. It uses the transport directly, because the retries of a client would hide the refusals
+// and change the offered rate.
 type generator struct {
 	ctx      context.Context
 	clients  []*netquic.Client // one for each node
@@ -145,7 +146,7 @@ func newGenerator(c *cluster, keys int, deadline time.Duration) (*generator, err
 	return g, nil
 }
 
-// outcomes counts the requests of one window.
+// outcomes counts the requests of one window. Its probes also include those of the warm-up.
 type outcomes struct {
 	offered, succeeded, refused, late, failed atomic.Int64
 	downReports, failedProbes                 atomic.Int64
@@ -180,8 +181,9 @@ func (g *generator) send(due time.Time, n *outcomes) {
 	}
 }
 
-// measure runs load for a warm-up, in which the queues fill, and then for the window. load must
-// count each request in the outcomes that current returns when the request is due, and stop at nil.
+// measure runs load for a warm-up, in which the queues fill, and then for the window. The function
+// current returns the outcomes of the present phase, or nil at the end. load must call it whenever
+// a request is due, count the request in the result, and stop if that is nil.
 func (g *generator) measure(window time.Duration, load func(current func() *outcomes)) *outcomes {
 	warmUp := new(outcomes)
 	measured := new(outcomes)

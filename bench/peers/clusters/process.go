@@ -28,7 +28,7 @@ type process struct {
 	*os.Process
 	name     string
 	args     []string      // with the path of the program
-	expected chan struct{} // closed before the process is killed
+	expected chan struct{} // closed before the process is killed, so that its exit is no failure
 	exited   chan struct{}
 }
 
@@ -54,7 +54,9 @@ func (g *group) command(name string, args ...string) *exec.Cmd {
 	return cmd
 }
 
-// start starts a server, with its output in the file NAME.log.
+// start starts a server, with its output in the file NAME.log. If the group has a core, the process
+// is pinned to it, unless it is the driver, the only process that is not a server. Pinning builds a
+// new command, which keeps only the arguments of cmd.
 func (g *group) start(name string, cmd *exec.Cmd) (*process, error) {
 	if g.core != "" && name != driverName {
 		cmd = g.command("taskset", append([]string{"--cpu-list", g.core}, cmd.Args...)...)
@@ -135,7 +137,8 @@ func (g *group) close() {
 	_ = os.RemoveAll(g.dir)
 }
 
-// cpu returns the CPU time of the running processes and of this one, which is the client of a peer.
+// cpu returns the CPU time of the running processes and of this one, which acts as the client when
+// another store than kvd (a peer) is measured.
 func (g *group) cpu() time.Duration {
 	total := cpuTime(os.Getpid())
 	for _, p := range g.processes {
@@ -162,6 +165,6 @@ func cpuTime(pid int) time.Duration {
 	var t unix.Timespec
 	// Linux encodes the ID of that clock as the complement of the PID, followed by three bits for
 	// the type. Type 2 is CPUCLOCK_SCHED.
-	_ = unix.ClockGettime(int32(^pid<<3|2), &t) // fails only after an exit, which start reports
+	_ = unix.ClockGettime(int32(^pid<<3|2), &t) // fails only after an exit, which launch reports
 	return time.Duration(t.Nano())
 }

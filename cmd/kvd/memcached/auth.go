@@ -9,13 +9,27 @@ import (
 	"kvd/replication/access"
 )
 
-// logIn handles a command of a client that is not authenticated. In memcached's text protocol, a
-// client logs in with a storage command whose value is "USER SECRET". logIn refuses any other
-// command. Commands that need no authentication, such as those of SASL, do not reach it.
+// This file authenticates clients and checks their rights. The binary protocol logs in with SASL
+// (saslLogIn). The text protocol has no login command: a client sends a storage command whose value
+// is "USER SECRET". What happens to such a command depends on the state of the client:
+//
+//   - If the client has no access yet, every storage command is a login; see logIn.
+//   - A client also has access without a login, if it has a certificate or the server requires no
+//     authentication. Its storage commands are data, unless the value looks like credentials
+//     (isLogin). divertLogin (session.go) then replaces the command with loginCommand or, if the
+//     client has already sent a command with keys, with lateLoginCommand.
+//
+// All logins end in checkSecret. Each command also has a frontend.Need, which says who may run it:
+// for example any client (Nothing), any authenticated one (User), or an administrator (Admin).
+
+// logIn handles a command of a client that is not authenticated. It treats a text storage command
+// as a login, and refuses any other. Commands that need no authentication, such as those of SASL,
+// do not reach it.
 func logIn(s *session, q *request) (*reply, error) {
 	if !q.isTextStorage() {
-		// The client may have gained access since the command was parsed. The command is still
-		// refused, because it was parsed with the limits of an unauthenticated client.
+		// Commands are parsed before they run, and the client may have gained access in between.
+		// The command is still refused, because it was parsed with the limits of an unauthenticated
+		// client, such as maxPasswordBytes for a value (reader.go).
 		err := s.caller.Allow(frontend.User)
 		if err == nil {
 			err = access.ErrUnauthenticated
@@ -37,6 +51,10 @@ func (q *request) isTextStorage() bool {
 }
 
 // checkSecret logs the client in. It delays a failure.
+//
+// If the server has neither a shared secret nor users enabled, every client has access. Credentials
+// then succeed without effect, except for the valid token of a user, which does log that user in.
+// Caller.Expects is false in exactly the case that has no effect.
 func (s *session) checkSecret(user, secret string) error {
 	if s.caller.IsAuthenticated() && !s.caller.Expects(user, secret) {
 		return nil // a client with credentials can use a memcached server that requires none
@@ -71,8 +89,9 @@ func saslLogIn(s *session, q *request) (*reply, error) {
 }
 
 // isLogin reports whether a command of a client that already has access has the form of a login,
-// even of one that would fail. Such a client has a certificate, has logged in before, or has got
-// its token before users are enabled. Its secret must not be stored as a value.
+// even of one that would fail. Such a client has a certificate, has logged in before, or is
+// configured with a user's token although the server does not require one yet. Its secret must not
+// be stored as a value.
 func (s *session) isLogin(q *request) bool {
 	if !q.isTextStorage() || len(q.value) > maxPasswordBytes {
 		return false
@@ -84,12 +103,13 @@ func (s *session) isLogin(q *request) bool {
 
 var (
 	loginCommand = &serverCommand{needs: frontend.Nothing, do: textLogIn}
-	// lateLoginCommand refuses a login after a command with keys. It may be meant as data, so the
-	// reply STORED could be false.
+	// lateLoginCommand refuses a login that follows a command with keys. Such a client may really
+	// want to store the value, and would take the reply STORED of a login to mean that it has.
 	lateLoginCommand = refused(errLateLogin)
 )
 
-// need returns what the caller needs for the request.
+// need returns the access that the request requires. For a command on keys, that depends on what it
+// does with them. "stats reset" requires more than the other forms of stats.
 func (q *request) need() frontend.Need {
 	switch {
 	case q.server == nil:
@@ -122,8 +142,9 @@ func (q *request) isWithin(scope *access.Scope) bool {
 }
 
 // CountAuthorized returns how many requests at the start of reqs are allowed, and why the next one
-// is not. It runs for every pipeline, so it calls authorize only for the requests that scope does
-// not clearly allow.
+// is not. scope is a summary of the caller's current rights, from frontend.Caller.Scope, which is
+// cheap to test. CountAuthorized runs for every pipeline, so it calls authorize, which has the last
+// word and gives the reason, only for the requests that scope does not allow.
 func (s *session) CountAuthorized(reqs []request, scope access.Scope) (n int, refusal error) {
 	for i := range reqs {
 		if q := &reqs[i]; (scope.AllowsAll() && q.server == nil) || q.isWithin(&scope) {
@@ -142,7 +163,7 @@ func (s *session) audit(q *request, result error) {
 		return
 	}
 	name := q.server.name
-	if q.server.needs != frontend.Admin { // the subcommand has selected the rule
+	if q.server.needs != frontend.Admin { // only the subcommand is administrative: "stats reset"
 		name += " " + string(q.words[0])
 	}
 	s.caller.Audit(name, result)

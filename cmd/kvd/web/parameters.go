@@ -19,7 +19,7 @@ func (h handler) parameters(r *http.Request) (url.Values, error) {
 		return nil, nil
 	}
 
-	// A semicolon separates nothing here, and may be part of a prefix as it may be of a key.
+	// ParseQuery rejects semicolons, but a key or a prefix may contain them, so escape them first.
 	q, err := url.ParseQuery(strings.ReplaceAll(r.URL.RawQuery, ";", "%3B"))
 	if err != nil {
 		return nil, badRequest("%v", err)
@@ -48,7 +48,8 @@ func listOf(r *http.Request, name string) (elements []string) {
 	return elements
 }
 
-// switchOf parses a Boolean parameter, which is true if it is present without a value.
+// switchOf parses a Boolean parameter, which is true if it is present without a value, and false if
+// it is absent. Get returns "" in both cases, so Has tells them apart at the end.
 func switchOf(q url.Values, name string) (bool, error) {
 	isOn, err := strconv.ParseBool(cmp.Or(q.Get(name), "true"))
 	if err != nil {

@@ -14,8 +14,9 @@ import (
 // Test nodes listen in a range below the ports of the demo and the ephemeral ports of the kernel.
 // The range is divided into blocks, because a node uses more than the port that it is given: nodes
 // that join it without --listen take port+2, port+4 and so on, and each of them serves HTTP at
-// daemon.HTTPPortOffset above its own port. With this block size, none of those ports is the first
-// port of another block.
+// daemon.HTTPPortOffset (80) above its own port. With blocks of 25, the HTTP ports are at the
+// offsets 5, 7, 9 and so on of a later block, so for up to ten nodes none is the first port of a
+// block.
 const (
 	firstPort  = 10000
 	portBlocks = 400

@@ -26,7 +26,7 @@ const (
 // the small run Recent and shares Items, because copying the items of a full memtable takes
 // milliseconds.
 func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work int) {
-	added := n - len(r.Items)
+	added := n - len(r.Items) // includes the nodes that are already in r.Recent
 	if added > min(maxRecent, len(r.Items)/mergeFraction) {
 		return r.Extend(to, n, false, step)
 	}
@@ -43,10 +43,11 @@ func (r *Run) ExtendRecent(to uint32, n int, step *SortStep) (next *Run, work in
 // Extend returns a run with the items of r and the nodes that follow them in the arena, up to the
 // word offset to. It also returns the work done, in entries sorted. n is the expected number of
 // nodes in the result. isLongLived marks a run that lives as long as its memtable, such as that of
-// a flush. See [NewRun] for both, and for step.
+// a flush. [NewRun] explains n, isLongLived and step further.
 //
 // If there are few new nodes, only those are sorted. With isLongLived set, all nodes are, because a
-// flush must detect a node that was corrupted since the previous sort.
+// flush must detect a node that was corrupted since the previous sort. A new walk of the arena can
+// then find another number of nodes than were committed, which the flush checks.
 func (r *Run) Extend(to uint32, n int, isLongLived bool, step *SortStep) (next *Run, work int) {
 	added := max(n-len(r.Items), 0)
 	if isLongLived || added > len(r.Items)/mergeFraction {
@@ -69,7 +70,7 @@ func (r *Run) Extend(to uint32, n int, isLongLived bool, step *SortStep) (next *
 		at := r.find(remaining, item.Head, key)
 		merged.Items = append(append(merged.Items, remaining[:at]...), item)
 		remaining = remaining[at:]
-		step.visited(bits.Len(uint(len(remaining))))
+		step.visited(bits.Len(uint(len(remaining)))) // about the steps of a binary search
 	}
 	merged.Items = append(merged.Items, remaining...)
 	return merged, added + n/copiesPerSort

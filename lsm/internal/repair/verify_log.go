@@ -13,10 +13,17 @@ import (
 	"kvd/wal"
 )
 
-// This file is the part of [Verify] that checks logs: the WAL, and a manifest that is corrupt. A
-// log is a sequence of checksummed frames (see package wal). Each frame records its position in the
-// log, and the position up to which the log had been synced. A gap between frames is corruption
-// only if it lies before a synced position. Otherwise a crash may have left it.
+// This file is the part of [Verify] that checks logs. It checks the WAL, and verify.go also calls
+// reportGaps for a manifest that cannot be read, which has the same format. A log is a sequence of
+// checksummed frames (see package wal). Each frame records its position in the log, and the
+// position up to which the log had been synced. A gap between frames is corruption only if it lies
+// before a synced position. Otherwise a crash may have left it.
+//
+// A Layout (inspect.go) holds what the manifest says about the WAL. LogSegment is the oldest
+// segment that recovery needs, and LogStart is the position of its first record. LogEnd is the end
+// of the WAL after a clean Close, which has synced it, and otherwise 0.
+//
+// checker.report ignores a nil error, so results are passed to it unchecked.
 
 // logFile is an open WAL segment or manifest. Both have the same format.
 type logFile struct {
@@ -131,7 +138,8 @@ func (c *checker) reportGaps(files []logFile, l *Layout, batches bool) {
 		g.gaps = append(g.gaps, *g.tail)
 	}
 
-	// A gap after the last sync is a torn write, which a crash may leave.
+	// A gap after the last sync is a torn write, which a crash may leave. The message says "WAL"
+	// even if the log is a manifest.
 	for _, at := range g.gaps {
 		if at.pos < g.synced {
 			c.report(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
@@ -161,7 +169,13 @@ type gap struct {
 	pos    wal.Pos
 }
 
-// scanFile records the gaps in f, and between the previous file and f.
+// scanFile records the gaps in f, and between the previous file and f. They are only candidates,
+// because a later frame may still raise g.synced. There are two kinds:
+//
+//   - Within a file, Next returns only a frame that continues the previous one. If there is none,
+//     Resync searches for a later valid frame, and what it has jumped over is a gap.
+//   - The end of a file looks the same whether or not frames were lost there. It is kept in g.tail,
+//     and becomes a gap unless the first frame of the next file continues at that position.
 func (g *gapFinder) scanFile(f logFile) {
 	r, err := wal.NewReader(f.segment)
 	if err != nil {
@@ -183,14 +197,15 @@ func (g *gapFinder) scanFile(f logFile) {
 		}
 
 		if !more {
-			g.tail = &gap{f.name, at, g.end}
+			g.tail = &gap{f.name, at, g.end} // the next frame, if there is one, decides
 			return
 		}
 
 		frame := r.Frame()
 
-		// pos is where the frame should begin. Without a previous frame, it is just before this
-		// one.
+		// pos is where the frame should begin. Without a previous frame that is unknown, but any
+		// missing records lie before this frame. The position just before it represents them, so
+		// that their gap is reported if the log was synced at least up to this frame.
 		pos := g.end
 		if pos == wal.NoPos {
 			pos = max(frame.Pos, 1) - 1
@@ -203,6 +218,7 @@ func (g *gapFinder) scanFile(f logFile) {
 			g.gaps = append(g.gaps, *g.tail)
 		}
 
+		// Sequence numbers must be consecutive only if no records are missing before this frame.
 		g.follows = g.follows && !jumped && frame.Pos == pos
 		g.tail = nil
 		g.end = frame.End()

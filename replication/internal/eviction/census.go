@@ -97,8 +97,9 @@ func (e *Evictor) takeCensus(ctx context.Context, b *bucket) (*census, error) {
 		s := &c.samples[i]
 		s.written = e.writtenBy(s.part, s.at, now)
 		if s.read == 0 && s.at <= b.requested[s.part] {
-			// This node has asked to evict the key's position before, and the key has survived. The
-			// partition leader must thus know of a read that this node has not seen.
+			// b.requested is the position up to which this node has last asked to evict. The key
+			// lies below it and has survived, so the partition leader must know of a read that this
+			// node has not seen.
 			s.read = now
 		}
 	}
@@ -133,9 +134,12 @@ func (c *census) nextSample() *sample {
 	return nil
 }
 
-// warmUpStart returns the time since which the newest 5% (warmUpShare) of the keys have been
-// written. A partition leader knows only the reads that it has served. If it has served since
-// before that time, it is assumed to have seen a read of each key that is in constant use.
+// warmUpStart returns the time by which a node must have become a partition's leader in order to
+// know which keys are in constant use. A leader knows only the reads that it has served, so
+// deferIfLeaderIsNew (victims.go) postpones eviction under a more recent one.
+//
+// The result is the time since which the newest 5% (warmUpShare) of the keys have been written. A
+// key in constant use is assumed to have been read during that period.
 func (c *census) warmUpStart() time.Duration {
 	var times []time.Duration
 	for _, s := range c.samples {
@@ -151,17 +155,18 @@ func (c *census) warmUpStart() time.Duration {
 }
 
 // selection describes the keys to evict: those that have expired, and those at or below the
-// position upTo of their partition that have not been read after cutoff.
+// position upTo of their partition that have not been read after cutoff. A position tells only when
+// a key was written, so cutoff is needed to spare old keys that are still being read.
 type selection struct {
 	upTo       [ring.Partitions]cas.At
 	hasExpired [ring.Partitions]bool
 	cutoff     time.Duration
 }
 
-// idle converts the cutoff to an age. The partition leader, which sees the reads, spares a key
-// whose last read is more recent than that age. Times count from the start of this node, and a
-// cutoff of 0 stands for any earlier time. The result is then so large that every read of which the
-// leader knows spares a key.
+// idle converts the cutoff to an age: how long a key must have gone unread in order to be evicted.
+// The partition leader, which sees the reads, applies it. Times count from the start of this node,
+// so a cutoff of 0 stands for an unknown time before that start. The result is then so large that
+// every read of which the leader knows spares a key.
 func (s *selection) idle(now time.Duration) time.Duration {
 	const year = 365 * 24 * time.Hour
 	if s.cutoff == 0 {
@@ -170,8 +175,9 @@ func (s *selection) idle(now time.Duration) time.Duration {
 	return now - s.cutoff
 }
 
-// weight returns the bytes that evicting the sample frees. That is 0 for a tombstone. Only raising
-// a floor removes a tombstone, and the node may have to evict with deletes instead.
+// weight returns the bytes that evicting the sample is sure to free. A tombstone is removed only if
+// the node evicts by raising a floor. The node may have to use deletes instead, so a tombstone
+// counts as 0.
 func (s *sample) weight() float64 {
 	if s.isTombstone {
 		return 0
@@ -196,7 +202,10 @@ func choose(samples []sample, share float64) *selection {
 		wanted += share * s.weight()
 	}
 
-	// Among keys of the same age, as after a restart, each partition loses its oldest.
+	// Many keys can have the same age, as after a restart. Their positions order them within a
+	// partition, but are not comparable between partitions. rank scales them to a fraction, which
+	// as a tie-breaker interleaves the partitions, so that each loses the same share of its oldest
+	// keys.
 	slices.SortFunc(samples, func(a, b sample) int { return cmp.Compare(a.at, b.at) })
 	for i := range samples {
 		s := &samples[i]
@@ -209,6 +218,8 @@ func choose(samples []sample, share float64) *selection {
 	})
 	chosen := new(selection)
 	for _, s := range samples {
+		// Once the goal is reached, stop at the next live key. Taking the tombstones before it
+		// evicts no further sample.
 		if wanted <= 0 && !s.isTombstone {
 			break
 		}

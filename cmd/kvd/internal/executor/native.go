@@ -11,12 +11,20 @@ import (
 	"kvd/replication/client"
 )
 
-// This file runs commands on a standalone node, in native transactions; see the package comment.
-// They are available only while the rule of the bucket, which sets its consistency policy, is
-// linearizable. A view is a transaction that only reads, and an update may also write.
+// This file runs commands on a standalone node, in native transactions, which work directly on its
+// store. A view is a transaction that only reads. It takes no lock, and reads each key on its own.
+// An update holds the store's lock, so it sees a consistent state and may also write.
+//
+// A front end keeps all its keys in one bucket, whose rule sets the consistency policy. Native
+// transactions are available only while that rule is linearizable (HasNativeTxns in route.go).
+//
+// A memory.Meter reserves the memory that commands need. If that is not available, the attempt
+// fails with memory.ErrShort, and Meter.Retry waits for the memory and repeats it.
 
-// transactBatch executes a prefix of b in a native transaction. If the disk has no room for all its
-// writes, the first command runs alone, so that reads and deletes still succeed.
+// transactBatch executes a prefix of b in a native transaction, for which b.Transact calls
+// [Executor.Transact]. If the disk has no room for all its writes, the first command runs alone, so
+// that reads and deletes still succeed. KeepFirst drops the other commands from b. It returns false
+// if there are none or the batch must be atomic, which ends the recursion.
 func (x *Executor) transactBatch(ctx context.Context, b frontend.Batch) error {
 	err := b.Meter().Retry(ctx, b.Transact)
 	if errors.Is(err, client.ErrDiskFull) && !frontend.IsInDoubt(err) && b.KeepFirst() {
@@ -31,11 +39,15 @@ func (x *Executor) transactBatch(ctx context.Context, b frontend.Batch) error {
 func (x *Executor) Transact(ctx context.Context, o frontend.TxnOptions,
 	do func(frontend.Txn) error) error {
 	switch {
-	case o.IsSlow: // it takes no lock, and is conditional on its reads instead
+	case o.IsSlow:
+		// The transaction has proved too slow to hold the lock, which blocks all other writes. It
+		// runs as an optimistic transaction instead, like a job in a cluster (runHere in
+		// executor.go). The argument true lets the job read the declared keys of its command ahead.
 		return o.Meter.Retry(ctx, func() error {
 			return x.runHere(ctx, jobOf(&frontend.Command{Options: o, Do: do}, true))
 		})
 	case o.IsReadOnly && o.Atomicity == frontend.AtomicityNone:
+		// Only reads that need no consistent snapshot can use a view. Others need the lock.
 		return x.view(o.Meter, do)
 	}
 	limited := frontend.WithStoreTimeout(ctx)
@@ -50,8 +62,9 @@ func (x *Executor) view(meter *memory.Meter, do func(frontend.Txn) error) (err e
 }
 
 // TryView runs reads for an event loop. A step that would wait for a disk fails with
-// replication.ErrWouldBlock. TryView returns false if do fails or would have to wait for a sync;
-// the caller then discards its results.
+// replication.ErrWouldBlock. A read may also see a write that is not durable yet, and its result
+// must not be sent before that write is synced. TryView returns false in that case, and if do
+// fails. The caller then discards its results.
 func (x *Executor) TryView(do func(frontend.Txn) error) bool {
 	var err error
 	isDurable := x.node.TryView(func(t *replication.Txn) { err = x.runNative(t, nil, do) })
@@ -79,9 +92,10 @@ func (x *Executor) runInTime(ctx context.Context, t *replication.Txn, meter *mem
 	return x.runNative(t, meter, do)
 }
 
-// runNative checks the rule again, because only the lock of an update keeps it from changing. A
-// view may overlap a change, but the bucket is empty at that moment, so the view can miss only
-// writes that began after it.
+// runNative runs do in t. HasNativeTxns was true when this route was chosen, but the bucket's rule
+// may have changed since, so runNative checks it again. The lock of an update then keeps it from
+// changing. A view may overlap a change, but only an empty bucket can change its rule, so the view
+// can miss only writes that began after it.
 //
 // It does not repeat do after memory.ErrShort, because transactBatch repeats the batch.
 func (x *Executor) runNative(t *replication.Txn, meter *memory.Meter,
@@ -92,7 +106,9 @@ func (x *Executor) runNative(t *replication.Txn, meter *memory.Meter,
 	if meter != nil {
 		t.SetReadMemory(meter)
 	}
-	// If --max-feature-level rules out sorted sets in pages, HeldTxn makes commands avoid them.
+	// A large sorted set is normally split into pages, a format that needs a recent feature level.
+	// holdsLevel means that --max-feature-level holds the node below that level. The wrapper
+	// HeldTxn tells the commands so, and they avoid that format.
 	if x.holdsLevel {
 		return do(frontend.HeldTxn{Txn: t})
 	}

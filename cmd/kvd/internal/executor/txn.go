@@ -20,11 +20,11 @@ const maxReadBytes = 64 << 20
 // uncommitted is the version of a buffered write. No stored value has it.
 const uncommitted = math.MaxUint64
 
-// txn implements frontend.Txn, which describes its exported methods. It is an optimistic
+// txn implements frontend.Txn, which describes most of its exported methods. It is an optimistic
 // transaction: it reads through a source and buffers its writes. The source embeds the txn and
 // commits it, and is either a snapshot (snapshot.go), which commits all keys atomically, or an
-// eachKey (eachkey.go), which sends a request for each key. A txn never judges expiry by the local
-// clock: a value that the store returns has not expired.
+// eachKey (eachkey.go), which sends a request for each key. A value that the store returns counts
+// as not expired, whatever the clock says. Only buffered writes are compared with [txn.Now].
 //
 // It uses these terms:
 //
@@ -32,8 +32,12 @@ const uncommitted = math.MaxUint64
 //     that key is unchanged.
 //   - A key that is read with Peek is not checked. It relies on a guard, which is a checked key
 //     that changes whenever it does. For example, the root of a large hash guards its pages.
-//   - A command is one call of run. It may contain several commands of a client, as a MULTI does.
-//     Each of those is a step, whose writes can be rolled back separately.
+//   - A command is one call of run, and a txn may run several, a batch, before it commits. A
+//     command may consist of several requests of a client, as a MULTI does. Each of those is a
+//     step, whose writes can be rolled back separately. (frontend.Txn calls such a request a
+//     command.)
+//   - A version identifies a stored value, and is 0 for an absent key. A revision also exists for
+//     an absent key, so it reveals that a key was created and deleted again.
 type txn struct {
 	source  source
 	store   frontend.Store
@@ -49,10 +53,14 @@ type txn struct {
 	caches   ring.CacheBuckets // see frontend.CacheOf
 
 	isAtomic bool // see frontend.IsAtomic
-	isNoted  bool // the commit may have to carry the command's result; see maxNotedResult
-	guardsAt int  // when the latest guard was read: the highest readAt of any condition so far
+	// isNoted means that the commit may have to carry the command's result, so that the next
+	// partition leader can respond with it if this node fails; see noteResults in batch.go.
+	isNoted bool
+	// guardsAt is the highest entry.readAt of any checked key. Any of them may be a guard, so no
+	// guard was read later than this.
+	guardsAt int
 
-	pages sortedPages
+	pages sortedPages // whether to store sorted sets in pages; see sortedpages.go
 
 	readErr error        // the first failed read; it fails the whole command
 	stepErr error        // fails only the current step
@@ -92,7 +100,7 @@ type entry struct {
 	isDone  bool   // the write has been applied, so a retry skips it
 
 	// Only for a snapshot, which numbers its read requests and uses those numbers as times.
-	readAt int // the request since which the snapshot knows of every change, if was is current
+	readAt int // the request that has read was, or has written it without a condition
 	seenAt int // the last request that has confirmed was
 }
 
@@ -201,6 +209,7 @@ func (t *txn) failRead(err error) { t.readErr = cmp.Or(t.readErr, err) }
 
 func (t *txn) IsAtomic() bool { return t.isAtomic }
 
+// Bytes counts only the values that were read, and not the buffered writes.
 func (t *txn) Bytes() int { return t.bytes }
 
 // find returns the entry of a key, or nil.
@@ -283,8 +292,8 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		all[i] = t.entryOf(key)
 	}
 	t.source.peek(slices.DeleteFunc(slices.Clone(all), func(k *entry) bool {
-		// A key that was read before the latest guard may have changed unnoticed, and is read
-		// again.
+		// A guard reveals only the changes after it was read. A key that was read before the latest
+		// guard may have changed in between, and is therefore read again.
 		isGuarded := k.isRead && k.readAt >= t.guardsAt
 		return k.isWritten || k.isChecked || isGuarded
 	}))
@@ -314,6 +323,7 @@ func (t *txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	})
 }
 
+// Revision returns the version of a key that exists, and the revision of an absent one.
 func (t *txn) Revision(key []byte) uint64 {
 	k := t.at(key)
 	if k.isWritten { // by an earlier command of the batch
@@ -349,7 +359,9 @@ func (t *txn) TTL(key []byte) (ttl int64, exists bool) {
 	return max(h.Expires-t.Now(), 1), true
 }
 
-// written returns a buffered write as a later read of the transaction sees it.
+// written returns a buffered write as a later read of the transaction sees it: as absent if it has
+// expired. A write that keeps the stored expiry time is exempt, because the store has returned that
+// value as not expired.
 func (t *txn) written(k *entry) replication.Held {
 	switch {
 	case k.ttl > 0:
@@ -364,11 +376,13 @@ func (t *txn) Put(key, value []byte, expires int64) {
 	k := t.at(key)
 	next := replication.Held{Value: value, Expires: expires, Version: uncommitted}
 	switch {
-	// The command passes back the expiry time that it has read from a buffered PutFor.
-	case k.ttl > 0 && expires > 0 && expires == k.next.Expires: // it keeps the TTL of a PutFor
+	case k.ttl > 0 && expires > 0 && expires == k.next.Expires:
+		// The command passes back the expiry time that it has read from a buffered PutFor, so the
+		// write keeps that TTL.
 		t.write(k, next, k.ttl)
-	// This transaction has created the key, and now gives it an expiry time in the past.
 	case k.next.Version > 0 && k.was.Version == 0 && expires > 0 && expires <= t.Now():
+		// This transaction has written a key that was absent or has not been read, so it may have
+		// created it. The new expiry time is in the past.
 		t.Delete(key) // which records for WATCH that the key has existed
 	default:
 		t.write(k, next, 0)

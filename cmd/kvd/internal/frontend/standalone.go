@@ -17,6 +17,7 @@ type standaloneStore struct {
 
 // Standalone returns the Store of a standalone node.
 func Standalone(n *replication.Node) Store {
+	// The client calls the node in-process, whatever the address, so "here" is only a placeholder.
 	here := func(string) (client.Caller, error) { return nodeCaller{n}, nil }
 	return standaloneStore{client.NewClusterClient([]string{"here"}, here, nil), n}
 }
@@ -48,6 +49,8 @@ func (a standaloneStore) Start(requests []*Request) {
 		if isDone {
 			r.receive(resp)
 		} else {
+			// The read cannot be served at once. This error tells the caller to use Get; see
+			// Store.Start.
 			r.Done(replication.Held{}, client.ErrOverloaded)
 		}
 	}
@@ -75,11 +78,13 @@ func (a standaloneStore) put(puts []*Request) {
 	})
 }
 
-// Ring sends no request, so it also works while the node refuses requests.
+// Ring always reports that there is no cluster. It sends no request, so it also works while the
+// node refuses requests.
 func (standaloneStore) Ring(context.Context) (wire.Ring, error) {
 	return wire.Ring{}, client.ErrNoCluster
 }
 
+// PutAll overrides the method of the cluster client in order to write all pairs atomically.
 func (a standaloneStore) PutAll(ctx context.Context, pairs []client.Pair, o client.WriteOptions,
 	done func(i int)) error {
 	err := a.node.PutAll(ctx, pairs, o)

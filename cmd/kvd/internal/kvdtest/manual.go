@@ -7,7 +7,8 @@ import (
 )
 
 // ManualPages returns the README and every page of the manual, relative to the root directory of
-// the module. The language of a code block decides how the tests check it:
+// the module. The tests in cmd/kvd/docs_test.go and systemtest/manual_linux_test.go check these
+// pages, and the language of a code block decides how:
 //
 //	sh       runs unchanged; all blocks of a page run in the same shell
 //	go       a program runs at its position in the page, and a fragment is compiled

@@ -24,7 +24,8 @@ const (
 	inBoth       = "different"
 )
 
-// concurrentHashes limits the large collections that are in memory.
+// concurrentHashes limits the large collections that are in memory. In the names of this file, a
+// hash is any Redis collection that package hashpages stores: a hash, a set or a sorted set.
 const concurrentHashes = 8
 
 // listDifferences calls report for each key that differs. It writes nothing.
@@ -45,7 +46,7 @@ func (m *mirror) listDifferences(ctx context.Context,
 		err := s.scan(ctx, m.prefix, allPartitions(), func(tasks []*task) error {
 			c := copier{source: m.source, target: m.target, isLinearizable: isLinearizable}
 			return c.findDifferences(ctx, tasks, func(key []byte, kind string) error {
-				if (kind == onlyInTarget) != (s == m.target) {
+				if (kind == onlyInTarget) != (s == m.target) { // the other scan reports this kind
 					return nil
 				}
 				return report(key, kind)
@@ -100,7 +101,7 @@ func kindOf(t *task) string {
 func (c *copier) compareOnly(ctx context.Context, t *task) {
 	switch {
 	case t.err != nil || t.source == nil: // there are no two states to compare
-	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "": // a large collection
+	case c.isLinearizable && ownerOfRoot(t.key, t.source) != "": // a large collection; see parts.go
 		t.differs, t.err = c.compareFields(ctx, t.key)
 	default:
 		_, isEqual := compare(*t.source, t.target)
@@ -108,9 +109,9 @@ func (c *copier) compareOnly(ctx context.Context, t *task) {
 	}
 }
 
-// compareFields compares a large collection, whose root does not identify its fields. Package
-// hashpages defines the root, which is the value of the key itself, and the pages that hold the
-// fields.
+// compareFields compares a large collection field by field. Its root, the value of the key itself,
+// does not contain the fields, so a comparison of the roots says nothing about them. The fields are
+// in pages; see package hashpages.
 func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, err error) {
 	want, root, err := readHash(ctx, c.source, key)
 	if err != nil {
@@ -133,7 +134,9 @@ func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, e
 		}), nil
 }
 
-// readHash returns the fields of a hash of either format, sorted by name, and the state of its key.
+// readHash returns the fields of a hash, sorted by name, and the state of its key. The hash may be
+// a single value or divided into pages. It is read with settledRead (side.go), a strict and synced
+// read.
 func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, replication.Held,
 	error) {
 	fields, held, err := hashpages.Read(func(keys [][]byte) ([]replication.Held, error) {

@@ -25,8 +25,10 @@ import (
 // they exist.
 //
 // A task (copier.go) is the comparison of one key, and holds the key's state on both sides. A part
-// is an internal key of a large Redis collection; see parts.go. tagCopier defines quiet tags and
-// captures.
+// is an internal key of a large Redis collection (parts.go), but the field heldTag.part is a
+// partition. A round is one request to the source's change feed. It is called current if the feed
+// has then delivered every write that was acknowledged before the round began. tagCopier (tags.go)
+// defines quiet tags and captures.
 
 const (
 	// maxHeldBytes limits the changes that wait for a consistent state of their hash tags.
@@ -41,10 +43,12 @@ const (
 // errHeld is the error of a task that waits for the other changes of its hash tag.
 var errHeld = errors.New("the key waits for its hash tag")
 
-// tagOf returns the hash tag with which a key other than a part is written. An idempotency record,
-// which lets a repeated write be recognized, belongs to the tag of the key that was written. The
-// record's key normally consists of that key and a suffix. If the written key exceeds
-// access.MaxPrefixBytes, it does not, so the prefix is used only if it has the same partition.
+// tagOf returns the hash tag with which a key other than a part is written.
+//
+// An idempotency record, which lets a repeated write be recognized, belongs to the tag of the key
+// that was written. The record's key is that key, cut to access.MaxPrefixBytes, followed by a
+// suffix that starts with "\x00kvd". The cut may remove the tag. If what remains lies in another
+// partition than the record, it is of no use, and the record gets the tag of its own key.
 func tagOf(key []byte) string {
 	if ring.IsIdempotencyRecord(key) {
 		written := key[:bytes.LastIndex(key, []byte("\x00kvd"))]
@@ -61,9 +65,9 @@ type heldTag struct {
 	part  ring.Partition
 	tasks []*task
 
-	busyRounds int // current rounds in which the tag was not quiet
+	busyRounds int // how many current rounds (see above) have found that the tag was not quiet
 	createdAt  time.Time
-	touchedAt  time.Time // no read of either side is later
+	touchedAt  time.Time // all held keys of the tag had been read, on both sides, by this time
 	// isInconsistent means that the target may have a state of the tag that the source never had.
 	isInconsistent bool
 
@@ -72,7 +76,8 @@ type heldTag struct {
 	captureErr error
 }
 
-// differs reports whether there is anything to write.
+// differs reports whether there is anything to write. It first has decide (plan.go) update the
+// fields want and differs of each task, because values may have expired while they were held.
 func (g *heldTag) differs() bool {
 	decide(g.tasks, time.Now())
 	return slices.ContainsFunc(g.tasks, func(t *task) bool { return t.differs })
@@ -121,6 +126,7 @@ func (h *heldTags) touch(name string) *heldTag {
 	return g
 }
 
+// heldBytes estimates the memory of a held task, for the limit maxHeldBytes.
 func (t *task) heldBytes() int { return heldTaskBytes + 3*len(t.key) + bytesOf(*t.source) }
 
 // add holds a task that has the states of both sides. It replaces those of an earlier task.
@@ -129,8 +135,9 @@ func (h *heldTags) add(t *task) {
 	t.key = slices.Clone(t.key)
 	t.source = cloneValues(t.source)
 	for i, data := range t.source.All {
-		// The sweeper of each side deletes unused parts after a deadline. If the target's did so
-		// before the source's, the parts would be copied again, so the deadline is removed.
+		// Each side runs a hashpages.Sweeper, which deletes the parts of a deleted collection after
+		// a deadline. If the target's did so before the source's, the parts would be copied again,
+		// so the deadline is removed.
 		t.source.All[i] = hashpages.WithoutDeadline(t.key, data)
 	}
 
@@ -188,9 +195,9 @@ func (h *heldTags) release(tags []*heldTag) {
 	}
 }
 
-// nameAll is called when every key outside the held tags is known to be equal on both sides. Only
-// those tags can then be inconsistent. It marks them all, which replaces the statement that unnamed
-// tags may be inconsistent.
+// nameAll is called when every key outside the held tags is known to be equal on both sides. Any
+// unnamed tag that is still inconsistent must then be one of the held tags. It is not known which,
+// so nameAll marks them all as inconsistent, after which there are no unnamed tags.
 func (h *heldTags) nameAll() {
 	for _, g := range h.byName {
 		g.isInconsistent = true

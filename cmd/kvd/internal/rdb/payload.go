@@ -21,8 +21,9 @@ const (
 	footerBytes = 2 + 8
 	// payloadVersion is that of Redis 5, so that all later versions accept the payloads of kvd.
 	payloadVersion = 9
-	// maxPayloadMemory limits a decoded payload, which compression can make 88 times as large. It
-	// allows about 250,000 short strings, because other writes wait while they are stored.
+	// maxPayloadMemory limits a decoded payload, which LZF compression can make 88 times as large
+	// (maxLZFRatio in scan.go). Other writes wait while the value is stored, so the limit is low:
+	// about 250,000 short strings.
 	maxPayloadMemory = 16 << 20
 )
 
@@ -48,6 +49,7 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 
 	end := len(payload) - footerBytes
 	version := binary.LittleEndian.Uint16(payload[end:])
+	// Valkey 9 numbers its format 80, far above the versions of Redis.
 	if (version > maxVersion && version != valkeyVersion) ||
 		binary.LittleEndian.Uint64(payload[end+2:]) != checksum(payload[:end+2]) {
 		return Value{}, ErrFooter
@@ -64,6 +66,8 @@ func DecodePayload(payload []byte, reserve func(bytes int) bool) (Value, error) 
 	s := scanner{in: bufio.NewReader(bytes.NewReader(payload[1:end])), crc: crc64jones.New(),
 		maxSize: maxPayloadMemory, reserve: reserve}
 	v, err := s.readValue(payload[0], true) // true: decode the value instead of skipping it
+	// s.err is the first error of the scanner itself, after which it reads only zeros. It therefore
+	// takes precedence over err, the result of decoding what was read.
 	switch {
 	case s.err != nil || s.offset != int64(end-1):
 		return Value{}, ErrFormat
@@ -112,7 +116,9 @@ func DumpSortedSet(members []collection.Member) []byte {
 	return appendFooter(b)
 }
 
-// appendLength is the inverse of scanner.length for numbers below 2^32.
+// appendLength is the inverse of scanner.length for numbers below 2^32. Unlike the footer, a length
+// is big-endian. Its first bits select the size: 00 for 6 bits, 01 for 14 bits, and the byte 0x80
+// for the 32 bits that follow.
 func appendLength(b []byte, n int) []byte {
 	switch {
 	case n < 1<<6:

@@ -82,7 +82,7 @@ func New(self ring.NodeID, ids []ring.NodeID, incarnation uint32, interval time.
 		}
 		m.numbers[id.Number()] = i
 		m.table = append(m.table, member{id: id, number: id.Number(),
-			detector: detector{mean: interval}})
+			detector: detector{mean: interval}}) // its silence counts from the time 0
 	}
 	m.table[m.self].incarnation = incarnation
 	return m
@@ -100,10 +100,11 @@ func (m *Membership) SetConfirmation(on bool) { m.skipConfirmation = !on }
 // own incarnation and heartbeat.
 func (m *Membership) SetUndecided(undecided bool) { m.undecided = undecided }
 
-// SetEmpty sets whether this node's store is empty. A node that is both empty and undecided omits
-// its own row from the table that it sends. Its peers conclude from the missing row that it has no
-// data from an earlier incarnation. A peer that has lost its own disk then need not wait for data
-// from this node; see [Membership.Gossip] and [HasNoEarlierData] in message.go.
+// SetEmpty sets whether this node's store is empty. A node that starts with an empty disk must copy
+// the data of its peers before its reads count, but it need not wait for a peer that has no data
+// either. A node that is both empty and undecided therefore omits its own row from the table that
+// it sends, which tells its peers that it has no data from an earlier incarnation; see
+// [Membership.Gossip] and [HasNoEarlierData] in message.go.
 func (m *Membership) SetEmpty(empty bool) { m.empty = empty }
 
 // SetIncarnation replaces the incarnation that was passed to New, after this node has had to take a

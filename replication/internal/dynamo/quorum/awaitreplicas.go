@@ -15,9 +15,10 @@ import (
 // maxAwaitTime limits the delay, in case the message to a responsive replica was lost.
 const maxAwaitTime = 2 * time.Second
 
-// awaits reports whether the write should wait for t, instead of responding without it. Until it
-// responds, a write is checked every env.CheckInterval, so the wait ends at least that long before
-// the deadline.
+// awaits reports whether the write should wait for t, instead of responding without it. The write
+// notices the end of the wait only at its next check, up to env.CheckInterval later. The wait
+// therefore ends two intervals before the deadline, which leaves at least one for the response. It
+// also ends if t has become unresponsive or has disconnected (IsResponseLost).
 func (p *putOp) awaits(e *env.Env, t *target) bool {
 	if !p.op.AwaitReplicas || t.state != targetWaiting || !e.IsResponsive(t.node) {
 		return false
@@ -26,8 +27,8 @@ func (p *putOp) awaits(e *env.Env, t *target) bool {
 	return e.Now.Since < until && !e.IsResponseLost(t.node, max(t.sent, p.began))
 }
 
-// onlyAwaits reports whether the write waits for t although it has succeeded. A fallback replica
-// for t would then be useless.
+// onlyAwaits reports whether the write already has its quorum, but still waits for t. A fallback
+// replica for t would then be useless.
 func (p *putOp) onlyAwaits(e *env.Env, t *target) bool {
 	if !p.awaits(e, t) {
 		return false

@@ -10,7 +10,8 @@ import (
 	"kvd/replication/ring"
 )
 
-// AntiEntropy finds the writes that this node lacks although no hint and no read has told it so.
+// AntiEntropy compares this node's data with that of the other replicas in the background, to find
+// the writes that it has missed. It catches those that hinted handoff and read repair do not.
 //
 // Every replica keeps a Merkle tree for each of its partitions. The root of that tree is a hash of
 // all objects of the partition, so two replicas with equal roots have the same data. A partition is
@@ -70,8 +71,9 @@ type peerPartition struct {
 	part ring.Partition
 }
 
-// The flags of a summary or of roots. Older releases reject a message with an unknown bit, so most
-// of these reuse a bit that has another meaning in other kinds of messages.
+// The flags of a summary or of roots. This file uses only the names on the left. Those on the right
+// merely select a bit, and their meaning in other kinds of messages does not apply here. Bits are
+// reused because older releases reject a message with an unknown one.
 const (
 	flagResponse = env.FlagReply
 	// flagCurrentRelease means that the sender repairs by partition streams, as version 0.5 and
@@ -288,38 +290,36 @@ func (ae *AntiEntropy) compareRoots(from ring.NodeID, m *env.Message) {
 // holds the flags of the peer's response. hasDiffered means that the partition already had an entry
 // in differsSince before this round, and the parameter since is the time in that entry.
 //
-// Apart from the two cases for older releases, the rules are, in order of precedence:
+// The rules are, in order of precedence:
 //
 //  1. Repair if this node is refilling an empty disk.
 //  2. Wait if hints are expected.
 //  3. Repair if this node may have missed writes during a restart or an outage.
 //  4. Wait if the peer is the one that is behind.
 //  5. Otherwise, repair once the difference has lasted too long to be a write in flight.
+//
+// The two cases that test isOlderRelease apply only in a cluster with a peer of version 0.4 or
+// earlier. Such a peer repairs this node in its own rounds, so a stream is needed less often.
 func (ae *AntiEntropy) isRepairDue(at peerPartition, flags uint8, since time.Duration,
 	hasDiffered bool) bool {
 	e := ae.env
 	isOlderRelease := flags&flagCurrentRelease == 0
 	switch {
 	case isOlderRelease && e.Link(at.peer).Older && !isBeingWritten(e, at.part):
-		// The peer appears to run version 0.1, which may be unable to serve a stream. No flag
-		// identifies that version, so two are combined:
+		// The peer appears to run version 0.1, which may be unable to serve a stream, so leave the
+		// repair to the peer's own rounds. They postpone a partition that is being written, so such
+		// a partition goes on to the rules below. If those request a stream that the peer cannot
+		// serve, the stream times out, and a later round decides again.
 		//
-		//   - isOlderRelease: the peer runs version 0.4 or earlier.
-		//   - Link.Older: the peer has a fixed member list. Any version may have one, but version
-		//     0.1 supports nothing else.
-		//
-		// The peer's own rounds repair this node too, so no stream is needed.
-		//
-		// Those rounds postpone a partition that is being written, so such a partition is left to
-		// the rules below. If they request a stream that the peer cannot serve, the stream times
-		// out, and a later round decides again.
+		// No flag identifies version 0.1. It is inferred from a version of at most 0.4
+		// (isOlderRelease) together with a fixed member list (Link.Older). Any version may have
+		// such a list, but 0.1 supports nothing else.
 		return false
 
 	case len(ae.catchUp.awaited[at.part]) > 0 && ae.catchUp.isUnreceived(at):
-		// Rule 1. The first condition means that this node has started with an empty disk, and
-		// still awaits the partition's data from some owner. Until it has that data, its reads of
-		// the partition do not count toward a quorum. The second condition means that this
-		// particular peer is one whose data it has not received yet.
+		// Rule 1. After a start with an empty disk, awaited lists the owners from which this node
+		// must copy a partition before its reads of it count toward a quorum (catchup.go). That
+		// list is not empty yet, and this peer's data is among what has not been received.
 		return true
 
 	case flags&flagHintsPending != 0 || ae.repairs.awaitsHints():
@@ -372,6 +372,7 @@ func announceHints(e *env.Env, to ring.NodeID) {
 // parameters list the previous owners (was) and the new ones (is).
 func (ae *AntiEntropy) followOwners(part ring.Partition, was, is []ring.NodeID) {
 	for _, id := range slices.Concat(was, is) {
+		// Links has an entry for each current peer. A previous owner may have left the cluster.
 		if id != ae.env.Self && ae.env.Links[id] != nil {
 			ae.setShared(id, part, slices.Contains(is, id) && slices.Contains(is, ae.env.Self))
 		}

@@ -100,6 +100,7 @@ func (hh *Handoff) tick() {
 	}
 
 	for _, kind := range replica.HintKinds {
+		// A target is new if its number of pending hints has risen from zero since the last tick.
 		for _, number := range kind.Counts(hh.env.Replica).TakeNewTargets() {
 			hh.begin(number, kind)
 		}
@@ -169,8 +170,8 @@ func (h *targetHandoff) tick(e *env.Env) {
 		h.passBegan = e.Now.Since
 	}
 
-	// If the target has been rejecting writes, the window shrinks to a few hints, or to none during
-	// a pause; see repairBackoff.
+	// If the target has been rejecting writes, the [Backoff] limits how many it may be sent, which
+	// is its credit. The window then shrinks to a few hints, or to none during a pause.
 	window := min(h.window, h.handoff.backoff.repairCredit(h.node))
 	if window == 0 {
 		return
@@ -279,9 +280,11 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 	// dropped whenever it cannot simply be delivered.
 	switch {
 	case !e.IsLinearizable(hint.Key) || replica.IsEncodedLegacy(hint.Key, hint.Object):
-		// The key has no Paxos record. Either its bucket is not linearizable, or it is the key that
-		// is reserved for the partition's commit record (cas.CommitKey), but still holds an
-		// ordinary value that a client wrote under a release without that reservation.
+		// The key has no Paxos record to send, normally because its bucket is not linearizable.
+		//
+		// The second condition concerns the key of the partition's commit record (cas.CommitKey).
+		// Early releases did not reserve that key, so it may still hold an ordinary value from a
+		// client.
 		return true
 	case !h.acceptors[hint.Part].canVote:
 		return true // the local record may be outdated; see acceptorState
@@ -289,11 +292,12 @@ func (h *targetHandoff) isObsolete(e *env.Env, hint *replica.Entry) bool {
 		return true // one of the two nodes is no longer a replica
 	}
 
-	// A hint is normally deleted when a response with the ID of its message arrives. Version 0.4
-	// and earlier, which lack the protocol SelectiveStreams, omit that ID in the response to a
-	// record. A hint for such a target would stay forever, so it is obsolete. The exception is a
-	// target that has not reported its release on its current connection (ReleaseStale), because it
-	// may have been upgraded.
+	// A hint is deleted when a response with the ID of its message arrives. Version 0.4 and earlier
+	// omit that ID in the response to a record, so a hint for such a target would stay forever, and
+	// is dropped. Those versions are recognized by their lack of the protocol SelectiveStreams.
+	//
+	// ReleaseStale means that the target has not reported its release on its current connection. It
+	// may have been upgraded, so its hints are kept.
 	return e.LacksProtocol(h.node, env.SelectiveStreams) && !e.Link(h.node).ReleaseStale
 }
 
@@ -356,7 +360,8 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 	}
 
 	// The time of a window ends with its last acknowledgment. Deleting its hints is throttled local
-	// work, which says nothing about the target.
+	// work, which says nothing about the target. If there was nothing to send, there was no
+	// acknowledgment either, so took is not positive and the window grows.
 	took := h.acked - h.began
 	if took > 0 && (h.fastest == 0 || took < h.fastest) {
 		h.fastest = took
@@ -382,8 +387,8 @@ func (h *targetHandoff) windowDone(e *env.Env) {
 }
 
 // isActive reports whether a node has pending hints whose delivery is making progress. Anti-entropy
-// then waits, because it would send the same objects. A stalled handoff does not count, although it
-// stays in the list Handoff.active.
+// then waits, because it would send the same objects. This is stricter than being in the list
+// Handoff.active, which also contains the handoffs that have stalled.
 func (hh *Handoff) isActive(id ring.NodeID) bool {
 	if replica.PendingHints(hh.env.Replica, id.Number()) == 0 || hh.env.Off.Hints ||
 		hh.backoff.onlyDeletions(id) {
@@ -391,7 +396,8 @@ func (hh *Handoff) isActive(id ring.NodeID) bool {
 	}
 
 	// The handoff has stalled if nothing has happened for long: the node has not connected, no hint
-	// has been deleted, and the node has not reported a full disk.
+	// has been deleted, and the node has not reported a full disk. Such a report delivers nothing,
+	// but shows that the node still responds.
 	lastEvent := hh.env.Link(id).Since
 	for _, kind := range replica.HintKinds {
 		if h := hh.targets[hintQueue{id, kind}]; h != nil {

@@ -7,13 +7,16 @@ import (
 )
 
 const (
-	// maxSenderWaitMillis limits the delay that a sender's throttle can impose on a receiver.
+	// maxSenderWaitMillis limits the delay that a sender's throttle can impose on a receiver; see
+	// stream_receiver.go.
 	maxSenderWaitMillis = 10_000
 	rateCheckInterval   = time.Second
 )
 
-// followRateSettings passes the cluster's settings for the lowest and the highest transfer rate to
-// the throttle, which paces this node's partition streams.
+// followRateSettings passes the cluster's settings for the lowest and the highest transfer rate, in
+// bytes per second, to the throttle, which paces this node's partition streams. The throttle
+// enforces the highest rate, and the scheduler of background work guarantees the lowest. The
+// settings exist only from the feature level ring.ClusterSettings on.
 func (s *Services) followRateSettings() {
 	e := s.env
 	if e.Now.Since < s.nextRateCheck {

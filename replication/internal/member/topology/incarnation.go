@@ -17,16 +17,26 @@ import (
 // that has lost its disk has forgotten it, and therefore queries its peers for the latest one that
 // they know.
 //
-// Config.Fresh is set from a start with an empty disk until the new incarnation is stored.
-// Env.Ready is set once the node may use its incarnation. Env.Known.Turn is the version of the
-// node's topology.
+// Such a node starts with Config.Fresh set and Env.Ready clear, and passes through these states:
+//
+//  1. querying, which the constructor in topology.go sets for a node that is not ready. The node
+//     gossips, and keeps minIncarnation above every incarnation that its peers report of it. The
+//     query ends when all peers have responded, or after Config.FreshWait.
+//  2. raising: the node stores its new incarnation on disk.
+//  3. Ready: the node may use the incarnation, and Fresh is cleared.
+//
+// After a timeout, the node relies on the peers that have responded. If another one later reports a
+// higher incarnation, the node stops being ready and returns to step 2.
+//
+// Config.Empty is separate from these states, and means that the store holds no data.
+// Env.Known.Turn is the version of the node's topology.
 
 // Incarnation drives gossip, and tracks the query for this node's earlier incarnations.
 type Incarnation struct {
 	env     *env.Env
 	catchUp CatchUp
 
-	querying       bool                 // the node is not ready until the peers have responded
+	querying       bool                 // the node waits for its peers' responses or the timeout
 	heardVersion   uint64               // latest topology version that a peer has reported
 	responded      map[ring.NodeID]bool // peers that have responded to the query
 	minIncarnation uint32               // lower bound from the peers' responses
@@ -58,10 +68,14 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 	// The ID of a gossip message is the sender's topology version. A peer that runs kvd 0.1, which
 	// supports only fixed member lists, sends 0; see env.Link.Older.
 	ic.env.Link(from).NoteRelease(m.ID == 0)
-	if m.ID == 0 { // that release sends no reports
+	if m.ID == 0 {
+		// Later releases report which feature level they support, but this one never will. Forget
+		// any level that the peer has reported before.
 		ic.env.RecordPeerLevel(from, 0)
 	}
-	if m.ID > ic.env.Known.Turn { // the outdated node asks, so that it gets only one copy
+	// The outdated node asks for the newer topology. If its peers sent it unasked, it would get a
+	// copy from each of them.
+	if m.ID > ic.env.Known.Turn {
 		ic.env.AskTopology(from)
 		ic.heardVersion = max(ic.heardVersion, m.ID)
 	}
@@ -86,6 +100,7 @@ func (ic *Incarnation) gossipMessage(from ring.NodeID, m *env.Message) {
 	// A node that is not ready has not used its incarnation yet, so an equal one is from the past.
 	current := ic.env.Replica.Incarnation()
 	isForgotten := reported > current || (reported == current && !ic.env.Ready)
+	// The largest number has no successor, and one below minIncarnation is already accounted for.
 	if isForgotten && reported < math.MaxUint32 && reported >= ic.minIncarnation {
 		ic.env.Counts.LivesForgotten++
 		ic.env.Ready = false
@@ -110,7 +125,8 @@ func (ic *Incarnation) checkIncarnationQuery() {
 
 // confirmIncarnation makes the node's incarnation durable once the query has ended. The node
 // assigns no dots until then. The only member of a new cluster is ready from the start, but must
-// confirm too, or its next start would wait for the nodes that have joined since.
+// store its incarnation too. Otherwise it would be Fresh at its next start as well, and would wait
+// for the responses of the nodes that have joined since.
 func (ic *Incarnation) confirmIncarnation() {
 	isConfirmed := ic.env.Ready && !ic.env.Config.Fresh
 	if isConfirmed || ic.querying || ic.raising {
