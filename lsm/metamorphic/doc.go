@@ -38,7 +38,7 @@
 // # List format
 //
 // A list is a text file with one operation per line, so a failing list can be saved and replayed.
-// This list uses every operation, has no "options" lines, and passes:
+// This list, which has no "options" lines, uses every operation and passes:
 //
 //	put db "k" 30:7 sync
 //	put db "\x00"*3+"\xff" 70000:8 nosync
