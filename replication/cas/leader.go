@@ -73,8 +73,9 @@ type Leader struct {
 	// effect; see package attempt. The function appends the note to dst. Its other parameters are:
 	//
 	//   - version, the position at which the new record is first proposed.
-	//   - base, the state that the record replaces. That is the previous version together with the
-	//     purge generation, because a key without a record always has the version 0.
+	//   - base, the state that the record replaces: its version and the purge generation. A key
+	//     without a record always has the version 0, so only the generation tells a key that is
+	//     still absent from one that has been written, deleted and purged since.
 	//   - requests, among which the writes of the record have [Request.IsProposed] set.
 	AppendNote func(dst []byte, version At, base KeyState, requests []*Request) []byte
 	// Survey is a callback with which an eviction asks the caller to list the local acceptor's
@@ -236,13 +237,13 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		// failure is the same as a lost response.
 	case m.Verdict == Later:
 		// The acceptor has rejected the request, of whatever kind, because its promise does not
-		// match. Despite the name of the verdict, that promise may be for a later, the same or an
-		// earlier round.
+		// match. The verdict Later covers every such mismatch, not only a later round.
 		l.handleOtherPromise(from, m)
 	case m.Kind == Promised && m.Holder != l.Proposer:
-		// The acceptor has granted a Promise, but not one that this Leader has sent. A recovering
-		// acceptor or an earlier incarnation of this node has requested a round with the same
-		// number. The response says nothing about this Leader's own request, so it is ignored.
+		// This Leader is not the only sender of Promises on its node. An earlier incarnation may
+		// have sent one, and the local acceptor sends one to close a round when it recovers (see
+		// AcceptorRecovery). If that was for a round with the same number, the response arrives
+		// here. It says nothing about this Leader's own request, so it is ignored.
 	case m.Kind == Promised:
 		// The acceptor has granted this Leader's Promise.
 		l.repeatIfLagging(from)
@@ -267,7 +268,8 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 func (l *Leader) handlePromised(from ring.NodeID, m *Message, now int64) {
 	l.promised = appendUnique(l.promised, from)
 	l.gen = max(l.gen, m.Gen)
-	// A promise carries the acceptor's commit record, if it has one; see the package comment.
+	// A promise says whether the acceptor has a commit record, the trace of a transaction that an
+	// earlier leader may have left unfinished. If so, the committer deals with it first.
 	if hasCommitRecord := m.Record.At != 0; hasCommitRecord {
 		l.commits.isRecordReported = true
 	}

@@ -36,7 +36,8 @@ type layer struct {
 	weight       int    // total length of the lists that have no parts
 }
 
-// Cuts reports whether there is a cut in [from, to). Nil means that there are no cuts.
+// Cuts reports whether there is a cut in [from, to). Nil means that there are no cuts, but
+// [Layers.Merged] does not accept it.
 type Cuts func(from, to sstable.Seq) bool
 
 func newLayer(list compaction.RangeTombstones, oldest, newest sstable.Seq) *layer {
