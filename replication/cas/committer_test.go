@@ -7,6 +7,7 @@ import (
 	"reflect"
 	"testing"
 
+	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -207,6 +208,7 @@ func TestCommitKeySelectsItsPartition(t *testing.T) {
 func FuzzDecodeCommit(f *testing.F) {
 	seed := appendCommitEntry(nil, "a", &Record{Version: 1 << 24, Value: []byte("v"), Expires: 5})
 	f.Add(appendCommitEntry(seed, "b", &Record{Version: 1<<24 + 1, Deleted: true}))
+	f.Add([]byte("\x02\x010\x01\x010\x010\x0100\x01\x0100\x01")) // with floors
 	f.Fuzz(func(t *testing.T, value []byte) {
 		entries, err := DecodeCommit(value)
 		if err != nil || len(entries) == 0 {
@@ -216,8 +218,9 @@ func FuzzDecodeCommit(f *testing.F) {
 		for _, e := range entries {
 			encoded = appendCommitEntry(encoded, string(e.Key), &e.Record)
 		}
+		_, writes, _ := floor.Cut(value) // the floors that may precede them are not entries
 		if again, err := DecodeCommit(encoded); err != nil || !reflect.DeepEqual(again, entries) ||
-			!bytes.Equal(encoded, value) {
+			!bytes.Equal(encoded, writes) {
 			t.Errorf("%x decodes to %+v, which encodes to %x", value, entries, encoded)
 		}
 	})
