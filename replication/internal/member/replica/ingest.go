@@ -306,7 +306,7 @@ func (in *ingestion) areAdjacent(a, b *Work) bool {
 
 // writeOverlay locks the partitions, and adds to b everything that depends on their state. This
 // cannot deadlock: only an ingestion waits for the lock of a partition while it holds another, and
-// it takes them in ascending order.
+// it acquires them in ascending order.
 func (in *ingestion) writeOverlay(b *lsm.Batch) error {
 	for ; in.locked < len(in.parts); in.locked++ {
 		in.objects.lock(in.parts[in.locked].part)
