@@ -28,9 +28,9 @@ import (
 //   - A commit (commit.go) appends a batch to the WAL and inserts it into the active memtable
 //     (memtable.go). Each write gets the next sequence number. It becomes visible when that number
 //     is published.
-//   - A flush (flush.go) writes a frozen memtable to an SSTable, and a compaction (compact.go)
-//     merges SSTables. Both end by installing an edit (install.go): they append the change to the
-//     manifest, and make a new set of SSTables, a version (version.go), current.
+//   - A flush (flush.go) writes a frozen memtable to an SSTable, and a compaction (compact.go,
+//     compact_run.go) merges SSTables. Both end by installing an edit (install.go): they append the
+//     change to the manifest, and make a new set of SSTables, a version (version.go), current.
 //   - A read (get.go, iter.go) uses a read state (readstate.go), which is an immutable view of the
 //     memtables and a version. A goroutine, the cleaner, frees what only old states have used.
 //
