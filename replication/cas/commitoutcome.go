@@ -1,0 +1,168 @@
+package cas
+
+import (
+	"maps"
+	"slices"
+
+	"kvd/replication/internal/linear/floor"
+)
+
+// This file acts on the outcome of a commit record: it completes or fails the batch. For a new
+// leader, it instead continues the recovery of the record that earlier leaders have left. The type
+// committer (committer.go) describes the stages.
+
+// finishRecord acts on the result of a Learn or an Accept of the commit record.
+func (c *committer) finishRecord(l *Leader, result exchangeResult) {
+	if result == undecided {
+		return
+	}
+
+	c.isDirty = true
+	switch {
+	case result == learned:
+		// An earlier leader may have left a later commit record on a minority that the Learn has
+		// missed. This leader is about to change keys that the transactions in that record have
+		// checked, so it must never be chosen. Proposing the learned record again outranks it.
+		next := l.reproposal(c.record.rec)
+		base := KeyState{Version: c.record.rec.Version}
+		c.record.notes = l.appendVersionNote(nil, next.Version, base, nil)
+		c.record.propose(l, next, nil)
+	case result == chosen && c.isRecovering:
+		c.recovered(l)
+	case result == chosen:
+		c.committed(l)
+	case result == failed && c.isRecovering:
+		c.failRecovery(l, c.record.failure(l))
+	case result == failed:
+		c.failRecord(l)
+	}
+}
+
+// committed is called when the proposed commit record has been chosen. It completes the batch and
+// starts to apply its writes. No earlier commit record can be chosen any more, so it also releases
+// the keys that have no entry in this one.
+func (c *committer) committed(l *Leader) {
+	for _, k := range c.chosenEntries {
+		k.hasEntry = false // set again below if the new record has an entry too
+		c.touch(k)
+	}
+
+	for _, k := range c.held {
+		if k.isWritten {
+			k.rec = k.next
+			k.isWritten = false
+			k.isApplied = false
+			l.reportChosen(k.name, &k.rec)
+			c.startApply(l, k)
+		}
+		k.isHeld = false
+		c.touch(k)
+	}
+
+	previous := c.chosenEntries
+	c.chosenEntries = c.proposedEntries
+	c.proposedEntries = emptied(previous)
+	c.unappliedBytes = 0
+	for _, k := range c.chosenEntries {
+		k.hasEntry = true
+		if !k.isApplied {
+			c.unappliedBytes += k.entryBytes()
+		}
+	}
+
+	l.Done = append(l.Done, c.batch...)
+	c.version = c.record.next.Version
+	c.isRecordChosen = true
+	c.batch = emptied(c.batch)
+	c.held = emptied(c.held)
+	l.removals.committed(l)
+}
+
+// failRecord fails the batch when no quorum is possible for the commit record. An acceptor may have
+// stored that record, and a later leader could still get it chosen. The keys of the batch therefore
+// stay held until a later record is chosen. They can still be read.
+func (c *committer) failRecord(l *Leader) {
+	why := c.record.failure(l)
+	isRefusedByAll := c.record.isRefusedByAll(l)
+	for _, r := range c.batch {
+		if isRefusedByAll {
+			r.IsProposed = false // no acceptor has the record, so the outcome is known
+		}
+		l.fail(r, why)
+	}
+	c.batch = nil
+	l.removals.commitFailed(why)
+
+	for _, k := range c.held {
+		k.isWritten = false
+		k.next = Record{}
+	}
+
+	// Other requests were waiting for this record too: those that need a key that it would have
+	// released and, if it was the first record, all transactions that write.
+	for _, k := range slices.Concat(c.held, c.chosenEntries) {
+		c.failBlocked(l, k, why)
+	}
+	if !c.isRecordChosen {
+		c.failTxns(l, why, func(r *Request) bool { return !r.IsRead })
+	}
+}
+
+// recovered starts to serve the partition, once the commit record that earlier leaders have left
+// has been chosen in this round.
+func (c *committer) recovered(l *Leader) {
+	rec := c.record.next
+	c.record.rec = Record{} // it may be large, and would stay in memory for the rest of the round
+	entries, err := DecodeCommit(rec.Value)
+	if err != nil {
+		c.failRecovery(l, err)
+		return
+	}
+
+	c.isRecovering = false
+	c.isRecordChosen = true
+	c.version = rec.Version
+
+	// Replicas delete the records below a floor only after a later commit record has told them
+	// that the floor was chosen. The previous leader may not have got that far.
+	floors, _, _ := floor.Cut(rec.Value) // cannot fail, because DecodeCommit has decoded them
+	l.removals.adopt(floors)
+	if floors.Changes > 0 && !floors.IsChosen {
+		c.requestRecord()
+	}
+
+	// It is unknown which entries the previous leader has applied, so all are applied again.
+	for _, e := range entries {
+		k := c.lockOf(e.Key)
+		k.rec = e.Record
+		k.isKnown = true
+		k.hasEntry = true
+		c.chosenEntries = append(c.chosenEntries, k)
+		c.unappliedBytes += k.entryBytes()
+
+		// The key is not free, so the requests that wait for it move to the queue of its lock.
+		if active := l.keys[k.name]; active != nil {
+			k.queue = active.queue
+			active.queue = nil
+			l.releaseIfIdle(active)
+		}
+		c.startApply(l, k)
+		c.touch(k)
+	}
+
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		l.startKey(l.keys[name], c.now)
+	}
+}
+
+// failRecovery fails all requests, because none can be served without the commit record.
+func (c *committer) failRecovery(l *Leader, why error) {
+	c.isRecordDue = false
+	c.failTxns(l, why, func(*Request) bool { return true })
+	for _, r := range l.removals.takeWaiting() {
+		l.fail(r, why)
+	}
+	for _, name := range slices.Sorted(maps.Keys(l.keys)) {
+		l.keys[name].failQueue(l, why)
+	}
+}
