@@ -23,7 +23,9 @@
 // and by calls of its method Wake. Times of type time.Duration are readings of Env.Now.Since.
 //
 //	mode.go         the state of one shard, and the handlers of its events
-//	request.go      routing one request, and responding to it
+//	request.go      routing one request, and submitting it to the local leader
+//	forward.go      forwarding a request to the leader on another node
+//	response.go     responding to a request
 //	leader.go       driving a cas.Leader, and passing its messages to the acceptors
 //	confirm.go      confirming the leader's round for reads
 //	failover.go     choosing the leader; see also slowleader.go

@@ -1,0 +1,117 @@
+package linear
+
+import (
+	"fmt"
+
+	"kvd/replication/cas"
+	"kvd/replication/internal/member/env"
+	"kvd/replication/wire"
+)
+
+// This file ends a casOp (request.go). It converts the result of the local leader, or a failure, to
+// a response, and sends that response.
+
+// ErrNotAsRead rejects a write whose causal context is outdated. It wraps ErrBadRequest, because
+// released clients know that status.
+var ErrNotAsRead = fmt.Errorf("%w: the key has changed since it was read; read it again",
+	wire.ErrBadRequest)
+
+// fail fails the request: as in doubt if it may have been applied, and otherwise as unavailable. A
+// write that has only queued in a burst fails as overloaded, which clients repeat for longer.
+func (r *casOp) fail(e *env.Env) {
+	need := len(e.Place.Owners(r.part))/2 + 1
+	lacksTicket := r.attempt.ID != 0 && r.attempt.At == 0 // a leader refuses such an attempt
+	mayBeApplied := r.forwardedTo != "" && r.op.Changes() && !lacksTicket
+	if r.forwardedTo != "" {
+		e.RequestDone(r.forwardedTo, -1)
+	}
+	if r.request != nil {
+		r.request.IsCanceled = true
+		mayBeApplied = r.request.IsProposed
+	}
+
+	if mayBeApplied || r.isInDoubt {
+		e.Counts.InDoubt++
+		r.respond(e, wire.AppendOpError(nil, &wire.InDoubtError{Need: need}, true))
+		return
+	}
+	if r.isOutdated(e) && e.IsBusy() && e.QuorumReplies(r.part) {
+		e.Counts.Overloaded++
+		r.respond(e, wire.AppendOpError(nil, wire.ErrOverloaded, true))
+		return
+	}
+	e.Counts.Unavailable++
+	r.respond(e, wire.AppendOpError(nil, &wire.UnavailableError{Need: need}, true))
+}
+
+// outcomeHeadBytes is the buffer capacity for a response to a read or a write, without the value.
+const outcomeHeadBytes = 48
+
+// done handles a request that the local leader has completed. It may recycle r.
+func (r *casOp) done(e *env.Env) {
+	q := r.request
+	if q == nil || q.IsCanceled {
+		return
+	}
+
+	if q.Txn != nil && q.Err != cas.ErrOtherRound {
+		r.mode.leaderOpOf(r.part).holds.txnDone(e, r.op.Txn, q.Err == nil && !q.IsRead)
+	}
+
+	switch {
+	case q.IsFence:
+		r.fenced(e, q)
+	case q.Err == cas.ErrRoundEnded: // the write was proposed, but its outcome is unknown
+		r.request = nil
+		r.isInDoubt = true
+		r.wakeIn(e, 0) // route it later, because the leader is in the middle of a step
+	case q.Err == cas.ErrOtherRound:
+		r.conclude(e, nil) // the ticket was outdated, so the attempt was not applied
+	default:
+		size := outcomeHeadBytes + len(q.Outcome.Value)
+		r.conclude(e, r.appendResponse(e, make([]byte, 0, size), q))
+		if q.Txn == nil {
+			r.recycle()
+		}
+	}
+}
+
+// appendResponse appends the response to a request that the local leader has evaluated.
+func (r *casOp) appendResponse(e *env.Env, response []byte, q *cas.Request) []byte {
+	if q.Txn != nil {
+		return appendTxnResponse(e, response, q)
+	}
+
+	q.Outcome.Node = e.Self.Number()
+	if failed, ok := q.Err.(*wire.ConditionError); ok {
+		failed.Node = q.Outcome.Node
+		if r.op.Kind == wire.KindWrite {
+			q.Err = ErrNotAsRead
+		}
+	}
+
+	switch {
+	case q.Err != nil:
+		response = wire.AppendOpError(response, q.Err, true)
+	case q.Removal != nil:
+		response = q.Removal.Evicted.AppendTo(append(response, byte(wire.StatusOK)))
+	case r.op.IsCapture:
+		response = r.appendCapture(e, response)
+	case r.op.Kind == wire.KindRead:
+		detail := wire.Detail{Revision: q.Revision, Now: e.Clocks.ExpiryTime()}
+		response = detail.AppendTo(wire.AppendReadOutcome(response, &r.op, &q.Outcome), &r.op)
+	case r.op.Kind == wire.KindWrite:
+		response = wire.AppendWriteOutcome(response, &q.Outcome)
+	default:
+		response = wire.AppendOutcome(response, &q.Outcome)
+	}
+
+	return response
+}
+
+// respond ends the operation, and sends its response.
+func (r *casOp) respond(e *env.Env, response []byte) {
+	e.End(r.id)
+	r.endForward(e)
+	e.Respond(r.from, response)
+}
