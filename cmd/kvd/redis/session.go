@@ -91,9 +91,6 @@ func (s *session) take() error {
 		}
 
 		switch {
-		// A WATCH that fails must also abort the next EXEC.
-		case err != nil && r.command != nil && r.name == "watch":
-			r.command = refusedWatch(err)
 		case err != nil:
 			r.command = refused(err)
 		case r.name == "quit":

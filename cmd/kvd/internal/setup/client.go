@@ -126,7 +126,7 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 	}
 
 	for _, x := range r.Members {
-		if x.State != "lost" && x.Addr != "" {
+		if x.Addr != "" {
 			addrs = append(addrs, x.Addr)
 		}
 	}
