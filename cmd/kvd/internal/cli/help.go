@@ -43,9 +43,9 @@ var ServerFlagGroups = []flagGroup{
 	{"Scheduled backup", []string{"backup", "backup-every", "backup-keep", "backup-allow"}},
 }
 
-// ClientFlagGroup lists the flags that AddClientFlags defines, except for --token-file.
+// ClientFlagGroup lists the flags that AddClientFlags defines.
 var ClientFlagGroup = flagGroup{connectionFlags,
-	[]string{"addr", "timeout", "tls", "cert", "pin", "known-nodes"}}
+	[]string{"addr", "timeout", "tls", "cert", "token-file", "pin", "known-nodes"}}
 
 // GroupFlags assigns flags that are already defined to sections of the help.
 func GroupFlags(flags *pflag.FlagSet, groups ...flagGroup) {
