@@ -138,12 +138,11 @@ func (c *checker) reportGaps(files []logFile, l *Layout, batches bool) {
 		g.gaps = append(g.gaps, *g.tail)
 	}
 
-	// A gap after the last sync is a torn write, which a crash may leave. The message says "WAL"
-	// even if the log is a manifest.
+	// A gap after the last sync is a torn write, which a crash may leave.
 	for _, at := range g.gaps {
 		if at.pos < g.synced {
 			c.report(at.file, datadir.CorruptAt(at.file, at.offset, fmt.Sprintf(
-				"the records from position %d are missing, although the WAL was synced up to %d",
+				"the records from position %d are missing, although the log was synced up to %d",
 				at.pos, g.synced)))
 		}
 	}

@@ -122,8 +122,8 @@ func decodeReport(b []byte) (*report, error) {
 			p.dropped = true
 		case what == entryFailed && node != 0 && p.faulty == 0:
 			p.faulty = node
-		default: // an unknown, invalid or duplicate entry
-			d.Fail("empty report")
+		default:
+			d.Fail("unknown, invalid or duplicate entry")
 		}
 	}
 
