@@ -177,26 +177,24 @@ func TestCostTableOfMovesBesideRetainedFiles(t *testing.T) {
 	}
 }
 
-// A disk that is about to reject writes gains nothing from retained files, but must not wait for
-// the next regular check once they are released.
+// A disk that is about to reject writes gains nothing from moving the files of an iterator, but must
+// not wait for the next regular check once they are released.
 func TestLowDiskMovesFilesWhenTheyAreReleased(t *testing.T) {
 	testform.Slow(t)
-	for name, retain := range retainers {
-		withSharedVolume(t, 0.999, func(v *sharedVolume) {
-			release := retain(v)
-			v.fillTo(sharedCapacity - 1<<20)
-			time.Sleep(time.Minute)
-			if !v.DB.disk.State().IsLow || v.uploaded() > 0.1 {
-				v.t.Errorf("%s: %.2f of the database has moved in vain", name, v.uploaded())
-			}
+	withSharedVolume(t, 0.999, func(v *sharedVolume) {
+		release := retainers["an iterator"](v)
+		v.fillTo(sharedCapacity - 1<<20)
+		time.Sleep(time.Minute)
+		if !v.DB.disk.State().IsLow || v.uploaded() > 0.1 {
+			v.t.Errorf("%.2f of the database has moved in vain", v.uploaded())
+		}
 
-			release()
-			time.Sleep(10 * time.Second)
-			if v.DB.disk.State().IsLow {
-				v.t.Errorf("%s: space is still low, and %.2f has moved", name, v.uploaded())
-			}
-		})
-	}
+		release()
+		time.Sleep(10 * time.Second)
+		if v.DB.disk.State().IsLow {
+			v.t.Errorf("space is still low, and %.2f has moved", v.uploaded())
+		}
+	})
 }
 
 // A move that had to skip all SSTables counted as the one move between two regular checks.
@@ -246,6 +244,23 @@ func TestRotatingCheckpointsDoNotStopTheTier(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		if over := v.disk.UsedBytes() - sharedCapacity/2; over > excess/10 || v.uploaded() > 0.4 {
 			v.t.Errorf("the volume is %d bytes above the threshold, and %.2f has moved", over, v.uploaded())
+		}
+		check(v.t, v.Check())
+	})
+}
+
+// Shared SSTables moved only above the threshold, which a disk that rejects writes may never reach.
+func TestRotatingCheckpointsDoNotKeepADiskLow(t *testing.T) {
+	withSharedVolume(t, 0.999, func(v *sharedVolume) {
+		deleteFirst := retainers["a checkpoint"](v)
+		v.fillTo(sharedCapacity - 1<<20)
+		time.Sleep(time.Minute)
+
+		check(v.t, v.Checkpoint("second"))
+		deleteFirst()
+		time.Sleep(10 * time.Second)
+		if isLow := v.DB.disk.State().IsLow; isLow || v.uploaded() == 0 {
+			v.t.Errorf("space is low: %v; %.2f of the database has moved", isLow, v.uploaded())
 		}
 		check(v.t, v.Check())
 	})

@@ -18,7 +18,8 @@ import (
 // computes:
 //
 //   - eventually is what brings the disk usage below Tier.DiskFull. Every move counts toward it.
-//   - atOnce is what keeps the disk accepting writes. Only files that are not retained count.
+//   - atOnce is what keeps the disk accepting writes. Files that are not retained count toward it
+//     and, if those do not suffice, files that a checkpoint shares.
 
 // coldTables returns the SSTables that are due to move out, in the order in which to move them.
 // They are the cold ones and, if the disk is too full, further ones; see dueTables.
@@ -114,14 +115,13 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 
 	// A checkpoint may be kept forever, so the SSTables that it shares are the last resort. They
 	// cannot be excluded, because a program that always has a recent checkpoint shares all of its
-	// SSTables. Their moves free no space at once, so they cover only need.eventually, the part of
-	// the need that can wait.
+	// SSTables. For such a program a move is the only way to free space, so it counts toward both
+	// parts of the need, as if the file were not retained.
 	for _, t := range linked {
-		if need.eventually <= 0 {
-			hasSkipped = true
+		if need.isMet() {
 			break
 		}
-		need.countMove(t.meta, retainedByLink)
+		need.countMove(t.meta, notRetained)
 		due = append(due, t)
 	}
 	return due, hasSkipped && !need.isMet()
