@@ -2,6 +2,7 @@ package lsm
 
 import (
 	"errors"
+	"fmt"
 	"math/rand/v2"
 	"sync/atomic"
 	"testing"
@@ -96,6 +97,8 @@ type sharedVolume struct {
 	t     *testing.T
 	disk  *vfs.Mem
 	store *memoryStore
+
+	checkpoints int // made by retainers
 }
 
 const (
@@ -145,12 +148,14 @@ var retainers = map[string]func(v *sharedVolume) (release func()){
 		return func() { check(v.t, it.Close()) }
 	},
 	"a checkpoint": func(v *sharedVolume) func() {
-		check(v.t, v.Checkpoint("copy"))
+		v.checkpoints++
+		dir := fmt.Sprint("copy", v.checkpoints)
+		check(v.t, v.Checkpoint(dir))
 		return func() {
-			names, err := v.disk.List("copy")
+			names, err := v.disk.List(dir)
 			check(v.t, err)
 			for _, name := range names {
-				check(v.t, v.disk.Remove("copy/"+name))
+				check(v.t, v.disk.Remove(dir+"/"+name))
 			}
 		}
 	},
@@ -175,26 +180,6 @@ func TestCostTableOfMovesBesideRetainedFiles(t *testing.T) {
 				costs.Counts{"uploaded": v.uploaded()})
 		})
 	}
-}
-
-// A disk that is about to reject writes gains nothing from moving the files of an iterator, but must
-// not wait for the next regular check once they are released.
-func TestLowDiskMovesFilesWhenTheyAreReleased(t *testing.T) {
-	testform.Slow(t)
-	withSharedVolume(t, 0.999, func(v *sharedVolume) {
-		release := retainers["an iterator"](v)
-		v.fillTo(sharedCapacity - 1<<20)
-		time.Sleep(time.Minute)
-		if !v.DB.disk.State().IsLow || v.uploaded() > 0.1 {
-			v.t.Errorf("%.2f of the database has moved in vain", v.uploaded())
-		}
-
-		release()
-		time.Sleep(10 * time.Second)
-		if v.DB.disk.State().IsLow {
-			v.t.Errorf("space is still low, and %.2f has moved", v.uploaded())
-		}
-	})
 }
 
 // A move that had to skip all SSTables counted as the one move between two regular checks.
@@ -249,20 +234,45 @@ func TestRotatingCheckpointsDoNotStopTheTier(t *testing.T) {
 	})
 }
 
-// Shared SSTables moved only above the threshold, which a disk that rejects writes may never reach.
-func TestRotatingCheckpointsDoNotKeepADiskLow(t *testing.T) {
+// Retained SSTables moved only above the threshold, which a disk that rejects writes may never reach.
+// Each new iterator or checkpoint retained them again.
+func TestRotatingRetainersDoNotKeepADiskLow(t *testing.T) {
+	for name, retain := range retainers {
+		withSharedVolume(t, 0.999, func(v *sharedVolume) {
+			release := retain(v)
+			v.fillTo(sharedCapacity - 1<<20)
+			for range 3 {
+				time.Sleep(20 * time.Second)
+				releaseNext := retain(v)
+				release()
+				release = releaseNext
+			}
+			defer release()
+
+			time.Sleep(10 * time.Second)
+			if isLow := v.DB.disk.State().IsLow; isLow || v.uploaded() == 0 {
+				v.t.Errorf("%s: space is low: %v; %.2f of the database has moved", name, isLow, v.uploaded())
+			}
+			check(v.t, v.Check())
+		})
+	}
+}
+
+// A low disk moved its unshared SSTables first, and had only shared ones left when it filled again.
+func TestLowDiskMovesOldSharedSSTablesFirst(t *testing.T) {
 	withSharedVolume(t, 0.999, func(v *sharedVolume) {
-		deleteFirst := retainers["a checkpoint"](v)
+		retainers["a checkpoint"](v)
+		for i := sharedPairs; i < 2*sharedPairs; i++ {
+			check(v.t, v.Put(coldKey(i), coldValue(i), NoSync))
+		}
+		check(v.t, v.Compact(v.t.Context(), coldKey(sharedPairs), nil))
+
 		v.fillTo(sharedCapacity - 1<<20)
 		time.Sleep(time.Minute)
-
-		check(v.t, v.Checkpoint("second"))
-		deleteFirst()
-		time.Sleep(10 * time.Second)
-		if isLow := v.DB.disk.State().IsLow; isLow || v.uploaded() == 0 {
-			v.t.Errorf("space is low: %v; %.2f of the database has moved", isLow, v.uploaded())
+		current := v.state.Load().version
+		if oldest := current.tables[current.levels.Bottom()][0]; !oldest.inStore() {
+			v.t.Errorf("the oldest SSTable is local, although %.2f has moved", v.uploaded())
 		}
-		check(v.t, v.Check())
 	})
 }
 

@@ -11,22 +11,10 @@ import (
 //
 // The field table.remote is nil for a local SSTable. It is set for one in the object store, and
 // also for one that a restore has yet to download from a backup. table.inStore tells them apart.
-//
-// A move does not always free disk space at once. The local file is retained while an older
-// iterator is open (retainedByReader), or while a checkpoint has a hard link to it
-// (retainedByLink). The space to free, a spaceNeed, therefore has two parts, which tier_fill.go
-// computes:
-//
-//   - eventually is what brings the disk usage below Tier.DiskFull. Every move counts toward it.
-//   - atOnce is what keeps the disk accepting writes. Files that are not retained count toward it
-//     and, if those do not suffice, files that a checkpoint shares.
 
 // coldTables returns the SSTables that are due to move out, in the order in which to move them.
 // They are the cold ones and, if the disk is too full, further ones; see dueTables.
 func (tm *tierManager) coldTables(age int64) []*table {
-	// retentionFunc treats any reference to a replaced readState as an open iterator. It must
-	// therefore run before this function acquires a reference of its own.
-	retentionOf := tm.db.retentionFunc()
 	s := tm.db.acquireState()
 	if s == nil {
 		return nil
@@ -54,11 +42,9 @@ func (tm *tierManager) coldTables(age int64) []*table {
 		return cmp.Compare(a.usage.LastUsed.Load(), b.usage.LastUsed.Load())
 	})
 
-	need := tm.spaceNeed(tm.db.disk.Measure())
+	space := tm.db.disk.Measure()
 	coldBefore := age - seconds(tm.db.opts.Tier.After)
-	due, isBlocked := dueTables(tables, coldBefore, need, retentionOf)
-	tm.fill.isBlocked.Store(isBlocked)
-	return due
+	return dueTables(tables, coldBefore, tm.excessBytes(space), space.IsLow)
 }
 
 // mustStayLocal reports whether t must not be remote. That applies if it has keys at or above
@@ -72,13 +58,9 @@ func (tm *tierManager) mustStayLocal(t *table) bool {
 
 // dueTables selects the SSTables to move out, from tables, which is sorted by last use, oldest
 // first. It takes the cold ones, last used no later than coldBefore, and then further ones until
-// need is met.
-//
-// isBlocked reports that the need remains unmet and that a retained file was skipped. The selection
-// is then worth repeating soon, because the file may be released.
-func dueTables(tables []*table, coldBefore int64, need spaceNeed,
-	retentionOf func(*table) retention) (due []*table, isBlocked bool) {
-	hasSkipped := false
+// they add up to excess; see excessBytes (tier_fill.go). isLow means that the disk is about to
+// reject writes.
+func dueTables(tables []*table, coldBefore, excess int64, isLow bool) (due []*table) {
 	var linked []*table // not cold, and shared with a checkpoint; left to the second loop
 	for _, t := range tables {
 		// An SSTable with garbage (tombstones or overwritten versions) stays local, because the
@@ -90,41 +72,32 @@ func dueTables(tables []*table, coldBefore int64, need spaceNeed,
 		// If no more space is needed, only cold SSTables move. The order is by last use, so the
 		// first SSTable that is not cold ends the search.
 		isCold := t.usage.LastUsed.Load() <= coldBefore
-		if need.isMet() {
-			if !isCold {
-				break
-			}
-			due = append(due, t)
-			continue
+		if !isCold && excess <= 0 {
+			break
 		}
 
-		// Space is still needed, so an SSTable that is not cold also moves if that helps. countMove
-		// subtracts it from the parts of the need that it counts toward. A retained file does not
-		// help if only need.atOnce remains.
-		r := retentionOf(t)
-		if r == retainedByLink && !isCold {
+		// The move of a shared SSTable frees its space only when the checkpoint is deleted, so
+		// other SSTables go first. A disk that is low cannot afford that: it would be left with
+		// only shared ones, and then reject writes until the checkpoint is deleted.
+		if !isCold && !isLow && t.isLinked() {
 			linked = append(linked, t)
 			continue
 		}
-		if helps := need.countMove(t.meta, r); helps || isCold {
-			due = append(due, t)
-		} else {
-			hasSkipped = true
-		}
+
+		due = append(due, t)
+		excess -= int64(t.meta.Bytes)
 	}
 
-	// A checkpoint may be kept forever, so the SSTables that it shares are the last resort. They
-	// cannot be excluded, because a program that always has a recent checkpoint shares all of its
-	// SSTables. For such a program a move is the only way to free space, so it counts toward both
-	// parts of the need, as if the file were not retained.
+	// Shared SSTables cannot be excluded, because a program that always has a recent checkpoint
+	// shares all of its SSTables.
 	for _, t := range linked {
-		if need.isMet() {
+		if excess <= 0 {
 			break
 		}
-		need.countMove(t.meta, notRetained)
 		due = append(due, t)
+		excess -= int64(t.meta.Bytes)
 	}
-	return due, hasSkipped && !need.isMet()
+	return due
 }
 
 // hotRemoteTables returns the remote SSTables to move back: those from which lookups have read half
