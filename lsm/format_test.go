@@ -9,10 +9,12 @@ import (
 	"reflect"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/walfile"
+	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -108,6 +110,7 @@ func FuzzBatch(f *testing.F) {
 	f.Add(fromHex(f, "02 01 00 00 00 00 00 00  02 00 00 00  00 02 61 62  01 01 63 00"))
 	f.Add(fromHex(f, "01 00 00 00 00 00 00 00  ff ff ff ff  01 ff ff ff ff 0f"))
 	f.Add(fromHex(f, "08 00 00 00 00 00 00 00  02 00 00 00  02 01 61 01 63  02 01 62 00"))
+	f.Add(fromHex(f, "09 00 00 00 00 00 00 00  01 00 00 00  03 01 6b 09 76 30 30 30 30 30 30 30 30"))
 	f.Fuzz(func(t *testing.T, record []byte) {
 		ops, err := decodeBatch(record)
 		if err != nil {
@@ -125,6 +128,13 @@ func FuzzBatch(f *testing.F) {
 				b.Delete([]byte(op.key))
 			case KindDeleteRange:
 				b.DeleteRange([]byte(op.key), []byte(op.value))
+			case KindExpiring:
+				value, at := kv.SplitExpiry([]byte(op.value))
+				expires := time.Unix(0, at)
+				if expires.Unix() == 0 {
+					return // PutExpiring stores all times of the first second as one
+				}
+				b.PutExpiring([]byte(op.key), value, expires)
 			}
 		}
 		_, base, _, _ := walfile.OpenBatch(record)
