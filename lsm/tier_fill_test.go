@@ -182,8 +182,8 @@ func TestCostTableOfMovesBesideRetainedFiles(t *testing.T) {
 	}
 }
 
-// A move that had to skip all SSTables counted as the one move between two regular checks.
-func TestBlockedMoveContinuesWhenFilesAreReleased(t *testing.T) {
+// A move that had skipped all SSTables counted as the one move between two regular checks.
+func TestBriefCheckpointDoesNotPostponeTheMove(t *testing.T) {
 	withSharedVolume(t, 0.7, func(v *sharedVolume) {
 		release := retainers["a checkpoint"](v)
 		v.fillTo(sharedCapacity*7/10 + 1<<20)

@@ -18,7 +18,7 @@ import (
 //
 // A checkpoint may never be deleted. It may also be opened as a database, which then keeps the same
 // file for the sake of this one. A disk that is about to reject writes therefore does not wait: it
-// removes the kept files, and counts on none of their space.
+// removes its own links, and moves SSTables for as long as space is low.
 type linkedFiles struct {
 	mu     sync.Mutex
 	tables []*table // closed
