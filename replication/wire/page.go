@@ -202,6 +202,11 @@ func AdvancePage(op *Op, body []byte) (count int, hasMore bool, err error) {
 	// MeasureClusterPage can check the progress only of a forward scan. The nil bound disables that
 	// check, and the cases below make it for both directions.
 	count, next, err := MeasureClusterPage(body, nil, op.TellExpiry)
+
+	// op outlives the page. A bound that points into body would keep the whole page in memory,
+	// although the scan has returned that memory to its budget.
+	next = bytes.Clone(next)
+
 	switch {
 	case len(next) == 0:
 		return count, false, err
