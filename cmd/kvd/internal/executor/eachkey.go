@@ -1,6 +1,7 @@
 package executor
 
 import (
+	"bytes"
 	"context"
 	"errors"
 	"math"
@@ -405,6 +406,8 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	if t.needs.IgnoresValues && t.dry == nil {
 		budget.LeaseOf(t.ctx).Remove(len(k.was.Value))
 		k.was.Value = nil
+		// The context points into the same response, and would keep the value in memory.
+		k.context = bytes.Clone(v.Context)
 	}
 	t.bytes += len(k.was.Value)
 }
