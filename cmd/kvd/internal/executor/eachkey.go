@@ -392,9 +392,17 @@ func clockOf(v *client.Values) int64 {
 func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	t.bytes -= len(k.was.Value)
 	k.isRead = true
-	k.context = v.Context
 	k.was = replication.Held{}
 	_, k.isLinearizable = wire.VersionOf(v.Context)
+
+	// The causal context points into a response, which can hold the values of several keys. Even
+	// that of a missing key would thus keep ignored values in memory.
+	ignoresValues := t.needs.IgnoresValues && t.dry == nil
+	k.context = v.Context
+	if ignoresValues {
+		k.context = bytes.Clone(v.Context)
+	}
+
 	if len(v.All) == 0 {
 		return
 	}
@@ -403,11 +411,9 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	if v.Expires != nil && !v.Expires[0].IsZero() {
 		k.was.Expires = v.Expires[0].UnixMilli()
 	}
-	if t.needs.IgnoresValues && t.dry == nil {
+	if ignoresValues {
 		budget.LeaseOf(t.ctx).Remove(len(k.was.Value))
 		k.was.Value = nil
-		// The context points into the same response, and would keep the value in memory.
-		k.context = bytes.Clone(v.Context)
 	}
 	t.bytes += len(k.was.Value)
 }
