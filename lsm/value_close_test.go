@@ -284,6 +284,14 @@ func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
 		}
 		s.must(s.Flush())
 		image := s.o.FS.(*vfs.Mem).Crash(nil, vfs.KeepAll)
+
+		// The work of Close follows the values that a run has made obsolete, so each run on the
+		// image deletes some that are still live there.
+		const firstDeleted = separatedKeys - keysPerRun
+		for i := firstDeleted; i < separatedKeys; i++ {
+			s.delete(i)
+		}
+
 		for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {
 			for first, isReached := int64(0), true; isReached; first++ {
 				var left atomic.Int64
@@ -301,7 +309,7 @@ func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
 					return nil
 				})
 				db := mustOpen(s.t, "data", o)
-				for i := range keysPerRun {
+				for i := firstDeleted; i < separatedKeys; i++ {
 					s.must(db.Delete(separatedKey(i), Sync))
 				}
 				s.must(db.Flush())
@@ -310,15 +318,27 @@ func TestFailedCollectionInCloseLosesNothing(t *testing.T) {
 				_ = db.Close() // it may report the fault
 				isReached = left.Load() < 0
 				o.FS = disk.Crash(rand.New(rand.NewPCG(uint64(first), 0)), vfs.KeepNone)
+				if !isReached {
+					if n := countSeparatedValues(s.t, o); n > separatedKeys/2 {
+						s.t.Errorf("without a fault, Close has left %d values", n)
+					}
+				}
+
 				after := &separatedDB{DB: mustOpen(s.t, "data", o), t: s.t, want: s.want}
 				after.verify()
-				if n := after.Metrics().ValueFiles.Entries; !isReached && n > separatedKeys*9/10 {
-					s.t.Errorf("without a fault, Close has left %d values", n)
-				}
 				mustClose(s.t, after.DB)
 			}
 		}
 	})
+}
+
+// countSeparatedValues returns the number of entries in the value files of a closed database. It
+// opens the database read-only, because background work would otherwise collect garbage meanwhile.
+func countSeparatedValues(t *testing.T, o Options) uint64 {
+	o.ReadOnly = true
+	db := mustOpen(t, "data", o)
+	defer mustClose(t, db)
+	return db.Metrics().ValueFiles.Entries
 }
 
 // A range between two keys counted half a block of their large values as garbage.
