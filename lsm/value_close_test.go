@@ -128,6 +128,89 @@ func TestCloseReadsLittleWithoutGarbage(t *testing.T) {
 	}
 }
 
+// The background estimates began with 10 ms of reading, in which a fast machine sampled every file.
+func TestBriefRunSamplesLargeValuesOnlyWhileItFindsGarbage(t *testing.T) {
+	testform.Slow(t)
+	for _, c := range []struct {
+		name               string
+		deletedPerFile     int
+		minFiles, maxFiles int
+	}{
+		{"no garbage", 0, 1, 6},
+		{"garbage in every file", 2, 16, 16},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				o := createLargeValueFiles(t, c.deletedPerFile)
+				db := mustOpen(t, "data", o)
+				defer mustClose(t, db)
+				pauseCompactions(db)
+				db.mu.Lock()
+				db.valueGarbage.startLocked()
+				db.mu.Unlock()
+
+				for i := range 200 {
+					check(t, db.Put(fmt.Appendf(nil, "index%05d", i), nil, NoSync))
+					time.Sleep(100 * time.Microsecond)
+				}
+				if n := countEstimatedFiles(db); n < c.minFiles || n > c.maxFiles {
+					t.Errorf("after 20 ms, %d files are sampled, want %d to %d", n, c.minFiles, c.maxFiles)
+				}
+
+				time.Sleep(time.Second)
+				if n := countEstimatedFiles(db); n != 16 {
+					t.Errorf("after a second, %d of 16 files are sampled", n)
+				}
+			})
+		})
+	}
+}
+
+// createLargeValueFiles creates a database with 16 value files of four values of 1 MiB each, and
+// deletes the first values of each file. It returns options with which reading a value takes time.
+func createLargeValueFiles(t *testing.T, deletedPerFile int) Options {
+	const files, valuesPerFile, valueBytes = 16, 4, 1 << 20
+	disk := vfs.NewMem()
+	o := Options{FS: disk, SeparateValues: true, Compression: NoCompression, MemtableBytes: 6 * valueBytes}
+	db := mustOpen(t, "data", o)
+	defer mustClose(t, db)
+	pauseCompactions(db)
+
+	for file := range files {
+		for i := range valuesPerFile {
+			check(t, db.Put(separatedKey(file*valuesPerFile+i), make([]byte, valueBytes), NoSync))
+		}
+		check(t, db.Flush())
+	}
+	for file := range files {
+		for i := range deletedPerFile {
+			check(t, db.Delete(separatedKey(file*valuesPerFile+i), NoSync))
+		}
+	}
+	check(t, db.Flush())
+
+	// The copy keeps its garbage, whatever Close collects in the original.
+	o.FS = vfs.NewFault(disk.Crash(nil, vfs.KeepAll), func(op vfs.Op) error {
+		if op.Kind == vfs.OpReadAt && op.Len >= valueBytes {
+			time.Sleep(100 * time.Microsecond)
+		}
+		return nil
+	})
+	return o
+}
+
+// countEstimatedFiles returns the number of value files whose garbage db has estimated.
+func countEstimatedFiles(db *DB) (n int) {
+	s := db.acquireState()
+	defer db.releaseState(s)
+	for _, file := range s.version.tables[ValueLevel] {
+		if file.sample.isKnown.Load() {
+			n++
+		}
+	}
+	return n
+}
+
 // Close examined at most eight memtables, which is less than a run can make obsolete.
 func TestCostTableOfCloseAfterLargeRuns(t *testing.T) {
 	testform.Slow(t)

@@ -62,6 +62,9 @@ const (
 	estimateSlice       = 10 * time.Millisecond
 	estimatePauseFactor = 16
 	maxEstimatePause    = 5 * time.Second
+	// A fast machine reads tens of megabytes in one slice, and each brief run would repeat that. A
+	// slice therefore also ends once its samples without garbage total maxReadInVain bytes.
+	maxReadInVain = 2 * sampleReadBytes
 )
 
 // startLocked starts a pass if there may be new garbage.
@@ -92,26 +95,29 @@ func (g *garbageEstimator) startLocked() {
 func (g *garbageEstimator) pass(last sstable.Seq) {
 	db := g.db
 	var yielder procs.Yielder
-	var worked time.Duration
+	var worked time.Duration // in the current slice
+	var readInVain uint64    // bytes of its samples that have found no garbage
 	mustRetry := false
 	requests := newActivity(db)
 	for seq := sstable.Seq(0); seq <= last && db.ctx.Err() == nil; {
 		began := time.Now()
-		end, err := g.estimateFile(seq)
+		end, inVain, err := g.estimateFile(seq)
 		if _, isCorrupt := errors.AsType[*CorruptError](err); err != nil && !isCorrupt {
 			mustRetry = true
 		}
 
 		seq = end + 1
 		worked += time.Since(began)
+		readInVain += inVain
 		yielder.Yield()
-		if worked >= estimateSlice || seq > last {
+		if worked >= estimateSlice || readInVain >= maxReadInVain || seq > last {
 			pause := worked
 			if requests.isRecent() {
 				pause *= estimatePauseFactor
 			}
 			g.publishAndPause(pause)
 			worked = 0
+			readInVain = 0
 		}
 	}
 
@@ -149,9 +155,12 @@ func (g *garbageEstimator) pause(d time.Duration) {
 }
 
 // estimateFile updates the estimate of the first value file that ends at or after seq. It returns
-// the file's last sequence number, or SeqMax if there is none. Each file takes a new read state, so
-// that a long pass does not keep obsolete files on the disk.
-func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err error) {
+// the file's last sequence number, or SeqMax if there is none. If it draws a sample and finds no
+// garbage in that, readInVain estimates the bytes that it has read. Each file takes a new read
+// state, so that a long pass does not keep obsolete files on the disk.
+func (g *garbageEstimator) estimateFile(seq sstable.Seq) (
+	end sstable.Seq, readInVain uint64, err error,
+) {
 	db := g.db
 	s := db.acquireState() // not nil, because Close waits for DB.loops
 	defer db.releaseState(s)
@@ -159,7 +168,7 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 	files := s.version.tables[ValueLevel]
 	i := findValueFile(files, seq)
 	if i == len(files) {
-		return sstable.SeqMax, nil
+		return sstable.SeqMax, 0, nil
 	}
 
 	t := files[i]
@@ -174,10 +183,14 @@ func (g *garbageEstimator) estimateFile(seq sstable.Seq) (end sstable.Seq, err e
 		// The limit MaxUint64 lets the check read any amount of the tree.
 		t.sample.isObsolete.Store(filter.isFileObsolete(t.meta, math.MaxUint64))
 	case !t.inBackup(): // otherwise a restore has yet to download the file
+		readsValues := t.sample.size == 0 // later updates reuse the keys of the first
 		err = t.sample.update(t, filter)
 		t.reportError(err)
+		if readsValues && t.sample.garbage.Load() == 0 {
+			readInVain = t.sampleKeys(0) * t.meta.Bytes / t.meta.Entries
+		}
 	}
-	return t.meta.MaxSeq, cmp.Or(err, filter.err)
+	return t.meta.MaxSeq, readInVain, cmp.Or(err, filter.err)
 }
 
 // update estimates the garbage of t, which is a local value file.
