@@ -9,7 +9,7 @@ import (
 )
 
 // Number is the version that this source tree is, or will be released as.
-const Number = "1.2"
+const Number = "2.0"
 
 // These are set by cmd/kvd/package/build.
 var (

@@ -32,6 +32,7 @@ var releases = []release{
 	{number: "0.7", commit: "265d8651", level: ring.LRUCaches, format: 8},
 	{number: "1.0", commit: "1ced050a", level: ring.LRUCaches, format: 8},
 	{number: "1.1", commit: "9bbacc68", level: ring.LRUCaches, format: 8},
+	{number: "1.2", commit: "ce1f630b", level: ring.LRUCaches, format: 8},
 }
 
 // oldestRelease returns the oldest release that supports a topology and a storage format, or the
