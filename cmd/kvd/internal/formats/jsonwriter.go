@@ -129,8 +129,17 @@ func (w *JSONWriter) expiry(end time.Time) {
 // field writes a field whose name begins with start: data as a string if it is valid UTF-8, and
 // otherwise as base64, with _b64 added to the name.
 func (w *JSONWriter) field(start string, data []byte) {
-	isText := utf8.Valid(data)
 	w.text(start)
+	if isVerbatim(data) {
+		w.text(`":"`)
+		if w.err == nil {
+			_, w.err = w.out.Write(data)
+		}
+		w.text(`"`)
+		return
+	}
+
+	isText := utf8.Valid(data)
 	if !isText {
 		w.text("_b64")
 	}
@@ -152,6 +161,17 @@ func (w *JSONWriter) field(start string, data []byte) {
 		data = data[n:]
 	}
 	w.text(`"`)
+}
+
+// isVerbatim reports whether data is ASCII that a JSON string holds without escapes, as most keys
+// are.
+func isVerbatim(data []byte) bool {
+	for _, b := range data {
+		if b < ' ' || b > '~' || b == '"' || b == '\\' {
+			return false
+		}
+	}
+	return true
 }
 
 func (w *JSONWriter) text(s string) {

@@ -287,6 +287,8 @@ type Pair struct {
 	Expires time.Time // zero if the value does not expire
 	File    string    // path relative to the imported directory, if any
 	Size    int64
+	// Siblings are the older values of the key that are concurrent with Value, the newest first.
+	Siblings []Sibling
 
 	Line, Column int // position in the input; Column 0 means the whole line
 }
