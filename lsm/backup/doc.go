@@ -43,7 +43,8 @@
 // chooses.
 //
 // Prune deletes unreferenced files, so it must see every part. It stops if a listed part is
-// unreadable, and it does not rely on a single listing.
+// unreadable, and it does not rely on a single listing. It deletes only objects whose names this
+// package generates, so a store may also hold the objects of other programs.
 //
 // # Storage format
 //

@@ -189,12 +189,10 @@ func isUnreadable(err error) bool {
 
 // listPruneMarks returns the time at which each pruned backup was marked, keyed by momentName.
 func listPruneMarks(ctx context.Context, s tier.Store) (map[string]time.Time, error) {
-	marks, err := listObjects(ctx, s, prunedPrefix)
+	marks, err := listOwn(ctx, s, prunedPrefix)
 	at := map[string]time.Time{}
 	for _, o := range marks {
-		if moment := strings.TrimPrefix(o.Name, prunedPrefix); moment != "" { // skip folder objects
-			at[moment] = o.Written
-		}
+		at[strings.TrimPrefix(o.Name, prunedPrefix)] = o.Written
 	}
 	return at, err
 }

@@ -60,6 +60,12 @@ func listObjects(ctx context.Context, s tier.Store, prefix string) (all []tier.O
 	return all, err
 }
 
+// listOwn is like listObjects, but omits the objects of other programs; see isOwn.
+func listOwn(ctx context.Context, s tier.Store, prefix string) ([]tier.Object, error) {
+	all, err := listObjects(ctx, s, prefix)
+	return slices.DeleteFunc(all, func(o tier.Object) bool { return !isOwn(o) }), err
+}
+
 // listOnce is listObjects without retries. It sorts the result because not every store does.
 func listOnce(ctx context.Context, s tier.Store, prefix string) (all []tier.Object, err error) {
 	for o, err := range s.List(ctx, prefix) {

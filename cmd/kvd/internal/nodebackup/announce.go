@@ -43,7 +43,7 @@ func listAnnouncements(ctx context.Context, s tier.Store, self string) ([]announ
 		digits, node, _ := strings.Cut(strings.TrimPrefix(o.Name, announcementPrefix), "-")
 		seconds, err := strconv.ParseInt(digits, 10, 64)
 		switch a := (announcement{time.Unix(seconds, 0).UTC(), node}); {
-		case err != nil: // the object is not an announcement
+		case err != nil, o.Size != 0: // the object is not an announcement
 		case node == self:
 			a.withdraw(ctx, s)
 		default:
