@@ -94,7 +94,7 @@ and tokens in a linearizable bucket such as atomic.`,
 		ctx, cancel := env.WithTimeout(cmd.Context())
 		defer cancel()
 		key := []byte(args[0])
-		return env.WithAnyNode(ctx, nil, func(c cli.Client) error {
+		return env.WithAnyNode(ctx, &o, func(c cli.Client) error {
 			w, err := c.Expire(ctx, key, e.apply(options))
 			if errors.Is(err, lsm.ErrNotFound) {
 				return &cli.NotFoundError{Key: key}
