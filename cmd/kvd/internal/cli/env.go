@@ -115,5 +115,6 @@ func EndInterrupted() {
 
 // NewEnv returns an environment without standard input and with no settings resolved yet.
 func NewEnv(stdout, stderr io.Writer) *Env {
-	return &Env{Stdout: stdout, Stderr: stderr, Origins: map[string]string{}}
+	return &Env{Stdout: guardTerminal(stdout), Stderr: guardTerminal(stderr),
+		Origins: map[string]string{}}
 }

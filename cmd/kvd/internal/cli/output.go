@@ -3,12 +3,10 @@ package cli
 import (
 	"encoding/json"
 	"fmt"
-	"os"
 	"strings"
 	"text/tabwriter"
 
 	"github.com/spf13/cobra"
-	"golang.org/x/term"
 )
 
 // The values of --output.
@@ -80,12 +78,6 @@ func (t *Table) Flush() error {
 		return err
 	}
 	return t.err
-}
-
-// IsTerminal reports whether stream is a terminal.
-func IsTerminal(stream any) bool {
-	f, ok := stream.(*os.File)
-	return ok && term.IsTerminal(int(f.Fd()))
 }
 
 // ReadyLine is the line that "kvd serve -o json" prints when the node is ready.

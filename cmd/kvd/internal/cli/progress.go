@@ -41,7 +41,7 @@ func (env *Env) show(doing string, total int64, g *Progress) *Progress {
 	if IsTerminal(env.Stderr) {
 		close(g.ended)
 		g.bar = progressbar.NewOptions64(total,
-			progressbar.OptionSetWriter(env.Stderr),
+			progressbar.OptionSetWriter(RawTerminal(env.Stderr)),
 			progressbar.OptionSetDescription(doing),
 			progressbar.OptionShowBytes(g.keys == 0),
 			progressbar.OptionThrottle(100*time.Millisecond),

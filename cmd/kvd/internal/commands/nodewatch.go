@@ -315,7 +315,9 @@ func showMoves(env *cli.Env, m *wire.ClusterMembers, r status.MoveRate, isDone b
 
 	if cli.IsTerminal(env.Stdout) {
 		const clearLine = "\r\x1b[K"
-		text = clearLine + text
+		if _, err := fmt.Fprint(cli.RawTerminal(env.Stdout), clearLine); err != nil {
+			return err
+		}
 		if isDone {
 			text += "\n"
 		}
