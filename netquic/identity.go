@@ -21,6 +21,7 @@ import (
 
 	"github.com/quic-go/quic-go"
 
+	"kvd/lsm/shellword"
 	"kvd/netquic/internal/pki"
 )
 
@@ -267,7 +268,7 @@ func checkPrivateMode(path string, info fs.FileInfo) error {
 		right = 0o640 // this process needs group access to read the file
 	}
 	return &IdentityError{path, fmt.Sprintf("mode %#o lets other users access the file; run: "+
-		"chmod %o %s", perm, right, path)}
+		"chmod %o %s", perm, right, shellword.Quote(path))}
 }
 
 // tooOpen reports whether a private file with this mode is refused.

@@ -15,6 +15,8 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+
+	"kvd/lsm/shellword"
 )
 
 // Pin identifies a server by its public key. It is the SHA-256 hash of the certificate's
@@ -75,10 +77,8 @@ func (e *PinMismatchError) Error() string {
 
 // trustCommand returns the shell command that records p as the pin of addr.
 func trustCommand(addr string, p Pin, file string) string {
-	if strings.ContainsAny(file, " \t'\"\\$`&;|<>()*?[]{}#~!") { // needs shell quoting
-		file = "'" + strings.ReplaceAll(file, "'", `'\''`) + "'"
-	}
-	return fmt.Sprintf("  kvd trust %s %s --known-nodes %s", addr, p, file)
+	return fmt.Sprintf("  kvd trust %s %s --known-nodes %s", shellword.Quote(addr), p,
+		shellword.Quote(file))
 }
 
 // UnknownServerError reports a server that has no known pin and is not on a loopback address.

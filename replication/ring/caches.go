@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"time"
 
+	"kvd/lsm/shellword"
 	"kvd/replication/version"
 )
 
@@ -90,7 +91,7 @@ func (t *Topology) checkCache(bucket, value string) error {
 	// The rule must be steady, which means that no change of the bucket's policy is pending.
 	if t.Rules().Rule(bucket) != Steady(version.Linearizable) {
 		return fmt.Errorf("a cache bucket must be linearizable; first run: kvd bucket set %s "+
-			"linearizable", bucket)
+			"linearizable", shellword.Quote(bucket))
 	}
 	_, err := parseCache(value)
 	return err

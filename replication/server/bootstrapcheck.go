@@ -11,6 +11,7 @@ import (
 	"strings"
 	"time"
 
+	"kvd/lsm/shellword"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/ring"
@@ -44,7 +45,8 @@ func (s *settings) checkBootstrap(stored string) error {
 			fmt.Errorf("cannot bootstrap a cluster: %s belongs to the cluster that %s "+
 				"bootstrapped, and %s has no data of that cluster", s.TLSDir, firstNode, s.Dir),
 			fmt.Sprintf("to join that cluster, run: kvd --join %s --id %s --tls %s --data %s; if "+
-				"the cluster no longer exists, run: rm %s", addr, s.ID, s.TLSDir, s.Dir, mark)}
+				"the cluster no longer exists, run: rm %s", shellword.Quote(addr), s.ID,
+				shellword.Quote(s.TLSDir), shellword.Quote(s.Dir), shellword.Quote(mark))}
 	case err != nil && !errors.Is(err, fs.ErrNotExist):
 		return err
 	}
@@ -140,8 +142,8 @@ func (c *memberStartup) detectRunningCluster(ctx context.Context) error {
 
 	return &ConfigError{
 		fmt.Errorf("%s is not a member of the cluster at %s", c.s.ID, strings.Join(others, ", ")),
-		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s", others[0],
-			c.s.TLSDir, c.s.Dir)}
+		fmt.Sprintf("to join the cluster, run: kvd --join %s --tls %s --data %s",
+			shellword.Quote(others[0]), shellword.Quote(c.s.TLSDir), shellword.Quote(c.s.Dir))}
 }
 
 // withMembers adds the addresses of the members other than self to addrs. The addresses from the

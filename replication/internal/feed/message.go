@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
+	"kvd/lsm/shellword"
 	"kvd/replication/fields"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -54,8 +55,9 @@ func CheckFeed(prefix []byte, feeds map[string]time.Duration) error {
 		return err
 	}
 	if bucket := ring.BucketOf(prefix); feeds[string(bucket)] == 0 {
-		return fmt.Errorf("%w: bucket %.256q has no change feed; turn it on with: "+
-			"kvd bucket feed %.256s", wire.ErrBadRequest, bucket, bucket)
+		name := fmt.Sprintf("%.256s", bucket)
+		return fmt.Errorf("%w: bucket %q has no change feed; turn it on with: kvd bucket feed %s",
+			wire.ErrBadRequest, name, shellword.Quote(name))
 	}
 	return nil
 }

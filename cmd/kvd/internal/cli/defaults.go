@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/service"
 	"kvd/netquic"
 	"kvd/replication/client"
@@ -70,7 +71,7 @@ func (env *Env) applyConnectionDefaults(cmd *cobra.Command, from defaultSources)
 	if env.isSet("addr", "tls", "pin", "known-nodes") {
 		if hasProfile && env.ConfigFile == "" && !env.isSet("tls", "pin") {
 			env.loginHint = "your default credentials are not used with --addr; if the node " +
-				"belongs to your default cluster, add: --config " + from.profile
+				"belongs to your default cluster, add: --config " + display.ShellQuote(from.profile)
 		}
 		return nil
 	}

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
@@ -50,7 +51,8 @@ func (f *cursorFile) load() error {
 
 func (f *cursorFile) invalid(err error) error {
 	return &cli.UsageError{Err: err,
-		Hint: "to start again with all keys, remove " + f.name + " or choose another --cursor-file"}
+		Hint: "to start again with all keys, remove " + display.ShellQuote(f.name) +
+			" or choose another --cursor-file"}
 }
 
 // explain adds a hint to the error of a watch whose cursor was rejected.

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/replication"
 	"kvd/replication/client"
@@ -171,13 +172,14 @@ func checkSuitable(ctx context.Context, c *client.ClusterClient, bucket, buckets
 	// Next is the policy that the bucket has once any pending change has completed.
 	if rules, _ := ring.ParseRules(buckets); rules.Rule(bucket).Next != version.Linearizable {
 		return fmt.Errorf("%w; start without the flag, and run: kvd bucket set %s linearizable",
-			errUnsuitable, bucket)
+			errUnsuitable, display.ShellQuote(bucket))
 	}
 	prefix := []byte(bucket + "/")
 	// The scan has a limit of one key, so the callback runs only if the bucket is not empty.
 	return c.ScanValues(ctx, prefix, frontend.PrefixEnd(prefix), 1, client.ReadOptions{},
 		func([]byte, client.Values) error {
 			return fmt.Errorf("%w, but %s has keys; to allow their eviction, start without the "+
-				"flag, and run: kvd bucket cache %[2]s --ttl TTL", errUnsuitable, bucket)
+				"flag, and run: kvd bucket cache %[2]s --ttl TTL", errUnsuitable,
+				display.ShellQuote(bucket))
 		})
 }

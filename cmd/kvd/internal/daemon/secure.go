@@ -5,6 +5,7 @@ import (
 	"net"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/netquic"
 )
 
@@ -34,13 +35,13 @@ func (s *serveSettings) checkSecure() error {
 func (n *servedNode) printSecureReady() error {
 	env := n.daemon.env
 	dir := n.identity.Dir()
-	flags := fmt.Sprintf("--tls %s --cert %s", dir, n.identity.Name())
+	flags := fmt.Sprintf("--tls %s --cert %s", display.ShellQuote(dir), n.identity.Name())
 	addr := n.addr
 	if host, port, _ := net.SplitHostPort(addr); net.ParseIP(host).IsUnspecified() {
 		addr = net.JoinHostPort("127.0.0.1", port)
 	}
 	if addr != cli.DefaultListen {
-		flags += " --addr " + addr
+		flags += " --addr " + display.ShellQuote(addr)
 	}
 
 	next := fmt.Sprintf("To check the node, run on this machine:\n\n  kvd status %s", flags)

@@ -10,6 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/nodebackup"
 	"kvd/cmd/kvd/internal/platform"
 	"kvd/netquic"
@@ -390,10 +391,10 @@ func (n *servedNode) printReady() error {
 
 	addr := ""
 	if listen != cli.DefaultListen || cli.HasDefaultNode() {
-		addr = " --addr " + listen
+		addr = " --addr " + display.ShellQuote(listen)
 	}
 	if s.isMember {
-		addr += " --tls " + s.TLSDir
+		addr += " --tls " + display.ShellQuote(s.TLSDir)
 		if s.requiresClientCert() {
 			addr += " --cert NAME"
 		}

@@ -15,6 +15,7 @@ import (
 	"syscall"
 	"time"
 
+	"kvd/cmd/kvd/internal/display"
 	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/ring"
@@ -312,8 +313,10 @@ func (d *demo) keep(ctx context.Context) error {
 		"  kvd put greeting 'hello'       write a key; read it with kvd get greeting\n"+
 		"  kvd explain greeting           show the replicas of the key\n"+
 		"  kill -9 %-22d take a node down for %s; reads and writes still work\n\n"+
-		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "), self,
-		d.nodes[0].addr, d.env.Client.TLS, d.nodes[4].child.cmd.Process.Pid, restartDelay)
+		"Press Ctrl-C to stop the nodes and delete their files.", strings.Join(pids, ", "),
+		display.ShellQuote(display.ShellQuote(self)), // the shell parses an alias again at each use
+		d.nodes[0].addr, display.ShellQuote(d.env.Client.TLS),
+		d.nodes[4].child.cmd.Process.Pid, restartDelay)
 
 	if err := d.printMeasurements("keep", map[string]any{"addr": d.nodes[0].addr,
 		"tls": d.env.Client.TLS, "process": d.nodes[4].child.cmd.Process.Pid}); err != nil {

@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm/kv"
 	"kvd/replication/access"
 	"kvd/replication/client"
@@ -119,8 +120,9 @@ func (m *mirror) checkRules(ctx context.Context) (isLinearizable bool, err error
 		return false, err
 	}
 	if bucket := ring.BucketOf(m.prefix); source != target {
-		return false, refuse(fmt.Sprintf("on the target, run: kvd bucket set %s %s", bucket,
-			source.Next), "the bucket %s is %s in the source, but %s in the target", bucket, source,
+		name := display.ShellQuote(string(bucket))
+		return false, refuse(fmt.Sprintf("on the target, run: kvd bucket set %s %s", name,
+			source.Next), "the bucket %s is %s in the source, but %s in the target", name, source,
 			target)
 	}
 	return source.Policy == version.Linearizable, nil
@@ -192,8 +194,9 @@ func (m *mirror) checkUser(ctx context.Context) (string, error) {
 		return "", fmt.Errorf("identify the user in the target: %w", err)
 	}
 
-	hint := fmt.Sprintf("on the target, run: kvd user add mirror-%s --read-write %q --read-write "+
-		"%s --token-out FILE; then add token-file=FILE to --to", m.name, m.prefix, recordBucket)
+	hint := fmt.Sprintf("on the target, run: kvd user add mirror-%s --read-write %s --read-write "+
+		"%s --token-out FILE; then add token-file=FILE to --to", m.name,
+		display.ShellQuote(string(m.prefix)), recordBucket)
 	mayWrite := slices.ContainsFunc(who.Caller.Grants, func(g access.Grant) bool {
 		return g.Rights&access.Write != 0 && bytes.HasPrefix(m.prefix, g.Prefix)
 	})
