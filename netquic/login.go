@@ -80,7 +80,7 @@ func (e *LoginError) Unauthenticated() bool { return true }
 // ReadToken reads a file that contains one token, and ignores white space around it. The file must
 // have the permissions that [ReadPrivate] requires.
 func ReadToken(path string) (string, error) {
-	b, err := ReadPrivate(path)
+	b, err := ReadSecret(path)
 	if err != nil {
 		return "", err
 	}

@@ -170,7 +170,12 @@ func readConfig(path string, known []string) (map[string]string, error) {
 // parseConfig parses the text of a configuration file.
 func parseConfig(path, text string, known []string) (map[string]string, error) {
 	var raw map[string]any
-	if _, err := toml.Decode(text, &raw); err != nil {
+	_, err := toml.Decode(text, &raw)
+	if e, ok := errors.AsType[toml.ParseError](err); ok { // it quotes the line, which may be a secret
+		return nil, fmt.Errorf(`config file %s: line %d is not valid TOML; write each setting `+
+			`once, as name = "value"`, path, e.Position.Line)
+	}
+	if err != nil {
 		return nil, fmt.Errorf("config file %s: %w", path, err)
 	}
 

@@ -209,9 +209,12 @@ func (s *ClientSettings) token() (token string, err error) {
 		err = netquic.CheckToken(token)
 	}
 
+	hint := "it must contain only the token that kvd user add or kvd user rotate generated"
+	if errors.Is(err, fs.ErrNotExist) {
+		hint = "--token-file takes the name of a file; pass the token itself in " + tokenVariable
+	}
 	if err != nil {
-		return "", &UsageError{Err: fmt.Errorf("%s: %w", source, err),
-			Hint: "it must contain only the token that kvd user add or kvd user rotate generated"}
+		return "", &UsageError{Err: fmt.Errorf("%s: %w", source, err), Hint: hint}
 	}
 	return token, nil
 }
@@ -236,6 +239,9 @@ func (env *Env) WithClient(ctx context.Context, fn func(c *client.Client) error)
 
 // CheckAddress validates the syntax of the host:port given for a flag.
 func CheckAddress(flag, addr string) error {
+	if strings.Contains(addr, "@") { // not quoted, because it may have a password
+		return Usagef("%s: must be host:port, without a user name or password", flag)
+	}
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
 		return Usagef("%s %q: must be host:port", flag, addr)

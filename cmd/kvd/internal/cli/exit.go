@@ -84,9 +84,9 @@ func (env *Env) ReportError(cmd *cobra.Command, err error) int {
 	if cmd != nil {
 		name = cmd.CommandPath()
 	}
-	fmt.Fprintf(env.Stderr, "%s: %s\n", name, errorText(err))
+	fmt.Fprintf(env.Stderr, "%s: %s\n", name, display.HideSecrets(errorText(err)))
 	if h := env.hint(err, name); h != "" {
-		fmt.Fprintf(env.Stderr, "  %s\n", h)
+		fmt.Fprintf(env.Stderr, "  %s\n", display.HideSecrets(h))
 	}
 	if _, ok := errors.AsType[*InvalidSettingError](err); ok && env.invalidSettingsCode != 0 {
 		return env.invalidSettingsCode

@@ -9,6 +9,9 @@ import (
 
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
+
+	"kvd/cmd/kvd/internal/display"
+	"kvd/netquic"
 )
 
 // ExpandHome replaces a leading ~ with the home directory. A shell does not do so in --data=~/kvd,
@@ -40,11 +43,28 @@ func expandFlag(f *pflag.Flag) error {
 	if !IsPath(f) {
 		return nil
 	}
-	path, err := ExpandHome(f.Value.String())
+	path, err := ExpandSetting(f.Name, f.Value.String())
 	if err != nil {
-		return fmt.Errorf("%s %q: %w", f.Name, f.Value, err)
+		return fmt.Errorf("%s %q: %w", f.Name, ShownValue(f.Name, f.Value.String()), err)
 	}
 	return f.Value.Set(path)
+}
+
+// ExpandSetting is ExpandHome for the value of the named flag.
+func ExpandSetting(name, value string) (string, error) {
+	path, err := ExpandHome(value)
+	if err != nil && NamesSecretFile(name) { // the error may quote the secret itself
+		return "", errors.New("cannot expand ~; use the full path of the file")
+	}
+	return path, err
+}
+
+// ShownValue returns the value of the named flag without a secret that it has by mistake.
+func ShownValue(name, value string) string {
+	if value != "" && NamesSecretFile(name) {
+		return netquic.SecretFileName(value)
+	}
+	return display.HideSecrets(value)
 }
 
 // expandArguments is ExpandHome for the arguments of a command, in place.
@@ -78,8 +98,17 @@ func NamesDirectory(cmd *cobra.Command, flag string) bool {
 // NamesFile reports whether the value of a flag can be the path of a file.
 func NamesFile(flag string) bool {
 	switch flag {
-	case "config", "jsonl", "known-nodes", "join", "http-token", "redis-password",
-		"memcached-password", "token-file", "cursor-file":
+	case "config", "jsonl", "known-nodes", "join", "cursor-file":
+		return true
+	}
+	return NamesSecretFile(flag)
+}
+
+// NamesSecretFile reports whether a flag names a file with a token or a password. Users mistake
+// such a flag for one that takes the secret itself; see netquic.SecretFileName.
+func NamesSecretFile(flag string) bool {
+	switch flag {
+	case "http-token", "redis-password", "memcached-password", "token-file":
 		return true
 	}
 	return false

@@ -14,6 +14,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/daemon"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/service"
 )
 
@@ -25,6 +26,7 @@ func configCommand(env *cli.Env) *cobra.Command {
 		Long: `Config shows the settings that kvd would use in the current environment. It does not
 contact a running node. The default sizes follow from the memory that this command may use, which
 can differ from that of a service. "auto" is an address that the node chooses when it starts.
+*** stands for a secret in a URL, or for a missing file whose name may be the secret itself.
 
 A setting is taken from the first of these sources that has it: the command-line flag (--listen),
 the environment variable (KVD_LISTEN), the TOML file named by --config or KVD_CONFIG, the default.
@@ -75,7 +77,7 @@ the settings of a node in the environment. A KVD_ variable that is not a setting
 		if isStrict {
 			return err
 		}
-		fmt.Fprintf(env.Stderr, "warning: %v\n", err)
+		fmt.Fprintf(env.Stderr, "warning: %s\n", display.HideSecrets(err.Error()))
 		return nil
 	}
 	return cmd
@@ -117,7 +119,7 @@ func showConfig(env *cli.Env, cmd *cobra.Command, path string,
 			}
 			var origin string
 			if origin, err = cli.Resolve(f, values, path); err == nil {
-				rows[f.Name] = configRow{f.Name, f.Value.String(), origin}
+				rows[f.Name] = configRow{f.Name, cli.ShownValue(f.Name, f.Value.String()), origin}
 			}
 		}
 
@@ -200,7 +202,7 @@ func checkNode(env *cli.Env, root *cobra.Command, path string, values map[string
 	// The variables may be meant for a client, so they must not make a valid file fail the check.
 	if err != nil && path != "" && daemon.CheckSettings(values) == nil {
 		fmt.Fprintf(env.Stderr, "warning: %s is valid, but a node would not start with the "+
-			"current KVD_ environment variables: %v\n", path, err)
+			"current KVD_ environment variables: %s\n", path, display.HideSecrets(err.Error()))
 		return nil
 	}
 	return err

@@ -74,9 +74,10 @@ func readSecret(flag, file string) (string, error) {
 	if file == "" {
 		return "", nil
 	}
-	b, err := netquic.ReadPrivate(file)
+	b, err := netquic.ReadSecret(file)
 	if err != nil {
-		return "", &cli.UsageError{Err: fmt.Errorf("--%s: %w", flag, err)}
+		return "", &cli.UsageError{Err: fmt.Errorf("--%s: %w", flag, err),
+			Hint: "--" + flag + " takes the name of a private file that contains the secret"}
 	}
 	secret := strings.TrimSpace(string(b))
 	if len(secret) < minSecretBytes || strings.ContainsAny(secret, " \t\r\n") {

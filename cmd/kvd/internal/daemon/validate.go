@@ -87,7 +87,7 @@ func checkSettings(values map[string]string) (*serveSettings, error) {
 	cmd, s := newCommand(cli.NewEnv(io.Discard, io.Discard))
 	for _, name := range slices.Sorted(maps.Keys(values)) {
 		if err := setFlag(cmd, cmd.Flags().Lookup(name), values[name]); err != nil {
-			return nil, fmt.Errorf("%s = %q: %w", name, values[name], err)
+			return nil, fmt.Errorf("%s = %q: %w", name, cli.ShownValue(name, values[name]), err)
 		}
 	}
 
@@ -119,7 +119,7 @@ func setFlag(cmd *cobra.Command, f *pflag.Flag, value string) (err error) {
 		return nil
 	}
 	if cli.NamesDirectory(cmd, f.Name) || cli.NamesFile(f.Name) {
-		if value, err = cli.ExpandHome(value); err != nil {
+		if value, err = cli.ExpandSetting(f.Name, value); err != nil {
 			return err
 		}
 	}

@@ -1,0 +1,34 @@
+package display
+
+import (
+	"strings"
+	"testing"
+)
+
+func TestHideSecrets(t *testing.T) {
+	const begin, end = "-----BEGIN PRIVATE KEY-----", "-----END PRIVATE KEY-----"
+	for text, want := range map[string]string{
+		"s3://id:a/b+c@d@bucket/kvd":                      "s3://***@bucket/kvd",
+		`addr "kvd://secret@host": must be host:port`:     `addr "kvd://***@host": must be host:port`,
+		"s3://b?endpoint=https://id:secret@host":          "s3://b?endpoint=https://***@host",
+		"s3://b?accessKey=a&region=r&Secret_Key=b/c+d=":   "s3://b?accessKey=***&region=r&Secret_Key=***",
+		"unknown command kvd_" + strings.Repeat("0f", 24): "unknown command kvd_***",
+		"open " + begin + "\nabc\n" + end + ": too long":  "open ***: too long",
+		"open " + begin + `\nabc`:                         "open ***",
+	} {
+		if got := HideSecrets(text); got != want {
+			t.Errorf("%q is shown as %q, want %q", text, got, want)
+		}
+	}
+
+	for _, text := range []string{
+		"s3://bucket/team@example.com?endpoint=http://host:9000&sse-kms-key-id=alias/a",
+		"kvd://n1,n2?tls=tls&token-file=a.token&cert=app@example.com",
+		"not found: user:alice@example.com",
+		"kvd_2.0_amd64.deb",
+	} {
+		if got := HideSecrets(text); got != text {
+			t.Errorf("%q is shown as %q", text, got)
+		}
+	}
+}
