@@ -95,7 +95,7 @@ func TestUserGetsAnExistingToken(t *testing.T) {
 		"user add c --token-in first":                 `"a" and "c" cannot share`,
 		"user rotate a --token-in second":             `"a" and "b" cannot share`,
 		"user add c --token-in short":                 "malformed",
-		"user add c --token-in missing":               "missing",
+		"user add c --token-in missing":               "no such file",
 		"user add c --token-in " + first:              "not a token",
 		"user add c d --token-in first":               "exactly one user",
 		"user add c --cert-only --token-in first":     "certificate-only",
