@@ -95,30 +95,3 @@ func WithSettings(text string, settings map[string]string) (string, error) {
 	}
 	return text, nil
 }
-
-// ReadEnvironment returns the variables in a file with one NAME=value per line. A file that does
-// not exist has none.
-func ReadEnvironment(path string) (map[string]string, error) {
-	b, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil, nil
-	}
-	return parseEnvironment(string(b)), err
-}
-
-func parseEnvironment(text string) map[string]string {
-	variables := map[string]string{}
-	for line := range strings.Lines(text) {
-		name, value, ok := strings.Cut(line, "=")
-		name = strings.TrimSpace(name)
-		value = strings.TrimSpace(value)
-		if !ok || name == "" || name[0] == '#' || name[0] == ';' {
-			continue
-		}
-		if n := len(value); n >= 2 && value[0] == value[n-1] && strings.Contains(`"'`, value[:1]) {
-			value = value[1 : n-1]
-		}
-		variables[name] = value
-	}
-	return variables
-}

@@ -43,11 +43,28 @@ func TestUpdateConfigKeepsLinkAndMode(t *testing.T) {
 	}
 }
 
-func TestParseEnvironment(t *testing.T) {
-	got := parseEnvironment("# A=1\n;B=2\nC=\"x y\"\n D = 'z' \nE=a=b\nF=\nG\nH=\"\n")
-	want := map[string]string{"C": "x y", "D": "z", "E": "a=b", "F": "", "H": `"`}
+func TestEnvironmentFileIsReadAsSystemdDoes(t *testing.T) {
+	got := parseEnvironment("# A=1\n;B=2\nC=\"x y\"\r\n D = 'z' \nE=a=b\nF=\nG\nH=\"\nI=1")
+	want := map[string]string{"C": "x y", "D": "z", "E": "a=b", "F": "", "H": "\nI=1"}
 	if !maps.Equal(got, want) {
-		t.Fatal(got)
+		t.Error(got)
+	}
+
+	for text, value := range map[string]string{
+		`a\\b\c`:        `a\bc`,
+		"a,\\\n  b":     "a,  b",
+		`a  b\  `:       "a  b ",
+		`a"b" 'c' # d`:  `a"b" 'c' # d`,
+		`\"a"`:          `"a"`,
+		"'a\\\nB=\"b'":  "a\\\nB=\"b",
+		`"a\"\\\$\n\'"`: `a"\$\n\'`,
+		"\"a\\\nb\nc\"": "ab\nc",
+		`"a" 'b' c "d"`: `abc "d"`,
+	} {
+		got := parseEnvironment("A=" + text + "\nZ=z\\")
+		if !maps.Equal(got, map[string]string{"A": value, "Z": "z"}) {
+			t.Errorf("%q: got %q, want %q", text, got, value)
+		}
 	}
 }
 
