@@ -84,8 +84,7 @@ func (m *Machine) facts() []Stat {
 func (r *Result) facts() []Stat {
 	facts := []Stat{
 		{"Target", r.Target},
-		{"Data", fmt.Sprintf("%s keys of %d B, values of %d B",
-			count(float64(r.Keys)), r.KeyBytes, r.ValueBytes)},
+		{"Data", r.data()},
 		{"Loop", r.Loop()},
 		{"Workers", count(float64(r.Workers))},
 		{"Measured", duration(1e6 * r.Seconds)},

@@ -50,7 +50,7 @@ func (r *Result) setting() string {
 		add("%s", r.Durability)
 	}
 
-	add("%s keys of %d B, values of %d B", count(float64(r.Keys)), r.KeyBytes, r.ValueBytes)
+	add("%s", r.data())
 	add("%d %s", r.Workers, plural(r.Workers, "worker"))
 	add("%s", r.Loop())
 	if r.Verified {
@@ -198,4 +198,13 @@ func threeDigits(v float64) string {
 	default:
 		return strconv.FormatFloat(v, 'f', 0, 64)
 	}
+}
+
+// data describes the keys and the values of a run.
+func (r *Result) data() string {
+	keys := fmt.Sprintf("%s keys of %d B", count(float64(r.Keys)), r.KeyBytes)
+	if r.KeyPrefix != "" {
+		keys += " after " + r.KeyPrefix
+	}
+	return fmt.Sprintf("%s, values of %d B", keys, r.ValueBytes)
 }

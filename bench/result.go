@@ -28,7 +28,9 @@ type Result struct {
 	Seed       uint64  `json:"seed"`
 	Verified   bool    `json:"verified"` // every read was checked against Spec.Ledger
 
-	Cluster *Cluster `json:"cluster,omitempty"` // set by the caller of Run
+	// The caller of Run sets these. KeyBytes does not count the prefix that the target adds.
+	Cluster   *Cluster `json:"cluster,omitempty"`
+	KeyPrefix string   `json:"key_prefix,omitempty"`
 
 	Started      time.Time   `json:"started"`
 	Seconds      float64     `json:"seconds"`

@@ -112,12 +112,12 @@ func (c *cluster) withDurability(d lsm.Durability) bench.Target {
 }
 
 func (c *cluster) Put(key, value []byte) error {
-	_, err := c.client.Put(c.ctx, key, value, c.write)
+	_, err := c.client.Put(c.ctx, remoteKey(key), value, c.write)
 	return err
 }
 
 func (c *cluster) Get(dst, key []byte) ([]byte, bool, error) {
-	v, err := c.client.Get(c.ctx, key, c.read)
+	v, err := c.client.Get(c.ctx, remoteKey(key), c.read)
 	if err != nil || len(v.All) == 0 {
 		return dst, false, err
 	}
@@ -126,23 +126,10 @@ func (c *cluster) Get(dst, key []byte) ([]byte, bool, error) {
 
 // Scan reads partition by partition, so keys are sorted only within each partition.
 func (c *cluster) Scan(start []byte, limit int, fn func(key, value []byte) bool) (int, error) {
-	seen := 0
-	err := c.client.Scan(c.ctx, start, nil, max(limit, 0), c.read,
-		func(key []byte, values [][]byte) error {
-			seen++
-			if !fn(key, values[0]) {
-				return errStopScan
-			}
-			return nil
-		})
-	if errors.Is(err, errStopScan) {
-		err = nil
-	}
-	return seen, err
+	s := remoteScan{fn: fn}
+	return s.result(c.client.Scan(c.ctx, remoteKey(start), keysEnd, max(limit, 0), c.read,
+		func(key []byte, values [][]byte) error { return s.visit(key, values[0]) }))
 }
-
-// atomicKey maps key into the linearizable bucket, which Swap and Add require.
-func atomicKey(key []byte) []byte { return append([]byte("atomic/bench/"), key...) }
 
 // Swap replaces a value by compare-and-swap on its last known version, and retries after a
 // conflict.

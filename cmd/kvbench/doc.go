@@ -12,8 +12,9 @@
 // If --target is not given, kvbench uses KVD_TARGET, or the nodes at KVD_ADDR. KVD_KNOWN_NODES is
 // the default for --known-nodes.
 //
-// An embedded target is a directory that contains a database, is empty, or does not exist yet.
-// Any other directory is rejected.
+// On a node, all keys begin with kvbench/ or atomic/kvbench/. An embedded target is a directory
+// that is empty, does not exist yet, or has a database that kvbench has created. Any other directory
+// is rejected.
 //
 // The exit code is 0 on success, 1 if an operation or a verification failed, and 2 for a usage
 // error.

@@ -7,11 +7,12 @@ import (
 	"io/fs"
 	"os"
 	"path/filepath"
-	"strings"
+	"slices"
 	"time"
 
 	"kvd/bench"
 	"kvd/lsm"
+	"kvd/lsm/vfs"
 )
 
 // embedded is a store that runs the engine in this process. It is safe for concurrent use.
@@ -24,7 +25,7 @@ type embedded struct {
 
 func openEmbedded(ctx context.Context, dir string, d lsm.Durability,
 	cacheBytes int64) (store, error) {
-	if err := checkDirectory(dir); err != nil {
+	if err := claimDirectory(dir); err != nil {
 		return nil, err
 	}
 	if cacheBytes == 0 {
@@ -37,36 +38,35 @@ func openEmbedded(ctx context.Context, dir string, d lsm.Durability,
 	return &embedded{ctx, db, d, &counters{last: db.Metrics()}}, nil
 }
 
-// checkDirectory refuses to create a database in a directory that holds unrelated files. It accepts
-// the files of an engine that crashed before it wrote CURRENT, and leaves those to lsm.Open.
-func checkDirectory(dir string) error {
+// markerName is the empty file that marks a database as kvbench's own.
+const markerName = "KVBENCH"
+
+// claimDirectory marks an empty or new directory, and refuses any other that kvbench does not own.
+// It comes before lsm.Open, which would already change an application's database.
+func claimDirectory(dir string) error {
 	files, err := os.ReadDir(dir)
-	if errors.Is(err, fs.ErrNotExist) {
-		return nil
-	}
-	if err != nil {
+	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("embedded target: %w", err)
 	}
 
-	foreign := ""
-	for _, f := range files {
-		name := f.Name()
-		ours := name == "LOCK" || strings.HasPrefix(name, "MANIFEST-")
-		switch filepath.Ext(name) {
-		case ".wal", ".sst", ".tmp":
-			ours = true
+	if len(files) == 0 {
+		if err := os.MkdirAll(dir, 0o700); err != nil {
+			return err
 		}
-		if name == "CURRENT" {
-			return nil
-		}
-		if !ours && foreign == "" {
-			foreign = name
-		}
+		return os.WriteFile(filepath.Join(dir, markerName), nil, 0o600)
 	}
 
-	if foreign != "" {
-		return usagef("--target embedded:%s: the directory is not a database and contains "+
-			"files such as %s; specify an empty or new directory", dir, foreign)
+	if !slices.ContainsFunc(files, func(f fs.DirEntry) bool { return f.Name() == markerName }) {
+		return usagef("--target embedded:%s: the directory has files such as %s, but not the "+
+			"file %s that marks a database of kvbench; specify an empty or new directory", dir,
+			files[0].Name(), markerName)
+	}
+
+	// A node that was started on the directory has set an application ID. A database that cannot be
+	// inspected is left to lsm.Open.
+	if layout, err := lsm.InspectLayout(vfs.OS, dir); err == nil && layout.Whose != 0 {
+		return usagef("--target embedded:%s: the database now belongs to a node; specify an empty "+
+			"or new directory", dir)
 	}
 	return nil
 }

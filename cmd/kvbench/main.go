@@ -48,8 +48,8 @@ func run(ctx context.Context, args []string, stdout, stderr io.Writer) int {
 		Use:   "kvbench WORKLOAD...",
 		Short: "Generate load against kvd and measure throughput and latency",
 		Long: "Generate load against a node, a cluster or an embedded engine, and measure\n" +
-			"throughput and latency. kvbench does not delete the keys that it writes, so do\n" +
-			"not run it against production data.\n\n" +
+			"throughput and latency. On a node, kvbench uses only keys that begin with\n" +
+			keyPrefix + " or " + atomicPrefix + ", and does not delete them.\n\n" +
 			list(),
 		Example: `  kvbench fillrandom readrandom --target embedded:/tmp/db --durability nosync
   kvbench ping readrandom ycsb-a --workers 64 --html report.html

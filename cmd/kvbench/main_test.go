@@ -140,7 +140,8 @@ func TestEmbeddedTargetIsNotPinged(t *testing.T) {
 
 func TestEmbeddedTargetRejectsUnrelatedDirectory(t *testing.T) {
 	for name, want := range map[string]int{
-		"letter.txt": exitUsage, "notes.d": exitUsage, "LOCK": exitDone, "CURRENT.tmp": exitDone,
+		"letter.txt": exitUsage, "notes.d": exitUsage, "mine.tmp": exitUsage, "CURRENT": exitUsage,
+		markerName: exitDone,
 	} {
 		dir := t.TempDir()
 		if err := os.WriteFile(filepath.Join(dir, name), nil, 0o600); err != nil {
@@ -189,6 +190,9 @@ func TestSecondSessionVerifies(t *testing.T) {
 	}
 	// A database of the keys alone that Loaded looks for.
 	dir := t.TempDir()
+	if err := claimDirectory(dir); err != nil {
+		t.Fatal(err)
+	}
 	db, err := lsm.Open(dir, lsm.Options{})
 	if err != nil {
 		t.Fatal(err)

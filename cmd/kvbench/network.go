@@ -124,33 +124,20 @@ func (n *node) withDurability(d lsm.Durability) bench.Target {
 }
 
 func (n *node) Put(key, value []byte) error {
-	return n.client.Put(n.ctx, key, value, n.durability)
+	return n.client.Put(n.ctx, remoteKey(key), value, n.durability)
 }
 
 func (n *node) Get(dst, key []byte) ([]byte, bool, error) {
-	v, err := n.client.Get(n.ctx, key, dst)
+	v, err := n.client.Get(n.ctx, remoteKey(key), dst)
 	if errors.Is(err, lsm.ErrNotFound) {
 		return dst, false, nil
 	}
 	return v, err == nil, err
 }
 
-// errStopScan stops a scan when the runner's callback returns false.
-var errStopScan = errors.New("enough")
-
 func (n *node) Scan(start []byte, limit int, fn func(key, value []byte) bool) (int, error) {
-	seen := 0
-	err := n.client.Scan(n.ctx, start, nil, max(limit, 0), func(key, value []byte) error {
-		seen++
-		if !fn(key, value) {
-			return errStopScan
-		}
-		return nil
-	})
-	if errors.Is(err, errStopScan) {
-		err = nil
-	}
-	return seen, err
+	s := remoteScan{fn: fn}
+	return s.result(n.client.Scan(n.ctx, remoteKey(start), keysEnd, max(limit, 0), s.visit))
 }
 
 func (n *node) Ping() error { return n.client.Ping(n.ctx) }

@@ -119,6 +119,11 @@ func (m *session) workload(ctx context.Context, name string) error {
 		if c, ok := m.store.(*cluster); ok {
 			result.Cluster = c.describe(w)
 		}
+		if w.Changes() {
+			result.KeyPrefix = atomicPrefix
+		} else if m.store.remote() {
+			result.KeyPrefix = keyPrefix
+		}
 		result.Warnings = append(result.Warnings, m.warnings...)
 		m.report.Results = append(m.report.Results, result)
 	}
@@ -199,6 +204,32 @@ func (m *session) write(stdout io.Writer) error {
 		err = writeFile(m.json, m.report.WriteJSON)
 	}
 	return errors.Join(m.report.WriteText(stdout), err, writeFile(m.html, m.report.WriteHTML))
+}
+
+// These texts are at the start of a report.
+const (
+	jsonMark = "{\n  \"machine\": {"
+	htmlMark = "<title>kvbench report</title>"
+)
+
+// checkReportFile refuses to overwrite a file unless it is empty or an earlier report.
+func checkReportFile(flag, name, mark string) error {
+	info, err := os.Stat(name)
+	if err != nil || !info.Mode().IsRegular() || info.Size() == 0 {
+		return nil // nothing can be lost, and writeFile reports a name that is unusable
+	}
+
+	f, err := os.Open(name)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+
+	start, err := io.ReadAll(io.LimitReader(f, 512))
+	if err == nil && !strings.Contains(string(start), mark) {
+		return usagef("--%s %s: the file is not a report of kvbench; choose another name", flag, name)
+	}
+	return err
 }
 
 func writeFile(name string, write func(io.Writer) error) error {

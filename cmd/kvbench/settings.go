@@ -61,7 +61,7 @@ func (s *settings) addTo(f *pflag.FlagSet) {
 	f.Var(&s.w, "w", "write quorum (cluster targets only)")
 
 	f.Var(&s.keys, "keys", "number of keys, such as 500k or 10M")
-	f.Var((*sizeFlag)(&s.keyBytes), "key-size", "bytes per key")
+	f.Var((*sizeFlag)(&s.keyBytes), "key-size", "bytes per key, not counting its prefix on a node")
 	f.Var((*sizeFlag)(&s.valueBytes), "value-size",
 		"bytes per value, such as 100, 1k (1,000) or 1KiB (1,024)")
 
@@ -138,6 +138,14 @@ func (s *settings) check(workloads []string) error {
 		return err
 	}
 	if err := s.checkPaths(); err != nil {
+		return err
+	}
+	if s.json != "-" {
+		if err := checkReportFile("json", s.json, jsonMark); err != nil {
+			return err
+		}
+	}
+	if err := checkReportFile("html", s.html, htmlMark); err != nil {
 		return err
 	}
 	return s.checkSupport(workloads)
