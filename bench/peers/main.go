@@ -61,7 +61,7 @@ func parse(args []string) (plan, error) {
 	f.StringVar(&rows, "rows", "", "comma-separated substrings of row names (default all)")
 	f.StringVar(&p.json, "json", "", "also write every figure to this file")
 	f.StringVar(&p.markdown, "markdown", "", "also write the table to this file")
-	f.StringVar(&p.Dir, "dir", "", "where the databases live (default a new temporary directory)")
+	f.StringVar(&p.Dir, "dir", "", "parent of the databases' directory (default the temporary one)")
 	f.BoolVar(&quick, "quick", false, "100,000 keys, half a second per cell; a smoke test only")
 	f.Int64Var(&cacheMB, "cache", 256, "block cache of every engine, MiB")
 	f.Int64Var(&memtableMB, "memtable", 64, "memtable of every engine, MiB")
@@ -192,14 +192,18 @@ func split(s string) []string {
 // run measures all engines and prints the report. If an engine fails, its remaining cells stay
 // empty, and run returns the error after printing the report.
 func run(ctx context.Context, p plan) error {
-	if p.Dir == "" {
-		dir, err := os.MkdirTemp("", "peers")
-		if err != nil {
+	// Each round deletes a directory that is named after its engine, and --dir may have such a one.
+	if p.Dir != "" {
+		if err := os.MkdirAll(p.Dir, 0o755); err != nil {
 			return err
 		}
-		defer os.RemoveAll(dir)
-		p.Dir = dir
 	}
+	dir, err := os.MkdirTemp(p.Dir, "peers")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(dir)
+	p.Dir = dir
 
 	d, err := newData(p.config)
 	if err != nil {

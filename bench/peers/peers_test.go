@@ -77,6 +77,21 @@ func TestPagedRoundsShareOneLoad(t *testing.T) {
 	}
 }
 
+func TestRunKeepsADirectoryNamedAfterAnEngine(t *testing.T) {
+	p := plan{config: tiny(t, ours), engines: []string{ours}, rounds: 1}
+	p.Large, p.Paged, p.Round = true, true, 0
+	checkout := filepath.Join(p.Dir, ours)
+	if err := os.Mkdir(checkout, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if err := run(t.Context(), p); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := os.Stat(checkout); err != nil {
+		t.Error(err)
+	}
+}
+
 // An engine may silently ignore options, and two columns would then measure the same thing.
 func TestPeersSeparateValues(t *testing.T) {
 	for _, e := range engines() {
