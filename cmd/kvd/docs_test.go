@@ -93,6 +93,9 @@ func TestPackagedManualHasNoDeadLink(t *testing.T) {
 	if out, err := exec.Command("bash", "package/manual", dir).CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, out)
 	}
+	if exec.Command("bash", "package/manual", dir).Run() == nil {
+		t.Error("the script has overwritten the files of an existing directory")
+	}
 
 	var targets []string
 	err := filepath.WalkDir(dir, func(name string, _ fs.DirEntry, err error) error {

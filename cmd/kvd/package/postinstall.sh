@@ -16,6 +16,9 @@ if [ ! -e $config ] && [ ! -L $config ]; then
 	[ -d /etc/kvd ] || install -d -m 755 /etc/kvd
 	install -m 644 $template $config
 fi
+# Credentials go into this file. An editor keeps its mode, and systemd reads it as root.
+environment=/etc/kvd/kvd.env
+[ -e $environment ] || [ -L $environment ] || install -m 600 /dev/null $environment
 # Only a new installation restricts backups, because an existing one may write them anywhere. For an
 # upgrade, rpm passes a count above 1, and the others pass the old version as a second argument.
 case "$1:$2" in

@@ -13,7 +13,7 @@
 image:
   # Build the image with cmd/kvd/package/build and push it to your registry.
   repository: kvd
-  tag: "" # default: latest. Name a version, so that a restart does not upgrade a pod.
+  tag: "" # default: the chart's appVersion
   pullPolicy: IfNotPresent
   pullSecrets: [] # names of Secrets
 

@@ -14,3 +14,11 @@ func TestImagesHaveAWritableTemporaryDirectory(t *testing.T) {
 		}
 	}
 }
+
+// With a tag such as latest, any restart of a pod could upgrade it.
+func TestChartDefaultsToTheImageOfItsOwnVersion(t *testing.T) {
+	b, err := os.ReadFile("../chart/templates/_helpers.tpl")
+	if !strings.Contains(string(b), ".Values.image.tag | default .Chart.AppVersion") {
+		t.Errorf("the default tag is not the version of the chart (%v)", err)
+	}
+}

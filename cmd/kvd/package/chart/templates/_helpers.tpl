@@ -79,7 +79,7 @@ priorityClassName: {{ . | quote }}
 {{- end }}
 
 {{- define "kvd.container" -}}
-image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default "latest" }}"
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
 imagePullPolicy: {{ .Values.image.pullPolicy }}
 command: [/usr/bin/kvd]
 terminationMessagePolicy: FallbackToLogsOnError
