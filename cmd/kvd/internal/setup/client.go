@@ -1,6 +1,7 @@
 package setup
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -14,6 +15,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/service"
 	"kvd/replication/client"
+	"kvd/replication/wire"
 )
 
 // installedJSON is the JSON output of "kvd setup client".
@@ -113,10 +115,10 @@ func checkProfile(profile, dir string) error {
 
 const profileHeader = "# The cluster that kvd commands use unless --addr, --tls or --pin is set.\n"
 
-// discover returns the addresses of all members, and warns about those that do not respond. If none
+// discover returns the addresses of the members, and warns about those that do not respond. If none
 // of them responds, it returns the addresses through which it has reached the cluster instead.
 func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error) {
-	r, err := fetchRing(ctx, cluster)
+	list, err := members(ctx, cluster)
 	if errors.Is(err, client.ErrUnauthenticated) {
 		return nil, &failure{err.Error() + "; nothing was changed", "the cluster has no such " +
 			"user; on a node, run: sudo kvd user add " + cluster.Client.Name + " --cert-only"}
@@ -125,12 +127,7 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 		return nil, unreachable(err, cluster.Client.Addr)
 	}
 
-	for _, x := range r.Members {
-		if x.Addr != "" {
-			addrs = append(addrs, x.Addr)
-		}
-	}
-
+	addrs = clientAddrs(list)
 	errs := make([]error, len(addrs))
 	var probes sync.WaitGroup
 	for i, addr := range addrs {
@@ -158,4 +155,14 @@ func discover(ctx context.Context, cluster *cli.Env) (addrs []string, err error)
 		return cluster.Client.Addrs(), ctx.Err()
 	}
 	return addrs, ctx.Err()
+}
+
+// clientAddrs returns the addresses for clients of the members that were not declared dead.
+func clientAddrs(list wire.ClusterMembers) (addrs []string) {
+	for _, x := range list.Members {
+		if addr := cmp.Or(x.ClientAddr, x.Addr); addr != "" && x.State != "lost" {
+			addrs = append(addrs, addr)
+		}
+	}
+	return addrs
 }
