@@ -281,6 +281,15 @@ func tooOpen(perm fs.FileMode, isGroupTrusted bool) bool {
 
 // writeFile replaces the contents of path with b, atomically and durably.
 func writeFile(path string, b []byte, perm fs.FileMode) error {
+	// A device reads as empty, and a link to a volume that is not mounted reads as missing. Neither
+	// is a file that kvd has written.
+	if _, err := os.Lstat(path); err == nil {
+		if info, err := os.Stat(path); err != nil || !info.Mode().IsRegular() {
+			return &IdentityError{path, "is not a regular file or a link to one; refusing to " +
+				"overwrite it"}
+		}
+	}
+
 	dir := filepath.Dir(path)
 	f, err := os.CreateTemp(dir, filepath.Base(path)+".tmp*")
 	if err != nil {

@@ -193,6 +193,9 @@ func rememberLocked(file, addr string, p Pin) error {
 	if err := os.MkdirAll(filepath.Dir(file), 0o700); err != nil {
 		return fmt.Errorf("update known nodes file: %w", err)
 	}
+	if target, err := filepath.EvalSymlinks(file); err == nil { // the user's link stays
+		file = target
+	}
 	return writeFile(file, kept, 0o600)
 }
 

@@ -14,6 +14,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/platform"
 	"kvd/cmd/kvd/internal/service"
+	"kvd/cmd/kvd/internal/setup"
 	"kvd/netquic"
 	"kvd/replication/client"
 )
@@ -136,12 +137,10 @@ func writeInvitation(file, dir, name string, addrs, hosts []string) error {
 		return netquic.WriteInvitationFor(file, dir, name, addrs, hosts)
 	}
 
+	// Root writes the real file, in a directory to which the service user may have no access.
 	err := service.AsOwner(service.StateDir, func() error {
-		// The draft is written only for its side effect, which is to issue the certificate. Root
-		// then writes the real file, in a directory to which the service user may have no access.
-		draft := filepath.Join(dir, name+".draft")
-		defer os.Remove(draft)
-		return netquic.WriteInvitationFor(draft, dir, name, addrs, hosts)
+		_, err := setup.IssueInvitation(dir, name, addrs, hosts)
+		return err
 	})
 
 	if err == nil {

@@ -118,3 +118,20 @@ func TestRevocationEndsTheWatchCommand(t *testing.T) {
 		t.Errorf("exit code %d, %q, %s", code, &stdout, &stderr)
 	}
 }
+
+func TestCursorFileIsPrivateAndReplacesNoOtherFile(t *testing.T) {
+	testform.SkipWindows(t, "it checks a file mode")
+	f := cursorFile{name: filepath.Join(t.TempDir(), "cursor"), latest: []byte("1")}
+	if err := errors.Join(os.WriteFile(f.name+".new", []byte("mine"), 0o600), f.save()); err != nil {
+		t.Fatal(err)
+	}
+	if b, err := os.ReadFile(f.name + ".new"); string(b) != "mine" {
+		t.Errorf("the other file has %q: %v", b, err)
+	}
+	if info, err := os.Stat(f.name); err != nil || info.Mode() != 0o600 {
+		t.Error(info, err)
+	}
+	if err := (&cursorFile{name: os.DevNull}).load(); err == nil {
+		t.Error("a device is accepted as the cursor file")
+	}
+}

@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
-	"kvd/lsm/vfs"
+	"kvd/cmd/kvd/internal/service"
 	"kvd/replication/client"
 )
 
@@ -37,6 +37,11 @@ func (f *cursorFile) load() error {
 	if f.name == "" {
 		return nil
 	}
+	// A save would replace a device, such as /dev/null, with a file.
+	if info, err := os.Stat(f.name); err == nil && !info.Mode().IsRegular() {
+		return cli.Usagef("--cursor-file: %s is not a regular file", f.name)
+	}
+
 	text, err := os.ReadFile(f.name)
 	if err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
@@ -81,7 +86,7 @@ func (f *cursorFile) save() error {
 		return err
 	}
 	text := formats.FormatCursor(f.latest) + "\n"
-	if err := vfs.ReplaceFile(vfs.OS, f.name, []byte(text)); err != nil {
+	if err := service.ReplaceFile(f.name, []byte(text), 0o600, -1, -1); err != nil {
 		return fmt.Errorf("save the cursor: %w", err)
 	}
 	f.saved = f.latest

@@ -104,9 +104,13 @@ func (s *serveSettings) takeCertificates(from string, addrs []string) error {
 		return err
 	}
 
-	file := filepath.Join(s.TLSDir, s.ID+".invite")
-	defer os.Remove(file) // it contains the node's private key
+	drafts, err := os.MkdirTemp(s.TLSDir, ".invite")
+	if err != nil {
+		return err
+	}
+	defer os.RemoveAll(drafts) // the invitation contains the node's private key
 
+	file := filepath.Join(drafts, "invitation")
 	if err := netquic.WriteInvitation(file, from, s.ID, addrs); err != nil {
 		return err
 	}

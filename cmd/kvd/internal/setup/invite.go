@@ -220,14 +220,19 @@ func (x invitee) issue(dir string, addrs []string) ([]byte, error) {
 		return packCredentials(dir, x.name, addrs)
 	}
 
+	return IssueInvitation(dir, x.name, addrs, x.hosts)
+}
+
+// IssueInvitation is like netquic.WriteInvitationFor, but returns the content of the file.
+func IssueInvitation(dir, name string, addrs, hosts []string) ([]byte, error) {
 	drafts, err := os.MkdirTemp(dir, ".invite")
 	if err != nil {
 		return nil, err
 	}
 	defer os.RemoveAll(drafts)
 
-	file := filepath.Join(drafts, x.file())
-	if err := netquic.WriteInvitationFor(file, dir, x.name, addrs, x.hosts); err != nil {
+	file := filepath.Join(drafts, "invitation")
+	if err := netquic.WriteInvitationFor(file, dir, name, addrs, hosts); err != nil {
 		return nil, err
 	}
 	return os.ReadFile(file)

@@ -10,6 +10,7 @@ import (
 
 	"kvd/cmd/kvd/internal/service"
 	"kvd/netquic"
+	"kvd/replication/wire"
 )
 
 func TestChooseAddress(t *testing.T) {
@@ -162,4 +163,30 @@ func FuzzCredentials(f *testing.F) {
 			}
 		}
 	})
+}
+
+func TestIssuingAnInvitationKeepsOtherFiles(t *testing.T) {
+	dir := t.TempDir()
+	draft := filepath.Join(dir, "n2.draft")
+	_, err := netquic.CreateAuthority(dir)
+	if err = errors.Join(err, os.WriteFile(draft, []byte("mine"), 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := IssueInvitation(dir, "n2", []string{"127.0.0.1:1"}, nil); err != nil {
+		t.Error(err)
+	}
+	if b, err := os.ReadFile(draft); string(b) != "mine" {
+		t.Errorf("the file has %q: %v", b, err)
+	}
+}
+
+func TestClientsGetNoAddressOfADeadMember(t *testing.T) {
+	got := clientAddrs(wire.ClusterMembers{Members: []wire.MemberState{
+		{Addr: "a:1", State: "full", Alive: "down"},
+		{Addr: "b:1", State: "lost", Alive: "down"},
+		{Addr: "c:1", ClientAddr: "c:2", State: "joining", Alive: "alive"},
+	}})
+	if strings.Join(got, ",") != "a:1,c:2" {
+		t.Error(got)
+	}
 }
