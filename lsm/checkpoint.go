@@ -11,7 +11,9 @@ import (
 	"syscall"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/instance"
 	"kvd/lsm/internal/manifest"
+	"kvd/lsm/internal/opened"
 	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
@@ -137,6 +139,12 @@ func (db *DB) checkpoint(
 		return err
 	}
 
+	if d := opened.Find(db); d != nil {
+		if err := files.addOrigin(d.Dir); err != nil {
+			return err
+		}
+	}
+
 	added := v.all()
 	for _, mem := range append([]*memtable{s.mem}, s.frozen...) {
 		// All sequence numbers of a memtable are above its base, so this one has no entry up to
@@ -201,6 +209,16 @@ func (c *checkpointFiles) addAll(ctx context.Context, tables []*table) error {
 		c.remaining -= t.fileBytes()
 	}
 	return nil
+}
+
+// addOrigin records the directory of the database, to which a backup of the checkpoint belongs.
+func (c *checkpointFiles) addOrigin(dir string) error {
+	origin, err := instance.Of(dir)
+	if err != nil {
+		return err
+	}
+	c.created = append(c.created, filepath.Join(c.dir, instance.OriginName))
+	return instance.MarkCopy(c.dir, origin)
 }
 
 // addMemtable writes the entries of m up to last to an SSTable. It returns nil if there are none.

@@ -9,7 +9,7 @@ import (
 )
 
 // Settings returns the cluster-wide settings as this node knows them. The caller must not modify
-// them. A node that runs on a copy of a member's data gets [ring.Settings.Restored].
+// them.
 func (c *Cluster) Settings() ring.Settings {
 	c.mu.Lock()
 	defer c.mu.Unlock()

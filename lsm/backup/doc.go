@@ -15,9 +15,10 @@
 // SSTables are immutable, so a backup uploads only those that the store does not have yet. An
 // SSTable is reused if an earlier part has one with the same random UID or the same contents.
 //
-// A store should hold the backups of only one database or cluster. If another one writes to it, for
-// example a cluster that has restarted on empty disks, [Histories] tells their backups apart. One
-// call of Prune removes backups from only one history.
+// A store holds the backups of one database or cluster. It refuses a copy of that database, such as
+// a restored one, until the copy takes the store over; see [Owner] and [TakeOver]. If it gets the
+// backups of other data, for example of a cluster that has restarted on empty disks, [Histories]
+// tells them apart. One call of Prune removes backups from only one history.
 //
 // # Durability and errors
 //

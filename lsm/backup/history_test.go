@@ -12,7 +12,7 @@ import (
 
 func TestHistories(t *testing.T) {
 	// A part is written as its database, its cluster if it records one, and "+" if the node has joined.
-	// "?" is an unreadable part, and "-" a missing one. "<a" means that a backup of a was restored.
+	// "?" is an unreadable part, and "-" a missing one. "'" after a cluster is its next generation.
 	for name, c := range map[string]struct{ backups, want string }{
 		"empty disks":                     {"aX+ bX+, aX+ bX+, cY+ dY+", "[[0 1] [2]]"},
 		"empty disks, same cluster ID":    {"aX bX, cX dX eX+", "[[0] [1]]"},
@@ -25,7 +25,8 @@ func TestHistories(t *testing.T) {
 		"converted":                       {"a, aX bX+", "[[0 1]]"},
 		"restored after empty disks":      {"aX bX, cY dY, aX bX", "[[0 2] [1]]"},
 		"two clusters with one timestamp": {"aX bX, aX dY, cY dY", "[[0] [1] [2]]"},
-		"filled by a restore":             {"aX bX, cY<b dY, cY<b dY", "[[0] [1 2]]"},
+		"copy with other members":         {"aX bX, cX'+ dX'+", "[[0] [1]]"},
+		"recovered":                       {"aX bX, aX' cX'+", "[[0 1]]"},
 		"unreadable":                      {"?, aX, ?, bY ?, bY", "[[0 1 2] [3 4]]"},
 	} {
 		var all []backup.Backup
@@ -38,8 +39,8 @@ func TestHistories(t *testing.T) {
 				}
 				p := backup.Part{Node: part, Damaged: part == "?"}
 				if !p.Damaged {
-					p.RestoredAt = time.Unix(int64(i-1), 1)
-					part, p.RestoredFrom, _ = strings.Cut(part, "<")
+					p.Generation = uint64(strings.Count(part, "'"))
+					part = strings.ReplaceAll(part, "'", "")
 					p.Database = part[:1]
 					p.Cluster, p.Joined = strings.CutSuffix(part[1:], "+")
 				}
@@ -130,8 +131,8 @@ func TestMemberMayHaveTheNameOfAStandaloneNode(t *testing.T) {
 func TestRemovingALostClusterKeepsTheBackupsOfItsSuccessor(t *testing.T) {
 	t.Parallel()
 	s, lost, successor := newMemory(), checkpoints(t, 1)[0], checkpoints(t, 2)[1]
-	successor.Members, successor.RestoredFrom = []string{"node"}, mustSave(t, s, lost).Database
-	successor.RestoredAt = lost.Moment.Add(time.Millisecond)
+	successor.Members = []string{"node"}
+	mustSave(t, s, lost)
 	mustSave(t, s, successor)
 	if _, err := backup.PruneHistory(t.Context(), s, lost.Moment, 0); err != nil {
 		t.Fatal(err)
@@ -158,15 +159,15 @@ func TestCopyDoesNotPruneTheBackupsOfItsOriginal(t *testing.T) {
 		"original is selected":    {[]int{0, 1, 2}, []int{3, 4, 800}, 0, []int{1, 2, 3, 4, 800}},
 	} {
 		t.Run(name, func(t *testing.T) {
-			s, saved, source := newMemory(), map[int]backup.Source{}, ""
+			s, saved := newMemory(), map[int]backup.Source{}
 			start := time.Now().Add(-100 * day).Truncate(time.Second)
 			for i, hours := range [][]int{c.original, c.copy} {
 				from := databases[i]
-				from.Members, from.RestoredFrom = []string{"node"}, source
-				from.RestoredAt = start.Add(time.Duration(hours[0])*time.Hour - time.Minute)
+				from.Members = []string{"node"}
 				for _, hour := range hours {
 					from.Moment = start.Add(time.Duration(hour) * time.Hour)
-					saved[hour], source = from, mustSave(t, s, from).Database
+					saved[hour] = from
+					mustSave(t, s, from)
 				}
 			}
 			if _, err := backup.PruneHistory(t.Context(), s, saved[c.history].Moment, 2); err != nil {

@@ -43,10 +43,6 @@ type content struct {
 
 // scanStore finds the node's objects that this Save may reuse, and sets p.Started.
 func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
-	if isOfAnotherDatabase(all, p) {
-		return errors.New("the destination holds backups of another database; use a separate " +
-			"location, such as another prefix")
-	}
 	if err := u.readLast(ctx, p, all); err != nil {
 		return err
 	}
@@ -78,19 +74,6 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 		}
 	}
 	return err
-}
-
-// isOfAnotherDatabase reports whether p is a standalone database and the last backup is of another
-// one, under any node name. A cluster member cannot be refused likewise, because its database may
-// have replaced that of another member.
-func isOfAnotherDatabase(all []Backup, p *Part) bool {
-	for _, b := range slices.Backward(all) {
-		if i := slices.IndexFunc(b.Parts, func(x Part) bool { return !x.Damaged }); i >= 0 {
-			last := &b.Parts[i]
-			return len(p.Members) == 0 && len(last.Members) == 0 && last.Database != p.Database
-		}
-	}
-	return false
 }
 
 // readLast fills u.last with the intact SSTables of the node's last readable part.

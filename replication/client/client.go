@@ -127,8 +127,20 @@ func (c *Client) Checkpoint(ctx context.Context, dir string) error {
 // taken at the given moment. It returns the server's report as JSON.
 func (c *Client) Backup(ctx context.Context, url string, moment time.Time) (json.RawMessage,
 	error) {
+	return c.backup(ctx, url, moment, false)
+}
+
+// TakeOverBackups is like [Client.Backup], but uses the location even if it holds the backups of
+// another database or of another copy of this one, or has lost those of the node.
+func (c *Client) TakeOverBackups(ctx context.Context, url string, moment time.Time) (
+	json.RawMessage, error) {
+	return c.backup(ctx, url, moment, true)
+}
+
+func (c *Client) backup(ctx context.Context, url string, moment time.Time, takeOver bool) (
+	json.RawMessage, error) {
 	out, err := c.roundTrip(ctx, &wire.Request{Kind: wire.KindBackup, URL: []byte(url),
-		Moment: uint64(moment.Unix())}, nil)
+		Moment: uint64(moment.Unix()), TakeOver: takeOver}, nil)
 	if err != nil {
 		return nil, err
 	}

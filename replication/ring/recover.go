@@ -51,17 +51,10 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 		return m.State == Lost && t.Members[at].State == Joining // it never held data
 	})
 
-	// If no member still has the disk that the topology names, the cluster was restored from
-	// copies, and the original may still be running.
-	isCopy := true
 	for i := range next.Members {
 		if m := &next.Members[i]; m.State != Lost {
-			isCopy = isCopy && m.Disk != r.Disk(m.ID)
 			m.Disk = r.Disk(m.ID)
 		}
-	}
-	if isCopy {
-		next.Settings = t.Settings.Restored() // suspends backups to the original's destination
 	}
 
 	if len(r.Dead) == 0 {

@@ -94,6 +94,7 @@ const (
 
 const (
 	flagKeysOnly = 1 << 0 // scan: omit the values
+	flagTakeOver = 1 << 0 // backup: see Request.TakeOver
 
 	opDelete = 0 // operation of an Apply: key
 	opPut    = 1 // key, value
@@ -129,6 +130,7 @@ type Request struct {
 	Dir        []byte // checkpoint
 	URL        []byte // backup: of the object store
 	Moment     uint64 // backup: seconds since 1970
+	TakeOver   bool   // backup: use the location even if it is not this node's
 }
 
 // AppendTo appends the message to dst.
@@ -165,6 +167,9 @@ func (r *Request) AppendTo(dst []byte) []byte {
 	case KindBackup:
 		dst = fields.AppendField(dst, r.URL)
 		dst = binary.AppendUvarint(dst, r.Moment)
+		if r.TakeOver {
+			dst = append(dst, flagTakeOver)
+		}
 	}
 
 	return dst
@@ -216,6 +221,10 @@ func DecodeRequest(msg []byte) (r Request, err error) {
 			d.Fail("URL too long")
 		}
 		r.Moment = d.Uvarint()
+		r.TakeOver = len(d.Rest) > 0
+		if r.TakeOver && d.Byte() != flagTakeOver {
+			d.Fail(unknownFlags)
+		}
 	default:
 		d.Fail(unknownKind)
 	}

@@ -10,6 +10,7 @@ import (
 	"strings"
 
 	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/instance"
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/kv"
 	"kvd/sstable"
@@ -126,7 +127,7 @@ func (s *salvage) listSource() (f dirFiles, err error) {
 			isCurrent := base == datadir.CurrentName || base == datadir.RestoringName
 			hasCurrent = hasCurrent || isCurrent
 			isAuxiliary := base == datadir.LockName || base == datadir.DiskName ||
-				slices.Contains(datadir.ReserveNames[:], base)
+				base == instance.OriginName || slices.Contains(datadir.ReserveNames[:], base)
 			if !isCurrent && !isAuxiliary {
 				s.note(filepath.Join(s.dir, base), -1, "not a database file; skipped")
 			}

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -184,21 +183,13 @@ func checkOneHistory(all []backup.Backup, until time.Time, command string) error
 
 // commandWithoutMoment returns the command line of cmd without --at.
 func commandWithoutMoment(cmd *cobra.Command) string {
-	line := cmd.CommandPath() + " " + shellWord(cmd.Flags().Arg(0))
+	line := cmd.CommandPath() + " " + display.ShellQuote(cmd.Flags().Arg(0))
 	cmd.Flags().Visit(func(f *pflag.Flag) {
 		if f.Name != "at" {
-			line += " --" + f.Name + "=" + shellWord(f.Value.String())
+			line += " --" + f.Name + "=" + display.ShellQuote(f.Value.String())
 		}
 	})
 	return line
-}
-
-// shellWord quotes s if a shell would interpret it.
-func shellWord(s string) string {
-	if regexp.MustCompile(`^[\w./:,-]+$`).MatchString(s) {
-		return s
-	}
-	return "'" + strings.ReplaceAll(s, "'", `'\''`) + "'"
 }
 
 // lastBackup returns the last complete backup up to until, and the latest backup up to then if that

@@ -232,8 +232,9 @@ func (s *serveSettings) startupNotice(c server.Components, log *slog.Logger) (no
 }
 
 // Save implements replication.Backups for the current node.
-func (d *nodeDaemon) Save(ctx context.Context, url string, moment time.Time) (any, error) {
-	return d.monitor.node.Load().backups.Save(ctx, url, moment)
+func (d *nodeDaemon) Save(ctx context.Context, url string, moment time.Time, takeOver bool) (
+	any, error) {
+	return d.monitor.node.Load().backups.Save(ctx, url, moment, takeOver)
 }
 
 // Status implements replication.Backups for the current node.

@@ -32,26 +32,31 @@ func (a announcement) write(ctx context.Context, s tier.Store) error {
 // withdraw deletes the announcement. After a failure the node's next listing tries again.
 func (a announcement) withdraw(ctx context.Context, s tier.Store) { _ = s.Delete(ctx, a.name()) }
 
-// listAnnouncements returns the announcements of other nodes. It withdraws those of self, which is
-// not saving a scheduled part when it lists: they are left from a crash.
-func listAnnouncements(ctx context.Context, s tier.Store, self string) ([]announcement, error) {
-	var all []announcement
+func listAnnouncements(ctx context.Context, s tier.Store) (all []announcement, err error) {
 	for o, err := range s.List(ctx, announcementPrefix) {
 		if err != nil {
 			return nil, err
 		}
 		digits, node, _ := strings.Cut(strings.TrimPrefix(o.Name, announcementPrefix), "-")
-		seconds, err := strconv.ParseInt(digits, 10, 64)
-		switch a := (announcement{time.Unix(seconds, 0).UTC(), node}); {
-		case err != nil, o.Size != 0: // the object is not an announcement
-		case node == self:
-			a.withdraw(ctx, s)
-		default:
-			all = append(all, a)
+		if seconds, err := strconv.ParseInt(digits, 10, 64); err == nil && o.Size == 0 {
+			all = append(all, announcement{time.Unix(seconds, 0).UTC(), node})
 		}
 	}
-
 	return all, nil
+}
+
+// withdrawStale returns the announcements of other nodes. It withdraws those of self, which is not
+// saving a scheduled part when it lists: they are left from a crash.
+func withdrawStale(ctx context.Context, s tier.Store, all []announcement, self string) (
+	others []announcement) {
+	for _, a := range all {
+		if a.node == self {
+			a.withdraw(ctx, s)
+		} else {
+			others = append(others, a)
+		}
+	}
+	return others
 }
 
 // withAnnounced adds to the listed backups what members have announced.

@@ -53,8 +53,8 @@ func TestBackupReadsEarlierPartsOnce(t *testing.T) {
 	db, err = lsm.Open(b.data, lsm.Options{})
 	check(t, err)
 	defer db.Close()
-	b.node = replication.NewNode(db, replication.NodeOptions{})
-	part, err := b.saveCheckpoint(t.Context(), s, time.Now(), false, nil)
+	b.id, b.node = db.ID(), replication.NewNode(db, replication.NodeOptions{})
+	part, err := b.saveCheckpoint(t.Context(), s, saveRequest{moment: time.Now()}, nil)
 	check(t, err)
 	_, err = b.list(t.Context(), s, part.Moment)
 	check(t, err)
@@ -62,7 +62,7 @@ func TestBackupReadsEarlierPartsOnce(t *testing.T) {
 		t.Errorf("%d reads and %d histories, want 1 and 2", s.reads, b.status.Histories)
 	}
 
-	restarted := &Manager{database: b.database}
+	restarted := &Manager{id: b.id}
 	_, err = restarted.list(t.Context(), s, time.Time{})
 	check(t, err)
 	if s.reads != 2 || restarted.status.Histories != 2 {
@@ -77,7 +77,7 @@ func TestFailedPruneIsReportedUntilOneSucceeds(t *testing.T) {
 	db, err := lsm.Open(b.data, lsm.Options{})
 	check(t, err)
 	defer db.Close()
-	b.node = replication.NewNode(db, replication.NodeOptions{})
+	b.id, b.node = db.ID(), replication.NewNode(db, replication.NodeOptions{})
 	schedule := Schedule{url: t.TempDir(), keep: 1}
 	obstacle := filepath.Join(schedule.url, "pruned")
 	check(t, os.Symlink("missing", obstacle))

@@ -1,12 +1,16 @@
 package nodebackup
 
 import (
+	"errors"
+	"fmt"
 	"net/url"
 	"os"
 	"path/filepath"
 	"strings"
 
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/backup"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/tierurl"
 )
@@ -48,4 +52,13 @@ func directoryOf(where string) string {
 		return ""
 	}
 	return where
+}
+
+// WithTakeOverHint marks the errors that --take-over ends. Clients and the health check recognize
+// the mark, and show the command.
+func WithTakeOverHint(err error) error {
+	if errors.Is(err, backup.ErrNotOwner) || errors.Is(err, errEmptied) {
+		return fmt.Errorf("%w%s", err, status.TakeOverHint)
+	}
+	return err
 }

@@ -36,7 +36,7 @@ func TestBackupYieldsOnlyBesideRequests(t *testing.T) {
 			}
 			time.Sleep(time.Second)
 			began := time.Now()
-			_, err = b.saveCheckpoint(t.Context(), store, began, false, nil)
+			_, err = b.saveCheckpoint(t.Context(), store, saveRequest{moment: began}, nil)
 			check(err)
 			if took := time.Since(began); (took > 100*time.Millisecond) != (requests > 0) {
 				t.Errorf("after %d requests, the backup took %v", requests, took)

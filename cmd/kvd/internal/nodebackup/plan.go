@@ -42,7 +42,6 @@ type backupState struct {
 // backupFacts are what a node needs to know of its cluster to plan a backup.
 type backupFacts struct {
 	members []string // that may hold data; none for a standalone node
-	isCopy  bool     // the node runs on a restored copy of a member's data
 	// movedAt is when partitions were last seen to move. A write may then be missing from the early
 	// checkpoints of its new owners and from the late ones of its previous owners.
 	movedAt time.Time
@@ -138,8 +137,7 @@ func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 
 	value := func(name string) string { return cmp.Or(cluster[name], flags[ring.FromFlags+name]) }
 	schedule := Schedule{url: value(ring.BackupURL), every: DefaultPeriod}
-	// A restored cluster suspends its former location, where the original may still save backups.
-	if schedule.url == Off || schedule.url == cluster[ring.BackupSuspended] {
+	if schedule.url == Off {
 		schedule.url = ""
 	}
 	if every, err := time.ParseDuration(value(ring.BackupEvery)); err == nil {

@@ -9,6 +9,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
+	"kvd/lsm/backup"
 	"kvd/replication"
 )
 
@@ -118,16 +119,12 @@ func (s *backupScheduler) step(ctx context.Context) {
 	every := s.current.every
 	facts := s.node.facts()
 	period := time.Now().Truncate(every)
-	action := backupWait
-	err := error(nil)
-	// A restored copy saves nothing, because the location belongs to the original.
-	if !facts.isCopy {
-		action, err = s.attempt(ctx, &facts)
-	}
+	action, err := s.attempt(ctx, &facts)
 
 	now := time.Now()
 	s.due = period.Add(every)
-	if err == nil && action == backupDone {
+	// Only an operator ends a refusal, and each attempt would read all backups of the location.
+	if (err == nil && action == backupDone) || errors.Is(err, backup.ErrNotOwner) {
 		s.waiting = time.Time{}
 		s.backoff = 0
 		return

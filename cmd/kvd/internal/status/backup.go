@@ -30,8 +30,6 @@ type Backup struct {
 	// Incomplete is the moment of a later backup that lacks the parts of the nodes in Missing.
 	Incomplete *time.Time `json:"incomplete,omitempty"`
 	Missing    []string   `json:"missing,omitempty"`
-	// Suspended is the URL of a schedule that is not followed because this is a restored copy.
-	Suspended string `json:"suspended,omitempty"`
 	// Histories is the number of databases that had backups at URL when Last was completed.
 	Histories int `json:"histories,omitempty"`
 	// PruneError is why the pruning after the last scheduled backup has failed.
@@ -43,14 +41,9 @@ type Backup struct {
 }
 
 // IsUnused reports whether the node has no schedule and has made no backup.
-func (s *Backup) IsUnused() bool { return s == nil || (s.URL == "" && s.Suspended == "") }
+func (s *Backup) IsUnused() bool { return s == nil || s.URL == "" }
 
 func (s *Backup) String() string {
-	if s.URL == "" && s.Suspended != "" {
-		return "scheduled backups to " + display.Escape(s.Suspended) + " are suspended, because " +
-			"this node was restored from a backup"
-	}
-
 	text := "no complete backup yet"
 	if s.Last != nil {
 		text = fmt.Sprintf("last complete backup %s ago", time.Since(*s.Last).Round(time.Second))
@@ -68,6 +61,24 @@ func (s *Backup) String() string {
 		text += "; the last attempt failed: " + display.Escape(s.Error)
 	}
 	return text + "; destination " + s.URL
+}
+
+// TakeOverHint ends the error of a backup that "kvd backup --take-over" would make.
+const TakeOverHint = " (it needs --take-over)" // wire value
+
+// TakeOverAdvice returns the advice for an error with TakeOverHint. command is the backup that
+// has failed.
+func TakeOverAdvice(command string) string {
+	return "use another location; or, if the backups there are lost or their source no longer " +
+		"exists, run: " + command + " --take-over"
+}
+
+// retryAdvice says what to do about s.Error.
+func (s *Backup) retryAdvice() string {
+	if strings.Contains(s.Error, TakeOverHint) {
+		return TakeOverAdvice("kvd backup " + display.ShellQuote(s.URL))
+	}
+	return "fix the cause, then run kvd backup to retry"
 }
 
 // notices reports pruning that fails, and a location that holds the backups of several databases.
@@ -100,12 +111,11 @@ func (v *Cluster) backupNotices() (all []Notice) {
 	return all
 }
 
-// BackupIssues reports a suspended schedule, and an incomplete latest backup unless its missing
-// parts are being saved. nodes are the nodes that responded.
+// BackupIssues reports an incomplete latest backup, unless its missing parts are being saved. nodes
+// are the nodes that responded.
 func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 	var latest *Backup // the view of the latest incomplete backup that has the most parts
 	var complete time.Time
-	suspended := ""
 	for _, id := range slices.Sorted(maps.Keys(nodes)) {
 		if nodes[id] == nil || nodes[id].Backup == nil {
 			continue
@@ -115,19 +125,9 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 		if s.Last != nil && s.Last.After(complete) && s.Verified {
 			complete = *s.Last
 		}
-		if s.Suspended != "" {
-			suspended = display.Escape(s.Suspended)
-		}
 		if s.Incomplete != nil && s.supersedes(latest) {
 			latest = s
 		}
-	}
-
-	if suspended != "" {
-		all = append(all, Issue{Severity: Warning, What: "scheduled backups to " + suspended +
-			" are suspended, because this cluster was restored from a backup",
-			Do: "resume them with kvd node settings backup=URL, or disable them with backup=off; " +
-				"reuse the old URL only if the original cluster no longer exists"})
 	}
 
 	if latest == nil || !latest.Incomplete.After(complete) {

@@ -106,8 +106,8 @@ func (s *Node) localIssues(now time.Time) (all []Issue) {
 
 	all = append(all, s.resourceIssues()...)
 	if s.Backup != nil && s.Backup.Error != "" {
-		add(Warning, "fix the cause, then run kvd backup to retry", "the last backup of %s "+
-			"failed (%s)", name, display.Escape(s.Backup.Error))
+		add(Warning, s.Backup.retryAdvice(), "the last backup of %s failed (%s)", name,
+			display.Escape(s.Backup.Error))
 	}
 	return append(all, certificateIssues(name, s.Transport.CertExpires, now)...)
 }

@@ -138,6 +138,9 @@ func (c *conn) serveMaintenance(ctx context.Context, req, dst []byte) ([]byte, e
 		cmd.add("directory", string(r.Dir))
 	case wire.KindBackup:
 		cmd.add("url", cmd.location(string(r.URL)))
+		if r.TakeOver {
+			cmd.add("take_over", "true")
+		}
 	}
 	return c.administer(ctx, cmd, req, dst)
 }

@@ -1,0 +1,137 @@
+package backup_test
+
+import (
+	"bytes"
+	"errors"
+	"os"
+	"path/filepath"
+	"regexp"
+	"slices"
+	"testing"
+	"time"
+
+	"kvd/lsm"
+	"kvd/lsm/backup"
+)
+
+// openAs returns the database in dir, whose checkpoints have later moments than those of d.
+func (d *database) openAs(dir string) *database {
+	d.t.Helper()
+	db, err := lsm.Open(dir, lsm.Options{})
+	must(d.t, err)
+	d.t.Cleanup(func() { db.Close() })
+	return &database{t: d.t, db: db, dir: d.t.TempDir(), n: d.n + 10}
+}
+
+// copiers make a copy of a closed database, of which s has the part p.
+var copiers = map[string]func(t *testing.T, s *memory, p *backup.Part, d *database) (dir string){
+	"restore": func(t *testing.T, s *memory, p *backup.Part, _ *database) string {
+		dir := t.TempDir()
+		must(t, backup.Restore(t.Context(), s, p, dir, nil))
+		return dir
+	},
+	"checkpoint": func(_ *testing.T, _ *memory, _ *backup.Part, d *database) string {
+		return filepath.Join(d.dir, "checkpoint1")
+	},
+	"all files": func(t *testing.T, _ *memory, _ *backup.Part, d *database) string {
+		dir := t.TempDir()
+		must(t, os.CopyFS(dir, os.DirFS(filepath.Join(d.dir, "db"))))
+		return dir
+	},
+}
+
+func TestCopyCannotReplaceTheBackupsOfItsOriginal(t *testing.T) {
+	t.Parallel()
+	for name, makeCopy := range copiers {
+		t.Run(name, func(t *testing.T) {
+			s, original := newMemory(), newDatabase(t)
+			original.write(0, 10)
+			p := mustSave(t, s, original.checkpoint())
+			must(t, original.db.Close())
+			copied := original.openAs(makeCopy(t, s, p, original))
+
+			before := s.names("")
+			_, saveErr := backup.Save(t.Context(), s, copied.checkpoint(), nil)
+			_, saveDBErr := backup.SaveDB(t.Context(), s, copied.db, nil)
+			if !errors.Is(saveErr, backup.ErrNotOwner) || !errors.Is(saveDBErr, backup.ErrNotOwner) ||
+				!slices.Equal(s.names(""), before) {
+				t.Fatalf("the copy got %v and %v, and the store has %q", saveErr, saveDBErr, s.names(""))
+			}
+			mustSave(t, newMemory(), copied.checkpoint())
+
+			// A restart and a new name make no copy.
+			moved := filepath.Join(original.dir, "moved")
+			must(t, os.Rename(filepath.Join(original.dir, "db"), moved))
+			original = original.openAs(moved)
+			mustSave(t, s, original.checkpoint())
+
+			_, err := backup.TakeOver(t.Context(), s, copied.db, nil)
+			must(t, err)
+			latest := copied.checkpoint()
+			mustSave(t, s, latest)
+			if _, err := backup.Save(t.Context(), s, original.checkpoint(), nil); !errors.Is(err, backup.ErrNotOwner) {
+				t.Errorf("the replaced original got %v", err)
+			}
+			mustPrune(t, s, 1)
+			checkListed(t, s, latest)
+		})
+	}
+}
+
+func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
+	t.Parallel()
+	for name, makeCopy := range copiers {
+		t.Run(name, func(t *testing.T) {
+			s, original := newMemory(), newDatabase(t)
+			original.write(0, 10)
+			from := original.checkpoint()
+			from.Moment = time.Now()
+			p := mustSave(t, s, from)
+			part := s.names("backups/")[0]
+			old := regexp.MustCompile(`,"instance":"[^"]+"`).ReplaceAll(s.objects[part].data, nil)
+			if bytes.Equal(old, s.objects[part].data) {
+				t.Fatal("the part names no directory")
+			}
+			s.objects[part] = object{old, time.Now()}
+			must(t, original.db.Close())
+			copied := original.openAs(makeCopy(t, s, p, original))
+
+			all, err := backup.List(t.Context(), s)
+			must(t, err)
+			check := func(from backup.Source) error {
+				owner, err := from.Owner(copied.db.ID())
+				must(t, err)
+				return owner.Check(all)
+			}
+			if err := check(backup.Source{Dir: filepath.Join(original.dir, "db")}); err != nil {
+				t.Errorf("the original got %v", err)
+			}
+			if name == "all files" { // only its age tells such a copy from the original
+				all[0].Parts[0].Moment = time.Now().Add(-time.Minute)
+			}
+			if err := check(copied.checkpoint()); !errors.Is(err, backup.ErrNotOwner) {
+				t.Errorf("the copy got %v", err)
+			}
+		})
+	}
+}
+
+// The original cluster has since replaced the member, and pruned its parts.
+func TestRestoredMemberIsRefusedAlthoughItsPartsAreGone(t *testing.T) {
+	t.Parallel()
+	member := func(from backup.Source, generation uint64) backup.Source {
+		from.Members, from.Cluster, from.Generation = []string{from.Node}, "X", generation
+		return from
+	}
+	s, first := newMemory(), newDatabase(t)
+	mustSave(t, s, member(checkpoints(t, 1)[0], 0))
+	restored := first.openAs(first.checkpoint().Dir)
+	_, err := backup.Save(t.Context(), s, member(restored.checkpoint(), 1), nil)
+	if !errors.Is(err, backup.ErrNotOwner) {
+		t.Errorf("the restored member got %v", err)
+	}
+
+	// A member that is no copy may have joined after a recovery of the original.
+	first.n = 5
+	mustSave(t, s, member(first.checkpoint(), 1))
+}

@@ -1,0 +1,7 @@
+//go:build !linux
+
+package instance
+
+import "time"
+
+func creationTime(name string) (time.Time, error) { return modificationTime(name) }
