@@ -50,6 +50,23 @@ func (w *JSONWriter) Values(key []byte, v client.Values) error {
 	return w.err
 }
 
+// Pair writes the line of ExpiringPairJSON.
+func (w *JSONWriter) Pair(key, value []byte, end time.Time) error {
+	w.pair(key, value, end)
+	w.text("}\n")
+	return w.err
+}
+
+// Raw writes a line from which ParseRecord returns a Pair with IsRaw.
+func (w *JSONWriter) Raw(key []byte, v client.Values) error {
+	w.values(key, v)
+	if len(v.All) == 1 { // siblings imply it
+		w.text(`,"raw":true`)
+	}
+	w.text("}\n")
+	return w.err
+}
+
 // values writes a ValuesJSON without its closing brace.
 func (w *JSONWriter) values(key []byte, v client.Values) {
 	w.pair(key, v.All[0], cli.ExpiryOf(v, 0))

@@ -26,6 +26,14 @@ func TestRecordKeepsSiblingsAndTheirExpiryTimes(t *testing.T) {
 	}
 }
 
+func TestRawRecordStaysRaw(t *testing.T) {
+	var line bytes.Buffer
+	_ = NewJSONWriter(&line).Raw([]byte("k"), client.Values{All: [][]byte{[]byte("v")}})
+	if p, err := ParseRecord(line.Bytes()); err != nil || !p.IsRaw || string(p.Value) != "v" {
+		t.Errorf("%s is read as %v, %v", &line, p, err)
+	}
+}
+
 func TestParseRecordRefuses(t *testing.T) {
 	const start, sibling = `{"key":"k","value":"v","siblings":`, `{"key":"k","value":"w"}`
 	for line, want := range map[string]string{
