@@ -53,7 +53,9 @@ func TestImportOfDump(t *testing.T) {
 	}
 	check("", "import "+file, cli.ExitFailed, "not imported: stream: 1")
 	check(string(dump), "import - --prefix cache/", cli.ExitFailed, "imported 15 pairs")
-	check("REDIS0011\xfa\x08aof-base\xc0\x01\xff"+strings.Repeat("\x00", 8), "import -", 0,
+	check("REDIS0011\xfa\x08aof-base\xc0\x01\xff"+strings.Repeat("\x00", 8), "import -", cli.ExitFailed,
+		"stdin is the base of an append-only file")
+	check("REDIS0012\xf4\x01\x01\x00\xff"+strings.Repeat("\x00", 8), "import -", 0,
 		"warning: stdin is only part of a data set")
 	check("", "export --jsonl -", 0, `{"key":"atomic/lasting","value":"v","expires":"2100-01-01T00:00:00Z"}`)
 	check("", "export --jsonl -", 0, `{"key":"cache/@kvd/db3/plain","value":"three"}`)

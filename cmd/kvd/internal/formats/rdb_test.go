@@ -74,6 +74,7 @@ func TestDumpOfRedis(t *testing.T) {
 "b/zset"="\x00kvd\x00z\x01\x00\x00\x00\x00\x00\x00\xf0?\x01a"
 "b/zset2"="\x00kvd\x00z\x01\x00\x00\x00\x00\x00\x00\xf0?F` + strings.Repeat("z", 70) + `"
 @kvd/db1/x: kvd reserves this key for its own use true
+kvd does not support function libraries true
 stream: kvd does not support the type stream true`
 	var zipped bytes.Buffer
 	w := gzip.NewWriter(&zipped)
@@ -106,7 +107,8 @@ func TestDumpOfRedis8(t *testing.T) {
 }
 
 func TestDumpRecords(t *testing.T) {
-	const kv = "\x00\x01k\x01v"
+	const kv, template = "\x00\x01k\x01v", "\xf2\x07\x01\x01f"
+	const hash = `"b/h"="\x00kvd\x00h\x01f\x01v"`
 	for _, c := range [][2]string{
 		{"\xfc\x00\x00\x00\x00\x00\x00\x00\x00" + kv, "k: the value has already expired false"},
 		{"\xfd\x01\x00\x00\x00" + kv + "\x00\x01l\x01w", `"b/l"="w"; k: the value has already expired false`},
@@ -118,7 +120,15 @@ func TestDumpRecords(t *testing.T) {
 		{"\xf4\x01\x01\x00\xf8\x05\xf9\x05" + kv, `"b/k"="v"`}, // slot, idle time, frequency
 		{"\xf7\x01\x02\x01\x05\x01x\x00\x07\x01m\x01\x01\x07\x00",
 			"m: kvd does not support the type module value true"},
-		{"\x18\x01h12345678\x01\x00\x01f\x01v", "h: kvd does not support the type hash with field TTLs true"},
+		{"\x18\x01h12345678\x01\x01\x01f\x01v", "h: kvd does not support the type hash with field TTLs true"},
+		{"\x18\x01h12345678\x01\x00\x01f\x01v", hash},
+		{"\x18\x01h\x01\x00\x00\x00\x00\x00\x00\x00\x02\x00\x01f\x01v\x01\x01g\x01w", hash}, // g has expired
+		{"\x16\x01h\x01\x05\x01f\x01v", "h: the hash is empty false"},
+		{"\xf3\x01name\x05\x02xy\x00" + kv, `"b/k"="v"`}, // metadata of a module
+		{"\x1c\x01a\x02\x01\x02\x00\x03\x01x\x01\x0112345678" + kv,
+			`"b/k"="v"; a: kvd does not support the type array true`},
+		{template + "\x20\x01h\x07\x01v", hash},
+		{template + "\x1e\x01h\x0c\x0c\x00\x00\x00\x02\x00\x07\x01\x81v\x02\xff", hash},
 		{"\x00\x01k\x80\x00\x80\x00\x01" + strings.Repeat("v", 8<<20+1), "k: the string is too large true"},
 	} {
 		records, want := c[0], c[1]
@@ -140,8 +150,6 @@ func TestPartOfDataSetIsRecognized(t *testing.T) {
 		return records
 	}
 	for _, c := range [][2]string{
-		{"\xfa\x08aof-base\xc0\x01", "append-only"},
-		{"\xfa\x0caof-preamble\xc0\x01", "append-only"},
 		{"\xfa\x08aof-base\xc0\x00", ""},
 		{"\xf4\x01\x01\x00", "it has the keys of one shard"},
 		{"\xfa\x09slot-info\x051,1,0", "it has the keys of one shard"},
@@ -158,6 +166,35 @@ func TestPartOfDataSetIsRecognized(t *testing.T) {
 		}
 		if got := d.Partial(); !strings.Contains(got, c[1]) || c[1] == "" && got != "" {
 			t.Errorf("%.30q: %q, want %q", c[0], got, c[1])
+		}
+	}
+}
+
+func TestBaseOfAppendOnlyFileIsRefused(t *testing.T) {
+	for _, property := range []string{"\xfa\x08aof-base\xc0\x01", "\xfa\x0caof-preamble\xc0\x01"} {
+		lines, _, err := readDump(bytes.NewReader(dumpOf(property + "\x00\x01k\x01v")))
+		if !strings.Contains(fmt.Sprint(err), "lacks all later writes") {
+			t.Errorf("%q: %q, %v", property, lines, err)
+		}
+	}
+}
+
+func TestNewerVersionsAreReadUpToAnUnknownType(t *testing.T) {
+	const kv = "\x00\x01k\x01v"
+	for _, c := range [][3]string{
+		{"REDIS0099", kv, `"b/k"="v"`},
+		{"VALKEY099", kv, `"b/k"="v"`},
+		{"VALKEY081", "\x17\x01p\x01\x01a\x01\x01f\x01v", "p: kvd does not support the type path hash"},
+		{"VALKEY080", "\x16\x01h\x01\x01f\x01v" + strings.Repeat("\xff", 8), `"b/h"="\x00kvd\x00h\x01f\x01v"`},
+		{"REDIS0099", kv + "\x63\x03new", "the key new has the type 99, which kvd can neither read nor skip"},
+		{"REDIS0099", kv + "\xe0\x03new", "a record has the type 224"},
+		// These numbers mean something else in Redis.
+		{"VALKEY099", "\x18\x01h12345678\x01\x00\x01f\x01v", "the key h has the type 24"},
+		{"VALKEY081", "\xf2\x07\x01\x01f", "a record has the type 242"},
+	} {
+		lines, _, err := readDump(strings.NewReader(c[0] + string(dumpOf(c[1])[len(c[0]):])))
+		if got := fmt.Sprint(lines, err); !strings.Contains(got, c[2]) {
+			t.Errorf("%s %q: %s, want %s", c[0], c[1], got, c[2])
 		}
 	}
 }
@@ -206,8 +243,12 @@ var corruptRecords = map[string]string{
 	"\x04\x01k\x02\x01f\x01v\x01f\x01w":             "same name",
 	"\x10\x01k\x02ab":                               "the hash k cannot be decoded",
 	"\x0f\x01k\x00\x00\x00\x00\x80\xff\xff\xff\xff": "unknown encoding",
-	"\x63": "type 99",
-	"\xff\x00\x00\x00\x00\x00\x00\x00\x00*1\r\n": "more data follows",
+	"\x63":               "type 99",
+	"\x20\x01h\x07\x01v": "unknown template",
+	"\xf2\x07\x02\x01f\x01g\x1e\x01h\x0c\x0c\x00\x00\x00\x02\x00\x07\x01\x81v\x02\xff": "matches no template",
+	"\xf2\x07\x81\xff\xff\xff\xff\xff\xff\xff\xff":                                     "unknown encoding",
+	"\x1c\x01a\x01\x00\x00\x09":                                                        "unknown element type",
+	"\xff\x00\x00\x00\x00\x00\x00\x00\x00*1\r\n":                                       "more data follows",
 }
 
 func TestCorruptLengthsAllocateLittle(t *testing.T) {

@@ -305,6 +305,47 @@ func TestRealServerAtCountBoundaries(t *testing.T) {
 	})
 }
 
+func TestRealServerWithFieldTTLsAndArrays(t *testing.T) {
+	testform.Slow(t)
+	forEachServer(t, func(t *testing.T, program string) {
+		s := startServer(t, program, "--hash-max-ziplist-value", "64")
+		if strings.Contains(s.try("HEXPIRE"), "unknown command") {
+			t.Skip("the server has no field TTLs")
+		}
+		// The replies of these commands are arrays, which do cannot read.
+		onField := func(words ...string) {
+			s.do(append([]string{"EVAL", "return #redis.call(unpack(ARGV))", "0"}, words...)...)
+		}
+		var want []string
+		end := time.Now().Add(2 * time.Second)
+		for name, value := range map[string]string{"compact": "v", "table": strings.Repeat("v", 65)} {
+			for _, state := range []string{"expired", "persisted", "pending"} {
+				s.do("HSET", name+state, "a", value, "b", "2")
+			}
+			onField("HPEXPIREAT", name+"expired", fmt.Sprint(end.UnixMilli()), "FIELDS", "1", "b")
+			onField("HEXPIRE", name+"pending", "1000", "FIELDS", "1", "b")
+			onField("HEXPIRE", name+"persisted", "1000", "FIELDS", "1", "b")
+			onField("HPERSIST", name+"persisted", "FIELDS", "1", "b")
+			stored := "\x00kvd\x00h\x01a" + string(rune(len(value))) + value
+			want = append(want, fmt.Sprintf("%q=%q", "b/"+name+"expired", stored),
+				fmt.Sprintf("%q=%q", "b/"+name+"persisted", stored+"\x01b\x012"),
+				name+"pending: kvd does not support the type hash with field TTLs true")
+		}
+		if s.try("ARSET", "array", "5", "text", "1", "3.5", strings.Repeat("long", 20))[0] != '-' {
+			s.do("ARINSERT", "array", "more")
+			want = append(want, "array: kvd does not support the type array true")
+		}
+		s.do("SAVE")
+		time.Sleep(time.Until(end))
+
+		content, _ := os.ReadFile(filepath.Join(s.dir, "dump.rdb"))
+		slices.Sort(want)
+		if got, _, err := readDump(bytes.NewReader(content)); err != nil || !slices.Equal(got, want) {
+			t.Errorf("%v\n%s\nwant\n%s", err, strings.Join(got, "\n"), strings.Join(want, "\n"))
+		}
+	})
+}
+
 func TestRealServerWritesPartOfDataSet(t *testing.T) {
 	testform.Slow(t)
 	forEachServer(t, func(t *testing.T, program string) {
@@ -312,8 +353,9 @@ func TestRealServerWritesPartOfDataSet(t *testing.T) {
 		s.do("SET", "later", "v")
 		bases, _ := filepath.Glob(filepath.Join(s.dir, "appendonlydir", "*.base.rdb")) // since Redis 7
 		for _, base := range bases {
-			if got := s.open(strings.TrimPrefix(base, s.dir)).Partial(); !strings.Contains(got, "append-only") {
-				t.Errorf("the base of an append-only file: %q", got)
+			content, _ := os.ReadFile(base)
+			if _, _, err := readDump(bytes.NewReader(content)); !strings.Contains(fmt.Sprint(err), "append-only") {
+				t.Errorf("the base of an append-only file: %v", err)
 			}
 		}
 		if len(bases) == 0 {
