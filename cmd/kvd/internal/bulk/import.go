@@ -32,7 +32,8 @@ type ImportOptions struct {
 const importHelp = `Import loads key-value pairs from FILE, or from stdin if FILE is "-".
 The input may be compressed with gzip. Its format is detected automatically unless --form is given:
 
-  csv    a header with the columns key and value, then one pair per row; separated by , ; | or tab
+  csv    a header with the columns key, value and optionally expires, then one pair per row;
+         separated by , ; | or tab
   tsv    the same as csv, but a file without a header is assumed to be separated by tabs
   json   {"k":"v",...}, [["k","v"],...] or [{"key":"k","value":"v"},...]
   jsonl  one {"key":"k","value":"v"} per line; binary data is base64 in key_b64 and value_b64
@@ -43,9 +44,9 @@ The input may be compressed with gzip. Its format is detected automatically unle
 With --dir, import loads every regular file under DIR. The key is the path of the file relative to
 DIR, and the value is its content.
 
-Invalid records are skipped and listed on stderr, and the exit code is then 1. When import reports
-success, all data is on disk, regardless of --durability. To continue an interrupted import, run
-the same command with --resume.`
+A record that cannot be stored is listed on stderr with its position, and the exit code is then 1.
+When import reports success, all data is on disk, regardless of --durability. To continue an
+interrupted import, run the same command with --resume.`
 
 const importExample = `  kvd import users.csv --columns id,name
   kvd import dump.rdb

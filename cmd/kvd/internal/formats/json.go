@@ -7,7 +7,6 @@ import (
 	"fmt"
 	"io"
 	"strings"
-	"time"
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/internal/display"
@@ -35,6 +34,7 @@ func (j *jsonReader) next() (Pair, error) {
 
 		end := j.within + 2 // in ASCII, } and ] come two places after { and [
 		switch {
+		case j.within == 0 && j.text.skipMark(): // another file begins
 		case j.within == 0 && b != '{' && b != '[':
 			return Pair{}, j.fatalError("expected an object or an array")
 		case j.within == 0:
@@ -67,7 +67,7 @@ func (j *jsonReader) next() (Pair, error) {
 
 // pair reads one member of an object or one element of an array.
 func (j *jsonReader) pair() (it Pair, err error) {
-	it = Pair{Line: j.text.line, Column: j.text.column}
+	line, column := j.text.line, j.text.column
 	raw, err := j.value()
 	if err != nil {
 		return it, err
@@ -75,7 +75,7 @@ func (j *jsonReader) pair() (it Pair, err error) {
 
 	var wrong error // only this pair is invalid, and reading can continue with the next
 	if j.within == '[' {
-		it.Key, it.Value, it.Expires, wrong = parseElement(raw)
+		it, wrong = parseElement(raw)
 	} else {
 		it.Key, wrong = parseText(raw)
 		if b, err := j.skipSpace(); err == nil && b != ':' {
@@ -101,33 +101,34 @@ func (j *jsonReader) pair() (it Pair, err error) {
 	}
 
 	if wrong != nil {
-		return it, &pairError{line: it.Line, column: it.Column, reason: wrong.Error()}
+		return it, &pairError{line: line, column: column, reason: wrong.Error()}
 	}
+	it.Line, it.Column = line, column
 	return it, nil
 }
 
 // parseElement returns the pair that an element of an array stands for.
-func parseElement(raw []byte) (key, value []byte, end time.Time, err error) {
+func parseElement(raw []byte) (it Pair, err error) {
 	if err := checkJSON(raw); err != nil {
-		return nil, nil, end, err
+		return it, err
 	}
 	if raw[0] != '[' {
-		return ParsePair(raw)
+		return ParseRecord(raw)
 	}
 
 	var both []json.RawMessage
 	if err := json.Unmarshal(raw, &both); err != nil {
-		return nil, nil, end, err
+		return it, err
 	}
 	if len(both) != 2 {
-		return nil, nil, end, fmt.Errorf("expected [key, value], found an array with %s",
+		return it, fmt.Errorf("expected [key, value], found an array with %s",
 			display.Plural(len(both), "element"))
 	}
 
-	if key, err = parseText(both[0]); err == nil {
-		value, err = parseText(both[1])
+	if it.Key, err = parseText(both[0]); err == nil {
+		it.Value, err = parseText(both[1])
 	}
-	return key, value, end, err
+	return it, err
 }
 
 // parseText returns a string as its text, and a number or a boolean as it is written.

@@ -18,7 +18,7 @@ func TestRowWithVeryManyFieldsIsSkippedInBoundedMemory(t *testing.T) {
 		if !strings.HasPrefix(got, want) || strings.Count(got, "skipped") != 1 {
 			t.Errorf("fields like %q:\n%.300s", field, got)
 		}
-		rows := newRowReader(newText(bufio.NewReader(strings.NewReader(row))), ',', "")
+		rows := newRowReader(newText(bufio.NewReader(strings.NewReader(row))), ',', tableOptions{})
 		if err := rows.next(); err == nil || max(cap(rows.fields), cap(rows.ends)) > 2*maxRowFields {
 			t.Errorf("fields like %q: %d are kept in memory, %v", field, cap(rows.fields), err)
 		}

@@ -101,14 +101,16 @@ func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 	case ext == ".tsv", ext == ".tab":
 		return TSV, nil
 	case table && ext != ".csv" && isJSON(start):
-		return "", &fileError{name + " is JSON, but --columns, --separator and --escapes are " +
-			"for CSV and TSV only", "to choose two fields of JSON records, convert them first: " +
-			"jq -c '.[] | {key: .id, value: .name}'"}
+		return "", &fileError{name + " is JSON, but --columns, --separator, --escapes and " +
+			"--quotes are for CSV and TSV only", "to choose two fields of JSON records, convert " +
+			"them first: jq -c '.[] | {key: .id, value: .name}'"}
 	case ext == ".csv", table:
 		return CSV, nil
 	case start[0] == '[':
 		return JSON, nil
 	case ext == ".jsonl", ext == ".ndjson":
+		return JSONL, nil
+	case string(start) == strings.TrimSpace(IncompleteLine): // it is no object of pairs
 		return JSONL, nil
 	case start[0] == '{':
 		return detectObjectFormat(start), nil
