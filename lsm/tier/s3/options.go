@@ -75,6 +75,12 @@ func (o *Options) endpoint() (*url.URL, error) {
 	return at, nil
 }
 
+// isHTTPHost reports whether u is an HTTP or HTTPS URL with a host and without a user.
+func isHTTPHost(u *url.URL) bool {
+	isHTTP := u.Scheme == "http" || u.Scheme == "https"
+	return isHTTP && u.Host != "" && u.User == nil
+}
+
 // endsAfterHost reports whether u has no path, query or fragment.
 func endsAfterHost(u *url.URL) bool {
 	return strings.Trim(u.Path, "/") == "" && u.RawQuery == "" && u.Fragment == ""

@@ -4,7 +4,9 @@
 //
 //	keys, err := s3.Keys()
 //	...
-//	store, err := s3.Open(s3.Options{Bucket: "backups", Prefix: "kvd", Keys: keys})
+//	endpoint, err := s3.DefaultEndpoint()
+//	...
+//	store, err := s3.Open(s3.Options{Bucket: "backups", Endpoint: endpoint, Keys: keys})
 //
 // A [Store] is safe for concurrent use. Each object is uploaded in one request, so it appears
 // atomically. The server verifies a checksum of the upload. Because some servers report success

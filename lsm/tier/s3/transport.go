@@ -15,6 +15,8 @@ import (
 	"time"
 
 	"github.com/minio/minio-go/v7"
+
+	"kvd/lsm/tier/s3/internal/network"
 )
 
 // transport is the part of [http.Transport] that a Store uses.
@@ -126,9 +128,8 @@ func isS3Listing(start []byte) bool {
 const idleTimeout = time.Minute
 
 // dial opens a connection that fails after idleTimeout without traffic.
-func dial(ctx context.Context, network, addr string) (net.Conn, error) {
-	d := net.Dialer{Timeout: 10 * time.Second}
-	c, err := d.DialContext(ctx, network, addr)
+func dial(ctx context.Context, protocol, addr string) (net.Conn, error) {
+	c, err := network.Dial(ctx, protocol, addr)
 	if err != nil {
 		return nil, err
 	}

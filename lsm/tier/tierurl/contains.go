@@ -36,8 +36,22 @@ func Contains(root, where string) bool {
 	}
 
 	// A URL that gives an option twice is ambiguous.
-	return !inner.hasRepeats && bucketOf(outer.s3) == bucketOf(inner.s3) &&
-		containsPrefix(outer.s3.Prefix, inner.s3.Prefix)
+	return !inner.hasRepeats && containsPrefix(outer.s3.Prefix, inner.s3.Prefix) &&
+		isSameBucket(outer.s3, inner.s3)
+}
+
+// isSameBucket reports whether two valid locations have the same bucket, endpoint and options.
+func isSameBucket(a, b s3.Options) bool {
+	// Two locations without an endpoint have the same one. If it is in doubt, Open says why.
+	if a.Endpoint != "" || b.Endpoint != "" {
+		var errA, errB error
+		a.Endpoint, errA = endpointOf(a)
+		b.Endpoint, errB = endpointOf(b)
+		if errA != nil || errB != nil {
+			return false
+		}
+	}
+	return bucketOf(a) == bucketOf(b)
 }
 
 // containsDir reports whether dir is root or lies below it. It removes ".." before it resolves
@@ -80,7 +94,7 @@ func resolve(path string) (string, error) {
 // bucketOf normalizes o, which must be valid, and clears its prefix. Two results are equal if they
 // name the same bucket with the same endpoint and options.
 func bucketOf(o s3.Options) s3.Options {
-	at, _ := url.Parse(cmp.Or(endpointOf(o), "https://s3.amazonaws.com"))
+	at, _ := url.Parse(cmp.Or(o.Endpoint, "https://s3.amazonaws.com"))
 	if at == nil { // the environment names an invalid endpoint, so the store cannot be opened
 		at = &url.URL{}
 	}

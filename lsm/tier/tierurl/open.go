@@ -23,9 +23,9 @@ import (
 	"kvd/lsm/tier/s3"
 )
 
-// Open opens the store at a URL. If an S3 URL has no endpoint, Open uses AWS_ENDPOINT_URL_S3 or
-// AWS_ENDPOINT_URL. If it has no region, Open first tries AWS_REGION or AWS_DEFAULT_REGION.
-// AWS_CA_BUNDLE names a file with additional CA certificates.
+// Open opens the store at a URL. If an S3 URL has no endpoint, Open uses [s3.DefaultEndpoint]. If
+// it has no region, Open first tries AWS_REGION or AWS_DEFAULT_REGION. AWS_CA_BUNDLE names a file
+// with additional CA certificates.
 func Open(where string) (tier.Store, error) {
 	p, err := parse(where)
 	if err != nil {
@@ -35,22 +35,27 @@ func Open(where string) (tier.Store, error) {
 		return tier.OpenDir(p.dir)
 	}
 
-	keys, err := s3.Keys()
+	p.s3.Keys, err = s3.Keys()
+	if err != nil {
+		return nil, err
+	}
+	p.s3.Endpoint, err = endpointOf(p.s3)
 	if err != nil {
 		return nil, err
 	}
 
-	p.s3.Keys = keys
 	env := os.Getenv
-	p.s3.Endpoint = endpointOf(p.s3)
 	p.s3.DefaultRegion = cmp.Or(env("AWS_REGION"), env("AWS_DEFAULT_REGION"))
 	p.s3.CAFile = env("AWS_CA_BUNDLE")
 	return s3.Open(p.s3)
 }
 
 // endpointOf returns the endpoint that a URL or the environment names, or "" for Amazon S3.
-func endpointOf(o s3.Options) string {
-	return cmp.Or(o.Endpoint, os.Getenv("AWS_ENDPOINT_URL_S3"), os.Getenv("AWS_ENDPOINT_URL"))
+func endpointOf(o s3.Options) (string, error) {
+	if o.Endpoint != "" {
+		return o.Endpoint, nil
+	}
+	return s3.DefaultEndpoint()
 }
 
 // Check validates a URL without opening the store.

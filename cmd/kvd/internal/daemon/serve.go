@@ -166,7 +166,7 @@ func (s *serveSettings) run(cmd *cobra.Command, env *cli.Env) error {
 	}
 
 	// This comes first, because a misspelled variable may be the reason why a check fails.
-	for _, warning := range environmentWarnings(cmd.Root()) {
+	for _, warning := range cli.UnknownVariables(cmd.Root(), cli.Variables()) {
 		log.Warn(warning)
 	}
 

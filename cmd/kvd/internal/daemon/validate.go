@@ -18,7 +18,6 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/platform"
 	"kvd/cmd/kvd/internal/service"
-	"kvd/lsm/tier/s3"
 	"kvd/lsm/tier/tierurl"
 	"kvd/netquic"
 )
@@ -36,16 +35,6 @@ func ConfiguresNode(values map[string]string) bool {
 		}
 	}
 	return false
-}
-
-// environmentWarnings describes the environment variables that a node ignores.
-func environmentWarnings(root *cobra.Command) []string {
-	warnings := cli.UnknownVariables(root, cli.Variables())
-	if s3.IgnoresWebIdentity() {
-		warnings = append(warnings, "AWS_WEB_IDENTITY_TOKEN_FILE is ignored, because the default "+
-			"AWS profile has credentials; set KVD_AWS_CREDENTIALS to web-identity or profile")
-	}
-	return warnings
 }
 
 // CheckService is CheckSettings for the packaged service: it applies the service's environment file

@@ -1,43 +1,33 @@
 package s3
 
 import (
+	"context"
+	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"net/http/httptest"
-	"net/netip"
 	"os"
 	"path/filepath"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"kvd/lsm/tier/s3/s3test"
 )
 
-// No test of this package may reach a real provider of credentials, even if the code under test is wrong. minio-go's
-// providers use the transport of providerTransport or, if they are given none, that of the store or the default one.
+// No test of this package may reach a real provider of credentials, even if the code under test is wrong. A client of
+// the SDK that has escaped the restricted dialer cannot look up a name either.
 func init() {
-	original := providerTransport
-	providerTransport = func(caFile string, _ route) (http.RoundTripper, error) {
-		t, err := original(caFile, direct)
-		return loopbackOnly{t}, err
-	}
-	http.DefaultTransport = loopbackOnly{&http.Transport{DisableKeepAlives: true}}
+	s3test.Isolate()
+	net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+		return nil, errors.New("a test must not look up names")
+	}}
 }
 
-// loopbackOnly refuses a request, before any lookup or connection, unless its host is a loopback IP address.
-type loopbackOnly struct{ next http.RoundTripper }
-
-func (loopbackOnly) CloseIdleConnections() {}
-
-func (l loopbackOnly) RoundTrip(r *http.Request) (*http.Response, error) {
-	if ip, err := netip.ParseAddr(r.URL.Hostname()); err != nil || !ip.IsLoopback() {
-		return nil, safef("the test refuses a request to %s", r.URL.Host)
-	}
-	return l.next.RoundTrip(r)
-}
-
-// mockCloud is a token service, a container agent, an instance metadata service and an object store on loopback. The
-// access key that it issues says how it was obtained. Every secret contains "hush".
+// mockCloud is a token service, IAM Identity Center, a container agent, an instance metadata service and an object
+// store on loopback. The access key that it issues says how it was obtained. Every secret contains "hush".
 type mockCloud struct {
 	url, dir string
 
@@ -61,7 +51,9 @@ func newMockCloud(t *testing.T, settings map[string]string) *mockCloud {
 		}
 	}
 	t.Setenv("HOME", m.dir)
-	t.Setenv("AWS_ENDPOINT_URL_STS", m.url+"/sts")
+	for _, service := range []string{"STS", "SSO", "SSO_OIDC", "SIGNIN"} {
+		t.Setenv("AWS_ENDPOINT_URL_"+service, m.url+"/"+strings.ToLower(service))
+	}
 	t.Setenv("AWS_EC2_METADATA_SERVICE_ENDPOINT", m.url)
 	m.write(t, "token", "hush-token")
 	for name, value := range settings {
@@ -92,11 +84,11 @@ func (m *mockCloud) open(t *testing.T) *Store {
 	if err != nil {
 		t.Fatal(err)
 	}
-	s, err := open(Options{Bucket: "bucket", Endpoint: m.url, Region: "r", Keys: keys},
-		loopbackOnly{&http.Transport{DisableKeepAlives: true}})
+	s, err := Open(Options{Bucket: "bucket", Endpoint: m.url, Region: "r", Keys: keys})
 	if err != nil {
 		t.Fatal(err)
 	}
+	t.Cleanup(func() { _ = s.Close() })
 	return s
 }
 
@@ -134,9 +126,16 @@ func (m *mockCloud) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprintf(w, asXML, action, "web+"+r.FormValue("RoleArn"), expiry)
 	case action == "AssumeRole":
 		fmt.Fprintf(w, asXML, action, signer(r)+"+"+r.FormValue("RoleArn")+r.FormValue("ExternalId"), expiry)
+	case r.URL.Path == "/sso_oidc/token":
+		fmt.Fprint(w, `{"accessToken":"hush-renewed","expiresIn":3600}`)
+	case r.URL.Path == "/sso/federation/credentials":
+		login := strings.TrimPrefix(r.Header.Get("X-Amz-Sso_bearer_token"), "hush-")
+		fmt.Fprintf(w, `{"roleCredentials":{"accessKeyId":%q,"secretAccessKey":"hush","expiration":%d}}`,
+			login+"+"+r.FormValue("role_name"), time.Now().Add(time.Hour).UnixMilli())
 	case r.URL.Path == "/hush-task" && r.Header.Get("Authorization") == "hush-token":
 		fmt.Fprintf(w, asJSON, "container", expiry)
 	case r.URL.Path == "/latest/api/token" && r.Method == http.MethodPut:
+		w.Header().Set("X-Aws-Ec2-Metadata-Token-Ttl-Seconds", "300")
 		fmt.Fprint(w, "hush-session")
 	case r.URL.Path == "/latest/meta-data/iam/security-credentials/" && hasSession:
 		fmt.Fprint(w, "role")

@@ -3,6 +3,7 @@
 package s3
 
 import (
+	"fmt"
 	"os"
 	"syscall"
 )
@@ -15,7 +16,8 @@ func checkPrivate(path string) error {
 	}
 	stat, ok := info.Sys().(*syscall.Stat_t)
 	if tooOpen(info.Mode().Perm(), ok && stat.Uid == 0, isOnReadOnlyMount(path)) {
-		return safef("credentials file %s is accessible to other users; run chmod 600 %[1]s", path)
+		return fmt.Errorf("credentials file %s is accessible to other users; run chmod 600 %[1]s",
+			path)
 	}
 	return nil
 }

@@ -18,13 +18,22 @@ const (
 
 	// earlyRetryPause replaces fetchPause while the previous credentials are still usable.
 	earlyRetryPause = 15 * time.Second
+
+	// keyReloadInterval is the time after which keys that do not expire are read again.
+	keyReloadInterval = time.Minute
 )
+
+// fetchFunc obtains new credentials. Its error contains no secret.
+type fetchFunc func(context.Context) (credentials.Value, error)
 
 // refresher is a credentials.Provider that renews the credentials of a source in the background,
 // starting at half of their lifetime. A slow or failing source therefore affects requests only when
 // the credentials are about to expire. At most one attempt runs at a time.
+//
+// The SDK's cache cannot do this job. It renews credentials within a request, during which minio-go
+// blocks all others, and it never reads the files again.
 type refresher struct {
-	source *source
+	fetch fetchFunc
 
 	mu          sync.Mutex
 	value       credentials.Value
@@ -106,7 +115,7 @@ func (r *refresher) attempt() {
 	ctx, cancel := context.WithTimeout(context.Background(), fetchTimeout)
 	defer cancel()
 
-	v, err := r.source.retrieve(ctx)
+	v, err := r.fetch(ctx)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 
@@ -139,4 +148,25 @@ func lifetimes(expiration, now time.Time) (refreshAfter, usableFor time.Duration
 	// minute, before they expire.
 	left := max(expiration.Sub(now), 0)
 	return max(left/2, fetchPause), max(left-min(left/10, time.Minute), fetchPause)
+}
+
+// processKeys lets all stores of the process share their temporary credentials. A backup schedule
+// opens its store for every poll, which would otherwise start a new session each time.
+var processKeys keyCache
+
+// keyCache holds the credentials of the configuration that was used last.
+type keyCache struct {
+	mu            sync.Mutex
+	configuration string
+	keys          *credentials.Credentials
+}
+
+func (c *keyCache) get(configuration string, fetch fetchFunc) *credentials.Credentials {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if c.keys == nil || c.configuration != configuration {
+		c.configuration = configuration
+		c.keys = credentials.New(&refresher{fetch: fetch})
+	}
+	return c.keys
 }

@@ -1,0 +1,5 @@
+package nodebackup
+
+import "kvd/lsm/tier/s3/s3test"
+
+func init() { s3test.Isolate() }

@@ -1,0 +1,5 @@
+package tierurl_test
+
+import "kvd/lsm/tier/s3/s3test"
+
+func init() { s3test.Isolate() }
