@@ -67,6 +67,11 @@ else
 	expect 0 '' db4 'sudo dpkg -i /tmp/kvd.deb'
 fi
 
+step "the service reads the environment file, which only root can open"
+root db4 'echo KVD_HTTP=127.0.0.1:74\\81 >>/etc/kvd/kvd.env; systemctl restart kvd'
+expect 0 '600 root' db4 'curl -fs 127.0.0.1:7481/; stat -c "%a %U" /etc/kvd/kvd.env'
+root db4 ': >/etc/kvd/kvd.env; systemctl restart kvd'
+
 step "a join that cannot succeed changes nothing"
 root db4 'ip addr add 10.0.1.4/24 dev eth0'
 expect 0 '' db4 'scp 10.0.0.1:n[24].invite .; kvd put mine 1'
