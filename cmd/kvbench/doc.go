@@ -13,8 +13,8 @@
 // the default for --known-nodes.
 //
 // On a node, all keys begin with kvbench/ or atomic/kvbench/. An embedded target is a directory
-// that is empty, does not exist yet, or has a database that kvbench has created. Any other directory
-// is rejected.
+// that is empty, does not exist yet, or has a database that kvbench has created. Any other
+// directory is rejected.
 //
 // The exit code is 0 on success, 1 if an operation or a verification failed, and 2 for a usage
 // error.

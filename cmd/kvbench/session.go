@@ -227,7 +227,8 @@ func checkReportFile(flag, name, mark string) error {
 
 	start, err := io.ReadAll(io.LimitReader(f, 512))
 	if err == nil && !strings.Contains(string(start), mark) {
-		return usagef("--%s %s: the file is not a report of kvbench; choose another name", flag, name)
+		return usagef("--%s %s: the file is not a report of kvbench; choose another name", flag,
+			name)
 	}
 	return err
 }

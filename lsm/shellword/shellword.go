@@ -1,5 +1,10 @@
-// Package shellword quotes keys, names and paths for the commands that messages suggest. It serves
-// kvd itself, and is not part of the stable API.
+// Package shellword quotes keys, names and paths for the commands that messages suggest.
+//
+// An operator pastes such a command into a shell, and the users of an application often choose its
+// keys. Go's quoting does not suffice, because a shell expands $(...) between double quotes. Text
+// with control characters is written as $'...', which bash, zsh and POSIX.1-2024 define.
+//
+// The package serves kvd itself, and is not part of the stable API.
 package shellword
 
 import (
@@ -10,8 +15,8 @@ import (
 )
 
 // Quote formats s as one word of a suggested command. The result is printable, and is s itself
-// if no shell would interpret s. An argument cannot hold a zero byte, so a shell drops the text from
-// there on.
+// if no shell would interpret s. An argument cannot hold a zero byte, so a shell drops the text
+// from there on.
 func Quote(s string) string {
 	// zsh expands a word that begins with an equals sign.
 	if s != "" && s[0] != '=' && !strings.ContainsFunc(s, isSpecialInShell) {

@@ -171,7 +171,8 @@ func readConfig(path string, known []string) (map[string]string, error) {
 func parseConfig(path, text string, known []string) (map[string]string, error) {
 	var raw map[string]any
 	_, err := toml.Decode(text, &raw)
-	if e, ok := errors.AsType[toml.ParseError](err); ok { // it quotes the line, which may be a secret
+	// The parser's message quotes the line, which may have a secret.
+	if e, ok := errors.AsType[toml.ParseError](err); ok {
 		return nil, fmt.Errorf(`config file %s: line %d is not valid TOML; write each setting `+
 			`once, as name = "value"`, path, e.Position.Line)
 	}

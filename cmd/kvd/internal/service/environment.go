@@ -44,8 +44,8 @@ func parseEnvironment(text string) map[string]string {
 	return variables
 }
 
-// cutValue splits text after the value at its start. A value is any number of quoted parts, and then
-// an unquoted part up to the end of the line. A quote that is not closed extends to the end of text.
+// cutValue splits text after the value at its start. A value is any number of quoted parts, and
+// then an unquoted part up to the end of the line. An unclosed quote extends to the end of text.
 func cutValue(text string) (value, rest string) {
 	var all strings.Builder
 	for {
