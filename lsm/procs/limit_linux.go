@@ -4,6 +4,7 @@ import (
 	"math"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"syscall"
@@ -55,18 +56,23 @@ func cgroupLimit(root, controller string, version1, version2 func(group string) 
 		// A line is "0::/path" in cgroup v2, and "4:cpu,cpuacct:/path" in cgroup v1.
 		_, rest, _ := strings.Cut(strings.TrimSpace(line), ":")
 		controllers, path, _ := strings.Cut(rest, ":")
-		mount := filepath.Join(root, "sys/fs/cgroup")
+		mounts := []string{""}
 		read := version2
 		if controllers != "" {
-			if !strings.Contains(","+controllers+",", ","+controller+",") {
+			names := strings.Split(controllers, ",")
+			if !slices.Contains(names, controller) {
 				continue
 			}
-			mount = filepath.Join(mount, controllers)
+			// The name of a mount point is only a convention. It is that of one of the
+			// controllers, or of all of them.
+			mounts = append(names, controllers)
 			read = version1
 		}
 
 		for at := filepath.Clean("/" + path); ; at = filepath.Dir(at) {
-			limit = min(limit, read(filepath.Join(mount, at)))
+			for _, mount := range mounts {
+				limit = min(limit, read(filepath.Join(root, "sys/fs/cgroup", mount, at)))
+			}
 			if at == "/" {
 				break
 			}

@@ -29,6 +29,9 @@ func TestLimit(t *testing.T) {
 			"cpu,cpuacct/cpu.cfs_quota_us":  "300000\n",
 			"cpu,cpuacct/cpu.cfs_period_us": "100000\n",
 		}, 3},
+		"version 1 mounted under one controller's name": {"4:cpuacct,cpu:/docker/12\n", map[string]string{
+			"cpu/cpu.cfs_quota_us": "50000\n", "cpu/cpu.cfs_period_us": "100000\n",
+		}, 0.5},
 		"version 1 without a limit": {"4:cpu:/\n", map[string]string{
 			"cpu/cpu.cfs_quota_us": "-1\n", "cpu/cpu.cfs_period_us": "100000\n",
 		}, math.Inf(1)},
