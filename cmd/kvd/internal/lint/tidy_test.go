@@ -334,6 +334,10 @@ func TestTidyMmap(t *testing.T) {
 			strings.Contains(s.text, ", syscall.PROT_READ, ") {
 			continue
 		}
+		if s.path == "lsm/vfs/os_read_linux.go" && strings.Count(s.text, "Mmap(") == 1 &&
+			strings.Contains(s.text, ", unix.PROT_NONE, ") {
+			continue // it only tests mincore, and cannot be read
+		}
 		calls := strings.Count(s.text, "Mmap(") + strings.Count(s.text, "MmapPtr(") +
 			strings.Count(s.text, "SYS_MMAP") + strings.Count(s.text, "MapViewOfFile")
 		mapped += calls
