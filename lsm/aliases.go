@@ -24,7 +24,7 @@ const (
 //	func (b *Batch) Put(key, value []byte)
 //	func (b *Batch) Delete(key []byte)
 //
-//	// DeleteRange adds a deletion of [lower, upper). A nil or empty bound is unbounded.
+//	// DeleteRange adds a deletion of [lower, upper). A nil bound is unbounded.
 //	func (b *Batch) DeleteRange(lower, upper []byte)
 //
 //	// PutExpiring is like Put, but the key is deleted at the given time.

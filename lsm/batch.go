@@ -48,8 +48,8 @@ func (b *IndexedBatch) PutExpiring(key, value []byte, expires time.Time) error {
 func (b *IndexedBatch) Delete(key []byte) error { return b.writes.Delete(key) }
 
 // DeleteRange removes all keys in [lower, upper), including those that the batch has put so far. A
-// nil or empty bound is unbounded. It returns the same errors as Put, and a [*RangeError] if upper
-// is less than lower.
+// nil bound is unbounded. It returns the same errors as Put, and a [*RangeError] if upper is less
+// than lower, or empty but not nil.
 func (b *IndexedBatch) DeleteRange(lower, upper []byte) error {
 	return b.writes.DeleteRange(lower, upper)
 }

@@ -37,7 +37,7 @@
 //   - Test with an in-memory file system and simulated crashes: package [kvd/lsm/vfs].
 //
 // A key has 1 byte to 64 KiB, a value at most 8 MiB, and a batch at most 64 MiB. In DeleteRange and
-// in iterators, a nil or empty bound is unbounded. If you come from Pebble, Badger or bbolt, read
+// in iterators, a nil bound is unbounded. If you come from Pebble, Badger or bbolt, read
 // docs/engine.md in the repository.
 //
 // Most programs need neither the Inspect functions, which serve diagnostic tools, nor the names

@@ -291,8 +291,8 @@ func (t *Txn) Delete(key []byte) error {
 }
 
 // DeleteRange removes all keys that are in [lower, upper) when the transaction commits, except
-// those that it puts later. A nil or empty bound is unbounded. It returns the same errors as Put,
-// and a [*RangeError] if upper is less than lower.
+// those that it puts later. A nil bound is unbounded. It returns the same errors as Put, and a
+// [*RangeError] if upper is less than lower, or empty but not nil.
 func (t *Txn) DeleteRange(lower, upper []byte) error {
 	return t.write(func(b *overlay.Batch) error { return b.DeleteRange(lower, upper) })
 }

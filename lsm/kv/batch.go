@@ -129,9 +129,9 @@ func (b *Batch) Delete(key []byte) { DeleteUnder(b, nil, key) }
 // DeleteUnder adds a deletion of the key under+key. See [PutUnder].
 func DeleteUnder(b *Batch, under, key []byte) { b.start(KindDelete, under, key, 0) }
 
-// DeleteRange adds a deletion of all keys in [lower, upper), copying both bounds. A nil or empty
-// bound is unbounded. If upper is less than lower, Apply fails. If the bounds are equal and not
-// empty, nothing is added.
+// DeleteRange adds a deletion of all keys in [lower, upper), copying both bounds. A nil bound is
+// unbounded. Apply fails if upper is less than lower, or if it is empty but not nil, as it is when
+// it comes from a missing setting. If the bounds are equal, nothing is added.
 //
 // Only the embedded engine supports range deletions. A node rejects a batch that contains one.
 func (b *Batch) DeleteRange(lower, upper []byte) {
@@ -146,7 +146,7 @@ func (b *Batch) DeleteRange(lower, upper []byte) {
 		}
 	}
 
-	if len(upper) > 0 {
+	if upper != nil {
 		order := bytes.Compare(lower, upper)
 		if order > 0 {
 			b.fail(&RangeError{Lower: bytes.Clone(lower), Upper: bytes.Clone(upper)})
@@ -277,7 +277,10 @@ func (w *Writes) Next() bool {
 		ok = ok && HasValidExpiry(w.Value)
 	case ok && w.Kind == KindDeleteRange:
 		w.Value, ok = w.field(MaxKeyBytes + KeyRoom)
-		ok = ok && (len(w.Value) == 0 || bytes.Compare(w.Key, w.Value) < 0)
+		if len(w.Value) == 0 {
+			w.Value = nil // no upper bound, as DeleteRange takes it
+		}
+		ok = ok && (w.Value == nil || bytes.Compare(w.Key, w.Value) < 0)
 	}
 
 	if !ok {

@@ -50,10 +50,13 @@ func (e *ValueSizeError) Error() string {
 		cmp.Or(e.Max, MaxValueBytes))
 }
 
-// RangeError is returned for a key range whose end is before its start.
+// RangeError is returned for a key range whose end is before its start, or empty but not nil.
 type RangeError struct{ Lower, Upper []byte }
 
 func (e *RangeError) Error() string {
+	if len(e.Upper) == 0 {
+		return "invalid range: the upper bound is empty; pass nil for a range without an end"
+	}
 	return fmt.Sprintf("invalid range from %q to %q: the end is before the start", e.Lower, e.Upper)
 }
 

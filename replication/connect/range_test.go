@@ -49,6 +49,9 @@ func TestDeleteRangeCanBeRepeated(t *testing.T) {
 	if first+second != 998 || left != "{t}0999{t}0000" {
 		t.Errorf("%d and %d keys were deleted, and %s remain", first, second, left)
 	}
+	if _, err := c.DeleteRange(ctx, key(0), []byte{}, strict); !errors.Is(err, client.ErrBadRequest) {
+		t.Errorf("an empty upper bound: %v", err)
+	}
 	if _, err := c.DeleteRange(ctx, nil, nil, strict); !errors.Is(err, client.ErrBadRequest) {
 		t.Errorf("without a bound: %v", err)
 	}

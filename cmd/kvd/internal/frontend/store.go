@@ -130,11 +130,12 @@ func (c *clusterStore) PutAll(ctx context.Context, pairs []client.Pair, o client
 // is no such key.
 func PrefixEnd(prefix []byte) []byte { return kv.AppendPrefixEnd(nil, prefix) }
 
-// Bounds returns the range of the keys in [from, to) that have the prefix. An empty bound is open.
+// Bounds returns the range of the keys in [from, to) that have the prefix. An empty from or to
+// is open, and upper is nil if the range has no end.
 func Bounds(prefix, from, to string) (lower, upper []byte) {
 	lower = []byte(max(prefix, from))
 	upper = PrefixEnd([]byte(prefix))
-	if upper == nil || (to != "" && to < string(upper)) {
+	if to != "" && (upper == nil || to < string(upper)) {
 		upper = []byte(to)
 	}
 	if len(upper) > 0 && string(lower) > string(upper) {
