@@ -54,6 +54,15 @@ func (t *Txn) Expiry(key []byte) (time.Time, error) {
 	return t.snap.Expiry(key)
 }
 
+// Expiry returns the time at which the current pair expires. It returns the zero time if the pair
+// does not expire, or if the iterator is not at a pair.
+func (it *Iter) Expiry() time.Time {
+	if !it.Valid() {
+		return time.Time{}
+	}
+	return wallclock.Time(it.buffer.expires)
+}
+
 // readTime decides which entries have expired for one reader. Times are in nanoseconds since the
 // Unix epoch.
 //

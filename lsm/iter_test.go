@@ -9,6 +9,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"kvd/lsm/vfs"
 )
@@ -312,5 +313,32 @@ func TestClosedIteratorReportsAnError(t *testing.T) {
 				t.Errorf("a move after Close reports %v", it.Err())
 			}
 		}
+	}
+}
+
+func TestIterReportsExpiry(t *testing.T) {
+	db := mustOpen(t, "d", Options{FS: vfs.NewMem()})
+	defer mustClose(t, db)
+	want := make(map[string]time.Time)
+	for i := range 500 {
+		key := fmt.Appendf(nil, "key%03d", i)
+		if i%23 < 2 {
+			want[string(key)] = time.Now().Add(time.Hour)
+			check(t, db.PutExpiring(key, key, want[string(key)], NoSync))
+		} else {
+			check(t, db.Put(key, key, NoSync))
+		}
+	}
+
+	for _, keysOnly := range []bool{false, false, true} { // the first reads the memtable
+		it := db.NewIter(IterOptions{KeysOnly: keysOnly})
+		for _, moves := range [][2]func() bool{{it.First, it.Next}, {it.Last, it.Prev}} {
+			for ok := moves[0](); ok; ok = moves[1]() {
+				if got := it.Expiry(); !got.Equal(want[string(it.Key())]) {
+					t.Fatalf("%s expires at %v", it.Key(), got)
+				}
+			}
+		}
+		check(t, errors.Join(it.Close(), db.Flush()))
 	}
 }
