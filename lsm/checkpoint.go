@@ -351,10 +351,17 @@ func (c *checkpointFiles) copy(ctx context.Context, from, to string) error {
 	return errors.Join(err, dst.Close())
 }
 
-// checkEmpty fails if dir does not exist or contains anything other than a lock file.
+// checkEmpty fails if dir does not exist or contains anything other than the engine's lock file,
+// which is empty.
 func checkEmpty(fsys vfs.FS, dir string) error {
 	names, err := fsys.List(dir)
-	isOther := func(name string) bool { return name != datadir.LockName }
+	isOther := func(name string) bool {
+		if name != datadir.LockName {
+			return true
+		}
+		size, _ := fsys.Size(filepath.Join(dir, name)) // taking the lock reports any error
+		return size > 0
+	}
 	if err == nil && slices.ContainsFunc(names, isOther) {
 		return fmt.Errorf("%w: the directory is not empty", fs.ErrExist)
 	}

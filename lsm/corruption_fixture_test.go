@@ -303,7 +303,7 @@ func (s *specimen) litter(r *rand.Rand) {
 			break
 		}
 	}
-	s.files[filepath.Join(s.dir, "000999.wal.tmp")] = junk[:200]
+	s.files[filepath.Join(s.dir, "000999.wal.tmp")] = append([]byte("kvdwal\r\n"), junk[:192]...)
 	s.files[filepath.Join(s.dir, "notes.txt")] = junk[:100]
 }
 

@@ -51,8 +51,8 @@ func (o crashOptions) open(dir string, fsys vfs.FS, readOnly bool) (*DB, *crashL
 	return db, log, err
 }
 
-// crashLog collects warnings and errors. After a loss of power only one is in order: that of a torn
-// tail.
+// crashLog collects warnings and errors. After a loss of power only two are in order: that of a torn
+// tail, and that of an unfinished file which is too damaged to be told from another program's.
 type crashLog struct {
 	mu    sync.Mutex
 	lines []string
@@ -70,6 +70,9 @@ func (l *crashLog) Handle(_ context.Context, r slog.Record) error {
 	}
 	line := r.Message
 	r.Attrs(func(a slog.Attr) bool { line += " " + a.String(); return true })
+	if strings.HasSuffix(line, datadir.ErrNotOwn.Error()) {
+		return nil
+	}
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.lines = append(l.lines, line)

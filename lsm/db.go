@@ -118,6 +118,7 @@ type DB struct {
 	objects    manifest.Objects // the state of tiering; see tierManager
 	inDoubt    []LevelTable     // added by failed edits that may still have taken effect
 	leftovers  []string         // files to remove after the first flush; see DB.startFull
+	replayFrom uint64           // the WAL segment at which Open began its replay
 
 	mu        sync.Mutex
 	work      sync.Cond   // broadcast when a field guarded by mu changes

@@ -130,8 +130,8 @@ func (db *DB) acquireDir() error {
 	case !db.opts.ReadOnly:
 		// There is no CURRENT, so this is a new database. Only then must the directory be created
 		// and made durable.
-		if name := manifest.FindForeign(fsys, db.dir); name != "" {
-			return fmt.Errorf("%w: %s", datadir.ErrForeign, name)
+		if err := datadir.CheckNew(fsys, db.dir); err != nil {
+			return err
 		}
 		if err := datadir.MakeDir(fsys, db.dir, nil); err != nil {
 			return fmt.Errorf("create the data directory: %w", err)
@@ -287,6 +287,7 @@ func (db *DB) load(num uint64) error {
 	db.databaseID = m.DatabaseID
 	db.lastSeq = m.LastSeq
 	db.logSegment = m.LogSegment
+	db.replayFrom = m.LogSegment
 	db.logStart = m.LogStart
 	db.logEnd = m.LogEnd
 	db.crashed = m.LogEnd == 0 // only Close records the end of the WAL
@@ -543,12 +544,16 @@ func (db *DB) obsoleteFiles(logSegment uint64) (obsolete []string) {
 }
 
 // removeLeftovers deletes the obsolete files that Open has found. The durable manifest must not
-// need them.
+// need them. Another program's file with such a name stays.
 func (db *DB) removeLeftovers() {
 	db.installing.Lock()
 	defer db.installing.Unlock()
 	for _, base := range db.leftovers {
-		if err := db.remover.Remove(filepath.Join(db.dir, base)); err != nil {
+		remove := db.remover.RemoveFound
+		if kind, num := datadir.ParseName(base); kind == datadir.FileLog && num >= db.replayFrom {
+			remove = db.remover.Remove // the replay has verified it
+		}
+		if err := remove(filepath.Join(db.dir, base)); err != nil {
 			db.log.Warn("cannot remove an obsolete file", "file", base, "error", err)
 		}
 	}

@@ -186,3 +186,119 @@ func TestRefusedOpenFreesItsMemory(t *testing.T) {
 		}
 	}
 }
+
+// Open either refuses a directory or leaves another program's file alone, even if the file has a
+// name that the engine uses.
+func TestNewDatabaseKeepsFilesWithItsNames(t *testing.T) {
+	for _, base := range []string{"000001.log", "000001.sst", "000001.wal", "000001.wal.tmp",
+		"000004.tail", "000004.stubs", "000004.sst.restoring", "MANIFEST-000001", "CURRENT.tmp",
+		"CURRENT.restoring.tmp", "objects.tmp", "reserve-ballast", "reserve-0", "disk.tmp", "LOCK"} {
+		disk := vfs.NewMem()
+		disk.SetCapacity(1 << 30)
+		name := filepath.Join("d", base)
+		check(t, errors.Join(disk.MkdirAll("d"), disk.WriteFile(name, []byte("the only copy"))))
+		o := coldOptions(disk, newMemoryStore(t))
+		o.Ballast = true
+
+		for range 2 {
+			db, err := Open("d", o)
+			if err != nil {
+				if !strings.Contains(err.Error(), base) {
+					t.Errorf("%s: %v", base, err)
+				}
+				continue
+			}
+			check(t, errors.Join(db.Reserve().Allocate(10), db.Reserve().Write([]byte("x"))))
+			check(t, db.Check())
+			mustClose(t, db)
+		}
+		if data, err := disk.ReadFile(name); string(data) != "the only copy" {
+			t.Errorf("%s has become %.20q, %v", base, data, err)
+		}
+	}
+}
+
+// Open removes its own leftovers, including an unfinished SSTable, and no file of another program.
+func TestOpenRemovesOnlyItsOwnLeftovers(t *testing.T) {
+	disk := vfs.NewMem()
+	o := Options{FS: disk}
+	db := coldDB(t, "d", o)
+	v := db.state.Load().version
+	table, err := disk.ReadFile(v.tables[v.levels.Bottom()][0].name)
+	check(t, err)
+	mustClose(t, db)
+
+	own := map[string][]byte{"000901.sst": table, "000902.sst": table[:len(table)/2],
+		"000903.sst": nil, "000904.wal.tmp": make([]byte, 4096)}
+	for base, data := range own {
+		check(t, disk.WriteFile("d/"+base, data))
+	}
+	others := []string{"20240101.sst", "000000.wal", "000905.wal.tmp", "000906.tail", "000907.stubs",
+		"MANIFEST-000908", "000909.sst.restoring"}
+	for _, base := range others {
+		check(t, disk.WriteFile("d/"+base, []byte("the only copy")))
+	}
+
+	for range 2 {
+		db = mustOpen(t, "d", o)
+		checkCold(t, db)
+		mustClose(t, db)
+	}
+	for base := range own {
+		if _, err := disk.Size("d/" + base); !errors.Is(err, fs.ErrNotExist) {
+			t.Errorf("%s is left: %v", base, err)
+		}
+	}
+	for _, base := range others {
+		if data, err := disk.ReadFile("d/" + base); string(data) != "the only copy" {
+			t.Errorf("%s has become %.20q, %v", base, data, err)
+		}
+	}
+}
+
+func TestCheckpointKeepsAnotherProgramsLockFile(t *testing.T) {
+	disk := vfs.NewMem()
+	db := mustOpen(t, "d", Options{FS: disk})
+	defer mustClose(t, db)
+	check(t, errors.Join(disk.MkdirAll("c"), disk.WriteFile("c/LOCK", []byte("1234\n"))))
+	err := db.Checkpoint("c")
+	if data, _ := disk.ReadFile("c/LOCK"); !errors.Is(err, fs.ErrExist) || string(data) != "1234\n" {
+		t.Errorf("%v; the file has become %q", err, data)
+	}
+}
+
+func TestSalvageKeepsADatabaseThatAppearsInItsDestination(t *testing.T) {
+	disk := vfs.NewMem()
+	mustClose(t, coldDB(t, "d", Options{FS: disk}))
+	check(t, disk.MkdirAll("to"))
+	o := SalvageOptions{Wrote: func(int) { check(t, disk.WriteFile("to/CURRENT", []byte("theirs"))) }}
+	_, err := Salvage(t.Context(), disk, "d", "to", o)
+	if data, _ := disk.ReadFile("to/CURRENT"); !errors.Is(err, fs.ErrExist) || string(data) != "theirs" {
+		t.Errorf("%v; the file has become %q", err, data)
+	}
+}
+
+// An administrator has created the directories, in a parent with the mode 0711.
+func TestParentDirectoryNeedNotBeReadable(t *testing.T) {
+	disk := vfs.NewMem()
+	check(t, errors.Join(disk.MkdirAll("srv/data"), disk.MkdirAll("srv/checkpoint"),
+		disk.MkdirAll("srv/salvaged")))
+	fsys := vfs.NewFault(disk, func(op vfs.Op) error {
+		if op.Kind == vfs.OpSyncDir && op.Name == "srv" {
+			return syscall.EACCES
+		}
+		return nil
+	})
+
+	db := mustOpen(t, "srv/data", Options{FS: fsys})
+	check(t, db.Put([]byte("k"), []byte("v"), Sync))
+	check(t, db.Checkpoint("srv/checkpoint"))
+	mustClose(t, db)
+	_, err := Salvage(t.Context(), fsys, "srv/data", "srv/salvaged", SalvageOptions{})
+	check(t, err)
+
+	// A directory that Open creates there could not be made durable.
+	if _, err := Open("srv/new", Options{FS: fsys}); !errors.Is(err, fs.ErrPermission) {
+		t.Errorf("a new directory: %v", err)
+	}
+}

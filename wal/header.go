@@ -1,6 +1,7 @@
 package wal
 
 import (
+	"bytes"
 	"encoding/binary"
 	"errors"
 	"fmt"
@@ -140,4 +141,11 @@ type CorruptError struct {
 
 func (e *CorruptError) Error() string {
 	return fmt.Sprintf("log segment %d is corrupt at offset %d: %s", e.Segment, e.Offset, e.Reason)
+}
+
+// HasMagic reports whether head, the first [HeaderBytes] of a file or less, begins a segment.
+func HasMagic(head []byte) bool {
+	second := head[min(secondHeaderAt, len(head)):]
+	magic := []byte(headerMagic)
+	return bytes.HasPrefix(head, magic) || bytes.HasPrefix(second, magic)
 }

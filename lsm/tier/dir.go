@@ -32,13 +32,17 @@ type Dir struct {
 // partInfix separates an object's name from the random suffix of its temporary file.
 const partInfix = ".part"
 
-// OpenDir opens the store in dir, creating the directory if necessary.
+// OpenDir opens the store in dir, creating the directory if necessary. The directories and files
+// that the store creates are accessible only to their owner.
 func OpenDir(dir string) (*Dir, error) {
 	root, err := filepath.Abs(dir)
 	if err != nil {
 		return nil, err
 	}
-	if err := os.MkdirAll(root, 0o755); err != nil {
+	if err := os.MkdirAll(filepath.Dir(root), 0o755); err != nil { // others may use the parents
+		return nil, err
+	}
+	if err := os.MkdirAll(root, 0o700); err != nil {
 		return nil, err
 	}
 	return &Dir{root, make(chan struct{}, 1)}, nil
@@ -60,7 +64,7 @@ func (d *Dir) Put(ctx context.Context, name string, r io.ReaderAt, size int64) e
 		return ctx.Err()
 	}
 
-	if err := os.MkdirAll(filepath.Dir(to), 0o755); err != nil {
+	if err := os.MkdirAll(filepath.Dir(to), 0o700); err != nil {
 		return d.translateError(err)
 	}
 
@@ -132,11 +136,13 @@ func (r *contextReader) Read(p []byte) (int, error) {
 // the call that created them may not have synced them.
 func (d *Dir) syncDirs(dir string) error {
 	for {
-		if err := vfs.OS.SyncDir(dir); err != nil {
-			return err
+		err := vfs.OS.SyncDir(dir)
+		isOutside := dir == filepath.Dir(d.root)
+		if isOutside && errors.Is(err, fs.ErrPermission) {
+			return nil // an administrator has provided the root, in a parent with a mode like 0711
 		}
-		if dir == filepath.Dir(d.root) || dir == filepath.Dir(dir) {
-			return nil
+		if err != nil || isOutside || dir == filepath.Dir(dir) {
+			return err
 		}
 		dir = filepath.Dir(dir)
 	}
@@ -247,13 +253,13 @@ func (d *Dir) list(ctx context.Context, dir, prefix string, yield func(Object, e
 	return true
 }
 
-// Delete implements [Store].
+// Delete implements [Store]. It refuses a directory or a symbolic link, which Put never writes.
 func (d *Dir) Delete(_ context.Context, name string) error {
 	at, err := d.path(name)
 	if err != nil {
 		return err
 	}
-	if err := d.translateError(vfs.OS.Remove(at)); !errors.Is(err, ErrNotFound) {
+	if err := d.translateError(vfs.RemoveFile(vfs.OS, at)); !errors.Is(err, ErrNotFound) {
 		return err
 	}
 	return nil

@@ -13,7 +13,8 @@ import (
 // OS is the operating system's file system. On Unix, it returns the errors of package os without
 // wrapping them. On Windows, it wraps some so that they also match the equivalent Unix error; see
 // the package comment. On Linux, File.Sync is fdatasync, which also persists the file size.
-// Elsewhere it is os.File.Sync, which on macOS also flushes the drive's cache.
+// Elsewhere it is os.File.Sync, which on macOS also flushes the drive's cache. On Unix, new
+// files are accessible only to their owner; see [DirOpener] for sharing them with a group.
 var OS FS = osFS{}
 
 type osFS struct{ in *osDir } // in is the directory pinned by OpenDir; nil for OS

@@ -58,9 +58,9 @@ func (d *osDir) groupAccess() fs.FileMode {
 }
 
 // open opens a file. A new file is accessible to its owner, and to the group as far as the
-// directory is, so that sharing a directory also shares the files in it. perm is ignored for new
-// files.
-func (d *osDir) open(name string, flag int, perm fs.FileMode) (*os.File, error) {
+// directory is, so that sharing a directory also shares the files in it.
+func (d *osDir) open(name string, flag int) (*os.File, error) {
+	var perm fs.FileMode
 	if flag&os.O_CREATE != 0 {
 		perm = 0o600 | d.groupAccess()&0o060
 	}

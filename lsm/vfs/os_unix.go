@@ -19,9 +19,9 @@ import (
 
 func (s osFS) open(name string, flag int) (*os.File, error) {
 	if s.in != nil {
-		return s.in.open(name, flag, 0o644)
+		return s.in.open(name, flag)
 	}
-	return os.OpenFile(name, flag, 0o644)
+	return os.OpenFile(name, flag, 0o600)
 }
 
 func (s osFS) Rename(oldname, newname string) error {

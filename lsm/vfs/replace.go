@@ -7,9 +7,9 @@ import (
 
 // ReplaceFile durably sets the contents of the named file, creating it if necessary. After a power
 // loss, the file has either its previous state or the new contents. ReplaceFile uses the temporary
-// file name+".new", so calls for the same name must not overlap.
+// file name+".kvd-new", so calls for the same name must not overlap.
 func ReplaceFile(fsys FS, name string, data []byte) error {
-	temp := name + ".new"
+	temp := name + ".kvd-new" // the directory may be the user's, with a file name+".new"
 	f, err := fsys.Create(temp)
 	if err != nil {
 		return err

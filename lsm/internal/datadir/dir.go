@@ -51,10 +51,10 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 
 	// A new directory is durable once its parent has been synced.
 	if len(missing) == 0 {
-		err = fsys.MkdirAll(dir)
+		return syncExisting(fsys, dir)
 	}
 	if err == nil {
-		err = fsys.SyncDir(filepath.Dir(dir)) // even if dir existed, its entry may be unsynced
+		err = fsys.SyncDir(filepath.Dir(dir))
 	}
 	for i := 1; i < len(missing) && err == nil; i++ {
 		err = fsys.SyncDir(filepath.Dir(missing[i]))
@@ -64,6 +64,18 @@ func MakeDir(fsys vfs.FS, dir string, like vfs.FS) error {
 		_ = fsys.Remove(created[i]) // report the first error
 	}
 	return err
+}
+
+// syncExisting is MakeDir for a directory that exists, but whose entry may be unsynced. If the
+// parent is unreadable, as with the mode 0711, an administrator has provided the directory.
+func syncExisting(fsys vfs.FS, dir string) error {
+	if err := fsys.MkdirAll(dir); err != nil {
+		return err
+	}
+	if err := fsys.SyncDir(filepath.Dir(dir)); !errors.Is(err, fs.ErrPermission) {
+		return err
+	}
+	return nil
 }
 
 // AbsPath makes name independent of the working directory. Only vfs.OS has a working directory.

@@ -31,8 +31,8 @@ import (
 //	reserve-0, -1      a small record that can be overwritten on a full disk; see ReserveNames
 //	objects.tmp        the cache of remote SSTables; unlinked as soon as it is open
 //
-// The engine ignores files with other names and entries that are not regular files. All file
-// numbers come from one counter and are never reused.
+// The engine ignores files with other names and entries that are not regular files; see also
+// foreign.go. All file numbers come from one counter and are never reused.
 const (
 	// RestoringName is the name that CURRENT has until a restore has written all other files.
 	RestoringName = CurrentName + RestoringSuffix

@@ -21,7 +21,20 @@ type Remover struct {
 // Remove deletes name only if it is a regular file. A missing file is not an error, because some
 // callers clean up after a step that may not have created it.
 func (r *Remover) Remove(name string) error {
-	err := vfs.RemoveFile(r.FS, name)
+	return r.record(name, vfs.RemoveFile(r.FS, name))
+}
+
+// RemoveFound is like Remove, for a file of which only the name is known. It fails unless the
+// contents show that the engine has written the file.
+func (r *Remover) RemoveFound(name string) error {
+	if err := CheckOwn(r.FS, name); err != nil {
+		return r.record(name, err)
+	}
+	return r.Remove(name)
+}
+
+// record remembers the result of a removal.
+func (r *Remover) record(name string, err error) error {
 	if errors.Is(err, fs.ErrNotExist) {
 		err = nil
 	}

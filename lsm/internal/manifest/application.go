@@ -1,9 +1,6 @@
 package manifest
 
 import (
-	"path/filepath"
-	"slices"
-
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/vfs"
 	"kvd/wal"
@@ -27,27 +24,4 @@ func ReadApplicationID(fsys vfs.FS, dir string, num uint64) (ApplicationID, erro
 	defer f.Close()
 	h, err := wal.ReadHeader(f, size)
 	return ApplicationID(h.Log), datadir.WithFile(err, name)
-}
-
-// FindForeign returns the path of a manifest that another program wrote in a directory without
-// CURRENT, or "". Other LevelDB-style stores use the same file name. An invalid manifest in a
-// directory that has only this engine's files is not foreign: a crash left it during the creation
-// of a database.
-func FindForeign(fsys vfs.FS, dir string) string {
-	names, err := fsys.List(dir)
-	isForeign := func(base string) bool {
-		return !datadir.OwnsName(base) && base != datadir.DiskName
-	}
-	if err != nil || !slices.ContainsFunc(names, isForeign) {
-		return ""
-	}
-
-	for _, base := range names {
-		if kind, num := datadir.ParseName(base); kind == datadir.FileManifest {
-			if _, err := ReadApplicationID(fsys, dir, num); err != nil {
-				return filepath.Join(dir, base)
-			}
-		}
-	}
-	return ""
 }

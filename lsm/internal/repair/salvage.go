@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"io/fs"
 	"path/filepath"
+	"slices"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/lsm/internal/manifest"
@@ -200,13 +201,25 @@ func (s *salvage) run(to string) error {
 		_ = s.outside.Remove(partial) // fails if it contains other files
 		return err
 	}
+	if exists {
+		return nil // moveUp has synced it, and its parent is unchanged
+	}
 	return s.outside.SyncDir(filepath.Dir(to))
 }
 
 // moveUp moves the files of a database from partial to its parent. CURRENT moves last, so Open
 // refuses the directory until it is complete.
 func (s *salvage) moveUp(partial, to string) error {
-	names, err := s.outside.List(partial)
+	// A salvage can take hours, in which another program may have begun to use the destination.
+	names, err := s.outside.List(to)
+	if err != nil {
+		return err
+	}
+	if slices.ContainsFunc(names, datadir.OwnsName) {
+		return fmt.Errorf("%w: %s is no longer empty", fs.ErrExist, to)
+	}
+
+	names, err = s.outside.List(partial)
 	move := func(base string) {
 		if err == nil {
 			err = s.outside.Rename(filepath.Join(partial, base), filepath.Join(to, base))

@@ -1,0 +1,66 @@
+package sstable
+
+import (
+	"bytes"
+	"fmt"
+	"math/rand/v2"
+	"strings"
+	"testing"
+
+	"github.com/golang/snappy"
+)
+
+func recognizableTable(t testing.TB, o WriterOptions) []byte {
+	var file bytes.Buffer
+	w := NewWriter(&file, o)
+	for i := range 2000 {
+		if err := w.Add(MakeKey(fmt.Appendf(nil, "key%06d", i), 7, KindPut), make([]byte, 50)); err != nil {
+			t.Fatal(err)
+		}
+	}
+	if _, err := w.Finish(); err != nil {
+		t.Fatal(err)
+	}
+	return file.Bytes()
+}
+
+func TestRecognize(t *testing.T) {
+	expect := func(name string, file []byte, want bool) {
+		t.Helper()
+		if got, err := Recognize(bytes.NewReader(file), int64(len(file))); got != want || err != nil {
+			t.Errorf("%s: %v, %v", name, got, err)
+		}
+	}
+
+	for name, o := range map[string]WriterOptions{
+		"raw": {}, "snappy": {Compress: true}, "zstd": {Compress: true, Zstd: true},
+	} {
+		file := recognizableTable(t, o)
+		expect(name, file, true)
+		expect(name+", unfinished", file[:len(file)/2], true)
+		expect(name+", only its end", file[len(file)/2:], true)
+	}
+
+	text := []byte(strings.Repeat("the only copy\n", 1000))
+	expect("text", text, false)
+	expect("another engine's Snappy block",
+		append(snappy.Encode(nil, bytes.Repeat([]byte("abc"), 999)), blockSnappy, 1, 2, 3, 4, 5, 6, 7), false)
+	noise := rand.NewChaCha8([32]byte{})
+	for size := range 2000 {
+		file := make([]byte, size)
+		_, _ = noise.Read(file)
+		expect("noise", file, false)
+	}
+}
+
+func FuzzRecognize(f *testing.F) {
+	for _, o := range []WriterOptions{{}, {Compress: true}, {Compress: true, Zstd: true}} {
+		file := recognizableTable(f, o)
+		f.Add(file[:min(len(file)/2, 8<<10)])
+	}
+	f.Fuzz(func(t *testing.T, file []byte) {
+		if _, err := Recognize(bytes.NewReader(file), int64(len(file))); err != nil {
+			t.Error(err)
+		}
+	})
+}
