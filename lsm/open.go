@@ -502,6 +502,9 @@ func (db *DB) startReadOnly(frozen []*memtable) error {
 	db.mu.Unlock()
 	db.loops.Add(1)
 	go db.cleanLoop()
+	if db.opts.Tier.Store != nil {
+		db.tiering.startReadOnly()
+	}
 	return nil
 }
 

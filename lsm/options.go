@@ -123,7 +123,8 @@ type Options struct {
 	// ReadOnly opens the database without modifying any file. Writes fail with [ErrReadOnly], the
 	// WAL is replayed into memory, and nothing is flushed or compacted. The directory lock is still
 	// exclusive, so Open fails with [ErrLocked] if the database is open elsewhere, even read-only.
-	// To read a database that is in use, open a checkpoint of it.
+	// To read a database that is in use, open a checkpoint of it. A copy with remote SSTables that
+	// stays open for minutes writes a small object to Tier.Store, so that the original keeps them.
 	ReadOnly bool
 }
 
@@ -152,7 +153,8 @@ type Tier struct {
 	DiskFull float64
 	// CacheBytes is the size of the local disk cache for remote data. 0 means 256 MiB.
 	CacheBytes int64
-	// Keep is how long obsolete objects are retained before deletion. 0 means one day.
+	// Keep is how long obsolete objects are retained before deletion. They stay for longer if a
+	// checkpoint needs them, or a copy of the directory that has been opened. 0 means one day.
 	Keep time.Duration
 	// Stub extracts the part of a value that stays on the local disk when the value moves, such as
 	// a version that writers need in order to replace the value. It appends that part to dst and

@@ -294,3 +294,32 @@ func TestLowDiskDoesNotWaitForACheckpoint(t *testing.T) {
 		}
 	})
 }
+
+// Another program fills the disk, so that a flush fails. Only a move can end that.
+func TestTablesMoveAfterAFlushHasFoundTheDiskFull(t *testing.T) {
+	t.Parallel()
+	disk := vfs.NewMem()
+	disk.SetCapacity(64 << 20)
+	o := coldOptions(disk, newMemoryStore(t))
+	o.MemtableBytes, o.Tier.DiskFull = 1<<20, 0.8
+	db := mustOpen(t, "d", o)
+	defer db.Close()
+	for i := range 31_000 {
+		check(t, db.Put(coldKey(i), coldValue(i), NoSync))
+		if i == 30_000 {
+			check(t, db.Compact(t.Context(), nil, nil))
+		}
+	}
+
+	db.tiering.token <- struct{}{} // no move may precede the failure
+	disk.SetCapacity(disk.UsedBytes())
+	err := db.Flush()
+	disk.SetCapacity(disk.UsedBytes() + 100<<10) // enough for tail files, but not for the flush
+	<-db.tiering.token
+	if !errors.Is(err, ErrDiskFull) {
+		t.Fatalf("the flush: %v", err)
+	}
+	awaitMetrics(t, db, "writes have resumed", func(m Metrics) bool {
+		return m.Tier.Tables > 0 && db.Put(coldKey(0), coldValue(0), NoSync) == nil
+	})
+}

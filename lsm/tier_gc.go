@@ -6,7 +6,6 @@ import (
 	"errors"
 	"fmt"
 	"io/fs"
-	"regexp"
 	"slices"
 	"strings"
 	"time"
@@ -38,6 +37,7 @@ import (
 //   - Tier.Keep has passed, and no reader still uses its SSTable.
 //   - No checkpoint needs it. A checkpoint has a hard link to the tail file, so the link count of
 //     that file shows whether there is one.
+//   - No copy of the database has claimed it (tier_claims.go).
 
 // markerTable is the SSTable number in the names of markers. A marker shows that the store is the
 // one that the database has written to and not, for example, the empty mount point of a disk. It
@@ -76,7 +76,8 @@ var errDeletionsPostponed = errors.New("deletion of obsolete objects is postpone
 // reconcile compares the store with the manifest, deletes objects that were dropped more than
 // Tier.Keep ago, and writes a marker. It deletes only objects that the manifest records. An
 // unrecorded object with this owner ID was written by a clone. In that case each database chooses a
-// new owner ID, so that neither deletes objects that both may need.
+// new owner ID, so that neither deletes objects that both may need, and claims them in case the
+// other has not noticed yet.
 func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	known, s := tm.acquireObjects()
 	if s == nil {
@@ -87,8 +88,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	// Collect the objects that the manifest records, by name.
 	recorded := make(map[string]*table) // nil for a dropped object or a marker
 	for _, d := range known.Dropped {
-		recorded[manifest.ObjectName(d.Table, sstable.ObjectID{Owner: known.Owner,
-			Number: d.Object})] = nil
+		recorded[droppedName(known.Owner, d)] = nil
 	}
 	ownsTable := false
 	for _, tables := range s.version.tables {
@@ -98,6 +98,11 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 				ownsTable = ownsTable || t.meta.Object.Owner == known.Owner
 			}
 		}
+	}
+
+	// This comes first, because it is how a copy without a marker recognizes the store.
+	if err := tm.claims.claimAll(ctx); err != nil {
+		return err
 	}
 
 	listed, foreign, err := tm.listOwnObjects(ctx, known.Owner, recorded)
@@ -119,6 +124,9 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		tm.marker.Store(0)
 		tm.owner.Store(owner)
 		tm.removeDisownedTails(known.Dropped)
+		if err := tm.claims.claimAll(ctx); err != nil {
+			return err
+		}
 		return tm.writeMarker(ctx, age)
 	}
 
@@ -129,7 +137,8 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	}
 	tm.marker.Store(marker)
 
-	// Delete only if the listing was complete. Otherwise it may have omitted a clone's objects too.
+	// Delete only if the listing was complete. Otherwise it may have omitted a clone's objects or a
+	// copy's claim too.
 	omitted, err := tm.findUnlisted(ctx, known.Owner, recorded, listed)
 	if err != nil {
 		return err
@@ -137,7 +146,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	var postponed error
 	if omitted != "" {
 		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
-	} else {
+	} else if postponed = tm.honorClaims(ctx, listed); postponed == nil {
 		postponed = tm.deleteDropped(ctx, age, marker)
 	}
 
@@ -147,14 +156,22 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	return fmt.Errorf("%w: %w", errDeletionsPostponed, postponed)
 }
 
+// listing maps the names of objects to their sizes.
+type listing map[string]int64
+
+func (l listing) has(name string) bool {
+	_, ok := l[name]
+	return ok
+}
+
 // listOwnObjects lists the objects under the owner's prefix. It stops at the first one that has the
 // name of an SSTable or a marker but is not recorded, and returns that name as foreign. Other
 // names, such as placeholders of folders and unfinished uploads, are ignored.
 func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	recorded map[string]*table) (
-	listed map[string]bool, foreign string, err error,
+	listed listing, foreign string, err error,
 ) {
-	listed = make(map[string]bool)
+	listed = make(listing)
 	archived := 0
 	tm.cache.Requests.Add(1)
 	for o, err := range tm.db.opts.Tier.Store.List(ctx, manifest.ObjectPrefix(owner)) {
@@ -163,10 +180,10 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 			return nil, "", fmt.Errorf("list objects: %w", err)
 		}
 		t, ok := recorded[o.Name]
-		if !ok && objectNamePattern.MatchString(o.Name) {
+		if !ok && manifest.IsObjectName(o.Name) {
 			return nil, o.Name, nil
 		}
-		listed[o.Name] = true
+		listed[o.Name] = o.Size
 		if t != nil && o.Archived {
 			archived++
 		}
@@ -181,16 +198,13 @@ func (tm *tierManager) listOwnObjects(ctx context.Context, owner uint64,
 	return listed, "", nil
 }
 
-// objectNamePattern matches the results of manifest.ObjectName.
-var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/[0-9]{6,}-[0-9a-f]{16}\.sst$`)
-
 // findUnlisted requests each recorded object that a listing lacks, and reports tables whose objects
 // are missing as corrupt. It returns the name of an object that the listing may have omitted,
 // or "" if there is none.
 func (tm *tierManager) findUnlisted(ctx context.Context, owner uint64, recorded map[string]*table,
-	listed map[string]bool) (omitted string, err error) {
+	listed listing) (omitted string, err error) {
 	for name, t := range recorded {
-		if listed[name] {
+		if listed.has(name) {
 			continue
 		}
 
@@ -249,10 +263,10 @@ var errOtherStore = fmt.Errorf("%w: objects that this database wrote are missing
 	"is the same store", ErrTierAway)
 
 // lastMarker returns the number of the newest marker that exists in the store, or 0.
-func (tm *tierManager) lastMarker(o manifest.Objects, listed map[string]bool) (last uint64) {
+func (tm *tierManager) lastMarker(o manifest.Objects, listed listing) (last uint64) {
 	for _, d := range o.Dropped {
 		id := sstable.ObjectID{Owner: o.Owner, Number: d.Object}
-		if d.Table == markerTable && listed[manifest.ObjectName(d.Table, id)] {
+		if d.Table == markerTable && listed.has(manifest.ObjectName(d.Table, id)) {
 			last = d.Object
 		}
 	}
@@ -287,7 +301,7 @@ func (tm *tierManager) recordObject(table uint64, id sstable.ObjectID, age int64
 func (tm *tierManager) checkSameStore(ctx context.Context) error {
 	marker := tm.marker.Load()
 	if marker == 0 {
-		return nil // no marker is known yet
+		return tm.claims.checkSameStore(ctx)
 	}
 	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: marker}
 	exists, err := tm.objectExists(ctx, manifest.ObjectName(markerTable, id))
@@ -298,11 +312,13 @@ func (tm *tierManager) checkSameStore(ctx context.Context) error {
 }
 
 // deleteDropped deletes the objects that were dropped more than Tier.Keep ago, except those that a
-// checkpoint needs and the newest marker. It deletes the object first, and its manifest record and
-// tail file afterward.
+// checkpoint or a copy needs and the newest marker. It deletes the object first, and its manifest
+// record and tail file afterward.
 func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker uint64) error {
 	var gone []manifest.DroppedObject
 	var err error
+	owner := tm.owner.Load()
+	kept := make(map[string]int) // the number of objects, by claim
 	for _, d := range tm.droppedBefore(age - seconds(tm.db.opts.Tier.Keep)) {
 		if d.Object == lastMarker {
 			continue
@@ -310,9 +326,12 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker 
 		if d.Table != markerTable && tm.isCheckpointed(d.Table) {
 			continue
 		}
+		if claim := tm.claimed[droppedName(owner, d)]; claim != "" {
+			kept[claim]++
+			continue
+		}
 
-		owner := tm.owner.Load()
-		if failed := tm.deleteDroppedObject(ctx, owner, d); failed != nil {
+		if failed := tm.deleteObject(ctx, droppedName(owner, d)); failed != nil {
 			err = failed
 			if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 				break
@@ -323,6 +342,11 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker 
 		gone = append(gone, d)
 	}
 
+	for claim, objects := range kept {
+		tm.db.log.Warn("keeping obsolete objects for a copy of this database; if the copy that "+
+			"the claim names is gone, delete the claim from the object store",
+			"claim", claim, "objects", objects)
+	}
 	if len(gone) == 0 {
 		return err
 	}
@@ -401,8 +425,9 @@ func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 }
 
 // RemoveObjects deletes the objects that the database has written to its object store, except those
-// that a hard-linked checkpoint needs. Call it before closing a database whose directory you
-// will delete. Data in remote SSTables is unreadable afterward.
+// that a hard-linked checkpoint or a copy needs. A copy also releases the objects of its original.
+// Call it before closing a database whose directory you will delete. Data in remote SSTables is
+// unreadable afterward.
 func (db *DB) RemoveObjects(ctx context.Context) error { return db.tiering.removeAllObjects(ctx) }
 
 // removeAllObjects implements DB.RemoveObjects.
@@ -421,6 +446,10 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 
 	// If a clone uses the same owner ID, this changes the ID, so no shared object is deleted below.
 	if err := tm.reconcile(ctx, tm.db.age()); err != nil {
+		return err
+	}
+
+	if err := tm.claims.withdrawAll(ctx); err != nil {
 		return err
 	}
 
@@ -453,34 +482,31 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			markers = append(markers, d)
 			continue
 		}
-		if tm.isCheckpointed(d.Table) {
+		if tm.isCheckpointed(d.Table) || tm.claimed[droppedName(known.Owner, d)] != "" {
 			isNeeded = true
 			continue
 		}
-		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
+		if err := tm.deleteObject(ctx, droppedName(known.Owner, d)); err != nil {
 			return err
 		}
 	}
 
 	if isNeeded {
-		tm.db.log.Info("keeping objects in the object store because a checkpoint needs them",
-			"prefix", manifest.ObjectPrefix(known.Owner))
+		tm.db.log.Info("keeping objects in the object store because a checkpoint or a copy needs "+
+			"them", "prefix", manifest.ObjectPrefix(known.Owner))
 		return nil
 	}
 
 	for _, d := range markers { // last, so that checkSameStore succeeds until now
-		if err := tm.deleteDroppedObject(ctx, known.Owner, d); err != nil {
+		if err := tm.deleteObject(ctx, droppedName(known.Owner, d)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (tm *tierManager) deleteDroppedObject(
-	ctx context.Context, owner uint64, d manifest.DroppedObject,
-) error {
-	id := sstable.ObjectID{Owner: owner, Number: d.Object}
-	return tm.deleteObject(ctx, manifest.ObjectName(d.Table, id))
+func droppedName(owner uint64, d manifest.DroppedObject) string {
+	return manifest.ObjectName(d.Table, sstable.ObjectID{Owner: owner, Number: d.Object})
 }
 
 // isCheckpointed reports whether a checkpoint has a hard link to the tail file of an SSTable. It

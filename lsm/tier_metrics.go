@@ -28,7 +28,7 @@ func (tm *tierManager) metrics(v *version) TierMetrics {
 
 	m.Waiting = int(tm.droppedCount.Load())
 	outage := tm.outage.Load()
-	if err := cmp.Or(outage, tm.moveFailure.Load()); err != nil {
+	if err := cmp.Or(outage, tm.claims.failure.Load(), tm.moveFailure.Load()); err != nil {
 		m.Error = (*err).Error()
 	}
 

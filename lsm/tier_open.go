@@ -11,6 +11,7 @@ import (
 // open initializes tm and, if there is an object store, creates the cache.
 func (tm *tierManager) open() (err error) {
 	tm.stillOpen = make(map[uint64]struct{})
+	tm.claims.tm = tm
 	tm.token = make(chan struct{}, 1)
 	tm.marked.due = make(chan struct{}, 1)
 	tm.fill.due = make(chan struct{}, 1)

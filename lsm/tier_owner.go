@@ -11,6 +11,7 @@ import (
 
 // The owner ID is a random number with which the names of a database's objects begin. A database
 // deletes only objects with its own ID (tier_gc.go), so that a copy cannot delete the original's.
+// The copy protects those that it reads with a claim (tier_claims.go).
 
 // chooseOwner makes sure that no copy of this database shares its owner ID, and initializes the
 // state of loop (tier.go). The first manifest edit after Open makes the ID durable before any
@@ -29,8 +30,7 @@ func (tm *tierManager) chooseOwner() error {
 	}
 
 	recorded := tm.db.objects
-	isOwner := recorded.Owner != 0 && recorded.Inode != 0 && recorded.Inode == lock.ID
-	if !isOwner {
+	if !recorded.BelongsTo(lock.ID) {
 		// Dropped lists the objects that no SSTable refers to, which the owner will delete. A copy
 		// gives up that list together with the ID.
 		if len(recorded.Dropped) > 0 {

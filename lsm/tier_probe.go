@@ -21,18 +21,32 @@ const (
 )
 
 // start starts the goroutines of tm. If reads depend on the store, it waits briefly for the first
-// probe, so that the metrics report a missing store as soon as Open returns.
+// probe and the first attempt to claim objects. As soon as Open returns, the metrics then report a
+// missing store, and a copy is protected.
 func (tm *tierManager) start() {
-	tm.db.loops.Add(2)
+	tm.db.loops.Add(3)
 	probed := make(chan struct{})
+	claimed := make(chan struct{})
 	go tm.watchStore(probed)
+	go tm.claims.claimAfterOpen(0, claimed)
 	if tm.anyRemoteTable() != nil {
-		select {
-		case <-probed:
-		case <-time.After(firstProbeWait):
+		ctx, cancel := context.WithTimeout(tm.db.ctx, firstProbeWait)
+		defer cancel()
+		for _, done := range []chan struct{}{probed, claimed} {
+			select {
+			case <-done:
+			case <-ctx.Done():
+			}
 		}
 	}
 	go tm.loop()
+}
+
+// startReadOnly is start for a read-only database, which only claims objects. Most such databases
+// are open for a moment, and should leave nothing in the store, so the claim is delayed.
+func (tm *tierManager) startReadOnly() {
+	tm.db.loops.Add(1)
+	go tm.claims.claimAfterOpen(tm.checkInterval(), make(chan struct{}))
 }
 
 // watchStore keeps tm.outage up to date. It probes the store at the start, because cold data may

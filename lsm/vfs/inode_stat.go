@@ -9,6 +9,9 @@ type Inode struct {
 	ID uint64
 	// Links is the number of hard links. 0 means that the file system does not count them.
 	Links int
+	// Mount distinguishes the mounted file system from its clones, whose files have the same IDs.
+	// It may change when the machine restarts. 0 means that it is unknown.
+	Mount uint64
 }
 
 // InodeStater is an optional interface of an [FS] that reports inodes and disk usage.
@@ -45,7 +48,7 @@ func (m *Mem) StatInode(name string) (Inode, error) {
 	if err != nil {
 		return Inode{}, err
 	}
-	return Inode{ID: n.id, Links: n.links}, nil
+	return Inode{ID: n.id, Links: n.links, Mount: m.mount}, nil
 }
 
 // Usage implements InodeStater.

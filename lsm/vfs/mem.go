@@ -23,7 +23,8 @@ type Mem struct {
 	space space         // has its own mutex, which is last in the lock order
 	clock atomic.Uint64 // counts changes to the contents or to their durability
 
-	windowsRules bool // immutable; see NewWindowsMem
+	windowsRules bool   // immutable; see NewWindowsMem
+	mount        uint64 // immutable; see Inode.Mount
 
 	// Guarded by mu, which is taken before inode.mu. Operations that change a file's contents hold
 	// mu for reading, so that Crash sees a consistent state of the whole disk.
@@ -36,8 +37,11 @@ type Mem struct {
 
 // NewMem returns an empty file system with no limit on its size.
 func NewMem() *Mem {
-	return &Mem{root: newDirNode(), space: space{limit: -1}}
+	return &Mem{root: newDirNode(), space: space{limit: -1}, mount: mounts.Add(1)}
 }
+
+// mounts counts the instances of Mem.
+var mounts atomic.Uint64
 
 // NewWindowsMem is like [NewMem], but the file system and the results of its [Mem.Crash] also
 // enforce the rules for Windows in the package comment. A forbidden rename fails with

@@ -4,9 +4,11 @@ import (
 	"cmp"
 	"errors"
 	"os"
+	"sync"
 	"syscall"
 	"unsafe"
 
+	"github.com/cespare/xxhash/v2"
 	"golang.org/x/sys/unix"
 )
 
@@ -159,8 +161,20 @@ func (s osFS) StatInode(name string) (Inode, error) {
 		// The odd multiplier spreads the inode number over all 64 bits.
 		in.ID = born ^ info.Ino*0x9e3779b97f4a7c15
 	}
+	if boot := bootID(); boot != 0 { // a device number is unique only on one running machine
+		in.Mount = boot ^ unix.Mkdev(info.Dev_major, info.Dev_minor)
+	}
 	return in, nil
 }
+
+// bootID returns a hash of the random ID that the kernel has chosen at its start, or 0.
+var bootID = sync.OnceValue(func() uint64 {
+	id, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
+	if err != nil || len(id) == 0 {
+		return 0
+	}
+	return xxhash.Sum64(id)
+})
 
 // statfs implements Usage for the file system of the path base, which is relative to dirfd.
 func statfs(dirfd int, base string) (used, capacity int64, err error) {

@@ -2,7 +2,9 @@ package manifest
 
 import (
 	"fmt"
+	"regexp"
 	"slices"
+	"strconv"
 
 	"kvd/lsm/internal/datadir"
 	"kvd/sstable"
@@ -79,6 +81,11 @@ func (o Objects) AddTo(e *Edit) {
 	e.Reads = o.Reads
 }
 
+// BelongsTo reports whether Owner is valid for a directory whose LOCK has the given inode.
+func (o Objects) BelongsTo(inode uint64) bool {
+	return o.Owner != 0 && o.Inode != 0 && o.Inode == inode
+}
+
 // IsPending reports whether an object of the given SSTable awaits deletion.
 func (o Objects) IsPending(table uint64) bool {
 	return slices.ContainsFunc(o.Dropped, func(d DroppedObject) bool { return d.Table == table })
@@ -87,8 +94,20 @@ func (o Objects) IsPending(table uint64) bool {
 // ObjectPrefix returns the common prefix of the names of an owner's objects.
 func ObjectPrefix(owner uint64) string { return fmt.Sprintf("%016x/", owner) }
 
-// ObjectName returns the name of an object in the store. It includes the SSTable number only for
-// the benefit of operators.
+// ObjectName returns the name of an object in the store.
 func ObjectName(table uint64, id sstable.ObjectID) string {
 	return fmt.Sprintf("%s%06d-%016x.sst", ObjectPrefix(id.Owner), table, id.Number)
+}
+
+var objectNamePattern = regexp.MustCompile(`^[0-9a-f]{16}/([0-9]{6,})-[0-9a-f]{16}\.sst$`)
+
+// IsObjectName reports whether name is a result of ObjectName.
+func IsObjectName(name string) bool { return objectNamePattern.MatchString(name) }
+
+// TableOfObject returns the SSTable number in a result of ObjectName, or 0 for another name.
+func TableOfObject(name string) (table uint64) {
+	if match := objectNamePattern.FindStringSubmatch(name); match != nil {
+		table, _ = strconv.ParseUint(match[1], 10, 64) // no SSTable has a number that overflows
+	}
+	return table
 }
