@@ -74,11 +74,12 @@ func newPageSlots(m *budget.Memory) *semaphore.Weighted {
 
 // page reads a page of a scan within the memory budget. If the page is full and the client has
 // allowed it with sender.YieldingLimit, the response is delayed in favor of other requests.
-func (n *Node) page(ctx context.Context, r *wire.Request, dst []byte, op *wire.Op) ([]byte, error) {
+func (n *Node) page(ctx context.Context, newIter iterFunc, r *wire.Request, dst []byte,
+	op *wire.Op) ([]byte, error) {
 	began := time.Now()
 	isFull := false
 	out, err := n.inPageSlot(ctx, dst, func() (out []byte, err error) {
-		out, isFull, err = n.readPage(ctx, r, dst, op)
+		out, isFull, err = n.readPage(ctx, newIter, r, dst, op)
 		return out, err
 	})
 	if isFull && r.Entries == sender.YieldingLimit {

@@ -94,12 +94,16 @@ func dataSamples() (all []sample) {
 		basic(write|extra, wire.Request{Kind: wire.KindApply, Ops: wire.AppendOperations(nil, &batch)})
 		op(write|extra, wire.NewBatch(&batch))
 		op(write|extra, envelope(wire.KindMultiWrite, wire.NewBatch(&batch)))
+		op(read|extra, (&wire.SnapshotRequest{Step: wire.SnapshotRead, Keys: [][]byte{a, last}}).Op())
 		op(read|extra, &wire.Op{Kind: wire.KindDigest, Value: wire.AppendDigestRequest(nil, 0, [][]byte{a, last})})
 	}
 	for r, extra := range map[[2]string]needs{{"app/", "app0"}: 0, {"app/", ""}: needsAdmin,
 		{"", "app0"}: needsAdmin, {"app/", "app0\x00"}: needsAdmin} {
 		basic(read|extra, wire.Request{Kind: wire.KindScan, Lower: []byte(r[0]), Upper: []byte(r[1])})
 		op(read|extra, &wire.Op{Kind: wire.KindPage, Lower: []byte(r[0]), Upper: []byte(r[1])})
+		for _, step := range []wire.SnapshotStep{wire.SnapshotOpen, wire.SnapshotPage} {
+			op(read|extra, (&wire.SnapshotRequest{Step: step, Lower: []byte(r[0]), Upper: []byte(r[1])}).Op())
+		}
 	}
 	for prefix, extra := range map[string]needs{"app/": 0, "app": needsAdmin, "private/": needsAdmin} {
 		op(read|extra, &wire.Op{Kind: wire.KindJournal, Key: []byte(prefix)})

@@ -53,15 +53,17 @@ const (
 	KindJournal Kind = 27 // returns a page of each member's journal
 	KindAwait   Kind = 28 // waits until a journal may have a new entry
 
+	KindSnapshot Kind = 29 // a SnapshotRequest, for a standalone node
+
 	// Kinds is one more than the largest Kind.
-	Kinds = 29
+	Kinds = 30
 )
 
 var kindNames = [Kinds]string{
 	"invalid", "ping", "get", "put", "delete", "apply", "scan", "status", "flush", "compact",
 	"checkpoint", "scrub", "read", "write", "page", "explain", "ring", "members",
 	"change", "batch", "backup", "multiread", "multiwrite", "digest", "users", "transact", "invoke",
-	"journal", "await",
+	"journal", "await", "snapshot",
 }
 
 func (k Kind) String() string {

@@ -85,6 +85,10 @@ func (i *PairIter) hasValue() bool {
 	if i.s.isBlind(object) { // a single value after a fixed header needs no decoding; see layout.go
 		i.value = object[len(i.s.blindHead):]
 		i.values = nil
+		// In the plain layout, a program that embeds the engine can have set an expiry time.
+		if !i.s.isObjects && !i.it.Expiry().IsZero() {
+			i.values = []version.Sibling{{Value: i.value, Expires: millisOf(i.it.Expiry())}}
+		}
 		return true
 	}
 

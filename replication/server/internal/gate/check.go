@@ -7,9 +7,9 @@ import (
 )
 
 // The checks in this file use the decoders of the node, so both find the same keys in a request. A
-// request that they cannot decode is refused with the decoder's error. Except for checkTxn, they
-// do not allocate when they allow a request. They do not decode the requests of callers who may do
-// everything.
+// request that they cannot decode is refused with the decoder's error. Except for checkTxn and
+// checkSnapshot, they do not allocate when they allow a request. They do not decode the requests of
+// callers who may do everything.
 
 func anyUser(s *access.Session, _ []byte) error       { return s.AllowUser() }
 func administrator(s *access.Session, _ []byte) error { return s.AllowAdmin() }
@@ -103,6 +103,28 @@ func checkTxn(s *access.Session, req []byte) error {
 			return err
 		}
 		i++
+	}
+	return nil
+}
+
+// checkSnapshot checks the range or the keys of a request for a snapshot. It does so for every
+// read, so a user whose rights are revoked cannot continue to read a snapshot.
+func checkSnapshot(s *access.Session, req []byte) error {
+	if yes, err := needsKeys(s); !yes {
+		return err
+	}
+
+	r, err := wire.DecodeSnapshotRequest(req)
+	if err != nil {
+		return err
+	}
+	if r.Step == wire.SnapshotOpen || r.Step == wire.SnapshotPage {
+		return s.AllowRange(access.Read, r.Lower, r.Upper)
+	}
+	for _, key := range r.Keys {
+		if err := s.Allow(access.Read, key); err != nil {
+			return err
+		}
 	}
 	return nil
 }

@@ -113,6 +113,13 @@ func (u *usage) add(req []byte) (isValid bool) {
 		}
 		return true
 	}
+	if r, err := wire.DecodeSnapshotRequest(req); err == nil {
+		u.read = append(u.read, r.Keys...)
+		if r.Step == wire.SnapshotOpen || r.Step == wire.SnapshotPage {
+			u.ranges = append(u.ranges, [2][]byte{r.Lower, r.Upper})
+		}
+		return true
+	}
 	if _, keys, err := wire.DecodeDigestRequest(req); err == nil {
 		u.read = append(u.read, keys...)
 		return true
@@ -220,6 +227,9 @@ func FuzzCheckAgreesWithDecoders(f *testing.F) {
 				{Kind: wire.KindRead, Key: a, Synced: true, IsCapture: true, Lower: a[:1]},
 				{Kind: wire.KindPage, Lower: a, Upper: b, NeedsWrite: true}} {
 				f.Add(op.Encode())
+			}
+			for step := range wire.SnapshotRelease + 1 {
+				f.Add((&wire.SnapshotRequest{Step: step, Lower: a, Upper: b, Keys: [][]byte{b, a}}).Op().Encode())
 			}
 			f.Add((&wire.Op{Kind: wire.KindJournal}).Encode())
 		}

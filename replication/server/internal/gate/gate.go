@@ -219,6 +219,14 @@ func (c *conn) serveAwait(ctx context.Context, req, dst []byte) ([]byte, error) 
 	return c.node.Call(ctx, req, dst)
 }
 
+// serveSnapshot tells the node whose request it is, because a snapshot belongs to one user.
+func (c *conn) serveSnapshot(ctx context.Context, req, dst []byte) ([]byte, error) {
+	if err := c.allow(checkSnapshot, req); err != nil {
+		return c.deny(dst, err), nil
+	}
+	return c.node.Call(access.WithUser(ctx, c.User()), req, dst)
+}
+
 // servePing serves any caller.
 func (c *conn) servePing(ctx context.Context, req, dst []byte) ([]byte, error) {
 	return c.node.Call(ctx, req, dst)

@@ -40,6 +40,7 @@ var rules = [wire.Kinds]rule{
 	wire.KindDigest:     {check: checkDigest},
 	wire.KindJournal:    {check: checkOp},
 	wire.KindAwait:      {serve: (*conn).serveAwait},
+	wire.KindSnapshot:   {serve: (*conn).serveSnapshot},
 	wire.KindMultiRead:  {serve: (*conn).serveMulti},
 	wire.KindMultiWrite: {serve: (*conn).serveMulti},
 

@@ -1,0 +1,59 @@
+package standalone
+
+import (
+	"errors"
+	"time"
+
+	"kvd/lsm"
+	"kvd/replication/version"
+)
+
+// Snapshot is the user data at one moment. Values that were alive then stay visible. It is safe for
+// concurrent use.
+type Snapshot struct {
+	s    *Store
+	snap *lsm.Snapshot
+	now  int64 // in Unix milliseconds
+}
+
+// Snapshot returns a snapshot, which the caller must close.
+func (s *Store) Snapshot() *Snapshot {
+	// The clock is read second, because the sweep may have purged what had expired before.
+	snap := s.db.NewSnapshot()
+	return &Snapshot{s: s, snap: snap, now: time.Now().UnixMilli()}
+}
+
+// Iter is like Store.Iter.
+func (v *Snapshot) Iter(lower, upper []byte) *PairIter {
+	return &PairIter{now: v.now, s: v.s,
+		it: v.snap.NewIter(lsm.IterOptions{Lower: v.s.lower(lower), Upper: v.s.upper(upper)})}
+}
+
+// Values returns the values of a key, the most recently written first, or none if it is missing.
+func (v *Snapshot) Values(key []byte) ([]version.Sibling, error) {
+	stored, err := v.snap.Get(v.s.lower(key))
+	if errors.Is(err, lsm.ErrNotFound) {
+		return nil, nil
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	if !v.s.isObjects { // a program that embeds the engine can have set an expiry time
+		end, err := v.snap.Expiry(key)
+		return []version.Sibling{{Value: stored, Expires: millisOf(end)}}, err
+	}
+	o, err := decodeValues(stored, key)
+	return v.s.Resolve(key, o).ValuesAt(v.now), err
+}
+
+// Close releases the snapshot. Its iterators remain valid.
+func (v *Snapshot) Close() { _ = v.snap.Close() } // it fails only if it was closed before
+
+// millisOf converts an expiry time to Unix milliseconds, and the zero time to 0.
+func millisOf(end time.Time) uint64 {
+	if end.IsZero() {
+		return 0
+	}
+	return uint64(max(end.UnixMilli(), 1))
+}
