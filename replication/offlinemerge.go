@@ -1,31 +1,108 @@
 package replication
 
 import (
+	"bytes"
+	"errors"
 	"fmt"
 	"time"
 
 	"kvd/lsm"
 	"kvd/replication/internal/member/offlinemerge"
+	"kvd/replication/internal/standalone"
+	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
-// EachMerged merges the databases of a cluster's nodes and calls fn for each key, partition by
-// partition. It passes all values that no write has replaced, the most recently written first. If a
-// node's database is missing, the writes that it acknowledged are included if any other node has
-// them. So are the writes of transactions that are only in a commit record. The key and values are
-// valid only during the call.
-func EachMerged(dbs []*lsm.DB, fn func(key []byte, values []version.Sibling) error) error {
-	var sources []*offlinemerge.Source
+// Stored is the user data in databases that no node serves, such as those of a backup: that of one
+// standalone node, or the merged data of a cluster's members. It judges expiry by the time at which
+// it was opened. The values of a key are those that a read would return, the most recently written
+// first. It is not safe for concurrent use.
+//
+// If a member's database is missing, the writes that it acknowledged are included if any other
+// member has them. So are the writes of transactions that are only in a commit record.
+type Stored struct {
+	snapshot *standalone.Snapshot // nil for a cluster
+
+	members []*offlinemerge.Source
+	rules   ring.Rules
+	now     int64
+}
+
+// OpenStored returns the data in dbs, which must not be empty. Close it before the databases.
+func OpenStored(dbs ...*lsm.DB) (*Stored, error) {
+	s := &Stored{now: time.Now().UnixMilli()}
+	turn := uint64(0) // of the latest topology
 	for _, db := range dbs {
+		_, isMember := errors.AsType[*OwnedError](CheckUnowned(db))
+		if !isMember && len(dbs) > 1 {
+			return nil, errors.New("the data of a standalone node cannot be merged with other data")
+		}
+		if !isMember {
+			return &Stored{snapshot: PairsOf(db).store().Snapshot()}, nil
+		}
+
 		self, topology, err := StoredCluster(db)
-		s := &offlinemerge.Source{Store: EngineStore{DB: db}, Self: self}
+		member := &offlinemerge.Source{Store: EngineStore{DB: db}, Self: self}
 		if err == nil && topology != nil {
-			s.Place, err = topology.Placement()
+			member.Place, err = topology.Placement()
 		}
 		if err != nil {
-			return fmt.Errorf("read the topology: %w", err)
+			return nil, fmt.Errorf("read the topology: %w", err)
 		}
-		sources = append(sources, s)
+		if topology != nil && topology.Turn > turn {
+			turn = topology.Turn
+			s.rules = topology.Rules()
+		}
+		s.members = append(s.members, member)
 	}
-	return offlinemerge.Each(sources, time.Now().UnixMilli(), fn)
+	return s, nil
+}
+
+// Each calls fn for each key in [lower, upper); an empty bound means unbounded. The keys of a
+// standalone node come in order, and those of a cluster partition by partition. The arguments of fn
+// are valid only during the call.
+func (s *Stored) Each(lower, upper []byte,
+	fn func(key []byte, values []version.Sibling) error) error {
+	if s.snapshot == nil {
+		inRange := func(key []byte, values []version.Sibling) error {
+			if bytes.Compare(key, lower) < 0 || (len(upper) > 0 && bytes.Compare(key, upper) >= 0) {
+				return nil
+			}
+			return fn(key, s.resolve(key, values))
+		}
+		return offlinemerge.Each(s.members, s.now, inRange)
+	}
+
+	it := s.snapshot.Iter(bound(lower), bound(upper))
+	for it.Next() {
+		if err := fn(it.Key(), it.Values()); err != nil {
+			return errors.Join(err, it.Close())
+		}
+	}
+	return it.Close()
+}
+
+// Values returns the values of a key, or none if it is missing. The function of Each may call it.
+func (s *Stored) Values(key []byte) ([]version.Sibling, error) {
+	if s.snapshot != nil {
+		return s.snapshot.Values(key)
+	}
+	values, err := offlinemerge.Get(s.members, s.now, key)
+	return s.resolve(key, values), err
+}
+
+// resolve applies the rule of the key's bucket. The merge keeps all concurrent values, although
+// replicas of a last-write-wins bucket merely have not yet agreed on the last one.
+func (s *Stored) resolve(key []byte, values []version.Sibling) []version.Sibling {
+	if len(values) > 1 && s.rules.Rule(string(ring.BucketOf(key))).Policy != version.KeepSiblings {
+		return values[:1]
+	}
+	return values
+}
+
+// Close releases the data.
+func (s *Stored) Close() {
+	if s.snapshot != nil {
+		s.snapshot.Close()
+	}
 }

@@ -1,10 +1,16 @@
-// Package bulk implements "kvd import" and "kvd export". A [Store] is the source or destination of
-// the pairs: a standalone node, a cluster, or a data directory that is opened offline. An
-// [Importer] writes pairs to it concurrently, and a [Report] counts them and keeps a checksum that
-// does not depend on their order. "kvd restore --running" and "kvd demo" use the same importer.
+// Package bulk implements "kvd import" and "kvd export". A [Store] is the destination of an import:
+// a standalone node, a cluster, or a data directory that is opened offline. An [Importer] writes
+// pairs to it concurrently, and a [Report] counts them and keeps a checksum that does not depend on
+// their order. "kvd restore --running" and "kvd demo" use the same importer.
 //
 // An import verifies each batch by reading it back. In a cluster, it compares digests from a quorum
-// of the replicas, and reads only the keys that these do not confirm. An export locks its
+// of the replicas, and reads only the keys that these do not confirm. Keys with siblings bypass the
+// batches; see siblings.go.
+//
+// # Export
+//
+// An export copies a source to a sink. The source is the snapshot of a standalone node, a running
+// cluster, or the databases of a directory or a backup; see exportsource.go. The sink locks its
 // destination. It writes JSON Lines to FILE.partial, which it renames when the export is complete.
 //
 // # Ingestion

@@ -256,7 +256,11 @@ func TestExportKeepsKeysThatResembleParts(t *testing.T) {
 	want := ""
 	for _, key := range []string{exact, exact + "p0", exact + "-other", "a\x00kvd\x00{b"} {
 		stored[key], parts = []byte("old"), append(parts, key)
-		want += lineOf(t, []byte(key), stored[key], time.Time{})
+		line := lineOf(t, []byte(key), stored[key], time.Time{})
+		if key == exact+"p0" {
+			line = strings.TrimSuffix(line, "}\n") + `,"raw":true}` + "\n"
+		}
+		want += line
 	}
 	fetch := func(keys [][]byte) (all []replication.Held, _ error) {
 		for _, key := range keys {

@@ -1,6 +1,8 @@
 package bulk
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"time"
@@ -11,6 +13,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/version"
 )
 
 // hashSink exports each large Redis hash or set as a whole when its root arrives, and drops the
@@ -51,7 +54,26 @@ func (s hashSink) writePart(key, value []byte, end time.Time) error {
 	if err != nil || held[0].Version == 0 {
 		return err
 	}
-	return s.sink.write(key, value, end)
+	if len(suffix) == 0 && !hashpages.IsRoot(value) { // the value shows that it is no owner record
+		return s.sink.write(key, value, end)
+	}
+	return s.writeLookalike(key, value, end)
+}
+
+// writeLookalike writes a pair of a client that has the form of a part or a root.
+func (s hashSink) writeLookalike(key, value []byte, end time.Time) error {
+	return s.sink.writeRaw(key, client.Values{All: [][]byte{value}, Expires: []time.Time{end}})
+}
+
+// hasNoOwner reports whether a value has only the form of a root, because no owner record names its
+// key. A client can store such a value, for example by copying a root to another key.
+func hasNoOwner(fetch hashpages.Fetch, key, value []byte) (bool, error) {
+	owner := hashpages.OwnerKeyOf(key, value)
+	if owner == nil {
+		return true, nil
+	}
+	held, err := fetch([][]byte{owner})
+	return err == nil && !bytes.Equal(hashpages.RootKeyOf(owner, held[0].Value), key), err
 }
 
 func (s hashSink) write(key, value []byte, end time.Time) error {
@@ -72,6 +94,14 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 	// is kept for a root that was read without one.
 	if held.Expires != 0 || !hashpages.IsRoot(held.Value) {
 		end = TimeOf(uint64(held.Expires))
+	}
+
+	if errors.Is(err, hashpages.ErrCorrupt) {
+		isLookalike, readErr := hasNoOwner(s.fetch, key, held.Value)
+		if isLookalike {
+			return s.writeLookalike(key, held.Value, end)
+		}
+		err = cmp.Or(readErr, err)
 	}
 
 	switch {
@@ -105,40 +135,62 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 	})
 }
 
-// fetchFrom returns a function that reads keys of a store. The version in a result only says
-// whether the key exists: it is 1 if so, and otherwise 0.
+// StoredHashes tells the roots and parts of large hashes from pairs that only have their form, for
+// a caller that passes stored pairs to an Importer without reassembling the hashes.
+type StoredHashes struct {
+	Stored *replication.Stored
+	owner  hashpages.ID // of the last owner record, which immediately precedes the other parts
+}
+
+// IsRaw returns formats.Pair.IsRaw. It must get the keys in the order of Stored.Each.
+func (h *StoredHashes) IsRaw(key []byte, values []version.Sibling) (bool, error) {
+	id, _, isPart := hashpages.ParsePart(key)
+	switch value := values[0].Value; {
+	case len(values) > 1:
+		return true, nil
+	case isPart && hashpages.IsOwner(key, value):
+		h.owner = id
+		return false, nil
+	case isPart:
+		return id != h.owner, nil
+	case hashpages.IsRoot(value):
+		return hasNoOwner(fetchWith(getAllOf(h.Stored)), key, value)
+	}
+	return false, nil
+}
+
+// fetchFrom returns a function that reads keys of a store; see fetchWith.
 func fetchFrom(ctx context.Context, s Store) hashpages.Fetch {
+	return fetchWith(func(keys [][]byte) ([]client.Values, error) { return getAll(ctx, s, keys) })
+}
+
+// getAll reads keys of a store.
+func getAll(ctx context.Context, s Store, keys [][]byte) (all []client.Values, err error) {
+	if r, ok := s.(Remote); ok {
+		return r.GetAll(ctx, keys, client.ReadOptions{})
+	}
+	all = make([]client.Values, len(keys))
+	for i := 0; i < len(keys) && err == nil; i++ {
+		all[i], err = s.Read(ctx, keys[i])
+	}
+	return all, err
+}
+
+// fetchWith returns a function that reads keys with getAll. The version in a result only says
+// whether the key exists: it is 1 if so, and otherwise 0.
+func fetchWith(getAll func(keys [][]byte) ([]client.Values, error)) hashpages.Fetch {
 	return func(keys [][]byte) ([]replication.Held, error) {
+		all, err := getAll(keys)
 		states := make([]replication.Held, len(keys))
-		set := func(i int, v client.Values) {
+		for i, v := range all {
 			if len(v.All) == 0 {
-				return
+				continue
 			}
 			states[i] = replication.Held{Value: v.All[0], Version: 1}
 			if end := cli.ExpiryOf(v, 0); !end.IsZero() {
 				states[i].Expires = end.UnixMilli()
 			}
 		}
-
-		if r, ok := s.(Remote); ok {
-			all, err := r.GetAll(ctx, keys, client.ReadOptions{})
-			for i, v := range all {
-				set(i, v)
-			}
-			return states, err
-		}
-
-		for i, key := range keys {
-			upper := append(key[:len(key):len(key)], 0)
-			err := s.ScanValues(ctx, key, upper, 1, func(_ []byte, v client.Values) error {
-				v.All[0] = append([]byte{}, v.All[0]...)
-				set(i, v)
-				return nil
-			})
-			if err != nil {
-				return nil, err
-			}
-		}
-		return states, nil
+		return states, err
 	}
 }

@@ -56,8 +56,9 @@ type Importer struct {
 // walkFunc calls emit for each pair of the input. The importer retains the value.
 type walkFunc = func(ctx context.Context, emit func(formats.Pair) error, report *Report) error
 
-// run is Run for an input without large hashes; see hashLoader.
-func (im *Importer) run(ctx context.Context, walk walkFunc) error {
+// runBatches is Run for an input without large hashes and siblings; see hashLoader and
+// siblingLoader.
+func (im *Importer) runBatches(ctx context.Context, walk walkFunc) error {
 	im.window = semaphore.NewWeighted(importWindowBytes)
 	if isCluster(im.Store) && im.Options.Dir == "" {
 		return im.runGrouped(ctx, walk) // a cluster has synced every write
@@ -193,6 +194,8 @@ func (im *Importer) skip(it formats.Pair, err error, failure bool) {
 	} else if name == "" && im.file != "" { // an RDB file has no lines
 		name = im.file
 		reason = display.Abbreviate(it.Key) + ": " + reason
+	} else if name == "" { // a backup has no file
+		name = display.Abbreviate(it.Key)
 	}
 	im.Report.skip(name, reason, failure)
 }
@@ -283,21 +286,31 @@ func (im *Importer) apply(ctx context.Context, b *importBatch) error {
 			return err
 		}
 	}
-	return putUnexpired(ctx, im.Store, pairs, d)
+	return PutUnexpired(ctx, im.Store, pairs, d)
 }
 
 // dropExisting removes from the batch the pairs that the store already has. Each key occurs once in
-// a batch, so only its last value is compared. Pairs with an expiry are always written, because the
-// stored value may lack the expiry.
+// a batch, so only its last value is compared. Pairs with an expiry are always written, and so are
+// those whose stored value has an expiry or siblings.
 func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
-	equal, err := im.compare(ctx, b)
+	there, err := getAll(ctx, im.Store, b.keys)
 	if err != nil {
 		return err
 	}
 
+	// A read of a cluster also returns a value that too few replicas have, unlike their digests.
+	var isOnQuorum []bool
+	if isCluster(im.Store) {
+		if isOnQuorum, err = im.compare(ctx, b); err != nil {
+			return err
+		}
+	}
+
 	kept := 0
 	for i, key := range b.keys {
-		if equal[i] && b.expiries[i].IsZero() {
+		isEqual := b.expiries[i].IsZero() &&
+			hasExactly(there[i], []formats.Sibling{{Value: b.values[i]}})
+		if isEqual && (isOnQuorum == nil || isOnQuorum[i]) {
 			im.count(b, i, im.Report.Found)
 			continue
 		}
@@ -314,19 +327,9 @@ func (im *Importer) dropExisting(ctx context.Context, b *importBatch) error {
 	return nil
 }
 
-// compare reports for each pair of b whether the store has its value.
+// compare reports for each pair of b whether a cluster has its value.
 func (im *Importer) compare(ctx context.Context, b *importBatch) (equal []bool, err error) {
 	equal = make([]bool, b.pairs())
-	if !isCluster(im.Store) {
-		return equal, im.readAll(ctx, b, func(i int, there []byte, err error) error {
-			equal[i] = err == nil && bytes.Equal(there, b.values[i])
-			if errors.Is(err, lsm.ErrNotFound) {
-				return nil
-			}
-			return err
-		})
-	}
-
 	pairs := make([]client.Pair, b.pairs())
 	for i, key := range b.keys {
 		pairs[i] = client.Pair{Key: key, Value: b.values[i]}
@@ -487,9 +490,9 @@ func (b *importBatch) reset() {
 	clear(b.indexOf)
 }
 
-// putUnexpired writes pairs to s, skipping those that have expired, including any that expire while
+// PutUnexpired writes pairs to s, skipping those that have expired, including any that expire while
 // the request is in flight.
-func putUnexpired(ctx context.Context, s Store, pairs []client.Pair, d lsm.Durability) error {
+func PutUnexpired(ctx context.Context, s Store, pairs []client.Pair, d lsm.Durability) error {
 	isOver := func(pair client.Pair) bool { return hasExpired(pair.Expires) }
 	for {
 		pairs = slices.DeleteFunc(pairs, isOver)

@@ -1,19 +1,25 @@
 package commands
 
 import (
+	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
 	"io/fs"
 	"os"
 	"path/filepath"
+	"time"
 
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/bulk"
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/client"
+	versions "kvd/replication/version"
 )
 
 func adoptCommand(env *cli.Env) *cobra.Command {
@@ -24,8 +30,8 @@ func adoptCommand(env *cli.Env) *cobra.Command {
 		Long: `A legacy data directory was created by an early version of kvd, or by a program
 that embeds the storage engine of kvd. A standalone node can serve such a
 directory, but the node cannot be converted to a cluster. This command copies
-all keys to a new directory in the current format and verifies the copy. It also
-copies the node's private key.
+all keys and their expiry times to a new directory in the current format, and
+verifies the copy. It also copies the node's private key.
 
 Stop the node first. DIR is not modified. The copy is written to NEWDIR.partial
 and renamed to NEWDIR when it is complete. If the command is interrupted, run it
@@ -58,9 +64,8 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	}
 	defer old.Close() // it was only read
 
-	from := replication.PairsOf(old)
 	// CanGrow means that the directory already has the layout that can be converted to a cluster.
-	if from.CanGrow() {
+	if replication.PairsOf(old).CanGrow() {
 		return cli.Usagef("%s needs no migration; to convert its node to a cluster, run kvd node "+
 			"invite", data)
 	}
@@ -72,7 +77,7 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 	}
 
 	report := &bulk.Report{}
-	err = errors.Join(copyPairs(ctx, env, from, replication.PairsOf(db), report), db.Close())
+	err = errors.Join(copyPairs(ctx, env, old, db, report), db.Close())
 	if err == nil {
 		err = copyKeys(filepath.Join(data, "tls"), filepath.Join(partial, "tls"))
 	}
@@ -91,56 +96,87 @@ func adopt(ctx context.Context, env *cli.Env, data, to string) error {
 }
 
 // copyPairs copies the pairs in key order, resuming after the last one that an earlier run copied.
-// It records the count and checksum of the original in the report all, and then reads the whole
-// copy to compare them.
-func copyPairs(ctx context.Context, env *cli.Env, from, to *replication.Pairs,
-	all *bulk.Report) error {
+// It then compares the whole copy with the original, and counts the pairs in report.
+func copyPairs(ctx context.Context, env *cli.Env, old, db *lsm.DB, report *bulk.Report) error {
 	show := env.StartProgress("adopt", -1)
 	defer show.Stop()
 
-	last, err := to.Last()
+	from, err := replication.OpenStored(old)
 	if err != nil {
 		return err
 	}
+	defer from.Close()
 
-	var b lsm.Batch
-	it := from.Iter(nil, nil)
-	for err == nil && it.Next() {
-		// The count and the checksum must also cover the pairs that an earlier run has copied.
-		all.Wrote(it.Key(), it.Value())
-		show.Add(len(it.Value()))
-		if last != nil && string(it.Key()) <= string(last) {
-			continue
-		}
-		b.Put(it.Key(), it.Value())
-		if b.Bytes() >= adoptBatchBytes {
-			err = errors.Join(to.Apply(&b, lsm.NoSync), ctx.Err())
-			b.Reset()
-		}
-	}
-
-	if err = errors.Join(err, it.Close()); err == nil {
-		err = to.Apply(&b, lsm.Sync)
+	to := bulk.Offline{DB: db, Pairs: replication.PairsOf(db)}
+	next, err := to.Pairs.Last()
+	if err == nil && next != nil {
+		// The directory may hold other data than a part of this copy, and must then stay as it is.
+		next = append(next, 0)
+		err = compareCopy(ctx, from, to.Pairs, next, new(bulk.Report))
 	}
 	if err != nil {
 		return err
 	}
 
-	copied := &bulk.Report{}
-	for it = to.Iter(nil, nil); it.Next() && ctx.Err() == nil; {
-		copied.Wrote(it.Key(), it.Value())
+	var batch []client.Pair
+	size := 0
+	err = from.Each(next, nil, func(key []byte, values []versions.Sibling) error {
+		v := values[0] // the legacy layout has no siblings
+		show.Add(len(v.Value))
+		batch = append(batch, client.Pair{Key: bytes.Clone(key), Value: bytes.Clone(v.Value),
+			Expires: bulk.TimeOf(v.Expires)})
+		if size += len(key) + len(v.Value); size < adoptBatchBytes {
+			return nil
+		}
+		err := bulk.PutUnexpired(ctx, to, batch, lsm.NoSync)
+		batch, size = batch[:0], 0
+		return errors.Join(err, ctx.Err())
+	})
+
+	if err == nil {
+		err = bulk.PutUnexpired(ctx, to, batch, lsm.NoSync)
 	}
-	if err := errors.Join(it.Close(), ctx.Err()); err != nil {
+	if err == nil {
+		err = to.Apply(ctx, new(lsm.Batch), lsm.Sync)
+	}
+	if err != nil {
 		return err
 	}
+	return compareCopy(ctx, from, to.Pairs, nil, report)
+}
 
-	all.Verify(int(copied.Pairs)) // only counts the pairs for the report
-	if copied.Pairs != all.Pairs || copied.Sum != all.Sum {
-		return fmt.Errorf("verification failed: the copy has %d pairs with checksum %016x, but "+
-			"the original has %d with checksum %016x; delete the copy and run the command again",
-			copied.Pairs, copied.Sum, all.Pairs, all.Sum)
+// compareCopy checks that the copy has the same keys below upper as the original, with the same
+// values and expiry times. It may lack keys that have expired meanwhile.
+func compareCopy(ctx context.Context, from *replication.Stored, to *replication.Pairs, upper []byte,
+	report *bulk.Report) error {
+	differsAt := func(key []byte) error {
+		return fmt.Errorf("verification failed: the copy differs from the original at the key %s; "+
+			"move the copy away and run the command again", display.Abbreviate(key))
 	}
-	return nil
+
+	it := to.Iter(nil, upper)
+	hasCopy := it.Next()
+	err := from.Each(nil, upper, func(key []byte, values []versions.Sibling) error {
+		v := values[0]
+		if hasCopy && bytes.Equal(it.Key(), key) {
+			copied := it.Values()
+			isEqual := bytes.Equal(it.Value(), v.Value) && copied[0].Expires == v.Expires
+			if !isEqual || len(copied) > 1 {
+				return differsAt(key)
+			}
+			report.Wrote(key, v.Value)
+			report.Verify(1)
+			hasCopy = it.Next()
+		} else if v.Expires == 0 || bulk.TimeOf(v.Expires).After(time.Now()) {
+			return differsAt(key)
+		}
+		return ctx.Err()
+	})
+
+	if err == nil && hasCopy {
+		err = differsAt(it.Key())
+	}
+	return cmp.Or(it.Close(), err) // a failed read is the cause of a missing key
 }
 
 const adoptBatchBytes = 1 << 20

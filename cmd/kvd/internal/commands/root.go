@@ -86,7 +86,7 @@ func RootCommand(env *cli.Env) *cobra.Command {
 	cli.AddCommandGroup(root, "Data", putCommand(env), getCommand(env), delCommand(env),
 		incrCommand(env), txnCommand(env),
 		expireCommand(env), scanCommand(env), watchCommand(env),
-		bulk.ImportCommand(env), bulk.ExportCommand(env))
+		bulk.ImportCommand(env), exportCommand(env))
 	cli.AddCommandGroup(root, "Monitoring", statusCommand(env), healthCommand(env),
 		ringCommand(env), explainCommand(env))
 	cli.AddCommandGroup(root, "Cluster management", nodeCommand(env), bucketCommand(env),

@@ -291,8 +291,8 @@ type Pair struct {
 	Size    int64
 	// Siblings are the older values of the key that are concurrent with Value, the newest first.
 	Siblings []Sibling
-	// IsRaw means that the pair is stored as it is, even if it has the form of a part or of the root
-	// of a large hash. It is set for every pair with siblings.
+	// IsRaw means that the pair is stored as it is, even if it has the form of a part or of the
+	// root of a large hash. It is set for every pair with siblings.
 	IsRaw bool
 
 	Line, Column int // position in the input; Column 0 means the whole line

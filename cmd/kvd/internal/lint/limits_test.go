@@ -86,6 +86,9 @@ var statedLimits = map[string][]string{
 		"an overlap of at most {time access.MaxOverlap} |",
 
 		"need more than {size rdb.maxRecordBytes} of memory",
+		"| Exports at a time | {count standalone.maxSnapshots}, and {count standalone.maxUserSnapshots} for one user |",
+		"is suspended or killed | {time standalone.leasePeriod} |",
+		"| Duration of an export | {time standalone.maxSnapshotAge} |",
 		"or the first {count bulk.maxNotes} with `-o json`",
 	},
 	"docs/reference/compatibility.md": {

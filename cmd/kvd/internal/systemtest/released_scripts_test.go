@@ -45,6 +45,9 @@ func TestReleasedScripts(t *testing.T) {
 					}
 					script = strings.ReplaceAll(script, a.old, a.new)
 				}
+				for _, a := range exportAmendments[strings.TrimSuffix(filepath.Base(name), ".txtar")] {
+					script = strings.ReplaceAll(script, a.old, a.new)
+				}
 				checks := withoutComments(script)
 				if hasRun[checks] || isUnchanged(filepath.Base(name), string(text)) {
 					if err := os.Remove(name); err != nil {
@@ -95,6 +98,17 @@ var (
 	joinWithMemberList  = amendment{
 		"status 2 kvd serve --join 127.0.0.1:1 --id n1 --cluster n1=127.0.0.1:2 --tls tls --data d2", ""}
 )
+
+// exportAmendments apply to the scripts of these names in every release. An export has all siblings now, and one that
+// may lack data does not get its final name, and ends with an error.
+var exportAmendments = map[string][]amendment{
+	"cluster": {{"status 1 kvd export --jsonl all.jsonl", "exec kvd export --jsonl all.jsonl"},
+		{"status 1 kvd export --jsonl -", "exec kvd export --jsonl -"},
+		{"--data snap --jsonl -\n\n\n! stdout .", "--data snap --jsonl -\n! stdout key"}},
+	"siblings_alone":        {{"status 1 kvd export", "exec kvd export"}},
+	"siblings_standalone":   {{"status 1 kvd export", "exec kvd export"}},
+	"export_without_quorum": {{"key rest.jsonl", "key rest.jsonl.partial"}},
+}
 
 // Text for people where withoutWording does not look for it.
 var (

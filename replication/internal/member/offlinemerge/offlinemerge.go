@@ -1,6 +1,7 @@
 // Package offlinemerge merges the stores of the stopped nodes of a cluster, partition by partition.
-// A restore into a running cluster reads a backup in this way. The result includes every write that
-// any of the stores has, and the writes of transactions that are only in a commit record.
+// An export and a restore into a running cluster read a backup in this way. The result includes
+// every write that any of the stores has, and the writes of transactions that are only in a commit
+// record.
 //
 // A commit record lists the writes of a partition's committed transactions until they have reached
 // their keys; see package cas. It also holds the partition's floors, below which the Paxos records
@@ -94,6 +95,39 @@ func Each(sources []*Source, now int64,
 	return err
 }
 
+// Get returns the values of one key, as Each would. It may be called while Each runs.
+func Get(sources []*Source, now int64, key []byte) (values []version.Sibling, err error) {
+	m := &merge{now: now, fn: func(_ []byte, found []version.Sibling) error {
+		values = found
+		return nil
+	}}
+
+	part := ring.PartitionOf(key)
+	lower := replica.DataKey(part, key)
+	for _, s := range sources {
+		own := &Source{Store: s.Store, Self: s.Self, Place: s.Place,
+			it: s.Store.Iter(lower, append(slices.Clip(lower), 0))}
+		m.sources = append(m.sources, own)
+		err = errors.Join(err, own.next())
+	}
+
+	if err == nil {
+		err = m.loadCommitted(part)
+	}
+	if err == nil {
+		m.committed = slices.DeleteFunc(m.committed,
+			func(e cas.CommitEntry) bool { return !bytes.Equal(e.Key, key) })
+		err = m.mergeKeys(part)
+	}
+
+	for _, s := range m.sources {
+		if s.it != nil {
+			err = errors.Join(err, s.it.Close())
+		}
+	}
+	return values, err
+}
+
 // nextKey returns the lowest remaining key of a partition, or nil if there is none.
 func (m *merge) nextKey(part ring.Partition) (lowest []byte) {
 	if len(m.committed) > 0 {
@@ -125,7 +159,11 @@ func (m *merge) mergePartition(part ring.Partition) error {
 	if err := m.loadCommitted(part); err != nil {
 		return fmt.Errorf("commit record of partition %d: %w", part, err)
 	}
+	return m.mergeKeys(part)
+}
 
+// mergeKeys is mergePartition once the commit record is loaded.
+func (m *merge) mergeKeys(part ring.Partition) error {
 	for key := m.nextKey(part); key != nil; key = m.nextKey(part) {
 		var merged version.Object
 		for _, s := range m.sources {
