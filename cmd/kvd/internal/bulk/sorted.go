@@ -95,8 +95,11 @@ func (l *sortedLoader) offer(ctx context.Context, it formats.Pair) (taken bool, 
 		return true, l.stop(ctx)
 	}
 
+	// The next chunk probably has about as many pairs, and growing to that would copy them often.
+	pairs := c.pairs() + c.pairs()/8
+	l.chunk = &importBatch{keys: make([][]byte, 0, pairs), values: make([][]byte, 0, pairs),
+		expiries: make([]time.Time, 0, pairs)}
 	done := make(chan error, 1)
-	l.chunk = new(importBatch)
 	l.loading = done
 	go func() { done <- l.load(ctx, c) }()
 	return true, nil
