@@ -13,8 +13,8 @@ import (
 // visible. It is safe for concurrent use.
 //
 // The node keeps the snapshot under a lease, which the client renews in the background, so a reader
-// may pause. If the lease ends nevertheless, as when the node restarts, reads fail with
-// ErrBadRequest. They never continue on newer data.
+// may pause. If the lease ends nevertheless, as when the node restarts, reads fail. They never
+// continue on newer data.
 type Snapshot struct {
 	c            *ClusterClient
 	ring         *wire.Ring

@@ -19,9 +19,9 @@ const (
 )
 
 var (
-	errNoSnapshot = fmt.Errorf("%w: the snapshot has expired, because the node has restarted, has "+
-		"had no request for it in %.0f seconds, or has kept it for %.0f hours; start again",
-		wire.ErrBadRequest, leasePeriod.Seconds(), maxSnapshotAge.Hours())
+	errNoSnapshot = fmt.Errorf("the snapshot has expired, because the node has restarted, has had "+
+		"no request for it in %.0f seconds, or has kept it for %.0f hours; start again",
+		leasePeriod.Seconds(), maxSnapshotAge.Hours())
 	errTooManySnapshots = fmt.Errorf("%w: a node keeps at most %d snapshots, and %d for one user; "+
 		"wait until another export has ended", wire.ErrOverloaded, maxSnapshots, maxUserSnapshots)
 )
