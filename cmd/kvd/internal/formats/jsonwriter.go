@@ -146,17 +146,9 @@ func (w *JSONWriter) expiry(end time.Time) {
 // field writes a field whose name begins with start: data as a string if it is valid UTF-8, and
 // otherwise as base64, with _b64 added to the name.
 func (w *JSONWriter) field(start string, data []byte) {
+	isASCII := isPrintableASCII(data)
+	isText := isASCII || utf8.Valid(data)
 	w.text(start)
-	if isVerbatim(data) {
-		w.text(`":"`)
-		if w.err == nil {
-			_, w.err = w.out.Write(data)
-		}
-		w.text(`"`)
-		return
-	}
-
-	isText := utf8.Valid(data)
 	if !isText {
 		w.text("_b64")
 	}
@@ -165,13 +157,17 @@ func (w *JSONWriter) field(start string, data []byte) {
 	for len(data) > 0 && w.err == nil {
 		n := min(len(data), jsonChunkBytes)
 		w.chunk.Reset()
-		if isText {
+		switch {
+		case isASCII: // most keys and JSON values, for which the encoder takes much longer
+			w.chunk.Grow(2 * n)
+			_, w.err = w.out.Write(appendEscaped(w.chunk.Bytes(), data[:n]))
+		case isText:
 			for n < len(data) && !utf8.RuneStart(data[n]) {
 				n++
 			}
 			_ = w.encoder.Encode(string(data[:n])) // a string always encodes
 			_, w.err = w.out.Write(w.chunk.Bytes()[1 : w.chunk.Len()-len("\"\n")])
-		} else {
+		default:
 			w.chunk.Grow(base64.StdEncoding.EncodedLen(n))
 			_, w.err = w.out.Write(base64.StdEncoding.AppendEncode(w.chunk.Bytes(), data[:n]))
 		}
@@ -180,15 +176,24 @@ func (w *JSONWriter) field(start string, data []byte) {
 	w.text(`"`)
 }
 
-// isVerbatim reports whether data is ASCII that a JSON string holds without escapes, as most keys
-// are.
-func isVerbatim(data []byte) bool {
+func isPrintableASCII(data []byte) bool {
 	for _, b := range data {
-		if b < ' ' || b > '~' || b == '"' || b == '\\' {
+		if b < ' ' || b > '~' {
 			return false
 		}
 	}
 	return true
+}
+
+// appendEscaped appends printable ASCII as the content of a JSON string.
+func appendEscaped(dst, text []byte) []byte {
+	for _, b := range text {
+		if b == '"' || b == '\\' {
+			dst = append(dst, '\\')
+		}
+		dst = append(dst, b)
+	}
+	return dst
 }
 
 func (w *JSONWriter) text(s string) {

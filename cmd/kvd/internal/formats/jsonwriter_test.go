@@ -14,6 +14,7 @@ import (
 func FuzzJSONWriter(f *testing.F) {
 	f.Add([]byte("k"), []byte(""), uint16(0))
 	f.Add([]byte("<\x00\">"), []byte("é\u2028€\n𝄞"), uint16(1000))
+	f.Add([]byte("\x7f"), []byte(`{"a":"<\~ &"}`), uint16(1000))
 	f.Add([]byte("\xff"), []byte("\xc3a"), uint16(4001))
 	f.Fuzz(func(t *testing.T, key, unit []byte, repeats uint16) {
 		if len(key) == 0 || len(unit) > 64 {
