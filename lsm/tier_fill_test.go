@@ -4,7 +4,9 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"strings"
 	"sync/atomic"
+	"syscall"
 	"testing"
 	"testing/synctest"
 	"time"
@@ -298,28 +300,29 @@ func TestLowDiskDoesNotWaitForACheckpoint(t *testing.T) {
 // Another program fills the disk, so that a flush fails. Only a move can end that.
 func TestTablesMoveAfterAFlushHasFoundTheDiskFull(t *testing.T) {
 	t.Parallel()
-	disk := vfs.NewMem()
-	disk.SetCapacity(64 << 20)
-	o := coldOptions(disk, newMemoryStore(t))
-	o.MemtableBytes, o.Tier.DiskFull = 1<<20, 0.8
-	db := mustOpen(t, "d", o)
-	defer db.Close()
-	for i := range 31_000 {
-		check(t, db.Put(coldKey(i), coldValue(i), NoSync))
-		if i == 30_000 {
-			check(t, db.Compact(t.Context(), nil, nil))
+	store := newMemoryStore(t)
+	var isFull atomic.Bool
+	disk := vfs.NewFault(vfs.NewMem(), func(op vfs.Op) error {
+		isNewTable := op.Kind == vfs.OpCreate && strings.HasSuffix(op.Name, ".sst")
+		if isNewTable && isFull.Load() && len(store.names()) == 0 {
+			return syscall.ENOSPC
 		}
-	}
+		return nil
+	})
+	db := coldDB(t, "d", coldOptions(disk, store))
+	defer mustClose(t, db)
 
-	db.tiering.token <- struct{}{} // no move may precede the failure
-	disk.SetCapacity(disk.UsedBytes())
-	err := db.Flush()
-	disk.SetCapacity(disk.UsedBytes() + 100<<10) // enough for tail files, but not for the flush
-	<-db.tiering.token
-	if !errors.Is(err, ErrDiskFull) {
+	check(t, db.Put(coldKey(0), coldValue(0), NoSync))
+	isFull.Store(true)
+	if err := db.Flush(); !errors.Is(err, ErrDiskFull) {
 		t.Fatalf("the flush: %v", err)
 	}
-	awaitMetrics(t, db, "writes have resumed", func(m Metrics) bool {
-		return m.Tier.Tables > 0 && db.Put(coldKey(0), coldValue(0), NoSync) == nil
+	moveAll(t, db)
+	if len(store.names()) == 0 {
+		t.Fatal("no SSTable has moved")
+	}
+	awaitMetrics(t, db, "writes have resumed", func(Metrics) bool {
+		return db.Put(coldKey(0), coldValue(0), NoSync) == nil
 	})
+	checkCold(t, db)
 }
