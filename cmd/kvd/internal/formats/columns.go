@@ -101,6 +101,9 @@ func (c *columns) roleOf(name []byte) (role int, isBase64 bool) {
 func (c *columns) find(row [][]byte) (found layout, ok bool) {
 	found = noColumns
 	for i, field := range row {
+		if i == len(row)-1 && found == noColumns {
+			break // one field cannot name two columns
+		}
 		role, isBase64 := c.roleOf(bytes.TrimSpace(field))
 		if role != absent && found.at[role] == absent {
 			found.at[role] = i
