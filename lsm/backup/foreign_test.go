@@ -32,7 +32,8 @@ func TestPruneDeletesOnlyItsOwnObjects(t *testing.T) {
 		}
 		garbage := []string{"files/node/" + hash + "-AAAAAAAA", "files/gone/" + hash + "-AAAAAAAA.part123",
 			"files/_clock/" + strings.Repeat("A", 26), "backups/probe/" + strings.Repeat("A", 26),
-			"index/20200101T000000Z-node", "pruned/20200101T000000Z", "pruned/20200101T000000Z.part1"}
+			"index/20200101T000000Z-node", "pruned/20200101T000000Z", "pruned/20200101T000000Z.part1",
+			"backups/20200101T000000Z/node.json.part7"}
 		for name, data := range foreign {
 			s.objects[name] = object{[]byte(data), time.Now()}
 		}

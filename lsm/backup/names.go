@@ -28,13 +28,14 @@ const (
 // folder names. These patterns match only the names that this package generates, including the
 // temporary ones that tier.Dir derives from them.
 var (
-	fileName = regexp.MustCompile(`^files/[^/]+/[0-9a-f]{64}-[A-Z2-7]{8}(\.part\d+)?$`)
+	fileName = regexp.MustCompile(`^(files/[^/]+/[0-9a-f]{64}-[A-Z2-7]{8}(\.part\d+)?|` +
+		`backups/\d{8}T\d{6}Z/[^/]+\.json\.part\d+)$`)
 	markName = regexp.MustCompile(`^((files/_clock|backups/probe)/[A-Z2-7]{26}|` +
 		`index/\d{8}T\d{6}Z-[^/]+|pruned/\d{8}T\d{6}Z)(\.part\d+)?$`)
 )
 
-// isOwn reports whether this package has written o as a database file, or as a probe, an index
-// entry or a prune mark, all of which are empty.
+// isOwn reports whether this package has written o as a database file or an unfinished part, or as
+// a probe, an index entry or a prune mark, all of which are empty.
 func isOwn(o tier.Object) bool {
 	return fileName.MatchString(o.Name) || (o.Size == 0 && markName.MatchString(o.Name))
 }

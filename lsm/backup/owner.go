@@ -21,6 +21,7 @@ var ErrNotOwner = errors.New("the backup location belongs to another database")
 // therefore accepts a database only from the directory that has saved it last, until a caller
 // explicitly takes the store over.
 type Owner struct {
+	dir        string
 	database   string
 	instance   string
 	since      time.Time // when the directory was created; zero if it is known to be a copy
@@ -37,7 +38,7 @@ func (from *Source) Owner(database uint64) (Owner, error) {
 		return Owner{}, fmt.Errorf("identify the data directory: %w", err)
 	}
 
-	o := Owner{database: fmt.Sprintf("%016x", database), instance: in.ID,
+	o := Owner{dir: in.Dir, database: fmt.Sprintf("%016x", database), instance: in.ID,
 		isMember: len(from.Members) > 0, cluster: from.Cluster, generation: from.Generation}
 	if !from.IsCopy {
 		o.since = in.Since
@@ -45,10 +46,9 @@ func (from *Source) Owner(database uint64) (Owner, error) {
 	return o, nil
 }
 
-// maxEarlyMoment is how far the moment of a backup can precede the creation of its directory,
-// because a moment is rounded down, and a schedule may begin a backup for a time that has just
-// passed.
-const maxEarlyMoment = 6 * time.Second
+// Dir returns the data directory that o identifies, or "" if the source is a checkpoint of one that
+// is not on this machine.
+func (o Owner) Dir() string { return o.dir }
 
 // Check returns an error that wraps [ErrNotOwner] unless o may add to the backups, which are in the
 // order of [List].
@@ -69,44 +69,64 @@ func (o Owner) Check(all []Backup) error {
 		return fmt.Errorf("%w, which has saved the backup from %s", ErrNotOwner,
 			parts[0].Moment.Format(time.RFC3339))
 	}
-	if p := o.findOtherCopy(parts); p != nil {
+
+	var other time.Time
+	own := slices.DeleteFunc(parts, func(p Part) bool { return p.Database != o.database })
+	if len(own) > 0 {
+		other = o.findOtherDirectory(own)
+	} else {
+		other = o.findOtherGeneration(all)
+	}
+	if !other.IsZero() {
 		return fmt.Errorf("%w: the backup from %s is of another copy of this data", ErrNotOwner,
-			p.Moment.Format(time.RFC3339))
+			other.Format(time.RFC3339))
 	}
 	return nil
 }
 
-// findOtherCopy returns a part which shows that another copy of o's database or cluster owns the
-// store, or nil. parts is ordered newest first.
-func (o Owner) findOtherCopy(parts []Part) *Part {
+// findOtherDirectory returns the moment of a part which shows that another directory owns the
+// store, or the zero time. parts are those of o's database, newest first.
+func (o Owner) findOtherDirectory(parts []Part) time.Time {
+	// The last part that names its directory decides.
+	if i := slices.IndexFunc(parts, func(p Part) bool { return p.Instance != "" }); i >= 0 {
+		if parts[i].Instance == o.instance {
+			return time.Time{}
+		}
+		return parts[i].Moment
+	}
 	if o.instance == "" { // a checkpoint of a version before 2.0
-		return nil
+		return time.Time{}
 	}
 
-	// The last part of the database that names its directory decides.
-	for i, p := range parts {
-		if p.Database == o.database && p.Instance != "" {
-			if p.Instance == o.instance {
-				return nil
+	// Versions before 2.0 do not name the directory, but it must have existed at the time. A moment
+	// is slightly early if a schedule has just missed it, and a member may complete a backup that
+	// others have begun minutes ago.
+	early := 6 * time.Second
+	if o.isMember {
+		early = 10 * time.Minute
+	}
+	oldest := parts[len(parts)-1].Moment
+	if isCopy := o.since.IsZero(); isCopy || o.since.Sub(oldest) > early {
+		return oldest
+	}
+	return time.Time{}
+}
+
+// findOtherGeneration decides for a member that has no part in the store, such as a new one. It
+// returns the moment of the last backup of its cluster if that is of another generation, and
+// otherwise the zero time. The member then belongs either to a restored copy, or to a cluster that
+// was recovered in place. In the second case the other members save their parts, which admits it.
+func (o Owner) findOtherGeneration(all []Backup) time.Time {
+	for _, b := range slices.Backward(all) {
+		for _, c := range b.clusters() {
+			if c.id != o.cluster {
+				continue
 			}
-			return &parts[i]
+			if c.generation == o.generation {
+				return time.Time{}
+			}
+			return b.Moment
 		}
 	}
-
-	isCopy := o.since.IsZero()
-	for i, p := range parts {
-		// Versions before 2.0 do not name the directory, but it must have existed at the time.
-		isTooEarly := isCopy || o.since.Sub(p.Moment) > maxEarlyMoment
-		if p.Database == o.database && isTooEarly {
-			return &parts[i]
-		}
-	}
-
-	// The original cluster may have replaced this member since, and pruned its parts. The recovery
-	// of a restored cluster begins a new generation, so its other members have saved nothing here.
-	if i := slices.IndexFunc(parts, func(p Part) bool { return p.Cluster == o.cluster }); i >= 0 &&
-		isCopy && o.cluster != "" && parts[i].Generation != o.generation {
-		return &parts[i]
-	}
-	return nil
+	return time.Time{}
 }

@@ -3,6 +3,7 @@ package backup_test
 import (
 	"bytes"
 	"errors"
+	"fmt"
 	"os"
 	"path/filepath"
 	"regexp"
@@ -116,22 +117,37 @@ func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
 	}
 }
 
-// The original cluster has since replaced the member, and pruned its parts.
-func TestRestoredMemberIsRefusedAlthoughItsPartsAreGone(t *testing.T) {
+func TestNewMemberOfARestoredClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	member := func(from backup.Source, generation uint64) backup.Source {
 		from.Members, from.Cluster, from.Generation = []string{from.Node}, "X", generation
 		return from
 	}
-	s, first := newMemory(), newDatabase(t)
-	mustSave(t, s, member(checkpoints(t, 1)[0], 0))
-	restored := first.openAs(first.checkpoint().Dir)
-	_, err := backup.Save(t.Context(), s, member(restored.checkpoint(), 1), nil)
+	s, old, joined := newMemory(), newDatabase(t), newDatabase(t)
+	joined.n = 10
+	mustSave(t, s, member(old.checkpoint(), 0))
+	_, err := backup.Save(t.Context(), s, member(joined.checkpoint(), 1), nil)
 	if !errors.Is(err, backup.ErrNotOwner) {
-		t.Errorf("the restored member got %v", err)
+		t.Errorf("the new member got %v", err)
 	}
 
-	// A member that is no copy may have joined after a recovery of the original.
-	first.n = 5
-	mustSave(t, s, member(first.checkpoint(), 1))
+	// If the original itself was recovered, its other members admit the new one.
+	mustSave(t, s, member(old.checkpoint(), 1))
+	mustSave(t, s, member(joined.checkpoint(), 1))
+}
+
+// A cluster that is created in the first minutes of a period dates its backup before its directories.
+func TestMemberContinuesAnOldBackupThatPrecedesItsDirectory(t *testing.T) {
+	t.Parallel()
+	d := newDatabase(t)
+	from := d.checkpoint()
+	from.Members = []string{from.Node}
+	owner, err := from.Owner(d.db.ID())
+	must(t, err)
+	for age, want := range map[time.Duration]error{9 * time.Minute: nil, time.Hour: backup.ErrNotOwner} {
+		old := backup.Part{Moment: time.Now().Add(-age), Database: fmt.Sprintf("%016x", d.db.ID())}
+		if err := owner.Check([]backup.Backup{{Parts: []backup.Part{old}}}); !errors.Is(err, want) {
+			t.Errorf("beside a part that is %v old: %v", age, err)
+		}
+	}
 }

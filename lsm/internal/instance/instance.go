@@ -23,14 +23,16 @@ import (
 // OriginName is the file that marks a directory as a checkpoint or a restored backup.
 const OriginName = "ORIGIN"
 
-// originFormat is the contents of that file: Instance.ID, and Instance.Since in Unix seconds.
-const originFormat = "kvd-origin %q %d\n"
+// originFormat is the contents of that file: the fields of an Instance, with Unix seconds.
+const originFormat = "kvd-origin %q %d %q\n"
 
 // Instance identifies a data directory. The zero value is an unknown one.
 type Instance struct {
 	ID string
 	// Since is when the directory was created. It is zero if the directory is known to be a copy.
 	Since time.Time
+	// Dir is the directory. It is empty if a checkpoint's source is no longer where it was.
+	Dir string
 }
 
 // Of returns the instance whose data dir holds.
@@ -40,25 +42,31 @@ func Of(dir string) (Instance, error) {
 		return Instance{}, err
 	}
 
-	lock := filepath.Join(dir, datadir.LockName)
-	inode, err := vfs.StatInode(vfs.OS, lock)
+	id, created, err := identifyLock(dir)
 	if errors.Is(err, fs.ErrNotExist) {
+		if id, _, _ := identifyLock(origin.Dir); id != origin.ID {
+			origin.Dir = ""
+		}
 		return origin, nil
 	}
-	if err != nil {
-		return Instance{}, err
-	}
 
-	// The inode number alone is not enough: file systems reuse it, and count alike on all machines.
-	created, err := creationTime(lock)
-	if err != nil {
-		return Instance{}, err
-	}
-	own := Instance{ID: fmt.Sprintf("%x-%x", inode.ID, created.UnixNano())}
+	own := Instance{ID: id, Dir: dir}
 	if !isCopy {
 		own.Since = created
 	}
-	return own, nil
+	return own, err
+}
+
+func identifyLock(dir string) (id string, created time.Time, err error) {
+	lock := filepath.Join(dir, datadir.LockName)
+	inode, err := vfs.StatInode(vfs.OS, lock)
+	if err != nil {
+		return "", created, err
+	}
+
+	// The inode number alone is not enough: file systems reuse it, and count alike on all machines.
+	created, err = creationTime(lock)
+	return fmt.Sprintf("%x-%x", inode.ID, created.UnixNano()), created, err
 }
 
 // MarkCopy records that dir is a copy of origin, which may be unknown. It does not sync dir.
@@ -67,12 +75,13 @@ func MarkCopy(dir string, origin Instance) error {
 	if err != nil {
 		return err
 	}
-	_, err = f.WriteAt(fmt.Appendf(nil, originFormat, origin.ID, origin.Since.Unix()), 0)
+	text := fmt.Appendf(nil, originFormat, origin.ID, origin.Since.Unix(), origin.Dir)
+	_, err = f.WriteAt(text, 0)
 	return errors.Join(err, f.Sync(), f.Close())
 }
 
 func readOrigin(dir string) (origin Instance, isCopy bool, err error) {
-	text, err := datadir.ReadSmall(vfs.OS, filepath.Join(dir, OriginName))
+	text, err := os.ReadFile(filepath.Join(dir, OriginName))
 	if errors.Is(err, fs.ErrNotExist) {
 		return origin, false, nil
 	}
@@ -81,7 +90,8 @@ func readOrigin(dir string) (origin Instance, isCopy bool, err error) {
 	}
 
 	var since int64
-	if _, err := fmt.Sscanf(text, originFormat, &origin.ID, &since); err != nil {
+	_, err = fmt.Sscanf(string(text), originFormat, &origin.ID, &since, &origin.Dir)
+	if err != nil {
 		return Instance{}, false, nil // the file belongs to another program
 	}
 	origin.Since = time.Unix(since, 0)

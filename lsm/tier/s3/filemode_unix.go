@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"os"
 	"syscall"
+
+	"kvd/lsm/shellword"
 )
 
 // checkPrivate refuses a file with keys that other users can access.
@@ -16,8 +18,8 @@ func checkPrivate(path string) error {
 	}
 	stat, ok := info.Sys().(*syscall.Stat_t)
 	if tooOpen(info.Mode().Perm(), ok && stat.Uid == 0, isOnReadOnlyMount(path)) {
-		return fmt.Errorf("credentials file %s is accessible to other users; run chmod 600 %[1]s",
-			path)
+		return fmt.Errorf("credentials file %s is accessible to other users; run chmod 600 %s",
+			path, shellword.Quote(path))
 	}
 	return nil
 }

@@ -136,7 +136,8 @@ func (s Schedule) inCluster(cluster ring.Settings) Schedule {
 	}
 
 	value := func(name string) string { return cmp.Or(cluster[name], flags[ring.FromFlags+name]) }
-	schedule := Schedule{url: value(ring.BackupURL), every: DefaultPeriod}
+	url := cmp.Or(value(ring.BackupURL), cluster[ring.BackupSuspended])
+	schedule := Schedule{url: url, every: DefaultPeriod}
 	if schedule.url == Off {
 		schedule.url = ""
 	}

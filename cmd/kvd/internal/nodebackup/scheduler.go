@@ -123,8 +123,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 
 	now := time.Now()
 	s.due = period.Add(every)
-	// Only an operator ends a refusal, and each attempt would read all backups of the location.
-	if (err == nil && action == backupDone) || errors.Is(err, backup.ErrNotOwner) {
+	if err == nil && action == backupDone {
 		s.waiting = time.Time{}
 		s.backoff = 0
 		return
@@ -133,7 +132,12 @@ func (s *backupScheduler) step(ctx context.Context) {
 	if s.waiting.IsZero() || (err == nil && action != backupWait) {
 		s.waiting = now
 	}
-	if poll := now.Add(pollDelay(now.Sub(s.waiting))); poll.Before(s.due) {
+	delay := pollDelay(now.Sub(s.waiting))
+	// A refusal that lasts needs an operator, and each attempt reads all backups of the location.
+	if errors.Is(err, backup.ErrNotOwner) {
+		delay = max(delay, now.Sub(s.waiting)/2)
+	}
+	if poll := now.Add(delay); poll.Before(s.due) {
 		s.due = poll
 	}
 }

@@ -64,13 +64,13 @@ func (s *Backup) String() string {
 }
 
 // TakeOverHint ends the error of a backup that "kvd backup --take-over" would make.
-const TakeOverHint = " (it needs --take-over)" // wire value
+const TakeOverHint = "; only --take-over overrides this" // wire value
 
 // TakeOverAdvice returns the advice for an error with TakeOverHint. command is the backup that
 // has failed.
 func TakeOverAdvice(command string) string {
-	return "use another location; or, if the backups there are lost or their source no longer " +
-		"exists, run: " + command + " --take-over"
+	return "correct that, or use another location; if the backups there are lost or their source " +
+		"no longer exists, run: " + command + " --take-over"
 }
 
 // retryAdvice says what to do about s.Error.
