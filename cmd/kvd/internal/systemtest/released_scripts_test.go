@@ -26,6 +26,9 @@ func TestReleasedScripts(t *testing.T) {
 	testform.SkipRace(t, "the older scripts expect nodes that run at full speed")
 	hasRun := map[string]bool{} // several releases have scripts that differ only in their wording
 	for _, commit := range releases {
+		if commit == "ce1f630b" { // it has the scripts of its predecessor
+			continue
+		}
 		t.Run(commit, func(t *testing.T) {
 			dir := released(t, commit+"-scripts")
 			names, err := filepath.Glob(filepath.Join(dir, "*.txtar"))
@@ -45,7 +48,7 @@ func TestReleasedScripts(t *testing.T) {
 					}
 					script = strings.ReplaceAll(script, a.old, a.new)
 				}
-				for _, a := range exportAmendments[strings.TrimSuffix(filepath.Base(name), ".txtar")] {
+				for _, a := range upgradeSteps[strings.TrimSuffix(filepath.Base(name), ".txtar")] {
 					script = strings.ReplaceAll(script, a.old, a.new)
 				}
 				checks := withoutComments(script)
@@ -99,9 +102,12 @@ var (
 		"status 2 kvd serve --join 127.0.0.1:1 --id n1 --cluster n1=127.0.0.1:2 --tls tls --data d2", ""}
 )
 
-// exportAmendments apply to the scripts of these names in every release. An export has all siblings now, and one that
-// may lack data does not get its final name, and ends with an error.
-var exportAmendments = map[string][]amendment{
+// upgradeSteps apply to the scripts of these names in every release; see the changelog.
+var upgradeSteps = map[string][]amendment{
+	// A restored copy must take its backup location over.
+	"backup_history": {{"exec kvd node recover --yes\nexec sleep 1\nexec kvd backup store",
+		"exec kvd node recover --yes\nexec sleep 1\nexec kvd backup store --take-over"}},
+	// An export has all siblings. One that may lack data does not get its final name, and ends with an error.
 	"cluster": {{"status 1 kvd export --jsonl all.jsonl", "exec kvd export --jsonl all.jsonl"},
 		{"status 1 kvd export --jsonl -", "exec kvd export --jsonl -"},
 		{"--data snap --jsonl -\n\n\n! stdout .", "--data snap --jsonl -\n! stdout key"}},
