@@ -15,10 +15,10 @@
 // SSTables are immutable, so a backup uploads only those that the store does not have yet. An
 // SSTable is reused if an earlier part has one with the same random UID or the same contents.
 //
-// A store holds the backups of one database or cluster. It refuses a copy of that database, such as
-// a restored one, until the copy takes the store over; see [Owner] and [TakeOver]. If it gets the
-// backups of other data, for example of a cluster that has restarted on empty disks, [Histories]
-// tells them apart. One call of Prune removes backups from only one history.
+// A store should hold the backups of one database or cluster. If a copy of it writes there, such as
+// a restored database, or a cluster that has restarted on empty disks, [Histories] tells their
+// backups apart. One call of Prune removes backups from only one history. After a real recovery,
+// [TakeOver] lets the copy continue the history of its original.
 //
 // # Durability and errors
 //
@@ -56,6 +56,7 @@
 //	backups/MOMENT/NODE.json    a part: the list of files and their objects
 //	backups/probe/RANDOM        temporary; used to check that a listing is complete
 //	index/MOMENT-NODE           empty; lets Prune find a part that a listing omits
+//	claims/MOMENT/...           empty; keeps two copies of the data from using one timestamp
 //	saving/...                  reserved for coordination among the nodes of a cluster
 //	pruned/MOMENT               marks the backup as pruned
 //

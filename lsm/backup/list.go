@@ -74,6 +74,13 @@ func (b *Backup) ownParts() []Part {
 	return slices.DeleteFunc(slices.Clone(b.Parts), isForeign)
 }
 
+// IsOfCopy reports whether all readable parts have Part.IsCopy. If only some have it, the
+// directories of those members have been moved.
+func (b *Backup) IsOfCopy() bool {
+	return slices.ContainsFunc(b.Parts, func(p Part) bool { return p.IsCopy }) &&
+		!slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.IsCopy && !p.Damaged })
+}
+
 // Bytes returns the total size of all parts.
 func (b *Backup) Bytes() (n int64) {
 	for _, p := range b.Parts {

@@ -16,6 +16,7 @@ const (
 	partsPrefix   = "backups/"
 	prunedPrefix  = "pruned/"
 	corruptPrefix = "damaged/"
+	claimsPrefix  = "claims/"
 	indexPrefix   = "index/"
 	clockPrefix   = filesPrefix + "_clock/"
 	probePrefix   = partsPrefix + "probe/" // sorts after all moments
@@ -31,11 +32,12 @@ var (
 	fileName = regexp.MustCompile(`^(files/[^/]+/[0-9a-f]{64}-[A-Z2-7]{8}(\.part\d+)?|` +
 		`backups/\d{8}T\d{6}Z/[^/]+\.json\.part\d+)$`)
 	markName = regexp.MustCompile(`^((files/_clock|backups/probe)/[A-Z2-7]{26}|` +
+		`claims/\d{8}T\d{6}Z/[0-9a-f]+_[0-9a-f-]*_[^/]+|` +
 		`index/\d{8}T\d{6}Z-[^/]+|pruned/\d{8}T\d{6}Z)(\.part\d+)?$`)
 )
 
 // isOwn reports whether this package has written o as a database file or an unfinished part, or as
-// a probe, an index entry or a prune mark, all of which are empty.
+// a probe, a claim, an index entry or a prune mark, all of which are empty.
 func isOwn(o tier.Object) bool {
 	return fileName.MatchString(o.Name) || (o.Size == 0 && markName.MatchString(o.Name))
 }

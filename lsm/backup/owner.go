@@ -10,16 +10,19 @@ import (
 )
 
 // ErrNotOwner means that a store holds the backups of another database, or of another copy of this
-// one. Nothing has been written. See [TakeOver].
+// one. See [TakeOver].
 var ErrNotOwner = errors.New("the backup location belongs to another database")
+
+// errCopy is the second case of ErrNotOwner.
+var errCopy = fmt.Errorf("%w, a copy of this data", ErrNotOwner)
 
 // Owner identifies the data directory that saves parts.
 //
-// A copy of a directory has the ID of its database, and often its schedule. If it could write to
-// the same store, a prune would replace the original's backups with its own, and a restore would
-// return its data. No program can tell a test copy from the successor of a lost original. A store
-// therefore accepts a database only from the directory that has saved it last, until a caller
-// explicitly takes the store over.
+// A copy of a directory has the ID of its database, and often its scripts. If it continued the same
+// history, a prune would replace the original's backups with its own, and a restore would return
+// its data. No program can tell a test copy from the successor of a lost original. The history
+// therefore belongs to the directory that has last added to it. The parts of any other directory
+// have Part.IsCopy and form a history of their own, until a caller explicitly takes the store over.
 type Owner struct {
 	dir        string
 	database   string
@@ -50,13 +53,18 @@ func (from *Source) Owner(database uint64) (Owner, error) {
 // is not on this machine.
 func (o Owner) Dir() string { return o.dir }
 
-// Check returns an error that wraps [ErrNotOwner] unless o may add to the backups, which are in the
-// order of [List].
+// HasSaved reports whether b has a part from o's directory.
+func (o Owner) HasSaved(b *Backup) bool {
+	return slices.ContainsFunc(b.Parts, func(p Part) bool { return p.Instance == o.instance })
+}
+
+// Check returns an error that wraps [ErrNotOwner] unless o owns the history of its database
+// among the backups, which are in the order of [List].
 func (o Owner) Check(all []Backup) error {
 	var parts []Part // the readable ones, newest first
 	for _, b := range slices.Backward(all) {
 		for _, p := range b.Parts {
-			if !p.Damaged {
+			if !p.Damaged && !p.IsCopy {
 				parts = append(parts, p)
 			}
 		}
@@ -78,7 +86,7 @@ func (o Owner) Check(all []Backup) error {
 		other = o.findOtherGeneration(all)
 	}
 	if !other.IsZero() {
-		return fmt.Errorf("%w: the backup from %s is of another copy of this data", ErrNotOwner,
+		return fmt.Errorf("%w, which has saved the backup from %s", errCopy,
 			other.Format(time.RFC3339))
 	}
 	return nil
@@ -118,6 +126,9 @@ func (o Owner) findOtherDirectory(parts []Part) time.Time {
 // was recovered in place. In the second case the other members save their parts, which admits it.
 func (o Owner) findOtherGeneration(all []Backup) time.Time {
 	for _, b := range slices.Backward(all) {
+		if b.IsOfCopy() {
+			continue
+		}
 		for _, c := range b.clusters() {
 			if c.id != o.cluster {
 				continue

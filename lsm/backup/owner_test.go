@@ -7,10 +7,12 @@ import (
 	"os"
 	"path/filepath"
 	"regexp"
-	"slices"
+	"strings"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/backup"
 )
@@ -45,38 +47,74 @@ func TestCopyCannotReplaceTheBackupsOfItsOriginal(t *testing.T) {
 	t.Parallel()
 	for name, makeCopy := range copiers {
 		t.Run(name, func(t *testing.T) {
+			testform.Slow(t)
+			t.Parallel()
 			s, original := newMemory(), newDatabase(t)
 			original.write(0, 10)
 			p := mustSave(t, s, original.checkpoint())
 			must(t, original.db.Close())
 			copied := original.openAs(makeCopy(t, s, p, original))
 
-			before := s.names("")
-			_, saveErr := backup.Save(t.Context(), s, copied.checkpoint(), nil)
-			_, saveDBErr := backup.SaveDB(t.Context(), s, copied.db, nil)
-			if !errors.Is(saveErr, backup.ErrNotOwner) || !errors.Is(saveDBErr, backup.ErrNotOwner) ||
-				!slices.Equal(s.names(""), before) {
-				t.Fatalf("the copy got %v and %v, and the store has %q", saveErr, saveDBErr, s.names(""))
+			// The histories stay apart, whichever is pruned.
+			first, second := copied.checkpoint(), copied.checkpoint()
+			first.OnlyAsOwner = true
+			if _, err := backup.Save(t.Context(), s, first, nil); !errors.Is(err, backup.ErrNotOwner) {
+				t.Errorf("a scheduled backup of the copy got %v", err)
 			}
-			mustSave(t, newMemory(), copied.checkpoint())
+			first.OnlyAsOwner = false
+			mustSave(t, s, first)
+			mustSave(t, s, second)
+			mustPrune(t, s, 1)
+			checkListed(t, s, backup.Source{Moment: p.Moment}, second)
 
 			// A restart and a new name make no copy.
 			moved := filepath.Join(original.dir, "moved")
 			must(t, os.Rename(filepath.Join(original.dir, "db"), moved))
 			original = original.openAs(moved)
-			mustSave(t, s, original.checkpoint())
-
-			_, err := backup.TakeOver(t.Context(), s, copied.db, nil)
-			must(t, err)
-			latest := copied.checkpoint()
-			mustSave(t, s, latest)
-			if _, err := backup.Save(t.Context(), s, original.checkpoint(), nil); !errors.Is(err, backup.ErrNotOwner) {
-				t.Errorf("the replaced original got %v", err)
-			}
+			original.n = 20
+			third := original.checkpoint()
+			mustSave(t, s, third)
 			mustPrune(t, s, 1)
-			checkListed(t, s, latest)
+			checkListed(t, s, second, third)
+
+			// After the copy has taken over, it is the original that stays apart.
+			p, err := backup.TakeOver(t.Context(), s, copied.db, nil)
+			must(t, err)
+			mustPrune(t, s, 1)
+			fourth := original.checkpoint()
+			mustSave(t, s, fourth)
+			mustPrune(t, s, 1)
+			checkListed(t, s, backup.Source{Moment: p.Moment}, fourth)
 		})
 	}
+}
+
+// The same script runs on the copy and on its original, and both upload for a while.
+func TestCopyCannotOverwriteAPartWithTheSameTimestamp(t *testing.T) {
+	original := newDatabase(t)
+	first, second := original.checkpoint(), original.checkpoint()
+	ofCopy := original.openAs(original.checkpoint().Dir).checkpoint()
+	ofCopy.Moment = second.Moment
+	synctest.Test(t, func(t *testing.T) {
+		s := newMemory()
+		mustSave(t, s, first)
+		s.fail = func(op, name string) error {
+			if op == "Put" && strings.HasPrefix(name, "files/node/") {
+				time.Sleep(time.Minute)
+			}
+			return nil
+		}
+		refusal := make(chan error)
+		go func() {
+			_, err := backup.Save(t.Context(), s, ofCopy, nil)
+			refusal <- err
+		}()
+		time.Sleep(time.Second)
+		mustSave(t, s, second)
+		if err := <-refusal; !errors.Is(err, backup.ErrMomentTaken) {
+			t.Errorf("the copy got %v", err)
+		}
+	})
 }
 
 func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
@@ -120,7 +158,7 @@ func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
 func TestNewMemberOfARestoredClusterIsRefused(t *testing.T) {
 	t.Parallel()
 	member := func(from backup.Source, generation uint64) backup.Source {
-		from.Members, from.Cluster, from.Generation = []string{from.Node}, "X", generation
+		from.Members, from.Cluster, from.Generation, from.OnlyAsOwner = []string{from.Node}, "X", generation, true
 		return from
 	}
 	s, old, joined := newMemory(), newDatabase(t), newDatabase(t)

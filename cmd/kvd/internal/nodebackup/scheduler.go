@@ -171,8 +171,9 @@ func (s *backupScheduler) attempt(ctx context.Context, facts *backupFacts) (back
 		s.beganLast = now
 		s.backoff = min(max(3*s.backoff, backupOnTime), status.BackupWindow, s.current.every)
 	}
-	// The other members have taken the checkpoints of that backup without this node.
-	if errors.Is(err, replication.ErrBackupTooLate) {
+	// The other members have taken the checkpoints of that backup without this node, or a copy of
+	// the node has used its timestamp.
+	if errors.Is(err, replication.ErrBackupTooLate) || errors.Is(err, backup.ErrMomentTaken) {
 		s.missed = moment
 	}
 	return action, err
