@@ -14,9 +14,8 @@ import (
 )
 
 // Stored is the user data in databases that no node serves, such as those of a backup: that of one
-// standalone node, or the merged data of a cluster's members. It judges expiry by the time at which
-// it was opened. The values of a key are those that a read would return, the most recently written
-// first. It is not safe for concurrent use.
+// standalone node, or the merged data of a cluster's members. The values of a key are those that a
+// read would return, the most recently written first. It is not safe for concurrent use.
 //
 // If a member's database is missing, the writes that it acknowledged are included if any other
 // member has them. So are the writes of transactions that are only in a commit record.
@@ -24,13 +23,17 @@ type Stored struct {
 	snapshot *standalone.Snapshot // nil for a cluster
 
 	members []*offlinemerge.Source
+	place   *ring.Placement // of the latest topology; nil if no member has one
 	rules   ring.Rules
 	now     int64
 }
 
 // OpenStored returns the data in dbs, which must not be empty. Close it before the databases.
-func OpenStored(dbs ...*lsm.DB) (*Stored, error) {
-	s := &Stored{now: time.Now().UnixMilli()}
+func OpenStored(dbs ...*lsm.DB) (*Stored, error) { return OpenStoredAt(time.Now(), dbs...) }
+
+// OpenStoredAt is like OpenStored, but judges expiry by now, such as the time of a backup.
+func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
+	s := &Stored{now: now.UnixMilli()}
 	turn := uint64(0) // of the latest topology
 	for _, db := range dbs {
 		_, isMember := errors.AsType[*OwnedError](CheckUnowned(db))
@@ -38,7 +41,7 @@ func OpenStored(dbs ...*lsm.DB) (*Stored, error) {
 			return nil, errors.New("the data of a standalone node cannot be merged with other data")
 		}
 		if !isMember {
-			return &Stored{snapshot: PairsOf(db).store().Snapshot()}, nil
+			return &Stored{snapshot: PairsOf(db).store().SnapshotAt(s.now)}, nil
 		}
 
 		self, topology, err := StoredCluster(db)
@@ -49,13 +52,39 @@ func OpenStored(dbs ...*lsm.DB) (*Stored, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the topology: %w", err)
 		}
-		if topology != nil && topology.Turn > turn {
+		if topology != nil && (s.place == nil || topology.Turn > turn) {
 			turn = topology.Turn
 			s.rules = topology.Rules()
+			s.place = member.Place
 		}
 		s.members = append(s.members, member)
 	}
 	return s, nil
+}
+
+// HasQuorum reports whether the data includes every write that a majority of its owners has
+// acknowledged. That is so unless a majority of the owners of some partition is missing.
+func (s *Stored) HasQuorum() bool {
+	if s.place == nil {
+		return s.snapshot != nil
+	}
+	isPresent := map[ring.NodeID]bool{}
+	for _, member := range s.members {
+		isPresent[member.Self] = true
+	}
+
+	for part := range ring.Partition(ring.Partitions) {
+		owners, missing := s.place.Owners(part), 0
+		for _, owner := range owners {
+			if !isPresent[owner] {
+				missing++
+			}
+		}
+		if missing > len(owners)/2 {
+			return false
+		}
+	}
+	return true
 }
 
 // Each calls fn for each key in [lower, upper); an empty bound means unbounded. The keys of a

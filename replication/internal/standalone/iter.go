@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
@@ -18,7 +19,7 @@ func (s *Store) Iter(lower, upper []byte) *PairIter {
 // IterAt is like Iter, but judges expiry by now, in Unix milliseconds. With now 0 it also returns
 // expired values, and the older siblings that a last-writer-wins bucket hides; see Store.Resolve.
 func (s *Store) IterAt(lower, upper []byte, now int64) *PairIter {
-	return &PairIter{now: now, s: s,
+	return &PairIter{now: now, s: s, rules: s.rulesInUse(),
 		it: s.db.NewIter(lsm.IterOptions{Lower: s.lower(lower), Upper: s.upper(upper)})}
 }
 
@@ -45,6 +46,7 @@ func (s *Store) Last() (key []byte, err error) {
 type PairIter struct {
 	it        *lsm.Iter
 	s         *Store
+	rules     *ring.Rules // those at the time of the snapshot
 	isReverse bool
 	began     bool
 	now       int64             // values that have expired by then are skipped
@@ -94,7 +96,7 @@ func (i *PairIter) hasValue() bool {
 
 	o, err := decodeValues(object, i.Key())
 	if i.now != 0 {
-		o = i.s.Resolve(i.Key(), o)
+		o = resolveUnder(i.rules, i.Key(), o)
 	}
 
 	i.values = o.ValuesAt(i.now)

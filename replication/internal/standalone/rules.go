@@ -34,10 +34,14 @@ var DefaultRules = ring.Rules{}.With(ring.Atomic, ring.Steady(version.Linearizab
 
 // policyOf returns the policy of the bucket that contains key.
 func (conv *conversion) policyOf(key []byte) version.Policy {
+	return policyUnder(conv.rules.Load(), key)
+}
+
+// policyUnder is policyOf for the given rules, which are nil for DefaultRules.
+func policyUnder(rules *ring.Rules, key []byte) version.Policy {
 	if bytes.HasPrefix(key, versionedPrefix) {
 		return version.Linearizable
 	}
-	rules := conv.rules.Load()
 	if rules == nil {
 		return version.KeepSiblings
 	}
@@ -63,7 +67,20 @@ func (s *Store) Policy(key []byte) version.Policy {
 // Resolve precedes the test for expiry, so that no superseded value reappears while the bucket is
 // lww.
 func (s *Store) Resolve(key []byte, o version.Object) version.Object {
-	if len(o.Siblings) > 1 && s.Policy(key) == version.LastWriterWins {
+	return resolveUnder(s.rulesInUse(), key, o)
+}
+
+// rulesInUse returns the argument for resolveUnder. The plain layout has no siblings to resolve.
+func (s *Store) rulesInUse() *ring.Rules {
+	if !s.isObjects {
+		return nil
+	}
+	return s.conversion.rules.Load()
+}
+
+// resolveUnder is Store.Resolve for the given rules.
+func resolveUnder(rules *ring.Rules, key []byte, o version.Object) version.Object {
+	if len(o.Siblings) > 1 && policyUnder(rules, key) == version.LastWriterWins {
 		o.Siblings = o.Siblings[:1]
 	}
 	return o

@@ -5,27 +5,37 @@ import (
 	"time"
 
 	"kvd/lsm"
+	"kvd/replication/ring"
 	"kvd/replication/version"
 )
 
-// Snapshot is the user data at one moment. Values that were alive then stay visible. It is safe for
-// concurrent use.
+// Snapshot is the user data at one moment, under the bucket rules of that moment. Values that were
+// alive then stay visible. It is safe for concurrent use.
 type Snapshot struct {
-	s    *Store
-	snap *lsm.Snapshot
-	now  int64 // in Unix milliseconds
+	s     *Store
+	snap  *lsm.Snapshot
+	rules *ring.Rules
+	now   int64 // in Unix milliseconds
 }
 
 // Snapshot returns a snapshot, which the caller must close.
 func (s *Store) Snapshot() *Snapshot {
 	// The clock is read second, because the sweep may have purged what had expired before.
-	snap := s.db.NewSnapshot()
-	return &Snapshot{s: s, snap: snap, now: time.Now().UnixMilli()}
+	v := s.SnapshotAt(0)
+	v.now = time.Now().UnixMilli()
+	return v
+}
+
+// SnapshotAt is like Snapshot, but judges expiry by now, in Unix milliseconds.
+func (s *Store) SnapshotAt(now int64) *Snapshot {
+	s.conversion.mu.RLock() // the rules must not change
+	defer s.conversion.mu.RUnlock()
+	return &Snapshot{s: s, snap: s.db.NewSnapshot(), rules: s.rulesInUse(), now: now}
 }
 
 // Iter is like Store.Iter.
 func (v *Snapshot) Iter(lower, upper []byte) *PairIter {
-	return &PairIter{now: v.now, s: v.s,
+	return &PairIter{now: v.now, s: v.s, rules: v.rules,
 		it: v.snap.NewIter(lsm.IterOptions{Lower: v.s.lower(lower), Upper: v.s.upper(upper)})}
 }
 
@@ -44,7 +54,7 @@ func (v *Snapshot) Values(key []byte) ([]version.Sibling, error) {
 		return []version.Sibling{{Value: stored, Expires: millisOf(end)}}, err
 	}
 	o, err := decodeValues(stored, key)
-	return v.s.Resolve(key, o).ValuesAt(v.now), err
+	return resolveUnder(v.rules, key, o).ValuesAt(v.now), err
 }
 
 // Close releases the snapshot. Its iterators remain valid.

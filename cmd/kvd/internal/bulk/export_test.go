@@ -211,3 +211,58 @@ func TestExportsArePrivate(t *testing.T) {
 		t.Error(err)
 	}
 }
+
+func TestExportMakesAnExistingDirectoryPrivate(t *testing.T) {
+	if runtime.GOOS == "windows" {
+		t.Skip("files inherit their permissions")
+	}
+	s, out := hashStore{t, []string{"--data", t.TempDir()}}, t.TempDir()
+	s.run(0, ImportCommand, siblingLine("k", "v"), "--jsonl", "-")
+	for _, want := range []fs.FileMode{0o700, 0o755} { // the second time, it has a file
+		if err := os.Chmod(out, 0o755); err != nil {
+			t.Fatal(err)
+		}
+		s.run(0, ExportCommand, "", "--dir", out, "--resume")
+		if info, err := os.Stat(out); err != nil || info.Mode().Perm() != want {
+			t.Errorf("%v, %v; want %v", info.Mode(), err, want)
+		}
+	}
+}
+
+func TestBucketRuleDoesNotChangeARunningExport(t *testing.T) {
+	testform.Slow(t)
+	n, line := startProtected(t, false), siblingLine("app/z", "1", "2")
+	if code, _, stderr := n.run(t, "app", ImportCommand, line, "--jsonl", "-"); code != 0 {
+		t.Fatal(stderr)
+	}
+	code, out, stderr := exportWithPause(t, n, func() { setBucket(t, n.Client(), "app", "lww") })
+	if code != 0 || !strings.HasSuffix(out, line) {
+		t.Errorf("exit code %d, %s; the export ends with %s", code, stderr, out[max(len(out)-100, 0):])
+	}
+}
+
+func TestExportKeepsKeysThatResembleIdempotencyRecords(t *testing.T) {
+	key := func(id int) []byte { return fmt.Appendf(nil, "a/\x00kvd\x00{1}i%032x", id) }
+	end, sealed := time.UnixMilli(4e12), make([]byte, 29)
+	want := lineOf(t, key(1), sealed, time.Time{}) + lineOf(t, key(2), []byte("short"), end)
+	s := hashStore{t, []string{"--data", t.TempDir()}}
+	s.run(0, ImportCommand, want+lineOf(t, key(3), sealed, end), "--jsonl", "-")
+	if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != want {
+		t.Errorf("the export is %s", out)
+	}
+}
+
+func TestCopiesOfALargeHashHaveOneChecksum(t *testing.T) {
+	testform.Slow(t)
+	for _, fields := range [][]hashpages.Field{testFields(4000, 100), testFields(3000, 4000)} {
+		from := hashStore{t, []string{"--data", t.TempDir()}}
+		from.run(0, ImportCommand, strings.Join(hashLines(t, "atomic/h", fields, time.Time{}), ""), "--jsonl", "-")
+		to, file := hashStore{t, []string{"--data", t.TempDir()}}, filepath.Join(t.TempDir(), "all")
+		exported, _ := from.run(0, ExportCommand, "", "--jsonl", file)
+		imported, _ := to.run(0, ImportCommand, "", "--jsonl", file)
+		again, _ := to.run(0, ExportCommand, "", "--jsonl", file+"2")
+		if _, sum, _ := strings.Cut(exported, "checksum"); !strings.HasSuffix(imported, sum) || again != exported {
+			t.Error(exported, imported, again)
+		}
+	}
+}

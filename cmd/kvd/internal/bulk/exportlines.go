@@ -3,40 +3,38 @@ package bulk
 import (
 	"errors"
 	"io"
-	"io/fs"
-	"os"
 	"time"
 
+	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
 	"kvd/replication/client"
 )
 
 // lineSink writes JSON Lines. A reader can tell an incomplete export from a complete one: an export
-// that fails ends with formats.IncompleteLine, and one that is killed ends within a record.
+// that fails ends with formats.IncompleteLine, and one that is killed ends within a record. One
+// that has not begun is empty, so a complete export to a pipe never is; see noRecords.
 type lineSink struct {
 	buffer *lineBuffer
 	json   *formats.JSONWriter
 	report *Report
 	failed bool // write has already reported an error, so finish omits the same one
 	close  func(complete bool) error
+
+	isPiped bool
 }
+
+// noRecords is the output of an export to a pipe that has found no keys. JSON parsers skip it,
+// and it is no line for tools such as wc and read.
+const noRecords = " "
 
 func newLineSink(w io.Writer, report *Report) *lineSink {
 	b := &lineBuffer{out: w, writeBytes: lineBufferBytes}
-	if isPipe(w) {
+	isPiped := cli.IsPipe(w)
+	if isPiped {
 		b.writeBytes = atomicPipeBytes
 	}
-	return &lineSink{buffer: b, json: formats.NewJSONWriter(b), report: report,
+	return &lineSink{buffer: b, json: formats.NewJSONWriter(b), report: report, isPiped: isPiped,
 		close: func(bool) error { return nil }}
-}
-
-func isPipe(w io.Writer) bool {
-	f, isFile := w.(*os.File)
-	if !isFile {
-		return false
-	}
-	info, err := f.Stat()
-	return err == nil && info.Mode()&fs.ModeNamedPipe != 0
 }
 
 func (s *lineSink) write(key, value []byte, end time.Time) error {
@@ -60,6 +58,8 @@ func (s *lineSink) count(err error, key []byte, values ...[]byte) error {
 func (s *lineSink) finish(complete bool) error {
 	if !complete {
 		_, _ = s.buffer.WriteString(formats.IncompleteLine) // flush repeats the error
+	} else if s.isPiped && !s.report.hasWritten() {
+		_, _ = s.buffer.WriteString(noRecords)
 	}
 	err := s.buffer.flush()
 	complete = complete && err == nil

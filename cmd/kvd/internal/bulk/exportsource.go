@@ -7,6 +7,7 @@ import (
 	"os"
 	"os/signal"
 	"syscall"
+	"time"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/lsm"
@@ -18,8 +19,8 @@ import (
 // exportSource is what an export reads: the snapshot of a standalone node, a running cluster, or
 // the databases of a directory or a backup.
 type exportSource struct {
-	// scan calls fn for each exported key. It returns errNoQuorum if it has reached the end, but
-	// may have missed keys.
+	// scan calls fn for each exported key. It returns errNoQuorum or errTooFewParts if it has
+	// reached the end, but may have missed keys.
 	scan func(fn cli.ScanFunc) error
 	// getAll reads keys in the same state as scan, also outside the exported range.
 	getAll func(keys [][]byte) ([]client.Values, error)
@@ -39,8 +40,8 @@ func dialSource(ctx context.Context, env *cli.Env, lower, upper []byte) (exportS
 	snapshot, err := c.Snapshot(ctx, lower, upper)
 	if errors.Is(err, client.ErrNoCluster) {
 		err = fmt.Errorf("the node at %s runs an older version that cannot export a snapshot; "+
-			"upgrade it, or run on its machine: kvd checkpoint DIR, then kvd export --data DIR",
-			env.Client.Addr)
+			"upgrade it, or export it from here with the kvd of its own version (no snapshot), or "+
+			"run on its machine: kvd checkpoint DIR, then kvd export --data DIR", env.Client.Addr)
 	}
 	if err != nil {
 		return exportSource{}, errors.Join(err, c.Close())
@@ -79,28 +80,38 @@ func clusterSource(ctx context.Context, c cli.Client, lower, upper []byte) expor
 	}
 }
 
+// errTooFewParts is errNoQuorum for a backup.
+var errTooFewParts = errors.New("the export may lack acknowledged writes, because it has not " +
+	"read most replicas of a partition; name more members with --node, or choose another backup " +
+	"with --at")
+
 // storedSource returns the keys in [lower, upper) of databases that were opened read-only. It takes
-// them over, also if it fails.
-func storedSource(ctx context.Context, dbs []*lsm.DB, lower, upper []byte) (exportSource, error) {
+// them over, also if it fails. It omits the values that had expired at now.
+func storedSource(ctx context.Context, dbs []*lsm.DB, now time.Time,
+	lower, upper []byte) (exportSource, error) {
 	closeAll := func() (err error) {
 		for _, db := range dbs {
 			err = errors.Join(err, db.Close())
 		}
 		return err
 	}
-	stored, err := replication.OpenStored(dbs...)
+	stored, err := replication.OpenStoredAt(now, dbs...)
 	if err != nil {
 		return exportSource{}, errors.Join(err, closeAll())
 	}
 
 	return exportSource{
 		scan: func(fn cli.ScanFunc) error {
-			return stored.Each(lower, upper, func(key []byte, values []version.Sibling) error {
+			err := stored.Each(lower, upper, func(key []byte, values []version.Sibling) error {
 				if err := ctx.Err(); err != nil {
 					return err
 				}
 				return fn(key, valuesOf(values))
 			})
+			if err == nil && !stored.HasQuorum() {
+				return errTooFewParts
+			}
+			return err
 		},
 		getAll: getAllOf(stored),
 		close: func() error {

@@ -5,6 +5,7 @@ import (
 	"cmp"
 	"context"
 	"errors"
+	"slices"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
@@ -76,9 +77,16 @@ func hasNoOwner(fetch hashpages.Fetch, key, value []byte) (bool, error) {
 	return err == nil && !bytes.Equal(hashpages.RootKeyOf(owner, held[0].Value), key), err
 }
 
+// isIdempotencyRecord tells a record from a pair of a client that has only the key of one. Every
+// record expires, and its value has at least the nonce and the tag of AES-GCM.
+func isIdempotencyRecord(key, value []byte, end time.Time) bool {
+	const nonceBytes, tagBytes = 12, 16
+	return ring.IsIdempotencyRecord(key) && !end.IsZero() && len(value) > nonceBytes+tagBytes
+}
+
 func (s hashSink) write(key, value []byte, end time.Time) error {
 	switch {
-	case ring.IsIdempotencyRecord(key): // it refers to versions, which an import does not keep
+	case isIdempotencyRecord(key, value, end): // an import does not keep its versions
 		return nil
 	case hashpages.IsPart(key):
 		return s.writePart(key, value, end)
@@ -117,8 +125,15 @@ func (s hashSink) write(key, value []byte, end time.Time) error {
 		return nil
 	}
 
-	// Every version of kvd can import a single value.
+	// The order of the pages differs between copies of a hash, but their checksums must agree.
 	kind := hashpages.KindOf(held.Value)
+	if kind != hashpages.SortedKind {
+		slices.SortFunc(fields, func(a, b hashpages.Field) int {
+			return bytes.Compare(a.Name, b.Name)
+		})
+	}
+
+	// Every version of kvd can import a single value.
 	if single, ok := hashpages.Single(kind, fields, lsm.MaxValueBytes); ok {
 		return s.sink.write(key, single, end)
 	}

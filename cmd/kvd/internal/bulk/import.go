@@ -21,6 +21,7 @@ import (
 type ImportOptions struct {
 	Dir, file, data string // source (Dir or file) and destination (data, else a node)
 	read            formats.Options
+	isExport        bool // --jsonl has named the file
 	Prefix          string
 	Durability      cli.DurabilityFlag
 	hasDurability   bool // the user has set --durability
@@ -51,7 +52,7 @@ interrupted import, run the same command with --resume.`
 const importExample = `  kvd import users.csv --columns id,name
   kvd import dump.rdb
   kvd import --dir /etc --prefix etc/
-  kvd export --jsonl - --addr old:7400 | kvd import --jsonl -`
+  kvd export --jsonl - --addr source:7400 | kvd import --jsonl -`
 
 // ImportCommand returns the command "kvd import".
 func ImportCommand(env *cli.Env) *cobra.Command {
@@ -67,7 +68,8 @@ func ImportCommand(env *cli.Env) *cobra.Command {
 	env.AddClientFlags(cmd)
 	f := cmd.Flags()
 	f.StringVar(&o.Dir, "dir", "", "import every regular file under this directory")
-	f.StringVar(&jsonl, "jsonl", "", "import this JSON Lines file; the same as FILE --form jsonl")
+	f.StringVar(&jsonl, "jsonl", "",
+		"import this JSON Lines file; like FILE --form jsonl, but an empty pipe is an error")
 	o.read.AddFlags(f)
 	f.StringVar(&o.data, "data", "", "write directly to this data directory instead of a node")
 	f.StringVar(&o.Prefix, "prefix", "", "prefix to add to every key")
@@ -96,6 +98,7 @@ func (o *ImportOptions) setSource(args []string, jsonl string) error {
 		}
 		args = append(args, jsonl)
 		o.read.Format = formats.JSONL
+		o.isExport = true
 	}
 
 	if len(args) > 1 {
@@ -184,16 +187,19 @@ func openSource(ctx context.Context, env *cli.Env, o ImportOptions) (s source, t
 	reading, stopReading := context.WithCancel(ctx)
 	in := io.NopCloser(cli.NewInput(reading, env.Stdin))
 	name := "stdin"
+	isPipe := cli.IsPipe(env.Stdin)
 	if o.file != "-" {
 		if in, err = cli.OpenInput(reading, o.file); err != nil {
 			stopReading()
 			return s, 0, err
 		}
 		name = o.file
+		info, err := os.Stat(name)
+		isPipe = err == nil && info.Mode()&cli.PipeModes != 0
 	}
 
 	// The input is opened once: a file here, and stdin only when the walk begins.
-	file := &inputFile{name: name, in: in, options: o, notices: env.Stderr}
+	file := &inputFile{name: name, in: in, isPipe: isPipe, options: o, notices: env.Stderr}
 	open := sync.OnceValues(func() (walkFunc, error) { return file.open(reading) })
 	if o.file != "-" { // fail before a data directory is created
 		if _, err := open(); err != nil {

@@ -49,6 +49,7 @@ type Importer struct {
 	Load func(it formats.Pair) ([]byte, error)
 
 	file    string              // see source.file
+	rules   *StoreRules         // nil until a pair has siblings; see refusal
 	window  *semaphore.Weighted // see importWindowBytes
 	hasSent atomic.Bool         // a batch has been sent, so the store may have changed
 }

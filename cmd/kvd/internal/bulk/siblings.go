@@ -7,14 +7,12 @@ import (
 	"fmt"
 	"iter"
 	"slices"
-	"sync"
 
 	"golang.org/x/sync/errgroup"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/formats"
-	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -37,9 +35,8 @@ const (
 // siblings back, and writes them after all others. Most inputs are a single round.
 type siblingLoader struct {
 	im    *Importer
-	held  map[string]formats.Pair // by key; only while no later pair has that key
+	held  map[string]formats.Pair // by key; only until a later pair replaces it
 	bytes int
-	rules func() (ring.Rules, error) // of the store
 }
 
 // run is Run for an input without large hashes; see hashLoader.
@@ -57,8 +54,7 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 	defer stop()
 	defer stopReading()
 
-	l := siblingLoader{im: im, held: map[string]formats.Pair{},
-		rules: sync.OnceValues(func() (ring.Rules, error) { return im.Store.Rules(ctx) })}
+	l := siblingLoader{im: im, held: map[string]formats.Pair{}}
 	hasEnded := false
 	round := func(ctx context.Context, emit func(formats.Pair) error, _ *Report) error {
 		defer context.AfterFunc(ctx, stopReading)() // a failed write must not wait for a pipe
@@ -68,10 +64,8 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 				hasEnded = true
 				return readErr
 			}
-			if it, isTaken := l.offer(it); !isTaken {
-				if err := emit(it); err != nil {
-					return err
-				}
+			if err := l.offer(ctx, it, emit); err != nil {
+				return err
 			}
 		}
 		return nil
@@ -88,17 +82,46 @@ func (im *Importer) run(ctx context.Context, walk walkFunc) error {
 	return nil
 }
 
-// offer reports whether the loader has taken the pair. If not, the caller must write the result.
-func (l *siblingLoader) offer(it formats.Pair) (_ formats.Pair, isTaken bool) {
-	if earlier, ok := l.held[string(it.Key)]; ok {
+// offer holds a pair back if it has siblings, and passes any other pair to emit.
+func (l *siblingLoader) offer(ctx context.Context, it formats.Pair,
+	emit func(formats.Pair) error) error {
+	it = withoutExpired(it)
+	earlier, isHeld := l.held[string(it.Key)]
+	if !isHeld && len(it.Siblings) == 0 {
+		return emit(it)
+	}
+
+	refusal, err := l.im.refusal(ctx, it)
+	if err != nil {
+		return err
+	}
+	if refusal != nil {
+		l.im.skip(it, refusal, refusal != errExpired)
+		return nil
+	}
+
+	if isHeld {
 		delete(l.held, string(it.Key))
 		l.count(earlier, true) // like any other pair that a later one replaces
 	}
 	if len(it.Siblings) == 0 {
-		return it, false
+		return emit(it)
 	}
 
-	// An expired value is no loss. If all have expired, the caller reports the pair as expired.
+	it.Key = bytes.Clone(it.Key)
+	l.held[string(it.Key)] = it
+	for _, s := range siblingsOf(it) {
+		l.bytes += len(it.Key) + len(s.Value) + heldValueBytes
+	}
+	return nil
+}
+
+// withoutExpired removes the expired values of a pair, which are no loss. If all have expired, it
+// leaves one, so that the pair is reported as expired.
+func withoutExpired(it formats.Pair) formats.Pair {
+	if len(it.Siblings) == 0 {
+		return it
+	}
 	live := slices.DeleteFunc(siblingsOf(it), func(s formats.Sibling) bool {
 		return hasExpired(s.Expires)
 	})
@@ -107,16 +130,7 @@ func (l *siblingLoader) offer(it formats.Pair) (_ formats.Pair, isTaken bool) {
 		it.Value, it.Expires, it.Siblings = live[0].Value, live[0].Expires, live[1:]
 		it.Size = int64(len(it.Value))
 	}
-	if len(it.Siblings) == 0 {
-		return it, false
-	}
-
-	it.Key = bytes.Clone(it.Key)
-	l.held[string(it.Key)] = it
-	for _, s := range live {
-		l.bytes += len(it.Key) + len(s.Value) + heldValueBytes
-	}
-	return it, true
+	return it
 }
 
 // siblingsOf returns all values of a pair, the newest first.
@@ -148,18 +162,10 @@ func (l *siblingLoader) flush(ctx context.Context) error {
 	if len(l.held) == 0 {
 		return nil
 	}
-	rules, err := l.rules()
-	if err != nil {
-		return fmt.Errorf("read the bucket rules: %w", err)
-	}
 
 	group, running := errgroup.WithContext(ctx)
 	group.SetLimit(siblingWriters)
 	for _, it := range l.held {
-		if err := l.check(rules, it); err != nil {
-			l.im.skip(it, err, true) // true: it is a failure
-			continue
-		}
 		group.Go(func() error {
 			if err := l.write(running, it); err != nil {
 				return fmt.Errorf("write the siblings of %s: %w (continue with --resume)",
@@ -176,27 +182,44 @@ func (l *siblingLoader) flush(ctx context.Context) error {
 	return l.im.syncStore(ctx)
 }
 
-// check returns the reason why the store cannot hold all values of a pair, or nil. It precedes the
-// first write, so that such a key keeps its old values and gets none of the new ones.
-func (l *siblingLoader) check(rules ring.Rules, it formats.Pair) error {
-	key := l.storedKey(it)
-	keyMax, valueMax := limits(l.im.Store)
-	if len(key) == 0 || len(key) > keyMax {
-		return &lsm.KeySizeError{Bytes: len(key), Max: keyMax}
+// refusal returns the reason why the store will not get all values of a pair, or nil. Such a pair
+// must not replace an earlier one, or any stored value. The key must not have the prefix of the
+// import yet. err is set if the store cannot be asked.
+func (im *Importer) refusal(ctx context.Context, it formats.Pair) (refusal, err error) {
+	it.Key = append([]byte(im.Options.Prefix), it.Key...)
+	if _, refusal = im.loadChecked(it); refusal != nil || len(it.Siblings) == 0 {
+		return refusal, nil
 	}
-	if policy, _ := rules.Of(key); policy != version.KeepSiblings {
+
+	if im.rules == nil {
+		rules, err := im.Store.Rules(ctx)
+		if err != nil {
+			return nil, fmt.Errorf("read the bucket rules: %w", err)
+		}
+		im.rules = &rules
+	}
+	return im.rules.checkSiblings(it), nil
+}
+
+// StoreRules decide which siblings a store can hold.
+type StoreRules struct {
+	buckets  ring.Rules
+	replicas int // the replication factor
+}
+
+// checkSiblings returns the reason why the store cannot hold the siblings of a pair, or nil.
+func (r StoreRules) checkSiblings(it formats.Pair) error {
+	if policy, _ := r.buckets.Of(it.Key); policy != version.KeepSiblings {
 		return fmt.Errorf("the key has siblings, which its bucket cannot hold with the rule %v; "+
 			"use a bucket with the rule siblings, or keep only one value", policy)
 	}
 
 	var all version.Object
 	for _, s := range siblingsOf(it) {
-		if len(s.Value) > valueMax {
-			return &lsm.ValueSizeError{Bytes: len(s.Value), Max: valueMax}
-		}
 		all.Siblings = append(all.Siblings, version.Sibling{Value: s.Value})
 	}
-	if len(all.Siblings) > version.MaxSiblings || all.SiblingsBytes() > version.ShareBytes(1) {
+	if len(all.Siblings) > version.MaxSiblings ||
+		all.SiblingsBytes() > version.ShareBytes(r.replicas) {
 		return errSiblingsTooLarge
 	}
 	return nil
@@ -207,6 +230,8 @@ var (
 		"create; merge them in the source")
 	errLegacyLayout = errors.New("the key has siblings, which a data directory with the legacy " +
 		"layout cannot hold; migrate it with kvd adopt")
+	errSiblingsNeedRead = errors.New("the key has siblings, whose import requires read access, " +
+		"also with --verify=false; import it as a user who may read the key")
 )
 
 // write replaces the values of a key with those of a pair.
@@ -214,6 +239,9 @@ func (l *siblingLoader) write(ctx context.Context, it formats.Pair) error {
 	key, values := l.storedKey(it), siblingsOf(it)
 	there, err := l.im.Store.Read(ctx, key)
 	switch {
+	case errors.Is(err, client.ErrDenied): // only a read returns the causal context
+		l.im.skip(it, errSiblingsNeedRead, true) // true: it is a failure
+		return nil
 	case err != nil:
 		return err
 	case len(there.Context) == 0:
@@ -225,7 +253,7 @@ func (l *siblingLoader) write(ctx context.Context, it formats.Pair) error {
 	}
 
 	l.im.hasSent.Store(true)
-	if len(there.All) > 0 {
+	if len(there.All) > 0 && !isCluster(l.im.Store) {
 		// On a standalone node a context identifies values by their bytes, so it would also cover
 		// the equal values that are written here. Delete the old values first.
 		err = l.im.Store.Replace(ctx, key, there.Context, nil)
@@ -244,11 +272,6 @@ func (l *siblingLoader) write(ctx context.Context, it formats.Pair) error {
 		}
 	}
 
-	// With more than three replicas, the limit on the size is lower than the one in check.
-	if errors.Is(err, wire.ErrTooManySiblings) {
-		l.im.skip(it, errSiblingsTooLarge, true) // true: it is a failure
-		return nil
-	}
 	if err == nil && l.im.Options.Verify {
 		err = l.verify(ctx, key, values)
 	}

@@ -2,16 +2,22 @@ package bulk
 
 import (
 	"fmt"
+	"log/slog"
+	"path/filepath"
 	"slices"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
+	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/server"
 )
 
 func setBucket(t *testing.T, c *client.ClusterClient, bucket, rule string) {
@@ -123,4 +129,87 @@ func TestResumeRemovesExpiryTimesAndSiblings(t *testing.T) {
 			t.Errorf("the export is\n%s", out)
 		}
 	})
+}
+
+func TestSkippedRecordReplacesNoEarlierOne(t *testing.T) {
+	testform.Slow(t)
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		past, fields := time.UnixMilli(1e12), testFields(3000, 100)
+		hash := func(key string) string { return strings.Join(hashLines(t, key, fields, time.Time{}), "") }
+		earlier := siblingLine("a", "1", "2") + hash("atomic/h")
+		s.run(0, ImportCommand, earlier, "--jsonl", "-")
+		want, _ := s.run(0, ExportCommand, "", "--jsonl", "-")
+
+		expired := lineOf(t, []byte("a"), nil, past) + lineOf(t, []byte("atomic/h"), nil, past) +
+			strings.Join(hashLines(t, "atomic/h", fields[1:], past), "")
+		invalid := siblingLine("a", strings.Fields(strings.Repeat("v ", 101))...) + siblingLine("atomic/h", "1", "2") +
+			strings.Join(slices.Delete(hashLines(t, "atomic/h", fields[1:], time.Time{}), 2, 3), "")
+		for code, later := range map[int]string{0: expired, cli.ExitFailed: invalid} {
+			s.run(0, ImportCommand, siblingLine("a", "old")+siblingLine("atomic/h", "old"), "--jsonl", "-")
+			s.run(code, ImportCommand, earlier+later, "--jsonl", "-")
+			if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != want {
+				t.Errorf("after exit code %d, the export is %.200s", code, out)
+			}
+		}
+	})
+}
+
+func TestSiblingsAboveTheShareOfFiveReplicasChangeNothing(t *testing.T) {
+	testform.Slow(t)
+	c := server.Config{Dir: t.TempDir(), Listen: "127.0.0.1:0", Logger: slog.New(slog.DiscardHandler), ID: "n1",
+		TLSDir: t.TempDir(), Replicas: 5}
+	if _, err := netquic.CreateAuthority(c.TLSDir); err != nil {
+		t.Fatal(err)
+	}
+	node, err := server.Open(t.Context(), c)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer node.Close()
+	go func() { _ = node.Run(t.Context()) }() // the commands fail if it does
+	s := hashStore{t, []string{"--known-nodes", filepath.Join(t.TempDir(), "known"), "--timeout", "1m",
+		"--addr", node.Addr()}}
+
+	kept, large := siblingLine("k", "kept"), strings.Repeat("v", 1e6)
+	s.run(0, ImportCommand, kept, "--jsonl", "-")
+	_, notes := s.run(cli.ExitFailed, ImportCommand, siblingLine("k", large+"1", large+"2"), "--jsonl", "-")
+	if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != kept ||
+		!strings.Contains(notes, errSiblingsTooLarge.Error()) {
+		t.Errorf("the export is %.200s after %s", out, notes)
+	}
+}
+
+func TestImportOfSiblingsSaysThatItNeedsReadAccess(t *testing.T) {
+	testform.Slow(t)
+	for _, isMember := range []bool{false, true} {
+		code, out, notes := startProtected(t, isMember).run(t, "writer", ImportCommand,
+			siblingLine("app/a", "1", "2")+siblingLine("app/b", "1"), "--jsonl", "-", "--verify=false")
+		if code != cli.ExitFailed || !strings.Contains(notes, errSiblingsNeedRead.Error()) ||
+			!strings.Contains(out, "imported 1 pair") {
+			t.Errorf("member %v: exit code %d, %s%s", isMember, code, out, notes)
+		}
+	}
+}
+
+func TestImportOfSiblingsNeverLeavesAKeyOfAClusterEmpty(t *testing.T) {
+	testform.Slow(t)
+	node, s := startWithBuckets(t, true)
+	line := siblingLine("k", "1", "2")
+	s.run(0, ImportCommand, line, "--jsonl", "-")
+
+	var isDone atomic.Bool
+	var reader sync.WaitGroup
+	defer reader.Wait()
+	defer isDone.Store(true)
+	reader.Go(func() {
+		for !isDone.Load() {
+			if v, err := node.Client().Get(t.Context(), []byte("k"), client.ReadOptions{}); len(v.All) == 0 {
+				t.Error("the key has no value", err)
+				return
+			}
+		}
+	})
+	for range 10 {
+		s.run(0, ImportCommand, line, "--jsonl", "-")
+	}
 }

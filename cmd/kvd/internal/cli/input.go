@@ -63,6 +63,21 @@ func (l *lazyFile) Read(b []byte) (n int, err error) {
 // NewInput returns a reader of from whose Read returns when ctx is canceled.
 func NewInput(ctx context.Context, from io.Reader) io.Reader { return &input{ctx: ctx, from: from} }
 
+// PipeModes are the file types of a pipeline. Some shells use sockets for it.
+const PipeModes = fs.ModeNamedPipe | fs.ModeSocket
+
+// IsPipe reports whether a standard stream is part of a pipeline.
+func IsPipe(stream any) bool {
+	switch stream := stream.(type) {
+	case *input:
+		return IsPipe(stream.from)
+	case *os.File:
+		info, err := stream.Stat()
+		return err == nil && info.Mode()&PipeModes != 0
+	}
+	return false
+}
+
 // Confirm asks the user for confirmation. It fails if the user declines or there is no terminal.
 func (env *Env) Confirm() error {
 	in, ok := env.Stdin.(*input)

@@ -1,6 +1,11 @@
 package commands
 
 import (
+	"errors"
+	"io/fs"
+	"syscall"
+	"time"
+
 	"github.com/spf13/cobra"
 
 	"kvd/cmd/kvd/internal/bulk"
@@ -14,20 +19,26 @@ import (
 func exportCommand(env *cli.Env) *cobra.Command {
 	var node, at string
 	var store tier.Store
-	cmd := bulk.NewExportCommand(env, func(cmd *cobra.Command, url string) ([]*lsm.DB, error) {
+	open := func(cmd *cobra.Command, url string) (dbs []*lsm.DB, moment time.Time, err error) {
 		s, err := nodebackup.OpenStore(url)
+		if errors.Is(err, fs.ErrNotExist) || errors.Is(err, syscall.ENOTDIR) {
+			err = cli.Usagef("there is no backup at %s; the argument is the backup to read, and "+
+				"--jsonl or --dir names the output", url)
+		}
 		if err != nil {
-			return nil, err
+			return nil, moment, err
 		}
 		store = s
 		// The argument true makes it fail if the backups are of several databases.
 		b, _, err := chooseBackup(cmd.Context(), env, s, commandWithoutMoment(cmd), at, true)
 		if err != nil {
-			return nil, err
+			return nil, moment, err
 		}
-		return openParts(cmd.Context(), s, b, node)
-	})
+		dbs, err = openParts(cmd.Context(), s, b, node)
+		return dbs, b.Moment, err
+	}
 
+	cmd := bulk.NewExportCommand(env, open)
 	cmd.Long += "\n\n" + storeHelp
 	cmd.Flags().StringVar(&node, "node", "",
 		"with URL, read only the data of these members, separated by commas (default: all)")
