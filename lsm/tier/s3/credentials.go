@@ -14,6 +14,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/credentials/ec2rolecreds"
 	"github.com/aws/aws-sdk-go-v2/credentials/endpointcreds"
 	"github.com/aws/aws-sdk-go-v2/credentials/stscreds"
+	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
 	"github.com/aws/aws-sdk-go-v2/service/sts"
 	"github.com/minio/minio-go/v7/pkg/credentials"
 )
@@ -127,25 +128,10 @@ func (e environment) resolveChain() (source, error) {
 	if profile.Profile == "" && e.SharedConfigProfile != "" {
 		return source{}, e.missingKeys()
 	}
-	clients, err := e.newClients(profile)
-	if err != nil {
-		return source{}, err
-	}
 
-	options := append(clients.loadOptions(),
-		config.WithSharedCredentialsFiles(e.credentialsFiles),
-		config.WithSharedConfigFiles(e.configFiles))
-	if e.selected == fromProfile { // a profile that is named here precedes all other sources
-		options = append(options, config.WithSharedConfigProfile(e.profileName()))
-	}
-	loaded, err := config.LoadDefaultConfig(context.Background(), options...)
-	if err != nil {
-		return source{}, e.explainSettings(err)
-	}
-
-	s := source{kind: kindOf(loaded.Credentials), provider: loaded.Credentials}
-	if s.kind == fromWebIdentity {
-		return s, nil // it precedes the files
+	s, err := e.loadChain(profile)
+	if err != nil || s.kind == fromWebIdentity { // it precedes the files
+		return s, err
 	}
 	if err := e.checkReadable(); err != nil {
 		return source{}, err
@@ -162,6 +148,38 @@ func (e environment) resolveChain() (source, error) {
 		return s, nil
 	}
 	return source{}, e.missingKeys()
+}
+
+// loadChain returns the SDK's choice of a source.
+func (e environment) loadChain(profile config.SharedConfig) (source, error) {
+	// Plain keys need no client, so a setting for clients, such as ca_bundle, must not block them.
+	isProfileFirst := e.selected == fromProfile || e.WebIdentityTokenFilePath == ""
+	if isProfileFirst && profile.Credentials.HasKeys() && profile.RoleARN == "" {
+		return source{kind: fromProfile,
+			provider: awscreds.StaticCredentialsProvider{Value: profile.Credentials}}, nil
+	}
+
+	clients, err := e.newClients(profile)
+	if err != nil {
+		return source{}, err
+	}
+	options := append(clients.loadOptions(),
+		config.WithSharedCredentialsFiles(e.credentialsFiles),
+		config.WithSharedConfigFiles(e.configFiles))
+	if e.selected == fromProfile { // a profile that is named here precedes all other sources
+		options = append(options, config.WithSharedConfigProfile(e.profileName()))
+	}
+	loaded, err := config.LoadDefaultConfig(context.Background(), options...)
+	if err != nil {
+		return source{}, e.explainSettings(err)
+	}
+
+	s := source{kind: kindOf(loaded.Credentials), provider: clients.silence(loaded.Credentials)}
+	if s.kind == fromContainer ||
+		s.kind == fromProfile && lastSource(profile).CredentialSource == "EcsContainer" {
+		_, err = containerEndpoint(e.EnvConfig)
+	}
+	return s, err
 }
 
 // kindOf returns the kind of source with which a provider of the SDK's chain begins.
@@ -207,7 +225,7 @@ func (e environment) selectedRole() (aws.CredentialsProvider, error) {
 		return endpointcreds.New(endpoint, clients.configureContainer), err
 	}
 
-	if e.isMetadataDisabled() {
+	if e.EC2IMDSClientEnableState == imds.ClientDisabled {
 		return nil, errors.New("unset AWS_EC2_METADATA_DISABLED")
 	}
 	return ec2rolecreds.New(clients.configureInstance), nil
@@ -216,8 +234,8 @@ func (e environment) selectedRole() (aws.CredentialsProvider, error) {
 // containerAgents are the addresses of the ECS agent and of the EKS Pod Identity agent.
 var containerAgents = []string{"169.254.170.2", "169.254.170.23", "fd00:ec2::23"}
 
-// containerEndpoint returns the URL of the container's credentials. As in the SDK's chain, plain
-// HTTP is accepted only for an agent on the same machine.
+// containerEndpoint returns the URL of the container's credentials, however that source was
+// chosen. Plain HTTP is accepted only for an agent on the same machine.
 func containerEndpoint(e config.EnvConfig) (string, error) {
 	endpoint := e.ContainerCredentialsEndpoint
 	if e.ContainerCredentialsRelativePath != "" {
@@ -233,7 +251,8 @@ func containerEndpoint(e config.EnvConfig) (string, error) {
 		}
 	}
 	return "", errors.New("set AWS_CONTAINER_CREDENTIALS_RELATIVE_URI to a path, or " +
-		"AWS_CONTAINER_CREDENTIALS_FULL_URI to an https URL or to that of a local agent")
+		"AWS_CONTAINER_CREDENTIALS_FULL_URI to an https URL or to that of a local agent, " +
+		"without a user or a password")
 }
 
 // fetchFromProfile reads the files again, so that the operator can rotate keys. It selects the

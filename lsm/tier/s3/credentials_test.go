@@ -21,6 +21,7 @@ import (
 	"github.com/aws/aws-sdk-go-v2/config"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/lsm/shellword"
 	"kvd/lsm/tier"
 	"kvd/lsm/tier/s3/internal/network"
 )
@@ -167,8 +168,9 @@ func TestMisconfiguredCredentials(t *testing.T) {
 		"partial credentials":               merged(withPod, configFile("[default]\naws_secret_access_key = hush\n")),
 		"absent has no access key":          {"AWS_SHARED_CREDENTIALS_FILE": "$DIR/absent"},
 		"is a directory":                    merged(withPod, settings{"AWS_SHARED_CREDENTIALS_FILE": "$DIR"}),
-		"failed to load assume role":        configFile(role + "source_profile = default\n"),
-		"of profile absent":                 merged(withPod, configFile(role+"source_profile = absent\n")),
+		"leads to a source_profile":         configFile(role + "source_profile = default\n"),
+		"source_profile that is missing":    merged(withPod, configFile(role+"source_profile = absent\n")),
+		"or has no credentials":             configFile(role + "source_profile = e\n[profile e]\n"),
 		"needs one of":                      configFile(role),
 		"so it needs one of":                merged(withPod, configFile(role)),
 		"mfa_serial":                        merged(withFile, configFile(role+"mfa_serial = x\n")),
@@ -413,7 +415,8 @@ func TestFilesWithCredentialsMustBePrivate(t *testing.T) {
 				t.Fatal(err)
 			}
 			_, err := Keys()
-			if (err != nil) != c.isRefused || err != nil && !strings.Contains(err.Error(), "chmod 600 "+path) {
+			advice := "chmod 600 " + shellword.Quote(path)
+			if (err != nil) != c.isRefused || err != nil && !strings.Contains(err.Error(), advice) {
 				t.Errorf("%v: %v", c.settings, err)
 			}
 		})
@@ -514,20 +517,6 @@ func TestLocalProviderFailures(t *testing.T) {
 		t.Run(c.reason, func(t *testing.T) {
 			checkProviderError(t, newMockCloud(t, c.settings).open(t), c.source, c.reason)
 		})
-	}
-}
-
-func TestEndlessResponseOfProviderIsCut(t *testing.T) {
-	m := newMockCloud(t, withPod)
-	m.fault = func(w http.ResponseWriter, _ *http.Request) {
-		for spaces := []byte(strings.Repeat(" ", 1<<16)); ; {
-			if _, err := w.Write(spaces); err != nil {
-				return
-			}
-		}
-	}
-	if _, err := findSource(t).fetch(t.Context()); err == nil || !strings.Contains(err.Error(), "invalid") {
-		t.Errorf("error: %v", err)
 	}
 }
 

@@ -9,12 +9,12 @@ import (
 	"net/url"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	"github.com/aws/aws-sdk-go-v2/config"
-	"github.com/aws/aws-sdk-go-v2/feature/ec2/imds"
 	"github.com/minio/minio-go/v7/pkg/s3utils"
 )
 
@@ -26,6 +26,7 @@ type environment struct {
 	selected      string // the kind of source in KVD_AWS_CREDENTIALS
 	hasHalfOfKeys bool   // the SDK ignores an access key without a secret, and the reverse
 	variables     string // identifies the configuration
+	invalid       error  // the SDK has rejected a variable, which matters only for roles
 
 	// Each list has at most one file. Neither is nil, which the SDK would replace with a default.
 	credentialsFiles, configFiles []string
@@ -40,11 +41,8 @@ func readEnvironment() (e environment, err error) {
 			"profile, container or instance")
 	}
 
-	e.EnvConfig, err = config.NewEnvConfig()
-	if err != nil {
-		return e, e.explainSettings(err)
-	}
-
+	// The SDK reads the keys, the profile and the file names before it can reject a variable.
+	e.EnvConfig, e.invalid = config.NewEnvConfig()
 	e.hasHalfOfKeys = !e.Credentials.HasKeys() &&
 		os.Getenv("AWS_ACCESS_KEY_ID")+os.Getenv("AWS_SECRET_ACCESS_KEY") != ""
 	e.variables = awsVariables()
@@ -84,12 +82,15 @@ func (e environment) readsProfile() bool {
 
 func (e environment) profileName() string { return cmp.Or(e.SharedConfigProfile, "default") }
 
-func (e environment) isMetadataDisabled() bool {
-	return e.EC2IMDSClientEnableState == imds.ClientDisabled
-}
-
 // loadProfile returns the profile, merged from both files. It is empty if they do not have it.
 func (e environment) loadProfile() (config.SharedConfig, error) {
+	for _, path := range slices.Concat(e.credentialsFiles, e.configFiles) {
+		text, _ := os.ReadFile(path) // checkReadable reports the error where it matters
+		if err := checkSyntax(string(text)); err != nil {
+			return config.SharedConfig{}, fmt.Errorf("cannot parse %s: %w", path, err)
+		}
+	}
+
 	profile, err := readProfile(e.profileName(), e.credentialsFiles, e.configFiles)
 	if isAbsent(err) {
 		return config.SharedConfig{}, nil
@@ -103,6 +104,39 @@ func (e environment) loadProfile() (config.SharedConfig, error) {
 		profile.BaseEndpoint = cmp.Or(alone.BaseEndpoint, profile.BaseEndpoint)
 	}
 	return profile, nil
+}
+
+var sectionHeader = regexp.MustCompile(`^\[[^#;]*\]\s*([#;].*)?$`)
+
+// checkSyntax refuses the lines of an AWS file that the SDK would skip or append to another value.
+// After a skipped header, a profile is missing and the previous one has its keys. The error quotes
+// nothing, because any line may hold a secret.
+func checkSyntax(text string) error {
+	inSection := false
+	for i, line := range strings.Split(text, "\n") {
+		line, hasMark := strings.CutPrefix(line, "\ufeff")
+		line = strings.TrimSpace(line)
+		switch {
+		case line == "" || line[0] == '#' || line[0] == ';':
+		case hasMark || strings.Contains(line, "\x00"): // UTF-16 has zero bytes
+			return errors.New("save it as UTF-8 without a byte order mark")
+		case sectionHeader.MatchString(line):
+			inSection = true
+		case line[0] == '[' || !inSection:
+			return fmt.Errorf("line %d must have the form [NAME]", i+1)
+		case !strings.ContainsAny(line, "=:"):
+			return fmt.Errorf("line %d must have the form NAME = VALUE", i+1)
+		}
+	}
+	return nil
+}
+
+// lastSource returns the profile at the end of a chain of source_profile settings.
+func lastSource(profile config.SharedConfig) config.SharedConfig {
+	for profile.Source != nil {
+		profile = *profile.Source
+	}
+	return profile
 }
 
 func readProfile(name string, credentialsFiles, configFiles []string) (config.SharedConfig, error) {

@@ -4,13 +4,13 @@ import (
 	"cmp"
 	"context"
 	"errors"
-	"io"
-	"net"
 	"net/http"
 	"net/url"
 	"os"
+	"os/exec"
 	"reflect"
 	"strings"
+	"time"
 
 	"github.com/aws/aws-sdk-go-v2/aws"
 	awshttp "github.com/aws/aws-sdk-go-v2/aws/transport/http"
@@ -42,6 +42,9 @@ type providerClients struct {
 }
 
 func (e environment) newClients(profile config.SharedConfig) (*providerClients, error) {
+	if e.invalid != nil {
+		return nil, e.explainSettings(e.invalid)
+	}
 	t, err := newTransport(cmp.Or(e.CustomCABundle, profile.CustomCABundle))
 	if err != nil {
 		return nil, err
@@ -68,9 +71,6 @@ func (c *providerClients) loadOptions() []func(*config.LoadOptions) error {
 
 		config.WithEndpointCredentialOptions(c.configureContainer),
 		config.WithEC2RoleCredentialOptions(c.configureInstance),
-		config.WithProcessCredentialOptions(func(o *processcreds.Options) {
-			o.Timeout = fetchTimeout
-		}),
 
 		// The SDK calls the next two once more without a client, to validate the options.
 		config.WithWebIdentityRoleCredentialOptions(func(o *stscreds.WebIdentityRoleOptions) {
@@ -81,10 +81,32 @@ func (c *providerClients) loadOptions() []func(*config.LoadOptions) error {
 		config.WithAssumeRoleCredentialOptions(func(o *stscreds.AssumeRoleOptions) {
 			o.RoleSessionName = cmp.Or(o.RoleSessionName, "kvd") // names kvd in audit logs
 			if client, ok := o.Client.(*sts.Client); ok {
-				o.Client = sts.New(client.Options(), c.configureTokenService)
+				options := client.Options()
+				options.Credentials = c.silence(options.Credentials)
+				o.Client = sts.New(options, c.configureTokenService)
 			}
 		}),
 	}
+}
+
+// silence replaces the SDK's provider for credential_process, and returns any other unchanged. The
+// SDK gives the command the standard error of this process, where a trace would log its secrets.
+func (c *providerClients) silence(provider aws.CredentialsProvider) aws.CredentialsProvider {
+	if !aws.IsCredentialsProvider(provider, (*processcreds.Provider)(nil)) {
+		return provider
+	}
+	shell := processcreds.DefaultNewCommandBuilder{
+		Args: []string{lastSource(c.profile).CredentialProcess}}
+	build := func(ctx context.Context) (*exec.Cmd, error) {
+		cmd, err := shell.NewCommand(ctx)
+		if err == nil {
+			cmd.Stdin, cmd.Stderr = nil, nil
+			cmd.WaitDelay = time.Second // a child of the shell may keep the output open
+		}
+		return cmd, err
+	}
+	return processcreds.NewProviderCommand(processcreds.NewCommandBuilderFunc(build),
+		func(o *processcreds.Options) { o.Timeout = fetchTimeout })
 }
 
 // config applies c to a client outside the SDK's chain.
@@ -129,28 +151,16 @@ func (c *providerClients) configureInstance(o *ec2rolecreds.Options) {
 	o.Client = imds.NewFromConfig(c.config(), func(o *imds.Options) { o.HTTPClient = c.direct })
 }
 
-// maxProviderBytes limits the response of a provider. Credentials take a few kilobytes.
-const maxProviderBytes = 1 << 20
-
-// newProviderClient returns a client with the CAs and the proxy of t, which limits the time and the
-// size of a response. The SDK accepts no other type of client together with a CA bundle.
+// newProviderClient returns a client with the CAs, the dialer and the proxy of t.
+// The SDK accepts no other type of client together with a CA bundle.
 func newProviderClient(t *http.Transport) *awshttp.BuildableClient {
 	// The client needs its own timeout, because the SDK's cache removes the caller's deadline.
 	client := awshttp.NewBuildableClient().WithTimeout(fetchTimeout)
 	proxy := t.Proxy
 	return client.WithTransportOptions(func(o *http.Transport) {
 		o.TLSClientConfig.RootCAs = t.TLSClientConfig.RootCAs
-
-		// A connection carries one uncompressed response, so its limit is that of the response.
-		o.DisableKeepAlives = true
-		o.DisableCompression = true
-		o.DialContext = func(ctx context.Context, protocol, address string) (net.Conn, error) {
-			conn, err := dial(ctx, protocol, address)
-			if err != nil {
-				return nil, err
-			}
-			return limitedConn{conn, io.LimitReader(conn, maxProviderBytes)}, nil
-		}
+		o.DialContext = t.DialContext
+		o.DisableKeepAlives = true // nothing closes the client
 
 		// This is the only hook of the client that sees a redirected request.
 		o.Proxy = func(r *http.Request) (*url.URL, error) {
@@ -163,14 +173,6 @@ func newProviderClient(t *http.Transport) *awshttp.BuildableClient {
 }
 
 var errRedirect = errors.New("the provider responded with a redirect")
-
-// limitedConn is a connection that is read through a limit.
-type limitedConn struct {
-	net.Conn
-	limited io.Reader
-}
-
-func (c limitedConn) Read(p []byte) (int, error) { return c.limited.Read(p) }
 
 var errNoAccessKey = errors.New("the response contains no access key")
 

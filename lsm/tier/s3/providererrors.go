@@ -1,6 +1,7 @@
 package s3
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -18,10 +19,19 @@ import (
 )
 
 // This file turns the errors of the AWS SDK into messages without secrets. The SDK quotes the
-// responses of providers, the output of credential_process, and URLs.
+// responses of providers, the output of credential_process, URLs, and the values of settings.
 
-// explainSettings explains why the SDK has rejected the variables or the profile. Such an error
-// quotes no key or token, except as a part of the container's URL.
+// knownCause matches the names of settings and the fixed phrases in the SDK's errors about them.
+var knownCause = regexp.MustCompile(`\bAWS_[A-Z2_]+|retry_mode|defaults_mode|max_attempts|` +
+	`ec2_metadata_service_endpoint_mode|account_id_endpoint_mode|disable_request_compression|` +
+	`disable_clock_skew_correction|request_min_compression_size_bytes|` +
+	`request_checksum_calculation|response_checksum_validation|` +
+	`partial credentials|role ARN is not set|\w+ requires role_arn|only one credential type|` +
+	`failed to find SSO session section|SSO but is missing required configuration|` +
+	`credential_source values must be EcsContainer, Ec2InstanceMetadata, or Environment|` +
+	`only loopback/ecs/eks hosts are allowed`)
+
+// explainSettings explains why the SDK has rejected the variables or the profile.
 func (e environment) explainSettings(err error) error {
 	if isAbsent(err) {
 		return e.missingKeys()
@@ -32,8 +42,12 @@ func (e environment) explainSettings(err error) error {
 	if _, ok := errors.AsType[*url.Error](err); ok {
 		return errors.New("AWS_CONTAINER_CREDENTIALS_FULL_URI is not a URL")
 	}
-	return fmt.Errorf("correct the AWS_ variables or the AWS profile %q: %s", e.profileName(),
-		strings.Join(strings.Fields(err.Error()), " "))
+	if _, ok := errors.AsType[config.SharedConfigAssumeRoleError](err); ok {
+		return fmt.Errorf("profile %q leads to a source_profile that is missing or has no "+
+			"credentials; name one that has", e.profileName())
+	}
+	return fmt.Errorf("correct or remove a setting in the AWS_ variables or the AWS profile %q: %s",
+		e.profileName(), cmp.Or(knownCause.FindString(err.Error()), "the AWS SDK rejects it"))
 }
 
 // explainFailure explains why a source has provided no credentials.
