@@ -82,10 +82,12 @@ func (s *Snapshot) Close() {
 	<-s.released
 }
 
-// Scan is like [ClusterClient.ScanValues] for the range of the snapshot.
+// Scan is like [ClusterClient.ScanValues] for the range of the snapshot, with
+// [ReadOptions.WithRecords].
 func (s *Snapshot) Scan(ctx context.Context, fn func(key []byte, v Values) error) error {
 	all := []ring.Partition{wire.AllKeys}
-	return s.c.scanWith(ctx, s.callPage, s.ring, all, s.lower, s.upper, 0, ReadOptions{}, fn)
+	o := ReadOptions{WithRecords: true}
+	return s.c.scanWith(ctx, s.callPage, s.ring, all, s.lower, s.upper, 0, o, fn)
 }
 
 // callPage is the pageFunc of a snapshot.

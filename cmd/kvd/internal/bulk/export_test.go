@@ -242,13 +242,27 @@ func TestBucketRuleDoesNotChangeARunningExport(t *testing.T) {
 }
 
 func TestExportKeepsKeysThatResembleIdempotencyRecords(t *testing.T) {
+	testform.Slow(t)
 	key := func(id int) []byte { return fmt.Appendf(nil, "a/\x00kvd\x00{1}i%032x", id) }
-	end, sealed := time.UnixMilli(4e12), make([]byte, 29)
-	want := lineOf(t, key(1), sealed, time.Time{}) + lineOf(t, key(2), []byte("short"), end)
-	s := hashStore{t, []string{"--data", t.TempDir()}}
-	s.run(0, ImportCommand, want+lineOf(t, key(3), sealed, end), "--jsonl", "-")
-	if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != want {
-		t.Errorf("the export is %s", out)
+	end, large := time.UnixMilli(4e12), make([]byte, 300<<10) // a page ends among the keys
+	want := lineOf(t, key(1), large, time.Time{}) + lineOf(t, key(2), []byte("short"), end)
+	eachHashStore(t, func(t *testing.T, s hashStore) {
+		s.run(0, ImportCommand, want+lineOf(t, key(3), large, end), "--jsonl", "-")
+		if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); out != want {
+			t.Errorf("the export is %.200s", out)
+		}
+	})
+}
+
+func TestExportOmitsIdempotencyRecords(t *testing.T) {
+	testform.Slow(t)
+	for _, isMember := range []bool{false, true} {
+		node, s := startWithBuckets(t, isMember)
+		_, err := node.Client().Transact(t.Context(), client.Txn{IdempotencyKey: "once",
+			Writes: []client.TxnWrite{{Key: []byte("atomic/k"), Value: []byte("v")}}})
+		if out, _ := s.run(0, ExportCommand, "", "--jsonl", "-"); err != nil || out != siblingLine("atomic/k", "v") {
+			t.Errorf("member %v: the export is %s, %v", isMember, out, err)
+		}
 	}
 }
 

@@ -66,6 +66,7 @@ func clusterSource(ctx context.Context, c cli.Client, lower, upper []byte) expor
 	return exportSource{
 		scan: func(fn cli.ScanFunc) error {
 			hadQuorum, err := scanStrictFirst(func(o client.ReadOptions, fn cli.ScanFunc) error {
+				o.WithRecords = true // hashSink drops the real ones
 				return c.ScanValues(ctx, lower, upper, 0, o, fn)
 			}, fn)
 			if err == nil && !hadQuorum {
