@@ -89,6 +89,7 @@ func (env *Env) ReadConfig(cmd *cobra.Command) (path string, values map[string]s
 	if values, err = readConfig(path, SettingNames(cmd.Root())); err != nil {
 		return "", nil, &UsageError{Err: err}
 	}
+	env.fileSettings = values
 	return path, values, nil
 }
 
@@ -264,6 +265,7 @@ func editDistance(a, b string) int {
 
 // InvalidConfig returns the usage error for a configuration file with which a node would not start.
 func InvalidConfig(path string, err error) error {
+	err = settingsError{err}
 	e := &UsageError{Err: fmt.Errorf("a node would not start with %s: %w", path, err),
 		Hint: "each key in the file has the name of a flag; see: kvd serve --help"}
 	if cause, ok := errors.AsType[*UsageError](err); ok && cause.Hint != "" {

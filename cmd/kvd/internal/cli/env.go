@@ -3,6 +3,7 @@ package cli
 import (
 	"context"
 	"errors"
+	"fmt"
 	"io"
 	"os"
 	"os/signal"
@@ -11,8 +12,10 @@ import (
 	"sync/atomic"
 	"syscall"
 	"time"
+	"unicode/utf8"
 
 	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
 
 	"kvd/cmd/kvd/internal/platform"
 )
@@ -33,7 +36,8 @@ type Env struct {
 	// immediately.
 	CleansUp atomic.Bool
 
-	invalidSettingsCode int // see AddInvalidSettingsFlag
+	invalidSettingsCode int               // see AddInvalidSettingsFlag
+	fileSettings        map[string]string // the values in the configuration file; see settingsOf
 
 	pinWarning  sync.Once // see checkClient
 	connectHint string    // what to do if the node cannot be reached; see applyConnectionDefaults
@@ -43,7 +47,14 @@ type Env struct {
 // FlagError wraps a flag parsing error. For commands that take a key, it adds a hint, because a key
 // or value that starts with "-" is parsed as a flag.
 func FlagError(cmd *cobra.Command, err error) error {
-	e := &UsageError{Err: err}
+	// The text after an unknown letter may be a password, as in -pSECRET.
+	unknown, ok := errors.AsType[*pflag.NotExistError](err)
+	if ok && unknown.GetSpecifiedShortnames() != "" {
+		letter, _ := utf8.DecodeRuneInString(unknown.GetSpecifiedShortnames())
+		err = fmt.Errorf("unknown shorthand flag: %q", letter)
+	}
+
+	e := &UsageError{Err: settingsError{err}}
 	if strings.Contains(cmd.Use, "KEY") && !strings.HasPrefix(err.Error(), "invalid argument") {
 		e.Hint = `if a key or value starts with "-", put "--" before it and after all flags; ` +
 			"see: " + cmd.CommandPath() + " --help"

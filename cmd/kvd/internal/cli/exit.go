@@ -84,9 +84,10 @@ func (env *Env) ReportError(cmd *cobra.Command, err error) int {
 	if cmd != nil {
 		name = cmd.CommandPath()
 	}
-	fmt.Fprintf(env.Stderr, "%s: %s\n", name, display.HideSecrets(errorText(err)))
+	settings := env.settingsOf(cmd)
+	fmt.Fprintf(env.Stderr, "%s: %s\n", name, display.HideSecretsOf(settings, errorText(err)))
 	if h := env.hint(err, name); h != "" {
-		fmt.Fprintf(env.Stderr, "  %s\n", display.HideSecrets(h))
+		fmt.Fprintf(env.Stderr, "  %s\n", display.HideSecretsOf(settings, h))
 	}
 	if _, ok := errors.AsType[*InvalidSettingError](err); ok && env.invalidSettingsCode != 0 {
 		return env.invalidSettingsCode
