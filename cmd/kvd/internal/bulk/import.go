@@ -43,7 +43,7 @@ The input may be compressed with gzip. Its format is detected automatically unle
          bucket that --prefix NAME/ selects
 
 With --dir, import loads every regular file under DIR. The key is the path of the file relative to
-DIR, and the value is its content.
+DIR, and the value is its content. Symbolic links and special files cannot be stored.
 
 A record that cannot be stored is listed on stderr with its position, and the exit code is then 1.
 When import reports success, all data is on disk, regardless of --durability. To continue an
@@ -285,7 +285,7 @@ func WalkFiles(ctx context.Context, root *os.Root, file func(name string, d fs.D
 		case d.IsDir():
 			return nil
 		case !d.Type().IsRegular():
-			skip(name, kindOfFile(d.Type()), false)
+			skip(name, kindOfFile(d.Type()), true)
 			return nil
 		}
 
@@ -301,7 +301,7 @@ func (a anyNames) Open(name string) (fs.File, error) { return a.Root.Open(name) 
 func kindOfFile(mode fs.FileMode) string {
 	switch {
 	case mode&fs.ModeSymlink != 0:
-		return "symbolic link"
+		return "symbolic link; to import its target, copy the directory with cp -RL first"
 	case mode&fs.ModeNamedPipe != 0:
 		return "named pipe"
 	case mode&fs.ModeSocket != 0:

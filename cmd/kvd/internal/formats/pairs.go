@@ -101,9 +101,9 @@ func detectFormat(name string, r *bufio.Reader, table bool) (string, error) {
 	case ext == ".tsv", ext == ".tab":
 		return TSV, nil
 	case table && ext != ".csv" && isJSON(start):
-		return "", &fileError{name + " is JSON, but --columns, --separator, --escapes and " +
-			"--quotes are for CSV and TSV only", "to choose two fields of JSON records, convert " +
-			"them first: jq -c '.[] | {key: .id, value: .name}'"}
+		return "", &fileError{name + " is JSON, but --columns, --separator, --escapes, --quotes " +
+			"and --detect-headers are for CSV and TSV only", "to choose two fields of JSON " +
+			"records, convert them first: jq -c '.[] | {key: .id, value: .name}'"}
 	case ext == ".csv", table:
 		return CSV, nil
 	case start[0] == '[':

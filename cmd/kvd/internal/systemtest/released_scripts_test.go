@@ -114,6 +114,9 @@ var upgradeSteps = map[string][]amendment{
 	"siblings_alone":        {{"status 1 kvd export", "exec kvd export"}},
 	"siblings_standalone":   {{"status 1 kvd export", "exec kvd export"}},
 	"export_without_quorum": {{"key rest.jsonl", "key rest.jsonl.partial"}},
+	// The import of a directory fails if it skips links or special files.
+	"import_export": {{"exec kvd import --dir tree --prefix t/\n",
+		"status 1 kvd import --dir tree --prefix t/\nrm tree/link tree/pipe\n"}},
 }
 
 // Text for people where withoutWording does not look for it.
