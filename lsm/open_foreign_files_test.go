@@ -302,3 +302,12 @@ func TestParentDirectoryNeedNotBeReadable(t *testing.T) {
 		t.Errorf("a new directory: %v", err)
 	}
 }
+
+func TestOpenKeepsAForeignFileThatBeginsWithZeros(t *testing.T) {
+	disk := vfs.NewMem()
+	mustClose(t, mustOpen(t, "d", Options{FS: disk}))
+	check(t, disk.WriteFile("d/20240101.sst", append(make([]byte, 100<<10), "CD001"...)))
+	mustClose(t, mustOpen(t, "d", Options{FS: disk}))
+	_, err := disk.Size("d/20240101.sst")
+	check(t, err)
+}

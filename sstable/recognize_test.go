@@ -53,6 +53,30 @@ func TestRecognize(t *testing.T) {
 	}
 }
 
+func TestRecognizeTableThatEndsInItsFirstBlock(t *testing.T) {
+	for _, o := range []WriterOptions{{}, {Compress: true}, {Compress: true, Zstd: true}} {
+		for _, size := range []int{100 << 10, 4 << 20} {
+			value := make([]byte, size)
+			_, _ = rand.NewChaCha8([32]byte{}).Read(value[size/2:]) // half of it compresses
+
+			var file bytes.Buffer
+			w := NewWriter(&file, o)
+			if err := w.Add(MakeKey([]byte("key"), 7, KindPut), value); err != nil {
+				t.Fatal(err)
+			}
+			if _, err := w.Finish(); err != nil {
+				t.Fatal(err)
+			}
+			for _, cut := range []int{4096, size / 3} {
+				got, err := Recognize(bytes.NewReader(file.Bytes()[:cut]), int64(cut))
+				if !got || err != nil {
+					t.Errorf("%+v, %d bytes of %d: %v, %v", o, cut, size, got, err)
+				}
+			}
+		}
+	}
+}
+
 func FuzzRecognize(f *testing.F) {
 	for _, o := range []WriterOptions{{}, {Compress: true}, {Compress: true, Zstd: true}} {
 		file := recognizableTable(f, o)

@@ -23,7 +23,7 @@ var ErrNotOwn = errors.New("kvd does not recognize its contents, and does not ne
 	"out of the data directory")
 
 // CheckOwn fails unless the contents of a file show that the engine has written it, completely or
-// in part. A file that begins with nothing but zeros counts as one that it had just created.
+// in part. A file with nothing but zeros counts as one that it had just created.
 func CheckOwn(fsys vfs.FS, name string) error {
 	f, size, err := OpenSized(fsys, name)
 	if err != nil {
@@ -35,16 +35,33 @@ func CheckOwn(fsys vfs.FS, name string) error {
 	if _, err := io.ReadFull(io.NewSectionReader(f, 0, size), head); err != nil {
 		return err
 	}
-	isUnwritten := len(bytes.TrimLeft(head, "\x00")) == 0
-	if isUnwritten || wal.HasMagic(head) || bytes.HasPrefix(head, []byte(FormatFamily)) {
+	if wal.HasMagic(head) || bytes.HasPrefix(head, []byte(FormatFamily)) {
 		return nil
 	}
 
 	isTable, err := sstable.Recognize(f, size)
-	if err == nil && !isTable {
-		return ErrNotOwn
+	if err != nil || isTable {
+		return err
 	}
-	return err
+	return checkZeros(io.NewSectionReader(f, 0, size))
+}
+
+// checkZeros fails with ErrNotOwn unless r has only zeros. Its beginning would not do, because disk
+// images also begin with zeros.
+func checkZeros(r io.Reader) error {
+	buf := make([]byte, 64<<10)
+	for {
+		n, err := r.Read(buf)
+		if bytes.Count(buf[:n], []byte{0}) != n {
+			return ErrNotOwn
+		}
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		if err != nil {
+			return err
+		}
+	}
 }
 
 // CheckNew checks a directory without CURRENT, in which a database is about to be created. It fails
