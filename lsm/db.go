@@ -207,6 +207,8 @@ func (db *DB) newFileNum() uint64 { return db.fileNum.Add(1) - 1 }
 // open. After Close, snapshot reads fail, and iterators may fail when they need data that is not in
 // memory. A second Close returns [ErrClosed].
 func (db *DB) Close() error {
+	db.tiering.signOff()
+
 	// prepareClose does the flush and the compactions that are described above. synced is the last
 	// sequence number that it has made durable, or 0.
 	synced := db.prepareClose()
@@ -289,6 +291,7 @@ func (db *DB) sealLog(end wal.Pos) {
 		if db.tiering.cache != nil {
 			e.Age = db.age()
 			e.Reads = db.tiering.tableReads()
+			e.DroppedObjects = db.tiering.claims.unused(e.Age)
 		}
 		whole := func() *manifest.Edit { return db.snapshotEdit(db.state.Load().version, e) }
 		if err := db.manifest.Append(e, whole, db.newFileNum); err != nil {

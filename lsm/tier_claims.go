@@ -26,8 +26,9 @@ import (
 // (honorClaims), and goes on deleting the objects that they do not list.
 //
 // A claim neither expires nor shrinks, because the copy may be stopped for any time, and its
-// checkpoints need the objects that it has dropped since. It ends with [DB.RemoveObjects], or when
-// an operator deletes it. A running copy restores a missing claim at its next reconcile.
+// checkpoints need the objects that it has dropped since. It ends when the copy withdraws it
+// (tier_withdraw.go), or when an operator deletes it. A running copy restores a missing claim at
+// its next reconcile.
 //
 // A checkpoint that has been opened is deleted without notice, and must not leave a claim that
 // holds objects forever. It cannot tell whether its tail files are still hard links to the owner's,
@@ -37,6 +38,7 @@ type claimant struct {
 
 	mu      sync.Mutex            // held while claims are written or withdrawn
 	failure atomic.Pointer[error] // of the last claimAll, or nil
+	loans   loans
 }
 
 // claimAfterOpen claims the objects after a delay, and retries until that succeeds. It closes tried
@@ -85,7 +87,7 @@ func (c *claimant) claimAll(ctx context.Context) (err error) {
 			c.failure.Store(nil)
 			return
 		}
-		err = fmt.Errorf("claim the objects of this database's original: %w", err)
+		err = fmt.Errorf("this copy is unprotected: claim the objects of its original: %w", err)
 		c.failure.Store(&err)
 	}()
 
@@ -101,6 +103,16 @@ func (c *claimant) claimAll(ctx context.Context) (err error) {
 		err = errors.Join(err, c.claim(ctx, owner, holder, needed))
 	}
 	return err
+}
+
+// renew is claimAll for reconcile. It fails only if the store is unavailable or another one. A copy
+// that may not write under its original's prefix must still move its own SSTables, and the metrics
+// report that it is unprotected.
+func (c *claimant) renew(ctx context.Context) error {
+	if err := c.claimAll(ctx); errors.Is(err, ErrTierAway) {
+		return err
+	}
+	return ctx.Err()
 }
 
 // borrowed returns the ID of this database in the names of its claims, and the objects of other
@@ -148,6 +160,7 @@ func (c *claimant) borrowed() (holder uint64, all map[uint64]map[string]vfs.Inod
 			}
 			// Without an inode, the owner does not rely on links, which is the safe outcome.
 			all[owner][t.remote.object], _ = vfs.StatInode(db.opts.FS, t.name)
+			c.loans.add(owner, t.name)
 		}
 	}
 	return holder, all, nil
@@ -156,7 +169,7 @@ func (c *claimant) borrowed() (holder uint64, all map[uint64]map[string]vfs.Inod
 // claim writes a claim to the needed objects of one owner, unless the holder has one already.
 func (c *claimant) claim(ctx context.Context, owner, holder uint64, needed manifest.Claim) error {
 	tm := c.tm
-	own, hasTables, err := c.listClaims(ctx, owner, holder)
+	own, hasTables, err := c.listClaims(ctx, owner, manifest.ClaimPrefix(owner, holder))
 	if err != nil {
 		return err
 	}
@@ -191,8 +204,9 @@ func (c *claimant) claim(ctx context.Context, owner, holder uint64, needed manif
 	return nil
 }
 
-// listClaims returns the holder's claims to an owner's objects, and whether it has any objects.
-func (c *claimant) listClaims(ctx context.Context, owner, holder uint64) (
+// listClaims returns the claims to an owner's objects whose names have the prefix, and whether the
+// owner has any objects.
+func (c *claimant) listClaims(ctx context.Context, owner uint64, prefix string) (
 	claims listing, hasTables bool, err error,
 ) {
 	claims = make(listing)
@@ -203,8 +217,7 @@ func (c *claimant) listClaims(ctx context.Context, owner, holder uint64) (
 			return nil, false, fmt.Errorf("list objects: %w", err)
 		}
 		hasTables = hasTables || manifest.IsObjectName(o.Name)
-		isOwn := strings.HasPrefix(o.Name, manifest.ClaimPrefix(owner, holder))
-		if isOwn && manifest.IsClaimName(o.Name) {
+		if strings.HasPrefix(o.Name, prefix) && manifest.IsClaimName(o.Name) {
 			claims[o.Name] = o.Size
 		}
 	}
@@ -219,43 +232,12 @@ func (c *claimant) checkSameStore(ctx context.Context) error {
 		return err
 	}
 	for owner := range borrowed {
-		if _, hasTables, err := c.listClaims(ctx, owner, holder); hasTables || err != nil {
+		_, hasTables, err := c.listClaims(ctx, owner, manifest.ClaimPrefix(owner, holder))
+		if hasTables || err != nil {
 			return remote.AsUnavailable(err)
 		}
 	}
 	return errOtherStore
-}
-
-// withdrawAll deletes the claims of this database, unless one of its checkpoints may need them.
-// A database never gains objects of another owner, so each checkpoint shares all that are left.
-func (c *claimant) withdrawAll(ctx context.Context) error {
-	c.mu.Lock()
-	defer c.mu.Unlock()
-
-	holder, borrowed, err := c.borrowed()
-	if err != nil {
-		return err
-	}
-	for owner, tails := range borrowed {
-		isCheckpointed := false
-		for _, tail := range tails {
-			isCheckpointed = isCheckpointed || tail.Links != 1
-		}
-		if isCheckpointed {
-			continue
-		}
-
-		own, _, err := c.listClaims(ctx, owner, holder)
-		if err != nil {
-			return err
-		}
-		for name := range own {
-			if err := c.tm.deleteObject(ctx, name); err != nil {
-				return err
-			}
-		}
-	}
-	return nil
 }
 
 // honorClaims is the owner's side. It reads the claims in a listing of the owner's prefix into

@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io/fs"
 	"slices"
 	"strings"
 	"time"
@@ -14,7 +13,6 @@ import (
 	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/remote"
 	"kvd/lsm/tier"
-	"kvd/lsm/vfs"
 	"kvd/sstable"
 )
 
@@ -26,7 +24,8 @@ import (
 //   - A marker is a small object that the database writes periodically. If it is missing later,
 //     the store has been replaced or emptied; see markerTable.
 //   - An object is dropped if the manifest records it, but no SSTable refers to it. Besides the
-//     objects of obsolete SSTables, that includes unfinished uploads and markers.
+//     objects of obsolete SSTables, that includes unfinished uploads, markers, and the claims that
+//     this database no longer needs (tier_withdraw.go).
 //   - Times are ages of the database: the seconds for which it has been open in total.
 //
 // A dropped object is deleted only if all of these hold:
@@ -48,6 +47,8 @@ const markerTable = 0
 // tail file must stay until the object is deleted, because its link count shows whether a
 // checkpoint needs the object.
 func (tm *tierManager) keepsTail(t *table) bool {
+	tm.claims.loans.drop(t)
+
 	tm.db.mu.Lock()
 	defer tm.db.mu.Unlock()
 	delete(tm.stillOpen, t.meta.Num)
@@ -88,7 +89,9 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	// Collect the objects that the manifest records, by name.
 	recorded := make(map[string]*table) // nil for a dropped object or a marker
 	for _, d := range known.Dropped {
-		recorded[droppedName(known.Owner, d)] = nil
+		if d.Table != claimTable {
+			recorded[droppedName(known.Owner, d)] = nil
+		}
 	}
 	ownsTable := false
 	for _, tables := range s.version.tables {
@@ -101,7 +104,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	}
 
 	// This comes first, because it is how a copy without a marker recognizes the store.
-	if err := tm.claims.claimAll(ctx); err != nil {
+	if err := tm.claims.renew(ctx); err != nil {
 		return err
 	}
 
@@ -124,7 +127,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 		tm.marker.Store(0)
 		tm.owner.Store(owner)
 		tm.removeDisownedTails(known.Dropped)
-		if err := tm.claims.claimAll(ctx); err != nil {
+		if err := tm.claims.renew(ctx); err != nil {
 			return err
 		}
 		return tm.writeMarker(ctx, age)
@@ -147,7 +150,7 @@ func (tm *tierManager) reconcile(ctx context.Context, age int64) error {
 	if omitted != "" {
 		postponed = fmt.Errorf("the object listing omits %s, which may exist", omitted)
 	} else if postponed = tm.honorClaims(ctx, listed); postponed == nil {
-		postponed = tm.deleteDropped(ctx, age, marker)
+		postponed = errors.Join(tm.deleteDropped(ctx, age, marker), tm.deleteParts(ctx, listed))
 	}
 
 	if err := tm.writeMarker(ctx, age); err != nil || postponed == nil {
@@ -279,6 +282,10 @@ func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 	if err := tm.recordObject(markerTable, id, age); err != nil {
 		return err
 	}
+	return tm.putMarker(ctx, id)
+}
+
+func (tm *tierManager) putMarker(ctx context.Context, id sstable.ObjectID) error {
 	text := strings.NewReader("kvd\n")
 	tm.cache.Requests.Add(1)
 	err := tm.db.opts.Tier.Store.Put(ctx, manifest.ObjectName(markerTable, id), text, text.Size())
@@ -287,6 +294,7 @@ func (tm *tierManager) writeMarker(ctx context.Context, age int64) error {
 		return fmt.Errorf("write to the object store: %w", err)
 	}
 	tm.marker.Store(id.Number)
+	tm.hasMarked.Store(true)
 	return nil
 }
 
@@ -331,7 +339,7 @@ func (tm *tierManager) deleteDropped(ctx context.Context, age int64, lastMarker 
 			continue
 		}
 
-		if failed := tm.deleteObject(ctx, droppedName(owner, d)); failed != nil {
+		if failed := tm.deleteRecorded(ctx, owner, d); failed != nil {
 			err = failed
 			if errors.Is(err, ErrTierAway) || ctx.Err() != nil {
 				break
@@ -411,6 +419,31 @@ func (tm *tierManager) droppedBefore(age int64) (due []manifest.DroppedObject) {
 	return due
 }
 
+// deleteParts deletes the temporary files that a crash during an upload has left in a [tier.Dir].
+// The caller holds the token, so this database is not uploading. A clone would repeat its upload.
+func (tm *tierManager) deleteParts(ctx context.Context, listed listing) error {
+	for name := range listed {
+		object, suffix, _ := strings.Cut(name, ".part")
+		isPart := suffix != "" && strings.Trim(suffix, "0123456789") == ""
+		if !isPart || !manifest.IsObjectName(object) {
+			continue
+		}
+		if err := tm.deleteObject(ctx, name); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// deleteRecorded deletes what d stands for.
+func (tm *tierManager) deleteRecorded(ctx context.Context, owner uint64,
+	d manifest.DroppedObject) error {
+	if d.Table == claimTable {
+		return tm.claims.withdraw(ctx, d.Object)
+	}
+	return tm.deleteObject(ctx, droppedName(owner, d))
+}
+
 func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 	ctx, cancel := context.WithTimeout(ctx, remote.RequestTimeout)
 	defer cancel()
@@ -428,6 +461,9 @@ func (tm *tierManager) deleteObject(ctx context.Context, name string) error {
 // that a hard-linked checkpoint or a copy needs. A copy also releases the objects of its original.
 // Call it before closing a database whose directory you will delete. Data in remote SSTables is
 // unreadable afterward.
+//
+// A clone of a whole disk passes for its original, and deletes the original's objects too, unless
+// the file LOCK was deleted from it before it was opened.
 func (db *DB) RemoveObjects(ctx context.Context) error { return db.tiering.removeAllObjects(ctx) }
 
 // removeAllObjects implements DB.RemoveObjects.
@@ -449,7 +485,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 		return err
 	}
 
-	if err := tm.claims.withdrawAll(ctx); err != nil {
+	if err := tm.claims.withdrawAll(ctx); err != nil { // the dropped claims follow below
 		return err
 	}
 
@@ -486,7 +522,7 @@ func (tm *tierManager) removeAllObjects(ctx context.Context) error {
 			isNeeded = true
 			continue
 		}
-		if err := tm.deleteObject(ctx, droppedName(known.Owner, d)); err != nil {
+		if err := tm.deleteRecorded(ctx, known.Owner, d); err != nil {
 			return err
 		}
 	}
@@ -512,11 +548,7 @@ func droppedName(owner uint64, d manifest.DroppedObject) string {
 // isCheckpointed reports whether a checkpoint has a hard link to the tail file of an SSTable. It
 // also reports true if that cannot be determined.
 func (tm *tierManager) isCheckpointed(table uint64) bool {
-	tail, err := vfs.StatInode(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
-	if err != nil {
-		return !errors.Is(err, fs.ErrNotExist)
-	}
-	return tail.Links != 1
+	return mayBeLinked(tm.db.opts.FS, datadir.TailName(tm.db.dir, table))
 }
 
 // objectsDroppedBy returns the objects of o.Owner that e makes obsolete.

@@ -1,9 +1,14 @@
 package lsm
 
 import (
+	"context"
 	"errors"
+	"time"
 
+	"kvd/lsm/internal/datadir"
+	"kvd/lsm/internal/manifest"
 	"kvd/lsm/internal/remote"
+	"kvd/sstable"
 )
 
 // This file opens and closes tierManager (tier.go) and its cache of data from the object store.
@@ -46,6 +51,75 @@ func (db *DB) limitRemoteCache(c *remote.Cache) {
 	if !db.opts.ReadOnly {
 		c.LimitMemory(db.opts.bufferBytes())
 	}
+}
+
+// signOffWait is how long the store may delay Close.
+const signOffWait = 5 * time.Second
+
+// signOff does, at the start of Close, the work that cannot wait for the next Open:
+//
+//   - It writes a marker. A clone of the disk that was made while this database ran does not know
+//     that marker, and so learns that it must not delete the objects.
+//   - It deletes the claims that hard links make redundant, which it can no longer tell after a
+//     restart of the machine.
+//
+// A database that has been open only briefly makes no request, so that markers do not accumulate.
+func (tm *tierManager) signOff() {
+	db := tm.db
+	isWorking := !tm.stopped.Load() && tm.outage.Load() == nil && db.failure.Load() == nil
+	if !tm.hasMarked.Load() || !isWorking || db.beginCall() != nil {
+		return
+	}
+	defer db.endCall()
+
+	if tm.anyRemoteTable() == nil {
+		return
+	}
+	if err := tm.markAndHonorClaims(); err != nil {
+		db.log.Info("cannot update the object store before closing", "error", err)
+	}
+}
+
+func (tm *tierManager) markAndHonorClaims() error {
+	ctx, cancel := context.WithTimeout(tm.db.ctx, signOffWait)
+	defer cancel()
+	select {
+	case tm.token <- struct{}{}:
+		tm.stopped.Store(true) // an abandoned request must not overlap with a reconcile
+		defer func() { <-tm.token }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+
+	// A hung file server ignores the context, and must not block Close.
+	await := func(request func() error) error {
+		result := make(chan error, 1)
+		go func() { result <- request() }()
+		select {
+		case err := <-result:
+			return err
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+
+	if err := await(func() error { return tm.checkSameStore(ctx) }); err != nil {
+		return err
+	}
+	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
+	if err := tm.recordObject(markerTable, id, tm.db.age()); err != nil {
+		return err
+	}
+	return await(func() error {
+		if err := tm.putMarker(ctx, id); err != nil {
+			return err
+		}
+		claims, _, err := tm.claims.listClaims(ctx, id.Owner, manifest.ObjectPrefix(id.Owner))
+		if err != nil {
+			return err
+		}
+		return tm.honorClaims(ctx, claims)
+	})
 }
 
 // closeTier deletes the local files of moved SSTables, even those that a checkpoint still shares
