@@ -56,7 +56,7 @@ func Recognize(f io.ReaderAt, size int64) (bool, error) {
 // endsInSnappyBlock reports whether a file without a complete Snappy block at its start begins with
 // a compressed block header, and is short enough to end within that block.
 func (s *Salvager) endsInSnappyBlock(size int64) bool {
-	const maxHead = 10 + 6*blockHeaderBytes // an element takes up to 6 bytes for each that it yields
+	const maxHead = 10 + 6*blockHeaderBytes // an element takes up to 6 bytes per byte of output
 	p, err := s.view(0, int(min(maxHead, size)))
 	if err != nil {
 		s.err = err
