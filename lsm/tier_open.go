@@ -103,19 +103,26 @@ func (tm *tierManager) markAndHonorClaims() error {
 		}
 	}
 
-	if err := await(func() error { return tm.checkSameStore(ctx) }); err != nil {
+	// Any object shows that this is the right store. A clone may have deleted the last marker.
+	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
+	var claims listing
+	if err := await(func() (err error) {
+		var hasObjects bool
+		prefix := manifest.ObjectPrefix(id.Owner)
+		claims, hasObjects, err = tm.claims.listClaims(ctx, id.Owner, prefix)
+		if err == nil && !hasObjects {
+			return errOtherStore
+		}
+		return err
+	}); err != nil {
 		return err
 	}
-	id := sstable.ObjectID{Owner: tm.owner.Load(), Number: datadir.RandomID()}
+
 	if err := tm.recordObject(markerTable, id, tm.db.age()); err != nil {
 		return err
 	}
 	return await(func() error {
 		if err := tm.putMarker(ctx, id); err != nil {
-			return err
-		}
-		claims, _, err := tm.claims.listClaims(ctx, id.Owner, manifest.ObjectPrefix(id.Owner))
-		if err != nil {
 			return err
 		}
 		return tm.honorClaims(ctx, claims)

@@ -56,6 +56,7 @@ func TestCloneKeepsTheObjectsOfAnOriginalThatHasStoppedSince(t *testing.T) {
 	moveAll(t, db)
 	clone := mustOpen(t, "d", coldOptions(disk.Crash(nil, vfs.KeepAll), o.Tier.Store))
 	collect(t, clone)
+	collect(t, clone) // deletes the original's marker
 	mustClose(t, db)
 
 	rewriteCold(t, clone)
