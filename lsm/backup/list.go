@@ -77,8 +77,12 @@ func (b *Backup) ownParts() []Part {
 // IsOfCopy reports whether all readable parts have Part.IsCopy. If only some have it, the
 // directories of those members have been moved.
 func (b *Backup) IsOfCopy() bool {
-	return slices.ContainsFunc(b.Parts, func(p Part) bool { return p.IsCopy }) &&
+	return b.hasCopiedPart() &&
 		!slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.IsCopy && !p.Damaged })
+}
+
+func (b *Backup) hasCopiedPart() bool {
+	return slices.ContainsFunc(b.Parts, func(p Part) bool { return p.IsCopy })
 }
 
 // Bytes returns the total size of all parts.

@@ -13,8 +13,8 @@ import (
 // one. See [TakeOver].
 var ErrNotOwner = errors.New("the backup location belongs to another database")
 
-// errCopy is the second case of ErrNotOwner.
-var errCopy = fmt.Errorf("%w, a copy of this data", ErrNotOwner)
+// ErrCopy is the second case of [ErrNotOwner].
+var ErrCopy = fmt.Errorf("%w, a copy of this data", ErrNotOwner)
 
 // Owner identifies the data directory that saves parts.
 //
@@ -58,6 +58,15 @@ func (o Owner) HasSaved(b *Backup) bool {
 	return slices.ContainsFunc(b.Parts, func(p Part) bool { return p.Instance == o.instance })
 }
 
+// IsListed reports whether a part of o's database is among the backups, apart from those that were
+// saved as a copy.
+func (o Owner) IsListed(all []Backup) bool {
+	return slices.ContainsFunc(all, func(b Backup) bool {
+		return slices.ContainsFunc(b.Parts,
+			func(p Part) bool { return p.Database == o.database && !p.IsCopy })
+	})
+}
+
 // Check returns an error that wraps [ErrNotOwner] unless o owns the history of its database
 // among the backups, which are in the order of [List].
 func (o Owner) Check(all []Backup) error {
@@ -82,11 +91,11 @@ func (o Owner) Check(all []Backup) error {
 	own := slices.DeleteFunc(parts, func(p Part) bool { return p.Database != o.database })
 	if len(own) > 0 {
 		other = o.findOtherDirectory(own)
-	} else {
+	} else if isCopy := o.since.IsZero(); isCopy {
 		other = o.findOtherGeneration(all)
 	}
 	if !other.IsZero() {
-		return fmt.Errorf("%w, which has saved the backup from %s", errCopy,
+		return fmt.Errorf("%w, which has saved the backup from %s", ErrCopy,
 			other.Format(time.RFC3339))
 	}
 	return nil
@@ -120,10 +129,9 @@ func (o Owner) findOtherDirectory(parts []Part) time.Time {
 	return time.Time{}
 }
 
-// findOtherGeneration decides for a member that has no part in the store, such as a new one. It
-// returns the moment of the last backup of its cluster if that is of another generation, and
-// otherwise the zero time. The member then belongs either to a restored copy, or to a cluster that
-// was recovered in place. In the second case the other members save their parts, which admits it.
+// findOtherGeneration decides for a restored member whose parts have been pruned, because the
+// original cluster has replaced it. It returns the moment of the cluster's last backup if that is
+// of another generation, and otherwise the zero time.
 func (o Owner) findOtherGeneration(all []Backup) time.Time {
 	for _, b := range slices.Backward(all) {
 		if b.IsOfCopy() {
@@ -140,4 +148,16 @@ func (o Owner) findOtherGeneration(all []Backup) time.Time {
 		}
 	}
 	return time.Time{}
+}
+
+// admitsCopies reports whether the owner of the backups would keep those of a copy apart. A version
+// before 2.0, whose parts name no directory, would prune and restore them as its own.
+func admitsCopies(all []Backup) bool {
+	for _, b := range slices.Backward(all) {
+		if !b.IsOfCopy() {
+			isOld := func(p Part) bool { return p.Instance == "" && !p.Damaged }
+			return !slices.ContainsFunc(b.Parts, isOld)
+		}
+	}
+	return true
 }

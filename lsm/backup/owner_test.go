@@ -147,6 +147,8 @@ func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
 			}
 			if name == "all files" { // only its age tells such a copy from the original
 				all[0].Parts[0].Moment = time.Now().Add(-time.Minute)
+			} else if _, err := backup.SaveDB(t.Context(), s, copied.db, nil); !errors.Is(err, backup.ErrCopy) {
+				t.Errorf("the original would not keep the backups of a copy apart, but the copy got %v", err)
 			}
 			if err := check(copied.checkpoint()); !errors.Is(err, backup.ErrNotOwner) {
 				t.Errorf("the copy got %v", err)
@@ -155,23 +157,23 @@ func TestOnlyTheOriginalContinuesBackupsThatNameNoDirectory(t *testing.T) {
 	}
 }
 
-func TestNewMemberOfARestoredClusterIsRefused(t *testing.T) {
+// The original cluster has since replaced the member, and pruned its parts.
+func TestRestoredMemberIsACopyAlthoughItsPartsAreGone(t *testing.T) {
 	t.Parallel()
 	member := func(from backup.Source, generation uint64) backup.Source {
 		from.Members, from.Cluster, from.Generation, from.OnlyAsOwner = []string{from.Node}, "X", generation, true
 		return from
 	}
-	s, old, joined := newMemory(), newDatabase(t), newDatabase(t)
-	joined.n = 10
-	mustSave(t, s, member(old.checkpoint(), 0))
-	_, err := backup.Save(t.Context(), s, member(joined.checkpoint(), 1), nil)
-	if !errors.Is(err, backup.ErrNotOwner) {
-		t.Errorf("the new member got %v", err)
+	s, first := newMemory(), newDatabase(t)
+	mustSave(t, s, member(checkpoints(t, 1)[0], 0))
+	restored := first.openAs(first.checkpoint().Dir)
+	if _, err := backup.Save(t.Context(), s, member(restored.checkpoint(), 1), nil); !errors.Is(err, backup.ErrCopy) {
+		t.Errorf("the restored member got %v", err)
 	}
 
-	// If the original itself was recovered, its other members admit the new one.
-	mustSave(t, s, member(old.checkpoint(), 1))
-	mustSave(t, s, member(joined.checkpoint(), 1))
+	// A member that is no copy may have joined after a recovery of the original.
+	first.n = 5
+	mustSave(t, s, member(first.checkpoint(), 1))
 }
 
 // A cluster that is created in the first minutes of a period dates its backup before its directories.

@@ -32,6 +32,8 @@ type backupRow struct {
 	Complete bool `json:"complete"`
 	// History numbers the databases that have backups at the location, from 1.
 	History int `json:"history"`
+	// IsCopy says that a copy of the data has saved the backup beside those of its original.
+	IsCopy bool `json:"copy,omitempty"`
 }
 
 func backupListCommand(env *cli.Env) *cobra.Command {
@@ -69,7 +71,7 @@ of several databases, each backup is marked with the number of its history. See
 		t := env.NewTable("TIMESTAMP", "NODES", "SIZE", "")
 		for _, b := range all {
 			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes(),
-				History: numbers[b.Moment]}
+				History: numbers[b.Moment], IsCopy: b.IsOfCopy()}
 			for _, part := range b.Parts {
 				if !part.Damaged {
 					row.Nodes = append(row.Nodes, part.Node)
@@ -79,6 +81,9 @@ of several databases, each backup is marked with the number of its history. See
 			var notes []string
 			if len(histories) > 1 {
 				notes = append(notes, fmt.Sprint("history ", row.History))
+			}
+			if row.IsCopy {
+				notes = append(notes, "of a copy")
 			}
 
 			row.Complete = len(row.Missing) == 0
@@ -169,8 +174,12 @@ func checkOneHistory(all []backup.Backup, until time.Time, command string) error
 				nodes = append(nodes, display.Escape(p.Node))
 			}
 			at := "--at " + b.Moment.Format(time.RFC3339)
-			lines = append(lines, fmt.Sprintf("  history %d: %s (%s; %s)\n    %s %s", i+1, at,
-				strings.Join(nodes, ", "), display.Bytes(b.Bytes()), command, at))
+			about := strings.Join(nodes, ", ") + "; " + display.Bytes(b.Bytes())
+			if b.IsOfCopy() {
+				about += "; of a copy"
+			}
+			lines = append(lines, fmt.Sprintf("  history %d: %s (%s)\n    %s %s", i+1, at, about,
+				command, at))
 		}
 	}
 

@@ -135,7 +135,7 @@ func (s *backupScheduler) step(ctx context.Context) {
 	delay := pollDelay(now.Sub(s.waiting))
 	// A refusal that lasts needs an operator, and each attempt reads all backups of the location.
 	if errors.Is(err, backup.ErrNotOwner) {
-		delay = max(delay, now.Sub(s.waiting)/2)
+		delay = max(delay, min(now.Sub(s.waiting), now.Sub(period))/2)
 	}
 	if poll := now.Add(delay); poll.Before(s.due) {
 		s.due = poll

@@ -1,6 +1,7 @@
 package status
 
 import (
+	"cmp"
 	"fmt"
 	"maps"
 	"slices"
@@ -23,6 +24,8 @@ type Backup struct {
 	// Last is the moment of the last backup in which this node has seen the parts of all members.
 	Last  *time.Time `json:"last,omitempty"`
 	Error string     `json:"error,omitempty"` // why the last attempt failed, if it did
+	// ErrorURL is the location that Error is about, if that is the one of the schedule.
+	ErrorURL string `json:"error_url,omitempty"`
 
 	// Verified is false if the node runs an older release, in which Last means only that the node
 	// has saved its own part.
@@ -76,7 +79,7 @@ func TakeOverAdvice(command string) string {
 // retryAdvice says what to do about s.Error.
 func (s *Backup) retryAdvice() string {
 	if strings.Contains(s.Error, TakeOverHint) {
-		return TakeOverAdvice("kvd backup " + display.ShellQuote(s.URL))
+		return TakeOverAdvice("kvd backup " + display.ShellQuote(cmp.Or(s.ErrorURL, s.URL)))
 	}
 	return "fix the cause, then run kvd backup to retry"
 }
@@ -96,7 +99,8 @@ func (s *Backup) notices() (all []Notice) {
 		What: fmt.Sprintf("the backup location %s holds the histories of %d different databases",
 			display.Escape(s.URL), s.Histories),
 		Do: "list them with kvd backup ls; if the nodes have lost their data, restore it with " +
-			"kvd restore --at TIME; otherwise use another location, or remove the unwanted " +
+			"kvd restore --at TIME; if they were restored, run kvd backup URL --take-over; " +
+			"otherwise use another location, or remove the unwanted " +
 			"history with kvd backup prune --history TIME --keep 0, and take a backup"})
 }
 
