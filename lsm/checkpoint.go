@@ -218,7 +218,7 @@ func (c *checkpointFiles) addOrigin(dir string) error {
 		return err
 	}
 	c.created = append(c.created, filepath.Join(c.dir, instance.OriginName))
-	return instance.MarkCopy(c.dir, origin)
+	return instance.MarkCopy(c.to, c.dir, origin)
 }
 
 // addMemtable writes the entries of m up to last to an SSTable. It returns nil if there are none.

@@ -70,8 +70,8 @@ func identifyLock(dir string) (id string, created time.Time, err error) {
 }
 
 // MarkCopy records that dir is a copy of origin, which may be unknown. It does not sync dir.
-func MarkCopy(dir string, origin Instance) error {
-	f, err := vfs.OS.Create(filepath.Join(dir, OriginName))
+func MarkCopy(fsys vfs.FS, dir string, origin Instance) error {
+	f, err := fsys.Create(filepath.Join(dir, OriginName))
 	if err != nil {
 		return err
 	}
