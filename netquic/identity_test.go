@@ -10,6 +10,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"kvd/lsm/shellword"
 )
 
 func TestIdentityIsKept(t *testing.T) {
@@ -202,7 +204,8 @@ func TestVerifier(t *testing.T) {
 		}
 		err := v.verify(state(t, other))
 		if !errors.As(err, &mismatch) || mismatch.File != file || mismatch.Want != id.Pin() ||
-			!strings.Contains(err.Error(), "kvd trust "+addr+" "+other.Pin().String()+" --known-nodes "+file) {
+			!strings.Contains(err.Error(), "kvd trust "+shellword.Quote(addr)+" "+other.Pin().String()+
+				" --known-nodes "+shellword.Quote(file)) {
 			t.Error(err)
 		}
 	}

@@ -65,7 +65,8 @@ var withoutData = map[protocol][]string{
 	viaBinary:    {"0x07", "0x0a", "0x0b", "0x10", "0x17", "0x1b", "0x20", "0x21", "0x22"},
 	viaHTTP:      {"get /", "head /", "get /v1/openapi.json", "head /v1/openapi.json"},
 	// Explain and VersionBound report the state of each member, so they need all of them.
-	viaGo: {"close", "explain", "members", "membersorself", "ring", "users", "versionbound"},
+	// A cluster refuses Snapshot.
+	viaGo: {"close", "explain", "members", "membersorself", "ring", "snapshot", "users", "versionbound"},
 }
 
 // operation is one row of the failover matrix.
