@@ -49,7 +49,7 @@ func TestReleasedBackupOfAStandaloneNode(t *testing.T) {
 	checkReleasedValues(t, filepath.Join(dir, "standalone.jsonl"), n, client)
 
 	// The next backup shares tables with the old one, which is then pruned.
-	kvd(t, append([]string{"backup", backup}, client...)...)
+	kvd(t, append([]string{"backup", backup, "--take-over"}, client...)...)
 	kvd(t, "backup", "prune", backup, "--keep", "1")
 	weeksAgo := time.Now().AddDate(0, 0, -14)
 	err := filepath.WalkDir(backup, func(name string, _ fs.DirEntry, err error) error {
