@@ -107,6 +107,8 @@ var upgradeSteps = map[string][]amendment{
 	// A restored copy must take its backup location over.
 	"backup_history": {{"exec kvd node recover --yes\nexec sleep 1\nexec kvd backup store",
 		"exec kvd node recover --yes\nexec sleep 1\nexec kvd backup store --take-over"}},
+	// Its schedule is refused by the location, not suspended; the current script of this name tests that.
+	"backup_drill": {{"env KVD_TLS=tls\n", "skip\n"}},
 	// An export has all siblings. One that may lack data does not get its final name, and ends with an error.
 	"cluster": {{"status 1 kvd export --jsonl all.jsonl", "exec kvd export --jsonl all.jsonl"},
 		{"status 1 kvd export --jsonl -", "exec kvd export --jsonl -"},
