@@ -21,6 +21,10 @@ type ApplicationID = manifest.ApplicationID
 // that versions without application IDs refuse the database with [ErrFormat].
 const ApplicationOnly = manifest.ApplicationOnly
 
+// ApplicationChecked is a bit of an [ApplicationID]. Setting it changes the format of the
+// database's backups, so that versions that restore a backup without checking its ID refuse it.
+const ApplicationChecked ApplicationID = 1 << 55
+
 // ApplicationID returns the ID most recently set by [DB.SetApplicationID]. A checkpoint or a
 // salvaged database inherits the ID of its source.
 //

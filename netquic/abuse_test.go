@@ -167,7 +167,7 @@ func testSlowReader(t *testing.T) {
 
 func TestWrongProtocol(t *testing.T) {
 	s := serve(t, echo{true}, Options{})
-	for i, protocols := range [][]string{{"kvd-client/9"}, {"h3", "kvd-peer/1"}, nil} {
+	for i, protocols := range [][]string{{"kvd-client/9"}, {"h3", peerProtocol}, nil} {
 		if _, err := rawDial(t, s, protocols...); err == nil {
 			t.Errorf("%v accepted", protocols)
 		}

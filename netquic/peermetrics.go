@@ -91,7 +91,7 @@ func (p *Peers) Status() []PeerStatus {
 
 		if l := pr.current.Load(); l != nil {
 			st.Connected = true
-			if c := l.receiver; c != nil && !c.isDialed {
+			if c := l.receiver; !c.isDialed {
 				st.Addr = c.remoteAddr()
 			}
 			st.RTT = l.qc.ConnectionStats().SmoothedRTT

@@ -52,7 +52,7 @@ func testRefusalIsToldOnce(t *testing.T) {
 func TestRejectionOmitsUnverifiedName(t *testing.T) {
 	n, dir, _ := lonely(t, Options{})
 	knock := func(cert tls.Certificate) {
-		if qc, err := briefPeer(t, n.s, PeerProtocol, cert); err == nil {
+		if qc, err := briefPeer(t, n.s, peerProtocol, cert); err == nil {
 			<-qc.Context().Done()
 		}
 	}

@@ -183,7 +183,7 @@ func (j *job) callHandler() []byte {
 	}
 	// A timed request (see arrival.go) has a deadline here that is slightly earlier than the
 	// caller's. This status lets the client report its own timeout instead of the handler's error.
-	// Older clients do not know it.
+	// It is not part of the basic Protocol.
 	if j.stream.conn.isTimed && j.ctx.Err() == context.DeadlineExceeded {
 		return appendStatus(head[:0], j.id, statusTimedOut)
 	}

@@ -53,7 +53,7 @@ func (p peerClaim) encode() []byte {
 	return b
 }
 
-// decodeClaim returns nil for a node that made no claim: it runs an older version.
+// decodeClaim returns nil for a node that made no valid claim.
 func decodeClaim(b []byte) *peerClaim {
 	d := wire.Decode(b)
 	flags := d.Byte()

@@ -24,7 +24,7 @@ func (c *Cluster) newScheduler() *background.Scheduler {
 
 // schedule hands w to the scheduler if it is background work, unless the scheduler's queue is full.
 // If it returns false, w does not yield, so any goroutine may execute it.
-func (c *Cluster) schedule(w *Work) bool {
+func (c *Cluster) schedule(w *replica.Work) bool {
 	class, isBackground := backgroundClass(w)
 	if !isBackground {
 		return false
@@ -37,7 +37,7 @@ func (c *Cluster) schedule(w *Work) bool {
 }
 
 // logBackgroundError logs the error of w if the core works around it without reporting it.
-func (c *Cluster) logBackgroundError(w *Work) {
+func (c *Cluster) logBackgroundError(w *replica.Work) {
 	_, isIOError := errors.AsType[*fs.PathError](w.Result.Err)
 	switch {
 	case w.Kind == replica.WorkIngest:
@@ -56,7 +56,7 @@ func (c *Cluster) logBackgroundError(w *Work) {
 // backgroundClass returns the class in which w is scheduled. Work for which a client may be
 // waiting, such as the recovery of acceptors without a quorum, is not background work. w.For names
 // the operation that has submitted w. Package background describes the classes.
-func backgroundClass(w *Work) (class background.Class, isBackground bool) {
+func backgroundClass(w *replica.Work) (class background.Class, isBackground bool) {
 	switch w.For {
 	case env.ForPull:
 		return background.Transfer, true

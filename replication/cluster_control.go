@@ -10,13 +10,13 @@ import (
 
 // controlQueue passes events to the goroutine that changes the topology. Planning or applying one
 // takes milliseconds, for which neither the reader of a peer's requests nor a syncer should stop.
-type controlQueue chan Event
+type controlQueue chan env.Event
 
 // controlQueueLength is small, because each message may hold a topology.
 const controlQueueLength = 32
 
 // tryAdd queues an event that later ones may overtake. It returns false if the queue is full.
-func (q controlQueue) tryAdd(e Event) bool {
+func (q controlQueue) tryAdd(e env.Event) bool {
 	select {
 	case q <- e:
 		return true
@@ -30,7 +30,7 @@ func (q controlQueue) tryAdd(e Event) bool {
 // the later messages of the same peer.
 func (q controlQueue) tryAddVote(from ring.NodeID, msg []byte) bool {
 	return len(msg) > 0 && env.Kind(msg[0]) == env.MsgRegister &&
-		q.tryAdd(Event{Kind: EventMessage, From: from, Message: bytes.Clone(msg)})
+		q.tryAdd(env.Event{Kind: env.EventMessage, From: from, Message: bytes.Clone(msg)})
 }
 
 func (c *Cluster) controlLoop(ctx context.Context) {

@@ -19,7 +19,7 @@ const (
 // send queue. The protocols repeat or tolerate the loss of every message except a forwarded request
 // and its response: a write must not be forwarded twice, so it would time out with an unknown
 // outcome. These two therefore wait for room, for as long as the peer is connected.
-func (c *Cluster) sendRefused(e *Effect) {
+func (c *Cluster) sendRefused(e *env.Effect) {
 	if kind := env.Kind(e.Message[0]); kind != env.MsgForward && kind != env.MsgForwarded {
 		return
 	}

@@ -59,7 +59,7 @@ func (m *workMemory) weigh(size int) int64 { return min(workCopies*int64(size), 
 // admit reserves the values of a peer's write or of a Paxos Accept, and reports whether they fit.
 // Other writes need no reservation. Until they are in the WAL, their request is in flight and holds
 // their memory. Afterward, the buffer of the WAL limits those that await a sync.
-func (m *workMemory) admit(w *Work) bool {
+func (m *workMemory) admit(w *replica.Work) bool {
 	if w.For != env.ForPeerWrite && w.For != env.ForPaxos {
 		return true
 	}
@@ -75,7 +75,7 @@ func (m *workMemory) admit(w *Work) bool {
 }
 
 // admitResult reserves the result of a read that must wait for a sync, and reports whether it fits.
-func (m *workMemory) admitResult(w *Work) bool {
+func (m *workMemory) admitResult(w *replica.Work) bool {
 	size, isRead := replica.ReadBytes(w)
 	if !isRead {
 		return true
@@ -90,13 +90,13 @@ func (m *workMemory) admitResult(w *Work) bool {
 }
 
 // setRefused replaces the result of w with err.
-func (m *workMemory) setRefused(w *Work, err error) {
+func (m *workMemory) setRefused(w *replica.Work, err error) {
 	m.memory.CountRefusal()
 	w.Result = replica.Result{Err: err}
 }
 
 // finish releases what has been reserved for w, if anything.
-func (m *workMemory) finish(w *Work) {
+func (m *workMemory) finish(w *replica.Work) {
 	if n := replica.SetReserved(w, 0); n > 0 {
 		m.queued.Remove(n)
 	}
@@ -111,7 +111,7 @@ func (m *workMemory) wait() {
 
 // doWithinBudget executes w. Work on large objects that has to wait for its share of the memory
 // gets a goroutine of its own, so that it does not delay small Work.
-func (c *Cluster) doWithinBudget(w *Work) {
+func (c *Cluster) doWithinBudget(w *replica.Work) {
 	m := &c.workMemory
 	// A limit of 0 means that the node has no budget.
 	if m.limit == 0 {
@@ -165,7 +165,7 @@ func (c *Cluster) doWithinBudget(w *Work) {
 }
 
 // refuse fails w, which has not been executed, for lack of memory.
-func (c *Cluster) refuse(w *Work, err error) {
+func (c *Cluster) refuse(w *replica.Work, err error) {
 	c.workMemory.setRefused(w, err)
 	c.complete(w, false) // false: there is nothing to sync
 }

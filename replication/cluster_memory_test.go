@@ -28,7 +28,7 @@ type slowReplica struct {
 	memory    *budget.Memory
 	peer      ring.NodeID
 	resume    func()
-	submitted []weak.Pointer[Work]
+	submitted []weak.Pointer[replica.Work]
 }
 
 var (
@@ -66,7 +66,7 @@ func newSlowReplica(t *testing.T, valueBytes int) *slowReplica {
 	return r
 }
 
-func paxosWork(from ring.NodeID, m cas.Message) *Work {
+func paxosWork(from ring.NodeID, m cas.Message) *replica.Work {
 	m.Round = slowRound
 	w := replica.NewPaxosWork(slowPart, &m)
 	w.For, w.From = env.ForPaxos, from
@@ -74,7 +74,7 @@ func paxosWork(from ring.NodeID, m cas.Message) *Work {
 }
 
 // submit executes w as far as that is possible without a sync.
-func (r *slowReplica) submit(w *Work) {
+func (r *slowReplica) submit(w *replica.Work) {
 	r.submitted = append(r.submitted, weak.Make(w))
 	s, shard := r.newStepBatch(), env.ShardOf(slowPart)
 	s.Post(shard, func() { r.core.Shards[shard].Env.Do(w) })
@@ -107,15 +107,17 @@ func (r *slowReplica) wantNothingHeldAfterSync(t *testing.T) {
 // The other replicas are a quorum, so the slowest one receives reads as fast as they are served.
 func TestReadsThatAwaitASyncStayWithinTheBudget(t *testing.T) {
 	testform.Slow(t)
-	learn := func(from ring.NodeID) *Work { return paxosWork(from, cas.Message{Kind: cas.Learn, Key: slowKey}) }
-	syncedRead := func(from ring.NodeID) *Work {
-		w := &Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, Part: slowPart, Key: slowKey}
+	learn := func(from ring.NodeID) *replica.Work {
+		return paxosWork(from, cas.Message{Kind: cas.Learn, Key: slowKey})
+	}
+	syncedRead := func(from ring.NodeID) *replica.Work {
+		w := &replica.Work{Kind: replica.WorkRead, For: env.ForPeerRead, From: from, Part: slowPart, Key: slowKey}
 		replica.SetSynced(w)
 		return w
 	}
 	for _, c := range []struct {
 		name       string
-		read       func(from ring.NodeID) *Work
+		read       func(from ring.NodeID) *replica.Work
 		valueBytes int
 	}{
 		{"learn", learn, testValueBytes},

@@ -60,11 +60,11 @@ func (c *Cluster) runInParallel(s *stepBatch, n int) {
 // peer is sent a topology only once, and rejects messages that depend on it until it has arrived.
 // It therefore cannot wait for the end of the batch, or the messages of another goroutine could
 // overtake it.
-func (c *Cluster) sendTopologies(effects []Effect) {
+func (c *Cluster) sendTopologies(effects []env.Effect) {
 	for i := range effects {
-		if e := &effects[i]; e.Kind == EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
+		if e := &effects[i]; e.Kind == env.EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
 			c.options.Send(e.To, e.Class, e.Message)
-			*e = Effect{}
+			*e = env.Effect{}
 		}
 	}
 }

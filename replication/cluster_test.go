@@ -402,7 +402,7 @@ func TestLateOrExcessRequestsAreNotStarted(t *testing.T) {
 
 	busy := newMember(t, nil, ClusterOptions{Placement: fixture.Placement(3, 3, 0)})
 	for range workQueue/2 + 1 { // the node is not running, so the queue is not drained
-		busy.enqueue(&Work{})
+		busy.enqueue(&replica.Work{})
 	}
 	if busy.Starts(req) {
 		t.Error("the node starts requests although its work queue is long")

@@ -26,15 +26,15 @@ const (
 )
 
 // staysInBatch reports whether Work that Replica.TryDo has declined goes to the readers.
-func staysInBatch(w *Work) bool {
+func staysInBatch(w *replica.Work) bool {
 	_, isBackground := backgroundClass(w)
 	return overlapsReads && replica.IsUncached(w) && !isBackground
 }
 
 // enqueueUncached hands all to the readers, or to the workers if the readers are far behind.
-func (c *Cluster) enqueueUncached(all []*Work) {
+func (c *Cluster) enqueueUncached(all []*replica.Work) {
 	for chunk := range slices.Chunk(all, maxUncachedBatch) {
-		batch := make([]*Work, 0, len(chunk))
+		batch := make([]*replica.Work, 0, len(chunk))
 		for _, w := range chunk {
 			if c.workMemory.admit(w) {
 				batch = append(batch, w)
@@ -67,7 +67,7 @@ func (c *Cluster) readLoop(ctx context.Context) {
 
 // doUncached executes a batch. Work that would still block, for example for an object store or in a
 // write stall, goes to the workers, so that it does not delay the rest.
-func (c *Cluster) doUncached(batch []*Work) {
+func (c *Cluster) doUncached(batch []*replica.Work) {
 	now := time.Since(c.born)
 	timely := batch[:0]
 	for _, w := range batch {

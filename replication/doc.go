@@ -52,10 +52,9 @@
 // [Node] and [Cluster] are safe for concurrent use. They do not own the database; close it after
 // the transport and [Cluster.Run] have stopped.
 //
-// The logic of a cluster member is a deterministic state machine, [Core], which is not safe for
-// concurrent use. [Core.Step] takes an [Event] and returns the [Effect] values to perform. Cluster
-// drives the core and runs its storage operations on a [Replica]. Programs need these types only to
-// simulate a cluster.
+// The logic of a cluster member is a deterministic state machine, the core, which is not safe for
+// concurrent use. It takes events and returns the effects to perform. Cluster drives the core and
+// runs its storage operations.
 //
 // # Errors
 //
@@ -77,6 +76,5 @@
 // of the voters and then replaces that reference, and members fetch them from any peer. A member
 // that knows of newer users but has not received them within 2 seconds refuses all users until it
 // has. An administrative change is authorized again when it commits; a forced recovery uses the
-// latest users that a surviving member knows. In an upgraded cluster without a linearizable bucket,
-// adding the first user makes the members report briefly that they are catching up.
+// latest users that a surviving member knows.
 package replication

@@ -39,7 +39,7 @@ func BenchmarkEmpty(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer db.Close()
-	r, err := replica.Open("n1", EngineStore{DB: db}, fixture.Placement(3, 3, 0), 1,
+	r, err := replica.Open("n1", replica.EngineStore{DB: db}, fixture.Placement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)
@@ -51,7 +51,8 @@ func BenchmarkEmpty(b *testing.B) {
 	}
 	afterLoading(b, db)
 	emptied := 0
-	for w := (&Work{Kind: replica.WorkPurgeExpired, Due: replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
+	for w := (&replica.Work{Kind: replica.WorkPurgeExpired,
+		Due:   replica.NewExpiryCursor(time.Hour.Milliseconds(), false),
 		Limit: repair.MaxSweepEntries}); !w.Due.IsDone(); {
 		if r.Do(w); w.Result.Err != nil {
 			b.Fatal(w.Result.Err)

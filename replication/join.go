@@ -24,7 +24,7 @@ func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
 		return true, db.Apply(&b, lsm.Sync)
 	}
 	if _, err = standalone.ClaimForCluster(db, self); err == nil {
-		err = EngineStore{DB: db}.Sync(lsm.Sync)
+		err = replica.EngineStore{DB: db}.Sync(lsm.Sync)
 	}
 	return isEmpty, err
 }

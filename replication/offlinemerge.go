@@ -8,6 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/internal/member/offlinemerge"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -45,7 +46,7 @@ func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 		}
 
 		self, topology, err := StoredCluster(db)
-		member := &offlinemerge.Source{Store: EngineStore{DB: db}, Self: self}
+		member := &offlinemerge.Source{Store: replica.EngineStore{DB: db}, Self: self}
 		if err == nil && topology != nil {
 			member.Place, err = topology.Placement()
 		}

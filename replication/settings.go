@@ -16,8 +16,7 @@ func (c *Cluster) Settings() ring.Settings {
 	return c.core.Topology.Manager.Settings()
 }
 
-// Configure changes cluster-wide settings; an empty value removes one. The first setting is refused
-// while a member is down or runs a version that cannot read it.
+// Configure changes cluster-wide settings; an empty value removes one.
 func (c *Cluster) Configure(ctx context.Context, changes ring.Settings) error {
 	change, err := json.Marshal(ring.Change{Do: ring.Configure, Settings: changes})
 	if err != nil {

@@ -17,7 +17,7 @@ const maxOverflowWait = 100 * time.Millisecond
 // doOverflow executes w when the workers' queue is full. The caller waits, which applies
 // backpressure, but not for a disk that hangs: it may be the goroutine that gossips or enforces
 // deadlines. Once the stall is detected, Replica.TryDo refuses further work.
-func (c *Cluster) doOverflow(w *Work) {
+func (c *Cluster) doOverflow(w *replica.Work) {
 	done := make(chan struct{})
 	go func() {
 		c.do(w)
@@ -34,7 +34,7 @@ var errQueuedTooLong = fmt.Errorf("%w: the deadline passed while the request wai
 	wire.ErrOverloaded)
 
 // doUnlessLate executes Work that has waited in a queue, unless its request has timed out.
-func (c *Cluster) doUnlessLate(w *Work) {
+func (c *Cluster) doUnlessLate(w *replica.Work) {
 	if !replica.IsPastDeadline(w, time.Since(c.born)) {
 		c.do(w)
 		return

@@ -53,7 +53,7 @@ type standaloneClock struct {
 func (k *standaloneClock) read() replica.ExpiryClock {
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	now := Instant{Since: time.Since(k.started), WallMillis: time.Now().UnixMilli()}
+	now := env.Instant{Since: time.Since(k.started), WallMillis: time.Now().UnixMilli()}
 	k.clocks.Observe(now)
 	c := replica.ExpiryClock{Uptime: now.Since.Milliseconds(), Now: now.WallMillis}
 	if now.Since >= k.clocks.Steady+env.ClockGrace {

@@ -43,7 +43,7 @@ func benchReplica(b *testing.B) *replica.Replica {
 		b.Fatal(err)
 	}
 	b.Cleanup(func() { _ = db.Close() })
-	r, err := replica.Open("n1", EngineStore{DB: db}, fixture.Placement(3, 3, 0), 1,
+	r, err := replica.Open("n1", replica.EngineStore{DB: db}, fixture.Placement(3, 3, 0), 1,
 		func([]byte) version.Policy { return version.KeepSiblings })
 	if err != nil {
 		b.Fatal(err)
@@ -84,7 +84,7 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 	go func() {
 		defer close(pages)
 		for more, next := true, []byte(nil); more; {
-			w := &Work{Kind: replica.WorkReadMissing, Part: 1, Lower: next, Limit: repair.PullAhead}
+			w := &replica.Work{Kind: replica.WorkReadMissing, Part: 1, Lower: next, Limit: repair.PullAhead}
 			source.Do(w)
 			if w.Result.Err != nil {
 				b.Error(w.Result.Err)
@@ -106,7 +106,7 @@ func copyPartition(b *testing.B, source, target *replica.Replica) (total int) {
 		}
 	}()
 	for page := range pages {
-		w := &Work{Kind: replica.WorkMergePage, Part: ring.Partition(1), Entries: page}
+		w := &replica.Work{Kind: replica.WorkMergePage, Part: ring.Partition(1), Entries: page}
 		target.Do(w)
 		if w.Result.Err != nil {
 			b.Error(w.Result.Err)

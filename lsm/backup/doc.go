@@ -64,8 +64,9 @@
 // corrupt, so that later parts do not reuse it.
 //
 // The random suffix ensures that a file's object name is never reused. A part is in JSON Lines
-// format, with a header line followed by one line per file. Keys are base64-encoded. The lines in
-// this example are wrapped for display:
+// format, with a header line followed by one line per file. Keys are base64-encoded. The field
+// format is 2 if the application ID has the bit lsm.ApplicationChecked, and otherwise 1.
+// The lines in this example are wrapped for display:
 //
 //	{"format":1,"moment":"2026-12-24T06:00:00Z","node":"n1","members":["n1","n2"],
 //	 "database":"5f1c02a7d83e9b46","whose":7451606215803872875,"kvd":"1.0","files":3,

@@ -22,7 +22,7 @@ const (
 	Accepted  Kind = 6
 	Confirm   Kind = 7 // checks that Round is still the promised round
 	Confirmed Kind = 8
-	Compare   Kind = 9 // requests the Merkle root of the partition; older releases reject it
+	Compare   Kind = 9 // requests the Merkle root of the partition
 	Compared  Kind = 10
 )
 

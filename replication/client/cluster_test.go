@@ -2,6 +2,7 @@ package client
 
 import (
 	"context"
+	"encoding/binary"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,6 +12,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/replication/internal/sender"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"
@@ -104,7 +106,11 @@ func servesAll(ring []byte) func(op wire.Op) []byte {
 		case wire.KindRead:
 			return wire.AppendReadAnswer(nil, &op, &version.Object{}, 0, 1, nil)
 		}
-		return wire.AppendWriteAnswer(nil, nil, 1, 1, op.Key, nil)
+		written := wire.AppendWriteAnswer(nil, nil, 1, 1, op.Key, nil)
+		if op.Ceiling != 0 {
+			return sender.AppendClock(written, time.Now().UnixMilli())
+		}
+		return written
 	}
 }
 
@@ -301,7 +307,11 @@ func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 		case op.Part > 1:
 			return nil
 		}
-		return wire.AppendPageEnd(wire.AppendPair([]byte{byte(wire.StatusOK)}, []byte("k"), nil, false), nil)
+		page := []byte{byte(wire.StatusOK)}
+		if op.LastPart != 0 { // the span ends in its first partition
+			page = binary.LittleEndian.AppendUint16(page, uint16(op.Part))
+		}
+		return wire.AppendPageEnd(wire.AppendPair(page, []byte("k"), nil, true), nil)
 	}
 	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: serve}, "b": {answer: serve}}, "a")
 	stop, seen := errors.New("stop"), 0

@@ -162,7 +162,7 @@ func (c *ClusterClient) hasDigest(ctx context.Context, r *wire.Ring, addr string
 	}
 
 	// The request only reads, so it may be abandoned (true) if the node falls silent.
-	body, err := c.callIfSupported(ctx, wire.DeadlineOf(ctx, c.Timeout), conn, &op,
-		sender.ReadTimeout, true)
+	body, err := c.callOnce(ctx, wire.DeadlineOf(ctx, c.Timeout), conn, &op, sender.ReadTimeout,
+		true)
 	return err == nil && bytes.Equal(body, want.AppendTo(nil))
 }

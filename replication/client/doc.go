@@ -127,8 +127,8 @@
 //   - [ErrBadRequest]: for example, the level exceeds the number of replicas, the causal context
 //     belongs to another key or cluster, or Client.Scan was sent to a cluster. [BatchError],
 //     [ErrCrossTag], [ErrTxnTooLarge] and ErrTxnUnsupported match it.
-//   - [ErrTxnUnsupported]: the feature level is too low. Upgrade and start all nodes, and release
-//     any hold on the level.
+//   - [ErrTxnUnsupported]: the cluster has not reached the feature level of transactions. Upgrade
+//     and start all nodes.
 //   - [ErrNoNumber], [ErrOverflow]: the value is not an integer, or the sum does not fit in 64
 //     bits.
 //   - [ErrIdempotencyKeyReused]: a different request has used the idempotency key.

@@ -100,16 +100,15 @@ func isOtherCopy(known, r *wire.Ring) bool {
 }
 
 // onlyOneIsRestored reports whether one ring comes from a restored copy and the other from the
-// original cluster. An older version, which has no Generation, does not say which it is. Nodes that
-// are connected to each other are one cluster, as when an empty node runs beside restored ones.
+// original cluster. Nodes that are connected to each other are one cluster, as when an empty node
+// runs beside restored ones.
 func onlyOneIsRestored(a, b *wire.Ring) bool {
 	isConnected := func(from, to *wire.Ring) bool {
 		return slices.ContainsFunc(from.Members, func(m wire.RingMember) bool {
 			return m.ID == to.Self && m.Connected && m.Incarnation == to.Incarnation(to.Self)
 		})
 	}
-	return a.Restored != b.Restored && a.Generation != nil && b.Generation != nil &&
-		!(isConnected(a, b) && isConnected(b, a))
+	return a.Restored != b.Restored && !(isConnected(a, b) && isConnected(b, a))
 }
 
 // checkSeeds fails if two seeds disagree. The client cannot know which of them is meant.

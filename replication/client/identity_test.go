@@ -60,7 +60,7 @@ func TestClientDoesNotFollowRingIntoAnotherCluster(t *testing.T) {
 		usesA bool
 	}{
 		"same cluster":          {func(_, _ *wire.Ring) {}, true},
-		"older version":         {func(a, _ *wire.Ring) { a.Generation = nil }, true},
+		"no generation":         {func(a, _ *wire.Ring) { a.Generation = nil }, true},
 		"recovered since":       {func(a, _ *wire.Ring) { *a.Generation = 6 }, true},
 		"restarted since":       {func(a, _ *wire.Ring) { a.Members[0].Incarnation = 9 }, true},
 		"bootstrapped again":    {func(a, _ *wire.Ring) { a.Cluster = "2" }, false},
@@ -100,17 +100,12 @@ func TestClientRefusesSeedsOfTwoClusters(t *testing.T) {
 }
 
 func TestClientAcceptsSeedsOfOnePartlyRestoredCluster(t *testing.T) {
-	for name, edit := range map[string]func(a, b *wire.Ring){
-		"a runs an older version": func(a, b *wire.Ring) { a.Generation, b.Restored = nil, true },
-		"a started empty": func(a, b *wire.Ring) {
+	synctest.Test(t, func(t *testing.T) {
+		c, _ := twoNodes(t, func(a, b *wire.Ring) { // a has started empty
 			a.Members[1].Connected, b.Members[0].Connected, b.Restored = true, true, true
-		},
-	} {
-		synctest.Test(t, func(t *testing.T) {
-			c, _ := twoNodes(t, edit, "a", "b")
-			if _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); err != nil {
-				t.Errorf("%s: %v", name, err)
-			}
-		})
-	}
+		}, "a", "b")
+		if _, err := c.Put(t.Context(), []byte("k"), nil, WriteOptions{}); err != nil {
+			t.Error(err)
+		}
+	})
 }

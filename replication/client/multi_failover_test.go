@@ -80,7 +80,7 @@ func ringWithAttempts(t *testing.T) []byte {
 	if err := json.Unmarshal(scriptedRing(1, "a", "b")[1:], &r); err != nil {
 		t.Fatal(err)
 	}
-	r.TakesAttempts, r.Buckets, r.WallMillis = true, "atomic=linearizable", time.Now().UnixMilli()
+	r.Buckets, r.WallMillis = "atomic=linearizable", time.Now().UnixMilli()
 	text, _ := json.Marshal(r)
 	return append([]byte{byte(wire.StatusOK)}, text...)
 }

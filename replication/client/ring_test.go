@@ -164,15 +164,26 @@ func TestFinalErrorIsNotRetried(t *testing.T) {
 	}
 }
 
-// A cluster request to a standalone node fails without retries.
+// A request that a standalone node cannot execute fails without retries. Version 1.2 has no snapshots.
 func TestStandaloneNodeReturnsErrNoCluster(t *testing.T) {
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(wire.Op) []byte {
-		return wire.AppendError(nil, &wire.MessageError{Kind: wire.KindRing, Reason: "unknown kind"}, false)
-	}}}, "a")
+	c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return unknownKindNode{}, nil }, nil)
+	defer c.Close()
 	c.Timeout = time.Hour
-	if _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); !errors.Is(err, ErrNoCluster) {
-		t.Errorf("%v", err)
+	if _, err := c.Members(t.Context(), nil, false); !errors.Is(err, ErrNoCluster) {
+		t.Errorf("Members: %v", err)
 	}
+	if _, err := c.Snapshot(t.Context(), nil, nil); !errors.Is(err, ErrNoCluster) {
+		t.Errorf("Snapshot: %v", err)
+	}
+}
+
+// unknownKindNode rejects every request as unknown.
+type unknownKindNode struct{}
+
+func (unknownKindNode) Close() error { return nil }
+
+func (unknownKindNode) Call(_ context.Context, req, dst []byte) ([]byte, error) {
+	return wire.AppendError(dst, &wire.MessageError{Kind: wire.Kind(req[0]), Reason: "unknown kind"}, false), nil
 }
 
 // Routing a request does not examine every member of a large cluster.

@@ -53,7 +53,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 			left -= count
 		}
 
-		return c.scanParts(ctx, r, parts, lower, upper, left, o, func(key []byte, v Values) error {
+		return c.scanParts(ctx, parts, lower, upper, left, o, func(key []byte, v Values) error {
 			err := fn(key, v)
 			if err == nil {
 				next = append(append(next[:0], order), key...)

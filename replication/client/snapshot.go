@@ -3,6 +3,7 @@ package client
 import (
 	"bytes"
 	"context"
+	"errors"
 	"time"
 
 	"kvd/replication/ring"
@@ -17,7 +18,6 @@ import (
 // continue on newer data.
 type Snapshot struct {
 	c            *ClusterClient
-	ring         *wire.Ring
 	handle       wire.SnapshotHandle
 	lower, upper []byte
 
@@ -29,8 +29,8 @@ type Snapshot struct {
 const releaseTimeout = 2 * time.Second
 
 // Snapshot takes a snapshot for reading the keys in [lower, upper). It lasts until Close is called
-// or ctx is done. It returns ErrNoCluster if the node runs a version without snapshots. A cluster
-// has none, and rejects the request.
+// or ctx is done. It returns ErrNoCluster if the node runs version 1.2, which has no snapshots. A
+// cluster has none either, and rejects the request.
 func (c *ClusterClient) Snapshot(ctx context.Context, lower, upper []byte) (*Snapshot, error) {
 	r, err := c.currentRing(ctx, wire.DeadlineOf(ctx, c.Timeout))
 	if err != nil {
@@ -42,6 +42,9 @@ func (c *ClusterClient) Snapshot(ctx context.Context, lower, upper []byte) (*Sna
 		open.Upper = append(bytes.Clone(lower), 0)
 	}
 	body, err := c.call(ctx, open.Op())
+	if r.Alone && errors.Is(wire.Cause(err), errors.ErrUnsupported) {
+		return nil, errors.Join(ErrNoCluster, err)
+	}
 	if err != nil {
 		return nil, err
 	}
@@ -50,7 +53,7 @@ func (c *ClusterClient) Snapshot(ctx context.Context, lower, upper []byte) (*Sna
 		return nil, err
 	}
 
-	s := &Snapshot{c: c, ring: r, handle: lease.Handle, lower: bytes.Clone(lower),
+	s := &Snapshot{c: c, handle: lease.Handle, lower: bytes.Clone(lower),
 		upper: bytes.Clone(upper), released: make(chan struct{})}
 	ctx, s.stop = context.WithCancel(ctx)
 	go s.hold(ctx, lease.Period)
@@ -87,7 +90,7 @@ func (s *Snapshot) Close() {
 func (s *Snapshot) Scan(ctx context.Context, fn func(key []byte, v Values) error) error {
 	all := []ring.Partition{wire.AllKeys}
 	o := ReadOptions{WithRecords: true}
-	return s.c.scanWith(ctx, s.callPage, s.ring, all, s.lower, s.upper, 0, o, fn)
+	return s.c.scanWith(ctx, s.callPage, all, s.lower, s.upper, 0, o, fn)
 }
 
 // callPage is the pageFunc of a snapshot.

@@ -53,12 +53,11 @@ func (c *ClusterClient) forgetStandalone() {
 	})
 }
 
-// explainStandalone translates the error of a standalone node that does not support a request.
-// Either the node runs an older version, or it has been converted to a cluster since r was fetched.
-// Other errors are returned unchanged.
-func (c *ClusterClient) explainStandalone(ctx context.Context, deadline time.Time, r *wire.Ring,
+// explainConversion returns errConverted if a request has failed with err because the standalone
+// node that r describes has become a member since. Otherwise it returns err.
+func (c *ClusterClient) explainConversion(ctx context.Context, deadline time.Time, r *wire.Ring,
 	err error) error {
-	if !r.Alone || !sender.IsUnsupported(err) {
+	if !r.Alone || !sender.IsRejectedAsMalformed(err) {
 		return err
 	}
 	c.forgetStandalone()
@@ -66,5 +65,5 @@ func (c *ClusterClient) explainStandalone(ctx context.Context, deadline time.Tim
 	if r, fetchErr := c.awaitRing(ctx, deadline, false); fetchErr == nil && !r.Alone {
 		return errConverted
 	}
-	return errors.Join(ErrNoCluster, err)
+	return err
 }

@@ -12,7 +12,7 @@ import (
 )
 
 var errNoVersionBound = errors.New("too few members have reported their key versions; they are " +
-	"unreachable, are catching up, or run an older version")
+	"unreachable or are catching up")
 
 // VersionBound returns a number that is at least every version that a linearizable key had before
 // the call, even if the key has been deleted. With an error, the number covers only the members

@@ -15,8 +15,8 @@ const continues = 0x80
 //	e8 07      1000
 //	e8 87 00   1000, hidden
 //
-// Versions below the feature level ring.LRUCaches accept a number only in its shortest form, so
-// they refuse such a value instead of misreading it.
+// Releases without hidden expiry times accept a number only in its shortest form, so they refuse
+// such a value instead of misreading it.
 func AppendExpiry(dst []byte, at uint64, isHidden bool) []byte {
 	dst = binary.AppendUvarint(dst, at)
 	if isHidden {

@@ -32,7 +32,6 @@ const (
 	Buckets  Verb = "buckets" // replace the bucket rules
 	Bucket   Verb = "bucket"  // set the rule of one bucket
 	Holding  Verb = "holding" // a query: count what the receiving node stores in a bucket
-	Raise    Verb = "raise"   // raise the feature level to Level
 	Grow     Verb = "grow"    // convert a standalone node to Node, a cluster's first member
 	// Configure changes cluster-wide settings.
 	Configure Verb = "configure"
@@ -74,8 +73,7 @@ type Change struct {
 	Lost   []NodeID `json:"lost,omitempty"`   // Recover: the members to declare dead
 	Voters []NodeID `json:"voters,omitempty"` // Recover: the new voters; empty: automatic
 
-	// Level is the feature level that the joining node supports (Join), or that all members support
-	// (Raise). For Configure, the node that proposes the change sets it, to raise the level too.
+	// Level is the highest feature level that the joining node supports (Join, Replace).
 	Level uint64 `json:"level,omitempty"`
 
 	// Caller must be an administrator among the users of the topology on which the change commits.
@@ -108,7 +106,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 		Join: (*Topology).join, Drain: (*Topology).drain, Remove: (*Topology).remove,
 		Replace: (*Topology).replace, Set: (*Topology).set, Replicas: (*Topology).setReplicas,
 		Pause: (*Topology).pause, Resume: (*Topology).pause, Abort: (*Topology).abort,
-		Buckets: (*Topology).setRules, Bucket: (*Topology).setRule, Raise: (*Topology).raiseLevel,
+		Buckets: (*Topology).setRules, Bucket: (*Topology).setRule,
 		Configure: (*Topology).configure,
 	}
 

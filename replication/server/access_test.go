@@ -136,7 +136,7 @@ func adminSamples(dir string) []sample {
 		{needs: admin, req: users(wire.UsersRequest{Name: "reader"})},
 	}
 	for _, verb := range []ring.Verb{ring.Join, ring.Drain, ring.Remove, ring.Replace, ring.Set, ring.Replicas,
-		ring.Pause, ring.Resume, ring.Abort, ring.Buckets, ring.Bucket, ring.Holding, ring.Raise, ring.Grow,
+		ring.Pause, ring.Resume, ring.Abort, ring.Buckets, ring.Bucket, ring.Holding, ring.Grow,
 		ring.Configure, ring.Recover, "unknown"} {
 		change, _ := json.Marshal(ring.Change{Do: verb, Node: "n1", Replicas: 1, Bucket: "b", Rule: "lww"})
 		op := wire.Op{Kind: wire.KindMembers, Change: change, OnlyPlan: true}

@@ -95,7 +95,7 @@ func (c *memberStartup) membersAmong(ctx context.Context, own wire.Ring,
 		if r == nil || r.Cluster != own.Cluster || r.Restored != own.Restored {
 			continue
 		}
-		if r.Generation == nil || *r.Generation == *own.Generation { // older versions omit it
+		if r.Generation != nil && *r.Generation == *own.Generation {
 			found[string(r.Self)] = addrs[i]
 		}
 	}
@@ -169,10 +169,8 @@ func isSameProcess(a, b *wire.Ring) bool {
 		a.Incarnation(a.Self) == b.Incarnation(b.Self)
 }
 
-// recordAddress makes one attempt to change the address. A peer that runs an older version sends
-// its responses to the recorded address, where this node would not receive them. The node therefore
-// asks another member to make the change. It asks only one that has admitted it as a peer, which no
-// member does for a copy.
+// recordAddress makes one attempt to change the address. The node asks another member to make the
+// change, and only one that has admitted it as a peer, which no member does for a copy.
 func (c *memberStartup) recordAddress(ctx context.Context, n *servedNode, own *wire.Ring) error {
 	disk, err := c.db.DiskNumber()
 	if err != nil {

@@ -15,9 +15,7 @@ import (
 //
 // A marker is an entry of the clock with a reserved node number. The rest of its actor is a hash of
 // the value, and its Seq is the timestamp. Clocks merge by the maximum, so no write or merge can
-// lose a marker, and the encoding of an object is unchanged. An earlier release stores and passes
-// on markers without applying them. It still drops the void sibling when it merges the object of a
-// node that has applied the marker.
+// lose a marker, and the encoding of an object is unchanged.
 //
 // A marker is no longer needed once the clock covers the dots of all attempts that it could
 // concern. Simply deleting it would not work, because a merge with another replica would restore

@@ -2,6 +2,7 @@ package version
 
 import (
 	"bytes"
+	"encoding/binary"
 	"encoding/hex"
 	"fmt"
 	"math/rand/v2"
@@ -75,7 +76,7 @@ func TestObjectGolden(t *testing.T) {
 // key. A cluster treats it as an empty context.
 func TestStandaloneContext(t *testing.T) {
 	v, key := Sibling{Value: []byte("v")}, []byte("k")
-	context := SeenAll([]Sibling{v}).Encode(key)
+	context := AppendSeen(nil, key, []Sibling{v})
 	seen, err := DecodeSeen(context, key)
 	if err != nil || !seen.Covers(&v) || seen.Covers(&Sibling{Value: v.Value, Expires: 1}) {
 		t.Errorf("%x: %v, %v", context, seen, err)
@@ -293,11 +294,15 @@ func FuzzDecodeObject(f *testing.F) {
 func FuzzDecodeContext(f *testing.F) {
 	f.Add(EncodeContext(nil, 0, 1, nil))
 	f.Add(EncodeContext(Clock{{MakeActor(1, 2), 3}}, 9, 1, nil))
-	f.Add(SeenAll([]Sibling{{Value: []byte("v")}, {Expires: 1}}).Encode(nil))
+	f.Add(AppendSeen(nil, nil, []Sibling{{Value: []byte("v")}, {Expires: 1}}))
 	f.Fuzz(func(t *testing.T, b []byte) {
 		encoded, seen, err := []byte(nil), Seen(nil), error(nil)
 		if seen, err = DecodeSeen(b, nil); err == nil {
-			encoded = seen.Encode(nil)
+			encoded = []byte{seenFormat}
+			for _, hash := range seen {
+				encoded = binary.LittleEndian.AppendUint64(encoded, hash)
+			}
+			encoded = binary.LittleEndian.AppendUint64(encoded, contextSum(encoded, 0, nil))
 		} else if c, s, notAny := DecodeContext(b, 1, nil); notAny == nil {
 			encoded, err = EncodeContext(c, s, 1, nil), nil
 		}

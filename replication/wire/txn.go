@@ -100,7 +100,8 @@ var (
 	ErrCrossTag error = txnError("all keys of a transaction must have the same {hash tag}")
 	// ErrTxnTooLarge means that the transaction or its result exceeds a limit.
 	ErrTxnTooLarge error = txnError("the transaction is too large")
-	// ErrTxnUnsupported means that a node runs a version without transactions.
+	// ErrTxnUnsupported means that the cluster is below the feature level of transactions, and
+	// that the level cannot rise now.
 	ErrTxnUnsupported error = txnError("transactions are not available until all nodes have " +
 		"been upgraded")
 )

@@ -138,7 +138,7 @@ func TestOtherCommandsSeeBufferedChanges(t *testing.T) {
 func TestPagesDoNotMakeATransactionTooLarge(t *testing.T) {
 	testform.Slow(t)
 	eachServer(t, func(t *testing.T, c *terminal, o frontend.Options) {
-		c.addRanked("{t}a", 0, 1200, 900) // raises the feature level
+		c.addRanked("{t}a", 0, 1200, 900)
 		story(t, c, `
 			ZREMRANGEBYRANK {t}a 1000 -1 => :200
 			COPY {t}a {t}b => :1

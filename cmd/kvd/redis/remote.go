@@ -37,9 +37,7 @@ const (
 	remoteV3          = 1 << iota // wire value
 	remoteTransaction             // wire value
 	// remoteOnePartition marks a request for a numbered Redis database whose keys are all on one
-	// partition; see frontend.Database. A leader of an older release would not write the guard of
-	// that database (see frontend.GuardOf), and refuses the unknown option. The command then runs
-	// on the node of its connection.
+	// partition; see frontend.Database.
 	remoteOnePartition // wire value
 
 	remoteOptions = 1<<iota - 1

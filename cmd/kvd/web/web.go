@@ -25,8 +25,8 @@
 //   - If a key occurs on several lines of a POST, the last line wins.
 //   - A counter keeps its expiry time unless the request has a ttl.
 //   - A transaction gets 400 for several hash tags in a cluster, 413 if it is too large, and 501
-//     without a linearizable bucket or the necessary feature level. Unknown and repeated fields are
-//     errors. Versions and revisions are strings, because many JSON parsers round large integers.
+//     without a linearizable bucket. Unknown and repeated fields are errors. Versions and
+//     revisions are strings, because many JSON parsers round large integers.
 //   - If-Match can carry only one causal context, and a context in If-None-Match never causes 304.
 //   - In ETags, the prefix W/ and the suffixes -gzip, -deflate and -zstd are ignored, because
 //     proxies add them. The suffix -br is ignored only after a version, because a causal context

@@ -77,8 +77,8 @@ type Request struct {
 	ScanFrom  ScanKey // where that listing begins
 }
 
-// largeMark is the value of Request.Wait that asks for large pages. Earlier releases would reject a
-// request with a new field, but they ignore Wait in a request for pages.
+// largeMark is the value of Request.Wait that asks for large pages. Wait has no other meaning in a
+// request for pages.
 const largeMark = time.Millisecond
 
 // SetLarge asks for large pages, with which a distant watcher needs fewer round trips.
@@ -174,9 +174,8 @@ type Page struct {
 	ListNext ScanKey // the first key that the page omits; empty if there is none
 }
 
-// SetReverted reports that the disk has been reverted to a state before the requested position.
-// It is encoded as a gap with an End of 0, whereas other gaps end at the head. Watchers of earlier
-// releases ignore the end of a gap, and treat this one like any other.
+// SetReverted reports that the disk has been reverted to a state before the requested position. It
+// is encoded as a gap with an End of 0, whereas other gaps end at the head.
 func (p *Page) SetReverted() {
 	p.IsGap = true
 	p.End = 0

@@ -15,8 +15,7 @@
 //
 // The partition epoch (Place.Stamp) increases whenever the owners change. A node is divided into
 // shards that run concurrently: data shards serve the requests for some partitions each, and the
-// control shard does the background work; see env.Control. The feature level (Env.Level) says which
-// features all members support.
+// control shard does the background work; see env.Control.
 //
 // The code is event-driven. A type whose name ends in Op is an operation: a state machine that is
 // registered with env.Env under an ID, and is advanced by messages, by the results of storage work

@@ -9,6 +9,7 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
+	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 
@@ -19,14 +20,15 @@ func TestRedirectsPauseWhileNoOwnerCanVote(t *testing.T) {
 	if ring.Partitions < 1024 {
 		t.Skip("with few partitions, the acceptors recover before the request arrives")
 	}
-	s := sim.ChangingCluster(t, 3, 3)
-	first := s.Nodes[0]
-	if err := s.ChangeMembers(first, ring.Change{Do: ring.Bucket, Bucket: "cp", Rule: "linearizable"}); err != nil {
-		t.Fatal(err)
+	s := sim.New(t, 1, func(c *sim.Setup) {
+		*c = sim.Setup{Nodes: 3, Replicas: 3, CAS: true, Faults: simnet.Faults{Delay: 200 * time.Microsecond}}
+	})
+	for _, n := range s.Nodes {
+		s.Until(t, "the node is ready", func() bool { return n.Core.Env.Ready })
 	}
-	key := "cp/k"
+	first, key := s.Nodes[0], "atomic/k"
 	for i := 0; ring.PartitionOf([]byte(key)) != ring.Partitions-1; i++ { // its acceptors recover last
-		key = fmt.Sprint("cp/", i)
+		key = fmt.Sprint("atomic/", i)
 	}
 	count := func() (forwards int) {
 		for _, n := range s.Nodes {

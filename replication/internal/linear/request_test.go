@@ -152,7 +152,7 @@ func TestReadBypassesUnresponsiveLeader(t *testing.T) {
 func TestAntiEntropyRepairsRecordsPromptly(t *testing.T) {
 	testform.Slow(t)
 	s := sim.New(t, 1, func(c *sim.Setup) {
-		*c = sim.Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, CAS: true, Length: time.Second,
+		*c = sim.Setup{Nodes: 3, Replicas: 3, Moves: true, CAS: true, Length: time.Second,
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		c.Off.Hints = true
 	})

@@ -49,7 +49,7 @@ const (
 )
 
 // chooseMethod returns the method of the next attempt. While an earlier attempt may have been
-// applied, the call keeps the method of that attempt, whatever the next node is known to support.
+// applied, the call keeps the method of that attempt, whatever the next Target says.
 func (c *Call) chooseMethod(op *wire.Op) method {
 	switch isWrite := op.Kind == wire.KindWrite; {
 	case c.attempt.IsInquiry:
@@ -153,8 +153,8 @@ func (c *Call) Responded(op *wire.Op, response []byte, now time.Duration) Action
 	case c.IsInDoubt(): // another node may accept the floor or the inquiry
 		return c.fail(op, nil, &ConnError{c.to.Addr, err}, now)
 	}
-	// The sender's ring may be outdated, so that the node or the bucket does not support this
-	// method. A plain attempt then succeeds. Otherwise it fails too, and shows the real error.
+	// The sender's ring may be outdated, so that the bucket does not support this method. A plain
+	// attempt then succeeds. Otherwise it fails too, and shows the real error.
 	c.isPlain = true
 	return Action{Step: SameNode}
 }
@@ -191,5 +191,6 @@ func (c *Call) isMethodRejected(err error) bool {
 	if c.method == plain || errors.Is(err, wire.ErrInDoubt) {
 		return false
 	}
-	return IsUnsupported(err) || (c.method == tracked && errors.Is(err, wire.ErrNotLinearizable))
+	return IsRejectedAsMalformed(err) ||
+		(c.method == tracked && errors.Is(err, wire.ErrNotLinearizable))
 }

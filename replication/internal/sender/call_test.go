@@ -91,7 +91,7 @@ func TestActionsOfCalls(t *testing.T) {
 	silence, down := fmt.Errorf("%w: silent", wire.ErrInDoubt), &ConnError{"a", errors.New("down")}
 	cutOff := refusedWith(&wire.InDoubtError{Need: 2, Got: 1})
 	late := Refusal{WallMillis: epoch}.Encode()
-	unknown := refusedWith(&wire.MessageError{Kind: wire.KindWrite, Reason: "trailing bytes"})
+	noCeiling := refusedWith(&wire.MessageError{Kind: wire.KindWrite, Reason: "the bucket takes no ceiling"})
 	for name, c := range map[string]struct {
 		op     wire.Op
 		limits Limits
@@ -119,9 +119,9 @@ func TestActionsOfCalls(t *testing.T) {
 			"bounded wait next repeat finish", wire.ErrInDoubt},
 		"a doubt does not wait for dead nodes": {put, Limits{}, []event{cutOff, down, nil},
 			"bounded wait next repeat next finish", wire.ErrInDoubt},
-		"an old node gets a plain put": {put, Limits{}, []event{unknown, silence},
+		"a rejected ceiling is omitted": {put, Limits{}, []event{noCeiling, silence},
 			"bounded same plain finish", wire.ErrInDoubt},
-		"a repeat never loses its floor": {put, Limits{}, []event{silence, unknown, written},
+		"a repeat never loses its floor": {put, Limits{}, []event{silence, noCeiling, written},
 			"bounded wait next repeat next repeat finish", nil},
 		"an applied increment is not repeated": {add, Limits{}, []event{silence, silence, applied},
 			"tracked next inquiry next inquiry finish", nil},

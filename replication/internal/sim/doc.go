@@ -23,7 +23,7 @@
 //
 // Most scenarios need only these parts of the API:
 //
-//   - Clusters: [QuietCluster] has fixed members, [ChangingCluster] allows membership changes, and
+//   - Clusters: [QuietCluster] keeps its members, [ChangingCluster] is for membership changes, and
 //     [AtomicCluster] also has a linearizable bucket. With [NewPartitionMove], the test drives the
 //     phases of a move. [New] accepts any [Setup].
 //   - Requests: [Cluster.Put], [Cluster.Get] and [Cluster.Call] wait for the response, and

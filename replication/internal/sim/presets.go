@@ -8,8 +8,8 @@ import (
 	"kvd/replication/simnet"
 )
 
-// QuietCluster returns a cluster without faults and without simulated clients. Its members are
-// fixed, and each key has three replicas. off selects mechanisms to disable.
+// QuietCluster returns a cluster without faults and without simulated clients. The test does not
+// change its members, and each key has three replicas. off selects mechanisms to disable.
 func QuietCluster(t testing.TB, nodes int, off env.Switches) *Cluster {
 	setup := Setup{Nodes: nodes, Replicas: 3, Off: off}
 	return startQuiet(t, setup)
@@ -30,26 +30,20 @@ func CommitCluster(t *testing.T) (*Cluster, []*Node) {
 
 // AtomicCluster returns a fault-free cluster with the linearizable bucket "atomic".
 func AtomicCluster(t testing.TB, nodes, replicas int) *Cluster {
-	setup := Setup{Nodes: nodes, Replicas: replicas, Bootstraps: true, Moves: true, CAS: true}
+	setup := Setup{Nodes: nodes, Replicas: replicas, Moves: true, CAS: true}
 	return startQuiet(t, setup)
 }
 
 // CacheCluster returns a fault-free cluster of three nodes whose bucket "atomic" is a cache.
 func CacheCluster(t testing.TB) *Cluster {
-	setup := Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, CAS: true, Caches: true}
+	setup := Setup{Nodes: 3, Replicas: 3, Moves: true, CAS: true, Caches: true}
 	return startQuiet(t, setup)
 }
 
 // ChangingCluster returns a fault-free cluster whose membership can change.
 func ChangingCluster(t testing.TB, nodes, replicas int) *Cluster {
-	setup := Setup{Nodes: nodes, Replicas: replicas, Bootstraps: true, Moves: true}
+	setup := Setup{Nodes: nodes, Replicas: replicas, Moves: true}
 	return startQuiet(t, setup)
-}
-
-// ReportingCluster returns a fault-free cluster of three nodes. Unlike those of a QuietCluster,
-// they have a topology, and therefore tell each other the state of their disks.
-func ReportingCluster(t testing.TB, off env.Switches) *Cluster {
-	return startQuiet(t, Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, Off: off})
 }
 
 // startQuiet starts a cluster on a fast and reliable network, and gives it time to become ready.

@@ -11,7 +11,7 @@ import (
 
 // Setup is the shape of the cluster, the workload and the enabled faults. The topology register is
 // the Paxos register that stores the membership (package register), and its acceptors are the
-// voters. Without it, the members are fixed.
+// voters.
 type Setup struct {
 	Nodes, Replicas, Zones int
 	Clients, Keys          int
@@ -29,9 +29,8 @@ type Setup struct {
 	Cold                   bool // disks have an object store, which may fail
 	Deletes                bool
 
-	Bootstraps   bool // the cluster has a topology register
-	IsNew        bool // it starts at the highest feature level, unlike an upgraded one
-	Moves        bool // the register holds the topology, which changes
+	BareRegister bool // the register holds data of the test instead of a topology
+	Moves        bool // members join and leave
 	Spares       int  // nodes that may join
 	Recovers     bool // a majority of the voters is lost; no other membership changes
 	Batches      bool // clients write batches of keys with one hash tag
@@ -49,6 +48,7 @@ type Setup struct {
 	Spread      time.Duration  // interval between the starts of the nodes
 	Length      time.Duration  // of the phase with clients and faults
 	Off         env.Switches   // the mechanisms that are disabled
+	isScripted  bool           // see ScriptedCluster
 	interleaves bool           // see interleaver
 	Modes       []env.ModeSpec // in addition to the built-in replication modes
 }
@@ -67,7 +67,7 @@ func (c *Setup) grace() time.Duration {
 // scaled divides the duration of a fault, or the time until the next one, by Denser.
 func (c *Setup) scaled(d time.Duration) time.Duration { return d / time.Duration(max(c.Denser, 1)) }
 
-// drawSetup returns a random setup without a topology register. The exported Draw functions adapt
+// drawSetup returns a random setup whose members stay the same. The exported Draw functions adapt
 // it to other workloads. They have no random source, and vary by remainders of the values drawn
 // here.
 func drawSetup(rng *rand.Rand) Setup {
@@ -107,7 +107,6 @@ func drawSetup(rng *rand.Rand) Setup {
 
 // DrawBatches adapts a random setup to clients that write batches.
 func DrawBatches(s *Setup) {
-	s.Bootstraps = true
 	s.Moves = true
 	s.Batches = true
 	s.Keys = 2 + s.Keys%5
@@ -134,7 +133,7 @@ func (s *Setup) inBucket(key string) string {
 	return key
 }
 
-// DrawWatching adds a watcher to one of the setups with a topology, chosen by the drawn values.
+// DrawWatching adds a watcher to one of the other setups, chosen by the drawn values.
 func DrawWatching(s *Setup) {
 	switch s.Faults.Delay.Microseconds() % 20 {
 	case 0, 1:
@@ -159,7 +158,6 @@ func DrawWatching(s *Setup) {
 
 // DrawAtomic adapts a random setup to clients of a linearizable bucket.
 func DrawAtomic(s *Setup) {
-	s.Bootstraps = true
 	s.Moves = true
 	s.CAS = true
 	s.Nodes = 1 + s.Nodes%5
@@ -190,7 +188,6 @@ func DrawCaches(s *Setup) {
 
 // DrawExpiring adapts a random setup to values with a TTL.
 func DrawExpiring(s *Setup) {
-	s.Bootstraps = true
 	s.Moves = true
 	s.Expires = true
 	s.Clocks = true
@@ -204,7 +201,6 @@ func DrawExpiring(s *Setup) {
 
 // DrawMoves adapts a random setup to membership changes.
 func DrawMoves(s *Setup) {
-	s.Bootstraps = true
 	s.Moves = true
 	s.Spares = 1 + s.Nodes%3
 	s.Nodes = 1 + s.Nodes%5

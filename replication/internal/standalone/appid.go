@@ -37,6 +37,11 @@ const (
 	memberID  lsm.ApplicationID = 0x676e69722d64766b // "kvd-ring": a cluster member
 )
 
+// kindOf returns one of the constants above, if id belongs to kvd.
+func kindOf(id lsm.ApplicationID) lsm.ApplicationID {
+	return id &^ (lsm.ApplicationOnly | newFeaturesBit)
+}
+
 // InitStandalone initializes an empty database for a standalone node that can later be converted to
 // a cluster. Versions that predate this layout refuse to open it. A database that already has keys
 // or an application ID is left unchanged.
@@ -90,7 +95,8 @@ func RecognizeObjects(db *lsm.DB) error {
 	if err := errors.Join(it.Err(), it.Close()); err != nil || hasForeignEntry || !found {
 		return err
 	}
-	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+	// The feature level was lost too, and the data may have the formats of the highest.
+	return db.SetApplicationID(objectsID | lsm.ApplicationOnly | newFeaturesBit)
 }
 
 // isStandaloneRecord reports whether an entry is an internal record of a standalone node. During a
@@ -141,7 +147,7 @@ var ErrOtherProgram = errors.New("the data directory belongs to another program"
 // data stays accessible.
 func CheckUnowned(db *lsm.DB) error {
 	isMember := false
-	switch db.ApplicationID() &^ lsm.ApplicationOnly {
+	switch kindOf(db.ApplicationID()) {
 	case plainID, objectsID, guardedID: // the database of a standalone node
 	case memberID:
 		_, err := db.Get(replica.IdentityKey)
@@ -188,7 +194,7 @@ func ClaimStandalone(db *lsm.DB) error {
 func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 	isOurs := false
 	id := memberID
-	switch db.ApplicationID() &^ lsm.ApplicationOnly {
+	switch kindOf(db.ApplicationID()) {
 	case plainID:
 		isOurs = IsEmpty(db)
 	case objectsID: // accepted if it has only the internal records that deleted values leave behind

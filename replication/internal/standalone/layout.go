@@ -47,8 +47,7 @@ var (
 var objectLayout = layout{true, objectKeyPrefix, []byte{objectPrefix + 1}, blindHead}
 
 func layoutOf(id lsm.ApplicationID) layout {
-	id &^= lsm.ApplicationOnly
-	if id == objectsID || id == guardedID {
+	if kind := kindOf(id); kind == objectsID || kind == guardedID {
 		return objectLayout
 	}
 	return layout{}

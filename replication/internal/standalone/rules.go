@@ -262,8 +262,6 @@ func (s *Store) asTopology(rules ring.Rules, feature string) (*ring.Topology, er
 
 	t := ring.Bootstrap(place, 0, rules.String())
 	t.Settings = s.Settings()
-	// Topology.With compares encodings, and at a low feature level those omit the settings.
-	t.Level = ring.Features
 	return t, nil
 }
 

@@ -83,14 +83,15 @@ func LoadUsers(db *lsm.DB) (p *access.Policy, err error) {
 	return p, nil
 }
 
-func isGuarded(db *lsm.DB) bool { return db.ApplicationID()&^lsm.ApplicationOnly == guardedID }
+func isGuarded(db *lsm.DB) bool { return kindOf(db.ApplicationID()) == guardedID }
 
 // setGuarded records in the application ID whether authentication is enabled; see appid.go.
 func setGuarded(db *lsm.DB, isGuarded bool) error {
+	kind := objectsID
 	if isGuarded {
-		return db.SetApplicationID(guardedID | lsm.ApplicationOnly)
+		kind = guardedID
 	}
-	return db.SetApplicationID(objectsID | lsm.ApplicationOnly)
+	return db.SetApplicationID(kind | lsm.ApplicationOnly | db.ApplicationID()&newFeaturesBit)
 }
 
 // Policy returns the current policy. It reads the database again if that has failed before.

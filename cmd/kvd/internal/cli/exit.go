@@ -121,7 +121,7 @@ var frozenPrefixes = strings.NewReplacer(
 	"replication: malformed", "malformed", // wire value
 )
 
-// ServerPrefixes removes the package prefixes that older servers put into all of their errors.
+// ServerPrefixes removes the package prefixes that some errors of a server have.
 var ServerPrefixes = strings.NewReplacer("replication: ", "", "lsm: ", "") // wire value
 
 // errorText returns the text of err as the user sees it. Only the text that a server sent loses

@@ -59,7 +59,7 @@ func restoreRunning(ctx context.Context, env *cli.Env, s tier.Store, b *backup.B
 
 	report := new(bulk.Report)
 	r := restorer{prefix: o.prefix}
-	// An older node may not report its settings. All keys then keep their expiry times.
+	// If the settings cannot be read, all keys keep their expiry times.
 	if m, err := to.Members(ctx, nil, false); err == nil {
 		r.caches = m.Settings.Caches()
 	}

@@ -50,7 +50,7 @@ A standalone node is shown as the only member, with one partition.`,
 			}
 			m, err := c.Members(ctx, nil, false)
 			if err != nil {
-				return nil // older versions do not rebalance
+				return nil // the ring is also useful while the member list is unavailable
 			}
 			return printMoves(env, &m, rateOf(ctx, env, c.ClusterClient, &m))
 		})

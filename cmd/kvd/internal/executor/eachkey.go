@@ -25,7 +25,7 @@ const sendBytes = wire.MaxObjectValueBytes
 
 // eachKey runs one command on this node with a request for each key, so it is atomic only for each
 // key. It serves the commands that need no transaction, and those that cannot have one: their keys
-// span hash tags, their bucket is not linearizable, or a member runs an older version.
+// span hash tags, or their bucket is not linearizable.
 //
 // The command works on the embedded txn (txn.go), which remembers its reads and buffers its writes.
 // eachKey performs the reads for that txn, by implementing the interface source, and sends the

@@ -25,13 +25,12 @@ import (
 //	           'e' | error response of package wire
 //
 // The lower three bits of the mode hold options of the transaction; see jobMode. If the upper five
-// bits are a number n other than 0, the result must be smaller than 1<<n bytes. Older versions
-// ignore these five bits.
+// bits are a number n other than 0, the result must be smaller than 1<<n bytes.
 //
-// A command is that of a front end, or a sequence of them. An older version responds to a sequence
-// with errNotUnderstood, and the sender then executes it. The size of the data is that of the
-// replies, or of the values that were read if that is more. The sender chooses the length of its
-// next sequence from it; see sequence.go.
+// A command is that of a front end, or a sequence of them. If the leader responds with
+// errNotUnderstood, the sender executes it. The size of the data is that of the replies, or of the
+// values that were read if that is more. The sender chooses the length of its next sequence from
+// it; see sequence.go.
 //
 //	sequence:  'q' | command field...
 //	result:    size of the data uvarint | result field of each command that has run...

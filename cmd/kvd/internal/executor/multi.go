@@ -190,9 +190,6 @@ func (m *multi) run(s step) {
 }
 
 func (m *multi) executeAlone(c frontend.Command) error {
-	// Transactions need a cluster feature level (see ring/features.go), which cannot rise while a
-	// member is unreachable. In that case the command runs key by key instead of failing.
-	c.Options.IsBestEffort = true
 	return m.x.execute(m.ctx, &c)
 }
 

@@ -16,7 +16,6 @@ func (fixedBatch) Meter() *memory.Meter { return new(memory.Meter) }
 
 func (fixedBatch) Complete([]error) int { return 0 }
 
-// A leader that cannot decode a sequence responds as older versions do.
 func TestSenderExecutesASequenceThatTheLeaderCannotDecode(t *testing.T) {
 	storetest.EachStoreWithFakeTime(t, func(t *testing.T, o frontend.Options) {
 		if o.Cluster == nil {

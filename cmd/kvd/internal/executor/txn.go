@@ -337,7 +337,7 @@ func (t *txn) Revision(key []byte) uint64 {
 }
 
 // Now asks the store for its clock. This node's estimate is the fallback for a command without
-// keys, and for a leader of an older version, which does not report its clock.
+// keys, and for a read that has not reported the clock.
 func (t *txn) Now() int64 {
 	if t.now == 0 {
 		t.source.readClock()

@@ -23,8 +23,8 @@ func PartlyApplied(cause error) error {
 		cause.Error())
 }
 
-// ErrorText returns the message of an error of the store without package prefixes. Nodes that run
-// an older version send such prefixes, and a few errors keep theirs for released clients.
+// ErrorText returns the message of an error of the store without package prefixes. A few errors
+// keep theirs, because released clients compare the text.
 func ErrorText(err error) string {
 	parts := slices.DeleteFunc(strings.Split(err.Error(), ": "), func(part string) bool {
 		return part == "replication" || part == "lsm" || part == "node"

@@ -52,9 +52,6 @@ type TxnOptions struct {
 	// IsDivisible means that the transaction runs key by key if it exceeds the limits of a cluster
 	// for one atomic commit.
 	IsDivisible bool
-	// IsBestEffort means that the transaction runs key by key, instead of failing, while an
-	// unreachable member prevents the cluster from raising its feature level.
-	IsBestEffort bool
 	// IsLinearizable means that all keys that are read must be linearizable.
 	IsLinearizable bool
 	// IgnoresValues means that the transaction reads keys only with Has.

@@ -17,8 +17,7 @@ import (
 // A plain string that begins with typeMagic also gets a header, to avoid ambiguity.
 var typeMagic = []byte("\x00kvd\x00")
 
-// Types of values. A cluster recognizes sets, sorted sets and lists by their header, and stores
-// them only at the feature level ring.Caches.
+// Types of values.
 const (
 	TextType      = 's'
 	HashType      = 'h'

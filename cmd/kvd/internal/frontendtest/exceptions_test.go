@@ -26,8 +26,7 @@ var exceptions = []exception{
 		strike: func(m *matrix) { m.cutFromPeers(victim) }},
 	{manual: "The result of a linearizable write is [too large", via: 1, strike: crashVictim,
 		writes: withPadding(121<<10, "GETSET a 7", "GETDEL a", "LPOP a")},
-	{manual: "A linearizable key does not exist"}, // see the rule on purges in package attempt
-	{manual: "A member runs an earlier release"},
+	{manual: "A linearizable key does not exist"},          // see the rule on purges in package attempt
 	{manual: "A key in a `siblings` bucket has [too many"}, // see the tests of package quorum
 }
 

@@ -513,7 +513,7 @@ func deal(operations []timedOperation) [][]timedOperation {
 // afterwards. The default form runs a sample.
 func TestEveryCommandSurvivesTheFailureOfOneNode(t *testing.T) {
 	t.Parallel()
-	// A change feed raises the feature level, which could hide a fault of the other operations.
+	// A change feed changes how writes are made, which could hide a fault of the other operations.
 	for name, hasFeed := range map[string]bool{"keys": false, "change feed": true} {
 		t.Run(name, func(t *testing.T) {
 			t.Parallel()

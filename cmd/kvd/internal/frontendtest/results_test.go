@@ -49,7 +49,7 @@ func TestResultSurvivesItsLeader(t *testing.T) {
 				return nil
 			})
 			leader, sender := c.process(c.leaderOfTag()), c.process((c.leaderOfTag()+1)%3)
-			exchangeRaw(sender.dial(viaRedis), "MSET {t}x 1 {t}y 1\r\n") // raises the feature level
+			exchangeRaw(sender.dial(viaRedis), "MSET {t}x 1 {t}y 1\r\n") // establishes the leader
 			conn := sender.dial(x.protocol)
 			exchangeRaw(conn, x.prepare)
 			commits[leader.index].Store(0)

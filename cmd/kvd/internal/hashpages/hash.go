@@ -62,10 +62,9 @@ const (
 	minPagedBytes     = 4 << 10
 )
 
-// IsLarge reports whether Create and Pairs divide fields into pages. Older releases cannot read the
-// pages of a sorted set, and writing them raises the feature level, which excludes those releases
-// (see package ring). These functions therefore divide a sorted set only if it does not fit in a
-// single value.
+// IsLarge reports whether Create and Pairs divide fields into pages. They divide a sorted set only
+// if it does not fit in a single value, because its pages take twice the space in a commit. A
+// smaller one gets pages when a command writes it; see frontend.PrefersSortedPages.
 func IsLarge(kind Kind, fields []Field) bool {
 	size := singleBytes(fields)
 	if kind == SortedKind {

@@ -168,11 +168,10 @@ func (c *tagCopier) settle(ctx context.Context, b *batch) {
 	c.write(ctx, c.capture(ctx, busy), true)
 
 	// A tag that stays busy must not be withheld forever. It is written without a snapshot if it
-	// cannot be captured at all, because the source lacks support or the capture is too large, and
-	// it has been held for captureTimeout. The filter removes all other tags.
+	// is too large to be captured, and has been held for captureTimeout. The filter removes all
+	// other tags.
 	c.write(ctx, slices.DeleteFunc(busy, func(g *heldTag) bool {
-		isTransient := !errors.Is(g.captureErr, errors.ErrUnsupported) &&
-			!errors.Is(g.captureErr, client.ErrTxnTooLarge)
+		isTransient := !errors.Is(g.captureErr, client.ErrTxnTooLarge)
 		return isTransient || time.Since(g.createdAt) < captureTimeout
 	}), false)
 }

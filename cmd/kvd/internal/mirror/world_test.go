@@ -41,7 +41,6 @@ type site struct {
 	isCut    atomic.Bool
 	// The sizes of the responses to the mirrors, and of their transactions.
 	responseBytes, txnBytes atomic.Int64
-	lacksCaptures           bool // like a released version
 	// refuses, if set, fails the requests of the mirrors for which it returns true.
 	refuses atomic.Pointer[func(kind wire.Kind, key []byte) bool]
 }
@@ -184,9 +183,7 @@ func (l *link) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if s.isCut.Load() || ctx.Err() != nil {
 		return nil, errCut
 	}
-	if op, _ := wire.DecodeOp(req); op.IsCapture && s.lacksCaptures {
-		return wire.AppendError(dst, &wire.MessageError{Kind: op.Kind, Reason: "unknown flags"}, false), nil
-	} else if op.Txn != nil {
+	if op, _ := wire.DecodeOp(req); op.Txn != nil {
 		s.txnBytes.Add(op.Txn.Size())
 	}
 	node := s.node.Load()

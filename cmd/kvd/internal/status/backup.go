@@ -27,8 +27,7 @@ type Backup struct {
 	// ErrorURL is the location that Error is about, if that is the one of the schedule.
 	ErrorURL string `json:"error_url,omitempty"`
 
-	// Verified is false if the node runs an older release, in which Last means only that the node
-	// has saved its own part.
+	// Verified is always set. Without it, a client of version 1.2 does not trust Last.
 	Verified bool `json:"verified,omitempty"`
 	// Incomplete is the moment of a later backup that lacks the parts of the nodes in Missing.
 	Incomplete *time.Time `json:"incomplete,omitempty"`
@@ -126,7 +125,7 @@ func BackupIssues(nodes map[ring.NodeID]*Node) (all []Issue) {
 		}
 
 		s := nodes[id].Backup
-		if s.Last != nil && s.Last.After(complete) && s.Verified {
+		if s.Last != nil && s.Last.After(complete) {
 			complete = *s.Last
 		}
 		if s.Incomplete != nil && s.supersedes(latest) {

@@ -25,7 +25,7 @@ const healthyText = "healthy" // wire value
 
 // EngineState classifies the state of the node's engine. In the node's own process, it examines the
 // error with which the engine rejects writes. A status response has only the text of that error,
-// which released versions surround with a prefix and the cause, so it searches the text instead.
+// which is surrounded by a prefix and the cause, so it searches the text instead.
 func (s *Node) EngineState() EngineState {
 	is := func(kind error) bool {
 		if err := s.Engine.WriteError; err != nil {

@@ -95,9 +95,7 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 		}
 	}
 
-	// If a member runs a version that does not vote, the first voters are never agreed on, and the
-	// warning would be permanent. It is therefore given only if every member that is not declared
-	// dead has reported its health, which older versions do not.
+	// A member that has not reported its health may be the cause, and has an issue of its own.
 	if len(all) == 0 && isChanging && haveAllReported {
 		all = append(all, Issue{Warning, "", "the cluster is choosing its voters", keepOthers})
 	}

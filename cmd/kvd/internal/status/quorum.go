@@ -133,7 +133,7 @@ func (v *Cluster) isServingVerified() bool {
 		return false
 	}
 
-	isReported := false // older versions do not report whether they have their data
+	isReported := false // a member has reported whether it has its data
 	for _, m := range v.Ring.Members {
 		isReported = isReported || v.Health(m.ID) != nil
 		// A node that is catching up needs the data of this member, which is down. Reads may then

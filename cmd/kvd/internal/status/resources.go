@@ -164,7 +164,7 @@ func (s *Node) fullInText() string {
 func (s *Node) lowDisk() (available int64, isLow bool) {
 	used := s.LocalBytes()
 	disk := &s.Engine.Disk
-	if disk.CapacityBytes == 0 { // an older release, or a file system without a size
+	if disk.CapacityBytes == 0 { // a file system without a size
 		if s.DiskFreeBytes == nil {
 			return 0, false
 		}
@@ -202,8 +202,8 @@ func (s *Node) resourceIssues() (all []Issue) {
 
 	if problem := r.Eviction.Problem; problem != "" {
 		add("give the keys of the cache a TTL, delete keys, or raise the size of the cache or "+
-			"of the disk; below feature level 10 and with tiered storage, tombstones also take "+
-			"space while a member is down", "%s cannot evict enough keys: %s", name, problem)
+			"of the disk; with tiered storage, tombstones also take space while a member is down",
+			"%s cannot evict enough keys: %s", name, problem)
 	}
 
 	if pinned := s.Engine.Cache.PinnedBytes; pinned > r.MemoryLimitBytes/5 {

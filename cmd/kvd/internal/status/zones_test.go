@@ -27,7 +27,7 @@ func TestAdviceOnZonesIsOnlyANotice(t *testing.T) {
 		"aaabbb-": {`zone "" has only 1 of 7 members`, "is missing for n7"},
 	} {
 		var members []ring.Member
-		r := &wire.Ring{Replicas: 3}
+		r := &wire.Ring{Replicas: 3, Level: ring.Features}
 		for i, letter := range strings.Split(zones, "") {
 			m := ring.Member{ID: ring.NodeID(fmt.Sprint("n", i+1)), Weight: 1,
 				Zone: strings.Trim(strings.ToLower(letter), "-")}

@@ -88,10 +88,11 @@ const (
 // newElasticCluster starts a cluster of one node, or of n nodes from a member list.
 func newElasticCluster(t *testing.T, n int) *elasticCluster { return newElasticClusterOf(t, "kvd", n) }
 
-func newElasticClusterOf(t *testing.T, binary string, n int) *elasticCluster {
+func newElasticClusterOf(t *testing.T, binary string, n int, flags ...string) *elasticCluster {
 	t.Helper()
 	g := &elasticCluster{chaosCluster: emptyChaosCluster(t, drawSeed(t)), stats: newChaosStats(),
 		events: map[string]int64{}, created: n}
+	g.Flags = slices.Concat(g.Flags, flags)
 	if n == 1 {
 		first := g.add("n1")
 		first.clusterFlags = []string{"--advertise", first.proxy.Addr()}
@@ -186,8 +187,7 @@ func (g *elasticCluster) prepareJoin(flags ...string) func() error {
 func (g *elasticCluster) remove(id string) error {
 	for began := time.Now(); ; {
 		err := g.command("node", "remove", id, "--yes")
-		if err == nil || strings.Contains(err.Error(), "is not a member") ||
-			strings.Contains(err.Error(), "is no member") { // the wording of older versions
+		if err == nil || strings.Contains(err.Error(), "is not a member") {
 			return nil
 		}
 		if time.Since(began) > rebalanceTimeout {

@@ -84,7 +84,7 @@ func addUntilKnown(ctx context.Context, t *testing.T, c *client.ClusterClient, n
 		if err == nil {
 			return sum, repetitions
 		}
-		if errors.Is(err, client.ErrBadRequest) && !errors.Is(err, client.ErrTxnUnsupported) {
+		if errors.Is(err, client.ErrBadRequest) {
 			t.Errorf("increment %s: %v", idempotencyKey, err)
 			break
 		}

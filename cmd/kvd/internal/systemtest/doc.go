@@ -1,5 +1,5 @@
 // Package systemtest tests real kvd processes: nodes and clusters under faults, membership changes,
-// upgrades, the data and scripts of each release, and the commands of the manual. It has only
+// upgrades, the data of each release, and the commands of the manual. It has only
 // tests. Those of nodes under resource limits are in the subpackage limits.
 //
 // The tests depend on wall-clock time, so they must not compete with other packages for processors.

@@ -99,9 +99,6 @@ func (s *bankSites) shareUsers() {
 		"--token-in", s.tokenFile("atomic"))
 	s.sharesUsers = true
 	s.admin(s.source, "auth", "enable")
-	// A cache raises the feature level, so that the sorted sets have pages.
-	s.admin(s.source, "bucket", "cache", "atomic", "--ttl", "never")
-	s.admin(s.source, "bucket", "cache", "atomic", "--off")
 	token, err := os.ReadFile(s.tokenFile("root"))
 	if err != nil {
 		s.t.Fatal(err)

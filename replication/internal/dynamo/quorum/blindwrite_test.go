@@ -10,7 +10,6 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
-	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -68,7 +67,7 @@ func TestBlindWritesSupersedeValuesOfOtherReplicas(t *testing.T) {
 		"lost its disk": func(s *sim.Cluster, a, b *sim.Node) {
 			s.PutAll(t, b, keys, ring.All)
 			a.Crash()
-			a.Disk = new(simdisk.Disk)
+			a.Disk = s.NewDisk()
 			s.RunFor(2 * time.Second)
 			a.Start()
 		},
@@ -239,8 +238,8 @@ func TestUncontendedWriteTakesOneRoundTrip(t *testing.T) {
 	}
 }
 
-// A replica of an earlier release does not compare, so the coordinator reads its object.
-func TestWriteReplacesValueOfReleasedReplica(t *testing.T) {
+// If a replica reports no comparison, the coordinator reads its object.
+func TestWriteReplacesValueOfReplicaThatReportsNoComparison(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	n := lagBehind(t, s, "k")
 	for _, other := range s.Nodes {

@@ -14,10 +14,8 @@
 // current object of a key. The partition epoch (Place.Stamp) increases whenever the owners change.
 // While a partition moves, its writers (Place.Writers) are both its old and its new owners.
 //
-// A feature level (Env.Level) is a cluster-wide number that says which features all members
-// support. It is unrelated to the consistency level of a request (Op.Level), which determines R and
-// W. The keys of linearizable buckets are stored as Paxos records (package cas), and concern this
-// package only in scans.
+// The consistency level of a request (Op.Level) determines R and W. The keys of linearizable
+// buckets are stored as Paxos records (package cas), and concern this package only in scans.
 //
 // Each request is a small state machine: putOp in write.go, getOp in read.go, and scanOp in
 // scan.go. It sends messages, passes storage operations to the local replica as a replica.Work, and

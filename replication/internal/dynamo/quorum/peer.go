@@ -27,11 +27,11 @@ func (qm *Mode) peerWrite(from ring.NodeID, m *env.Message) {
 		return
 	}
 
-	// Hinted handoff and anti-entropy are background work, which the store refuses before it
-	// refuses the writes of clients. Read repair is not, because a client waits for it. It has the
-	// same flag as anti-entropy, but a message ID other than 0.
-	isAntiEntropy := m.Flags&env.FlagRepair != 0 && m.ID == 0
-	if m.Flags&env.FlagHandoff != 0 || isAntiEntropy {
+	// Hinted handoff and the retirement of markers (retire.go) are background work, which the store
+	// refuses before it refuses the writes of clients. Read repair is not, because a client waits
+	// for it. It has the same flag as a retirement, but a message ID other than 0.
+	isRetirement := m.Flags&env.FlagRepair != 0 && m.ID == 0
+	if m.Flags&env.FlagHandoff != 0 || isRetirement {
 		replica.SetRepair(w)
 	}
 

@@ -69,7 +69,7 @@ func (qm *Mode) mayLackRecords(part ring.Partition, lower, upper []byte) bool {
 	return all
 }
 
-// requestCommit requests the commit record with an ordinary read, which every release serves.
+// requestCommit requests the commit record with an ordinary read.
 func (s *scanOp) requestCommit(e *env.Env, p *page) {
 	p.awaitsCommit = true
 	key := cas.CommitKey(s.op.Part)

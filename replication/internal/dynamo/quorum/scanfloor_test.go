@@ -24,7 +24,7 @@ func TestKeyThatAScanOmitsForAFloorDoesNotReturn(t *testing.T) {
 	}{{"leader", 0, false}, {"follower", 1, false}, {"span", 0, true}} {
 		t.Run(c.name, func(t *testing.T) {
 			s := sim.New(t, 1, func(setup *sim.Setup) {
-				*setup = sim.Setup{Nodes: 3, Replicas: 3, Bootstraps: true, Moves: true, CAS: true, Caches: true,
+				*setup = sim.Setup{Nodes: 3, Replicas: 3, Moves: true, CAS: true, Caches: true,
 					Length: time.Second, Faults: simnet.Faults{Delay: time.Millisecond},
 					Off: env.Switches{Trees: true, Hints: true}} // repair would copy the floor
 			})

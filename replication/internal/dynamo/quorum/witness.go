@@ -186,9 +186,9 @@ func (p *putOp) resendToReconnected(e *env.Env) {
 	}
 }
 
-// readFrom reads the keys of the write from a target that has not compared it, such as a node of an
-// earlier release. The target has merged the write by now. A last-write-wins key then has only its
-// winning value, and is not worth reading.
+// readFrom reads the keys of the write from a target that has not reported its findings, because
+// they are too large; see ackOfWrite. The target has merged the write by now. A last-write-wins key
+// then has only its winning value, and is not worth reading.
 func (p *putOp) readFrom(e *env.Env, t *target) {
 	t.comparison = compared
 	for i := range 1 + len(p.others) {

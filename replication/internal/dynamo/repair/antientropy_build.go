@@ -10,8 +10,8 @@ import (
 )
 
 // Merkle trees are stored in the database, and every write updates them. A tree that is missing,
-// for example because an older release has run on the directory, is built by reading its whole
-// partition. This file schedules those builds. The node takes no part in anti-entropy meanwhile.
+// for example after a salvage of the database, is built by reading its whole partition. This file
+// schedules those builds. The node takes no part in anti-entropy meanwhile.
 
 const (
 	// treesPerBuild is the number of trees that one Work builds. They are built a few at a time, so

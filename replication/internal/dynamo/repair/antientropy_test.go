@@ -134,3 +134,21 @@ func TestCorruptPartitionsDoNotBlockAntiEntropy(t *testing.T) {
 		t.Error("a partition after the corrupt ones was not repaired")
 	}
 }
+
+// Version 1.2 silently stops most repairs from a peer that omits the flag.
+func TestRoundsHaveTheFlagThatVersion12Expects(t *testing.T) {
+	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
+	seen := map[env.Kind]bool{}
+	s.OnSend = func(_ *sim.Node, message []byte) {
+		if m, _ := env.DecodeMessage(message); m.Kind == env.MsgSummary || m.Kind == env.MsgRoots {
+			seen[m.Kind] = true
+			if m.Flags&env.FlagStreams == 0 {
+				t.Errorf("a %v message has the flags %#x", m.Kind, m.Flags)
+			}
+		}
+	}
+	s.Nodes[2].Crash()
+	s.PutAll(t, s.Nodes[0], 3, ring.Quorum)
+	s.Nodes[2].Start()
+	s.Until(t, "both kinds are sent", func() bool { return len(seen) == 2 })
+}

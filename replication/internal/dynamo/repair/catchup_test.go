@@ -9,7 +9,6 @@ import (
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
-	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/simnet"
 	"kvd/replication/wire"
@@ -44,7 +43,7 @@ func TestEmptyDiskDoesNotCountInStrictQuorum(t *testing.T) {
 		}
 	}
 	a.Crash()
-	a.Disk = new(simdisk.Disk)
+	a.Disk = s.NewDisk()
 	c.Start()
 	a.Start()
 	s.RunFor(30 * time.Millisecond)
@@ -90,7 +89,7 @@ func TestNewClusterServes(t *testing.T) {
 		})
 		for _, n := range s.Nodes[:missing] {
 			n.Crash()
-			n.Disk = new(simdisk.Disk)
+			n.Disk = s.NewDisk()
 		}
 		s.Net.Run(time.Second + time.Duration(missing)*15*time.Second)
 		for i, n := range s.Nodes[missing:] {

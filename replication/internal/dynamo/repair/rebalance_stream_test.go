@@ -125,7 +125,8 @@ func TestNewOwnerWaitsForTheFence(t *testing.T) {
 		_, err := wire.DecodeAnswer(response)
 		acked = response != nil && err == nil
 	})
-	e.RunFor(5 * time.Millisecond) // the write is in flight to the store
+	e.RunFor(5 * time.Millisecond)               // the write is in flight to the store
+	e.Net.Cut(coordinator.Name, e.OldOwner.Name) // or the coordinator would ask it for the topology
 	e.Decide(t, func(part ring.Partition, o *ring.Ownership) {
 		if part == e.Part {
 			e.Copying(o)

@@ -20,6 +20,7 @@ import (
 type Recoveries struct {
 	env     *env.Env
 	streams *Streams
+	reports Reports
 
 	todo []env.RecordFetch // fetches that have not started, in the order in which they will
 }
@@ -66,5 +67,10 @@ func (rc *Recoveries) start(f env.RecordFetch) {
 	// generation. If this source has a later one, the stream fails, and the recovery is told that
 	// generation.
 	t.Gen = f.Gen
-	rc.streams.start(t, func(o outcome) { f.Ended(o.hasAll, max(o.peerGen, f.Gen)) })
+	rc.streams.start(t, func(o outcome) {
+		if move := rc.env.Place.Move(f.Part); move != nil && move.Moving() {
+			rc.reports.NoteFailed(f.Part, o.faulty) // the move waits for this vote
+		}
+		f.Ended(o.hasAll, max(o.peerGen, f.Gen))
+	})
 }

@@ -12,7 +12,6 @@ import (
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/stats"
 	"kvd/replication/internal/sim"
-	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -35,7 +34,7 @@ func TestBusyPartitionCatchesUp(t *testing.T) {
 		}
 		a.Crash()
 		if lost {
-			a.Disk = new(simdisk.Disk)
+			a.Disk = s.NewDisk()
 		}
 		n, stop := 0, false
 		var write func()

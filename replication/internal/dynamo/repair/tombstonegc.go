@@ -353,9 +353,8 @@ func (gc *TombstoneGC) skipPartition(part ring.Partition) {
 }
 
 // collected handles a node's response. A node that is not an owner was asked only whether it has
-// hints. If so, it is a fallback replica, and is queried again about each key. An earlier release
-// does not support that second query, and only reports its hints again. That ends the round, as an
-// error does.
+// hints. If so, it is a fallback replica, and is queried again about each key. If a node that must
+// confirm the keys reports hints, that ends the round, as an error does.
 func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	r := gc.round
 	if r == nil || r.id != m.ID || !r.waiting[from] {

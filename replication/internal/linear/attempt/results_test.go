@@ -71,7 +71,7 @@ func TestTemplateReceivesTheVersionsOfItsWrites(t *testing.T) {
 			t.Errorf("round %d, with a delete: %x", round, got)
 		}
 
-		// A leader of an earlier release notes the template as a write. It must not become the response.
+		// A template that is noted as a write must not become the response.
 		var s Store
 		s.Add(0, append(Note{Version: 7, Writes: 2}.AppendTo(nil), invocations...), 1000)
 		if got, isFound := responseOf(&s, new(Results), 7); !isFound || len(got) > 0 {

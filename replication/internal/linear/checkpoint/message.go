@@ -22,7 +22,8 @@ const (
 	// stepReserveAgain is stepReserve from a member that has used its checkpoint for the same
 	// moment. Two backups to different locations can begin within one second.
 	stepReserveAgain step = 8
-	// stepInquire asks for the result of Node.IsLevelRaised. It is not part of an attempt.
+	// stepInquire is not part of an attempt. Version 1.2 sends it to learn whether a backup needs
+	// coordinated checkpoints, and always gets levelRaised.
 	stepInquire step = 9
 )
 

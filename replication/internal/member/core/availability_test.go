@@ -189,8 +189,8 @@ func (a *availabilityTrial) startClient(kind requestKind, bucket string) {
 // run simulates the case. The caller checks Failure.
 func (c availabilityCase) run(t testing.TB, seed uint64) *sim.Cluster {
 	s := sim.New(t, seed, func(setup *sim.Setup) {
-		*setup = sim.Setup{Nodes: c.nodes, Zones: c.zones, Replicas: 3, Spares: 1, Bootstraps: true,
-			Moves: true, IsNew: true, CAS: true, Cold: c.fault.name == "unreachable tier",
+		*setup = sim.Setup{Nodes: c.nodes, Zones: c.zones, Replicas: 3, Spares: 1,
+			Moves: true, CAS: true, Cold: c.fault.name == "unreachable tier",
 			Faults: simnet.Faults{Delay: c.roundTrip / 2, Jitter: 300 * time.Microsecond}}
 	})
 	s.RunFor(5 * time.Second)

@@ -36,6 +36,13 @@ func (l *steadyLoad) burst(each int, at []*sim.Node) (r loadResult) {
 func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 	testform.Slow(t)
 	stall := func(l *steadyLoad) { l.PauseFor(l.Nodes[0], 200*time.Millisecond) }
+	// The requests for a peer count as load only if they were in flight at its last reply.
+	stallLater := func(l *steadyLoad) {
+		for _, n := range l.Nodes[1:] {
+			n.Do(func(c *sim.Core) { c.Env.Ping(l.Nodes[0].ID) })
+		}
+		l.Net.After(time.Millisecond, func() { stall(l) })
+	}
 	crash := func(l *steadyLoad) { l.Nodes[0].Crash() }
 	for name, c := range map[string]struct {
 		fault     func(*steadyLoad)
@@ -44,7 +51,7 @@ func TestBusyNodeGivesItsPeersMoreTime(t *testing.T) {
 		failsOver bool
 		longest   time.Duration
 	}{
-		"a peer stalls in a burst":         {stall, 3000, 0, false, 400 * time.Millisecond},
+		"a peer stalls in a burst":         {stallLater, 3000, 0, false, 400 * time.Millisecond},
 		"a peer stalls without a burst":    {stall, loadKeys, 0, true, 400 * time.Millisecond},
 		"a peer dies in a burst":           {crash, 3000, 0, true, 2 * time.Second},
 		"a peer dies beside idle watchers": {crash, loadKeys, 2000, true, 250 * time.Millisecond},

@@ -54,7 +54,6 @@ func withStandby(t *testing.T) (s *sim.Cluster, dataNode, standby *sim.Node) {
 	return s, dataNode, standby
 }
 
-// This holds for the first value with a TTL too, which raises the feature level of the cluster.
 func TestValuesExpireWhileAStandbyNodeIsDown(t *testing.T) {
 	s, dataNode, standby := withStandby(t)
 	standby.Crash()

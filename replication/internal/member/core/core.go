@@ -227,8 +227,8 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 		return false
 	}
 
-	// A member is excluded if it runs on a replaced disk, or on a release that is too old for the
-	// topology. This node's topology may be the outdated one, so reports and topologies are still
+	// A member is excluded if it runs on a replaced disk, or on a version that lacks the feature
+	// level. This node's topology may be the outdated one, so reports and topologies are still
 	// accepted. A chosen topology is valid whichever node sends it.
 	if e.Links[from].IsExcluded() && m.Kind != env.MsgReport && m.Kind != env.MsgTopology {
 		e.SendTopology(from) // so that it learns that it must stop
@@ -263,8 +263,8 @@ func (c *Core) checkpoint(from ring.NodeID, m *env.Message) {
 		env.Effect{Kind: env.EffectCheckpoint, To: from, Message: bytes.Clone(m.Body)})
 }
 
-// serveAgain returns a request to its data shard, after it has waited in the control shard for a
-// feature level; see topology.Gate.
+// serveAgain returns a request to its data shard, after it has waited in the control shard; see
+// topology.Gate.
 func (c *Core) serveAgain(from env.Origin, raw []byte, deadline time.Duration) {
 	op, err := wire.DecodeOp(raw)
 	number := shardOfOp(&op)

@@ -98,7 +98,7 @@ func TestDeletingHalfMakesFullClusterWritable(t *testing.T) {
 func TestFullMemberReceivesMissedDeletes(t *testing.T) {
 	testform.Slow(t)
 	for name, off := range map[string]env.Switches{"hints": {Trees: true}, "anti-entropy": {Hints: true}} {
-		s := sim.ReportingCluster(t, off)
+		s := sim.QuietCluster(t, 3, off)
 		full := s.Nodes[2]
 		write := func(format string, size int) {
 			for i := range 30 {

@@ -21,7 +21,7 @@ func TestManyMembers(t *testing.T) {
 	testform.Slow(t)
 	began, members := time.Now(), cmp.Or(*manyMembers, testform.Size(30, 30, 100))
 	s := sim.New(t, 1, func(c *sim.Setup) {
-		*c = sim.Setup{Nodes: members, Replicas: 3, Bootstraps: true, Moves: true, Spares: 1,
+		*c = sim.Setup{Nodes: members, Replicas: 3, Moves: true, Spares: 1,
 			Spread: 20 * time.Millisecond, // simultaneous all-to-all gossip tables would exhaust memory
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})

@@ -98,6 +98,16 @@ func (e *Env) IsReplaced(id ring.NodeID, disk uint64, isFresh bool) bool {
 	return e.Place.Epoch > 1 && m.Disk != 0 && m.Disk != disk && !isFresh
 }
 
+// HasLinearizableBucket reports whether any bucket is linearizable, or is about to be. If none is,
+// the cluster has no Paxos record that an acceptor could lack.
+func (e *Env) HasLinearizableBucket() bool {
+	rules := e.Replica.Rules()
+	return slices.ContainsFunc(rules.Buckets(), func(name string) bool {
+		r := rules.Rule(name)
+		return r.Policy == version.Linearizable || r.Next == version.Linearizable
+	})
+}
+
 // Level returns the cluster's feature level, which says which formats and features the members may
 // use; see ring.Features. It is 0 in a cluster with a fixed member list, which has no topology.
 func (e *Env) Level() uint64 {

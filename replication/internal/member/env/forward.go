@@ -55,7 +55,7 @@ func (f *forwardOp) send(e *Env) {
 // failure.
 func (f *forwardOp) wakeLater(e *Env) {
 	next := e.Now.Since + CheckInterval
-	if f.isRepeatable() {
+	if f.write != nil {
 		next = max(e.Now.Since+roundtrip.CheckInterval,
 			f.transit.Sent+roundtrip.SilenceLimit(0)/2)
 	}
@@ -65,7 +65,7 @@ func (f *forwardOp) wakeLater(e *Env) {
 // Wake fails the request at its deadline, or when the response is lost. The other node may have
 // executed it.
 func (f *forwardOp) Wake(e *Env) {
-	if f.isRepeatable() && e.Now.Since < f.deadline && f.repeatElsewhere(e) {
+	if f.write != nil && e.Now.Since < f.deadline && f.repeatElsewhere(e) {
 		return
 	}
 

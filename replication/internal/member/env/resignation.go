@@ -25,7 +25,7 @@ type resignation struct {
 // the leader.
 //
 // The message has the form of a Paxos response, whose field Holder names the leader. It is for
-// round 0, which no leader uses, so a release that does not know nominations ignores it.
+// round 0, which no leader uses.
 func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) {
 	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
 	e.Send(to, ClassRequest, &Message{Kind: MsgPaxos, Part: part, Body: m.AppendTo(nil)})

@@ -63,7 +63,7 @@ type shared struct {
 	samples          verdict.Samples  // of the local replica
 	syncedAt, hungAt atomicDuration   // see Env.NotePendingWrite
 
-	expiryOrigin atomic.Int64 // Clocks.ExpiryTime at the start of the node; 0 below ring.Expiry
+	expiryOrigin atomic.Int64 // Clocks.ExpiryTime at the start of the node
 
 	// See attempts.go.
 	tracksInvocations atomic.Bool

@@ -31,7 +31,6 @@ import (
 
 // RecordTransfer holds the parameters of a transfer of Paxos records between owners.
 type RecordTransfer struct {
-	Gen     uint64            // for WorkRecords: the purge generation known to the requester
 	Promise cas.AcceptorState // the sender's, read before the records
 	Round   uint64            // for WorkStartVoting: the round that the other owners have closed
 }

@@ -51,7 +51,7 @@ func (st *objectStore) countBucket(w *Work) error {
 		}
 
 		before := *h
-		err = st.eachInBucket(string(w.Key), part, nil,
+		err = st.eachInBucket(string(w.Key), part,
 			func(key, object []byte) (more bool, err error) {
 				switch o, _, err := decodeStored(object, nil, part, key); {
 				case err != nil:
@@ -83,19 +83,15 @@ func (st *objectStore) countBucket(w *Work) error {
 // maxExampleKeyBytes limits the length of the key that countBucket reports as an example.
 const maxExampleKeyBytes = 64
 
-// eachInBucket calls fn for the objects of a bucket in one partition until fn returns false. It
-// starts at the user key in the argument from. The keys of the unnamed bucket are interleaved with
-// the named buckets. A StoreIter cannot seek, so a named bucket is skipped by opening a new
-// iterator after it.
-func (st *objectStore) eachInBucket(bucket string, part ring.Partition, from []byte,
+// eachInBucket calls fn for the objects of a bucket in one partition until fn returns false. The
+// keys of the unnamed bucket are interleaved with the named buckets. A StoreIter cannot seek, so a
+// named bucket is skipped by opening a new iterator after it.
+func (st *objectStore) eachInBucket(bucket string, part ring.Partition,
 	fn func(key, object []byte) (more bool, err error)) error {
 	lower, upper := DataRange(part)
 	if bucket != "" {
 		lower = AppendDataKey(nil, part, []byte(bucket+"/"))
 		upper = PrefixEnd(lower)
-	}
-	if first := AppendDataKey(nil, part, from); string(first) > string(lower) {
-		lower = first
 	}
 
 	for lower != nil {
@@ -134,7 +130,7 @@ func CheckLinearizableBuckets(store Store, rules ring.Rules) error {
 		}
 
 		for part := range ring.Partition(ring.Partitions) {
-			err := r.eachInBucket(name, part, nil, func(key, object []byte) (more bool, err error) {
+			err := r.eachInBucket(name, part, func(key, object []byte) (more bool, err error) {
 				o, err := version.DecodeObject(object)
 				if _, isRecord := cas.RecordOf(o); err == nil && !isRecord {
 					err = fmt.Errorf("bucket %q cannot be linearizable because it already "+

@@ -25,7 +25,7 @@ import (
 //	    'i' 'd'             the node ID
 //	    'a'                 the last round of key versions of a standalone node
 //	    'c'                 the progress of a conversion to a cluster: package standalone
-//	    'e'                 the feature levels of the peers: peerlevels.go
+//	    'e'                 retired; version 1.2 keeps the feature levels of its peers here
 //	    'j'                 the state of the journal: journal.go
 //	    'k'                 the positions that the journal has jumped over: journaljumps.go
 //	    'n'                 the incarnation

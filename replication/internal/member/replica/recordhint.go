@@ -10,8 +10,8 @@ import (
 // guarantee depends on such a hint: it only spares anti-entropy the scan of a partition. It
 // therefore delays neither purges nor moves, and is dropped when either node ceases to be an owner.
 //
-// These hints have a prefix of their own, which older releases ignore. They would deliver an
-// ordinary hint as a plain write, which a linearizable bucket refuses forever.
+// These hints have a prefix of their own, because an ordinary hint is delivered as a plain write,
+// which a linearizable bucket refuses.
 
 // HintKind is the first byte of the storage key of a hint.
 type HintKind byte

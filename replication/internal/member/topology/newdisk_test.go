@@ -5,6 +5,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
+	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
 	"kvd/replication/internal/sim"
 	"kvd/replication/register"
@@ -117,7 +118,7 @@ func TestStaleReportDoesNotRestoreOldDiskID(t *testing.T) {
 	s.Nodes[2].Paused = true
 	for _, n := range s.Nodes[:2] {
 		n.Do(func(c *sim.Core) {
-			topology.Inspect(c.Topology).SetReport("n3", old, 0) // as if no later report had arrived
+			topology.Inspect(c.Topology).SetReport("n3", old) // as if no later report had arrived
 			c.LinkChanged("n3", false)
 			topology.Inspect(c.Topology).Evaluate()
 		})
@@ -144,5 +145,26 @@ func TestMemberRejoinsBeforeTheFirstChange(t *testing.T) {
 	s.Nodes[0].Do(func(c *sim.Core) { c.LinkChanged(n.ID, false) })
 	if err := s.Nodes[0].Core.Topology.Manager.MayChange(rejoin); err != nil {
 		t.Error(err)
+	}
+}
+
+// Replicas acquire votes for linearizable keys even without a linearizable bucket. Other requests do
+// not need them, so kvd health must not report a lost quorum.
+func TestReplicaWithoutVotesStaysInItsQuorum(t *testing.T) {
+	s := sim.ChangingCluster(t, 3, 3)
+	n := s.Nodes[0]
+	n.BeforeWork = func(w *replica.Work) time.Duration {
+		if w.Kind == replica.WorkStartVoting {
+			return time.Hour
+		}
+		return 0
+	}
+	s.ReplaceDisk(n)
+	s.RunFor(30 * time.Second)
+	if n.Replica.CanVote(0) {
+		t.Fatal("the replica has its vote")
+	}
+	if p := n.Core.Health().CatchUp; len(p.NoQuorum) > 0 {
+		t.Errorf("it does not count in the quorum of %d partitions", len(p.NoQuorum))
 	}
 }

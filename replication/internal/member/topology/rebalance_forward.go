@@ -39,8 +39,8 @@ func (tm *Manager) probeCoordinator(o *coordinatorOp) {
 // forward forwards the request once the coordinator has responded to the probe.
 func (o *coordinatorOp) forward(e *env.Env) {
 	e.End(o.id)
-	// A coordinator of an older release does not authorize the caller, so this node does it. The
-	// coordinator's response to the probe has brought this node's topology up to date.
+	// The coordinator's response to the probe has brought this node's topology up to date, so a
+	// caller who has lost the right is refused here, also for a request that only plans.
 	if err := o.manager.users.authorize(o.change.Caller, e.Topology); err != nil {
 		e.Reject(o.from, err)
 		return

@@ -33,7 +33,7 @@ func TestUnmovedPartitionsAreServed(t *testing.T) {
 	}
 }
 
-// A version that supports only static member lists must not start on data whose owners have
+// A node that has lost its topology must not start from a member list on data whose owners have
 // changed, because it would assume the original ownership.
 func TestStaticMemberListIsRejectedAfterOwnershipChange(t *testing.T) {
 	m := sim.NewScriptedCluster(t, 3, env.Switches{})
@@ -63,6 +63,9 @@ func TestVotesSurviveFullDisk(t *testing.T) {
 		slices.Reverse(o.From)
 	}
 	m.Topology.Line = 7
+	for _, n := range m.Nodes {
+		n.Core.Env.Topology.Line = 7
+	}
 	m.Change(t, reverse)
 	n := m.Nodes[0]
 	if err := replica.SaveVotes(n.Disk, n.Disk.Number, &register.Record{}); err != nil {

@@ -155,7 +155,7 @@ func TestRestoredNodeStopsInLiveCluster(t *testing.T) {
 func TestRecoverIncompleteBootstrap(t *testing.T) {
 	for missing, want := range map[int]bool{2: true, 3: false} {
 		s := sim.New(t, 1, func(c *sim.Setup) {
-			*c = sim.Setup{Nodes: 5, Replicas: 3, Bootstraps: true, Moves: true, Length: time.Second,
+			*c = sim.Setup{Nodes: 5, Replicas: 3, Moves: true, Length: time.Second,
 				Faults: simnet.Faults{Delay: 200 * time.Microsecond}}
 		})
 		var dead []ring.NodeID
@@ -427,7 +427,7 @@ func TestRecoveriesUnderLoad(t *testing.T) {
 	t.Parallel()
 	seeds := testform.Size[uint64](1, 1, 6)
 	sim.RunSeeds(t, "recovered", seeds, 6, func(s *sim.Setup) {
-		s.Bootstraps, s.Moves, s.Recovers, s.Wipes = true, true, true, false
+		s.Moves, s.Recovers, s.Wipes = true, true, false
 		s.Nodes, s.Replicas, s.WriteLevel = 7, 5, ring.All
 		s.Length += 15 * time.Second
 	})

@@ -40,7 +40,7 @@ var errChange = errors.New("not wanted")
 
 func newRegisterSim(t testing.TB, seed uint64) *registerSim {
 	s := sim.New(t, seed, func(c *sim.Setup) {
-		c.Clients, c.Wipes, c.Bootstraps = 0, false, true
+		c.Clients, c.Wipes, c.BareRegister = 0, false, true
 		c.Faults.Jitter = min(c.Faults.Jitter, 5*time.Millisecond)
 		c.Length = min(c.Length, 12*time.Second)
 	})

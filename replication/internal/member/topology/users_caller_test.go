@@ -264,7 +264,7 @@ func TestRevocationSimulation(t *testing.T) {
 	for seed := first; seed < first+*usersSeeds || !isEnough() && seed < first+50; seed++ {
 		s := &revocationSim{removed: map[string]bool{}, forbidden: map[string]bool{}}
 		s.Cluster = sim.New(t, seed, func(c *sim.Setup) {
-			c.Bootstraps, c.Moves, c.Clients, c.Cold, c.Crashes = true, true, 0, false, true
+			c.Moves, c.Clients, c.Cold, c.Crashes = true, 0, false, true
 			c.Nodes, c.Replicas, c.Length = 3+c.Nodes%3, 3, 25*time.Second
 		})
 		for _, change := range []access.Change{fixture.AddUser("root"), fixture.EnableUsers} {

@@ -175,32 +175,3 @@ func TestQuarantinedMemberDoesNotLeadLinearizableKeys(t *testing.T) {
 		t.Error("the member is not in quarantine")
 	}
 }
-
-// The first user raises the feature level, after which the replicas acquire votes for linearizable
-// keys. Other requests do not need them, so kvd health must not report a lost quorum.
-func TestFirstUserKeepsEveryReplicaInItsQuorum(t *testing.T) {
-	testform.Slow(t)
-	s := sim.ChangingCluster(t, 3, 3)
-	if _, err := changeUsers(s.Nodes[0], fixture.AddUser("root")); err != nil {
-		t.Fatal(err)
-	}
-	wasMissing := false
-	for range 200 {
-		missing := 0
-		for _, n := range s.Nodes {
-			p := n.Core.Health().CatchUp
-			if missing += p.Missing; len(p.NoQuorum) > 0 {
-				t.Fatalf("%s does not count in the quorum of %d partitions", n.ID, len(p.NoQuorum))
-			}
-		}
-		if missing == 0 {
-			if !wasMissing {
-				t.Error("the replicas had their votes before the first check")
-			}
-			return
-		}
-		wasMissing = true
-		s.RunFor(50 * time.Millisecond)
-	}
-	t.Error("the replicas have not acquired their votes")
-}

@@ -22,7 +22,7 @@ import (
 func TestBootstrapAgreesOnVoterDisks(t *testing.T) {
 	for nodes, want := range map[int]int{1: 1, 2: 1, 3: 3, 5: 3, 7: 5} {
 		s := sim.New(t, 1, func(c *sim.Setup) {
-			*c = sim.Setup{Nodes: nodes, Replicas: min(3, nodes), Bootstraps: true, Length: time.Second,
+			*c = sim.Setup{Nodes: nodes, Replicas: min(3, nodes), BareRegister: true, Length: time.Second,
 				Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		})
 		s.Net.Run(8 * time.Second)
@@ -58,8 +58,11 @@ func TestRestoredDiskDiscardsVotes(t *testing.T) {
 // registerCluster returns a fault-free cluster with a topology register, whose first nodes are the
 // voters.
 func registerCluster(t testing.TB, nodes, voters int) *sim.Cluster {
-	s := sim.QuietCluster(t, nodes, env.Switches{})
-	s.Known.Turn = 1
+	s := sim.New(t, 1, func(c *sim.Setup) {
+		*c = sim.Setup{Nodes: nodes, Replicas: 3, BareRegister: true,
+			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
+	})
+	s.Known = register.Value{Turn: 1}
 	for _, n := range s.Nodes[:voters] {
 		s.Known.Voters = append(s.Known.Voters, register.Voter{Node: n.ID, Disk: n.Disk.Number})
 	}
@@ -146,7 +149,7 @@ func TestVotesWaitForTheDisk(t *testing.T) {
 // the committed value.
 func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 	s := sim.New(t, 1, func(c *sim.Setup) {
-		*c = sim.Setup{Nodes: 5, Replicas: 3, Bootstraps: true, Length: time.Second,
+		*c = sim.Setup{Nodes: 5, Replicas: 3, BareRegister: true, Length: time.Second,
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	s.Net.Run(8 * time.Second)

@@ -42,8 +42,8 @@ var errUsersOnly = fmt.Errorf("%w: authentication is disabled, and this node doe
 	"machine", access.ErrUnauthenticated)
 
 // Login implements netquic.Authenticator. It refuses a connection only for an invalid token. Other
-// callers that are not authenticated get an error for each request instead, because clients of
-// older releases, which send no token, would keep reconnecting until their deadline.
+// callers that are not authenticated get an error for each request instead, because a client
+// that sends no token would otherwise keep reconnecting until its deadline.
 func (g *Gate) Login(from netquic.Credentials) (netquic.Handler, error) {
 	who := access.Credentials{Token: from.Token, Certificate: from.Name,
 		Node: from.Role == netquic.RoleNode}

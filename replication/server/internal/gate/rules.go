@@ -79,7 +79,6 @@ var memberCommands = map[ring.Verb]string{
 	ring.Pause:     "node pause",
 	ring.Resume:    "node resume",
 	ring.Abort:     "node abort",
-	ring.Raise:     "node raise-level",
 	ring.Grow:      "node convert",
 	ring.Configure: "node settings",
 	ring.Recover:   "node recover",

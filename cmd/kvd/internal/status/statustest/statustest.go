@@ -12,8 +12,9 @@ import (
 
 // HealthyCluster is a cluster of five nodes without issues, with a replication factor of 3.
 func HealthyCluster() *status.Cluster {
-	v := &status.Cluster{Ring: &wire.Ring{Self: "n1", Replicas: 3}, Now: time.Now(),
-		Members: &wire.ClusterMembers{Replicas: 3}, Nodes: map[ring.NodeID]*status.Node{}}
+	v := &status.Cluster{Ring: &wire.Ring{Self: "n1", Replicas: 3, Level: ring.Features},
+		Now: time.Now(), Members: &wire.ClusterMembers{Replicas: 3},
+		Nodes: map[ring.NodeID]*status.Node{}}
 	for i := range 5 {
 		id := ring.NodeID(fmt.Sprintf("n%d", i+1))
 		v.Ring.Members = append(v.Ring.Members, wire.RingMember{ID: id, State: "alive",
