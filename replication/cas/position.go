@@ -1,6 +1,10 @@
 package cas
 
-import "fmt"
+import (
+	"fmt"
+
+	"kvd/replication/ring"
+)
 
 // At is the position of a record in the proposal order of its partition: a round (the Paxos ballot)
 // in the high bits, and a sequence number within that round in the low bits. Each position is used
@@ -8,9 +12,7 @@ import "fmt"
 // resulting value.
 type At uint64
 
-// sequenceBits is the width of the sequence number in an At. A JSON number has 53 exact bits, which
-// leaves 29 bits for the round: enough for 500 million leader changes.
-const sequenceBits = 24
+const sequenceBits = ring.SequenceBits
 
 // Round returns the round in which the record was proposed.
 func (a At) Round() uint64 { return uint64(a) >> sequenceBits }

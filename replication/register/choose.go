@@ -3,6 +3,8 @@ package register
 import (
 	"bytes"
 	"slices"
+
+	"kvd/replication/ring"
 )
 
 // Change computes the next value from the current one, or rejects the change with an error. Only
@@ -131,7 +133,7 @@ func (p *Proposal) handleChosen() {
 func (p *Proposal) IsDone() bool { return p.isDone }
 
 // Result returns the last value known to be chosen, and the error of the Change if it rejected that
-// value. If the proposal has not finished, Result returns ErrInDoubt or ErrNoMajority. The
+// value. If the proposal has not finished, Result returns ErrInDoubt or ring.ErrNoMajority. The
 // exception is a change that has been decided while Before is not yet cleared: its result is final,
 // and the next proposal clears Before.
 func (p *Proposal) Result() (Value, error) {
@@ -141,7 +143,7 @@ func (p *Proposal) Result() (Value, error) {
 	case p.isProposed:
 		return p.known, ErrInDoubt
 	}
-	return p.known, ErrNoMajority
+	return p.known, ring.ErrNoMajority
 }
 
 // checkVoters returns an error unless voters is a valid, non-empty list of voters with disk IDs.

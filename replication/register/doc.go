@@ -24,7 +24,7 @@
 //
 // # Errors
 //
-// [ErrNoMajority] means that the change was not made and never will be. [ErrInDoubt] means that its
+// [ring.ErrNoMajority] means that the change was not made and never will be. [ErrInDoubt] means that its
 // outcome is unknown. Decoding invalid bytes returns a [FormatError].
 //
 // # Changing the voters

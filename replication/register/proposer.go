@@ -11,10 +11,6 @@ import (
 // ErrInDoubt means that the outcome is unknown: the change may have been applied, or may still be.
 var ErrInDoubt = errors.New("outcome unknown: the topology change may or may not have been applied")
 
-// ErrNoMajority means that too few voters responded. The change was not made, and never will be.
-// The CLI, including released versions, matches the last four words of the message.
-var ErrNoMajority = errors.New("nothing was changed: too few voters answer") // wire value
-
 // Proposal is the Paxos proposer for one change of a register. Each round has two phases. In phase
 // 1, a quorum of acceptors promises to reject lower ballots and reports the values that it has
 // accepted. In phase 2, the proposer applies the change to the value with the highest ballot and

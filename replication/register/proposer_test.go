@@ -153,7 +153,7 @@ func TestResult(t *testing.T) {
 	s := newScene("abc", Record{})
 	known := Value{Turn: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "")
-	if _, err := x.Result(); !errors.Is(err, ErrNoMajority) {
+	if _, err := x.Result(); !errors.Is(err, ring.ErrNoMajority) {
 		t.Errorf("nobody was asked to accept: %v", err)
 	}
 	s.deliver(x, Prepare, "ab")

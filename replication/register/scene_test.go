@@ -245,7 +245,7 @@ func TestNewVotersMustBeReachable(t *testing.T) {
 	known := Value{Turn: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "a")
 	s.rounds(x, "bc")
-	if _, err := x.Result(); err != ErrNoMajority {
+	if _, err := x.Result(); err != ring.ErrNoMajority {
 		t.Errorf("a change to a voter who is down: %v", err)
 	}
 	y := s.propose("y", 2, known, "b")

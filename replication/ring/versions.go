@@ -44,3 +44,11 @@ func (t *Topology) raiseVersions(next Settings) Settings {
 	}
 	return next
 }
+
+// SequenceBits is the number of low bits of a linearizable version that count the records of one
+// Paxos round. The round is in the high bits. A JSON number has 53 exact bits, which leaves 29 for
+// the round: enough for 500 million leader changes.
+const SequenceBits = 24
+
+// SkipRounds returns the highest version of the Paxos round that comes n rounds after that of v.
+func SkipRounds(v, n uint64) uint64 { return (v>>SequenceBits+n+1)<<SequenceBits - 1 }

@@ -7,7 +7,6 @@ import (
 	"time"
 
 	"kvd/lsm/kv"
-	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -53,7 +52,7 @@ var causes = []struct {
 	{ErrBadRequest, "--max-feature-level", ErrChangeLimit},            // wire value
 	{ErrBadRequest, "accept the loss", ErrDataLoss},                   // wire value
 	{kv.ErrSuspended, "disk stalled", kv.ErrDiskStalled},              // wire value
-	{nil, "too few voters answer", register.ErrNoMajority},            // wire value
+	{nil, "too few voters answer", ring.ErrNoMajority},                // wire value
 }
 
 // Cause returns the reason for a failed request where the protocol carries it only in the text of
@@ -63,7 +62,7 @@ var causes = []struct {
 //   - [*MessageError], without its Kind, if the node could not decode the request
 //   - [errors.ErrUnsupported] if the node does not know the kind of the request or of the change
 //   - [ErrUnknownOption], [ErrExpiryPassed], [ErrOutdatedPlan], [ErrChangeLimit] or [ErrDataLoss]
-//   - [kv.ErrDiskStalled] or [register.ErrNoMajority]
+//   - [kv.ErrDiskStalled] or [ring.ErrNoMajority]
 //   - [*version.ContextError], or [*ring.LevelError] without its fields
 func Cause(err error) error {
 	remote, isRemote := errors.AsType[*RemoteError](err)

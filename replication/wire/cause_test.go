@@ -9,7 +9,6 @@ import (
 	"testing"
 
 	"kvd/lsm/kv"
-	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -21,7 +20,7 @@ func describeCause(err error) string {
 	for name, sentinel := range map[string]error{
 		"unsupported": errors.ErrUnsupported, "option": ErrUnknownOption, "expiry": ErrExpiryPassed,
 		"plan": ErrOutdatedPlan, "limit": ErrChangeLimit, "loss": ErrDataLoss,
-		"stall": kv.ErrDiskStalled, "majority": register.ErrNoMajority,
+		"stall": kv.ErrDiskStalled, "majority": ring.ErrNoMajority,
 	} {
 		if errors.Is(cause, sentinel) {
 			names = append(names, name)
@@ -137,7 +136,7 @@ func TestCauseOfCurrentErrors(t *testing.T) {
 		{change(ring.Change{Do: ring.Configure, Settings: caches}), "limit"},
 		{change(ring.Change{Do: ring.Remove, Node: "n1", Dead: true}), "loss"},
 		{kv.ErrDiskStalled, "stall"},
-		{register.ErrNoMajority, "majority"},
+		{ring.ErrNoMajority, "majority"},
 	} {
 		checkCause(t, AppendOpError(nil, c.err, false), c.want)
 	}

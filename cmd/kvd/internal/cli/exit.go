@@ -18,7 +18,6 @@ import (
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"
-	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/server"
 	"kvd/replication/version"
@@ -340,7 +339,7 @@ func typedHint(err error, command string) string {
 // changeHint returns the hint for a membership change that was rejected or is in doubt.
 func changeHint(err error) string {
 	switch cause := wire.Cause(err); {
-	case errors.Is(cause, register.ErrNoMajority):
+	case errors.Is(cause, ring.ErrNoMajority):
 		return "start the voters that are down (kvd node ls lists them); if a majority of the " +
 			"voters is permanently lost, run: kvd node recover"
 	case errors.Is(cause, wire.ErrDataLoss):

@@ -144,7 +144,7 @@ func announce(e *env.Env, before *ring.Placement) {
 // finish ends the proposal, whatever its outcome, and starts the next one.
 func (p *proposeOp) finish(e *env.Env) {
 	v := e.Known
-	err := register.ErrNoMajority
+	err := ring.ErrNoMajority
 	if p.proposal != nil {
 		v, err = p.proposal.Result()
 		before := e.Place

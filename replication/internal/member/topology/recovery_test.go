@@ -33,7 +33,7 @@ func TestRecoverCluster(t *testing.T) {
 		t.Errorf("a read: %v", err)
 	}
 	err := s.ChangeMembers(left[0], ring.Change{Do: ring.Remove, Node: dead[0], Dead: true})
-	if err != register.ErrNoMajority {
+	if err != ring.ErrNoMajority {
 		t.Errorf("a change: %v", err)
 	}
 	change := ring.Change{Lost: dead, AcceptLoss: true}

@@ -14,6 +14,7 @@ import (
 	"kvd/replication/internal/member/topology"
 	"kvd/replication/internal/sim"
 	"kvd/replication/register"
+	"kvd/replication/ring"
 )
 
 // registerSim is a bootstrapped cluster whose nodes concurrently change the topology register,
@@ -88,7 +89,7 @@ func (s *registerSim) propose(n *sim.Node) {
 			switch {
 			case errors.Is(err, register.ErrInDoubt):
 				return
-			case errors.Is(err, register.ErrNoMajority):
+			case errors.Is(err, ring.ErrNoMajority):
 				s.made[name] = false
 				return
 			case kind > 1:

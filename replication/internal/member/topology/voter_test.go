@@ -104,8 +104,8 @@ func TestProposals(t *testing.T) {
 	}
 	s.RunFor(6 * time.Second)
 	made := slices.Sorted(slices.Values([]byte(last.Data)))
-	if len(errs) != 10 || string(made) != "12346789" || errs["5"] != register.ErrNoMajority ||
-		errs[":"] != register.ErrNoMajority {
+	if len(errs) != 10 || string(made) != "12346789" || errs["5"] != ring.ErrNoMajority ||
+		errs[":"] != ring.ErrNoMajority {
 		t.Errorf("%+v, %v", last, errs)
 	}
 	if s.ByID["n1"].Core.Env.Known.Turn == 1 {
@@ -186,7 +186,7 @@ func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 		n.Start()
 	}
 	s.RunFor(10 * time.Second)
-	if v, err := propose(first[0], appending("b")); err != register.ErrNoMajority {
+	if v, err := propose(first[0], appending("b")); err != ring.ErrNoMajority {
 		t.Errorf("a second cluster: %+v, %v", v, err)
 	}
 	s.HealNetwork()
