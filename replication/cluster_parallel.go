@@ -3,7 +3,7 @@ package replication
 import (
 	"sync"
 
-	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 )
 

@@ -1,8 +1,8 @@
 package replication
 
 import (
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/dynamo/repair"
-	"kvd/replication/internal/member/core"
 )
 
 type (

@@ -64,7 +64,7 @@
 //
 // # Implementation notes
 //
-// Package internal/member/core describes the state machine and its shards.
+// Package internal/core describes the state machine and its shards.
 //
 // Writes that arrive during a WAL sync are made durable together by the next sync.
 //

@@ -7,7 +7,7 @@ import (
 	"log/slog"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/eviction"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"

@@ -8,7 +8,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/access"
-	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/standalone"
 	"kvd/replication/wire"

@@ -16,7 +16,7 @@ type suite struct {
 const repeated = 0
 
 const (
-	core   = "./replication/internal/member/core"
+	core   = "./replication/internal/core"
 	dynamo = "./replication/internal/dynamo"
 )
 

@@ -2,7 +2,7 @@ package server
 
 import (
 	"kvd/netquic"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"kvd/netquic"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 )

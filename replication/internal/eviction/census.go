@@ -7,7 +7,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

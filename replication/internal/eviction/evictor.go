@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

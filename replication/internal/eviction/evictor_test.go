@@ -13,7 +13,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

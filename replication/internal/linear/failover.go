@@ -3,7 +3,7 @@ package linear
 import (
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"

@@ -3,7 +3,7 @@ package linear
 import (
 	"bytes"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"

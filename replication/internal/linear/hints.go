@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"

@@ -4,7 +4,7 @@ import (
 	"iter"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/feed/capture"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"

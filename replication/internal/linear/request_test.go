@@ -8,15 +8,15 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

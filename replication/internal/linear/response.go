@@ -3,7 +3,7 @@ package linear
 import (
 	"fmt"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/wire"
 )

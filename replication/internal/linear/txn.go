@@ -1,7 +1,7 @@
 package linear
 
 import (
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"

@@ -7,9 +7,9 @@ import (
 	"slices"
 	"time"
 
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/dynamo/overwrite"
 	"kvd/replication/internal/dynamo/quorum"
-	"kvd/replication/internal/member/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"

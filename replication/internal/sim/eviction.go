@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

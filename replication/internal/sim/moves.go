@@ -8,8 +8,8 @@ import (
 
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim/simdisk"
-	"kvd/replication/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -4,8 +4,8 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/replication/internal/member/env"
-	"kvd/replication/simnet"
 )
 
 // QuietCluster returns a cluster without faults and without simulated clients. The test does not

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/replication/internal/member/topology"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 )
 

@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 // snapshot is a copy of the disks of all members. It serves as a backup, from which restore starts

@@ -16,10 +16,10 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 )
 
 // The flags of every test binary that imports this package. RunSeeds applies them, and a test with
@@ -262,7 +262,7 @@ func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[str
 // includes the build tags, because the number of partitions changes what a seed does.
 func RepeatCommand(t testing.TB, seed uint64) string {
 	tags := ""
-	dir := "replication/internal/member/core"
+	dir := "replication/internal/core"
 	if info, ok := debug.ReadBuildInfo(); ok {
 		dir = strings.TrimSuffix(strings.TrimPrefix(info.Path, "kvd/"), ".test")
 	}

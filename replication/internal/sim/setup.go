@@ -4,9 +4,9 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 // Setup is the shape of the cluster, the workload and the enabled faults. The topology register is

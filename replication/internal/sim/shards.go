@@ -5,9 +5,9 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/linear"
-	"kvd/replication/internal/member/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"

@@ -7,8 +7,8 @@ import (
 	"strings"
 	"time"
 
-	"kvd/replication/cas"
-	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/cas"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

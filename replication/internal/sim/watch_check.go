@@ -8,7 +8,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/feed"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"

@@ -7,7 +7,7 @@ import (
 	"sync"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/replica"
 )
 

@@ -12,7 +12,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
 	"kvd/replication/version"

@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm/budget"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -8,8 +8,8 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
-	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/stats"
 	"kvd/replication/version"
 )

@@ -5,7 +5,7 @@ import (
 	"encoding/binary"
 
 	"kvd/lsm/kv"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -19,8 +19,8 @@ import (
 
 	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/connlimit"
+	"kvd/cmd/kvd/internal/page"
 	"kvd/cmd/kvd/internal/status"
-	"kvd/cmd/kvd/page"
 	"kvd/lsm/budget"
 	"kvd/replication/server"
 )

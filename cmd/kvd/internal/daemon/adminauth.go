@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/page"
+	"kvd/cmd/kvd/internal/page"
 	"kvd/netquic"
 	"kvd/replication/access"
 )

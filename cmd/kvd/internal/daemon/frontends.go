@@ -13,8 +13,8 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/executor"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/memcached"
-	"kvd/cmd/kvd/redis"
+	"kvd/cmd/kvd/internal/memcached"
+	"kvd/cmd/kvd/internal/redis"
 	"kvd/netquic"
 )
 

@@ -13,7 +13,7 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/formats"
-	"kvd/cmd/kvd/web"
+	"kvd/cmd/kvd/internal/web"
 	"kvd/netquic"
 	"kvd/replication/client"
 	"kvd/replication/server"

@@ -8,8 +8,8 @@ import (
 
 	"kvd/cmd/internal/release"
 	"kvd/cmd/kvd/internal/cli"
+	"kvd/cmd/kvd/internal/page"
 	"kvd/cmd/kvd/internal/status"
-	"kvd/cmd/kvd/page"
 	"kvd/netquic"
 	"kvd/replication"
 	"kvd/replication/client"

@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/web"
+	"kvd/cmd/kvd/internal/web"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"

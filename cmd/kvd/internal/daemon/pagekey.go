@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/page"
+	"kvd/cmd/kvd/internal/page"
 	"kvd/lsm/budget"
 	"kvd/replication"
 	"kvd/replication/access"

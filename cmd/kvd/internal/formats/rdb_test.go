@@ -13,7 +13,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/redis"
+	"kvd/cmd/kvd/internal/redis"
 )
 
 // realDump returns a file that Redis 7.0 has written, with every type, a consumer group and a function.

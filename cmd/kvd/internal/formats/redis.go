@@ -9,8 +9,8 @@ import (
 	"unicode/utf8"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/cmd/kvd/redis"
-	"kvd/cmd/kvd/redis/resp"
+	"kvd/cmd/kvd/internal/redis"
+	"kvd/cmd/kvd/internal/redis/resp"
 )
 
 // redisReader reads Redis commands in the syntax of redis-cli. It accepts SET, SETEX and PSETEX.

@@ -14,13 +14,13 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/costs"
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 const (

@@ -16,11 +16,11 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/client"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 // The failover matrix runs each operation in many trials, which have their own keys and run

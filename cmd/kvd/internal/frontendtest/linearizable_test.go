@@ -17,9 +17,9 @@ import (
 
 	"github.com/anishathalye/porcupine"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/vfs"
-	"kvd/replication/simnet"
 )
 
 var (

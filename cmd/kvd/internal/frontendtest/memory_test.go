@@ -14,7 +14,7 @@ import (
 
 	"kvd/cmd/kvd/internal/connlimit"
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/internal/memcached"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/budget"

@@ -12,7 +12,7 @@ import (
 	"testing"
 	"testing/synctest"
 
-	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/internal/memcached"
 	"kvd/replication/client"
 )
 

@@ -13,8 +13,8 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/cmd/kvd/memcached"
-	"kvd/cmd/kvd/redis"
+	"kvd/cmd/kvd/internal/memcached"
+	"kvd/cmd/kvd/internal/redis"
 	"kvd/lsm/budget"
 	"kvd/lsm/procs"
 	"kvd/replication/client"

@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication/simnet"
 )
 
 // A throttled write sleeps with the lock of its partition, for which the other writes wait. That would stop the clock

@@ -10,9 +10,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm/vfs"
-	"kvd/replication/simnet"
 )
 
 // Listings must not depend on whether the leader has applied the writes of a transaction yet.

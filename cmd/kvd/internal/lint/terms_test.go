@@ -58,7 +58,7 @@ var (
 	packagePrefix = regexp.MustCompile(`^(lsm|wal|sstable|compaction|vfs|kv|tier|tierurl|s3|netquic|` +
 		`replication|client|ring|wire|register|cas|version|fields|node|door|backup): `)
 	textFile = regexp.MustCompile(`^([A-Z]+\.md|docs/.*\.(md|svg)|cmd/kvd/package/.*\.(toml|yml|yaml|json|service)|` +
-		`cmd/kvd/page/.*\.html|cmd/kvd/web/page\.txt)$`)
+		`cmd/kvd/internal/page/.*\.html|cmd/kvd/internal/web/page\.txt)$`)
 )
 
 // frozenText marks a line whose string released programs compare, so that it cannot be reworded.

@@ -38,14 +38,15 @@ var forbiddenImports = []struct{ from, to string }{
 	{"lsm|wal|sstable|compaction", "replication|netquic|bench|cmd"},
 	{"netquic", "replication|bench|cmd"},
 	{"replication", "bench|cmd"},
-	{"replication$|replication/(internal|access|cas|client|fields|register|ring|version|wire)", "netquic"},
-	{"replication/(access|cas|client|fields|register|ring|version|wire)", "replication$|replication/internal"},
+	{"replication$|replication/(internal|access|client|fields|ring|version|wire)", "netquic"},
+	{"replication/(access|client|fields|ring|version|wire)", "replication$|replication/internal"},
+	{"replication/internal/(cas|register)", "lsm$|replication/internal/(core|dynamo|linear$|member|standalone)"},
 	{protocols, protocols},
 	{"replication/internal", "replication$"},
-	{"replication/internal/member/core", "replication/internal/(member/background|linear/checkpoint|standalone)|lsm$"},
+	{"replication/internal/core", "replication/internal/(member/background|linear/checkpoint|standalone)|lsm$"},
 	{"replication/internal/(linear/(attempt|floor)|feed|feed/capture|sender|dynamo/verdict)$",
 		"lsm$|replication$|replication/internal"},
-	{"replication/internal/linear/floor", "replication/(cas|client|access)"},
+	{"replication/internal/linear/floor", "replication/(client|access)"},
 	{"bench$", "lsm$|replication|netquic|cmd"},
 }
 
@@ -53,8 +54,8 @@ var forbiddenImports = []struct{ from, to string }{
 // simulations can reproduce their results. The exceptions are the shells around them.
 const (
 	deterministic = `^(compaction|lsm/kv|lsm/roundtrip|lsm/internal/(manifest|walfile)|` +
-		`replication(/(ring|version|cas|register|wire|fields))?|` +
-		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|member/(core|env|topology)|` +
+		`replication(/(ring|version|wire|fields))?|` +
+		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|cas|register|core|member/(env|topology)|` +
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
 		`^(lsm/batch|lsm/procs/controller|replication/internal/member/stats/throttle)\.go$`
 	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
@@ -128,9 +129,9 @@ func TestTidyImports(t *testing.T) {
 				// The client shares these protocols with the nodes, and a rule keeps them as light as the client.
 				name := strings.TrimPrefix(path, "kvd/replication/internal/")
 				isShared := s.dir() == "replication/client" && slices.Contains(sharedWithClient, name)
-				// The same rule keeps floor below cas. It is internal only because applications do not need it.
-				isShared = isShared || s.dir() == "replication/cas" && name == "linear/floor"
 				isShared = isShared || s.dir() == "replication/internal/sender" && name == "linear/attempt"
+				// The simulator is test support itself; see TestTidySimulatorIsOnlyForTests.
+				isShared = isShared || s.dir() == "replication/internal/sim" && path == "kvd/cmd/kvprove/simnet"
 				if dir, ours := strings.CutPrefix(path, "kvd/"); ours && to.MatchString(dir) && !isShared {
 					t.Errorf("%s must not import %s", s.path, path)
 				}
@@ -277,7 +278,7 @@ func TestTidyCoreHasNoIO(t *testing.T) {
 	forbidden := regexp.MustCompile(`^"(os|net|io|log|syscall)[/"]`)
 	found := 0
 	for _, s := range sources(t) {
-		if s.isTest || s.dir() != "replication/internal/member/core" {
+		if s.isTest || s.dir() != "replication/internal/core" {
 			continue
 		}
 		found++

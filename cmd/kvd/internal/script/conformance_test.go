@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"kvd/cmd/kvd/redis/resp"
+	"kvd/cmd/kvd/internal/redis/resp"
 )
 
 type conformanceCase struct{ text, want string }

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend/memory"
-	"kvd/cmd/kvd/redis/resp"
+	"kvd/cmd/kvd/internal/redis/resp"
 )
 
 // Scripts are classed by the work that they have done so far, as quick, medium or slow. A quick

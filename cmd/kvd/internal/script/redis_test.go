@@ -15,7 +15,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/cmd/kvd/redis/resp"
+	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/cmd/kvprove/testform"
 )
 

@@ -12,7 +12,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend/memory"
-	"kvd/cmd/kvd/redis/resp"
+	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/cmd/kvprove/testform"
 )
 

@@ -9,13 +9,13 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
-	"kvd/replication/internal/member/core"
+	"kvd/replication/internal/core"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"

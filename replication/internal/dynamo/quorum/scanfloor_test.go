@@ -6,10 +6,10 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 

@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 

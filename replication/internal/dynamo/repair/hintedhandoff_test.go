@@ -5,12 +5,12 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

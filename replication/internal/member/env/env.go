@@ -8,7 +8,7 @@ import (
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/stats"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

@@ -6,7 +6,7 @@ import (
 
 	"kvd/replication/internal/dynamo/gossip"
 	"kvd/replication/internal/dynamo/verdict"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

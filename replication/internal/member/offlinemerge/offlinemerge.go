@@ -15,7 +15,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"

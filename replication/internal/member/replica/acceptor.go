@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

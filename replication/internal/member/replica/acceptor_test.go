@@ -4,7 +4,7 @@ import (
 	"testing"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"

@@ -3,7 +3,7 @@ package replica
 import (
 	"sync"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

@@ -1,7 +1,7 @@
 package replica
 
 import (
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

@@ -6,7 +6,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 )

@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"

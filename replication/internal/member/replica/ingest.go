@@ -9,7 +9,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

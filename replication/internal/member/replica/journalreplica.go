@@ -6,7 +6,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/feed"
 	"kvd/replication/ring"
 	"kvd/replication/version"

@@ -4,7 +4,7 @@ import (
 	"fmt"
 	"slices"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 	"kvd/replication/wire"

@@ -4,7 +4,7 @@ import (
 	"bytes"
 	"slices"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

@@ -7,7 +7,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )

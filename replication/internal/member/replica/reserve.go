@@ -3,7 +3,7 @@ package replica
 import (
 	"errors"
 
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 )
 
 // A node gives a partition away only after it has durably stored the topology in which the

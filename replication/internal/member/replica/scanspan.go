@@ -6,8 +6,8 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/cas"
 	"kvd/replication/fields"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/linear/floor"
 	"kvd/replication/ring"
 	"kvd/replication/version"

@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )

@@ -4,7 +4,7 @@ import (
 	"reflect"
 	"testing"
 
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/ring"
 )
 

@@ -4,7 +4,7 @@ import (
 	"errors"
 
 	"kvd/lsm"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 )
 

@@ -8,7 +8,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 )
 
 // The topology of a cluster is the value of a Paxos register, whose acceptors are called voters;

@@ -9,7 +9,7 @@ import (
 	"sync/atomic"
 
 	"kvd/lsm"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/dynamo/overwrite"
 	"kvd/replication/version"
 	"kvd/replication/wire"

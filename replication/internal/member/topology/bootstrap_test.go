@@ -6,11 +6,11 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
-	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 

@@ -10,7 +10,7 @@ import (
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )

@@ -5,15 +5,15 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/fixture"
-	"kvd/replication/register"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 	"kvd/replication/wire"
 )
 

@@ -7,13 +7,13 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
-	"kvd/replication/register"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 // With three of five voters lost, reads and writes continue, but the membership cannot change.

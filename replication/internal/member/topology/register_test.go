@@ -12,8 +12,8 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
-	"kvd/replication/register"
 	"kvd/replication/ring"
 )
 

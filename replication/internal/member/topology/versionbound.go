@@ -1,7 +1,7 @@
 package topology
 
 import (
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
 	"kvd/replication/wire"

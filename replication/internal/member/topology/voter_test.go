@@ -5,16 +5,16 @@ import (
 	"testing"
 	"time"
 
+	"kvd/cmd/kvprove/simnet"
 	"kvd/cmd/kvprove/testform"
 	"kvd/lsm"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
+	"kvd/replication/internal/register"
 	"kvd/replication/internal/sim"
 	"kvd/replication/internal/sim/simdisk"
-	"kvd/replication/register"
 	"kvd/replication/ring"
-	"kvd/replication/simnet"
 )
 
 // The nodes of a new cluster agree on the disk IDs of the voters without an operator, and all nodes

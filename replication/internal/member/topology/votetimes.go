@@ -4,7 +4,7 @@ import (
 	"slices"
 	"time"
 
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 )
 

@@ -4,7 +4,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/register"
+	"kvd/replication/internal/register"
 	"kvd/replication/ring"
 )
 

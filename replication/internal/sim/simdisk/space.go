@@ -5,7 +5,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/kv"
-	"kvd/replication/cas"
+	"kvd/replication/internal/cas"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/version"
 )

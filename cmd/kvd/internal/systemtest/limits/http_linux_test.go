@@ -15,7 +15,7 @@ import (
 	"strings"
 	"time"
 
-	"kvd/cmd/kvd/page"
+	"kvd/cmd/kvd/internal/page"
 )
 
 func hostOf(address string) string { return strings.TrimPrefix(address, "http://") }

@@ -9,7 +9,7 @@ import (
 	"strconv"
 	"strings"
 
-	"kvd/cmd/kvd/memcached"
+	"kvd/cmd/kvd/internal/memcached"
 )
 
 func dialMemcached(n *node) (stream, error) { return dialTCP(n.Ready.Memcached) }
