@@ -80,3 +80,16 @@ func HasSymlinks(t testing.TB) bool {
 	_, err := os.Readlink(link)
 	return err == nil
 }
+
+// DisableAssertions makes replication behave as in a release build until the test ends; see package
+// invariants. A test that measures a cost calls it before it starts a node, and is not parallel.
+func DisableAssertions(t testing.TB) {
+	f := flag.Lookup("invariants")
+	if f == nil { // the binary links no package that has assertions
+		return
+	}
+	before := f.Value.String()
+	// Both values are valid for a boolean flag.
+	_ = f.Value.Set("false")
+	t.Cleanup(func() { _ = f.Value.Set(before) })
+}
