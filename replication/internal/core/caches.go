@@ -25,9 +25,6 @@ func (p *parsedCaches) of(t *ring.Topology) ring.CacheBuckets {
 // Caches returns the cache buckets. It takes no lock, because it may precede every write.
 func (c *Core) Caches() ring.CacheBuckets {
 	t := c.Env.PublishedTopology()
-	if t == nil {
-		return nil
-	}
 	parsed := c.publishedCaches.Load()
 	if parsed == nil || parsed.topology != t {
 		parsed = &parsedCaches{t, t.Settings.Caches()}

@@ -143,9 +143,6 @@ func (c *Core) Health() NodeHealth {
 	if state, ahead := c.Env.Clocks.Assess(); state == env.ClockWrong {
 		h.ClockSkewSeconds = ahead.Seconds()
 	}
-	if c.Env.Topology == nil {
-		return h
-	}
 
 	// Only the number of partitions is needed, so their sizes are given as 0.
 	h.MovingPartitions = c.Env.Topology.Progress(func(ring.Partition) int64 { return 0 }).Partitions
@@ -278,7 +275,7 @@ func (c *Core) areUnavailable(ids []ring.NodeID) bool {
 
 func (c *Core) isJoining() bool {
 	self, _ := c.Env.Place.Member(c.Env.Self)
-	return c.Env.Topology != nil && self.State == ring.Joining
+	return self.State == ring.Joining
 }
 
 // hasLostVote reports whether this node is a current or previous voter, but with another disk.

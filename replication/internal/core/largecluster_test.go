@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvprove/testform"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/internal/member/topology"
 	"kvd/replication/internal/sim/fixture"
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
@@ -34,7 +35,9 @@ func largeCore(t testing.TB) *Core {
 	if err != nil {
 		t.Fatal(err)
 	}
+	first := ring.Bootstrap(p, 1, "")
 	return New(env.Config{Self: "n1", Placement: p, Cluster: 1, Incarnation: 5,
+		Topology: first, Known: topology.BootstrapValue(first),
 		Rand: rand.New(rand.NewPCG(1, 1))}, r, Options{})
 }
 

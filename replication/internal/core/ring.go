@@ -20,12 +20,8 @@ const reportedSilence = time.Second - env.CheckInterval
 func (c *Core) Ring() wire.Ring {
 	r := wire.Ring{Epoch: c.Env.Place.Epoch, Cluster: fmt.Sprintf("%016x", c.Env.Config.Cluster),
 		Replicas: c.Env.Place.N, Self: c.Env.Self, Objects: c.Env.Replica.ObjectCount(),
-		Level: c.Env.Level()}
-	if c.Env.Topology != nil {
-		r.Buckets = c.Env.Topology.Buckets
-		r.Generation = new(c.Env.Generation())
-		r.Restored = c.Env.IsRestored()
-	}
+		Level: c.Env.Level(), Buckets: c.Env.Topology.Buckets, Generation: new(c.Env.Generation()),
+		Restored: c.Env.IsRestored()}
 
 	r.TakesAttempts = true
 	r.TakesSpans = true

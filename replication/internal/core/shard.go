@@ -121,7 +121,7 @@ func (s *Shard) followView() {
 		}
 	}
 
-	if topology != nil && e.Topology.Buckets != topology.Buckets {
+	if e.Topology.Buckets != topology.Buckets {
 		s.router.rulesChanged()
 	}
 }

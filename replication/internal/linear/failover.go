@@ -162,15 +162,13 @@ func (l *leaderOp) beginRound(e *env.Env) {
 		return
 	}
 	l.leader.Proposer = version.MakeActor(e.Self.Number(), e.Replica.Incarnation())
-	last := e.Replica.PromisedRound(l.part)
-	if e.Topology != nil {
-		// If this cluster was the target of a mirror and has taken over from its source, all new
-		// versions must exceed those of the source, which the setting VersionsAbove bounds. A
-		// version is a position within a round, so it suffices to begin a later round than the one
-		// that contains that bound.
-		last = max(last, cas.At(e.Topology.Settings.VersionsAbove()).Round())
-	}
-	l.leader.Begin(last)
+
+	// If this cluster was the target of a mirror and has taken over from its source, all new
+	// versions must exceed those of the source, which the setting VersionsAbove bounds. A version
+	// is a position within a round, so it suffices to begin a later round than the one that
+	// contains that bound.
+	mirrored := cas.At(e.Topology.Settings.VersionsAbove()).Round()
+	l.leader.Begin(max(e.Replica.PromisedRound(l.part), mirrored))
 }
 
 // lost records the winner of a lost round, and backs off for a random time so that two nodes do not

@@ -29,7 +29,6 @@ type Setup struct {
 	Cold                   bool // disks have an object store, which may fail
 	Deletes                bool
 
-	BareRegister bool // the register holds data of the test instead of a topology
 	Moves        bool // members join and leave
 	Spares       int  // nodes that may join
 	Recovers     bool // a majority of the voters is lost; no other membership changes

@@ -163,7 +163,7 @@ func (gc *TombstoneGC) readClock() replica.GraceClock {
 // no tombstone being purged within the full period. The built-in backup does not rely on that: in a
 // cluster that supports caches, the members take their checkpoints together.
 func (gc *TombstoneGC) caches() ring.CacheBuckets {
-	if t := gc.env.Topology; t != nil && !t.Paused {
+	if t := gc.env.Topology; !t.Paused {
 		return t.Settings.Caches()
 	}
 	return nil

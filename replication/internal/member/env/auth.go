@@ -28,7 +28,7 @@ func (k Kind) mayActForClient() bool {
 	return false
 }
 
-func (e *Env) isAuthEnabled() bool { return e.Topology != nil && e.Topology.Users.Enabled }
+func (e *Env) isAuthEnabled() bool { return e.Topology.Users.Enabled }
 
 // isInAuthGrace reports whether authentication has just been enabled or disabled. It uses the time
 // on which a majority agrees, so that one wrong clock does not end the grace period.
@@ -64,7 +64,7 @@ func (e *Env) IsQuarantined() bool {
 // authentication is disabled the flag stays set, because some members still require it.
 func (e *Env) enforcesAuth(k Kind) bool {
 	switch {
-	case e.Topology == nil || !k.mayActForClient():
+	case !k.mayActForClient():
 		return false
 	case e.isAuthEnabled():
 		return !e.IsQuarantined()

@@ -109,23 +109,13 @@ func (e *Env) HasLinearizableBucket() bool {
 }
 
 // Level returns the cluster's feature level, which says which formats and features the members may
-// use; see ring.Features. It is 0 in a cluster with a fixed member list, which has no topology.
-func (e *Env) Level() uint64 {
-	if e.Topology == nil {
-		return 0
-	}
-	return e.Topology.Level
-}
+// use; see ring.Features.
+func (e *Env) Level() uint64 { return e.Topology.Level }
 
 // Generation returns the generation of the topology, which package ring calls its Line. It is 0 at
 // first, and increases whenever an operator forces a recovery because a majority of the topology's
 // voters is lost. Nodes of different generations reject each other's messages.
-func (e *Env) Generation() uint64 {
-	if e.Topology == nil {
-		return 0
-	}
-	return e.Topology.Line
-}
+func (e *Env) Generation() uint64 { return e.Topology.Line }
 
 // IsLinearizable reports whether key is in a linearizable bucket.
 func (e *Env) IsLinearizable(key []byte) bool {

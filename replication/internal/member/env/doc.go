@@ -19,9 +19,8 @@
 //     the client requests for some partitions. Stateless shards serve the requests of other
 //     coordinators. See shard.go.
 //   - The topology lists the members, the owners of each partition and the cluster's settings.
-//     [Env.Place] is the placement that follows from it. A cluster with a fixed member list has a
-//     placement but no topology. Package topology defines the version (Turn), epoch, generation
-//     (Line), feature level and disk IDs of a topology.
+//     [Env.Place] is the placement that follows from it. Package topology defines the version
+//     (Turn), epoch, generation (Line), feature level and disk IDs of a topology.
 //   - The partition epoch (Place.Stamp) is the epoch in which the owners of a partition last
 //     changed. The writers of a partition (Place.Writers) are its owners or, during a move, both
 //     its old and its new owners.

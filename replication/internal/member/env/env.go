@@ -32,7 +32,7 @@ type Env struct {
 	// other shards copy them from view, as they do Ready and Links.
 	view     *View
 	Known    register.Value  // latest chosen value of the topology register, or the bootstrap value
-	Topology *ring.Topology  // decoded from Known; nil for a fixed placement
+	Topology *ring.Topology  // decoded from Known
 	Encoded  []byte          // encoding of Known
 	Place    *ring.Placement // the members, and the owners of each partition
 	Stored   uint64          // the epoch of the latest topology that is durable
@@ -82,9 +82,7 @@ func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
 	e.shared = &shared{control: e}
 	e.shared.view.Store(new(View))
 	e.touched.isAll = true
-	if cfg.Topology != nil {
-		r.SetRules(cfg.Topology.Rules())
-	}
+	r.SetRules(cfg.Topology.Rules())
 
 	var ids []ring.NodeID
 	for _, m := range e.Place.Members {

@@ -47,7 +47,7 @@ type viewKey struct {
 	slow       verdict.Evidence
 }
 
-// PublishedTopology returns the topology of the latest View, or nil. It is safe for concurrent use.
+// PublishedTopology returns the topology of the latest View. It is safe for concurrent use.
 func (e *Env) PublishedTopology() *ring.Topology { return e.shared.view.Load().topology }
 
 // PublishedTurn returns the version of that topology. It is safe for concurrent use.

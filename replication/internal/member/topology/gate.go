@@ -40,9 +40,7 @@ func (g *Gate) MayBegin(from env.Origin, op wire.Op, raw []byte, deadline time.D
 
 // awaitsLevel reports whether writes must wait for Manager.tickLevel. Restored copies cannot raise
 // the level, and were all started together.
-func awaitsLevel(e *env.Env) bool {
-	return e.Topology != nil && e.Level() < ring.Transactions && !e.IsRestored()
-}
+func awaitsLevel(e *env.Env) bool { return e.Level() < ring.Transactions && !e.IsRestored() }
 
 func (g *Gate) delay(from env.Origin, raw []byte, expires bool, deadline time.Duration) {
 	g.env.Post(env.Control, func() {

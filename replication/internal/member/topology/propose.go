@@ -59,10 +59,9 @@ func (p *proposeOp) Wake(e *env.Env) {
 		return
 	case p.manager.proposing[0] != p:
 		// It is queued, and its predecessor wakes it.
-	case !e.Ready || e.Known.Turn == 0 || p.manager.fence != 0:
-		// This node may not propose while it knows no topology (Turn is 0), or takes part in a
-		// forced recovery (fence is set). Until it is ready, its proposal numbers may also repeat
-		// those of an earlier incarnation.
+	case !e.Ready || p.manager.fence != 0:
+		// This node may not propose while it takes part in a forced recovery (fence is set). Until
+		// it is ready, its proposal numbers may repeat those of an earlier incarnation.
 		next = e.Now.Since + proposePoll
 	case p.proposal != nil && e.Now.Since < p.retryAt(e):
 		next = p.retryAt(e)

@@ -193,7 +193,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 	hasOlderVersion := isSameGeneration && peer.Version < tm.env.Known.Turn
 	isBehind := peer.Generation < generation || hasOlderVersion
 	switch {
-	case err != nil || tm.env.Topology == nil:
+	case err != nil:
 		tm.env.Counts.Malformed++
 
 	case tm.env.Links[from] == nil:
@@ -230,7 +230,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 // ApplyEncoded applies an encoded topology of any generation, if this node may follow it.
 func (tm *Manager) ApplyEncoded(value []byte) error {
 	v, err := register.DecodeValue(value)
-	if err != nil || tm.env.Topology == nil {
+	if err != nil {
 		return err
 	}
 	return tm.ApplyTopology(v)

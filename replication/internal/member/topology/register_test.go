@@ -18,7 +18,7 @@ import (
 )
 
 // registerSim is a bootstrapped cluster whose nodes concurrently change the topology register,
-// including its voters, under the usual faults and successive disk losses. The register holds the
+// including its voters, under the usual faults and successive disk losses. A setting holds the
 // names of all committed changes in order.
 type registerSim struct {
 	*sim.Cluster
@@ -41,7 +41,7 @@ var errChange = errors.New("not wanted")
 
 func newRegisterSim(t testing.TB, seed uint64) *registerSim {
 	s := sim.New(t, seed, func(c *sim.Setup) {
-		c.Clients, c.Wipes, c.BareRegister = 0, false, true
+		c.Clients, c.Wipes, c.Off.Rebalancer = 0, false, true
 		c.Faults.Jitter = min(c.Faults.Jitter, 5*time.Millisecond)
 		c.Length = min(c.Length, 12*time.Second)
 	})
@@ -51,11 +51,10 @@ func newRegisterSim(t testing.TB, seed uint64) *registerSim {
 func (s *registerSim) change(name string) register.Change {
 	voters := s.drawVoters()
 	return func(v register.Value) (register.Value, error) {
-		v.Data = append(slices.Clip(v.Data), name+" "...)
 		if len(voters) > 0 {
 			v.Voters = voters
 		}
-		return v, nil
+		return appending(name + " ")(v)
 	}
 }
 
@@ -103,7 +102,7 @@ func (s *registerSim) propose(n *sim.Node) {
 // saw checks a value that n received: it includes all changes that were known when the request
 // began, and is consistent with a single history.
 func (s *registerSim) saw(n *sim.Node, v register.Value, before int, name string, isMade bool) {
-	got := strings.Fields(string(v.Data))
+	got := strings.Fields(appended(v))
 	short, long := got, s.history
 	if len(short) > len(long) {
 		short, long = long, short

@@ -74,9 +74,7 @@ func (u *Users) Start(guard *access.Guard) {
 	u.next = env.Never
 	u.graceEnds = env.Never
 	u.resumeAt = env.Never
-	if u.env.Topology != nil {
-		u.wanted = u.env.Topology.Users
-	}
+	u.wanted = u.env.Topology.Users
 
 	r := replica.UsersRecord{Ref: u.wanted}
 	if u.wanted.Version > 0 {
@@ -131,7 +129,7 @@ func (u *Users) withdraw() {
 
 // topologyChanged starts to obtain the policy, if the topology names another one.
 func (u *Users) topologyChanged() {
-	if u.env.Topology == nil || u.env.Topology.Users == u.wanted {
+	if u.env.Topology.Users == u.wanted {
 		return
 	}
 

@@ -22,7 +22,7 @@ import (
 func TestBootstrapAgreesOnVoterDisks(t *testing.T) {
 	for nodes, want := range map[int]int{1: 1, 2: 1, 3: 3, 5: 3, 7: 5} {
 		s := sim.New(t, 1, func(c *sim.Setup) {
-			*c = sim.Setup{Nodes: nodes, Replicas: min(3, nodes), BareRegister: true, Length: time.Second,
+			*c = sim.Setup{Nodes: nodes, Replicas: min(3, nodes), Off: noRebalancer, Length: time.Second,
 				Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 		})
 		s.Net.Run(8 * time.Second)
@@ -59,10 +59,10 @@ func TestRestoredDiskDiscardsVotes(t *testing.T) {
 // voters.
 func registerCluster(t testing.TB, nodes, voters int) *sim.Cluster {
 	s := sim.New(t, 1, func(c *sim.Setup) {
-		*c = sim.Setup{Nodes: nodes, Replicas: 3, BareRegister: true,
+		*c = sim.Setup{Nodes: nodes, Replicas: 3, Off: noRebalancer,
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
-	s.Known = register.Value{Turn: 1}
+	s.Known = register.Value{Turn: 1, Data: s.Known.Data}
 	for _, n := range s.Nodes[:voters] {
 		s.Known.Voters = append(s.Known.Voters, register.Voter{Node: n.ID, Disk: n.Disk.Number})
 	}
@@ -74,12 +74,35 @@ func registerCluster(t testing.TB, nodes, voters int) *sim.Cluster {
 	return s
 }
 
-// appending returns a change that appends letter.
-func appending(letter string) register.Change {
+// noRebalancer leaves all changes after the bootstrap to the test.
+var noRebalancer = env.Switches{Rebalancer: true}
+
+// historySetting is a cluster-wide setting in which tests record their changes.
+const historySetting = "history"
+
+// appending returns a change that appends text to historySetting.
+func appending(text string) register.Change {
 	return func(v register.Value) (register.Value, error) {
-		v.Data = append(slices.Clip(v.Data), letter...)
+		t, err := replica.DecodeTopology(v)
+		if err != nil {
+			return v, err
+		}
+		if t.Settings == nil {
+			t.Settings = ring.Settings{}
+		}
+		t.Settings[historySetting] += text
+		v.Data = t.AppendTo(nil)
 		return v, nil
 	}
+}
+
+// appended returns what the changes of appending have stored in v.
+func appended(v register.Value) string {
+	t, err := replica.DecodeTopology(v)
+	if err != nil {
+		return err.Error()
+	}
+	return t.Settings[historySetting]
 }
 
 // Every node proposes two changes concurrently. All are committed, except those of the node that
@@ -103,7 +126,7 @@ func TestProposals(t *testing.T) {
 		n.Step(env.Event{Kind: env.EventTick})
 	}
 	s.RunFor(6 * time.Second)
-	made := slices.Sorted(slices.Values([]byte(last.Data)))
+	made := slices.Sorted(slices.Values([]byte(appended(last))))
 	if len(errs) != 10 || string(made) != "12346789" || errs["5"] != ring.ErrNoMajority ||
 		errs[":"] != ring.ErrNoMajority {
 		t.Errorf("%+v, %v", last, errs)
@@ -149,7 +172,7 @@ func TestVotesWaitForTheDisk(t *testing.T) {
 // the committed value.
 func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 	s := sim.New(t, 1, func(c *sim.Setup) {
-		*c = sim.Setup{Nodes: 5, Replicas: 3, BareRegister: true, Length: time.Second,
+		*c = sim.Setup{Nodes: 5, Replicas: 3, Off: noRebalancer, Length: time.Second,
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	s.Net.Run(8 * time.Second)
@@ -172,7 +195,7 @@ func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 	if v, err := propose(others[0], func(v register.Value) (register.Value, error) {
 		v.Voters = []register.Voter{{Node: others[0].ID, Disk: others[0].Disk.Number}}
 		return appending("a")(v)
-	}); err != nil || string(v.Data) != "a" {
+	}); err != nil || appended(v) != "a" {
 		t.Fatalf("%+v, %v", v, err)
 	}
 	for _, n := range first {
@@ -191,7 +214,7 @@ func TestWipedVotersDoNotBootstrapAgain(t *testing.T) {
 	}
 	s.HealNetwork()
 	s.RunFor(2 * topology.MaxBootstrapPause)
-	if v, err := propose(first[0], appending("c")); err != nil || string(v.Data) != "ac" {
+	if v, err := propose(first[0], appending("c")); err != nil || appended(v) != "ac" {
 		t.Errorf("%+v, %v", v, err)
 	}
 }
