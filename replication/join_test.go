@@ -55,3 +55,17 @@ func TestFounderKnowsItsCluster(t *testing.T) {
 		t.Errorf("%s knows %+v, %v", self, known, err)
 	}
 }
+
+func TestBootstrapNeedsTheFirstEpoch(t *testing.T) {
+	place, err := ring.NewPlacement(2, []ring.Member{{ID: "n1", Addr: "n1:1"}}, 1)
+	if err != nil {
+		t.Fatal(err)
+	}
+	db := openDB(t, "data", lsm.Options{})
+	if _, err := NewCluster(db, ClusterOptions{Self: "n1", Placement: place}); err == nil {
+		t.Error("a placement of epoch 2 has bootstrapped a cluster")
+	}
+	if err := CheckUnowned(db); err != nil {
+		t.Errorf("the refused start has claimed the database: %v", err)
+	}
+}
