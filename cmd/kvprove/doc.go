@@ -45,5 +45,6 @@
 // The directory museum holds deliberate bugs as patches (see seeded_bug.go). With -museum, kvprove
 // applies each patch through go test -overlay, which leaves the source tree unchanged, and runs the
 // tests that must catch it. A bug that survives shows a gap in the tests. A patch that no longer
-// applies is reported and must be updated or removed.
+// applies is reported and must be updated or removed. The report names the assertion that has
+// caught a bug, and a patch can require a certain one.
 package main

@@ -117,6 +117,32 @@ func TestSeededBugIsCaught(t *testing.T) {
 	}
 }
 
+func TestSeededBugRequiresItsAssertion(t *testing.T) {
+	const (
+		plain    = "--- FAIL: TestA (0.1s)\n"
+		panicked = plain + "panic: invariant violated: rounds rise [recovered, repanicked]\n"
+		twoSeeds = "=== RUN   TestA\n seed 1: invariant violated: keys are free\npanic: invariant violated: rounds rise\n"
+	)
+	for _, test := range []struct{ header, out, want string }{
+		{"", plain, "caught by TestA"},
+		{"", panicked, "caught by an assertion in TestA: rounds rise"},
+		{"assertion: rounds", panicked, "caught by an assertion in TestA: rounds rise"},
+		{"assertion: rounds", twoSeeds, "caught by an assertion in TestA: rounds rise"},
+		{"assertion: keys", panicked, `NOT CAUGHT by the assertion "keys", but TestA fails: rounds rise`},
+		{"assertion: TestA", plain, `NOT CAUGHT by the assertion "TestA", but TestA fails: no assertion is violated`},
+	} {
+		x, err := parseSeededBug("bug", []byte("a bug\n\ntests: ./lsm ^TestA$\n"+test.header+"\n\n--- a/x.go\n"))
+		if err != nil {
+			t.Fatal(err)
+		}
+		c := bugResult{seededBug: x}
+		c.noteFailure([]byte(test.out), false)
+		if got := c.verdict(); got != test.want || c.caught != strings.HasPrefix(test.want, "caught") {
+			t.Errorf("%q and %q: caught is %v, and the verdict is %s", test.header, test.out, c.caught, got)
+		}
+	}
+}
+
 // TestRecordRequiresAllSeededBugs checks that -record with -only is an error, because the results
 // page must list all seeded bugs.
 func TestRecordRequiresAllSeededBugs(t *testing.T) {

@@ -2,6 +2,7 @@ package main
 
 import (
 	"bytes"
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -24,9 +25,23 @@ const (
 // bugResult is the outcome of running the tests against one seeded bug.
 type bugResult struct {
 	seededBug
-	caught bool
-	by     string // the first test that failed
-	took   time.Duration
+	caught   bool
+	by       string // the first test that failed
+	violated string // the invariant whose assertion failed, if any
+	took     time.Duration
+}
+
+func (c *bugResult) verdict() string {
+	switch {
+	case c.caught && c.violated != "":
+		return fmt.Sprintf("caught by an assertion in %s: %s", c.by, c.violated)
+	case c.caught:
+		return "caught by " + c.by
+	case c.by != "":
+		return fmt.Sprintf("NOT CAUGHT by the assertion %q, but %s fails: %s", c.assertion, c.by,
+			cmp.Or(c.violated, "no assertion is violated"))
+	}
+	return "NOT CAUGHT by " + c.run
 }
 
 // runMuseum implements -museum. It applies each selected seeded bug (see seeded_bug.go), runs the
@@ -74,14 +89,12 @@ func runMuseum(ctx context.Context, s settings, temp string) error {
 			continue
 		}
 
-		verdict := "caught by " + c.by
 		if c.caught {
 			caught++
 		} else {
-			verdict = "NOT CAUGHT by " + x.run
 			missed = append(missed, x.name)
 		}
-		fmt.Printf("%-34s %5.1f s  %s\n", x.name, c.took.Seconds(), verdict)
+		fmt.Printf("%-34s %5.1f s  %s\n", x.name, c.took.Seconds(), c.verdict())
 		results = append(results, c)
 	}
 
@@ -183,15 +196,31 @@ func (c *bugResult) runTests(ctx context.Context, binary, overlayFile string) er
 		return nil
 	}
 
-	c.caught = true
-	c.by = failedTest(out, ctx.Err() != nil)
+	c.noteFailure(out, ctx.Err() != nil)
 	return nil
+}
+
+// noteFailure judges the output of tests that have failed. Seeds run in parallel, so it may report
+// several violated invariants.
+func (c *bugResult) noteFailure(out []byte, hung bool) {
+	c.by = failedTest(out, hung)
+	c.caught = c.assertion == ""
+	for _, m := range violationLine.FindAllSubmatch(out, -1) {
+		c.violated = string(m[1])
+		if strings.Contains(c.violated, c.assertion) {
+			c.caught = true
+			return
+		}
+	}
 }
 
 var (
 	failLine  = regexp.MustCompile(`(?m)^\s*--- FAIL: ([^\s/]+)`)
 	panicLine = regexp.MustCompile(`(?m)^(?:panic|fatal error): (.*)$`)
 	runLine   = regexp.MustCompile(`(?m)^=== (?:RUN|CONT) +([^\s/]+)`)
+
+	// The runtime appends a remark in brackets to a panic that was recovered.
+	violationLine = regexp.MustCompile(`(?m)invariant violated: (.*?)(?: \[recovered.*)?\r?$`)
 )
 
 // failedTest extracts the name of the failed test from the output of a test binary.
@@ -206,7 +235,7 @@ func failedTest(out []byte, hung bool) string {
 	switch {
 	case hung:
 		return name + " (it hangs)"
-	case panicLine.Match(out):
+	case panicLine.Match(out) && !violationLine.Match(out):
 		return name + " (panic)"
 	}
 	return name
@@ -228,6 +257,9 @@ func renderMuseum(results []bugResult, stale []string) []byte {
 		if c.caught {
 			caught++
 			by = fmt.Sprintf("%s `%s`", strings.TrimPrefix(c.pkg, "./"), c.by)
+			if c.violated != "" {
+				by += ", by the assertion that " + c.violated
+			}
 		}
 		fmt.Fprintf(&b, "| %s | %s | %s | %.1f s |\n", c.name, c.description, by, c.took.Seconds())
 	}

@@ -21,6 +21,7 @@ import (
 //	hangs: yes
 //	tags: fewpartitions
 //	seed: 7
+//	assertion: a promise never decreases
 //
 //	--- a/lsm/commit.go
 //	+++ b/lsm/commit.go
@@ -29,7 +30,8 @@ import (
 // "tests" gives the package and a regular expression for the tests that must catch the bug. They
 // must catch it in every run, so prefer a deterministic unit test of the changed package. "hangs"
 // means that a test that never finishes counts as catching the bug. "tags" gives build tags.
-// "seed" is the one seed that a cluster simulation runs.
+// "seed" is the one seed that a cluster simulation runs. "assertion" requires that the tests fail
+// with a violated invariant whose sentence contains the text; see replication/internal/invariants.
 const seededBugDir = "cmd/kvprove/museum"
 
 // seededBug is a parsed patch from seededBugDir.
@@ -41,6 +43,7 @@ type seededBug struct {
 	hangs       bool
 	tags        string
 	seed        string
+	assertion   string
 	patch       []byte   // the whole file
 	files       []string // the files that the patch changes
 }
@@ -86,6 +89,8 @@ func parseSeededBug(name string, text []byte) (seededBug, error) {
 			x.tags = value
 		case "seed":
 			x.seed = value
+		case "assertion":
+			x.assertion = value
 		case "hangs":
 			x.hangs = value == "yes"
 		default:
