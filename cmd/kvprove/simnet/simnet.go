@@ -2,6 +2,7 @@ package simnet
 
 import (
 	"encoding/binary"
+	"fmt"
 	"math/rand/v2"
 	"time"
 
@@ -21,6 +22,7 @@ type Net struct {
 	Rand   *rand.Rand // must be the only source of randomness in the simulation
 	Faults Faults
 
+	seed  uint64
 	now   time.Duration
 	queue events
 	seq   uint64 // last event number; orders events that have the same time
@@ -34,6 +36,7 @@ type Net struct {
 func New(seed uint64) *Net {
 	return &Net{
 		Rand:  rand.New(rand.NewPCG(seed, 0x6b7664)),
+		seed:  seed,
 		cut:   make(map[[2]string]bool),
 		trace: xxhash.New(),
 	}
@@ -50,8 +53,18 @@ func (n *Net) After(d time.Duration, fn func()) {
 }
 
 // Run executes all events up to and including the virtual time until, and advances the clock to
-// that time.
+// that time. If an event panics with an error, such as a failed assertion, Run adds the seed and
+// the time to it.
 func (n *Net) Run(until time.Duration) {
+	defer func() {
+		if fault := recover(); fault != nil {
+			if err, ok := fault.(error); ok {
+				fault = fmt.Errorf("seed %d at %v: %w", n.seed, n.now, err)
+			}
+			panic(fault)
+		}
+	}()
+
 	for len(n.queue) > 0 && n.queue[0].at <= until {
 		e := n.queue.pop()
 		n.now = e.at

@@ -1,6 +1,8 @@
 package simnet
 
 import (
+	"errors"
+	"fmt"
 	"testing"
 	"time"
 )
@@ -67,4 +69,15 @@ func TestEventsInOrder(t *testing.T) {
 	if n.Now() != time.Second {
 		t.Errorf("now: %v", n.Now())
 	}
+}
+
+func TestPanicNamesTheSeed(t *testing.T) {
+	n := New(7)
+	n.After(time.Second, func() { panic(errors.New("broken")) })
+	defer func() {
+		if got := fmt.Sprint(recover()); got != "seed 7 at 1s: broken" {
+			t.Errorf("panicked with %q", got)
+		}
+	}()
+	n.Run(time.Minute)
 }

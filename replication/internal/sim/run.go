@@ -238,6 +238,13 @@ func RunSeeds(t *testing.T, label string, seeds, repeatEvery uint64, change func
 // runSeed simulates one seed and returns its counters. With twice, a second run must give the same
 // trace.
 func runSeed(t *testing.T, seed uint64, twice bool, change func(*Setup)) map[string]int64 {
+	// A panic, such as that of a failed assertion, ends the process and the other seeds with it.
+	defer func() {
+		if fault := recover(); fault != nil {
+			panic(fmt.Sprintf("%v\nrepeat: %s", fault, RepeatCommand(t, seed)))
+		}
+	}()
+
 	change = withLinks(seed, withFailedDisks(seed, change))
 	s := Simulate(Concurrent(t), seed, change)
 	if s.Failure != "" {
