@@ -34,8 +34,8 @@ func systemTest(t *testing.T) {
 	}
 }
 
-// buildKVD builds kvd, with the race detector if the tests have it.
+// buildKVD builds kvd with assertions, and with the race detector if the tests have it.
 var buildKVD = sync.OnceValue(func() (err error) {
-	binDir, err = kvdtest.Build(testform.Race)
+	binDir, err = kvdtest.Build(kvdtest.BuildOptions{Race: testform.Race, Assertions: true})
 	return err
 })

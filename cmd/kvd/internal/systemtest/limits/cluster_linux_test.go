@@ -30,7 +30,7 @@ func TestMain(m *testing.M) {
 
 // build omits the race detector, whose memory would count against the limits.
 var build = sync.OnceValue(func() (err error) {
-	binDir, err = kvdtest.Build(false)
+	binDir, err = kvdtest.Build(kvdtest.BuildOptions{})
 	return err
 })
 
