@@ -165,6 +165,7 @@ var (
 // The counts cover all three nodes, from the request to its response.
 func TestCostTableOfQuorumRequests(t *testing.T) {
 	testform.Slow(t)
+	testform.DisableAssertions(t)
 	if testform.Race {
 		t.Skip("sync.Pool drops values under the race detector")
 	}

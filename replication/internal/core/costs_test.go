@@ -63,6 +63,7 @@ func costPipeline(i int) [][]wire.Op {
 // those of the cores. The packages replication and frontendtest have the rows with real engines and group commit.
 func TestCostTable(t *testing.T) {
 	testform.Slow(t)
+	testform.DisableAssertions(t)
 	if ring.Partitions < 1024 {
 		t.Skip("the table is for the real number of partitions")
 	}

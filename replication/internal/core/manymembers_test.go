@@ -19,6 +19,7 @@ var manyMembers = flag.Int("members", 0, "cluster size in TestManyMembers; 0 mea
 // permanently loses its rebalance coordinator.
 func TestManyMembers(t *testing.T) {
 	testform.Slow(t)
+	testform.DisableAssertions(t)
 	began, members := time.Now(), cmp.Or(*manyMembers, testform.Size(30, 30, 100))
 	s := sim.New(t, 1, func(c *sim.Setup) {
 		*c = sim.Setup{Nodes: members, Replicas: 3, Moves: true, Spares: 1,

@@ -356,6 +356,7 @@ func TestUnavailableChangeIsNotInDoubt(t *testing.T) {
 // already queued.
 func TestQueueingDuringBackoffTakesConstantWork(t *testing.T) {
 	testform.Slow(t)
+	testform.DisableAssertions(t)
 	s := sim.AtomicCluster(t, 3, 3)
 	key := func(i int) []byte { return fmt.Appendf(nil, "atomic/{tag}%d", i) }
 	owners, _ := s.Owners(string(key(0)))

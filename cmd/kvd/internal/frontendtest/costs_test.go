@@ -45,6 +45,7 @@ type costRequest func(node, key int) (send func())
 // The allocations include a few for each message in the simulated network.
 func TestCostTable(t *testing.T) {
 	testform.Slow(t)
+	testform.DisableAssertions(t)
 	testform.SkipRace(t, "the race detector empties pools")
 	if ring.Partitions < 1024 {
 		t.Skip("the table is for the real number of partitions")
