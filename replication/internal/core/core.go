@@ -181,12 +181,12 @@ func (c *Core) LinkChanged(from ring.NodeID, up bool) {
 	if !c.Env.SetLinkUp(from, up) {
 		return
 	}
+	c.Topology.Reports.LinkChanged(from)
 	if up {
 		c.Topology.Users.LinkUp(from)
 		c.Topology.Reports.Send(from)
 		c.Env.Clocks.LinkUp(from)
 	} else {
-		c.Topology.Reports.LinkDown(from)
 		c.Repair.LinkDown(from)
 	}
 }

@@ -177,6 +177,25 @@ func TestMemberThatIsDownDelaysRise(t *testing.T) {
 	}
 }
 
+// The last report of a member is processed after the loss of its connection. The member returns with
+// a hold, and its new report is slow.
+func TestLateReportDoesNotCountOnTheNextConnection(t *testing.T) {
+	s := heldCluster(t, 4)
+	coordinator, member := s.Nodes[0], s.Nodes[3]
+	for _, n := range s.Nodes[:3] {
+		restart(n, false)
+	}
+	member.Crash()
+	s.RunFor(5 * time.Second)
+
+	coordinator.Do(func(c *sim.Core) {
+		c.Topology.Routes().Messages[env.MsgReport](member.ID, topology.NewReport(member.Disk.Number))
+	})
+	coordinator.Step(env.Event{Kind: env.EventLink, From: member.ID, Up: true})
+	s.RunFor(5 * time.Second)
+	wantLevel(t, s, ring.BaseLevel)
+}
+
 func TestOldMemberDelaysRise(t *testing.T) {
 	s := heldCluster(t, 3)
 	old := s.Nodes[2]
@@ -195,7 +214,7 @@ func TestLostReportDoesNotPreventRise(t *testing.T) {
 	s := heldCluster(t, 3)
 	restart(s.Nodes[0], false)
 	restart(s.Nodes[1], false)
-	s.Nodes[0].Do(func(c *sim.Core) { c.Topology.Reports.LinkDown(s.Nodes[1].ID) })
+	s.Nodes[0].Do(func(c *sim.Core) { c.Topology.Reports.LinkChanged(s.Nodes[1].ID) })
 	restart(s.Nodes[2], false)
 	wantLevel(t, s, ring.Features)
 }
