@@ -64,7 +64,7 @@ func TestUserKeysAreNotMistakenForClusterMetadata(t *testing.T) {
 		if err := ClaimAlone(db); err != nil {
 			t.Errorf("%s, with only the metadata-like keys left: %v", name, err)
 		}
-		var wrong *IdentityError
+		var wrong *ring.IdentityError
 		_, err := NewCluster(db, ClusterOptions{Self: "Mand", Placement: mandPlacement(t)})
 		if !errors.As(err, &wrong) {
 			t.Errorf("%s, for the node that it names: %v", name, err)
@@ -114,7 +114,7 @@ func TestClusterDatabaseIsRecognized(t *testing.T) {
 			}
 			for _, dir := range []string{dir, dir + "copy", dir + "saved"} {
 				db := openOn(t, disk, dir)
-				if e, ok := errors.AsType[*OwnedError](ClaimAlone(db)); !ok || e.Node != "Mand" {
+				if e, ok := errors.AsType[*ring.OwnedError](ClaimAlone(db)); !ok || e.Node != "Mand" {
 					t.Errorf("opening %s as a standalone node: %v", dir, ClaimAlone(db))
 				}
 				if _, err := NewCluster(db, o); err != nil {
@@ -177,7 +177,7 @@ func TestCorruptDatabaseKeepsItsOwner(t *testing.T) {
 		}
 	}
 	db = openOn(t, disk, "d")
-	if e, ok := errors.AsType[*OwnedError](ClaimAlone(db)); !ok || e.Node != "?" {
+	if e, ok := errors.AsType[*ring.OwnedError](ClaimAlone(db)); !ok || e.Node != "?" {
 		t.Errorf("a standalone node can claim the database: %v", ClaimAlone(db))
 	}
 }

@@ -67,7 +67,7 @@ func (n checkpointNode) Send(to ring.NodeID, body []byte) bool {
 	e := n.c.core.Env
 	m := env.Message{Kind: env.MsgCheckpoint, Cluster: e.Mark, Epoch: e.Place.Epoch, Body: body}
 	n.c.mu.Unlock()
-	return n.c.options.Send(to, env.ClassRequest, m.AppendTo(nil))
+	return n.c.options.Send(to, uint8(env.ClassRequest), m.AppendTo(nil))
 }
 
 func (n checkpointNode) PauseCommits(isPaused bool) { n.c.replica.PauseCommits(isPaused) }

@@ -8,6 +8,7 @@ import (
 	"kvd/replication/internal/member/background"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -15,7 +16,7 @@ import (
 func (c *Cluster) newScheduler() *background.Scheduler {
 	return background.New(background.Sources{
 		Transfers: c.core.Env.Throttle.Transfers,
-		Requests: func() RequestTimes {
+		Requests: func() stats.RequestTimes {
 			return c.node.RequestTimes(wire.KindRead, wire.KindWrite, wire.KindBatch,
 				wire.KindChange, wire.KindTransact)
 		},

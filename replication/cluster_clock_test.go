@@ -19,7 +19,7 @@ func TestReadAtOneUsesTheTimeOfTheMajority(t *testing.T) {
 			l := newLocalClusterWith(t, 3, func(int) lsm.Options { return lsm.Options{MemtableBytes: 1 << 20} },
 				func(o *ClusterOptions) {
 					send := o.Send
-					o.Send = func(to ring.NodeID, class Class, msg []byte) bool {
+					o.Send = func(to ring.NodeID, class uint8, msg []byte) bool {
 						m, _ := env.DecodeMessage(msg)
 						if m.Kind == env.MsgClock && m.Flags&env.FlagReply != 0 && to == o.Placement.Members[0].ID {
 							m.Millis += uint64(shift.Milliseconds())

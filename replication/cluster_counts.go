@@ -1,20 +1,20 @@
 package replication
 
 import (
-	"kvd/replication/internal/member/replica"
 	"sync"
 
-	"kvd/replication/internal/member/env"
+	"kvd/replication/internal/member/replica"
+	"kvd/replication/stats"
 )
 
 // Counts returns the counters of the core and its replica.
-func (c *Cluster) Counts() CoreCounts {
+func (c *Cluster) Counts() stats.Counts {
 	c.statelessCounts.mu.Lock()
 	n := c.statelessCounts.sum
 	c.statelessCounts.mu.Unlock()
 	for _, s := range c.core.Shards {
 		s.Mutex.Lock()
-		env.AddCounts(&n, s.Env.Counts)
+		stats.AddCounts(&n, s.Env.Counts)
 		s.Mutex.Unlock()
 	}
 	for _, kind := range replica.HintKinds {
@@ -27,13 +27,13 @@ func (c *Cluster) Counts() CoreCounts {
 // own (see package core), and may be discarded at any time, so their counts are moved here.
 type lockedCounts struct {
 	mu  sync.Mutex
-	sum CoreCounts
+	sum stats.Counts
 }
 
 // take adds n to the sum, and resets n.
-func (l *lockedCounts) take(n *CoreCounts) {
+func (l *lockedCounts) take(n *stats.Counts) {
 	l.mu.Lock()
-	env.AddCounts(&l.sum, n)
+	stats.AddCounts(&l.sum, n)
 	l.mu.Unlock()
-	*n = CoreCounts{}
+	*n = stats.Counts{}
 }

@@ -24,11 +24,11 @@ func (c *Cluster) sendRefused(e *env.Effect) {
 		return
 	}
 	if c.workMemory.queued.TryAdd(len(e.Message)) {
-		go c.sendWhenRoom(e.To, e.Class, bytes.Clone(e.Message))
+		go c.sendWhenRoom(e.To, uint8(e.Class), bytes.Clone(e.Message))
 	}
 }
 
-func (c *Cluster) sendWhenRoom(to ring.NodeID, class Class, message []byte) {
+func (c *Cluster) sendWhenRoom(to ring.NodeID, class uint8, message []byte) {
 	defer c.workMemory.queued.Remove(len(message))
 	for range forwardRetryTime / forwardRetryPause {
 		select {

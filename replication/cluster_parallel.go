@@ -63,7 +63,7 @@ func (c *Cluster) runInParallel(s *stepBatch, n int) {
 func (c *Cluster) sendTopologies(effects []env.Effect) {
 	for i := range effects {
 		if e := &effects[i]; e.Kind == env.EffectSend && env.Kind(e.Message[0]) == env.MsgTopology {
-			c.options.Send(e.To, e.Class, e.Message)
+			c.options.Send(e.To, uint8(e.Class), e.Message)
 			*e = env.Effect{}
 		}
 	}

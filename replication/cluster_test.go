@@ -67,7 +67,7 @@ func newLocalClusterWith(t testing.TB, n int, options func(i int) lsm.Options,
 	for i, m := range l.place.Members {
 		queues[i] = make(chan delivery, 1<<16)
 		o := ClusterOptions{Self: m.ID, Placement: l.place, Authority: 1,
-			Send: func(to ring.NodeID, _ Class, msg []byte) bool {
+			Send: func(to ring.NodeID, _ uint8, msg []byte) bool {
 				j := index[to]
 				if l.down[i].Load() || l.down[j].Load() {
 					return false
@@ -466,7 +466,7 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	if err := db.Delete(replica.IdentityKey, lsm.Sync); err != nil {
 		t.Fatal(err)
 	}
-	var wrong *IdentityError
+	var wrong *ring.IdentityError
 	o := ClusterOptions{Self: "n1", Placement: fixture.Placement(3, 3, 0)}
 	if _, err := NewCluster(db, o); !errors.As(err, &wrong) {
 		t.Errorf("a node's own database: %v", err)
@@ -479,7 +479,7 @@ func TestClusterRefusesForeignData(t *testing.T) {
 	if _, err := NewCluster(db, o); !errors.As(err, &wrong) {
 		t.Errorf("the database of n1 for n2: %v", err)
 	}
-	if e, ok := errors.AsType[*OwnedError](CheckUnowned(db)); !ok || e.Node != "n1" {
+	if e, ok := errors.AsType[*ring.OwnedError](CheckUnowned(db)); !ok || e.Node != "n1" {
 		t.Errorf("opening the database of n1 as a standalone node: %v", CheckUnowned(db))
 	}
 	// With one more node, some keys would have other owners, which would report them as absent.

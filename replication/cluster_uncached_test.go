@@ -10,6 +10,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/lsm/vfs"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -129,7 +130,7 @@ func TestUncachedReadsOfAStandaloneBatchOverlap(t *testing.T) {
 		t.Fatal(err)
 	}
 	node := NewNode(db, NodeOptions{})
-	err := node.Update(t.Context(), func(txn *Txn) error {
+	err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 		for i := range 2 * coldKeys {
 			txn.Put(account(i), coldValue, 0)
 		}
@@ -139,7 +140,7 @@ func TestUncachedReadsOfAStandaloneBatchOverlap(t *testing.T) {
 		t.Fatal(err)
 	}
 	var found int
-	read := func(txn *Txn, first int) {
+	read := func(txn localtxn.Txn, first int) {
 		found = 0
 		for i := range coldKeys {
 			if bytes.Equal(txn.Get(account(first+i)).Value, coldValue) {
@@ -147,11 +148,11 @@ func TestUncachedReadsOfAStandaloneBatchOverlap(t *testing.T) {
 			}
 		}
 	}
-	if err := node.ViewBatch(func(txn *Txn) { read(txn, 0) }); err != nil || found != coldKeys {
+	if err := node.ViewBatch(func(txn localtxn.Txn) { read(txn, 0) }); err != nil || found != coldKeys {
 		t.Errorf("a view found %d values: %v", found, err)
 	}
 	disk.checkOverlap(t, "a view")
-	err = node.Update(t.Context(), func(txn *Txn) error { read(txn, coldKeys); return nil })
+	err = node.Update(t.Context(), func(txn localtxn.Txn) error { read(txn, coldKeys); return nil })
 	if err != nil || found != coldKeys {
 		t.Errorf("an update found %d values: %v", found, err)
 	}

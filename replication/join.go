@@ -14,7 +14,7 @@ import (
 // it has, another node may claim the database. ClaimJoiner fails if the database belongs to another
 // member or to a standalone node.
 func ClaimJoiner(db *lsm.DB, self ring.NodeID) (isEmpty bool, err error) {
-	_, owned := errors.AsType[*OwnedError](CheckUnowned(db))
+	_, owned := errors.AsType[*ring.OwnedError](CheckUnowned(db))
 	_, err = db.Get(replica.IncarnationKey)
 	isEmpty = errors.Is(err, lsm.ErrNotFound)
 	// A member has claimed the database, but has never started on it, so the claim may be replaced.

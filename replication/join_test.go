@@ -39,7 +39,7 @@ func TestJoinerKnowsItsCluster(t *testing.T) {
 		t.Errorf("%s knows %+v, %v", self, known, err)
 	}
 	_, err = ClaimJoiner(db, "n3")
-	if _, ok := errors.AsType[*IdentityError](err); !ok {
+	if _, ok := errors.AsType[*ring.IdentityError](err); !ok {
 		t.Errorf("the data of n2 become those of n3: %v", err)
 	}
 	if isEmpty, err := ClaimJoiner(db, "n2"); err != nil || isEmpty {

@@ -25,7 +25,7 @@ func TestLivenessChangesAreLogged(t *testing.T) {
 		var log bytes.Buffer
 		db := openDB(t, "data", lsm.Options{})
 		c := newMember(t, db, ClusterOptions{Placement: place, Authority: 1,
-			Logger: timeless(&log), Send: func(ring.NodeID, Class, []byte) bool { return true }})
+			Logger: timeless(&log), Send: func(ring.NodeID, uint8, []byte) bool { return true }})
 		stop := runMember(t, c)
 
 		// The test generates the gossip of the other two nodes.

@@ -37,7 +37,7 @@ func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 	s := &Stored{now: now.UnixMilli()}
 	turn := uint64(0) // of the latest topology
 	for _, db := range dbs {
-		_, isMember := errors.AsType[*OwnedError](CheckUnowned(db))
+		_, isMember := errors.AsType[*ring.OwnedError](CheckUnowned(db))
 		if !isMember && len(dbs) > 1 {
 			return nil, errors.New("the data of a standalone node cannot be merged with other data")
 		}

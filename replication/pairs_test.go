@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/vfs"
 	"kvd/replication/internal/standalone"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -118,7 +119,7 @@ func TestConversionSurvivesLostManifest(t *testing.T) {
 	g.check()
 	g.becomeMember()
 	forget()
-	if _, isMember := errors.AsType[*OwnedError](CheckUnowned(g.db)); !isMember {
+	if _, isMember := errors.AsType[*ring.OwnedError](CheckUnowned(g.db)); !isMember {
 		t.Error("a converted database was mistaken for that of a standalone node")
 	}
 }

@@ -65,7 +65,7 @@ func newSteppedCluster(t testing.TB, n int, buckets ...string) *steppedCluster {
 		db := openDB(t, "data", lsm.Options{MemtableBytes: 16 << 20})
 		s.nodes = append(s.nodes, newMember(t, db, ClusterOptions{Self: m.ID, Placement: s.place, Authority: 1,
 			Buckets: strings.Join(buckets, ","),
-			Send: func(to ring.NodeID, _ Class, msg []byte) bool {
+			Send: func(to ring.NodeID, _ uint8, msg []byte) bool {
 				return s.links[i][index[to]].send(msg)
 			}}))
 	}

@@ -14,6 +14,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 )
 
@@ -75,7 +76,7 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 		}
 		store.hangs = true
 		add := func(i int) error {
-			return node.Update(t.Context(), func(turn *Txn) error {
+			return node.Update(t.Context(), func(turn localtxn.Txn) error {
 				turn.Put(atomic(i), turn.Get(atomic(i)).Value, 0)
 				return turn.Step()
 			})
@@ -85,7 +86,7 @@ func TestAloneWhileItsObjectStoreHangs(t *testing.T) {
 			func() error { return set(key(1), time.Hour) },
 			func() error { return set(atomic(1), time.Hour) },
 			func() error {
-				return node.Update(t.Context(), func(turn *Txn) error {
+				return node.Update(t.Context(), func(turn localtxn.Txn) error {
 					turn.Delete(atomic(2))
 					turn.Put(atomic(3), nil, time.Now().Add(time.Hour).UnixMilli())
 					return turn.Step()

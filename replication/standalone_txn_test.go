@@ -13,6 +13,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/kv"
 	"kvd/lsm/vfs"
+	"kvd/replication/localtxn"
 )
 
 func account(i int) []byte { return fmt.Appendf(nil, "atomic/account/%d", i) }
@@ -28,7 +29,7 @@ func TestTxnsAreIsolated(t *testing.T) {
 		}
 		defer db.Close()
 		node := NewNode(db, NodeOptions{})
-		err = node.Update(t.Context(), func(txn *Txn) error {
+		err = node.Update(t.Context(), func(txn localtxn.Txn) error {
 			for i := range accounts {
 				txn.Put(account(i), strconv.AppendInt(nil, each, 10), 0)
 			}
@@ -37,7 +38,7 @@ func TestTxnsAreIsolated(t *testing.T) {
 		if err := errors.Join(err, db.Flush()); err != nil {
 			t.Fatal(err)
 		}
-		sum := func(txn *Txn) (all int) {
+		sum := func(txn localtxn.Txn) (all int) {
 			for i := range accounts {
 				n, _ := strconv.Atoi(string(txn.Get(account(i)).Value))
 				all += n
@@ -50,7 +51,7 @@ func TestTxnsAreIsolated(t *testing.T) {
 				chance := rand.New(rand.NewPCG(seed, 1))
 				for range 50 {
 					from, to := account(chance.IntN(accounts)), account(chance.IntN(accounts))
-					err := node.Update(t.Context(), func(txn *Txn) error {
+					err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 						for key, by := range map[string]int{string(from): -1, string(to): 1} {
 							if string(from) == string(to) {
 								break
@@ -64,7 +65,7 @@ func TestTxnsAreIsolated(t *testing.T) {
 						return nil
 					})
 					seen := 0
-					err = errors.Join(err, node.Update(t.Context(), func(txn *Txn) error {
+					err = errors.Join(err, node.Update(t.Context(), func(txn localtxn.Txn) error {
 						seen = sum(txn)
 						return nil
 					}))
@@ -84,7 +85,7 @@ func TestTxnSteps(t *testing.T) {
 	a, b := []byte("atomic/a"), []byte("atomic/b")
 	for _, many := range []int{0, 100} { // there is an index for many writes
 		end := time.Now().Add(time.Hour).UnixMilli()
-		err := node.Update(t.Context(), func(txn *Txn) error {
+		err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 			for i := range many {
 				txn.Put(account(i), nil, 0)
 			}
@@ -107,21 +108,21 @@ func TestTxnSteps(t *testing.T) {
 			txn.Delete(b)
 			return txn.Step()
 		})
-		var first, gone Held
-		err = errors.Join(err, node.View(func(txn *Txn) { first, gone = txn.Get(a), txn.Get(b) }))
+		var first, gone localtxn.Held
+		err = errors.Join(err, node.View(func(txn localtxn.Txn) { first, gone = txn.Get(a), txn.Get(b) }))
 		if err != nil || string(first.Value) != "1" || first.Expires != end || gone.Version != 0 {
 			t.Errorf("%v: %+v, %+v", err, first, gone)
 		}
 	}
 	refused := errors.New("refused")
-	err := node.Update(t.Context(), func(txn *Txn) error {
+	err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 		txn.Delete(a)
 		return refused
 	})
 	if err != refused {
 		t.Errorf("%v, want the error of the txn", err)
 	}
-	if err := node.View(func(txn *Txn) {
+	if err := node.View(func(txn localtxn.Txn) {
 		if txn.Get(a).Version == 0 {
 			t.Error("a txn that was refused has written")
 		}
@@ -140,18 +141,18 @@ func TestTxnResultsAreDurable(t *testing.T) {
 	defer db.Close()
 	node := NewNode(db, NodeOptions{})
 	own, others := []byte("atomic/own"), []byte("atomic/others")
-	left := func(key []byte) (h Held) {
+	left := func(key []byte) (h localtxn.Held) {
 		after, err := lsm.Open("/db", lsm.Options{FS: mem.Crash(nil, vfs.KeepNone)})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer after.Close()
-		if err := NewNode(after, NodeOptions{}).View(func(txn *Txn) { h = txn.Get(key) }); err != nil {
+		if err := NewNode(after, NodeOptions{}).View(func(txn localtxn.Txn) { h = txn.Get(key) }); err != nil {
 			t.Fatal(err)
 		}
 		return h
 	}
-	err = node.Update(t.Context(), func(txn *Txn) error {
+	err = node.Update(t.Context(), func(txn localtxn.Txn) error {
 		txn.Put(own, []byte("v"), 0)
 		return nil
 	})
@@ -164,7 +165,7 @@ func TestTxnResultsAreDurable(t *testing.T) {
 	if h := left(others); err != nil || h.Version != 0 {
 		t.Fatalf("%v; the unsynced write already survives a crash: %+v", err, h)
 	}
-	err = node.View(func(txn *Txn) { txn.Get(others) })
+	err = node.View(func(txn localtxn.Txn) { txn.Get(others) })
 	if h := left(others); err != nil || string(h.Value) != "v" {
 		t.Errorf("%v; what was read is %+v after a power cut", err, h)
 	}
@@ -175,7 +176,7 @@ func TestTxnIsBounded(t *testing.T) {
 	testform.Slow(t)
 	_, node, _ := newTestNode(t)
 	key, large := []byte("atomic/large"), make([]byte, 4<<20)
-	err := node.Update(t.Context(), func(txn *Txn) error {
+	err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 		for range 20 {
 			txn.Put(key, large, 0)
 		}
@@ -185,7 +186,7 @@ func TestTxnIsBounded(t *testing.T) {
 		txn.Put(key, large, 0)
 		return txn.Step()
 	})
-	err = errors.Join(err, node.View(func(txn *Txn) {
+	err = errors.Join(err, node.View(func(txn localtxn.Txn) {
 		for range 100 {
 			if txn.Has(key).Version == 0 {
 				t.Error("the key is missing")
@@ -218,7 +219,7 @@ func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	cold, large, warm, young := []byte("atomic/cold"), []byte("atomic/large"), []byte("atomic/warm"),
 		[]byte("atomic/young")
 	put := func(key, value []byte) error {
-		return node.Update(t.Context(), func(txn *Txn) error {
+		return node.Update(t.Context(), func(txn localtxn.Txn) error {
 			txn.Put(key, value, 0)
 			return nil
 		})
@@ -226,16 +227,16 @@ func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	err = errors.Join(put(cold, []byte("v")), db.Flush(), put(large, make([]byte, 64<<10+1)))
 	steps := []struct {
 		want error
-		do   func(txn *Txn)
+		do   func(txn localtxn.Txn)
 	}{
-		{nil, func(txn *Txn) { txn.Put(warm, []byte("w"), 0) }},
-		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(cold).Value, 0) }},
-		{ErrWouldBlock, func(txn *Txn) { txn.Put(cold, nil, txn.Now()+1000) }}, // reads the old expiry time
-		{ErrWouldBlock, func(txn *Txn) { txn.Delete(cold) }},
-		{ErrWouldBlock, func(txn *Txn) { txn.Put(warm, txn.Get(large).Value, 0) }},
-		{nil, func(txn *Txn) { txn.Get(warm) }},
+		{nil, func(txn localtxn.Txn) { txn.Put(warm, []byte("w"), 0) }},
+		{localtxn.ErrWouldBlock, func(txn localtxn.Txn) { txn.Put(warm, txn.Get(cold).Value, 0) }},
+		{localtxn.ErrWouldBlock, func(txn localtxn.Txn) { txn.Put(cold, nil, txn.Now()+1000) }}, // reads the old expiry
+		{localtxn.ErrWouldBlock, func(txn localtxn.Txn) { txn.Delete(cold) }},
+		{localtxn.ErrWouldBlock, func(txn localtxn.Txn) { txn.Put(warm, txn.Get(large).Value, 0) }},
+		{nil, func(txn localtxn.Txn) { txn.Get(warm) }},
 	}
-	err = errors.Join(err, node.UpdateShared(t.Context(), func(txn *Txn) (int, error) {
+	err = errors.Join(err, node.UpdateShared(t.Context(), func(txn localtxn.Txn) (int, error) {
 		for i, step := range steps {
 			step.do(txn)
 			if err := txn.Step(); err != step.want {
@@ -249,10 +250,10 @@ func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	if err := errors.Join(err, node.store.Apply(&b, lsm.NoSync)); err != nil {
 		t.Fatal(err)
 	}
-	if node.TryView(func(txn *Txn) { txn.Get(young) }) {
+	if node.TryView(func(txn localtxn.Txn) { txn.Get(young) }) {
 		t.Error("TryView returned data that is not durable")
 	}
-	if err := node.View(func(txn *Txn) {
+	if err := node.View(func(txn localtxn.Txn) {
 		for key, want := range map[string]string{
 			"atomic/cold": "v", "atomic/warm": "w", "atomic/young": "v",
 		} {
@@ -263,7 +264,7 @@ func TestNonBlockingTxnsDoNotWait(t *testing.T) {
 	}); err != nil {
 		t.Error(err)
 	}
-	if !node.TryView(func(txn *Txn) { txn.Get(young) }) {
+	if !node.TryView(func(txn localtxn.Txn) { txn.Get(young) }) {
 		t.Error("TryView failed for durable data in memory")
 	}
 }
@@ -278,7 +279,7 @@ func TestTxnCountsKeyOnce(t *testing.T) {
 	const sampleEvery = 256
 	before, last := time.Now(), 0.0
 	for txns, increases := 0, 0; increases < 5; txns++ {
-		err := node.Update(t.Context(), func(txn *Txn) error {
+		err := node.Update(t.Context(), func(txn localtxn.Txn) error {
 			for range 3 {
 				txn.Get(often)
 				txn.Put(often, []byte("1"), 0)

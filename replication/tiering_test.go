@@ -187,7 +187,7 @@ func TestClusterWithColdData(t *testing.T) {
 		o.FS = disks[0].Crash(nil, vfs.KeepAll)
 		db := openDB(t, "data", o)
 		n := newMember(t, db, ClusterOptions{Placement: l.place,
-			Authority: 1, Send: func(ring.NodeID, Class, []byte) bool { return true }})
+			Authority: 1, Send: func(ring.NodeID, uint8, []byte) bool { return true }})
 		// The only request is the probe of the store, which reads no data.
 		m := db.Metrics().Tier
 		if left := len(repair.Inspect(n.core.Repair).Unbuilt); left > 0 || m.Requests > 1 || m.FetchedBytes > 0 {

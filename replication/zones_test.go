@@ -45,7 +45,7 @@ func TestReadsStayInTheZoneOfTheClient(t *testing.T) {
 		}, func(o *ClusterOptions) {
 			send := o.Send
 			self, _ := place.Member(o.Self)
-			o.Placement, o.Send = place, func(to ring.NodeID, class Class, msg []byte) bool {
+			o.Placement, o.Send = place, func(to ring.NodeID, class uint8, msg []byte) bool {
 				if peer, _ := place.Member(to); peer.Zone == self.Zone {
 					return send(to, class, msg)
 				}

@@ -82,7 +82,7 @@ func startMember(t *testing.T, server *netquic.Server, self ring.NodeID, members
 	var peers atomic.Pointer[netquic.Peers] // a peer may connect before StartPeers returns
 	node := testcluster.Open(t, lsm.Options{}, replication.ClusterOptions{
 		Self: self, Placement: placement, Authority: 1, Members: func([]ring.Member) {},
-		Send: func(to ring.NodeID, class replication.Class, message []byte) bool {
+		Send: func(to ring.NodeID, class uint8, message []byte) bool {
 			p := peers.Load()
 			return p != nil && p.Send(string(to), netquic.Class(class), message)
 		}})

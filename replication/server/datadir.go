@@ -12,6 +12,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication"
+	"kvd/replication/internal/member/replica"
 )
 
 // CheckDataDir returns an error if dir holds unrelated files and no database, so that a database is
@@ -93,7 +94,7 @@ func (s *settings) openDatabase(ctx context.Context) (db *lsm.DB, err error) {
 		// Only objects move to the object store. Their stubs and the node's other records stay on
 		// disk, so that the node starts and accepts writes while the store is unreachable.
 		_, o.Tier.Upper = replication.ObjectKeys()
-		o.Tier.Stub = replication.ObjectStub
+		o.Tier.Stub = replica.ObjectStub
 	}
 
 	err = RetryInUse(ctx, func() (err error) {

@@ -68,7 +68,7 @@ func Open(t testing.TB, engine lsm.Options, o replication.ClusterOptions) *Membe
 		o.Placement = Placement(t, 1)
 	}
 	if o.Send == nil {
-		o.Send = func(ring.NodeID, replication.Class, []byte) bool { return false }
+		o.Send = func(ring.NodeID, uint8, []byte) bool { return false }
 	}
 
 	db, err := lsm.Open("/db", engine)

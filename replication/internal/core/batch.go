@@ -5,6 +5,7 @@ import (
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // Batch is what one goroutine needs in order to run the shards of a Core. The goroutine adds the
@@ -17,7 +18,7 @@ type Batch struct {
 }
 
 // NewBatch returns an empty batch whose stateless shard updates counts.
-func (c *Core) NewBatch(counts *env.Counts) Batch {
+func (c *Core) NewBatch(counts *stats.Counts) Batch {
 	return Batch{inbox: inbox{core: c}, stateless: c.newShard(env.Stateless, counts, nil)}
 }
 

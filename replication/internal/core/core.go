@@ -14,6 +14,7 @@ import (
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/member/topology"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -39,7 +40,7 @@ type Core struct {
 
 	batch Batch // of Step
 
-	Counts env.Counts
+	Counts stats.Counts
 }
 
 // Options is the part of a Core's configuration that is not public.
@@ -92,7 +93,7 @@ func New(cfg env.Config, r *replica.Replica, o Options) *Core {
 	for number := uint8(1); number <= env.DataShards; number++ {
 		counts := &c.Counts
 		if o.IsConcurrent {
-			counts = new(env.Counts)
+			counts = new(stats.Counts)
 		}
 		// The randomness of a data shard only has to differ from that of the other nodes.
 		seed := uint64(cfg.Self.Number())<<32 | uint64(cfg.Incarnation)

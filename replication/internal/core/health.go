@@ -5,10 +5,10 @@ import (
 	"time"
 
 	"kvd/replication/internal/dynamo/gossip"
-	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/register"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // This file computes the health report of a node, including whether it is ready. A node can lack
@@ -19,77 +19,6 @@ import (
 //     recovered the records of the other owners.
 //   - Its vote on the topology, if it is a voter. That vote belongs to a disk; see package
 //     register.
-
-// NodeHealth is what a node of a cluster knows about its own ability to serve as a replica and as a
-// voter. Readiness probes and cluster-wide health checks are built on it.
-type NodeHealth struct {
-	// NotReady is the reason why the node should not be counted as available yet, or empty if it is
-	// ready. Readiness never waits for a node that is down or for an operator, because the nodes of
-	// a cluster must be able to start in any order.
-	NotReady string `json:"not_ready,omitempty"`
-	// Starting is set while a node with a new disk asks its peers for its previous incarnation, a
-	// number that increases with each start and is part of the IDs of its writes. It accepts no
-	// writes until then.
-	Starting bool    `json:"starting,omitempty"`
-	CatchUp  CatchUp `json:"catch_up"`
-	// BuildingTrees is set while the node rebuilds its Merkle trees from its data. Its key count is
-	// incomplete until then.
-	BuildingTrees bool `json:"building_trees,omitempty"`
-	// PeersCatchingUp lists the peers that have a new disk and have not finished catching up.
-	PeersCatchingUp []ring.NodeID `json:"peers_catching_up,omitempty"`
-
-	// LowDiskSpace is set while the disk is so full that the node accepts only deletions from
-	// hinted handoff, anti-entropy and moves.
-	LowDiskSpace bool `json:"low_disk_space,omitempty"`
-
-	// Tombstones is zero until the node has counted them.
-	Tombstones repair.Tombstones `json:"tombstones,omitzero"`
-
-	// LostPartitions counts the partitions whose only replica was on a disk that this node has
-	// lost. It is reported until the node restarts.
-	LostPartitions int `json:"lost_partitions,omitempty"`
-
-	// VoteLost is set when the topology names this node as a voter, but with another disk.
-	VoteLost bool `json:"vote_lost,omitempty"`
-	// VotersChanging is set while the cluster has not yet agreed on the voters it should have.
-	VotersChanging bool `json:"voters_changing,omitempty"`
-	// DiskIsCopy is set when the node runs on a restored or copied disk that its peers reject.
-	DiskIsCopy bool `json:"disk_is_copy,omitempty"`
-
-	// ClockSkewSeconds is how far the clock is ahead of its peers' (negative: behind), if it is
-	// known to disagree with the majority; otherwise 0.
-	ClockSkewSeconds float64 `json:"clock_skew_seconds,omitempty"`
-
-	// MovingPartitions counts the partitions of the cluster that are still being moved.
-	MovingPartitions int `json:"moving_partitions,omitempty"`
-	// StuckMoves is reported only by the rebalance coordinator.
-	StuckMoves []StuckMove `json:"stuck_moves,omitempty"`
-	// StreamStatus tells an operator why partitions that are moving to this node have not arrived.
-	StreamStatus string `json:"stream_status,omitempty"`
-}
-
-// CatchUp reports how much of its data a node has received.
-type CatchUp struct {
-	// Partitions counts the partitions that the node owns, plus under-replicated partitions that
-	// are moving to it.
-	Partitions int `json:"partitions"`
-	// Missing counts the partitions, among these, that the node has yet to receive in full, or for
-	// whose linearizable keys it cannot vote yet.
-	Missing int `json:"missing"`
-	// Unverified counts further partitions that anti-entropy has not compared with every running
-	// replica since the node's last outage, such as a restart, a network partition or a full disk.
-	// They may lack writes of any bucket type that were made meanwhile.
-	Unverified int `json:"unverified"`
-	// Keys is the number of keys on the node, including tombstones, and ExpectedKeys is an estimate
-	// of the final number. Both are 0 unless the node has a new disk and its
-	// peers have reported their key counts.
-	Keys         int `json:"keys,omitempty"`
-	ExpectedKeys int `json:"expected_keys,omitempty"`
-	// WaitsFor names the replicas that the missing partitions depend on.
-	WaitsFor []ring.NodeID `json:"waits_for,omitempty"`
-	// NoQuorum lists the owned partitions in which this replica does not count toward a quorum.
-	NoQuorum []ring.Partition `json:"no_quorum,omitempty"`
-}
 
 // healthState is what a Core remembers in order to report its health.
 type healthState struct {
@@ -119,12 +48,12 @@ func (c *Core) tickHealth() {
 }
 
 // Health reports the state of this node. It changes nothing.
-func (c *Core) Health() NodeHealth {
+func (c *Core) Health() stats.NodeHealth {
 	progress, canProgress := c.catchUp()
 	progress.Keys, progress.ExpectedKeys = c.Repair.CatchUp.KeyProgress()
-	h := NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.Env.Ready, CatchUp: progress,
-		VoteLost: c.hasLostVote(), DiskIsCopy: c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk,
-			c.Env.StartedEmpty),
+	h := stats.NodeHealth{NotReady: c.whyNotReady(canProgress), Starting: !c.Env.Ready,
+		CatchUp: progress, VoteLost: c.hasLostVote(),
+		DiskIsCopy:     c.Env.IsReplaced(c.Env.Self, c.Env.Config.Disk, c.Env.StartedEmpty),
 		LostPartitions: c.Topology.Incarnation.LostPartitions,
 		LowDiskSpace:   c.Env.Replica.DiskState().LacksSpace(),
 		Tombstones:     c.Repair.TombstoneGC.Report(),
@@ -192,7 +121,7 @@ func (c *Core) reachesPeer() bool {
 
 // catchUp measures what this node lacks. canProgress reports whether some of it can be received
 // from the nodes that are running.
-func (c *Core) catchUp() (p CatchUp, canProgress bool) {
+func (c *Core) catchUp() (p stats.CatchUp, canProgress bool) {
 	// Replicas acquire Paxos votes even without a linearizable bucket, but there are no records
 	// then, and no request needs the votes.
 	needsVotes := c.Env.HasLinearizableBucket()

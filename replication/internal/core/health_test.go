@@ -7,11 +7,11 @@ import (
 	"time"
 
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication/internal/core"
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -186,7 +186,7 @@ func TestCoordinatorReportsStuckMove(t *testing.T) {
 	}
 	s.RunFor(time.Second)
 	got := s.ByID[s.Nodes[0].Core.Topology.Rebalancer.Coordinator()].Core.Health().StuckMoves
-	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != core.StuckNodeDown || got[0].Partitions == 0 {
+	if len(got) != 1 || got[0].Node != "n4" || got[0].Cause != stats.StuckNodeDown || got[0].Partitions == 0 {
 		t.Errorf("stuck moves: %+v", got)
 	}
 }

@@ -10,6 +10,7 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // Shard is a part of a Core that runs independently of the others. The package comment describes
@@ -30,7 +31,7 @@ type Shard struct {
 }
 
 // newShard returns a data shard or a stateless shard. It may be called concurrently.
-func (c *Core) newShard(number uint8, counts *env.Counts, random *rand.Rand) *Shard {
+func (c *Core) newShard(number uint8, counts *stats.Counts, random *rand.Rand) *Shard {
 	e := c.Env.NewShard(number, counts, random)
 	s := &Shard{core: c, Env: e}
 	proxy := c.Repair.Proxy(e)

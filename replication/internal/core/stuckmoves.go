@@ -6,26 +6,13 @@ import (
 
 	"kvd/replication/internal/member/env"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // This file finds the nodes that keep partitions from moving, for the health report. Each phase of
 // a move (see ring.Phase) waits for certain nodes to stream the partition, to store a topology, or
 // to delete their replica. A move is stuck if so many of these nodes are failing that the rest do
 // not suffice.
-
-// StuckMove identifies a node that blocks rebalancing.
-type StuckMove struct {
-	Node       ring.NodeID `json:"node"`
-	Cause      string      `json:"cause"` // one of the Stuck constants
-	Partitions int         `json:"partitions"`
-}
-
-// The causes of a StuckMove.
-const (
-	StuckNodeDown     = "down"     // the node is down
-	StuckStoreFails   = "store"    // its store fails to read, write or delete a partition
-	StuckTopologyLags = "topology" // it has not stored the topology that starts the step
-)
 
 // epochAge remembers an epoch that is old enough for every working member to have stored it. It
 // samples the epoch every storeGrace.
@@ -47,7 +34,7 @@ func (a *epochAge) observe(now time.Duration, epoch uint64) {
 
 // stuckMoves finds the nodes that moves are waiting for in vain. Members send their reports only to
 // the rebalance coordinator, so other nodes cannot tell.
-func (c *Core) stuckMoves() (all []StuckMove) {
+func (c *Core) stuckMoves() (all []stats.StuckMove) {
 	if c.Env.Topology.Paused {
 		return nil
 	}
@@ -61,7 +48,7 @@ func (c *Core) stuckMoves() (all []StuckMove) {
 		}
 
 		for _, s := range f.blockers(part, move) {
-			at := slices.IndexFunc(all, func(o StuckMove) bool {
+			at := slices.IndexFunc(all, func(o stats.StuckMove) bool {
 				return o.Node == s.Node && o.Cause == s.Cause
 			})
 			if at < 0 {
@@ -88,9 +75,9 @@ type stuckFinder struct {
 // blockers returns the nodes that prevent the next step of one move. o.From and o.To are the old
 // and the new owners, and o.Since is the epoch in which the current phase began. After the move,
 // o.From lists the new owners, and o.Left the previous ones that still have their data.
-func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []StuckMove) {
+func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []stats.StuckMove) {
 	add := func(id ring.NodeID, cause string) {
-		if s := (StuckMove{Node: id, Cause: cause}); !slices.Contains(all, s) {
+		if s := (stats.StuckMove{Node: id, Cause: cause}); !slices.Contains(all, s) {
 			all = append(all, s)
 		}
 	}
@@ -114,7 +101,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 	case len(o.Left) > 0: // the previous owners have yet to delete the partition
 		for _, id := range o.Left {
 			if !f.Dropped(part, id) && f.Faulty(part, id) == id {
-				add(id, StuckStoreFails)
+				add(id, stats.StuckStoreFails)
 			}
 		}
 		need(o.Left, len(o.Left), func(id ring.NodeID) bool { return f.Dropped(part, id) })
@@ -137,7 +124,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 				continue
 			}
 			if id := f.Faulty(part, d.Who); id != "" {
-				add(id, StuckStoreFails)
+				add(id, stats.StuckStoreFails)
 			}
 			need([]ring.NodeID{d.Who}, 1, func(id ring.NodeID) bool { return !f.Down(id) })
 			need(d.Whom, len(d.Whom), isCovered)
@@ -160,9 +147,9 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []St
 func (f *stuckFinder) fault(id ring.NodeID, o *ring.Ownership) string {
 	switch {
 	case f.Down(id):
-		return StuckNodeDown
+		return stats.StuckNodeDown
 	case o.Since <= f.oldEpoch && f.Stored(id) < o.Since:
-		return StuckTopologyLags
+		return stats.StuckTopologyLags
 	}
 	return ""
 }

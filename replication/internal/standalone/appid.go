@@ -3,7 +3,6 @@ package standalone
 import (
 	"bytes"
 	"errors"
-	"fmt"
 	"math"
 	"strings"
 
@@ -131,14 +130,6 @@ func hasUnconvertedObjects(db *lsm.DB) bool {
 		samplesMatch(db, objectKeyPrefix, end, 1, isPair) && onlyClusterRecordsFrom(db, end)
 }
 
-// OwnedError means that a data directory belongs to a cluster member. Its keys are internal records
-// of the cluster, not user keys.
-type OwnedError struct{ Node ring.NodeID }
-
-func (e *OwnedError) Error() string {
-	return fmt.Sprintf("the data directory belongs to node %s of a cluster", e.Node)
-}
-
 // ErrOtherProgram means that a database has the application ID of another program.
 var ErrOtherProgram = errors.New("the data directory belongs to another program")
 
@@ -167,7 +158,7 @@ func CheckUnowned(db *lsm.DB) error {
 	if err != nil {
 		id = []byte("?") // the record was lost
 	}
-	return &OwnedError{ring.NodeID(id)}
+	return &ring.OwnedError{Node: ring.NodeID(id)}
 }
 
 // ClaimStandalone marks db as the database of a standalone node, unless CheckUnowned fails. If a
@@ -213,7 +204,7 @@ func ClaimForCluster(db *lsm.DB, self ring.NodeID) (last uint32, err error) {
 
 	if !isOurs {
 		// The message reads "belongs to a standalone node, not to node NAME".
-		return 0, &replica.IdentityError{What: "a standalone", Have: "node",
+		return 0, &ring.IdentityError{What: "a standalone", Have: "node",
 			Want: "node " + string(self)}
 	}
 	if last, err = replica.ClaimStore(replica.EngineStore{DB: db}, self); err != nil {

@@ -1,6 +1,10 @@
 package standalone
 
-import "errors"
+import (
+	"errors"
+
+	"kvd/replication/localtxn"
+)
 
 // maxNoWaitPeekKeys is the largest number of keys that a non-blocking step peeks at once.
 const maxNoWaitPeekKeys = 64
@@ -21,11 +25,11 @@ func (t *Txn) IsAtomic() bool { return true }
 //
 // A read-only transaction takes no lock, so Peek reads the guard again. If it has changed, the read
 // is torn: the step fails, and View repeats the transaction on a snapshot.
-func (t *Txn) Peek(keys ...[]byte) []Held {
-	states := make([]Held, len(keys))
+func (t *Txn) Peek(keys ...[]byte) []localtxn.Held {
+	states := make([]localtxn.Held, len(keys))
 	guard := t.lastRead
 	if t.noWait && len(keys) > maxNoWaitPeekKeys {
-		t.Fail(ErrWouldBlock)
+		t.Fail(localtxn.ErrWouldBlock)
 		return states
 	}
 
@@ -45,7 +49,7 @@ func (t *Txn) Peek(keys ...[]byte) []Held {
 		t.Has(guard.key).Version != guard.version {
 		t.isTorn = true
 		if t.noWait {
-			t.Fail(ErrWouldBlock)
+			t.Fail(localtxn.ErrWouldBlock)
 		}
 		t.Fail(errTorn)
 	}

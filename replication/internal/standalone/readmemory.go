@@ -7,6 +7,7 @@ import (
 	"kvd/lsm"
 	"kvd/lsm/budget"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/localtxn"
 	"kvd/replication/version"
 )
 
@@ -23,19 +24,12 @@ const readCopies = 3
 type readMemory struct {
 	account *budget.Account
 	held    int64
-	caller  ReadMemory // if not nil, it takes the place of account
-}
-
-// ReadMemory is a reservation of the caller of a transaction.
-type ReadMemory interface {
-	// CoverRead reserves n bytes for one read without waiting, or fails with an error that matches
-	// budget.ErrExhausted.
-	CoverRead(n int) error
+	caller  localtxn.ReadMemory // if not nil, it takes the place of account
 }
 
 // SetReadMemory makes the transaction reserve from m for reading large values. The caller can then
 // keep that memory for the values, without competing for it a second time.
-func (t *Txn) SetReadMemory(m ReadMemory) { t.readMemory = m }
+func (t *Txn) SetReadMemory(m localtxn.ReadMemory) { t.readMemory = m }
 
 // countWrite adds to m the memory that the caller has already reserved for writing a value. The
 // copies for the write are made only after the old value has been read, so the read can use that

@@ -10,7 +10,8 @@ import (
 	"kvd/lsm/kv"
 	"kvd/replication/fields"
 	"kvd/replication/internal/cas"
-	"kvd/replication/internal/member/stats"
+	"kvd/replication/localtxn"
+	"kvd/replication/stats"
 	"kvd/replication/version"
 )
 
@@ -52,7 +53,7 @@ type Txn struct {
 	isTorn   bool          // a write has come between two reads that must be consistent; see Peek
 	snapshot *lsm.Snapshot // what a repeated View reads; otherwise nil
 
-	readMemory ReadMemory // see SetReadMemory
+	readMemory localtxn.ReadMemory // see SetReadMemory
 
 	keys stats.KeySet // for the hot key statistics
 }
@@ -72,18 +73,11 @@ const MaxTxnBytes = kv.MaxBatchBytes - kv.MaxValueBytes
 // Bytes returns how much of MaxTxnBytes the transaction has used.
 func (t *Txn) Bytes() int { return max(len(t.buf), t.size) }
 
-// Held is the state of a key in a Txn.
-type Held struct {
-	Value   []byte
-	Expires int64  // Unix milliseconds; 0 means never
-	Version uint64 // increases with every change of the key; 0 if there is no value
-}
-
 // storedState is the state of a key with the expiry time that is stored, even if it is hidden. An
 // expiry time that comes from the default TTL of a cache bucket is hidden from clients, so Get
 // reports it as 0.
 type storedState struct {
-	Held
+	localtxn.Held
 	hidesExpiry bool
 }
 
@@ -116,7 +110,7 @@ func (t *Txn) Step() error {
 }
 
 // Get returns the state of a key. If the key cannot be read, the step fails.
-func (t *Txn) Get(key []byte) Held {
+func (t *Txn) Get(key []byte) localtxn.Held {
 	s := t.read(key)
 	if _, isCached := t.s.Caches().Of(key); isCached && s.hidesExpiry {
 		s.Expires = 0
@@ -130,7 +124,7 @@ func (t *Txn) read(key []byte) storedState {
 	if w := t.written(key); w != nil {
 		return w.storedState
 	}
-	if t.err == ErrWouldBlock {
+	if t.err == localtxn.ErrWouldBlock {
 		return storedState{} // the caller will repeat the step
 	}
 
@@ -174,7 +168,7 @@ func (t *Txn) read(key []byte) storedState {
 		t.buf, done, err = t.s.db.TryGetAtMost(withKey, storageKey, limit)
 		switch {
 		case t.noWait && !done:
-			t.err = ErrWouldBlock
+			t.err = localtxn.ErrWouldBlock
 			t.buf = t.buf[:at]
 			return storedState{}
 		case !done && tierErr == nil:
@@ -209,7 +203,7 @@ func (t *Txn) read(key []byte) storedState {
 }
 
 // Has is like Get, but omits the value, which then does not count toward MaxTxnBytes.
-func (t *Txn) Has(key []byte) Held {
+func (t *Txn) Has(key []byte) localtxn.Held {
 	at := len(t.buf)
 	h := t.Get(key)
 	t.buf = t.buf[:at]
@@ -244,13 +238,14 @@ func heldOf(object, key []byte, now int64) (storedState, error) {
 	if len(object) == 0 || object[0] != versionedFormat {
 		o, err := decodeValues(object, key)
 		rec := recordAt(&o, now)
-		return storedState{Held: Held{rec.Value, int64(rec.Expires), uint64(rec.Version)}}, err
+		return storedState{Held: localtxn.Held{Value: rec.Value, Expires: int64(rec.Expires),
+			Version: uint64(rec.Version)}}, err
 	}
 
 	d := fields.Decoder{Rest: object[1:]}
 	at := d.Uvarint()
 	expires, isHidden := d.Expiry()
-	h := storedState{Held{d.Rest, int64(expires), at}, isHidden}
+	h := storedState{localtxn.Held{Value: d.Rest, Expires: int64(expires), Version: at}, isHidden}
 	switch {
 	case d.Reason != "":
 		return storedState{}, fmt.Errorf("%w: key %q", &version.ObjectError{Reason: d.Reason}, key)
@@ -259,10 +254,6 @@ func heldOf(object, key []byte, now int64) (storedState, error) {
 	}
 	return h, nil
 }
-
-// ErrWouldBlock is the error of a step that would delay other requests, because it needs disk I/O
-// or a value larger than 64 KiB.
-var ErrWouldBlock = errors.New("the operation would block")
 
 // maxNoWaitValueBytes is the size of the largest value that a non-blocking step reads.
 const maxNoWaitValueBytes = 64 << 10

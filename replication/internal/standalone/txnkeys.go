@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm/kv"
 	"kvd/replication/internal/member/replica"
+	"kvd/replication/localtxn"
 )
 
 // Keys calls visit with the keys that have a prefix, in no particular order, until it returns
@@ -14,7 +15,7 @@ import (
 func (t *Txn) Keys(prefix []byte, visit func(key []byte) bool) {
 	switch {
 	case t.noWait:
-		t.Fail(ErrWouldBlock)
+		t.Fail(localtxn.ErrWouldBlock)
 	case !t.ordered: // only a read-write transaction is ordered
 		t.Fail(errors.New("keys cannot be listed in a read-only transaction"))
 	}

@@ -6,6 +6,7 @@ import (
 
 	"kvd/lsm/kv"
 	"kvd/replication/internal/cas"
+	"kvd/replication/localtxn"
 	"kvd/replication/version"
 	"kvd/replication/wire"
 )
@@ -43,7 +44,8 @@ func (t *Txn) Put(key, value []byte, expires int64) {
 	t.keys.Add(key, len(value))
 
 	// The version is assigned at commit. Until then, any value but 0 marks the key as present.
-	w := txnWrite{key: key, storedState: storedState{Held{value, expires, ^uint64(0)}, isHidden}}
+	held := localtxn.Held{Value: value, Expires: expires, Version: ^uint64(0)}
+	w := txnWrite{key: key, storedState: storedState{held, isHidden}}
 	if expires > 0 {
 		w.oldExpires = t.expiryOf(key)
 	}
@@ -110,7 +112,7 @@ func (t *Txn) expiryOf(key []byte) int64 {
 	at := len(t.buf)
 	end := t.read(key).Expires
 	t.buf = t.buf[:at]
-	if t.err != ErrWouldBlock {
+	if t.err != localtxn.ErrWouldBlock {
 		t.err = err
 	}
 	return end

@@ -13,8 +13,8 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/replication/client"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/internal/member/stats"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/version"
 )
 

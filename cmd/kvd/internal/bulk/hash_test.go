@@ -21,7 +21,7 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testform"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/server"
 )
@@ -262,9 +262,9 @@ func TestExportKeepsKeysThatResembleParts(t *testing.T) {
 		}
 		want += line
 	}
-	fetch := func(keys [][]byte) (all []replication.Held, _ error) {
+	fetch := func(keys [][]byte) (all []localtxn.Held, _ error) {
 		for _, key := range keys {
-			all = append(all, replication.Held{Value: stored[string(key)]})
+			all = append(all, localtxn.Held{Value: stored[string(key)]})
 			if stored[string(key)] != nil {
 				all[len(all)-1].Version = 1
 			}

@@ -13,6 +13,7 @@ import (
 	"kvd/lsm"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/version"
 )
@@ -194,14 +195,14 @@ func getAll(ctx context.Context, s Store, keys [][]byte) (all []client.Values, e
 // fetchWith returns a function that reads keys with getAll. The version in a result only says
 // whether the key exists: it is 1 if so, and otherwise 0.
 func fetchWith(getAll func(keys [][]byte) ([]client.Values, error)) hashpages.Fetch {
-	return func(keys [][]byte) ([]replication.Held, error) {
+	return func(keys [][]byte) ([]localtxn.Held, error) {
 		all, err := getAll(keys)
-		states := make([]replication.Held, len(keys))
+		states := make([]localtxn.Held, len(keys))
 		for i, v := range all {
 			if len(v.All) == 0 {
 				continue
 			}
-			states[i] = replication.Held{Value: v.All[0], Version: 1}
+			states[i] = localtxn.Held{Value: v.All[0], Version: 1}
 			if end := cli.ExpiryOf(v, 0); !end.IsZero() {
 				states[i].Expires = end.UnixMilli()
 			}

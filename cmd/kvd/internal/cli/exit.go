@@ -16,7 +16,6 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/lsm"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/server"
@@ -440,10 +439,10 @@ func dataHint(err error, command string) string {
 	if errors.Is(err, fs.ErrNotExist) {
 		return missingHint(command)
 	}
-	if _, ok := errors.AsType[*replication.OwnedError](err); ok {
+	if _, ok := errors.AsType[*ring.OwnedError](err); ok {
 		return ownedHint(command)
 	}
-	if _, ok := errors.AsType[*replication.IdentityError](err); ok {
+	if _, ok := errors.AsType[*ring.IdentityError](err); ok {
 		return "start the node with its previous flags, or choose another directory with --data; " +
 			"use kvd node to change the members of a running cluster"
 	}

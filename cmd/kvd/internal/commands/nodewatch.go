@@ -13,9 +13,9 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/status"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -60,8 +60,8 @@ A standalone node lists itself, with one partition that holds all keys.`,
 // nodeListJSON is what kvd node ls prints as JSON.
 type nodeListJSON struct {
 	wire.ClusterMembers
-	CatchingUp map[ring.NodeID]replication.CatchUp `json:"catching_up,omitempty"`
-	Stuck      []replication.StuckMove             `json:"stuck,omitempty"`
+	CatchingUp map[ring.NodeID]stats.CatchUp `json:"catching_up,omitempty"`
+	Stuck      []stats.StuckMove             `json:"stuck,omitempty"`
 }
 
 // statusTimeout bounds how long the list waits for a member that is not known to be down.
@@ -142,7 +142,7 @@ func listNodes(env *cli.Env, v *status.Cluster, r status.MoveRate) error {
 	issues := v.ReplicaIssues()
 	for _, s := range v.StuckMoves() {
 		// If moves wait for a node that is down, printMoves has already reported that.
-		if s.Cause != replication.StuckNodeDown || status.AwaitedNode(m) == "" {
+		if s.Cause != stats.StuckNodeDown || status.AwaitedNode(m) == "" {
 			issues = append(issues, v.StuckIssue(s))
 		}
 	}

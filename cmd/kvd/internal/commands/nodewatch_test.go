@@ -6,8 +6,8 @@ import (
 
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/status"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -16,7 +16,7 @@ func TestNodeListExplainsWaitingJoin(t *testing.T) {
 		m := &wire.ClusterMembers{Waits: "the step", Progress: left,
 			Members: []wire.MemberState{{ID: "n4", State: "joining"}}}
 		n4 := new(status.Node)
-		n4.Health = &replication.NodeHealth{StreamStatus: "the cause"}
+		n4.Health = &stats.NodeHealth{StreamStatus: "the cause"}
 		m.Waits = explainWait(&status.Cluster{Members: m, Nodes: map[ring.NodeID]*status.Node{"n4": n4}})
 		var out strings.Builder
 		err := printMoves(&cli.Env{Stdout: &out, Output: cli.OutputTable}, m, status.MoveRate{})

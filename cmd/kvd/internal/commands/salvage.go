@@ -21,6 +21,7 @@ import (
 	"kvd/lsm/tier"
 	"kvd/lsm/vfs"
 	"kvd/replication"
+	"kvd/replication/ring"
 )
 
 func debugSalvageCommand(env *cli.Env) *cobra.Command {
@@ -117,7 +118,7 @@ func translateSalvage(r *lsm.SalvageReport, from, to string) error {
 	// ClaimAlone marks the database as that of a standalone node, and fails if it belongs to a
 	// cluster member. The remaining steps apply only to a standalone node.
 	err = errors.Join(err, replication.ClaimAlone(db))
-	if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
+	if _, isMember := errors.AsType[*ring.OwnedError](err); isMember {
 		return db.Close()
 	}
 

@@ -12,8 +12,8 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 	"kvd/wal"
 )
@@ -105,7 +105,7 @@ func printStatus(ctx context.Context, env *cli.Env, c *client.Client) error {
 }
 
 // addKeyRows lists the hottest and the largest keys.
-func addKeyRows(f *replication.KeyFigures, add func(name, format string, args ...any)) {
+func addKeyRows(f *stats.KeyFigures, add func(name, format string, args ...any)) {
 	const maxKeys = 5
 	for _, k := range f.Hot[:min(len(f.Hot), maxKeys)] {
 		add("hot key", "%s: %.0f%% of requests, %s requests/s", display.Abbreviate(k.Key()),

@@ -11,6 +11,7 @@ import (
 	"kvd/lsm"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/stats"
 )
 
 // Describe sends no descriptors, because the set of metrics is built at each scrape.
@@ -92,12 +93,12 @@ func (e emitter) requests(m replication.Metrics) {
 
 // durations emits the latency histogram of one operation. Prometheus buckets are cumulative, and
 // the last bucket of h, which has no upper bound, is implied by the total count.
-func (e emitter) durations(op string, h *replication.DurationHistogram) {
+func (e emitter) durations(op string, h *stats.DurationHistogram) {
 	buckets := map[float64]uint64{}
 	below := uint64(0)
-	for i := range replication.DurationBuckets - 1 {
+	for i := range stats.DurationBuckets - 1 {
 		below += h.Buckets[i]
-		buckets[replication.BucketBound(i).Seconds()] = below
+		buckets[stats.BucketBound(i).Seconds()] = below
 	}
 	d := prometheus.NewDesc("kvd_request_duration_seconds", "Time to serve a request, by "+
 		"operation. For a write, this includes the wait for the requested durability.",

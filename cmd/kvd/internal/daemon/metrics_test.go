@@ -17,6 +17,7 @@ import (
 	"kvd/lsm/vfs"
 	"kvd/netquic"
 	"kvd/replication"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -69,8 +70,8 @@ func memberMetrics() prometheus.Gatherer {
 	registry.MustRegister(collectFunc(func(e emitter) {
 		r := statustest.HealthyCluster().Ring
 		r.Members[1].Slow = &wire.Slowness{Work: "writes", LatencySeconds: 0.4}
-		e.cluster(*r, replication.CoreCounts{})
-		e.health(&replication.NodeHealth{})
+		e.cluster(*r, stats.Counts{})
+		e.health(&stats.NodeHealth{})
 		one := map[string]uint64{"x": 1}
 		e.peers(netquic.PeerMetrics{Sent: one, Dropped: one, Closed: one})
 		e.certificate(time.Now().Add(time.Hour))

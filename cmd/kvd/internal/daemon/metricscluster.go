@@ -2,12 +2,12 @@ package daemon
 
 import (
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
 // cluster emits the membership and replication metrics of a cluster member.
-func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
+func (e emitter) cluster(r wire.Ring, c stats.Counts) {
 	states := map[string]int{"alive": 0, "suspect": 0, "down": 0}
 	duplicates := 0.0
 	refusing := 0.0
@@ -57,7 +57,7 @@ func (e emitter) cluster(r wire.Ring, c replication.CoreCounts) {
 }
 
 // clusterCounters emits the counters of request coordination and repair.
-func (e emitter) clusterCounters(c replication.CoreCounts) {
+func (e emitter) clusterCounters(c stats.Counts) {
 	for _, x := range []struct {
 		name, help string
 		n          uint64
@@ -116,7 +116,7 @@ func (e emitter) clusterCounters(c replication.CoreCounts) {
 
 // health emits the state of a member as a replica and as a voter, which is one of the members that
 // agree on topology changes.
-func (e emitter) health(h *replication.NodeHealth) {
+func (e emitter) health(h *stats.NodeHealth) {
 	stuck := 0
 	voteLost := 0.0
 	for _, s := range h.StuckMoves {

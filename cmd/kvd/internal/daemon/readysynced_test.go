@@ -8,13 +8,13 @@ import (
 
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
-	"kvd/replication"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
 func TestIsolatedMemberIsNotSynced(t *testing.T) {
 	s := new(status.Node)
-	s.UptimeSeconds, s.Health = 99, new(replication.NodeHealth)
+	s.UptimeSeconds, s.Health = 99, new(stats.NodeHealth)
 	s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a", Connected: true}, {ID: "b"}, {ID: "c"}}}
 	if whyNotSynced(s) == "" {
 		t.Error("a member that reaches no peer lets a rolling update continue")
@@ -26,7 +26,7 @@ func TestIsolatedMemberIsNotSynced(t *testing.T) {
 }
 
 func TestSyncedReadiness(t *testing.T) {
-	member := func(uptime float64, isConnected bool, h replication.NodeHealth) *status.Node {
+	member := func(uptime float64, isConnected bool, h stats.NodeHealth) *status.Node {
 		s := new(status.Node)
 		s.UptimeSeconds, s.Health = uptime, &h
 		s.Cluster = &wire.Ring{Self: "a", Members: []wire.RingMember{{ID: "a"}, {ID: "b", Connected: isConnected},
@@ -38,8 +38,8 @@ func TestSyncedReadiness(t *testing.T) {
 		last := checks[len(checks)-1]
 		return last.Name != "synced" || last.OK
 	}
-	var complete replication.NodeHealth
-	behind := replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 9, Unverified: 1}}
+	var complete stats.NodeHealth
+	behind := stats.NodeHealth{CatchUp: stats.CatchUp{Partitions: 9, Unverified: 1}}
 	crashed := behind
 	crashed.BuildingTrees = true
 	for name, c := range map[string]struct {
@@ -88,7 +88,7 @@ func TestOnlyAFullDiskIsReadyOnRequest(t *testing.T) {
 // memberWith returns the status of a member that has been running for some time.
 func memberWith(peers ...wire.RingMember) *status.Node {
 	s := new(status.Node)
-	s.UptimeSeconds, s.Health = 99, new(replication.NodeHealth)
+	s.UptimeSeconds, s.Health = 99, new(stats.NodeHealth)
 	s.Engine.State = "healthy"
 	s.Cluster = &wire.Ring{Self: "self", Members: append(peers, wire.RingMember{ID: "self"})}
 	return s

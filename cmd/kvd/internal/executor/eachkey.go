@@ -11,8 +11,8 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -392,7 +392,7 @@ func clockOf(v *client.Values) int64 {
 func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 	t.bytes -= len(k.was.Value)
 	k.isRead = true
-	k.was = replication.Held{}
+	k.was = localtxn.Held{}
 	_, k.isLinearizable = wire.VersionOf(v.Context)
 
 	// The causal context points into a response, which can hold the values of several keys. Even
@@ -407,7 +407,7 @@ func (t *eachKey) rememberValues(k *entry, v *client.Values) {
 		return
 	}
 
-	k.was = replication.Held{Value: v.All[0], Version: max(v.Version, 1)}
+	k.was = localtxn.Held{Value: v.All[0], Version: max(v.Version, 1)}
 	if v.Expires != nil && !v.Expires[0].IsZero() {
 		k.was.Expires = v.Expires[0].UnixMilli()
 	}
@@ -511,7 +511,7 @@ func (t *eachKey) isConflict(k *entry, err error) bool {
 		return false
 	case isOther && !k.hasRevision:
 		t.bytes += len(other.Value) - len(k.was.Value)
-		k.was = replication.Held{Value: other.Value, Expires: int64(other.Expires),
+		k.was = localtxn.Held{Value: other.Value, Expires: int64(other.Expires),
 			Version: other.Version}
 		return true
 	case isPast(err):

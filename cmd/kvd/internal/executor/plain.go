@@ -9,8 +9,8 @@ import (
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/lsm/budget"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -97,7 +97,7 @@ func (p *plainCommand) prepare(index int) bool {
 
 // receive records the response. It runs on a goroutine of the node and must not block, so the reply
 // to the client is written later, once the group has resumed its waiter.
-func (p *plainCommand) receive(h replication.Held, err error) {
+func (p *plainCommand) receive(h localtxn.Held, err error) {
 	g := p.group
 	isRead := p.txn.needs.IsReadOnly
 	if !isRead {

@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -85,9 +85,9 @@ type source interface {
 type entry struct {
 	key            []byte
 	isRead         bool
-	isChecked      bool             // it is in txn.checked
-	isLinearizable bool             // the key's bucket supports conditional writes
-	was            replication.Held // the stored state, if isRead; Version 0 means absent
+	isChecked      bool          // it is in txn.checked
+	isLinearizable bool          // the key's bucket supports conditional writes
+	was            localtxn.Held // the stored state, if isRead; Version 0 means absent
 	hasRevision    bool
 	revision       uint64 // unlike a version, it also exists for an absent key
 
@@ -107,9 +107,9 @@ type entry struct {
 // pending is the buffered write of a key.
 type pending struct {
 	isWritten bool
-	next      replication.Held // Version 0 means a delete
-	ttl       int64            // if not 0, it is sent in place of next.Expires
-	reports   []*uint64        // see ReportVersion
+	next      localtxn.Held // Version 0 means a delete
+	ttl       int64         // if not 0, it is sent in place of next.Expires
+	reports   []*uint64     // see ReportVersion
 }
 
 // The indexes of txn.marks.
@@ -253,7 +253,7 @@ func (t *txn) load(k *entry, withDetail bool) {
 // remember stores the state of a key from the result of a transaction.
 func (t *txn) remember(k *entry, s *client.KeyState) {
 	t.bytes += len(s.Value) - len(k.was.Value)
-	k.was = replication.Held{Value: s.Value, Version: s.Version}
+	k.was = localtxn.Held{Value: s.Value, Version: s.Version}
 	if !s.Expires.IsZero() {
 		k.was.Expires = s.Expires.UnixMilli()
 	}
@@ -268,10 +268,10 @@ func (t *txn) forget(k *entry) {
 	t.bytes -= len(k.was.Value)
 	k.isRead = false
 	k.hasRevision = false
-	k.was = replication.Held{}
+	k.was = localtxn.Held{}
 }
 
-func (t *txn) Get(key []byte) replication.Held {
+func (t *txn) Get(key []byte) localtxn.Held {
 	k := t.at(key)
 	if k.isWritten {
 		return t.written(k)
@@ -280,13 +280,13 @@ func (t *txn) Get(key []byte) replication.Held {
 	return k.was
 }
 
-func (t *txn) Has(key []byte) replication.Held {
+func (t *txn) Has(key []byte) localtxn.Held {
 	h := t.Get(key)
 	h.Value = nil
 	return h
 }
 
-func (t *txn) Peek(keys ...[]byte) []replication.Held {
+func (t *txn) Peek(keys ...[]byte) []localtxn.Held {
 	all := make([]*entry, len(keys))
 	for i, key := range keys {
 		all[i] = t.entryOf(key)
@@ -297,7 +297,7 @@ func (t *txn) Peek(keys ...[]byte) []replication.Held {
 		isGuarded := k.isRead && k.readAt >= t.guardsAt
 		return k.isWritten || k.isChecked || isGuarded
 	}))
-	states := make([]replication.Held, len(keys))
+	states := make([]localtxn.Held, len(keys))
 	for i, k := range all {
 		states[i] = k.was
 		if k.isWritten {
@@ -362,19 +362,19 @@ func (t *txn) TTL(key []byte) (ttl int64, exists bool) {
 // written returns a buffered write as a later read of the transaction sees it: as absent if it has
 // expired. A write that keeps the stored expiry time is exempt, because the store has returned that
 // value as not expired.
-func (t *txn) written(k *entry) replication.Held {
+func (t *txn) written(k *entry) localtxn.Held {
 	switch {
 	case k.ttl > 0:
 		k.next.Expires = min(t.Now()+k.ttl, wire.MaxExpires)
 	case k.next.Expires > 0 && !k.keepsExpiry() && k.next.Expires <= t.Now():
-		return replication.Held{}
+		return localtxn.Held{}
 	}
 	return k.next
 }
 
 func (t *txn) Put(key, value []byte, expires int64) {
 	k := t.at(key)
-	next := replication.Held{Value: value, Expires: expires, Version: uncommitted}
+	next := localtxn.Held{Value: value, Expires: expires, Version: uncommitted}
 	switch {
 	case k.ttl > 0 && expires > 0 && expires == k.next.Expires:
 		// The command passes back the expiry time that it has read from a buffered PutFor, so the
@@ -390,7 +390,7 @@ func (t *txn) Put(key, value []byte, expires int64) {
 }
 
 func (t *txn) PutFor(key, value []byte, ttl int64) {
-	t.write(t.at(key), replication.Held{Value: value, Version: uncommitted},
+	t.write(t.at(key), localtxn.Held{Value: value, Version: uncommitted},
 		min(ttl, wire.MaxExpires))
 }
 
@@ -402,11 +402,11 @@ func (t *txn) Delete(key []byte) {
 		// change only if it is conditional on the key's revision, so load the revision (true).
 		t.load(k, true)
 	}
-	t.write(k, replication.Held{}, 0)
+	t.write(k, localtxn.Held{}, 0)
 }
 
 // write buffers a write. The first write of a key after a savepoint records how to undo it.
-func (t *txn) write(k *entry, next replication.Held, ttl int64) {
+func (t *txn) write(k *entry, next localtxn.Held, ttl int64) {
 	for level := range t.marks {
 		if m := &t.marks[level]; k.savedAt[level] != m.id {
 			k.savedAt[level] = m.id

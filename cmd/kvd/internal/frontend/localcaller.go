@@ -9,6 +9,7 @@ import (
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
 	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -109,7 +110,7 @@ type queuedCall struct {
 var queuedCalls = sync.Pool{New: func() any {
 	c := new(queuedCall)
 	c.onResponse = c.keep
-	c.Done = func(replication.Held, error) { c.ended.Done() }
+	c.Done = func(localtxn.Held, error) { c.ended.Done() }
 	return c
 }}
 

@@ -2,7 +2,7 @@ package frontend
 
 import (
 	"kvd/cmd/kvd/internal/frontend/memory"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // Metered is a Txn that reserves memory for the values that a command reads; see package memory. If
@@ -22,19 +22,19 @@ type Metered struct {
 }
 
 // Get implements Txn.
-func (t *Metered) Get(key []byte) replication.Held {
+func (t *Metered) Get(key []byte) localtxn.Held {
 	if t.Meter.Err() != nil {
-		return replication.Held{}
+		return localtxn.Held{}
 	}
 	h := t.Txn.Get(key)
 	if !t.Reserve(t.cost(key, h.Value, t.hasGrown())) {
-		return replication.Held{}
+		return localtxn.Held{}
 	}
 	return h
 }
 
 // Peek implements Txn.
-func (t *Metered) Peek(keys ...[]byte) []replication.Held {
+func (t *Metered) Peek(keys ...[]byte) []localtxn.Held {
 	states := t.Txn.Peek(keys...)
 	size := 0
 	hasGrown := t.hasGrown()

@@ -7,8 +7,8 @@ import (
 
 	"kvd/cmd/kvd/internal/abandon"
 	"kvd/lsm/budget"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -21,7 +21,7 @@ type Request struct {
 	Writer   *abandon.Conn // the connection that has sent a write; nil for a read
 	// Done receives the value and the version of a read, or the version of a write. It is called
 	// once, by the deadline, on any goroutine, and must not block.
-	Done func(h replication.Held, err error)
+	Done func(h localtxn.Held, err error)
 
 	onResponse func(resp []byte) // by default the method receive, which is allocated only once
 	encoded    []byte            // if not nil, it replaces Op; see queuedCall
@@ -45,7 +45,7 @@ func (c *clusterStore) Start(requests []*Request) {
 		// After a pause of this process, the client of a write may have timed out and disconnected,
 		// and the write must then be refused; see package abandon.
 		if r.Writer.IsSuspect() { // only Put can wait to find out
-			r.Done(replication.Held{}, client.ErrOverloaded)
+			r.Done(localtxn.Held{}, client.ErrOverloaded)
 			continue
 		}
 
@@ -60,7 +60,7 @@ func (c *clusterStore) Start(requests []*Request) {
 		// Decline a request for which the node might block, and a write with an expiry (Op.Ends)
 		// until one such write has gone through Put; see clusterStore.knowsExpiry.
 		if !c.cluster.Starts(req) || (r.Op.Ends() && !c.knowsExpiry.Load()) {
-			r.Done(replication.Held{}, client.ErrOverloaded)
+			r.Done(localtxn.Held{}, client.ErrOverloaded)
 			continue
 		}
 
@@ -94,7 +94,7 @@ func (r *Request) receive(resp []byte) {
 	if len(resp) > budget.FreeBytes {
 		r.Lease.Add(len(h.Value)) // takes over the node's reservation for a large response
 	} else if len(h.Value) > 0 && !r.Lease.TryAdd(len(h.Value)) {
-		r.Done(replication.Held{}, budget.ErrExhausted)
+		r.Done(localtxn.Held{}, budget.ErrExhausted)
 		return
 	}
 	h.Value = bytes.Clone(h.Value)
@@ -103,7 +103,7 @@ func (r *Request) receive(resp []byte) {
 
 // decodeResponse is like wire.DecodeOpAnswer, but does not allocate. Of several siblings it returns
 // the first, which is the most recently written.
-func decodeResponse(resp []byte, kind wire.Kind) (h replication.Held, err error) {
+func decodeResponse(resp []byte, kind wire.Kind) (h localtxn.Held, err error) {
 	body, err := wire.DecodeAnswer(resp)
 	if err != nil {
 		return h, err
@@ -124,7 +124,7 @@ func decodeResponse(resp []byte, kind wire.Kind) (h replication.Held, err error)
 	version, _ := wire.VersionOf(d.Field())
 	switch {
 	case d.Reason != "":
-		return replication.Held{}, &wire.MessageError{Kind: kind, Reason: d.Reason}
+		return localtxn.Held{}, &wire.MessageError{Kind: kind, Reason: d.Reason}
 	case kind == wire.KindWrite:
 		h.Version = version
 	case values > 0:

@@ -6,6 +6,7 @@ import (
 
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -51,7 +52,7 @@ func (a standaloneStore) Start(requests []*Request) {
 		} else {
 			// The read cannot be served at once. This error tells the caller to use Get; see
 			// Store.Start.
-			r.Done(replication.Held{}, client.ErrOverloaded)
+			r.Done(localtxn.Held{}, client.ErrOverloaded)
 		}
 	}
 
@@ -74,7 +75,7 @@ func (a standaloneStore) put(puts []*Request) {
 		}
 	}
 	a.PutEach(ctx, writes, func(i int, w client.Written, err error) {
-		puts[i].Done(replication.Held{Version: w.Version}, err)
+		puts[i].Done(localtxn.Held{Version: w.Version}, err)
 	})
 }
 

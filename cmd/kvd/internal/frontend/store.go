@@ -14,7 +14,7 @@
 //   - A key command reads or writes keys, unlike a command on the connection or on the server.
 //     Consecutive key commands of a pipeline form a [Batch].
 //   - A native transaction is a transaction of the local store of a standalone node
-//     (replication.Txn). One such transaction can run a whole batch.
+//     (localtxn.Txn). One such transaction can run a whole batch.
 //   - A step of a transaction is one command; see Txn.Step. A step of a pipeline is the part of a
 //     batch that one call of the [Executor] runs.
 //   - A plain command usually needs one request to the store for each key, as GET and SET do; see

@@ -4,7 +4,7 @@ import (
 	"context"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -31,10 +31,10 @@ func (s *faultyStore) startWithFault(r *frontend.Request, c storeCall, f *fault)
 	ctx, cancel := context.WithDeadline(context.Background(), r.Deadline)
 	defer cancel()
 	chosen := &faultyStore{s.Store, func(storeCall) *fault { return f }}
-	r.Done(run(ctx, chosen, c, func(*fault) (held replication.Held, _ error) {
+	r.Done(run(ctx, chosen, c, func(*fault) (held localtxn.Held, _ error) {
 		result := make(chan error, 1)
 		s.Store.Start([]*frontend.Request{{Op: r.Op, Deadline: r.Deadline, Lease: r.Lease,
-			Done: func(h replication.Held, err error) {
+			Done: func(h localtxn.Held, err error) {
 				held = h
 				result <- err
 			}}})

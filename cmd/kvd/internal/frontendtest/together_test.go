@@ -10,8 +10,8 @@ import (
 	"testing"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -44,9 +44,9 @@ func (s *widthStore) Start(requests []*frontend.Request) {
 		case string(r.Op.Key) != "atomic/bad":
 			valid = append(valid, r)
 		case r.Op.Kind == wire.KindWrite:
-			r.Done(replication.Held{}, client.ErrInDoubt)
+			r.Done(localtxn.Held{}, client.ErrInDoubt)
 		default:
-			r.Done(replication.Held{}, client.ErrOverloaded)
+			r.Done(localtxn.Held{}, client.ErrOverloaded)
 		}
 	}
 	s.Store.Start(valid)

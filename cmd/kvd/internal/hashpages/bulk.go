@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/collection"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // This file reads and writes whole hashes outside a transaction, for exports and imports. A large
@@ -79,7 +79,7 @@ func FieldsOf(value []byte) (fields []Field, ok bool) {
 }
 
 // Fetch reads keys outside a transaction.
-type Fetch func(keys [][]byte) ([]replication.Held, error)
+type Fetch func(keys [][]byte) ([]localtxn.Held, error)
 
 // fetcher adapts a Fetch to the interface Reader, whose Peek returns no error. After a failure, it
 // keeps the error in err and reports all keys as absent.
@@ -88,18 +88,18 @@ type fetcher struct {
 	err   error
 }
 
-func (f *fetcher) Peek(keys ...[]byte) (states []replication.Held) {
+func (f *fetcher) Peek(keys ...[]byte) (states []localtxn.Held) {
 	if f.err == nil {
 		states, f.err = f.fetch(keys)
 	}
 	if f.err != nil {
-		return make([]replication.Held, len(keys))
+		return make([]localtxn.Held, len(keys))
 	}
 	return states
 }
 
 // scan is one step of Hash.Scan on a root that has been read.
-func (f *fetcher) scan(key []byte, held replication.Held, cursor uint64, count int) (
+func (f *fetcher) scan(key []byte, held localtxn.Held, cursor uint64, count int) (
 	fields []Field, next uint64, err error) {
 	h, err := decode(f, KindOf(held.Value), key, held)
 	if err == nil {
@@ -117,7 +117,7 @@ const bulkCount = 10_000
 // Read reads a large hash in several steps, while clients may write it. Every field that exists
 // throughout the call occurs in the result exactly once, with a value that it had during the call.
 // The result held is the last state of the key. If that is no longer a root, there are no fields.
-func Read(fetch Fetch, key []byte) (fields []Field, held replication.Held, err error) {
+func Read(fetch Fetch, key []byte) (fields []Field, held localtxn.Held, err error) {
 	const maxAttempts = 50 // of one step, whose pages may be split or whose blobs may be replaced
 	f := fetcher{fetch: fetch}
 	var current root
@@ -161,12 +161,12 @@ func Join(key, rootValue []byte, parts map[string][]byte, maxBytes int) (value [
 	// Read the hash from an imitation of a store: a key that is not a part is the root, and the
 	// part without a suffix is the owner record. The root needs a version, because decode takes the
 	// version 0 for an absent key.
-	fields, _, err := Read(func(keys [][]byte) ([]replication.Held, error) {
-		states := make([]replication.Held, len(keys))
+	fields, _, err := Read(func(keys [][]byte) ([]localtxn.Held, error) {
+		states := make([]localtxn.Held, len(keys))
 		for i, k := range keys {
 			switch _, suffix, isPart := ParsePart(k); {
 			case !isPart:
-				states[i] = replication.Held{Value: rootValue, Version: 1}
+				states[i] = localtxn.Held{Value: rootValue, Version: 1}
 			case len(suffix) == 0:
 				states[i].Value = owner{key: key}.encode()
 			default:
@@ -243,7 +243,7 @@ func (c *Claim) Check(fetch Fetch, rootValue []byte) error {
 	}
 
 	f := fetcher{fetch: fetch}
-	held := replication.Held{Value: rootValue, Version: 1}
+	held := localtxn.Held{Value: rootValue, Version: 1}
 	// Verify the tree of a sorted set.
 	for from := 0; r.kind == SortedKind && from < int(r.fields); from += bulkCount {
 		t := openTree(openTable(&f, c.Key, r)) // a new one, which has no nodes in memory

@@ -5,7 +5,7 @@ import (
 	"reflect"
 	"testing"
 
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 func FuzzDecodeSingle(f *testing.F) {
@@ -58,7 +58,7 @@ func FuzzDecodePage(f *testing.F) {
 			t.Errorf("%v becomes %v, %v", entries, again, err)
 		}
 		txn := newMemoryTxn()
-		txn.data[string(built.ownerKey)] = replication.Held{Value: owner{key: testKey}.encode()}
+		txn.data[string(built.ownerKey)] = localtxn.Held{Value: owner{key: testKey}.encode()}
 		txn.Put(partKey(built.ownerKey, pageLetter, 0), built.encodePage(0, entries), 0)
 		_, _, _ = (&Hash{table: openTable(txn, testKey, built.root)}).Scan(0, 10, true)
 	})

@@ -8,7 +8,7 @@ import (
 	"kvd/cmd/kvd/internal/collection"
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/memory"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -35,7 +35,7 @@ var (
 // returns an absent key, which this package takes for a missing part and reports as ErrCorrupt. The
 // Reader must remember the real error, and report that instead.
 type Reader interface {
-	Peek(keys ...[]byte) []replication.Held
+	Peek(keys ...[]byte) []localtxn.Held
 }
 
 // The memory of decoded fields, besides their names and values.
@@ -91,7 +91,7 @@ func Open(t frontend.Txn, kind Kind, key []byte) (Hash, error) {
 	return h, err
 }
 
-func decode(from Reader, kind Kind, key []byte, held replication.Held) (h Hash, err error) {
+func decode(from Reader, kind Kind, key []byte, held localtxn.Held) (h Hash, err error) {
 	h.kind = kind
 	h.key = key
 	h.expiry.At = held.Expires
@@ -331,7 +331,7 @@ func (h *Hash) saveTable() error {
 
 // Copy writes the value of any type that the transaction has just read from one key to another key,
 // with its expiry. A large hash gets parts of its own.
-func Copy(t frontend.Txn, from, to []byte, held replication.Held) error {
+func Copy(t frontend.Txn, from, to []byte, held localtxn.Held) error {
 	if !IsRoot(held.Value) {
 		t.Put(to, held.Value, held.Expires)
 		return nil
@@ -371,7 +371,7 @@ func copySorted(h *Hash, to []byte) error {
 // stay where they are, and only the owner record changes. Between partitions they are copied,
 // because parts must be in the partition of their root. That holds even on a standalone node, which
 // may be converted to a cluster.
-func Move(t frontend.Txn, from, to []byte, held replication.Held) error {
+func Move(t frontend.Txn, from, to []byte, held localtxn.Held) error {
 	if IsRoot(held.Value) && !frontend.IsAtomic(t) {
 		return frontend.ErrSeveralKeys
 	}

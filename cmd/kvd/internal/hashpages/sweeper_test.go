@@ -10,6 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/storetest"
 	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
@@ -94,12 +95,12 @@ func (s *sweptStore) wantSwept(after time.Duration, want int) {
 	}
 }
 
-func (s *sweptStore) fetch(keys [][]byte) (states []replication.Held, err error) {
+func (s *sweptStore) fetch(keys [][]byte) (states []localtxn.Held, err error) {
 	all, err := s.GetAll(s.t.Context(), keys, client.ReadOptions{})
-	states = make([]replication.Held, len(keys))
+	states = make([]localtxn.Held, len(keys))
 	for i, v := range all {
 		if len(v.All) > 0 {
-			states[i] = replication.Held{Value: v.All[0], Version: v.Version}
+			states[i] = localtxn.Held{Value: v.All[0], Version: v.Version}
 		}
 	}
 	return states, err
@@ -209,7 +210,7 @@ func TestSweeperAndImportExcludeEachOther(t *testing.T) {
 func TestViewSeesOneStateOfAHash(t *testing.T) {
 	node, runs := storetest.Node(t), 0
 	write := func(fields []Field) {
-		must(0, node.Update(t.Context(), func(txn *replication.Txn) error {
+		must(0, node.Update(t.Context(), func(txn localtxn.Txn) error {
 			_, err := new(must(Open(txn, HashKind, testKey))).Set(fields...)
 			return err
 		}))
@@ -217,7 +218,7 @@ func TestViewSeesOneStateOfAHash(t *testing.T) {
 	write(numbered(0, 200, 100))
 	var fields []Field
 	var err error
-	view := func(txn *replication.Txn) {
+	view := func(txn localtxn.Txn) {
 		h := must(Open(txn, HashKind, testKey))
 		runs++
 		write(numbered(0, 200, 100+runs))
@@ -225,7 +226,7 @@ func TestViewSeesOneStateOfAHash(t *testing.T) {
 		txn.Fail(err)
 		err = txn.Step()
 	}
-	if node.TryView(view); err != replication.ErrWouldBlock {
+	if node.TryView(view); err != localtxn.ErrWouldBlock {
 		t.Errorf("without waiting: %v", err)
 	}
 	must(0, node.View(view))

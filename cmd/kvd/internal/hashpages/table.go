@@ -8,7 +8,7 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // The fields of a large hash are assigned to pages by linear hashing (Litwin, 1980). The table
@@ -167,7 +167,7 @@ const (
 
 // peek reads parts. The first read of a table also fetches the owner record, and verifies that the
 // parts belong to this root and that the sweeper has not begun to delete them.
-func (t *table) peek(keys [][]byte) ([]replication.Held, error) {
+func (t *table) peek(keys [][]byte) ([]localtxn.Held, error) {
 	if t.isOwnerChecked {
 		return t.from.Peek(keys...), nil
 	}

@@ -27,7 +27,7 @@ var statedLimits = map[string][]string{
 		"| Nodes | {count ring.MaxMembers} |",
 		"| Replicas of a key | {count ring.MaxReplicas} |",
 		"| Text of all bucket rules | {count ring.MaxBucketsBytes} bytes |",
-		"| Hints on a node for one target | {count replica.HintsMax} |",
+		"| Hints on a node for one target | {count wire.HintsMax} |",
 		"| Requests in flight on a node | one for each {size replication.pendingBytes} of",
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",

@@ -57,7 +57,7 @@ const (
 		`replication(/(ring|version|wire|fields))?|` +
 		`replication/internal/(dynamo/(gossip|quorum|repair|verdict)|cas|register|core|member/(env|topology)|` +
 		`linear|linear/(attempt|floor)|feed|feed/feedserver|sender|sim|sim/\w+))/\w+\.go$|` +
-		`^(lsm/batch|lsm/procs/controller|replication/internal/member/stats/throttle)\.go$`
+		`^(lsm/batch|lsm/procs/controller|replication/stats/throttle)\.go$`
 	shells = `^(compaction/run|replication/wire/deadline|replication/internal/sim/run|` +
 		`replication/((cluster|node|standalone|admission_)\w*|digest|multi|offlinemerge|stall|users))\.go$`
 )

@@ -7,7 +7,7 @@ import (
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -180,7 +180,7 @@ func ttlOf(t frontend.Txn, key []byte) (seconds int64) {
 }
 
 // matches reports whether an existing item passes the CAS comparison, if there is one.
-func (o *operation) matches(h replication.Held) bool {
+func (o *operation) matches(h localtxn.Held) bool {
 	return !o.has(comparesCAS) || (h.Version == o.cas && h.Version != uncommitted)
 }
 

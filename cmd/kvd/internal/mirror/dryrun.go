@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/cli"
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/hashpages"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // This file implements --dry-run. It scans both sides, the source and the target, and compares each
@@ -137,16 +137,16 @@ func (c *copier) compareFields(ctx context.Context, key []byte) (differs bool, e
 // readHash returns the fields of a hash, sorted by name, and the state of its key. The hash may be
 // a single value or divided into pages. It is read with settledRead (side.go), a strict and synced
 // read.
-func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, replication.Held,
+func readHash(ctx context.Context, from side, key []byte) ([]hashpages.Field, localtxn.Held,
 	error) {
-	fields, held, err := hashpages.Read(func(keys [][]byte) ([]replication.Held, error) {
+	fields, held, err := hashpages.Read(func(keys [][]byte) ([]localtxn.Held, error) {
 		all, err := from.GetAll(ctx, keys, settledRead)
-		states := make([]replication.Held, len(keys))
+		states := make([]localtxn.Held, len(keys))
 		for i, v := range all {
 			if len(v.All) == 0 {
 				continue
 			}
-			states[i] = replication.Held{Value: v.All[0], Version: v.Version}
+			states[i] = localtxn.Held{Value: v.All[0], Version: v.Version}
 			if expires := cli.ExpiryOf(v, 0); !expires.IsZero() {
 				states[i].Expires = expires.UnixMilli()
 			}

@@ -4,7 +4,7 @@ import (
 	"sync"
 	"time"
 
-	"kvd/replication"
+	"kvd/replication/stats"
 )
 
 const (
@@ -16,7 +16,7 @@ const (
 // Counts are a node's cumulative request statistics.
 type Counts struct {
 	Requests, Failed uint64 // Requests includes Failed
-	Times            replication.RequestTimes
+	Times            stats.RequestTimes
 }
 
 // point holds the request statistics of the interval that ends at the time at.

@@ -18,8 +18,8 @@ import (
 
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -100,7 +100,7 @@ func nodeOf(r *wire.Ring) (s status.Node) {
 
 // withHotKey adds a hot key to s.
 func withHotKey(s status.Node, key string) status.Node {
-	s.Keys = &replication.KeyFigures{Hot: make([]replication.HotKey, 1)}
+	s.Keys = &stats.KeyFigures{Hot: make([]stats.HotKey, 1)}
 	s.Keys.Hot[0].Text = key
 	return s
 }

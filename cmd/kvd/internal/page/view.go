@@ -10,7 +10,7 @@ import (
 	"kvd/cmd/kvd/internal/display"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/lsm"
-	"kvd/replication"
+	"kvd/replication/stats"
 )
 
 // view is a status.Node formatted for display, so that the template needs no logic.
@@ -87,7 +87,7 @@ func (v *view) redact() {
 type keyNote struct{ Name, Typed, Why string }
 
 // noteKeys describes the hottest and the largest keys, except those that the viewer may not read.
-func noteKeys(f *replication.KeyFigures, mayRead func(key []byte) bool) (all []keyNote) {
+func noteKeys(f *stats.KeyFigures, mayRead func(key []byte) bool) (all []keyNote) {
 	const maxKeys = 3
 	if f == nil {
 		return nil

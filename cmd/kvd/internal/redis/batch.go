@@ -13,7 +13,7 @@ import (
 	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/cmd/kvd/internal/script"
 	"kvd/lsm/kv"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // batch is a sequence of pipelined key commands and their replies, or the commands of one MULTI. It
@@ -154,7 +154,7 @@ func (b *batch) DropAttempt() {
 }
 
 // work executes the requests in the transaction t. It stops early at a request that would block
-// (replication.ErrWouldBlock), lacks memory or exceeds the size limit of t, or when the batch is
+// (localtxn.ErrWouldBlock), lacks memory or exceeds the size limit of t, or when the batch is
 // full. It starts over on each call, because the transaction may be retried.
 //
 // Each request is one step of t. t.Step ends a step: if the step has failed, it discards only the
@@ -187,7 +187,7 @@ func (b *batch) work(t frontend.Txn) error {
 		misses := b.call.misses
 		err := b.step(t, &b.reqs[b.done])
 		_, exceedsTxn := errors.AsType[*kv.BatchSizeError](err)
-		if err == replication.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
+		if err == localtxn.ErrWouldBlock || err == script.ErrSlow || err == memory.ErrShort ||
 			exceedsTxn {
 			// The request remains unexecuted. A pipeline keeps the replies so far, but a MULTI
 			// cannot end early, and a batch that has executed nothing must report why.
@@ -196,7 +196,7 @@ func (b *batch) work(t frontend.Txn) error {
 			b.w.Out = b.w.Out[:before]
 			b.call.hits = hits
 			b.call.misses = misses
-			if err != replication.ErrWouldBlock && (b.done == 0 || b.isTransaction) {
+			if err != localtxn.ErrWouldBlock && (b.done == 0 || b.isTransaction) {
 				return err
 			}
 			return nil

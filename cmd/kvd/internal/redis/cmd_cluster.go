@@ -15,7 +15,6 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/netquic"
-	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -94,7 +93,7 @@ func (d *Server) clusterOf(known *wire.Ring) *cluster {
 		n := clusterNode{string(m.ID), host, strconv.Itoa(portOf(m.Addr) + distance)}
 		if m.ID == known.Self {
 			c.nodes[0] = n
-		} else if m.State != replication.Down.String() {
+		} else if m.State != "down" {
 			c.nodes = append(c.nodes, n)
 		}
 	}

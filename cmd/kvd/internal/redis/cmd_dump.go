@@ -8,7 +8,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvd/internal/rdb"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // Commands that transfer a value in the serialization format of Redis. Migration tools use them.
@@ -30,7 +30,7 @@ func dump(c *call) error {
 }
 
 // payloadOf serializes a value that has been read from key, in the format of DUMP.
-func (c *call) payloadOf(key []byte, h replication.Held) ([]byte, error) {
+func (c *call) payloadOf(key []byte, h localtxn.Held) ([]byte, error) {
 	const growth = 2 // bytes to reserve for each byte, because append may double the payload
 	kind, _, content := frontend.TypeOf(h.Value)
 	if err := c.reserveFor(int64(len(content)), growth); err != nil {

@@ -6,7 +6,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/hashpages"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 	"kvd/replication/wire"
 )
 
@@ -180,7 +180,7 @@ func typeName(c *call) error {
 	return nil
 }
 
-func nameOfType(h replication.Held) string {
+func nameOfType(h localtxn.Held) string {
 	if h.Version == 0 {
 		return "none"
 	}

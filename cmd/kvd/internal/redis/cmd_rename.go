@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"kvd/cmd/kvd/internal/hashpages"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // Commands that move or copy a value to another key, together with its expiry.
@@ -43,7 +43,7 @@ func renameNX(c *call) error {
 	return nil
 }
 
-func (c *call) move(h replication.Held) error {
+func (c *call) move(h localtxn.Held) error {
 	if bytes.Equal(c.args[1], c.args[2]) {
 		return nil
 	}

@@ -12,7 +12,7 @@ import (
 	"kvd/cmd/kvd/internal/frontend/memory"
 	"kvd/cmd/kvd/internal/redis/resp"
 	"kvd/lsm/budget"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // The commands in this file visit many keys: SCAN, KEYS, DBSIZE, FLUSHDB and FLUSHALL. They run in
@@ -174,7 +174,7 @@ func (s *session) tryScan(from *scanPosition, o *scanOptions, limit int) (found 
 		}
 
 		isWanted := o.matches(key) &&
-			(o.kind == "" || o.kind == nameOfType(replication.Held{Value: value, Version: 1}))
+			(o.kind == "" || o.kind == nameOfType(localtxn.Held{Value: value, Version: 1}))
 		if isWanted && bytesRead <= maxListBytes {
 			bytesRead += len(key) + 24
 			if s.meter.Use(2 * (len(key) + keyOverhead)) {

@@ -4,7 +4,7 @@ import (
 	"bytes"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // This file implements SET and its variants, whose entries of the command table are in
@@ -72,7 +72,7 @@ func set(c *call) error {
 	}
 
 	key := c.key(c.args[1])
-	var old replication.Held
+	var old localtxn.Held
 	var text []byte
 	hasCondition := o.ifAbsent || o.ifPresent || o.ifEqual != nil
 	if hasCondition || o.isGet || o.keepTTL {

@@ -1,18 +1,18 @@
 package redis
 
-import "kvd/replication"
+import "kvd/replication/localtxn"
 
 // The reads of a call count the hits and misses that INFO reports. They count in the call, which
 // starts from zero when its transaction is repeated, and which the session adds to the server's
 // counters once for each batch.
 
-func (c *call) Get(key []byte) replication.Held {
+func (c *call) Get(key []byte) localtxn.Held {
 	h := c.Metered.Get(key)
 	c.countLookup(h.Version > 0)
 	return h
 }
 
-func (c *call) Has(key []byte) replication.Held {
+func (c *call) Has(key []byte) localtxn.Held {
 	h := c.Txn.Has(key)
 	c.countLookup(h.Version > 0)
 	return h

@@ -38,7 +38,7 @@
 //     of one command each. A part may be sent to the leader of its partition, and run there.
 //
 // A transaction may be retried, so a command may run several times. Each run is an attempt, and
-// first discards the replies of the previous one. A read returns a [replication.Held], whose
+// first discards the replies of the previous one. A read returns a [localtxn.Held], whose
 // Version is 0 if the key does not exist.
 //
 // A key command is a function of a call c, which offers the arguments (c.args), the transaction

@@ -6,7 +6,7 @@ import (
 	"strconv"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // stored encodes a string as a stored value.
@@ -14,13 +14,13 @@ func stored(s []byte) []byte { return frontend.Text(s, 0) }
 
 // changed encodes s as the modified version of h. It keeps the flags of h, which memcached clients
 // need to interpret the value.
-func changed(h replication.Held, s []byte) []byte {
+func changed(h localtxn.Held, s []byte) []byte {
 	_, flags, _ := frontend.TypeOf(h.Value)
 	return frontend.Text(s, flags)
 }
 
 // textOf returns the string in h, or nil if the key does not exist.
-func textOf(h replication.Held) ([]byte, error) {
+func textOf(h localtxn.Held) ([]byte, error) {
 	if h.Version == 0 {
 		return nil, nil
 	}

@@ -8,7 +8,7 @@ import (
 
 	"kvd/cmd/kvd/internal/frontend"
 	"kvd/cmd/kvd/internal/frontend/storetest"
-	"kvd/replication"
+	"kvd/replication/localtxn"
 )
 
 // largeValueStore returns one large value for every plain read.
@@ -21,7 +21,7 @@ type largeValueStore struct {
 func (s *largeValueStore) Start(requests []*frontend.Request) {
 	s.widest.Store(max(s.widest.Load(), int64(len(requests))))
 	for _, r := range requests {
-		r.Done(replication.Held{Value: s.value, Version: 1}, nil)
+		r.Done(localtxn.Held{Value: s.value, Version: 1}, nil)
 	}
 }
 

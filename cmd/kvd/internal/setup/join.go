@@ -21,7 +21,7 @@ import (
 	"kvd/cmd/kvd/internal/service"
 	"kvd/cmd/kvd/internal/status"
 	"kvd/netquic"
-	"kvd/replication"
+	"kvd/replication/ring"
 	"kvd/replication/wire"
 )
 
@@ -278,7 +278,7 @@ func (m *machine) configure(ctx context.Context, node service.Node, invitation *
 	err = service.AsOwner(service.StateDir, func() error {
 		if !isRepeated { // only now is it certain that no client writes to the node
 			err := daemon.CheckJoiner(m.setting("data"))
-			if _, isMember := errors.AsType[*replication.OwnedError](err); isMember {
+			if _, isMember := errors.AsType[*ring.OwnedError](err); isMember {
 				return refusef(ownedHint, "%w", err)
 			}
 			if err != nil {

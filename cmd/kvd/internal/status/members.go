@@ -5,8 +5,8 @@ import (
 	"slices"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -105,7 +105,7 @@ func (v *Cluster) voterChangeIssues() (all []Issue) {
 // StuckMoves returns the stuck moves that the rebalance coordinator reports. If two nodes consider
 // themselves the coordinator, the first one is used. A move is stuck if a node blocks it, and the
 // coordinator is the member that drives the rebalance.
-func (v *Cluster) StuckMoves() []replication.StuckMove {
+func (v *Cluster) StuckMoves() []stats.StuckMove {
 	for _, m := range v.Ring.Members {
 		if h := v.Health(m.ID); h != nil && len(h.StuckMoves) > 0 {
 			return h.StuckMoves
@@ -123,15 +123,15 @@ func (v *Cluster) stuckIssues() (all []Issue) {
 }
 
 // StuckIssue describes a stuck move, with the engine state of the blocking node if that is known.
-func (v *Cluster) StuckIssue(s replication.StuckMove) Issue {
+func (v *Cluster) StuckIssue(s stats.StuckMove) Issue {
 	why := "is down"
 	do := fmt.Sprintf("restart it; if it is permanently lost, run kvd node "+
 		"remove %s --dead", s.Node)
 	switch s.Cause {
-	case replication.StuckStoreFails:
+	case stats.StuckStoreFails:
 		why = "cannot read or write the data"
 		do = "check its log and kvd status"
-	case replication.StuckTopologyLags:
+	case stats.StuckTopologyLags:
 		why = "has not stored the new topology"
 		do = "check its log and kvd status"
 	}

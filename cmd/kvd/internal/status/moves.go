@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -133,8 +133,8 @@ func IsSettled(m *wire.ClusterMembers) bool {
 
 // CatchingUp returns the progress of each node that is still missing partitions. It omits NoQuorum,
 // the list of the partitions in which the node does not count toward a quorum.
-func (v *Cluster) CatchingUp() map[ring.NodeID]replication.CatchUp {
-	all := map[ring.NodeID]replication.CatchUp{}
+func (v *Cluster) CatchingUp() map[ring.NodeID]stats.CatchUp {
+	all := map[ring.NodeID]stats.CatchUp{}
 	for id, s := range v.Nodes {
 		if s.Health != nil && s.Health.CatchUp.Missing > 0 {
 			progress := s.Health.CatchUp

@@ -10,6 +10,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/client"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -30,7 +31,7 @@ type Local struct {
 	Phase    Phase
 	Address  string // the listen address
 	Requests replication.Metrics
-	Counts   replication.CoreCounts // zero on a standalone node, as is Peers
+	Counts   stats.Counts // zero on a standalone node, as is Peers
 	Peers    netquic.PeerMetrics
 
 	// MemtableLimit is the size at which a memtable is flushed, unless the disk is short of space.

@@ -9,8 +9,8 @@ import (
 	"kvd/cmd/kvd/internal/status"
 	"kvd/cmd/kvd/internal/status/statustest"
 	"kvd/lsm"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -59,7 +59,7 @@ func TestEstimateClusterKeys(t *testing.T) {
 		var s status.Node
 		s.Cluster = &wire.Ring{Self: "n2", Objects: 3000,
 			Members: []wire.RingMember{{ID: "n1", Partitions: 7}, {ID: "n2", Partitions: x.partitions}}}
-		s.Health = &replication.NodeHealth{CatchUp: replication.CatchUp{Missing: x.missing}}
+		s.Health = &stats.NodeHealth{CatchUp: stats.CatchUp{Missing: x.missing}}
 		if got, ok := s.EstimateKeys(); got != x.want || ok != (x.want > 0) {
 			t.Errorf("%s: estimated %d, %v; want %d", name, got, ok, x.want)
 		}

@@ -6,8 +6,9 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
+	"kvd/replication/wire"
 )
 
 // A replica can lack data in two ways. After it has started with a new disk, whole partitions are
@@ -19,7 +20,7 @@ import (
 const keepOthers = "wait for this to finish before you stop or replace another node"
 
 // catchUpProgress describes the progress of a node that is catching up.
-func catchUpProgress(p *replication.CatchUp) string {
+func catchUpProgress(p *stats.CatchUp) string {
 	text := fmt.Sprintf("%d of %s complete", p.Partitions-p.Missing,
 		display.Plural(p.Partitions, "partition"))
 	if p.ExpectedKeys > 0 {
@@ -31,7 +32,7 @@ func catchUpProgress(p *replication.CatchUp) string {
 
 // CatchUpPercent returns the progress of a node that is catching up, by keys if their number is
 // known and otherwise by partitions.
-func CatchUpPercent(p *replication.CatchUp) int {
+func CatchUpPercent(p *stats.CatchUp) int {
 	if p.ExpectedKeys > 0 {
 		return min(100*p.Keys/p.ExpectedKeys, 99) // not complete until the keys are verified
 	}
@@ -47,7 +48,7 @@ func joinNodes(ids []ring.NodeID) string {
 }
 
 // catchUpIssues reports that a node is missing data. isUp reports whether a node is running.
-func catchUpIssues(name string, h *replication.NodeHealth,
+func catchUpIssues(name string, h *stats.NodeHealth,
 	isUp func(ring.NodeID) bool) []Issue {
 	switch {
 	case h.LostPartitions > 0:
@@ -115,7 +116,7 @@ func (v *Cluster) MissedWriteIssues() (all []Issue) {
 			continue
 		}
 		for _, m := range s.Cluster.Members {
-			if m.Hints <= replication.HintsMax/2 { // peerIssues reports a larger backlog
+			if m.Hints <= wire.HintsMax/2 { // peerIssues reports a larger backlog
 				hints[m.ID] += m.Hints
 			}
 		}

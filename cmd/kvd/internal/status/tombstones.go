@@ -6,13 +6,13 @@ import (
 	"strings"
 
 	"kvd/cmd/kvd/internal/display"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // tombstones adds up the counts of the members that have responded. Each member counts only the
 // partitions of which it is the first owner, so no key is counted twice.
-func (v *Cluster) tombstones() (sum replication.Tombstones) {
+func (v *Cluster) tombstones() (sum stats.Tombstones) {
 	union := func(a, b []ring.NodeID) []ring.NodeID {
 		return slices.Compact(slices.Sorted(slices.Values(slices.Concat(a, b))))
 	}
@@ -36,7 +36,7 @@ func (v *Cluster) tombstones() (sum replication.Tombstones) {
 // DescribeTombstones formats the key counts of some partitions, and what the tombstones wait for. A
 // tombstone is purged after a grace period, and only when no member can still have the deleted
 // value.
-func DescribeTombstones(t *replication.Tombstones) string {
+func DescribeTombstones(t *stats.Tombstones) string {
 	text := display.Plural(t.LiveKeys, "live key") + " and " + display.Plural(t.Count, "tombstone")
 	if t.Partitions < ring.Partitions {
 		text += fmt.Sprintf(" in %d of %d partitions", t.Partitions, ring.Partitions)

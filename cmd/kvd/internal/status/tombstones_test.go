@@ -3,13 +3,13 @@ package status
 import (
 	"testing"
 
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 func TestTombstonesOfAllMembersAreAddedUp(t *testing.T) {
 	counted := new(Node)
-	counted.Health = &replication.NodeHealth{Tombstones: replication.Tombstones{Partitions: 300,
+	counted.Health = &stats.NodeHealth{Tombstones: stats.Tombstones{Partitions: 300,
 		LiveKeys: 4, Count: 30, Blocked: 30, Unreachable: []ring.NodeID{"n3"}}}
 	v := Cluster{Nodes: map[ring.NodeID]*Node{"n1": counted, "n2": counted, "older": new(Node)}}
 	sum := v.tombstones()

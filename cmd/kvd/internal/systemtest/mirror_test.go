@@ -19,8 +19,8 @@ import (
 	"kvd/cmd/kvd/internal/hashpages"
 	"kvd/cmd/kvprove/testaddr"
 	"kvd/cmd/kvprove/testform"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 )
 
 var mirroredBuckets = []string{"app", "atomic"}
@@ -238,12 +238,12 @@ func (m *mirrorStory) contents(c *client.ClusterClient) (lines []string) {
 
 // fieldsOf lists the fields of a large hash, whose stored keys differ between the sides.
 func (m *mirrorStory) fieldsOf(c *client.ClusterClient, key []byte) (lines []string, err error) {
-	fields, _, err := hashpages.Read(func(keys [][]byte) ([]replication.Held, error) {
+	fields, _, err := hashpages.Read(func(keys [][]byte) ([]localtxn.Held, error) {
 		all, err := c.GetAll(m.t.Context(), keys, client.ReadOptions{})
-		states := make([]replication.Held, len(keys))
+		states := make([]localtxn.Held, len(keys))
 		for i, v := range all {
 			if len(v.All) > 0 {
-				states[i] = replication.Held{Value: v.All[0], Version: v.Version}
+				states[i] = localtxn.Held{Value: v.All[0], Version: v.Version}
 			}
 		}
 		return states, err

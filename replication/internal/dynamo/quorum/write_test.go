@@ -9,7 +9,6 @@ import (
 	"kvd/lsm"
 	"kvd/replication/internal/dynamo/quorum"
 	"kvd/replication/internal/member/env"
-	"kvd/replication/internal/member/replica"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
 	"kvd/replication/version"
@@ -217,7 +216,7 @@ func TestFallbackAtHintLimitRejectsWrite(t *testing.T) {
 	for _, n := range owners {
 		n.Crash()
 		hints := others[0].Replica.Hints()
-		hints.Add([]uint32{n.ID.Number()}, replica.HintsMax-hints.Of(n.ID.Number()))
+		hints.Add([]uint32{n.ID.Number()}, wire.HintsMax-hints.Of(n.ID.Number()))
 	}
 	s.RunFor(20 * time.Second)
 	_, err := s.Put(others[0], "k", "v", ring.One, false)

@@ -10,9 +10,9 @@ import (
 	"kvd/replication/internal/dynamo/repair"
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/internal/member/stats"
 	"kvd/replication/internal/sim"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 

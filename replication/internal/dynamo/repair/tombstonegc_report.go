@@ -8,26 +8,8 @@ import (
 	"kvd/replication/internal/member/env"
 	"kvd/replication/internal/member/replica"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
-
-// Tombstones is a node's report on tombstone garbage collection; see [TombstoneGC]. It covers the
-// partitions whose tombstones the node collects, which are those that have it as their first owner.
-// The sum over all nodes therefore counts each key once.
-type Tombstones struct {
-	Partitions int `json:"partitions"`
-	LiveKeys   int `json:"live_keys"`
-	Count      int `json:"count"`
-	// Blocked counts the tombstones that wait for a member or a move. The others wait for the grace
-	// period, or for the repair of the Lagging members.
-	Blocked int `json:"blocked"`
-	// Unreachable lists the members that can hold the keys of blocked tombstones.
-	Unreachable []ring.NodeID `json:"unreachable,omitempty"`
-	// Moving is set if some tombstones are in partitions that are being moved.
-	Moving bool `json:"moving,omitempty"`
-	// Lagging lists the members that have confirmed none of the tombstones in a partition's last
-	// check. They have missed the deletions, or have hints with the deleted values.
-	Lagging []ring.NodeID `json:"lagging,omitempty"`
-}
 
 // The tombstone index is counted every countInterval. A large index is counted less often, so that
 // the pause is countPauseFactor times as long as the count, but at most maxCountPause.
@@ -65,7 +47,7 @@ func (c *tombstoneCounter) hasTombstones() bool {
 }
 
 // Report returns the last count of the tombstones, and what they wait for now.
-func (gc *TombstoneGC) Report() (t Tombstones) {
+func (gc *TombstoneGC) Report() (t stats.Tombstones) {
 	down := gc.membersWhere(func(id ring.NodeID) bool { return !gc.env.Reachable(id) })
 	unreachable := map[ring.NodeID]bool{}
 	lagging := map[ring.NodeID]bool{}

@@ -4,7 +4,7 @@ import (
 	"math"
 	"time"
 
-	"kvd/replication/internal/member/stats"
+	"kvd/replication/stats"
 )
 
 // The controller is a feedback loop that decides how much CPU time background work may take. Once

@@ -6,7 +6,7 @@ import (
 	"testing"
 	"time"
 
-	"kvd/replication/internal/member/stats"
+	"kvd/replication/stats"
 )
 
 const (

@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"kvd/lsm/procs"
-	"kvd/replication/internal/member/stats"
+	"kvd/replication/stats"
 )
 
 // Sources are the measurements that steer a Scheduler. The functions must not block and must be

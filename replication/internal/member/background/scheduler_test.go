@@ -9,7 +9,7 @@ import (
 	"testing/synctest"
 	"time"
 
-	"kvd/replication/internal/member/stats"
+	"kvd/replication/stats"
 )
 
 // steadyRequests returns the source of a node that serves 1,000 fast requests per second.

@@ -7,9 +7,9 @@ import (
 	"kvd/replication/internal/dynamo/gossip"
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/member/replica"
-	"kvd/replication/internal/member/stats"
 	"kvd/replication/internal/register"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -21,7 +21,7 @@ type Env struct {
 	Copied  bool     // the store was copied from a disk that was still catching up; see cluster.go
 	Self    ring.NodeID
 	Replica *replica.Replica // only for in-memory state; I/O goes through Do
-	Counts  *Counts
+	Counts  *stats.Counts
 	Shard   uint8 // the number of this shard; see shard.go
 	shared  *shared
 	initial Config // for NewShard, because the control shard changes Config
@@ -38,7 +38,7 @@ type Env struct {
 	Stored   uint64          // the epoch of the latest topology that is durable
 	Mark     uint64          // identifies cluster and generation in message headers
 	// Ready is set once the node knows its incarnation, and may therefore assign dots, the IDs of
-	// writes. It is not the readiness that health checks report; see core.NodeHealth.
+	// writes. It is not the readiness that health checks report; see stats.NodeHealth.
 	Ready bool
 
 	Links  map[ring.NodeID]*Link // for a deterministic order, iterate over Place.Members
@@ -64,7 +64,7 @@ type Env struct {
 
 // New returns the environment of the control shard of a node that has just started. The subsystems
 // update counts.
-func New(cfg Config, r *replica.Replica, counts *Counts, off Switches) *Env {
+func New(cfg Config, r *replica.Replica, counts *stats.Counts, off Switches) *Env {
 	e := &Env{
 		Config: cfg.withDefaults(), Off: off, Self: cfg.Self, Replica: r, Counts: counts,
 		Known: cfg.Known, Topology: cfg.Topology, Encoded: cfg.Known.AppendTo(nil),

@@ -9,6 +9,7 @@ import (
 	"kvd/replication/internal/dynamo/verdict"
 	"kvd/replication/internal/linear/attempt"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 )
 
 // The logic of a node is divided into shards, which may run concurrently. Each has its own Env. A
@@ -82,7 +83,7 @@ type shared struct {
 
 // NewShard returns the environment of another shard of the same node. It reads only what is fixed
 // in e, so it may be called concurrently. random is nil for a stateless shard.
-func (e *Env) NewShard(shard uint8, counts *Counts, random *rand.Rand) *Env {
+func (e *Env) NewShard(shard uint8, counts *stats.Counts, random *rand.Rand) *Env {
 	s := &Env{Config: e.initial, Off: e.Off, Self: e.Self, Replica: e.Replica, Counts: counts,
 		Shard: shard, shared: e.shared}
 	if shard != Stateless {

@@ -15,14 +15,6 @@ import (
 // by writing these records, and later starts verify them, so that a node does not run on the wrong
 // data directory.
 
-// IdentityError means that a data directory belongs to a different node or cluster than the one
-// being started on it. Nothing was changed.
-type IdentityError struct{ What, Have, Want string }
-
-func (e *IdentityError) Error() string {
-	return fmt.Sprintf("the data directory belongs to %s %s, not to %s", e.What, e.Have, e.Want)
-}
-
 var (
 	IdentityKey    = []byte{MetaPrefix, 'i', 'd'} // the node ID
 	PlacementKey   = []byte{MetaPrefix, 'p'}      // big-endian digest, then a description
@@ -40,13 +32,14 @@ func ClaimStore(s Store, self ring.NodeID) (last uint32, err error) {
 			return 0, err
 		}
 		if !isEmpty {
-			return 0, &IdentityError{"a standalone", "node", "node " + string(self)}
+			return 0, &ring.IdentityError{What: "a standalone", Have: "node",
+				Want: "node " + string(self)}
 		}
 		return 0, put(s, IdentityKey, []byte(self))
 	case err != nil:
 		return 0, err
 	case string(have) != string(self):
-		return 0, &IdentityError{"node", string(have), string(self)}
+		return 0, &ring.IdentityError{What: "node", Have: string(have), Want: string(self)}
 	}
 
 	text, err := s.Get(nil, IncarnationKey)
@@ -91,8 +84,8 @@ func ClaimPlacement(s Store, p *ring.Placement) error {
 	case err != nil:
 		return err
 	case !bytes.HasPrefix(have, digest):
-		return &IdentityError{"the cluster of", string(have[min(8, len(have)):]),
-			"the cluster of " + p.String()}
+		return &ring.IdentityError{What: "the cluster of", Have: string(have[min(8, len(have)):]),
+			Want: "the cluster of " + p.String()}
 	}
 	return nil
 }

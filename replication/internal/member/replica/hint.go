@@ -11,6 +11,7 @@ import (
 
 	"kvd/lsm"
 	"kvd/replication/ring"
+	"kvd/replication/wire"
 )
 
 // A hint records that a target node has missed a write. It contains only the key. The object is
@@ -25,11 +26,6 @@ import (
 // big-endian, and take hintHeadBytes.
 //
 //	kind u8 | target u32 | partition u16 | key of the object
-
-// HintsMax limits the number of pending hints for one target node. Beyond the limit, a replica
-// drops and counts new hints, leaving the repair to anti-entropy. A fallback replica rejects the
-// write.
-const HintsMax = 4 << 20
 
 // ErrHintsFull is returned by a fallback replica that has too many pending hints for the target
 // node, or that is itself no longer meant to store data.
@@ -158,7 +154,7 @@ func (hs *hintStore) stageKey(b *lsm.Batch, part ring.Partition, key []byte, tar
 
 		// An owner may drop the hint, because anti-entropy compares its copy with the target's. The
 		// copy of a fallback replica reaches the owners only through the hint.
-		if hs.counts.Of(node) >= HintsMax {
+		if hs.counts.Of(node) >= wire.HintsMax {
 			if !hs.objects.placement.Load().Writes(hs.objects.self, part) {
 				return nil, ErrHintsFull
 			}

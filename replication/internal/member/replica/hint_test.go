@@ -11,6 +11,7 @@ import (
 	"kvd/replication/internal/sim/simdisk"
 	"kvd/replication/ring"
 	"kvd/replication/version"
+	"kvd/replication/wire"
 )
 
 // inDoubtDisk simulates a briefly full disk: while doubt is set, writes become visible but fail
@@ -140,7 +141,7 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		dropped uint64
 	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], replica.ErrHintsFull, 0}} {
 		r, _ := newInDoubtReplica(t, c.node, p)
-		r.Hints().Add([]uint32{away}, replica.HintsMax)
+		r.Hints().Add([]uint32{away}, wire.HintsMax)
 		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
 		r.Do(w)
 		if !errors.Is(w.Result.Err, c.err) || r.Hints().Dropped() != c.dropped {
@@ -148,7 +149,7 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 				r.Hints().Dropped(), c.err, c.dropped)
 		}
 		got, _, err := r.Read(part, key)
-		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != replica.HintsMax {
+		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != wire.HintsMax {
 			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().Of(away))
 		}
 	}

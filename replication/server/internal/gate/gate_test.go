@@ -18,6 +18,7 @@ import (
 	"kvd/replication"
 	"kvd/replication/access"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -278,7 +279,7 @@ func TestAnonymousCallersCannotFloodTheAuditLog(t *testing.T) {
 }
 
 func TestOnlyAdministratorsSeeKeysPathsAndURLs(t *testing.T) {
-	status := replication.Status{Version: "v1", Keys: &replication.KeyFigures{},
+	status := replication.Status{Version: "v1", Keys: &stats.KeyFigures{},
 		Backup: map[string]any{"url": "s3://secret", "error": "secret", "last": "2026-01-02T03:04:05Z"},
 		Engine: lsm.Metrics{State: "lsm: " + lsm.ErrDiskFull.Error() + ": /secret", DamagedFiles: []string{"secret"}}}
 	status.Engine.Tier.Prefix, status.Engine.Restore.Error, status.Engine.Tier.Bytes = "secret", "secret", 1<<62+1

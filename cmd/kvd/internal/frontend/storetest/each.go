@@ -5,15 +5,15 @@ import (
 	"sync"
 
 	"kvd/cmd/kvd/internal/frontend"
-	"kvd/replication"
 	"kvd/replication/client"
+	"kvd/replication/localtxn"
 )
 
 // Start implements frontend.Store.Start by refusing all requests, which are then repeated with Get
 // and Put. It is for a test's store that intercepts those.
 func Start(requests []*frontend.Request) {
 	for _, r := range requests {
-		r.Done(replication.Held{}, client.ErrOverloaded)
+		r.Done(localtxn.Held{}, client.ErrOverloaded)
 	}
 }
 

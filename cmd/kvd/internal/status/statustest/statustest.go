@@ -5,8 +5,8 @@ import (
 	"time"
 
 	"kvd/cmd/kvd/internal/status"
-	"kvd/replication"
 	"kvd/replication/ring"
+	"kvd/replication/stats"
 	"kvd/replication/wire"
 )
 
@@ -70,7 +70,7 @@ func ReportingCluster() *status.Cluster {
 	v.Probes = map[ring.NodeID]error{}
 	v.Clocks = map[ring.NodeID]status.ClockReading{}
 	for id, s := range v.Nodes {
-		s.Health = &replication.NodeHealth{CatchUp: replication.CatchUp{Partitions: 3}}
+		s.Health = &stats.NodeHealth{CatchUp: stats.CatchUp{Partitions: 3}}
 		v.Probes[id] = nil
 		v.Clocks[id] = status.ClockReading{Offset: time.Hour,
 			Uncertainty: time.Millisecond}
@@ -81,7 +81,7 @@ func ReportingCluster() *status.Cluster {
 // Empty makes nodes catch up after a disk loss, with one of their three partitions complete.
 func Empty(v *status.Cluster, ids ...ring.NodeID) {
 	for _, id := range ids {
-		v.Health(id).CatchUp = replication.CatchUp{Partitions: 3, Missing: 2,
+		v.Health(id).CatchUp = stats.CatchUp{Partitions: 3, Missing: 2,
 			WaitsFor: []ring.NodeID{"n1"}, NoQuorum: []ring.Partition{1, 2}}
 	}
 }

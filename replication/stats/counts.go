@@ -1,4 +1,4 @@
-package env
+package stats
 
 // Counts are the counters of a cluster member (core.Core), since it was created.
 type Counts struct {
@@ -16,7 +16,7 @@ type Counts struct {
 	HintsReceived   uint64     // writes received by hinted handoff
 	HintsSent       uint64     // writes sent by hinted handoff
 	HintBytesSent   uint64     // keys and objects
-	HintsDropped    uint64     // dropped by a replica because of HintsMax
+	HintsDropped    uint64     // dropped by a replica because of wire.HintsMax
 	SyncSent        uint64     // objects sent by anti-entropy
 	SyncBytesSent   uint64     // keys and objects
 	SyncRounds      uint64     // anti-entropy rounds started
