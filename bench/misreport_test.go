@@ -73,7 +73,7 @@ func TestValuesOfAnotherSizeAreNoticed(t *testing.T) {
 	}
 }
 
-func TestLoadingDoesNotHideDamage(t *testing.T) {
+func TestLoadingDoesNotHideCorruption(t *testing.T) {
 	f := loaded(t, 50, nil)
 	f.spoil = func(_, value []byte) []byte { return value[:60] }
 	s := Spec{Workload: "readrandom", Keys: 50, Ledger: NewLedger(50, 1)}

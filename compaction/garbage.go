@@ -12,8 +12,8 @@ import (
 // values overwritten by small ones, expired entries, and versions kept for closed snapshots.
 //
 // Each SSTable records how much smaller its puts and tombstones are than the versions that they
-// shadow (Meta.Buried). The writer estimates this by measuring the older versions of a sample of
-// keys. Overwrites of equal size count as zero, because the level targets already bound their
+// shadow (Meta.Reclaimable). The writer estimates this by measuring the older versions of a sample
+// of keys. Overwrites of equal size count as zero, because the level targets already bound their
 // number.
 //
 // An entry that has expired for every reader (Limits.Expired) counts as a tombstone. Each SSTable
@@ -47,8 +47,8 @@ func hasGarbage(m *sstable.Meta) bool {
 	}
 
 	// A reclaimed byte pays for rewriting at most idleCredit bytes, the rate of an idle period.
-	// Meta.Buried counts only if it pays for rewriting m at that rate.
-	return !m.IsRemote() && (obsoleteEntries(m) > 0 || m.Buried*idleCredit >= m.Bytes)
+	// Meta.Reclaimable counts only if it pays for rewriting m at that rate.
+	return !m.IsRemote() && (obsoleteEntries(m) > 0 || m.Reclaimable*idleCredit >= m.Bytes)
 }
 
 // firstSnapshot returns the oldest snapshot in [from, to). Such a snapshot can separate two
@@ -139,10 +139,10 @@ func (l *Levels) overlapsBelow(level int, m *sstable.Meta) bool {
 }
 
 // shadowedBytes estimates the bytes below m that its entries shadow and that no snapshot pins. That
-// is Meta.Buried, or one entry of average size per tombstone if the writer has not measured it. It
-// also returns the total size of the tables below m.
+// is Meta.Reclaimable, or one entry of average size per tombstone if the writer has not measured
+// it. It also returns the total size of the tables below m.
 func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, below uint64) {
-	if (m.Tombstones == 0 && m.Buried == 0) || m.IsRemote() {
+	if (m.Tombstones == 0 && m.Reclaimable == 0) || m.IsRemote() {
 		return 0, 0
 	}
 
@@ -157,7 +157,7 @@ func (l *Levels) shadowedBytes(level int, m *sstable.Meta, o *Limits) (freed, be
 		return 0, below
 	}
 
-	freed = min(cmp.Or(m.Buried, scale(below, m.Tombstones, entries)), below)
+	freed = min(cmp.Or(m.Reclaimable, scale(below, m.Tombstones, entries)), below)
 	return uint64(float64(freed) * o.unpinnedFraction(m, oldest)), below
 }
 

@@ -176,8 +176,8 @@ func (s *simTree) merge(j *Job) (added []*sstable.Meta) {
 				start = a
 				cut.onNewOutput(key[:])
 			}
-			room := uint64(math.Ceil((full - have) / (1 - none)))
-			n := min(b-a, max(room, 1))
+			space := uint64(math.Ceil((full - have) / (1 - none)))
+			n := min(b-a, max(space, 1))
 			have += float64(n) * (1 - none)
 			a += n
 			end = a

@@ -19,7 +19,7 @@ func TestSmallFlushes(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			s := makeSimTree(simConfig)
-			most := 0
+			maximum := 0
 			for i := range flushes {
 				lo := uint64(place(i) * entries)
 				s.flush(lo, lo+entries-1, entries)
@@ -35,9 +35,9 @@ func TestSmallFlushes(t *testing.T) {
 						t.Fatalf("after %d flushes level %d has %d tables: %v", i, level, n, s)
 					}
 				}
-				most = max(most, tables)
+				maximum = max(maximum, tables)
 			}
-			t.Logf("at most %d tables: %v", most, s)
+			t.Logf("at most %d tables: %v", maximum, s)
 			if s.writeAmp() > 25 {
 				t.Errorf("write amplification %.1f", s.writeAmp())
 			}

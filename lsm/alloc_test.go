@@ -17,18 +17,18 @@ func allocFree(t *testing.T, what string, f func()) {
 	allocAtMost(t, 0, what, f)
 }
 
-func allocAtMost(t *testing.T, most float64, what string, f func()) {
+func allocAtMost(t *testing.T, maximum float64, what string, f func()) {
 	t.Helper()
 	for range 100 {
 		f()
 	}
 	best := testing.AllocsPerRun(200, f)
 	for range 3 {
-		if best > most {
+		if best > maximum {
 			best = min(best, testing.AllocsPerRun(200, f))
 		}
 	}
-	if best > most {
+	if best > maximum {
 		t.Errorf("%s allocates %v times", what, best)
 	}
 }

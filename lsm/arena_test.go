@@ -155,13 +155,13 @@ func TestEndOfTheLargestMemtable(t *testing.T) {
 // them from the WAL.
 func TestFlushRefusesToLoseEntries(t *testing.T) {
 	const reaching = 40 << 32 // a node reaches over the next ones
-	flushDamaged(t, reaching)
+	flushCorrupted(t, reaching)
 }
 
 // A flush walks the nodes again, and finds corruption, even if an iterator sorted them earlier.
 func TestFlushDetectsCorruptionAfterSort(t *testing.T) {
 	const reaching = 40 << 32 // into the next node
-	flushDamagedAfter(t, reaching, func(db *DB) {
+	flushCorruptedAfter(t, reaching, func(db *DB) {
 		it := db.NewIter(IterOptions{})
 		it.First()
 		if err := errors.Join(it.Close(), db.Put([]byte("k0"), []byte{7}, Sync)); err != nil {
@@ -174,17 +174,17 @@ func TestFlushDetectsCorruptionAfterSort(t *testing.T) {
 // the sort.
 func TestFlushRefusesToInventEntries(t *testing.T) {
 	const shrinking = -(48 << 32) // of 49 bytes: the zeros look like two nodes
-	flushDamaged(t, shrinking)
+	flushCorrupted(t, shrinking)
 }
 
-// flushDamaged changes the length of the first value of a memtable and demands that the flush fails
+// flushCorrupted changes the length of the first value of a memtable and demands that the flush fails
 // for that, and that nothing is lost.
-func flushDamaged(t *testing.T, delta int64) {
+func flushCorrupted(t *testing.T, delta int64) {
 	t.Helper()
-	flushDamagedAfter(t, delta, func(*DB) {})
+	flushCorruptedAfter(t, delta, func(*DB) {})
 }
 
-func flushDamagedAfter(t *testing.T, delta int64, before func(db *DB)) {
+func flushCorruptedAfter(t *testing.T, delta int64, before func(db *DB)) {
 	t.Helper()
 	mem := vfs.NewMem()
 	db := mustOpen(t, "data", roomyOptions(mem))

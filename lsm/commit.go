@@ -138,7 +138,7 @@ func (db *DB) TryApply(b *Batch) (done bool, err error) {
 // disk space. The caller holds the commit lock, which commitLocked releases.
 func (db *DB) commitLocked(w *preparedBatch, limit int64) (*wal.Writer, wal.Pos, error) {
 	if !db.commit.mem.staysWithin(w, limit) {
-		if err := db.makeRoom(w); err != nil {
+		if err := db.ensureCapacity(w); err != nil {
 			db.commit.Unlock()
 			return nil, 0, err
 		}
@@ -148,9 +148,9 @@ func (db *DB) commitLocked(w *preparedBatch, limit int64) (*wal.Writer, wal.Pos,
 	return log, pos, nil
 }
 
-// makeRoom checks the disk space, and makes sure that w fits in the active memtable. The caller
-// holds the commit lock.
-func (db *DB) makeRoom(w *preparedBatch) error {
+// ensureCapacity checks the disk space, and makes sure that w fits in the active memtable. The
+// caller holds the commit lock.
+func (db *DB) ensureCapacity(w *preparedBatch) error {
 	mem := db.commit.mem
 	s := db.disk.Grant(mem.used + mem.bytesOf(w))
 	if w.IsNewData() {
@@ -177,7 +177,7 @@ func (db *DB) makeRoom(w *preparedBatch) error {
 func (db *DB) commitReserved(w *preparedBatch, at uint32, links bool) (*wal.Writer, wal.Pos) {
 	mem := db.commit.mem
 	log := db.wal.Load()
-	if !mem.index.HasRoom(mem.entries) {
+	if !mem.index.HasCapacity(mem.entries) {
 		// The hash index cannot grow during an insert, so wait for those of all earlier commits.
 		db.published.Wait(db.commit.lastSeq)
 		mem.index.Grow(mem.entries)

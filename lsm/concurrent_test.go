@@ -57,7 +57,7 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 		})
 	}
 	// same demands one number of all keys of a group, at least the one acknowledged before.
-	same := func(who string, group int, least uint64, get func([]byte) ([]byte, error)) uint64 {
+	same := func(who string, group int, minimum uint64, get func([]byte) ([]byte, error)) uint64 {
 		var first uint64
 		for i := range keys {
 			value, err := get(key(group, i))
@@ -70,9 +70,9 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 			if i == 0 {
 				first = n
 			}
-			if n != first || n < least {
+			if n != first || n < minimum {
 				t.Errorf("%s: group %d: key %d has %d, key 0 has %d, acknowledged %d",
-					who, group, i, n, first, least)
+					who, group, i, n, first, minimum)
 				stop.Store(true)
 			}
 		}
@@ -88,13 +88,13 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 	}
 	for range 2 {
 		loop(func() { // through snapshots
-			var least [groups]uint64
+			var minimum [groups]uint64
 			for g := range groups {
-				least[g] = acked[g].Load()
+				minimum[g] = acked[g].Load()
 			}
 			s := db.NewSnapshot()
 			for g := range groups {
-				n := same("snapshot", g, least[g], s.Get)
+				n := same("snapshot", g, minimum[g], s.Get)
 				same("snapshot again", g, n, s.Get)
 			}
 			if err := s.Close(); err != nil {
@@ -102,9 +102,9 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 			}
 		})
 		loop(func() { // through iterators, both ways
-			var least [groups]uint64
+			var minimum [groups]uint64
 			for g := range groups {
-				least[g] = acked[g].Load()
+				minimum[g] = acked[g].Load()
 			}
 			it := db.NewIter(IterOptions{})
 			seen := map[string][]byte{}
@@ -120,7 +120,7 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 				t.Error(err)
 			}
 			for g := range groups {
-				same("iterator", g, least[g], func(k []byte) ([]byte, error) {
+				same("iterator", g, minimum[g], func(k []byte) ([]byte, error) {
 					if v, ok := seen[string(k)]; ok {
 						return v, nil
 					}
@@ -131,21 +131,21 @@ func TestBatchesAreAtomicForReaders(t *testing.T) {
 		last := map[string]uint64{}
 		loop(func() { // no key goes back, and none is behind one of its group read before
 			for g := range groups {
-				least := acked[g].Load()
+				minimum := acked[g].Load()
 				for i := range keys {
 					k := key(g, i)
 					value, err := db.Get(k)
 					if err != nil {
-						if !errors.Is(err, ErrNotFound) || least > 0 {
+						if !errors.Is(err, ErrNotFound) || minimum > 0 {
 							t.Errorf("%s: %v", k, err)
 						}
 						continue
 					}
 					n := binary.BigEndian.Uint64(value)
-					if n < last[string(k)] || n < least {
-						t.Errorf("%s went from %d to %d", k, max(last[string(k)], least), n)
+					if n < last[string(k)] || n < minimum {
+						t.Errorf("%s went from %d to %d", k, max(last[string(k)], minimum), n)
 					}
-					last[string(k)], least = n, n
+					last[string(k)], minimum = n, n
 				}
 			}
 		})

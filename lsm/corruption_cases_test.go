@@ -240,7 +240,7 @@ func TestFilterNeverHidesAKey(t *testing.T) {
 }
 
 // Open and Verify never allocate memory for a length that they read from a corrupt file.
-func TestDamageTakesNoMemory(t *testing.T) {
+func TestCorruptionTakesNoMemory(t *testing.T) {
 	allocated := func() int64 {
 		sample := []metrics.Sample{{Name: "/gc/heap/allocs:bytes"}}
 		metrics.Read(sample)
@@ -254,7 +254,7 @@ func TestDamageTakesNoMemory(t *testing.T) {
 		for range 300 {
 			u := s.units[r.IntN(len(s.units))]
 			c := &corruptionCase{s: s, u: u, r: r, turn: tried, files: maps.Clone(s.files)}
-			c.fault = damageFaults[r.IntN(3)]
+			c.fault = corruptionFaults[r.IntN(3)]
 			if u.kind == unitLogTail || u.kind == unitEditTail || !c.prepare() {
 				continue
 			}
@@ -281,7 +281,7 @@ func TestDamageTakesNoMemory(t *testing.T) {
 }
 
 // A compaction that repeatedly fails on corruption leaks no files.
-func TestDamagedTableLeavesNoFilesBehind(t *testing.T) {
+func TestCorruptTableLeavesNoFilesBehind(t *testing.T) {
 	s := shaped(t, "closed")
 	files := maps.Clone(s.files)
 	var hit []string

@@ -246,7 +246,7 @@ func makeSpecimen(t testing.TB, shape int, seed uint64, salt string) *specimen {
 	t.Helper()
 	m := &specimenMaker{
 		t: t, r: rand.New(rand.NewPCG(seed, uint64(shape))), salt: salt, mem: vfs.NewMem(),
-		s: &specimen{seed: seed, dir: damageDir, older: map[string][][]byte{}},
+		s: &specimen{seed: seed, dir: corruptionDir, older: map[string][][]byte{}},
 	}
 	variant := seed + uint64(shape) + 1 // the shapes of one seed cover all formats
 	m.compression = Compression(variant % 4)

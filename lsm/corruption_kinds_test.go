@@ -46,7 +46,7 @@ func onPlace(u unit) bool { return !u.whole() }
 func onFile(u unit) bool  { return u.whole() }
 func onAny(unit) bool     { return true }
 
-var damageFaults = []corruptionKind{
+var corruptionFaults = []corruptionKind{
 	{name: "bit flip", on: onAny, do: (*corruptionCase).flip},
 	{name: "zeroed", on: onAny, do: func(c *corruptionCase) bool {
 		return c.overwrite(make([]byte, c.u.to-c.u.from))

@@ -26,7 +26,7 @@ import (
 	"kvd/lsm/vfs"
 )
 
-const damageDir = "data"
+const corruptionDir = "data"
 
 // check corrupts the specimen and tests these rules. Verify reports corruption of needed data, and
 // nothing else. Open, read-only or not, either serves what was written or fails with a typed error.
@@ -383,9 +383,9 @@ func (d *corruptDB) again(o Options, disk *vfs.Mem) error {
 	if err != nil {
 		return fmt.Errorf("afterwards, Verify: %w", err)
 	}
-	for _, damage := range v.Damages {
-		if e, ok := errors.AsType[*CorruptError](damage); !ok || !slices.Contains(d.c.changed(), e.File) {
-			return fmt.Errorf("afterwards there is %w", damage)
+	for _, corruption := range v.Damages {
+		if e, ok := errors.AsType[*CorruptError](corruption); !ok || !slices.Contains(d.c.changed(), e.File) {
+			return fmt.Errorf("afterwards there is %w", corruption)
 		}
 	}
 	return nil
@@ -430,15 +430,15 @@ func (y *corruptionTally) print(t *testing.T) {
 	count(t, "damages", y.cells)
 }
 
-// TestDamageMatrix corrupts databases of many shapes: every kind of unit in every kind of file, in
+// TestCorruptionMatrix corrupts databases of many shapes: every kind of unit in every kind of file, in
 // every way. The short form takes one unit of each kind for each shape and way, in a few layouts.
 // With -budget it takes all units of those layouts, and then samples of further ones.
-func TestDamageMatrix(t *testing.T) {
+func TestCorruptionMatrix(t *testing.T) {
 	testform.Slow(t)
 	var tally corruptionTally
 	defer func() { tally.print(t) }()
-	if *damageSeed > 0 {
-		checkCorruptionCases(t, &tally, corruptionCases(t, *damageSeed, false), nil)
+	if *corruptionSeed > 0 {
+		checkCorruptionCases(t, &tally, corruptionCases(t, *corruptionSeed, false), nil)
 		return
 	}
 	end := time.Now().Add(*budget)
@@ -455,7 +455,7 @@ func TestDamageMatrix(t *testing.T) {
 	}
 }
 
-var damageSeed = flag.Uint64("damageseed", 0, "repeat all cells of that layout of TestDamageMatrix")
+var corruptionSeed = flag.Uint64("corruptionseed", 0, "repeat all cells of that layout of TestCorruptionMatrix")
 
 // corruptionStep selects the cases that are checked: all, but every tenth under the race detector.
 const corruptionStep = 2000 / defaultModelSeeds
@@ -479,7 +479,7 @@ func corruptionCases(t *testing.T, seed uint64, sample bool) (cells []*corruptio
 		}
 		for _, kind := range slices.Sorted(maps.Keys(byKind)) {
 			units := byKind[kind]
-			for _, f := range damageFaults {
+			for _, f := range corruptionFaults {
 				if !f.on(units[0]) {
 					continue
 				}
@@ -515,7 +515,7 @@ func checkCorruptionCases(t *testing.T, tally *corruptionTally, cells []*corrupt
 				what, err := c.check()
 				if err != nil {
 					failures.Add(1)
-					t.Errorf("%v: %v\nrepeat it with -run TestDamageMatrix -damageseed %d", c, err, c.s.seed)
+					t.Errorf("%v: %v\nrepeat it with -run TestCorruptionMatrix -corruptionseed %d", c, err, c.s.seed)
 				} else if what != "" {
 					tally.add(c.u, c.fault, what)
 				}

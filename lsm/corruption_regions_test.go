@@ -164,8 +164,8 @@ func (s *specimen) standing(frames []logFrame, files map[string][]byte) (intact 
 
 // headerServes reports whether one copy of the header is left.
 func headerServes(data, was []byte) bool {
-	const twin, size = 2048, 48
-	for at := 0; at <= twin; at += twin {
+	const sibling, size = 2048, 48
+	for at := 0; at <= sibling; at += sibling {
 		if at+size <= len(data) && bytes.Equal(data[at:at+size], was[at:at+size]) {
 			return true
 		}

@@ -51,7 +51,8 @@ func TestCrashAtEveryOperation(t *testing.T) {
 		examineKept(t, *crashImageDir)
 		return
 	}
-	size := crashShort{seeds: testform.Size(1, 1, crashSeeds), lives: crashLives, steps: testform.Size(3, 9, 8)}
+	size := crashShort{seeds: testform.Size(1, 1, crashSeeds), incarnations: crashIncarnations,
+		steps: testform.Size(3, 9, 8)}
 	size.paths = testform.Size([]commitPath{viaTxn, viaOverlay}, crashPaths, crashPaths)
 	crashSearch(t, "TestCrashAtEveryOperation", size, func(uint64, int) int { return 0 })
 }
@@ -65,7 +66,7 @@ func TestCrashDuringRecovery(t *testing.T) {
 		share = testform.Size[uint64](480, 480, 12) // of the images, one
 	}
 	size := crashShort{seeds: testform.Size(1, 1, crashSeeds),
-		lives: testform.Size(1, 1, crashLives), steps: 5}
+		incarnations: testform.Size(1, 1, crashIncarnations), steps: 5}
 	size.paths = testform.Size([]commitPath{viaTxn}, crashPaths, crashPaths)
 	crashSearch(t, "TestCrashDuringRecovery", size,
 		func(hash uint64, depth int) int {
@@ -81,9 +82,9 @@ func TestCrashDuringRecovery(t *testing.T) {
 
 // crashShort is the everyday amount of work.
 type crashShort struct {
-	seeds, lives, steps int
-	paths               []commitPath // that every run must use
-	separates           bool         // run only seeds that separate values
+	seeds, incarnations, steps int
+	paths                      []commitPath // that every run must use
+	separates                  bool         // run only seeds that separate values
 }
 
 var crashPaths = []commitPath{viaTxn, viaIngest, viaOverlay}
@@ -114,7 +115,7 @@ func crashSearch(t *testing.T, name string, short crashShort, compound func(uint
 		r := newCrashRun(seed, compound)
 		r.exam.over = func() bool { return *budget != 0 && time.Since(began) > *budget }
 		r.due = slices.Clone(short.paths)
-		err := r.run(short.lives, steps)
+		err := r.run(short.incarnations, steps)
 		if err != nil {
 			t.Fatalf("seed %d: %v\nafter: %s\nrepeat: go test ./lsm -run %s -crash.seed=%d "+
 				"-crash.steps=%d", seed, err, strings.Join(r.exam.trace, " "), name, seed, steps)
@@ -203,15 +204,15 @@ func newCrashRun(seed uint64, compound func(uint64, int) int) *crashRun {
 }
 
 // run lives several lives. All but the last end with a crash.
-func (r *crashRun) run(lives, steps int) error {
-	r.stepsLeft = lives * steps
+func (r *crashRun) run(incarnations, steps int) error {
+	r.stepsLeft = incarnations * steps
 	r.r.Shuffle(len(r.due), func(i, j int) { r.due[i], r.due[j] = r.due[j], r.due[i] })
-	for life := range lives {
+	for incarnation := range incarnations {
 		r.capture = (&crashCapture{
-			seed: r.seed<<20 + uint64(life)<<16, mem: r.mem, h: r.h,
+			seed: r.seed<<20 + uint64(incarnation)<<16, mem: r.mem, h: r.h,
 			ways: func(uint64) []crashWay { return crashWays },
 		}).start()
-		err := r.life(steps, life == lives-1)
+		err := r.runIncarnation(steps, incarnation == incarnations-1)
 		if err == nil {
 			err = r.examine()
 		}
@@ -227,7 +228,7 @@ func (r *crashRun) run(lives, steps int) error {
 		if r.exam.over() {
 			return err
 		}
-		if err == nil && life < lives-1 {
+		if err == nil && incarnation < incarnations-1 {
 			err = r.crash()
 		}
 		if err != nil {
@@ -237,8 +238,8 @@ func (r *crashRun) run(lives, steps int) error {
 	return r.values.check(r.exam.opts.SeparateValues)
 }
 
-// life is what is done between two crashes.
-func (r *crashRun) life(steps int, closes bool) error {
+// runIncarnation is what is done between two crashes.
+func (r *crashRun) runIncarnation(steps int, closes bool) error {
 	r.did("open")
 	if err := r.open(); err != nil {
 		return err

@@ -38,7 +38,7 @@ func (c *valueCoverage) check(separates bool) error {
 // TestCrashWithValueFiles is TestCrashAtEveryOperation for seeds that separate values. In the long form, the power
 // also fails during some of the recoveries.
 func TestCrashWithValueFiles(t *testing.T) {
-	size := crashShort{seeds: 1, lives: 1, steps: testform.Size(0, 0, 3), separates: true}
+	size := crashShort{seeds: 1, incarnations: 1, steps: testform.Size(0, 0, 3), separates: true}
 	size.paths = testform.Size(nil, nil, crashPaths)
 	crashSearch(t, t.Name(), size, func(hash uint64, depth int) int {
 		if testform.IsLong() && depth == 0 && hash>>32%300 == 0 {

@@ -178,7 +178,7 @@ func isRoutine(s *disk.State, c *kv.Content) bool {
 
 // admit returns an error if the state of the disk forbids a batch. It runs before the commit lock
 // is taken. limit is the size up to which the batch may fill the memtable without calling
-// DB.makeRoom.
+// DB.ensureCapacity.
 func (d *diskManager) admit(ctx context.Context, c *kv.Content) (limit int64, err error) {
 	s := d.refresh()
 	if isRoutine(s, c) {

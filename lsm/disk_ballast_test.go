@@ -15,7 +15,7 @@ func (s *fillStory) ballastBytes() int64 {
 	return size
 }
 
-func TestDatabaseTakesNoBallastUnlessAsked(t *testing.T) {
+func TestDatabaseTakesNoBallastUnlessConfigured(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFillStory(t, 1, 16<<20, Options{})
 		for _, o := range []Options{{}, {Ballast: true}, {}, {RejectWhenStalled: true}} {

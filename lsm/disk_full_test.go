@@ -275,7 +275,7 @@ func runFillStory(t *testing.T, seed uint64, values *valueCoverage) {
 
 // A merge that ran out of room paused the sweep too. If its retries failed as well, writes stayed
 // rejected although half of the data had been deleted.
-func TestMergeWithoutRoomDoesNotPauseTheSweep(t *testing.T) {
+func TestMergeWithoutSpaceDoesNotPauseTheSweep(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newFillStory(t, 1, 2<<20, Options{})
 		s.fill()

@@ -129,11 +129,11 @@ func TestClosedDatabaseIsSmall(t *testing.T) {
 			nums, _ := datadir.ListFiles(disk, "data", datadir.FileLog)
 			name := datadir.LogName("data", nums[0])
 			data, _ := disk.ReadFile(name)
-			for _, damage := range []func() error{
+			for _, corruption := range []func() error{
 				func() error { return disk.WriteFile(name, data[:wal.HeaderBytes]) },
 				func() error { return disk.Remove(name) },
 			} {
-				if err := damage(); err != nil {
+				if err := corruption(); err != nil {
 					t.Fatal(err)
 				}
 				if _, err := Open("data", spaceOptions(disk)); !errors.As(err, new(*CorruptError)) {

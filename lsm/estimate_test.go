@@ -24,10 +24,10 @@ func TestEstimateKeys(t *testing.T) {
 	}
 	put := func(key []byte) error { return db.Put(key, []byte("v"), NoSync) }
 	del := func(key []byte) error { return db.Delete(key, NoSync) }
-	expect := func(when, prefix string, least, most uint64) {
+	expect := func(when, prefix string, minimum, maximum uint64) {
 		t.Helper()
-		if n := db.EstimateKeys([]byte(prefix)); n < least || n > most {
-			t.Errorf("%s: %d keys with prefix %q, want %d to %d", when, n, prefix, least, most)
+		if n := db.EstimateKeys([]byte(prefix)); n < minimum || n > maximum {
+			t.Errorf("%s: %d keys with prefix %q, want %d to %d", when, n, prefix, minimum, maximum)
 		}
 	}
 	expect("empty", "", 0, 0)

@@ -179,7 +179,7 @@ func TestPermanentFailureIsReportedWhileWritesAreSuspended(t *testing.T) {
 	})
 }
 
-func TestCompactionThatLacksRoomIsNotReportedAsFailed(t *testing.T) {
+func TestCompactionThatLacksSpaceIsNotReportedAsFailed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var log eventLog
 		s := newFillStory(t, 1, 2<<20, Options{OnEvent: log.add})

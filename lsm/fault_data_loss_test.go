@@ -321,11 +321,11 @@ func testUnknownEdit(t *testing.T, do func(*DB) error, mode vfs.CrashMode) {
 	}
 	mem = after
 	past.Store(false)
-	for life := range 3 {
+	for incarnation := range 3 {
 		db := open()
 		for i := range want {
 			if _, err := db.Get(fmt.Appendf(nil, "k%02d", i)); err != nil {
-				t.Errorf("life %d: k%02d: %v", life, i, err)
+				t.Errorf("life %d: k%02d: %v", incarnation, i, err)
 			}
 		}
 		if err := errors.Join(db.Compact(context.Background(), nil, nil), db.Check()); err != nil {

@@ -188,11 +188,11 @@ func faultSampleOf(cells, required []faultCase, seed uint64) []faultCase {
 
 // runFaultCells runs cells side by side, until the deadline if there is one.
 func runFaultCells(t *testing.T, cells []faultCase, deadline time.Time, sum *faultSum) {
-	const lanes = 4
+	const workers = 4
 	var next atomic.Int64
 	t.Run("cells", func(t *testing.T) {
-		for lane := range lanes {
-			t.Run(fmt.Sprint(lane), func(t *testing.T) {
+		for worker := range workers {
+			t.Run(fmt.Sprint(worker), func(t *testing.T) {
 				t.Parallel()
 				for !t.Failed() && (deadline.IsZero() || time.Now().Before(deadline)) {
 					i := int(next.Add(1)) - 1

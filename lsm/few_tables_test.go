@@ -57,14 +57,14 @@ func TestFewTablesOfManyFlushes(t *testing.T) {
 						t.Fatal(err)
 					}
 				}
-				most := 10
+				maximum := 10
 				if compact {
-					most = 1
+					maximum = 1
 					if err := db.Compact(t.Context(), nil, nil); err != nil {
 						t.Fatal(err)
 					}
 				}
-				awaitMetrics(t, db, "few tables", func(m Metrics) bool { return tablesOf(m) <= most })
+				awaitMetrics(t, db, "few tables", func(m Metrics) bool { return tablesOf(m) <= maximum })
 			})
 		}
 	}
@@ -164,20 +164,20 @@ func TestOpenOverlapsItsReads(t *testing.T) {
 
 // Allocated bytes stand in for CPU time, which depends on the machine.
 func TestFlushAndMetricsDoNotVisitAllTables(t *testing.T) {
-	allocated := func(pairs int) (least uint64) {
+	allocated := func(pairs int) (minimum uint64) {
 		db, _ := manyTables(t, pairs, 1<<10)
 		defer mustClose(t, db)
 		pauseCompactions(db)
-		least = math.MaxUint64
+		minimum = math.MaxUint64
 		for range 5 {
 			var before, after runtime.MemStats
 			runtime.ReadMemStats(&before)
 			check(t, db.install(&manifest.Edit{}, nil))
 			db.Metrics()
 			runtime.ReadMemStats(&after)
-			least = min(least, after.TotalAlloc-before.TotalAlloc)
+			minimum = min(minimum, after.TotalAlloc-before.TotalAlloc)
 		}
-		return least
+		return minimum
 	}
 	if few, many := allocated(20), allocated(4000); many > few+4<<10 {
 		t.Errorf("an edit and Metrics allocate %d bytes with few SSTables, and %d with many", few, many)

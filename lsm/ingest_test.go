@@ -144,9 +144,9 @@ func runIngestModel(t *testing.T, r *rand.Rand) {
 		check(t, db.Check())
 		mustClose(t, db)
 	}
-	draw := func(step, most int) ingestWrites {
+	draw := func(step, maximum int) ingestWrites {
 		w, lo, width := ingestWrites{}, r.IntN(keys), 1+r.IntN(keys/2)
-		for range r.IntN(most) {
+		for range r.IntN(maximum) {
 			key := string(coldKey((lo + r.IntN(width)) % keys))
 			if w[key] = ""; r.IntN(4) > 0 {
 				w[key] = fmt.Sprint(step, "-", r.Uint64())

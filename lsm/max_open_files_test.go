@@ -146,20 +146,20 @@ func TestMaxOpenFilesBoundsDescriptors(t *testing.T) {
 }
 
 func TestReopenedTableIsMissingOrReplaced(t *testing.T) {
-	for name, damage := range map[string]func(disk *vfs.Mem, name, twin string) error{
+	for name, corruption := range map[string]func(disk *vfs.Mem, name, reference string) error{
 		"missing":   func(disk *vfs.Mem, name, _ string) error { return disk.Remove(name) },
 		"truncated": func(disk *vfs.Mem, name, _ string) error { return disk.WriteFile(name, nil) },
-		"replaced":  func(disk *vfs.Mem, name, twin string) error { return disk.Rename(twin, name) },
+		"replaced":  func(disk *vfs.Mem, name, reference string) error { return disk.Rename(reference, name) },
 	} {
 		disk := vfs.NewMem()
-		db, twin := limitedDB(t, "data", Options{FS: disk}, 1), limitedDB(t, "twin", Options{FS: disk}, 1)
+		db, reference := limitedDB(t, "data", Options{FS: disk}, 1), limitedDB(t, "twin", Options{FS: disk}, 1)
 		first := func(db *DB) string {
 			return db.tablesWhere(func(t *table) bool { return t.covers(coldKey(0)) })[0].name
 		}
-		file, twinFile := first(db), first(twin)
-		mustClose(t, twin)
+		file, referenceFile := first(db), first(reference)
+		mustClose(t, reference)
 		_, err := db.Get(coldKey(limitedPairs - 1)) // evicts the first SSTable
-		check(t, err, damage(disk, file, twinFile))
+		check(t, err, corruption(disk, file, referenceFile))
 		_, err = db.Get(coldKey(0))
 		for _, err := range []error{err, scanLimited(db.NewIter(IterOptions{}))} {
 			if e, ok := errors.AsType[*CorruptError](err); !ok || e.File != file || errors.Is(err, ErrNotFound) {
@@ -253,10 +253,10 @@ func TestTryReadAtReachesTheFile(t *testing.T) {
 }
 
 func TestIngestOfManyFilesBoundsDescriptors(t *testing.T) {
-	disk, most := vfs.NewMem(), atomic.Int64{}
+	disk, maximum := vfs.NewMem(), atomic.Int64{}
 	fsys := vfs.NewFault(disk, func(vfs.Op) error {
-		if n := int64(disk.OpenFiles()); n > most.Load() {
-			most.Store(n)
+		if n := int64(disk.OpenFiles()); n > maximum.Load() {
+			maximum.Store(n)
 		}
 		return nil
 	})
@@ -288,7 +288,7 @@ func TestIngestOfManyFilesBoundsDescriptors(t *testing.T) {
 
 	check(t, db.Ingest(t.Context(), paths, IngestOptions{Overlay: readAll}))
 	checkGets(t, db.Get, model, 100)
-	if n := most.Load(); n > 16+40+12 {
+	if n := maximum.Load(); n > 16+40+12 {
 		t.Errorf("%d descriptors were open", n)
 	}
 }

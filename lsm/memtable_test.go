@@ -358,9 +358,9 @@ func TestIdleDatabaseGivesMemoryBack(t *testing.T) {
 
 // A memtable is sorted again only if it has grown quickly. Otherwise it switches to the skip list,
 // or is left alone if it has no new entries.
-func TestOrderAskedAgain(t *testing.T) {
-	const room = 150_000 // to sort 4687 entries first
-	db := memtableDB(t, room, nil)
+func TestOrderRequestedAgain(t *testing.T) {
+	const space = 150_000 // to sort 4687 entries first
+	db := memtableDB(t, space, nil)
 	m := db.commit.mem
 	put := func(n int) {
 		for range n {
@@ -388,7 +388,7 @@ func TestOrderAskedAgain(t *testing.T) {
 	put(100)
 	look(200, 0)
 	put(10) // a few, and then one at a time
-	for n := 210; m.sortWork <= room/resortBytes; n++ {
+	for n := 210; m.sortWork <= space/resortBytes; n++ {
 		look(n, 0)
 		put(1)
 	}

@@ -21,7 +21,7 @@ type Elsewhere = manifest.Elsewhere
 // objects from deletion.
 //
 // It is meant for the kvd server; programs that embed the engine do not need it.
-func Localize(fsys vfs.FS, dir string) (away []Elsewhere, err error) {
+func Localize(fsys vfs.FS, dir string) (remote []Elsewhere, err error) {
 	return manifest.Localize(fsys, dir)
 }
 

@@ -48,7 +48,7 @@ func (s *scrubbed) readers() map[string]func() error {
 }
 
 // Corruption that a read finds is logged and counted immediately, not only by the next scrub.
-func TestReadReportsDamage(t *testing.T) {
+func TestReadReportsCorruption(t *testing.T) {
 	for _, way := range []string{"Get", "snapshot", "iterator", "iterator backwards"} {
 		t.Run(way, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -81,7 +81,7 @@ func TestReadReportsDamage(t *testing.T) {
 
 // If a read reports corruption but the file on disk is intact, the quarantine is lifted, regardless
 // of the scrub period.
-func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
+func TestReadCorruptionThatTheScrubDoesNotFind(t *testing.T) {
 	for _, period := range []time.Duration{scrubTestPeriod, -1} {
 		synctest.Test(t, func(t *testing.T) {
 			s := newScrubbed(t, nil)
@@ -114,7 +114,7 @@ func TestReadDamageThatTheScrubDoesNotFind(t *testing.T) {
 }
 
 // Corruption in an obsolete SSTable that only an iterator uses is reported, but not quarantined.
-func TestReadDamageOfAReplacedTable(t *testing.T) {
+func TestReadCorruptionOfAReplacedTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
 		it := s.db.NewIter(IterOptions{}) // keeps its tables
@@ -147,7 +147,7 @@ func TestReadDamageOfAReplacedTable(t *testing.T) {
 }
 
 // A quarantined SSTable that a running compaction replaces leaves the quarantine.
-func TestReadDamageGoesWithItsTable(t *testing.T) {
+func TestReadCorruptionGoesWithItsTable(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
 		var armed atomic.Bool
@@ -193,7 +193,7 @@ func TestReadDamageGoesWithItsTable(t *testing.T) {
 }
 
 // A read-only database lists the corruption that reads find, and repairs nothing.
-func TestReadDamageReadOnly(t *testing.T) {
+func TestReadCorruptionReadOnly(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) { // which fails when a goroutine is left
 		s := newScrubbed(t, nil)
 		name := s.file(datadir.FileTable)

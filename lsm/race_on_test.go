@@ -7,6 +7,6 @@ const (
 	defaultModelSeeds = 200
 	crashSeeds        = 1
 	faultShare        = 0.04 // of the matrix of faults
-	crashLives        = 1
+	crashIncarnations = 1
 	faultCrowds       = 15
 )

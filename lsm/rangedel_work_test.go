@@ -266,7 +266,7 @@ func TestWorkDoesNotGrowWithTombstonesAndSnapshots(t *testing.T) {
 		for _, s := range open[:n/2] { // half of the tombstones become stable
 			check(t, s.Close())
 		}
-		least := map[string]uint64{}
+		minimum := map[string]uint64{}
 		for round := range 8 {
 			for _, op := range []struct {
 				name string
@@ -287,15 +287,15 @@ func TestWorkDoesNotGrowWithTombstonesAndSnapshots(t *testing.T) {
 				runtime.ReadMemStats(&before)
 				op.do()
 				runtime.ReadMemStats(&after)
-				if bytes := after.TotalAlloc - before.TotalAlloc; round == 0 || bytes < least[op.name] {
-					least[op.name] = bytes
+				if bytes := after.TotalAlloc - before.TotalAlloc; round == 0 || bytes < minimum[op.name] {
+					minimum[op.name] = bytes
 				}
 			}
 		}
 		for _, s := range open[n/2:] {
 			check(t, s.Close())
 		}
-		return least
+		return minimum
 	}
 	few, many := measure(100), measure(1500)
 	for name, bytes := range many {

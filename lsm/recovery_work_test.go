@@ -98,8 +98,8 @@ func TestRecoveryWorkIsBoundedByTheLog(t *testing.T) {
 				if limit := 2*logBytes + 512*(tableFiles+made) + 256<<10; written > limit {
 					t.Errorf("%d bytes written, more than %d", written, limit)
 				}
-				if least := int64(min(entries, 50)) * 400; logBytes < least {
-					t.Errorf("the log has %d bytes, not the %d that are in no table", logBytes, least)
+				if minimum := int64(min(entries, 50)) * 400; logBytes < minimum {
+					t.Errorf("the log has %d bytes, not the %d that are in no table", logBytes, minimum)
 				}
 			})
 		}

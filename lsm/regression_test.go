@@ -187,10 +187,10 @@ func TestMetricsDuringStall(t *testing.T) {
 	for !stalled() {
 		time.Sleep(time.Millisecond)
 	}
-	answered := make(chan struct{})
-	go func() { db.Metrics(); close(answered) }()
+	responded := make(chan struct{})
+	go func() { db.Metrics(); close(responded) }()
 	select {
-	case <-answered:
+	case <-responded:
 	case <-time.After(10 * time.Second):
 		t.Error("Metrics hangs while a commit waits for a flush")
 	}

@@ -351,7 +351,7 @@ func TestRestoreFaultAnywhere(t *testing.T) {
 }
 
 // A flush makes no request to the backup, so an unresponsive backup does not stall writes.
-func TestRestoreFlushAsksNothing(t *testing.T) {
+func TestRestoreFlushSendsNoRequest(t *testing.T) {
 	disk := vfs.NewMem()
 	savedPairs(t, disk, 200)
 	saved := restoringDir(t, disk, "saved")
@@ -384,7 +384,7 @@ func TestRestoreFlushAsksNothing(t *testing.T) {
 }
 
 // Close starts no compaction that reads from the backup, because it could wait for that forever.
-func TestCloseDuringARestoreAsksNothing(t *testing.T) {
+func TestCloseDuringARestoreSendsNoRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := vfs.NewMem()
 		savedPairs(t, disk, 200)
@@ -422,14 +422,14 @@ func TestRestoreBesideBadTables(t *testing.T) {
 	model := savedPairs(t, disk, 300)
 	saved := restoringDir(t, disk, "saved")
 	names := slices.Sorted(maps.Keys(saved.files))
-	refused, damaged := names[0], names[1]
+	refused, corrupted := names[0], names[1]
 	saved.before = func(_, file string) error {
 		if file == refused {
 			return errors.New("access denied")
 		}
 		return nil
 	}
-	data := saved.files[damaged]
+	data := saved.files[corrupted]
 	data[len(data)-10] ^= 1 // the footer
 	db := mustOpen(t, "d", restoreOptions(disk, saved))
 	others := func(m Metrics) bool { return m.Restore.Tables == 2 && m.Restore.Failed == 1 }
@@ -486,7 +486,7 @@ func TestRestoreFetchesNothingInVain(t *testing.T) {
 }
 
 // Downloads leave disk space for writes, and resume when there is space again.
-func TestRestoreLeavesRoomForWrites(t *testing.T) {
+func TestRestoreLeavesSpaceForWrites(t *testing.T) {
 	disk := vfs.NewMem()
 	model := savedPairs(t, disk, 300)
 	saved := restoringDir(t, disk, "saved")

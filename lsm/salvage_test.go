@@ -214,17 +214,17 @@ func tryContentsOf(t *testing.T, disk vfs.FS, dir string) (map[string]string, er
 // salvageCell is one way to damage an image.
 type salvageCell struct {
 	what     string
-	damage   func(files map[string][]byte)
+	corrupt  func(files map[string][]byte)
 	harmless bool // nothing may be lost, nor listed as lost
 	tail     bool // it may hit what nothing vouches for: the last frame of a log that was not closed
 }
 
 // salvageCells lists every unit of the image and the ways to damage it.
 func (m *salvageImage) cells(r *rand.Rand) (cells []salvageCell) {
-	add := func(harmless bool, what string, damage func(files map[string][]byte)) {
+	add := func(harmless bool, what string, corruption func(files map[string][]byte)) {
 		tail := m.crashed && (strings.Contains(what, datadir.LogSuffix) ||
 			strings.Contains(what, datadir.ManifestPrefix))
-		cells = append(cells, salvageCell{what, damage, harmless, tail})
+		cells = append(cells, salvageCell{what, corruption, harmless, tail})
 	}
 	change := func(harmless bool, base, what string, off, n int, with func(p []byte)) {
 		add(harmless, base+" "+what, func(files map[string][]byte) {
@@ -346,9 +346,9 @@ func (m *salvageImage) tree(t *testing.T) (bases []string) {
 }
 
 // isBeyondSalvage reports whether the damage includes the manifest and every SSTable of the tree.
-func (m *salvageImage) isBeyondSalvage(t *testing.T, damaged map[string][]byte) bool {
+func (m *salvageImage) isBeyondSalvage(t *testing.T, corrupted map[string][]byte) bool {
 	t.Helper()
-	isIntact := func(base string) bool { return bytes.Equal(damaged[base], m.files[base]) }
+	isIntact := func(base string) bool { return bytes.Equal(corrupted[base], m.files[base]) }
 	hasLostManifest := false
 	for base := range m.files {
 		if kind, _ := datadir.ParseName(base); kind == datadir.FileManifest && !isIntact(base) {
@@ -362,7 +362,7 @@ func (m *salvageImage) isBeyondSalvage(t *testing.T, damaged map[string][]byte) 
 func (m *salvageImage) run(t *testing.T, c salvageCell) {
 	t.Helper()
 	files := maps.Clone(m.files)
-	c.damage(files)
+	c.corrupt(files)
 	disk := m.disk(t, files)
 	what := fmt.Sprintf("seed %d, %s", m.seed, c.what)
 	report, err := Salvage(t.Context(), disk, salvageDir, salvageTo,
@@ -459,19 +459,19 @@ func TestSalvage(t *testing.T) {
 	testform.Slow(t)
 	done := int64(0)
 	defer func() { count(t, "salvages", done) }()
-	one := func(seed uint64, most int) {
+	one := func(seed uint64, maximum int) {
 		m := newSalvageImage(t, seed)
 		r := rand.New(rand.NewPCG(seed, 6))
 		m.run(t, salvageCell{"undamaged", func(map[string][]byte) {}, true, false})
 		cells := m.cells(r)
 		r.Shuffle(len(cells), func(i, j int) { cells[i], cells[j] = cells[j], cells[i] })
-		for i, c := range cells[:min(most, len(cells))] {
+		for i, c := range cells[:min(maximum, len(cells))] {
 			m.run(t, c)
 			done++
 			if other := cells[(i+1)%len(cells)]; i%4 == 0 && !c.tail && !other.tail {
 				m.run(t, salvageCell{c.what + ", " + other.what, func(f map[string][]byte) {
-					c.damage(f)
-					other.damage(f)
+					c.corrupt(f)
+					other.corrupt(f)
 				}, false, false})
 				done++
 			}
@@ -589,7 +589,7 @@ func TestSalvageCrashes(t *testing.T) {
 // The last edits of a manifest are lost, which looks like a torn tail: its SSTables are missing and
 // others exist. Salvage uses those and reports the uncertainty.
 func TestSalvageBehindItsManifest(t *testing.T) {
-	m, before := compactedAway(t)
+	m, before := afterCompaction(t)
 	for base, data := range before {
 		if kind, _ := datadir.ParseName(base); kind == datadir.FileManifest {
 			m.files[base] = data
@@ -607,7 +607,7 @@ func TestSalvageBehindItsManifest(t *testing.T) {
 // The first edit of a manifest is corrupt, and an SSTable that a later edit removed exists again.
 // Salvage must not resurrect its deleted keys.
 func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
-	m, before := compactedAway(t)
+	m, before := afterCompaction(t)
 	for base, data := range before {
 		if kind, _ := datadir.ParseName(base); kind == datadir.FileTable && m.files[base] == nil {
 			m.files[base] = data
@@ -630,7 +630,7 @@ func TestSalvageKnowsWhatWasReplaced(t *testing.T) {
 // An unfinished SSTable and an intact one have swapped names. Salvage finds the intact one by its
 // ID and loses nothing.
 func TestSalvageFindsTheTableBesideATornOne(t *testing.T) {
-	m, _ := compactedAway(t)
+	m, _ := afterCompaction(t)
 	torn := filepath.Base(datadir.TableName("", 99))
 	for base, data := range m.files {
 		if kind, _ := datadir.ParseName(base); kind == datadir.FileTable && base != torn {
@@ -647,9 +647,9 @@ func TestSalvageFindsTheTableBesideATornOne(t *testing.T) {
 	}
 }
 
-// compactedAway is a database in which a tombstone and what it hid were compacted away, and the
+// afterCompaction is a database in which a tombstone and what it hid were compacted away, and the
 // files as they were before that.
-func compactedAway(t *testing.T) (m *salvageImage, before map[string][]byte) {
+func afterCompaction(t *testing.T) (m *salvageImage, before map[string][]byte) {
 	t.Helper()
 	m = &salvageImage{truth: map[string]string{"b": "new", "c": "in the log"}}
 	disk := vfs.NewMem()
@@ -687,7 +687,7 @@ func (m *salvageImage) salvage(t *testing.T) (map[string]string, *SalvageReport)
 
 // A valid segment of another database is skipped.
 func TestSalvageForeignLog(t *testing.T) {
-	m, _ := compactedAway(t)
+	m, _ := afterCompaction(t)
 	written := func(files map[string][]byte) map[string][]byte {
 		logs := make(map[string][]byte)
 		for base, data := range files {
@@ -700,7 +700,7 @@ func TestSalvageForeignLog(t *testing.T) {
 	var foreign map[string][]byte
 	same := func(_, _ []byte) bool { return true }
 	for !maps.EqualFunc(foreign, written(m.files), same) { // they need not take the same numbers
-		other, _ := compactedAway(t)
+		other, _ := afterCompaction(t)
 		foreign = written(other.files)
 	}
 	maps.Copy(m.files, foreign)

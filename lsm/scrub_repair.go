@@ -170,7 +170,7 @@ func (db *DB) copyTable(t *table, level int) error {
 	}
 
 	// Carry over the garbage estimate of t, and its record of the applied range tombstones.
-	w.AddReclaimable(t.meta.Buried)
+	w.AddReclaimable(t.meta.Reclaimable)
 	w.Clear(t.meta.Cleared)
 	meta, err := w.Finish()
 	if err == nil && !sameContents(&meta, t.meta) {

@@ -145,9 +145,9 @@ func TestScrubFindsAndHeals(t *testing.T) {
 		}
 	}
 	for _, c := range []struct {
-		name   string
-		kind   datadir.FileKind
-		damage func(s *scrubbed, name string)
+		name    string
+		kind    datadir.FileKind
+		corrupt func(s *scrubbed, name string)
 	}{
 		{"CURRENT flipped", datadir.FileOther, func(s *scrubbed, name string) { s.flip(name, 7) }},
 		{"CURRENT missing", datadir.FileOther, remove},
@@ -181,7 +181,7 @@ func TestScrubFindsAndHeals(t *testing.T) {
 				s := newScrubbed(t, nil)
 				time.Sleep(scrubTestPeriod / 3)
 				name := s.file(c.kind)
-				c.damage(s, name)
+				c.corrupt(s, name)
 				time.Sleep(scrubTestPeriod + scrubGrace)
 				m := s.metrics()
 				if m.Scrub.Damages != 1 || m.Scrub.Healed != 1 || m.Damaged != 0 || m.State != "healthy" {
@@ -203,7 +203,7 @@ func TestScrubFindsAndHeals(t *testing.T) {
 
 // A corrupt block that is not in memory cannot be repaired. Each pass reports it, its SSTable is
 // quarantined, reads of the block fail, and everything else works.
-func TestScrubDamagedBlock(t *testing.T) {
+func TestScrubCorruptBlock(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		s := newScrubbed(t, nil)
 		name := s.file(datadir.FileTable)
@@ -533,12 +533,12 @@ func scrubAmidEverything(t *testing.T, seed uint64) uint64 {
 	o.ScrubPeriod = time.Millisecond
 	db := mustOpen(t, "data", o)
 	rounds := 20000 * defaultModelSeeds / 2000
-	var writers, asked sync.WaitGroup
+	var writers, requested sync.WaitGroup
 	for w := range 2 {
 		writers.Go(func() { churn(t, db, rand.New(rand.NewPCG(seed, uint64(w))), rounds) })
 	}
 	stop := make(chan struct{})
-	asked.Go(func() {
+	requested.Go(func() {
 		for {
 			select {
 			case <-stop:
@@ -554,7 +554,7 @@ func scrubAmidEverything(t *testing.T, seed uint64) uint64 {
 	})
 	writers.Wait()
 	close(stop)
-	asked.Wait()
+	requested.Wait()
 	m := db.Metrics()
 	if m.Scrub.Damages != 0 || m.Damaged != 0 {
 		t.Errorf("seed %d: %+v, damaged: %v", seed, m.Scrub, m.DamagedFiles)
@@ -593,10 +593,10 @@ func churn(t *testing.T, db *DB, r *rand.Rand, rounds int) {
 	}
 }
 
-// TestScrubRandomDamage flips a byte of a live file. Either a scrub finds it, or the byte is not
+// TestScrubRandomCorruption flips a byte of a live file. Either a scrub finds it, or the byte is not
 // needed. A power loss then loses nothing, also after a repair. An SSTable that cannot be repaired
 // never returns wrong data.
-func TestScrubRandomDamage(t *testing.T) {
+func TestScrubRandomCorruption(t *testing.T) {
 	testform.Slow(t)
 	healed, harmless, left, began := 0, 0, 0, time.Now()
 	first := testform.Seed(t) - 1
@@ -619,11 +619,11 @@ func TestScrubRandomDamage(t *testing.T) {
 			if err != nil || report.Found > 1 {
 				t.Fatalf("%s: %+v, %v", what, report, err)
 			}
-			switch damaged := s.metrics().Damaged; {
+			switch corrupted := s.metrics().Damaged; {
 			case report.Healed < report.Found:
 				left++
-				if damaged != 1 || !strings.HasSuffix(name, datadir.TableSuffix) {
-					t.Fatalf("%s: %d damaged tables, %+v", what, damaged, report)
+				if corrupted != 1 || !strings.HasSuffix(name, datadir.TableSuffix) {
+					t.Fatalf("%s: %d damaged tables, %+v", what, corrupted, report)
 				}
 				for key, value := range s.want {
 					if got, err := s.db.Get([]byte(key)); string(got) != value && !isCorrupt(err) {

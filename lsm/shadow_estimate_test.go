@@ -12,21 +12,21 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// burialStory is a database of 4000 values of 1000 bytes in simulated time.
-type burialStory struct {
+// shadowStory is a database of 4000 values of 1000 bytes in simulated time.
+type shadowStory struct {
 	t    *testing.T
 	db   *DB
 	full uint64
 }
 
-const burialPairs = 4000
+const shadowPairs = 4000
 
-func tellBurial(t *testing.T, c compaction.Config, story func(s *burialStory)) {
+func runShadowStory(t *testing.T, c compaction.Config, story func(s *shadowStory)) {
 	synctest.Test(t, func(t *testing.T) {
 		o := roomyOptions(vfs.NewMem())
 		o.MemtableBytes, o.Compaction = 8<<20, c
-		s := &burialStory{t: t, db: mustOpen(t, "data", o)}
-		s.write(0, burialPairs, 1000)
+		s := &shadowStory{t: t, db: mustOpen(t, "data", o)}
+		s.write(0, shadowPairs, 1000)
 		check(t, s.db.Compact(t.Context(), nil, nil))
 		s.full = s.bytes()
 		story(s)
@@ -34,7 +34,7 @@ func tellBurial(t *testing.T, c compaction.Config, story func(s *burialStory)) {
 	})
 }
 
-func (s *burialStory) write(from, to, size int) {
+func (s *shadowStory) write(from, to, size int) {
 	s.t.Helper()
 	value, r := make([]byte, size), rand.NewChaCha8([32]byte{1})
 	for i := from; i < to; i++ {
@@ -43,7 +43,7 @@ func (s *burialStory) write(from, to, size int) {
 	}
 }
 
-func (s *burialStory) bytes() (sum uint64) {
+func (s *shadowStory) bytes() (sum uint64) {
 	for _, l := range s.db.Metrics().Levels {
 		sum += l.Bytes
 	}
@@ -51,11 +51,11 @@ func (s *burialStory) bytes() (sum uint64) {
 }
 
 // has wants the tables to have so many of 100 bytes that they had in the beginning.
-func (s *burialStory) has(what string, least, most uint64) {
+func (s *shadowStory) has(what string, minimum, maximum uint64) {
 	s.t.Helper()
 	synctest.Wait()
-	if b := s.bytes(); 100*b < least*s.full || 100*b > most*s.full {
-		s.t.Errorf("%s: %d of %d bytes, want %d to %d %%", what, b, s.full, least, most)
+	if b := s.bytes(); 100*b < minimum*s.full || 100*b > maximum*s.full {
+		s.t.Errorf("%s: %d of %d bytes, want %d to %d %%", what, b, s.full, minimum, maximum)
 	}
 }
 
@@ -64,36 +64,36 @@ func (s *burialStory) has(what string, least, most uint64) {
 func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 	testform.Slow(t)
 	upper := compaction.Config{BaseBytes: 256 << 10, TableBytes: 64 << 10}
-	for name, story := range map[string]func(s *burialStory){
-		"in a table": func(s *burialStory) {
-			s.write(0, burialPairs, 0)
+	for name, story := range map[string]func(s *shadowStory){
+		"in a table": func(s *shadowStory) {
+			s.write(0, shadowPairs, 0)
 			check(s.t, s.db.Flush())
 			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 0, 10)
 		},
-		"in memory": func(s *burialStory) {
-			s.write(0, burialPairs, 0)
+		"in memory": func(s *shadowStory) {
+			s.write(0, shadowPairs, 0)
 			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 0, 10)
 		},
-		"beside somebody who writes": func(s *burialStory) {
-			s.write(0, burialPairs, 0)
+		"beside somebody who writes": func(s *shadowStory) {
+			s.write(0, shadowPairs, 0)
 			for range 200 {
 				s.write(0, 1, 0)
 				time.Sleep(writeIdleAfter / 2)
 			}
 			s.has("after 10 s", 0, 10)
 		},
-		"a part, in turns": func(s *burialStory) {
-			for i := range burialPairs / 3 {
+		"a part, in turns": func(s *shadowStory) {
+			for i := range shadowPairs / 3 {
 				s.write(3*i, 3*i+1, 0)
 			}
 			time.Sleep(10 * writeIdleAfter)
 			s.has("when nobody writes", 60, 80)
 		},
-		"a snapshot is open": func(s *burialStory) {
+		"a snapshot is open": func(s *shadowStory) {
 			seen := s.db.NewSnapshot()
-			s.write(0, burialPairs, 0)
+			s.write(0, shadowPairs, 0)
 			check(s.t, s.db.Flush())
 			time.Sleep(time.Minute)
 			before := s.db.Metrics().CompactedWrittenBytes
@@ -113,8 +113,8 @@ func TestWhatSmallValuesReplaceLeavesTheDisk(t *testing.T) {
 			s.has("when it is closed", 0, 10)
 		},
 	} {
-		t.Run(name, func(t *testing.T) { tellBurial(t, compaction.Config{}, story) })
-		t.Run(name+", more levels", func(t *testing.T) { tellBurial(t, upper, story) })
+		t.Run(name, func(t *testing.T) { runShadowStory(t, compaction.Config{}, story) })
+		t.Run(name+", more levels", func(t *testing.T) { runShadowStory(t, upper, story) })
 	}
 }
 
@@ -124,7 +124,7 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		o := roomyOptions(vfs.NewMem())
 		o.MemtableBytes = 8 << 20
-		s := &burialStory{t: t, db: mustOpen(t, "data", o)}
+		s := &shadowStory{t: t, db: mustOpen(t, "data", o)}
 		const pairs, bursts, each = 60_000, 10, 3000 // more than minIdleFlushBytes each
 		s.write(0, pairs, 400)
 		check(t, s.db.Compact(t.Context(), nil, nil))
@@ -155,18 +155,18 @@ func TestBurstsOfDeletionsRewriteLittle(t *testing.T) {
 // Overwrites with values of varying size do not count as shadowed bytes, so ordinary overwrites
 // cause no garbage compactions.
 func TestOverwritesOfAllSizesShadowNothing(t *testing.T) {
-	tellBurial(t, compaction.Config{}, func(s *burialStory) {
+	runShadowStory(t, compaction.Config{}, func(s *shadowStory) {
 		random := rand.New(rand.NewPCG(1, 1))
 		for range 2 {
-			for i := range burialPairs {
+			for i := range shadowPairs {
 				s.write(i, i+1, random.IntN(2000))
 			}
 			check(t, s.db.Flush())
 		}
 		for _, level := range s.db.state.Load().version.levels {
 			for _, m := range level {
-				if m.Buried > m.Bytes/20 {
-					t.Errorf("%d of %d bytes", m.Buried, m.Bytes)
+				if m.Reclaimable > m.Bytes/20 {
+					t.Errorf("%d of %d bytes", m.Reclaimable, m.Bytes)
 				}
 			}
 		}
@@ -176,10 +176,10 @@ func TestOverwritesOfAllSizesShadowNothing(t *testing.T) {
 // A counter shadows only one older version, however often it changes, so pauses between its updates
 // cause no flushes.
 func TestCounterCausesNoFlushes(t *testing.T) {
-	tellBurial(t, compaction.Config{}, func(s *burialStory) {
+	runShadowStory(t, compaction.Config{}, func(s *shadowStory) {
 		before := s.db.Metrics().FlushedBytes
 		for range 10 {
-			for range burialPairs {
+			for range shadowPairs {
 				s.write(7, 8, 1)
 			}
 			time.Sleep(2 * writeIdleAfter)

@@ -12,7 +12,7 @@ import (
 
 // The engine's limits leave space for a higher layer to add a prefix to the largest keys and values
 // that its users may write.
-func TestRoomForLayersAbove(t *testing.T) {
+func TestHeadroomForLayersAbove(t *testing.T) {
 	disk := vfs.NewMem()
 	open := func() *DB {
 		db, err := Open("db", Options{FS: disk})
@@ -22,7 +22,7 @@ func TestRoomForLayersAbove(t *testing.T) {
 		return db
 	}
 	db := open()
-	under, head := bytes.Repeat([]byte("u"), kv.KeyRoom), bytes.Repeat([]byte("h"), kv.ValueRoom)
+	under, head := bytes.Repeat([]byte("u"), kv.KeyExtra), bytes.Repeat([]byte("h"), kv.ValueExtra)
 	key, value := bytes.Repeat([]byte("k"), MaxKeyBytes), bytes.Repeat([]byte("v"), MaxValueBytes)
 	var b Batch
 	kv.PutUnder(&b, under, key, head, value)

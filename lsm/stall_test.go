@@ -94,11 +94,11 @@ func (s *stallRun) run() {
 		},
 	})
 	s.on.Store(s.seed%2 == 1)
-	damaged := s.seed%4 == 3
+	corrupted := s.seed%4 == 3
 	for s.writes = range 1500 {
 		s.write(db)
-		if damaged && s.writes == 700 {
-			s.damage(db, mem)
+		if corrupted && s.writes == 700 {
+			s.corrupt(db, mem)
 		}
 		if s.t.Failed() {
 			break
@@ -106,7 +106,7 @@ func (s *stallRun) run() {
 	}
 	s.on.Store(false)
 	s.write(db)
-	if err := db.Close(); err != nil && !damaged {
+	if err := db.Close(); err != nil && !corrupted {
 		s.t.Errorf("seed %d: Close: %v", s.seed, err)
 	}
 }
@@ -135,8 +135,8 @@ func (s *stallRun) write(db *DB) {
 	}
 }
 
-// damage flips a byte of the newest table, so that compactions leave it alone for ever.
-func (s *stallRun) damage(db *DB, mem *vfs.Mem) {
+// corrupt flips a byte of the newest table, so that compactions leave it alone for ever.
+func (s *stallRun) corrupt(db *DB, mem *vfs.Mem) {
 	for _, tables := range db.state.Load().version.tables {
 		if len(tables) > 0 {
 			if err := mem.FlipByte(tables[0].name, 3, 1); err != nil {

@@ -316,7 +316,7 @@ func (db *DB) openTable(meta *sstable.Meta) (*table, error) {
 	tracked.dataBytes = int64(p.DataBytes)
 	// The manifest lacks these fields. They can be set here, because meta is not shared yet.
 	meta.Shadowed = p.Shadowed
-	meta.Buried = p.Buried
+	meta.Reclaimable = p.Reclaimable
 	meta.Raw = p.Raw
 	meta.Cleared = p.Cleared
 	meta.ExpiringBytes = p.ExpiringBytes

@@ -63,17 +63,17 @@ func TestFillingDiskStartsTheMoveToTheTier(t *testing.T) {
 }
 
 func TestFullDiskAndUnreachableStoreCauseNoBusyLoop(t *testing.T) {
-	var isAway atomic.Bool
+	var isUnavailable atomic.Bool
 	var requests atomic.Int64
 	refuse := func(string, string) error {
-		if !isAway.Load() {
+		if !isUnavailable.Load() {
 			return nil
 		}
 		requests.Add(1)
 		return ErrTierAway
 	}
 	withFillingDisk(t, refuse, func(t *testing.T, db *DB, fill func(float64)) {
-		isAway.Store(true)
+		isUnavailable.Store(true)
 		fill(0.98)
 		time.Sleep(2 * time.Second)
 		for range 600 {
@@ -85,7 +85,7 @@ func TestFullDiskAndUnreachableStoreCauseNoBusyLoop(t *testing.T) {
 		if n := requests.Load(); n == 0 || n > 20 { // a probe every five seconds, and the retries
 			t.Errorf("%d requests in a minute", n)
 		}
-		isAway.Store(false)
+		isUnavailable.Store(false)
 		time.Sleep(2 * storeProbeInterval)
 		if cold, all := db.countCold(); cold != all {
 			t.Errorf("%d of %d SSTables have moved after the outage", cold, all)

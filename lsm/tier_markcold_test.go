@@ -39,7 +39,7 @@ func TestMarkedKeysPassThrough(t *testing.T) {
 			}
 			return n
 		}
-		r, most := rand.New(rand.NewPCG(1, 2)), uint64(0)
+		r, maximum := rand.New(rand.NewPCG(1, 2)), uint64(0)
 		for first := 0; first < parts; first += 4 {
 			for i := range 4 * each / page {
 				from := (first+i%4)*each + i/4*page
@@ -53,14 +53,14 @@ func TestMarkedKeysPassThrough(t *testing.T) {
 					db.MarkCold(coldKey(from), coldKey(from+page), page*500)
 				}
 				writeKeys(t, db, r.IntN(first*each+1))
-				most = max(most, onDisk())
+				maximum = max(maximum, onDisk())
 			}
 		}
 		time.Sleep(time.Minute)
 		const all = parts * each * 520
 		m := db.Metrics().Tier
-		t.Logf("%d bytes on the disk at most, %d in the end; %+v", most, onDisk(), m)
-		if most > all/3 || onDisk() > all/5 || m.FetchedBytes > all/2 {
+		t.Logf("%d bytes on the disk at most, %d in the end; %+v", maximum, onDisk(), m)
+		if maximum > all/3 || onDisk() > all/5 || m.FetchedBytes > all/2 {
 			t.Errorf("too much of %d bytes", all)
 		}
 		it, n := db.NewIter(IterOptions{}), 0

@@ -27,11 +27,11 @@ func TestMissingStoreIsNoticed(t *testing.T) {
 		db := coldDB(t, "db", coldOptions(fsys, store))
 		defer func() { mustClose(t, db) }()
 		moveAll(t, db)
-		expect := func(when string, after time.Duration, isAway bool) {
+		expect := func(when string, after time.Duration, isUnavailable bool) {
 			t.Helper()
 			time.Sleep(after)
 			synctest.Wait()
-			if m := db.Metrics(); m.Tier.IsAway != isAway || m.Damaged != 0 {
+			if m := db.Metrics(); m.Tier.IsAway != isUnavailable || m.Damaged != 0 {
 				t.Errorf("%s: IsAway is %v, with %d corrupt SSTables", when, m.Tier.IsAway, m.Damaged)
 			}
 		}

@@ -39,7 +39,7 @@ func newMemoryStore(t testing.TB) *memoryStore {
 	return &memoryStore{t: t, objects: map[string]storedObject{}, used: map[string]bool{}}
 }
 
-func (s *memoryStore) ask(method, name string) error {
+func (s *memoryStore) recordRequest(method, name string) error {
 	if s.before == nil {
 		return nil
 	}
@@ -47,7 +47,7 @@ func (s *memoryStore) ask(method, name string) error {
 }
 
 func (s *memoryStore) Put(_ context.Context, name string, r io.ReaderAt, size int64) error {
-	err := s.ask("Put", name)
+	err := s.recordRequest("Put", name)
 	data, readErr := io.ReadAll(io.NewSectionReader(r, 0, size))
 	if readErr != nil {
 		return readErr
@@ -66,7 +66,7 @@ func (s *memoryStore) Put(_ context.Context, name string, r io.ReaderAt, size in
 }
 
 func (s *memoryStore) ReadAt(_ context.Context, name string, p []byte, off int64) error {
-	if err := s.ask("ReadAt", name); err != nil {
+	if err := s.recordRequest("ReadAt", name); err != nil {
 		return err
 	}
 	s.mu.Lock()
@@ -83,7 +83,7 @@ func (s *memoryStore) ReadAt(_ context.Context, name string, p []byte, off int64
 }
 
 func (s *memoryStore) Size(_ context.Context, name string) (int64, error) {
-	if err := s.ask("Size", name); err != nil {
+	if err := s.recordRequest("Size", name); err != nil {
 		return 0, err
 	}
 	s.mu.Lock()
@@ -97,7 +97,7 @@ func (s *memoryStore) Size(_ context.Context, name string) (int64, error) {
 
 func (s *memoryStore) List(_ context.Context, prefix string) iter.Seq2[tier.Object, error] {
 	return func(yield func(tier.Object, error) bool) {
-		if err := s.ask("List", prefix); err != nil {
+		if err := s.recordRequest("List", prefix); err != nil {
 			yield(tier.Object{}, err)
 			return
 		}
@@ -115,7 +115,7 @@ func (s *memoryStore) List(_ context.Context, prefix string) iter.Seq2[tier.Obje
 }
 
 func (s *memoryStore) Delete(_ context.Context, name string) error {
-	if err := s.ask("Delete", name); err != nil {
+	if err := s.recordRequest("Delete", name); err != nil {
 		return err
 	}
 	s.mu.Lock()

@@ -102,7 +102,7 @@ func TestStubsAreRebuilt(t *testing.T) {
 	disk, store, o := coldClosed(t)
 	o.Tier.Stub = firstBytes
 	db := mustOpen(t, "d", o)
-	mend := func(what string, lacking func(stubs int) bool) {
+	repairStubs := func(what string, lacking func(stubs int) bool) {
 		t.Helper()
 		if n := checkStubs(t, db); !lacking(n) {
 			t.Errorf("%s: %d stubs of 400", what, n)
@@ -117,7 +117,7 @@ func TestStubsAreRebuilt(t *testing.T) {
 		check(t, db.Check())
 		mustClose(t, db)
 	}
-	mend("never made", func(n int) bool { return n == 0 })
+	repairStubs("never made", func(n int) bool { return n == 0 })
 
 	files := stubFiles(t, disk)
 	cut, err := disk.Create(datadir.StubsName("d", files[0]))
@@ -126,7 +126,7 @@ func TestStubsAreRebuilt(t *testing.T) {
 		disk.Rename(datadir.StubsName("d", files[2]), datadir.StubsName("d", files[3])), // of another table
 		disk.Rename(datadir.StubsName("d", files[4]), datadir.StubsName("d", 999_999)))  // of none
 	db = mustOpen(t, "d", o)
-	mend("damaged", func(n int) bool { return n > 0 && n < 300 })
+	repairStubs("damaged", func(n int) bool { return n > 0 && n < 300 })
 	if left := stubFiles(t, disk); len(left) != len(files) {
 		t.Errorf("%d files of stubs for %d tables", len(left), len(files))
 	}
@@ -136,7 +136,7 @@ func TestStubsAreRebuilt(t *testing.T) {
 	if report, err := db.Scrub(t.Context()); err != nil || report.Found > 0 || len(db.tiering.withoutStubs()) != 1 {
 		t.Errorf("a scrub leaves %d tables without stubs: %+v, %v", len(db.tiering.withoutStubs()), report, err)
 	}
-	mend("found by a scrub", func(n int) bool { return n < 400 })
+	repairStubs("found by a scrub", func(n int) bool { return n < 400 })
 }
 
 // A range between two keys of a remote SSTable needs no request. A range with a remote key must

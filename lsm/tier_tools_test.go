@@ -27,7 +27,7 @@ func coldClosed(t *testing.T) (*vfs.Mem, *memoryStore, Options) {
 func TestColdDirectoryIsInspected(t *testing.T) {
 	disk, _, _ := coldClosed(t)
 	v, err := Verify(disk, "d", nil)
-	if err != nil || len(v.Damages) > 0 || v.Away < 5 || v.Tables != 0 {
+	if err != nil || len(v.Damages) > 0 || v.Remote < 5 || v.Tables != 0 {
 		t.Errorf("%+v, %v", v, err)
 	}
 	l, err := InspectLayout(disk, "d")
@@ -125,13 +125,13 @@ func TestColdTablesAreScrubbed(t *testing.T) {
 
 // While the store is unavailable, reads of remote SSTables fail with a distinct error. Other reads
 // succeed, and writes to cold keys are neither rejected nor throttled.
-func TestColdStoreAway(t *testing.T) {
+func TestColdStoreUnavailable(t *testing.T) {
 	testform.Slow(t)
 	_, store, o := coldClosed(t)
 	o.MemtableBytes = 1 // as small as they are
-	away := true
+	unreachable := true
 	store.before = func(method, _ string) error {
-		if away {
+		if unreachable {
 			return fmt.Errorf("%w: %s", tier.ErrAway, method)
 		}
 		return nil
@@ -160,7 +160,7 @@ func TestColdStoreAway(t *testing.T) {
 		t.Errorf("writers waited %v for compactions that wait for the store; %d damaged", m.PaceTime, m.Damaged)
 	}
 	mustClose(t, db)
-	away = false
+	unreachable = false
 	db = mustOpen(t, "d", o)
 	checkCold(t, db)
 	mustClose(t, db)

@@ -74,10 +74,10 @@ func (s *separatedDB) reopen() {
 	s.DB = mustOpen(s.t, "data", s.o)
 }
 
-func (s *separatedDB) expectValues(least, most int) {
+func (s *separatedDB) expectValues(minimum, maximum int) {
 	s.t.Helper()
-	if n := int(s.Metrics().ValueFiles.Entries); n < least || n > most {
-		s.t.Fatalf("the value files have %d values, want %d to %d", n, least, most)
+	if n := int(s.Metrics().ValueFiles.Entries); n < minimum || n > maximum {
+		s.t.Fatalf("the value files have %d values, want %d to %d", n, minimum, maximum)
 	}
 }
 

@@ -12,8 +12,8 @@ import (
 	"kvd/lsm/vfs"
 )
 
-// damage changes one byte of a file.
-func damage(t *testing.T, fsys vfs.FS, name string, off int64) {
+// corruptAt changes one byte of a file.
+func corruptAt(t *testing.T, fsys vfs.FS, name string, off int64) {
 	t.Helper()
 	f, err := fsys.OpenReadWrite(name)
 	if err != nil {
@@ -30,15 +30,15 @@ func damage(t *testing.T, fsys vfs.FS, name string, off int64) {
 	}
 }
 
-func TestVerifyNamesEveryDamagedFile(t *testing.T) {
+func TestVerifyNamesEveryCorruptFile(t *testing.T) {
 	fsys, dir := inspected(t)
 	l, err := InspectLayout(fsys, dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	table := l.TableName(l.Tables[0])
-	damage(t, fsys, table, 100)
-	damage(t, fsys, l.Logs[0], 4096+30) // the first frame; the second one vouches for it
+	corruptAt(t, fsys, table, 100)
+	corruptAt(t, fsys, l.Logs[0], 4096+30) // the first frame; the second one vouches for it
 	v, err := Verify(fsys, dir, nil)
 	if err != nil {
 		t.Fatal(err)
@@ -55,7 +55,7 @@ func TestVerifyNamesEveryDamagedFile(t *testing.T) {
 		t.Errorf("damaged %s and %s; Verify tells %v", table, l.Logs[0], v.Damages)
 	}
 
-	damage(t, fsys, l.Manifest, 4096+30)
+	corruptAt(t, fsys, l.Manifest, 4096+30)
 	v, err = Verify(fsys, dir, nil)
 	clear(found)
 	for _, d := range v.Damages {
@@ -123,7 +123,7 @@ func TestVerifyReadsOnAfterErrors(t *testing.T) {
 var errTestRead = errors.New("the disk does not say")
 
 // Verify reports every corrupt region of a file, not just the first.
-func TestVerifyNamesEveryDamagedPlace(t *testing.T) {
+func TestVerifyNamesEveryCorruptRegion(t *testing.T) {
 	s := shaped(t, "killed")
 	files := maps.Clone(s.files)
 	want := map[CorruptError]bool{}
@@ -203,7 +203,7 @@ func TestVerifyListsLeftovers(t *testing.T) {
 // Without CURRENT or a manifest, Verify checks each file independently and counts the intact ones.
 func TestVerifyWithoutManifest(t *testing.T) {
 	s := shaped(t, "closed")
-	undamaged := Verification{}
+	intact := Verification{}
 	for _, lost := range []string{"", "CURRENT", "manifest", "both"} {
 		files := maps.Clone(s.files)
 		if lost == "CURRENT" || lost == "both" {
@@ -221,10 +221,10 @@ func TestVerifyWithoutManifest(t *testing.T) {
 			t.Fatalf("without %s: %v, %v", lost, v.Damages, err)
 		}
 		if lost == "" {
-			undamaged = v
+			intact = v
 		}
-		if v.Tables < undamaged.Tables || v.Entries < undamaged.Entries {
-			t.Errorf("without %s: %+v, with it %+v", lost, v, undamaged)
+		if v.Tables < intact.Tables || v.Entries < intact.Entries {
+			t.Errorf("without %s: %+v, with it %+v", lost, v, intact)
 		}
 	}
 }

@@ -180,7 +180,7 @@ func (l *levelTotals) add(t *table, sign int64) {
 	l.entries += sign * int64(t.meta.Entries)
 	l.valueBytes += sign * int64(t.meta.ReferencedBytes)
 	l.scrubBytes += sign * t.scrubBytes()
-	if m := t.meta; m.Tombstones+m.Shadowed+m.Buried > 0 || m.Expiry.First != 0 {
+	if m := t.meta; m.Tombstones+m.Shadowed+m.Reclaimable > 0 || m.Expiry.First != 0 {
 		l.withGarbage += sign
 	}
 	if t.meta.IsRemote() {

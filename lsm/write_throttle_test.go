@@ -112,7 +112,7 @@ func TestTimedOutWritesDoNotDelayOthers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		db := mustOpen(t, "data", Options{FS: vfs.NewMem()})
 		defer mustClose(t, db)
-		const callers, share, patience, long = 8, 50 * time.Millisecond, 300 * time.Millisecond,
+		const callers, share, stallTimeout, long = 8, 50 * time.Millisecond, 300 * time.Millisecond,
 			10 * time.Second
 		var done, late atomic.Int64
 		var wg sync.WaitGroup
@@ -125,27 +125,27 @@ func TestTimedOutWritesDoNotDelayOthers(t *testing.T) {
 					b.Put(fmt.Appendf(nil, "%d/%d", i, n), []byte("v"))
 					db.pace.lastUpdate.Store(int64(time.Since(db.pace.epoch))) // keep the delay:
 					db.pace.nanosPerByte.Store(math.Float64bits(float64(share) / float64(b.Bytes())))
-					ctx, cancel := context.WithTimeout(t.Context(), patience)
-					asked := time.Now()
+					ctx, cancel := context.WithTimeout(t.Context(), stallTimeout)
+					requested := time.Now()
 					err := db.ApplyContext(ctx, &b, NoSync)
 					cancel()
 					_, missing := db.Get(fmt.Appendf(nil, "%d/%d", i, n))
 					there := missing == nil
 					switch {
-					case err == nil && there && time.Since(asked) <= patience-paceMargin:
+					case err == nil && there && time.Since(requested) <= stallTimeout-paceMargin:
 						done.Add(1)
-					case errors.Is(err, ErrTooLate) && !there && time.Since(asked) <= patience+pacePoll:
+					case errors.Is(err, ErrTooLate) && !there && time.Since(requested) <= stallTimeout+pacePoll:
 						late.Add(1)
 						time.Sleep(time.Millisecond)
 					default:
-						t.Errorf("after %v: %v, there: %v", time.Since(asked), err, there)
+						t.Errorf("after %v: %v, there: %v", time.Since(requested), err, there)
 					}
 				}
 			})
 		}
 		wg.Wait()
-		if most := int64(long / share); done.Load() < most*9/10 || late.Load() == 0 {
-			t.Errorf("%d of at most %d writes were done, %d came too late", done.Load(), most, late.Load())
+		if maximum := int64(long / share); done.Load() < maximum*9/10 || late.Load() == 0 {
+			t.Errorf("%d of at most %d writes were done, %d came too late", done.Load(), maximum, late.Load())
 		}
 	})
 }

@@ -18,7 +18,7 @@ import (
 // rawDial opens a plain QUIC connection, on which a test can violate the protocol.
 func rawDial(t *testing.T, s *Server, protocols ...string) (*quic.Conn, error) {
 	t.Helper()
-	ctx, cancel := context.WithTimeout(t.Context(), patience)
+	ctx, cancel := context.WithTimeout(t.Context(), hangTimeout)
 	defer cancel()
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: protocols}
 	qc, err := dialQUIC(ctx, t, s, conf, &quic.Config{MaxIncomingStreams: -1})
@@ -47,7 +47,7 @@ func closedWith(t *testing.T, qc *quic.Conn) Reason {
 	t.Helper()
 	select {
 	case <-qc.Context().Done():
-	case <-time.After(patience):
+	case <-time.After(hangTimeout):
 		t.Fatal("the server keeps the connection")
 	}
 	var ce *CloseError
@@ -60,7 +60,7 @@ func closedWith(t *testing.T, qc *quic.Conn) Reason {
 // waitFor waits until the server's metrics satisfy ok.
 func waitFor(t *testing.T, s *Server, ok func(Metrics) bool) {
 	t.Helper()
-	for end := time.Now().Add(patience); !ok(s.Metrics()); time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); !ok(s.Metrics()); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("metrics %+v", s.Metrics())
 		}
@@ -225,9 +225,9 @@ func TestTooManyConnections(t *testing.T) {
 
 // TestStreamLimitIsPerConnectionLifetime closes streams and opens new ones until it reaches the
 // limit.
-func TestStreamLimitIsPerConnectionLifetime(t *testing.T) { inSimulatedTime(t, testLaneChurn) }
+func TestStreamLimitIsPerConnectionLifetime(t *testing.T) { inSimulatedTime(t, testStreamChurn) }
 
-func testLaneChurn(t *testing.T) {
+func testStreamChurn(t *testing.T) {
 	s := serve(t, echo{true}, Options{})
 	qc, err := rawDial(t, s, Protocol)
 	if err != nil {

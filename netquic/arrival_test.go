@@ -79,10 +79,10 @@ func (p *pathRecorder) TryDefer(_, dst []byte) ([]byte, byte, bool) {
 	return dst, 0, p.executes("TryDefer")
 }
 
-func (p *pathRecorder) Start(_ [][]byte, deadlines []time.Time, answers []func([]byte)) {
+func (p *pathRecorder) Start(_ [][]byte, deadlines []time.Time, responders []func([]byte)) {
 	for i, deadline := range deadlines {
 		p.deadline.Store(&deadline)
-		answers[i](nil)
+		responders[i](nil)
 	}
 }
 

@@ -99,7 +99,7 @@ func TestBadClusterFiles(t *testing.T) {
 			take(from+".key", to+".key")(t, dir)
 		}
 	}
-	for name, damage := range map[string]func(t *testing.T, dir string){
+	for name, corrupt := range map[string]func(t *testing.T, dir string){
 		"key readable by others": func(_ *testing.T, dir string) {
 			os.Chmod(filepath.Join(dir, "n1.key"), 0o644)
 		},
@@ -126,7 +126,7 @@ func TestBadClusterFiles(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			damage(t, dir)
+			corrupt(t, dir)
 			_, err = LoadCluster(dir, "n1")
 			var ie *IdentityError
 			if !errors.As(err, &ie) || filepath.Dir(ie.File) != dir {

@@ -66,7 +66,7 @@ func clockedPeer(t *testing.T, arrive timedEcho) clockedLink {
 	}
 	nodes[1].in.handle(func(from string, msg []byte) {
 		_, id := classifyTyped(msg)
-		if took := arrive(msg); took != unanswered {
+		if took := arrive(msg); took != noResponseTimeout {
 			time.AfterFunc(took, func() { nodes[1].peers.Send(from, Request, typedMessage(ResponseMessage, int(id))) })
 		}
 	})
@@ -75,9 +75,9 @@ func clockedPeer(t *testing.T, arrive timedEcho) clockedLink {
 		func(msg []byte) { nodes[0].peers.Send("n1", Request, msg) }}
 }
 
-// unanswered is the response time of a request that a peer ignores, and that a server answers after
+// noResponseTimeout is the response time of a request that a peer ignores, and that a server answers after
 // all others.
-const unanswered = time.Second
+const noResponseTimeout = time.Second
 
 // TestBatchesFollowResponses sends requests at a fixed rate, and counts the writes to the stream and
 // the requests that were delayed. The queueing delay is given, because simulated time has none.
@@ -106,9 +106,9 @@ func TestBatchesFollowResponses(t *testing.T) {
 		{"few requests", 500 * us, 200 * us, every(ms), requests, 0, 0},
 		{"spare CPU time", 99 * us, 50 * us, every(ms), requests, 0, 0},
 		{"distant or slow", 500 * us, 500 * us, every(20 * ms), requests, 0, 0},
-		{"one batch unanswered", 200 * us, 50 * us, from(150, 175, unanswered), 95, 2400 * us, requests},
-		{"responses cease", 100 * us, 50 * us, from(120, requests, unanswered), 200, 1200 * us, 220},
-		{"overloaded", time.Second, 500 * us, from(100, requests, unanswered), requests, maxHold, 170},
+		{"one batch unanswered", 200 * us, 50 * us, from(150, 175, noResponseTimeout), 95, 2400 * us, requests},
+		{"responses cease", 100 * us, 50 * us, from(120, requests, noResponseTimeout), 200, 1200 * us, 220},
+		{"overloaded", time.Second, 500 * us, from(100, requests, noResponseTimeout), requests, maxHold, 170},
 	} {
 		for name, connect := range map[string]func(*testing.T, timedEcho) clockedLink{
 			"client": clockedClient, "peer": clockedPeer} {
@@ -136,7 +136,7 @@ func TestBatchesFollowResponses(t *testing.T) {
 						time.Sleep(c.interval)
 						synctest.Wait()
 					}
-					time.Sleep(2 * unanswered)
+					time.Sleep(2 * noResponseTimeout)
 					mu.Lock()
 					defer mu.Unlock()
 					l.w.mu.Lock()

@@ -26,7 +26,7 @@ func (h handler) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 
 func TestConcurrentCalls(t *testing.T) {
 	testform.Slow(t)
-	for _, o := range []Options{{}, {Lanes: 4}, {Connections: 3, Lanes: 2}} {
+	for _, o := range []Options{{}, {Streams: 4}, {Connections: 3, Streams: 2}} {
 		s := serve(t, echo{false}, Options{})
 		c := dial(t, s, o)
 		var wg sync.WaitGroup
@@ -77,7 +77,7 @@ func TestHandlerErrors(t *testing.T) {
 			t.Errorf("%s: %q, %v", req, dst, err)
 		}
 	}
-	if _, err := c.Call(t.Context(), []byte("large"), nil); !errors.Is(err, ErrAnswerTooLarge) ||
+	if _, err := c.Call(t.Context(), []byte("large"), nil); !errors.Is(err, ErrResponseTooLarge) ||
 		!errors.Is(err, ErrInDoubt) {
 		t.Error(err)
 	}

@@ -339,10 +339,10 @@ func readMemberFiles(dir, name string, want Role) (*loadedMember, error) {
 	return m, nil
 }
 
-// FoundCluster creates cluster credentials for a standalone server whose identity EnsureIdentity
-// has created in dir. It creates a CA, and issues the certificate of the first node for the
-// server's existing key, so the server's pin stays valid. After a crash, call it again.
-func FoundCluster(dir, name string) (*ClusterIdentity, error) {
+// BootstrapCluster creates cluster credentials for a standalone server whose identity
+// EnsureIdentity has created in dir. It creates a CA, and issues the certificate of the first node
+// for the server's existing key, so the server's pin stays valid. After a crash, call it again.
+func BootstrapCluster(dir, name string) (*ClusterIdentity, error) {
 	if err := CheckName(name); err != nil {
 		return nil, err
 	}

@@ -62,7 +62,7 @@ func dial(t testing.TB, s *Server, o Options) *Client {
 	if o.Pin = s.o.Identity.Pin(); o.socket == nil {
 		o.socket = simSocket(t, "127.0.0.1:0")
 	}
-	orDefault(&o.CallTimeout, patience)
+	orDefault(&o.CallTimeout, hangTimeout)
 	c, err := NewClient(s.Addr().String(), o)
 	if err != nil {
 		t.Fatal(err)

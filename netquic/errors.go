@@ -58,9 +58,9 @@ var (
 	ErrRefused = errors.New("nothing is listening at this address")
 	// ErrWrongProtocol means that the remote side supports none of this package's protocols.
 	ErrWrongProtocol = errors.New("the server does not support protocol " + Protocol)
-	// ErrAnswerTooLarge means that the request was executed, but its response exceeds the frame
+	// ErrResponseTooLarge means that the request was executed, but its response exceeds the frame
 	// size limit.
-	ErrAnswerTooLarge = errors.New("the response exceeds the frame size limit")
+	ErrResponseTooLarge = errors.New("the response exceeds the frame size limit")
 	// ErrNoPin is returned by NewClient if the options give no way to authenticate the server.
 	ErrNoPin = errors.New("cannot authenticate the server: Options has no Pin, Authority or " +
 		"KnownServers")

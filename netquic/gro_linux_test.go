@@ -32,7 +32,7 @@ func TestMergedDatagramsAreSplit(t *testing.T) {
 	if !ok {
 		t.Skip("the kernel has no GRO")
 	}
-	if err := s.SetReadDeadline(time.Now().Add(patience)); err != nil {
+	if err := s.SetReadDeadline(time.Now().Add(hangTimeout)); err != nil {
 		t.Fatal(err)
 	}
 	senders := []*datagramSocket{newDatagrams(t, "udp", loopback), newDatagrams(t, "udp", loopback)}

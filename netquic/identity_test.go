@@ -89,7 +89,7 @@ func TestBadIdentity(t *testing.T) {
 			}
 		}
 	}
-	for name, damage := range map[string]func(t *testing.T, dir string){
+	for name, corrupt := range map[string]func(t *testing.T, dir string){
 		"key readable by others": func(_ *testing.T, dir string) {
 			os.Chmod(filepath.Join(dir, keyFile), 0o664)
 		},
@@ -108,7 +108,7 @@ func TestBadIdentity(t *testing.T) {
 			if _, err := EnsureIdentity(dir); err != nil {
 				t.Fatal(err)
 			}
-			damage(t, dir)
+			corrupt(t, dir)
 			_, err := EnsureIdentity(dir)
 			var ie *IdentityError
 			if !errors.As(err, &ie) || !strings.HasPrefix(ie.File, dir) {

@@ -49,8 +49,8 @@ func invite(t *testing.T, dir, name string, addrs ...string) *Invitation {
 
 // TestInvitedNodeJoins joins a cluster of one node, from a directory without the CA's key.
 func TestInvitedNodeJoins(t *testing.T) {
-	home, away := authority(t), filepath.Join(t.TempDir(), "deep", "tls")
-	n1 := alone(t, home, "n1")
+	home, elsewhere := authority(t), filepath.Join(t.TempDir(), "deep", "tls")
+	n1 := startWithoutPeers(t, home, "n1")
 	file := filepath.Join(t.TempDir(), "n2.invite")
 	addr := n1.s.Addr().String()
 	for range 2 { // the second time with another address
@@ -70,19 +70,19 @@ func TestInvitedNodeJoins(t *testing.T) {
 		t.Errorf("%s at %q", i.Name, i.Addrs)
 	}
 	for range 2 {
-		if err := i.Unpack(away); err != nil {
+		if err := i.Unpack(elsewhere); err != nil {
 			t.Fatal(err)
 		}
 	}
 	want := contents(t, home)
 	maps.DeleteFunc(want, func(name, _ string) bool { return name == "ca.key" || name[:2] == "n1" })
-	if got := contents(t, away); !maps.Equal(got, want) || len(got) != 3 {
+	if got := contents(t, elsewhere); !maps.Equal(got, want) || len(got) != 3 {
 		t.Errorf("unpacked: %q", slices.Sorted(maps.Keys(got)))
 	}
 	if err := i.Unpack(home); err != nil {
 		t.Errorf("where it was made: %v", err)
 	}
-	n2 := alone(t, away, "n2")
+	n2 := startWithoutPeers(t, elsewhere, "n2")
 	n1.update(t, n2)
 	n2.update(t, n1)
 	waitLinks(t, 1, n1, n2)

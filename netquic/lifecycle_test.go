@@ -96,9 +96,9 @@ func testDrain(t *testing.T) {
 	})
 	s, wait := start(t, "127.0.0.1:0", h, o)
 	addr := s.Addr().String()
-	c := dial(t, s, Options{Lanes: 2})
+	c := dial(t, s, Options{Streams: 2})
 	stop := make(chan struct{})
-	var answered atomic.Int64
+	var responded atomic.Int64
 	var wg sync.WaitGroup
 	for range 16 {
 		wg.Go(func() {
@@ -112,7 +112,7 @@ func testDrain(t *testing.T) {
 					t.Error(err)
 					return
 				}
-				answered.Add(1)
+				responded.Add(1)
 			}
 		})
 	}
@@ -131,8 +131,8 @@ func testDrain(t *testing.T) {
 	}
 	close(stop)
 	wg.Wait()
-	if executed.Load() != answered.Load() {
-		t.Errorf("%d executed, %d answered", executed.Load(), answered.Load())
+	if executed.Load() != responded.Load() {
+		t.Errorf("%d executed, %d answered", executed.Load(), responded.Load())
 	}
 	s.Shutdown(t.Context())
 	wait()
@@ -255,12 +255,12 @@ func TestServerThatStartsNothing(t *testing.T) {
 	if !errors.Is(err, ErrTimeout) || errors.Is(err, ErrInDoubt) {
 		t.Errorf("the call: %v", err)
 	}
-	most := uint64(2) // one at once, one after the last pause begun
+	maximum := uint64(2) // one at once, one after the last pause begun
 	for pause := minBackoff / 2; pause < time.Since(begun); pause += min(pause, maxBackoff/2) {
-		most++
+		maximum++
 	}
-	if got := c.Metrics().Dials; got > most {
-		t.Errorf("%d connections, want %d at most", got, most)
+	if got := c.Metrics().Dials; got > maximum {
+		t.Errorf("%d connections, want %d at most", got, maximum)
 	}
 }
 
@@ -310,13 +310,13 @@ func TestSilentNameServer(t *testing.T) {
 		},
 	} {
 		t.Run(what, func(t *testing.T) {
-			asked, release := make(chan struct{}, 1), make(chan struct{})
+			requested, release := make(chan struct{}, 1), make(chan struct{})
 			free := sync.OnceFunc(func() { close(release) })
 			old := net.DefaultResolver
 			net.DefaultResolver = &net.Resolver{PreferGo: true,
 				Dial: func(context.Context, string, string) (net.Conn, error) {
 					select {
-					case asked <- struct{}{}:
+					case requested <- struct{}{}:
 					default:
 					}
 					<-release
@@ -325,8 +325,8 @@ func TestSilentNameServer(t *testing.T) {
 			defer func() { net.DefaultResolver = old }()
 			defer free()
 			end := begin(t)
-			<-asked
-			late := time.AfterFunc(patience, func() {
+			<-requested
+			late := time.AfterFunc(hangTimeout, func() {
 				t.Error("it waits for the name")
 				free()
 			})
@@ -413,7 +413,7 @@ func TestCloseEndsReplacedSession(t *testing.T) {
 		if !errors.Is(err, ErrClosed) || !errors.Is(err, ErrInDoubt) {
 			t.Errorf("the call in flight: %v", err)
 		}
-	case <-time.After(patience):
+	case <-time.After(hangTimeout):
 		t.Error("the call in flight has not ended")
 	}
 	close(goOn)

@@ -55,9 +55,9 @@ func (w whoami) TryDefer(req, dst []byte) ([]byte, byte, bool) {
 func (w whoami) Settle([]byte, []time.Time) []byte { return nil }
 func (w whoami) Starts(req []byte) bool            { return string(req) == "Start" }
 
-func (w whoami) Start(_ [][]byte, _ []time.Time, answers []func([]byte)) {
-	for _, answer := range answers {
-		answer([]byte("Start " + w))
+func (w whoami) Start(_ [][]byte, _ []time.Time, responses []func([]byte)) {
+	for _, response := range responses {
+		response([]byte("Start " + w))
 	}
 }
 
@@ -77,7 +77,7 @@ func wantServedAs(t *testing.T, c *Client, token string) {
 func TestLoginOncePerConnection(t *testing.T) {
 	g := &tokenGate{}
 	s := serve(t, g, Options{})
-	c := dial(t, s, Options{Token: "alice", Lanes: 3})
+	c := dial(t, s, Options{Token: "alice", Streams: 3})
 	wantServedAs(t, c, "alice")
 	wantServedAs(t, dial(t, s, Options{}), "")
 	if host, _, _ := net.SplitHostPort(g.seen()[0].Addr); len(g.seen()) != 2 || host != "127.0.0.1" {
@@ -110,7 +110,7 @@ func TestFailedLoginIsFinal(t *testing.T) {
 	waitFor(t, s, func(m Metrics) bool { return m.Closed["login failed"] == 1 })
 }
 
-func TestDelayedRefusalStallsNobodyElse(t *testing.T) {
+func TestDelayedRefusalStallsNoOtherClient(t *testing.T) {
 	g := &tokenGate{delay: time.Hour, refused: make(chan struct{}, 8)}
 	s := serve(t, g, Options{})
 	ctx, cancel := context.WithCancel(t.Context())

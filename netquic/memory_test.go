@@ -175,7 +175,7 @@ func TestUnreadResponsesStopTheReaderWhenMemoryIsShort(t *testing.T) {
 	})
 }
 
-func TestIdleConnectionMakesRoom(t *testing.T) {
+func TestIdleConnectionIsEvicted(t *testing.T) {
 	inSimulatedTime(t, func(t *testing.T) {
 		s := serve(t, echo{}, Options{Memory: budget.NewMemory(2 * 128 << 10)})
 		idle, _ := rawStream(t, s)

@@ -61,7 +61,7 @@ func TestClientLeavesAStaleNATEntry(t *testing.T) {
 		t.Fatal(err)
 	}
 	nat := &staleNAT{PacketConn: socket}
-	c := dial(t, serve(t, echo{true}, Options{socket: nat}), Options{CallTimeout: patience})
+	c := dial(t, serve(t, echo{true}, Options{socket: nat}), Options{CallTimeout: hangTimeout})
 	nat.port.Store(int64(c.transport.Conn.LocalAddr().(*net.UDPAddr).Port))
 	if _, err := c.Call(t.Context(), nil, nil); err != nil || c.Metrics().DialFailures == 0 {
 		t.Errorf("%v, %+v", err, c.Metrics())

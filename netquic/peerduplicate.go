@@ -6,14 +6,14 @@ import (
 	"time"
 )
 
-// TwinHandler is an optional interface of a PeerHandler. It is notified when two nodes use the same
-// name. Each of them displaces the other's connections by reconnecting, so messages may reach the
-// wrong node.
-type TwinHandler interface {
+// DuplicateHandler is an optional interface of a PeerHandler. It is notified when two nodes use the
+// same name. Each of them displaces the other's connections by reconnecting, so messages may reach
+// the wrong node.
+type DuplicateHandler interface {
 	PeerHandler
-	// PeerTwins reports the addresses of the two nodes, or none if the name is this node's own. It
-	// is called again every few seconds while the conflict lasts.
-	PeerTwins(name string, addrs []string)
+	// PeerDuplicated reports the addresses of the two nodes, or none if the name is this node's
+	// own. It is called again every few seconds while the conflict lasts.
+	PeerDuplicated(name string, addrs []string)
 }
 
 // duplicateDetector detects two nodes with the same name, which repeatedly replace each other's
@@ -65,27 +65,27 @@ func (t *duplicateDetector) forget(name string) {
 }
 
 // replacedBy is called when next replaces c while c is still registered. It notifies the
-// TwinHandler if that reveals a duplicate name.
+// DuplicateHandler if that reveals a duplicate name.
 func (c *peerConn) replacedBy(next *peerConn) {
 	old := c.remoteAddr()
 	addr := next.remoteAddr()
-	h, ok := c.peers.handler.(TwinHandler)
+	h, ok := c.peers.handler.(DuplicateHandler)
 	if ok && c.peers.duplicates.observe(c.name, replacement{old: old, new: addr, at: time.Now()}) {
-		h.PeerTwins(c.name, []string{old, addr})
+		h.PeerDuplicated(c.name, []string{old, addr})
 	}
 }
 
 // linkEnded is called with the reason why a connection to a peer has ended. ReasonReplaced means
 // that the peer has accepted another process under this node's name. If that keeps happening,
-// linkEnded notifies the TwinHandler.
+// linkEnded notifies the DuplicateHandler.
 func (p *Peers) linkEnded(err error) {
 	ce, ok := errors.AsType[*CloseError](err)
 	if !ok || !ce.Remote || ce.Reason != ReasonReplaced {
 		return
 	}
 	name := p.server.o.Cluster.name
-	h, ok := p.handler.(TwinHandler)
+	h, ok := p.handler.(DuplicateHandler)
 	if ok && p.duplicates.observe(name, replacement{at: time.Now()}) {
-		h.PeerTwins(name, nil)
+		h.PeerDuplicated(name, nil)
 	}
 }

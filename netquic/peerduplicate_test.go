@@ -24,7 +24,7 @@ func TestDuplicateNodeNameIsReported(t *testing.T) {
 	slices.Sort(addrs)
 	for n, want := range map[*node][]string{n0: addrs, a: nil, b: nil} {
 		eventually(t, func() any { return n.in.history() }, func() bool {
-			got, told := n.in.twinsOf("n1")
+			got, told := n.in.duplicatesOf("n1")
 			return told && slices.Equal(got, want)
 		})
 	}
@@ -35,10 +35,10 @@ func TestDuplicateNodeNameIsReported(t *testing.T) {
 func TestDuplicateDetector(t *testing.T) {
 	now := time.Unix(0, 0)
 	for _, x := range []struct {
-		name  string
-		from  []string // the addresses of the connections, in their order
-		pause time.Duration
-		twins bool
+		name        string
+		from        []string // the addresses of the connections, in their order
+		pause       time.Duration
+		isDuplicate bool
 	}{
 		{"started anew", []string{"a", "a", "a", "a", "a"}, time.Second, false},
 		{"moved", []string{"a", "b", "b", "b"}, time.Second, false},
@@ -53,7 +53,7 @@ func TestDuplicateDetector(t *testing.T) {
 			now = now.Add(x.pause)
 			told = w.observe("n", replacement{old: x.from[i], new: x.from[i+1], at: now})
 		}
-		if told != x.twins {
+		if told != x.isDuplicate {
 			t.Errorf("%s: two nodes: %v", x.name, told)
 		}
 	}

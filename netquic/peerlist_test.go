@@ -29,8 +29,8 @@ func (n *node) update(t testing.TB, nodes ...*node) {
 	}
 }
 
-// alone starts a node that has no peers yet. Its timeouts are long enough for a busy machine.
-func alone(t testing.TB, dir, name string) *node {
+// startWithoutPeers starts a node that has no peers yet. Its timeouts are long enough for a busy machine.
+func startWithoutPeers(t testing.TB, dir, name string) *node {
 	t.Helper()
 	return startNode(t, "127.0.0.1:0", Options{Cluster: clusterIdentity(t, dir, name)},
 		PeerOptions{IdleTimeout: 15 * time.Second}, &inbox{slow: 10 * time.Millisecond})
@@ -49,7 +49,7 @@ func waitLinks(t testing.TB, count int, nodes ...*node) {
 // two nodes must be unaffected.
 func TestClusterGrowsAndShrinks(t *testing.T) {
 	dir := authority(t)
-	a, b, c := alone(t, dir, "a"), alone(t, dir, "b"), alone(t, dir, "c")
+	a, b, c := startWithoutPeers(t, dir, "a"), startWithoutPeers(t, dir, "b"), startWithoutPeers(t, dir, "c")
 	if a.peers.Send("b", Request, nil) {
 		t.Error("sent to a node that is not known")
 	}
@@ -108,7 +108,7 @@ func TestClusterGrowsAndShrinks(t *testing.T) {
 // afterwards.
 func TestRemovedPeer(t *testing.T) {
 	dir := authority(t)
-	a, b := alone(t, dir, "a"), alone(t, dir, "b")
+	a, b := startWithoutPeers(t, dir, "a"), startWithoutPeers(t, dir, "b")
 	a.update(t, b)
 	b.update(t, a)
 	waitLinks(t, 1, a, b)
@@ -134,7 +134,7 @@ func TestRemovedPeer(t *testing.T) {
 // TestPeerMoves changes a peer's address to one where another process has its name.
 func TestPeerMoves(t *testing.T) {
 	dir := authority(t)
-	a, old, next := alone(t, dir, "a"), alone(t, dir, "b"), alone(t, dir, "b")
+	a, old, next := startWithoutPeers(t, dir, "a"), startWithoutPeers(t, dir, "b"), startWithoutPeers(t, dir, "b")
 	for _, b := range []*node{old, next} { // they admit it, but do not connect to it
 		if err := b.peers.Update(map[string]string{"a": silent(t)}); err != nil {
 			t.Fatal(err)
@@ -185,7 +185,7 @@ func TestConcurrentUpdates(t *testing.T) {
 	var nodes []*node
 	addrs := map[string]string{}
 	for i := range 3 {
-		n := alone(t, dir, fmt.Sprintf("n%d", i))
+		n := startWithoutPeers(t, dir, fmt.Sprintf("n%d", i))
 		nodes = append(nodes, n)
 		addrs[n.s.o.Cluster.name] = n.s.Addr().String()
 	}

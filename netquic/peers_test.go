@@ -17,14 +17,14 @@ import (
 
 // inbox is a PeerHandler that records the messages and events that it receives.
 type inbox struct {
-	mu       sync.Mutex
-	messages map[string][][]byte // by sender
-	events   []string
-	down     error         // why the last peer went down
-	slow     time.Duration // how long PeerDown takes; fixed
-	refused  []string
-	twins    map[string][]string           // addresses by name
-	hook     func(from string, msg []byte) // if set, messages go here and are not recorded
+	mu         sync.Mutex
+	messages   map[string][][]byte // by sender
+	events     []string
+	down       error         // why the last peer went down
+	slow       time.Duration // how long PeerDown takes; fixed
+	refused    []string
+	duplicates map[string][]string           // addresses by name
+	hook       func(from string, msg []byte) // if set, messages go here and are not recorded
 }
 
 func (b *inbox) HandlePeer(from string, msgs [][]byte) {
@@ -84,20 +84,20 @@ func (b *inbox) PeerRefused(name string, byPeer bool, err error) {
 	b.refused = append(b.refused, fmt.Sprintf("%s: %v", name, err))
 }
 
-func (b *inbox) PeerTwins(name string, addrs []string) {
+func (b *inbox) PeerDuplicated(name string, addrs []string) {
 	slices.Sort(addrs)
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.twins == nil {
-		b.twins = map[string][]string{}
+	if b.duplicates == nil {
+		b.duplicates = map[string][]string{}
 	}
-	b.twins[name] = addrs
+	b.duplicates[name] = addrs
 }
 
-func (b *inbox) twinsOf(name string) (addrs []string, told bool) {
+func (b *inbox) duplicatesOf(name string) (addrs []string, told bool) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	addrs, told = b.twins[name]
+	addrs, told = b.duplicates[name]
 	return addrs, told
 }
 
@@ -215,13 +215,13 @@ func cluster(t testing.TB, count int, o Options, po PeerOptions) []*node {
 	return nodes
 }
 
-// patience is how long a test waits before it assumes a hang. It is generous, for busy machines.
-const patience = 3 * time.Minute
+// hangTimeout is how long a test waits before it assumes a hang. It is generous, for busy machines.
+const hangTimeout = 3 * time.Minute
 
 // eventually waits until ok.
 func eventually(t testing.TB, what func() any, ok func() bool) {
 	t.Helper()
-	for end := time.Now().Add(patience); !ok(); time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatalf("still %+v", what())
 		}

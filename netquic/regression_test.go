@@ -196,7 +196,7 @@ func TestShutdownTellsUnusedConnectionsThatNothingWasStarted(t *testing.T) {
 // TestUnreadResponsesAreBounded uses a client that requests many large responses, reads none, and
 // then disconnects.
 func TestUnreadResponsesAreBounded(t *testing.T) {
-	const asked, limit = 300, 32
+	const requested, limit = 300, 32
 	var executed atomic.Int64
 	page := make([]byte, 1<<20)
 	taken := make(chan struct{}) // closed when all calls are: no answer makes a later one too many
@@ -220,16 +220,16 @@ func TestUnreadResponsesAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	var requests []byte
-	for i := range asked { // behind many small answers to requests of another kind
+	for i := range requested { // behind many small answers to requests of another kind
 		requests = appendRequest(requests, uint64(i), 60000, []byte("small"))
 	}
-	for i := range asked {
+	for i := range requested {
 		requests = appendRequest(requests, uint64(i), 60000, []byte("page"))
 	}
 	if _, err := stream.Write(requests); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, s, func(m Metrics) bool { return m.Calls == 2*asked })
+	waitFor(t, s, func(m Metrics) bool { return m.Calls == 2*requested })
 	close(taken)
 	waitUntil(t, func() bool { return executed.Load() > 0 })
 	for n := int64(-1); n != executed.Load(); time.Sleep(50 * time.Millisecond) {

@@ -36,20 +36,20 @@ func TestLargeResponsesAreQueuedInOrder(t *testing.T) {
 		s := &slowStream{takes: make(chan struct{})}
 		w := newGroupWriter(s, nil)
 		go w.run()
-		const answers, ahead = 200, 100
-		for i := range answers {
+		const responses, ahead = 200, 100
+		for i := range responses {
 			go w.send(bytes.Repeat([]byte{byte(i)}, largeQuotaBytes))
 			synctest.Wait()
 			if i >= ahead {
 				s.takes <- struct{}{}
 			}
 		}
-		for range answers - ahead {
+		for range responses - ahead {
 			synctest.Wait()
 			s.takes <- struct{}{}
 		}
 		synctest.Wait()
-		for i := range answers {
+		for i := range responses {
 			if got := s.got[i*largeQuotaBytes]; got != byte(i) {
 				t.Fatalf("answer %d was written in place of %d", got, i)
 			}

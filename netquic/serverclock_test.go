@@ -73,7 +73,7 @@ func TestClientOfProtocol1GetsNoClockReports(t *testing.T) {
 func TestServerOfProtocol1GetsPlainRequests(t *testing.T) {
 	id := identity(t)
 	l := listenQUIC(t, id.baseConfig(Protocol))
-	c, err := NewClient(l.Addr().String(), Options{Pin: id.Pin(), CallTimeout: patience})
+	c, err := NewClient(l.Addr().String(), Options{Pin: id.Pin(), CallTimeout: hangTimeout})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -47,7 +47,7 @@ func newSession(c *Client, qc *quic.Conn, token string) (*session, error) {
 	s := &session{client: c, conn: qc, token: token, verifying: make(chan struct{}, 1)}
 	s.clock.epoch = time.Now()
 
-	for range c.o.Lanes {
+	for range c.o.Streams {
 		qs, err := qc.OpenStream()
 		if err != nil {
 			return nil, err
@@ -404,7 +404,7 @@ func (stream *clientStream) attempt(ctx context.Context, deadline time.Time, nee
 		return dst, false, stream.notExecuted(errExpired)
 	default: // statusTooLarge
 		// The request was executed, so the error must not say that it had no effect.
-		return dst, false, stream.inDoubt(ErrAnswerTooLarge)
+		return dst, false, stream.inDoubt(ErrResponseTooLarge)
 	}
 }
 

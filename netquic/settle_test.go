@@ -48,8 +48,8 @@ func (h *deferring) Call(_ context.Context, req, dst []byte) ([]byte, error) {
 	return append(dst, req...), nil
 }
 
-// ask makes a call and sends its response or error to the returned channel.
-func ask(t *testing.T, c *Client, req string) chan string {
+// startCall makes a call and sends its response or error to the returned channel.
+func startCall(t *testing.T, c *Client, req string) chan string {
 	done := make(chan string, 1)
 	go func() {
 		got, err := c.Call(t.Context(), []byte(req), nil)
@@ -63,7 +63,7 @@ func ask(t *testing.T, c *Client, req string) chan string {
 
 func waitUntil(t *testing.T, ok func() bool) {
 	t.Helper()
-	for end := time.Now().Add(patience); !ok(); time.Sleep(time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); !ok(); time.Sleep(time.Millisecond) {
 		if time.Now().After(end) {
 			t.Fatal("waited for nothing")
 		}
@@ -76,14 +76,14 @@ func TestDeferredResponsesWait(t *testing.T) {
 	h := newDeferring()
 	s := serve(t, h, Options{})
 	c := dial(t, s, Options{})
-	first := ask(t, c, "d1")
+	first := startCall(t, c, "d1")
 	if tags := <-h.settles; string(tags) != "t" {
 		t.Errorf("the first Settle is for %q", tags)
 	}
-	second, third := ask(t, c, "d2"), ask(t, c, "d3")
+	second, third := startCall(t, c, "d2"), startCall(t, c, "d3")
 	waitUntil(t, func() bool { return h.did.Load() == 3 })
 	for _, req := range []string{"now", "call"} {
-		if got := <-ask(t, c, req); got != req {
+		if got := <-startCall(t, c, req); got != req {
 			t.Errorf("%q beside deferred calls: %q", req, got)
 		}
 	}
@@ -124,7 +124,7 @@ func TestDeferredOverload(t *testing.T) {
 	c := dial(t, s, Options{})
 	var waiting []chan string
 	for i := range 3 {
-		waiting = append(waiting, ask(t, c, "d"))
+		waiting = append(waiting, startCall(t, c, "d"))
 		waitUntil(t, func() bool { return h.did.Load() == int64(i+1) })
 	}
 	for _, req := range []string{"d", "call"} {
@@ -133,7 +133,7 @@ func TestDeferredOverload(t *testing.T) {
 			t.Errorf("%q after three: %v", req, err)
 		}
 	}
-	if got := <-ask(t, c, "now"); got != "now" {
+	if got := <-startCall(t, c, "now"); got != "now" {
 		t.Errorf("what needs no waiting: %q", got)
 	}
 	close(h.tokens)
@@ -151,10 +151,10 @@ func TestDeferredOverload(t *testing.T) {
 func TestShutdownSettles(t *testing.T) {
 	h := newDeferring()
 	s, wait := start(t, "127.0.0.1:0", h, Options{Identity: identity(t)})
-	c := dial(t, s, Options{Lanes: 2})
+	c := dial(t, s, Options{Streams: 2})
 	var waiting []chan string
 	for range 4 {
-		waiting = append(waiting, ask(t, c, "d"))
+		waiting = append(waiting, startCall(t, c, "d"))
 	}
 	waitUntil(t, func() bool { return h.did.Load() == 4 })
 	down := make(chan error)
@@ -199,7 +199,7 @@ func TestDeferredBeforeGarbage(t *testing.T) {
 func TestDeferredUnderLoad(t *testing.T) {
 	h := newDeferring()
 	s := serve(t, h, Options{})
-	c := dial(t, s, Options{Lanes: 2})
+	c := dial(t, s, Options{Streams: 2})
 	stop := make(chan struct{})
 	var settled, failed atomic.Int64
 	var settling sync.WaitGroup

@@ -18,7 +18,7 @@ type Starter interface {
 	//
 	// Shutdown waits for all these responses, even after it has disconnected the clients. To shut
 	// down before the clients' deadlines, the handler must respond early.
-	Start(reqs [][]byte, deadlines []time.Time, answers []func(resp []byte))
+	Start(reqs [][]byte, deadlines []time.Time, responses []func(resp []byte))
 }
 
 // maxStartBatch is the maximum number of requests in one call of Starter.Start.

@@ -31,7 +31,7 @@ type starts struct {
 type startedCall struct {
 	req      []byte
 	deadline time.Time
-	answer   func([]byte)
+	respond  func([]byte)
 }
 
 func (h *starts) TryCall(_, _ []byte) ([]byte, bool) { return nil, false }
@@ -45,14 +45,14 @@ func (h *starts) Call(_ context.Context, req, dst []byte) ([]byte, error) {
 	return append(append(dst, "called "...), req...), nil
 }
 
-func (h *starts) Start(reqs [][]byte, deadlines []time.Time, answers []func([]byte)) {
+func (h *starts) Start(reqs [][]byte, deadlines []time.Time, responders []func([]byte)) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	h.largest = max(h.largest, len(reqs))
 	h.total += len(reqs)
 	for i := range reqs {
 		h.begun = append(h.begun,
-			startedCall{bytes.Clone(reqs[i]), deadlines[i], answers[i]})
+			startedCall{bytes.Clone(reqs[i]), deadlines[i], responders[i]})
 	}
 }
 
@@ -63,7 +63,7 @@ func serveStarts(t *testing.T, h *starts, o Options) *Server {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		for _, call := range h.begun {
-			call.answer(nil)
+			call.respond(nil)
 		}
 	})
 	return s
@@ -73,8 +73,8 @@ func serveStarts(t *testing.T, h *starts, o Options) *Server {
 // responses.
 func (h *starts) small(t *testing.T, c *Client) {
 	for range 30 {
-		done := ask(t, c, "s")
-		h.wait(t, 1)[0].answer(nil)
+		done := startCall(t, c, "s")
+		h.wait(t, 1)[0].respond(nil)
 		<-done
 	}
 }
@@ -103,11 +103,11 @@ func TestStartedCalls(t *testing.T) {
 	h.small(t, c)
 	const calls = 50
 	began := time.Now()
-	var asked []chan string
+	var requested []chan string
 	for i := range calls {
-		asked = append(asked, ask(t, c, fmt.Sprint("s", i)))
+		requested = append(requested, startCall(t, c, fmt.Sprint("s", i)))
 	}
-	if got := <-ask(t, c, "other"); got != "called other" {
+	if got := <-startCall(t, c, "other"); got != "called other" {
 		t.Errorf("what is not for Start: %q", got)
 	}
 	all := h.wait(t, calls)
@@ -119,11 +119,11 @@ func TestStartedCalls(t *testing.T) {
 		}
 		go func() {
 			resp := append([]byte("started "), call.req...)
-			call.answer(resp)
+			call.respond(resp)
 			clear(resp) // it was copied
 		}()
 	}
-	for i, done := range asked {
+	for i, done := range requested {
 		if got, want := <-done, fmt.Sprint("started s", i); got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
@@ -135,8 +135,8 @@ func TestStartedCalls(t *testing.T) {
 		_, err := c.Call(t.Context(), []byte("s"), nil)
 		tooLarge <- err
 	}()
-	h.wait(t, 1)[0].answer(make([]byte, testMaxFrame))
-	if err := <-tooLarge; !errors.Is(err, ErrAnswerTooLarge) || !errors.Is(err, ErrInDoubt) {
+	h.wait(t, 1)[0].respond(make([]byte, testMaxFrame))
+	if err := <-tooLarge; !errors.Is(err, ErrResponseTooLarge) || !errors.Is(err, ErrInDoubt) {
 		t.Errorf("an answer that does not fit: %v", err)
 	}
 }
@@ -146,9 +146,9 @@ type startEcho struct{ echo }
 
 func (startEcho) Starts([]byte) bool { return true }
 
-func (startEcho) Start(reqs [][]byte, _ []time.Time, answers []func([]byte)) {
-	for i, answer := range answers {
-		answer(reqs[i])
+func (startEcho) Start(reqs [][]byte, _ []time.Time, responders []func([]byte)) {
+	for i, response := range responders {
+		response(reqs[i])
 	}
 }
 
@@ -168,7 +168,7 @@ func TestStartedCallsAreBatched(t *testing.T) {
 		if _, err := stream.Write(request(nil)); err != nil {
 			t.Fatal(err)
 		}
-		h.wait(t, 1)[0].answer(nil)
+		h.wait(t, 1)[0].respond(nil)
 	}
 	var packet []byte
 	for range calls {
@@ -178,7 +178,7 @@ func TestStartedCallsAreBatched(t *testing.T) {
 		t.Fatal(err)
 	}
 	for _, call := range h.wait(t, calls) {
-		call.answer(nil)
+		call.respond(nil)
 	}
 	if h.largest < 2 || h.largest > maxStartBatch {
 		t.Errorf("the largest group of %d calls has %d", calls, h.largest)
@@ -223,7 +223,7 @@ func TestStartedCallDoesNotWaitForLongBatch(t *testing.T) {
 	if _, err := stream.Write(packet); err != nil {
 		t.Fatal(err)
 	}
-	h.wait(t, 1)[0].answer(nil)
+	h.wait(t, 1)[0].respond(nil)
 	if took := time.Since(began); took > 4*time.Second {
 		t.Errorf("the call began after %v, behind all others", took)
 	}
@@ -245,7 +245,7 @@ func TestStartedCallBeforeBadFrame(t *testing.T) {
 	if got := closedWith(t, qc); got != ReasonUnknownKind {
 		t.Errorf("closed for %v", got)
 	}
-	h.wait(t, 1)[0].answer(nil)
+	h.wait(t, 1)[0].respond(nil)
 	waitFor(t, s, func(m Metrics) bool { return m.InFlight == 0 && m.Connections == 0 })
 }
 
@@ -258,14 +258,14 @@ func TestShutdownWaitsForStartedCalls(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	lost := ask(t, gone, "s")
+	lost := startCall(t, gone, "s")
 	late := h.wait(t, 1)[0]
 	if err := gone.Close(); err != nil {
 		t.Fatal(err)
 	}
 	<-lost
 	c := dial(t, s, Options{})
-	kept := ask(t, c, "s")
+	kept := startCall(t, c, "s")
 	call := h.wait(t, 1)[0]
 	waitFor(t, s, func(m Metrics) bool { return m.Connections == 1 })
 	over := make(chan error, 1)
@@ -275,8 +275,8 @@ func TestShutdownWaitsForStartedCalls(t *testing.T) {
 		t.Fatalf("Shutdown returned %v while calls were under way", err)
 	case <-time.After(50 * time.Millisecond):
 	}
-	late.answer([]byte("to nobody"))
-	call.answer([]byte("in time"))
+	late.respond([]byte("to nobody"))
+	call.respond([]byte("in time"))
 	if got := <-kept; got != "in time" {
 		t.Errorf("the caller got %q", got)
 	}
@@ -289,8 +289,8 @@ func TestShutdownWaitsForStartedCalls(t *testing.T) {
 // the limit, and arrive when the client reads.
 func TestStartedCallsOfSlowReader(t *testing.T) {
 	testform.Slow(t)
-	const calls, answerBytes = 400, 64 << 10
-	h := &starts{bytes: answerBytes}
+	const calls, responseBytes = 400, 64 << 10
+	h := &starts{bytes: responseBytes}
 	s := serveStarts(t, h, Options{MaxInFlightBytes: 8 << 20})
 	conf := &tls.Config{InsecureSkipVerify: true, NextProtos: []string{Protocol}}
 	qc, err := quic.DialAddr(t.Context(), s.Addr().String(), conf, &quic.Config{
@@ -312,7 +312,7 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 			h.begun = nil
 			h.mu.Unlock()
 			for _, call := range begun {
-				call.answer(make([]byte, h.bytes))
+				call.respond(make([]byte, h.bytes))
 				h.given.Add(1)
 			}
 			select {
@@ -335,9 +335,9 @@ func TestStartedCallsOfSlowReader(t *testing.T) {
 	time.Sleep(50 * time.Millisecond) // lets the server exceed the limit, if it does not enforce it
 	given := h.given.Load()
 	// Allow for the buffers of the stream and of QUIC, and for the initial size estimate.
-	const most = 2 * (8 << 20) / responseShare / answerBytes
-	if given > most {
-		t.Errorf("%d answers given while none was read, want up to %d", given, most)
+	const maximum = 2 * (8 << 20) / responseShare / responseBytes
+	if given > maximum {
+		t.Errorf("%d answers given while none was read, want up to %d", given, maximum)
 	}
 	r := newFrameReader(stream, clientSide, 1<<20)
 	seen := 0

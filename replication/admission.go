@@ -124,9 +124,9 @@ func admit(own peerClaim, onRecordedDisk bool, m ring.Member, c caller) string {
 	return ""
 }
 
-// ownClaim returns what this node states about itself. The version of a topology is its Turn.
+// ownClaim returns what this node states about itself.
 func ownClaim(e *env.Env) peerClaim {
 	restored := e.IsRestored()
 	return peerClaim{cluster: e.Config.Cluster, disk: e.Config.Disk, generation: e.Generation(),
-		version: e.Known.Turn, fresh: e.StartedEmpty && !restored, restored: restored}
+		version: e.Known.Version, fresh: e.StartedEmpty && !restored, restored: restored}
 }

@@ -19,9 +19,9 @@ import (
 //     clients until they have rejoined it, or until all of them have completed the bootstrap. The
 //     latter is how an operator rebuilds a cluster on purpose.
 
-// WatchesStrangers reports whether this node may have begun a second cluster: it is the only member
-// that its cluster has ever had, or has not completed the bootstrap.
-func (c *Cluster) WatchesStrangers() bool {
+// WatchesNonMembers reports whether this node may have begun a second cluster: it is the only
+// member that its cluster has ever had, or has not completed the bootstrap.
+func (c *Cluster) WatchesNonMembers() bool {
 	return c.hasAlwaysBeenOnlyMember() || c.isBootstrapping()
 }
 
@@ -33,7 +33,7 @@ func (c *Cluster) hasAlwaysBeenOnlyMember() bool {
 // isBootstrapping reports whether this node was started with a list of several members, and still
 // has version 1 of the topology, which it has built from that list. A turn is such a version.
 func (c *Cluster) isBootstrapping() bool {
-	return c.core.Env.PublishedTurn() == 1 && len(c.placement().Members) > 1
+	return c.core.Env.PublishedVersion() == 1 && len(c.placement().Members) > 1
 }
 
 // secondClusterError refuses clients of a node that another cluster counts as its member.

@@ -84,9 +84,9 @@ func (c *Cluster) updateRejection() {
 	}
 }
 
-// PeerTwins is called repeatedly while two nodes use the same ID, with their addresses. If the ID
-// is this node's own, the other node's address is unknown.
-func (c *Cluster) PeerTwins(name string, addrs []string) {
+// PeerDuplicated is called repeatedly while two nodes use the same ID, with their addresses. If the
+// ID is this node's own, the other node's address is unknown.
+func (c *Cluster) PeerDuplicated(name string, addrs []string) {
 	id := ring.NodeID(name)
 	if id == c.options.Self {
 		self, _ := c.placement().Member(id)

@@ -57,7 +57,7 @@ func (c *Cluster) awaitEviction(ctx context.Context, reqs ...[]byte) (hasWaited 
 // and give up at once. The error is therefore reported as an overload, after which a client
 // retries.
 func afterDelay(response []byte) []byte {
-	_, err := wire.DecodeAnswer(response)
+	_, err := wire.DecodeResponse(response)
 	if _, isUnavailable := errors.AsType[*wire.UnavailableError](err); !isUnavailable {
 		return response
 	}

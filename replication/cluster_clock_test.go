@@ -32,15 +32,15 @@ func TestReadAtOneUsesTheTimeOfTheMajority(t *testing.T) {
 			off := l.nodes[0]
 			write := wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v"), TTL: 2000, Level: ring.All}
 			response, _ := off.Call(t.Context(), write.AppendTo(nil), nil)
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				t.Fatal(err)
 			}
 			read := wire.Op{Kind: wire.KindRead, Key: write.Key, Level: ring.One}
 			for _, want := range []int{1, 0} {
 				time.Sleep(1500 * time.Millisecond)
 				response, isInline := off.TryCall(read.AppendTo(nil), nil)
-				body, _ := wire.DecodeAnswer(response)
-				if a, err := wire.DecodeOpAnswer(body, true); !isInline || err != nil || len(a.Values) != want {
+				body, _ := wire.DecodeResponse(response)
+				if a, err := wire.DecodeOpResponse(body, true); !isInline || err != nil || len(a.Values) != want {
 					t.Errorf("peers %v ahead: %q, %v; want %d values", shift, a.Values, err, want)
 				}
 			}

@@ -22,7 +22,7 @@ func TestOverloadedLeaderCompletesAcceptedCommands(t *testing.T) {
 		key := []byte("atomic/k")
 		write := func(ctx context.Context, c *Cluster) error {
 			response, _ := c.Call(ctx, (&wire.Op{Kind: wire.KindWrite, Key: key}).Encode(), nil)
-			_, err := wire.DecodeAnswer(response)
+			_, err := wire.DecodeResponse(response)
 			return err
 		}
 		for _, c := range l.nodes {
@@ -31,7 +31,7 @@ func TestOverloadedLeaderCompletesAcceptedCommands(t *testing.T) {
 					c.core.Env.Admit(env.Origin{})
 				}
 				response, _ := c.Call(t.Context(), (&wire.Op{Kind: wire.KindRing}).Encode(), nil)
-				if _, err := wire.DecodeAnswer(response); err != nil {
+				if _, err := wire.DecodeResponse(response); err != nil {
 					t.Errorf("an administrative request returns %v", err)
 				}
 				if err := write(t.Context(), c); !errors.Is(err, wire.ErrOverloaded) {

@@ -61,7 +61,7 @@ func newSlowReplica(t *testing.T, valueBytes int) *slowReplica {
 		resume: sync.OnceFunc(func() { close(resumed) })}
 	t.Cleanup(r.resume)
 	isSlow.Store(true)
-	r.submit(paxosWork(r.peer, cas.Message{Kind: cas.Promise, Holder: 1 << 40}))
+	r.submit(paxosWork(r.peer, cas.Message{Kind: cas.Promise, Leader: 1 << 40}))
 	r.submitted = nil
 	return r
 }
@@ -177,7 +177,7 @@ func TestRequestsOfANodeToItselfAreReserved(t *testing.T) {
 				calls.Go(func() {
 					ctx := budget.WithLease(t.Context(), new(budget.Lease))
 					response, _ := LocalCaller{c}.Call(ctx, wire.NewTransact(&txn).AppendTo(nil), nil)
-					if _, err := wire.DecodeAnswer(response); err != nil {
+					if _, err := wire.DecodeResponse(response); err != nil {
 						t.Error(err)
 					}
 				})

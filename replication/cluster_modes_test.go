@@ -25,7 +25,7 @@ func TestAddedModeRunsInACluster(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		call := func(c *Cluster, op *wire.Op) ([]byte, error) {
 			response, _ := LocalCaller{c}.Call(t.Context(), op.AppendTo(nil), nil)
-			return wire.DecodeAnswer(response)
+			return wire.DecodeResponse(response)
 		}
 		key := []byte("solo/{t}k")
 		if _, err := call(l.nodes[0], &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("value")}); err != nil {

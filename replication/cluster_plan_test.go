@@ -15,7 +15,7 @@ func TestMembersAndPlans(t *testing.T) {
 	l.awaitBootstrap()
 	c := l.client()
 	var m wire.ClusterMembers
-	for end := time.Now().Add(hangTimeout); m.Turn < 4; time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(hangTimeout); m.Version < 4; time.Sleep(20 * time.Millisecond) {
 		var err error
 		if m, err = c.Members(t.Context(), nil, false); err != nil {
 			t.Fatal(err)
@@ -40,7 +40,7 @@ func TestMembersAndPlans(t *testing.T) {
 	if err != nil || planned.Plan == nil || planned.Plan.Copies != 3*ring.Partitions/4 {
 		t.Errorf("a fourth node: %+v, %v", planned.Plan, err)
 	}
-	if again, err := c.Members(t.Context(), nil, false); err != nil || again.Turn != m.Turn {
+	if again, err := c.Members(t.Context(), nil, false); err != nil || again.Version != m.Version {
 		t.Errorf("a plan has changed something: %+v, %v", again, err)
 	}
 	_, err = c.Members(t.Context(), &ring.Change{Do: ring.Drain, Node: "n9"}, false)

@@ -48,12 +48,12 @@ func (c *Cluster) TryCall(req, dst []byte) ([]byte, bool) {
 	o, _, done, err := c.replica.TryReadInto(buf[:0], part, op.Key)
 	// Stamp is the partition epoch. If it has changed during the read, the node may no longer own
 	// the partition.
-	if !done || err != nil || c.placement().Stamp(part) != place.Stamp(part) {
+	if !done || err != nil || c.placement().EpochOf(part) != place.EpochOf(part) {
 		return dst, false // Call may read from disk, or use another replica
 	}
 
 	c.node.ops[wire.KindRead].Record(time.Since(start), true)
-	resp := wire.AppendReadAnswer(dst, &op, &o, c.expiryTime(start), c.id,
+	resp := wire.AppendReadResponse(dst, &op, &o, c.expiryTime(start), c.id,
 		[]ring.NodeID{c.options.Self})
 	c.node.watch.Note(op.Key, len(resp)-len(dst))
 	return resp, true
@@ -199,7 +199,7 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 	}
 
 	answer, _ := c.Call(ctx, op.AppendTo(nil), nil)
-	body, err := wire.DecodeAnswer(answer)
+	body, err := wire.DecodeResponse(answer)
 	if err != nil {
 		return append(dst, answer...)
 	}
@@ -207,7 +207,7 @@ func (c *Cluster) serveBasic(ctx context.Context, req, dst []byte) []byte {
 		return append(dst, byte(wire.StatusOK))
 	}
 
-	a, err := wire.DecodeOpAnswer(body, true) // true: the response is that to a read
+	a, err := wire.DecodeOpResponse(body, true) // true: the response is that to a read
 	if err != nil {
 		return wire.AppendError(dst, err, false)
 	}

@@ -315,11 +315,11 @@ func TestClientOfAnotherEpochIsServed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	body, err := wire.DecodeAnswer(response)
+	body, err := wire.DecodeResponse(response)
 	if err != nil {
 		t.Fatalf("with another placement: %v", err)
 	}
-	if a, err := wire.DecodeOpAnswer(body, true); err != nil || len(a.Values) != 1 {
+	if a, err := wire.DecodeOpResponse(body, true); err != nil || len(a.Values) != 1 {
 		t.Errorf("with another placement: %v, %v", a, err)
 	}
 }
@@ -338,7 +338,7 @@ func TestStoppedNodeRespondsImmediately(t *testing.T) {
 	}
 	op := wire.Op{Kind: wire.KindRead, Key: []byte("k")}
 	response, _ := l.nodes[0].Call(context.Background(), op.AppendTo(nil), nil)
-	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrDraining) {
+	if _, err := wire.DecodeResponse(response); !errors.Is(err, wire.ErrDraining) {
 		t.Errorf("a stopped node: %v", err)
 	}
 }
@@ -370,7 +370,7 @@ func TestStoppedNodeReportsInFlightWritesInDoubt(t *testing.T) {
 	}
 	l.stop()
 	for i, response := range responses {
-		if _, err := wire.DecodeAnswer(<-response); !errors.Is(err, want[i]) {
+		if _, err := wire.DecodeResponse(<-response); !errors.Is(err, want[i]) {
 			t.Errorf("request %d: %v, not %v", i, err, want[i])
 		}
 	}
@@ -390,7 +390,7 @@ func TestLateOrExcessRequestsAreNotStarted(t *testing.T) {
 	c.Start([][]byte{req, req}, []time.Time{time.Now().Add(-time.Second), time.Now()},
 		[]func([]byte){response, response})
 	for range 2 {
-		if _, err := wire.DecodeAnswer(<-responses); !errors.Is(err, context.DeadlineExceeded) ||
+		if _, err := wire.DecodeResponse(<-responses); !errors.Is(err, context.DeadlineExceeded) ||
 			errors.Is(err, wire.ErrInDoubt) {
 			t.Errorf("a request that came too late: %v", err)
 		}

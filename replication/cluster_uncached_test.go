@@ -93,7 +93,7 @@ func TestUncachedRequestsOfAMemberOverlap(t *testing.T) {
 	}
 	put := func(prefix string) {
 		for _, resp := range run(prefix, wire.Op{Kind: wire.KindWrite, Value: coldValue}) {
-			if _, err := wire.DecodeAnswer(resp); err != nil {
+			if _, err := wire.DecodeResponse(resp); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -117,7 +117,7 @@ func TestUncachedRequestsOfAMemberOverlap(t *testing.T) {
 	disks[0].failure = errors.New("unreadable sector")
 	disks[0].mu.Unlock()
 	for i, resp := range run("unreadable", wire.Op{Kind: wire.KindRead}) {
-		if _, err := wire.DecodeAnswer(resp); err == nil && !bytes.Contains(resp, coldValue) {
+		if _, err := wire.DecodeResponse(resp); err == nil && !bytes.Contains(resp, coldValue) {
 			t.Errorf("the failed read of key %d returned %q", i, resp)
 		}
 	}

@@ -56,7 +56,7 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		move := place.Move(part)
 		// Stamp is the epoch in which the owners of the partition last changed. If it is later than
 		// the client's epoch, the client does not know the current replicas.
-		if !place.Owns(c.options.Self, part) || place.Stamp(part) > epoch {
+		if !place.Owns(c.options.Self, part) || place.EpochOf(part) > epoch {
 			return digest, false
 		}
 		isMoving := move != nil && move.Moving()
@@ -69,7 +69,8 @@ func (c *Cluster) digestOf(ctx context.Context, epoch uint64, keys [][]byte,
 		if !done {
 			o, err = c.readForDigest(ctx, part, key)
 		}
-		if err != nil || len(o.Siblings) != 1 || c.placement().Stamp(part) != place.Stamp(part) {
+		if err != nil || len(o.Siblings) != 1 ||
+			c.placement().EpochOf(part) != place.EpochOf(part) {
 			return digest, false
 		}
 		if s := &o.Siblings[0]; s.Tombstone || (s.Expires != 0 && len(o.ValuesAt(now)) == 0) {

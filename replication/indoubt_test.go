@@ -71,11 +71,11 @@ func TestExpiredAtNodeIsDeadlineExceeded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := wire.DecodeAnswer(response); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := wire.DecodeResponse(response); !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("%v, want one that is context.DeadlineExceeded", err)
 	}
 	response = wire.AppendError(nil, context.DeadlineExceeded, true)
-	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrInDoubt) {
+	if _, err := wire.DecodeResponse(response); !errors.Is(err, wire.ErrInDoubt) {
 		t.Errorf("a write: %v, want it in doubt", err)
 	}
 }

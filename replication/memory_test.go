@@ -111,7 +111,7 @@ func TestReadsOfLargeValuesStayWithinTheBudget(t *testing.T) {
 		for i := range 2 * len(requests) { // identical reads share a result
 			wg.Go(func() {
 				resp, _ := n.caller.Call(ctx, requests[i/2], nil)
-				_, err := wire.DecodeAnswer(resp)
+				_, err := wire.DecodeResponse(resp)
 				_, isLate := errors.AsType[*wire.UnavailableError](err)
 				if err != nil && !errors.Is(err, wire.ErrOverloaded) && !isLate {
 					t.Error(err)

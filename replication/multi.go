@@ -38,7 +38,7 @@ func (n *Node) serveMulti(ctx context.Context, msg, dst []byte, read, write exec
 	} else {
 		readInWaves(standalone.WithReadLimit(ctx, wire.MaxMultiBytes), reqs, resps, read)
 	}
-	return wire.AppendMultiAnswer(dst, kind, resps)
+	return wire.AppendMultiResponse(dst, kind, resps)
 }
 
 // responseRoom counts the bytes that remain in the response to a multi-key read. The count becomes

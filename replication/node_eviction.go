@@ -121,7 +121,7 @@ func (s evictionStore) Transact(ctx context.Context, txn *wire.Txn) error {
 	if c := s.node.member; c != nil {
 		request := wire.NewTransact(txn).AppendTo(nil)
 		response, _ := LocalCaller{c}.Call(ctx, request, nil) // the response encodes any error
-		_, err := wire.DecodeAnswer(response)
+		_, err := wire.DecodeResponse(response)
 		return err
 	}
 	_, err := s.node.store.Transact(ctx, txn)

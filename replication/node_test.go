@@ -154,7 +154,7 @@ func TestErrorsComeThroughTyped(t *testing.T) {
 	// What the client would not send, the node refuses by itself.
 	r := wire.Request{Kind: wire.KindPut, Key: long}
 	out, _ := d.Call(ctx, r.AppendTo(nil), nil)
-	_, err := wire.DecodeAnswer(out)
+	_, err := wire.DecodeResponse(out)
 	if e, ok := errors.AsType[*lsm.KeySizeError](err); !ok || e.Bytes != len(long) {
 		t.Errorf("the node answers a long key with % x", out)
 	}

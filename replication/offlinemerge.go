@@ -53,8 +53,8 @@ func OpenStoredAt(now time.Time, dbs ...*lsm.DB) (*Stored, error) {
 		if err != nil {
 			return nil, fmt.Errorf("read the topology: %w", err)
 		}
-		if topology != nil && (s.place == nil || topology.Turn > turn) {
-			turn = topology.Turn
+		if topology != nil && (s.place == nil || topology.Version > turn) {
+			turn = topology.Version
 			s.rules = topology.Rules()
 			s.place = member.Place
 		}

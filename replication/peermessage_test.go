@@ -38,7 +38,7 @@ func TestHugeElementCountsAreRejectedBeforeAllocation(t *testing.T) {
 	for name, decode := range map[string]func() bool{
 		"siblings": func() bool { _, err := version.DecodeObject(object); return err == nil },
 		"entries":  func() bool { _, err := env.DecodeMessage(entries); return err == nil },
-		"values":   func() bool { _, err := wire.DecodeOpAnswer(values, true); return err == nil },
+		"values":   func() bool { _, err := wire.DecodeOpResponse(values, true); return err == nil },
 		"pairs":    func() bool { _, _, err := wire.MeasureClusterPage(pair, nil, false); return err == nil },
 	} {
 		var before, after runtime.MemStats

@@ -20,7 +20,7 @@ func TestTopologyDoesNotOvertakeEarlierMessagesOfItsBatch(t *testing.T) {
 	})
 	key := []byte("k")
 	read := env.Message{Kind: env.MsgRead, Cluster: c.core.Env.Mark, Key: key,
-		Epoch: c.placement().Stamp(ring.PartitionOf(key))}
+		Epoch: c.placement().EpochOf(ring.PartitionOf(key))}
 	topology := env.Message{Kind: env.MsgTopology} // truncated below, so that it is counted
 	c.HandlePeer("n2", [][]byte{read.AppendTo(nil), topology.AppendTo(nil)[:1], read.AppendTo(nil)})
 	if !slices.Equal(topologiesAtAck, []uint64{0, 1}) {
@@ -49,7 +49,7 @@ func TestDividedBatchSendsTopologyImmediately(t *testing.T) {
 // Two shards receive each response to a Promise.
 func TestPromiseIsCountedOnce(t *testing.T) {
 	c := idleMember(t, func(env.Kind) {})
-	stamp, body := c.placement().Stamp(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
+	stamp, body := c.placement().EpochOf(0), (&cas.Message{Kind: cas.Promised}).AppendTo(nil)
 	receive := func(from string, epoch uint64, body []byte) {
 		m := env.Message{Kind: env.MsgPaxos, Cluster: c.core.Env.Mark, Epoch: epoch, Body: body}
 		c.HandlePeer(from, [][]byte{m.AppendTo(nil)})
@@ -59,9 +59,9 @@ func TestPromiseIsCountedOnce(t *testing.T) {
 	receive("n2", stamp, body[:1])
 	receive("n9", stamp, body)
 	n := c.Counts()
-	if n.WrongEpoch != 1 || n.Malformed != 1 || n.Strangers != 1 {
+	if n.WrongEpoch != 1 || n.Malformed != 1 || n.FromNonMembers != 1 {
 		t.Errorf("%d with a wrong epoch, %d malformed, %d from non-members; want 1 of each",
-			n.WrongEpoch, n.Malformed, n.Strangers)
+			n.WrongEpoch, n.Malformed, n.FromNonMembers)
 	}
 }
 
@@ -81,7 +81,7 @@ func TestCacheAndCheckpointMessagesOfOutsidersAreRejected(t *testing.T) {
 	}
 	receive("n9", c.core.Env.Mark)
 	receive("n2", c.core.Env.Mark+1)
-	if n := c.Counts().Strangers; n != 2 || c.isAnyCacheFull() || c.node.malformed.Load() != 0 {
+	if n := c.Counts().FromNonMembers; n != 2 || c.isAnyCacheFull() || c.node.malformed.Load() != 0 {
 		t.Errorf("%d messages from non-members are counted, or a message was handled", n)
 	}
 	receive("n3", c.core.Env.Mark)

@@ -25,7 +25,7 @@ func (c *Cluster) Configure(ctx context.Context, changes ring.Settings) error {
 	op := wire.Op{Kind: wire.KindMembers, Change: change}
 	answer, err := c.Call(ctx, op.AppendTo(nil), nil)
 	if err == nil {
-		_, err = wire.DecodeAnswer(answer)
+		_, err = wire.DecodeResponse(answer)
 	}
 	return err
 }

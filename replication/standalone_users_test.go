@@ -20,7 +20,7 @@ func TestStandaloneNodeAuthorizesChangesWhenTheyCommit(t *testing.T) {
 	protect(t, usersOf(node))
 	call := func(req []byte) error {
 		resp, _ := node.Call(t.Context(), req, nil)
-		_, err := wire.DecodeAnswer(resp)
+		_, err := wire.DecodeResponse(resp)
 		return err
 	}
 	add := fixture.AddAdmin("second")
@@ -28,7 +28,7 @@ func TestStandaloneNodeAuthorizesChangesWhenTheyCommit(t *testing.T) {
 		add.Caller = caller
 		return (&wire.UsersRequest{Change: &add}).AppendTo(nil)
 	}}
-	for _, change := range []ring.Change{{Do: ring.Bucket, Bucket: "b", Rule: "lww"}, {Do: ring.Grow, Node: "n1"},
+	for _, change := range []ring.Change{{Do: ring.Bucket, Bucket: "b", Rule: "lww"}, {Do: ring.Convert, Node: "n1"},
 		{Do: ring.Abort}} {
 		requests = append(requests, func(caller *access.Caller) []byte {
 			change.Caller = caller

@@ -28,7 +28,7 @@ func modelRate(keys, lines int, probes uint32) float64 {
 func TestFilterRate(t *testing.T) {
 	testform.Slow(t)
 	testform.SkipRace(t, "one goroutine")
-	const keys, strangers = 100_000, 400_000
+	const keys, absentKeys = 100_000, 400_000
 	for _, bits := range []int{4, 8, 10, 16} {
 		hashes := make([]uint64, keys)
 		for i := range hashes {
@@ -42,15 +42,15 @@ func TestFilterRate(t *testing.T) {
 			}
 		}
 		hits := 0
-		for i := range strangers {
+		for i := range absentKeys {
 			if f.mayContain(Hash(fmt.Appendf(nil, "stranger-%d", i))) {
 				hits++
 			}
 		}
-		rate, model := float64(hits)/strangers, modelRate(keys, lines, probes)
+		rate, model := float64(hits)/absentKeys, modelRate(keys, lines, probes)
 		t.Logf("%d bits per key, %d probes: %.3f %%, model %.3f %%",
 			bits, probes, 100*rate, 100*model)
-		slack := 0.15*model + 4*math.Sqrt(model/strangers)
+		slack := 0.15*model + 4*math.Sqrt(model/absentKeys)
 		if math.Abs(rate-model) > slack {
 			t.Errorf("%d bits per key: rate %.4f, model %.4f", bits, rate, model)
 		}

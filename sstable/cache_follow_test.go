@@ -32,14 +32,14 @@ func TestCacheAdaptsWithManyReaders(t *testing.T) {
 	c := NewCache(16 << 20)
 	c.yielder.always = true // a yield is long on a busy machine too
 	rd := open(t, build(t, WriterOptions{}, es), c)
-	var asked atomic.Int32
-	asked.Store(blocks) // twice what fits
+	var requested atomic.Int32
+	requested.Store(blocks) // twice what fits
 	var wg sync.WaitGroup
 	for g := range readers {
 		wg.Go(func() {
 			r := rand.New(rand.NewPCG(1, uint64(g)))
 			var dst []byte
-			for n := asked.Load(); n > 0; n = asked.Load() {
+			for n := requested.Load(); n > 0; n = requested.Load() {
 				user := es[r.Int32N(n)].key.User
 				cell := c.Readers().Enter()
 				dst, _, _, _, _ = rd.Get(dst[:0], user, Hash(user), SeqMax)
@@ -53,13 +53,13 @@ func TestCacheAdaptsWithManyReaders(t *testing.T) {
 		}
 	}
 	moment()
-	asked.Store(blocks / 4) // half of what fits
+	requested.Store(blocks / 4) // half of what fits
 	moment()
 	moment()
 	before := c.Metrics()
 	moment()
 	m := c.Metrics()
-	asked.Store(0)
+	requested.Store(0)
 	wg.Wait()
 	hits, misses := m.Hits-before.Hits, m.Misses-before.Misses
 	if before.Evictions == 0 || misses > (hits+misses)/4 { // half of it, without yields

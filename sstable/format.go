@@ -14,11 +14,11 @@ import (
 
 // Limits of the format. A Writer rejects larger data, and a Reader never allocates more.
 const (
-	MaxKeyBytes        = kv.MaxKeyBytes + kv.KeyRoom                   // a user key
-	MaxEntryBytes      = kv.MaxValueBytes + kv.ValueRoom + MaxKeyBytes // user key and value
-	MaxBlockBytes      = 16 << 20                                      // uncompressed
-	maxTargetBytes     = 1 << 20                                       // see WriterOptions
-	maxPropertiesBytes = 4 * MaxKeyBytes                               // two keys and some numbers
+	MaxKeyBytes        = kv.MaxKeyBytes + kv.KeyExtra                   // a user key
+	MaxEntryBytes      = kv.MaxValueBytes + kv.ValueExtra + MaxKeyBytes // user key and value
+	MaxBlockBytes      = 16 << 20                                       // uncompressed
+	maxTargetBytes     = 1 << 20                                        // see WriterOptions
+	maxPropertiesBytes = 4 * MaxKeyBytes                                // two keys and some numbers
 )
 
 // On disk. Do not change without raising formatVersion.

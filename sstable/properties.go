@@ -36,8 +36,8 @@ const (
 	// propCompress is optional and empty. It marks a table written with compression enabled, which
 	// is the opposite of Meta.Raw.
 	propCompress = propEnd
-	// propReclaimable, optional, is Meta.Buried if that is not 0: the estimated bytes that merging
-	// this table with older ones would reclaim. See Writer.AddReclaimable.
+	// propReclaimable, optional, is Meta.Reclaimable if that is not 0: the estimated bytes that
+	// merging this table with older ones would reclaim. See Writer.AddReclaimable.
 	propReclaimable = propEnd + 1
 	// propCleared, optional, is Meta.Cleared if that is not 0; see Writer.Clear.
 	propCleared = propEnd + 2
@@ -112,7 +112,7 @@ func appendProperties(b []byte, p *Properties) []byte {
 		b = append(binary.AppendUvarint(b, propCompress<<1), 0)
 	}
 
-	b = appendNonzero(b, propReclaimable<<1, p.Buried)
+	b = appendNonzero(b, propReclaimable<<1, p.Reclaimable)
 	b = appendNonzero(b, propCleared<<1, uint64(p.Cleared))
 	if p.Zstd {
 		b = append(binary.AppendUvarint(b, propZstd<<1|1), 0)
@@ -212,7 +212,7 @@ func (p *Properties) setExtension(i uint64, value []byte) bool {
 	case propCompress:
 		p.Raw = false
 	case propReclaimable:
-		p.Buried = v
+		p.Reclaimable = v
 	case propCleared:
 		p.Cleared = Seq(v)
 	case propExpiring:

@@ -22,8 +22,8 @@ func TestShadowedBytesProperty(t *testing.T) {
 		}
 		m := &mem{data: buf.Bytes(), meta: meta}
 		m.Reset(m.data)
-		if got := open(t, m, nil).Properties().Buried; got != reclaimable || meta.Buried != reclaimable {
-			t.Errorf("%d and %d, want %d", got, meta.Buried, reclaimable)
+		if got := open(t, m, nil).Properties().Reclaimable; got != reclaimable || meta.Reclaimable != reclaimable {
+			t.Errorf("%d and %d, want %d", got, meta.Reclaimable, reclaimable)
 		}
 		if reclaimable == 0 {
 			size = len(m.data)

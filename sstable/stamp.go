@@ -78,7 +78,7 @@ func ReadExternal(f io.ReaderAt, size int64) (*External, error) {
 	m := r.props.Meta
 	// An external table has no sequence numbers, older versions, applied range tombstones
 	// (Cleared), expiring entries or separated values. Only a database writes those.
-	hasHistory := m.MaxSeq != 0 || m.Shadowed+m.Buried != 0 || m.Cleared != 0
+	hasHistory := m.MaxSeq != 0 || m.Shadowed+m.Reclaimable != 0 || m.Cleared != 0
 	hasEngineEntries := m.Expiry.First != 0 || m.ReferencedBytes != 0 || m.IsValueFile
 	if hasHistory || hasEngineEntries || len(m.Smallest.User) == 0 {
 		err = ErrNotExternal

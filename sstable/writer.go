@@ -266,9 +266,9 @@ func (w *Writer) splitBeforeRun() error {
 
 // AddReclaimable adds to the estimate of the space that a compaction would reclaim by merging this
 // table with older ones. For example, if an entry of 100 bytes overwrites one of 1,000 bytes in an
-// older table, 900 bytes are reclaimable. The total is stored in the table as Meta.Buried, and
+// older table, 900 bytes are reclaimable. The total is stored in the table as Meta.Reclaimable, and
 // guides the choice of compactions.
-func (w *Writer) AddReclaimable(bytes uint64) { w.props.Buried += bytes }
+func (w *Writer) AddReclaimable(bytes uint64) { w.props.Reclaimable += bytes }
 
 // Clear records that the table is clear of range-deleted entries: the caller has applied all range
 // tombstones up to seq, and adds no entry that they delete. It only sets the property Meta.Cleared.

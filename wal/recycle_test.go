@@ -24,15 +24,15 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 	r := rand.New(rand.NewPCG(seed, 0))
 	var before []byte
 	start := Pos(0)
-	for life := range 50 {
-		h := Header{Segment: uint64(life + 1), Nonce: r.Uint64(), Prewritten: int64(len(before))}
+	for incarnation := range 50 {
+		h := Header{Segment: uint64(incarnation + 1), Nonce: r.Uint64(), Prewritten: int64(len(before))}
 		f := newFake(t, h, before)
 		w := NewWriter(f, h, start)
 		size, step := r.IntN(2<<10), int64(1)
-		if life%10 == 9 {
+		if incarnation%10 == 9 {
 			size, step = r.IntN(10<<10), 64
 		}
-		recs := writeRecycled(t, r, w, life, size)
+		recs := writeRecycled(t, r, w, incarnation, size)
 		used := w.seg.initialized
 		for cut := int64(HeaderBytes); cut <= used; cut += step {
 			if cut > w.seg.off+frameHeaderBytes {
@@ -47,10 +47,10 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 			got, res, err := replay(start, segmentOf(h.Segment, data))
 			if err != nil || !isPrefix(got, recs) {
 				t.Fatalf("seed %d, use %d, cut at %d: %d records, %+v, %v",
-					seed, life, cut, len(got), res, err)
+					seed, incarnation, cut, len(got), res, err)
 			}
 			if cut >= w.seg.off && len(got) != len(recs) {
-				t.Fatalf("seed %d, use %d: %d of %d records", seed, life, len(got), len(recs))
+				t.Fatalf("seed %d, use %d: %d of %d records", seed, incarnation, len(got), len(recs))
 			}
 		}
 		if r.IntN(2) == 0 {
@@ -61,9 +61,9 @@ func TestRecycledSegmentShowsNoOldRecords(t *testing.T) {
 }
 
 // writeRecycled writes records of about size bytes and returns them.
-func writeRecycled(t *testing.T, r *rand.Rand, w *Writer, life, size int) (recs []string) {
+func writeRecycled(t *testing.T, r *rand.Rand, w *Writer, incarnation, size int) (recs []string) {
 	for left := size; left > 0; {
-		rec := fmt.Sprintf("life %d:%s", life, strings.Repeat("x", r.IntN(1+min(left, 1000))))
+		rec := fmt.Sprintf("life %d:%s", incarnation, strings.Repeat("x", r.IntN(1+min(left, 1000))))
 		left -= len(rec)
 		recs = append(recs, rec)
 		p := w.Append([]byte(rec))

@@ -34,14 +34,14 @@ const (
 )
 
 // start begins recording pauses that are longer than least.
-func (h *hiccups) start(least time.Duration) {
+func (h *hiccups) start(minimum time.Duration) {
 	h.stop()
 	done := make(chan struct{})
 	h.done = done
 	h.slow = nil
 	h.pauses = nil
 	for cpu := range runtime.NumCPU() {
-		h.all.Go(func() { h.run(cpu, least, done) })
+		h.all.Go(func() { h.run(cpu, minimum, done) })
 	}
 }
 
@@ -54,7 +54,7 @@ func (h *hiccups) stop() {
 	}
 }
 
-func (h *hiccups) run(cpu int, least time.Duration, done chan struct{}) {
+func (h *hiccups) run(cpu int, minimum time.Duration, done chan struct{}) {
 	runtime.LockOSThread() // never unlocked, so the pinned thread exits with the goroutine
 	var only unix.CPUSet
 	only.Set(cpu)
@@ -69,7 +69,7 @@ func (h *hiccups) run(cpu int, least time.Duration, done chan struct{}) {
 		}
 		began := time.Now()
 		_ = unix.Nanosleep(&sleep, nil)
-		if late := time.Since(began) - nap; late > least {
+		if late := time.Since(began) - nap; late > minimum {
 			from := seconds(began.Add(nap))
 			h.mu.Lock()
 			h.pauses = append(h.pauses, span{from, from + late.Seconds()})

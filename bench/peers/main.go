@@ -13,8 +13,8 @@ import (
 	"time"
 )
 
-// leastKeys is the smallest number of keys that gives meaningful results.
-const leastKeys = 1000
+// minKeys is the smallest number of keys that gives meaningful results.
+const minKeys = 1000
 
 // plan holds the parsed command line.
 type plan struct {
@@ -143,8 +143,8 @@ func checkFlagsOfDefaults(f *flag.FlagSet) (err error) {
 
 func (p *plan) check() error {
 	switch {
-	case p.Keys < leastKeys:
-		return fmt.Errorf("%d keys are too few: at least %d", p.Keys, leastKeys)
+	case p.Keys < minKeys:
+		return fmt.Errorf("%d keys are too few: at least %d", p.Keys, minKeys)
 	case p.ValueBytes < 20 || p.ValueBytes > 1<<20:
 		return fmt.Errorf("values of %d bytes: 20 to 1048576", p.ValueBytes)
 	case p.rounds < 1:

@@ -284,7 +284,7 @@ func TestCertificatesOverrideKnownNodes(t *testing.T) {
 	if err := netquic.IssueClient(dir, "app"); err != nil {
 		t.Fatal(err)
 	}
-	s := networkSettings{tls: dir, cert: "app", knownNodes: "known", connections: 1, lanes: 1,
+	s := networkSettings{tls: dir, cert: "app", knownNodes: "known", connections: 1, streams: 1,
 		timeout: time.Second}
 	o, err := s.options()
 	if err != nil || o.KnownServers != "" || o.ClientCert == nil {

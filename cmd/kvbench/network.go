@@ -20,16 +20,16 @@ import (
 
 // networkSettings are the flags for connecting to a node or a cluster.
 type networkSettings struct {
-	knownNodes, pin    string
-	tls, cert          string // of a cluster
-	tokenFile          string
-	connections, lanes int
-	timeout            time.Duration
+	knownNodes, pin      string
+	tls, cert            string // of a cluster
+	tokenFile            string
+	connections, streams int
+	timeout              time.Duration
 }
 
 func (s *networkSettings) addTo(f *pflag.FlagSet) {
 	f.IntVar(&s.connections, "connections", 1, "connections per node, used round-robin")
-	f.IntVar(&s.lanes, "lanes", 1, "QUIC streams per connection, used round-robin")
+	f.IntVar(&s.streams, "lanes", 1, "QUIC streams per connection, used round-robin")
 	f.DurationVar(&s.timeout, "timeout", 10*time.Second,
 		"timeout for each request")
 	f.StringVar(&s.knownNodes, "known-nodes", os.Getenv("KVD_KNOWN_NODES"),
@@ -81,7 +81,7 @@ func connectTo(ctx context.Context, addr string, o netquic.Options) (*client.Cli
 
 // options validates the flags and returns the transport options.
 func (s *networkSettings) options() (o netquic.Options, err error) {
-	if s.timeout <= 0 || s.connections < 1 || s.lanes < 1 {
+	if s.timeout <= 0 || s.connections < 1 || s.streams < 1 {
 		return o, usagef("--timeout, --connections and --lanes must be positive")
 	}
 	if s.cert != "" && s.tls == "" {
@@ -105,7 +105,7 @@ func (s *networkSettings) options() (o netquic.Options, err error) {
 	o.Reload.Token = s.tokenFile
 	o.CallTimeout = s.timeout
 	o.Connections = s.connections
-	o.Lanes = s.lanes
+	o.Streams = s.streams
 	return o, err
 }
 

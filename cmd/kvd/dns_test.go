@@ -54,8 +54,8 @@ func startNameServer(t *testing.T) (known *atomic.Bool) {
 					Header: dnsmessage.ResourceHeader{Name: q.Name, Type: q.Type, Class: q.Class},
 					Body:   &dnsmessage.AResource{A: [4]byte{127, 0, 0, 1}}}}
 			}
-			if answer, err := m.Pack(); err == nil {
-				_, _ = socket.WriteToUDP(answer, from) // the resolver retries
+			if response, err := m.Pack(); err == nil {
+				_, _ = socket.WriteToUDP(response, from) // the resolver retries
 			}
 		}
 	}()

@@ -324,11 +324,11 @@ func TestReadsRetryWhileStoreIsUnavailable(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		away := 3
+		failures := 3
 		s.fail = func(op, _ string) error {
 			s.mu.Lock()
 			defer s.mu.Unlock()
-			if away--; away < 0 {
+			if failures--; failures < 0 {
 				return nil
 			}
 			return tier.ErrAway
@@ -344,7 +344,7 @@ func TestReadsRetryWhileStoreIsUnavailable(t *testing.T) {
 }
 
 // Verify reports the keys that a corrupt object affects, and Restore does not produce a database.
-func TestDamagedObject(t *testing.T) {
+func TestCorruptObject(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
 	d.write(500, 200)
@@ -414,7 +414,7 @@ func TestVerifyNamesLostKeys(t *testing.T) {
 
 // An SSTable that is corrupt on disk is saved unchanged and reported. Once it is repaired, the next backup does not
 // reuse the corrupt copy.
-func TestDamagedTable(t *testing.T) {
+func TestCorruptTable(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
 	sound, broken := d.checkpoint(), d.checkpoint()
@@ -431,7 +431,7 @@ func TestDamagedTable(t *testing.T) {
 		t.Fatal(err)
 	}
 	p, err := backup.Save(t.Context(), s, broken, new(backup.Progress))
-	if err != nil || p.Files[0].Damaged == "" {
+	if err != nil || p.Files[0].Corruption == "" {
 		t.Fatalf("%+v, %v", p, err)
 	}
 	found, err := backup.Verify(t.Context(), s, p, new(backup.Progress))
@@ -446,7 +446,7 @@ func TestDamagedTable(t *testing.T) {
 }
 
 // A corrupt part is listed and does not prevent new backups, but it stops Prune from deleting files.
-func TestDamagedList(t *testing.T) {
+func TestCorruptList(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
 	if _, err := backup.Save(t.Context(), s, d.checkpoint(), new(backup.Progress)); err != nil {
@@ -455,7 +455,7 @@ func TestDamagedList(t *testing.T) {
 	name := s.names("backups/")[0]
 	s.objects[name] = object{s.objects[name].data[:100], time.Now()}
 	all, err := backup.List(t.Context(), s)
-	if err != nil || len(all) != 1 || len(all[0].Missing()) != 1 || !all[0].Parts[0].Damaged {
+	if err != nil || len(all) != 1 || len(all[0].Missing()) != 1 || !all[0].Parts[0].Corrupt {
 		t.Fatalf("%+v, %v", all, err)
 	}
 	if _, err := all[0].Load(t.Context(), s, "node"); err == nil || !strings.Contains(err.Error(), name) {
@@ -482,7 +482,7 @@ func TestDamagedList(t *testing.T) {
 
 // A backup with a corrupt part does not count toward the number to keep. Once enough other backups exist, it is pruned
 // like any other.
-func TestPruneWithDamagedList(t *testing.T) {
+func TestPruneWithCorruptList(t *testing.T) {
 	d := newDatabase(t)
 	var states []backup.Source
 	for i := range 3 {
@@ -562,7 +562,7 @@ func TestListDuringPrune(t *testing.T) {
 }
 
 // An object left by an interrupted backup is verified before another backup reuses it.
-func TestDamagedLeftover(t *testing.T) {
+func TestCorruptLeftover(t *testing.T) {
 	s, d := newMemory(), newDatabase(t)
 	d.write(0, 200)
 	from := d.checkpoint()
@@ -579,7 +579,7 @@ func TestDamagedLeftover(t *testing.T) {
 
 // The next backup uploads again a file that Verify found corrupt, and its mark is deleted with the corrupt
 // object.
-func TestDamageIsNotInherited(t *testing.T) {
+func TestCorruptionIsNotInherited(t *testing.T) {
 	d := newDatabase(t)
 	d.write(0, 200)
 	first, second := d.checkpoint(), d.checkpoint()
@@ -647,10 +647,10 @@ func TestConcurrentPruneAndSave(t *testing.T) {
 func pruneBesideBackups(t *testing.T, seed uint64, states []backup.Source) {
 	s := newMemory()
 	random := rand.New(rand.NewPCG(seed, 1))
-	draw := func(most time.Duration) time.Duration {
+	draw := func(maximum time.Duration) time.Duration {
 		s.mu.Lock()
 		defer s.mu.Unlock()
-		return time.Duration(random.Int64N(int64(most)))
+		return time.Duration(random.Int64N(int64(maximum)))
 	}
 	slowest, failures := time.Hour+draw(15*time.Hour), 10+draw(60)
 	s.fail = func(op, _ string) error {

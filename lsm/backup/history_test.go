@@ -37,8 +37,8 @@ func TestHistories(t *testing.T) {
 					b.Parts[0].Members = []string{part}
 					continue
 				}
-				p := backup.Part{Node: part, Damaged: part == "?"}
-				if !p.Damaged {
+				p := backup.Part{Node: part, Corrupt: part == "?"}
+				if !p.Corrupt {
 					p.Generation = uint64(strings.Count(part, "'"))
 					part = strings.ReplaceAll(part, "'", "")
 					p.Database = part[:1]

@@ -32,7 +32,7 @@ func (b *Backup) Missing() (nodes []string) {
 	sizes := map[uint64]int{}
 	largest := uint64(0)
 	for _, p := range parts {
-		if !p.Damaged {
+		if !p.Corrupt {
 			sizes[p.Set]++
 			if sizes[p.Set] > sizes[largest] {
 				largest = p.Set
@@ -44,7 +44,7 @@ func (b *Backup) Missing() (nodes []string) {
 	has := map[string]bool{}
 	for _, p := range parts {
 		has[p.Node] = true
-		if p.Damaged || p.Set != largest {
+		if p.Corrupt || p.Set != largest {
 			nodes = append(nodes, p.Node)
 		}
 	}
@@ -66,7 +66,7 @@ func (b *Backup) Missing() (nodes []string) {
 func (b *Backup) ownParts() []Part {
 	isOfCluster := slices.ContainsFunc(b.Parts, func(p Part) bool { return len(p.Members) > 0 })
 	isForeign := func(p Part) bool {
-		return isOfCluster && p.Node == defaultNode && len(p.Members) == 0 && !p.Damaged
+		return isOfCluster && p.Node == defaultNode && len(p.Members) == 0 && !p.Corrupt
 	}
 	if !slices.ContainsFunc(b.Parts, isForeign) {
 		return b.Parts
@@ -78,7 +78,7 @@ func (b *Backup) ownParts() []Part {
 // directories of those members have been moved.
 func (b *Backup) IsOfCopy() bool {
 	return b.hasCopiedPart() &&
-		!slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.IsCopy && !p.Damaged })
+		!slices.ContainsFunc(b.Parts, func(p Part) bool { return !p.IsCopy && !p.Corrupt })
 }
 
 func (b *Backup) hasCopiedPart() bool {
@@ -155,7 +155,7 @@ func readBackups(ctx context.Context, s tier.Store, parts []tier.Object,
 			}
 			continue
 		case isUnreadable(err): // one unreadable part must not hide the others
-			p = Part{Moment: moment, Node: node, Damaged: true}
+			p = Part{Moment: moment, Node: node, Corrupt: true}
 		case err != nil:
 			return nil, err
 		}

@@ -73,7 +73,7 @@ func (o Owner) Check(all []Backup) error {
 	var parts []Part // the readable ones, newest first
 	for _, b := range slices.Backward(all) {
 		for _, p := range b.Parts {
-			if !p.Damaged && !p.IsCopy {
+			if !p.Corrupt && !p.IsCopy {
 				parts = append(parts, p)
 			}
 		}
@@ -155,7 +155,7 @@ func (o Owner) findOtherGeneration(all []Backup) time.Time {
 func admitsCopies(all []Backup) bool {
 	for _, b := range slices.Backward(all) {
 		if !b.IsOfCopy() {
-			isOld := func(p Part) bool { return p.Instance == "" && !p.Damaged }
+			isOld := func(p Part) bool { return p.Instance == "" && !p.Corrupt }
 			return !slices.ContainsFunc(b.Parts, isOld)
 		}
 	}

@@ -116,10 +116,10 @@ func TestServeDuringRestore(t *testing.T) {
 	if err == nil || !strings.Contains(err.Error(), "another backup") {
 		t.Error("restored over another backup:", err)
 	}
-	var isAway atomic.Bool
-	isAway.Store(true)
+	var isUnavailable atomic.Bool
+	isUnavailable.Store(true)
 	s.fail = func(string, string) error {
-		if isAway.Load() {
+		if isUnavailable.Load() {
 			return errTest
 		}
 		return nil
@@ -138,7 +138,7 @@ func TestServeDuringRestore(t *testing.T) {
 	if err := db.Close(); err != nil {
 		t.Fatal(err)
 	}
-	isAway.Store(false)
+	isUnavailable.Store(false)
 	err = backup.Restore(t.Context(), s, p, dir, show)
 	if err == nil || !strings.Contains(err.Error(), "a node has already started") {
 		t.Error("restored over what was written since:", err)
@@ -217,7 +217,7 @@ func TestPrepareWithUnreadableTable(t *testing.T) {
 			}
 		}
 	}
-	lost.Object, lost.Sum, lost.Damaged = "", "", "input/output error"
+	lost.Object, lost.Sum, lost.Corruption = "", "", "input/output error"
 	dir := t.TempDir()
 	if err := backup.Prepare(t.Context(), s, "memory", p, dir, new(backup.Progress)); err != nil {
 		t.Fatal(err)

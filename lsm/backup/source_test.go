@@ -246,7 +246,7 @@ func TestSaveConfirmsThatATieredTableIsLost(t *testing.T) {
 
 		names := objects.names("")
 		delete(objects.objects, names[len(names)-1]) // the marks come first
-		if p := mustSave(t, newMemory(), from); !strings.Contains(p.Files[0].Damaged, "is missing") {
+		if p := mustSave(t, newMemory(), from); !strings.Contains(p.Files[0].Corruption, "is missing") {
 			t.Errorf("%+v", p.Files[0])
 		}
 	})
@@ -274,7 +274,7 @@ func TestSaveDB(t *testing.T) {
 	})
 }
 
-func TestSaveDBReportsDamagedTables(t *testing.T) {
+func TestSaveDBReportsCorruptTables(t *testing.T) {
 	t.Parallel()
 	d := newDatabase(t)
 	d.write(0, 200)

@@ -36,7 +36,7 @@ var errTest = errors.New("the store has a bad day")
 
 func newMemory() *memory { return &memory{objects: map[string]object{}} }
 
-func (m *memory) ask(ctx context.Context, op, name string) error {
+func (m *memory) recordRequest(ctx context.Context, op, name string) error {
 	if m.fail != nil {
 		if err := m.fail(op, name); err != nil {
 			return err
@@ -50,7 +50,7 @@ func (m *memory) Put(ctx context.Context, name string, r io.ReaderAt, size int64
 	if n, err := r.ReadAt(data, 0); n < len(data) {
 		return err
 	}
-	failure := m.ask(ctx, "Put", name)
+	failure := m.recordRequest(ctx, "Put", name)
 	if failure != nil && strings.HasPrefix(name, "files/") {
 		data = data[:len(data)/2]
 	}
@@ -65,7 +65,7 @@ func (m *memory) Put(ctx context.Context, name string, r io.ReaderAt, size int64
 }
 
 func (m *memory) get(ctx context.Context, op, name string) ([]byte, error) {
-	if err := m.ask(ctx, op, name); err != nil {
+	if err := m.recordRequest(ctx, op, name); err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
@@ -95,7 +95,7 @@ func (m *memory) Size(ctx context.Context, name string) (int64, error) {
 
 func (m *memory) List(ctx context.Context, prefix string) iter.Seq2[tier.Object, error] {
 	return func(yield func(tier.Object, error) bool) {
-		if err := m.ask(ctx, "List", prefix); err != nil {
+		if err := m.recordRequest(ctx, "List", prefix); err != nil {
 			yield(tier.Object{}, err)
 			return
 		}
@@ -112,7 +112,7 @@ func (m *memory) List(ctx context.Context, prefix string) iter.Seq2[tier.Object,
 }
 
 func (m *memory) Delete(ctx context.Context, name string) error {
-	if err := m.ask(ctx, "Delete", name); err != nil {
+	if err := m.recordRequest(ctx, "Delete", name); err != nil {
 		return err
 	}
 	m.mu.Lock()

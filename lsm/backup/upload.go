@@ -80,7 +80,7 @@ func (u *upload) scanStore(ctx context.Context, p *Part, all []Backup) error {
 func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 	u.last = map[string]File{}
 	for _, b := range slices.Backward(all) {
-		i := slices.IndexFunc(b.Parts, func(x Part) bool { return x.Node == p.Node && !x.Damaged })
+		i := slices.IndexFunc(b.Parts, func(x Part) bool { return x.Node == p.Node && !x.Corrupt })
 		if i < 0 {
 			continue
 		}
@@ -91,7 +91,7 @@ func (u *upload) readLast(ctx context.Context, p *Part, all []Backup) error {
 		}
 
 		for _, f := range last.Files {
-			if f.UID != "" && f.Damaged == "" {
+			if f.UID != "" && f.Corruption == "" {
 				u.last[f.UID] = f
 			}
 		}
@@ -128,7 +128,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 
 	file, err := u.source.open(ctx, f.Name)
 	if lost, ok := errors.AsType[*lostTableError](err); ok {
-		f.Damaged = lost.Error()
+		f.Corruption = lost.Error()
 		return nil
 	}
 	if err != nil {
@@ -137,7 +137,7 @@ func (u *upload) save(ctx context.Context, f *File) error {
 	defer file.Close()
 
 	if err := u.examine(ctx, f, file); err != nil {
-		if f.Damaged == "" || ctx.Err() != nil {
+		if f.Corruption == "" || ctx.Err() != nil {
 			return err
 		}
 		return nil // an unreadable SSTable must not prevent saving the other files
@@ -227,7 +227,7 @@ func (u *upload) examine(ctx context.Context, f *File, file vfs.File) error {
 
 	// Only SSTables have a UID. Their check reads the file, so the hash is a second pass.
 	if f.UID != "" {
-		f.Damaged = u.source.checkTable(ctx, f.Name, file)
+		f.Corruption = u.source.checkTable(ctx, f.Name, file)
 		paced = u.reread
 	}
 

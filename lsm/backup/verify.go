@@ -110,8 +110,8 @@ func verify(ctx context.Context, s tier.Store, f *File, progress *Progress) (d D
 					failed.Error()
 			}
 		}
-	} else if err == nil && f.Damaged != "" {
-		d.Reason = "the file was already corrupt when the backup was taken: " + f.Damaged
+	} else if err == nil && f.Corruption != "" {
+		d.Reason = "the file was already corrupt when the backup was taken: " + f.Corruption
 	}
 
 	if err == nil && d.Reason != "" {

@@ -17,8 +17,8 @@ const (
 // Extra bytes that a layer above the engine may prepend to a key or value of the maximum size. See
 // [PutUnder].
 const (
-	KeyRoom   = 8
-	ValueRoom = 64
+	KeyExtra   = 8
+	ValueExtra = 64
 )
 
 // Kind is the type of an entry. The values are part of the file formats and must not change.
@@ -105,8 +105,8 @@ func (c *Content) Weigh(keyBytes, valueBytes int) {
 func (b *Batch) Put(key, value []byte) { PutUnder(b, nil, key, nil, value) }
 
 // PutUnder adds a pair whose key and value each have a prefix: the key is under+key, and the value
-// is head+value. The key prefix may be at most [KeyRoom] bytes long, and the value prefix at most
-// [ValueRoom] bytes. The size limits apply to key and value without these prefixes. Like
+// is head+value. The key prefix may be at most [KeyExtra] bytes long, and the value prefix at most
+// [ValueExtra] bytes. The size limits apply to key and value without these prefixes. Like
 // [ContentOf], it is intended for layers above the engine.
 func PutUnder(b *Batch, under, key, head, value []byte) {
 	if len(value) > MaxValueBytes {
@@ -265,18 +265,18 @@ func (w *Writes) Next() bool {
 	w.Value = nil
 	ok := w.Kind <= KindExpiring // later kinds do not occur in batches
 	if ok {
-		w.Key, ok = w.field(MaxKeyBytes + KeyRoom)
+		w.Key, ok = w.field(MaxKeyBytes + KeyExtra)
 		ok = ok && len(w.Key) > 0
 	}
 
 	switch {
 	case ok && w.Kind == KindPut:
-		w.Value, ok = w.field(MaxValueBytes + ValueRoom)
+		w.Value, ok = w.field(MaxValueBytes + ValueExtra)
 	case ok && w.Kind == KindExpiring:
 		w.Value, ok = w.field(MaxValueBytes + ExpiryBytes)
 		ok = ok && HasValidExpiry(w.Value)
 	case ok && w.Kind == KindDeleteRange:
-		w.Value, ok = w.field(MaxKeyBytes + KeyRoom)
+		w.Value, ok = w.field(MaxKeyBytes + KeyExtra)
 		if len(w.Value) == 0 {
 			w.Value = nil // no upper bound, as DeleteRange takes it
 		}

@@ -127,10 +127,10 @@ func TestFindsAndShrinks(t *testing.T) {
 	testform.Slow(t)
 	middle := fixedPlans()[4]
 	for _, c := range []struct {
-		name string
-		wrap func(*lsm.DB) database
-		most int    // maximum length of the shrunk list
-		has  string // text that the shrunk list must contain
+		name    string
+		wrap    func(*lsm.DB) database
+		maximum int    // maximum length of the shrunk list
+		has     string // text that the shrunk list must contain
 	}{
 		{"forgetful", func(db *lsm.DB) database { return &dropsDeletes{DB: db} }, 5, "delete"},
 		{"hasty", func(db *lsm.DB) database { return &earlyAck{db} }, 4, "crash"},
@@ -159,8 +159,8 @@ func TestFindsAndShrinks(t *testing.T) {
 					text += "\n" + o.String()
 				}
 				t.Logf("seed %d, shrunk from %d ops:\n%s", seed, m.at+1, text)
-				if len(short) > c.most || !strings.Contains(text, c.has) {
-					t.Errorf("has %d ops, want at most %d with %q", len(short), c.most, c.has)
+				if len(short) > c.maximum || !strings.Contains(text, c.has) {
+					t.Errorf("has %d ops, want at most %d with %q", len(short), c.maximum, c.has)
 				}
 				again, err := parseOps(text)
 				if err != nil || failure(again, p, c.wrap, triesOnce) == nil {

@@ -145,25 +145,25 @@ func TestInjectedOperationIsNotDone(t *testing.T) {
 }
 
 func TestShortWrite(t *testing.T) {
-	for _, c := range []struct{ ask, want int }{{-1, 0}, {0, 0}, {3, 3}, {10, 10}, {99, 10}} {
+	for _, c := range []struct{ requested, want int }{{-1, 0}, {0, 0}, {3, 3}, {10, 10}, {99, 10}} {
 		m := NewMem()
 		must(t, m.WriteFile("f", []byte("..........")))
 		h, err := NewFault(m, func(o Op) error {
 			if o.Kind == OpOpenReadWrite || o.Kind == OpClose {
 				return nil
 			}
-			return fmt.Errorf("wrapped: %w", ShortWrite(c.ask, errInjected))
+			return fmt.Errorf("wrapped: %w", ShortWrite(c.requested, errInjected))
 		}).OpenReadWrite("f")
 		must(t, err)
 		n, err := h.WriteAt([]byte("0123456789"), 0)
 		if n != c.want || err != errInjected {
-			t.Errorf("WriteAt short at %d: %d, %v", c.ask, n, err)
+			t.Errorf("WriteAt short at %d: %d, %v", c.requested, n, err)
 		}
 		if got, want := content(t, m, "f"), "0123456789"[:n]+".........."[n:]; got != want {
-			t.Errorf("short at %d left %q, want %q", c.ask, got, want)
+			t.Errorf("short at %d left %q, want %q", c.requested, got, want)
 		}
 		if n, err := h.ReadAt(make([]byte, 10), 0); n != c.want || err != errInjected {
-			t.Errorf("ReadAt short at %d: %d, %v", c.ask, n, err)
+			t.Errorf("ReadAt short at %d: %d, %v", c.requested, n, err)
 		}
 		if err := h.Sync(); err != errInjected {
 			t.Errorf("Sync: %v", err)

@@ -19,8 +19,8 @@ func TestUnlockWithADuplicateOpen(t *testing.T) {
 	l, err := OS.Lock(name)
 	must(t, err)
 	must(t, l.(lock).f.control("dup", func(fd int) error {
-		twin, err := unix.Dup(fd)
-		t.Cleanup(func() { _ = unix.Close(twin) })
+		duplicate, err := unix.Dup(fd)
+		t.Cleanup(func() { _ = unix.Close(duplicate) })
 		return err
 	}))
 	must(t, l.Close())

@@ -20,16 +20,16 @@ import (
 type registers struct {
 	ring []byte
 
-	mu     sync.Mutex
-	last   uint64 // version
-	leader ring.NodeID
-	keys   map[string]wire.Outcome
-	asked  map[ring.NodeID]int
+	mu      sync.Mutex
+	last    uint64 // version
+	leader  ring.NodeID
+	keys    map[string]wire.Outcome
+	queried map[ring.NodeID]int
 }
 
 func newRegisters(t *testing.T, addrs ...string) (*registers, *ClusterClient) {
 	r := &registers{leader: ring.NodeID("n" + addrs[0]), keys: map[string]wire.Outcome{},
-		asked: map[ring.NodeID]int{}}
+		queried: map[ring.NodeID]int{}}
 	var known wire.Ring
 	err := json.Unmarshal(scriptedRing(1, addrs...)[1:], &known)
 	known.Buckets = "l=linearizable"
@@ -40,26 +40,26 @@ func newRegisters(t *testing.T, addrs ...string) (*registers, *ClusterClient) {
 	r.ring = append([]byte{byte(wire.StatusOK)}, text...)
 	nodes := map[string]*scriptedNode{}
 	for _, addr := range addrs {
-		nodes[addr] = &scriptedNode{answer: func(op wire.Op) []byte {
-			return r.answer(ring.NodeID("n"+addr), &op)
+		nodes[addr] = &scriptedNode{respond: func(op wire.Op) []byte {
+			return r.respond(ring.NodeID("n"+addr), &op)
 		}}
 	}
 	return r, scriptedClient(t, nodes, addrs[0])
 }
 
-func (r *registers) answer(node ring.NodeID, op *wire.Op) []byte {
+func (r *registers) respond(node ring.NodeID, op *wire.Op) []byte {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	if op.Kind == wire.KindRing {
 		return r.ring
 	}
-	r.asked[node]++
+	r.queried[node]++
 	have := r.keys[string(op.Key)]
 	switch {
 	case !strings.HasPrefix(string(op.Key), "l/"):
 		return wire.AppendOpError(nil, wire.ErrNotLinearizable, false)
 	case node != r.leader:
-		return wire.AppendOpError(nil, &wire.HolderError{Node: r.leader.Number()}, false)
+		return wire.AppendOpError(nil, &wire.NotLeaderError{Node: r.leader.Number()}, false)
 	case op.Kind == wire.KindRead:
 		return wire.AppendReadOutcome(nil, op, &have)
 	}
@@ -190,7 +190,7 @@ func TestClientCachesPartitionLeader(t *testing.T) {
 	key := []byte("l/k")
 	for _, leader := range []ring.NodeID{"nb", "nc"} {
 		r.leader = leader
-		r.asked = map[ring.NodeID]int{}
+		r.queried = map[ring.NodeID]int{}
 		for range 10 {
 			if _, err := c.Add(t.Context(), key, 1, WriteOptions{}); err != nil {
 				t.Fatal(err)
@@ -199,8 +199,8 @@ func TestClientCachesPartitionLeader(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		if r.asked[leader] != 20 || len(r.asked) != 2 {
-			t.Errorf("%s decides, and these were asked: %v", leader, r.asked)
+		if r.queried[leader] != 20 || len(r.queried) != 2 {
+			t.Errorf("%s decides, and these were asked: %v", leader, r.queried)
 		}
 	}
 }
@@ -208,7 +208,7 @@ func TestClientCachesPartitionLeader(t *testing.T) {
 // Outside a linearizable bucket, Update writes nothing and its error names a suitable bucket.
 func TestUpdateOutsideLinearizableBucket(t *testing.T) {
 	ring := scriptedRing(1, "a")
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: servesAll(ring)}}, "a")
+	c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: servesAll(ring)}}, "a")
 	_, err := c.Update(t.Context(), []byte("k"), func([]byte) ([]byte, error) {
 		t.Error("it was begun")
 		return nil, nil

@@ -12,8 +12,8 @@ import (
 	"kvd/replication/wire"
 )
 
-// A response begins with a status byte. wire.DecodeAnswer turns it into an error, and the result of
-// a successful request follows it.
+// A response begins with a status byte. wire.DecodeResponse turns it into an error, and the result
+// of a successful request follows it.
 
 // Caller is the transport to one node. Call sends a request and appends the response to dst. It
 // must be safe for concurrent use and must not retain either slice. Close closes the transport and
@@ -170,7 +170,7 @@ func (c *Client) Ring(ctx context.Context) (r wire.Ring, err error) {
 	if err != nil {
 		return r, err
 	}
-	body, err := wire.DecodeAnswer(resp)
+	body, err := wire.DecodeResponse(resp)
 	if errors.Is(err, wire.ErrBadRequest) {
 		return r, ErrNoCluster
 	}
@@ -209,7 +209,7 @@ func (c *Client) write(ctx context.Context, r *wire.Request) error {
 		return c.callError(err)
 	}
 
-	_, err = wire.DecodeAnswer(out)
+	_, err = wire.DecodeResponse(out)
 	if _, malformed := errors.AsType[*wire.MessageError](err); malformed {
 		return fmt.Errorf("%w: %w", wire.ErrInDoubt, err) // the response is unreadable
 	}
@@ -245,7 +245,7 @@ func (c *Client) roundTrip(ctx context.Context, r *wire.Request, dst []byte) ([]
 	if err != nil {
 		return dst, err
 	}
-	if _, err := wire.DecodeAnswer(out[len(dst):]); err != nil {
+	if _, err := wire.DecodeResponse(out[len(dst):]); err != nil {
 		return dst, err
 	}
 	return out, nil

@@ -20,17 +20,17 @@ import (
 
 // scriptedNode is a node as a ClusterClient sees it.
 type scriptedNode struct {
-	away   bool // nobody says so: its machine is off, or cut off
-	answer func(op wire.Op) []byte
+	isUnreachable bool // nobody says so: its machine is off, or cut off
+	respond       func(op wire.Op) []byte
 
 	once   sync.Once
 	closed chan struct{}
 }
 
-func (n *scriptedNode) Connected() bool { return !n.away }
+func (n *scriptedNode) Connected() bool { return !n.isUnreachable }
 
 func (n *scriptedNode) Connect(ctx context.Context) error {
-	if !n.away {
+	if !n.isUnreachable {
 		return nil
 	}
 	<-ctx.Done()
@@ -43,7 +43,7 @@ func (n *scriptedNode) Close() error {
 }
 
 func (n *scriptedNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
-	if n.away {
+	if n.isUnreachable {
 		<-ctx.Done()
 		return dst, ctx.Err()
 	}
@@ -51,8 +51,8 @@ func (n *scriptedNode) Call(ctx context.Context, req, dst []byte) ([]byte, error
 	if err != nil {
 		return dst, err
 	}
-	answer := n.answer(op)
-	if answer == nil { // it never comes
+	response := n.respond(op)
+	if response == nil { // it never comes
 		select {
 		case <-n.closed:
 			return dst, errors.New("closed")
@@ -60,7 +60,7 @@ func (n *scriptedNode) Call(ctx context.Context, req, dst []byte) ([]byte, error
 			return dst, ctx.Err()
 		}
 	}
-	return append(dst, answer...), nil
+	return append(dst, response...), nil
 }
 
 // scriptedRing is what a node says of a cluster in which these own everything, in that order.
@@ -104,9 +104,9 @@ func servesAll(ring []byte) func(op wire.Op) []byte {
 		case wire.KindRing:
 			return ring
 		case wire.KindRead:
-			return wire.AppendReadAnswer(nil, &op, &version.Object{}, 0, 1, nil)
+			return wire.AppendReadResponse(nil, &op, &version.Object{}, 0, 1, nil)
 		}
-		written := wire.AppendWriteAnswer(nil, nil, 1, 1, op.Key, nil)
+		written := wire.AppendWriteResponse(nil, nil, 1, 1, op.Key, nil)
 		if op.Ceiling != 0 {
 			return sender.AppendClock(written, time.Now().UnixMilli())
 		}
@@ -117,7 +117,7 @@ func servesAll(ring []byte) func(op wire.Op) []byte {
 // A write that cannot connect to its first node was not started, so it is sent to the next node.
 func TestWriteSkipsUnreachableNode(t *testing.T) {
 	ring := scriptedRing(1, "a", "b")
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {away: true}, "b": {answer: servesAll(ring)}},
+	c := scriptedClient(t, map[string]*scriptedNode{"a": {isUnreachable: true}, "b": {respond: servesAll(ring)}},
 		"b")
 	if _, err := c.Put(t.Context(), []byte("k"), []byte("v"), WriteOptions{}); err != nil {
 		t.Fatal(err)
@@ -127,7 +127,7 @@ func TestWriteSkipsUnreachableNode(t *testing.T) {
 // A node that sends a malformed response to a write may have executed the write.
 func TestMalformedWriteResponseIsInDoubt(t *testing.T) {
 	ring := scriptedRing(1, "a")
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+	c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
 			return ring
 		}
@@ -141,24 +141,24 @@ func TestMalformedWriteResponseIsInDoubt(t *testing.T) {
 
 // A read that is in flight during Close does not open a new connection.
 func TestClosedClientKeepsNoConnection(t *testing.T) {
-	asked := make(chan struct{})
+	queried := make(chan struct{})
 	nodes := map[string]*scriptedNode{}
 	ring := scriptedRing(1, "a", "b")
-	nodes["a"] = &scriptedNode{answer: func(op wire.Op) []byte {
+	nodes["a"] = &scriptedNode{respond: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
 			return ring
 		}
-		close(asked)
+		close(queried)
 		return nil
 	}}
-	nodes["b"] = &scriptedNode{answer: servesAll(ring)}
+	nodes["b"] = &scriptedNode{respond: servesAll(ring)}
 	c := scriptedClient(t, nodes, "a")
 	got := make(chan error)
 	go func() {
 		_, err := c.Get(context.Background(), []byte("k"), ReadOptions{})
 		got <- err
 	}()
-	<-asked
+	<-queried
 	if err := c.Close(); err != nil {
 		t.Fatal(err)
 	}
@@ -172,9 +172,9 @@ func TestClosedClientKeepsNoConnection(t *testing.T) {
 
 // After a placement change, the client fetches the ring from any known member, not only the seeds.
 func TestRingRefreshWithSeedDown(t *testing.T) {
-	seed := &scriptedNode{answer: servesAll(scriptedRing(1, "b", "a"))}
+	seed := &scriptedNode{respond: servesAll(scriptedRing(1, "b", "a"))}
 	serve := servesAll(scriptedRing(2, "b", "a"))
-	other := &scriptedNode{answer: func(op wire.Op) []byte {
+	other := &scriptedNode{respond: func(op wire.Op) []byte {
 		if op.Kind != wire.KindRing && op.Epoch != 2 {
 			return wire.AppendOpError(nil, &wire.EpochError{Have: op.Epoch, Want: 2}, false)
 		}
@@ -184,7 +184,7 @@ func TestRingRefreshWithSeedDown(t *testing.T) {
 	if _, err := c.Ring(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	seed.away = true
+	seed.isUnreachable = true
 	if _, err := c.Put(t.Context(), []byte("k"), []byte("v"), WriteOptions{}); err != nil {
 		t.Error(err)
 	}
@@ -192,14 +192,14 @@ func TestRingRefreshWithSeedDown(t *testing.T) {
 
 func TestOutdatedRingDelaysNoRequest(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		node := &scriptedNode{answer: servesAll(scriptedRing(1, "a"))}
+		node := &scriptedNode{respond: servesAll(scriptedRing(1, "a"))}
 		c := scriptedClient(t, map[string]*scriptedNode{"a": node}, "a")
 		if _, err := c.Ring(t.Context()); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()
 		serve := servesAll(scriptedRing(2, "a"))
-		node.answer = func(op wire.Op) []byte {
+		node.respond = func(op wire.Op) []byte {
 			if op.Kind != wire.KindRing && op.Epoch == 1 {
 				return wire.AppendOpError(nil, &wire.EpochError{Have: 1, Want: 2}, false)
 			}
@@ -216,16 +216,16 @@ func TestOutdatedRingDelaysNoRequest(t *testing.T) {
 
 // If the addresses of all members change, the client learns the new ones from the seeds.
 func TestClientFindsNodesThatMoved(t *testing.T) {
-	nodes := map[string]*scriptedNode{"old": {answer: servesAll(scriptedRing(1, "old"))},
-		"seed": {answer: servesAll(scriptedRing(1, "old"))}}
+	nodes := map[string]*scriptedNode{"old": {respond: servesAll(scriptedRing(1, "old"))},
+		"seed": {respond: servesAll(scriptedRing(1, "old"))}}
 	c := scriptedClient(t, nodes, "seed")
 	if _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	nodes["new"] = &scriptedNode{answer: servesAll(scriptedRing(1, "new")),
+	nodes["new"] = &scriptedNode{respond: servesAll(scriptedRing(1, "new")),
 		closed: make(chan struct{})}
-	nodes["seed"].answer = servesAll(scriptedRing(1, "new"))
-	nodes["old"].away = true
+	nodes["seed"].respond = servesAll(scriptedRing(1, "new"))
+	nodes["old"].isUnreachable = true
 	if _, err := c.Get(t.Context(), []byte("k"), ReadOptions{}); err != nil {
 		t.Error(err)
 	}
@@ -235,7 +235,7 @@ func TestClientFindsNodesThatMoved(t *testing.T) {
 func TestUnavailableOutranksConnectionError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring := scriptedRing(1, "a", "b")
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing {
 				return ring
 			}
@@ -253,7 +253,7 @@ func TestUnavailableOutranksConnectionError(t *testing.T) {
 func TestTimeoutKeepsEarlierError(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring, began := scriptedRing(1, "a"), time.Now()
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			switch {
 			case op.Kind == wire.KindRing:
 				return ring
@@ -279,7 +279,7 @@ func TestTimeoutKeepsEarlierError(t *testing.T) {
 func TestPutAllDeduplicatesErrors(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		ring := scriptedRing(1, "a")
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing {
 				return ring
 			}
@@ -313,7 +313,7 @@ func TestCanceledPrefetchMarksNoNodeFailed(t *testing.T) {
 		}
 		return wire.AppendPageEnd(wire.AppendPair(page, []byte("k"), nil, true), nil)
 	}
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: serve}, "b": {answer: serve}}, "a")
+	c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: serve}, "b": {respond: serve}}, "a")
 	stop, seen := errors.New("stop"), 0
 	err := c.Scan(t.Context(), nil, nil, 0, ReadOptions{}, func([]byte, [][]byte) error {
 		if seen++; seen == 2 { // partition 2 is being read

@@ -82,20 +82,20 @@ func (c *ClusterClient) unconfirmed(ctx context.Context, pairs []Pair) (indexes 
 		t = c.table()
 	}
 
-	asked := map[int][]int{} // indexes of pairs, by member
+	queried := map[int][]int{} // indexes of pairs, by member
 	isConfirmed := make([]bool, len(pairs))
 	var space [8]int
 	for i, p := range pairs {
 		members := t.digestQuorum(space[:0], p.Key)
 		isConfirmed[i] = len(members) > 0
 		for _, m := range members {
-			asked[m] = append(asked[m], i)
+			queried[m] = append(queried[m], i)
 		}
 	}
 
 	var mu sync.Mutex
 	var running sync.WaitGroup
-	for m, subset := range asked {
+	for m, subset := range queried {
 		running.Go(func() {
 			if c.hasDigest(ctx, t.ring, t.ring.Members[m].Addr, pairs, subset) {
 				return

@@ -16,14 +16,14 @@ import (
 // number of these requests.
 func refusingCluster(t *testing.T, err error) (*ClusterClient, *atomic.Int32) {
 	ring, refused := scriptedRing(1, "a", "b"), new(atomic.Int32)
-	answer := func(op wire.Op) []byte {
+	response := func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
 			return ring
 		}
 		refused.Add(1)
 		return wire.AppendOpError(nil, err, false)
 	}
-	return scriptedClient(t, map[string]*scriptedNode{"a": {answer: answer}, "b": {answer: answer}}, "a"), refused
+	return scriptedClient(t, map[string]*scriptedNode{"a": {respond: response}, "b": {respond: response}}, "a"), refused
 }
 
 func TestRefusedRequestIsNotRetried(t *testing.T) {

@@ -196,7 +196,7 @@ func (c *ClusterClient) checkIdempotent(ctx context.Context, deadline time.Time,
 		return nil, err
 	}
 	op := wire.NewTransact(txn)
-	if err := op.CheckAlone(); err != nil {
+	if err := op.CheckStandalone(); err != nil {
 		return nil, err
 	}
 	r, err := c.currentRing(ctx, deadline)

@@ -43,7 +43,7 @@ func (c *ClusterClient) withServerCheck(
 func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)) (final bool,
 	err error) {
 	known := c.table().ring
-	if known == nil || known.Alone {
+	if known == nil || known.IsStandalone {
 		// The client knows no cluster yet, so there is nothing to compare with, and it sends only
 		// requests for the ring so far. If it has a single seed, that node defines the cluster and
 		// needs no check. With several seeds, the connection is checked again before its next
@@ -72,7 +72,7 @@ func (c *ClusterClient) checkNode(addr string, call func([]byte) ([]byte, error)
 func (c *ClusterClient) checkRing(addr string, r *wire.Ring) error {
 	known := c.table().ring
 	switch {
-	case known == nil || known.Alone:
+	case known == nil || known.IsStandalone:
 		// The client knows no cluster yet, so any ring is acceptable.
 	case r.Cluster != known.Cluster:
 		return fmt.Errorf("%w: %s at %s is in cluster %s, and this client uses cluster %s",

@@ -47,7 +47,7 @@ func twoNodes(t *testing.T, edit func(a, b *wire.Ring), seeds ...string) (*Clust
 	for addr, r := range rings {
 		text, _ := json.Marshal(r)
 		nodes[addr] = &checkedNode{scriptedNode: scriptedNode{closed: make(chan struct{}),
-			answer: servesAll(append([]byte{byte(wire.StatusOK)}, text...))}}
+			respond: servesAll(append([]byte{byte(wire.StatusOK)}, text...))}}
 	}
 	c := NewClusterClient(seeds, func(addr string) (Caller, error) { return nodes[addr], nil }, errors.New("never"))
 	t.Cleanup(func() { _ = c.Close() })

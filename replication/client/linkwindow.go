@@ -116,9 +116,9 @@ func (w *linkWindow) delayOf(call *sender.Call, response []byte, took time.Durat
 
 // queueTime updates the fastest response time, and returns by how much took exceeds it.
 func queueTime(fastest *atomic.Int64, took time.Duration) time.Duration {
-	least := min(cmp.Or(time.Duration(fastest.Load()), took), took)
-	fastest.Store(int64(least))
-	return took - least
+	minimum := min(cmp.Or(time.Duration(fastest.Load()), took), took)
+	fastest.Store(int64(minimum))
+	return took - minimum
 }
 
 // release ends a request of the given size, and adds change to the size of the window.

@@ -160,7 +160,7 @@ func (l *sharedLink) Call(_ context.Context, req, _ []byte) ([]byte, error) {
 	for i := range elements {
 		elements[i] = l.execute(elements[i])
 	}
-	return wire.AppendMultiAnswer(nil, wire.KindMultiWrite, elements), nil
+	return wire.AppendMultiResponse(nil, wire.KindMultiWrite, elements), nil
 }
 
 func (l *sharedLink) execute(req []byte) []byte {

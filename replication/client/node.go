@@ -87,7 +87,7 @@ func (c *ClusterClient) callNode(ctx context.Context, deadline time.Time, addr s
 	if err != nil {
 		return nil, err
 	}
-	return wire.DecodeAnswer(resp)
+	return wire.DecodeResponse(resp)
 }
 
 // exchange sends op to a node and returns its response. It waits for at most limit unless that is
@@ -228,7 +228,7 @@ func (c *ClusterClient) markFailed(addr string, key []byte) {
 	c.updateLocked(func(t *routingTable) { t.failed = withEntry(t.failed, addr, true) })
 	// A standalone node needs no quorum, so its probe need not fetch a possibly large value again.
 	// The probe is still sent, because it makes a node that has restarted reset the connection.
-	if r := c.table().ring; len(key) == 0 || (r != nil && r.Alone) {
+	if r := c.table().ring; len(key) == 0 || (r != nil && r.IsStandalone) {
 		key = []byte{0} // any key will do, whether or not it exists
 	}
 	probe := (&wire.Op{Kind: wire.KindRead, Key: key}).AppendTo(nil)
@@ -258,7 +258,7 @@ func (c *ClusterClient) probe(addr string, request []byte) {
 		resp, err := conn.Call(ctx, request, nil)
 		cancel()
 		if err == nil {
-			_, err = wire.DecodeAnswer(resp)
+			_, err = wire.DecodeResponse(resp)
 		}
 		if err == nil || sender.IsAccessError(transportError(err)) {
 			c.update(func(t *routingTable) { t.failed = withoutEntry(t.failed, addr) })

@@ -18,7 +18,7 @@ func TestUnavailableTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		serve := servesAll(scriptedRing(1, "a"))
 		reads := 0
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if string(op.Key) == "slow" { // the first three attempts use up their time
 				if reads++; reads > 3 {
 					return serve(op)
@@ -62,7 +62,7 @@ func TestLocalClientReadsSlowValueOnce(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		serve := servesAll(scriptedRing(1, "a"))
 		var reads atomic.Int32
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRead {
 				reads.Add(1)
 				time.Sleep(time.Second)

@@ -56,7 +56,7 @@ const maxGroupBytes = 32 << 10
 // if the writes have a causal context, which a batch cannot carry. No pairs are grouped then.
 func groupByPartition(t *routingTable, pairs []Pair, mayGroup bool) (groups [][]int) {
 	const alone = ring.Partitions // sorts after all partitions
-	mayGroup = mayGroup && t.ring != nil && !t.ring.Alone
+	mayGroup = mayGroup && t.ring != nil && !t.ring.IsStandalone
 	parts := make([]ring.Partition, len(pairs))
 	order := make([]int, len(pairs))
 	for i, p := range pairs {

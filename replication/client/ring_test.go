@@ -20,7 +20,7 @@ func TestFirstRequestsShareOneRingFetch(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var questions atomic.Int64
 		serve := servesAll(scriptedRing(1, "a"))
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing {
 				questions.Add(1)
 				time.Sleep(sender.ReadTimeout + 100*time.Millisecond)
@@ -47,7 +47,7 @@ func TestHungRingFetchDelaysRequestsOnce(t *testing.T) {
 		var fetches atomic.Int64
 		serve, release := servesAll(scriptedRing(1, "a")), make(chan struct{})
 		defer close(release)
-		c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+		c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 			if op.Kind == wire.KindRing && fetches.Add(1) > 1 {
 				<-release
 			}
@@ -70,9 +70,9 @@ func TestHungRingFetchDelaysRequestsOnce(t *testing.T) {
 // The seed then coordinates all requests, and each unreachable address causes only one short delay.
 func TestAddressesOfRingCannotBeReached(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		nodes := map[string]*scriptedNode{"outside": {answer: servesAll(
+		nodes := map[string]*scriptedNode{"outside": {respond: servesAll(
 			scriptedRing(1, "inside-1", "inside-2", "inside-3"))},
-			"inside-1": {away: true}, "inside-2": {away: true}}
+			"inside-1": {isUnreachable: true}, "inside-2": {isUnreachable: true}}
 		c := scriptedClient(t, nodes, "outside")
 		began := time.Now()
 		for i := range 20 {
@@ -93,8 +93,8 @@ func TestAddressesOfRingCannotBeReached(t *testing.T) {
 // An unresponsive first seed causes a single delay of less than half a second.
 func TestFirstSeedIsSilent(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		nodes := map[string]*scriptedNode{"a": {away: true},
-			"b": {answer: servesAll(scriptedRing(1, "a", "b"))}}
+		nodes := map[string]*scriptedNode{"a": {isUnreachable: true},
+			"b": {respond: servesAll(scriptedRing(1, "a", "b"))}}
 		c := scriptedClient(t, nodes, "a")
 		c.seeds = []string{"a", "b"}
 		began := time.Now()
@@ -129,7 +129,7 @@ func (n *comingNode) Connect(context.Context) error {
 // A client that starts before the nodes do, or before their host names resolve, waits for them.
 func TestClientWaitsForNodesToStart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		n := &comingNode{scriptedNode: scriptedNode{answer: servesAll(scriptedRing(1, "a")),
+		n := &comingNode{scriptedNode: scriptedNode{respond: servesAll(scriptedRing(1, "a")),
 			closed: make(chan struct{})}}
 		n.refusals.Store(4)
 		c := NewClusterClient([]string{"a"}, func(string) (Caller, error) { return n, nil }, nil)
@@ -245,7 +245,7 @@ func TestIdleClientFollowsTheMembers(t *testing.T) {
 	names := []string{"a", "b", "c", "d", "e", "f"}
 	nodes := map[string]*scriptedNode{}
 	for i, name := range names {
-		nodes[name] = &scriptedNode{answer: func(op wire.Op) []byte {
+		nodes[name] = &scriptedNode{respond: func(op wire.Op) []byte {
 			first := int(now.Load())
 			if i < first || i > first+1 {
 				return wire.AppendError(nil, wire.ErrDraining, false)

@@ -9,11 +9,11 @@ import (
 )
 
 func TestRequestsPreferTheZoneOfTheClient(t *testing.T) {
-	for _, test := range []struct{ zone, away, key, want string }{
+	for _, test := range []struct{ zone, unreachable, key, want string }{
 		{zone: "", key: "k", want: "a"},
 		{zone: "east", key: "k", want: "b"},
-		{zone: "east", away: "b", key: "k", want: "d"},
-		{zone: "north", away: "c", key: "k", want: "a"},
+		{zone: "east", unreachable: "b", key: "k", want: "d"},
+		{zone: "north", unreachable: "c", key: "k", want: "a"},
 		{zone: "unknown", key: "k", want: "a"},
 		{zone: "east", key: "atomic/k", want: "a"},
 	} {
@@ -28,7 +28,7 @@ func TestRequestsPreferTheZoneOfTheClient(t *testing.T) {
 			for i, zone := range []string{"west", "east", "north", "east"} {
 				r.Members[i].Zone = zone
 				addr := r.Members[i].Addr
-				nodes[addr] = &scriptedNode{away: addr == test.away, answer: func(op wire.Op) []byte {
+				nodes[addr] = &scriptedNode{isUnreachable: addr == test.unreachable, respond: func(op wire.Op) []byte {
 					last = addr
 					return servesAll(encoded)(op)
 				}}

@@ -33,7 +33,7 @@ func (c *ClusterClient) ScanPage(ctx context.Context, lower, upper, cursor []byt
 
 	order := byte(inPartitionOrder)
 	parts := scanPartitions(lower, upper)
-	if r.Alone {
+	if r.IsStandalone {
 		order = inKeyOrder
 		parts = []ring.Partition{wire.AllKeys}
 	}

@@ -51,7 +51,7 @@ func (c *ClusterClient) noteLatency(conn *nodeConn, op *wire.Op, responseBytes i
 // updateVerdicts compares the response times of the nodes, and records which one is slow, if any.
 // It reports whether to fetch the ring, because the client only suspects a node so far. The members
 // have more samples, and the ring has their verdict.
-func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldAsk bool) {
+func (c *ClusterClient) updateVerdicts(now time.Duration) (shouldQuery bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 

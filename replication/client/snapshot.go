@@ -42,7 +42,7 @@ func (c *ClusterClient) Snapshot(ctx context.Context, lower, upper []byte) (*Sna
 		open.Upper = append(bytes.Clone(lower), 0)
 	}
 	body, err := c.call(ctx, open.Op())
-	if r.Alone && errors.Is(wire.Cause(err), errors.ErrUnsupported) {
+	if r.IsStandalone && errors.Is(wire.Cause(err), errors.ErrUnsupported) {
 		return nil, errors.Join(ErrNoCluster, err)
 	}
 	if err != nil {

@@ -12,7 +12,7 @@ import (
 // A ClusterClient with a single seed may find a standalone node at that address. It then sends
 // requests in the same form as to a cluster. Ring and Members fail with ErrNoCluster, by which
 // programs recognize a standalone node. Internally the client has a placeholder ring for such a
-// node, in which Alone is set.
+// node, in which IsStandalone is set.
 
 // errConverted aborts a scan of wire.AllKeys, a partition that only a standalone node has.
 var errConverted = errors.New(
@@ -22,12 +22,12 @@ var errConverted = errors.New(
 // checkFor returns an error if the cluster or standalone node that r describes cannot execute op.
 func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 	switch {
-	case !r.Alone && op.Kind == wire.KindTransact:
+	case !r.IsStandalone && op.Kind == wire.KindTransact:
 		if err := op.Txn.CheckTag(); err != nil {
 			return err
 		}
 		return op.Check()
-	case !r.Alone:
+	case !r.IsStandalone:
 		return op.Check()
 	case op.Kind == wire.KindRead, op.Kind == wire.KindWrite, op.Kind == wire.KindBatch,
 		op.Kind == wire.KindPage, op.Kind == wire.KindChange, op.Kind == wire.KindExplain,
@@ -47,7 +47,7 @@ func (c *ClusterClient) checkFor(r *wire.Ring, op *wire.Op) error {
 // checks whether the node has been converted to a cluster.
 func (c *ClusterClient) forgetStandalone() {
 	c.update(func(t *routingTable) {
-		if t.ring != nil && t.ring.Alone {
+		if t.ring != nil && t.ring.IsStandalone {
 			t.ring = nil
 		}
 	})
@@ -57,12 +57,12 @@ func (c *ClusterClient) forgetStandalone() {
 // node that r describes has become a member since. Otherwise it returns err.
 func (c *ClusterClient) explainConversion(ctx context.Context, deadline time.Time, r *wire.Ring,
 	err error) error {
-	if !r.Alone || !sender.IsRejectedAsMalformed(err) {
+	if !r.IsStandalone || !sender.IsRejectedAsMalformed(err) {
 		return err
 	}
 	c.forgetStandalone()
 	// Fetch the ring once, without retries, to see whether the node is now a member.
-	if r, fetchErr := c.awaitRing(ctx, deadline, false); fetchErr == nil && !r.Alone {
+	if r, fetchErr := c.awaitRing(ctx, deadline, false); fetchErr == nil && !r.IsStandalone {
 		return errConverted
 	}
 	return err

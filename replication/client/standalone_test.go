@@ -12,7 +12,7 @@ import (
 // it.
 func TestStandaloneDiskFullIsNotRetried(t *testing.T) {
 	writes := 0
-	c := scriptedClient(t, map[string]*scriptedNode{"a": {answer: func(op wire.Op) []byte {
+	c := scriptedClient(t, map[string]*scriptedNode{"a": {respond: func(op wire.Op) []byte {
 		if op.Kind == wire.KindRing {
 			return wire.AppendError(nil, &wire.MessageError{Kind: op.Kind, Reason: "there is none"}, false)
 		}

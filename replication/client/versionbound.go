@@ -45,7 +45,7 @@ func (c *ClusterClient) VersionBound(ctx context.Context) (bound uint64, err err
 			}
 		}
 		hasStandaloneBound := m.Standalone && bound > 0
-		if hasStandaloneBound || (!r.Alone && meetsEveryMajority(r, reported)) {
+		if hasStandaloneBound || (!r.IsStandalone && meetsEveryMajority(r, reported)) {
 			return bound, nil
 		}
 	}

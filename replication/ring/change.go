@@ -15,8 +15,8 @@ import (
 	"kvd/replication/fields"
 )
 
-// Verb is the operation of a [Change]. Holding and Grow do not change an existing topology, so the
-// node that receives them handles them without [Topology.With].
+// Verb is the operation of a [Change]. Holding and Convert do not change an existing topology, so
+// the node that receives them handles them without [Topology.With].
 type Verb string
 
 const (
@@ -32,7 +32,7 @@ const (
 	Buckets  Verb = "buckets" // replace the bucket rules
 	Bucket   Verb = "bucket"  // set the rule of one bucket
 	Holding  Verb = "holding" // a query: count what the receiving node stores in a bucket
-	Grow     Verb = "grow"    // convert a standalone node to Node, a cluster's first member
+	Convert  Verb = "grow"    // convert a standalone node to Node, a cluster's first member
 	// Configure changes cluster-wide settings.
 	Configure Verb = "configure"
 	// Recover forces a new topology after a majority of the voters is lost. It bypasses the voters,
@@ -129,7 +129,7 @@ func (t *Topology) With(c Change) (*Topology, error) {
 	}
 
 	// Compare the encodings to see whether anything other than Paused has changed. The epoch always
-	// differs, so it is left out too. Turn, which counts all changes, is not encoded.
+	// differs, so it is left out too. Version, which counts all changes, is not encoded.
 	masked := *next
 	masked.Epoch = t.Epoch
 	masked.Paused = t.Paused

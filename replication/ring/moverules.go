@@ -19,15 +19,15 @@ import "slices"
 // after the source stored the Copying phase. The source accepts later writes only if they also go
 // to the new owners, so no write is missed.
 type Duty struct {
-	Who    NodeID   // the receiving node
-	Whom   []NodeID // outgoing owners, all of which Who must cover
-	Others []NodeID // old owners that stay, other than Who
-	Least  int      // minimum number of Others that Who must cover
+	Who       NodeID   // the receiving node
+	Whom      []NodeID // outgoing owners, all of which Who must cover
+	Others    []NodeID // old owners that stay, other than Who
+	MinOthers int      // minimum number of Others that Who must cover
 }
 
 // IsDone reports whether Who has covered all the sources that it needs.
 func (d *Duty) IsDone(covered func(whom NodeID) bool) bool {
-	return atLeast(d.Whom, covered, len(d.Whom)) && atLeast(d.Others, covered, d.Least)
+	return atLeast(d.Whom, covered, len(d.Whom)) && atLeast(d.Others, covered, d.MinOthers)
 }
 
 // Duties returns the streaming that must finish before the partition enters Switching. Each
@@ -57,7 +57,7 @@ func (o *Ownership) Duties(lost func(NodeID) bool) []Duty {
 				d.Others = append(d.Others, other)
 			}
 		}
-		d.Least = max(0, min(need, len(d.Others)))
+		d.MinOthers = max(0, min(need, len(d.Others)))
 		duties = append(duties, d)
 	}
 

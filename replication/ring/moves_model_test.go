@@ -105,11 +105,11 @@ type modelRead struct {
 }
 
 type modelCollect struct {
-	by    int
-	since uint64
-	round int
-	asked nodeSet
-	o     object
+	by      int
+	since   uint64
+	round   int
+	queried nodeSet
+	o       object
 }
 
 // choices records the random decisions of a schedule, so that it can be replayed and minimized.
@@ -141,8 +141,8 @@ type scene struct {
 
 // mistakes disables protocol rules, which moves_stories_test.go describes.
 type mistakes struct {
-	twice, careless, oneOwed, unpulled, pulledOnce, forgetful bool
-	sameLife, fullDisk, eager, anyStamp, sudden, obliging     bool
+	twice, careless, oneDuty, unpulled, pulledOnce, forgetful    bool
+	sameIncarnation, fullDisk, eager, anyEpoch, sudden, obliging bool
 }
 
 type world struct {
@@ -180,7 +180,7 @@ func (w *world) change(t *Topology, why string) {
 	s := snapshot{Ownership: t.Parts[0], epoch: t.Epoch, lost: allNodes}
 	s.from, s.to, s.left = setOf(s.From), setOf(s.To), setOf(s.Left)
 	for _, m := range t.Members {
-		if m.ID == outsider {
+		if m.ID == nonMember {
 			continue
 		}
 		if m.State != Lost {
@@ -195,8 +195,8 @@ func (w *world) change(t *Topology, why string) {
 		s.To, s.Left, s.Phase, nodesOf(s.lost), nodesOf(s.out))
 }
 
-// outsider owns all partitions except the first in scenes without operator changes.
-const outsider NodeID = "Z"
+// nonMember owns all partitions except the first in scenes without operator changes.
+const nonMember NodeID = "Z"
 
 func (w *world) merge(a, b *object) object {
 	if a.isEmpty() {
@@ -293,16 +293,16 @@ func (w *world) fallbacks(s *snapshot) nodeSet {
 // view returns the View of the rebalance coordinator.
 func (w *world) view() View {
 	report := func(part Partition, id NodeID) *modelNode {
-		if part != 0 || id == outsider {
+		if part != 0 || id == nonMember {
 			return nil // not modelled, so the work counts as done
 		}
 		return &w.node[numberOf(id)]
 	}
 	return View{
-		Alive: func(id NodeID) bool { return id == outsider || w.node[numberOf(id)].up },
-		Down:  func(id NodeID) bool { return id != outsider && !w.node[numberOf(id)].up },
+		Alive: func(id NodeID) bool { return id == nonMember || w.node[numberOf(id)].up },
+		Down:  func(id NodeID) bool { return id != nonMember && !w.node[numberOf(id)].up },
 		Stored: func(id NodeID) uint64 {
-			if id == outsider || w.off.sudden && !w.topo.holds(id) {
+			if id == nonMember || w.off.sudden && !w.topo.holds(id) {
 				return 1 << 60
 			}
 			return w.known(numberOf(id)).epoch
@@ -311,7 +311,7 @@ func (w *world) view() View {
 		Votes:      func(NodeID) bool { return false },
 		Covered: func(part Partition, who, whom NodeID) bool {
 			n := report(part, who)
-			return n == nil || isIn(n.covered)(whom) && (n.coveredAt == w.now().Since || w.off.anyStamp)
+			return n == nil || isIn(n.covered)(whom) && (n.coveredAt == w.now().Since || w.off.anyEpoch)
 		},
 		Faulty: func(Partition, NodeID) NodeID { return "" },
 		Dropped: func(part Partition, who NodeID) bool {

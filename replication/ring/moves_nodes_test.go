@@ -18,13 +18,13 @@ func (w *world) startWrite(i int, sloppy, blind, del bool) {
 		if !sloppy || !has(w.fallbacks(s), i) {
 			return
 		}
-		away := s.readers() // owners that the node considers down, which may only be slow
+		unreachable := s.readers() // owners that the node considers down, which may only be slow
 		for range w.n(modelNodes) {
-			if a := away & (away - 1); a != 0 {
-				away = a
+			if a := unreachable & (unreachable - 1); a != 0 {
+				unreachable = a
 			}
 		}
-		owner = first(away)
+		owner = first(unreachable)
 	}
 	if n.forgot {
 		if n.incarnation+1 >= modelIncarnations {
@@ -181,7 +181,7 @@ func (w *world) handoff(i int) {
 	}
 	to := target
 	if !has(s.writers()&^s.lost, target) {
-		if !w.off.oneOwed {
+		if !w.off.oneDuty {
 			n.hints = n.hints&^bit(target) | s.writers()&^s.lost&^bit(i)
 			w.log("%s owes its hint for %s to all owners", nameOf(i), nameOf(target))
 			return
@@ -221,7 +221,7 @@ func (w *world) pulled(i, x int) {
 		w.log("%s has pulled from %s", nameOf(i), nameOf(x))
 		return
 	}
-	if n.coveredAt != s.Since && !w.off.anyStamp {
+	if n.coveredAt != s.Since && !w.off.anyEpoch {
 		n.covered = 0
 	}
 	n.coveredAt = s.Since
@@ -246,7 +246,7 @@ func (w *world) drop(i int) {
 		w.log("%s drops the partition but for what it owes", nameOf(i))
 		return
 	}
-	n.o, n.hints, n.forgot = object{}, 0, !w.off.sameLife
+	n.o, n.hints, n.forgot = object{}, 0, !w.off.sameIncarnation
 	w.log("%s drops the partition", nameOf(i))
 	w.copies()
 }
@@ -335,21 +335,21 @@ func (w *world) collects() {
 		w.collect = &modelCollect{by: by, since: s.Since, o: *o}
 		return
 	}
-	if c.asked|s.lost != allNodes {
+	if c.queried|s.lost != allNodes {
 		x := w.n(modelNodes)
-		if has(c.asked|s.lost, x) {
+		if has(c.queried|s.lost, x) {
 			return
 		}
 		if !w.accepts(x, c.by, w.node[c.by].at) || w.node[x].hints != 0 || has(s.from, x) && w.node[x].o != c.o {
 			w.collect = nil
 			return
 		}
-		c.asked |= bit(x)
+		c.queried |= bit(x)
 		return
 	}
 	w.pass()
 	if c.round == 0 {
-		c.round, c.asked = 1, 0
+		c.round, c.queried = 1, 0
 		return
 	}
 	w.gone |= c.o.truth

@@ -107,7 +107,7 @@ var stories = []struct {
 		w.given("B")
 		w.drops("D")
 	}},
-	{"a hint for who left becomes one for each owner", mistakes{oneOwed: true}, "thin", func(w *world) {
+	{"a hint for who left becomes one for each owner", mistakes{oneDuty: true}, "thin", func(w *world) {
 		w.write("D", true, false)
 		w.given("B")
 		w.begin("B", "C", "E")
@@ -116,8 +116,8 @@ var stories = []struct {
 		w.steps(2)
 		w.handsOver("D") // only to B, which already has the write
 	}},
-	{"owners pull before anything is dropped", mistakes{unpulled: true}, "thin", lateAnswer},
-	{"and not one, but a majority of them", mistakes{pulledOnce: true}, "thin", lateAnswer},
+	{"owners pull before anything is dropped", mistakes{unpulled: true}, "thin", lateResponse},
+	{"and not one, but a majority of them", mistakes{pulledOnce: true}, "thin", lateResponse},
 	{"a newcomer that hands over its last hint keeps the object", mistakes{forgetful: true}, "stale", func(w *world) {
 		w.write("E", true, false) // E is the fallback replica for A, and then replaces it
 		w.begin("B", "C", "E")
@@ -129,7 +129,7 @@ var stories = []struct {
 		w.deliver(0)
 		w.steps(1)
 	}},
-	{"who drops a partition begins a new life for it", mistakes{sameLife: true}, "lost", func(w *world) {
+	{"who drops a partition begins a new life for it", mistakes{sameIncarnation: true}, "lost", func(w *world) {
 		w.write("C", false, false)
 		w.given("A", "B")
 		w.begin("A", "B", "D")
@@ -170,7 +170,7 @@ var stories = []struct {
 		}
 		w.settle()
 	}},
-	{"a step goes by reports of this move", mistakes{anyStamp: true}, "stale", func(w *world) {
+	{"a step goes by reports of this move", mistakes{anyEpoch: true}, "stale", func(w *world) {
 		w.begin("B", "C", "D")
 		w.pulls("D", "A")
 		w.pulls("D", "B")
@@ -208,9 +208,9 @@ var stories = []struct {
 	}},
 }
 
-// In lateAnswer, D is replacing C and stores a write, but its response is delayed. The move is
+// In lateResponse, D is replacing C and stores a write, but its response is delayed. The move is
 // aborted and repeated, and D streams from B and C. Then the response arrives.
-func lateAnswer(w *world) {
+func lateResponse(w *world) {
 	w.begin("A", "B", "D")
 	w.write("A", false, false)
 	w.give("D")

@@ -89,11 +89,10 @@ type Placement struct {
 	held     [][]Partition        // partitions that each member owns, ascending
 
 	// Only a placement that comes from a Topology has these two. moves holds the partitions whose
-	// owners are changing. stamps holds the partition epoch of each partition: the epoch in which
-	// its ownership last changed. In the names of fields and methods, a partition epoch is called a
-	// stamp, which is unrelated to the timestamp version.Stamp. Move and Stamp are in quorum.go.
+	// owners are changing. epochs holds the partition epoch of each partition: the epoch in which
+	// its ownership last changed.
 	moves  map[Partition]*Ownership // see Move
-	stamps *[Partitions]uint64      // see Stamp; nil if all equal Epoch
+	epochs *[Partitions]uint64      // see EpochOf; nil if all equal Epoch
 
 	fallbacks [Partitions]atomic.Pointer[[]NodeID] // results of Fallbacks, computed on first use
 }

@@ -65,11 +65,11 @@ func fairShares(p *Placement) (replicas, firsts map[NodeID]float64) {
 		total += float64(m.Weight)
 	}
 	level := 0.0 // maximum number of a partition's replicas in one zone
-	for room := 0.0; room < float64(p.N); {
+	for capacity := 0.0; capacity < float64(p.N); {
 		level++
-		room = 0
+		capacity = 0
 		for _, size := range sizes {
-			room += min(size, level)
+			capacity += min(size, level)
 		}
 	}
 	search := func(want float64, f func(factor float64) float64) float64 {
@@ -136,12 +136,12 @@ func checkPlacement(t *testing.T, p *Placement) {
 		if len(owners) != p.N || len(sizes) >= p.N && len(in) != p.N {
 			t.Fatalf("partition %d: owners %v in %v", part, owners, in)
 		}
-		most := 0
+		maximum := 0
 		for _, count := range in {
-			most = max(most, count)
+			maximum = max(maximum, count)
 		}
 		for zone, size := range sizes {
-			if most > in[zone]+1 && in[zone] < size {
+			if maximum > in[zone]+1 && in[zone] < size {
 				t.Fatalf("partition %d: %v of %v in the zones", part, in, sizes)
 			}
 		}
@@ -346,7 +346,7 @@ func TestPlacementDigest(t *testing.T) {
 
 func TestPlacementRefuses(t *testing.T) {
 	// Two IDs with the same Number, found by search.
-	const twin, otherTwin = "t42122", "t132206"
+	const collider, otherCollider = "t42122", "t132206"
 	with := func(m ...Member) []Member { return append(someMembers(2, 1), m...) }
 	for name, c := range map[string]struct {
 		epoch   uint64
@@ -370,7 +370,7 @@ func TestPlacementRefuses(t *testing.T) {
 		"too much weight":  {1, with(Member{ID: "a", Weight: MaxWeight + 1}), 1, "a", "weight 1000001"},
 		"one name twice":   {1, with(Member{ID: "n1"}), 1, "n1", "twice"},
 		"an address twice": {1, with(Member{ID: "x", Addr: "host0:7400"}), 1, "x", `same address as "n1"`},
-		"a number twice":   {1, with(Member{ID: twin}, Member{ID: otherTwin}), 1, "*", `same hash as "`},
+		"a number twice":   {1, with(Member{ID: collider}, Member{ID: otherCollider}), 1, "*", `same hash as "`},
 	} {
 		p, err := NewPlacement(c.epoch, c.members, c.n)
 		var typed *PlacementError

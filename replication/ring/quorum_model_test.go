@@ -81,13 +81,13 @@ func rulesOf(t *testing.T, m move) *moveRules {
 				holds = append(holds, Held{id, id})
 			}
 			_, r.enough[step][s] = place.IsQuorum(0, m.w, holds)
-			answered := 0
+			responded := 0
 			for _, id := range place.Owners(0) {
 				if isIn(s)(id) {
-					answered++
+					responded++
 				}
 			}
-			r.read[step][s] = answered >= need
+			r.read[step][s] = responded >= need
 		}
 	}
 	*o = Ownership{Since: 1, From: nodesOf(m.old), To: nodesOf(m.new), Phase: Switching}
@@ -300,7 +300,7 @@ func TestMoveModelRulesAreNecessary(t *testing.T) {
 			}
 		}},
 		{"who leaves is covered", exchange, func(r *moveRules, o *Ownership, lost func(NodeID) bool) {
-			r.cover([]Duty{{Who: "D", Others: o.From, Least: 2}})
+			r.cover([]Duty{{Who: "D", Others: o.From, MinOthers: 2}})
 		}},
 		{"a majority is covered", exchangeLost, func(r *moveRules, o *Ownership, lost func(NodeID) bool) {
 			r.cover([]Duty{{Who: "D"}})

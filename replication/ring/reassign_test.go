@@ -124,11 +124,11 @@ func (f *flow) vertex() int {
 	return len(f.out) - 1
 }
 
-func (f *flow) arc(from, to, room, cost int) {
+func (f *flow) arc(from, to, space, cost int) {
 	f.out[from] = append(f.out[from], len(f.to))
 	f.out[to] = append(f.out[to], len(f.to)+1)
 	f.to = append(f.to, to, from)
-	f.capacity = append(f.capacity, room, 0)
+	f.capacity = append(f.capacity, space, 0)
 	f.cost = append(f.cost, cost, -cost)
 }
 
@@ -208,7 +208,7 @@ func TestReassignAgainstOptimum(t *testing.T) {
 	if testing.Short() {
 		t.Skip("too long for -short")
 	}
-	all, least := 0, 0
+	all, minimum := 0, 0
 	for seed := range uint64(60) {
 		r := rand.New(rand.NewPCG(seed, 4))
 		members := drawMembers(r, 3+r.IntN(5))
@@ -237,13 +237,13 @@ func TestReassignAgainstOptimum(t *testing.T) {
 				t.Errorf("seed %d, step %d (%d): %d moved, %d must: %v to %v, N = %d to %d", seed,
 					step, what, moved, optimum, p.Members, members, p.N, n)
 			}
-			all, least = all+moved, least+optimum
+			all, minimum = all+moved, minimum+optimum
 			p = next
 		}
 	}
-	t.Logf("%d moved where %d must", all, least)
-	if all*100 > least*102 {
-		t.Errorf("%d moved where %d must", all, least)
+	t.Logf("%d moved where %d must", all, minimum)
+	if all*100 > minimum*102 {
+		t.Errorf("%d moved where %d must", all, minimum)
 	}
 }
 

@@ -8,7 +8,7 @@ import (
 // Rebalancing must not take the free capacity of a node while a restore to that node waits for its
 // source.
 func TestRestoresGoBeforeRebalancing(t *testing.T) {
-	topo := founded(t, 6)
+	topo := bootstrapped(t, 6)
 	topo.Members[0].State = Lost
 	plan := func(part Partition, from, to []NodeID) {
 		topo.Parts[part] = Ownership{Since: 1, From: from, To: to, Phase: Planned}
@@ -45,7 +45,7 @@ func TestRestoresGoBeforeRebalancing(t *testing.T) {
 func TestFullMemberIsRemovedAfterTheLastPull(t *testing.T) {
 	v := idealView(nil)
 	v.Dropped = func(_ Partition, who NodeID) bool { return who != "n4" }
-	topo, _ := steerUntilIdle(t, must(t, founded(t, 4), Change{Do: Remove, Node: "n4"}), v)
+	topo, _ := steerUntilIdle(t, must(t, bootstrapped(t, 4), Change{Do: Remove, Node: "n4"}), v)
 	last := Partition(slices.IndexFunc(topo.Parts[:], func(o Ownership) bool { return len(o.Left) > 0 }))
 	v.Faulty = func(_ Partition, who NodeID) NodeID { return who }
 	v.Covered = func(part Partition, who, _ NodeID) bool { return part != last || who == "n1" }

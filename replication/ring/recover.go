@@ -7,21 +7,21 @@ import (
 
 // Fork identifies the topology from which a forced recovery started a new generation.
 type Fork struct {
-	Line uint64 // the previous generation
-	Turn uint64 // the Turn in that generation from which the new one continues
+	Generation uint64 // the previous generation
+	Version    uint64 // the version in that generation from which the new one continues
 }
 
 // Recovery holds the parameters of a forced recovery after the loss of a majority of the voters.
 type Recovery struct {
-	Line       uint64              // the new generation; higher than all earlier ones
+	Generation uint64              // the new generation; higher than all earlier ones
 	Dead       []NodeID            // members to declare dead
 	Disk       func(NodeID) uint64 // returns the current disk ID of each other member
 	AcceptLoss bool                // allow losing a majority of a partition's replicas
 	Basis      uint64              // see Change.Basis
 }
 
-// Recover returns the first topology of a new generation (Topology.Line). An operator forces it
-// when a majority of the voters is lost, so that they can no longer agree on a topology.
+// Recover returns the first topology of a new generation (Topology.Generation). An operator forces
+// it when a majority of the voters is lost, so that they can no longer agree on a topology.
 //
 // Surviving voters of the old generation may still choose further topologies, so the generations
 // must stay separate. Nodes of different generations do not communicate, and a node switches to a
@@ -33,8 +33,8 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 
 	next := t.next()
 	lostBefore := t.countMajorityLost()
-	next.Line = r.Line
-	next.Fork = Fork{t.Line, t.Turn}
+	next.Generation = r.Generation
+	next.Fork = Fork{t.Generation, t.Version}
 
 	var names []string
 	for _, id := range r.Dead {
@@ -79,10 +79,10 @@ func (t *Topology) Recover(r Recovery) (*Topology, error) {
 
 // Follows reports whether a node whose latest topology is o may apply t. Within a generation, t
 // must be newer. Otherwise t must have forked from the generation of o, at o or later. Every
-// generation follows the bootstrap topology, whose Turn is 1.
+// generation follows the bootstrap topology, whose version is 1.
 func (t *Topology) Follows(o *Topology) bool {
-	if t.Line == o.Line {
-		return t.Turn > o.Turn
+	if t.Generation == o.Generation {
+		return t.Version > o.Version
 	}
-	return (t.Fork.Line == o.Line && t.Fork.Turn >= o.Turn) || o.Turn == 1
+	return (t.Fork.Generation == o.Generation && t.Fork.Version >= o.Version) || o.Version == 1
 }

@@ -10,7 +10,7 @@ import (
 
 // TestSteerWaits follows the move of one partition, and checks the reason reported at each wait.
 func TestSteerWaits(t *testing.T) {
-	topo := founded(t, 3)
+	topo := bootstrapped(t, 3)
 	topo.Parts[5] = Ownership{Since: 1, From: []NodeID{"n1", "n2"}, To: []NodeID{"n2", "n3"}, Phase: Planned}
 	alive, covered, stored, dropped, faulty := false, false, uint64(0), false, NodeID("")
 	v := idealView(nil)
@@ -53,7 +53,7 @@ func TestSteerWaits(t *testing.T) {
 	if next, why := Steer(topo, v); next != nil || why != "" {
 		t.Errorf("at rest: %+v, %q", next, why)
 	}
-	if topo = must(t, topo, Change{Do: Pause}); topo.Epoch == topo.Turn {
+	if topo = must(t, topo, Change{Do: Pause}); topo.Epoch == topo.Version {
 		t.Error("a pause changes what nodes act on")
 	}
 	if next, why := Steer(topo, v); next != nil || why != "" {
@@ -66,7 +66,7 @@ func TestSteerWaits(t *testing.T) {
 
 // Gossip keeps a node behind a broken link alive, so a wait for it must not call it down.
 func TestSteerNamesABrokenLink(t *testing.T) {
-	topo := founded(t, 4)
+	topo := bootstrapped(t, 4)
 	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
 		Phase: Planned}
 	v := idealView(nil)
@@ -79,7 +79,7 @@ func TestSteerNamesABrokenLink(t *testing.T) {
 // A move is suspended if an incoming and a remaining owner are down, while the old owners still
 // have a majority.
 func TestSteerSuspendsMoveThatBlocksWrites(t *testing.T) {
-	topo := founded(t, 4)
+	topo := bootstrapped(t, 4)
 	topo.Parts[0] = Ownership{Since: 1, From: []NodeID{"n1", "n2", "n3"}, To: []NodeID{"n2", "n3", "n4"},
 		Phase: Copying}
 	v := idealView(map[NodeID]bool{"n4": true})
@@ -99,9 +99,9 @@ func TestSteerSuspendsMoveThatBlocksWrites(t *testing.T) {
 // Large partitions move two at a time into and out of each node, and small ones all at once.
 // Partitions that have lost a replica go first.
 func TestConcurrentMoveLimits(t *testing.T) {
-	topo := must(t, founded(t, 5), Change{Do: Remove, Node: "n1", Dead: true})
+	topo := must(t, bootstrapped(t, 5), Change{Do: Remove, Node: "n1", Dead: true})
 	topo = must(t, topo, joining(6))
-	for size, most := range map[int64]int{-1: 2, 1 << 30: 2, 100 << 20: 2, 50 << 20: 5, 0: Partitions} {
+	for size, maximum := range map[int64]int{-1: 2, 1 << 30: 2, 100 << 20: 2, 50 << 20: 5, 0: Partitions} {
 		v := idealView(map[NodeID]bool{"n1": true})
 		v.Bytes = func(Partition) int64 { return size }
 		next, _ := Steer(topo, v) // n6 gets a share
@@ -121,11 +121,11 @@ func TestConcurrentMoveLimits(t *testing.T) {
 			}
 		}
 		for id, n := range into {
-			if n > most {
+			if n > maximum {
 				t.Errorf("size %d: %d partitions go to %s at once", size, n, id)
 			}
 		}
-		if copying < min(most, 8) {
+		if copying < min(maximum, 8) {
 			t.Errorf("size %d: only %d partitions move", size, copying)
 		}
 	}
@@ -134,7 +134,7 @@ func TestConcurrentMoveLimits(t *testing.T) {
 // A leaving member is removed only once it has stored that state, has no pending hints, and is not
 // a voter.
 func TestLeavingWaits(t *testing.T) {
-	topo := must(t, founded(t, 4), Change{Do: Remove, Node: "n4"})
+	topo := must(t, bootstrapped(t, 4), Change{Do: Remove, Node: "n4"})
 	v := idealView(nil)
 	var votes, hints, knows bool
 	v.Votes = func(id NodeID) bool { return !votes && id == "n4" }
@@ -168,7 +168,7 @@ func TestLeavingWaits(t *testing.T) {
 // other members keep theirs.
 func TestReplace(t *testing.T) {
 	for _, dead := range []bool{false, true} {
-		topo := founded(t, 5)
+		topo := bootstrapped(t, 5)
 		had := owned(topo)["n2"]
 		c := joining(7)
 		c.Do, c.Node, c.By, c.Dead = Replace, "n2", "n7", dead
@@ -187,7 +187,7 @@ func TestReplace(t *testing.T) {
 
 func TestPlan(t *testing.T) {
 	size := func(part Partition) int64 { return 1 - 2*int64(part%2) } // half of the sizes are unknown
-	topo := founded(t, 3)
+	topo := bootstrapped(t, 3)
 	next := must(t, topo, joining(4))
 	want := Plan{Basis: topo.basis(), Partitions: 768, Copies: 768, Nodes: map[NodeID]Flow{"n4": {In: 768}}}
 	got := PlanOf(topo, next, size)
@@ -209,12 +209,12 @@ func TestPlan(t *testing.T) {
 	}
 	// n4 has 768 of the 3,072 replicas. With one of three replicas lost, another failure blocks
 	// writes.
-	topo = founded(t, 4)
+	topo = bootstrapped(t, 4)
 	after := must(t, topo, Change{Do: Remove, Node: "n4", Dead: true})
 	if p := PlanOf(topo, after, size); p.Fragile != 768 || p.Lost != 0 {
 		t.Errorf("%+v", p)
 	}
-	one := founded(t, 1)
+	one := bootstrapped(t, 1)
 	one = must(t, must(t, one, joining(2)), Change{Do: Set, Node: "n2", Weight: 1})
 	one, _ = steerUntilIdle(t, one, idealView(nil))
 	after = must(t, one, Change{Do: Remove, Node: "n1", Dead: true, AcceptLoss: true})
@@ -227,7 +227,7 @@ func TestWantedVoters(t *testing.T) {
 	none := func(NodeID) bool { return false }
 	all := func(NodeID) bool { return true }
 	for n, want := range map[int]int{1: 1, 2: 1, 3: 3, 6: 3, 7: 5, 9: 5} {
-		topo := founded(t, n)
+		topo := bootstrapped(t, n)
 		got := WantedVoters(topo, []NodeID{"n1"}, all, none)
 		if len(got) != want || !slices.Contains(got, "n1") {
 			t.Errorf("%d members: %v vote", n, got)
@@ -236,7 +236,7 @@ func TestWantedVoters(t *testing.T) {
 			t.Errorf("%d members: after %v, %v", n, got, again)
 		}
 	}
-	topo, now := founded(t, 5), []NodeID{"n1", "n2", "n3"}
+	topo, now := bootstrapped(t, 5), []NodeID{"n1", "n2", "n3"}
 	for why, c := range map[string]struct {
 		change Change
 		down   string
@@ -256,7 +256,7 @@ func TestWantedVoters(t *testing.T) {
 		}
 	}
 	// A voter is draining, and the member that could replace it is briefly unresponsive.
-	four, three := founded(t, 4), []NodeID{"n1", "n2", "n4"}
+	four, three := bootstrapped(t, 4), []NodeID{"n1", "n2", "n4"}
 	four.Members[0].State = Draining
 	isHeard := func(id NodeID) bool { return id != "n3" }
 	if got := WantedVoters(four, three, isHeard, none); !slices.Equal(got, three) {
@@ -266,7 +266,7 @@ func TestWantedVoters(t *testing.T) {
 	// return.
 	for _, down := range []NodeID{"n1", "n2"} {
 		isUp := func(id NodeID) bool { return id != down }
-		two := must(t, founded(t, 3), Change{Do: Replicas, Replicas: 2})
+		two := must(t, bootstrapped(t, 3), Change{Do: Replicas, Replicas: 2})
 		two = must(t, two, Change{Do: Drain, Node: "n3"})
 		if got := WantedVoters(two, now, isUp, none); len(got) != 1 || got[0] == down {
 			t.Errorf("n3 drains while %s is down: %v", down, got)
@@ -281,7 +281,8 @@ func TestWantedVoters(t *testing.T) {
 	// The only owner is replaced by a node that has no data yet.
 	c := joining(2)
 	c.Do, c.Node, c.By = Replace, "n1", "n2"
-	if got := WantedVoters(must(t, founded(t, 1), c), []NodeID{"n1"}, all, none); !slices.Equal(got, []NodeID{"n1"}) {
+	single := must(t, bootstrapped(t, 1), c)
+	if got := WantedVoters(single, []NodeID{"n1"}, all, none); !slices.Equal(got, []NodeID{"n1"}) {
 		t.Errorf("n2 takes over from n1: %v", got)
 	}
 }

@@ -41,7 +41,7 @@ func checkSpread(t *testing.T, topo *Topology) {
 func TestFirstNodeOfAZoneGetsOnlyItsShare(t *testing.T) {
 	join, zone := joining(7), "rack2"
 	join.Zone = &zone
-	topo, _ := settle(t, founded(t, 6), join)
+	topo, _ := settle(t, bootstrapped(t, 6), join)
 	checkBalanced(t, topo)
 	topo, _ = settle(t, topo, joining(8))
 	checkBalanced(t, topo)
@@ -51,7 +51,7 @@ func TestFirstNodeOfAZoneGetsOnlyItsShare(t *testing.T) {
 func TestZonesAreIntroducedAndRemovedOneByOne(t *testing.T) {
 	testform.SkipRace(t, "one goroutine")
 	for _, zones := range []string{"aabbcc", "abcabc"} {
-		topo, plan := founded(t, len(zones)), Plan{}
+		topo, plan := bootstrapped(t, len(zones)), Plan{}
 		for i, zone := range zones {
 			topo, plan = settle(t, topo, setZone(i+1, string(zone)))
 			isLast := i == len(zones)-1

@@ -136,7 +136,7 @@ func adminSamples(dir string) []sample {
 		{needs: admin, req: users(wire.UsersRequest{Name: "reader"})},
 	}
 	for _, verb := range []ring.Verb{ring.Join, ring.Drain, ring.Remove, ring.Replace, ring.Set, ring.Replicas,
-		ring.Pause, ring.Resume, ring.Abort, ring.Buckets, ring.Bucket, ring.Holding, ring.Grow,
+		ring.Pause, ring.Resume, ring.Abort, ring.Buckets, ring.Bucket, ring.Holding, ring.Convert,
 		ring.Configure, ring.Recover, "unknown"} {
 		change, _ := json.Marshal(ring.Change{Do: verb, Node: "n1", Replicas: 1, Bucket: "b", Rule: "lww"})
 		op := wire.Op{Kind: wire.KindMembers, Change: change, OnlyPlan: true}
@@ -270,11 +270,11 @@ func (d *deployment) state(t *testing.T, checkpoint string) string {
 func refusal(t *testing.T, c *netquic.Client, req []byte) error {
 	resp, err := c.Call(t.Context(), req, nil)
 	check(t, err)
-	body, err := wire.DecodeAnswer(resp)
+	body, err := wire.DecodeResponse(resp)
 	if kind := wire.Kind(req[0]); err == nil && (kind == wire.KindMultiRead || kind == wire.KindMultiWrite) {
-		elements, decodeErr := wire.DecodeMultiAnswer(body, kind, 1)
+		elements, decodeErr := wire.DecodeMultiResponse(body, kind, 1)
 		check(t, decodeErr)
-		_, err = wire.DecodeAnswer(elements[0])
+		_, err = wire.DecodeResponse(elements[0])
 	}
 	for _, sentinel := range []error{wire.ErrUnauthenticated, wire.ErrDenied} {
 		if errors.Is(err, sentinel) {
@@ -450,7 +450,7 @@ func (d *deployment) testConversion(t *testing.T) {
 	token, err := netquic.ReadToken(OperatorTokenPath(s.current.Load().Config.Dir))
 	check(t, err)
 	operator := client.NewClient(d.connect(t, token), netquic.ErrInDoubt)
-	_, err = operator.Grow(t.Context(), "n1", false)
+	_, err = operator.Convert(t.Context(), "n1", false)
 	check(t, err)
 	await(t, "the conversion", func() bool { return s.current.Load().Cluster != nil })
 	check(t, operator.Flush(t.Context()))

@@ -22,7 +22,7 @@ import (
 // cluster under the same CA. Four things prevent that or contain it: the marker in the CA directory
 // (bootstrapMarker), listening for the former cluster (awaitFormerCluster), a random cluster ID
 // that clients compare (uniqueAuthority), and refusing clients if the former cluster calls later
-// (replication.Cluster.WatchesStrangers). A node "calls" another one when it opens a peer
+// (replication.Cluster.WatchesNonMembers). A node "calls" another one when it opens a peer
 // connection to it, which it does only to the members of its own cluster.
 
 // bootstrapsSingle reports whether the node is about to create a cluster of one, with --id alone or
@@ -153,7 +153,7 @@ func (callWatcher) Call(_ context.Context, _, dst []byte) ([]byte, error) {
 }
 
 func (callWatcher) TryCall(_, dst []byte) ([]byte, bool) { return dst, false }
-func (callWatcher) WatchesStrangers() bool               { return true }
+func (callWatcher) WatchesNonMembers() bool              { return true }
 func (callWatcher) PeerClaim() []byte                    { return nil }
 func (callWatcher) HandlePeer(string, [][]byte)          {}
 func (callWatcher) PeerUp(string)                        {}

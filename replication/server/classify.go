@@ -46,7 +46,7 @@ func classifyPaxos(body []byte) (netquic.MessageType, uint64) {
 	d.Byte()    // verdict
 	d.Byte()    // vote
 	d.Uvarint() // round
-	if kind.IsAnswer() {
+	if kind.IsResponse() {
 		return netquic.ResponseMessage, d.Uvarint()
 	}
 	return netquic.RequestMessage, d.Uvarint()

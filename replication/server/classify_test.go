@@ -14,7 +14,7 @@ func encodedMessage(kind env.Kind, id uint64) []byte {
 }
 
 func encodedPaxos(kind cas.Kind, part ring.Partition, id uint64) []byte {
-	body := (&cas.Message{Kind: kind, Round: 1 << 40, ID: id, IsVote: kind.IsAnswer()}).AppendTo(nil)
+	body := (&cas.Message{Kind: kind, Round: 1 << 40, ID: id, IsVote: kind.IsResponse()}).AppendTo(nil)
 	return (&env.Message{Kind: env.MsgPaxos, Epoch: 300, Part: part, Body: body}).AppendTo(nil)
 }
 

@@ -39,7 +39,7 @@ type emptyNode struct {
 }
 
 func decodeEmptyNode(response []byte) (n emptyNode, err error) {
-	body, err := wire.DecodeAnswer(response)
+	body, err := wire.DecodeResponse(response)
 	if err == nil {
 		err = json.Unmarshal(body, &n)
 	}

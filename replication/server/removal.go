@@ -148,11 +148,11 @@ func (c *memberStartup) membersAt(ctx context.Context, addr string) (m wire.Clus
 
 // isRemoved reports whether m shows that this node was removed or declared dead. The node's
 // absence from m counts only if m is newer than its own topology, because the responder may be
-// stale or excluded by a recovery. Topologies are ordered by their generation (Line), which
+// stale or excluded by a recovery. Topologies are ordered by their generation, which
 // increases with each forced recovery, and then by their epoch.
 func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
 	line := n.cluster.Line()
-	if m.Line < line {
+	if m.Generation < line {
 		return false
 	}
 	for _, x := range m.Members {
@@ -160,5 +160,5 @@ func (c *memberStartup) isRemoved(n *servedNode, m *wire.ClusterMembers) bool {
 			return x.State == "lost"
 		}
 	}
-	return m.Line > line || m.Epoch > n.cluster.Ring().Epoch
+	return m.Generation > line || m.Epoch > n.cluster.Ring().Epoch
 }

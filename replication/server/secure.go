@@ -125,8 +125,8 @@ func (s *settings) standaloneTransport(n *servedNode) (o netquic.Options, err er
 // creates the CA if there is none. With a CA in the data directory, the node keeps its key and pin.
 func (s *settings) certifyStandalone(name string) (*netquic.ClusterIdentity, error) {
 	if s.secureDir == "" || s.hasOwnAuthority() {
-		// FoundCluster creates the CA, and issues a certificate for the node's existing key.
-		return netquic.FoundCluster(s.ownCertificates(), name)
+		// BootstrapCluster creates the CA, and issues a certificate for the node's existing key.
+		return netquic.BootstrapCluster(s.ownCertificates(), name)
 	}
 	if _, err := netquic.CreateAuthority(s.secureDir); err != nil && !errors.Is(err, fs.ErrExist) {
 		return nil, err

@@ -70,7 +70,7 @@ func TestSecureStandalone(t *testing.T) {
 			conn, err := s.dial(s.Addr())
 			check(t, err)
 			defer conn.Close()
-			_, err = client.NewClient(conn, netquic.ErrInDoubt).Grow(t.Context(), standaloneName, false)
+			_, err = client.NewClient(conn, netquic.ErrInDoubt).Convert(t.Context(), standaloneName, false)
 			check(t, err)
 			for s.current.Load().Cluster == nil {
 				time.Sleep(5 * time.Millisecond)

@@ -188,7 +188,7 @@ func convert(t *testing.T, s *Server) {
 	check(t, err)
 	admin := client.NewClient(conn, netquic.ErrInDoubt)
 	defer admin.Close()
-	_, err = admin.Grow(t.Context(), "n1", false)
+	_, err = admin.Convert(t.Context(), "n1", false)
 	check(t, err)
 }
 

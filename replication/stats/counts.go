@@ -3,11 +3,11 @@ package stats
 // Counts are the counters of a cluster member (core.Core), since it was created.
 type Counts struct {
 	Malformed       uint64     // messages that could not be decoded
-	Strangers       uint64     // messages from non-members
+	FromNonMembers  uint64     // messages from non-members
 	WrongCluster    uint64     // messages from another cluster
 	WrongEpoch      uint64     // messages for another placement
 	NotOwned        uint64     // writes for partitions that this node does not own
-	LivesForgotten  uint64     // times a peer knew an incarnation that this node had forgotten
+	StateRollbacks  uint64     // times a peer knew an incarnation that this node had forgotten
 	StoreErrors     uint64     // storage operations that failed
 	Received        [21]uint64 // messages by kind, except membership messages
 	Merged          uint64     // writes from peers that changed the store
@@ -26,17 +26,17 @@ type Counts struct {
 	Collected       uint64     // tombstones purged
 	Expired         uint64     // expired values purged
 	Overloaded      uint64     // requests rejected because of overload
-	LackedRoom      uint64     // linearizable writes refused by a leader for lack of disk space
+	LackedSpace     uint64     // linearizable writes refused by a leader for lack of disk space
 	Unavailable     uint64     // requests that failed because too few nodes responded
 	InDoubt         uint64     // writes that ended with an unknown outcome
 	// Looked counts the writes without a causal context that needed a second round, because other
 	// replicas had values that the coordinator lacked.
-	Looked    uint64
-	Hedged    uint64 // times a read asked a further replica because one was slow
-	StoodIn   uint64 // writes sent to a fallback replica in place of an owner
-	Forwarded uint64 // requests forwarded to another node
-	Shared    uint64 // reads that reused the responses of another read
-	Siblings  uint64 // reads that returned more than one value
+	Looked     uint64
+	Hedged     uint64 // times a read asked a further replica because one was slow
+	ToFallback uint64 // writes sent to a fallback replica in place of an owner
+	Forwarded  uint64 // requests forwarded to another node
+	Shared     uint64 // reads that reused the responses of another read
+	Siblings   uint64 // reads that returned more than one value
 }
 
 // AddCounts adds the counters of n to sum.
@@ -46,11 +46,11 @@ func AddCounts(sum, n *Counts) {
 	}
 
 	sum.Malformed += n.Malformed
-	sum.Strangers += n.Strangers
+	sum.FromNonMembers += n.FromNonMembers
 	sum.WrongCluster += n.WrongCluster
 	sum.WrongEpoch += n.WrongEpoch
 	sum.NotOwned += n.NotOwned
-	sum.LivesForgotten += n.LivesForgotten
+	sum.StateRollbacks += n.StateRollbacks
 	sum.StoreErrors += n.StoreErrors
 	sum.Merged += n.Merged
 	sum.RepairsReceived += n.RepairsReceived
@@ -68,12 +68,12 @@ func AddCounts(sum, n *Counts) {
 	sum.Collected += n.Collected
 	sum.Expired += n.Expired
 	sum.Overloaded += n.Overloaded
-	sum.LackedRoom += n.LackedRoom
+	sum.LackedSpace += n.LackedSpace
 	sum.Unavailable += n.Unavailable
 	sum.InDoubt += n.InDoubt
 	sum.Looked += n.Looked
 	sum.Hedged += n.Hedged
-	sum.StoodIn += n.StoodIn
+	sum.ToFallback += n.ToFallback
 	sum.Forwarded += n.Forwarded
 	sum.Shared += n.Shared
 	sum.Siblings += n.Siblings

@@ -99,11 +99,11 @@ func (o Object) SiblingsBytes() (n int) {
 // Fits reports whether the object is within the limits for storage and transmission. The zero
 // Object and an object with one value always are.
 func (o Object) Fits() bool {
-	return len(o.Siblings) <= MaxMergedSiblings && o.BytesMost() <= MaxBytes
+	return len(o.Siblings) <= MaxMergedSiblings && o.MaxEncodedBytes() <= MaxBytes
 }
 
-// BytesMost returns an upper bound on the encoded size of the object.
-func (o Object) BytesMost() int {
+// MaxEncodedBytes returns an upper bound on the encoded size of the object.
+func (o Object) MaxEncodedBytes() int {
 	return maxObjectHeaderBytes + len(o.Clock)*maxClockEntryBytes + o.SiblingsBytes()
 }
 
@@ -352,7 +352,7 @@ type ObjectError struct{ Reason string }
 func (e *ObjectError) Error() string { return "invalid object encoding: " + e.Reason }
 
 // Bounds on encoded sizes, excluding values. The decoder uses the minimums to reject impossible
-// counts before it allocates. BytesMost uses the maximums.
+// counts before it allocates. MaxEncodedBytes uses the maximums.
 const (
 	minClockEntryBytes    = 9
 	minSiblingBytes       = 4

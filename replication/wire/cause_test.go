@@ -42,7 +42,7 @@ func describeCause(err error) string {
 // checkCause checks the cause of a response in each form in which callers see its error.
 func checkCause(t *testing.T, response []byte, want string) {
 	t.Helper()
-	_, err := DecodeAnswer(response)
+	_, err := DecodeResponse(response)
 	forms := []error{err, fmt.Errorf("n1: %w", err)}
 	isChange := slices.Contains([]string{"unsupported", "option", "plan", "limit", "loss"}, want)
 	if isChange {
@@ -155,7 +155,7 @@ func TestQuotedKeyIsNotAPassedExpiry(t *testing.T) {
 }
 
 func TestCauseOfLocalErrors(t *testing.T) {
-	_, invalidResponse := DecodeAnswer([]byte{0xff})
+	_, invalidResponse := DecodeResponse([]byte{0xff})
 	_, passed := (&Op{Expires: 1}).EndsAt(2)
 	for err, want := range map[error]string{
 		nil: "", context.Canceled: "", invalidResponse: "", errors.New("accept the loss"): "",

@@ -94,18 +94,18 @@ var (
 	ErrFuture = errors.New("the version in the condition has not been assigned yet")
 )
 
-// NotLinearizableAlone returns ErrNotLinearizable with advice for a standalone node, whose only
-// linearizable bucket by default is ring.Atomic.
-func NotLinearizableAlone() error {
+// NotLinearizableStandalone returns ErrNotLinearizable with advice for a standalone node, whose
+// only linearizable bucket by default is ring.Atomic.
+func NotLinearizableStandalone() error {
 	return fmt.Errorf("%w: on a standalone node, use a key that begins with %s/, or create "+
 		"another such bucket with: kvd bucket set NAME linearizable",
 		ErrNotLinearizable, ring.Atomic)
 }
 
-// HolderError redirects a change to the partition leader. Nothing was changed.
-type HolderError struct{ Node uint32 }
+// NotLeaderError redirects a change to the partition leader. Nothing was changed.
+type NotLeaderError struct{ Node uint32 }
 
-func (e *HolderError) Error() string {
+func (e *NotLeaderError) Error() string {
 	return fmt.Sprintf("node %08x is the partition leader for this key", e.Node)
 }
 

@@ -23,10 +23,10 @@ func (t Detail) AppendTo(dst []byte, op *Op) []byte {
 	return binary.AppendUvarint(binary.AppendUvarint(dst, t.Revision), uint64(max(t.Now, 0)))
 }
 
-// atRestByte follows the Detail in a response that has Answer.IsAtRest.
+// atRestByte follows the Detail in a response that has Response.IsAtRest.
 const atRestByte = 1
 
-// AppendAtRest sets Answer.IsAtRest in the response to a synced read.
+// AppendAtRest sets Response.IsAtRest in the response to a synced read.
 func AppendAtRest(response []byte) []byte { return append(response, atRestByte) }
 
 func (d *Decoder) detail() Detail {

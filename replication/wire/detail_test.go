@@ -23,11 +23,11 @@ func FuzzDetail(f *testing.F) {
 	f.Fuzz(func(t *testing.T, revision uint64, now int64, hasValue bool) {
 		op, want := Op{TellExpiry: true, TellDetail: true}, Detail{revision, max(now, 0)}
 		response := want.AppendTo(AppendReadOutcome(nil, &op, &Outcome{HasValue: hasValue}), &op)
-		got, err := DecodeOpAnswer(response[1:], true)
+		got, err := DecodeOpResponse(response[1:], true)
 		if (err != nil) != (now > MaxExpires) || err == nil && got.Detail != want {
 			t.Errorf("got %+v, %v, want %+v", got.Detail, err, want)
 		}
-		if _, err := DecodeOpAnswer(response[1:len(response)-1], true); err == nil {
+		if _, err := DecodeOpResponse(response[1:len(response)-1], true); err == nil {
 			t.Error("a truncated detail was accepted")
 		}
 	})

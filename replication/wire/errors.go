@@ -81,8 +81,8 @@ func AppendOpError(dst []byte, err error, write bool) []byte {
 	if e, ok := errors.AsType[*CheckError](err); ok {
 		return e.appendTo(binary.AppendUvarint(append(dst, byte(StatusCheck)), uint64(e.Index)))
 	}
-	if e, ok := errors.AsType[*HolderError](err); ok {
-		return binary.LittleEndian.AppendUint32(append(dst, byte(StatusHolder)), e.Node)
+	if e, ok := errors.AsType[*NotLeaderError](err); ok {
+		return binary.LittleEndian.AppendUint32(append(dst, byte(StatusNotLeader)), e.Node)
 	}
 
 	_, level := errors.AsType[*ring.LevelError](err)

@@ -5,19 +5,19 @@ import "kvd/replication/ring"
 // Explanation describes which nodes store a key, what each has, and why a read returns what it
 // does.
 type Explanation struct {
-	Key        string              `json:"key"`
-	Partition  ring.Partition      `json:"partition"`
-	Epoch      uint64              `json:"epoch"`
-	Bucket     string              `json:"policy"`
-	Owners     []ring.NodeID       `json:"owners"`
-	Fallbacks  []ring.NodeID       `json:"fallbacks"`
-	Replicas   []ReplicaHas        `json:"replicas"`
-	HintsOwed  map[ring.NodeID]int `json:"hints_owed"` // on the responding node; all keys
-	Winner     []ExplainedItem     `json:"winner"`
-	WinnerWhy  string              `json:"why"`
-	Context    string              `json:"context"`
-	AnsweredBy ring.NodeID         `json:"answered_by"`
-	Round      *ExplainedRound     `json:"round,omitempty"` // in a linearizable bucket
+	Key          string              `json:"key"`
+	Partition    ring.Partition      `json:"partition"`
+	Epoch        uint64              `json:"epoch"`
+	Bucket       string              `json:"policy"`
+	Owners       []ring.NodeID       `json:"owners"`
+	Fallbacks    []ring.NodeID       `json:"fallbacks"`
+	Replicas     []ReplicaHas        `json:"replicas"`
+	HintsPending map[ring.NodeID]int `json:"hints_owed"` // on the responding node; all keys
+	Winner       []ExplainedItem     `json:"winner"`
+	WinnerWhy    string              `json:"why"`
+	Context      string              `json:"context"`
+	Responder    ring.NodeID         `json:"answered_by"`
+	Round        *ExplainedRound     `json:"round,omitempty"` // in a linearizable bucket
 	// Standalone means that the responding node is standalone. Partition is then AllKeys, and there
 	// are no digests, vector clocks, dots or write times.
 	Standalone bool `json:"standalone,omitempty"`
@@ -26,7 +26,7 @@ type Explanation struct {
 // ExplainedRound identifies the partition leader of a key in a linearizable bucket: the node that
 // holds promises for the latest round from a majority of the replicas.
 type ExplainedRound struct {
-	Holder ring.NodeID   `json:"holder"`
+	Leader ring.NodeID   `json:"holder"`
 	Round  uint64        `json:"round"` // 0 if no round has been started
 	Votes  []ring.NodeID `json:"votes"` // replicas that promised the round
 }
@@ -36,7 +36,7 @@ type ReplicaHas struct {
 	Node     ring.NodeID     `json:"node"`
 	Owner    bool            `json:"owner"`
 	State    string          `json:"state"` // of the node
-	Answer   string          `json:"answer"`
+	Response string          `json:"answer"`
 	Digest   string          `json:"digest,omitempty"`
 	Clock    []string        `json:"clock,omitempty"`
 	Siblings []ExplainedItem `json:"siblings,omitempty"`

@@ -8,15 +8,15 @@ import (
 // Holding counts the keys that one node has in a bucket. It is the JSON response to a [KindMembers]
 // request whose change is a ring.Holding. The zero Holding means that the bucket is empty.
 type Holding struct {
-	Keys      int    `json:"keys,omitempty"` // keys with a value; see HoldingMost
+	Keys      int    `json:"keys,omitempty"` // keys with a value; see MaxHoldingCount
 	Deletions int    `json:"deletions,omitempty"`
 	Others    int    `json:"others,omitempty"` // of both, those held as a fallback replica
 	Such      string `json:"such,omitempty"`   // one of the keys
 	Fault     string `json:"fault,omitempty"`  // why the node cannot count
 }
 
-// HoldingMost is the number of objects at which a node stops counting.
-const HoldingMost = 1000
+// MaxHoldingCount is the number of objects at which a node stops counting.
+const MaxHoldingCount = 1000
 
 // String returns a description that is meant to follow the name of the node.
 func (h Holding) String() string {
@@ -40,7 +40,7 @@ func (h Holding) String() string {
 	}
 
 	text := "has keys: " + strings.Join(has, "; ")
-	if h.Keys+h.Deletions >= HoldingMost {
+	if h.Keys+h.Deletions >= MaxHoldingCount {
 		text += "; and possibly more"
 	}
 	return text

@@ -8,14 +8,14 @@ import (
 // ClusterMembers describes the members of a cluster and the rebalancing in progress. It is the JSON
 // response to a [KindMembers] request.
 type ClusterMembers struct {
-	Turn  uint64 `json:"turn"`  // topology version; a plan is valid for one version
-	Epoch uint64 `json:"epoch"` // version of the last change of members or replicas
-	// Line is the topology generation. It is 0 until the first forced recovery and increases with
-	// each one. Nodes of another generation were excluded by a recovery.
-	Line     uint64        `json:"line,omitempty,string"`
-	Paused   bool          `json:"paused"`   // rebalancing is paused
-	Replicas int           `json:"replicas"` // target replication factor
-	Members  []MemberState `json:"members"`  // by ID
+	Version uint64 `json:"turn"`  // topology version; a plan is valid for one version
+	Epoch   uint64 `json:"epoch"` // version of the last change of members or replicas
+	// Generation is the topology generation. It is 0 until the first forced recovery and increases
+	// with each one. Nodes of another generation were excluded by a recovery.
+	Generation uint64        `json:"line,omitempty,string"`
+	Paused     bool          `json:"paused"`   // rebalancing is paused
+	Replicas   int           `json:"replicas"` // target replication factor
+	Members    []MemberState `json:"members"`  // by ID
 	// Plan is the plan of the requested change. It is nil if no change was requested.
 	Plan     *ring.Plan    `json:"plan,omitempty"`
 	Progress ring.Progress `json:"progress"`
@@ -33,10 +33,10 @@ type ClusterMembers struct {
 	LegacyLayout bool `json:"legacy_layout,omitempty"`
 }
 
-// Growth is the progress of converting a standalone node to a cluster. It is the JSON response to a
-// [KindMembers] request with [ring.Grow].
-type Growth struct {
-	IsGrowing    bool   `json:"growing"`                // a conversion is in progress
+// Conversion is the progress of converting a standalone node to a cluster. It is the JSON response
+// to a [KindMembers] request with [ring.Convert].
+type Conversion struct {
+	IsConverting bool   `json:"growing"`                // a conversion is in progress
 	Copied       int64  `json:"copied"`                 // pairs, since the node started
 	Waits        string `json:"waits,omitempty"`        // why the conversion is blocked
 	Certificates string `json:"certificates,omitempty"` // future certificate directory

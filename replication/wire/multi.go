@@ -73,32 +73,33 @@ func (d *Decoder) fieldList() [][]byte {
 	return list
 }
 
-// AppendMultiAnswer appends the response to a multi-key request of the given kind. responses has
+// AppendMultiResponse appends the response to a multi-key request of the given kind. responses has
 // one element per request, which is empty for a read that was not executed. To bound the size, it
 // omits the reads that do not fit, and reports the writes that do not fit as in doubt.
-func AppendMultiAnswer(dst []byte, kind Kind, responses [][]byte) []byte {
-	room := MaxMultiBytes
+func AppendMultiResponse(dst []byte, kind Kind, responses [][]byte) []byte {
+	remaining := MaxMultiBytes
 	substitute := []byte(nil)
 	if kind == KindMultiWrite {
-		room = maxMultiWriteBytes
+		remaining = maxMultiWriteBytes
 		substitute = AppendText(nil, StatusInDoubt, errResponseTooLarge)
 	}
 
 	dst = append(dst, byte(StatusOK))
 	for _, resp := range responses {
-		if len(resp) > room {
+		if len(resp) > remaining {
 			resp = substitute
 		} else {
-			room -= len(resp)
+			remaining -= len(resp)
 		}
 		dst = fields.AppendField(dst, resp)
 	}
 	return dst
 }
 
-// DecodeMultiAnswer decodes the response body of a multi-key request with n keys. Each result is an
-// argument for [DecodeAnswer], or empty if the node has omitted the read. The results alias body.
-func DecodeMultiAnswer(body []byte, kind Kind, n int) (responses [][]byte, err error) {
+// DecodeMultiResponse decodes the response body of a multi-key request with n keys. Each result is
+// an argument for [DecodeResponse], or empty if the node has omitted the read. The results alias
+// body.
+func DecodeMultiResponse(body []byte, kind Kind, n int) (responses [][]byte, err error) {
 	d := Decode(body)
 	responses = d.fieldList()
 	if len(responses) != n {

@@ -38,7 +38,7 @@ func TestMultiKeyGolden(t *testing.T) {
 		{encodeMulti(KindMultiRead, read("j"), read("k")), "15 06 0c 00 00 00 01 6a 06 0c 00 00 00 01 6b"},
 		{encodeMulti(KindMultiWrite, write.Encode()), "16 09 0d 00 20 00 00 01 6b 01 76"},
 		{group.Encode(), "13 00 60 00 00 01 01 6b 01 76"},
-		{AppendMultiAnswer(nil, KindMultiRead, [][]byte{AppendOpError(nil, &UnavailableError{2, 1}, false), nil}),
+		{AppendMultiResponse(nil, KindMultiRead, [][]byte{AppendOpError(nil, &UnavailableError{2, 1}, false), nil}),
 			"00 03 0f 02 01 00"},
 		{AppendDigestRequest([]byte{byte(KindDigest)}, 5, [][]byte{[]byte("j"), []byte("k")}), "17 05 01 6a 01 6b"},
 		{digest.AppendTo(nil), "84 6e e6 b2 53 5f 50 03"},
@@ -100,13 +100,13 @@ func TestMultiKeyResponseIsBounded(t *testing.T) {
 	large, small := make([]byte, MaxMultiBytes*2/3), []byte{byte(StatusOK)}
 	responses := append(slices.Repeat([][]byte{large}, 20), small)
 	for kind, kept := range map[Kind]int{KindMultiRead: 1, KindMultiWrite: 6} {
-		msg := AppendMultiAnswer(nil, kind, responses)
-		got, err := DecodeMultiAnswer(msg[1:], kind, len(responses))
+		msg := AppendMultiResponse(nil, kind, responses)
+		got, err := DecodeMultiResponse(msg[1:], kind, len(responses))
 		if err != nil || len(msg) > MaxMessageBytes || !bytes.Equal(got[20], small) || len(got[kept-1]) != len(large) {
 			t.Fatalf("%v: %d bytes, %v", kind, len(msg), err)
 		}
 		for _, resp := range got[kept:20] {
-			_, err := DecodeAnswer(resp)
+			_, err := DecodeResponse(resp)
 			if kind == KindMultiRead && len(resp) > 0 || kind == KindMultiWrite && !errors.Is(err, ErrInDoubt) {
 				t.Fatalf("%v: an element that does not fit has %d bytes and the error %v", kind, len(resp), err)
 			}
@@ -130,7 +130,7 @@ func FuzzMultiKey(f *testing.F) {
 			t.Errorf("digest request %x has the keys %x", msg, keys)
 		}
 		for _, kind := range []Kind{KindMultiRead, KindMultiWrite} {
-			resps, err := DecodeMultiAnswer(msg, kind, n)
+			resps, err := DecodeMultiResponse(msg, kind, n)
 			if err == nil && (len(resps) != n || !bytes.Equal(encodeMulti(kind, resps...)[1:], msg)) {
 				t.Errorf("response %x to %d requests has the elements %x", msg, n, resps)
 			}

@@ -43,7 +43,7 @@ const (
 
 	StatusCondition       Status = 21 // Outcome
 	StatusNotLinearizable Status = 22 // text
-	StatusHolder          Status = 23 // u32: the node that leads the partition
+	StatusNotLeader       Status = 23 // u32: the node that leads the partition
 	StatusNoNumber        Status = 24 // text
 	StatusOverflow        Status = 25 // text
 	StatusFuture          Status = 26 // text
@@ -185,8 +185,8 @@ func AppendText(dst []byte, s Status, err error) []byte {
 	return fields.AppendField(append(dst, byte(s)), []byte(err.Error()))
 }
 
-// DecodeAnswer returns the body of a successful response, or the error that the response reports.
-func DecodeAnswer(msg []byte) (body []byte, err error) {
+// DecodeResponse returns the body of a successful response, or the error that the response reports.
+func DecodeResponse(msg []byte) (body []byte, err error) {
 	if len(msg) == 0 {
 		return nil, &MessageError{Reason: "empty response"}
 	}
@@ -232,8 +232,8 @@ func (d *Decoder) failure(s Status) error {
 		return &ConditionError{d.outcome()}
 	case StatusCheck:
 		return &CheckError{Index: d.size(), TxnResult: d.txnResult()}
-	case StatusHolder:
-		return &HolderError{d.Fixed32()}
+	case StatusNotLeader:
+		return &NotLeaderError{d.Fixed32()}
 	case StatusFailed:
 		return failedError(string(d.Field()))
 	}

@@ -44,11 +44,11 @@ func TestTxnEncoding(t *testing.T) {
 
 func TestTxnErrorsKeepTheirMeaningInAResponse(t *testing.T) {
 	unmet := &CheckError{Index: 7, TxnResult: sampleResult}
-	if _, got := DecodeAnswer(AppendOpError(nil, unmet, true)); !reflect.DeepEqual(got, unmet) {
+	if _, got := DecodeResponse(AppendOpError(nil, unmet, true)); !reflect.DeepEqual(got, unmet) {
 		t.Errorf("got %+v", got)
 	}
 	for _, want := range []error{ErrCrossTag, ErrTxnTooLarge, ErrTxnUnsupported} {
-		_, got := DecodeAnswer(AppendOpError(nil, fmt.Errorf("%w: reason", want), true))
+		_, got := DecodeResponse(AppendOpError(nil, fmt.Errorf("%w: reason", want), true))
 		if !errors.Is(got, want) || !errors.Is(got, ErrBadRequest) {
 			t.Errorf("got %v, want %v", got, want)
 		}
@@ -59,22 +59,22 @@ func TestTxnLimits(t *testing.T) {
 	reads := func(n int) *Txn { return &Txn{Reads: bytes.Split(bytes.Repeat(txnA, n), nil)} }
 	large := make([]byte, MaxObjectValueBytes)
 	for name, c := range map[string]struct {
-		txn            *Txn
-		cluster, alone error
+		txn                 *Txn
+		cluster, standalone error
 	}{
 		"empty":          {&Txn{}, ErrBadRequest, ErrBadRequest},
 		"two partitions": {&Txn{Reads: [][]byte{txnA, txnB}}, ErrCrossTag, nil},
 		"most keys":      {reads(MaxTxnKeys), nil, nil},
 		"many keys":      {reads(MaxTxnKeys + 1), ErrTxnTooLarge, nil},
-		"too many keys":  {reads(maxTxnKeysAlone + 1), ErrTxnTooLarge, ErrTxnTooLarge},
+		"too many keys":  {reads(maxStandaloneTxnKeys + 1), ErrTxnTooLarge, ErrTxnTooLarge},
 		"many bytes": {&Txn{Checks: []Check{{Key: txnA, If: IfValue, Have: large}},
 			Writes: []TxnWrite{{Key: txnA, Value: large}}}, ErrTxnTooLarge, nil},
 		"written twice":   {&Txn{Writes: []TxnWrite{{Key: txnA}, {Key: txnA}}}, ErrBadRequest, ErrBadRequest},
 		"expiring delete": {&Txn{Writes: []TxnWrite{{Key: txnA, Delete: true, TTL: 1}}}, ErrBadRequest, ErrBadRequest},
 	} {
 		op := NewTransact(c.txn)
-		if !errors.Is(op.Check(), c.cluster) || !errors.Is(op.CheckAlone(), c.alone) {
-			t.Errorf("%s: %v; standalone: %v", name, op.Check(), op.CheckAlone())
+		if !errors.Is(op.Check(), c.cluster) || !errors.Is(op.CheckStandalone(), c.standalone) {
+			t.Errorf("%s: %v; standalone: %v", name, op.Check(), op.CheckStandalone())
 		}
 	}
 }
@@ -126,10 +126,10 @@ func FuzzDecodeTxn(f *testing.F) {
 	f.Fuzz(func(t *testing.T, msg []byte) {
 		again := msg
 		if op, err := DecodeOp(msg); err == nil && op.Kind >= KindTransact {
-			_, _, again = op.Check(), op.CheckAlone(), op.Encode()
+			_, _, again = op.Check(), op.CheckStandalone(), op.Encode()
 		} else if r, err := DecodeTxnResult(msg); err == nil {
 			again = AppendTxnResult(nil, &r)[1:]
-		} else if _, err := DecodeAnswer(msg); errors.Is(err, ErrCondition) && Status(msg[0]) == StatusCheck &&
+		} else if _, err := DecodeResponse(msg); errors.Is(err, ErrCondition) && Status(msg[0]) == StatusCheck &&
 			err.(*CheckError).Index < math.MaxInt32 {
 			again = AppendOpError(nil, err, true)
 		}

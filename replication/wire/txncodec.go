@@ -95,7 +95,7 @@ func (d *Decoder) flag(bit byte) bool {
 // txnList reads the length of a list in a transaction or its result, and allocates the list.
 func txnList[T any](d *Decoder) []T {
 	n := d.Uvarint()
-	if n > min(uint64(len(d.Rest)), maxTxnKeysAlone) {
+	if n > min(uint64(len(d.Rest)), maxStandaloneTxnKeys) {
 		d.Fail("too many keys")
 		return nil
 	}

@@ -134,7 +134,7 @@ func TestResponses(t *testing.T) {
 		if got := AppendError(nil, c.err, c.write); !bytes.Equal(got, want) {
 			t.Errorf("%v: encodes to % x, want % x", c.err, got, want)
 		}
-		_, err := DecodeAnswer(want)
+		_, err := DecodeResponse(want)
 		if err == nil || (c.is != nil && !errors.Is(err, c.is)) {
 			t.Errorf("%v: decodes to %v", c.err, err)
 		}
@@ -145,17 +145,17 @@ func TestResponses(t *testing.T) {
 	}
 	for s, sentinel := range map[Status]error{StatusDraining: ErrDraining,
 		StatusInDoubt: ErrInDoubt} {
-		_, err := DecodeAnswer(AppendText(nil, s, sentinel))
+		_, err := DecodeResponse(AppendText(nil, s, sentinel))
 		if !errors.Is(err, sentinel) {
 			t.Errorf("status %d decodes to %v", s, err)
 		}
 	}
-	_, err := DecodeAnswer(AppendError(nil, errors.New("io"), true))
+	_, err := DecodeResponse(AppendError(nil, errors.New("io"), true))
 	if !errors.Is(err, ErrInDoubt) {
 		t.Errorf("an unknown failure of a write is %v, want in doubt", err)
 	}
 	for _, h := range []string{"", "0d", "02", "02 81 00", "01 00", "07 01 66 01", "0c 02 78"} {
-		_, err := DecodeAnswer(unhex(t, h))
+		_, err := DecodeResponse(unhex(t, h))
 		if _, ok := errors.AsType[*MessageError](err); !ok {
 			t.Errorf("answer %q: got %v, want a *MessageError", h, err)
 		}
@@ -232,12 +232,12 @@ func FuzzRequest(f *testing.F) {
 	})
 }
 
-func FuzzAnswer(f *testing.F) {
+func FuzzResponse(f *testing.F) {
 	for _, h := range []string{"00", "01", "02ac02", "0701660101 72", "0501 78", "0c0178"} {
 		f.Add(unhex(f, h))
 	}
 	f.Fuzz(func(t *testing.T, msg []byte) {
-		body, err := DecodeAnswer(msg)
+		body, err := DecodeResponse(msg)
 		if (err == nil) != (len(msg) > 0 && msg[0] == 0) || len(body) > len(msg) {
 			t.Fatalf("% x: body % x, %v", msg, body, err)
 		}
@@ -285,24 +285,24 @@ func TestQuorumErrorsGiveTheCause(t *testing.T) {
 func TestOutcomeRoundTrip(t *testing.T) {
 	for _, want := range []Outcome{{}, {Version: 7, Node: 9}, {Version: 1 << 40, HasValue: true, Expires: 3},
 		{Version: 1, Node: 1, HasValue: true, Value: []byte("v")}} {
-		_, err := DecodeAnswer(AppendOpError(nil, &ConditionError{want}, true))
+		_, err := DecodeResponse(AppendOpError(nil, &ConditionError{want}, true))
 		refused, ok := errors.AsType[*ConditionError](err)
 		if !ok || !errors.Is(err, ErrCondition) || !sameOutcome(refused.Outcome, want) {
 			t.Errorf("%+v comes back as %v", want, err)
 		}
-		body, err := DecodeAnswer(AppendOutcome(nil, &want))
+		body, err := DecodeResponse(AppendOutcome(nil, &want))
 		got, bad := DecodeOutcome(body)
 		if err != nil || bad != nil || !sameOutcome(got, want) {
 			t.Errorf("%+v comes back as %+v, %v, %v", want, got, err, bad)
 		}
-		a, err := DecodeOpAnswer(AppendReadOutcome(nil, &Op{TellExpiry: true}, &want)[1:], true)
+		a, err := DecodeOpResponse(AppendReadOutcome(nil, &Op{TellExpiry: true}, &want)[1:], true)
 		at, ok := VersionOf(a.Context)
 		if err != nil || !ok || at != want.Version || want.HasValue != (len(a.Values) == 1) {
 			t.Errorf("%+v is read as %+v, %v", want, a, err)
 		}
 	}
-	_, err := DecodeAnswer(AppendOpError(nil, &HolderError{5}, true))
-	if holder, ok := errors.AsType[*HolderError](err); !ok || holder.Node != 5 {
+	_, err := DecodeResponse(AppendOpError(nil, &NotLeaderError{5}, true))
+	if redirect, ok := errors.AsType[*NotLeaderError](err); !ok || redirect.Node != 5 {
 		t.Errorf("the holder comes back as %v", err)
 	}
 	if _, ok := VersionOf([]byte{1, 2}); ok {

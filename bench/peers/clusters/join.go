@@ -69,7 +69,7 @@ func (c *cluster) topologyVersion() (version float64, err error) {
 	defer admin.Close()
 	err = retry(c.ctx, func() error { // the client may ask a node that is still joining
 		m, err := admin.Members(c.ctx, nil, false)
-		version = float64(m.Turn)
+		version = float64(m.Version)
 		return err
 	})
 	return version, err

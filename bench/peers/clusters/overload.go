@@ -164,7 +164,7 @@ func (g *generator) send(due time.Time, n *outcomes) {
 	k := g.clients[rand.IntN(len(g.clients))]
 	response, err := k.CallBy(g.ctx, deadline, g.requests[rand.IntN(len(g.requests))], nil)
 	if err == nil {
-		_, err = wire.DecodeAnswer(response)
+		_, err = wire.DecodeResponse(response)
 	}
 
 	switch {
@@ -249,7 +249,7 @@ const probeInterval = 500 * time.Millisecond
 func (g *generator) probe(k *netquic.Client, n *outcomes) {
 	response, err := k.Call(g.ctx, (&wire.Op{Kind: wire.KindRing}).Encode(), nil)
 	if err == nil {
-		response, err = wire.DecodeAnswer(response)
+		response, err = wire.DecodeResponse(response)
 	}
 	var ring wire.Ring
 	if err != nil || json.Unmarshal(response, &ring) != nil {

@@ -14,13 +14,13 @@ import (
 
 // silentStore does not respond until it is told to.
 type silentStore struct {
-	asked    atomic.Int64
-	bytes    atomic.Int64 // that all requests were for
-	responds atomic.Bool
+	requested atomic.Int64
+	bytes     atomic.Int64 // that all requests were for
+	responds  atomic.Bool
 }
 
 func (s *silentStore) ReadAt(ctx context.Context, name string, p []byte, off int64) error {
-	s.asked.Add(1)
+	s.requested.Add(1)
 	s.bytes.Add(int64(len(p)))
 	if s.responds.Load() {
 		return nil
@@ -35,18 +35,18 @@ func TestUnresponsiveStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(silentStore)
 		c := memoryCache(t.Context(), store)
-		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
+		request := func() error { return c.Request("x", make([]byte, 1), 0, false) }
 		first := make(chan error)
 		for range 2 {
-			go func() { first <- ask() }()
+			go func() { first <- request() }()
 			time.Sleep(unresponsiveAfter + 1)
 		}
 		for range 100 {
-			if err := ask(); !errors.Is(err, tier.ErrAway) {
+			if err := request(); !errors.Is(err, tier.ErrAway) {
 				t.Fatal(err)
 			}
 		}
-		if n := store.asked.Load(); n != 2 {
+		if n := store.requested.Load(); n != 2 {
 			t.Errorf("%d requests", n)
 		}
 		for range 2 {
@@ -56,7 +56,7 @@ func TestUnresponsiveStoreBlocksOneReader(t *testing.T) {
 		}
 		store.responds.Store(true)
 		for range 2 {
-			if err := ask(); err != nil {
+			if err := request(); err != nil {
 				t.Error(err)
 			}
 		}
@@ -79,18 +79,18 @@ func TestRefusingStoreBlocksOneReader(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		store := new(refusingStore)
 		c := memoryCache(t.Context(), store)
-		ask := func() error { return c.Request("x", make([]byte, 1), 0, false) }
+		request := func() error { return c.Request("x", make([]byte, 1), 0, false) }
 		for range 3 {
-			if err := ask(); !errors.Is(err, tier.ErrAway) {
+			if err := request(); !errors.Is(err, tier.ErrAway) {
 				t.Fatal(err)
 			}
 		}
 		first := make(chan error)
-		go func() { first <- ask() }()
+		go func() { first <- request() }()
 		synctest.Wait()
 		began := time.Now()
 		for range 100 {
-			if err := ask(); !errors.Is(err, tier.ErrAway) {
+			if err := request(); !errors.Is(err, tier.ErrAway) {
 				t.Fatal(err)
 			}
 		}
@@ -100,7 +100,7 @@ func TestRefusingStoreBlocksOneReader(t *testing.T) {
 		<-first
 		store.serves.Store(true)
 		time.Sleep(refusalBackoff)
-		if err := ask(); err != nil || c.isUnresponsive() {
+		if err := request(); err != nil || c.isUnresponsive() {
 			t.Errorf("a store that serves again: %v", err)
 		}
 	})

@@ -10,7 +10,7 @@ import (
 	"kvd/lsm/tier"
 )
 
-func mustBeAway(t *testing.T, err error) {
+func mustBeUnavailable(t *testing.T, err error) {
 	t.Helper()
 	if !errors.Is(err, tier.ErrAway) {
 		t.Errorf("got %v, want %v", err, tier.ErrAway)
@@ -30,12 +30,12 @@ func TestReadsResumeThoughHungCallsNeverReturn(t *testing.T) {
 			read := func(object int) error { return readPages(c, object, tc.size, 0, tc.size, true) }
 			var group sync.WaitGroup
 			for i := range tc.burst {
-				group.Go(func() { mustBeAway(t, read(i)) })
+				group.Go(func() { mustBeUnavailable(t, read(i)) })
 			}
 			group.Wait()
 			if tc.size == page { // a bulk read also probes within the limit for chunks
 				for range 10 {
-					mustBeAway(t, read(0))
+					mustBeUnavailable(t, read(0))
 				}
 				if probes := store.count() - tc.burst; probes != 1 {
 					t.Errorf("%d probes", probes)
@@ -61,12 +61,12 @@ func TestQueuedReadDoesNotBecomeTheProbe(t *testing.T) {
 		c := memoryCache(t.Context(), store)
 		c.chunkLimit.capacity = ChunkBytes
 		var group sync.WaitGroup
-		group.Go(func() { mustBeAway(t, lookUp(c, 0)) })
+		group.Go(func() { mustBeUnavailable(t, lookUp(c, 0)) })
 		time.Sleep(1100 * time.Millisecond) // the timeout falls between two polls of the queued read
 		began := time.Now()
-		mustBeAway(t, lookUp(c, 1))
-		if group.Wait(); time.Since(began) > RequestTimeout || store.asked.Load() != 1 {
-			t.Errorf("%d requests; the reader waited for %v", store.asked.Load(), time.Since(began))
+		mustBeUnavailable(t, lookUp(c, 1))
+		if group.Wait(); time.Since(began) > RequestTimeout || store.requested.Load() != 1 {
+			t.Errorf("%d requests; the reader waited for %v", store.requested.Load(), time.Since(began))
 		}
 	})
 }
@@ -79,13 +79,13 @@ func TestReadsFailFastBehindHungLargeLookups(t *testing.T) {
 			c := memoryCache(t.Context(), new(silentStore))
 			var group sync.WaitGroup
 			for i := range maxChunksInFlight / maxRequestChunks {
-				group.Go(func() { mustBeAway(t, readPages(c, i, large, 0, large, false)) })
+				group.Go(func() { mustBeUnavailable(t, readPages(c, i, large, 0, large, false)) })
 			}
 			synctest.Wait()
-			group.Go(func() { mustBeAway(t, readPages(c, 100, queued, 0, queued, false)) })
+			group.Go(func() { mustBeUnavailable(t, readPages(c, 100, queued, 0, queued, false)) })
 			time.Sleep(unresponsiveAfter)
 			began := time.Now()
-			if mustBeAway(t, lookUp(c, 101)); time.Since(began) > 0 {
+			if mustBeUnavailable(t, lookUp(c, 101)); time.Since(began) > 0 {
 				t.Errorf("the reader waited for %v", time.Since(began))
 			}
 			group.Wait()

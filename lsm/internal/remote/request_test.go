@@ -283,11 +283,11 @@ func TestScansFetchEachChunkOnce(t *testing.T) {
 					}
 					must(t, readPages(c, i%scans, size, at*block, block, true))
 				}
-				most := size
+				maximum := size
 				if scans > 1 { // with under three slots per scan, some readahead is evicted unread
-					most = scans * size / 10 * 11
+					maximum = scans * size / 10 * 11
 				}
-				if store.bytes > most || store.requests > scans*size/ChunkBytes*3/4 {
+				if store.bytes > maximum || store.requests > scans*size/ChunkBytes*3/4 {
 					t.Errorf("%s, reverse %v: %d requests for %d bytes, to scan %d times %d",
 						name, isReverse, store.requests, store.bytes, scans, size)
 				}

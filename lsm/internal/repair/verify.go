@@ -23,9 +23,9 @@ type Verification struct {
 	Tables     int // intact SSTables; TableBytes and Entries also count only these
 	TableBytes uint64
 	Entries    uint64
-	// Away is the number of remote SSTables. Only their local parts were checked, and they are not
-	// included in the counts above.
-	Away      int
+	// Remote is the number of remote SSTables. Only their local parts were checked, and they are
+	// not included in the counts above.
+	Remote    int
 	Segments  int
 	Records   int
 	LastSeq   sstable.Seq
@@ -287,7 +287,7 @@ func (c *checker) checkTable(num uint64, m *sstable.Meta) {
 	defer r.Close()
 
 	if m != nil && m.IsRemote() {
-		c.result.Away++
+		c.result.Remote++
 		return
 	}
 

@@ -31,10 +31,10 @@ func init() {
 type mockCloud struct {
 	url, dir string
 
-	mu       sync.Mutex
-	asked    []string         // paths of the requests for credentials
-	signedBy []string         // access keys of the requests to the store
-	fault    http.HandlerFunc // if set, it responds to the requests for credentials
+	mu        sync.Mutex
+	requested []string         // paths of the requests for credentials
+	signedBy  []string         // access keys of the requests to the store
+	fault     http.HandlerFunc // if set, it responds to the requests for credentials
 }
 
 // newMockCloud clears the AWS environment, points all endpoints at the mock, and sets the given variables and files. In
@@ -92,10 +92,10 @@ func (m *mockCloud) open(t *testing.T) *Store {
 	return s
 }
 
-func (m *mockCloud) requests() (asked, signedBy string) {
+func (m *mockCloud) requests() (requested, signedBy string) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return strings.Join(m.asked, " "), strings.Join(m.signedBy, " ")
+	return strings.Join(m.requested, " "), strings.Join(m.signedBy, " ")
 }
 
 func signer(r *http.Request) string {
@@ -112,7 +112,7 @@ func (m *mockCloud) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		w.WriteHeader(http.StatusNoContent)
 		return
 	}
-	m.asked = append(m.asked, r.URL.Path)
+	m.requested = append(m.requested, r.URL.Path)
 	expiry := time.Now().Add(time.Hour).UTC().Format(time.RFC3339)
 	const asJSON = `{"Code":"Success","AccessKeyId":%q,"SecretAccessKey":"hush","Token":"hush","Expiration":%q}`
 	const asXML = `<%[1]sResponse xmlns="https://sts.amazonaws.com/doc/2011-06-15/"><%[1]sResult><Credentials>` +

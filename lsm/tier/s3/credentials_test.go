@@ -82,9 +82,9 @@ func TestEveryProviderUsesTheRestrictedDialer(t *testing.T) {
 			dials.Store(0)
 			m := newMockCloud(t, merged(s, settings{"AWS_DEFAULTS_MODE": "standard"}))
 			_, err := findSource(t).fetch(t.Context())
-			asked, _ := m.requests()
-			if err != nil || int(dials.Load()) != len(strings.Fields(asked)) {
-				t.Errorf("%v: %d connections for %q: %v", s, dials.Load(), asked, err)
+			requested, _ := m.requests()
+			if err != nil || int(dials.Load()) != len(strings.Fields(requested)) {
+				t.Errorf("%v: %d connections for %q: %v", s, dials.Load(), requested, err)
 			}
 		})
 	}
@@ -127,21 +127,21 @@ func TestSourcesOfCredentials(t *testing.T) {
 					t.Error("HasKeys is false")
 				}
 				store := m.open(t)
-				if asked, _ := m.requests(); asked != "" {
-					t.Errorf("requests before the first use: %s", asked)
+				if requested, _ := m.requests(); requested != "" {
+					t.Errorf("requests before the first use: %s", requested)
 				}
 				err := store.Delete(t.Context(), "x")
 				first, _ := m.requests()
 				err = errors.Join(err, m.open(t).Delete(t.Context(), "x"))
-				asked, signedBy := m.requests()
+				requested, signedBy := m.requests()
 				if err != nil || signedBy != want+" "+want {
 					t.Errorf("signed by %q: %v", signedBy, err)
 				}
-				if asked != first {
-					t.Errorf("a second store asked again: %s", asked)
+				if requested != first {
+					t.Errorf("a second store asked again: %s", requested)
 				}
-				if strings.Contains(asked, "/latest/") != strings.HasPrefix(want, "instance") {
-					t.Errorf("asked: %s", asked)
+				if strings.Contains(requested, "/latest/") != strings.HasPrefix(want, "instance") {
+					t.Errorf("asked: %s", requested)
 				}
 			})
 		}
@@ -182,8 +182,8 @@ func TestMisconfiguredCredentials(t *testing.T) {
 			if err == nil || !strings.Contains(err.Error(), want) || strings.Contains(err.Error(), "hush") {
 				t.Errorf("error: %v", err)
 			}
-			if asked, _ := m.requests(); asked != "" || HasKeys() {
-				t.Errorf("asked %q, HasKeys is %v", asked, HasKeys())
+			if requested, _ := m.requests(); requested != "" || HasKeys() {
+				t.Errorf("asked %q, HasKeys is %v", requested, HasKeys())
 			}
 		})
 	}
@@ -193,8 +193,8 @@ func TestMisconfiguredCredentials(t *testing.T) {
 func checkSigner(t *testing.T, m *mockCloud, want string) {
 	t.Helper()
 	err := m.open(t).Delete(t.Context(), "x")
-	if asked, signedBy := m.requests(); err != nil || signedBy != want || strings.Contains(asked, "/latest/") {
-		t.Errorf("asked %q, signed by %q, want %q: %v", asked, signedBy, want, err)
+	if requested, signedBy := m.requests(); err != nil || signedBy != want || strings.Contains(requested, "/latest/") {
+		t.Errorf("asked %q, signed by %q, want %q: %v", requested, signedBy, want, err)
 	}
 }
 
@@ -208,15 +208,15 @@ func TestDottedProfileDoesNotInheritTheInstanceRole(t *testing.T) {
 }
 
 // The mock is the configured metadata service, so it would see any request.
-func TestMetadataServiceIsAskedOnlyIfSelected(t *testing.T) {
+func TestMetadataServiceIsQueriedOnlyIfSelected(t *testing.T) {
 	for _, s := range []settings{{}, {"AWS_DEFAULTS_MODE": "auto"}, configFile("[default]\ndefaults_mode = auto\n"),
 		configFile("[default]\nrole_arn = a\n"), merged(configFile("[default]\n"), selecting("profile")),
 		{"AWS_EC2_METADATA_DISABLED": "false"}} {
 		t.Run("", func(t *testing.T) {
 			m := newMockCloud(t, s)
 			_, err := Keys()
-			if asked, _ := m.requests(); err == nil || asked != "" {
-				t.Errorf("%v: asked %q: %v", s, asked, err)
+			if requested, _ := m.requests(); err == nil || requested != "" {
+				t.Errorf("%v: asked %q: %v", s, requested, err)
 			}
 		})
 	}
@@ -236,8 +236,8 @@ func TestTokenServiceHasTheConfiguredEndpoint(t *testing.T) {
 		t.Run(want[1:], func(t *testing.T) {
 			m := newMockCloud(t, merged(withWeb, settings{"AWS_ENDPOINT_URL_STS": ""}, s))
 			checkSigner(t, m, "web+irsa")
-			if asked, _ := m.requests(); asked != want {
-				t.Errorf("asked %q", asked)
+			if requested, _ := m.requests(); requested != want {
+				t.Errorf("asked %q", requested)
 			}
 		})
 	}
@@ -315,8 +315,8 @@ func TestRenewalBypassesTheCacheOfTheSDK(t *testing.T) {
 	s := findSource(t)
 	_, first := s.fetch(t.Context())
 	_, second := s.fetch(t.Context())
-	if asked, _ := m.requests(); first != nil || second != nil || asked != "/hush-task /hush-task" {
-		t.Errorf("asked %q: %v, %v", asked, first, second)
+	if requested, _ := m.requests(); first != nil || second != nil || requested != "/hush-task /hush-task" {
+		t.Errorf("asked %q: %v, %v", requested, first, second)
 	}
 }
 
@@ -484,10 +484,10 @@ func TestProviderFailureIsRetryableAndRevealsNoSecret(t *testing.T) {
 					fmt.Fprint(w, c.body)
 				}
 				checkProviderError(t, m.open(t), source, c.reason)
-				asked, signedBy := m.requests()
-				if signedBy != "" || strings.Contains(asked, "elsewhere") ||
-					strings.Contains(asked, "/latest/") != (source == "the instance role") {
-					t.Errorf("asked %q, signed by %q", asked, signedBy)
+				requested, signedBy := m.requests()
+				if signedBy != "" || strings.Contains(requested, "elsewhere") ||
+					strings.Contains(requested, "/latest/") != (source == "the instance role") {
+					t.Errorf("asked %q, signed by %q", requested, signedBy)
 				}
 			})
 		}

@@ -14,9 +14,9 @@ import (
 type AcceptorState struct {
 	// Promised is the highest round (ballot) that was promised. Earlier rounds are rejected.
 	Promised uint64
-	// Holder is the node incarnation to which Promised was promised. It is 0 if the acceptor
+	// Leader is the node incarnation to which Promised was promised. It is 0 if the acceptor
 	// learned of the round in another way.
-	Holder version.Actor
+	Leader version.Actor
 	// Copied is the highest round of a record that may have arrived through repair or recovery.
 	// Records up to this round are not reported as votes. A vote means that the acceptor has
 	// accepted a record without breaking its promise, and a quorum of votes proves that the record
@@ -30,7 +30,7 @@ type AcceptorState struct {
 	Whole bool
 }
 
-// Closed is the Holder of a round in which no node proposes. A recovering acceptor has the other
+// Closed is the Leader of a round in which no node proposes. A recovering acceptor has the other
 // owners promise such a round, so that no record of an earlier round can be chosen while it copies
 // their records.
 const Closed version.Actor = 1
@@ -62,7 +62,7 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 
 	switch m.Kind {
 	case Promise:
-		resp.Verdict = p.promise(m.Round, m.Holder)
+		resp.Verdict = p.promise(m.Round, m.Leader)
 		resp.IsVote = p.Whole
 		needsSync = true
 		// The leader needs to know only whether there is a commit record, so the record is sent as
@@ -91,7 +91,7 @@ func (p *AcceptorState) Respond(m *Message, stored Record) (
 
 	resp.Gen = p.Gen
 	resp.Last = p.Promised
-	resp.Holder = p.Holder
+	resp.Leader = p.Leader
 	return resp, next, needsSync && resp.Verdict == Done
 }
 
@@ -103,11 +103,11 @@ func (p *AcceptorState) promise(round uint64, to version.Actor) Verdict {
 	switch {
 	case !p.Whole && to != Closed:
 		return NotWhole
-	case round < p.Promised || (round == p.Promised && to != p.Holder):
+	case round < p.Promised || (round == p.Promised && to != p.Leader):
 		return Later
 	}
 	p.Promised = round
-	p.Holder = to
+	p.Leader = to
 	return Done
 }
 
@@ -144,7 +144,7 @@ func (p *AcceptorState) accept(m *Message, stored At) Verdict {
 func (p *AcceptorState) raise(round uint64) {
 	if round > p.Promised {
 		p.Promised = round
-		p.Holder = 0
+		p.Leader = 0
 	}
 }
 
@@ -199,7 +199,7 @@ const acceptorStateFormat = 1
 func (p *AcceptorState) AppendTo(dst []byte) []byte {
 	dst = append(dst, acceptorStateFormat)
 	dst = binary.AppendUvarint(dst, p.Promised)
-	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Holder))
+	dst = binary.LittleEndian.AppendUint64(dst, uint64(p.Leader))
 	dst = binary.AppendUvarint(dst, p.Copied)
 	dst = binary.AppendUvarint(dst, p.Gen)
 	if p.Whole {
@@ -215,7 +215,7 @@ func DecodeAcceptorState(b []byte) (p AcceptorState, err error) {
 		d.Fail("unknown format")
 	}
 
-	p = AcceptorState{Promised: d.Uvarint(), Holder: version.Actor(d.Fixed64()),
+	p = AcceptorState{Promised: d.Uvarint(), Leader: version.Actor(d.Fixed64()),
 		Copied: d.Uvarint(), Gen: d.Uvarint()}
 	whole := d.Byte()
 	p.Whole = whole == 1

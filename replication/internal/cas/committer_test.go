@@ -20,7 +20,7 @@ type lockstep struct {
 	commits  int // Accepts of the commit record
 	now      int64
 
-	mostSends int // messages in one round trip
+	maxSends int // messages in one round trip
 }
 
 func newLockstep() *lockstep {
@@ -32,7 +32,7 @@ func newLockstep() *lockstep {
 
 func (s *lockstep) roundTrip() {
 	sends := s.Sends
-	s.Sends, s.mostSends = nil, max(s.mostSends, len(sends))
+	s.Sends, s.maxSends = nil, max(s.maxSends, len(sends))
 	for _, m := range sends {
 		key := m.Key
 		if m.Kind == Promise {
@@ -150,8 +150,8 @@ func TestLargeTransactionDoesNotFloodAcceptors(t *testing.T) {
 	for len(s.Sends) > 0 {
 		s.roundTrip()
 	}
-	if s.mostSends > maxWindow+1 {
-		t.Errorf("%d messages were outstanding", s.mostSends)
+	if s.maxSends > maxWindow+1 {
+		t.Errorf("%d messages were outstanding", s.maxSends)
 	}
 	for _, key := range keys {
 		if got := s.records[key].Value; string(got) != "new" {

@@ -11,7 +11,7 @@ func (w *world) crash(i int8) {
 	n.held = n.held[:0]
 	n.up = false
 	w.newLead(i)
-	n.cover, n.checked = nil, 0
+	n.recovery, n.checked = nil, 0
 	n.streams = streams{id: n.streams.id + 1}
 	n.checkID += 100
 	w.stats.crashes++
@@ -73,15 +73,15 @@ func (w *world) loseDisk(i int8) {
 	if n.up {
 		w.crash(i)
 	}
-	stamp := n.disk.epoch
-	if n.copied && n.old.epoch == stamp && w.rng.IntN(2) == 0 {
+	epoch := n.disk.epoch
+	if n.copied && n.old.epoch == epoch && w.rng.IntN(2) == 0 {
 		n.disk = n.old
 		n.disk.Whole = w.r.restoredVotes
 		if !w.r.restoredKeeps && !w.r.restoredVotes {
-			n.disk = part{epoch: stamp}
+			n.disk = part{epoch: epoch}
 		}
 	} else {
-		n.disk = part{epoch: stamp, AcceptorState: AcceptorState{Whole: w.r.lostVotes}}
+		n.disk = part{epoch: epoch, AcceptorState: AcceptorState{Whole: w.r.lostVotes}}
 	}
 	n.live = n.disk
 }
@@ -145,11 +145,11 @@ func (w *world) rebalance() {
 		if n.disk.epoch != top || !n.disk.Whole {
 			return
 		}
-		if join&(1<<j) == 0 && bits.OnesCount8(join) >= bits.OnesCount8(leave) || w.r.uncovered {
+		if join&(1<<j) == 0 && bits.OnesCount8(join) >= bits.OnesCount8(leave) || w.r.skipsRecovery {
 			continue // remaining owners stream only if the number of owners decreases
 		}
 		have := n.disk.covered
-		if c.from&(1<<j) != 0 || w.r.coverWithItself {
+		if c.from&(1<<j) != 0 || w.r.recoveryCountsItself {
 			have |= 1 << j
 		}
 		if bits.OnesCount8(have) <= bits.OnesCount8(c.from)/2 {
@@ -185,17 +185,17 @@ func (w *world) upkeep(i int8) {
 		w.surveyAndSweep(i)
 	}
 	if !n.live.Whole {
-		if n.cover == nil || !w.exact && w.rng.IntN(6) == 0 {
+		if n.recovery == nil || !w.exact && w.rng.IntN(6) == 0 {
 			n.lead.highestRound = max(n.lead.highestRound, n.live.Promised) + 1 + uint64(w.rng.IntN(3))
-			n.cover = &AcceptorRecovery{Round: n.lead.highestRound}
+			n.recovery = &AcceptorRecovery{Round: n.lead.highestRound}
 			n.streams.restart()
 		}
 		if n.streams.hasSources {
 			w.continueRecovery(i)
 			return
 		}
-		m := msg{kind: mCover, about: Message{Round: n.cover.Round}}
-		w.toSome(i, m, all&^(1<<i|setOf(n.cover.voting)))
+		m := msg{kind: mRecover, about: Message{Round: n.recovery.Round}}
+		w.toSome(i, m, all&^(1<<i|setOf(n.recovery.voting)))
 		return
 	}
 	if c.to&(1<<i) != 0 && (w.exact || w.rng.IntN(2) == 0) {

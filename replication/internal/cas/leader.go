@@ -145,7 +145,7 @@ func (l *Leader) Begin(promised uint64) {
 	l.End()
 	l.highestRound = max(l.highestRound, promised) + 1
 	l.Round = l.highestRound
-	l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}})
+	l.send(Send{Message: Message{Kind: Promise, Leader: l.Proposer}})
 }
 
 // End abandons the round. Another leader may change any key from then on, so End discards all
@@ -239,7 +239,7 @@ func (l *Leader) Receive(from ring.NodeID, m *Message, now int64) {
 		// The acceptor has rejected the request, of whatever kind, because its promise does not
 		// match. The verdict Later covers every such mismatch, not only a later round.
 		l.handleOtherPromise(from, m)
-	case m.Kind == Promised && m.Holder != l.Proposer:
+	case m.Kind == Promised && m.Leader != l.Proposer:
 		// This Leader is not the only sender of Promises on its node. An earlier incarnation may
 		// have sent one, and the local acceptor sends one to close a round when it recovers (see
 		// AcceptorRecovery). If that was for a round with the same number, the response arrives
@@ -311,7 +311,7 @@ func (l *Leader) handleOtherPromise(from ring.NodeID, m *Message) {
 	default:
 		// An earlier round: the acceptor has missed the Promise, so send it again.
 		l.lagging = appendUnique(l.lagging, from)
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, To: from})
+		l.send(Send{Message: Message{Kind: Promise, Leader: l.Proposer}, To: from})
 	}
 }
 
@@ -376,7 +376,7 @@ func (l *Leader) Resend() {
 	l.commits.arrivals = slices.DeleteFunc(l.commits.arrivals, isCancelled)
 
 	if isInPhase1 := l.Round != 0 && !l.IsLeading; isInPhase1 {
-		l.send(Send{Message: Message{Kind: Promise, Holder: l.Proposer}, Except: l.promised})
+		l.send(Send{Message: Message{Kind: Promise, Leader: l.Proposer}, Except: l.promised})
 		return
 	}
 

@@ -20,9 +20,9 @@ func TestCancelledWriteLeavesNoValue(t *testing.T) {
 			l.Sends = nil
 			for _, s := range sends {
 				for i := range owners {
-					answer, next, _ := owners[i].Respond(&s.Message, recs[i])
+					response, next, _ := owners[i].Respond(&s.Message, recs[i])
 					recs[i] = next
-					l.Receive(names[i], &answer, 0)
+					l.Receive(names[i], &response, 0)
 				}
 			}
 		}
@@ -52,16 +52,16 @@ func TestCancelledWriteLeavesNoValue(t *testing.T) {
 // A node whose acceptor has recovered may try to lead the round that the recovery closed. Delayed
 // responses to the recovery are not promises to the leader. If it counted them, it would propose in
 // a round that must have no proposals. Promises to an earlier incarnation do not count either.
-func TestPromiseToAnotherHolderDoesNotElectLeader(t *testing.T) {
+func TestPromiseToAnotherProposerDoesNotElectLeader(t *testing.T) {
 	for _, other := range []version.Actor{Closed, 8} {
 		l := Leader{Proposer: 7, IsQuorum: func(ids []ring.NodeID) bool { return len(ids) > 1 }}
 		l.Begin(4)
 		l.Add(keyNames[0], &Request{Write: wire.Change{Value: []byte("v")}}, 0)
 		l.Drained()
-		promise := func(holder version.Actor) {
+		promise := func(leader version.Actor) {
 			for _, from := range names[:2] {
 				acceptor := AcceptorState{Whole: true}
-				resp, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Holder: holder}, Record{})
+				resp, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Leader: leader}, Record{})
 				l.Receive(from, &resp, 0)
 			}
 		}
@@ -81,7 +81,7 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 	l.Begin(0)
 	for _, from := range names[:2] {
 		acceptor := AcceptorState{Whole: true}
-		promised, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Holder: l.Proposer}, Record{})
+		promised, _, _ := acceptor.Respond(&Message{Kind: Promise, Round: l.Round, Leader: l.Proposer}, Record{})
 		l.Receive(from, &promised, 0)
 	}
 	l.Drained()
@@ -108,7 +108,7 @@ func TestEachFailedKeyReportsItsOwnCause(t *testing.T) {
 
 // With the third acceptor down, a read needs both others. It must not wait for Resend if one of them
 // has missed the promise or a purge.
-func TestLaggingAcceptorIsAskedAgainAtOnce(t *testing.T) {
+func TestLaggingAcceptorIsRetriedAtOnce(t *testing.T) {
 	for name, lag := range map[string]func(owners *[2]AcceptorState){
 		"promise":             func(owners *[2]AcceptorState) { owners[1] = AcceptorState{Whole: true} },
 		"purge of the first":  func(owners *[2]AcceptorState) { owners[0].Gen++ },

@@ -26,8 +26,8 @@ const (
 	Compared  Kind = 10
 )
 
-// IsAnswer reports whether k is a response from an acceptor.
-func (k Kind) IsAnswer() bool { return k%2 == 0 }
+// IsResponse reports whether k is a response from an acceptor.
+func (k Kind) IsResponse() bool { return k%2 == 0 }
 
 // ReportsVotes reports whether the response to a request of kind k describes stored records. It
 // must then wait until the promise of the round is durable, and with it all earlier votes.
@@ -53,7 +53,7 @@ type Message struct {
 	IsVote  bool          // Learned, Promised: see above
 	Round   uint64        // round of the request
 	ID      uint64        // ID of the request, which the response repeats
-	Holder  version.Actor // Promise: the proposer; responses: the holder of the current promise
+	Leader  version.Actor // Promise: the proposer; responses: the holder of the current promise
 	Gen     uint64        // the purge generation that the sender knows; see AcceptorState.Gen
 	Last    uint64        // responses: the round that the acceptor has promised
 	Key     []byte        // Learn, Accept, and their responses
@@ -82,7 +82,7 @@ func (m *Message) AppendTo(dst []byte) []byte {
 
 	dst = append(dst, byte(m.Kind), byte(m.Verdict), vote)
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, m.Round), m.ID)
-	dst = binary.LittleEndian.AppendUint64(dst, uint64(m.Holder))
+	dst = binary.LittleEndian.AppendUint64(dst, uint64(m.Leader))
 	dst = binary.AppendUvarint(binary.AppendUvarint(dst, m.Gen), m.Last)
 	if m.Kind == Compared {
 		dst = binary.AppendUvarint(binary.AppendUvarint(dst, m.Root), m.Copied)
@@ -112,7 +112,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 
 	m.Round = d.Uvarint()
 	m.ID = d.Uvarint()
-	m.Holder = version.Actor(d.Fixed64())
+	m.Leader = version.Actor(d.Fixed64())
 	m.Gen = d.Uvarint()
 	m.Last = d.Uvarint()
 	if m.Kind == Compared {

@@ -20,9 +20,9 @@ func TestRevisionNoticesCreateAndDelete(t *testing.T) {
 			l.Sends = nil
 			for _, s := range sends {
 				for i := range owners {
-					answer, next, _ := owners[i].Respond(&s.Message, recs[i])
+					response, next, _ := owners[i].Respond(&s.Message, recs[i])
 					recs[i] = next
-					l.Receive(names[i], &answer, 0)
+					l.Receive(names[i], &response, 0)
 				}
 			}
 		}

@@ -117,7 +117,7 @@ var ruleSets = []struct {
 	{rules{name: "a promise is answered before it is synced", promiseUnsynced: true}, 0},
 	{rules{name: "an acceptance is answered before it is synced", acceptUnsynced: true}, 100},
 	{rules{name: "a record is told before the promise is synced", learnUnsynced: true}, 0},
-	{rules{name: "a restarted node may use its round again", holderIsNode: true}, 0},
+	{rules{name: "a restarted node may use its round again", leaderIsNode: true}, 0},
 	{rules{name: "an acceptance below the promise", lateAccept: true}, 3000},
 	{rules{name: "a read skips the Confirm"}, 0},
 	{rules{name: "a failed condition skips the Confirm"}, 0},
@@ -129,10 +129,10 @@ var ruleSets = []struct {
 	{rules{name: "a restored disk votes", restoredVotes: true}, 40},
 	{rules{name: "a restored disk keeps its records", restoredKeeps: true}, 0},
 	{rules{name: "a move: the old owners decide alone", acceptOldOnly: true}, 180},
-	{rules{name: "a move: nobody covers", uncovered: true}, 130},
-	{rules{name: "a move: newcomers count themselves", coverWithItself: true}, 90},
-	{rules{name: "a move: promises stay behind", coverNoPromise: true}, 70},
-	{rules{name: "a move: stamps are ignored", stampsIgnored: true}, 0},
+	{rules{name: "a move: nobody covers", skipsRecovery: true}, 130},
+	{rules{name: "a move: newcomers count themselves", recoveryCountsItself: true}, 90},
+	{rules{name: "a move: promises stay behind", recoveryWithoutPromise: true}, 70},
+	{rules{name: "a move: stamps are ignored", epochsIgnored: true}, 0},
 	{rules{name: "a move: a round outlives the stamp", keepRound: true}, 0},
 	{rules{name: "forgotten when a majority holds the deletion", forgetAtMajority: true}, 90},
 	{rules{name: "a late acceptance after forgetting", acceptNoGen: true}, 0},
@@ -188,13 +188,13 @@ func TestRules(t *testing.T) {
 			continue // a failure is too rare to find in a normal run
 		}
 		var st stats
-		at, most := uint64(1), uint64(1_000_000/r.seen)
-		for run(at, r.rules, &st) == "" && story(at, r.rules, &st) == "" && at < most {
+		at, maximum := uint64(1), uint64(1_000_000/r.seen)
+		for run(at, r.rules, &st) == "" && story(at, r.rules, &st) == "" && at < maximum {
 			at++
 		}
 		t.Logf("%s: schedule %d", r.name, at)
-		if at == most {
-			t.Errorf("%s: %d schedules are right without the rule", r.name, most)
+		if at == maximum {
+			t.Errorf("%s: %d schedules are right without the rule", r.name, maximum)
 		}
 	}
 }

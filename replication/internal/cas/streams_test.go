@@ -28,9 +28,9 @@ func (s *streams) noteGen(gen uint64) {
 	}
 }
 
-func (w *world) askedToCover(n *node, m *msg, reply msg) {
+func (w *world) onRecoveryRequest(n *node, m *msg, reply msg) {
 	l := &n.live
-	reply.kind, reply.about.Round = mCovered, m.about.Round
+	reply.kind, reply.about.Round = mRecovered, m.about.Round
 	if !w.r.lostUnfenced && l.promise(m.about.Round, Closed) != Done {
 		reply.about.Last = l.Promised
 		w.send(reply)
@@ -43,13 +43,13 @@ func (w *world) askedToCover(n *node, m *msg, reply msg) {
 // closedBy chooses the sources of a recovery, once enough owners have closed its round.
 func (w *world) closedBy(i int8, m *msg) {
 	n := &w.ns[i]
-	l, c, s := &n.live, n.cover, &n.streams
+	l, c, s := &n.live, n.recovery, &n.streams
 	if c == nil || m.about.Round != c.Round || s.hasSources {
 		return
 	}
 	if m.state == nil { // the source has promised a later round
 		n.lead.highestRound = max(n.lead.highestRound, m.about.Last)
-		n.cover = nil
+		n.recovery = nil
 		return
 	}
 	s.noteGen(m.state.Gen)
@@ -82,11 +82,11 @@ func (w *world) continueRecovery(i int8) {
 		}
 	}
 	copied := n.live.Copied
-	n.live.Complete(n.cover.Round)
+	n.live.Complete(n.recovery.Round)
 	if w.r.copiesVote {
 		n.live.Copied = copied
 	}
-	n.cover = nil
+	n.recovery = nil
 	n.streams = streams{id: n.streams.id + 1}
 	w.sync(n)
 }
@@ -123,7 +123,7 @@ func (w *world) receivePage(i int8, m *msg) {
 	if !isMove && (source.Gen > s.gen || s.isClean && !source.Whole) {
 		s.noteGen(source.Gen)
 		s.restart()
-		n.cover = nil
+		n.recovery = nil
 		return
 	}
 	last := At(0)
@@ -136,7 +136,7 @@ func (w *world) receivePage(i int8, m *msg) {
 	if w.r.copiesVote {
 		last = 0
 	}
-	if isMove && w.r.coverNoPromise {
+	if isMove && w.r.recoveryWithoutPromise {
 		source.Promised = 0
 	}
 	l.MergeFrom(source, last)

@@ -59,8 +59,8 @@ const (
 	mRegister msgKind = iota
 	mWant
 	mPush
-	mCover
-	mCovered
+	mRecover
+	mRecovered
 	mPull
 	mPage
 	mCheck
@@ -89,7 +89,7 @@ type node struct {
 	copied      bool
 	held        []msg // responses that wait for the next sync
 	lead        Leader
-	cover       *AcceptorRecovery // non-nil while the acceptor recovers
+	recovery    *AcceptorRecovery // non-nil while the acceptor recovers
 	streams     streams
 	checked     set
 	checkKey    int8
@@ -132,17 +132,17 @@ type op struct {
 type rules struct {
 	name string
 
-	promiseUnsynced, acceptUnsynced, learnUnsynced bool
-	holderIsNode                                   bool
-	lateAccept                                     bool
-	copiesVote                                     bool
-	lostVotes, lostUnfenced, lostWithItself        bool
-	restoredVotes, restoredKeeps                   bool
-	acceptOldOnly                                  bool
-	uncovered, coverWithItself, coverNoPromise     bool
-	stampsIgnored, keepRound                       bool
-	forgetAtMajority, acceptNoGen, pushNoGen       bool
-	mergeRefused                                   bool
+	promiseUnsynced, acceptUnsynced, learnUnsynced              bool
+	leaderIsNode                                                bool
+	lateAccept                                                  bool
+	copiesVote                                                  bool
+	lostVotes, lostUnfenced, lostWithItself                     bool
+	restoredVotes, restoredKeeps                                bool
+	acceptOldOnly                                               bool
+	skipsRecovery, recoveryCountsItself, recoveryWithoutPromise bool
+	epochsIgnored, keepRound                                    bool
+	forgetAtMajority, acceptNoGen, pushNoGen                    bool
+	mergeRefused                                                bool
 
 	transacts    bool // not a rule: the schedules have transactions, expiry and full disks
 	purgesCommit bool
@@ -197,12 +197,12 @@ func intersectsMajorities(s, of set) bool {
 	return bits.OnesCount8(s&of) >= n-n/2
 }
 
-func (w *world) conf(stamp uint8) conf { return w.confs[stamp] }
-func (w *world) enough(s set, stamp uint8) bool {
-	c := w.conf(stamp)
+func (w *world) conf(epoch uint8) conf { return w.confs[epoch] }
+func (w *world) enough(s set, epoch uint8) bool {
+	c := w.conf(epoch)
 	return isMajority(s, c.from) && (w.r.acceptOldOnly || isMajority(s, c.to))
 }
-func (w *world) all(stamp uint8) set { c := w.conf(stamp); return c.from | c.to }
+func (w *world) all(epoch uint8) set { c := w.conf(epoch); return c.from | c.to }
 
 func list(s set) (ids []ring.NodeID) {
 	for i := range nodes {
@@ -235,9 +235,9 @@ func (w *world) sync(n *node) {
 	n.held = n.held[:0]
 }
 
-func (w *world) applyEpoch(i int8, stamp uint8) {
+func (w *world) applyEpoch(i int8, epoch uint8) {
 	n := &w.ns[i]
-	for n.live.epoch < stamp {
+	for n.live.epoch < epoch {
 		before := w.all(n.live.epoch)&(1<<i) != 0
 		n.live.epoch++
 		n.live.covered = 0
@@ -245,7 +245,7 @@ func (w *world) applyEpoch(i int8, stamp uint8) {
 		if !in || !before {
 			n.live = part{epoch: n.live.epoch, AcceptorState: AcceptorState{Whole: true}}
 		}
-		n.cover = nil
+		n.recovery = nil
 		n.streams = streams{id: n.streams.id + 1}
 	}
 	if !w.r.keepRound {
@@ -259,7 +259,7 @@ func (w *world) applyEpoch(i int8, stamp uint8) {
 func (w *world) newLead(i int8) {
 	n := &w.ns[i]
 	actor := version.MakeActor(uint32(i)+1, uint32(n.incarnation)+1)
-	if w.r.holderIsNode {
+	if w.r.leaderIsNode {
 		actor = version.MakeActor(uint32(i)+1, 1)
 	}
 	n.lead = Leader{Proposer: actor, IsQuorum: func(ids []ring.NodeID) bool {
@@ -357,17 +357,17 @@ func (w *world) deliver(m msg) {
 	if m.epoch > n.live.epoch {
 		w.applyEpoch(m.to, m.epoch)
 	}
-	if m.epoch < n.live.epoch && !w.r.stampsIgnored {
+	if m.epoch < n.live.epoch && !w.r.epochsIgnored {
 		return
 	}
 	l := &n.live
 	reply := msg{from: m.to, to: m.from, epoch: l.epoch, id: m.id, key: m.key}
-	if w.r.stampsIgnored {
+	if w.r.epochsIgnored {
 		reply.epoch = m.epoch
 	}
-	switch isAnswer := m.kind == mRegister && m.about.Kind.IsAnswer(); {
+	switch isResponse := m.kind == mRegister && m.about.Kind.IsResponse(); {
 	case w.all(l.epoch)&(1<<m.to) == 0:
-	case isAnswer:
+	case isResponse:
 		wasLeading := n.lead.IsLeading
 		n.lead.Receive(names[m.from], &m.about, w.clock(m.to))
 		if n.lead.IsLeading && !wasLeading {
@@ -376,9 +376,9 @@ func (w *world) deliver(m msg) {
 		w.flush(m.to)
 	case m.kind == mRegister:
 		w.handleRequest(n, &m, reply)
-	case m.kind == mCover:
-		w.askedToCover(n, &m, reply)
-	case m.kind == mCovered:
+	case m.kind == mRecover:
+		w.onRecoveryRequest(n, &m, reply)
+	case m.kind == mRecovered:
 		w.closedBy(m.to, &m)
 	case m.kind == mPull:
 		w.sendPage(n, &m, reply)
@@ -423,18 +423,18 @@ func (w *world) handleRequest(n *node, m *msg, reply msg) {
 	if m.about.Kind == Accept && w.r.lateAccept {
 		l.Promised = min(l.Promised, m.about.Round)
 	}
-	answer, next, isBinding := l.Respond(&m.about, l.recs[k])
+	response, next, isBinding := l.Respond(&m.about, l.recs[k])
 	l.Promised, l.recs[k] = max(l.Promised, promised), next
-	answer.Root = l.root()
+	response.Root = l.root()
 	if w.r.peerCopyTrusted {
-		answer.Copied = 0
+		response.Copied = 0
 	}
-	if m.about.Kind.ReportsVotes() && answer.Verdict == Done {
+	if m.about.Kind.ReportsVotes() && response.Verdict == Done {
 		// The record was stored before the promise, so it is durable once the promise is.
 		isBinding = n.disk.Promised != m.about.Round && !w.r.learnUnsynced
 	}
 	unsynced := m.about.Kind == Promise && w.r.promiseUnsynced || m.about.Kind == Accept && w.r.acceptUnsynced
-	reply.about = answer
+	reply.about = response
 	w.hold(n, reply, !isBinding || unsynced)
 }
 

@@ -158,13 +158,13 @@ func (c *oneShotClient) check(key string, response []byte) error {
 	if response == nil {
 		return sim.ErrNoResponse
 	}
-	body, err := wire.DecodeAnswer(response)
+	body, err := wire.DecodeResponse(response)
 	if err != nil {
 		return err
 	}
 	switch c.kind.op.Kind {
 	case wire.KindWrite:
-		written, err := wire.DecodeOpAnswer(body, false)
+		written, err := wire.DecodeOpResponse(body, false)
 		c.contexts[key] = written.Context
 		return err
 	case wire.KindChange:

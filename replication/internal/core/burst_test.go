@@ -19,7 +19,7 @@ func (l *steadyLoad) burst(each int, at []*sim.Node) (r loadResult) {
 		op := &wire.Op{Kind: wire.KindChange, Key: fmt.Appendf(nil, "atomic/%d", i%loadKeys+loadKeys),
 			Make: wire.Change{Do: wire.DoAdd, By: 1}}
 		l.Send(at[i/each], op, 10*time.Second, func(response []byte) {
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				r.failed++
 			}
 			r.longest = l.Net.Now() - began
@@ -80,7 +80,7 @@ func TestWaitingRequestsDoNotDelayAFailover(t *testing.T) {
 	key := []byte("atomic/popular")
 	read := func(at *sim.Node, done func()) {
 		l.Send(at, &wire.Op{Kind: wire.KindRead, Key: key}, 10*time.Second, func(response []byte) {
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				t.Errorf("a read fails: %v", err)
 			}
 			done()

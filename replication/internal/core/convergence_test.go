@@ -61,7 +61,7 @@ func (r *recovery) write(keys int) {
 		pending++
 		r.Send(r.Nodes[0], op, 10*time.Second, func(response []byte) {
 			pending--
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				r.Failf("write %s: %v", op.Key, err)
 			}
 		})

@@ -199,7 +199,7 @@ func (c *Core) placementChanged(before *ring.Placement) {
 	c.Topology.MembersRemoved(removed)
 	c.Repair.MembersChanged(removed, anyAdded)
 	for part := range ring.Partition(ring.Partitions) {
-		if c.Env.Place.Stamp(part) == before.Stamp(part) {
+		if c.Env.Place.EpochOf(part) == before.EpochOf(part) {
 			continue
 		}
 		c.router.ownersChanged(part, before)
@@ -219,7 +219,7 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 		return false
 	case e.Links[from] == nil:
 		// The sender is not a member.
-		c.Counts.Strangers++
+		c.Counts.FromNonMembers++
 		c.Topology.Manager.NotifyFormerMember(from)
 		return false
 	case m.Cluster != e.Mark: // Mark combines the cluster ID and the generation
@@ -248,7 +248,7 @@ func (c *Core) checkSender(from ring.NodeID, m *env.Message) bool {
 // promised passes a Paxos promise to the control shard. A data shard receives the same message, and
 // is the one that counts it and reacts if it is invalid.
 func (c *Core) promised(from ring.NodeID, m *env.Message) {
-	if c.isFromMember(from, m) && m.Epoch == c.Env.Place.Stamp(m.Part) {
+	if c.isFromMember(from, m) && m.Epoch == c.Env.Place.EpochOf(m.Part) {
 		c.Linear.Promised(from, m)
 	}
 }

@@ -45,7 +45,7 @@ func TestFullQueueRefusesAtOnce(t *testing.T) {
 	for i := range 10 {
 		op := wire.Op{Kind: wire.KindWrite, Key: fmt.Append(nil, "k", i), Value: []byte("v")}
 		s.Send(n, &op, sim.Timeout, func(a []byte) {
-			switch _, err := wire.DecodeAnswer(a); {
+			switch _, err := wire.DecodeResponse(a); {
 			case errors.Is(err, wire.ErrOverloaded):
 				refused++
 			case err == nil:
@@ -89,7 +89,7 @@ func TestInvalidPeerMessagesAreRejected(t *testing.T) {
 	s.RunFor(20 * time.Second)
 	c := n.Core.Counts
 	if c.WrongCluster != before.WrongCluster+1 || c.WrongEpoch != before.WrongEpoch+1 ||
-		c.Strangers != before.Strangers+1 || c.Malformed < before.Malformed+2 {
+		c.FromNonMembers != before.FromNonMembers+1 || c.Malformed < before.Malformed+2 {
 		t.Errorf("refused: %+v", c)
 	}
 	if n.Has("k") || len(n.Operations()) != 0 {

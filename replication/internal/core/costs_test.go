@@ -123,7 +123,7 @@ func sendRequests(t *testing.T, s *sim.Cluster, request costRequest) {
 		waiting := len(steps[0])
 		for _, op := range steps[0] {
 			s.Send(n, &op, 10*time.Second, func(response []byte) {
-				if _, err := wire.DecodeAnswer(response); err != nil {
+				if _, err := wire.DecodeResponse(response); err != nil {
 					t.Errorf("%v of %s at %s: %v", op.Kind, op.Key, n.ID, err)
 				}
 				if waiting--; waiting == 0 {

@@ -186,7 +186,7 @@ func TestDeleteAtFullMemberCoversTheValueThatItMissed(t *testing.T) {
 
 func TestDeleteOfOneSiblingOnFullDisks(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})
-	write := func(op wire.Op, seen wire.Answer) wire.Answer {
+	write := func(op wire.Op, seen wire.Response) wire.Response {
 		op.Kind, op.Key, op.Level, op.HasContext, op.Context = wire.KindWrite, []byte("k"), ring.All, true, seen.Context
 		a, err := s.Call(s.Nodes[0], &op)
 		if err != nil {
@@ -306,15 +306,15 @@ func TestPlanThatDoesNotFitIsRefused(t *testing.T) {
 	}
 	changes := []ring.Change{{Do: ring.Remove, Node: "n4"}, {Do: ring.Drain, Node: "n4"},
 		{Do: ring.Replicas, Replicas: 4}, {Do: ring.Set, Node: "n3", Weight: 100}}
-	for _, room := range []int64{0, 2e6, 20e6} { // a disk without a size is like an older member
-		if room > 0 {
-			s.Nodes[2].Disk.LimitFreeSpace(room + simdisk.ReserveBytes/4)
+	for _, space := range []int64{0, 2e6, 20e6} { // a disk without a size is like an older member
+		if space > 0 {
+			s.Nodes[2].Disk.LimitFreeSpace(space + simdisk.ReserveBytes/4)
 		}
 		for _, change := range changes {
-			err := plan(change, room != 2e6)
-			if room != 2e6 && err != nil || room == 2e6 && (!strings.Contains(fmt.Sprint(err), "n3 needs about") ||
+			err := plan(change, space != 2e6)
+			if space != 2e6 && err != nil || space == 2e6 && (!strings.Contains(fmt.Sprint(err), "n3 needs about") ||
 				!strings.Contains(fmt.Sprint(err), "has 2.0 MB available")) {
-				t.Errorf("%s with room for %d bytes: %v", change.Do, room, err)
+				t.Errorf("%s with room for %d bytes: %v", change.Do, space, err)
 			}
 		}
 	}
@@ -330,7 +330,7 @@ func TestRequestPastItsDeadlineIsNotExecuted(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{})
 	var err error
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("v")}
-	s.Send(s.Nodes[0], op, 0, func(response []byte) { _, err = wire.DecodeAnswer(response) })
+	s.Send(s.Nodes[0], op, 0, func(response []byte) { _, err = wire.DecodeResponse(response) })
 	s.RunFor(time.Second)
 	if !errors.Is(err, context.DeadlineExceeded) || s.Nodes[0].Has("k") {
 		t.Errorf("%v; written: %v", err, s.Nodes[0].Has("k"))

@@ -63,7 +63,7 @@ func TestDistantNodeRequestsTopologyOncePerRoundTrip(t *testing.T) {
 		}
 	}
 	for end := s.Net.Now() + longRoundTrip; s.Net.Now() < end; s.RunFor(time.Millisecond) {
-		s.Nodes[0].Do(func(c *sim.Core) { c.Env.AskTopology(s.Nodes[1].ID) })
+		s.Nodes[0].Do(func(c *sim.Core) { c.Env.RequestTopology(s.Nodes[1].ID) })
 	}
 	if requests != 1 {
 		t.Errorf("%d requests, each of which is answered with the whole topology", requests)

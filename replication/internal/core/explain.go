@@ -44,7 +44,7 @@ func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration
 	s.Env.Begin(ex.id, ex)
 	s.Env.WakeAt(ex.id, ex.deadline)
 	if s.Env.IsLinearizable(op.Key) {
-		ex.askRound(s.Env)
+		ex.queryRound(s.Env)
 	}
 
 	owners := s.Env.Place.Owners(ex.part)
@@ -52,7 +52,7 @@ func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration
 	nodes := slices.Concat(s.Env.Place.Writers(ex.part), s.Env.Place.Fallbacks(ex.part))
 	for i, id := range nodes {
 		ex.nodes = append(ex.nodes, wire.ReplicaHas{Node: id, Owner: i < len(owners),
-			State: s.Env.Liveness(id).String(), Answer: "none"})
+			State: s.Env.Liveness(id).String(), Response: "none"})
 		ex.waiting++
 		if id == s.Env.Self {
 			s.Env.Do(&replica.Work{Kind: replica.WorkRead, For: env.ForExplain, ID: ex.id,
@@ -67,7 +67,7 @@ func (s *Shard) startExplain(from env.Origin, op wire.Op, deadline time.Duration
 func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a env.Ack) {
 	for i := range ex.nodes {
 		r := &ex.nodes[i]
-		if r.Node != node || r.Answer != "none" {
+		if r.Node != node || r.Response != "none" {
 			// This is another node, or the response is a duplicate.
 			continue
 		}
@@ -75,11 +75,11 @@ func (ex *explainOp) record(e *env.Env, node ring.NodeID, o version.Object, a en
 		ex.waiting--
 		switch {
 		case a != env.AckOK:
-			r.Answer = "failed"
+			r.Response = "failed"
 		case len(o.Clock) == 0:
-			r.Answer = "nothing"
+			r.Response = "nothing"
 		default:
-			r.Answer = "object"
+			r.Response = "object"
 			r.Digest = fmt.Sprintf("%016x", o.Digest())
 			r.Siblings = ex.shard.explainSiblings(o.Siblings)
 			for _, d := range o.Clock.Writes() {
@@ -143,10 +143,11 @@ func (ex *explainOp) finish(e *env.Env) {
 	now := e.Clocks.ExpiryTime()
 	x := wire.Explanation{Key: string(ex.op.Key), Partition: ex.part, Epoch: e.Place.Epoch,
 		Bucket: policy.String(), Owners: e.Place.Owners(ex.part),
-		Fallbacks: e.Place.Fallbacks(ex.part), Replicas: ex.nodes, HintsOwed: map[ring.NodeID]int{},
-		Winner:     ex.shard.explainSiblings(merged.Siblings),
-		WinnerWhy:  explainWinner(ex.objects, &merged, policy, now),
-		AnsweredBy: e.Self}
+		Fallbacks: e.Place.Fallbacks(ex.part), Replicas: ex.nodes,
+		HintsPending: map[ring.NodeID]int{},
+		Winner:       ex.shard.explainSiblings(merged.Siblings),
+		WinnerWhy:    explainWinner(ex.objects, &merged, policy, now),
+		Responder:    e.Self}
 
 	if ex.round != nil {
 		x.Round = &ex.round.ExplainedRound
@@ -158,7 +159,7 @@ func (ex *explainOp) finish(e *env.Env) {
 
 	for _, m := range e.Place.Members {
 		if n := replica.PendingHints(e.Replica, m.ID.Number()); n > 0 {
-			x.HintsOwed[m.ID] = n
+			x.HintsPending[m.ID] = n
 		}
 	}
 	e.RespondJSON(ex.from, x)

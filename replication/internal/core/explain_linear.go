@@ -13,14 +13,14 @@ import (
 // owner for the last round that it has promised.
 type explainRound struct {
 	wire.ExplainedRound
-	asked []ring.NodeID // owners that have not responded
+	awaited []ring.NodeID // owners that have not responded
 }
 
-// askRound sends the query of an explainRound to the acceptors. It asks them to confirm round 0,
+// queryRound sends the query of an explainRound to the acceptors. It asks them to confirm round 0,
 // which no leader uses. Each rejects that, and reports the round that it has promised.
-func (ex *explainOp) askRound(e *env.Env) {
-	ex.round = &explainRound{asked: slices.Clone(e.Place.Writers(ex.part))}
-	ex.waiting += len(ex.round.asked)
+func (ex *explainOp) queryRound(e *env.Env) {
+	ex.round = &explainRound{awaited: slices.Clone(e.Place.Writers(ex.part))}
+	ex.waiting += len(ex.round.awaited)
 	m := cas.Message{Kind: cas.Confirm, ID: ex.id}
 	for _, id := range e.Place.Writers(ex.part) {
 		if id == e.Self {
@@ -32,23 +32,23 @@ func (ex *explainOp) askRound(e *env.Env) {
 	}
 }
 
-// Promised records an owner's response: m.Last is the round that it has promised, and m.Holder is
+// Promised records an owner's response: m.Last is the round that it has promised, and m.Leader is
 // the leader of that round. The explanation shows the highest round, and the owners that report it.
 func (ex *explainOp) Promised(e *env.Env, from ring.NodeID, m cas.Message) {
 	r := ex.round
-	at := slices.Index(r.asked, from)
+	at := slices.Index(r.awaited, from)
 	if at < 0 {
 		return
 	}
 
-	r.asked = slices.Delete(r.asked, at, at+1)
+	r.awaited = slices.Delete(r.awaited, at, at+1)
 	if m.Last > r.Round {
 		r.ExplainedRound = wire.ExplainedRound{Round: m.Last}
 	}
 
-	leader, isKnown := e.Place.ByNumber(m.Holder.Node())
+	leader, isKnown := e.Place.ByNumber(m.Leader.Node())
 	if m.Last == r.Round && isKnown {
-		r.Holder = leader.ID
+		r.Leader = leader.ID
 		r.Votes = append(r.Votes, from)
 	}
 

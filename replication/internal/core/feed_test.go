@@ -120,7 +120,7 @@ func TestSyncedReadMakesItsValueDurable(t *testing.T) {
 	// The simulator syncs the write of a client at every durability level, so this one bypasses it.
 	value := version.Sibling{Dot: version.Dot{Actor: version.MakeActor(7, 1), Seq: 1}, Value: []byte("v")}
 	for _, n := range s.Nodes {
-		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Stamp: n.Core.Env.Place.Stamp(part), Key: key,
+		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Epoch: n.Core.Env.Place.EpochOf(part), Key: key,
 			Object: version.Object{}.Update(nil, value, version.KeepSiblings)}
 		if n.Replica.Do(w); w.Result.Err != nil || durableCopies() != 0 {
 			t.Fatalf("the write has left %d durable copies: %v", durableCopies(), w.Result.Err)
@@ -272,7 +272,7 @@ func TestStreamSendsOnlyDurableWrites(t *testing.T) {
 		s, _ := watchedCluster(t, bucket)
 		n := s.Nodes[0]
 		part := ring.PartitionOf([]byte(bucket + "/1"))
-		w := &replica.Work{Kind: replica.WorkReadMissing, Part: part, Stamp: n.Core.Env.Place.Stamp(part),
+		w := &replica.Work{Kind: replica.WorkReadMissing, Part: part, Epoch: n.Core.Env.Place.EpochOf(part),
 			Limit: 1 << 20}
 		replica.StreamOf(w).Flags = replica.WithRecords
 		if needsSync := n.Replica.Do(w); !needsSync || !w.AwaitsSync() || len(w.Result.Entries) == 0 {

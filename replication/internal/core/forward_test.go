@@ -35,7 +35,7 @@ func TestForwardedWriteFailsPromptlyWhenOwnerCrashes(t *testing.T) {
 		n.Crash()
 	}
 	s.Net.Run(began + time.Minute + time.Second)
-	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrInDoubt) || took > 5*time.Second {
+	if _, err := wire.DecodeResponse(response); !errors.Is(err, wire.ErrInDoubt) || took > 5*time.Second {
 		t.Errorf("after %v: %v", took, err)
 	}
 }
@@ -190,7 +190,7 @@ func checkQueuedForward(t *testing.T, silence time.Duration) {
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Tombstone: true, Strict: true}
 	s.Send(via, op, time.Minute, func(b []byte) { response = bytes.Clone(b) })
 	s.Until(t, "the write ends", func() bool { return response != nil })
-	if _, err := wire.DecodeAnswer(response); !errors.Is(err, wire.ErrOverloaded) {
+	if _, err := wire.DecodeResponse(response); !errors.Is(err, wire.ErrOverloaded) {
 		t.Errorf("got %v, want an overloaded node", err)
 	}
 	s.WantValue(t, leader, key, "first")
@@ -242,7 +242,7 @@ func TestForwardsOfARefusedWrite(t *testing.T) {
 }
 
 // The relay found the only owner with room, which stored the write, and so turned a refusal into an unknown outcome.
-func TestRelayStopsIfTooFewDisksHaveRoom(t *testing.T) {
+func TestRelayStopsIfTooFewDisksHaveSpace(t *testing.T) {
 	s := sim.ChangingCluster(t, 5, 3)
 	owners, others := s.Owners("k")
 	relay, last := others[0], owners[2]
@@ -264,7 +264,7 @@ func TestRelayStopsIfTooFewDisksHaveRoom(t *testing.T) {
 	}
 }
 
-func TestRelayCountsNoDeadMemberAsHavingRoom(t *testing.T) {
+func TestRelayCountsNoDeadMemberAsHavingSpace(t *testing.T) {
 	s := sim.ChangingCluster(t, 5, 3)
 	owners, others := s.Owners("k")
 	owners[2].Degrade(sim.Slowness{Reads: 5 * time.Millisecond})

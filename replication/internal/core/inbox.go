@@ -217,7 +217,7 @@ func shardOfMessage(m *env.Message) uint8 {
 		// Responses go to the data shard, which has the partition's leader. So does a request for a
 		// promise, because it may end the round of the leader that this shard knows. The other
 		// requests need only the acceptor.
-		if kind := paxosKind(m); kind.IsAnswer() || kind == cas.Promise {
+		if kind := paxosKind(m); kind.IsResponse() || kind == cas.Promise {
 			return env.ShardOf(m.Part)
 		}
 		return env.Stateless

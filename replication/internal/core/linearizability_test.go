@@ -97,9 +97,9 @@ func registerRun(t testing.TB, seed uint64, level ring.Level) (history []porcupi
 			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: fmt.Append(nil, number), Level: level,
 				Strict: true, Durability: lsm.Sync, HasContext: context != nil, Context: context}
 			s.Send(s.Nodes[s.Rand.IntN(len(s.Nodes))], op, sim.Timeout, func(response []byte) {
-				body, err := wire.DecodeAnswer(response)
+				body, err := wire.DecodeResponse(response)
 				if err == nil {
-					a, err := wire.DecodeOpAnswer(body, false)
+					a, err := wire.DecodeOpResponse(body, false)
 					if err != nil {
 						s.Failf("%v", err)
 					}
@@ -124,9 +124,9 @@ func registerRun(t testing.TB, seed uint64, level ring.Level) (history []porcupi
 				op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Level: level, Strict: true}
 				s.Send(s.Nodes[s.Rand.IntN(len(s.Nodes))], op, sim.Timeout, func(response []byte) {
 					value := 0
-					body, err := wire.DecodeAnswer(response)
+					body, err := wire.DecodeResponse(response)
 					if err == nil {
-						a, _ := wire.DecodeOpAnswer(body, true)
+						a, _ := wire.DecodeOpResponse(body, true)
 						// Writes in doubt may leave siblings. All are from the one writer, so the
 						// latest is the value of the register.
 						for _, v := range a.Values {

@@ -27,10 +27,10 @@ func TestManyMembers(t *testing.T) {
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
 	// phase runs the simulation for a minimum time, and then until the cluster has settled.
-	phase := func(name string, least time.Duration) {
+	phase := func(name string, minimum time.Duration) {
 		t.Helper()
 		cpu, bytes, from := time.Now(), s.Sent, s.Net.Now()
-		s.Net.Run(from + least)
+		s.Net.Run(from + minimum)
 		left := s.Unsettled()
 		for ; left != "" && s.Net.Now() < from+5*time.Minute; left = s.Unsettled() {
 			s.RunFor(100 * time.Millisecond)

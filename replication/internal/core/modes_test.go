@@ -40,7 +40,7 @@ func TestAddedModeOrdersConcurrentWrites(t *testing.T) {
 				op.HasContext, op.Context = true, version.EncodeContext(nil, 0, sim.ClusterID, op.Key)
 			}
 			s.Send(n, op, sim.Timeout, func(response []byte) {
-				if _, err := wire.DecodeAnswer(response); err != nil {
+				if _, err := wire.DecodeResponse(response); err != nil {
 					t.Errorf("writing %s through %s: %v", c.key, n.ID, err)
 				}
 				acknowledged++
@@ -107,12 +107,12 @@ func TestAddedModeDoesNotReadFromAnEmptyReplica(t *testing.T) {
 	reads := 0
 	for end := s.Net.Now() + 30*time.Second; s.Net.Now() < end; s.RunFor(5 * time.Millisecond) {
 		s.Send(owners[1], &wire.Op{Kind: wire.KindRead, Key: []byte(key)}, sim.Timeout, func(response []byte) {
-			body, err := wire.DecodeAnswer(response)
+			body, err := wire.DecodeResponse(response)
 			if err != nil {
 				return
 			}
 			reads++
-			if a, err := wire.DecodeOpAnswer(body, true); err != nil || len(a.Values) != 1 {
+			if a, err := wire.DecodeOpResponse(body, true); err != nil || len(a.Values) != 1 {
 				t.Fatalf("a read returned the values %q: %v", a.Values, err)
 			}
 		})

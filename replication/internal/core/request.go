@@ -188,7 +188,7 @@ func (s *Shard) isMisrouted(op *wire.Op) bool {
 	default:
 		return false
 	}
-	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < s.Env.Place.Stamp(part) &&
+	return op.Epoch != 0 && part < ring.Partitions && op.Epoch < s.Env.Place.EpochOf(part) &&
 		!s.Env.Place.Owns(s.Env.Self, part)
 }
 

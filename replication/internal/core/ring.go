@@ -39,7 +39,7 @@ func (c *Core) Ring() wire.Ring {
 			r.MaxLevel = new(rm.Level)
 		}
 
-		rm.Twins = c.duplicatesOf(m.ID) // the addresses of nodes that use the same ID
+		rm.Duplicates = c.duplicatesOf(m.ID) // the addresses of nodes that use the same ID
 		if s := c.Env.Slow(); s.Node == string(m.ID) {
 			rm.Slow = &wire.Slowness{Work: s.Kind.String(), LatencySeconds: s.Latency.Seconds(),
 				OthersSeconds: s.Others.Seconds(), ForSeconds: (s.Last - s.First).Seconds(),

@@ -116,7 +116,7 @@ func (s *Shard) followView() {
 	s.modesNext = 0
 	if e.Place != place {
 		for part := range ring.Partition(ring.Partitions) {
-			if env.ShardOf(part) == e.Shard && e.Place.Stamp(part) != place.Stamp(part) {
+			if env.ShardOf(part) == e.Shard && e.Place.EpochOf(part) != place.EpochOf(part) {
 				s.router.ownersChanged(part, place)
 			}
 		}

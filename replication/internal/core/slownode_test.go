@@ -60,7 +60,7 @@ func (l *steadyLoad) run(length time.Duration, at []*sim.Node) (r loadResult) {
 		l.change(op)
 		began := l.Net.Now()
 		l.Send(at[l.rng.IntN(len(at))], op, 10*time.Second, func(response []byte) {
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				r.failed++
 			}
 			times = append(times, l.Net.Now()-began)

@@ -117,7 +117,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []st
 
 	case o.Phase == ring.Copying:
 		// A duty names a receiver (Who), which must stream the partition from all of Whom and from
-		// at least Least of Others.
+		// at least MinOthers of Others.
 		for _, d := range o.Duties(f.isLost) {
 			isCovered := func(whom ring.NodeID) bool { return f.Covered(part, d.Who, whom) }
 			if d.IsDone(isCovered) {
@@ -128,7 +128,7 @@ func (f *stuckFinder) blockers(part ring.Partition, o *ring.Ownership) (all []st
 			}
 			need([]ring.NodeID{d.Who}, 1, func(id ring.NodeID) bool { return !f.Down(id) })
 			need(d.Whom, len(d.Whom), isCovered)
-			need(d.Others, d.Least, isCovered)
+			need(d.Others, d.MinOthers, isCovered)
 		}
 
 	case o.Phase == ring.Switching:

@@ -44,7 +44,7 @@ func TestBackupPauseDelaysOnlyTransactionsAndPurges(t *testing.T) {
 	}
 	pause(false)
 	s.RunFor(500 * time.Millisecond)
-	if _, err := wire.DecodeAnswer(response); err != nil {
+	if _, err := wire.DecodeResponse(response); err != nil {
 		t.Fatalf("the transaction after the pause: %v", err)
 	}
 	s.WantBoth(t, n, "1")

@@ -24,7 +24,7 @@ type counterClient struct {
 
 func (c *counterClient) run(s *sim.Cluster, n *sim.Node, key string) {
 	s.Send(n, incrementOp(key), frontEndDeadline, func(response []byte) {
-		_, err := wire.DecodeAnswer(response)
+		_, err := wire.DecodeResponse(response)
 		if err == nil {
 			c.longestGap = max(c.longestGap, s.Net.Now()-c.lastAck)
 			c.lastAck = s.Net.Now()
@@ -123,7 +123,7 @@ func TestBusyOwnersWithoutALinkStopDeposingEachOther(t *testing.T) {
 }
 
 // Each repetition of a read made the leader send the value again, so a large one never arrived.
-func TestReadWaitsForSlowLeaderThatAnswersProbes(t *testing.T) {
+func TestReadWaitsForSlowLeaderThatRespondsToProbes(t *testing.T) {
 	t.Parallel()
 	const key = "atomic/k"
 	s := sim.AtomicCluster(t, 4, 3)
@@ -149,7 +149,7 @@ func TestReadLeavesPausedLeaderWithinASecond(t *testing.T) {
 	began, err := s.Net.Now(), errors.New("no response")
 	s.Send(owners[1], &wire.Op{Kind: wire.KindRead, Key: []byte(key)}, frontEndDeadline, func(response []byte) {
 		t.Logf("the read took %v", s.Net.Now()-began)
-		_, err = wire.DecodeAnswer(response)
+		_, err = wire.DecodeResponse(response)
 	})
 	s.RunFor(time.Second)
 	if err != nil {

@@ -34,7 +34,7 @@ func timedRequest(s *sim.Cluster, n *sim.Node, op *wire.Op) *timedResponse {
 	began := s.Net.Now()
 	s.Send(n, op, frontEndDeadline, func(response []byte) {
 		r.took = s.Net.Now() - began
-		_, r.err = wire.DecodeAnswer(response)
+		_, r.err = wire.DecodeResponse(response)
 	})
 	return r
 }
@@ -162,19 +162,20 @@ func TestSlowPeerIsNotDead(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 4, 3)
 	network := s.Net.Faults
-	slowdowns := map[string]func(s *sim.Cluster, asked *sim.Node){
+	slowdowns := map[string]func(s *sim.Cluster, queried *sim.Node){
 		"slow disks": func(s *sim.Cluster, _ *sim.Node) {
 			for _, n := range s.Nodes {
 				n.Slow = 2 * time.Second
 			}
 		},
 		"slow network": func(s *sim.Cluster, _ *sim.Node) { s.Net.Faults.Delay = 800 * time.Millisecond },
-		"the asked node is paused": func(s *sim.Cluster, asked *sim.Node) {
+		"the asked node is paused": func(s *sim.Cluster, queried *sim.Node) {
 			s.Net.Faults.Delay = 200 * time.Millisecond
-			s.Net.After(300*time.Millisecond, func() { asked.Paused = true })
+			s.Net.After(300*time.Millisecond, func() { queried.Paused = true })
 			s.Net.After(4*time.Second, func() {
-				asked.Held = append([]func(){func() { asked.Step(env.Event{Kind: env.EventTick}) }}, asked.Held...)
-				asked.Resume() // its timers fire before it reads the waiting responses
+				tick := func() { queried.Step(env.Event{Kind: env.EventTick}) }
+				queried.Held = append([]func(){tick}, queried.Held...)
+				queried.Resume() // its timers fire before it reads the waiting responses
 			})
 		},
 	}

@@ -100,7 +100,7 @@ func TestInvalidContextIsRejected(t *testing.T) {
 	s := sim.AtomicCluster(t, 3, 3)
 	op := &wire.Op{Kind: wire.KindWrite, Key: []byte("atomic/k"), HasContext: true, Context: []byte("-1")}
 	err := errors.New("no response")
-	s.Send(s.Nodes[0], op, time.Second, func(response []byte) { _, err = wire.DecodeAnswer(response) })
+	s.Send(s.Nodes[0], op, time.Second, func(response []byte) { _, err = wire.DecodeResponse(response) })
 	s.RunFor(2 * time.Second)
 	if !errors.Is(err, wire.ErrBadRequest) {
 		t.Errorf("a cluster: %v", err)
@@ -157,8 +157,8 @@ func TestAntiEntropyRepairsRecordsPromptly(t *testing.T) {
 		c.Off.Hints = true
 	})
 	s.Net.Run(5 * time.Second)
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(15 * time.Second)
 	key := func(i int) string { return fmt.Sprintf("atomic/{t}%d", i) }
 	for i := range 100 {
@@ -167,11 +167,11 @@ func TestAntiEntropyRepairsRecordsPromptly(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	away.Start()
+	unreachable.Start()
 	s.RunFor(30 * time.Second)
 	for i := range 100 {
-		if !away.Has(key(i)) {
-			t.Fatalf("%s lacks %s after 30 s", away.ID, key(i))
+		if !unreachable.Has(key(i)) {
+			t.Fatalf("%s lacks %s after 30 s", unreachable.ID, key(i))
 		}
 	}
 }
@@ -181,20 +181,20 @@ func TestAntiEntropyRepairsRecordsPromptly(t *testing.T) {
 func TestAntiEntropyRepairsRecordsAfterTombstonePurge(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 3, 3)
-	key, away := "atomic/k", s.Nodes[2]
-	away.Crash()
+	key, unreachable := "atomic/k", s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(15 * time.Second)
 	if _, err := s.Call(s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: []byte(key)}); err != nil {
 		t.Fatal(err)
 	}
-	away.Start()
-	state, part := replica.Inspect(away.Core.Env.Replica), ring.PartitionOf([]byte(key))
+	unreachable.Start()
+	state, part := replica.Inspect(unreachable.Core.Env.Replica), ring.PartitionOf([]byte(key))
 	promise := state.Promise(part)
 	promise.Gen++
 	state.SetPromise(part, promise)
 	s.RunFor(30 * time.Second)
-	if !away.Has(key) {
-		t.Errorf("%s lacks %s after 30 s", away.ID, key)
+	if !unreachable.Has(key) {
+		t.Errorf("%s lacks %s after 30 s", unreachable.ID, key)
 	}
 }
 
@@ -208,7 +208,7 @@ func TestAntiEntropyRepairsReproposedRecord(t *testing.T) {
 	take := func(n *sim.Node, rec cas.Record) {
 		o := rec.Object()
 		w := &replica.Work{Kind: replica.WorkTakeCopies, Part: part, Copies: new(replica.RecordTransfer),
-			Stamp: math.MaxUint64, Entries: []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
+			Epoch: math.MaxUint64, Entries: []replica.Entry{{Part: part, Key: key, Object: o.AppendTo(nil)}}}
 		if n.Core.Env.Replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
@@ -380,7 +380,7 @@ func TestQueueingDuringBackoffTakesConstantWork(t *testing.T) {
 	}
 	round := effects[i].Work.Question.Request.Round
 	lost := cas.Message{Kind: cas.Promised, Verdict: cas.Later, Round: round, Last: round + 1,
-		Holder: version.MakeActor(first.ID.Number(), 1)}
+		Leader: version.MakeActor(first.ID.Number(), 1)}
 	receive(env.Message{Kind: env.MsgPaxos, Part: part, Body: lost.AppendTo(nil)})
 	for queued < 300 {
 		if effects := forward(); len(effects) > 0 {

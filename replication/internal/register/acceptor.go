@@ -21,7 +21,7 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 
 	resp = Message{Key: m.Key, Ballot: m.Ballot, Voter: self}
 	switch {
-	case m.Kind == Ask:
+	case m.Kind == Query:
 		resp.Kind = Open // as far as this acceptor knows, bootstrap has not finished
 	case m.Ballot.Compare(r.Promised) < 0:
 		resp.Kind = Refused
@@ -44,10 +44,10 @@ func (r Record) Vote(self Voter, m *Message) (next Record, resp Message, ok bool
 //
 // During bootstrap the disk IDs are unknown. A Prepare without a disk ID is valid for any disk that
 // holds a value, which excludes a disk that was erased later. An acceptor that knows that bootstrap
-// has finished does not respond to Ask.
+// has finished does not respond to Query.
 func (r Record) isAddressee(self Voter, m *Message) bool {
 	switch {
-	case m.Kind == Ask:
+	case m.Kind == Query:
 		return m.Voter.Node == self.Node && !r.Value.isAfterBootstrap()
 	case m.Kind == Prepare && m.Voter.Disk == 0:
 		return m.Voter.Node == self.Node && len(r.Value.Voters) > 0

@@ -47,11 +47,11 @@ func (p *Proposal) choose() Value {
 
 	switch {
 	case isBootstrap(v.Voters):
-		v.Turn++
+		v.Version++
 		v.Voters = withDisks(v.Voters, p.responded)
 		return v
 	case len(v.Before) > 0 && isChosen:
-		v.Turn++
+		v.Version++
 		v.Before = nil
 		return v
 	case p.isDecided:
@@ -111,7 +111,7 @@ func (p *Proposal) apply(v Value, isChosen bool) Value {
 
 	p.isProposed = true
 	p.base = v.Made
-	next.Turn = v.Turn + 1
+	next.Version = v.Version + 1
 	next.Before = v.Before
 	next.Made = append([]Ballot{p.ballot}, v.Made[:min(len(v.Made), MaxMade-1)]...)
 	if changesVoters {

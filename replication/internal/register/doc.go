@@ -44,9 +44,9 @@
 //
 // A node whose disk was erased or restored from a copy may take part only if no other node knows
 // that bootstrap has finished. A node knows this if it has seen a chosen value, or if its Record
-// holds a value with [Value.Turn] 3 or higher: Turn 1 is the bootstrap value, and Turn 2 adds the
-// disk IDs. A node cannot tell whether its own disk was erased, so it must always query the others
-// with [Ask] before it stores the first value.
+// holds a value with [Value.Version] 3 or higher: version 1 is the bootstrap value, and version 2
+// adds the disk IDs. A node cannot tell whether its own disk was erased, so it must always query
+// the others with [Query] before it stores the first value.
 //
 // # Recovery
 //

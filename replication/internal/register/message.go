@@ -9,7 +9,7 @@ import (
 	"kvd/replication/ring"
 )
 
-// Kind is the type of a Message. The values are part of the wire format and must not change. Ask
+// Kind is the type of a Message. The values are part of the wire format and must not change. Query
 // and Open serve the bootstrap of a new register; see the package comment.
 type Kind uint8
 
@@ -19,8 +19,8 @@ const (
 	Accept   Kind = 3 // phase 2: proposes Value
 	Accepted Kind = 4
 	Refused  Kind = 5 // the acceptor has promised a higher ballot
-	Ask      Kind = 6 // asks whether bootstrap has finished; Ballot is only a request ID
-	Open     Kind = 7 // response to Ask: the node does not know that it has finished
+	Query    Kind = 6 // asks whether bootstrap has finished; Ballot is only a request ID
+	Open     Kind = 7 // response to Query: the node does not know that it has finished
 )
 
 // Message is a request from a proposer to an acceptor, or the response to it. A message that a node
@@ -51,7 +51,7 @@ func (e *FormatError) Error() string {
 //	voter    node field | disk u64, little endian
 //	value    turn | n, n × ballot made | n, n × voter | n, n × voter before | data field
 //
-// The elements of a value are the fields of [Value]: Turn, Made, Voters, Before and Data.
+// The elements of a value are the fields of [Value]: Version, Made, Voters, Before and Data.
 //
 // For example, in round 2, proposal 7 of node "a" asks disk 9 of node "b" to accept "hi" for the
 // register "k":
@@ -103,7 +103,7 @@ func DecodeMessage(b []byte) (m Message, err error) {
 	if m.Kind == Accept && (len(m.Value.Voters) == 0 || isBootstrap(m.Value.Voters)) {
 		d.Fail("value has no voters")
 	}
-	if m.Kind != Prepare && m.Kind != Ask && m.Voter.Disk == 0 {
+	if m.Kind != Prepare && m.Kind != Query && m.Voter.Disk == 0 {
 		d.Fail("voter has no disk ID")
 	}
 
@@ -159,7 +159,7 @@ func appendVoter(dst []byte, v Voter) []byte {
 }
 
 func appendValue(dst []byte, v *Value) []byte {
-	dst = binary.AppendUvarint(binary.AppendUvarint(dst, v.Turn), uint64(len(v.Made)))
+	dst = binary.AppendUvarint(binary.AppendUvarint(dst, v.Version), uint64(len(v.Made)))
 	for _, b := range v.Made {
 		dst = appendBallot(dst, b)
 	}
@@ -204,7 +204,7 @@ func (d *decoder) voters() (list []Voter) {
 }
 
 func (d *decoder) value() Value {
-	return Value{Turn: d.Uvarint(), Made: d.made(), Voters: d.voters(), Before: d.voters(),
+	return Value{Version: d.Uvarint(), Made: d.made(), Voters: d.voters(), Before: d.voters(),
 		Data: bytes.Clone(d.Field())}
 }
 

@@ -25,7 +25,7 @@ func unhex(s string) []byte {
 
 func TestBytes(t *testing.T) {
 	at, b := Ballot{2, "a", 7}, Voter{"b", 9}
-	v := Value{Turn: 2, Made: []Ballot{at}, Voters: []Voter{b}, Data: []byte("hi")}
+	v := Value{Version: 2, Made: []Ballot{at}, Voters: []Voter{b}, Data: []byte("hi")}
 	m := Message{Kind: Accept, Key: "k", Ballot: at, Voter: b, Value: v}
 	if got := m.AppendTo(nil); !bytes.Equal(got, unhex(messageBytes)) {
 		t.Errorf("% x", got)
@@ -50,22 +50,22 @@ func TestBytes(t *testing.T) {
 
 func TestDecodeRefuses(t *testing.T) {
 	const (
-		key   = "01 6b  02 01 61 07"
-		disk9 = "01 62 09 00 00 00 00 00 00 00"
-		disk8 = "01 62 08 00 00 00 00 00 00 00"
-		none  = "01 62 00 00 00 00 00 00 00 00"
-		turn  = "02  01 02 01 61 07"
+		key     = "01 6b  02 01 61 07"
+		disk9   = "01 62 09 00 00 00 00 00 00 00"
+		disk8   = "01 62 08 00 00 00 00 00 00 00"
+		none    = "01 62 00 00 00 00 00 00 00 00"
+		version = "02  01 02 01 61 07"
 	)
 	for msg, reason := range map[string]string{
-		"08" + key + disk9:                               "unknown kind",
-		"01" + key + disk9 + "00":                        "trailing bytes",
-		"03" + key + disk9:                               "truncated",
-		"03" + key + disk9 + turn + "02" + disk9:         "truncated",
-		"04" + key + none:                                "voter has no disk ID",
-		"03" + key + disk9 + turn + "00 00 00":           "value has no voters",
-		"03" + key + disk9 + turn + "01" + none + "0000": "value has no voters",
-		"03" + key + disk9 + turn + "02" + disk9 + disk8: "duplicate voter",
-		"03" + key + disk9 + turn + "02" + disk9 + none:  "duplicate voter",
+		"08" + key + disk9:                                  "unknown kind",
+		"01" + key + disk9 + "00":                           "trailing bytes",
+		"03" + key + disk9:                                  "truncated",
+		"03" + key + disk9 + version + "02" + disk9:         "truncated",
+		"04" + key + none:                                   "voter has no disk ID",
+		"03" + key + disk9 + version + "00 00 00":           "value has no voters",
+		"03" + key + disk9 + version + "01" + none + "0000": "value has no voters",
+		"03" + key + disk9 + version + "02" + disk9 + disk8: "duplicate voter",
+		"03" + key + disk9 + version + "02" + disk9 + none:  "duplicate voter",
 	} {
 		if _, err := DecodeMessage(unhex(msg)); err == nil || !strings.Contains(err.Error(), reason) {
 			t.Errorf("%s: %v, want %q", msg, err, reason)

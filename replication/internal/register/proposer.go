@@ -16,7 +16,7 @@ var ErrInDoubt = errors.New("outcome unknown: the topology change may or may not
 // accepted. In phase 2, the proposer applies the change to the value with the highest ballot and
 // asks the acceptors to accept the result. A change of voters takes up to four rounds.
 //
-// The caller sends the messages that [Proposal.Next] and [Proposal.Answer] return. Messages can be
+// The caller sends the messages that [Proposal.Next] and [Proposal.Receive] return. Messages can be
 // lost and proposers can preempt each other, so the caller calls Next again after each
 // [Proposal.Pause], until [Proposal.IsDone] returns true or its deadline passes.
 type Proposal struct {
@@ -80,8 +80,8 @@ func (p *Proposal) Pause(jitter float64) time.Duration {
 	return pause << min(max(p.attempts, 1)-1, 3)
 }
 
-// Answer processes a response from an acceptor and returns the messages to send next.
-func (p *Proposal) Answer(m *Message) []Message {
+// Receive processes a response from an acceptor and returns the messages to send next.
+func (p *Proposal) Receive(m *Message) []Message {
 	if m.Kind == Refused {
 		p.highestRound = max(p.highestRound, m.Last.Round)
 		isCurrentPrepare := m.Ballot == p.ballot && p.expected == Promised

@@ -82,8 +82,8 @@ func TestPause(t *testing.T) {
 	p := NewProposal("", "a", 1, Value{Voters: []Voter{{"a", 1}}}, Read)
 	for _, want := range []time.Duration{50, 100, 200, 400, 400} {
 		p.Next()
-		if least, most := p.Pause(0), p.Pause(1); least != want*time.Millisecond || most != 4*least {
-			t.Errorf("%v to %v, want from %v ms", least, most, int(want))
+		if minimum, maximum := p.Pause(0), p.Pause(1); minimum != want*time.Millisecond || maximum != 4*minimum {
+			t.Errorf("%v to %v, want from %v ms", minimum, maximum, int(want))
 		}
 	}
 }
@@ -96,7 +96,7 @@ func TestBackoffResolvesContention(t *testing.T) {
 	for seed := range uint64(duels) {
 		rng := rand.New(rand.NewPCG(seed, 1))
 		s := newScene("abc", Record{})
-		known := Value{Turn: 1, Voters: s.voters("abc")}
+		known := Value{Version: 1, Voters: s.voters("abc")}
 		var now time.Duration
 		due := map[time.Duration]func(){}
 		after := func(d time.Duration, do func()) {
@@ -110,9 +110,9 @@ func TestBackoffResolvesContention(t *testing.T) {
 			for _, m := range all {
 				after(trip(), func() {
 					d := s.disks[string(m.Voter.Node)]
-					next, answer, _ := d.record.Vote(d.self, &m)
+					next, response, _ := d.record.Vote(d.self, &m)
 					d.record = next
-					after(trip(), func() { send(p, p.Answer(&answer)) })
+					after(trip(), func() { send(p, p.Receive(&response)) })
 				})
 			}
 		}
@@ -151,7 +151,7 @@ func TestBackoffResolvesContention(t *testing.T) {
 // Result reports the right outcome for proposals that are abandoned.
 func TestResult(t *testing.T) {
 	s := newScene("abc", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "")
 	if _, err := x.Result(); !errors.Is(err, ring.ErrNoMajority) {
 		t.Errorf("nobody was asked to accept: %v", err)
@@ -161,7 +161,7 @@ func TestResult(t *testing.T) {
 		t.Errorf("somebody may accept: %v", err)
 	}
 	s.deliver(x, Accept, "ab")
-	if v, err := x.Result(); err != nil || !x.IsDone() || string(v.Data) != "x" || v.Turn != 2 {
+	if v, err := x.Result(); err != nil || !x.IsDone() || string(v.Data) != "x" || v.Version != 2 {
 		t.Errorf("%+v, %v", v, err)
 	}
 	if x.Next() != nil {
@@ -173,7 +173,7 @@ func TestResult(t *testing.T) {
 // applied a second time.
 func TestChangeIsFinishedByAnother(t *testing.T) {
 	s := newScene("abc", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "")
 	s.deliver(x, Prepare, "ab")
 	s.deliver(x, Accept, "a")
@@ -183,7 +183,7 @@ func TestChangeIsFinishedByAnother(t *testing.T) {
 	s.rounds(y, "ab")
 	x.again()
 	s.rounds(x, "bc")
-	if v, err := x.Result(); err != nil || string(v.Data) != "x" || v.Turn != 2 {
+	if v, err := x.Result(); err != nil || string(v.Data) != "x" || v.Version != 2 {
 		t.Errorf("%+v, %v", v, err)
 	}
 }
@@ -193,7 +193,7 @@ func TestChangeIsFinishedByAnother(t *testing.T) {
 func TestChangeInDoubt(t *testing.T) {
 	for others, want := range map[int]error{MaxMade - 1: nil, MaxMade: ErrInDoubt} {
 		s := newScene("abc", Record{})
-		known := Value{Turn: 1, Voters: s.voters("abc")}
+		known := Value{Version: 1, Voters: s.voters("abc")}
 		x := s.propose("x", 1, known, "")
 		s.deliver(x, Prepare, "ab")
 		s.deliver(x, Accept, "a")
@@ -209,7 +209,7 @@ func TestChangeInDoubt(t *testing.T) {
 
 // A change to an invalid list of voters is rejected.
 func TestVoters(t *testing.T) {
-	known := Value{Turn: 1, Voters: []Voter{{"a", 1}}}
+	known := Value{Version: 1, Voters: []Voter{{"a", 1}}}
 	for _, voters := range [][]Voter{nil, {{"a", 0}}, {{"a", 1}, {"a", 2}}, {{"", 1}}, {{"a", 1}, {"b", 0}},
 		make([]Voter, MaxVoters+1)} {
 		s := newScene("a", Record{})
@@ -230,11 +230,11 @@ func TestVoters(t *testing.T) {
 // bootstrap value. It can proceed with a and b, because their values show that bootstrap has
 // finished.
 func TestProposerWithOnlyBootstrapValue(t *testing.T) {
-	founding := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
-	s := newScene("abc", Record{Value: founding})
-	s.rounds(s.propose("x", 1, founding, ""), "abc")
+	initial := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
+	s := newScene("abc", Record{Value: initial})
+	s.rounds(s.propose("x", 1, initial, ""), "abc")
 	s.eraseDisk("c", Record{})
-	y := s.propose("y", 2, founding, "")
+	y := s.propose("y", 2, initial, "")
 	s.rounds(y, "abc")
 	if v, err := y.Result(); err != nil || string(v.Data) != "xy" {
 		t.Errorf("%+v, %v", v, err)
@@ -246,7 +246,7 @@ func TestProposerWithOnlyBootstrapValue(t *testing.T) {
 func TestRecovery(t *testing.T) {
 	for _, keeps := range []bool{false, true} {
 		s := newScene("abcde", Record{})
-		x := s.propose("x", 1, Value{Turn: 1, Voters: s.voters("abc")}, "")
+		x := s.propose("x", 1, Value{Version: 1, Voters: s.voters("abc")}, "")
 		s.deliver(x, Prepare, "ab")
 		s.deliver(x, Accept, "a")
 		if !keeps {

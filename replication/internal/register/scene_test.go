@@ -70,9 +70,9 @@ func (s *scene) deliver(p *sceneProposal, k Kind, nodes string) {
 		if m.Kind != k || m.Ballot != p.ballot || !strings.Contains(nodes, string(m.Voter.Node)) {
 			continue
 		}
-		if next, answer, ok := d.record.Vote(d.self, &m); ok {
+		if next, response, ok := d.record.Vote(d.self, &m); ok {
 			d.record = next
-			p.out = append(p.out, p.Answer(&answer)...)
+			p.out = append(p.out, p.Receive(&response)...)
 		}
 	}
 }
@@ -146,7 +146,7 @@ func TestRules(t *testing.T) {
 // only d. From then on d decides alone, and a and b do not know that.
 func playConfirm() *scene {
 	s := newScene("abcd", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "d")
 	s.deliver(x, Prepare, "abc")
 	s.deliver(x, Accept, "abc")
@@ -164,7 +164,7 @@ func playConfirm() *scene {
 // voters, while a and b are a majority of the old voters.
 func playBefore() *scene {
 	s := newScene("abce", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "bce")
 	s.deliver(x, Prepare, "abc")
 	s.deliver(x, Accept, "abc")
@@ -182,12 +182,12 @@ func playBefore() *scene {
 // Proposal x bootstraps a cluster with a, b and c. The disk of a is then erased, and a bootstraps a
 // second cluster with d and e.
 func playAll() *scene {
-	founding := BootstrapValue([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
-	s := newScene("abcde", Record{Value: founding})
-	x, y := s.propose("x", 1, founding, ""), s.propose("y", 2, founding, "")
+	initial := BootstrapValue([]ring.NodeID{"a", "b", "c", "d", "e"}, nil)
+	s := newScene("abcde", Record{Value: initial})
+	x, y := s.propose("x", 1, initial, ""), s.propose("y", 2, initial, "")
 	s.deliver(x, Prepare, "abc")
 	s.deliver(x, Accept, "abc")
-	s.eraseDisk("a", Record{Value: founding})
+	s.eraseDisk("a", Record{Value: initial})
 	s.rounds(y, "ade")
 	s.rounds(x, "bc")
 	return s
@@ -196,34 +196,34 @@ func playAll() *scene {
 // All nodes promise, but c does not receive the disk IDs. The disks of the other nodes are then
 // erased.
 func playAccept() *scene {
-	founding := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
-	s := newScene("abc", Record{Value: founding})
-	x := s.propose("x", 1, founding, "")
+	initial := BootstrapValue([]ring.NodeID{"a", "b", "c"}, nil)
+	s := newScene("abc", Record{Value: initial})
+	x := s.propose("x", 1, initial, "")
 	s.deliver(x, Prepare, "abc")
 	s.rounds(x, "ab")
-	s.eraseDisk("a", Record{Value: founding})
-	s.eraseDisk("b", Record{Value: founding})
-	s.rounds(s.propose("y", 2, founding, ""), "abc")
+	s.eraseDisk("a", Record{Value: initial})
+	s.eraseDisk("b", Record{Value: initial})
+	s.rounds(s.propose("y", 2, initial, ""), "abc")
 	return s
 }
 
 // Node a bootstraps a cluster, b becomes the only voter, and then the disk of a is erased.
 func playLate(isLeftOut bool) *scene {
-	founding := BootstrapValue([]ring.NodeID{"a"}, nil)
-	s := newScene("ab", Record{Value: founding})
-	s.rounds(s.propose("x", 1, founding, "b"), "ab")
+	initial := BootstrapValue([]ring.NodeID{"a"}, nil)
+	s := newScene("ab", Record{Value: initial})
+	s.rounds(s.propose("x", 1, initial, "b"), "ab")
 	s.eraseDisk("a", Record{})
 	if isLeftOut {
-		s.disks["a"].record.Value = founding
+		s.disks["a"].record.Value = initial
 	}
-	s.rounds(s.propose("y", 2, founding, ""), "ab")
+	s.rounds(s.propose("y", 2, initial, ""), "ab")
 	return s
 }
 
 // Proposal x reaches only a. Its node restarts, and proposal y reaches b and c.
 func playNumber(isLeftOut bool) *scene {
 	s := newScene("abc", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "")
 	s.deliver(x, Prepare, "ab")
 	s.deliver(x, Accept, "a")
@@ -242,7 +242,7 @@ func playNumber(isLeftOut bool) *scene {
 // disk could become the only voter, and the register could never change again.
 func TestNewVotersMustBeReachable(t *testing.T) {
 	s := newScene("abc", Record{})
-	known := Value{Turn: 1, Voters: s.voters("abc")}
+	known := Value{Version: 1, Voters: s.voters("abc")}
 	x := s.propose("x", 1, known, "a")
 	s.rounds(x, "bc")
 	if _, err := x.Result(); err != ring.ErrNoMajority {

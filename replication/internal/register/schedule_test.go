@@ -34,7 +34,7 @@ const (
 type schedule struct {
 	rng      *rand.Rand
 	wrong    mistakes
-	founding Value // the bootstrap value, if the run includes bootstrap
+	initial  Value // the bootstrap value, if the run includes bootstrap
 	nodes    [scheduleNodes]node
 	works    [3]*work
 	messages []sent
@@ -94,7 +94,7 @@ func newSchedule(seed uint64, wrong mistakes) *schedule {
 	rng := rand.New(rand.NewPCG(seed, 11))
 	s := &schedule{rng: rng, wrong: wrong, isEncoded: seed%16 == 0,
 		quit: 1 + rng.IntN(30), lose: 3 + rng.IntN(30), late: 4 + rng.IntN(40), eager: 1 + rng.IntN(10)}
-	first := Value{Turn: 1}
+	first := Value{Version: 1}
 	var names []ring.NodeID
 	for i := range s.nodes {
 		s.disks++
@@ -105,8 +105,8 @@ func newSchedule(seed uint64, wrong mistakes) *schedule {
 		}
 	}
 	if rng.IntN(3) == 0 {
-		s.founding = BootstrapValue(names, nil)
-		first = s.founding
+		s.initial = BootstrapValue(names, nil)
+		first = s.initial
 	}
 	for i := range s.nodes {
 		n := &s.nodes[i]
@@ -152,7 +152,7 @@ func (s *schedule) run() {
 				n.record = n.copy
 			}
 		case k < 30: // gossip a chosen value
-			if o := &s.nodes[s.rng.IntN(scheduleNodes)]; o.known.Turn > n.known.Turn {
+			if o := &s.nodes[s.rng.IntN(scheduleNodes)]; o.known.Version > n.known.Version {
 				n.known = o.known
 			}
 		case k < 32:
@@ -167,7 +167,7 @@ func (s *schedule) run() {
 // begin starts a proposal on a node.
 func (s *schedule) begin(slot, i int) {
 	n := &s.nodes[i]
-	if n.known.Turn == 0 {
+	if n.known.Version == 0 {
 		return // the node knows no value yet
 	}
 	s.changes++
@@ -207,7 +207,7 @@ func (s *schedule) eraseDisk(i int) {
 	for j := range s.nodes {
 		if o := &s.nodes[j]; j != i {
 			others = append(others, o.self)
-			isTold = isTold || o.knowsBootstrapped || o.known.Turn > 1 || o.record.Value.Turn > 2
+			isTold = isTold || o.knowsBootstrapped || o.known.Version > 1 || o.record.Value.Version > 2
 		}
 	}
 	last := &s.rounds[s.last].value
@@ -225,10 +225,10 @@ func (s *schedule) eraseDisk(i int) {
 	s.nodes[i] = node{self: self, knowsBootstrapped: isTold}
 	if s.rng.IntN(4) == 0 && !isBootstrap(old.Value.Voters) {
 		s.nodes[i].record, s.nodes[i].durable = old, old
-	} else if n := &s.nodes[i]; i < firstVoters && s.founding.Turn > 0 && !isTold {
-		n.record.Value, n.durable.Value, n.known = s.founding, s.founding, s.founding
-	} else if s.founding.Turn > 0 {
-		n.known = s.founding
+	} else if n := &s.nodes[i]; i < firstVoters && s.initial.Version > 0 && !isTold {
+		n.record.Value, n.durable.Value, n.known = s.initial, s.initial, s.initial
+	} else if s.initial.Version > 0 {
+		n.known = s.initial
 	}
 }
 
@@ -301,27 +301,27 @@ func (s *schedule) receive(m sent) {
 		}
 	}
 	if m.msg.Kind != Prepare && m.msg.Kind != Accept {
-		s.answer(m.work, &m.msg)
+		s.onResponse(m.work, &m.msg)
 		return
 	}
 	n := &s.nodes[m.msg.Voter.Node[0]-'a']
 	if s.wrong.breaksPromises && m.msg.Kind == Accept {
 		n.record.Promised = Ballot{}
 	}
-	next, answer, ok := n.record.Vote(n.self, &m.msg)
+	next, response, ok := n.record.Vote(n.self, &m.msg)
 	if !ok {
 		return
 	}
 	if n.record = next; !s.wrong.syncsLate {
 		n.durable = next
 	}
-	if answer.Kind == Accepted {
-		s.accepted(answer.Ballot, n.self)
+	if response.Kind == Accepted {
+		s.accepted(response.Ballot, n.self)
 	}
 	if s.wrong.hidesAccepted {
-		answer.Last = Ballot{}
+		response.Last = Ballot{}
 	}
-	s.post(sent{m.work, answer})
+	s.post(sent{m.work, response})
 }
 
 // accepted records that a voter has accepted the value of a ballot.
@@ -363,13 +363,13 @@ func (s *schedule) follows(late, early Ballot) bool {
 	return late == early
 }
 
-// answer passes a response to a proposal, and checks the value that the proposal considers chosen.
-func (s *schedule) answer(w *work, m *Message) {
+// onResponse passes a response to a proposal, and checks the value that the proposal considers chosen.
+func (s *schedule) onResponse(w *work, m *Message) {
 	slot := slices.Index(s.works[:], w)
 	if slot < 0 {
 		return
 	}
-	s.send(w, w.Answer(m))
+	s.send(w, w.Receive(m))
 	if m.Kind == Refused && m.Ballot == w.ballot && s.rng.IntN(s.eager) == 0 {
 		s.send(w, w.Next())
 	}
@@ -395,7 +395,7 @@ func (s *schedule) answer(w *work, m *Message) {
 
 func (s *schedule) done(w *work) {
 	v, err := w.Result()
-	if n := &s.nodes[w.node]; v.Turn > n.known.Turn {
+	if n := &s.nodes[w.node]; v.Version > n.known.Version {
 		n.known = v
 	}
 	switch {

@@ -38,11 +38,11 @@ func (v Voter) isOneOf(list []Voter) bool {
 // Value is the content of a register: the caller's Data, and the voters that must accept the next
 // change. Values are immutable.
 type Value struct {
-	Turn   uint64   // version: of two chosen values, the later one has the higher Turn
-	Made   []Ballot // ballots of the latest changes, newest first; prevents applying one twice
-	Voters []Voter
-	Before []Voter // the previous voters, until the change to Voters is known to be chosen
-	Data   []byte
+	Version uint64   // of two chosen values, the later one has the higher version
+	Made    []Ballot // ballots of the latest changes, newest first; prevents applying one twice
+	Voters  []Voter
+	Before  []Voter // the previous voters, until the change to Voters is known to be chosen
+	Data    []byte
 }
 
 // MaxMade is the maximum length of Value.Made.
@@ -65,7 +65,7 @@ func (v *Value) remembersSince(earlier []Ballot) bool {
 
 // BootstrapValue returns the bootstrap value of a cluster, which must be the same on all its nodes.
 func BootstrapValue(nodes []ring.NodeID, data []byte) Value {
-	v := Value{Turn: 1, Data: data}
+	v := Value{Version: 1, Data: data}
 	for _, id := range nodes {
 		v.Voters = append(v.Voters, Voter{Node: id})
 	}
@@ -75,15 +75,15 @@ func BootstrapValue(nodes []ring.NodeID, data []byte) Value {
 // Recovery returns the first value of a new register, after a majority of the voters was lost. It
 // returns a [*FormatError] if voters is not a valid list of voters with disk IDs.
 func Recovery(turn uint64, voters []Voter, data []byte) (Value, error) {
-	return Value{Turn: turn, Voters: voters, Data: data}, checkVoters(voters)
+	return Value{Version: turn, Voters: voters, Data: data}, checkVoters(voters)
 }
 
 // isBootstrap reports whether voters is a bootstrap list, which has no disk IDs yet.
 func isBootstrap(voters []Voter) bool { return len(voters) > 0 && voters[0].Disk == 0 }
 
-// isAfterBootstrap reports whether v proves that bootstrap has finished. Turn 1 is the bootstrap
-// value and Turn 2 adds the disk IDs, so any later value has a predecessor that contains them.
-func (v *Value) isAfterBootstrap() bool { return v.Turn > 2 }
+// isAfterBootstrap reports whether v proves that bootstrap has finished. Version 1 is the bootstrap
+// value and version 2 adds the disk IDs, so any later value has a predecessor that contains them.
+func (v *Value) isAfterBootstrap() bool { return v.Version > 2 }
 
 // missing returns the number of voters that have not responded.
 func missing(voters, responded []Voter) (n int) {

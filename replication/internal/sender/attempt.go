@@ -96,9 +96,9 @@ func (c *Call) Prepare(op *wire.Op, to Target, now time.Duration) wire.Op {
 // MayAbandon reports whether a prepared attempt can continue elsewhere if its node is silent. Any
 // other request must keep waiting.
 func MayAbandon(sent *wire.Op) bool {
-	// A read with Op.Patient must normally stay at its node. A read of the journal (the change
+	// A read with Op.IsBlocking must normally stay at its node. A read of the journal (the change
 	// feed) is the exception, because any other node can serve it.
-	isRead := !sent.Changes() && (!sent.Patient || sent.Kind == wire.KindJournal)
+	isRead := !sent.Changes() && (!sent.IsBlocking || sent.Kind == wire.KindJournal)
 	return isRead || sent.Attempt != nil || sent.Ceiling != 0
 }
 

@@ -204,7 +204,7 @@ func (s *Cluster) decodeAtomicResponse(
 		return out, false
 	}
 
-	body, err := wire.DecodeAnswer(response)
+	body, err := wire.DecodeResponse(response)
 	if unmet, ok := errors.AsType[*wire.ConditionError](err); ok {
 		return casOutput{isKnown: true, Outcome: unmet.Outcome}, true
 	}
@@ -225,7 +225,7 @@ func (s *Cluster) decodeAtomicResponse(
 		return out, true
 	}
 
-	a, err := wire.DecodeOpAnswer(body, true)
+	a, err := wire.DecodeOpResponse(body, true)
 	at, ok := wire.VersionOf(a.Context)
 	if err != nil || !ok || len(a.Values) > 1 {
 		s.Failf("decoding the response to a read: %+v, %v", a, err)

@@ -69,7 +69,7 @@ func newChecker(s *Cluster) *Checker {
 
 // topology checks E1: nodes at the same generation and version have the same topology.
 func (k *Checker) topology(n *Node) {
-	at := [2]uint64{n.Core.Env.Generation(), n.Core.Env.Known.Turn}
+	at := [2]uint64{n.Core.Env.Generation(), n.Core.Env.Known.Version}
 	hash := ring.KeyHash(n.Core.Env.Encoded)
 	if other, isKnown := k.chosen[at]; isKnown && other != hash {
 		k.sim.Failf("E1: %s disagrees with other nodes on topology version %d of generation %x",
@@ -217,7 +217,7 @@ func (k *Checker) requestOf(n *Node, id uint64) (uint64, bool) {
 }
 
 // acknowledged checks S5: the write is durable on as many nodes as its consistency level requires.
-func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Answer) {
+func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Response) {
 	all := k.Tokens[token]
 	if len(all) != 1+len(op.Others) {
 		k.sim.Failf("%d writes with %s were acknowledged, but %d were made",
@@ -231,7 +231,7 @@ func (k *Checker) acknowledged(key string, op *wire.Op, token uint64, a wire.Ans
 // acknowledgedOne is acknowledged for the write x of the request op. The response a names the nodes
 // that have stored x. If partitions can move, s.Place may be outdated, so checkDurableQuorum
 // applies instead.
-func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Answer) {
+func (k *Checker) acknowledgedOne(x *issuedWrite, op *wire.Op, a wire.Response) {
 	s := k.sim
 	key := x.key
 	x.Acked = true
@@ -283,7 +283,7 @@ func (k *Checker) checkFallbacksCount(key string, x *issuedWrite, named []uint32
 }
 
 // read checks S2: every value that a read returns was written to that key.
-func (k *Checker) read(key string, a wire.Answer) {
+func (k *Checker) read(key string, a wire.Response) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x == nil || x.key != key {
 			k.sim.Failf("S2: %s has the value %q, which was never written to it", key, v)

@@ -117,13 +117,13 @@ func (c *client) read(node *Node, key string) {
 			return
 		}
 
-		body, err := wire.DecodeAnswer(response)
+		body, err := wire.DecodeResponse(response)
 		if err != nil {
 			c.sim.Counters["reads failed"]++
 			return
 		}
 
-		a, err := wire.DecodeOpAnswer(body, true) // true: of a read
+		a, err := wire.DecodeOpResponse(body, true) // true: of a read
 		if err != nil {
 			c.sim.Failf("read %s: %v", key, err)
 			return
@@ -170,7 +170,7 @@ func (c *client) write(node *Node, key string) {
 			return
 		}
 
-		body, err := wire.DecodeAnswer(response)
+		body, err := wire.DecodeResponse(response)
 		if err != nil {
 			c.sim.Counters["writes failed"]++
 			if !errors.Is(err, wire.ErrInDoubt) && len(c.sim.Checker.Tokens[token]) > 0 {
@@ -179,7 +179,7 @@ func (c *client) write(node *Node, key string) {
 			return
 		}
 
-		a, err := wire.DecodeOpAnswer(body, false) // false: of a write
+		a, err := wire.DecodeOpResponse(body, false) // false: of a write
 		if err != nil {
 			c.sim.Failf("write %s: %v", key, err)
 			return

@@ -48,7 +48,7 @@ func (s *Cluster) keepEvicting(rng *rand.Rand) {
 	key := keys[rng.IntN(len(keys))]
 	rec, _ := cas.RecordOf(n.Disk.Live.Object(ring.PartitionOf([]byte(key)), []byte(key)))
 	s.Send(n, Eviction(key, rec.At+cas.At(rng.IntN(8))), Timeout, func(response []byte) {
-		if body, err := wire.DecodeAnswer(response); response != nil && err == nil {
+		if body, err := wire.DecodeResponse(response); response != nil && err == nil {
 			evicted, _ := floor.DecodeCount(body)
 			s.Counters["keys evicted"] += evicted.Keys
 		}

@@ -119,7 +119,7 @@ func (k *Checker) checkExpiryTime(n *Node, x *issuedWrite) {
 // unexpired fails the simulation (S14) if the response a contains a value that had expired when the
 // request arrived. The parameter arrived is that time in Unix milliseconds, by the clock of n minus
 // its clockLag.
-func (k *Checker) unexpired(n *Node, key string, a wire.Answer, arrived int64) {
+func (k *Checker) unexpired(n *Node, key string, a wire.Response, arrived int64) {
 	for _, v := range a.Values {
 		if x := k.values[string(v)]; x != nil && x.expires > 0 && x.expires <= uint64(arrived) {
 			k.sim.Failf("S14: %s returns the expired value %q of %s", n.ID, v, key)

@@ -16,8 +16,8 @@ import (
 
 // This file changes the membership of a simulated cluster, and checks the moves of partitions that
 // follow. The topology is stored in a Paxos register (package register), whose acceptors are called
-// voters. Env.Known is the latest value of that register that a node knows, and its Turn is the
-// version. A spare is a node that is not a member, but may join. Labels such as E1 in the messages
+// voters. Env.Known is the latest value of that register that a node knows.
+// A spare is a node that is not a member, but may join. Labels such as E1 in the messages
 // name a guarantee of docs/guarantees.md.
 
 // ChangeMembers proposes change at n and runs the simulation until it is committed or rejected.
@@ -106,7 +106,7 @@ func (s *Cluster) Settle(limit time.Duration) (time.Duration, error) {
 		var last uint64
 		for _, n := range s.Nodes {
 			if n.Up {
-				last = max(last, n.Core.Env.Known.Turn)
+				last = max(last, n.Core.Env.Known.Version)
 			}
 		}
 
@@ -114,7 +114,8 @@ func (s *Cluster) Settle(limit time.Duration) (time.Duration, error) {
 			if !n.Up {
 				continue
 			}
-			isMoving = isMoving || (n.Core.Env.Place.IsMoving() || n.Core.Env.Known.Turn != last ||
+			isMoving = isMoving || (n.Core.Env.Place.IsMoving() ||
+				n.Core.Env.Known.Version != last ||
 				topology.Inspect(n.Core.Topology).IsStepping ||
 				topology.Inspect(n.Core.Topology).WaitFor != "")
 			for _, m := range n.Core.Env.Place.Members {
@@ -237,9 +238,9 @@ func (s *Cluster) toleratesDiskLoss() bool {
 			continue
 		}
 
-		// At Turn 1, the bootstrap of the topology register is not complete.
+		// At version 1, the bootstrap of the topology register is not complete.
 		c := n.Core
-		if c.Env.Known.Turn == 1 || len(c.Env.Known.Voters) < 3 || c.Env.Place.IsMoving() ||
+		if c.Env.Known.Version == 1 || len(c.Env.Known.Voters) < 3 || c.Env.Place.IsMoving() ||
 			s.Setup.WriteLevel == ring.One {
 			return false
 		}
@@ -409,7 +410,7 @@ func (s *Cluster) Unsettled() string {
 
 	var last *Core
 	for _, n := range s.Nodes {
-		if n.Up && (last == nil || n.Core.Env.Known.Turn > last.Env.Known.Turn) {
+		if n.Up && (last == nil || n.Core.Env.Known.Version > last.Env.Known.Version) {
 			last = n.Core
 		}
 	}
@@ -430,9 +431,9 @@ func (s *Cluster) Unsettled() string {
 		if n.Up && topology.Inspect(n.Core.Topology).IsBootstrapping {
 			return fmt.Sprintf("E5: %s has not completed the bootstrap", n.ID)
 		}
-		if n.Up && n.Core.Env.Known.Turn != last.Env.Known.Turn {
+		if n.Up && n.Core.Env.Known.Version != last.Env.Known.Version {
 			return fmt.Sprintf("E1: %s is at version %d, want %d",
-				n.ID, n.Core.Env.Known.Turn, last.Env.Known.Turn)
+				n.ID, n.Core.Env.Known.Version, last.Env.Known.Version)
 		}
 	}
 

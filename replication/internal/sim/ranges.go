@@ -122,7 +122,7 @@ func (r *rangeCheck) read(op *wire.Op) []byte {
 // replace replaces the values that a read of key returns, or deletes them if value is empty.
 func (r *rangeCheck) replace(key, value string) {
 	op := &wire.Op{Kind: wire.KindRead, Key: []byte(key), Strict: true}
-	seen, err := wire.DecodeOpAnswer(r.read(op), true)
+	seen, err := wire.DecodeOpResponse(r.read(op), true)
 	if err != nil {
 		r.isUnknown[key] = true
 		return

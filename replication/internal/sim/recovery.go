@@ -86,7 +86,7 @@ func (s *Cluster) loseMajority() bool {
 					s.Counters[fmt.Sprintf("recoveries: %v", err == nil)]++
 				})
 		})
-	case s.allUp() && at.Core.Env.Known.Turn > 1:
+	case s.allUp() && at.Core.Env.Known.Version > 1:
 		s.LoseVoters(3, false)
 	}
 

@@ -125,8 +125,9 @@ func (n *Node) trace(e env.Event) {
 		m, err := env.DecodeMessage(e.Message)
 		r, registerErr := register.DecodeMessage(m.Body)
 		if err == nil && m.Kind == env.MsgRegister && registerErr == nil {
-			fmt.Printf("%s <- %s register id=%x kind=%d round=%d of %s, last=%d turn=%d\n",
-				at, e.From, m.ID, r.Kind, r.Ballot.Round, r.Ballot.Node, r.Last.Round, r.Value.Turn)
+			fmt.Printf("%s <- %s register id=%x kind=%d round=%d of %s, last=%d version=%d\n",
+				at, e.From, m.ID, r.Kind, r.Ballot.Round, r.Ballot.Node, r.Last.Round,
+				r.Value.Version)
 		} else if err == nil && m.Kind != env.MsgGossip {
 			fmt.Printf("%s <- %s %v id=%x part=%d key=%q ack=%d flags=%x\n",
 				at, e.From, m.Kind, m.ID, m.Part, m.Key, m.Ack, m.Flags)

@@ -268,7 +268,7 @@ func (r *bankRequest) decode(
 		return result, -1, wire.ErrInDoubt
 	}
 
-	body, err := wire.DecodeAnswer(response)
+	body, err := wire.DecodeResponse(response)
 	if e, ok := errors.AsType[*wire.CheckError](err); ok {
 		return e.TxnResult, e.Index, nil
 	}

@@ -36,7 +36,7 @@ func (c *client) sendCommand(node *Node, tag *bankTag) {
 	c.call(node, &wire.Op{Kind: wire.KindInvoke, Key: tag.keys[0], Value: number},
 		func(_ uint64, response []byte) {
 			b.pending--
-			switch body, err := wire.DecodeAnswer(response); {
+			switch body, err := wire.DecodeResponse(response); {
 			case response == nil || errors.Is(err, wire.ErrInDoubt):
 				s.Counters["commands in doubt"]++
 			case err != nil && command.hasRun:

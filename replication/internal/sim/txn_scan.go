@@ -29,7 +29,7 @@ func (c *client) scanTag(node *Node, tag *bankTag) {
 	}
 
 	c.call(node, op, func(_ uint64, response []byte) {
-		body, err := wire.DecodeAnswer(response)
+		body, err := wire.DecodeResponse(response)
 		if response == nil || err != nil {
 			return
 		}

@@ -39,7 +39,7 @@ type Watcher struct {
 
 	cursor, saved []byte // the current cursor, and the one from which it resumes after a crash
 	layout        *feed.Layout
-	copy          map[string]wire.Answer
+	copy          map[string]wire.Response
 	history       map[string]*keyHistory
 
 	Resets       int           // partitions, after the first scan
@@ -51,7 +51,7 @@ type Watcher struct {
 func (s *Cluster) Watch(bucket string) *Watcher {
 	// The first scan resets every partition, so Resets starts below zero.
 	w := &Watcher{sim: s, rng: rand.New(rand.NewPCG(s.seed, 6)), prefix: []byte(bucket + "/"),
-		options: feed.Options{StuckTimeout: time.Minute}, copy: map[string]wire.Answer{},
+		options: feed.Options{StuckTimeout: time.Minute}, copy: map[string]wire.Response{},
 		history: map[string]*keyHistory{}, Resets: -ring.Partitions, currentSince: -1}
 	s.Net.After(0, w.next)
 	return w
@@ -141,7 +141,7 @@ func (w *Watcher) call(op *wire.Op, timeout time.Duration, done func([]byte, err
 		if response == nil {
 			finish(nil, ErrNoResponse)
 		} else {
-			finish(wire.DecodeAnswer(bytes.Clone(response)))
+			finish(wire.DecodeResponse(bytes.Clone(response)))
 		}
 	})
 	w.sim.Net.After(timeout+time.Second, func() { finish(nil, ErrNoResponse) }) // a paused node
@@ -206,7 +206,7 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 		w.layout = response.Layout
 		w.checkReverts(response)
 		w.MissedPages += len(w.sim.Nodes) - len(response.Pages)
-		events := map[string]wire.Answer{}
+		events := map[string]wire.Response{}
 		w.read(round, events, func() {
 			batch := round.End()
 			w.apply(&batch, events)
@@ -222,7 +222,7 @@ func (w *Watcher) beginRound(at *feed.Cursor) {
 }
 
 // read performs all reads of a round, and then calls done.
-func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done func()) {
+func (w *Watcher) read(round *feed.Round, events map[string]wire.Response, done func()) {
 	keys, level := round.NextReads()
 	if len(keys) == 0 {
 		done()
@@ -237,9 +237,9 @@ func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done fu
 	for _, key := range keys {
 		op := &wire.Op{Kind: wire.KindRead, Key: key, Level: level, Strict: true, Synced: true}
 		w.call(op, Timeout, func(body []byte, err error) {
-			var a wire.Answer
+			var a wire.Response
 			if err == nil {
-				a, err = wire.DecodeOpAnswer(body, true)
+				a, err = wire.DecodeOpResponse(body, true)
 			}
 
 			if err != nil {
@@ -258,7 +258,7 @@ func (w *Watcher) read(round *feed.Round, events map[string]wire.Answer, done fu
 }
 
 // apply does with a batch what a program must do.
-func (w *Watcher) apply(batch *feed.Batch, events map[string]wire.Answer) {
+func (w *Watcher) apply(batch *feed.Batch, events map[string]wire.Response) {
 	counters := w.sim.Counters
 	counters["watcher rounds"]++
 	if !batch.Reset.IsEmpty() {
@@ -267,7 +267,7 @@ func (w *Watcher) apply(batch *feed.Batch, events map[string]wire.Answer) {
 			w.Resets++
 		}
 		counters["watcher resets"]++
-		maps.DeleteFunc(w.copy, func(key string, _ wire.Answer) bool {
+		maps.DeleteFunc(w.copy, func(key string, _ wire.Response) bool {
 			return batch.Reset.Has(ring.PartitionOf([]byte(key)))
 		})
 	}

@@ -123,7 +123,7 @@ func (w *Watcher) checkCurrent(acknowledged map[string]version.Object) {
 }
 
 // lasting returns the sorted values of an event that have no TTL.
-func lasting(a wire.Answer) (values []string) {
+func lasting(a wire.Response) (values []string) {
 	for i, v := range a.Values {
 		if a.Expires[i] == 0 {
 			values = append(values, string(v))
@@ -165,7 +165,7 @@ type keyHistory struct {
 // checkOrder checks F3 for the event a. In a linearizable bucket, versions must not decrease.
 // Elsewhere, a value that an earlier event has replaced must not return, and the clock of the event
 // must cover the values of the previous event that are still stored.
-func (w *Watcher) checkOrder(key string, a wire.Answer) {
+func (w *Watcher) checkOrder(key string, a wire.Response) {
 	if w.history[key] == nil {
 		w.history[key] = new(keyHistory)
 	}

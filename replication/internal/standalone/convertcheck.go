@@ -11,7 +11,7 @@ import (
 )
 
 // CheckConversion checks that the node can be converted to a cluster. It returns a *TooLargeError
-// or a *RoomError if it cannot.
+// or a *SpaceError if it cannot.
 func (s *Store) CheckConversion(ctx context.Context) error {
 	if err := s.checkDiskSpace(s.diskBytes()); err != nil {
 		return err
@@ -79,22 +79,22 @@ func (s *Store) findTooLarge(ctx context.Context) error {
 // writes that delete the copies after an abort.
 const SpareDiskBytes = 250e6
 
-// RoomError means that there is not enough free disk space for a second copy of the data.
-type RoomError struct{ Needed, Free int64 }
+// SpaceError means that there is not enough free disk space for a second copy of the data.
+type SpaceError struct{ Needed, Free int64 }
 
-func (e *RoomError) Error() string {
+func (e *SpaceError) Error() string {
 	return fmt.Sprintf("converting to a cluster copies the node's data, which needs %d MB of "+
 		"free disk space; only %d MB are free", e.Needed/1e6, e.Free/1e6)
 }
 
-// checkDiskSpace returns a *RoomError if fewer than bytes plus SpareDiskBytes are free.
+// checkDiskSpace returns a *SpaceError if fewer than bytes plus SpareDiskBytes are free.
 func (s *Store) checkDiskSpace(bytes int64) error {
 	if s.free == nil {
 		return nil
 	}
 	free, err := s.free()
 	if needed := bytes + SpareDiskBytes; err == nil && free < needed {
-		return &RoomError{needed, free}
+		return &SpaceError{needed, free}
 	}
 	return nil // also if the free space is unknown
 }

@@ -50,7 +50,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	policy := s.Policy(key)
 	winner := s.Resolve(key, o)
 	live := winner.ValuesAt(now)
-	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Answer: "object"}
+	has := wire.ReplicaHas{Node: Name, Owner: true, State: "alive", Response: "object"}
 	for _, v := range o.Siblings {
 		item := wire.ExplainedItem{Bytes: len(v.Value)}
 		if policy == version.Linearizable {
@@ -65,7 +65,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	why := "a read returns the most recent value"
 	switch {
 	case len(o.Siblings) == 0:
-		has.Answer = "nothing"
+		has.Response = "nothing"
 		why = "the node does not have the key"
 	case len(live) == 0:
 		why = "the value has expired"
@@ -77,7 +77,7 @@ func (s *Store) Explain(ctx context.Context, key []byte, now int64) (wire.Explan
 	x := wire.Explanation{Key: string(key), Partition: wire.AllKeys, Bucket: policy.String(),
 		Owners: []ring.NodeID{Name}, Replicas: []wire.ReplicaHas{has},
 		Winner: has.Siblings[:len(winner.Siblings)], WinnerWhy: why,
-		HintsOwed: map[ring.NodeID]int{}, AnsweredBy: Name, Standalone: true}
+		HintsPending: map[ring.NodeID]int{}, Responder: Name, Standalone: true}
 	if policy != version.Linearizable {
 		x.Context = base64.RawURLEncoding.EncodeToString(s.AppendCausalContext(nil, key, live))
 	}

@@ -414,5 +414,5 @@ func (s *Store) NotLinearizable() error {
 		return fmt.Errorf("%w; this data directory has the legacy layout, which does not support "+
 			"them: migrate it with kvd adopt", wire.ErrNotLinearizable)
 	}
-	return wire.NotLinearizableAlone()
+	return wire.NotLinearizableStandalone()
 }

@@ -122,9 +122,9 @@ func (m *mode) workDone(w *replica.Work) {
 		msg.Body = wire.AppendOpError(nil, w.Result.Err, isWrite)
 	case !isWrite:
 		op := &wire.Op{Kind: wire.KindRead, Key: w.Key}
-		msg.Body = wire.AppendReadAnswer(nil, op, o, e.Now.WallMillis, e.Config.Cluster, nodes)
+		msg.Body = wire.AppendReadResponse(nil, op, o, e.Now.WallMillis, e.Config.Cluster, nodes)
 	case w.Result.Durable:
-		msg.Body = wire.AppendWriteAnswer(nil, o.Clock, o.MaxStamp(), e.Config.Cluster, w.Key,
+		msg.Body = wire.AppendWriteResponse(nil, o.Clock, o.MaxStamp(), e.Config.Cluster, w.Key,
 			nodes)
 	default: // the write is visible; workDone is called again when it is durable
 		return

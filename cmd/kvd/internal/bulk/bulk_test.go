@@ -156,9 +156,9 @@ func TestImportQueueIsBounded(t *testing.T) {
 			})
 		}()
 		synctest.Wait()
-		const most = importQueueBytes/lsm.MaxValueBytes + importWorkers
-		if n := emitted.Load(); n == 0 || n > most {
-			t.Errorf("%d items are on their way, want at most %d", n, most)
+		const maximum = importQueueBytes/lsm.MaxValueBytes + importWorkers
+		if n := emitted.Load(); n == 0 || n > maximum {
+			t.Errorf("%d items are on their way, want at most %d", n, maximum)
 		}
 		close(hold)
 		if err := <-ended; err != nil || emitted.Load() != items {

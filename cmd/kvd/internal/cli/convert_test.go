@@ -16,13 +16,13 @@ import (
 	"kvd/replication/wire"
 )
 
-// patientNode refuses to grow, and tells how long it would have had to find that out.
-type patientNode struct {
+// convertingNode refuses to grow, and tells how long it would have had to find that out.
+type convertingNode struct {
 	*replication.Node
 	had atomic.Int64 // nanoseconds
 }
 
-func (n *patientNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
+func (n *convertingNode) Call(ctx context.Context, req, dst []byte) ([]byte, error) {
 	if wire.Kind(req[0]) != wire.KindMembers {
 		return n.Node.Call(ctx, req, dst)
 	}
@@ -48,7 +48,7 @@ func TestConversionOutlastsTimeout(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer server.Shutdown(context.Background()) // nobody is there any more
-	n := &patientNode{Node: replication.NewNode(db, replication.NodeOptions{})}
+	n := &convertingNode{Node: replication.NewNode(db, replication.NodeOptions{})}
 	go server.Serve(t.Context(), n) // until then
 	env := &Env{Stderr: io.Discard, Client: ClientSettings{Addr: server.Addr().String(),
 		pin: identity.Pin().String(), Timeout: 20 * time.Second}}

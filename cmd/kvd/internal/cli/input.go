@@ -86,11 +86,11 @@ func (env *Env) Confirm() error {
 			Hint: "cannot ask for confirmation without a terminal; add --yes"}
 	}
 	fmt.Fprint(env.Stderr, "Proceed? [y/N] ")
-	answer, err := bufio.NewReader(env.Stdin).ReadString('\n')
+	input, err := bufio.NewReader(env.Stdin).ReadString('\n')
 	if err != nil && err != io.EOF {
 		return err
 	}
-	switch strings.ToLower(strings.TrimSpace(answer)) {
+	switch strings.ToLower(strings.TrimSpace(input)) {
 	case "y", "yes":
 		return nil
 	}

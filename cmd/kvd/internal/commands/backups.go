@@ -73,7 +73,7 @@ of several databases, each backup is marked with the number of its history. See
 			row := backupRow{Moment: b.Moment, Missing: b.Missing(), Bytes: b.Bytes(),
 				History: numbers[b.Moment], IsCopy: b.IsOfCopy()}
 			for _, part := range b.Parts {
-				if !part.Damaged {
+				if !part.Corrupt {
 					row.Nodes = append(row.Nodes, part.Node)
 				}
 			}
@@ -285,7 +285,7 @@ func verifyBackup(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Bac
 
 		corruptFiles += len(found)
 		for _, d := range found {
-			if d.File.Damaged == "" { // the file was intact when it was backed up
+			if d.File.Corruption == "" { // the file was intact when it was backed up
 				advice = "; the next backup uploads these files again if the nodes still have them"
 			}
 

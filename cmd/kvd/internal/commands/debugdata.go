@@ -159,7 +159,7 @@ func printVerified(env *cli.Env, v lsm.Verification) error {
 	if env.Output == cli.OutputJSON {
 		return env.PrintJSON(map[string]any{"tables": v.Tables, "table_bytes": v.TableBytes,
 			"entries": v.Entries, "log_segments": v.Segments, "log_records": v.Records,
-			"tables_away": v.Away, "last_seq": v.LastSeq, "torn_bytes": v.TornBytes,
+			"tables_away": v.Remote, "last_seq": v.LastSeq, "torn_bytes": v.TornBytes,
 			"damages": len(v.Damages)})
 	}
 
@@ -171,9 +171,9 @@ func printVerified(env *cli.Env, v lsm.Verification) error {
 			display.Plural(v.Segments, "WAL segment"), v.LastSeq)
 	}
 
-	if v.Away > 0 && err == nil {
+	if v.Remote > 0 && err == nil {
 		_, err = fmt.Fprintf(env.Stdout, "not checked: %s in an object "+
-			"store\n", display.Plural(v.Away, "SSTable"))
+			"store\n", display.Plural(v.Remote, "SSTable"))
 	}
 	if v.TornBytes > 0 && err == nil {
 		_, err = fmt.Fprintf(env.Stdout, "torn write: the last %d bytes of the WAL were never "+

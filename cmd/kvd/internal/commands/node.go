@@ -299,7 +299,7 @@ func isReversible(verb ring.Verb) bool { return verb == ring.Pause || verb == ri
 // cancelConversion cancels the conversion of a standalone node to a cluster.
 func cancelConversion(ctx context.Context, env *cli.Env, c *client.Client,
 	onlyPlan bool) error {
-	err := c.StopGrowing(ctx, onlyPlan)
+	err := c.AbortConversion(ctx, onlyPlan)
 	if err != nil || onlyPlan {
 		return err
 	}

@@ -169,11 +169,11 @@ func restore(ctx context.Context, env *cli.Env, s tier.Store, b *backup.Backup,
 
 	corruptTables := 0
 	for _, f := range part.Files {
-		if f.Damaged != "" {
+		if f.Corruption != "" {
 			corruptTables++
 			fmt.Fprintf(env.Stderr,
 				"kvd restore: %s (%s) was already corrupt when it was backed up: %s\n", f.Name,
-				keysOf(&part, &f), display.Escape(f.Damaged))
+				keysOf(&part, &f), display.Escape(f.Corruption))
 		}
 	}
 

@@ -43,7 +43,7 @@ A standalone node is shown as the only member, with one partition.`,
 				return err
 			}
 			if env.Output == cli.OutputJSON {
-				return env.PrintJSON(ringJSON{r, r.Alone})
+				return env.PrintJSON(ringJSON{r, r.IsStandalone})
 			}
 			if err := printRing(env, &r); err != nil {
 				return err
@@ -78,7 +78,7 @@ func ringOf(ctx context.Context, c cli.Client) (wire.Ring, error) {
 		return c.Ring(ctx)
 	}
 	self := m.Members[0]
-	return wire.Ring{Alone: true, Replicas: 1, Buckets: m.Buckets, Self: self.ID,
+	return wire.Ring{IsStandalone: true, Replicas: 1, Buckets: m.Buckets, Self: self.ID,
 		Owners: [][]int{{0}}, Members: []wire.RingMember{{ID: self.ID, Addr: self.Addr, Weight: 1,
 			State: self.Alive, Connected: true, Partitions: 1, Primaries: 1}}}, nil
 }
@@ -88,7 +88,7 @@ func ringOf(ctx context.Context, c cli.Client) (wire.Ring, error) {
 func printRing(env *cli.Env, r *wire.Ring) error {
 	title := fmt.Sprintf("cluster %s, epoch %d, %d partitions, %s of each key; reported by %s",
 		r.Cluster, r.Epoch, len(r.Owners), replicasOf(r), r.Self)
-	if r.Alone {
+	if r.IsStandalone {
 		title = "standalone node, 1 partition, 1 replica of each key"
 	}
 
@@ -181,7 +181,7 @@ partition leader. A standalone node is the only replica of all its keys.`,
 // actor and counter that identify the write.
 func explain(env *cli.Env, x *wire.Explanation) error {
 	where := fmt.Sprintf("in partition %d (epoch %d, rule %s); reported by %s", x.Partition,
-		x.Epoch, x.Bucket, x.AnsweredBy)
+		x.Epoch, x.Bucket, x.Responder)
 	if x.Standalone {
 		where = fmt.Sprintf("on a standalone node (rule %s)", x.Bucket)
 	}
@@ -210,7 +210,7 @@ func explain(env *cli.Env, x *wire.Explanation) error {
 			}
 			writes = append(writes, strings.TrimSpace(s.Dot+" ("+what+")"))
 		}
-		t.Add(r, string(r.Node), role, r.State, r.Answer, cmp.Or(r.Digest, "-"),
+		t.Add(r, string(r.Node), role, r.State, r.Response, cmp.Or(r.Digest, "-"),
 			strings.Join(writes, " "))
 	}
 
@@ -219,12 +219,12 @@ func explain(env *cli.Env, x *wire.Explanation) error {
 	}
 
 	fmt.Fprintf(env.Stdout, "\nresult: %s\n", x.WinnerWhy)
-	if r := x.Round; r != nil && r.Holder != "" {
+	if r := x.Round; r != nil && r.Leader != "" {
 		fmt.Fprintf(env.Stdout, "%s is the partition leader: %s promised Paxos round %d\n",
-			r.Holder, display.Plural(len(r.Votes), "replica"), r.Round)
+			r.Leader, display.Plural(len(r.Votes), "replica"), r.Round)
 	}
-	for id, n := range x.HintsOwed {
-		fmt.Fprintf(env.Stdout, "pending hints on %s for %s (all keys): %s\n", x.AnsweredBy, id,
+	for id, n := range x.HintsPending {
+		fmt.Fprintf(env.Stdout, "pending hints on %s for %s (all keys): %s\n", x.Responder, id,
 			display.Count(int64(n)))
 	}
 	return nil

@@ -13,7 +13,7 @@ func (e emitter) cluster(r wire.Ring, c stats.Counts) {
 	refusing := 0.0
 	for _, m := range r.Members {
 		states[m.State]++
-		if len(m.Twins) > 0 { // several running nodes use the ID of this member
+		if len(m.Duplicates) > 0 { // several running nodes use the ID of this member
 			duplicates++
 		}
 		if m.Refuses {
@@ -77,7 +77,8 @@ func (e emitter) clusterCounters(c stats.Counts) {
 			"Requests that failed because too few replicas responded.", c.Unavailable},
 		{"kvd_requests_in_doubt_total",
 			"Writes with an unknown outcome, which were started but not confirmed.", c.InDoubt},
-		{"kvd_sloppy_writes_total", "Writes sent to fallback replicas (sloppy quorum).", c.StoodIn},
+		{"kvd_sloppy_writes_total", "Writes sent to fallback replicas (sloppy quorum).",
+			c.ToFallback},
 		{"kvd_hints_sent_total", "Hints delivered to other nodes by hinted handoff.", c.HintsSent},
 		{"kvd_hints_sent_bytes_total", "Bytes of keys and values sent by hinted handoff.",
 			c.HintBytesSent},
@@ -108,7 +109,7 @@ func (e emitter) clusterCounters(c stats.Counts) {
 	const refused = "kvd_peer_messages_refused_total"
 	const help = "Messages from peers that this node rejected, by reason."
 	e.counter(refused, help, c.Malformed, "reason", "malformed")
-	e.counter(refused, help, c.Strangers, "reason", "stranger")
+	e.counter(refused, help, c.FromNonMembers, "reason", "stranger")
 	e.counter(refused, help, c.WrongCluster, "reason", "wrong cluster")
 	e.counter(refused, help, c.WrongEpoch, "reason", "wrong epoch")
 	e.counter(refused, help, c.NotOwned, "reason", "not owned")

@@ -105,11 +105,11 @@ func TestPageCountsKeysOfStandaloneNode(t *testing.T) {
 
 func TestLookupTellsADownReplicaFromOneWithoutTheKey(t *testing.T) {
 	for want, r := range map[string]wire.ReplicaHas{
-		"down":           {State: "down", Answer: "none"},
-		"no response":    {State: "alive", Answer: "none"},
-		"read failed":    {State: "alive", Answer: "failed"},
-		"not stored":     {State: "alive", Answer: "nothing"},
-		"5 B, version 2": {State: "alive", Answer: "object", Siblings: []wire.ExplainedItem{{Bytes: 5, Version: 2}}},
+		"down":           {State: "down", Response: "none"},
+		"no response":    {State: "alive", Response: "none"},
+		"read failed":    {State: "alive", Response: "failed"},
+		"not stored":     {State: "alive", Response: "nothing"},
+		"5 B, version 2": {State: "alive", Response: "object", Siblings: []wire.ExplainedItem{{Bytes: 5, Version: 2}}},
 	} {
 		if got := describeReplica(&r); got != want {
 			t.Errorf("%+v is described as %q, want %q", r, got, want)

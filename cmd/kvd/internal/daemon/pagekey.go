@@ -94,13 +94,13 @@ func (n *servedNode) explainOn(ctx context.Context, key []byte, k *page.Key) {
 // describeReplica says what a node stores for a key, or why that is unknown.
 func describeReplica(r *wire.ReplicaHas) string {
 	switch {
-	case r.Answer == "none" && r.State == "down": // "none": the node has not responded
+	case r.Response == "none" && r.State == "down": // "none": the node has not responded
 		return "down"
-	case r.Answer == "none":
+	case r.Response == "none":
 		return "no response"
-	case r.Answer == "failed":
+	case r.Response == "failed":
 		return "read failed"
-	case r.Answer == "nothing": // the node has responded, and has no object for the key
+	case r.Response == "nothing": // the node has responded, and has no object for the key
 		return "not stored"
 	case len(r.Siblings) == 0: // it has an object without values
 		return "no value"

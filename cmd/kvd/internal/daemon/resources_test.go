@@ -84,8 +84,8 @@ func TestHeapLimitFitsTheMemory(t *testing.T) {
 	for total := int64(server.MinMemory); total < 1<<40; total += total / 7 {
 		p := server.Config{Memory: total}.MemoryPlan()
 		limit, pinned := heapLimit(p, 0), total/20
-		least := heapLimit(p, total)
-		if limit+p.Engine > total/8*7 || heapLimit(p, pinned) != max(limit-pinned, least) || least <= p.Requests {
+		minimum := heapLimit(p, total)
+		if limit+p.Engine > total/8*7 || heapLimit(p, pinned) != max(limit-pinned, minimum) || minimum <= p.Requests {
 			t.Errorf("limit %d for %+v", limit, p)
 		}
 	}

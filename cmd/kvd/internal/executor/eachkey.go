@@ -190,7 +190,7 @@ func (t *eachKey) checkSizes() error {
 		op := wire.Op{Kind: wire.KindWrite, Key: k.key, Value: k.next.Value}
 		err := op.Check()
 		if err != nil && t.isStandalone() { // a standalone node accepts larger keys and values
-			err = op.CheckAlone()
+			err = op.CheckStandalone()
 		}
 		if err != nil {
 			return err

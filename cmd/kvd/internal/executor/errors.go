@@ -43,7 +43,7 @@ func writeError(err error) error {
 	switch {
 	case err == nil, frontend.IsInDoubt(err), isAny(err, rejectionErrors...),
 		has[*client.RemoteError](err), has[*client.UnavailableError](err),
-		has[*client.EpochError](err), has[*wire.HolderError](err), has[*kv.CorruptError](err),
+		has[*client.EpochError](err), has[*wire.NotLeaderError](err), has[*kv.CorruptError](err),
 		has[*kv.KeySizeError](err), has[*kv.ValueSizeError](err):
 		return err
 	}
@@ -56,7 +56,7 @@ func inDoubt(cause error) error { return fmt.Errorf("%w: %w", client.ErrInDoubt,
 // values, so that the request of another command would fail too.
 func isOutage(err error) bool {
 	return has[*client.UnavailableError](err) || has[*client.EpochError](err) ||
-		has[*wire.HolderError](err) || isAny(err, client.ErrOverloaded, client.ErrDraining,
+		has[*wire.NotLeaderError](err) || isAny(err, client.ErrOverloaded, client.ErrDraining,
 		client.ErrClosed, context.DeadlineExceeded, context.Canceled)
 }
 

@@ -179,7 +179,7 @@ func decodeResponse(response []byte) (id uint64, chunk []byte, err error) {
 			return 0, nil, resultSizeError(size)
 		}
 	case errorResponse:
-		if _, err = wire.DecodeAnswer(d.Rest); err != nil && !has[*wire.MessageError](err) {
+		if _, err = wire.DecodeResponse(d.Rest); err != nil && !has[*wire.MessageError](err) {
 			return 0, nil, withLimit(err)
 		}
 	}

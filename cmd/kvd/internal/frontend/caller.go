@@ -224,17 +224,17 @@ func (c *Caller) ensureOpen() {
 // allows everything, and only isTrusted protects the data. For an untrusted caller, the result of
 // ask therefore counts only if users were enabled throughout the call. If the policy has changed
 // meanwhile, ask is repeated.
-func (c *Caller) check(ask func() error) error {
+func (c *Caller) check(authorize func() error) error {
 	c.ensureOpen()
 	if c.isTrusted() {
-		return ask()
+		return authorize()
 	}
 	for guard := c.auth.Guard; ; {
 		policy := guard.Policy()
 		if !policy.Enabled() {
 			return access.ErrUnauthenticated
 		}
-		if err := ask(); guard.Policy() == policy {
+		if err := authorize(); guard.Policy() == policy {
 			return err
 		}
 	}

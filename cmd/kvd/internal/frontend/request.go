@@ -101,10 +101,10 @@ func (r *Request) receive(resp []byte) {
 	r.Done(h, err)
 }
 
-// decodeResponse is like wire.DecodeOpAnswer, but does not allocate. Of several siblings it returns
-// the first, which is the most recently written.
+// decodeResponse is like wire.DecodeOpResponse, but does not allocate. Of several siblings it
+// returns the first, which is the most recently written.
 func decodeResponse(resp []byte, kind wire.Kind) (h localtxn.Held, err error) {
-	body, err := wire.DecodeAnswer(resp)
+	body, err := wire.DecodeResponse(resp)
 	if err != nil {
 		return h, err
 	}

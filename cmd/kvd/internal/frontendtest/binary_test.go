@@ -70,8 +70,8 @@ func (c *connection) callBinary(opcode byte, cmd command) reply {
 	}
 	cas, _ := strconv.ParseUint(cmd.version, 10, 64)
 	c.send(binaryPacket(opcode, cas, extras, key, value) + binaryPacket(noopOpcode, 0, nil, "", ""))
-	answered, status, text := c.readPacket()
-	if answered != noopOpcode {
+	responseOpcode, status, text := c.readPacket()
+	if responseOpcode != noopOpcode {
 		c.readPacket()
 	}
 	switch {
@@ -83,7 +83,7 @@ func (c *connection) callBinary(opcode byte, cmd command) reply {
 		return reply{notExecuted, fmt.Sprintf("status %#x: %s", status, text)}
 	case name == "get", name == "gat":
 		return reply{executed, c.space.strip(text)}
-	case answered != noopOpcode && (name == "incr" || name == "decr"):
+	case responseOpcode != noopOpcode && (name == "incr" || name == "decr"):
 		return reply{executed, fmt.Sprint(binary.BigEndian.Uint64([]byte(text)))}
 	}
 	return reply{executed, anyResult} // the status is the whole result

@@ -93,7 +93,7 @@ type cacheComparison struct {
 	logins []string // written once, and read in every round
 
 	reads, hits, modelHits int
-	least, most            int64 // bytes of the live items in the full cache
+	minimum, maximum       int64 // bytes of the live items in the full cache
 }
 
 func (c *cacheComparison) call(conn *connection, args ...string) redisValue {
@@ -115,7 +115,7 @@ func (c *cacheComparison) runRounds(node, rounds int) {
 		}
 		if c.model.isFull {
 			bytes := c.liveBytes(node)
-			c.least, c.most = min(c.least, bytes), max(c.most, bytes)
+			c.minimum, c.maximum = min(c.minimum, bytes), max(c.maximum, bytes)
 		}
 	}
 }
@@ -162,7 +162,7 @@ func TestCacheFollowsModelOfLRU(t *testing.T) {
 		random := rand.New(rand.NewPCG(testform.Seed(r.t), 4))
 		c := &cacheComparison{cacheRig: r, random: random, ranks: rand.NewZipf(random, 1.05, 20, 10_000),
 			model: lruModel{size: size, written: map[*cacheItem]time.Time{}},
-			items: map[string]*cacheItem{}, least: size}
+			items: map[string]*cacheItem{}, minimum: size}
 		for i := range logins {
 			c.logins = append(c.logins, fmt.Sprint("login", i))
 			r.put("atomic/"+c.logins[i], "1", 0)
@@ -180,8 +180,8 @@ func TestCacheFollowsModelOfLRU(t *testing.T) {
 		survivors, _ := r.stored("atomic/login")
 		rate, want := 100*float64(c.hits)/float64(c.reads), 100*float64(c.modelHits)/float64(c.reads)
 		r.t.Logf("hit rate %.1f%%, in the model %.1f%%; %d of %d logins remain; %d%% to %d%% of the size in use",
-			rate, want, survivors, logins, 100*c.least/size, 100*c.most/size)
-		if rate < want-3 || survivors < logins*99/100 || c.least < size*75/100 || c.most > size*120/100 {
+			rate, want, survivors, logins, 100*c.minimum/size, 100*c.maximum/size)
+		if rate < want-3 || survivors < logins*99/100 || c.minimum < size*75/100 || c.maximum > size*120/100 {
 			r.t.Error("the cache differs too much from the model")
 		}
 	})

@@ -98,7 +98,7 @@ func checkManyLargeValues(t *testing.T) {
 
 // A handler sends requests to its own node, so the invocations that wait for it must not take all of
 // the node's 4,096 requests in flight. The handlers are limited too, even if they outlive their callers.
-func TestInvocationsLeaveRoomForTheirOwnRequests(t *testing.T) {
+func TestInvocationsLeaveMemoryForTheirOwnRequests(t *testing.T) {
 	testform.Slow(t)
 	if testing.Short() {
 		t.Skip("starts thousands of goroutines")

@@ -32,7 +32,7 @@ var statedLimits = map[string][]string{
 		"| Wait of `kvd checkpoint`, `compact` and `scrub` | {time cli.CompactTimeout} |",
 		"| Wait of `kvd backup` | {time nodebackup.Timeout} per node |",
 
-		"| {count wire.MaxTxnKeys} of each | {count wire.maxTxnKeysAlone} of each |",
+		"| {count wire.MaxTxnKeys} of each | {count wire.maxStandaloneTxnKeys} of each |",
 		"| Keys and values in the request | {size wire.MaxTxnBytes} |",
 		"| Values that are read | {size cas.maxReadBytes} |",
 		"only overwritten | {size cas.maxFetchedBytes} | {size standalone.maxFetchedBytes},",

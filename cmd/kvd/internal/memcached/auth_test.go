@@ -49,8 +49,8 @@ func TestEveryCommandHasARuleAndASample(t *testing.T) {
 	}
 }
 
-// ask is like do, but | ends a line.
-func (c *terminal) ask(lines string) string { return c.do(strings.ReplaceAll(lines, "|", "\r\n")) }
+// doLines is like do, but | ends a line.
+func (c *terminal) doLines(lines string) string { return c.do(strings.ReplaceAll(lines, "|", "\r\n")) }
 
 func login(user, secret string) string {
 	return fmt.Sprintf("set a/login 0 0 %d|%s %s", len(user)+1+len(secret), user, secret)
@@ -84,7 +84,7 @@ func checkSample(t *testing.T, d *Server, users *storetest.Users, line, need str
 		defer c.Close()
 		users.LogIn(caller, func(token string) { story(t, c, login(caller.Name, token)+" => STORED") })
 		defer users.CheckAudit(caller, line, need == "admin")
-		return c.ask(line)
+		return c.doLines(line)
 	}
 	first, data, hasData := strings.Cut(line, "|")
 	name := strings.Fields(first)[0]
@@ -136,11 +136,11 @@ func TestDeniedCommandsOfAPipelineAreSkipped(t *testing.T) {
 	for _, asCluster := range []bool{false, true} {
 		c := dial(t, serve(t, Options{Auth: storetest.NewUsers(t).Enable().Auth()}, asCluster))
 		large := strings.Repeat("v", safeValueBytes+1)
-		got := []string{c.ask(login("default", storetest.Token("updater")) +
+		got := []string{c.doLines(login("default", storetest.Token("updater")) +
 			"|set a/1 0 0 1|x|set b/1 0 0 1|x|get a/1|" +
 			fmt.Sprintf("get b/1|set b/1 0 0 %d|%s|get a/login", len(large), large))}
 		for range 6 {
-			got = append(got, c.answer())
+			got = append(got, c.reply())
 		}
 		want := []string{"STORED", "STORED", denied, "VALUE a/1 0 1 | x | END", denied, denied, "END"}
 		if fmt.Sprint(got) != fmt.Sprint(want) {
@@ -176,7 +176,7 @@ func TestFailedLoginsAreCountedAndDelayed(t *testing.T) {
 		lines := []string{login("default", "guess"), login("private", "data"), login("root", storetest.Token("reader"))}
 		for _, line := range lines {
 			began := time.Now()
-			if got := connect(t, d).ask(line); got != wrongPass || time.Since(began) == 0 {
+			if got := connect(t, d).doLines(line); got != wrongPass || time.Since(began) == 0 {
 				t.Errorf("%s: %s after %v", line, got, time.Since(began))
 			}
 			users.Enable()

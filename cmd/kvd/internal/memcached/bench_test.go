@@ -16,7 +16,7 @@ func BenchmarkCommands(b *testing.B) {
 				b.Run(fmt.Sprintf("%s/%s/depth=%d", way, c[0], depth), func(b *testing.B) {
 					conn := dial(b, serve(b, Options{}, way == "cluster"))
 					conn.Send(set)
-					conn.answer()
+					conn.reply()
 					storetest.RoundTrips(b, conn.Terminal, depth, c[1], c[2])
 				})
 			}

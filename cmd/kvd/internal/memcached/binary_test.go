@@ -202,7 +202,7 @@ func TestLargeSetInEachProtocol(t *testing.T) {
 		t.Errorf("%+v", got)
 	}
 	story(t, meta, "mg k => EN\nms k 1|v => HD")
-	if got := meta.ask("ms k 2097153 q|" + value); got != string(errTooLarge) {
+	if got := meta.doLines("ms k 2097153 q|" + value); got != string(errTooLarge) {
 		t.Error(got)
 	}
 	story(t, meta, "mg k => EN")

@@ -79,8 +79,8 @@ func dial(t testing.TB, d *Server) *terminal {
 	return &terminal{storetest.Dial(t, d.Addr())}
 }
 
-// answer returns the next reply, formatted on one line.
-func (c *terminal) answer() string {
+// reply returns the next reply, formatted on one line.
+func (c *terminal) reply() string {
 	var all []string
 	for {
 		line, err := c.In.ReadString('\n')
@@ -116,12 +116,12 @@ func (c *terminal) answer() string {
 func story(t *testing.T, c *terminal, lines string) {
 	t.Helper()
 	for line := range strings.SplitSeq(strings.TrimSpace(lines), "\n") {
-		command, want, hasAnswer := strings.Cut(strings.TrimSpace(line), " => ")
+		command, want, hasResponse := strings.Cut(strings.TrimSpace(line), " => ")
 		c.Send(strings.ReplaceAll(command, "|", "\r\n") + "\r\n")
-		if !hasAnswer {
+		if !hasResponse {
 			continue
 		}
-		if got := c.answer(); got != want {
+		if got := c.reply(); got != want {
 			t.Errorf("%s\n  is %s\nwant %s", command, got, want)
 		}
 	}
@@ -188,7 +188,7 @@ func testCommands(t *testing.T, d *Server) {
 
 func (c *terminal) do(line string) string {
 	c.Send(line + "\r\n")
-	return c.answer()
+	return c.reply()
 }
 
 func TestExpiry(t *testing.T) { eachWay(t, testExpiry) }
@@ -249,9 +249,9 @@ func testCas(t *testing.T, d *Server) {
 		get k => VALUE k 6 1 | a | END`)
 	// A value that was written in the same pipeline also has a CAS value.
 	c.Send("set k 0 0 1\r\nz\r\ngets k\r\nset k 0 0 1\r\ny\r\n")
-	c.answer()
-	words := strings.Fields(c.answer())
-	c.answer()
+	c.reply()
+	words := strings.Fields(c.reply())
+	c.reply()
 	story(t, c, `cas k 0 0 1 `+words[4]+`|x => EXISTS`)
 	if now := numberOf(c, "gets k"); len(now) > 18 || now == words[4] {
 		t.Errorf("%s after %s", now, words[4])
@@ -273,7 +273,7 @@ func testCounters(t *testing.T, d *Server) {
 			for range rounds {
 				c.Send(strings.Repeat("incr n 1\r\n", 4))
 				for range 4 {
-					c.answer()
+					c.reply()
 				}
 				for got := ""; got != "STORED"; {
 					words := strings.Fields(c.do("gets c"))
@@ -307,10 +307,10 @@ func testManyLarge(t *testing.T, d *Server) {
 	c.Send(fmt.Sprintf("set large 0 0 %d noreply\r\n%s\r\nget%s\r\nget none\r\n", size, value,
 		strings.Repeat(" large", keys)))
 	each := fmt.Sprintf("VALUE large 0 %d | %s | ", size, value)
-	if got, want := c.answer(), strings.Repeat(each, keys)+"END"; got != want {
+	if got, want := c.reply(), strings.Repeat(each, keys)+"END"; got != want {
 		t.Errorf("%d bytes, want %d", len(got), len(want))
 	}
-	if got := c.answer(); got != "END" {
+	if got := c.reply(); got != "END" {
 		t.Error(got)
 	}
 	// So is what is only touched, about which nothing is said.
@@ -362,7 +362,7 @@ func TestOtherClients(t *testing.T) {
 // linearizability.
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}, false))
-	refused := "SERVER_ERROR " + frontend.ErrorText(wire.NotLinearizableAlone())
+	refused := "SERVER_ERROR " + frontend.ErrorText(wire.NotLinearizableStandalone())
 	story(t, c, `
 		set k 1 100 1|1 => STORED
 		get k => VALUE k 1 1 | 1 | END
@@ -375,7 +375,7 @@ func TestOtherBuckets(t *testing.T) {
 		get l => EOF`) // there is no other way to say that nothing was written
 	c = dial(t, serve(t, Options{}, false))
 	c.Send("set k 0 0 9000000 noreply\r\n")
-	if got := c.answer(); !strings.Contains(got, "EOF") {
+	if got := c.reply(); !strings.Contains(got, "EOF") {
 		t.Error(got)
 	}
 }
@@ -427,7 +427,7 @@ func TestPassword(t *testing.T) {
 		get k => END`)
 	c := dial(t, d)
 	c.Send("set k 0 0 2000\r\n")
-	if got := c.answer(); got != string(errNoAuth) {
+	if got := c.reply(); got != string(errNoAuth) {
 		t.Error(got)
 	}
 }
@@ -458,12 +458,12 @@ func TestBadInput(t *testing.T) {
 	} {
 		conn := dial(t, d)
 		conn.Send(c.in)
-		got := conn.answer()
+		got := conn.reply()
 		if strings.HasSuffix(c.want, "| END") {
 			conn.Send("get stray\r\n")
 		}
 		if !strings.Contains(got, "EOF") && !strings.Contains(got, "reset") {
-			got += " | " + conn.answer()
+			got += " | " + conn.reply()
 		}
 		if at := strings.Index(got, "read tcp"); at >= 0 { // reset because of unread input
 			got = got[:at] + "EOF"
@@ -482,7 +482,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	half, slow, c := dial(t, d), dial(t, d), dial(t, d)
 	half.Send("set k 0 0 5000000\r\nv")
 	c.Send("set large 0 0 4000000\r\n" + strings.Repeat("v", 4_000_000) + "\r\n")
-	if got := c.answer(); got != "STORED" {
+	if got := c.reply(); got != "STORED" {
 		t.Fatal(got)
 	}
 	slow.Send(strings.Repeat("get large\r\n", 100)) // 400 MB of replies that are never read
@@ -500,7 +500,7 @@ func TestCommandStopsWhenClientDisconnects(t *testing.T) {
 	broken := New(Options{Store: d.o.Store, Node: d.o.Node, Logger: slog.New(slog.NewTextHandler(&log, nil))})
 	c := dial(t, d)
 	c.Send("set large 0 0 100000\r\n" + strings.Repeat("v", 100_000) + "\r\n")
-	c.answer()
+	c.reply()
 	here, there := net.Pipe()
 	broken.Admit(there)
 	if _, err := io.WriteString(here, "version\r\ngat 100"+strings.Repeat(" large", 300)+"\r\n"); err != nil {
@@ -531,9 +531,9 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 			story(t, c, `verbosity 1 => OK`)
 			began := time.Now()
 			go c.Send(half)
-			got := c.answer()
+			got := c.reply()
 			if got == string(errTooLarge) {
-				got = c.answer()
+				got = c.reply()
 			}
 			if got != errTimeout.Error() || time.Since(began) != tcp.CommandTimeout {
 				t.Errorf("%s after %v", got, time.Since(began))
@@ -543,7 +543,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 	}
 	synctest.Test(t, func(t *testing.T) {
 		d, c := begin("0123456789abcdef")
-		if got := c.answer(); got != errTimeout.Error() {
+		if got := c.reply(); got != errTimeout.Error() {
 			t.Error(got)
 		}
 		d.Server.Close()

@@ -78,7 +78,7 @@ func TestMetaWritesReturnTheirCASValue(t *testing.T) {
 		c := dial(t, d)
 		old := "1"
 		for _, write := range []string{"ms k 1 c|1", "ms k 1 T99 c|1", "ms k 1 MA c|1", "ma k v c", "mg k T50 v c"} {
-			got := casOf(c.ask(write))
+			got := casOf(c.doLines(write))
 			if stored := numberOf(c, "gets k"); got != stored || got == old {
 				t.Errorf("%s returned %s after %s, and the item has %s", write, got, old, stored)
 			}
@@ -103,7 +103,7 @@ func TestCASValuesWithinAPipeline(t *testing.T) {
 		c := dial(t, d)
 		c.Send("ms k 1 c\r\na\r\nmg k v c\r\nms k 1 C18446744073709551615\r\nx\r\nms l 1 c\r\nl\r\n" +
 			"ms k 1 c\r\nb\r\nmg k v c\r\n")
-		got := []string{c.answer(), c.answer(), c.answer(), c.answer(), c.answer(), c.answer()}
+		got := []string{c.reply(), c.reply(), c.reply(), c.reply(), c.reply(), c.reply()}
 		first, l, k := casOf(got[0]), numberOf(c, "gets l"), numberOf(c, "gets k")
 		want := []string{"HD c" + first, "VA 1 c" + first + " | a", "EX", "HD c" + l, "HD c" + k, "VA 1 c" + k + " | b"}
 		if !slices.Equal(got, want) || first == k {
@@ -124,7 +124,7 @@ func TestRefusedMetaCommandChangesNothing(t *testing.T) {
 		"md k O" + strings.Repeat("o", maxOpaqueBytes+1): "opaque token too long",
 		"md " + strings.Repeat("k", maxKeyBytes+1):       "bad command line format",
 	} {
-		if got := c.ask(line); !strings.HasPrefix(got, "CLIENT_ERROR "+want) {
+		if got := c.doLines(line); !strings.HasPrefix(got, "CLIENT_ERROR "+want) {
 			t.Errorf("%s: %s", line, got)
 		}
 		story(t, c, `mg k v => VA 1 | 1`)
@@ -137,7 +137,7 @@ func TestKeysThatResembleHashPagesAreOrdinary(t *testing.T) {
 	c := dial(t, serve(t, Options{}, false))
 	for _, step := range [][2]string{{"set " + key + " 0 0 1|x", "STORED"}, {"mg " + key, "HD"},
 		{"delete " + key, "DELETED"}} {
-		if got := c.ask(step[0]); got != step[1] {
+		if got := c.doLines(step[0]); got != step[1] {
 			t.Errorf("%q: %s", step[0], got)
 		}
 	}
@@ -150,7 +150,7 @@ func TestFailedQuietGetClosesTheConnection(t *testing.T) {
 	c := dial(t, d)
 	story(t, c, loginAs("updater")+`ms a/k 1|v => HD
 		mg b/k v q|mg a/k v q|mn => `+denied)
-	if got := c.answer(); got != "EOF" {
+	if got := c.reply(); got != "EOF" {
 		t.Error(got)
 	}
 }
@@ -173,13 +173,13 @@ func TestConcurrentClientsSeeOneValuePerVersion(t *testing.T) {
 		clients.Go(func() {
 			for range 20 {
 				c.Send("mg n v c\r\nma n N0 v c\r\nmn\r\n")
-				for _, reply := range []string{c.answer(), c.answer()} {
+				for _, reply := range []string{c.reply(), c.reply()} {
 					_, value, isHit := strings.Cut(reply, " | ")
 					if other, _ := values.LoadOrStore(casOf(reply), value); isHit && other != value {
 						t.Errorf("%s, but %s has the same CAS value", reply, other)
 					}
 				}
-				if got := c.answer(); got != "MN" {
+				if got := c.reply(); got != "MN" {
 					t.Error(got)
 				}
 			}

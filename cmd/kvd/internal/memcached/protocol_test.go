@@ -33,12 +33,12 @@ func TestDataBlockIsNeverExecuted(t *testing.T) {
 	} {
 		c := dial(t, d)
 		c.Send(line + "\r\n" + data + "\r\nversion\r\n")
-		if got := c.answer(); !strings.Contains(got, "ERROR") {
+		if got := c.reply(); !strings.Contains(got, "ERROR") {
 			t.Errorf("%.30q: %s", line, got)
 		}
-		got := c.answer()
+		got := c.reply()
 		if got == errBadChunk.Error() {
-			got = c.answer()
+			got = c.reply()
 		}
 		isClosed := strings.Contains(got, "EOF") || strings.Contains(got, "reset")
 		if staysOpen && got != "VERSION "+serverVersion || !staysOpen && !isClosed {

@@ -104,7 +104,7 @@ func TestManyKeysAreParsedInParts(t *testing.T) {
 	const lines = 40
 	go c.Send("get " + strings.Repeat(" ", maxGetLineBytes-10) + "k\r\n" + strings.Repeat(line, lines))
 	for range 1 + lines {
-		if got := c.answer(); got != "END" {
+		if got := c.reply(); got != "END" {
 			t.Fatal(got)
 		}
 	}

@@ -75,7 +75,7 @@ func (u UsedLocations) CheckExists(url string) error {
 func (u UsedLocations) CheckListing(url string, all []backup.Backup, database uint64) error {
 	id := fmt.Sprintf("%016x", database)
 	for _, b := range all {
-		mayBeOwn := func(p backup.Part) bool { return p.Database == id || p.Damaged }
+		mayBeOwn := func(p backup.Part) bool { return p.Database == id || p.Corrupt }
 		if slices.ContainsFunc(b.Parts, mayBeOwn) {
 			return nil
 		}

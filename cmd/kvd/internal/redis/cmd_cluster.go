@@ -135,9 +135,9 @@ func clusterCommand(s *session, r request) error {
 	}
 
 	what := string(bytes.ToLower(r.args[1]))
-	asksForLayout := what == "slots" || what == "shards" || what == "nodes"
+	wantsLayout := what == "slots" || what == "shards" || what == "nodes"
 	switch {
-	case c.isDown && asksForLayout:
+	case c.isDown && wantsLayout:
 		return errMinority
 	case what == "slots" && len(r.args) == 2:
 		s.slots(c)

@@ -307,17 +307,17 @@ func zeroIfNaN(score float64) float64 {
 
 var aggregators = map[string]aggregator{
 	"sum": func(sum, score float64) float64 { return zeroIfNaN(sum + score) },
-	"min": func(least, score float64) float64 {
-		if score < least {
+	"min": func(minimum, score float64) float64 {
+		if score < minimum {
 			return score
 		}
-		return least
+		return minimum
 	},
-	"max": func(most, score float64) float64 {
-		if score > most {
+	"max": func(maximum, score float64) float64 {
+		if score > maximum {
 			return score
 		}
-		return most
+		return maximum
 	},
 }
 

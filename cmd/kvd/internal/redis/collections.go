@@ -161,9 +161,9 @@ func parseInts(a, b []byte) (x, y int64, err error) {
 }
 
 // parseAtLeast parses an integer, and fails with refusal if that is invalid or below least.
-func parseAtLeast(arg []byte, least int64, refusal replyError) (int64, error) {
+func parseAtLeast(arg []byte, minimum int64, refusal replyError) (int64, error) {
 	n, err := parseInt(arg)
-	if err != nil || n < least {
+	if err != nil || n < minimum {
 		return 0, refusal
 	}
 	return n, nil

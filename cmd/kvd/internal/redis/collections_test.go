@@ -121,7 +121,7 @@ func (c *terminal) send(args ...string) string {
 		request = fmt.Appendf(request, "$%d\r\n%s\r\n", len(arg), arg)
 	}
 	c.Send(string(request))
-	return c.answer()
+	return c.reply()
 }
 
 // numberedArgs returns args followed by the numbers from first to before end.
@@ -208,9 +208,9 @@ func TestTransactionRewritesAListManyTimes(t *testing.T) {
 	c.send("RPUSH", "l", strings.Repeat("x", 50<<10))
 	c.Send("MULTI\r\nEXPIREAT l 4000000000\r\n" + strings.Repeat("RPUSH l e\r\n", 1500) + "LSET l 9999 e\r\nEXEC\r\n")
 	for range 1503 {
-		c.answer()
+		c.reply()
 	}
-	if got := c.answer(); !strings.HasSuffix(got, ":1501 -ERR index out of range]") {
+	if got := c.reply(); !strings.HasSuffix(got, ":1501 -ERR index out of range]") {
 		t.Errorf("EXEC ends with %s", got[max(0, len(got)-100):])
 	}
 	story(t, c, `
@@ -277,9 +277,9 @@ func TestTransactionCannotSearchWithoutLimit(t *testing.T) {
 	c.send("RPUSH", "l", strings.Repeat("x", 1<<19))
 	c.Send("MULTI\r\nRPUSH l e\r\n" + strings.Repeat("LPOS l e\r\n", 300) + "EXEC\r\n")
 	for range 302 {
-		c.answer()
+		c.reply()
 	}
-	if got := c.answer(); got != "-"+string(errTooLarge) {
+	if got := c.reply(); got != "-"+string(errTooLarge) {
 		t.Errorf("EXEC: %.100s", got)
 	}
 	story(t, c, `

@@ -245,16 +245,16 @@ func unknown(name string, args [][]byte) error {
 	case "fcall", "fcall_ro":
 		return errNoFunctions
 	}
-	const most = 128
+	const maximum = 128
 	var b strings.Builder
 	for _, a := range args[1:] {
-		if b.Len() >= most {
+		if b.Len() >= maximum {
 			break
 		}
-		b.WriteString("'" + string(a[:min(len(a), most-b.Len())]) + "' ")
+		b.WriteString("'" + string(a[:min(len(a), maximum-b.Len())]) + "' ")
 	}
 	return refuse("ERR unknown command '%s', with args beginning with: %s",
-		args[0][:min(len(args[0]), most)], b.String())
+		args[0][:min(len(args[0]), maximum)], b.String())
 }
 
 // is reports whether arg equals word, ignoring case.

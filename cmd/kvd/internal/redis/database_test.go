@@ -97,7 +97,7 @@ func TestSelectAppliesToTheRestOfAPipeline(t *testing.T) {
 			c.Send(strings.ReplaceAll(tc[0], ";", "\r\n") + "\r\n")
 			var got []string
 			for range strings.SplitSeq(tc[0], ";") {
-				got = append(got, c.answer())
+				got = append(got, c.reply())
 			}
 			if all := strings.Join(got, " "); all != tc[1] {
 				t.Errorf("%s\n  is %s\nwant %s", tc[0], all, tc[1])

@@ -99,7 +99,7 @@ func codeOf(err error) string {
 
 	_, isUnavailable := errors.AsType[*client.UnavailableError](err)
 	_, isMoving := errors.AsType[*client.EpochError](err)
-	_, hasNewLeader := errors.AsType[*wire.HolderError](err)
+	_, hasNewLeader := errors.AsType[*wire.NotLeaderError](err)
 	switch {
 	case isUnavailable:
 		return codeClusterDown

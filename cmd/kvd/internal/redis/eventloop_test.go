@@ -52,7 +52,7 @@ func TestKeysOnDisk(t *testing.T) {
 			t.Fatal(err)
 		}
 		c.Send("SET new 1\r\nINCR new\r\nINCR n\r\nGET new\r\nAPPEND s !\r\nSET s2 v EX 100\r\nGET n\r\n")
-		got := []string{c.answer(), c.answer(), c.answer(), c.answer(), c.answer(), c.answer(), c.answer()}
+		got := []string{c.reply(), c.reply(), c.reply(), c.reply(), c.reply(), c.reply(), c.reply()}
 		want := fmt.Sprintf(`[+OK :2 :%d "2" :%d +OK "%[1]d"]`, i+2, i+4)
 		if fmt.Sprint(got) != want {
 			t.Errorf("%s, want %s", got, want)
@@ -102,7 +102,7 @@ func TestEventLoopIsNotBlockedByOneClient(t *testing.T) {
 	}
 	wg.Wait()
 	half.Send("v\r\n")
-	if got := half.answer(); got != "+OK" {
+	if got := half.reply(); got != "+OK" {
 		t.Error(got)
 	}
 	story(t, half, `
@@ -119,7 +119,7 @@ func TestShutdownDisconnectsClients(t *testing.T) {
 	idle, half := dial(t, d), dial(t, d)
 	story(t, idle, `SET k v => +OK`)
 	half.Send("GET k\r\nGET ")
-	if got := half.answer(); got != `"v"` {
+	if got := half.reply(); got != `"v"` {
 		t.Error(got)
 	}
 	var wg sync.WaitGroup
@@ -127,7 +127,7 @@ func TestShutdownDisconnectsClients(t *testing.T) {
 		busy := dial(t, d)
 		busy.Send("GET k\r\nGET k\r\n")
 		wg.Go(func() {
-			for busy.answer() == `"v"` {
+			for busy.reply() == `"v"` {
 				if _, err := busy.Write([]byte("GET k\r\n")); err != nil {
 					return
 				}
@@ -141,7 +141,7 @@ func TestShutdownDisconnectsClients(t *testing.T) {
 	}
 	wg.Wait()
 	for _, c := range []*terminal{idle, half} {
-		if got := c.answer(); got != "EOF" {
+		if got := c.reply(); got != "EOF" {
 			t.Errorf("after the end: %s", got)
 		}
 	}
@@ -155,7 +155,7 @@ func TestDrainingNodeRejectsCommands(t *testing.T) {
 	d.o.Node.Drain()
 	c.Send("SET a 1\r\nGET a\r\nGET b\r\n")
 	for range 3 {
-		if got := c.answer(); !strings.HasPrefix(got, "-LOADING") {
+		if got := c.reply(); !strings.HasPrefix(got, "-LOADING") {
 			t.Error(got)
 		}
 	}

@@ -122,9 +122,9 @@ func serveHooked(t *testing.T) (*Server, *hookedStore) {
 func (c *terminal) transaction(commands ...string) string {
 	go c.Send("MULTI\r\n" + strings.Join(commands, "\r\n") + "\r\nEXEC\r\n")
 	for range 1 + len(commands) {
-		c.answer()
+		c.reply()
 	}
-	return c.answer()
+	return c.reply()
 }
 
 func wantPrefix(t *testing.T, what, got, prefix string) {
@@ -193,7 +193,7 @@ func TestPartlyAppliedCommandIsNotRetryable(t *testing.T) {
 
 	large := strings.Repeat("v", wire.MaxObjectValueBytes+1)
 	c.Send(fmt.Sprintf("*5\r\n$4\r\nMSET\r\n$1\r\nx\r\n$1\r\n1\r\n$1\r\ny\r\n$%d\r\n%s\r\n", len(large), large))
-	wantPrefix(t, "MSET with a value that is too large", c.answer(), valueTooLarge)
+	wantPrefix(t, "MSET with a value that is too large", c.reply(), valueTooLarge)
 	story(t, c, `EXISTS x y => :0`)
 }
 
@@ -212,7 +212,7 @@ func TestOnlyRefusedWritesAreRetryable(t *testing.T) {
 	}{
 		{client.ErrOverloaded, "-TRYAGAIN"},
 		{client.ErrClock, "-TRYAGAIN"},
-		{&wire.HolderError{}, "-TRYAGAIN"},
+		{&wire.NotLeaderError{}, "-TRYAGAIN"},
 		{&client.RemoteError{Sentinel: context.DeadlineExceeded}, "-TRYAGAIN"},
 		{&client.UnavailableError{Need: 2}, "-CLUSTERDOWN"},
 		{client.ErrDraining, "-LOADING"},
@@ -241,7 +241,7 @@ func TestOnlyRefusedWritesAreRetryable(t *testing.T) {
 }
 
 func TestStalledDiskIsRetryableAlsoOnAnotherNode(t *testing.T) {
-	_, remote := wire.DecodeAnswer(wire.AppendOpError(nil, lsm.ErrDiskStalled, false))
+	_, remote := wire.DecodeResponse(wire.AppendOpError(nil, lsm.ErrDiskStalled, false))
 	for _, err := range []error{lsm.ErrDiskStalled, remote} {
 		if code := codeOf(err); code != codeTryAgain {
 			t.Errorf("%v: %s", err, code)

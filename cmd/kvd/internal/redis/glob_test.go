@@ -9,8 +9,8 @@ import (
 // TestShortenedPatterns checks that a shortened pattern matches the same strings.
 func TestShortenedPatterns(t *testing.T) {
 	chance := rand.New(rand.NewPCG(1, 0))
-	word := func(from string, most int) []byte {
-		b := make([]byte, chance.IntN(most+1))
+	word := func(from string, maximum int) []byte {
+		b := make([]byte, chance.IntN(maximum+1))
 		for i := range b {
 			b[i] = from[chance.IntN(len(from))]
 		}

@@ -28,7 +28,7 @@ func (c *terminal) fill(key string, from, to, width int) {
 			name := "f" + strconv.Itoa(i)
 			b = fmt.Appendf(b, "$%d\r\n%s\r\n$%d\r\n%0*d\r\n", len(name), name, width, width, i)
 		}
-		if c.Send(string(b)); !strings.HasPrefix(c.answer(), ":") {
+		if c.Send(string(b)); !strings.HasPrefix(c.reply(), ":") {
 			c.T.Fatalf("HSET of the fields from %d has failed", from)
 		}
 	}

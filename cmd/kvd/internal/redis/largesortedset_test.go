@@ -32,9 +32,9 @@ func (c *terminal) addRanked(key string, from, to, width int) string {
 func (c *terminal) multi(lines ...string) string {
 	c.Send("MULTI\r\n" + strings.Join(lines, "\r\n") + "\r\nEXEC\r\n")
 	for range 1 + len(lines) {
-		c.answer()
+		c.reply()
 	}
-	return c.answer()
+	return c.reply()
 }
 
 func eachServer(t *testing.T, test func(t *testing.T, c *terminal, o frontend.Options)) {

@@ -37,7 +37,7 @@ func TestQueuedRepliesArriveAfterQuit(t *testing.T) {
 	request := "*2\r\n$4\r\nECHO\r\n" + reply
 	c := &terminal{storetest.Pipeline(t, serve(t, Options{}).Addr(), false, 600, request, reply,
 		"QUIT\r\n"+strings.Repeat(request, 600))}
-	if got := c.answer(); got != "+OK" {
+	if got := c.reply(); got != "+OK" {
 		t.Error(got)
 	}
 }
@@ -63,7 +63,7 @@ func TestOversizedCommandIsRefusedAndSkipped(t *testing.T) {
 		"*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8400000\r\n" + strings.Repeat("DEL k\r\n", 1_200_000) + "\r\nEXEC\r\n")
 	for _, want := range []string{"-ERR the command has 140000 arguments; the limit is 131072", "+OK", "+QUEUED",
 		"-ERR an argument has 8400000 bytes; the limit is 8388608", "-" + string(errAborted)} {
-		if got := c.answer(); got != want {
+		if got := c.reply(); got != want {
 			t.Errorf("%s, want %s", got, want)
 		}
 	}

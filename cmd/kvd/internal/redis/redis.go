@@ -141,11 +141,11 @@ func New(o Options) *Server {
 // cacheBytes returns the size of the script cache for a memory budget, which is 0 for no limit. The
 // caches are not part of the budget, because they never return their memory.
 func cacheBytes(limit int64) int64 {
-	const most = 64 << 20
+	const maximum = 64 << 20
 	if limit == 0 {
-		return most
+		return maximum
 	}
-	return min(limit/16, most)
+	return min(limit/16, maximum)
 }
 
 func (d *Server) open(c *tcp.Conn) tcp.Session {

@@ -75,10 +75,10 @@ func dial(t testing.TB, d *Server) *terminal {
 // do sends a command and returns the reply, formatted on one line.
 func (c *terminal) do(line string) string {
 	c.Send(line + "\r\n")
-	return c.answer()
+	return c.reply()
 }
 
-func (c *terminal) answer() string {
+func (c *terminal) reply() string {
 	line, err := c.In.ReadString('\n')
 	if err != nil {
 		return err.Error()
@@ -104,7 +104,7 @@ func (c *terminal) answer() string {
 		}
 		all := make([]string, n)
 		for i := range all {
-			all[i] = c.answer()
+			all[i] = c.reply()
 		}
 		return line[:1] + "[" + strings.Join(all, " ") + "]"
 	}
@@ -418,13 +418,13 @@ func testCounters(t *testing.T, d *Server) {
 			for range rounds {
 				c.Send(strings.Repeat("INCR n\r\nGET n\r\n", pipelined) + "APPEND s x\r\n")
 				for range pipelined {
-					sum, got := c.answer(), c.answer()
+					sum, got := c.reply(), c.reply()
 					if want := `"` + strings.TrimPrefix(sum, ":") + `"`; got != want && d.o.Node != nil {
 						// On a standalone node, no other command intervenes.
 						t.Errorf("%s follows %s", got, sum)
 					}
 				}
-				c.answer()
+				c.reply()
 			}
 		})
 	}
@@ -443,7 +443,7 @@ func TestScanSeesEveryKeyOnce(t *testing.T) {
 		c.Send(fmt.Sprintf("SET key:%d v\r\n", i))
 	}
 	for range keys {
-		c.answer()
+		c.reply()
 	}
 	for pattern, want := range map[string]int{"*": keys, "key:1*": 111, "*9": 50, "none*": 0} {
 		seen, cursor := map[string]bool{}, "0"
@@ -480,7 +480,7 @@ func TestFlush(t *testing.T) {
 			c.Send(fmt.Sprintf(" %d-%d v", i, j))
 		}
 		c.Send("\r\n")
-		if got := c.answer(); got != "+OK" {
+		if got := c.reply(); got != "+OK" {
 			t.Fatal(got)
 		}
 	}
@@ -509,7 +509,7 @@ func TestPassword(t *testing.T) {
 	story(t, c, `CLIENT GETNAME => "app"`)
 	c = dial(t, d)
 	c.Send("*1000000\r\n")
-	if got := c.answer(); got != "-ERR Protocol error: unauthenticated multibulk length" || c.answer() != "EOF" {
+	if got := c.reply(); got != "-ERR Protocol error: unauthenticated multibulk length" || c.reply() != "EOF" {
 		t.Error(got)
 	}
 }
@@ -527,10 +527,10 @@ func TestBadInputClosesConnection(t *testing.T) {
 	} {
 		c := dial(t, d)
 		c.Send(in)
-		if got := c.answer(); !strings.Contains(got, want) && !strings.Contains(got, "reset") {
+		if got := c.reply(); !strings.Contains(got, want) && !strings.Contains(got, "reset") {
 			t.Errorf("%q: %s, want %s", in, got, want)
 		}
-		if got := c.answer(); !strings.Contains(got, "EOF") && !strings.Contains(got, "reset") {
+		if got := c.reply(); !strings.Contains(got, "EOF") && !strings.Contains(got, "reset") {
 			t.Errorf("%q: the connection goes on: %s", in, got)
 		}
 	}
@@ -545,7 +545,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 	half, slow, c := dial(t, d), dial(t, d), dial(t, d)
 	half.Send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$5000000\r\nv")
 	c.Send("*3\r\n$3\r\nSET\r\n$5\r\nlarge\r\n$4000000\r\n" + strings.Repeat("v", 4_000_000) + "\r\n")
-	if got := c.answer(); got != "+OK" {
+	if got := c.reply(); got != "+OK" {
 		t.Fatal(got)
 	}
 	slow.Send(strings.Repeat("GET large\r\n", 100)) // 400 MB of replies that are never read
@@ -560,7 +560,7 @@ func TestStalledClientDoesNotBlockOthers(t *testing.T) {
 func TestOtherBuckets(t *testing.T) {
 	c := dial(t, serve(t, Options{Bucket: "cache"}))
 	notLinearizable := "-ERR " + frontend.ErrorText(wire.ErrNotLinearizable)
-	refused := "-ERR " + frontend.ErrorText(wire.NotLinearizableAlone())
+	refused := "-ERR " + frontend.ErrorText(wire.NotLinearizableStandalone())
 	story(t, c, `
 		SET k v EX 100 => +OK
 		GET k => "v"
@@ -626,7 +626,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 			c.Send("CLIENT GET")
 			time.Sleep(tcp.CommandTimeout / 2)
 			c.Send("NAME\r\nCLIENT GET")
-			if got := c.answer(); got != "nil" {
+			if got := c.reply(); got != "nil" {
 				t.Fatal(got)
 			}
 			time.Sleep(tcp.CommandTimeout / 2)
@@ -634,7 +634,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		}
 		c.Send("GE")
 		began := time.Now()
-		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTimeout {
+		if got := c.reply(); got != late || time.Since(began) != tcp.CommandTimeout {
 			t.Errorf("%s after %v", got, time.Since(began))
 		}
 		d.Server.Close()
@@ -646,7 +646,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 			time.Sleep(tcp.CommandTimeout / 10)
 			story(t, c, `PING => -NOAUTH Authentication required.`)
 		}
-		if got := c.answer(); got != late || time.Since(began) != tcp.CommandTimeout {
+		if got := c.reply(); got != late || time.Since(began) != tcp.CommandTimeout {
 			t.Errorf("%s after %v", got, time.Since(began))
 		}
 		d.Server.Close()
@@ -656,7 +656,7 @@ func TestSlowClientsAreDisconnected(t *testing.T) {
 		c.Send("CLIENT GETNAME\r\n")
 		time.Sleep(tcp.ReplyTimeout)
 		synctest.Wait()
-		if got := c.answer(); got != "EOF" {
+		if got := c.reply(); got != "EOF" {
 			t.Error(got)
 		}
 		d.Server.Close()
@@ -686,7 +686,7 @@ func TestCertificates(t *testing.T) {
 	d := serve(t, Options{TLS: node.HTTPS(true)})
 	trusted := x509.NewCertPool()
 	trusted.AppendCertsFromPEM(pem)
-	ask := func(certs ...tls.Certificate) string {
+	exchange := func(certs ...tls.Certificate) string {
 		conn, err := tls.Dial("tcp", d.Addr(), &tls.Config{RootCAs: trusted, ServerName: "kvd",
 			Certificates: certs})
 		if err != nil {
@@ -694,12 +694,12 @@ func TestCertificates(t *testing.T) {
 		}
 		defer conn.Close()
 		_, _ = io.WriteString(conn, "PING\r\n")
-		return (&terminal{storetest.Talk(t, conn)}).answer()
+		return (&terminal{storetest.Talk(t, conn)}).reply()
 	}
-	if got := ask(app); got != "+PONG" {
+	if got := exchange(app); got != "+PONG" {
 		t.Error(got)
 	}
-	if got := ask(); !strings.Contains(got, "certificate required") {
+	if got := exchange(); !strings.Contains(got, "certificate required") {
 		t.Errorf("without a certificate: %s", got)
 	}
 }
@@ -713,17 +713,17 @@ func TestLargeValuesInAPipeline(t *testing.T) {
 	c.Send("*3\r\n$3\r\nSET\r\n$1\r\nk\r\n$8000000\r\n" + strings.Repeat("v", 8_000_000) + "\r\n" +
 		strings.Repeat("EXPIRE k 100\r\nPERSIST k\r\n", times) + "MULTI\r\n" +
 		strings.Repeat("EXPIRE k 100\r\nPERSIST k\r\n", times) + "EXEC\r\n")
-	got := []string{c.answer()}
+	got := []string{c.reply()}
 	for range 2 * times {
-		got = append(got, c.answer())
+		got = append(got, c.reply())
 	}
 	if want := "[+OK" + strings.Repeat(" :1", 2*times) + "]"; fmt.Sprint(got) != want {
 		t.Errorf("%v, want %s", got, want)
 	}
 	for range 1 + 2*times {
-		c.answer()
+		c.reply()
 	}
-	if got := c.answer(); !strings.HasPrefix(got, "-ERR") { // too large for one transaction
+	if got := c.reply(); !strings.HasPrefix(got, "-ERR") { // too large for one transaction
 		t.Error(got)
 	}
 	story(t, c, `TTL k => :-1`)

@@ -184,7 +184,7 @@ func (m *matrix) checkDenied(caller storetest.Caller, line string) {
 	m.users.CheckAudit(caller, line, strings.Contains(line, "FLUSH"))
 	if caller.May("user") {
 		c.Send("MULTI\r\n" + line + "\r\nEXEC\r\n")
-		if got := []string{c.answer(), c.answer(), c.answer()}; !isDenial(got[1]) || got[2] != "-"+string(errAborted) {
+		if got := []string{c.reply(), c.reply(), c.reply()}; !isDenial(got[1]) || got[2] != "-"+string(errAborted) {
 			m.t.Errorf("%s as %s in a transaction: %q", line, caller.Name, got)
 		}
 		m.users.TakeLog()
@@ -225,7 +225,7 @@ func TestDeniedCommandsOfAPipelineAreSkipped(t *testing.T) {
 			"INCR a/2\r\nAUTH " + storetest.Token("reader") + "\r\nINCR a/2\r\nGET a/2\r\nRESET\r\nGET a/2\r\n")
 		for i, want := range []string{noAuth, "+OK", "+OK", noKey, `"x"`, noKey, ":1", "+OK", noKey, `"1"`, "+RESET",
 			noAuth} {
-			if got := c.answer(); got != want {
+			if got := c.reply(); got != want {
 				t.Errorf("reply %d is %s, want %s", i, got, want)
 			}
 		}
@@ -435,7 +435,7 @@ func TestFailedLoginsAreCountedAndDelayed(t *testing.T) {
 			if time.Since(began) > 0 {
 				t.Error("a correct login was delayed")
 			}
-			if got := c.answer(); got != wrongPass || time.Since(began) == 0 {
+			if got := c.reply(); got != wrongPass || time.Since(began) == 0 {
 				t.Errorf("%s: %s after %v", line, got, time.Since(began))
 			}
 		}

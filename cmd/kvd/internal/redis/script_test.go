@@ -161,7 +161,7 @@ func TestSlowAndQuickScriptsLoseNoUpdate(t *testing.T) {
 				c.Send(increment + "1\r\n" + increment + "600000\r\n" + increment + "1\r\n" +
 					"MULTI\r\nINCR n\r\n" + increment + "600000\r\nEXEC\r\n")
 				for _, increments := range []int32{1, 1, 1, 0, 0, 0, 2} {
-					if reply := c.answer(); strings.HasPrefix(reply, "-TRYAGAIN ") {
+					if reply := c.reply(); strings.HasPrefix(reply, "-TRYAGAIN ") {
 						refused.Add(increments)
 					} else if strings.Contains(reply, "-") {
 						t.Error(reply)
@@ -217,15 +217,15 @@ func TestScriptsWithoutDeclaredKeysKeepTheirOrder(t *testing.T) {
 		}
 		c.Send(commands)
 		for _, want := range replies {
-			if got := c.answer(); got != want {
+			if got := c.reply(); got != want {
 				t.Fatalf("in a pipeline: got %s, want %s", got, want)
 			}
 		}
 		c.Send("MULTI\r\n" + commands + "GET other\r\nEXEC\r\n") // in a cluster it is not atomic
 		for range len(replies) + 2 {
-			c.answer()
+			c.reply()
 		}
-		if got, want := c.answer(), "*["+strings.Join(replies, " ")+" nil]"; got != want {
+		if got, want := c.reply(), "*["+strings.Join(replies, " ")+" nil]"; got != want {
 			t.Errorf("in a transaction: got %s, want %s", got, want)
 		}
 	})
@@ -236,7 +236,7 @@ func TestEndlessScriptDelaysNoOtherKeyAndCanBeKilled(t *testing.T) {
 		endless, other := dial(t, d), dial(t, d)
 		endless.Send(`EVAL "redis.call('set', KEYS[1], 1) while true do end" 1 a` + "\r\n")
 		reply := make(chan string, 1)
-		go func() { reply <- endless.answer() }()
+		go func() { reply <- endless.reply() }()
 		for isKilled := false; !isKilled && len(reply) == 0; isKilled = other.do("SCRIPT KILL") == "+OK" {
 			story(t, other, "SET b 1 => +OK")
 		}

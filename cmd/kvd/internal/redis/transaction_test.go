@@ -234,7 +234,7 @@ func TestPipelineStopsAfterASlowFailure(t *testing.T) {
 		})
 		c.Send("INCR n\r\nINCR n\r\nMULTI\r\nINCR n\r\nEXEC\r\n")
 		for _, want := range []string{"-CLUSTERDOWN", "-TRYAGAIN", "+OK", "+QUEUED", "-TRYAGAIN"} {
-			wantPrefix(t, "reply", c.answer(), want)
+			wantPrefix(t, "reply", c.reply(), want)
 		}
 		story(t, c, `INCR n => :1`)
 	})

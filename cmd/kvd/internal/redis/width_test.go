@@ -35,7 +35,7 @@ func TestShortRepliesToLargeValuesDoNotWidenAPipeline(t *testing.T) {
 	}
 	c.Send(pipeline.String())
 	for range commands {
-		wantPrefix(t, "reply", c.answer(), ":")
+		wantPrefix(t, "reply", c.reply(), ":")
 	}
 	if n := store.widest.Load(); n == 0 || n > frontend.MaxConcurrent {
 		t.Errorf("%d values were read at once", n)

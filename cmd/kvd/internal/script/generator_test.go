@@ -252,9 +252,9 @@ var simpleStatements = alternatives(`log($V) | log($V) | log(@N, @A) | @N = $N |
 var conditions = alternatives(`$A | $A | $A | $A | $N < $N | true | false | nil | not $A | false and $A or $A`)
 
 // statements leaves its variables in scope.
-func (g *generator) statements(depth, most int) string {
+func (g *generator) statements(depth, maximum int) string {
 	var list []string
-	for n := g.IntN(most + 1); len(list) < n+most/4 && g.budget > 0; {
+	for n := g.IntN(maximum + 1); len(list) < n+maximum/4 && g.budget > 0; {
 		list = append(list, g.statement(depth))
 	}
 	return strings.Join(list, ";\n")

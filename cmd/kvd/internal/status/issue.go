@@ -144,9 +144,9 @@ func IdentityIssues(r *wire.Ring) (all []Issue) {
 		if m.Refuses {
 			refusing = append(refusing, string(m.ID))
 		}
-		if len(m.Twins) > 0 {
+		if len(m.Duplicates) > 0 {
 			all = append(all, Issue{Warning, string(m.ID), "two running nodes use the ID " +
-				string(m.ID), "stop one of them (" + strings.Join(m.Twins, ", ") + ")"})
+				string(m.ID), "stop one of them (" + strings.Join(m.Duplicates, ", ") + ")"})
 		}
 	}
 

@@ -47,7 +47,7 @@ type Refusals struct {
 // process, because they include counters from s.Local.
 func (s *Node) Refusals() Refusals {
 	n := Refusals{Connections: s.Transport.Refused,
-		Disk:     s.Engine.Disk.Refused + s.Local.Counts.LackedRoom,
+		Disk:     s.Engine.Disk.Refused + s.Local.Counts.LackedSpace,
 		Overload: s.Transport.Overloaded + s.Local.Counts.Overloaded}
 	if r := s.Resources; r != nil {
 		n.Memory = r.RequestMemory.Refused + r.RequestMemory.Evicted

@@ -224,7 +224,7 @@ func (c *chaosCluster) differs(ctx context.Context, k *client.ClusterClient, key
 	digest := x.Replicas[0].Digest
 	for _, r := range x.Replicas {
 		switch {
-		case r.Answer == "none" || r.Answer == "failed":
+		case r.Response == "none" || r.Response == "failed":
 			return fmt.Sprintf("%s: %s does not respond", key, r.Node)
 		case r.Owner && r.Digest != digest:
 			return fmt.Sprintf("%s: %s and %s differ", key, x.Replicas[0].Node, r.Node)

@@ -83,14 +83,14 @@ func (k *chaosCounter) check(t *testing.T, reader *client.ClusterClient) {
 	checkCounter(t, reader, k.name, max(confirmed, k.last), confirmed+k.inDoubt)
 }
 
-func checkCounter(t *testing.T, reader *client.ClusterClient, name string, least, most int64) {
+func checkCounter(t *testing.T, reader *client.ClusterClient, name string, minimum, maximum int64) {
 	t.Helper()
 	v, err := reader.Get(context.Background(), []byte(name), client.ReadOptions{})
 	if err != nil || len(v.All) != 1 {
 		t.Errorf("%s: %q, %v", name, v.All, err)
-	} else if sum, err := strconv.ParseInt(string(v.All[0]), 10, 64); err != nil || sum < least || sum > most {
+	} else if sum, err := strconv.ParseInt(string(v.All[0]), 10, 64); err != nil || sum < minimum || sum > maximum {
 		t.Errorf("%s is %s; its acknowledged increments and those in doubt allow %d to %d", name, v.All[0],
-			least, most)
+			minimum, maximum)
 	}
 }
 

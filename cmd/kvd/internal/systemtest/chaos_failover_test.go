@@ -135,7 +135,7 @@ func (k *timedCounter) increment(running context.Context, node int, conn *netqui
 	for end := time.Now().Add(*budget + time.Minute); time.Now().Before(end); {
 		response, err := conn.Call(context.Background(), op.AppendTo(nil), nil)
 		if err == nil {
-			_, err = wire.DecodeAnswer(response)
+			_, err = wire.DecodeResponse(response)
 		}
 		switch {
 		case err == nil:

@@ -262,7 +262,7 @@ func (g *elasticCluster) describeMembership() string {
 		m, err := k.Members(ctx, nil, false)
 		cancel()
 		_ = k.Close()
-		fmt.Fprintf(&b, "\n%s at %s: %v, turn %d, %+v, waits: %s", x.ID, x.Addr, err, m.Turn, m.Progress,
+		fmt.Fprintf(&b, "\n%s at %s: %v, turn %d, %+v, waits: %s", x.ID, x.Addr, err, m.Version, m.Progress,
 			m.Waits)
 		for _, y := range m.Members {
 			fmt.Fprintf(&b, "\n\t%s at %s: %s, %s, %d partitions, votes: %v", y.ID, y.Addr, y.State,

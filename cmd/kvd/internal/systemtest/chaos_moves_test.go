@@ -24,7 +24,7 @@ func TestClusterReplacesDead(t *testing.T) {
 	keys, stopClients := g.startClients(g.stats)
 	g.await("the members can be changed", func() bool {
 		m, err := g.members()
-		return err == nil && m.Turn > 1 // before that, a change requires all listed nodes
+		return err == nil && m.Version > 1 // before that, a change requires all listed nodes
 	})
 	dead := g.nodes[1]
 	g.stats.noteFault("a permanent failure", dead.ID)
@@ -90,10 +90,10 @@ func TestMoveResumes(t *testing.T) {
 	pulled, before := int64(0), int64(0) // bytes pulled by the current and by earlier processes of the receiver
 	g.degradeNetwork(0, 0, 5*time.Millisecond)
 	for n, i := range []int{3, 2, 0} {
-		least := int64(n+1) * values * valueBytes / 4
+		minimum := int64(n+1) * values * valueBytes / 4
 		g.await("enough bytes have arrived", func() bool {
 			pulled = g.pulledBytes(3)
-			return before+pulled >= least
+			return before+pulled >= minimum
 		})
 		t.Logf("killing %s after %d bytes have arrived", g.nodes[i].ID, before+pulled)
 		g.kill(i)

@@ -181,10 +181,10 @@ func (w *killedWatcher) clientFlags() []string {
 func (w *killedWatcher) run(ctx context.Context) {
 	for ctx.Err() == nil {
 		longest := []time.Duration{200 * time.Millisecond, 3 * time.Second, max(*budget/20, 3*time.Second)}[w.r.IntN(3)]
-		life, cancel := context.WithTimeout(ctx, time.Duration(w.r.Int64N(int64(longest))))
-		err := w.watch(life, "--timeout", "10s")
+		lifetime, cancel := context.WithTimeout(ctx, time.Duration(w.r.Int64N(int64(longest))))
+		err := w.watch(lifetime, "--timeout", "10s")
 		switch {
-		case life.Err() != nil:
+		case lifetime.Err() != nil:
 			w.kills++
 		case strings.Contains(fmt.Sprint(err), "exit status 1:"): // the first request has met a fault
 			w.g.t.Logf("the watcher of %s: %v", w.bucket, err)

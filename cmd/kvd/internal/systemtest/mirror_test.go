@@ -180,17 +180,17 @@ func (m *mirrorStory) await() {
 func (m *mirrorStory) wantRecordedWrites() {
 	m.t.Helper()
 	for _, bucket := range mirroredBuckets {
-		completeAt, least := m.mustControl("status", bucket).CompleteAt, map[string]int64{}
+		completeAt, minimum := m.mustControl("status", bucket).CompleteAt, map[string]int64{}
 		m.mu.Lock()
 		for key, all := range m.acknowledged {
 			for _, a := range all {
 				if strings.HasPrefix(key, bucket+"/") && a.at.Before(completeAt) {
-					least[key] = a.value
+					minimum[key] = a.value
 				}
 			}
 		}
 		m.mu.Unlock()
-		for key, want := range least {
+		for key, want := range minimum {
 			var v client.Values
 			m.target.retry(func() (err error) {
 				v, err = m.to.Get(m.t.Context(), []byte(key), client.ReadOptions{Strict: true})
@@ -203,7 +203,7 @@ func (m *mirrorStory) wantRecordedWrites() {
 				m.t.Fatalf("the target is complete at %v, but %s is %s instead of %d", completeAt, key, v.All, want)
 			}
 		}
-		count(m.t, "mirrored writes checked against the recorded time", int64(len(least)))
+		count(m.t, "mirrored writes checked against the recorded time", int64(len(minimum)))
 	}
 }
 

@@ -227,7 +227,7 @@ func (l *nodeRunner) fill(disk *smallDisk, round int) {
 		w = l.startFullDiskLoad()
 	}
 	acked := w.acked.Load()
-	smaller := l.makeRoom(disk, ballast)
+	smaller := l.freeSpace(disk, ballast)
 	if pick := l.r.IntN(4); running && pick < 2 {
 		if pick == 0 {
 			l.pause(time.Second) // kill while the node tries to resume writes
@@ -347,9 +347,9 @@ func (l *nodeRunner) reopenFull(disk *smallDisk) bool {
 	return true
 }
 
-// makeRoom frees space or enlarges the disk. If the extra space is only lent so that deletes can
+// freeSpace frees space or enlarges the disk. If the extra space is only lent so that deletes can
 // run, it returns the size to shrink the disk back to.
-func (l *nodeRunner) makeRoom(disk *smallDisk, ballast string) (smaller int64) {
+func (l *nodeRunner) freeSpace(disk *smallDisk, ballast string) (smaller int64) {
 	_, err := os.Stat(ballast)
 	switch pick := l.r.IntN(3); {
 	case pick == 0 && err == nil:

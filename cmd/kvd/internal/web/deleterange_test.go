@@ -78,7 +78,7 @@ func (s slowDeleter) DeleteRangeFunc(ctx context.Context, lower, upper []byte, o
 	})
 }
 
-func TestLongRangeDeleteAsksForARepetition(t *testing.T) {
+func TestLongRangeDeleteMustBeRepeated(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		d, _ := testServer(Options{})
 		d.o.Store, d.listener = slowDeleter{frontend.Standalone(storetest.Node(t))}, fixedAddr{}

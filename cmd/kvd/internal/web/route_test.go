@@ -186,8 +186,8 @@ func TestPlusSignHintDoesNotRevealForeignKeys(t *testing.T) {
 		Grants: []access.Grant{{Prefix: []byte("x y"), Rights: access.Read}}})
 	d, m := testServer(Options{Auth: users.Auth()})
 	connect(d, bearer("reader")).expect(t, sample{method: "GET", target: "/v1/kv?prefix=x+y"}, http.StatusOK)
-	if m.asked != 1 {
-		t.Errorf("%d scans", m.asked)
+	if m.requested != 1 {
+		t.Errorf("%d scans", m.requested)
 	}
 }
 

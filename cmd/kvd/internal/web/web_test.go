@@ -29,15 +29,15 @@ import (
 // memory is an in-memory store that counts the requests that reach it.
 type memory struct {
 	frontend.Store
-	pairs map[string][]byte
-	asked int
-	scan  func(fn func(key []byte, v client.Values) error) error
+	pairs     map[string][]byte
+	requested int
+	scan      func(fn func(key []byte, v client.Values) error) error
 }
 
 func (*memory) Now() time.Time { return time.Now() }
 
 func (m *memory) Get(_ context.Context, key []byte, _ client.ReadOptions) (v client.Values, _ error) {
-	m.asked++
+	m.requested++
 	if value, ok := m.pairs[string(key)]; ok {
 		v.All = [][]byte{value}
 	}
@@ -46,13 +46,13 @@ func (m *memory) Get(_ context.Context, key []byte, _ client.ReadOptions) (v cli
 
 func (m *memory) Put(_ context.Context, key, value []byte,
 	_ client.WriteOptions) (client.Written, error) {
-	m.asked++
+	m.requested++
 	m.pairs[string(key)] = value
 	return client.Written{Context: append([]byte{1}, key...)}, nil
 }
 
 func (m *memory) Delete(_ context.Context, key []byte, _ client.WriteOptions) (client.Written, error) {
-	m.asked++
+	m.requested++
 	delete(m.pairs, string(key))
 	return client.Written{}, nil
 }
@@ -79,7 +79,7 @@ func (m *memory) DeleteRangeFunc(_ context.Context, _, _ []byte, _ client.WriteO
 
 func (m *memory) PutAll(_ context.Context, pairs []client.Pair, _ client.WriteOptions,
 	_ func(int)) error {
-	m.asked++
+	m.requested++
 	for _, p := range pairs {
 		m.pairs[string(p.Key)] = p.Value
 	}
@@ -88,7 +88,7 @@ func (m *memory) PutAll(_ context.Context, pairs []client.Pair, _ client.WriteOp
 
 func (m *memory) ScanPage(_ context.Context, _, _, _ []byte, _ int, _ client.ReadOptions,
 	fn func(key []byte, v client.Values) error) ([]byte, error) {
-	m.asked++
+	m.requested++
 	if m.scan != nil {
 		return nil, m.scan(fn)
 	}
@@ -96,22 +96,22 @@ func (m *memory) ScanPage(_ context.Context, _, _, _ []byte, _ int, _ client.Rea
 }
 
 func (m *memory) Add(_ context.Context, _ []byte, by int64, _ client.WriteOptions) (int64, error) {
-	m.asked++
+	m.requested++
 	return by, nil
 }
 
 func (m *memory) Transact(context.Context, client.Txn) (client.TxnResult, error) {
-	m.asked++
+	m.requested++
 	return client.TxnResult{}, nil
 }
 
 func (m *memory) NextChanges(context.Context, []byte, []byte, time.Duration) (client.Changes, error) {
-	m.asked++
+	m.requested++
 	return client.Changes{}, nil
 }
 
 func (m *memory) Watch(_ context.Context, _, _ []byte, fn func(client.Changes) error) error {
-	m.asked++
+	m.requested++
 	return errors.Join(fn(client.Changes{}), client.ErrClosed)
 }
 
@@ -184,10 +184,10 @@ func FuzzRequests(f *testing.F) {
 		isElsewhere := name != "localhost" && strings.Count(host, ":") <= 1 && hasLetter.MatchString(name)
 		IsForeign := origin != "" && !strings.HasSuffix(strings.ToLower(origin), "://"+strings.ToLower(host))
 		isCrossSite := site != "" && site != "same-origin" && site != "none"
-		if m.asked > 0 && (isElsewhere || IsForeign || isCrossSite) {
+		if m.requested > 0 && (isElsewhere || IsForeign || isCrossSite) {
 			t.Errorf("%s %s from %q, %q, to %q got through", method, target, origin, site, host)
 		}
-		if m.asked > 0 && method == "POST" && !strings.Contains(strings.ToLower(kind), "json") {
+		if m.requested > 0 && method == "POST" && !strings.Contains(strings.ToLower(kind), "json") {
 			t.Errorf("a body of type %q was taken for JSON", kind)
 		}
 		var failed failure
@@ -334,11 +334,11 @@ func TestCertificates(t *testing.T) {
 	if err := errors.Join(err, netquic.IssueClient(other, "app")); err != nil {
 		t.Fatal(err)
 	}
-	stranger, err := tls.LoadX509KeyPair(filepath.Join(other, "app.pem"), filepath.Join(other, "app.key"))
+	untrusted, err := tls.LoadX509KeyPair(filepath.Join(other, "app.pem"), filepath.Join(other, "app.key"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := get(stranger); err == nil {
+	if _, err := get(untrusted); err == nil {
 		t.Error("let in with a certificate of another cluster")
 	}
 }

@@ -270,12 +270,12 @@ func TestReplicaThatHasDiscardedAWriteIsNoWitness(t *testing.T) {
 	s.RunFor(5 * time.Millisecond)
 	w := &replica.Work{Kind: replica.WorkMerge, Part: ring.PartitionOf([]byte("k")), Key: []byte("k"),
 		Object: storedObject(n, "k")}
-	w.Stamp = owners[0].Core.Env.Place.Stamp(w.Part)
+	w.Epoch = owners[0].Core.Env.Place.EpochOf(w.Part)
 	if owners[0].Replica.Do(w); w.Result.Err != nil {
 		t.Fatal(w.Result.Err)
 	}
 	s.RunFor(time.Second)
-	if _, err := wire.DecodeAnswer(response); err != nil {
+	if _, err := wire.DecodeResponse(response); err != nil {
 		t.Fatal(err)
 	}
 	s.WantValue(t, n, "k", "new")
@@ -288,7 +288,7 @@ func TestConcurrentWritesDoNotEraseEachOther(t *testing.T) {
 		for _, n := range s.Nodes {
 			op := &wire.Op{Kind: wire.KindWrite, Key: []byte(key), Value: []byte(n.ID)}
 			s.Send(n, op, sim.Timeout, func(response []byte) {
-				if _, err := wire.DecodeAnswer(response); err == nil {
+				if _, err := wire.DecodeResponse(response); err == nil {
 					acknowledged++
 				}
 			})
@@ -340,7 +340,7 @@ func TestOvertakenWriteIsUnavailableOnlyIfItsDiskHasHung(t *testing.T) {
 		s := sim.QuietCluster(t, 3, env.Switches{})
 		var result error
 		op := &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Value: []byte("overtaken")}
-		s.Send(s.Nodes[0], op, time.Minute, func(b []byte) { _, result = wire.DecodeAnswer(b) })
+		s.Send(s.Nodes[0], op, time.Minute, func(b []byte) { _, result = wire.DecodeResponse(b) })
 		s.Nodes[0].Slow = delay
 		s.RunFor(10 * time.Millisecond)
 		s.Nodes[0].Slow = 0

@@ -16,15 +16,15 @@ import (
 // fail definitely, so that it is retried.
 func TestWriteAtAFormerOwnerIsNotInDoubt(t *testing.T) {
 	e := sim.NewPartitionMove(t, 0, 0)
-	asks := e.OtherOwners[0]
+	queried := e.OtherOwners[0]
 	e.NewOwner.Do(func(c *sim.Core) {
-		quorum.ResumeWrite(c.Quorum(), env.Origin{Node: asks.ID, Token: 1}, wire.Op{Key: []byte(e.Key(1))}, 2,
+		quorum.ResumeWrite(c.Quorum(), env.Origin{Node: queried.ID, Token: 1}, wire.Op{Key: []byte(e.Key(1))}, 2,
 			replica.ErrStale)
 		m, err := env.DecodeMessage(c.Env.Effects[len(c.Env.Effects)-1].Message)
 		if err != nil || m.Kind != env.MsgForwarded {
 			t.Fatalf("the response is %v, %v", m.Kind, err)
 		}
-		if _, err := wire.DecodeAnswer(m.Body); errors.Is(err, wire.ErrInDoubt) {
+		if _, err := wire.DecodeResponse(m.Body); errors.Is(err, wire.ErrInDoubt) {
 			t.Error(err)
 		}
 	})

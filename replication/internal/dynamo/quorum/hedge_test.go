@@ -29,7 +29,7 @@ func TestFallbackReplacesOnlySilentReplica(t *testing.T) {
 		}
 		put()
 	}
-	if n := owners[0].Core.Counts.StoodIn; n > 0 {
+	if n := owners[0].Core.Counts.ToFallback; n > 0 {
 		t.Errorf("%d hedges for %d writes", n, writes)
 	}
 
@@ -39,7 +39,7 @@ func TestFallbackReplacesOnlySilentReplica(t *testing.T) {
 	acknowledged := 0
 	for range 3 {
 		s.Send(owners[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k")}, shortTimeout, func(response []byte) {
-			if _, err := wire.DecodeAnswer(response); err == nil {
+			if _, err := wire.DecodeResponse(response); err == nil {
 				acknowledged++
 			}
 		})

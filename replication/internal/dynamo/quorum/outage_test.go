@@ -69,7 +69,7 @@ func writeAfterOutage(t *testing.T, seed uint64) error {
 			op.Key = key(i)
 			s.Send(at[rng.IntN(len(at))], &op, sim.Timeout, func(response []byte) {
 				pending--
-				if _, err := wire.DecodeAnswer(response); err == nil {
+				if _, err := wire.DecodeResponse(response); err == nil {
 					acknowledged = append(acknowledged, string(key(i)))
 				}
 			})

@@ -21,19 +21,19 @@ func TestReadRepairUpdatesStaleReplica(t *testing.T) {
 	sim.CheckNecessary(t, env.Switches{ReadRepair: true}, func(off env.Switches) error {
 		off.Hints, off.Trees = true, true
 		s := sim.QuietCluster(t, 3, off)
-		away := s.Nodes[2]
-		away.Crash()
+		unreachable := s.Nodes[2]
+		unreachable.Crash()
 		s.RunFor(20 * time.Second)
 		if _, err := s.Put(s.Nodes[0], "k", "v", ring.Quorum, false); err != nil {
 			return err
 		}
-		away.Start()
+		unreachable.Start()
 		s.RunFor(5 * time.Second)
 		if _, err := s.Get(s.Nodes[0], "k", ring.All); err != nil {
 			return err
 		}
 		s.RunFor(time.Second)
-		if !away.Has("k") {
+		if !unreachable.Has("k") {
 			return errors.New("a read of all replicas left one behind")
 		}
 		return nil
@@ -50,16 +50,16 @@ func TestIdenticalReadsAreCoalesced(t *testing.T) {
 	responses := 0
 	for range 50 {
 		s.Send(s.Nodes[0], &wire.Op{Kind: wire.KindRead, Key: []byte("k")}, sim.Timeout, func(a []byte) {
-			if _, err := wire.DecodeAnswer(a); err == nil {
+			if _, err := wire.DecodeResponse(a); err == nil {
 				responses++
 			}
 		})
 	}
 	before := s.Nodes[1].Core.Counts.Received[env.MsgRead] + s.Nodes[2].Core.Counts.Received[env.MsgRead]
 	s.RunFor(time.Second)
-	asked := s.Nodes[1].Core.Counts.Received[env.MsgRead] + s.Nodes[2].Core.Counts.Received[env.MsgRead] - before
-	if responses != 50 || asked != 2 {
-		t.Errorf("%d of 50 reads succeeded, with %d requests to other nodes", responses, asked)
+	queried := s.Nodes[1].Core.Counts.Received[env.MsgRead] + s.Nodes[2].Core.Counts.Received[env.MsgRead] - before
+	if responses != 50 || queried != 2 {
+		t.Errorf("%d of 50 reads succeeded, with %d requests to other nodes", responses, queried)
 	}
 }
 
@@ -158,7 +158,7 @@ func TestReadsDoNotWaitForFailedReplica(t *testing.T) {
 				var err error
 				s.Send(a, op, 10*time.Second, func(b []byte) {
 					took = s.Net.Now() - began
-					body, err = wire.DecodeAnswer(b)
+					body, err = wire.DecodeResponse(b)
 				})
 				s.Until(t, when, func() bool {
 					for _, op := range a.Operations() {
@@ -185,7 +185,7 @@ func TestSimultaneousReadsGoToOneReplica(t *testing.T) {
 	env.SetMean(c.Env.Links["n2"], time.Millisecond)
 	env.SetMean(c.Env.Links["n3"], 1100*time.Microsecond)
 	now := c.Env.Now
-	asked := func(reads int) map[ring.NodeID]int {
+	queried := func(reads int) map[ring.NodeID]int {
 		now.Since++
 		events, all := make([]env.Event, reads), map[ring.NodeID]int{}
 		for i := range events {
@@ -200,11 +200,11 @@ func TestSimultaneousReadsGoToOneReplica(t *testing.T) {
 		}
 		return all
 	}
-	first, second := asked(10), asked(10)
+	first, second := queried(10), queried(10)
 	if len(first) != 1 || len(second) != 1 || maps.Equal(first, second) {
 		t.Errorf("ten reads ask %v, the next ten %v", first, second)
 	}
-	if many := asked(10 * env.MaxBurst); len(many) != 2 {
+	if many := queried(10 * env.MaxBurst); len(many) != 2 {
 		t.Errorf("many reads ask %v", many)
 	}
 }

@@ -53,7 +53,7 @@ func (w *manualWrite) complete(n *sim.Node) (refusals int, err error) {
 		w.s.Send(n, &w.op, sim.Timeout, func(r []byte) { response = r })
 		w.s.Until(w.t, "a response", func() bool { return response != nil })
 		if response, isFinal := w.state.Handle(response, clock, w.s.Net.Now()); isFinal {
-			_, err = wire.DecodeAnswer(response)
+			_, err = wire.DecodeResponse(response)
 			return refusals, err
 		}
 		w.s.RunFor(w.state.Pause(w.s.Net.Now()))
@@ -279,7 +279,7 @@ func TestContendedKeyIsWritableAfterAClockWasAhead(t *testing.T) {
 	write = func(n *sim.Node, left int) {
 		op := &wire.Op{Kind: wire.KindWrite, Key: []byte("{k}hot"), Value: fmt.Append(nil, done, left)}
 		s.Send(n, op, sim.Timeout, func(response []byte) {
-			if _, err := wire.DecodeAnswer(response); err != nil {
+			if _, err := wire.DecodeResponse(response); err != nil {
 				t.Error(err)
 			}
 			if done++; left > 1 {
@@ -426,7 +426,7 @@ func TestMarkerLimitFailsNoWriteThatIsNotRepeated(t *testing.T) {
 		full.Clock = full.Clock.WithMarker(version.Sibling{Value: fmt.Append(nil, i), Stamp: later - 1})
 	}
 	w := &replica.Work{Kind: replica.WorkMerge, Part: ring.PartitionOf([]byte("k")), Key: []byte("k"), Object: full}
-	w.Stamp = witness.Core.Env.Place.Stamp(w.Part)
+	w.Epoch = witness.Core.Env.Place.EpochOf(w.Part)
 	if witness.Replica.Do(w); w.Result.Err != nil {
 		t.Fatal(w.Result.Err)
 	}

@@ -23,7 +23,7 @@ import (
 // and a delete, a scan through any node returns the write and not the deleted key.
 func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true, Trees: true, ReadRepair: true})
-	here, away := s.Nodes[0], s.Nodes[2]
+	here, unreachable := s.Nodes[0], s.Nodes[2]
 	put := func(i int, value string, w ring.Level) {
 		t.Helper()
 		if _, err := s.Put(here, fmt.Sprint("{t}", i), value, w, false); err != nil {
@@ -53,7 +53,7 @@ func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	check(here, ring.All, 0, 0, 2)
 	check(here, ring.All, 7, 0, 6) // three pages of each
 
-	away.Crash()
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	put(3, "new", ring.Quorum)
 	_, err := s.Call(here, &wire.Op{Kind: wire.KindWrite, Key: []byte("{t}5"), Tombstone: true, Level: ring.Quorum,
@@ -63,10 +63,10 @@ func TestScanFetchesPagesThatDiffer(t *testing.T) {
 	}
 	want["{t}3"] = []string{"new"}
 	delete(want, "{t}5")
-	away.Start()
+	unreachable.Start()
 	s.RunFor(5 * time.Second)
-	check(away, ring.Quorum, 0, 1, 1)
-	check(away, ring.All, 0, 1, 2)
+	check(unreachable, ring.Quorum, 0, 1, 1)
+	check(unreachable, ring.All, 0, 1, 2)
 	check(here, ring.All, 0, 1, 2)
 }
 
@@ -103,21 +103,21 @@ func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 		s := sim.QuietCluster(t, 5, env.Switches{Hints: true, Trees: true, ReadRepair: true})
 		owners, others := s.Owners("{t}")
 		crash(s, owners[2])
-		asking := others[1]
+		coordinator := others[1]
 		for i := range 20 {
 			level := ring.Quorum
 			if !c.strict {
 				level = ring.All
 			}
-			if _, err := s.Put(asking, fmt.Sprint("{t}", i), "v", level, c.strict); err != nil {
+			if _, err := s.Put(coordinator, fmt.Sprint("{t}", i), "v", level, c.strict); err != nil {
 				t.Fatal(err)
 			}
 		}
 		owners[2].Start()
 		s.RunFor(5 * time.Second)
 		c.harm(s, owners)
-		began, p, d := s.Net.Now(), asking.Received(env.MsgPage), asking.Received(env.MsgPageDigest)
-		got, err := s.Scan(asking, "{t}", ring.Quorum, 0, c.strict)
+		began, p, d := s.Net.Now(), coordinator.Received(env.MsgPage), coordinator.Received(env.MsgPageDigest)
+		got, err := s.Scan(coordinator, "{t}", ring.Quorum, 0, c.strict)
 		_, unavailable := errors.AsType[*wire.UnavailableError](err)
 		if unavailable != c.fails || !c.fails && len(got) != 20 {
 			t.Errorf("%s: %d pairs, %v", c.name, len(got), err)
@@ -125,7 +125,7 @@ func TestScanWhenNodesAreSlowOrDown(t *testing.T) {
 		if took := s.Net.Now() - began; took > c.limit {
 			t.Errorf("%s: the scan takes %v", c.name, took)
 		}
-		p, d = asking.Received(env.MsgPage)-p, asking.Received(env.MsgPageDigest)-d
+		p, d = coordinator.Received(env.MsgPage)-p, coordinator.Received(env.MsgPageDigest)-d
 		if p != c.pages || d != c.digests {
 			t.Errorf("%s: %d pages and %d digests came, want %d and %d", c.name, p, d, c.pages,
 				c.digests)
@@ -210,12 +210,12 @@ func scansDuringFaults(t testing.TB, seed uint64) error {
 
 // toggleFault crashes or pauses n, or restores the node that is already unavailable.
 func toggleFault(s *sim.Cluster, n *sim.Node, rng *rand.Rand) {
-	away := slices.IndexFunc(s.Nodes, func(n *sim.Node) bool { return !n.Up || n.Paused })
+	unreachable := slices.IndexFunc(s.Nodes, func(n *sim.Node) bool { return !n.Up || n.Paused })
 	switch {
-	case away >= 0 && s.Nodes[away].Paused:
-		s.Nodes[away].Resume()
-	case away >= 0:
-		s.Nodes[away].Start()
+	case unreachable >= 0 && s.Nodes[unreachable].Paused:
+		s.Nodes[unreachable].Resume()
+	case unreachable >= 0:
+		s.Nodes[unreachable].Start()
 	case rng.IntN(2) == 0:
 		n.Paused = true
 	default:

@@ -22,8 +22,8 @@ func TestScanDoesNotSkipACorruptObject(t *testing.T) {
 		}
 	}
 	stored := replica.AppendDataKey(nil, ring.PartitionOf([]byte(key)), []byte(key))
-	for i, damaged := range s.Nodes {
-		damaged.Disk.Live.Apply(simdisk.Pair{Key: stored, Value: []byte("not an object")})
+	for i, corrupted := range s.Nodes {
+		corrupted.Disk.Live.Apply(simdisk.Pair{Key: stored, Value: []byte("not an object")})
 		intact := len(s.Nodes) - 1 - i
 		for _, n := range s.Nodes {
 			for j, level := range []ring.Level{ring.One, ring.Quorum, ring.All} {

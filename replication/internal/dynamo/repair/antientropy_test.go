@@ -26,18 +26,18 @@ func TestAntiEntropyRepairsMissedWrites(t *testing.T) {
 // Anti-entropy also repairs a missed tombstone.
 func TestAntiEntropyRepairsTombstones(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away := s.Nodes[2]
+	unreachable := s.Nodes[2]
 	if _, err := s.Put(s.Nodes[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
 	}
-	away.Crash()
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	if _, err := s.Call(s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: []byte("k"), Tombstone: true}); err != nil {
 		t.Fatal(err)
 	}
-	away.Start()
+	unreachable.Start()
 	s.RunFor(20 * time.Second)
-	if o := away.Disk.Live.Object(ring.PartitionOf([]byte("k")), []byte("k")); !o.Deleted() {
+	if o := unreachable.Disk.Live.Object(ring.PartitionOf([]byte("k")), []byte("k")); !o.Deleted() {
 		t.Errorf("the node still has %s", sim.DescribeObject(o))
 	}
 }
@@ -48,8 +48,8 @@ func TestAntiEntropyContinuesAfterEqualPage(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	pad := strings.Repeat("x", 1000)
 	const keys = 2000
@@ -59,11 +59,11 @@ func TestAntiEntropyContinuesAfterEqualPage(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	away.Start()
+	unreachable.Start()
 	s.RunFor(2 * time.Minute)
 	n := 0
 	for i := range keys {
-		if away.Has(fmt.Sprintf("{t}%s%05d", pad, i)) {
+		if unreachable.Has(fmt.Sprintf("{t}%s%05d", pad, i)) {
 			n++
 		}
 	}
@@ -76,22 +76,22 @@ func TestAntiEntropyContinuesAfterEqualPage(t *testing.T) {
 func TestAntiEntropyRepairsBusyPartition(t *testing.T) {
 	testform.Slow(t)
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	for i := range 50 {
 		if _, err := s.Put(s.Nodes[i%2], fmt.Sprint("{t}", i), "v", ring.Quorum, false); err != nil {
 			t.Fatal(err)
 		}
 	}
-	away.Start()
+	unreachable.Start()
 	for end := s.Net.Now() + 5*time.Minute; s.Net.Now() < end; {
 		s.Put(s.Nodes[0], "{t}hot", "v", ring.Quorum, false)
 		s.RunFor(300 * time.Millisecond)
 	}
 	n := 0
 	for i := range 50 {
-		if away.Has(fmt.Sprint("{t}", i)) {
+		if unreachable.Has(fmt.Sprint("{t}", i)) {
 			n++
 		}
 	}

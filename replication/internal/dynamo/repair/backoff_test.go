@@ -18,9 +18,9 @@ import (
 func TestRepairBacksOffFromFullNode(t *testing.T) {
 	testform.Slow(t)
 	for _, c := range []struct {
-		name string
-		off  env.Switches
-		most float64 // bytes sent once there is space, relative to the missed bytes
+		name    string
+		off     env.Switches
+		maximum float64 // bytes sent once there is space, relative to the missed bytes
 	}{
 		{"all", env.Switches{Collect: true}, 1.5},
 		{"hints", env.Switches{Trees: true, Collect: true}, 1.2},
@@ -49,7 +49,7 @@ func TestRepairBacksOffFromFullNode(t *testing.T) {
 			}
 			took := s.Net.Now() - began
 			s.RunFor(30 * time.Second)
-			if again := sent() - before; again > c.most {
+			if again := sent() - before; again > c.maximum {
 				t.Errorf("%.2f times the missed bytes were sent after space was freed", again)
 			} else {
 				t.Logf("sent %.4f times the missed bytes while full, and %.2f times in %v afterwards", wasted,

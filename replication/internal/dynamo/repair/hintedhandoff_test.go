@@ -59,8 +59,8 @@ func TestHotHintDoesNotBlockAntiEntropy(t *testing.T) {
 // lacks keys a minute later.
 func recoverMissedWrites(t testing.TB, off env.Switches) error {
 	s := sim.QuietCluster(t, 3, off)
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	const keys = 50
 	for i := range keys {
@@ -68,11 +68,11 @@ func recoverMissedWrites(t testing.TB, off env.Switches) error {
 			return fmt.Errorf("a write with two of three: %w", err)
 		}
 	}
-	away.Start()
+	unreachable.Start()
 	s.RunFor(60 * time.Second)
 	lacking := 0
 	for i := range keys {
-		if !away.Has(fmt.Sprint("k", i)) {
+		if !unreachable.Has(fmt.Sprint("k", i)) {
 			lacking++
 		}
 	}
@@ -93,17 +93,17 @@ func TestHintedHandoffRepairsMissedWrites(t *testing.T) {
 func TestHandoffToDistantNodeTakesFewRoundTrips(t *testing.T) {
 	const keys, roundTrip = 2000, 80 * time.Millisecond
 	s := sim.ChangingCluster(t, 3, 3)
-	holder, away := s.Nodes[0], s.Nodes[2]
-	away.Crash()
+	holder, unreachable := s.Nodes[0], s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(10 * time.Second)
 	s.PutAll(t, holder, keys, ring.Quorum)
 	s.RunFor(time.Second)
-	pending := func() int { return holder.Replica.Hints().Of(away.ID.Number()) }
+	pending := func() int { return holder.Replica.Hints().Of(unreachable.ID.Number()) }
 	if pending() != keys {
 		t.Fatalf("%d hints", pending())
 	}
 	s.Net.Faults.Delay = roundTrip / 2
-	away.Start()
+	unreachable.Start()
 	s.Until(t, "the handoff begins", func() bool { return pending() < keys })
 	if s.RunFor(25 * roundTrip); pending() > 0 {
 		t.Errorf("%d hints are left", pending())
@@ -113,8 +113,8 @@ func TestHandoffToDistantNodeTakesFewRoundTrips(t *testing.T) {
 // A hint is kept until its target has acknowledged the data, however many messages are lost.
 func TestHintsSurviveLoss(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{Trees: true})
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	const keys = 50
 	for i := range keys {
@@ -123,14 +123,14 @@ func TestHintsSurviveLoss(t *testing.T) {
 		}
 	}
 	s.Net.Faults.Loss = 0.4
-	away.Start()
+	unreachable.Start()
 	s.RunFor(5 * time.Minute)
 	for i := range keys {
-		if !away.Has(fmt.Sprint("k", i)) {
+		if !unreachable.Has(fmt.Sprint("k", i)) {
 			t.Errorf("k%d is missing", i)
 		}
 	}
-	if n := s.Nodes[0].Replica.Hints().Of(away.ID.Number()); n != 0 {
+	if n := s.Nodes[0].Replica.Hints().Of(unreachable.ID.Number()); n != 0 {
 		t.Errorf("%d hints are left", n)
 	}
 }
@@ -204,14 +204,14 @@ func TestFallbackDoesNotSupersedeHandedOffWrite(t *testing.T) {
 // Owners store no new hints for a node that has been down for longer than HintAge.
 func TestNoHintsAreStoredAfterHintWindow(t *testing.T) {
 	s := sim.QuietCluster(t, 3, env.Switches{Trees: true})
-	away := s.Nodes[2]
-	away.Crash()
+	unreachable := s.Nodes[2]
+	unreachable.Crash()
 	for i, want := range []int{1, 1} {
 		if _, err := s.Put(s.Nodes[0], fmt.Sprint("k", i), "v", ring.Quorum, false); err != nil {
 			t.Fatal(err)
 		}
 		s.RunFor(5 * time.Second)
-		if n := s.Nodes[0].Replica.Hints().Of(away.ID.Number()); n != want {
+		if n := s.Nodes[0].Replica.Hints().Of(unreachable.ID.Number()); n != want {
 			t.Errorf("write %d: %d hints, not %d", i, n, want)
 		}
 		s.Nodes[0].Configure(func(c *env.Config) { c.HintAge = time.Second }) // as if three hours had passed

@@ -63,7 +63,7 @@ func (cl *Cleanup) tick() {
 			cl.next = cl.env.Now.Since + leavePause
 			return false
 		}
-		cl.dropping[part] = cl.env.Place.Stamp(part)
+		cl.dropping[part] = cl.env.Place.EpochOf(part)
 		cl.deletePage(part, nil)
 		return true
 	})
@@ -93,7 +93,7 @@ func (cl *Cleanup) list() {
 			cl.isSending = cl.isSending ||
 				(slices.Contains(o.From, cl.env.Self) && !slices.Contains(o.To, cl.env.Self))
 		}
-		switch epoch := cl.env.Place.Stamp(part); {
+		switch epoch := cl.env.Place.EpochOf(part); {
 		case !cl.env.HasLeft(cl.env.Self, part):
 			// There is nothing to delete.
 		case before[part] == epoch: // the deletion has started already
@@ -126,7 +126,7 @@ func (cl *Cleanup) pageDeleted(w *replica.Work) {
 
 	cl.running--
 	switch {
-	case w.Stamp != cl.env.Place.Stamp(w.Part):
+	case w.Epoch != cl.env.Place.EpochOf(w.Part):
 		// The owners have changed again. If the partition must still be deleted, list finds it.
 	case w.Result.Err != nil:
 		cl.reports.NoteFailed(w.Part, cl.env.Self) // so that the removal of this node need not wait

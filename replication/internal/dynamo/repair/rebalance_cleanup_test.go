@@ -37,16 +37,16 @@ func TestPreviousOwnerDeletesOnlyReplicatedData(t *testing.T) {
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 1}}, version.KeepSiblings)
 	hinted := late.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 2,
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 2}}, version.KeepSiblings)
-	away := e.OtherOwners[1]
+	unreachable := e.OtherOwners[1]
 	for _, w := range []*replica.Work{{Key: []byte(e.Key(1000)), Object: late},
-		{Key: []byte(e.Key(1001)), Object: hinted, Targets: []uint32{away.ID.Number()}}} {
-		w.Kind, w.Part, w.Stamp = replica.WorkMerge, e.Part, e.Place.Stamp(e.Part)
+		{Key: []byte(e.Key(1001)), Object: hinted, Targets: []uint32{unreachable.ID.Number()}}} {
+		w.Kind, w.Part, w.Epoch = replica.WorkMerge, e.Part, e.Place.EpochOf(e.Part)
 		if e.OldOwner.Replica.Do(w); w.Result.Err != nil {
 			t.Fatal(w.Result.Err)
 		}
 	}
 	objects := e.Holds(e.OldOwner)
-	away.Crash()
+	unreachable.Crash()
 	finishMove(e)
 	e.Until(20*time.Second, "the partition is deleted", func() bool { return hasDropped(e, e.OldOwner) })
 	if left := e.Holds(e.OldOwner); len(left) != 1 || left[e.Key(1001)].Clock == nil {
@@ -61,10 +61,10 @@ func TestPreviousOwnerDeletesOnlyReplicatedData(t *testing.T) {
 	if e.OldOwner.Start(); replica.Inspect(e.OldOwner.Replica).Retains(e.Part) {
 		t.Error("after a restart, the node considers the partition not yet deleted")
 	}
-	away.Start()
+	unreachable.Start()
 	e.Until(time.Minute, "the hints are delivered", func() bool { return len(e.Holds(e.OldOwner)) == 0 })
 	e.RunFor(10 * time.Second) // anti-entropy repairs the rest
-	hasAll(e, away, objects)
+	hasAll(e, unreachable, objects)
 	if e.OldOwner.Replica.Root(e.Part) != replica.UnknownRoot {
 		t.Error("the previous owner still has a Merkle tree")
 	}
@@ -97,7 +97,7 @@ func TestReturningOwnerRaisesIncarnation(t *testing.T) {
 	if _, err := e.Put(e.NewOwner, e.Key(1), "again", ring.All, true); err != nil {
 		t.Fatal(err)
 	}
-	late := &replica.Work{Kind: replica.WorkDropPartition, Part: e.Part, Stamp: e.Place.Stamp(e.Part) - 1}
+	late := &replica.Work{Kind: replica.WorkDropPartition, Part: e.Part, Epoch: e.Place.EpochOf(e.Part) - 1}
 	if e.NewOwner.Replica.Do(late); late.Result.Err != replica.ErrStale || !e.NewOwner.Has(e.Key(1)) {
 		t.Errorf("stale work deleted the reacquired partition: %v", late.Result.Err)
 	}
@@ -115,12 +115,12 @@ func TestPartitionDeletionResumesAfterCrash(t *testing.T) {
 	testform.Slow(t)
 	t.Parallel()
 	e := copiedMove(t, 3000, 10)
-	away := e.OtherOwners[1]
-	away.Crash()
+	unreachable := e.OtherOwners[1]
+	unreachable.Crash()
 	hinted := version.Object{}.Update(nil, version.Sibling{Value: []byte("owed"), Stamp: 1,
 		Dot: version.Dot{Actor: version.MakeActor(9, 1), Seq: 1}}, version.KeepSiblings)
-	w := &replica.Work{Kind: replica.WorkMerge, Part: e.Part, Stamp: e.Place.Stamp(e.Part), Key: []byte("owed"),
-		Object: hinted, Targets: []uint32{away.ID.Number()}}
+	w := &replica.Work{Kind: replica.WorkMerge, Part: e.Part, Epoch: e.Place.EpochOf(e.Part), Key: []byte("owed"),
+		Object: hinted, Targets: []uint32{unreachable.ID.Number()}}
 	if e.OldOwner.Replica.Do(w); w.Result.Err != nil {
 		t.Fatal(w.Result.Err)
 	}
@@ -221,7 +221,7 @@ func TestMoveLosesNothing(t *testing.T) {
 			}
 			token := uint64(0)
 			token = e.Send(e.Nodes[rng.IntN(4)], op, time.Second, func(response []byte) {
-				if _, err := wire.DecodeAnswer(response); response != nil && err == nil {
+				if _, err := wire.DecodeResponse(response); response != nil && err == nil {
 					acked++
 					e.Checker.Tokens[token][0].Acked = true
 				}

@@ -26,10 +26,10 @@ func TestJoinTakesFewTopologies(t *testing.T) {
 		diskFreeAt = max(diskFreeAt, s.Net.Now()) + timePerPage
 		return diskFreeAt - s.Net.Now()
 	}
-	began, before := s.Net.Now(), s.Nodes[0].Core.Env.Known.Turn
+	began, before := s.Net.Now(), s.Nodes[0].Core.Env.Known.Version
 	joinAndSettle(t, s, n, nil)
 	checkReceived(t, s, n, keys)
-	streamed, topologies := diskFreeAt-began, s.Nodes[0].Core.Env.Known.Turn-before
+	streamed, topologies := diskFreeAt-began, s.Nodes[0].Core.Env.Known.Version-before
 	t.Logf("%d topologies; the streams took %v", topologies, streamed)
 	if streamed < 5*time.Second {
 		t.Errorf("the streams took only %v, which is too short to test the pauses between steps", streamed)

@@ -102,7 +102,7 @@ func TestNewOwnerStreamsPartitionDuringFaults(t *testing.T) {
 		e.Net.Faults.Loss = 0
 		e.RunFor(20 * time.Second)
 		hasAll(e, e.NewOwner, objects)
-		if most := uint64(keys * valueBytes * 12 / 10); sent > most {
+		if maximum := uint64(keys * valueBytes * 12 / 10); sent > maximum {
 			t.Errorf("seed %d: %d bytes were sent, of %d", seed, sent, keys*valueBytes)
 		}
 	}
@@ -122,7 +122,7 @@ func TestNewOwnerWaitsForTheFence(t *testing.T) {
 	op := &wire.Op{Kind: wire.KindWrite, Key: key, Value: []byte("late"), Level: ring.Quorum, Strict: true,
 		HasContext: true, Context: version.EncodeContext(nil, 0, sim.ClusterID, key)}
 	e.Send(coordinator, op, sim.Timeout, func(response []byte) {
-		_, err := wire.DecodeAnswer(response)
+		_, err := wire.DecodeResponse(response)
 		acked = response != nil && err == nil
 	})
 	e.RunFor(5 * time.Millisecond)               // the write is in flight to the store

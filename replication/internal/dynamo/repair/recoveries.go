@@ -50,7 +50,7 @@ func (rc *Recoveries) tick() {
 // start runs a fetch as a stream, and reports its outcome to f.Ended.
 func (rc *Recoveries) start(f env.RecordFetch) {
 	// While the fetch was queued, the source may have gone down, or the owners may have changed.
-	if !rc.env.Reachable(f.Peer) || f.Epoch != rc.env.Place.Stamp(f.Part) {
+	if !rc.env.Reachable(f.Peer) || f.Epoch != rc.env.Place.EpochOf(f.Part) {
 		const hasAll = false
 		f.Ended(hasAll, f.Gen)
 		return

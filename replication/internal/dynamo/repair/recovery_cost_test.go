@@ -62,22 +62,22 @@ func TestRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
 	testform.Slow(t)
 	for _, bucket := range []string{"atomic/", "plain/"} {
 		s := sim.AtomicCluster(t, 3, 3)
-		away := s.Nodes[2]
+		unreachable := s.Nodes[2]
 		fill(t, s, "old/", 20, 200, 2000)
-		away.Crash()
+		unreachable.Crash()
 		s.RunFor(time.Second)
 		missed := fill(t, s, bucket, 20, 300, 20)
 		s.RunFor(15 * time.Second)
 		s.SetLinks(60*time.Millisecond, 0)
-		away.Start()
+		unreachable.Start()
 		before := streamed(s)
-		awaitComplete(t, s, away, 10*time.Second, missed)
+		awaitComplete(t, s, unreachable, 10*time.Second, missed)
 		s.RunFor(10 * time.Second)
 		if n := streamed(s) - before; n > 0 {
 			t.Errorf("%s: streams have read %d bytes", bucket, n)
 		}
 		for _, n := range s.Nodes {
-			if left := replica.PendingHints(n.Replica, away.ID.Number()); left > 0 {
+			if left := replica.PendingHints(n.Replica, unreachable.ID.Number()); left > 0 {
 				t.Errorf("%s: %s still has %d hints", bucket, n.ID, left)
 			}
 		}
@@ -88,8 +88,8 @@ func TestRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
 func TestQuickRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
 	testform.Slow(t)
 	s := sim.AtomicCluster(t, 3, 3)
-	away := s.Nodes[2]
-	away.Paused = true
+	unreachable := s.Nodes[2]
+	unreachable.Paused = true
 	var missed []string
 	for i := range 50 {
 		key := fmt.Sprint("k", i)
@@ -97,10 +97,10 @@ func TestQuickRestartDoesNotReadThePartitionsOfMissedWrites(t *testing.T) {
 			func([]byte) { missed = append(missed, key) })
 	}
 	s.RunFor(500 * time.Millisecond)
-	away.Crash()
-	away.Start()
+	unreachable.Crash()
+	unreachable.Start()
 	before := streamed(s)
-	awaitComplete(t, s, away, 10*time.Second, missed)
+	awaitComplete(t, s, unreachable, 10*time.Second, missed)
 	if n := streamed(s) - before; n > 0 || len(missed) < 50 {
 		t.Errorf("streams have read %d bytes for %d writes", n, len(missed))
 	}
@@ -157,16 +157,16 @@ func TestEmptyDiskReceivesOneCopyOverASlowLink(t *testing.T) {
 func TestRepairSendsOnlyWhatDiffers(t *testing.T) {
 	testform.Slow(t)
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away := s.Nodes[2]
+	unreachable := s.Nodes[2]
 	fill(t, s, "old/", 1, 2000, 100)
 	s.RunFor(time.Second)
-	away.Crash()
+	unreachable.Crash()
 	missed := fill(t, s, "recent/", 1, 3, 100)
 	s.RunFor(time.Second)
 	before := s.SentByKind
-	away.Start()
-	awaitComplete(t, s, away, 5*time.Second, missed)
-	if n := away.Core.Counts.RepairsReceived; n != 3 {
+	unreachable.Start()
+	awaitComplete(t, s, unreachable, 5*time.Second, missed)
+	if n := unreachable.Core.Counts.RepairsReceived; n != 3 {
 		t.Errorf("%d objects were repaired", n)
 	}
 	// The hashes of all keys would take 16,000 bytes.
@@ -179,10 +179,10 @@ func TestRepairSendsOnlyWhatDiffers(t *testing.T) {
 func TestRefusedObjectDoesNotBlockRepair(t *testing.T) {
 	testform.Slow(t)
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away, key := s.Nodes[2], []byte("a{0}")
-	away.Crash()
+	unreachable, key := s.Nodes[2], []byte("a{0}")
+	unreachable.Crash()
 	missed := fill(t, s, "z", 1, 1, 100)
-	away.Start()
+	unreachable.Start()
 	for i, n := range s.Nodes {
 		value := version.Sibling{Dot: version.Dot{Actor: version.MakeActor(uint32(1+i/2), 1), Seq: 1},
 			Value: make([]byte, version.MaxBytes/2)}
@@ -192,8 +192,8 @@ func TestRefusedObjectDoesNotBlockRepair(t *testing.T) {
 		})
 	}
 	s.RunFor(5 * time.Second)
-	if !away.Has(missed[0]) || away.Core.Health().CatchUp.Unverified != 1 {
-		t.Errorf("has the later key: %v; %+v", away.Has(missed[0]), away.Core.Health().CatchUp)
+	if !unreachable.Has(missed[0]) || unreachable.Core.Health().CatchUp.Unverified != 1 {
+		t.Errorf("has the later key: %v; %+v", unreachable.Has(missed[0]), unreachable.Core.Health().CatchUp)
 	}
 }
 

@@ -122,21 +122,21 @@ func TestJoinWithLargeValuesStaysWithinMemory(t *testing.T) {
 	}
 	joiner.Core.Env.Config.MemoryBytes = memoryBytes
 	// Every page takes a second to store, so that all those that are requested pile up.
-	pages, most := 0, 0
+	pages, maximum := 0, 0
 	joiner.BeforeWork = func(w *replica.Work) (delay time.Duration) {
 		if w.Kind != replica.WorkMergePage && w.Kind != replica.WorkTakeRecords || len(w.Entries) == 0 {
 			return 0
 		}
 		size := env.EntriesBytes(w.Entries)
 		pages += size
-		most = max(most, pages)
+		maximum = max(maximum, pages)
 		s.Net.After(time.Second, func() { pages -= size })
 		return time.Second
 	}
 	if _, err := s.Settle(10 * time.Minute); err != nil {
 		t.Fatal(err)
 	}
-	if t.Logf("at most %d KiB of pages", most>>10); most == 0 || most > memoryBytes/2 {
-		t.Errorf("%d bytes of pages were in memory", most)
+	if t.Logf("at most %d KiB of pages", maximum>>10); maximum == 0 || maximum > memoryBytes/2 {
+		t.Errorf("%d bytes of pages were in memory", maximum)
 	}
 }

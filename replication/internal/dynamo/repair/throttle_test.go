@@ -21,19 +21,19 @@ func slowDown(s *sim.Cluster, by time.Duration) {
 func TestAntiEntropyRepairsAlthoughScansOutlastItsTimeout(t *testing.T) {
 	testform.Slow(t)
 	s := sim.QuietCluster(t, 3, env.Switches{Hints: true})
-	away, key := s.Nodes[2], []byte("k")
+	unreachable, key := s.Nodes[2], []byte("k")
 	if _, err := s.Put(s.Nodes[0], "k", "v", ring.All, false); err != nil {
 		t.Fatal(err)
 	}
-	away.Crash()
+	unreachable.Crash()
 	s.RunFor(20 * time.Second)
 	if _, err := s.Call(s.Nodes[0], &wire.Op{Kind: wire.KindWrite, Key: key, Tombstone: true}); err != nil {
 		t.Fatal(err)
 	}
-	away.Start()
+	unreachable.Start()
 	slowDown(s, 25*time.Second)
 	s.RunFor(10 * time.Minute)
-	if o := away.Disk.Live.Object(ring.PartitionOf(key), key); !o.Deleted() {
+	if o := unreachable.Disk.Live.Object(ring.PartitionOf(key), key); !o.Deleted() {
 		t.Errorf("the node still has %s", sim.DescribeObject(o))
 	}
 }

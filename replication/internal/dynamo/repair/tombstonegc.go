@@ -268,7 +268,7 @@ func (gc *TombstoneGC) startCollectRound(w *replica.Work) {
 	}
 
 	r := &collectRound{id: gc.env.NewID(), part: w.Part, entries: w.Result.Entries,
-		epoch: gc.env.Place.Stamp(w.Part), confirmers: slices.Clone(gc.env.Place.Owners(w.Part)),
+		epoch: gc.env.Place.EpochOf(w.Part), confirmers: slices.Clone(gc.env.Place.Owners(w.Part)),
 		agreed: make([]int, len(w.Result.Entries)), waiting: make(map[ring.NodeID]bool)}
 	gc.round = r
 	gc.began = gc.env.Now.Since
@@ -373,7 +373,7 @@ func (gc *TombstoneGC) collected(from ring.NodeID, m *env.Message) {
 	if hasFailed || (mustConfirm && len(m.Entries) == 0) {
 		gc.lagging[r.part] = from
 	}
-	if hasFailed || r.epoch != gc.env.Place.Stamp(r.part) {
+	if hasFailed || r.epoch != gc.env.Place.EpochOf(r.part) {
 		gc.skipPartition(r.part)
 		return
 	}

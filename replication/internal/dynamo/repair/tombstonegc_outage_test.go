@@ -100,18 +100,18 @@ func TestNoDeletedKeyReturnsAfterAnOutage(t *testing.T) {
 		s := sim.AtomicCluster(t, 4+int(seed%2), 3)
 		order := rng.Perm(len(s.Nodes))
 		node := func(i int) *sim.Node { return s.Nodes[order[i]] }
-		away, missing, steady := node(0), node(1), node(2)
+		unreachable, missing, steady := node(0), node(1), node(2)
 		missing.Crash()
 		s.RunFor(10 * time.Second)
 		var keys []string
 		for i := range 40 {
 			keys = append(keys, fmt.Sprint([]string{"k", "atomic/"}[i%2], i))
-			if _, err := s.Put(away, keys[i], "v", ring.Quorum, false); err != nil {
+			if _, err := s.Put(unreachable, keys[i], "v", ring.Quorum, false); err != nil {
 				t.Fatalf("seed %d: %v", seed, err)
 			}
 		}
 		s.RunFor(time.Second)
-		away.Crash()
+		unreachable.Crash()
 		missing.Start()
 		s.RunFor(10 * time.Second)
 		for _, key := range keys {
@@ -125,7 +125,7 @@ func TestNoDeletedKeyReturnsAfterAnOutage(t *testing.T) {
 			n.Start()
 			s.RunFor(3 * time.Second)
 		}
-		away.Start()
+		unreachable.Start()
 		s.RunFor(30 * time.Second)
 		for _, key := range keys {
 			if isStored(s, key) {

@@ -128,7 +128,7 @@ func TestStoppedCoordinatorUsesNoPageAfterTheDeadline(t *testing.T) {
 	deliverPage() // before the overdue timer
 	n.Resume()
 	s.Until(t, "the response", func() bool { return response != nil })
-	if _, err := wire.DecodeAnswer(response); err == nil {
+	if _, err := wire.DecodeResponse(response); err == nil {
 		t.Error("the scan has succeeded")
 	}
 }

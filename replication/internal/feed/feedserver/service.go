@@ -77,8 +77,9 @@ func (s *Service) checkFeed(op *wire.Op) error {
 	s.upkeep.followTopology()
 	err := feed.CheckFeed(op.Key, s.upkeep.feeds)
 	// This node may not have heard of the feed yet: the client knows a later topology, or the node
-	// has started with an empty disk and still has the bootstrap topology, whose Turn is 1.
-	mayBeOutdated := op.Epoch > s.env.Place.Epoch || (s.env.StartedEmpty && s.env.Known.Turn == 1)
+	// has started with an empty disk and still has the bootstrap topology, whose version is 1.
+	mayBeOutdated := op.Epoch > s.env.Place.Epoch ||
+		(s.env.StartedEmpty && s.env.Known.Version == 1)
 	if err != nil && mayBeOutdated {
 		return &wire.UnavailableError{Need: 1} // the watcher retries this, but would stop at err
 	}
@@ -98,15 +99,15 @@ type requestID struct {
 // broadcast sends a request to each responsive member, and returns those members. All responses,
 // including that of this node, arrive after broadcast has returned.
 func (s *Service) broadcast(kind env.Kind, id uint64, prefix []byte, r feed.Request) []ring.NodeID {
-	var asked []ring.NodeID
+	var queried []ring.NodeID
 	for _, m := range s.env.Place.Members {
 		if m.State != ring.Lost && s.env.IsResponsive(m.ID) {
 			own := r.For(m.ID.Number())
 			s.send(m.ID, &env.Message{Kind: kind, ID: id, Key: prefix, Body: own.Encode()})
-			asked = append(asked, m.ID)
+			queried = append(queried, m.ID)
 		}
 	}
-	return asked
+	return queried
 }
 
 // send is Env.Send, except that it can also address this node. m must not change afterwards.

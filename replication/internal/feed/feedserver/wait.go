@@ -40,7 +40,7 @@ type waitOp struct {
 	service *Service
 	id      uint64
 	from    env.Origin
-	asked   []ring.NodeID
+	awaited []ring.NodeID
 	until   time.Duration
 }
 
@@ -59,7 +59,7 @@ func (s *Service) startWait(from env.Origin, prefix []byte, r feed.Request,
 	e.AddLongPolls(1)
 	r.Wait = max(min(r.Wait, deadline-e.Now.Since), time.Millisecond) // 0 would mean a cancellation
 	w := &waitOp{service: s, id: e.NewID(), from: from, until: e.Now.Since + r.Wait}
-	w.asked = s.broadcast(env.MsgAwait, w.id, prefix, r)
+	w.awaited = s.broadcast(env.MsgAwait, w.id, prefix, r)
 	e.Begin(w.id, w)
 	e.WakeAt(w.id, min(w.until, e.Now.Since+majorityCheckInterval))
 }
@@ -97,7 +97,7 @@ func (w *waitOp) reachesMajority(e *env.Env) bool {
 // ID of that member is empty if none has.
 func (w *waitOp) woken(by ring.NodeID, ack env.Ack) {
 	cancel := new(feed.Request).Encode()
-	for _, id := range env.Without(w.asked, by) {
+	for _, id := range env.Without(w.awaited, by) {
 		w.service.send(id, &env.Message{Kind: env.MsgAwait, ID: w.id, Body: cancel})
 	}
 	if ack == env.AckOverloaded {

@@ -172,7 +172,7 @@ func (s *Service) coordinate(ctx context.Context, m message) *stepError {
 			timeout = m.lease
 		}
 
-		for _, r := range s.askAll(ctx, present, m, timeout) {
+		for _, r := range s.requestAll(ctx, present, m, timeout) {
 			// The checkpoints are valid by stepKeep, even if a member does not learn of it.
 			if r.verdict == done || m.step == stepKeep {
 				continue
@@ -205,7 +205,7 @@ func (s *Service) reserveAll(ctx context.Context, members []ring.NodeID, m messa
 		if len(present) == 0 {
 			n = 1
 		}
-		for _, r := range s.askAll(ctx, members[:n], m, stepTimeout) {
+		for _, r := range s.requestAll(ctx, members[:n], m, stepTimeout) {
 			if r.verdict == done {
 				present = append(present, r.member)
 			} else if r.verdict != noResponse {
@@ -218,15 +218,15 @@ func (s *Service) reserveAll(ctx context.Context, members []ring.NodeID, m messa
 	return present, err
 }
 
-// askAll sends a request to several members at once, and returns their responses.
-func (s *Service) askAll(ctx context.Context, members []ring.NodeID, m message,
+// requestAll sends a request to several members at once, and returns their responses.
+func (s *Service) requestAll(ctx context.Context, members []ring.NodeID, m message,
 	timeout time.Duration) []stepError {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	responses := make([]stepError, len(members))
 	var all sync.WaitGroup
 	for i, id := range members {
-		all.Go(func() { responses[i] = stepError{id, s.ask(ctx, id, m)} })
+		all.Go(func() { responses[i] = stepError{id, s.request(ctx, id, m)} })
 	}
 	all.Wait()
 	return responses
@@ -239,8 +239,8 @@ type call struct {
 	step step
 }
 
-// ask sends a request to one member, which may be this one, and waits for its response.
-func (s *Service) ask(ctx context.Context, to ring.NodeID, m message) message {
+// request sends a request to one member, which may be this one, and waits for its response.
+func (s *Service) request(ctx context.Context, to ring.NodeID, m message) message {
 	if to == s.self {
 		return s.serve(m)
 	}

@@ -95,7 +95,7 @@ func TestTransfersStayWithinTheAllowance(t *testing.T) {
 		name                 string
 		processors, requests int
 		idle, harm           time.Duration
-		least                float64 // bytes per second
+		minimum              float64 // bytes per second
 	}{
 		{"harmless", 2, 200, ms, 0, 80 * mb},
 		{"harmful", 2, 200, ms, 8 * ms, 20 * mb},
@@ -110,7 +110,7 @@ func TestTransfersStayWithinTheAllowance(t *testing.T) {
 				m.demand[Transfer] = 4
 			})
 			o := m.run(120)
-			if o.rate < c.least || o.p99 > m.allowance() || o.pauses > 120/pauseEvery+1 ||
+			if o.rate < c.minimum || o.p99 > m.allowance() || o.pauses > 120/pauseEvery+1 ||
 				o.used[Transfer] > maxFraction*float64(c.processors) {
 				t.Errorf("%s, seed %d: %+v", c.name, seed, o)
 			}

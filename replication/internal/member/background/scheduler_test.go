@@ -26,9 +26,9 @@ func steadyRequests() Sources {
 func TestJobsShareTheirBudgetInSlices(t *testing.T) {
 	const step, period = 125 * time.Microsecond, time.Second
 	for _, c := range []struct {
-		name        string
-		isBusy      bool
-		least, most float64
+		name             string
+		isBusy           bool
+		minimum, maximum float64
 	}{{"idle", false, 2, 2.01}, {"busy", true, 0.95 * reclaimShare, 1.05 * reclaimShare}} {
 		synctest.Test(t, func(t *testing.T) {
 			s := New(Sources{})
@@ -53,8 +53,9 @@ func TestJobsShareTheirBudgetInSlices(t *testing.T) {
 				})
 			}
 			time.Sleep(2 * period)
-			if share := float64(steps.Load()) * float64(step) / float64(period); share < c.least || share > c.most {
-				t.Errorf("%s: share %.3f, want %.3f to %.3f", c.name, share, c.least, c.most)
+			share := float64(steps.Load()) * float64(step) / float64(period)
+			if share < c.minimum || share > c.maximum {
+				t.Errorf("%s: share %.3f, want %.3f to %.3f", c.name, share, c.minimum, c.maximum)
 			}
 		})
 	}

@@ -19,9 +19,9 @@
 //     the client requests for some partitions. Stateless shards serve the requests of other
 //     coordinators. See shard.go.
 //   - The topology lists the members, the owners of each partition and the cluster's settings.
-//     [Env.Place] is the placement that follows from it. Package topology defines the version
-//     (Turn), epoch, generation (Line), feature level and disk IDs of a topology.
-//   - The partition epoch (Place.Stamp) is the epoch in which the owners of a partition last
+//     [Env.Place] is the placement that follows from it. Package topology defines the version,
+//     epoch, generation, feature level and disk IDs of a topology.
+//   - The partition epoch (Place.EpochOf) is the epoch in which the owners of a partition last
 //     changed. The writers of a partition (Place.Writers) are its owners or, during a move, both
 //     its old and its new owners.
 //   - An incarnation is a number that increases with each start of a node.

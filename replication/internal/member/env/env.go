@@ -142,7 +142,7 @@ func (e *Env) Send(to ring.NodeID, class Class, m *Message) {
 // Do emits a storage operation. Its result goes to the handler of w.For; see Routes.
 func (e *Env) Do(w *replica.Work) {
 	w.WallMillis = e.Now.WallMillis
-	w.Stamp = e.Place.Stamp(w.Part)
+	w.Epoch = e.Place.EpochOf(w.Part)
 	w.Shard = e.Shard
 	e.Effects = append(e.Effects, Effect{Kind: EffectWork, Work: w})
 }
@@ -155,7 +155,8 @@ func (e *Env) Respond(o Origin, response []byte) {
 		if o.IsAdmin {
 			e.shared.admin.Add(-1)
 		}
-		e.Effects = append(e.Effects, Effect{Kind: EffectAnswer, Token: o.Token, Answer: response})
+		e.Effects = append(e.Effects,
+			Effect{Kind: EffectRespond, Token: o.Token, Response: response})
 		return
 	}
 	e.shared.forwarded.Add(-1)

@@ -10,8 +10,8 @@ import (
 // such disagreement from the epoch in each message, and exchanges the topology to resolve it.
 // Package topology applies a newer topology.
 
-// askPause is the minimum time between requests for the topology, beyond the round trip.
-const askPause = 50 * time.Millisecond
+// requestPause is the minimum time between requests for the topology, beyond the round trip.
+const requestPause = 50 * time.Millisecond
 
 // epochOf returns the epoch for a message's header: the partition epoch if the message concerns one
 // partition, and otherwise this node's topology epoch.
@@ -19,7 +19,7 @@ const askPause = 50 * time.Millisecond
 func (e *Env) epochOf(m *Message) (epoch uint64, part ring.Partition, isAbout bool) {
 	part, isAbout = m.about()
 	if isAbout {
-		return e.Place.Stamp(part), part, true
+		return e.Place.EpochOf(part), part, true
 	}
 	return e.Place.Epoch, 0, false
 }
@@ -33,7 +33,7 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	case m.Epoch == mine || m.Kind == MsgGossip: // gossip carries its own topology version
 		return true
 	case m.Epoch > mine:
-		e.AskTopology(from)
+		e.RequestTopology(from)
 	default:
 		e.SendTopology(from)
 	}
@@ -70,18 +70,18 @@ func (e *Env) CheckEpoch(from ring.NodeID, m *Message) bool {
 	return false
 }
 
-// AskTopology requests the topology from a node that has a newer one.
-func (e *Env) AskTopology(from ring.NodeID) {
-	if e.Now.Since < e.shared.askNext.get() {
+// RequestTopology requests the topology from a node that has a newer one.
+func (e *Env) RequestTopology(from ring.NodeID) {
+	if e.Now.Since < e.shared.nextRequestAt.get() {
 		return
 	}
-	e.shared.askNext.raise(e.Now.Since + e.Link(from).MinRoundTrip() + askPause)
+	e.shared.nextRequestAt.raise(e.Now.Since + e.Link(from).MinRoundTrip() + requestPause)
 	e.Send(from, ClassRequest, &Message{Kind: MsgTopology})
 }
 
 // SendTopology sends the current topology to a node, unless it was already sent on this connection.
 func (e *Env) SendTopology(to ring.NodeID) {
-	if e.Link(to).NoteVersion(e.Known.Turn) {
+	if e.Link(to).NoteVersion(e.Known.Version) {
 		e.Send(to, ClassRequest, &Message{Kind: MsgTopology, Body: e.Encoded})
 	}
 }

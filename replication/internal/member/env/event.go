@@ -54,14 +54,14 @@ type EffectKind uint8
 const (
 	EffectSend       EffectKind = iota + 1 // send Message to To
 	EffectWork                             // execute Work, then report an EventWork
-	EffectAnswer                           // respond to the request Token
+	EffectRespond                          // respond to the request Token
 	EffectMembers                          // the members have changed to Members
 	EffectInvoke                           // pass the request Message to the handler of invocations
 	EffectCheckpoint                       // pass Message, which To has sent, to package checkpoint
 )
 
-// Effect is an action that a Core asks its caller to perform. The caller may retain Message, Answer
-// and Work.
+// Effect is an action that a Core asks its caller to perform. The caller may retain Message,
+// Response and Work.
 type Effect struct {
 	Kind     EffectKind
 	To       ring.NodeID
@@ -69,7 +69,7 @@ type Effect struct {
 	Message  []byte
 	Work     *replica.Work
 	Token    uint64
-	Answer   []byte // the encoded response to the request Token
+	Response []byte // the encoded response to the request Token
 	Members  []ring.Member
 	Deadline time.Duration // of an invocation
 }

@@ -24,10 +24,10 @@ type resignation struct {
 // Nominate asks a node to replace the leader of a partition. A node resigns by passing itself as
 // the leader.
 //
-// The message has the form of a Paxos response, whose field Holder names the leader. It is for
+// The message has the form of a Paxos response, whose field Leader names the leader. It is for
 // round 0, which no leader uses.
 func (e *Env) Nominate(to ring.NodeID, part ring.Partition, leader ring.NodeID) {
-	m := cas.Message{Kind: cas.Confirmed, Holder: version.MakeActor(leader.Number(), 0)}
+	m := cas.Message{Kind: cas.Confirmed, Leader: version.MakeActor(leader.Number(), 0)}
 	e.Send(to, ClassRequest, &Message{Kind: MsgPaxos, Part: part, Body: m.AppendTo(nil)})
 }
 

@@ -48,9 +48,9 @@ func ShardOfID(id uint64) uint8 {
 
 // shared is the state that all shards of a node access.
 type shared struct {
-	control *Env // only for use in a Task of the control shard
-	view    atomic.Pointer[View]
-	askNext atomicDuration // earliest time of the next topology request
+	control       *Env // only for use in a Task of the control shard
+	view          atomic.Pointer[View]
+	nextRequestAt atomicDuration // earliest time of the next topology request
 
 	anonymousDeadline atomicDuration // latest deadline of a request admitted without authentication
 	quarantineEnd     atomicDuration // see Env.Quarantine

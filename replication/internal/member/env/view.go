@@ -35,7 +35,7 @@ type View struct {
 // viewKey is the part of a View that can be compared. turn is the version of the topology register,
 // which changes whenever known and encoded do.
 type viewKey struct {
-	turn       uint64
+	version    uint64
 	topology   *ring.Topology
 	place      *ring.Placement
 	rules      *ring.Rules
@@ -50,8 +50,8 @@ type viewKey struct {
 // PublishedTopology returns the topology of the latest View. It is safe for concurrent use.
 func (e *Env) PublishedTopology() *ring.Topology { return e.shared.view.Load().topology }
 
-// PublishedTurn returns the version of that topology. It is safe for concurrent use.
-func (e *Env) PublishedTurn() uint64 { return e.shared.view.Load().turn }
+// PublishedVersion returns the version of that topology. It is safe for concurrent use.
+func (e *Env) PublishedVersion() uint64 { return e.shared.view.Load().version }
 
 // IsConnected reports whether the link to a peer is up in the latest View. It is safe for
 // concurrent use.
@@ -82,7 +82,7 @@ type RepairState interface {
 func (e *Env) Publish(r RepairState) (isNewTopology bool) {
 	old := e.shared.view.Load()
 	e.slow = e.shared.detector.Slow(e.Now.Since)
-	key := viewKey{turn: e.Known.Turn, topology: e.Topology, place: e.Place,
+	key := viewKey{version: e.Known.Version, topology: e.Topology, place: e.Place,
 		rules: e.Replica.Rules(), stored: e.Stored, mark: e.Mark, ready: e.Ready,
 		clockRound: e.Clocks.round, catchingUp: r.CatchingUp(),
 		slow: e.slow}

@@ -49,7 +49,7 @@ type promiseState struct {
 	promise  cas.AcceptorState
 	disk     uint64        // ID of the disk on which the promise was made
 	promised atomic.Uint64 // promise.Promised
-	holder   atomic.Uint64 // promise.Holder
+	leader   atomic.Uint64 // promise.Leader
 	synced   atomic.Uint64 // the last round whose promise is known to be durable
 	gen      atomic.Uint64 // promise.Gen
 	canVote  atomic.Bool
@@ -67,7 +67,7 @@ type promiseState struct {
 func (s *promiseState) set(p cas.AcceptorState) {
 	s.promise = p
 	s.promised.Store(p.Promised)
-	s.holder.Store(uint64(p.Holder))
+	s.leader.Store(uint64(p.Leader))
 	s.gen.Store(p.Gen)
 	s.canVote.Store(p.Whole)
 }
@@ -211,7 +211,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 	if next.At != have.At {
 		// Decoding places the object in the Scratch; next.Object() would escape to the heap.
 		object := next.Object()
-		c.object = object.AppendTo(w.scratch.alloc(object.BytesMost()))
+		c.object = object.AppendTo(w.scratch.alloc(object.MaxEncodedBytes()))
 		c.next, err = w.scratch.arena().DecodeObject(c.object)
 		if err != nil {
 			return false, err
@@ -248,7 +248,7 @@ func (a *acceptor) respond(w *Work) (sync bool, err error) {
 
 	// A recovering acceptor has the other owners close a round before it copies their records; see
 	// cas.Closed. The response tells it whether this replica has ever stored or purged any.
-	if m.Holder == cas.Closed {
+	if m.Leader == cas.Closed {
 		q.IsUnused = promise.Gen == 0 && a.trees.parts[w.Part].isUnused
 	}
 

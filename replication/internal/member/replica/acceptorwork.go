@@ -36,7 +36,7 @@ func NewPaxosWork(part ring.Partition, m *cas.Message) *Work {
 	w.Question = q
 	// A new leader must complete pending transactions, so a promise tells it whether the partition
 	// has a commit record. A closed round has no leader; see cas.Closed.
-	if m.Kind == cas.Promise && m.Holder != cas.Closed {
+	if m.Kind == cas.Promise && m.Leader != cas.Closed {
 		w.Key = cas.CommitKey(part)
 	}
 	return w

@@ -37,7 +37,7 @@ var ErrBucketClosed = fmt.Errorf(
 	"%w: the rule of the key's bucket is being changed; try again shortly",
 	wire.ErrOverloaded)
 
-// countBucket counts the objects in the bucket w.Key, up to wire.HoldingMost. A change of the
+// countBucket counts the objects in the bucket w.Key, up to wire.MaxHoldingCount. A change of the
 // bucket's rule uses it to check that the bucket is empty.
 func (st *objectStore) countBucket(w *Work) error {
 	st.waitForWriters() // they may have begun before the bucket was closed
@@ -64,7 +64,7 @@ func (st *objectStore) countBucket(w *Work) error {
 					h.Keys++
 					h.Such = string(key[:min(len(key), maxExampleKeyBytes)]) // an example
 				}
-				return h.Keys+h.Deletions+h.Others < wire.HoldingMost, nil
+				return h.Keys+h.Deletions+h.Others < wire.MaxHoldingCount, nil
 			})
 
 		// A committed transaction may not have written its keys yet, and counts as one key.
@@ -72,7 +72,7 @@ func (st *objectStore) countBucket(w *Work) error {
 			h.Keys++
 			h.Such = string(committed[0][:min(len(committed[0]), maxExampleKeyBytes)])
 		}
-		if err != nil || h.Keys+h.Deletions+h.Others >= wire.HoldingMost {
+		if err != nil || h.Keys+h.Deletions+h.Others >= wire.MaxHoldingCount {
 			return err
 		}
 	}

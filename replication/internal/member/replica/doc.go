@@ -54,7 +54,7 @@
 //   - The disk ID is a number that identifies a data directory; see lsm.DB.DiskNumber. A stored
 //     record with another disk ID has come from a copy, such as a backup, and may be outdated.
 //   - A fallback replica stores a write, with a hint, in place of an owner that is unreachable.
-//   - The partition epoch (Work.Stamp) is the topology epoch in which a partition's replicas last
+//   - The partition epoch (Work.Epoch) is the topology epoch in which a partition's replicas last
 //     changed. A fence rejects Work from an earlier one, which is stale; see topology.go.
 //   - A write is visible once reads return it, and durable once it has been synced; see
 //     [IsVisible]. To stage a change is to add it to a batch that has not been applied yet.

@@ -41,19 +41,19 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 	}
 
 	return r.objects.inLockedChunks(w, func(entries []Entry, b *lsm.Batch) error {
-		if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
+		if w.Epoch != r.objects.placement.Load().EpochOf(w.Part) {
 			return ErrStale // the node may be an owner again, so it keeps the data
 		}
 
 		p := &r.objects.parts[w.Part]
 		// The first chunk deletes the stored tree. A later chunk does so again if the tree was
 		// rebuilt and persisted after a chunk had failed.
-		if p.dropped != w.Stamp || r.trees.parts[w.Part].persisted {
+		if p.dropped != w.Epoch || r.trees.parts[w.Part].persisted {
 			r.trees.deleteStored(b, w.Part)
 		}
 
 		// From now on an object is deleted with its last hint; see objectStore.retains.
-		p.dropped = w.Stamp
+		p.dropped = w.Epoch
 		for _, e := range entries {
 			if e.Key[0] == DataPrefix {
 				key := e.Key[DataHeadBytes:]
@@ -69,7 +69,7 @@ func (r *Replica) dropPartitionPage(w *Work) error {
 			}
 			b.Delete(e.Key)
 		}
-		b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
+		b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Epoch))
 		return r.trees.applyAndDiscard(w.Part, b)
 	})
 }
@@ -80,7 +80,7 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 	p := r.objects.lock(w.Part)
 	defer p.mu.Unlock()
 
-	if w.Stamp != r.objects.placement.Load().Stamp(w.Part) {
+	if w.Epoch != r.objects.placement.Load().EpochOf(w.Part) {
 		return false, ErrStale // the node may be an owner again, so it keeps the data
 	}
 	if hasHints, err := r.hints.hasPending(w.Part); hasHints || err != nil {
@@ -107,8 +107,8 @@ func (r *Replica) dropWholePartition(w *Work) (isDone bool, err error) {
 		r.trees.deleteStored(&b, w.Part)
 	}
 
-	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Stamp))
-	p.dropped = w.Stamp
+	b.Put(DroppedKey(w.Part), binary.BigEndian.AppendUint64(nil, w.Epoch))
+	p.dropped = w.Epoch
 	return true, r.trees.applyAndDiscard(w.Part, &b)
 }
 

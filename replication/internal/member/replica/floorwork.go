@@ -98,7 +98,7 @@ type Survey struct {
 // Run implements Operation.
 func (s *Survey) Run(Store) (err error) {
 	objects := &s.Replica.objects
-	s.IsShortOfSpace = objects.checkRoomForRepair() != nil
+	s.IsShortOfSpace = objects.checkSpaceForRepair() != nil
 	add := func(r floor.Record) bool { return s.Add(r, s.Replica.isRecent) }
 	for from := s.From; ; {
 		from, err = objects.visitRecords(s.Part, s.Prefix, from, add)

@@ -130,9 +130,9 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 	p := fixture.Placement(4, 3, 0)
 	key := []byte("k")
 	part := ring.PartitionOf(key)
-	away := p.Owners(part)[1].Number()
+	unreachable := p.Owners(part)[1].Number()
 	o := version.Object{}.Update(nil, version.Sibling{
-		Dot:   version.Dot{Actor: version.MakeActor(away, 1), Seq: 1},
+		Dot:   version.Dot{Actor: version.MakeActor(unreachable, 1), Seq: 1},
 		Stamp: 1, Value: []byte("v"),
 	}, version.KeepSiblings)
 	for _, c := range []struct {
@@ -141,16 +141,16 @@ func TestHintsBeyondTheLimit(t *testing.T) {
 		dropped uint64
 	}{{p.Owners(part)[0], nil, 1}, {p.Fallbacks(part)[0], replica.ErrHintsFull, 0}} {
 		r, _ := newInDoubtReplica(t, c.node, p)
-		r.Hints().Add([]uint32{away}, wire.HintsMax)
-		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{away}}
+		r.Hints().Add([]uint32{unreachable}, wire.HintsMax)
+		w := &replica.Work{Kind: replica.WorkMerge, Part: part, Key: key, Object: o, Targets: []uint32{unreachable}}
 		r.Do(w)
 		if !errors.Is(w.Result.Err, c.err) || r.Hints().Dropped() != c.dropped {
 			t.Errorf("%s: %v, %d dropped, want %v, %d", c.node, w.Result.Err,
 				r.Hints().Dropped(), c.err, c.dropped)
 		}
 		got, _, err := r.Read(part, key)
-		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(away) != wire.HintsMax {
-			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().Of(away))
+		if err != nil || (len(got.Clock) > 0) != (c.err == nil) || r.Hints().Of(unreachable) != wire.HintsMax {
+			t.Errorf("%s: has %v, %v, and %d hints", c.node, got, err, r.Hints().Of(unreachable))
 		}
 	}
 }

@@ -78,7 +78,7 @@ type ingestedPart struct {
 // stored. The other pages have had no visible effect.
 func (r *Replica) ingestPages(w *Work) error {
 	wr := &r.writer
-	if err := wr.objects.checkRoomForRepair(); err != nil {
+	if err := wr.objects.checkSpaceForRepair(); err != nil {
 		return err
 	}
 

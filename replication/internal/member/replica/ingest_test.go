@@ -93,7 +93,7 @@ func newMoveStory(t *testing.T, seed uint64) *moveStory {
 	for _, part := range storyParts {
 		s.r.Do(&Work{Kind: WorkHashObjects, Part: part, Limit: FirstHashes}) // builds and persists the tree
 		for first := 0; first < storyKeys; first += storyKeys / 2 {
-			page := &Work{Kind: WorkMergePage, Part: part, Stamp: 1}
+			page := &Work{Kind: WorkMergePage, Part: part, Epoch: 1}
 			for i := first; i < first+storyKeys/2; i++ {
 				key, o := storyKey(i), s.write(7+uint32(part), version.Object{})
 				s.streamed[string(DataKey(part, key))] = o
@@ -128,7 +128,7 @@ func (s *moveStory) writeLive() {
 	if s.rng.IntN(2) == 0 {
 		seen = s.streamed[name]
 	}
-	w := &Work{Kind: WorkMerge, Part: part, Stamp: 1, Key: key, Object: s.write(99, seen)}
+	w := &Work{Kind: WorkMerge, Part: part, Epoch: 1, Key: key, Object: s.write(99, seen)}
 	hook := s.hook.Swap(nil) // faults and crashes concern the ingestion
 	defer s.hook.Store(hook)
 	s.mu.Lock()
@@ -263,7 +263,7 @@ func TestWriteDuringIngestionCommitIsNotOverwritten(t *testing.T) {
 		defer mu.Unlock()
 		if op.Kind == vfs.OpOpenReadWrite && strings.HasSuffix(op.Name, ".sst") { // a table is stamped
 			for _, part := range storyParts {
-				w := &Work{Kind: WorkMerge, Part: part, Stamp: 1, Key: storyKey(0),
+				w := &Work{Kind: WorkMerge, Part: part, Epoch: 1, Key: storyKey(0),
 					Object: s.write(99, version.Object{})}
 				if _, done := s.r.TryDo(w); done {
 					t.Errorf("partition %d accepts a write during the commit", part)
@@ -367,16 +367,16 @@ func TestUnusualPageIsNotIngested(t *testing.T) {
 	for name, spoil := range map[string]func(s *moveStory, page *Work){
 		"corrupt":  func(_ *moveStory, p *Work) { p.Entries[3].Object = []byte{9} },
 		"unsorted": func(_ *moveStory, p *Work) { p.Entries[2], p.Entries[3] = p.Entries[3], p.Entries[2] },
-		"stale":    func(s *moveStory, p *Work) { p.Stamp = 0; s.r.objects.parts[p.Part].fence.Store(1) },
+		"stale":    func(s *moveStory, p *Work) { p.Epoch = 0; s.r.objects.parts[p.Part].fence.Store(1) },
 		"mostly stored": func(s *moveStory, p *Work) {
 			o := version.Object{}.Update(nil, version.Sibling{Dot: version.Dot{Actor: version.MakeActor(50, 1), Seq: 1},
 				Value: bytes.Repeat([]byte{'v'}, minLocalBytes)}, version.KeepSiblings)
-			s.r.Do(&Work{Kind: WorkMerge, Part: p.Part, Stamp: 1, Key: p.Entries[1].Key, Object: o})
+			s.r.Do(&Work{Kind: WorkMerge, Part: p.Part, Epoch: 1, Key: p.Entries[1].Key, Object: o})
 			s.live = s.live.with(objects{string(DataKey(p.Part, p.Entries[1].Key)): o})
 		},
 	} {
 		s := newMoveStory(t, 4)
-		page, repeated := s.pages[0], &Work{Part: s.pages[1].Part, Stamp: 1, Entries: s.pages[1].Entries}
+		page, repeated := s.pages[0], &Work{Part: s.pages[1].Part, Epoch: 1, Entries: s.pages[1].Entries}
 		s.pages = append(s.pages, repeated)
 		for _, e := range page.Entries {
 			delete(s.streamed, string(DataKey(page.Part, e.Key)))

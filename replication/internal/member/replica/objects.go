@@ -195,4 +195,4 @@ func (st *objectStore) checkRead(w *Work, err error) error {
 }
 
 // isStale reports whether the replicas of w's partition have changed since w was created.
-func (st *objectStore) isStale(w *Work) bool { return w.Stamp < st.parts[w.Part].fence.Load() }
+func (st *objectStore) isStale(w *Work) bool { return w.Epoch < st.parts[w.Part].fence.Load() }

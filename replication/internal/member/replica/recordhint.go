@@ -66,7 +66,7 @@ func PendingHints(r *Replica, target uint32) int {
 
 // storeRecordHints stores a hint for w.Target and each of w.Entries.
 func (hs *hintStore) storeRecordHints(w *Work) error {
-	err := hs.objects.checkRoomForRepair()
+	err := hs.objects.checkSpaceForRepair()
 	var b lsm.Batch
 	for i := 0; i < len(w.Entries) && err == nil; i++ {
 		b.Reset()

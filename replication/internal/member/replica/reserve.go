@@ -87,7 +87,7 @@ func LoadReserved(s Store, inEngine []byte) ([]byte, error) {
 	}
 
 	stored, err := register.DecodeValue(inEngine)
-	if err != nil || reserved.Turn <= stored.Turn { // Turn is the version of a topology
+	if err != nil || reserved.Version <= stored.Version {
 		return nil, err
 	}
 	return b, nil
@@ -128,5 +128,5 @@ func generationOf(value []byte) uint64 {
 	if err != nil {
 		return 0
 	}
-	return t.Line // ring.Topology calls the generation Line
+	return t.Generation
 }

@@ -101,7 +101,7 @@ func (s *Span) Run(store Store) (firstErr error) {
 
 // readPage reads up to limit entries of one partition, and its commit record if s needs that.
 func (s *Span) readPage(item SpanItem, limit int) (p SpanPage, err error) {
-	w := Work{Kind: WorkScan, Part: item.Part, Stamp: item.Epoch, Key: cas.CommitKey(item.Part),
+	w := Work{Kind: WorkScan, Part: item.Part, Epoch: item.Epoch, Key: cas.CommitKey(item.Part),
 		Lower: s.Lower, Upper: s.Upper, Limit: limit}
 	if s.WithCommits {
 		if err := s.objects.readOne(&w); err != nil {

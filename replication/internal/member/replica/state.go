@@ -20,7 +20,7 @@ func (r *Replica) Placement() *ring.Placement { return r.objects.placement.Load(
 
 // SetPlacement replaces the placement. Work for the previous placement is rejected only after a
 // WorkApplyTopology has raised the fences of the affected partitions. A fence is the lowest
-// partition epoch (Work.Stamp) that a partition accepts.
+// partition epoch (Work.Epoch) that a partition accepts.
 func (r *Replica) SetPlacement(p *ring.Placement) { r.objects.placement.Store(p) }
 
 // Rules returns the current bucket rules. The caller must not modify them.
@@ -74,9 +74,9 @@ func (r *Replica) ExpectReindex(part ring.Partition) { r.trees.parts[part].pendi
 func (r *Replica) CanVote(part ring.Partition) bool { return r.acceptor.parts[part].canVote.Load() }
 
 // PromisedTo returns the leader to which the acceptor has promised the round that PromisedRound
-// returns, or a later round; see cas.AcceptorState.Holder.
+// returns, or a later round; see cas.AcceptorState.Leader.
 func (r *Replica) PromisedTo(part ring.Partition) version.Actor {
-	return version.Actor(r.acceptor.parts[part].holder.Load())
+	return version.Actor(r.acceptor.parts[part].leader.Load())
 }
 
 // PurgeGeneration returns the purge generation of a partition's acceptor, which increases whenever

@@ -106,8 +106,8 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	omitted := p.overflow.omitted.Load()
 	p.mu.Unlock()
 
-	hasRoom := ti.objects.indexIsBelow(100) // percent of its limit
-	if hasRoom {
+	hasSpace := ti.objects.indexIsBelow(100) // percent of its limit
+	if hasSpace {
 		it := ti.objects.scanOnce(DataRange(part))
 		err := ti.reindexFrom(w, part, it, func(_, object []byte) (bool, error) {
 			o, err := version.DecodeObject(object)
@@ -121,11 +121,11 @@ func (ti *tombstoneIndex) reindexPartition(w *Work) error {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 
-	if hasRoom {
+	if hasSpace {
 		p.overflow.revisited.Store(max(omitted, p.overflow.revisited.Load()))
 	}
 
-	isComplete := hasRoom && p.overflow.omitted.Load() == omitted
+	isComplete := hasSpace && p.overflow.omitted.Load() == omitted
 	if err := ti.objects.setOverflowMarker(part, !isComplete); err != nil {
 		return err
 	}

@@ -63,14 +63,14 @@ func (c *TombstoneCount) Run(Store) error {
 
 	ti.objects.indexBytes.Add(correction)
 	// A rebuild reads a whole partition, so it waits until there is room for many entries.
-	hasRoom := ti.objects.indexIsBelow(50) // percent of its limit
+	hasSpace := ti.objects.indexIsBelow(50) // percent of its limit
 	for part := range ring.Partition(ring.Partitions) {
 		n, isBuilt := c.replica.countObjects(part)
 		isIndexed := isBuilt && ti.trees.parts[part].pendingReindexes.Load() == 0
 		if isIndexed && ti.objects.collectsTombstones(part) {
 			c.Counts = append(c.Counts, KeyCount{Part: part, Live: max(n-all[part], 0),
 				Tombstones: all[part], Sloppy: sloppy[part],
-				NeedsReindex: hasMarker[part] && hasRoom})
+				NeedsReindex: hasMarker[part] && hasSpace})
 		}
 	}
 	return nil

@@ -23,8 +23,8 @@ var ErrStale = errors.New("the replicas of the partition have changed")
 type TopologyUpdate struct {
 	Gained     []ring.Partition // partitions that are new to this node; see acceptor.startVoting
 	Value      []byte           // the encoded register value
-	Version    uint64           // ring.Topology.Turn, which increases with every change
-	Generation uint64           // ring.Topology.Line
+	Version    uint64           // ring.Topology.Version, which increases with every change
+	Generation uint64           // ring.Topology.Generation
 	Epoch      uint64           // version of the last change that nodes must act on
 	Placement  *ring.Placement
 	Users      uint64 // version of the user policy that the topology names
@@ -41,7 +41,7 @@ func (r *Replica) applyTopology(a *TopologyUpdate) error {
 
 	for part := range ring.Partition(ring.Partitions) {
 		p := &r.objects.parts[part]
-		epoch := a.Placement.Stamp(part)
+		epoch := a.Placement.EpochOf(part)
 		// A lower fence means that the replicas changed in this topology, or in an earlier one
 		// that was never stored.
 		if p.fence.Load() >= epoch {
@@ -88,7 +88,7 @@ func LoadTopology(s Store) ([]byte, error) {
 func DecodeTopology(v register.Value) (*ring.Topology, error) {
 	t, err := ring.DecodeTopology(v.Data)
 	if err == nil {
-		t.Turn = v.Turn
+		t.Version = v.Version
 	}
 	return t, err
 }

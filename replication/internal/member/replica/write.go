@@ -213,7 +213,7 @@ func (c *change) setResult(next version.Object, w *Work) error {
 	}
 	c.next = next
 	if c.object == nil {
-		c.object = next.AppendTo(c.scratch.alloc(next.BytesMost()))
+		c.object = next.AppendTo(c.scratch.alloc(next.MaxEncodedBytes()))
 	}
 	w.Result.Object = c.next
 	w.Result.Encoded = c.object

@@ -44,7 +44,7 @@ func TestNewClusterServesWhileItsNodesComeUp(t *testing.T) {
 					if began >= 200*time.Millisecond { // a lost query is not repeated on the same connection
 						longest = max(longest, s.Net.Now()-began)
 					}
-					if _, err := wire.DecodeAnswer(response); err == nil && op.Kind == wire.KindWrite {
+					if _, err := wire.DecodeResponse(response); err == nil && op.Kind == wire.KindWrite {
 						written++
 					} else if e, ok := errors.AsType[*wire.UnavailableError](err); err != nil && (!ok ||
 						e.Got >= e.Need) {

@@ -132,7 +132,7 @@ func (b *bucketOp) query(e *env.Env, node ring.NodeID) {
 // again.
 func (b *bucketOp) Forwarded(_ *env.Env, from ring.NodeID, m *env.Message) {
 	var h wire.Holding
-	body, err := wire.DecodeAnswer(m.Body)
+	body, err := wire.DecodeResponse(m.Body)
 	if err == nil {
 		err = json.Unmarshal(body, &h)
 	}
@@ -210,11 +210,11 @@ func (b *bucketOp) fault(e *env.Env) error {
 func (b *bucketOp) open(e *env.Env, fault error) {
 	name := b.change.Bucket
 	base := b.closed
-	// v is the current topology, and Turn is its version. The bucket is known to be empty only in
+	// v is the current topology. The bucket is known to be empty only in
 	// base, so the new policy requires that version.
 	reopen := func(v register.Value) (register.Value, error) {
 		t, err := replica.DecodeTopology(v)
-		if err == nil && fault == nil && v.Turn != base.Turn {
+		if err == nil && fault == nil && v.Version != base.Version {
 			err = errConcurrentChange // the bucket may have been open in between
 		}
 		if err == nil {

@@ -116,7 +116,7 @@ func TestLateBootstrapRaisesTheLevelSoon(t *testing.T) {
 		s.RunFor(time.Duration(28_000+50*seed) * time.Millisecond)
 		s.Nodes[1].Start()
 		s.Nodes[2].Start()
-		s.RunAtMost(time.Minute, func() bool { return s.Nodes[0].Core.Env.Known.Turn > 1 })
+		s.RunAtMost(time.Minute, func() bool { return s.Nodes[0].Core.Env.Known.Version > 1 })
 		wantLevel(t, s, ring.Features)
 		for _, n := range s.Nodes {
 			if topology.Inspect(n.Core.Topology).IsBootstrapping {
@@ -141,7 +141,7 @@ func TestLevelRisesAfterTheLastHoldWithoutANewEpoch(t *testing.T) {
 	wantLevel(t, s, ring.Features)
 	after := s.Nodes[0].Core.Env.Place
 	for part := range ring.Partition(ring.Partitions) {
-		if after.Epoch != before.Epoch || after.Stamp(part) != before.Stamp(part) {
+		if after.Epoch != before.Epoch || after.EpochOf(part) != before.EpochOf(part) {
 			t.Fatalf("partition %d has a new epoch", part)
 		}
 	}

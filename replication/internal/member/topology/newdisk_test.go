@@ -30,10 +30,10 @@ func TestTopologyWithNewDiskIsAcceptedFromItsNode(t *testing.T) {
 	s.Nodes[0].Do(func(c *sim.Core) {
 		c.Env.Config.Disk = 99
 		t, v := *c.Env.Topology, c.Env.Known
-		t.Turn, t.Epoch = v.Turn+1, v.Turn+1
+		t.Version, t.Epoch = v.Version+1, v.Version+1
 		t.Members = append([]ring.Member{}, t.Members...)
 		t.Members[0].Disk = c.Env.Config.Disk
-		c.Topology.Manager.Learn(register.Value{Turn: t.Turn, Voters: v.Voters, Data: t.AppendTo(nil)})
+		c.Topology.Manager.Learn(register.Value{Version: t.Version, Voters: v.Voters, Data: t.AppendTo(nil)})
 	})
 	s.RunFor(5 * time.Second)
 	for _, n := range s.Nodes {

@@ -104,7 +104,7 @@ func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 	if sent, ok := p.sent[phaseOf(m)]; ok && m.Kind != register.Refused {
 		p.manager.voteTimes[m.Voter.Node] = e.Now.Since - sent
 	}
-	p.send(e, p.proposal.Answer(m))
+	p.send(e, p.proposal.Receive(m))
 	if p.proposal.IsDone() {
 		p.finish(e)
 	}
@@ -112,8 +112,8 @@ func (p *proposeOp) responded(e *env.Env, m *register.Message) {
 
 // announce sends the topology to the members that must act on its differences from before: all of
 // them if a member was added, and otherwise the replicas of the partitions that have changed. A
-// change of a partition shows in its epoch, Placement.Stamp. With gossip alone, each step of a move
-// could wait for a gossip interval.
+// change of a partition shows in its epoch, Placement.EpochOf. With gossip alone, each step of a
+// move could wait for a gossip interval.
 func announce(e *env.Env, before *ring.Placement) {
 	if e.Place.Epoch == before.Epoch {
 		return
@@ -121,7 +121,7 @@ func announce(e *env.Env, before *ring.Placement) {
 
 	concerned := make(map[ring.NodeID]bool)
 	for part := range ring.Partition(ring.Partitions) {
-		if e.Place.Stamp(part) == before.Stamp(part) {
+		if e.Place.EpochOf(part) == before.EpochOf(part) {
 			continue
 		}
 		for _, nodes := range [][]ring.NodeID{before.Writers(part), e.Place.Writers(part)} {

@@ -62,9 +62,9 @@ func TestVotesSurviveFullDisk(t *testing.T) {
 		o.From = slices.Clone(o.From)
 		slices.Reverse(o.From)
 	}
-	m.Topology.Line = 7
+	m.Topology.Generation = 7
 	for _, n := range m.Nodes {
-		n.Core.Env.Topology.Line = 7
+		n.Core.Env.Topology.Generation = 7
 	}
 	m.Change(t, reverse)
 	n := m.Nodes[0]
@@ -88,7 +88,7 @@ func TestVotesSurviveFullDisk(t *testing.T) {
 func TestSecondChangeIsStoredFirst(t *testing.T) {
 	e := sim.NewPartitionMove(t, 1, 10)
 	n := e.OtherOwners[0]
-	before := e.Place.Stamp(e.Part)
+	before := e.Place.EpochOf(e.Part)
 	var adopt []*replica.Work
 	for range 2 {
 		e.Decide(t, func(part ring.Partition, o *ring.Ownership) {
@@ -109,7 +109,7 @@ func TestSecondChangeIsStoredFirst(t *testing.T) {
 		n.Core.Env.Effects = n.Core.Env.Effects[:0]
 	}
 	n.Replica.Do(adopt[1])
-	late := &replica.Work{Kind: replica.WorkUpdate, Part: e.Part, Stamp: before, Key: []byte(e.Key(1)),
+	late := &replica.Work{Kind: replica.WorkUpdate, Part: e.Part, Epoch: before, Key: []byte(e.Key(1)),
 		Value: []byte("late")}
 	if n.Replica.Do(late); late.Result.Err != replica.ErrStale {
 		t.Errorf("epoch %d is stored, but a write for the owners of epoch %d is accepted: %v",

@@ -25,7 +25,7 @@ import (
 // If this node crashes before it applies that topology, nothing has changed. If it crashes later,
 // the others learn the topology from any node that has it.
 //
-// In this file, Turn is the version of a topology, and is 1 until the bootstrap is complete.
+// The version of a topology is 1 until the bootstrap is complete.
 // Env.Known is the latest topology that this node knows. The state ring.Lost marks a member that
 // was declared dead earlier, whereas Change.Lost lists those that this recovery declares dead.
 type recoverOp struct {
@@ -112,7 +112,7 @@ func (o *recoverOp) isReady(e *env.Env, id ring.NodeID) bool {
 	case o.hasBegun:
 		return m.flags&recoveryStored != 0
 	}
-	return m.Version <= e.Known.Turn && (o.fence == 0 || m.Fence == o.fence)
+	return m.Version <= e.Known.Version && (o.fence == 0 || m.Fence == o.fence)
 }
 
 // isDead reports whether the operator has asked this recovery to declare a member dead.
@@ -168,8 +168,8 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 		generation += 1 + e.Config.Rand.Uint64N(1<<40)
 	}
 
-	// Line is the generation. The new topology records the disk on which each member runs now.
-	after, err := e.Topology.Recover(ring.Recovery{Line: generation, Dead: o.change.Lost,
+	// The new topology records the disk on which each member runs now.
+	after, err := e.Topology.Recover(ring.Recovery{Generation: generation, Dead: o.change.Lost,
 		Disk:       func(id ring.NodeID) uint64 { return o.positions[id].Disk },
 		AcceptLoss: o.change.AcceptLoss, Basis: o.change.Basis})
 	if err == nil {
@@ -192,7 +192,8 @@ func (o *recoverOp) decide(e *env.Env, late []ring.NodeID) {
 
 // begin applies the first topology of the new generation and sends it to the other members.
 func (o *recoverOp) begin(e *env.Env) {
-	v, err := register.Recovery(o.result.After.Turn, o.result.Voters, o.result.After.AppendTo(nil))
+	v, err := register.Recovery(o.result.After.Version, o.result.Voters,
+		o.result.After.AppendTo(nil))
 	if err == nil {
 		err = o.manager.ApplyTopology(v)
 	}
@@ -236,7 +237,7 @@ func (o *recoverOp) end(e *env.Env, err error) {
 // the bootstrap that takes all members.
 func (o *recoverOp) isNeedless(e *env.Env) bool {
 	responders := o.responders(e)
-	isBootstrapped := e.Known.Turn > 1
+	isBootstrapped := e.Known.Version > 1
 	allHaveResponded := len(responders) == len(e.Place.Members)
 	return e.Known.CanChange(responders) && (isBootstrapped || allHaveResponded)
 }
@@ -295,7 +296,7 @@ func (o *recoverOp) refusal(e *env.Env, late []ring.NodeID) error {
 	case len(late) > 0:
 		return refusef("another recovery that involves %s is in progress; try again in a minute",
 			env.JoinIDs(late))
-	case e.Known.Turn == 1 && 2*available <= all:
+	case e.Known.Version == 1 && 2*available <= all:
 		return refusef("the cluster never finished bootstrapping, and only %d of its %d nodes "+
 			"are available; more than half are required, because the others could otherwise form "+
 			"a second cluster", available, all)
@@ -358,7 +359,7 @@ func (o *recoverOp) chooseVoters(t *ring.Topology) (voters []register.Voter, err
 		voters = append(voters, register.Voter{Node: id, Disk: o.positions[id].Disk})
 	}
 	// This call only validates the list of voters.
-	_, err = register.Recovery(t.Turn, voters, nil)
+	_, err = register.Recovery(t.Version, voters, nil)
 	return voters, err
 }
 

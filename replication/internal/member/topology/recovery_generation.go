@@ -13,9 +13,9 @@ import (
 
 // When a majority of the voters is lost, the topology cannot change until an operator forces a
 // recovery, which starts a new generation of topologies (ring.Topology.Recover). recovery.go
-// creates its first topology. This file moves a node from one generation to the next. In a
-// ring.Topology, Line is the generation and Turn is the version. The voters are the members that
-// choose each topology by Paxos, and env.Known is the latest that this node knows to be chosen.
+// creates its first topology. This file moves a node from one generation to the next. The voters
+// are the members that choose each topology by Paxos, and env.Known is the latest that this node
+// knows to be chosen.
 //
 // Every message header identifies the generation, so placements of different generations never
 // meet. A node that was declared dead and keeps running in the old generation is a non-member to
@@ -59,14 +59,14 @@ func (tm *Manager) initGeneration() {
 	}
 	// An unreadable record is reported when the node has to vote.
 	if votes, err := replica.LoadVotes(tm.env.Replica.Store(), tm.env.Config.Disk); err == nil {
-		tm.rebalancer.voted = votes.Value.Turn
+		tm.rebalancer.voted = votes.Value.Version
 	}
 }
 
 // mayFollow reports whether this node may apply topology t. It must descend from the current one,
 // must not be below the fence, and must not belong to a recovered copy of this cluster.
 func (tm *Manager) mayFollow(t *ring.Topology) bool {
-	isFencedOff := tm.fence != 0 && t.Line < tm.fence
+	isFencedOff := tm.fence != 0 && t.Generation < tm.fence
 	return t.Follows(tm.env.Topology) && !isFencedOff && !tm.isRecoveryOfCopies(t)
 }
 
@@ -127,7 +127,7 @@ func (tm *Manager) tickFence() {
 // position returns a message with this node's generation, topology version, disk and fence.
 func (tm *Manager) position(step recoveryStep) RecoveryMessage {
 	m := RecoveryMessage{Step: step, Fence: tm.fence, Generation: tm.env.Generation(),
-		Version: tm.env.Known.Turn,
+		Version: tm.env.Known.Version,
 		Epoch:   tm.env.Place.Epoch, Disk: tm.env.Config.Disk}
 	if tm.env.StartedEmpty {
 		m.flags |= recoveryFresh
@@ -190,7 +190,7 @@ func (tm *Manager) HandleRecovery(from ring.NodeID, m *env.Message) {
 	}
 
 	isSameGeneration := peer.Generation == generation
-	hasOlderVersion := isSameGeneration && peer.Version < tm.env.Known.Turn
+	hasOlderVersion := isSameGeneration && peer.Version < tm.env.Known.Version
 	isBehind := peer.Generation < generation || hasOlderVersion
 	switch {
 	case err != nil:
@@ -240,7 +240,7 @@ func (tm *Manager) ApplyEncoded(value []byte) error {
 // as restored backups, which the original must not follow. Such a topology starts another
 // generation, in which no member has the disk that it has here.
 func (tm *Manager) isRecoveryOfCopies(t *ring.Topology) bool {
-	if t.Line == tm.env.Generation() || !tm.env.OnRecordedDisk() {
+	if t.Generation == tm.env.Generation() || !tm.env.OnRecordedDisk() {
 		return false
 	}
 	for _, m := range t.Members {

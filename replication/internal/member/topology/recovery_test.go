@@ -239,14 +239,14 @@ func TestRecoveryFenceSurvivesRestartAndExpires(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	late.Turn, late.Data = late.Turn+1, next.AppendTo(nil)
+	late.Version, late.Data = late.Version+1, next.AppendTo(nil)
 	tell := func(kind env.Kind, body []byte) {
 		m := env.Message{Kind: kind, Cluster: sim.ClusterID, Epoch: 1, Body: body}
 		n.Step(env.Event{Kind: env.EventMessage, From: from.ID, Message: m.AppendTo(nil)})
 		s.RunFor(100 * time.Millisecond)
 	}
-	ask := topology.RecoveryMessage{Step: topology.RecoveryQuery, Fence: 9, Version: late.Turn - 1}
-	tell(env.MsgRecovery, ask.AppendTo(nil))
+	query := topology.RecoveryMessage{Step: topology.RecoveryQuery, Fence: 9, Version: late.Version - 1}
+	tell(env.MsgRecovery, query.AppendTo(nil))
 	for _, isAgain := range []bool{false, true} {
 		if tell(env.MsgTopology, late.AppendTo(nil)); topology.Fence(n.Core.Topology) != 9 ||
 			n.Core.Env.Topology.Paused {
@@ -298,8 +298,8 @@ type recoverySim struct {
 	left []*sim.Node
 }
 
-func (s *recoverySim) soon(most time.Duration, do func()) {
-	s.Net.After(time.Duration(s.draw.Int64N(int64(most))), do)
+func (s *recoverySim) soon(maximum time.Duration, do func()) {
+	s.Net.After(time.Duration(s.draw.Int64N(int64(maximum))), do)
 }
 
 // command starts a recovery at n.
@@ -318,8 +318,8 @@ func (s *recoverySim) command(n *sim.Node) {
 	}
 }
 
-func (s *recoverySim) crashSoon(n *sim.Node, most time.Duration) {
-	s.soon(most, func() {
+func (s *recoverySim) crashSoon(n *sim.Node, maximum time.Duration) {
+	s.soon(maximum, func() {
 		if !n.Up {
 			return
 		}
@@ -336,21 +336,21 @@ func (s *recoverySim) run() {
 	comeBack := s.draw.IntN(2) == 0
 	s.dead, s.left = s.LoseVoters(2, comeBack)
 	s.Net.Faults.Loss = []float64{0, 0.1, 0.3}[s.draw.IntN(3)]
-	most := []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, time.Second}[s.draw.IntN(3)]
+	maximum := []time.Duration{5 * time.Millisecond, 50 * time.Millisecond, time.Second}[s.draw.IntN(3)]
 	for range 1 + s.draw.IntN(3) {
 		n := s.left[s.draw.IntN(len(s.left))]
-		s.soon(most, func() { s.command(n) })
-		s.crashSoon(s.left[s.draw.IntN(len(s.left))], 2*most)
+		s.soon(maximum, func() { s.command(n) })
+		s.crashSoon(s.left[s.draw.IntN(len(s.left))], 2*maximum)
 	}
 	if s.draw.IntN(3) == 0 {
 		a, b := s.left[0], s.left[1+s.draw.IntN(len(s.left)-1)]
-		s.soon(most, func() { s.Net.Cut(a.Name, b.Name) })
+		s.soon(maximum, func() { s.Net.Cut(a.Name, b.Name) })
 	}
 	if comeBack {
 		for _, id := range s.dead {
-			s.soon(3*most, s.ByID[id].Start)
+			s.soon(3*maximum, s.ByID[id].Start)
 		}
-		s.changeTopology(3 * most)
+		s.changeTopology(3 * maximum)
 	}
 	s.RunFor(5 * time.Second)
 	s.Net.Faults.Loss = 0
@@ -375,10 +375,10 @@ func (s *recoverySim) run() {
 
 // changeTopology proposes topology changes at random nodes. They succeed if a majority of the
 // voters is available.
-func (s *recoverySim) changeTopology(most time.Duration) {
+func (s *recoverySim) changeTopology(maximum time.Duration) {
 	for range 20 {
 		n := s.Nodes[s.draw.IntN(len(s.Nodes))]
-		s.soon(most, func() {
+		s.soon(maximum, func() {
 			if !n.Up || n.IsSpare() {
 				return
 			}
@@ -438,12 +438,12 @@ func TestRecoveriesUnderLoad(t *testing.T) {
 func TestOriginalsIgnoreRecoveryOfCopies(t *testing.T) {
 	s := sim.ChangingCluster(t, 3, 3)
 	n := s.Nodes[0]
-	drill, err := n.Core.Env.Topology.Recover(ring.Recovery{Line: 9,
+	drill, err := n.Core.Env.Topology.Recover(ring.Recovery{Generation: 9,
 		Disk: func(id ring.NodeID) uint64 { return 100 + uint64(id.Number()) }})
 	if err != nil {
 		t.Fatal(err)
 	}
-	v, err := register.Recovery(drill.Turn, []register.Voter{{Node: "n2", Disk: 99}}, drill.AppendTo(nil))
+	v, err := register.Recovery(drill.Version, []register.Voter{{Node: "n2", Disk: 99}}, drill.AppendTo(nil))
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -126,7 +126,7 @@ func (s *registerSim) saw(n *sim.Node, v register.Value, before int, name string
 
 // tell passes the register value that from knows to another node.
 func (s *registerSim) tell(from, to *sim.Node) {
-	if v := from.Core.Env.Known; v.Turn > to.Core.Env.Known.Turn && v.Turn > 1 {
+	if v := from.Core.Env.Known; v.Version > to.Core.Env.Known.Version && v.Version > 1 {
 		to.Do(func(c *sim.Core) { c.Topology.Manager.Learn(v) })
 	}
 }
@@ -141,10 +141,10 @@ func (s *registerSim) mayLose(n *sim.Node) bool {
 		if m.Up {
 			v = m.Core.Env.Known
 		}
-		values, last = append(values, v), max(last, v.Turn)
+		values, last = append(values, v), max(last, v.Version)
 	}
 	for _, m := range s.Nodes {
-		if r, err := replica.LoadVotes(m.Disk, m.Disk.Number); err == nil && r.Value.Turn >= last {
+		if r, err := replica.LoadVotes(m.Disk, m.Disk.Number); err == nil && r.Value.Version >= last {
 			values = append(values, r.Value)
 		}
 	}
@@ -189,8 +189,8 @@ func (s *registerSim) runWorkload(until time.Duration) {
 }
 
 // wait runs the simulation until cond holds or the timeout passes, and reports whether cond holds.
-func (s *registerSim) wait(most time.Duration, cond func() bool) bool {
-	for end := s.Net.Now() + most; !cond() && s.Net.Now() < end; {
+func (s *registerSim) wait(maximum time.Duration, cond func() bool) bool {
+	for end := s.Net.Now() + maximum; !cond() && s.Net.Now() < end; {
 		s.RunFor(100 * time.Millisecond)
 	}
 	return cond()
@@ -203,10 +203,10 @@ func (s *registerSim) run() {
 	s.Heal()
 	s.RunFor(registerTimeout)
 	s.wait(topology.MaxBootstrapPause, func() bool {
-		return !slices.ContainsFunc(s.Nodes, func(n *sim.Node) bool { return n.Core.Env.Known.Turn < 2 })
+		return !slices.ContainsFunc(s.Nodes, func(n *sim.Node) bool { return n.Core.Env.Known.Version < 2 })
 	})
 	last := slices.MaxFunc(s.Nodes, func(a, b *sim.Node) int {
-		return int(a.Core.Env.Known.Turn) - int(b.Core.Env.Known.Turn)
+		return int(a.Core.Env.Known.Version) - int(b.Core.Env.Known.Version)
 	})
 	for _, n := range s.Nodes {
 		s.tell(last, n)

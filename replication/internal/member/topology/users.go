@@ -348,7 +348,7 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 		u.unconfirmed[from] = max(u.unconfirmed[from], m.Ref.Version)
 		u.confirm(from, u.unconfirmed[from])
 		if m.Ref.Version > u.wanted.Version {
-			u.env.AskTopology(from)
+			u.env.RequestTopology(from)
 		}
 	case usersApplied:
 		u.applied(from, m.Ref.Version)
@@ -360,7 +360,7 @@ func (u *Users) message(from ring.NodeID, msg *env.Message) {
 // after a topology has told it that the policy was chosen.
 func (u *Users) exchangeTopology(peer ring.NodeID, version uint64) {
 	if version > u.wanted.Version {
-		u.env.AskTopology(peer)
+		u.env.RequestTopology(peer)
 	} else if version < u.wanted.Version {
 		u.env.Link(peer).ForgetVersion() // an earlier copy may have been lost
 		u.env.SendTopology(peer)

@@ -28,7 +28,7 @@ func administer(n *sim.Node, name string, change any, done func(error)) {
 	case ring.Change:
 		change.Caller = caller
 		s.Send(n, fixture.MembersOp(change), 9*time.Second, func(resp []byte) {
-			if _, err := wire.DecodeAnswer(resp); errors.Is(err, wire.ErrDraining) {
+			if _, err := wire.DecodeResponse(resp); errors.Is(err, wire.ErrDraining) {
 				s.Net.After(50*time.Millisecond, func() { administer(n, name, change, done) })
 			} else {
 				done(err)
@@ -84,12 +84,12 @@ func TestRevokedAdministratorChangesNothingThroughStaleMember(t *testing.T) {
 			}
 			s, n := staleMember(t, index, revocation)
 			peer := s.Nodes[(index+1)%3]
-			before, former, root := peer.Core.Env.Known.Turn, sim.ErrNoResponse, sim.ErrNoResponse
+			before, former, root := peer.Core.Env.Known.Version, sim.ErrNoResponse, sim.ErrNoResponse
 			administer(n, "former", change, func(err error) { former = err })
 			s.Net.After(100*time.Millisecond, s.HealNetwork)
 			s.RunAtMost(10*time.Second, func() bool { return former != sim.ErrNoResponse })
 			s.RunFor(200 * time.Millisecond)
-			if after := peer.Core.Env.Known.Turn; !errors.Is(former, refusal) || after != before {
+			if after := peer.Core.Env.Known.Version; !errors.Is(former, refusal) || after != before {
 				t.Errorf("%+v through %s: %v; from version %d to %d", change, n.ID, former, before, after)
 			}
 			administer(n, "root", change, func(err error) { root = err })

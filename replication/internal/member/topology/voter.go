@@ -12,7 +12,7 @@ import (
 // acceptor. It also receives the responses of other voters, and passes them to the proposer
 // (propose.go) or to the bootstrap (bootstrap.go).
 //
-// The requests are Prepare and Accept, as in Paxos, and Ask, with which a node of a new cluster
+// The requests are Prepare and Accept, as in Paxos, and Query, with which a node of a new cluster
 // asks whether the bootstrap has finished. The vote itself is computed and stored by a WorkVote;
 // see register.Record.Vote.
 
@@ -26,7 +26,7 @@ func (tm *Manager) proposalNumber() uint64 {
 // registerMessage handles a proposer's request or a voter's response.
 func (tm *Manager) registerMessage(from ring.NodeID, m *env.Message) {
 	r, err := register.DecodeMessage(m.Body)
-	isRequest := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Ask
+	isRequest := r.Kind == register.Prepare || r.Kind == register.Accept || r.Kind == register.Query
 	switch {
 	case err != nil, r.Key != "", !isRequest && r.Voter.Node != from:
 		// The topology is the only register, and has the empty key. A voter may respond only for
@@ -56,7 +56,7 @@ func (tm *Manager) voter() register.Voter {
 // vote handles a proposer's request. The response is sent once any promise in it is durable.
 func (tm *Manager) vote(from ring.NodeID, id uint64, request register.Message) {
 	switch {
-	case request.Kind == register.Ask && tm.env.Known.Turn > 1: // the bootstrap is complete
+	case request.Kind == register.Query && tm.env.Known.Version > 1: // the bootstrap is complete
 		// The peer has missed the topology, so it is sent even if the peer should have it already.
 		tm.env.Link(from).ForgetVersion()
 		tm.env.SendTopology(from)
@@ -85,7 +85,7 @@ func (tm *Manager) voted(w *replica.Work) {
 	if b.Response.Kind == register.Accepted {
 		// The proposer may stop before it announces the outcome. If this node does not learn it
 		// soon, Rebalancer.tick reads the register.
-		tm.rebalancer.voted = b.Request.Value.Turn
+		tm.rebalancer.voted = b.Request.Value.Version
 		tm.rebalancer.votedAt = tm.env.Now.Since
 	}
 	if w.From == tm.env.Self {

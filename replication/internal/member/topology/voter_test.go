@@ -28,7 +28,7 @@ func TestBootstrapAgreesOnVoterDisks(t *testing.T) {
 		s.Net.Run(8 * time.Second)
 		for _, n := range s.Nodes {
 			v := n.Core.Env.Known
-			if v.Turn != 2 || len(v.Voters) != want {
+			if v.Version != 2 || len(v.Voters) != want {
 				t.Errorf("%s of %d knows %+v", n.ID, nodes, v)
 			}
 			for _, voter := range v.Voters {
@@ -62,7 +62,7 @@ func registerCluster(t testing.TB, nodes, voters int) *sim.Cluster {
 		*c = sim.Setup{Nodes: nodes, Replicas: 3, Off: noRebalancer,
 			Faults: simnet.Faults{Delay: 200 * time.Microsecond, Jitter: 300 * time.Microsecond}}
 	})
-	s.Known = register.Value{Turn: 1, Data: s.Known.Data}
+	s.Known = register.Value{Version: 1, Data: s.Known.Data}
 	for _, n := range s.Nodes[:voters] {
 		s.Known.Voters = append(s.Known.Voters, register.Voter{Node: n.ID, Disk: n.Disk.Number})
 	}
@@ -118,7 +118,7 @@ func TestProposals(t *testing.T) {
 		for _, letter := range []string{string(n.ID[1]), string(n.ID[1] + 5)} {
 			n.Core.Topology.Manager.Propose(n.Instant().Since+5*time.Second, appending(letter),
 				func(v register.Value, err error) {
-					if errs[letter] = err; v.Turn > last.Turn {
+					if errs[letter] = err; v.Version > last.Version {
 						last = v
 					}
 				})
@@ -131,7 +131,7 @@ func TestProposals(t *testing.T) {
 		errs[":"] != ring.ErrNoMajority {
 		t.Errorf("%+v, %v", last, errs)
 	}
-	if s.ByID["n1"].Core.Env.Known.Turn == 1 {
+	if s.ByID["n1"].Core.Env.Known.Version == 1 {
 		t.Error("a proposer does not know its committed change")
 	}
 }
@@ -140,9 +140,9 @@ func TestProposals(t *testing.T) {
 func TestVotesWaitForTheDisk(t *testing.T) {
 	n := registerCluster(t, 3, 3).Nodes[0]
 	const round = 1000 // above those in which the nodes competed when they started
-	ask := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: round, Node: "n2"},
+	request := register.Message{Kind: register.Prepare, Ballot: register.Ballot{Round: round, Node: "n2"},
 		Voter: register.Voter{Node: n.ID, Disk: n.Disk.Number}}
-	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: ask.AppendTo(nil)}
+	message := env.Message{Kind: env.MsgRegister, Cluster: sim.ClusterID, Epoch: 1, ID: 5, Body: request.AppendTo(nil)}
 	sent := func(e env.Event) (w *replica.Work, sent bool) {
 		for _, f := range n.Core.Step(n.Instant(), e) {
 			if f.Kind == env.EffectWork && f.Work.Kind == replica.WorkVote {
@@ -247,7 +247,7 @@ func TestAbandonedVoterChangeIsCompleted(t *testing.T) {
 	testform.Slow(t)
 	// try proposes a voter change with a timeout, and returns the value chosen by then and the time
 	// taken.
-	try := func(most time.Duration) (s *sim.Cluster, chosen register.Value, took time.Duration) {
+	try := func(maximum time.Duration) (s *sim.Cluster, chosen register.Value, took time.Duration) {
 		s = sim.ChangingCluster(t, 5, 3)
 		at := s.Nodes[0]
 		voters := slices.Clone(at.Core.Env.Known.Voters)
@@ -256,7 +256,7 @@ func TestAbandonedVoterChangeIsCompleted(t *testing.T) {
 		})
 		voters[2] = register.Voter{Node: s.Nodes[other].ID, Disk: s.Nodes[other].Disk.Number}
 		began := at.Instant().Since
-		at.Core.Topology.Manager.Propose(began+most, func(v register.Value) (register.Value, error) {
+		at.Core.Topology.Manager.Propose(began+maximum, func(v register.Value) (register.Value, error) {
 			v.Voters = voters
 			return v, nil
 		}, func(v register.Value, _ error) { chosen, took = v, at.Instant().Since-began })
@@ -266,15 +266,15 @@ func TestAbandonedVoterChangeIsCompleted(t *testing.T) {
 	}
 	_, _, enough := try(time.Second)
 	halfWay := 0
-	for most := enough - 5*time.Millisecond; most < enough; most += 200 * time.Microsecond {
-		s, chosen, _ := try(most)
+	for maximum := enough - 5*time.Millisecond; maximum < enough; maximum += 200 * time.Microsecond {
+		s, chosen, _ := try(maximum)
 		if len(chosen.Before) == 0 {
 			continue
 		}
 		halfWay++
 		for _, n := range s.Nodes {
 			if before := n.Core.Env.Known.Before; len(before) > 0 {
-				t.Fatalf("abandoned after %v: %s still has the previous voters %v", most, n.ID, before)
+				t.Fatalf("abandoned after %v: %s still has the previous voters %v", maximum, n.ID, before)
 			}
 		}
 	}
@@ -339,7 +339,7 @@ func TestNodeCatchesUpAfterAllKnownMembersLeft(t *testing.T) {
 	}
 	came[0].Start()
 	s.RunFor(5 * time.Second)
-	if got, want := came[0].Core.Env.Known.Turn, came[1].Core.Env.Known.Turn; got != want {
+	if got, want := came[0].Core.Env.Known.Version, came[1].Core.Env.Known.Version; got != want {
 		t.Errorf("the node has topology version %d, want %d", got, want)
 	}
 }

@@ -117,7 +117,7 @@ func (c *conn) administer(ctx context.Context, cmd command, req, dst []byte) ([]
 
 	result := err
 	if result == nil {
-		_, result = wire.DecodeAnswer(resp[len(dst):])
+		_, result = wire.DecodeResponse(resp[len(dst):])
 	}
 	if result != nil && cmd.hasSecret {
 		result = errHidden

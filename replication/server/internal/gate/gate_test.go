@@ -80,7 +80,7 @@ func send(c *conn, req []byte) ([]byte, error) {
 	if !ok {
 		resp, _ = c.Call(context.Background(), req, nil)
 	}
-	return wire.DecodeAnswer(resp)
+	return wire.DecodeResponse(resp)
 }
 
 func get(key string) []byte {

@@ -35,7 +35,7 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 	}
 
 	if len(indexes) == 0 {
-		return wire.AppendMultiAnswer(dst, kind, responses), nil
+		return wire.AppendMultiResponse(dst, kind, responses), nil
 	}
 
 	resp, err := c.node.Call(ctx, allowed, nil)
@@ -43,12 +43,12 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 		return dst, err
 	}
 
-	body, err := wire.DecodeAnswer(resp)
+	body, err := wire.DecodeResponse(resp)
 	if err != nil {
 		return append(dst, resp...), nil // nothing was executed
 	}
 
-	executed, err := wire.DecodeMultiAnswer(body, kind, len(indexes))
+	executed, err := wire.DecodeMultiResponse(body, kind, len(indexes))
 	if err != nil {
 		return wire.AppendText(dst, wire.StatusInDoubt, err), nil
 	}
@@ -56,5 +56,5 @@ func (c *conn) serveMulti(ctx context.Context, req, dst []byte) ([]byte, error) 
 	for j, i := range indexes {
 		responses[i] = executed[j]
 	}
-	return wire.AppendMultiAnswer(dst, kind, responses), nil
+	return wire.AppendMultiResponse(dst, kind, responses), nil
 }

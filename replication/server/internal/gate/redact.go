@@ -36,7 +36,7 @@ func (c *conn) serveRedacted(ctx context.Context, req, dst []byte,
 		return dst, err
 	}
 
-	body, err := wire.DecodeAnswer(resp)
+	body, err := wire.DecodeResponse(resp)
 	if err != nil {
 		return append(dst, resp...), nil
 	}

@@ -79,7 +79,7 @@ var memberCommands = map[ring.Verb]string{
 	ring.Pause:     "node pause",
 	ring.Resume:    "node resume",
 	ring.Abort:     "node abort",
-	ring.Grow:      "node convert",
+	ring.Convert:   "node convert",
 	ring.Configure: "node settings",
 	ring.Recover:   "node recover",
 	ring.Buckets:   "bucket set-all",

@@ -105,14 +105,14 @@ func nativeReply(transportStatus byte, body []byte) reply {
 	case wire.StatusOK, wire.StatusNotFound, wire.StatusCondition, wire.StatusCheck, wire.StatusSiblings:
 		return reply{}
 	case wire.StatusOverloaded, wire.StatusDiskFull, wire.StatusSuspended, wire.StatusExpired,
-		wire.StatusUnavailable, wire.StatusEpoch, wire.StatusHolder, wire.StatusClock:
+		wire.StatusUnavailable, wire.StatusEpoch, wire.StatusNotLeader, wire.StatusClock:
 		o = refused
 	case wire.StatusInDoubt, wire.StatusInDoubtOf:
 		o = inDoubt
 	case wire.StatusCorrupt, wire.StatusReadOnly, wire.StatusClosed:
 		o = failed
 	}
-	_, err := wire.DecodeAnswer(body)
+	_, err := wire.DecodeResponse(body)
 	if strings.Contains(err.Error(), tooLargeForTheNode) {
 		o = refused
 	}
